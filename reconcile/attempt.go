@@ -13,7 +13,7 @@ import (
 // between two parties that undo each other's work, or with a store that reports other values than it is given: each write
 // causes an event that triggers an observation, which causes the next write.
 type attempt struct {
-	name     string // the key as text
+	name     string // the key as text; set when the key is reported
 	deleting bool
 	tries    int // consecutive failures, or repairs that did not last
 	at       time.Time
@@ -25,8 +25,8 @@ type attempt struct {
 const patience = 3
 
 // record records the outcome of an operation and reports whether it succeeded.
-func (t *Table[K, V]) record(ctx context.Context, r *round, c change[K, V], err error) bool {
-	w, now := &t.work, time.Now()
+func (t *Table[K, V]) record(ctx context.Context, r *round, c Write[K, V], looked bool, now time.Time) bool {
+	w, err := &t.work, c.Err
 	r.active = true
 	if err != nil && ctx.Err() != nil {
 		w.lookWanted = true // interrupted by the end of Run, not failed
@@ -35,26 +35,26 @@ func (t *Table[K, V]) record(ctx context.Context, r *round, c change[K, V], err 
 	if err == nil {
 		w.writes++
 	}
-	a := w.attempts[c.key]
+	a := w.attempts[c.Key]
 	if err == nil && (a == nil || a.err != nil) {
-		delete(w.told, c.key) // log the next failure at once
+		delete(w.told, c.Key) // log the next failure at once
 	}
 	switch {
-	case err == nil && !c.looked: // a change by the caller; take has dropped the earlier attempts
+	case err == nil && !looked: // a change by the caller; take has dropped the earlier attempts
 		return true
 	case a == nil || (a.err == nil) != (err == nil):
-		a = &attempt{name: c.name}
+		a = &attempt{}
 	}
 	a.tries++
-	a.deleting, a.at, a.due, a.err = c.op == Remove, now, now.Add(r.backoff(a.tries)), err
+	a.deleting, a.at, a.due, a.err = c.Op == Remove, now, now.Add(r.backoff(a.tries)), err
 	if err == nil {
 		a.due = now.Add(r.backoff(a.tries - patience))
 	}
-	w.attempts[c.key] = a
-	delete(w.failing, c.key)
+	w.attempts[c.Key] = a
+	delete(w.failing, c.Key)
 	if err != nil {
-		w.failing[c.key] = a
-		t.reportKey(r, c.key, a)
+		w.failing[c.Key] = a
+		t.reportKey(r, c.Key, a)
 	}
 	return err == nil
 }
@@ -174,6 +174,7 @@ func (t *Table[K, V]) reportLook(r *round) {
 
 // reportKey records a failing or contested key, and logs it if due.
 func (t *Table[K, V]) reportKey(r *round, key K, a *attempt) {
+	a.name = fmt.Sprint(key)
 	e, text, msg := t.keyError(a), ErrContested.Error(), "cannot keep"
 	r.Failed = append(r.Failed, e)
 	switch {

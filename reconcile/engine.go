@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"math"
 	"math/rand/v2"
 	"slices"
 	"sync"
@@ -21,6 +22,7 @@ type Engine struct {
 	woken   chan struct{}
 	turn    chan struct{} // holds a token while the stores are in use
 	running atomic.Bool
+	holding atomic.Bool // deletes
 
 	resyncAt time.Time // used by Run only; zero: never
 	rounds   uint64    // likewise
@@ -138,6 +140,9 @@ func (e *Engine) pass(ctx context.Context, resync bool) *round {
 		}
 		t.applies(ctx, r)
 	}
+	if e.holding.Load() {
+		r.bar(math.MaxInt)
+	}
 	for _, t := range slices.Backward(e.targets) {
 		t.deletes(ctx, r)
 	}
@@ -171,6 +176,14 @@ func (e *Engine) Trigger(targets ...Target) {
 	}
 	for _, t := range targets {
 		t.trigger()
+	}
+}
+
+// HoldDeletes holds all deletes back until it is called with false. Use it while the desired state may be out of date. Creates
+// and changes continue.
+func (e *Engine) HoldDeletes(hold bool) {
+	if e.holding.Swap(hold) && !hold {
+		e.wake()
 	}
 }
 

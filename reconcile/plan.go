@@ -131,11 +131,11 @@ func (t *Table[K, V]) plan(ctx context.Context, o Options) TargetPlan {
 	applies, deletes := t.diff(seen)
 	p.blocks = err != nil || len(applies) > 0 || !t.synced
 	t.mu.Unlock()
-	for _, c := range inOrder(applies, true) {
+	for _, c := range inOrder(applies) {
 		p.Changes = append(p.Changes, Change{Op: c.op, Key: c.name, Text: t.text(c)})
 	}
 	held := t.surprising(o, len(deletes), len(seen.vals))
-	for _, c := range inOrder(deletes, true) {
+	for _, c := range inOrder(deletes) {
 		p.Changes = append(p.Changes, Change{Op: c.op, Key: c.name, Text: t.text(c), Held: held})
 	}
 	return p

@@ -54,6 +54,10 @@ type TableOptions[K comparable, V any] struct {
 	Equal func(desired, observed V) bool
 	// Format prints a key and its value in plans; default "key: value" by fmt.
 	Format func(K, V) string
+	// Batch replaces Apply and Delete of the store, for stores that write many keys faster at once. It receives up to 1024
+	// writes in no order, either deletes or other writes, and sets Err of each failed write. Its own error, or a panic, fails
+	// all writes. It must not keep or reorder the slice.
+	Batch func(ctx context.Context, writes []Write[K, V]) error
 }
 
 // A Table holds the desired state of one [Store]. All methods are safe for concurrent use, return at once and wake the engine.
@@ -128,6 +132,9 @@ func (t *Table[K, V]) Unset(key K) {
 func (t *Table[K, V]) Replace(desired map[K]V) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+	if t.changed == nil && len(t.desired) == 0 {
+		t.changed = make(map[K]struct{}, len(desired))
+	}
 	for k := range t.desired {
 		if _, ok := desired[k]; !ok {
 			t.touch(k)

@@ -57,12 +57,11 @@ func (t *Table[K, V]) applies(ctx context.Context, r *round) {
 		return
 	}
 	applies, deletes := t.compare(full)
-	for _, c := range applies {
-		if ctx.Err() != nil {
-			w.lookWanted = true
-			return
-		}
-		t.apply(ctx, r, c)
+	if len(w.seen.vals) == 0 {
+		w.seen.vals = make(map[K]V, len(applies))
+	}
+	if !t.write(ctx, r, applies) {
+		return
 	}
 	w.changed = nil
 	if !w.seen.partial { // a partial observation does not affect deletes, including held ones
@@ -78,14 +77,8 @@ func (t *Table[K, V]) deletes(ctx context.Context, r *round) {
 	}
 	if r.barred(t.opts.Phase) {
 		t.pause(r)
-	} else {
-		for _, c := range w.doomed {
-			if ctx.Err() != nil {
-				w.lookWanted = true
-				return
-			}
-			t.delete(ctx, r, c)
-		}
+	} else if !t.write(ctx, r, w.doomed) {
+		return
 	}
 	held := len(w.held) + len(w.passed)
 	r.Held += held
@@ -195,7 +188,7 @@ func earlier(a, b time.Time) time.Time {
 type change[K comparable, V any] struct {
 	op       Op
 	key      K
-	name     string // the key as text
+	name     string // the key as text; set by inOrder
 	desired  V      // except for Remove
 	observed *V     // except for Create
 	looked   bool   // found by a full observation, not by a change of the table
@@ -212,7 +205,9 @@ func (t *Table[K, V]) compare(all bool) (applies, deletes []change[K, V]) {
 	}
 	if all {
 		applies, deletes = t.diff(w.seen)
-		return inOrder(applies, true), inOrder(deletes, true)
+		// The first batches of a table are not repairs. They do not need a record for each key.
+		repairs := t.opts.Batch == nil || w.writes > 0 || len(w.attempts) > 0
+		return t.prepare(applies, repairs), t.prepare(deletes, repairs)
 	}
 	for key := range w.changed {
 		applies, deletes = t.diffKey(w.seen, key, applies, deletes)
@@ -225,13 +220,25 @@ func (t *Table[K, V]) compare(all bool) (applies, deletes []change[K, V]) {
 	for key := range w.passed { // never in held or changed: take ensures this
 		applies, deletes = t.diffKey(w.seen, key, applies, deletes)
 	}
-	return inOrder(applies, false), inOrder(deletes, false)
+	return t.prepare(applies, false), t.prepare(deletes, false)
 }
 
 // diff returns the changes of all keys, in no order. It is called with t.mu held.
 func (t *Table[K, V]) diff(seen view[K, V]) (applies, deletes []change[K, V]) {
-	for key := range t.desired {
-		applies, deletes = t.diffKey(seen, key, applies, deletes)
+	applies = slices.Grow(applies, max(len(t.desired)-len(seen.vals), 0))
+	found := 0
+	for key, want := range t.desired {
+		have, there := seen.vals[key]
+		if !there {
+			applies = append(applies, change[K, V]{op: Create, key: key, desired: want})
+			continue
+		}
+		if found++; !t.opts.Equal(want, have) {
+			applies, deletes = t.diffKey(seen, key, applies, deletes)
+		}
+	}
+	if found == len(seen.vals) {
+		return applies, nil
 	}
 	for key := range seen.vals {
 		if _, wanted := t.desired[key]; !wanted {
@@ -260,40 +267,22 @@ func (t *Table[K, V]) diffKey(seen view[K, V], key K, applies, deletes []change[
 // clone copies v to the heap for a change; keys without a change cost no allocation.
 func clone[V any](v V) *V { return &v }
 
-// inOrder sorts by the text of the keys, so that rounds and plans do not depend on map order.
-func inOrder[K comparable, V any](cs []change[K, V], looked bool) []change[K, V] {
+// prepare marks the changes of a round and sorts them. It does not sort batches: the text of a key costs as much as its write.
+func (t *Table[K, V]) prepare(cs []change[K, V], looked bool) []change[K, V] {
 	for i := range cs {
-		cs[i].name, cs[i].looked = fmt.Sprint(cs[i].key), looked
+		cs[i].looked = looked
+	}
+	if t.opts.Batch != nil {
+		return cs
+	}
+	return inOrder(cs)
+}
+
+// inOrder sorts by the text of the keys, so that rounds and plans do not depend on map order.
+func inOrder[K comparable, V any](cs []change[K, V]) []change[K, V] {
+	for i := range cs {
+		cs[i].name = fmt.Sprint(cs[i].key)
 	}
 	slices.SortFunc(cs, func(a, b change[K, V]) int { return cmp.Compare(a.name, b.name) })
 	return cs
-}
-
-// apply carries out one creation or modification, with the current desired value.
-func (t *Table[K, V]) apply(ctx context.Context, r *round, c change[K, V]) {
-	want, wanted := t.want(c.key)
-	if !wanted || t.resting(r, c) {
-		return
-	}
-	err := call(ctx, r.opts.Timeout, func(ctx context.Context) error {
-		return t.store.Apply(ctx, c.key, want, c.observed)
-	})
-	if t.record(ctx, r, c, err) {
-		t.work.seen.vals[c.key] = want
-		r.Applied++
-	}
-}
-
-// delete carries out one deletion, unless the key is wanted again.
-func (t *Table[K, V]) delete(ctx context.Context, r *round, c change[K, V]) {
-	if _, wanted := t.want(c.key); wanted || t.resting(r, c) {
-		return
-	}
-	err := call(ctx, r.opts.Timeout, func(ctx context.Context) error {
-		return t.store.Delete(ctx, c.key, *c.observed)
-	})
-	if t.record(ctx, r, c, err) {
-		delete(t.work.seen.vals, c.key)
-		r.Deleted++
-	}
 }

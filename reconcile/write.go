@@ -1,0 +1,78 @@
+package reconcile
+
+import (
+	"context"
+	"slices"
+	"time"
+)
+
+// A Write is one operation of a batch, see [TableOptions].Batch.
+type Write[K comparable, V any] struct {
+	Op       Op
+	Key      K
+	Desired  V     // except for Remove
+	Observed *V    // nil for Create
+	Err      error // the result, which the batch function sets
+}
+
+// batchSize is the maximum number of writes in a batch. They share one timeout.
+const batchSize = 1024
+
+// write carries out changes, and reports false if ctx ended first.
+func (t *Table[K, V]) write(ctx context.Context, r *round, changes []change[K, V]) bool {
+	size, do := batchSize, t.opts.Batch
+	if do == nil {
+		size, do = 1, t.writeOne
+	}
+	writes := make([]Write[K, V], 0, min(size, len(changes)))
+	for batch := range slices.Chunk(changes, size) {
+		if ctx.Err() != nil {
+			t.work.lookWanted = true
+			return false
+		}
+		if writes = t.outstanding(r, batch, writes[:0]); len(writes) == 0 {
+			continue
+		}
+		err := call(ctx, r.opts.Timeout, func(ctx context.Context) error { return do(ctx, writes) })
+		now := time.Now()
+		for _, w := range writes {
+			if w.Err == nil {
+				w.Err = err
+			}
+			if t.record(ctx, r, w, batch[0].looked, now) {
+				t.written(r, w)
+			}
+		}
+	}
+	return true
+}
+
+// outstanding appends the changes that are still wanted and do not wait for a back-off, with their current desired values.
+func (t *Table[K, V]) outstanding(r *round, changes []change[K, V], writes []Write[K, V]) []Write[K, V] {
+	for _, c := range changes {
+		if want, wanted := t.want(c.key); wanted == (c.op != Remove) && !t.resting(r, c) {
+			writes = append(writes, Write[K, V]{Op: c.op, Key: c.key, Desired: want, Observed: c.observed})
+		}
+	}
+	return writes
+}
+
+// writeOne passes a batch of one write to the store.
+func (t *Table[K, V]) writeOne(ctx context.Context, writes []Write[K, V]) error {
+	w := writes[0]
+	if w.Op == Remove {
+		return t.store.Delete(ctx, w.Key, *w.Observed)
+	}
+	return t.store.Apply(ctx, w.Key, w.Desired, w.Observed)
+}
+
+// written adds a successful write to the remembered observation.
+func (t *Table[K, V]) written(r *round, w Write[K, V]) {
+	if w.Op == Remove {
+		delete(t.work.seen.vals, w.Key)
+		r.Deleted++
+		return
+	}
+	t.work.seen.vals[w.Key] = w.Desired
+	r.Applied++
+}
