@@ -37,3 +37,21 @@ type Backend interface {
 	// remove.
 	Cleanup(ctx context.Context) error
 }
+
+// A Change is the difference between the peers of two topologies. A changed peer is in both lists. An address or a Pod CIDR may
+// move from one peer to another, so process all of Removed before Added.
+type Change struct {
+	Removed []Peer // exactly as they were delivered, sorted by name
+	Added   []Peer // sorted by name
+}
+
+// An IncrementalBackend is a [Backend] whose cost for a changed node does not depend on the number of nodes.
+type IncrementalBackend interface {
+	Backend
+	// ChangePeers is like SetTopology with the last topology and these changes. A [Tracker] calls it only if the last call
+	// succeeded, and Self is neither nil nor changed.
+	ChangePeers(c Change) error
+	// AcceptsChanges reports whether ChangePeers may replace the SetTopology of b: return b == the receiver. A type that embeds
+	// the backend and overrides SetTopology inherits both methods, and must still receive every topology.
+	AcceptsChanges(b Backend) bool
+}

@@ -17,11 +17,12 @@ type Node struct {
 	Created   time.Time // the older node wins a conflict
 	PodCIDRs  []string  // prefixes of its pods, such as "10.1.2.0/24"; any number of either family
 	Addresses []string  // its addresses on the network between the nodes, the preferred one first
+	Tunnel    string    // the [Parameters] that it advertises, such as "port=4789,vni=5000,mtu=1450"; optional
 }
 
 // Equal reports whether n and o are equal in every field. Creation times are compared as instants.
 func (n Node) Equal(o Node) bool {
-	return n.Name == o.Name && n.UID == o.UID && n.Created.Equal(o.Created) &&
+	return n.Name == o.Name && n.UID == o.UID && n.Created.Equal(o.Created) && n.Tunnel == o.Tunnel &&
 		slices.Equal(n.PodCIDRs, o.PodCIDRs) && slices.Equal(n.Addresses, o.Addresses)
 }
 
@@ -145,6 +146,10 @@ func parse(n Node, mac func(uid string) MAC, special []netip.Prefix) *candidate 
 		c.PodCIDRs = append(c.PodCIDRs, p)
 	}
 	slices.SortFunc(c.PodCIDRs, comparePrefix)
+	var reason string
+	if c.Tunnel, reason = parseParameters(n.Tunnel); reason != "" {
+		c.problems = append(c.problems, problem(n.Name, BadTunnel, "tunnel", n.Tunnel, "%s", reason))
+	}
 	return c
 }
 

@@ -167,15 +167,27 @@ type Peer struct {
 	Name     string
 	UID      string
 	MAC      MAC            // of its tunnel interface, TunnelMAC(UID)
-	Underlay netip.Addr     // destination of its packets; IPv4
+	Underlay netip.Addr     // destination of its packets, in the same family for all nodes of a topology
 	PodCIDRs []netip.Prefix // at least one, masked, IPv4 before IPv6, each in address order
 	Path     Path
+
+	Alternate netip.Addr // its address in the other family than Underlay; invalid unless it is a dual-stack node
+	Tunnel    Parameters // with which it receives packets
+}
+
+// Address returns the address of the node, Underlay or Alternate, in the family of like. It is invalid if the node lacks that
+// family.
+func (p Peer) Address(like netip.Addr) netip.Addr {
+	if p.Underlay.Is4() == like.Is4() {
+		return p.Underlay
+	}
+	return p.Alternate
 }
 
 // Equal reports whether p and o are equal in every field.
 func (p Peer) Equal(o Peer) bool {
 	return p.Name == o.Name && p.UID == o.UID && p.MAC == o.MAC && p.Underlay == o.Underlay && p.Path == o.Path &&
-		slices.Equal(p.PodCIDRs, o.PodCIDRs)
+		p.Alternate == o.Alternate && p.Tunnel == o.Tunnel && slices.Equal(p.PodCIDRs, o.PodCIDRs)
 }
 
 // String prints the most important fields.
@@ -195,6 +207,7 @@ const (
 	BadPodCIDR       = "bad-pod-cidr"      // not a valid prefix for pods
 	PodCIDROverlap   = "pod-cidr-overlap"  // another node has the Pod CIDR, a part of it or more
 	PodCIDROnNode    = "pod-cidr-on-node"  // the Pod CIDR contains the address of a node
+	BadTunnel        = "bad-tunnel"        // an advertised parameter is not valid; the node is used without it
 	HostOverlap      = "host-overlap"      // the Pod CIDR overlaps a destination of this host; only here
 	NotHere          = "not-here"          // the own node is unknown, or its address is not on this host; only here
 )

@@ -41,6 +41,7 @@ type entry struct {
 	Created   time.Time `json:"created,omitzero"`
 	PodCIDRs  []string  `json:"podCIDRs,omitempty"`
 	Addresses []string  `json:"addresses,omitempty"`
+	Tunnel    string    `json:"tunnel,omitempty"`
 }
 
 // parse decodes a file. The error concerns the whole file; errors of single entries are returned separately, so that the other

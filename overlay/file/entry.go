@@ -96,6 +96,8 @@ func parseField(n *overlay.Node, key string, raw json.RawMessage) (reason string
 		n.PodCIDRs, err = parseTexts(raw)
 	case "addresses":
 		n.Addresses, err = parseTexts(raw)
+	case "tunnel":
+		n.Tunnel, err = parseText(raw)
 	case "created":
 		if json.Unmarshal(raw, &n.Created) != nil {
 			err = fmt.Errorf(": write RFC 3339, such as 2025-03-01T12:00:00Z, not %s", brief(raw))
