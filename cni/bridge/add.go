@@ -66,7 +66,7 @@ func (a *attachment) connectFirst(ctx context.Context) error {
 	if err := a.join(ctx); err != nil {
 		return err
 	}
-	if err := errors.Join(a.Container.SetUp(), a.Host.SetUp()); err != nil {
+	if err := errors.Join(a.Container.SetUp(), a.SwitchOn(ctx)); err != nil {
 		return err
 	}
 	a.Live = true
@@ -86,7 +86,7 @@ func (a *attachment) complete(ctx context.Context) error {
 		if err := a.AddRules(); err != nil {
 			return err
 		}
-		return a.Host.SetUp()
+		return a.SwitchOn(ctx)
 	}
 	if err := a.Configure(); err != nil {
 		return err
@@ -103,7 +103,7 @@ func (a *attachment) complete(ctx context.Context) error {
 	if err := a.AddRules(); err != nil {
 		return err
 	}
-	if err := a.Host.SetUp(); err != nil {
+	if err := a.SwitchOn(ctx); err != nil {
 		return err
 	}
 	return a.announce(ctx)

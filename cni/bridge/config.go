@@ -83,6 +83,12 @@ type Config struct {
 	// object, the link has no addresses; an object that lacks only the type is refused.
 	IPAM IPAM `json:"ipam"`
 
+	// Notify is the type of a chained plugin that gets the ADD before the link passes packets, and
+	// the DEL after the link is gone, such as the notices of package cni/remote. It gets this
+	// configuration and the other commands, too; its result is ignored. With an IPAM plugin that needs
+	// the link, it gets one ADD without addresses and a second one with them. Default: none.
+	Notify string `json:"notify"`
+
 	// DNS replaces the DNS settings of the IPAM plugin in the result.
 	DNS cni.DNS `json:"dns"`
 
@@ -132,7 +138,7 @@ func (c Config) validateModes() error {
 // shared returns the configuration that other plugins have, too.
 func (c Config) shared() pair.Config {
 	return pair.Config{
-		Mark: pair.Bridge, IPAM: c.IPAM.Type, DNS: c.DNS, MTU: c.MTU, Masquerade: c.IPMasq && c.IPAM.Type != "", CheckSource: c.MACSpoofCheck, Probe: c.EnableDAD,
+		Mark: pair.Bridge, IPAM: c.IPAM.Type, Notify: c.Notify, DNS: c.DNS, MTU: c.MTU, Masquerade: c.IPMasq && c.IPAM.Type != "", CheckSource: c.MACSpoofCheck, Probe: c.EnableDAD,
 		Gateway: c.gateway(), DefaultRoute: c.IsDefaultGateway,
 	}
 }

@@ -29,6 +29,11 @@ type Config struct {
 	IPMasq        bool   `json:"ipMasq"`
 	IPMasqBackend string `json:"ipMasqBackend"`
 
+	// Notify is the type of a chained plugin that gets the ADD before the link passes packets, and
+	// the DEL after the link is gone, such as the notices of package cni/remote. It gets this
+	// configuration and the other commands, too; its result is ignored. Default: none.
+	Notify string `json:"notify"`
+
 	// DNS replaces the DNS settings of the IPAM plugin in the result.
 	DNS cni.DNS `json:"dns"`
 }
@@ -46,7 +51,7 @@ func (c Config) Validate() error {
 }
 
 func (c Config) shared() pair.Config {
-	return pair.Config{Mark: pair.PTP, IPAM: c.IPAM.Type, DNS: c.DNS, MTU: c.MTU, Masquerade: c.IPMasq, Gateway: true, OffLink: true}
+	return pair.Config{Mark: pair.PTP, IPAM: c.IPAM.Type, Notify: c.Notify, DNS: c.DNS, MTU: c.MTU, Masquerade: c.IPMasq, Gateway: true, OffLink: true}
 }
 
 // Plugin returns the plugin, of type "cnikit-ptp". Its Delegates may be set before use, and
@@ -109,7 +114,7 @@ func connect(ctx context.Context, a *pair.Attachment) error {
 		a.Configure,
 		func() error { return a.Forward(ctx, a.HostName()) },
 		a.AddRules,
-		a.Host.SetUp,
+		func() error { return a.SwitchOn(ctx) },
 		func() error { return a.Host.AddRoutes(routesTo(own)...) },
 		func() error { return a.Host.WaitRunning(ctx) },
 		func() error { return a.Host.WaitAnswering(ctx, pair.Hosts(gateways)...) },

@@ -21,7 +21,7 @@ func (a *Attachment) Del(ctx context.Context, served func(host netif.Link) bool)
 	if !cut && !a.netns.Gone {
 		return err
 	}
-	err = errors.Join(err, a.deleteRules())
+	err = errors.Join(err, a.deleteRules(), a.notify.run(ctx, (*cni.Delegate).Del))
 	if a.delegate == nil {
 		return err
 	}
@@ -189,7 +189,7 @@ func (a *Attachment) GC(ctx context.Context, valid []cni.Attachment) error {
 			errs = append(errs, a.Node.DeleteLink(link.Name))
 		}
 	}
-	errs = append(errs, a.collectRules(valid))
+	errs = append(errs, a.collectRules(valid), a.notify.run(ctx, (*cni.Delegate).GC))
 	if a.delegate != nil {
 		errs = append(errs, a.delegate.GC(ctx))
 	}

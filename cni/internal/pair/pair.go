@@ -27,6 +27,8 @@ type Config struct {
 	MTU  int     // bytes; 0: the default of the plugin
 	MAC  [6]byte // of the container's interface; zero: a random one
 
+	Notify string // type of the plugin that runs before the link is on; empty: none
+
 	Masquerade  bool
 	CheckSource bool // drop frames of the container with another source than its MAC address
 
@@ -53,6 +55,7 @@ type Attachment struct {
 	prev     *cni.Result
 	undo     func(what string, fn func(context.Context) error)
 	delegate *cni.Delegate // nil: none
+	notify   notifier      // nil: none
 	rules    *rules        // once they are needed
 }
 
@@ -64,7 +67,7 @@ func For[C any](r *cni.Request[C], c Config) (*Attachment, error) {
 		return nil, err
 	}
 	a := &Attachment{
-		Config: c, Node: node, netns: &r.NetNS, prev: r.PrevResult, Log: r.Log, undo: r.Undo,
+		Config: c, Node: node, netns: &r.NetNS, prev: r.PrevResult, Log: r.Log, undo: r.Undo, notify: newNotifier(r, c.Notify),
 		Owner: netif.Owner{Plugin: c.Mark, Network: r.Network, ContainerID: r.ContainerID, IfName: r.IfName},
 	}
 	if c.IPAM != "" {

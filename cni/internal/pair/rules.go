@@ -149,7 +149,10 @@ func orWithout(err error) error {
 
 // Check verifies the rules and runs CHECK of the IPAM plugin, if configured.
 func (a *Attachment) Check(ctx context.Context) error {
-	if err := a.checkRules(); err != nil || a.delegate == nil {
+	if err := a.checkRules(); err != nil {
+		return err
+	}
+	if err := a.notify.run(ctx, (*cni.Delegate).Check); err != nil || a.delegate == nil {
 		return err
 	}
 	return a.delegate.Check(ctx)
@@ -167,8 +170,8 @@ func (a *Attachment) Status(ctx context.Context) error {
 			return cni.Errorf(cni.CodeNotAvailable, "ipMasq and macspoofchk need nftables: %w", err)
 		}
 	}
-	if a.delegate == nil {
-		return nil
+	if err := a.notify.run(ctx, (*cni.Delegate).Status); err != nil || a.delegate == nil {
+		return err
 	}
 	return a.delegate.Status(ctx)
 }
