@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"net/netip"
 	"path/filepath"
-	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -237,63 +236,6 @@ func (p *setParser) add(path string, ranges []Range) {
 		set = append(set, parsed)
 	}
 	p.sets = append(p.sets, set)
-}
-
-// exclude adds the exclusions of the ipam object to the ranges that contain them.
-func (p *setParser) exclude(texts []string) {
-	for _, text := range texts {
-		x, err := parseSharedExclude(text)
-		if err != nil && p.err == nil {
-			p.err = err
-		}
-		if p.err != nil {
-			return
-		}
-		for _, set := range p.sets {
-			for i := range set {
-				if r := &set[i]; x.Overlaps(r.Subnet) {
-					r.Exclude = append(r.Exclude, smaller(x, r.Subnet))
-				}
-			}
-		}
-	}
-}
-
-func parseSharedExclude(text string) (netip.Prefix, error) {
-	x, err := ipam.ParseExclude(text)
-	if err == nil && x.Masked() != x {
-		err = &ipam.RangeError{Key: "exclude", Value: text, Reason: "has host bits set", Fix: "write " + x.Masked().String()}
-	}
-	var re *ipam.RangeError
-	if errors.As(err, &re) {
-		return x, &cni.FieldError{Key: "ipam.exclude", Value: re.Value, Reason: re.Reason, Fix: re.Fix}
-	}
-	return x, err
-}
-
-// smaller returns the subnet that the other subnet contains.
-func smaller(a, b netip.Prefix) netip.Prefix {
-	if a.Bits() > b.Bits() {
-		return a
-	}
-	return b
-}
-
-// checkExclude refuses exclusions of the ipam object outside of all ranges: they have no effect.
-// Only ADD calls it, because the runtime does not pass its ranges to STATUS.
-func (c Config) checkExclude(sets []ipam.RangeSet) error {
-	for _, text := range c.IPAM.Exclude {
-		x, err := parseSharedExclude(text)
-		if err != nil {
-			return err
-		}
-		within := func(r ipam.Range) bool { return x.Overlaps(r.Subnet) }
-		if !slices.ContainsFunc(sets, func(s ipam.RangeSet) bool { return slices.ContainsFunc(s, within) }) {
-			return &cni.FieldError{Key: "ipam.exclude", Value: text, Reason: "is not in the subnet of any range",
-				Fix: "exclude a part of the subnet of a range, or remove the entry"}
-		}
-	}
-	return nil
 }
 
 func (p *setParser) finish() ([]ipam.RangeSet, error) {
