@@ -7,6 +7,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -22,11 +23,7 @@ func Build(t testing.TB, pkg string) string {
 	t.Helper()
 	dir, done := buildDir(t, pkg)
 	defer done()
-	build := exec.Command(Tool(t, "go"), "build", "-o", dir+string(filepath.Separator), pkg)
-	build.Env = append(os.Environ(), "CGO_ENABLED=0")
-	if out, err := build.CombinedOutput(); err != nil {
-		t.Fatalf("build %s: %v\n%s", pkg, err, out)
-	}
+	buildOnce(t, dir, ".", nil, pkg)
 	built, err := filepath.Glob(filepath.Join(dir, "*"))
 	if err != nil || len(built) != 1 {
 		t.Fatalf("build %s: want one executable in %s, have %q (%v)", pkg, dir, built, err)
@@ -41,13 +38,27 @@ func Peers(t testing.TB, pkgs ...string) string {
 	t.Helper()
 	dir, done := buildDir(t, "peers "+strings.Join(pkgs, " "))
 	defer done()
-	args := append([]string{"build", "-C", filepath.Join(moduleRoot(t), "internal", "peers"), "-o", dir + string(filepath.Separator)}, pkgs...)
-	build := exec.Command(Tool(t, "go"), args...)
-	build.Env = append(os.Environ(), "CGO_ENABLED=0", "GOTOOLCHAIN=auto") // the programs may need a newer Go
+	buildOnce(t, dir, filepath.Join(moduleRoot(t), "internal", "peers"), []string{"GOTOOLCHAIN=auto"}, pkgs...) // the programs may need a newer Go
+	return dir
+}
+
+// upToDate has the directories that this process has built into.
+var upToDate sync.Map //nolint:gochecknoglobals // tests do not share another value
+
+// buildOnce builds programs into dir, unless this process has done so: the go command needs up to a second
+// to find that a program is up to date. The linker omits debug information, which takes half of its time.
+func buildOnce(t testing.TB, dir, from string, env []string, pkgs ...string) {
+	t.Helper()
+	_, built := upToDate.Load(dir)
+	if present, _ := os.ReadDir(dir); built && len(present) == len(pkgs) {
+		return
+	}
+	build := exec.Command(Tool(t, "go"), append([]string{"build", "-C", from, "-ldflags=-w", "-o", dir + string(filepath.Separator)}, pkgs...)...)
+	build.Env = append(append(os.Environ(), "CGO_ENABLED=0"), env...)
 	if out, err := build.CombinedOutput(); err != nil {
 		t.Fatalf("build %s: %v\n%s", strings.Join(pkgs, " "), err, out)
 	}
-	return dir
+	upToDate.Store(dir, true)
 }
 
 // moduleRoot returns the directory above the test's that has the pinned programs.
