@@ -27,10 +27,10 @@ func (p *Plan) Blame(err error) *HookError {
 		return nil
 	}
 	for _, e := range p.entrypoints {
-		if len(p.entrypoints) > 1 && !strings.Contains(err.Error(), "program "+e.name+": ") {
+		if len(p.entrypoints) > 1 && !strings.Contains(err.Error(), "program "+e.key+": ") {
 			continue
 		}
-		if at, reason := e.refused(p.linked.Programs[e.name], refused.Log); at != nil {
+		if at, reason := e.refused(p.linked.Programs[e.key], refused.Log); at != nil {
 			blamed := &HookError{Entrypoint: e.name, Reason: "is refused by the verifier (" + reason + ")", Fix: "correct its code, or leave it out"}
 			if at.hook != nil {
 				blamed.Owner, blamed.Hook = at.hook.Owner, at.hook.Name

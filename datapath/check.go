@@ -11,6 +11,28 @@ import (
 	"github.com/cilium/ebpf/btf"
 )
 
+// checkOptions checks the programs that options name.
+func checkOptions(spec *ebpf.CollectionSpec, o Options) error {
+	return errors.Join(
+		checkListed(spec, "TailCalled", o.TailCalled),
+		checkListed(spec, "ExitHandlers", o.ExitHandlers, ebpf.SchedCLS),
+		checkListed(spec, "Shared", o.Shared, ebpf.SchedCLS, ebpf.SchedACT, ebpf.XDP),
+	)
+}
+
+// checkListed checks that programs exist, and that they have one of the types, if any are given.
+func checkListed(spec *ebpf.CollectionSpec, option, names string, types ...ebpf.ProgramType) error {
+	for name := range strings.FieldsSeq(names) {
+		switch program := spec.Programs[name]; {
+		case program == nil:
+			return fmt.Errorf("the collection has no program %q, which is in %s: name %s", name, option, oneOf(spec))
+		case len(types) > 0 && !slices.Contains(types, program.Type):
+			return fmt.Errorf("program %q is of type %s, and %s is for the types %v: leave it out there", name, program.Type, option, types)
+		}
+	}
+	return nil
+}
+
 // check checks the fields of a hook, without its code.
 func check(spec *ebpf.CollectionSpec, h *Hook) error {
 	program := spec.Programs[h.Entrypoint]

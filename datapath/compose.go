@@ -32,6 +32,27 @@ const (
 	regTerminated = asm.R9
 )
 
+// Offsets on the stack of a generated main function. Saved registers and the stack of pasted code are below them.
+const (
+	stackKey   = -4  // the key of a lookup, before the first part and after the last
+	stackMask  = -8  // the mask of the interface, while parts run
+	stackDepth = -16 // the number of stored verdicts at the start of the run
+)
+
+// kept returns the bytes at the top of main's stack that must survive all parts.
+func (e *entrypoint) kept() int16 {
+	switch {
+	case e.role == storesVerdict:
+		return -stackDepth
+	case e.mask != nil:
+		return -stackMask
+	}
+	return 0
+}
+
+// findsElements reports whether main looks up counters or stored verdicts.
+func (e *entrypoint) findsElements() bool { return e.counters || e.role != runsAll }
+
 // maxPastedTotal limits the distance of conditional jumps over pasted code, which must not exceed 32767 instructions.
 const maxPastedTotal = 16384
 
@@ -95,8 +116,10 @@ const vagueStack = "it computes addresses on its stack, of which the verifier kn
 func (e *entrypoint) proposeOriginal(o Options) {
 	original := &e.original
 	original.fixed, original.large, original.follows = false, false, false
-	onlyPre := e.hooks[len(e.hooks)-1].Kind == Pre
+	onlyPre := e.role == runsAll && len(e.hooks) > 0 && e.count(Pre) == len(e.hooks)
 	switch {
+	case e.role == takesVerdict:
+		original.composition, original.fixed = Pasted, true
 	case o.CallOriginal:
 		original.composition, original.fixed, original.why = Called, true, "as asked"
 	case onlyPre && !original.fragment.unwritten:
@@ -146,7 +169,13 @@ func (e *entrypoint) limitFunctions() error {
 func (e *entrypoint) limitMaps() error {
 	own := 0
 	if e.counters {
-		own = 1
+		own++
+	}
+	if e.role != runsAll {
+		own++
+	}
+	if e.mask != nil {
+		own += 2
 	}
 	seen := map[any]bool{}
 	return e.limit("maps", maxMaps, own, "have hooks share maps (one *CollectionSpec for several), or have fewer hooks", func(p *part) int {

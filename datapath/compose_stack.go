@@ -41,12 +41,12 @@ func (e *entrypoint) largestPasted(only func(p *part) bool) *part {
 	return largest
 }
 
-// layOut computes main's stack: first the registers that are saved around pasted code, then the stack of that code.
+// layOut computes main's stack: its own values, the registers that are saved around pasted code, and then the stack of that code.
 func (e *entrypoint) layOut() {
-	e.shift = 0
+	e.shift = e.kept()
 	for _, p := range e.parts() {
 		if live := len(e.live(p.kind)); p.inMain() && !p.fragment.leaves(live) {
-			e.shift = max(e.shift, int16(8*live))
+			e.shift = max(e.shift, e.kept()+int16(8*live))
 		}
 	}
 	e.frame = e.mainFrame(measure{})
@@ -54,9 +54,9 @@ func (e *entrypoint) layOut() {
 
 // mainFrame returns the size of main's stack, with the stack of pasted code.
 func (e *entrypoint) mainFrame(m measure) int {
-	frame := 0
-	if e.counters {
-		frame = 8 // the key
+	frame := int(e.kept())
+	if e.findsElements() {
+		frame = max(frame, 8) // the key
 	}
 	for _, p := range e.parts() {
 		switch {

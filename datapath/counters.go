@@ -46,18 +46,14 @@ func (p *Plan) countersSpec() *ebpf.MapSpec {
 	}
 }
 
-// findCounters looks up the counters of the entrypoint. The lookup cannot fail, but the verifier requires a branch
-// for a failure.
+// countersTitle is the source line of the lookup, from which [LoadedCounters] reads the layout.
+const countersTitle = CountersMap + "[%d] of %q: %d pre, %d post"
+
+// findCounters looks up the counters of the entrypoint.
 func (m *mainCode) findCounters() {
-	m.emit(
-		asm.StoreImm(asm.RFP, -4, int64(m.index), asm.Word),
-		asm.Mov.Reg(asm.R2, asm.RFP),
-		asm.Add.Imm(asm.R2, -4),
-		asm.LoadMapPtr(asm.R1, 0).WithReference(CountersMap),
-		asm.FnMapLookupElem.Call(),
-		asm.JEq.Imm(asm.R0, 0, labelBroken),
-		asm.Mov.Reg(regCounters, asm.R0),
-	)
+	m.line = fmt.Sprintf(countersTitle, m.index, m.name, m.count(Pre), m.count(Post))
+	m.findElement(CountersMap, m.index)
+	m.emit(asm.Mov.Reg(regCounters, asm.R0))
 }
 
 // countVerdict counts the verdict in r0, which does not change.

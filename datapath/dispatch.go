@@ -59,7 +59,7 @@ type mainCode struct {
 const (
 	labelTerminated = "dp_terminated" // a pre hook ended the run with the verdict in r0
 	labelOverridden = "dp_overridden" // a post hook replaced the verdict; the new one is in r0
-	labelBroken     = "dp_broken"     // the counters were not found, which cannot happen
+	labelBroken     = "dp_broken"     // the counters or the stored verdict were not found
 )
 
 func labelStep(i int) string { return fmt.Sprintf("dp_step_%d", i) }
@@ -73,6 +73,9 @@ func (m *mainCode) write() {
 	}
 	if !m.original.follows {
 		m.at(labelStep(len(m.steps)))
+		if m.role == storesVerdict {
+			m.storeVerdict()
+		}
 		m.emit(asm.Mov.Reg32(asm.R0, regVerdict))
 		m.clampVerdict(asm.R0)
 		m.emit(asm.Return())
@@ -82,9 +85,26 @@ func (m *mainCode) write() {
 	}
 }
 
-// broken emits the end of a run whose counters were not found.
+// lookUp sets r0 to the value for the key on the stack, or to zero.
+func (m *mainCode) lookUp(name string) {
+	m.emit(
+		asm.Mov.Reg(asm.R2, asm.RFP),
+		asm.Add.Imm(asm.R2, stackKey),
+		asm.LoadMapPtr(asm.R1, 0).WithReference(name),
+		asm.FnMapLookupElem.Call(),
+	)
+}
+
+// findElement sets r0 to an element of an array. The lookup cannot fail, but the verifier requires a branch for a failure.
+func (m *mainCode) findElement(array string, index int) {
+	m.emit(asm.StoreImm(asm.RFP, stackKey, int64(index), asm.Word))
+	m.lookUp(array)
+	m.emit(asm.JEq.Imm(asm.R0, 0, labelBroken))
+}
+
+// broken emits the end of a run after a failed lookup.
 func (m *mainCode) broken() {
-	if m.counters {
+	if m.findsElements() {
 		m.at(labelBroken)
 		m.emit(asm.Mov.Imm(asm.R0, m.typ.deny), asm.Return())
 	}
@@ -149,6 +169,15 @@ func (m *mainCode) begin() {
 	if m.counters {
 		m.findCounters()
 	}
+	switch m.role {
+	case storesVerdict:
+		m.noteDepth()
+	case takesVerdict:
+		m.takeVerdict()
+	}
+	if m.mask != nil { // last, because the mask overlaps the key
+		m.loadMask()
+	}
 }
 
 func (m *mainCode) step(i int, p *part) {
@@ -158,6 +187,9 @@ func (m *mainCode) step(i int, p *part) {
 		return
 	}
 	h := p.hook
+	if m.mask != nil {
+		m.skipMasked(h, labelStep(i+1))
+	}
 	if h.Kind == Post && !h.AfterTermination && m.skips {
 		m.emit(asm.JNE.Imm(regTerminated, 0, labelStep(i+1)))
 	}
@@ -191,11 +223,11 @@ func (m *mainCode) run(p *part) {
 		m.add(p.fragment.pasted(m.shift, live...))
 	default:
 		for i, r := range live {
-			m.emit(asm.StoreMem(asm.RFP, int16(-8*(i+1)), r, asm.DWord))
+			m.emit(asm.StoreMem(asm.RFP, -m.kept()-int16(8*(i+1)), r, asm.DWord))
 		}
 		m.add(p.fragment.pasted(m.shift))
 		for i, r := range live {
-			m.emit(asm.LoadMem(r, asm.RFP, int16(-8*(i+1)), asm.DWord))
+			m.emit(asm.LoadMem(r, asm.RFP, -m.kept()-int16(8*(i+1)), asm.DWord))
 		}
 	}
 }
@@ -221,6 +253,9 @@ func (m *mainCode) decide(i int, h *plannedHook, leave string) {
 // runOriginal runs the original between the hooks. If no post hook or observer follows, the original is the rest of main,
 // after the code for runs that a pre hook ended.
 func (m *mainCode) runOriginal(i int) {
+	if m.role == takesVerdict {
+		return
+	}
 	o := &m.original
 	if o.follows {
 		m.at(labelTerminated)

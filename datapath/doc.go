@@ -38,6 +38,11 @@
 // [Plan.Slots] lists the slots. To fill one, load an Extension whose AttachTarget is the loaded entrypoint and whose
 // AttachTo is the slot's function (link.AttachFreplace). A plan does not change: when hooks change, make a new one.
 //
+// # Programs of other tools, and many interfaces
+//
+// An [ExitHandler] lets the TC programs of other tools run after an entrypoint, and read and change its verdict. With
+// [Masks], one loaded program serves many interfaces and runs different hooks on each.
+//
 // # Limits
 //
 // The package turns specs into specs. It does not load, attach or compile programs, open files or query the kernel:

@@ -52,3 +52,30 @@ func ExampleCycleError() {
 	}
 	// Output: [acme/a zeta/a] [acme/a after zeta zeta/a after acme]
 }
+
+// The observer moves to a second program. Programs of other tools can run between the two.
+func ExampleExitHandler() {
+	code := &ebpf.CollectionSpec{Programs: map[string]*ebpf.ProgramSpec{"to_pod": {
+		Name: "to_pod", Type: ebpf.SchedCLS, License: "MIT",
+		Instructions: asm.Instructions{asm.Mov.Imm(asm.R0, 0), asm.Return()},
+	}}}
+	plan, err := datapath.NewPlan(code, []datapath.Hook{
+		{Owner: "acme", Name: "trace", Entrypoint: "to_pod", Kind: datapath.Observer, Collection: code, Program: "to_pod"},
+	}, datapath.Options{ExitHandlers: "to_pod"})
+	if err != nil {
+		fmt.Println(err)
+		return
+	}
+	fmt.Printf("%+v\n%s", plan.ExitHandlers(), plan)
+	// Output:
+	// [{Entrypoint:to_pod Program:dp_exit_to_pod Map:dp_exit_to_pod__verdicts}]
+	// to_pod (TC)
+	//   original  to_pod  pasted  small enough to paste (2 of 4096 instructions)
+	//   stack: 16 bytes
+	//   stores its verdict in dp_exit_to_pod__verdicts and returns TC_ACT_UNSPEC(-1)
+	//
+	// dp_exit_to_pod (TC)
+	//   observer  acme/trace  pasted  small enough to paste (2 of 512 instructions)  runs always; its verdict is ignored
+	//   stack: 8 bytes
+	//   exit handler: begins with the verdict of to_pod
+}

@@ -107,7 +107,8 @@ func (h *Hook) clone() Hook {
 }
 
 // Features are the features of the kernel that will load the programs. The zero value suits every kernel from 6.1
-// on. The package does not probe the kernel; [KernelFeatures] derives features from a version.
+// on. The package does not probe the kernel; [KernelFeatures] derives features from a version, and Probe of package
+// datapath/attach finds those of the running kernel.
 type Features struct {
 	// Freplace: the kernel loads program extensions. Some hardened kernels refuse them, whatever their version;
 	// lockdown alone does not matter. This check loads a small extension:
@@ -170,6 +171,14 @@ type Options struct {
 	// does not replace functions of such programs, so a slot would stay empty and deny.
 	TailCalled string
 
+	// ExitHandlers has the names of TC programs, separated by spaces, that leave their verdict to a second program,
+	// so that the programs of other tools can run in between. See [ExitHandler].
+	ExitHandlers string
+
+	// Shared has the names of TC and XDP programs, separated by spaces, that are attached to many interfaces and run
+	// different hooks on each. See [Masks]. Such a program has at most 64 hooks.
+	Shared string
+
 	// WithoutRefused makes [NewPlan] omit the hooks that it refuses; [Plan.Refused] returns them. If an entrypoint
 	// has too many hooks, the last hooks in the argument of NewPlan are omitted.
 	WithoutRefused bool
@@ -178,3 +187,6 @@ type Options struct {
 	// large are called.
 	CallOriginal bool
 }
+
+// listed reports whether an option with names of programs has the name.
+func listed(names, name string) bool { return slices.Contains(strings.Fields(names), name) }

@@ -89,6 +89,7 @@ type link struct {
 	keeps    bool    // returns its verdict argument
 	proceed  []int32 // nil: by default
 	after    bool    // AfterTermination
+	masked   bool    // the mask of a shared dispatcher excludes it
 	priority int
 	before   []string
 }
@@ -144,6 +145,9 @@ func (c chain) expect() (trace []int32, verdict int32) {
 	}
 	var rules []rule
 	for i, l := range c.links {
+		if l.masked {
+			continue
+		}
 		rules = append(rules, rule{l.kind, l.proceed, l.after, func(given int32) int32 {
 			trace = append(trace, int32(i))
 			if l.kind != datapath.Pre {
@@ -232,6 +236,14 @@ func ways(t *testing.T, f func(t *testing.T, composition datapath.Composition, o
 			})
 		}
 	}
+}
+
+// rounds returns the number of rounds of a random test: few by hand, and otherwise all, times the scale.
+func rounds(t *testing.T, few, all int) int {
+	if !testenv.Everything(t) {
+		return few
+	}
+	return testenv.Scale(t, all)
 }
 
 // Random chains of each type, with and without counters, follow the rules.

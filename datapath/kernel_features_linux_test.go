@@ -248,7 +248,13 @@ func contents(t *testing.T, m *ebpf.Map) map[string]string {
 // shownInC returns the block of a language in the document's section about hooks in C.
 func shownInC(t *testing.T, language string) string {
 	t.Helper()
-	section, _ := testenv.Section(t, matrixDocument, "\n## A hook in C\n", "\n## Order\n")
+	return shownIn(t, "\n## A hook in C\n", "\n## Order\n", language)
+}
+
+// shownIn returns the first block in a language between two headings of the document.
+func shownIn(t *testing.T, begin, end, language string) string {
+	t.Helper()
+	section, _ := testenv.Section(t, matrixDocument, begin, end)
 	_, block, found := strings.Cut(section, "\n```"+language+"\n")
 	require.True(t, found, "the section has a block of %s", language)
 	block, _, found = strings.Cut(block, "```\n")
@@ -256,15 +262,15 @@ func shownInC(t *testing.T, language string) string {
 	return block
 }
 
-// compileDocument compiles the document's hooks with the document's command. The directory with a stand-in for libbpf's header is searched
+// compileLikeDocument compiles a source with the document's command. The directory with a stand-in for libbpf's header is searched
 // last.
-func compileDocument(t *testing.T) (object string) {
+func compileLikeDocument(t *testing.T, source string) (object string) {
 	t.Helper()
 	testenv.Tool(t, "clang")
 	headers, err := filepath.Abs(filepath.Join("testdata", "include"))
 	require.NoError(t, err)
 	dir := t.TempDir()
-	require.NoError(t, os.WriteFile(filepath.Join(dir, "hooks.c"), []byte(shownInC(t, "c")), 0o644))
+	require.NoError(t, os.WriteFile(filepath.Join(dir, "hooks.c"), []byte(source), 0o644))
 	command := exec.CommandContext(t.Context(), "sh", "-c", strings.TrimSpace(shownInC(t, "sh"))+` "$@"`, "sh", "-Werror", "-idirafter", headers)
 	command.Dir = dir
 	out, err := command.CombinedOutput()
@@ -277,7 +283,7 @@ func TestDocumentedHooks(t *testing.T) {
 	testenv.BPF(t)
 	spec := program(ebpf.XDP, 0, 2)
 	spec.Programs = map[string]*ebpf.ProgramSpec{"xdp": spec.Programs["entry"]}
-	plan, err := instrument(spec, compileDocument(t), 100)
+	plan, err := instrument(spec, compileLikeDocument(t, shownInC(t, "c")), 100)
 	require.NoError(t, err)
 	loaded := datapathtest.Load(t, plan.Build())
 	for length, verdict := range map[int]int32{60: 3, 100: 3, 101: 1} {
@@ -296,7 +302,7 @@ func TestDocumentedHooks(t *testing.T) {
 // The kernel refuses a program with a verdict argument if it is loaded alone.
 func TestDocumentedHooksAlone(t *testing.T) {
 	testenv.BPF(t)
-	object := compileDocument(t)
+	object := compileLikeDocument(t, shownInC(t, "c"))
 	for name, refused := range map[string]bool{"drop_long": false, "reflect": true, "account": true} {
 		spec, err := ebpf.LoadCollectionSpec(object)
 		require.NoError(t, err)

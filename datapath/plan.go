@@ -20,9 +20,11 @@ type Plan struct {
 	refused     []*HookError
 }
 
-// entrypoint is a program with its hooks in the order in which they run.
+// entrypoint is a program with its hooks in the order in which they run. An exit handler is a second entrypoint with the
+// same name.
 type entrypoint struct {
-	name     string
+	name     string // as in Hook.Entrypoint
+	key      string // of the program in the built collection
 	index    int
 	program  *ebpf.ProgramSpec
 	typ      programType
@@ -31,6 +33,10 @@ type entrypoint struct {
 	main     *btf.Func // the kernel's name and type of the program
 	counters bool
 	skips    bool // after a pre hook ended the run, main skips some post hooks and runs others, so it has to remember the end
+
+	mask     *maskLayout // nil unless the entrypoint is shared
+	role     role
+	bypassed bool // packets can reach the exit handler without a run of the entrypoint, which is in a PROG_ARRAY
 
 	shift int16 // bytes of main's stack that pasted code does not use
 	frame int   // bytes of main's stack
@@ -84,28 +90,22 @@ func newPlan(spec *ebpf.CollectionSpec, hooks []Hook, o Options) (*Plan, error) 
 	if entry := nilEntry(spec); entry != "" {
 		return nil, fmt.Errorf("plan hooks: %s of the collection is nil: set it, or delete it from the collection", entry)
 	}
-	for name := range strings.FieldsSeq(o.TailCalled) {
-		if spec.Programs[name] == nil {
-			return nil, fmt.Errorf("plan hooks: the collection has no program %q, which is in TailCalled: name %s", name, oneOf(spec))
-		}
+	if err := checkOptions(spec, o); err != nil {
+		return nil, fmt.Errorf("plan hooks: %w", err)
 	}
 	p := &Plan{linked: clone(spec)}
 	byEntry, errs := sortOut(spec, hooks)
 	linker := newLinker(p.linked, spec)
 	linker.assign(hooks)
-	for _, name := range slices.Sorted(maps.Keys(byEntry)) {
-		e := newEntrypoint(p.linked, name, len(p.entrypoints), o)
-		p.entrypoints = append(p.entrypoints, e)
-		ignored, err := e.order(byEntry[name])
-		p.ignored = append(p.ignored, ignored...)
-		if err == nil {
-			err = e.build(linker, o)
+	for _, name := range slices.Sorted(maps.Keys(spec.Programs)) {
+		if len(byEntry[name]) > 0 || listed(o.ExitHandlers, name) || listed(o.Shared, name) {
+			errs = append(errs, p.addEntrypoint(linker, name, byEntry[name], o))
 		}
-		errs = append(errs, err)
 	}
+	errs = append(errs, p.checkCallers(spec))
 	p.leaveOut(spec)
 	if o.Counters && len(p.entrypoints) > 0 {
-		errs = append(errs, p.addCounters())
+		errs = append(errs, p.addMap(CountersMap, p.countersSpec(), "Counters"))
 	}
 	if err := errors.Join(errs...); err != nil {
 		return nil, fmt.Errorf("plan hooks: %w", err)
@@ -135,10 +135,37 @@ func sortOut(spec *ebpf.CollectionSpec, hooks []Hook) (map[string][]Hook, []erro
 	return byEntry, errs
 }
 
-func newEntrypoint(spec *ebpf.CollectionSpec, name string, index int, o Options) *entrypoint {
-	e := &entrypoint{name: name, index: index, program: spec.Programs[name], counters: o.Counters}
+// addEntrypoint builds a program with its hooks, and its exit handler if it has one.
+func (p *Plan) addEntrypoint(l *linker, name string, hooks []Hook, o Options) error {
+	e := &entrypoint{name: name, key: name, index: len(p.entrypoints), program: p.linked.Programs[name], counters: o.Counters}
 	e.typ, _ = typeOf(e.program)
-	return e
+	p.entrypoints = append(p.entrypoints, e)
+	ignored, err := e.order(hooks)
+	p.ignored = append(p.ignored, ignored...)
+	if err == nil && listed(o.Shared, name) {
+		err = p.addMasks(e)
+	}
+	if err == nil && listed(o.ExitHandlers, name) {
+		err = p.addExitHandler(e, o)
+	}
+	if err != nil {
+		return err
+	}
+	var errs []error
+	for _, added := range p.entrypoints[e.index:] {
+		errs = append(errs, added.build(l, o))
+	}
+	return errors.Join(errs...)
+}
+
+// count returns the number of hooks of a kind.
+func (e *entrypoint) count(kind Kind) (n int) {
+	for _, h := range e.hooks {
+		if h.Kind == kind {
+			n++
+		}
+	}
+	return n
 }
 
 // order sets the hooks of the entrypoint in the order in which they run.
@@ -190,7 +217,7 @@ func (e *entrypoint) build(l *linker, o Options) error {
 	if err != nil {
 		return e.error(err)
 	}
-	l.out.Programs[e.name] = program
+	l.out.Programs[e.key] = program
 	return nil
 }
 
@@ -240,15 +267,15 @@ func (e *entrypoint) setProceed(h *plannedHook, verdicts ...int32) {
 	}
 }
 
-// addCounters adds the map of counters.
-func (p *Plan) addCounters() error {
-	if p.linked.Maps[CountersMap] != nil {
-		return fmt.Errorf("add counters: the collection has a map %q: rename it, or leave Options.Counters out", CountersMap)
+// addMap adds a map that an option needs.
+func (p *Plan) addMap(key string, m *ebpf.MapSpec, option string) error {
+	if p.linked.Maps[key] != nil {
+		return fmt.Errorf("the collection has a map %q: rename it, or leave Options.%s out", key, option)
 	}
 	if p.linked.Maps == nil {
 		p.linked.Maps = map[string]*ebpf.MapSpec{}
 	}
-	p.linked.Maps[CountersMap] = p.countersSpec()
+	p.linked.Maps[key] = m
 	return nil
 }
 
@@ -294,8 +321,8 @@ func onlyHook(program *ebpf.ProgramSpec) bool {
 }
 
 // Build returns the instrumented collection. Each call returns a new copy, which the caller may change and load.
-// Programs without hooks are unchanged. Programs of the original collection that are hooks and cannot be loaded alone
-// are omitted: Extensions without a target, and functions that take a verdict.
+// Programs without hooks, masks or an exit handler are unchanged. Programs of the original collection that are hooks and
+// cannot be loaded alone are omitted: Extensions without a target, and functions that take a verdict.
 func (p *Plan) Build() *ebpf.CollectionSpec { return clone(p.linked) }
 
 // clone copies a collection with the initial contents of its maps, which copies by the library share.

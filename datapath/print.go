@@ -22,7 +22,7 @@ func (p *Plan) String() string {
 		if i > 0 {
 			b.WriteByte('\n')
 		}
-		fmt.Fprintf(&b, "%s (%s)\n", printable(e.name), e.typ.name)
+		fmt.Fprintf(&b, "%s (%s)\n", printable(e.key), e.typ.name)
 		e.printSteps(&b)
 		e.printRules(&b)
 	}
@@ -40,6 +40,9 @@ func (e *entrypoint) printSteps(to io.Writer) {
 	w := tabwriter.NewWriter(&b, 0, 0, 2, ' ', 0)
 	for _, p := range e.parts() {
 		h := p.hook
+		if h == nil && e.role == takesVerdict {
+			continue
+		}
 		if h == nil {
 			fmt.Fprintf(w, "  original\t%s\t%s\t%s\t\n", e.main.Name, how(p), p.why)
 			continue
@@ -104,10 +107,19 @@ func (e *entrypoint) printRules(w io.Writer) {
 	}
 	if e.frame > 0 {
 		fmt.Fprintf(w, "  stack: %d bytes", e.frame)
-		if e.shift > 0 {
-			fmt.Fprintf(w, ", %d of them to save registers around pasted code", e.shift)
+		if saved := e.shift - e.kept(); saved > 0 {
+			fmt.Fprintf(w, ", %d of them to save registers around pasted code", saved)
 		}
 		fmt.Fprintln(w)
+	}
+	switch e.role {
+	case storesVerdict:
+		fmt.Fprintf(w, "  stores its verdict in %s and returns %s\n", e.exitMap(), e.typ.verdict(e.typ.proceed))
+	case takesVerdict:
+		fmt.Fprintf(w, "  exit handler: begins with the verdict of %s\n", printable(e.name))
+	}
+	if e.mask != nil {
+		fmt.Fprintf(w, "  shared: each interface runs the hooks of its mask\n")
 	}
 	if e.counters {
 		fmt.Fprintf(w, "  counted in %s\n", CountersMap)

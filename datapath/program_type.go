@@ -12,6 +12,7 @@ import (
 type programType struct {
 	name    string // as in documents
 	context string // the kernel's name of the struct that the context points to
+	ifindex int16  // offset of the interface's index in the context of XDP and TC
 
 	proceed int32 // the default of Hook.Proceed
 	deny    int32 // return value of an empty slot that fails closed; equal to proceed if the type cannot deny
@@ -84,14 +85,14 @@ func typeOf(p *ebpf.ProgramSpec) (programType, bool) {
 
 func xdpType() programType {
 	return programType{
-		name: "XDP", context: "xdp_md", proceed: -1, deny: 1, changer: asm.FnXdpAdjustHead,
+		name: "XDP", context: "xdp_md", ifindex: 12, proceed: -1, deny: 1, changer: asm.FnXdpAdjustHead,
 		names: map[int32]string{-1: "PROCEED", 0: "XDP_ABORTED", 1: "XDP_DROP", 2: "XDP_PASS", 3: "XDP_TX", 4: "XDP_REDIRECT"},
 	}
 }
 
 func tcType(p *ebpf.ProgramSpec) programType {
 	t := programType{
-		name: "TC", context: "__sk_buff", proceed: -1, deny: 2, changer: asm.FnSkbPullData,
+		name: "TC", context: "__sk_buff", ifindex: 40, proceed: -1, deny: 2, changer: asm.FnSkbPullData,
 		names: map[int32]string{
 			-1: "TC_ACT_UNSPEC", 0: "TC_ACT_OK", 1: "TC_ACT_RECLASSIFY", 2: "TC_ACT_SHOT", 3: "TC_ACT_PIPE",
 			4: "TC_ACT_STOLEN", 5: "TC_ACT_QUEUED", 6: "TC_ACT_REPEAT", 7: "TC_ACT_REDIRECT", 8: "TC_ACT_TRAP",

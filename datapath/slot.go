@@ -4,7 +4,6 @@ import (
 	"fmt"
 	"maps"
 	"slices"
-	"strings"
 
 	"github.com/cilium/ebpf"
 	"github.com/cilium/ebpf/asm"
@@ -14,7 +13,7 @@ import (
 // SlotInfo describes a slot: a function of an instrumented program that a program extension can replace.
 type SlotInfo struct {
 	Hook       Hook
-	Entrypoint string // key of the program in the collection
+	Entrypoint string // key of the program in the collection: the entrypoint of the hook, or its exit handler
 	Function   string // name of the function to replace
 	Type       ebpf.ProgramType
 	AttachType ebpf.AttachType
@@ -32,7 +31,7 @@ func (p *Plan) Slots() []SlotInfo {
 				continue
 			}
 			slots = append(slots, SlotInfo{
-				Hook: h.clone(), Entrypoint: e.name, Function: h.symbol, Type: e.program.Type, AttachType: e.program.AttachType,
+				Hook: h.clone(), Entrypoint: e.key, Function: h.symbol, Type: e.program.Type, AttachType: e.program.AttachType,
 				Proto: e.proto(h.Kind), Verdict: h.empty, Frags: handlesFrags(e.program),
 			})
 		}
@@ -45,10 +44,10 @@ func (e *entrypoint) checkSlot(spec *ebpf.CollectionSpec, h *plannedHook, o Opti
 	if !o.Features.Freplace {
 		return &refusal{"is a slot, and the kernel has no program extensions", "set Features.Freplace if it has, or " + h.toLink()}
 	}
-	if array := arrayWith(spec, e.name); array != "" {
+	if array := arrayWith(spec, e.key); array != "" {
 		return &refusal{fmt.Sprintf("is a slot of a program that the map %q holds for tail calls, and the kernel replaces no functions of such programs", array), h.toLink()}
 	}
-	if slices.Contains(strings.Fields(o.TailCalled), e.name) {
+	if listed(o.TailCalled, e.key) {
 		return &refusal{"is a slot of a program in TailCalled, and the kernel replaces no functions of programs in a PROG_ARRAY", h.toLink()}
 	}
 	for _, verdict := range h.Proceed {
