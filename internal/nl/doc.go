@@ -7,7 +7,11 @@
 // round does not write. Errors are [*Error]: they name the operation and the object and
 // match [ErrNotFound], [ErrExists], [ErrPartial] and the kernel's errno.
 //
-// The package uses the types of github.com/vishvananda/netlink and works around its
+// A [Bulk] handles routes, neighbours and forwarding entries by the ten thousand: it
+// writes in batches, decodes dumps in the receive buffer, and hides the events of its
+// own writes.
+//
+// A Conn uses the types of github.com/vishvananda/netlink and works around its
 // pitfalls: interrupted dumps are retried and then return data together with
 // ErrPartial; the kernel filters dumps of neighbours and forwarding entries; deleting
 // an absent object succeeds. Desired state belongs to package reconcile.

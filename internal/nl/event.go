@@ -55,8 +55,10 @@ type Event struct {
 	// "default" (-2).
 	Link int
 
-	// Dst is the destination of a route, and not valid for a default route or another kind.
-	Dst netip.Prefix
+	// These fields describe a route.
+	Dst        netip.Prefix
+	Protocol   int
+	OtherTable bool // not in the main table
 
 	// Table is the name of an nftables table, of any family.
 	Table string

@@ -6,7 +6,6 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
-	"net/netip"
 	"os"
 	"slices"
 	"sync"
@@ -37,6 +36,7 @@ type Subscription struct {
 	file   *os.File
 	closed atomic.Bool
 	buf    []byte
+	echoes *echoes // nil: none are dropped
 }
 
 // Subscribe starts to queue events of these kinds in the namespace, or in the calling thread's namespace
@@ -127,7 +127,9 @@ func (k EventKind) groups() ([]int, error) {
 
 // Close ends the subscription; a waiting Receive returns an error that matches [os.ErrClosed].
 func (s *Subscription) Close() error {
-	s.closed.Store(true)
+	if !s.closed.Swap(true) {
+		s.echoes.reset(-1)
+	}
 	return s.file.Close()
 }
 
@@ -181,7 +183,7 @@ func (s *Subscription) read() ([]Event, error) {
 	var events []Event
 	var recvErr error
 	err = conn.Read(func(fd uintptr) bool {
-		for range batch {
+		for i := 0; i < batch || len(events) == 0; i++ { // the poller does not report datagrams that are already queued
 			var got []Event
 			got, recvErr = s.datagram(int(fd))
 			if recvErr != nil {
@@ -202,6 +204,7 @@ func (s *Subscription) datagram(fd int) ([]Event, error) {
 	n, _, flags, from, err := unix.Recvmsg(fd, s.buf, nil, 0)
 	switch {
 	case errors.Is(err, unix.ENOBUFS):
+		s.echoes.reset(0)
 		return []Event{{Kind: Overflow}}, nil
 	case errors.Is(err, unix.EINTR):
 		return nil, nil
@@ -220,7 +223,7 @@ func (s *Subscription) datagram(fd int) ([]Event, error) {
 	}
 	var events []Event
 	for _, m := range messages {
-		if event, ok := parseEvent(m); ok {
+		if event, ok := parseEvent(m); ok && !s.echoes.own(m) {
 			events = append(events, event)
 		}
 	}
@@ -237,8 +240,11 @@ func parseEvent(m syscall.NetlinkMessage) (Event, bool) {
 	case unix.RTM_NEWNEIGH, unix.RTM_DELNEIGH: // struct ndmsg
 		return Event{Kind: NeighEvent, Link: int32At(m.Data, 4), Gone: m.Header.Type == unix.RTM_DELNEIGH}, true
 	case unix.RTM_NEWROUTE, unix.RTM_DELROUTE:
-		link := attrInt32(m.Data, unix.SizeofRtMsg, unix.RTA_OIF)
-		return Event{Kind: RouteEvent, Link: link, Dst: routeDst(m.Data), Gone: m.Header.Type == unix.RTM_DELROUTE}, true
+		var r Route
+		r.decode(m.Data)
+		return Event{
+			Kind: RouteEvent, Link: r.Link, Dst: r.Dst, Protocol: r.Protocol, OtherTable: r.Table != unix.RT_TABLE_MAIN, Gone: m.Header.Type == unix.RTM_DELROUTE,
+		}, true
 	case unix.RTM_NEWRULE, unix.RTM_DELRULE:
 		return Event{Kind: RuleEvent, Gone: m.Header.Type == unix.RTM_DELRULE}, true
 	case unix.RTM_NEWNETCONF, unix.RTM_DELNETCONF: // struct netconfmsg: one byte, padded
@@ -262,15 +268,6 @@ func int32At(data []byte, at int) int {
 	return int(int32(binary.NativeEndian.Uint32(data[at:])))
 }
 
-// routeDst returns the destination of a route from its message.
-func routeDst(data []byte) netip.Prefix {
-	addr, ok := netip.AddrFromSlice(attr(data, unix.SizeofRtMsg, unix.RTA_DST))
-	if !ok {
-		return netip.Prefix{}
-	}
-	return netip.PrefixFrom(addr, int(data[1])) // rtm_dst_len
-}
-
 // attrInt32 returns a 32-bit attribute after a header, or 0.
 func attrInt32(data []byte, header int, kind uint16) int {
 	return int32At(attr(data, header, kind), 0)
@@ -278,15 +275,10 @@ func attrInt32(data []byte, header int, kind uint16) int {
 
 // attr returns an attribute after a header, or nil.
 func attr(data []byte, header int, kind uint16) []byte {
-	for at := header; at+unix.SizeofRtAttr <= len(data); {
-		length := int(binary.NativeEndian.Uint16(data[at:]))
-		if length < unix.SizeofRtAttr || at+length > len(data) {
-			return nil
+	for k, value := range attributes(data[min(header, len(data)):]) {
+		if k == kind {
+			return value
 		}
-		if binary.NativeEndian.Uint16(data[at+2:]) == kind {
-			return data[at+unix.SizeofRtAttr : at+length]
-		}
-		at += (length + unix.RTA_ALIGNTO - 1) &^ (unix.RTA_ALIGNTO - 1)
 	}
 	return nil
 }

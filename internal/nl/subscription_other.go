@@ -19,3 +19,8 @@ func (s *Subscription) Receive(context.Context) ([]Event, error) { return nil, e
 
 // Close does nothing.
 func (s *Subscription) Close() error { return nil }
+
+// SubscribeOthers is not supported on this platform.
+func SubscribeOthers(*netns.NS, uint32, ...EventKind) (*Subscription, error) {
+	return nil, errUnsupported
+}
