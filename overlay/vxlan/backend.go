@@ -1,32 +1,40 @@
 package vxlan
 
 import (
+	"context"
+	"errors"
 	"fmt"
 	"net/netip"
 	"slices"
 	"sync"
 
 	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/internal/tunnels"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
 // Backend is a VXLAN network on one node. Its methods are safe for concurrent use.
 type Backend struct {
-	config Config
-	kernel *kernel
+	config  Config
+	kernel  *kernel
+	pods    *pods
+	tunnels *tunnels.Set
 
 	devices   *reconcile.Table[string, device]
+	listeners *reconcile.Table[string, device]
 	addresses *reconcile.Table[netip.Prefix, address]
 	sysctls   *reconcile.Table[string, string]
 	neighbors *reconcile.Table[netip.Addr, neighbor]
 	fdb       *reconcile.Table[fdbKey, fdbEntry]
 	routes    *reconcile.Table[routeKey, route]
 
-	mu   sync.Mutex
-	self *overlay.Peer
+	mu    sync.Mutex
+	self  *overlay.Peer
+	want  desired
+	whole bool // want has all peers of the last call
 }
 
-var _ overlay.Backend = (*Backend)(nil)
+var _ overlay.IncrementalBackend = (*Backend)(nil)
 
 // New checks the configuration and returns a backend. It does no I/O: the first request
 // to the kernel is sent when the engine runs. The tables belong to one engine.
@@ -35,12 +43,16 @@ func New(c Config) (*Backend, error) {
 		return nil, fmt.Errorf("configure vxlan: %w", err)
 	}
 	c = c.withDefaults()
-	b := &Backend{config: c, kernel: newKernel(c)}
+	b := &Backend{config: c, pods: &pods{}, tunnels: tunnels.NewSet(c.tunnel(), c.Linger)}
+	b.kernel = newKernel(c, b.pods, b.tunnels)
 	b.devices = reconcile.NewTable("vxlan device", deviceStore(b.kernel), reconcile.TableOptions[string, device]{
 		Equal: equal[device], Format: format[string, device],
 	})
 	b.sysctls = reconcile.NewTable("vxlan sysctls", sysctlStore(b.kernel), reconcile.TableOptions[string, string]{
 		Equal: equal[string],
+	})
+	b.listeners = reconcile.NewTable("vxlan listener", listenerStore(b.kernel), reconcile.TableOptions[string, device]{
+		After: []reconcile.Target{b.devices}, Equal: equal[device], Format: format[string, device],
 	})
 	device := []reconcile.Target{b.devices}
 	b.addresses = reconcile.NewTable("vxlan addresses", addressStore(b.kernel), reconcile.TableOptions[netip.Prefix, address]{
@@ -48,10 +60,10 @@ func New(c Config) (*Backend, error) {
 	})
 	// A peer is built from its far end: a neighbour must not refer to a MAC address
 	// without a forwarding entry, nor a route to a missing neighbour.
-	b.fdb = reconcile.NewTable("vxlan forwarding entries", fdbStore(b.kernel), reconcile.TableOptions[fdbKey, fdbEntry]{
+	b.fdb = fdbStore(b.kernel).table("vxlan forwarding entries", reconcile.TableOptions[fdbKey, fdbEntry]{
 		Phase: 2, After: device, Equal: equal[fdbEntry], Format: format[fdbKey, fdbEntry],
 	})
-	b.neighbors = reconcile.NewTable("vxlan neighbours", neighborStore(b.kernel), reconcile.TableOptions[netip.Addr, neighbor]{
+	b.neighbors = neighborStore(b.kernel).table("vxlan neighbours", reconcile.TableOptions[netip.Addr, neighbor]{
 		Phase: 3, After: device, Equal: equal[neighbor], Format: format[netip.Addr, neighbor],
 	})
 	// Routes come after the addresses, but do not wait for all of them: an address that
@@ -59,8 +71,8 @@ func New(c Config) (*Backend, error) {
 	//
 	// The routes of most nodes must not be deleted at once, even in a small network. The
 	// other state of a node is deleted after its routes.
-	b.routes = reconcile.NewTable("vxlan routes", routeStore(b.kernel), reconcile.TableOptions[routeKey, route]{
-		Phase: 4, After: device, Equal: equal[route], Format: format[routeKey, route], DeleteFloor: -1,
+	b.routes = routeStore(b.kernel).table("vxlan routes", reconcile.TableOptions[routeKey, route]{
+		Phase: 4, After: device, Equal: route.equal, Format: format[routeKey, route], DeleteFloor: -1,
 	})
 	return b, nil
 }
@@ -72,12 +84,13 @@ func format[K comparable, V fmt.Stringer](k K, v V) string { return fmt.Sprintf(
 // Name returns "vxlan".
 func (b *Backend) Name() string { return "vxlan" }
 
-// Overhead returns 50 bytes: outer IPv4, UDP, VXLAN and inner Ethernet header.
-func (b *Backend) Overhead() int { return overhead }
+// Overhead returns the bytes of the outer IP, UDP, VXLAN and inner Ethernet header: 70 if
+// the own node has an IPv6 underlay address, else 50.
+func (b *Backend) Overhead() int { return overheadOver(b.pods.own().Underlay) }
 
 // Targets returns all targets of the backend.
 func (b *Backend) Targets() []reconcile.Target {
-	return []reconcile.Target{b.devices, b.sysctls, b.addresses, b.fdb, b.neighbors, b.routes}
+	return []reconcile.Target{b.devices, b.sysctls, b.listeners, b.addresses, b.fdb, b.neighbors, b.routes}
 }
 
 // Essential returns the targets that must converge before a pod is attached: the device.
@@ -91,6 +104,7 @@ func (b *Backend) Essential() []reconcile.Target { return []reconcile.Target{b.d
 func (b *Backend) SetTopology(t overlay.Topology) error {
 	b.mu.Lock()
 	defer b.mu.Unlock()
+	b.whole = false
 	if t.Self != nil {
 		if err := checkSelf(*t.Self); err != nil {
 			return fmt.Errorf("set topology: own node %q: %w", t.Self.Name, err)
@@ -103,8 +117,12 @@ func (b *Backend) SetTopology(t overlay.Topology) error {
 		return nil
 	}
 	want, err := desire(b.config, *b.self, t.Peers)
-	b.kernel.want(want, *b.self, t.Peers)
+	b.want, b.whole = want, err == nil
+	b.tunnels.Replace(*b.self, t.Peers)
+	b.pods.replace(*b.self, t.Peers)
+	b.kernel.want(want)
 	b.devices.Replace(want.devices)
+	b.listeners.Replace(want.listeners)
 	b.sysctls.Replace(want.sysctls)
 	b.addresses.Replace(want.addresses)
 	b.neighbors.Replace(want.neighbors)
@@ -116,23 +134,110 @@ func (b *Backend) SetTopology(t overlay.Topology) error {
 	return nil
 }
 
-func checkSelf(self overlay.Peer) error {
-	if !self.Underlay.Is4() {
-		return &FieldError{Key: "underlay", Value: self.Underlay, Reason: "not IPv4, which this backend needs", Fix: "give the node an IPv4 address"}
+// AcceptsChanges implements [overlay.IncrementalBackend].
+func (b *Backend) AcceptsChanges(of overlay.Backend) bool { return of == overlay.Backend(b) }
+
+// ChangePeers implements [overlay.IncrementalBackend]. It passes only the keys of these peers to the engine.
+func (b *Backend) ChangePeers(c overlay.Change) error {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if !b.whole {
+		return errors.New("change peers: the last topology is missing or was not accepted whole; call SetTopology")
 	}
-	if self.MAC == (overlay.MAC{}) || self.MAC[0]&1 != 0 {
-		return &FieldError{Key: "mac", Value: self.MAC, Reason: "not a unicast address", Fix: "derive it by overlay.TunnelMAC"}
+	for _, p := range c.Removed {
+		b.want.remove(p)
+	}
+	err := b.want.add(b.config, *b.self, c.Added)
+	b.tunnels.Change(c)
+	b.pods.change(c)
+	for _, p := range slices.Concat(c.Added, c.Removed) {
+		update(b.fdb, b.want.fdb, fdbKey{MAC: p.MAC})
+		for _, cidr := range p.PodCIDRs {
+			update(b.neighbors, b.want.neighbors, cidr.Addr())
+			update(b.routes, b.want.routes, keyFor(cidr))
+		}
+	}
+	if err != nil {
+		b.whole = false
+		return fmt.Errorf("change peers: %w", err)
 	}
 	return nil
 }
 
-// MTU returns the MTU of the device, which is the maximum MTU of pods, in bytes: the
-// configured MTU, or the MTU of the underlay less [Backend.Overhead]. It returns 0 while
-// the MTU is undetermined: before the first topology, while no link has the node's
-// address, or when the configured MTU is too large. It may send a request to the kernel.
-func (b *Backend) MTU() int { return b.kernel.mtu() }
+// update copies one key of the desired state to its table.
+func update[K comparable, V any](table *reconcile.Table[K, V], want map[K]V, key K) {
+	if v, ok := want[key]; ok {
+		table.Set(key, v)
+	} else {
+		table.Unset(key)
+	}
+}
+
+func checkSelf(self overlay.Peer) error {
+	if !plain(self.Underlay) {
+		return &FieldError{Key: "underlay", Value: self.Underlay, Reason: "not a plain IPv4 or IPv6 address", Fix: "give the node an address without a zone or a mapping"}
+	}
+	if !unicast(self.MAC) {
+		return &FieldError{Key: "mac", Value: self.MAC, Reason: "not a unicast address", Fix: "derive it by overlay.TunnelMAC"}
+	}
+	return checkTunnel(self.Tunnel)
+}
+
+// MTU returns the maximum MTU of pods, in bytes: the configured MTU, or the MTU of the
+// underlay less [Backend.Overhead]; see also [Config].MinimumMTU. It returns 0 while the
+// MTU is undetermined: before the first topology, while no link has the node's address,
+// or when the configured MTU is too large. It may send a request to the kernel.
+func (b *Backend) MTU() int {
+	mtu := b.kernel.mtu()
+	if !b.config.MinimumMTU {
+		return mtu
+	}
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	for advertised := range b.want.mtus {
+		mtu = min(mtu, max(advertised, minMTU)) // one peer must not disable IPv6 in all pods
+	}
+	return mtu
+}
+
+// Tunnel returns the parameters that the node may advertise when [Backend.Essential] has
+// converged. Its MTU is the MTU of the device, or 0 while that is undetermined. It does
+// not depend on peers, so the minimum of a network can rise again.
+func (b *Backend) Tunnel() overlay.Parameters {
+	return overlay.Parameters{Port: b.config.Port, VNI: b.config.VNI, MTU: b.kernel.mtu()}
+}
 
 // Close closes the connection to the kernel. The state in the kernel stays. A later call
 // that needs the kernel fails with an error that matches [io/fs.ErrClosed];
 // [Backend.MTU] returns 0.
 func (b *Backend) Close() error { return b.kernel.close() }
+
+// batched is a [reconcile.Store] that writes many keys at once.
+type batched[K comparable, V any] struct {
+	observe func(context.Context) (map[K]V, error)
+	write   func(context.Context, []reconcile.Write[K, V]) error
+}
+
+func (s batched[K, V]) table(name string, o reconcile.TableOptions[K, V]) *reconcile.Table[K, V] {
+	o.Batch = s.write
+	return reconcile.NewTable(name, s, o)
+}
+
+func (s batched[K, V]) Observe(ctx context.Context) (map[K]V, error) { return s.observe(ctx) }
+
+func (s batched[K, V]) Apply(ctx context.Context, key K, want V, have *V) error {
+	return s.all(ctx, reconcile.Write[K, V]{Op: reconcile.Modify, Key: key, Desired: want, Observed: have})
+}
+
+func (s batched[K, V]) Delete(ctx context.Context, key K, have V) error {
+	return s.all(ctx, reconcile.Write[K, V]{Op: reconcile.Remove, Key: key, Observed: &have})
+}
+
+// all writes a batch and joins its errors.
+func (s batched[K, V]) all(ctx context.Context, writes ...reconcile.Write[K, V]) error {
+	errs := []error{s.write(ctx, writes)}
+	for _, w := range writes {
+		errs = append(errs, w.Err)
+	}
+	return errors.Join(errs...)
+}

@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
+	"sync"
 
 	"github.com/cnikit/cnikit/internal/nl"
 	"github.com/cnikit/cnikit/reconcile"
@@ -11,20 +13,29 @@ import (
 
 // Watch implements [overlay.Backend]. It triggers an observation of the targets that a
 // kernel event may have changed. It triggers all targets when it starts, when the device
-// or its underlay changed, or when events were lost. Changes by the backend also cause
-// events, and so one additional observation. Watch returns an error when the kernel cannot
-// be watched.
+// or its underlay changed, or when events were lost. Its own routes, neighbours and
+// forwarding entries do not cause an observation. Watch also ends [Config].Linger. It
+// returns an error when the kernel cannot be watched.
 func (b *Backend) Watch(ctx context.Context, trigger func(...reconcile.Target)) error {
 	conn, err := b.kernel.connect()
 	if err != nil {
 		return fmt.Errorf("watch vxlan: %w", err)
 	}
-	events, err := nl.Subscribe(conn.NS(), nl.LinkEvent, nl.AddrEvent, nl.RouteEvent, nl.RuleEvent, nl.NeighEvent, nl.NetconfEvent)
+	events, err := conn.events()
 	if err != nil {
 		return fmt.Errorf("watch vxlan: %w", err)
 	}
 	defer func() { _ = events.Close() }()
+	b.kernel.routesTouched.Store(true)
+	b.kernel.watchers.Add(1)
+	defer b.kernel.watchers.Add(-1)
 	trigger(b.Targets()...)
+
+	var timer sync.WaitGroup
+	defer timer.Wait()
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	timer.Go(func() { b.tunnels.Run(ctx, func() { trigger(b.devices) }) })
 	for {
 		batch, err := events.Receive(ctx)
 		if ctx.Err() != nil {
@@ -34,6 +45,9 @@ func (b *Backend) Watch(ctx context.Context, trigger func(...reconcile.Target)) 
 			return fmt.Errorf("watch vxlan: %w", err)
 		}
 		if targets := b.concerned(batch); len(targets) > 0 {
+			if slices.Contains(targets, reconcile.Target(b.routes)) {
+				b.kernel.routesTouched.Store(true)
+			}
 			trigger(targets...)
 		}
 	}
@@ -41,10 +55,10 @@ func (b *Backend) Watch(ctx context.Context, trigger func(...reconcile.Target)) 
 
 // concerned returns the targets whose state may have changed.
 func (b *Backend) concerned(events []nl.Event) []reconcile.Target {
-	tunnel, parent := b.kernel.seen()
+	on := b.kernel.seen()
 	hit := map[reconcile.Target]bool{}
 	for _, e := range events {
-		for _, t := range b.concernedBy(e, tunnel, parent) {
+		for _, t := range b.concernedBy(e, on) {
 			hit[t] = true
 		}
 	}
@@ -60,26 +74,30 @@ func (b *Backend) concerned(events []nl.Event) []reconcile.Target {
 // concernedBy includes changes that the kernel does not announce: a device that goes down
 // or changes its MAC address loses routes and neighbours, and a device that loses its last
 // IPv4 address loses IPv4 routes. While the device or its underlay is missing, any link
-// may become it; an underlay address may appear on any link.
-func (b *Backend) concernedBy(e nl.Event, tunnel, parent int) []reconcile.Target {
-	onTunnel, onParent := e.Link == tunnel && tunnel != 0, e.Link == parent && parent != 0
+// may become it.
+func (b *Backend) concernedBy(e nl.Event, on links) []reconcile.Target {
+	onTunnel, onParent := e.Link == on.tunnel && on.tunnel != 0, e.Link == on.parent && on.parent != 0
+	onOther := slices.Contains(on.others, e.Link)
 	switch e.Kind {
 	case nl.Overflow:
 		return b.Targets()
 	case nl.LinkEvent:
-		if onTunnel || onParent || tunnel == 0 || parent == 0 {
+		if onTunnel || onParent || onOther || on.tunnel == 0 || on.parent == 0 {
 			return b.Targets()
 		}
 		if b.kernel.competing(e.Link) { // the kernel does not announce routes that it deletes with their link
 			return []reconcile.Target{b.routes}
 		}
 	case nl.AddrEvent:
-		if onTunnel {
-			return []reconcile.Target{b.addresses, b.routes}
+		if onTunnel || onOther {
+			return []reconcile.Target{b.listeners, b.addresses, b.routes}
 		}
-		return []reconcile.Target{b.devices, b.routes}
+		if onParent || on.parent == 0 || b.kernel.competing(e.Link) {
+			return []reconcile.Target{b.devices, b.routes}
+		}
 	case nl.RouteEvent:
-		if onTunnel || onParent || e.Link == 0 || b.kernel.otherPods().contain(e.Dst) { // 0: over several links
+		away := onParent || e.Link == 0 // 0: over several links, or none
+		if onTunnel || e.Protocol == b.config.RouteProtocol || b.pods.contain(e.Dst) || away && (e.OtherTable || b.pods.atHome(e.Dst).IsValid()) {
 			return []reconcile.Target{b.routes}
 		}
 	case nl.NeighEvent:
@@ -90,7 +108,7 @@ func (b *Backend) concernedBy(e nl.Event, tunnel, parent int) []reconcile.Target
 		if onTunnel {
 			return []reconcile.Target{b.devices, b.sysctls}
 		}
-		if e.Link < 0 {
+		if onOther || e.Link < 0 {
 			return []reconcile.Target{b.sysctls}
 		}
 	case nl.RuleEvent:
@@ -116,7 +134,7 @@ func (b *Backend) Cleanup(ctx context.Context) error {
 	return nil
 }
 
-func (b *Backend) cleanLinks(ctx context.Context, conn *nl.Conn) error {
+func (b *Backend) cleanLinks(ctx context.Context, conn netConn) error {
 	links, err := conn.Links()
 	errs := []error{err}
 	for _, l := range links {
@@ -135,7 +153,7 @@ func (b *Backend) cleanLinks(ctx context.Context, conn *nl.Conn) error {
 
 // cleanRoutes removes the routes that were not deleted with the device.
 func (b *Backend) cleanRoutes(ctx context.Context) error {
-	store := &routes{k: b.kernel}
+	store := routeStore(b.kernel)
 	seen, err := store.Observe(ctx)
 	if err != nil {
 		return err

@@ -133,6 +133,7 @@ func TestPlan(t *testing.T) {
 	assert.Equal(t, `vxlan device (phase 0):
   ~ cnikit.5000: vni 5000 port 4789 local 192.0.2.1 mac `+n.peer.MAC.String()+` mtu 1300 => cnikit.5000: vni 5000 port 4789 local 192.0.2.1 mac `+n.peer.MAC.String()+` mtu auto
 vxlan sysctls (phase 0): nothing to do
+vxlan listener (phase 0), after vxlan device: nothing to do
 vxlan addresses (phase 1), after vxlan device: nothing to do
 vxlan forwarding entries (phase 2), after vxlan device:
   - 00:00:00:00:00:00 at 192.0.2.77: at 192.0.2.77

@@ -3,29 +3,48 @@ package vxlan
 import (
 	"errors"
 	"fmt"
+	"net/netip"
 	"strings"
+	"time"
 	"unicode"
 
 	"github.com/cnikit/cnikit/internal/names"
+	"github.com/cnikit/cnikit/overlay/internal/tunnels"
 )
 
 // overhead is the size that the tunnel adds to an inner packet over IPv4: outer IPv4
 // (20), UDP (8) and VXLAN (8) headers and the inner Ethernet header (14), in bytes.
 const overhead = 50
 
+// overheadOver returns the overhead for an underlay address. An IPv6 header has 20 bytes more.
+func overheadOver(underlay netip.Addr) int {
+	if underlay.Is6() {
+		return overhead + 20
+	}
+	return overhead
+}
+
 // minMTU is the minimum MTU of IPv6 (RFC 8200, section 5).
 const minMTU = 1280
 
 // Config configures a [Backend]. The zero value is a working default.
 type Config struct {
-	VNI    int    // VXLAN network identifier, the same on all nodes; default 5000
-	Port   int    // UDP port of the tunnel, the same on all nodes; default 4789
+	VNI    int    // VXLAN network identifier, also for peers that do not advertise one; default 5000
+	Port   int    // UDP port of the tunnel, also for peers that do not advertise one; default 4789
 	Device string // name of the device; default "cnikit." and the VNI
 
 	// MTU is the MTU of the device in bytes. By default it is the MTU of the underlay less
-	// 50 and follows it. A larger MTU is refused, because packets would be fragmented
-	// outside the tunnel, or lost.
+	// [Backend.Overhead] and follows it. A larger MTU is refused, because packets would be
+	// fragmented outside the tunnel, or lost.
 	MTU int
+
+	// MinimumMTU limits [Backend.MTU] to the smallest MTU that a peer advertises, so that
+	// new pods do not depend on path MTU discovery.
+	MinimumMTU bool
+
+	// Linger is the time for which the node still receives on an earlier port or VNI after
+	// the last node has stopped advertising it; default 30 s.
+	Linger time.Duration
 
 	// RouteProtocol marks the backend's routes (1 to 255, see /etc/iproute2/rt_protos);
 	// default 155, which is not registered.
@@ -33,7 +52,7 @@ type Config struct {
 
 	// Network is the name of the network in the mark of the device. A device with the
 	// backend's mark and another name is a left-over of an earlier configuration and is
-	// removed. Default: the name of the device.
+	// removed. Default: the name of the device. Set it, or Device, if the VNI may change.
 	Network string
 
 	// NetNS is the path of the network namespace of the backend; default: the namespace of
@@ -68,8 +87,13 @@ func (c Config) withDefaults() Config {
 	if c.Network == "" {
 		c.Network = c.Device
 	}
+	if c.Linger == 0 {
+		c.Linger = tunnels.Linger
+	}
 	return c
 }
+
+func (c Config) tunnel() tunnels.ID { return tunnels.ID{Port: c.Port, VNI: c.VNI} }
 
 // mark returns the alias of the backend's device.
 func (c Config) mark() string { return "cnikit vxlan " + c.Network }
@@ -90,6 +114,7 @@ func (c Config) Validate() error {
 		fmt.Sprintf("use %d to %d, or 0 for the underlay's less %d", minMTU, 65535-overhead, overhead))
 	refuse(c.RouteProtocol < 5 || c.RouteProtocol > 255, "routeProtocol", c.RouteProtocol,
 		"not a protocol that can mark our routes", "use 5 to 255; the kernel and the administrator use the lower ones")
+	refuse(c.Linger < 0, "linger", c.Linger, "negative", "use a time in which all nodes learn of a change, or 0 for the default")
 	if reason := names.NewInterface(c.Device); reason != "" {
 		refuse(true, "device", fmt.Sprintf("%q", c.Device), reason, "use up to 15 letters, digits, dots, dashes and underscores")
 	}

@@ -30,6 +30,7 @@ func TestBadConfigurationNamesKeyValueReasonAndWayOut(t *testing.T) {
 		"device dots":         {vxlan.Config{Device: ".."}, "is not an interface name"},
 		"network too long":    {vxlan.Config{Network: strings.Repeat("n", 250)}, "alias of a link"},
 		"network newline":     {vxlan.Config{Network: "a\nb"}, `network="a\nb"`},
+		"linger negative":     {vxlan.Config{Linger: -1}, "linger=-1ns: negative; use"},
 		"several at once":     {vxlan.Config{VNI: -1, Port: -1}, "port=-1"},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -57,7 +58,7 @@ func TestGoodConfiguration(t *testing.T) {
 			require.NoError(t, err)
 			assert.Equal(t, "vxlan", b.Name())
 			assert.Equal(t, 50, b.Overhead())
-			assert.Len(t, b.Targets(), 6)
+			assert.Len(t, b.Targets(), 7)
 			assert.Subset(t, b.Targets(), b.Essential())
 			require.NoError(t, b.Close())
 		})

@@ -12,23 +12,36 @@ import (
 // desired is the state of the kernel for a topology.
 type desired struct {
 	devices   map[string]device
+	listeners map[string]device
 	addresses map[netip.Prefix]address
 	sysctls   map[string]string
 	neighbors map[netip.Addr]neighbor
 	fdb       map[fdbKey]fdbEntry
 	routes    map[routeKey]route
+
+	users map[overlay.MAC]int // number of neighbours of a forwarding entry
+	mtus  map[int]int         // number of peers that advertise an MTU
 }
 
 // desire computes the desired state. It is pure. It omits an invalid peer and names it
 // in the error.
 func desire(c Config, self overlay.Peer, peers []overlay.Peer) (desired, error) {
+	own := device{VNI: c.VNI, Port: c.Port, Local: self.Underlay, MAC: self.MAC, MTU: c.MTU}
+	cidrs := len(peers) * min(len(self.PodCIDRs), 2)
 	d := desired{
-		devices:   map[string]device{c.Device: {VNI: c.VNI, Port: c.Port, Local: self.Underlay, MAC: self.MAC, MTU: c.MTU}},
+		devices:   map[string]device{c.Device: own},
 		addresses: map[netip.Prefix]address{},
 		sysctls:   map[string]string{},
-		neighbors: make(map[netip.Addr]neighbor, len(peers)),
+		neighbors: make(map[netip.Addr]neighbor, cidrs),
 		fdb:       make(map[fdbKey]fdbEntry, len(peers)),
-		routes:    make(map[routeKey]route, len(peers)),
+		routes:    make(map[routeKey]route, cidrs),
+		users:     make(map[overlay.MAC]int, len(peers)),
+		mtus:      map[int]int{},
+	}
+	names := []string{c.Device}
+	if id := c.tunnel().Of(self); id != c.tunnel() {
+		own.Port, own.VNI = id.Port, id.VNI
+		d.listeners, names = map[string]device{id.Device(): own}, append(names, id.Device())
 	}
 	for _, cidr := range self.PodCIDRs {
 		d.addresses[tunnelPrefix(cidr)] = address{}
@@ -36,33 +49,45 @@ func desire(c Config, self overlay.Peer, peers []overlay.Peer) (desired, error) 
 			d.sysctls[forwarding(cidr.Addr())] = "1"
 		}
 		if cidr.Addr().Is4() {
-			d.settings(c)
+			d.settings(c, names)
 		}
 	}
+	return d, d.add(c, self, peers)
+}
+
+// settings adds the sysctls of the backend's devices that can cause loss of IPv4
+// packets. IPv6 has one sysctl for forwarding on all links, and does not have a filter.
+func (d *desired) settings(c Config, devices []string) {
+	for _, name := range devices {
+		if !c.SkipForwarding {
+			d.sysctls[deviceSysctl(name, "forwarding")] = "1"
+		}
+		d.sysctls[deviceSysctl(name, "rp_filter")] = rpLoose
+	}
+}
+
+const deviceSysctls = "net/ipv4/conf/"
+
+func deviceSysctl(device, name string) string { return deviceSysctls + device + "/" + name }
+
+// add adds the state of peers.
+func (d *desired) add(c Config, self overlay.Peer, peers []overlay.Peer) error {
 	var errs []error
 	for _, p := range peers {
-		if err := d.peer(self, p); err != nil {
+		if err := d.peer(c, self, p); err != nil {
 			errs = append(errs, fmt.Errorf("peer %q: %w", p.Name, err))
 		}
 	}
-	return d, errors.Join(errs...)
+	return errors.Join(errs...)
 }
-
-// settings adds the sysctls of the backend's device that can cause loss of IPv4
-// packets. IPv6 has one sysctl for forwarding on all links, and does not have a filter.
-func (d *desired) settings(c Config) {
-	if !c.SkipForwarding {
-		d.sysctls[deviceSysctl(c.Device, "forwarding")] = "1"
-	}
-	d.sysctls[deviceSysctl(c.Device, "rp_filter")] = rpLoose
-}
-
-func deviceSysctl(device, name string) string { return "net/ipv4/conf/" + device + "/" + name }
 
 // peer adds the state of one peer.
-func (d *desired) peer(self, p overlay.Peer) error {
+func (d *desired) peer(c Config, self, p overlay.Peer) error {
 	if err := d.check(self, p); err != nil {
 		return err
+	}
+	if p.Tunnel.MTU != 0 {
+		d.mtus[p.Tunnel.MTU]++
 	}
 	var errs []error
 	for _, cidr := range p.PodCIDRs {
@@ -70,31 +95,95 @@ func (d *desired) peer(self, p overlay.Peer) error {
 		if !ok {
 			continue // the own node has no pods of this family
 		}
-		key, via := routeKey{Prefix: cidr, Metric: Metric(cidr)}, cidr.Addr()
-		if d.taken(key, via) {
+		key, r := keyFor(cidr), route{Via: cidr.Addr(), Src: src, Path: overlay.Tunnel, MTU: int32(p.Tunnel.MTU)}
+		if d.taken(key, r.Via) {
 			errs = append(errs, fmt.Errorf("pod CIDR %v: another node has it; give each node its own", cidr))
 			continue
 		}
-		if p.Path == overlay.Direct && cidr.Addr().Is4() {
-			d.routes[key] = route{Via: p.Underlay, Src: src, Path: overlay.Direct}
-			continue
+		if src.Is6() && r.MTU != 0 {
+			r.MTU = max(r.MTU, minMTU)
 		}
-		d.routes[key] = route{Via: via, Src: src, Path: overlay.Tunnel}
-		d.neighbors[via] = neighbor{MAC: p.MAC}
-		d.fdb[fdbKey{MAC: p.MAC}] = fdbEntry{Dst: p.Underlay}
+		if via := gateway(self, p, src); via.IsValid() {
+			r.Via, r.Path = via, overlay.Direct
+		} else {
+			d.neighbors[r.Via] = neighbor{MAC: p.MAC}
+			d.fdb[fdbKey{MAC: p.MAC}] = fdbEntry{Dst: p.Underlay, Port: unless(c.Port, p.Tunnel.Port), VNI: unless(c.VNI, p.Tunnel.VNI)}
+			d.users[p.MAC]++
+		}
+		d.routes[key] = r
 	}
 	return errors.Join(errs...)
+}
+
+// gateway returns the next hop of direct routes in the family of like; it is invalid for the tunnel. Both nodes make the same choice.
+// The kernel accepts an IPv6 gateway for IPv4, but not the reverse.
+func gateway(self, p overlay.Peer, like netip.Addr) netip.Addr {
+	switch {
+	case p.Path != overlay.Direct:
+	case like.Is4() || p.Underlay.Is6():
+		return p.Underlay
+	case self.Alternate.Is6() && p.Alternate.Is6():
+		return p.Alternate
+	}
+	return netip.Addr{}
+}
+
+// unless returns 0 for the value of the device, as the kernel does in a forwarding entry.
+func unless(ofDevice, value int) int {
+	if value == ofDevice {
+		return 0
+	}
+	return value
+}
+
+// remove is the reverse of peer, for a peer that was added without an error.
+func (d *desired) remove(p overlay.Peer) {
+	release(d.mtus, p.Tunnel.MTU)
+	for _, cidr := range p.PodCIDRs {
+		if r, ok := d.routes[keyFor(cidr)]; ok && r.Path == overlay.Tunnel {
+			delete(d.neighbors, r.Via)
+			if release(d.users, p.MAC) {
+				delete(d.fdb, fdbKey{MAC: p.MAC})
+			}
+		}
+		delete(d.routes, keyFor(cidr))
+	}
+}
+
+// release decrements a count, and reports whether it has reached zero.
+func release[K comparable](counts map[K]int, key K) bool {
+	if counts[key]--; counts[key] > 0 {
+		return false
+	}
+	delete(counts, key)
+	return true
+}
+
+func keyFor(cidr netip.Prefix) routeKey { return routeKey{Prefix: cidr, Metric: Metric(cidr)} }
+
+func unicast(mac overlay.MAC) bool { return mac != overlay.MAC{} && mac[0]&1 == 0 }
+
+// plain reports whether the kernel would return the address in the same form.
+func plain(a netip.Addr) bool { return a.IsValid() && !a.Is4In6() && a.Zone() == "" }
+
+// checkTunnel refuses values that the kernel would truncate.
+func checkTunnel(t overlay.Parameters) error {
+	if min(t.Port, t.VNI, t.MTU) < 0 || max(t.Port, t.MTU) > 65535 || t.VNI >= 1<<24 {
+		return &FieldError{Key: "tunnel", Value: t, Reason: "out of range", Fix: "use a port and an MTU up to 65535, and a VNI up to 16777215"}
+	}
+	return nil
 }
 
 // check refuses a peer that would conflict with other peers in the kernel.
 // [overlay.Plan] never returns such a peer.
 func (d *desired) check(self, p overlay.Peer) error {
 	switch {
-	case !p.Underlay.Is4():
-		return fmt.Errorf("underlay address %v: not IPv4, which this backend needs; give the node an IPv4 address", p.Underlay)
+	case !plain(p.Underlay) || p.Underlay.Is4() != self.Underlay.Is4():
+		family := map[bool]string{true: "IPv4", false: "IPv6"}[self.Underlay.Is4()]
+		return fmt.Errorf("underlay address %v: not %s, which this node uses; give all nodes an address of one family", p.Underlay, family)
 	case p.Underlay == self.Underlay:
 		return fmt.Errorf("underlay address %v: it is our own; give each node its own", p.Underlay)
-	case p.MAC == overlay.MAC{} || p.MAC[0]&1 != 0:
+	case !unicast(p.MAC):
 		return fmt.Errorf("tunnel MAC address %v: not a unicast address; derive it by overlay.TunnelMAC", p.MAC)
 	case p.MAC == self.MAC:
 		return fmt.Errorf("tunnel MAC address %v: it is our own; the nodes must have different UIDs", p.MAC)
@@ -107,7 +196,7 @@ func (d *desired) check(self, p overlay.Peer) error {
 			return fmt.Errorf("pod CIDR %v: not a network; clear the bits beyond its length", cidr)
 		}
 	}
-	return nil
+	return checkTunnel(p.Tunnel)
 }
 
 // taken reports whether a Pod CIDR, or its tunnel address, belongs to another node or
@@ -166,120 +255,7 @@ func Metric(prefix netip.Prefix) int {
 	}
 	h := fnv.New32a()
 	addr := prefix.Masked().Addr().As4()
-	_, _ = h.Write(append(addr[:], byte(prefix.Bits())))
+	_, _ = h.Write([]byte{addr[0], addr[1], addr[2], addr[3], byte(prefix.Bits())})
 	sum := h.Sum32()
 	return metricBase | int((sum>>24^sum)&(metricBase-1))
-}
-
-// device is the VXLAN device. Fields that depend on the underlay are relative to it, so
-// that the desired device does not depend on the kernel, and equals a correct observed
-// device.
-type device struct {
-	VNI, Port int
-	Local     netip.Addr
-	MAC       overlay.MAC
-	MTU       int    // 0: the MTU of the underlay less the overhead
-	Underlay  string // name of the underlay link; empty: the link that carries Local
-	Learning  bool   // of forwarding entries
-	Down      bool
-	NoARP     bool   // does not resolve addresses, not even with permanent neighbours
-	Unmarked  bool   // lacks the backend's alias
-	LinkLocal bool   // creates an IPv6 link-local address for itself
-	Odd       string // other settings that should not exist
-}
-
-// changeable reports whether the kernel can change o to d without a new device.
-func (d device) changeable(o device) bool {
-	return d.VNI == o.VNI && d.Port == o.Port && d.Odd == o.Odd && d.Local.Is4() == o.Local.Is4()
-}
-
-func (d device) String() string {
-	s := fmt.Sprintf("vni %d port %d local %v mac %v", d.VNI, d.Port, d.Local, d.MAC)
-	s = with(s, d.MTU == 0, "mtu auto")
-	s = with(s, d.MTU != 0, fmt.Sprintf("mtu %d", d.MTU))
-	s = with(s, d.Underlay != "", "dev "+d.Underlay)
-	s = with(s, d.Learning, "learning")
-	s = with(s, d.Down, "down")
-	s = with(s, d.NoARP, "noarp")
-	s = with(s, d.Unmarked, "unmarked")
-	s = with(s, d.LinkLocal, "link-local")
-	return with(s, d.Odd != "", d.Odd)
-}
-
-// address is the state of an address of the device; the key is the address.
-type address struct {
-	Unusable bool // IPv6: tentative, or a duplicate was detected
-}
-
-func (a address) String() string { return with("present", a.Unusable, "but unusable") }
-
-// neighbor maps a tunnel address, its key, to a MAC address.
-type neighbor struct {
-	MAC     overlay.MAC
-	Dynamic bool // not permanent
-}
-
-func (n neighbor) String() string { return with("at "+n.MAC.String(), n.Dynamic, "dynamic") }
-
-// fdbKey identifies a forwarding entry. The kernel stores one destination per unicast
-// MAC address, and several for a group or the all-zero address.
-type fdbKey struct {
-	MAC   overlay.MAC
-	Group netip.Addr // the destination, when MAC can have several
-}
-
-func (k fdbKey) String() string {
-	if k.Group.IsValid() {
-		return k.MAC.String() + " at " + k.Group.String()
-	}
-	return k.MAC.String()
-}
-
-// fdbEntry is the destination of frames for a MAC address.
-type fdbEntry struct {
-	Dst     netip.Addr
-	VNI     int  // 0: the VNI of the device
-	Dynamic bool // learned, or not permanent
-}
-
-func (e fdbEntry) String() string {
-	return with(with("at "+e.Dst.String(), e.Dynamic, "dynamic"), e.VNI != 0, fmt.Sprintf("vni %d", e.VNI))
-}
-
-// with adds a word if on is true.
-func with(s string, on bool, word string) string {
-	if on {
-		return s + " " + word
-	}
-	return s
-}
-
-// routeKey identifies a route: the kernel has one per destination, metric and (IPv4)
-// type of service.
-type routeKey struct {
-	Prefix netip.Prefix
-	Metric int
-	TOS    int
-}
-
-func (k routeKey) String() string {
-	switch {
-	case k.TOS != 0:
-		return fmt.Sprintf("%v metric %d tos %d", k.Prefix, k.Metric, k.TOS)
-	case k.Metric != Metric(k.Prefix):
-		return fmt.Sprintf("%v metric %d", k.Prefix, k.Metric)
-	default:
-		return k.Prefix.String()
-	}
-}
-
-// route leads to a Pod CIDR.
-type route struct {
-	Via, Src netip.Addr
-	Path     overlay.Path
-	Odd      string // other settings that should not exist
-}
-
-func (r route) String() string {
-	return with(fmt.Sprintf("%v via %v src %v", r.Path, r.Via, r.Src), r.Odd != "", r.Odd)
 }

@@ -51,6 +51,7 @@ func TestDesire(t *testing.T) {
 			{Prefix: v4, Metric: Metric(v4)}: {Via: v4.Addr(), Src: netip.MustParseAddr("10.244.1.0"), Path: overlay.Tunnel},
 			{Prefix: v6, Metric: 1024}:       {Via: v6.Addr(), Src: netip.MustParseAddr("fd00:10:244:1::"), Path: overlay.Tunnel},
 		},
+		users: map[overlay.MAC]int{{2, 0, 0, 0, 0, 2}: 2}, mtus: map[int]int{},
 	}, d)
 }
 
@@ -63,6 +64,7 @@ func TestDesireIsolatesBadPeers(t *testing.T) {
 		"no underlay":       {func(p *overlay.Peer) { p.Underlay = netip.Addr{} }, "underlay address invalid IP: not IPv4"},
 		"ipv6 underlay":     {func(p *overlay.Peer) { p.Underlay = netip.MustParseAddr("fd00::1") }, "not IPv4"},
 		"our underlay":      {func(p *overlay.Peer) { p.Underlay = netip.MustParseAddr("192.0.2.1") }, "it is our own; give each node its own"},
+		"port too large":    {func(p *overlay.Peer) { p.Tunnel.Port = 1 << 16 }, "tunnel=port=65536: out of range"},
 		"no MAC":            {func(p *overlay.Peer) { p.MAC = overlay.MAC{} }, "not a unicast address"},
 		"group MAC":         {func(p *overlay.Peer) { p.MAC[0] |= 1 }, "not a unicast address"},
 		"our MAC":           {func(p *overlay.Peer) { p.MAC = overlay.MAC{2, 0, 0, 0, 0, 1} }, "different UIDs"},
@@ -120,7 +122,8 @@ func TestDirectPeersNeedNoTunnelForIPv4(t *testing.T) {
 
 func TestSetTopologyRefusesABadSelf(t *testing.T) {
 	for name, spoil := range map[string]func(p *overlay.Peer){
-		"underlay=fd00::1":      func(p *overlay.Peer) { p.Underlay = netip.MustParseAddr("fd00::1") },
+		"underlay=fe80::1%eth0": func(p *overlay.Peer) { p.Underlay = netip.MustParseAddr("fe80::1%eth0") },
+		"tunnel=vni=-1":         func(p *overlay.Peer) { p.Tunnel.VNI = -1 },
 		"mac=00:00:00:00:00:00": func(p *overlay.Peer) { p.MAC = overlay.MAC{} },
 	} {
 		b, err := New(Config{})

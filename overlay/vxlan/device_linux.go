@@ -15,7 +15,7 @@ import (
 )
 
 // devices is the store of the backend's VXLAN device, and of left-overs that have its
-// mark.
+// mark. A device that listens for a tunnel in use is not a left-over.
 type devices struct{ k *kernel }
 
 func deviceStore(k *kernel) reconcile.Store[string, device] { return devices{k} }
@@ -26,22 +26,22 @@ func (s devices) Observe(context.Context) (map[string]device, error) {
 	if err != nil {
 		return nil, err
 	}
-	links, err := conn.Links()
+	u, err := s.k.underlayIfAny(conn)
+	if err != nil {
+		return nil, err // without the underlay, the devices cannot be compared
+	}
+	all, err := conn.Links()
 	if err != nil && !errors.Is(err, nl.ErrPartial) {
 		return nil, err
 	}
-	tunnel, seen := 0, map[string]device{}
-	u, underlayErr := s.k.underlay(conn)
-	if errors.Is(underlayErr, nl.ErrPartial) {
-		return nil, underlayErr // without the underlay, the devices cannot be compared
-	}
-	for _, l := range links {
+	on, seen := links{parent: u.index}, map[string]device{}
+	for _, l := range all {
 		v, ours := s.k.ours(l)
 		if !ours {
 			continue
 		}
-		if v.Name == s.k.config.Device {
-			tunnel = v.Index
+		if on = on.with(v.Name == s.k.config.Device, v.Index, v.MTU); s.k.listens(v.Name) {
+			continue
 		}
 		d, err := s.describe(conn, v, u)
 		if err != nil {
@@ -49,12 +49,12 @@ func (s devices) Observe(context.Context) (map[string]device, error) {
 		}
 		seen[v.Name] = d
 	}
-	s.k.saw(tunnel, u.index)
+	s.k.saw(on)
 	return seen, partial(err)
 }
 
 // describe converts a link to the form of the wanted device.
-func (s devices) describe(conn *nl.Conn, v *netlink.Vxlan, u underlay) (device, error) {
+func (s devices) describe(conn netConn, v *netlink.Vxlan, u underlay) (device, error) {
 	d := device{
 		VNI: v.VxlanId, Port: v.Port, Local: addrOf(v.SrcAddr), MAC: macOf(v.HardwareAddr), MTU: v.MTU,
 		Learning: v.Learning,
@@ -123,6 +123,9 @@ func (s devices) Apply(_ context.Context, name string, want device, _ *device) e
 	if err != nil {
 		return err
 	}
+	if err := s.handOver(conn); err != nil {
+		return err
+	}
 	have, err := s.find(conn, name, u)
 	if err != nil {
 		return err
@@ -142,7 +145,7 @@ func (s devices) Apply(_ context.Context, name string, want device, _ *device) e
 }
 
 // find returns the backend's device, nil if it is absent.
-func (s devices) find(conn *nl.Conn, name string, u underlay) (*device, error) {
+func (s devices) find(conn netConn, name string, u underlay) (*device, error) {
 	l, err := conn.Link(name)
 	if errors.Is(err, nl.ErrNotFound) {
 		return nil, nil
@@ -160,7 +163,7 @@ func (s devices) find(conn *nl.Conn, name string, u underlay) (*device, error) {
 
 // create creates the device, not yet up, and returns its state. The request contains
 // its MAC address, so that no other program sees and changes a random address.
-func (s devices) create(conn *nl.Conn, name string, want device, u underlay, mtu int) (*device, error) {
+func (s devices) create(conn netConn, name string, want device, u underlay, mtu int) (*device, error) {
 	attrs := netlink.NewLinkAttrs()
 	attrs.Name, attrs.MTU, attrs.HardwareAddr = name, mtu, want.MAC.HardwareAddr()
 	v := &netlink.Vxlan{
@@ -175,7 +178,6 @@ func (s devices) create(conn *nl.Conn, name string, want device, u underlay, mtu
 	if err != nil {
 		return nil, err
 	}
-	s.k.saw(v.Index, u.index)
 	made := want
 	made.Down, made.Unmarked, made.LinkLocal = true, true, true
 	return &made, nil
@@ -184,7 +186,7 @@ func (s devices) create(conn *nl.Conn, name string, want device, u underlay, mtu
 // makeRoom finds the link that prevents the new device. It removes a device of the
 // backend (renamed, or of an earlier configuration), and returns an error that names a
 // foreign device.
-func (s devices) makeRoom(conn *nl.Conn, name string, want device, cause error) error {
+func (s devices) makeRoom(conn netConn, name string, want device, cause error) error {
 	links, err := conn.Links()
 	if err != nil {
 		return cause
@@ -209,11 +211,14 @@ func (s devices) makeRoom(conn *nl.Conn, name string, want device, cause error) 
 }
 
 // change sets the wanted settings of the device one by one, and brings it up last.
-func (s devices) change(conn *nl.Conn, name string, want, have device, u underlay, mtu int) error {
+func (s devices) change(conn netConn, name string, want, have device, u underlay, mtu int) error {
 	link, err := conn.Link(name)
 	if err != nil {
 		return err
 	}
+	on := s.k.seen().with(name == s.k.config.Device, link.Attrs().Index, mtu)
+	on.parent = u.index
+	s.k.saw(on)
 	for _, step := range []struct {
 		needed bool
 		do     func() error
@@ -239,7 +244,7 @@ func (s devices) change(conn *nl.Conn, name string, want, have device, u underla
 }
 
 // up brings the device up, which is when the kernel binds the UDP port.
-func (s devices) up(conn *nl.Conn, link netlink.Link, want device) error {
+func (s devices) up(conn netConn, link netlink.Link, want device) error {
 	err := conn.SetUp(link)
 	if !errors.Is(err, unix.EADDRINUSE) {
 		return err
@@ -260,11 +265,14 @@ func (s devices) Delete(_ context.Context, name string, _ device) error {
 	if err != nil {
 		return err
 	}
+	if s.k.listens(name) { // in use again since the observation
+		return nil
+	}
 	return s.remove(conn, name)
 }
 
 // remove deletes a device of the backend, including all state on it.
-func (s devices) remove(conn *nl.Conn, name string) error {
+func (s devices) remove(conn netConn, name string) error {
 	l, err := conn.Link(name)
 	if errors.Is(err, nl.ErrNotFound) {
 		return nil

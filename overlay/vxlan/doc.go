@@ -21,19 +21,31 @@
 //
 //   - device: a VXLAN device with the node's tunnel MAC address on the link that has
 //     the node's own underlay address, without learning and without an IPv6 link-local
-//     address. Its MTU is 50 bytes less than the MTU of the underlay, and follows it.
+//     address. Its MTU is 50 bytes less than the MTU of the underlay (70 over IPv6), and
+//     follows it.
+//   - listener: a second device, while the node advertises another port or VNI than
+//     the configured ones.
 //   - addresses: the node's own tunnel addresses, /32 and /128, on the device.
 //   - sysctls: forwarding, for the families in use, and no strict reverse path filter
 //     on the device.
 //   - neighbours: they map a peer's tunnel address to its MAC address.
-//   - forwarding entries: they map a peer's MAC address to its underlay address.
+//   - forwarding entries: they map a peer's MAC address to its underlay address, and to
+//     the port and VNI that it advertises.
 //   - routes: a peer's Pod CIDR via its tunnel address, with the own tunnel address as
-//     source; or, for a peer on a direct path and IPv4, via its underlay address without
-//     a tunnel.
+//     source; or, for a peer on a direct path, via its underlay address without a
+//     tunnel. The route has the peer's MTU if that is smaller than the own MTU.
 //
 // Each IPv4 route has a metric of its own, see [Metric]. The families are independent
-// of each other: a node without IPv6 Pod CIDRs does not have IPv6 state. Only IPv4
-// underlays are supported.
+// of each other: a node without IPv6 Pod CIDRs does not have IPv6 state. Both families
+// run over an IPv4 or an IPv6 underlay; all nodes use the same one.
+//
+// # Changing port or VNI
+//
+// A node sends with the [overlay.Parameters] that the receiver advertises. After a
+// restart with new values it keeps its earlier device as long as any node advertises
+// the earlier values, and for [Config].Linger afterwards. So nodes can change one by
+// one, and back: start the backend, wait for [Backend.Essential], and advertise
+// [Backend.Tunnel].
 //
 // # Ownership
 //

@@ -10,61 +10,39 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/internal/nl"
-	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-// entries is the store of one kind of entries on the backend's device, by its index. An absent device has no entries.
-type entries[T any, K comparable, V any] struct {
-	k        *kernel
-	dump     func(conn *nl.Conn, device int) ([]T, error)
-	describe func(T) (key K, val V, ours bool)
-	set      func(conn *nl.Conn, device int, key K, want V, have *V) error
-	remove   func(conn *nl.Conn, device int, key K, have V) error
-}
-
-// Observe implements [reconcile.Store].
-func (s entries[T, K, V]) Observe(context.Context) (map[K]V, error) {
-	conn, err := s.k.connect()
-	if err != nil {
-		return nil, err
+// entryStore returns the store of one kind of entries on the backend's device. An absent device has no entries.
+func entryStore[K comparable, V any](k *kernel,
+	dump func(conn netConn, device int, seen map[K]V) error, write func(conn netConn, device int, writes []reconcile.Write[K, V]),
+) batched[K, V] {
+	size := 0 // of the last observation
+	return batched[K, V]{
+		observe: func(context.Context) (map[K]V, error) {
+			conn, err := k.connect()
+			if err != nil {
+				return nil, err
+			}
+			device, _, err := k.device(conn)
+			if err != nil || device == 0 {
+				return nil, err
+			}
+			seen := make(map[K]V, size)
+			err = dump(conn, device, seen)
+			size = len(seen)
+			return seen, partial(err)
+		},
+		write: func(_ context.Context, writes []reconcile.Write[K, V]) error {
+			conn, on, err := k.onDevice()
+			if err == nil {
+				write(conn, on.tunnel, writes)
+			} else if writes[0].Op == reconcile.Remove && errors.Is(err, nl.ErrNotFound) {
+				return nil
+			}
+			return err
+		},
 	}
-	device, err := s.k.device(conn)
-	if err != nil || device == 0 {
-		return nil, err
-	}
-	all, err := s.dump(conn, device)
-	if err != nil && !errors.Is(err, nl.ErrPartial) {
-		return nil, err
-	}
-	seen := make(map[K]V, len(all))
-	for _, one := range all {
-		if key, val, ours := s.describe(one); ours {
-			seen[key] = val
-		}
-	}
-	return seen, partial(err)
-}
-
-// Apply implements [reconcile.Store].
-func (s entries[T, K, V]) Apply(_ context.Context, key K, want V, have *V) error {
-	conn, device, err := s.k.onDevice()
-	if err != nil {
-		return err
-	}
-	return s.set(conn, device, key, want, have)
-}
-
-// Delete implements [reconcile.Store]. Entries are deleted together with the device.
-func (s entries[T, K, V]) Delete(_ context.Context, key K, have V) error {
-	conn, device, err := s.k.onDevice()
-	if errors.Is(err, nl.ErrNotFound) {
-		return nil
-	}
-	if err != nil {
-		return err
-	}
-	return s.remove(conn, device, key, have)
 }
 
 // addressStore has the addresses of the backend's device. The backend owns all of them except IPv6 link-local addresses.
@@ -72,30 +50,26 @@ func addressStore(k *kernel) reconcile.Store[netip.Prefix, address] {
 	link := func(index int) netlink.Link {
 		return &netlink.Device{LinkAttrs: netlink.LinkAttrs{Index: index, Name: k.config.Device}}
 	}
-	return entries[netlink.Addr, netip.Prefix, address]{
-		k: k,
-		dump: func(conn *nl.Conn, device int) ([]netlink.Addr, error) {
-			return conn.Addrs(link(device), netlink.FAMILY_ALL)
-		},
-		describe: func(a netlink.Addr) (netip.Prefix, address, bool) {
-			addr := addrOf(a.IP)
-			bits, _ := a.Mask.Size()
-			unusable := a.Flags&(unix.IFA_F_TENTATIVE|unix.IFA_F_DADFAILED) != 0
-			return netip.PrefixFrom(addr, bits), address{Unusable: unusable}, !addr.Is6() || !addr.IsLinkLocalUnicast()
-		},
-		set: func(conn *nl.Conn, device int, prefix netip.Prefix, _ address, have *address) error {
-			a := kernelAddr(prefix)
-			if have != nil { // the kernel cannot clear the flags of an existing address
-				if err := conn.DelAddr(link(device), a); err != nil {
-					return err
-				}
+	return entryStore(k, func(conn netConn, device int, seen map[netip.Prefix]address) error {
+		all, err := conn.Addrs(link(device), netlink.FAMILY_ALL)
+		for _, a := range all {
+			if addr := addrOf(a.IP); !addr.Is6() || !addr.IsLinkLocalUnicast() {
+				bits, _ := a.Mask.Size()
+				seen[netip.PrefixFrom(addr, bits)] = address{Unusable: a.Flags&(unix.IFA_F_TENTATIVE|unix.IFA_F_DADFAILED) != 0}
 			}
-			return conn.ReplaceAddr(link(device), a)
-		},
-		remove: func(conn *nl.Conn, device int, prefix netip.Prefix, _ address) error {
-			return conn.DelAddr(link(device), kernelAddr(prefix))
-		},
-	}
+		}
+		return err
+	}, func(conn netConn, device int, writes []reconcile.Write[netip.Prefix, address]) {
+		for i := range writes {
+			w := &writes[i]
+			if w.Observed != nil { // also for a change: the kernel cannot clear the flags of an existing address
+				w.Err = conn.DelAddr(link(device), kernelAddr(w.Key))
+			}
+			if w.Err == nil && w.Op != reconcile.Remove {
+				w.Err = conn.ReplaceAddr(link(device), kernelAddr(w.Key))
+			}
+		}
+	})
 }
 
 // kernelAddr returns the address in the form for the kernel. Duplicate address detection would make an IPv6 address unusable for a second,
@@ -113,55 +87,52 @@ func ipNet(p netip.Prefix) *net.IPNet {
 }
 
 // neighborStore has the neighbours on the backend's device. The backend owns all of them.
-func neighborStore(k *kernel) reconcile.Store[netip.Addr, neighbor] {
-	return entries[netlink.Neigh, netip.Addr, neighbor]{
-		k: k,
-		dump: func(conn *nl.Conn, device int) ([]netlink.Neigh, error) {
-			return conn.Neighbors(device, netlink.FAMILY_ALL)
-		},
-		describe: func(n netlink.Neigh) (netip.Addr, neighbor, bool) {
-			addr := addrOf(n.IP)
-			return addr, neighbor{MAC: macOf(n.HardwareAddr), Dynamic: n.State != netlink.NUD_PERMANENT}, known(n) && !addr.IsMulticast()
-		},
-		set: func(conn *nl.Conn, device int, addr netip.Addr, want neighbor, _ *neighbor) error {
-			return conn.SetNeighbor(&netlink.Neigh{LinkIndex: device, IP: addr.AsSlice(), HardwareAddr: want.MAC.HardwareAddr()})
-		},
-		remove: func(conn *nl.Conn, device int, addr netip.Addr, _ neighbor) error {
-			return conn.DelNeighbor(&netlink.Neigh{LinkIndex: device, IP: addr.AsSlice()})
-		},
-	}
-}
-
-// known reports whether an entry contains the location of a neighbour. Other entries are the kernel's records of a running or failed
-// resolution, or of addresses that do not need a resolution.
-func known(n netlink.Neigh) bool {
-	const useful = netlink.NUD_PERMANENT | netlink.NUD_REACHABLE | netlink.NUD_STALE | netlink.NUD_DELAY | netlink.NUD_PROBE
-	return n.State&useful != 0
+func neighborStore(k *kernel) batched[netip.Addr, neighbor] {
+	// Entries in other states record a running or failed resolution, or addresses that do not need one.
+	const located = unix.NUD_PERMANENT | unix.NUD_REACHABLE | unix.NUD_STALE | unix.NUD_DELAY | unix.NUD_PROBE
+	return entryStore(k, func(conn netConn, device int, seen map[netip.Addr]neighbor) error {
+		return conn.EachNeighbor(unix.AF_UNSPEC, device, func(n *nl.Neighbor) {
+			if n.State&located != 0 && !n.IP.IsMulticast() {
+				seen[n.IP] = neighbor{MAC: n.MAC, Dynamic: n.State != unix.NUD_PERMANENT}
+			}
+		})
+	}, writeNeighbors(func(w *reconcile.Write[netip.Addr, neighbor]) nl.Neighbor {
+		return nl.Neighbor{IP: w.Key, MAC: w.Desired.MAC, State: unix.NUD_PERMANENT}
+	}))
 }
 
 // fdbStore has the forwarding entries of the backend's device. The backend owns all entries, even those of other programs, because the
 // kernel does not store a mark on them. A dump can miss entries during concurrent writes; setting an existing entry has no effect, so a
 // miss costs one request, and the next observation is correct.
-func fdbStore(k *kernel) reconcile.Store[fdbKey, fdbEntry] {
-	return entries[netlink.Neigh, fdbKey, fdbEntry]{
-		k:    k,
-		dump: (*nl.Conn).FDB,
-		describe: func(n netlink.Neigh) (fdbKey, fdbEntry, bool) {
-			key := fdbKey{MAC: macOf(n.HardwareAddr)}
-			entry := fdbEntry{Dst: addrOf(n.IP), VNI: n.VNI, Dynamic: n.State&(netlink.NUD_PERMANENT|netlink.NUD_NOARP) == 0}
-			if several(key.MAC) {
-				key.Group = entry.Dst
+func fdbStore(k *kernel) batched[fdbKey, fdbEntry] {
+	const permanent = unix.NUD_PERMANENT | unix.NUD_NOARP
+	return entryStore(k, func(conn netConn, device int, seen map[fdbKey]fdbEntry) error {
+		return conn.EachNeighbor(unix.AF_BRIDGE, device, func(n *nl.Neighbor) {
+			key := fdbKey{MAC: n.MAC}
+			if !unicast(key.MAC) {
+				key.Group = n.IP
 			}
-			return key, entry, n.Flags&netlink.NTF_SELF != 0 // other entries belong to a bridge, which the device should not join
-		},
-		set: func(conn *nl.Conn, device int, key fdbKey, want fdbEntry, _ *fdbEntry) error {
-			return conn.SetFDB(&netlink.Neigh{LinkIndex: device, IP: want.Dst.AsSlice(), HardwareAddr: key.MAC.HardwareAddr()})
-		},
-		remove: func(conn *nl.Conn, device int, key fdbKey, have fdbEntry) error {
-			return conn.DelFDB(&netlink.Neigh{LinkIndex: device, IP: have.Dst.AsSlice(), HardwareAddr: key.MAC.HardwareAddr(), VNI: have.VNI})
-		},
-	}
+			seen[key] = fdbEntry{Dst: n.IP, Port: n.Port, VNI: n.VNI, Dynamic: n.State&permanent == 0}
+		})
+	}, writeNeighbors(func(w *reconcile.Write[fdbKey, fdbEntry]) nl.Neighbor {
+		e := w.Desired // zero for a deletion, which then matches all destinations
+		return nl.Neighbor{Forwarding: true, MAC: w.Key.MAC, IP: e.Dst, Port: e.Port, VNI: e.VNI, State: permanent}
+	}))
 }
 
-// several reports whether the kernel stores several destinations for a MAC address.
-func several(mac overlay.MAC) bool { return mac == overlay.MAC{} || mac[0]&1 != 0 }
+// writeNeighbors returns the function that sends a batch of neighbours or forwarding entries.
+func writeNeighbors[K comparable, V any](entry func(*reconcile.Write[K, V]) nl.Neighbor) func(netConn, int, []reconcile.Write[K, V]) {
+	return func(conn netConn, device int, writes []reconcile.Write[K, V]) {
+		op, all := nl.Set, make([]nl.Neighbor, len(writes))
+		if writes[0].Op == reconcile.Remove {
+			op = nl.Delete
+		}
+		for i := range writes {
+			all[i] = entry(&writes[i])
+			all[i].Link = device
+		}
+		for i, err := range conn.WriteNeighbors(op, all) {
+			writes[i].Err = err
+		}
+	}
+}

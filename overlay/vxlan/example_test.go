@@ -22,6 +22,7 @@ func ExampleNew() {
 	// vxlan 50 <nil>
 	// vxlan device
 	// vxlan sysctls
+	// vxlan listener
 	// vxlan addresses
 	// vxlan forwarding entries
 	// vxlan neighbours

@@ -16,14 +16,12 @@ import (
 )
 
 // Writes returns the number of requests that the backend has sent so far.
-func (b *Backend) Writes() uint64 { return b.conn().Writes() }
-
-func (b *Backend) conn() *nl.Conn {
+func (b *Backend) Writes() uint64 {
 	conn, err := b.kernel.connect()
 	if err != nil {
 		panic(err)
 	}
-	return conn
+	return conn.(sockets).Conn.Writes() + conn.(sockets).Bulk.Writes()
 }
 
 // ApplyBlindly applies the whole desired state of the topology as if the last
@@ -50,7 +48,7 @@ func TestEventsConcernTargets(t *testing.T) {
 	self := testPeer(1)
 	require.NoError(t, b.SetTopology(overlay.Topology{Self: &self, Peers: []overlay.Peer{testPeer(2)}}))
 	const tunnel, parent, other = 10, 2, 33
-	all := "device sysctls addresses forwarding entries neighbours routes"
+	all := "device sysctls listener addresses forwarding entries neighbours routes"
 	for _, k := range []struct {
 		name           string
 		event          nl.Event
@@ -63,15 +61,18 @@ func TestEventsConcernTargets(t *testing.T) {
 		{"another link", nl.Event{Kind: nl.LinkEvent, Link: other}, tunnel, parent, ""},
 		{"another link while ours is missing", nl.Event{Kind: nl.LinkEvent, Link: other}, 0, parent, all},
 		{"another link while the underlay is missing", nl.Event{Kind: nl.LinkEvent, Link: other}, tunnel, 0, all},
-		{"own address", nl.Event{Kind: nl.AddrEvent, Link: tunnel}, tunnel, parent, "addresses routes"},
+		{"own address", nl.Event{Kind: nl.AddrEvent, Link: tunnel}, tunnel, parent, "listener addresses routes"},
 		{"underlay address", nl.Event{Kind: nl.AddrEvent, Link: parent}, tunnel, parent, "device routes"},
-		{"address anywhere", nl.Event{Kind: nl.AddrEvent, Link: other}, tunnel, parent, "device routes"},
+		{"pod's address", nl.Event{Kind: nl.AddrEvent, Link: other}, tunnel, parent, ""},
+		{"any address while the underlay is missing", nl.Event{Kind: nl.AddrEvent, Link: other}, tunnel, 0, "device routes"},
 		{"own route", nl.Event{Kind: nl.RouteEvent, Link: tunnel}, tunnel, parent, "routes"},
-		{"underlay route", nl.Event{Kind: nl.RouteEvent, Link: parent}, tunnel, parent, "routes"},
+		{"underlay route", nl.Event{Kind: nl.RouteEvent, Link: parent}, tunnel, parent, ""},
+		{"underlay route of another table", nl.Event{Kind: nl.RouteEvent, Link: parent, OtherTable: true}, tunnel, parent, "routes"},
+		{"direct route", nl.Event{Kind: nl.RouteEvent, Link: parent, Protocol: 155}, tunnel, parent, "routes"},
 		{"pod's route", nl.Event{Kind: nl.RouteEvent, Link: other}, tunnel, parent, ""},
 		{"another's route to pods of a peer", nl.Event{Kind: nl.RouteEvent, Link: other, Dst: netip.MustParsePrefix("10.244.2.7/32")}, tunnel, parent, "routes"},
 		{"another's route elsewhere", nl.Event{Kind: nl.RouteEvent, Link: other, Dst: netip.MustParsePrefix("10.0.0.0/8")}, tunnel, parent, ""},
-		{"route over several links", nl.Event{Kind: nl.RouteEvent}, tunnel, parent, "routes"},
+		{"route over several links", nl.Event{Kind: nl.RouteEvent, Protocol: 155}, tunnel, parent, "routes"},
 		{"own neighbour", nl.Event{Kind: nl.NeighEvent, Link: tunnel}, tunnel, parent, "forwarding entries neighbours"},
 		{"underlay neighbour", nl.Event{Kind: nl.NeighEvent, Link: parent}, tunnel, parent, ""},
 		{"forwarding of all", nl.Event{Kind: nl.NetconfEvent, Link: -1}, tunnel, parent, "sysctls"},
@@ -79,7 +80,7 @@ func TestEventsConcernTargets(t *testing.T) {
 		{"rule", nl.Event{Kind: nl.RuleEvent}, tunnel, parent, "routes"},
 	} {
 		t.Run(k.name, func(t *testing.T) {
-			b.kernel.saw(k.tunnel, k.parent)
+			b.kernel.saw(links{tunnel: k.tunnel, parent: k.parent})
 			var names []string
 			for _, target := range b.concerned([]nl.Event{k.event, k.event}) {
 				names = append(names, strings.TrimPrefix(target.Name(), "vxlan "))

@@ -8,65 +8,76 @@ import (
 	"net/netip"
 	"slices"
 	"sync"
+	"sync/atomic"
 
 	"github.com/vishvananda/netlink"
 
-	"github.com/cnikit/cnikit/internal/netns"
 	"github.com/cnikit/cnikit/internal/nl"
 	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/internal/tunnels"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
 // kernel is the shared part of the stores: the connection, and the parts of the desired
 // state that identify the backend's objects.
 type kernel struct {
-	config Config
+	config  Config
+	pods    *pods
+	tunnels *tunnels.Set
+
+	watchers      atomic.Int32 // running calls of Watch
+	routesTouched atomic.Bool  // another program may have changed routes to pods since their last dump
 
 	mu      sync.Mutex
-	conn    *nl.Conn
+	conn    netConn
 	closed  bool
-	local   netip.Addr  // own underlay address, invalid before the first topology
-	mac     overlay.MAC // of the backend's device
-	sysctls []string    // in use
-	tunnel  int         // index of the backend's device at the last observation, 0: absent
-	parent  int         // index of the underlay at the last observation, 0: none
-	pods    pods        // of the other nodes
-	rivals  []rival     // at the last observation of the routes
+	sysctls []string // in use
+	links   links    // at the last observation or write
+	rivals  []rival  // at the last observation of the routes
 }
 
-func newKernel(c Config) *kernel { return &kernel{config: c} }
+// links has the indexes of the links that the backend uses; 0: absent.
+type links struct {
+	tunnel, parent int
+	mtu            int   // of tunnel
+	others         []int // further devices of the backend
+}
 
-func (k *kernel) want(d desired, self overlay.Peer, peers []overlay.Peer) {
-	pods := newPods(d.routes, self, peers)
+func newKernel(c Config, p *pods, t *tunnels.Set) *kernel {
+	return &kernel{config: c, pods: p, tunnels: t}
+}
+
+func (k *kernel) want(d desired) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	k.pods = pods
-	k.local, k.mac = self.Underlay, self.MAC
 	k.sysctls = slices.Sorted(maps.Keys(d.sysctls))
 }
 
-// wanted returns the node's underlay address and tunnel MAC address.
-func (k *kernel) wanted() (netip.Addr, overlay.MAC) {
+// saw records the links, for writes and events.
+func (k *kernel) saw(l links) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	return k.local, k.mac
+	k.links = l
 }
 
-// saw records the indexes of the device and its underlay, for the events.
-func (k *kernel) saw(tunnel, parent int) {
+func (k *kernel) seen() links {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	k.tunnel, k.parent = tunnel, parent
+	return k.links
 }
 
-func (k *kernel) seen() (tunnel, parent int) {
-	k.mu.Lock()
-	defer k.mu.Unlock()
-	return k.tunnel, k.parent
+// with returns the links and one more device of the backend.
+func (l links) with(main bool, index, mtu int) links {
+	if main {
+		l.tunnel, l.mtu = index, mtu
+	} else if !slices.Contains(l.others, index) {
+		l.others = append(slices.Clip(l.others), index)
+	}
+	return l
 }
 
 // connect returns the connection, opened when it is first needed.
-func (k *kernel) connect() (*nl.Conn, error) {
+func (k *kernel) connect() (netConn, error) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	if k.closed {
@@ -81,18 +92,6 @@ func (k *kernel) connect() (*nl.Conn, error) {
 	}
 	k.conn = conn
 	return conn, nil
-}
-
-func dial(path string) (*nl.Conn, error) {
-	if path == "" {
-		return nl.Open()
-	}
-	ns, err := netns.Open(path)
-	if err != nil {
-		return nil, err
-	}
-	defer func() { _ = ns.Close() }()
-	return nl.OpenIn(ns)
 }
 
 func (k *kernel) close() error {
@@ -113,37 +112,35 @@ func (k *kernel) ours(l netlink.Link) (*netlink.Vxlan, bool) {
 	if !ok {
 		return nil, false
 	}
-	_, mac := k.wanted()
-	fresh := v.Alias == "" && v.Name == k.config.Device && macOf(v.HardwareAddr) == mac && mac != overlay.MAC{}
+	mac := k.pods.own().MAC
+	fresh := v.Alias == "" && (v.Name == k.config.Device || v.Name == tunnelOf(v).Device()) && macOf(v.HardwareAddr) == mac && mac != overlay.MAC{}
 	return v, v.Alias == k.config.mark() || fresh
 }
 
-// device returns the index of the backend's device, 0 when it is absent.
-func (k *kernel) device(conn *nl.Conn) (int, error) {
+// device returns the index and the MTU of the backend's device, 0 when it is absent.
+func (k *kernel) device(conn netConn) (index, mtu int, err error) {
 	l, err := conn.Link(k.config.Device)
 	if errors.Is(err, nl.ErrNotFound) {
-		return 0, nil
+		return 0, 0, nil
 	}
 	if err != nil {
-		return 0, err
+		return 0, 0, err
 	}
 	if _, ours := k.ours(l); !ours {
-		return 0, nil
+		return 0, 0, nil
 	}
-	return l.Attrs().Index, nil
+	return l.Attrs().Index, l.Attrs().MTU, nil
 }
 
-// onDevice returns the connection and the index of the backend's device; if the device
-// is absent, the error matches [nl.ErrNotFound].
-func (k *kernel) onDevice() (*nl.Conn, int, error) {
+// onDevice returns the connection and the links; if the backend's device is absent, the
+// error matches [nl.ErrNotFound].
+func (k *kernel) onDevice() (netConn, links, error) {
 	conn, err := k.connect()
-	if err != nil {
-		return nil, 0, err
+	on := k.seen()
+	if err == nil && on.tunnel == 0 {
+		err = &nl.Error{Op: "find device", Object: k.config.Device, Err: nl.ErrNotFound}
 	}
-	if index, _ := k.seen(); index != 0 {
-		return conn, index, nil
-	}
-	return nil, 0, &nl.Error{Op: "find device", Object: k.config.Device, Err: nl.ErrNotFound}
+	return conn, on, err
 }
 
 // underlay is the link that has the node's underlay address.
@@ -155,16 +152,20 @@ type underlay struct {
 var errNoTopology = errors.New("no topology yet")
 
 // underlay returns the underlay link. It ignores the backend's own device.
-func (k *kernel) underlay(conn *nl.Conn) (underlay, error) {
-	local, _ := k.wanted()
+func (k *kernel) underlay(conn netConn) (underlay, error) {
+	local := k.pods.own().Underlay
 	if !local.IsValid() {
 		return underlay{}, errNoTopology
 	}
-	addrs, err := conn.Addrs(nil, netlink.FAMILY_V4)
+	family := netlink.FAMILY_V4
+	if local.Is6() {
+		family = netlink.FAMILY_V6
+	}
+	addrs, err := conn.Addrs(nil, family)
 	if err != nil {
 		return underlay{}, err
 	}
-	tunnel, _ := k.seen()
+	tunnel := k.seen().tunnel
 	for _, a := range addrs {
 		if a.LinkIndex == tunnel || !a.IP.Equal(local.AsSlice()) {
 			continue
@@ -183,8 +184,18 @@ func (k *kernel) underlay(conn *nl.Conn) (underlay, error) {
 		Fix: "give the node the address that the other nodes use for it, or correct the node's record"}
 }
 
+// underlayIfAny is like underlay, but a missing underlay is not an error and has the index 0.
+func (k *kernel) underlayIfAny(conn netConn) (underlay, error) {
+	u, err := k.underlay(conn)
+	if errors.Is(err, errNoTopology) || errors.As(err, new(*FieldError)) {
+		return u, nil
+	}
+	return u, err
+}
+
 // fit returns the MTU that the device must have on this underlay.
 func (k *kernel) fit(u underlay) (int, error) {
+	overhead := overheadOver(k.pods.own().Underlay)
 	most := u.mtu - overhead
 	if k.config.MTU == 0 {
 		return most, nil

@@ -8,7 +8,7 @@ import (
 	"fmt"
 	"net/netip"
 
-	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/internal/tunnels"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
@@ -16,31 +16,31 @@ var errUnsupported = fmt.Errorf("vxlan needs Linux: %w", errors.ErrUnsupported)
 
 type kernel struct{}
 
-func newKernel(Config) *kernel { return &kernel{} }
+func newKernel(Config, *pods, *tunnels.Set) *kernel { return &kernel{} }
 
-func (k *kernel) want(desired, overlay.Peer, []overlay.Peer) {}
-func (k *kernel) mtu() int                                   { return 0 }
-func (k *kernel) strictFilters() []string                    { return nil }
-func (k *kernel) warnings() []string                         { return nil }
-func (k *kernel) close() error                               { return nil }
+func (k *kernel) want(desired)            {}
+func (k *kernel) mtu() int                { return 0 }
+func (k *kernel) strictFilters() []string { return nil }
+func (k *kernel) warnings() []string      { return nil }
+func (k *kernel) close() error            { return nil }
 
-// unsupported is the store of all targets on this platform.
-type unsupported[K comparable, V any] struct{}
-
-func (unsupported[K, V]) Observe(context.Context) (map[K]V, error) { return nil, errUnsupported }
-func (unsupported[K, V]) Apply(context.Context, K, V, *V) error    { return errUnsupported }
-func (unsupported[K, V]) Delete(context.Context, K, V) error       { return errUnsupported }
-
-func deviceStore(*kernel) reconcile.Store[string, device] { return unsupported[string, device]{} }
-func sysctlStore(*kernel) reconcile.Store[string, string] { return unsupported[string, string]{} }
-func addressStore(*kernel) reconcile.Store[netip.Prefix, address] {
-	return unsupported[netip.Prefix, address]{}
+// unsupported returns the store of all targets on this platform.
+func unsupported[K comparable, V any]() batched[K, V] {
+	return batched[K, V]{
+		observe: func(context.Context) (map[K]V, error) { return nil, errUnsupported },
+		write:   func(context.Context, []reconcile.Write[K, V]) error { return errUnsupported },
+	}
 }
-func neighborStore(*kernel) reconcile.Store[netip.Addr, neighbor] {
-	return unsupported[netip.Addr, neighbor]{}
+
+func deviceStore(*kernel) batched[string, device]   { return unsupported[string, device]() }
+func listenerStore(*kernel) batched[string, device] { return unsupported[string, device]() }
+func sysctlStore(*kernel) batched[string, string]   { return unsupported[string, string]() }
+func addressStore(*kernel) batched[netip.Prefix, address] {
+	return unsupported[netip.Prefix, address]()
 }
-func fdbStore(*kernel) reconcile.Store[fdbKey, fdbEntry]  { return unsupported[fdbKey, fdbEntry]{} }
-func routeStore(*kernel) reconcile.Store[routeKey, route] { return unsupported[routeKey, route]{} }
+func neighborStore(*kernel) batched[netip.Addr, neighbor] { return unsupported[netip.Addr, neighbor]() }
+func fdbStore(*kernel) batched[fdbKey, fdbEntry]          { return unsupported[fdbKey, fdbEntry]() }
+func routeStore(*kernel) batched[routeKey, route]         { return unsupported[routeKey, route]() }
 
 // Watch is not supported on this platform.
 func (b *Backend) Watch(context.Context, func(...reconcile.Target)) error { return errUnsupported }

@@ -18,186 +18,212 @@ import (
 
 // routes is the store of the backend's routes in the main table.
 type routes struct {
-	k *kernel
+	k    *kernel
+	size int // of the last observation
 
-	// taken reports for every route of the main table whether it is foreign. It is
-	// built when a write finds an unexpected route, and dropped with the next
-	// observation.
+	// taken has the keys of foreign routes to pods. A replacement would affect the first route of a key, whoever owns it.
 	taken map[routeKey]bool
 }
 
-func routeStore(k *kernel) reconcile.Store[routeKey, route] { return &routes{k: k} }
+type routeWrite = reconcile.Write[routeKey, route]
 
-// Observe implements [reconcile.Store].
-func (s *routes) Observe(context.Context) (map[routeKey]route, error) {
+func routeStore(k *kernel) batched[routeKey, route] {
+	s := &routes{k: k}
+	return batched[routeKey, route]{s.observe, s.write}
+}
+
+func (s *routes) observe(context.Context) (map[routeKey]route, error) {
 	conn, err := s.k.connect()
 	if err != nil {
 		return nil, err
 	}
-	tunnel, err := s.k.device(conn)
-	if err != nil {
+	on := s.k.seen()
+	if on.tunnel, on.mtu, err = s.k.device(conn); err != nil {
 		return nil, err
 	}
-	_, parent := s.k.seen()
-	s.taken = nil
-	pods := s.k.otherPods()
-	rivals := func(r netlink.Route) bool {
-		_, home := pods.beatenAtHome(r, parent)
-		return home || pods.beaten(keyOf(r))
-	}
-	all, err := conn.RoutesWhere(nil, 0, netlink.FAMILY_ALL, func(r netlink.Route) bool {
-		return int(r.Protocol) == s.k.config.RouteProtocol || rivals(r)
+	seen := make(map[routeKey]route, s.size)
+	var last nl.Route
+	foreign, err := s.scan(conn, on, func(r *nl.Route) {
+		key, have := keyOf(r), describeRoute(r, on)
+		// Routes with one key follow each other. An identical route is a repetition by the dump.
+		if key == keyOf(&last) && seen[key] != have {
+			have.Odd = "twice"
+		}
+		seen[key], last = have, *r
 	})
 	if err != nil && !errors.Is(err, nl.ErrPartial) {
 		return nil, err
 	}
-	seen, foreign := make(map[routeKey]route, len(all)), []netlink.Route(nil)
-	for _, r := range all {
-		switch key := keyOf(r); {
-		case s.ours(r, tunnel):
-			_, twice := seen[key]
-			seen[key] = describeRoute(r, tunnel, parent, twice)
-		case rivals(r):
-			foreign = append(foreign, r)
-		}
-	}
-	s.k.compete(conn, pods, foreign)
+	s.size = len(seen)
+	s.k.compete(conn, foreign)
 	return seen, partial(err)
 }
 
-// ours reports whether the backend owns a route. The route has the backend's protocol,
-// and either leads to its device or has its metric. Direct routes have that metric on
-// the underlay, and so do routes that an earlier configuration left on its device.
-func (s *routes) ours(r netlink.Route, tunnel int) bool {
-	if int(r.Protocol) != s.k.config.RouteProtocol {
+// scan passes the backend's routes to own, and returns the foreign routes that redirect packets of pods.
+func (s *routes) scan(conn netConn, on links, own func(*nl.Route)) (foreign []nl.Route, err error) {
+	s.k.routesTouched.Store(false)
+	s.taken = map[routeKey]bool{}
+	for _, family := range []int{unix.AF_INET, unix.AF_INET6} {
+		err = errors.Join(err, conn.EachRoute(family, unix.RT_TABLE_MAIN, func(r *nl.Route) {
+			if s.ours(r, on.tunnel) {
+				own(r)
+			} else if s.k.pods.beatenAtHome(r, on.parent) || s.k.pods.beaten(keyOf(r)) {
+				foreign = append(foreign, *r)
+				s.taken[keyOf(r)] = true
+			}
+		}))
+	}
+	if err != nil {
+		s.k.routesTouched.Store(true)
+	}
+	return foreign, err
+}
+
+// ours reports whether the backend owns a route. The route has the backend's protocol, and either leads to its device or has its
+// metric and a gateway. These are direct routes, and routes on the device of an earlier configuration.
+func (s *routes) ours(r *nl.Route, tunnel int) bool {
+	if r.Protocol != s.k.config.RouteProtocol {
 		return false
 	}
-	key := keyOf(r)
-	return tunnel != 0 && leadsTo(r, tunnel) || key.Prefix.Addr().Is4() && key.Metric == Metric(key.Prefix)
+	return tunnel != 0 && (r.Link == tunnel || slices.Contains(r.Paths, tunnel)) ||
+		r.Metric == Metric(r.Dst) && (r.Dst.Addr().Is4() || r.Gateway.IsValid())
 }
 
-// leadsTo reports whether a route, or one of its paths, uses a link.
-func leadsTo(r netlink.Route, link int) bool {
-	return r.LinkIndex == link || slices.ContainsFunc(r.MultiPath, func(n *netlink.NexthopInfo) bool { return n.LinkIndex == link })
-}
+func keyOf(r *nl.Route) routeKey { return routeKey{Prefix: r.Dst, Metric: r.Metric, TOS: r.TOS} }
 
-// keyOf also accepts default routes, which do not have a destination.
-func keyOf(r netlink.Route) routeKey {
-	key := routeKey{Metric: r.Priority, TOS: r.Tos}
-	switch {
-	case r.Dst != nil:
-		bits, _ := r.Dst.Mask.Size()
-		key.Prefix = netip.PrefixFrom(addrOf(r.Dst.IP), bits)
-	case r.Family == netlink.FAMILY_V6:
-		key.Prefix = netip.PrefixFrom(netip.IPv6Unspecified(), 0)
-	default:
-		key.Prefix = netip.PrefixFrom(netip.IPv4Unspecified(), 0)
-	}
-	return key
-}
+const onAnotherLink = "on another link"
 
 // describeRoute converts a kernel route to the form of a wanted route.
-func describeRoute(r netlink.Route, tunnel, parent int, twice bool) route {
-	have := route{Via: addrOf(r.Gw), Src: addrOf(r.Src), Path: overlay.Tunnel}
-	if r.LinkIndex == parent && parent != 0 {
+func describeRoute(r *nl.Route, on links) route {
+	have := route{Via: r.Gateway, Src: r.Src, Path: overlay.Tunnel, MTU: int32(r.MTU), DeviceMTU: int32(on.mtu)}
+	if r.Link == on.parent && on.parent != 0 {
 		have.Path = overlay.Direct
 	}
-	var odd []string
-	for _, setting := range []struct {
-		on   bool
-		name string
-	}{
-		{r.LinkIndex != tunnel && r.LinkIndex != parent, "on another link"},
-		{r.LinkIndex == tunnel && r.Flags&unix.RTNH_F_ONLINK == 0, "not onlink"},
-		{r.Type != unix.RTN_UNICAST, "not unicast"},
-		{len(r.MultiPath) > 0, "multipath"},
-		{r.Encap != nil || r.Via != nil || r.NewDst != nil, "encapsulated"},
-		{r.MTU != 0 || r.AdvMSS != 0 || r.Window != 0 || r.Hoplimit > 0 || r.Features != 0, "with metrics"},
-		{twice, "twice"},
-	} {
-		if setting.on {
-			odd = append(odd, setting.name)
+	odd := func(on bool, name string) {
+		if on {
+			have.Odd = strings.TrimPrefix(have.Odd+", "+name, ", ")
 		}
 	}
-	have.Odd = strings.Join(odd, ", ")
+	odd(r.Link != on.tunnel && r.Link != on.parent, onAnotherLink)
+	odd(r.Link == on.tunnel && !r.OnLink, "not onlink")
+	odd(r.Type != unix.RTN_UNICAST, "not unicast")
+	odd(len(r.Paths) > 0, "multipath")
+	odd(r.Encapsulated, "encapsulated")
+	odd(r.Tuned, "with metrics")
 	return have
 }
 
-// Apply implements [reconcile.Store]. A new route is added and never replaces another;
-// a changed route is replaced in one step.
-func (s *routes) Apply(_ context.Context, key routeKey, want route, have *route) error {
-	conn, index, err := s.k.onDevice()
+// write adds new routes, which never replace another route, and replaces changed routes in one step.
+func (s *routes) write(_ context.Context, writes []routeWrite) error {
+	if writes[0].Op == reconcile.Remove {
+		return s.remove(writes)
+	}
+	conn, on, err := s.k.onDevice()
 	if err != nil {
 		return err
 	}
-	r := s.kernelRoute(key, want, index)
-	if have != nil && have.Odd != "" {
-		if err := conn.DelRoute(s.anyRoute(key)); err != nil {
-			return err
+	var added, changed []*routeWrite
+	for i := range writes {
+		if w := &writes[i]; w.Observed == nil {
+			added = append(added, w)
+		} else {
+			changed = append(changed, w)
 		}
 	}
-	if have == nil {
-		if err := conn.AddRoute(r); !errors.Is(err, nl.ErrExists) {
-			return err
+	s.send(conn, on, nl.Add, added)
+	for _, w := range added {
+		if errors.Is(w.Err, nl.ErrExists) {
+			changed = append(changed, w)
+			s.k.routesTouched.Store(true)
 		}
 	}
-	if err := s.free(conn, key, index, have == nil); err != nil {
-		return err
-	}
-	return conn.ReplaceRoute(r)
-}
-
-// free returns an error if a foreign route has the key. unexpected means that a route
-// exists that the last observation did not return.
-func (s *routes) free(conn *nl.Conn, key routeKey, tunnel int, unexpected bool) error {
-	foreign, known := s.taken[key]
-	if s.taken == nil || unexpected && !known {
-		all, err := conn.Routes(nil, 0, netlink.FAMILY_ALL)
-		if err != nil {
-			return err
-		}
-		s.taken = make(map[routeKey]bool, len(all))
-		for _, r := range all {
-			k := keyOf(r)
-			s.taken[k] = s.taken[k] || !s.ours(r, tunnel)
-		}
-		foreign = s.taken[key]
-	}
-	if foreign {
-		return fmt.Errorf("route to %v: a route that is not ours has this destination and metric %d; remove it, or give it another metric",
-			key.Prefix, key.Metric)
-	}
+	s.send(conn, on, nl.Set, s.makeRoom(conn, on, changed))
 	return nil
 }
 
-// Delete implements [reconcile.Store].
-func (s *routes) Delete(_ context.Context, key routeKey, have route) error {
+// makeRoom returns the writes that may replace a route, and sets the error of the others.
+func (s *routes) makeRoom(conn netConn, on links, writes []*routeWrite) []*routeWrite {
+	var err error
+	if len(writes) > 0 && (s.k.routesTouched.Load() || s.k.watchers.Load() == 0) {
+		_, err = s.scan(conn, on, func(*nl.Route) {})
+	}
+	return slices.DeleteFunc(writes, func(w *routeWrite) bool {
+		switch w.Err = err; {
+		case err != nil:
+		case s.taken[w.Key]:
+			w.Err = fmt.Errorf("route to %v: a route that is not ours has this destination and metric %d; remove it, or give it another metric",
+				w.Key.Prefix, w.Key.Metric)
+		case w.Observed != nil && w.Observed.Odd != "" && w.Observed.Odd != onAnotherLink:
+			w.Err = s.purge(conn, w.Key)
+		}
+		return w.Err != nil
+	})
+}
+
+// purge deletes one of the backend's routes with a key that may have several. The request is not part of a batch, so that Watch
+// receives its event and the next observation finds the others.
+func (s *routes) purge(conn netConn, key routeKey) error {
+	return conn.DelRoute(&netlink.Route{
+		Dst: ipNet(key.Prefix), Priority: key.Metric, Tos: key.TOS, Protocol: netlink.RouteProtocol(s.k.config.RouteProtocol), Scope: netlink.SCOPE_NOWHERE,
+	})
+}
+
+// send writes the desired routes.
+func (s *routes) send(conn netConn, on links, op nl.Op, writes []*routeWrite) {
+	all := make([]nl.Route, len(writes))
+	for i, w := range writes {
+		r := s.anyRoute(w.Key)
+		r.Gateway, r.Src, r.MTU = w.Desired.Via, w.Desired.Src, int(w.Desired.mtuOn(int32(on.mtu)))
+		if r.Link = on.parent; w.Desired.Path == overlay.Tunnel {
+			r.Link, r.OnLink = on.tunnel, true
+		}
+		all[i] = r
+	}
+	for i, err := range conn.WriteRoutes(op, all) {
+		if err != nil {
+			err = s.insist(conn, op, all[i], err)
+		}
+		writes[i].Err = err
+	}
+}
+
+// insist repeats a write whose gateway the kernel has refused.
+func (s *routes) insist(conn netConn, op nl.Op, r nl.Route, err error) error {
+	write := func(op nl.Op, r nl.Route) error { return conn.WriteRoutes(op, []nl.Route{r})[0] }
+	switch {
+	case !r.OnLink && r.Link != 0 && (errors.Is(err, unix.ENETUNREACH) || errors.Is(err, unix.EHOSTUNREACH)):
+		r.OnLink = true // a direct peer in another subnet of the same link
+		return write(op, r)
+	case r.OnLink && r.Gateway.Is6() && errors.Is(err, unix.EINVAL):
+		// Many kernels refuse an IPv6 gateway that they reach over another link, if only by the route that is to be replaced.
+		step := nl.Route{Dst: netip.PrefixFrom(r.Gateway, 128), Link: r.Link, Metric: metricIPv6, Protocol: r.Protocol}
+		if refused := write(nl.Add, step); refused == nil || errors.Is(refused, nl.ErrExists) {
+			return errors.Join(write(op, r), write(nl.Delete, step))
+		}
+	}
+	return err
+}
+
+func (s *routes) remove(writes []routeWrite) error {
 	conn, err := s.k.connect()
 	if err != nil {
 		return err
 	}
-	r := s.anyRoute(key)
-	if have.Via.IsValid() {
-		r.Gw = have.Via.AsSlice()
+	all := make([]nl.Route, len(writes))
+	for i, w := range writes {
+		all[i] = s.anyRoute(w.Key)
+		all[i].Gateway = w.Observed.Via
 	}
-	return conn.DelRoute(r)
-}
-
-// kernelRoute returns the wanted route in the form for the kernel.
-func (s *routes) kernelRoute(key routeKey, want route, tunnel int) *netlink.Route {
-	r := s.anyRoute(key)
-	r.Gw, r.Src = want.Via.AsSlice(), want.Src.AsSlice()
-	if want.Path == overlay.Direct {
-		_, r.LinkIndex = s.k.seen()
-		return r
+	for i, err := range conn.WriteRoutes(nl.Delete, all) {
+		if err == nil && writes[i].Observed.Odd == "twice" {
+			err = s.purge(conn, writes[i].Key)
+		}
+		writes[i].Err = err
 	}
-	r.LinkIndex, r.Flags = tunnel, unix.RTNH_F_ONLINK
-	return r
+	return nil
 }
 
 // anyRoute matches the backend's route of this key with any gateway and link.
-func (s *routes) anyRoute(key routeKey) *netlink.Route {
-	return &netlink.Route{
-		Dst: ipNet(key.Prefix), Priority: key.Metric, Tos: key.TOS, Protocol: netlink.RouteProtocol(s.k.config.RouteProtocol),
-	}
+func (s *routes) anyRoute(key routeKey) nl.Route {
+	return nl.Route{Dst: key.Prefix, Metric: key.Metric, TOS: key.TOS, Protocol: s.k.config.RouteProtocol}
 }

@@ -22,7 +22,7 @@ func addrGenMode(device string) string { return "net/ipv6/conf/" + device + "/ad
 // from soliciting routers and from accepting their advertisements. Without IPv6 it does
 // nothing. If /proc/sys is read-only, the device may accept advertisements: without an
 // address it does not receive any.
-func noLinkLocal(conn *nl.Conn, link netlink.Link) error {
+func noLinkLocal(conn netConn, link netlink.Link) error {
 	device := link.Attrs().Name
 	_, err := conn.SetSysctl(addrGenMode(device), addrGenModeNone)
 	if err == nil {
@@ -67,11 +67,12 @@ func (s sysctls) Observe(context.Context) (map[string]string, error) {
 }
 
 // read returns a setting. A missing filter counts as the loose filter.
-func (s sysctls) read(conn *nl.Conn, key string) (string, error) {
-	if key != deviceSysctl(s.k.config.Device, "rp_filter") {
+func (s sysctls) read(conn netConn, key string) (string, error) {
+	device, ok := strings.CutSuffix(strings.TrimPrefix(key, deviceSysctls), "/rp_filter")
+	if !ok {
 		return conn.Sysctl(key)
 	}
-	filter, err := rpFilter(conn, s.k.config.Device)
+	filter, err := rpFilter(conn, device)
 	if err == nil && filter != rpStrict {
 		filter = rpLoose
 	}
@@ -91,7 +92,7 @@ func (s sysctls) Apply(_ context.Context, key, want string, _ *string) error {
 		}
 	}
 	_, err = conn.SetSysctl(key, want)
-	if errors.Is(err, nl.ErrNotFound) && strings.Contains(key, "/"+s.k.config.Device+"/") {
+	if errors.Is(err, nl.ErrNotFound) && strings.HasPrefix(key, deviceSysctls) {
 		return nil
 	}
 	return err
@@ -119,7 +120,7 @@ func (k *kernel) strictFilters() []string {
 
 // rpFilter returns the effective filter of a link: the greater of its own filter and
 // the filter for all links.
-func rpFilter(conn *nl.Conn, link string) (string, error) {
+func rpFilter(conn netConn, link string) (string, error) {
 	own, err := conn.Sysctl(deviceSysctl(link, "rp_filter"))
 	if err != nil {
 		return "", err

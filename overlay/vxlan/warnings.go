@@ -16,8 +16,9 @@ import (
 //
 // The backend does not change these foreign causes. It keeps its own state, which works
 // again when the cause is gone. Warnings is empty before the first topology. Routes and
-// rules come from the last observation of the engine, which a kernel event triggers;
-// Warnings reads the other values from the kernel.
+// rules come from the last observation of the engine, which a kernel event triggers; a
+// route that is older than the peer is found by the next resync. Warnings reads the other
+// values from the kernel.
 func (b *Backend) Warnings() []string {
 	b.mu.Lock()
 	known := b.self != nil

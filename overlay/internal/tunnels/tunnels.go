@@ -1,0 +1,156 @@
+// Package tunnels records the ports and VNIs that the nodes of an overlay use while these change node by node. The VXLAN backend keeps
+// a device as long as its tunnel is in use, and the filter protects the same tunnels.
+package tunnels
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/cnikit/cnikit/overlay"
+)
+
+// Linger is the default time for which a tunnel stays in use after its last advertisement.
+const Linger = 30 * time.Second
+
+// most limits the tunnels in use, so that nodes with absurd advertisements do not cause thousands of rules.
+const most = 6
+
+// An ID identifies a tunnel.
+type ID struct{ Port, VNI int }
+
+// Of returns the tunnel on which a node receives: the values that it advertises, else those of id.
+func (id ID) Of(p overlay.Peer) ID {
+	return ID{cmp.Or(p.Tunnel.Port, id.Port), cmp.Or(p.Tunnel.VNI, id.VNI)}
+}
+
+// Device returns the name of a device that only receives. It has at most 15 bytes.
+func (id ID) Device() string { return fmt.Sprintf("v%dp%d", id.VNI, id.Port) }
+
+// A Set has the tunnels in use besides the configured one. It is safe for concurrent use.
+type Set struct {
+	own    ID
+	linger time.Duration
+	woken  chan struct{}
+
+	mu    sync.Mutex
+	self  ID               // advertised by the own node
+	nodes map[ID]int       // number of advertisements
+	until map[ID]time.Time // the end of each tunnel without an advertisement
+	used  []ID
+}
+
+// NewSet returns an empty set for a node with the configured tunnel own.
+func NewSet(own ID, linger time.Duration) *Set {
+	return &Set{own: own, linger: linger, woken: make(chan struct{}, 1), nodes: map[ID]int{}, until: map[ID]time.Time{}}
+}
+
+// Replace sets all nodes.
+func (s *Set) Replace(self overlay.Peer, peers []overlay.Peer) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for id := range s.nodes {
+		s.nodes[id] = 0
+	}
+	s.self = s.own.Of(self)
+	s.count(1, self)
+	s.count(1, peers...)
+	s.update()
+}
+
+// Change changes some peers.
+func (s *Set) Change(c overlay.Change) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.count(-1, c.Removed...)
+	s.count(1, c.Added...)
+	s.update()
+}
+
+func (s *Set) count(by int, nodes ...overlay.Peer) {
+	for _, p := range nodes {
+		if id := s.own.Of(p); id != s.own {
+			s.nodes[id] += by
+		}
+	}
+}
+
+// Others returns the tunnels in use, sorted. The caller must not change the slice.
+func (s *Set) Others() []ID {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.used
+}
+
+// update applies the counts, and wakes Run unless there is nothing to wait for or to report.
+func (s *Set) update() {
+	if len(s.nodes) == 0 {
+		return
+	}
+	s.expire()
+	select {
+	case s.woken <- struct{}{}:
+	default:
+	}
+}
+
+// expire computes the tunnels in use, and returns the time at which the next one ends; zero: never.
+func (s *Set) expire() (next time.Time) {
+	now := time.Now()
+	for id, nodes := range s.nodes {
+		end := cmp.Or(s.until[id], now.Add(s.linger))
+		delete(s.until, id)
+		switch {
+		case nodes > 0:
+		case !now.Before(end):
+			delete(s.nodes, id)
+		default:
+			if s.until[id] = end; next.IsZero() || end.Before(next) {
+				next = end
+			}
+		}
+	}
+	s.used = s.choose()
+	return next
+}
+
+// choose prefers the tunnel of the own node, and then the tunnels of many nodes.
+func (s *Set) choose() []ID {
+	byValue := func(a, b ID) int { return cmp.Or(a.Port-b.Port, a.VNI-b.VNI) }
+	weight := func(id ID) int {
+		if id == s.self {
+			return 1 << 30
+		}
+		return s.nodes[id]
+	}
+	ids := slices.SortedFunc(maps.Keys(s.nodes), func(a, b ID) int { return cmp.Or(weight(b)-weight(a), byValue(a, b)) })
+	ids = ids[:min(len(ids), most-1)]
+	slices.SortFunc(ids, byValue)
+	return ids
+}
+
+// Run ends tunnels when their time is over, and calls changed after each change of Others, until ctx ends.
+func (s *Set) Run(ctx context.Context, changed func()) {
+	var reported []ID
+	for ctx.Err() == nil {
+		var timer <-chan time.Time
+		s.mu.Lock()
+		if next := s.expire(); !next.IsZero() {
+			timer = time.After(time.Until(next))
+		}
+		s.mu.Unlock()
+		if used := s.Others(); !slices.Equal(used, reported) {
+			reported = used
+			changed()
+		}
+		select {
+		case <-ctx.Done():
+		case <-s.woken:
+		case <-timer:
+		}
+	}
+}

@@ -1,0 +1,135 @@
+package vxlan
+
+import (
+	"context"
+	"errors"
+	"net"
+	"slices"
+
+	"github.com/vishvananda/netlink"
+	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/internal/nl"
+	"github.com/cnikit/cnikit/overlay/internal/tunnels"
+	"github.com/cnikit/cnikit/reconcile"
+)
+
+// listeners is the store of the device that receives on the port and VNI that the own node advertises, if they differ from the
+// configured ones. The kernel cannot change either value of a device, and a device receives on only one pair.
+type listeners struct{ devices }
+
+func listenerStore(k *kernel) reconcile.Store[string, device] { return listeners{devices{k}} }
+
+// Observe implements [reconcile.Store].
+func (s listeners) Observe(context.Context) (map[string]device, error) {
+	name := s.k.listener()
+	if name == "" {
+		return nil, nil
+	}
+	conn, err := s.k.connect()
+	if err != nil {
+		return nil, err
+	}
+	u, err := s.k.underlayIfAny(conn)
+	if err != nil {
+		return nil, err
+	}
+	have, err := s.find(conn, name, u)
+	if err != nil || have == nil {
+		return nil, err
+	}
+	addrs, err := conn.Addrs(linkNamed(name), netlink.FAMILY_V4)
+	want := s.address()
+	have.Bare = want != nil && !slices.ContainsFunc(addrs, want.Equal)
+	return map[string]device{name: *have}, partial(err)
+}
+
+// address returns the IPv4 tunnel address, nil without one. On a link without an address, even the loose reverse path filter drops
+// packets that another link would answer.
+func (s listeners) address() *netlink.Addr {
+	for _, cidr := range s.k.pods.own().PodCIDRs {
+		if cidr.Addr().Is4() {
+			return kernelAddr(tunnelPrefix(cidr))
+		}
+	}
+	return nil
+}
+
+// Apply implements [reconcile.Store].
+func (s listeners) Apply(ctx context.Context, name string, want device, have *device) error {
+	conn, err := s.k.connect()
+	if err == nil {
+		err = s.devices.Apply(ctx, name, want, have)
+	}
+	if addr := s.address(); err == nil && addr != nil {
+		return conn.ReplaceAddr(linkNamed(name), addr)
+	}
+	return err
+}
+
+// Delete implements [reconcile.Store]. It keeps the device, which is a left-over for the store of devices when its tunnel has ended.
+func (s listeners) Delete(context.Context, string, device) error { return nil }
+
+func linkNamed(name string) netlink.Link {
+	return &netlink.Device{LinkAttrs: netlink.LinkAttrs{Name: name}}
+}
+
+// listener returns the name of the wanted listener, "" without one.
+func (k *kernel) listener() string {
+	own := k.config.tunnel()
+	if id := own.Of(k.pods.own()); id != own {
+		return id.Device()
+	}
+	return ""
+}
+
+func tunnelOf(v *netlink.Vxlan) tunnels.ID { return tunnels.ID{Port: v.Port, VNI: v.VxlanId} }
+
+// listens reports whether a device of the backend receives for a tunnel that is still in use.
+func (k *kernel) listens(device string) bool {
+	return slices.ContainsFunc(k.tunnels.Others(), func(id tunnels.ID) bool { return id.Device() == device })
+}
+
+// handOver passes the name of the device from an earlier port or VNI to the configured ones. The earlier device keeps its routes, and
+// works until they are replaced. A listener with the configured values becomes the device, as after a rollback.
+func (s devices) handOver(conn netConn) error {
+	all, err := conn.Links()
+	if err != nil {
+		return err
+	}
+	var heir *netlink.Vxlan
+	vacant := true
+	for _, l := range all {
+		v, ours := s.k.ours(l)
+		switch own := s.k.config.tunnel(); {
+		case ours && tunnelOf(v) == own && v.Name == own.Device():
+			heir = v
+		case ours && tunnelOf(v) != own && oddities(v) == "":
+			if err := rename(conn, v, tunnelOf(v).Device()); err != nil {
+				return err
+			}
+		case l.Attrs().Name == s.k.config.Device:
+			vacant = false
+		}
+	}
+	if heir == nil || !vacant {
+		return nil
+	}
+	return rename(conn, heir, s.k.config.Device)
+}
+
+// rename takes the device down for a moment on kernels before 6.2, which do not rename a link that is up.
+func rename(conn netConn, v *netlink.Vxlan, name string) error {
+	if v.Name == name {
+		return nil
+	}
+	err := conn.SetName(v, name)
+	if errors.Is(err, unix.EBUSY) && v.Flags&net.FlagUp != 0 {
+		err = errors.Join(conn.SetDown(v), conn.SetName(v, name), conn.SetUp(v))
+	}
+	if errors.Is(err, nl.ErrExists) {
+		return &FieldError{Key: "device", Value: name, Reason: "another link has the name, which " + v.Name + " needs while port or VNI change",
+			Fix: "remove or rename that link"}
+	}
+	return err
+}
