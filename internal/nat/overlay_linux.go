@@ -52,26 +52,49 @@ func (o *Overlay) layOut() {
 	forward := filter("forward", nftables.ChainHookForward, nftables.ChainPriorityFilter)
 	post := o.table.hook("postrouting", nftables.ChainTypeNAT, nftables.ChainHookPostrouting, nftables.ChainPriorityNATSource)
 
-	port, tunnel, drop := o.toPort(), o.ofTunnel(), decide(expr.VerdictDrop)
-	name := func(what string) string { return fmt.Sprintf("%s, port %d, VNI %d", what, o.config.Port, o.config.VNI) }
+	// These chains receive the packets to any of the tunnels.
+	toNode, through := o.table.hook("tunnel_input", "", nil, nil), o.table.hook("tunnel_forward", "", nil, nil)
+	jump := func(to *chain) expr.Any { return &expr.Verdict{Kind: expr.VerdictJump, Chain: to.Name} }
+	drop := decide(expr.VerdictDrop)
+
+	for _, t := range append([]Tunnel{o.config.Tunnel}, o.config.Others...) {
+		name := func(what string) string { return fmt.Sprintf("%s, port %d, VNI %d", what, t.Port, t.VNI) }
+		closed := t.packets() // the advertisement of a node must not close a port such as 53 for all pods
+		if t == o.config.Tunnel {
+			closed = t.toPort()
+		}
+		local.rule(name("check tunnel packets"), closed, nil, jump(toNode))
+		forward.rule(name("check tunnel packets"), closed, nil, jump(through))
+		for i, f := range families() {
+			nodes := o.groups[Nodes][i]
+			arriving.rule(name("do not track tunnel packets"), t.packets(), o.member(f, nodes, f.source), &expr.Notrack{})
+			leaving.rule(name("do not track tunnel packets"), t.packets(), o.member(f, nodes, f.dest), &expr.Notrack{})
+			if !o.config.AdmitAll {
+				local.rule(name("drop tunnel packets of unknown nodes"), t.packets(), o.stranger(f, nodes, f.source), drop)
+			}
+		}
+	}
+	o.excludePods(toNode, through)
+	for i, f := range families() {
+		if pods := o.groups[Pods][i]; !o.config.KeepSources {
+			post.masquerade(f, in(pods.Set, f.source), o.groups[Exempt][i].Set, pods.Set)
+		}
+	}
+}
+
+// excludePods drops the packets of pods to this node, and through it to any destination but pods.
+func (o *Overlay) excludePods(toNode, through *chain) {
+	drop := decide(expr.VerdictDrop)
 	for _, link := range o.config.Inside {
-		local.rule(name("drop tunnel packets from "+link), port, from(link), drop)
+		toNode.rule("drop tunnel packets from "+link, from(link), nil, drop)
 	}
 	for i, f := range families() {
-		pods, nodes := o.groups[Pods][i], o.groups[Nodes][i]
-		arriving.rule(name("do not track tunnel packets"), tunnel, o.member(f, nodes, f.source), &expr.Notrack{})
-		leaving.rule(name("do not track tunnel packets"), tunnel, o.member(f, nodes, f.dest), &expr.Notrack{})
-		local.rule(name("drop tunnel packets of pods"), port, o.member(f, pods, f.source), drop)
-		if !o.config.AdmitAll {
-			local.rule(name("drop tunnel packets of unknown nodes"), tunnel, o.stranger(f, nodes, f.source), drop)
-		}
+		pods := o.groups[Pods][i]
 		beyond := o.stranger(f, pods, f.dest)
-		forward.rule(name("drop tunnel packets of pods"), port, slices.Concat(o.member(f, pods, f.source), beyond), drop)
+		toNode.rule("drop tunnel packets of pods", o.member(f, pods, f.source), nil, drop)
+		through.rule("drop tunnel packets of pods", o.member(f, pods, f.source), beyond, drop)
 		for _, link := range o.config.Inside {
-			forward.rule(name("drop tunnel packets from "+link), port, slices.Concat(from(link), beyond), drop)
-		}
-		if !o.config.KeepSources {
-			post.masquerade(f, in(pods.Set, f.source), o.groups[Exempt][i].Set, pods.Set)
+			through.rule("drop tunnel packets from "+link, from(link), beyond, drop)
 		}
 	}
 }
@@ -95,17 +118,17 @@ func from(link string) []expr.Any {
 }
 
 // toPort matches packets to the port of the tunnel.
-func (o *Overlay) toPort() []expr.Any {
+func (t Tunnel) toPort() []expr.Any {
 	return []expr.Any{
 		&expr.Meta{Key: expr.MetaKeyL4PROTO, Register: 1}, equal(unix.IPPROTO_UDP),
-		&expr.Payload{DestRegister: 1, Base: expr.PayloadBaseTransportHeader, Offset: 2, Len: 2}, equal(binary.BigEndian.AppendUint16(nil, o.config.Port)...),
+		&expr.Payload{DestRegister: 1, Base: expr.PayloadBaseTransportHeader, Offset: 2, Len: 2}, equal(binary.BigEndian.AppendUint16(nil, uint16(t.Port))...),
 	}
 }
 
-// ofTunnel matches packets of the overlay's VXLAN network. Other networks may use the same port.
-func (o *Overlay) ofTunnel() []expr.Any {
-	vni := binary.BigEndian.AppendUint32(nil, o.config.VNI)[1:]
-	return append(o.toPort(), &expr.Payload{DestRegister: 1, Base: expr.PayloadBaseTransportHeader, Offset: 12, Len: 3}, equal(vni...))
+// packets matches packets of the overlay's VXLAN network. Other networks may use the same port.
+func (t Tunnel) packets() []expr.Any {
+	vni := binary.BigEndian.AppendUint32(nil, uint32(t.VNI))[1:]
+	return append(t.toPort(), &expr.Payload{DestRegister: 1, Base: expr.PayloadBaseTransportHeader, Offset: 12, Len: 3}, equal(vni...))
 }
 
 // Members returns all members of the groups.
@@ -148,21 +171,20 @@ func ranges(elements []nft.Member) (all []Range) {
 	return all
 }
 
-// Change adds and removes members, a few hundred in one transaction. Existing and missing members are not an error. Other
+// Change adds or removes members, a few hundred in one transaction. Existing and missing members are not an error. Other
 // members that overlap new members are removed.
-func (o *Overlay) Change(add, remove []Member) error {
-	for len(add)+len(remove) > 0 {
-		out := remove[:min(len(remove), most/2)]
-		in := add[:min(len(add), most/2-len(out))]
-		add, remove = add[len(in):], remove[len(out):]
-		again := false
+func (o *Overlay) Change(members []Member, remove bool) error {
+	var there map[Member]struct{}
+	for part := range slices.Chunk(members, most/2) {
+		stale := there == nil
 		err := o.table.change(func(c *nftables.Conn) (err error) {
-			if again {
-				if out, err = o.present(out, in); err != nil {
+			if stale {
+				if there, err = o.Members(); err != nil {
 					return err
 				}
 			}
-			again = true
+			stale = true // if the transaction fails
+			in, out := difference(there, part, remove)
 			o.table.addSets(c)
 			return errors.Join(o.each(out, c.SetDeleteElements), o.each(in, c.SetAddElements))
 		})
@@ -173,16 +195,30 @@ func (o *Overlay) Change(add, remove []Member) error {
 	return nil
 }
 
-// present returns the existing members, and the elements that conflict with new members.
-func (o *Overlay) present(members, added []Member) (found []Member, err error) {
-	all, err := o.Members()
-	for m := range all {
-		inTheWay := func(a Member) bool { return a != m && a.Overlaps(m) }
-		if slices.Contains(members, m) || slices.ContainsFunc(added, inTheWay) {
-			found = append(found, m)
+// difference returns the members that a change has to add and to remove.
+func difference(there map[Member]struct{}, members []Member, remove bool) (in, out []Member) {
+	for _, m := range members {
+		switch _, exists := there[m]; {
+		case exists && remove:
+			out = append(out, m)
+		case !exists && !remove:
+			in = append(in, m)
 		}
 	}
-	return found, err
+	for m := range there {
+		if slices.ContainsFunc(in, m.Overlaps) {
+			out = append(out, m)
+		}
+	}
+	return in, out
+}
+
+// elements returns the ends of the member's range.
+func (m Member) elements() []nft.Member {
+	if behind := m.Last.Next(); behind.IsValid() {
+		return []nft.Member{{Key: m.First.AsSlice()}, {Key: behind.AsSlice(), Behind: true}}
+	}
+	return []nft.Member{{Key: m.First.AsSlice()}}
 }
 
 // each queues a change of members.
@@ -190,9 +226,8 @@ func (o *Overlay) each(members []Member, queue func(*nftables.Set, []nftables.Se
 	elements := map[*set][]nftables.SetElement{}
 	for _, m := range members {
 		s := o.groups[m.Group][familyOf(m.First)]
-		elements[s] = append(elements[s], nftables.SetElement{Key: m.First.AsSlice()})
-		if behind := m.Last.Next(); behind.IsValid() {
-			elements[s] = append(elements[s], nftables.SetElement{Key: behind.AsSlice(), IntervalEnd: true})
+		for _, e := range m.elements() {
+			elements[s] = append(elements[s], nftables.SetElement{Key: e.Key, IntervalEnd: e.Behind})
 		}
 	}
 	for s, all := range elements {
@@ -227,3 +262,26 @@ func (o *Overlay) Remove() error {
 
 // Close closes the handle. The table stays.
 func (o *Overlay) Close() { o.table.Close() }
+
+// An OverlayWriter changes members without reading the table.
+type OverlayWriter struct{ *nft.Writer }
+
+// OpenOverlayWriter opens the table. It does not create it.
+func OpenOverlayWriter(c OverlayConfig) (*OverlayWriter, error) {
+	w, err := nft.WriteTable(unix.NFPROTO_INET, c.Table())
+	return &OverlayWriter{w}, err
+}
+
+// Change adds or removes up to 2,000 members in one transaction. It fails without an effect if a new member overlaps an existing
+// one, or if a set or a removed member is missing.
+func (w *OverlayWriter) Change(members []Member, remove bool) error {
+	sets, all := map[string][]nft.Member{}, families()
+	for _, m := range members {
+		name := string(m.Group) + all[familyOf(m.First)].name
+		sets[name] = append(sets[name], m.elements()...)
+	}
+	if remove {
+		return w.Delete(sets)
+	}
+	return w.Add(sets)
+}

@@ -12,7 +12,7 @@ func OpenOverlay(OverlayConfig) (*Overlay, error) { return nil, errUnsupported }
 func (o *Overlay) Members() (map[Member]struct{}, error) { return nil, errUnsupported }
 
 // Change is not supported on this platform.
-func (o *Overlay) Change(add, remove []Member) error { return errUnsupported }
+func (o *Overlay) Change([]Member, bool) error { return errUnsupported }
 
 // HasRules is not supported on this platform.
 func (o *Overlay) HasRules() (bool, error) { return false, errUnsupported }
@@ -22,3 +22,12 @@ func (o *Overlay) WriteRules() error { return errUnsupported }
 
 // Remove is not supported on this platform.
 func (o *Overlay) Remove() error { return errUnsupported }
+
+// OverlayWriter cannot exist on this platform.
+type OverlayWriter struct {
+	Overlay
+	Port uint32
+}
+
+// OpenOverlayWriter is not supported on this platform.
+func OpenOverlayWriter(OverlayConfig) (*OverlayWriter, error) { return nil, errUnsupported }

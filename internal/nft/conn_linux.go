@@ -5,6 +5,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
+	"slices"
 	"syscall"
 
 	"golang.org/x/sys/unix"
@@ -163,7 +164,7 @@ func attr(kind uint16, value string) []byte { return attrOf(kind, append([]byte(
 
 func attrOf(kind uint16, value []byte) []byte {
 	length := unix.SizeofNlAttr + len(value)
-	b := binary.NativeEndian.AppendUint16(nil, uint16(length))
+	b := binary.NativeEndian.AppendUint16(make([]byte, 0, aligned(length)), uint16(length))
 	b = binary.NativeEndian.AppendUint16(b, kind)
 	b = append(b, value...)
 	return append(b, make([]byte, aligned(length)-length)...)
@@ -181,42 +182,40 @@ func Flush(ns *netns.NS) error {
 		return fmt.Errorf("flush nftables: %w", err)
 	}
 	defer c.close()
-	if err := c.flush(); err != nil {
+	// A deletion without a table name deletes all tables.
+	if err := c.transact(encode(unix.NFT_MSG_DELTABLE, 0, 0, &message{family: unix.NFPROTO_UNSPEC})); err != nil {
 		return fmt.Errorf("flush nftables: %w", err)
 	}
 	return nil
 }
 
-// flush sends a batch with one deletion. A deletion without a table name deletes all tables.
-func (c *conn) flush() error {
-	c.seq++
-	batch := control(unix.NFNL_MSG_BATCH_BEGIN, c.seq)
-	deletion := encode(unix.NFT_MSG_DELTABLE, unix.NLM_F_ACK, c.seq, &message{family: unix.NFPROTO_UNSPEC})
-	batch = append(append(batch, deletion...), control(unix.NFNL_MSG_BATCH_END, c.seq)...)
+// transact sends requests as one transaction and returns the first error. The kernel has queued all errors when the call returns.
+func (c *conn) transact(requests []byte) error {
+	batch := slices.Concat(control(unix.NFNL_MSG_BATCH_BEGIN), requests, control(unix.NFNL_MSG_BATCH_END))
 	if err := unix.Sendto(c.fd, batch, 0, &unix.SockaddrNetlink{Family: unix.AF_NETLINK}); err != nil {
 		return err
 	}
-	buf := make([]byte, 1<<12)
-	n, _, err := unix.Recvfrom(c.fd, buf, 0)
-	if err != nil {
-		return err
+	var first error
+	for answer := make([]byte, unix.SizeofNlMsghdr+4); ; {
+		_, _, err := unix.Recvfrom(c.fd, answer, unix.MSG_DONTWAIT)
+		if errors.Is(err, unix.EAGAIN) {
+			return first
+		}
+		if err != nil {
+			return err
+		}
+		if errno := int32(binary.NativeEndian.Uint32(answer[unix.SizeofNlMsghdr:])); errno != 0 && first == nil {
+			first = unix.Errno(-errno)
+		}
 	}
-	if n < unix.SizeofNlMsghdr+4 {
-		return unix.EBADMSG
-	}
-	if errno := int32(binary.NativeEndian.Uint32(buf[unix.SizeofNlMsghdr:])); errno != 0 {
-		return unix.Errno(-errno)
-	}
-	return nil
 }
 
 // control begins or ends a batch of nf_tables messages, which its nfgenmsg names.
-func control(kind uint16, seq uint32) []byte {
+func control(kind uint16) []byte {
 	b := binary.NativeEndian.AppendUint32(nil, unix.SizeofNlMsghdr+4)
 	b = binary.NativeEndian.AppendUint16(b, kind)
 	b = binary.NativeEndian.AppendUint16(b, unix.NLM_F_REQUEST)
-	b = binary.NativeEndian.AppendUint32(b, seq)
-	b = binary.NativeEndian.AppendUint32(b, 0)
+	b = binary.NativeEndian.AppendUint64(b, 0) // sequence number and port
 	b = append(b, unix.AF_UNSPEC, unix.NFNETLINK_V0)
 	return binary.BigEndian.AppendUint16(b, unix.NFNL_SUBSYS_NFTABLES)
 }

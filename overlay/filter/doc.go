@@ -19,6 +19,9 @@
 // The rules apply to IPv4 and IPv6. Other VXLAN networks can share the port. If a firewall of the host accepts only new
 // connections to the port, it must accept untracked packets, too.
 //
+// While port or VNI change, the rules also cover the [overlay.Parameters] that nodes advertise, up to five pairs besides the
+// configured one.
+//
 // # Order
 //
 // The rules use sets with the members of the cluster. The rules are written, in one transaction, when the sets are complete,

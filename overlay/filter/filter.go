@@ -7,13 +7,14 @@ import (
 	"net/netip"
 	"slices"
 	"sync"
-	"syscall"
+	"time"
 
 	"github.com/cnikit/cnikit/internal/names"
 	"github.com/cnikit/cnikit/internal/nat"
 	"github.com/cnikit/cnikit/internal/netns"
 	"github.com/cnikit/cnikit/internal/nl"
 	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/internal/tunnels"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
@@ -27,6 +28,10 @@ type Config struct {
 	// Inside names the interfaces that lead to pods: the bridge, and the device of the tunnel. Without them a pod that forges
 	// the address of a node can send to the tunnel.
 	Inside []string
+
+	// Linger is the Linger of the backend; default 30 s. The rules for a port or VNI that nodes no longer advertise stay twice as
+	// long, so that they outlast its devices.
+	Linger time.Duration
 
 	KeepSource     []netip.Prefix // destinations outside of the cluster that receive packets with the addresses of pods
 	SkipMasquerade bool           // all destinations do
@@ -43,6 +48,9 @@ func (c Config) withDefaults() Config {
 	if c.Network == "" {
 		c.Network = "cnikit"
 	}
+	if c.Linger == 0 {
+		c.Linger = tunnels.Linger
+	}
 	return c
 }
 
@@ -58,6 +66,7 @@ func (c Config) Validate() error {
 	refuse(c.Port < 1 || c.Port > 65535, "port", c.Port, "not a UDP port; use 1 to 65535")
 	refuse(c.VNI < 1 || c.VNI > 1<<24-1, "vni", c.VNI, "not a VXLAN network identifier; use 1 to 16777215")
 	refuse(len(c.Network) > 200, "network", c.Network, "too long for the name of a table; use up to 200 bytes")
+	refuse(c.Linger < 0, "linger", c.Linger, "negative; use the value of the backend")
 	for _, name := range c.Inside {
 		reason := names.Interface(name)
 		refuse(reason != "", "inside", fmt.Sprintf("%q", name), reason+"; use the name of an interface")
@@ -74,14 +83,15 @@ type Backend struct {
 	config  nat.OverlayConfig
 	netNS   string
 	exempt  []nat.Member
+	tunnels *tunnels.Set
+	store   *members
 	members *reconcile.Table[nat.Member, struct{}]
-	rules   *reconcile.Table[string, bool]
+	rules   *reconcile.Table[string, layout]
 
-	mu   sync.Mutex
-	want map[nat.Member]struct{}
+	mu sync.Mutex // orders the changes of rules
 }
 
-var _ overlay.Backend = (*Backend)(nil)
+var _ overlay.IncrementalBackend = (*Backend)(nil)
 
 // New checks the configuration and returns b with the rules. It does no I/O.
 func New(b overlay.Backend, c Config) (*Backend, error) {
@@ -90,14 +100,16 @@ func New(b overlay.Backend, c Config) (*Backend, error) {
 	}
 	c = c.withDefaults()
 	f := &Backend{Backend: b, netNS: c.NetNS, exempt: exempt(c.KeepSource), config: nat.OverlayConfig{
-		Network: c.Network, Port: uint16(c.Port), VNI: uint32(c.VNI), Inside: c.Inside, KeepSources: c.SkipMasquerade, AdmitAll: c.SkipSources,
+		Network: c.Network, Tunnel: nat.Tunnel{Port: c.Port, VNI: c.VNI}, Inside: c.Inside, KeepSources: c.SkipMasquerade, AdmitAll: c.SkipSources,
 	}}
-	f.members = reconcile.NewTable("filter addresses", &members{f: f}, reconcile.TableOptions[nat.Member, struct{}]{
+	f.tunnels, f.store = tunnels.NewSet(tunnels.ID(f.config.Tunnel), 2*c.Linger), &members{f: f}
+	f.members = reconcile.NewTable("filter addresses", f.store, reconcile.TableOptions[nat.Member, struct{}]{
+		Batch: f.store.write, Equal: func(_, _ struct{}) bool { return true },
 		DeleteFloor: -1, Format: func(m nat.Member, _ struct{}) string { return m.String() },
 	})
-	f.rules = reconcile.NewTable("filter rules", rules{f}, reconcile.TableOptions[string, bool]{
-		After: []reconcile.Target{f.members}, Format: func(table string, right bool) string {
-			if right {
+	f.rules = reconcile.NewTable("filter rules", rules{f}, reconcile.TableOptions[string, layout]{
+		After: []reconcile.Target{f.members}, Equal: layout.equal, Format: func(table string, l layout) string {
+			if !l.damaged {
 				return table + " as configured"
 			}
 			return table + " is damaged"
@@ -138,25 +150,62 @@ func (f *Backend) know(t overlay.Topology) {
 	if t.Self == nil {
 		return
 	}
-	want := make(map[nat.Member]struct{}, 3*len(t.Peers))
+	want := membersOf(t.Peers)
 	for _, m := range f.exempt {
 		want[m] = struct{}{}
 	}
-	pods := func(p overlay.Peer) {
-		for _, cidr := range p.PodCIDRs {
-			want[nat.Member{Group: nat.Pods, Range: nat.RangeOf(cidr)}] = struct{}{}
+	addPods(want, *t.Self)
+	f.members.Replace(want)
+	f.tunnels.Replace(*t.Self, t.Peers)
+	f.wantRules()
+}
+
+func membersOf(peers []overlay.Peer) map[nat.Member]struct{} {
+	all := make(map[nat.Member]struct{}, 3*len(peers))
+	for _, p := range peers {
+		addPods(all, p)
+		all[nat.Member{Group: nat.Nodes, Range: nat.Range{First: p.Underlay, Last: p.Underlay}}] = struct{}{}
+	}
+	return all
+}
+
+func addPods(to map[nat.Member]struct{}, p overlay.Peer) {
+	for _, cidr := range p.PodCIDRs {
+		to[nat.Member{Group: nat.Pods, Range: nat.RangeOf(cidr)}] = struct{}{}
+	}
+}
+
+// wantRules sets the desired rules for the tunnels in use.
+func (f *Backend) wantRules() {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.rules.Replace(map[string]layout{f.config.Table(): {others: f.tunnels.Others()}})
+}
+
+// AcceptsChanges implements [overlay.IncrementalBackend]. The wrapped backend must accept changes, too.
+func (f *Backend) AcceptsChanges(of overlay.Backend) bool {
+	inner, ok := f.Backend.(overlay.IncrementalBackend)
+	return of == overlay.Backend(f) && ok && inner.AcceptsChanges(inner)
+}
+
+// ChangePeers implements [overlay.IncrementalBackend].
+func (f *Backend) ChangePeers(c overlay.Change) error {
+	inner, ok := f.Backend.(overlay.IncrementalBackend)
+	if !ok || !f.members.Synced() {
+		return fmt.Errorf("change peers: backend %s needs a whole topology; call SetTopology", f.Name())
+	}
+	added := membersOf(c.Added)
+	for m := range added {
+		f.members.Set(m, struct{}{})
+	}
+	for m := range membersOf(c.Removed) {
+		if _, stays := added[m]; !stays {
+			f.members.Unset(m)
 		}
 	}
-	pods(*t.Self)
-	for _, p := range t.Peers {
-		pods(p)
-		want[nat.Member{Group: nat.Nodes, Range: nat.Range{First: p.Underlay, Last: p.Underlay}}] = struct{}{}
-	}
-	f.mu.Lock()
-	f.want = want
-	f.mu.Unlock()
-	f.members.Replace(want)
-	f.rules.Replace(map[string]bool{f.config.Table(): true})
+	f.tunnels.Change(c)
+	f.wantRules()
+	return inner.ChangePeers(c)
 }
 
 // Watch implements [overlay.Backend].
@@ -169,20 +218,27 @@ func (f *Backend) Watch(ctx context.Context, trigger func(...reconcile.Target)) 
 		defer cancel()
 		own = f.watch(ctx, trigger)
 	})
+	watching.Go(func() { f.tunnels.Run(ctx, f.wantRules) })
 	err := f.Backend.Watch(ctx, trigger)
 	cancel()
 	watching.Wait()
 	return errors.Join(err, own)
 }
 
-// watch triggers an observation after each change of the table by any program.
+// watch triggers an observation after each change of the table by another program.
 func (f *Backend) watch(ctx context.Context, trigger func(...reconcile.Target)) error {
+	var quick *nat.OverlayWriter
 	var events *nl.Subscription
 	err := f.inside(func() (err error) {
-		events, err = nl.Subscribe(nil, nl.TableEvent)
+		if quick, err = nat.OpenOverlayWriter(f.config); err != nil {
+			return err
+		}
+		if events, err = nl.SubscribeOthers(nil, quick.Port, nl.TableEvent); err != nil {
+			quick.Close()
+		}
 		return err
 	})
-	if errors.Is(err, syscall.EPROTONOSUPPORT) { // a kernel without nftables, which the engine reports
+	if errors.Is(err, errors.ErrUnsupported) { // a kernel without nftables, which the engine reports
 		<-ctx.Done()
 		return nil
 	}
@@ -190,6 +246,9 @@ func (f *Backend) watch(ctx context.Context, trigger func(...reconcile.Target)) 
 		return fmt.Errorf("watch nftables: %w", err)
 	}
 	defer func() { _ = events.Close() }()
+	defer quick.Close()
+	f.store.swap(nil, quick)
+	defer f.store.swap(quick, nil)
 	trigger(f.members, f.rules)
 	for {
 		batch, err := events.Receive(ctx)
@@ -207,7 +266,7 @@ func (f *Backend) watch(ctx context.Context, trigger func(...reconcile.Target)) 
 
 // Cleanup implements [overlay.Backend]: it removes the table with all its content.
 func (f *Backend) Cleanup(ctx context.Context) error {
-	return errors.Join(f.Backend.Cleanup(ctx), f.open((*nat.Overlay).Remove))
+	return errors.Join(f.Backend.Cleanup(ctx), f.open(nil, (*nat.Overlay).Remove))
 }
 
 // inside runs a function in the network namespace.
@@ -223,10 +282,14 @@ func (f *Backend) inside(do func() error) error {
 	return ns.Do(do)
 }
 
-// open runs a function with the table.
-func (f *Backend) open(do func(*nat.Overlay) error) error {
+// open runs a function with the table, whose rules also cover other tunnels and their devices.
+func (f *Backend) open(others []tunnels.ID, do func(*nat.Overlay) error) error {
+	c := f.config
+	for _, id := range others {
+		c.Others, c.Inside = append(c.Others, nat.Tunnel(id)), append(slices.Clip(c.Inside), id.Device())
+	}
 	return f.inside(func() error {
-		o, err := nat.OpenOverlay(f.config)
+		o, err := nat.OpenOverlay(c)
 		if err != nil {
 			return err
 		}

@@ -424,7 +424,7 @@ func TestNothingIsFilteredOnADoubt(t *testing.T) {
 func TestPodCIDRsChange(t *testing.T) {
 	testenv.NetAdmin(t)
 	s := newSite(t, filter.Config{})
-	for _, cidr := range []string{"10.244.2.0/23", "10.244.2.0/25", "10.244.2.0/24"} {
+	for _, cidr := range []string{"10.244.2.0/23", "10.244.2.0/25", "10.244.2.0/24", "10.244.2.64/26", "10.244.2.0/23"} {
 		s.b.peer.PodCIDRs = []netip.Prefix{netip.MustParsePrefix(cidr), s.b.peer.PodCIDRs[1]}
 		s.know(s.a, s.b)
 		require.Contains(t, s.a.ruleset(), cidr)

@@ -2,105 +2,114 @@ package filter
 
 import (
 	"context"
-	"maps"
+	"slices"
+	"sync"
 
 	"github.com/cnikit/cnikit/internal/nat"
+	"github.com/cnikit/cnikit/overlay/internal/tunnels"
+	"github.com/cnikit/cnikit/reconcile"
 )
 
 // members is the store of the addresses in the sets of the rules.
 type members struct {
-	f     *Backend
-	there map[nat.Member]struct{} // at the last observation, updated with this store's changes
-	alone bool                    // a transaction with all missing members has failed since then
+	f *Backend
 
-	// deleting is open from the first deletion to the next observation, which the deletion itself triggers: closing the table
-	// after each deletion would take the kernel 10 ms.
-	deleting *nat.Overlay
+	mu sync.Mutex
+	// quick writes without reading the sets, and Watch ignores its events. It is nil unless Watch runs.
+	quick *nat.OverlayWriter
+	// displaced is true if a write since the last observation may have removed members that overlap new ones. A blind deletion of such
+	// a member could hit the ends of its successors.
+	displaced bool
 }
 
 // Observe implements [reconcile.Store].
 func (s *members) Observe(context.Context) (seen map[nat.Member]struct{}, err error) {
-	if s.deleting != nil {
-		s.deleting.Close()
-		s.deleting = nil
-	}
-	err = s.f.open(func(o *nat.Overlay) (err error) {
+	err = s.f.open(nil, func(o *nat.Overlay) (err error) {
 		seen, err = o.Members()
 		return err
 	})
-	s.there, s.alone = maps.Clone(seen), false
+	s.displaced = s.displaced && err != nil
 	return seen, err
 }
 
-// Apply implements [reconcile.Store]. It writes all missing members at once, because the cost of a transaction hardly depends
-// on its size. If the transaction fails, each member gets a transaction of its own, so that an invalid member does not block
-// others.
-func (s *members) Apply(_ context.Context, m nat.Member, _ struct{}, _ *struct{}) error {
-	if _, there := s.there[m]; there {
-		return nil
+// write makes one transaction of a batch. If that fails, each member gets its own, so that an invalid member does not block others.
+func (s *members) write(ctx context.Context, writes []reconcile.Write[nat.Member, struct{}]) error {
+	all, remove := make([]nat.Member, len(writes)), writes[0].Op == reconcile.Remove
+	for i, w := range writes {
+		all[i] = w.Key
 	}
-	add := []nat.Member{m}
-	if !s.alone {
-		add = s.missing(m)
-	}
-	return s.f.open(func(o *nat.Overlay) error {
-		err := o.Change(add, nil)
-		if err != nil && len(add) > 1 {
-			s.alone, add = true, add[:1]
-			err = o.Change(add, nil)
-		}
-		for _, m := range add {
-			if err == nil {
-				s.there[m] = struct{}{}
-			}
-		}
+	err := s.change(all, remove)
+	if err == nil || len(all) == 1 {
 		return err
-	})
+	}
+	for i := range writes {
+		if writes[i].Err = err; ctx.Err() == nil {
+			writes[i].Err = s.change(all[i:i+1], remove)
+		}
+	}
+	return nil
 }
 
-// missing returns m and all other wanted members that do not exist.
-func (s *members) missing(m nat.Member) []nat.Member {
-	s.f.mu.Lock()
-	defer s.f.mu.Unlock()
-	missing := []nat.Member{m}
-	for other := range s.f.want {
-		if _, there := s.there[other]; !there && other != m {
-			missing = append(missing, other)
-		}
+// change reads the sets only if they are not as the engine expects.
+func (s *members) change(all []nat.Member, remove bool) error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.quick != nil && (!remove || !s.displaced) && s.quick.Change(all, remove) == nil {
+		return nil
 	}
-	return missing
+	s.displaced = true
+	return s.f.open(nil, func(o *nat.Overlay) error { return o.Change(all, remove) })
+}
+
+// swap replaces the quick writer if it is from.
+func (s *members) swap(from, to *nat.OverlayWriter) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.quick == from {
+		s.quick = to
+	}
+}
+
+// Apply implements [reconcile.Store].
+func (s *members) Apply(_ context.Context, m nat.Member, _ struct{}, _ *struct{}) error {
+	return s.change([]nat.Member{m}, false)
 }
 
 // Delete implements [reconcile.Store].
 func (s *members) Delete(_ context.Context, m nat.Member, _ struct{}) error {
-	delete(s.there, m)
-	return s.f.inside(func() (err error) {
-		if s.deleting == nil {
-			if s.deleting, err = nat.OpenOverlay(s.f.config); err != nil {
-				return err
-			}
-		}
-		return s.deleting.Change(nil, []nat.Member{m})
-	})
+	return s.change([]nat.Member{m}, true)
 }
 
-// rules is the store of the rules, which are one key: the table. Its value reports whether the rules match the configuration.
+// rules is the store of the rules, which are one key: the table.
 type rules struct{ f *Backend }
 
+// A layout is the state of the rules.
+type layout struct {
+	others  []tunnels.ID // the tunnels besides the configured one
+	damaged bool
+}
+
+func (l layout) equal(o layout) bool {
+	return l.damaged == o.damaged && slices.Equal(l.others, o.others)
+}
+
 // Observe implements [reconcile.Store].
-func (s rules) Observe(context.Context) (map[string]bool, error) {
-	seen := map[string]bool{}
-	err := s.f.open(func(o *nat.Overlay) (err error) {
-		seen[s.f.config.Table()], err = o.HasRules()
+func (s rules) Observe(context.Context) (map[string]layout, error) {
+	have := layout{others: s.f.tunnels.Others()}
+	err := s.f.open(have.others, func(o *nat.Overlay) error {
+		right, err := o.HasRules()
+		have.damaged = !right
 		return err
 	})
-	return seen, err
+	return map[string]layout{s.f.config.Table(): have}, err
 }
 
 // Apply implements [reconcile.Store].
-func (s rules) Apply(context.Context, string, bool, *bool) error {
-	return s.f.open((*nat.Overlay).WriteRules)
+func (s rules) Apply(_ context.Context, _ string, want layout, _ *layout) error {
+	return s.f.open(want.others, (*nat.Overlay).WriteRules)
 }
 
 // Delete implements [reconcile.Store].
-func (s rules) Delete(context.Context, string, bool) error { return s.f.open((*nat.Overlay).Remove) }
+func (s rules) Delete(context.Context, string, layout) error {
+	return s.f.open(nil, (*nat.Overlay).Remove)
+}

@@ -1,0 +1,43 @@
+package nat
+
+import "fmt"
+
+// A Tunnel is the UDP port and the VNI of a VXLAN network.
+type Tunnel struct{ Port, VNI int }
+
+// OverlayConfig configures the rules of a node in an overlay.
+type OverlayConfig struct {
+	Network     string // in the name of the table
+	Tunnel      Tunnel
+	Others      []Tunnel // that some nodes use while port or VNI change
+	Inside      []string // interfaces that lead to pods
+	KeepSources bool     // do not masquerade
+	AdmitAll    bool     // accept tunnel packets from any address
+}
+
+// Table returns the name of the nftables table, whose family is inet.
+func (c OverlayConfig) Table() string { return "cnikit_overlay_" + c.Network }
+
+// Group is a kind of addresses in an overlay.
+type Group string
+
+// The groups.
+const (
+	Pods   Group = "pods"   // of all nodes
+	Nodes  Group = "nodes"  // of the other nodes, for the tunnel
+	Exempt Group = "exempt" // destinations besides pods that receive packets with the addresses of pods
+)
+
+// Member is a range of addresses of a group.
+type Member struct {
+	Group Group
+	Range
+}
+
+// String returns the group and the range, such as "pods 10.1.2.0-10.1.2.255".
+func (m Member) String() string { return fmt.Sprintf("%s %v-%v", m.Group, m.First, m.Last) }
+
+// Overlaps reports whether two members of a group share addresses.
+func (m Member) Overlaps(o Member) bool {
+	return m.Group == o.Group && m.First.Is4() == o.First.Is4() && m.First.Compare(o.Last) <= 0 && o.First.Compare(m.Last) <= 0
+}
