@@ -1,89 +1,306 @@
 package attach
 
 import (
+	"context"
 	"errors"
 	"fmt"
+	"io/fs"
+	"maps"
+	"os"
+	"path/filepath"
+	"sync"
+	"time"
 
 	"github.com/cilium/ebpf"
-	"github.com/cilium/ebpf/link"
 	"golang.org/x/sys/unix"
 
-	"github.com/cnikit/cnikit/internal/netns"
+	"github.com/cnikit/cnikit/datapath"
+	"github.com/cnikit/cnikit/internal/flock"
 )
 
-// Attachment is a program on a hook point. It is safe for concurrent use, except Close. Keep a reference to it: the
-// garbage collector closes an unreferenced attachment, which detaches the program.
-type Attachment struct{ link link.Link }
+// Attachment is a set of hook points that run the programs of one [Generation]. It is safe for concurrent use. After
+// Close, its methods return an error that matches [fs.ErrClosed].
+type Attachment struct {
+	name, dir string
+	mount     *os.File // of a temporary attachment
 
-// Load returns the attachment that is pinned at a path. If the path does not exist, the error matches [fs.ErrNotExist].
-func Load(path string) (*Attachment, error) {
-	l, err := link.LoadPinnedLink(path, nil)
+	mu          sync.Mutex
+	lock        *os.File      // the directory; nil after Close
+	generations []*Generation // by number
+	last        int           // the highest number
+}
+
+// Open opens the attachment with a name in the directory root of a bpffs, and creates both if they are missing. While the
+// attachment is open elsewhere, in this process or another, Open waits until ctx ends.
+//
+// Open finishes an activation that a crash interrupted, or undoes it if it cannot succeed. Then it removes the generations
+// that are neither active nor attached. If other users have access to the directory, the error matches [fs.ErrPermission].
+func Open(ctx context.Context, root, name string) (*Attachment, error) {
+	a, err := open(root, name, func(dir func() (*os.File, error)) (*os.File, error) { return flock.Lock(ctx, 50*time.Millisecond, dir) })
 	if err != nil {
-		return nil, fmt.Errorf("load attachment: %w", err)
+		return nil, fmt.Errorf("open attachment %q: %w", name, err)
 	}
-	return &Attachment{l}, nil
+	return a, nil
 }
 
-// Replace replaces the program in one step: every packet meets the old program or the new one. Packets that are in the
-// old program finish there.
-func (a *Attachment) Replace(next *ebpf.Program) error {
-	err := a.link.Update(next)
-	if err == nil {
-		return nil
+// OpenTemporary returns an attachment for tools and tests, which does not need a mounted bpffs. Its programs are detached
+// by Close. If the process ends without Close, only programs without a link stay: those of [Clsact], [TailCall] and
+// takeovers. Keep a reference to the attachment, because the garbage collector has the same effect.
+func OpenTemporary() (*Attachment, error) {
+	mount, err := mountPrivate()
+	if err != nil {
+		return nil, fmt.Errorf("create bpf file system, which needs CAP_SYS_ADMIN: %w", err)
 	}
-	if errors.Is(err, unix.ENOLINK) {
-		err = ErrGone
+	a, err := open(mount.Name(), "temporary", flock.TryLock)
+	if err != nil {
+		return nil, errors.Join(fmt.Errorf("open temporary attachment: %w", err), mount.Close())
 	}
-	return fmt.Errorf("replace program: %w", err)
+	a.mount = mount
+	return a, nil
 }
 
-// Pin keeps the program attached when the process ends. The path is a file in bpffs that does not exist yet.
-func (a *Attachment) Pin(path string) error {
-	if err := a.link.Pin(path); err != nil {
-		return fmt.Errorf("pin attachment: %w", err)
+func open(root, name string, lock func(func() (*os.File, error)) (*os.File, error)) (a *Attachment, err error) {
+	if n := len(escape(name)); n == 0 || n > unix.NAME_MAX {
+		return nil, fmt.Errorf("the name needs %d bytes as a file name: use 1 to %d", n, unix.NAME_MAX)
+	}
+	if !filepath.IsAbs(root) {
+		return nil, fmt.Errorf("the root is %q: pass an absolute path in a bpf file system", root)
+	}
+	if err := makeRoot(filepath.Clean(root)); err != nil {
+		return nil, err
+	}
+	a = &Attachment{name: name, dir: filepath.Join(root, escape(name))}
+	if a.lock, err = lock(func() (*os.File, error) { return openPrivate(a.dir) }); err != nil {
+		return nil, err
+	}
+	if err = errors.Join(makeDir(filepath.Join(a.dir, linksDir)), a.read()); err == nil {
+		err = a.recover()
+	}
+	if err != nil {
+		a.unlock()
+		return nil, err
+	}
+	return a, nil
+}
+
+// do runs an exported method.
+func (a *Attachment) do(verb string, fn func() error) error {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	err := fs.ErrClosed
+	if a.lock != nil {
+		err = fn()
+	}
+	if err != nil {
+		return fmt.Errorf("%s attachment %q: %w", verb, a.name, err)
 	}
 	return nil
 }
 
-// Close detaches the program, unless the attachment is pinned.
-func (a *Attachment) Close() error { return a.link.Close() }
-
-// Detach detaches the program and removes the pin.
-func (a *Attachment) Detach() error {
-	if err := errors.Join(a.link.Detach(), a.link.Unpin()); err != nil {
-		return fmt.Errorf("detach program: %w", err)
-	}
-	return nil
+// Apply loads a plan, activates it and retires the previous generation; see [Attachment.Load], [Generation.Activate] and
+// [Retire]. It returns the generation if it is active, with an error if the previous one could not be removed. Otherwise
+// the hook points have their earlier programs.
+func (a *Attachment) Apply(plan *datapath.Plan, points Points) (active *Generation, err error) {
+	err = a.do("apply plan to", func() error {
+		g, err := a.load(plan, LoadOptions{})
+		if err != nil {
+			return err
+		}
+		if err := g.activate(points); err != nil {
+			return errors.Join(err, g.discard())
+		}
+		active = g
+		return errors.Join(a.retire(Replaced), a.collect())
+	})
+	return active, err
 }
 
-// Status reads the state of the attachment from the kernel.
-func (a *Attachment) Status() (Status, error) {
-	info, err := a.link.Info()
-	if err != nil {
-		return Status{}, fmt.Errorf("read attachment: %w", err)
-	}
-	s := Status{Program: info.Program}
-	if tcx := info.TCX(); tcx != nil {
-		s.Interface = int(tcx.Ifindex)
-	}
-	if netkit := info.Netkit(); netkit != nil {
-		s.Interface = int(netkit.Ifindex)
-	}
-	if xdp := info.XDP(); xdp != nil {
-		s.Interface = int(xdp.Ifindex)
-	}
-	return s, nil
+// Active returns the active generation, or nil.
+func (a *Attachment) Active() *Generation {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	return a.find(Active)
 }
 
-// inside runs fn in the network namespace at a path, or in the caller's namespace if the path is empty.
-func inside(path string, fn func() error) error {
-	if path == "" {
-		return fn()
+// Add attaches a program of the active generation to one more point, for example when one program serves all endpoints.
+// If the program is already there, Add returns nil.
+func (a *Attachment) Add(point Point, program string) error {
+	return a.do("add point to", func() error {
+		g := a.find(Active)
+		if g == nil {
+			return errors.New("there is no active generation: call Apply first")
+		}
+		r, err := resolve(point, program)
+		if err != nil {
+			return err
+		}
+		known := g.records[r.key]
+		if known != nil && known.program != program {
+			return &PointError{point, fmt.Errorf("it has the program %q: remove it first, or activate a new generation", known.program)}
+		}
+		if err := g.check(r, g.records); err != nil {
+			return err
+		}
+		if err = g.add(r); err != nil && known == nil {
+			err = errors.Join(err, a.remove(r))
+		}
+		return errors.Join(err, g.forgetTaken())
+	})
+}
+
+func (g *Generation) add(r *record) error {
+	previous := g.a.find(Replaced)
+	if previous != nil && previous.records[r.key] == nil && g.records[r.key] == nil { // a rollback must keep the point
+		if err := previous.writeRecord(r); err != nil {
+			return err
+		}
 	}
-	ns, err := netns.Open(path)
-	if err != nil {
+	if err := g.writeRecord(r); err != nil {
 		return err
 	}
-	defer func() { _ = ns.Close() }()
-	return ns.Do(fn)
+	return g.a.at(r, func(p *place) error { return p.claim(g) })
+}
+
+// Remove detaches the program of one point, and forgets the point even if it is gone. If the active generation does not
+// have the point, Remove returns nil.
+func (a *Attachment) Remove(point Point) error {
+	return a.do("remove point from", func() error {
+		g := a.find(Active)
+		if g == nil {
+			return nil
+		}
+		r, err := g.recordOf(point)
+		if r == nil {
+			return err
+		}
+		if g.rank(r) == rankHandler {
+			rest := maps.Clone(g.records)
+			delete(rest, r.key)
+			for _, other := range rest {
+				if other.precedes(r) && g.checkHandler(other, rest) != nil {
+					return &PointError{point, fmt.Errorf("it has the exit handler of %v: remove that point first", other.point)}
+				}
+			}
+		}
+		return a.remove(r)
+	})
+}
+
+// recordOf returns the record of a point, or nil. If the point's path is gone or reused, it compares the values.
+func (g *Generation) recordOf(point Point) (r *record, err error) {
+	err = visit(point, func(s site) error {
+		r = g.records[s.key()]
+		return nil
+	})
+	if except(err, ErrGone) != nil {
+		return nil, &PointError{point, err}
+	}
+	if r != nil || inCallersNamespace(point) {
+		return r, nil
+	}
+	for _, r := range g.records {
+		if r.point == point {
+			return r, nil
+		}
+	}
+	return nil, nil
+}
+
+func (a *Attachment) remove(r *record) error {
+	err := a.at(r, (*place).release)
+	for _, g := range a.generations {
+		if err == nil {
+			err = g.removeRecord(r.key)
+		}
+	}
+	return err
+}
+
+// Detach detaches all programs and removes all generations with their maps. The attachment stays open.
+func (a *Attachment) Detach() error { return a.do("detach", a.detach) }
+
+func (a *Attachment) detach() error {
+	if err := a.retire(Loaded, Active, Replaced); err != nil {
+		return err
+	}
+	return a.collect()
+}
+
+// Close releases the attachment for the next [Open]. The active generation stays attached, and the others are removed. An
+// empty directory is removed, too.
+func (a *Attachment) Close() error {
+	return a.do("close", func() error {
+		defer a.unlock()
+		if a.mount != nil {
+			return errors.Join(a.detach(), a.mount.Close())
+		}
+		err := errors.Join(a.retire(Loaded, Replaced), a.collect())
+		if len(a.generations) == 0 { // both calls fail if the directory has foreign pins
+			_ = os.Remove(filepath.Join(a.dir, linksDir))
+			_ = os.Remove(a.dir)
+		}
+		return err
+	})
+}
+
+func (a *Attachment) unlock() {
+	for _, g := range a.generations {
+		if g.Collection != nil {
+			g.Collection.Close()
+		}
+	}
+	flock.Unlock(a.lock)
+	a.lock, a.generations = nil, nil
+}
+
+// find returns a generation in a state, or nil. Only Loaded and Retired can have several.
+func (a *Attachment) find(state State) *Generation {
+	for _, g := range a.generations {
+		if g.state == state {
+			return g
+		}
+	}
+	return nil
+}
+
+// owner returns the generation that has this program for a point, or nil.
+func (a *Attachment) owner(key string, id ebpf.ProgramID) *Generation {
+	for _, g := range a.generations {
+		if id != 0 && g.id(key) == id {
+			return g
+		}
+	}
+	return nil
+}
+
+func (a *Attachment) hasProgram(id ebpf.ProgramID) bool {
+	for _, g := range a.generations {
+		for _, p := range g.manifest.Programs {
+			if p.ID == id {
+				return true
+			}
+		}
+	}
+	return false
+}
+
+// attached returns the records of the active generation whose points are not gone.
+func (a *Attachment) attached() (records, error) {
+	live := records{}
+	g := a.find(Active)
+	if g == nil {
+		return live, nil
+	}
+	for key, r := range g.records {
+		err := a.at(r, func(p *place) error {
+			if p.running != 0 {
+				live[key] = r
+			}
+			return nil
+		})
+		if err != nil {
+			return nil, err
+		}
+	}
+	return live, nil
 }

@@ -5,93 +5,83 @@ import (
 	"fmt"
 
 	"github.com/cilium/ebpf"
+	"github.com/cilium/ebpf/link"
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/internal/nl"
 )
 
-func (c Clsact) filter() *netlink.BpfFilter {
+// filterSite is the site of Clsact: one handle of one priority.
+type filterSite struct {
+	point  Clsact
+	device device
+	conn   *nl.Conn
+}
+
+func (d device) link() netlink.Link {
+	return &netlink.Device{LinkAttrs: netlink.LinkAttrs{Index: d.index}}
+}
+
+func (s filterSite) attrs() netlink.FilterAttrs {
 	parent := uint32(netlink.HANDLE_MIN_INGRESS)
-	if c.Egress {
+	if s.point.Egress {
 		parent = netlink.HANDLE_MIN_EGRESS
 	}
-	return &netlink.BpfFilter{
-		FilterAttrs: netlink.FilterAttrs{
-			LinkIndex: c.Interface, Parent: parent, Priority: max(c.Priority, 1), Handle: max(c.Handle, 1), Protocol: unix.ETH_P_ALL,
-		},
-		Name: c.Name, DirectAction: true,
+	return netlink.FilterAttrs{
+		LinkIndex: s.device.index, Parent: parent, Priority: max(s.point.Priority, 1), Handle: max(s.point.Handle, 1), Protocol: unix.ETH_P_ALL,
 	}
 }
 
-// Attach attaches a program of type SchedCLS. If the caller's filter exists, Attach replaces its program in one step. It
-// adds the qdisc clsact if the interface does not have one, and Detach does not remove it.
-func (c Clsact) Attach(program *ebpf.Program) error {
-	err := c.with(func(conn *nl.Conn, l netlink.Link) error {
-		if err := conn.AddClsact(l); err != nil {
-			return err
-		}
-		filter := c.filter()
-		filter.Fd = program.FD()
-		err := conn.AddFilter(l, filter)
-		if !errors.Is(err, nl.ErrExists) {
-			return err
-		}
-		if _, err := c.find(conn, l); err != nil {
-			return err
-		}
-		return conn.ReplaceFilter(l, filter)
-	})
-	if err != nil {
-		return fmt.Errorf("attach to %v: %w", c, err)
-	}
-	return nil
+func (s filterSite) filter(p labelled) *netlink.BpfFilter {
+	const maxLabel = 255 // CLS_BPF_NAME_LEN without the final zero
+	return &netlink.BpfFilter{FilterAttrs: s.attrs(), Fd: p.FD(), Name: p.label[:min(len(p.label), maxLabel)], DirectAction: true}
 }
 
-// Detach removes the caller's filter. If the filter does not exist, Detach returns nil.
-func (c Clsact) Detach() error {
-	err := c.with(func(conn *nl.Conn, l netlink.Link) error {
-		filter, err := c.find(conn, l)
-		if filter == nil || err != nil {
-			return err
-		}
-		return conn.DelFilter(l, filter)
-	})
-	if err != nil && !errors.Is(err, nl.ErrNotFound) {
-		return fmt.Errorf("detach from %v: %w", c, err)
-	}
-	return nil
+func (s filterSite) key() string {
+	return fmt.Sprintf("clsact-%s-%v+%d+%d", direction(s.point.Egress), s.device, s.attrs().Priority, s.attrs().Handle)
 }
 
-func (c Clsact) with(fn func(conn *nl.Conn, l netlink.Link) error) error {
-	if c.Name == "" {
-		return errors.New("the filter has no name: set Name, by which it is known to be ours")
-	}
-	return inside(c.NetNS, func() error {
-		conn, err := nl.Open()
-		if err != nil {
-			return err
-		}
-		defer conn.Close()
-		return fn(conn, &netlink.Device{LinkAttrs: netlink.LinkAttrs{Index: c.Interface}})
-	})
-}
-
-// find returns the caller's filter, or nil if the place is free. A filter with another name is an error.
-func (c Clsact) find(conn *nl.Conn, l netlink.Link) (*netlink.BpfFilter, error) {
-	want := c.filter()
-	filters, err := conn.Filters(l, want.Parent)
+func (s filterSite) entries() ([]entry, error) {
+	want := s.attrs()
+	filters, err := s.conn.Filters(s.device.link(), want.Parent)
 	if err != nil {
 		return nil, err
 	}
 	for _, f := range filters {
-		if f.Attrs().Priority != want.Priority || f.Attrs().Handle != want.Handle {
-			continue
+		bpf, ok := f.(*netlink.BpfFilter)
+		switch {
+		case f.Attrs().Priority != want.Priority:
+		case !ok || bpf.Protocol != want.Protocol || bpf.Handle == want.Handle && !bpf.DirectAction:
+			return nil, fmt.Errorf("%w: the priority has a filter of another kind or protocol: set another Priority", ErrTaken)
+		case bpf.Handle == want.Handle:
+			return []entry{{program: ebpf.ProgramID(bpf.Id), label: bpf.Name}}, nil
 		}
-		if ours, ok := f.(*netlink.BpfFilter); ok && ours.Name == c.Name {
-			return ours, nil
-		}
-		return nil, fmt.Errorf("%w: use another priority or handle", ErrTaken)
 	}
-	return nil, nil
+	_, err = s.conn.LinkByIndex(s.device.index) // the dump of a missing interface is empty
+	return nil, err
+}
+
+func (filterSite) linkOf(entry) (link.Link, error) { return nil, nil }
+
+func (s filterSite) attach(next labelled) (link.Link, error) {
+	err := s.conn.AddClsact(s.device.link())
+	if errors.Is(err, nl.ErrExists) {
+		return nil, fmt.Errorf("%w: the interface has the qdisc ingress: replace it by clsact, or use TCX", ErrTaken)
+	}
+	if err == nil {
+		err = s.conn.AddFilter(s.device.link(), s.filter(next))
+	}
+	if errors.Is(err, nl.ErrExists) {
+		err = occupied(s)
+	}
+	return nil, err
+}
+
+func (s filterSite) replace(_ *ebpf.Program, next labelled) error {
+	return s.conn.ReplaceFilter(s.device.link(), s.filter(next))
+}
+
+func (s filterSite) detach(old *ebpf.Program) error {
+	return s.conn.DelFilter(s.device.link(), s.filter(labelled{Program: old}))
 }

@@ -1,12 +1,15 @@
-// Package attach attaches programs to hook points of interfaces, beside the programs of other tools, and replaces them
-// without a gap.
+// Package attach loads a plan of package datapath, attaches its programs beside the programs of other tools, replaces
+// them without a gap, and recovers after a crash.
 //
-//	device, err := net.InterfaceByName("eth0")
+//	a, err := attach.Open(ctx, "/sys/fs/bpf/acme", "eth0")
 //	…
-//	point := attach.TCX{Interface: device.Index, Before: "cil_from_netdev"}
-//	a, err := point.Attach(collection.Programs["from_netdev"])
-//	…
-//	err = a.Replace(next.Programs["from_netdev"]) // each packet meets the old program or the new one
+//	defer a.Close() // the programs stay
+//	g, err := a.Apply(plan, attach.Points{
+//		attach.TCX{Interface: device.Index, Before: "cil_from_netdev"}: "from_netdev",
+//		attach.TCX{Interface: device.Index, Egress: true}:              "to_netdev",
+//	})
+//
+// The same calls serve the first start, a change of hooks and a restart.
 //
 // # Hook points
 //
@@ -14,30 +17,30 @@
 //   - [Netkit]: the same for a netkit device.
 //   - [Clsact]: TC programs on older kernels.
 //   - [XDP]: the single XDP program of an interface.
+//   - [Cgroup]: the socket programs of a cgroup.
+//   - [TailCall]: an entry of a PROG_ARRAY that other collections use.
 //
 // Programs of other tools do not change. In a list, your program runs before or after them. If a place for a single
-// program is taken, the error matches [ErrTaken].
+// program is taken, the error matches [ErrTaken], unless the field Takeover names that program.
 //
-// # After a restart
+// # Generations
 //
-// A program is attached while its [Attachment] is open. An attachment that is pinned to a file of bpffs stays when the
-// process ends, and [Load] returns it:
+// An [Attachment] is a set of hook points that change together, with a directory in bpffs. Each plan that it loads is a
+// [Generation]. [Attachment.Apply] has these steps, which you can also take one by one:
 //
-//	err := a.Pin("/sys/fs/bpf/acme/eth0")
-//	…
-//	a, err := attach.Load("/sys/fs/bpf/acme/eth0")
-//	if errors.Is(err, fs.ErrNotExist) {
-//		a, err = point.Attach(program)
-//	}
+//  1. [Attachment.Load] loads the plan with the maps of the active generation, by your own loader if you have one.
+//  2. [Generation.Fill] fills a slot. Apply omits this step.
+//  3. [Generation.Activate] switches all hook points, or none if one fails. [Attachment.Rollback] switches them back.
+//  4. [Retire] waits until packets have left the old generation, and removes it.
 //
-// # Removed interfaces
-//
-// The kernel detaches the program when the interface or its network namespace is removed. [Attachment.Status] then
-// returns interface 0, and [Attachment.Replace] returns an error that matches [ErrGone]. Close the attachment, and
-// attach to the new interface, which has another index.
+// The process may be killed at any time. The programs keep running, and the next [Open] finishes the interrupted step.
+// [List] returns the [Status] of attachments to any process of the same user.
 //
 // # Limits
 //
-// The package does not load programs or add hooks to them: see package datapath. It needs CAP_BPF and CAP_NET_ADMIN,
-// and CAP_SYS_ADMIN to read the names of other programs.
+// The kernel switches one hook point at a time: during Activate, a packet may meet the old generation at one point and
+// the new one at the next.
+//
+// The package needs CAP_BPF and CAP_NET_ADMIN. Other network namespaces, names of foreign programs, Takeover, slots and
+// [OpenTemporary] also need CAP_SYS_ADMIN. docs/attach.md has all rules.
 package attach

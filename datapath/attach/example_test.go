@@ -1,10 +1,9 @@
 package attach_test
 
 import (
+	"context"
 	"errors"
 	"fmt"
-	"io/fs"
-	"net"
 
 	"github.com/cilium/ebpf"
 
@@ -12,46 +11,50 @@ import (
 	"github.com/cnikit/cnikit/datapath/attach"
 )
 
-// A hook point is a value. Only Attach changes the interface.
+// A hook point is a value. Only an attachment changes the interface.
 func ExampleTCX() {
 	point := attach.TCX{Interface: 2, Before: "cil_from_netdev"}
 	fmt.Println(point)
-	// Output: TCX ingress of interface 2
+	// Output: TCX ingress of interface 2 before cil_from_netdev
 }
 
-// After a restart, an agent loads its attachment and replaces the program.
+// The same function serves the first start, a change of hooks and a restart after a crash.
 func Example() {
-	run := func(spec *ebpf.CollectionSpec, hooks []datapath.Hook) error {
-		plan, err := datapath.NewPlan(spec, hooks, datapath.Options{})
+	apply := func(ctx context.Context, plan *datapath.Plan, index int) error {
+		a, err := attach.Open(ctx, "/sys/fs/bpf/acme", "eth0")
 		if err != nil {
 			return err
 		}
-		collection, err := ebpf.NewCollection(plan.Build())
-		if err != nil {
-			return err
-		}
-		defer collection.Close() // the kernel keeps the attached program
-		program := collection.Programs["from_netdev"]
-
-		const pin = "/sys/fs/bpf/acme/eth0"
-		a, err := attach.Load(pin)
-		if err == nil {
-			defer func() { _ = a.Close() }()
-			return a.Replace(program)
-		}
-		if !errors.Is(err, fs.ErrNotExist) {
-			return err
-		}
-		device, err := net.InterfaceByName("eth0")
-		if err != nil {
-			return err
-		}
-		a, err = attach.TCX{Interface: device.Index, Before: "cil_from_netdev"}.Attach(program)
-		if err != nil {
-			return err
-		}
-		defer func() { _ = a.Close() }()
-		return a.Pin(pin)
+		defer a.Close() // the programs stay
+		_, err = a.Apply(plan, attach.Points{
+			attach.TCX{Interface: index, Before: "cil_from_netdev"}: "from_netdev",
+			attach.TCX{Interface: index, Egress: true}:              "to_netdev",
+		})
+		return err
 	}
-	_ = run
+	_ = apply
+}
+
+// An agent fills slots with the programs of other processes, and keeps the previous generation until a check has passed.
+func ExampleGeneration() {
+	upgrade := func(a *attach.Attachment, plan *datapath.Plan, extensions map[string]*ebpf.Program, check func() error) error {
+		g, err := a.Load(plan, attach.LoadOptions{})
+		if err != nil {
+			return err
+		}
+		defer func() { _ = g.Discard() }() // does nothing after Activate
+		for _, slot := range plan.Slots() {
+			if err := g.Fill(slot, extensions[slot.Hook.ID()]); err != nil {
+				return err
+			}
+		}
+		if err := g.Activate(nil); err != nil { // at the points of the active generation
+			return err
+		}
+		if err = check(); err != nil {
+			err = errors.Join(err, a.Rollback())
+		}
+		return errors.Join(err, attach.Retire(a))
+	}
+	_ = upgrade
 }

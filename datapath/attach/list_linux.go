@@ -5,165 +5,156 @@ import (
 	"fmt"
 	"io/fs"
 	"slices"
-	"strings"
 
 	"github.com/cilium/ebpf"
 	"github.com/cilium/ebpf/link"
 	"golang.org/x/sys/unix"
 )
 
-const maxName = 15 // BPF_OBJ_NAME_LEN without the final zero
-
-// list is a hook point for several programs (kernel/bpf/mprog.c).
+// list is the site of TCX and netkit, which have several programs (kernel/bpf/mprog.c).
 type list struct {
-	fmt.Stringer
-	index         int
-	netns         string
+	kind          string
+	device        device
 	attachType    ebpf.AttachType
 	before, after string
 }
 
-func (t TCX) list() list {
+func (t TCX) list(d device) list {
 	attachType := ebpf.AttachTCXIngress
 	if t.Egress {
 		attachType = ebpf.AttachTCXEgress
 	}
-	return list{t, t.Interface, t.NetNS, attachType, t.Before, t.After}
+	return list{"tcx-" + direction(t.Egress), d, attachType, kernelName(t.Before), kernelName(t.After)}
 }
 
-func (n Netkit) list() list {
+func (n Netkit) list(d device) list {
 	attachType := ebpf.AttachNetkitPrimary
 	if n.Peer {
 		attachType = ebpf.AttachNetkitPeer
 	}
-	return list{n, n.Interface, n.NetNS, attachType, n.Before, n.After}
+	return list{"netkit-" + n.end(), d, attachType, kernelName(n.Before), kernelName(n.After)}
 }
 
-// Attach attaches a program of type SchedCLS. The program stays until the attachment is closed, or longer if it is pinned.
-func (t TCX) Attach(program *ebpf.Program) (*Attachment, error) {
-	a, err := t.list().attach(program)
-	if errors.Is(err, ebpf.ErrNotSupported) {
-		return nil, fmt.Errorf("%w: use Clsact on kernels before 6.6", err)
+func (l list) visit(fn func(site) error) error {
+	if l.before != "" && l.after != "" {
+		return errors.New("both Before and After are set: set one of them")
 	}
-	return a, err
+	return fn(l)
 }
 
-// Attach attaches a program of type SchedCLS. The program stays until the attachment is closed, or longer if it is pinned.
-func (n Netkit) Attach(program *ebpf.Program) (*Attachment, error) { return n.list().attach(program) }
-
-// Programs returns the programs of the list in the order in which they run.
-func (t TCX) Programs() ([]Program, error) { return t.list().programs() }
-
-// Programs returns the programs of the list in the order in which they run.
-func (n Netkit) Programs() ([]Program, error) { return n.list().programs() }
-
-func (t list) attach(program *ebpf.Program) (*Attachment, error) {
-	var a *Attachment
-	err := inside(t.netns, func() error {
-		for {
-			l, err := t.link(program)
-			if errors.Is(err, unix.ESTALE) {
-				continue // the list changed after it was read
-			}
-			a = &Attachment{l}
-			return err
-		}
-	})
-	if err != nil {
-		return nil, fmt.Errorf("attach to %v: %w", t, err)
-	}
-	return a, nil
+func (l list) isNetkit() bool {
+	return l.attachType == ebpf.AttachNetkitPrimary || l.attachType == ebpf.AttachNetkitPeer
 }
 
-func (t list) link(program *ebpf.Program) (link.Link, error) {
-	options := link.TCXOptions{Interface: t.index, Program: program, Attach: t.attachType}
+// key includes the position, so that one list can have several programs of an attachment.
+func (l list) key() string {
+	return fmt.Sprintf("%s-%v%s", l.kind, l.device, escape(position(l.before, l.after)))
+}
+
+func (l list) entries() ([]entry, error) {
+	entries, _, err := query(l.device.index, l.attachType)
 	switch {
-	case t.before != "" && t.after != "":
-		return nil, errors.New("both Before and After are set: set one of them")
-	case t.before == "*":
-		options.Anchor = link.Head()
-	case t.before != "" || t.after != "":
-		programs, revision, err := t.read()
-		if err != nil {
-			return nil, err
-		}
-		if options.Anchor, err = t.anchor(programs); err != nil {
-			return nil, err
-		}
-		options.ExpectedRevision = revision
-	}
-	if t.attachType == ebpf.AttachNetkitPrimary || t.attachType == ebpf.AttachNetkitPeer {
-		return link.AttachNetkit(link.NetkitOptions(options))
-	}
-	return link.AttachTCX(options)
-}
-
-// anchor returns the neighbour. If several programs have the name, it is the first for Before and the last for After.
-func (t list) anchor(programs []Program) (link.Anchor, error) {
-	if t.after != "" {
-		slices.Reverse(programs)
-	}
-	name := t.before + t.after
-	named := func(p Program) bool { return p.Name == name[:min(len(name), maxName)] }
-	i := slices.IndexFunc(programs, named)
-	switch {
-	case i < 0:
-		var names []string
-		for _, p := range programs {
-			names = append(names, p.Name)
-		}
-		return nil, fmt.Errorf("there is no program %q to run next to: attach it first, or name one of [%s]", name, strings.Join(names, " "))
-	case t.after != "":
-		return link.AfterProgramByID(programs[i].ID), nil
-	}
-	return link.BeforeProgramByID(programs[i].ID), nil
-}
-
-func (t list) programs() ([]Program, error) {
-	var programs []Program
-	err := inside(t.netns, func() (err error) {
-		programs, _, err = t.read()
-		return err
-	})
-	if err != nil {
-		return nil, fmt.Errorf("read %v: %w", t, err)
-	}
-	return programs, nil
-}
-
-func (t list) read() (programs []Program, revision uint64, err error) {
-	found, err := link.QueryPrograms(link.QueryOptions{Target: t.index, Attach: t.attachType})
-	switch {
-	case errors.Is(err, unix.ENOSPC):
-		return t.read() // the list grew after the library counted the programs
+	case errors.Is(err, unix.EINVAL) && l.isNetkit():
+		err = fmt.Errorf("%w: netkit needs Linux 6.7 with CONFIG_NETKIT", errors.ErrUnsupported)
 	case errors.Is(err, unix.EINVAL):
-		return nil, 0, fmt.Errorf("%w: the kernel has no such hook point", ebpf.ErrNotSupported)
-	case err != nil:
+		err = fmt.Errorf("%w: use Clsact on kernels before 6.6", errors.ErrUnsupported)
+	case l.isNetkit() && (errors.Is(err, unix.ENXIO) || errors.Is(err, unix.EACCES)):
+		err = fmt.Errorf("the interface is not the primary end of a netkit pair: %w", err)
+	}
+	return entries, err
+}
+
+func (l list) linkOf(e entry) (link.Link, error) {
+	if e.link == 0 {
+		return nil, nil
+	}
+	return link.NewFromID(e.link)
+}
+
+func (l list) attach(next labelled) (attached link.Link, err error) {
+	options := link.TCXOptions{Interface: l.device.index, Program: next.Program, Attach: l.attachType}
+	if options.Anchor, options.ExpectedRevision, err = l.anchor(); err != nil {
+		return nil, err
+	}
+	if l.isNetkit() {
+		attached, err = link.AttachNetkit(link.NetkitOptions(options))
+	} else {
+		attached, err = link.AttachTCX(options)
+	}
+	switch {
+	case errors.Is(err, unix.ESTALE), errors.Is(err, fs.ErrNotExist) && options.ExpectedRevision != 0:
+		return l.attach(next) // the list changed after it was read
+	case errors.Is(err, unix.EEXIST):
+		err = fmt.Errorf("the program is already at another place of the list: remove it there, or load a new generation: %w", err)
+	case errors.Is(err, unix.ERANGE):
+		err = fmt.Errorf("the list is full: join programs as hooks of one entrypoint: %w", err)
+	}
+	return attached, err
+}
+
+// anchor returns the neighbour of a new program, and the revision of the list in which it was found.
+func (l list) anchor() (link.Anchor, uint64, error) {
+	name := l.before + l.after
+	switch {
+	case l.before == "*":
+		return link.Head(), 0, nil
+	case name == "" || name == "*":
+		return nil, 0, nil
+	}
+	entries, revision, err := query(l.device.index, l.attachType)
+	if err != nil {
 		return nil, 0, err
 	}
-	for _, p := range found.Programs {
-		program, err := named(p.ID)
-		if errors.Is(err, fs.ErrNotExist) {
-			return t.read() // the program was removed after the query
-		}
-		if err != nil {
-			return nil, 0, err
-		}
-		programs = append(programs, program)
+	programs, err := withNames(l.fromAnchorSide(entries))
+	if err != nil {
+		return nil, 0, err
 	}
-	return programs, found.Revision, nil
+	var names []string
+	for _, p := range programs {
+		switch {
+		case p.Name != name:
+			names = append(names, p.Name)
+		case l.after != "":
+			return link.AfterProgramByID(p.ID), revision, nil
+		default:
+			return link.BeforeProgramByID(p.ID), revision, nil
+		}
+	}
+	if len(programs) < len(entries) {
+		return l.anchor() // the neighbour may have been replaced after the query
+	}
+	return nil, 0, fmt.Errorf("there is no program %q to run next to: attach it first, or name one of %v", name, names)
 }
 
-// named reads the name of a program.
-func named(id ebpf.ProgramID) (Program, error) {
-	p, err := ebpf.NewProgramFromID(id)
-	if err != nil {
-		return Program{}, err
+// fromAnchorSide returns the entries in the order in which our program has to precede its anchors.
+func (l list) fromAnchorSide(entries []entry) []entry {
+	if l.after != "" {
+		entries = slices.Clone(entries)
+		slices.Reverse(entries)
 	}
-	defer func() { _ = p.Close() }()
-	info, err := p.Info()
-	if err != nil {
-		return Program{}, err
+	return entries
+}
+
+// inOrder reports whether a program of the list is still on the right side of its anchors.
+func (l list) inOrder(entries []entry, id ebpf.ProgramID) (bool, error) {
+	name := l.before + l.after
+	entries = l.fromAnchorSide(entries)
+	ahead := entries[:indexOf(entries, id)]
+	if name == "" || name == "*" {
+		return name == "" || len(ahead) == 0, nil
 	}
-	return Program{ID: id, Name: info.Name}, nil
+	programs, err := withNames(ahead)
+	return !slices.ContainsFunc(programs, func(p Program) bool { return p.Name == name }), err
+}
+
+func indexOf(entries []entry, id ebpf.ProgramID) int {
+	return slices.IndexFunc(entries, func(e entry) bool { return e.program == id })
+}
+
+func (l list) replace(old *ebpf.Program, next labelled) error {
+	return replaceAttached(l.device.index, l.attachType, 0, old, next.Program)
+}
+
+func (l list) detach(old *ebpf.Program) error {
+	return link.RawDetachProgram(link.RawDetachProgramOptions{Target: l.device.index, Attach: l.attachType, Program: old})
 }

@@ -1,17 +1,25 @@
 package attach
 
 import (
-	"errors"
 	"fmt"
 
 	"github.com/cilium/ebpf"
 )
 
-// ErrGone means that the interface was removed, and the program with it.
-var ErrGone = errors.New("the interface is gone")
+// Point is a hook point: a value of [TCX], [Netkit], [Clsact], [XDP], [Cgroup] or [TailCall].
+//
+// An interface is identified by its network namespace and its index, whichever path leads to the namespace.
+//
+// Each kind has the field Takeover: the ID of a foreign program that the new program replaces, in one step. The field
+// has no effect if that program is not at the point. A failed activation restores the foreign program; after a
+// successful one, the place belongs to the attachment.
+type Point interface {
+	fmt.Stringer
+	takeover() ebpf.ProgramID
+}
 
-// ErrTaken means that another program has a place for a single program.
-var ErrTaken = errors.New("another program has the place")
+// Points has the program for each hook point, by its name in the collection.
+type Points map[Point]string
 
 // TCX is a place in the list of TC programs of an interface (Linux 6.6). If a program returns TCX_NEXT (-1), the next
 // program runs; any other verdict ends the run. By default the new program is the last.
@@ -21,20 +29,15 @@ type TCX struct {
 	Egress    bool   // packets that leave by the interface; default: packets that it receives
 
 	// Before and After name the program before or after which the new program runs, such as Cilium's
-	// "cil_from_netdev". Only the first 15 characters count, because the kernel keeps no more. "*" in Before means
-	// before all programs. At most one of the two fields is set.
+	// "cil_from_netdev". Only the first 15 characters count, because the kernel keeps no more. "*" means all
+	// programs. At most one of the two fields is set.
 	Before, After string
+
+	Takeover ebpf.ProgramID // see [Point]
 }
 
 func (t TCX) String() string {
-	return fmt.Sprintf("TCX %s of interface %d", direction(t.Egress), t.Interface)
-}
-
-func direction(egress bool) string {
-	if egress {
-		return "egress"
-	}
-	return "ingress"
+	return fmt.Sprintf("TCX %s of %s%s", direction(t.Egress), deviceName(t.Interface, t.NetNS), position(t.Before, t.After))
 }
 
 // Netkit is a place in the list of programs of a netkit device (Linux 6.7). The programs get the packets that one end of
@@ -44,19 +47,35 @@ type Netkit struct {
 	NetNS         string // path of its network namespace; default: the calling thread's
 	Peer          bool   // packets that the peer end sends; default: packets that the primary end sends
 	Before, After string
+	Takeover      ebpf.ProgramID // see [Point]
 }
 
 func (n Netkit) String() string {
-	if n.Peer {
-		return fmt.Sprintf("netkit peer of interface %d", n.Interface)
-	}
-	return fmt.Sprintf("netkit interface %d", n.Interface)
+	return fmt.Sprintf("netkit %s of %s%s", n.end(), deviceName(n.Interface, n.NetNS), position(n.Before, n.After))
 }
 
-// Program is a program that is attached to a hook point.
-type Program struct {
-	ID   ebpf.ProgramID
-	Name string // in the kernel
+func (n Netkit) end() string {
+	if n.Peer {
+		return "peer"
+	}
+	return "primary"
+}
+
+// Clsact is a place among the TC filters of an interface, for kernels without [TCX]. The kernel runs filters by
+// priority. If a filter returns TC_ACT_UNSPEC (-1), the next filter runs.
+//
+// The qdisc clsact is added if it is missing, and never removed, because other tools may add filters at any time.
+type Clsact struct {
+	Interface int            // its index
+	NetNS     string         // path of its network namespace, which must last as long as the namespace; default: the calling thread's
+	Egress    bool           // packets that leave by the interface; default: packets that it receives
+	Priority  uint16         // lower runs first; default: 1
+	Handle    uint32         // identifies the filter within its priority; default: 1
+	Takeover  ebpf.ProgramID // see [Point]
+}
+
+func (c Clsact) String() string {
+	return fmt.Sprintf("clsact %s of %s, priority %d handle %d", direction(c.Egress), deviceName(c.Interface, c.NetNS), max(c.Priority, 1), max(c.Handle, 1))
 }
 
 // XDP is the place for the single XDP program of an interface.
@@ -65,35 +84,68 @@ type XDP struct {
 	NetNS     string // path of the interface's network namespace; default: the calling thread's
 
 	// Generic runs the program in the kernel's network stack and not in the driver, which is slower but works with
-	// any driver. By default this happens only if the driver does not support XDP.
+	// any driver. By default this happens only if the driver does not support XDP. A program that replaces another
+	// keeps its mode, because the kernel cannot change the mode without a gap.
 	Generic bool
+
+	Takeover ebpf.ProgramID // see [Point]
 }
 
-func (x XDP) String() string { return fmt.Sprintf("XDP of interface %d", x.Interface) }
+func (x XDP) String() string { return "XDP of " + deviceName(x.Interface, x.NetNS) }
 
-// Clsact is a place among the TC filters of an interface, for kernels without [TCX]. The kernel runs filters by
-// priority. If a filter returns TC_ACT_UNSPEC (-1), the next filter runs.
-//
-// A filter does not belong to a process: it stays until it is detached or the interface is removed. So Attach does not
-// return an [Attachment]. After a restart, attach again: this replaces the old program.
-type Clsact struct {
-	Interface int    // its index
-	NetNS     string // path of the interface's network namespace; default: the calling thread's
-	Egress    bool   // packets that leave by the interface; default: packets that it receives
-
-	// Name identifies the filter as the caller's. If a filter with another name has the same Priority and Handle
-	// (default: 1 for both), Attach and Detach return an error and do not change it.
-	Name     string
-	Priority uint16
-	Handle   uint32
+// Cgroup is a place among the programs of a cgroup. They apply to the sockets of the cgroup and its descendants. The
+// kernel runs all of them, the new program last, and each can deny.
+type Cgroup struct {
+	Path     string          // directory in a cgroup2 file system
+	Type     ebpf.AttachType // such as [ebpf.AttachCGroupInet4Connect]
+	Takeover ebpf.ProgramID  // see [Point]
 }
 
-func (c Clsact) String() string {
-	return fmt.Sprintf("clsact %s of interface %d, priority %d handle %d", direction(c.Egress), c.Interface, max(c.Priority, 1), max(c.Handle, 1))
+func (c Cgroup) String() string { return fmt.Sprintf("%v of cgroup %s", c.Type, c.Path) }
+
+// TailCall is an entry of a PROG_ARRAY that outlives generations, such as an array with a policy program for each
+// endpoint. The program must not have slots: name it in Options.TailCalled of package datapath.
+type TailCall struct {
+	Array    string // path at which the array is pinned
+	Index    uint32
+	Takeover ebpf.ProgramID // see [Point]
 }
 
-// Status is the state of an attachment in the kernel.
-type Status struct {
-	Interface int // its index; 0 after it was removed
-	Program   ebpf.ProgramID
+func (t TailCall) String() string { return fmt.Sprintf("entry %d of array %s", t.Index, t.Array) }
+
+func (t TCX) takeover() ebpf.ProgramID      { return t.Takeover }
+func (n Netkit) takeover() ebpf.ProgramID   { return n.Takeover }
+func (c Clsact) takeover() ebpf.ProgramID   { return c.Takeover }
+func (x XDP) takeover() ebpf.ProgramID      { return x.Takeover }
+func (c Cgroup) takeover() ebpf.ProgramID   { return c.Takeover }
+func (t TailCall) takeover() ebpf.ProgramID { return t.Takeover }
+
+// Program is a program that is attached to a hook point.
+type Program struct {
+	ID   ebpf.ProgramID
+	Name string // in the kernel: at most 15 characters
+}
+
+func direction(egress bool) string {
+	if egress {
+		return "egress"
+	}
+	return "ingress"
+}
+
+func deviceName(index int, netns string) string {
+	if netns == "" {
+		return fmt.Sprintf("interface %d", index)
+	}
+	return fmt.Sprintf("interface %d in %s", index, netns)
+}
+
+func position(before, after string) string {
+	switch {
+	case before != "":
+		return " before " + before
+	case after != "":
+		return " after " + after
+	}
+	return ""
 }

@@ -7,26 +7,76 @@ import (
 	"github.com/cilium/ebpf"
 	"github.com/cilium/ebpf/link"
 	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/internal/nl"
 )
 
-// Attach attaches a program of type XDP. The program stays until the attachment is closed, or longer if it is pinned.
-// Attach does not replace another program: the error then matches [ErrTaken].
-func (x XDP) Attach(program *ebpf.Program) (*Attachment, error) {
-	options := link.XDPOptions{Interface: x.Interface, Program: program}
-	if x.Generic {
+// xdpSite is the site of XDP.
+type xdpSite struct {
+	point  XDP
+	device device
+	conn   *nl.Conn
+}
+
+func (s xdpSite) key() string { return fmt.Sprintf("xdp-%v", s.device) }
+
+// read returns the program of the interface, or 0, and its mode as one of XDP_FLAGS_MODES.
+func (s xdpSite) read() (id ebpf.ProgramID, mode uint32, err error) {
+	program, mode, err := s.conn.XDP(s.device.link())
+	return ebpf.ProgramID(program), mode, err
+}
+
+func (s xdpSite) entries() ([]entry, error) {
+	id, _, err := s.read()
+	if id == 0 {
+		return nil, err
+	}
+	return []entry{{program: id}}, nil
+}
+
+// linkOf first replaces the program by itself, which the kernel refuses if the program has a link here. A search alone
+// could find the link of another namespace, because links report only the index of their interface.
+func (s xdpSite) linkOf(e entry) (link.Link, error) {
+	p, err := ebpf.NewProgramFromID(e.program)
+	if err != nil {
+		return nil, err
+	}
+	defer func() { _ = p.Close() }()
+	if err := s.set(p, p.FD()); !errors.Is(err, unix.EBUSY) {
+		return nil, err
+	}
+	return findLink(e.program, func(info *link.Info) bool { return info.XDP() != nil && int(info.XDP().Ifindex) == s.device.index })
+}
+
+func (s xdpSite) attach(next labelled) (link.Link, error) {
+	options := link.XDPOptions{Interface: s.device.index, Program: next.Program}
+	if s.point.Generic {
 		options.Flags = link.XDPGenericMode
 	}
-	var a *Attachment
-	err := inside(x.NetNS, func() error {
-		l, err := link.AttachXDP(options)
-		a = &Attachment{l}
-		return err
-	})
+	l, err := link.AttachXDP(options)
+	if err == nil {
+		return l, nil
+	}
 	if errors.Is(err, unix.EBUSY) || errors.Is(err, unix.EEXIST) {
-		err = fmt.Errorf("%w: end the process that attached it, or run \"ip link set dev NAME xdp off\"", ErrTaken)
+		return nil, occupied(s)
 	}
-	if err != nil {
-		return nil, fmt.Errorf("attach to %v: %w", x, err)
+	if _, _, err := s.read(); err != nil { // the kernel returns EINVAL for a missing interface
+		return nil, err
 	}
-	return a, nil
+	return nil, err
+}
+
+func (s xdpSite) replace(old *ebpf.Program, next labelled) error { return s.set(old, next.FD()) }
+
+func (s xdpSite) detach(old *ebpf.Program) error { return s.set(old, -1) }
+
+func (s xdpSite) set(old *ebpf.Program, next int) error {
+	_, mode, err := s.read()
+	if err == nil {
+		err = s.conn.ReplaceXDP(s.device.link(), mode, old.FD(), next)
+	}
+	if errors.Is(err, nl.ErrExists) {
+		return occupied(s)
+	}
+	return err
 }

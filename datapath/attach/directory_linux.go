@@ -1,0 +1,130 @@
+package attach
+
+import (
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"io/fs"
+	"net/url"
+	"os"
+	"path/filepath"
+	"strings"
+	"syscall"
+
+	"golang.org/x/sys/unix"
+)
+
+// The names in the directory of an attachment. docs/attach.md describes the format.
+const (
+	linksDir  = "links"
+	spareLink = "spare"
+
+	// In the directory of a generation.
+	manifestFile = "manifest"
+	programsDir  = "programs"
+	mapsDir      = "maps"
+	slotsDir     = "slots"
+	pointsDir    = "points"
+	takenDir     = "taken"
+)
+
+// escape returns a file name without dots, which bpffs refuses. It keeps the length of a Kubernetes name.
+func escape(name string) string { return strings.ReplaceAll(url.QueryEscape(name), ".", ":") }
+
+func unescape(file string) (string, error) {
+	return url.QueryUnescape(strings.ReplaceAll(file, ":", "."))
+}
+
+// pinName is escape for names of any length.
+func pinName(name string) string {
+	const most = 160
+	file := escape(name)
+	if file == "" || len(file) > most {
+		return fmt.Sprintf("%.*s=%x", most, file, sha256.Sum256([]byte(name)))
+	}
+	return file
+}
+
+// makeRoot creates the directory of attachments, but nothing outside bpffs.
+func makeRoot(root string) error {
+	var system unix.Statfs_t
+	existing := root
+	err := unix.Statfs(existing, &system)
+	for errors.Is(err, fs.ErrNotExist) && existing != "/" {
+		existing = filepath.Dir(existing)
+		err = unix.Statfs(existing, &system)
+	}
+	switch {
+	case err != nil:
+		return &fs.PathError{Op: "statfs", Path: existing, Err: err}
+	case uint32(system.Type) != unix.BPF_FS_MAGIC:
+		return fmt.Errorf(`%s is not in a bpf file system: mount one, for example with "mount -t bpf bpf /sys/fs/bpf"`, root)
+	case strings.Contains(root[len(existing):], "."):
+		return fmt.Errorf("%s has a dot, which bpffs does not allow: choose another root", root)
+	}
+	if err := os.MkdirAll(root, 0o700); err != nil {
+		return err
+	}
+	var dir unix.Stat_t
+	if err := unix.Stat(root, &dir); err != nil {
+		return &fs.PathError{Op: "stat", Path: root, Err: err}
+	}
+	if dir.Uid != 0 && int(dir.Uid) != os.Geteuid() || dir.Mode&0o022 != 0 && dir.Mode&unix.S_ISVTX == 0 {
+		return fmt.Errorf("%w: other users can change %s (owner %d, mode %04o): choose another root", fs.ErrPermission, root, dir.Uid, dir.Mode&0o7777)
+	}
+	return nil
+}
+
+// checkPrivate fails unless the path is a directory that only the caller's user can enter.
+func checkPrivate(path string) error {
+	var dir unix.Stat_t
+	if err := unix.Lstat(path, &dir); err != nil {
+		return &fs.PathError{Op: "lstat", Path: path, Err: err}
+	}
+	if dir.Mode&unix.S_IFMT != unix.S_IFDIR || int(dir.Uid) != os.Geteuid() || dir.Mode&0o077 != 0 {
+		return fmt.Errorf("%w: %s (owner %d, mode %04o) is not a directory of user %d with mode 0700: correct it, or choose another name",
+			fs.ErrPermission, path, dir.Uid, dir.Mode&0o7777, os.Geteuid())
+	}
+	return nil
+}
+
+// openPrivate opens a private directory, and creates it if it is missing.
+func openPrivate(path string) (*os.File, error) {
+	if err := makeDir(path); err != nil {
+		return nil, err
+	}
+	var dir *os.File
+	err := checkPrivate(path)
+	if err == nil {
+		dir, err = os.Open(path)
+	}
+	if errors.Is(err, fs.ErrNotExist) {
+		return openPrivate(path) // the holder of the lock removed it
+	}
+	return dir, err
+}
+
+func makeDir(path string) error { return except(os.Mkdir(path, 0o700), fs.ErrExist) }
+
+// mountPrivate creates a bpffs without a mount point. It exists as long as the file is open.
+func mountPrivate() (*os.File, error) {
+	config, err := unix.Fsopen("bpf", unix.FSOPEN_CLOEXEC)
+	if err != nil {
+		return nil, err
+	}
+	defer func() { _ = unix.Close(config) }()
+	if err := unix.FsconfigCreate(config); err != nil {
+		return nil, err
+	}
+	fd, err := unix.Fsmount(config, unix.FSMOUNT_CLOEXEC, 0)
+	if err != nil {
+		return nil, err
+	}
+	return os.NewFile(uintptr(fd), fmt.Sprintf("/proc/self/fd/%d", fd)), nil
+}
+
+// ownsDir reports whether a file is a directory of the caller's user.
+func ownsDir(file fs.DirEntry) bool {
+	info, err := file.Info()
+	return err == nil && info.IsDir() && int(info.Sys().(*syscall.Stat_t).Uid) == os.Geteuid()
+}

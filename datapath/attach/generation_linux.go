@@ -1,0 +1,153 @@
+package attach
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"slices"
+
+	"github.com/cilium/ebpf"
+	"github.com/cilium/ebpf/link"
+
+	"github.com/cnikit/cnikit/datapath"
+)
+
+// Generation is a loaded plan of an [Attachment]. Its programs, its maps and the links of its slots are pinned, so they
+// depend neither on this value nor on the process. Its methods are safe for concurrent use.
+type Generation struct {
+	Number int // higher than the numbers of the attachment's earlier generations
+
+	// Collection has the programs and maps. It is closed when the generation is removed or the attachment is closed; close
+	// it earlier to save descriptors. A generation that [Open] found does not have Variables.
+	Collection *ebpf.Collection
+
+	a        *Attachment
+	state    State
+	manifest manifest
+	records  records
+}
+
+func (g *Generation) do(verb string, fn func() error) error {
+	return g.a.do(fmt.Sprintf("%s generation %d of", verb, g.Number), fn)
+}
+
+// Fill puts a program extension into an empty slot, which is one of [datapath.Plan.Slots]. The extension may come from
+// another process, and may fill slots of several generations. The caller can close it afterwards.
+//
+// The maps in keep are pinned with the slot. Pass the extension's PROG_ARRAYs: the kernel empties an array when its last
+// pin and descriptor go.
+func (g *Generation) Fill(slot datapath.SlotInfo, extension *ebpf.Program, keep ...*ebpf.Map) error {
+	s := storeSlot(slot)
+	return g.do(fmt.Sprintf("fill slot %q in", slot.Hook.ID()), func() error {
+		switch {
+		case g.state == Retired:
+			return errors.New("it is retired: load a new generation")
+		case !slices.Contains(g.manifest.Slots, s):
+			return errors.New("it does not have this slot: pass a slot of its plan")
+		case g.filled(s):
+			return errors.New("the slot is filled, and the kernel cannot change it without a gap: load a new generation")
+		case slices.Contains(keep, nil):
+			return errors.New("a map to keep is nil: leave it out")
+		}
+		return g.fill(s, extension, keep)
+	})
+}
+
+func (g *Generation) fill(s storedSlot, extension *ebpf.Program, keep []*ebpf.Map) error {
+	target, err := g.openProgram(s.Program)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = target.Close() }()
+	l, err := link.AttachFreplace(target, s.Function, extension)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = l.Close() }()
+	dir := g.path(slotsDir, s.file())
+	if err := errors.Join(os.RemoveAll(dir), os.MkdirAll(dir, 0o700)); err != nil {
+		return err
+	}
+	for i, m := range keep {
+		if err := pinClone(m, fmt.Sprintf("%s/map%d", dir, i)); err != nil {
+			return err
+		}
+	}
+	return l.Pin(g.slotPin(s))
+}
+
+func (g *Generation) slotPin(s storedSlot) string { return g.path(slotsDir, s.file(), "link") }
+
+func (g *Generation) filled(s storedSlot) bool {
+	_, err := os.Lstat(g.slotPin(s))
+	return err == nil
+}
+
+// Activate makes the generation the active one. It attaches or replaces the program of each point in one step, and then
+// detaches the points that only the previous generation has. Without points, it uses the points of the previous generation
+// that are not gone. It refuses an empty slot that would deny traffic.
+//
+// If a point fails, all points return to their earlier programs, and the error contains a [*PointError]. Call Activate
+// again, or [Generation.Discard]. After a success, call [Retire] or [Attachment.Rollback].
+func (g *Generation) Activate(points Points) error {
+	return g.do("activate", func() error { return g.activate(points) })
+}
+
+func (g *Generation) activate(points Points) error {
+	if g.state != Loaded {
+		return fmt.Errorf("it is %s: load a new generation", g.state)
+	}
+	for _, s := range g.manifest.Slots {
+		if s.Denies && !g.filled(s) {
+			return fmt.Errorf("the slot %q of %q is empty and would deny all traffic: call Fill first, or plan with SlotsFailOpen", s.Hook, s.Entrypoint)
+		}
+	}
+	wanted, err := resolveAll(points)
+	if len(points) == 0 {
+		wanted, err = g.a.attached()
+	}
+	if err != nil {
+		return err
+	}
+	if err := g.assign(wanted); err != nil {
+		return err
+	}
+	return g.switchOn(len(points) > 0)
+}
+
+// assign replaces the records, which an earlier attempt may have left.
+func (g *Generation) assign(wanted records) error {
+	for _, r := range wanted {
+		if err := g.check(r, wanted); err != nil {
+			return err
+		}
+	}
+	if err := g.withdraw(); err != nil {
+		return err
+	}
+	for key := range g.records {
+		if err := g.removeRecord(key); err != nil {
+			return err
+		}
+	}
+	for _, r := range wanted {
+		if err := g.writeRecord(r); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// Discard removes a generation that was loaded but not activated. For any other generation it does nothing, so it can be
+// deferred.
+func (g *Generation) Discard() error { return g.do("discard", g.discard) }
+
+func (g *Generation) discard() error {
+	if g.state != Loaded {
+		return nil
+	}
+	if err := g.enter(Retired); err != nil {
+		return err
+	}
+	return g.a.collect()
+}

@@ -1,0 +1,273 @@
+package attach
+
+import (
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"slices"
+
+	"github.com/cilium/ebpf"
+	"github.com/cilium/ebpf/link"
+	"golang.org/x/sys/unix"
+)
+
+// place is an attachment's place at a hook point, as the kernel reported it. A place with a pinned link is changed through
+// the link, without the point's paths. Other places are changed through their site.
+type place struct {
+	*record
+	a       *Attachment
+	link    link.Link      // nil without a pinned link
+	running ebpf.ProgramID // 0 if the place is empty
+}
+
+// at reads a place and calls fn.
+func (a *Attachment) at(r *record, fn func(*place) error) error {
+	p := &place{record: r, a: a}
+	err := p.read()
+	if err == nil {
+		err = fn(p)
+	}
+	if p.link != nil {
+		_ = p.link.Close()
+	}
+	if err != nil {
+		return &PointError{r.point, err}
+	}
+	return nil
+}
+
+func (p *place) pin() string { return filepath.Join(p.a.dir, linksDir, p.key) }
+
+func (p *place) read() (err error) {
+	if p.link, err = link.LoadPinnedLink(p.pin(), nil); err == nil {
+		p.running, err = linkedProgram(p.link)
+		return err
+	}
+	if !errors.Is(err, fs.ErrNotExist) {
+		return err
+	}
+	return except(p.visit(p.readSite), ErrGone, ErrTaken)
+}
+
+// readSite finds the program of a place without a link. In a list or a cgroup, foreign programs have places of their own.
+func (p *place) readSite(s site) error {
+	entries, err := s.entries()
+	switch s.(type) {
+	case list, cgroupSite:
+		entries = slices.DeleteFunc(entries, func(e entry) bool { return e.link != 0 || p.a.owner(p.key, e.program) == nil })
+	}
+	if len(entries) > 0 {
+		p.running = entries[0].program
+	}
+	return err
+}
+
+// linkedProgram returns the program of a link, or 0 if the link was detached.
+func linkedProgram(l link.Link) (ebpf.ProgramID, error) {
+	info, err := l.Info()
+	switch {
+	case err != nil:
+		return 0, err
+	case info.TCX() != nil && info.TCX().Ifindex == 0,
+		info.Netkit() != nil && info.Netkit().Ifindex == 0,
+		info.XDP() != nil && info.XDP().Ifindex == 0,
+		info.Cgroup() != nil && info.Cgroup().CgroupId == 0:
+		return 0, nil
+	}
+	return info.Program, nil
+}
+
+// owner returns the generation whose program runs here, or nil.
+func (p *place) owner() *Generation { return p.a.owner(p.key, p.running) }
+
+// swap replaces the program of another generation by the program of g.
+func (p *place) swap(g *Generation) error {
+	switch {
+	case p.running == 0:
+		return ErrGone
+	case p.owner() == nil:
+		return takenBy(p.running)
+	case p.running == g.id(p.key):
+		return nil
+	}
+	return p.owner().with(p.key, func(old labelled) error {
+		return g.with(p.key, func(next labelled) error { return p.replace(old.Program, next) })
+	})
+}
+
+// claim is swap for a place that may be empty, or in the wrong position, or foreign with leave to take it over.
+func (p *place) claim(g *Generation) error {
+	return p.visit(func(s site) error {
+		entries, err := s.entries()
+		if err != nil {
+			return err
+		}
+		if i := indexOf(entries, p.point.takeover()); i >= 0 && p.owner() == nil {
+			return p.takeOver(g, s, entries[i])
+		}
+		placed := indexOf(entries, p.running) >= 0 // a link follows its interface to another namespace
+		if l, ok := s.(list); ok && placed && p.link != nil && p.owner() != nil && p.owner() != g {
+			if placed, err = l.inOrder(entries, p.running); err != nil {
+				return err
+			}
+		}
+		if placed {
+			return p.swap(g)
+		}
+		return g.with(p.key, func(next labelled) error { return p.attach(s, next) })
+	})
+}
+
+func (p *place) attach(s site, next labelled) error {
+	l, err := s.attach(next)
+	if err != nil || l == nil {
+		return p.explain(err)
+	}
+	return p.hold(l)
+}
+
+// hold pins a link. If the place has a link already, both stay pinned until the new one has the name of the place.
+func (p *place) hold(l link.Link) error {
+	old := p.link
+	p.link = l
+	if old == nil {
+		return l.Pin(p.pin())
+	}
+	_ = old.Close()
+	spare := filepath.Join(p.a.dir, linksDir, spareLink)
+	if err := l.Pin(spare); err != nil {
+		return err
+	}
+	return errors.Join(unix.Renameat2(unix.AT_FDCWD, spare, unix.AT_FDCWD, p.pin(), unix.RENAME_EXCHANGE), p.a.dropSpare())
+}
+
+// dropSpare removes the surplus link of hold.
+func (a *Attachment) dropSpare() error {
+	l, err := link.LoadPinnedLink(filepath.Join(a.dir, linksDir, spareLink), nil)
+	if err != nil {
+		return except(err, fs.ErrNotExist)
+	}
+	defer func() { _ = l.Close() }()
+	id, err := linkedProgram(l)
+	if err == nil && a.hasProgram(id) {
+		err = l.Detach()
+	}
+	if err != nil {
+		return err
+	}
+	return l.Unpin()
+}
+
+// takeOver replaces a foreign program. The program stays pinned until the activation succeeds, for release.
+func (p *place) takeOver(g *Generation, s site, e entry) error {
+	if p.a.hasProgram(e.program) {
+		return fmt.Errorf("field Takeover is %d, a program of this attachment at another point: leave it out", e.program)
+	}
+	foreign, err := ebpf.NewProgramFromID(e.program)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = foreign.Close() }()
+	if err := g.writeTaken(p.key, labelled{foreign, e.label}); err != nil {
+		return err
+	}
+	l, err := s.linkOf(e)
+	switch {
+	case err != nil:
+	case l != nil:
+		err = p.hold(l)
+	default:
+		err = p.unpin()
+	}
+	if err != nil {
+		return err
+	}
+	return g.with(p.key, func(next labelled) error { return p.replace(foreign, next) })
+}
+
+// replace replaces the expected program in one step.
+func (p *place) replace(old *ebpf.Program, next labelled) error {
+	l, ok := p.link.(interface {
+		UpdateArgs(link.RawLinkUpdateOptions) error
+	})
+	if !ok {
+		return p.explain(p.visit(func(s site) error { return s.replace(old, next) }))
+	}
+	err := l.UpdateArgs(link.RawLinkUpdateOptions{Old: old, New: next.Program, Flags: unix.BPF_F_REPLACE})
+	switch {
+	case errors.Is(err, unix.ENOLINK):
+		return ErrGone
+	case errors.Is(err, unix.EPERM):
+		return fmt.Errorf("%w: %w", ErrTaken, err)
+	}
+	return p.explain(err)
+}
+
+// explain adds the usual reasons to errors for which the kernel returns only a number.
+func (p *place) explain(err error) error {
+	if !errors.Is(err, unix.EINVAL) && !errors.Is(err, unix.ERANGE) && !errors.Is(err, unix.EOPNOTSUPP) {
+		return err
+	}
+	switch p.point.(type) {
+	case XDP:
+		return fmt.Errorf("%w: check that the program handles frags if the MTU is large, is not bound to another device, and keeps the attach type of its predecessor", err)
+	case TailCall:
+		return fmt.Errorf("%w: check that the program has the type and attach type of the array's other users", err)
+	}
+	return err
+}
+
+// handOver replaces the program of g by its predecessor: a program from an unfinished takeover, or the active generation's.
+func (p *place) handOver(g, active *Generation) error {
+	if p.owner() != g {
+		return nil
+	}
+	if _, err := os.Lstat(g.path(takenDir, p.key)); err == nil {
+		return p.release()
+	}
+	return p.swap(active)
+}
+
+// release gives the place up. A foreign program stays, and a program from an unfinished takeover returns.
+func (p *place) release() error {
+	if g := p.owner(); g != nil {
+		err := g.with(p.key, func(ours labelled) error { return p.vacate(g, ours.Program) })
+		if except(err, ErrGone, ErrTaken) != nil {
+			return err
+		}
+	}
+	return p.unpin()
+}
+
+func (p *place) vacate(g *Generation, ours *ebpf.Program) error {
+	foreign, err := g.readTaken(p.key)
+	switch {
+	case err == nil:
+		defer func() { _ = foreign.Close() }()
+		return p.replace(ours, foreign)
+	case !errors.Is(err, fs.ErrNotExist):
+		return err
+	case p.link != nil:
+		return p.link.Detach() // the removal of the pin alone takes effect later, and not while another process has the link
+	}
+	return p.visit(func(s site) error { return s.detach(ours) })
+}
+
+func (p *place) unpin() error {
+	if p.link == nil {
+		return nil
+	}
+	_ = p.link.Close()
+	p.link = nil
+	return os.Remove(p.pin())
+}
+
+// except returns nil for the expected errors.
+func except(err error, expected ...error) error {
+	if slices.ContainsFunc(expected, func(target error) bool { return errors.Is(err, target) }) {
+		return nil
+	}
+	return err
+}

@@ -1,0 +1,207 @@
+package attach
+
+import (
+	"cmp"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+	"reflect"
+	"slices"
+	"strings"
+
+	"github.com/cilium/ebpf"
+)
+
+// record assigns a program of a generation to a hook point. It is stored before the point changes, and removed after the
+// point was released, so that recovery finds every point that may have a program.
+type record struct {
+	key     string // of the point's site
+	point   Point
+	program string
+}
+
+// records are records by key.
+type records map[string]*record
+
+// MarshalJSON omits the key, which is the name of the file.
+func (r *record) MarshalJSON() ([]byte, error) {
+	return json.Marshal(map[string]any{"Program": r.program, "Kind": reflect.TypeOf(r.point).Name(), "Point": r.point})
+}
+
+// UnmarshalJSON fails for an unknown kind, so that an older version does not remove the generation of such a point.
+func (r *record) UnmarshalJSON(data []byte) (err error) {
+	var stored struct {
+		Program, Kind string
+		Point         json.RawMessage
+	}
+	if err := json.Unmarshal(data, &stored); err != nil {
+		return err
+	}
+	decode := map[string]func([]byte) (Point, error){
+		"TCX": decodeAs[TCX], "Netkit": decodeAs[Netkit], "Clsact": decodeAs[Clsact], "XDP": decodeAs[XDP], "Cgroup": decodeAs[Cgroup], "TailCall": decodeAs[TailCall],
+	}[stored.Kind]
+	if decode == nil {
+		return fmt.Errorf("unknown kind of hook point %q: use the version that attached it", stored.Kind)
+	}
+	r.program = stored.Program
+	r.point, err = decode(stored.Point)
+	return err
+}
+
+func decodeAs[P Point](data []byte) (Point, error) {
+	var p P
+	err := json.Unmarshal(data, &p)
+	return p, err
+}
+
+// visit opens the point, unless its path now leads to another object.
+func (r *record) visit(fn func(site) error) error {
+	return visit(r.point, func(s site) error {
+		switch {
+		case s.key() == r.key:
+			return fn(s)
+		case inCallersNamespace(r.point):
+			return errors.New("the point was attached from another network namespace: call from there, or attach it with NetNS")
+		}
+		return fmt.Errorf("%w: its path leads to another object", ErrGone)
+	})
+}
+
+func inCallersNamespace(p Point) bool {
+	path := reflect.ValueOf(p).FieldByName("NetNS")
+	return path.IsValid() && path.IsZero()
+}
+
+// resolve returns the record for a point that exists.
+func resolve(point Point, program string) (*record, error) {
+	r := &record{point: point, program: program}
+	err := visit(point, func(s site) error {
+		r.key = s.key()
+		_, err := s.entries()
+		return err
+	})
+	if err != nil {
+		return nil, &PointError{point, err}
+	}
+	return r, nil
+}
+
+func resolveAll(points Points) (records, error) {
+	all := records{}
+	var errs []error
+	for point, program := range points {
+		r, err := resolve(point, program)
+		switch {
+		case err != nil:
+			errs = append(errs, err)
+		case all[r.key] != nil:
+			errs = append(errs, &PointError{point, fmt.Errorf("the same place as %v: leave one of them out", all[r.key].point)})
+		default:
+			all[r.key] = r
+		}
+	}
+	return all, errors.Join(errs...)
+}
+
+// check refuses a record that cannot work with the programs of the generation and with its other records.
+func (g *Generation) check(r *record, others records) error {
+	if err := cmp.Or(g.checkProgram(r), g.checkHandler(r, others)); err != nil {
+		return &PointError{r.point, err}
+	}
+	return nil
+}
+
+func (g *Generation) checkProgram(r *record) error {
+	p, ok := g.manifest.Programs[r.program]
+	if !ok {
+		return fmt.Errorf("the collection has no program %q: name one of %v", r.program, slices.Sorted(maps.Keys(g.manifest.Programs)))
+	}
+	suits := p.Type == ebpf.SchedCLS
+	switch point := r.point.(type) {
+	case XDP:
+		suits = p.Type == ebpf.XDP
+	case Cgroup: // the kernel compares attach types for a new link, but not for a replacement
+		suits = p.Type != ebpf.SchedCLS && p.Type != ebpf.XDP && (p.AttachType == point.Type || p.AttachType == ebpf.AttachNone || p.Type == ebpf.CGroupSKB)
+	case TailCall:
+		if slices.ContainsFunc(g.manifest.Slots, func(s storedSlot) bool { return s.Program == r.program }) {
+			return fmt.Errorf("program %q has slots, which the kernel does not allow in a PROG_ARRAY: link its hooks", r.program)
+		}
+		suits = true
+	}
+	if !suits {
+		return fmt.Errorf("program %q has the type %v and the attach type %v: use a hook point for these", r.program, p.Type, p.AttachType)
+	}
+	return nil
+}
+
+// checkHandler refuses an entrypoint without its exit handler, because it would let every packet pass.
+func (g *Generation) checkHandler(r *record, others records) error {
+	handler := g.manifest.Programs[r.program].Handler
+	if handler == "" {
+		return nil
+	}
+	for _, other := range others {
+		if other.program == handler && r.precedes(other) {
+			return nil
+		}
+	}
+	return fmt.Errorf("program %q needs its exit handler %q later in the same list: attach the handler with After or without a position, and the program with Before (Clsact: with a lower Priority)", r.program, handler)
+}
+
+// precedes reports whether the positions of two points make the program of r run first.
+func (r *record) precedes(other *record) bool {
+	if _, ok := r.point.(TailCall); ok {
+		return true // the lists of its callers are unknown
+	}
+	chain, _, _ := strings.Cut(r.key, "+")
+	if otherChain, _, _ := strings.Cut(other.key, "+"); chain != otherChain {
+		return false
+	}
+	if filter, ok := r.point.(Clsact); ok {
+		return max(filter.Priority, 1) < other.point.(Clsact).Priority
+	}
+	before, after := anchors(r.point)
+	otherBefore, otherAfter := anchors(other.point)
+	last := otherBefore == "" && (otherAfter == "" || otherAfter == "*")
+	return before == "*" || before != "" && before == otherAfter || last && (before != "" || after != "" && after != "*")
+}
+
+func anchors(p Point) (before, after string) {
+	switch p := p.(type) {
+	case TCX:
+		return p.Before, p.After
+	case Netkit:
+		return p.Before, p.After
+	}
+	return "", ""
+}
+
+// The ranks of records. A program is attached before the programs that need it, and detached after them.
+const (
+	rankHandler = iota
+	rankTailCall
+	rankPlain
+	rankAnchored // its neighbour may be a program of the same generation
+)
+
+func (g *Generation) rank(r *record) int {
+	_, called := r.point.(TailCall)
+	before, after := anchors(r.point)
+	switch {
+	case g.manifest.Programs[r.program].IsHandler:
+		return rankHandler
+	case called:
+		return rankTailCall
+	case before+after == "" || before == "*":
+		return rankPlain
+	}
+	return rankAnchored
+}
+
+// ordered returns the records of the generation in the order in which their points are switched.
+func (g *Generation) ordered() []*record {
+	return slices.SortedFunc(maps.Values(g.records), func(a, b *record) int {
+		return cmp.Or(cmp.Compare(g.rank(a), g.rank(b)), cmp.Compare(a.key, b.key))
+	})
+}

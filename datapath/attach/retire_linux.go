@@ -1,0 +1,118 @@
+package attach
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"slices"
+
+	"github.com/cilium/ebpf"
+)
+
+// Retire removes the replaced generations of attachments. It first waits until packets have left them, once for all
+// attachments, which takes some milliseconds; generations without slots and PROG_ARRAYs do not need the wait. A generation
+// that may still be attached stays, and the error names the point.
+func Retire(attachments ...*Attachment) error {
+	const verb = "retire generations of"
+	var unused []*Generation
+	var errs []error
+	for _, a := range attachments {
+		errs = append(errs, a.do(verb, func() error {
+			if err := a.retire(Replaced); err != nil {
+				return err
+			}
+			more, err := a.unused()
+			unused = append(unused, more...)
+			return err
+		}))
+	}
+	if err := drain(unused); err != nil {
+		return errors.Join(append(errs, err)...)
+	}
+	for _, g := range unused {
+		errs = append(errs, g.a.do(verb, g.remove))
+	}
+	return errors.Join(errs...)
+}
+
+// retire marks the generations in these states for collect.
+func (a *Attachment) retire(states ...State) error {
+	for _, g := range a.generations {
+		if slices.Contains(states, g.state) {
+			if err := g.enter(Retired); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+// collect removes the retired generations.
+func (a *Attachment) collect() error {
+	unused, err := a.unused()
+	if drainErr := drain(unused); drainErr != nil {
+		return errors.Join(err, drainErr)
+	}
+	for _, g := range unused {
+		err = errors.Join(err, g.remove())
+	}
+	return err
+}
+
+// unused withdraws the retired generations, and returns those that are not attached any more.
+func (a *Attachment) unused() (unused []*Generation, err error) {
+	for _, g := range a.generations {
+		if g.state != Retired {
+			continue
+		}
+		if failed := g.withdraw(); failed != nil {
+			err = errors.Join(err, fmt.Errorf("generation %d stays: %w", g.Number, failed))
+			continue
+		}
+		unused = append(unused, g)
+	}
+	return unused, err
+}
+
+func (g *Generation) remove() error {
+	if g.Collection != nil {
+		g.Collection.Close()
+	}
+	if err := os.RemoveAll(g.path()); err != nil {
+		return err
+	}
+	g.a.generations = slices.DeleteFunc(g.a.generations, func(other *Generation) bool { return other == g })
+	return nil
+}
+
+// drain waits until packets have left the generations, if their removal would affect such packets.
+func drain(generations []*Generation) error {
+	if slices.ContainsFunc(generations, (*Generation).needsPins) {
+		return gracePeriod()
+	}
+	return nil
+}
+
+// needsPins reports whether running code depends on the pins. The kernel keeps a program and its maps for the packets in
+// it, but empties slots and PROG_ARRAYs without waiting.
+func (g *Generation) needsPins() bool {
+	for _, m := range g.manifest.Maps {
+		if m.Type == ebpf.ProgramArray {
+			return true
+		}
+	}
+	return len(g.manifest.Slots) > 0
+}
+
+// gracePeriod returns when all programs that were running have ended. The kernel waits for that after an update of a map of
+// maps (maybe_wait_bpf_programs). membarrier(2) would fail with nohz_full, and would not wait on a single processor.
+func gracePeriod() error {
+	inner := &ebpf.MapSpec{Type: ebpf.Array, KeySize: 4, ValueSize: 4, MaxEntries: 1}
+	outer := &ebpf.MapSpec{Type: ebpf.ArrayOfMaps, KeySize: 4, ValueSize: 4, MaxEntries: 1, InnerMap: inner, Contents: []ebpf.MapKV{{Key: uint32(0), Value: "inner"}}}
+	c, err := ebpf.NewCollection(&ebpf.CollectionSpec{Maps: map[string]*ebpf.MapSpec{"inner": inner, "outer": outer}})
+	if err != nil {
+		return fmt.Errorf("wait for running programs: %w", err)
+	}
+	c.Close()
+	return nil
+}

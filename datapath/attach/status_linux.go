@@ -1,0 +1,131 @@
+package attach
+
+import (
+	"errors"
+	"fmt"
+	"io/fs"
+	"maps"
+	"os"
+	"path/filepath"
+	"slices"
+
+	"github.com/cnikit/cnikit/datapath"
+)
+
+// Status reads the state of the attachment from the kernel.
+func (a *Attachment) Status() (s Status, err error) {
+	err = a.do("read", func() error {
+		s, err = a.status()
+		return err
+	})
+	return s, err
+}
+
+// List returns the status of the attachments that the caller's user has in a root directory. It does not lock or change
+// them, so it works beside the process that has them open. A missing root is empty. If some attachments cannot be read,
+// List returns the others with the error.
+func List(root string) ([]Status, error) {
+	files, err := os.ReadDir(root)
+	if except(err, fs.ErrNotExist) != nil {
+		return nil, fmt.Errorf("list attachments: %w", err)
+	}
+	var all []Status
+	var errs []error
+	for _, file := range files {
+		name, err := unescape(file.Name())
+		dir := filepath.Join(root, file.Name())
+		if err != nil || checkPrivate(dir) != nil {
+			continue
+		}
+		if s, err := snapshot(name, dir); err != nil {
+			errs = append(errs, fmt.Errorf("read attachment %q: %w", name, err))
+		} else if len(s.Generations) > 0 {
+			all = append(all, s)
+		}
+	}
+	return all, errors.Join(errs...)
+}
+
+// snapshot reads an attachment again until its generations have kept their states during the read.
+func snapshot(name, dir string) (Status, error) {
+	const attempts = 1000
+	for range attempts {
+		before, err := os.ReadDir(dir)
+		if err != nil {
+			return Status{}, except(err, fs.ErrNotExist)
+		}
+		var s Status
+		a := &Attachment{name: name, dir: dir}
+		if err = a.read(); err == nil {
+			s, err = a.status()
+		}
+		after, _ := os.ReadDir(dir)
+		if slices.EqualFunc(before, after, func(x, y fs.DirEntry) bool { return x.Name() == y.Name() }) && (err == nil || len(before) > 0) {
+			return s, err
+		}
+	}
+	return Status{}, errors.New("its generations change faster than they can be read: try again")
+}
+
+func (a *Attachment) status() (s Status, err error) {
+	s.Name = a.name
+	all, wanted := records{}, records{}
+	for _, g := range a.generations {
+		s.Generations = append(s.Generations, GenerationStatus{g.Number, g.state})
+		maps.Copy(all, g.records)
+	}
+	if g := a.committed(); g != nil {
+		s.Generation, s.Hooks, wanted = g.Number, g.hooks(), g.records
+		if s.Counters, err = g.counters(); err != nil {
+			return Status{}, err
+		}
+	}
+	maps.Copy(all, wanted)
+	for _, key := range slices.Sorted(maps.Keys(all)) {
+		if p := a.pointStatus(all[key]); wanted[key] != nil || !errors.Is(p.Err, ErrGone) && !errors.Is(p.Err, ErrTaken) {
+			s.Points = append(s.Points, p)
+		}
+	}
+	return s, nil
+}
+
+func (a *Attachment) pointStatus(r *record) PointStatus {
+	s := PointStatus{Point: r.point, Program: r.program}
+	s.Err = errors.Unwrap(a.at(r, func(p *place) error {
+		s.ID = p.running
+		g := p.owner()
+		switch {
+		case p.running == 0:
+			return ErrGone
+		case g == nil:
+			return takenBy(p.running)
+		}
+		s.Generation, s.Program = g.Number, g.records[r.key].program
+		return nil
+	}))
+	return s
+}
+
+func (g *Generation) hooks() []HookStatus {
+	empty := map[[2]string]bool{}
+	for _, s := range g.manifest.Slots {
+		empty[[2]string{s.Entrypoint, s.Hook}] = !g.filled(s)
+	}
+	var hooks []HookStatus
+	for _, h := range g.manifest.Hooks {
+		hooks = append(hooks, HookStatus{h, empty[[2]string{h.Entrypoint, h.Owner + "/" + h.Name}]})
+	}
+	return hooks
+}
+
+func (g *Generation) counters() ([]datapath.HookCounters, error) {
+	if _, ok := g.manifest.Maps[datapath.CountersMap]; !ok {
+		return nil, nil
+	}
+	m, err := g.openMap(datapath.CountersMap)
+	if err != nil {
+		return nil, err
+	}
+	defer func() { _ = m.Close() }()
+	return datapath.ReadCounters(m, g.manifest.Hooks)
+}

@@ -1,0 +1,282 @@
+package attach
+
+import (
+	"cmp"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/cilium/ebpf"
+
+	"github.com/cnikit/cnikit/datapath"
+)
+
+const manifestVersion = 1
+
+// manifest describes the pins of a generation. bpffs does not have plain files, so it is the value of a pinned map.
+type manifest struct {
+	Version  int
+	Programs map[string]storedProgram
+	Maps     map[string]storedMap
+	Hooks    []datapath.HookInfo
+	Slots    []storedSlot
+}
+
+type storedProgram struct {
+	ID         ebpf.ProgramID
+	Type       ebpf.ProgramType
+	AttachType ebpf.AttachType
+	Handler    string `json:",omitempty"` // its exit handler
+	IsHandler  bool   `json:",omitempty"`
+}
+
+type storedMap struct {
+	Contents string `json:",omitempty"` // digest of the initial contents
+	Type     ebpf.MapType
+}
+
+type storedSlot struct {
+	Entrypoint, Hook  string // the hook is "owner/name"
+	Program, Function string
+	Denies            bool // while it is empty
+}
+
+func (s storedSlot) file() string { return pinName(s.Program + " " + s.Function) }
+
+func (g *Generation) dirIn(state State) string {
+	return filepath.Join(g.a.dir, fmt.Sprintf("%d-%s", g.Number, state))
+}
+
+func (g *Generation) path(names ...string) string {
+	return filepath.Join(g.dirIn(g.state), filepath.Join(names...))
+}
+
+// enter changes the state, in one step.
+func (g *Generation) enter(state State) error {
+	if g == nil || g.state == state {
+		return nil
+	}
+	if err := os.Rename(g.path(), g.dirIn(state)); err != nil {
+		return err
+	}
+	g.state = state
+	return nil
+}
+
+// write pins the collection, and last the manifest. It pins clones, because Pin moves an earlier pin of the same handle.
+func (g *Generation) write() error {
+	for _, dir := range []string{programsDir, mapsDir, pointsDir} {
+		if err := makeDir(g.path(dir)); err != nil {
+			return err
+		}
+	}
+	for name, p := range g.Collection.Programs {
+		if err := pinClone(p, g.path(programsDir, pinName(name))); err != nil {
+			return err
+		}
+	}
+	for name, m := range g.Collection.Maps {
+		if err := pinClone(m, g.path(mapsDir, pinName(name))); err != nil {
+			return err
+		}
+	}
+	text, err := json.Marshal(g.manifest)
+	if err != nil {
+		return err
+	}
+	m, err := ebpf.NewMap(&ebpf.MapSpec{
+		Name: "dp_manifest", Type: ebpf.Array, KeySize: 4, ValueSize: uint32(len(text)), MaxEntries: 1, Contents: []ebpf.MapKV{{Key: uint32(0), Value: text}},
+	})
+	if err != nil {
+		return err
+	}
+	defer func() { _ = m.Close() }()
+	return m.Pin(g.path(manifestFile))
+}
+
+func pinClone[T interface {
+	Clone() (T, error)
+	Pin(string) error
+	Close() error
+}](object T, path string) error {
+	clone, err := object.Clone()
+	if err == nil {
+		err = errors.Join(clone.Pin(path), clone.Close())
+	}
+	if err != nil {
+		return &fs.PathError{Op: "pin", Path: path, Err: err}
+	}
+	return nil
+}
+
+// read reads the generations. It ignores other names, and directories of other users.
+func (a *Attachment) read() error {
+	files, err := os.ReadDir(a.dir)
+	if err != nil {
+		return err
+	}
+	for _, file := range files {
+		digits, state, _ := strings.Cut(file.Name(), "-")
+		number, err := strconv.Atoi(digits)
+		g := &Generation{Number: number, a: a, state: State(state), records: records{}}
+		if err != nil || digits != strconv.Itoa(number) || !slices.Contains([]State{Loaded, Activating, Active, Replaced, Retired}, g.state) {
+			continue
+		}
+		a.last = max(a.last, number)
+		if !ownsDir(file) {
+			continue
+		}
+		if err := g.read(); err != nil {
+			return fmt.Errorf("read %s: %w", g.path(), err)
+		}
+		a.generations = append(a.generations, g)
+	}
+	slices.SortFunc(a.generations, func(g, h *Generation) int { return cmp.Compare(g.Number, h.Number) })
+	return nil
+}
+
+func (g *Generation) read() error {
+	err := cmp.Or(g.readManifest(), g.readRecords())
+	if g.state == Loaded || g.state == Retired {
+		return except(err, fs.ErrNotExist) // half written or half removed
+	}
+	return err
+}
+
+func (g *Generation) readManifest() error {
+	m, err := ebpf.LoadPinnedMap(g.path(manifestFile), nil)
+	if err != nil {
+		return fmt.Errorf("open manifest: %w", err)
+	}
+	defer func() { _ = m.Close() }()
+	text, err := m.LookupBytes(uint32(0))
+	if err == nil {
+		err = json.Unmarshal(text, &g.manifest)
+	}
+	if err == nil && g.manifest.Version != manifestVersion {
+		err = fmt.Errorf("the manifest has format %d, not %d: use the version that wrote it", g.manifest.Version, manifestVersion)
+	}
+	return err
+}
+
+func (g *Generation) readRecords() error {
+	files, err := os.ReadDir(g.path(pointsDir))
+	for _, file := range files {
+		r := &record{key: file.Name()}
+		text, err := os.Readlink(g.path(pointsDir, r.key))
+		if errors.Is(err, fs.ErrNotExist) {
+			continue // List reads without the lock
+		}
+		if err := cmp.Or(err, json.Unmarshal([]byte(text), r)); err != nil {
+			return fmt.Errorf("point %s: %w", r.key, err)
+		}
+		g.records[r.key] = r
+	}
+	return err
+}
+
+// writeRecord stores a record as the target of a symbolic link, which appears or changes in one step.
+func (g *Generation) writeRecord(r *record) error {
+	text, err := json.Marshal(r)
+	if err != nil {
+		return err
+	}
+	path := g.path(pointsDir, r.key)
+	if err = os.Symlink(string(text), path); errors.Is(err, fs.ErrExist) {
+		next := g.path("next")
+		_ = os.Remove(next)
+		if err = os.Symlink(string(text), next); err == nil {
+			err = os.Rename(next, path)
+		}
+	}
+	if err == nil {
+		g.records[r.key] = r
+	}
+	return err
+}
+
+func (g *Generation) removeRecord(key string) error {
+	err := except(os.Remove(g.path(pointsDir, key)), fs.ErrNotExist)
+	if err == nil {
+		delete(g.records, key)
+	}
+	return err
+}
+
+// writeTaken stores the foreign program of a point with its label.
+func (g *Generation) writeTaken(key string, foreign labelled) error {
+	err := makeDir(g.path(takenDir))
+	if err == nil && foreign.label != "" {
+		err = except(os.Symlink(foreign.label, g.path(takenDir, key+"=label")), fs.ErrExist)
+	}
+	if err != nil {
+		return err
+	}
+	return except(foreign.Pin(g.path(takenDir, key)), fs.ErrExist)
+}
+
+func (g *Generation) readTaken(key string) (labelled, error) {
+	label, _ := os.Readlink(g.path(takenDir, key+"=label")) // only filters have one
+	p, err := ebpf.LoadPinnedProgram(g.path(takenDir, key), nil)
+	return labelled{p, label}, err
+}
+
+// forgetTaken makes the takeovers of the generation final.
+func (g *Generation) forgetTaken() error { return os.RemoveAll(g.path(takenDir)) }
+
+// id returns the ID of the generation's program for a point, or 0.
+func (g *Generation) id(key string) ebpf.ProgramID {
+	if r := g.records[key]; r != nil {
+		return g.manifest.Programs[r.program].ID
+	}
+	return 0
+}
+
+// with calls fn with the generation's program for a point. It opens the pin, because the caller may have closed the collection.
+func (g *Generation) with(key string, fn func(labelled) error) error {
+	name := g.records[key].program
+	p, err := g.openProgram(name)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = p.Close() }()
+	return fn(labelled{p, name})
+}
+
+func (g *Generation) openProgram(name string) (*ebpf.Program, error) {
+	p, err := ebpf.LoadPinnedProgram(g.path(programsDir, pinName(name)), nil)
+	if err != nil {
+		return nil, fmt.Errorf("open program %q of %s: %w", name, g.path(), err)
+	}
+	return p, nil
+}
+
+func (g *Generation) openMap(name string) (*ebpf.Map, error) {
+	m, err := ebpf.LoadPinnedMap(g.path(mapsDir, pinName(name)), nil)
+	if err != nil {
+		return nil, fmt.Errorf("open map %q of %s: %w", name, g.path(), err)
+	}
+	return m, nil
+}
+
+// openCollection sets Collection from the pins.
+func (g *Generation) openCollection() (err error) {
+	g.Collection = &ebpf.Collection{Programs: map[string]*ebpf.Program{}, Maps: map[string]*ebpf.Map{}}
+	for name := range g.manifest.Programs {
+		if g.Collection.Programs[name], err = g.openProgram(name); err != nil {
+			return err
+		}
+	}
+	for name := range g.manifest.Maps {
+		if g.Collection.Maps[name], err = g.openMap(name); err != nil {
+			return err
+		}
+	}
+	return nil
+}

@@ -1,0 +1,153 @@
+package attach
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+)
+
+// switchOn moves all points to the generation, or leaves them with the active one. From the state Activating on, recovery
+// goes forward, so that a hook that has run is not removed again by a crash.
+//
+// With named, the caller has just named the points, and each must work. Otherwise they come from records: points that are
+// gone are skipped, and not attached again, because their index may now belong to another interface.
+func (g *Generation) switchOn(named bool) error {
+	before, previous := g.state, g.a.find(Active)
+	if before == Activating {
+		before = Retired
+	}
+	if err := g.enter(Activating); err != nil {
+		return err
+	}
+	for _, r := range g.ordered() {
+		err := g.a.at(r, func(p *place) error {
+			isNew := previous == nil || previous.records[r.key] == nil
+			if named || isNew && p.owner() == nil {
+				return p.claim(g)
+			}
+			return p.swap(g)
+		})
+		if err != nil && (named || !errors.Is(err, ErrGone)) {
+			return errors.Join(err, g.switchBack(before))
+		}
+	}
+	if err := g.commit(previous); err != nil {
+		return errors.Join(err, previous.enter(Active), g.switchBack(before))
+	}
+	if previous != nil {
+		_ = previous.releaseOwn() // the generation is active; Retire tries again and reports the error
+	}
+	return nil
+}
+
+func (g *Generation) commit(previous *Generation) error {
+	if err := g.forgetTaken(); err != nil {
+		return err
+	}
+	if err := g.a.find(Replaced).enter(Retired); err != nil {
+		return err
+	}
+	if err := previous.enter(Replaced); err != nil {
+		return err
+	}
+	return g.enter(Active)
+}
+
+// committed returns the active generation, also between the last two steps of commit.
+func (a *Attachment) committed() *Generation {
+	if g := a.find(Active); g != nil || a.find(Replaced) == nil {
+		return g
+	}
+	return a.find(Activating)
+}
+
+func (g *Generation) switchBack(state State) error {
+	if err := errors.Join(g.enter(state), g.withdraw()); err != nil {
+		return fmt.Errorf("switch back: %w", err)
+	}
+	return nil
+}
+
+// withdraw removes the programs of a generation that is not active from all points. If it returns nil, the kernel has
+// confirmed that the generation is not attached.
+func (g *Generation) withdraw() error {
+	var errs []error
+	for _, r := range slices.Backward(g.ordered()) {
+		if active := g.a.find(Active); active != nil && active.records[r.key] != nil {
+			err := g.a.at(active.records[r.key], func(p *place) error { return p.handOver(g, active) })
+			errs = append(errs, except(err, ErrGone, ErrTaken))
+		}
+	}
+	if err := errors.Join(append(errs, g.releaseOwn())...); err != nil {
+		return err
+	}
+	return g.forgetTaken()
+}
+
+// releaseOwn releases the points that the active generation does not have.
+func (g *Generation) releaseOwn() error {
+	active := g.a.find(Active)
+	var errs []error
+	waited := false
+	for _, r := range slices.Backward(g.ordered()) {
+		if active != nil && active.records[r.key] != nil {
+			continue
+		}
+		needed := g.rank(r) < rankPlain // by the generation's other programs, and by packets that are still in them
+		if needed && len(errs) > 0 {
+			break
+		}
+		err := g.a.at(r, func(p *place) error {
+			if needed && !waited && p.owner() != nil {
+				if err := gracePeriod(); err != nil {
+					return err
+				}
+				waited = true
+			}
+			return p.release()
+		})
+		if err != nil {
+			errs = append(errs, err)
+		}
+	}
+	return errors.Join(errs...)
+}
+
+// Rollback makes the previous generation active again, as [Generation.Activate] does. It is possible until [Retire] or
+// [Attachment.Close]. The effects of [Attachment.Add] and [Attachment.Remove] stay.
+func (a *Attachment) Rollback() error {
+	return a.do("roll back", func() error {
+		g := a.find(Replaced)
+		if g == nil {
+			return errors.New("there is no previous generation: apply the earlier plan again")
+		}
+		for _, r := range g.records {
+			if err := g.check(r, g.records); err != nil {
+				return err
+			}
+		}
+		return g.switchOn(false)
+	})
+}
+
+// recover finishes the work of a process that has ended. Errors of single points do not fail it, because the caller needs
+// the attachment to correct them. Their generations stay, and Status and Retire report them.
+func (a *Attachment) recover() error {
+	if err := a.dropSpare(); err != nil {
+		return err
+	}
+	if err := a.committed().enter(Active); err != nil {
+		return err
+	}
+	if g := a.find(Activating); g != nil {
+		_ = g.switchOn(false)
+	}
+	if err := a.retire(Loaded, Replaced); err != nil {
+		return err
+	}
+	_ = a.collect()
+	if g := a.find(Active); g != nil {
+		return errors.Join(g.forgetTaken(), g.openCollection())
+	}
+	return nil
+}
