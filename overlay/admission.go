@@ -7,93 +7,102 @@ import (
 	"slices"
 )
 
-// An admission admits candidates, the oldest first, so that in a conflict the older node wins on every node of the network
-// and a new node never replaces it. A rejected candidate does not conflict with others.
-type admission struct {
-	names, uids map[string]string // name of the node for each value
-	macs        map[MAC]string
-	pods        *prefixSet
-	underlays   *prefixSet
+// A verdict is a node as a peer, with the reasons for its omitted parts. Copies share their slices, which are never changed.
+type verdict struct {
+	Peer
+	problems []Problem
+	out      bool // cannot be a peer
 }
 
-// admit decides on all candidates and returns them in order of age; a candidate with out set is not a peer.
-func admit(cs []*candidate) []*candidate {
-	slices.SortFunc(cs, byAge)
-	lengths := podLengths(cs)
-	a := &admission{
-		names: map[string]string{}, uids: map[string]string{}, macs: map[MAC]string{},
-		pods: newPrefixSet(lengths), underlays: newPrefixSet(lengths),
-	}
-	for _, c := range cs {
-		a.identity(c)
-		a.address(c)
-		a.podCIDRs(c)
-		if c.out = c.out || len(c.PodCIDRs) == 0; !c.out {
-			a.add(c)
-		}
-	}
-	return cs
+// note records a problem.
+func (v *verdict) note(p Problem) { v.problems = append(slices.Clip(v.problems), p) }
+
+// reject records a problem that excludes the whole node.
+func (v *verdict) reject(p Problem) {
+	v.note(p)
+	v.out = true
+}
+
+// A candidate is a node that may become a peer.
+type candidate struct {
+	verdict         // among the older nodes
+	parsed  verdict // without other nodes
+	node    Node
+	serial  uint64 // orders equal nodes
 }
 
 // byAge orders by creation time, then UID, then name. A node without a creation time counts as the youngest. The remaining
 // fields are compared so that the order of the input never matters.
 func byAge(a, b *candidate) int {
-	x, y := a.node, b.node
-	if x.Created.IsZero() != y.Created.IsZero() {
-		if x.Created.IsZero() {
-			return 1
-		}
+	x, y := &a.node, &b.node
+	switch {
+	case a == b:
+		return 0
+	case x.Created.IsZero() && !y.Created.IsZero():
+		return 1
+	case y.Created.IsZero() && !x.Created.IsZero():
 		return -1
 	}
-	return cmp.Or(x.Created.Compare(y.Created), cmp.Compare(x.UID, y.UID), cmp.Compare(x.Name, y.Name),
-		slices.Compare(x.Addresses, y.Addresses), slices.Compare(x.PodCIDRs, y.PodCIDRs))
-}
-
-// podLengths returns the lengths of all Pod CIDRs, and the length of a single IPv4 address, by family.
-func podLengths(cs []*candidate) map[bool][]int {
-	lengths := map[bool][]int{true: {32}}
-	for _, c := range cs {
-		for _, p := range c.PodCIDRs {
-			if is4 := p.Addr().Is4(); !slices.Contains(lengths[is4], p.Bits()) {
-				lengths[is4] = append(lengths[is4], p.Bits())
-			}
-		}
+	if order := cmp.Or(x.Created.Compare(y.Created), cmp.Compare(x.UID, y.UID)); order != 0 {
+		return order
 	}
-	return lengths
+	return cmp.Or(cmp.Compare(x.Name, y.Name), slices.Compare(x.Addresses, y.Addresses), slices.Compare(x.PodCIDRs, y.PodCIDRs),
+		cmp.Compare(x.Tunnel, y.Tunnel), cmp.Compare(a.serial, b.serial))
 }
 
-func (a *admission) identity(c *candidate) {
-	if other, ok := a.names[c.Name]; ok {
+// judge decides on a candidate after all older ones, so that in a conflict the older node wins on every node of the network and
+// a new node never replaces it. A rejected candidate does not conflict with others.
+func (s *claims) judge(c *candidate) {
+	c.verdict = c.parsed
+	s.identity(c)
+	if s.addressTaken(c, c.Underlay) {
+		c.out = true
+	}
+	if s.addressTaken(c, c.Alternate) {
+		c.Alternate = netip.Addr{}
+	}
+	s.podCIDRs(c)
+	c.out = c.out || len(c.PodCIDRs) == 0
+}
+
+func (s *claims) identity(c *candidate) {
+	always := func(*candidate) bool { return true }
+	if other, ok := winner(c, always, s.names[c.Name]); ok {
 		c.reject(problem(c.Name, BadName, "UID", c.UID, "an older node has the same name; rename one").with(other))
 	}
-	if other, ok := a.uids[c.UID]; ok {
+	if c.UID == "" {
+		return
+	}
+	if other, ok := winner(c, func(o *candidate) bool { return o.UID == c.UID }, s.macs[c.MAC]); ok {
 		c.reject(problem(c.Name, BadUID, "UID", c.UID, "the older node %q has the same; recreate one of them", other).with(other))
-	} else if other, ok := a.macs[c.MAC]; ok && c.UID != "" {
+	} else if other, ok := winner(c, always, s.macs[c.MAC]); ok {
 		c.reject(problem(c.Name, MACCollision, "UID", c.UID,
 			"gives the tunnel address %s, which the older node %q has; recreate one of them", c.MAC, other).with(other))
 	}
 }
 
-func (a *admission) address(c *candidate) {
-	if !c.Underlay.IsValid() {
-		return
+// addressTaken reports whether an address of c belongs to an older node, and records the problem.
+func (s *claims) addressTaken(c *candidate, a netip.Addr) bool {
+	if !a.IsValid() {
+		return false
 	}
-	p := hostPrefix(c.Underlay)
-	if other, ok := a.underlays.exact[p]; ok {
-		c.reject(problem(c.Name, DuplicateAddress, "address", c.Underlay.String(),
+	other, kind := s.holder(c, hostPrefix(a))
+	switch kind {
+	case PodCIDROnNode:
+		c.note(problem(c.Name, DuplicateAddress, "address", a.String(),
 			"the older node %q has the same; give each node its own, or put the distinct one first", other).with(other))
-	}
-	if other, ok := a.pods.overlap(p); ok {
-		c.reject(problem(c.Name, AddressInPods, "address", c.Underlay.String(),
+	case PodCIDROverlap:
+		c.note(problem(c.Name, AddressInPods, "address", a.String(),
 			"lies in a pod CIDR of the older node %q; use ranges for pods that do not contain nodes", other).with(other))
 	}
+	return kind != ""
 }
 
 // podCIDRs drops the conflicting Pod CIDRs; others, such as Pod CIDRs of the other family, stay.
-func (a *admission) podCIDRs(c *candidate) {
+func (s *claims) podCIDRs(c *candidate) {
 	var kept []netip.Prefix
 	for _, p := range c.PodCIDRs {
-		other, kind := a.conflict(c, kept, p)
+		other, kind := s.conflict(c, kept, p)
 		if kind == "" {
 			kept = append(kept, p)
 			continue
@@ -106,21 +115,17 @@ func (a *admission) podCIDRs(c *candidate) {
 		if other == c.Name {
 			whose = "of the node itself"
 		}
-		c.problems = append(c.problems, problem(c.Name, kind, "pod CIDR", p.String(),
+		c.note(problem(c.Name, kind, "pod CIDR", p.String(),
 			"%s %s; assign the node another one", what, whose).with(other))
 	}
 	c.PodCIDRs = kept
 }
 
 // conflict returns the node that p conflicts with: an older node, or c itself, whose Pod CIDRs so far are kept.
-func (a *admission) conflict(c *candidate, kept []netip.Prefix, p netip.Prefix) (other, kind string) {
-	if other, ok := a.pods.overlap(p); ok {
-		return other, PodCIDROverlap
-	}
-	if other, ok := a.underlays.overlap(p); ok {
-		return other, PodCIDROnNode
-	}
-	switch {
+func (s *claims) conflict(c *candidate, kept []netip.Prefix, p netip.Prefix) (other, kind string) {
+	switch other, kind = s.holder(c, p); {
+	case kind != "":
+		return other, kind
 	case len(kept) > 0 && p.Overlaps(kept[len(kept)-1]): // they are in order, so the last is the nearest
 		return c.Name, PodCIDROverlap
 	case p.Contains(c.Underlay):
@@ -129,126 +134,14 @@ func (a *admission) conflict(c *candidate, kept []netip.Prefix, p netip.Prefix) 
 	return "", ""
 }
 
-func (a *admission) add(c *candidate) {
-	a.names[c.Name], a.uids[c.UID], a.macs[c.MAC] = c.Name, c.Name, c.Name
-	a.underlays.add(hostPrefix(c.Underlay), c.Name)
-	for _, p := range c.PodCIDRs {
-		a.pods.add(p, c.Name)
+// holder returns an older node whose Pod CIDRs (PodCIDROverlap) or addresses (PodCIDROnNode) overlap p.
+func (s *claims) holder(c *candidate, p netip.Prefix) (other, kind string) {
+	lists := s.overlapping(p)
+	if other, ok := winner(c, func(o *candidate) bool { return slices.ContainsFunc(o.PodCIDRs, p.Overlaps) }, lists...); ok {
+		return other, PodCIDROverlap
 	}
-}
-
-// A prefixSet finds a prefix that overlaps a given one, in a few map look-ups. The lengths of all prefixes that will be
-// added or searched must be known beforehand; a network has only a few lengths.
-type prefixSet struct {
-	lengths map[bool][]int          // by "is IPv4"
-	exact   map[netip.Prefix]string // owner of each prefix
-	within  map[netip.Prefix]string // for each known length: owner of the first prefix inside
-}
-
-func newPrefixSet(lengths map[bool][]int) *prefixSet {
-	return &prefixSet{lengths: lengths, exact: map[netip.Prefix]string{}, within: map[netip.Prefix]string{}}
-}
-
-// add adds p; if prefixes overlap, the earlier owner is kept.
-func (s *prefixSet) add(p netip.Prefix, owner string) {
-	if _, ok := s.exact[p]; !ok {
-		s.exact[p] = owner
+	if other, ok := winner(c, func(o *candidate) bool { return p.Contains(o.Underlay) || p.Contains(o.Alternate) }, lists...); ok {
+		return other, PodCIDROnNode
 	}
-	for _, n := range s.lengths[p.Addr().Is4()] {
-		if n > p.Bits() {
-			continue
-		}
-		outer := netip.PrefixFrom(p.Addr(), n).Masked()
-		if _, ok := s.within[outer]; !ok {
-			s.within[outer] = owner
-		}
-	}
-}
-
-// overlap returns the owner of a prefix that contains p or is contained in it.
-func (s *prefixSet) overlap(p netip.Prefix) (owner string, ok bool) {
-	for _, n := range s.lengths[p.Addr().Is4()] {
-		if n > p.Bits() {
-			continue
-		}
-		if owner, ok = s.exact[netip.PrefixFrom(p.Addr(), n).Masked()]; ok {
-			return owner, true
-		}
-	}
-	owner, ok = s.within[p]
-	return owner, ok
-}
-
-// hostPrefix returns the prefix that contains only a.
-func hostPrefix(a netip.Addr) netip.Prefix { return netip.PrefixFrom(a, a.BitLen()) }
-
-// hostSide has the destinations that this host reaches by other routes, and that the overlay must not redirect.
-type hostSide struct {
-	Local
-	subnets []netip.Prefix // of the underlay, masked
-	routes  []netip.Prefix // that a Pod CIDR could redirect, masked
-	own     []netip.Prefix // Pod CIDRs of the own node
-	inUse   func() map[netip.Prefix]bool
-	used    map[netip.Prefix]bool // result of inUse, once it is needed
-}
-
-func newHostSide(l Local, cs []*candidate, inUse func() map[netip.Prefix]bool) *hostSide {
-	h := &hostSide{Local: l, inUse: inUse}
-	for _, c := range cs {
-		if c.Name == l.NodeName && !c.out {
-			h.own = c.PodCIDRs
-		}
-	}
-	for _, p := range l.Underlay {
-		if p.Bits() > 0 {
-			h.subnets = append(h.subnets, p.Masked())
-		}
-	}
-	for _, p := range l.HostRoutes {
-		if p = p.Masked(); !slices.ContainsFunc(h.own, func(own netip.Prefix) bool { return p.Overlaps(own) && p != own }) {
-			h.routes = append(h.routes, p)
-		}
-	}
-	return h
-}
-
-// limit drops the Pod CIDRs that are valid in the network, but not on this host.
-func (h *hostSide) limit(c *candidate, self bool) {
-	if self && len(h.Underlay) > 0 && !slices.ContainsFunc(h.Underlay, func(p netip.Prefix) bool { return p.Addr() == c.Underlay }) {
-		c.reject(problem(c.Name, NotHere, "address", c.Underlay.String(),
-			"is not on this host, which has %v; correct the node's addresses", h.Underlay))
-	}
-	c.PodCIDRs = slices.DeleteFunc(c.PodCIDRs, func(p netip.Prefix) bool {
-		taken, ok := h.overlap(p)
-		if !ok {
-			return false
-		}
-		way := "assign the node another one"
-		stays := h.uses(p)
-		if stays {
-			way = "it stays in use; remove that route or address, or " + way
-		}
-		c.problems = append(c.problems, problem(c.Name, HostOverlap, "pod CIDR", p.String(),
-			"overlaps %s, which this host reaches otherwise; %s", taken, way))
-		return !stays
-	})
-	c.out = c.out || len(c.PodCIDRs) == 0
-}
-
-// overlap returns a destination of the host that p overlaps.
-func (h *hostSide) overlap(p netip.Prefix) (netip.Prefix, bool) {
-	for _, taken := range [][]netip.Prefix{h.subnets, h.routes} {
-		if i := slices.IndexFunc(taken, p.Overlaps); i >= 0 {
-			return taken[i], true
-		}
-	}
-	return netip.Prefix{}, false
-}
-
-// uses reports whether a Pod CIDR is in use.
-func (h *hostSide) uses(p netip.Prefix) bool {
-	if h.used == nil && h.inUse != nil {
-		h.used = h.inUse()
-	}
-	return h.used[p]
+	return "", ""
 }

@@ -7,5 +7,8 @@
 //
 //	err := overlay.Run(ctx, source, backend, overlay.RunOptions{Tracker: overlay.TrackerOptions{Local: overlay.Local{NodeName: "node-a"}}})
 //
+// A [Policy] chooses the addresses of nodes, in either family, and the paths between them. Nodes may advertise the [Parameters] of their
+// tunnel. With [CacheOptions] an agent starts without its source. An [IncrementalBackend] receives only the changed peers.
+//
 // The package uses neither the kernel nor Kubernetes. Backends and sources are in packages of their own.
 package overlay

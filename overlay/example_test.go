@@ -130,6 +130,6 @@ func ExampleTracker() {
 	topology, _ := tracker.Topology()
 	fmt.Println("peers:", len(topology.Peers))
 	// Output:
-	// problems: [node "node-b": addresses "": do not contain an IPv4 unicast address; give the node one that the other nodes reach]
+	// problems: [node "node-b": addresses "": do not contain an IPv4 or IPv6 unicast address; give the node one that the other nodes reach]
 	// peers: 0
 }

@@ -5,7 +5,6 @@ import (
 	"net"
 	"net/netip"
 	"slices"
-	"strings"
 	"time"
 )
 
@@ -51,29 +50,6 @@ func TunnelMAC(uid string) MAC {
 	return m
 }
 
-// parseUnderlay returns the first IPv4 unicast address of the addresses, the destination of the node's packets. It skips
-// invalid, IPv6, IPv4-mapped, loopback, link-local and multicast addresses.
-func parseUnderlay(addresses []string) (netip.Addr, bool) {
-	for _, s := range addresses {
-		if a, err := netip.ParseAddr(s); err == nil && a.Is4() && a.IsGlobalUnicast() {
-			return a, true
-		}
-	}
-	return netip.Addr{}, false
-}
-
-// noAddress returns the problem of a node without a usable address. An address written as a prefix is most likely a mistake.
-func noAddress(n Node) Problem {
-	for _, s := range n.Addresses {
-		bare, _, found := strings.Cut(s, "/")
-		if _, ok := parseUnderlay([]string{bare}); found && ok {
-			return problem(n.Name, NoAddress, "address", s, "has a prefix length; write %s", bare)
-		}
-	}
-	return problem(n.Name, NoAddress, "addresses", strings.Join(n.Addresses, ", "),
-		"do not contain an IPv4 unicast address; give the node one that the other nodes reach")
-}
-
 // special returns the ranges that a Pod CIDR must not overlap. They also exclude absurdly large prefixes: any IPv4 prefix
 // shorter than /4 covers one of them.
 func special() []netip.Prefix {
@@ -105,50 +81,53 @@ func parsePodCIDR(s string, special []netip.Prefix) (p netip.Prefix, reason stri
 	return p, ""
 }
 
-// A candidate is a parsed node that may become a peer.
-type candidate struct {
-	Peer
-	node     Node
-	problems []Problem
-	out      bool // cannot be a peer, whatever its Pod CIDRs
+// A parser turns nodes into candidates.
+type parser struct {
+	mac     func(uid string) MAC
+	special []netip.Prefix
+	serial  uint64
 }
 
-// reject records a problem that excludes the whole node.
-func (c *candidate) reject(p Problem) {
-	c.problems = append(c.problems, p)
-	c.out = true
+func newParser(mac func(uid string) MAC) parser { return parser{mac: mac, special: special()} }
+
+// parse returns a candidate that is not admitted yet.
+func (r *parser) parse(n Node, policy AddressPolicy) *candidate {
+	r.serial++
+	return &candidate{verdict: verdict{out: true}, parsed: r.check(n, policy), node: n, serial: r.serial}
 }
 
-// parse checks a node without the other nodes.
-func parse(n Node, mac func(uid string) MAC, special []netip.Prefix) *candidate {
-	c := &candidate{Peer: Peer{Name: n.Name, UID: n.UID}, node: n}
+// check checks a node without the other nodes.
+func (r *parser) check(n Node, policy AddressPolicy) verdict {
+	c := verdict{Peer: Peer{Name: n.Name, UID: n.UID}}
 	if n.Name == "" {
 		c.reject(problem("", BadName, "UID", n.UID, "has no name; give every node one"))
 	}
 	if n.UID == "" {
 		c.reject(problem(n.Name, BadUID, "UID", "", "is missing; give every node an identity that changes when it is recreated"))
 	} else {
-		c.MAC = mac(n.UID)
+		c.MAC = r.mac(n.UID)
 	}
-	var ok bool
-	if c.Underlay, ok = parseUnderlay(n.Addresses); !ok {
-		c.reject(noAddress(n))
+	if c.Underlay, c.Alternate = policy.choose(n.Addresses); !c.Underlay.IsValid() {
+		c.reject(policy.noAddress(n))
 	}
 	if len(n.PodCIDRs) == 0 {
 		c.reject(problem(n.Name, NoPodCIDR, "pod CIDRs", "", "are missing; assign one to the node"))
 	}
 	for _, s := range n.PodCIDRs {
-		p, reason := parsePodCIDR(s, special)
+		p, reason := parsePodCIDR(s, r.special)
 		if reason != "" {
-			c.problems = append(c.problems, problem(n.Name, BadPodCIDR, "pod CIDR", s, "%s", reason))
+			c.note(problem(n.Name, BadPodCIDR, "pod CIDR", s, "%s", reason))
 			continue
 		}
 		c.PodCIDRs = append(c.PodCIDRs, p)
+		if p.Contains(c.Alternate) { // some clouds route one prefix to a node and its pods; such an address cannot be a gateway
+			c.Alternate = netip.Addr{}
+		}
 	}
 	slices.SortFunc(c.PodCIDRs, comparePrefix)
 	var reason string
 	if c.Tunnel, reason = parseParameters(n.Tunnel); reason != "" {
-		c.problems = append(c.problems, problem(n.Name, BadTunnel, "tunnel", n.Tunnel, "%s", reason))
+		c.note(problem(n.Name, BadTunnel, "tunnel", n.Tunnel, "%s", reason))
 	}
 	return c
 }

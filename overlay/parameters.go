@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"time"
 )
 
 // Parameters are the settings with which a node receives packets of the tunnel. A field of 0 is unknown: a backend uses its own
@@ -66,4 +67,19 @@ func parseParameters(s string) (p Parameters, reason string) {
 		}
 	}
 	return p, reason
+}
+
+// A roll is a change of the own parameters that the other nodes may not have made yet. The zero value is the absence of one.
+type roll struct {
+	From  Parameters `json:"from"`
+	Since time.Time  `json:"since"`
+}
+
+// assume returns the parameters of a node that does not advertise them. A node that was created during the roll has never
+// had the former parameters.
+func (r roll) assume(n Node) Parameters {
+	if n.Created.After(r.Since) {
+		return Parameters{}
+	}
+	return r.From
 }

@@ -30,9 +30,10 @@ func anyNode(r *rand.Rand) Node {
 		n.PodCIDRs = append(n.PodCIDRs, pick(r, "", "10.1.0.0/15", "10.%d.0.0/16", "10.%d.64.0/18", "10.%d.1.3/24", "fd00:%d::/64",
 			"fd00::%d:0/112", "192.0.%d.0/24"))
 	}
-	for range r.IntN(3) {
-		n.Addresses = append(n.Addresses, pick(r, "", "192.0.%d.1", "192.0.2.%d", "10.%d.1.1", "fd00::%d"))
+	for range r.IntN(4) {
+		n.Addresses = append(n.Addresses, pick(r, "", "192.0.%d.1", "192.0.2.%d", "10.%d.1.1", "fd00::%d", "fd00:%d::1"))
 	}
+	n.Tunnel = pick(r, "", "", "port=%d", "mtu=%d")
 	return n
 }
 
@@ -53,13 +54,13 @@ func TestPlanProperties(t *testing.T) {
 		for range r.IntN(30) {
 			nodes = append(nodes, anyNode(r))
 		}
-		want := plan(nodes, local, Policy{}, planner{mac: fewMACs})
+		want := plan(nodes, local, Policy{}, fewMACs, nil)
 		requireSound(t, want, local)
 
 		for range 5 {
 			shuffled := slices.Clone(nodes)
 			r.Shuffle(len(shuffled), func(i, j int) { shuffled[i], shuffled[j] = shuffled[j], shuffled[i] })
-			require.Equal(t, want, plan(shuffled, local, Policy{}, planner{mac: fewMACs}), "seed %d: the order must not matter", seed)
+			require.Equal(t, want, plan(shuffled, local, Policy{}, fewMACs, nil), "seed %d: the order must not matter", seed)
 		}
 		requireNoTrace(t, nodes, fewMACs)
 		requireAgreement(t, nodes, fewMACs)
@@ -79,7 +80,11 @@ func requireSound(t *testing.T, top Topology, local Local) {
 	var pods []netip.Prefix
 	for _, p := range peers {
 		require.NotEmpty(t, p.PodCIDRs)
-		require.True(t, p.Underlay.Is4() && p.Underlay.IsGlobalUnicast())
+		require.True(t, p.Underlay.IsGlobalUnicast() && (top.Self == nil || p.Underlay.Is4() == top.Self.Underlay.Is4()))
+		if p.Alternate.IsValid() {
+			require.False(t, addrs[p.Alternate] || p.Alternate.Is4() == p.Underlay.Is4(), "%v", top)
+			addrs[p.Alternate] = true
+		}
 		require.False(t, names[p.Name] || uids[p.UID] || macs[p.MAC] || addrs[p.Underlay], "%v", top)
 		names[p.Name], uids[p.UID], macs[p.MAC], addrs[p.Underlay] = true, true, true, true
 		for _, c := range p.PodCIDRs {
@@ -91,7 +96,7 @@ func requireSound(t *testing.T, top Topology, local Local) {
 	}
 	for _, p := range peers {
 		for _, c := range pods {
-			require.False(t, c.Contains(p.Underlay), "%v contains %v", c, p.Underlay)
+			require.False(t, c.Contains(p.Underlay) || c.Contains(p.Alternate), "%v contains an address of %v", c, p)
 		}
 	}
 	for _, p := range top.Problems {
@@ -108,26 +113,27 @@ func harmless(self *Peer, r netip.Prefix) bool {
 // requireNoTrace checks that an omitted node does not affect the others: without it the peers are the same.
 func requireNoTrace(t *testing.T, nodes []Node, mac func(string) MAC) {
 	t.Helper()
-	want := plan(nodes, Local{}, Policy{}, planner{mac: mac})
+	want := plan(nodes, Local{}, Policy{}, mac, nil)
 	isPeer := func(n Node) bool {
 		return slices.ContainsFunc(want.Peers, func(p Peer) bool { return p.Name == n.Name && p.UID == n.UID })
 	}
 	for i, n := range nodes {
 		if !isPeer(n) {
-			got := plan(slices.Delete(slices.Clone(nodes), i, i+1), Local{}, Policy{}, planner{mac: mac})
+			got := plan(slices.Delete(slices.Clone(nodes), i, i+1), Local{}, Policy{}, mac, nil)
 			require.Equal(t, want.Peers, got.Peers, "without %v", n)
 		}
 	}
 }
 
-// requireAgreement checks that every node computes the same peers, including itself.
+// requireAgreement checks that every node computes the same peers in its family, including itself.
 func requireAgreement(t *testing.T, nodes []Node, mac func(string) MAC) {
 	t.Helper()
-	all := plan(nodes, Local{}, Policy{}, planner{mac: mac}).Peers
-	for i, p := range all {
-		got := plan(nodes, Local{NodeName: p.Name}, Policy{}, planner{mac: mac})
+	all := plan(nodes, Local{}, Policy{}, mac, nil).Peers
+	for _, p := range all {
+		got := plan(nodes, Local{NodeName: p.Name}, Policy{}, mac, nil)
 		require.Equal(t, p, *got.Self)
-		require.Equal(t, slices.Delete(slices.Clone(all), i, i+1), append([]Peer{}, got.Peers...))
+		others := slices.DeleteFunc(slices.Clone(all), func(o Peer) bool { return o.Name == p.Name || o.Underlay.Is4() != p.Underlay.Is4() })
+		require.Equal(t, others, append([]Peer{}, got.Peers...))
 	}
 }
 
@@ -137,7 +143,7 @@ func TestPlanMACCollision(t *testing.T) {
 		{Name: "young", UID: "1", Created: time.Unix(2, 0), PodCIDRs: []string{"10.1.1.0/24"}, Addresses: []string{"192.0.2.1"}},
 		{Name: "old", UID: "2", Created: time.Unix(1, 0), PodCIDRs: []string{"10.1.2.0/24"}, Addresses: []string{"192.0.2.2"}},
 	}
-	got := plan(nodes, Local{NodeName: "young"}, Policy{}, planner{mac: same})
+	got := plan(nodes, Local{NodeName: "young"}, Policy{}, same, nil)
 	require.Nil(t, got.Self)
 	require.Equal(t, "old", got.Peers[0].Name)
 	require.Equal(t, []Problem{{

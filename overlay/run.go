@@ -13,6 +13,7 @@ import (
 type RunOptions struct {
 	Tracker TrackerOptions    // Local.NodeName is required
 	Engine  reconcile.Options // its Targets run beside the backend's
+	Cache   CacheOptions      // the topology on disk; off without a Path
 }
 
 // Run is a complete node agent: it reconciles the data path of this node with the nodes of
@@ -34,16 +35,20 @@ type Agent struct {
 
 	source  Source
 	backend Backend
+	cache   CacheOptions
 }
 
 // NewAgent returns an agent that [Agent.Run] starts.
 func NewAgent(source Source, backend Backend, o RunOptions) (*Agent, error) {
+	if err := o.Cache.validate(); err != nil {
+		return nil, err
+	}
 	o.Engine.Targets = slices.Concat(backend.Targets(), o.Engine.Targets)
 	engine, err := reconcile.New(o.Engine)
 	if err != nil {
 		return nil, err
 	}
-	return &Agent{Tracker: NewTracker(backend, o.Tracker), Engine: engine, source: source, backend: backend}, nil
+	return &Agent{Tracker: NewTracker(backend, o.Tracker), Engine: engine, source: source, backend: backend, cache: o.Cache}, nil
 }
 
 // Run is the function [Run].
@@ -54,6 +59,11 @@ func (a *Agent) Run(ctx context.Context) error {
 		"source":  func() error { return a.source.Run(ctx, a.Tracker) },
 		"engine":  func() error { return a.Engine.Run(ctx) },
 		"backend": func() error { return a.backend.Watch(ctx, a.Engine.Trigger) },
+	}
+	if a.cache.Path != "" {
+		c := openCache(a.cache, a.Tracker, a.Engine)
+		defer c.save() // after the source has ended
+		parts["cache"] = func() error { c.run(ctx); return nil }
 	}
 	failed := make(chan error, len(parts))
 	var running sync.WaitGroup

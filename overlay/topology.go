@@ -20,12 +20,8 @@ type Local struct {
 	// Pod CIDRs must not overlap them. The kernel uses the longest prefix, so a route that contains the own Pod CIDR, such as a
 	// route to 10.0.0.0/8, does not conflict, nor does a route inside it. Omit the routes of the overlay and the plugins.
 	HostRoutes []netip.Prefix
-}
-
-// Policy chooses the paths between nodes. The zero value tunnels to every peer.
-type Policy struct {
-	// DirectOnLink sends packets for peers in one of Local.Underlay's subnets without encapsulation.
-	DirectOnLink bool
+	// OnLink has further subnets whose peers are on link. Unlike Underlay it only affects the path.
+	OnLink []netip.Prefix
 }
 
 // A Topology is the network from the point of view of one node.
@@ -37,8 +33,7 @@ type Topology struct {
 
 // Equal reports whether t and o are equal in every field.
 func (t Topology) Equal(o Topology) bool {
-	return (t.Self == nil) == (o.Self == nil) && (t.Self == nil || t.Self.Equal(*o.Self)) &&
-		slices.EqualFunc(t.Peers, o.Peers, Peer.Equal) && slices.Equal(t.Problems, o.Problems)
+	return samePeer(t.Self, o.Self) && slices.EqualFunc(t.Peers, o.Peers, Peer.Equal) && slices.Equal(t.Problems, o.Problems)
 }
 
 // String prints the own node, each peer and each problem on a line of its own.
@@ -66,61 +61,65 @@ func (t Topology) String() string {
 // Local facts are applied afterwards and concern this host only: a Pod CIDR that overlaps one of the host's own destinations is
 // dropped on this host, and is not given to the loser of a conflict instead. A [Tracker] keeps a Pod CIDR that is in use.
 //
-// The address used for a node is the first of its Addresses that is an IPv4 unicast address.
+// The policy chooses the addresses of a node. A node whose tunnel has another family than the own tunnel is not a peer. A
+// conflict of an Alternate address only costs the loser that address.
 func Plan(nodes []Node, local Local, policy Policy) Topology {
-	return plan(nodes, local, policy, planner{mac: TunnelMAC})
+	return plan(nodes, local, policy, TunnelMAC, nil)
 }
 
-// planner holds the inputs of a plan besides nodes and local facts.
-type planner struct {
-	mac   func(uid string) MAC
-	inUse func() map[netip.Prefix]bool // Pod CIDRs that stay in use despite a host route; nil: none
-}
-
-func plan(nodes []Node, local Local, policy Policy, by planner) Topology {
-	cs, special := make([]*candidate, 0, len(nodes)), special()
-	for _, n := range nodes {
-		cs = append(cs, parse(n, by.mac, special))
-	}
-	cs = admit(cs)
-	host := newHostSide(local, cs, by.inUse)
+// plan is Plan with the Pod CIDRs that stay in use despite a host route.
+func plan(nodes []Node, local Local, policy Policy, mac func(uid string) MAC, inUse map[netip.Prefix]bool) Topology {
+	cs := admit(nodes, policy.addresses(), mac)
+	host := newHostSide(viewpoint{local: local, policy: policy}, cs, inUse)
 	var t Topology
-	found := false
+	var names []string
 	for _, c := range cs {
-		self := c.Name == local.NodeName
-		found = found || self
-		if !c.out {
-			host.limit(c, self)
-		}
-		t.Problems = append(t.Problems, c.problems...)
+		v := host.see(c)
+		t.Problems, names = append(t.Problems, v.problems...), append(names, v.Name)
 		switch {
-		case c.out:
-		case self:
-			t.Self = &c.Peer
+		case v.out:
+		case v.Name == local.NodeName:
+			self := v.Peer
+			t.Self = &self
 		default:
-			c.Path = policy.path(c.Underlay, local)
-			t.Peers = append(t.Peers, c.Peer)
+			t.Peers = append(t.Peers, v.Peer)
 		}
 	}
-	if !found {
-		t.Problems = append(t.Problems, unknownSelf(local.NodeName, nodes))
+	if !slices.Contains(names, local.NodeName) {
+		t.Problems = append(t.Problems, unknownSelf(local.NodeName, names))
 	}
 	slices.SortFunc(t.Peers, func(a, b Peer) int { return strings.Compare(a.Name, b.Name) })
 	t.Problems = sortProblems(t.Problems)
 	return t
 }
 
+// admit judges all nodes, the oldest first.
+func admit(nodes []Node, policy AddressPolicy, mac func(uid string) MAC) []*candidate {
+	cs, parser, admitted := make([]*candidate, len(nodes)), newParser(mac), newClaims()
+	for i, n := range nodes {
+		cs[i] = parser.parse(n, policy)
+		admitted.learn(cs[i])
+	}
+	slices.SortFunc(cs, byAge)
+	for _, c := range cs {
+		if admitted.judge(c); !c.out {
+			admitted.set(c, true)
+		}
+	}
+	return cs
+}
+
 // unknownSelf returns the problem of an own name without a node. It lists a few names, to help find a typing error.
-func unknownSelf(name string, nodes []Node) Problem {
+func unknownSelf(name string, names []string) Problem {
 	p := Problem{Node: name, Kind: NotHere, Value: name}
 	if name == "" {
 		p.Message = `node "": the own name is empty; give the name that this node has among the nodes`
 		return p
 	}
 	var known []string
-	for _, n := range nodes {
-		if n.Name != "" {
-			known = append(known, strconv.Quote(n.Name))
+	for _, n := range names {
+		if n != "" {
+			known = append(known, strconv.Quote(n))
 		}
 	}
 	slices.Sort(known)
@@ -134,15 +133,6 @@ func unknownSelf(name string, nodes []Node) Problem {
 	}
 	p.Message = fmt.Sprintf("node %q: is not among the nodes, %s; %s", name, which, way)
 	return p
-}
-
-// path chooses the path to a peer.
-func (p Policy) path(peer netip.Addr, l Local) Path {
-	onLink := func(s netip.Prefix) bool { return s.Masked().Contains(peer) }
-	if p.DirectOnLink && slices.ContainsFunc(l.Underlay, onLink) {
-		return Direct
-	}
-	return Tunnel
 }
 
 // Path is the path of packets to a peer.
@@ -210,6 +200,7 @@ const (
 	BadTunnel        = "bad-tunnel"        // an advertised parameter is not valid; the node is used without it
 	HostOverlap      = "host-overlap"      // the Pod CIDR overlaps a destination of this host; only here
 	NotHere          = "not-here"          // the own node is unknown, or its address is not on this host; only here
+	Stale            = "stale"             // the nodes come from the cache, see [CacheOptions]; only here
 )
 
 // A Problem is the reason why a node, or one of its Pod CIDRs, is not used.

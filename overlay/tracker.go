@@ -2,20 +2,21 @@ package overlay
 
 import (
 	"fmt"
-	"net/netip"
+	"maps"
 	"slices"
-	"strings"
 	"sync"
-	"sync/atomic"
 )
 
 // TrackerOptions configure a [Tracker]. The callbacks may be nil. They are called on the goroutine that caused the change, one
-// at a time and in order. Topology is the only method of the tracker that they may call.
+// at a time and in order. Topology and Summary are the only methods of the tracker that they may call.
 type TrackerOptions struct {
 	Local  Local
 	Policy Policy
 	// OnTopology is called with each changed topology, after the backend, if any, has received it.
 	OnTopology func(Topology)
+	// OnChange is like OnTopology, but receives only the changed peers, which is cheaper in a large network. The change is
+	// empty if only the own node or a problem has changed.
+	OnChange func(Change)
 	// OnProblems is called with all problems after each change, and with an empty list when the last problem is solved.
 	OnProblems func([]Problem)
 	// OnError is called when the backend refuses a topology. The tracker calls the backend again after the next change.
@@ -33,74 +34,94 @@ type TrackerOptions struct {
 //     when the own node is listed again. Until then Upsert and Delete still take effect.
 //   - A Pod CIDR in use stays in use when the host gets a route that overlaps it.
 //
-// It plans as [Plan] does after each change of a node, at a cost proportional to the number of nodes. Changes that do not
-// affect a field of [Node] only cost a comparison.
+// Otherwise its topology equals the result of [Plan]. The cost of Upsert and Delete depends on the number of affected nodes, not
+// on the size of the network, if the backend is an [IncrementalBackend] and OnTopology is nil. A change of the own node, of the
+// local facts or of the policy affects all nodes.
 type Tracker struct {
 	backend Backend // nil: none
-	current atomic.Pointer[Topology]
+	opts    TrackerOptions
+	current *current
 
 	mu        sync.Mutex // guards the rest, and orders the calls of the backend and the callbacks
-	opts      TrackerOptions
-	nodes     map[string]record // by name, as the source has them
-	before    map[string]record // nodes in use while the source lacks the own node; nil: nodes is in use
+	view      viewpoint
+	roster    *roster
+	doubted   map[string]record // the list of the source while it lacks the own node; nil: the roster has the list
+	planner   *planner
 	synced    bool
 	delivered bool // the backend has taken the current topology
+
+	stale  *Problem                        // nil unless the roster comes from the cache
+	onPlan func(changed map[string][]Node) // for the cache: called after each plan that is not stale; may be nil
 }
 
 var _ Sink = (*Tracker)(nil)
 
 // NewTracker returns a tracker for the backend; with nil it only calls the callbacks.
 func NewTracker(b Backend, o TrackerOptions) *Tracker {
-	return &Tracker{backend: b, opts: o, nodes: map[string]record{}}
+	return &Tracker{
+		backend: b, opts: o, current: newCurrent(),
+		view: viewpoint{local: o.Local, policy: o.Policy}, roster: newRoster(), planner: newPlanner(TunnelMAC),
+	}
 }
 
 // Replace implements [Sink].
 func (t *Tracker) Replace(nodes []Node) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	known := t.holding()
-	t.nodes = make(map[string]record, len(nodes))
+	list := make(map[string]record, len(nodes))
 	for _, n := range nodes {
-		if r, twin := t.nodes[n.Name]; twin {
-			r.said = append(r.said, n.clone())
-			t.nodes[n.Name] = r
-			continue
+		r, twin := list[n.Name]
+		if twin {
+			r.said = append(slices.Clip(r.said), n.clone())
+		} else {
+			r = t.next(n)
 		}
-		t.nodes[n.Name] = known[n.Name].next(n)
+		list[n.Name] = r
 	}
-	own := t.opts.Local.NodeName
-	last, _ := t.Topology()
-	if _, has := t.nodes[own]; !has && last.Self != nil && last.Self.Name == own {
-		t.before = known
-	} else {
-		t.before = nil
-	}
-	t.synced = true
+	t.believe(list)
 	t.update()
 }
 
-// holding returns the nodes for planning. It is called with t.mu held.
-func (t *Tracker) holding() map[string]record {
-	if t.before != nil {
-		return t.before
+// Amend is like Replace with the last list, in which the nodes with the missing names are removed, and then the changed nodes
+// are added or replaced. It is for sources that compare whole lists: unlike Upsert and Delete it makes all changes at once,
+// and doubts a list without the own node.
+func (t *Tracker) Amend(changed []Node, missing []string) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	records := make(map[string]record, len(changed)+len(missing))
+	for _, name := range missing {
+		records[name] = record{}
 	}
-	return t.nodes
+	for _, n := range changed {
+		records[n.Name] = t.next(n)
+	}
+	list := t.doubted
+	if own, named := records[t.view.local.NodeName]; list == nil && named && own.said == nil {
+		list = maps.Clone(t.roster.records)
+	}
+	if list == nil {
+		for name, r := range records {
+			t.roster.set(name, r)
+		}
+	} else {
+		maps.Copy(list, records)
+		maps.DeleteFunc(list, func(_ string, r record) bool { return r.said == nil })
+		t.believe(list)
+	}
+	t.update()
 }
 
 // Upsert implements [Sink].
 func (t *Tracker) Upsert(node Node) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	r := t.holding()[node.Name]
-	if slices.EqualFunc(r.said, []Node{node}, Node.Equal) && t.before == nil && t.delivered {
-		return
+	r := t.next(node)
+	t.roster.set(node.Name, r)
+	if t.doubted != nil {
+		if t.doubted[node.Name] = r; node.Name == t.view.local.NodeName {
+			t.believe(t.doubted)
+		}
 	}
-	r = r.next(node)
-	t.nodes[node.Name] = r
-	if node.Name == t.opts.Local.NodeName {
-		t.before = nil
-	}
-	t.holding()[node.Name] = r
 	t.update()
 }
 
@@ -108,59 +129,110 @@ func (t *Tracker) Upsert(node Node) {
 func (t *Tracker) Delete(name string) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	delete(t.nodes, name)
-	delete(t.before, name)
+	t.roster.set(name, record{})
+	delete(t.doubted, name)
 	t.update()
 }
 
 // SetLocal sets the local facts of the own node, for example after a change of its addresses.
-func (t *Tracker) SetLocal(l Local) {
+func (t *Tracker) SetLocal(l Local) { t.review(func() { t.view.local = l }) }
+
+// SetPolicy replaces the policy.
+func (t *Tracker) SetPolicy(p Policy) {
+	t.review(func() {
+		t.view.policy = p
+		for name, r := range t.roster.records {
+			if t.roster.changed[name] = struct{}{}; r.lacks() { // the gap may have ended
+				t.roster.set(name, t.next(r.said[0]))
+			}
+		}
+	})
+}
+
+// Topology returns the current topology, and false before the first one. It never waits for the backend or a callback. The
+// topology is shared and must not be changed. The first call after a change of a peer sorts all peers.
+func (t *Tracker) Topology() (Topology, bool) { return t.current.get(true) }
+
+// Summary is like Topology, but omits Peers and their cost.
+func (t *Tracker) Summary() (Topology, bool) { return t.current.get(false) }
+
+// review makes a change that affects all nodes.
+func (t *Tracker) review(change func()) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	t.opts.Local = l
+	t.planner.host = nil
+	t.planner.touched[t.view.local.NodeName] = struct{}{} // the name may change, and has a problem even without a node
+	change()
 	t.update()
 }
 
-// Topology returns the current topology, and false before the first one. It never waits. The topology is shared and must not be
-// changed.
-func (t *Tracker) Topology() (Topology, bool) {
-	if p := t.current.Load(); p != nil {
-		return *p, true
-	}
-	return Topology{}, false
+// The remaining methods are called with t.mu held.
+
+// next returns the record of a delivered node.
+func (t *Tracker) next(n Node) record {
+	return t.roster.records[n.Name].next(n, t.view.policy.addresses())
 }
 
-// update plans and delivers a changed topology. It is called with t.mu held.
+// believe puts a complete list in use, unless it has lost the own node.
+func (t *Tracker) believe(list map[string]record) {
+	t.synced = true
+	last, _ := t.Summary()
+	if _, has := list[t.view.local.NodeName]; !has && (last.Self != nil || t.stale != nil) {
+		t.doubted = list
+		return
+	}
+	t.roster.replace(list)
+	t.doubted, t.stale = nil, nil
+}
+
+// update plans and delivers the changes.
 func (t *Tracker) update() {
 	if !t.synced {
 		return
 	}
-	previous, known := t.Topology()
-	nodes, gaps := remember(t.holding())
-	if _, has := t.before[t.opts.Local.NodeName]; has {
-		gaps = append(gaps, lostSelf(t.opts.Local.NodeName, len(t.nodes)))
+	changed := t.roster.take(t.view.policy.addresses())
+	t.planner.change(changed, t.view.policy.addresses())
+	results := t.planner.results(t.view, t.current.inUse)
+	for i, r := range results {
+		results[i].problems = append(r.problems, t.doubts(r.name)...)
 	}
-	next := plan(nodes, t.opts.Local, t.opts.Policy, planner{mac: TunnelMAC, inUse: previous.inUse})
-	if len(gaps) > 0 {
-		next.Problems = sortProblems(append(next.Problems, gaps...))
+	d := t.current.apply(results, t.view.local.NodeName)
+	if t.backend != nil && (!d.empty() || !t.delivered) {
+		t.deliver(d)
 	}
-	if known && t.delivered && next.Equal(previous) {
-		return
+	if t.onPlan != nil && t.stale == nil {
+		t.onPlan(changed)
 	}
-	t.current.Store(&next)
-	t.deliver(next)
-	if !known || !next.Equal(previous) {
-		t.tell(next, previous.Problems)
+	if !d.empty() {
+		t.tell(d)
 	}
 }
 
-// deliver gives a topology to the backend.
-func (t *Tracker) deliver(next Topology) {
-	t.delivered = true
-	if t.backend == nil {
-		return
+// doubts returns a problem for each earlier value of a node that stays in use.
+func (t *Tracker) doubts(name string) []Problem {
+	nodes, doubts := t.roster.nodes(name, t.view.policy.addresses())
+	if name != t.view.local.NodeName {
+		return doubts
 	}
-	err := t.backend.SetTopology(next)
+	if t.doubted != nil && nodes != nil {
+		doubts = append(doubts, lostSelf(name, len(t.doubted)))
+	}
+	if t.stale != nil {
+		doubts = append(doubts, *t.stale)
+	}
+	return doubts
+}
+
+// deliver passes the changed peers to the backend if it can, and otherwise the topology.
+func (t *Tracker) deliver(d difference) {
+	var err error
+	now, _ := t.Summary()
+	if b, ok := t.backend.(IncrementalBackend); !ok || !b.AcceptsChanges(b) || !t.delivered || d.self || now.Self == nil {
+		now, _ = t.Topology()
+		err = t.backend.SetTopology(now)
+	} else if len(d.Removed)+len(d.Added) > 0 {
+		err = b.ChangePeers(d.Change)
+	}
 	t.delivered = err == nil
 	if err != nil && t.opts.OnError != nil {
 		t.opts.OnError(fmt.Errorf("set topology of backend %s: %w", t.backend.Name(), err))
@@ -168,155 +240,16 @@ func (t *Tracker) deliver(next Topology) {
 }
 
 // tell calls the callbacks for a new topology.
-func (t *Tracker) tell(next Topology, before []Problem) {
+func (t *Tracker) tell(d difference) {
 	if t.opts.OnTopology != nil {
-		t.opts.OnTopology(next)
+		now, _ := t.Topology()
+		t.opts.OnTopology(now)
 	}
-	if t.opts.OnProblems != nil && !slices.Equal(next.Problems, before) {
-		t.opts.OnProblems(slices.Clone(next.Problems))
+	if t.opts.OnChange != nil {
+		t.opts.OnChange(d.Change)
 	}
-}
-
-// A record holds the nodes of one name. If a source reports no address of a node for a moment, it has lost data: the node did
-// not move. The last data therefore stay in use until the source has new data.
-type record struct {
-	said []Node // as last delivered; several if the source has duplicates
-	full Node   // the last node, with missing fields filled from earlier ones
-}
-
-// next returns the record after the source has delivered n.
-func (r record) next(n Node) record {
-	n = n.clone()
-	full := n
-	if len(r.said) == 1 {
-		full = n.complete(r.full)
+	if t.opts.OnProblems != nil && d.problems {
+		now, _ := t.Summary()
+		t.opts.OnProblems(slices.Clone(now.Problems))
 	}
-	return record{said: []Node{n}, full: full}
-}
-
-// complete returns n with missing fields filled from the earlier state of the same node.
-func (n Node) complete(before Node) Node {
-	if n.Equal(before) || before.UID == "" || n.UID != "" && n.UID != before.UID {
-		return n
-	}
-	n.UID = before.UID
-	if n.Created.IsZero() {
-		n.Created = before.Created
-	}
-	if _, ok := parseUnderlay(n.Addresses); !ok {
-		if _, ok := parseUnderlay(before.Addresses); ok {
-			n.Addresses = before.Addresses
-		}
-	}
-	n.PodCIDRs = completePodCIDRs(n.PodCIDRs, before.PodCIDRs)
-	return n
-}
-
-// completePodCIDRs returns the Pod CIDRs of now, and the earlier Pod CIDRs of a family that is missing in now. It adds earlier
-// ones only if now is empty or has an invalid entry: a list of valid Pod CIDRs is complete.
-func completePodCIDRs(now, before []string) []string {
-	var usable, kept []string
-	has := map[bool]bool{}
-	ranges := special()
-	for _, s := range now {
-		if p, reason := parsePodCIDR(s, ranges); reason == "" {
-			usable, has[p.Addr().Is4()] = append(usable, s), true
-		}
-	}
-	if len(now) > 0 && len(usable) == len(now) {
-		return now
-	}
-	for _, s := range before {
-		if p, reason := parsePodCIDR(s, ranges); reason == "" && !has[p.Addr().Is4()] {
-			kept = append(kept, s)
-		}
-	}
-	if len(kept) == 0 {
-		return now
-	}
-	return append(usable, kept...)
-}
-
-// lacks reports whether the source has less data about the node than the record.
-func (r record) lacks() bool { return len(r.said) == 1 && !r.said[0].Equal(r.full) }
-
-// remember returns the nodes for planning, and a problem for each gap that is filled from earlier data. Addresses and Pod CIDRs
-// that now belong to another node are not kept: they are reused after a node is really gone.
-func remember(records map[string]record) (nodes []Node, gaps []Problem) {
-	var lacking []record
-	for _, r := range records {
-		if r.lacks() {
-			lacking = append(lacking, r)
-			continue
-		}
-		nodes = append(nodes, r.said...)
-	}
-	if len(lacking) == 0 {
-		return nodes, nil
-	}
-	taken := map[string]bool{}
-	for _, r := range records {
-		for _, n := range r.said {
-			for _, s := range slices.Concat(n.Addresses, n.PodCIDRs) {
-				taken[s] = true
-			}
-		}
-	}
-	for _, r := range lacking {
-		n, ps := r.fill(taken)
-		nodes, gaps = append(nodes, n), append(gaps, ps...)
-	}
-	return nodes, gaps
-}
-
-// fill returns the node completed from the record, with a problem for each field that the source lacks.
-func (r record) fill(taken map[string]bool) (n Node, gaps []Problem) {
-	n = r.said[0]
-	n.UID, n.Created = r.full.UID, r.full.Created
-	if r.said[0].UID == "" {
-		gaps = append(gaps, problem(n.Name, BadUID, "UID", "", "is missing; the last known, %q, %s", n.UID, holds))
-	}
-	free := func(now, known []string) bool {
-		return !slices.ContainsFunc(known, func(s string) bool { return taken[s] && !slices.Contains(now, s) })
-	}
-	if a, _ := parseUnderlay(r.full.Addresses); !slices.Equal(n.Addresses, r.full.Addresses) && free(n.Addresses, r.full.Addresses) {
-		gaps = append(gaps, problem(n.Name, NoAddress, "addresses", strings.Join(n.Addresses, ", "),
-			"do not contain an IPv4 unicast address; the last known, %v, %s", a, holds))
-		n.Addresses = r.full.Addresses
-	}
-	if !slices.Equal(n.PodCIDRs, r.full.PodCIDRs) && free(n.PodCIDRs, r.full.PodCIDRs) {
-		kind := BadPodCIDR
-		if len(n.PodCIDRs) == 0 {
-			kind = NoPodCIDR
-		}
-		gaps = append(gaps, problem(n.Name, kind, "pod CIDRs", strings.Join(n.PodCIDRs, ", "),
-			"some are missing or cannot be used; the last known, %s, %s", strings.Join(r.full.PodCIDRs, ", "), holds))
-		n.PodCIDRs = r.full.PodCIDRs
-	}
-	return n, gaps
-}
-
-const holds = "holds until the source has one again, or the node is deleted"
-
-// lostSelf returns the problem of a list with the given number of nodes that lacks the own node, which an earlier list had.
-func lostSelf(own string, listed int) Problem {
-	return Problem{Node: own, Kind: NotHere, Value: own, Message: fmt.Sprintf(
-		"node %q: is not among the nodes any more, which are %d now; the nodes that were known before stay until a list has it again; "+
-			"check that the source is complete", own, listed)}
-}
-
-// inUse returns the Pod CIDRs of a topology.
-func (t Topology) inUse() map[netip.Prefix]bool {
-	used := make(map[netip.Prefix]bool, 2*len(t.Peers)+2)
-	if t.Self != nil {
-		for _, p := range t.Self.PodCIDRs {
-			used[p] = true
-		}
-	}
-	for _, peer := range t.Peers {
-		for _, p := range peer.PodCIDRs {
-			used[p] = true
-		}
-	}
-	return used
 }

@@ -1,0 +1,236 @@
+package overlay
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"maps"
+	"time"
+
+	"github.com/cnikit/cnikit/reconcile"
+)
+
+// CacheOptions configure the copy of the nodes that an agent keeps on disk.
+//
+// An agent that starts without its source programs the stored nodes. Until the source delivers a list with the own node, the
+// topology has a [Problem] of kind [Stale], and the engine holds all deletes back. A file that is damaged, too old, of an
+// unknown version or of another node is reported and ignored, and replaced when the source delivers.
+type CacheOptions struct {
+	Path   string        // of the file, which gets mode 0600; missing directories are created
+	MaxAge time.Duration // of usable nodes, from the last time that an agent had its source; 0: any age
+	Wait   time.Duration // for the source, before the stored nodes are programmed; default 250 ms
+
+	// SourceDown reports whether a running source is out of date, so that the stored nodes age. It may be nil.
+	SourceDown func() bool
+	// OnError is called when the file cannot be read or written, and with nil after the next successful write. The agent
+	// continues. It may be nil.
+	OnError func(error)
+
+	// Tunnel has the port and the VNI of the backend. If they differ from the last run, nodes that do not advertise parameters
+	// count as unchanged until Grace after that run. Such a network can change node by node within Grace, if the backend
+	// then receives with the former parameters for the same time again.
+	Tunnel Parameters
+	Grace  time.Duration
+}
+
+func (o CacheOptions) validate() error {
+	if min(o.MaxAge, o.Wait, o.Grace) < 0 {
+		return fmt.Errorf("cache: maximum age %v, wait %v, grace %v: must not be negative", o.MaxAge, o.Wait, o.Grace)
+	}
+	return nil
+}
+
+const (
+	savePause   = 200 * time.Millisecond // between two writes, to gather changes
+	retryPause  = 5 * time.Second        // the same after a failed write
+	heartbeat   = time.Minute            // between two writes of the time alone
+	spareLength = 64 << 10               // by which a journal may exceed twice its first line, in bytes
+)
+
+// A cache keeps the nodes of a tracker on disk during one Run.
+type cache struct {
+	CacheOptions
+	tracker *Tracker
+	changed chan struct{} // of capacity 1
+
+	unsaved map[string][]Node // guarded by the tracker; nil: the source has not delivered yet
+	head    page              // without nodes
+	room    int               // bytes that may be appended before the journal starts again
+	failed  bool
+}
+
+// openCache gives the stored nodes to the tracker, before the source runs.
+func openCache(o CacheOptions, t *Tracker, engine *reconcile.Engine) *cache {
+	c := &cache{CacheOptions: o, tracker: t, changed: make(chan struct{}, 1)}
+	c.Tunnel.MTU = 0 // it does not need a grace
+	t.mu.Lock()
+	c.head = page{Node: t.view.local.NodeName, Tunnel: c.Tunnel}
+	t.mu.Unlock()
+	nodes, err := c.load()
+	if err != nil {
+		c.report(fmt.Errorf("read stored topology %s: %w; it is ignored, and replaced when the source delivers", c.Path, err))
+	}
+	t.review(func() {
+		t.view.roll = c.head.Roll
+		t.onPlan = func(changed map[string][]Node) {
+			engine.HoldDeletes(false)
+			c.note(changed)
+		}
+		if nodes[c.head.Node] != nil && !t.synced {
+			engine.HoldDeletes(true)
+			c.restore(nodes)
+		}
+	})
+	return c
+}
+
+// load returns the usable nodes of the file, and continues its head.
+func (c *cache) load() (map[string][]Node, error) {
+	last, nodes, err := readJournal(c.Path)
+	switch {
+	case errors.Is(err, fs.ErrNotExist):
+		return nil, nil
+	case err != nil:
+		return nil, err
+	case last.Node != c.head.Node:
+		return nil, fmt.Errorf("it belongs to node %q, not to %q", last.Node, c.head.Node)
+	}
+	c.head.Time, c.head.Roll = last.Time, c.nextRoll(last)
+	if age := time.Since(last.Time); c.MaxAge > 0 && age > c.MaxAge {
+		return nil, fmt.Errorf("it is %v old, more than %v", age.Round(time.Second), c.MaxAge)
+	}
+	return nodes, nil
+}
+
+// nextRoll returns the roll after the last run. A running roll continues, unless the node has returned to its start.
+func (c *cache) nextRoll(last page) roll {
+	r := last.Roll
+	if time.Since(r.Since) >= c.Grace {
+		r = roll{From: last.Tunnel, Since: last.Time}
+	}
+	if r.From == c.Tunnel || c.Grace == 0 || time.Since(r.Since) >= c.Grace {
+		return roll{}
+	}
+	return r
+}
+
+// restore fills the roster, so that the stored nodes also close gaps in the first list. It is called with the tracker locked.
+func (c *cache) restore(nodes map[string][]Node) {
+	for name, twins := range nodes {
+		c.tracker.roster.set(name, record{said: twins, full: twins[0], stored: true})
+	}
+	stale := problem(c.head.Node, Stale, "topology of", c.head.Time.UTC().Format(time.RFC3339),
+		"is stale: it comes from %s, and nothing is deleted until the source delivers; check the source", c.Path)
+	c.tracker.stale = &stale
+}
+
+// note records changed nodes. It is called with the tracker locked.
+func (c *cache) note(changed map[string][]Node) {
+	if c.unsaved == nil {
+		c.unsaved = map[string][]Node{}
+	} else if len(changed) == 0 {
+		return
+	}
+	maps.Copy(c.unsaved, changed)
+	select {
+	case c.changed <- struct{}{}:
+	default:
+	}
+}
+
+// run saves changes until ctx ends.
+func (c *cache) run(ctx context.Context) {
+	t, changed := c.tracker, c.changed
+	waited, beat := time.After(cmp.Or(c.Wait, 250*time.Millisecond)), time.Tick(heartbeat)
+	var rolled, paused <-chan time.Time
+	if since := c.head.Roll.Since; !since.IsZero() {
+		rolled = time.After(min(c.Grace, c.Grace-time.Since(since))) // the clock may have been set back
+	}
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-waited:
+			if _, known := t.Summary(); !known {
+				t.review(func() { t.synced = t.synced || t.stale != nil })
+			}
+		case <-rolled:
+			c.head.Roll = roll{}
+			t.review(func() { t.view.roll = roll{} })
+		case <-beat:
+			c.save()
+		case <-changed:
+			c.save()
+			if changed, paused = nil, time.After(savePause); c.failed { // each retry writes all nodes
+				paused = time.After(retryPause)
+			}
+		case <-paused:
+			changed = c.changed
+		}
+	}
+}
+
+// save appends the changed nodes to the journal, or starts it again with all nodes.
+func (c *cache) save() {
+	all := c.room <= 0
+	nodes, believed := c.take(all)
+	if nodes == nil {
+		return
+	}
+	if c.head.Time.IsZero() || believed && (c.SourceDown == nil || !c.SourceDown()) {
+		c.head.Time = time.Now()
+	}
+	line, err := c.head.line(nodes)
+	switch {
+	case err != nil:
+	case all:
+		c.room, err = len(line)+spareLength, startJournal(c.Path, line)
+	case appendJournal(c.Path, line) == nil:
+		c.room -= len(line)
+	default: // the file was removed, or ends in a part of the line
+		c.room = 0
+		c.save()
+		return
+	}
+	if err != nil {
+		c.room, err = 0, fmt.Errorf("store topology in %s: %w; a start without the source will lack the latest nodes", c.Path, cause(err))
+	}
+	c.report(err)
+}
+
+// cause omits the random name of a temporary file, so that a lasting failure keeps its text.
+func cause(err error) error {
+	var failure *fs.PathError
+	if errors.As(err, &failure) {
+		return failure.Err
+	}
+	return err
+}
+
+// take returns all nodes or the unsaved ones, and whether the last list of the source is in use. It returns nil before the
+// source has delivered.
+func (c *cache) take(all bool) (nodes map[string][]Node, believed bool) {
+	t := c.tracker
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if c.unsaved == nil {
+		return nil, false
+	}
+	nodes, c.unsaved, c.head.Node = c.unsaved, map[string][]Node{}, t.view.local.NodeName
+	if all {
+		clear(nodes)
+		for name := range t.roster.records {
+			nodes[name], _ = t.roster.nodes(name, t.view.policy.addresses())
+		}
+	}
+	return nodes, t.doubted == nil
+}
+
+func (c *cache) report(err error) {
+	if c.OnError != nil && (err != nil || c.failed) {
+		c.OnError(err)
+	}
+	c.failed = err != nil
+}

@@ -1,0 +1,133 @@
+package overlay
+
+import (
+	"iter"
+	"net/netip"
+	"slices"
+)
+
+// A shelf has the candidates for each key, the oldest first.
+type shelf[K comparable] map[K][]*candidate
+
+// set adds or removes a candidate.
+func (s shelf[K]) set(key K, c *candidate, present bool) {
+	list := s[key]
+	switch i, found := slices.BinarySearchFunc(list, c, byAge); {
+	case found == present:
+	case present:
+		s[key] = slices.Insert(list, i, c)
+	case len(list) == 1:
+		delete(s, key)
+	default:
+		s[key] = slices.Delete(list, i, i+1)
+	}
+}
+
+// claims finds the candidates that may conflict with a given one. It needs a map look-up for each length of Pod CIDRs; a
+// network has only a few lengths.
+type claims struct {
+	names   shelf[string]
+	macs    shelf[MAC]          // equal UIDs have equal MACs, too
+	at      shelf[netip.Prefix] // Pod CIDRs and addresses
+	inside  shelf[netip.Prefix] // the same, under each shorter prefix of a known length
+	lengths map[bool][]int      // by "is IPv4"
+}
+
+func newClaims() *claims {
+	return &claims{
+		names: shelf[string]{}, macs: shelf[MAC]{}, at: shelf[netip.Prefix]{}, inside: shelf[netip.Prefix]{}, lengths: map[bool][]int{},
+	}
+}
+
+// learn prepares the search for the Pod CIDRs of c.
+func (s *claims) learn(c *candidate) {
+	for _, cidr := range c.parsed.PodCIDRs {
+		is4, bits := cidr.Addr().Is4(), cidr.Bits()
+		if slices.Contains(s.lengths[is4], bits) {
+			continue
+		}
+		s.lengths[is4] = append(s.lengths[is4], bits)
+		for p, list := range s.at {
+			if p.Addr().Is4() != is4 || p.Bits() <= bits {
+				continue
+			}
+			for _, other := range list {
+				s.inside.set(netip.PrefixFrom(p.Addr(), bits).Masked(), other, true)
+			}
+		}
+	}
+}
+
+// set adds or removes all claims of a candidate, whether they are granted or not.
+func (s *claims) set(c *candidate, present bool) {
+	s.names.set(c.parsed.Name, c, present)
+	s.macs.set(c.parsed.MAC, c, present)
+	for _, p := range c.prefixes() {
+		s.at.set(p, c, present)
+		for outer := range s.around(p) {
+			s.inside.set(outer, c, present)
+		}
+	}
+}
+
+// around returns the shorter prefixes of the known lengths that contain p.
+func (s *claims) around(p netip.Prefix) iter.Seq[netip.Prefix] {
+	return func(yield func(netip.Prefix) bool) {
+		for _, bits := range s.lengths[p.Addr().Is4()] {
+			if bits < p.Bits() && !yield(netip.PrefixFrom(p.Addr(), bits).Masked()) {
+				return
+			}
+		}
+	}
+}
+
+// overlapping returns lists with all candidates whose addresses or Pod CIDRs overlap p.
+func (s *claims) overlapping(p netip.Prefix) [][]*candidate {
+	lists := append(make([][]*candidate, 0, 3), s.at[p], s.inside[p])
+	for outer := range s.around(p) {
+		lists = append(lists, s.at[outer])
+	}
+	return lists
+}
+
+// younger returns the candidates whose verdict may depend on c, some of them several times.
+func (s *claims) younger(c *candidate) (found []*candidate) {
+	lists := [][]*candidate{s.names[c.parsed.Name], s.macs[c.parsed.MAC]}
+	for _, p := range c.prefixes() {
+		lists = append(lists, s.overlapping(p)...)
+	}
+	for _, list := range lists {
+		i, itself := slices.BinarySearchFunc(list, c, byAge)
+		if itself {
+			i++
+		}
+		found = append(found, list[i:]...)
+	}
+	return found
+}
+
+// winner returns the name of the oldest admitted candidate of the lists that is older than c and conflicts with it.
+func winner(c *candidate, conflicts func(*candidate) bool, lists ...[]*candidate) (name string, found bool) {
+	oldest := c
+	for _, list := range lists {
+		older, _ := slices.BinarySearchFunc(list, oldest, byAge)
+		if i := slices.IndexFunc(list[:older], func(o *candidate) bool { return !o.out && conflicts(o) }); i >= 0 {
+			oldest = list[i]
+		}
+	}
+	return oldest.Name, oldest != c
+}
+
+// prefixes returns the Pod CIDRs and addresses that c claims.
+func (c *candidate) prefixes() []netip.Prefix {
+	ps := slices.Clip(c.parsed.PodCIDRs)
+	for _, a := range []netip.Addr{c.parsed.Underlay, c.parsed.Alternate} {
+		if a.IsValid() {
+			ps = append(ps, hostPrefix(a))
+		}
+	}
+	return ps
+}
+
+// hostPrefix returns the prefix that contains only a.
+func hostPrefix(a netip.Addr) netip.Prefix { return netip.PrefixFrom(a, a.BitLen()) }

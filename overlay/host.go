@@ -1,0 +1,98 @@
+package overlay
+
+import (
+	"net/netip"
+	"slices"
+)
+
+// A viewpoint has the inputs of a plan besides the nodes.
+type viewpoint struct {
+	local  Local
+	policy Policy
+	roll   roll
+}
+
+// hostSide applies the facts of this host to the verdicts, which are the same on all hosts.
+type hostSide struct {
+	viewpoint
+	self  Peer                  // the own node; zero: not admitted
+	taken []netip.Prefix        // destinations that the host reaches by other routes, and that the overlay must not redirect
+	inUse map[netip.Prefix]bool // Pod CIDRs that stay in use despite such a destination
+}
+
+// newHostSide finds the own node among the candidates.
+func newHostSide(v viewpoint, cs []*candidate, inUse map[netip.Prefix]bool) *hostSide {
+	h := &hostSide{viewpoint: v, inUse: inUse}
+	for _, c := range cs {
+		if c.Name == v.local.NodeName && !c.out {
+			h.self = c.Peer
+		}
+	}
+	for _, p := range v.local.Underlay {
+		if p.Bits() > 0 {
+			h.taken = append(h.taken, p.Masked())
+		}
+	}
+	for _, p := range v.local.HostRoutes {
+		if p = p.Masked(); !slices.ContainsFunc(h.self.PodCIDRs, func(own netip.Prefix) bool { return p.Overlaps(own) && p != own }) {
+			h.taken = append(h.taken, p)
+		}
+	}
+	return h
+}
+
+// see returns the verdict on c for this host.
+func (h *hostSide) see(c *candidate) verdict {
+	v := c.verdict
+	if v.out {
+		return v
+	}
+	if v.Name == h.local.NodeName {
+		h.ownAddress(&v)
+	} else {
+		h.family(&v, c.node)
+		v.Path = h.policy.path(v.Underlay, h.local)
+	}
+	if !v.out {
+		h.podCIDRs(&v)
+	}
+	v.Tunnel = v.Tunnel.or(h.roll.assume(c.node))
+	return v
+}
+
+func (h *hostSide) ownAddress(v *verdict) {
+	has := h.local.Underlay
+	if len(has) > 0 && !slices.ContainsFunc(has, func(p netip.Prefix) bool { return p.Addr() == v.Underlay }) {
+		v.reject(problem(v.Name, NotHere, "address", v.Underlay.String(), "is not on this host, which has %v; correct the node's addresses", has))
+	}
+}
+
+// family rejects a peer whose tunnel has another family than the own tunnel.
+func (h *hostSide) family(v *verdict, n Node) {
+	own := h.self.Underlay
+	switch {
+	case !own.IsValid() || own.Is4() == v.Underlay.Is4():
+	case v.Alternate.IsValid():
+		v.reject(problem(v.Name, NoAddress, "address", v.Underlay.String(),
+			"is its end of the tunnel, but this node lacks an %s address; give it one, or let all nodes prefer %s", familyOf(v.Underlay), familyOf(own)))
+	default:
+		v.reject(h.policy.addresses().lacks(n, familyOf(own), "give the node one, or let all nodes prefer a family that they all have"))
+	}
+}
+
+// podCIDRs drops the Pod CIDRs that are valid in the network, but not on this host.
+func (h *hostSide) podCIDRs(v *verdict) {
+	v.PodCIDRs = slices.DeleteFunc(slices.Clone(v.PodCIDRs), func(p netip.Prefix) bool {
+		i := slices.IndexFunc(h.taken, p.Overlaps)
+		if i < 0 {
+			return false
+		}
+		way := "assign the node another one"
+		if h.inUse[p] {
+			way = "it stays in use; remove that route or address, or " + way
+		}
+		v.note(problem(v.Name, HostOverlap, "pod CIDR", p.String(), "overlaps %s, which this host reaches otherwise; %s", h.taken[i], way))
+		return !h.inUse[p]
+	})
+	v.out = len(v.PodCIDRs) == 0
+}

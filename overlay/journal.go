@@ -1,0 +1,148 @@
+package overlay
+
+import (
+	"bytes"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"hash/crc32"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"strings"
+	"time"
+
+	"github.com/cnikit/cnikit/internal/disk"
+)
+
+// The file of the cache is a journal, so that a changed node costs one line. Each line has the CRC-32 of its JSON text in eight
+// hexadecimal digits, a space, and a page as JSON. The first page has all nodes, each further page has the changed ones.
+
+const journalVersion = 1
+
+// A page is one line of the journal, or the sum of all lines.
+type page struct {
+	Version int                     `json:"version"`
+	Node    string                  `json:"node"` // the own name
+	Time    time.Time               `json:"time"` // when the nodes were last up to date
+	Tunnel  Parameters              `json:"tunnel,omitzero"`
+	Roll    roll                    `json:"roll,omitzero"`
+	Nodes   map[string][]storedNode `json:"nodes,omitempty"` // by name; null: deleted
+}
+
+type storedNode struct {
+	Name      string    `json:"-"`
+	UID       string    `json:"uid"`
+	Created   time.Time `json:"created,omitzero"`
+	PodCIDRs  []string  `json:"podCIDRs,omitempty"`
+	Addresses []string  `json:"addresses,omitempty"`
+	Tunnel    string    `json:"tunnel,omitempty"`
+}
+
+// line returns the page with these nodes as a line.
+func (p page) line(nodes map[string][]Node) ([]byte, error) {
+	p.Version, p.Nodes = journalVersion, make(map[string][]storedNode, len(nodes))
+	for name, twins := range nodes {
+		var stored []storedNode
+		for _, n := range twins {
+			stored = append(stored, storedNode(n))
+		}
+		p.Nodes[name] = stored
+	}
+	text, err := json.Marshal(p)
+	return fmt.Appendf(nil, "%08x %s\n", crc32.ChecksumIEEE(text), text), err
+}
+
+// readJournal returns the last page and the sum of the nodes. It ignores a damaged last line after the first: a crash has
+// interrupted its write.
+func readJournal(path string) (last page, nodes map[string][]Node, err error) {
+	if info, err := os.Stat(path); err == nil && !info.Mode().IsRegular() { // a pipe would block
+		return page{}, nil, errors.New("it is not a regular file")
+	}
+	data, err := os.ReadFile(path)
+	if err != nil {
+		return page{}, nil, err
+	}
+	nodes = map[string][]Node{}
+	lines := bytes.Split(bytes.TrimSuffix(data, []byte("\n")), []byte("\n"))
+	for i, line := range lines {
+		p, err := parsePage(line)
+		if err != nil && (i == 0 || i < len(lines)-1) {
+			return page{}, nil, fmt.Errorf("line %d: %w", i+1, err)
+		}
+		if err == nil {
+			p.addTo(nodes)
+			last, last.Nodes = p, nil
+		}
+	}
+	return last, nodes, nil
+}
+
+func parsePage(line []byte) (p page, err error) {
+	sum, text, _ := bytes.Cut(line, []byte(" "))
+	if string(sum) != fmt.Sprintf("%08x", crc32.ChecksumIEEE(text)) {
+		return p, errors.New("the checksum is wrong")
+	}
+	if err = json.Unmarshal(text, &p); p.Version != journalVersion {
+		return p, fmt.Errorf("version %d is not known, only %d", p.Version, journalVersion)
+	}
+	return p, err
+}
+
+func (p page) addTo(nodes map[string][]Node) {
+	for name, twins := range p.Nodes {
+		delete(nodes, name)
+		for _, n := range twins {
+			n.Name = name
+			nodes[name] = append(nodes[name], Node(n))
+		}
+	}
+}
+
+// startJournal replaces the file by a file with one line.
+func startJournal(path string, line []byte) error {
+	if err := disk.MakeDir(filepath.Dir(path), 0o755); err != nil {
+		return err
+	}
+	if info, err := os.Stat(path); err == nil && !info.Mode().IsRegular() { // such as /dev/null
+		return errors.New("it is not a regular file")
+	}
+	return errors.Join(removeStaged(path), disk.Replace(path, stagedPrefix(path)+"*", line, 0o600))
+}
+
+func appendJournal(path string, line []byte) error {
+	f, err := os.OpenFile(path, os.O_WRONLY|os.O_APPEND, 0)
+	if err != nil {
+		return err
+	}
+	if _, err = f.Write(line); err == nil {
+		err = f.Sync()
+	}
+	return errors.Join(err, f.Close())
+}
+
+// RemoveCache removes the file of [CacheOptions].Path, and its remains after a crash. It returns nil if there is nothing to
+// remove.
+func RemoveCache(path string) error {
+	if info, err := os.Stat(path); err == nil && info.Mode().IsRegular() {
+		if err := os.Remove(path); err != nil {
+			return err
+		}
+	}
+	return removeStaged(path)
+}
+
+func stagedPrefix(path string) string { return "." + filepath.Base(path) + ".tmp-" }
+
+func removeStaged(path string) error {
+	entries, err := os.ReadDir(filepath.Dir(path))
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil
+	}
+	for _, e := range entries {
+		if strings.HasPrefix(e.Name(), stagedPrefix(path)) {
+			err = errors.Join(err, os.Remove(filepath.Join(filepath.Dir(path), e.Name())))
+		}
+	}
+	return err
+}

@@ -1,0 +1,114 @@
+package overlay
+
+import (
+	"maps"
+	"net/netip"
+	"slices"
+	"strings"
+)
+
+// A planner has the result of [Plan] for a changing set of nodes. A verdict depends only on older nodes with the same values,
+// so a change affects the node itself, and then the younger rivals of each node whose verdict has changed.
+type planner struct {
+	parser  parser
+	claims  *claims
+	waiting []*candidate        // for a verdict, the oldest first
+	touched map[string]struct{} // names with a new verdict
+	host    *hostSide           // of the last results; nil: all results are out of date
+}
+
+// A result is the part of a topology for one name.
+type result struct {
+	name     string
+	peer     *Peer // nil: absent or unusable
+	problems []Problem
+}
+
+func newPlanner(mac func(uid string) MAC) *planner {
+	return &planner{parser: newParser(mac), claims: newClaims(), touched: map[string]struct{}{}}
+}
+
+// change replaces all nodes of some names. A name without nodes is deleted.
+func (p *planner) change(nodes map[string][]Node, policy AddressPolicy) {
+	var added, rivals []*candidate
+	for name, twins := range nodes {
+		p.touched[name] = struct{}{}
+		for _, c := range slices.Clone(p.claims.names[name]) {
+			if p.claims.set(c, false); !c.out {
+				rivals = append(rivals, p.claims.younger(c)...)
+			}
+		}
+		for _, n := range twins {
+			added = append(added, p.parser.parse(n, policy))
+		}
+	}
+	slices.SortFunc(added, byAge) // so that most insertions append
+	for _, c := range added {
+		p.claims.learn(c)
+		p.claims.set(c, true)
+	}
+	p.waiting = added
+	p.await(slices.DeleteFunc(rivals, func(c *candidate) bool {
+		_, replaced := nodes[c.Name]
+		return replaced
+	}))
+	p.settle()
+}
+
+// await adds candidates to the waiting ones.
+func (p *planner) await(cs []*candidate) {
+	for _, c := range cs {
+		if i, found := slices.BinarySearchFunc(p.waiting, c, byAge); !found {
+			p.waiting = slices.Insert(p.waiting, i, c)
+		}
+	}
+}
+
+// settle judges the waiting candidates. In order of age each is judged once.
+func (p *planner) settle() {
+	for len(p.waiting) > 0 {
+		c := p.waiting[0]
+		p.waiting = p.waiting[1:]
+		before := c.verdict
+		p.claims.judge(c)
+		p.touched[c.Name] = struct{}{}
+		if c.out != before.out || !c.out && !c.Peer.Equal(before.Peer) {
+			p.await(p.claims.younger(c))
+		}
+	}
+	p.waiting = nil
+}
+
+// results returns the results that may have changed since the last call, sorted by name. If the view has changed, the caller
+// must have set p.host to nil.
+func (p *planner) results(v viewpoint, inUse map[netip.Prefix]bool) []result {
+	own := v.local.NodeName
+	if _, touched := p.touched[own]; touched || p.host == nil {
+		p.host = newHostSide(v, p.claims.names[own], inUse)
+		for name := range p.claims.names {
+			p.touched[name] = struct{}{}
+		}
+	}
+	p.touched[own] = struct{}{} // its problems may name other nodes
+	results := make([]result, 0, len(p.touched))
+	for name := range p.touched {
+		results = append(results, p.result(name))
+	}
+	p.touched = map[string]struct{}{} // a new map, because a large map does not shrink
+	slices.SortFunc(results, func(a, b result) int { return strings.Compare(a.name, b.name) })
+	return results
+}
+
+func (p *planner) result(name string) result {
+	r, twins := result{name: name}, p.claims.names[name]
+	for _, c := range twins {
+		v := p.host.see(c)
+		if r.problems = append(r.problems, v.problems...); !v.out {
+			r.peer = &v.Peer
+		}
+	}
+	if len(twins) == 0 && name == p.host.local.NodeName {
+		r.problems = []Problem{unknownSelf(name, slices.Collect(maps.Keys(p.claims.names)))}
+	}
+	return r
+}

@@ -1,0 +1,126 @@
+package overlay
+
+import (
+	"fmt"
+	"net/netip"
+	"slices"
+	"strings"
+)
+
+// Policy chooses the addresses of nodes and the paths between them. It must be the same on all nodes. The zero value tunnels to
+// the first IPv4 address of every peer, or to the first IPv6 address in a network without IPv4.
+type Policy struct {
+	// DirectOnLink sends packets for peers in a subnet of Local.Underlay or Local.OnLink without encapsulation.
+	DirectOnLink bool
+	// AlwaysDirect sends packets for all peers without encapsulation. All nodes must be on one link, in any subnets.
+	AlwaysDirect bool
+	// Address chooses among the addresses of a node; nil is like its zero value. Do not change it while it is in use.
+	Address *AddressPolicy
+}
+
+// An AddressPolicy chooses one unicast address of each family among the Addresses of a [Node]: by default the first.
+type AddressPolicy struct {
+	Family Family
+	// Within limits the choice to these prefixes; an earlier prefix is preferred. Empty: any address.
+	Within []netip.Prefix
+}
+
+// Family chooses the family of the tunnel for a dual-stack node. Two nodes are peers only if the result is the same for both.
+type Family int
+
+// The choices of a family.
+const (
+	PreferIPv4 Family = iota // IPv6 for a node without an IPv4 address
+	PreferIPv6               // IPv4 for a node without an IPv6 address
+	OnlyIPv4                 // IPv6 addresses are ignored
+	OnlyIPv6                 // IPv4 addresses are ignored
+)
+
+// addresses returns the policy for addresses.
+func (p Policy) addresses() AddressPolicy {
+	if p.Address == nil {
+		return AddressPolicy{}
+	}
+	return *p.Address
+}
+
+// path chooses the path to a peer.
+func (p Policy) path(peer netip.Addr, l Local) Path {
+	has := func(subnet netip.Prefix) bool { return subnet.Contains(peer) }
+	if p.AlwaysDirect || p.DirectOnLink && (slices.ContainsFunc(l.Underlay, has) || slices.ContainsFunc(l.OnLink, has)) {
+		return Direct
+	}
+	return Tunnel
+}
+
+// prefers reports whether a is a valid address of the preferred family.
+func (p AddressPolicy) prefers(a netip.Addr) bool {
+	return a.IsValid() && a.Is6() == (p.Family == PreferIPv6 || p.Family == OnlyIPv6)
+}
+
+// choose returns the destination of a node's packets, and its address in the other family. Either may be invalid.
+func (p AddressPolicy) choose(addresses []string) (underlay, alternate netip.Addr) {
+	for _, s := range addresses {
+		a, err := netip.ParseAddr(s)
+		if err != nil || !a.IsGlobalUnicast() || a.Is4In6() || a.Zone() != "" || p.rank(a) < 0 {
+			continue
+		}
+		best := &alternate
+		if p.prefers(a) {
+			best = &underlay
+		}
+		if !best.IsValid() || p.rank(a) < p.rank(*best) {
+			*best = a
+		}
+	}
+	switch {
+	case p.Family == OnlyIPv4 || p.Family == OnlyIPv6:
+		return underlay, netip.Addr{}
+	case !underlay.IsValid():
+		return alternate, netip.Addr{}
+	}
+	return underlay, alternate
+}
+
+// rank is lower for a better address, and negative for an address outside of Within.
+func (p AddressPolicy) rank(a netip.Addr) int {
+	if len(p.Within) == 0 {
+		return 0
+	}
+	return slices.IndexFunc(p.Within, func(within netip.Prefix) bool { return within.Contains(a) })
+}
+
+// noAddress returns the problem of a node without a usable address. An address written as a prefix is most likely a mistake.
+func (p AddressPolicy) noAddress(n Node) Problem {
+	for _, s := range n.Addresses {
+		bare, _, found := strings.Cut(s, "/")
+		if a, _ := p.choose([]string{bare}); found && a.IsValid() {
+			return problem(n.Name, NoAddress, "address", s, "has a prefix length; write %s", bare)
+		}
+	}
+	family := "IPv4 or IPv6"
+	switch p.Family {
+	case OnlyIPv4:
+		family = "IPv4"
+	case OnlyIPv6:
+		family = "IPv6"
+	}
+	return p.lacks(n, family, "give the node one that the other nodes reach")
+}
+
+// lacks returns the problem of a node without an address of a family.
+func (p AddressPolicy) lacks(n Node, family, remedy string) Problem {
+	within := ""
+	if len(p.Within) > 0 {
+		within = fmt.Sprintf(" in %v", p.Within)
+	}
+	return problem(n.Name, NoAddress, "addresses", strings.Join(n.Addresses, ", "),
+		"do not contain an %s unicast address%s; %s", family, within, remedy)
+}
+
+func familyOf(a netip.Addr) string {
+	if a.Is4() {
+		return "IPv4"
+	}
+	return "IPv6"
+}

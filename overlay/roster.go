@@ -1,0 +1,199 @@
+package overlay
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+)
+
+// A roster has the records of the nodes in use, and finds the names whose nodes need a new plan.
+type roster struct {
+	records map[string]record
+	taken   map[string]int             // number of nodes for which the source has an address or a Pod CIDR
+	keepers map[string]map[string]bool // names of the records with gaps that have an address or a Pod CIDR
+	changed map[string]struct{}
+}
+
+func newRoster() *roster {
+	return &roster{records: map[string]record{}, taken: map[string]int{}, keepers: map[string]map[string]bool{}, changed: map[string]struct{}{}}
+}
+
+// set replaces the record of a name. The zero record deletes it.
+func (s *roster) set(name string, r record) {
+	old := s.records[name]
+	if s.records[name] = r; r.said == nil {
+		delete(s.records, name)
+	}
+	if slices.EqualFunc(old.said, r.said, Node.Equal) && old.full.Equal(r.full) {
+		return
+	}
+	s.count(name, old, -1)
+	s.count(name, r, 1)
+	s.changed[name] = struct{}{}
+}
+
+// replace replaces all records.
+func (s *roster) replace(records map[string]record) {
+	for name := range s.records {
+		if _, stays := records[name]; !stays {
+			s.set(name, record{})
+		}
+	}
+	for name, r := range records {
+		s.set(name, r)
+	}
+}
+
+// count adds (1) or removes (-1) the values of a record.
+func (s *roster) count(name string, r record, by int) {
+	for _, n := range r.said {
+		for _, value := range slices.Concat(n.Addresses, n.PodCIDRs) {
+			if s.taken[value] += by; s.taken[value] == 0 {
+				delete(s.taken, value)
+			}
+			for keeper := range s.keepers[value] {
+				s.changed[keeper] = struct{}{}
+			}
+		}
+	}
+	if !r.lacks() {
+		return
+	}
+	for _, value := range slices.Concat(r.full.Addresses, r.full.PodCIDRs) {
+		switch keepers := s.keepers[value]; {
+		case by < 0:
+			if delete(keepers, name); len(keepers) == 0 {
+				delete(s.keepers, value)
+			}
+		case keepers == nil:
+			s.keepers[value] = map[string]bool{name: true}
+		default:
+			keepers[name] = true
+		}
+	}
+}
+
+// take returns the nodes of the names that have changed since the last call.
+func (s *roster) take(policy AddressPolicy) map[string][]Node {
+	nodes := make(map[string][]Node, len(s.changed))
+	for name := range s.changed {
+		nodes[name], _ = s.nodes(name, policy)
+	}
+	s.changed = map[string]struct{}{}
+	return nodes
+}
+
+// nodes returns the nodes of a name for planning, and a problem for each gap that is filled from earlier data. Addresses and
+// Pod CIDRs that now belong to another node are not kept: they are reused after a node is really gone.
+func (s *roster) nodes(name string, policy AddressPolicy) (nodes []Node, gaps []Problem) {
+	r := s.records[name]
+	if !r.lacks() {
+		return r.said, nil
+	}
+	n, gaps := r.fill(s.taken, policy)
+	return []Node{n}, gaps
+}
+
+// A record holds the nodes of one name. If a source reports no address of a node for a moment, it has lost data: the node did
+// not move. The last data therefore stay in use until the source has new data.
+type record struct {
+	said   []Node // as last delivered; several if the source has duplicates
+	full   Node   // the last node, with missing fields filled from earlier ones
+	stored bool   // comes from the cache
+}
+
+// next returns the record after the source has delivered n.
+func (r record) next(n Node, policy AddressPolicy) record {
+	if len(r.said) == 1 && n.Equal(r.said[0]) && n.Equal(r.full) {
+		return record{said: r.said, full: r.full}
+	}
+	n = n.clone()
+	full := n
+	if len(r.said) == 1 {
+		full = r.complete(n, policy)
+	}
+	return record{said: []Node{n}, full: full}
+}
+
+// complete returns n with missing fields filled from the earlier state of the same node.
+func (r record) complete(n Node, policy AddressPolicy) Node {
+	before := r.full
+	if n.Equal(before) || before.UID == "" || n.UID != "" && n.UID != before.UID {
+		return n
+	}
+	n.UID = before.UID
+	if n.Created.IsZero() {
+		n.Created = before.Created
+	}
+	now, _ := policy.choose(n.Addresses)
+	last, _ := policy.choose(before.Addresses)
+	// The loss of the preferred family is a gap, too. It ends with a restart, so that a network can leave a family.
+	if last.IsValid() && !now.IsValid() || policy.prefers(last) && !policy.prefers(now) && !r.stored {
+		n.Addresses = before.Addresses
+	}
+	n.PodCIDRs = completePodCIDRs(n.PodCIDRs, before.PodCIDRs)
+	return n
+}
+
+// completePodCIDRs returns the Pod CIDRs of now, and the earlier Pod CIDRs of a family that is missing in now. It adds earlier
+// ones only if now is empty or has an invalid entry: a list of valid Pod CIDRs is complete.
+func completePodCIDRs(now, before []string) []string {
+	var usable, kept []string
+	has := map[bool]bool{}
+	ranges := special()
+	for _, s := range now {
+		if p, reason := parsePodCIDR(s, ranges); reason == "" {
+			usable, has[p.Addr().Is4()] = append(usable, s), true
+		}
+	}
+	if len(now) > 0 && len(usable) == len(now) {
+		return now
+	}
+	for _, s := range before {
+		if p, reason := parsePodCIDR(s, ranges); reason == "" && !has[p.Addr().Is4()] {
+			kept = append(kept, s)
+		}
+	}
+	if len(kept) == 0 {
+		return now
+	}
+	return append(usable, kept...)
+}
+
+// lacks reports whether the source has less data about the node than the record.
+func (r record) lacks() bool { return len(r.said) == 1 && !r.said[0].Equal(r.full) }
+
+// fill returns the node completed from the record, with a problem for each field that the source lacks.
+func (r record) fill(taken map[string]int, policy AddressPolicy) (n Node, gaps []Problem) {
+	n = r.said[0]
+	n.UID, n.Created = r.full.UID, r.full.Created
+	if r.said[0].UID == "" {
+		gaps = append(gaps, problem(n.Name, BadUID, "UID", "", "is missing; the last known, %q, %s", n.UID, holds))
+	}
+	free := func(now, known []string) bool {
+		return !slices.ContainsFunc(known, func(s string) bool { return taken[s] > 0 && !slices.Contains(now, s) })
+	}
+	if a, _ := policy.choose(r.full.Addresses); !slices.Equal(n.Addresses, r.full.Addresses) && free(n.Addresses, r.full.Addresses) {
+		gaps = append(gaps, policy.lacks(n, familyOf(a), fmt.Sprintf("the last known, %v, %s", a, holds)))
+		n.Addresses = r.full.Addresses
+	}
+	if !slices.Equal(n.PodCIDRs, r.full.PodCIDRs) && free(n.PodCIDRs, r.full.PodCIDRs) {
+		kind := BadPodCIDR
+		if len(n.PodCIDRs) == 0 {
+			kind = NoPodCIDR
+		}
+		gaps = append(gaps, problem(n.Name, kind, "pod CIDRs", strings.Join(n.PodCIDRs, ", "),
+			"some are missing or cannot be used; the last known, %s, %s", strings.Join(r.full.PodCIDRs, ", "), holds))
+		n.PodCIDRs = r.full.PodCIDRs
+	}
+	return n, gaps
+}
+
+const holds = "holds until the source has one again, or the node is deleted"
+
+// lostSelf returns the problem of a list with the given number of nodes that lacks the own node, which an earlier list had.
+func lostSelf(own string, listed int) Problem {
+	return Problem{Node: own, Kind: NotHere, Value: own, Message: fmt.Sprintf(
+		"node %q: is not among the nodes any more, which are %d now; the nodes that were known before stay until a list has it again; "+
+			"check that the source is complete", own, listed)}
+}

@@ -1,0 +1,53 @@
+package reconcile_test
+
+import (
+	"context"
+	"errors"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/reconcile"
+	"github.com/cnikit/cnikit/reconcile/reconciletest"
+)
+
+func TestBatchesIsolateAFailingKeyAndHeldDeletesWait(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		store, sizes := reconciletest.NewFake(map[int]int{-1: 0}), make(chan int, 100)
+		batch := func(ctx context.Context, writes []reconcile.Write[int, int]) error {
+			sizes <- len(writes)
+			for i, w := range writes {
+				if w.Op == reconcile.Remove {
+					writes[i].Err = store.Delete(ctx, w.Key, *w.Observed)
+				} else {
+					writes[i].Err = store.Apply(ctx, w.Key, w.Desired, w.Observed)
+				}
+			}
+			return nil
+		}
+		table := reconcile.NewTable("numbers", store, reconcile.TableOptions[int, int]{Batch: batch})
+		engine, err := reconcile.New(reconcile.Options{Targets: []reconcile.Target{table}})
+		require.NoError(t, err)
+		want := map[int]int{}
+		for i := range 1030 {
+			want[i] = i
+		}
+		table.Replace(want)
+		store.Fail(7, errors.New("refused"))
+		engine.HoldDeletes(true)
+		go func() { _ = engine.Run(t.Context()) }()
+		time.Sleep(time.Second)
+		require.Equal(t, []int{1024, 6, 1}, []int{<-sizes, <-sizes, <-sizes})
+		status := engine.Status().Targets[0]
+		require.Len(t, status.Failing, 1)
+		require.EqualError(t, status.Failing[0], "numbers: 7: refused")
+		require.Equal(t, []string{"-1"}, status.Held)
+
+		store.Fail(7, nil)
+		engine.HoldDeletes(false)
+		require.NoError(t, engine.Wait(t.Context()))
+		require.Equal(t, want, store.Vals())
+	})
+}
