@@ -9,13 +9,16 @@
 //	      "uid": "6f1e5f0c-9a4b-4d0e-8f43-2d5c7c1e9b10",
 //	      "created": "2025-03-01T12:00:00Z",
 //	      "podCIDRs": ["10.1.1.0/24", "fd00:1:1::/64"],
-//	      "addresses": ["192.0.2.1"]
+//	      "addresses": ["192.0.2.1", "2001:db8::1"],
+//	      "tunnel": "port=4789,vni=5000,mtu=1450"
 //	    }
 //	  ]
 //	}
 //
 // The fields of a node have the same meaning as the fields of [overlay.Node]. [overlay.Plan] checks prefixes and addresses,
 // and reports an invalid value under the name of its node. Keys are case-sensitive; unknown and misspelt keys are reported.
+//
+// The key "tunnel" is optional. The source never writes the file: change the key after the node has got its new parameters.
 //
 // Replace the file as a whole, as [Write] does: if a program writes into it in place, the source may read an incomplete file.
 // The source ignores a file that is not complete and valid.

@@ -47,10 +47,15 @@ type entry struct {
 // parse decodes a file. The error concerns the whole file; errors of single entries are returned separately, so that the other
 // entries are used.
 func parse(data []byte) ([]overlay.Node, []*EntryError, error) {
-	entries, err := split(data)
+	_, entries, err := split(data)
 	if err != nil {
 		return nil, nil, err
 	}
+	nodes, bad := parseEntries(entries)
+	return nodes, bad, nil
+}
+
+func parseEntries(entries []json.RawMessage) ([]overlay.Node, []*EntryError) {
 	nodes := make([]overlay.Node, 0, len(entries))
 	var bad []*EntryError
 	for i, raw := range entries {
@@ -63,42 +68,42 @@ func parse(data []byte) ([]overlay.Node, []*EntryError, error) {
 			nodes = append(nodes, n)
 		}
 	}
-	return nodes, bad, nil
+	return nodes, bad
 }
 
-// split returns the undecoded nodes of a file.
-func split(data []byte) ([]json.RawMessage, error) {
+// split returns the undecoded nodes of a file, as a list and one by one.
+func split(data []byte) (json.RawMessage, []json.RawMessage, error) {
 	text, err := document.Parse(data)
 	if err != nil {
-		return nil, fmt.Errorf("%w; %s", err, whole)
+		return nil, nil, fmt.Errorf("%w; %s", err, whole)
 	}
 	if kind := document.Kind(text); kind != document.Object {
-		return nil, fmt.Errorf(`want an object with "version" and "nodes", not %s`, kind)
+		return nil, nil, fmt.Errorf(`want an object with "version" and "nodes", not %s`, kind)
 	}
 	o, err := ordered.Parse(text)
 	if err != nil {
-		return nil, err
+		return nil, nil, err
 	}
 	if m, found := o.Repeated(); found {
-		return nil, errors.New(givenTwice(m.Key))
+		return nil, nil, errors.New(givenTwice(m.Key))
 	}
 	for i, m := range o.Fold("version", "nodes") {
 		if o[i].Key != m.Key {
-			return nil, fmt.Errorf("key %q is not known; spell it %s", o[i].Key, m.Key)
+			return nil, nil, fmt.Errorf("key %q is not known; spell it %s", o[i].Key, m.Key)
 		}
 	}
 	if err := checkVersion(o.Get("version")); err != nil {
-		return nil, err
+		return nil, nil, err
 	}
 	raw := o.Get("nodes")
 	if raw == nil {
-		return nil, errors.New(`"nodes" is missing; list the nodes`)
+		return nil, nil, errors.New(`"nodes" is missing; list the nodes`)
 	}
 	var entries []json.RawMessage
 	if json.Unmarshal(raw, &entries) != nil {
-		return nil, fmt.Errorf("nodes: want a list of objects, not %s", document.Kind(raw))
+		return nil, nil, fmt.Errorf("nodes: want a list of objects, not %s", document.Kind(raw))
 	}
-	return entries, nil
+	return raw, entries, nil
 }
 
 // whole is the remedy for an incomplete file.

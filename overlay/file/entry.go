@@ -81,7 +81,7 @@ func unknownKeys(keys []string) string {
 	if len(keys) > most {
 		others += fmt.Sprintf(" and %d more", len(keys)-most)
 	}
-	return "key " + keys[0] + " is not known" + others + "; use name, uid, created, podCIDRs, addresses"
+	return "key " + keys[0] + " is not known" + others + "; use name, uid, created, podCIDRs, addresses, tunnel"
 }
 
 // parseField sets one field of n and returns the reason for an invalid value.

@@ -63,7 +63,7 @@ func (s *Source) Look() {
 }
 
 // Run implements [overlay.Source]. It delivers the whole file by Replace at the start and after each change of its
-// content.
+// content. An [*overlay.Tracker] gets only the changed entries, with the same result.
 //
 // A file that is missing, truncated, invalid or of an unknown version is reported, and the delivered nodes stay. If the
 // file is missing at the start, Run delivers nodes as soon as it exists. An invalid entry is reported by its name, and its
@@ -100,6 +100,7 @@ type run struct {
 	sink     overlay.Sink
 	content  []byte         // last delivered
 	nodes    []overlay.Node // likewise
+	layout   *layout        // of content; may be nil
 	bad      error          // invalid entries of content
 	reported string         // the last error
 }
@@ -118,7 +119,7 @@ func (r *run) look() {
 	}
 }
 
-// read reports whether the file is new and valid. The error concerns its current content, new or not.
+// read reports whether the file is valid and not delivered yet. The error concerns its current content, new or not.
 func (r *run) read() (fresh bool, err error) {
 	data, err := readFile(r.path)
 	switch {
@@ -128,13 +129,38 @@ func (r *run) read() (fresh bool, err error) {
 		return false, fmt.Errorf("read topology: %w; %s", err, r.meanwhile())
 	case r.content != nil && bytes.Equal(data, r.content):
 		return false, r.bad
+	case r.amend(data):
+		return false, nil
 	}
 	nodes, bad, err := parse(data)
 	if err != nil {
 		return false, fmt.Errorf("parse topology %s: %w; %s", r.path, err, r.meanwhile())
 	}
 	r.content, r.nodes, r.bad = data, r.keep(nodes, bad), join(bad)
+	if _, ok := r.sink.(*overlay.Tracker); ok && r.bad == nil {
+		r.layout = newLayout(data, nodes)
+	}
 	return true, r.bad
+}
+
+// amend delivers the changed entries of a new file, and reports false if the whole file has to be parsed.
+func (r *run) amend(data []byte) bool {
+	tracker, ok := r.sink.(*overlay.Tracker)
+	if !ok || r.layout == nil {
+		return false
+	}
+	e, ok := r.layout.follow(r.content, data, r.nodes)
+	if !ok {
+		r.layout = nil
+		return false
+	}
+	var replaced []string
+	for _, n := range r.nodes[e.first:e.end] {
+		replaced = append(replaced, n.Name)
+	}
+	tracker.Amend(e.nodes, replaced)
+	r.content, r.nodes = data, slices.Replace(r.nodes, e.first, e.end, e.nodes...)
+	return true
 }
 
 // maxTopology is the maximum size of the file in bytes: 100,000 nodes need half of it.
