@@ -12,8 +12,8 @@ import (
 	"github.com/cnikit/cnikit/overlay"
 )
 
-// burst is the maximum number of changes that are delivered one by one. More changes are delivered by one Replace: a sink that
-// plans again on each call, as overlay.Tracker does, would otherwise do so for each of thousands of nodes after an outage.
+// burst is the maximum number of changes that are delivered one by one. More changes are delivered by one call: a sink that
+// processes all nodes on each call would otherwise do so for each of thousands of nodes after an outage.
 const burst = 16
 
 // A mirror is a buffer between the reflector, which fills it, and Run, which empties it. It stores the Nodes of the API server
@@ -144,6 +144,14 @@ func (m *mirror) yield(present ...overlay.Node) {
 	}
 }
 
+// get returns the Node of a name.
+func (m *mirror) get(name string) (overlay.Node, bool) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	n, ok := m.nodes[name]
+	return n, ok
+}
+
 // lost returns the names of the kept Nodes that are missing in the API server.
 func (m *mirror) lost() []string {
 	m.mu.Lock()
@@ -187,7 +195,12 @@ func (m *mirror) complete() bool {
 
 // deliver delivers all undelivered changes. The sink is called without m.mu, from one goroutine at a time.
 func (m *mirror) deliver(sink overlay.Sink) {
-	all, gone, changed := m.take()
+	tracker, amends := sink.(*overlay.Tracker)
+	all, gone, changed := m.take(amends)
+	if len(gone)+len(changed) > burst {
+		tracker.Amend(changed, gone)
+		return
+	}
 	if all != nil {
 		sink.Replace(all)
 	}
@@ -199,14 +212,14 @@ func (m *mirror) deliver(sink overlay.Sink) {
 	}
 }
 
-// take returns the undelivered changes: all nodes, or deleted and changed ones.
-func (m *mirror) take() (all []overlay.Node, gone []string, changed []overlay.Node) {
+// take returns the undelivered changes: all nodes, or deleted and changed ones. These exceed burst only with many.
+func (m *mirror) take(many bool) (all []overlay.Node, gone []string, changed []overlay.Node) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.nodes == nil {
 		return nil, nil, nil
 	}
-	if !m.synced || len(m.dirty) > burst {
+	if !m.synced || len(m.dirty) > burst && !many {
 		all = make([]overlay.Node, 0, len(m.nodes))
 		for _, name := range slices.Sorted(maps.Keys(m.nodes)) {
 			all = append(all, m.nodes[name])
@@ -221,7 +234,7 @@ func (m *mirror) take() (all []overlay.Node, gone []string, changed []overlay.No
 			gone = append(gone, name)
 		}
 	}
-	clear(m.dirty)
+	m.dirty = map[string]struct{}{}
 	return nil, gone, changed
 }
 

@@ -14,6 +14,7 @@ import (
 // A reader converts a Node of the API to a node of the overlay. Only strip is safe for concurrent use.
 type reader struct {
 	annotation string   // with the addresses
+	types      []string // of the addresses in the status; empty: InternalIP
 	scratch    []string // for the addresses of one Node
 }
 
@@ -23,7 +24,7 @@ func (r *reader) read(n *corev1.Node, old overlay.Node) (read overlay.Node, same
 	r.scratch = r.addresses(r.scratch[:0], n)
 	seen := overlay.Node{
 		Name: n.Name, UID: string(n.UID), Created: n.CreationTimestamp.UTC(),
-		PodCIDRs: podCIDRs(n), Addresses: r.scratch,
+		PodCIDRs: podCIDRs(n), Addresses: r.scratch, Tunnel: n.Annotations[TunnelAnnotation],
 	}
 	if seen.Equal(old) {
 		return old, true
@@ -42,9 +43,15 @@ func (r *reader) addresses(list []string, n *corev1.Node) []string {
 	if len(list) > 0 {
 		return list
 	}
-	for _, a := range n.Status.Addresses {
-		if a.Type == corev1.NodeInternalIP {
-			list = append(list, a.Address)
+	types := r.types
+	if len(types) == 0 {
+		types = []string{string(corev1.NodeInternalIP)}
+	}
+	for _, t := range types {
+		for _, a := range n.Status.Addresses {
+			if string(a.Type) == t {
+				list = append(list, a.Address)
+			}
 		}
 	}
 	return list
@@ -71,8 +78,10 @@ func (r *reader) strip(obj any) (any, error) {
 		Spec:   corev1.NodeSpec{PodCIDR: n.Spec.PodCIDR, PodCIDRs: n.Spec.PodCIDRs},
 		Status: corev1.NodeStatus{Addresses: n.Status.Addresses},
 	}
-	if a, ok := n.Annotations[r.annotation]; ok {
-		stripped.Annotations = map[string]string{r.annotation: a}
+	for _, key := range []string{r.annotation, TunnelAnnotation} {
+		if value, ok := n.Annotations[key]; ok {
+			metav1.SetMetaDataAnnotation(&stripped.ObjectMeta, key, value)
+		}
 	}
 	return stripped, nil
 }

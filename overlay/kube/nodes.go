@@ -24,8 +24,9 @@ import (
 )
 
 const (
-	listTimeout = 2 * time.Minute  // of one list; the API server stops after one minute
-	watchGrace  = 30 * time.Second // after the end time that a watch requests from the API server
+	listTimeout  = 2 * time.Minute // of one list; the API server stops after one minute
+	patchTimeout = 30 * time.Second
+	watchGrace   = 30 * time.Second // after the end time that a watch requests from the API server
 )
 
 // nodes lists and watches the Nodes of a cluster, and records failures. It implements [cache.ListerWatcher].

@@ -209,3 +209,30 @@ func TestMirrorRefusesOthers(t *testing.T) {
 	require.False(t, m.complete())
 	require.NoError(t, m.Resync())
 }
+
+func TestReadAddressTypesAndTunnel(t *testing.T) {
+	n := apiNode("a", 1)
+	n.Annotations = map[string]string{TunnelAnnotation: "port=8472"}
+	n.Status.Addresses = []corev1.NodeAddress{{Type: corev1.NodeInternalIP, Address: "192.0.2.1"}, {Type: corev1.NodeExternalIP, Address: "2001:db8::1"}}
+	r := reader{annotation: AddressAnnotation, types: []string{"ExternalIP", "InternalIP"}}
+	stripped, err := r.strip(n)
+	require.NoError(t, err)
+	got, _ := r.read(stripped.(*corev1.Node), overlay.Node{})
+	require.Equal(t, []string{"2001:db8::1", "192.0.2.1"}, got.Addresses)
+	require.Equal(t, "port=8472", got.Tunnel)
+}
+
+func TestATrackerGetsABurstAsOneChange(t *testing.T) {
+	var changes []int
+	tracker := overlay.NewTracker(nil, overlay.TrackerOptions{OnChange: func(c overlay.Change) { changes = append(changes, len(c.Removed), len(c.Added)) }})
+	h := newHealth()
+	m := newMirror(AddressAnnotation, &h)
+	require.NoError(t, m.Replace([]any{apiNode("gone", 1)}, "1"))
+	m.deliver(tracker)
+	require.NoError(t, m.Delete(apiNode("gone", 1)))
+	for i := range burst {
+		require.NoError(t, m.Add(apiNode(string(rune('a'+i)), i+1)))
+	}
+	m.deliver(tracker)
+	require.Equal(t, []int{0, 1, 1, burst}, changes)
+}

@@ -7,6 +7,9 @@ import (
 	"io/fs"
 	"log/slog"
 	"os"
+	"slices"
+	"sync"
+	"sync/atomic"
 
 	"github.com/go-logr/logr"
 	corev1 "k8s.io/api/core/v1"
@@ -37,12 +40,21 @@ type Options struct {
 	// the preferred one first; default [AddressAnnotation]. It replaces the InternalIPs of the Node's status, which are used
 	// for a Node whose annotation is missing or empty.
 	AddressAnnotation string
+	// AddressTypes are the addresses of a Node's status that count, the preferred type first; default: only InternalIP.
+	AddressTypes []string
+
+	// OnAdvertiseError is called when [Source.Advertise] begins to fail, and with nil when the failure has ended. Unlike the
+	// other callbacks it is called on a goroutine of its own.
+	OnAdvertiseError func(error)
 }
 
 // A Source delivers the Nodes of a cluster.
 type Source struct {
 	config *rest.Config
 	opts   Options
+
+	advertised atomic.Pointer[Advertisement]
+	compare    chan struct{} // of capacity 1: the advertisement may differ from its Node
 }
 
 var _ overlay.Source = (*Source)(nil)
@@ -62,7 +74,13 @@ func New(cfg *rest.Config, o Options) (*Source, error) {
 	if o.AddressAnnotation == "" {
 		o.AddressAnnotation = AddressAnnotation
 	}
-	return &Source{config: rest.CopyConfig(cfg), opts: o}, nil
+	o.AddressTypes = slices.Clone(o.AddressTypes)
+	for _, t := range o.AddressTypes {
+		if t != string(corev1.NodeInternalIP) && t != string(corev1.NodeExternalIP) {
+			return nil, fmt.Errorf("make a source of Kubernetes Nodes: address type %q: is not a type of IP addresses; use InternalIP or ExternalIP", t)
+		}
+	}
+	return &Source{config: rest.CopyConfig(cfg), opts: o, compare: make(chan struct{}, 1)}, nil
 }
 
 // Run implements [overlay.Source]. It first delivers all Nodes by one Replace, as soon as it has the complete list. Then it
@@ -89,18 +107,15 @@ func (s *Source) Run(ctx context.Context, sink overlay.Sink) error {
 	}
 	defer nodes.close()
 	mirror := newMirror(s.opts.AddressAnnotation, &nodes.health)
+	mirror.reader.types = s.opts.AddressTypes
 	reflector := cache.NewReflectorWithOptions(nodes, &corev1.Node{}, mirror, cache.ReflectorOptions{Name: "cnikit/overlay/kube"})
 
 	ctx, cancel := context.WithCancel(logr.NewContext(ctx, clientLogger(s.opts.Log)))
-	ended := make(chan struct{})
-	go func() {
-		defer close(ended)
-		reflector.RunWithContext(ctx)
-	}()
-	defer func() {
-		cancel()
-		<-ended
-	}()
+	var running sync.WaitGroup
+	defer running.Wait()
+	defer cancel()
+	running.Go(func() { reflector.RunWithContext(ctx) })
+	running.Go(func() { s.advertise(ctx, nodes, mirror) })
 	r := &run{Source: s, sink: sink, mirror: mirror, health: &nodes.health}
 	for {
 		select {
@@ -112,6 +127,7 @@ func (s *Source) Run(ctx context.Context, sink overlay.Sink) error {
 			return nil
 		}
 		r.deliver()
+		notify(s.compare)
 	}
 }
 
