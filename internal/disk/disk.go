@@ -106,3 +106,15 @@ func SyncDir(dir string) error {
 	defer func() { _ = d.Close() }() // nothing was written through it
 	return d.Sync()
 }
+
+// Remove removes a file and returns when the removal is on disk. A missing file is not an error.
+func Remove(path string) error {
+	err := os.Remove(path)
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil
+	}
+	if err != nil {
+		return err
+	}
+	return SyncDir(filepath.Dir(path))
+}

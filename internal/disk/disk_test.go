@@ -128,3 +128,13 @@ func requireNames(t *testing.T, dir string, want ...string) {
 	}
 	require.Equal(t, want, names)
 }
+
+func TestRemove(t *testing.T) {
+	dir := t.TempDir()
+	path := filepath.Join(dir, "file")
+	require.NoError(t, os.WriteFile(path, nil, 0o600))
+	require.Error(t, Remove(dir), "it is not empty")
+	require.NoError(t, Remove(path))
+	require.NoFileExists(t, path)
+	require.NoError(t, Remove(path))
+}
