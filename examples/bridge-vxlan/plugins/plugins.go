@@ -1,26 +1,48 @@
 package plugins
 
 import (
+	"context"
+	"encoding/json"
+
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/bridge"
 	"github.com/cnikit/cnikit/cni/portmap"
 	"github.com/cnikit/cnikit/cni/ptp"
+	"github.com/cnikit/cnikit/cni/remote"
 	"github.com/cnikit/cnikit/ipam/plugin"
 )
 
 // All returns the plugins by type. The IPAM plugin cnikit-ipam is built in; CNI_PATH has other IPAM
-// plugins.
+// plugins. If a configuration names the socket of an agent, the plugins can use it: for the MTU, for
+// "notify": "cnikit-notices", and for "ipam": {"remote": true}.
 func All() cni.Builtin {
-	ipam := plugin.Plugin().Handler()
-	delegates := cni.Executors{cni.Builtin{"cnikit-ipam": ipam}, cni.Exec{}}
+	agent := remote.Client{}
+	ipam := addresses{local: plugin.Plugin().Handler(), remote: agent.IPAM()}
+	delegates := cni.Executors{cni.Builtin{"cnikit-ipam": ipam, "cnikit-notices": agent.Notices()}, cni.Exec{}}
 	bridge, ptp := bridge.Plugin(), ptp.Plugin()
 	bridge.Delegates, ptp.Delegates = delegates, delegates
 	return cni.Builtin{
-		"cnikit-bridge":  bridge.Handler(),
-		"cnikit-ptp":     ptp.Handler(),
+		"cnikit-bridge":  agent.WithMTU(bridge.Handler()),
+		"cnikit-ptp":     agent.WithMTU(ptp.Handler()),
 		"cnikit-ipam":    ipam,
 		"cnikit-portmap": portmap.Plugin().Handler(),
 	}
+}
+
+// addresses is cnikit-ipam: it runs in the agent if ipam.remote is true.
+type addresses struct{ local, remote cni.Handler }
+
+func (a addresses) Handle(ctx context.Context, inv cni.Invocation) ([]byte, error) {
+	var config struct{ IPAM struct{ Remote any } }
+	_ = json.Unmarshal(inv.Config, &config) // the plugin reports a fault
+	inAgent, ok := config.IPAM.Remote.(bool)
+	switch {
+	case inAgent:
+		return a.remote.Handle(ctx, inv)
+	case !ok && config.IPAM.Remote != nil && inv.Command == cni.CommandAdd:
+		return nil, cni.AsError(&cni.FieldError{Key: "ipam.remote", Value: config.IPAM.Remote, Reason: "is not true or false", Fix: "correct it, or leave it out"})
+	}
+	return a.local.Handle(ctx, inv)
 }
 
 // Main serves the plugin with the name of the executable: a plugin of [All], or the reference

@@ -1,0 +1,97 @@
+package remote
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"strconv"
+	"time"
+
+	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/cni/remote/internal/wire"
+	"github.com/cnikit/cnikit/internal/ordered"
+)
+
+// Client describes the way to an agent. It is a value without state, and its handlers are safe for
+// concurrent use. The object "agent" of a network configuration overrides all fields but Versions:
+//
+//	"agent": {"socket": "/var/lib/example/agent/agent.sock", "wait": "2s", "queueLimit": 500}
+type Client struct {
+	// Socket is an absolute path in a directory with mode 0700.
+	Socket string
+
+	// Wait is the time for which a command waits for an agent that is away or not ready. DEL does not
+	// wait. It is also the time that the agent has to answer DEL and STATUS. Default 5 s.
+	Wait time.Duration
+
+	// Timeout is the time that the agent has to answer ADD, CHECK and GC. Default 1 min. The agent's
+	// handler gets this deadline, or an earlier deadline of the context.
+	Timeout time.Duration
+
+	// QueueLimit is the number of DELs that may wait for the agent; more fail with code 11. Default 4096.
+	QueueLimit int
+
+	// Vital means that attached containers suffer without the agent, for example because it forwards
+	// their packets. CHECK and STATUS then report its absence with code 51.
+	Vital bool
+
+	// Env names the environment variables that the agent gets besides the six CNI_ variables of the
+	// specification, such as TRACEPARENT.
+	Env []string
+
+	// Versions is the answer to VERSION, which does not need the agent. Default [cni.SupportedVersions].
+	Versions []string
+}
+
+// Handler returns [Client.Handler] of a client with default settings.
+func Handler(socket string) cni.Handler { return Client{Socket: socket}.Handler() }
+
+// Handler returns a plugin that passes each command to the plugin in the agent.
+func (c Client) Handler() cni.Handler { return service{c, wire.Plugin} }
+
+// IPAM returns an IPAM plugin that gets addresses from the agent. It serves as a built-in delegate, or as
+// an executable for plugins of other projects. In cni/bridge, give it the type cnikit-ipam: for unknown
+// types that plugin switches the link on before it asks for addresses.
+func (c Client) IPAM() cni.Handler { return service{c, wire.IPAM} }
+
+// Notices returns a chained plugin that reports attachments to the agent. As the delegate in the key
+// "notify" of cni/bridge and cni/ptp it runs before the link goes up. As a member of a list it works
+// behind any plugin, but after the link is up.
+func (c Client) Notices() cni.Handler { return service{c, wire.Notices} }
+
+// WithMTU returns a handler that calls h, for ADD with the agent's MTU in the key "mtu". It does not
+// change a configuration that has an MTU, or for which neither the client nor "agent" names a socket, or
+// whose agent does not serve an MTU.
+func (c Client) WithMTU(h cni.Handler) cni.Handler { return withMTU{c, h} }
+
+type withMTU struct {
+	client Client
+	next   cni.Handler
+}
+
+func (w withMTU) Handle(ctx context.Context, inv cni.Invocation) ([]byte, error) {
+	if inv.Command != cni.CommandAdd {
+		return w.next.Handle(ctx, inv)
+	}
+	config, err := ordered.Parse(inv.Config)
+	agent, _ := ordered.Parse(config.Get(agentKey))
+	given := config.Fold("mtu").Get("mtu")
+	if err != nil || given != nil && string(given) != "0" || w.client.Socket == "" && agent.Get("socket") == nil {
+		return w.next.Handle(ctx, inv)
+	}
+	out, err := service{w.client, wire.Node}.Handle(ctx, inv)
+	if errors.Is(err, errUnknown) {
+		return w.next.Handle(ctx, inv)
+	}
+	if err != nil {
+		return nil, err
+	}
+	var node wire.NodeFacts
+	if err := json.Unmarshal(out, &node); err != nil {
+		return nil, cni.Errorf(cni.CodeDecode, "read the MTU of the node agent: %w", err)
+	}
+	if node.MTU != 0 {
+		inv.Config = config.With("mtu", json.RawMessage(strconv.Itoa(node.MTU))).Encode()
+	}
+	return w.next.Handle(ctx, inv)
+}

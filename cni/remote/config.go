@@ -1,0 +1,83 @@
+package remote
+
+import (
+	"cmp"
+	"encoding/json"
+	"path/filepath"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/internal/ordered"
+)
+
+const (
+	agentKey = "agent"
+
+	defaultWait       = 5 * time.Second
+	defaultTimeout    = time.Minute // half of the kubelet's limit, which leaves time to undo
+	defaultQueueLimit = 4096
+)
+
+// configured returns the client with its defaults and the object "agent" of a configuration. A cleanup must
+// not be refused, so it ignores invalid values, except for the socket.
+func (c Client) configured(object json.RawMessage, cleanup bool) (Client, error) {
+	c.Wait, c.Timeout, c.QueueLimit = cmp.Or(c.Wait, defaultWait), cmp.Or(c.Timeout, defaultTimeout), cmp.Or(c.QueueLimit, defaultQueueLimit)
+	members, err := ordered.Parse(object)
+	if err != nil && object != nil {
+		return c, &cni.FieldError{Key: agentKey, Value: object, Reason: "is not an object", Fix: `write {"socket": "/path/of/the/socket"}`}
+	}
+	for _, m := range members {
+		changed := c
+		switch want, ok := changed.set(m); {
+		case ok:
+			c = changed
+		case !cleanup || m.Key == "socket":
+			return c, &cni.FieldError{Key: agentKey + "." + m.Key, Value: m.Value, Reason: "is not " + want, Fix: "correct it, or leave it out"}
+		}
+	}
+	if !filepath.IsAbs(c.Socket) {
+		return c, &cni.FieldError{Key: agentKey + ".socket", Value: c.Socket, Reason: "is not an absolute path", Fix: "name the socket of the node agent"}
+	}
+	return c, nil
+}
+
+// set sets the field of a member, and returns a description of its valid values. Unknown keys may be for
+// a later version.
+func (c *Client) set(m ordered.Member) (want string, ok bool) {
+	const duration = `a positive duration such as "5s"`
+	switch m.Key {
+	case "socket":
+		return "a string", json.Unmarshal(m.Value, &c.Socket) == nil
+	case "wait":
+		return duration, readDuration(m.Value, &c.Wait)
+	case "timeout":
+		return duration, readDuration(m.Value, &c.Timeout)
+	case "queueLimit":
+		return "a positive whole number", json.Unmarshal(m.Value, &c.QueueLimit) == nil && c.QueueLimit > 0
+	case "vital":
+		return "true or false", json.Unmarshal(m.Value, &c.Vital) == nil
+	case "env":
+		c.Env = nil // the decoder would write into the caller's slice
+		return "a list of names", json.Unmarshal(m.Value, &c.Env) == nil
+	}
+	return "", true
+}
+
+func readDuration(value json.RawMessage, d *time.Duration) bool {
+	var text string
+	err := json.Unmarshal(value, &text)
+	if err == nil {
+		*d, err = time.ParseDuration(text)
+	}
+	return err == nil && *d > 0
+}
+
+// allowed returns the entries of an environment that the agent may get.
+func (c Client) allowed(env []string) []string {
+	return slices.DeleteFunc(slices.Clone(env), func(entry string) bool {
+		name, _, _ := strings.Cut(entry, "=")
+		return !slices.Contains(c.Env, name)
+	})
+}

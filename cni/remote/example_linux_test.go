@@ -1,0 +1,46 @@
+package remote_test
+
+import (
+	"context"
+	"fmt"
+	"os"
+	"path/filepath"
+	"time"
+
+	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/cni/bridge"
+	"github.com/cnikit/cnikit/cni/remote"
+)
+
+// The agent is away: the runtime has to repeat the ADD, but it can delete containers.
+func Example() {
+	dir, _ := os.MkdirTemp("", "agent")
+	defer os.RemoveAll(dir)
+	plugin := remote.Client{Socket: filepath.Join(dir, "agent.sock"), Wait: time.Millisecond}.Handler()
+
+	for _, command := range []cni.Command{cni.CommandAdd, cni.CommandStatus, cni.CommandDel} {
+		_, err := plugin.Handle(context.Background(), cni.Invocation{
+			Command: command, ContainerID: "web", IfName: "eth0", NetNS: "/run/netns/web",
+			Config: []byte(`{"cniVersion": "1.1.0", "name": "pods", "type": "example"}`),
+		})
+		if err != nil {
+			fmt.Println(command, "fails with code", cni.AsError(err).Code)
+		} else {
+			fmt.Println(command, "succeeds")
+		}
+	}
+	// Output:
+	// ADD fails with code 11
+	// STATUS fails with code 50
+	// DEL succeeds
+}
+
+// This is the main function of a plugin that configures the namespaces itself, for the configuration
+//
+//	{"type": "example", "isDefaultGateway": true, "ipam": {"type": "cnikit-ipam"}, "notify": "notices"}
+func ExampleClient() {
+	agent := remote.Client{Socket: "/var/lib/example/agent/agent.sock"}
+	p := bridge.Plugin()
+	p.Delegates = cni.Builtin{"cnikit-ipam": agent.IPAM(), "notices": agent.Notices()}
+	cni.Main(agent.WithMTU(p.Handler()))
+}

@@ -1,0 +1,184 @@
+package server
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"net/netip"
+	"slices"
+
+	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/cni/remote/internal/wire"
+)
+
+// CodeNotRecorded is the code of CHECK for an attachment without a record.
+const CodeNotRecorded cni.Code = 101
+
+// Attachment is the record of an interface of a container. Its JSON form is the content of its file.
+type Attachment struct {
+	Network     string `json:"network"`
+	ContainerID string `json:"containerID"`
+	IfName      string `json:"ifname"`
+	NetNS       string `json:"netns"` // the path that the runtime uses; the agent may not see it
+
+	// The pod is named by K8S_POD_NAMESPACE, K8S_POD_NAME and K8S_POD_UID of CNI_ARGS, if they are set.
+	PodNamespace string `json:"podNamespace,omitempty"`
+	PodName      string `json:"podName,omitempty"`
+	PodUID       string `json:"podUID,omitempty"`
+
+	// Link is the name of the node's end: the interface of the node that the result lists directly before the
+	// container's, or else directly after it. It is empty if the result has neither.
+	Link      string         `json:"link,omitempty"`
+	MAC       string         `json:"mac,omitempty"` // of the container's interface
+	Addresses []netip.Prefix `json:"addresses,omitempty"`
+}
+
+func (a Attachment) key() wire.Key { return wire.KeyOf(a.Network, a.ContainerID, a.IfName) }
+
+// Notices keeps a record of each attachment on disk, and calls the agent's functions, which may be nil.
+// A record is written before Added and removed after Removed, so Removed follows every Added, even if the
+// agent is killed. Calls for one attachment do not overlap; either function may be called repeatedly.
+type Notices struct {
+	Dir string // of the records; it is created
+
+	// Added prepares an attachment, for example with hooks and policies. The plugin waits for it. An error
+	// fails the ADD, and Removed is called. Added is called again when the addresses arrive later (DHCP).
+	Added func(context.Context, Attachment) error
+
+	// Removed is called for DEL and GC; the link may be gone. An error fails the command and keeps the
+	// record. After damage to the record, only a DEL calls Removed, with network, container and interface name.
+	Removed func(context.Context, Attachment) error
+
+	// Check reports the loss of anything that Added has prepared.
+	Check func(context.Context, Attachment) error
+}
+
+type request = cni.Request[struct{}]
+
+func (n *Notices) handle(ctx context.Context, inv cni.Invocation) ([]byte, error) {
+	return cni.Plugin[struct{}]{
+		Type: "notices", AllowHostNetNS: true,
+		Add: func(ctx context.Context, r *request) (*cni.Result, error) {
+			return r.PrevResult, n.add(ctx, r, inv.NetNS)
+		},
+		Del: n.del, Check: n.check, Status: cni.Ready[struct{}], GC: n.gc,
+	}.Handler().Handle(ctx, inOwnNetNS(inv))
+}
+
+func (n *Notices) add(ctx context.Context, r *request, netns string) error {
+	if _, err := r.RequirePrevResult(); err != nil {
+		return err
+	}
+	a := describe(r, netns)
+	old, err := n.read(a.key())
+	repeated := err == nil && old.NetNS == a.NetNS && old.Link == a.Link && old.MAC == a.MAC
+	if !repeated {
+		if !errors.Is(err, fs.ErrNotExist) { // the runtime has omitted a DEL
+			if err := n.del(ctx, r); err != nil {
+				return err
+			}
+		}
+		r.Undo("record of the attachment", func(ctx context.Context) error { return n.del(ctx, r) })
+	}
+	if err := n.write(a); err != nil {
+		return fmt.Errorf("record the attachment: %w", err)
+	}
+	return notify(ctx, n.Added, a)
+}
+
+func identify(r *request) Attachment {
+	return Attachment{Network: r.Network, ContainerID: r.ContainerID, IfName: r.IfName}
+}
+
+func describe(r *request, netns string) Attachment {
+	a, prev := identify(r), r.PrevResult
+	a.NetNS = netns
+	a.PodNamespace, _ = r.Args.Get("K8S_POD_NAMESPACE")
+	a.PodName, _ = r.Args.Get("K8S_POD_NAME")
+	a.PodUID, _ = r.Args.Get("K8S_POD_UID")
+	a.Addresses = prev.Addresses(-1)
+	index := slices.IndexFunc(prev.Interfaces, func(i cni.Interface) bool { return i.Name == r.IfName && i.Sandbox != "" })
+	if index < 0 {
+		return a
+	}
+	a.MAC, a.Addresses = prev.Interfaces[index].MAC, append(prev.Addresses(index), a.Addresses...)
+	for _, i := range []int{index - 1, index + 1} {
+		if a.Link == "" && i >= 0 && i < len(prev.Interfaces) && prev.Interfaces[i].Sandbox == "" {
+			a.Link = prev.Interfaces[i].Name
+		}
+	}
+	return a
+}
+
+func (n *Notices) del(ctx context.Context, r *request) error {
+	known := identify(r)
+	a, err := n.read(known.key())
+	if errors.Is(err, wire.ErrDamaged) {
+		a, err = known, nil
+	}
+	return n.forget(ctx, record{known.key(), a, err})
+}
+
+// forget calls Removed if the record is readable, and then removes its files.
+func (n *Notices) forget(ctx context.Context, r record) error {
+	if r.err == nil {
+		if err := notify(ctx, n.Removed, r.Attachment); err != nil {
+			return err
+		}
+	} else if !errors.Is(r.err, fs.ErrNotExist) && !errors.Is(r.err, wire.ErrDamaged) {
+		return r.err
+	}
+	return n.remove(r.key)
+}
+
+func (n *Notices) check(ctx context.Context, r *request) error {
+	a, err := n.read(identify(r).key())
+	if err != nil {
+		return cni.Errorf(CodeNotRecorded, "the node agent does not have a record of %s/%s (%w); attach the container again", r.ContainerID, r.IfName, err)
+	}
+	return notify(ctx, n.Check, a)
+}
+
+func (n *Notices) gc(ctx context.Context, r *request) error {
+	valid := map[wire.Key]bool{}
+	for _, v := range r.Valid {
+		valid[wire.KeyOf(r.Network, v.ContainerID, v.IfName)] = true
+	}
+	network := identify(r).key().Network
+	records, err := n.records()
+	for _, record := range records {
+		if record.key.Network == network && !valid[record.key] {
+			err = errors.Join(err, n.forget(ctx, record))
+		}
+	}
+	return err
+}
+
+// Restore calls Added for each record, so that a new agent has the state of the earlier one. If gone
+// reports true, it calls Removed and removes the record instead: runtimes omit DELs after a reboot. gone may
+// be nil. Restore continues after errors and returns them joined. Call it in [Server].Start.
+func (n *Notices) Restore(ctx context.Context, gone func(Attachment) bool) error {
+	records, err := n.records()
+	for _, r := range records {
+		switch {
+		case errors.Is(r.err, fs.ErrNotExist), r.err == nil && gone != nil && gone(r.Attachment):
+			err = errors.Join(err, n.forget(ctx, r))
+		case r.err != nil:
+			err = errors.Join(err, r.err)
+		default:
+			err = errors.Join(err, notify(ctx, n.Added, r.Attachment))
+		}
+	}
+	return err
+}
+
+func notify(ctx context.Context, fn func(context.Context, Attachment) error, a Attachment) error {
+	if fn == nil {
+		return nil
+	}
+	if err := fn(ctx, a); err != nil {
+		return fmt.Errorf("attachment %s/%s in the node agent: %w", a.ContainerID, a.IfName, err)
+	}
+	return nil
+}

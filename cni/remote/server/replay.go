@@ -1,0 +1,162 @@
+package server
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"maps"
+	"os"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/cni/remote/internal/wire"
+	"github.com/cnikit/cnikit/internal/disk"
+)
+
+const (
+	// interval is the time between two looks at the queue. Plugins also queue DELs while the agent runs, if
+	// it is slow or has just started.
+	interval  = time.Second
+	mostPause = time.Minute // between two attempts of a DEL
+	replayers = 8           // DELs mostly wait for the kernel and the disk
+)
+
+// retry is the state of an attachment with queued DELs.
+type retry struct {
+	running bool
+	pause   time.Duration
+	next    time.Time
+}
+
+// sleep waits for the next look, and returns false if ctx ends first.
+func sleep(ctx context.Context) bool {
+	select {
+	case <-ctx.Done():
+		return false
+	case <-time.After(interval):
+		return true
+	}
+}
+
+// replay runs queued DELs until ctx ends. It calls replayed after one attempt of each DEL that was queued
+// at the start.
+func (a *agent) replay(ctx, work context.Context, replayed func()) {
+	a.queue.Sweep()
+	first := a.round(ctx, work)
+	a.running.Go(func() {
+		first.Wait()
+		replayed()
+	})
+	for sleep(ctx) {
+		a.round(ctx, work)
+	}
+}
+
+// round starts the DELs that are due. A slow DEL frees its slot after an interval, so that it does not
+// delay the others.
+func (a *agent) round(ctx, work context.Context) *sync.WaitGroup {
+	var started sync.WaitGroup
+	slots := make(chan struct{}, replayers)
+	for key, files := range a.due() {
+		select {
+		case slots <- struct{}{}:
+		case <-ctx.Done():
+			return &started
+		}
+		slot, free := context.WithTimeout(work, interval)
+		context.AfterFunc(slot, func() { <-slots })
+		started.Add(1)
+		a.running.Go(func() {
+			defer started.Done()
+			defer free()
+			a.attempt(work, key, files)
+		})
+	}
+	return &started
+}
+
+// due returns the files of the attachments whose pause is over, and marks them as running.
+func (a *agent) due() map[wire.Key][]string {
+	files, err := a.queue.Files()
+	if err != nil {
+		a.Log.Error("the queue of DELs cannot be read", "error", err)
+	}
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	maps.DeleteFunc(a.retries, func(key wire.Key, r *retry) bool { return !r.running && files[key] == nil })
+	for key := range files {
+		switch r := a.retries[key]; {
+		case r == nil:
+			a.retries[key] = &retry{running: true}
+		case r.running || time.Now().Before(r.next):
+			delete(files, key)
+		default:
+			r.running = true
+		}
+	}
+	return files
+}
+
+func (a *agent) attempt(ctx context.Context, key wire.Key, files []string) {
+	ctx, cancel := context.WithTimeout(ctx, a.Timeout)
+	defer cancel()
+	err := a.turns.take(ctx, key)
+	if err == nil {
+		err = a.runFiles(ctx, files)
+		a.turns.end(key)
+	}
+	if err != nil {
+		a.Log.Warn("a queued DEL failed and is tried again later", "error", err)
+	}
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	r := a.retries[key]
+	*r = retry{next: time.Now().Add(r.pause), pause: min(2*r.pause+interval, mostPause)}
+}
+
+// drain runs the queued DELs of an attachment. The caller has its turn.
+func (a *agent) drain(ctx context.Context, key wire.Key) error {
+	files, err := a.queue.Files()
+	if err != nil {
+		return err
+	}
+	return a.runFiles(ctx, files[key])
+}
+
+// runFiles runs DELs of one attachment in the order of the runtime. It continues after an error, so that a
+// failing plugin does not keep the address of another.
+func (a *agent) runFiles(ctx context.Context, files []string) error {
+	entries, err := a.read(files)
+	slices.SortFunc(entries, func(x, y wire.Entry) int { return x.Queued.Compare(y.Queued) })
+	for _, e := range entries {
+		if _, failed := a.call(ctx, e.Request); failed != nil && cni.AsError(failed).Code != cni.CodeUnknownContainer {
+			err = errors.Join(err, fmt.Errorf("DEL of %s/%s: %w; to give it up, remove %s", e.ContainerID, e.IfName, failed, e.File))
+			continue
+		}
+		a.Log.Info("a queued DEL is done", "service", e.Service, "container", e.ContainerID, "ifname", e.IfName, "queued", e.Queued)
+		err = errors.Join(err, disk.Remove(e.File))
+	}
+	return err
+}
+
+// read returns the entries that this agent can serve.
+func (a *agent) read(files []string) (entries []wire.Entry, failed error) {
+	for _, file := range files {
+		switch e, err := wire.ReadEntry(file); {
+		case errors.Is(err, fs.ErrNotExist): // a request has run it meanwhile
+		case errors.Is(err, wire.ErrDamaged):
+			a.Log.Error("a queued DEL is set aside; a GC removes its attachment", "error", err)
+			failed = errors.Join(failed, os.Rename(file, file+".damaged"))
+		case err != nil:
+			failed = errors.Join(failed, err)
+		case a.service(e.Service) == nil:
+			a.Log.Warn("a queued DEL stays for an agent that has its service", "service", e.Service, "file", file)
+		default:
+			entries = append(entries, e)
+		}
+	}
+	return entries, failed
+}

@@ -1,0 +1,178 @@
+package server
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"runtime/debug"
+	"slices"
+	"strconv"
+	"time"
+
+	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/cni/remote/internal/wire"
+)
+
+// refusal is an error with another status than the error of a handler.
+type refusal struct {
+	status int
+	error
+}
+
+func (r refusal) Unwrap() error { return r.error }
+
+// later marks the error of a request that the plugin may send again, or queue.
+func later(err error) error {
+	return refusal{wire.StatusLater, cni.Errorf(cni.CodeTryAgain, "%w", err)}
+}
+
+// ServeHTTP implements [http.Handler].
+func (a *agent) ServeHTTP(w http.ResponseWriter, req *http.Request) {
+	body, err := a.answer(w, req)
+	status := wire.StatusOK
+	if err != nil {
+		refused := refusal{status: wire.StatusFailed}
+		_ = errors.As(err, &refused)
+		status = refused.status
+		body, _ = json.Marshal(cni.AsError(err)) // strings and a number
+		if status != wire.StatusLater {          // plugins repeat these ten times a second
+			a.Log.Warn("request failed", "service", req.URL.Path, "command", req.URL.Query().Get("CNI_COMMAND"),
+				"container", req.URL.Query().Get("CNI_CONTAINERID"), "error", err)
+		}
+	}
+	_ = http.NewResponseController(w).SetWriteDeadline(time.Now().Add(a.Timeout))
+	w.Header().Set("Content-Type", "application/json")
+	w.Header().Set("Content-Length", strconv.Itoa(len(body)))
+	w.WriteHeader(status)
+	_, _ = w.Write(body) // a runtime that misses the answer sends a DEL
+}
+
+func (a *agent) answer(w http.ResponseWriter, req *http.Request) (out []byte, err error) {
+	defer a.survive(&err)
+	conn := req.Context().Value(connKey{}).(*net.UnixConn)
+	if err := wire.CheckPeer(conn); err != nil {
+		return nil, refusal{wire.StatusForbidden, err}
+	}
+	if req.Method != http.MethodPost || a.service(req.URL.EscapedPath()) == nil {
+		return nil, refusal{wire.StatusUnknown, cni.Errorf(cni.CodeInvalidConfig, "the agent does not serve %s %s", req.Method, req.URL.Path)}
+	}
+	config, err := io.ReadAll(http.MaxBytesReader(w, req.Body, wire.MaxBody))
+	if err != nil {
+		return nil, refusal{wire.StatusMalformed, cni.Errorf(cni.CodeIO, "read the configuration: %w", err)}
+	}
+	r, err := wire.ParseRequest(req.URL.RequestURI(), config)
+	if err != nil {
+		return nil, refusal{wire.StatusMalformed, err}
+	}
+	limit := a.Timeout
+	if ms, err := strconv.ParseInt(req.Header.Get(wire.TimeoutHeader), 10, 32); err == nil {
+		limit = min(limit, time.Duration(ms)*time.Millisecond)
+	}
+	ctx, cancel := context.WithTimeout(req.Context(), limit)
+	defer cancel()
+	if err := a.admit(ctx, r.Command); err != nil {
+		return nil, err
+	}
+	return a.inTurn(ctx, r, conn)
+}
+
+// admit delays an ADD until the first replay is done, and applies Ready. Cleanups always pass.
+func (a *agent) admit(ctx context.Context, command cni.Command) error {
+	if command == cni.CommandAdd {
+		select {
+		case <-a.replayed:
+		case <-ctx.Done():
+			return later(errors.New("it runs the queued DELs first"))
+		}
+	}
+	if a.Ready == nil || !slices.Contains([]cni.Command{cni.CommandAdd, cni.CommandCheck, cni.CommandStatus}, command) {
+		return nil
+	}
+	switch err := a.Ready(ctx); {
+	case err == nil:
+		return nil
+	case command == cni.CommandAdd:
+		return later(err)
+	case cni.AsError(err).Code == cni.CodeLimitedConnectivity:
+		return fmt.Errorf("the node agent is not ready: %w", err)
+	default:
+		return cni.Errorf(cni.CodeNotAvailable, "the node agent is not ready: %w", err)
+	}
+}
+
+// inTurn calls the handler after the earlier requests and queued DELs of the attachment.
+func (a *agent) inTurn(ctx context.Context, r wire.Request, conn *net.UnixConn) ([]byte, error) {
+	if r.Command == cni.CommandStatus || r.Command == cni.CommandVersion || r.Service == wire.Node {
+		return a.call(ctx, r)
+	}
+	key := r.Key()
+	if r.Command == cni.CommandGC {
+		key.Attachment = wholeNetwork
+	}
+	if err := a.turns.take(ctx, key); err != nil {
+		return nil, later(err)
+	}
+	defer a.turns.end(key)
+	if err := a.drain(ctx, key); err != nil && r.Command == cni.CommandAdd { // that DEL would remove the new attachment
+		return nil, cni.Errorf(cni.CodeTryAgain, "an earlier DEL of the attachment must succeed first: %w", err)
+	}
+	// The runtime goes on when a plugin has ended, so a later request may have overtaken this one. The
+	// context reports the end of the connection too late for this decision.
+	if wire.HungUp(conn) {
+		return nil, later(errors.New("the plugin has ended"))
+	}
+	out, err := a.call(ctx, r)
+	if err != nil && ctx.Err() != nil && r.Command == cni.CommandDel {
+		return nil, later(err) // a queued DEL gets more time
+	}
+	return out, err
+}
+
+func (a *agent) call(ctx context.Context, r wire.Request) (out []byte, err error) {
+	defer a.survive(&err)
+	r.Log, r.Env = a.Log, slices.Concat(r.Env, a.Env)
+	if a.Path != nil {
+		r.Path = a.Path
+	}
+	return a.service(r.Service)(ctx, r.Invocation)
+}
+
+// survive turns a panic into an error. It must be deferred.
+func (a *agent) survive(err *error) {
+	if v := recover(); v != nil {
+		a.Log.Error("panic", "value", fmt.Sprint(v), "stack", string(debug.Stack()))
+		*err = cni.Errorf(cni.CodeInternal, "panic in the node agent: %v; its log has the stack", v)
+	}
+}
+
+// service returns nil for a service that the agent does not offer.
+func (a *agent) service(path string) func(context.Context, cni.Invocation) ([]byte, error) {
+	switch {
+	case path == wire.Plugin && a.Plugin != nil:
+		return a.Plugin.Handle
+	case path == wire.IPAM && a.IPAM != nil:
+		return func(ctx context.Context, inv cni.Invocation) ([]byte, error) {
+			return a.IPAM.Handle(ctx, inOwnNetNS(inv))
+		}
+	case path == wire.Notices && a.Notices != nil:
+		return a.Notices.handle
+	case path == wire.Node && a.MTU != nil:
+		return func(context.Context, cni.Invocation) ([]byte, error) {
+			return json.Marshal(wire.NodeFacts{MTU: a.MTU()})
+		}
+	}
+	return nil
+}
+
+// inOwnNetNS replaces the namespace for a handler that does not enter it: a [cni.Plugin] refuses a path
+// that it cannot see.
+func inOwnNetNS(inv cni.Invocation) cni.Invocation {
+	if inv.NetNS != "" {
+		inv.NetNS = "/proc/thread-self/ns/net"
+	}
+	return inv
+}

@@ -1,0 +1,221 @@
+package server
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"log/slog"
+	"net"
+	"net/http"
+	"os"
+	"path/filepath"
+	"sync"
+	"time"
+
+	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/cni/remote/internal/wire"
+	"github.com/cnikit/cnikit/internal/flock"
+)
+
+// Server describes the services of an agent; a nil service is not offered. Its handlers and functions
+// must be safe for concurrent use.
+type Server struct {
+	// Socket is an absolute path. Its directory is created, or must have mode 0700 and belong to the user.
+	// The queue of DELs is in the same directory, which should therefore survive a reboot.
+	Socket string
+
+	// Plugin serves remote.Client.Handler. The agent must see the namespaces of containers at the paths
+	// that the runtime uses.
+	Plugin cni.Handler
+
+	// IPAM serves remote.Client.IPAM; New of package ipam/plugin makes a plugin of an ipam.Allocator. The
+	// agent need not see the namespaces of containers: the handler gets the agent's own in their place, and
+	// must allow that (cni.Plugin.AllowHostNetNS).
+	IPAM cni.Handler
+
+	// Notices serves remote.Client.Notices.
+	Notices *Notices
+
+	// MTU returns the MTU of new attachments in bytes, for remote.Client.WithMTU; 0: the plugin's default.
+	MTU func() int
+
+	// Ready returns an error while containers cannot be attached; nil: always ready. ADD then waits and
+	// fails with code 11. CHECK and STATUS fail with code 50, or 51 if the error has that code.
+	Ready func(context.Context) error
+
+	// Start runs after an earlier agent has ended and before all requests, queued ones too. It is the place
+	// to restore state, for example with [Notices.Restore]. An error ends Run.
+	Start func(context.Context) error
+
+	Path []string // replaces CNI_PATH, for an agent with another view of the files
+	Env  []string // further environment of executed delegates, "KEY=value"
+
+	Timeout    time.Duration // limits the deadline of each request; default 2 min
+	ReplayTime time.Duration // ADDs wait at most so long for the DELs in the queue at the start; default 5 s
+	Grace      time.Duration // for running requests at the end, and again for their undo steps; default 2 s
+
+	Log *slog.Logger // also of the handlers; nil discards
+}
+
+// Serve runs a [Server] with h as its Plugin.
+func Serve(ctx context.Context, socket string, h cni.Handler) error {
+	return Server{Socket: socket, Plugin: h}.Run(ctx)
+}
+
+// Run serves until ctx ends, and then returns nil. While another agent has the socket, Run waits for its
+// end. Run fails if the socket is removed, because plugins cannot reach the agent then, and if handlers
+// ignore the end of their contexts; the socket stays reserved until they return.
+func (s Server) Run(ctx context.Context) error {
+	s.Timeout, s.ReplayTime, s.Grace = cmp.Or(s.Timeout, 2*time.Minute), cmp.Or(s.ReplayTime, 5*time.Second), cmp.Or(s.Grace, 2*time.Second)
+	s.Log = cmp.Or(s.Log, slog.New(slog.DiscardHandler))
+	if err := s.run(ctx); err != nil && !errors.Is(err, ctx.Err()) {
+		return fmt.Errorf("serve plugins at %q: %w", s.Socket, err)
+	}
+	return nil
+}
+
+func (s Server) run(ctx context.Context) error {
+	if err := s.validate(); err != nil {
+		return err
+	}
+	lock, err := s.lock(ctx)
+	if err != nil {
+		return err
+	}
+	listener, err := s.listen(ctx)
+	if err != nil {
+		flock.Unlock(lock)
+		return err
+	}
+	a := &agent{Server: s, queue: wire.Queue{Socket: s.Socket}, retries: map[wire.Key]*retry{}}
+	work, cancel := context.WithCancel(context.WithoutCancel(ctx))
+	defer cancel()
+	err = a.serve(ctx, work, listener)
+	if ctx.Err() != nil {
+		err = nil
+	}
+	return errors.Join(err, a.finish(cancel, lock))
+}
+
+func (s Server) validate() error {
+	switch {
+	case !filepath.IsAbs(s.Socket):
+		return errors.New("the path is not absolute")
+	case s.Plugin == nil && s.IPAM == nil && s.Notices == nil && s.MTU == nil:
+		return errors.New("the server does not have a service; set Plugin, IPAM, Notices or MTU")
+	case s.Notices != nil && s.Notices.Dir == "":
+		return errors.New("Notices.Dir is empty; name a directory for the records")
+	case min(s.Timeout, s.ReplayTime, s.Grace) < 0:
+		return fmt.Errorf("one of Timeout=%v, ReplayTime=%v and Grace=%v is negative; use 0 for the default", s.Timeout, s.ReplayTime, s.Grace)
+	}
+	return nil
+}
+
+// lock reserves the socket. During an update the new agent may start before the old one has ended.
+func (s Server) lock(ctx context.Context) (*os.File, error) {
+	if err := wire.MakeDir(s.Socket); err != nil {
+		return nil, err
+	}
+	open := func() (*os.File, error) { return os.OpenFile(s.Socket+".lock", os.O_RDONLY|os.O_CREATE, 0o600) }
+	lock, err := flock.TryLock(open)
+	if !errors.Is(err, flock.ErrHeld) {
+		return lock, err
+	}
+	s.Log.Warn("another agent has the socket; waiting for its end", "socket", s.Socket)
+	return flock.Lock(ctx, 50*time.Millisecond, open)
+}
+
+func (s Server) listen(ctx context.Context) (net.Listener, error) {
+	if wire.Volatile(filepath.Dir(s.Socket)) {
+		s.Log.Warn("the socket is on a tmpfs, so a reboot loses the queued DELs", "socket", s.Socket)
+	}
+	if s.Start != nil {
+		if err := s.Start(ctx); err != nil {
+			return nil, err
+		}
+	}
+	return wire.Listen(s.Socket)
+}
+
+// agent is a running [Server].
+type agent struct {
+	Server
+	queue    wire.Queue
+	turns    turns
+	replayed <-chan struct{} // closed when ADDs may run
+	running  sync.WaitGroup  // connections and replays
+
+	mu      sync.Mutex
+	retries map[wire.Key]*retry
+}
+
+// serve accepts requests and replays the queue until ctx ends. Handlers get the context work.
+func (a *agent) serve(ctx, work context.Context, listener net.Listener) error {
+	ctx, stop := context.WithCancelCause(ctx)
+	defer stop(nil)
+	first, replayed := context.WithTimeout(work, a.ReplayTime)
+	defer replayed()
+	a.replayed = first.Done()
+	var parts sync.WaitGroup
+	parts.Go(func() { stop(a.httpServer(work).Serve(listener)) })
+	parts.Go(func() { a.replay(ctx, work, replayed) })
+	parts.Go(func() { stop(a.watchSocket(ctx)) })
+	<-ctx.Done()
+	_ = listener.Close() // ends Serve
+	parts.Wait()
+	return context.Cause(ctx)
+}
+
+func (a *agent) watchSocket(ctx context.Context) error {
+	for sleep(ctx) {
+		if _, err := os.Lstat(a.Socket); errors.Is(err, fs.ErrNotExist) {
+			return errors.New("the socket was removed; start the agent again")
+		}
+	}
+	return nil
+}
+
+// connKey is the key of a request's connection in its context.
+type connKey struct{}
+
+func (a *agent) httpServer(work context.Context) *http.Server {
+	s := &http.Server{
+		Handler: a, ReadTimeout: a.Timeout, ErrorLog: slog.NewLogLogger(a.Log.Handler(), slog.LevelWarn),
+		BaseContext: func(net.Listener) context.Context { return work },
+		ConnContext: func(ctx context.Context, conn net.Conn) context.Context {
+			return context.WithValue(ctx, connKey{}, conn)
+		},
+		ConnState: func(_ net.Conn, state http.ConnState) {
+			switch state {
+			case http.StateNew:
+				a.running.Add(1)
+			case http.StateClosed:
+				a.running.Done()
+			}
+		},
+	}
+	s.SetKeepAlivesEnabled(false)
+	context.AfterFunc(work, func() { _ = s.Close() }) // plugins fail with code 11, or queue their DEL
+	return s
+}
+
+// finish waits for the running handlers, cancels them, and waits again. The lock ends with the last one.
+func (a *agent) finish(cancel func(), lock *os.File) error {
+	done := make(chan struct{})
+	go func() {
+		a.running.Wait()
+		flock.Unlock(lock)
+		close(done)
+	}()
+	for range 2 {
+		select {
+		case <-done:
+			return nil
+		case <-time.After(a.Grace):
+			cancel()
+		}
+	}
+	return fmt.Errorf("handlers still run %v after their contexts ended", a.Grace)
+}

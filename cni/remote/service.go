@@ -1,0 +1,141 @@
+package remote
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/cni/remote/internal/wire"
+	"github.com/cnikit/cnikit/internal/document"
+	"github.com/cnikit/cnikit/internal/names"
+	"github.com/cnikit/cnikit/internal/ordered"
+)
+
+const (
+	firstPause = 5 * time.Millisecond // between two attempts to reach the agent
+	mostPause  = 100 * time.Millisecond
+	queueTime  = 10 * time.Second // for the lock of the queue, when all pods of a node end at once
+)
+
+// service is the handler for one service of an agent.
+type service struct {
+	client Client
+	path   string
+}
+
+func (s service) Handle(ctx context.Context, inv cni.Invocation) ([]byte, error) {
+	if inv.Command == "" || inv.Command == cni.CommandVersion {
+		return s.local().Handle(ctx, inv)
+	}
+	out, err := s.forward(ctx, inv)
+	if err != nil {
+		failed := *cni.AsError(err)
+		config, _ := ordered.Parse(inv.Config)
+		failed.CNIVersion = cmp.Or(failed.CNIVersion, config.Text("cniVersion"))
+		return nil, &failed
+	}
+	return out, nil
+}
+
+// local answers VERSION, and users who run the executable by hand.
+func (s service) local() cni.Handler {
+	return cni.Plugin[any]{
+		About: "CNI plugin that passes its commands to a node agent", Versions: s.client.Versions,
+		Add: func(context.Context, *cni.Request[any]) (*cni.Result, error) { return nil, errors.ErrUnsupported },
+		Del: cni.NoState[any], Check: cni.NoState[any], Status: cni.Ready[any], GC: cni.NoState[any],
+	}.Handler()
+}
+
+func (s service) forward(ctx context.Context, inv cni.Invocation) ([]byte, error) {
+	config, err := readConfig(inv)
+	if err != nil {
+		return nil, err
+	}
+	c, err := s.client.configured(config.Get(agentKey), inv.Command == cni.CommandDel || inv.Command == cni.CommandGC)
+	if err != nil {
+		return nil, fmt.Errorf("invalid configuration: %w", err)
+	}
+	r := wire.Request{Service: s.path, Invocation: inv}
+	r.Env = c.allowed(inv.Env)
+	if inv.Command == cni.CommandDel {
+		return nil, c.del(ctx, r)
+	}
+	out, err := c.insist(ctx, r)
+	return out, c.explain(inv.Command, err)
+}
+
+// readConfig refuses a request that no agent could serve, so that it is never queued.
+func readConfig(inv cni.Invocation) (ordered.Object, error) {
+	if err := inv.Validate(); err != nil {
+		return nil, err
+	}
+	if len(inv.Config) > wire.MaxBody {
+		return nil, cni.Errorf(cni.CodeInvalidConfig, "the configuration has %d bytes; the node agent accepts %d", len(inv.Config), wire.MaxBody)
+	}
+	config, err := ordered.Parse(inv.Config)
+	if err != nil {
+		_, located := document.Parse(inv.Config)
+		return nil, cni.Errorf(cni.CodeDecode, "read configuration from standard input: %w", cmp.Or(located, err))
+	}
+	name := config.Fold("name").Text("name")
+	if fault := names.Identifier(name); fault != "" {
+		return nil, fmt.Errorf("invalid configuration: %w", &cni.FieldError{Key: "name", Value: name, Reason: fault})
+	}
+	return config, nil
+}
+
+// del queues the DEL unless a handler has answered it.
+func (c Client) del(ctx context.Context, r wire.Request) error {
+	_, err := c.exchange(ctx, r)
+	if !unserved(err) && !errors.Is(err, errUnknown) { // an older agent may be followed by a newer one
+		return err
+	}
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), queueTime)
+	defer cancel()
+	if failed := (wire.Queue{Socket: c.Socket}).Put(ctx, r, c.QueueLimit); failed != nil {
+		return fmt.Errorf("the node agent at %s %s, and the DEL cannot be queued: %w", c.Socket, err.Error(), failed)
+	}
+	if r.Log != nil {
+		r.Log.Info("the DEL is queued for the node agent", "socket", c.Socket, "reason", err)
+	}
+	return nil
+}
+
+// insist repeats a request while it is certain that no handler has got it, for c.Wait at most.
+func (c Client) insist(ctx context.Context, r wire.Request) ([]byte, error) {
+	end := time.Now().Add(c.Wait)
+	for pause := firstPause; ; pause = min(2*pause, mostPause) {
+		out, err := c.exchange(ctx, r)
+		if !errors.Is(err, errAway) && !errors.Is(err, errLater) || time.Until(end) <= 0 {
+			return out, err
+		}
+		select {
+		case <-ctx.Done():
+			return nil, err
+		case <-time.After(min(pause, time.Until(end))):
+		}
+	}
+}
+
+// explain adds the code and a remedy to an error that is not the answer of a handler.
+func (c Client) explain(command cni.Command, err error) error {
+	code, fix := cni.CodeTryAgain, "; see whether the agent runs on this node, and its log"
+	switch {
+	case errors.Is(err, errUnknown):
+		code, fix = cni.CodeInvalidConfig, "; switch the service on in the agent, or update the agent"
+	case errors.Is(err, wire.ErrUntrusted):
+		code, fix, err = cni.CodeInvalidConfig, "", fmt.Errorf("is refused: %w", err)
+	case !unserved(err):
+		return err
+	}
+	if command == cni.CommandCheck || command == cni.CommandStatus {
+		code = cni.CodeNotAvailable
+		if c.Vital && unserved(err) {
+			code = cni.CodeLimitedConnectivity
+		}
+	}
+	return cni.Errorf(code, "the node agent at %s %w%s", c.Socket, err, fix)
+}
