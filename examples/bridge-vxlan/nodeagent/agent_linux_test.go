@@ -21,6 +21,7 @@ import (
 )
 
 func TestAgentWritesTheConflistWhenTheTunnelStands(t *testing.T) {
+	t.Parallel()
 	h := newHost(t)
 	h.publish(t, nodeA(), nodeB())
 	h.start(t)
@@ -36,6 +37,7 @@ func TestAgentWritesTheConflistWhenTheTunnelStands(t *testing.T) {
 }
 
 func TestAgentEndsWellAndLeavesItsWork(t *testing.T) {
+	t.Parallel()
 	h := newHost(t)
 	before := h.state(t)
 	h.publish(t, nodeA(), nodeB())
@@ -48,6 +50,7 @@ func TestAgentEndsWellAndLeavesItsWork(t *testing.T) {
 }
 
 func TestTruncatedTopologyChangesNothing(t *testing.T) {
+	t.Parallel()
 	h := newHost(t)
 	h.publish(t, nodeA(), nodeB())
 	h.start(t)
@@ -67,6 +70,7 @@ func TestTruncatedTopologyChangesNothing(t *testing.T) {
 
 // The status names each invalid node, and the other nodes work.
 func TestBadNodesAreNamed(t *testing.T) {
+	t.Parallel()
 	h := newHost(t)
 	thief := member("thief", "192.0.2.9", "10.244.2.0/24", "fd00:9::/64")
 	thief.Created = thief.Created.Add(time.Hour)
@@ -90,6 +94,7 @@ func TestBadNodesAreNamed(t *testing.T) {
 
 // A Pod CIDR of another node does not replace a route of the host.
 func TestAPodCIDRCannotTakeOverARouteOfTheHost(t *testing.T) {
+	t.Parallel()
 	h := newHost(t)
 	for _, command := range []string{
 		"ip link add docker0 type bridge", "ip addr add 172.17.0.1/16 dev docker0", "ip link set docker0 up",
@@ -116,6 +121,7 @@ func (h *host) logs(t *testing.T, text string, times int) {
 }
 
 func TestOneAgentOfANetworkRunsOnAHost(t *testing.T) {
+	t.Parallel()
 	cnitest.NeedRoot(t) // other users cannot see the owner of the lock
 	h := newHost(t)
 	h.publish(t, nodeA())
@@ -143,6 +149,7 @@ func TestOneAgentOfANetworkRunsOnAHost(t *testing.T) {
 
 // The new agent of an update does not need to wait for the old agent.
 func TestANewAgentWaitsForTheOldOneToEnd(t *testing.T) {
+	t.Parallel()
 	for name, end := range map[string]func(*host, *testing.T){"well": (*host).end, "killed": (*host).kill} {
 		t.Run(name, func(t *testing.T) {
 			h := newHost(t)
@@ -189,6 +196,7 @@ func (h *host) watchers(t *testing.T) (count int) {
 // On ordinary nodes other programs may use all instances of inotify; the default limit is 128 for
 // each user.
 func TestAgentWorksWithoutInotify(t *testing.T) {
+	t.Parallel()
 	if !cnitest.OwnUser(t) {
 		return
 	}
@@ -225,6 +233,7 @@ func TestAgentWorksWithoutInotify(t *testing.T) {
 // Two nodes have a pod each. The pods reach each other when the source loses data or the host gets
 // routes, and the agent reports the fault.
 func TestWhatWorksStays(t *testing.T) {
+	t.Parallel()
 	homeless := nodeB()
 	homeless.Addresses = nil
 	for name, c := range map[string]struct {

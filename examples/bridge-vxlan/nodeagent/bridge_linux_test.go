@@ -13,6 +13,7 @@ import (
 
 // Network managers change unknown interfaces, which cuts off all pods of a node.
 func TestTheBridgeIsKept(t *testing.T) {
+	t.Parallel()
 	h := newHost(t)
 	h.publish(t, nodeA())
 	h.start(t, "-bin-dir", h.path("bin"), "-executables", imageDir(t)) // without a periodic look: only events start a repair
@@ -49,6 +50,7 @@ func TestTheBridgeIsKept(t *testing.T) {
 
 // A bridge of the reference plugin does not have our mark.
 func TestABridgeOfAnotherPluginIsReported(t *testing.T) {
+	t.Parallel()
 	h := newHost(t)
 	h.publish(t, nodeA())
 	h.start(t, "-resync", "50ms")
@@ -70,6 +72,7 @@ func TestABridgeOfAnotherPluginIsReported(t *testing.T) {
 
 // The conflist defines whether the bridge is the gateway, and its address.
 func TestWantedBridge(t *testing.T) {
+	t.Parallel()
 	podCIDRs := []netip.Prefix{netip.MustParsePrefix("10.1.0.0/24"), netip.MustParsePrefix("fd00:1::/64")}
 	for conflist, want := range map[string]string{
 		`{"plugins":[{"bridge":"cni0","isGateway":true}]}`: "10.1.0.1/24 fd00:1::1/64",
@@ -89,6 +92,7 @@ func TestWantedBridge(t *testing.T) {
 
 // A port that joins the bridge again keeps the settings that isolate its pod.
 func TestWantedPorts(t *testing.T) {
+	t.Parallel()
 	for plugin, want := range map[string]*netif.PortOptions{
 		`{"bridge": "cni0", "hairpinMode": true, "portIsolation": true}`: {Hairpin: true, Isolated: true},
 		`{"bridge": "cni0"}`:                           {},

@@ -31,6 +31,7 @@ func brokenTemplates(t *testing.T, h *host) map[string]string {
 
 // A bad template affects only the conflist.
 func TestWithABadTemplateTheFirstConflistIsHeldBack(t *testing.T) {
+	t.Parallel()
 	h := newHost(t)
 	h.publish(t, nodeA(), nodeB())
 	for want, path := range brokenTemplates(t, h) {
@@ -56,6 +57,7 @@ func TestWithABadTemplateTheFirstConflistIsHeldBack(t *testing.T) {
 
 // An update with a bad template does not harm old or new pods.
 func TestWithABadTemplateTheConflistThatIsThereStays(t *testing.T) {
+	t.Parallel()
 	h := newHost(t)
 	h.publish(t, nodeA())
 	flags := []string{"-resync", "50ms", "-bin-dir", h.path("bin"), "-executables", imageDir(t)}
@@ -97,6 +99,7 @@ func TestWithABadTemplateTheConflistThatIsThereStays(t *testing.T) {
 
 // The conflist must not give pods addresses that another node may have now.
 func TestWithABadTemplateAConflistForOtherPodCIDRsWillNotDo(t *testing.T) {
+	t.Parallel()
 	for name, whileDown := range map[string]bool{"while the agent runs": false, "while it does not": true} {
 		t.Run(name, func(t *testing.T) {
 			h := newHost(t)
@@ -142,6 +145,7 @@ func (h *host) lists(t *testing.T, version string, want bool) {
 
 // A runtime uses the highest version of the list, and a chained plugin may refuse it.
 func TestTheConflistListsVersionsThatAllPluginsSpeak(t *testing.T) {
+	t.Parallel()
 	h := newHost(t)
 	h.publish(t, nodeA())
 	chained := strings.Replace(install.DefaultTemplate, "{{- range .Chained}}", `, {"type":"portmap"}{{- range .Chained}}`, 1)
@@ -170,6 +174,7 @@ func TestTheConflistListsVersionsThatAllPluginsSpeak(t *testing.T) {
 
 // Without -bin-dir, the agent assumes CNI 1.1.0 only for its own plugins.
 func TestWithoutADirectoryOfPluginsOthersCountAsOld(t *testing.T) {
+	t.Parallel()
 	h := newHost(t)
 	h.publish(t, nodeA())
 	h.start(t, "-disable-gc")
@@ -190,6 +195,7 @@ func (h *host) installOnce(t *testing.T, flags ...string) {
 
 // A port of the host leads to a pod, without foreign plugins and without a template.
 func TestHostPort(t *testing.T) {
+	t.Parallel()
 	h := newHost(t)
 	before := h.state(t)
 	h.publish(t, nodeA())

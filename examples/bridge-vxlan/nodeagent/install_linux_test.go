@@ -22,6 +22,7 @@ func (h *host) install(t *testing.T, flags ...string) (string, error) {
 }
 
 func TestInstall(t *testing.T) {
+	t.Parallel()
 	h := newHost(t)
 	image := imageDir(t)
 	out, err := h.install(t, "-executables", image)
@@ -56,6 +57,7 @@ func TestInstall(t *testing.T) {
 }
 
 func TestRunNeedsThePluginsThatItIsToKeep(t *testing.T) {
+	t.Parallel()
 	h := newHost(t)
 	image := imageDir(t)
 	require.NoError(t, os.Remove(filepath.Join(image, "cnikit-ipam")))
@@ -66,6 +68,7 @@ func TestRunNeedsThePluginsThatItIsToKeep(t *testing.T) {
 
 // Without privileges, the program fails at once and names the missing ones.
 func TestPrivilegesAreNeeded(t *testing.T) {
+	t.Parallel()
 	cnitest.Need(t)
 	setpriv := cnitest.Tool(t, "setpriv")
 	dir := filepath.Join(t.TempDir(), "closed")
@@ -84,6 +87,7 @@ func TestPrivilegesAreNeeded(t *testing.T) {
 
 // A host without an agent gets a working network.
 func TestInstallWithAConflist(t *testing.T) {
+	t.Parallel()
 	h := newHost(t)
 	out, err := h.install(t, "-executables", imageDir(t), "-conf-dir", h.path("net.d"), "-data-dir", h.path("leases"),
 		"-pod-cidrs", "10.9.8.0/24,fd00:98::/64", "-mtu", "1400")
@@ -101,6 +105,7 @@ func TestInstallWithAConflist(t *testing.T) {
 
 // A runtime must not see a conflist before its plugins exist.
 func TestTheConflistWaitsForThePlugins(t *testing.T) {
+	t.Parallel()
 	h := newHost(t)
 	foreign := h.path("bin", "cnikit-bridge")
 	require.NoError(t, os.Mkdir(h.path("bin"), 0o755))
@@ -119,6 +124,7 @@ func TestTheConflistWaitsForThePlugins(t *testing.T) {
 }
 
 func TestAgentRepairsThePlugins(t *testing.T) {
+	t.Parallel()
 	h := newHost(t)
 	h.publish(t, nodeA())
 	h.start(t, "-bin-dir", h.path("bin"), "-executables", imageDir(t))
@@ -137,6 +143,7 @@ func (h *host) putConflist(t *testing.T, content string) {
 // The name of the network identifies our conflist, also after other changes, and install reports a
 // foreign conflist.
 func TestAConflistIsOursByItsNetwork(t *testing.T) {
+	t.Parallel()
 	h := newHost(t)
 	require.NoError(t, os.Mkdir(h.path("net.d"), 0o755))
 	flags := []string{"-executables", imageDir(t), "-conf-dir", h.path("net.d"), "-pod-cidrs", "10.9.8.0/24"}

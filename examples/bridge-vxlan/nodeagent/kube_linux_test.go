@@ -20,6 +20,7 @@ import (
 )
 
 func TestAgentFollowsTheNodesOfAnAPIServer(t *testing.T) {
+	t.Parallel()
 	h := newHost(t)
 	api := newAPIServer(t, h, nodeA(), nodeB())
 	h.startOn(t, api)
@@ -36,6 +37,7 @@ func TestAgentFollowsTheNodesOfAnAPIServer(t *testing.T) {
 
 // If the API server is down, a ready node stays ready, and the status reports the error.
 func TestAgentOutlivesTheAPIServer(t *testing.T) {
+	t.Parallel()
 	h := newHost(t)
 	api := newAPIServer(t, h, nodeA(), nodeB())
 	h.startOn(t, api)
@@ -55,6 +57,7 @@ func TestAgentOutlivesTheAPIServer(t *testing.T) {
 }
 
 func TestAgentWithoutAnAPIServerSaysSo(t *testing.T) {
+	t.Parallel()
 	h := newHost(t)
 	api := newAPIServer(t, h, nodeA())
 	api.stop()
@@ -71,6 +74,7 @@ func TestAgentWithoutAnAPIServerSaysSo(t *testing.T) {
 
 // A node without its Node is not in a network, but keeps its setup, because the Node may come back.
 func TestANodeThatIsDeletedKeepsItsDataPath(t *testing.T) {
+	t.Parallel()
 	h := newHost(t)
 	api := newAPIServer(t, h, nodeA(), nodeB())
 	h.startOn(t, api)
@@ -86,6 +90,7 @@ func TestANodeThatIsDeletedKeepsItsDataPath(t *testing.T) {
 }
 
 func TestAgentNeedsAUsableKubeconfig(t *testing.T) {
+	t.Parallel()
 	h := newHost(t)
 	for want, flags := range map[string][]string{
 		"no-such-file": {"-source", "kube", "-kubeconfig", "/no-such-file"},

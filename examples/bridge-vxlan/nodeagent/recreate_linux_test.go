@@ -47,6 +47,7 @@ func (h *host) requireNoTrace(t *testing.T, cidrs ...string) {
 // A Node that is created again has other Pod CIDRs. New pods work, old pods can be deleted, and
 // packets to the old Pod CIDRs reach their new node.
 func TestNodeIsRecreatedWithOtherPodCIDRs(t *testing.T) {
+	t.Parallel()
 	for name, whileDown := range map[string]bool{"while the agent runs": false, "while it does not": true} {
 		t.Run(name, func(t *testing.T) {
 			h := newHost(t)
@@ -105,6 +106,7 @@ func TestNodeIsRecreatedWithOtherPodCIDRs(t *testing.T) {
 // The agent does not remove addresses from a bridge that the plugin did not make, or addresses that
 // the plugin could not have set.
 func TestForeignAddressesOfTheBridgeStay(t *testing.T) {
+	t.Parallel()
 	for name, c := range map[string]struct {
 		alias      string
 		gone, stay []string

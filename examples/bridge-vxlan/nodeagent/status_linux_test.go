@@ -16,6 +16,7 @@ import (
 )
 
 func TestAgentIsNotReadyAndSaysWhy(t *testing.T) {
+	t.Parallel()
 	for name, c := range map[string]struct {
 		flags  []string
 		nodes  []overlay.Node
@@ -50,6 +51,7 @@ func TestAgentIsNotReadyAndSaysWhy(t *testing.T) {
 // An MTU of 1300 bytes less 50 for the tunnel is below the 1280 that IPv6 needs. Without a status
 // file, readiness is only in the log.
 func TestTheLogSaysWhetherTheNodeIsReady(t *testing.T) {
+	t.Parallel()
 	for name, flags := range map[string][]string{"status file": nil, "none": {"-status-file="}} {
 		t.Run(name, func(t *testing.T) {
 			h := newHost(t)
@@ -74,6 +76,7 @@ func TestTheLogSaysWhetherTheNodeIsReady(t *testing.T) {
 }
 
 func TestAgentRefusesAnUnderlayTooNarrowForIPv6(t *testing.T) {
+	t.Parallel()
 	h := newHostOn(t, 1300)
 	h.publish(t, nodeA())
 	h.start(t)
@@ -83,6 +86,7 @@ func TestAgentRefusesAnUnderlayTooNarrowForIPv6(t *testing.T) {
 }
 
 func TestAgentWithoutATopologySaysSo(t *testing.T) {
+	t.Parallel()
 	h := newHost(t)
 	h.start(t)
 	assert.Contains(t, h.status(t, notReady).Reason, "topology.json")
@@ -91,6 +95,7 @@ func TestAgentWithoutATopologySaysSo(t *testing.T) {
 }
 
 func TestTheStatusShowsWhatIsWrongWithTheTopologyFile(t *testing.T) {
+	t.Parallel()
 	h := newHost(t)
 	h.raw(t, `{"version":1,"nodes":[{"name":"a","uid":"u","podCIDRs":"10.244.1.0/24","addresses":["192.0.2.1"]},{"name":"b"}]}`)
 	h.start(t)
@@ -101,7 +106,7 @@ func TestTheStatusShowsWhatIsWrongWithTheTopologyFile(t *testing.T) {
 
 	h.raw(t, `{"version":1,"nodes":[{"name":"a","uid":"u","podCIDRs":["10.244.1.0/24"],"adresses":["192.0.2.1"]},{"uid":7}]}`)
 	r = h.status(t, func(r report) bool {
-		return strings.Contains(r.Reason, `key "adresses" is not known`) && strings.Contains(r.Reason, "do not contain an IPv4 unicast address")
+		return strings.Contains(r.Reason, `key "adresses" is not known`) && strings.Contains(r.Reason, "do not contain an IPv4 or IPv6 unicast address")
 	})
 	assert.NotContains(t, r.Reason, "entry 2", "another node's entry is no reason")
 	assert.Len(t, r.Source, 2)
@@ -123,6 +128,7 @@ func TestTheStatusShowsWhatIsWrongWithTheTopologyFile(t *testing.T) {
 }
 
 func TestTheConflistIsHeldBackFromAnInterfaceThatIsNoBridge(t *testing.T) {
+	t.Parallel()
 	h := newHost(t)
 	h.publish(t, nodeA())
 	h.start(t, "-bridge", "eth0")
@@ -133,6 +139,7 @@ func TestTheConflistIsHeldBackFromAnInterfaceThatIsNoBridge(t *testing.T) {
 // Without a conflist, a runtime could not delete the present pods, and would report its own reason
 // instead of ours.
 func TestTheConflistStaysWhenTheBridgeBecomesSomethingElse(t *testing.T) {
+	t.Parallel()
 	for name, whileDown := range map[string]bool{"while the agent runs": false, "while it does not": true} {
 		t.Run(name, func(t *testing.T) {
 			h := newHost(t)
@@ -180,6 +187,7 @@ func TestTheConflistStaysWhenTheBridgeBecomesSomethingElse(t *testing.T) {
 
 // The report of an earlier agent may be outdated. In this test the API server does not answer.
 func TestAStaleFileDoesNotSayReadyForLong(t *testing.T) {
+	t.Parallel()
 	for name, c := range map[string]struct{ broken, want string }{
 		"the tunnel is gone": {"ip link del cnikit.5000", "the tunnel device cnikit.5000 is not there"},
 		"the tunnel is down": {"ip link set cnikit.5000 down", "the tunnel device cnikit.5000 is down"},
@@ -222,6 +230,7 @@ func TestAStaleFileDoesNotSayReadyForLong(t *testing.T) {
 
 // An earlier agent's reason for "not ready" is not repeated.
 func TestAStaleFileDoesNotComplainForLong(t *testing.T) {
+	t.Parallel()
 	h := newHost(t)
 	h.publish(t, nodeA())
 	h.start(t)
@@ -236,6 +245,7 @@ func TestAStaleFileDoesNotComplainForLong(t *testing.T) {
 
 // Plugins read the file with every STATUS, so it stays short in a large network.
 func TestTheStatusListsOnlySoManyProblems(t *testing.T) {
+	t.Parallel()
 	h := newHost(t)
 	nodes := []overlay.Node{nodeA()}
 	for i := range listed + 20 {
@@ -249,6 +259,7 @@ func TestTheStatusListsOnlySoManyProblems(t *testing.T) {
 }
 
 func TestReady(t *testing.T) {
+	t.Parallel()
 	path := filepath.Join(newRunDir(t), "status.json")
 	ask := func() (code int, said string) {
 		env, stdout, stderr := outside()

@@ -15,6 +15,7 @@ import (
 )
 
 func TestUninstallRemovesEverything(t *testing.T) {
+	t.Parallel()
 	h := newHost(t)
 	before := h.state(t)
 	h.publish(t, nodeA(), nodeB())
@@ -53,6 +54,7 @@ func TestUninstallRemovesEverything(t *testing.T) {
 
 // A runtime needs conflist and plugins to delete the remaining pods.
 func TestUninstallRemovesNothingWhilePodsAreAttached(t *testing.T) {
+	t.Parallel()
 	h := newHost(t)
 	before := h.state(t)
 	h.publish(t, nodeA(), nodeB())
@@ -91,6 +93,7 @@ func TestUninstallRemovesNothingWhilePodsAreAttached(t *testing.T) {
 
 // uninstall reports every error and still removes the rest.
 func TestUninstallTellsEveryError(t *testing.T) {
+	t.Parallel()
 	h := newHost(t)
 	h.do(t, "ip link add cnikit.5000 type vxlan id 5000 dstport 4789")
 	require.NoError(t, os.Mkdir(h.path("net.d"), 0o755))
@@ -112,6 +115,7 @@ func TestUninstallTellsEveryError(t *testing.T) {
 
 // uninstall finds foreign things before it removes anything, and a flag excludes them.
 func TestUninstallRemovesNothingBesideWhatIsForeign(t *testing.T) {
+	t.Parallel()
 	for name, c := range map[string]struct {
 		there    func(*testing.T, *host)
 		want     string
@@ -163,6 +167,7 @@ func TestUninstallRemovesNothingBesideWhatIsForeign(t *testing.T) {
 
 // An agent in the directory of the plugins copies nothing, and can uninstall.
 func TestUninstallFromTheDirectoryOfThePlugins(t *testing.T) {
+	t.Parallel()
 	h := newHost(t)
 	content, err := os.ReadFile(agentProgram(t))
 	require.NoError(t, err)
@@ -179,6 +184,7 @@ func (h *host) aside() string { return h.conflist() + asideSuffix }
 // A runtime that has read the conflist may attach a pod after its removal, and cannot delete the
 // pod without the conflist.
 func TestUninstallGivesWayToAPodThatIsBeingAttached(t *testing.T) {
+	t.Parallel()
 	h := newHost(t)
 	h.publish(t, nodeA())
 	h.start(t, "-bin-dir", h.path("bin"), "-executables", imageDir(t))
@@ -228,6 +234,7 @@ func TestUninstallGivesWayToAPodThatIsBeingAttached(t *testing.T) {
 
 // If an uninstall is killed, the pods get their conflist back.
 func TestTheConflistThatAKilledUninstallHasSetAside(t *testing.T) {
+	t.Parallel()
 	h := newHost(t)
 	h.publish(t, nodeA())
 	flags := []string{"-bin-dir", h.path("bin"), "-executables", imageDir(t)}
@@ -266,6 +273,7 @@ func TestTheConflistThatAKilledUninstallHasSetAside(t *testing.T) {
 }
 
 func TestUninstallThatIsEndedWhileItWaitsPutsTheConflistBack(t *testing.T) {
+	t.Parallel()
 	h := newHost(t)
 	h.publish(t, nodeA())
 	h.start(t)
