@@ -17,18 +17,19 @@ const goLine = "1.25.0"
 // lowest are the direct requirements: the lowest versions with the features that the code
 // uses, which the reason names. Importers inherit them, and "go get" raises them silently.
 var lowest = map[string]struct{ version, reason string }{
-	"github.com/cilium/ebpf":             {"v0.21.0", "VariableSpec.SectionName"},
-	"github.com/containernetworking/cni": {"v1.2.2", "results of version 1.1.0"},
-	"github.com/fsnotify/fsnotify":       {"v1.6.0", "Event.Has"},
-	"github.com/go-logr/logr":            {"v1.4.2", "client-go"},
-	"github.com/google/nftables":         {"v0.3.0", "SetElement.Comment"},
-	"github.com/stretchr/testify":        {"v1.10.0", "client-go"},
-	"github.com/vishvananda/netlink":     {"v1.3.0", "RouteListFilteredIter"},
-	"github.com/vishvananda/netns":       {"v0.0.4", "netlink"},
-	"golang.org/x/sys":                   {"v0.37.0", "cilium/ebpf"},
-	"k8s.io/api":                         {"v0.33.0", "client-go"},
-	"k8s.io/apimachinery":                {"v0.33.0", "client-go"},
-	"k8s.io/client-go":                   {"v0.33.0", "ListWatch.ListWithContextFunc"},
+	"github.com/cilium/ebpf":              {"v0.21.0", "VariableSpec.SectionName"},
+	"github.com/containernetworking/cni":  {"v1.2.2", "results of version 1.1.0"},
+	"github.com/fsnotify/fsnotify":        {"v1.6.0", "Event.Has"},
+	"github.com/go-logr/logr":             {"v1.4.2", "client-go"},
+	"github.com/google/nftables":          {"v0.3.0", "SetElement.Comment"},
+	"github.com/prometheus/client_golang": {"v1.19.0", "the first that does not link golang_protobuf_extensions"},
+	"github.com/stretchr/testify":         {"v1.10.0", "client-go"},
+	"github.com/vishvananda/netlink":      {"v1.3.0", "RouteListFilteredIter"},
+	"github.com/vishvananda/netns":        {"v0.0.4", "netlink"},
+	"golang.org/x/sys":                    {"v0.37.0", "cilium/ebpf"},
+	"k8s.io/api":                          {"v0.33.0", "client-go"},
+	"k8s.io/apimachinery":                 {"v0.33.0", "client-go"},
+	"k8s.io/client-go":                    {"v0.33.0", "ListWatch.ListWithContextFunc"},
 }
 
 // goMod is the output of "go mod edit -json".
