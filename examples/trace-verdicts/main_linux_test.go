@@ -1,0 +1,23 @@
+package main
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/cni/cnitest"
+)
+
+func TestRun(t *testing.T) {
+	cnitest.NeedRoot(t)
+	var out strings.Builder
+	require.NoError(t, run(t.Context(), &out))
+	assert.Equal(t, `port 69: dropped
+port 53: received by the server
+port 161: dropped
+trace: dropped 47 bytes for port 69
+trace: dropped 47 bytes for port 161
+`, out.String())
+}
