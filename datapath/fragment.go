@@ -150,18 +150,27 @@ func withoutNames(ins asm.Instruction) asm.Instruction {
 // analysis, which would be wrong in another program. The library does not list the keys, so this function reads an
 // unexported field. If that field changes, the metadata stays.
 func foreignNotes(ins *asm.Instruction) (keys []any) {
-	note := reflect.ValueOf(&ins.Metadata).Elem().FieldByName("head")
+	const headField, nextField, keyField = 0, 0, 1 // by number, because a search by name costs more than the rest of the copy
+	note := field(reflect.ValueOf(&ins.Metadata), headField)
 	for note.Kind() == reflect.Pointer && !note.IsNil() {
-		key := note.Elem().FieldByName("key")
+		key := field(note, keyField)
 		if key.Kind() != reflect.Interface {
 			break
 		}
 		if !strings.Contains(key.Elem().Type().PkgPath(), "github.com/cilium/ebpf") {
 			keys = append(keys, reflect.NewAt(key.Type(), key.Addr().UnsafePointer()).Elem().Interface())
 		}
-		note = note.Elem().FieldByName("next")
+		note = field(note, nextField)
 	}
 	return keys
+}
+
+// field returns a field of the struct at a pointer, or the zero Value.
+func field(pointer reflect.Value, n int) reflect.Value {
+	if s := pointer.Elem(); s.Kind() == reflect.Struct && n < s.NumField() {
+		return s.Field(n)
+	}
+	return reflect.Value{}
 }
 
 // withCallee sets the target of a call or function pointer to a function name.
@@ -220,7 +229,8 @@ type body struct {
 type jump struct{ from, to int }
 
 func newBody(size int) *body {
-	return &body{out: make(asm.Instructions, 0, size), at: make([]int, size+1)}
+	const spare = 8 // for added instructions, which would otherwise cause a copy
+	return &body{out: make(asm.Instructions, 0, size+spare), at: make([]int, size+1)}
 }
 
 func (b *body) emit(ins asm.Instruction) { b.out = append(b.out, ins) }

@@ -79,9 +79,9 @@ type stackMeter struct {
 	targets []bool
 	states  []*stackState // before jump targets, and the first instruction
 	joins   []int         // number of joins before each jump target
-	pending []int
-	before  int // number of instructions before the first jump or jump target
-	at      int // the current instruction
+	pending []int         // jump targets with a changed state, sorted
+	before  int           // number of instructions before the first jump or jump target
+	at      int           // the current instruction
 	use     stackUse
 }
 
@@ -103,8 +103,8 @@ func measureStack(fn *function) stackUse {
 	start.registers[asm.RFP] = value{frame: true}
 	m.reach(0, &start)
 	for len(m.pending) > 0 {
-		i := m.pending[len(m.pending)-1]
-		m.pending = m.pending[:len(m.pending)-1]
+		i := m.pending[0]
+		m.pending = m.pending[1:]
 		m.run(i, *m.states[i])
 	}
 	return m.use
@@ -134,7 +134,7 @@ func (m *stackMeter) reach(i int, state *stackState) {
 	if m.states[i] == nil {
 		first := *state
 		m.states[i] = &first
-		m.pending = append(m.pending, i)
+		m.schedule(i)
 		return
 	}
 	m.joins[i]++
@@ -145,10 +145,20 @@ func (m *stackMeter) reach(i int, state *stackState) {
 		changed = m.join(i, &known.registers[r], state.registers[r]) || changed
 	}
 	for w := range known.spills {
-		changed = m.join(i, &known.spills[w], state.spills[w]) || changed
+		if known.spills[w] != state.spills[w] { // rare
+			changed = m.join(i, &known.spills[w], state.spills[w]) || changed
+		}
 	}
 	if changed {
-		m.pending = append(m.pending, i)
+		m.schedule(i)
+	}
+}
+
+// schedule adds a jump target to the pending ones. They are visited in the order of the code, so that most have the states
+// of all their paths at the first visit.
+func (m *stackMeter) schedule(i int) {
+	if at, found := slices.BinarySearch(m.pending, i); !found {
+		m.pending = slices.Insert(m.pending, at, i)
 	}
 }
 
