@@ -46,12 +46,8 @@ func (p *Plan) countersSpec() *ebpf.MapSpec {
 	}
 }
 
-// countersTitle is the source line of the lookup, from which [LoadedCounters] reads the layout.
-const countersTitle = CountersMap + "[%d] of %q: %d pre, %d post"
-
 // findCounters looks up the counters of the entrypoint.
 func (m *mainCode) findCounters() {
-	m.line = fmt.Sprintf(countersTitle, m.index, m.name, m.count(Pre), m.count(Post))
 	m.findElement(CountersMap, m.index)
 	m.emit(asm.Mov.Reg(regCounters, asm.R0))
 }
@@ -100,24 +96,37 @@ func (p *Plan) ReadCounters(m *ebpf.Map) ([]HookCounters, error) {
 		return nil, fmt.Errorf("read counters: the map is a %s of %d values of %d bytes, and that of this plan is a %s of %d values of %d bytes: take the map of the collection that this plan built",
 			m.Type(), m.MaxEntries(), m.ValueSize(), want.Type, want.MaxEntries, want.ValueSize)
 	}
+	return ReadCounters(m, p.Hooks())
+}
+
+// ReadCounters is [Plan.ReadCounters] for a process that does not have the plan, only the result of [Plan.Hooks].
+func ReadCounters(m *ebpf.Map, hooks []HookInfo) ([]HookCounters, error) {
+	if m == nil || m.Type() != ebpf.PerCPUArray {
+		return nil, fmt.Errorf("read counters: the map is not a per-CPU array: pass the map %q of the loaded collection", CountersMap)
+	}
 	var counters []HookCounters
-	for _, e := range p.entrypoints {
-		var perCPU [][]byte
-		if err := m.Lookup(uint32(e.index), &perCPU); err != nil {
-			return nil, fmt.Errorf("read counters of %q: %w", e.name, err)
+	var perCPU [][]byte
+	index := 0
+	for i, h := range hooks {
+		if index++; i == 0 || h.Element != hooks[i-1].Element {
+			index, perCPU = 0, nil
+			if err := m.Lookup(uint32(h.Element), &perCPU); err != nil {
+				return nil, fmt.Errorf("read counters of %q: %w", h.Entrypoint, err)
+			}
 		}
-		for _, h := range e.hooks {
-			counters = append(counters, h.counters(perCPU))
+		if index >= int(m.ValueSize())/countersBlock {
+			return nil, fmt.Errorf("read counters of %q: the map is too small for hook %q: pass map and hooks of the same plan", h.Entrypoint, h.Owner+"/"+h.Name)
 		}
+		counters = append(counters, h.counters(perCPU, index))
 	}
 	return counters, nil
 }
 
 // counters adds up the counts of all processors.
-func (h *plannedHook) counters(perCPU [][]byte) HookCounters {
+func (h *HookInfo) counters(perCPU [][]byte, block int) HookCounters {
 	c := HookCounters{Entrypoint: h.Entrypoint, Owner: h.Owner, Hook: h.Name, Verdicts: map[int32]uint64{}}
 	for _, value := range perCPU {
-		number := func(i int) uint64 { return binary.NativeEndian.Uint64(value[h.index*countersBlock+8*i:]) }
+		number := func(i int) uint64 { return binary.NativeEndian.Uint64(value[block*countersBlock+8*i:]) }
 		for i := range countersVerdicts {
 			if n := number(i); n > 0 {
 				c.Verdicts[int32(i+countersLow)] += n

@@ -160,9 +160,32 @@ func TestExitHandlersKeepTheRules(t *testing.T) {
 			require.Equal(t, verdict != tcDrop, l.passes(t, 0), "seed %d\n%s", seed, plan)
 			require.Equal(t, want, trace.Take(t), "seed %d\n%s", seed, plan)
 			require.Len(t, between.Take(t), 1)
-			requireLoadedCounters(t, plan, loaded, "entry", exitProgram)
+			c.requireCounted(t, plan, loaded, want)
 		}
 	})
+}
+
+// requireCounted compares the counters, if the plan has them, with the trace of the only run.
+func (c chain) requireCounted(t *testing.T, plan *datapath.Plan, loaded *ebpf.Collection, trace []int32) {
+	t.Helper()
+	if loaded.Maps[datapath.CountersMap] == nil {
+		return
+	}
+	runs := make([]uint64, len(c.links))
+	for i := 0; i < len(trace); i++ {
+		if id := trace[i]; id != originalID {
+			runs[id]++
+			if c.links[id].kind != datapath.Pre {
+				i++ // the verdict argument
+			}
+		}
+	}
+	counters, err := plan.ReadCounters(loaded.Maps[datapath.CountersMap])
+	require.NoError(t, err)
+	for i, l := range c.links {
+		require.Equal(t, l.name, counters[i].Hook)
+		require.Equal(t, runs[i], counters[i].Runs, l.name)
+	}
 }
 
 func TestExitsOfTailCalledPrograms(t *testing.T) {

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"io/fs"
 	"maps"
+	"os"
 	"os/exec"
 	"path/filepath"
 	"slices"
@@ -12,6 +13,7 @@ import (
 	"testing"
 
 	"github.com/cilium/ebpf"
+	"github.com/cilium/ebpf/btf"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
@@ -20,88 +22,136 @@ import (
 	"github.com/cnikit/cnikit/internal/testenv"
 )
 
-// Programs of other projects return the same with ten hooks as alone. The repository does not contain their code: the objects of cilium/ebpf
+// Programs of other projects return the same with ten hooks each as alone. The repository does not contain their code: the objects of cilium/ebpf
 // are in its module. With a scale above 1, the test unpacks Debian's xdp-tools and compiles Cilium's programs with all features.
+// CNIKIT_OBJECTS names a directory with more objects.
 func TestProgramsOfOthers(t *testing.T) {
 	testenv.BPF(t)
-	objects := objectsIn(t, download(t, "github.com/cilium/ebpf", ""))
-	if testenv.Scale(t, 1) > 1 {
-		objects = append(objects, xdpTools(t)...)
-		objects = append(objects, cilium(t)...)
-	}
-	compared := 0
-	for _, object := range objects {
-		spec, err := ebpf.LoadCollectionSpec(object)
-		if err != nil {
-			continue // only for tests of the loader
-		}
-		for _, name := range slices.Sorted(maps.Keys(spec.Programs)) {
-			t.Run(filepath.Base(filepath.Dir(object))+"/"+filepath.Base(object)+"/"+name, func(t *testing.T) {
-				if compareWithHooks(t, small(spec, name)) {
-					compared++
+	compare := func(project string, least int, objects func(testing.TB) []string) {
+		t.Run(project, func(t *testing.T) {
+			compared := 0
+			for _, object := range objects(t) {
+				if spec := loadable(object); spec != nil {
+					t.Run(filepath.Base(filepath.Dir(object))+"/"+filepath.Base(object), func(t *testing.T) { compared += compareWithHooks(t, spec) })
 				}
-			})
-		}
+			}
+			t.Logf("%d programs ran with the same results", compared)
+			assert.GreaterOrEqual(t, compared, least)
+		})
 	}
-	assert.Greater(t, compared, 10)
+	compare("ebpf", 11, func(t testing.TB) []string { return objectsIn(t, download(t, "github.com/cilium/ebpf", "")) })
+	if testenv.Scale(t, 1) > 1 {
+		compare("xdp-tools", 10, xdpTools)
+		compare("cilium", 50, cilium)
+	}
+	if dir := os.Getenv("CNIKIT_OBJECTS"); dir != "" {
+		compare("given", 1, func(t testing.TB) []string { return objectsIn(t, dir) })
+	}
 }
 
-// small returns one program as "entry", with small maps that are not pinned.
-func small(spec *ebpf.CollectionSpec, program string) *ebpf.CollectionSpec {
-	c := only(spec, program)
-	for _, m := range c.Maps {
+// loadable returns the programs of an object that can be entrypoints and that this kernel loads without hooks, or nil if there are none. The
+// maps are small and not pinned.
+func loadable(object string) *ebpf.CollectionSpec {
+	spec, err := ebpf.LoadCollectionSpec(object)
+	if err != nil {
+		return nil // only for tests of the loader
+	}
+	for _, m := range spec.Maps {
 		m.Pinning, m.MaxEntries = ebpf.PinNone, min(m.MaxEntries, 4096)
 		if m.InnerMap != nil {
 			m.InnerMap.MaxEntries = min(m.InnerMap.MaxEntries, 4096)
-			m.Contents = nil
 		}
-		if m.Type == ebpf.ProgramArray {
+		if m.InnerMap != nil || m.Type == ebpf.ProgramArray {
 			m.Contents = nil
 		}
 	}
-	return c
+	kept := &ebpf.CollectionSpec{Programs: map[string]*ebpf.ProgramSpec{}, Maps: map[string]*ebpf.MapSpec{}, Types: spec.Types, ByteOrder: spec.ByteOrder}
+	for name, p := range spec.Programs {
+		if _, ok := programTypes()[p.Type]; !ok {
+			continue
+		}
+		if one := only(spec, name); loads(one) == nil {
+			kept.Programs[name] = p
+			maps.Copy(kept.Maps, one.Maps)
+		}
+	}
+	if len(kept.Programs) == 0 {
+		return nil
+	}
+	addTailCalls(kept)
+	return kept
 }
 
-// compareWithHooks returns false for programs that cannot be entrypoints, and for programs that this kernel refuses without hooks.
-func compareWithHooks(t *testing.T, spec *ebpf.CollectionSpec) bool {
+// addTailCalls puts Cilium's programs into its PROG_ARRAY, at the indexes in their tags.
+func addTailCalls(spec *ebpf.CollectionSpec) {
+	calls := spec.Maps["cilium_calls"]
+	if calls == nil {
+		return
+	}
+	for name, p := range spec.Programs {
+		for _, tag := range btf.FuncMetadata(&p.Instructions[0]).Tags {
+			var index uint32
+			if _, err := fmt.Sscanf(tag, "tail:cilium_calls/%d", &index); err == nil {
+				calls.Contents = append(calls.Contents, ebpf.MapKV{Key: index, Value: name})
+			}
+		}
+	}
+}
+
+// tenHooksEach returns hooks of all kinds for each program. Each hook counts its runs in its own map.
+func tenHooksEach(spec *ebpf.CollectionSpec) (hooks []datapath.Hook) {
+	for name, p := range spec.Programs {
+		k := kind{program: p.Type, attach: p.AttachType, proceed: []int32{-1}}
+		for i := range 10 {
+			h := hook(datapath.Kind(1+i%3), fmt.Sprint(i), k.counting())
+			h.Entrypoint, h.Collection.Programs["entry"].Flags = name, p.Flags
+			hooks = append(hooks, h)
+		}
+	}
+	return hooks
+}
+
+// compareWithHooks returns the number of programs whose results it compared. Programs without test runs are only loaded.
+func compareWithHooks(t *testing.T, spec *ebpf.CollectionSpec) int {
 	t.Helper()
-	entry := spec.Programs["entry"]
-	k := kind{program: entry.Type, attach: entry.AttachType, proceed: []int32{-1}}
-	var hooks []datapath.Hook
-	for i := range 10 {
-		hooks = append(hooks, hook(datapath.Kind(1+i%3), fmt.Sprint(i), k.counting()))
-	}
-	plan, err := datapath.NewPlan(spec, hooks, datapath.Options{Features: hostFeatures(t)})
-	if err != nil && strings.Contains(err.Error(), "for which there are no dispatchers") {
-		return false
-	}
-	var alone [2]*ebpf.Collection
-	for i := range alone {
-		c, loadErr := ebpf.NewCollection(spec)
-		if loadErr != nil {
-			return false
-		}
-		t.Cleanup(c.Close)
-		alone[i] = c
-	}
-	require.NoError(t, err)
-	hooked := datapathtest.Load(t, plan.Build()).Programs["entry"]
-	for i, packet := range fieldPackets() {
-		var results [2]string
-		for i := range alone {
-			results[i] = outcomeOf(alone[i].Programs["entry"], packet)
-		}
-		if results[0] == results[1] { // other results depend on time or chance
-			require.Equal(t, results[0], outcomeOf(hooked, packet), "packet %d\n%s", i, plan)
+	hooks := tenHooksEach(spec)
+	plan, hooked := planAndLoad(t, spec, hooks, datapath.Options{Features: hostFeatures(t)})
+	alone, again := datapathtest.Load(t, spec), datapathtest.Load(t, spec)
+	compared := map[string]uint64{}
+	for _, name := range slices.Sorted(maps.Keys(spec.Programs)) {
+		for i, packet := range fieldPackets() {
+			want, got := outcomeOf(alone.Programs[name], packet), outcomeOf(hooked.Programs[name], packet)
+			if want == outcomeOf(again.Programs[name], packet) && want != "" { // other results depend on time or chance
+				require.Equal(t, want, got, "%s, packet %d", name, i)
+				compared[name]++
+			}
 		}
 	}
-	return true
+	for _, h := range hooks {
+		runs := counted(t, hooked.Maps[plan.Maps(h.Entrypoint, h.Owner, h.Name)["count"]])
+		assert.GreaterOrEqual(t, runs, compared[h.Entrypoint], "runs of %s at %s", h.ID(), h.Entrypoint)
+	}
+	return len(compared)
 }
 
-// outcomeOf returns the verdict and the packet after a run, or the error of programs without test runs.
+// counted returns the number in the map of a hook that counts.
+func counted(t testing.TB, m *ebpf.Map) (sum uint64) {
+	t.Helper()
+	var perCPU []uint64
+	require.NoError(t, m.Lookup(uint32(0), &perCPU))
+	for _, n := range perCPU {
+		sum += n
+	}
+	return sum
+}
+
+// outcomeOf returns the verdict and the packet after a run, or the empty string if the kernel refuses the run.
 func outcomeOf(p *ebpf.Program, packet []byte) string {
 	verdict, out, err := p.Test(packet)
-	return fmt.Sprintf("%d %x %v", int32(verdict), out, err)
+	if err != nil {
+		return ""
+	}
+	return fmt.Sprintf("%d %x", int32(verdict), out)
 }
 
 func fieldPackets() [][]byte {
@@ -116,7 +166,7 @@ func fieldPackets() [][]byte {
 }
 
 // download returns the directory of a module. The default version is the one in go.mod.
-func download(t *testing.T, module, version string) string {
+func download(t testing.TB, module, version string) string {
 	t.Helper()
 	args := []string{"list", "-m", "-json", module}
 	if version != "" {
@@ -130,7 +180,7 @@ func download(t *testing.T, module, version string) string {
 }
 
 // objectsIn returns the object files below a directory, except files for the other byte order.
-func objectsIn(t *testing.T, dir string) (objects []string) {
+func objectsIn(t testing.TB, dir string) (objects []string) {
 	t.Helper()
 	require.NoError(t, filepath.WalkDir(dir, func(path string, _ fs.DirEntry, err error) error {
 		name := strings.TrimSuffix(strings.TrimSuffix(path, ".o"), ".elf")
@@ -142,17 +192,17 @@ func objectsIn(t *testing.T, dir string) (objects []string) {
 	return objects
 }
 
-func xdpTools(t *testing.T) []string {
+func xdpTools(t testing.TB) []string {
 	dir := t.TempDir()
 	unpack := exec.CommandContext(t.Context(), "sh", "-c", "apt-get download xdp-tools libxdp1 && for p in *.deb; do dpkg-deb -x $p .; done")
 	unpack.Dir = dir
 	if out, err := unpack.CombinedOutput(); err != nil {
-		t.Logf("without xdp-tools: %v\n%s", err, out)
+		testenv.Need(t, "Debian's package xdp-tools", fmt.Errorf("%w: %s", err, out))
 	}
 	return objectsIn(t, dir)
 }
 
-func cilium(t *testing.T) (objects []string) {
+func cilium(t testing.TB) (objects []string) {
 	source := filepath.Join(download(t, "github.com/cilium/cilium", "v1.20.2"), "bpf")
 	makefile := exec.CommandContext(t.Context(), "make", "--no-print-directory", "-f", "-", "options")
 	makefile.Dir, makefile.Stdin = source, strings.NewReader("include Makefile\noptions: ; @echo $(MAX_BASE_OPTIONS)\n")

@@ -106,6 +106,25 @@ func (h *Hook) clone() Hook {
 	return c
 }
 
+// HookInfo describes a hook of a plan without its code, so that it can be stored.
+type HookInfo struct {
+	Entrypoint, Owner, Name string
+	Kind                    Kind
+	Composition             Composition // the choice of the plan, never Auto
+	Element                 int         // of [CountersMap]: the hooks of one program share an element
+}
+
+// Hooks returns the hooks by entrypoint, in the order in which they run.
+func (p *Plan) Hooks() []HookInfo {
+	var hooks []HookInfo
+	for _, e := range p.entrypoints {
+		for _, h := range e.hooks {
+			hooks = append(hooks, HookInfo{Entrypoint: h.Entrypoint, Owner: h.Owner, Name: h.Name, Kind: h.Kind, Composition: h.composition, Element: e.index})
+		}
+	}
+	return hooks
+}
+
 // Features are the features of the kernel that will load the programs. The zero value suits every kernel from 6.1
 // on. The package does not probe the kernel; [KernelFeatures] derives features from a version, and Probe of package
 // datapath/attach finds those of the running kernel.

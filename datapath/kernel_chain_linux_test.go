@@ -2,6 +2,7 @@ package datapath_test
 
 import (
 	"fmt"
+	"hash/crc32"
 	"math/rand/v2"
 	"net/netip"
 	"slices"
@@ -246,12 +247,19 @@ func rounds(t *testing.T, few, all int) int {
 	return testenv.Scale(t, all)
 }
 
+// runSome is t.Run for a large matrix of cases. By hand it runs about one case of n, always the same ones.
+func runSome(t *testing.T, n uint32, name string, f func(t *testing.T)) {
+	if testenv.Everything(t) || crc32.ChecksumIEEE([]byte(t.Name()+name))%n == 0 {
+		t.Run(name, f)
+	}
+}
+
 // Random chains of each type, with and without counters, follow the rules.
 func TestRandomChains(t *testing.T) {
 	testenv.BPF(t)
 	for _, k := range runnable() {
 		t.Run(k.name, func(t *testing.T) {
-			for seed := range testenv.Scale(t, 15) {
+			for seed := range rounds(t, 3, 15) {
 				rng := rand.New(rand.NewPCG(uint64(seed), 3))
 				c := chain{kind: k, original: []int32{k.pass, k.stop, k.other}[rng.IntN(3)], links: randomLinks(rng, k)}
 				composition := datapath.Composition(rng.IntN(3))

@@ -35,7 +35,7 @@ func TestFeaturesNextToEachOther(t *testing.T) {
 	for suffix, k := range map[string]kind{"_xdp": runnable()[0], "_tc": runnable()[2]} {
 		for original := range features() {
 			for hook, pastable := range features() {
-				t.Run(strings.TrimPrefix(suffix, "_")+"/"+hook+" around "+original, func(t *testing.T) {
+				runSome(t, 11, strings.TrimPrefix(suffix, "_")+"/"+hook+" around "+original, func(t *testing.T) {
 					f := featured{kind: k, original: only(from, original+suffix), hook: only(from, hook+suffix), pastable: pastable}
 					f.compare(t, datapath.Auto, datapath.Options{})
 					if hook == original {
@@ -51,10 +51,13 @@ func TestFeaturesNextToEachOther(t *testing.T) {
 func TestCompiledPrograms(t *testing.T) {
 	testenv.BPF(t)
 	for version, flags := range map[string][]string{"v1": {"-mcpu=v1"}, "v3": nil, "small": {"-Os"}} {
+		if flags != nil && !testenv.Everything(t) {
+			continue
+		}
 		from := datapathtest.Compile(t, filepath.Join("testdata", "fragment.c"), flags...)
 		for suffix, k := range map[string]kind{"_xdp": runnable()[0], "_tc": runnable()[2]} {
 			for program, pastable := range map[string]bool{"all": true, "kernel": true, "tail": false} {
-				t.Run(version+"/"+program+suffix, func(t *testing.T) {
+				runSome(t, 3, version+"/"+program+suffix, func(t *testing.T) {
 					f := featured{kind: k, original: ofType(from, "all", suffix), hook: ofType(from, program, suffix), pastable: pastable}
 					if program == "kernel" {
 						f.kinds = []datapath.Kind{datapath.Post} // only one part can read the kernel's configuration

@@ -110,7 +110,7 @@ func (o *occasion) chains() map[string]chain {
 func (o *occasion) check(t *testing.T, l *lab) {
 	for name, c := range o.chains() {
 		for _, composition := range []datapath.Composition{datapath.Pasted, datapath.Called} {
-			t.Run(fmt.Sprintf("%s, %s", name, composition), func(t *testing.T) {
+			runSome(t, 5, fmt.Sprintf("%s, %s", name, composition), func(t *testing.T) {
 				trace := datapathtest.NewTrace(t)
 				program := c.load(t, trace, composition, datapath.Options{Counters: composition == datapath.Called})
 				want, verdict := c.expect()
@@ -165,7 +165,7 @@ func address(family, port int) unix.Sockaddr {
 }
 
 // socket returns a socket that is closed at the end of the test.
-func socket(t *testing.T, family, kind int) int {
+func socket(t testing.TB, family, kind int) int {
 	t.Helper()
 	fd, err := unix.Socket(family, kind, 0)
 	require.NoError(t, err)

@@ -29,7 +29,7 @@ func TestRandomPrograms(t *testing.T) {
 			continue
 		}
 		t.Run(k.name, func(t *testing.T) {
-			refused, seeds := 0, testenv.Scale(t, 25)
+			refused, seeds := 0, rounds(t, 2, 25)
 			for seed := range seeds {
 				t.Run(fmt.Sprintf("seed %d", seed), func(t *testing.T) {
 					if !compareRandom(t, k, rand.New(rand.NewPCG(uint64(seed), 4))) {
@@ -210,7 +210,7 @@ func entries(t *testing.T, m *ebpf.Map) map[string][]byte {
 }
 
 // hostFeatures returns the features of the kernel that runs the tests.
-func hostFeatures(t *testing.T) datapath.Features {
+func hostFeatures(t testing.TB) datapath.Features {
 	t.Helper()
 	var uname unix.Utsname
 	require.NoError(t, unix.Uname(&uname))
@@ -263,7 +263,7 @@ func FuzzMutants(f *testing.F) {
 // TestRandomMutants runs the fuzz target with a number of seeds that depends on the scale.
 func TestRandomMutants(t *testing.T) {
 	testenv.BPF(t)
-	valid, mutants := 0, testenv.Scale(t, 300)
+	valid, mutants := 0, rounds(t, 20, 300)
 	for seed := range uint64(mutants) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			if loadMutant(t, seed, seed) {

@@ -39,12 +39,12 @@ func LoadedHooks(program asm.Instructions) []LoadedHook {
 				}
 			}
 		}
-		if title := titleOfHook.FindStringSubmatch(sourceOf(ins)); title != nil {
+		if title := titleOfHook.FindStringSubmatch(fmt.Sprint(ins.Source())); title != nil {
 			at = -1
 			if title[1] != "" {
 				at = len(hooks)
 				numbers[title[1]] = at
-				hooks = append(hooks, titled(title[2], title[4]))
+				hooks = append(hooks, titled(title[2], title[3]))
 			}
 		}
 		if id, ok := mapID(ins); ok && at >= 0 && !slices.Contains(hooks[at].Maps, id) {
@@ -66,64 +66,9 @@ func (p *part) title() string {
 }
 
 var (
-	titleOfHook    = regexp.MustCompile(`^(?:dp_original|dp_((pre|post|observer)_(\d+)) is (".+"))$`)
+	titleOfHook    = regexp.MustCompile(`^(?:dp_original|dp_((pre|post|observer)_\d+) is (".+"))$`)
 	functionOfHook = regexp.MustCompile(`^dp_(?:\d+_)?((?:pre|post|observer)_\d+)(?:_|$)`)
 )
-
-// LoadedCounters is [Plan.ReadCounters] for a loaded program whose plan is gone. Argument, rights and order are as for
-// [LoadedHooks]. It returns nil for a program that was built without [Options.Counters].
-func LoadedCounters(program asm.Instructions) ([]HookCounters, error) {
-	var element, pre, post int
-	var entrypoint string
-	lookup := slices.IndexFunc(program, func(ins asm.Instruction) bool { return ins.IsLoadFromMap() })
-	counted := slices.ContainsFunc(program[:lookup+1], func(ins asm.Instruction) bool { // the counters are the first map
-		_, err := fmt.Sscanf(sourceOf(&ins), countersTitle, &element, &entrypoint, &pre, &post)
-		return err == nil
-	})
-	if !counted {
-		return nil, nil
-	}
-	id, _ := mapID(&program[lookup])
-	perCPU, err := readElement(id, element)
-	if err != nil {
-		return nil, fmt.Errorf("read counters of %q: %w", entrypoint, err)
-	}
-	first := [...]int{Pre: 0, Post: pre, Observer: pre + post}
-	var counters []HookCounters
-	for i := range program {
-		title := titleOfHook.FindStringSubmatch(sourceOf(&program[i]))
-		if title == nil || title[1] == "" {
-			continue
-		}
-		loaded := titled(title[2], title[4])
-		place, _ := strconv.Atoi(title[3])
-		h := plannedHook{Hook: Hook{Entrypoint: entrypoint, Owner: loaded.Owner, Name: loaded.Name}, index: first[loaded.Kind] + place}
-		if h.index < 0 || h.index >= len(perCPU[0])/countersBlock {
-			return nil, fmt.Errorf("read counters of %q: map %d is too small for hook %q", entrypoint, id, h.ID())
-		}
-		counters = append(counters, h.counters(perCPU))
-	}
-	return counters, nil
-}
-
-// readElement returns an element of a per-CPU array.
-func readElement(id ebpf.MapID, index int) (perCPU [][]byte, err error) {
-	m, err := ebpf.NewMapFromID(id)
-	if err != nil {
-		return nil, err
-	}
-	defer func() { _ = m.Close() }()
-	err = m.Lookup(uint32(index), &perCPU)
-	return perCPU, err
-}
-
-// sourceOf returns the source line of an instruction, or the empty string.
-func sourceOf(ins *asm.Instruction) string {
-	if source := ins.Source(); source != nil {
-		return source.String()
-	}
-	return ""
-}
 
 func titled(kind, id string) LoadedHook {
 	id, _ = strconv.Unquote(id)

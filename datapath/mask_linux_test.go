@@ -59,30 +59,6 @@ func masksOf(t testing.TB, plan *datapath.Plan, loaded *ebpf.Collection) *datapa
 	return masks
 }
 
-// requireLoadedCounters compares the counters that the kernel alone provides with those of the plan. Hooks that never ran do not count, because
-// the verifier may have removed them.
-func requireLoadedCounters(t *testing.T, plan *datapath.Plan, loaded *ebpf.Collection, programs ...string) {
-	t.Helper()
-	var got []datapath.HookCounters
-	for _, name := range programs {
-		info, err := loaded.Programs[name].Info()
-		require.NoError(t, err)
-		instructions, err := info.Instructions()
-		require.NoError(t, err)
-		counters, err := datapath.LoadedCounters(instructions)
-		require.NoError(t, err)
-		got = append(got, counters...)
-	}
-	if loaded.Maps[datapath.CountersMap] == nil {
-		require.Empty(t, got)
-		return
-	}
-	want, err := plan.ReadCounters(loaded.Maps[datapath.CountersMap])
-	require.NoError(t, err)
-	idle := func(c datapath.HookCounters) bool { return c.Runs == 0 }
-	require.ElementsMatch(t, slices.DeleteFunc(want, idle), slices.DeleteFunc(got, idle))
-}
-
 // A shared dispatcher behaves like a dispatcher with only the hooks of the mask.
 func TestMasksKeepTheRules(t *testing.T) {
 	testenv.BPF(t)
@@ -100,7 +76,6 @@ func TestMasksKeepTheRules(t *testing.T) {
 		for range 4 {
 			c.withRandomMask(t, rng, plan, loaded).compare(t, trace, loaded.Programs["entry"])
 		}
-		requireLoadedCounters(t, plan, loaded, "entry")
 	}
 }
 

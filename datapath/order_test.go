@@ -11,6 +11,8 @@ import (
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/internal/testenv"
 )
 
 // parseHooks reads "owner/name priority <target >target", where < is before and > is after.
@@ -199,7 +201,11 @@ func TestOrderIsLinear(t *testing.T) {
 func TestOrderEqualsBruteForce(t *testing.T) {
 	rng := rand.New(rand.NewPCG(1, 2))
 	cyclic, orderly := 0, 0
-	for range 8000 {
+	rounds := 800
+	if testenv.Everything(t) {
+		rounds = 8000
+	}
+	for range rounds {
 		hooks := randomHooks(rng)
 		want := bruteForce(hooks)
 		sorted, ignored, errs := order(hooks)
@@ -220,8 +226,8 @@ func TestOrderEqualsBruteForce(t *testing.T) {
 		again, _, _ := order(hooks)
 		require.Equal(t, sorted, again, "the order of the arguments must not matter")
 	}
-	assert.Greater(t, cyclic, 500)
-	assert.Greater(t, orderly, 1000)
+	assert.Greater(t, cyclic, rounds/16)
+	assert.Greater(t, orderly, rounds/8)
 }
 
 func randomHooks(rng *rand.Rand) []Hook {

@@ -336,7 +336,7 @@ func checkGenerations(t *testing.T, k kind, attach attachment) {
 	current := generation(0)
 	require.NoError(t, attach(current.Programs["entry"]))
 	sent, stop := traffic(t)
-	for seed := range testenv.Scale(t, 20) {
+	for seed := range rounds(t, 4, 20) {
 		next := generation(uint64(seed))
 		require.NoError(t, attach(next.Programs["entry"]))
 		current.Close()

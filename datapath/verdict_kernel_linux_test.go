@@ -76,7 +76,7 @@ func TestVerdicts(t *testing.T) {
 					for _, o := range []datapath.Options{{}, {CallOriginal: true}, {Counters: true}, {Counters: true, CallOriginal: true}} {
 						for _, greedy := range []bool{false, true} {
 							name := fmt.Sprintf("%v counted %v original called %v greedy %v", composition, o.Counters, o.CallOriginal, greedy)
-							t.Run(name, func(t *testing.T) { tc.run(t, k, composition, o, greedy) })
+							runSome(t, 13, name, func(t *testing.T) { tc.run(t, k, composition, o, greedy) })
 						}
 					}
 				}
@@ -284,4 +284,16 @@ func TestStackThatNobodyWrote(t *testing.T) {
 			requireHookErrors(t, err)
 		})
 	}
+}
+
+func TestReadCountersOfOtherHooks(t *testing.T) {
+	testenv.BPF(t)
+	plan, loaded := planAndLoad(t, tcKind().spec(returning(0)), tcKind().countingHooks(1, datapath.Auto), datapath.Options{Counters: true})
+	m := loaded.Maps[datapath.CountersMap]
+	_, err := datapath.ReadCounters(nil, plan.Hooks())
+	assert.ErrorContains(t, err, "not a per-CPU array")
+	_, err = datapath.ReadCounters(m, append(plan.Hooks(), datapath.HookInfo{Owner: "one", Name: "more"}))
+	assert.ErrorContains(t, err, `too small for hook "one/more"`)
+	_, err = datapath.ReadCounters(m, []datapath.HookInfo{{Element: 1}})
+	assert.ErrorIs(t, err, ebpf.ErrKeyNotExist)
 }
