@@ -46,12 +46,12 @@ var errClosed = fmt.Errorf("handle on the network namespace: %w", fs.ErrClosed)
 
 // Open opens the network namespace of the calling thread.
 func Open() (*Conn, error) {
-	ns, err := netns.Current()
-	if err != nil {
+	c := &Conn{}
+	if err := c.open(); err != nil { // without setns, which needs CAP_SYS_ADMIN
+		c.Close()
 		return nil, fmt.Errorf("open route netlink: %w", err)
 	}
-	defer func() { _ = ns.Close() }()
-	return OpenIn(ns)
+	return c, nil
 }
 
 // OpenIn opens a network namespace. The Conn keeps the namespace alive; ns may be
