@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
-	"maps"
 	"os"
 	"path/filepath"
 	"sync"
@@ -150,7 +149,7 @@ func (a *Attachment) Add(point Point, program string) error {
 
 func (g *Generation) add(r *record) error {
 	previous := g.a.find(Replaced)
-	if previous != nil && previous.records[r.key] == nil && g.records[r.key] == nil { // a rollback must keep the point
+	if previous != nil && !previous.has(r.key) && !g.has(r.key) { // a rollback must keep the point
 		if err := previous.writeRecord(r); err != nil {
 			return err
 		}
@@ -173,14 +172,8 @@ func (a *Attachment) Remove(point Point) error {
 		if r == nil {
 			return err
 		}
-		if g.rank(r) == rankHandler {
-			rest := maps.Clone(g.records)
-			delete(rest, r.key)
-			for _, other := range rest {
-				if other.precedes(r) && g.checkHandler(other, rest) != nil {
-					return &PointError{point, fmt.Errorf("it has the exit handler of %v: remove that point first", other.point)}
-				}
-			}
+		if err := g.checkRemoval(r); err != nil {
+			return err
 		}
 		return a.remove(r)
 	})

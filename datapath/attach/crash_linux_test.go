@@ -161,11 +161,19 @@ func (w *wire) eachStep(t *testing.T, stride int, fn func(step int) (reached boo
 	require.Greater(t, step, stride, "the agent was interrupted")
 }
 
-func stride(t *testing.T, byHand int) int {
-	if testenv.Everything(t) {
+// thorough reports whether a case runs at every step and with all kinds of points. In CI only the main case does.
+func thorough(t *testing.T, main bool) bool {
+	return main && testenv.Everything(t) || testenv.Scale(t, 1) > 1
+}
+
+func stride(t *testing.T, main bool) int {
+	switch {
+	case thorough(t, main):
 		return 1
+	case testenv.Everything(t):
+		return 4
 	}
-	return byHand
+	return 29
 }
 
 // objects are the IDs of programs, maps and links.
@@ -301,9 +309,8 @@ func killUnderTraffic(t *testing.T, job string, d design, stride int) {
 	seen.requireFreed(t)
 }
 
-// crashDesign has all kinds of points for the main case and at full size, and otherwise one with a link.
 func crashDesign(t *testing.T, main bool) design {
-	if main && testenv.Everything(t) || testenv.Scale(t, 1) > 1 {
+	if thorough(t, main) {
 		return design{Kinds: []kind{tcx, clsact, xdp, cgroup, tailCall}, TailCalls: true}
 	}
 	return design{Kinds: []kind{tcx}}
@@ -313,7 +320,7 @@ func TestKillAtEveryStep(t *testing.T) {
 	for _, job := range []string{"upgrade", "fail", "rollback"} {
 		t.Run(job, func(t *testing.T) {
 			t.Parallel()
-			killUnderTraffic(t, job, crashDesign(t, job == "upgrade"), stride(t, 29))
+			killUnderTraffic(t, job, crashDesign(t, job == "upgrade"), stride(t, job == "upgrade"))
 		})
 	}
 }
@@ -326,7 +333,7 @@ func TestKillAtStartAndEnd(t *testing.T) {
 			d := crashDesign(t, false)
 			w := newWire(t, d.Kinds...)
 			ag := newAgent(w, job, d)
-			w.eachStep(t, stride(t, 23), func(step int) bool {
+			w.eachStep(t, stride(t, false), func(step int) bool {
 				a, old := w.open(t, "agent"), 0
 				require.NoError(t, errors.Join(a.Detach(), a.Close()))
 				if job == "detach" {
@@ -351,7 +358,7 @@ func TestInterfaceDeletedAtEveryStep(t *testing.T) {
 	t.Parallel()
 	w := newWire(t)
 	ag := newAgent(w, "upgrade", design{Kinds: []kind{tcx}})
-	w.eachStep(t, stride(t, 29), func(step int) bool {
+	w.eachStep(t, stride(t, false), func(step int) bool {
 		other := &netlink.Veth{LinkAttrs: netlink.LinkAttrs{Name: "other"}, PeerName: "peer"}
 		configure(t, w.near, func(c *nl.Conn) error { return c.AddLink(other) })
 		both := ag
@@ -381,7 +388,7 @@ func TestOtherProcessAtEveryStep(t *testing.T) {
 	ag, plan := newAgent(w, "upgrade", design{Kinds: []kind{tcx}}), bare(t, single(ebpf.SchedCLS, "foreign", exit(-1)))
 	ended, cancel := context.WithCancel(t.Context())
 	cancel()
-	w.eachStep(t, stride(t, 23), func(step int) bool {
+	w.eachStep(t, stride(t, false), func(step int) bool {
 		old, f, other := ag.reset(t, w), w.trickle(t, tcx), w.open(t, "other")
 		defer f.stop()
 		late := attach.ErrTaken

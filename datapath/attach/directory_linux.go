@@ -50,7 +50,7 @@ func makeRoot(root string) error {
 	var system unix.Statfs_t
 	existing := root
 	err := unix.Statfs(existing, &system)
-	for errors.Is(err, fs.ErrNotExist) && existing != "/" {
+	for (errors.Is(err, fs.ErrNotExist) || errors.Is(err, unix.EPERM)) && existing != "/" { // EPERM: a name with a dot
 		existing = filepath.Dir(existing)
 		err = unix.Statfs(existing, &system)
 	}

@@ -10,6 +10,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/cnikit/cnikit/datapath"
 	"github.com/cnikit/cnikit/datapath/attach"
 	"github.com/cnikit/cnikit/internal/testenv"
 )
@@ -19,7 +20,7 @@ type flood struct {
 	w        *wire
 	kinds    []kind
 	patience time.Duration // after which a packet counts as lost
-	pause    time.Duration // between bursts
+	pause    time.Duration // between single rounds; 0 sends at full speed
 
 	rounds, escaped, lost atomic.Int64
 	stop                  func()
@@ -52,9 +53,13 @@ func (f *flood) burst(rounds int64) {
 func (f *flood) start(t testing.TB) *flood {
 	var stopped atomic.Bool
 	var running sync.WaitGroup
+	rounds := int64(16)
+	if f.pause > 0 {
+		rounds = 1
+	}
 	running.Go(func() {
 		for !stopped.Load() {
-			f.burst(int64(32 / (1 + len(f.kinds))))
+			f.burst(rounds)
 			time.Sleep(f.pause)
 		}
 	})
@@ -101,6 +106,9 @@ func (w *wire) guards(t testing.TB, k kind) bool {
 func swapUnderFlood(t *testing.T, w *wire, d design, swaps int) {
 	a, points, l := w.open(t, "flood"), w.points(d.Kinds...), must(d.loader())(t)
 	defer l.extensions.Close()
+	for _, exit := range l.plan.ExitHandlers() {
+		points = attach.Points{w.place(tcx, "*", ""): exit.Entrypoint, w.place(tcx, "", "*"): exit.Program}
+	}
 	require.NoError(t, l.activate(a, points))
 	f := (&flood{w: w, kinds: d.Kinds, patience: time.Minute}).start(t)
 	for i := range swaps {
@@ -133,6 +141,9 @@ func TestSwapUnderFlood(t *testing.T) {
 				swapUnderFlood(t, w, design{Kinds: []kind{k}, Hooks: hooks, TailCalls: hooks == 10}, swaps)
 			})
 		}
+	})
+	t.Run("exit handler", func(t *testing.T) {
+		swapUnderFlood(t, newWire(t), design{Kinds: []kind{tcx}, Hooks: 1, Options: datapath.Options{ExitHandlers: "tcx"}}, swaps)
 	})
 }
 

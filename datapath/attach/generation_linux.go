@@ -15,7 +15,7 @@ import (
 // Generation is a loaded plan of an [Attachment]. Its programs, its maps and the links of its slots are pinned, so they
 // depend neither on this value nor on the process. Its methods are safe for concurrent use.
 type Generation struct {
-	Number int // higher than the numbers of the attachment's earlier generations
+	Number int // higher than the numbers of the generations that existed at its load
 
 	// Collection has the programs and maps. It is closed when the generation is removed or the attachment is closed; close
 	// it earlier to save descriptors. A generation that [Open] found does not have Variables.

@@ -11,6 +11,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
+var errNoAnchor = errors.New("there is no program")
+
 // list is the site of TCX and netkit, which have several programs (kernel/bpf/mprog.c).
 type list struct {
 	kind          string
@@ -123,7 +125,7 @@ func (l list) anchor() (link.Anchor, uint64, error) {
 	if len(programs) < len(entries) {
 		return l.anchor() // the neighbour may have been replaced after the query
 	}
-	return nil, 0, fmt.Errorf("there is no program %q to run next to: attach it first, or name one of %v", name, names)
+	return nil, 0, fmt.Errorf("%w %q to run next to: attach it first, or name one of %v", errNoAnchor, name, names)
 }
 
 // fromAnchorSide returns the entries in the order in which our program has to precede its anchors.

@@ -40,6 +40,20 @@ func (a *Attachment) at(r *record, fn func(*place) error) error {
 
 func (p *place) pin() string { return filepath.Join(p.a.dir, linksDir, p.key) }
 
+// visit opens the site by the path of any generation, because the path of a namespace may change with a restart.
+func (p *place) visit(fn func(site) error) error {
+	reached, err := p.record.visit(fn)
+	for _, g := range p.a.generations {
+		if !reached && g.has(p.key) && g.records[p.key].point != p.point {
+			var other error
+			if reached, other = g.records[p.key].visit(fn); reached {
+				return other
+			}
+		}
+	}
+	return err
+}
+
 func (p *place) read() (err error) {
 	if p.link, err = link.LoadPinnedLink(p.pin(), nil); err == nil {
 		p.running, err = linkedProgram(p.link)
@@ -97,7 +111,7 @@ func (p *place) swap(g *Generation) error {
 	})
 }
 
-// claim is swap for a place that may be empty, or in the wrong position, or foreign with leave to take it over.
+// claim is swap for a place that may be empty, or in the wrong position, or have the foreign program that Takeover names.
 func (p *place) claim(g *Generation) error {
 	return p.visit(func(s site) error {
 		entries, err := s.entries()
@@ -108,13 +122,19 @@ func (p *place) claim(g *Generation) error {
 			return p.takeOver(g, s, entries[i])
 		}
 		placed := indexOf(entries, p.running) >= 0 // a link follows its interface to another namespace
-		if l, ok := s.(list); ok && placed && p.link != nil && p.owner() != nil && p.owner() != g {
+		l, isList := s.(list)
+		if isList && placed && p.link != nil && p.owner() != nil && p.owner() != g {
 			if placed, err = l.inOrder(entries, p.running); err != nil {
 				return err
 			}
 		}
 		if placed {
 			return p.swap(g)
+		}
+		if isList {
+			if err := g.checkAnchor(p.record, l, entries); err != nil {
+				return err
+			}
 		}
 		return g.with(p.key, func(next labelled) error { return p.attach(s, next) })
 	})

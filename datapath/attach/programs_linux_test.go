@@ -11,6 +11,7 @@ import (
 
 	"github.com/cnikit/cnikit/datapath"
 	"github.com/cnikit/cnikit/datapath/attach"
+	"github.com/cnikit/cnikit/internal/testenv"
 )
 
 // kind is a kind of hook point. Its entrypoint has the kind's name and a guard: a pre hook that drops the packets whose
@@ -32,6 +33,14 @@ var hostKinds = []kind{tcx, clsact, xdp, genericXDP, cgroup, tailCall}
 
 func (k kind) String() string {
 	return [...]string{"allowed", "tcx", "clsact", "xdp", "generic_xdp", "cgroup", "tail_call", "netkit"}[k-allowed]
+}
+
+// someKinds returns all kinds, or by hand one with a link and one without.
+func someKinds(t *testing.T) []kind {
+	if testenv.Everything(t) {
+		return hostKinds
+	}
+	return hostKinds[:2]
 }
 
 func eachKind(t *testing.T, kinds []kind, test func(t *testing.T, w *wire, k kind)) {

@@ -8,7 +8,6 @@ import (
 	"maps"
 	"reflect"
 	"slices"
-	"strings"
 
 	"github.com/cilium/ebpf"
 )
@@ -55,17 +54,21 @@ func decodeAs[P Point](data []byte) (Point, error) {
 	return p, err
 }
 
-// visit opens the point, unless its path now leads to another object.
-func (r *record) visit(fn func(site) error) error {
-	return visit(r.point, func(s site) error {
-		switch {
-		case s.key() == r.key:
+// has reports whether a generation, which may be nil, has a record for a point.
+func (g *Generation) has(key string) bool { return g != nil && g.records[key] != nil }
+
+// visit opens the point, and reports whether its path still leads to the same object.
+func (r *record) visit(fn func(site) error) (reached bool, err error) {
+	err = visit(r.point, func(s site) error {
+		switch reached = s.key() == r.key; {
+		case reached:
 			return fn(s)
 		case inCallersNamespace(r.point):
 			return errors.New("the point was attached from another network namespace: call from there, or attach it with NetNS")
 		}
 		return fmt.Errorf("%w: its path leads to another object", ErrGone)
 	})
+	return reached, err
 }
 
 func inCallersNamespace(p Point) bool {
@@ -106,7 +109,7 @@ func resolveAll(points Points) (records, error) {
 
 // check refuses a record that cannot work with the programs of the generation and with its other records.
 func (g *Generation) check(r *record, others records) error {
-	if err := cmp.Or(g.checkProgram(r), g.checkHandler(r, others)); err != nil {
+	if err := cmp.Or(g.checkProgram(r), g.checkHandler(r, others), g.checkRole(r)); err != nil {
 		return &PointError{r.point, err}
 	}
 	return nil
@@ -133,38 +136,6 @@ func (g *Generation) checkProgram(r *record) error {
 		return fmt.Errorf("program %q has the type %v and the attach type %v: use a hook point for these", r.program, p.Type, p.AttachType)
 	}
 	return nil
-}
-
-// checkHandler refuses an entrypoint without its exit handler, because it would let every packet pass.
-func (g *Generation) checkHandler(r *record, others records) error {
-	handler := g.manifest.Programs[r.program].Handler
-	if handler == "" {
-		return nil
-	}
-	for _, other := range others {
-		if other.program == handler && r.precedes(other) {
-			return nil
-		}
-	}
-	return fmt.Errorf("program %q needs its exit handler %q later in the same list: attach the handler with After or without a position, and the program with Before (Clsact: with a lower Priority)", r.program, handler)
-}
-
-// precedes reports whether the positions of two points make the program of r run first.
-func (r *record) precedes(other *record) bool {
-	if _, ok := r.point.(TailCall); ok {
-		return true // the lists of its callers are unknown
-	}
-	chain, _, _ := strings.Cut(r.key, "+")
-	if otherChain, _, _ := strings.Cut(other.key, "+"); chain != otherChain {
-		return false
-	}
-	if filter, ok := r.point.(Clsact); ok {
-		return max(filter.Priority, 1) < other.point.(Clsact).Priority
-	}
-	before, after := anchors(r.point)
-	otherBefore, otherAfter := anchors(other.point)
-	last := otherBefore == "" && (otherAfter == "" || otherAfter == "*")
-	return before == "*" || before != "" && before == otherAfter || last && (before != "" || after != "" && after != "*")
 }
 
 func anchors(p Point) (before, after string) {

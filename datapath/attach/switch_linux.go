@@ -19,17 +19,8 @@ func (g *Generation) switchOn(named bool) error {
 	if err := g.enter(Activating); err != nil {
 		return err
 	}
-	for _, r := range g.ordered() {
-		err := g.a.at(r, func(p *place) error {
-			isNew := previous == nil || previous.records[r.key] == nil
-			if named || isNew && p.owner() == nil {
-				return p.claim(g)
-			}
-			return p.swap(g)
-		})
-		if err != nil && (named || !errors.Is(err, ErrGone)) {
-			return errors.Join(err, g.switchBack(before))
-		}
+	if err := g.switchPoints(g.ordered(), named); err != nil {
+		return errors.Join(err, g.switchBack(before))
 	}
 	if err := g.commit(previous); err != nil {
 		return errors.Join(err, previous.enter(Active), g.switchBack(before))
@@ -38,6 +29,30 @@ func (g *Generation) switchOn(named bool) error {
 		_ = previous.releaseOwn() // the generation is active; Retire tries again and reports the error
 	}
 	return nil
+}
+
+// switchPoints postpones a point whose anchor is missing, because the anchor may be the program of a later point.
+func (g *Generation) switchPoints(points []*record, named bool) error {
+	previous := g.a.find(Active)
+	var postponed []*record
+	for _, r := range points {
+		err := g.a.at(r, func(p *place) error {
+			if named || !previous.has(r.key) && p.owner() == nil {
+				return p.claim(g)
+			}
+			return p.swap(g)
+		})
+		switch {
+		case errors.Is(err, errNoAnchor) && g.rank(r) == rankAnchored && len(postponed) < len(points)-1:
+			postponed = append(postponed, r)
+		case err != nil && (named || !errors.Is(err, ErrGone)):
+			return err
+		}
+	}
+	if len(postponed) == 0 {
+		return nil
+	}
+	return g.switchPoints(postponed, named)
 }
 
 func (g *Generation) commit(previous *Generation) error {
@@ -73,7 +88,7 @@ func (g *Generation) switchBack(state State) error {
 func (g *Generation) withdraw() error {
 	var errs []error
 	for _, r := range slices.Backward(g.ordered()) {
-		if active := g.a.find(Active); active != nil && active.records[r.key] != nil {
+		if active := g.a.find(Active); active.has(r.key) {
 			err := g.a.at(active.records[r.key], func(p *place) error { return p.handOver(g, active) })
 			errs = append(errs, except(err, ErrGone, ErrTaken))
 		}
@@ -90,7 +105,7 @@ func (g *Generation) releaseOwn() error {
 	var errs []error
 	waited := false
 	for _, r := range slices.Backward(g.ordered()) {
-		if active != nil && active.records[r.key] != nil {
+		if active.has(r.key) {
 			continue
 		}
 		needed := g.rank(r) < rankPlain // by the generation's other programs, and by packets that are still in them
