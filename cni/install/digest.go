@@ -14,6 +14,8 @@ import (
 	"strings"
 	"sync"
 	"time"
+
+	"github.com/cnikit/cnikit/internal/disk"
 )
 
 // settling is the time within which two changes of a file may leave the same times: file times advance with the kernel's
@@ -31,7 +33,7 @@ type digester struct {
 
 // digested is the cached part of a program.
 type digested struct {
-	ident           ident
+	ident           disk.Identity
 	digest, version string
 }
 
@@ -40,7 +42,7 @@ func newDigester() *digester { return &digester{now: time.Now, known: map[string
 // read returns the regular file at path as a program. info comes from an earlier stat.
 func (d *digester) read(ctx context.Context, path string, info fs.FileInfo) (program, error) {
 	p := program{mode: modeOf(info), size: info.Size()}
-	id, ok := identOf(info)
+	id, ok := disk.Identify(info)
 	if ok {
 		d.mu.Lock()
 		known := d.known[path]
@@ -50,12 +52,12 @@ func (d *digester) read(ctx context.Context, path string, info fs.FileInfo) (pro
 			return p, nil
 		}
 	}
-	settled := ok && d.now().Sub(id.changed()) > settling
+	settled := ok && d.now().Sub(id.Changed()) > settling
 	content, after, err := digest(ctx, path)
 	if err != nil {
 		return program{}, err
 	}
-	if now, _ := identOf(after); settled && now == id {
+	if now, _ := disk.Identify(after); settled && now == id {
 		content.ident = id
 		d.mu.Lock()
 		d.known[path] = content

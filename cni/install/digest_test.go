@@ -11,6 +11,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/cnikit/cnikit/internal/disk"
 	"github.com/cnikit/cnikit/internal/testenv"
 )
 
@@ -53,8 +54,8 @@ func TestDigester(t *testing.T) {
 		require.NoError(t, err)
 		d := later()
 		require.NotEqual(t, hello, read(t, d).digest)
-		before, _ := identOf(info)
-		for after := before; after == before && runtime.GOOS == "linux"; after, _ = identOf(info) { // until the kernel's clock ticks
+		before, _ := disk.Identify(info)
+		for after := before; after == before && runtime.GOOS == "linux"; after, _ = disk.Identify(info) { // until the kernel's clock ticks
 			put(t, path, "hello", 0o640)
 			require.NoError(t, os.Chtimes(path, info.ModTime(), info.ModTime()))
 			info, err = os.Stat(path)
@@ -67,8 +68,8 @@ func TestDigester(t *testing.T) {
 		info, err := os.Stat(path)
 		require.NoError(t, err)
 		d := newDigester()
-		id, _ := identOf(info)
-		d.now = func() time.Time { return id.changed().Add(settling) }
+		id, _ := disk.Identify(info)
+		d.now = func() time.Time { return id.Changed().Add(settling) }
 		read(t, d)
 		require.Empty(t, d.known)
 	})

@@ -14,6 +14,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/chain"
+	"github.com/cnikit/cnikit/internal/disk"
 	"github.com/cnikit/cnikit/internal/ordered"
 )
 
@@ -40,7 +41,7 @@ type Versions struct {
 
 // spoken is the answer of a plugin.
 type spoken struct {
-	file     ident
+	file     disk.Identity
 	asked    time.Time
 	versions []string
 	err      error
@@ -113,7 +114,7 @@ func (v *Versions) ask(ctx context.Context, plugin string) ([]string, error) {
 	if err != nil {
 		return unasked(), fmt.Errorf("plugin %q cannot be asked for its versions: %w", plugin, err)
 	}
-	file, identified := identOf(info)
+	file, identified := disk.Identify(info)
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	known, ok := v.known[path]
