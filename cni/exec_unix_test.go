@@ -231,6 +231,7 @@ func TestExecStart(t *testing.T) {
 }
 
 func TestExecContext(t *testing.T) {
+	t.Parallel()
 	// Each script writes its process ID, and the IDs of its children, to the file $PIDS,
 	// and opens $READY when it is ready to be cancelled.
 	const wait = `: >$READY; while :; do sleep 0.05; done`
@@ -328,6 +329,7 @@ func gone(pid int) bool {
 }
 
 func TestExecChildThatStays(t *testing.T) {
+	t.Parallel()
 	const body = `(i=0; while [ ! -e $GO ] && [ $i -lt 3000 ]; do sleep 0.02; i=$((i+1)); done; : >$DONE) & echo '{"done":true}'`
 	for name, x := range map[string]cni.Exec{"with little time": {Grace: 100 * time.Millisecond}, "by default": {}} {
 		t.Run(name, func(t *testing.T) {
@@ -348,6 +350,7 @@ func TestExecChildThatStays(t *testing.T) {
 }
 
 func TestExecStderrThatBlocks(t *testing.T) {
+	t.Parallel()
 	const grace = 200 * time.Millisecond
 	for name, c := range map[string]struct {
 		body string
@@ -400,6 +403,7 @@ func TestExecStderrThatBlocks(t *testing.T) {
 
 // A plugin with endless output would use all memory of the runtime.
 func TestExecEndsPluginThatPrintsWithoutEnd(t *testing.T) {
+	t.Parallel()
 	for _, command := range []cni.Command{cni.CommandAdd, cni.CommandDel, cni.CommandVersion} {
 		dir := script(t, "flood", "exec cat /dev/zero")
 		_, err := cni.Exec{}.Execute(t.Context(), "flood", invocation(command, dir))

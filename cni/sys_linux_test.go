@@ -145,6 +145,7 @@ func testHandlerIn(path string) ([]cni.NetNS, error) {
 // A file that is open for writing cannot be executed (ETXTBSY), for example while a
 // plugin is being installed.
 func TestExecBusy(t *testing.T) {
+	t.Parallel()
 	dir := script(t, "p", ":")
 	path := filepath.Join(dir, "p")
 	openForWriting := func(t *testing.T) *os.File {

@@ -31,6 +31,7 @@ import (
 func TestMain(m *testing.M) {
 	words := strings.Fields(os.Getenv("CNIKIT_INSTALL"))
 	if len(words) == 0 {
+		_ = os.Setenv("GORACE", os.Getenv("GORACE")+" atexit_sleep_ms=0") // or each child sleeps for a second at its end
 		os.Exit(m.Run())
 	}
 	if err := child(words[0], words[1:]); err != nil {

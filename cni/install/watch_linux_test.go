@@ -175,6 +175,9 @@ func TestFilesAreWatchedWithoutInotify(t *testing.T) {
 
 	h := keep(t, filepath.Join(t.TempDir(), "cni", "net.d"))
 	h.requireRepair(t)
+	if !testenv.Everything(t) { // each further repair waits five seconds for a poll
+		return
+	}
 	for range 2 {
 		h.quiet()
 		require.NoError(t, os.Remove(h.path))
