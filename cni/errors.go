@@ -47,7 +47,7 @@ func (e *Error) Error() string {
 	return e.Msg + "; " + e.Details
 }
 
-// Unwrap returns the wrapped error, nil for an error that was received.
+// Unwrap returns the wrapped error. An error that was received wraps only the exit status of its process, if it had one.
 func (e *Error) Unwrap() error { return e.err }
 
 type errorDocument struct {

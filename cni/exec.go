@@ -66,7 +66,8 @@ func (x Executors) Execute(ctx context.Context, plugin string, inv Invocation) (
 // Stderr blocks. If the plugin has ended but a child has not, Execute waits at most
 // Grace for each of the two outputs. On Linux the plugin is killed when the process
 // that executes it ends. A plugin that prints more than 16 MiB is also ended, and the
-// error reports this.
+// error reports this. If a signal ends the plugin, its group gets SIGKILL, so that a
+// delegate does not continue beside the following DEL.
 //
 // Processes are started by the calling goroutine, which may be locked to a thread
 // in another network namespace.
@@ -84,8 +85,9 @@ var _ Executor = Exec{}
 
 // Execute runs the plugin and returns its output for ADD, where it must be a JSON object, and
 // for VERSION. Other commands have no result: their output is logged. The error of a plugin that printed an error document is that [*Error].
+// If the plugin was started, errors.As also finds an [*exec.ExitError] with its exit status and the last 2 KiB of its standard error.
 func (x Exec) Execute(ctx context.Context, plugin string, inv Invocation) ([]byte, error) {
-	path, err := find(plugin, inv.Path)
+	path, err := FindPlugin(plugin, inv.Path)
 	if err != nil {
 		return nil, err
 	}
@@ -100,7 +102,11 @@ func (x Exec) Execute(ctx context.Context, plugin string, inv Invocation) ([]byt
 	if err != nil {
 		return nil, fmt.Errorf("execute plugin %q: %w", plugin, err)
 	}
-	return run.verdict(ctx, run.wait(ctx), inv)
+	out, err := run.verdict(ctx, run.wait(ctx), inv)
+	if e := (*Error)(nil); errors.As(err, &e) && run.cmd.ProcessState != nil {
+		e.err = errors.Join(run.exit(), e.err)
+	}
+	return out, err
 }
 
 // run is one process of a plugin.
@@ -189,7 +195,7 @@ func (x Exec) prepare(ctx context.Context, path string, inv Invocation) (*run, e
 func (r *run) wait(ctx context.Context) error {
 	err := r.cmd.Wait()
 	ended, delayed := ctx.Err() != nil, errors.Is(err, exec.ErrWaitDelay)
-	if ended {
+	if ended || r.cmd.ProcessState.ExitCode() < 0 {
 		killGroup(r.cmd.Process)
 	}
 	limit := r.cmd.WaitDelay
@@ -232,8 +238,9 @@ func isProtocolVariable(key string) bool {
 	return false
 }
 
-// find looks for the executable of a plugin in the directories, in order.
-func find(plugin string, dirs []string) (string, error) {
+// FindPlugin returns the absolute path of the executable that [Exec] runs for a plugin: the
+// first one in the directories. If it is missing, the error matches [ErrPluginNotFound].
+func FindPlugin(plugin string, dirs []string) (string, error) {
 	if fault := names.Plugin(plugin); fault != "" {
 		return "", Errorf(CodeInvalidConfig, "execute plugin: type %q %s", plugin, fault)
 	}
@@ -360,7 +367,7 @@ func (r *run) verdict(ctx context.Context, err error, inv Invocation) ([]byte, e
 		if reported != nil {
 			return nil, fmt.Errorf("execute plugin %q: %w: it reported: %w", plugin, ctxErr, reported)
 		}
-		return nil, fmt.Errorf("execute plugin %q: %w: %s", plugin, ctxErr, r.cmd.ProcessState)
+		return nil, fmt.Errorf("execute plugin %q: %w: %w", plugin, ctxErr, r.exit())
 	}
 	if reported != nil {
 		return nil, reported
@@ -373,6 +380,11 @@ func (r *run) verdict(ctx context.Context, err error, inv Invocation) ([]byte, e
 		e.addDetail("standard error: " + text)
 	}
 	return nil, e
+}
+
+// exit describes the end of the process.
+func (r *run) exit() error {
+	return &exec.ExitError{ProcessState: r.cmd.ProcessState, Stderr: []byte(r.stderr.String())}
 }
 
 func (r *run) success(plugin string, out []byte, reported *Error, inv Invocation) ([]byte, error) {

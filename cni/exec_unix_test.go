@@ -9,6 +9,7 @@ import (
 	"io"
 	"log/slog"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"strconv"
 	"strings"
@@ -156,8 +157,9 @@ func TestExecVerdict(t *testing.T) {
 			}
 			var e *cni.Error
 			require.ErrorAs(t, err, &e)
+			require.ErrorAs(t, err, new(*exec.ExitError))
 			if c.err != nil {
-				assert.Equal(t, c.err, e)
+				assert.EqualExportedValues(t, c.err, e)
 				return
 			}
 			assert.Equal(t, c.code, e.Code)
