@@ -5,19 +5,24 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"slices"
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/internal/ordered"
 )
 
 // Add attaches a container to the network: it runs every plugin in order, each with the result of the previous plugin. The last result is
-// stored for CHECK and DEL, on disk before Add returns, and is returned in the version [List.Version].
+// stored for CHECK and DEL, on disk before Add returns, and is returned in the version that [Runner.Negotiate] selects.
 //
 // When a plugin fails, or the result cannot be stored, Add undoes the attachment with DELs from the failed plugin back to the first, on a
 // context that outlives ctx; a [RollbackError] names the plugins that could not be undone. The specification still requires a DEL after a
 // failed ADD: run one.
 //
-// An attachment that is already in the cache is refused with [ErrAttached]: a second ADD that fails would remove the first attachment.
+// The parameters are on disk before the first plugin runs. If the process is killed or the rollback fails, the attachment stays in the cache
+// with [ErrIncomplete], until DEL, GC or the next Add removes its remains.
+//
+// An interface that is already in the cache, for any network, is refused with [ErrAttached]: a second ADD that fails would remove the first
+// attachment, and so would a DEL after this error.
 func (r Runner) Add(ctx context.Context, l *List, a Attachment) (*cni.Result, error) {
 	c, err := newCall(l, a)
 	if err == nil {
@@ -26,35 +31,72 @@ func (r Runner) Add(ctx context.Context, l *List, a Attachment) (*cni.Result, er
 	if err != nil {
 		return nil, fmt.Errorf("add attachment: %w", err)
 	}
-	if err := r.cache().admit(c.key); err != nil {
-		return nil, fmt.Errorf("add attachment: %w", err)
-	}
 	x := r.run(l, c)
-	raw, ran, err := x.add(ctx)
-	if err != nil {
-		return nil, x.rollback(ctx, ran, raw, err)
-	}
-	result, err := x.keep(raw)
-	if err != nil {
-		return nil, x.rollback(ctx, ran, raw, fmt.Errorf("add attachment: %w", err))
-	}
-	return result, nil
+	nested := x.nested(ctx)
+	var result *cni.Result
+	err = x.operate(ctx, cni.CommandAdd, func(ctx context.Context) (err error) {
+		if err = x.admit(ctx); err == nil && !nested { // a meta plugin passes its own interface on
+			err = x.cache().checkUnused(c.key)
+		}
+		if err != nil {
+			return fmt.Errorf("add attachment: %w", err)
+		}
+		result, err = x.attach(ctx)
+		return err
+	})
+	return result, err
 }
 
-// admit prepares the cache for k and refuses an attachment that exists.
-func (c cache) admit(k key) error {
-	if err := c.open(); err != nil {
+// admit refuses an attachment that exists, and deletes an incomplete one.
+func (x run) admit(ctx context.Context) error {
+	if err := makeDir(x.cache().dir); err != nil {
 		return err
 	}
-	switch _, err := c.load(k); {
-	case err == nil:
-		return fmt.Errorf("%s: %w; DEL it first", k, ErrAttached)
+	k := x.call.key
+	cached, err := x.cache().load(k)
+	switch {
+	case errors.Is(err, ErrNotAttached):
+		return nil
 	case errors.Is(err, ErrDamaged):
 		return fmt.Errorf("%w: %w; DEL it first", ErrAttached, err)
-	case !errors.Is(err, ErrNotAttached):
+	case err != nil:
 		return err
+	case !cached.Incomplete:
+		return fmt.Errorf("%s: %w; DEL it first", k, ErrAttached)
 	}
-	return nil
+	x.call, x.undoing = call{key: k, netns: x.call.netns}.recall(cached), true
+	failed := x.detach(ctx, cached)
+	if slices.ContainsFunc(failed, cached.curable) {
+		return fmt.Errorf("remove the remains of an earlier ADD: %w", joined(failed))
+	}
+	if len(failed) > 0 { // some plugins refuse every DEL after a failed ADD
+		x.Log.Warn("adding over the remains of an earlier ADD", "attachment", x.call, "error", joined(failed))
+		return nil
+	}
+	return x.cache().remove(k)
+}
+
+// attach runs the attempts of an ADD. It repeats only an attempt that was undone: a plugin must get a DEL between two ADDs.
+func (x run) attach(ctx context.Context) (result *cni.Result, err error) {
+	if x.list, err = x.negotiate(ctx); err != nil {
+		return nil, err
+	}
+	for ; ; x.retry++ {
+		if err := x.save(nil); err != nil {
+			return nil, fmt.Errorf("add attachment: %w", err)
+		}
+		raw, ran, err := x.add(ctx)
+		if err == nil {
+			if result, err = x.keep(raw); err == nil {
+				return result, nil
+			}
+			err = fmt.Errorf("add attachment: %w", err)
+		}
+		err = x.rollback(ctx, ran, raw, err)
+		if remains := (*RollbackError)(nil); errors.As(err, &remains) || !temporary(err) || !x.pause(ctx, err) {
+			return nil, err
+		}
+	}
 }
 
 // add runs ADD. It returns the last valid result and the number of plugins that may have created resources.
@@ -62,14 +104,9 @@ func (x run) add(ctx context.Context) (result json.RawMessage, ran int, err erro
 	p := parameters{command: cni.CommandAdd, capabilities: x.call.capabilities}
 	for i := range x.list.Plugins {
 		p.previous = result
-		out, err := x.plugin(ctx, i, p)
+		next, err := x.plugin(ctx, i, p)
 		if err != nil {
 			return result, i + 1, err
-		}
-		next, err := normalise(out, x.list.Version())
-		if err != nil {
-			plugin := x.list.Plugins[i].Type
-			return result, i + 1, &PluginError{Command: p.command, Network: x.list.Name, Plugin: plugin, Index: i, Err: fmt.Errorf("unusable result: %w", err)}
 		}
 		result = next
 	}
@@ -82,12 +119,18 @@ func (x run) keep(raw json.RawMessage) (*cni.Result, error) {
 	if err != nil {
 		return nil, fmt.Errorf("read result: %w", err)
 	}
-	return result, x.cache().save(x.call.key, record{
+	return result, x.save(raw)
+}
+
+// save stores the attachment; without a result it is incomplete.
+func (x run) save(result json.RawMessage) error {
+	return x.cache().save(x.call.key, record{
 		NetNS:        x.call.netns,
 		Capabilities: x.call.capabilities,
 		CNIVersion:   x.list.Version(),
 		Config:       x.list.source.Encode(),
-		Result:       raw,
+		Result:       result,
+		Incomplete:   result == nil,
 		args:         x.call.args,
 	})
 }
@@ -95,20 +138,16 @@ func (x run) keep(raw json.RawMessage) (*cni.Result, error) {
 // rollback undoes the first ran plugins after cause and returns the error for the caller of Add.
 func (x run) rollback(ctx context.Context, ran int, previous json.RawMessage, cause error) error {
 	x.Log.Warn("ADD failed, rolling back", "attachment", x.call, "plugins", ran, "error", cause)
-	failed := x.backward(context.WithoutCancel(ctx), ran, previous, true)
-	if err := x.cache().remove(x.call.key); err != nil {
-		cause = fmt.Errorf("%w; %w", cause, err)
-	}
-	var remain []*PluginError
-	for _, e := range failed {
-		// A plugin that is not installed created nothing. The error of a plugin that ran but did not find its delegate does not match.
-		if errors.Is(e, cni.ErrPluginNotFound) && e.Index == ran-1 && errors.Is(cause, cni.ErrPluginNotFound) {
-			continue
-		}
-		remain = append(remain, e)
-	}
+	x.retry, x.undoing, x.BestEffortDel = 0, true, true
+	remain := slices.DeleteFunc(x.backward(context.WithoutCancel(ctx), ran, previous), func(e *PluginError) bool {
+		return e.Index == ran-1 && unstarted(e) && unstarted(cause) // it created nothing
+	})
 	if len(remain) > 0 {
+		_ = x.save(nil) // replaces a result that was written but not synced; otherwise the file already has this content
 		return &RollbackError{Err: cause, Remain: remain}
+	}
+	if err := x.cache().remove(x.call.key); err != nil {
+		return fmt.Errorf("%w; %w", cause, err)
 	}
 	return cause
 }

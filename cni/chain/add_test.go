@@ -5,6 +5,7 @@ import (
 	"errors"
 	"os"
 	"path/filepath"
+	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/assert"
@@ -79,7 +80,11 @@ func testAddFails(t *testing.T, executed bool) {
 		assert.Equal(t, "net", plugin.Network)
 		cached, listErr := k.Cached(nil)
 		require.NoError(t, listErr)
-		assert.Empty(t, cached)
+		if remains := (*RollbackError)(nil); !errors.As(err, &remains) {
+			assert.Empty(t, cached)
+		} else if assert.Len(t, cached, 1, "kept for DEL and GC") {
+			assert.ErrorIs(t, cached[0].Err, ErrIncomplete)
+		}
 	}
 
 	t.Run("rollback/from the failed plugin back", func(t *testing.T) {
@@ -241,6 +246,7 @@ func TestAddCannotKeepResult(t *testing.T) {
 		k := newKit(t, false, map[string]script{"a": nil, "b": nil})
 		k.Executor = hook{k.Executor, func(_ context.Context, inv cni.Invocation) {
 			if inv.Command == cni.CommandAdd {
+				require.NoError(t, os.Remove(k.cache().path(key{"net", "c1", "eth0"})))
 				require.NoError(t, os.MkdirAll(k.cache().path(key{"net", "c1", "eth0"}), 0o700))
 			}
 		}}
@@ -250,5 +256,63 @@ func TestAddCannotKeepResult(t *testing.T) {
 		files, err := filepath.Glob(filepath.Join(k.cache().dir, temporaryPattern))
 		require.NoError(t, err)
 		assert.Empty(t, files, "no temporary file stays")
+	})
+}
+
+func TestAddOfAnInterfaceOfAnotherNetwork(t *testing.T) {
+	for _, id := range []string{"c1", strings.Repeat("c", 300)} {
+		k := newKit(t, false, map[string]script{"a": nil})
+		require.NoError(t, k.attach(t.Context(), conflist(t, "1.1.0", "a"), id))
+		err := k.attach(t.Context(), otherNetwork(t), id)
+		require.ErrorIs(t, err, ErrAttached)
+		require.ErrorContains(t, err, "net/"+id+"/eth0")
+		assert.Equal(t, []string{"ADD a"}, k.order(), "a rollback would remove the interface")
+		require.NoError(t, k.attach(t.Context(), otherNetwork(t), "c"))
+	}
+}
+
+// TestIncompleteAdd recovers from an ADD whose rollback failed, with a version that lacks GC.
+func TestIncompleteAdd(t *testing.T) {
+	l, refusal := abc(t, "1.0.0"), reply{Code: cni.CodeInternal, Msg: "no"}
+	incomplete := func(t *testing.T) (*kit, script) {
+		b := script{cni.CommandAdd: refusal, cni.CommandDel: refusal}
+		k, a := newKit(t, false, map[string]script{"a": nil, "b": b, "c": nil}), pod()
+		a.Capabilities = map[string]any{"mac": "first"}
+		_, err := k.Add(t.Context(), l, a)
+		require.Error(t, err)
+		k.forget()
+		return k, b
+	}
+	for name, test := range map[string]struct {
+		run  func(*kit) error
+		then []string
+	}{
+		"DEL": {run: func(k *kit) error { return k.Del(t.Context(), l, pod()) }},
+		"GC":  {run: func(k *kit) error { return k.GC(t.Context(), l, nil) }},
+		"ADD": {func(k *kit) error { return k.attach(t.Context(), l, "c1") }, []string{"ADD a", "ADD b", "ADD c"}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			k, b := incomplete(t)
+			b[cni.CommandDel] = reply{Code: cni.CodeTryAgain, Msg: "later"}
+			require.ErrorContains(t, test.run(k), "DEL network net: plugin scripted-b")
+			require.ErrorIs(t, k.Check(t.Context(), l, pod()), ErrIncomplete)
+			require.Equal(t, []string{"DEL c", "DEL b", "DEL a"}, k.order())
+			clear(b)
+			require.NoError(t, test.run(k))
+			assert.Equal(t, `{"mac":"first"}`, k.seen()[2].key(t, "runtimeConfig"))
+			assert.Equal(t, append([]string{"DEL c", "DEL b", "DEL a"}, test.then...), k.order())
+			require.NotErrorIs(t, k.Check(t.Context(), l, pod()), ErrIncomplete)
+		})
+	}
+	t.Run("a plugin that refuses the DEL does not block the ADD", func(t *testing.T) {
+		k, b := incomplete(t)
+		delete(b, cni.CommandAdd)
+		require.NoError(t, k.attach(t.Context(), l, "c1"))
+		assert.Equal(t, []string{"DEL c", "DEL b", "DEL a", "ADD a", "ADD b", "ADD c"}, k.order())
+	})
+	t.Run("a corrected configuration is not blocked by the wrong one", func(t *testing.T) {
+		k, _ := incomplete(t)
+		require.NoError(t, k.attach(t.Context(), conflist(t, "1.0.0", "a"), "c1"))
+		assert.Equal(t, []string{"DEL c", "DEL b", "DEL a", "DEL a", "ADD a"}, k.order())
 	})
 }

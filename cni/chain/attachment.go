@@ -17,7 +17,7 @@ import (
 // Attachment names a container's interface in a network, and the parameters of its ADD.
 //
 // An ADD needs ContainerID, NetNS and IfName. The other commands need ContainerID and IfName; they take NetNS, Args and Capabilities from
-// the cached ADD if these are zero (nil; an empty map or slice means none).
+// the cached ADD if these are zero (nil; an empty map or slice means none). CHECK always has the Args and Capabilities of the ADD.
 type Attachment struct {
 	// ContainerID is unique on the host and follows the specification's character rule.
 	ContainerID string
@@ -135,7 +135,10 @@ func newCall(l *List, a Attachment) (call, error) {
 	return call{key{l.Name, a.ContainerID, a.IfName}, a.NetNS, a.Args, capabilities}, nil
 }
 
-// complete checks the additional requirements of an ADD.
+// call returns the call for the commands without an attachment.
+func (l *List) call() call { return call{key: key{network: l.Name}} }
+
+// complete checks the additional requirements of ADD and CHECK.
 func (c call) complete() error {
 	if c.netns == "" {
 		return &cni.FieldError{Key: "netNS", Value: "", Reason: "is empty", Fix: "give the path of the container's network namespace"}

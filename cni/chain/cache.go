@@ -1,27 +1,22 @@
 package chain
 
 import (
-	"crypto/sha256"
-	"encoding/hex"
+	"cmp"
 	"encoding/json"
 	"errors"
 	"fmt"
-	"io/fs"
-	"net/url"
-	"os"
 	"path/filepath"
+	"slices"
 	"strings"
-	"time"
 
 	"github.com/cnikit/cnikit/cni"
-	"github.com/cnikit/cnikit/internal/disk"
 	"github.com/cnikit/cnikit/internal/ordered"
 )
 
 // recordVersion is the format of cache files; a reader refuses other versions.
 const recordVersion = 1
 
-// record is the content of one cache file: a successful ADD.
+// record is the content of one cache file: an ADD.
 type record struct {
 	Version      int                        `json:"version"`
 	Network      string                     `json:"network"`
@@ -30,22 +25,46 @@ type record struct {
 	NetNS        string                     `json:"netns"`
 	Args         string                     `json:"args,omitempty"`
 	Capabilities map[string]json.RawMessage `json:"capabilities,omitempty"`
-	CNIVersion   string                     `json:"cniVersion"` // of the result
-	Config       json.RawMessage            `json:"config"`     // the list at the time of the ADD
-	Result       json.RawMessage            `json:"result"`     // of the last plugin
+	CNIVersion   string                     `json:"cniVersion"`           // of the result
+	Config       json.RawMessage            `json:"config"`               // the list at the time of the ADD
+	Result       json.RawMessage            `json:"result"`               // of the last plugin
+	Incomplete   bool                       `json:"incomplete,omitempty"` // the ADD has begun, and Result is null
 
-	args cni.Args
+	args         cni.Args
+	lacksDropIns bool // Config has only the inlined plugins
+}
+
+// result returns the cached result as a document of the given version.
+func (r *record) result(version string) (json.RawMessage, error) {
+	raw := r.Result
+	if r.CNIVersion != version {
+		result, err := cni.ParseResult(raw, r.CNIVersion)
+		if err != nil {
+			return nil, fmt.Errorf("%w: result: %w", ErrDamaged, err)
+		}
+		if raw, err = result.Encode(version); err != nil {
+			return nil, fmt.Errorf("convert cached result to %s: %w", version, err)
+		}
+		return raw, nil
+	}
+	if _, err := cni.ParseResult(raw, version); err != nil {
+		return nil, fmt.Errorf("%w: result: %w", ErrDamaged, err)
+	}
+	return raw, nil
 }
 
 // cache stores each record in a file. A file is never visible in part, and is on disk before save returns.
-type cache struct{ dir string }
+type cache struct {
+	dir       string
+	inherited []inherited // in the order of precedence, after dir
+}
 
-// open creates the directory, so that an ADD whose result cannot be stored fails before it attaches the container.
-func (c cache) open() error {
-	if err := disk.MakeDir(c.dir, 0o700); err != nil {
-		return fmt.Errorf("make cache directory: %w", err)
+func (r Runner) cache() cache {
+	c := cache{dir: r.dir("attachments")}
+	for _, dir := range r.LibcniDirs {
+		c.inherited = append(c.inherited, libcniCache(filepath.Join(dir, "results")), multusCache(filepath.Clean(dir)))
 	}
-	return nil
+	return c
 }
 
 func (c cache) path(k key) string { return filepath.Join(c.dir, k.fileName()) }
@@ -67,6 +86,14 @@ func (c cache) save(k key, r record) error {
 // load returns the record of k. The error matches ErrNotAttached when it is absent and ErrDamaged when it is invalid.
 func (c cache) load(k key) (*record, error) {
 	r, err := readRecord(c.path(k))
+	for _, other := range c.inherited {
+		if err == nil {
+			break
+		}
+		if found, otherErr := other.load(k); otherErr == nil || errors.Is(err, ErrNotAttached) {
+			r, err = found, otherErr
+		}
+	}
 	if err != nil {
 		return nil, fmt.Errorf("read cache of %s: %w", k, err)
 	}
@@ -76,16 +103,25 @@ func (c cache) load(k key) (*record, error) {
 	return r, nil
 }
 
-// remove deletes the record of k; a missing record is not an error.
+// checkUnused refuses an interface that is attached to another network.
+func (c cache) checkUnused(k key) error {
+	entries, err := c.listOf(k.containerID)
+	for _, e := range entries {
+		if e.key.containerID == k.containerID && e.key.ifName == k.ifName && e.key.network != k.network {
+			return fmt.Errorf("%s: %w; DEL it first, or choose another interface name", e.key, ErrAttached)
+		}
+	}
+	return err
+}
+
+// remove deletes the records of k, the preferred one last; a missing record is not an error.
 func (c cache) remove(k key) error {
-	err := os.Remove(c.path(k))
-	if errors.Is(err, fs.ErrNotExist) {
-		return nil
+	for _, other := range slices.Backward(c.inherited) {
+		if err := other.remove(k); err != nil {
+			return fmt.Errorf("remove cache file of %s: %w", k, err)
+		}
 	}
-	if err == nil {
-		err = disk.SyncDir(c.dir)
-	}
-	if err != nil {
+	if err := removeFile(c.path(k)); err != nil {
 		return fmt.Errorf("remove cache file of %s: %w", k, err)
 	}
 	return nil
@@ -94,10 +130,7 @@ func (c cache) remove(k key) error {
 func (r *record) key() key { return key{r.Network, r.ContainerID, r.IfName} }
 
 func readRecord(path string) (*record, error) {
-	data, err := os.ReadFile(path)
-	if errors.Is(err, fs.ErrNotExist) {
-		return nil, ErrNotAttached
-	}
+	data, err := readFile(path)
 	if err != nil {
 		return nil, err
 	}
@@ -124,17 +157,42 @@ type entry struct {
 	err    error
 }
 
-// list reads the whole cache, by file name. Other files are ignored.
-func (c cache) list() ([]entry, error) {
-	files, err := os.ReadDir(c.dir)
-	if errors.Is(err, fs.ErrNotExist) {
-		return nil, nil
-	}
+// added reports whether the entry is a finished ADD.
+func (e entry) added() bool { return e.record != nil && !e.record.Incomplete }
+
+// list reads the whole cache and returns one entry for each attachment, sorted by key.
+func (c cache) list() ([]entry, error) { return c.listOf("") }
+
+// listOf is list without the files whose names show that they belong to other containers.
+func (c cache) listOf(containerID string) ([]entry, error) {
+	entries, err := c.listOwn(containerID)
 	if err != nil {
-		return nil, fmt.Errorf("list cache: %w", err)
+		return nil, err
+	}
+	for _, other := range c.inherited {
+		more, err := other.listOf(containerID)
+		if err != nil {
+			return nil, err
+		}
+		entries = append(entries, more...)
+	}
+	slices.SortStableFunc(entries, func(a, b entry) int {
+		return cmp.Or(cmp.Compare(a.key.network, b.key.network), cmp.Compare(a.key.containerID, b.key.containerID), cmp.Compare(a.key.ifName, b.key.ifName))
+	})
+	return slices.CompactFunc(entries, func(a, b entry) bool { return a.key == b.key && a.key != key{} }), nil
+}
+
+// listOwn reads the records in c.dir. Other files are ignored.
+func (c cache) listOwn(containerID string) ([]entry, error) {
+	files, err := readDir(c.dir)
+	if err != nil {
+		return nil, err
 	}
 	var entries []entry
 	for _, f := range files {
+		if hashed := !strings.Contains(f.Name(), "@"); !hashed && !strings.Contains(f.Name(), containerID) {
+			continue
+		}
 		k, ours := parseFileName(f.Name())
 		if !ours {
 			continue
@@ -160,25 +218,6 @@ func (c cache) entry(k key, name string) entry {
 	return e
 }
 
-// sweep removes the temporary files of writers that were killed. It keeps files for an hour, longer than any writer needs.
-func (c cache) sweep() error {
-	files, err := filepath.Glob(filepath.Join(c.dir, temporaryPattern))
-	if err != nil {
-		return fmt.Errorf("list temporary files: %w", err)
-	}
-	var errs []error
-	for _, f := range files {
-		info, err := os.Lstat(f)
-		if err != nil || time.Since(info.ModTime()) < time.Hour {
-			continue
-		}
-		if err := os.Remove(f); err != nil && !errors.Is(err, fs.ErrNotExist) {
-			errs = append(errs, err)
-		}
-	}
-	return errors.Join(errs...)
-}
-
 // Cached is an attachment in the cache.
 type Cached struct {
 	// Network is the network's name; empty if Err is set and the damaged file does not contain it.
@@ -189,7 +228,8 @@ type Cached struct {
 	Config json.RawMessage
 	// Result is the result of the ADD.
 	Result *cni.Result
-	// Err is the reason why the rest could not be read; it matches [ErrDamaged] if the file is damaged. A DEL still works.
+	// Err is the reason why the rest could not be read; it matches [ErrDamaged] if the file is damaged, and [ErrIncomplete] if only
+	// the result is missing. A DEL still works.
 	Err error
 }
 
@@ -219,72 +259,10 @@ func (e entry) cached() Cached {
 	for name, value := range e.record.Capabilities {
 		c.Capabilities[name] = value
 	}
-	if c.Result, c.Err = cni.ParseResult(e.record.Result, e.record.CNIVersion); c.Err != nil {
+	if e.record.Incomplete {
+		c.Err = ErrIncomplete
+	} else if c.Result, c.Err = cni.ParseResult(e.record.Result, e.record.CNIVersion); c.Err != nil {
 		c.Err = fmt.Errorf("%w: result: %w", ErrDamaged, c.Err)
 	}
 	return c
-}
-
-// key names a cached attachment.
-type key struct{ network, containerID, ifName string }
-
-const (
-	suffix = ".json"
-	// maxStem keeps names of files and temporary files well below the 255 bytes that file systems allow.
-	maxStem = 200
-)
-
-func (k key) String() string { return k.network + "/" + k.containerID + "/" + k.ifName }
-
-// fileName maps keys to file names without collisions: the parts, joined by a character that cannot occur in them, or a hash of that text
-// if it is long. A readable name shows the owner of a damaged file to users and to DEL.
-func (k key) fileName() string {
-	stem := strings.Join([]string{k.network, k.containerID, url.QueryEscape(k.ifName)}, "@")
-	if len(stem) > maxStem {
-		sum := sha256.Sum256([]byte(stem))
-		stem = hex.EncodeToString(sum[:])
-	}
-	return stem + suffix
-}
-
-// parseFileName is the reverse of fileName. ours is true without a key for a hashed name, and false for names of other files.
-func parseFileName(name string) (k key, ours bool) {
-	stem, ok := strings.CutSuffix(name, suffix)
-	if !ok {
-		return key{}, false
-	}
-	if sum, err := hex.DecodeString(stem); err == nil && len(sum) == sha256.Size {
-		return key{}, true
-	}
-	parts := strings.Split(stem, "@")
-	if len(parts) != 3 {
-		return key{}, false
-	}
-	ifName, err := url.QueryUnescape(parts[2])
-	k = key{parts[0], parts[1], ifName}
-	if err != nil || k.check() != nil || k.fileName() != name {
-		return key{}, false
-	}
-	return k, true
-}
-
-func (k key) check() error {
-	if err := checkIdentifier("name", k.network); err != nil {
-		return err
-	}
-	if err := checkIdentifier("containerID", k.containerID); err != nil {
-		return err
-	}
-	if err := checkIfName(k.ifName); err != nil {
-		return fmt.Errorf("cache key: %w", err)
-	}
-	return nil
-}
-
-// temporaryPattern matches the files that writeFile has not renamed yet. They are hidden, and cache file names never begin with a dot.
-const temporaryPattern = ".*.tmp"
-
-// writeFile replaces path atomically by a file of mode 0600 and returns when both file and name are on disk.
-func writeFile(path string, data []byte) error {
-	return disk.Replace(path, temporaryPattern, data, 0o600)
 }

@@ -86,3 +86,23 @@ func Example() {
 	// del: <nil>
 	// not attached any more: true
 }
+
+// An Observer wraps each operation and each call of a plugin. A tracer would start a span and return its context.
+func ExampleObserver() {
+	list, err := chain.Parse([]byte(`{"cniVersion": "1.1.0", "name": "pods", "plugins": [{"type": "absent"}]}`))
+	if err != nil {
+		fmt.Println(err)
+		return
+	}
+	runner := chain.Runner{Observer: func(ctx context.Context, s chain.Step) (context.Context, func(error)) {
+		return ctx, func(err error) {
+			var failed *chain.PluginError
+			if s.Plugin != "" && errors.As(err, &failed) {
+				fmt.Printf("cni_errors_total{command=%q,plugin=%q,code=\"%d\"} +1\n", s.Command, s.Plugin, failed.Code)
+			}
+		}
+	}}
+	_ = runner.Status(context.Background(), list)
+	// Output:
+	// cni_errors_total{command="STATUS",plugin="absent",code="7"} +1
+}

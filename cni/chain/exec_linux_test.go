@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"os"
 	"path/filepath"
 	"strconv"
@@ -31,6 +32,7 @@ func shell(t *testing.T, dir, name, text string) {
 // TestDeadline runs a plugin that hangs, with a child that holds standard output, after a working
 // plugin.
 func TestDeadline(t *testing.T) {
+	t.Parallel()
 	k := newKit(t, true, nil)
 	k.Timeout = 5 * time.Second // which the other plugins must not need
 	k.Executor = cni.Exec{Grace: 100 * time.Millisecond}
@@ -149,4 +151,79 @@ func TestEnvironmentOfPlugins(t *testing.T) {
 			assert.ElementsMatch(t, want, strings.Split(strings.TrimRight(string(environ), "\x00"), "\x00"))
 		})
 	}
+}
+
+func TestPluginErrorOfAProcess(t *testing.T) {
+	for text, want := range map[string]PluginError{
+		`echo '{"code":7,"msg":"no"}'; exit 3`: {Code: 7, ExitStatus: 3},
+		`echo '{"code":7,"msg":"no"}'`:         {Code: 7},
+		`echo garbage`:                         {Code: cni.CodeDecode},
+		`exit 2`:                               {Code: cni.CodeInternal, ExitStatus: 2},
+		`kill -9 $$`:                           {Code: cni.CodeInternal, ExitStatus: -1},
+	} {
+		k := newKit(t, true, nil)
+		k.Executor = cni.Exec{Stderr: io.Discard, Grace: time.Minute}
+		shell(t, k.dir, "scripted-a", "echo last words >&2; "+text)
+		var got *PluginError
+		require.ErrorAs(t, k.attach(t.Context(), conflist(t, "1.1.0", "a"), "c1"), &got)
+		want.Command, want.Network, want.Plugin, want.Stderr, want.Err = cni.CommandAdd, "net", "scripted-a", "last words", got.Err
+		assert.Equal(t, want, *got, text)
+	}
+}
+
+func TestDelegateEndsWithAKilledPlugin(t *testing.T) {
+	k := newKit(t, true, nil)
+	k.Executor = cni.Exec{Stderr: io.Discard, Grace: time.Minute}
+	shell(t, k.dir, "scripted-a", `sleep 100 >/dev/null & echo $! >&2; kill -9 $$`)
+	var e *PluginError
+	require.ErrorAs(t, k.Status(t.Context(), conflist(t, "1.1.0", "a")), &e)
+	pid, err := strconv.Atoi(e.Stderr)
+	require.NoError(t, err)
+	assert.Eventually(t, func() bool { return ended(pid) }, 30*time.Second, 10*time.Millisecond)
+}
+
+func TestRetryWhileThePluginIsWritten(t *testing.T) {
+	t.Parallel()
+	k := newKit(t, true, nil)
+	shell(t, k.dir, "scripted-a", "echo {}")
+	installer, err := os.OpenFile(filepath.Join(k.dir, "scripted-a"), os.O_WRONLY, 0)
+	require.NoError(t, err)
+	var outcomes []error
+	k.Retries = 1
+	k.Observer = func(ctx context.Context, _ Step) (context.Context, func(error)) {
+		return ctx, func(err error) { outcomes = append(outcomes, err); installer.Close() }
+	}
+	require.NoError(t, k.attach(t.Context(), conflist(t, "1.1.0", "a"), "c1"))
+	require.ErrorIs(t, outcomes[0], syscall.ETXTBSY)
+	assert.Len(t, outcomes, 3, "two attempts and the operation, without a rollback")
+}
+
+func TestVersionsAreRemembered(t *testing.T) {
+	k, l := newKit(t, true, nil), parsed(t, negotiable)
+	install := func(version string) {
+		shell(t, k.dir, "scripted-a", `[ $CNI_COMMAND = VERSION ] && echo '{"supportedVersions":["`+version+`"]}' || echo '{"code":1,"msg":"no"}'`)
+		require.NoError(t, os.Chtimes(filepath.Join(k.dir, "scripted-a"), time.Unix(1, 0), time.Unix(1, 0)))
+	}
+	expect := func(version string, asked bool, why string) {
+		t.Helper()
+		called := false
+		fresh := Runner{Executor: k.Executor, Path: k.Path, CacheDir: k.CacheDir, Observer: func(_ context.Context, s Step) (context.Context, func(error)) {
+			called = called || s.Plugin == "scripted-a"
+			return nil, nil
+		}}
+		got, err := fresh.Negotiate(t.Context(), l)
+		require.NoError(t, err)
+		assert.Equal(t, []any{version, asked}, []any{got, called}, why)
+	}
+	install("1.0.0")
+	expect("1.0.0", true, "unknown")
+	expect("1.0.0", false, "unchanged")
+	install("1.1.0")
+	expect("1.1.0", true, "replaced, with the same size and time")
+	require.NoError(t, os.Truncate(k.answerFile("scripted-a"), 9))
+	expect("1.1.0", true, "the stored answer is damaged")
+	require.Error(t, k.Status(t.Context(), l))
+	expect("1.1.0", true, "the plugin refused the version")
+	k.Executor = cni.Executors{cni.Builtin{"scripted-a": handler{k, "scripted-a", supports("0.4.0")}}, cni.Exec{}}
+	expect("0.4.0", true, "a built-in plugin hides the file")
 }

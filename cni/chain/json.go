@@ -65,21 +65,6 @@ func arrayKey(o ordered.Object, key string) (items []json.RawMessage, err error)
 	return items, err
 }
 
-// stringsKey returns the list of strings at key, nil when it is absent.
-func stringsKey(o ordered.Object, key string) ([]string, error) {
-	items, err := arrayKey(o, key)
-	if err != nil {
-		return nil, err
-	}
-	list := make([]string, len(items))
-	for i, raw := range items {
-		if json.Unmarshal(raw, &list[i]) != nil || string(raw) == "null" {
-			return nil, wrongKind(fmt.Sprintf("%s[%d]", key, i), raw, "a string")
-		}
-	}
-	return list, nil
-}
-
 // boolKey returns the boolean at key, false when it is absent. Like libcni, it accepts the strings "true" and "false", in upper or lower
 // case.
 func boolKey(o ordered.Object, key string) (bool, error) {

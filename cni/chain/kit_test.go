@@ -18,6 +18,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/internal/ordered"
+	"github.com/cnikit/cnikit/internal/testenv"
 )
 
 var update = flag.Bool("update", false, "rewrite the golden files")
@@ -284,8 +285,41 @@ func parsed(t testing.TB, text string) *List {
 // pod is the attachment of most tests.
 func pod() Attachment { return Attachment{ContainerID: "c1", NetNS: "/run/netns/c1", IfName: "eth0"} }
 
-// both runs a test with plugins in process and with executed ones.
+func otherNetwork(t testing.TB) *List {
+	return parsed(t, `{"cniVersion":"1.1.0","name":"other","plugins":[{"type":"scripted-a"}]}`)
+}
+
+// attach adds eth0 of a container.
+func (k *kit) attach(ctx context.Context, l *List, id string) error {
+	_, err := k.Add(ctx, l, Attachment{ContainerID: id, NetNS: "/run/netns/" + id, IfName: "eth0"})
+	return err
+}
+
+// keys returns the cached attachments as "net/c1/eth0".
+func (k *kit) keys() (keys []string) {
+	k.t.Helper()
+	all, err := k.Cached(nil)
+	require.NoError(k.t, err)
+	for _, c := range all {
+		keys = append(keys, key{c.Network, c.ContainerID, c.IfName}.String())
+	}
+	return keys
+}
+
+// writeFiles returns a new directory with the files.
+func writeFiles(t *testing.T, files map[string]string) string {
+	dir := t.TempDir()
+	for name, text := range files {
+		require.NoError(t, os.MkdirAll(filepath.Dir(filepath.Join(dir, name)), 0o755))
+		require.NoError(t, os.WriteFile(filepath.Join(dir, name), []byte(text), 0o600))
+	}
+	return dir
+}
+
+// both runs a test with plugins in process and, among all cases, with executed ones.
 func both(t *testing.T, test func(t *testing.T, executed bool)) {
 	t.Run("builtin", func(t *testing.T) { test(t, false) })
-	t.Run("exec", func(t *testing.T) { test(t, true) })
+	if testenv.Everything(t) {
+		t.Run("exec", func(t *testing.T) { test(t, true) })
+	}
 }

@@ -1,14 +1,10 @@
 package chain
 
 import (
-	"encoding/json"
-	"fmt"
-	"regexp"
 	"slices"
-	"strings"
 
 	"github.com/cnikit/cnikit/cni"
-	"github.com/cnikit/cnikit/internal/document"
+	"github.com/cnikit/cnikit/internal/names"
 	"github.com/cnikit/cnikit/internal/ordered"
 )
 
@@ -29,7 +25,8 @@ type List struct {
 	// Plugins run first to last for ADD, CHECK, STATUS and GC, last to first for DEL. The list is never empty.
 	Plugins []Plugin
 
-	source ordered.Object // the document, with the plugins that were added from other files
+	source  ordered.Object // the document, with the plugins that were added from other files
+	dropIns []Plugin       // the plugins from other files
 }
 
 // Plugin is one entry of a [List].
@@ -42,7 +39,7 @@ type Plugin struct {
 	config ordered.Object // the entry with its original text
 }
 
-// Version returns the protocol version of requests: the highest of CNIVersions.
+// Version returns the highest of CNIVersions. Requests have this version unless a plugin lacks it: see [Runner.Negotiate].
 func (l *List) Version() string { return l.CNIVersions[0] }
 
 // PluginTypes returns the types of all executables that the network needs, in alphabetical order: its plugins, and their "ipam" and
@@ -54,6 +51,11 @@ func (l *List) PluginTypes() []string {
 	}
 	slices.Sort(types)
 	return slices.Compact(types)
+}
+
+// delegates returns the valid types of the plugin's "ipam" and "delegate" plugins.
+func (p Plugin) delegates() []string {
+	return slices.DeleteFunc(typesIn(p.config), func(name string) bool { return name == p.Type || names.Plugin(name) != "" })
 }
 
 func typesIn(config ordered.Object) (types []string) {
@@ -76,105 +78,6 @@ func (l *List) MarshalJSON() ([]byte, error) { return l.source.Encode(), nil }
 // MarshalJSON returns the entry with its original text.
 func (p Plugin) MarshalJSON() ([]byte, error) { return p.config.Encode(), nil }
 
-// Parse reads a network configuration, a conflist. It validates the keys that the runtime itself uses (an error is a [cni.FieldError]) and
-// passes on all other keys unread. As in libcni, the keys of a plugin are read in upper and lower case; for the other keys of the
-// specification, which libcni would ignore, another case is an error.
-//
-// A configuration without "plugins" but with a "type" is a single plugin and becomes a list of one, in every version: the specification has
-// dropped that format with 1.0.0, but runtimes read it, and distributions ship it.
-func Parse(data []byte) (*List, error) {
-	l, err := parse(data)
-	if err == nil {
-		err = l.complete()
-	}
-	if err != nil {
-		return nil, fmt.Errorf("parse network configuration: %w", err)
-	}
-	return l, nil
-}
-
-// parse is like Parse, for a document to which plugins may still be added.
-func parse(data []byte) (*List, error) {
-	o, err := parseDocument(data)
-	if err != nil {
-		return nil, err
-	}
-	if err := checkSpelling(o); err != nil {
-		return nil, err
-	}
-	l := &List{source: o}
-	if l.Name, err = stringKey(o, "name"); err != nil {
-		return nil, err
-	}
-	if l.Name == "" {
-		return nil, missing("name", "name the network")
-	}
-	if err := checkIdentifier("name", l.Name); err != nil {
-		return nil, err
-	}
-	if l.CNIVersions, err = declaredVersions(o); err != nil {
-		return nil, err
-	}
-	if err := l.parseSwitches(o); err != nil {
-		return nil, err
-	}
-	return l, l.parsePlugins(o)
-}
-
-// checkSpelling refuses keys of the specification in other upper and lower case, which would have no effect.
-func checkSpelling(o ordered.Object) error {
-	folded := o.Fold("name", "cniVersion", "cniVersions", "disableCheck", "disableGC", "loadOnlyInlinedPlugins", "plugins")
-	for i, m := range o {
-		if key := folded[i].Key; key != m.Key {
-			return &cni.FieldError{Key: m.Key, Value: m.Value, Reason: "is not a key of a network configuration", Fix: "spell it " + key}
-		}
-	}
-	return nil
-}
-
-func (l *List) parseSwitches(o ordered.Object) error {
-	var err error
-	if l.DisableCheck, err = boolKey(o, "disableCheck"); err != nil {
-		return err
-	}
-	if l.DisableGC, err = boolKey(o, "disableGC"); err != nil {
-		return err
-	}
-	l.LoadOnlyInlinedPlugins, err = boolKey(o, "loadOnlyInlinedPlugins")
-	return err
-}
-
-func (l *List) parsePlugins(o ordered.Object) error {
-	if o.Get("plugins") == nil {
-		return l.parseSingle(o)
-	}
-	entries, err := arrayKey(o, "plugins")
-	if err != nil {
-		return err
-	}
-	if len(entries) == 0 {
-		return &cni.FieldError{Key: "plugins", Value: []string{}, Reason: "is empty", Fix: "list at least one plugin, or leave the key out"}
-	}
-	for i, raw := range entries {
-		p, err := parsePlugin(raw)
-		if err != nil {
-			return fmt.Errorf("plugins[%d]: %w", i, err)
-		}
-		l.Plugins = append(l.Plugins, p)
-	}
-	return nil
-}
-
-// parseSingle converts the single-plugin format to a list of one. Without a type the list stays empty.
-func (l *List) parseSingle(o ordered.Object) error {
-	if o.Fold("type").Get("type") == nil {
-		return nil
-	}
-	p, err := parsePlugin(o.Encode())
-	l.Plugins = []Plugin{p}
-	return err
-}
-
 // single reports whether the list was made from a single plugin.
 func (l *List) single() bool {
 	return l.source.Get("plugins") == nil && len(l.Plugins) > 0
@@ -193,150 +96,22 @@ func (l *List) complete() error {
 	return missing("plugins", `list the plugins: "plugins": [{"type": …}]`)
 }
 
-// add appends a plugin from another file.
-func (l *List) add(p Plugin) error {
-	l.Plugins = append(l.Plugins, p)
-	raw, err := ordered.Marshal(l.Plugins)
-	if err != nil {
-		return fmt.Errorf("encode plugins: %w", err)
-	}
+// extensible reports whether the list accepts plugins from other files.
+func (l *List) extensible() bool { return !l.LoadOnlyInlinedPlugins && !l.single() }
+
+// add appends plugins from other files.
+func (l *List) add(plugins ...Plugin) {
+	l.Plugins, l.dropIns = append(l.Plugins, plugins...), append(l.dropIns, plugins...)
+	raw, _ := ordered.Marshal(l.Plugins) // they were decoded from JSON
 	l.source = l.source.With("plugins", raw)
-	return nil
 }
 
-func parsePlugin(raw json.RawMessage) (Plugin, error) {
-	o, err := parseObject(raw)
-	if err != nil {
-		return Plugin{}, err
+// at returns the list with only this version, or the unchanged list if it does not have the version.
+func (l *List) at(version string) *List {
+	if !slices.Contains(l.CNIVersions, version) {
+		return l
 	}
-	p := Plugin{config: o}
-	o = o.Fold("type", "capabilities", "ipam")
-	if m, found := o.Repeated(); found {
-		return Plugin{}, givenTwice(m.Key, m.Value)
-	}
-	if p.Type, err = stringKey(o, "type"); err != nil {
-		return Plugin{}, err
-	}
-	if p.Type == "" {
-		return Plugin{}, missing("type", "name the plugin's executable")
-	}
-	if err := checkPluginType("type", p.Type); err != nil {
-		return Plugin{}, err
-	}
-	if err := checkIPAMType(o); err != nil {
-		return Plugin{}, err
-	}
-	p.Capabilities, err = capabilitiesKey(o)
-	return p, err
-}
-
-func capabilitiesKey(o ordered.Object) (map[string]bool, error) {
-	raw := o.Get("capabilities")
-	if raw == nil {
-		return nil, nil
-	}
-	if document.Kind(raw) != document.Object {
-		return nil, wrongKind("capabilities", raw, `an object such as {"portMappings": true}`)
-	}
-	entries, err := parseObject(raw)
-	if err != nil {
-		return nil, err
-	}
-	capabilities := make(map[string]bool, len(entries))
-	for _, m := range entries {
-		var declared bool
-		if err := json.Unmarshal(m.Value, &declared); err != nil {
-			return nil, wrongKind("capabilities."+m.Key, m.Value, "true or false")
-		}
-		capabilities[m.Key] = declared
-	}
-	return capabilities, nil
-}
-
-// checkIPAMType applies the rule for types to the standard key ipam, if the plugin uses it as the name of an executable.
-func checkIPAMType(o ordered.Object) error {
-	raw := o.Get("ipam")
-	if raw == nil || document.Kind(raw) != document.Object {
-		return nil
-	}
-	ipam, err := parseObject(raw)
-	if err != nil {
-		return fmt.Errorf("ipam: %w", err)
-	}
-	value, err := stringKey(ipam.Fold("type"), "type")
-	if err != nil || value == "" {
-		return nil // the plugin validates it
-	}
-	return checkPluginType("ipam.type", value)
-}
-
-func missing(key, fix string) error {
-	return &cni.FieldError{Key: key, Value: "", Reason: "is missing", Fix: fix}
-}
-
-const (
-	firstVersion = "0.1.0" // the version of a configuration without a version
-	chainedDEL   = "0.4.0" // CHECK, and prevResult on DEL
-	statusAndGC  = "1.1.0" // STATUS, GC, cniVersions
-)
-
-// semver matches a version of https://semver.org, including pre-releases: they are valid, but never supported.
-var semver = regexp.MustCompile(`^(0|[1-9]\d*)\.(0|[1-9]\d*)\.(0|[1-9]\d*)(-[0-9A-Za-z.-]+)?(\+[0-9A-Za-z.-]+)?$`)
-
-// atLeast reports whether version, which package cni must support, is not older than oldest.
-func atLeast(version, oldest string) bool {
-	supported := cni.SupportedVersions()
-	return slices.Index(supported, version) >= slices.Index(supported, oldest)
-}
-
-// declaredVersions returns the union of cniVersion and cniVersions as far as package cni supports them, the highest first. Unknown versions
-// are omitted, because a configuration may serve newer runtimes too; an error is returned if no version remains.
-func declaredVersions(o ordered.Object) ([]string, error) {
-	declared, err := versionKeys(o)
-	if err != nil {
-		return nil, err
-	}
-	if len(declared) == 0 {
-		declared = []string{firstVersion}
-	}
-	var usable []string
-	for _, v := range slices.Backward(cni.SupportedVersions()) {
-		if slices.Contains(declared, v) {
-			usable = append(usable, v)
-		}
-	}
-	if len(usable) == 0 {
-		return nil, &cni.FieldError{
-			Key: "cniVersion", Value: declared, Reason: "is not a supported version of the CNI specification",
-			Fix: "add one of " + strings.Join(cni.SupportedVersions(), ", ") + " to cniVersions",
-		}
-	}
-	return usable, nil
-}
-
-func versionKeys(o ordered.Object) ([]string, error) {
-	one, err := stringKey(o, "cniVersion")
-	if err != nil {
-		return nil, err
-	}
-	declared, err := stringsKey(o, "cniVersions")
-	if err != nil {
-		return nil, err
-	}
-	for _, v := range declared {
-		if !semver.MatchString(v) {
-			return nil, notSemver("cniVersions", v)
-		}
-	}
-	if one == "" {
-		return declared, nil
-	}
-	if !semver.MatchString(one) {
-		return nil, notSemver("cniVersion", one)
-	}
-	return append(declared, one), nil
-}
-
-func notSemver(key, value string) error {
-	return &cni.FieldError{Key: key, Value: value, Reason: "is not a semantic version", Fix: `write three numbers, as in "1.0.0"`}
+	c := *l
+	c.CNIVersions = []string{version}
+	return &c
 }

@@ -34,8 +34,8 @@ func Load(path string) (*List, error) {
 // load parses data, the content of the file at path, and adds the plugins in the folder of the network.
 func load(path string, data []byte) (*List, error) {
 	l, err := parse(data)
-	if err == nil && !l.LoadOnlyInlinedPlugins && !l.single() {
-		err = l.addFrom(filepath.Join(filepath.Dir(path), l.Name))
+	if err == nil {
+		err = l.addDropIns(path)
 	}
 	if err == nil {
 		err = l.complete()
@@ -46,11 +46,17 @@ func load(path string, data []byte) (*List, error) {
 	return l, nil
 }
 
-func (l *List) addFrom(dir string) error {
-	if info, err := os.Stat(dir); err == nil && !info.IsDir() {
-		return nil
+// dropInFiles returns the files with further plugins for the list in the file at path.
+func (l *List) dropInFiles(path string) ([]string, error) {
+	dir := filepath.Join(filepath.Dir(path), l.Name)
+	if info, err := os.Stat(dir); !l.extensible() || err == nil && !info.IsDir() {
+		return nil, nil
 	}
-	files, err := configFiles(dir, ".conf")
+	return configFiles(dir, ".conf")
+}
+
+func (l *List) addDropIns(path string) error {
+	files, err := l.dropInFiles(path)
 	if err != nil {
 		return err
 	}
@@ -59,23 +65,13 @@ func (l *List) addFrom(dir string) error {
 		if err != nil {
 			return fmt.Errorf("add plugin: %w", err)
 		}
-		p, err := parsePluginFile(data)
-		if err == nil {
-			err = l.add(p)
-		}
+		p, err := parseDropIn(data)
 		if err != nil {
 			return fmt.Errorf("add plugin from %s: %w", file, err)
 		}
+		l.add(p)
 	}
 	return nil
-}
-
-func parsePluginFile(data []byte) (Plugin, error) {
-	o, err := parseDocument(data)
-	if err != nil {
-		return Plugin{}, err
-	}
-	return parsePlugin(o.Encode())
 }
 
 // LoadNetwork finds the network called name in dir. It returns the first file that contains the network, in the order of the file names,

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 
@@ -104,6 +105,8 @@ func TestParseRefuses(t *testing.T) {
 			l, err := Parse([]byte(test.text))
 			require.ErrorContains(t, err, test.want)
 			assert.Nil(t, l)
+			problems := Runner{}.Validate(t.Context(), filepath.Join(writeFiles(t, map[string]string{"_": test.text}), "_"))
+			assert.True(t, slices.ContainsFunc(problems, func(p Problem) bool { return !p.Warning }), "Validate agrees")
 		})
 	}
 }
@@ -154,14 +157,6 @@ func TestListKeepsItsText(t *testing.T) {
 }
 
 func TestLoad(t *testing.T) {
-	write := func(t *testing.T, files map[string]string) string {
-		dir := t.TempDir()
-		for name, text := range files {
-			require.NoError(t, os.MkdirAll(filepath.Dir(filepath.Join(dir, name)), 0o755))
-			require.NoError(t, os.WriteFile(filepath.Join(dir, name), []byte(text), 0o600))
-		}
-		return dir
-	}
 	types := func(l *List) (types []string) {
 		for _, p := range l.Plugins {
 			types = append(types, p.Type)
@@ -173,7 +168,7 @@ func TestLoad(t *testing.T) {
 	}
 
 	t.Run("error/names the file", func(t *testing.T) {
-		dir := write(t, map[string]string{"a.conflist": `{"name":"a","plugins":[{"type":"x/y"}]}`})
+		dir := writeFiles(t, map[string]string{"a.conflist": `{"name":"a","plugins":[{"type":"x/y"}]}`})
 		_, err := Load(filepath.Join(dir, "a.conflist"))
 		require.ErrorContains(t, err, filepath.Join(dir, "a.conflist")+": plugins[0]: type=\"x/y\"")
 	})
@@ -182,7 +177,7 @@ func TestLoad(t *testing.T) {
 		require.ErrorIs(t, err, os.ErrNotExist)
 	})
 	t.Run("folder/appended in the order of names", func(t *testing.T) {
-		dir := write(t, map[string]string{
+		dir := writeFiles(t, map[string]string{
 			"a.conflist": list("a", "first"), "a/20.conf": `{"type":"third"}`, "a/10.conf": `{"type":"second","n":1.50}`,
 			"a/.hidden.conf": `{`, "a/30.conf.tmp": `{`, "a/sub.conf/x": ``,
 		})
@@ -195,7 +190,7 @@ func TestLoad(t *testing.T) {
 		assert.Equal(t, l.Plugins, again.Plugins, "the list keeps what was added")
 	})
 	t.Run("folder/alone", func(t *testing.T) {
-		dir := write(t, map[string]string{"a.conflist": `{"name":"a"}`, "a/1.conf": `{"type":"p"}`})
+		dir := writeFiles(t, map[string]string{"a.conflist": `{"name":"a"}`, "a/1.conf": `{"type":"p"}`})
 		l, err := Load(filepath.Join(dir, "a.conflist"))
 		require.NoError(t, err)
 		assert.Equal(t, []string{"p"}, types(l))
@@ -205,12 +200,12 @@ func TestLoad(t *testing.T) {
 			`{"name":"a"}`: `"plugins": [{"type": …}]`, `{"name":"a","plugins":[]}`: "plugins=[]: is empty",
 			`{"name":"a","loadOnlyInlinedPlugins":true}`: "loadOnlyInlinedPlugins=true",
 		} {
-			_, err := Load(filepath.Join(write(t, map[string]string{"a.conflist": text}), "a.conflist"))
+			_, err := Load(filepath.Join(writeFiles(t, map[string]string{"a.conflist": text}), "a.conflist"))
 			require.ErrorContains(t, err, want)
 		}
 	})
 	t.Run("folder/ignored", func(t *testing.T) {
-		dir := write(t, map[string]string{
+		dir := writeFiles(t, map[string]string{
 			"a.conflist": `{"name":"a","loadOnlyInlinedPlugins":true,"plugins":[{"type":"p"}]}`, "a/1.conf": `{"type":"q"}`,
 		})
 		l, err := Load(filepath.Join(dir, "a.conflist"))
@@ -218,7 +213,7 @@ func TestLoad(t *testing.T) {
 		assert.Equal(t, []string{"p"}, types(l))
 	})
 	t.Run("folder/is a file", func(t *testing.T) {
-		dir := write(t, map[string]string{"10.conflist": list("a", "p"), "a": "a note"})
+		dir := writeFiles(t, map[string]string{"10.conflist": list("a", "p"), "a": "a note"})
 		l, err := Load(filepath.Join(dir, "10.conflist"))
 		require.NoError(t, err)
 		assert.Equal(t, []string{"p"}, types(l))
@@ -230,12 +225,12 @@ func TestLoad(t *testing.T) {
 		require.NotErrorIs(t, err, ErrNetworkNotFound)
 	})
 	t.Run("folder/broken", func(t *testing.T) {
-		dir := write(t, map[string]string{"a.conflist": list("a", "p"), "a/1.conf": `{"type":"a/b"}`})
+		dir := writeFiles(t, map[string]string{"a.conflist": list("a", "p"), "a/1.conf": `{"type":"a/b"}`})
 		_, err := Load(filepath.Join(dir, "a.conflist"))
 		require.ErrorContains(t, err, filepath.Join("a", "1.conf")+": type=\"a/b\": is not the name of an executable")
 	})
 	t.Run("network/found among broken files", func(t *testing.T) {
-		dir := write(t, map[string]string{
+		dir := writeFiles(t, map[string]string{
 			"00.conflist": ``, "01.conflist": `{"name":"other","plugins":[{"type":"x/y"}]}`, "02.conflist": `{"plugins":[`,
 			"03.conflist": `{"name":"other","plu`, "04.conflist": `{"name":17}`, ".b.conflist": list("b", "hidden"), "b.conflist.tmp": list("b", "tmp"),
 			"50.conflist": list("b", "right"), "60.conflist": list("b", "late"), "00.conf": `{"name":"b","type":"single"}`,
@@ -247,13 +242,13 @@ func TestLoad(t *testing.T) {
 		assert.Equal(t, []string{"right"}, types(l))
 	})
 	t.Run("network/its own broken file is reported", func(t *testing.T) {
-		dir := write(t, map[string]string{"10.conflist": `{"cniVersion":"1.0.0","name":"b","plugins":[{`, "20.conflist": list("b", "late")})
+		dir := writeFiles(t, map[string]string{"10.conflist": `{"cniVersion":"1.0.0","name":"b","plugins":[{`, "20.conflist": list("b", "late")})
 		_, err := LoadNetwork(dir, "b")
 		require.ErrorContains(t, err, "10.conflist: decode JSON: line 1")
 		require.NotErrorIs(t, err, ErrNetworkNotFound)
 	})
 	t.Run("file/saved otherwise", func(t *testing.T) {
-		dir := write(t, map[string]string{"10.conflist": strings.Repeat(" ", maxConfig) + list("big", "p"), "20.conflist": "\xff\xfe{\x00", "30.conflist": "\ufeff" + list("b", "p")})
+		dir := writeFiles(t, map[string]string{"10.conflist": strings.Repeat(" ", maxConfig) + list("big", "p"), "20.conflist": "\xff\xfe{\x00", "30.conflist": "\ufeff" + list("b", "p")})
 		l, err := LoadNetwork(dir, "b")
 		require.NoError(t, err)
 		assert.Equal(t, []string{"p"}, types(l))
@@ -262,19 +257,19 @@ func TestLoad(t *testing.T) {
 		require.ErrorContains(t, err, "20.conflist: the text is UTF-16; save it as UTF-8")
 	})
 	t.Run("network/a single plugin", func(t *testing.T) {
-		dir := write(t, map[string]string{"10.conf": `{"name":"b","type":"single"}`})
+		dir := writeFiles(t, map[string]string{"10.conf": `{"name":"b","type":"single"}`})
 		l, err := LoadNetwork(dir, "b")
 		require.NoError(t, err)
 		assert.Equal(t, []string{"single"}, types(l))
 	})
 	t.Run("folder/not for a single plugin", func(t *testing.T) {
-		dir := write(t, map[string]string{"10.conf": `{"cniVersion":"1.0.0","name":"a","type":"p"}`, "a/1.conf": `{"type":"q"}`})
+		dir := writeFiles(t, map[string]string{"10.conf": `{"cniVersion":"1.0.0","name":"a","type":"p"}`, "a/1.conf": `{"type":"q"}`})
 		l, err := Load(filepath.Join(dir, "10.conf"))
 		require.NoError(t, err)
 		assert.Equal(t, []string{"p"}, types(l))
 	})
 	t.Run("network/absent", func(t *testing.T) {
-		dir := write(t, map[string]string{"10.conflist": list("a", "p"), "20.conflist": `{"cniVersion`})
+		dir := writeFiles(t, map[string]string{"10.conflist": list("a", "p"), "20.conflist": `{"cniVersion`})
 		_, err := LoadNetwork(dir, "b")
 		require.ErrorIs(t, err, ErrNetworkNotFound)
 		require.ErrorContains(t, err, "20.conflist: line 1, column 12: unexpected end of JSON input")
@@ -283,7 +278,7 @@ func TestLoad(t *testing.T) {
 		require.ErrorIs(t, err, ErrNetworkNotFound)
 	})
 	t.Run("network/a name that is a path", func(t *testing.T) {
-		dir := write(t, map[string]string{"in/x": "", "10.conflist": `{"name":"../10","plugins":[{"type":"p"}]}`})
+		dir := writeFiles(t, map[string]string{"in/x": "", "10.conflist": `{"name":"../10","plugins":[{"type":"p"}]}`})
 		_, err := LoadNetwork(filepath.Join(dir, "in"), "../10")
 		require.ErrorContains(t, err, "name=\"../10\": must start")
 		require.False(t, errors.Is(err, ErrNetworkNotFound))
@@ -300,6 +295,10 @@ func FuzzParse(f *testing.F) {
 	}
 	f.Fuzz(func(t *testing.T, data []byte) {
 		l, err := Parse(data)
+		problems := Runner{}.Validate(t.Context(), filepath.Join(writeFiles(t, map[string]string{"_": string(data)}), "_"))
+		if err != nil || len(l.Name) < 256 && len(data) <= maxConfig { // the limits of files
+			require.Equal(t, err != nil, slices.ContainsFunc(problems, func(p Problem) bool { return !p.Warning }), "%v, but %v", err, problems)
+		}
 		if err != nil {
 			require.Nil(t, l)
 			return

@@ -1,19 +1,18 @@
 package chain
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"log/slog"
+	"math/rand/v2"
 	"os"
 	"path/filepath"
-	"slices"
-	"strings"
 	"time"
 
 	"github.com/cnikit/cnikit/cni"
-	"github.com/cnikit/cnikit/internal/ordered"
 )
 
 const (
@@ -27,7 +26,8 @@ const (
 // does not find any; set Path. A Runner has no state but the cache directory, may be copied, and is safe for concurrent use if its Executor
 // is.
 //
-// The caller must not run operations on one container concurrently, even for different networks, nor GC concurrently with ADD and DEL.
+// Runners with the same CacheDir exclude each other, in one process or several: operations on one container run one after the other, and GC
+// runs alone. An operation waits for its turn until its context ends.
 //
 // Plugins are started by the calling goroutine: inside a function that keeps its thread in a network namespace they run in that namespace,
 // and treat it as the host's.
@@ -39,6 +39,13 @@ type Runner struct {
 	// CacheDir stores results from ADD to DEL; empty means DefaultCacheDir. Files are in the subdirectory attachments, mode 0600, the
 	// directory 0700. Runners that share it must not use one network name for two networks.
 	CacheDir string
+	// LibcniDirs lists cache directories of libcni and Multus, usually /var/lib/cni and /var/lib/cni/multus, for a runtime that replaces them
+	// while containers run. Their attachments count as cached: Check, Del, GC and Cached use them, and a successful DEL removes them there.
+	LibcniDirs []string
+	// Retries is the number of further attempts after code 11 (cni.CodeTryAgain), or after "text file busy" for longer than the second that
+	// cni.Exec waits. The pauses begin at about 100 ms and double up to 3.2 s. An ADD is undone and begins again with the first plugin; DEL,
+	// CHECK and GC repeat the failed plugin. Answers to STATUS, and calls that reached Timeout, are final.
+	Retries int
 	// Timeout limits each call of a plugin, including rollback; 0 means DefaultTimeout, a negative value means unlimited. The error after a
 	// timeout matches context.DeadlineExceeded or has code 11 (cni.CodeTryAgain).
 	Timeout time.Duration
@@ -49,13 +56,32 @@ type Runner struct {
 	Env []string
 	// Log gets a record per plugin at debug level and tolerated faults at warn level; nil discards.
 	Log *slog.Logger
+	// Observer is called for each operation and each call of a plugin; it may be nil.
+	Observer Observer
+}
+
+// Observer is called at the start of a step, for metrics and tracing. The step runs with the returned context, which must derive from ctx, and
+// then calls end with its outcome. Both results may be nil. An Observer must be safe for concurrent use and must not call the Runner.
+type Observer func(ctx context.Context, s Step) (inner context.Context, end func(error))
+
+// Step is an operation of a [Runner], including its wait for other operations, or one call of a plugin within an operation.
+type Step struct {
+	Command     cni.Command
+	Network     string
+	ContainerID string // empty for STATUS, GC and VERSION
+	IfName      string // likewise
+	Plugin      string // type; empty for the whole operation
+	Retry       int    // number of earlier attempts
+	Rollback    bool   // the DEL undoes a failed ADD
 }
 
 // run is one running command of a list.
 type run struct {
 	Runner
-	list *List
-	call call
+	list    *List
+	call    call
+	retry   int  // number of earlier attempts
+	undoing bool // the DEL is a rollback
 }
 
 func (r Runner) run(l *List, c call) run {
@@ -68,50 +94,100 @@ func (r Runner) run(l *List, c call) run {
 	if r.Env == nil {
 		r.Env = []string{"PATH=" + os.Getenv("PATH")}
 	}
-	r.Log = r.logger()
-	return run{r, l, c}
-}
-
-func (r Runner) logger() *slog.Logger {
 	if r.Log == nil {
-		return slog.New(slog.DiscardHandler)
+		r.Log = slog.New(slog.DiscardHandler)
 	}
-	return r.Log
+	return run{Runner: r, list: l, call: c}
 }
 
-func (r Runner) cache() cache {
-	dir := r.CacheDir
-	if dir == "" {
-		dir = DefaultCacheDir
-	}
-	return cache{filepath.Join(dir, "attachments")}
+// dir returns a subdirectory of the cache directory.
+func (r Runner) dir(name string) string {
+	return filepath.Join(cmp.Or(r.CacheDir, DefaultCacheDir), name)
 }
 
-// plugin runs the i-th plugin and returns its output. Errors are *PluginError.
-func (x run) plugin(ctx context.Context, i int, p parameters) ([]byte, error) {
-	plugin := x.list.Plugins[i]
-	out, err := x.execute(ctx, plugin, p)
-	if err != nil {
-		return nil, &PluginError{Command: p.command, Network: x.list.Name, Plugin: plugin.Type, Index: i, Err: err}
+// observe runs a step between the two calls of the Observer.
+func (x run) observe(ctx context.Context, command cni.Command, plugin string, step func(context.Context) error) error {
+	if x.Observer == nil {
+		return step(ctx)
 	}
-	return out, nil
+	inner, end := x.Observer(ctx, Step{
+		Command: command, Network: x.list.Name, ContainerID: x.call.key.containerID, IfName: x.call.key.ifName,
+		Plugin: plugin, Retry: x.retry, Rollback: x.undoing,
+	})
+	if inner != nil {
+		ctx = inner
+	}
+	err := step(ctx)
+	if end != nil {
+		end(err)
+	}
+	return err
 }
 
-func (x run) execute(ctx context.Context, plugin Plugin, p parameters) ([]byte, error) {
+// plugin runs the i-th plugin, with retries, and returns the result of an ADD. Errors are *PluginError.
+func (x run) plugin(ctx context.Context, i int, p parameters) (result json.RawMessage, err error) {
+	repeatable := p.command != cni.CommandAdd && p.command != cni.CommandStatus
+	for ; ; x.retry++ {
+		err = x.observe(ctx, p.command, x.list.Plugins[i].Type, func(ctx context.Context) (err error) {
+			if result, err = x.attempt(ctx, x.list.Plugins[i], p); err != nil {
+				return x.list.failure(p.command, i, err)
+			}
+			return nil
+		})
+		if again := busy(err) || repeatable && temporary(err); !again || !x.pause(ctx, err) {
+			return result, err
+		}
+	}
+}
+
+// pause waits before another attempt, and reports whether the attempt is allowed.
+func (x run) pause(ctx context.Context, cause error) bool {
+	if x.retry >= x.Retries || ctx.Err() != nil {
+		return false
+	}
+	length := 100 * time.Millisecond << min(x.retry, 5)
+	length -= rand.N(length / 4) // containers that failed together do not return together
+	x.Log.Warn("trying again", "attachment", x.call, "after", length, "error", cause)
+	select {
+	case <-ctx.Done():
+		return false
+	case <-time.After(length):
+		return true
+	}
+}
+
+// attempt sends one request to a plugin.
+func (x run) attempt(ctx context.Context, plugin Plugin, p parameters) (json.RawMessage, error) {
 	config, err := x.list.request(plugin, p)
 	if err != nil {
 		return nil, err
 	}
+	out, err := x.execute(ctx, plugin.Type, p.command, config)
+	if err != nil && cni.AsError(err).Code == cni.CodeIncompatibleVersion {
+		x.forgetVersions(plugin)
+	}
+	if err != nil || p.command != cni.CommandAdd {
+		return nil, err
+	}
+	result, err := normalise(out, x.list.Version())
+	if err != nil {
+		return nil, fmt.Errorf("unusable result: %w", err)
+	}
+	return result, nil
+}
+
+// execute calls the Executor within the time limit.
+func (x run) execute(ctx context.Context, plugin string, command cni.Command, config []byte) ([]byte, error) {
 	if err := ctx.Err(); err != nil {
 		return nil, fmt.Errorf("not started: %w", err)
 	}
 	limited, cancel := x.deadline(ctx)
 	defer cancel()
 	started := time.Now()
-	out, err := x.Executor.Execute(limited, plugin.Type, x.invocation(p.command, config))
-	x.Log.Debug("ran plugin", "command", string(p.command), "plugin", plugin.Type, "attachment", x.call, "took", time.Since(started), "error", err)
+	out, err := x.Executor.Execute(limited, plugin, x.invocation(command, config))
+	x.Log.Debug("ran plugin", "command", string(command), "plugin", plugin, "attachment", x.call, "took", time.Since(started), "error", err)
 	if err != nil && ctx.Err() == nil && errors.Is(limited.Err(), context.DeadlineExceeded) {
-		err = fmt.Errorf("no answer within %s: %w", x.Timeout, err)
+		err = fmt.Errorf("%w within %s: %w", errNoAnswer, x.Timeout, err)
 	}
 	return out, err
 }
@@ -147,103 +223,12 @@ func (x run) forward(ctx context.Context, p parameters) error {
 	return nil
 }
 
-// reservedPrefix marks the keys that only the runtime sets, in upper or lower case.
-const reservedPrefix = "cni.dev/"
-
-// parameters are the parts of a request besides the plugin's own configuration.
-type parameters struct {
-	command      cni.Command
-	capabilities map[string]json.RawMessage // provided by the runtime
-	previous     json.RawMessage            // nil: none
-	valid        json.RawMessage            // GC: the list of valid attachments
-}
-
-// attached reports whether the command is for one attachment.
-func (p parameters) attached() bool {
-	return slices.Contains([]cni.Command{cni.CommandAdd, cni.CommandDel, cni.CommandCheck}, p.command)
-}
-
-// request derives the standard input of the plugin (specification, "Deriving request configuration from plugin configuration").
-func (l *List) request(plugin Plugin, p parameters) ([]byte, error) {
-	o := slices.DeleteFunc(slices.Clone(plugin.config), func(m ordered.Member) bool { return p.replaces(m.Key) })
-	o = append(o, ordered.Member{Key: "cniVersion", Value: ordered.Quote(l.Version())}, ordered.Member{Key: "name", Value: ordered.Quote(l.Name)})
-	if p.attached() {
-		raw, err := ordered.Marshal(plugin.runtimeConfig(p.capabilities))
-		if err != nil {
-			return nil, fmt.Errorf("encode runtimeConfig: %w", err)
-		}
-		o = append(o, ordered.Member{Key: "runtimeConfig", Value: raw})
-	}
-	if p.previous != nil {
-		o = append(o, ordered.Member{Key: "prevResult", Value: p.previous})
-	}
-	if p.command == cni.CommandGC {
-		// The specification's tag 1.1.0 has the second spelling, its main branch and libcni the first.
-		o = append(o, ordered.Member{Key: "cni.dev/valid-attachments", Value: p.valid}, ordered.Member{Key: "cni.dev/attachments", Value: p.valid})
-	}
-	return o.Encode(), nil
-}
-
-// replaces reports whether the runtime's value replaces a stored key, in any letter case: Go's decoder, for example, would read a stored
-// "PrevResult" as prevResult. A stored "args" is kept: by convention the author of the configuration passes arguments in it.
-func (p parameters) replaces(key string) bool {
-	if len(key) >= len(reservedPrefix) && strings.EqualFold(key[:len(reservedPrefix)], reservedPrefix) {
-		return true
-	}
-	is := func(reserved string) bool { return strings.EqualFold(key, reserved) }
-	return slices.ContainsFunc([]string{"cniVersion", "name", "prevResult", "runtimeConfig"}, is) || p.attached() && is("capabilities")
-}
-
-// runtimeConfig returns the capabilities that the plugin declares and the runtime provides.
-func (p Plugin) runtimeConfig(provided map[string]json.RawMessage) map[string]json.RawMessage {
-	config := make(map[string]json.RawMessage)
-	for name, declared := range p.Capabilities {
-		if value, ok := provided[name]; ok && declared {
-			config[name] = value
-		}
-	}
-	return config
-}
-
-// encodeCapabilities encodes the runtime's arguments as JSON once, so that every plugin and the cache get the same text.
-func encodeCapabilities(capabilities map[string]any) (map[string]json.RawMessage, error) {
-	if capabilities == nil {
-		return nil, nil
-	}
-	encoded := make(map[string]json.RawMessage, len(capabilities))
-	for name, value := range capabilities {
-		raw, err := ordered.Marshal(value)
-		if err != nil {
-			return nil, &cni.FieldError{
-				Key: "capabilities." + name, Value: fmt.Sprintf("%T", value), Reason: "cannot be encoded: " + err.Error(), Fix: "give a value that JSON can hold",
-			}
-		}
-		encoded[name] = raw
-	}
-	return encoded, nil
-}
-
-// encodeValid renders the attachments for GC. An empty list is [], never null, which plugins may treat as a missing list.
-func encodeValid(valid []cni.Attachment) (json.RawMessage, error) {
-	for i, a := range valid {
-		if err := checkIdentifier(fmt.Sprintf("valid[%d].containerID", i), a.ContainerID); err != nil {
-			return nil, err
-		}
-		if err := checkIfName(a.IfName); err != nil {
-			return nil, fmt.Errorf("valid[%d]: %w", i, err)
-		}
-	}
-	if valid == nil {
-		valid = []cni.Attachment{}
-	}
-	return ordered.Marshal(valid)
-}
-
-// Check calls every plugin in order to verify that the attachment still matches its ADD, and stops at the first error. Omitted parameters
-// come from the ADD; given parameters must be equal to those of the ADD. If disableCheck is set, Check does nothing and returns nil.
+// Check calls every plugin in order to verify that the attachment still matches its ADD, and stops at the first error. Configuration, version,
+// Args and Capabilities come from the ADD, and so does an omitted NetNS. If disableCheck is set, in l or at the time of the ADD, Check does
+// nothing and returns nil.
 //
-// If the cached ADD is missing, the error matches [ErrNotAttached], if it is damaged, [ErrDamaged]. Versions before 0.4.0 do not have
-// CHECK: the error matches errors.ErrUnsupported.
+// If the cached ADD is missing or incomplete, the error matches [ErrNotAttached], if it is damaged, [ErrDamaged]. Versions before 0.4.0 do not
+// have CHECK: the error matches errors.ErrUnsupported.
 func (r Runner) Check(ctx context.Context, l *List, a Attachment) error {
 	c, err := newCall(l, a)
 	if err != nil {
@@ -252,84 +237,48 @@ func (r Runner) Check(ctx context.Context, l *List, a Attachment) error {
 	if l.DisableCheck {
 		return nil
 	}
-	if !atLeast(l.Version(), chainedDEL) {
-		return fmt.Errorf("check attachment: network %s: version %s has no CHECK, it came with %s: %w", l.Name, l.Version(), chainedDEL, errors.ErrUnsupported)
+	x := r.run(l, c)
+	return x.operate(ctx, cni.CommandCheck, x.check)
+}
+
+func (x run) check(ctx context.Context) error {
+	cached, err := x.cache().load(x.call.key)
+	if added := x.asAdded(cached); added != nil {
+		x.list, x.call.args, x.call.capabilities = added, nil, nil
 	}
-	cached, err := r.cache().load(c.key)
-	if err != nil {
+	x.call = x.call.recall(cached)
+	switch version := x.list.Version(); {
+	case x.list.DisableCheck:
+		return nil
+	case !atLeast(version, chainedDEL):
+		return fmt.Errorf("check attachment: network %s: version %s has no CHECK, it came with %s: %w", x.list.Name, version, chainedDEL, errors.ErrUnsupported)
+	case err != nil:
 		return fmt.Errorf("check attachment: %w", err)
+	case cached.Incomplete:
+		return fmt.Errorf("check attachment: %s: %w: %w", x.call.key, ErrNotAttached, ErrIncomplete)
 	}
-	previous, err := cached.result(l.Version())
+	previous, err := cached.result(x.list.Version())
+	if err == nil {
+		err = x.call.complete() // old files of libcni lack the namespace
+	}
 	if err != nil {
-		return fmt.Errorf("check attachment: %s: %w", c.key, err)
+		return fmt.Errorf("check attachment: %s: %w", x.call.key, err)
 	}
-	c = c.recall(cached)
-	return r.run(l, c).forward(ctx, parameters{command: cni.CommandCheck, capabilities: c.capabilities, previous: previous})
+	return x.forward(ctx, parameters{command: cni.CommandCheck, capabilities: x.call.capabilities, previous: previous})
 }
 
 // Status asks the plugins in order whether they can serve an ADD and returns the first error; the code of its [cni.Error] has the severity.
-// Versions before 1.1.0 do not have STATUS: Status then does nothing and returns nil. An ADD may still be run after a failed Status.
+// Versions before 1.1.0 do not have STATUS: Status then fails only if [Runner.Negotiate] does. Status does not wait for other operations, and
+// an ADD may still be run after it has failed.
 func (r Runner) Status(ctx context.Context, l *List) error {
 	if err := checkList(l); err != nil {
 		return fmt.Errorf("ask for status: %w", err)
 	}
-	if !atLeast(l.Version(), statusAndGC) {
-		return nil
-	}
-	c := call{key: key{network: l.Name}}
-	return r.run(l, c).forward(ctx, parameters{command: cni.CommandStatus})
-}
-
-var (
-	// ErrNotAttached reports an attachment that is not in the cache: it was never added, or has been deleted.
-	ErrNotAttached = errors.New("no such attachment")
-	// ErrAttached reports an attachment that already exists; run DEL before another ADD.
-	ErrAttached = errors.New("already attached")
-	// ErrDamaged reports a cache file that cannot be used; DEL works without it and removes it.
-	ErrDamaged = errors.New("cached attachment damaged")
-)
-
-// PluginError names the plugin of a network that failed, and its command. errors.As finds the plugin's own [cni.Error] in it; errors.Is
-// finds [cni.ErrPluginNotFound].
-type PluginError struct {
-	Command cni.Command
-	Network string
-	Plugin  string // type
-	Index   int    // place in the list, from 0
-	Err     error
-}
-
-func (e *PluginError) Error() string {
-	return fmt.Sprintf("%s network %s: plugin %s (plugins[%d]): %v", e.Command, e.Network, e.Plugin, e.Index, e.Err)
-}
-
-func (e *PluginError) Unwrap() error { return e.Err }
-
-// RollbackError reports an ADD that failed and could not be undone completely: resources may remain until a DEL of the attachment succeeds.
-// If the rollback succeeds, the ADD returns only its first error.
-type RollbackError struct {
-	Err    error          // the failure of the ADD
-	Remain []*PluginError // the plugins whose DEL failed, in the order they were tried
-}
-
-func (e *RollbackError) Error() string {
-	var b strings.Builder
-	fmt.Fprintf(&b, "%v; the rollback could not undo", e.Err)
-	for i, r := range e.Remain {
-		if i > 0 {
-			b.WriteByte(',')
+	x := r.run(l, l.call())
+	return x.observe(ctx, cni.CommandStatus, "", func(ctx context.Context) (err error) {
+		if x.list, err = x.negotiate(ctx); err != nil || !atLeast(x.list.Version(), statusAndGC) {
+			return err
 		}
-		fmt.Fprintf(&b, " %s (plugins[%d]: %v)", r.Plugin, r.Index, r.Err)
-	}
-	b.WriteString("; their resources may remain until a DEL of the attachment succeeds")
-	return b.String()
-}
-
-// Unwrap returns the failure of the ADD, then the failures of the rollback.
-func (e *RollbackError) Unwrap() []error {
-	all := []error{e.Err}
-	for _, r := range e.Remain {
-		all = append(all, r)
-	}
-	return all
+		return x.forward(ctx, parameters{command: cni.CommandStatus})
+	})
 }

@@ -351,7 +351,7 @@ func TestCached(t *testing.T) {
 // TestCacheSurvivesKill kills writers at arbitrary moments: the file is always the complete old or new one.
 func TestCacheSurvivesKill(t *testing.T) {
 	if dir := os.Getenv("CHAIN_TEST_WRITE"); dir != "" {
-		c, k := cache{dir}, key{"net", "c1", "eth0"}
+		c, k := cache{dir: dir}, key{"net", "c1", "eth0"}
 		for i := 0; ; i++ {
 			result := fmt.Sprintf(`{"cniVersion":"1.1.0","n":%d,"pad":%q}`, i, strings.Repeat("x", i%20000))
 			if err := c.save(k, record{CNIVersion: "1.1.0", Config: json.RawMessage("{}"), Result: json.RawMessage(result)}); err != nil {
@@ -362,7 +362,7 @@ func TestCacheSurvivesKill(t *testing.T) {
 			}
 		}
 	}
-	c := cache{t.TempDir()}
+	c := cache{dir: t.TempDir()}
 	for range 10 {
 		writer := exec.Command(os.Args[0], "-test.run=^TestCacheSurvivesKill$")
 		writer.Env = append(os.Environ(), "CHAIN_TEST_WRITE="+c.dir)

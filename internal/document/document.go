@@ -47,7 +47,7 @@ func ReadFile(path string, limit int64) ([]byte, error) {
 // Parse returns the JSON value in data, without a byte order mark and surrounding white space.
 // An error has line, column and reason; Parse then returns the text without the mark.
 func Parse(data []byte) (json.RawMessage, error) {
-	text := bytes.TrimPrefix(data, []byte("\ufeff"))
+	text := bytes.TrimPrefix(data, []byte(mark))
 	switch start := text[:min(2, len(text))]; {
 	case len(bytes.TrimSpace(text)) == 0:
 		return text, errors.New("the text is empty")
@@ -58,7 +58,7 @@ func Parse(data []byte) (json.RawMessage, error) {
 		for r, size := utf8.DecodeRune(text); r != utf8.RuneError || size != 1; r, size = utf8.DecodeRune(text[valid:]) {
 			valid += size
 		}
-		return text, fmt.Errorf("%s: the text is not UTF-8; save it as UTF-8", place(text, valid))
+		return text, &SyntaxError{PlaceOf(text, valid), errors.New("the text is not UTF-8; save it as UTF-8")}
 	}
 	var value json.RawMessage
 	err := json.Unmarshal(text, &value)
@@ -68,15 +68,9 @@ func Parse(data []byte) (json.RawMessage, error) {
 		for at > 0 && !utf8.RuneStart(text[at]) { // Go 1.27 counts the whole character
 			at--
 		}
-		return text, fmt.Errorf("%s: %w%s", place(text, at), err, hint(text, at))
+		return text, &SyntaxError{PlaceOf(text, at), fmt.Errorf("%w%s", err, hint(text, at))}
 	}
 	return value, err
-}
-
-// place returns line and column of a byte as an editor counts them.
-func place(text []byte, at int) string {
-	line := text[bytes.LastIndexByte(text[:at], '\n')+1 : at]
-	return fmt.Sprintf("line %d, column %d", 1+bytes.Count(text[:at], []byte("\n")), 1+utf8.RuneCount(line))
 }
 
 // hint returns the remedy for a frequent mistake, given the position of the first invalid byte.

@@ -1,0 +1,152 @@
+package chain
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"slices"
+	"time"
+
+	"github.com/cnikit/cnikit/cni"
+)
+
+// GC removes all resources that do not belong to an attachment in valid. valid must list every attachment of the network that is in use, on
+// this host and by any runtime: an empty or nil list means that no attachment is in use.
+//
+// First, GC deletes the cached attachments that are not valid, each with the configuration of its ADD and on a best-effort basis. Then,
+// from version 1.1.0 on, every plugin gets GC. GC continues after errors and returns all of them.
+//
+// If disableGC is set, GC does nothing and returns nil. A configuration that two runtimes use needs disableGC, for instance a configuration
+// of CRI-O that Multus also passes to plugins: neither runtime lists the attachments of the other.
+//
+// The deletions omit the namespace if its path may now name another one: below /proc, or if another cached container has the same path.
+//
+// GC waits for running operations and delays new ones. An attachment whose ADD ends during the wait counts as valid. If an ADD can end between
+// the listing of valid and the call of GC, use [Runner.GCFunc].
+func (r Runner) GC(ctx context.Context, l *List, valid []cni.Attachment) error {
+	if _, err := encodeValid(valid); err != nil {
+		return fmt.Errorf("collect garbage: %w", err)
+	}
+	return r.GCFunc(ctx, l, func(context.Context) ([]cni.Attachment, error) { return valid, nil })
+}
+
+// GCFunc is [Runner.GC] with a function that lists the valid attachments. It calls the function while other operations are excluded, so that
+// the list cannot become outdated, and removes nothing if the function fails. The function may call [Runner.Cached].
+func (r Runner) GCFunc(ctx context.Context, l *List, valid func(context.Context) ([]cni.Attachment, error)) error {
+	if err := checkList(l); err != nil {
+		return fmt.Errorf("collect garbage: %w", err)
+	}
+	if valid == nil {
+		return errors.New("collect garbage: valid is nil; give a function that lists the attachments in use")
+	}
+	if l.DisableGC {
+		return nil
+	}
+	x := r.run(l, l.call())
+	before, _ := x.cache().list() // after an error, more attachments count as new
+	return x.operate(ctx, cni.CommandGC, func(ctx context.Context) error {
+		listed, err := valid(ctx)
+		if err != nil {
+			return fmt.Errorf("collect garbage: list the valid attachments: %w", err)
+		}
+		return x.gc(ctx, listed, before)
+	})
+}
+
+// gc runs both parts of a GC; before is the cache before the wait for the locks.
+func (x run) gc(ctx context.Context, valid []cni.Attachment, before []entry) error {
+	entries, listErr := x.cache().list()
+	if listErr != nil {
+		listErr = fmt.Errorf("collect garbage: %w", listErr)
+	}
+	valid = x.withNew(valid, before, entries)
+	encoded, err := encodeValid(valid)
+	if err != nil {
+		return fmt.Errorf("collect garbage: %w", err)
+	}
+	return errors.Join(listErr, x.deleteStale(ctx, entries, valid), x.collect(ctx, encoded), x.sweep())
+}
+
+// withNew adds the attachments whose ADD ended between two listings of the cache.
+func (x run) withNew(valid []cni.Attachment, before, after []entry) []cni.Attachment {
+	old := make(map[key]bool, len(before))
+	for _, e := range before {
+		old[e.key] = e.added()
+	}
+	valid = slices.Clone(valid)
+	for _, e := range after {
+		a := cni.Attachment{ContainerID: e.key.containerID, IfName: e.key.ifName}
+		if e.key.network == x.list.Name && e.added() && !old[e.key] && !slices.Contains(valid, a) {
+			valid = append(valid, a)
+		}
+	}
+	return valid
+}
+
+// deleteStale deletes the cached attachments of the network that are not valid.
+func (x run) deleteStale(ctx context.Context, entries []entry, valid []cni.Attachment) error {
+	keep := make(map[key]bool, len(valid))
+	for _, a := range valid {
+		keep[key{x.list.Name, a.ContainerID, a.IfName}] = true
+	}
+	held := holdersOf(entries)
+	var errs []error
+	for _, e := range entries {
+		if e.key.network == "" {
+			x.Log.Warn("cache file is damaged and its name does not identify an attachment", "file", e.file, "error", e.err)
+		}
+		if e.key.network != x.list.Name || keep[e.key] {
+			continue
+		}
+		if err := x.deleteCached(ctx, e, held); err != nil {
+			errs = append(errs, fmt.Errorf("collect garbage: delete stale %s: %w", e.key, err))
+		}
+	}
+	return errors.Join(errs...)
+}
+
+// deleteCached runs DEL for a cached attachment with the parameters of its ADD.
+func (x run) deleteCached(ctx context.Context, e entry, held holders) error {
+	x.call, x.BestEffortDel = call{key: e.key}.recall(e.record), true
+	if held.doubtful(x.call.netns) {
+		x.call.netns = ""
+	}
+	if e.err != nil {
+		x.Log.Warn("deleting without the cached result", "attachment", x.call, "error", e.err)
+	}
+	return x.del(ctx, e.record)
+}
+
+// collect sends GC to every plugin.
+func (x run) collect(ctx context.Context, valid json.RawMessage) error {
+	if x = x.forCleanup(ctx); !atLeast(x.list.Version(), statusAndGC) {
+		return nil
+	}
+	var errs []error
+	for i := range x.list.Plugins {
+		_, err := x.plugin(ctx, i, parameters{command: cni.CommandGC, valid: valid})
+		errs = append(errs, err)
+	}
+	return errors.Join(errs...)
+}
+
+// sweep removes the lock files and temporary files of killed processes. Temporary files stay for an hour, longer than any writer needs:
+// Status, for example, writes without a lock.
+func (x run) sweep() error {
+	x.sweepLocks()
+	var errs []error
+	for _, dir := range []string{x.cache().dir, x.dir(versionsDir)} {
+		files, _ := fs.Glob(os.DirFS(dir), temporaryPattern) // the pattern is valid
+		for _, name := range files {
+			path := filepath.Join(dir, name)
+			if info, err := os.Lstat(path); err == nil && time.Since(info.ModTime()) >= time.Hour {
+				errs = append(errs, removeFile(path))
+			}
+		}
+	}
+	return errors.Join(errs...)
+}

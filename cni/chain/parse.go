@@ -1,0 +1,264 @@
+package chain
+
+import (
+	"encoding/json"
+	"fmt"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/internal/document"
+	"github.com/cnikit/cnikit/internal/ordered"
+)
+
+// Parse reads a network configuration, a conflist. It validates the keys that the runtime itself uses (an error is a [cni.FieldError]) and
+// passes on all other keys unread. As in libcni, the keys of a plugin are read in upper and lower case; for the other keys of the
+// specification, which libcni would ignore, another case is an error.
+//
+// A configuration without "plugins" but with a "type" is a single plugin and becomes a list of one, in every version: the specification has
+// dropped that format with 1.0.0, but runtimes read it, and distributions ship it.
+func Parse(data []byte) (*List, error) {
+	l, err := parse(data)
+	if err == nil {
+		err = l.complete()
+	}
+	if err != nil {
+		return nil, fmt.Errorf("parse network configuration: %w", err)
+	}
+	return l, nil
+}
+
+// parse is like Parse, for a document to which plugins may still be added.
+func parse(data []byte) (*List, error) {
+	o, err := parseDocument(data)
+	if err != nil {
+		return nil, err
+	}
+	p := newParser()
+	l := p.list(o)
+	return l, p.err()
+}
+
+// parseDropIn reads a file with one plugin.
+func parseDropIn(data []byte) (Plugin, error) {
+	o, err := parseDocument(data)
+	if err != nil {
+		return Plugin{}, err
+	}
+	p := newParser()
+	plugin := p.plugin(o)
+	return plugin, p.err()
+}
+
+// parser reads one object of a document and continues after faults: Parse returns the first, Validate all.
+type parser struct {
+	faults *[]fault // of the whole document
+	path   []string // of the object
+	prefix string   // the path for messages
+}
+
+type fault struct {
+	path    []string
+	err     error
+	warning bool // the configuration can be used
+}
+
+func newParser() parser { return parser{faults: new([]fault)} }
+
+// entry returns the parser for the i-th of the plugins.
+func (p parser) entry(i int) parser {
+	return parser{p.faults, []string{"plugins", strconv.Itoa(i)}, fmt.Sprintf("plugins[%d]: ", i)}
+}
+
+// check records an error at a path below the object, and reports whether err is nil.
+func (p parser) check(err error, path ...string) bool {
+	if err != nil {
+		p.record(err, false, path)
+	}
+	return err == nil
+}
+
+func (p parser) warn(err error, path ...string) { p.record(err, true, path) }
+
+func (p parser) record(err error, warning bool, path []string) {
+	*p.faults = append(*p.faults, fault{slices.Concat(p.path, path), fmt.Errorf("%s%w", p.prefix, err), warning})
+}
+
+// err returns the first fault that is not a warning.
+func (p parser) err() error {
+	for _, f := range *p.faults {
+		if !f.warning {
+			return f.err
+		}
+	}
+	return nil
+}
+
+func (p parser) list(o ordered.Object) *List {
+	single := o.Get("plugins") == nil && o.Fold("type").Get("type") != nil
+	o = p.spelling(o, single)
+	l := &List{
+		Name:                   p.name(o, "name", "name the network", checkIdentifier),
+		CNIVersions:            p.versions(o),
+		DisableCheck:           p.flag(o, "disableCheck"),
+		DisableGC:              p.flag(o, "disableGC"),
+		LoadOnlyInlinedPlugins: p.flag(o, "loadOnlyInlinedPlugins"),
+		source:                 o,
+	}
+	if single {
+		l.Plugins = []Plugin{p.plugin(o)}
+	} else {
+		l.Plugins = p.plugins(o)
+	}
+	return l
+}
+
+// spelling refuses keys of the specification in other upper and lower case, which would have no effect. It returns the corrected object.
+func (p parser) spelling(o ordered.Object, single bool) ordered.Object {
+	const reason = "is not a key of a network configuration"
+	known := []string{"name", "cniVersion", "cniVersions", "disableCheck", "disableGC", "loadOnlyInlinedPlugins", "plugins"}
+	folded := o.Fold(known...)
+	for i, m := range o {
+		switch key := folded[i].Key; {
+		case key != m.Key:
+			p.check(&cni.FieldError{Key: m.Key, Value: m.Value, Reason: reason, Fix: "spell it " + key}, m.Key)
+		case !single && !slices.Contains(known, key):
+			p.warn(&cni.FieldError{Key: document.Short(key), Value: m.Value, Reason: reason + " and is ignored", Fix: "correct it, or move it into a plugin"}, key)
+		}
+	}
+	return folded
+}
+
+// name returns a required string that follows a rule, "" after a fault.
+func (p parser) name(o ordered.Object, key, fix string, rule func(key, value string) error) string {
+	value, err := stringKey(o, key)
+	if err == nil && value == "" {
+		err = missing(key, fix)
+	}
+	if !p.check(err, key) || !p.check(rule(key, value), key) {
+		return ""
+	}
+	return value
+}
+
+func (p parser) flag(o ordered.Object, key string) bool {
+	value, err := boolKey(o, key)
+	p.check(err, key)
+	return value
+}
+
+// versions returns the union of cniVersion and cniVersions as far as package cni supports them, the highest first. Unknown versions are
+// omitted, because a configuration may serve newer runtimes too; it is a fault if no version remains.
+func (p parser) versions(o ordered.Object) (usable []string) {
+	before := len(*p.faults)
+	declared := p.declared(o)
+	if len(*p.faults) > before {
+		return nil
+	}
+	if len(declared) == 0 {
+		p.warn(missing("cniVersion", `it defaults to `+firstVersion+`; write "cniVersion": "1.0.0"`), "cniVersion")
+		declared = []string{firstVersion}
+	}
+	if usable = common(cni.SupportedVersions(), declared); len(usable) == 0 {
+		p.check(&cni.FieldError{
+			Key: "cniVersion", Value: declared, Reason: "is not a supported version of the CNI specification",
+			Fix: "add one of " + strings.Join(cni.SupportedVersions(), ", ") + " to cniVersions",
+		}, "cniVersion")
+	}
+	slices.Reverse(usable)
+	return usable
+}
+
+func (p parser) declared(o ordered.Object) (declared []string) {
+	one, err := stringKey(o, "cniVersion")
+	p.check(err, "cniVersion")
+	items, err := arrayKey(o, "cniVersions")
+	p.check(err, "cniVersions")
+	for i, raw := range items {
+		var version string
+		if json.Unmarshal(raw, &version) != nil || string(raw) == "null" {
+			p.check(wrongKind(fmt.Sprintf("cniVersions[%d]", i), raw, "a string"), "cniVersions", strconv.Itoa(i))
+		} else if p.check(checkSemver("cniVersions", version), "cniVersions", strconv.Itoa(i)) {
+			declared = append(declared, version)
+		}
+	}
+	if one != "" && p.check(checkSemver("cniVersion", one), "cniVersion") {
+		declared = append(declared, one)
+	}
+	return declared
+}
+
+// semver matches a version of https://semver.org, including pre-releases: they are valid, but never supported.
+var semver = regexp.MustCompile(`^(0|[1-9]\d*)\.(0|[1-9]\d*)\.(0|[1-9]\d*)(-[0-9A-Za-z.-]+)?(\+[0-9A-Za-z.-]+)?$`)
+
+func checkSemver(key, value string) error {
+	if semver.MatchString(value) {
+		return nil
+	}
+	return &cni.FieldError{Key: key, Value: value, Reason: "is not a semantic version", Fix: `write three numbers, as in "1.0.0"`}
+}
+
+// plugins returns one plugin for each entry, even for an invalid one.
+func (p parser) plugins(o ordered.Object) []Plugin {
+	entries, err := arrayKey(o, "plugins")
+	if !p.check(err, "plugins") || entries == nil {
+		return nil
+	}
+	if len(entries) == 0 {
+		p.check(&cni.FieldError{Key: "plugins", Value: []string{}, Reason: "is empty", Fix: "list at least one plugin, or leave the key out"}, "plugins")
+	}
+	plugins := make([]Plugin, len(entries))
+	for i, raw := range entries {
+		entry := p.entry(i)
+		if o, err := parseObject(raw); entry.check(err) {
+			plugins[i] = entry.plugin(o)
+		}
+	}
+	return plugins
+}
+
+func (p parser) plugin(config ordered.Object) Plugin {
+	o := config.Fold("type", "capabilities", "ipam", "runtimeConfig", "prevResult")
+	spelled := map[string]string{}
+	for i, m := range o {
+		written := config[i].Key
+		if m.Key == "runtimeConfig" || m.Key == "prevResult" || strings.HasPrefix(strings.ToLower(m.Key), reservedPrefix) {
+			p.warn(&cni.FieldError{Key: document.Short(written), Value: m.Value, Reason: "belongs to the runtime and does not reach the plugin", Fix: "remove it"}, written)
+		} else if earlier, ok := spelled[m.Key]; ok && earlier != written { // equal spellings are faults of the document
+			p.check(givenTwice(m.Key, m.Value), written)
+		}
+		spelled[m.Key] = written
+	}
+	plugin := Plugin{Type: p.name(o, "type", "name the plugin's executable", checkPluginType), config: config}
+	ipam, _ := ordered.Parse(o.Get("ipam")) // the plugin validates other forms
+	if name := ipam.Fold("type").Text("type"); name != "" {
+		p.check(checkPluginType("ipam.type", name), "ipam", "type")
+	}
+	plugin.Capabilities = p.capabilities(o.Get("capabilities"))
+	return plugin
+}
+
+func (p parser) capabilities(raw json.RawMessage) map[string]bool {
+	if raw == nil {
+		return nil
+	}
+	entries, err := parseObject(raw)
+	if err != nil {
+		p.check(wrongKind("capabilities", raw, `an object such as {"portMappings": true}`), "capabilities")
+	}
+	capabilities := make(map[string]bool, len(entries))
+	for _, m := range entries {
+		var declared bool
+		if json.Unmarshal(m.Value, &declared) != nil {
+			p.check(wrongKind("capabilities."+m.Key, m.Value, "true or false"), "capabilities", m.Key)
+		}
+		capabilities[m.Key] = declared
+	}
+	return capabilities
+}
+
+func missing(key, fix string) error {
+	return &cni.FieldError{Key: key, Value: "", Reason: "is missing", Fix: fix}
+}

@@ -1,0 +1,110 @@
+package document
+
+import (
+	"bytes"
+	"encoding/json"
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+	"unicode/utf8"
+)
+
+// mark is the byte order mark, which editors do not show.
+const mark = "\ufeff"
+
+// Place is a position in a text as an editor counts it, from 1.
+type Place struct{ Line, Column int }
+
+// PlaceOf returns the place of the byte at an offset.
+func PlaceOf(text []byte, offset int) Place {
+	before := bytes.TrimPrefix(text[:offset], []byte(mark))
+	line := before[bytes.LastIndexByte(before, '\n')+1:]
+	return Place{1 + bytes.Count(before, []byte("\n")), 1 + utf8.RuneCount(line)}
+}
+
+// SyntaxError is an error of [Parse] that has a place.
+type SyntaxError struct {
+	Place
+	Err error
+}
+
+func (e *SyntaxError) Error() string {
+	return fmt.Sprintf("line %d, column %d: %v", e.Line, e.Column, e.Err)
+}
+
+func (e *SyntaxError) Unwrap() error { return e.Err }
+
+// Node is a value with its position in a text.
+type Node struct {
+	Key      string // in the parent; in a list the index
+	Offset   int    // of the key in an object, otherwise of the value
+	Value    json.RawMessage
+	Children []Node
+}
+
+// Outline returns the values of a text that [Parse] accepts.
+func Outline(text []byte) Node {
+	rest := bytes.TrimPrefix(text, []byte(mark))
+	o := outliner{json.NewDecoder(bytes.NewReader(rest)), text, len(text) - len(rest)}
+	o.UseNumber() // which accepts any range
+	return o.value("", o.next())
+}
+
+type outliner struct {
+	*json.Decoder
+	text    []byte
+	skipped int // bytes before the decoder's input
+}
+
+// end returns the offset behind the last token.
+func (o outliner) end() int { return o.skipped + int(o.InputOffset()) }
+
+// next returns the offset of the next token.
+func (o outliner) next() int { return len(o.text) - len(bytes.TrimLeft(o.text[o.end():], " \t\r\n,:")) }
+
+func (o outliner) value(key string, offset int) Node {
+	n, start := Node{Key: key, Offset: offset}, o.next()
+	first, _ := o.Token()
+	if _, nested := first.(json.Delim); nested {
+		for o.More() {
+			key, offset := strconv.Itoa(len(n.Children)), o.next()
+			if first == json.Delim('{') {
+				name, _ := o.Token()
+				key = fmt.Sprint(name)
+			}
+			n.Children = append(n.Children, o.value(key, offset))
+		}
+		_, _ = o.Token() // the end
+	}
+	n.Value = o.text[start:o.end()]
+	return n
+}
+
+// Find returns the value at a path of keys, or else the last value on the path that exists. It
+// prefers the last of repeated keys, and accepts other upper and lower case if a key is missing.
+func (n Node) Find(path ...string) Node {
+	if len(path) == 0 {
+		return n
+	}
+	for _, fold := range []bool{false, true} {
+		for _, child := range slices.Backward(n.Children) {
+			if child.Key == path[0] || fold && strings.EqualFold(child.Key, path[0]) {
+				return child.Find(path[1:]...)
+			}
+		}
+	}
+	return n
+}
+
+// EachRepeated visits the members, at any depth, whose key occurs earlier in their object.
+func (n Node) EachRepeated(visit func(Node)) {
+	seen := map[string]bool{}
+	for _, child := range n.Children {
+		if seen[child.Key] {
+			visit(child)
+		}
+		seen[child.Key] = true
+		child.EachRepeated(visit)
+	}
+}
