@@ -13,7 +13,6 @@ import (
 	"runtime"
 	"slices"
 	"strings"
-	"sync"
 	"syscall"
 	"time"
 
@@ -111,29 +110,10 @@ func (x Exec) Execute(ctx context.Context, plugin string, inv Invocation) ([]byt
 
 // run is one process of a plugin.
 type run struct {
-	cmd    *exec.Cmd
-	stdout output
-	stderr *stderr
-}
-
-// maxOutput is far above the size of a result: an interface, an address and a route take 300
-// bytes.
-const maxOutput = 16 << 20
-
-// output keeps the standard output of a plugin, and ends the plugin when the output is
-// too long.
-type output struct {
-	kept    bytes.Buffer
-	end     context.CancelFunc
-	tooLong bool
-}
-
-func (o *output) Write(p []byte) (int, error) {
-	if o.tooLong = o.tooLong || o.kept.Len()+len(p) > maxOutput; o.tooLong {
-		o.end()
-		return len(p), nil
-	}
-	return o.kept.Write(p)
+	cmd              *exec.Cmd
+	stdout           output
+	stderr           tail
+	outPipe, errPipe *pipe
 }
 
 // margin is the time that copying of output may take after its deadline.
@@ -152,7 +132,8 @@ func (x Exec) start(ctx context.Context, path string, inv Invocation, end contex
 		}
 		r.stdout.end = end
 		err = r.cmd.Start()
-		r.stderr.begin(err == nil)
+		r.outPipe.begin(err == nil)
+		r.errPipe.begin(err == nil)
 		switch {
 		case errors.Is(err, syscall.ETXTBSY) && tries > 0:
 			busy = err
@@ -172,15 +153,19 @@ func (x Exec) prepare(ctx context.Context, path string, inv Invocation) (*run, e
 	if x.Stderr == nil {
 		x.Stderr = inv.Command.stderr(os.Stderr)
 	}
-	stderr, err := openStderr(x.Stderr)
-	if err != nil {
+	r := &run{cmd: exec.CommandContext(ctx, path), stderr: tail{w: x.Stderr}}
+	var err error
+	if r.outPipe, err = openPipe(&r.stdout); err != nil {
 		return nil, err
 	}
-	r := &run{cmd: exec.CommandContext(ctx, path), stderr: stderr}
+	if r.errPipe, err = openPipe(&r.stderr); err != nil {
+		r.outPipe.begin(false)
+		return nil, err
+	}
 	r.cmd.Env = inv.environ()
 	r.cmd.Stdin = bytes.NewReader(inv.Config)
-	r.cmd.Stdout = &r.stdout
-	r.cmd.Stderr = stderr.write
+	r.cmd.Stdout = r.outPipe.write
+	r.cmd.Stderr = r.errPipe.write
 	r.cmd.WaitDelay = x.Grace
 	if x.Grace <= 0 {
 		r.cmd.WaitDelay = time.Second
@@ -189,22 +174,28 @@ func (x Exec) prepare(ctx context.Context, path string, inv Invocation) (*run, e
 	return r, nil
 }
 
-// wait waits for the process. os/exec limits the wait to WaitDelay after the end of the
-// context or of the process, whichever is first, and then kills the process; wait kills
+// wait waits for the process and its standard output, until WaitDelay after the end of the
+// context or of the process, whichever is first. os/exec kills the process then; wait kills
 // the processes that it started.
 func (r *run) wait(ctx context.Context) error {
+	ends := make(chan time.Time, 2)
+	defer context.AfterFunc(ctx, func() { ends <- time.Now() })()
 	err := r.cmd.Wait()
-	ended, delayed := ctx.Err() != nil, errors.Is(err, exec.ErrWaitDelay)
-	if ended || r.cmd.ProcessState.ExitCode() < 0 {
-		killGroup(r.cmd.Process)
-	}
+	ends <- time.Now()
 	limit := r.cmd.WaitDelay
-	if ended || delayed { // it has passed
+	if !r.outPipe.wait(limit-time.Since(<-ends)) || ctx.Err() != nil {
 		limit = margin
 	}
-	r.stderr.end(limit)
-	if delayed {
-		return nil // it succeeded, and a child holds its standard output
+	<-r.outPipe.copied // its writer does not block
+	if ctx.Err() != nil || r.cmd.ProcessState.ExitCode() < 0 {
+		killGroup(r.cmd.Process)
+	}
+	if !r.errPipe.wait(limit) {
+		r.errPipe.wait(margin) // only a blocked write continues after that
+	}
+	_, _ = r.outPipe.read.Close(), r.errPipe.read.Close()
+	if errors.Is(err, exec.ErrWaitDelay) {
+		return nil // it succeeded, and a child holds its standard input
 	}
 	return err
 }
@@ -269,86 +260,6 @@ func FindPlugin(plugin string, dirs []string) (string, error) {
 		return "", fmt.Errorf("execute plugin %q: %w: CNI_PATH is empty", plugin, ErrPluginNotFound)
 	}
 	return "", fmt.Errorf("execute plugin %q: %w: it is not in CNI_PATH (%s)", plugin, ErrPluginNotFound, strings.Join(dirs, ", "))
-}
-
-// stderr is the standard error of a process and its children: a pipe whose text is
-// copied to a writer, with the end of the text kept. Package os/exec has such a pipe,
-// too, but waits for a writer that blocks.
-type stderr struct {
-	tail
-	read, write *os.File
-	copied      chan struct{} // closed when the copying has ended
-}
-
-func openStderr(w io.Writer) (*stderr, error) {
-	read, write, err := os.Pipe()
-	if err != nil {
-		return nil, err
-	}
-	return &stderr{tail: tail{w: w}, read: read, write: write, copied: make(chan struct{})}, nil
-}
-
-// begin is called after the start of the process: from then on only the process holds
-// the write end of the pipe. A process that did not start does not need the pipe.
-func (s *stderr) begin(started bool) {
-	_ = s.write.Close()
-	if !started {
-		_ = s.read.Close()
-		return
-	}
-	go func() {
-		defer close(s.copied)
-		_, _ = io.Copy(&s.tail, s.read)
-	}()
-}
-
-// end waits for the end of the copying, at most for the limit and a margin. Only a
-// blocked write continues after that.
-func (s *stderr) end(limit time.Duration) {
-	select {
-	case <-s.copied:
-	case <-time.After(limit):
-	}
-	_ = s.read.Close() // ends a read at once
-	select {
-	case <-s.copied:
-	case <-time.After(margin):
-	}
-}
-
-// tail copies text to a writer and keeps the end of it for an error message.
-type tail struct {
-	w io.Writer // used by Write only
-
-	mu   sync.Mutex
-	kept []byte
-}
-
-const tailSize = 2048
-
-// Write never fails: a plugin must not end because its log cannot be written.
-func (t *tail) Write(p []byte) (int, error) {
-	t.keep(p)
-	_, err := t.w.Write(p)
-	if err != nil && !errors.Is(err, io.ErrShortWrite) {
-		t.w = io.Discard
-	}
-	return len(p), nil
-}
-
-func (t *tail) keep(p []byte) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	t.kept = append(t.kept, p...)
-	if drop := len(t.kept) - tailSize; drop > 0 {
-		t.kept = append(t.kept[:0], t.kept[drop:]...)
-	}
-}
-
-func (t *tail) String() string {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	return strings.TrimSpace(strings.ToValidUTF8(string(t.kept), ""))
 }
 
 // verdict returns the result or the error of a process that ended with err. A process

@@ -24,6 +24,8 @@ func isolate(*exec.Cmd) {}
 
 func killGroup(*os.Process) {}
 
+func unread(*os.File) []byte { return nil }
+
 func executable(fs.FileInfo) bool { return true }
 
 func executableSuffixes() []string { return []string{"", ".exe"} }

@@ -46,6 +46,15 @@ func isolate(cmd *exec.Cmd) {
 // The number of a group with members is not reused.
 func killGroup(p *os.Process) { _ = syscall.Kill(-p.Pid, syscall.SIGKILL) }
 
+// unread returns the text in a pipe without waiting, even after the deadline of the pipe.
+func unread(pipe *os.File) []byte {
+	text, n := make([]byte, 1<<20), 0 // the default of fs.pipe-max-size
+	if raw, err := pipe.SyscallConn(); err == nil {
+		_ = raw.Control(func(fd uintptr) { n, _ = syscall.Read(int(fd), text) })
+	}
+	return text[:max(n, 0)]
+}
+
 func executable(info fs.FileInfo) bool { return info.Mode()&0o111 != 0 }
 
 func executableSuffixes() []string { return []string{""} }
