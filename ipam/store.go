@@ -68,7 +68,8 @@ type Tx interface {
 	ReadTx
 	// Reserve reserves addr for o and reports whether it was free. It is exclusive even
 	// against writers that do not honour the store's lock. A reservation is durable
-	// when Reserve returns true; after an error addr is not reserved.
+	// when Reserve returns true, unless an option of the store defers this to the end of
+	// Update; after an error addr is not reserved.
 	Reserve(addr netip.Addr, o Owner) (bool, error)
 	// Release frees addr if its record names exactly o. Otherwise it does nothing and
 	// returns nil; it fails when the record cannot be read. A store that keeps times of

@@ -33,7 +33,7 @@ func TestStoreConformsWithoutIndex(t *testing.T) {
 
 func TestPoolConforms(t *testing.T) {
 	ipamtest.Allocator(t, func(t *testing.T, sets ...ipam.RangeSet) ipam.Allocator {
-		p, err := ipam.NewPool(newStore(t, Options{}), ipam.PoolOptions{}, sets...)
+		p, err := ipam.NewPool(newStore(t, Options{LateSync: true}), ipam.PoolOptions{}, sets...)
 		require.NoError(t, err)
 		return p
 	})
@@ -41,19 +41,19 @@ func TestPoolConforms(t *testing.T) {
 
 // Each call opens the directory again, like a plugin process.
 func TestStoreAgainstOracle(t *testing.T) {
-	for seed := range uint64(testenv.Scale(t, 2)) {
-		ipamtest.Oracle(t, newStore(t, Options{NoSync: true}), ipamtest.OracleOptions{Seed: seed, Steps: 1200})
+	for seed := range uint64(testenv.Scale(t, amount(t, 1, 2))) {
+		ipamtest.Oracle(t, newStore(t, Options{NoSync: true}), ipamtest.OracleOptions{Seed: seed, Steps: amount(t, 150, 1200)})
 	}
 	s := newStore(t, Options{NoSync: true})
 	s.boot = noBoot
-	ipamtest.Oracle(t, s, ipamtest.OracleOptions{Steps: 500})
+	ipamtest.Oracle(t, s, ipamtest.OracleOptions{Steps: amount(t, 150, 500)})
 }
 
 func TestRestingStoreAgainstOracle(t *testing.T) {
-	for seed := range uint64(testenv.Scale(t, 2)) {
+	for seed := range uint64(testenv.Scale(t, amount(t, 1, 2))) {
 		s := newStore(t, Options{Rest: time.Hour, NoSync: true})
 		synctest.Test(t, func(t *testing.T) {
-			ipamtest.Oracle(t, s, ipamtest.OracleOptions{Seed: seed, Steps: 1000, Quarantine: time.Hour})
+			ipamtest.Oracle(t, s, ipamtest.OracleOptions{Seed: seed, Steps: amount(t, 150, 1000), Quarantine: time.Hour})
 		})
 	}
 }
@@ -73,4 +73,13 @@ func noBoot() (string, time.Time, error) { return "", time.Time{}, errNoBoot }
 // bootedAt returns a function that reports this boot.
 func bootedAt(id string, began time.Time) func() (string, time.Time, error) {
 	return func() (string, time.Time, error) { return id, began, nil }
+}
+
+// amount returns few for the short form of a test, and otherwise all.
+func amount(t testing.TB, few, all int) int {
+	t.Helper()
+	if testenv.Everything(t) {
+		return all
+	}
+	return few
 }

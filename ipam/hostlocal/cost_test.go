@@ -11,6 +11,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/cnikit/cnikit/internal/flock"
 	"github.com/cnikit/cnikit/internal/testenv"
 	"github.com/cnikit/cnikit/ipam"
 )
@@ -65,7 +66,7 @@ func fillStore(t testing.TB, s *Store, n int) {
 
 // The number of system calls of an operation does not depend on the number of leases.
 func TestCostIsConstant(t *testing.T) {
-	sizes := []int{100, testenv.Scale(t, 6000)}
+	sizes := []int{100, testenv.Scale(t, amount(t, 1000, 6000))}
 	most := map[string][]int{}
 	for _, size := range sizes {
 		s, err := New(filepath.Join(fastDir(t), "networks"), "net", Options{})
@@ -77,7 +78,7 @@ func TestCostIsConstant(t *testing.T) {
 		require.NoError(t, p.Status(t.Context()))
 		for _, op := range operations(t) {
 			highest := 0
-			for n := range 40 {
+			for n := range amount(t, 10, 40) {
 				eyes.reset()
 				require.NoError(t, op.call(p, n), op.name)
 				assert.Zero(t, eyes.calls["list"], "%s among %d leases reads no directory", op.name, size)
@@ -107,7 +108,7 @@ func TestSyncing(t *testing.T) {
 		eyes.reset()
 		require.NoError(t, p.Release(t.Context(), owner("one")))
 		if !noSync {
-			requireOrder(t, add, "pwrite", "fsync", "link", "syncdir", "rename", "pwrite")
+			requireOrder(t, add, "pwrite", "fsync", "link", "syncdir", "pwrite", "pwrite")
 			requireOrder(t, eyes.order, "remove", "syncdir")
 			assert.Equal(t, 1, eyes.calls["syncdir"])
 			assert.Zero(t, eyes.calls["fsync"])
@@ -118,6 +119,30 @@ func TestSyncing(t *testing.T) {
 		requireTrue(t, s)
 	}
 	assert.Equal(t, orders[1], orders[0])
+}
+
+// With LateSync the lease is on disk before the call succeeds, too, but other calls do not wait for it.
+func TestLateSync(t *testing.T) {
+	s, p, eyes := watched(t, Options{LateSync: true})
+	eyes.onSync = func() {
+		lock, err := flock.TryLock(func() (*os.File, error) { return os.Open(s.lockPath()) })
+		require.NoError(t, err)
+		flock.Unlock(lock)
+	}
+	allocate(t, p, "four")
+	requireOrder(t, eyes.order, "pwrite", "link", "fsync", "syncdir")
+	assert.Zero(t, eyes.calls["rename"], "it waits for the disk")
+	eyes.reset()
+	allocate(t, p, "four") // the first call may have been killed before it synced
+	requireOrder(t, eyes.order, "fsync", "syncdir")
+}
+
+func TestLastOfAnyLength(t *testing.T) {
+	s := newStore(t, Options{})
+	for _, addr := range []string{"10.1.0.9", "10.1.0.254", "10.1.0.2", "10.1.0.3"} {
+		require.NoError(t, s.Update(t.Context(), func(tx ipam.Tx) error { return tx.SetLast(0, netip.MustParseAddr(addr)) }))
+		assert.Equal(t, addr, snapshot(t, s.dir)[lastName(0)])
+	}
 }
 
 // requireOrder checks that calls occur in this order, with any other calls between them.

@@ -11,6 +11,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/cnikit/cnikit/internal/testenv"
 	"github.com/cnikit/cnikit/ipam"
 )
 
@@ -77,8 +78,19 @@ func crashes() map[string]crash {
 			},
 			call: add, done: added, own: []string{"new"},
 		},
-		"add without links": {before: two, call: add, done: added, own: []string{"new"}, bare: true},
+		"add without links":      {before: two, call: add, done: added, own: []string{"new"}, bare: true},
+		"late/add":               {options: Options{LateSync: true}, subnet6: "fd00::/125", before: two, call: add, done: added, own: []string{"new"}},
+		"late/add without links": {options: Options{LateSync: true}, before: two, call: add, done: added, own: []string{"new"}, bare: true},
 	}
+}
+
+// chosenCrashes returns only the usual operations of a plugin for the short form of a test.
+func chosenCrashes(t *testing.T) map[string]crash {
+	all := crashes()
+	if testenv.Everything(t) {
+		return all
+	}
+	return map[string]crash{"late/add": all["late/add"], "del": all["del"]}
 }
 
 func holds(leases map[netip.Addr]ipam.Owner, container string) bool {
@@ -108,10 +120,10 @@ func fillIndex(t *testing.T, s *Store) {
 
 // The process dies before each of its system calls, or in the middle of a write, and the
 // directory is opened again: in the same boot, or after a power loss with an incomplete
-// index. No address is assigned twice. Only the lease of the operation itself may be
-// lost, and its DEL releases it.
+// index and without the content that was not synced. No address is assigned twice. Only
+// the lease of the operation itself may be lost, and its DEL releases it.
 func TestCrash(t *testing.T) {
-	for name, c := range crashes() {
+	for name, c := range chosenCrashes(t) {
 		t.Run(name, func(t *testing.T) {
 			deaths := 0
 			for _, how := range []death{{}, {half: true}, {power: true}} {
@@ -162,10 +174,12 @@ func (c crash) run(t *testing.T, how death) (died bool) {
 	if how.power {
 		s.boot = bootedAt("another", time.Now().Add(-time.Second))
 		loseHalf(s.indexPath())
+		system.losePower(s.dir)
 	}
-	if c.bare {
+	if c.bare || how.power && c.options.LateSync {
 		age(t, s)
 	}
+	require.True(t, system.dead || c.done(leasesOf(t, s)), "a success lasts")
 	c.check(t, s, p, before)
 	return system.dead
 }

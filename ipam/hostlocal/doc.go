@@ -8,11 +8,12 @@
 //	last_reserved_ip.0   the address reserved last in range set 0
 //	lock                 taken with flock(2) by every writer
 //
-// An address is reserved by link(2) of a file that is complete and on disk: readers never see
+// An address is reserved by link(2) of a complete file: readers never see
 // an incomplete record, and a writer that ignores the lock cannot take the same address. The
 // file is prepared in <dataDir>/.cnikit/<network>, on the same file system; ".cnikit" is not
 // a valid network name. If the directory is a mount or a link to another file system, or hard
 // links are not supported, the file is created under its own name, as host-local does.
+// File and name are on disk before a call succeeds; see [Options] for the moment.
 //
 // # The index
 //
@@ -35,8 +36,8 @@
 //
 // # Files of other programs
 //
-// Files whose name is not an address are ignored. An empty file, which a crash of host-local
-// leaves, is a free address once it is ten seconds old: it is replaced under the lock. A
+// Files whose name is not an address are ignored. An empty file, which a crash can
+// leave, is a free address once it is ten seconds old: it is replaced under the lock. A
 // record that names only a container, as old versions wrote it, counts for every interface of
 // the container. A file with other text keeps its address reserved until garbage collection.
 // A directory, a link or a file of more than 256 KiB keeps the address reserved until you

@@ -270,7 +270,7 @@ func TestFullForTheIndex(t *testing.T) {
 // be read. After a failed operation no address is lost, and its DEL releases its
 // reservations.
 func TestFailingCalls(t *testing.T) {
-	for name, c := range crashes() {
+	for name, c := range chosenCrashes(t) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			errnos := []syscall.Errno{syscall.EMFILE}

@@ -11,9 +11,9 @@ import (
 	"github.com/cnikit/cnikit/internal/flock"
 )
 
-// lockPause is the pause between attempts, for a lock that is held for a few file
-// operations.
-const lockPause = 5 * time.Millisecond
+// lockPause is the longest pause between attempts. Dozens of plugins may wait, and more frequent
+// attempts would take the processors away from the holder.
+const lockPause = 32 * time.Millisecond
 
 // lockExclusive creates the lock file if necessary, as the reference plugin does.
 func lockExclusive(ctx context.Context, path string) (*os.File, error) {

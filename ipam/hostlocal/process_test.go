@@ -42,7 +42,7 @@ const workers = 8
 // workerPool has fewer addresses than the workers need, so that they compete for the
 // last free ones.
 func workerPool(dataDir string) (*Store, *ipam.Pool, error) {
-	s, err := New(dataDir, "net", Options{})
+	s, err := New(dataDir, "net", Options{LateSync: true})
 	if err != nil {
 		return nil, nil, err
 	}
@@ -154,6 +154,7 @@ func startWorker(t *testing.T, dataDir, claims, name string, inFlight int) *work
 	require.NoError(t, err)
 	w := &worker{name: name, cmd: exec.Command(exe)}
 	w.cmd.Env = append(os.Environ(), workerEnv+"="+strings.Join([]string{dataDir, claims, name, strconv.Itoa(inFlight)}, "|"))
+	w.cmd.Env = append(w.cmd.Env, "GORACE=atexit_sleep_ms=0") // by default a second
 	w.cmd.Stderr = os.Stderr
 	w.stdin, err = w.cmd.StdinPipe()
 	require.NoError(t, err)
@@ -251,5 +252,5 @@ func kills(t *testing.T) int {
 	if testing.Short() {
 		return 3
 	}
-	return testenv.Scale(t, 8)
+	return testenv.Scale(t, amount(t, 2, 8))
 }

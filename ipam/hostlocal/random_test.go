@@ -20,7 +20,7 @@ import (
 // other programs may make to the directory and to the index, in any order, on file systems
 // of either kind: the next call always matches the files.
 func TestRandomWorld(t *testing.T) {
-	for seed := range uint64(testenv.Scale(t, 10)) {
+	for seed := range uint64(testenv.Scale(t, amount(t, 1, 10))) {
 		for _, kept := range []time.Duration{0, time.Second} {
 			w := newWorld(t, seed, kept)
 			for range 200 {

@@ -51,6 +51,7 @@ func (t *tx) Owned(o ipam.Owner) (owned []ipam.Reservation, err error) {
 		}
 		return nil
 	})
+	t.found = append(t.found, owned...)
 	return owned, errors.Join(err, unknown)
 }
 

@@ -30,6 +30,7 @@ type Store struct {
 	scratch string // <dataDir>/.cnikit/<network>: the index, and files being prepared
 	rest    time.Duration
 	noSync  bool
+	late    bool // see Options.LateSync
 	sys     system
 	boot    func() (id string, began time.Time, err error)
 }
@@ -44,6 +45,11 @@ type Options struct {
 	// It is for directories that do not survive a reboot, and for measuring the cost of
 	// syncing.
 	NoSync bool
+	// LateSync syncs reservations after the lock is released, so that concurrent calls wait for the
+	// disk together. A reservation is then durable when Update returns nil, not already when Reserve
+	// returns, which is sufficient for a pool. A power loss before can leave an empty file, whose
+	// address is free. If syncing fails, Update releases its reservations.
+	LateSync bool
 }
 
 var _ ipam.Store = (*Store)(nil)
@@ -63,15 +69,16 @@ func New(dataDir, network string, o Options) (*Store, error) {
 		scratch: filepath.Join(dataDir, ".cnikit", network),
 		rest:    o.Rest,
 		noSync:  o.NoSync,
+		late:    o.LateSync,
 		sys:     host{},
 		boot:    boot,
 	}, nil
 }
 
 // NewPool returns a pool with the store of a network, which keeps times of release for the
-// quarantine of the pool. For errors see [New] and [ipam.NewPool].
+// quarantine of the pool, and has [Options].LateSync. For errors see [New] and [ipam.NewPool].
 func NewPool(dataDir, network string, o ipam.PoolOptions, sets ...ipam.RangeSet) (*ipam.Pool, error) {
-	store, err := New(dataDir, network, Options{Rest: o.Quarantine})
+	store, err := New(dataDir, network, Options{Rest: o.Quarantine, LateSync: true})
 	if err != nil {
 		return nil, err
 	}
@@ -115,17 +122,45 @@ func (s *Store) Update(ctx context.Context, fn func(ipam.Tx) error) error {
 	if err := s.makeDir(); err != nil {
 		return err
 	}
+	t, err := s.update(ctx, fn)
+	if t == nil {
+		return err
+	}
+	if syncErr := t.sync(); syncErr != nil {
+		return errors.Join(err, fmt.Errorf("sync leases: %w", syncErr), s.takeBack(ctx, t.reserved))
+	}
+	return err
+}
+
+// update runs fn under the lock. It returns the ended transaction, or nil if fn did not run.
+func (s *Store) update(ctx context.Context, fn func(ipam.Tx) error) (*tx, error) {
 	l, err := lockExclusive(ctx, s.lockPath())
 	if err != nil {
-		return err
+		return nil, err
 	}
 	defer flock.Unlock(l)
 	t := s.begin(true)
 	err = fn(t)
 	t.end()
-	if t.released {
-		err = errors.Join(err, t.syncDir())
+	return t, err
+}
+
+// takeBackTime limits the wait for the lock in takeBack.
+const takeBackTime = 10 * time.Second
+
+// takeBack releases reservations that are not durable, even if ctx has ended.
+func (s *Store) takeBack(ctx context.Context, reserved []ipam.Reservation) error {
+	if len(reserved) == 0 {
+		return nil
 	}
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), takeBackTime)
+	defer cancel()
+	_, err := s.update(ctx, func(t ipam.Tx) (err error) {
+		for _, r := range reserved {
+			err = errors.Join(err, t.Release(r.Address, r.Owner))
+		}
+		return err
+	})
 	return err
 }
 

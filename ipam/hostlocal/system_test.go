@@ -6,6 +6,7 @@ import (
 	"maps"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync"
 	"syscall"
@@ -33,6 +34,8 @@ type probe struct {
 	kept     time.Duration // resolution of a directory's time; 0: as on the host
 	noTouch  bool
 	linkless bool
+	onSync   func()
+	unsynced []fs.FileInfo // files whose content a power loss takes
 }
 
 func newProbe() *probe { return &probe{calls: map[string]int{}} }
@@ -155,7 +158,29 @@ func (p *probe) Touch(dir string, at time.Time) error {
 	return p.host.Touch(dir, at)
 }
 
-func (p *probe) SyncDir(string) error { return p.change("syncdir") }
+func (p *probe) SyncDir(string) error { return p.sync("syncdir") }
+
+func (p *probe) sync(name string) error {
+	if p.onSync != nil {
+		p.onSync()
+	}
+	return p.change(name)
+}
+
+// losePower empties the files of a directory that were written and not synced.
+func (p *probe) losePower(dir string) {
+	names, _ := p.host.Names(dir)
+	for _, name := range names {
+		path := filepath.Join(dir, name)
+		if info, err := os.Stat(path); err == nil && slices.ContainsFunc(p.unsynced, sameFile(info)) {
+			_ = os.Truncate(path, 0)
+		}
+	}
+}
+
+func sameFile(a fs.FileInfo) func(fs.FileInfo) bool {
+	return func(b fs.FileInfo) bool { return os.SameFile(a, b) }
+}
 
 func (p *probe) Open(path string, flag int, mode fs.FileMode) (handle, error) {
 	see := p.see
@@ -192,10 +217,26 @@ func (h *probed) WriteAt(b []byte, off int64) (int, error) {
 		}
 		return 0, err
 	}
+	h.note(false)
 	return h.handle.WriteAt(b, off)
 }
 
-func (h *probed) Sync() error { return h.p.change("fsync") }
+func (h *probed) Sync() error {
+	err := h.p.sync("fsync")
+	if err == nil {
+		h.note(true)
+	}
+	return err
+}
+
+func (h *probed) note(synced bool) {
+	info, _ := h.handle.(*os.File).Stat()
+	h.p.mu.Lock()
+	defer h.p.mu.Unlock()
+	if h.p.unsynced = slices.DeleteFunc(h.p.unsynced, sameFile(info)); !synced {
+		h.p.unsynced = append(h.p.unsynced, info)
+	}
+}
 
 func (h *probed) Close() error {
 	_ = h.p.see("close")

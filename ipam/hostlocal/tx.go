@@ -32,6 +32,10 @@ type tx struct {
 
 	released bool                     // entries were removed: the directory must be synced
 	fresh    map[netip.Addr]time.Time // addresses reserved in it, and their earlier times of release
+
+	// These are synced after the end. A process that was killed may not have synced its reservations.
+	reserved []ipam.Reservation // by this transaction, with Options.LateSync
+	found    []ipam.Reservation // by Owned
 }
 
 var _ ipam.Tx = (*tx)(nil)

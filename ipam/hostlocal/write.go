@@ -6,6 +6,7 @@ import (
 	"io/fs"
 	"net/netip"
 	"os"
+	"slices"
 	"syscall"
 	"time"
 
@@ -51,6 +52,9 @@ func (t *tx) maintain() {
 }
 
 func (t *tx) noteReserved(addr netip.Addr, o ipam.Owner) {
+	if t.store.late {
+		t.reserved = append(t.reserved, ipam.Reservation{Address: addr, Owner: o})
+	}
 	t.note(func(x *index.Index) error {
 		before, err := x.Take(addr, o.ContainerID)
 		if t.fresh == nil {
@@ -61,10 +65,10 @@ func (t *tx) noteReserved(addr netip.Addr, o ipam.Owner) {
 	})
 }
 
-// place puts a complete and durable file under a name. For an absent name it uses link, which
-// fails if another writer was faster; a torn file it replaces by rename.
+// place puts a complete file under a name, durably unless the store syncs late. For an absent name
+// it uses link, which fails if another writer was faster; a torn file it replaces by rename.
 func (t *tx) place(name string, content []byte, absent bool) (bool, error) {
-	prepared, err := t.prepare(content, true)
+	prepared, err := t.prepare(content, !t.store.late)
 	if err != nil {
 		return false, err
 	}
@@ -82,8 +86,8 @@ func (t *tx) place(name string, content []byte, absent bool) (bool, error) {
 	if errors.Is(err, fs.ErrExist) {
 		return false, nil
 	}
-	if err != nil {
-		return false, err
+	if err != nil || t.store.late {
+		return err == nil, err
 	}
 	if err := t.syncDir(); err != nil {
 		return false, errors.Join(err, t.change(func() error { return t.sys().Remove(path) }))
@@ -106,7 +110,7 @@ func (t *tx) create(path string, content []byte, absent bool) error {
 			return err
 		}
 	}
-	return t.write(path, content, true)
+	return t.write(path, content, !t.store.late)
 }
 
 // write creates a file that must not exist.
@@ -186,8 +190,7 @@ func (t *tx) noteReleased(addr netip.Addr, o ipam.Owner) {
 	})
 }
 
-// SetLast implements [ipam.Tx]. The value is only a hint, so it is replaced atomically but not
-// synced.
+// SetLast implements [ipam.Tx]. The value is only a hint, so it is not synced.
 func (t *tx) SetLast(set int, addr netip.Addr) error {
 	err := t.setLast(t.path(lastName(set)), []byte(addr.String()))
 	if err != nil {
@@ -197,6 +200,9 @@ func (t *tx) SetLast(set int, addr netip.Addr) error {
 }
 
 func (t *tx) setLast(path string, content []byte) error {
+	if t.overwrite(path, content) {
+		return nil
+	}
 	t.open()
 	prepared, err := t.prepare(content, false)
 	if err != nil {
@@ -210,6 +216,39 @@ func (t *tx) setLast(path string, content []byte) error {
 	return t.change(func() error {
 		return errors.Join(t.create(path, content, errors.Is(statErr, fs.ErrNotExist)), t.sys().Remove(prepared))
 	})
+}
+
+// overwrite replaces the content of a file with one write, if possible. On ext4, a rename over the
+// file would wait for the disk.
+func (t *tx) overwrite(path string, content []byte) bool {
+	info, err := t.sys().Lstat(path)
+	if err != nil || !info.Mode().IsRegular() || info.Size() > int64(len(content)) {
+		return false
+	}
+	f, err := t.sys().Open(path, os.O_WRONLY, 0)
+	if err != nil {
+		return false
+	}
+	_, err = f.WriteAt(content, 0)
+	return errors.Join(err, f.Close()) == nil
+}
+
+// sync makes an ended transaction durable. It does not need the lock.
+func (t *tx) sync() error {
+	leases := slices.Concat(t.reserved, t.found)
+	if t.store.noSync || len(leases) == 0 && !t.released {
+		return nil
+	}
+	for _, r := range leases {
+		f, err := t.sys().Open(t.path(r.Address.String()), os.O_RDONLY, 0)
+		if err == nil {
+			err = errors.Join(f.Sync(), f.Close())
+		}
+		if err != nil && !errors.Is(err, fs.ErrNotExist) { // released since
+			return err
+		}
+	}
+	return t.syncDir()
 }
 
 // syncDir syncs the names in the directory to disk.

@@ -2,8 +2,10 @@ package index
 
 import (
 	"bytes"
+	"encoding/binary"
 	"errors"
 	"fmt"
+	"hash/crc32"
 	"io"
 	"maps"
 	"math/rand/v2"
@@ -100,12 +102,16 @@ func (m *model) owned(container string) (addrs []netip.Addr) {
 // changes, and grows and shrinks.
 func TestIndexAgainstMaps(t *testing.T) {
 	start := time.Unix(1_700_000_000, 0)
-	for seed := range uint64(testenv.Scale(t, 3)) {
+	seeds, steps := 1, 1000
+	if testenv.Everything(t) {
+		seeds, steps = testenv.Scale(t, 3), 4000
+	}
+	for seed := range uint64(seeds) {
 		rnd := rand.New(rand.NewPCG(seed, 1))
 		m := &model{map[netip.Addr]string{}, map[netip.Addr]time.Time{}}
 		x, f := reopen(t, newIndex(0, 0), nil)
 		now := start
-		for step := range 4000 {
+		for step := range steps {
 			now = now.Add(time.Second)
 			addr := randomAddr(rnd)
 			changeAtRandom(t, rnd, x, m, addr, now)
@@ -410,4 +416,11 @@ func TestIndexInAnyOrder(t *testing.T) {
 		require.NoError(t, err)
 		require.Equal(t, a, b)
 	}
+}
+
+func TestPageOfEarlierVersion(t *testing.T) {
+	p := page{0: 7, 100: 1} // the number is summed before the content
+	binary.LittleEndian.PutUint32(p[:], crc32.Checksum(p[:], crc32.MakeTable(crc32.Castagnoli)))
+	assert.True(t, p.sound(7))
+	assert.False(t, p.sound(8))
 }

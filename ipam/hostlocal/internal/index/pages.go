@@ -87,17 +87,20 @@ var errDamaged = errors.New("lease index is damaged")
 // of the rest of it.
 type page [pageSize]byte
 
-func (p *page) sum(number uint32) uint32 {
-	castagnoli := crc32.MakeTable(crc32.Castagnoli)
+func (p *page) sum(number, polynomial uint32) uint32 {
+	table := crc32.MakeTable(polynomial)
 	var n [4]byte
 	binary.LittleEndian.PutUint32(n[:], number)
-	return crc32.Update(crc32.Update(0, castagnoli, n[:]), castagnoli, p[4:])
+	return crc32.Update(crc32.Update(0, table, n[:]), table, p[4:])
 }
 
-func (p *page) seal(number uint32) { binary.LittleEndian.PutUint32(p[:4], p.sum(number)) }
+func (p *page) seal(number uint32) { binary.LittleEndian.PutUint32(p[:4], p.sum(number, crc32.IEEE)) }
 
+// sound also accepts the CRC-32C of earlier versions, whose tables take a plugin's process longer to
+// prepare than all its work on the index.
 func (p *page) sound(number uint32) bool {
-	return binary.LittleEndian.Uint32(p[:4]) == p.sum(number)
+	sum := binary.LittleEndian.Uint32(p[:4])
+	return sum == p.sum(number, crc32.IEEE) || sum == p.sum(number, crc32.Castagnoli)
 }
 
 // pages are the pages of one index. They are read when needed and written together.
