@@ -107,13 +107,13 @@ func (n *Namespace) LinkLocal(name string) (netip.Addr, error) {
 	if err != nil {
 		return netip.Addr{}, err
 	}
-	addrs, err := n.conn.Addrs(link, unix.AF_INET6)
+	addrs, err := n.conn.LinkAddrs(link, unix.AF_INET6)
 	if err != nil {
 		return netip.Addr{}, err
 	}
 	for _, addr := range addrs {
-		if p, ok := prefixOf(addr.IPNet); ok && p.Addr().IsLinkLocalUnicast() {
-			return p.Addr(), nil
+		if addr.Prefix.Addr().IsLinkLocalUnicast() {
+			return addr.Prefix.Addr(), nil
 		}
 	}
 	_, err = n.Link(name) // a missing interface has none either
@@ -167,17 +167,14 @@ func (n *Namespace) revert(link netlink.Link, change AddressChange) error {
 }
 
 func (n *Namespace) addresses(link netlink.Link) ([]netip.Prefix, error) {
-	addrs, err := n.conn.Addrs(link, unix.AF_UNSPEC)
+	addrs, err := n.conn.LinkAddrs(link, unix.AF_UNSPEC)
 	if err != nil {
 		return nil, err
 	}
 	var global []netip.Prefix
 	for _, addr := range addrs {
-		if addr.Scope != unix.RT_SCOPE_UNIVERSE {
-			continue
-		}
-		if p, ok := prefixOf(addr.IPNet); ok {
-			global = append(global, p)
+		if addr.Scope == unix.RT_SCOPE_UNIVERSE {
+			global = append(global, addr.Prefix)
 		}
 	}
 	return global, nil

@@ -39,10 +39,16 @@ func (i Interface) AnnounceChanges() error {
 	if err != nil {
 		return err
 	}
-	for _, setting := range []string{"ipv4/conf/arp_notify", "ipv6/conf/ndisc_notify"} {
-		if _, err := i.SetSetting(setting, "1"); err != nil && !errors.Is(err, errors.ErrUnsupported) {
-			return fmt.Errorf("announce addresses of %q: %w", link.Name, err)
+	err = i.in.ns.Call(func() error { // enters the namespace once for both settings
+		for _, setting := range []string{"ipv4/conf/arp_notify", "ipv6/conf/ndisc_notify"} {
+			if _, err := i.SetSetting(setting, "1"); err != nil && !errors.Is(err, errors.ErrUnsupported) {
+				return err
+			}
 		}
+		return nil
+	})
+	if err != nil {
+		return fmt.Errorf("announce addresses of %q: %w", link.Name, err)
 	}
 	device := &netlink.GenericLink{LinkAttrs: netlink.LinkAttrs{Name: link.Name, Index: link.Index}}
 	return i.in.conn.SetMAC(device, link.MAC) // the same address, which the kernel treats as a change

@@ -220,6 +220,16 @@ func (i Interface) SetPromiscuous(on bool) error { return i.do((*nl.Conn).SetPro
 // [errors.ErrUnsupported] on a kernel without CONFIG_BRIDGE_VLAN_FILTERING.
 func (i Interface) SetVLANFiltering(on bool) error { return i.do((*nl.Conn).SetVLANFiltering, on) }
 
+// CheckVLANFiltering returns an error that matches [errors.ErrUnsupported] if the kernel's bridges
+// cannot filter VLANs. It does not change anything.
+func (n *Namespace) CheckVLANFiltering() error {
+	err := n.conn.ProbeVLANFiltering()
+	if errors.Is(err, errors.ErrUnsupported) {
+		return fmt.Errorf("VLAN filtering needs CONFIG_BRIDGE_VLAN_FILTERING: %w", err)
+	}
+	return err
+}
+
 func (i Interface) do(set func(*nl.Conn, netlink.Link, bool) error, on bool) error {
 	link, err := i.in.find(i.Name())
 	if err != nil {

@@ -50,6 +50,7 @@ func (s space) eventually(t *testing.T, uplink string) {
 // whose advertisements the node's administrator has disabled, and existing and later ends
 // of containers, which must not become routers of the node.
 func TestForwardingKeepsAdvertisedRoutes(t *testing.T) {
+	t.Parallel()
 	node := newSpace(t)
 	node.uplink(t, "up0")
 	node.addLink(t, "static0")

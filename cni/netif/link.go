@@ -28,8 +28,11 @@ type Link struct {
 	VLANFiltering bool // bridge: filters by VLAN
 
 	Master int // index of the bridge of this port; 0: not a port
-	Peer   int // veth: index of the other end, in its namespace
+	Peer   int // of a pair: index of the other end, in its namespace
 }
+
+// Paired reports whether the interface is one end of a veth or netkit pair.
+func (l Link) Paired() bool { return l.Kind == "veth" || l.Kind == "netkit" }
 
 // Veth describes a pair for [Namespace.CreateVeth], with one end in this and one in
 // another namespace. Both ends are created switched off.
@@ -40,6 +43,11 @@ type Veth struct {
 	MTU   int    // bytes, of both ends; 0: 1500
 
 	PeerMAC [6]byte // of the other end; zero: a random one
+
+	// Netkit makes a netkit pair in L2 mode. The end here is the primary one, to which the eBPF
+	// programs of both ends are attached; without programs the pair passes all packets. It needs
+	// Linux 6.7, and 6.10 with PeerMAC; otherwise the error matches [errors.ErrUnsupported].
+	Netkit bool
 }
 
 // Bridge describes a bridge for [Namespace.EnsureBridge].

@@ -146,7 +146,7 @@ func facts(link netlink.Link) Link {
 
 		Promiscuous: attrs.RawFlags&unix.IFF_PROMISC != 0,
 	}
-	if f.Kind == "veth" {
+	if f.Paired() {
 		f.Peer = attrs.ParentIndex
 	}
 	if bridge, ok := link.(*netlink.Bridge); ok {
@@ -178,6 +178,9 @@ func (n *Namespace) CreateVeth(v Veth, peer *Namespace) (end, peerEnd Link, err 
 	}
 	err = peer.ns.WithFd(func(fd int) error {
 		pair.PeerNamespace = netlink.NsFd(fd)
+		if v.Netkit {
+			return n.conn.AddLink(nl.Netkit{Veth: pair})
+		}
 		return n.conn.AddLink(pair)
 	})
 	if err != nil {
@@ -198,19 +201,32 @@ func (n *Namespace) CreateVeth(v Veth, peer *Namespace) (end, peerEnd Link, err 
 	return end, peerEnd, nil
 }
 
-// Orphaned reports whether the interface is the end of a veth pair whose other end was in a
+// CheckNetkit returns an error that matches [errors.ErrUnsupported] if the kernel cannot create
+// netkit pairs. It does not change anything.
+func (n *Namespace) CheckNetkit() error {
+	err := n.conn.ProbeNetkit()
+	if errors.Is(err, errors.ErrUnsupported) {
+		return fmt.Errorf("netkit needs Linux 6.7 with CONFIG_NETKIT: %w", err)
+	}
+	return err
+}
+
+// Orphaned reports whether the interface is the end of a pair whose other end was in a
 // network namespace that has ended. The kernel deletes such a pair, after seconds when many
 // containers end at once.
 func (n *Namespace) Orphaned(name string) (bool, error) {
 	link, err := n.find(name)
-	if err != nil || link.Type() != "veth" {
+	if err != nil || !facts(link).Paired() {
 		return false, err
 	}
 	return n.conn.Orphaned(link)
 }
 
-// explainVeth determines which of the two names caused the kernel's EEXIST.
+// explainVeth names the missing feature, or the name that caused the kernel's EEXIST.
 func (n *Namespace) explainVeth(v Veth, peer *Namespace, err error) error {
+	if v.Netkit && errors.Is(err, errors.ErrUnsupported) {
+		return fmt.Errorf("netkit needs Linux 6.7 with CONFIG_NETKIT, and 6.10 for a chosen MAC address: %w", err)
+	}
 	if !errors.Is(err, nl.ErrExists) {
 		return err
 	}

@@ -22,7 +22,7 @@ const lockDir = "/run/cnikit"
 
 // lockPause is the longest pause between two attempts to take a lock: dozens of plugins may
 // wait, and each attempt costs the holder.
-const lockPause = 16 * time.Millisecond
+const lockPause = 32 * time.Millisecond
 
 // Lock waits until no other handle, in this process or another, holds the lock of the namespace, or ctx ends. Plugins hold it
 // while they change shared resources, such as a bridge and its addresses. The lock ends with unlock or the process.

@@ -188,3 +188,9 @@ func (i Interface) WaitProbed(context.Context, ...netip.Addr) error { return err
 
 // AnnounceChanges is not supported on this platform.
 func (i Interface) AnnounceChanges() error { return errUnsupported }
+
+// CheckNetkit is not supported on this platform.
+func (n *Namespace) CheckNetkit() error { return errUnsupported }
+
+// CheckVLANFiltering is not supported on this platform.
+func (n *Namespace) CheckVLANFiltering() error { return errUnsupported }

@@ -102,6 +102,7 @@ func TestAddRoutes(t *testing.T) {
 // Only an equal route is a success: otherwise the result would name a route that does
 // not exist.
 func TestAddRoutesConflict(t *testing.T) {
+	t.Parallel()
 	scope, table := unix.RT_SCOPE_LINK, 100
 	there := route("10.5.0.0/16", "10.1.0.9")
 	there6 := route("fd05::/32", "fd00::9")

@@ -1,6 +1,7 @@
 package netif
 
 import (
+	"bufio"
 	"bytes"
 	"context"
 	"encoding/hex"
@@ -75,12 +76,12 @@ func (i Interface) WaitProbed(ctx context.Context, addrs ...netip.Addr) error {
 		return err
 	}
 	ready := func() (bool, error) {
-		has, err := i.in.conn.Addrs(link, unix.AF_INET6)
+		has, err := i.in.conn.LinkAddrs(link, unix.AF_INET6)
 		if err != nil {
 			return false, err
 		}
 		for _, h := range has {
-			addr, _ := netip.AddrFromSlice(h.IP)
+			addr := h.Prefix.Addr()
 			switch {
 			case h.Flags&unix.IFA_F_TENTATIVE == 0:
 			case h.Flags&unix.IFA_F_DADFAILED == 0:
@@ -106,7 +107,7 @@ func (n *Namespace) soliciting(name string) (bool, error) {
 	if err != nil {
 		return false, err
 	}
-	addrs, err := n.conn.Addrs(link, unix.AF_INET6)
+	addrs, err := n.conn.LinkAddrs(link, unix.AF_INET6)
 	if err != nil {
 		return false, err
 	}
@@ -121,23 +122,25 @@ func (n *Namespace) soliciting(name string) (bool, error) {
 // joined reports whether the interface is in the solicited-node multicast group of the
 // address (RFC 4291, section 2.7.1).
 func (n *Namespace) joined(name string, addr netip.Addr) (bool, error) {
-	var groups []byte // lines of index, name, group, users, flags, timer
-	err := n.ns.Do(func() (err error) {
-		groups, err = os.ReadFile("/proc/thread-self/net/igmp6")
+	var groups *os.File // lines of index, name, group, users, flags, timer
+	err := n.ns.Call(func() (err error) {
+		groups, err = os.Open("/proc/thread-self/net/igmp6")
 		return err
 	})
 	if err != nil {
 		return false, err
 	}
+	defer func() { _ = groups.Close() }()
 	last := addr.As16()
 	group := append(netip.MustParseAddr("ff02::1:ff00:0").AsSlice()[:13], last[13:]...)
-	for line := range bytes.Lines(groups) {
-		fields := bytes.Fields(line)
+	lines := bufio.NewScanner(groups) // a bridge is listed before its many ports
+	for lines.Scan() {
+		fields := bytes.Fields(lines.Bytes())
 		if len(fields) > 2 && string(fields[1]) == name && string(fields[2]) == hex.EncodeToString(group) {
 			return true, nil
 		}
 	}
-	return false, nil
+	return false, lines.Err()
 }
 
 // await waits for the condition, which is checked again after each event of the kind.

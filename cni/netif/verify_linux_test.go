@@ -17,6 +17,7 @@ import (
 )
 
 func TestVerify(t *testing.T) {
+	t.Parallel()
 	addrs := parse("10.1.0.2/24", "fd00::2/64")
 	routes := parse("0.0.0.0/0", "::/0")
 	for _, test := range []struct {

@@ -123,7 +123,6 @@ func (n *NS) Close() error { return n.file.Close() }
 // starts are not in the namespace, but child processes are. Calls can be nested and
 // made in parallel. A panic in fn, and the Goexit of testing.T.FailNow, continue in the
 // caller.
-// testing.T.FailNow makes, continue in the caller.
 //
 // A thread that cannot return to its own namespace (which belongs to a user namespace
 // in which the process has no rights) is ended, never reused.
@@ -134,6 +133,16 @@ func (n *NS) Do(fn func() error) error {
 		}
 		return fn()
 	})
+}
+
+// Call is [NS.Do] for a function that does not change its thread. If the calling thread is in
+// the namespace already, fn runs there: a change of threads costs more than most requests.
+func (n *NS) Call(fn func() error) error {
+	var here unix.Stat_t
+	if unix.Stat(threadPath, &here) != nil || here.Ino != n.inode {
+		return n.Do(fn)
+	}
+	return n.WithFd(func(int) error { return fn() })
 }
 
 // enter moves the calling thread to the namespace.

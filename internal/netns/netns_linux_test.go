@@ -157,6 +157,15 @@ func TestDo(t *testing.T) {
 		}))
 		assert.Equal(t, fmt.Sprintf("net:[%d]", ns.Inode()), strings.TrimSpace(string(out)))
 	})
+	t.Run("Call changes threads only to enter", func(t *testing.T) {
+		require.NoError(t, ns.Call(func() error {
+			thread := unix.Gettid()
+			return ns.Call(func() error {
+				assert.Equal(t, thread, unix.Gettid())
+				return wantInode(ns.Inode())
+			})
+		}))
+	})
 	t.Run("nested calls return to the outer one", func(t *testing.T) {
 		other := newNS(t)
 		require.NoError(t, ns.Do(func() error {

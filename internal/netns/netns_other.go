@@ -47,3 +47,6 @@ func (n *NS) Close() error { return nil }
 
 // Do is not supported on this platform and does not run fn.
 func (n *NS) Do(func() error) error { return errUnsupported }
+
+// Call is not supported on this platform and does not run fn.
+func (n *NS) Call(func() error) error { return errUnsupported }

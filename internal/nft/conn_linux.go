@@ -23,6 +23,7 @@ var errChanged = errors.New("changed while it was read")
 type conn struct {
 	fd  int
 	seq uint32
+	buf []byte // for answers
 }
 
 // message is one nftables message: the family of its nfgenmsg header and its attributes.
@@ -37,7 +38,7 @@ func (m message) text(kind uint16) string { return text(m.attrs[kind]) }
 // dial opens the socket on a thread inside ns; the socket stays there. A nil ns is the namespace of the calling
 // thread.
 func dial(ns *netns.NS) (*conn, error) {
-	c := &conn{}
+	c := &conn{buf: make([]byte, 1<<16)}
 	open := func() (err error) {
 		c.fd, err = unix.Socket(unix.AF_NETLINK, unix.SOCK_RAW|unix.SOCK_CLOEXEC, unix.NETLINK_NETFILTER)
 		return err
@@ -77,13 +78,12 @@ func (c *conn) ask(kind, flags uint16, request *message) ([]message, error) {
 	}
 	var all []message
 	var changed error
-	buf := make([]byte, 1<<16)
 	for {
-		n, _, err := unix.Recvfrom(c.fd, buf, 0)
+		n, _, err := unix.Recvfrom(c.fd, c.buf, 0)
 		if err != nil {
 			return nil, err
 		}
-		parsed, err := syscall.ParseNetlinkMessage(bytes.Clone(buf[:n])) // messages point into it
+		parsed, err := syscall.ParseNetlinkMessage(bytes.Clone(c.buf[:n])) // messages point into it
 		if err != nil {
 			return nil, err
 		}

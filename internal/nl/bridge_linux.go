@@ -41,6 +41,13 @@ func (c *Conn) SetVLANFiltering(bridge netlink.Link, on bool) error {
 	})
 }
 
+// ProbeVLANFiltering returns [errors.ErrUnsupported] if the kernel's bridges cannot filter VLANs. It
+// does not change anything.
+func (c *Conn) ProbeVLANFiltering() error {
+	// A kernel with the filter refuses the protocol before the name, with EPROTONOSUPPORT.
+	return c.probe("bridge", nlsys.IFLA_BR_VLAN_PROTOCOL, []byte{0, 0}, unix.EINVAL)
+}
+
 // SetPromiscuous makes a link receive the frames for all addresses, or ends this.
 func (c *Conn) SetPromiscuous(l netlink.Link, on bool) error {
 	if on {

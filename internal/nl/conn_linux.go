@@ -58,7 +58,7 @@ func Open() (*Conn, error) {
 // closed.
 func OpenIn(ns *netns.NS) (*Conn, error) {
 	c := &Conn{}
-	if err := ns.Do(c.open); err != nil {
+	if err := ns.Call(c.open); err != nil {
 		c.Close()
 		return nil, fmt.Errorf("open route netlink in %s: %w", ns.Path(), err)
 	}

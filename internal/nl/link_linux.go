@@ -3,7 +3,6 @@ package nl
 import (
 	"errors"
 	"fmt"
-	"math"
 	"net"
 	"net/netip"
 
@@ -36,62 +35,31 @@ func (c *Conn) Links() ([]netlink.Link, error) {
 }
 
 // AddLink creates a link, sets its index in l, and puts it under its master if l has one (a separate write). If the link
-// exists, the error matches [ErrExists]. If the master refuses the link, it is deleted again.
+// exists, the error matches [ErrExists]. If a later step fails, the link is deleted again.
 func (c *Conn) AddLink(l netlink.Link) error {
 	attrs := l.Attrs()
 	master := attrs.MasterIndex
 	attrs.MasterIndex = 0
 	err := c.write("add "+l.Type()+" link", attrs.Name, func() error {
-		if veth, ok := l.(*netlink.Veth); ok {
-			return c.addVeth(veth)
+		switch pair := l.(type) {
+		case *netlink.Veth:
+			return c.addVeth(pair)
+		case Netkit:
+			return c.addNetkit(pair)
 		}
 		return c.plain.LinkAdd(l)
 	})
 	attrs.MasterIndex = master
-	if err == nil {
-		err = c.learnIndex(attrs)
-	}
-	if err != nil || master == 0 {
+	if err != nil {
 		return err
 	}
-	if err := c.SetMaster(l, &netlink.Device{LinkAttrs: netlink.LinkAttrs{Index: master}}); err != nil {
+	if err = c.learnIndex(attrs); err == nil && master != 0 {
+		err = c.SetMaster(l, &netlink.Device{LinkAttrs: netlink.LinkAttrs{Index: master}})
+	}
+	if err != nil {
 		_ = c.DelLink(l)
-		return err
 	}
-	return nil
-}
-
-// addVeth builds the request itself: the way to omit the queue length of the peer depends on the version of the library.
-func (c *Conn) addVeth(v *netlink.Veth) error {
-	req := c.request(unix.RTM_NEWLINK, unix.NLM_F_CREATE|unix.NLM_F_EXCL|unix.NLM_F_ACK)
-	req.AddData(nlsys.NewIfInfomsg(unix.AF_UNSPEC))
-	for _, attr := range vethEnd(v.Name, v.MTU, v.HardwareAddr) {
-		req.AddData(attr)
-	}
-	info := nlsys.NewRtAttr(unix.IFLA_LINKINFO, nil)
-	info.AddRtAttr(nlsys.IFLA_INFO_KIND, nlsys.NonZeroTerminated("veth"))
-	peer := info.AddRtAttr(nlsys.IFLA_INFO_DATA, nil).AddRtAttr(nlsys.VETH_INFO_PEER, nil)
-	nlsys.NewIfInfomsgChild(peer, unix.AF_UNSPEC)
-	for _, attr := range vethEnd(v.PeerName, v.MTU, v.PeerHardwareAddr) {
-		peer.AddChild(attr)
-	}
-	if ns, ok := v.PeerNamespace.(netlink.NsFd); ok {
-		peer.AddRtAttr(unix.IFLA_NET_NS_FD, nlsys.Uint32Attr(uint32(ns)))
-	}
-	req.AddData(info)
-	_, err := req.Execute(unix.NETLINK_ROUTE, 0)
 	return err
-}
-
-func vethEnd(name string, mtu int, mac net.HardwareAddr) []*nlsys.RtAttr {
-	attrs := []*nlsys.RtAttr{nlsys.NewRtAttr(unix.IFLA_IFNAME, nlsys.ZeroTerminated(name))}
-	if mtu > 0 {
-		attrs = append(attrs, nlsys.NewRtAttr(unix.IFLA_MTU, nlsys.Uint32Attr(uint32(mtu))))
-	}
-	if mac != nil {
-		attrs = append(attrs, nlsys.NewRtAttr(unix.IFLA_ADDRESS, mac))
-	}
-	return attrs
 }
 
 // learnIndex ensures that the index of a new link is known. The library looks it up once, and leaves zero if that fails.
@@ -133,10 +101,37 @@ func (c *Conn) ChangeVXLAN(l netlink.Link, change VXLANChange) error {
 
 // changeInfo changes the attributes that are specific to the kind of a link.
 func (c *Conn) changeInfo(l netlink.Link, kind string, encode func(data *nlsys.RtAttr)) error {
+	return c.changeLink(unix.RTM_NEWLINK, unix.AF_UNSPEC, l, kindInfo(kind, encode))
+}
+
+func kindInfo(kind string, encode func(data *nlsys.RtAttr)) *nlsys.RtAttr {
 	info := nlsys.NewRtAttr(unix.IFLA_LINKINFO, nil)
 	info.AddRtAttr(nlsys.IFLA_INFO_KIND, nlsys.NonZeroTerminated(kind))
 	encode(info.AddRtAttr(nlsys.IFLA_INFO_DATA, nil))
-	return c.changeLink(unix.RTM_NEWLINK, unix.AF_UNSPEC, l, info)
+	return info
+}
+
+// newLink sends the request that creates a link.
+func (c *Conn) newLink(kind string, attrs []*nlsys.RtAttr, encode func(data *nlsys.RtAttr)) error {
+	req := c.request(unix.RTM_NEWLINK, unix.NLM_F_CREATE|unix.NLM_F_EXCL|unix.NLM_F_ACK)
+	req.AddData(nlsys.NewIfInfomsg(unix.AF_UNSPEC))
+	for _, attr := range append(attrs, kindInfo(kind, encode)) {
+		req.AddData(attr)
+	}
+	_, err := req.Execute(unix.NETLINK_ROUTE, 0)
+	return err
+}
+
+// probe requests a link with an impossible name and an invalid attribute. It returns [errors.ErrUnsupported] if the kernel
+// refuses with the error of a kernel without code for the attribute.
+func (c *Conn) probe(kind string, attr int, invalid []byte, without unix.Errno) error {
+	return c.exchange(func() error {
+		err := c.newLink(kind, linkAttrs("/", 0, nil), func(data *nlsys.RtAttr) { data.AddRtAttr(attr, invalid) })
+		if errors.Is(err, without) {
+			return errors.ErrUnsupported
+		}
+		return nil
+	})
 }
 
 func (c *Conn) changeLink(kind, family int, l netlink.Link, attrs ...nlsys.NetlinkRequestData) error {
@@ -298,25 +293,6 @@ func (c *Conn) linkInfo(op string, link netlink.Link, path ...uint16) ([]byte, e
 	return nil, nil
 }
 
-// Orphaned reports whether the network namespace with the other end of a veth pair has
-// ended, so that the kernel is about to delete the pair. That may take seconds.
-func (c *Conn) Orphaned(veth netlink.Link) (bool, error) {
-	found, err := c.LinkByIndex(veth.Attrs().Index)
-	if err != nil {
-		return false, err
-	}
-	const none = -1
-	switch id := found.Attrs().NetNsID; {
-	case uint32(id) == math.MaxUint32 && id != none: // the kernel no longer has its number
-		return true, nil
-	case id == none: // both ends are in this namespace
-		return false, nil
-	default:
-		_, err = c.getLink(found.Attrs().ParentIndex, nlsys.NewRtAttr(unix.IFLA_TARGET_NETNSID, nlsys.Uint32Attr(uint32(id))))
-		return errors.Is(err, unix.EINVAL), nil
-	}
-}
-
 func (c *Conn) getLink(index int, attrs ...*nlsys.RtAttr) (answers [][]byte, err error) {
 	req := c.request(unix.RTM_GETLINK, unix.NLM_F_ACK)
 	msg := nlsys.NewIfInfomsg(unix.AF_UNSPEC)
@@ -330,6 +306,40 @@ func (c *Conn) getLink(index int, attrs ...*nlsys.RtAttr) (answers [][]byte, err
 		return err
 	})
 	return answers, err
+}
+
+// LinkAddr is an address of a link.
+type LinkAddr struct {
+	Prefix netip.Prefix // of full length, if the address has a peer
+	Scope  uint8        // RT_SCOPE_*
+	Flags  uint8        // IFA_F_*, up to IFA_F_PERMANENT
+}
+
+// LinkAddrs returns the addresses of the link with the index in l; see [ErrPartial]. Unlike [Conn.Addrs], it lets the kernel
+// select them, so that its cost does not depend on the number of links. The list is empty for an absent link.
+func (c *Conn) LinkAddrs(l netlink.Link, family int) ([]LinkAddr, error) {
+	return dump(c, "list", "addresses of "+describe(l), func() (addrs []LinkAddr, err error) {
+		req := c.request(unix.RTM_GETADDR, unix.NLM_F_DUMP)
+		wanted := nlsys.NewIfAddrmsg(family)
+		wanted.Index = uint32(l.Attrs().Index)
+		req.AddData(wanted)
+		answers, err := req.Execute(unix.NETLINK_ROUTE, unix.RTM_NEWADDR)
+		if errors.Is(err, unix.ENODEV) {
+			return nil, nil
+		}
+		for _, answer := range answers {
+			msg, attrs := nlsys.DeserializeIfAddrmsg(answer), answer[unix.SizeofIfAddrmsg:]
+			addr, _ := netip.AddrFromSlice(attribute(attrs, unix.IFA_ADDRESS))
+			prefix := netip.PrefixFrom(addr, int(msg.Prefixlen))
+			if local, ok := netip.AddrFromSlice(attribute(attrs, unix.IFA_LOCAL)); ok && local != addr {
+				prefix = netip.PrefixFrom(local, local.BitLen())
+			}
+			if prefix.IsValid() && msg.Index == wanted.Index { // kernels before 4.20 do not select
+				addrs = append(addrs, LinkAddr{Prefix: prefix, Scope: msg.Scope, Flags: msg.Flags})
+			}
+		}
+		return addrs, err
+	})
 }
 
 // attribute returns the value at a path of nested attributes, or nil.

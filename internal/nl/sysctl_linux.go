@@ -20,7 +20,7 @@ var errSysctlKey = errors.New("not a network setting: the key is a path below /p
 // [ErrNotFound].
 func (c *Conn) Sysctl(key string) (string, error) {
 	var value string
-	err := c.ns.Do(func() error {
+	err := c.ns.Call(func() error {
 		path, err := sysctlPath(key)
 		if err == nil {
 			value, err = readSysctl(path)
@@ -41,7 +41,7 @@ func readSysctl(path string) (string, error) {
 
 // SetSysctl sets a setting of the namespace, unless it already has the value.
 func (c *Conn) SetSysctl(key, value string) (changed bool, err error) {
-	err = c.ns.Do(func() error {
+	err = c.ns.Call(func() error {
 		path, err := sysctlPath(key)
 		if err != nil {
 			return err
