@@ -30,12 +30,16 @@ func add(ctx context.Context, r *cni.Request[Config]) (*cni.Result, error) {
 	if a.c.IPAM.needsLink() {
 		connect = a.connectFirst
 	}
-	for _, step := range []func(context.Context) error{a.Enter, a.precheck, connect, a.complete, a.keepBridge} {
+	for _, step := range []func(context.Context) error{a.Enter, a.precheck, connect, a.complete} {
 		if err := step(ctx); err != nil {
 			return nil, err
 		}
 	}
-	return a.result()
+	result, err := a.result()
+	if err != nil {
+		return nil, err
+	}
+	return result, a.keepBridge()
 }
 
 // attachment is the state of a running ADD.
@@ -83,7 +87,7 @@ func (a *attachment) connectFirst(ctx context.Context) error {
 // disappear with the link.
 func (a *attachment) complete(ctx context.Context) error {
 	if a.c.DisableContainerInterface {
-		if err := a.AddRules(); err != nil {
+		if err := a.AddRules(ctx); err != nil {
 			return err
 		}
 		return a.SwitchOn(ctx)
@@ -100,7 +104,7 @@ func (a *attachment) complete(ctx context.Context) error {
 			return err
 		}
 	}
-	if err := a.AddRules(); err != nil {
+	if err := a.AddRules(ctx); err != nil {
 		return err
 	}
 	if err := a.SwitchOn(ctx); err != nil {

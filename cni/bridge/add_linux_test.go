@@ -83,6 +83,7 @@ func TestAdd(t *testing.T) {
 }
 
 func TestAddVariants(t *testing.T) {
+	t.Parallel()
 	t.Run("without IPAM", func(t *testing.T) {
 		n, a, b := newNode(t), newSpace(t, "a"), newSpace(t, "b")
 		l2 := config("isDefaultGateway", nil, "ipam", nil)
@@ -245,6 +246,7 @@ func TestAddVariants(t *testing.T) {
 }
 
 func TestHairpin(t *testing.T) {
+	t.Parallel()
 	for _, hairpin := range []bool{true, false} {
 		t.Run(strconv.FormatBool(hairpin), func(t *testing.T) {
 			n, pod, witness := newNode(t), newSpace(t, "c1"), newSpace(t, "c2")

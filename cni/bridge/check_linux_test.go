@@ -22,6 +22,7 @@ func parse(list ...string) []netip.Prefix {
 }
 
 func TestCheck(t *testing.T) {
+	t.Parallel()
 	host := netif.HostName("c1", "eth0")
 	for _, test := range []struct {
 		rule  string

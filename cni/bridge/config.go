@@ -42,6 +42,10 @@ type Config struct {
 	// bridge, or of a bridge that the plugin did not create.
 	MTU int `json:"mtu"`
 
+	// Link is the kind of the container's link: "veth", the default, or "netkit", which needs
+	// Linux 6.7; see [netif.Veth]. A change applies to new containers.
+	Link string `json:"link"`
+
 	// HairpinMode lets a container reach itself through a service address.
 	HairpinMode bool `json:"hairpinMode"`
 
@@ -68,7 +72,8 @@ type Config struct {
 	// PortIsolation keeps the containers with it from each other.
 	PortIsolation bool `json:"portIsolation"`
 
-	// MACSpoofCheck drops frames of a container with another source than its MAC address.
+	// MACSpoofCheck drops frames of a container with another source than the MAC address that
+	// this plugin gave it. A later plugin must not change the address; request it from this one.
 	MACSpoofCheck bool `json:"macspoofchk"`
 
 	// EnableDAD makes an ADD look for other hosts with the container's IPv6 addresses, which
@@ -115,7 +120,7 @@ func (c Config) Validate() error {
 	for _, check := range []func() error{
 		func() error { return pair.CheckMTU(c.MTU, "leave it out to use the MTU of the bridge") },
 		c.validateReady, c.IPAM.validate, func() error { return pair.CheckBackend(c.IPMasqBackend) },
-		c.validateVLANs, c.validateModes,
+		func() error { return pair.CheckLink(c.Link) }, c.validateVLANs, c.validateModes,
 	} {
 		if err := check(); err != nil {
 			return err
@@ -139,7 +144,7 @@ func (c Config) validateModes() error {
 func (c Config) shared() pair.Config {
 	return pair.Config{
 		Mark: pair.Bridge, IPAM: c.IPAM.Type, Notify: c.Notify, DNS: c.DNS, MTU: c.MTU, Masquerade: c.IPMasq && c.IPAM.Type != "", CheckSource: c.MACSpoofCheck, Probe: c.EnableDAD,
-		Gateway: c.gateway(), DefaultRoute: c.IsDefaultGateway,
+		Gateway: c.gateway(), DefaultRoute: c.IsDefaultGateway, Link: c.Link,
 	}
 }
 

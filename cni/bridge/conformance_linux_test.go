@@ -16,6 +16,10 @@ import (
 // in this process with addresses of both families.
 func TestConformance(t *testing.T) {
 	testenv.Kernel(t, testenv.Bridge, testenv.Veth)
+	cases := "^check/"
+	if testenv.Everything(t) {
+		cases = ""
+	}
 	dir := t.TempDir()
 	for name, pkg := range map[string]string{"cnikit-bridge": "bridge", "cnikit-ipam": "ipam"} {
 		program := testenv.Build(t, "github.com/cnikit/cnikit/examples/bridge-vxlan/"+pkg)
@@ -26,7 +30,7 @@ func TestConformance(t *testing.T) {
 		target, err := cnitest.KnownTarget("cnikit-bridge", "cnikit-ipam")
 		require.NoError(t, err)
 		target.Path = []string{dir}
-		cnitest.Run(t, target, cnitest.Options{Parallel: true, Kills: testenv.Scale(t, 8)})
+		cnitest.Run(t, target, cnitest.Options{Run: cases, Strict: true, Parallel: true, Kills: testenv.Scale(t, 8)})
 	})
 	// Without macspoofchk: if a plugin changes the MAC address later, the container loses its connection, and
 	// CHECK reports it.
@@ -39,6 +43,6 @@ func TestConformance(t *testing.T) {
 				"ipMasq": true, "portIsolation": true,
 				"ipam": {"type": "cnikit-ipam", "ranges": [[{"subnet": "10.1.0.0/24"}], [{"subnet": "fd00:1::/64"}]], "dataDir": "{{dir}}"}
 			}`),
-		}, cnitest.Options{Parallel: true})
+		}, cnitest.Options{Run: cases, Strict: true, Parallel: true})
 	})
 }

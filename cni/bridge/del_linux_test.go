@@ -17,6 +17,7 @@ import (
 )
 
 func TestDel(t *testing.T) {
+	t.Parallel()
 	t.Run("del/idempotent", func(t *testing.T) {
 		n, pod := newNode(t), newSpace(t, "c1")
 		inPod := pod.state(t)

@@ -1,6 +1,6 @@
 // Package bridge is a CNI plugin that attaches containers to a Linux bridge on the
-// node: each container gets one end of a veth pair, and the other end is a port of the
-// bridge. The plugin can make the bridge the gateway of the containers. An IPAM plugin
+// node: each container gets one end of a veth or netkit pair, and the other end is a port
+// of the bridge. The plugin can make the bridge the gateway of the containers. An IPAM plugin
 // assigns the addresses.
 //
 // [Plugin] is the finished plugin; a program passes it to cni.Main. Set its Delegates
@@ -54,9 +54,10 @@
 // also when the configuration has changed.
 //
 // CHECK verifies the container's interface, addresses and routes, the port, the bridge, its gateway
-// addresses and the firewall rules, and calls the IPAM plugin. MAC addresses may have changed. STATUS
-// calls the IPAM plugin, and returns code 50 when an interface that is not a bridge has the bridge's
-// name, because ADD refuses such an interface.
+// addresses and the firewall rules, and calls the IPAM plugin. MAC addresses may have changed, unless
+// macspoofchk has cut the container off for it. STATUS calls the IPAM plugin, and returns code 50 when
+// an interface that is not a bridge has the bridge's name, or when the kernel lacks a configured feature:
+// nftables, VLAN filtering or netkit.
 //
 // If a node agent maintains the connections to other nodes, STATUS can include its state.
 // With [Config.ReadyFile] it returns code 50 while the agent has not reported since the

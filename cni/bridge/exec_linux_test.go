@@ -114,7 +114,7 @@ func TestExecutedFailure(t *testing.T) {
 }
 
 func TestExecutedParallel(t *testing.T) {
-	const count = 24
+	count := size(t, 8, 64)
 	e := newExecutable(t)
 	pods := make([]*space, count)
 	for i := range pods {

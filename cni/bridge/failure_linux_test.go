@@ -22,6 +22,7 @@ func ipNet(s string) *net.IPNet {
 
 // TestFailedAdd compares both namespaces and the leases before and after.
 func TestFailedAdd(t *testing.T) {
+	t.Parallel()
 	for _, test := range []struct {
 		rule   string
 		before func(t *testing.T, n *node, pod *space)
@@ -166,6 +167,7 @@ func TestLongNames(t *testing.T) {
 
 // TestAddEnds holds the lock that every ADD needs.
 func TestAddEnds(t *testing.T) {
+	t.Parallel()
 	require.Equal(t, 2*time.Minute, bridge.Plugin().Timeout)
 	n, pod := newNode(t), newSpace(t, "c1")
 	n.timeout = time.Second

@@ -250,3 +250,12 @@ func requireCode(t *testing.T, err error, code cni.Code, words ...string) {
 	}
 	require.NotContains(t, strings.ToLower(e.Error()), "undo", "an undo step failed")
 }
+
+// size returns few for the short form of a test, and otherwise all.
+func size(t testing.TB, few, all int) int {
+	t.Helper()
+	if testenv.Everything(t) {
+		return all
+	}
+	return few
+}

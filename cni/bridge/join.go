@@ -71,7 +71,7 @@ func sameAddresses(has, wanted []netip.Prefix) bool {
 	return !slices.ContainsFunc(has, missing(wanted)) && !slices.ContainsFunc(wanted, missing(has))
 }
 
-// addPort creates the veth pair and makes the node's end a port.
+// addPort creates the pair and makes the node's end a port.
 func (a *attachment) addPort(mtu int) error {
 	if err := a.Plug(mtu); err != nil {
 		return err
@@ -170,11 +170,7 @@ func (a *attachment) setModes(bridge netif.Link) error {
 	if !a.c.hasVLANs() || bridge.VLANFiltering {
 		return nil
 	}
-	err := a.switchOn("VLAN filtering", netif.Interface.SetVLANFiltering)
-	if errors.Is(err, errors.ErrUnsupported) {
-		return a.c.vlanError("the kernel has no VLAN filtering (CONFIG_BRIDGE_VLAN_FILTERING)", "leave it out, or use another kernel")
-	}
-	return err
+	return a.c.explainFiltering(a.switchOn("VLAN filtering", netif.Interface.SetVLANFiltering))
 }
 
 func (a *attachment) switchOn(mode string, set func(netif.Interface, bool) error) error {
@@ -300,7 +296,7 @@ func explainAddress(c Config, err error) error {
 }
 
 // keepBridge marks the bridge as permanent at the end of a successful ADD.
-func (a *attachment) keepBridge(context.Context) error {
+func (a *attachment) keepBridge() error {
 	if !a.firstOnBridge {
 		return nil
 	}
@@ -361,7 +357,7 @@ func (a *attachment) linkMTU(bridge netif.Link) (int, error) {
 		return 0, err
 	}
 	for _, port := range ports {
-		if port.Kind != "veth" && wanted > port.MTU {
+		if !port.Paired() && wanted > port.MTU {
 			return 0, mtuError(wanted, fmt.Sprintf("%s, a port of the bridge %s, has only %d bytes", port.Name, bridge.Name, port.MTU), port.MTU)
 		}
 	}

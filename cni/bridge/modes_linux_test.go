@@ -68,6 +68,7 @@ func TestMasqueradeIsCollected(t *testing.T) {
 }
 
 func TestMACSpoofCheck(t *testing.T) {
+	t.Parallel()
 	n, pod, witness := newNode(t), newSpace(t, "c1"), newSpace(t, "c2")
 	checked := config("macspoofchk", true)
 	r := n.mustAdd(t, pod, "eth0", checked)
@@ -90,7 +91,20 @@ func TestMACSpoofCheck(t *testing.T) {
 	require.Zero(t, n.rulesOf(t, pod))
 }
 
+// A later plugin, such as tuning, may set only the address that this plugin was given, too.
+func TestMACSpoofCheckAfterChange(t *testing.T) {
+	n, pod := newNode(t), newSpace(t, "c1")
+	checked := config("macspoofchk", true, "runtimeConfig", map[string]any{"mac": "02:00:00:00:00:05"})
+	r := n.mustAdd(t, pod, "eth0", checked)
+	require.NoError(t, pod.nl.SetMAC(pod.link(t, "eth0"), []byte{2, 0, 0, 0, 0, 6}))
+	require.Regexp(t, `changed to 02:00:00:00:00:06.*02:00:00:00:00:05.*capability "mac"`, n.check(pod, "eth0", checked, r))
+	require.NoError(t, pod.nl.SetMAC(pod.link(t, "eth0"), []byte{2, 0, 0, 0, 0, 5}))
+	require.NoError(t, n.check(pod, "eth0", checked, r))
+	requireReach(t, pod, netip.MustParseAddr("10.1.0.1"), 10)
+}
+
 func TestPortIsolation(t *testing.T) {
+	t.Parallel()
 	n, a, b, open := newNode(t), newSpace(t, "a"), newSpace(t, "b"), newSpace(t, "open")
 	isolated := config("portIsolation", true)
 	r := n.mustAdd(t, a, "eth0", isolated)
@@ -117,6 +131,7 @@ func TestPromiscuousMode(t *testing.T) {
 }
 
 func TestDuplicateAddresses(t *testing.T) {
+	t.Parallel()
 	n, first, second := newNode(t), newSpace(t, "c1"), newSpace(t, "c2")
 	probe := config("enabledad", true, "hairpinMode", true) // its own probe comes back
 	n.ipam.subnets = parse("fd00:1::/64")
@@ -160,12 +175,16 @@ func TestAttachments(t *testing.T) {
 func TestVLANNeedsFiltering(t *testing.T) {
 	n, pod := newNode(t), newSpace(t, "c1")
 	before := n.state(t)
+	_, status := n.call(t.Context(), cni.Invocation{Command: cni.CommandStatus}, config("vlan", 100))
+	require.Equal(t, before, n.state(t))
 	_, err := n.add(pod, "eth0", config("vlan", 100))
 	if err != nil {
+		requireCode(t, status, cni.CodeNotAvailable, "vlan=100", "CONFIG_BRIDGE_VLAN_FILTERING")
 		requireCode(t, err, cni.CodeInvalidConfig, "vlan=100", "CONFIG_BRIDGE_VLAN_FILTERING")
 		require.Equal(t, before, n.state(t))
 		return
 	}
+	require.NoError(t, status)
 	require.NotNil(t, n.link(t, "cni0.100"))
 }
 
@@ -174,7 +193,7 @@ func TestInGuests(t *testing.T) {
 	for _, kernel := range guest.Kernels(t) {
 		t.Run(kernel, func(t *testing.T) {
 			t.Parallel()
-			guest.Test(t, "^TestGuest", guest.Options{Kernel: kernel, Modules: []string{"bridge", "veth"}})
+			guest.Test(t, "^TestGuest|^TestVLAN", guest.Options{Kernel: kernel, Modules: []string{"bridge", "veth"}})
 		})
 	}
 }

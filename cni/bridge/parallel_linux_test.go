@@ -3,6 +3,7 @@ package bridge_test
 import (
 	"context"
 	"fmt"
+	"math/rand/v2"
 	"net"
 	"net/netip"
 	"sync"
@@ -20,7 +21,7 @@ import (
 // TestParallelAdds covers the first ADDs on a node, all of which need the bridge; a
 // failed ADD must not remove it from the others.
 func TestParallelAdds(t *testing.T) {
-	const count = 24
+	count := size(t, 9, 24)
 	n := newNode(t)
 	pods := make([]*space, count)
 	for i := range pods {
@@ -58,7 +59,8 @@ func TestParallelAdds(t *testing.T) {
 // TestFailureBesideSuccess lets one ADD remove the bridge and its addresses while another
 // looks for them: the other starts at the first event of the removal.
 func TestFailureBesideSuccess(t *testing.T) {
-	for round := range 20 {
+	t.Parallel()
+	for round := range size(t, 3, 20) {
 		n, failing, good := newNode(t), newSpace(t, "failing"), newSpace(t, "good")
 		n.ipam.spoil(failing)
 		events, err := nl.Subscribe(failing.nl.NS(), nl.LinkEvent) // the interface goes first
@@ -142,7 +144,8 @@ func (n *node) neighbour(t *testing.T, index int, addr string) string {
 
 // TestParallelFailures covers first ADDs that all fail, in any order.
 func TestParallelFailures(t *testing.T) {
-	for range 8 {
+	t.Parallel()
+	for range size(t, 1, 8) {
 		n := newNode(t)
 		before := n.state(t)
 		var all sync.WaitGroup
@@ -189,6 +192,34 @@ func TestKilledFirstAdd(t *testing.T) {
 			}
 			n.mustAdd(t, pod, "eth0", config("mtu", 9000)) // as for a bridge of its own
 			require.Equal(t, "cnikit:bridge", n.link(t, "cni0").Attrs().Alias)
+		})
+	}
+}
+
+// TestMACStays adds and deletes containers at random. A bridge without a fixed address would
+// take the lowest address of its ports, and lose it with the last port.
+func TestMACStays(t *testing.T) {
+	t.Parallel()
+	steps := size(t, 12, 1000)
+	for name, foreign := range map[string]bool{"own bridge": false, "bridge of another program": true} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			n, c := newNode(t), config()
+			n.ipam.subnets = parse("10.1.0.0/16")
+			if foreign {
+				n.addBridge(t, "cni0")
+				c = config("isDefaultGateway", nil, "ipam", nil)
+			}
+			pods := []*space{newSpace(t, "a"), newSpace(t, "b"), newSpace(t, "c"), newSpace(t, "d")}
+			mac := n.mustAdd(t, pods[0], "eth0", c).Interfaces[0].MAC
+			for step := range steps {
+				if pod := pods[rand.N(len(pods))]; pod.link(t, "eth0") == nil {
+					require.Equal(t, mac, n.mustAdd(t, pod, "eth0", c).Interfaces[0].MAC)
+				} else {
+					require.NoError(t, n.del(pod, "eth0", c))
+				}
+				require.Equal(t, mac, n.link(t, "cni0").Attrs().HardwareAddr.String(), "step %d", step)
+			}
 		})
 	}
 }

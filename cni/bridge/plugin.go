@@ -51,6 +51,11 @@ func status(ctx context.Context, r *cni.Request[Config]) error {
 	if err := checkBridge(a.Node, r.Config); err != nil {
 		return cni.Errorf(cni.CodeNotAvailable, "%w", err)
 	}
+	if r.Config.hasVLANs() {
+		if err := a.Node.CheckVLANFiltering(); err != nil {
+			return cni.Errorf(cni.CodeNotAvailable, "%w", r.Config.explainFiltering(err))
+		}
+	}
 	return a.Status(ctx)
 }
 

@@ -31,6 +31,7 @@ func addSpanningTree(t *testing.T, n *node) {
 }
 
 func TestSpanningTreeBridge(t *testing.T) {
+	t.Parallel()
 	n, pod := newNode(t), newSpace(t, "c1")
 	addSpanningTree(t, n)
 	n.mustAdd(t, pod, "eth0", config())
@@ -133,6 +134,7 @@ func TestRestartAfterDeath(t *testing.T) {
 
 // TestRouterOnTheBridge advertises the prefix that the IPAM plugin uses.
 func TestRouterOnTheBridge(t *testing.T) {
+	t.Parallel()
 	for _, ipam := range []string{"host-local", "dhcp"} {
 		t.Run(ipam, func(t *testing.T) {
 			n, router, pod := newNode(t), newSpace(t, "router"), newSpace(t, "c1")
@@ -172,6 +174,7 @@ func (s *space) global6(t *testing.T) (found []string) {
 // TestRequestedMAC uses the sources of the reference plugin for the address, in the
 // order of their precedence, in all versions.
 func TestRequestedMAC(t *testing.T) {
+	t.Parallel()
 	const light, wanted = "02:00:00:00:00:01", "02:00:00:00:00:05"
 	inArgs := func(mac string) map[string]any { return map[string]any{"cni": map[string]any{"mac": mac}} }
 	asks := map[string]struct {
@@ -241,6 +244,7 @@ func (n *node) addHostEnd(t *testing.T, pod *space, alias string) netlink.Link {
 // TestLiveAttachment repeats an ADD for the same container and interface with another
 // network namespace.
 func TestLiveAttachment(t *testing.T) {
+	t.Parallel()
 	for _, test := range []struct {
 		rule  string
 		live  func(t *testing.T, n *node, first *space)
@@ -262,6 +266,7 @@ func TestLiveAttachment(t *testing.T) {
 		}, []string{`"storage"`}},
 	} {
 		t.Run(test.rule, func(t *testing.T) {
+			t.Parallel()
 			n, first, second := newNode(t), newSpace(t, "c1"), newSpace(t, "c1")
 			n.mustAdd(t, first, "eth0", config())
 			test.live(t, n, first)

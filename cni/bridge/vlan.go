@@ -2,6 +2,7 @@ package bridge
 
 import (
 	"encoding/json"
+	"errors"
 	"fmt"
 	"slices"
 
@@ -51,6 +52,14 @@ func (c Config) vlanError(reason, fix string) error {
 		return &cni.FieldError{Key: "vlanTrunk", Value: fmt.Sprintf("%s", c.VLANTrunk), Reason: reason, Fix: fix}
 	}
 	return &cni.FieldError{Key: "vlan", Value: c.VLAN, Reason: reason, Fix: fix}
+}
+
+// explainFiltering names the key that needs VLAN filtering, if the kernel lacks it.
+func (c Config) explainFiltering(err error) error {
+	if errors.Is(err, errors.ErrUnsupported) {
+		return c.vlanError("the kernel has no VLAN filtering (CONFIG_BRIDGE_VLAN_FILTERING)", "leave it out, or use another kernel")
+	}
+	return err
 }
 
 // trunk decodes the key vlanTrunk.

@@ -44,16 +44,33 @@ func add(ctx context.Context, r *cni.Request[Config]) (*cni.Result, error) {
 	if len(targets) == 0 {
 		return prev, nil
 	}
+	return prev, publish(ctx, r, targets)
+}
+
+// publish adds the mappings, then enables route_localnet. An ADD never leaves that setting on without
+// the table, which keeps containers away from the node's 127.0.0.1.
+func publish(ctx context.Context, r *cni.Request[Config], targets []nat.Target) error {
+	var created, guarding bool
 	r.Undo("port mappings", func(ctx context.Context) error {
-		return change(ctx, func(p *nat.PortMap) error { return p.Delete(owner(r)) })
+		return orWithout(change(ctx, func(p *nat.PortMap) error {
+			if err := p.Delete(owner(r)); err != nil || guarding || !created {
+				return err
+			}
+			return p.RetireUnused()
+		}))
 	})
-	if err := reachFromLoopback(targets, func(node *netif.Namespace, link string) error {
-		_, err := node.SetSetting(link, routeLocalnet, "1")
+	err := change(ctx, func(p *nat.PortMap) error {
+		err := p.Add(owner(r), targets...)
+		created = p.Created()
 		return err
-	}); err != nil {
-		return nil, err
+	})
+	if err != nil {
+		return err
 	}
-	return prev, change(ctx, func(p *nat.PortMap) error { return p.Add(owner(r), targets...) })
+	return reachFromLoopback(targets, func(node *netif.Namespace, link string) (err error) {
+		guarding, err = node.SetSetting(link, routeLocalnet, "1")
+		return err
+	})
 }
 
 // warnUnmapped logs a warning instead of failing the ADD: the reference plugin starts
@@ -131,18 +148,23 @@ func open(use func(*nat.PortMap) error) error {
 // be about to move to the next.
 func change(ctx context.Context, do func(*nat.PortMap) error) error {
 	return open(func(p *nat.PortMap) error {
-		node, err := netif.Current()
-		if err != nil {
-			return err
-		}
-		defer node.Close()
-		unlock, err := node.Lock(ctx)
-		if err != nil {
-			return err
-		}
-		defer unlock()
-		return do(p)
+		err := locked(ctx, func() error { return do(p) })
+		return errors.Join(err, p.Forget())
 	})
+}
+
+func locked(ctx context.Context, do func() error) error {
+	node, err := netif.Current()
+	if err != nil {
+		return err
+	}
+	defer node.Close()
+	unlock, err := node.Lock(ctx)
+	if err != nil {
+		return err
+	}
+	defer unlock()
+	return do()
 }
 
 // wanted returns the first address of each family that the container's interface has, with the ports that lead to it.

@@ -15,10 +15,12 @@ import (
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/internal/nft"
+	"github.com/cnikit/cnikit/internal/testenv"
 )
 
 // TestWhere has configurations, and the clients that reach the container at each address of the node.
 func TestWhere(t *testing.T) {
+	t.Parallel()
 	const first, second, ipv6, loopback = "192.0.2.1", "192.0.2.2", "[2001:db8::1]", "127.0.0.1"
 	for name, test := range map[string]struct {
 		config       map[string]any
@@ -77,6 +79,7 @@ func TestWhere(t *testing.T) {
 
 // If a neighbour sends packets for 127.0.0.1 to the node, they reach neither a container nor the node's own programs.
 func TestLoopbackIsForTheNode(t *testing.T) {
+	t.Parallel()
 	n := newNode(t)
 	a, b := n.container(t, "a", "10.1.0.5/24"), n.container(t, "b", "10.1.0.6/24")
 	a.serve(t, 80)
@@ -100,6 +103,7 @@ func TestLoopbackIsForTheNode(t *testing.T) {
 
 // A client keeps its port while containers are replaced. Each datagram must reach the current container.
 func TestUDPFollowsTheMapping(t *testing.T) {
+	t.Parallel()
 	n := newNode(t)
 	a, b := n.container(t, "a", "10.1.0.5/24", "fd01::5/64"), n.container(t, "b", "10.1.0.6/24", "fd01::6/64")
 	a.serve(t, 80)
@@ -136,6 +140,7 @@ func TestUDPFollowsTheMapping(t *testing.T) {
 // A container that died without a DEL had one address of the node, and the next one claims all addresses, or the other
 // way round.
 func TestNewestHasThePort(t *testing.T) {
+	t.Parallel()
 	for name, ports := range map[string][2]string{
 		"to all": {"192.0.2.1:8080:80", "8080:80"}, "to one": {"8080:80", "192.0.2.1:8080:80"}, "alike": {"8080:80", "8080:80"},
 	} {
@@ -229,11 +234,16 @@ func TestCleanUp(t *testing.T) {
 
 // A media server has a mapping for each of many ports.
 func TestManyPorts(t *testing.T) {
+	t.Parallel()
 	n := newNode(t)
 	a := n.container(t, "a", "10.1.0.5/24", "fd01::5/64")
 	a.serve(t, 20999)
 	var ports []string
-	for port := 20000; port < 21000; port++ {
+	count := 130 // more than one transaction
+	if testenv.Everything(t) {
+		count = 1000
+	}
+	for port := 21000 - count; port < 21000; port++ {
 		ports = append(ports, fmt.Sprintf("%d:%d/udp", port, port))
 	}
 	n.must(t, cni.CommandAdd, a, mapped(ports...))

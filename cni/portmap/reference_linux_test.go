@@ -62,9 +62,14 @@ func (n *node) rules(t *testing.T) int {
 
 // TestChange changes plugins while containers run, in both directions.
 func TestChange(t *testing.T) {
+	t.Parallel()
 	testenv.Tool(t, "iptables")
 	program := filepath.Join(testenv.Peers(t, "github.com/containernetworking/plugins/plugins/meta/portmap"), "portmap")
-	for _, backend := range []string{"iptables", "iptables-legacy", "nftables"} {
+	backends := []string{"nftables"}
+	if testenv.Everything(t) {
+		backends = append(backends, "iptables", "iptables-legacy")
+	}
+	for _, backend := range backends {
 		t.Run(backend, func(t *testing.T) {
 			tools := t.TempDir()
 			if backend == "iptables-legacy" {

@@ -24,6 +24,10 @@ type Config struct {
 	// MTU of the container's link in bytes, 68 to 65535, with IPv6 at least 1280. Default: 1500.
 	MTU int `json:"mtu"`
 
+	// Link is the kind of the container's link: "veth", the default, or "netkit", which needs
+	// Linux 6.7; see [netif.Veth]. A change applies to new containers.
+	Link string `json:"link"`
+
 	// IPMasq gives packets of the containers that leave their subnets the address of the
 	// node, by nftables. IPMasqBackend, "iptables" or "nftables", is accepted and ignored.
 	IPMasq        bool   `json:"ipMasq"`
@@ -47,11 +51,14 @@ func (c Config) Validate() error {
 	if err := pair.CheckMTU(c.MTU, "leave it out for 1500"); err != nil {
 		return err
 	}
+	if err := pair.CheckLink(c.Link); err != nil {
+		return err
+	}
 	return pair.CheckBackend(c.IPMasqBackend)
 }
 
 func (c Config) shared() pair.Config {
-	return pair.Config{Mark: pair.PTP, IPAM: c.IPAM.Type, Notify: c.Notify, DNS: c.DNS, MTU: c.MTU, Masquerade: c.IPMasq, Gateway: true, OffLink: true}
+	return pair.Config{Mark: pair.PTP, IPAM: c.IPAM.Type, Notify: c.Notify, DNS: c.DNS, MTU: c.MTU, Link: c.Link, Masquerade: c.IPMasq, Gateway: true, OffLink: true}
 }
 
 // Plugin returns the plugin, of type "cnikit-ptp". Its Delegates may be set before use, and
@@ -113,7 +120,7 @@ func connect(ctx context.Context, a *pair.Attachment) error {
 		func() error { return a.Host.AddAddresses(gateways...) },
 		a.Configure,
 		func() error { return a.Forward(ctx, a.HostName()) },
-		a.AddRules,
+		func() error { return a.AddRules(ctx) },
 		func() error { return a.SwitchOn(ctx) },
 		func() error { return a.Host.AddRoutes(routesTo(own)...) },
 		func() error { return a.Host.WaitRunning(ctx) },

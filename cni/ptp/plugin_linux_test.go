@@ -271,12 +271,16 @@ func TestChangeOfType(t *testing.T) {
 
 func TestConformance(t *testing.T) {
 	testenv.Kernel(t, testenv.Bridge, testenv.Veth)
+	cases := "^check/"
+	if testenv.Everything(t) {
+		cases = ""
+	}
 	dir := t.TempDir()
 	require.NoError(t, os.Symlink(testenv.Build(t, "github.com/cnikit/cnikit/examples/bridge-vxlan/cnikit-ptp"), filepath.Join(dir, "cnikit-ptp")))
 	target, err := cnitest.KnownTarget("cnikit-ptp", "cnikit-ipam")
 	require.NoError(t, err)
 	target.Path = []string{dir}
-	cnitest.Run(t, target, cnitest.Options{Parallel: true, Kills: testenv.Scale(t, 4)})
+	cnitest.Run(t, target, cnitest.Options{Run: cases, Strict: true, Parallel: true, Kills: testenv.Scale(t, 4)})
 }
 
 func ExamplePlugin() {

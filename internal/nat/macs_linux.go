@@ -1,6 +1,9 @@
 package nat
 
 import (
+	"errors"
+	"fmt"
+	"net"
 	"slices"
 
 	"github.com/google/nftables"
@@ -37,10 +40,27 @@ func (m *SourceMACs) Add(o Owner, port string, mac [6]byte) error {
 	return m.put(m.elements(o, port, mac))
 }
 
-// Check returns an error when a part of the result of [SourceMACs.Add] is missing.
+// Check returns an error when a part of the result of [SourceMACs.Add] is missing. If the attachment was added with
+// another address, the error matches [ErrOtherMAC].
 func (m *SourceMACs) Check(o Owner, port string, mac [6]byte) error {
-	return m.check(m.elements(o, port, mac))
+	wanted := m.elements(o, port, mac)
+	err := m.check(wanted)
+	if err == nil {
+		return nil
+	}
+	source := wanted[1]
+	all, _ := m.list(func(s *set) bool { return s == source.set }) // only improves the error
+	if at := slices.IndexFunc(all, o.owns); at >= 0 && !slices.ContainsFunc(all, source.equal) {
+		return fmt.Errorf("nftables: table %s: %w, %s", m.Name, ErrOtherMAC, net.HardwareAddr(all[at].Key[unix.IFNAMSIZ:][:len(mac)]))
+	}
+	return err
 }
+
+// Delete ends the restriction of an attachment, even if the reference plugin attached it. An unknown attachment is not an error.
+func (m *SourceMACs) Delete(o Owner) error { return errors.Join(m.table.Delete(o), m.referenceMACs(o)) }
+
+// DeleteOwn is Delete for an attachment that the reference plugin did not create.
+func (m *SourceMACs) DeleteOwn(o Owner) error { return m.table.Delete(o) }
 
 func (m *SourceMACs) elements(o Owner, port string, mac [6]byte) []element {
 	name := make([]byte, unix.IFNAMSIZ)

@@ -40,6 +40,12 @@ func (m *Masquerade) Usable() error { return errUnsupported }
 // Retire is not supported on this platform.
 func (m *Masquerade) Retire() error { return errUnsupported }
 
+// RetireUnused is not supported on this platform.
+func (m *Masquerade) RetireUnused() error { return errUnsupported }
+
+// Created returns false.
+func (m *Masquerade) Created() bool { return false }
+
 // SourceMACs cannot exist on this platform; see the Linux documentation.
 type SourceMACs struct{ Masquerade }
 
@@ -63,3 +69,6 @@ func (p *PortMap) Add(Owner, ...Target) error { return errUnsupported }
 
 // Check is not supported on this platform.
 func (p *PortMap) Check(Owner, ...Target) error { return errUnsupported }
+
+// Forget is not supported on this platform.
+func (p *PortMap) Forget() error { return errUnsupported }

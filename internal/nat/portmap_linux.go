@@ -18,10 +18,12 @@ import (
 )
 
 // PortMap forwards packets from ports of the node to containers. If several containers claim a port, the newest one gets it.
-// When that is deleted, the previous one gets the port again.
+// When that is deleted, the previous one gets the port again. Changes must not overlap with those of another handle;
+// call [PortMap.Forget] after them.
 type PortMap struct {
 	*table
 	families [2]portSets
+	changed  []element // for Forget
 }
 
 // OpenPortMap opens the nftables table cnikit_hostports. The first change creates the missing parts of the table.
@@ -58,7 +60,8 @@ func (p *PortMap) Add(o Owner, targets ...Target) error {
 	if err != nil {
 		return err
 	}
-	return errors.Join(p.put(elements), p.settle(), forget(append(removed, elements...)))
+	p.changed = slices.Concat(p.changed, removed, elements)
+	return errors.Join(p.put(elements), p.settle())
 }
 
 // Check returns an error when a part of the result of [PortMap.Add] is missing.
@@ -90,7 +93,8 @@ func (p *PortMap) GC(network string, valid ...Owner) error { return p.end(stale(
 
 func (p *PortMap) end(unwanted func(element) bool) error {
 	removed, err := p.remove(unwanted)
-	return errors.Join(err, p.settle(), forget(removed))
+	p.changed = append(p.changed, removed...)
+	return errors.Join(err, p.settle())
 }
 
 func isClaim(s *set) bool { return strings.HasPrefix(s.Name, "claims") }
@@ -298,10 +302,11 @@ func (p portSets) place(from, at Range) (s *set, key, end []byte) {
 	return p.ranges, slices.Concat(from.First.AsSlice(), at.First.AsSlice()), slices.Concat(from.Last.AsSlice(), at.Last.AsSlice())
 }
 
-// forget makes the next UDP packets to the mappings follow the current rules.
-func forget(elements []element) error {
+// Forget makes the next UDP packets to the changed mappings follow the current rules. It reads all connections of the node,
+// which takes long; other handles may change the table meanwhile.
+func (p *PortMap) Forget() error {
 	at := map[uint16][]Range{}
-	for _, e := range elements {
+	for _, e := range p.changed {
 		before := len(e.Key) - 12
 		if !isClaim(e.set) || e.Key[before] != unix.IPPROTO_UDP {
 			continue

@@ -9,6 +9,7 @@ import (
 	"strings"
 
 	"github.com/google/nftables"
+	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/internal/nft"
 )
@@ -42,6 +43,15 @@ func (t *table) referenceMasquerade(o Owner) error {
 		return err
 	}
 	return t.iptables("POSTROUTING", "CNI-"+digest(o.Network+o.ContainerID, 24))
+}
+
+// referenceMACs removes the rules of the key macspoofchk of the plugin bridge for a container.
+func (t *table) referenceMACs(o Owner) error {
+	chain := "cni-br-iface-" + o.ContainerID + "-" + o.IfName
+	if len(chain+"-mac") >= unix.NFT_CHAIN_MAXNAMELEN { // cannot exist, and the kernel refuses to look for it
+		return nil
+	}
+	return t.foreign(nftables.TableFamilyBridge, "nat", "PREROUTING", func(e nft.Entry) bool { return e.Jump == chain }, chain, chain+"-mac")
 }
 
 // iptables removes a chain, and the rules of another chain that jump to it.
@@ -96,8 +106,9 @@ func legacy(tool, chain string) error {
 // foreign removes rules of one chain or of all chains, and then whole chains.
 func (t *table) foreign(family nftables.TableFamily, name, chain string, own func(nft.Entry) bool, chains ...string) error {
 	table := &nftables.Table{Family: family, Name: name}
+	reader := t.reader.Beside(byte(family), name)
 	return t.change(func(c *nftables.Conn) error {
-		rules, err := t.reader.Beside(byte(family), name).Rules(chain)
+		rules, err := reader.Rules(chain)
 		if err != nil {
 			return err
 		}
@@ -107,8 +118,14 @@ func (t *table) foreign(family nftables.TableFamily, name, chain string, own fun
 			}
 		}
 		for _, name := range chains {
-			c.FlushChain(&nftables.Chain{Table: table, Name: name})
-			c.DelChain(&nftables.Chain{Table: table, Name: name})
+			there, err := reader.HasChain(name) // a parallel DEL may have removed it
+			if err != nil {
+				return err
+			}
+			if there {
+				c.FlushChain(&nftables.Chain{Table: table, Name: name})
+				c.DelChain(&nftables.Chain{Table: table, Name: name})
+			}
 		}
 		return nil
 	})

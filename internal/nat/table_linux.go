@@ -26,6 +26,8 @@ type table struct {
 	sets   []*set // of attachments
 	common []fixed
 	chains []*chain
+
+	created bool // by this handle
 }
 
 // A set has elements of attachments. Its rivals serve the same look-up: the set with the longest keys, and sets without some of
@@ -107,6 +109,17 @@ func (t *table) Retire() error {
 	})
 }
 
+// RetireUnused is Retire, but a table in use is not an error.
+func (t *table) RetireUnused() error {
+	if err := t.Retire(); !errors.Is(err, ErrInUse) {
+		return err
+	}
+	return nil
+}
+
+// Created reports whether an Add of this handle found the table missing. It also works after Close.
+func (t *table) Created() bool { return t.created }
+
 // Usable returns the reason why the table cannot be changed: the kernel lacks nf_tables, or the permission is missing.
 func (t *table) Usable() error {
 	_, err := t.reader.Rules("")
@@ -175,7 +188,12 @@ const (
 
 // put adds elements, for an ordinary container in one transaction. If the table is missing or damaged, put creates it first.
 func (t *table) put(elements []element) error {
-	if t.complete() != nil {
+	rules, err := t.reader.Rules("")
+	if err != nil {
+		return err
+	}
+	if t.compareRules(rules) != nil {
+		t.created = t.created || len(rules) == 0
 		if err := t.write(); err != nil {
 			return err
 		}
@@ -343,6 +361,10 @@ func (t *table) complete() error {
 	if err != nil {
 		return err
 	}
+	return t.compareRules(all)
+}
+
+func (t *table) compareRules(all []nft.Entry) error {
 	for _, c := range t.chains {
 		there := slices.DeleteFunc(slices.Clone(all), func(e nft.Entry) bool { return e.Chain != c.Name })
 		if !slices.EqualFunc(c.rules, there, func(r rule, e nft.Entry) bool { return r.comment == e.Comment }) {

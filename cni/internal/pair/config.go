@@ -2,6 +2,7 @@ package pair
 
 import (
 	"encoding/json"
+	"errors"
 	"fmt"
 	"log/slog"
 	"maps"
@@ -24,6 +25,24 @@ func CheckMTU(mtu int, fix string) error {
 		return &cni.FieldError{Key: "mtu", Value: mtu, Reason: fmt.Sprintf("is not within %d to %d bytes", minMTU, maxMTU), Fix: fix}
 	}
 	return nil
+}
+
+const netkit = "netkit" // value of the key "link"
+
+// CheckLink reports an unknown kind of pair.
+func CheckLink(kind string) error {
+	if slices.Contains([]string{"", "veth", netkit}, kind) {
+		return nil
+	}
+	return &cni.FieldError{Key: "link", Value: kind, Reason: "is not a kind of pair", Fix: `use "veth" or "netkit"`}
+}
+
+// explainLink names the key "link" if the kernel lacks its kind.
+func (c Config) explainLink(err error) error {
+	if c.Link == netkit && errors.Is(err, errors.ErrUnsupported) {
+		return &cni.FieldError{Key: "link", Value: c.Link, Reason: err.Error(), Fix: "leave it out for veth, or use another kernel"}
+	}
+	return err
 }
 
 // CheckBackend reports a value of ipMasqBackend that the reference plugins do not

@@ -17,15 +17,34 @@ import (
 // without a mark is connected in the same way as the plugin connects its own, because the
 // reference plugin, which may have served the network before, does not set marks.
 func (a *Attachment) Del(ctx context.Context, served func(host netif.Link) bool) error {
-	cut, err := a.unplug(served)
-	if !cut && !a.netns.Gone {
-		return err
+	var err error
+	if !a.deleteMarked() {
+		var cut bool
+		if cut, err = a.unplug(served); !cut && !a.netns.Gone {
+			return err
+		}
+		err = errors.Join(err, a.deleteRules())
 	}
-	err = errors.Join(err, a.deleteRules(), a.notify.run(ctx, (*cni.Delegate).Del))
+	err = errors.Join(err, a.notify.run(ctx, (*cni.Delegate).Del))
 	if a.delegate == nil {
 		return err
 	}
 	return errors.Join(err, a.delegate.Del(ctx))
+}
+
+// deleteMarked deletes pair and rules in the usual case, in which the node's end has the name and
+// the mark of the attachment. It reports false in other cases and after an error.
+//
+// The kernel waits for packets in flight after the deletion of rules, and during the deletion of a
+// link. In this order the waits overlap. The link is switched off first, so that packets never pass
+// without the rules.
+func (a *Attachment) deleteMarked() bool {
+	link, err := a.Node.Link(a.HostName())
+	if o, marked := a.ownerOf(link); err != nil || !marked || o != a.Owner || !link.Paired() {
+		return false
+	}
+	host := a.Node.On(link)
+	return host.SetDown() == nil && a.deleteRules() == nil && host.Delete() == nil
 }
 
 // unplug deletes the pair through any end that exists. cut is true if the container has
@@ -54,7 +73,7 @@ func (a *Attachment) deleteHostEnd() error {
 	if err != nil {
 		return err
 	}
-	if o, _ := a.ownerOf(host); host.Kind != "veth" || host.Alias != "" && o != a.Owner {
+	if o, _ := a.ownerOf(host); !host.Paired() || host.Alias != "" && o != a.Owner {
 		a.Log.Info("leaving an interface that belongs to something else", "interface", host.Name, "kind", host.Kind, "alias", host.Alias)
 		return nil
 	}
@@ -99,11 +118,11 @@ func (a *Attachment) deleteContainerEnd(served func(netif.Link) bool) error {
 // otherEnd returns the node's end of a container's interface; the zero Link if it does not
 // exist.
 func otherEnd(node *netif.Namespace, inPod netif.Link) (netif.Link, error) {
-	if inPod.Kind != "veth" {
+	if !inPod.Paired() {
 		return netif.Link{}, nil
 	}
 	host, err := node.LinkByIndex(inPod.Peer)
-	if errors.Is(err, netif.ErrNotFound) || err == nil && (host.Kind != "veth" || host.Peer != inPod.Index) {
+	if errors.Is(err, netif.ErrNotFound) || err == nil && (!host.Paired() || host.Peer != inPod.Index) {
 		return netif.Link{}, nil
 	}
 	return host, err
@@ -125,7 +144,7 @@ func (a *Attachment) attachedHere(link, host netif.Link, served func(netif.Link)
 // removable reports whether the interface exists for the container alone. Other kinds may be
 // interfaces of the node that the container uses temporarily.
 func removable(link netif.Link) bool {
-	return slices.Contains([]string{"veth", "macvlan", "macvtap", "ipvlan"}, link.Kind)
+	return link.Paired() || slices.Contains([]string{"macvlan", "macvtap", "ipvlan"}, link.Kind)
 }
 
 // deleteNamedEnd deletes the node's end that the previous plugin of the network created, when
@@ -140,7 +159,7 @@ func (a *Attachment) deleteNamedEnd(served func(netif.Link) bool) error {
 		if err != nil {
 			return err
 		}
-		if !isNamed(host, named) || host.Kind != "veth" || host.Alias != "" || !served(host) {
+		if !isNamed(host, named) || !host.Paired() || host.Alias != "" || !served(host) {
 			continue
 		}
 		if err := a.Node.DeleteLink(host.Name); err != nil {
@@ -184,7 +203,7 @@ func (a *Attachment) GC(ctx context.Context, valid []cni.Attachment) error {
 	errs := []error{err}
 	for _, link := range links {
 		o, marked := a.ownerOf(link)
-		if marked && link.Kind == "veth" && o.Network == a.Owner.Network && !keep[cni.Attachment{ContainerID: o.ContainerID, IfName: o.IfName}] {
+		if marked && link.Paired() && o.Network == a.Owner.Network && !keep[cni.Attachment{ContainerID: o.ContainerID, IfName: o.IfName}] {
 			a.Log.Info("deleting the interface of a stale attachment", "interface", link.Name, "alias", link.Alias)
 			errs = append(errs, a.Node.DeleteLink(link.Name))
 		}

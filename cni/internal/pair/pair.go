@@ -24,6 +24,7 @@ type Config struct {
 
 	IPAM string // type of the IPAM plugin; empty: none
 	DNS  cni.DNS
+	Link string  // kind of the pair; empty: veth
 	MTU  int     // bytes; 0: the default of the plugin
 	MAC  [6]byte // of the container's interface; zero: a random one
 
@@ -131,7 +132,7 @@ func (a *Attachment) taken() error {
 
 // Plug creates the pair, switched off. Its undo step deletes the pair with all its settings.
 func (a *Attachment) Plug(mtu int) error {
-	veth := netif.Veth{Name: a.HostName(), Alias: a.Owner.Alias(), Peer: a.Owner.IfName, PeerMAC: a.MAC, MTU: mtu}
+	veth := netif.Veth{Name: a.HostName(), Alias: a.Owner.Alias(), Peer: a.Owner.IfName, PeerMAC: a.MAC, MTU: mtu, Netkit: a.Link == netkit}
 	host, container, err := a.Node.CreateVeth(veth, a.Pod)
 	if errors.Is(err, netif.ErrExists) {
 		if err := a.removeLeftover(); err != nil {
@@ -143,10 +144,10 @@ func (a *Attachment) Plug(mtu int) error {
 		if _, e := a.Pod.Link(a.Owner.IfName); e == nil {
 			return a.taken()
 		}
-		return err
+		return a.explainLink(err)
 	}
 	a.Host, a.Container, a.MAC = a.Node.On(host), a.Pod.On(container), [6]byte(container.MAC)
-	a.Undo("remove the veth pair", func(_ context.Context, node *netif.Namespace) error {
+	a.Undo("remove the pair", func(_ context.Context, node *netif.Namespace) error {
 		return node.DeleteLink(host.Name)
 	})
 	return nil
@@ -206,7 +207,7 @@ func (a *Attachment) checkHostEnd(ctx context.Context) error {
 // exists. An ADD that was killed early leaves an end without a mark.
 func (a *Attachment) checkLeftover(old netif.Link) error {
 	switch other, parsed := a.ownerOf(old); {
-	case old.Kind != "veth":
+	case !old.Paired():
 		return a.inUse("the node has a %s named %s, which is the name for this attachment; rename or remove it", old.Kind, old.Name)
 	case parsed && other != a.Owner:
 		return a.inUse("the network %q has this attachment, through the node's %s; DEL it there first", other.Network, old.Name)

@@ -3,10 +3,11 @@ package pair
 import (
 	"context"
 	"errors"
-	"net"
+	"fmt"
 	"syscall"
 
 	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/internal/nat"
 )
 
@@ -37,7 +38,7 @@ func (r *rules) close() {
 }
 
 func (r *rules) delete(o nat.Owner) error {
-	return errors.Join(r.DeleteOwn(o), r.SourceMACs.Delete(o))
+	return errors.Join(r.Masquerade.DeleteOwn(o), r.SourceMACs.DeleteOwn(o))
 }
 
 func (a *Attachment) ruleOwner() nat.Owner {
@@ -54,7 +55,7 @@ func (a *Attachment) openRules() (err error) {
 
 // AddRules adds the configured rules: masquerading of the container's addresses, and a check
 // of the source MAC address at the node's end.
-func (a *Attachment) AddRules() error {
+func (a *Attachment) AddRules(ctx context.Context) error {
 	masquerade := a.Masquerade && len(a.Layout.IPs) > 0
 	if !masquerade && !a.CheckSource {
 		return nil
@@ -63,14 +64,12 @@ func (a *Attachment) AddRules() error {
 		return err
 	}
 	owner := a.ruleOwner()
-	a.undo("remove the firewall rules", func(context.Context) error {
-		r, err := openRules()
-		if err != nil {
-			return err
-		}
-		defer r.close()
-		return r.delete(owner)
-	})
+	unlock, err := a.Node.RLock(ctx) // against the removal of a table that looks unused
+	if err != nil {
+		return err
+	}
+	defer unlock()
+	a.Undo("remove the firewall rules", a.undoRules)
 	if masquerade {
 		if err := a.rules.Masquerade.Add(owner, a.Layout.Addresses()...); err != nil {
 			return err
@@ -82,6 +81,30 @@ func (a *Attachment) AddRules() error {
 	return nil
 }
 
+// undoRules removes the rules of a failed ADD, and the tables that it created unless they are in use.
+func (a *Attachment) undoRules(ctx context.Context, node *netif.Namespace) error {
+	r, err := openRules()
+	if err != nil {
+		return err
+	}
+	defer r.close()
+	if err := r.delete(a.ruleOwner()); err != nil || !a.rules.Masquerade.Created() && !a.rules.SourceMACs.Created() {
+		return orWithout(err)
+	}
+	unlock, err := node.Lock(ctx)
+	if err != nil {
+		return err
+	}
+	defer unlock()
+	if a.rules.Masquerade.Created() {
+		err = r.Masquerade.RetireUnused()
+	}
+	if a.rules.SourceMACs.Created() {
+		err = errors.Join(err, r.SourceMACs.RetireUnused())
+	}
+	return err
+}
+
 // checkRules verifies the rules of an attachment of this module.
 func (a *Attachment) checkRules() error {
 	if !a.own() || !a.Masquerade && !a.CheckSource {
@@ -90,16 +113,31 @@ func (a *Attachment) checkRules() error {
 	if err := a.openRules(); err != nil {
 		return err
 	}
-	container, index := a.prev.Interface(a.Owner.IfName, a.netns.Path)
+	_, index := a.prev.Interface(a.Owner.IfName, a.netns.Path)
 	if a.Masquerade {
 		if err := a.rules.Masquerade.Check(a.ruleOwner(), a.prev.Addresses(index)...); err != nil {
 			return err
 		}
 	}
-	if mac, err := net.ParseMAC(container.MAC); a.CheckSource && err == nil && len(mac) == 6 {
-		return a.rules.SourceMACs.Check(a.ruleOwner(), a.HostName(), [6]byte(mac))
+	if a.CheckSource {
+		return a.checkSource()
 	}
 	return nil
+}
+
+// checkSource verifies that the port admits the present MAC address of the container. The rule cannot
+// follow a change: the change by a later plugin looks the same as a forgery by the container.
+func (a *Attachment) checkSource() error {
+	_, container, err := a.Ends()
+	if err != nil {
+		return err
+	}
+	err = a.rules.SourceMACs.Check(a.ruleOwner(), a.HostName(), [6]byte(container.MAC))
+	if errors.Is(err, nat.ErrOtherMAC) {
+		return fmt.Errorf(`macspoofchk drops the frames of %s, whose MAC address changed to %s: %w; `+
+			`request the address from this plugin (capability "mac", args.cni.mac, or MAC in CNI_ARGS), not from a later one`, container.Name, container.MAC, err)
+	}
+	return err
 }
 
 // deleteRules ignores the configuration, which may have changed since the ADD. On a kernel
@@ -125,19 +163,14 @@ func (a *Attachment) collectRules(valid []cni.Attachment) error {
 	return orWithout(errors.Join(a.rules.Masquerade.GC(a.Owner.Network, owners...), a.rules.SourceMACs.GC(a.Owner.Network, owners...)))
 }
 
-// RetireRules removes the tables without rules of an attachment.
+// RetireRules removes the tables without rules of an attachment. The caller holds the node's lock.
 func RetireRules() error {
 	r, err := openRules()
 	if err != nil {
 		return orWithout(err)
 	}
 	defer r.close()
-	for _, table := range []interface{ Retire() error }{r.Masquerade, r.SourceMACs} {
-		if retired := table.Retire(); !errors.Is(retired, nat.ErrInUse) {
-			err = errors.Join(err, orWithout(retired))
-		}
-	}
-	return err
+	return errors.Join(orWithout(r.Masquerade.RetireUnused()), orWithout(r.SourceMACs.RetireUnused()))
 }
 
 func orWithout(err error) error {
@@ -158,9 +191,14 @@ func (a *Attachment) Check(ctx context.Context) error {
 	return a.delegate.Check(ctx)
 }
 
-// Status reports whether the rules can be created, and runs STATUS of the IPAM plugin, if
+// Status reports whether pair and rules can be created, and runs STATUS of the IPAM plugin, if
 // configured.
 func (a *Attachment) Status(ctx context.Context) error {
+	if a.Link == netkit {
+		if err := a.Node.CheckNetkit(); err != nil {
+			return cni.Errorf(cni.CodeNotAvailable, "%w", a.explainLink(err))
+		}
+	}
 	if a.Masquerade || a.CheckSource {
 		err := a.openRules()
 		if err == nil {

@@ -1,0 +1,190 @@
+package pair_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"net/netip"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/cni/bridge"
+	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/cni/portmap"
+	"github.com/cnikit/cnikit/cni/ptp"
+	"github.com/cnikit/cnikit/internal/testenv"
+	"github.com/cnikit/cnikit/ipam/plugin"
+)
+
+// kinds are the plugins that use this package. The tests run them as a node does: with the IPAM plugin, and before portmap.
+var kinds = []string{"bridge", "ptp"}
+
+// space is a network namespace.
+type space struct {
+	*cnitest.Namespace
+	links *netif.Namespace
+}
+
+func newSpace(t *testing.T) space {
+	t.Helper()
+	testenv.Kernel(t, testenv.Bridge, testenv.Veth)
+	ns, err := cnitest.NewNamespace()
+	require.NoError(t, err)
+	links, err := netif.Open(ns.Path())
+	require.NoError(t, err)
+	t.Cleanup(func() { links.Close(); _ = ns.Close() })
+	require.NoError(t, links.SetUp("lo"))
+	return space{ns, links}
+}
+
+// pod is a container whose port 80 is at a port of the node.
+type pod struct {
+	space
+	port   int
+	result []byte
+}
+
+func newPod(t *testing.T, port int) *pod { return &pod{space: newSpace(t), port: port} }
+
+func (p *pod) id() string { return fmt.Sprint("c", p.port) }
+
+type node struct {
+	space
+	kind, leases string
+	keys         string // further keys of the configuration, each after a comma
+}
+
+func newNode(t *testing.T, kind string) *node {
+	return &node{space: newSpace(t), kind: kind, leases: t.TempDir()}
+}
+
+// handle runs one plugin on the calling thread.
+func (n *node) handle(name string, command cni.Command, p *pod) error {
+	b, r := bridge.Plugin(), ptp.Plugin()
+	b.Delegates = cni.Builtin{"cnikit-ipam": plugin.Plugin().Handler()}
+	r.Delegates = b.Delegates
+	config := fmt.Sprintf(`{"cniVersion": "1.1.0", "name": "pods", "type": %q, "isGateway": true, "hairpinMode": true, "ipMasq": true, "macspoofchk": true,
+		"ipam": {"type": "cnikit-ipam", "dataDir": %q, "ranges": [[{"subnet": "10.1.0.0/24"}], [{"subnet": "fd00:1::/64"}]],
+			"routes": [{"dst": "0.0.0.0/0"}, {"dst": "::/0"}]},
+		"runtimeConfig": {"portMappings": [{"hostPort": %d, "containerPort": 80, "protocol": "tcp"}, {"hostPort": %[3]d, "containerPort": 80, "protocol": "udp"}]}`,
+		name, n.leases, p.port) + n.keys
+	if command == cni.CommandCheck || command == cni.CommandAdd && name == "portmap" {
+		config += `, "prevResult": ` + string(p.result)
+	}
+	all := cni.Builtin{"bridge": b.Handler(), "ptp": r.Handler(), "portmap": portmap.Plugin().Handler()}
+	out, err := all[name].Handle(context.Background(), cni.Invocation{Command: command, ContainerID: p.id(), IfName: "eth0", NetNS: p.Path(), Config: []byte(config + "}")})
+	if len(out) > 0 {
+		p.result = out
+	}
+	return err
+}
+
+// call runs one plugin on the node.
+func (n *node) call(name string, command cni.Command, p *pod) error {
+	return n.Do(func() error { return n.handle(name, command, p) })
+}
+
+// run runs the chain.
+func (n *node) run(command cni.Command, p *pod) error {
+	first, second := n.kind, "portmap"
+	if command == cni.CommandDel {
+		first, second = second, first
+	}
+	if err := n.call(first, command, p); err != nil {
+		return err
+	}
+	return n.call(second, command, p)
+}
+
+// state returns the content of node and containers, the leases, and a setting that portmap changes. It omits the link-local
+// addresses and the routes that the kernel adds in the background.
+func (n *node) state(t *testing.T, pods ...*pod) cnitest.State {
+	t.Helper()
+	state, err := n.State()
+	require.NoError(t, err)
+	for _, p := range pods {
+		inside, err := p.State()
+		require.NoError(t, err)
+		for _, line := range inside {
+			state = append(state, p.id()+": "+line)
+		}
+	}
+	files, _ := os.ReadDir(filepath.Join(n.leases, "pods"))
+	for _, file := range files {
+		if _, err := netip.ParseAddr(file.Name()); err == nil {
+			state = append(state, "lease "+file.Name())
+		}
+	}
+	localnet, _ := n.links.Setting("cni0", "ipv4/conf/route_localnet")
+	state = append(state, "route_localnet "+localnet)
+	slices.Sort(state)
+	return slices.DeleteFunc(state, func(line string) bool { return strings.Contains(line, "fe80:") || strings.Contains(line, "ff00:") })
+}
+
+// uplink connects the node, 192.0.2.1 and 2001:db8::1, to a machine without routes to the containers, 192.0.2.9 and 2001:db8::9.
+func (n *node) uplink(t *testing.T) space {
+	t.Helper()
+	world := newSpace(t)
+	_, _, err := n.links.CreateVeth(netif.Veth{Name: "uplink", Peer: "uplink"}, world.links)
+	require.NoError(t, err)
+	ends := map[string]space{"1": n.space, "9": world}
+	for last, s := range ends {
+		require.NoError(t, s.links.AddAddresses("uplink", netip.MustParsePrefix("192.0.2."+last+"/24"), netip.MustParsePrefix("2001:db8::"+last+"/64")))
+		require.NoError(t, s.links.SetUp("uplink"))
+	}
+	for last, s := range ends {
+		require.NoError(t, s.links.WaitRunning(t.Context(), "uplink"))
+		require.NoError(t, s.links.WaitAnswering(t.Context(), "uplink", netip.MustParseAddr("2001:db8::"+last)))
+	}
+	return world
+}
+
+// serve answers at port 80, over TCP and UDP, with the address of the client.
+func (s space) serve(t *testing.T) {
+	t.Helper()
+	var tcp net.Listener
+	var udp net.PacketConn
+	require.NoError(t, s.Do(func() (err error) {
+		if tcp, err = net.Listen("tcp", ":80"); err == nil {
+			udp, err = net.ListenPacket("udp", ":80")
+		}
+		return err
+	}))
+	t.Cleanup(func() { _, _ = tcp.Close(), udp.Close() })
+	go func() {
+		for conn, err := tcp.Accept(); err == nil; conn, err = tcp.Accept() {
+			fmt.Fprint(conn, conn.RemoteAddr().(*net.TCPAddr).IP)
+			_ = conn.Close()
+		}
+	}()
+	go func() {
+		buf := make([]byte, 1)
+		for _, client, err := udp.ReadFrom(buf); err == nil; _, client, err = udp.ReadFrom(buf) {
+			_, _ = udp.WriteTo([]byte(client.(*net.UDPAddr).IP.String()), client)
+		}
+	}()
+}
+
+// ask returns the answer of a server.
+func (s space) ask(network, address string) (string, error) {
+	var conn net.Conn
+	if err := s.Do(func() (err error) { conn, err = net.DialTimeout(network, address, time.Minute); return err }); err != nil {
+		return "", err
+	}
+	defer conn.Close()
+	if network == "udp" {
+		fmt.Fprint(conn, "?")
+	}
+	buf, limited := make([]byte, 64), conn.SetDeadline(time.Now().Add(time.Minute))
+	size, err := conn.Read(buf)
+	return string(buf[:size]), errors.Join(limited, err)
+}
