@@ -31,7 +31,9 @@ func ReadFile(path string, limit int64) ([]byte, error) {
 	}
 	var data []byte
 	if info.Size() <= limit {
-		data, err = io.ReadAll(io.LimitReader(f, limit+1))
+		buffer := bytes.NewBuffer(make([]byte, 0, info.Size()+bytes.MinRead))
+		_, err = buffer.ReadFrom(io.LimitReader(f, limit+1))
+		data = buffer.Bytes()
 	}
 	switch {
 	case err != nil:
