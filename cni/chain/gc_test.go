@@ -1,6 +1,8 @@
 package chain
 
 import (
+	"context"
+	"io"
 	"log/slog"
 	"os"
 	"path/filepath"
@@ -156,4 +158,13 @@ func TestGCOfTheCacheItself(t *testing.T) {
 	k.forget()
 	require.ErrorContains(t, k.GC(t.Context(), l, nil), "list cache", "an unreadable cache is an error")
 	assert.Equal(t, []string{"GC a"}, k.order(), "nor does it keep the plugins from theirs")
+}
+
+func TestGCWithoutAList(t *testing.T) {
+	l := conflist(t, "1.1.0", "a")
+	k := added(t, false, l, map[string]script{"a": nil})
+	require.ErrorIs(t, k.GCFunc(t.Context(), l, func(context.Context) ([]cni.Attachment, error) { return nil, io.EOF }), io.EOF)
+	require.ErrorContains(t, k.GCFunc(t.Context(), l, func(context.Context) ([]cni.Attachment, error) { return []cni.Attachment{{}}, nil }), "valid[0]")
+	require.ErrorContains(t, k.GCFunc(t.Context(), l, nil), "valid is nil")
+	assert.Empty(t, k.order())
 }

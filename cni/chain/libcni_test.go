@@ -41,8 +41,11 @@ const (
 // plugins. Every difference is listed with its reason; an unlisted difference fails, and so does a listed difference that does not
 // occur.
 func TestLikeLibcni(t *testing.T) {
+	t.Parallel()
 	peer := buildLibcni(t)
-	t.Run("commands", func(t *testing.T) { compareCommands(t, peer) })
+	if testenv.Everything(t) {
+		t.Run("commands", func(t *testing.T) { compareCommands(t, peer) })
+	}
 	t.Run("parse", func(t *testing.T) { compareParse(t, peer) })
 }
 
@@ -326,7 +329,7 @@ func buildLibcni(t *testing.T) libcni {
 	source, err := filepath.Abs("testdata/libcni/main.go")
 	require.NoError(t, err)
 	program := filepath.Join(t.TempDir(), "libcni")
-	build := exec.Command(testenv.Tool(t, "go"), "build", "-C", "../../internal/peers", "-o", program, source)
+	build := exec.Command(testenv.Tool(t, "go"), "build", "-C", "../../internal/peers", "-ldflags=-w", "-o", program, source)
 	build.Env = append(os.Environ(), "CGO_ENABLED=0", "GOTOOLCHAIN=auto")
 	out, err := build.CombinedOutput()
 	require.NoError(t, err, "%s", out)

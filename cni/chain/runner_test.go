@@ -8,6 +8,8 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
+	"strconv"
 	"strings"
 	"testing"
 
@@ -15,6 +17,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/internal/testenv"
 )
 
 // everything is a list whose plugin has stored keys of every kind.
@@ -381,5 +384,37 @@ func TestCacheSurvivesKill(t *testing.T) {
 		require.NoError(t, err)
 		_, err = r.result("1.1.0")
 		require.NoError(t, err)
+	}
+}
+
+// TestManualHasEveryRule compares the table in docs/runtime.md with the rules of the specification and with the tests of this package.
+func TestManualHasEveryRule(t *testing.T) {
+	table, _ := testenv.Section(t, "../../docs/runtime.md", "<!-- rules: begin -->", "<!-- rules: end -->")
+	listed := map[string]bool{}
+	for _, row := range regexp.MustCompile(`(?m)^\| (\d[^|]*)`).FindAllStringSubmatch(table, -1) {
+		for span := range strings.SplitSeq(row[1], ",") {
+			var first, last int
+			_, _ = fmt.Sscanf(span, "%d-%d", &first, &last) // last is optional
+			for n := first; n <= max(first, last); n++ {
+				listed[strconv.Itoa(n)] = true
+			}
+		}
+	}
+	rules, err := os.ReadFile("../cnitest/rules.tsv")
+	require.NoError(t, err)
+	ofRuntimes := regexp.MustCompile(`(?m)^(\d+)\t[^\t]*runtime.*`).FindAllStringSubmatch(string(rules), -1)
+	require.NotEmpty(t, ofRuntimes)
+	for _, rule := range ofRuntimes {
+		assert.True(t, listed[rule[1]], rule[0])
+	}
+	files, _ := filepath.Glob("*_test.go")
+	var tests []byte
+	for _, file := range files {
+		text, err := os.ReadFile(file)
+		require.NoError(t, err)
+		tests = append(tests, text...)
+	}
+	for _, name := range regexp.MustCompile(`Test\w+`).FindAllString(table, -1) {
+		assert.True(t, bytes.Contains(tests, []byte("func "+name+"(")), name)
 	}
 }

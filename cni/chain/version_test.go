@@ -41,6 +41,8 @@ func TestNegotiate(t *testing.T) {
 			for _, c := range k.seen() {
 				if c.Inv.Command != cni.CommandVersion {
 					assert.Equal(t, test.want, c.config(t).Text("cniVersion"), c)
+				} else {
+					assert.JSONEq(t, `{"cniVersion":"1.1.0"}`, string(c.Inv.Config))
 				}
 			}
 			assert.Equal(t, test.want == "1.1.0", slices.Contains(k.order(), "GC a"))
