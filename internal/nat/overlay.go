@@ -10,6 +10,7 @@ type OverlayConfig struct {
 	Network     string // in the name of the table
 	Tunnel      Tunnel
 	Others      []Tunnel // that some nodes use while port or VNI change
+	BlockBits   [2]int   // prefix length of [Blocks], for IPv4 and IPv6; 0: the family has no blocks
 	Inside      []string // interfaces that lead to pods
 	KeepSources bool     // do not masquerade
 	AdmitAll    bool     // accept tunnel packets from any address
@@ -21,12 +22,16 @@ func (c OverlayConfig) Table() string { return "cnikit_overlay_" + c.Network }
 // Group is a kind of addresses in an overlay.
 type Group string
 
-// The groups.
+// The groups. Blocks and Nodes have single addresses, in hash tables: the kernel rebuilds a set of ranges with each change, which
+// takes milliseconds for 10,000 members.
 const (
-	Pods   Group = "pods"   // of all nodes
-	Nodes  Group = "nodes"  // of the other nodes, for the tunnel
+	Blocks Group = "blocks" // the first addresses of the Pod CIDRs of the usual length
+	Pods   Group = "pods"   // the other Pod CIDRs
+	Nodes  Group = "peers"  // the other nodes, for the tunnel
 	Exempt Group = "exempt" // destinations besides pods that receive packets with the addresses of pods
 )
+
+func (g Group) hasRanges() bool { return g == Pods || g == Exempt }
 
 // Member is a range of addresses of a group.
 type Member struct {
@@ -35,7 +40,12 @@ type Member struct {
 }
 
 // String returns the group and the range, such as "pods 10.1.2.0-10.1.2.255".
-func (m Member) String() string { return fmt.Sprintf("%s %v-%v", m.Group, m.First, m.Last) }
+func (m Member) String() string {
+	if !m.Group.hasRanges() {
+		return fmt.Sprintf("%s %v", m.Group, m.First)
+	}
+	return fmt.Sprintf("%s %v-%v", m.Group, m.First, m.Last)
+}
 
 // Overlaps reports whether two members of a group share addresses.
 func (m Member) Overlaps(o Member) bool {

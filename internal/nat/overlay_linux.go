@@ -6,6 +6,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
+	"net"
 	"net/netip"
 	"slices"
 
@@ -30,11 +31,11 @@ func OpenOverlay(c OverlayConfig) (*Overlay, error) {
 		return nil, err
 	}
 	o := &Overlay{table: t, config: c, groups: map[Group][2]*set{}}
-	for _, g := range []Group{Pods, Nodes, Exempt} {
+	for _, g := range []Group{Blocks, Pods, Nodes, Exempt} {
 		var sets [2]*set
 		for i, f := range families() {
 			sets[i] = t.set(string(g)+f.name, "", false, f.address)
-			sets[i].Interval = true
+			sets[i].Interval = g.hasRanges()
 		}
 		o.groups[g] = sets
 	}
@@ -75,28 +76,55 @@ func (o *Overlay) layOut() {
 		}
 	}
 	o.excludePods(toNode, through)
-	for i, f := range families() {
-		if pods := o.groups[Pods][i]; !o.config.KeepSources {
-			post.masquerade(f, in(pods.Set, f.source), o.groups[Exempt][i].Set, pods.Set)
-		}
+	if !o.config.KeepSources {
+		o.masquerade(post)
 	}
 }
 
 // excludePods drops the packets of pods to this node, and through it to any destination but pods.
 func (o *Overlay) excludePods(toNode, through *chain) {
 	drop := decide(expr.VerdictDrop)
-	for _, link := range o.config.Inside {
-		toNode.rule("drop tunnel packets from "+link, from(link), nil, drop)
-	}
 	for i, f := range families() {
-		pods := o.groups[Pods][i]
-		beyond := o.stranger(f, pods, f.dest)
-		toNode.rule("drop tunnel packets of pods", o.member(f, pods, f.source), nil, drop)
-		through.rule("drop tunnel packets of pods", o.member(f, pods, f.source), beyond, drop)
-		for _, link := range o.config.Inside {
-			through.rule("drop tunnel packets from "+link, from(link), beyond, drop)
+		for _, to := range o.pods(i, f.dest) {
+			through.rule("pass packets to "+to.comment, f.only(), to.exprs, decide(expr.VerdictReturn))
 		}
 	}
+	for _, c := range []*chain{toNode, through} {
+		for _, link := range o.config.Inside {
+			c.rule("drop tunnel packets from "+link, from(link), nil, drop)
+		}
+		for i, f := range families() {
+			for _, of := range o.pods(i, f.source) {
+				c.rule("drop tunnel packets of "+of.comment, f.only(), of.exprs, drop)
+			}
+		}
+	}
+}
+
+func (o *Overlay) masquerade(post *chain) {
+	for i, f := range families() {
+		for _, to := range o.pods(i, f.dest) {
+			post.rule("keep the source of packets to "+to.comment, f.only(), to.exprs, decide(expr.VerdictReturn))
+		}
+		exempt := []*nftables.Set{o.groups[Exempt][i].Set}
+		for _, of := range o.pods(i, f.source) {
+			post.masquerade(f, of.exprs, exempt...)
+			exempt = nil
+		}
+	}
+}
+
+// pods returns conditions, of which one matches if the address belongs to a pod.
+func (o *Overlay) pods(family int, address field) []rule {
+	all := []rule{{"pods", in(o.groups[Pods][family].Set, address)}}
+	if bits := o.config.BlockBits[family]; bits != 0 {
+		all = append(all, rule{fmt.Sprintf("pods in blocks of /%d", bits), []expr.Any{
+			address.load(1),
+			&expr.Bitwise{SourceRegister: 1, DestRegister: 1, Len: address.size, Mask: net.CIDRMask(bits, 8*int(address.size)), Xor: make([]byte, address.size)},
+			&expr.Lookup{SourceRegister: 1, SetName: o.groups[Blocks][family].Name},
+		}})
+	}
+	return all
 }
 
 // member matches packets whose address is in a set; stranger matches the other packets of the family.
@@ -140,7 +168,7 @@ func (o *Overlay) Members() (map[Member]struct{}, error) {
 			if err != nil {
 				return nil, err
 			}
-			for _, r := range ranges(elements) {
+			for _, r := range ranges(elements, s.Interval) {
 				all[Member{g, r}] = struct{}{}
 			}
 		}
@@ -149,8 +177,15 @@ func (o *Overlay) Members() (map[Member]struct{}, error) {
 }
 
 // ranges joins the ends of ranges: each range has an element for its first address, and one after its last, except for the
-// last address of the family.
-func ranges(elements []nft.Member) (all []Range) {
+// last address of the family. Without intervals each element is one address.
+func ranges(elements []nft.Member, intervals bool) (all []Range) {
+	if !intervals {
+		for _, e := range elements {
+			addr, _ := netip.AddrFromSlice(e.Key)
+			all = append(all, Range{addr, addr})
+		}
+		return all
+	}
 	slices.SortFunc(elements, func(a, b nft.Member) int {
 		if order := bytes.Compare(a.Key, b.Key); order != 0 || !a.Behind {
 			return cmp.Or(order, 1)
@@ -206,7 +241,7 @@ func difference(there map[Member]struct{}, members []Member, remove bool) (in, o
 		}
 	}
 	for m := range there {
-		if slices.ContainsFunc(in, m.Overlaps) {
+		if m.Group.hasRanges() && slices.ContainsFunc(in, m.Overlaps) {
 			out = append(out, m)
 		}
 	}
@@ -215,7 +250,7 @@ func difference(there map[Member]struct{}, members []Member, remove bool) (in, o
 
 // elements returns the ends of the member's range.
 func (m Member) elements() []nft.Member {
-	if behind := m.Last.Next(); behind.IsValid() {
+	if behind := m.Last.Next(); behind.IsValid() && m.Group.hasRanges() {
 		return []nft.Member{{Key: m.First.AsSlice()}, {Key: behind.AsSlice(), Behind: true}}
 	}
 	return []nft.Member{{Key: m.First.AsSlice()}}

@@ -1,12 +1,15 @@
 package filter
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"net/netip"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/cnikit/cnikit/internal/names"
@@ -88,7 +91,9 @@ type Backend struct {
 	members *reconcile.Table[nat.Member, struct{}]
 	rules   *reconcile.Table[string, layout]
 
-	mu sync.Mutex // orders the changes of rules
+	blocks  atomic.Pointer[blocks] // nil before the first topology
+	touched atomic.Bool            // the rules may have changed since they were read
+	mu      sync.Mutex             // orders the changes of rules
 }
 
 var _ overlay.IncrementalBackend = (*Backend)(nil)
@@ -107,7 +112,7 @@ func New(b overlay.Backend, c Config) (*Backend, error) {
 		Batch: f.store.write, Equal: func(_, _ struct{}) bool { return true },
 		DeleteFloor: -1, Format: func(m nat.Member, _ struct{}) string { return m.String() },
 	})
-	f.rules = reconcile.NewTable("filter rules", rules{f}, reconcile.TableOptions[string, layout]{
+	f.rules = reconcile.NewTable("filter rules", &rules{f: f}, reconcile.TableOptions[string, layout]{
 		After: []reconcile.Target{f.members}, Equal: layout.equal, Format: func(table string, l layout) string {
 			if !l.damaged {
 				return table + " as configured"
@@ -150,36 +155,52 @@ func (f *Backend) know(t overlay.Topology) {
 	if t.Self == nil {
 		return
 	}
-	want := membersOf(t.Peers)
+	var usual blocks
+	for _, cidr := range t.Self.PodCIDRs {
+		*usual.of(cidr) = max(cidr.Bits(), 0)
+	}
+	want := usual.members(t.Peers)
 	for _, m := range f.exempt {
 		want[m] = struct{}{}
 	}
-	addPods(want, *t.Self)
+	maps.Copy(want, usual.members([]overlay.Peer{{PodCIDRs: t.Self.PodCIDRs}}))
 	f.members.Replace(want)
+	f.blocks.Store(&usual)
 	f.tunnels.Replace(*t.Self, t.Peers)
 	f.wantRules()
 }
 
-func membersOf(peers []overlay.Peer) map[nat.Member]struct{} {
+// blocks has the usual length of Pod CIDRs for IPv4 and IPv6, which is the length on the own node.
+type blocks [2]int
+
+func (b *blocks) of(cidr netip.Prefix) *int { return &b[cidr.Addr().BitLen()/128] }
+
+func (b blocks) members(peers []overlay.Peer) map[nat.Member]struct{} {
 	all := make(map[nat.Member]struct{}, 3*len(peers))
 	for _, p := range peers {
-		addPods(all, p)
-		all[nat.Member{Group: nat.Nodes, Range: nat.Range{First: p.Underlay, Last: p.Underlay}}] = struct{}{}
+		if p.Underlay.IsValid() { // the wrapped backend reports invalid values
+			all[nat.Member{Group: nat.Nodes, Range: nat.Range{First: p.Underlay, Last: p.Underlay}}] = struct{}{}
+		}
+		for _, cidr := range p.PodCIDRs {
+			if first := cidr.Masked().Addr(); cidr.Bits() == *b.of(cidr) {
+				all[nat.Member{Group: nat.Blocks, Range: nat.Range{First: first, Last: first}}] = struct{}{}
+			} else if cidr.IsValid() {
+				all[nat.Member{Group: nat.Pods, Range: nat.RangeOf(cidr)}] = struct{}{}
+			}
+		}
 	}
 	return all
-}
-
-func addPods(to map[nat.Member]struct{}, p overlay.Peer) {
-	for _, cidr := range p.PodCIDRs {
-		to[nat.Member{Group: nat.Pods, Range: nat.RangeOf(cidr)}] = struct{}{}
-	}
 }
 
 // wantRules sets the desired rules for the tunnels in use.
 func (f *Backend) wantRules() {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	f.rules.Replace(map[string]layout{f.config.Table(): {others: f.tunnels.Others()}})
+	f.rules.Replace(map[string]layout{f.config.Table(): f.layout()})
+}
+
+func (f *Backend) layout() layout {
+	return layout{others: f.tunnels.Others(), blocks: *cmp.Or(f.blocks.Load(), &blocks{})}
 }
 
 // AcceptsChanges implements [overlay.IncrementalBackend]. The wrapped backend must accept changes, too.
@@ -191,14 +212,15 @@ func (f *Backend) AcceptsChanges(of overlay.Backend) bool {
 // ChangePeers implements [overlay.IncrementalBackend].
 func (f *Backend) ChangePeers(c overlay.Change) error {
 	inner, ok := f.Backend.(overlay.IncrementalBackend)
-	if !ok || !f.members.Synced() {
+	usual := f.blocks.Load()
+	if !ok || usual == nil {
 		return fmt.Errorf("change peers: backend %s needs a whole topology; call SetTopology", f.Name())
 	}
-	added := membersOf(c.Added)
+	added := usual.members(c.Added)
 	for m := range added {
 		f.members.Set(m, struct{}{})
 	}
-	for m := range membersOf(c.Removed) {
+	for m := range usual.members(c.Removed) {
 		if _, stays := added[m]; !stays {
 			f.members.Unset(m)
 		}
@@ -249,6 +271,7 @@ func (f *Backend) watch(ctx context.Context, trigger func(...reconcile.Target)) 
 	defer quick.Close()
 	f.store.swap(nil, quick)
 	defer f.store.swap(quick, nil)
+	f.touched.Store(true)
 	trigger(f.members, f.rules)
 	for {
 		batch, err := events.Receive(ctx)
@@ -259,6 +282,7 @@ func (f *Backend) watch(ctx context.Context, trigger func(...reconcile.Target)) 
 			return fmt.Errorf("watch nftables: %w", err)
 		}
 		if slices.ContainsFunc(batch, func(e nl.Event) bool { return e.Kind == nl.Overflow || e.Table == f.config.Table() }) {
+			f.touched.Store(true)
 			trigger(f.members, f.rules)
 		}
 	}
@@ -266,7 +290,7 @@ func (f *Backend) watch(ctx context.Context, trigger func(...reconcile.Target)) 
 
 // Cleanup implements [overlay.Backend]: it removes the table with all its content.
 func (f *Backend) Cleanup(ctx context.Context) error {
-	return errors.Join(f.Backend.Cleanup(ctx), f.open(nil, (*nat.Overlay).Remove))
+	return errors.Join(f.Backend.Cleanup(ctx), f.open(layout{}, (*nat.Overlay).Remove))
 }
 
 // inside runs a function in the network namespace.
@@ -283,9 +307,10 @@ func (f *Backend) inside(do func() error) error {
 }
 
 // open runs a function with the table, whose rules also cover other tunnels and their devices.
-func (f *Backend) open(others []tunnels.ID, do func(*nat.Overlay) error) error {
+func (f *Backend) open(l layout, do func(*nat.Overlay) error) error {
 	c := f.config
-	for _, id := range others {
+	c.BlockBits = l.blocks
+	for _, id := range l.others {
 		c.Others, c.Inside = append(c.Others, nat.Tunnel(id)), append(slices.Clip(c.Inside), id.Device())
 	}
 	return f.inside(func() error {

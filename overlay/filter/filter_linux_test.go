@@ -1,6 +1,7 @@
 package filter_test
 
 import (
+	"cmp"
 	"context"
 	"encoding/binary"
 	"fmt"
@@ -123,7 +124,7 @@ func (n *node) addPod() {
 // start runs a backend in the node's namespace. Its engine observes the state only after events.
 func (n *node) start(c filter.Config) {
 	n.t.Helper()
-	tunnel, err := vxlan.New(vxlan.Config{NetNS: n.ns.Path()})
+	tunnel, err := vxlan.New(vxlan.Config{NetNS: n.ns.Path(), Linger: c.Linger})
 	require.NoError(n.t, err)
 	c.NetNS = n.ns.Path()
 	n.backend, err = filter.New(tunnel, c)
@@ -169,7 +170,9 @@ func (n *node) settled() {
 func (n *node) eventually(event string, done func() bool) {
 	n.t.Helper()
 	for deadline := time.Now().Add(patience); !done(); time.Sleep(2 * time.Millisecond) {
-		require.True(n.t, time.Now().Before(deadline), "no %s; %+v\n%s", event, n.engine.Status(), n.ruleset())
+		if time.Now().After(deadline) {
+			n.t.Fatalf("no %s; %+v\n%s", event, n.engine.Status(), n.ruleset())
+		}
 	}
 }
 
@@ -249,7 +252,7 @@ func (s *site) arrives(sender *cnitest.Namespace, to *node, at string) bool {
 	s.t.Helper()
 	there := listen(s.t, to.pod, to.addr(0), 0)
 	port := there.LocalAddr().(*net.UDPAddr).Port
-	send(s.t, sender, at, 4789, frame(to, 5000, port, "forged"))
+	send(s.t, sender, at, cmp.Or(to.peer.Tunnel.Port, 4789), frame(to, 5000, port, "forged"))
 	from := s.a
 	if to == s.a {
 		from = s.b
@@ -364,8 +367,8 @@ func TestRulesAreRepairedAndRemoved(t *testing.T) {
 	want, foreign := s.a.ruleset(), "table inet cnikit_overlay {\n\tchain input {\n\t}\n}\n"
 	run(t, s.a.ns, foreign, "nft", "-f", "-")
 	for _, damage := range []string{
-		"flush table TABLE", "delete table TABLE", "flush set TABLE pods4", "delete element TABLE nodes4 { 192.0.2.2 }",
-		"add element TABLE nodes4 { 192.0.2.9 }", "add element TABLE pods4 { 192.0.2.7-192.0.2.9, 255.0.0.0/8 }", "flush chain TABLE postrouting",
+		"flush table TABLE", "delete table TABLE", "flush set TABLE blocks4", "delete element TABLE peers4 { 192.0.2.2 }",
+		"add element TABLE peers4 { 192.0.2.9 }", "add element TABLE pods4 { 192.0.2.7-192.0.2.9, 255.0.0.0/8 }", "flush chain TABLE postrouting",
 		"insert rule TABLE input drop",
 	} {
 		run(t, s.a.ns, "", "nft", strings.ReplaceAll(damage, "TABLE", "inet cnikit_overlay_cnikit"))
@@ -409,7 +412,7 @@ func TestNothingIsFilteredOnADoubt(t *testing.T) {
 	require.NoError(t, s.b.backend.SetTopology(overlay.Topology{Self: &s.b.peer}))
 	plan, err := s.b.engine.Plan(t.Context())
 	require.NoError(t, err)
-	require.Contains(t, plan.String(), "- nodes 192.0.2.1-192.0.2.1 (held)")
+	require.Contains(t, plan.String(), "- peers 192.0.2.1 (held)")
 	require.True(t, s.arrives(s.a.ns, s.b, "192.0.2.2"))
 
 	s.b.stop()
@@ -427,7 +430,11 @@ func TestPodCIDRsChange(t *testing.T) {
 	for _, cidr := range []string{"10.244.2.0/23", "10.244.2.0/25", "10.244.2.0/24", "10.244.2.64/26", "10.244.2.0/23"} {
 		s.b.peer.PodCIDRs = []netip.Prefix{netip.MustParsePrefix(cidr), s.b.peer.PodCIDRs[1]}
 		s.know(s.a, s.b)
-		require.Contains(t, s.a.ruleset(), cidr)
+		require.Contains(t, s.a.ruleset(), strings.TrimSuffix(cidr, "/24"), "a block has the length of the own Pod CIDR")
+		if s.b.addr(0) == "10.244.2.2" {
+			require.Equal(t, []string{"192.0.2.1", "2001:db8::1", "192.0.2.1", "2001:db8::1", "10.244.1.2", "fd00:1::2"}, s.sources())
+			require.Equal(t, "10.244.2.2", source(t, s.b.pod, s.a.pod, s.a.addr(0)))
+		}
 	}
 }
 

@@ -20,15 +20,17 @@ type members struct {
 	// displaced is true if a write since the last observation may have removed members that overlap new ones. A blind deletion of such
 	// a member could hit the ends of its successors.
 	displaced bool
+	// wrote is true from a quick write to the next observation of members or rules.
+	wrote bool
 }
 
 // Observe implements [reconcile.Store].
 func (s *members) Observe(context.Context) (seen map[nat.Member]struct{}, err error) {
-	err = s.f.open(nil, func(o *nat.Overlay) (err error) {
+	err = s.f.open(layout{}, func(o *nat.Overlay) (err error) {
 		seen, err = o.Members()
 		return err
 	})
-	s.displaced = s.displaced && err != nil
+	s.displaced, s.wrote = s.displaced && err != nil, false
 	return seen, err
 }
 
@@ -55,10 +57,11 @@ func (s *members) change(all []nat.Member, remove bool) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.quick != nil && (!remove || !s.displaced) && s.quick.Change(all, remove) == nil {
+		s.wrote = true
 		return nil
 	}
 	s.displaced = true
-	return s.f.open(nil, func(o *nat.Overlay) error { return o.Change(all, remove) })
+	return s.f.open(layout{}, func(o *nat.Overlay) error { return o.Change(all, remove) })
 }
 
 // swap replaces the quick writer if it is from.
@@ -81,35 +84,45 @@ func (s *members) Delete(_ context.Context, m nat.Member, _ struct{}) error {
 }
 
 // rules is the store of the rules, which are one key: the table.
-type rules struct{ f *Backend }
+type rules struct {
+	f    *Backend
+	last layout // observed
+}
 
 // A layout is the state of the rules.
 type layout struct {
 	others  []tunnels.ID // the tunnels besides the configured one
+	blocks  blocks
 	damaged bool
 }
 
 func (l layout) equal(o layout) bool {
-	return l.damaged == o.damaged && slices.Equal(l.others, o.others)
+	return l.damaged == o.damaged && l.blocks == o.blocks && slices.Equal(l.others, o.others)
 }
 
-// Observe implements [reconcile.Store].
-func (s rules) Observe(context.Context) (map[string]layout, error) {
-	have := layout{others: s.f.tunnels.Others()}
-	err := s.f.open(have.others, func(o *nat.Overlay) error {
-		right, err := o.HasRules()
-		have.damaged = !right
-		return err
-	})
-	return map[string]layout{s.f.config.Table(): have}, err
+// Observe implements [reconcile.Store]. The engine also calls it after each write of members, which cannot change the rules. Reading
+// them would cost more than that write.
+func (s *rules) Observe(context.Context) (_ map[string]layout, err error) {
+	if s.f.touched.Swap(false) || !s.f.store.wrote || s.last.damaged {
+		s.last = s.f.layout()
+		right := false
+		err = s.f.open(s.last, func(o *nat.Overlay) (err error) {
+			right, err = o.HasRules()
+			return err
+		})
+		s.last.damaged = !right
+	}
+	s.f.store.wrote = false
+	return map[string]layout{s.f.config.Table(): s.last}, err
 }
 
 // Apply implements [reconcile.Store].
-func (s rules) Apply(_ context.Context, _ string, want layout, _ *layout) error {
-	return s.f.open(want.others, (*nat.Overlay).WriteRules)
+func (s *rules) Apply(_ context.Context, _ string, want layout, _ *layout) error {
+	s.f.touched.Store(true)
+	return s.f.open(want, (*nat.Overlay).WriteRules)
 }
 
 // Delete implements [reconcile.Store].
-func (s rules) Delete(context.Context, string, layout) error {
-	return s.f.open(nil, (*nat.Overlay).Remove)
+func (s *rules) Delete(context.Context, string, layout) error {
+	return s.f.open(layout{}, (*nat.Overlay).Remove)
 }

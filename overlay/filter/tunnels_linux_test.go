@@ -1,0 +1,85 @@
+package filter_test
+
+import (
+	"net/netip"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/internal/testenv"
+	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/filter"
+	"github.com/cnikit/cnikit/overlay/vxlan"
+)
+
+func TestAdvertisedTunnelsAreProtected(t *testing.T) {
+	testenv.NetAdmin(t)
+	s := newSite(t, filter.Config{Inside: []string{"pod", "cnikit.5000"}, Linger: 10 * time.Millisecond})
+	before, nodes := s.b.ruleset(), []*node{s.a, s.b}
+	s.b.peer.Tunnel.Port = 8472
+	for i := range 20 { // more tunnels than the rules cover
+		nodes = append(nodes, &node{peer: newPeer(20 + i)})
+		nodes[i+2].peer.Tunnel.Port = 9000 + i
+	}
+	s.know(nodes...)
+	require.True(t, s.arrives(s.a.ns, s.b, "192.0.2.2"), "from a node")
+	require.False(t, s.arrives(s.outside, s.b, "192.0.2.2"), "from outside")
+	require.False(t, s.arrives(s.a.pod, s.b, "192.0.2.2"), "from a pod")
+
+	service := listen(t, s.outside, outside4, 8472)
+	send(t, s.a.pod, outside4, 8472, []byte("another protocol on the port"))
+	_, err := service.Read(make([]byte, 64))
+	require.NoError(t, err)
+
+	for _, n := range nodes {
+		n.peer.Tunnel.Port = 0
+	}
+	s.know(nodes...)
+	_, chains, _ := strings.Cut(before, "chain ")
+	s.b.eventually("end of the rules", func() bool { return strings.HasSuffix(s.b.ruleset(), chains) })
+}
+
+func TestOnlyNodesReachTheTunnelOverIPv6(t *testing.T) {
+	testenv.NetAdmin(t)
+	s := newSite(t, filter.Config{})
+	s.a.peer.Underlay, s.b.peer.Underlay = netip.MustParseAddr("2001:db8::1"), netip.MustParseAddr("2001:db8::2")
+	s.know(s.a, s.b)
+	require.True(t, s.arrives(s.a.ns, s.b, "2001:db8::2"), "from a node")
+	require.Zero(t, s.a.tracked()+s.b.tracked())
+	require.False(t, s.arrives(s.outside, s.b, "2001:db8::2"), "from outside")
+	require.False(t, s.arrives(s.a.pod, s.b, "2001:db8::2"), "from a pod")
+}
+
+// The ends of a range are elements of their own, which the ranges of a split or merged Pod CIDR share.
+func TestRangesAreSplitAndMerged(t *testing.T) {
+	testenv.NetAdmin(t)
+	s, p := newSite(t, filter.Config{}), newPeer(7)
+	var last []overlay.Peer
+	for _, cidrs := range []string{"10.8.0.0/21", "10.8.0.0/22, 10.8.4.0/22", "10.8.0.0/21", "10.8.2.0/23", "10.8.0.0/20"} {
+		p.PodCIDRs = nil
+		for cidr := range strings.SplitSeq(cidrs, ", ") {
+			p.PodCIDRs = append(p.PodCIDRs, netip.MustParsePrefix(cidr))
+		}
+		require.NoError(t, s.a.backend.ChangePeers(overlay.Change{Removed: last, Added: []overlay.Peer{p}}))
+		last = []overlay.Peer{p}
+		s.a.settled()
+		require.Contains(t, s.a.ruleset(), "{ "+cidrs+" }")
+	}
+	saved := s.a.ruleset()
+	run(t, newNamespace(t), saved, "nft", "-f", "-") // an operator can restore a saved rule set
+}
+
+func TestChangesNeedAnIncrementalBackend(t *testing.T) {
+	tunnel, err := vxlan.New(vxlan.Config{})
+	require.NoError(t, err)
+	type embedding struct{ *vxlan.Backend }
+	for inner, want := range map[overlay.Backend]bool{tunnel: true, embedding{tunnel}: false} {
+		f, err := filter.New(inner, filter.Config{})
+		require.NoError(t, err)
+		require.Equal(t, want, f.AcceptsChanges(f))
+		require.ErrorContains(t, f.ChangePeers(overlay.Change{}), "call SetTopology")
+	}
+	require.ErrorContains(t, tunnel.ChangePeers(overlay.Change{}), "call SetTopology")
+}
