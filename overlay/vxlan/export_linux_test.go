@@ -9,6 +9,7 @@ import (
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+	"github.com/vishvananda/netlink"
 
 	"github.com/cnikit/cnikit/internal/nl"
 	"github.com/cnikit/cnikit/overlay"
@@ -22,6 +23,46 @@ func (b *Backend) Writes() uint64 {
 		panic(err)
 	}
 	return conn.(sockets).Conn.Writes() + conn.(sockets).Bulk.Writes()
+}
+
+// BeforeWrites makes the backend call before ahead of each write, also within batches.
+func (b *Backend) BeforeWrites(before func()) error {
+	conn, err := b.kernel.connect()
+	b.kernel.conn = stepper{conn, before}
+	return err
+}
+
+type stepper struct {
+	netConn
+	before func()
+}
+
+func (s stepper) step() netConn { s.before(); return s.netConn }
+
+func (s stepper) AddLink(l netlink.Link) error            { return s.step().AddLink(l) }
+func (s stepper) DelLink(l netlink.Link) error            { return s.step().DelLink(l) }
+func (s stepper) SetUp(l netlink.Link) error              { return s.step().SetUp(l) }
+func (s stepper) SetDown(l netlink.Link) error            { return s.step().SetDown(l) }
+func (s stepper) SetMTU(l netlink.Link, v int) error      { return s.step().SetMTU(l, v) }
+func (s stepper) SetName(l netlink.Link, v string) error  { return s.step().SetName(l, v) }
+func (s stepper) SetAlias(l netlink.Link, v string) error { return s.step().SetAlias(l, v) }
+func (s stepper) ReplaceAddr(l netlink.Link, v *netlink.Addr) error {
+	return s.step().ReplaceAddr(l, v)
+}
+func (s stepper) SetSysctl(key, v string) (bool, error) { return s.step().SetSysctl(key, v) }
+
+func (s stepper) WriteRoutes(op nl.Op, all []nl.Route) (errs []error) {
+	for i := range all {
+		errs = append(errs, s.step().WriteRoutes(op, all[i:i+1])...)
+	}
+	return errs
+}
+
+func (s stepper) WriteNeighbors(op nl.Op, all []nl.Neighbor) (errs []error) {
+	for i := range all {
+		errs = append(errs, s.step().WriteNeighbors(op, all[i:i+1])...)
+	}
+	return errs
 }
 
 // ApplyBlindly applies the whole desired state of the topology as if the last

@@ -18,6 +18,7 @@ import (
 	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/internal/testenv"
 	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/filter"
 	"github.com/cnikit/cnikit/overlay/vxlan"
 	"github.com/cnikit/cnikit/reconcile"
 )
@@ -39,8 +40,33 @@ type node struct {
 	peer    overlay.Peer
 	ns, pod *cnitest.Namespace
 	backend *vxlan.Backend
+	whole   overlay.Backend // backend, with its filter if the node is filtered
 	engine  *reconcile.Engine
 	stop    func() // engine and watch; the state of the kernel stays
+
+	filtered bool
+	options  reconcile.Options
+}
+
+// These are options of newFabric.
+func filtered(n *node) { n.filtered = true }
+func direct(n *node)   { n.peer.Path = overlay.Direct }
+func dualStack(n *node) {
+	n.peer.Alternate = netip.MustParseAddr(fmt.Sprintf("2001:db8::%d", n.peer.Underlay.As4()[3]))
+}
+func advertising(n *node) { n.peer.Tunnel = overlay.Parameters{Port: 4789, VNI: 5000, MTU: 1400} }
+
+func overIPv6(n *node) {
+	dualStack(n)
+	n.peer.Underlay, n.peer.Alternate = n.peer.Alternate, netip.Addr{}
+}
+
+// some returns all cases of a long test, or by hand only the first n.
+func some[T any](t testing.TB, n int, cases []T) []T {
+	if testenv.Everything(t) {
+		return cases
+	}
+	return cases[:n]
 }
 
 func newNamespace(t testing.TB) *cnitest.Namespace {
@@ -51,7 +77,7 @@ func newNamespace(t testing.TB) *cnitest.Namespace {
 	return ns
 }
 
-func newFabric(t testing.TB, nodes int) *fabric {
+func newFabric(t testing.TB, nodes int, options ...func(*node)) *fabric {
 	t.Helper()
 	testenv.Kernel(t, testenv.Veth, testenv.Bridge, testenv.VXLAN)
 	f := &fabric{t: t, ns: newNamespace(t)}
@@ -61,6 +87,9 @@ func newFabric(t testing.TB, nodes int) *fabric {
 	for i := range nodes {
 		n := &node{t: t, peer: peerNumber(i + 1), ns: newNamespace(t), pod: newNamespace(t)}
 		n.run("sysctl net/ipv4/ip_forward=0") // a new namespace inherits the setting of the machine
+		for _, option := range options {
+			option(n)
+		}
 		f.join(n)
 		n.addPod()
 		f.nodes = append(f.nodes, n)
@@ -71,7 +100,13 @@ func newFabric(t testing.TB, nodes int) *fabric {
 // join connects a node to the underlay.
 func (f *fabric) join(n *node) {
 	f.t.Helper()
-	require.NoError(f.t, f.wire.Join(f.t.Context(), n.ns, "eth0", netip.PrefixFrom(n.peer.Underlay, 24)))
+	require.NoError(f.t, f.wire.Join(f.t.Context(), n.ns, "eth0", netip.PrefixFrom(n.peer.Underlay, n.peer.Underlay.BitLen()-8)))
+	if n.peer.Alternate.IsValid() {
+		n.run(fmt.Sprintf("ip address add %v/64 dev eth0 nodad", n.peer.Alternate))
+	}
+	if n.peer.Underlay.Is6() || n.peer.Alternate.Is6() { // see addPod
+		n.run("ip address add fe80::" + strings.TrimPrefix(n.peer.Name, "node") + "/64 dev eth0 nodad")
+	}
 }
 
 // peerNumber returns node n: Pod CIDRs 10.244.n.0/24 and fd00:10:244:n::/64.
@@ -146,20 +181,33 @@ func (n *node) run(commands string) string {
 // all repairs follow from events.
 func (n *node) start(c vxlan.Config) {
 	n.t.Helper()
+	n.prepare(c)
+	n.launch()
+}
+
+func (n *node) prepare(c vxlan.Config) {
+	n.t.Helper()
 	c.NetNS = n.ns.Path()
 	backend, err := vxlan.New(c)
 	require.NoError(n.t, err)
-	n.backend = backend
-	n.engine, err = reconcile.New(reconcile.Options{
-		Targets: backend.Targets(), Resync: -1,
-		BackoffMin: 5 * time.Millisecond, // tests undo changes at once, which looks like a contested key
-	})
+	n.t.Cleanup(func() { _ = backend.Close() })
+	n.backend, n.whole = backend, backend
+	if n.filtered {
+		n.whole, err = filter.New(backend, filter.Config{NetNS: c.NetNS, Port: c.Port, VNI: c.VNI, Linger: c.Linger, Inside: []string{"pod"}})
+		require.NoError(n.t, err)
+	}
+	n.options.Targets, n.options.Resync = n.whole.Targets(), -1
+	n.options.BackoffMin = 5 * time.Millisecond // tests undo changes at once, which looks like a contested key
+	n.engine, err = reconcile.New(n.options)
 	require.NoError(n.t, err)
+}
+
+func (n *node) launch() {
 	ctx, cancel := context.WithCancel(context.Background())
 	var wg sync.WaitGroup
 	wg.Go(func() { _ = n.engine.Run(ctx) })
 	wg.Go(func() {
-		if err := backend.Watch(ctx, n.engine.Trigger); err != nil {
+		if err := n.whole.Watch(ctx, n.engine.Trigger); err != nil {
 			n.t.Error(err)
 		}
 	})
@@ -167,10 +215,16 @@ func (n *node) start(c vxlan.Config) {
 		cancel()
 		wg.Wait()
 	})
-	n.t.Cleanup(func() {
-		n.stop()
-		_ = backend.Close()
-	})
+	n.t.Cleanup(n.stop)
+}
+
+// restart replaces the backend, and waits until it has converged.
+func (n *node) restart(c vxlan.Config, t overlay.Topology) {
+	n.t.Helper()
+	n.stop()
+	n.start(c)
+	require.NoError(n.t, n.whole.SetTopology(t))
+	n.settled()
 }
 
 // start starts all nodes with a topology of all nodes.
@@ -194,7 +248,7 @@ func (f *fabric) settled() {
 func (f *fabric) know(nodes ...*node) {
 	f.t.Helper()
 	for _, n := range f.nodes {
-		require.NoError(f.t, n.backend.SetTopology(topology(n, nodes...)))
+		require.NoError(f.t, n.whole.SetTopology(topology(n, nodes...)))
 	}
 }
 
@@ -212,7 +266,9 @@ func topology(self *node, nodes ...*node) overlay.Topology {
 func (n *node) eventually(event string, done func() bool) {
 	n.t.Helper()
 	for deadline := time.Now().Add(2 * time.Minute); !done(); time.Sleep(2 * time.Millisecond) {
-		require.True(n.t, time.Now().Before(deadline), "no %s; %s\n%s", event, n.failing(), n.state())
+		if time.Now().After(deadline) {
+			n.t.Fatalf("no %s; %s\n%s", event, n.failing(), n.state())
+		}
 	}
 }
 
@@ -288,6 +344,31 @@ func allReach(nodes ...*node) {
 				reach(from, to, 0)
 				reach(from, to, 1)
 			}
+		}
+	}
+}
+
+// echo runs a UDP echo between two pods in both families. The returned function ends it, and fails the test if a datagram was lost.
+func echo(from, to *node) (lossless func()) {
+	t := from.t
+	t.Helper()
+	ctx, cancel := context.WithCancel(t.Context())
+	var running sync.WaitGroup
+	var flows []*cnitest.Flow
+	for family, cidr := range to.peer.PodCIDRs {
+		reach(from, to, family)
+		flow, err := cnitest.OpenUDP(ctx, from.pod, to.pod, cidr.Addr().Next().Next(), 2*time.Millisecond)
+		require.NoError(t, err)
+		flows = append(flows, flow)
+		running.Go(func() { flow.Run(ctx) })
+		from.eventually("echo", func() bool { return flow.Report().Back > 0 })
+	}
+	return func() {
+		t.Helper()
+		cancel()
+		running.Wait()
+		for _, flow := range flows {
+			require.Zero(t, flow.Report().Lost(), "%s to %s: %v", from.peer.Name, to.peer.Name, flow.Report())
 		}
 	}
 }

@@ -65,7 +65,7 @@ func (s *routes) scan(conn netConn, on links, own func(*nl.Route)) (foreign []nl
 	s.taken = map[routeKey]bool{}
 	for _, family := range []int{unix.AF_INET, unix.AF_INET6} {
 		err = errors.Join(err, conn.EachRoute(family, unix.RT_TABLE_MAIN, func(r *nl.Route) {
-			if s.ours(r, on.tunnel) {
+			if s.ours(r, on) {
 				own(r)
 			} else if s.k.pods.beatenAtHome(r, on.parent) || s.k.pods.beaten(keyOf(r)) {
 				foreign = append(foreign, *r)
@@ -79,13 +79,13 @@ func (s *routes) scan(conn netConn, on links, own func(*nl.Route)) (foreign []nl
 	return foreign, err
 }
 
-// ours reports whether the backend owns a route. The route has the backend's protocol, and either leads to its device or has its
-// metric and a gateway. These are direct routes, and routes on the device of an earlier configuration.
-func (s *routes) ours(r *nl.Route, tunnel int) bool {
+// ours reports whether the backend owns a route. The route has the backend's protocol, and either leads to one of its devices or
+// has its metric, as direct routes do. The metric of IPv6 is common, so such a route must also have a gateway.
+func (s *routes) ours(r *nl.Route, on links) bool {
 	if r.Protocol != s.k.config.RouteProtocol {
 		return false
 	}
-	return tunnel != 0 && (r.Link == tunnel || slices.Contains(r.Paths, tunnel)) ||
+	return on.tunnel != 0 && (r.Link == on.tunnel || slices.Contains(r.Paths, on.tunnel)) || slices.Contains(on.others, r.Link) ||
 		r.Metric == Metric(r.Dst) && (r.Dst.Addr().Is4() || r.Gateway.IsValid())
 }
 
@@ -144,15 +144,19 @@ func (s *routes) write(_ context.Context, writes []routeWrite) error {
 // makeRoom returns the writes that may replace a route, and sets the error of the others.
 func (s *routes) makeRoom(conn netConn, on links, writes []*routeWrite) []*routeWrite {
 	var err error
+	own := map[routeKey]bool{}
 	if len(writes) > 0 && (s.k.routesTouched.Load() || s.k.watchers.Load() == 0) {
-		_, err = s.scan(conn, on, func(*nl.Route) {})
+		_, err = s.scan(conn, on, func(r *nl.Route) { own[keyOf(r)] = true })
 	}
 	return slices.DeleteFunc(writes, func(w *routeWrite) bool {
+		exists := w.Err
 		switch w.Err = err; {
 		case err != nil:
 		case s.taken[w.Key]:
 			w.Err = fmt.Errorf("route to %v: a route that is not ours has this destination and metric %d; remove it, or give it another metric",
 				w.Key.Prefix, w.Key.Metric)
+		case exists != nil && !own[w.Key]: // the dump may have missed a foreign route
+			w.Err = exists
 		case w.Observed != nil && w.Observed.Odd != "" && w.Observed.Odd != onAnotherLink:
 			w.Err = s.purge(conn, w.Key)
 		}

@@ -4,6 +4,8 @@ import (
 	"fmt"
 	"net"
 	"net/netip"
+	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -17,6 +19,7 @@ import (
 	"github.com/cnikit/cnikit/internal/testenv"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/vxlan"
+	"github.com/cnikit/cnikit/reconcile"
 )
 
 // manyPeers returns peers that do not exist: the kernel accepts their entries.
@@ -37,28 +40,57 @@ func manyPeers(n int) []overlay.Peer {
 	return peers
 }
 
-// Each peer has five entries, each entry takes one request, and an unchanged entry
-// takes none: the cost of a node does not depend on the number of nodes.
-func TestManyPeers(t *testing.T) {
-	const n = 1000
-	f := newFabric(t, 1)
+// The table of docs/vxlan.md has the exact number of requests for each event.
+func TestOperationsPerEvent(t *testing.T) {
+	f := newFabric(t, 1, filtered)
+	n := f.nodes[0]
 	f.start(vxlan.Config{})
-	node, peers := f.nodes[0], manyPeers(n+1)
-	set := func(peers []overlay.Peer, want uint64) {
-		t.Helper()
-		before, started := node.backend.Writes(), time.Now()
-		require.NoError(t, node.backend.SetTopology(overlay.Topology{Self: &node.peer, Peers: peers}))
-		node.settled()
-		assert.Equal(t, want, node.backend.Writes()-before, "requests")
-		t.Logf("%d peers, %d requests: %v", len(peers), want, time.Since(started))
+	peers := manyPeers(102)
+	p, spare, whole := peers[0], peers[1], overlay.Topology{Self: &n.peer, Peers: peers[2:]}
+	n.restart(vxlan.Config{}, whole)
+
+	table := "\n| event | write requests |\n|---|---|\n"
+	row := func(event string, do func()) {
+		before := n.backend.Writes()
+		do()
+		n.settled()
+		table += fmt.Sprintf("| %s | %d |\n", event, n.backend.Writes()-before)
 	}
-	set(peers[:n], 5*n)
-	set(peers[:n], 0)
-	set(peers, 5)
-	moved := append([]overlay.Peer{}, peers...)
-	moved[7].Underlay = netip.MustParseAddr("198.19.0.1")
-	set(moved, 1)
-	set(peers[1:], 5+1)
+	var last []overlay.Peer
+	change := func(event string, to ...overlay.Peer) {
+		row(event, func() {
+			require.NoError(t, n.whole.(overlay.IncrementalBackend).ChangePeers(overlay.Change{Removed: last, Added: to}))
+		})
+		last = to
+	}
+	row("resync, or the same topology again", func() { n.engine.Trigger(); require.NoError(t, n.whole.SetTopology(whole)) })
+	change("node added", p)
+	p.Underlay = spare.Underlay
+	change("its address changes", p)
+	p.Tunnel = overlay.Parameters{Port: 8472, VNI: 7}
+	change("its port or VNI changes", p)
+	p.Tunnel.MTU = 1300
+	change("its MTU changes", p)
+	p.MAC = spare.MAC
+	change("it is recreated with another UID", p)
+	p.PodCIDRs = spare.PodCIDRs
+	change("both its Pod CIDRs change", p)
+	change("node removed")
+	row("another program deletes an entry", func() { n.run("ip route del 11.0.9.0/24 proto 155") })
+	documented, _ := testenv.Section(t, "../../docs/vxlan.md", "<!-- operations -->", "<!-- end -->")
+	assert.Equal(t, strings.TrimSpace(table), strings.TrimSpace(documented))
+
+	// Late events of the steps above may cause observations, but the events of own writes would cause them every time.
+	n.eventually("changes without a dump of all peers", func() bool {
+		before := time.Now()
+		for range 3 {
+			change("", p)
+			change("")
+		}
+		return !slices.ContainsFunc(n.engine.Status().Targets, func(s reconcile.TargetStatus) bool {
+			return s.Desired >= len(whole.Peers) && s.LastLook.After(before)
+		})
+	})
 }
 
 // BenchmarkRouteInsert adds N routes over one device, with a common metric and with a
@@ -93,6 +125,7 @@ func insert(b *testing.B, n int, metric func(netip.Prefix) int) time.Duration {
 	device := &netlink.Vxlan{LinkAttrs: attrs, VxlanId: 5000, Port: 4789}
 	require.NoError(b, conn.AddLink(device))
 	require.NoError(b, conn.SetUp(device))
+	require.NoError(b, conn.SetUp(&netlink.Device{LinkAttrs: netlink.LinkAttrs{Name: "lo"}})) // gateways need the local table
 	routes := make([]*netlink.Route, n)
 	for i := range routes {
 		prefix := netip.PrefixFrom(netip.AddrFrom4([4]byte{10, byte(i >> 8), byte(i), 0}), 24)
@@ -108,7 +141,7 @@ func insert(b *testing.B, n int, metric func(netip.Prefix) int) time.Duration {
 	return cpuTime(b) - before
 }
 
-func cpuTime(b *testing.B) time.Duration {
+func cpuTime(b testing.TB) time.Duration {
 	var usage unix.Rusage
 	require.NoError(b, unix.Getrusage(unix.RUSAGE_SELF, &usage))
 	return time.Duration(usage.Utime.Nano() + usage.Stime.Nano())
