@@ -11,6 +11,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/internal/nl"
+	"github.com/cnikit/cnikit/overlay/internal/tunnels"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
@@ -40,7 +41,7 @@ func (s devices) Observe(context.Context) (map[string]device, error) {
 		if !ours {
 			continue
 		}
-		if on = on.with(v.Name == s.k.config.Device, v.Index, v.MTU); s.k.listens(v.Name) {
+		if on = on.with(v.Name == s.k.config.Device, v.Index, v.MTU); s.k.spared(v.Name, tunnelOf(v)) {
 			continue
 		}
 		d, err := s.describe(conn, v, u)
@@ -107,23 +108,28 @@ func oddities(v *netlink.Vxlan) string {
 	return strings.Join(odd, ",")
 }
 
-// Apply implements [reconcile.Store]. It changes a working device as far as the kernel
-// allows, and otherwise creates a new one. It reads the device again, because a dump
-// may have missed it and the underlay address may have changed.
+// Apply implements [reconcile.Store].
 func (s devices) Apply(_ context.Context, name string, want device, _ *device) error {
 	conn, err := s.k.connect()
 	if err != nil {
 		return err
 	}
+	if err := s.handOver(conn, want); err != nil {
+		return err
+	}
+	return s.ensure(conn, name, want)
+}
+
+// ensure changes a working device as far as the kernel allows, and otherwise creates a
+// new one. It reads the device again, because a dump may have missed it and the underlay
+// address may have changed.
+func (s devices) ensure(conn netConn, name string, want device) error {
 	u, err := s.k.underlay(conn)
 	if err != nil {
 		return err
 	}
 	mtu, err := s.k.fit(u)
 	if err != nil {
-		return err
-	}
-	if err := s.handOver(conn); err != nil {
 		return err
 	}
 	have, err := s.find(conn, name, u)
@@ -260,12 +266,12 @@ func (s devices) up(conn netConn, link netlink.Link, want device) error {
 }
 
 // Delete implements [reconcile.Store].
-func (s devices) Delete(_ context.Context, name string, _ device) error {
+func (s devices) Delete(_ context.Context, name string, have device) error {
 	conn, err := s.k.connect()
 	if err != nil {
 		return err
 	}
-	if s.k.listens(name) { // in use again since the observation
+	if s.k.spared(name, tunnels.ID{Port: have.Port, VNI: have.VNI}) { // in use again since the observation
 		return nil
 	}
 	return s.remove(conn, name)

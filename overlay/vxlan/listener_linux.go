@@ -56,10 +56,10 @@ func (s listeners) address() *netlink.Addr {
 }
 
 // Apply implements [reconcile.Store].
-func (s listeners) Apply(ctx context.Context, name string, want device, have *device) error {
+func (s listeners) Apply(_ context.Context, name string, want device, _ *device) error {
 	conn, err := s.k.connect()
 	if err == nil {
-		err = s.devices.Apply(ctx, name, want, have)
+		err = s.ensure(conn, name, want)
 	}
 	if addr := s.address(); err == nil && addr != nil {
 		return conn.ReplaceAddr(linkNamed(name), addr)
@@ -85,50 +85,61 @@ func (k *kernel) listener() string {
 
 func tunnelOf(v *netlink.Vxlan) tunnels.ID { return tunnels.ID{Port: v.Port, VNI: v.VxlanId} }
 
-// listens reports whether a device of the backend receives for a tunnel that is still in use.
-func (k *kernel) listens(device string) bool {
-	return slices.ContainsFunc(k.tunnels.Others(), func(id tunnels.ID) bool { return id.Device() == device })
+// spared reports whether a further device of the backend is not a left-over: it receives for a tunnel that is still in use, or it
+// waits for the name of the device.
+func (k *kernel) spared(name string, id tunnels.ID) bool {
+	return name != k.config.Device && (slices.Contains(k.tunnels.Others(), id) || name == k.config.tunnel().Device())
 }
 
-// handOver passes the name of the device from an earlier port or VNI to the configured ones. The earlier device keeps its routes, and
-// works until they are replaced. A listener with the configured values becomes the device, as after a rollback.
-func (s devices) handOver(conn netConn) error {
+// handOver passes the name of the device from an earlier port or VNI to the wanted ones. The heir is brought up first, under the
+// name of a listener, so that a taken port does not affect the earlier device. That keeps its routes until they are replaced.
+func (s devices) handOver(conn netConn, want device) error {
 	all, err := conn.Links()
 	if err != nil {
 		return err
 	}
-	var heir *netlink.Vxlan
-	vacant := true
+	own := s.k.config.tunnel()
+	var earlier []*netlink.Vxlan
+	pending := false
 	for _, l := range all {
-		v, ours := s.k.ours(l)
-		switch own := s.k.config.tunnel(); {
-		case ours && tunnelOf(v) == own && v.Name == own.Device():
-			heir = v
+		switch v, ours := s.k.ours(l); {
 		case ours && tunnelOf(v) != own && oddities(v) == "":
-			if err := rename(conn, v, tunnelOf(v).Device()); err != nil {
-				return err
-			}
+			earlier, pending = append(earlier, v), true
 		case l.Attrs().Name == s.k.config.Device:
-			vacant = false
+			return nil
+		case ours && v.Name == own.Device():
+			pending = true
 		}
 	}
-	if heir == nil || !vacant {
+	if !pending {
 		return nil
+	}
+	if err := s.ensure(conn, own.Device(), want); err != nil {
+		return err
+	}
+	for _, v := range earlier {
+		if err := rename(conn, v, tunnelOf(v).Device()); err != nil {
+			return err
+		}
+	}
+	heir, err := conn.Link(own.Device())
+	if err != nil {
+		return err
 	}
 	return rename(conn, heir, s.k.config.Device)
 }
 
 // rename takes the device down for a moment on kernels before 6.2, which do not rename a link that is up.
-func rename(conn netConn, v *netlink.Vxlan, name string) error {
-	if v.Name == name {
+func rename(conn netConn, l netlink.Link, name string) error {
+	if l.Attrs().Name == name {
 		return nil
 	}
-	err := conn.SetName(v, name)
-	if errors.Is(err, unix.EBUSY) && v.Flags&net.FlagUp != 0 {
-		err = errors.Join(conn.SetDown(v), conn.SetName(v, name), conn.SetUp(v))
+	err := conn.SetName(l, name)
+	if errors.Is(err, unix.EBUSY) && l.Attrs().Flags&net.FlagUp != 0 {
+		err = errors.Join(conn.SetDown(l), conn.SetName(l, name), conn.SetUp(l))
 	}
 	if errors.Is(err, nl.ErrExists) {
-		return &FieldError{Key: "device", Value: name, Reason: "another link has the name, which " + v.Name + " needs while port or VNI change",
+		return &FieldError{Key: "device", Value: name, Reason: "another link has the name, which " + l.Attrs().Name + " needs while port or VNI change",
 			Fix: "remove or rename that link"}
 	}
 	return err

@@ -102,19 +102,20 @@ func TestListenerIsCreatedAndRepaired(t *testing.T) {
 
 func TestOldPortWorksWhileTheNewOneIsTaken(t *testing.T) {
 	f := newFabric(t, 2, advertising)
-	f.start(vxlan.Config{})
+	f.start(vxlan.Config{Network: "pods"})
 	a, b := f.nodes[0], f.nodes[1]
-	if a.renamesLive() {
-		defer echo(a, b)()
-	}
+	before := a.state()
 	a.run("ip link add other up type vxlan external dstport 8472")
-	a.stop()
-	a.start(vxlan.Config{Port: 8472})
-	f.know(a, b)
-	assert.ErrorContains(t, a.refusal(), "port=8472: UDP port taken by the device other")
-	allReach(a, b)
-	a.restart(vxlan.Config{}, topology(a, b))
-	allReach(a, b)
+	for _, vni := range []int{5000, 6000} {
+		a.stop()
+		a.start(vxlan.Config{Network: "pods", Port: 8472, VNI: vni})
+		f.know(a, b)
+		a.eventually("refusal", func() bool { return strings.Contains(a.failing(), "port=8472: UDP port taken by the device other") })
+		allReach(a, b)
+		assert.Equal(t, before, a.state())
+	}
+	a.restart(vxlan.Config{Network: "pods"}, topology(a, b))
+	assert.Equal(t, "4789 8472", a.ports(), "the own device and the foreign one")
 }
 
 // Older kernels have other rules for gateways, names, dumps and events.
