@@ -29,8 +29,8 @@ type CacheOptions struct {
 	OnError func(error)
 
 	// Tunnel has the port and the VNI of the backend. If they differ from the last run, nodes that do not advertise parameters
-	// count as unchanged until Grace after that run. Such a network can change node by node within Grace, if the backend
-	// then receives with the former parameters for the same time again.
+	// count as unchanged until Grace after that run. Self keeps the former values twice as long, so that the
+	// backend still receives from nodes that changed later. Such a network can change node by node within Grace.
 	Tunnel Parameters
 	Grace  time.Duration
 }
@@ -73,7 +73,7 @@ func openCache(o CacheOptions, t *Tracker, engine *reconcile.Engine) *cache {
 		c.report(fmt.Errorf("read stored topology %s: %w; it is ignored, and replaced when the source delivers", c.Path, err))
 	}
 	t.review(func() {
-		t.view.roll = c.head.Roll
+		t.view.roll, t.view.left = c.head.Roll, c.head.Left.From
 		t.onPlan = func(changed map[string][]Node) {
 			engine.HoldDeletes(false)
 			c.note(changed)
@@ -98,6 +98,12 @@ func (c *cache) load() (map[string][]Node, error) {
 		return nil, fmt.Errorf("it belongs to node %q, not to %q", last.Node, c.head.Node)
 	}
 	c.head.Time, c.head.Roll = last.Time, c.nextRoll(last)
+	if last.Tunnel != c.Tunnel {
+		last.Left = roll{From: last.Tunnel, Since: last.Time}
+	}
+	if time.Since(last.Left.Since) < 2*c.Grace {
+		c.head.Left = last.Left
+	}
 	if age := time.Since(last.Time); c.MaxAge > 0 && age > c.MaxAge {
 		return nil, fmt.Errorf("it is %v old, more than %v", age.Round(time.Second), c.MaxAge)
 	}
@@ -144,10 +150,8 @@ func (c *cache) note(changed map[string][]Node) {
 func (c *cache) run(ctx context.Context) {
 	t, changed := c.tracker, c.changed
 	waited, beat := time.After(cmp.Or(c.Wait, 250*time.Millisecond)), time.Tick(heartbeat)
-	var rolled, paused <-chan time.Time
-	if since := c.head.Roll.Since; !since.IsZero() {
-		rolled = time.After(min(c.Grace, c.Grace-time.Since(since))) // the clock may have been set back
-	}
+	rolled, left := c.head.Roll.after(c.Grace), c.head.Left.after(2*c.Grace)
+	var paused <-chan time.Time
 	for {
 		select {
 		case <-ctx.Done():
@@ -159,6 +163,9 @@ func (c *cache) run(ctx context.Context) {
 		case <-rolled:
 			c.head.Roll = roll{}
 			t.review(func() { t.view.roll = roll{} })
+		case <-left:
+			c.head.Left = roll{}
+			t.review(func() { t.view.left = Parameters{} })
 		case <-beat:
 			c.save()
 		case <-changed:

@@ -172,9 +172,11 @@ func TestSilentNodesKeepTheFormerParametersForTheGrace(t *testing.T) {
 		}
 		require.Equal(t, []int{1, 1, 7, 0}, ports(2, 0))
 		require.Equal(t, []int{1, 1, 7, 0}, ports(2, 0), "after a restart")
-		require.Equal(t, []int{0, 0, 7, 0}, ports(1, 0), "after a rollback")
-		require.Equal(t, []int{0, 0, 7, 0}, ports(2, c.Grace), "after the grace")
-		time.Sleep(c.Grace)
+		require.Equal(t, []int{2, 0, 7, 0}, ports(1, 0), "after a rollback")
+		require.Equal(t, []int{1, 0, 7, 0}, ports(2, c.Grace), "after the grace")
+		require.Equal(t, []int{1, 0, 7, 0}, ports(2, 0), "after another restart")
+		require.Equal(t, []int{0, 0, 7, 0}, ports(2, c.Grace), "after twice the grace")
+		time.Sleep(2 * c.Grace)
 		require.Equal(t, []int{0, 0, 7, 0}, ports(3, 0), "on a node that was off during the change")
 	})
 }

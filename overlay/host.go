@@ -10,6 +10,7 @@ type viewpoint struct {
 	local  Local
 	policy Policy
 	roll   roll
+	left   Parameters // former own parameters that other nodes may still assume
 }
 
 // hostSide applies the facts of this host to the verdicts, which are the same on all hosts.
@@ -57,6 +58,9 @@ func (h *hostSide) see(c *candidate) verdict {
 		h.podCIDRs(&v)
 	}
 	v.Tunnel = v.Tunnel.or(h.roll.assume(c.node))
+	if v.Name == h.local.NodeName {
+		v.Tunnel = v.Tunnel.or(h.left)
+	}
 	return v
 }
 

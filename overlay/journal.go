@@ -27,6 +27,7 @@ type page struct {
 	Time    time.Time               `json:"time"` // when the nodes were last up to date
 	Tunnel  Parameters              `json:"tunnel,omitzero"`
 	Roll    roll                    `json:"roll,omitzero"`
+	Left    roll                    `json:"left,omitzero"`   // the last change of Tunnel, also a rollback
 	Nodes   map[string][]storedNode `json:"nodes,omitempty"` // by name; null: deleted
 }
 

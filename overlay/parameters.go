@@ -83,3 +83,11 @@ func (r roll) assume(n Node) Parameters {
 	}
 	return r.From
 }
+
+// after returns a channel that receives when the roll has lasted for d, or nil for the zero value.
+func (r roll) after(d time.Duration) <-chan time.Time {
+	if r.Since.IsZero() {
+		return nil
+	}
+	return time.After(min(d, d-time.Since(r.Since))) // the clock may have been set back
+}
