@@ -149,6 +149,7 @@ func TestKubernetes(t *testing.T) {
 		{"disruption/node rebooted", (*suite).testReboot},
 		{"runtime/calls as they really come", (*suite).testCalls},
 		{"template/reference bridge and host-local", (*suite).testReferenceBridge},
+		{"tunnel/port, VNI and MTU change under traffic", (*suite).testTunnelChanged},
 		{"uninstall/nothing is left", (*suite).testUninstall},
 	} {
 		if !t.Run(scenario.name, func(t *testing.T) { scenario.run(s, t) }) {

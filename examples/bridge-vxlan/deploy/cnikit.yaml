@@ -12,7 +12,8 @@ metadata:
   labels:
     app.kubernetes.io/name: cnikit
 ---
-# The agent reads the Pod CIDRs and addresses of all Nodes. It does not write to the API.
+# The agent reads the Pod CIDRs and addresses of all Nodes. It does not write to the API, but see
+# advertise.yaml.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -62,6 +63,7 @@ spec:
       serviceAccountName: cnikit
       priorityClassName: system-node-critical
       hostNetwork: true # the agent configures the node's network, and runs before there is a pod network
+      hostPID: true # after a change of the MTU the agent finds the network namespaces of running pods
       dnsPolicy: Default # the agent does not resolve names of the cluster
       terminationGracePeriodSeconds: 5 # the agent ends at once and leaves the network up
       nodeSelector:
@@ -161,7 +163,7 @@ spec:
           hostPath:
             path: /run/cnikit
             type: DirectoryOrCreate
-        - name: leases # of the IPAM plugin; the agent warns if no address is free
+        - name: leases # of the IPAM plugin; the agent warns if no address is free, and stores the topology here
           hostPath:
             path: /var/lib/cni/networks
             type: DirectoryOrCreate

@@ -61,6 +61,8 @@ spec:
               mountPath: /etc/cni/net.d
             - name: state
               mountPath: /run/cnikit
+            - name: leases
+              mountPath: /var/lib/cni/networks
       containers:
         - name: done
           image: localhost/cnikit:dev
@@ -90,4 +92,8 @@ spec:
         - name: state
           hostPath:
             path: /run/cnikit
+            type: DirectoryOrCreate
+        - name: leases # has the stored topology
+          hostPath:
+            path: /var/lib/cni/networks
             type: DirectoryOrCreate

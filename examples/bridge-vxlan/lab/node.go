@@ -71,7 +71,7 @@ func (n *node) state() (cnitest.State, error) { return n.ns.State(n.confDir()) }
 
 // agentCommand prepares a command of the agent for this node.
 func (n *node) agentCommand(ctx context.Context, command string, flags ...string) *cnitest.Cmd {
-	names := []string{"-network", network, "-device", device, "-conf-dir", n.confDir(), "-status-file", n.statusFile()}
+	names := []string{"-network", network, "-device", device, "-conf-dir", n.confDir(), "-status-file", n.statusFile(), "-data-dir", n.dataDir()}
 	cmd := n.ns.Command(ctx, filepath.Join(n.bin, agentProgram), slices.Concat([]string{command}, flags, names)...)
 	cmd.Stdout, cmd.Stderr = n.log, n.log
 	detach(cmd.Cmd)
@@ -81,7 +81,7 @@ func (n *node) agentCommand(ctx context.Context, command string, flags ...string
 // startAgent starts the agent as a separate process, which outlives the lab.
 func (n *node) startAgent(ctx context.Context) error {
 	ctx, stop := context.WithCancel(context.WithoutCancel(ctx))
-	cmd := n.agentCommand(ctx, "run", "-node", n.member.Name, "-topology", n.topology, "-data-dir", n.dataDir(),
+	cmd := n.agentCommand(ctx, "run", "-node", n.member.Name, "-topology", n.topology,
 		"-resync", "-1s") // no periodic look: events must start each repair
 	cmd.Cancel = func() error { return cmd.Process.Signal(syscall.SIGTERM) }
 	cmd.WaitDelay = 5 * time.Second // from SIGTERM to SIGKILL

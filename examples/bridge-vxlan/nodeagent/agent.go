@@ -10,6 +10,7 @@ import (
 	"net/netip"
 	"path/filepath"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/cnikit/cnikit/cni/install"
@@ -33,7 +34,8 @@ that the plugin has made, the conflist, and with -bin-dir the plugins. Whatever 
 the agent, all of that stays.
 
 The nodes are read from a file, or with "-source kube" from the Kubernetes API, which needs
-the rights get, list and watch on nodes.
+the rights get, list and watch on nodes. An agent that starts without its source uses the
+last nodes, from -cache-file, and reports them as stale.
 
 One agent of a network runs on a host; another one waits a few seconds for it to end.
 
@@ -58,9 +60,11 @@ asked; others than the agent's own count as older than 1.1.0 when they cannot be
 			o.statusFlag(f, "`file` below /run that says whether the node is ready, and why not; empty: none, and the conflist names none")
 			f.StringVar(&o.binDir, "bin-dir", "", "`directory` to keep the plugins in, "+defaultBinDir+" as a rule (default: none, for plugins that are installed by other means)")
 			o.executablesFlag(f)
+			o.serveFlag(f)
 			o.deviceFlags(f)
+			o.underlayFlags(f)
 			o.port = 4789
-			f.Var((*number)(&o.port), "port", "UDP port `number` of the tunnel, the same on all nodes")
+			f.Var((*number)(&o.port), "port", "UDP port `number` of the tunnel; for a change see -advertise and -tunnel-grace")
 			f.BoolVar(&o.masquerade, "masquerade", true, "give what pods send out of the cluster, also to nodes, the address of this node")
 			f.Var(&o.keepSource, "keep-source", "`prefixes` outside of the cluster, with commas, that see the addresses of pods all the same")
 			f.BoolVar(&o.sourceFilter, "source-filter", true, "accept packets of the tunnel from the nodes of the cluster only")
@@ -69,8 +73,8 @@ asked; others than the agent's own count as older than 1.1.0 when they cannot be
 			f.Var((*interval)(&o.resync), "resync", "`duration` between full looks without a cause; negative: never")
 		},
 		checks: []func(options) error{
-			options.validateNode, options.validateSource, options.validateStatus, options.validateExecutables,
-			options.validateConflist, options.validateTunnel, options.validateNetwork, options.validateBridge,
+			options.validateNode, options.validateSource, options.validateUnderlay, options.validateStatus, options.validateExecutables,
+			options.validateConflist, options.validateTunnel, options.validateNetwork, options.validateBridge, options.validateCache,
 		},
 		run: func(ctx context.Context, o options, env environment) error {
 			if err := cmp.Or(checkPrivileges(), o.checkExecutables()); err != nil {
@@ -105,16 +109,19 @@ type agent struct {
 	filter      *filter.Backend // wraps backend
 	gateways    *gateways
 	bridge      *reconcile.Table[string, bridgeState]
+	podMTU      *reconcile.Table[string, mtuRange]
 	executables *install.Executables // nil: other means install the plugins
 	conflist    *install.Files
 	status      *install.Files // nil: no status file
 	engine      *reconcile.Engine
 
-	hostHas  []netip.Prefix // networks that the planner has; only the start and rounds use it
+	local    overlay.Local  // facts that the planner has; only the start and rounds use it
 	standing []netip.Prefix // Pod CIDRs that an earlier agent has set up; only the start and rounds use it
 	looked   bool
 
-	problems map[string]bool // messages that were logged last
+	problems map[string]bool              // messages that were logged last
+	self     *overlay.Peer                // at the last change; only the tracker's callbacks use it
+	sample   atomic.Pointer[overlay.Peer] // any peer, for the check of firewalls
 
 	updating sync.Mutex     // guards conflist and status
 	trouble  []error        // current errors of the source
@@ -124,6 +131,12 @@ type agent struct {
 	madeFor  []netip.Prefix // Pod CIDRs of the present conflist; nil: unknown
 	logged   *report        // last logged readiness; nil: not logged yet
 	warnings []string       // current warnings of this host
+
+	mtu     int             // of pods, at the last update
+	fine    map[string]bool // targets that the status reports as converged
+	linkHas []netip.Prefix  // addresses of -underlay-interface
+
+	cacheError, advertiseError, linkError error // current failures, which are warnings
 
 	wantedBridge *bridgeState // nil: unknown
 
@@ -137,7 +150,7 @@ type agent struct {
 }
 
 func newAgent(opts options, log *slog.Logger) (*agent, error) {
-	a := &agent{opts: opts, log: log}
+	a := &agent{opts: opts, log: log, fine: map[string]bool{}}
 	if err := a.addTargets(); err != nil {
 		return nil, err
 	}
@@ -148,11 +161,13 @@ func newAgent(opts options, log *slog.Logger) (*agent, error) {
 	a.network, err = overlay.NewAgent(a.source, a.filter, overlay.RunOptions{
 		Tracker: overlay.TrackerOptions{
 			Local:      overlay.Local{NodeName: opts.node},
-			OnTopology: a.onTopology,
+			Policy:     opts.policy(opts.within),
+			OnChange:   a.onChange,
 			OnProblems: a.onProblems,
 			OnError:    func(err error) { log.Error("topology refused", "error", err) },
 		},
 		Engine: reconcile.Options{Targets: a.targets(), Resync: opts.resync, Log: log, OnRound: a.onRound},
+		Cache:  a.cache(),
 	})
 	if err != nil {
 		return nil, err
@@ -170,6 +185,7 @@ func (a *agent) addTargets() (err error) {
 		return err
 	}
 	a.gateways, a.bridge = newGateways(o.bridge), newBridge(o.bridge, o.network)
+	a.podMTU = newPodMTU(o.bridge, o.network)
 	if o.binDir != "" {
 		if a.executables, err = o.newExecutables(executablesPhase); err != nil {
 			return err
@@ -199,7 +215,7 @@ func (a *agent) needed() []reconcile.Target {
 
 // targets returns the targets besides the backend's.
 func (a *agent) targets() []reconcile.Target {
-	targets := []reconcile.Target{a.gateways, a.bridge}
+	targets := []reconcile.Target{a.gateways, a.bridge, a.podMTU}
 	if a.executables != nil {
 		targets = append(targets, a.executables)
 	}
@@ -229,9 +245,11 @@ func (a *agent) run(ctx context.Context) error {
 	versions := a.opts.newVersions()
 	a.agree = func(conflist []byte) ([]byte, error) { return a.opts.agree(ctx, versions, conflist) }
 	a.full = func() []string { return a.fullRanges(ctx) }
+	if err := a.followInterface(); err != nil {
+		return err
+	}
 	a.lookAround()
-	a.lookForWarnings()
-	a.update()
+	a.refresh()
 	var parts sync.WaitGroup
 	for name, run := range a.parts() {
 		parts.Go(func() {
@@ -252,6 +270,7 @@ func (a *agent) parts() map[string]func(context.Context) error {
 	return map[string]func(context.Context) error{
 		"network": a.network.Run,
 		"bridge":  a.watchLinks,
+		"plugins": a.servePlugins,
 		"files":   func(ctx context.Context) error { return install.WatchFiles(ctx, a.log, a.files()) },
 	}
 }
@@ -263,7 +282,7 @@ func (a *agent) watchLinks(ctx context.Context) error {
 		return err
 	}
 	defer host.Close()
-	return host.Watch(ctx, func() { a.engine.Trigger(a.gateways, a.bridge) })
+	return host.Watch(ctx, func() { a.engine.Trigger(a.gateways, a.bridge, a.podMTU) })
 }
 
 // files returns all files that the agent keeps or reads, with a function to call after a change.
@@ -292,20 +311,33 @@ func (a *agent) files() map[string]func() {
 	return files
 }
 
-func (a *agent) onTopology(overlay.Topology) {
-	a.lookForWarnings()
-	a.update()
+// onChange avoids work for a changed peer, because every node of the cluster would do it.
+func (a *agent) onChange(c overlay.Change) {
+	if len(c.Added) > 0 {
+		sample := c.Added[0]
+		a.sample.Store(&sample)
+	}
+	t, _ := a.tracker.Summary()
+	before := a.self
+	a.self = t.Self
+	if before == nil || t.Self == nil || !before.Equal(*t.Self) {
+		a.refresh()
+	} else if a.opts.minimumMTU {
+		a.update()
+	}
 }
 
 // onRound updates planner, conflist and status from the kernel, for example after a change of the
 // host's routes or the underlay's MTU.
 func (a *agent) onRound(r reconcile.Round) {
-	if r.Looks > 0 {
-		a.lookAround()
-		a.lookForWarnings()
-	}
 	logRound(a.log, r)
-	a.update()
+	if r.Looks == 0 {
+		a.updateStatus()
+		return
+	}
+	a.setFault(&a.linkError, a.followInterface())
+	a.lookAround()
+	a.refresh()
 }
 
 // logRound logs changes. The engine logs failures.
@@ -323,14 +355,29 @@ func logRound(log *slog.Logger, r reconcile.Round) {
 func (a *agent) update() {
 	a.updating.Lock()
 	defer a.updating.Unlock()
-	topology, _ := a.tracker.Topology()
-	mtu := a.backend.MTU()
+	topology, _ := a.tracker.Summary()
+	a.mtu = a.backend.MTU()
 	if reason := badBridge(a.opts.bridge); reason != "" {
 		a.unfit = reason
-	} else if topology.Self != nil && mtu != 0 {
-		a.wantConflist(*topology.Self, mtu)
+	} else if topology.Self != nil && a.mtu != 0 {
+		a.wantConflist(*topology.Self, a.mtu)
 	}
-	a.wantStatus(topology, mtu)
+	a.advertise()
+	a.wantStatus(topology, a.mtu)
+}
+
+// refresh is update with new warnings.
+func (a *agent) refresh() {
+	a.lookForWarnings()
+	a.update()
+}
+
+// updateStatus is the part of update that other nodes affect.
+func (a *agent) updateStatus() {
+	a.updating.Lock()
+	defer a.updating.Unlock()
+	topology, _ := a.tracker.Summary()
+	a.wantStatus(topology, a.mtu)
 }
 
 // During an update, the new agent may start before the old agent has ended. Then the new agent

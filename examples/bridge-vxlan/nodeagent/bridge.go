@@ -125,6 +125,7 @@ func wantedBridge(conflist []byte, bridge string, podCIDRs []netip.Prefix) bridg
 func (a *agent) wantBridge(want bridgeState) {
 	a.wantedBridge = &want
 	a.bridge.Replace(map[string]bridgeState{a.opts.bridge: want})
+	a.podMTU.Replace(map[string]mtuRange{a.opts.bridge: {least: want.mtu, most: want.mtu, wanted: true}})
 }
 
 // bridgeStore reads and changes the bridge in the kernel.
@@ -336,12 +337,7 @@ func (g *gateways) want(podCIDRs []netip.Prefix, engine *reconcile.Engine) bool 
 		engine.Trigger(g)
 		g.Replace(map[string][]netip.Prefix{g.bridge: present})
 	}
-	for _, t := range engine.Status().Targets {
-		if t.Name == g.Name() {
-			return t.Converged
-		}
-	}
-	return false
+	return converged(engine, g)
 }
 
 // gatewayStore reads and changes the addresses in the kernel.

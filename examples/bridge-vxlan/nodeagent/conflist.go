@@ -37,7 +37,7 @@ func (a *agent) wantConflist(self overlay.Peer, mtu int) {
 	if a.unfit = a.tooNarrow(self.PodCIDRs, mtu); a.unfit != "" {
 		return
 	}
-	content, err := a.opts.render(self.PodCIDRs, mtu)
+	content, err := a.opts.renderServed(self.PodCIDRs, mtu)
 	if err != nil {
 		content, err = a.present(self.PodCIDRs, err)
 	} else {

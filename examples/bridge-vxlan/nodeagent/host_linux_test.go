@@ -128,7 +128,7 @@ func agentProgram(t *testing.T) string {
 // uninstall runs the command uninstall with the host's directories, and returns its output.
 func (h *host) uninstall(t *testing.T, flags ...string) (string, error) {
 	args := append([]string{
-		"uninstall", "-conf-dir", h.path("net.d"), "-status-file", h.statusFile(), "-bin-dir", h.path("bin"),
+		"uninstall", "-conf-dir", h.path("net.d"), "-status-file", h.statusFile(), "-bin-dir", h.path("bin"), "-data-dir", h.path("leases"),
 	}, flags...)
 	out, err := h.ns.Command(t.Context(), agentProgram(t), args...).CombinedOutput()
 	return string(out), err

@@ -9,7 +9,9 @@ import (
 	"os"
 	"slices"
 	"strconv"
+	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -17,6 +19,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/kube"
 )
 
 func TestAgentFollowsTheNodesOfAnAPIServer(t *testing.T) {
@@ -110,6 +113,12 @@ type apiServer struct {
 	address string
 	server  *httptest.Server // nil while it is down
 	ended   chan struct{}    // closed when it goes down
+	*apiState
+}
+
+// apiState is the part that the servers of several hosts share.
+type apiState struct {
+	readOnly atomic.Bool // patches are forbidden
 
 	mu       sync.Mutex
 	nodes    map[string]overlay.Node
@@ -127,13 +136,31 @@ type nodeEvent struct {
 type kubeObject = map[string]any
 
 func newAPIServer(t *testing.T, h *host, nodes ...overlay.Node) *apiServer {
-	s := &apiServer{host: h, address: "127.0.0.1:0", nodes: map[string]overlay.Node{}, changed: make(chan struct{})}
+	s := &apiServer{host: h, address: "127.0.0.1:0", apiState: &apiState{nodes: map[string]overlay.Node{}, changed: make(chan struct{})}}
 	for _, n := range nodes {
 		s.put(n)
 	}
 	s.start(t)
 	t.Cleanup(s.stop)
 	return s
+}
+
+// alsoOn serves the same Nodes on another host.
+func (s *apiServer) alsoOn(t *testing.T, h *host) *apiServer {
+	other := &apiServer{host: h, address: "127.0.0.1:0", apiState: s.apiState}
+	other.start(t)
+	t.Cleanup(other.stop)
+	return other
+}
+
+// awaitNode waits until a Node satisfies a condition.
+func (s *apiServer) awaitNode(t *testing.T, name string, wanted func(overlay.Node) bool) {
+	t.Helper()
+	require.Eventually(t, func() bool {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		return wanted(s.nodes[name])
+	}, patience, step)
 }
 
 // start listens on the former address.
@@ -228,6 +255,7 @@ func object(n overlay.Node, version int) kubeObject {
 		"apiVersion": "v1", "kind": "Node",
 		"metadata": kubeObject{
 			"name": n.Name, "uid": n.UID, "creationTimestamp": n.Created.Format(time.RFC3339), "resourceVersion": strconv.Itoa(version),
+			"annotations": kubeObject{kube.TunnelAnnotation: n.Tunnel},
 		},
 		"spec":   kubeObject{"podCIDR": n.PodCIDRs[0], "podCIDRs": n.PodCIDRs},
 		"status": kubeObject{"addresses": addresses},
@@ -248,6 +276,8 @@ func (s *apiServer) serve(w http.ResponseWriter, r *http.Request, ended <-chan s
 		case <-ended:
 		}
 		panic(http.ErrAbortHandler) // otherwise the client would get an empty answer
+	case r.Method == http.MethodPatch:
+		s.servePatch(w, r)
 	case r.URL.Path != "/api/v1/nodes":
 		refuse(w, http.StatusNotFound, "NotFound")
 	case query.Get("sendInitialEvents") == "true": // old servers do not stream lists
@@ -258,6 +288,30 @@ func (s *apiServer) serve(w http.ResponseWriter, r *http.Request, ended <-chan s
 	default:
 		s.serveList(w)
 	}
+}
+
+// servePatch applies the annotations of a patch of nodes/status to the fields that they replace.
+func (s *apiServer) servePatch(w http.ResponseWriter, r *http.Request) {
+	var patch struct {
+		Metadata struct{ Annotations map[string]string }
+	}
+	name, ofStatus := strings.CutSuffix(strings.TrimPrefix(r.URL.Path, "/api/v1/nodes/"), "/status")
+	if !ofStatus || s.readOnly.Load() || json.NewDecoder(r.Body).Decode(&patch) != nil {
+		refuse(w, http.StatusForbidden, "Forbidden")
+		return
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	n := s.nodes[name]
+	if tunnel, ok := patch.Metadata.Annotations[kube.TunnelAnnotation]; ok {
+		n.Tunnel = tunnel
+	}
+	if addresses, ok := patch.Metadata.Annotations[kube.AddressAnnotation]; ok {
+		n.Addresses = strings.Split(addresses, ",")
+	}
+	s.nodes[name] = n
+	s.record("MODIFIED", n)
+	_ = json.NewEncoder(w).Encode(object(n, len(s.events)))
 }
 
 func refuse(w http.ResponseWriter, code int, reason string) {

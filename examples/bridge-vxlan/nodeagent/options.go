@@ -19,8 +19,9 @@ import (
 
 // Default paths.
 const (
-	defaultBinDir = "/opt/cni/bin"
-	defaultStatus = "/run/cnikit/status.json"
+	defaultBinDir  = "/opt/cni/bin"
+	defaultDataDir = "/var/lib/cni/networks"
+	defaultStatus  = "/run/cnikit/status.json"
 )
 
 // options are the flags of all commands; each command uses some of them.
@@ -53,12 +54,14 @@ type options struct {
 	vni    int
 	port   int
 	mtu    int
+	underlayOptions
 
 	masquerade   bool
 	keepSource   prefixes
 	sourceFilter bool
 
 	resync time.Duration
+	serve  services
 }
 
 func (o *options) sourceFlags(f *flag.FlagSet, env environment) {
@@ -81,14 +84,14 @@ func (o *options) nameFlags(f *flag.FlagSet) {
 // contentFlags registers the flags for the rest of its content.
 func (o *options) contentFlags(f *flag.FlagSet) {
 	f.StringVar(&o.templateFile, "conflist-template", "", "`file` with a template for the conflist, as package cni/install describes it; read at the start (default, also when it is not there: cnikit-bridge with cnikit-ipam, and cnikit-portmap behind it)")
-	f.StringVar(&o.dataDir, "data-dir", "/var/lib/cni/networks", "`directory` of the address leases")
+	f.StringVar(&o.dataDir, "data-dir", defaultDataDir, "`directory` of the address leases")
 	f.BoolVar(&o.disableGC, "disable-gc", false, "have runtimes send no GC, which two that share the conflist need: each would free the addresses of the other's pods")
 }
 
 func (o *options) deviceFlags(f *flag.FlagSet) {
 	f.StringVar(&o.device, "device", "", "`name` of the VXLAN device (default: cnikit. and the -vni)")
 	o.vni = 5000
-	f.Var((*number)(&o.vni), "vni", "VXLAN network identifier, a `number` that is the same on all nodes")
+	f.Var((*number)(&o.vni), "vni", "VXLAN network identifier, a `number`")
 }
 
 func (o *options) statusFlag(f *flag.FlagSet, usage string) {
@@ -111,10 +114,15 @@ func (o *options) complete(env environment) error {
 	return nil
 }
 
+// linger keeps a former tunnel open for agents that see the last advertisement late: they repeat a
+// failed request to the API server within a minute.
+const linger = 2 * time.Minute
+
 // tunnel returns the configuration of the backend.
 func (o options) tunnel() vxlan.Config {
 	return vxlan.Config{
 		VNI: o.vni, Port: o.port, Device: o.device, MTU: o.mtu, Network: o.network, Masqueraded: o.masquerade && len(o.keepSource) == 0,
+		MinimumMTU: o.minimumMTU, Linger: linger,
 	}
 }
 
@@ -122,7 +130,7 @@ func (o options) tunnel() vxlan.Config {
 func (o options) filter() filter.Config {
 	return filter.Config{
 		Port: o.port, VNI: o.vni, Network: o.network, Inside: []string{o.bridge, o.device},
-		KeepSource: o.keepSource, SkipMasquerade: !o.masquerade, SkipSources: !o.sourceFilter,
+		KeepSource: o.keepSource, SkipMasquerade: !o.masquerade, SkipSources: !o.sourceFilter, Linger: linger,
 	}
 }
 

@@ -31,7 +31,9 @@ func (a *agent) newSource() (overlay.Source, error) {
 	if err != nil {
 		return nil, err
 	}
-	source, err := kube.New(config, kube.Options{Log: a.log, OnError: a.onTrouble, OnGood: good})
+	source, err := kube.New(config, kube.Options{
+		Log: a.log, OnError: a.onTrouble, OnGood: good, AddressTypes: a.opts.types(), OnAdvertiseError: a.warnOf(&a.advertiseError),
+	})
 	if err != nil {
 		return nil, err
 	}
@@ -55,11 +57,16 @@ func (a *agent) onProblems(problems []overlay.Problem) {
 		a.problems[p.Message] = true
 	}
 	for _, p := range fresh[:min(len(fresh), toldAtOnce)] {
+		if p.Kind == overlay.Stale {
+			a.log.Warn("the stored topology is in use", "reason", p.Message)
+			continue
+		}
 		a.log.Warn("node cannot be used as it is", "node", p.Node, "kind", p.Kind, "reason", p.Message)
 	}
 	if rest := len(fresh) - toldAtOnce; rest > 0 {
 		a.log.Warn("more nodes cannot be used as they are, see the status file", "problems", rest)
 	}
+	a.updateStatus()
 }
 
 // onTrouble records the current error of the source, nil if the source works.
@@ -68,6 +75,14 @@ func (a *agent) onTrouble(err error) {
 	a.trouble = flatten(err)
 	a.updating.Unlock()
 	a.update()
+}
+
+// sourceDown reports whether the source has an error that concerns all nodes.
+func (a *agent) sourceDown() bool {
+	a.updating.Lock()
+	defer a.updating.Unlock()
+	var entry *file.EntryError
+	return len(a.trouble) > 0 && !errors.As(a.trouble[0], &entry)
 }
 
 // flatten returns the errors that [errors.Join] has joined.
@@ -124,7 +139,7 @@ func (a *agent) lookAround() {
 		return
 	}
 	defer host.Close()
-	networks, err := a.hostNetworks(host)
+	addresses, err := a.hostAddresses(host)
 	if err != nil {
 		a.log.Warn("networks of this host are not known", "error", err)
 		return
@@ -132,24 +147,40 @@ func (a *agent) lookAround() {
 	if !a.looked {
 		a.standing = a.leftStanding(host)
 	}
-	if _, known := a.tracker.Topology(); !known {
+	networks, onLink := subnets(slices.Concat(addresses...)), a.onLink(addresses)
+	if _, known := a.tracker.Summary(); !known {
 		networks = slices.DeleteFunc(networks, func(p netip.Prefix) bool { return slices.ContainsFunc(a.standing, p.Overlaps) })
 	}
-	if a.looked && slices.Equal(networks, a.hostHas) {
+	if a.looked && slices.Equal(networks, a.local.HostRoutes) && slices.Equal(onLink, a.local.OnLink) {
 		return
 	}
-	a.looked, a.hostHas = true, networks
-	a.tracker.SetLocal(overlay.Local{NodeName: a.opts.node, HostRoutes: networks})
+	a.looked, a.local = true, overlay.Local{NodeName: a.opts.node, HostRoutes: networks, OnLink: onLink}
+	a.tracker.SetLocal(a.local)
 }
 
-// hostNetworks returns the sorted subnets of the host's links, without the links of this network
+// onLink returns the subnets of the link with the node's address. Before the node is known, it
+// returns the subnets of all links, so that a restart does not move direct routes into the tunnel.
+func (a *agent) onLink(links [][]netip.Prefix) []netip.Prefix {
+	t, _ := a.tracker.Summary()
+	if t.Self == nil || a.opts.direct != "same-link" {
+		return subnets(slices.Concat(links...))
+	}
+	for _, addresses := range links {
+		if slices.ContainsFunc(addresses, func(p netip.Prefix) bool { return p.Addr() == t.Self.Underlay }) {
+			return subnets(addresses)
+		}
+	}
+	return a.local.OnLink
+}
+
+// hostAddresses returns the addresses of each link of the host, without the links of this network
 // and of other overlays.
-func (a *agent) hostNetworks(host *netif.Namespace) ([]netip.Prefix, error) {
+func (a *agent) hostAddresses(host *netif.Namespace) ([][]netip.Prefix, error) {
 	links, err := host.Links()
 	if err != nil {
 		return nil, err
 	}
-	var found []netip.Prefix
+	var found [][]netip.Prefix
 	for _, link := range links {
 		// A port of a bridge has no addresses, and a node has a port for each pod.
 		if !link.Up || link.Name == a.opts.bridge || link.Kind == "vxlan" || link.Master != 0 {
@@ -162,16 +193,20 @@ func (a *agent) hostNetworks(host *netif.Namespace) ([]netip.Prefix, error) {
 		if err != nil {
 			return nil, err
 		}
-		for _, p := range addresses {
-			if ownNetwork(p) {
-				found = append(found, p.Masked())
-			}
-		}
+		found = append(found, slices.DeleteFunc(addresses, func(p netip.Prefix) bool { return !ownNetwork(p) }))
+	}
+	return found, nil
+}
+
+// subnets returns the sorted subnets of addresses.
+func subnets(addresses []netip.Prefix) (found []netip.Prefix) {
+	for _, p := range addresses {
+		found = append(found, p.Masked())
 	}
 	slices.SortFunc(found, func(a, b netip.Prefix) int {
 		return cmp.Or(a.Addr().Compare(b.Addr()), cmp.Compare(a.Bits(), b.Bits()))
 	})
-	return slices.Compact(found), nil
+	return slices.Compact(found)
 }
 
 // ownNetwork excludes prefixes that every host has, and addresses without a subnet.

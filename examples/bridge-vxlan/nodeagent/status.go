@@ -1,6 +1,7 @@
 package nodeagent
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -30,6 +31,8 @@ type report struct {
 	Reason   string                  `json:"reason,omitempty"`   // why not ready
 	PodCIDRs []netip.Prefix          `json:"podCIDRs,omitempty"` // of this node
 	MTU      int                     `json:"mtu,omitempty"`      // of pods, in bytes
+	Device   string                  `json:"device,omitempty"`   // of the tunnel
+	Stale    bool                    `json:"stale,omitempty"`    // the nodes come from the cache
 	Source   []string                `json:"source,omitempty"`   // errors of the source of the nodes
 	Warnings []string                `json:"warnings,omitempty"` // faults of this host, though pods can be attached
 	Problems []overlay.Problem       `json:"problems"`           // with nodes
@@ -66,7 +69,7 @@ func (a *agent) wantStatus(t overlay.Topology, mtu int) {
 		return
 	}
 	a.before = nil
-	r := report{Node: a.opts.node, Ready: reason == "", Reason: reason, MTU: mtu}
+	r := report{Node: a.opts.node, Ready: reason == "", Reason: reason, MTU: mtu, Device: a.opts.device, Stale: stale(t)}
 	if t.Self != nil {
 		r.PodCIDRs = t.Self.PodCIDRs
 	}
@@ -78,6 +81,10 @@ func (a *agent) wantStatus(t overlay.Topology, mtu int) {
 	r.Problems = append([]overlay.Problem{}, shorten(t.Problems, &r.Omitted)...)
 	r.Targets = a.reportTargets(status, &r.Omitted)
 	a.publish(r)
+}
+
+func stale(t overlay.Topology) bool {
+	return slices.ContainsFunc(t.Problems, func(p overlay.Problem) bool { return p.Kind == overlay.Stale })
 }
 
 func (a *agent) publish(r report) {
@@ -131,10 +138,11 @@ func (a *agent) lastWords() *report {
 // at the start of the agent as later.
 func (a *agent) stillSo(t overlay.Topology) report {
 	r := *a.before
-	r.Omitted = 0
+	r.Omitted, r.Stale = 0, stale(t)
 	r.Problems = append([]overlay.Problem{}, shorten(t.Problems, &r.Omitted)...)
 	r.Source = texts(shorten(a.trouble, &r.Omitted))
-	if gone := a.tunnelGone(); gone != "" {
+	// After a change of -vni the earlier device works until the new one exists.
+	if gone := tunnelGone(a.opts.device); gone != "" && tunnelGone(cmp.Or(r.Device, a.opts.device)) != "" {
 		r.Ready, r.Reason = false, strings.Join(append([]string{gone}, r.Source...), "; ")
 		a.before = nil
 	}
@@ -143,18 +151,18 @@ func (a *agent) stillSo(t overlay.Topology) report {
 
 // tunnelGone returns an error text if the tunnel device was removed or is down, else "". If the
 // check fails, it returns "".
-func (a *agent) tunnelGone() string {
+func tunnelGone(device string) string {
 	host, err := netif.Current()
 	if err != nil {
 		return ""
 	}
 	defer host.Close()
-	link, err := host.Link(a.opts.device)
+	link, err := host.Link(device)
 	switch {
 	case errors.Is(err, netif.ErrNotFound):
-		return fmt.Sprintf("the agent has just started, and the tunnel device %s is not there", a.opts.device)
+		return fmt.Sprintf("the agent has just started, and the tunnel device %s is not there", device)
 	case err == nil && !link.Up:
-		return fmt.Sprintf("the agent has just started, and the tunnel device %s is down", a.opts.device)
+		return fmt.Sprintf("the agent has just started, and the tunnel device %s is down", device)
 	}
 	return ""
 }
@@ -223,7 +231,9 @@ func (a *agent) reportTargets(s reconcile.Status, omitted *int) map[string]targe
 		if a.status != nil && t.Name == a.status.Name() {
 			continue
 		}
-		r := targetReport{Converged: t.Converged, Held: shorten(t.Held, omitted)}
+		// A change that only waits for the next round is not worth two writes of the file.
+		a.fine[t.Name] = t.Converged || a.fine[t.Name] && len(t.Failing)+len(t.Waiting) == 0
+		r := targetReport{Converged: a.fine[t.Name], Held: shorten(t.Held, omitted)}
 		for _, e := range shorten(t.Failing, omitted) {
 			if r.Failing == nil {
 				r.Failing = map[string]string{}

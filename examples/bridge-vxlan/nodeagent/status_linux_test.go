@@ -204,7 +204,7 @@ func TestAStaleFileDoesNotSayReadyForLong(t *testing.T) {
 			}
 			api := newAPIServer(t, h)
 			api.setSilent(true)
-			h.startOn(t, api)
+			h.startOn(t, api, "-cache-file=")
 			if c.want != "" {
 				assert.Contains(t, h.status(t, notReady).Reason, c.want)
 				return
@@ -239,7 +239,7 @@ func TestAStaleFileDoesNotComplainForLong(t *testing.T) {
 	require.NoError(t, os.WriteFile(h.statusFile(), []byte(`{"ready":false,"reason":"what was long ago"}`), 0o600))
 	api := newAPIServer(t, h)
 	api.stop()
-	h.startOn(t, api)
+	h.startOn(t, api, "-cache-file=")
 	h.status(t, func(r report) bool { return !r.Ready && strings.Contains(r.Reason, "API server") })
 }
 

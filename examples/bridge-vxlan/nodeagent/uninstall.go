@@ -18,6 +18,7 @@ import (
 	"github.com/cnikit/cnikit/cni/install"
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/cni/portmap"
+	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/filter"
 	"github.com/cnikit/cnikit/overlay/vxlan"
 )
@@ -29,12 +30,12 @@ func uninstallCommand() command {
 		about: "remove what run and install have set up on this host",
 		text: `
 Removes, in this order, the conflist, the tunnel with its routes and rules, the bridge, the status
-file, and the plugins, and prints a line for each. It can be repeated. End the agent first:
-as long as one of the network runs on this host, nothing is removed.
+file, the stored topology, and the plugins, and prints a line for each. It can be repeated.
+End the agent first: as long as one of the network runs on this host, nothing is removed.
 
 The conflist is ours when it is that of -network, whatever else is in it; tunnel and bridge
 when they have our mark; a plugin when it is recorded, and it is removed when it is still
-what was installed. The file of -status-file is taken for ours.
+what was installed. The files of -status-file and -cache-file are taken for ours.
 
 As long as pods are attached, nothing is removed: a runtime needs conflist and plugins to
 delete them. When one is attached while the conflist is removed, that is put back. Nor is
@@ -46,11 +47,14 @@ the plugins go only when all the rest is gone.`,
 			o.statusFlag(f, "`file` that the agent kept; empty: none")
 			f.StringVar(&o.binDir, "bin-dir", defaultBinDir, "`directory` that install has put the plugins into; empty: leave them there")
 			o.deviceFlags(f)
+			o.cacheFlag(f)
+			f.StringVar(&o.dataDir, "data-dir", defaultDataDir, "`directory` of the address leases, which stay")
 			f.Lookup("bridge").Usage += "; empty: leave it, for one that another plugin made"
 			f.Lookup("conflist").Usage += "; empty: leave it"
 		},
 		checks: []func(options) error{
 			options.validateStatus, options.validateExecutables, options.validateUninstalled, options.validateTunnel, options.validateBridge,
+			options.validateCache,
 		},
 		run: func(ctx context.Context, o options, env environment) error {
 			if err := checkPrivileges(); err != nil {
@@ -97,6 +101,9 @@ func (o options) remove(ctx context.Context) error {
 		return errors.Join(err, late, o.putBack())
 	}
 	err = errors.Join(err, o.removeConflist(ctx))
+	if path := o.cachePath(); path != "" {
+		err = errors.Join(err, overlay.RemoveCache(path))
+	}
 	if o.binDir == "" {
 		return err
 	}
@@ -299,6 +306,7 @@ func (o options) inventory() []string {
 		}
 	}
 	file("status file", o.status)
+	file("stored topology", o.cachePath())
 	names, _ := os.ReadDir(o.binDir) // after an error, the list has no plugins
 	for _, name := range names {
 		if !strings.HasPrefix(name.Name(), ".") { // a hidden file is a record, not a plugin

@@ -33,6 +33,7 @@ func TestUninstallRemovesEverything(t *testing.T) {
 	removed := ""
 	for _, thing := range []string{
 		"conflist " + h.conflist(), "interface cni0", "interface cnikit.5000", "status file " + h.statusFile(),
+		"stored topology " + h.path("leases", ".cnikit-topology-cnikit"),
 		"plugin " + h.path("bin", "cnikit-bridge"), "plugin " + h.path("bin", "cnikit-ipam"), "plugin " + h.path("bin", "cnikit-portmap"),
 	} {
 		removed += "removed " + thing + "\n"
@@ -173,7 +174,7 @@ func TestUninstallFromTheDirectoryOfThePlugins(t *testing.T) {
 	require.NoError(t, err)
 	require.NoError(t, os.Mkdir(h.path("bin"), 0o755))
 	require.NoError(t, os.WriteFile(h.path("bin", "cnikit-agent"), content, 0o755))
-	out, err := h.ns.Command(t.Context(), h.path("bin", "cnikit-agent"), "uninstall", "-bin-dir", h.path("bin"),
+	out, err := h.ns.Command(t.Context(), h.path("bin", "cnikit-agent"), "uninstall", "-cache-file=", "-bin-dir", h.path("bin"),
 		"-conf-dir", h.path("net.d"), "-status-file", h.statusFile()).CombinedOutput()
 	require.NoError(t, err, "%s", out)
 	assert.FileExists(t, h.path("bin", "cnikit-agent"))
@@ -279,7 +280,7 @@ func TestUninstallThatIsEndedWhileItWaitsPutsTheConflistBack(t *testing.T) {
 	h.start(t)
 	h.status(t, isReady)
 	h.end(t)
-	cmd := h.command(t, "uninstall", "-conf-dir", h.path("net.d"), "-status-file", h.statusFile(), "-bin-dir=")
+	cmd := h.command(t, "uninstall", "-cache-file=", "-conf-dir", h.path("net.d"), "-status-file", h.statusFile(), "-bin-dir=")
 	require.NoError(t, cmd.Start())
 	require.Eventually(t, func() bool { _, err := os.Stat(h.aside()); return err == nil }, patience, time.Millisecond)
 	require.NoError(t, cmd.Process.Signal(os.Interrupt))

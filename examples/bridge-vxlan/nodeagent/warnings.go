@@ -18,12 +18,13 @@ import (
 
 // lookForWarnings records the faults of this host that the agent does not repair and that do not
 // make the node unready: pods can be attached, or the runtime does not call our plugin at all. It
-// runs with each topology, and after each round of the engine that observed the kernel, so at the
+// runs when the own node changes, and after each round of the engine that observed the kernel, so at the
 // latest after a resync. It logs each new or resolved fault once.
 func (a *agent) lookForWarnings() {
 	a.updating.Lock()
 	defer a.updating.Unlock()
 	found := slices.Concat(a.backend.Warnings(), a.bridgeWarnings(), a.failures(), a.firewalls(), a.full(), a.opts.precedence(), a.opts.missingPlugins())
+	found = append(found, texts(flatten(errors.Join(a.cacheError, a.advertiseError, a.linkError)))...)
 	for _, text := range found {
 		if !slices.Contains(a.warnings, text) {
 			a.log.Warn("this host needs attention", "reason", text)
@@ -37,6 +38,21 @@ func (a *agent) lookForWarnings() {
 	a.warnings = found
 }
 
+// setFault sets one of the agent's errors for the next warnings.
+func (a *agent) setFault(field *error, err error) {
+	a.updating.Lock()
+	defer a.updating.Unlock()
+	*field = err
+}
+
+// warnOf returns a callback that sets one of the agent's errors and publishes it.
+func (a *agent) warnOf(field *error) func(error) {
+	return func(err error) {
+		a.setFault(field, err)
+		a.refresh()
+	}
+}
+
 // firewallInterval is the minimum time between two reads of the firewall rules: nodes may have
 // thousands.
 const firewallInterval = 5 * time.Second
@@ -44,8 +60,8 @@ const firewallInterval = 5 * time.Second
 // failures returns the failing targets of this node if pods can still be attached. Failures for
 // other nodes are in the targets of the report.
 func (a *agent) failures() (found []string) {
-	local := []string{a.bridge.Name(), "vxlan sysctls", "vxlan addresses", "filter addresses", "filter rules"}
-	if t, _ := a.tracker.Topology(); t.Self != nil && a.attaches(t.Self.PodCIDRs) {
+	local := []string{a.bridge.Name(), a.podMTU.Name(), "vxlan listener", "vxlan sysctls", "vxlan addresses", "filter addresses", "filter rules"}
+	if t, _ := a.tracker.Summary(); t.Self != nil && a.attaches(t.Self.PodCIDRs) {
 		for _, target := range a.needed() {
 			local = append(local, target.Name())
 		}
@@ -66,7 +82,7 @@ func (a *agent) failures() (found []string) {
 // pods.
 func (a *agent) attaches(podCIDRs []netip.Prefix) bool {
 	c, err := readConflist(a.opts.conflistPath())
-	if err != nil || c.Name != a.opts.network || a.tunnelGone() != "" {
+	if err != nil || c.Name != a.opts.network || tunnelGone(a.opts.device) != "" {
 		return false
 	}
 	for _, cidr := range podCIDRs {
@@ -119,14 +135,14 @@ func (a *agent) firewalls() []string {
 // flows returns the flows between a pod of this node and a pod of another node, in both directions
 // and each family.
 func (a *agent) flows() (flows []netif.Flow) {
-	t, _ := a.tracker.Topology()
+	t, _ := a.tracker.Summary()
 	if t.Self == nil {
 		return nil
 	}
 	pod := func(cidr netip.Prefix) netip.Addr { return cidr.Addr().Next().Next() }
 	for _, own := range t.Self.PodCIDRs {
 		other := own // if there are no other nodes
-		for _, peer := range t.Peers[:min(len(t.Peers), 1)] {
+		if peer := a.sample.Load(); peer != nil {
 			for _, cidr := range peer.PodCIDRs {
 				if cidr.Addr().Is4() == own.Addr().Is4() {
 					other = cidr

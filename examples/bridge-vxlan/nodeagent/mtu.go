@@ -1,0 +1,103 @@
+package nodeagent
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"path/filepath"
+	"strings"
+
+	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/reconcile"
+)
+
+// newPodMTU returns the target that gives running pods the MTU of the conflist. A bridge drops a
+// packet that is too large for a port without an ICMP error, so all pods of a node must have the
+// same MTU. The only key is the name of the bridge.
+func newPodMTU(bridge, network string) *reconcile.Table[string, mtuRange] {
+	return reconcile.NewTable("MTU of pods", mtuStore{bridge, network}, reconcile.TableOptions[string, mtuRange]{
+		Phase: bridgePhase,
+		Equal: func(desired, observed mtuRange) bool {
+			return desired == observed || !observed.wanted && (desired.most == 0 || observed.most == 0 ||
+				observed.least == desired.least && observed.most == desired.most)
+		},
+	})
+}
+
+// An mtuRange has the MTUs of the pods, or zeros if there are no pods or any MTU is right.
+type mtuRange struct {
+	least, most int
+	wanted      bool // the range is desired, not observed
+}
+
+// mtuStore reads and changes the MTUs in the kernel.
+type mtuStore struct{ bridge, network string }
+
+var _ reconcile.Store[string, mtuRange] = mtuStore{}
+
+// Observe implements [reconcile.Store].
+func (s mtuStore) Observe(context.Context) (map[string]mtuRange, error) {
+	pods, err := s.pods()
+	var has mtuRange
+	for i, pod := range pods {
+		if i == 0 {
+			has.least = pod.MTU
+		}
+		has.least, has.most = min(has.least, pod.MTU), max(has.most, pod.MTU)
+	}
+	return map[string]mtuRange{s.bridge: has}, err
+}
+
+// pods returns the host's ends of the pods on the bridge. Other bridge plugins do not mark them, so
+// ports without a mark count if they have the usual name.
+func (s mtuStore) pods() (pods []netif.Link, err error) {
+	links, err := hostLinks()
+	bridge := -1
+	for _, link := range links {
+		if link.Name == s.bridge && link.Kind == "bridge" {
+			bridge = link.Index
+		}
+	}
+	for _, link := range links {
+		if link.Master == bridge && link.Kind == "veth" && (attachedBy(s.network, link) || link.Alias == "" && strings.HasPrefix(link.Name, "veth")) {
+			pods = append(pods, link)
+		}
+	}
+	return pods, err
+}
+
+// Apply implements [reconcile.Store]. It waits while an ADD makes changes. The kernel gives the
+// bridge the least MTU of its ports.
+func (s mtuStore) Apply(ctx context.Context, _ string, want mtuRange, _ *mtuRange) error {
+	host, release, err := lockHost(ctx)
+	if err != nil {
+		return err
+	}
+	defer release()
+	pods, err := s.pods()
+	var left []string
+	for _, pod := range pods {
+		if pod.MTU != want.most && want.most != 0 {
+			left = append(left, pod.Name)
+		}
+	}
+	// Runtimes mount the namespaces of pods in /run/netns of the host, which a container with the
+	// host's processes reaches through process 1.
+	for _, pattern := range []string{"/run/netns/*", "/proc/1/root/run/netns/*", "/proc/[0-9]*/ns/net"} {
+		if len(left) == 0 {
+			break
+		}
+		paths, _ := filepath.Glob(pattern) // the patterns are valid
+		var failed error
+		left, failed = host.ResizePairs(want.most, left, paths)
+		err = errors.Join(err, failed)
+	}
+	if len(left) > 0 {
+		err = errors.Join(err, fmt.Errorf("%d pods, such as the pod at %s, do not have the MTU %d, and their namespaces are not visible; "+
+			"create them again, or run the agent with the processes of the host (hostPID)", len(left), left[0], want.most))
+	}
+	return err
+}
+
+// Delete implements [reconcile.Store]. The key is always desired.
+func (s mtuStore) Delete(context.Context, string, mtuRange) error { return nil }

@@ -1,0 +1,172 @@
+package nodeagent
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"flag"
+	"fmt"
+	"net/netip"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/cni/remote/server"
+	"github.com/cnikit/cnikit/ipam/hostlocal"
+	"github.com/cnikit/cnikit/ipam/plugin"
+)
+
+const (
+	serveIPAM    = "ipam"
+	serveNotices = "notices"
+
+	noticesType = "cnikit-notices" // a built-in delegate of package plugins
+)
+
+// services is the value of the flag -serve.
+type services []string
+
+var _ flag.Value = (*services)(nil)
+
+// Set implements [flag.Value].
+func (s *services) Set(text string) error {
+	for name := range strings.FieldsFuncSeq(text, func(r rune) bool { return r == ',' || r == ' ' }) {
+		if name != serveIPAM && name != serveNotices {
+			return fmt.Errorf("%q is not a service; write %s, %s, or both with a comma", name, serveIPAM, serveNotices)
+		}
+		*s = append(*s, name)
+	}
+	return nil
+}
+
+// String implements [flag.Value].
+func (s *services) String() string { return strings.Join(*s, ",") }
+
+func (o *options) serveFlag(f *flag.FlagSet) {
+	f.Var(&o.serve, "serve", "`services` for the plugins, with commas: ipam assigns addresses in the agent, notices records each pod before its first packet; new pods then need a running agent (default: none)")
+}
+
+// remoteDir has the socket, the queued DELs and the records. It is among the leases, because these survive a
+// reboot and have the same path for agent and plugins. The name of a network cannot begin with a dot.
+func (o options) remoteDir() string {
+	return filepath.Join(cmp.Or(o.dataDir, hostlocal.DefaultDataDir), ".cnikit-agent", o.network)
+}
+
+func (o options) socket() string { return filepath.Join(o.remoteDir(), "agent.sock") }
+
+// renderServed returns the conflist of a node with the keys that lead its plugins to the agent.
+func (o options) renderServed(podCIDRs []netip.Prefix, mtu int) ([]byte, error) {
+	conflist, err := o.render(podCIDRs, mtu)
+	if err != nil || len(o.serve) == 0 {
+		return conflist, err
+	}
+	var list map[string]any
+	decoder := json.NewDecoder(bytes.NewReader(conflist))
+	decoder.UseNumber()
+	if err := decoder.Decode(&list); err != nil {
+		return nil, err
+	}
+	members, _ := list["plugins"].([]any)
+	if slices.Contains(o.serve, serveIPAM) && !o.connect(members, useIPAM) {
+		return nil, fmt.Errorf("-serve=%s: the conflist does not use %s; name it in ipam.type of the template, or do not serve %[1]s", serveIPAM, plugin.Type)
+	}
+	if slices.Contains(o.serve, serveNotices) && !o.connect(members, useNotices) {
+		return nil, fmt.Errorf(`-serve=%s: the conflist does not have cnikit-bridge or cnikit-ptp without another "notify"; change the template, or do not serve %[1]s`, serveNotices)
+	}
+	return json.MarshalIndent(list, "", "  ")
+}
+
+// connect adds the socket to each plugin that use has changed, and reports whether there was one.
+func (o options) connect(members []any, use func(config map[string]any) bool) (found bool) {
+	for _, member := range members {
+		if config, _ := member.(map[string]any); use(config) {
+			settings, ok := config["agent"].(map[string]any) // a template may set time limits
+			if !ok {
+				settings = map[string]any{}
+			}
+			settings["socket"] = o.socket()
+			config["agent"], found = settings, true
+		}
+	}
+	return found
+}
+
+func useIPAM(config map[string]any) bool {
+	ipam, _ := config["ipam"].(map[string]any)
+	if ipam["type"] != plugin.Type {
+		return false
+	}
+	ipam["remote"] = true
+	return true
+}
+
+func useNotices(config map[string]any) bool {
+	if config["type"] != "cnikit-bridge" && config["type"] != "cnikit-ptp" || config["notify"] != nil && config["notify"] != noticesType {
+		return false
+	}
+	config["notify"] = noticesType
+	return true
+}
+
+// servePlugins offers all services once an agent of this node has had -serve: a runtime may delete a pod
+// with the conflist of its ADD. The leases are in the directory of cnikit-ipam, so the flag can change
+// while pods run.
+func (a *agent) servePlugins(ctx context.Context) error {
+	if _, err := os.Stat(a.opts.remoteDir()); err != nil && len(a.opts.serve) == 0 {
+		return nil
+	}
+	notices := &server.Notices{Dir: filepath.Join(a.opts.remoteDir(), "attachments"), Added: a.podAdded, Removed: a.podRemoved}
+	return server.Server{
+		Socket: a.opts.socket(), IPAM: plugin.Plugin().Handler(), Notices: notices, MTU: a.backend.MTU, Ready: a.readyForPods, Log: a.log,
+		Start: func(ctx context.Context) error {
+			if err := notices.Restore(ctx, lostLink); err != nil {
+				a.log.Warn("some records of pods are not restored", "error", err)
+			}
+			return nil
+		},
+	}.Run(ctx)
+}
+
+// podAdded runs before the first packet of a pod, and for each running pod at the start of the agent.
+func (a *agent) podAdded(_ context.Context, pod server.Attachment) error {
+	a.log.Info("pod attached", "namespace", pod.PodNamespace, "pod", pod.PodName, "container", pod.ContainerID, "link", pod.Link, "addresses", pod.Addresses)
+	return nil
+}
+
+// podRemoved runs after the last packet of a pod.
+func (a *agent) podRemoved(_ context.Context, pod server.Attachment) error {
+	a.log.Info("pod detached", "namespace", pod.PodNamespace, "pod", pod.PodName, "container", pod.ContainerID, "link", pod.Link)
+	return nil
+}
+
+// lostLink reports whether the node's end of a pod is certainly gone, as after a reboot.
+func lostLink(pod server.Attachment) bool {
+	host, err := netif.Current()
+	if err != nil {
+		return false
+	}
+	defer host.Close()
+	_, err = host.Link(pod.Link)
+	return errors.Is(err, netif.ErrNotFound)
+}
+
+// readyForPods returns the reason of the status file. Without the tunnel, running pods suffer, too.
+func (a *agent) readyForPods(context.Context) error {
+	a.updating.Lock()
+	said := a.logged
+	a.updating.Unlock()
+	switch {
+	case said == nil:
+		return errors.New("it has just started")
+	case said.Ready:
+		return nil
+	case tunnelGone(a.opts.device) != "":
+		return cni.Errorf(cni.CodeLimitedConnectivity, "%s", said.Reason)
+	}
+	return errors.New(said.Reason)
+}
