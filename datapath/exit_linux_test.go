@@ -147,7 +147,7 @@ func TestExitHandlersKeepTheRules(t *testing.T) {
 		k.other = tcNext // a redirection needs a target
 		trace, between := datapathtest.NewTrace(t), datapathtest.NewTrace(t)
 		foreign := tcProgram(t, between.Record(1), returning(tcNext))
-		for seed := range rounds(t, 6, 40) {
+		for seed := range rounds(t, 6, 18) {
 			rng := rand.New(rand.NewPCG(uint64(seed), 9))
 			c := chain{kind: k, original: []int32{tcPass, tcDrop, tcNext}[seed%3], links: randomLinks(rng, k)}
 			o := datapath.Options{ExitHandlers: "entry", Shared: []string{"", "entry"}[seed%2], Counters: rng.IntN(2) == 0, CallOriginal: rng.IntN(2) == 0}

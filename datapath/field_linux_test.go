@@ -32,7 +32,10 @@ func TestProgramsOfOthers(t *testing.T) {
 			compared := 0
 			for _, object := range objects(t) {
 				if spec := loadable(object); spec != nil {
-					t.Run(filepath.Base(filepath.Dir(object))+"/"+filepath.Base(object), func(t *testing.T) { compared += compareWithHooks(t, spec) })
+					t.Run(filepath.Base(filepath.Dir(object))+"/"+filepath.Base(object), func(t *testing.T) {
+						compared += compareWithHooks(t, spec)
+						loadWithAllOptions(t, spec)
+					})
 				}
 			}
 			t.Logf("%d programs ran with the same results", compared)
@@ -42,7 +45,7 @@ func TestProgramsOfOthers(t *testing.T) {
 	compare("ebpf", 11, func(t testing.TB) []string { return objectsIn(t, download(t, "github.com/cilium/ebpf", "")) })
 	if testenv.Scale(t, 1) > 1 {
 		compare("xdp-tools", 10, xdpTools)
-		compare("cilium", 50, cilium)
+		compare("cilium", 90, cilium)
 	}
 	if dir := os.Getenv("CNIKIT_OBJECTS"); dir != "" {
 		compare("given", 1, func(t testing.TB) []string { return objectsIn(t, dir) })
@@ -132,6 +135,21 @@ func compareWithHooks(t *testing.T, spec *ebpf.CollectionSpec) int {
 		assert.GreaterOrEqual(t, runs, compared[h.Entrypoint], "runs of %s at %s", h.ID(), h.Entrypoint)
 	}
 	return len(compared)
+}
+
+// loadWithAllOptions loads the programs with counters, masks and exit handlers, from a plan for any kernel.
+func loadWithAllOptions(t *testing.T, spec *ebpf.CollectionSpec) {
+	t.Helper()
+	o := datapath.Options{Counters: true}
+	for name, p := range spec.Programs {
+		if p.Type == ebpf.SchedCLS || p.Type == ebpf.XDP {
+			o.Shared += " " + name
+		}
+		if p.Type == ebpf.SchedCLS && !strings.HasSuffix(p.SectionName, "/tail") {
+			o.ExitHandlers += " " + name
+		}
+	}
+	planAndLoad(t, spec, tenHooksEach(spec), o)
 }
 
 // counted returns the number in the map of a hook that counts.

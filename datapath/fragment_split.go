@@ -65,13 +65,12 @@ func split(program asm.Instructions) ([]*function, error) {
 // layout finds instructions by symbol and by offset.
 type layout struct {
 	program asm.Instructions
-	offsets []int       // of each instruction, in units of 8 bytes
-	indexes map[int]int // of instructions, by offset
+	offsets []int // of each instruction, in units of 8 bytes
 	symbols map[string]int
 }
 
 func newLayout(program asm.Instructions) (*layout, error) {
-	l := &layout{program: program, offsets: make([]int, len(program)), indexes: make(map[int]int, len(program)), symbols: map[string]int{}}
+	l := &layout{program: program, offsets: make([]int, len(program)), symbols: map[string]int{}}
 	offset := 0
 	for i := range program {
 		if symbol := program[i].Symbol(); symbol != "" {
@@ -81,7 +80,6 @@ func newLayout(program asm.Instructions) (*layout, error) {
 			l.symbols[symbol] = i
 		}
 		l.offsets[i] = offset
-		l.indexes[offset] = i
 		offset += int(program[i].Width())
 	}
 	return l, nil
@@ -98,7 +96,7 @@ func (l *layout) callee(i int) (int, error) {
 		return 0, &refusal{fmt.Sprintf("calls %q, which its instructions do not contain", ins.Reference()),
 			"append the function's instructions to the program's, as the ELF loader does"}
 	}
-	if start, ok := l.indexes[l.offsets[i]+1+int(int32(ins.Constant))]; ok {
+	if start, ok := slices.BinarySearch(l.offsets, l.offsets[i]+1+int(int32(ins.Constant))); ok {
 		return start, nil
 	}
 	return 0, &refusal{fmt.Sprintf("calls something outside of its instructions at instruction %d", i), "correct the call's distance"}
@@ -141,8 +139,7 @@ func (l *layout) target(i int) (int, bool) {
 		target, ok := l.symbols[ins.Reference()]
 		return target, ok
 	}
-	target, ok := l.indexes[l.offsets[i]+1+distance]
-	return target, ok
+	return slices.BinarySearch(l.offsets, l.offsets[i]+1+distance)
 }
 
 // targeted reports, by instruction, whether it is the target of a jump.

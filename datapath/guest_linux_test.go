@@ -79,7 +79,7 @@ func TestLockdownInGuests(t *testing.T) {
 	}
 }
 
-// Lockdown does not refuse program extensions. The probe that Features.Freplace recommends reports this.
+// Lockdown does not refuse program extensions.
 func TestLockdown(t *testing.T) {
 	testenv.InGuest(t)
 	const dir = "/sys/kernel/security"

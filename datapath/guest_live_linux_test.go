@@ -148,8 +148,25 @@ func TestGuestNetkit(t *testing.T) {
 		for _, verdict := range []int32{-1, 2} {
 			from, to := ends[attach].Attrs().Index, ends[other[attach]].Attrs().Index
 			checkNetkit(t, attach, primary, from, to, verdict)
+			checkSharedNetkit(t, attach, primary, from, to, verdict)
 		}
 	}
+}
+
+// checkSharedNetkit sends a frame through a shared entrypoint and its exit handler. The mask of the receiving end excludes a hook that passes all
+// frames.
+func checkSharedNetkit(t *testing.T, attach ebpf.AttachType, primary, from, to int, verdict int32) {
+	t.Helper()
+	hooks := []datapath.Hook{hook(datapath.Post, "pass", tcKind().spec(returning(tcPass)))}
+	plan, loaded := planAndLoad(t, tcKind().spec(returning(verdict)), hooks, datapath.Options{Shared: "entry", ExitHandlers: "entry"})
+	require.NoError(t, masksOf(t, plan, loaded).Set(to))
+	for _, name := range []string{exitProgram, "entry"} {
+		l, err := ebpflink.AttachNetkit(ebpflink.NetkitOptions{Interface: primary, Program: loaded.Programs[name], Attach: attach, Anchor: ebpflink.Head()})
+		require.NoError(t, err)
+		defer l.Close()
+	}
+	err := unix.Sendto(socket(t, unix.AF_PACKET, unix.SOCK_RAW), somePacket(), 0, &unix.SockaddrLinklayer{Ifindex: from})
+	assert.Equal(t, map[int32]error{tcDrop: unix.ENOBUFS}[verdict], err)
 }
 
 // checkNetkit sends a frame from one end to the other through a dispatcher whose pre hook, in a slot, returns a verdict.

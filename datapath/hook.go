@@ -130,9 +130,7 @@ func (p *Plan) Hooks() []HookInfo {
 // datapath/attach finds those of the running kernel.
 type Features struct {
 	// Freplace: the kernel loads program extensions. Some hardened kernels refuse them, whatever their version;
-	// lockdown alone does not matter. This check loads a small extension:
-	//
-	//	features.HaveProgramType(ebpf.Extension) == nil // github.com/cilium/ebpf/features
+	// lockdown alone does not matter.
 	Freplace bool
 
 	// SmallFrames: the kernel rounds the stack of a function up to a multiple of 16 bytes, and an unused stack

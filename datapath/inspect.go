@@ -211,25 +211,29 @@ func savedRegisters(code asm.Instructions) []asm.Register {
 // registers returns the register fields of the instruction that name a register. In some instructions, a field is unused or
 // marks the kind of constant or call.
 func registers(ins *asm.Instruction) []asm.Register {
-	fields := [2]asm.Register{ins.Dst, ins.Src}
+	return []asm.Register{ins.Dst, ins.Src}[:registerFields(ins)] // inlined, so that the slice stays on the stack
+}
+
+// registerFields returns 0, 1 for the destination, or 2 for destination and source.
+func registerFields(ins *asm.Instruction) int {
 	switch class := ins.OpCode.Class(); {
 	case class == asm.LdXClass, class == asm.StXClass:
-		return fields[:]
+		return 2
 	case class == asm.LdClass, class == asm.StClass:
-		return fields[:1]
+		return 1
 	case class.IsALU():
 		if ins.OpCode.Source() == asm.RegSource {
-			return fields[:]
+			return 2
 		}
-		return fields[:1]
+		return 1
 	}
 	switch op := ins.OpCode.JumpOp(); {
 	case op == asm.InvalidJumpOp, op == asm.Call, op == asm.Exit, op == asm.Ja, op == jcond:
-		return nil
+		return 0
 	case ins.OpCode.Source() == asm.RegSource:
-		return fields[:]
+		return 2
 	}
-	return fields[:1]
+	return 1
 }
 
 // gplOnlyHelper reports whether only programs with a GPL-compatible licence may call a helper (gpl_only in the kernel's
