@@ -21,6 +21,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/internal/testenv"
 )
 
 // patience is the time limit for operations that take a moment, or that must not block
@@ -410,6 +411,9 @@ func TestExecEndsPluginThatPrintsWithoutEnd(t *testing.T) {
 		dir := script(t, "flood", "exec cat /dev/zero")
 		_, err := cni.Exec{}.Execute(t.Context(), "flood", invocation(command, dir))
 		require.ErrorContains(t, err, `execute plugin "flood": it was ended, because it printed more than`, command)
+		if !testenv.Everything(t) { // megabytes take seconds under the race detector
+			return
+		}
 	}
 	big := script(t, "big", `printf '{"x":"%08000000d"}' 0`)
 	out, err := cni.Exec{}.Execute(t.Context(), "big", invocation(cni.CommandAdd, big))

@@ -22,94 +22,6 @@ import (
 	"github.com/cnikit/cnikit/internal/testenv"
 )
 
-// program is a typical plugin, except for its ADD.
-const program = `package main
-
-import (
-	"context"
-	"fmt"
-	"net/netip"
-	"os"
-	"os/exec"
-	"syscall"
-
-	"github.com/cnikit/cnikit/cni"
-)
-
-type config struct {
-	Do    string
-	Ready string // a FIFO: opened when the ADD wants a signal
-	Undo  string // a file: made by the undo
-}
-
-func main() {
-	program := cni.Plugin[config]{
-		Type:           "program",
-		Add:            add,
-		Del:            del,
-		Check:          cni.NoState[config],
-		Status:         cni.Ready[config],
-		GC:             cni.NoState[config],
-		AllowHostNetNS: true,
-	}
-	second := program
-	second.Type = "second"
-	cni.Builtin{"program": program.Handler(), "second": second.Handler()}.Main(func() { fmt.Println("agent") })
-}
-
-func del(_ context.Context, r *cni.Request[config]) error {
-	fmt.Println("del")
-	if r.Config.Do != "fail once" {
-		return nil
-	}
-	_, err := os.OpenFile(r.Config.Undo, os.O_CREATE|os.O_EXCL, 0o600)
-	if err == nil {
-		return fmt.Errorf("the first attempt")
-	}
-	return nil
-}
-
-func add(ctx context.Context, r *cni.Request[config]) (*cni.Result, error) {
-	r.Undo("file", func(ctx context.Context) error {
-		if err := ctx.Err(); err != nil {
-			return err
-		}
-		return os.WriteFile(r.Config.Undo, nil, 0o600)
-	})
-	switch r.Config.Do {
-	case "print":
-		fmt.Println("from fmt.Println")
-		syscall.Write(1, []byte("from file descriptor 1\n"))
-		println("from println")
-		child := exec.Command("/bin/sh", "-c", "echo from a child; for fd in 3 4 5 6 7 8 9; do eval \"echo from a leaked descriptor >&$fd\"; done 2>/dev/null; true")
-		child.Stdout = os.Stdout
-		if err := child.Run(); err != nil {
-			return nil, err
-		}
-	case "panic":
-		fmt.Println("before the panic")
-		panic("boom")
-	case "wait":
-		os.WriteFile(r.Config.Ready, nil, 0)
-		<-ctx.Done()
-		return nil, fmt.Errorf("set up link: %w", ctx.Err())
-	case "ignore":
-		os.WriteFile(r.Config.Ready, nil, 0)
-		<-ctx.Done()
-		os.WriteFile(r.Config.Ready, nil, 0)
-		select {}
-	case "delegate":
-		return r.Delegate("pool").Add(ctx)
-	case "broken":
-		for range 3 {
-			fmt.Println("nobody reads this")
-			fmt.Fprintln(os.Stderr, "nor this")
-		}
-	}
-	return &cni.Result{IPs: []cni.IP{{Address: netip.MustParsePrefix("10.0.0.5/24")}}}, nil
-}
-`
-
 // executable is the built program, with a directory for files.
 type executable struct {
 	path, dir   string
@@ -120,13 +32,10 @@ func buildProgram(t *testing.T) executable {
 	t.Helper()
 	dir := t.TempDir()
 	x := executable{path: filepath.Join(dir, "program"), dir: dir, ready: filepath.Join(dir, "ready"), undo: filepath.Join(dir, "undo")}
-	source := filepath.Join(dir, "main.go")
-	require.NoError(t, os.WriteFile(source, []byte(program), 0o600))
 	require.NoError(t, syscall.Mkfifo(x.ready, 0o600))
-	build := exec.Command(testenv.Tool(t, "go"), "build", "-o", x.path, source) // in this directory, and so in this module
-	build.Env = append(os.Environ(), "CGO_ENABLED=0")
-	out, err := build.CombinedOutput()
-	require.NoError(t, err, "%s", out)
+	built, err := os.ReadFile(testenv.Build(t, "./testdata/program"))
+	require.NoError(t, err)
+	require.NoError(t, os.WriteFile(x.path, built, 0o700))
 	return x
 }
 
@@ -299,8 +208,7 @@ func (x executable) waitReady(t *testing.T) {
 
 // An importer of this package must not depend on the rest of the module.
 func TestImporterDependencies(t *testing.T) {
-	source := filepath.Join(t.TempDir(), "main.go")
-	require.NoError(t, os.WriteFile(source, []byte(program), 0o600))
+	const source = "testdata/program/main.go"
 	list := exec.Command(testenv.Tool(t, "go"), "list", "-deps", "-f", "{{if not .Standard}}{{.ImportPath}}{{end}}", source)
 	list.Env = append(os.Environ(), "CGO_ENABLED=0")
 	out, err := list.Output()

@@ -128,6 +128,9 @@ func TestInstallSurvivesKill(t *testing.T) {
 			put(t, filepath.Join(s.dir, other), "theirs", 0o755)
 		}, "theirs"},
 	} {
+		if tc.rule != "upgrade" && !testenv.Everything(t) {
+			continue
+		}
 		t.Run(tc.rule, func(t *testing.T) {
 			steps := 0
 			for n, more := 1, true; more; n++ {
