@@ -46,6 +46,8 @@ type TableOptions[K comparable, V any] struct {
 	// phase must not be higher. A single failing key keeps its target from converging, so name only true dependencies, such as
 	// a device, and not a target with a key per peer.
 	After []Target
+	// Unaffected means that writes of the targets in After cannot change this store, so that they do not cause an observation.
+	Unaffected bool
 	// DeleteFloor replaces [Options].DeleteFloor for this table; 0 keeps it. Use a negative value if each key matters, as for
 	// routes to other nodes.
 	DeleteFloor int

@@ -150,6 +150,9 @@ func (t *Table[K, V]) writes() uint64 { return t.work.writes }
 // writesBefore returns the number of writes of the targets in After. Each write may have outdated the observation of this target:
 // the kernel deletes the routes and neighbours of a device together with the device.
 func (t *Table[K, V]) writesBefore() uint64 {
+	if t.opts.Unaffected {
+		return 0
+	}
 	var n uint64
 	for _, a := range t.opts.After {
 		n += a.writes()

@@ -25,6 +25,8 @@
 // # Order
 //
 // The rules use sets with the members of the cluster. The rules are written, in one transaction, when the sets are complete,
-// so packets are not filtered before the nodes are known. A node is accepted before it gets its routes, and excluded after it
-// has lost them. The state in the kernel stays when the program ends. Changes by other programs are repaired at once.
+// so packets are not filtered before the nodes are known. A round accepts a node before it writes its routes, and excludes it
+// after it has deleted them. A flow that begins before its destination is a member stays masqueraded; the range of the whole
+// cluster in [Config].KeepSource prevents that. The state in the kernel stays when the program ends. Changes by other programs
+// are repaired at once.
 package filter

@@ -91,9 +91,8 @@ type Backend struct {
 	members *reconcile.Table[nat.Member, struct{}]
 	rules   *reconcile.Table[string, layout]
 
-	blocks  atomic.Pointer[blocks] // nil before the first topology
-	touched atomic.Bool            // the rules may have changed since they were read
-	mu      sync.Mutex             // orders the changes of rules
+	blocks atomic.Pointer[blocks] // nil before the first topology
+	mu     sync.Mutex             // orders the changes of rules
 }
 
 var _ overlay.IncrementalBackend = (*Backend)(nil)
@@ -112,8 +111,8 @@ func New(b overlay.Backend, c Config) (*Backend, error) {
 		Batch: f.store.write, Equal: func(_, _ struct{}) bool { return true },
 		DeleteFloor: -1, Format: func(m nat.Member, _ struct{}) string { return m.String() },
 	})
-	f.rules = reconcile.NewTable("filter rules", &rules{f: f}, reconcile.TableOptions[string, layout]{
-		After: []reconcile.Target{f.members}, Equal: layout.equal, Format: func(table string, l layout) string {
+	f.rules = reconcile.NewTable("filter rules", rules{f}, reconcile.TableOptions[string, layout]{
+		After: []reconcile.Target{f.members}, Unaffected: true, Equal: layout.equal, Format: func(table string, l layout) string {
 			if !l.damaged {
 				return table + " as configured"
 			}
@@ -271,7 +270,6 @@ func (f *Backend) watch(ctx context.Context, trigger func(...reconcile.Target)) 
 	defer quick.Close()
 	f.store.swap(nil, quick)
 	defer f.store.swap(quick, nil)
-	f.touched.Store(true)
 	trigger(f.members, f.rules)
 	for {
 		batch, err := events.Receive(ctx)
@@ -282,7 +280,6 @@ func (f *Backend) watch(ctx context.Context, trigger func(...reconcile.Target)) 
 			return fmt.Errorf("watch nftables: %w", err)
 		}
 		if slices.ContainsFunc(batch, func(e nl.Event) bool { return e.Kind == nl.Overflow || e.Table == f.config.Table() }) {
-			f.touched.Store(true)
 			trigger(f.members, f.rules)
 		}
 	}

@@ -20,8 +20,6 @@ type members struct {
 	// displaced is true if a write since the last observation may have removed members that overlap new ones. A blind deletion of such
 	// a member could hit the ends of its successors.
 	displaced bool
-	// wrote is true from a quick write to the next observation of members or rules.
-	wrote bool
 }
 
 // Observe implements [reconcile.Store].
@@ -30,7 +28,7 @@ func (s *members) Observe(context.Context) (seen map[nat.Member]struct{}, err er
 		seen, err = o.Members()
 		return err
 	})
-	s.displaced, s.wrote = s.displaced && err != nil, false
+	s.displaced = s.displaced && err != nil
 	return seen, err
 }
 
@@ -57,7 +55,6 @@ func (s *members) change(all []nat.Member, remove bool) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.quick != nil && (!remove || !s.displaced) && s.quick.Change(all, remove) == nil {
-		s.wrote = true
 		return nil
 	}
 	s.displaced = true
@@ -84,10 +81,7 @@ func (s *members) Delete(_ context.Context, m nat.Member, _ struct{}) error {
 }
 
 // rules is the store of the rules, which are one key: the table.
-type rules struct {
-	f    *Backend
-	last layout // observed
-}
+type rules struct{ f *Backend }
 
 // A layout is the state of the rules.
 type layout struct {
@@ -100,29 +94,23 @@ func (l layout) equal(o layout) bool {
 	return l.damaged == o.damaged && l.blocks == o.blocks && slices.Equal(l.others, o.others)
 }
 
-// Observe implements [reconcile.Store]. The engine also calls it after each write of members, which cannot change the rules. Reading
-// them would cost more than that write.
-func (s *rules) Observe(context.Context) (_ map[string]layout, err error) {
-	if s.f.touched.Swap(false) || !s.f.store.wrote || s.last.damaged {
-		s.last = s.f.layout()
-		right := false
-		err = s.f.open(s.last, func(o *nat.Overlay) (err error) {
-			right, err = o.HasRules()
-			return err
-		})
-		s.last.damaged = !right
-	}
-	s.f.store.wrote = false
-	return map[string]layout{s.f.config.Table(): s.last}, err
+// Observe implements [reconcile.Store].
+func (s rules) Observe(context.Context) (map[string]layout, error) {
+	have := s.f.layout()
+	err := s.f.open(have, func(o *nat.Overlay) error {
+		right, err := o.HasRules()
+		have.damaged = !right
+		return err
+	})
+	return map[string]layout{s.f.config.Table(): have}, err
 }
 
 // Apply implements [reconcile.Store].
-func (s *rules) Apply(_ context.Context, _ string, want layout, _ *layout) error {
-	s.f.touched.Store(true)
+func (s rules) Apply(_ context.Context, _ string, want layout, _ *layout) error {
 	return s.f.open(want, (*nat.Overlay).WriteRules)
 }
 
 // Delete implements [reconcile.Store].
-func (s *rules) Delete(context.Context, string, layout) error {
+func (s rules) Delete(context.Context, string, layout) error {
 	return s.f.open(layout{}, (*nat.Overlay).Remove)
 }

@@ -36,6 +36,7 @@ type crowd struct {
 	alive   sync.Map // peers by underlay address
 	client  *net.UDPConn
 	probes  uint32
+	misses  uint16
 	deletes atomic.Int64
 }
 
@@ -134,11 +135,13 @@ func (c *crowd) answers(p overlay.Peer, within time.Duration) bool {
 	for _, cidr := range p.PodCIDRs {
 		c.probes++
 		pod, sent, got := cidr.Addr().Next().Next(), binary.BigEndian.AppendUint32(nil, c.probes), make([]byte, 4)
-		_, err := c.client.WriteToUDPAddrPort(sent, netip.AddrPortFrom(pod, 7))
+		// A flow that began before the filter knew the peer stays masqueraded, so each attempt has another port.
+		_, err := c.client.WriteToUDPAddrPort(sent, netip.AddrPortFrom(pod, 7+c.misses))
 		for from := (netip.AddrPort{}); err == nil && (from.Addr().Unmap() != pod || !bytes.Equal(sent, got)); {
 			_, from, err = c.client.ReadFromUDPAddrPort(got)
 		}
 		if err != nil {
+			c.misses = (c.misses + 1) % 4000
 			return false
 		}
 	}

@@ -81,14 +81,14 @@ func TestOperationsPerEvent(t *testing.T) {
 	assert.Equal(t, strings.TrimSpace(table), strings.TrimSpace(documented))
 
 	// Late events of the steps above may cause observations, but the events of own writes would cause them every time.
-	n.eventually("changes without a dump of all peers", func() bool {
+	n.eventually("changes without an observation", func() bool {
 		before := time.Now()
 		for range 3 {
 			change("", p)
 			change("")
 		}
 		return !slices.ContainsFunc(n.engine.Status().Targets, func(s reconcile.TargetStatus) bool {
-			return s.Desired >= len(whole.Peers) && s.LastLook.After(before)
+			return s.LastLook.After(before)
 		})
 	})
 }
