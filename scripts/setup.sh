@@ -43,7 +43,7 @@ for tier; do
 		modules+=(internal/e2e/go.mod internal/e2e/*/go.mod)
 		;;
 	guest) # amd64 alone; elsewhere its tests say so
-		[ "$(uname -m)" != x86_64 ] || guests=yes needed+=(qemu-system-x86_64:qemu-system-x86 xz:xz-utils depmod:kmod)
+		[ "$(uname -m)" != x86_64 ] || guests=yes needed+=(qemu-system-x86_64:qemu-system-x86 xz:xz-utils depmod:kmod busybox:busybox-static)
 		;;
 	*) die "unknown tier $tier: leave it out, or say test, e2e or guest" ;;
 	esac

@@ -81,7 +81,13 @@ func checkChangedByOthers(p *probe) {
 	p.serves("CHECK with another route in the container and in prevResult", p.request(cni.CommandCheck, a))
 
 	mac := net.HardwareAddr{2, 0, 0, 0, 0, 0x77}
-	p.onInterface(a, func(c *nl.Conn, link netlink.Link) error { return c.SetMAC(link, mac) })
+	p.onInterface(a, func(c *nl.Conn, link netlink.Link) error {
+		if err := c.SetMAC(link, mac); !errors.Is(err, errors.ErrUnsupported) {
+			return err
+		}
+		mac = link.Attrs().HardwareAddr // as with ipvlan: a later plugin cannot change it either
+		return nil
+	})
 	for _, entry := range a.result.list("interfaces") {
 		if iface, ok := entry.(map[string]any); ok && iface["name"] == a.ifname && iface["sandbox"] == a.netns {
 			iface["mac"] = mac.String()

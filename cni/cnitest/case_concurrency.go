@@ -54,7 +54,13 @@ func (p *probe) allSucceeded(what string, replies []reply, sound func()) {
 func concurrencyAdd(p *probe) {
 	all := p.crowded()
 	replies := p.runAtOnce(p.each(cni.CommandAdd, all))
-	p.allSucceeded("ADDs", replies, func() { p.onAnother("single", func(q *probe) { q.attached() }) })
+	p.allSucceeded("ADDs", replies, func() {
+		p.onAnother("single", func(q *probe) {
+			if q.attached(); !q.add(q.container()).succeeded() {
+				p.note("the ADD of a second container fails; if the network has room for only one, examine it with -single (Target.Single)")
+			}
+		})
+	})
 	for i, a := range all {
 		p.keep(a, replies[i])
 	}
@@ -111,6 +117,9 @@ func concurrencyDel(p *probe) {
 
 func runStorm(p *probe) {
 	bystander := p.attached()
+	if p.target.Single {
+		p.attached() // skips the case, which the goroutines below cannot do
+	}
 	commands := []cni.Command{cni.CommandAdd, cni.CommandCheck, cni.CommandDel}
 	if p.unmet("0.4.0") != "" || !p.check(bystander).succeeded() {
 		commands = []cni.Command{cni.CommandAdd, cni.CommandDel}

@@ -230,8 +230,12 @@ const (
 // delegated is like script, but skips the case if the plugin does not call the delegate.
 func (p *probe) delegated(replies map[cni.Command]Reply) *Scripted {
 	s := p.script(answer(delegateResult(p.version, nil, trialAddress)))
-	if got := p.add(p.container()); len(p.calls(s, cni.CommandAdd)) == 0 {
+	trial := p.container()
+	if got := p.add(trial); len(p.calls(s, cni.CommandAdd)) == 0 {
 		p.skip("needs a plugin that calls the delegate that the configuration names; ADD with a delegate of type %s, which CNI_PATH has, calls none: %s", delegateType, got)
+	}
+	if p.target.Single {
+		p.needed(p.del(trial))
 	}
 	return p.script(replies)
 }

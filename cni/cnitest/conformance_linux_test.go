@@ -1,11 +1,14 @@
 package cnitest_test
 
 import (
+	"encoding/json"
 	"fmt"
+	"maps"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -15,6 +18,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/internal/guest"
 	"github.com/cnikit/cnikit/internal/testenv"
 )
 
@@ -24,6 +28,8 @@ type peer struct {
 	pkg   string   // of the reference plugins
 	needs []string // kinds of links that the kernel must have
 	tool  string   // a program that it executes
+
+	module string // of the kernel; many kernels lack it, so the plugin is examined in a guest
 }
 
 // peers returns the reference plugins, followed by the plugins of this module.
@@ -33,6 +39,11 @@ func peers() []peer {
 		{name: "bridge", pkg: "main/bridge", needs: []string{"bridge", "veth"}, tool: "iptables"},
 		{name: "ptp", pkg: "main/ptp", needs: veth, tool: "iptables"},
 		{name: "macvlan", pkg: "main/macvlan", needs: []string{"macvlan", "veth"}},
+		{name: "ipvlan", pkg: "main/ipvlan", module: "ipvlan"},
+		{name: "vlan", pkg: "main/vlan", module: "8021q"},
+		{name: "dummy", pkg: "main/dummy", module: "dummy"},
+		{name: "tap", pkg: "main/tap"},
+		{name: "host-device", pkg: "main/host-device", needs: veth},
 		{name: "host-local", pkg: "ipam/host-local"},
 		{name: "static", pkg: "ipam/static"},
 		{name: "loopback", pkg: "main/loopback"},
@@ -41,6 +52,7 @@ func peers() []peer {
 		{name: "firewall", pkg: "meta/firewall", needs: veth, tool: "iptables"},
 		{name: "bandwidth", pkg: "meta/bandwidth", needs: []string{"ifb", "veth"}},
 		{name: "sbr", pkg: "meta/sbr", needs: veth},
+		{name: "vrf", pkg: "meta/vrf", module: "vrf"},
 		{name: "cnikit-bridge", needs: []string{"bridge", "veth"}},
 		{name: "cnikit-ptp", needs: veth},
 		{name: "cnikit-portmap", needs: veth},
@@ -51,18 +63,17 @@ func peers() []peer {
 // reference is the common prefix of the reference plugins' import paths.
 const reference = "github.com/containernetworking/plugins/plugins/"
 
-// peerDirs builds all plugins and returns their directories: CNI_PATH.
-func peerDirs(t *testing.T) []string {
+// peerDirs builds plugins and returns their directories: CNI_PATH.
+func peerDirs(t *testing.T, list ...peer) []string {
 	t.Helper()
 	var pkgs []string
-	for _, p := range peers() {
+	own := t.TempDir()
+	for _, p := range list {
 		if p.pkg != "" {
 			pkgs = append(pkgs, reference+p.pkg)
+			continue
 		}
-	}
-	own := t.TempDir()
-	for _, name := range []string{"cnikit-bridge", "cnikit-ptp", "cnikit-portmap", "cnikit-ipam"} {
-		require.NoError(t, os.Symlink(testenv.Build(t, "../../examples/bridge-vxlan/"+name), filepath.Join(own, name)))
+		require.NoError(t, os.Symlink(testenv.Build(t, "../../examples/bridge-vxlan/"+p.name), filepath.Join(own, p.name)))
 	}
 	return []string{testenv.Peers(t, pkgs...), own}
 }
@@ -70,6 +81,10 @@ func peerDirs(t *testing.T) []string {
 // target is the plugin with its default configuration.
 func (p peer) target(t *testing.T, path []string) cnitest.Target {
 	t.Helper()
+	if p.name == "host-device" { // it does not have a default: the operator names the device
+		return cnitest.Target{Path: path, Setup: testenv.Tool(t, "ip") + " link add device0 type veth peer name device1", Config: []byte(
+			`{"type": "host-device", "device": "device0", "ipam": {"type": "host-local", "subnet": "10.88.0.0/24", "dataDir": "{{dir}}"}}`)}
+	}
 	ipam := "host-local"
 	if p.pkg == "" {
 		ipam = "cnikit-ipam"
@@ -119,7 +134,7 @@ func TestConformance(t *testing.T) {
 	}
 	require.Contains(t, []string{"write", "check"}, mode, "CNIKIT_CONFORMANCE")
 	testenv.NetAdmin(t)
-	path := peerDirs(t)
+	path := peerDirs(t, peers()...)
 	old, record := readRecord(t), &conformance{}
 	for _, p := range peers() { // in this order
 		*record.peer(p.name) = *old.peer(p.name)
@@ -152,15 +167,47 @@ func (p peer) examine(t *testing.T, path []string) *cnitest.Report {
 		return nil
 	}
 	began := time.Now()
-	report, err := cnitest.Examine(t.Context(), p.target(t, path), cnitest.Options{
-		Run: os.Getenv("CNIKIT_CONFORMANCE_CASES"), Seed: 1,
-	})
+	examine := p.examineHere
+	if p.module != "" {
+		examine = p.examineInGuest
+	}
+	report, err := examine(t, path, os.Getenv("CNIKIT_CONFORMANCE_CASES"))
 	require.NoError(t, err)
 	for _, o := range report.Outcomes {
 		t.Logf("%-8s %-40s %6d ms  %s%s", o.Verdict, o.ID(), o.Took.Milliseconds(), o.Seen, o.Reason)
 	}
 	t.Logf("%d cases in %s", len(report.Outcomes), time.Since(began).Round(time.Second))
 	return report
+}
+
+func (p peer) examineHere(t *testing.T, path []string, cases string) (*cnitest.Report, error) {
+	return cnitest.Examine(t.Context(), p.target(t, path), cnitest.Options{Run: cases, Seed: 1, Timeout: time.Minute}) // the machine may be busy
+}
+
+// examineInGuest runs cnisanity on a kernel that has the module of the plugin.
+func (p peer) examineInGuest(t *testing.T, path []string, cases string) (*cnitest.Report, error) {
+	files := map[string][]byte{}
+	for name, program := range map[string]string{
+		"/plugins/" + p.name:  filepath.Join(path[0], p.name),
+		"/plugins/host-local": filepath.Join(path[0], "host-local"),
+		"/bin/sh":             testenv.Tool(t, "busybox"), // for scripted delegates; it has their commands built in
+	} {
+		var err error
+		if files[name], err = os.ReadFile(program); err != nil {
+			return nil, err
+		}
+	}
+	result, err := guest.Run(t, guest.Options{
+		Kernel: "6.12", Modules: []string{p.module, "veth", "crc32c_generic", "nf_tables"}, Files: files, Memory: 1024, Timeout: 45 * time.Minute,
+		Program: testenv.Build(t, "./cnisanity"),
+		Args:    []string{"-plugin", "/plugins/" + p.name, "-run", cases, "-seed", "1", "-timeout", "5m", "-json", "/out/report.json"},
+	})
+	if err != nil {
+		return nil, err
+	}
+	require.Contains(t, result.Files, "report.json", "%s", result.Output)
+	report := &cnitest.Report{}
+	return report, json.Unmarshal(result.Files["report.json"], report)
 }
 
 // enter adds the outcome for a peer to the record. If this machine does not support the
@@ -219,7 +266,7 @@ func knownFaults() []knownFault {
 // TestKnownFaults checks that the kit finds the known faults of the reference plugins.
 func TestKnownFaults(t *testing.T) {
 	testenv.NetAdmin(t)
-	path := peerDirs(t)
+	path := peerDirs(t, named(t, "bridge"), named(t, "ptp"), named(t, "loopback"), named(t, "host-local"))
 	for _, f := range knownFaults() {
 		t.Run(f.plugin+": "+f.name, func(t *testing.T) {
 			t.Parallel()
@@ -228,9 +275,7 @@ func TestKnownFaults(t *testing.T) {
 			if p.tool != "" {
 				testenv.Tool(t, p.tool)
 			}
-			report, err := cnitest.Examine(t.Context(), p.target(t, path), cnitest.Options{
-				Run: "^" + regexp.QuoteMeta(f.id) + "$", Seed: 1, Timeout: time.Minute, // the machine may be busy
-			})
+			report, err := p.examineHere(t, path, "^"+regexp.QuoteMeta(f.id)+"$")
 			require.NoError(t, err)
 			require.Len(t, report.Outcomes, 1)
 			o := report.Outcomes[0]
@@ -242,6 +287,23 @@ func TestKnownFaults(t *testing.T) {
 			assert.Contains(t, o.Seen, f.seen)
 			t.Log(strings.TrimSpace(o.Seen))
 		})
+	}
+}
+
+// TestNetworkForOneContainer checks that a lack of room is not a finding, and that it does not hide other faults.
+func TestNetworkForOneContainer(t *testing.T) {
+	t.Parallel()
+	cnitest.Need(t, "veth")
+	want := map[string]cnitest.Verdict{
+		"concurrency/add": cnitest.Skipped, "concurrency/storm": cnitest.Skipped, "add/second-interface": cnitest.Skipped,
+		"protocol/arguments": cnitest.Skipped, "delegation/del": cnitest.Kept, "del/repeated": cnitest.Broken,
+	}
+	p := named(t, "host-device")
+	report, err := p.examineHere(t, peerDirs(t, p, named(t, "host-local")), "^("+strings.Join(slices.Collect(maps.Keys(want)), "|")+")$")
+	require.NoError(t, err)
+	require.Len(t, report.Outcomes, len(want))
+	for _, o := range report.Outcomes {
+		assert.Equal(t, want[o.ID()], o.Verdict, "%s: %s%s", o.ID(), o.Seen, o.Reason)
 	}
 }
 

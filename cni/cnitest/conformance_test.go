@@ -190,14 +190,12 @@ func (p *recordedPeer) cell(group string) string {
 
 const documentHead = `# Conformance of CNI plugins
 
-What [cnitest](../cni/cnitest), the conformance kit, finds in the reference plugins and in our own, with the configurations that
-` + "`cnisanity`" + ` uses by default. Written by ` + "`make conformance`" + ` from a run of all cases; nothing here is typed by hand.
+This page lists the findings of [cnitest](../cni/cnitest), the conformance kit, in the reference plugins and in our plugins. ` + "`make conformance`" + ` generates it from a run of all cases.
+The configurations are the defaults of ` + "`cnisanity`" + `; host-device gets one end of a veth pair. ipvlan, vlan, dummy and vrf run in an emulated machine. dhcp is not examined: it needs a daemon and a DHCP server.
 
-A cell counts cases: those that were kept, after **−** the broken ones, of rules that must be kept, and after ~ those that got a warning,
-of rules that should be kept. Cases that do not apply to a plugin are not counted; – says that none of the group does.
-A number is no mark: many cases are about what happens when the world around a plugin misbehaves, and one fault may break several.
-"cnisanity -list -v" prints each case with its rules. A race that a plugin loses in one run, it may win in the next;
-a lost one of the groups concurrency and faults stays in the record until the plugin's version changes.
+A cell has the number of kept cases, after **−** the broken "must" rules, and after ~ the broken "should" rules. Skipped cases are not counted, and – marks a group of skipped cases.
+The numbers are not a score: one fault can break several cases. ` + "`cnisanity -list -v`" + ` prints each case with its rules.
+A plugin can lose a race in one run and win it in the next, so a lost race stays in the record until the plugin's version changes.
 
 [by-hand.sh](../cni/cnitest/testdata/by-hand.sh) confirms each kind of finding in the reference plugins with a few lines of shell, without the kit: ` + "`sudo by-hand.sh DIRECTORY`" + `.
 `
@@ -227,38 +225,39 @@ func (r *conformance) table(s *strings.Builder) {
 	}
 }
 
-// findings writes the findings of each plugin.
+// findings writes each case that a plugin does not keep, and the origins of the plugins.
 func (r *conformance) findings(s *strings.Builder) {
-	s.WriteString("\n## What was found\n")
+	s.WriteString("\n## Findings\n\n| verdict | case | rule | plugins |\n|---|---|---|---|\n")
+	for _, verdict := range []cnitest.Verdict{cnitest.Broken, cnitest.Warned, cnitest.FailedToRun} {
+		for _, c := range cnitest.Cases("") {
+			if plugins := r.with(c.ID(), verdict); len(plugins) > 0 {
+				fmt.Fprintf(s, "| %s | `%s` | %s | %s |\n", verdict, c.ID(), c.About, strings.Join(plugins, ", "))
+			}
+		}
+	}
+	s.WriteString("\n## Plugins\n\n")
 	for _, p := range r.Peers {
-		fmt.Fprintf(s, "\n### %s\n\nFrom %s.", p.Plugin, p.From)
+		fmt.Fprintf(s, "- %s: %s", p.Plugin, p.From)
 		if p.Unable != "" {
-			fmt.Fprintf(s, " It could not be examined: %s.\n", p.Unable)
-			continue
+			fmt.Fprintf(s, "; not examined: %s", p.Unable)
 		}
-		found := p.listed(cnitest.Broken) + p.listed(cnitest.Warned) + p.listed(cnitest.FailedToRun)
-		if found == "" {
-			s.WriteString(" Nothing.\n")
-			continue
-		}
-		s.WriteString("\n\n" + found)
+		s.WriteString("\n")
 	}
 }
 
-// listed returns the cases with the verdict for the plugin.
-func (p *recordedPeer) listed(verdict cnitest.Verdict) string {
-	var s strings.Builder
-	for _, c := range cnitest.Cases("") {
-		if p.Verdicts[c.ID()] == verdict {
-			fmt.Fprintf(&s, "- %s: `%s` %s\n", verdict, c.ID(), c.About)
+// with returns the plugins that have the verdict in a case.
+func (r *conformance) with(id string, verdict cnitest.Verdict) (plugins []string) {
+	for _, p := range r.Peers {
+		if p.Verdicts[id] == verdict {
+			plugins = append(plugins, p.Plugin)
 		}
 	}
-	return s.String()
+	return plugins
 }
 
 // caseTable counts the cases.
 func caseTable(s *strings.Builder) {
-	s.WriteString("\n## Cases\n\n| group | cases | of what must be | should be |\n|---|---|---|---|\n")
+	s.WriteString("\n## Cases\n\n| group | cases | must | should |\n|---|---|---|---|\n")
 	total := map[cnitest.Strength]int{}
 	for _, group := range caseGroups() {
 		count := map[cnitest.Strength]int{}

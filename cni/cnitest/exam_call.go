@@ -3,6 +3,7 @@ package cnitest
 import (
 	"bufio"
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -185,6 +186,7 @@ func (p *probe) call(r *request) (reply, error) {
 	if err != nil {
 		return got, err
 	}
+	leave := p.occupy(r)
 	if p.target.Handler != nil && r.plugin == p.target.Plugin {
 		err = p.serve(ctx, r, &got)
 	} else {
@@ -196,7 +198,7 @@ func (p *probe) call(r *request) (reply, error) {
 	if got.late && p.ctx.Err() == nil {
 		p.note("%s gave no answer within %s; if the plugin is slow, and does not hang, give it more time, with -timeout or Options.Timeout", got.what(), got.limit)
 	}
-	return got, err
+	return got, cmp.Or(err, leave(got))
 }
 
 // log writes a call to the files of the case, if they are to be kept.

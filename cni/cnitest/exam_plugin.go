@@ -152,6 +152,40 @@ func (x *exam) looksAt(r reply) string {
 	return ""
 }
 
+// occupants lists the attachments of a node whose ADD is running or has succeeded, once for each ADD.
+type occupants struct {
+	mu    sync.Mutex
+	names []string
+}
+
+// occupy records a call to a network with room for one attachment, see [Target.Single]. The returned function
+// takes the reply. It returns an ending for an ADD that failed beside another attachment, which is not a fault.
+func (p *probe) occupy(r *request) func(reply) error {
+	if !p.target.Single || r.plugin != p.target.Plugin {
+		return func(reply) error { return nil }
+	}
+	o, command, name := &p.occupants, cni.Command(r.env["CNI_COMMAND"]), r.env["CNI_CONTAINERID"]+"/"+r.env["CNI_IFNAME"]
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	if command == cni.CommandAdd {
+		o.names = append(o.names, name)
+	}
+	return func(got reply) error {
+		o.mu.Lock()
+		defer o.mu.Unlock()
+		switch own := slices.Index(o.names, name); {
+		case command == cni.CommandDel && got.succeeded():
+			o.names = slices.DeleteFunc(o.names, func(n string) bool { return n == name })
+		case command != cni.CommandAdd || got.succeeded() || own < 0:
+		case slices.ContainsFunc(o.names, func(n string) bool { return n != name }):
+			return ending{Skipped, "needs a second attachment, and the network has room for one"}
+		default:
+			o.names = slices.Delete(o.names, own, own+1)
+		}
+		return nil
+	}
+}
+
 // wantsPrevious is the remedy for a plugin that is examined with the wrong profile.
 const wantsPrevious = "The plugin wants a prevResult: if it is chained, examine it with -profile chained " +
 	"(Target.Profile: cnitest.ProfileChained), or put the plugin before it in a list."

@@ -37,6 +37,7 @@ type probe struct {
 	attachments []*attachment
 	foreruns    int
 	open        []*Namespace
+	occupants   occupants
 }
 
 func (x *exam) probe(ctx context.Context, name string) (*probe, error) {

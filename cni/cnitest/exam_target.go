@@ -30,6 +30,11 @@ type Target struct {
 
 	Profile Profile // kind of plugin; default: the kind of a well-known type, else [ProfileInterface]
 
+	// Single declares that the network has room for one attachment on a node, because Config
+	// names a device or a VLAN. Cases that need a second attachment are skipped. The types
+	// host-device, sriov and vlan imply it.
+	Single bool
+
 	// Dirs are the state directories of the plugin, created for the examination: cases compare
 	// them before and after, fill them, make them read-only and truncate their files. The
 	// directory of a [Placeholder] in Config is added.
@@ -85,6 +90,7 @@ func (t Target) prepared() (Target, *network, error) {
 	if t.Profile == "" {
 		t.Profile = knownProfile(t.Plugin)
 	}
+	t.Single = t.Single || slices.Contains([]string{"host-device", "sriov", "vlan"}, t.Plugin)
 	if !slices.Contains(Profiles(), t.Profile) {
 		return t, nil, fmt.Errorf("profile %q: is not one of %v", t.Profile, Profiles())
 	}

@@ -46,7 +46,7 @@ func Run(t *testing.T, target Target, o Options) {
 				t.Parallel()
 			}
 			outcomes[i] = x.judge(t.Context(), c)
-			outcomes[i].tell(t, x.seed)
+			outcomes[i].report(t, x.seed)
 		})
 	}
 }
@@ -94,8 +94,8 @@ func (o Options) seeded() (Options, error) {
 	return o, nil
 }
 
-// tell reports the outcome as the result of a test.
-func (o Outcome) tell(t *testing.T, seed uint64) {
+// report logs the outcome as the result of a test.
+func (o Outcome) report(t *testing.T, seed uint64) {
 	t.Helper()
 	switch o.Verdict {
 	case Broken:

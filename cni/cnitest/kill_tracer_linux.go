@@ -254,7 +254,7 @@ func (t *tracer) event(tid int, status unix.WaitStatus) error {
 
 // stop handles a stopped thread, and continues it.
 func (t *tracer) stop(tid int, status unix.WaitStatus) error {
-	if err := t.know(tid); err != nil {
+	if err := t.register(tid); err != nil {
 		return err
 	}
 	if t.ending {
@@ -278,8 +278,8 @@ func (t *tracer) stop(tid int, status unix.WaitStatus) error {
 	return ptrace(unix.PTRACE_SYSCALL, tid, 0, 0)
 }
 
-// know registers a new thread.
-func (t *tracer) know(tid int) error {
+// register records a new thread.
+func (t *tracer) register(tid int) error {
 	if t.threads[tid] != nil {
 		return nil
 	}

@@ -39,6 +39,20 @@ func Build(t testing.TB, pkg string) string {
 	return testenv.Build(t, pkg)
 }
 
+// Everything reports whether a long test should run all its cases: with CI=true, or with
+// CNIKIT_SCALE set in the environment.
+func Everything(t testing.TB) bool {
+	t.Helper()
+	return testenv.Everything(t)
+}
+
+// Scale returns n times CNIKIT_SCALE, which is 1 by default: the number of rounds of a test
+// that finds more the longer it runs.
+func Scale(t testing.TB, n int) int {
+	t.Helper()
+	return testenv.Scale(t, n)
+}
+
 // OwnUser runs the test again in a process with its own user, network and mount namespaces,
 // and returns true there: the test may set per-user limits of the kernel. In the first
 // process it returns false after the second has passed, and the test must return:

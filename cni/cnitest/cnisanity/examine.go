@@ -191,6 +191,9 @@ func (o *options) again() string {
 	if o.timeout != cnitest.DefaultTimeout {
 		words = append(words, "-timeout", o.timeout.String())
 	}
+	if o.single {
+		words = append(words, "-single")
+	}
 	if o.strict {
 		words = append(words, "-strict")
 	}

@@ -25,7 +25,7 @@ type options struct {
 	seed                       uint64
 	timeout, budget            time.Duration
 	json, junit                string
-	parallel                   bool
+	parallel, single           bool
 	strict, verbose, plain     bool
 }
 
@@ -88,6 +88,7 @@ func (o *options) register(flags *flag.FlagSet) {
 	flags.Var(&o.dirs, "dir", "`directory` in which the plugin keeps state, to be watched and misused; may be repeated")
 	flags.Var(&o.share, "share", "`directory` that the plugin needs of those that are hidden from it, such as the one with a daemon's socket; may be repeated")
 	flags.StringVar(&o.setup, "setup", "", "shell `command` that prepares each node, in its network; {{dir}} in it is the directory of the case")
+	flags.BoolVar(&o.single, "single", false, "the network has room for one attachment on a node: skip the cases that need a second; implied by the types host-device, sriov and vlan")
 	flags.StringVar(&o.keep, "keep", "", "keep the files and calls of each case that finds something in this `directory`")
 	flags.StringVar(&o.args, "args", "", "CNI_ARGS of every attachment, as `K=V;K=V`")
 	flags.StringVar(&o.capabilities, "capabilities", "", "values that the runtime provides for the capabilities of the configuration, as a JSON `object`")

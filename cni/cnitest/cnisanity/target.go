@@ -199,7 +199,7 @@ func (t *target) parameters(o *options) error {
 			return fmt.Errorf("flag -profile: %q is not interface, chained, ipam or meta", o.profile)
 		}
 	}
-	t.Dirs, t.Setup = o.dirs, o.setup
+	t.Dirs, t.Setup, t.Single = o.dirs, o.setup, o.single
 	if o.args != "" {
 		args, err := cni.ParseArgs(o.args)
 		if err != nil {

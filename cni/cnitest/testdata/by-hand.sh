@@ -110,6 +110,20 @@ mkdir -p ipam/net; : >ipam/net/10.88.0.2; call DEL a "$bridge"; call GC a "$brid
 title "faults/killed-del: killed when it has deleted the interface, DEL leaves the rules, and so does the next"
 call ADD a "$bridge"; ip -n a link del eth0; call DEL a "$bridge"; call DEL a "$bridge"; show "lines of iptables: $(chains)"
 
+title "add/existing-interface: tap takes the container's eth0 for its own"
+ip -n a link add eth0 type veth peer name peer; call ADD a "\"type\": \"tap\", $ipam"; show "exit status of ADD: $status, eth0: $(ip -n a -br addr show eth0)"
+device='"type": "host-device", "device": "cable", '$ipam
+title "del/never-added, del/repeated: host-device fails without its interface"
+call DEL b "$device"; call ADD a "$device"; call DEL a "$device"; call DEL a "$device"
+title "delegation/del-no-namespace: host-device keeps the lease"
+call ADD a "$device"; call DEL a "$device" CNI_NETNS=; show "leases: $(leases)"
+title "check/route-gone: CHECK of dummy succeeds without the route (needs the kernel module dummy)"
+routed() { echo '"ipam": {"type": "host-local", "subnet": "10.88.0.0/24", "dataDir": "/mnt/ipam", "routes": [{"dst": "0.0.0.0/0", "gw": "'$1'"}]}'; }
+dummy='"type": "dummy", '$(routed 10.88.0.1)
+call ADD a "$dummy"; ip -n a route del default; call CHECK a "$dummy"; show "exit status of CHECK: $status"
+title "delegation/undo: ipvlan keeps the lease of an ADD that fails at a route (needs the kernel module ipvlan)"
+call ADD a "\"type\": \"ipvlan\", \"master\": \"eth0\", $(routed 192.0.2.99)"; show "leases: $(leases)"
+
 sbr='"type": "sbr"'
 title "del/no-namespace: sbr fails without CNI_NETNS"
 forerun a; call ADD a "$sbr, $previous"; call DEL a "$sbr" CNI_NETNS=
