@@ -58,7 +58,7 @@ setup-e2e: # only root can run that tier
 .PHONY: build
 build: setup ## Build every executable into bin/.
 	@mkdir -p $(BIN)
-	CGO_ENABLED=0 $(GO) build -o $(BIN)/ ./examples/bridge-vxlan/cnikit-* ./examples/inspect-leases
+	CGO_ENABLED=0 $(GO) build -o $(BIN)/ ./examples/bridge-vxlan/cnikit-* ./examples/inspect-leases ./examples/run-network
 	CGO_ENABLED=0 $(NEWGO) build -C internal/peers -o $(CURDIR)/$(BIN)/cnitool github.com/containernetworking/cni/cnitool
 
 .PHONY: lab
@@ -72,7 +72,7 @@ test: setup-test ## Run the tests that take minutes, with the race detector; wit
 .PHONY: guest
 guest: setup-guest ## Run the tests on other kernels, in emulated machines.
 	CNIKIT_SCALE=1 $(GO) test -count=1 -timeout 30m $(TESTFLAGS) ./internal/guest/...
-	CNIKIT_SCALE=1 $(GO) test -count=1 -timeout 30m -v $(or $(strip $(TESTFLAGS)),-run 'InGuests$$') ./datapath
+	CNIKIT_SCALE=1 $(GO) test -count=1 -timeout 30m -v $(or $(strip $(TESTFLAGS)),-run 'InGuests$$') ./cni/... ./datapath/... ./overlay/...
 
 .PHONY: components
 components: setup-e2e
@@ -116,8 +116,8 @@ soak-kubernetes:
 	timeout 1h $(MAKE) conformance-k8s CONFORMANCE=check WIDE=yes
 
 .PHONY: conformance
-conformance: setup ## Run the kit on the reference plugins and ours, write docs/conformance.md (root; CASES=regexp PLUGINS=regexp).
-	CNIKIT_CONFORMANCE=$(CONFORMANCE) CNIKIT_CONFORMANCE_CASES='$(CASES)' $(GO) test -v -count=1 -timeout 1h -run '^TestConformance$$/^of$$/$(PLUGINS)' ./cni/cnitest
+conformance: setup-guest ## Run the kit on the reference plugins and ours, write docs/conformance.md (root; CASES=regexp PLUGINS=regexp).
+	CNIKIT_SCALE=1 CNIKIT_CONFORMANCE=$(CONFORMANCE) CNIKIT_CONFORMANCE_CASES='$(CASES)' $(GO) test -v -count=1 -timeout 1h -run '^TestConformance$$/^of$$/$(PLUGINS)' ./cni/cnitest
 
 .PHONY: bench
 bench: setup ## Run the benchmarks (BENCH=regexp).
@@ -147,11 +147,14 @@ linter:
 
 CROSS := darwin/amd64 darwin/arm64 windows/amd64 linux/arm64
 
+# This code is not run, and it compiles faster without the optimiser.
+UNOPTIMISED := -trimpath '-gcflags=all=-N -l -dwarf=false'
+
 .PHONY: cross $(CROSS)
 cross: $(CROSS) ## Build and vet, tests too, for darwin, windows and linux/arm64.
 $(CROSS):
-	CGO_ENABLED=0 GOOS=$(@D) GOARCH=$(@F) $(GO) build ./...
-	CGO_ENABLED=0 GOOS=$(@D) GOARCH=$(@F) $(GO) vet ./...
+	GOGC=400 CGO_ENABLED=0 GOOS=$(@D) GOARCH=$(@F) $(GO) build $(UNOPTIMISED) ./...
+	GOGC=400 CGO_ENABLED=0 GOOS=$(@D) GOARCH=$(@F) $(GO) vet $(UNOPTIMISED) ./...
 
 .PHONY: tidy
 tidy: ## Tidy go.mod and go.sum of every module.

@@ -39,8 +39,10 @@ await_build() {
 	return "$rc"
 }
 
-test_sdk() { # tests that run at once wait for the kernel more than they compute
-	CGO_ENABLED=1 "$go" test -race -count=1 -timeout 20m -parallel 4 "$@" ./...
+# Tests wait for the kernel more than they compute, so more of them run at once than there are
+# processors. "make vet" runs vet. The race detector would sleep for a second in each process.
+test_sdk() {
+	GORACE=atexit_sleep_ms=0 CGO_ENABLED=1 "$go" test -race -vet=off -count=1 -timeout 30m -p $(($(getconf _NPROCESSORS_ONLN) + 1)) -parallel 4 "$@" ./...
 }
 
 if [ "${CI:-}" != true ]; then
@@ -55,4 +57,4 @@ scripts/nested.sh vet
 await_build
 # Without the race detector: the cluster is other processes, it would watch the tests
 # alone, and compile Kubernetes' client once more. One cluster at a time.
-scripts/nested.sh test -p 1 -count=1 -timeout 40m "$@"
+scripts/nested.sh test -vet=off -p 1 -count=1 -timeout 40m "$@"
