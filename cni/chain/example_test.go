@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log"
 	"net/netip"
 	"os"
 
@@ -105,4 +106,20 @@ func ExampleObserver() {
 	_ = runner.Status(context.Background(), list)
 	// Output:
 	// cni_errors_total{command="STATUS",plugin="absent",code="7"} +1
+}
+
+// A runtime attaches a container with the plugins and the configuration of a node.
+func ExampleRunner_node() {
+	ctx := context.Background()
+	list, err := chain.LoadNetwork("/etc/cni/net.d", "pods")
+	if err != nil {
+		log.Fatal(err)
+	}
+	runner := chain.Runner{Path: []string{"/opt/cni/bin"}, Retries: 3}
+	pod := chain.Attachment{ContainerID: "web", NetNS: "/run/netns/web", IfName: "eth0"}
+	result, err := runner.Add(ctx, list, pod)
+	if err != nil {
+		log.Fatal(err) // the ADD is undone
+	}
+	fmt.Println(result.IPs, runner.Check(ctx, list, pod), runner.Del(ctx, list, pod))
 }

@@ -35,6 +35,9 @@ const (
 // fixtures are the internal packages that tests and kits use.
 var fixtures = []string{"datapath/internal/random", "internal/guest", "internal/netns", "internal/nft", "internal/nl", "internal/testenv"}
 
+// remoteTests are the packages from which tests assemble plugins and agents.
+var remoteTests = []string{"cni/bridge", "cni/chain", "cni/netif", "cni/ptp", "cni/remote/...", "ipam", "ipam/plugin"}
+
 // table is the import table. It also has rows for planned packages.
 var table = []row{
 	{path: "internal/archtest", why: "it judges the tree and must not depend on it"},
@@ -56,14 +59,16 @@ var table = []row{
 
 	{path: "cni", third: []string{cniTypes, cni100, cniVersion}, pure: true, why: "a plugin is executed for each pod: it must start fast, and its author must not inherit our dependencies"},
 	{path: "cni/netif", own: []string{"internal/netns", "internal/nft", "internal/nl"}, third: []string{netlink}, why: "interfaces are useful to programs that are not CNI plugins, so not even `cni`"},
-	{path: "cni/internal/pair", own: []string{"cni", "cni/ifconfig", "cni/netif", "internal/nat"}, why: "the common parts of bridge and ptp"},
+	{path: "cni/internal/pair", own: []string{"cni", "cni/ifconfig", "cni/netif", "internal/nat"}, tests: []string{"cni/bridge", "cni/portmap", "cni/ptp", "ipam/plugin"}, why: "the common parts of bridge and ptp"},
 	{path: "cni/bridge", own: []string{"cni", "cni/internal/pair", "cni/netif"}, why: "a plugin is composition; what it does to the kernel is in `netif` and `nat`"},
 	{path: "cni/ptp", own: []string{"cni", "cni/internal/pair", "cni/netif"}, tests: []string{"cni/bridge", "ipam/plugin"}, why: "a plugin is composition; what it does to the kernel is in `netif` and `nat`"},
 	{path: "cni/portmap", own: []string{"cni", "cni/netif", "internal/nat"}, why: "a plugin is composition; what it does to the kernel is in `nat`"},
 	{path: "cni/ifconfig", own: []string{"cni", "cni/netif"}, why: "the one place that turns results into interfaces, for plugins of others, too"},
 	{path: "cni/chain", own: []string{"cni", "internal/disk"}, why: "a runtime needs no kernel access of its own"},
-	{path: "cni/remote", own: []string{"cni"}, why: "linked into every executable that asks the agent: small, no net/http"},
-	{path: "cni/remote/server", own: []string{"cni", "ipam"}, why: "the agent's side, apart because it links net/http"},
+	{path: "cni/remote", own: []string{"cni", "cni/remote/internal/wire"}, tests: remoteTests, why: "a plugin is executed for each pod, so it does not link net/http"},
+	{path: "cni/remote/internal/wire", own: []string{"cni", "internal/disk"}, why: "the requests, the directory and the queue that both sides share"},
+	{path: "cni/remote/server", own: []string{"cni", "cni/remote/internal/wire", "internal/disk"}, tests: remoteTests, why: "the agent's side, apart because it links net/http"},
+	{path: "cni/remote/internal/testagent", own: []string{"cni", "cni/bridge", "cni/netif", "cni/remote/server", "ipam/plugin"}, why: "an agent for the tests that kill it"},
 	{path: "cni/install", own: []string{"cni", "cni/chain", "internal/disk", "internal/watch", "reconcile"}, why: "files on a host drift like routes do, so they are a target of the engine"},
 	{path: "cni/fromskel", own: []string{"cni"}, third: []string{"github.com/containernetworking/cni/pkg/skel", cniTypes, cniVersion, netnsLib}, why: "the only user of skel, which brings a library for namespaces"},
 	{path: "cni/cnitest", own: append([]string{"cni", "cni/chain"}, fixtures...), third: []string{netlinkAll}, why: "a kit is imported by tests of other modules: it brings no assertion library"},
@@ -79,9 +84,10 @@ var table = []row{
 	{path: "reconcile", pure: true, why: "reconciliation must be usable, and testable, without a kernel"},
 	{path: "reconcile/reconciletest", own: append([]string{"reconcile"}, fixtures...), third: []string{netlink}, why: "a kit is imported by tests of other modules: it brings no assertion library"},
 
-	{path: "overlay", own: []string{"reconcile"}, pure: true, why: "a backend contributes targets; the model itself needs neither kernel nor Kubernetes"},
-	{path: "overlay/vxlan", own: []string{"internal/netns", "internal/nft", "internal/nl", "overlay", "reconcile"}, third: []string{netlink}, why: "a backend per package: programs link the one that they use"},
-	{path: "overlay/filter", own: []string{"internal/nat", "internal/netns", "internal/nl", "overlay", "reconcile"}, tests: []string{"internal/nft", "overlay/vxlan"}, why: "a table of its own, usable with any backend"},
+	{path: "overlay", own: []string{"internal/disk", "reconcile"}, pure: true, why: "a backend contributes targets; the model itself needs neither kernel nor Kubernetes"},
+	{path: "overlay/internal/tunnels", own: []string{"overlay"}, why: "the backend and its filter must agree on the ports in use"},
+	{path: "overlay/vxlan", own: []string{"internal/netns", "internal/nft", "internal/nl", "overlay", "overlay/internal/tunnels", "reconcile"}, third: []string{netlink}, tests: []string{"overlay/filter"}, why: "a backend per package: programs link the one that they use"},
+	{path: "overlay/filter", own: []string{"internal/nat", "internal/netns", "internal/nl", "overlay", "overlay/internal/tunnels", "reconcile"}, tests: []string{"internal/nft", "overlay/vxlan"}, why: "a table of its own, usable with any backend"},
 	{path: "overlay/file", own: []string{"internal/disk", "internal/watch", "overlay"}, why: "a source per package: programs link the one that they use"},
 	{path: "overlay/kube", own: []string{"overlay"}, third: []string{clientGo, apiMachine, kubeAPI, logr}, why: "the only user of Kubernetes' libraries; logr leads client-go's log into ours"},
 	{path: "overlay/metrics", own: []string{"overlay", "reconcile"}, third: []string{prometheus}, why: "programs without Prometheus do not link it"},
@@ -91,13 +97,18 @@ var table = []row{
 	{path: "datapath/attach", own: []string{"datapath", "internal/netns", "internal/nl"}, third: []string{ebpf, netlink}, why: "the part that touches the kernel"},
 	{path: "datapath/extension", own: []string{"datapath", "datapath/attach"}, third: []string{grpc, protobuf}, why: "programs without third-party extensions do not link gRPC"},
 	{path: "datapath/extension/kube", own: []string{"datapath/extension"}, third: []string{clientGo, apiMachine, kubeAPI}, why: "extensions named by a CRD"},
-	{path: "datapath/metrics", own: []string{"datapath", "reconcile"}, third: []string{prometheus}, why: "programs without Prometheus do not link it"},
+	{path: "datapath/metrics", own: []string{"datapath", "datapath/attach"}, third: []string{ebpf, prometheus}, why: "programs without Prometheus do not link it"},
 	{path: "datapath/internal/random", third: []string{ebpf}, why: "programs for the dispatcher's own tests, and for users who took them from datapathtest"},
 	{path: "datapath/datapathtest", own: append([]string{"datapath"}, fixtures...), third: []string{netlink, ebpf}, why: "a kit is imported by tests of other modules: it brings no assertion library"},
 
 	{path: "examples/lab", own: []string{"examples/bridge-vxlan/lab"}, why: "the former import path of cnikit-lab"},
 	{path: "examples/...", own: []string{"public"}, why: "an example that needs an internal package shows a gap in the API, and so does its test"},
 	{path: "examples/order-hooks", own: []string{"public"}, third: []string{ebpf}, why: "hooks are values of the library that loads them"},
+	{path: "examples/count-and-drop", own: []string{"public", "examples/internal/wire"}, third: []string{ebpf}, why: "like order-hooks"},
+	{path: "examples/trace-verdicts", own: []string{"public", "examples/internal/wire"}, third: []string{ebpf}, why: "like order-hooks"},
+	{path: "examples/redirect-packets", own: []string{"public", "examples/internal/wire"}, third: []string{ebpf}, why: "like order-hooks"},
+	{path: "examples/internal/wire", own: []string{"public"}, third: []string{ebpf}, why: "the veth pairs of these three examples"},
+	{path: "examples/custom-backend", own: []string{"public"}, third: []string{netlink}, why: "a reader's backend configures the kernel with a library of its choice"},
 	{path: "examples/bridge-vxlan/...", own: []string{"public", "examples/bridge-vxlan/..."}, why: "its programs share packages, which others may import, too"},
 }
 
