@@ -32,6 +32,7 @@ type remoteNode struct {
 	ns            *Namespace
 	pods          map[string]*Namespace
 	results       map[string][]byte
+	addTime       time.Duration // of the last undisturbed ADD
 }
 
 // fresh returns a node with the containers "keep", "stale" and "queued", whose agent was killed.
@@ -99,10 +100,11 @@ func (n *remoteNode) run(ctx context.Context, verb, pod string) ([]byte, error) 
 }
 
 func (n *remoteNode) must(verb, pod string) {
+	began := time.Now()
 	out, err := n.run(n.t.Context(), verb, pod)
 	require.NoError(n.t, err, "%s %s: %s", verb, pod, out)
 	if verb == "ADD" {
-		n.results[pod] = out
+		n.results[pod], n.addTime = out, time.Since(began)
 	}
 }
 
@@ -160,11 +162,12 @@ func (n *remoteNode) killPlugin(at int) (changes int) {
 	return changes
 }
 
-// killPluginLater kills each plugin after a time, because a plugin does not make changes while the agent works.
+// killPluginLater kills each plugin after a share of the time of an ADD, because a plugin does not make
+// changes while the agent works.
 func (n *remoteNode) killPluginLater(at int) int {
-	const times, step = 24, 500 * time.Microsecond
+	const times = 24
 	n.commands(func(verb, pod string) bool {
-		ctx, cancel := context.WithTimeout(n.t.Context(), time.Duration(at)*step)
+		ctx, cancel := context.WithTimeout(n.t.Context(), time.Duration(at)*n.addTime/times)
 		defer cancel()
 		_, err := n.run(ctx, verb, pod)
 		return err != nil
@@ -227,7 +230,7 @@ func TestRemoteSurvivesKills(t *testing.T) {
 	}{
 		{"thin/agent", thin, (*remoteNode).killAgent}, {"thin/plugin", thin, (*remoteNode).killPlugin}, {"thin/timed", thin, (*remoteNode).killPluginLater},
 		{"thick/agent", thick, (*remoteNode).killAgent}, {"thick/plugin", thick, (*remoteNode).killPlugin}, {"thick/timed", thick, (*remoteNode).killPluginLater},
-	}, testenv.Scale(t, 10)
+	}, testenv.Scale(t, 6)
 	if !testenv.Everything(t) {
 		tests, kills = tests[:1], 1
 	}

@@ -23,7 +23,9 @@ const (
 // configured returns the client with its defaults and the object "agent" of a configuration. A cleanup must
 // not be refused, so it ignores invalid values, except for the socket.
 func (c Client) configured(object json.RawMessage, cleanup bool) (Client, error) {
-	c.Wait, c.Timeout, c.QueueLimit = cmp.Or(c.Wait, defaultWait), cmp.Or(c.Timeout, defaultTimeout), cmp.Or(c.QueueLimit, defaultQueueLimit)
+	c.Wait = cmp.Or(max(c.Wait, 0), defaultWait)
+	c.Timeout = cmp.Or(max(c.Timeout, 0), defaultTimeout)
+	c.QueueLimit = cmp.Or(max(c.QueueLimit, 0), defaultQueueLimit)
 	members, err := ordered.Parse(object)
 	if err != nil && object != nil {
 		return c, &cni.FieldError{Key: agentKey, Value: object, Reason: "is not an object", Fix: `write {"socket": "/path/of/the/socket"}`}

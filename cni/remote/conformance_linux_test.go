@@ -35,7 +35,7 @@ func TestConformance(t *testing.T) {
 		ranges = `"type":"cnikit-ipam","dataDir":"{{dir}}","ranges":[[{"subnet":"10.1.0.0/24"}]]`
 	)
 	dir := programs(t)
-	options := cnitest.Options{Parallel: true, Kills: testenv.Scale(t, 4)}
+	options := cnitest.Options{Parallel: true, Strict: true, Kills: testenv.Scale(t, 4)}
 	if !testenv.Everything(t) {
 		options.Run = "^del/leaves-nothing$"
 	}
@@ -48,8 +48,10 @@ func TestConformance(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			target.Path = []string{dir}
-			program := filepath.Join(dir, "testagent")
-			if name != "everything" { // the other uses do not need capabilities
+			program, options := filepath.Join(dir, "testagent"), options
+			if name == "everything" {
+				options.Skip = "^delegation/standard-error$" // delegates write to the agent's standard error
+			} else { // the other uses do not need capabilities
 				program = testenv.Tool(t, "setpriv") + " --inh-caps=-all --bounding-set=-all " + program
 			}
 			target.Setup = fmt.Sprintf("%s %s {{dir}} >/dev/null 2>&1 & until [ -S %[2]s ]; do kill -0 $! || exit; sleep 0.01; done", program, socket)

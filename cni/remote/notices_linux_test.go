@@ -98,6 +98,15 @@ func TestFailingNotices(t *testing.T) {
 	}
 }
 
+func TestNoticesWithoutDirectory(t *testing.T) {
+	j := newJournal(t)
+	require.NoError(t, call(t, j.plugin, status, ""))
+	require.NoError(t, errors.Join(os.Remove(j.Dir), os.WriteFile(j.Dir, nil, 0o600)))
+	requireCode(t, call(t, j.plugin, status, ""), 50, "cannot record attachments")
+	require.ErrorContains(t, call(t, j.plugin, add, "a", withResult), j.Dir)
+	require.Empty(t, j.take(), "Added needs a record")
+}
+
 func TestRestoreAndCollectRecords(t *testing.T) {
 	j := newJournal(t)
 	require.NoError(t, errors.Join(call(t, j.plugin, add, "torn", withResult), call(t, j.plugin, add, "torn-stale", withResult)))

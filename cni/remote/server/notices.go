@@ -62,7 +62,8 @@ func (n *Notices) handle(ctx context.Context, inv cni.Invocation) ([]byte, error
 		Add: func(ctx context.Context, r *request) (*cni.Result, error) {
 			return r.PrevResult, n.add(ctx, r, inv.NetNS)
 		},
-		Del: n.del, Check: n.check, Status: cni.Ready[struct{}], GC: n.gc,
+		Del: n.del, Check: n.check, GC: n.gc,
+		Status: func(context.Context, *request) error { return n.writable() },
 	}.Handler().Handle(ctx, inOwnNetNS(inv))
 }
 

@@ -10,6 +10,7 @@ import (
 	"path/filepath"
 	"slices"
 
+	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/remote/internal/wire"
 	"github.com/cnikit/cnikit/internal/disk"
 )
@@ -71,6 +72,15 @@ func (n *Notices) write(a Attachment) error {
 		return err
 	}
 	return disk.Replace(n.file(a.key()), a.key().String()+".*.tmp", append(content, '\n'), 0o600)
+}
+
+// writable reports a directory in which every ADD would fail.
+func (n *Notices) writable() error {
+	probe := filepath.Join(n.Dir, ".probe")
+	if err := cmp.Or(disk.MakeDir(n.Dir, 0o700), os.WriteFile(probe, nil, 0o600), os.RemoveAll(probe)); err != nil {
+		return cni.Errorf(cni.CodeNotAvailable, "the node agent cannot record attachments: %w", err)
+	}
+	return nil
 }
 
 // remove removes the record and its incomplete files.
