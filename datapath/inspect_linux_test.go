@@ -47,7 +47,11 @@ func kernelFrames(t *testing.T, c *ebpf.CollectionSpec, program string) []int {
 func TestFramesAreThoseOfTheKernel(t *testing.T) {
 	testenv.BPF(t)
 	equal, all := 0, 0
-	for seed := range testenv.Scale(t, 60) {
+	seeds := 15
+	if testenv.Everything(t) {
+		seeds = testenv.Scale(t, 60)
+	}
+	for seed := range seeds {
 		rng := rand.New(rand.NewPCG(uint64(seed), 3))
 		h := hosts()[seed%2]
 		h.random.Statements = 1 + rng.IntN(30)
@@ -75,6 +79,9 @@ func TestCompiledFrames(t *testing.T) {
 	testenv.BPF(t)
 	spec := datapathtest.Compile(t, "testdata/fragment.c")
 	for name := range spec.Programs {
+		if name != "all_tc" && !testenv.Everything(t) {
+			continue
+		}
 		f, err := inspect(spec.Programs[name])
 		require.NoError(t, err)
 		for n, frame := range kernelFrames(t, spec, name) {
@@ -123,6 +130,9 @@ func TestGPLOnlyHelpersAreThoseOfTheKernel(t *testing.T) {
 		{Type: ebpf.CGroupSockAddr, AttachType: ebpf.AttachCGroupUDP4Sendmsg}, {Type: ebpf.CGroupSock, AttachType: ebpf.AttachCGroupInetSockCreate},
 		{Type: ebpf.SockOps, AttachType: ebpf.AttachCGroupSockOps}, {Type: ebpf.SkLookup, AttachType: ebpf.AttachSkLookup},
 	} {
+		if h.Type != ebpf.SchedCLS && h.Type != ebpf.XDP && !testenv.Everything(t) {
+			continue
+		}
 		for id := asm.BuiltinFunc(1); id < helpers; id++ {
 			h.License, h.Instructions = "MIT", asm.Instructions{id.Call(), asm.Mov.Imm(asm.R0, 1), asm.Return()}
 			program, err := ebpf.NewProgram(&h)

@@ -160,20 +160,24 @@ func TestCycleErrorNamesTheWayOut(t *testing.T) {
 // A ladder has 2^n paths from its top to its foot, so a search that follows each path would not end.
 func TestOrderOfALongLadderWithACycle(t *testing.T) {
 	var lines []string
-	for i := range 5000 {
+	rungs := 500
+	if testenv.Everything(t) {
+		rungs = 5000
+	}
+	for i := range rungs {
 		for _, side := range []string{"l", "r"} {
 			lines = append(lines, fmt.Sprintf("%s%d/x >l%d >r%d", side, i, i+1, i+1))
 		}
 	}
 	sorted, _, errs := order(parseHooks(lines...))
 	require.Empty(t, errs)
-	assert.Len(t, sorted, 10000)
+	assert.Len(t, sorted, 2*rungs)
 
-	_, _, errs = order(parseHooks(append(lines, "l5000/x >l0")...))
+	_, _, errs = order(parseHooks(append(lines, fmt.Sprintf("l%d/x >l0", rungs))...))
 	require.Len(t, errs, 1)
 	var cycle *CycleError
 	require.ErrorAs(t, errs[0], &cycle)
-	assert.Len(t, cycle.Hooks, 1+4999*2+1)
+	assert.Len(t, cycle.Hooks, 1+(rungs-1)*2+1)
 }
 
 // The work grows only linearly with hooks and constraints, whatever the constraints name.

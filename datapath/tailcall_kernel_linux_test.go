@@ -60,7 +60,7 @@ func TestTailCallsComeBack(t *testing.T) {
 	testenv.BPF(t)
 	for _, k := range runnable() {
 		for way, comesBack := range map[string]bool{"once": true, "twice": true, "from a function": true, "to nothing": false, "without end": false} {
-			t.Run(k.name+"/original "+way, func(t *testing.T) {
+			runSome(t, 5, k.name+"/original "+way, func(t *testing.T) {
 				trace := datapathtest.NewTrace(t)
 				plan, err := datapath.NewPlan(tailCalling(k, way, k.pass, k.stop), []datapath.Hook{
 					hook(datapath.Pre, "tail", tailCalling(k, way, k.proceed[0], k.proceed[0])),
@@ -75,7 +75,7 @@ func TestTailCallsComeBack(t *testing.T) {
 				assert.Equal(t, want, k.run(t, datapathtest.Load(t, plan.Build()).Programs["entry"]))
 				assert.Equal(t, []int32{'p', want, 'w', want}, trace.Take(t))
 			})
-			t.Run(k.name+"/pre hook "+way, func(t *testing.T) {
+			runSome(t, 5, k.name+"/pre hook "+way, func(t *testing.T) {
 				plan, err := datapath.NewPlan(program(k.program, k.attach, k.pass), []datapath.Hook{
 					hook(datapath.Pre, "tail", tailCalling(k, way, k.proceed[0], k.stop)),
 				}, datapath.Options{})
