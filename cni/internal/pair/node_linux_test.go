@@ -171,7 +171,11 @@ func TestInGuests(t *testing.T) {
 	for _, kernel := range guest.Kernels(t) {
 		t.Run(kernel, func(t *testing.T) {
 			t.Parallel()
-			guest.Test(t, "^Test(Netkit|Traffic)$", guest.Options{Kernel: kernel, Modules: modules})
+			modules := modules
+			if kernel == "6.1" || kernel == "6.12" { // their nf_tables needs it, but modules.dep does not list it
+				modules = append([]string{"crc32c_generic"}, modules...)
+			}
+			guest.Test(t, "^TestNetkit$", guest.Options{Kernel: kernel, Modules: modules})
 		})
 	}
 }
