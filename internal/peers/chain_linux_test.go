@@ -18,7 +18,7 @@ import (
 )
 
 const commonChain = `{"cniVersion": "1.0.0", "name": "pods", "plugins": [
-	{"type": "bridge", "bridge": "cni0", "isGateway": true, "ipMasq": true, "hairpinMode": true, "ipam": {
+	{"type": "bridge", "bridge": "cni0", "isGateway": true, "ipMasq": true, "hairpinMode": true, "macspoofchk": true, "ipam": {
 		"type": "host-local", "ranges": [[{"subnet": "10.1.0.0/24"}], [{"subnet": "fd00:1::/64"}]], "routes": [{"dst": "0.0.0.0/0"}]}},
 	{"type": "tuning", "sysctl": {"net.ipv4.conf.IFNAME.arp_filter": "1"}},
 	{"type": "portmap", "snat": true, "capabilities": {"portMappings": true}},
@@ -70,6 +70,12 @@ func TestCommonChain(t *testing.T) {
 			leases, err := filepath.Glob("/var/lib/cni/networks/pods/*1*")
 			require.NoError(t, err)
 			assert.Empty(t, slices.DeleteFunc(leases, func(file string) bool { return strings.Contains(file, "last_reserved") }))
+
+			if len(ours) == 0 { // this project's plugins remove the rules of the reference plugins
+				node, err := a.node.State()
+				require.NoError(t, err)
+				require.NotRegexp(t, "cni-br-iface|CNI-(DN-)?[0-9a-f]{20}", node.String())
+			}
 
 			a.runtime = before // for the rules that only the plugin that made them removes
 			a.del(t, chain)

@@ -15,7 +15,6 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/internal/netns"
 	"github.com/cnikit/cnikit/internal/testenv"
 )
@@ -62,83 +61,6 @@ func BenchmarkBesideHostLocal(b *testing.B) {
 			})
 		}
 	}
-}
-
-// BenchmarkBesideBridge attaches containers alternately with the reference plugins bridge and host-local and with this
-// project's plugin, whose IPAM plugin is built in, on one node, and reports the medians in milliseconds and their ratio.
-// Separately it reports the time for the same interface without a plugin.
-func BenchmarkBesideBridge(b *testing.B) {
-	testenv.Root(b)
-	const plugins = "github.com/containernetworking/plugins/plugins/"
-	paths := [2]string{testenv.Peers(b, plugins+"ipam/host-local", plugins+"main/bridge"), buildOurs(b)}
-	for _, masquerade := range []bool{false, true} {
-		b.Run(fmt.Sprintf("ipMasq=%t", masquerade), func(b *testing.B) {
-			node, err := netns.New()
-			require.NoError(b, err)
-			defer func() { _ = node.Close() }()
-			leases := dataDir(b, parentOn(b, "tmpfs"))
-			times := map[string][]time.Duration{}
-			for b.Loop() {
-				for range 5 * rounds {
-					for i, ipam := range []string{"host-local", "cnikit-ipam"} {
-						name := []string{"reference", "ours"}[i]
-						pod, err := netns.New()
-						require.NoError(b, err)
-						for _, command := range []string{"ADD", "DEL"} {
-							config := fmt.Sprintf(`{"cniVersion":"1.0.0","name":%q,"type":"bridge","bridge":"br%d","isGateway":true,"ipMasq":%t,
-								"ipam":{"type":%q,"dataDir":%q,"subnet":"10.%d.0.0/16"}}`, name, i, masquerade, ipam, leases, i)
-							times[name+command] = append(times[name+command], attach(b, node, paths[i], command, pod.Path(), config))
-						}
-						_ = pod.Close()
-					}
-					times["kernel"] = append(times["kernel"], attachBare(b, node))
-				}
-			}
-			b.ReportMetric(0, "ns/op") // of a whole round
-			b.ReportMetric(milliseconds(median(times["kernel"])), "kernel-ms")
-			for _, command := range []string{"ADD", "DEL"} {
-				reference, ours := median(times["reference"+command]), median(times["ours"+command])
-				b.ReportMetric(milliseconds(reference), "reference-"+command+"-ms")
-				b.ReportMetric(milliseconds(ours), "ours-"+command+"-ms")
-				b.ReportMetric(float64(ours)/float64(reference), command+"-ratio")
-			}
-		})
-	}
-}
-
-func attach(b *testing.B, node *netns.NS, path, command, pod, config string) (d time.Duration) {
-	cmd := exec.Command(filepath.Join(path, "bridge"))
-	cmd.Env = []string{"CNI_COMMAND=" + command, "CNI_CONTAINERID=subject", "CNI_IFNAME=eth0", "CNI_NETNS=" + pod, "CNI_PATH=" + path, "PATH=" + os.Getenv("PATH")}
-	cmd.Stdin = bytes.NewBufferString(config)
-	var out bytes.Buffer
-	cmd.Stdout = &out
-	require.NoError(b, node.Do(func() (err error) {
-		d = took(func() { err = cmd.Run() })
-		return err
-	}), "%s: %s", command, &out)
-	return d
-}
-
-// attachBare creates a pair of interfaces and a port of the bridge, with an address.
-func attachBare(b *testing.B, node *netns.NS) time.Duration {
-	pod, err := netns.New()
-	require.NoError(b, err)
-	defer func() { _ = pod.Close() }()
-	return took(func() {
-		here, err := netif.Open(node.Path())
-		require.NoError(b, err)
-		defer here.Close()
-		there, err := netif.Open(pod.Path())
-		require.NoError(b, err)
-		defer there.Close()
-		_, _, err = here.CreateVeth(netif.Veth{Name: "bare0", Peer: "eth0"}, there)
-		require.NoError(b, err)
-		require.NoError(b, here.SetPort("bare0", "br1", netif.PortOptions{}))
-		require.NoError(b, there.AddAddresses("eth0", netip.MustParsePrefix("10.1.255.250/16")))
-		require.NoError(b, there.SetUp("eth0"))
-		require.NoError(b, here.SetUp("bare0"))
-		require.NoError(b, there.WaitRunning(b.Context(), "eth0"))
-	})
 }
 
 // operation is a command whose time is measured, between two commands that restore the number of leases.
