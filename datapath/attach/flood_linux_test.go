@@ -2,13 +2,17 @@ package attach_test
 
 import (
 	"fmt"
+	"os"
 	"sync"
 	"sync/atomic"
+	"syscall"
 	"testing"
 	"time"
+	"unsafe"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/datapath"
 	"github.com/cnikit/cnikit/datapath/attach"
@@ -21,17 +25,19 @@ type flood struct {
 	kinds    []kind
 	patience time.Duration // after which a packet counts as lost
 	pause    time.Duration // between single rounds; 0 sends at full speed
+	copies   int64         // of each packet for a guard, see multiply; default: 1
 
+	progress              chan struct{}
 	rounds, escaped, lost atomic.Int64
 	stop                  func()
 }
 
 // burst sends some rounds and waits for them, so that queues never overflow.
 func (f *flood) burst(rounds int64) {
-	var buffer [1500]byte
+	var buffer [16 << 10]byte
 	for range rounds {
 		for _, k := range f.kinds {
-			_, _ = f.w.sender.Write(buffer[:100*k]) // fails if a program of the sender's side drops the packet
+			_, _ = f.w.sender.Write(buffer[:100*int64(k)*max(f.copies, 1)]) // fails if a program of the sender's side drops the packet
 		}
 		_, _ = f.w.sender.Write(buffer[:100*allowed])
 	}
@@ -53,13 +59,18 @@ func (f *flood) burst(rounds int64) {
 func (f *flood) start(t testing.TB) *flood {
 	var stopped atomic.Bool
 	var running sync.WaitGroup
-	rounds := int64(16)
+	rounds := int64(8)
 	if f.pause > 0 {
 		rounds = 1
 	}
+	f.progress = make(chan struct{}, 1)
 	running.Go(func() {
 		for !stopped.Load() {
 			f.burst(rounds)
+			select {
+			case f.progress <- struct{}{}:
+			default:
+			}
 			time.Sleep(f.pause)
 		}
 	})
@@ -71,15 +82,40 @@ func (f *flood) start(t testing.TB) *flood {
 	return f
 }
 
+// multiply raises the rate of a flood of one kind: the far interface cuts each write for the guard into several packets. Programs
+// of cgroups run before that step.
+func (f *flood) multiply(t testing.TB) *flood {
+	size := 100 * int(f.kinds[0])
+	if f.copies = 15; f.kinds[0] == cgroup {
+		f.copies, size = 1, 0
+	}
+	control := must(f.w.sender.(syscall.Conn).SyscallConn())(t).Control
+	require.NoError(t, control(func(fd uintptr) {
+		request := struct {
+			name     [unix.IFNAMSIZ]byte
+			features *[6]uint32 // struct ethtool_sfeatures: clears bit 33, tx-udp-segmentation
+			_        [24]byte
+		}{name: [unix.IFNAMSIZ]byte{'e', 't', 'h', '1'}, features: &[6]uint32{unix.ETHTOOL_SFEATURES, 2, 0, 0, 1 << 1, 0}}
+		_, _, errno := unix.Syscall(unix.SYS_IOCTL, fd, unix.SIOCETHTOOL, uintptr(unsafe.Pointer(&request)))
+		assert.Zero(t, errno)
+		assert.NoError(t, unix.SetsockoptInt(int(fd), unix.SOL_UDP, unix.UDP_SEGMENT, size))
+	}))
+	return f
+}
+
 // trickle starts light traffic, for tests in which a fault would last.
 func (w *wire) trickle(t testing.TB, kinds ...kind) *flood {
-	return (&flood{w: w, kinds: kinds, patience: time.Minute, pause: 5 * time.Millisecond}).start(t)
+	pause := 5 * time.Millisecond
+	if os.Getenv("CNIKIT_GUEST") != "" {
+		pause *= 20 // so that the traffic does not use up the emulated processor
+	}
+	return (&flood{w: w, kinds: kinds, patience: time.Minute, pause: pause}).start(t)
 }
 
 // await waits for a number of rounds, or for a fault.
 func (f *flood) await(rounds int64) {
 	for f.rounds.Load() < rounds && f.escaped.Load()+f.lost.Load() == 0 {
-		time.Sleep(time.Millisecond)
+		<-f.progress
 	}
 }
 
@@ -110,24 +146,24 @@ func swapUnderFlood(t *testing.T, w *wire, d design, swaps int) {
 		points = attach.Points{w.place(tcx, "*", ""): exit.Entrypoint, w.place(tcx, "", "*"): exit.Program}
 	}
 	require.NoError(t, l.activate(a, points))
-	f := (&flood{w: w, kinds: d.Kinds, patience: time.Minute}).start(t)
+	f := (&flood{w: w, kinds: d.Kinds, patience: time.Minute}).multiply(t).start(t)
 	for i := range swaps {
 		require.NoError(t, l.activate(a, points))
 		if i%10 == 1 {
 			require.NoError(t, a.Rollback())
 		}
 		require.NoError(t, attach.Retire(a))
-		f.await(int64(i+1) * 500)
+		f.await(int64(i+1) * (1000/(f.copies+1) + 1))
 	}
 	f.check(t)
 	f.stop()
 	counters := must(a.Status())(t).Counters
 	require.Len(t, counters, d.Hooks)
-	assert.EqualValues(t, f.rounds.Load(), counters[d.Hooks-1].Terminations, "the guard dropped each of its packets, and no count was lost")
-	assert.GreaterOrEqual(t, counters[0].Runs, uint64(2*f.rounds.Load()))
+	assert.EqualValues(t, f.copies*f.rounds.Load(), counters[d.Hooks-1].Terminations, "the guard dropped each of its packets, and no count was lost")
+	assert.GreaterOrEqual(t, counters[0].Runs, uint64((f.copies+1)*f.rounds.Load()))
 	assert.Len(t, files(t, w.Root+"/flood"), 2, "the links and one generation")
 	require.NoError(t, a.Detach())
-	t.Logf("%d swaps, %d packets", swaps, 2*f.rounds.Load())
+	t.Logf("%d swaps, %d packets", swaps, (f.copies+1)*f.rounds.Load())
 }
 
 func TestSwapUnderFlood(t *testing.T) {
@@ -160,7 +196,7 @@ func untilFault(t *testing.T, faults *atomic.Int64, swap func()) {
 func findsFaults(t *testing.T, w *wire, k kind) {
 	a, plan := w.open(t, "control"), must(design{Kinds: []kind{k}, TailCalls: true}.plan())(t)
 	must(a.Apply(plan, w.points(k)))(t)
-	f := (&flood{w: w, kinds: []kind{k}, patience: 100 * time.Millisecond}).start(t)
+	f := (&flood{w: w, kinds: []kind{k}, patience: 100 * time.Millisecond}).multiply(t).start(t)
 	untilFault(t, &f.escaped, func() {
 		require.NoError(t, a.Remove(w.point(k)))
 		require.NoError(t, a.Add(w.point(k), k.String()))

@@ -53,7 +53,8 @@ func TestMain(m *testing.M) {
 
 func child(role string) *exec.Cmd {
 	cmd := exec.Command("/proc/self/exe")
-	cmd.Env = append(os.Environ(), childRole+"="+role, "GORACE=atexit_sleep_ms=0")
+	// Signals for preemption can arrive faster than a slow tracer passes them on.
+	cmd.Env = append(os.Environ(), childRole+"="+role, "GORACE=atexit_sleep_ms=0", "GODEBUG=asyncpreemptoff=1")
 	return cmd
 }
 
