@@ -15,6 +15,7 @@ import (
 	"syscall"
 	"testing"
 	"time"
+	"unsafe"
 
 	"github.com/cilium/ebpf"
 	"github.com/cilium/ebpf/link"
@@ -33,6 +34,7 @@ type agent struct {
 	Paths    paths
 	Design   design
 	Job      string
+	Traced   bool
 	Other    int            // a second interface
 	Takeover ebpf.ProgramID // of the clsact filter that the agent adds
 }
@@ -78,6 +80,9 @@ func runAgent(text string) error {
 		return err
 	}
 	l, err := ag.Design.loader()
+	if err == nil && ag.Traced {
+		err = stopAtChanges()
+	}
 	if err != nil {
 		return err
 	}
@@ -100,22 +105,36 @@ func runAgent(text string) error {
 	return errors.Join(err, attach.Retire(a), a.Close())
 }
 
-// changes reports whether a stopped process is at a system call that can change bpffs or a hook point.
-func changes(t *testing.T, pid int) bool {
-	var call, command uint64
-	must(fmt.Sscan(string(must(os.ReadFile(fmt.Sprintf("/proc/%d/syscall", pid)))(t)), &call, &command))(t)
-	if call == unix.SYS_BPF {
-		return slices.Contains([]uint64{
-			unix.BPF_OBJ_PIN, unix.BPF_LINK_CREATE, unix.BPF_LINK_UPDATE, unix.BPF_LINK_DETACH,
-			unix.BPF_PROG_ATTACH, unix.BPF_PROG_DETACH, unix.BPF_MAP_UPDATE_ELEM, unix.BPF_MAP_DELETE_ELEM,
-		}, command)
+// stopAtChanges makes the thread stop for its tracer before each system call that can change bpffs or a hook point. Stops at all
+// system calls would be too slow in a guest.
+func stopAtChanges() error {
+	const load, equal, ret = unix.BPF_LD | unix.BPF_W | unix.BPF_ABS, unix.BPF_JMP | unix.BPF_JEQ, unix.BPF_RET
+	stopAt := func(values ...uint32) (code []unix.SockFilter) {
+		for _, value := range values {
+			code = append(code, unix.SockFilter{Code: equal, K: value, Jf: 1}, unix.SockFilter{Code: ret, K: unix.SECCOMP_RET_TRACE})
+		}
+		return code
 	}
-	return slices.Contains([]uint64{unix.SYS_MKDIRAT, unix.SYS_RENAMEAT, unix.SYS_RENAMEAT2, unix.SYS_UNLINKAT, unix.SYS_SYMLINKAT, unix.SYS_SENDTO}, call)
+	allow := unix.SockFilter{Code: ret, K: unix.SECCOMP_RET_ALLOW}
+	code := slices.Concat(
+		[]unix.SockFilter{{Code: load}}, // the number of the call
+		stopAt(unix.SYS_MKDIRAT, unix.SYS_RENAMEAT, unix.SYS_RENAMEAT2, unix.SYS_UNLINKAT, unix.SYS_SYMLINKAT, unix.SYS_SENDTO),
+		[]unix.SockFilter{{Code: equal, K: unix.SYS_BPF, Jt: 1}, allow, {Code: load, K: 16}}, // its first argument
+		stopAt(unix.BPF_OBJ_PIN, unix.BPF_LINK_CREATE, unix.BPF_LINK_UPDATE, unix.BPF_LINK_DETACH),
+		stopAt(unix.BPF_PROG_ATTACH, unix.BPF_PROG_DETACH, unix.BPF_MAP_UPDATE_ELEM, unix.BPF_MAP_DELETE_ELEM),
+		[]unix.SockFilter{allow},
+	)
+	filter := unix.SockFprog{Len: uint16(len(code)), Filter: &code[0]}
+	if _, _, errno := unix.Syscall(unix.SYS_SECCOMP, unix.SECCOMP_SET_MODE_FILTER, 0, uintptr(unsafe.Pointer(&filter))); errno != 0 {
+		return fmt.Errorf("set seccomp filter: %w", errno)
+	}
+	return nil
 }
 
 // interrupt runs the agent, and calls fn while the agent is stopped before a change. It reports whether the agent has that many
 // steps, and returns its error message. The caller's goroutine is locked to its thread.
 func (ag agent) interrupt(t *testing.T, step int, fn func(*os.Process)) (reached bool, message string) {
+	ag.Traced = true
 	var stderr strings.Builder
 	cmd := child(string(must(json.Marshal(ag))(t)))
 	cmd.Stderr, cmd.SysProcAttr = &stderr, &syscall.SysProcAttr{Ptrace: true}
@@ -124,23 +143,20 @@ func (ag agent) interrupt(t *testing.T, step int, fn func(*os.Process)) (reached
 	pid := cmd.Process.Pid
 	var status unix.WaitStatus
 	must(unix.Wait4(pid, &status, 0, nil))(t)
-	require.NoError(t, unix.PtraceSetOptions(pid, unix.PTRACE_O_TRACESYSGOOD|unix.PTRACE_O_EXITKILL))
-	for signal, entering := 0, false; !reached; {
-		require.NoError(t, unix.PtraceSyscall(pid, signal))
+	require.NoError(t, unix.PtraceSetOptions(pid, unix.PTRACE_O_TRACESECCOMP|unix.PTRACE_O_EXITKILL))
+	for signal := 0; ; {
+		_ = unix.PtraceCont(pid, signal) // fails after a kill
 		if must(unix.Wait4(pid, &status, 0, nil))(t); !status.Stopped() {
 			break
 		}
-		if signal = int(status.StopSignal()); signal != int(unix.SIGTRAP)|0x80 {
+		if signal = int(status.StopSignal()); status.TrapCause() != unix.PTRACE_EVENT_SECCOMP {
 			continue
 		}
-		if signal, entering = 0, !entering; entering && changes(t, pid) {
-			reached = step == 0
-			step--
+		if step == 0 {
+			reached = true
+			fn(cmd.Process)
 		}
-	}
-	if reached {
-		fn(cmd.Process)
-		_ = unix.PtraceDetach(pid) // fails after a kill
+		signal, step = 0, step-1
 	}
 	_ = cmd.Wait()
 	return reached, stderr.String()

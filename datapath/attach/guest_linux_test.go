@@ -26,7 +26,7 @@ func TestInGuests(t *testing.T) {
 	for _, kernel := range guest.Kernels(t) {
 		t.Run(kernel, func(t *testing.T) {
 			t.Parallel()
-			o := guest.Options{Kernel: kernel, Modules: []string{"veth", "sch_ingress", "cls_bpf"}, Timeout: 20 * time.Minute}
+			o := guest.Options{Kernel: kernel, Modules: []string{"veth", "sch_ingress", "cls_bpf"}}
 			if scale := testenv.Scale(t, 1); scale > 1 && kernel == "6.12" {
 				o.Env, o.Timeout = []string{fmt.Sprint("CNIKIT_SCALE=", scale)}, 55*time.Minute
 			}
