@@ -355,9 +355,13 @@ func echo(from, to *node) (lossless func()) {
 	ctx, cancel := context.WithCancel(t.Context())
 	var running sync.WaitGroup
 	var flows []*cnitest.Flow
+	interval := 2 * time.Millisecond
+	if os.Getenv("CNIKIT_GUEST") != "" { // the echo would take most of an emulated CPU
+		interval *= 25
+	}
 	for family, cidr := range to.peer.PodCIDRs {
 		reach(from, to, family)
-		flow, err := cnitest.OpenUDP(ctx, from.pod, to.pod, cidr.Addr().Next().Next(), 2*time.Millisecond)
+		flow, err := cnitest.OpenUDP(ctx, from.pod, to.pod, cidr.Addr().Next().Next(), interval)
 		require.NoError(t, err)
 		flows = append(flows, flow)
 		running.Go(func() { flow.Run(ctx) })
