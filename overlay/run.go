@@ -35,7 +35,7 @@ type Agent struct {
 
 	source  Source
 	backend Backend
-	cache   CacheOptions
+	cache   *CacheOptions
 }
 
 // NewAgent returns an agent that [Agent.Run] starts.
@@ -48,7 +48,7 @@ func NewAgent(source Source, backend Backend, o RunOptions) (*Agent, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &Agent{Tracker: NewTracker(backend, o.Tracker), Engine: engine, source: source, backend: backend, cache: o.Cache}, nil
+	return &Agent{Tracker: NewTracker(backend, o.Tracker), Engine: engine, source: source, backend: backend, cache: &o.Cache}, nil
 }
 
 // Run is the function [Run].
@@ -61,7 +61,7 @@ func (a *Agent) Run(ctx context.Context) error {
 		"backend": func() error { return a.backend.Watch(ctx, a.Engine.Trigger) },
 	}
 	if a.cache.Path != "" {
-		c := openCache(a.cache, a.Tracker, a.Engine)
+		c := openCache(*a.cache, a.Tracker, a.Engine)
 		defer c.save() // after the source has ended
 		parts["cache"] = func() error { c.run(ctx); return nil }
 	}
