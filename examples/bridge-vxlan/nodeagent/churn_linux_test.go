@@ -14,7 +14,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni/cnitest"
-	"github.com/cnikit/cnikit/internal/testenv"
 	"github.com/cnikit/cnikit/overlay"
 )
 
@@ -97,7 +96,7 @@ func (c churn) measure(t *testing.T, name string, bursts, size int, change func(
 
 func TestChurnCostsABoundedNumberOfWrites(t *testing.T) {
 	sizes, bursts := []int{30}, 1
-	if most := testenv.Scale(t, 500); testenv.Everything(t) {
+	if most := cnitest.Scale(t, 500); cnitest.Everything(t) {
 		sizes, bursts = []int{100, most}, 10
 		if most >= 10_000 {
 			sizes = []int{100, 1000, 5000, 10_000}

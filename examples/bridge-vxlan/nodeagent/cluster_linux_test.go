@@ -15,7 +15,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni/cnitest"
-	"github.com/cnikit/cnikit/internal/testenv"
 	"github.com/cnikit/cnikit/overlay"
 )
 
@@ -133,7 +132,7 @@ func requireNoLoss(t *testing.T, from, to *pod, event func()) {
 
 // firstOrAll returns the first case, or all cases in a complete run.
 func firstOrAll[T any](t *testing.T, cases []T) []T {
-	if testenv.Everything(t) {
+	if cnitest.Everything(t) {
 		return cases
 	}
 	return cases[:1]
