@@ -121,7 +121,7 @@ func (a *agent) servePlugins(ctx context.Context) error {
 		return nil
 	}
 	notices := &server.Notices{Dir: filepath.Join(a.opts.remoteDir(), "attachments"), Added: a.podAdded, Removed: a.podRemoved}
-	return server.Server{
+	err := server.Server{
 		Socket: a.opts.socket(), IPAM: plugin.Plugin().Handler(), Notices: notices, MTU: a.backend.MTU, Ready: a.readyForPods, Log: a.log,
 		Start: func(ctx context.Context) error {
 			if err := notices.Restore(ctx, lostLink); err != nil {
@@ -130,6 +130,11 @@ func (a *agent) servePlugins(ctx context.Context) error {
 			return nil
 		},
 	}.Run(ctx)
+	if err != nil && len(a.opts.serve) == 0 { // new pods do not need the socket
+		a.log.Warn("pods that were attached with -serve are no longer served", "error", err)
+		return nil
+	}
+	return err
 }
 
 // podAdded runs before the first packet of a pod, and for each running pod at the start of the agent.
