@@ -107,6 +107,8 @@ func gc(ctx context.Context, r *cni.Request[Config]) error {
 
 // Cleanup removes the plugin's nftables table when a node is retired. While containers have mappings, it keeps the
 // table and returns an error. It works on the network namespace of the calling thread.
+//
+// Remove the bridge first, or set its route_localnet to 0: without the table, its ports reach 127.0.0.1 of the node.
 func Cleanup() error { return orWithout(open((*nat.PortMap).Retire)) }
 
 func check(_ context.Context, r *cni.Request[Config]) error {

@@ -27,13 +27,13 @@ func uninstallCommand() command {
 	return command{
 		name:  "uninstall",
 		usage: "[flags]",
-		about: "remove what run and install have set up on this host",
+		about: "undo run and install on this host",
 		text: `
 Removes, in this order, the conflist, the tunnel with its routes and rules, the bridge, the status
 file, the stored topology, and the plugins, and prints a line for each. It can be repeated.
 End the agent first: as long as one of the network runs on this host, nothing is removed.
 
-The conflist is ours when it is that of -network, whatever else is in it; tunnel and bridge
+The conflist is ours when it has the name of -network, whatever else is in it; tunnel and bridge
 when they have our mark; a plugin when it is recorded, and it is removed when it is still
 what was installed. The files of -status-file and -cache-file are taken for ours.
 
@@ -96,7 +96,12 @@ func (o options) remove(ctx context.Context) error {
 	if err != nil {
 		return fmt.Errorf("nothing is removed: %w", errors.Join(err, o.putBack()))
 	}
-	err = errors.Join(o.removeTunnel(ctx), o.removeBridge(ctx), portmap.Cleanup(), removeFile(ctx, o.status))
+	err = o.removeTunnel(ctx)
+	bridgeErr := o.removeBridge(ctx)
+	if bridgeErr == nil { // the table keeps the ports of the bridge away from 127.0.0.1
+		bridgeErr = portmap.Cleanup()
+	}
+	err = errors.Join(err, bridgeErr, removeFile(ctx, o.status))
 	if late := o.latePods(ctx); late != nil {
 		return errors.Join(err, late, o.putBack())
 	}
