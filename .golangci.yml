@@ -25,7 +25,7 @@ linters:
     - unused
   settings:
     depguard:
-      # Who may import whom is internal/archtest's; this is what nobody may import.
+      # These imports are forbidden everywhere; internal/archtest has the rules for each package.
       rules:
         nowhere:
           list-mode: lax

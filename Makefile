@@ -16,7 +16,7 @@ CONFORMANCE ?= write
 WIDE        ?=
 PROXY       ?=
 
-# A regular expression may have what the shell would take for its own.
+# A regular expression may contain special characters of the shell.
 override TESTFLAGS := $(if $(RUN),-run '$(RUN)') $(TESTFLAGS)
 
 # The modules that pin programs may need a newer Go than the SDK does; the go
@@ -33,10 +33,10 @@ help: ## List the targets.
 	@sed -n 's/^\([a-z0-9-]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 17
 
 .PHONY: setup
-setup: ## Install what the lab and the tests need (Debian, root).
+setup: ## Install the packages for the lab and the tests (Debian, root).
 	@scripts/setup.sh
 
-# With CI=true that is what every tier needs. Others than root cannot install it.
+# With CI=true the packages of every tier are installed. Only root can install them.
 TIERS := test $(if $(filter true,$(CI)),e2e guest)
 
 .PHONY: setup-test
@@ -162,5 +162,5 @@ tidy: ## Tidy go.mod and go.sum of every module.
 	@set -e; for mod in $(NESTED); do $(NEWGO) -C $$(dirname $$mod) mod tidy; done
 
 .PHONY: clean
-clean: ## Remove what was built.
+clean: ## Remove the built files.
 	rm -rf $(BIN) $(CACHE)

@@ -34,7 +34,7 @@ type Delegate struct {
 	valid    []Attachment // of the request
 	executor Executor
 	undo     func(what string, fn func(context.Context) error)
-	err      error // what is wrong with the options
+	err      error // the error in the options
 
 	added      *Result // by Add, of a delegate with an attachment of its own
 	negotiated bool

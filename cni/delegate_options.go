@@ -24,7 +24,7 @@ type DelegateOptions struct {
 	Config json.RawMessage
 
 	IfName string   // another name of the interface
-	Args   Args     // other CNI_ARGS; nil: those of the request, with IgnoreUnknown=1
+	Args   Args     // other CNI_ARGS; nil: the request's arguments, with IgnoreUnknown=1
 	Env    []string // further environment, "KEY=value", in place of entries with that key
 
 	// PrevResult replaces the prevResult of the request. By default, a delegate with a

@@ -132,7 +132,7 @@ func TestHandlerAcceptsAByteOrderMark(t *testing.T) {
 }
 
 // Cleanup must not be refused: the runtime would retry for ever.
-func TestHandlerCleansUpWithWhatItCanRead(t *testing.T) {
+func TestHandlerCleansUpWithReadableKeys(t *testing.T) {
 	stdin := network("1.1.0", `"bridge":"a/b"`, `"mtu":"x"`, `"ipam":{"type":"i"}`, `"prevResult":{"ips":[null]}`)
 	for _, command := range []string{"DEL", "GC"} {
 		t.Run(command, func(t *testing.T) {

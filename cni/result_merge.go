@@ -116,7 +116,7 @@ func joinExtra(extra, more map[string]json.RawMessage) map[string]json.RawMessag
 // All parts have the DNS settings and the unknown keys. The part of a missing name has no
 // interfaces. The parts share no memory with r; a nil result has nil parts.
 func (r *Result) Split(ifNames ...string) []*Result {
-	parts := make([]*Result, len(ifNames)+1) // the last is what others made
+	parts := make([]*Result, len(ifNames)+1) // the last has the entries of other plugins
 	if r == nil {
 		return parts[:len(ifNames)]
 	}

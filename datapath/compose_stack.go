@@ -91,7 +91,7 @@ func (e *entrypoint) tight(m measure) (*part, error) {
 			return p, e.partError(p, fmt.Sprintf("makes %d functions active at once, of which the kernel takes %d", frames+callers, maxDepth), "inline functions of it")
 		case room >= 0 && above > room:
 			return p, e.partError(p, fmt.Sprintf("makes tail calls, and %d bytes of stack would lie above it, of which %d are allowed", above, room),
-				"have what is pasted called instead")
+				"call the pasted hooks instead")
 		}
 	}
 	return nil, nil
@@ -104,10 +104,10 @@ func (e *entrypoint) stackError(p *part, above, bytes int, m measure) error {
 		own = m.main(&p.fragment.facts)
 	}
 	if above > 0 {
-		beside = "with what lies above it "
+		beside = "with the frames above it "
 	}
 	if q := e.largestPasted(func(q *part) bool { return q != p }); q != nil && m.frame(&q.fragment.facts, 0) > bytes-above {
-		p, own, beside = q, m.main(&q.fragment.facts), "with what lies below it "
+		p, own, beside = q, m.main(&q.fragment.facts), "with the frames below it "
 	}
 	if m.small {
 		steps = "in steps of 16"

@@ -295,12 +295,12 @@ func TestErrorsNameTheWayOut(t *testing.T) {
 		},
 		{
 			"much stack in a function, before 6.9", nil, with(func(h *datapath.Hook) { h.Composition, h.Collection = datapath.Called, program(xdp, 0, -1, using(496)) }), ext,
-			"uses 496 bytes of stack, which with what lies above it count as 544 of 512 (in steps of 32, as before Linux 6.9)",
+			"uses 496 bytes of stack, which with the frames above it count as 544 of 512 (in steps of 32, as before Linux 6.9)",
 			"use 32 less, or keep the data in a map; or, if the kernel is 6.9 or newer, set Options.Features by KernelFeatures",
 		},
 		{
 			"much stack above a function, before 6.9", nil, with(func(h *datapath.Hook) { h.Composition, h.Collection = datapath.Pasted, program(xdp, 0, -1, using(496)) }), datapath.Options{CallOriginal: true},
-			"uses 496 bytes of stack, which with what lies below it count as 544 of 512 (in steps of 32, as before Linux 6.9)", "by KernelFeatures",
+			"uses 496 bytes of stack, which with the frames below it count as 544 of 512 (in steps of 32, as before Linux 6.9)", "by KernelFeatures",
 		},
 		{"an empty slot that cannot deny", nil, with(func(h *datapath.Hook) { h.Collection, h.Proceed = nil, []int32{1} }), ext, "proceeds with XDP_DROP(1), which a slot returns", "SlotsFailOpen"},
 		{"pasted tail call", nil, with(func(h *datapath.Hook) { h.Collection, h.Composition = tailCall(xdp, 0, -1), datapath.Pasted }), ext, "cannot be pasted", "ask for Called"},
@@ -347,15 +347,15 @@ func TestTooMuchStack(t *testing.T) {
 	}{
 		{
 			[]datapath.Hook{forced("a", datapath.Pasted, 16), forced("b", datapath.Called, 512)}, false,
-			`hook "acme/b" at entrypoint "entry": uses 512 bytes of stack, which with what lies above it count as 544 of 512 (in steps of 32, as before Linux 6.9): use 32 less, or keep the data in a map`,
+			`hook "acme/b" at entrypoint "entry": uses 512 bytes of stack, which with the frames above it count as 544 of 512 (in steps of 32, as before Linux 6.9): use 32 less, or keep the data in a map`,
 		},
 		{
 			[]datapath.Hook{forced("a", datapath.Pasted, 16), forced("b", datapath.Called, 512)}, true,
-			`hook "acme/b" at entrypoint "entry": uses 512 bytes of stack, which with what lies above it count as 528 of 512 (in steps of 16): use 16 less, or keep the data in a map`,
+			`hook "acme/b" at entrypoint "entry": uses 512 bytes of stack, which with the frames above it count as 528 of 512 (in steps of 16): use 16 less, or keep the data in a map`,
 		},
 		{
 			[]datapath.Hook{forced("a", datapath.Called, 40), forced("b", datapath.Pasted, 480)}, true,
-			`hook "acme/b" at entrypoint "entry": uses 480 bytes of stack, which with what lies below it count as 528 of 512 (in steps of 16): use 16 less, or keep the data in a map`,
+			`hook "acme/b" at entrypoint "entry": uses 480 bytes of stack, which with the frames below it count as 528 of 512 (in steps of 16): use 16 less, or keep the data in a map`,
 		},
 		{
 			[]datapath.Hook{forced("a", datapath.Pasted, 520)}, true,

@@ -93,7 +93,7 @@ func (p *Plan) ReadCounters(m *ebpf.Map) ([]HookCounters, error) {
 	}
 	want := p.countersSpec()
 	if m.Type() != want.Type || m.ValueSize() != want.ValueSize || m.MaxEntries() != want.MaxEntries {
-		return nil, fmt.Errorf("read counters: the map is a %s of %d values of %d bytes, and that of this plan is a %s of %d values of %d bytes: take the map of the collection that this plan built",
+		return nil, fmt.Errorf("read counters: the map is a %s of %d values of %d bytes, and the map of this plan is a %s of %d values of %d bytes: take the map of the collection that this plan built",
 			m.Type(), m.MaxEntries(), m.ValueSize(), want.Type, want.MaxEntries, want.ValueSize)
 	}
 	return ReadCounters(m, p.Hooks())

@@ -127,7 +127,7 @@ func (p *Plan) Hooks() []HookInfo {
 
 // Features are the features of the kernel that will load the programs. The zero value suits every kernel from 6.1
 // on. The package does not probe the kernel; [KernelFeatures] derives features from a version, and Probe of package
-// datapath/attach finds those of the running kernel.
+// datapath/attach finds the features of the running kernel.
 type Features struct {
 	// Freplace: the kernel loads program extensions. Some hardened kernels refuse them, whatever their version;
 	// lockdown alone does not matter.

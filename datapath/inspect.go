@@ -71,7 +71,7 @@ func inspectFunctions(functions []*function) (facts, error) {
 	case f.tailCalls:
 		f.unpastable = "a program that it tail-calls would end the whole run"
 	case f.packetLoads:
-		f.unpastable = "the verifier loses track of what functions with loads of the kind LD_ABS return" // Linux 6.18: EFAULT when it backtracks through such a function
+		f.unpastable = "the verifier loses track of the results of functions with loads of the kind LD_ABS" // Linux 6.18: EFAULT when it backtracks through such a function
 	case f.dynptrs:
 		f.unpastable = "its dynptrs would stay on the stack, where the verifier lets no helper write over them" // check_stack_range_initialized
 	}

@@ -10,7 +10,7 @@ import (
 // stackUse describes the stack of a function.
 type stackUse struct {
 	frame     int  // estimated bytes; the kernel may count less, because it ignores code that cannot run
-	sure      int  // bytes that the kernel certainly counts: those of the code before the first jump
+	sure      int  // bytes that the kernel certainly counts, for the code before the first jump
 	vague     bool // the function may use more than frame, because an address could not be computed
 	unwritten bool // it may read stack before writing it
 }

@@ -173,7 +173,7 @@ func TestUnpastableFunctionBelow(t *testing.T) {
 	}{
 		{kfunc("bpf_dynptr_from_skb"), dynptrs},
 		{kfunc("bpf_dynptr_clone"), dynptrs},
-		{asm.LoadAbs(0, asm.Byte), "the verifier loses track of what functions with loads of the kind LD_ABS return"},
+		{asm.LoadAbs(0, asm.Byte), "the verifier loses track of the results of functions with loads of the kind LD_ABS"},
 		{asm.FnTailCall.Call(), "a program that it tail-calls would end the whole run"},
 		{asm.Instruction{OpCode: asm.OpCode(asm.JumpClass) | asm.OpCode(jcond)}, ""},
 	} {

@@ -172,7 +172,7 @@ func sameOrder(a, b binary.ByteOrder) bool {
 func (l *linker) takeKconfig(entry *ebpf.ProgramSpec, c *ebpf.CollectionSpec) error {
 	if other, ok := l.kconfig[entry]; ok && other != c {
 		return &refusal{"reads the kernel's configuration (__kconfig), as another part of the entrypoint does; a program can have one such map",
-			"give it what it needs in a global variable"}
+			"pass its input in a global variable"}
 	}
 	l.kconfig[entry] = c
 	return nil

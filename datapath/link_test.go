@@ -33,7 +33,7 @@ func target(maps map[string]*ebpf.MapSpec) (*linker, *ebpf.ProgramSpec) {
 }
 
 // A hook brings the maps that its program uses, with their contents and variables.
-func TestHookBringsWhatItReaches(t *testing.T) {
+func TestHookBringsItsDependencies(t *testing.T) {
 	inner := array("inner")
 	c := &ebpf.CollectionSpec{
 		Maps: map[string]*ebpf.MapSpec{

@@ -29,7 +29,7 @@ const (
 	noPrealloc  = 1     // BPF_F_NO_PREALLOC
 )
 
-// Masks returns the masks of an entrypoint in [Options.Shared]. The maps are those of a loaded collection that was built
+// Masks returns the masks of an entrypoint in [Options.Shared]. The maps come from a loaded collection that was built
 // from the plan ([ebpf.Collection.Maps]).
 //
 // The names of the maps with the masks depend on the set of hooks. So masks that are kept by name keep their meaning, and

@@ -176,7 +176,7 @@ func TestBuildLeavesOthersAlone(t *testing.T) {
 }
 
 // The library's copies of maps share their initial contents.
-func TestBuildCopiesWhatMapsBeginWith(t *testing.T) {
+func TestBuildCopiesMapContents(t *testing.T) {
 	spec := program(ebpf.XDP, 0, 2)
 	spec.Maps = map[string]*ebpf.MapSpec{".data": {
 		Name: ".data", Type: ebpf.Array, KeySize: 4, ValueSize: 1, MaxEntries: 1, Contents: []ebpf.MapKV{{Key: uint32(0), Value: []byte{1}}},

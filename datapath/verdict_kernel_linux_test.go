@@ -248,7 +248,7 @@ func TestVerdictInRangeWhateverHooksCompare(t *testing.T) {
 
 // Programs may read stack before writing it (since Linux 6.3, with CAP_PERFMON). In a dispatcher this stack could contain pointers of other
 // code, with which the program must not compute.
-func TestStackThatNobodyWrote(t *testing.T) {
+func TestUnwrittenStack(t *testing.T) {
 	testenv.BPF(t)
 	for _, k := range runnable() {
 		if k.program == ebpf.SkLookup {

@@ -2,7 +2,7 @@
 # the plugin's repository, and adapt the lines that are marked.
 #
 # Any other CI system does the same with the commands below "run". The runner has to be
-# Linux. Root is what sudo is for: without it cnisanity takes a user namespace, which
+# Linux. sudo gives root: without it cnisanity takes a user namespace, which
 # Ubuntu allows only after
 #   sudo sysctl -w kernel.apparmor_restrict_unprivileged_userns=0
 name: conformance

@@ -113,7 +113,7 @@ func (a *allocation) held(held []Reservation, s RangeSet, wanted netip.Addr) (Le
 		return Lease{}, fmt.Errorf("%w: %s is recorded for container %s without an interface name; delete its attachment first",
 			ErrHeld, r.Address, r.Owner.ContainerID)
 	case wanted.IsValid() && r.Address != wanted:
-		return Lease{}, fmt.Errorf("%w: %s has %s and requests %s; delete its attachment first or request what it has",
+		return Lease{}, fmt.Errorf("%w: %s has %s and requests %s; delete its attachment first or request its current address",
 			ErrHeld, a.owner, r.Address, wanted)
 	}
 	return s.lease(a.owner, r.Address), nil

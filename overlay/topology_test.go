@@ -188,7 +188,7 @@ func TestPlanSelfUnknown(t *testing.T) {
 	}
 }
 
-func TestPlanSaysEverythingOnce(t *testing.T) {
+func TestPlanReportsEachProblemOnce(t *testing.T) {
 	bad := node("x", 9, "192.0.2.9", "bad", "bad")
 	got := overlay.Plan(append(good(), bad, bad), onA, overlay.Policy{})
 	require.Len(t, got.Problems, 1)

@@ -204,7 +204,7 @@ func (t *Tracker) update() {
 		t.onPlan(changed)
 	}
 	if !d.empty() {
-		t.tell(d)
+		t.runCallbacks(d)
 	}
 }
 
@@ -239,8 +239,8 @@ func (t *Tracker) deliver(d difference) {
 	}
 }
 
-// tell calls the callbacks for a new topology.
-func (t *Tracker) tell(d difference) {
+// runCallbacks calls the callbacks for a new topology.
+func (t *Tracker) runCallbacks(d difference) {
 	if t.opts.OnTopology != nil {
 		now, _ := t.Topology()
 		t.opts.OnTopology(now)

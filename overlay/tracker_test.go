@@ -247,7 +247,7 @@ func kinds(top overlay.Topology) (kinds []string) {
 }
 
 // Valid data replaces the earlier data, even if it removes much.
-func TestWhatEndsAGap(t *testing.T) {
+func TestEndsOfAGap(t *testing.T) {
 	fresh := func() (*overlay.Tracker, *backend) {
 		b := &backend{}
 		tr := overlay.NewTracker(b, overlay.TrackerOptions{Local: onA})

@@ -168,7 +168,7 @@ func (t *Table[K, V]) reportLook(r *round) {
 	e := t.work.lookError
 	r.Failed = append(r.Failed, e)
 	if t.work.lookTold.due(e.Err.Error(), time.Now()) {
-		r.tell("cannot look", e)
+		r.logFailure("cannot look", e)
 	}
 }
 
@@ -190,12 +190,12 @@ func (t *Table[K, V]) reportKey(r *round, key K, a *attempt) {
 		t.work.told[key] = told
 	}
 	if told.due(text, time.Now()) {
-		r.tell(msg, e)
+		r.logFailure(msg, e)
 	}
 }
 
-// tell logs a failure, unless the round has already logged many failures of the target.
-func (r *round) tell(msg string, e KeyError) {
+// logFailure logs a failure, unless the round has already logged many failures of the target.
+func (r *round) logFailure(msg string, e KeyError) {
 	if r.told[e.Target]++; r.told[e.Target] > tellInRound {
 		return
 	}
@@ -211,8 +211,8 @@ func (r *round) tell(msg string, e KeyError) {
 	r.opts.Log.Warn(msg, attrs...)
 }
 
-// tellRest logs the number of failures that tell omitted.
-func (r *round) tellRest() {
+// logOmitted logs the number of failures that logFailure omitted.
+func (r *round) logOmitted() {
 	for _, target := range slices.Sorted(maps.Keys(r.told)) {
 		if rest := r.told[target] - tellInRound; rest > 0 {
 			r.opts.Log.Warn("more failures, see the status", "target", target, "keys", rest)

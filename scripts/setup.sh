@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# Installs what the lab and the tests need on a bare Debian machine; quick and
+# Installs the packages for the lab and the tests on a bare Debian machine; quick and
 # silent when nothing is missing. Go itself must be there.
 #
-#	scripts/setup.sh [TIER...]     test: also what tests of several packages run
-#	                               e2e: what the nodes of the e2e tier run on
+#	scripts/setup.sh [TIER...]     test: also the programs that tests run
+#	                               e2e: the programs of the e2e tier's nodes
 #	                               guest: the emulator and the kernels of the guest tier
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -70,8 +70,8 @@ install() { # the missing packages
 }
 [ ${#missing[@]} = 0 ] || install
 
-# What builds and tests need of other modules, and the Go that nested ones need, so that
-# none of them waits for the network. What is missing in the end, they say.
+# Fetch the required modules, and the Go of the nested modules, so that
+# builds and tests do not wait for the network. They report a module that is still missing.
 for mod in "${modules[@]}"; do
 	GOTOOLCHAIN=auto scripts/retry.sh go -C "${mod%go.mod}." mod download ||
 		echo "setup: not all that $mod requires could be fetched" >&2

@@ -9,7 +9,7 @@ cache=.cache
 log=$cache/e2e-build.log
 build=
 
-finish() { # a build that nobody waits for any more ends, and what is complete stays
+finish() { # ends a build that is no longer needed; finished programs stay
 	[ -n "$build" ] || return 0
 	kill -TERM -- "-$build" 2>/dev/null || true
 	wait "$build" || true

@@ -139,7 +139,7 @@ func (a *attachment) ensureBridge() (netif.Link, error) {
 	return bridge, a.setModes(bridge)
 }
 
-// switchBack registers an undo step that switches off what was off before: the bridge or
+// switchBack registers an undo step that restores a setting that was off: the bridge or
 // its IPv6.
 func (a *attachment) switchBack(before netif.Link) error {
 	const ipv6 = "ipv6/conf/disable_ipv6"

@@ -214,7 +214,7 @@ func previousForeign(p *probe) {
 	previous["routes"] = append(previous.list("routes"), map[string]any{"dst": "203.0.113.128/25"})
 	got := p.do(r)
 	if !got.succeeded() {
-		p.fault("prevResult has what plugins after this one made, and DEL: %s", got)
+		p.fault("prevResult has the additions of later plugins, and DEL: %s", got)
 	}
 	if gone := linesWith(p.gone(before, a), "foreign0", true); gone != "" {
 		p.fault("prevResult has an interface that a plugin after this one made; DEL (%s) takes it away:\n%s", got, excerpt(gone))
@@ -229,7 +229,7 @@ func nonsense() map[string]string {
 		"has lists of null":                `{"interfaces": [null], "ips": [null], "routes": [null], "dns": null}`,
 		"has an index without interface":   `{"interfaces": [], "ips": [{"address": "192.0.2.1/24", "interface": 7}]}`,
 		"has a negative index":             `{"interfaces": [{"name": "eth0"}], "ips": [{"address": "192.0.2.1/24", "interface": -1}]}`,
-		"has values that are no addresses": `{"interfaces": [{"name": "eth0", "mac": "none"}], "ips": [{"address": "none", "gateway": "none"}]}`,
+		"has values that are not addresses": `{"interfaces": [{"name": "eth0", "mac": "none"}], "ips": [{"address": "none", "gateway": "none"}]}`,
 		"has values of other types":        `{"interfaces": {}, "ips": "none", "routes": 5, "dns": []}`,
 		"is of an unknown version":         `{"cniVersion": "9.9.9", "interfaces": [], "ips": []}`,
 	}

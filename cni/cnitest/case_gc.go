@@ -27,7 +27,7 @@ func gcKeepsValid(p *probe) {
 	}
 	p.needed(p.gc(b)) // a is stale, b must not be affected
 	gone := p.await(func() string {
-		return common(p.gone(before, a, b), strings.ReplaceAll(alone.Diff(before), "+ ", "- ")) // what came with b
+		return common(p.gone(before, a, b), strings.ReplaceAll(alone.Diff(before), "+ ", "- ")) // the objects that came with b
 	})
 	if gone != "" {
 		p.broken("GC with one of two attachments in the list takes from the listed one:\n%s", excerpt(gone))

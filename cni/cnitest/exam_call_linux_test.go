@@ -73,9 +73,9 @@ func TestPluginThatCannotBeExecuted(t *testing.T) {
 	}
 }
 
-// TestLinkToWhatCannotBeExecuted checks that the message names the target of the link, which
+// TestLinkToUnusableFile checks that the message names the target of the link, which
 // has to be repaired.
-func TestLinkToWhatCannotBeExecuted(t *testing.T) {
+func TestLinkToUnusableFile(t *testing.T) {
 	testenv.NetAdmin(t)
 	dir, links := t.TempDir(), t.TempDir()
 	file := filepath.Join(dir, "mine-amd64")

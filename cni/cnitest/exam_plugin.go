@@ -197,7 +197,7 @@ func (p *probe) wanting(got reply) {
 		return
 	}
 	said := strings.ToLower(string(got.stdout) + string(got.stderr))
-	if strings.Contains(said, "prevresult") || strings.Contains(said, "chained plugin") { // those of CNI say the latter
+	if strings.Contains(said, "prevresult") || strings.Contains(said, "chained plugin") { // the reference plugins use the latter
 		p.advice = wantsPrevious
 		p.note("%s", wantsPrevious)
 	}

@@ -238,9 +238,9 @@ func TestHangingDEL(t *testing.T) {
 	assert.LessOrEqual(t, made, 3, "%v", calls)
 }
 
-// TestHangsWhereNothingTellsOfIt checks that a plugin that was not examined is not
+// TestHangWithoutItsOwnCase checks that a plugin that was not examined is not
 // reported as correct.
-func TestHangsWhereNothingTellsOfIt(t *testing.T) {
+func TestHangWithoutItsOwnCase(t *testing.T) {
 	t.Parallel()
 	r, calls := examineMute(t, "ADD", cnitest.Options{Run: "^(add|del)/"})
 	assert.Equal(t, cnitest.FailedToRun, r.Verdict())

@@ -148,7 +148,7 @@ func TestBudget(t *testing.T) {
 	require.Empty(t, verdicts(examine(t, passing(), cnitest.Options{Run: "^version/", Budget: time.Hour}), cnitest.Skipped))
 }
 
-func TestExamineRefusesWhatItCannotRun(t *testing.T) {
+func TestExamineRefusesUnusableTargets(t *testing.T) {
 	for name, c := range map[string]struct {
 		target cnitest.Target
 		o      cnitest.Options

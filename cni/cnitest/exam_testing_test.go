@@ -133,9 +133,9 @@ func TestLifecycle(t *testing.T) {
 	cnitest.Golden(t, "testdata/lifecycle.json", result)
 }
 
-// TestVanishNamesWhatIsOpen checks that the error names handles that the test forgot to
+// TestVanishNamesOpenHandles checks that the error names handles that the test forgot to
 // close.
-func TestVanishNamesWhatIsOpen(t *testing.T) {
+func TestVanishNamesOpenHandles(t *testing.T) {
 	t.Parallel()
 	for want, open := range map[string]func(n *cnitest.Namespace) (io.Closer, error){
 		"a handle on it": func(n *cnitest.Namespace) (io.Closer, error) { return cnitest.OpenNamespace(n.Path()) },
@@ -159,7 +159,7 @@ func TestVanishNamesWhatIsOpen(t *testing.T) {
 	}
 }
 
-func TestLifecycleFindsWhatIsLeft(t *testing.T) {
+func TestLifecycleFindsLeftovers(t *testing.T) {
 	t.Parallel()
 	var l *cnitest.Lifecycle
 	calls := 0

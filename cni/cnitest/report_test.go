@@ -234,7 +234,7 @@ func TestReportVerdict(t *testing.T) {
 	}
 }
 
-func TestReportTellsThatItCannotBeWritten(t *testing.T) {
+func TestReportReturnsWriteErrors(t *testing.T) {
 	for name, write := range map[string]func(*cnitest.Report) error{
 		"text":  func(r *cnitest.Report) error { return r.WriteText(full{}, cnitest.TextOptions{}) },
 		"JSON":  func(r *cnitest.Report) error { return r.WriteJSON(full{}) },

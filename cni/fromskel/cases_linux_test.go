@@ -331,7 +331,7 @@ func configurationClasses() []class {
 		when("stdin", "null"),
 	}, {
 		"GC without a list of valid attachments",
-		"Every attachment would be stale, those of running containers too, so it is refused (7); null, which libcni sends for " +
+		"Every attachment would be stale, even in running containers, so it is refused (7); null, which libcni sends for " +
 			"networks that the runtime attached nothing to, is answered with success, and nothing is removed. skel hands both to the callback.",
 		func(c testCase, _, _ outcome) bool {
 			return c.command == "GC" && c.is("stdin", "without attachments", "with null for attachments", "with two nulls")

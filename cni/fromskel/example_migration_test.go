@@ -97,7 +97,7 @@ type searchConfig struct {
 	Search []string `json:"search"`
 }
 
-// Validate runs before ADD, CHECK and STATUS. What it finds reaches the runtime as code 7.
+// Validate runs before ADD, CHECK and STATUS. Its error reaches the runtime as code 7.
 func (c searchConfig) Validate() error {
 	for _, domain := range c.Search {
 		if strings.ContainsAny(domain, " /") {

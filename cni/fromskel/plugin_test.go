@@ -206,7 +206,7 @@ func TestResultAmongText(t *testing.T) {
 	}
 }
 
-func TestErrorsKeepWhatTheySay(t *testing.T) {
+func TestErrorsKeepTheirText(t *testing.T) {
 	var none *types.Error
 	for _, tt := range []struct {
 		name string
@@ -279,14 +279,14 @@ func TestUndo(t *testing.T) {
 	assert.Equal(t, 1, removed)
 }
 
-func TestPanicShowsWhatWasPrinted(t *testing.T) {
+func TestPanicShowsTheOutput(t *testing.T) {
 	shown := stdout(t)
 	f := funcs()
 	f.Add = func(*skel.CmdArgs) error { fmt.Println("before"); panic("boom") }
 	_, err := handle(f, "ADD", plainConfig)
 	require.NotNil(t, err)
 	assert.Equal(t, "panic: boom", err.Msg)
-	assert.Contains(t, err.Details, "fromskel_test.TestPanicShowsWhatWasPrinted")
+	assert.Contains(t, err.Details, "fromskel_test.TestPanicShowsTheOutput")
 	fmt.Println("after")
 	assert.Equal(t, "before\nafter\n", shown())
 }

@@ -34,7 +34,7 @@ type Network struct {
 
 	NoDefaultGateway bool // pods get no default route through the bridge; for a second network
 	NoHairpin        bool // pods cannot reach themselves through a service address
-	ForceAddress     bool // the bridge's address may be changed to that of the gateway
+	ForceAddress     bool // the bridge's address may be changed to the gateway's address
 
 	// DisableGC prevents runtimes from sending GC. It is for a conflist that two runtimes of a node share, such as the kubelet's
 	// runtime and Podman: each would free the resources of the other's containers. Every template gets the key from it.
@@ -105,7 +105,7 @@ func (n Network) validate() error {
 	}{
 		{"name", n.Name, names.Identifier(n.Name), "begin with a letter or digit, then use letters, digits, '_', '.' and '-'"},
 		{"bridge", n.Bridge, names.NewInterface(n.Bridge), "use up to 15 letters, digits, dots, dashes and underscores, such as cni0"},
-		{"readyFile", n.ReadyFile, unless(n.ReadyFile == "" || isVolatile(n.ReadyFile), "is not a path below /run"), "use a file there, such as /run/cnikit/status.json: what it says must not survive a reboot"},
+		{"readyFile", n.ReadyFile, unless(n.ReadyFile == "" || isVolatile(n.ReadyFile), "is not a path below /run"), "use a file there, such as /run/cnikit/status.json: its content must not survive a reboot"},
 		{"tunnelDevice", n.TunnelDevice, optional(n.TunnelDevice, names.NewInterface), "use the name of the tunnel's device, up to 15 characters"},
 		{"type", n.BridgeType, names.Plugin(n.BridgeType), "give its name without a path"},
 		{"ipam.type", n.IPAMType, names.Plugin(n.IPAMType), "give its name without a path"},
@@ -148,7 +148,7 @@ func (n Network) validateMTU() error {
 	}
 	if n.MTU != 0 && (n.MTU < least || n.MTU > maxMTU) {
 		return &cni.FieldError{Key: "mtu", Value: n.MTU, Reason: fmt.Sprintf("is not between %d and %d", least, maxMTU),
-			Fix: "use that of the underlay less the overhead of the tunnel, or 0 to leave it to the plugin"}
+			Fix: "use the underlay's MTU less the overhead of the tunnel, or 0 to leave it to the plugin"}
 	}
 	return nil
 }

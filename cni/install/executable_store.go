@@ -353,7 +353,7 @@ func (s *programs) uninstallUnknown(r record) error {
 	if len(names) == 0 {
 		return s.removeFile(s.recordName())
 	}
-	return fmt.Errorf("uninstall %s from %s: it is lost what was installed, with the %w; remove them by hand if they are this program's, and the record",
+	return fmt.Errorf("uninstall %s from %s: the list of installed files is lost with the %w; remove them by hand if they are this program's, and the record",
 		strings.Join(names, ", "), s.dir, r.damage)
 }
 

@@ -54,7 +54,7 @@ func NewExecutables(name, dir string, o ExecutablesOptions) (*Executables, error
 	}
 	if !filepath.IsAbs(o.From) || filepath.Clean(o.From) == where.dir {
 		return nil, &cni.FieldError{Key: "from", Value: o.From, Reason: "is not the absolute path of another directory",
-			Fix: "give that of the programs to install"}
+			Fix: "name the directory of the programs to install"}
 	}
 	owner := orDefault(o.Owner, name)
 	if !isPlain(owner) {

@@ -282,7 +282,7 @@ func TestInstallWithALostRecord(t *testing.T) {
 			s.install(t) // all is as it should be
 
 			err := s.open(t).Cleanup(t.Context())
-			require.ErrorContains(t, err, "uninstall a-plugin, b-plugin from "+s.dir+": it is lost what was installed, with the record ")
+			require.ErrorContains(t, err, "uninstall a-plugin, b-plugin from "+s.dir+": the list of installed files is lost with the record ")
 			s.has(t, plugin, script("one"))
 
 			s.source(t, "two")

@@ -102,7 +102,7 @@ func (t *Template) Render(n Network) ([]byte, error) {
 	}
 	var text bytes.Buffer
 	if err := t.parsed.Execute(&text, n); err != nil {
-		return nil, fmt.Errorf("execute template: %w; the fields are those of Network and Subnet in package install", withoutPrefix(err))
+		return nil, fmt.Errorf("execute template: %w; use the fields of Network and Subnet in package install", withoutPrefix(err))
 	}
 	conflist, err := parseConflist(text.Bytes(), n.Name)
 	if err != nil {

@@ -148,7 +148,7 @@ func TestTemplateRefuses(t *testing.T) {
 	for _, tc := range []struct{ rule, old, new, want string }{
 		{"template/unknown field", `"bridge"`, `{{json .Bridgee}}`, `execute template: line 1:`},
 		{"template/unknown field, by name", `"bridge"`, "\n\n{{json .Bridgee}}", `line 3:`},
-		{"template/unknown field, way out", `"bridge"`, `{{.X}}`, `can't evaluate field X in type install.Network; the fields are those of Network`},
+		{"template/unknown field, way out", `"bridge"`, `{{.X}}`, `can't evaluate field X in type install.Network; use the fields of Network`},
 		{"json/comma", `}]`, "},\n]", `result of template: parse network configuration: decode JSON: line 2, column 1: invalid character ']' looking for beginning of value; remove the comma before it; the line is "]}"; write values with {{json X}}`},
 		{"json/no quotes", `"pods"`, "\n{{.Name}}", `the line is "pods, `},
 		{"json/cut", `}]}`, "}]\n", `unexpected end of JSON input; the line is "{`},

@@ -148,7 +148,7 @@ func (r Route) checkDst() *InvalidRoute {
 	bad := &InvalidRoute{Field: "Dst", Value: r.Dst}
 	switch {
 	case !r.Dst.IsValid():
-		bad.Reason, bad.Fix = "is no address with a prefix length", "write one such as 10.5.0.0/16, or 0.0.0.0/0 for a default route"
+		bad.Reason, bad.Fix = "is not an address with a prefix length", "write one such as 10.5.0.0/16, or 0.0.0.0/0 for a default route"
 	case r.Dst.Addr().Is4In6():
 		bad.Reason, bad.Fix = "is an IPv4 address written as IPv6", "write the IPv4 address and its own prefix length"
 	case r.Dst != r.Dst.Masked():

@@ -142,7 +142,7 @@ func moduleOf(entry string) string {
 	return best
 }
 
-func TestEveryModuleOfTheTableSaysWhatItBrings(t *testing.T) {
+func TestEveryModuleOfTheTableListsItsRequirements(t *testing.T) {
 	for _, r := range table {
 		assert.NotEmpty(t, r.why, "row %s gives no reason", r.path)
 		for _, entry := range r.third {
@@ -151,7 +151,7 @@ func TestEveryModuleOfTheTableSaysWhatItBrings(t *testing.T) {
 	}
 }
 
-func TestClosureCheckFindsWhatIsBroken(t *testing.T) {
+func TestClosureCheckFindsFaults(t *testing.T) {
 	module := func(path string) *struct{ Path string } { return &struct{ Path string }{path} }
 	nodes := map[string]node{}
 	add := func(importPath, modulePath string, imports ...string) {

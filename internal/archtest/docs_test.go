@@ -71,7 +71,7 @@ func exemplary(p *pkg) bool {
 	return false
 }
 
-func TestDocsCheckFindsWhatIsBroken(t *testing.T) {
+func TestDocsCheckFindsFaults(t *testing.T) {
 	const example = "package ipam_test\nfunc Example() {\nfmt.Println(1)\n// Output: 1\n}\n"
 	good := map[string]string{
 		"ipam/doc.go":          "// Package ipam gives out addresses.\npackage ipam\n",

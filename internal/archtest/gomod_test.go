@@ -88,7 +88,7 @@ func checkGoMod(mod goMod) []string {
 	return findings
 }
 
-func TestGoModCheckFindsWhatIsBroken(t *testing.T) {
+func TestGoModCheckFindsFaults(t *testing.T) {
 	tests := []struct {
 		name, mod, want string
 	}{

@@ -91,7 +91,7 @@ func allowedOwn(r row, own string) bool {
 	return imported.open && !slices.Contains(r.own, "public") || matchesAny(r.own, own)
 }
 
-func TestImportCheckFindsWhatIsBroken(t *testing.T) {
+func TestImportCheckFindsFaults(t *testing.T) {
 	imports := func(name string, paths ...string) string {
 		return "package " + name + "\nimport (\n_ \"" + strings.Join(paths, "\"\n_ \"") + "\"\n)\n"
 	}

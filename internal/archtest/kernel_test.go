@@ -97,7 +97,7 @@ func kernelUse(n ast.Node, lib, low string, funcs map[string]bool, test bool) st
 	return ""
 }
 
-func TestKernelCheckFindsWhatIsBroken(t *testing.T) {
+func TestKernelCheckFindsFaults(t *testing.T) {
 	const head = "package x\nimport \"github.com/vishvananda/netlink\"\nimport low \"github.com/vishvananda/netlink/nl\"\n" +
 		"import \"golang.org/x/sys/unix\"\nvar _ = low.X\nvar _ unix.X\n"
 	tests := []struct {

@@ -29,7 +29,7 @@ func TestDocumentsShowCompiledCode(t *testing.T) {
 }
 
 // The test detects links to renamed files, and packages without a link.
-func TestDocumentsLinkWhatIsThere(t *testing.T) {
+func TestDocumentsLinkExistingFiles(t *testing.T) {
 	module := root(t)
 	linked := map[string]bool{}
 	for _, pattern := range []string{"*.md", "docs/*.md", "examples/*/*.md", "examples/*/*/*.md"} {

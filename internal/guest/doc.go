@@ -13,7 +13,7 @@
 // Start with [Test], which runs tests of the package under test; tests that only work in a guest
 // begin with [github.com/cnikit/cnikit/internal/testenv.InGuest]. [Run] runs any program.
 //
-// # What a guest has
+// # Contents of a guest
 //
 // One program runs as root, with the usual file systems mounted (proc, sysfs, devtmpfs, bpf, cgroup2,
 // tracefs, and tmpfs at /tmp and /run). The loopback interface is up. The guest has neither other
@@ -22,7 +22,7 @@
 // the program writes into the directory in CNIKIT_GUEST_OUT. The machine ends together with the
 // program, even if other processes still run.
 //
-// # What it takes
+// # Requirements
 //
 // qemu-system-x86_64, an amd64 machine and the kernels of
 // [github.com/cnikit/cnikit/internal/guest/kernels]; scripts/setup.sh guest installs all of them.

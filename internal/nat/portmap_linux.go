@@ -18,7 +18,7 @@ import (
 )
 
 // PortMap forwards packets from ports of the node to containers. If several containers claim a port, the newest one gets it.
-// When that is deleted, the previous one gets the port again. Changes must not overlap with those of another handle;
+// When that is deleted, the previous one gets the port again. Changes must not overlap with changes by another handle;
 // call [PortMap.Forget] after them.
 type PortMap struct {
 	*table

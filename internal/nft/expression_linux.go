@@ -261,7 +261,7 @@ func extension(name string, info []byte) match {
 		return conntrack(info)
 	case "state":
 		return matches(len(info) >= 4 && binary.NativeEndian.Uint32(info)&ctStateNew != 0)
-	case "tcp": // ranges of ports, which are those of [Packet.encode]
+	case "tcp": // ranges of ports, as in [Packet.encode]
 		if len(info) >= 8 && (outside(40000, info) || outside(40001, info[4:])) {
 			return never
 		}

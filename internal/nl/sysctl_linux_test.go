@@ -25,7 +25,7 @@ func TestSysctlIsOfTheNamespace(t *testing.T) {
 	assert.Equal(t, "0", value, "the other namespace is as it was")
 }
 
-func TestSetSysctlWritesOnlyWhatDiffers(t *testing.T) {
+func TestSetSysctlWritesOnlyChanges(t *testing.T) {
 	c := open(t)
 	for _, k := range []struct {
 		key, value string

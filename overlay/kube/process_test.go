@@ -180,7 +180,7 @@ func TestTLS(t *testing.T) {
 	}
 }
 
-func TestWebPageIsNoAPI(t *testing.T) {
+func TestWebPageIsNotAnAPI(t *testing.T) {
 	page := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		w.Header().Set("Content-Type", "text/html")
 		_, _ = io.WriteString(w, "<html>please log in</html>")

@@ -100,7 +100,7 @@ func (n *node) lookedSince(since time.Time) bool {
 }
 
 // An observation may miss an entry; creating the entry again must do no harm.
-func TestApplyOfWhatExistsChangesNothing(t *testing.T) {
+func TestApplyOfExistingStateChangesNothing(t *testing.T) {
 	f := newFabric(t, 3)
 	f.start(vxlan.Config{})
 	n := f.nodes[0]
@@ -307,7 +307,7 @@ func TestCleanup(t *testing.T) {
 	})
 }
 
-func TestNamespaceThatIsNone(t *testing.T) {
+func TestPathThatIsNotANamespace(t *testing.T) {
 	b, err := vxlan.New(vxlan.Config{NetNS: "/proc/self/status"})
 	require.NoError(t, err, "no I/O yet")
 	assert.Zero(t, b.MTU())

@@ -56,7 +56,7 @@ type Config struct {
 	Network string
 
 	// NetNS is the path of the network namespace of the backend; default: the namespace of
-	// the thread that first uses the backend, usually that of the process.
+	// the thread that first uses the backend, usually the namespace of the process.
 	NetNS string
 
 	// Masqueraded means that packets of pods reach other nodes with the addresses of

@@ -101,7 +101,7 @@ func neighborStore(k *kernel) batched[netip.Addr, neighbor] {
 	}))
 }
 
-// fdbStore has the forwarding entries of the backend's device. The backend owns all entries, even those of other programs, because the
+// fdbStore has the forwarding entries of the backend's device. The backend owns all entries, even foreign ones, because the
 // kernel does not store a mark on them. A dump can miss entries during concurrent writes; setting an existing entry has no effect, so a
 // miss costs one request, and the next observation is correct.
 func fdbStore(k *kernel) batched[fdbKey, fdbEntry] {

@@ -341,14 +341,14 @@ ADD) echo '{"cniVersion": "1.0.0", "code": 7, "msg": "no master"}'; exit 1 ;;
 esac
 `
 
-func TestTellsThatTheConfigurationMayBeWrong(t *testing.T) {
+func TestReportsASuspectConfiguration(t *testing.T) {
 	here := install(t, map[string]string{"unwilling": unwilling})
 	got := here.run(t, nil, "-plugin", here.path("unwilling"), "-conf", here.path("unwilling.conf"), "-run", "^(protocol/result|del/)")
 	require.Equal(t, broken, got.status)
 	require.Regexp(t, `(?s)because ADD does not work\s+with this configuration.*BROKEN protocol/result`, got.stdout, "before what follows from it")
 }
 
-func TestTellsThatNothingWasExamined(t *testing.T) {
+func TestReportsThatNothingWasExamined(t *testing.T) {
 	here := install(t, map[string]string{"noisy": noisy})
 	noisy := []string{"-plugin", here.path("noisy"), "-conf", here.path("noisy.conf")}
 

@@ -84,7 +84,7 @@ func blocked(report *cnitest.Report) int {
 // announce prints the environment of the plugin.
 func (o *options) announce(t *target, stderr io.Writer) {
 	if unprivileged() {
-		fmt.Fprintln(stderr, "not root: the plugin is examined in a user namespace, in which it is root; what needs more is skipped, with the reason")
+		fmt.Fprintln(stderr, "not root: the plugin is examined in a user namespace, in which it is root; cases that need more rights are skipped, with the reason")
 	}
 	if o.conf == "" && o.verbose {
 		fmt.Fprintf(stderr, "configuration: %s\n", t.Config)
@@ -112,7 +112,7 @@ func (t *target) possible() error {
 	}
 	err := cnitest.Supports(append([]string{"veth"}, kinds[t.Plugin]...)...)
 	if err != nil {
-		return fmt.Errorf("the kernel lacks what it takes to examine a plugin of type %s: %w", t.Plugin, err)
+		return fmt.Errorf("the kernel lacks a feature that is needed to examine a plugin of type %s: %w", t.Plugin, err)
 	}
 	return nil
 }

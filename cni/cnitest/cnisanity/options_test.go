@@ -24,7 +24,7 @@ func says(t *testing.T, args ...string) (status int, stdout, stderr string) {
 	return status, out.String(), errs.String()
 }
 
-func TestRefusesWhatItCannotRun(t *testing.T) {
+func TestRefusesUnusableInput(t *testing.T) {
 	dir := t.TempDir()
 	file := func(name, content string, mode os.FileMode) string {
 		path := filepath.Join(dir, name)

@@ -73,7 +73,7 @@ func (t *target) configure(o *options) error {
 			return fmt.Errorf("%w\n%s", err, t.example())
 		}
 		if err != nil {
-			return fmt.Errorf("%w; give a configuration with -conf, and what it takes with -share and -dir", err)
+			return fmt.Errorf("%w; give a configuration with -conf, and its directories with -share and -dir", err)
 		}
 		known.Path = t.Path
 		t.Target = known

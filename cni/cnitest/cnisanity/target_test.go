@@ -109,7 +109,7 @@ func TestPluginByNameAlone(t *testing.T) {
 	require.Equal(t, []string{second, first}, got.Path)
 }
 
-func TestWhatTheRuntimeGives(t *testing.T) {
+func TestValuesOfTheRuntime(t *testing.T) {
 	dir := programs(t, "mine", "bridge")
 	conf := filepath.Join(dir, "conf")
 	require.NoError(t, os.WriteFile(conf, []byte(`{"plugins": [{"type": "bridge"}, {"type": "mine"}]}`), 0o644))

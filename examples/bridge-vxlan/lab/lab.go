@@ -239,7 +239,7 @@ func (l *lab) leaveUp() int {
 		return l.finish(exitFailed)
 	}
 	first, second := l.nodes[0], l.nodes[1]
-	l.out.title("kept", "every step found what it had to; the cluster stays up")
+	l.out.title("kept", "every step passed; the cluster stays up")
 	l.out.say(`
 Look around on a node:
   ip netns exec %[1]s ip -d link show %[2]s
@@ -250,7 +250,7 @@ In a pod:
   ip netns exec %[3]s ip route get %[4]s
 Break something, and watch the agent repair it:
   ip netns exec %[1]s timeout 3 ip monitor link route & sleep 1; ip netns exec %[1]s ip link del %[2]s; wait
-What the node's agent says, its conflist, leases, result cache and log are in
+The node's status, conflist, leases, result cache and log are in
   %[5]s
 Attach one more pod there, by the runtime of the CNI project (see "ip netns list"; it caches in /var/lib/cni):
   ip netns add mine
@@ -370,7 +370,7 @@ func (l *lab) finish(code int) int {
 		return max(code, exitFailed)
 	}
 	if code == exitOK {
-		l.out.title("done", "every step found what it had to; "+count(r.namespaces, "namespace")+" removed")
+		l.out.title("done", "every step passed; "+count(r.namespaces, "namespace")+" removed")
 	} else {
 		l.out.title("clean-up", "removed "+r.String())
 	}

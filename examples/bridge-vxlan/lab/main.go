@@ -125,7 +125,7 @@ func parseOptions(args []string, stderr io.Writer) (options, error) {
 	f.Var((*decimal)(&o.podCount), "pods", fmt.Sprintf("`number` of pods on each node, 1 to %d", maxPods))
 	f.StringVar(&o.bin, "bin", "", "`directory` with the executables (default: the directory of this program)")
 	f.BoolVar(&o.keep, "keep", false, "leave the cluster up and say how to look around and how to take it down")
-	f.BoolVar(&o.down, "down", false, "take down what -keep, or a lab that was killed, left; ends everything that runs in its namespaces")
+	f.BoolVar(&o.down, "down", false, "take down a lab that was kept or killed; ends everything that runs in its namespaces")
 	if err := f.Parse(args); err != nil {
 		return o, err
 	}
@@ -184,7 +184,7 @@ func (o options) requirements() error {
 		}
 	}
 	if err := cnitest.Supports("veth", "bridge", "vxlan"); err != nil {
-		return fmt.Errorf("needs what this kernel does not give: %w", err)
+		return fmt.Errorf("needs a feature that this kernel lacks: %w", err)
 	}
 	return nil
 }
@@ -264,7 +264,7 @@ func (l *lab) steps() []step {
 		{"cnitool", "one more pod, attached by the runtime of the CNI project", (*lab).runCNITool},
 		{"net1", "a second interface, from a second network that has no default route", (*lab).attachSecondNetwork},
 		{"restart", "agents killed with -9 and started again, while traffic flows", (*lab).restartAgents},
-		{"delete", "DEL twice, DEL of a namespace that is gone, DEL of what never was", (*lab).deleteTwice},
+		{"delete", "DEL twice, DEL of a namespace that is gone, DEL without an ADD", (*lab).deleteTwice},
 	}
 	takeDown := []step{
 		{"take down", "pods detached, agents stopped and uninstalled", (*lab).takeDown},

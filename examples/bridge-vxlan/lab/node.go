@@ -287,7 +287,7 @@ func (l *lab) runCNITool(ctx context.Context) error {
 	}
 	parsed, err := cni.ParseResult(result, "1.0.0")
 	if err != nil {
-		return fmt.Errorf("parse what cnitool printed: %w", err)
+		return fmt.Errorf("parse the output of cnitool: %w", err)
 	}
 	if p.addrs, err = addresses(parsed); err != nil {
 		return err

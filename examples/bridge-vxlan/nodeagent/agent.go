@@ -48,7 +48,7 @@ not mend it ("warnings"). The conflist names it, so that the runtime asks it as 
 
 A node that is not ready restarts no container, and after five minutes Kubernetes evicts
 its pods. So it is not ready only where no pod can be attached: without a Pod CIDR, an
-address, a tunnel device, plugins or a conflist. What cuts pods off otherwise is a warning.
+address, a tunnel device, plugins or a conflist. Other causes of lost packets are warnings.
 
 The conflist lists the versions of CNI that all its plugins speak. Those in -bin-dir are
 asked; others than the agent's own count as older than 1.1.0 when they cannot be.`,
@@ -65,10 +65,10 @@ asked; others than the agent's own count as older than 1.1.0 when they cannot be
 			o.underlayFlags(f)
 			o.port = 4789
 			f.Var((*number)(&o.port), "port", "UDP port `number` of the tunnel; for a change see -advertise and -tunnel-grace")
-			f.BoolVar(&o.masquerade, "masquerade", true, "give what pods send out of the cluster, also to nodes, the address of this node")
+			f.BoolVar(&o.masquerade, "masquerade", true, "give the packets that pods send out of the cluster, also to nodes, the address of this node")
 			f.Var(&o.keepSource, "keep-source", "`prefixes` outside of the cluster, with commas, that see the addresses of pods all the same")
 			f.BoolVar(&o.sourceFilter, "source-filter", true, "accept packets of the tunnel from the nodes of the cluster only")
-			f.Var((*number)(&o.mtu), "mtu", "MTU of tunnel and pods in `bytes`; 0: what the underlay leaves")
+			f.Var((*number)(&o.mtu), "mtu", "MTU of tunnel and pods in `bytes`; 0: derived from the underlay")
 			o.resync = time.Minute
 			f.Var((*interval)(&o.resync), "resync", "`duration` between full looks without a cause; negative: never")
 		},

@@ -232,7 +232,7 @@ func TestAgentWorksWithoutInotify(t *testing.T) {
 
 // Two nodes have a pod each. The pods reach each other when the source loses data or the host gets
 // routes, and the agent reports the fault.
-func TestWhatWorksStays(t *testing.T) {
+func TestWorkingStateStays(t *testing.T) {
 	t.Parallel()
 	homeless := nodeB()
 	homeless.Addresses = nil

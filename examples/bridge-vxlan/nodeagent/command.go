@@ -182,7 +182,7 @@ func versionCommand() command {
 	return command{
 		name:  "version",
 		usage: "",
-		about: "print what this program was built from",
+		about: "print the version and the commit",
 		text: `
 Prints version, Go release and platform, and the commit when the program was built in a
 clone.`,

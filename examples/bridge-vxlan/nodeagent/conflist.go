@@ -176,7 +176,7 @@ func (o options) missingPlugins() []string {
 	if len(missing) == 0 {
 		return nil
 	}
-	return []string{fmt.Sprintf("%s: needs %s, not in %s, so that no pod can be attached; put what is missing there", o.conflistPath(), strings.Join(missing, ", "), o.binDir)}
+	return []string{fmt.Sprintf("%s: needs %s, not in %s, so that no pod can be attached; put the missing plugins there", o.conflistPath(), strings.Join(missing, ", "), o.binDir)}
 }
 
 func isExecutable(path string) bool {

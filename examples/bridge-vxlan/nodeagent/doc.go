@@ -3,10 +3,10 @@
 //
 //	cnikit-agent [run] -node worker-1 [flags]   keep tunnel, routes, conflist and plugins as they should be
 //	cnikit-agent install [flags]                put the plugins on this host, once
-//	cnikit-agent uninstall [flags]              remove what the other two have set up
+//	cnikit-agent uninstall [flags]              undo run and install
 //	cnikit-agent ready [flags]                  exit 0 when the node is ready, for probes
 //	cnikit-agent wait                           do nothing until it is ended, for the pods that uninstall
-//	cnikit-agent version                        print what the program was built from
+//	cnikit-agent version                        print the version and the commit
 //	cnikit-agent help [command]
 //
 // run uses only packages of this module. A source feeds a planner (overlay). A backend

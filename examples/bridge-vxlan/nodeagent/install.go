@@ -33,7 +33,7 @@ then.`,
 			f.StringVar(&o.binDir, "bin-dir", defaultBinDir, "`directory` that the runtime executes plugins from")
 			o.executablesFlag(f)
 			f.BoolVar(&o.replace, "replace", false, "take over files of these names that something else has put there")
-			f.Var(&o.podCIDRs, "pod-cidrs", "write a conflist with these `prefixes` for pods, such as 10.1.2.0/24,fd00:1:2::/64; what is said of conflist and network is for it")
+			f.Var(&o.podCIDRs, "pod-cidrs", "write a conflist with these `prefixes` for pods, such as 10.1.2.0/24,fd00:1:2::/64; the flags for conflist and network apply to it")
 			o.nameFlags(f)
 			o.contentFlags(f)
 			f.Var((*number)(&o.mtu), "mtu", "MTU of pods in `bytes` (default: the MTU of the bridge)")

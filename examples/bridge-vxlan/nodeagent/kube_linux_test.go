@@ -59,7 +59,7 @@ func TestAgentOutlivesTheAPIServer(t *testing.T) {
 	h.status(t, func(r report) bool { return r.Ready && len(r.Source) == 0 })
 }
 
-func TestAgentWithoutAnAPIServerSaysSo(t *testing.T) {
+func TestAgentReportsAMissingAPIServer(t *testing.T) {
 	t.Parallel()
 	h := newHost(t)
 	api := newAPIServer(t, h, nodeA())

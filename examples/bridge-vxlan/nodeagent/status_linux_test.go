@@ -15,7 +15,7 @@ import (
 	"github.com/cnikit/cnikit/overlay"
 )
 
-func TestAgentIsNotReadyAndSaysWhy(t *testing.T) {
+func TestAgentReportsWhyItIsNotReady(t *testing.T) {
 	t.Parallel()
 	for name, c := range map[string]struct {
 		flags  []string
@@ -50,7 +50,7 @@ func TestAgentIsNotReadyAndSaysWhy(t *testing.T) {
 
 // An MTU of 1300 bytes less 50 for the tunnel is below the 1280 that IPv6 needs. Without a status
 // file, readiness is only in the log.
-func TestTheLogSaysWhetherTheNodeIsReady(t *testing.T) {
+func TestReadinessIsLogged(t *testing.T) {
 	t.Parallel()
 	for name, flags := range map[string][]string{"status file": nil, "none": {"-status-file="}} {
 		t.Run(name, func(t *testing.T) {
@@ -85,7 +85,7 @@ func TestAgentRefusesAnUnderlayTooNarrowForIPv6(t *testing.T) {
 	assert.NoFileExists(t, h.conflist())
 }
 
-func TestAgentWithoutATopologySaysSo(t *testing.T) {
+func TestAgentReportsAMissingTopology(t *testing.T) {
 	t.Parallel()
 	h := newHost(t)
 	h.start(t)
@@ -94,7 +94,7 @@ func TestAgentWithoutATopologySaysSo(t *testing.T) {
 	h.status(t, isReady)
 }
 
-func TestTheStatusShowsWhatIsWrongWithTheTopologyFile(t *testing.T) {
+func TestTheStatusShowsFaultsOfTheTopologyFile(t *testing.T) {
 	t.Parallel()
 	h := newHost(t)
 	h.raw(t, `{"version":1,"nodes":[{"name":"a","uid":"u","podCIDRs":"10.244.1.0/24","addresses":["192.0.2.1"]},{"name":"b"}]}`)
@@ -127,7 +127,7 @@ func TestTheStatusShowsWhatIsWrongWithTheTopologyFile(t *testing.T) {
 	h.status(t, func(r report) bool { return len(r.Source) == 0 })
 }
 
-func TestTheConflistIsHeldBackFromAnInterfaceThatIsNoBridge(t *testing.T) {
+func TestTheConflistIsHeldBackIfTheInterfaceIsNotABridge(t *testing.T) {
 	t.Parallel()
 	h := newHost(t)
 	h.publish(t, nodeA())

@@ -93,7 +93,7 @@ func TestUninstallRemovesNothingWhilePodsAreAttached(t *testing.T) {
 }
 
 // uninstall reports every error and still removes the rest.
-func TestUninstallTellsEveryError(t *testing.T) {
+func TestUninstallReportsEveryError(t *testing.T) {
 	t.Parallel()
 	h := newHost(t)
 	h.do(t, "ip link add cnikit.5000 type vxlan id 5000 dstport 4789")
@@ -115,7 +115,7 @@ func TestUninstallTellsEveryError(t *testing.T) {
 }
 
 // uninstall finds foreign things before it removes anything, and a flag excludes them.
-func TestUninstallRemovesNothingBesideWhatIsForeign(t *testing.T) {
+func TestUninstallRemovesNothingBesideForeignObjects(t *testing.T) {
 	t.Parallel()
 	for name, c := range map[string]struct {
 		there    func(*testing.T, *host)

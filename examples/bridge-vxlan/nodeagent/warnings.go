@@ -126,7 +126,7 @@ func (a *agent) firewalls() []string {
 		if err != nil || by == "" || slices.ContainsFunc(a.firewallSays, func(s string) bool { return strings.HasPrefix(s, by) }) {
 			continue
 		}
-		a.firewallSays = append(a.firewallSays, fmt.Sprintf("%s: drops what pods of this node and of others send to each other (%s to %s); accept what the host forwards from and to the Pod CIDRs of the cluster",
+		a.firewallSays = append(a.firewallSays, fmt.Sprintf("%s: drops packets between the pods of this node and of other nodes (%s to %s); accept what the host forwards from and to the Pod CIDRs of the cluster",
 			by, flow.In, flow.Out))
 	}
 	return a.firewallSays

@@ -162,7 +162,7 @@ func TestPluginsThatATemplateNeedsAreReportedWhenTheyAreNotThere(t *testing.T) {
 	require.NoError(t, os.WriteFile(h.path("bin", "bridge"), nil, 0o644)) // not executable
 	h.start(t, "-bin-dir", h.path("bin"), "-executables", imageDir(t), "-conflist-template", h.path("template"), "-resync", "50ms")
 	missing := func(names string) string {
-		return h.conflist() + ": needs " + names + ", not in " + h.path("bin") + ", so that no pod can be attached; put what is missing there"
+		return h.conflist() + ": needs " + names + ", not in " + h.path("bin") + ", so that no pod can be attached; put the missing plugins there"
 	}
 	assert.Equal(t, []string{missing("bridge, host-local")}, h.warned(t, 1))
 	require.NoError(t, os.Chmod(h.path("bin", "bridge"), 0o755))

@@ -150,7 +150,7 @@ func TestEnsure(t *testing.T) {
 	})
 }
 
-func TestFailedBuildSaysWhyAndLeavesNothing(t *testing.T) {
+func TestFailedBuildIsReportedAndLeavesNothing(t *testing.T) {
 	repository, dir := newRepository(t), t.TempDir()
 	write(t, repository, "tiny/hello/more.go", "package main\n\nvar wrong int = version\n")
 	set, err := ensure(t.Context(), repository, []part{hello()}, Options{Dir: dir})
@@ -160,7 +160,7 @@ func TestFailedBuildSaysWhyAndLeavesNothing(t *testing.T) {
 	assert.Equal(t, []string{lockName}, names(t, dir))
 }
 
-func TestSecondCallerTakesWhatTheFirstBuilt(t *testing.T) {
+func TestSecondCallerReusesTheBuild(t *testing.T) {
 	repository, dir := newRepository(t), t.TempDir()
 	first := &cache{repository: repository, dir: dir, log: io.Discard}
 	held, err := first.lock(t.Context())

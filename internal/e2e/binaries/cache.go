@@ -117,7 +117,7 @@ func (p part) key(ctx context.Context, repository string) (string, error) {
 	}
 	for _, input := range p.inputs {
 		if err := hashFiles(sum, repository, input); err != nil {
-			return "", fmt.Errorf("read what %s is built from: %w", p.name, err)
+			return "", fmt.Errorf("read the sources of %s: %w", p.name, err)
 		}
 	}
 	return hex.EncodeToString(sum.Sum(nil)[:keyBytes]), nil

@@ -10,7 +10,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-func TestPartsAreStampedWithWhatIsPinned(t *testing.T) {
+func TestPartsAreStampedWithPinnedVersions(t *testing.T) {
 	repository, err := findRepository()
 	require.NoError(t, err)
 	parts, err := allParts(repository)

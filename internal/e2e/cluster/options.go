@@ -141,7 +141,7 @@ func (o Options) checkServices() error {
 
 func (n NodeOptions) check() error {
 	if !nodeName.MatchString(n.Name) {
-		return fmt.Errorf("options of cluster: node name %q is no DNS label of at most 40 characters", n.Name)
+		return fmt.Errorf("options of cluster: node name %q is not a DNS label of at most 40 characters", n.Name)
 	}
 	if n.Containerd != Containerd24 && n.Containerd != Containerd16 {
 		return fmt.Errorf("options of cluster: node %s wants containerd %q, there are %q and %q",

@@ -34,7 +34,7 @@ func (r replaced) Path(name string) string {
 
 func one() []cluster.NodeOptions { return []cluster.NodeOptions{{Name: "node1"}} }
 
-func TestStartSaysWhatIsWrong(t *testing.T) {
+func TestStartNamesTheFault(t *testing.T) {
 	set := replaced{}
 	for name, c := range map[string]struct {
 		o    cluster.Options
@@ -42,7 +42,7 @@ func TestStartSaysWhatIsWrong(t *testing.T) {
 	}{
 		"binaries":   {cluster.Options{Nodes: one()}, "Binaries must say where"},
 		"nodes":      {cluster.Options{Binaries: set}, "Nodes has 0 entries"},
-		"name":       {cluster.Options{Binaries: set, Nodes: []cluster.NodeOptions{{Name: "a/b"}}}, `"a/b" is no DNS label`},
+		"name":       {cluster.Options{Binaries: set, Nodes: []cluster.NodeOptions{{Name: "a/b"}}}, `"a/b" is not a DNS label`},
 		"twice":      {cluster.Options{Binaries: set, Nodes: append(one(), one()...)}, `two nodes are called "node1"`},
 		"proxy":      {cluster.Options{Binaries: set, Nodes: one(), Proxy: "ipvs"}, `Proxy is "ipvs", want "nftables", "iptables" or nothing`},
 		"DNS":        {cluster.Options{Binaries: set, Nodes: one(), DNS: true}, "DNS needs kube-proxy"},
@@ -55,7 +55,7 @@ func TestStartSaysWhatIsWrong(t *testing.T) {
 	}
 }
 
-func TestStartFailsWithTheLogOfWhatEnded(t *testing.T) {
+func TestStartFailsWithTheLogOfTheEndedProgram(t *testing.T) {
 	set, dir, before := programs(t), newDir(t), look(t)
 	broken := replaced{set, "kube/kube-apiserver", testTool(t, "ls")}
 	_, err := cluster.Start(t.Context(), cluster.Options{Binaries: broken, Nodes: one(), Dir: dir})

@@ -44,7 +44,7 @@ func TestPauseReapsOrphansAndEndsWhenTold(t *testing.T) {
 
 // The kernel reports a child's end only once: the signal is lost if the process does not
 // listen yet.
-func TestPauseReapsWhatEndedBeforeItListened(t *testing.T) {
+func TestPauseReapsEarlyChildren(t *testing.T) {
 	const becomes = "CNIKIT_TEST_BECOMES"
 	if pause := os.Getenv(becomes); pause != "" {
 		becomeWithDeadChild(t, pause)

@@ -21,7 +21,7 @@ const most = 6
 // An ID identifies a tunnel.
 type ID struct{ Port, VNI int }
 
-// Of returns the tunnel on which a node receives: the values that it advertises, else those of id.
+// Of returns the tunnel on which a node receives: the values that it advertises, else the values of id.
 func (id ID) Of(p overlay.Peer) ID {
 	return ID{cmp.Or(p.Tunnel.Port, id.Port), cmp.Or(p.Tunnel.VNI, id.VNI)}
 }

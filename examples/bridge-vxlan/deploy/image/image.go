@@ -85,7 +85,7 @@ func (i Image) validate() error {
 	}
 	for _, env := range i.Env {
 		if key, _, ok := strings.Cut(env, "="); !ok || key == "" || strings.ContainsRune(env, 0) {
-			return fmt.Errorf("environment %q: is no setting; write KEY=value", env)
+			return fmt.Errorf("environment %q: is not a setting; write KEY=value", env)
 		}
 	}
 	if len(i.Entrypoint) == 0 || !path.IsAbs(i.Entrypoint[0]) {

@@ -35,7 +35,7 @@ func (i Image) layer() (layer, error) {
 	for _, name := range slices.Sorted(maps.Keys(i.Links)) {
 		target := i.Links[name]
 		if target == "" || strings.ContainsRune(target, 0) {
-			return nil, fmt.Errorf("link %q: target %q is no path", name, target)
+			return nil, fmt.Errorf("link %q: target %q is not a path", name, target)
 		}
 		if err := l.add(name, entry{header: tar.Header{Typeflag: tar.TypeSymlink, Linkname: target, Mode: 0o777}}); err != nil {
 			return nil, fmt.Errorf("link %q: %w", name, err)
@@ -73,7 +73,7 @@ func (f File) size() (int64, error) {
 	case err != nil:
 		return 0, err
 	case !info.Mode().IsRegular():
-		return 0, fmt.Errorf("%s is no regular file", f.From)
+		return 0, fmt.Errorf("%s is not a regular file", f.From)
 	}
 	return info.Size(), nil
 }
@@ -85,13 +85,13 @@ func (l layer) add(name string, e entry) error {
 	}
 	if there, ok := l[name]; ok {
 		if there.header.Typeflag == tar.TypeDir {
-			return fmt.Errorf("the path is that of a directory with other files; use another one")
+			return fmt.Errorf("the path names a directory with other files; use another one")
 		}
 		return fmt.Errorf("the path is there twice; use another one, or leave it out")
 	}
 	for dir := path.Dir(name); dir != "/"; dir = path.Dir(dir) {
 		if there, ok := l[dir]; ok && there.header.Typeflag != tar.TypeDir {
-			return fmt.Errorf("%s is no directory in the image; use another path", dir)
+			return fmt.Errorf("%s is not a directory in the image; use another path", dir)
 		}
 		l[dir] = entry{header: tar.Header{Typeflag: tar.TypeDir, Name: dir[1:] + "/", Mode: 0o755}}
 	}

@@ -21,7 +21,7 @@ func TestRefusedArguments(t *testing.T) {
 		"unknown flag":      {[]string{"-x"}, []string{"-x", "see -help"}},
 		"argument":          {[]string{"cnikit.tar"}, []string{`argument "cnikit.tar"`, "see -help"}},
 		"no programs":       {[]string{"-bin", t.TempDir()}, []string{"-bin=", "lacks cnikit-agent", "cnikit-bridge"}},
-		"no Linux programs": {[]string{"-bin", script}, []string{"cnikit-agent: is no Linux program", "GOOS=linux"}},
+		"no Linux programs": {[]string{"-bin", script}, []string{"cnikit-agent: is not a Linux program", "GOOS=linux"}},
 		"no such directory": {[]string{"-bin", "/nonexistent"}, []string{"-bin=/nonexistent", "lacks cnikit-agent"}},
 		"unknown processor": {[]string{"-arch", "abacus"}, []string{"abacus", "build cnikit-agent"}},
 	} {

@@ -74,7 +74,7 @@ func checkProgram(path, arch string) error {
 	case errors.As(err, &unread):
 		return err
 	case err != nil: // also if the file is too short
-		return errors.New("is no Linux program; build it with GOOS=linux")
+		return errors.New("is not a Linux program; build it with GOOS=linux")
 	}
 	defer f.Close() //nolint:errcheck // nothing was written
 	machines := map[string]elf.Machine{"amd64": elf.EM_X86_64, "arm64": elf.EM_AARCH64}

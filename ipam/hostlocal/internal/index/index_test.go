@@ -211,7 +211,7 @@ func TestIndexOfOneContainerWithManyLeases(t *testing.T) {
 }
 
 // Full chunks are skipped at once: the search in a full /16 reads a few pages.
-func TestIndexSkipsWhatIsFull(t *testing.T) {
+func TestIndexSkipsFullBlocks(t *testing.T) {
 	x := newIndex(70000, 300)
 	addr := netip.MustParseAddr("10.1.0.0")
 	for range 1 << 16 {
