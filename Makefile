@@ -11,6 +11,7 @@ RUN        ?=
 TESTFLAGS  ?=
 BENCH      ?= .
 SOAK_SCALE ?= 20
+FUZZTIME   ?= 1m
 
 CONFORMANCE ?= write
 WIDE        ?=
@@ -94,7 +95,7 @@ unit: ## Run the tests that need no rights, without the race detector.
 	$(GO) test -short $(TESTFLAGS) ./...
 
 # The parts of soak, each an hour at most.
-SOAK := cnitest cni datapath ipam rest peers conformance kubernetes
+SOAK := cnitest cni datapath ipam rest fuzz peers conformance kubernetes
 
 soak-cnitest:  PACKAGES = ./cni/cnitest/...
 soak-cni:      PACKAGES = $$($(GO) list ./cni/... | grep -v /cni/cnitest)
@@ -103,11 +104,14 @@ soak-ipam:     PACKAGES = ./ipam/...
 soak-rest:     PACKAGES = $$($(GO) list ./... | grep -vE '^[^/]+/[^/]+/[^/]+/(cni|datapath|ipam)(/|$$)')
 
 .PHONY: soak $(SOAK:%=soak-%)
-soak: $(SOAK:%=soak-%) ## Run every test at full size (SOAK_SCALE=20), or a part: soak-cnitest, -cni, -datapath, -ipam, -rest, -peers, -conformance, -kubernetes.
+soak: $(SOAK:%=soak-%) ## Run every test at full size (SOAK_SCALE=20), or a part: soak-cnitest, -cni, -datapath, -ipam, -rest, -fuzz, -peers, -conformance, -kubernetes.
 
 $(SOAK:%=soak-%): setup-soak
 soak-cnitest soak-cni soak-datapath soak-ipam soak-rest:
 	CNIKIT_SCALE=$(SOAK_SCALE) CGO_ENABLED=1 timeout 1h $(GO) test -race -count=1 -timeout 1h $(TESTFLAGS) $(PACKAGES)
+soak-fuzz:
+	git grep -o '^func Fuzz\w*' -- '*_test.go' | while IFS=' :' read -r file _ name; do \
+		$(GO) test "./$${file%/*}" -run '^$$' -fuzz "^$$name$$" -fuzztime $(FUZZTIME) || exit; done
 soak-peers:
 	CNIKIT_SCALE=$(SOAK_SCALE) $(NEWGO) test -C internal/peers -v -count=1 -timeout 1h $(TESTFLAGS) .
 soak-conformance:
