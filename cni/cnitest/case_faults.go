@@ -224,14 +224,14 @@ func previousForeign(p *probe) {
 // nonsense returns examples of a prevResult that was stored or built incorrectly.
 func nonsense() map[string]string {
 	return map[string]string{
-		"is a string":                      `"result"`,
-		"is a list":                        `[]`,
-		"has lists of null":                `{"interfaces": [null], "ips": [null], "routes": [null], "dns": null}`,
-		"has an index without interface":   `{"interfaces": [], "ips": [{"address": "192.0.2.1/24", "interface": 7}]}`,
-		"has a negative index":             `{"interfaces": [{"name": "eth0"}], "ips": [{"address": "192.0.2.1/24", "interface": -1}]}`,
+		"is a string":                       `"result"`,
+		"is a list":                         `[]`,
+		"has lists of null":                 `{"interfaces": [null], "ips": [null], "routes": [null], "dns": null}`,
+		"has an index without interface":    `{"interfaces": [], "ips": [{"address": "192.0.2.1/24", "interface": 7}]}`,
+		"has a negative index":              `{"interfaces": [{"name": "eth0"}], "ips": [{"address": "192.0.2.1/24", "interface": -1}]}`,
 		"has values that are not addresses": `{"interfaces": [{"name": "eth0", "mac": "none"}], "ips": [{"address": "none", "gateway": "none"}]}`,
-		"has values of other types":        `{"interfaces": {}, "ips": "none", "routes": 5, "dns": []}`,
-		"is of an unknown version":         `{"cniVersion": "9.9.9", "interfaces": [], "ips": []}`,
+		"has values of other types":         `{"interfaces": {}, "ips": "none", "routes": 5, "dns": []}`,
+		"is of an unknown version":          `{"cniVersion": "9.9.9", "interfaces": [], "ips": []}`,
 	}
 }
 
