@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"log"
 	"net/netip"
 	"os"
 
@@ -113,13 +112,13 @@ func ExampleRunner_node() {
 	ctx := context.Background()
 	list, err := chain.LoadNetwork("/etc/cni/net.d", "pods")
 	if err != nil {
-		log.Fatal(err)
+		panic(err)
 	}
 	runner := chain.Runner{Path: []string{"/opt/cni/bin"}, Retries: 3}
 	pod := chain.Attachment{ContainerID: "web", NetNS: "/run/netns/web", IfName: "eth0"}
 	result, err := runner.Add(ctx, list, pod)
 	if err != nil {
-		log.Fatal(err) // the ADD is undone
+		panic(err) // the ADD is undone
 	}
 	fmt.Println(result.IPs, runner.Check(ctx, list, pod), runner.Del(ctx, list, pod))
 }
