@@ -29,20 +29,23 @@ func (n *Namespace) StableAddresses(name string) (stable []netip.Prefix, err err
 	return stable, err
 }
 
-// ResizePairs sets the MTU of both ends of veth pairs, given the names of their ends in this namespace. If the other end has an
+// ResizePairs sets the MTU of both ends of veth or netkit pairs, given the names of their ends in this namespace. If the other end has an
 // MTU of its own that is small enough, it keeps that MTU. Missing interfaces are ignored.
 //
 // The kernel does not change an interface from outside its namespace, so paths lists the namespaces that may have the other
 // ends, such as the files in /run/netns. ResizePairs enters only the right ones. It returns the names of the pairs whose
 // namespace is not in the list; they stay unchanged.
 func (n *Namespace) ResizePairs(mtu int, names, paths []string) (unreached []string, err error) {
+	if _, err := n.conn.LinkByIndex(1); err != nil { // a closed handle must not look like missing namespaces
+		return nil, err
+	}
 	var errs []error
 	byID := n.pathsByID(paths)
 	for _, name := range names {
 		end, err := n.conn.Link(name)
 		switch {
 		case err != nil:
-		case end.Type() != "veth":
+		case !facts(end).Paired():
 			err = ErrWrongKind
 		case byID[end.Attrs().NetNsID] != "":
 			err = n.resizePair(end, byID[end.Attrs().NetNsID], mtu)
