@@ -132,6 +132,9 @@ func (d *Delegate) fault() error {
 	if d.err != nil {
 		return fmt.Errorf("delegate to plugin %q: %w", d.plugin, d.err)
 	}
+	if d.plugin == "" {
+		return Errorf(CodeInvalidConfig, `type of a delegate: "" is missing; name the plugin in the configuration, an IPAM plugin in ipam.type`)
+	}
 	if fault := names.Plugin(d.plugin); fault != "" {
 		return Errorf(CodeInvalidConfig, "type of a delegate: %q %s", d.plugin, fault)
 	}

@@ -53,7 +53,7 @@ func commands() []command {
 		{"gc", "NETWORK FILE", `remove all but the attachments in FILE: [{"containerID": "web", "ifname": "eth0"}]`, 2, 2, (*tool).gc},
 		{"status", "NETWORK", "report whether an ADD would work, and its version", 1, 1, (*tool).status},
 		{"list", "[NETWORK]", "print the attachments", 0, 1, (*tool).list},
-		{"validate", "FILE...", "print every problem with line and column; -path= omits the check of the plugins", 1, math.MaxInt, (*tool).validate},
+		{"validate", "FILE...", "print problems with line and column, except in a plugin's own keys; -path= omits the check of the plugins", 1, math.MaxInt, (*tool).validate},
 	}
 }
 

@@ -60,6 +60,8 @@ func TestLifeOfTwoContainers(t *testing.T) {
 	require.NoError(t, err)
 
 	assert.Equal(t, "pods is ready, with CNI 1.1.0\n", onNode(0, "status", conflist))
+	old := h.write("old", `{"cniVersion": "1.0.0", "name": "old", "plugins": [{"type": "cnikit-bridge"}]}`)
+	assert.Contains(t, onNode(0, "status", old), "lacks STATUS")
 	assert.Contains(t, onNode(0, "add", "pods", "web", web.Path(), "-cap", `ips=["10.1.0.7/24"]`), `"address":"10.1.0.7/24"`)
 	assert.Contains(t, onNode(0, "add", "-v", "-ifname", "net1", "-args", "IP=10.1.0.8", "pods", "db", db.Path()), "ADD cnikit-bridge: ok, ")
 	assert.Contains(t, onNode(1, "add", "pods", "web", web.Path()), "already attached")

@@ -79,7 +79,11 @@ func (t *tool) status(ctx context.Context, operands []string) error {
 		return fmt.Errorf("%w (code %d)", err, cni.AsError(err).Code)
 	}
 	version, err := t.runner.Negotiate(ctx, list)
-	if err == nil {
+	switch {
+	case err != nil:
+	case version < "1.1.0":
+		_, err = fmt.Fprintf(t.stdout, "%s uses CNI %s, which lacks STATUS; its plugins are installed, but were not asked\n", list.Name, version)
+	default:
 		_, err = fmt.Fprintf(t.stdout, "%s is ready, with CNI %s\n", list.Name, version)
 	}
 	return err

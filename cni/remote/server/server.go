@@ -59,7 +59,7 @@ type Server struct {
 	Log *slog.Logger // also of the handlers; nil discards
 }
 
-// Serve runs a [Server] with h as its Plugin.
+// Serve runs a [Server] with h as its Plugin, without a log.
 func Serve(ctx context.Context, socket string, h cni.Handler) error {
 	return Server{Socket: socket, Plugin: h}.Run(ctx)
 }
