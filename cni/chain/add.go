@@ -35,7 +35,7 @@ func (r Runner) Add(ctx context.Context, l *List, a Attachment) (*cni.Result, er
 	nested := x.nested(ctx)
 	var result *cni.Result
 	err = x.operate(ctx, cni.CommandAdd, func(ctx context.Context) (err error) {
-		if err = x.admit(ctx); err == nil && !nested { // a meta plugin passes its own interface on
+		if err = x.admit(ctx); err == nil && !nested && !l.loopback() { // a meta plugin passes its own interface on
 			err = x.cache().checkUnused(c.key)
 		}
 		if err != nil {
@@ -46,6 +46,9 @@ func (r Runner) Add(ctx context.Context, l *List, a Attachment) (*cni.Result, er
 	})
 	return result, err
 }
+
+// loopback reports whether the list has only the plugin loopback, which ignores the name of the interface.
+func (l *List) loopback() bool { return len(l.Plugins) == 1 && l.Plugins[0].Type == "loopback" }
 
 // admit refuses an attachment that exists, and deletes an incomplete one.
 func (x run) admit(ctx context.Context) error {
@@ -61,7 +64,7 @@ func (x run) admit(ctx context.Context) error {
 		return fmt.Errorf("%w: %w; DEL it first", ErrAttached, err)
 	case err != nil:
 		return err
-	case !cached.Incomplete:
+	case !cached.Incomplete, cached.Version != recordVersion: // an inherited attachment may be in use
 		return fmt.Errorf("%s: %w; DEL it first", k, ErrAttached)
 	}
 	x.call, x.undoing = call{key: k, netns: x.call.netns}.recall(cached), true
@@ -81,6 +84,8 @@ func (x run) attach(ctx context.Context) (result *cni.Result, err error) {
 	if x.list, err = x.negotiate(ctx); err != nil {
 		return nil, err
 	}
+	_, absent := x.cache().load(x.call.key)
+	x.remains = absent == nil
 	for ; ; x.retry++ {
 		if err := x.save(nil); err != nil {
 			return nil, fmt.Errorf("add attachment: %w", err)
@@ -145,6 +150,10 @@ func (x run) rollback(ctx context.Context, ran int, previous json.RawMessage, ca
 	if len(remain) > 0 {
 		_ = x.save(nil) // replaces a result that was written but not synced; otherwise the file already has this content
 		return &RollbackError{Err: cause, Remain: remain}
+	}
+	if x.remains { // plugins after the failed one may still have resources of the earlier ADD
+		_ = x.save(nil)
+		return cause
 	}
 	if err := x.cache().remove(x.call.key); err != nil {
 		return fmt.Errorf("%w; %w", cause, err)

@@ -310,9 +310,28 @@ func TestIncompleteAdd(t *testing.T) {
 		require.NoError(t, k.attach(t.Context(), l, "c1"))
 		assert.Equal(t, []string{"DEL c", "DEL b", "DEL a", "ADD a", "ADD b", "ADD c"}, k.order())
 	})
+	t.Run("the remains stay cached when the next ADD fails earlier", func(t *testing.T) {
+		a := script{}
+		k := newKit(t, false, map[string]script{"a": a, "b": {cni.CommandAdd: refusal, cni.CommandDel: refusal}, "c": nil})
+		require.Error(t, k.attach(t.Context(), l, "c1"))
+		a[cni.CommandAdd] = refusal
+		require.Error(t, k.attach(t.Context(), l, "c1"))
+		require.ErrorIs(t, k.Check(t.Context(), l, pod()), ErrIncomplete)
+	})
 	t.Run("a corrected configuration is not blocked by the wrong one", func(t *testing.T) {
 		k, _ := incomplete(t)
 		require.NoError(t, k.attach(t.Context(), conflist(t, "1.0.0", "a"), "c1"))
 		assert.Equal(t, []string{"DEL c", "DEL b", "DEL a", "DEL a", "ADD a"}, k.order())
 	})
+}
+
+func TestLoopbackSharesTheInterfaceName(t *testing.T) {
+	lo, err := Parse([]byte(`{"cniVersion": "1.1.0", "name": "lo", "plugins": [{"type": "loopback"}]}`))
+	require.NoError(t, err)
+	k, l := newKit(t, false, map[string]script{"a": nil}), conflist(t, "1.1.0", "a")
+	k.Executor = cni.Executors{k.Executor, cni.Builtin{"loopback": handler{k, "loopback", nil}}}
+	for id, order := range map[string][]*List{"c1": {lo, l}, "c2": {l, lo}} {
+		require.NoError(t, k.attach(t.Context(), order[0], id))
+		require.NoError(t, k.attach(t.Context(), order[1], id))
+	}
 }

@@ -107,11 +107,19 @@ func (c cache) load(k key) (*record, error) {
 func (c cache) checkUnused(k key) error {
 	entries, err := c.listOf(k.containerID)
 	for _, e := range entries {
-		if e.key.containerID == k.containerID && e.key.ifName == k.ifName && e.key.network != k.network {
+		if e.key.containerID == k.containerID && e.key.ifName == k.ifName && e.key.network != k.network && !e.loopback() {
 			return fmt.Errorf("%s: %w; DEL it first, or choose another interface name", e.key, ErrAttached)
 		}
 	}
 	return err
+}
+
+func (e entry) loopback() bool {
+	if e.record == nil {
+		return false
+	}
+	l, err := parse(e.record.Config)
+	return err == nil && l.loopback()
 }
 
 // remove deletes the records of k, the preferred one last; a missing record is not an error.

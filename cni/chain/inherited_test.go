@@ -69,6 +69,10 @@ func TestFilesOfMultus(t *testing.T) {
 	})
 	require.Equal(t, []string{"//", "net/c1/eth0", "other/c1/fast", "other/c1/net1"}, k.keys())
 	require.ErrorIs(t, k.attach(t.Context(), otherNetwork(t), "c1"), ErrAttached)
+	running := pod()
+	running.IfName = "fast"
+	_, err := k.Add(t.Context(), otherNetwork(t), running)
+	require.ErrorIs(t, err, ErrAttached, "the file of Multus does not show whether the ADD has ended")
 	require.NoError(t, k.Del(t.Context(), conflist(t, "1.1.0", "b"), pod()))
 	assert.Equal(t, "K=v", k.seen()[0].Inv.Args, "the file of libcni has precedence")
 	require.Equal(t, []string{"//", "other/c1/fast", "other/c1/net1"}, k.keys(), "the others keep their names")

@@ -37,7 +37,8 @@ type Runner struct {
 	// Path lists the directories with plugins (CNI_PATH).
 	Path []string
 	// CacheDir stores results from ADD to DEL; empty means DefaultCacheDir. Files are in the subdirectory attachments, mode 0600, the
-	// directory 0700. Runners that share it must not use one network name for two networks.
+	// directory 0700. Runners that share it must not use one network name for two networks. A daemon that runs networks for a plugin
+	// needs another directory than the runtime, which holds the lock of the container.
 	CacheDir string
 	// LibcniDirs lists cache directories of libcni and Multus, usually /var/lib/cni and /var/lib/cni/multus, for a runtime that replaces them
 	// while containers run. Their attachments count as cached: Check, Del, GC and Cached use them, and a successful DEL removes them there.
@@ -82,6 +83,7 @@ type run struct {
 	call    call
 	retry   int  // number of earlier attempts
 	undoing bool // the DEL is a rollback
+	remains bool // an earlier ADD could not be deleted
 }
 
 func (r Runner) run(l *List, c call) run {
