@@ -418,9 +418,13 @@ func TestIndexInAnyOrder(t *testing.T) {
 	}
 }
 
-func TestPageOfEarlierVersion(t *testing.T) {
+// Versions share an index during an upgrade, so they must write the same checksum.
+func TestChecksumOfAPage(t *testing.T) {
 	p := page{0: 7, 100: 1} // the number is summed before the content
 	binary.LittleEndian.PutUint32(p[:], crc32.Checksum(p[:], crc32.MakeTable(crc32.Castagnoli)))
 	assert.True(t, p.sound(7))
 	assert.False(t, p.sound(8))
+	sealed := p
+	sealed.seal(7)
+	assert.Equal(t, p, sealed)
 }

@@ -87,20 +87,17 @@ var errDamaged = errors.New("lease index is damaged")
 // of the rest of it.
 type page [pageSize]byte
 
-func (p *page) sum(number, polynomial uint32) uint32 {
-	table := crc32.MakeTable(polynomial)
+func (p *page) sum(number uint32) uint32 {
+	castagnoli := crc32.MakeTable(crc32.Castagnoli)
 	var n [4]byte
 	binary.LittleEndian.PutUint32(n[:], number)
-	return crc32.Update(crc32.Update(0, table, n[:]), table, p[4:])
+	return crc32.Update(crc32.Update(0, castagnoli, n[:]), castagnoli, p[4:])
 }
 
-func (p *page) seal(number uint32) { binary.LittleEndian.PutUint32(p[:4], p.sum(number, crc32.IEEE)) }
+func (p *page) seal(number uint32) { binary.LittleEndian.PutUint32(p[:4], p.sum(number)) }
 
-// sound also accepts the CRC-32C of earlier versions, whose tables take a plugin's process longer to
-// prepare than all its work on the index.
 func (p *page) sound(number uint32) bool {
-	sum := binary.LittleEndian.Uint32(p[:4])
-	return sum == p.sum(number, crc32.IEEE) || sum == p.sum(number, crc32.Castagnoli)
+	return binary.LittleEndian.Uint32(p[:4]) == p.sum(number)
 }
 
 // pages are the pages of one index. They are read when needed and written together.
