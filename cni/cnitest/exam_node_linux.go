@@ -3,6 +3,7 @@ package cnitest
 import (
 	"errors"
 	"fmt"
+	"maps"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -52,12 +53,16 @@ func showDevices() {
 	const flags = unix.MS_NOSUID | unix.MS_NODEV | unix.MS_NOEXEC
 	old := map[string]int{}
 	for _, point := range points {
-		if fd, err := unix.Open(point, unix.O_PATH|unix.O_CLOEXEC, 0); err == nil && point != "/sys" {
+		if _, stacked := old[point]; stacked || point == "/sys" {
+			continue
+		}
+		if fd, err := unix.Open(point, unix.O_PATH|unix.O_CLOEXEC, 0); err == nil {
 			old[point] = fd
 		}
 	}
 	err = unix.Mount("sysfs", "/sys", "sysfs", flags, "")
-	for point, fd := range old {
+	for _, point := range slices.Sorted(maps.Keys(old)) { // parents first
+		fd := old[point]
 		if err == nil {
 			_ = unix.Mount(fmt.Sprintf("/proc/self/fd/%d", fd), point, "", unix.MS_BIND, "")
 		}

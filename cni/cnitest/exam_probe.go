@@ -226,7 +226,7 @@ func (p *probe) vanish(a *attachment) {
 	err := a.ns.withConn(func(c *nl.Conn) error {
 		links, err := c.Links()
 		for _, link := range links {
-			if link.Type() == "veth" {
+			if kind := link.Type(); kind == "veth" || kind == "netkit" {
 				ends = append(ends, link.Attrs().ParentIndex)
 			}
 		}
