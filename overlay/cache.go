@@ -125,7 +125,7 @@ func (c *cache) nextRoll(last page) roll {
 // restore fills the roster, so that the stored nodes also close gaps in the first list. It is called with the tracker locked.
 func (c *cache) restore(nodes map[string][]Node) {
 	for name, twins := range nodes {
-		c.tracker.roster.set(name, record{said: twins, full: twins[0], stored: true})
+		c.tracker.roster.set(name, record{said: twins, full: twins[0]})
 	}
 	stale := problem(c.head.Node, Stale, "topology of", c.head.Time.UTC().Format(time.RFC3339),
 		"is stale: it comes from %s, and nothing is deleted until the source delivers; check the source", c.Path)

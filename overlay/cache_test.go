@@ -26,6 +26,7 @@ type cached struct {
 	t      *testing.T
 	routes *reconciletest.Fake[string, string]
 	errs   []error
+	policy overlay.Policy
 }
 
 func withCache(t *testing.T, test func(*testing.T, *cached)) {
@@ -42,7 +43,7 @@ func withCache(t *testing.T, test func(*testing.T, *cached)) {
 // run runs an agent for a second, and for a second after each step. It returns the last topology.
 func (c *cached) run(steps ...func(*overlay.Tracker)) overlay.Topology {
 	backend := hosts{reconcile.NewTable("routes", c.routes, reconcile.TableOptions[string, string]{})}
-	a, err := overlay.NewAgent(broken{}, backend, overlay.RunOptions{Tracker: overlay.TrackerOptions{Local: onA}, Cache: c.CacheOptions})
+	a, err := overlay.NewAgent(broken{}, backend, overlay.RunOptions{Tracker: overlay.TrackerOptions{Local: onA, Policy: c.policy}, Cache: c.CacheOptions})
 	require.NoError(c.t, err)
 	ctx, cancel := context.WithCancel(c.t.Context())
 	ended := make(chan error)
@@ -96,8 +97,12 @@ func TestCacheIsProgrammedWithoutDeletes(t *testing.T) {
 func TestCacheClosesGapsOfTheFirstList(t *testing.T) {
 	withCache(t, func(t *testing.T, c *cached) {
 		require.Equal(t, "b", names(c.run(list(good()[0], at(good()[1])))))
-		moved := c.run(list(at(good()[0], "2001:db8::1"), at(good()[1], "2001:db8::2")))
-		require.Empty(t, moved.Problems, "a network may change its family with a restart")
+		ipv6 := list(at(good()[0], "2001:db8::1"), at(good()[1], "2001:db8::2"))
+		require.True(t, c.run(ipv6).Self.Underlay.Is4(), "a restart does not change the family of the tunnel")
+		c.policy.Address = &overlay.AddressPolicy{Family: overlay.PreferIPv6}
+		moved := c.run(ipv6)
+		require.True(t, moved.Self.Underlay.Is6())
+		require.Empty(t, moved.Problems)
 	})
 }
 

@@ -97,9 +97,8 @@ func (s *roster) nodes(name string, policy AddressPolicy) (nodes []Node, gaps []
 // A record holds the nodes of one name. If a source reports no address of a node for a moment, it has lost data: the node did
 // not move. The last data therefore stay in use until the source has new data.
 type record struct {
-	said   []Node // as last delivered; several if the source has duplicates
-	full   Node   // the last node, with missing fields filled from earlier ones
-	stored bool   // comes from the cache
+	said []Node // as last delivered; several if the source has duplicates
+	full Node   // the last node, with missing fields filled from earlier ones
 }
 
 // next returns the record after the source has delivered n.
@@ -127,8 +126,8 @@ func (r record) complete(n Node, policy AddressPolicy) Node {
 	}
 	now, _ := policy.choose(n.Addresses)
 	last, _ := policy.choose(before.Addresses)
-	// The loss of the preferred family is a gap, too. It ends with a restart, so that a network can leave a family.
-	if last.IsValid() && !now.IsValid() || policy.prefers(last) && !policy.prefers(now) && !r.stored {
+	// The loss of the preferred family is a gap, too. A network leaves a family by a change of the policy.
+	if last.IsValid() && !now.IsValid() || policy.prefers(last) && !policy.prefers(now) {
 		n.Addresses = before.Addresses
 	}
 	n.PodCIDRs = completePodCIDRs(n.PodCIDRs, before.PodCIDRs)
