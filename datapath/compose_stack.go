@@ -91,7 +91,7 @@ func (e *entrypoint) tight(m measure) (*part, error) {
 			return p, e.partError(p, fmt.Sprintf("makes %d functions active at once, of which the kernel takes %d", frames+callers, maxDepth), "inline functions of it")
 		case room >= 0 && above > room:
 			return p, e.partError(p, fmt.Sprintf("makes tail calls, and %d bytes of stack would lie above it, of which %d are allowed", above, room),
-				"call the pasted hooks instead")
+				"have the pasted code called instead")
 		}
 	}
 	return nil, nil
