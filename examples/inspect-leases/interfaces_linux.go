@@ -61,7 +61,7 @@ func look(subnets []netip.Prefix) (found interfaces, hidden string, err error) {
 		}
 	}
 	for _, l := range own {
-		if l.Kind == "veth" && !s.ends[end{l.Peer, l.Index}] && !l.isUplink(subnets) {
+		if l.Paired() && !s.ends[end{l.Peer, l.Index}] && !l.isUplink(subnets) {
 			hidden = l.Name
 		}
 	}

@@ -336,6 +336,7 @@ func (g *gateways) want(podCIDRs []netip.Prefix, engine *reconcile.Engine) bool 
 		g.present = present
 		engine.Trigger(g)
 		g.Replace(map[string][]netip.Prefix{g.bridge: present})
+		engine.Trigger(g) // a round may have taken the first trigger, and only a round that observes updates the conflist
 	}
 	return converged(engine, g)
 }

@@ -59,7 +59,7 @@ func (s mtuStore) pods() (pods []netif.Link, err error) {
 		}
 	}
 	for _, link := range links {
-		if link.Master == bridge && link.Kind == "veth" && (attachedBy(s.network, link) || link.Alias == "" && strings.HasPrefix(link.Name, "veth")) {
+		if link.Master == bridge && link.Paired() && (attachedBy(s.network, link) || link.Alias == "" && strings.HasPrefix(link.Name, "veth")) {
 			pods = append(pods, link)
 		}
 	}

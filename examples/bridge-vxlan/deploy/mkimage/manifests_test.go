@@ -59,8 +59,8 @@ func TestManifestsNameTheImage(t *testing.T) {
 // The instructions name containers and labels of the manifests.
 func TestInstructionsFitTheManifests(t *testing.T) {
 	text := manifest(t, "README.md")
-	for _, container := range matches(t, text, `set image daemonset cnikit ([a-z]+)=.*$`) {
-		require.Contains(t, matches(t, manifest(t, "cnikit.yaml"), `^ +- name: ([a-z]+)$`), container)
+	for _, image := range matches(t, text, `^sed 's\|(localhost/[^|]+)\|`) {
+		require.Contains(t, matches(t, manifest(t, "cnikit.yaml"), `^ +image: (.*)$`), image)
 	}
 	uninstall := manifest(t, "uninstall.yaml")
 	for _, container := range matches(t, text, `logs -l app.kubernetes.io/name=cnikit-uninstall -c ([a-z]+) `) {
