@@ -30,7 +30,7 @@ type Backend struct {
 
 	mu    sync.Mutex
 	self  *overlay.Peer
-	want  desired
+	want  *desired
 	whole bool // want has all peers of the last call
 }
 
@@ -43,7 +43,7 @@ func New(c Config) (*Backend, error) {
 		return nil, fmt.Errorf("configure vxlan: %w", err)
 	}
 	c = c.withDefaults()
-	b := &Backend{config: c, pods: &pods{}, tunnels: tunnels.NewSet(c.tunnel(), c.Linger)}
+	b := &Backend{config: c, pods: &pods{}, want: &desired{}, tunnels: tunnels.NewSet(c.tunnel(), c.Linger)}
 	b.kernel = newKernel(c, b.pods, b.tunnels)
 	b.devices = reconcile.NewTable("vxlan device", deviceStore(b.kernel), reconcile.TableOptions[string, device]{
 		Equal: equal[device], Format: format[string, device],
@@ -117,7 +117,7 @@ func (b *Backend) SetTopology(t overlay.Topology) error {
 		return nil
 	}
 	want, err := desire(b.config, *b.self, t.Peers)
-	b.want, b.whole = want, err == nil
+	b.want, b.whole = &want, err == nil
 	b.tunnels.Replace(*b.self, t.Peers)
 	b.pods.replace(*b.self, t.Peers)
 	b.kernel.want(want)
