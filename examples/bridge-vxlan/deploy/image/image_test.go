@@ -248,7 +248,7 @@ func TestRefusals(t *testing.T) {
 		"unix setuid":                    {add(image.File{Path: "/x", Mode: 0o4755}), []string{`file "/x"`, "permissions"}},
 		"content twice":                  {add(image.File{Path: "/x", From: "/dev/null", Content: []byte{}}), []string{"both", "/dev/null"}},
 		"no such file":                   {add(image.File{Path: "/x", From: "/nonexistent"}), []string{`file "/x"`, "/nonexistent"}},
-		"not a regular file":             {add(image.File{Path: "/x", From: os.TempDir()}), []string{os.TempDir(), "no regular file"}},
+		"not a regular file":             {add(image.File{Path: "/x", From: os.TempDir()}), []string{os.TempDir(), "not a regular file"}},
 		"entrypoint missing":             {entrypoint("/bin/x"), []string{`entrypoint "/bin/x"`, "is not in the image"}},
 		"entrypoint is a directory":      {entrypoint("/bin"), []string{`entrypoint "/bin"`}},
 		"environment without a value":    {env("PATH"), []string{`environment "PATH"`, "KEY=value"}},
