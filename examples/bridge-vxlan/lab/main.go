@@ -268,7 +268,7 @@ func (l *lab) steps() []step {
 	}
 	takeDown := []step{
 		{"take down", "pods detached, agents stopped and uninstalled", (*lab).takeDown},
-		{"sweep", "what is left", (*lab).sweep},
+		{"sweep", "look for leftovers", (*lab).sweep},
 	}
 	if l.keep {
 		takeDown = nil

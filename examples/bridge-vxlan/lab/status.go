@@ -183,7 +183,10 @@ func (n *node) leftovers() string {
 	}
 	for _, dir := range []string{n.cacheDir(), filepath.Join(n.dir, "var-lib")} {
 		for _, path := range files(dir) {
-			left = append(left, "cache file "+path)
+			// The runtime's lock of the node and the versions of its plugins do not belong to a pod.
+			if !strings.HasPrefix(path, filepath.Join(dir, "locks", "all.")) && filepath.Dir(path) != filepath.Join(dir, "versions") {
+				left = append(left, "cache file "+path)
+			}
 		}
 	}
 	left = append(left, running(n.ns)...)
