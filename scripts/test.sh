@@ -45,7 +45,17 @@ test_sdk() {
 	GORACE=atexit_sleep_ms=0 CGO_ENABLED=1 "$go" test -race -vet=off -count=1 -timeout 30m -p $(($(getconf _NPROCESSORS_ONLN) + 1)) -parallel 4 "$@" ./...
 }
 
+# By hand these tests are left to CI, unless arguments select tests.
+long=(
+	'^TestImage$' # compiles all dependencies once more, with -trimpath
+	'^TestEndlessNest$'
+	'^TestSoundPlugins$/^(ipam|chained)$'
+	'^TestLab$/^(sabotage|interrupted)$'
+	'^Test(Conformance|Executable)$/^(faults|concurrency)$' # the kit's slowest groups, for each example
+)
+
 if [ "${CI:-}" != true ]; then
+	[ $# != 0 ] || set -- -skip "$(IFS='|' && echo "${long[*]}")"
 	test_sdk "$@"
 	echo "The other tests: make guest (other kernels), make e2e (Kubernetes), make soak (full size); CI=true make test runs every tier."
 	exit
