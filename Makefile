@@ -149,7 +149,7 @@ linter:
 	@GOTOOLCHAIN=auto scripts/retry.sh $(GO) -C internal/tools mod download
 	@CGO_ENABLED=0 $(NEWGO) build -C internal/tools -o $(CURDIR)/$(CACHE)/golangci-lint github.com/golangci/golangci-lint/v2/cmd/golangci-lint
 
-CROSS := darwin/amd64 darwin/arm64 windows/amd64 linux/arm64
+CROSS := darwin/arm64 windows/amd64 linux/arm64
 
 # This code is not run, and it compiles faster without the optimiser.
 UNOPTIMISED := -trimpath '-gcflags=all=-N -l -dwarf=false'

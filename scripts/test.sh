@@ -40,7 +40,7 @@ await_build() {
 }
 
 # Tests wait for the kernel more than they compute, so more of them run at once than there are
-# processors. "make vet" runs vet. The race detector would sleep for a second in each process.
+# processors. "make lint" runs vet. The race detector would sleep for a second in each process.
 test_sdk() {
 	GORACE=atexit_sleep_ms=0 CGO_ENABLED=1 "$go" test -race -vet=off -count=1 -timeout 30m -p $(($(getconf _NPROCESSORS_ONLN) + 1)) -parallel 4 "$@" ./...
 }
@@ -63,7 +63,6 @@ fi
 
 start_build
 test_sdk "$@"
-scripts/nested.sh vet
 await_build
 # Without the race detector: the cluster is other processes, it would watch the tests
 # alone, and compile Kubernetes' client once more. One cluster at a time.
