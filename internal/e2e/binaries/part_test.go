@@ -116,6 +116,6 @@ func TestKeyNamesAllThatMakesTheOutcome(t *testing.T) {
 		p := hello()
 		p.inputs = append(p.inputs, "absent")
 		_, err := p.key(t.Context(), newRepository(t))
-		require.ErrorContains(t, err, "read what hello is built from")
+		require.ErrorContains(t, err, "read the sources of hello")
 	})
 }
