@@ -43,7 +43,7 @@ func Open(ctx context.Context, root, name string) (*Attachment, error) {
 }
 
 // OpenTemporary returns an attachment for tools and tests, which does not need a mounted bpffs. Its programs are detached
-// by Close. If the process ends without Close, only programs without a link stay: those of [Clsact], [TailCall] and
+// by Close. If the process ends without Close, only programs without a link stay: at [Clsact], [TailCall] and
 // takeovers. Keep a reference to the attachment, because the garbage collector has the same effect.
 func OpenTemporary() (*Attachment, error) {
 	mount, err := mountPrivate()
@@ -127,7 +127,7 @@ func (a *Attachment) Add(point Point, program string) error {
 	return a.do("add point to", func() error {
 		g := a.find(Active)
 		if g == nil {
-			return errors.New("there is no active generation: call Apply first")
+			return errors.New("the attachment does not have an active generation: call Apply first")
 		}
 		r, err := resolve(point, program)
 		if err != nil {

@@ -35,7 +35,7 @@ func TestActivateAsOne(t *testing.T) {
 	require.NoError(t, errors.Join(a.Rollback(), attach.Retire(a)))
 	requireRuns(t, a, old, before)
 	assert.Empty(t, names(t, w.point(tailCall)))
-	assert.ErrorContains(t, a.Rollback(), "no previous generation")
+	assert.ErrorContains(t, a.Rollback(), "does not have a previous generation")
 	f.check(t)
 }
 

@@ -11,7 +11,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-var errNoAnchor = errors.New("there is no program")
+var errNoAnchor = errors.New("cannot find the program")
 
 // list is the site of TCX and netkit, which have several programs (kernel/bpf/mprog.c).
 type list struct {

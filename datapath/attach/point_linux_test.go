@@ -60,7 +60,7 @@ func checkAnchors(t *testing.T, w *wire, k kind) {
 
 	must(a.Apply(plan, attach.Points{w.place(k, "", "*"): ours}))(t)
 	assert.ErrorContains(t, a.Add(w.point(k), ours), "already at another place of the list")
-	assert.ErrorContains(t, a.Add(w.place(k, "gone", ""), "extra"), `no program "gone" to run next to: attach it first, or name one of [cil_from_netdev first `)
+	assert.ErrorContains(t, a.Add(w.place(k, "gone", ""), "extra"), `cannot find the program "gone" to run next to: attach it first, or name one of [cil_from_netdev first `)
 	assert.Equal(t, "cil_from_netdev first cil_from_netdev after last "+ours, names(t, w.point(k)))
 	assert.Len(t, must(a.Status())(t).Points, 1)
 	f.check(t)

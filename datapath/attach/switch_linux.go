@@ -134,7 +134,7 @@ func (a *Attachment) Rollback() error {
 	return a.do("roll back", func() error {
 		g := a.find(Replaced)
 		if g == nil {
-			return errors.New("there is no previous generation: apply the earlier plan again")
+			return errors.New("the attachment does not have a previous generation: apply the earlier plan again")
 		}
 		for _, r := range g.records {
 			if err := g.check(r, g.records); err != nil {
