@@ -61,6 +61,7 @@ asked; others than the agent's own count as older than 1.1.0 when they cannot be
 			f.StringVar(&o.binDir, "bin-dir", "", "`directory` to keep the plugins in, "+defaultBinDir+" as a rule (default: none, for plugins that are installed by other means)")
 			o.executablesFlag(f)
 			o.serveFlag(f)
+			o.featureFlags(f)
 			o.deviceFlags(f)
 			o.underlayFlags(f)
 			o.port = 4789
@@ -114,6 +115,7 @@ type agent struct {
 	conflist    *install.Files
 	status      *install.Files // nil: no status file
 	engine      *reconcile.Engine
+	hooks       []hooks // of the features
 
 	local    overlay.Local  // facts that the planner has; only the start and rounds use it
 	standing []netip.Prefix // Pod CIDRs that an earlier agent has set up; only the start and rounds use it
@@ -156,6 +158,9 @@ func newAgent(opts options, log *slog.Logger) (*agent, error) {
 	}
 	var err error
 	if a.source, err = a.newSource(); err != nil {
+		return nil, err
+	}
+	if err := a.startFeatures(); err != nil {
 		return nil, err
 	}
 	a.network, err = overlay.NewAgent(a.source, a.filter, overlay.RunOptions{
@@ -223,6 +228,9 @@ func (a *agent) targets() []reconcile.Target {
 	if a.status != nil {
 		targets = append(targets, a.status)
 	}
+	for _, h := range a.hooks {
+		targets = append(targets, h.targets...)
+	}
 	return targets
 }
 
@@ -267,12 +275,18 @@ func (a *agent) run(ctx context.Context) error {
 
 // parts returns the functions that run concurrently.
 func (a *agent) parts() map[string]func(context.Context) error {
-	return map[string]func(context.Context) error{
+	parts := map[string]func(context.Context) error{
 		"network": a.network.Run,
 		"bridge":  a.watchLinks,
 		"plugins": a.servePlugins,
 		"files":   func(ctx context.Context) error { return install.WatchFiles(ctx, a.log, a.files()) },
 	}
+	for _, h := range a.hooks {
+		if h.run != nil {
+			parts[h.name] = h.run
+		}
+	}
+	return parts
 }
 
 // watchLinks triggers the bridge targets when a network manager may have changed the bridge.

@@ -1,6 +1,7 @@
 package nodeagent
 
 import (
+	"context"
 	"errors"
 	"flag"
 	"fmt"
@@ -62,6 +63,9 @@ type options struct {
 
 	resync time.Duration
 	serve  services
+
+	features []feature
+	removals []func(context.Context, options) error // of the features, for uninstall
 }
 
 func (o *options) sourceFlags(f *flag.FlagSet, env environment) {
@@ -111,7 +115,7 @@ func (o *options) complete(env environment) error {
 		o.executables = filepath.Dir(self)
 	}
 	o.readTemplate(env)
-	return nil
+	return o.completeFeatures()
 }
 
 // linger keeps a former tunnel open for agents that see the last advertisement late: they repeat a

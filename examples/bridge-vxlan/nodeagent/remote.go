@@ -120,7 +120,7 @@ func (a *agent) servePlugins(ctx context.Context) error {
 	if _, err := os.Stat(a.opts.remoteDir()); err != nil && len(a.opts.serve) == 0 {
 		return nil
 	}
-	notices := &server.Notices{Dir: filepath.Join(a.opts.remoteDir(), "attachments"), Added: a.podAdded, Removed: a.podRemoved}
+	notices := &server.Notices{Dir: filepath.Join(a.opts.remoteDir(), "attachments"), Added: a.podAdded, Removed: a.podRemoved, Check: a.podCheck}
 	err := server.Server{
 		Socket: a.opts.socket(), IPAM: plugin.Plugin().Handler(), Notices: notices, MTU: a.backend.MTU, Ready: a.readyForPods, Log: a.log,
 		Start: func(ctx context.Context) error {
@@ -135,18 +135,6 @@ func (a *agent) servePlugins(ctx context.Context) error {
 		return nil
 	}
 	return err
-}
-
-// podAdded runs before the first packet of a pod, and for each running pod at the start of the agent.
-func (a *agent) podAdded(_ context.Context, pod server.Attachment) error {
-	a.log.Info("pod attached", "namespace", pod.PodNamespace, "pod", pod.PodName, "container", pod.ContainerID, "link", pod.Link, "addresses", pod.Addresses)
-	return nil
-}
-
-// podRemoved runs after the last packet of a pod.
-func (a *agent) podRemoved(_ context.Context, pod server.Attachment) error {
-	a.log.Info("pod detached", "namespace", pod.PodNamespace, "pod", pod.PodName, "container", pod.ContainerID, "link", pod.Link)
-	return nil
 }
 
 // lostLink reports whether the node's end of a pod is certainly gone, as after a reboot.

@@ -37,6 +37,7 @@ type report struct {
 	Warnings []string                `json:"warnings,omitempty"` // faults of this host, though pods can be attached
 	Problems []overlay.Problem       `json:"problems"`           // with nodes
 	Targets  map[string]targetReport `json:"targets"`
+	Features map[string]any          `json:"features,omitempty"`
 	Omitted  int                     `json:"omitted,omitempty"` // number of entries that exceed the limit of a list
 }
 
@@ -88,6 +89,7 @@ func stale(t overlay.Topology) bool {
 }
 
 func (a *agent) publish(r report) {
+	a.shareReport(&r)
 	a.logReadiness(r)
 	if a.status == nil {
 		return

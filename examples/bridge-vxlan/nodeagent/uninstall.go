@@ -48,6 +48,7 @@ the plugins go only when all the rest is gone.`,
 			f.StringVar(&o.binDir, "bin-dir", defaultBinDir, "`directory` that install has put the plugins into; empty: leave them there")
 			o.deviceFlags(f)
 			o.cacheFlag(f)
+			o.uninstallFeatureFlags(f)
 			f.StringVar(&o.dataDir, "data-dir", defaultDataDir, "`directory` of the address leases, which stay")
 			f.Lookup("bridge").Usage += "; empty: leave it, for one that another plugin made"
 			f.Lookup("conflist").Usage += "; empty: leave it"
@@ -105,7 +106,7 @@ func (o options) remove(ctx context.Context) error {
 	if late := o.latePods(ctx); late != nil {
 		return errors.Join(err, late, o.putBack())
 	}
-	err = errors.Join(err, o.removeConflist(ctx))
+	err = errors.Join(err, o.removeFeatures(ctx), o.removeConflist(ctx))
 	if path := o.cachePath(); path != "" {
 		err = errors.Join(err, overlay.RemoveCache(path))
 	}

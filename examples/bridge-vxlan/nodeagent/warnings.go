@@ -23,7 +23,7 @@ import (
 func (a *agent) lookForWarnings() {
 	a.updating.Lock()
 	defer a.updating.Unlock()
-	found := slices.Concat(a.backend.Warnings(), a.bridgeWarnings(), a.failures(), a.firewalls(), a.full(), a.opts.precedence(), a.opts.missingPlugins())
+	found := slices.Concat(a.backend.Warnings(), a.bridgeWarnings(), a.failures(), a.firewalls(), a.full(), a.opts.precedence(), a.opts.missingPlugins(), a.featureWarnings())
 	found = append(found, texts(flatten(errors.Join(a.cacheError, a.advertiseError, a.linkError)))...)
 	for _, text := range found {
 		if !slices.Contains(a.warnings, text) {
