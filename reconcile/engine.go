@@ -27,9 +27,10 @@ type Engine struct {
 	resyncAt time.Time // used by Run only; zero: never
 	rounds   uint64    // likewise
 
-	mu    sync.Mutex
-	last  Round
-	ended chan struct{} // closed at the end of the running round, or of the next one
+	mu        sync.Mutex
+	last      Round
+	busySince time.Time
+	ended     chan struct{} // closed at the end of the running round, or of the next one
 }
 
 // New checks the options and returns an engine; it does no I/O. A table belongs to one engine only.
@@ -101,6 +102,9 @@ func (e *Engine) round(ctx context.Context, resync bool) {
 	if e.lock(ctx) != nil {
 		return
 	}
+	e.mu.Lock()
+	e.busySince = time.Now()
+	e.mu.Unlock()
 	r := e.pass(ctx, resync)
 	e.unlock()
 	if r.active && ctx.Err() == nil {
@@ -108,6 +112,7 @@ func (e *Engine) round(ctx context.Context, resync bool) {
 	}
 	e.mu.Lock()
 	defer e.mu.Unlock()
+	e.busySince = time.Time{}
 	close(e.ended)
 	e.ended = make(chan struct{})
 }

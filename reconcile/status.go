@@ -15,6 +15,10 @@ type Status struct {
 	Running bool           `json:"running"` // Run has been called and has not returned
 	Round   Round          `json:"round"`   // the last round with any effect; Number 0: none yet
 	Targets []TargetStatus `json:"targets"` // in the order in which they are applied
+
+	// BusySince is the start of the running round, which includes OnRound; zero between rounds. An old time shows a store or
+	// a callback that hangs.
+	BusySince time.Time `json:"busySince,omitzero"`
 }
 
 // TargetStatus is the state of one target.
@@ -27,6 +31,9 @@ type TargetStatus struct {
 	Waiting   []string `json:"waiting,omitempty"` // targets named in After that have not converged
 	Desired   int      `json:"desired"`           // number of desired keys
 	Observed  int      `json:"observed"`          // keys in the remembered observation
+
+	// Repaired counts the writes that undid drift: a key had its desired state, and a later observation differed.
+	Repaired uint64 `json:"repaired,omitempty"`
 
 	LastLook    time.Time `json:"lastLook"`    // last complete observation; zero: never
 	LastSuccess time.Time `json:"lastSuccess"` // end of the last round that left the target converged; zero: never
@@ -83,7 +90,7 @@ func (t TargetStatus) ready() error {
 func (e *Engine) Status() Status {
 	s := Status{Time: time.Now(), Running: e.running.Load()}
 	e.mu.Lock()
-	s.Round = e.last
+	s.Round, s.BusySince = e.last, e.busySince
 	e.mu.Unlock()
 	for _, t := range e.targets {
 		s.Targets = append(s.Targets, t.status())
@@ -106,7 +113,7 @@ func (t *Table[K, V]) status() TargetStatus {
 func (t *Table[K, V]) publish() {
 	w := &t.work
 	s := TargetStatus{
-		Converged: w.converged, Waiting: w.waiting, Observed: len(w.seen.vals),
+		Converged: w.converged, Waiting: w.waiting, Observed: len(w.seen.vals), Repaired: w.repaired,
 		LastLook: w.lastLook, LastSuccess: w.lastSuccess,
 	}
 	if w.lookTries > 0 {

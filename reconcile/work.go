@@ -32,6 +32,9 @@ type work[K comparable, V any] struct {
 	writes   uint64          // applies and deletes that succeeded
 	trusted  uint64          // the writes of the targets in After when the last observation began; seen may miss later writes
 
+	drifted  map[K]bool // keys that another party has changed, until their repair
+	repaired uint64
+
 	converged   bool
 	lastSuccess time.Time
 }
@@ -53,10 +56,14 @@ func (t *Table[K, V]) applies(ctx context.Context, r *round) {
 	t.take(r)
 	w.lookWanted = w.lookWanted || t.writesBefore() != w.trusted
 	full := w.lookWanted && !time.Now().Before(w.lookFrom)
+	before := w.seen
 	if full && !t.look(ctx, r) || !w.seen.known {
 		return
 	}
 	applies, deletes := t.compare(full)
+	if full {
+		t.noteDrift(before, applies, deletes)
+	}
 	if len(w.seen.vals) == 0 {
 		w.seen.vals = make(map[K]V, len(applies))
 	}
@@ -106,6 +113,7 @@ func (t *Table[K, V]) take(r *round) {
 		t.forget(key)
 		delete(w.held, key)
 		delete(w.passed, key)
+		delete(w.drifted, key)
 	}
 	if w.changed == nil {
 		w.changed = changed
@@ -224,6 +232,23 @@ func (t *Table[K, V]) compare(all bool) (applies, deletes []change[K, V]) {
 		applies, deletes = t.diffKey(w.seen, key, applies, deletes)
 	}
 	return t.prepare(applies, false), t.prepare(deletes, false)
+}
+
+// noteDrift records the changes of a new observation that the previous observation did not require.
+func (t *Table[K, V]) noteDrift(before view[K, V], applies, deletes []change[K, V]) {
+	w := &t.work
+	if !before.known || !before.synced || before.partial || w.seen.partial {
+		return
+	}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	drifted := map[K]bool{}
+	for _, c := range slices.Concat(applies, deletes) {
+		if a, d := t.diffKey(before, c.key, nil, nil); len(a)+len(d) == 0 || w.drifted[c.key] {
+			drifted[c.key] = true
+		}
+	}
+	w.drifted = drifted
 }
 
 // diff returns the changes of all keys, in no order. It is called with t.mu held.

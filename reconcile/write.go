@@ -68,6 +68,10 @@ func (t *Table[K, V]) writeOne(ctx context.Context, writes []Write[K, V]) error 
 
 // written adds a successful write to the remembered observation.
 func (t *Table[K, V]) written(r *round, w Write[K, V]) {
+	if t.work.drifted[w.Key] {
+		delete(t.work.drifted, w.Key)
+		t.work.repaired++
+	}
 	if w.Op == Remove {
 		delete(t.work.seen.vals, w.Key)
 		r.Deleted++
