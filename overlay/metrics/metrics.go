@@ -1,0 +1,103 @@
+package metrics
+
+import (
+	"fmt"
+	"net/http"
+	"strconv"
+	"strings"
+	"time"
+	"unicode/utf8"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/collectors"
+	"github.com/prometheus/client_golang/prometheus/promhttp"
+)
+
+// A Collector is a source of metrics.
+type Collector = prometheus.Collector
+
+// Handler serves the metrics of the collectors, of the process and of the Go runtime. A metric that fails does not hide the
+// others. Handler fails if a name is invalid or taken.
+func Handler(all ...Collector) (http.Handler, error) {
+	registry := prometheus.NewRegistry()
+	for _, c := range append(group{collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{})}, all...) {
+		if err := registry.Register(c); err != nil {
+			return nil, fmt.Errorf("register metrics: %w", err)
+		}
+	}
+	return promhttp.HandlerFor(registry, promhttp.HandlerOpts{ErrorHandling: promhttp.ContinueOnError, Registry: registry}), nil
+}
+
+// Add adds a sample to a scrape, with one value for each label of the metric.
+type Add func(value float64, labels ...string)
+
+// If adds 1 for true and 0 for false.
+func (add Add) If(condition bool, labels ...string) {
+	value := 0.0
+	if condition {
+		value = 1
+	}
+	add(value, labels...)
+}
+
+// Time adds a time in seconds since 1970, unless it is zero.
+func (add Add) Time(t time.Time, labels ...string) {
+	if !t.IsZero() {
+		add(float64(t.UnixMilli())/1000, labels...)
+	}
+}
+
+// Func returns a metric that calls read for each scrape, perhaps concurrently. It is a counter if the name ends in _total,
+// and otherwise a gauge.
+func Func(name, help string, read func(Add), labels ...string) Collector {
+	f := &family{desc: prometheus.NewDesc(name, help, labels, nil), kind: prometheus.GaugeValue, read: read}
+	if strings.HasSuffix(name, "_total") {
+		f.kind = prometheus.CounterValue
+	}
+	return f
+}
+
+type family struct {
+	desc *prometheus.Desc
+	kind prometheus.ValueType
+	read func(Add)
+}
+
+func (f *family) Describe(to chan<- *prometheus.Desc) { to <- f.desc }
+
+func (f *family) Collect(to chan<- prometheus.Metric) {
+	f.read(func(value float64, labels ...string) {
+		valid := make([]string, len(labels))
+		for i, label := range labels {
+			if valid[i] = label; !utf8.ValidString(label) {
+				valid[i] = strconv.Quote(label)
+			}
+		}
+		sample, err := prometheus.NewConstMetric(f.desc, f.kind, value, valid...)
+		if err != nil {
+			sample = prometheus.NewInvalidMetric(f.desc, err)
+		}
+		to <- sample
+	})
+}
+
+// A group is several collectors as one.
+type group []Collector
+
+// Describe implements [Collector].
+func (g group) Describe(to chan<- *prometheus.Desc) {
+	for _, c := range g {
+		c.Describe(to)
+	}
+}
+
+// Collect implements [Collector].
+func (g group) Collect(to chan<- prometheus.Metric) {
+	for _, c := range g {
+		c.Collect(to)
+	}
+}
+
+func counter(name, help string) prometheus.Counter {
+	return prometheus.NewCounter(prometheus.CounterOpts{Name: name, Help: help})
+}
