@@ -55,3 +55,11 @@ type IncrementalBackend interface {
 	// the backend and overrides SetTopology inherits both methods, and must still receive every topology.
 	AcceptsChanges(b Backend) bool
 }
+
+// A ComparingBackend is a [Backend] that protects its data path from a stored topology that is older, see [CacheOptions].
+type ComparingBackend interface {
+	Backend
+	// Contradicted returns the names of the nodes of t, which may include the own node, for which the data path has other
+	// values. Missing state is not a contradiction. It does not change anything, and is called before the engine runs.
+	Contradicted(ctx context.Context, t Topology) ([]string, error)
+}

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io/fs"
 	"maps"
+	"slices"
 	"time"
 
 	"github.com/cnikit/cnikit/reconcile"
@@ -17,6 +18,9 @@ import (
 // An agent that starts without its source programs the stored nodes. Until the source delivers a list with the own node, the
 // topology has a [Problem] of kind [Stale], and the engine holds all deletes back. A file that is damaged, too old, of an
 // unknown version or of another node is reported and ignored, and replaced when the source delivers.
+//
+// The data path may be newer than the file, for example after a kill or on a full disk. The agent omits the stored nodes that a
+// [ComparingBackend] contradicts, so that their state stays as it is. If the own node is among them, it ignores the file.
 type CacheOptions struct {
 	Path   string        // of the file, which gets mode 0600; missing directories are created
 	MaxAge time.Duration // of usable nodes, from the last time that an agent had its source; 0: any age
@@ -62,13 +66,18 @@ type cache struct {
 }
 
 // openCache gives the stored nodes to the tracker, before the source runs.
-func openCache(o CacheOptions, t *Tracker, engine *reconcile.Engine) *cache {
+func openCache(ctx context.Context, o CacheOptions, t *Tracker, engine *reconcile.Engine) *cache {
 	c := &cache{CacheOptions: o, tracker: t, changed: make(chan struct{}, 1)}
 	c.Tunnel.MTU = 0 // it does not need a grace
 	t.mu.Lock()
 	c.head = page{Node: t.view.local.NodeName, Tunnel: c.Tunnel}
+	view := t.view
 	t.mu.Unlock()
 	nodes, err := c.load()
+	if b, ok := t.backend.(ComparingBackend); ok && nodes != nil {
+		view.roll, view.left = c.head.Roll, c.head.Left.From
+		nodes, err = uncontradicted(ctx, b, view, nodes)
+	}
 	if err != nil {
 		c.report(fmt.Errorf("read stored topology %s: %w; it is ignored, and replaced when the source delivers", c.Path, err))
 	}
@@ -106,6 +115,29 @@ func (c *cache) load() (map[string][]Node, error) {
 	}
 	if age := time.Since(last.Time); c.MaxAge > 0 && age > c.MaxAge {
 		return nil, fmt.Errorf("it is %v old, more than %v", age.Round(time.Second), c.MaxAge)
+	}
+	return nodes, nil
+}
+
+// uncontradicted removes the nodes that would change the data path. It repeats, because a removal may admit the loser of a
+// conflict.
+func uncontradicted(ctx context.Context, b ComparingBackend, view viewpoint, nodes map[string][]Node) (map[string][]Node, error) {
+	trial := NewTracker(nil, TrackerOptions{})
+	trial.view = view
+	for before := -1; len(nodes) != before; {
+		before = len(nodes)
+		trial.Replace(slices.Concat(slices.Collect(maps.Values(nodes))...))
+		t, _ := trial.Topology()
+		names, err := b.Contradicted(ctx, t)
+		if err != nil {
+			return nil, err
+		}
+		if slices.Contains(names, view.local.NodeName) {
+			return nil, errors.New("the data path has other values for the own node, which may be newer")
+		}
+		for _, name := range names {
+			delete(nodes, name)
+		}
 	}
 	return nodes, nil
 }

@@ -61,7 +61,7 @@ func (a *Agent) Run(ctx context.Context) error {
 		"backend": func() error { return a.backend.Watch(ctx, a.Engine.Trigger) },
 	}
 	if a.cache.Path != "" {
-		c := openCache(*a.cache, a.Tracker, a.Engine)
+		c := openCache(ctx, *a.cache, a.Tracker, a.Engine)
 		defer c.save() // after the source has ended
 		parts["cache"] = func() error { c.run(ctx); return nil }
 	}

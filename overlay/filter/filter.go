@@ -229,6 +229,14 @@ func (f *Backend) ChangePeers(c overlay.Change) error {
 	return inner.ChangePeers(c)
 }
 
+// Contradicted implements [overlay.ComparingBackend] with the answer of the wrapped backend, if that can compare.
+func (f *Backend) Contradicted(ctx context.Context, t overlay.Topology) ([]string, error) {
+	if inner, ok := f.Backend.(overlay.ComparingBackend); ok {
+		return inner.Contradicted(ctx, t)
+	}
+	return nil, nil
+}
+
 // Watch implements [overlay.Backend].
 func (f *Backend) Watch(ctx context.Context, trigger func(...reconcile.Target)) error {
 	ctx, cancel := context.WithCancel(ctx)
