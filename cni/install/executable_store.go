@@ -25,6 +25,7 @@ type programs struct {
 	from    string
 	owner   string
 	replace bool
+	plugins bool
 
 	digests *digester
 	wanted  func(map[string]program) // called with the sources at every look
@@ -174,8 +175,30 @@ func (s *programs) refuse(name string, p program, r record) error {
 	return err
 }
 
+// ask returns an error if one of these sources is a plugin that does not answer VERSION. It does not ask the staged copy, which
+// has the same digest, because a plugin may depend on its name.
+func (s *programs) ask(ctx context.Context, names []string) error {
+	if !s.plugins {
+		return nil
+	}
+	for _, name := range names {
+		if _, err := askVersions(ctx, s.from, name); err != nil {
+			return fmt.Errorf("install into %s: %s does not answer VERSION: %w; the installed programs stay; use a release that runs on this host",
+				s.dir, filepath.Join(s.from, name), err)
+		}
+	}
+	return nil
+}
+
 // put installs a program in the order of [record].
 func (s *programs) put(ctx context.Context, name string, want program, old *program, r record) error {
+	asked := s.names
+	if old == nil {
+		asked = []string{name}
+	}
+	if err := s.ask(ctx, asked); err != nil {
+		return err
+	}
 	staged, err := s.stage(ctx, name, want)
 	if err != nil {
 		return fmt.Errorf("install %s: %w", s.path(name), err)

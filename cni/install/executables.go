@@ -18,6 +18,10 @@ type ExecutablesOptions struct {
 	Replace bool     // replace files that this program did not install
 	Owner   string   // names the record; programs that share a directory need different ones. Default: the name of the target
 
+	// Plugins means that the programs are CNI plugins. A source is installed only if it answers VERSION, and replaces a program
+	// only if all sources answer, so that a broken release leaves the previous one whole.
+	Plugins bool
+
 	Phase int                // see [reconcile.TableOptions]
 	After []reconcile.Target // likewise
 }
@@ -32,7 +36,7 @@ type ExecutablesOptions struct {
 // The file ".OWNER.cnikit-installed" in the directory records the installed programs and their versions. If a recorded program
 // was changed, the engine repairs it and Cleanup removes it. Another file of the name, and every symbolic link, is an error that
 // matches [ErrForeign] and stays, unless Options.Replace is set. A foreign file that equals its source is accepted and stays
-// foreign. Without the record all files are foreign.
+// foreign. Without the record all files are foreign. A record of an unknown version is an error, and nothing is changed.
 //
 // Programs that are no longer listed, as after an upgrade, stay: the runtime needs them to delete pods that they attached.
 // Cleanup removes them too.
@@ -62,7 +66,7 @@ func NewExecutables(name, dir string, o ExecutablesOptions) (*Executables, error
 			Fix: "use a name without slashes that does not begin with a dot"}
 	}
 	s := &programs{
-		folder: where, from: filepath.Clean(o.From), owner: owner, replace: o.Replace,
+		folder: where, from: filepath.Clean(o.From), owner: owner, replace: o.Replace, plugins: o.Plugins,
 		digests: newDigester(), step: func(string) error { return nil },
 	}
 	table := reconcile.NewTable(name, s, reconcile.TableOptions[string, program]{
@@ -110,6 +114,9 @@ func (e *Executables) install(ctx context.Context, wanted, seen map[string]progr
 			errs = append(errs, s.refuse(name, p, r))
 		}
 		differ = append(differ, name)
+	}
+	if len(differ) > 0 {
+		errs = append(errs, s.ask(ctx, s.names))
 	}
 	if err := errors.Join(errs...); err != nil {
 		return err

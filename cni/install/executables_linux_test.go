@@ -422,3 +422,49 @@ func TestDriftOfExecutablesIsRepairedByEvents(t *testing.T) {
 	for r := next(); len(r.Failed) == 0 || !errors.Is(r.Failed[0], ErrForeign); r = next() {
 	}
 }
+
+func TestPluginsStayUntilAllNewOnesAnswer(t *testing.T) {
+	const answer = `'{"supportedVersions":["1.1.0"]}'`
+	s := newSite(t)
+	open := func() *Executables { return s.open(t, func(o *ExecutablesOptions) { o.Plugins = true }) }
+	require.ErrorContains(t, open().Install(t.Context()), "does not answer VERSION")
+	require.Empty(t, s.state(t))
+	s.source(t, answer)
+	require.NoError(t, open().Install(t.Context()))
+	before := s.state(t)
+
+	s.source(t, answer+" # new")
+	for _, broken := range []string{"\x7fELF of another processor", "#!/bin/sh\nexit 1\n", script("{}")} {
+		put(t, filepath.Join(s.from, other), broken, 0o755)
+		e := open()
+		require.ErrorContains(t, e.Install(t.Context()), other+" does not answer VERSION")
+		require.ErrorContains(t, e.store.Apply(t.Context(), plugin, e.store.sources(t.Context())[plugin], nil), other+" does not answer VERSION")
+		require.Equal(t, before, s.state(t))
+	}
+	s.source(t, answer+" # new")
+	require.NoError(t, open().Install(t.Context()))
+	s.has(t, other, script(answer+" # new"))
+}
+
+func TestVersionsOfTheRecord(t *testing.T) {
+	for marker, known := range map[string]bool{"": true, `"version": 1, "later": [],`: true, `"version": 2,`: false} {
+		s := newSite(t)
+		s.install(t)
+		path := filepath.Join(s.dir, recordFile)
+		text, err := os.ReadFile(path)
+		require.NoError(t, err)
+		put(t, path, strings.Replace(string(text), `"version": 1,`, marker, 1), 0o644)
+		before := s.state(t)
+		if !known {
+			require.ErrorContains(t, s.open(t, takeOver).Install(t.Context()), "version 2 is not known")
+			require.ErrorContains(t, s.open(t).Cleanup(t.Context()), "version 2 is not known")
+			require.Equal(t, before, s.state(t))
+			continue
+		}
+		s.install(t)
+		require.Equal(t, before, s.state(t), "the marker alone is not worth a write")
+		s.source(t, "two")
+		s.install(t)
+		require.Contains(t, s.state(t)[recordFile], `"version": 1,`)
+	}
+}

@@ -12,6 +12,9 @@ import (
 // recordMark ends the name of every record, which begins with a dot and the owner.
 const recordMark = ".cnikit-installed"
 
+// recordVersion changes only if an earlier release would misread the record; new keys do not change it.
+const recordVersion = 1
+
 // A record lists the programs that an owner installed into a directory. It is stored in the directory and is written before
 // the program appears, so it has every program that this package installed:
 //
@@ -24,8 +27,9 @@ const recordMark = ".cnikit-installed"
 // A file that differs from its entry is repaired if a program is installed. It is foreign if there is at most an
 // interrupted installation: another installer may have used the name in the meantime.
 type record struct {
-	Owner string           `json:"owner"`
-	Files map[string]entry `json:"files"`
+	Version int              `json:"version"` // absent: 1
+	Owner   string           `json:"owner"`
+	Files   map[string]entry `json:"files"`
 
 	damage error // why the file could not be used; the record is empty then
 }
@@ -46,7 +50,7 @@ func stampOf(p program) *stamp { return &stamp{SHA256: p.digest, Version: p.vers
 
 // readRecord returns the record at path; an empty record if the file is missing, incomplete or has another owner.
 func readRecord(path, owner string) (record, error) {
-	empty := record{Owner: owner, Files: map[string]entry{}}
+	empty := record{Version: recordVersion, Owner: owner, Files: map[string]entry{}}
 	text, err := os.ReadFile(path)
 	if errors.Is(err, fs.ErrNotExist) {
 		return empty, nil
@@ -54,8 +58,12 @@ func readRecord(path, owner string) (record, error) {
 	if err != nil {
 		return empty, fmt.Errorf("read record: %w", err)
 	}
-	var r record
+	r := record{Version: recordVersion}
 	err = json.Unmarshal(text, &r)
+	if r.Version != recordVersion {
+		return empty, fmt.Errorf("read record %s: version %d is not known, only %d; use the release that wrote it, or remove it and let the programs be replaced",
+			path, r.Version, recordVersion)
+	}
 	if err == nil && r.Owner != owner {
 		err = fmt.Errorf("belongs to %q", r.Owner)
 	}

@@ -23,7 +23,8 @@ func installCommand() command {
 		about: "put the plugins, and if asked a conflist, on this host once",
 		text: `
 Puts the plugins into the directory that the runtime executes them from, each whole or not
-at all. Equal files are not written. Files of other programs stay, with an error.
+at all. Equal files are not written. Files of other programs stay, with an error. The
+previous plugins stay unless all new ones answer VERSION.
 
 With -pod-cidrs it also writes a conflist, for a host on which no agent runs. An agent
 writes its own, when its tunnel is in place. A file of that name is replaced when it is a
@@ -170,7 +171,7 @@ func explainForeign(err error) error {
 // them.
 func (o options) newExecutables(phase int) (*install.Executables, error) {
 	e, err := install.NewExecutables("executables", o.binDir, install.ExecutablesOptions{
-		From: o.executables, Names: o.brought(), Replace: o.replace, Owner: programName, Phase: phase,
+		From: o.executables, Names: o.brought(), Replace: o.replace, Owner: programName, Plugins: true, Phase: phase,
 	})
 	var field *cni.FieldError
 	if errors.As(err, &field) {
