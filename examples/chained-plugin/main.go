@@ -89,6 +89,7 @@ func del(_ context.Context, r *request) error {
 	case errors.Is(err, errDamaged):
 		r.Log.Warn("the old settings are lost", "error", err)
 		return file.remove()
+	case errors.Is(err, errVersion) && r.NetNS.Gone:
 	case err != nil:
 		return err
 	}

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"bytes"
 	"context"
 	"encoding/json"
 	"fmt"
@@ -249,5 +250,25 @@ func TestRefused(t *testing.T) {
 			require.Equal(t, "0", l.value(t))
 			require.Empty(t, l.files(t))
 		})
+	}
+}
+
+func TestVersionsOfTheState(t *testing.T) {
+	l, _ := attached(t)
+	require.NoError(t, l.call(t.Context(), t, cni.CommandAdd, something))
+	path := filepath.Join(l.state, "pods@c1@eth0")
+	saved, err := os.ReadFile(path)
+	require.NoError(t, err)
+	mark := func(marker string) {
+		require.NoError(t, os.WriteFile(path, bytes.Replace(saved, []byte(`"version":1,`), []byte(marker), 1), 0o600))
+	}
+	mark(`"version":2,`)
+	require.ErrorContains(t, l.call(t.Context(), t, cni.CommandAdd, something), "version 2 is not known")
+	require.ErrorContains(t, l.call(t.Context(), t, cni.CommandDel, nil), "version 2 is not known")
+	for _, marker := range []string{"", `"version":1,"later":true,`} {
+		mark(marker)
+		l.set(t, "2")
+		require.NoError(t, l.call(t.Context(), t, cni.CommandDel, nil))
+		require.Equal(t, "0", l.value(t))
 	}
 }

@@ -28,11 +28,16 @@ const defaultDir = "/run/cnikit/chained-plugin"
 //   - A DEL that cannot restore the values keeps the file and fails, so that the runtime
 //     repeats it.
 //   - GC removes the files of this network whose attachments are not valid.
+//   - A file of an unknown version is an error and stays, unless the namespace is gone.
 type state struct {
-	Index int               `json:"index"` // of the interface; index and MAC distinguish it from another interface
-	MAC   string            `json:"mac"`   // of the same name, if another namespace has taken over the path
-	Old   map[string]string `json:"old"`
+	Version int               `json:"version"` // absent: 1
+	Index   int               `json:"index"`   // of the interface; index and MAC distinguish it from another interface
+	MAC     string            `json:"mac"`     // of the same name, if another namespace has taken over the path
+	Old     map[string]string `json:"old"`
 }
+
+// stateVersion changes only if an earlier release would misread the file.
+const stateVersion = 1
 
 func (s state) is(link netif.Link) bool { return s.Index == link.Index && s.MAC == link.MAC.String() }
 
@@ -44,8 +49,11 @@ func remember(pod *netif.Namespace, r *request) error {
 	}
 	file := stateFile(r)
 	s, err := file.load()
+	if errors.Is(err, errVersion) {
+		return err
+	}
 	if err != nil || !s.is(link) {
-		s = state{Index: link.Index, MAC: link.MAC.String(), Old: map[string]string{}}
+		s = state{Version: stateVersion, Index: link.Index, MAC: link.MAC.String(), Old: map[string]string{}}
 	}
 	for setting := range r.Config.Settings {
 		if _, known := s.Old[setting]; known {
@@ -77,7 +85,10 @@ func stateDir(r *request) string {
 	return defaultDir
 }
 
-var errDamaged = errors.New("file is damaged")
+var (
+	errDamaged = errors.New("file is damaged")
+	errVersion = errors.New("is not known; use the release that wrote the file, or remove the file")
+)
 
 // load reads the file. If the name is too long for a file, the file does not exist.
 func (f file) load() (s state, err error) {
@@ -88,7 +99,11 @@ func (f file) load() (s state, err error) {
 	if err != nil {
 		return s, err
 	}
-	if err := json.Unmarshal(data, &s); err != nil || s.Old == nil {
+	s.Version = stateVersion
+	if err = json.Unmarshal(data, &s); s.Version != stateVersion {
+		return state{}, fmt.Errorf("%s: version %d %w", f, s.Version, errVersion)
+	}
+	if err != nil || s.Old == nil {
 		return state{}, fmt.Errorf("%s: %w", f, errDamaged)
 	}
 	return s, nil
