@@ -4,6 +4,7 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
+	"log/slog"
 	"net/netip"
 	"slices"
 	"strings"
@@ -35,46 +36,65 @@ func (s *Source) Advertise(a Advertisement) {
 	notify(s.compare)
 }
 
-// advertise writes the advertisement after each change of it or of a Node, until ctx ends.
-func (s *Source) advertise(ctx context.Context, api *nodes, m *mirror) {
+// A writer keeps one kind of data up to date in the API.
+type writer struct {
+	wake    chan struct{}
+	write   func(context.Context, *nodes, *mirror) (sent bool, _ error)
+	failure string // for the log
+	onError func(error)
+}
+
+func (s *Source) writers() []writer {
+	return []writer{
+		{s.compare, s.writeAnnotations, "the own Node cannot be annotated", s.opts.OnAdvertiseError},
+		{s.compareCondition, s.writeCondition, "the condition of the own Node cannot be set", s.opts.OnConditionError},
+		{s.events.filled, s.writeEvent, "Events cannot be recorded", s.opts.OnEventError},
+	}
+}
+
+// run writes after each wake-up, until ctx ends. It pauses after a request, up to 32 seconds after failures.
+func (w writer) run(ctx context.Context, log *slog.Logger, api *nodes, m *mirror) {
 	failures := 0
 	for {
 		select {
 		case <-ctx.Done():
 			return
-		case <-s.compare:
+		case <-w.wake:
 		}
-		name, missing := s.missing(m)
-		var err error
-		if len(missing) > 0 {
-			err = api.annotate(ctx, name, missing)
-		}
+		sent, err := w.write(ctx, api, m)
 		if ctx.Err() == nil && (err != nil) != (failures > 0) {
-			s.reportAdvertising(err)
+			w.report(log, err)
 		}
 		if failures++; err == nil {
 			failures = 0
+		} else {
+			notify(w.wake)
 		}
-		if len(missing) == 0 {
-			continue
-		}
-		select {
-		case <-ctx.Done():
-		case <-time.After(time.Second << min(max(failures-1, 0), 5)):
-		}
-		if err != nil {
-			notify(s.compare)
+		if sent {
+			select {
+			case <-ctx.Done():
+			case <-time.After(time.Second << min(max(failures-1, 0), 5)):
+			}
 		}
 	}
 }
 
-func (s *Source) reportAdvertising(err error) {
+func (w writer) report(log *slog.Logger, err error) {
 	if err != nil {
-		s.opts.Log.Warn("the own Node cannot be annotated", "error", err)
+		log.Warn(w.failure, "error", err)
 	}
-	if s.opts.OnAdvertiseError != nil {
-		s.opts.OnAdvertiseError(err)
+	if w.onError != nil {
+		w.onError(err)
 	}
+}
+
+// writeAnnotations patches the annotations that differ from the advertisement.
+func (s *Source) writeAnnotations(ctx context.Context, api *nodes, m *mirror) (sent bool, _ error) {
+	name, missing := s.missing(m)
+	if len(missing) == 0 {
+		return false, nil
+	}
+	return true, api.patch(ctx, "annotate", name, types.MergePatchType, object{"metadata": object{"annotations": missing}})
 }
 
 // missing returns the annotations that the advertised Node lacks, if it exists.
@@ -101,20 +121,26 @@ func (s *Source) missing(m *mirror) (name string, annotations map[string]string)
 	return a.Node, annotations
 }
 
-// annotate sets annotations of a Node.
-func (n *nodes) annotate(ctx context.Context, name string, annotations map[string]string) error {
-	patch, err := json.Marshal(map[string]any{"metadata": map[string]any{"annotations": annotations}})
-	if err != nil {
-		return err
-	}
-	err = n.client.Patch(types.MergePatchType).Resource("nodes").Name(name).SubResource("status").Body(patch).
-		Timeout(patchTimeout).MaxRetries(0).Do(ctx).Error()
+// object is a part of a patch.
+type object = map[string]any
+
+// patch changes a Node through its subresource status.
+func (n *nodes) patch(ctx context.Context, verb, name string, kind types.PatchType, patch object) error {
+	body, err := json.Marshal(patch)
 	if err == nil {
-		return nil
+		err = n.client().Patch(kind).Resource("nodes").Name(name).SubResource("status").Body(body).Timeout(writeTimeout).MaxRetries(0).Do(ctx).Error()
 	}
+	if err != nil {
+		return n.refusal(verb, name, err, `a ClusterRole with the verb patch on "nodes/status"`)
+	}
+	return nil
+}
+
+// refusal adds the remedy to the error of a write that needs the role.
+func (n *nodes) refusal(verb, name string, err error, role string) error {
 	fix := again
 	if apierrors.IsForbidden(err) {
-		fix = `let a ClusterRole with the verb patch on "nodes/status" be bound to this user`
+		fix = "let " + role + " be bound to this user"
 	}
-	return fmt.Errorf("annotate Node %q at %s: %w; %s", name, n.server, err, fix)
+	return fmt.Errorf("%s Node %q at %s: %w; %s", verb, name, n.server, err, fix)
 }

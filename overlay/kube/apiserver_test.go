@@ -33,6 +33,7 @@ type behavior struct {
 	noStream bool           // does not support streamed lists
 	cuts     bool           // ends streamed lists early
 	paged    bool           // applies limits, like a server without a watch cache
+	expires  bool           // ends each watch with 410
 	hangs    bool           // does not answer
 	status   map[string]int // verb (list, watch): return this status
 }
@@ -40,7 +41,7 @@ type behavior struct {
 // apiServer serves Nodes as a Kubernetes API server does: real encodings, resource versions, bookmarks, a history that is
 // compacted. It listens on a port that stays reserved while the server is away.
 type apiServer struct {
-	t       *testing.T
+	t       testing.TB
 	address string
 	codecs  runtime.NegotiatedSerializer
 	server  *httptest.Server
@@ -68,7 +69,7 @@ type request struct {
 	mime  string // of the answer
 }
 
-func newAPIServer(t *testing.T, b behavior, nodes ...*corev1.Node) *apiServer {
+func newAPIServer(t testing.TB, b behavior, nodes ...*corev1.Node) *apiServer {
 	t.Helper()
 	scheme := runtime.NewScheme()
 	require.NoError(t, corev1.AddToScheme(scheme))
@@ -232,6 +233,9 @@ func refuse(w http.ResponseWriter, verb string, code int) {
 func (a *apiServer) list(w http.ResponseWriter, q url.Values, b behavior, info runtime.SerializerInfo) {
 	a.mu.Lock()
 	names := slices.Sorted(maps.Keys(a.nodes))
+	if q.Get("fieldSelector") == versionOnly {
+		names = nil
+	}
 	from, _ := strconv.Atoi(q.Get("continue"))
 	to := len(names)
 	list := &corev1.NodeList{ListMeta: metav1.ListMeta{ResourceVersion: strconv.Itoa(a.version)}}
@@ -264,7 +268,7 @@ func (a *apiServer) watch(w http.ResponseWriter, r *http.Request, b behavior, in
 			ResourceVersion: strconv.Itoa(version), Annotations: map[string]string{metav1.InitialEventsAnnotationKey: "true"},
 		}}
 		send = append(send, watch.Event{Type: watch.Bookmark, Object: end})
-	case version < a.oldest || version > a.version: // of a later state than the backup's
+	case version < a.oldest || b.expires: // a version of the future is accepted
 		expired := apierrors.NewResourceExpired("too old resource version").Status()
 		send = append(send, watch.Event{Type: watch.Error, Object: &expired})
 	}

@@ -11,7 +11,8 @@
 // may still run. Prefixes and addresses are not checked here; [overlay.Plan] checks them, and reports an invalid value under the
 // name of its Node. [Source.Run] describes changes and outages.
 //
-// The parameters of a Node's tunnel come from [TunnelAnnotation]. The source writes to the API only after [Source.Advertise].
+// The parameters of a Node's tunnel come from [TunnelAnnotation]. The source writes to the API only after [Source.Advertise],
+// [Source.SetCondition] or [Source.Record], which name the rights that they need.
 //
 // The program needs the verbs get, list and watch on nodes, which only a ClusterRole can grant:
 //
@@ -24,11 +25,11 @@
 // # Cost
 //
 // Of client-go the package links only one REST client, with a scheme for core/v1, and the reflector. It requests protobuf, and
-// stores a few hundred bytes of each Node. The API server sends each heartbeat in full; it is decoded, compared and dropped.
+// stores a few hundred bytes of each Node. The API server sends each heartbeat in full; the source skips images and
+// other unused fields without decoding them, and reads a list Node by Node.
 //
 // Streamed lists save memory in the API server. client-go before v0.35 requests them only with
-// KUBE_FEATURE_WatchListClient=true in the environment. From v0.34 on it strips the Nodes of a streamed list while it receives
-// them.
+// KUBE_FEATURE_WatchListClient=true in the environment.
 //
 // # Logs
 //

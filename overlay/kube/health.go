@@ -129,7 +129,7 @@ func classify(server string, err error, wire bool) (kind, string) {
 	case apierrors.IsNotFound(err):
 		return notFound, "this server is not a Kubernetes API server: check address and path"
 	case badCertificate(err):
-		return certificate, "check that the CA belongs to this cluster, that the certificate of the server names the address, and that the clock is right; a replaced CA is read at the next start"
+		return certificate, "check that the CA belongs to this cluster, that the certificate of the server names the address, and that the clock is right; a replaced file of the CA is read with the next request, a replaced kubeconfig at the next start"
 	case plain(server, err):
 		return noTLS, "one side speaks TLS and the other does not: check https:// or http:// and the port"
 	case wire:

@@ -30,14 +30,25 @@ type mirror struct {
 
 	version uint64              // the newest resource version so far
 	kept    map[string]struct{} // names of Nodes that are missing only in an older state of the API server
+	last    map[string]sighting // by name
 }
+
+// A sighting has the data of the last event of a Node that the sink does not get.
+type sighting struct {
+	version   uint64
+	condition condition
+	exists    bool
+}
+
+// tombstones is the number of deleted Nodes above which the mirror forgets their versions.
+const tombstones = 1024
 
 var _ cache.ReflectorStore = (*mirror)(nil)
 
 func newMirror(annotation string, h *health) *mirror {
 	return &mirror{
 		reader: reader{annotation: annotation}, health: h,
-		changed: make(chan struct{}, 1), dirty: map[string]struct{}{},
+		changed: make(chan struct{}, 1), dirty: map[string]struct{}{}, last: map[string]sighting{},
 	}
 }
 
@@ -55,7 +66,9 @@ func (m *mirror) Update(obj any) error {
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.version = max(m.version, version(n.ResourceVersion))
+	if !m.sight(n, true) {
+		return nil
+	}
 	_, back := m.kept[n.Name]
 	if m.put(m.nodes, n) || back {
 		delete(m.kept, n.Name)
@@ -73,7 +86,10 @@ func (m *mirror) Delete(obj any) error {
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if _, ok := m.nodes[n.Name]; ok {
+	if len(m.last) > len(m.nodes)+tombstones {
+		maps.DeleteFunc(m.last, func(_ string, s sighting) bool { return !s.exists })
+	}
+	if _, ok := m.nodes[n.Name]; m.sight(n, false) && ok {
 		delete(m.nodes, n.Name)
 		delete(m.kept, n.Name)
 		m.dirty[n.Name] = struct{}{}
@@ -82,12 +98,26 @@ func (m *mirror) Delete(obj any) error {
 	return nil
 }
 
+// sight records an event. It reports false if a later event of the name has overtaken it. It is called with m.mu held.
+func (m *mirror) sight(n *corev1.Node, exists bool) bool {
+	last, now := m.last[n.Name], sighting{version(n.ResourceVersion), conditionOf(n), exists}
+	if older(now.version, last.version) {
+		return false
+	}
+	if now.condition != last.condition {
+		m.wake()
+	}
+	m.last[n.Name], m.version = now, max(m.version, now.version)
+	return true
+}
+
 // Replace is called with a complete list. A missing Node was deleted unobserved, unless the list is older than an earlier
 // answer: then the API server has lost the Node, as after a restore from a backup, and the mirror keeps it.
 func (m *mirror) Replace(list []any, listed string) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	nodes := make(map[string]overlay.Node, len(list))
+	m.last = make(map[string]sighting, len(list))
 	for _, obj := range list {
 		n, err := asNode(obj)
 		if err != nil {
@@ -97,6 +127,7 @@ func (m *mirror) Replace(list []any, listed string) error {
 			nodes[n.Name] = old
 		}
 		m.put(nodes, n)
+		m.last[n.Name] = sighting{version(n.ResourceVersion), conditionOf(n), true}
 	}
 	m.miss(nodes, version(listed))
 	m.wake()
@@ -106,13 +137,13 @@ func (m *mirror) Replace(list []any, listed string) error {
 
 // miss drops or keeps the Nodes that are missing in a list with the given version. It is called with m.mu held.
 func (m *mirror) miss(nodes map[string]overlay.Node, listed uint64) {
-	older, present := listed != 0 && listed < m.version, slices.Collect(maps.Values(nodes))
+	restored, present := older(listed, m.version), slices.Collect(maps.Values(nodes))
 	kept := map[string]struct{}{}
 	for name, n := range m.nodes {
 		if _, ok := nodes[name]; ok {
 			continue
 		}
-		if _, before := m.kept[name]; before || older {
+		if _, before := m.kept[name]; before || restored {
 			nodes[name], kept[name] = n, struct{}{}
 			continue
 		}
@@ -152,6 +183,13 @@ func (m *mirror) get(name string) (overlay.Node, bool) {
 	return n, ok
 }
 
+// condition returns the condition of a Node, and whether the API server has the Node.
+func (m *mirror) condition(name string) (condition, bool) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.last[name].condition, m.last[name].exists
+}
+
 // lost returns the names of the kept Nodes that are missing in the API server.
 func (m *mirror) lost() []string {
 	m.mu.Lock()
@@ -167,6 +205,9 @@ func version(s string) uint64 {
 	v, _ := strconv.ParseUint(s, 10, 64)
 	return v
 }
+
+// older reports whether a is a known version before b.
+func older(a, b uint64) bool { return a != 0 && a < b }
 
 // Resync implements [cache.ReflectorStore]. It does nothing, because the entries do not become stale.
 func (*mirror) Resync() error { return nil }

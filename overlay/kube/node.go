@@ -65,7 +65,24 @@ func podCIDRs(n *corev1.Node) []string {
 	return n.Spec.PodCIDRs
 }
 
-// strip returns a Node with only the fields that read uses, without references that keep the rest of n in memory.
+// condition is the condition NetworkUnavailable of a Node; zero if the Node lacks it.
+type condition struct {
+	status          corev1.ConditionStatus
+	reason, message string
+}
+
+func isNetworkCondition(c corev1.NodeCondition) bool { return c.Type == corev1.NodeNetworkUnavailable }
+
+func conditionOf(n *corev1.Node) condition {
+	i := slices.IndexFunc(n.Status.Conditions, isNetworkCondition)
+	if i < 0 {
+		return condition{}
+	}
+	c := n.Status.Conditions[i]
+	return condition{c.Status, c.Reason, c.Message}
+}
+
+// strip returns a Node with only the fields that the mirror uses, without references that keep the rest of n in memory.
 func (r *reader) strip(obj any) (any, error) {
 	n, err := asNode(obj)
 	if err != nil {
@@ -77,6 +94,9 @@ func (r *reader) strip(obj any) (any, error) {
 		},
 		Spec:   corev1.NodeSpec{PodCIDR: n.Spec.PodCIDR, PodCIDRs: n.Spec.PodCIDRs},
 		Status: corev1.NodeStatus{Addresses: n.Status.Addresses},
+	}
+	if i := slices.IndexFunc(n.Status.Conditions, isNetworkCondition); i >= 0 {
+		stripped.Status.Conditions = []corev1.NodeCondition{n.Status.Conditions[i]}
 	}
 	for _, key := range []string{r.annotation, TunnelAnnotation} {
 		if value, ok := n.Annotations[key]; ok {

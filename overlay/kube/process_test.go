@@ -2,12 +2,14 @@ package kube
 
 import (
 	"bytes"
+	"crypto/ed25519"
 	"encoding/pem"
 	"io"
 	"log/slog"
 	"net/http"
 	"net/http/httptest"
 	"os"
+	"path/filepath"
 	"runtime"
 	"strings"
 	"sync"
@@ -16,6 +18,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 	"k8s.io/client-go/rest"
+	certutil "k8s.io/client-go/util/cert"
 )
 
 // TestMain enables streamed lists, which client-go does by itself from v0.35 on.
@@ -160,6 +163,20 @@ func TestTLS(t *testing.T) {
 		r.requireReplace(overlayNode("a", 1))
 		a.put(apiNode("a", 2))
 		r.requireUpsert(overlayNode("a", 2))
+	})
+	t.Run("the file of the CA is replaced", func(t *testing.T) {
+		_, key, err := ed25519.GenerateKey(nil)
+		require.NoError(t, err)
+		former, err := certutil.NewSelfSignedCACert(certutil.Config{CommonName: "former"}, key)
+		require.NoError(t, err)
+		other := pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: former.Raw})
+		path := filepath.Join(t.TempDir(), "ca.crt")
+		require.NoError(t, os.WriteFile(path, other, 0o600))
+		r := start(t, &rest.Config{Host: secure.URL, TLSClientConfig: rest.TLSClientConfig{CAFile: path}}, Options{})
+		r.requireError("x509:")
+		require.NoError(t, os.WriteFile(path, ca, 0o600))
+		require.Len(t, r.next().nodes, 1)
+		r.requireGood()
 	})
 	tests := map[string]struct {
 		config *rest.Config

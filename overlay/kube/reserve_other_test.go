@@ -10,7 +10,7 @@ import (
 )
 
 // reserve returns an address on loopback with a port that was free a moment ago.
-func reserve(t *testing.T) string {
+func reserve(t testing.TB) string {
 	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	require.NoError(t, err)

@@ -105,8 +105,7 @@ func heap() uint64 {
 	return m.HeapAlloc
 }
 
-// BenchmarkHeartbeat measures the cost of a heartbeat: "compare" of this package, and in addition "decode" of the
-// encoding.
+// BenchmarkHeartbeat measures the two steps of a heartbeat, "decode" and "compare", beside the generated decoder.
 func BenchmarkHeartbeat(b *testing.B) {
 	h := newHealth()
 	m := newMirror(AddressAnnotation, &h)
@@ -122,18 +121,19 @@ func BenchmarkHeartbeat(b *testing.B) {
 			}
 		}
 	})
-	b.Run("decode", func(b *testing.B) {
-		data, err := n.Marshal()
-		if err != nil {
-			b.Fatal(err)
-		}
-		b.ReportAllocs()
-		b.SetBytes(int64(len(data)))
-		for b.Loop() {
-			var n corev1.Node
-			if err := n.Unmarshal(data); err != nil {
-				b.Fatal(err)
+	data, err := n.Marshal()
+	require.NoError(b, err)
+	for name, decode := range map[string]func() error{
+		"decode":    func() error { _, err := decodeNode(data); return err },
+		"generated": func() error { return new(corev1.Node).Unmarshal(data) },
+	} {
+		b.Run(name, func(b *testing.B) {
+			b.ReportAllocs()
+			for b.Loop() {
+				if err := decode(); err != nil {
+					b.Fatal(err)
+				}
 			}
-		}
-	})
+		})
+	}
 }

@@ -46,6 +46,8 @@ type Options struct {
 	// OnAdvertiseError is called when [Source.Advertise] begins to fail, and with nil when the failure has ended. Unlike the
 	// other callbacks it is called on a goroutine of its own.
 	OnAdvertiseError func(error)
+	// OnConditionError and OnEventError are the same for [Source.SetCondition] and [Source.Record].
+	OnConditionError, OnEventError func(error)
 }
 
 // A Source delivers the Nodes of a cluster.
@@ -55,6 +57,10 @@ type Source struct {
 
 	advertised atomic.Pointer[Advertisement]
 	compare    chan struct{} // of capacity 1: the advertisement may differ from its Node
+
+	condition        atomic.Pointer[Condition]
+	compareCondition chan struct{} // like compare
+	events           *eventQueue
 }
 
 var _ overlay.Source = (*Source)(nil)
@@ -80,13 +86,17 @@ func New(cfg *rest.Config, o Options) (*Source, error) {
 			return nil, fmt.Errorf("make a source of Kubernetes Nodes: address type %q: is not a type of IP addresses; use InternalIP or ExternalIP", t)
 		}
 	}
-	return &Source{config: rest.CopyConfig(cfg), opts: o, compare: make(chan struct{}, 1)}, nil
+	return &Source{
+		config: rest.CopyConfig(cfg), opts: o,
+		compare: make(chan struct{}, 1), compareCondition: make(chan struct{}, 1), events: &eventQueue{filled: make(chan struct{}, 1)},
+	}, nil
 }
 
 // Run implements [overlay.Source]. It first delivers all Nodes by one Replace, as soon as it has the complete list. Then it
 // delivers each changed Node by Upsert or Delete, or by another Replace if many have changed at once, as after an outage. A
 // change of a Node that does not affect a field of [overlay.Node] is not delivered. A Node that was deleted and recreated
-// under its name is delivered with its new UID, even if the deletion was not observed.
+// under its name is delivered with its new UID, even if the deletion was not observed. An event that is older
+// than the last event of its Node is ignored.
 //
 // A list that lacks Nodes is delivered by Replace, so that the sink can doubt it. If the API server has returned to an older
 // state, as after a restore from a backup, the lost Nodes stay, and Run calls [Options].OnError, until they exist again, are
@@ -115,7 +125,9 @@ func (s *Source) Run(ctx context.Context, sink overlay.Sink) error {
 	defer running.Wait()
 	defer cancel()
 	running.Go(func() { reflector.RunWithContext(ctx) })
-	running.Go(func() { s.advertise(ctx, nodes, mirror) })
+	for _, w := range s.writers() {
+		running.Go(func() { w.run(ctx, s.opts.Log, nodes, mirror) })
+	}
 	r := &run{Source: s, sink: sink, mirror: mirror, health: &nodes.health}
 	for {
 		select {
@@ -127,7 +139,12 @@ func (s *Source) Run(ctx context.Context, sink overlay.Sink) error {
 			return nil
 		}
 		r.deliver()
-		notify(s.compare)
+		if s.advertised.Load() != nil {
+			notify(s.compare)
+		}
+		if s.condition.Load() != nil {
+			notify(s.compareCondition)
+		}
 	}
 }
 
@@ -180,7 +197,8 @@ const serviceAccountCA = "/var/run/secrets/kubernetes.io/serviceaccount/ca.crt"
 // environment of a pod and the volume of its ServiceAccount. It reads files, and does not open connections.
 //
 // The client reads the token of a ServiceAccount again before it expires, and also files with a token or a client certificate
-// that a kubeconfig names. The kubeconfig itself and the CA are read once: restart the program after you replace them.
+// that a kubeconfig names. A [Source] also follows the file of the CA. The kubeconfig itself is read once: restart the program
+// after you replace it.
 func Config(kubeconfig string) (*rest.Config, error) {
 	if kubeconfig == "" {
 		return inCluster()

@@ -139,6 +139,7 @@ type agent struct {
 	linkHas []netip.Prefix  // addresses of -underlay-interface
 
 	cacheError, advertiseError, linkError error // current failures, which are warnings
+	eventError, conditionError            error // likewise
 
 	wantedBridge *bridgeState // nil: unknown
 

@@ -15,6 +15,7 @@ import (
 // features returns the optional parts of the agent, each with new variables for its flags.
 func features() []feature {
 	return []feature{
+		kubeFeature(),
 		//
 	}
 }

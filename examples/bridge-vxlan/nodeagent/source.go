@@ -33,6 +33,7 @@ func (a *agent) newSource() (overlay.Source, error) {
 	}
 	source, err := kube.New(config, kube.Options{
 		Log: a.log, OnError: a.onTrouble, OnGood: good, AddressTypes: a.opts.types(), OnAdvertiseError: a.warnOf(&a.advertiseError),
+		OnEventError: a.warnOf(&a.eventError), OnConditionError: a.warnOf(&a.conditionError),
 	})
 	if err != nil {
 		return nil, err

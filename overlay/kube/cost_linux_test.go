@@ -1,0 +1,192 @@
+package kube
+
+import (
+	"bufio"
+	"context"
+	"fmt"
+	"io"
+	"net"
+	"net/http/httptest"
+	"net/netip"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	corev1 "k8s.io/api/core/v1"
+
+	"github.com/cnikit/cnikit/internal/netns"
+	"github.com/cnikit/cnikit/internal/nl"
+	"github.com/cnikit/cnikit/internal/testenv"
+)
+
+const (
+	clusterSize  = 5000
+	statusPeriod = 5 * time.Minute // in which a kubelet reports an unchanged status; its other heartbeats go to a Lease
+	idleTime     = time.Minute     // the agent's resync
+	changePeriod = time.Second / 20
+	changes      = 400
+)
+
+// BenchmarkCluster runs cnikit-agent beside informers on whole Nodes, each in its own process, on a server with TLS, HTTP/2 and
+// protobuf. It takes two minutes. A latency lasts from the change in the server to the kernel's notice of the route.
+func BenchmarkCluster(b *testing.B) {
+	c := newBigCluster(b)
+	agent := c.startAgent(b)
+	processes := map[string]int{"agent": agent, "informer": c.startInformer(b, false), "streaming-informer": c.startInformer(b, true)}
+	go c.beat(b.Context())
+	for b.Loop() {
+		before := map[string]float64{}
+		for name, pid := range processes {
+			before[name] = cpuTime(pid)
+		}
+		time.Sleep(idleTime)
+		for name, pid := range processes {
+			b.ReportMetric(100*(cpuTime(pid)-before[name])/float64(idleTime), name+"-idle-%CPU")
+		}
+		idle := cpuTime(agent)
+		delays := c.churn(b)
+		b.ReportMetric((cpuTime(agent)-idle)/changes/1e6, "CPU-ms/change")
+		b.ReportMetric(delays[changes/2].Seconds()*1000, "p50-ms")
+		b.ReportMetric(delays[changes*99/100].Seconds()*1000, "p99-ms")
+	}
+	for name, pid := range processes {
+		b.ReportMetric(procSum(pid, "status", `VmHWM:\s+(\d+)`)/1024, name+"-peak-MiB")
+	}
+}
+
+// bigCluster is a server and the host of its first Node.
+type bigCluster struct {
+	*apiServer
+	ns         *netns.NS
+	routes     *nl.Subscription
+	kubeconfig string
+	next       int // the number of the next new Node
+}
+
+func newBigCluster(b *testing.B) *bigCluster {
+	testenv.Root(b)
+	ns, err := netns.New()
+	require.NoError(b, err)
+	b.Cleanup(func() { _ = ns.Close() })
+	c := &bigCluster{apiServer: newAPIServer(b, behavior{}), ns: ns, kubeconfig: filepath.Join(b.TempDir(), "kubeconfig"), next: clusterSize + 1}
+	for i := range clusterSize {
+		c.put(realNode(i + 1))
+	}
+	c.compact()
+	require.NoError(b, ns.Do(exec.Command("sh", "-ec",
+		"ip link set lo up; ip link add eth0 up type veth peer name far; ip link set far up; ip addr add 192.0.0.1/16 dev eth0").Run))
+	server := httptest.NewUnstartedServer(c.apiServer)
+	require.NoError(b, server.Listener.Close())
+	require.NoError(b, ns.Do(func() (err error) {
+		server.Listener, err = net.Listen("tcp", "127.0.0.1:0")
+		return err
+	}))
+	server.EnableHTTP2 = true
+	server.StartTLS()
+	b.Cleanup(server.Close)
+	require.NoError(b, os.WriteFile(c.kubeconfig, fmt.Appendf(nil, `current-context: c
+contexts: [{name: c, context: {cluster: c}}]
+clusters: [{name: c, cluster: {server: %q, insecure-skip-tls-verify: true}}]`, server.URL), 0o600))
+	c.routes, err = nl.Subscribe(ns, nl.RouteEvent)
+	require.NoError(b, err)
+	b.Cleanup(func() { _ = c.routes.Close() })
+	return c
+}
+
+// start starts a process with the defaults of Go and client-go, and returns when it has printed a text.
+func (c *bigCluster) start(b *testing.B, cmd *exec.Cmd, text string, env ...string) (pid int) {
+	out, err := cmd.StdoutPipe()
+	require.NoError(b, err)
+	cmd.Env, cmd.Stderr = append([]string{}, env...), cmd.Stdout
+	require.NoError(b, c.ns.Do(cmd.Start))
+	b.Cleanup(func() {
+		_ = cmd.Process.Signal(syscall.SIGTERM)
+		_ = cmd.Wait()
+	})
+	lines := bufio.NewScanner(out)
+	for last := ""; !strings.Contains(last, text); last = lines.Text() {
+		require.True(b, lines.Scan(), last)
+	}
+	go func() { _, _ = io.Copy(io.Discard, out) }()
+	return cmd.Process.Pid
+}
+
+func (c *bigCluster) startAgent(b *testing.B) (pid int) {
+	run, err := os.MkdirTemp("/run", "cnikit-bench-")
+	require.NoError(b, err)
+	b.Cleanup(func() { _ = os.RemoveAll(run) })
+	return c.start(b, exec.Command(testenv.Build(b, "../../examples/bridge-vxlan/cnikit-agent"), "run", "-node", realNode(1).Name,
+		"-source", "kube", "-kubeconfig", c.kubeconfig, "-conf-dir", b.TempDir(), "-data-dir", b.TempDir(), "-status-file", run+"/status.json"),
+		"pods can be attached")
+}
+
+func (c *bigCluster) startInformer(b *testing.B, streams bool) (pid int) {
+	return c.start(b, exec.Command(testenv.Build(b, "./testdata/informer"), c.kubeconfig),
+		fmt.Sprint(clusterSize, " Nodes"), fmt.Sprint("KUBE_FEATURE_WatchListClient=", streams))
+}
+
+func (c *bigCluster) beat(ctx context.Context) {
+	tick := time.Tick(statusPeriod / clusterSize)
+	for i := 0; ctx.Err() == nil; i++ {
+		n := realNode(1 + i%clusterSize)
+		n.Status.Conditions[0].LastHeartbeatTime.Time = <-tick
+		c.put(n)
+	}
+}
+
+// churn adds Nodes at a fixed rate, even if the agent falls behind, and returns the sorted latencies.
+func (c *bigCluster) churn(b *testing.B) (delays []time.Duration) {
+	var nodes []*corev1.Node
+	index := map[netip.Prefix]int{}
+	for i := range changes {
+		nodes = append(nodes, realNode(c.next+i))
+		index[netip.MustParsePrefix(nodes[i].Spec.PodCIDRs[1])] = i
+	}
+	c.next += changes
+	began := time.Now().Add(time.Second) // after the notices of the start are read
+	due := func(i int) time.Time { return began.Add(time.Duration(i) * changePeriod) }
+	go func() {
+		for i, n := range nodes {
+			time.Sleep(time.Until(due(i)))
+			c.put(n)
+		}
+	}()
+	ctx, cancel := context.WithDeadline(b.Context(), due(changes).Add(time.Minute))
+	defer cancel()
+	for len(index) > 0 {
+		events, err := c.routes.Receive(ctx)
+		require.NoError(b, err)
+		for _, e := range events {
+			if i, ok := index[e.Dst]; ok {
+				delays = append(delays, time.Since(due(i)))
+				delete(index, e.Dst)
+			}
+		}
+	}
+	slices.Sort(delays)
+	return delays
+}
+
+// cpuTime returns nanoseconds.
+func cpuTime(pid int) float64 { return procSum(pid, "task/*/schedstat", `^(\d+)`) }
+
+// procSum adds the numbers that a pattern finds in files of a process.
+func procSum(pid int, files, pattern string) (sum float64) {
+	paths, _ := filepath.Glob(fmt.Sprintf("/proc/%d/%s", pid, files))
+	for _, path := range paths {
+		text, _ := os.ReadFile(path)
+		if m := regexp.MustCompile(pattern).FindSubmatch(text); m != nil {
+			n, _ := strconv.ParseFloat(string(m[1]), 64)
+			sum += n
+		}
+	}
+	return sum
+}
