@@ -111,7 +111,7 @@ func gc(ctx context.Context, r *cni.Request[Config]) error {
 // Remove the bridge first, or set its route_localnet to 0: without the table, its ports reach 127.0.0.1 of the node.
 func Cleanup() error { return orWithout(open((*nat.PortMap).Retire)) }
 
-func check(_ context.Context, r *cni.Request[Config]) error {
+func check(ctx context.Context, r *cni.Request[Config]) error {
 	if _, err := r.RequirePrevResult(); err != nil {
 		return err
 	}
@@ -128,7 +128,9 @@ func check(_ context.Context, r *cni.Request[Config]) error {
 	}); err != nil {
 		return err
 	}
-	return open(func(p *nat.PortMap) error { return p.Check(owner(r), targets...) })
+	return open(func(p *nat.PortMap) error { // a port moves between containers in two transactions
+		return locked(ctx, func() error { return p.Check(owner(r), targets...) })
+	})
 }
 
 func status(context.Context, *cni.Request[Config]) error { return open((*nat.PortMap).Usable) }

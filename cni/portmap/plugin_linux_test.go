@@ -6,6 +6,7 @@ import (
 	"os"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -173,6 +174,29 @@ func TestNewestHasThePort(t *testing.T) {
 			n.must(t, cni.CommandDel, b)
 			require.Zero(t, n.rules(t))
 		})
+	}
+}
+
+// A port moves between containers in two transactions. CHECK must not report the state between them.
+func TestCheckWhilePortMoves(t *testing.T) {
+	t.Parallel()
+	n := newNode(t)
+	a, b := n.container(t, "a", "10.1.0.5/24"), n.container(t, "b", "10.1.0.6/24")
+	n.must(t, cni.CommandAdd, a, mapped("8080:80"))
+	var done atomic.Bool
+	var checks sync.WaitGroup
+	defer checks.Wait()
+	defer done.Store(true)
+	checks.Go(func() {
+		var err error
+		for ; err == nil && !done.Load(); time.Sleep(time.Millisecond) {
+			_, err = n.call(cni.CommandCheck, a, mapped("8080:80"))
+		}
+		assert.NoError(t, err)
+	})
+	for range testenv.Scale(t, 10) {
+		n.must(t, cni.CommandAdd, b, mapped("8080:80"))
+		n.must(t, cni.CommandDel, b)
 	}
 }
 
