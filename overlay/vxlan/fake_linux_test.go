@@ -230,8 +230,15 @@ func (k *fakeKernel) SetAlias(l netlink.Link, alias string) error {
 	return k.change(l, nl.LinkEvent, func(v *netlink.Vxlan) { v.Alias = alias })
 }
 
-func (k *fakeKernel) SetName(l netlink.Link, name string) error {
-	return k.change(l, nl.LinkEvent, func(v *netlink.Vxlan) { v.Name = name })
+func (k *fakeKernel) SetName(l netlink.Link, name string) (taken error) {
+	err := k.change(l, nl.LinkEvent, func(v *netlink.Vxlan) {
+		if other := k.device(name, 0); other != nil && other != v {
+			taken = &nl.Error{Op: "fake", Err: unix.EEXIST}
+			return
+		}
+		v.Name = name
+	})
+	return cmp.Or(err, taken)
 }
 
 func (k *fakeKernel) SetMTU(l netlink.Link, mtu int) error {

@@ -87,6 +87,7 @@ func runModel(t *testing.T, seed uint64) {
 		m.check()
 		require.LessOrEqual(t, m.writes()-before, 5+5+len(bad), "one node removed, one added, and retries")
 	}
+	time.Sleep(m.config.Linger + time.Second) // the last change may have ended a tunnel
 	if before := m.writes(); seed%3 != 0 {
 		time.Sleep(3 * time.Minute)
 		require.Equal(t, before, m.writes(), "idle")
