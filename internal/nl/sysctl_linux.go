@@ -1,6 +1,7 @@
 package nl
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"net"
@@ -74,7 +75,8 @@ func sysctlPath(key string) (string, error) {
 	if !filepath.IsLocal(key) || filepath.Clean(key) != key || !strings.HasPrefix(key, "net/") {
 		return "", errSysctlKey
 	}
-	return filepath.Join("/proc/sys", key), nil
+	// A container that is not privileged has a read-only /proc/sys, and must mount the host's at another path.
+	return filepath.Join(cmp.Or(os.Getenv("CNIKIT_PROC_SYS"), "/proc/sys"), key), nil
 }
 
 // normal returns the value without the white space that the kernel adds.
