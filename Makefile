@@ -16,6 +16,7 @@ FUZZTIME   ?= 1m
 CONFORMANCE ?= write
 WIDE        ?=
 PROXY       ?=
+POLICY      ?=
 
 # A regular expression may contain special characters of the shell.
 override TESTFLAGS := $(if $(RUN),-run '$(RUN)') $(TESTFLAGS)
@@ -38,7 +39,7 @@ setup: ## Install the packages for the lab and the tests (Debian, root).
 	@scripts/setup.sh
 
 # With CI=true the packages of every tier are installed. Only root can install them.
-TIERS := test $(if $(filter true,$(CI)),e2e guest)
+TIERS := test $(if $(filter true,$(CI)),e2e rules guest)
 
 .PHONY: setup-test
 setup-test:
@@ -50,6 +51,7 @@ setup-guest:
 
 .PHONY: setup-soak
 setup-soak: setup-test setup-guest # more kernels
+	@scripts/setup.sh rules
 	@scripts/kernels.sh 6.18 newest
 
 .PHONY: setup-e2e
@@ -86,8 +88,8 @@ e2e: components ## Run the tests on a real Kubernetes (root; RUN='TestKubernetes
 	$(GO) test -C internal/e2e -v -count=1 -timeout 40m $(TESTFLAGS) .
 
 .PHONY: conformance-k8s
-conformance-k8s: components ## Run Kubernetes' network cases, write docs/kubernetes-suite.md (root; WIDE=yes, PROXY=iptables).
-	CNIKIT_SUITE=$(CONFORMANCE) CNIKIT_SUITE_WIDE=$(WIDE) CNIKIT_SUITE_PROXY=$(PROXY) \
+conformance-k8s: components ## Run Kubernetes' network cases, write docs/kubernetes-suite.md (root; WIDE=yes, POLICY=yes, PROXY=iptables).
+	CNIKIT_SUITE=$(CONFORMANCE) CNIKIT_SUITE_WIDE=$(WIDE) CNIKIT_SUITE_PROXY=$(PROXY) CNIKIT_SUITE_POLICY=$(POLICY) \
 		$(GO) test -C internal/e2e -v -count=1 -timeout 2h -run '^TestConformance$$' .
 
 .PHONY: unit
@@ -95,7 +97,7 @@ unit: ## Run the tests that need no rights, without the race detector.
 	$(GO) test -short $(TESTFLAGS) ./...
 
 # The parts of soak, each an hour at most.
-SOAK := cnitest cni datapath ipam rest fuzz peers conformance kubernetes
+SOAK := cnitest cni datapath ipam rest fuzz peers conformance kubernetes policy
 
 soak-cnitest:  PACKAGES = ./cni/cnitest/...
 soak-cni:      PACKAGES = $$($(GO) list ./cni/... | grep -v /cni/cnitest)
@@ -104,7 +106,7 @@ soak-ipam:     PACKAGES = ./ipam/...
 soak-rest:     PACKAGES = $$($(GO) list ./... | grep -vE '^[^/]+/[^/]+/[^/]+/(cni|datapath|ipam)(/|$$)')
 
 .PHONY: soak $(SOAK:%=soak-%)
-soak: $(SOAK:%=soak-%) ## Run every test at full size (SOAK_SCALE=20), or a part: soak-cnitest, -cni, -datapath, -ipam, -rest, -fuzz, -peers, -conformance, -kubernetes.
+soak: $(SOAK:%=soak-%) ## Run every test at full size (SOAK_SCALE=20), or a part: soak-cnitest, -cni, -datapath, -ipam, -rest, -fuzz, -peers, -conformance, -kubernetes, -policy.
 
 $(SOAK:%=soak-%): setup-soak
 soak-cnitest soak-cni soak-datapath soak-ipam soak-rest:
@@ -118,6 +120,8 @@ soak-conformance:
 	$(MAKE) conformance CONFORMANCE=check
 soak-kubernetes:
 	timeout 1h $(MAKE) conformance-k8s CONFORMANCE=check WIDE=yes
+soak-policy:
+	timeout 1h $(MAKE) conformance-k8s CONFORMANCE=check POLICY=yes
 
 .PHONY: conformance
 conformance: setup-guest ## Run the kit on the reference plugins and ours, write docs/conformance.md (root; CASES=regexp PLUGINS=regexp).

@@ -4,6 +4,7 @@
 #
 #	scripts/setup.sh [TIER...]     test: also the programs that tests run
 #	                               e2e: the programs of the e2e tier's nodes
+#	                               rules: promtool, for the tests of alerts and dashboard
 #	                               guest: the emulator and the kernels of the guest tier
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -31,7 +32,7 @@ links_c() { # gcc with the C library's headers: the race detector needs cgo
 
 needed=(git:git ip:iproute2 bridge:iproute2 unshare:util-linux mount:mount iptables:iptables)
 modules=(go.mod internal/peers/go.mod)
-guests=
+guests= rules=
 for tier; do
 	case $tier in
 	test) needed+=(clang:clang ping:iputils-ping) ;; # eBPF programs of tests, the reference plugins' suites
@@ -42,10 +43,11 @@ for tier; do
 			socat:socat wget:wget)
 		modules+=(internal/e2e/go.mod internal/e2e/*/go.mod)
 		;;
+	rules) rules=yes ;;
 	guest) # amd64 alone; elsewhere its tests say so
 		[ "$(uname -m)" != x86_64 ] || guests=yes needed+=(qemu-system-x86_64:qemu-system-x86 xz:xz-utils depmod:kmod busybox:busybox-static)
 		;;
-	*) die "unknown tier $tier: leave it out, or say test, e2e or guest" ;;
+	*) die "unknown tier $tier: leave it out, or say test, e2e, rules or guest" ;;
 	esac
 done
 
@@ -69,6 +71,15 @@ install() { # the missing packages
 		apt-get -qq -y -o DPkg::Lock::Timeout=120 install --no-install-recommends "$@" >/dev/null' sh "${missing[@]}"
 }
 [ ${#missing[@]} = 0 ] || install
+
+# Debian 12 has promtool only in the package prometheus, whose installation would start a server.
+[ -z "$rules" ] || command -v promtool >/dev/null || (
+	[ "$(id -u)" = 0 ] && command -v apt-get >/dev/null || die "missing: promtool; install it from Prometheus"
+	dir=$(mktemp -d)
+	trap 'rm -rf "$dir"' EXIT
+	scripts/retry.sh sh -c 'cd "$0" && apt-get -qq update && { apt-get -qq download promtool 2>/dev/null || apt-get -qq download prometheus; }' "$dir"
+	dpkg-deb --fsys-tarfile "$dir"/*.deb | tar -x -C /usr/local/bin --strip-components=3 ./usr/bin/promtool
+)
 
 # Fetch the required modules, and the Go of the nested modules, so that
 # builds and tests do not wait for the network. They report a module that is still missing.

@@ -90,6 +90,8 @@ var table = []row{
 	{path: "overlay/filter", own: []string{"internal/nat", "internal/netns", "internal/nl", "overlay", "overlay/internal/tunnels", "reconcile"}, tests: []string{"internal/nft", "overlay/vxlan"}, why: "a table of its own, usable with any backend"},
 	{path: "overlay/file", own: []string{"internal/disk", "internal/watch", "overlay"}, why: "a source per package: programs link the one that they use"},
 	{path: "overlay/kube", own: []string{"overlay"}, third: []string{clientGo, apiMachine, kubeAPI, logr}, why: "the only user of Kubernetes' libraries; logr leads client-go's log into ours"},
+	{path: "overlay/policy", own: []string{"internal/netns", "internal/nft", "internal/nl", "reconcile"}, why: "a table of its own, usable with any backend; the compiler needs neither kernel nor Kubernetes"},
+	{path: "overlay/policy/kube", own: []string{"overlay/policy"}, third: []string{clientGo, apiMachine, kubeAPI, logr}, why: "programs with another source of policies do not link Kubernetes' libraries"},
 	{path: "overlay/metrics", own: []string{"overlay", "reconcile"}, third: []string{prometheus}, why: "programs without Prometheus do not link it"},
 	{path: "overlay/overlaytest", own: append([]string{"overlay", "reconcile"}, fixtures...), third: []string{netlink}, why: "a kit is imported by tests of other modules: it brings no assertion library"},
 
