@@ -1,14 +1,17 @@
-// Package ifconfig connects packages cni and netif: it sets the addresses and routes of a
-// result on an interface, and adds interfaces to a result. A plugin that creates an interface
-// needs little else between the ADD of its IPAM plugin and the end of its own:
+// Package ifconfig connects packages cni and netif: it creates and deletes the pair of interfaces
+// of an attachment, sets the addresses and routes of a result on an interface, and adds
+// interfaces to a result. The ADD of a plugin needs little else:
 //
+//	pair, err := ifconfig.CreatePair(r, "mine", netif.Veth{})
+//	…
+//	defer pair.Close()
 //	result, err := r.Delegate(r.Config.IPAM.Type).Add(ctx)
 //	…
-//	err = ifconfig.Apply(pod.On(container), result)
+//	err = ifconfig.Apply(pair.Pod.On(pair.Container), result)
 //	…
-//	ifconfig.Record(result, r.NetNS.Path, container, host)
+//	ifconfig.Record(result, r.NetNS.Path, pair.Container, pair.Host)
 //	return cni.MergeResults(r.PrevResult, result), nil
 //
-// To create the interface, use package netif. The program examples/point-to-point is a
+// DEL calls [DeletePair], and GC [DeleteStalePairs]. The program examples/point-to-point is a
 // complete plugin.
 package ifconfig

@@ -25,35 +25,20 @@ func plugin() cni.Plugin[config] {
 	return cni.Plugin[config]{Type: "point-to-point", Add: add, Del: del, Check: check, Status: status, GC: gc}
 }
 
-// owner marks the node's end of the link, so that DEL and GC find it.
-func owner(r *request) netif.Owner {
-	return netif.Owner{Plugin: "ptp", Network: r.Network, ContainerID: r.ContainerID, IfName: r.IfName}
-}
+// mark names the plugin on the node's end of each link, so that DEL and GC find it.
+const mark = "ptp"
 
 func add(ctx context.Context, r *request) (*cni.Result, error) {
-	if err := netif.CheckVacant(r.NetNS.Path, r.IfName); err != nil {
+	pair, err := ifconfig.CreatePair(r, mark, netif.Veth{})
+	if err != nil {
 		return nil, err
 	}
+	defer pair.Close()
 	result, err := r.Delegate(r.Config.IPAM.Type).Add(ctx)
 	if err != nil {
 		return nil, err
 	}
-	node, err := netif.Current()
-	if err != nil {
-		return nil, err
-	}
-	defer node.Close()
-	pod, err := netif.Open(r.NetNS.Path)
-	if err != nil {
-		return nil, err
-	}
-	defer pod.Close()
-	host, container, err := node.CreateVeth(netif.Veth{Name: netif.HostName(r.ContainerID, r.IfName), Alias: owner(r).Alias(), Peer: r.IfName}, pod)
-	if err != nil {
-		return nil, err
-	}
-	r.Undo("link", func(context.Context) error { return removeOwn(r) })
-	ifconfig.Record(result, r.NetNS.Path, container, host)
+	ifconfig.Record(result, r.NetNS.Path, pair.Container, pair.Host)
 
 	// The container reaches everything through its gateway, which is the node's end.
 	var gateways []netip.Prefix
@@ -64,9 +49,9 @@ func add(ctx context.Context, r *request) (*cni.Result, error) {
 		result.Routes = slices.Insert(result.Routes, 0, cni.Route{Dst: gateway})
 		gateways, routes = append(gateways, gateway), append(routes, netif.Route{Dst: alone(ip.Address.Addr())})
 	}
-	end := node.On(host)
+	end := pair.Node.On(pair.Host)
 	err = errors.Join(end.AddAddresses(gateways...), end.SetUp(), end.AddRoutes(routes...),
-		ifconfig.Apply(pod.On(container), result), node.EnableForwarding(ctx, gateways...))
+		ifconfig.Apply(pair.Pod.On(pair.Container), result), pair.Node.EnableForwarding(ctx, gateways...))
 	if err != nil {
 		return nil, err
 	}
@@ -75,26 +60,8 @@ func add(ctx context.Context, r *request) (*cni.Result, error) {
 
 func alone(addr netip.Addr) netip.Prefix { return netip.PrefixFrom(addr, addr.BitLen()) }
 
-// remove deletes the links of the network but for those to keep.
-func remove(r *request, keep func(netif.Owner) bool) error {
-	node, err := netif.Current()
-	if err != nil {
-		return err
-	}
-	defer node.Close()
-	links, err := node.Stale(owner(r), keep)
-	for _, link := range links {
-		err = errors.Join(err, node.On(link).Delete())
-	}
-	return err
-}
-
-func removeOwn(r *request) error {
-	return remove(r, func(o netif.Owner) bool { return o != owner(r) })
-}
-
 func del(ctx context.Context, r *request) error {
-	return errors.Join(removeOwn(r), r.Delegate(r.Config.IPAM.Type).Del(ctx))
+	return errors.Join(ifconfig.DeletePair(r, mark), r.Delegate(r.Config.IPAM.Type).Del(ctx))
 }
 
 func check(ctx context.Context, r *request) error {
@@ -104,8 +71,5 @@ func check(ctx context.Context, r *request) error {
 func status(ctx context.Context, r *request) error { return r.Delegate(r.Config.IPAM.Type).Status(ctx) }
 
 func gc(ctx context.Context, r *request) error {
-	valid := func(o netif.Owner) bool {
-		return slices.Contains(r.Valid, cni.Attachment{ContainerID: o.ContainerID, IfName: o.IfName})
-	}
-	return errors.Join(remove(r, valid), r.Delegate(r.Config.IPAM.Type).GC(ctx))
+	return errors.Join(ifconfig.DeleteStalePairs(r, mark), r.Delegate(r.Config.IPAM.Type).GC(ctx))
 }
