@@ -97,7 +97,10 @@ var table = []row{
 
 	{path: "datapath", third: []string{ebpf}, why: "plans programs; text in, text out"},
 	{path: "datapath/attach", own: []string{"datapath", "internal/netns", "internal/nl"}, third: []string{ebpf, netlink}, why: "the part that touches the kernel"},
-	{path: "datapath/extension", own: []string{"datapath", "datapath/attach"}, third: []string{grpc, protobuf}, why: "programs without third-party extensions do not link gRPC"},
+	{path: "datapath/extension", own: []string{"datapath", "datapath/attach", "datapath/extension/internal/wire"}, third: []string{ebpf, grpc, protobuf}, why: "programs without third-party extensions do not link gRPC"},
+	{path: "datapath/extension/internal/wire", third: []string{grpc, protobuf}, why: "the messages are a contract with Cilium, not an API"},
+	{path: "datapath/extension/extensiontest", own: append([]string{"datapath", "datapath/attach", "datapath/extension", "datapath/extension/internal/wire"}, fixtures...), third: []string{ebpf, grpc, protobuf}, why: "a kit is imported by tests of other modules: it brings no assertion library"},
+	{path: "datapath/extension/metrics", own: []string{"datapath/extension", "datapath/metrics"}, third: []string{prometheus}, why: "programs without Prometheus do not link it"},
 	{path: "datapath/extension/kube", own: []string{"datapath/extension"}, third: []string{clientGo, apiMachine, kubeAPI}, why: "extensions named by a CRD"},
 	{path: "datapath/metrics", own: []string{"datapath", "datapath/attach"}, third: []string{ebpf, prometheus}, why: "programs without Prometheus do not link it"},
 	{path: "datapath/internal/random", third: []string{ebpf}, why: "programs for the dispatcher's own tests, and for users who took them from datapathtest"},
@@ -109,9 +112,10 @@ var table = []row{
 	{path: "examples/count-and-drop", own: []string{"public", "examples/internal/wire"}, third: []string{ebpf}, why: "like order-hooks"},
 	{path: "examples/trace-verdicts", own: []string{"public", "examples/internal/wire"}, third: []string{ebpf}, why: "like order-hooks"},
 	{path: "examples/redirect-packets", own: []string{"public", "examples/internal/wire"}, third: []string{ebpf}, why: "like order-hooks"},
+	{path: "examples/datapath-extension", own: []string{"public"}, third: []string{ebpf}, why: "like order-hooks"},
 	{path: "examples/internal/wire", own: []string{"public"}, third: []string{ebpf}, why: "the veth pairs of these three examples"},
 	{path: "examples/custom-backend", own: []string{"public"}, third: []string{netlink}, why: "a reader's backend configures the kernel with a library of its choice"},
-	{path: "examples/bridge-vxlan/...", own: []string{"public", "examples/bridge-vxlan/..."}, why: "its programs share packages, which others may import, too"},
+	{path: "examples/bridge-vxlan/...", own: []string{"public", "examples/bridge-vxlan/..."}, third: []string{ebpf}, why: "its programs share packages, which others may import, too"},
 }
 
 // forTests has the imports that _test.go files may use in addition to the row of their
