@@ -1,0 +1,6 @@
+//go:build !linux
+
+package netif
+
+// CheckKind is not supported on this platform.
+func CheckKind(string) error { return errUnsupported }

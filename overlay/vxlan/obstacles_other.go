@@ -1,0 +1,6 @@
+//go:build !linux
+
+package vxlan
+
+// Obstacles is not supported on this platform.
+func (b *Backend) Obstacles() error { return errUnsupported }
