@@ -61,6 +61,9 @@ asked; others than the agent's own count as older than 1.1.0 when they cannot be
 			f.StringVar(&o.binDir, "bin-dir", "", "`directory` to keep the plugins in, "+defaultBinDir+" as a rule (default: none, for plugins that are installed by other means)")
 			o.executablesFlag(f)
 			o.serveFlag(f)
+			o.httpFlags(f)
+			o.logFlags(f)
+			o.gcFlags(f)
 			o.featureFlags(f)
 			o.deviceFlags(f)
 			o.underlayFlags(f)
@@ -76,12 +79,13 @@ asked; others than the agent's own count as older than 1.1.0 when they cannot be
 		checks: []func(options) error{
 			options.validateNode, options.validateSource, options.validateUnderlay, options.validateStatus, options.validateExecutables,
 			options.validateConflist, options.validateTunnel, options.validateNetwork, options.validateBridge, options.validateCache,
+			options.validateHTTP, options.validateLog, options.validateGC,
 		},
 		run: func(ctx context.Context, o options, env environment) error {
 			if err := cmp.Or(checkPrivileges(), o.checkExecutables()); err != nil {
 				return err
 			}
-			a, err := newAgent(o, env.log())
+			a, err := newAgent(o, o.newLog(env.stderr))
 			if err != nil {
 				return err
 			}
@@ -116,6 +120,10 @@ type agent struct {
 	status      *install.Files // nil: no status file
 	engine      *reconcile.Engine
 	hooks       []hooks // of the features
+	metrics     agentMetrics
+
+	reported  atomic.Pointer[report] // the last one, for readers that must not wait
+	changedAt sync.Map               // name of a node to the time of its last change
 
 	local    overlay.Local  // facts that the planner has; only the start and rounds use it
 	standing []netip.Prefix // Pod CIDRs that an earlier agent has set up; only the start and rounds use it
@@ -142,6 +150,7 @@ type agent struct {
 	eventError, conditionError            error // likewise
 
 	wantedBridge *bridgeState // nil: unknown
+	marksPorts   atomic.Bool  // the conflist has cnikit-bridge
 
 	agree   func(conflist []byte) ([]byte, error) // on CNI versions; set while the agent runs
 	discord string                                // logged reason why the conflist lacks versions
@@ -179,7 +188,7 @@ func newAgent(opts options, log *slog.Logger) (*agent, error) {
 		return nil, err
 	}
 	a.tracker, a.engine = a.network.Tracker, a.network.Engine
-	return a, nil
+	return a, a.startMetrics()
 }
 
 func (a *agent) addTargets() (err error) {
@@ -191,7 +200,7 @@ func (a *agent) addTargets() (err error) {
 		return err
 	}
 	a.gateways, a.bridge = newGateways(o.bridge), newBridge(o.bridge, o.network)
-	a.podMTU = newPodMTU(o.bridge, o.network)
+	a.podMTU = newPodMTU(o.bridge, o.network, &a.marksPorts)
 	if o.binDir != "" {
 		if a.executables, err = o.newExecutables(executablesPhase); err != nil {
 			return err
@@ -248,16 +257,9 @@ func (a *agent) run(ctx context.Context) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 	defer a.backend.Close() //nolint:errcheck // the network stays
-	if a.before = a.lastWords(); a.before != nil {
-		a.madeFor = a.before.PodCIDRs
-	}
-	versions := a.opts.newVersions()
-	a.agree = func(conflist []byte) ([]byte, error) { return a.opts.agree(ctx, versions, conflist) }
-	a.full = func() []string { return a.fullRanges(ctx) }
-	if err := a.followInterface(); err != nil {
+	if err := a.prepare(ctx); err != nil {
 		return err
 	}
-	a.lookAround()
 	a.refresh()
 	var parts sync.WaitGroup
 	for name, run := range a.parts() {
@@ -274,11 +276,28 @@ func (a *agent) run(ctx context.Context) error {
 	return nil
 }
 
+// prepare reads the state of the host that the first topology depends on.
+func (a *agent) prepare(ctx context.Context) error {
+	if a.before = a.lastWords(); a.before != nil {
+		a.madeFor = a.before.PodCIDRs
+	}
+	versions := a.opts.newVersions()
+	a.agree = func(conflist []byte) ([]byte, error) { return a.opts.agree(ctx, versions, conflist) }
+	a.full = func() []string { return a.fullRanges(ctx) }
+	if err := a.followInterface(); err != nil {
+		return err
+	}
+	a.lookAround()
+	return nil
+}
+
 // parts returns the functions that run concurrently.
 func (a *agent) parts() map[string]func(context.Context) error {
 	parts := map[string]func(context.Context) error{
 		"network": a.network.Run,
 		"bridge":  a.watchLinks,
+		"http":    a.serveHTTP,
+		"socket":  a.serveControl,
 		"plugins": a.servePlugins,
 		"files":   func(ctx context.Context) error { return install.WatchFiles(ctx, a.log, a.files()) },
 	}
@@ -328,6 +347,8 @@ func (a *agent) files() map[string]func() {
 
 // onChange avoids work for a changed peer, because every node of the cluster would do it.
 func (a *agent) onChange(c overlay.Change) {
+	a.metrics.topology.OnChange(c)
+	a.noteChange(c)
 	if len(c.Added) > 0 {
 		sample := c.Added[0]
 		a.sample.Store(&sample)
@@ -336,6 +357,7 @@ func (a *agent) onChange(c overlay.Change) {
 	before := a.self
 	a.self = t.Self
 	if before == nil || t.Self == nil || !before.Equal(*t.Self) {
+		a.changedAt.Store(a.opts.node, time.Now())
 		a.refresh()
 	} else if a.opts.minimumMTU {
 		a.update()
@@ -346,6 +368,7 @@ func (a *agent) onChange(c overlay.Change) {
 // host's routes or the underlay's MTU.
 func (a *agent) onRound(r reconcile.Round) {
 	logRound(a.log, r)
+	a.metrics.engine.OnRound(r)
 	if r.Looks == 0 {
 		a.updateStatus()
 		return
@@ -363,22 +386,30 @@ func logRound(log *slog.Logger, r reconcile.Round) {
 }
 
 // update sets the desired content of conflist and status. Unchanged content is not written.
+func (a *agent) update() {
+	if a.opts.dry {
+		return
+	}
+	a.updating.Lock()
+	defer a.updating.Unlock()
+	topology, _ := a.tracker.Summary()
+	a.wantNetwork(topology)
+	a.advertise()
+	a.wantStatus(topology, a.mtu)
+}
+
+// wantNetwork sets the desired conflist and bridge.
 //
 // A "bridge" of another kind delays only the first conflist. Later, pods may be attached, and a
 // runtime without a conflist cannot delete them; STATUS reports the fault. Runtimes without STATUS
 // (CNI 1.0) still schedule pods here, and their ADD fails with the plugin's error.
-func (a *agent) update() {
-	a.updating.Lock()
-	defer a.updating.Unlock()
-	topology, _ := a.tracker.Summary()
+func (a *agent) wantNetwork(topology overlay.Topology) {
 	a.mtu = a.backend.MTU()
 	if reason := badBridge(a.opts.bridge); reason != "" {
 		a.unfit = reason
 	} else if topology.Self != nil && a.mtu != 0 {
 		a.wantConflist(*topology.Self, a.mtu)
 	}
-	a.advertise()
-	a.wantStatus(topology, a.mtu)
 }
 
 // refresh is update with new warnings.

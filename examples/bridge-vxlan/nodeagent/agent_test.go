@@ -4,10 +4,18 @@ import (
 	"bytes"
 	"errors"
 	"log/slog"
+	"maps"
+	"os"
+	"path/filepath"
+	"strconv"
+	"strings"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"github.com/stretchr/testify/assert"
 
+	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
@@ -30,5 +38,60 @@ func TestOnlyRoundsThatChangedSomethingAreLogged(t *testing.T) {
 			}})), c.round)
 			assert.Equal(t, c.want, out.String())
 		})
+	}
+}
+
+func TestTheLogLimitsRepeats(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var out bytes.Buffer
+		log := options{}.newLog(&out)
+		for i := range 200 {
+			log.Warn("equal", "key", 1)
+			log.With("key", i).Info("similar")
+		}
+		log.Warn("equal", "key", 2)
+		assert.Equal(t, equalLines+1, strings.Count(out.String(), "msg=equal"))
+		assert.Equal(t, similarLines, strings.Count(out.String(), "msg=similar"))
+		out.Reset()
+		time.Sleep(logWindow)
+		log.Warn("equal", "key", 1)
+		assert.Regexp(t, "^.*message=equal lines=190\n.*message=similar lines=80\n.*msg=equal key=1\n$", out.String())
+	})
+}
+
+func TestOnlyAHungRoundIsUnhealthy(t *testing.T) {
+	now := time.Now()
+	assert.NoError(t, health(reconcile.Status{Time: now}))
+	assert.NoError(t, health(reconcile.Status{Time: now, BusySince: now.Add(-time.Minute)}))
+	assert.ErrorContains(t, health(reconcile.Status{Time: now, BusySince: now.Add(-time.Hour)}), "running for 1h0m0s")
+}
+
+func TestSamplesAreSmallAndReachAllPeers(t *testing.T) {
+	var peers []overlay.Peer
+	for i := range 100 {
+		peers = append(peers, overlay.Peer{Name: strconv.Itoa(i)})
+	}
+	p, seen := &prober{size: 5, silent: map[string]overlay.Problem{"7": {}, "left": {}}}, map[string]overlay.Peer{}
+	for round := range 20 {
+		sample := p.sample(peers, 42+round*p.size)
+		assert.LessOrEqual(t, len(sample), 6)
+		assert.Contains(t, sample, "7")
+		maps.Copy(seen, sample)
+	}
+	assert.Len(t, seen, 100)
+	assert.Len(t, p.problems(), 1)
+}
+
+func TestVersionsOfTheStatusFile(t *testing.T) {
+	for text, want := range map[string]report{
+		`{"ready":true,"mtu":1450}`:                     {Version: 1, Ready: true, MTU: 1450},
+		`{"version":1,"ready":true,"mtu":1450,"new":1}`: {Version: 1, Ready: true, MTU: 1450},
+		`{"version":2,"reason":"why","mtu":"auto"}`:     {Version: 2, Reason: "why"},
+	} {
+		path := filepath.Join(t.TempDir(), "status.json")
+		assert.NoError(t, os.WriteFile(path, []byte(text), 0o600))
+		got, err := readStatus(path)
+		assert.NoError(t, err)
+		assert.Equal(t, want, got)
 	}
 }

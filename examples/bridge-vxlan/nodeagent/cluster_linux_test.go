@@ -137,3 +137,9 @@ func firstOrAll[T any](t *testing.T, cases []T) []T {
 	}
 	return cases[:1]
 }
+
+// long reports whether a test that only complete runs include is to run, and makes it parallel.
+func long(t *testing.T) bool {
+	t.Parallel()
+	return cnitest.Everything(t)
+}

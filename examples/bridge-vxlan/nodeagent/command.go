@@ -49,20 +49,40 @@ type command struct {
 	flags  func(*options, *flag.FlagSet, environment)
 	checks []func(options) error
 	run    func(context.Context, options, environment) error
+
+	inherits bool // has the flags of run, and takes their values from a running agent
 }
 
 func commands() []command {
-	return []command{runCommand(), installCommand(), uninstallCommand(), readyCommand(), waitCommand(), versionCommand()}
+	return []command{
+		runCommand(), installCommand(), uninstallCommand(), statusCommand(), planCommand(), checkCommand(), gcCommand(),
+		readyCommand(), waitCommand(), versionCommand(),
+	}
 }
+
+// The exit codes.
+const (
+	exitOK       = 0 // The command succeeded, or a signal ended run or wait.
+	exitFailed   = 1 // The command failed or its flags are invalid; ready: the node is not ready.
+	exitFindings = 2 // status: the node is not ready; plan: there are changes; check: there are faults; gc: attachments are stale, kept or broken.
+)
+
+// findings is the error of a command that worked, and has printed something that needs attention.
+type findings string
+
+func (f findings) Error() string { return string(f) }
 
 // program runs the command in the arguments and returns the exit code.
 func program(ctx context.Context, args []string, env environment) int {
 	err := dispatch(ctx, args, env)
 	if err == nil {
-		return 0
+		return exitOK
 	}
 	fmt.Fprintf(env.stderr, "%s: %v\n", programName, err)
-	return 1
+	if errors.As(err, new(findings)) {
+		return exitFindings
+	}
+	return exitFailed
 }
 
 // dispatch finds the command. If the first argument is a flag, the command is run.
@@ -80,6 +100,9 @@ func dispatch(ctx context.Context, args []string, env environment) error {
 	c, err := findCommand(name)
 	if err != nil {
 		return err
+	}
+	if c.inherits {
+		args = c.withAgentFlags(ctx, args, env)
 	}
 	o, err := c.parse(args, env)
 	if errors.Is(err, flag.ErrHelp) {
@@ -131,8 +154,7 @@ func help(args []string, env environment) error {
 func (c command) help(env environment) {
 	usage := strings.TrimSpace(programName + " " + c.name + " " + c.usage)
 	fmt.Fprintf(env.stdout, "Usage: %s\n\n%s\n", usage, strings.TrimSpace(c.text))
-	var o options
-	f := c.flagSet(&o, env)
+	f := c.ownFlags(env)
 	var count int
 	f.VisitAll(func(*flag.Flag) { count++ })
 	if count == 0 {
@@ -141,6 +163,21 @@ func (c command) help(env environment) {
 	fmt.Fprint(env.stdout, "\nFlags:\n")
 	f.SetOutput(env.stdout)
 	f.PrintDefaults()
+}
+
+// ownFlags returns the flags of the command without the inherited ones.
+func (c command) ownFlags(env environment) *flag.FlagSet {
+	all := c.flagSet(&options{}, env)
+	if !c.inherits {
+		return all
+	}
+	own, inherited := flag.NewFlagSet(c.name, flag.ContinueOnError), runCommand().flagSet(&options{}, env)
+	all.VisitAll(func(f *flag.Flag) {
+		if inherited.Lookup(f.Name) == nil {
+			own.Var(f.Value, f.Name, f.Usage)
+		}
+	})
+	return own
 }
 
 func (c command) flagSet(o *options, env environment) *flag.FlagSet {
@@ -163,8 +200,9 @@ func (c command) parse(args []string, env environment) (options, error) {
 	case f.NArg() > 0:
 		return o, fmt.Errorf("argument %q: is not a flag; see %s", f.Arg(0), c.helpCommand())
 	}
-	o.given = map[string]bool{}
-	f.Visit(func(f *flag.Flag) { o.given[f.Name] = true })
+	o.noteGiven(f)
+	info, _ := debug.ReadBuildInfo()
+	o.arguments, o.build = args, version(env.version, info)
 	if err := o.complete(env); err != nil {
 		return o, err
 	}
@@ -187,9 +225,8 @@ func versionCommand() command {
 Prints version, Go release and platform, and the commit when the program was built in a
 clone.`,
 		flags: func(*options, *flag.FlagSet, environment) {},
-		run: func(_ context.Context, _ options, env environment) error {
-			info, _ := debug.ReadBuildInfo()
-			_, err := fmt.Fprintln(env.stdout, version(env.version, info))
+		run: func(_ context.Context, o options, env environment) error {
+			_, err := fmt.Fprintln(env.stdout, o.build)
 			return err
 		},
 	}

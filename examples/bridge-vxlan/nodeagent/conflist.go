@@ -1,6 +1,7 @@
 package nodeagent
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"encoding/json"
@@ -50,8 +51,9 @@ func (a *agent) wantConflist(self overlay.Peer, mtu int) {
 	switch {
 	case err != nil:
 		a.unfit = err.Error()
-	case free:
+	case free || a.opts.dry:
 		a.madeFor = self.PodCIDRs
+		a.marksPorts.Store(bytes.Contains(content, []byte(`"cnikit-bridge"`)))
 		a.wantBridge(wantedBridge(content, a.opts.bridge, self.PodCIDRs))
 		a.conflist.Replace(map[string]install.File{a.opts.conflist: {Content: content}})
 	}
@@ -193,7 +195,7 @@ func (o *options) readTemplate(env environment) {
 	}
 	template, err := install.LoadTemplate(o.templateFile)
 	if errors.Is(err, fs.ErrNotExist) {
-		env.log().Info("no template for the conflist there, so it is the default", "path", o.templateFile)
+		o.newLog(env.stderr).Info("no template for the conflist there, so it is the default", "path", o.templateFile)
 		return
 	}
 	o.template, o.badTemplate = template, o.ofTemplate(err)

@@ -4,10 +4,16 @@
 //	cnikit-agent [run] -node worker-1 [flags]   keep tunnel, routes, conflist and plugins as they should be
 //	cnikit-agent install [flags]                put the plugins on this host, once
 //	cnikit-agent uninstall [flags]              undo run and install
+//	cnikit-agent status [flags]                 print the state of the running agent, and the nodes
+//	cnikit-agent plan [flags]                   print the changes that run would make
+//	cnikit-agent check [flags]                  look for faults of this host
+//	cnikit-agent gc [flags]                     delete the attachments that the runtime has forgotten
 //	cnikit-agent ready [flags]                  exit 0 when the node is ready, for probes
 //	cnikit-agent wait                           do nothing until it is ended, for the pods that uninstall
 //	cnikit-agent version                        print the version and the commit
 //	cnikit-agent help [command]
+//
+// ../deploy/operations.md is the manual, and ../deploy/reference.md lists flags, metrics and exit codes.
 //
 // run uses only packages of this module. A source feeds a planner (overlay). A backend
 // (overlay/vxlan), the conflist and the executables (cni/install) add targets to one engine

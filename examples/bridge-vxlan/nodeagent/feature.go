@@ -6,23 +6,23 @@ import (
 	"flag"
 	"slices"
 
-	"github.com/prometheus/client_golang/prometheus"
-
 	"github.com/cnikit/cnikit/cni/remote/server"
+	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/metrics"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
 // features returns the optional parts of the agent, each with new variables for its flags.
 func features() []feature {
 	return []feature{
+		probeFeature(), gcFeature(), checkFeature(),
 		kubeFeature(),
-		//
 	}
 }
 
 // A feature is an optional part of the agent. Any function may be nil.
 type feature struct {
-	flags    func(*flag.FlagSet)  // of run, plan and check
+	flags    func(*flag.FlagSet)  // of run, and of the commands that inherit its flags
 	complete func(*options) error // validates the flags, and may set options that the feature needs
 
 	// start must not change the host: plan calls it too, and run calls it before it has the lock. The
@@ -39,12 +39,14 @@ type feature struct {
 type hooks struct {
 	name       string // for errors
 	targets    []reconcile.Target
-	collectors []prometheus.Collector
+	collectors []metrics.Collector
 
 	run  func(context.Context) error // until the context ends; an error ends the agent
 	plan func(context.Context) error // replaces run in the command plan: it only fills the targets
 
 	podAdded, podRemoved, podCheck func(context.Context, server.Attachment) error // see [server.Notices]
+
+	problems func() []overlay.Problem // with other nodes; called from any goroutine
 
 	// These run with agent.updating held, so they must not block. agent.refresh causes a call.
 	warnings func() []string
@@ -112,8 +114,18 @@ func (a *agent) featureWarnings() (found []string) {
 	return found
 }
 
+func (a *agent) featureProblems() (found []overlay.Problem) {
+	for _, h := range a.hooks {
+		if h.problems != nil {
+			found = append(found, h.problems()...)
+		}
+	}
+	return found
+}
+
 // shareReport adds the details of the features to a report, and passes it to them.
 func (a *agent) shareReport(r *report) {
+	r.Problems = append(r.Problems, shorten(a.featureProblems(), &r.Omitted)...)
 	r.Features = map[string]any{}
 	for _, h := range a.hooks {
 		if h.details != nil {

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"path/filepath"
 	"strings"
+	"sync/atomic"
 
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/reconcile"
@@ -14,8 +15,8 @@ import (
 // newPodMTU returns the target that gives running pods the MTU of the conflist. A bridge drops a
 // packet that is too large for a port without an ICMP error, so all pods of a node must have the
 // same MTU. The only key is the name of the bridge.
-func newPodMTU(bridge, network string) *reconcile.Table[string, mtuRange] {
-	return reconcile.NewTable("MTU of pods", mtuStore{bridge, network}, reconcile.TableOptions[string, mtuRange]{
+func newPodMTU(bridge, network string, marked *atomic.Bool) *reconcile.Table[string, mtuRange] {
+	return reconcile.NewTable("MTU of pods", mtuStore{bridge, network, marked}, reconcile.TableOptions[string, mtuRange]{
 		Phase: bridgePhase,
 		Equal: func(desired, observed mtuRange) bool {
 			return desired == observed || !observed.wanted && (desired.most == 0 || observed.most == 0 ||
@@ -31,7 +32,10 @@ type mtuRange struct {
 }
 
 // mtuStore reads and changes the MTUs in the kernel.
-type mtuStore struct{ bridge, network string }
+type mtuStore struct {
+	bridge, network string
+	marked          *atomic.Bool // the plugin of the conflist marks its ports
+}
 
 var _ reconcile.Store[string, mtuRange] = mtuStore{}
 
@@ -49,17 +53,17 @@ func (s mtuStore) Observe(context.Context) (map[string]mtuRange, error) {
 }
 
 // pods returns the host's ends of the pods on the bridge. Other bridge plugins do not mark them, so
-// ports without a mark count if they have the usual name.
+// ports without a mark count if they have the usual name, and such a plugin made the bridge or uses it.
 func (s mtuStore) pods() (pods []netif.Link, err error) {
 	links, err := hostLinks()
-	bridge := -1
+	bridge, shared := -1, false
 	for _, link := range links {
 		if link.Name == s.bridge && link.Kind == "bridge" {
-			bridge = link.Index
+			bridge, shared = link.Index, !s.marked.Load() || !strings.HasPrefix(link.Alias, bridgeMark)
 		}
 	}
 	for _, link := range links {
-		if link.Master == bridge && link.Paired() && (attachedBy(s.network, link) || link.Alias == "" && strings.HasPrefix(link.Name, "veth")) {
+		if link.Master == bridge && link.Paired() && (attachedBy(s.network, link) || shared && link.Alias == "" && strings.HasPrefix(link.Name, "veth")) {
 			pods = append(pods, link)
 		}
 	}
@@ -81,9 +85,7 @@ func (s mtuStore) Apply(ctx context.Context, _ string, want mtuRange, _ *mtuRang
 			left = append(left, pod.Name)
 		}
 	}
-	// Runtimes mount the namespaces of pods in /run/netns of the host, which a container with the
-	// host's processes reaches through process 1.
-	for _, pattern := range []string{"/run/netns/*", "/proc/1/root/run/netns/*", "/proc/[0-9]*/ns/net"} {
+	for _, pattern := range append(mountedNamespaces(), "/proc/[0-9]*/ns/net") {
 		if len(left) == 0 {
 			break
 		}
@@ -94,9 +96,15 @@ func (s mtuStore) Apply(ctx context.Context, _ string, want mtuRange, _ *mtuRang
 	}
 	if len(left) > 0 {
 		err = errors.Join(err, fmt.Errorf("%d pods, such as the pod at %s, do not have the MTU %d, and their namespaces are not visible; "+
-			"create them again, or run the agent with the processes of the host (hostPID)", len(left), left[0], want.most))
+			"create them again, or give the agent /var/run/netns or the processes of the host (hostPID)", len(left), left[0], want.most))
 	}
 	return err
+}
+
+// mountedNamespaces returns the patterns of the paths at which runtimes mount the namespaces of pods.
+// A container with the host's processes reaches them through process 1.
+func mountedNamespaces() []string {
+	return []string{"/run/netns/*", "/var/run/netns/*", "/proc/1/root/run/netns/*"}
 }
 
 // Delete implements [reconcile.Store]. The key is always desired.

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"flag"
 	"fmt"
+	"log/slog"
 	"net/netip"
 	"path"
 	"path/filepath"
@@ -27,7 +28,10 @@ const (
 
 // options are the flags of all commands; each command uses some of them.
 type options struct {
-	given map[string]bool // names of the flags in the arguments
+	given     map[string]bool // names of the flags in the arguments
+	arguments []string
+	build     string // the line of the command version
+	dry       bool   // the agent only plans: it does not report or advertise
 
 	node       string
 	source     string
@@ -63,6 +67,12 @@ type options struct {
 
 	resync time.Duration
 	serve  services
+
+	gc gcOptions
+
+	httpAddress, controlSocket string
+	logFormat                  string
+	logLevel                   slog.Level
 
 	features []feature
 	removals []func(context.Context, options) error // of the features, for uninstall

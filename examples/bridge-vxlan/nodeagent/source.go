@@ -75,6 +75,7 @@ func (a *agent) onTrouble(err error) {
 	a.updating.Lock()
 	a.trouble = flatten(err)
 	a.updating.Unlock()
+	a.noteSource(err)
 	a.update()
 }
 

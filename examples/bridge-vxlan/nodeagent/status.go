@@ -22,10 +22,14 @@ import (
 	"github.com/cnikit/cnikit/reconcile"
 )
 
+// statusVersion changes only if a key changes its meaning. "ready" and "reason" never do.
+const statusVersion = 1
+
 // report is the content of the status file. Ready means that pods can be attached; problems and
 // failing keys may concern only other nodes. Plugins read "ready" and "reason", see package
 // cni/bridge.
 type report struct {
+	Version  int                     `json:"version"` // of the format; absent: 1
 	Node     string                  `json:"node"`
 	Ready    bool                    `json:"ready"`
 	Reason   string                  `json:"reason,omitempty"`   // why not ready
@@ -89,7 +93,12 @@ func stale(t overlay.Topology) bool {
 }
 
 func (a *agent) publish(r report) {
+	if a.opts.dry {
+		return
+	}
+	r.Version = statusVersion
 	a.shareReport(&r)
+	a.reported.Store(&r)
 	a.logReadiness(r)
 	if a.status == nil {
 		return
@@ -100,6 +109,13 @@ func (a *agent) publish(r report) {
 		return
 	}
 	a.status.Replace(map[string]install.File{filepath.Base(a.opts.status): {Content: append(content, '\n')}})
+}
+
+func (a *agent) lastReport() report {
+	if r := a.reported.Load(); r != nil {
+		return *r
+	}
+	return report{Version: statusVersion, Node: a.opts.node, Reason: "the agent has just started"}
 }
 
 // logReadiness logs changes of readiness, because the status file is hard to reach in a cluster.
@@ -140,6 +156,7 @@ func (a *agent) lastWords() *report {
 // at the start of the agent as later.
 func (a *agent) stillSo(t overlay.Topology) report {
 	r := *a.before
+	r.Node = a.opts.node
 	r.Omitted, r.Stale = 0, stale(t)
 	r.Problems = append([]overlay.Problem{}, shorten(t.Problems, &r.Omitted)...)
 	r.Source = texts(shorten(a.trouble, &r.Omitted))
@@ -287,7 +304,7 @@ func ready(path string) error {
 	return fmt.Errorf("not ready: %s", said.Reason)
 }
 
-// readStatus parses a status file.
+// readStatus parses a status file. Of a later format it returns only the readiness.
 func readStatus(path string) (report, error) {
 	f, err := os.Open(path)
 	if err != nil {
@@ -298,7 +315,15 @@ func readStatus(path string) (report, error) {
 	if err != nil {
 		return report{}, err
 	}
-	var r report
+	var stable struct {
+		Version int
+		Ready   bool
+		Reason  string
+	}
+	if json.Unmarshal(data, &stable) == nil && stable.Version > statusVersion {
+		return report{Version: stable.Version, Ready: stable.Ready, Reason: stable.Reason}, nil
+	}
+	r := report{Version: 1}
 	if err := json.Unmarshal(data, &r); err != nil {
 		return report{}, fmt.Errorf("%s: %w; see whether an agent writes it", path, err)
 	}

@@ -8,7 +8,6 @@ import (
 	"net/netip"
 	"path/filepath"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/cnikit/cnikit/cni"
@@ -101,9 +100,7 @@ func (o options) validateUnderlay() error {
 	return nil
 }
 
-func (o options) types() []string {
-	return strings.FieldsFunc(o.addressTypes, func(r rune) bool { return r == ',' || r == ' ' })
-}
+func (o options) types() []string { return commaList(o.addressTypes) }
 
 // policy returns the policy of the planner for addresses in these prefixes.
 func (o options) policy(within []netip.Prefix) overlay.Policy {

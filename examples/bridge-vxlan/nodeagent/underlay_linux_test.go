@@ -74,8 +74,10 @@ func TestRunningPodsFollowTheMTU(t *testing.T) {
 	h.do(t, "ip link set eth0 mtu 1500")
 	require.Contains(t, h.warned(t, 1)[0], "do not have the MTU 1450, and their namespaces are not visible")
 	(&host{ns: pods[0].ns}).shows(t, "ip link show eth0", "mtu 1290", 1)
+	h.do(t, "ip link add vethother mtu 1480 master cni0 type veth peer name other")
 	require.NoError(t, hidden.del(t))
 	h.warned(t, 0)
+	h.shows(t, "ip link show vethother", "mtu 1480", 1)
 }
 
 func TestMinimumMTUFallsAndRises(t *testing.T) {

@@ -48,6 +48,7 @@ the plugins go only when all the rest is gone.`,
 			f.StringVar(&o.binDir, "bin-dir", defaultBinDir, "`directory` that install has put the plugins into; empty: leave them there")
 			o.deviceFlags(f)
 			o.cacheFlag(f)
+			o.socketFlag(f)
 			o.uninstallFeatureFlags(f)
 			f.StringVar(&o.dataDir, "data-dir", defaultDataDir, "`directory` of the address leases, which stay")
 			f.Lookup("bridge").Usage += "; empty: leave it, for one that another plugin made"
@@ -102,7 +103,7 @@ func (o options) remove(ctx context.Context) error {
 	if bridgeErr == nil { // the table keeps the ports of the bridge away from 127.0.0.1
 		bridgeErr = portmap.Cleanup()
 	}
-	err = errors.Join(err, bridgeErr, removeFile(ctx, o.status))
+	err = errors.Join(err, bridgeErr, removeFile(ctx, o.status), removeDeadSocket(o.controlPath()))
 	if late := o.latePods(ctx); late != nil {
 		return errors.Join(err, late, o.putBack())
 	}

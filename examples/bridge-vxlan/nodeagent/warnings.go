@@ -21,6 +21,9 @@ import (
 // runs when the own node changes, and after each round of the engine that observed the kernel, so at the
 // latest after a resync. It logs each new or resolved fault once.
 func (a *agent) lookForWarnings() {
+	if a.opts.dry {
+		return
+	}
 	a.updating.Lock()
 	defer a.updating.Unlock()
 	found := slices.Concat(a.backend.Warnings(), a.bridgeWarnings(), a.failures(), a.firewalls(), a.full(), a.opts.precedence(), a.opts.missingPlugins(), a.featureWarnings())

@@ -1,0 +1,7 @@
+//go:build !linux
+
+package nodeagent
+
+import "errors"
+
+func writable(string) error { return errors.ErrUnsupported }

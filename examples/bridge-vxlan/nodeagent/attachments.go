@@ -1,0 +1,225 @@
+package nodeagent
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+	"net/netip"
+	"os"
+	"path/filepath"
+	"slices"
+	"time"
+
+	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/cni/bridge"
+	"github.com/cnikit/cnikit/cni/chain"
+	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/ipam"
+	"github.com/cnikit/cnikit/ipam/hostlocal"
+	"github.com/cnikit/cnikit/ipam/plugin"
+)
+
+// A trace is the evidence of one attachment on this host.
+type trace struct {
+	cni.Attachment
+	cached  *chain.Cached // nil: not in the result cache
+	leases  []netip.Addr
+	written time.Time // of its newest file
+	alive   string    // a sign that its network namespace exists
+
+	listed, running bool // according to the runtime
+}
+
+func (t *trace) String() string {
+	name := t.ContainerID + "/" + t.IfName
+	if t.cached != nil {
+		if i := slices.IndexFunc(t.cached.Args, func(a cni.Arg) bool { return a.Key == "K8S_POD_NAME" }); i >= 0 {
+			name += " of pod " + t.cached.Args[i].Value
+		}
+	}
+	if len(t.leases) > 0 {
+		name += " with " + cell(t.leases)
+	}
+	return name
+}
+
+func (t *trace) noteFile(path ...string) {
+	if info, err := os.Stat(filepath.Join(path...)); err == nil && info.ModTime().After(t.written) {
+		t.written = info.ModTime()
+	}
+}
+
+// traces has the attachments of one network.
+type traces map[cni.Attachment]*trace
+
+func (all traces) of(containerID, ifName string) *trace {
+	key := cni.Attachment{ContainerID: containerID, IfName: cmp.Or(ifName, "eth0")} // old leases lack the interface
+	if all[key] == nil {
+		all[key] = &trace{Attachment: key}
+	}
+	return all[key]
+}
+
+// findTraces returns the attachments of a network. It reads the leases first and the runtime's list
+// last, in the order of an ADD, and fails if any of them is incomplete.
+func (o options) findTraces(ctx context.Context, list *chain.List) ([]*trace, error) {
+	all := traces{}
+	for _, dir := range leaseDirs(list) {
+		if err := all.addLeases(ctx, dir, list.Name); err != nil {
+			return nil, err
+		}
+	}
+	if err := cmp.Or(all.addLinks(list.Name), all.addCached(o, list.Name), all.addSandboxes(ctx, o.gc.criSocket)); err != nil {
+		return nil, err
+	}
+	all.addNamespaces()
+	return slices.SortedFunc(maps.Values(all), func(a, b *trace) int {
+		return cmp.Or(cmp.Compare(a.ContainerID, b.ContainerID), cmp.Compare(a.IfName, b.IfName))
+	}), nil
+}
+
+// leaseDirs returns the data directories of the IPAM plugins that use the format of host-local.
+func leaseDirs(list *chain.List) (dirs []string) {
+	type config struct {
+		IPAM    struct{ Type, DataDir string }
+		Plugins []config
+	}
+	var whole config
+	text, _ := json.Marshal(list)
+	_ = json.Unmarshal(text, &whole) // another form belongs to another IPAM plugin
+	for _, p := range append(whole.Plugins, whole) {
+		if p.IPAM.Type == plugin.Type || p.IPAM.Type == "host-local" {
+			dirs = append(dirs, cmp.Or(p.IPAM.DataDir, hostlocal.DefaultDataDir))
+		}
+	}
+	return slices.Compact(dirs)
+}
+
+func (all traces) addLeases(ctx context.Context, dir, network string) error {
+	store, err := hostlocal.New(dir, network, hostlocal.Options{})
+	if err != nil {
+		return err
+	}
+	return store.View(ctx, func(tx ipam.ReadTx) error {
+		for lease, err := range tx.All() {
+			if err != nil || lease.Owner.ContainerID == "" {
+				continue // a DEL needs an owner
+			}
+			t := all.of(lease.Owner.ContainerID, lease.Owner.IfName)
+			t.leases = append(t.leases, lease.Address)
+			slices.SortFunc(t.leases, netip.Addr.Compare)
+			t.noteFile(dir, network, lease.Address.String())
+		}
+		return nil
+	})
+}
+
+// addLinks uses the fact that the kernel deletes a pair together with the pod's namespace.
+func (all traces) addLinks(network string) error {
+	links, err := hostLinks()
+	for _, link := range links {
+		if owner, a, ok := bridge.Owner(link.Alias); ok && owner == network {
+			all.of(a.ContainerID, a.IfName).alive = "its interface " + link.Name + " exists"
+		} else if o, ok := netif.ParseOwner(link.Alias); ok && o.Network == network {
+			all.of(o.ContainerID, o.IfName).alive = "its interface " + link.Name + " exists"
+		}
+	}
+	return err
+}
+
+func (o options) hasResultCache() bool {
+	return slices.ContainsFunc(commaList(o.gc.caches), func(dir string) bool {
+		_, err := os.Stat(filepath.Join(dir, "results"))
+		return err == nil
+	})
+}
+
+func (all traces) addCached(o options, network string) error {
+	decides, dirs := o.gc.criSocket == "", commaList(o.gc.caches)
+	if decides && len(all) > 0 && !o.hasResultCache() {
+		return &cni.FieldError{Key: "-result-cache", Value: o.gc.caches, Reason: "lacks the directory results", Fix: "name the cache of the runtime, or give -cri-socket"}
+	}
+	entries, err := o.runner().Cached(nil)
+	for _, c := range entries {
+		if c.Network == "" && decides {
+			return fmt.Errorf("%w; remove the file if its pod is gone, or give -cri-socket", c.Err)
+		}
+		if c.Network != network {
+			continue
+		}
+		t := all.of(c.ContainerID, c.IfName)
+		t.cached, t.listed, t.running = &c, true, true
+		for _, dir := range dirs {
+			t.noteFile(dir, "results", network+"-"+c.ContainerID+"-"+c.IfName)
+		}
+	}
+	return err
+}
+
+// addSandboxes counts stopped pods as listed, because the runtime still sends their DEL.
+func (all traces) addSandboxes(ctx context.Context, socket string) error {
+	if socket == "" {
+		return nil
+	}
+	running, err := listSandboxes(ctx, socket)
+	if err != nil {
+		return fmt.Errorf("-cri-socket=%q: list pods: %w; name the socket that the kubelet uses", socket, err)
+	}
+	for _, t := range all {
+		t.running, t.listed = running[t.ContainerID]
+	}
+	return nil
+}
+
+// addNamespaces looks for signs of life of the unlisted attachments whose plugin does not mark links.
+func (all traces) addNamespaces() {
+	var holders map[netip.Addr]string
+	for _, t := range all {
+		if t.listed || t.alive != "" {
+			continue
+		}
+		if holders == nil {
+			holders = addressHolders()
+		}
+		for _, addr := range t.leases {
+			if path := holders[addr]; path != "" {
+				t.alive = "the namespace " + path + " has its address"
+			}
+		}
+		if t.cached != nil && errors.Is(netif.CheckVacant(t.cached.NetNS, t.IfName), netif.ErrExists) {
+			t.alive = "the namespace " + t.cached.NetNS + " has its interface"
+		}
+	}
+}
+
+// addressHolders returns the mounted network namespaces by their addresses.
+func addressHolders() map[netip.Addr]string {
+	holders := map[netip.Addr]string{}
+	for _, pattern := range mountedNamespaces() {
+		paths, _ := filepath.Glob(pattern) // the patterns are valid
+		for _, path := range paths {
+			for _, p := range addressesIn(path) {
+				holders[p.Addr()] = path
+			}
+		}
+	}
+	return holders
+}
+
+// addressesIn ignores errors, because a namespace and its links may end at any time.
+func addressesIn(path string) (found []netip.Prefix) {
+	ns, err := netif.Open(path)
+	if err != nil {
+		return nil
+	}
+	defer ns.Close()
+	links, _ := ns.Links()
+	for _, link := range links {
+		addresses, _ := ns.Addresses(link.Name)
+		found = append(found, addresses...)
+	}
+	return found
+}

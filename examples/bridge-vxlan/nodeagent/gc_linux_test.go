@@ -1,0 +1,134 @@
+package nodeagent
+
+import (
+	"net"
+	"net/http"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/containernetworking/cni/libcni"
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+)
+
+// serveCRI answers every call with a gRPC status and a body, and returns the socket.
+func serveCRI(t *testing.T, status, body string) string {
+	dir, err := os.MkdirTemp("", "cri") // t.TempDir may be too long for a socket
+	require.NoError(t, err)
+	listener, err := net.Listen("unix", filepath.Join(dir, "sock"))
+	require.NoError(t, err)
+	server := &http.Server{Protocols: new(http.Protocols), Handler: http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		w.Header().Set(http.TrailerPrefix+"Grpc-Status", status)
+		_, _ = w.Write([]byte(body))
+	})}
+	server.Protocols.SetUnencryptedHTTP2(true)
+	go func() { _ = server.Serve(listener) }()
+	t.Cleanup(func() { server.Close(); os.RemoveAll(dir) })
+	return listener.Addr().String()
+}
+
+// twoSandboxes lists the running pod "live" and the stopped pod "stop".
+const twoSandboxes = "\x00\x00\x00\x00\x12" + "\x0a\x06\x0a\x04live" + "\x0a\x08\x0a\x04stop\x18\x01"
+
+func TestOnlyAWholeListOfSandboxesCounts(t *testing.T) {
+	running, err := listSandboxes(t.Context(), serveCRI(t, "0", twoSandboxes))
+	require.NoError(t, err)
+	assert.Equal(t, map[string]bool{"live": true, "stop": false}, running)
+	for _, c := range [][2]string{
+		{"12", ""}, {"", twoSandboxes}, {"0", ""}, {"0", twoSandboxes[:13]}, {"0", "\x00\x00\x00\x00\x02\x0a\x7f"}, {"0", "\x00\x00\x00\x00\x02\x0a\x00"},
+	} {
+		_, err := listSandboxes(t.Context(), serveCRI(t, c[0], c[1]))
+		assert.Error(t, err, "%q", c)
+	}
+}
+
+// gcHost returns a host with an agent. Its Pod CIDRs are unusual, because GC spares the addresses
+// in the mounted namespaces of other tests.
+func gcHost(t *testing.T, flags ...string) *host {
+	h := newHost(t)
+	h.publish(t, member("a", "192.0.2.1", "10.207.13.0/24", "fd00:207:13::/64"))
+	h.start(t, append(flags, "-bin-dir", h.path("bin"), "-executables", imageDir(t), "-result-cache", h.path("libcni"))...)
+	h.status(t, isCalm)
+	h.awaitSocket(t)
+	return h
+}
+
+// libcniPod attaches a pod with the library of containerd.
+func (h *host) libcniPod(t *testing.T, network, name string) *pod {
+	p := h.newPod(t, name)
+	list, err := libcni.LoadConfList(h.path("net.d"), network)
+	require.NoError(t, err)
+	require.NoError(t, h.ns.Do(func() error {
+		_, err := libcni.NewCNIConfigWithCacheDir([]string{h.path("bin")}, h.path("libcni"), nil).
+			AddNetworkList(t.Context(), list, &libcni.RuntimeConf{ContainerID: name, NetNS: p.ns.Path(), IfName: "eth0"})
+		return err
+	}))
+	return p
+}
+
+// vanish removes the interface of a pod without a DEL.
+func (p *pod) vanish(t *testing.T) { (&host{ns: p.ns}).do(t, "ip link del eth0") }
+
+func TestGCByTheListOfTheRuntime(t *testing.T) {
+	t.Parallel()
+	h := gcHost(t, "-cri-socket", "unix://"+serveCRI(t, "0", twoSandboxes))
+	h.libcniPod(t, "cnikit", "live")
+	h.libcniPod(t, "cnikit", "stop").vanish(t)
+	h.libcniPod(t, "cnikit", "gone").vanish(t)
+	h.libcniPod(t, "cnikit", "podman")
+
+	assert.Equal(t, 2, strings.Count(h.cli(t, exitOK, "gc"), "younger than -gc-grace"))
+	assert.Contains(t, h.cli(t, exitFindings, "gc", "-gc-grace=0s", "-dry-run"), "network cnikit: stale: gone/eth0 with 10.207.13.4,fd00:207:13::4\n")
+	assert.Contains(t, h.cli(t, exitFailed, "gc", "-gc-grace=0s", "-cri-socket", h.path("absent")), "name the socket that the kubelet uses")
+	require.Len(t, h.leases(t), 8)
+
+	assert.Regexp(t, "^.*deleted: gone/.*\n.*kept: podman/.*\n.*passed: live/.*\ncnikit-agent: ", h.cli(t, exitFindings, "gc", "-gc-grace=0s", "-check"))
+	assert.Len(t, h.leases(t), 6)
+	assert.NoFileExists(t, h.path("libcni/results/cnikit-gone-eth0"))
+}
+
+func TestGCOfSeveralNetworksByTheResultCache(t *testing.T) {
+	if !long(t) {
+		return
+	}
+	h := gcHost(t, "-disable-gc", "-gc-grace=0s", "-gc-networks=cnikit,second")
+	h.put(t, "leases/cnikit/10.207.13.9", "lost\r\neth0")
+	h.put(t, "leases/second/10.207.14.9", "lost")
+	h.put(t, "net.d/20.conflist", `{"cniVersion":"1.1.0","name":"second","plugins":[{"type":"cnikit-bridge","bridge":"second0",
+		"ipam":{"type":"cnikit-ipam","subnet":"10.207.14.0/24","dataDir":"`+h.path("leases")+`"}},{"type":"spy"}]}`)
+	require.NoError(t, os.WriteFile(h.path("bin/spy"), []byte(`#!/bin/sh
+cat >"$0.$CNI_COMMAND"; echo '{"cniVersion":"1.1.0","supportedVersions":["1.1.0"]}'`), 0o700))
+	assert.Contains(t, h.cli(t, exitFailed, "gc"), "lacks the directory results")
+	h.libcniPod(t, "second", "live")
+	h.put(t, "libcni/results/second-torn-eth0", "{")
+	assert.Contains(t, h.cli(t, exitFailed, "gc"), "remove the file if its pod is gone")
+	require.NoError(t, os.Remove(h.path("libcni/results/second-torn-eth0")))
+	require.NoError(t, os.Remove(h.path("net.d/20.conflist"))) // as for a network of Multus
+
+	assert.Equal(t, "network cnikit: skipped: it has disableGC\nnetwork second: deleted: lost/eth0 with 10.207.14.9\n", h.cli(t, exitOK, "gc"))
+	assert.NoFileExists(t, h.path("leases/second/10.207.14.9"))
+	assert.NoFileExists(t, h.path("bin/spy.GC"))
+	h.cli(t, exitOK, "gc", "-exclusive")
+	assert.Contains(t, h.do(t, "cat "+h.path("bin/spy.GC")), `[{"containerID":"live","ifname":"eth0"}]`)
+	assert.FileExists(t, h.path("leases/second/10.207.14.2"))
+	assert.Len(t, h.leases(t), 1)
+}
+
+func TestTheAgentCollectsAndChecks(t *testing.T) {
+	if !long(t) {
+		return
+	}
+	h := gcHost(t, "-gc-interval=1s", "-check-interval=1s")
+	h.do(t, "ip link set lo up")
+	p := h.libcniPod(t, "cnikit", "live")
+	h.put(t, "leases/cnikit/10.207.13.9", "lost\r\neth0")
+	h.do(t, "touch -d yesterday "+h.path("leases/cnikit/10.207.13.9"))
+	h.serves(t, "/metrics", `cnikit_gc_results_total{result="deleted"} 1`, `cnikit_check_results_total{result="broken"} 0`)
+	assert.Len(t, h.leases(t), 2)
+	(&host{ns: p.ns}).do(t, "ip -4 addr flush dev eth0")
+	h.status(t, func(r report) bool {
+		return r.Ready && len(r.Warnings) == 1 && strings.HasPrefix(r.Warnings[0], "CHECK of network cnikit: broken: live/eth0")
+	})
+}
