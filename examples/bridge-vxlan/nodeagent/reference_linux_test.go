@@ -17,7 +17,7 @@ import (
 
 // allFeatures has the flags that switch every feature on.
 var allFeatures = []string{
-	"-probe-interval=1m", "-gc-interval=1m", "-check-interval=1m",
+	"-probe-interval=1m", "-gc-interval=1m", "-check-interval=1m", "-events",
 }
 
 func TestReference(t *testing.T) {
@@ -32,7 +32,11 @@ func TestReference(t *testing.T) {
 	page += "\n## Kinds of problems\n" + markdownTable("kind | meaning", slices.Concat(
 		sourceRows(t, "../../../overlay/topology.go", `\t\w+ += "([a-z-]+)" +// (.*)`, "`$1` | $2"),
 		sourceRows(t, "probe.go", `= "(\w+)" // a kind of problem: (.*)`, "`$1` | $2")))
-	//EVENTS
+	var events []string
+	for _, e := range eventReasons() {
+		events = append(events, fmt.Sprintf("`%s` | %s | %s", e.Reason, e.Type, e.Meaning))
+	}
+	page += "\n## Events\n\nWith `-events`, on the agent's Node.\n" + markdownTable("reason | type | meaning", events)
 	page += "\n## Annotations of Nodes\n\n[README.md](README.md#addresses-and-paths) explains their use.\n" + markdownTable("annotation | meaning",
 		sourceRows(t, "../../../overlay/kube/*.go", `// \w+Annotation is (.*(?:\n\s*//.*)*)\n\s*(?:const )?\w+Annotation += "(.*)"`, "`$2` | $1"))
 	if os.Getenv(cnitest.GoldenUpdate) != "" {
