@@ -50,7 +50,9 @@ func TestAgentEndsWellAndLeavesItsWork(t *testing.T) {
 }
 
 func TestTruncatedTopologyChangesNothing(t *testing.T) {
-	t.Parallel()
+	if !long(t) {
+		return
+	}
 	h := newHost(t)
 	h.publish(t, nodeA(), nodeB())
 	h.start(t)
@@ -121,7 +123,9 @@ func (h *host) logs(t *testing.T, text string, times int) {
 }
 
 func TestOneAgentOfANetworkRunsOnAHost(t *testing.T) {
-	t.Parallel()
+	if !long(t) {
+		return
+	}
 	cnitest.NeedRoot(t) // other users cannot see the owner of the lock
 	h := newHost(t)
 	h.publish(t, nodeA())
@@ -149,7 +153,9 @@ func TestOneAgentOfANetworkRunsOnAHost(t *testing.T) {
 
 // The new agent of an update does not need to wait for the old agent.
 func TestANewAgentWaitsForTheOldOneToEnd(t *testing.T) {
-	t.Parallel()
+	if !long(t) {
+		return
+	}
 	for name, end := range map[string]func(*host, *testing.T){"well": (*host).end, "killed": (*host).kill} {
 		t.Run(name, func(t *testing.T) {
 			h := newHost(t)
@@ -196,7 +202,9 @@ func (h *host) watchers(t *testing.T) (count int) {
 // On ordinary nodes other programs may use all instances of inotify; the default limit is 128 for
 // each user.
 func TestAgentWorksWithoutInotify(t *testing.T) {
-	t.Parallel()
+	if !long(t) {
+		return
+	}
 	if !cnitest.OwnUser(t) {
 		return
 	}
@@ -233,7 +241,9 @@ func TestAgentWorksWithoutInotify(t *testing.T) {
 // Two nodes have a pod each. The pods reach each other when the source loses data or the host gets
 // routes, and the agent reports the fault.
 func TestWorkingStateStays(t *testing.T) {
-	t.Parallel()
+	if !long(t) {
+		return
+	}
 	homeless := nodeB()
 	homeless.Addresses = nil
 	for name, c := range map[string]struct {

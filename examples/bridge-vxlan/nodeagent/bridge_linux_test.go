@@ -13,7 +13,9 @@ import (
 
 // Network managers change unknown interfaces, which cuts off all pods of a node.
 func TestTheBridgeIsKept(t *testing.T) {
-	t.Parallel()
+	if !long(t) {
+		return
+	}
 	h := newHost(t)
 	h.publish(t, nodeA())
 	h.start(t, "-bin-dir", h.path("bin"), "-executables", imageDir(t)) // without a periodic look: only events start a repair

@@ -57,7 +57,9 @@ func TestWithABadTemplateTheFirstConflistIsHeldBack(t *testing.T) {
 
 // An update with a bad template does not harm old or new pods.
 func TestWithABadTemplateTheConflistThatIsThereStays(t *testing.T) {
-	t.Parallel()
+	if !long(t) {
+		return
+	}
 	h := newHost(t)
 	h.publish(t, nodeA())
 	flags := []string{"-resync", "50ms", "-bin-dir", h.path("bin"), "-executables", imageDir(t)}
@@ -99,7 +101,9 @@ func TestWithABadTemplateTheConflistThatIsThereStays(t *testing.T) {
 
 // The conflist must not give pods addresses that another node may have now.
 func TestWithABadTemplateAConflistForOtherPodCIDRsWillNotDo(t *testing.T) {
-	t.Parallel()
+	if !long(t) {
+		return
+	}
 	for name, whileDown := range map[string]bool{"while the agent runs": false, "while it does not": true} {
 		t.Run(name, func(t *testing.T) {
 			h := newHost(t)
@@ -145,7 +149,9 @@ func (h *host) lists(t *testing.T, version string, want bool) {
 
 // A runtime uses the highest version of the list, and a chained plugin may refuse it.
 func TestTheConflistListsVersionsThatAllPluginsSpeak(t *testing.T) {
-	t.Parallel()
+	if !long(t) {
+		return
+	}
 	h := newHost(t)
 	h.publish(t, nodeA())
 	chained := strings.Replace(install.DefaultTemplate, "{{- range .Chained}}", `, {"type":"portmap"}{{- range .Chained}}`, 1)
@@ -195,7 +201,9 @@ func (h *host) installOnce(t *testing.T, flags ...string) {
 
 // A port of the host leads to a pod, without foreign plugins and without a template.
 func TestHostPort(t *testing.T) {
-	t.Parallel()
+	if !long(t) {
+		return
+	}
 	h := newHost(t)
 	before := h.state(t)
 	h.publish(t, nodeA())

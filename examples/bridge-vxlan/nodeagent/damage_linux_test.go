@@ -15,7 +15,9 @@ import (
 // Each case damages node a, whose agent has no resync, while the pods of b and c talk. The agent
 // repairs the damage or names it, and leaves foreign state alone.
 func TestDamageIsRepairedOrReported(t *testing.T) {
-	t.Parallel()
+	if !long(t) {
+		return
+	}
 	c := newCluster(t, 3).up(t)
 	a := c.hosts[0]
 	run := func(commands string) {
@@ -79,7 +81,9 @@ func TestDamageIsRepairedOrReported(t *testing.T) {
 }
 
 func TestAFullDiskIsAWarning(t *testing.T) {
-	t.Parallel()
+	if !long(t) {
+		return
+	}
 	h, disk := newHost(t), t.TempDir()
 	require.NoError(t, syscall.Mount("tmpfs", disk, "tmpfs", 0, "size=64k"))
 	t.Cleanup(func() { require.NoError(t, syscall.Unmount(disk, syscall.MNT_DETACH)) })
@@ -104,7 +108,9 @@ func TestAFullDiskIsAWarning(t *testing.T) {
 }
 
 func TestPodCIDRsAreSwappedWhileDeletesAreHeld(t *testing.T) {
-	t.Parallel()
+	if !long(t) {
+		return
+	}
 	c := newCluster(t, 4)
 	c.nodes = append(c.nodes, absentNodes(20)...)
 	a := c.up(t).hosts[0]

@@ -25,7 +25,9 @@ func (h *host) recipe(t *testing.T) {
 
 // The firewall commands of the instructions let packets of pods pass.
 func TestRecipesOfTheDeployment(t *testing.T) {
-	t.Parallel()
+	if !long(t) {
+		return
+	}
 	cnitest.Tool(t, "iptables")
 	underlay := newUnderlay(t, 1500)
 	nodes := []overlay.Node{

@@ -47,7 +47,9 @@ func (h *host) requireNoTrace(t *testing.T, cidrs ...string) {
 // A Node that is created again has other Pod CIDRs. New pods work, old pods can be deleted, and
 // packets to the old Pod CIDRs reach their new node.
 func TestNodeIsRecreatedWithOtherPodCIDRs(t *testing.T) {
-	t.Parallel()
+	if !long(t) {
+		return
+	}
 	for name, whileDown := range map[string]bool{"while the agent runs": false, "while it does not": true} {
 		t.Run(name, func(t *testing.T) {
 			h := newHost(t)

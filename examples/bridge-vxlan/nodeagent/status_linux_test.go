@@ -139,7 +139,9 @@ func TestTheConflistIsHeldBackIfTheInterfaceIsNotABridge(t *testing.T) {
 // Without a conflist, a runtime could not delete the present pods, and would report its own reason
 // instead of ours.
 func TestTheConflistStaysWhenTheBridgeBecomesSomethingElse(t *testing.T) {
-	t.Parallel()
+	if !long(t) {
+		return
+	}
 	for name, whileDown := range map[string]bool{"while the agent runs": false, "while it does not": true} {
 		t.Run(name, func(t *testing.T) {
 			h := newHost(t)
@@ -187,7 +189,9 @@ func TestTheConflistStaysWhenTheBridgeBecomesSomethingElse(t *testing.T) {
 
 // The report of an earlier agent may be outdated. In this test the API server does not answer.
 func TestAStaleFileDoesNotSayReadyForLong(t *testing.T) {
-	t.Parallel()
+	if !long(t) {
+		return
+	}
 	for name, c := range map[string]struct{ broken, want string }{
 		"the tunnel is gone": {"ip link del cnikit.5000", "the tunnel device cnikit.5000 is not there"},
 		"the tunnel is down": {"ip link set cnikit.5000 down", "the tunnel device cnikit.5000 is down"},

@@ -81,7 +81,9 @@ func TestRunningPodsFollowTheMTU(t *testing.T) {
 }
 
 func TestMinimumMTUFallsAndRises(t *testing.T) {
-	t.Parallel()
+	if !long(t) {
+		return
+	}
 	h, small := newHost(t), nodeB()
 	h.start(t, "-minimum-mtu")
 	for _, mtu := range []int{1400, 1300, 9000} {
@@ -92,7 +94,9 @@ func TestMinimumMTUFallsAndRises(t *testing.T) {
 }
 
 func TestTheTunnelChangesNodeByNode(t *testing.T) {
-	t.Parallel()
+	if !long(t) {
+		return
+	}
 	const old, changed = "port=4789,vni=5000,mtu=1450", "port=8472,vni=6000,mtu=1400"
 	type move struct {
 		node   int
@@ -156,7 +160,9 @@ func TestAdvertisingReportsMissingRightsAndRestoresAnnotations(t *testing.T) {
 }
 
 func TestANodeBootsWhileTheAPIServerHangs(t *testing.T) {
-	t.Parallel()
+	if !long(t) {
+		return
+	}
 	c := newCluster(t, 2).up(t)
 	h := c.hosts[0]
 	h.end(t)

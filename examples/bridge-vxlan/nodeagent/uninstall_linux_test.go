@@ -55,7 +55,9 @@ func TestUninstallRemovesEverything(t *testing.T) {
 
 // A runtime needs conflist and plugins to delete the remaining pods.
 func TestUninstallRemovesNothingWhilePodsAreAttached(t *testing.T) {
-	t.Parallel()
+	if !long(t) {
+		return
+	}
 	h := newHost(t)
 	before := h.state(t)
 	h.publish(t, nodeA(), nodeB())
@@ -116,7 +118,9 @@ func TestUninstallReportsEveryError(t *testing.T) {
 
 // uninstall finds foreign things before it removes anything, and a flag excludes them.
 func TestUninstallRemovesNothingBesideForeignObjects(t *testing.T) {
-	t.Parallel()
+	if !long(t) {
+		return
+	}
 	for name, c := range map[string]struct {
 		there    func(*testing.T, *host)
 		want     string
@@ -185,7 +189,9 @@ func (h *host) aside() string { return h.conflist() + asideSuffix }
 // A runtime that has read the conflist may attach a pod after its removal, and cannot delete the
 // pod without the conflist.
 func TestUninstallGivesWayToAPodThatIsBeingAttached(t *testing.T) {
-	t.Parallel()
+	if !long(t) {
+		return
+	}
 	h := newHost(t)
 	h.publish(t, nodeA())
 	h.start(t, "-bin-dir", h.path("bin"), "-executables", imageDir(t))
@@ -235,7 +241,9 @@ func TestUninstallGivesWayToAPodThatIsBeingAttached(t *testing.T) {
 
 // If an uninstall is killed, the pods get their conflist back.
 func TestTheConflistThatAKilledUninstallHasSetAside(t *testing.T) {
-	t.Parallel()
+	if !long(t) {
+		return
+	}
 	h := newHost(t)
 	h.publish(t, nodeA())
 	flags := []string{"-bin-dir", h.path("bin"), "-executables", imageDir(t)}
@@ -274,7 +282,9 @@ func TestTheConflistThatAKilledUninstallHasSetAside(t *testing.T) {
 }
 
 func TestUninstallThatIsEndedWhileItWaitsPutsTheConflistBack(t *testing.T) {
-	t.Parallel()
+	if !long(t) {
+		return
+	}
 	h := newHost(t)
 	h.publish(t, nodeA())
 	h.start(t)

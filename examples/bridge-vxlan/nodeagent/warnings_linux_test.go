@@ -36,7 +36,9 @@ func (h *host) warned(t *testing.T, count int) []string {
 
 // With a warning, answers do not arrive; without a warning, they do.
 func TestStrictReversePathFiltersAreReported(t *testing.T) {
-	t.Parallel()
+	if !long(t) {
+		return
+	}
 	underlay := newUnderlay(t, 1500)
 	a, b := joinHost(t, underlay, "a", "192.0.2.1/24"), joinHost(t, underlay, "b", "192.0.2.2/24")
 	for _, h := range []*host{a, b} {
@@ -82,7 +84,9 @@ func TestStrictReversePathFiltersAreReported(t *testing.T) {
 
 // Masqueraded packets pass strict filters, and hosts without routes to pods answer them.
 func TestPodsReachTheWorld(t *testing.T) {
-	t.Parallel()
+	if !long(t) {
+		return
+	}
 	underlay := newUnderlay(t, 1500)
 	a, b := joinHost(t, underlay, "a", "192.0.2.1/24"), joinHost(t, underlay, "b", "192.0.2.2/24")
 	joinHost(t, underlay, "outside", "192.0.2.9/24")
@@ -153,7 +157,9 @@ func TestAFileThatComesBeforeTheConflistIsReported(t *testing.T) {
 }
 
 func TestPluginsThatATemplateNeedsAreReportedWhenTheyAreNotThere(t *testing.T) {
-	t.Parallel()
+	if !long(t) {
+		return
+	}
 	h := newHost(t)
 	h.publish(t, nodeA())
 	require.NoError(t, os.WriteFile(h.path("template"), []byte(`{"cniVersion":"1.0.0","name":{{json .Name}},"plugins":[
@@ -174,7 +180,9 @@ func TestPluginsThatATemplateNeedsAreReportedWhenTheyAreNotThere(t *testing.T) {
 
 // With a warning, pods do not reach the other node; without a warning, they do.
 func TestAFirewallThatDropsPacketsOfPodsIsReported(t *testing.T) {
-	t.Parallel()
+	if !long(t) {
+		return
+	}
 	underlay := newUnderlay(t, 1500)
 	a, b := joinHost(t, underlay, "a", "192.0.2.1/24"), joinHost(t, underlay, "b", "192.0.2.2/24")
 	for _, h := range []*host{a, b} {
@@ -203,7 +211,9 @@ func TestAFirewallThatDropsPacketsOfPodsIsReported(t *testing.T) {
 
 // If the node were not ready, Kubernetes would evict the pods that have the addresses.
 func TestAFullRangeIsReported(t *testing.T) {
-	t.Parallel()
+	if !long(t) {
+		return
+	}
 	h := newHost(t)
 	h.publish(t, overlay.Node{Name: "a", UID: "uid-a", Addresses: []string{"192.0.2.1"}, PodCIDRs: []string{"10.244.1.0/30"}})
 	h.start(t, "-bin-dir", h.path("bin"), "-executables", imageDir(t), "-resync", "50ms")
@@ -219,7 +229,9 @@ func TestAFullRangeIsReported(t *testing.T) {
 
 // Outdated plugins, for example after an update on a full disk, still attach pods.
 func TestAFailedUpdateLeavesTheNodeReady(t *testing.T) {
-	t.Parallel()
+	if !long(t) {
+		return
+	}
 	h := newHost(t)
 	h.publish(t, nodeA())
 	flags := []string{"-bin-dir", h.path("bin"), "-executables", imageDir(t)}
@@ -244,7 +256,9 @@ func TestAFailedUpdateLeavesTheNodeReady(t *testing.T) {
 // In a container without privileges /proc/sys is read-only. The agent accepts correct settings and
 // reports wrong ones.
 func TestAgentWorksWithReadOnlySettings(t *testing.T) {
-	t.Parallel()
+	if !long(t) {
+		return
+	}
 	if !cnitest.OwnMounts(t) {
 		return
 	}
