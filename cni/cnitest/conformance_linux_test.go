@@ -46,6 +46,7 @@ func peers() []peer {
 		{name: "host-device", pkg: "main/host-device", needs: veth},
 		{name: "host-local", pkg: "ipam/host-local"},
 		{name: "static", pkg: "ipam/static"},
+		{name: "dhcp", pkg: "ipam/dhcp", needs: []string{"bridge", "veth"}, tool: "busybox"},
 		{name: "loopback", pkg: "main/loopback"},
 		{name: "portmap", pkg: "meta/portmap", needs: veth, tool: "iptables"},
 		{name: "tuning", pkg: "meta/tuning", needs: veth},
@@ -84,6 +85,10 @@ func (p peer) target(t *testing.T, path []string) cnitest.Target {
 	if p.name == "host-device" { // it does not have a default: the operator names the device
 		return cnitest.Target{Path: path, Setup: testenv.Tool(t, "ip") + " link add device0 type veth peer name device1", Config: []byte(
 			`{"type": "host-device", "device": "device0", "ipam": {"type": "host-local", "subnet": "10.88.0.0/24", "dataDir": "{{dir}}"}}`)}
+	}
+	if p.name == "dhcp" { // it sends its requests from the container's interface
+		return cnitest.Target{Path: path, Setup: "testdata/dhcp.sh " + filepath.Join(path[0], "dhcp") + " {{dir}}", Config: []byte(
+			`{"type": "bridge", "bridge": "br0", "ipam": {"type": "dhcp", "daemonSocketPath": "{{dir}}/s"}}`)}
 	}
 	ipam := "host-local"
 	if p.pkg == "" {
@@ -305,6 +310,22 @@ func TestNetworkForOneContainer(t *testing.T) {
 	for _, o := range report.Outcomes {
 		assert.Equal(t, want[o.ID()], o.Verdict, "%s: %s%s", o.ID(), o.Seen, o.Reason)
 	}
+}
+
+// TestDaemonKeepsNamespace checks that such a daemon is not a failure of the kit.
+func TestDaemonKeepsNamespace(t *testing.T) {
+	t.Parallel()
+	if !testenv.Everything(t) {
+		t.Skip("builds the plugin dhcp; set CI=true")
+	}
+	p := named(t, "dhcp")
+	cnitest.Need(t, p.needs...)
+	testenv.Tool(t, p.tool)
+	report, err := p.examineHere(t, peerDirs(t, p, named(t, "bridge")), "^del/no-namespace$")
+	require.NoError(t, err)
+	require.Len(t, report.Outcomes, 1)
+	assert.Equal(t, cnitest.Skipped, report.Outcomes[0].Verdict)
+	assert.Contains(t, report.Outcomes[0].Reason, "keeps it open")
 }
 
 func named(t *testing.T, plugin string) peer {

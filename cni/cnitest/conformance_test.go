@@ -191,7 +191,8 @@ func (p *recordedPeer) cell(group string) string {
 const documentHead = `# Conformance of CNI plugins
 
 This page lists the findings of [cnitest](../cni/cnitest), the conformance kit, in the reference plugins and in our plugins. ` + "`make conformance`" + ` generates it from a run of all cases.
-The configurations are the defaults of ` + "`cnisanity`" + `; host-device gets one end of a veth pair. ipvlan, vlan, dummy and vrf run in an emulated machine. dhcp is not examined: it needs a daemon and a DHCP server.
+The configurations are the defaults of ` + "`cnisanity`" + `; host-device gets one end of a veth pair. ipvlan, vlan, dummy and vrf run in an emulated machine.
+dhcp needs an interface, so its row shows bridge with dhcp as its delegate, a daemon and a [DHCP server](../cni/cnitest/testdata/dhcp.sh).
 
 A cell has the number of kept cases, after **−** the broken "must" rules, and after ~ the broken "should" rules. Skipped cases are not counted, and – marks a group of skipped cases.
 The numbers are not a score: one fault can break several cases. ` + "`cnisanity -list -v`" + ` prints each case with its rules.

@@ -251,7 +251,7 @@ func (p *probe) vanish(a *attachment) {
 			looked = time.Now()
 			before := held
 			if held = holders(inode); len(held) > 0 && slices.Equal(before, held) {
-				return fmt.Errorf("the namespace of a container stays as long as it is open: close %s", strings.Join(held, " and "))
+				return p.heldBy(held)
 			}
 			if time.Since(began) > vanishing {
 				return fmt.Errorf("the namespace of a container is not gone after %s; see whether it is mounted", vanishing)
@@ -259,6 +259,18 @@ func (p *probe) vanish(a *attachment) {
 		}
 		return nil
 	}))
+}
+
+// heldBy returns the error for a namespace that stays open. A daemon on the node may keep it until DEL, as dhcp does to renew
+// the lease; the case is then skipped.
+func (p *probe) heldBy(held []string) error {
+	daemons, _ := p.node.Processes()
+	for _, d := range daemons {
+		if p.target.Setup != "" && !slices.ContainsFunc(held, func(h string) bool { return !strings.HasSuffix(h, d.String()) }) {
+			return ending{Skipped, "the namespace of the container cannot end before DEL: the daemon " + d.Command + " keeps it open"}
+		}
+	}
+	return fmt.Errorf("the namespace of a container stays as long as it is open: close %s", strings.Join(held, " and "))
 }
 
 // vanishing is the time limit for the kernel: one thread removes the namespaces of the whole machine.

@@ -200,7 +200,7 @@ var defaults = map[string]string{
 
 // unservable has the well-known types without a default, with the reason.
 var unservable = map[string]string{
-	"dhcp":        "it needs its daemon to run and a DHCP server to answer",
+	"dhcp":        "it needs its daemon, a DHCP server, and a plugin that makes the interface and delegates to it",
 	"host-device": "it moves a device of the node, and each container needs one of its own",
 	"flannel":     "it needs the subnet file that the flannel daemon writes",
 	"multus":      "it needs Kubernetes, or a configuration that names its delegates",
