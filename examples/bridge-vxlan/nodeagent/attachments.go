@@ -26,6 +26,7 @@ import (
 type trace struct {
 	cni.Attachment
 	cached  *chain.Cached // nil: not in the result cache
+	netns   string        // from the result cache
 	leases  []netip.Addr
 	written time.Time // of its newest file
 	alive   string    // a sign that its network namespace exists
@@ -151,12 +152,23 @@ func (all traces) addCached(o options, network string) error {
 			continue
 		}
 		t := all.of(c.ContainerID, c.IfName)
-		t.cached, t.listed, t.running = &c, true, true
+		t.cached, t.netns, t.listed, t.running = &c, namespaceOf(c), true, true
 		for _, dir := range dirs {
 			t.noteFile(dir, "results", network+"-"+c.ContainerID+"-"+c.IfName)
 		}
 	}
 	return err
+}
+
+// namespaceOf also reads the result, because the cache of containerd 1.6 has the path only there.
+func namespaceOf(c chain.Cached) string {
+	path := c.NetNS
+	if c.Result != nil {
+		for _, link := range c.Result.Interfaces {
+			path = cmp.Or(path, link.Sandbox)
+		}
+	}
+	return path
 }
 
 // addSandboxes counts stopped pods as listed, because the runtime still sends their DEL.
@@ -189,8 +201,8 @@ func (all traces) addNamespaces() {
 				t.alive = "the namespace " + path + " has its address"
 			}
 		}
-		if t.cached != nil && errors.Is(netif.CheckVacant(t.cached.NetNS, t.IfName), netif.ErrExists) {
-			t.alive = "the namespace " + t.cached.NetNS + " has its interface"
+		if t.netns != "" && errors.Is(netif.CheckVacant(t.netns, t.IfName), netif.ErrExists) {
+			t.alive = "the namespace " + t.netns + " has its interface"
 		}
 	}
 }

@@ -248,11 +248,15 @@ func (o options) checkPods(ctx context.Context, list *chain.List, note func(resu
 }
 
 func (o options) checkOne(ctx context.Context, list *chain.List, t *trace) (result, reason string) {
-	switch err := o.runner().Check(ctx, list, chain.Attachment{ContainerID: t.ContainerID, IfName: t.IfName}); {
+	if t.cached == nil || t.netns == "" {
+		return resultSkipped, ": its cached result or its namespace is not known"
+	}
+	if _, err := os.Stat(t.netns); err != nil && t.alive != "" {
+		return resultSkipped, ": its namespace " + t.netns + " is not visible; mount the directory"
+	}
+	switch err := o.runner().Check(ctx, list, chain.Attachment{ContainerID: t.ContainerID, IfName: t.IfName, NetNS: t.netns}); {
 	case err == nil:
 		return resultPassed, ""
-	case t.cached == nil || t.cached.NetNS == "": // containerd 1.6 omits the namespace
-		return resultSkipped, ": the result cache lacks its namespace"
 	case errors.Is(err, errors.ErrUnsupported):
 		return resultSkipped, ": " + err.Error()
 	default:
