@@ -3,15 +3,21 @@
 #
 #   docker build -f examples/bridge-vxlan/deploy/Dockerfile -t localhost/cnikit:dev .
 #
-# GO_IMAGE is any image with the Go version of go.mod or a newer version.
-ARG GO_IMAGE=golang:1.25
+# For several architectures, without emulation: docker buildx build --platform linux/amd64,linux/arm64
+#
+# The tag 1 is the newest release of Go. GO_IMAGE may be any image with the version of go.mod or a
+# newer one.
+ARG GO_IMAGE=golang:1
 
-FROM ${GO_IMAGE} AS build
+FROM --platform=${BUILDPLATFORM:-linux} ${GO_IMAGE} AS build
 WORKDIR /src
-COPY go.mod go.sum ./
-RUN go mod download
 COPY . .
-ENV CGO_ENABLED=0 GOFLAGS="-trimpath -buildvcs=false"
+ENV CGO_ENABLED=0 GOTOOLCHAIN=auto GOFLAGS="-trimpath -buildvcs=false -mod=mod"
+# go.mod names the lowest versions that work, which lack later fixes. NEWEST=false keeps them.
+ARG NEWEST=true
+RUN [ "${NEWEST}" = false ] || go get $(go list -m -f '{{if not (or .Main .Indirect)}}{{.Path}}@latest{{end}}' all)
+ARG TARGETARCH
+ENV GOARCH=${TARGETARCH}
 # "cnikit-agent version" prints it: --build-arg VERSION=$(git describe --tags --always)
 ARG VERSION
 RUN go build -ldflags="-s -w -X main.version=${VERSION}" -o /out/ ./examples/bridge-vxlan/cnikit-agent ./examples/bridge-vxlan/cnikit-bridge

@@ -60,7 +60,8 @@ var ref = regexp.MustCompile(`^(?:(?:localhost|[A-Za-z0-9-]+(?:\.[A-Za-z0-9-]+)+
 func Write(w io.Writer, i Image) error { return WriteAll(w, i) }
 
 // WriteAll is [Write] for several images in one tar file. Images with the same files and links
-// share one layer.
+// share one layer. Images with the same Ref and different architectures become one multi-platform
+// image; a reader of Docker's older format gets the first.
 func WriteAll(w io.Writer, images ...Image) error {
 	contents := make([]content, 0, len(images))
 	for _, i := range images {

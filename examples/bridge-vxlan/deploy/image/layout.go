@@ -92,11 +92,18 @@ func writeLayout(tw *tar.Writer, images []content) error {
 	var names []saved
 	blobs := map[string][]byte{}
 	layers := map[string]content{}
+	platforms := map[string][]descriptor{} // by Ref
 	for _, i := range images {
 		conf, manifest := describe(configType, i.config), describe(manifestType, i.manifest)
 		blobs[conf.path()], blobs[manifest.path()], layers[i.blob.path()] = i.config, i.manifest, i
-		index.Manifests = append(index.Manifests, i.entry(manifest))
-		names = append(names, saved{Config: conf.path(), RepoTags: []string{i.Ref}, Layers: []string{i.blob.path()}})
+		manifest.Platform = i.platform()
+		if platforms[i.Ref] = append(platforms[i.Ref], manifest); len(platforms[i.Ref]) == 1 {
+			names = append(names, saved{Config: conf.path(), RepoTags: []string{i.Ref}, Layers: []string{i.blob.path()}})
+		}
+	}
+	for _, name := range names {
+		ref := name.RepoTags[0]
+		index.Manifests = append(index.Manifests, indexEntry(ref, platforms[ref], blobs))
 	}
 	for _, f := range []struct {
 		name    string
@@ -142,14 +149,20 @@ func measureAll(images []content) (err error) {
 	return nil
 }
 
-// entry returns the entry of the image in the index.
-func (i Image) entry(manifest descriptor) descriptor {
-	manifest.Platform = i.platform()
-	manifest.Annotations = map[string]string{
-		"io.containerd.image.name":          i.Ref,
-		"org.opencontainers.image.ref.name": i.Ref[strings.LastIndexByte(i.Ref, ':')+1:],
+// indexEntry returns the entry of a name in the index. Several manifests get an index of their own,
+// which it adds to blobs.
+func indexEntry(ref string, manifests []descriptor, blobs map[string][]byte) descriptor {
+	d := manifests[0]
+	if len(manifests) > 1 {
+		inner := encode(list{SchemaVersion: 2, MediaType: indexType, Manifests: manifests})
+		d = describe(indexType, inner)
+		blobs[d.path()] = inner
 	}
-	return manifest
+	d.Annotations = map[string]string{
+		"io.containerd.image.name":          ref,
+		"org.opencontainers.image.ref.name": ref[strings.LastIndexByte(ref, ':')+1:],
+	}
+	return d
 }
 
 func (i Image) settings(blob descriptor) config {

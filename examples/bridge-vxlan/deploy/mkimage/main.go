@@ -4,12 +4,11 @@
 //
 //	go run ./examples/bridge-vxlan/deploy/mkimage -o cnikit.tar
 //
-// The same sources and the same Go version give the same bytes. With -bin it uses programs that are
-// already built.
+// The same sources and the same Go version give the same bytes, unless -newest finds newer
+// dependencies. With -bin it uses programs that are already built.
 package main
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"flag"
@@ -20,6 +19,8 @@ import (
 	"path"
 	"path/filepath"
 	"runtime"
+	"slices"
+	"strings"
 	"syscall"
 
 	"github.com/cnikit/cnikit/examples/bridge-vxlan/deploy/image"
@@ -49,6 +50,7 @@ type options struct {
 	arch    string
 	bin     string
 	version string
+	newest  bool
 }
 
 func run(ctx context.Context, args []string, stdout, stderr io.Writer) error {
@@ -57,22 +59,37 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) error {
 		return err
 	}
 	if o.bin == "" {
-		o.bin, err = os.MkdirTemp("", "cnikit-image-")
-		if err != nil {
+		if o.bin, err = os.MkdirTemp("", "cnikit-image-"); err != nil {
 			return err
 		}
 		defer func() { _ = os.RemoveAll(o.bin) }()
-		if err := build(ctx, o.bin, o.arch, cmp.Or(o.version, commit(ctx)), stderr); err != nil {
+		if err := build(ctx, o, stderr); err != nil {
 			return err
 		}
 	}
-	if err := checkPrograms(o.bin, o.arch); err != nil {
-		return err
+	var images []image.Image
+	for _, one := range o.platforms() {
+		if err := checkPrograms(one.bin, one.arch); err != nil {
+			return err
+		}
+		images = append(images, imageOf(one))
 	}
 	if o.out == "-" {
-		return image.Write(stdout, imageOf(o))
+		return image.WriteAll(stdout, images...)
 	}
-	return writeFile(o.out, imageOf(o))
+	return writeFile(o.out, images...)
+}
+
+// platforms returns the options for each architecture.
+func (o options) platforms() (all []options) {
+	for arch := range strings.SplitSeq(o.arch, ",") {
+		one := o
+		if one.arch = arch; arch != o.arch {
+			one.bin = filepath.Join(o.bin, arch)
+		}
+		all = append(all, one)
+	}
+	return all
 }
 
 // parse returns the options. If the arguments ask for help, it writes the help to help and returns
@@ -83,9 +100,10 @@ func parse(args []string, help io.Writer) (options, error) {
 	f.SetOutput(io.Discard)
 	f.StringVar(&o.out, "o", "cnikit.tar", "`file` to write; -: standard output")
 	f.StringVar(&o.ref, "ref", "localhost/cnikit:dev", "`name` of the image: registry, path and tag")
-	f.StringVar(&o.arch, "arch", runtime.GOARCH, "`architecture` of the nodes, as Go names it")
-	f.StringVar(&o.bin, "bin", "", "`directory` with built programs; empty: build them")
+	f.StringVar(&o.arch, "arch", runtime.GOARCH, "`architecture` of the nodes, as Go names it; several with commas")
+	f.StringVar(&o.bin, "bin", "", "`directory` with built programs, for several architectures in a subdirectory for each; empty: build them")
 	f.StringVar(&o.version, "version", "", "`text` that \"cnikit-agent version\" prints (default: the commit of the clone)")
+	f.BoolVar(&o.newest, "newest", false, "build with the newest dependencies, not with the lowest ones that go.mod names")
 	switch err := f.Parse(args); {
 	case errors.Is(err, flag.ErrHelp):
 		fmt.Fprintln(help, "Usage: mkimage [flags]")
@@ -96,6 +114,10 @@ func parse(args []string, help io.Writer) (options, error) {
 		return o, fmt.Errorf("%w; see -help", err)
 	case f.NArg() > 0:
 		return o, fmt.Errorf("argument %q: is not a flag; see -help", f.Arg(0))
+	case o.newest && o.bin != "":
+		return o, errors.New("-newest: has no meaning with -bin; leave out one of the two")
+	case o.arch != "" && slices.Contains(strings.Split(o.arch, ","), ""):
+		return o, fmt.Errorf("-arch=%q: has an empty name; write it as amd64,arm64", o.arch)
 	}
 	return o, nil
 }
@@ -115,7 +137,7 @@ func imageOf(o options) image.Image {
 }
 
 // writeFile replaces the file only if the new content is complete.
-func writeFile(name string, i image.Image) (err error) {
+func writeFile(name string, images ...image.Image) (err error) {
 	f, err := os.CreateTemp(filepath.Dir(name), ".mkimage-")
 	if err != nil {
 		return err
@@ -126,7 +148,7 @@ func writeFile(name string, i image.Image) (err error) {
 			_ = os.Remove(f.Name())
 		}
 	}()
-	if err := image.Write(f, i); err != nil {
+	if err := image.WriteAll(f, images...); err != nil {
 		return err
 	}
 	if err := errors.Join(f.Chmod(0o644), f.Sync(), f.Close()); err != nil {

@@ -23,6 +23,9 @@ func TestRefusedArguments(t *testing.T) {
 		"no programs":       {[]string{"-bin", t.TempDir()}, []string{"-bin=", "lacks cnikit-agent", "cnikit-bridge"}},
 		"no Linux programs": {[]string{"-bin", script}, []string{"cnikit-agent: is not a Linux program", "GOOS=linux"}},
 		"no such directory": {[]string{"-bin", "/nonexistent"}, []string{"-bin=/nonexistent", "lacks cnikit-agent"}},
+		"empty processor":   {[]string{"-arch", "amd64,"}, []string{"has an empty name"}},
+		"two processors":    {[]string{"-arch", "arm64,amd64", "-bin", script}, []string{"arm64: lacks cnikit-agent"}},
+		"newest of built":   {[]string{"-newest", "-bin", script}, []string{"has no meaning with -bin"}},
 		"unknown processor": {[]string{"-arch", "abacus"}, []string{"abacus", "build cnikit-agent"}},
 	} {
 		t.Run(name, func(t *testing.T) {

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"debug/elf"
 	"errors"
@@ -32,19 +33,51 @@ func links() []string {
 	return slices.DeleteFunc(slices.Sorted(maps.Keys(plugins.All())), func(name string) bool { return name == plugin })
 }
 
-// build builds the programs into dir, without cgo and without paths of this machine. The command
-// version of the agent prints version.
-func build(ctx context.Context, dir, arch, version string, stderr io.Writer) error {
-	for _, name := range programs() {
-		cmd := exec.CommandContext(ctx, "go", "build", "-trimpath", "-buildvcs=false", "-ldflags=-s -w -X 'main.version="+version+"'",
-			"-o", filepath.Join(dir, name), source+name)
-		cmd.Env = append(os.Environ(), "CGO_ENABLED=0", "GOOS=linux", "GOARCH="+arch)
-		cmd.Stderr = stderr
-		if err := cmd.Run(); err != nil {
-			return fmt.Errorf("build %s: %w; its messages are above, and -bin takes programs that were built elsewhere", name, err)
+// build builds the programs into o.bin, without cgo and without paths of this machine.
+func build(ctx context.Context, o options, stderr io.Writer) error {
+	args := []string{"build", "-trimpath", "-buildvcs=false", "-ldflags=-s -w -X 'main.version=" + cmp.Or(o.version, commit(ctx)) + "'"}
+	if o.newest {
+		if err := upgrade(ctx, o.bin, stderr); err != nil {
+			return fmt.Errorf("-newest: %w; the messages of go are above, and the newest dependencies may need the newest Go", err)
+		}
+		args = append(args, "-mod=mod", "-modfile", filepath.Join(o.bin, "go.mod"))
+	}
+	for _, one := range o.platforms() {
+		for _, name := range programs() {
+			if _, err := goTool(ctx, one.arch, stderr, append(args, "-o", filepath.Join(one.bin, name), source+name)...); err != nil {
+				return fmt.Errorf("build %s: %w; its messages are above, and -bin takes programs that were built elsewhere", name, err)
+			}
 		}
 	}
 	return nil
+}
+
+// upgrade writes copies of go.mod and go.sum to dir, with the newest direct dependencies. Indirect ones follow
+// as needed, because their newest versions need not fit together.
+func upgrade(ctx context.Context, dir string, stderr io.Writer) error {
+	root, err := goTool(ctx, "", stderr, "list", "-m", "-f", "{{.Dir}}")
+	if err != nil {
+		return err
+	}
+	for _, name := range []string{"go.mod", "go.sum"} {
+		content, err := os.ReadFile(filepath.Join(root, name))
+		if err = cmp.Or(err, os.WriteFile(filepath.Join(dir, name), content, 0o600)); err != nil {
+			return err
+		}
+	}
+	direct, err := goTool(ctx, "", stderr, "list", "-m", "-f", "{{if not (or .Main .Indirect)}}{{.Path}}@latest{{end}}", "all")
+	if err != nil {
+		return err
+	}
+	_, err = goTool(ctx, "", stderr, append([]string{"get", "-modfile", filepath.Join(dir, "go.mod")}, strings.Fields(direct)...)...)
+	return err
+}
+
+func goTool(ctx context.Context, arch string, stderr io.Writer, args ...string) (string, error) {
+	cmd := exec.CommandContext(ctx, "go", args...)
+	cmd.Env, cmd.Stderr = append(os.Environ(), "CGO_ENABLED=0", "GOOS=linux", "GOARCH="+arch), stderr
+	out, err := cmd.Output()
+	return strings.TrimSpace(string(out)), err
 }
 
 // commit describes the commit of the clone, by its tag if it has one. Outside of a clone it returns
