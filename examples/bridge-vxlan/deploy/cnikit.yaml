@@ -63,7 +63,9 @@ spec:
       serviceAccountName: cnikit
       priorityClassName: system-node-critical
       hostNetwork: true # the agent configures the node's network, and runs before there is a pod network
-      hostPID: true # after a change of the MTU the agent finds the network namespaces of running pods
+      securityContext:
+        seccompProfile:
+          type: RuntimeDefault
       dnsPolicy: Default # the agent does not resolve names of the cluster
       terminationGracePeriodSeconds: 5 # the agent ends at once and leaves the network up
       nodeSelector:
@@ -106,6 +108,12 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: spec.nodeName
+            - name: POD_NAME # a second agent on the node names this one
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.name
+            - name: CNIKIT_PROC_SYS # /proc/sys is read-only in a container that is not privileged
+              value: /host/proc/sys
             - name: KUBE_FEATURE_WatchListClient # saves memory of the API server when agents start
               value: "true"
             # Without kube-proxy, or before it runs, set the address of the API server that nodes
@@ -118,26 +126,32 @@ spec:
             requests:
               cpu: 20m
               memory: 32Mi
-          # Both probes read the status file, as the plugin's STATUS does. With the startup probe a
-          # roll-out continues at once; if it fails for an hour, a restart does no harm. A liveness
-          # probe would not help: the agent ends itself when it cannot continue. For any other
-          # fault, a new agent would do no better.
+          # With the startup probe a roll-out continues at once; if it fails for an hour, a restart
+          # does no harm. The ports must be the port of the flag -http.
           startupProbe:
-            exec:
-              command: [/bin/cnikit-agent, ready]
+            httpGet: {host: 127.0.0.1, port: 9655, path: /readyz}
             periodSeconds: 1
             timeoutSeconds: 5
             failureThreshold: 3600
           readinessProbe:
-            exec:
-              command: [/bin/cnikit-agent, ready]
+            httpGet: {host: 127.0.0.1, port: 9655, path: /readyz}
             periodSeconds: 5
             timeoutSeconds: 5
+          livenessProbe: # fails only if the agent hangs
+            httpGet: {host: 127.0.0.1, port: 9655, path: /healthz}
+            periodSeconds: 30
+            timeoutSeconds: 10
           securityContext:
-            # The agent enables forwarding. /proc/sys is read-only in a container that is not
-            # privileged, with any capabilities.
-            privileged: true
             readOnlyRootFilesystem: true
+            capabilities:
+              drop: [ALL]
+              add:
+                - NET_ADMIN # for interfaces, routes, nftables and sysctls
+                - SYS_ADMIN # for setns(2), also into the node's own namespace
+                - NET_RAW # to announce a repaired bridge, to read iptables, and for -probe-interval
+                - DAC_OVERRIDE # /opt/cni/bin may belong to the user that unpacked it
+            seLinuxOptions:
+              type: spc_t
           volumeMounts:
             - name: plugins
               mountPath: /opt/cni/bin
@@ -147,6 +161,12 @@ spec:
               mountPath: /run/cnikit
             - name: leases
               mountPath: /var/lib/cni/networks
+            - name: sysctls
+              mountPath: /host/proc/sys/net
+            - name: namespaces
+              mountPath: /var/run/netns
+              mountPropagation: HostToContainer
+              readOnly: true
             - name: settings
               mountPath: /etc/cnikit
               readOnly: true
@@ -166,6 +186,14 @@ spec:
         - name: leases # of the IPAM plugin; the agent warns if no address is free, and stores the topology here
           hostPath:
             path: /var/lib/cni/networks
+            type: DirectoryOrCreate
+        - name: sysctls # to enable forwarding
+          hostPath:
+            path: /proc/sys/net
+            type: Directory
+        - name: namespaces # of running pods, for a change of the MTU and for CHECK
+          hostPath:
+            path: /run/netns
             type: DirectoryOrCreate
         - name: settings # conflist.template, for a network with other plugins
           configMap:

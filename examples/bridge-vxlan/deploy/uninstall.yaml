@@ -24,6 +24,9 @@ spec:
       automountServiceAccountToken: false
       priorityClassName: system-node-critical
       hostNetwork: true
+      securityContext:
+        seccompProfile:
+          type: RuntimeDefault
       dnsPolicy: Default
       terminationGracePeriodSeconds: 5
       nodeSelector:

@@ -1,0 +1,18 @@
+# Agents delete forgotten attachments and run CHECK, by the runtime's cache of results.
+apiVersion: kustomize.config.k8s.io/v1alpha1
+kind: Component
+patches:
+  - target: {kind: DaemonSet, name: cnikit}
+    patch: |
+      - op: add
+        path: /spec/template/spec/containers/0/args/-
+        value: -gc-interval=10m
+      - op: add
+        path: /spec/template/spec/containers/0/args/-
+        value: -check-interval=1h
+      - op: add
+        path: /spec/template/spec/containers/0/volumeMounts/-
+        value: {name: results, mountPath: /var/lib/cni/results}
+      - op: add
+        path: /spec/template/spec/volumes/-
+        value: {name: results, hostPath: {path: /var/lib/cni/results, type: DirectoryOrCreate}}

@@ -1,0 +1,5 @@
+# The base for your own kustomization, with the options in components: see operations.md.
+apiVersion: kustomize.config.k8s.io/v1beta1
+kind: Kustomization
+resources:
+  - cnikit.yaml
