@@ -24,7 +24,7 @@ import (
 //     handler: it has undone its own part, as a Plugin does, and its DEL could remove the
 //     work of an earlier ADD, which may be the cause of the failure. The first handler
 //     should therefore refuse an attachment that already exists (see netif.CheckVacant).
-//   - DEL runs backward and completely, whatever fails on the way.
+//   - DEL runs backward and completely, even if a handler fails.
 //   - CHECK runs forward up to the first error.
 //   - STATUS and GC run forward and completely.
 //   - VERSION returns the versions that all of them support.
@@ -63,7 +63,7 @@ func (c chained) serve(ctx context.Context, inv Invocation) ([]byte, error) {
 		return c.version(ctx, inv)
 	}
 	e, err := readEnvelope(inv)
-	if err != nil { // each handler would say so
+	if err != nil { // each handler would report it
 		return nil, err
 	}
 	switch inv.Command {

@@ -133,7 +133,7 @@ func TestChainFailures(t *testing.T) {
 		"ADD is undone, the last first": {map[string]error{"ADD b": later}, "ADD",
 			record{"ADD a none", "ADD b [10.0.0.1/8]", "DEL a [10.0.0.1/8]"}, cni.Error{Code: 11, Msg: "later"}},
 		"ADD that the first refuses, of an attachment that is there": {map[string]error{"ADD a": later}, "ADD", record{"ADD a none"}, cni.Error{Code: 11, Msg: "later"}},
-		"ADD reports what remained": {map[string]error{"ADD c": later, "DEL b": errors.New("stuck")}, "ADD",
+		"ADD reports the leftovers": {map[string]error{"ADD c": later, "DEL b": errors.New("stuck")}, "ADD",
 			record{"ADD a none", "ADD b [10.0.0.1/8]", "ADD c [10.0.0.1/8 10.0.0.2/8]",
 				"DEL b [10.0.0.1/8 10.0.0.2/8]", "DEL a [10.0.0.1/8 10.0.0.2/8]"},
 			cni.Error{Code: 11, Msg: "later", Details: "undo ADD of plugin 2 of 3: stuck"}},
@@ -143,7 +143,7 @@ func TestChainFailures(t *testing.T) {
 			record{"CHECK a none", "CHECK b none"}, cni.Error{Code: 11, Msg: "later"}},
 		"STATUS goes on, and the worst code counts": {map[string]error{"STATUS a": later, "STATUS c": limited}, "STATUS",
 			record{"STATUS a none", "STATUS b none", "STATUS c none"}, cni.Error{Code: 51, Msg: "later\nlimited"}},
-		"what all say is said once": {map[string]error{"GC a": later, "GC b": later, "GC c": errors.New("stuck")}, "GC",
+		"equal errors are reported once": {map[string]error{"GC a": later, "GC b": later, "GC c": errors.New("stuck")}, "GC",
 			record{"GC a none", "GC b none", "GC c none"}, cni.Error{Code: 11, Msg: "later\nstuck"}},
 		"one error is reported as it is": {map[string]error{"DEL b": &cni.Error{Code: 150, Msg: "m", Details: "d"}}, "DEL",
 			record{"DEL c none", "DEL b none", "DEL a none"}, cni.Error{Code: 150, Msg: "m", Details: "d"}},
@@ -257,7 +257,7 @@ func TestChainResults(t *testing.T) {
 			`{"x":9007199254740993,"cniVersion":"1.1.0","ips":[]}`, network("1.1.0", `"big":1.00`),
 			`{"x":9007199254740993,"cniVersion":"1.1.0","ips":[]}`, "",
 		},
-		"without a version it has that of the request": {`{"x":1.00}`, network("1.0.0"), `{"x":1.00,"cniVersion":"1.0.0"}`, ""},
+		"without a version it has the request's version": {`{"x":1.00}`, network("1.0.0"), `{"x":1.00,"cniVersion":"1.0.0"}`, ""},
 		"another version is converted": {
 			`{"cniVersion":"0.2.0","ip4":{"ip":"10.0.0.1/8"},"x":1.00}`, network("1.0.0"),
 			`{"cniVersion":"1.0.0","ips":[{"address":"10.0.0.1/8"}],"x":1.00}`, "",
@@ -296,7 +296,7 @@ func TestChainResults(t *testing.T) {
 				return
 			}
 			assert.Contains(t, a.failed(t).Msg, c.want)
-			assert.Equal(t, []cni.Command{cni.CommandAdd, cni.CommandDel}, commands, "what ran is undone")
+			assert.Equal(t, []cni.Command{cni.CommandAdd, cni.CommandDel}, commands, "the handlers that ran are undone")
 		})
 	}
 }
@@ -332,7 +332,7 @@ func TestChainAsADelegate(t *testing.T) {
 	assert.Equal(t, "the rest failed", e.Msg)
 	assert.Contains(t, e.Details, "stuck")
 
-	t.Run("what a part of it misses is not the chain", func(t *testing.T) {
+	t.Run("a missing delegate does not count as a missing chain", func(t *testing.T) {
 		_, err := cni.Executors{cni.Builtin{"pool": cni.Chain(missing{})}, cni.Builtin{"pool": h}}.Execute(t.Context(), "pool", cni.Invocation{
 			Command: cni.CommandStatus, Config: []byte(network("1.1.0")),
 		})
@@ -357,7 +357,7 @@ func TestChainRefuses(t *testing.T) {
 			assert.Equal(t, cni.CodeDecode, runHandler(t.Context(), h, environment(command), stdin).failed(t).Code)
 		}
 		e := runHandler(t.Context(), h, environment(command), `{"cni.dev/attachments":[]}`).failed(t)
-		assert.Equal(t, cni.Error{CNIVersion: "1.1.0", Code: cni.CodeInvalidConfig, Msg: `invalid configuration: name="": is missing`}, e, "said once, and nothing is undone")
+		assert.Equal(t, cni.Error{CNIVersion: "1.1.0", Code: cni.CodeInvalidConfig, Msg: `invalid configuration: name="": is missing`}, e, "reported once, and nothing is undone")
 	}
 	for _, command := range []string{"CHECK", "STATUS", "GC"} {
 		e := runHandler(t.Context(), h, environment(command), network("0.3.1")).failed(t)

@@ -313,7 +313,7 @@ func eachPart(value json.RawMessage, fn func(step string, part json.RawMessage, 
 		return fn("."+key, part, func(part json.RawMessage) []byte { return memberOf(key, part) })
 	})
 	var elements []json.RawMessage
-	_ = json.Unmarshal(value, &elements) // other values have none
+	_ = json.Unmarshal(value, &elements) // other values do not have elements
 	for i, part := range elements {
 		alone := func(part json.RawMessage) []byte { return slices.Concat([]byte("["), part, []byte("]")) }
 		if !fn("["+strconv.Itoa(i)+"]", part, alone) {

@@ -126,7 +126,7 @@ func ownVersion(config ordered.Object) string {
 }
 
 // runtimeConfig returns the declared capabilities from the runtimeConfig of the
-// request; nil if it has none of them.
+// request; nil if it does not have any of them.
 func runtimeConfig(capabilities json.RawMessage, request []byte) json.RawMessage {
 	var declared map[string]bool
 	_ = json.Unmarshal(capabilities, &declared) // a bad object counts as empty
@@ -230,7 +230,7 @@ func (d *Delegate) withPrevResult(config ordered.Object, c delegateCall) ([]byte
 		return config.Without("prevResult").Encode(), nil
 	}
 	version := d.version
-	if !slices.Contains(SupportedVersions(), version) { // a DEL of whatever there was
+	if !slices.Contains(SupportedVersions(), version) { // DEL accepts any version
 		version = newestVersion()
 	}
 	doc, err := prev.Encode(version)

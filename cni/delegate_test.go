@@ -94,11 +94,11 @@ func TestDelegateAdd(t *testing.T) {
 		"a missing plugin has nothing to delete": {func(cni.Command) ([]byte, error) {
 			return nil, fmt.Errorf("x: %w", cni.ErrPluginNotFound)
 		}, nil, []string{"ADD pool"}, cni.CodeInvalidConfig, "plugin not found"},
-		"null is no result": {func(cni.Command) ([]byte, error) { return []byte("null"), nil }, nil,
+		"null is not a result": {func(cni.Command) ([]byte, error) { return []byte("null"), nil }, nil,
 			[]string{"ADD pool", "DEL pool"}, cni.CodeDecode, "the document: is null, want an object"},
-		"nothing is no result": {func(cni.Command) ([]byte, error) { return nil, nil }, nil,
+		"empty output is not a result": {func(cni.Command) ([]byte, error) { return nil, nil }, nil,
 			[]string{"ADD pool", "DEL pool"}, cni.CodeDecode, "the document: is empty"},
-		"junk is no result": {func(cni.Command) ([]byte, error) { return []byte(`{"ips":[{}]}`), nil }, nil,
+		"junk is not a result": {func(cni.Command) ([]byte, error) { return []byte(`{"ips":[{}]}`), nil }, nil,
 			[]string{"ADD pool", "DEL pool"}, cni.CodeDecode, "ips[0].address"},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -164,7 +164,7 @@ func TestDelegateAddThatCannotBeUndone(t *testing.T) {
 			a := run(p, environment("ADD"), network("1.0.0"))
 			e := a.failed(t)
 			assert.Equal(t, cni.CodeNotAvailable, e.Code)
-			assert.Equal(t, `plugin "pool" ADD: empty pool`, e.Msg, "the first error is the one reported")
+			assert.Equal(t, `plugin "pool" ADD: empty pool`, e.Msg, "the first error is reported")
 			if !fails {
 				assert.Empty(t, e.Details)
 				assert.NotContains(t, a.stderr, "undo failed")
@@ -218,7 +218,7 @@ func TestExecutors(t *testing.T) {
 		assert.ErrorContains(t, err, "refused")
 		assert.Empty(t, never.calls)
 	})
-	t.Run("nobody has it: the last explains", func(t *testing.T) {
+	t.Run("all executors lack it: the last error is returned", func(t *testing.T) {
 		_, err := cni.Executors{pool, cni.Exec{}}.Execute(ctx, "other", inv)
 		assert.ErrorContains(t, err, "CNI_PATH is empty")
 	})
@@ -244,7 +244,7 @@ func TestMissingDelegateOfAPluginThatRan(t *testing.T) {
 			assert.Empty(t, next.calls, "another plugin must not answer for one that ran")
 		})
 	}
-	t.Run("nor to who calls the handler itself", func(t *testing.T) {
+	t.Run("nor to a direct caller of the handler", func(t *testing.T) {
 		_, err := p.Handler().Handle(context.Background(), inv)
 		require.ErrorContains(t, err, "plugin not found")
 		assert.NotErrorIs(t, err, cni.ErrPluginNotFound)
@@ -308,12 +308,12 @@ func TestDelegateOfAnotherVersion(t *testing.T) {
 			[]string{"ADD eth0", "VERSION eth0", "ADD eth0"}, network("0.2.0"), `{"cniVersion":"1.1.0","ips":[{"address":"10.0.0.5/24"}]}`},
 		"prevResult is converted, too": {[]string{"0.4.0"}, "CHECK", network("1.1.0", prev), []string{"CHECK eth0", "VERSION eth0", "CHECK eth0"},
 			network("0.4.0", `"prevResult":{"cniVersion":"0.4.0","interfaces":[{"name":"a"}],"ips":[{"version":"4","address":"10.0.0.5/24"}]}`), ""},
-		"one that has no CHECK":                   {[]string{"0.3.1"}, "CHECK", network("1.1.0"), []string{"CHECK eth0", "VERSION eth0"}, `{"cniVersion":"1.1.0"}`, ""},
-		"one that has no STATUS":                  {[]string{"1.0.0"}, "STATUS", network("1.1.0"), []string{"STATUS eth0", "VERSION eth0"}, `{"cniVersion":"1.1.0"}`, ""},
-		"one that has no GC":                      {[]string{"1.0.0"}, "GC", network("1.1.0"), []string{"GC eth0", "VERSION eth0"}, `{"cniVersion":"1.1.0"}`, ""},
-		"the nearest below":                       {[]string{"0.3.0", "0.3.1", "1.1.0"}, "ADD", network("1.0.0"), []string{"ADD eth0", "VERSION eth0", "ADD eth0"}, network("0.3.1"), `{"cniVersion":"1.0.0","ips":[{"address":"10.0.0.5/24"}]}`},
-		"DEL of one that nobody is left to speak": {[]string{"0.4.0", "1.0.0"}, "DEL", network("0.3.1"), []string{"DEL eth0", "VERSION eth0", "DEL eth0"}, network("0.4.0"), ""},
-		"DEL of a version nobody knows":           {[]string{"0.4.0", "1.0.0"}, "DEL", network("9.9.9"), []string{"DEL eth0", "VERSION eth0", "DEL eth0"}, network("1.0.0"), ""},
+		"a delegate without CHECK":                     {[]string{"0.3.1"}, "CHECK", network("1.1.0"), []string{"CHECK eth0", "VERSION eth0"}, `{"cniVersion":"1.1.0"}`, ""},
+		"a delegate without STATUS":                    {[]string{"1.0.0"}, "STATUS", network("1.1.0"), []string{"STATUS eth0", "VERSION eth0"}, `{"cniVersion":"1.1.0"}`, ""},
+		"a delegate without GC":                        {[]string{"1.0.0"}, "GC", network("1.1.0"), []string{"GC eth0", "VERSION eth0"}, `{"cniVersion":"1.1.0"}`, ""},
+		"the nearest below":                            {[]string{"0.3.0", "0.3.1", "1.1.0"}, "ADD", network("1.0.0"), []string{"ADD eth0", "VERSION eth0", "ADD eth0"}, network("0.3.1"), `{"cniVersion":"1.0.0","ips":[{"address":"10.0.0.5/24"}]}`},
+		"DEL of a version that is no longer supported": {[]string{"0.4.0", "1.0.0"}, "DEL", network("0.3.1"), []string{"DEL eth0", "VERSION eth0", "DEL eth0"}, network("0.4.0"), ""},
+		"DEL of an unknown version":                    {[]string{"0.4.0", "1.0.0"}, "DEL", network("9.9.9"), []string{"DEL eth0", "VERSION eth0", "DEL eth0"}, network("1.0.0"), ""},
 	} {
 		t.Run(name, func(t *testing.T) {
 			x := &recorder{answer: aged(c.versions...)}
@@ -353,7 +353,7 @@ func TestDelegateOfAnotherVersion(t *testing.T) {
 		runContext(ctx, p, environment("CHECK"), strings.NewReader(network("1.1.0"))).failed(t)
 		assert.Equal(t, []string{"CHECK eth0"}, x.commands())
 	})
-	t.Run("it is not asked for what is no matter of the version", func(t *testing.T) {
+	t.Run("VERSION is not called for unrelated errors", func(t *testing.T) {
 		for _, code := range []cni.Code{cni.CodeIO, cni.CodeInvalidEnvironment} {
 			x := &recorder{answer: func(string, cni.Invocation) ([]byte, error) { return nil, cni.Errorf(code, "no") }}
 			p := delegating(x, func(r *request) cni.Delegates { return cni.Delegates{r.Delegate("pool")} })
@@ -361,7 +361,7 @@ func TestDelegateOfAnotherVersion(t *testing.T) {
 			assert.Equal(t, []string{"DEL eth0"}, x.commands())
 		}
 	})
-	t.Run("what was found out is logged", func(t *testing.T) {
+	t.Run("the negotiated version is logged", func(t *testing.T) {
 		for want, answer := range map[string]func(string, cni.Invocation) ([]byte, error){
 			"version=1.1.0 speaks=0.4.0": aged("0.4.0"),
 			"does not answer VERSION": func(string, cni.Invocation) ([]byte, error) {

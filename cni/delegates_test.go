@@ -99,23 +99,23 @@ func TestDelegateWithOneOption(t *testing.T) {
 		config  string // of the request
 		want    string // the request of the delegate; "": the unchanged text of the request
 	}{
-		"none":                  {cni.DelegateOptions{}, "DEL", network("1.1.0", prevOfTwo), ""},
-		"environment":           {cni.DelegateOptions{Env: []string{"A=1"}}, "GC", network("1.1.0"), ""},
-		"arguments, to none":    {cni.DelegateOptions{Args: cni.Args{}}, "ADD", network("1.1.0", prevOfTwo), ""},
-		"interface/DEL":         {cni.DelegateOptions{IfName: "net1"}, "DEL", `{"cniVersion":"1.1.0","name":"n",` + prevOfTwo + `}`, `{"cniVersion":"1.1.0","name":"n","prevResult":{"cniVersion":"1.1.0","interfaces":[{"name":"net1","sandbox":"/n"}],"ips":[{"interface":0,"address":"10.1.0.5/24"}],"x":1.00}}`},
-		"interface/ADD":         {cni.DelegateOptions{IfName: "net1"}, "ADD", `{"cniVersion":"1.1.0","name":"n","prevResult":{"x":1.00}}`, `{"cniVersion":"1.1.0","name":"n","prevResult":{"cniVersion":"1.1.0","x":1.00}}`},
-		"prevResult/ADD":        {cni.DelegateOptions{PrevResult: result}, "ADD", `{"cniVersion":"1.0.0","name":"n"}`, `{"cniVersion":"1.0.0","name":"n","prevResult":{"cniVersion":"1.0.0","ips":[{"address":"10.5.0.5/24"}]}}`},
-		"prevResult/CHECK":      {cni.DelegateOptions{PrevResult: result}, "CHECK", `{"cniVersion":"1.0.0","name":"n",` + prevOfTwo + `}`, `{"cniVersion":"1.0.0","name":"n","prevResult":{"cniVersion":"1.0.0","ips":[{"address":"10.5.0.5/24"}]}}`},
-		"prevResult, interface": {cni.DelegateOptions{PrevResult: result, IfName: "net1"}, "CHECK", `{"cniVersion":"1.0.0","name":"n",` + prevOfTwo + `}`, `{"cniVersion":"1.0.0","name":"n","prevResult":{"cniVersion":"1.0.0","ips":[{"address":"10.5.0.5/24"}]}}`},
-		"interface/STATUS":      {cni.DelegateOptions{IfName: "net1"}, "STATUS", `{"cniVersion":"1.1.0","name":"n",` + prevOfTwo + `}`, `{"cniVersion":"1.1.0","name":"n"}`},
-		"no capability given":   {cni.DelegateOptions{Config: []byte(`{"type":"x","capabilities":{"bandwidth":true}}`)}, "ADD", network("1.1.0", runtimeGave), `{"type":"x","name":"lan","cniVersion":"1.1.0"}`},
-		"valid":                 {cni.DelegateOptions{Valid: []cni.Attachment{{ContainerID: "a", IfName: "b"}}}, "GC", `{"cniVersion":"1.1.0","name":"n","cni.dev/attachments":[]}`, `{"cniVersion":"1.1.0","name":"n","cni.dev/attachments":[{"containerID":"a","ifname":"b"}],"cni.dev/valid-attachments":[{"containerID":"a","ifname":"b"}]}`},
-		"valid, none":           {cni.DelegateOptions{Valid: []cni.Attachment{}}, "GC", `{"cniVersion":"1.1.0","name":"n","cni.dev/attachments":[{"containerID":"a","ifname":"b"}]}`, `{"cniVersion":"1.1.0","name":"n","cni.dev/attachments":[],"cni.dev/valid-attachments":[]}`},
-		"a name of its own":     {cni.DelegateOptions{Config: []byte(`{"type":"x","name":"other"}`)}, "STATUS", network("1.1.0"), `{"type":"x","name":"other","cniVersion":"1.1.0"}`},
-		"versions of its own":   {cni.DelegateOptions{Config: []byte(`{"type":"x","cniVersion":"0.4.0","cniVersions":["1.0.0","9.9.9"]}`)}, "ADD", network("1.1.0"), `{"type":"x","cniVersion":"1.0.0","cniVersions":["1.0.0","9.9.9"],"name":"lan"}`},
-		"its own capabilities":  {cni.DelegateOptions{Config: []byte(`{"type":"x","name":"n","capabilities":{"mac":true},"runtimeConfig":{"ips":[1]}}`)}, "ADD", network("1.1.0", runtimeGave), `{"type":"x","name":"n","runtimeConfig":{"ips":[1]},"cniVersion":"1.1.0"}`},
-		"a DEL of any version":  {cni.DelegateOptions{Config: []byte(`{"type":"x","name":"n"}`)}, "DEL", network("9.9.9", prevOfTwo), `{"type":"x","name":"n","cniVersion":"9.9.9","prevResult":{"cniVersion":"1.1.0","interfaces":[{"name":"veth1"},{"name":"eth0","sandbox":"/n"},{"name":"net1","sandbox":"/n"}],"ips":[{"interface":1,"address":"10.0.0.5/24"},{"interface":2,"address":"10.1.0.5/24"}],"x":1.00}}`},
-		"alone, without the interfaces of others": {cni.DelegateOptions{IfName: "eth0"}, "CHECK", `{"cniVersion":"1.1.0","name":"n",` + prevOfTwo + `}`, `{"cniVersion":"1.1.0","name":"n","prevResult":{"cniVersion":"1.1.0","interfaces":[{"name":"veth1"},{"name":"eth0","sandbox":"/n"}],"ips":[{"interface":1,"address":"10.0.0.5/24"}],"x":1.00}}`},
+		"none":                              {cni.DelegateOptions{}, "DEL", network("1.1.0", prevOfTwo), ""},
+		"environment":                       {cni.DelegateOptions{Env: []string{"A=1"}}, "GC", network("1.1.0"), ""},
+		"arguments, to none":                {cni.DelegateOptions{Args: cni.Args{}}, "ADD", network("1.1.0", prevOfTwo), ""},
+		"interface/DEL":                     {cni.DelegateOptions{IfName: "net1"}, "DEL", `{"cniVersion":"1.1.0","name":"n",` + prevOfTwo + `}`, `{"cniVersion":"1.1.0","name":"n","prevResult":{"cniVersion":"1.1.0","interfaces":[{"name":"net1","sandbox":"/n"}],"ips":[{"interface":0,"address":"10.1.0.5/24"}],"x":1.00}}`},
+		"interface/ADD":                     {cni.DelegateOptions{IfName: "net1"}, "ADD", `{"cniVersion":"1.1.0","name":"n","prevResult":{"x":1.00}}`, `{"cniVersion":"1.1.0","name":"n","prevResult":{"cniVersion":"1.1.0","x":1.00}}`},
+		"prevResult/ADD":                    {cni.DelegateOptions{PrevResult: result}, "ADD", `{"cniVersion":"1.0.0","name":"n"}`, `{"cniVersion":"1.0.0","name":"n","prevResult":{"cniVersion":"1.0.0","ips":[{"address":"10.5.0.5/24"}]}}`},
+		"prevResult/CHECK":                  {cni.DelegateOptions{PrevResult: result}, "CHECK", `{"cniVersion":"1.0.0","name":"n",` + prevOfTwo + `}`, `{"cniVersion":"1.0.0","name":"n","prevResult":{"cniVersion":"1.0.0","ips":[{"address":"10.5.0.5/24"}]}}`},
+		"prevResult, interface":             {cni.DelegateOptions{PrevResult: result, IfName: "net1"}, "CHECK", `{"cniVersion":"1.0.0","name":"n",` + prevOfTwo + `}`, `{"cniVersion":"1.0.0","name":"n","prevResult":{"cniVersion":"1.0.0","ips":[{"address":"10.5.0.5/24"}]}}`},
+		"interface/STATUS":                  {cni.DelegateOptions{IfName: "net1"}, "STATUS", `{"cniVersion":"1.1.0","name":"n",` + prevOfTwo + `}`, `{"cniVersion":"1.1.0","name":"n"}`},
+		"no capability given":               {cni.DelegateOptions{Config: []byte(`{"type":"x","capabilities":{"bandwidth":true}}`)}, "ADD", network("1.1.0", runtimeGave), `{"type":"x","name":"lan","cniVersion":"1.1.0"}`},
+		"valid":                             {cni.DelegateOptions{Valid: []cni.Attachment{{ContainerID: "a", IfName: "b"}}}, "GC", `{"cniVersion":"1.1.0","name":"n","cni.dev/attachments":[]}`, `{"cniVersion":"1.1.0","name":"n","cni.dev/attachments":[{"containerID":"a","ifname":"b"}],"cni.dev/valid-attachments":[{"containerID":"a","ifname":"b"}]}`},
+		"valid, none":                       {cni.DelegateOptions{Valid: []cni.Attachment{}}, "GC", `{"cniVersion":"1.1.0","name":"n","cni.dev/attachments":[{"containerID":"a","ifname":"b"}]}`, `{"cniVersion":"1.1.0","name":"n","cni.dev/attachments":[],"cni.dev/valid-attachments":[]}`},
+		"a name of its own":                 {cni.DelegateOptions{Config: []byte(`{"type":"x","name":"other"}`)}, "STATUS", network("1.1.0"), `{"type":"x","name":"other","cniVersion":"1.1.0"}`},
+		"versions of its own":               {cni.DelegateOptions{Config: []byte(`{"type":"x","cniVersion":"0.4.0","cniVersions":["1.0.0","9.9.9"]}`)}, "ADD", network("1.1.0"), `{"type":"x","cniVersion":"1.0.0","cniVersions":["1.0.0","9.9.9"],"name":"lan"}`},
+		"its own capabilities":              {cni.DelegateOptions{Config: []byte(`{"type":"x","name":"n","capabilities":{"mac":true},"runtimeConfig":{"ips":[1]}}`)}, "ADD", network("1.1.0", runtimeGave), `{"type":"x","name":"n","runtimeConfig":{"ips":[1]},"cniVersion":"1.1.0"}`},
+		"a DEL of any version":              {cni.DelegateOptions{Config: []byte(`{"type":"x","name":"n"}`)}, "DEL", network("9.9.9", prevOfTwo), `{"type":"x","name":"n","cniVersion":"9.9.9","prevResult":{"cniVersion":"1.1.0","interfaces":[{"name":"veth1"},{"name":"eth0","sandbox":"/n"},{"name":"net1","sandbox":"/n"}],"ips":[{"interface":1,"address":"10.0.0.5/24"},{"interface":2,"address":"10.1.0.5/24"}],"x":1.00}}`},
+		"alone, without foreign interfaces": {cni.DelegateOptions{IfName: "eth0"}, "CHECK", `{"cniVersion":"1.1.0","name":"n",` + prevOfTwo + `}`, `{"cniVersion":"1.1.0","name":"n","prevResult":{"cniVersion":"1.1.0","interfaces":[{"name":"veth1"},{"name":"eth0","sandbox":"/n"}],"ips":[{"interface":1,"address":"10.0.0.5/24"}],"x":1.00}}`},
 	} {
 		t.Run(name, func(t *testing.T) {
 			x := &recorder{}
@@ -241,7 +241,7 @@ func TestDelegatesAdd(t *testing.T) {
 		x = &recorder{answer: answer}
 		p := delegating(x, func(r *request) cni.Delegates { return cni.Delegates{r.Delegate("pool")} })
 		a := run(p, environment("ADD"), network("1.1.0", prev))
-		assert.NotContains(t, a.stdout, `"lo"`, "the delegate got it, and what to make of it is its affair")
+		assert.NotContains(t, a.stdout, `"lo"`, "the delegate received it and decides whether to keep it")
 	})
 	t.Run("a failure undoes all, each with its own result", func(t *testing.T) {
 		x := &recorder{answer: func(plugin string, inv cni.Invocation) ([]byte, error) {
@@ -253,7 +253,7 @@ func TestDelegatesAdd(t *testing.T) {
 		e := run(delegating(x, three), environment("ADD"), network("1.1.0")).failed(t)
 		assert.Equal(t, cni.CodeTryAgain, e.Code)
 		assert.Equal(t, []string{"ADD eth0", "ADD net1", "ADD net2", "DEL net2", "DEL net1", "DEL eth0"}, x.commands())
-		assert.NotContains(t, string(x.calls[3].Config), "prevResult", "it has none")
+		assert.NotContains(t, string(x.calls[3].Config), "prevResult", "it does not have a result")
 		assert.Contains(t, string(x.calls[4].Config), `"prevResult":{"cniVersion":"1.1.0","interfaces":[{"name":"host-net1"},{"name":"net1","sandbox":"/n"}]`)
 		assert.Contains(t, string(x.calls[5].Config), `{"name":"eth0","sandbox":"/n"}`)
 	})
@@ -291,7 +291,7 @@ func TestDelegatesOrderAndErrors(t *testing.T) {
 				_, at := doc.PrevResult.Interface(inv.IfName, "/n")
 				assert.Equal(t, len(doc.PrevResult.Interfaces)-1, at, "%s", inv.Config)
 				host := map[string]int{"eth0": 1, "net1": 1, "net2": 0}
-				assert.Equal(t, host[inv.IfName], at, "and those of the host before it")
+				assert.Equal(t, host[inv.IfName], at, "the host's interfaces come before it")
 			}
 		})
 	}
@@ -349,7 +349,7 @@ func TestDelegatesGC(t *testing.T) {
 		assert.Equal(t, want, strings.Join(got, " "))
 		assert.Equal(t, doc.Main, doc.Tag)
 	}
-	t.Run("what two have in common is listed once", func(t *testing.T) {
+	t.Run("shared entries are listed once", func(t *testing.T) {
 		x := &recorder{}
 		p := delegating(x, func(r *request) cni.Delegates { return cni.Delegates{r.Delegate("a"), r.Delegate("b")} })
 		run(p, environment("GC"), network("1.1.0", `"cni.dev/attachments":[{"containerID":"a","ifname":"eth0"}]`)).succeeded(t, "")

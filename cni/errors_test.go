@@ -64,7 +64,7 @@ func TestAsError(t *testing.T) {
 		"deadline":                 {context.DeadlineExceeded, CodeTryAgain},
 		"passing, in a path error": {&fs.PathError{Op: "open", Path: "/", Err: syscall.EMFILE}, CodeTryAgain},
 		"busy":                     {syscall.EBUSY, CodeTryAgain},
-		"nobody listens":           {&net.OpError{Op: "dial", Err: os.NewSyscallError("connect", syscall.ECONNREFUSED)}, CodeTryAgain},
+		"connection refused":       {&net.OpError{Op: "dial", Err: os.NewSyscallError("connect", syscall.ECONNREFUSED)}, CodeTryAgain},
 		"a deadline of a socket":   {&net.OpError{Op: "read", Err: os.ErrDeadlineExceeded}, CodeTryAgain},
 		"no deadline":              {patient{}, CodeInternal},
 		"no such socket":           {&net.OpError{Op: "dial", Err: os.NewSyscallError("connect", syscall.ENOENT)}, CodeInternal},

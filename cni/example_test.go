@@ -19,7 +19,7 @@ type config struct {
 // Validate runs before ADD, CHECK and STATUS.
 func (c config) Validate() error {
 	if !c.Address.Addr().Is4() {
-		return &cni.FieldError{Key: "address", Value: c.Address, Reason: "is no IPv4 address", Fix: "use one such as 10.1.2.3/24"}
+		return &cni.FieldError{Key: "address", Value: c.Address, Reason: "is not an IPv4 address", Fix: "use one such as 10.1.2.3/24"}
 	}
 	return nil
 }
@@ -62,7 +62,7 @@ func Example() {
 	// exit code 0
 	// {"cniVersion":"0.4.0","ips":[{"version":"4","address":"10.1.2.3/24"}]}
 	// exit code 0
-	// {"cniVersion":"1.1.0","code":7,"msg":"invalid configuration: address=\"fd00::3/64\": is no IPv4 address; use one such as 10.1.2.3/24"}
+	// {"cniVersion":"1.1.0","code":7,"msg":"invalid configuration: address=\"fd00::3/64\": is not an IPv4 address; use one such as 10.1.2.3/24"}
 	// exit code 1
 	// {"cniVersion":"1.0.0","code":1,"msg":"config version does not allow STATUS"}
 	// exit code 1

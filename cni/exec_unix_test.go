@@ -75,7 +75,7 @@ func TestExecFind(t *testing.T) {
 	directory := t.TempDir()
 	require.NoError(t, os.Mkdir(filepath.Join(directory, "p"), 0o700))
 
-	t.Run("what cannot be executed is passed over", func(t *testing.T) {
+	t.Run("a file that is not executable is skipped", func(t *testing.T) {
 		out, err := cni.Exec{}.Execute(ctx, "p", invocation(cni.CommandAdd, "/nowhere", directory, plain, good))
 		require.NoError(t, err)
 		assert.Equal(t, `{"found":"good"}`, string(out))
@@ -103,7 +103,7 @@ func TestExecFind(t *testing.T) {
 			assert.ErrorContains(t, err, c.want)
 		})
 	}
-	t.Run("a path is no type", func(t *testing.T) {
+	t.Run("a path is not a type", func(t *testing.T) {
 		_, err := cni.Exec{}.Execute(ctx, "../"+filepath.Base(good)+"/p", invocation(cni.CommandAdd, good))
 		assert.ErrorContains(t, err, "path characters are not allowed")
 		assert.NotErrorIs(t, err, cni.ErrPluginNotFound)
@@ -168,7 +168,7 @@ func TestExecVerdict(t *testing.T) {
 				assert.Contains(t, e.Error(), part)
 			}
 			if !strings.Contains(c.body, "echo") {
-				assert.Empty(t, e.Details, "it said nothing")
+				assert.Empty(t, e.Details, "it did not print anything")
 			}
 		})
 	}
@@ -386,7 +386,7 @@ func TestExecStderrThatBlocks(t *testing.T) {
 			}
 		})
 	}
-	t.Run("what was written is kept for the error", func(t *testing.T) {
+	t.Run("the output is kept for the error", func(t *testing.T) {
 		reader, writer := io.Pipe()
 		defer reader.Close()
 		inv := invocation(cni.CommandDel, script(t, "p", `echo broken >&2; exit 1`))

@@ -157,7 +157,7 @@ func FuzzMergeSplit(f *testing.F) {
 		require.LessOrEqual(t, len(merged.IPs), len(r.IPs))
 		require.LessOrEqual(t, len(merged.Routes), len(r.Routes))
 		if i := slices.IndexFunc(r.Interfaces, func(i cni.Interface) bool { return i.Sandbox != "" }); i >= 0 && r.Interfaces[i].Name == one {
-			require.Len(t, merged.Interfaces, len(r.Interfaces), "all behind the first of the names belongs to somebody")
+			require.Len(t, merged.Interfaces, len(r.Interfaces), "every interface after the first named interface has an owner")
 			require.Len(t, merged.Routes, len(r.Routes))
 		}
 	})

@@ -17,10 +17,10 @@ import (
 func TestHandlerVersion(t *testing.T) {
 	const all = `["0.1.0","0.2.0","0.3.0","0.3.1","0.4.0","1.0.0","1.1.0"]`
 	for name, c := range map[string]struct{ stdin, want string }{
-		"the version comes back":        {`{"cniVersion":"0.4.0"}`, `{"cniVersion":"0.4.0","supportedVersions":` + all + `}`},
-		"one that nobody supports, too": {`{"cniVersion":"9.9.9"}`, `{"cniVersion":"9.9.9","supportedVersions":` + all + `}`},
-		"nothing on standard input":     {``, `{"cniVersion":"1.1.0","supportedVersions":` + all + `}`},
-		"no version":                    {`{}`, `{"cniVersion":"1.1.0","supportedVersions":` + all + `}`},
+		"the version comes back":      {`{"cniVersion":"0.4.0"}`, `{"cniVersion":"0.4.0","supportedVersions":` + all + `}`},
+		"an unsupported version, too": {`{"cniVersion":"9.9.9"}`, `{"cniVersion":"9.9.9","supportedVersions":` + all + `}`},
+		"nothing on standard input":   {``, `{"cniVersion":"1.1.0","supportedVersions":` + all + `}`},
+		"no version":                  {`{}`, `{"cniVersion":"1.1.0","supportedVersions":` + all + `}`},
 	} {
 		t.Run(name, func(t *testing.T) {
 			run(testPlugin(), environment("VERSION"), c.stdin).succeeded(t, c.want)
@@ -96,7 +96,7 @@ func TestHandlerRefusesConfiguration(t *testing.T) {
 		"fraction for an integer": {network("1.0.0", `"mtu":1.5`), cni.CodeInvalidConfig, "mtu=1.5: has the wrong type: want a whole number (int), not number 1.5"},
 		"string for an object":    {network("1.0.0", `"ipam":"x"`), cni.CodeInvalidConfig, `ipam="x": has the wrong type: want an object, not string`},
 		"string for a boolean":    {network("1.0.0", `"ipam":{"used":"x"}`), cni.CodeInvalidConfig, `ipam.used="x": has the wrong type: want true or false, not string`},
-		"Validate says no":        {network("1.0.0", `"bridge":"a/b"`), cni.CodeInvalidConfig, `bridge="a/b": contains a slash`},
+		"Validate fails":          {network("1.0.0", `"bridge":"a/b"`), cni.CodeInvalidConfig, `bridge="a/b": contains a slash`},
 		"prevResult malformed":    {network("1.0.0", `"prevResult":{"ips":[null]}`), cni.CodeDecode, "read prevResult: parse result: ips[0]: is null, want an object"},
 		"prevResult no object":    {network("1.0.0", `"prevResult":"x"`), cni.CodeDecode, `read prevResult: parse result: the document: is "x", want an object`},
 	} {
@@ -260,17 +260,17 @@ func TestHandlerGC(t *testing.T) {
 		want    []cni.Attachment
 		refused string
 	}{
-		"the key of the specification": {`"cni.dev/valid-attachments":[` + a + `,` + b + `]`, []cni.Attachment{attachmentA, attachmentB}, ""},
-		"the key of 1.1.0":             {`"cni.dev/attachments":[` + a + `]`, []cni.Attachment{attachmentA}, ""},
-		"both, joined":                 {`"cni.dev/attachments":[` + a + `],"cni.dev/valid-attachments":[` + b + `,` + a + `]`, []cni.Attachment{attachmentB, attachmentA}, ""},
-		"empty: everything is stale":   {`"cni.dev/valid-attachments":[]`, nil, ""},
-		"null beside a list":           {`"cni.dev/valid-attachments":null,"cni.dev/attachments":[` + a + `]`, []cni.Attachment{attachmentA}, ""},
-		"null beside an empty list":    {`"cni.dev/valid-attachments":[],"cni.dev/attachments":null`, nil, ""},
-		"no list is no empty list":     {`"x":1`, nil, "cni.dev/valid-attachments: is missing, and without a list every attachment would be stale; list the valid attachments, [] if there is none"},
-		"no list type":                 {`"cni.dev/valid-attachments":{}`, nil, "cni.dev/valid-attachments: is {}, want a list"},
-		"an entry without container":   {`"cni.dev/attachments":[{"ifname":"eth0"}]`, nil, "cni.dev/attachments[0].containerID: is missing"},
-		"an entry without interface":   {`"cni.dev/attachments":[{"containerID":"a"}]`, nil, "cni.dev/attachments[0].ifname: is missing"},
-		"a null entry":                 {`"cni.dev/attachments":[null]`, nil, "cni.dev/attachments[0]: is null"},
+		"the key of the specification":        {`"cni.dev/valid-attachments":[` + a + `,` + b + `]`, []cni.Attachment{attachmentA, attachmentB}, ""},
+		"the key of 1.1.0":                    {`"cni.dev/attachments":[` + a + `]`, []cni.Attachment{attachmentA}, ""},
+		"both, joined":                        {`"cni.dev/attachments":[` + a + `],"cni.dev/valid-attachments":[` + b + `,` + a + `]`, []cni.Attachment{attachmentB, attachmentA}, ""},
+		"empty: everything is stale":          {`"cni.dev/valid-attachments":[]`, nil, ""},
+		"null beside a list":                  {`"cni.dev/valid-attachments":null,"cni.dev/attachments":[` + a + `]`, []cni.Attachment{attachmentA}, ""},
+		"null beside an empty list":           {`"cni.dev/valid-attachments":[],"cni.dev/attachments":null`, nil, ""},
+		"a missing list is not an empty list": {`"x":1`, nil, "cni.dev/valid-attachments: is missing, and without a list every attachment would be stale; list the valid attachments, [] if there is none"},
+		"no list type":                        {`"cni.dev/valid-attachments":{}`, nil, "cni.dev/valid-attachments: is {}, want a list"},
+		"an entry without container":          {`"cni.dev/attachments":[{"ifname":"eth0"}]`, nil, "cni.dev/attachments[0].containerID: is missing"},
+		"an entry without interface":          {`"cni.dev/attachments":[{"containerID":"a"}]`, nil, "cni.dev/attachments[0].ifname: is missing"},
+		"a null entry":                        {`"cni.dev/attachments":[null]`, nil, "cni.dev/attachments[0]: is null"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			ran := false
@@ -304,7 +304,7 @@ func TestHandlerGCWithoutList(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			p := testPlugin()
 			p.GC = func(_ context.Context, r *request) error {
-				t.Error("the handler was called: it would take everything for stale")
+				t.Error("the handler was called: it would treat every attachment as stale")
 				return nil
 			}
 			stdin := `{"cniVersion":"1.1.0","name":"lan",` + members + `}`

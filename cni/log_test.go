@@ -53,7 +53,7 @@ func runLogged(t *testing.T, p cni.Plugin[loggedConfig], command, file, level st
 }
 
 func TestLogFile(t *testing.T) {
-	t.Run("gets what standard error gets, and how it ended", func(t *testing.T) {
+	t.Run("gets a copy of standard error, and the outcome", func(t *testing.T) {
 		file := filepath.Join(t.TempDir(), "log")
 		a, log := runLogged(t, logged(nil), "ADD", file, `"info"`)
 		a.succeeded(t, `{"cniVersion":"1.1.0"}`)
@@ -88,7 +88,7 @@ func TestLogFile(t *testing.T) {
 		_, log := runLogged(t, logged(nil), "DEL", file, `"info"`)
 		assert.Equal(t, 5, strings.Count(log, "request failed"))
 	})
-	t.Run("gets what was refused before the handler ran", func(t *testing.T) {
+	t.Run("gets refusals from before the handler ran", func(t *testing.T) {
 		for want, members := range map[string]string{"mtu=": `"mtu":"x"`, "read prevResult": `"prevResult":1`, "invalid configuration: type": `"type":7`} {
 			_, log := runLogged(t, logged(nil), "ADD", filepath.Join(t.TempDir(), "log"), `"info"`, members)
 			assert.Contains(t, log, "request failed")
@@ -104,7 +104,7 @@ func TestLogFile(t *testing.T) {
 		assert.Contains(t, log, "log_test.go")
 		assert.Contains(t, log, `error="panic: boom`)
 	})
-	t.Run("is no matter for VERSION", func(t *testing.T) {
+	t.Run("is not used for VERSION", func(t *testing.T) {
 		file := filepath.Join(t.TempDir(), "log")
 		a, _ := runLogged(t, logged(nil), "VERSION", file, `"info"`)
 		assert.Zero(t, a.code)

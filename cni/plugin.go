@@ -146,7 +146,7 @@ type Request[C any] struct {
 // panics or is cancelled, the functions run in reverse order, each on a context of its
 // own that outlives the request. Each has ten seconds, all together have thirty; after
 // slow functions the next still has two seconds, or its share of the thirty if there
-// are more than fifteen. Errors name the step by what, as in "undo veth pair: …". A
+// are more than fifteen. Errors name the step by the first argument, as in "undo veth pair: …". A
 // function must succeed if there is nothing to undo.
 //
 // The functions run after Add has returned, and so after its deferred calls: a handle

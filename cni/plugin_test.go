@@ -26,7 +26,7 @@ func TestCheckWith(t *testing.T) {
 		err  string
 		code cni.Code
 	}{
-		"its interface, not those of others": {
+		"its own interface only": {
 			prev: `{"interfaces":[` + host + `,` + eth0 + `,` + eth1 + `,` + other + `],
 				"ips":[{"interface":1,"address":"10.0.0.5/24"},{"interface":2,"address":"10.1.0.5/24"},{"interface":0,"address":"10.0.0.1/24"},{"address":"fd00::5/64"}],
 				"routes":[{"dst":"0.0.0.0/0"},{"dst":"10.9.0.0/16"}]}`,

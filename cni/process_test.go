@@ -25,7 +25,7 @@ func TestProcessEnvironment(t *testing.T) {
 		"add/all that is bad is named": {environment("ADD", "CNI_CONTAINERID=-a", "CNI_NETNS=", "CNI_IFNAME=..", "CNI_ARGS=x"),
 			[]string{"CNI_CONTAINERID=\"-a\" must start", "CNI_NETNS", "CNI_IFNAME=\"..\" is not an interface name", "CNI_ARGS=\"x\" does not parse"}},
 		"check/needs a namespace":             {environment("CHECK", "CNI_NETNS"), []string{"CNI_NETNS"}},
-		"del/needs none":                      {environment("DEL", "CNI_NETNS", "CNI_PATH", "CNI_ARGS"), nil},
+		"del/does not need one":               {environment("DEL", "CNI_NETNS", "CNI_PATH", "CNI_ARGS"), nil},
 		"del/bad arguments do not stop it":    {environment("DEL", "CNI_ARGS=x"), nil},
 		"del/needs container and name":        {environment("DEL", "CNI_CONTAINERID", "CNI_IFNAME"), []string{"CNI_CONTAINERID", "CNI_IFNAME"}},
 		"status/needs nothing":                {[]string{"CNI_COMMAND=STATUS"}, nil},
@@ -160,11 +160,11 @@ func TestProcessOutput(t *testing.T) {
 		e := answer{code: process.Run(context.Background(), h), stdout: out.String()}.failed(t)
 		assert.Equal(t, "panic: boom", e.Msg)
 	})
-	t.Run("nobody wants the result", func(t *testing.T) {
+	t.Run("the result is no longer wanted", func(t *testing.T) {
 		process := cni.Process{Env: environment("ADD"), Stdin: strings.NewReader(network("1.0.0"))}
 		assert.Zero(t, process.Run(context.Background(), testPlugin().Handler()))
 	})
-	t.Run("nobody reads the result", func(t *testing.T) {
+	t.Run("the result is not read", func(t *testing.T) {
 		var stderr strings.Builder
 		process := cni.Process{Env: environment("ADD"), Stdin: strings.NewReader(network("1.0.0")), Stdout: brokenWriter{}, Stderr: &stderr}
 		assert.NotZero(t, process.Run(context.Background(), testPlugin().Handler()))

@@ -85,7 +85,7 @@ func TestMainProgram(t *testing.T) {
 			require.NoError(t, os.Remove(x.undo), "the undo ran")
 		})
 	}
-	t.Run("a second signal ends what ignores the first", func(t *testing.T) {
+	t.Run("a second signal ends a handler that ignores the first", func(t *testing.T) {
 		cmd, _, _ := x.add("ignore")
 		require.NoError(t, cmd.Start())
 		x.waitReady(t)
@@ -131,7 +131,7 @@ func TestMainProgram(t *testing.T) {
 		cmd.Env, cmd.Stdin = environment("DEL"), strings.NewReader(network("1.0.0"))
 		out, err := cmd.CombinedOutput()
 		require.NoError(t, err)
-		assert.Equal(t, "del\n", string(out), "what the handler printed went to standard error")
+		assert.Equal(t, "del\n", string(out), "the handler's output went to standard error")
 	})
 	t.Run("without CNI_PATH a delegate is found beside the program", func(t *testing.T) {
 		pool := filepath.Join(x.dir, "pool")
@@ -145,7 +145,7 @@ func TestMainProgram(t *testing.T) {
 		}
 		cmd, stdout, _ := x.add("delegate")
 		e := answer{code: exitCode(t, cmd.Run()), stdout: stdout.String()}.failed(t)
-		assert.Contains(t, e.Msg, "not in CNI_PATH (/nowhere)", "where the runtime says, and nowhere else")
+		assert.Contains(t, e.Msg, "not in CNI_PATH (/nowhere)", "only the runtime's CNI_PATH is searched")
 	})
 	t.Run("by hand", func(t *testing.T) {
 		cmd := exec.Command(x.path)
@@ -240,20 +240,20 @@ func TestDelErrorIsNotTakenForSuccess(t *testing.T) {
 		del     func(context.Context, *request) error
 		changes []string // of the environment
 		stdin   string
-		says    string
+		want    string
 	}{
-		"the plugin":               {del: func(context.Context, *request) error { return errors.New("link eth0 not found") }, says: "link eth0 missing"},
-		"the kernel":               {del: func(context.Context, *request) error { _, err := os.Open("/nonexistent/x"); return err }, says: "open /nonexistent/x: the path does not exist"},
-		"the standard library":     {del: func(context.Context, *request) error { return exec.Command("nonexistent").Run() }, says: "executable file missing"},
-		"details":                  {del: func(context.Context, *request) error { return &cni.Error{Code: 100, Msg: "x", Details: "y not found"} }, says: "y missing"},
-		"a panic":                  {del: func(context.Context, *request) error { panic("not found") }, says: "panic: missing"},
-		"the log":                  {del: func(_ context.Context, r *request) error { r.Log.Error("x not found"); return errors.New("y") }, says: "y"},
-		"a delegate that is away":  {del: delegate, says: "plugin missing"},
-		"a delegate that reports":  {del: delegate, changes: []string{"CNI_PATH=" + reports}, says: "Link missing"},
-		"a delegate that dies":     {del: delegate, changes: []string{"CNI_PATH=" + dies}, says: "command missing"},
-		"a value of the runtime's": {changes: []string{"CNI_IFNAME=a/not found"}, says: "CNI_IFNAME"},
-		"a value of the user's":    {stdin: `{"cniVersion":"1.0.0","name":"not found"}`, says: `name="missing"`},
-		"no configuration":         {stdin: `not found`, says: "read configuration"},
+		"the plugin":               {del: func(context.Context, *request) error { return errors.New("link eth0 not found") }, want: "link eth0 missing"},
+		"the kernel":               {del: func(context.Context, *request) error { _, err := os.Open("/nonexistent/x"); return err }, want: "open /nonexistent/x: the path does not exist"},
+		"the standard library":     {del: func(context.Context, *request) error { return exec.Command("nonexistent").Run() }, want: "executable file missing"},
+		"details":                  {del: func(context.Context, *request) error { return &cni.Error{Code: 100, Msg: "x", Details: "y not found"} }, want: "y missing"},
+		"a panic":                  {del: func(context.Context, *request) error { panic("not found") }, want: "panic: missing"},
+		"the log":                  {del: func(_ context.Context, r *request) error { r.Log.Error("x not found"); return errors.New("y") }, want: "y"},
+		"a delegate that is away":  {del: delegate, want: "plugin missing"},
+		"a delegate that reports":  {del: delegate, changes: []string{"CNI_PATH=" + reports}, want: "Link missing"},
+		"a delegate that dies":     {del: delegate, changes: []string{"CNI_PATH=" + dies}, want: "command missing"},
+		"a value of the runtime's": {changes: []string{"CNI_IFNAME=a/not found"}, want: "CNI_IFNAME"},
+		"a value of the user's":    {stdin: `{"cniVersion":"1.0.0","name":"not found"}`, want: `name="missing"`},
+		"no configuration":         {stdin: `not found`, want: "read configuration"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			p := testPlugin()
@@ -266,12 +266,12 @@ func TestDelErrorIsNotTakenForSuccess(t *testing.T) {
 			}
 			answer := run(p, environment("DEL", append(c.changes, "PATH="+os.Getenv("PATH"))...), c.stdin)
 			e := answer.failed(t)
-			assert.Contains(t, e.Error(), c.says)
+			assert.Contains(t, e.Error(), c.want)
 			assert.False(t, mistaken(answer.stdout), answer.stdout)
 			assert.False(t, mistaken(answer.stderr), answer.stderr)
 		})
 	}
-	t.Run("CHECK says it as it is", func(t *testing.T) {
+	t.Run("CHECK reports the error unchanged", func(t *testing.T) {
 		p := testPlugin()
 		p.Check = func(context.Context, *request) error { return errors.New("link eth0 not found") }
 		assert.Equal(t, "link eth0 not found", run(p, environment("CHECK"), network("1.0.0")).failed(t).Msg)

@@ -50,7 +50,7 @@ func TestMergeResults(t *testing.T) {
 	merged.DNS.Nameservers[0] = "changed"
 	assert.Equal(t, before, eth0.String()+net1.String(), "no memory is shared")
 	assert.Equal(t, &cni.Result{}, cni.MergeResults())
-	assert.Equal(t, "1.0.0", cni.MergeResults(nil, net1, eth0).CNIVersion, "that of the first")
+	assert.Equal(t, "1.0.0", cni.MergeResults(nil, net1, eth0).CNIVersion, "the version of the first result")
 }
 
 func TestResultSplit(t *testing.T) {

@@ -47,7 +47,7 @@ func TestResultEncode(t *testing.T) {
 		"1.1.0": list("1.1.0", `"mtu":1450,`, `,"socketPath":"/run/s","pciID":"0000:00:1f.6"`, "", ""),
 	}
 	for _, version := range SupportedVersions() {
-		t.Run(version+"/drops what the version lacks and keeps the rest exactly", func(t *testing.T) {
+		t.Run(version+"/drops keys that the version lacks and keeps the rest exactly", func(t *testing.T) {
 			out, err := r.Encode(version)
 			require.NoError(t, err)
 			// The test compares bytes, not values, because the text of numbers must not
@@ -174,7 +174,7 @@ func TestParseResultVersion(t *testing.T) {
 			require.NoError(t, err)
 			assert.Equal(t, c.wantVersion, r.CNIVersion)
 			assert.Len(t, r.IPs, c.ips)
-			assert.Len(t, r.Extra, 1-c.ips, "what was not understood is kept")
+			assert.Len(t, r.Extra, 1-c.ips, "unknown keys are kept")
 		})
 	}
 }
@@ -280,7 +280,7 @@ func TestResultFind(t *testing.T) {
 	assert.Zero(t, index)
 	_, index = r.Interface("eth1", "")
 	assert.Equal(t, -1, index)
-	assert.Equal(t, []netip.Prefix{prefix("10.9.0.5/24")}, r.Addresses(index), "those of no interface")
+	assert.Equal(t, []netip.Prefix{prefix("10.9.0.5/24")}, r.Addresses(index), "the addresses without an interface")
 
 	_, index = (*Result)(nil).Interface("eth0", "")
 	assert.Equal(t, -1, index)
@@ -327,14 +327,14 @@ func TestResultJSON(t *testing.T) {
 		assert.Equal(t, "10.1.0.5/24", back.Result.IPs[0].Address.String())
 		assert.Nil(t, back.None)
 	})
-	t.Run("replaces what was there", func(t *testing.T) {
+	t.Run("replaces the previous content", func(t *testing.T) {
 		r := Result{Interfaces: []Interface{{Name: "old"}}}
 		require.NoError(t, json.Unmarshal([]byte(`null`), &r))
 		assert.Len(t, r.Interfaces, 1, "but null changes nothing")
 		require.NoError(t, json.Unmarshal([]byte(`{"cniVersion":"1.0.0"}`), &r))
 		assert.Equal(t, Result{CNIVersion: "1.0.0"}, r)
 	})
-	t.Run("refuses what ParseResult and Encode refuse", func(t *testing.T) {
+	t.Run("refuses the same input as ParseResult and Encode", func(t *testing.T) {
 		r := Result{CNIVersion: "1.0.0"}
 		require.ErrorContains(t, json.Unmarshal([]byte(`{"ips":[{"address":"x"}]}`), &r), "ips[0].address")
 		assert.Equal(t, Result{CNIVersion: "1.0.0"}, r)

@@ -191,7 +191,7 @@ func TestHandlerUndo(t *testing.T) {
 		assert.True(t, done)
 		assert.Contains(t, a.stderr, `msg="undo failed" plugin=test command=ADD`)
 		assert.Contains(t, a.stderr, "step=c error=stuck")
-		assert.Equal(t, cni.CodeIO, e.Code, "the first error is the one reported")
+		assert.Equal(t, cni.CodeIO, e.Code, "the first error is reported")
 		assert.Equal(t, "disk", e.Msg)
 		assert.Contains(t, e.Details, "undo c: stuck; undo b: panic: oh")
 	})

@@ -90,7 +90,7 @@ type Lease struct {
 	// outside every configured range (the configuration has changed since) has
 	// the full length: 32 or 128.
 	Address netip.Prefix
-	// Gateway is the gateway of the range; invalid if the range has none.
+	// Gateway is the gateway of the range; invalid if the range does not have one.
 	Gateway netip.Addr
 	// Fresh is true when the Allocate call that returned the lease also reserved it.
 	// Other calls do not set it.

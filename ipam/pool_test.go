@@ -32,7 +32,7 @@ func TestPoolAllocate(t *testing.T) {
 		assert.Equal(t, []string{"10.1.0.4/24", "fd00:1::4/64"}, allocate(t, p, "c"))
 	})
 
-	t.Run("add/completes what a crash left half done", func(t *testing.T) {
+	t.Run("add/completes an allocation that a crash interrupted", func(t *testing.T) {
 		p, m := newPool(t, "10.1.0.0/24", "fd00:1::/64")
 		reserve(t, m, "fd00:1::99", owner("a"))
 		assert.Equal(t, []string{"10.1.0.2/24", "fd00:1::99/64"}, allocate(t, p, "a"))

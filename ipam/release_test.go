@@ -51,7 +51,7 @@ func TestQuarantine(t *testing.T) {
 		release(t, p, "3")
 		_, err := p.Allocate(t.Context(), owner("a"), Options{})
 		require.ErrorIs(t, err, ErrExhausted)
-		require.ErrorIs(t, p.Status(t.Context()), ErrExhausted, "status says so before")
+		require.ErrorIs(t, p.Status(t.Context()), ErrExhausted, "Status reports it beforehand")
 
 		time.Sleep(40*time.Second + 1)
 		require.NoError(t, p.Status(t.Context()))
@@ -59,7 +59,7 @@ func TestQuarantine(t *testing.T) {
 		time.Sleep(20 * time.Second)
 		assert.Equal(t, []string{"10.1.0.3/29"}, allocate(t, p, "b"))
 	})
-	inBubble(t, "quarantine/exhaustion tells when it ends", func(t *testing.T, p *Pool, _ *Memory) {
+	inBubble(t, "quarantine/exhaustion reports when it ends", func(t *testing.T, p *Pool, _ *Memory) {
 		fill(t, p)
 		time.Sleep(time.Hour)
 		first := time.Now()
@@ -74,7 +74,7 @@ func TestQuarantine(t *testing.T) {
 		require.ErrorAs(t, p.Status(t.Context()), &full)
 		assert.Equal(t, first.Add(time.Minute), full.Next)
 	})
-	inBubble(t, "quarantine/the first of all segments tells when it ends", func(t *testing.T, _ *Pool, m *Memory) {
+	inBubble(t, "quarantine/the first of all segments determines when it ends", func(t *testing.T, _ *Pool, m *Memory) {
 		p, err := NewPool(m, PoolOptions{Quarantine: time.Minute}, RangeSet{{Subnet: pfx("10.1.0.0/28"), End: addr("10.1.0.8"),
 			Exclude: []netip.Prefix{pfx("10.1.0.4/32"), pfx("10.1.0.7/32")}}})
 		require.NoError(t, err)
@@ -96,7 +96,7 @@ func TestQuarantine(t *testing.T) {
 		require.NoError(t, err)
 		assert.Equal(t, pfx("10.1.0.2/29"), leases[0].Address)
 	})
-	inBubble(t, "quarantine/what was reserved in vain does not rest", func(t *testing.T, _ *Pool, m *Memory) {
+	inBubble(t, "quarantine/an undone reservation does not rest", func(t *testing.T, _ *Pool, m *Memory) {
 		p, err := NewPool(m, PoolOptions{Quarantine: time.Minute}, RangeSet{{Subnet: pfx("10.1.0.0/30")}}, RangeSet{{Subnet: pfx("10.2.0.0/30")}})
 		require.NoError(t, err)
 		reserve(t, m, "10.2.0.2", owner("other"))
@@ -106,7 +106,7 @@ func TestQuarantine(t *testing.T) {
 		time.Sleep(time.Minute + 1)
 		allocate(t, p, "a")
 	})
-	inBubble(t, "quarantine/what was reserved in vain goes on resting", func(t *testing.T, p *Pool, m *Memory) {
+	inBubble(t, "quarantine/an undone reservation goes on resting", func(t *testing.T, p *Pool, m *Memory) {
 		fill(t, p)
 		release(t, p, "4")
 		time.Sleep(30 * time.Second)
@@ -128,7 +128,7 @@ func TestQuarantine(t *testing.T) {
 			release(t, p, "a")
 		}
 	})
-	inBubble(t, "quarantine/the store forgets what has rested", func(t *testing.T, p *Pool, m *Memory) {
+	inBubble(t, "quarantine/the store forgets expired releases", func(t *testing.T, p *Pool, m *Memory) {
 		for range 1000 {
 			allocate(t, p, "a")
 			release(t, p, "a")
@@ -170,7 +170,7 @@ func TestRefuseHeld(t *testing.T) {
 	p, err := NewPool(m, PoolOptions{RefuseHeld: true}, sets...)
 	require.NoError(t, err)
 	reserve(t, m, "fd00::9", owner("a"))
-	assert.Equal(t, []string{"10.1.0.2/24", "fd00::9/64"}, allocate(t, p, "a"), "what a crash left half done is completed")
+	assert.Equal(t, []string{"10.1.0.2/24", "fd00::9/64"}, allocate(t, p, "a"), "an allocation that a crash interrupted is completed")
 
 	_, err = p.Allocate(t.Context(), owner("a"), Options{})
 	require.ErrorIs(t, err, ErrHeld)

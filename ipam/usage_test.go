@@ -44,7 +44,7 @@ func TestUsage(t *testing.T) {
 	u, err = huge.Usage(ctx)
 	require.NoError(t, err)
 	assert.Equal(t, "4 of at least 2^64-1 used", u.Sets[0].String())
-	assert.Len(t, u.Outside, 4, "those of IPv4")
+	assert.Len(t, u.Outside, 4, "the IPv4 leases")
 }
 
 // Leases outside of a new configuration are kept and reported.
@@ -145,7 +145,7 @@ func TestUsageOfDamagedStore(t *testing.T) {
 	p, err = NewPool(unreadable{m, boom}, PoolOptions{}, RangeSet{{Subnet: pfx("10.1.0.0/24")}})
 	require.NoError(t, err)
 	u, err = p.Usage(t.Context())
-	require.NoError(t, err, "whose record cannot be read is counted all the same")
+	require.NoError(t, err, "an address with an unreadable record is still counted")
 	assert.EqualValues(t, 1, u.Sets[0].Used)
 	assert.Equal(t, "outside: 10.9.0.5/32 nobody\n", Usage{Outside: u.Outside}.String())
 

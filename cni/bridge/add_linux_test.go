@@ -129,7 +129,7 @@ func TestAddVariants(t *testing.T) {
 		}
 		r := n.mustAdd(t, pod, "eth0", config("isDefaultGateway", nil, "isGateway", true))
 		require.Len(t, r.Routes, 2)
-		require.False(t, r.Routes[0].GW.IsValid(), "what the IPAM plugin said is not rewritten")
+		require.False(t, r.Routes[0].GW.IsValid(), "the result of the IPAM plugin is not rewritten")
 		routes, err := pod.nl.Routes(&netlink.Route{}, netlink.RT_FILTER_TABLE, unix.AF_INET)
 		require.NoError(t, err)
 		got := map[string]string{}

@@ -98,7 +98,7 @@ func TestCheck(t *testing.T) {
 		n.mustAdd(t, newSpace(t, "c1"), "eth0", config())
 		require.ErrorContains(t, n.check(pod, "eth0", config(), result), "not the other end")
 	})
-	t.Run("tolerates what a later plugin added to the result", func(t *testing.T) {
+	t.Run("tolerates the additions of a later plugin to the result", func(t *testing.T) {
 		n, pod := newNode(t), newSpace(t, "c1")
 		result := n.mustAdd(t, pod, "eth0", config())
 		result.Interfaces = append(result.Interfaces, cni.Interface{Name: "later0", Sandbox: result.Interfaces[len(result.Interfaces)-1].Sandbox})
@@ -124,7 +124,7 @@ func TestStatus(t *testing.T) {
 		require.NoError(t, status(n, config()))
 		require.NoError(t, status(n, config("ipam", nil, "isDefaultGateway", nil)))
 	})
-	t.Run("bridge is none", func(t *testing.T) {
+	t.Run("the interface is not a bridge", func(t *testing.T) {
 		n := newNode(t)
 		n.addLink(t, "cni0")
 		requireCode(t, status(n, config()), cni.CodeNotAvailable, `bridge="cni0"`, "veth")
@@ -134,7 +134,7 @@ func TestStatus(t *testing.T) {
 		addSpanningTree(t, n)
 		require.NoError(t, status(n, config()), "new containers wait for their port")
 	})
-	t.Run("passes on what the IPAM plugin says", func(t *testing.T) {
+	t.Run("returns the error of the IPAM plugin", func(t *testing.T) {
 		n := newNode(t)
 		n.ipam.fail = cni.Errorf(cni.CodeLimitedConnectivity, "no addresses")
 		requireCode(t, status(n, config()), cni.CodeLimitedConnectivity, "no addresses")

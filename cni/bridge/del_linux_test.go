@@ -72,7 +72,7 @@ func TestDel(t *testing.T) {
 		require.Equal(t, 1, n.ipam.held())
 		require.NoError(t, n.del(pod, "eth0", config()))
 	})
-	t.Run("del/frees the address of a container that is gone, whatever else fails", func(t *testing.T) {
+	t.Run("del/frees the address of a container that is gone, even if other steps fail", func(t *testing.T) {
 		n, pod := newNode(t), newSpace(t, "c1")
 		n.mustAdd(t, pod, "eth0", config())
 		inv := cni.Invocation{Command: cni.CommandDel, ContainerID: "c1", IfName: "eth0"}

@@ -54,7 +54,7 @@ func TestFailedAdd(t *testing.T) {
 		}, config: config("forceAddress", true), code: cni.CodeInvalidConfig, words: []string{"has host bits set"}},
 		{rule: "interface exists", before: func(t *testing.T, _ *node, pod *space) { pod.addLink(t, "eth0") },
 			config: config(), code: cni.CodeInvalidEnvironment, words: []string{"CNI_IFNAME=eth0"}},
-		{rule: "bridge is none", before: func(t *testing.T, n *node, _ *space) { n.addLink(t, "cni0") },
+		{rule: "the interface is not a bridge", before: func(t *testing.T, n *node, _ *space) { n.addLink(t, "cni0") },
 			config: config(), code: cni.CodeInvalidConfig, words: []string{`bridge="cni0"`, "veth"}},
 		{rule: "bridge name", config: config("bridge", "a/b"), code: cni.CodeInvalidConfig, words: []string{`bridge="a/b"`, "'/'", "use up to 15"}},
 		{rule: "bridge name is a template", config: config("bridge", "br%d"), code: cni.CodeInvalidConfig, words: []string{"'%'"}},

@@ -18,7 +18,7 @@ type fakeIPAM struct {
 
 	subnets []netip.Prefix       // each with its first address as gateway
 	before  func(cni.Attachment) // an ADD, which waits for it
-	answer  func(*cni.Result)    // edits what an ADD returns
+	answer  func(*cni.Result)    // edits the result of an ADD
 	fail    error                // of every command
 	full    error                // of ADD
 	onDel   func()

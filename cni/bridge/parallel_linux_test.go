@@ -19,7 +19,7 @@ import (
 )
 
 // TestParallelAdds covers the first ADDs on a node, all of which need the bridge; a
-// failed ADD must not remove it from the others.
+// failed ADD must not remove it from the other containers.
 func TestParallelAdds(t *testing.T) {
 	count := size(t, 9, 24)
 	n := newNode(t)

@@ -148,7 +148,7 @@ func TestRouterOnTheBridge(t *testing.T) {
 			n.mustAdd(t, pod, "eth0", c)
 			n.mustAdd(t, witness, "eth0", config("name", "plain", "isDefaultGateway", nil, "ipam", nil))
 			require.Eventually(t, func() bool { return len(witness.global6(t)) > 0 }, 20*time.Second, 50*time.Millisecond,
-				"a container without IPAM takes what the router gives")
+				"a container without IPAM accepts router advertisements")
 			require.Len(t, pod.global6(t), 1)
 			routes, err := pod.nl.Routes(nil, 0, unix.AF_INET6)
 			require.NoError(t, err)

@@ -250,7 +250,7 @@ func brokenPlugins() []brokenPlugin {
 		b("bridge", "check-misses-address", "check/address-gone"),
 		b("bridge", "check-misses-route", "check/route-gone"),
 		b("chained", "check-misses-own-route", "check/route-gone"),
-		b("bridge", "check-expects-what-is-there", "check/expectation"),
+		b("bridge", "check-expects-current-state", "check/expectation"),
 		b("chained", "check-misses-rules", "check/rules-gone").so("concurrency/storm", "faults/killed-del"),
 		b("ipam", "check-misses-reservation", "check/reservation-gone"),
 
@@ -274,7 +274,7 @@ func brokenPlugins() []brokenPlugin {
 		odd("chained", "routes-removed", "chaining/keeps-previous"),
 		b("bridge", "result-of-its-own", "chaining/behind-another"),
 		b("chained", "mtu-not-restored", "del/leaves-nothing"),
-		b("chained", "check-knows-the-dns", "chaining/check"),
+		b("chained", "check-compares-the-dns", "chaining/check"),
 
 		b("bridge", "first-directory-only", "delegation/search-path"),
 		odd("bridge", "foreign-delegate-refused", "delegation/search-path"),

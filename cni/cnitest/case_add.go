@@ -144,7 +144,7 @@ func (p *probe) lateFailure() (bystander, a *attachment, before State, got reply
 func addFailureLeavesNothing(p *probe) {
 	bystander, a, before, got := p.lateFailure()
 	if diff := p.settled(before, bystander, a); diff != "" {
-		p.broken("ADD fails (%s), and there is (+ was left, - went with it):\n%s", got, excerpt(diff))
+		p.broken("ADD fails (%s), and the state differs (+ left behind, - removed):\n%s", got, excerpt(diff))
 	}
 }
 
@@ -190,7 +190,7 @@ func (p *probe) keepsPrevious(a *attachment) {
 	if err != nil {
 		p.skip("the result of the plugin before cannot be read: %v", err)
 	}
-	inside := p.inventory(a.ns) // a plugin may remove the work of others if its result omits it, too
+	inside := p.inventory(a.ns) // a plugin may remove the work of other plugins if its result omits it, too
 	previous.Routes = slices.DeleteFunc(previous.Routes, func(r cni.Route) bool { return !inside.route(r.Dst, r.GW) })
 	if lost := lost(previous, a.parsed); len(lost) > 0 {
 		p.broken("prevResult has %s, the result has not: %s", strings.Join(lost, ", "), a.parsed)

@@ -229,7 +229,7 @@ func checkExpectation(p *probe) {
 			ip["address"] = "203.0.113.7/24"
 		}
 	}
-	p.refuses(fmt.Sprintf("prevResult says that %s has 203.0.113.7/24, which it has not, and CHECK", a.ifname), r)
+	p.refuses(fmt.Sprintf("prevResult lists for %s the address 203.0.113.7/24, which it does not have, and CHECK", a.ifname), r)
 }
 
 func checkRulesGone(p *probe) {

@@ -169,7 +169,7 @@ func delegationFails(command cni.Command) func(*probe) {
 		case got.exit == 0:
 			p.broken("the delegate's %s fails with %q, and the plugin's: %s", command, delegateTrouble, got)
 		case !strings.Contains(got.complaint(), delegateTrouble):
-			p.broken("the delegate's %s fails with %q, and the error does not say so: %s", command, delegateTrouble, got)
+			p.broken("the delegate's %s fails with %q, and the error does not contain it: %s", command, delegateTrouble, got)
 		}
 	}
 }

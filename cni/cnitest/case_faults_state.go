@@ -64,7 +64,7 @@ func (p *probe) callsReadOnly(old, a *attachment) bool {
 		return false
 	}
 	if diff := p.settled(before, old, a); diff != "" {
-		p.fault("its directories are read-only; ADD fails (%s), and there is (+ was left, - went with it):\n%s", got, excerpt(diff))
+		p.fault("its directories are read-only; ADD fails (%s), and the state differs (+ left behind, - removed):\n%s", got, excerpt(diff))
 	}
 	got = p.del(old)
 	if wrong := unclear(got); wrong != "" {
@@ -145,7 +145,7 @@ func (p *probe) addWhenFull(dirs []string, a *attachment) {
 	}
 	diff := p.await(func() string { return linesWith(unchanged.Diff(p.look(a)), "file", false) })
 	if diff != "" {
-		p.fault("the file system is full; ADD fails (%s), and there is (+ was left, - went with it):\n%s", got, excerpt(diff))
+		p.fault("the file system is full; ADD fails (%s), and the state differs (+ left behind, - removed):\n%s", got, excerpt(diff))
 	}
 	deleted := "DEL succeeded"
 	if got := p.del(a); !got.succeeded() {
@@ -153,7 +153,7 @@ func (p *probe) addWhenFull(dirs []string, a *attachment) {
 		p.fault("the file system is full, ADD failed, and DEL: %s", got)
 	}
 	if diff := before.Diff(p.names(dirs)); diff != "" {
-		p.fault("the file system is full; ADD failed, %s, and there is (+ was left, - went with it):\n%s",
+		p.fault("the file system is full; ADD failed, %s, and the state differs (+ left behind, - removed):\n%s",
 			deleted, excerpt(strings.ReplaceAll(diff, p.stateDir(), Placeholder)))
 	}
 }

@@ -21,7 +21,7 @@ func TestEveryRuleForPluginsHasACaseOrAReason(t *testing.T) {
 		uncovered[u.Rule.Number] = true
 	}
 	for i, f := range table(rulesTable, 7) {
-		require.Equal(t, uncovered[i+1], f[6] != "", "rule %d has a case and a reason why it has none", i+1)
+		require.Equal(t, uncovered[i+1], f[6] != "", "rule %d needs either a case or a reason for its absence", i+1)
 	}
 }
 

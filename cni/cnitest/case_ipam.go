@@ -92,7 +92,7 @@ func ipamFailureLeavesNothing(p *probe) {
 func ipamDelFrees(p *probe) {
 	a := p.exhaust()
 	p.needed(p.delGone(a))
-	p.serves("after a DEL without namespace of who had the only address of "+smallSubnet+", ADD", p.fresh())
+	p.serves("after a DEL without namespace of the container that had the only address of "+smallSubnet+", ADD", p.fresh())
 }
 
 func ipamDelOwn(p *probe) {

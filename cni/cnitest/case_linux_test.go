@@ -127,9 +127,9 @@ func TestNotLookedAtIsNotKept(t *testing.T) {
 	}
 }
 
-// TestPluginsThatKnowASubnetOnly checks that ranges are optional: they belong to
+// TestPluginsThatAcceptOnlyASubnet checks that ranges are optional: they belong to
 // host-local, not to the specification.
-func TestPluginsThatKnowASubnetOnly(t *testing.T) {
+func TestPluginsThatAcceptOnlyASubnet(t *testing.T) {
 	testenv.NetAdmin(t)
 	subnet := regexp.MustCompile(`"subnet":"([0-9]+\.[0-9]+\.[0-9]+)\.0/`)
 	var given atomic.Int64
@@ -263,7 +263,7 @@ func TestFullAndDELFails(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, cnitest.Warned, r.Outcomes[0].Verdict, r.Outcomes[0].Reason)
 	assert.Contains(t, r.Outcomes[0].Seen, "ADD failed, and DEL: exit status 1")
-	assert.Contains(t, r.Outcomes[0].Seen, "ADD failed, DEL failed, too, and there is (+ was left, - went with it):\n  + ")
+	assert.Contains(t, r.Outcomes[0].Seen, "ADD failed, DEL failed, too, and the state differs (+ left behind, - removed):\n  + ")
 	assert.NotContains(t, r.Outcomes[0].Seen, "DEL succeeded")
 }
 
@@ -300,9 +300,9 @@ func TestMissingVariableIsFoundOnce(t *testing.T) {
 	}
 }
 
-// TestPrefixesAreThoseOfThePlugin checks that the prefixes in a plugin's example do not
+// TestPrefixesComeFromThePlugin checks that the prefixes in a plugin's example do not
 // conflict with the kit's networks, and that a real conflict is reported.
-func TestPrefixesAreThoseOfThePlugin(t *testing.T) {
+func TestPrefixesComeFromThePlugin(t *testing.T) {
 	testenv.Kernel(t, testenv.Veth)
 	examine := func(dst string) *cnitest.Report {
 		return examine(t, handler{passing(), func(inv cni.Invocation, out []byte, err error) ([]byte, error) {

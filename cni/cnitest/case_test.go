@@ -26,7 +26,7 @@ func TestRules(t *testing.T) {
 	require.Equal(t, "2, CHECK", cnitest.SectionTitle(rules[60].Section))
 }
 
-// The list describes what each case tests.
+// The list describes each case.
 func ExampleCases() {
 	for _, c := range cnitest.Cases(cnitest.ProfileIPAM) {
 		if c.Group == "version" && c.Strength == cnitest.Must {

@@ -91,9 +91,9 @@ func TestLinkToUnusableFile(t *testing.T) {
 	}
 }
 
-// TestPluginThatBecomesNoExecutable uses a plugin that fails after a successful VERSION: the
+// TestPluginThatStopsBeingExecutable uses a plugin that fails after a successful VERSION: the
 // case reports it.
-func TestPluginThatBecomesNoExecutable(t *testing.T) {
+func TestPluginThatStopsBeingExecutable(t *testing.T) {
 	testenv.NetAdmin(t)
 	testenv.Tool(t, "sh")
 	for first, want := range map[string]string{
@@ -156,7 +156,7 @@ func TestCleansUpAfterCarelessPlugins(t *testing.T) {
 	if len(comm) > 0 {
 		_ = exec.Command("kill", strings.TrimSpace(string(pid))).Run()
 	}
-	require.Empty(t, string(comm), "what the plugin started goes on")
+	require.Empty(t, string(comm), "the plugin's child process still runs")
 }
 
 // TestClosedNamespaceHasNoProcesses covers a namespace number that may have been reused.

@@ -309,7 +309,7 @@ func (p *probe) rest(before State, a *attachment, now State) (left []string) {
 		diff = common(diff, a.early.Diff(now))
 	}
 	if diff != "" {
-		left = append(left, "what is there differs from before (+ was left, - went with it):\n"+excerpt(diff))
+		left = append(left, "the state differs from before (+ left behind, - removed):\n"+excerpt(diff))
 	}
 	if files := p.recorded(a); files != "" {
 		left = append(left, "files still name the container: "+files)

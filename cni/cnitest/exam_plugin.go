@@ -37,7 +37,7 @@ func (p *probe) chooseVersion() {
 	case !slices.Contains(x.versions, x.version):
 		x.note("the configuration has cniVersion %s, which the requests have too, and VERSION lists %v only: one of the two is wrong", x.version, x.versions)
 	case x.version < newest(x.versions):
-		x.because = ", as the configuration says; leave its cniVersion out for the newest that the plugin speaks"
+		x.because = ", as configured; leave its cniVersion out for the newest that the plugin speaks"
 	}
 }
 
@@ -196,8 +196,8 @@ func (p *probe) wanting(got reply) {
 	if got.succeeded() || given || got.plugin != p.target.Plugin {
 		return
 	}
-	said := strings.ToLower(string(got.stdout) + string(got.stderr))
-	if strings.Contains(said, "prevresult") || strings.Contains(said, "chained plugin") { // the reference plugins use the latter
+	output := strings.ToLower(string(got.stdout) + string(got.stderr))
+	if strings.Contains(output, "prevresult") || strings.Contains(output, "chained plugin") { // the reference plugins use the latter
 		p.advice = wantsPrevious
 		p.note("%s", wantsPrevious)
 	}

@@ -152,9 +152,9 @@ func (h patient) Handle(ctx context.Context, inv cni.Invocation) ([]byte, error)
 	return h.Handler.Handle(ctx, inv)
 }
 
-// TestTakesNoLateAnswerForAFailure checks that a late answer is not treated as a failure
+// TestLateAnswerIsNotAFailure checks that a late answer is not treated as a failure
 // that STATUS must report.
-func TestTakesNoLateAnswerForAFailure(t *testing.T) {
+func TestLateAnswerIsNotAFailure(t *testing.T) {
 	t.Parallel()
 	testenv.NetAdmin(t)
 	dir := t.TempDir()
@@ -284,9 +284,9 @@ func TestConfigurationsOfOlderVersions(t *testing.T) {
 				assert.Contains(t, []cnitest.Verdict{cnitest.Kept, cnitest.Skipped}, o.Verdict, "%s: %s%s", o.ID(), o.Seen, o.Reason)
 			}
 			for _, id := range skips {
-				assert.Contains(t, skipped(r, id), "the requests have "+version+", as the configuration says; leave its cniVersion out", id)
+				assert.Contains(t, skipped(r, id), "the requests have "+version+", as configured; leave its cniVersion out", id)
 			}
-			assert.Contains(t, verdicts(r, cnitest.Kept), "results/1.1.0", "its version is that of the case")
+			assert.Contains(t, verdicts(r, cnitest.Kept), "results/1.1.0", "it uses the version of the case")
 			assert.Contains(t, verdicts(r, cnitest.Kept), "delegation/result")
 		})
 	}

@@ -70,7 +70,7 @@ func caught(r *cnitest.Report) []string {
 	return append(verdicts(r, cnitest.Broken), verdicts(r, cnitest.Warned)...)
 }
 
-func TestExamineFindsTheOneFault(t *testing.T) {
+func TestExamineFindsASingleFault(t *testing.T) {
 	loud := handler{passing(), func(inv cni.Invocation, out []byte, err error) ([]byte, error) {
 		if inv.Command == cni.CommandVersion {
 			out = []byte(`{"cniVersion": "1.1.0", "supportedVersions": ["0.4.0", "1.0.0", "1.1.0"]}`)
@@ -103,16 +103,16 @@ func TestOptionsChooseCases(t *testing.T) {
 // TestParallel checks that the report is the same, in the same order.
 func TestParallel(t *testing.T) {
 	o := cnitest.Options{Run: "^(version|del)/", Seed: 1}
-	told := func() (said []string) {
+	summarize := func() (lines []string) {
 		for _, outcome := range examine(t, flawed(), o).Outcomes {
-			said = append(said, outcome.ID()+" "+string(outcome.Verdict)+" "+outcome.Reason)
+			lines = append(lines, outcome.ID()+" "+string(outcome.Verdict)+" "+outcome.Reason)
 		}
-		return said
+		return lines
 	}
-	want := told()
+	want := summarize()
 	require.Contains(t, want, "version/echo broken ")
 	o.Parallel = true
-	require.Equal(t, want, told())
+	require.Equal(t, want, summarize())
 }
 
 // TestParallelCasesMeet uses a plugin that answers the first ADD only during an ADD of
@@ -169,9 +169,9 @@ func TestExamineRefusesUnusableTargets(t *testing.T) {
 	}
 }
 
-// TestPluginsBeforeAreNotBlamedOnTheOneUnderTest checks that the state of earlier plugins
+// TestPluginsBeforeAreNotBlamedOnThePluginUnderTest checks that the state of earlier plugins
 // for an attachment is not reported.
-func TestPluginsBeforeAreNotBlamedOnTheOneUnderTest(t *testing.T) {
+func TestPluginsBeforeAreNotBlamedOnThePluginUnderTest(t *testing.T) {
 	testenv.NetAdmin(t)
 	testenv.Tool(t, "sh")
 	before := &cnitest.Scripted{Replies: map[cni.Command]cnitest.Reply{cni.CommandAdd: {
@@ -186,7 +186,7 @@ func TestPluginsBeforeAreNotBlamedOnTheOneUnderTest(t *testing.T) {
 	}, cnitest.Options{Run: "^del/"})
 	require.NoError(t, err)
 	require.Empty(t, caught(r), "%+v", r.Outcomes)
-	require.Equal(t, []string{"del/no-namespace-leaves-nothing"}, verdicts(r, cnitest.Skipped), "the one under test makes nothing")
+	require.Equal(t, []string{"del/no-namespace-leaves-nothing"}, verdicts(r, cnitest.Skipped), "the plugin under test does not create anything")
 	calls, err := before.Calls()
 	require.NoError(t, err)
 	require.NotEmpty(t, calls)

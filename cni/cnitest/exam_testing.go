@@ -198,7 +198,7 @@ func (l *Lifecycle) Run() (result *cni.Result, err error) {
 		if err == nil && round == 1 {
 			err = guarded(func() {
 				if left := l.p.settled(before, l.a); left != "" {
-					l.p.can(fmt.Errorf("a container's life changed the node or its namespace (+ was left, - went with it):\n%s", left))
+					l.p.can(fmt.Errorf("a container's life changed the node or its namespace (+ left behind, - removed):\n%s", left))
 				}
 			})
 		}

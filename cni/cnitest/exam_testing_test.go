@@ -175,7 +175,7 @@ func TestLifecycleFindsLeftovers(t *testing.T) {
 	})
 	_, err := l.Run()
 	require.ErrorContains(t, err, "{{dir}}/left2")
-	require.NotContains(t, err.Error(), "left1", "what the first container leaves may be shared")
+	require.NotContains(t, err.Error(), "left1", "the leftovers of the first container may be shared")
 }
 
 func TestLifecycleReturnsThePluginsError(t *testing.T) {

@@ -228,8 +228,8 @@ func (p *probe) report(wrong []finding, tried int) {
 	slices.SortFunc(wrong, func(a, b finding) int { return cmp.Or(a.at.number-b.at.number, int(a.at.delay-b.at.delay)) })
 	like := func(f finding) string { return madeUp.ReplaceAllString(f.what, "") }
 	all := len(wrong)
-	for told := 0; len(wrong) > 0; told++ {
-		if told == most {
+	for reported := 0; len(wrong) > 0; reported++ {
+		if reported == most {
 			p.fault("and more; %d of %d kills were not cleaned up after", all, tried)
 			return
 		}

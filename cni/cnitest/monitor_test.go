@@ -19,7 +19,7 @@ func TestMonitor(t *testing.T) {
 	run(t, n, "ip", "addr", "add", "10.0.0.1/24", "dev", "d0")
 	run(t, n, "ip", "link", "add", "vx0", "type", "vxlan", "id", "7", "dstport", "4789")
 	monitor := watch(t, n)
-	require.Empty(t, seen(t, monitor), "what happened before")
+	require.Empty(t, seen(t, monitor), "earlier changes")
 
 	for _, c := range []struct{ name, command, want string }{
 		{"link", "ip link set d0 mtu 1400", "new link d0"},
@@ -43,7 +43,7 @@ func TestMonitor(t *testing.T) {
 				what = append(what, change.What)
 			}
 			require.Contains(t, what, c.want)
-			require.Empty(t, seen(t, monitor), "each change is told once")
+			require.Empty(t, seen(t, monitor), "each change is reported once")
 		})
 	}
 }

@@ -115,7 +115,7 @@ func (r *Report) sentence() string {
 	case FailedToRun:
 		return "was not examined in full"
 	case Warned:
-		return "keeps what must be kept, with warnings"
+		return "keeps the mandatory rules, with warnings"
 	case Kept:
 		return "keeps the specification"
 	default:

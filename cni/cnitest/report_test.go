@@ -39,7 +39,7 @@ func brokenReport() *cnitest.Report {
 		return cnitest.Outcome{
 			CaseInfo: cnitest.CaseInfo{
 				Group: group, Name: name, Rows: []int{57}, Strength: cnitest.Must,
-				About: "A second DEL of an attachment succeeds.", Fix: "treat what is gone already as removed",
+				About: "A second DEL of an attachment succeeds.", Fix: "treat missing objects as removed",
 			},
 			Verdict: v, Took: 20 * time.Millisecond,
 		}
@@ -97,9 +97,9 @@ func TestReportAsText(t *testing.T) {
 	}
 }
 
-// TestReportObeysNoTerminal checks that control sequences in a plugin's output do not reach
+// TestReportEscapesTerminalCodes checks that control sequences in a plugin's output do not reach
 // the terminal.
-func TestReportObeysNoTerminal(t *testing.T) {
+func TestReportEscapesTerminalCodes(t *testing.T) {
 	var out bytes.Buffer
 	require.NoError(t, brokenReport().WriteText(&out, cnitest.TextOptions{}))
 	require.NotContains(t, out.String(), "\x1b")
@@ -109,10 +109,10 @@ func TestReportObeysNoTerminal(t *testing.T) {
 	}
 }
 
-// TestReportObeysNoCISystem checks CI commands in a plugin's output: GitHub executes
+// TestReportEscapesCICommands checks CI commands in a plugin's output: GitHub executes
 // "::error::" after any white space, other systems "##[error]" and "##vso[…]" anywhere in a
 // line.
-func TestReportObeysNoCISystem(t *testing.T) {
+func TestReportEscapesCICommands(t *testing.T) {
 	r := brokenReport()
 	const evil = "::error::a\n  ::error::b ##[error]c ##vso[task]d"
 	for i := range r.Outcomes {
@@ -137,7 +137,7 @@ func TestReportObeysNoCISystem(t *testing.T) {
 	require.NoError(t, r.WriteJSON(&out))
 	var back cnitest.Report
 	require.NoError(t, json.Unmarshal(out.Bytes(), &back))
-	require.Equal(t, r.Outcomes, back.Outcomes, "programs read what was seen")
+	require.Equal(t, r.Outcomes, back.Outcomes, "programs can read the outcomes")
 }
 
 func TestReportAsJSON(t *testing.T) {

@@ -309,7 +309,7 @@ func environmentClasses() []class {
 func configurationClasses() []class {
 	return []class{{
 		"Members of the wrong type",
-		"A name, type, cniVersion or list of attachments of the wrong type makes the configuration invalid (7), which says more than a failure to decode " +
+		"A name, type, cniVersion or list of attachments of the wrong type makes the configuration invalid (7), which is more specific than a failure to decode " +
 			"it (6); it is noticed before the version is.",
 		func(c testCase, _, ours outcome) bool {
 			return ours.code == "7" && (c.is("version", "a number") || c.is("stdin", "with a number for a name", "with a number for a type", "with bad attachments"))
@@ -374,7 +374,7 @@ func answerClasses() []class {
 		when("do", "panic"),
 	}, {
 		"Text on standard output",
-		"Standard output is for the one document. Other text that a callback, a library or a child process prints there goes to standard error. skel " +
+		"Standard output is for a single document. Other text that a callback, a library or a child process prints there goes to standard error. skel " +
 			"leaves it where it is, and the runtime cannot read the result. That an ADD printed a result is seen among other text, log lines in JSON included.",
 		func(c testCase, _, ours outcome) bool {
 			return c.is("do", "print before", "print after", "log JSON") || c.command != "ADD" && ours.exit == 0 && isAboutPrinting(c)
@@ -386,7 +386,7 @@ func answerClasses() []class {
 		when("do", "print the result twice", "print the result and fail", "print an error and fail"),
 	}, {
 		"An error that is printed and not returned",
-		"An ADD that printed an error document and no result failed with that error. Here the exit status says so too.",
+		"An ADD that printed an error document and no result failed with that error. Here the exit status reports the failure too.",
 		when("do", "print an error"),
 	}, {
 		"An ADD without a result",
@@ -416,7 +416,7 @@ func answerClasses() []class {
 		when("do", "fail with EBUSY", "fail with ENOSPC"),
 	}, {
 		"STATUS with an error of no code",
-		"The plugin is not available (50), which is what STATUS asks. For skel it is 999.",
+		"The plugin is not available (50), the code that STATUS defines for this. For skel it is 999.",
 		func(c testCase, _, ours outcome) bool { return c.command == "STATUS" && ours.code == "50" },
 	}}
 }

@@ -91,8 +91,8 @@ func mainHalfWay() {
 
 func mainTyped() { cni.Main(searchPlugin().Handler()) }
 
-// searchConfig is the configuration: the plugin's own keys. What the specification
-// defines is in the request.
+// searchConfig is the configuration: the plugin's own keys. The keys of the specification
+// are in the request.
 type searchConfig struct {
 	Search []string `json:"search"`
 }

@@ -23,7 +23,7 @@ func cmdAdd(args *skel.CmdArgs) error {
 	if err != nil {
 		return err
 	}
-	fmt.Println("a line that somebody left here")
+	fmt.Println("a forgotten debug line")
 	result := &types100.Result{
 		CNIVersion: types100.ImplementedSpecVersion,
 		IPs:        []*types100.IPConfig{{Address: net.IPNet{IP: net.IPv4(10, 1, 2, 3), Mask: net.CIDRMask(24, 32)}}},
@@ -59,7 +59,7 @@ func Example() {
 	call("ADD")
 	call("STATUS")
 	// Output:
-	// a line that somebody left here
+	// a forgotten debug line
 	// {"cniVersion":"1.1.0","ips":[{"address":"10.1.2.3/24"}]}
 	// exit code 0
 	// exit code 0

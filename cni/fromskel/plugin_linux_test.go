@@ -23,15 +23,15 @@ func TestChildProcesses(t *testing.T) {
 	var child *exec.Cmd
 	f := funcs()
 	f.Add = func(args *skel.CmdArgs) error {
-		ready, told, err := os.Pipe()
+		ready, readyWriter, err := os.Pipe()
 		if err != nil {
 			return err
 		}
 		defer ready.Close()
 		child = exec.Command(shell, "-c", "echo from a child; echo >&3; exec 3>&-; exec sleep 60")
-		child.Stdout, child.ExtraFiles = os.Stdout, []*os.File{told}
+		child.Stdout, child.ExtraFiles = os.Stdout, []*os.File{readyWriter}
 		err = child.Start()
-		told.Close()
+		readyWriter.Close()
 		if err != nil {
 			return err
 		}

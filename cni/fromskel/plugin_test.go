@@ -270,7 +270,7 @@ func TestUndo(t *testing.T) {
 	require.NotNil(t, err)
 	assert.Empty(t, out)
 	assert.Zero(t, removed)
-	assert.Equal(t, plainResult+"\n", shown(), "what was printed is not lost")
+	assert.Equal(t, plainResult+"\n", shown(), "the output is not lost")
 
 	ctx, cancel := context.WithCancel(context.Background())
 	f.Add = func(args *skel.CmdArgs) error { cancel(); return printing(plainResult)(args) }

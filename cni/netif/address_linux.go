@@ -116,7 +116,7 @@ func (n *Namespace) LinkLocal(name string) (netip.Addr, error) {
 			return addr.Prefix.Addr(), nil
 		}
 	}
-	_, err = n.Link(name) // a missing interface has none either
+	_, err = n.Link(name) // a missing interface does not have addresses either
 	return netip.Addr{}, err
 }
 

@@ -77,7 +77,7 @@ func ExampleNamespace_Stale() {
 	fmt.Println(err)
 }
 
-// A plugin behind others in a chain adds routes to the existing interface, verifies them on
+// A plugin behind other plugins in a chain adds routes to the existing interface, verifies them on
 // CHECK and deletes them on DEL. The program examples/static-route is such a plugin.
 func ExampleNamespace_AddRoutes() {
 	pod, err := netif.Open("/run/netns/4f1d2a")

@@ -26,7 +26,7 @@ func (n *Namespace) Interface(name string) (Interface, error) {
 
 // On returns the handle for an interface that a method returned. It does not send a
 // request to the kernel.
-func (n *Namespace) On(link Link) Interface { return Interface{n.knowing(link), link} }
+func (n *Namespace) On(link Link) Interface { return Interface{n.withLinks(link), link} }
 
 // Name returns the name of the interface at the time when the handle was created.
 func (i Interface) Name() string { return i.link.Name }
@@ -112,7 +112,7 @@ func (i Interface) SetSetting(setting, value string) (changed bool, err error) {
 
 // SetPort makes the interface a port of the bridge; see [Namespace.SetPort].
 func (i Interface) SetPort(bridge Interface, o PortOptions) error {
-	return i.in.knowing(i.link, bridge.link).SetPort(i.Name(), bridge.Name(), o)
+	return i.in.withLinks(i.link, bridge.link).SetPort(i.Name(), bridge.Name(), o)
 }
 
 // Port is [Namespace.Port].

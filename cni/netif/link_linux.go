@@ -15,7 +15,7 @@ import (
 // Link returns the interface of that name. The error matches [ErrNotFound] when it does not
 // exist.
 func (n *Namespace) Link(name string) (Link, error) {
-	if known := n.knows(name); known != nil {
+	if known := n.cachedLink(name); known != nil {
 		return n.LinkByIndex(known.Index)
 	}
 	link, err := n.conn.Link(name)
@@ -103,7 +103,7 @@ func (n *Namespace) SetAlias(name, alias string) error {
 // find returns the interface for a request. All fields but name, index and kind may be
 // outdated.
 func (n *Namespace) find(name string) (netlink.Link, error) {
-	if known := n.knows(name); known != nil {
+	if known := n.cachedLink(name); known != nil {
 		attrs := netlink.LinkAttrs{Name: name, Index: known.Index}
 		return &netlink.GenericLink{LinkAttrs: attrs, LinkType: known.Kind}, n.check()
 	}
@@ -114,7 +114,7 @@ func (n *Namespace) find(name string) (netlink.Link, error) {
 	return link, nil
 }
 
-func (n *Namespace) knows(name string) *Link {
+func (n *Namespace) cachedLink(name string) *Link {
 	for _, link := range n.known {
 		if link != nil && link.Name == name {
 			return link

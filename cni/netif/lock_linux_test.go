@@ -208,7 +208,7 @@ func TestTryLock(t *testing.T) {
 			unlock()
 		}
 	})
-	t.Run("refuses what is not private", func(t *testing.T) {
+	t.Run("refuses paths that are not private", func(t *testing.T) {
 		dir := t.TempDir()
 		require.NoError(t, os.Chmod(dir, 0o777))
 		_, err := n.tryNamed(dir, "agent")

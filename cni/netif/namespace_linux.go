@@ -17,8 +17,8 @@ type Namespace struct {
 	known [2]*Link // interfaces that need not be looked up; see [Interface]
 }
 
-// knowing returns the namespace for calls with these interfaces.
-func (n *Namespace) knowing(links ...Link) *Namespace {
+// withLinks returns the namespace for calls with these interfaces.
+func (n *Namespace) withLinks(links ...Link) *Namespace {
 	view := &Namespace{ns: n.ns, conn: n.conn}
 	for i := range links {
 		view.known[i] = &links[i]

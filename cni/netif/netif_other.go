@@ -31,7 +31,7 @@ func Verify(context.Context, string, string, []netip.Prefix, []netip.Prefix) err
 // Close does nothing.
 func (n *Namespace) Close() {}
 
-func (n *Namespace) knowing(...Link) *Namespace { return n }
+func (n *Namespace) withLinks(...Link) *Namespace { return n }
 
 // Lock is not supported on this platform.
 func (n *Namespace) Lock(context.Context) (unlock func(), err error) { return nil, errUnsupported }

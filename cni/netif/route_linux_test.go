@@ -128,7 +128,7 @@ func TestAddRoutesConflict(t *testing.T) {
 		{rule: "other IPv6 gateway", has: there6, add: route("fd05::/32", "fd00::8"), words: []string{"via fd00::8", "via fd00::9 through eth0"}},
 		{rule: "no gateway", has: there, add: route("10.5.0.0/16", ""), words: []string{"via 10.1.0.9"}},
 		{rule: "no IPv6 gateway", has: there6, add: route("fd05::/32", ""), words: []string{"via fd00::9"}},
-		{rule: "gateway where there was none", has: route("10.5.0.0/16", ""), add: there, words: []string{"via 10.1.0.9"}},
+		{rule: "gateway for a route without one", has: route("10.5.0.0/16", ""), add: there, words: []string{"via 10.1.0.9"}},
 		{rule: "other MTU", has: there, add: with(there, func(r *netif.Route) { r.MTU = 1400 }), words: []string{"mtu 1400"}},
 		{rule: "other IPv6 MTU", has: there6, add: with(there6, func(r *netif.Route) { r.MTU = 1400 }), words: []string{"mtu 1400"}},
 		{rule: "no MTU", has: with(there, func(r *netif.Route) { r.MTU = 1400 }), add: there, words: []string{"mtu 1400 through eth0"}},
@@ -233,7 +233,7 @@ func TestRoutes(t *testing.T) {
 		{Dst: netip.MustParsePrefix("10.7.0.0/16"), Via: netip.MustParseAddr("10.1.0.9"), MTU: 1300, AdvMSS: 1260, Priority: 77, Table: &table},
 		{Dst: netip.MustParsePrefix("fd07::/32"), Via: netip.MustParseAddr("fd00::9"), MTU: 1300, AdvMSS: 1240, Priority: 77, Table: &table},
 	}
-	t.Run("what was added and what the kernel made", func(t *testing.T) {
+	t.Run("added routes and kernel routes", func(t *testing.T) {
 		pod := routed(t)
 		made := []netif.Route{route("10.1.0.0/24", ""), with(route("fd00::/64", ""), func(r *netif.Route) { r.Priority = 256 })}
 		require.NoError(t, pod.AddRoutes("eth0", mine...))
@@ -270,14 +270,14 @@ func TestRoutes(t *testing.T) {
 			require.ElementsMatch(t, append(before, stays), after)
 		}
 	})
-	t.Run("del/whoever added it", func(t *testing.T) {
+	t.Run("del/of any origin", func(t *testing.T) {
 		pod := routed(t)
 		require.NoError(t, pod.nl.AddRoute(&netlink.Route{Dst: ipNet("10.5.0.0/16"), LinkIndex: pod.link(t, "eth0").Attrs().Index,
 			Scope: netlink.SCOPE_LINK, Protocol: unix.RTPROT_STATIC}))
 		require.NoError(t, pod.DeleteRoutes("eth0", with(route("10.5.0.0/16", ""), func(r *netif.Route) { r.Scope = &scope })))
 		require.Nil(t, via(t, pod, "10.5.0.0/16", unix.RT_TABLE_MAIN))
 	})
-	t.Run("del/what differs stays", func(t *testing.T) {
+	t.Run("del/a different route stays", func(t *testing.T) {
 		pod := routed(t)
 		r := with(route("10.5.0.0/16", "10.1.0.9"), func(r *netif.Route) { r.MTU = 1300 })
 		require.NoError(t, pod.AddRoutes("eth0", r, route("fd05::/32", "fd00::9")))
@@ -301,7 +301,7 @@ func TestRoutes(t *testing.T) {
 		pod := routed(t)
 		require.NoError(t, pod.DeleteRoutes("none", mine...))
 		require.NoError(t, pod.DeleteRoutes("eth0", mine...))
-		require.NoError(t, pod.DeleteRoutes("eth0", netif.Route{}, route("10.1.0.7/24", "")), "what cannot be is absent")
+		require.NoError(t, pod.DeleteRoutes("eth0", netif.Route{}, route("10.1.0.7/24", "")), "an invalid route is absent")
 	})
 }
 
@@ -334,7 +334,7 @@ func TestRoutesBeside(t *testing.T) {
 			scope := 254 // host: a gateway cannot have this scope
 			impossible := netif.Route{Dst: netip.MustParsePrefix("192.0.2.0/24"), Via: netip.MustParseAddr("10.9.0.1"), Scope: &scope}
 			require.Error(t, pod.AddRoutesBeside("net1", second, impossible))
-			require.Equal(t, []string{c.via1}, pod.defaultGateways(t), "what failed is undone")
+			require.Equal(t, []string{c.via1}, pod.defaultGateways(t), "the failed change is undone")
 			for range 2 {
 				require.NoError(t, pod.AddRoutesBeside("net1", second))
 				require.ElementsMatch(t, []string{c.via1, c.via2}, pod.defaultGateways(t))

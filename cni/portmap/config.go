@@ -112,7 +112,7 @@ func (m PortMapping) at(all region) region {
 
 func (c Config) snat() bool { return c.SNAT == nil || *c.SNAT }
 
-// target returns the mappings and rules for a container with this address, whose prefix length is that of the
+// target returns the mappings and rules for a container with this address, which has the prefix length of the
 // container's subnet.
 func (c Config) target(container netip.Prefix) (nat.Target, error) {
 	f := familyOf(container.Addr())

@@ -29,7 +29,7 @@ type space struct {
 	*netif.Namespace
 	id     string
 	result *cni.Result // of a container
-	stop   func()      // what serves
+	stop   func()      // stops the servers
 }
 
 func newSpace(t *testing.T, id string) *space {

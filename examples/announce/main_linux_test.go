@@ -31,7 +31,7 @@ func TestNeighboursForget(t *testing.T) {
 		require.NoError(t, err, "%s", out)
 		return string(out)
 	}
-	for config, told := range map[string][]string{`"ipv4Only": true`: {"10.1.0.2"}, `"ipv4Only": false`: {"10.1.0.2", "fd00::2"}} {
+	for config, announced := range map[string][]string{`"ipv4Only": true`: {"10.1.0.2"}, `"ipv4Only": false`: {"10.1.0.2", "fd00::2"}} {
 		for _, address := range []string{"10.1.0.2", "fd00::2"} {
 			ip("neigh", "replace", address, "lladdr", "02:00:00:00:00:99", "dev", "pod0", "nud", "stale")
 		}
@@ -40,12 +40,12 @@ func TestNeighboursForget(t *testing.T) {
 			Config: []byte(`{"cniVersion": "1.1.0", "name": "net", "type": "announce", "prevResult": {}, ` + config + `}`),
 		})
 		require.NoError(t, err)
-		for _, address := range told {
+		for _, address := range announced {
 			assert.Eventually(t, func() bool {
 				return strings.Contains(ip("neigh", "show", "to", address), end.MAC.String())
 			}, 10*time.Second, 10*time.Millisecond, address)
 		}
-		if len(told) == 1 {
+		if len(announced) == 1 {
 			assert.Contains(t, ip("neigh", "show", "to", "fd00::2"), "02:00:00:00:00:99")
 		}
 	}

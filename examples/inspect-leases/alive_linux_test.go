@@ -108,7 +108,7 @@ func TestCaches(t *testing.T) {
 	file := n.path("chain/attachments/pods@" + n.id("a") + "@eth0.json")
 	require.NoError(t, os.WriteFile(file, nil, 0o600))
 	out, err := n.inspect(t, "-grace", "0", "-cache", n.path("chain"), "-delete")
-	require.NoError(t, err, "its name says enough: %s", out)
+	require.NoError(t, err, "its name is enough: %s", out)
 	assert.Equal(t, all, n.leases(t))
 	require.NoError(t, os.WriteFile(n.path("chain/attachments/"+strings.Repeat("0", 64)+".json"), nil, 0o600))
 	out, err = n.inspect(t, "-grace", "0", "-cache", n.path("chain"), "-delete")

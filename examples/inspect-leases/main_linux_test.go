@@ -257,7 +257,7 @@ func TestUnknownAttachments(t *testing.T) {
 }
 
 // With an ambiguous list, no lease is released.
-func TestAttachmentsThatAreNone(t *testing.T) {
+func TestInvalidAttachments(t *testing.T) {
 	n := newNode(t)
 	n.add(t, "a")
 	all := n.leases(t)

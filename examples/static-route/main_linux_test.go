@@ -125,7 +125,7 @@ func TestChain(t *testing.T) {
 
 	result, err := l.add(t, list)
 	require.NoError(t, err)
-	require.Len(t, result.Interfaces, 3, "what the bridge reported is kept")
+	require.Len(t, result.Interfaces, 3, "the result of the bridge is kept")
 	require.Len(t, result.Routes, 2, "and its route, too")
 	require.Equal(t, cni.Route{Dst: route.Dst, GW: route.Via}, result.Routes[1])
 	_, err = l.pod.Ping(t.Context(), cnitest.Ping{To: target})

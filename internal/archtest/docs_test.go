@@ -28,7 +28,7 @@ func checkDocs(src *tree) []string {
 		}
 		if !documented(p, want, where) {
 			findings = append(findings, fmt.Sprintf("%s: no comment that begins with %q above its package clause%s: "+
-				"say what it is for, what not, and where to start", p.path, want, in(where)))
+				"describe its purpose, its limits, and where to start", p.path, want, in(where)))
 		}
 		if p.public() && !exemplary(p) {
 			findings = append(findings, fmt.Sprintf("%s: no Example with an // Output comment: show the shortest useful program that needs no root", p.path))

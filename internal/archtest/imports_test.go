@@ -34,7 +34,7 @@ func checkImports(src *tree, rows []row) []string {
 					continue
 				}
 				findings = append(findings, src.at(spec.Pos(), fmt.Sprintf("%s may not import %s (%s): "+
-					"take what it needs as a parameter, or change the row in internal/archtest/table_test.go with its reason",
+					"take the dependency as a parameter, or change the row in internal/archtest/table_test.go with its reason",
 					p.path, imp, r.why)))
 			}
 		}
@@ -116,7 +116,7 @@ func TestImportCheckFindsFaults(t *testing.T) {
 		{"kept by a test", "ipam/a_test.go", imports("ipam_test", "github.com/stretchr/testify/require", self+"ipam",
 			self+"ipam/ipamtest", self+"internal/testenv", xsys+"/unix"), ""},
 		{"kept: open to every package", "ipam/a.go", imports("ipam", self+"internal/names"), ""},
-		{"what only tests may import", "internal/names/a.go", imports("names", self+"cni"), "internal/names may not import"},
+		{"an import that is for tests only", "internal/names/a.go", imports("names", self+"cni"), "internal/names may not import"},
 		{"kept by such a test", "internal/names/a_test.go", imports("names", self+"cni"), ""},
 		{"kept by an example", "examples/x/y/main.go", imports("main", self+"cni/bridge"), ""},
 		{"kept by the test of an example", "examples/x/a_test.go", imports("main", self+"cni/cnitest", "github.com/stretchr/testify/require"), ""},

@@ -64,7 +64,7 @@ func checkKernel(src *tree, funcs map[string]bool, exceptions map[string]string)
 		lib, low := f.imported(netlink), f.imported(netlink+"/nl")
 		ast.Inspect(f.ast, func(n ast.Node) bool {
 			if what := kernelUse(n, lib, low, funcs, f.test); what != "" {
-				findings = append(findings, src.at(n.Pos(), what+": only internal/nl does that; call it, or add what is missing there"))
+				findings = append(findings, src.at(n.Pos(), what+": only internal/nl does that; call it, or add the missing request there"))
 			}
 			return true
 		})

@@ -64,7 +64,7 @@ func TestReplace(t *testing.T) {
 }
 
 func TestStage(t *testing.T) {
-	t.Run("nothing has the final name before the commit", func(t *testing.T) {
+	t.Run("the final name does not exist before the commit", func(t *testing.T) {
 		path := filepath.Join(t.TempDir(), "file")
 		staged, err := Stage(filepath.Dir(path), ".new-*", strings.NewReader("content"), 0o755)
 		require.NoError(t, err)

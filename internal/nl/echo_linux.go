@@ -57,7 +57,7 @@ func (s *Subscription) ignore(port uint32) error {
 	return errors.Join(err, refused)
 }
 
-// echoes recognizes by their content the events of own writes for which the kernel does not name a socket: those of forwarding entries
+// echoes recognizes by their content the events of own writes for which the kernel does not name a socket: the events of forwarding entries
 // and of deleted neighbours.
 type echoes struct {
 	mu       sync.Mutex

@@ -8,6 +8,8 @@ import (
 	"github.com/vishvananda/netlink"
 	nlsys "github.com/vishvananda/netlink/nl"
 	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/internal/netns"
 )
 
 // Netkit describes a netkit pair in L2 mode for [Conn.AddLink], with the fields of a veth pair. Both ends pass all packets
@@ -74,4 +76,18 @@ func (c *Conn) Orphaned(end netlink.Link) (bool, error) {
 		_, err = c.getLink(found.Attrs().ParentIndex, nlsys.NewRtAttr(unix.IFLA_TARGET_NETNSID, nlsys.Uint32Attr(uint32(id))))
 		return errors.Is(err, unix.EINVAL), nil
 	}
+}
+
+// NamespaceID returns the number by which links of this namespace refer to another namespace, or -1 if it does not have one.
+func (c *Conn) NamespaceID(other *netns.NS) (id int, err error) {
+	c.requests.RLock()
+	defer c.requests.RUnlock()
+	if c.closed {
+		return -1, errClosed
+	}
+	err = other.WithFd(func(fd int) (err error) {
+		id, err = c.plain.GetNetNsIdByFd(fd)
+		return err
+	})
+	return id, err
 }

@@ -100,7 +100,7 @@ func TestNeighborsAndFDBOfOneLink(t *testing.T) {
 	assert.Equal(t, []string{"02:00:00:00:00:09 192.0.2.1"}, fdbOf(t, c, "vx1"))
 	assert.Equal(t, []string{"02:00:00:00:00:09 192.0.2.2"}, fdbOf(t, c, "vx2"))
 
-	t.Run("absent link has none", func(t *testing.T) {
+	t.Run("absent link does not have any", func(t *testing.T) {
 		all, err := c.FDB(4711)
 		if err == nil {
 			assert.Empty(t, all)

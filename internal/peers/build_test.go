@@ -26,7 +26,7 @@ func buildOurs(t testing.TB) string {
 	return dir
 }
 
-// cacheDir returns a directory that outlives the test, so that the go command finds what
+// cacheDir returns a directory that outlives the test, so that the go command finds the programs that
 // it need not link again.
 func cacheDir(t testing.TB, name string) string {
 	t.Helper()

@@ -19,7 +19,7 @@ import (
 // input is a value that the reference plugins accept.
 type input struct {
 	config     string            // keys of the plugin; null removes one
-	capability string            // what the runtime passes in runtimeConfig
+	capability string            // the value that the runtime passes in runtimeConfig
 	args       map[string]string // of CNI_ARGS
 	node       string            // commands that prepare it
 	more       string            // parts of the effects that the reference plugins only report
@@ -83,7 +83,7 @@ var inputs = map[string]input{
 // otherInputs have no effect of their own on ADD.
 var otherInputs = map[string]string{
 	"cniVersion": "each case has it", "name": "each case has it", "type": "each case has it", "ipam.type": "each case has it",
-	"capabilities":           "those of runtimeConfig have it",
+	"capabilities":           "the cases of runtimeConfig have it",
 	"CNI_ARGS.IgnoreUnknown": "each case has it, and unknown keys",
 	"prevResult":             "Nomad's configuration has one",
 	"ipam.Name":              "host-local replaces it by the network's name",
@@ -110,7 +110,7 @@ func TestInputs(t *testing.T) {
 	for _, version := range []string{"0.2.0", "0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"} {
 		t.Run(version, func(t *testing.T) {
 			t.Parallel()
-			without := map[string]string{} // by what prepares the node
+			without := map[string]string{} // by the preparation of the node
 			for _, name := range slices.Sorted(maps.Keys(inputs)) {
 				t.Run(name, func(t *testing.T) {
 					in := inputs[name]

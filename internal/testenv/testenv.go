@@ -128,7 +128,7 @@ func Closed(t testing.TB, handle any, exempt []string, args ...any) {
 			given := arguments(t.Context(), v.Method(i).Type(), args, zero)
 			results := v.Method(i).Call(given)
 			if len(results) == 0 {
-				t.Errorf("%s of a closed handle cannot say that it is closed", method)
+				t.Errorf("%s of a closed handle cannot report that it is closed", method)
 				break
 			}
 			err, _ := reflect.TypeAssert[error](results[len(results)-1])

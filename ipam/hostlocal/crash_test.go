@@ -217,7 +217,7 @@ func (c crash) check(t *testing.T, s *Store, p *ipam.Pool, before map[netip.Addr
 	}
 	for addr, o := range after {
 		was, held := before[addr]
-		require.True(t, held && was == o || own[o.ContainerID], "%s is of %s, which nobody asked for", addr, o)
+		require.True(t, held && was == o || own[o.ContainerID], "%s belongs to %s, which did not request it", addr, o)
 	}
 	for _, id := range c.own {
 		if id != "" {

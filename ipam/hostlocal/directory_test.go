@@ -96,7 +96,7 @@ func TestDirectoryMoves(t *testing.T) {
 	})
 }
 
-// The names of files are the same as those of the reference plugin, which uses net.IP.
+// The names of files are the same as in the reference plugin, which uses net.IP.
 func TestFileNames(t *testing.T) {
 	for _, text := range []string{
 		"10.1.0.2", "::", "::1", "fd00::", "fd00::1:0:0:1", "fd00:0:0:1::1", "2001:db8:0:0:1:0:0:1", "1:2:3:4:5:6:7:8", "fe80::", "::1.2.3.4",
@@ -120,7 +120,7 @@ func TestFirstReleaseMakesTheIndex(t *testing.T) {
 	}
 	put(t, s, lockName, "")
 	require.NoError(t, p.Release(t.Context(), owner("unknown")))
-	require.NoDirExists(t, s.scratch, "who finds nothing leaves nothing")
+	require.NoDirExists(t, s.scratch, "a call that does not find leases does not create files")
 	require.NoError(t, p.Release(t.Context(), owner("2")))
 	require.FileExists(t, s.indexPath())
 	requireTrue(t, s)
@@ -133,7 +133,7 @@ func TestFirstReleaseMakesTheIndex(t *testing.T) {
 	require.NoError(t, os.RemoveAll(s.scratch))
 	eyes.reset()
 	require.NoError(t, p.Release(t.Context(), owner("4")))
-	require.Equal(t, 1, eyes.calls["list"], "nobody looks twice for an index that cannot be")
+	require.Equal(t, 1, eyes.calls["list"], "the directory is listed once if it cannot have an index")
 }
 
 func TestStale(t *testing.T) {

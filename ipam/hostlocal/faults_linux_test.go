@@ -312,11 +312,11 @@ func (c crash) runFailing(t *testing.T, fail int, errno syscall.Errno) bool {
 		require.ErrorIs(t, err, errno)
 		for name := range snapshot(t, s.dir) {
 			if _, isLease := addrOf(name); isLease {
-				require.Contains(t, files, name, "what failed has taken nothing")
+				require.Contains(t, files, name, "a failed call does not remove a file")
 			}
 		}
 	} else if errno != syscall.EIO {
-		require.True(t, c.done(leasesOf(t, s)), "it said so")
+		require.True(t, c.done(leasesOf(t, s)), "it reported success")
 	}
 	if c.bare {
 		age(t, s)

@@ -235,7 +235,7 @@ func collect(t *testing.T, s *Store, p *ipam.Pool, claims, name string, emptyFil
 	require.NoError(t, s.View(t.Context(), func(tx ipam.ReadTx) error {
 		for r, err := range tx.All() {
 			require.NoError(t, err)
-			require.True(t, r.Owner != (ipam.Owner{}) || emptyFiles, "%s is no complete record", r.Address)
+			require.True(t, r.Owner != (ipam.Owner{}) || emptyFiles, "%s is not a complete record", r.Address)
 			if strings.HasPrefix(r.Owner.ContainerID, name+".") {
 				owners[r.Owner] = true
 			}

@@ -37,7 +37,7 @@ type world struct {
 	rnd  *rand.Rand
 	kept time.Duration
 	seed uint64
-	log  []string // what happened
+	log  []string // the steps so far
 }
 
 func newWorld(t *testing.T, seed uint64, kept time.Duration) *world {

@@ -155,7 +155,7 @@ func TestForeignContent(t *testing.T) {
 			assert.NotContains(t, snapshot(t, s.dir), "10.1.0.9")
 		}
 	})
-	t.Run("foreign/files that are no leases are left alone", func(t *testing.T) {
+	t.Run("foreign/files that are not leases are left alone", func(t *testing.T) {
 		s, p := newPool(t, "10.1.0.0/24", "fd00::/64")
 		foreign := map[string]string{
 			"README": "a\r\neth0", "10.1.0": "a\r\neth0", "fe80::1%eth0": "a\r\neth0", "FD00::7": "a\r\neth0",
@@ -171,7 +171,7 @@ func TestForeignContent(t *testing.T) {
 		require.NoError(t, p.Retain(ctx, nil))
 		assert.Equal(t, foreign, snapshot(t, s.dir))
 	})
-	t.Run("foreign/what cannot be a record is a taken address", func(t *testing.T) {
+	t.Run("foreign/an entry that cannot be a record is a taken address", func(t *testing.T) {
 		s, p := newPool(t, "10.1.0.0/29")
 		require.NoError(t, os.MkdirAll(filepath.Join(s.dir, "10.1.0.2"), 0o755))
 		require.NoError(t, os.Symlink("10.1.0.5", filepath.Join(s.dir, "10.1.0.3")))

@@ -285,7 +285,7 @@ func TestClockSetBack(t *testing.T) {
 	require.NoError(t, s.View(t.Context(), func(tx ipam.ReadTx) error {
 		next, err := tx.NextFree(netip.MustParseAddr("10.1.0.2"), netip.MustParseAddr("10.1.0.14"), time.Now().Add(-time.Minute))
 		require.NoError(t, err)
-		assert.Equal(t, "10.1.0.5", next.String(), "10.1.0.2 rests; what was released in the future does not")
+		assert.Equal(t, "10.1.0.5", next.String(), "10.1.0.2 rests; an address released in the future does not")
 		return nil
 	}))
 	now := time.Now()
@@ -350,7 +350,7 @@ func TestRestsSurvive(t *testing.T) {
 	put(t, s, "10.1.0.9", "other\r\neth0")
 	require.EqualValues(t, 1, resting())
 	require.NoError(t, os.Remove(filepath.Join(s.dir, "10.1.0.3")))
-	require.EqualValues(t, 2, resting(), "what somebody else released rests from now on")
+	require.EqualValues(t, 2, resting(), "an address that another program released rests from now on")
 	s.boot = bootedAt("another", time.Now())
 	require.EqualValues(t, 2, resting())
 	s.rest = time.Nanosecond
@@ -360,7 +360,7 @@ func TestRestsSurvive(t *testing.T) {
 
 // A store that does not keep times drops the times of the addresses that it reserves; these
 // no longer rest.
-func TestRestEndsWhoeverReserves(t *testing.T) {
+func TestRestEndsOnAnyReservation(t *testing.T) {
 	s, p, _ := watched(t, Options{Rest: time.Hour})
 	require.NoError(t, p.Release(t.Context(), owner("one")))
 	s.rest = 0
@@ -420,7 +420,7 @@ func TestStampIsAnother(t *testing.T) {
 				require.False(t, stamp.Truncate(kept).Equal(old), "%s, cut off to %s", stamp, kept)
 			}
 			require.Equal(t, coarse, stamp.Nanosecond() == 0)
-			require.Equal(t, coarse, stamp.Nanosecond()%10 == 0, "%s must tell whether nanoseconds are kept", stamp)
+			require.Equal(t, coarse, stamp.Nanosecond()%10 == 0, "%s must show whether nanoseconds are kept", stamp)
 			require.Less(t, now.Sub(stamp), stampAge+2*coarsest)
 			require.GreaterOrEqual(t, now.Sub(stamp), coarsest)
 		}

@@ -65,14 +65,14 @@ func addRules() []allocatorRule {
 		{"add/interfaces of a container are owners of their own", dual(), checkAddInterfaces},
 		{"add/an owner that cannot be recorded is refused", dual(), checkAddInvalid},
 		{"add/every address of the ranges, and no other", everyKind(), checkAddAll},
-		{"add/exhausted says which set", small(), checkAddExhausted},
-		{"add/what a failed call took is free again", small(), checkAddGivesBack},
+		{"add/exhausted names the set", small(), checkAddExhausted},
+		{"add/a failed call frees its addresses", small(), checkAddGivesBack},
 		{"add/a cancelled call leaves nothing that it does not report", dual(), checkAddCancelled},
 		{"add/many at once", small(), checkAddAtOnce},
-		{"add/says what is fresh", dual(), checkFresh},
-		{"undo/frees what the call reserved", small(), checkUndo},
-		{"undo/keeps what the owner had", dual(), checkUndoNothing},
-		{"undo/leaves alone what another has by now", dual(), checkUndoOthers},
+		{"add/marks fresh leases", dual(), checkFresh},
+		{"undo/frees the leases of the call", small(), checkUndo},
+		{"undo/keeps the owner's earlier leases", dual(), checkUndoNothing},
+		{"undo/keeps an address that has a new owner", dual(), checkUndoOthers},
 	}
 }
 
@@ -200,7 +200,7 @@ func checkAddExhausted(ctx context.Context, a ipam.Allocator) error {
 		return err
 	}
 	var full *ipam.ExhaustedError
-	return expect(errors.As(err, &full) && full.Set == 1 && full.Size == 3, "the error says %v, want the figures of set 1, which has 3 addresses", err)
+	return expect(errors.As(err, &full) && full.Set == 1 && full.Size == 3, "the error is %v, want the figures of set 1, which has 3 addresses", err)
 }
 
 func checkAddGivesBack(ctx context.Context, a ipam.Allocator) error {
@@ -293,10 +293,10 @@ func ownerRules() []allocatorRule {
 	return []allocatorRule{
 		{"del/frees every lease", small(), checkDel},
 		{"del/of an owner without leases is nil", dual(), checkDelUnknown},
-		{"del/leaves others alone", dual(), checkDelOthers},
+		{"del/keeps the leases of other owners", dual(), checkDelOthers},
 		{"leases/by ascending address, with their subnets", dual(), checkLeases},
-		{"leases/of an owner without any is no error", dual(), func(ctx context.Context, a ipam.Allocator) error { return has(ctx, a, owner("a")) }},
-		{"gc/keeps what is valid and frees the rest", dual(), checkRetain},
+		{"leases/of an owner without any is not an error", dual(), func(ctx context.Context, a ipam.Allocator) error { return has(ctx, a, owner("a")) }},
+		{"gc/keeps valid leases and frees the rest", dual(), checkRetain},
 		{"gc/an empty list frees everything", dual(), checkRetainNone},
 	}
 }

@@ -19,7 +19,7 @@ import (
 type brokenAllocator struct {
 	*ipam.Pool
 	store    *ipam.Memory
-	mu       sync.Mutex // of what a fault remembers
+	mu       sync.Mutex // guards the state of a fault
 	allocate func(ctx context.Context, o ipam.Owner, opts ipam.Options) ([]ipam.Lease, error)
 	undo     func(ctx context.Context, leases []ipam.Lease) error
 	release  func(ctx context.Context, o ipam.Owner) error
@@ -104,7 +104,7 @@ func TestAllocatorCatchesEachFault(t *testing.T) {
 				return leases, err
 			}
 		},
-		"add/no address twice": func(a *brokenAllocator) { // the fifth owner gets what the first has
+		"add/no address twice": func(a *brokenAllocator) { // the fifth owner gets the address of the first
 			n := map[ipam.Owner]bool{}
 			var first []ipam.Lease
 			a.after(func(o ipam.Owner, _ ipam.Options, leases []ipam.Lease) ([]ipam.Lease, error) {
@@ -141,8 +141,8 @@ func TestAllocatorCatchesEachFault(t *testing.T) {
 				}}}}, nil
 			}
 		},
-		"add/exhausted says which set": func(a *brokenAllocator) { a.translate(ipam.ErrExhausted, ipam.ErrExhausted) },
-		"add/what a failed call took is free again": func(a *brokenAllocator) {
+		"add/exhausted names the set": func(a *brokenAllocator) { a.translate(ipam.ErrExhausted, ipam.ErrExhausted) },
+		"add/a failed call frees its addresses": func(a *brokenAllocator) {
 			a.allocate = func(ctx context.Context, o ipam.Owner, opts ipam.Options) ([]ipam.Lease, error) {
 				leases, err := a.Pool.Allocate(ctx, o, opts)
 				if errors.Is(err, ipam.ErrExhausted) {
@@ -165,7 +165,7 @@ func TestAllocatorCatchesEachFault(t *testing.T) {
 				return a.Pool.Allocate(ctx, o, opts)
 			}
 		},
-		"add/says what is fresh": func(a *brokenAllocator) { // Leases does so of who has asked twice
+		"add/marks fresh leases": func(a *brokenAllocator) { // Leases marks them too, for an owner that has asked twice
 			asked := map[ipam.Owner]int{}
 			a.after(func(o ipam.Owner, _ ipam.Options, leases []ipam.Lease) ([]ipam.Lease, error) {
 				asked[o]++
@@ -179,12 +179,12 @@ func TestAllocatorCatchesEachFault(t *testing.T) {
 				return leases, err
 			}
 		},
-		"undo/frees what the call reserved": func(a *brokenAllocator) { // the first lease of it
+		"undo/frees the leases of the call": func(a *brokenAllocator) { // the first lease of it
 			a.undo = func(ctx context.Context, leases []ipam.Lease) error {
 				return a.Pool.Undo(ctx, leases[:min(1, len(leases))])
 			}
 		},
-		"undo/keeps what the owner had": func(a *brokenAllocator) { // takes it for a release
+		"undo/keeps the owner's earlier leases": func(a *brokenAllocator) { // treats it as a release
 			a.undo = func(ctx context.Context, leases []ipam.Lease) error {
 				if len(leases) == 0 {
 					return nil
@@ -192,7 +192,7 @@ func TestAllocatorCatchesEachFault(t *testing.T) {
 				return a.Pool.Release(ctx, leases[0].Owner)
 			}
 		},
-		"undo/leaves alone what another has by now": func(a *brokenAllocator) { // frees the addresses, whoever has them
+		"undo/keeps an address that has a new owner": func(a *brokenAllocator) { // frees the addresses of any owner
 			a.undo = func(ctx context.Context, leases []ipam.Lease) error {
 				return a.store.Update(ctx, func(tx ipam.Tx) error {
 					var errs []error
@@ -206,7 +206,7 @@ func TestAllocatorCatchesEachFault(t *testing.T) {
 				})
 			}
 		},
-		"requested/is what the owner gets": func(a *brokenAllocator) { // the first request counts
+		"requested/the owner gets the address": func(a *brokenAllocator) { // the first request counts
 			a.allocate = func(ctx context.Context, o ipam.Owner, opts ipam.Options) ([]ipam.Lease, error) {
 				if len(opts.Requested) == 2 && opts.Requested[0] == addr("fd00::77") {
 					opts.Requested = opts.Requested[:1]
@@ -232,7 +232,7 @@ func TestAllocatorCatchesEachFault(t *testing.T) {
 			}
 		},
 		"requested/taken is refused": func(a *brokenAllocator) { a.translate(ipam.ErrTaken, boom) },
-		"requested/what is never handed out is refused": func(a *brokenAllocator) { // but the gateway is given
+		"requested/an address that is never handed out is refused": func(a *brokenAllocator) { // but the gateway is given
 			a.allocate = func(ctx context.Context, o ipam.Owner, opts ipam.Options) ([]ipam.Lease, error) {
 				if slices.Contains(opts.Requested, addr("10.1.0.1")) {
 					a.put("10.1.0.1", o)
@@ -257,7 +257,7 @@ func TestAllocatorCatchesEachFault(t *testing.T) {
 				return a.Pool.Allocate(ctx, o, opts)
 			}
 		},
-		"requested/another one than the owner has is refused, and costs nothing": func(a *brokenAllocator) { // frees what the owner had
+		"requested/another one than the owner has is refused, and costs nothing": func(a *brokenAllocator) { // frees the owner's earlier leases
 			a.allocate = func(ctx context.Context, o ipam.Owner, opts ipam.Options) ([]ipam.Lease, error) {
 				leases, err := a.Pool.Allocate(ctx, o, opts)
 				if errors.Is(err, ipam.ErrHeld) {
@@ -283,7 +283,7 @@ func TestAllocatorCatchesEachFault(t *testing.T) {
 				return a.Pool.Release(ctx, o)
 			}
 		},
-		"del/leaves others alone": func(a *brokenAllocator) { // compares the beginning of the name
+		"del/keeps the leases of other owners": func(a *brokenAllocator) { // compares the beginning of the name
 			a.release = func(ctx context.Context, o ipam.Owner) error {
 				return errors.Join(a.Pool.Release(ctx, o), a.Pool.Release(ctx, owner(o.ContainerID+"a")))
 			}
@@ -297,7 +297,7 @@ func TestAllocatorCatchesEachFault(t *testing.T) {
 				return leases, err
 			}
 		},
-		"leases/of an owner without any is no error": func(a *brokenAllocator) {
+		"leases/of an owner without any is not an error": func(a *brokenAllocator) {
 			allocated := false
 			a.allocate = func(ctx context.Context, o ipam.Owner, opts ipam.Options) ([]ipam.Lease, error) {
 				allocated = true
@@ -310,7 +310,7 @@ func TestAllocatorCatchesEachFault(t *testing.T) {
 				return a.Pool.Leases(ctx, o)
 			}
 		},
-		"gc/keeps what is valid and frees the rest": func(a *brokenAllocator) { // keeps all of a valid container
+		"gc/keeps valid leases and frees the rest": func(a *brokenAllocator) { // keeps all of a valid container
 			a.retain = func(ctx context.Context, valid []ipam.Owner) error {
 				for _, o := range valid {
 					valid = append(valid, ipam.Owner{ContainerID: o.ContainerID, IfName: "net1"})
@@ -345,7 +345,7 @@ func TestAllocatorCatchesEachFault(t *testing.T) {
 				return u, err
 			}
 		},
-		"usage/changes nothing": func(a *brokenAllocator) { // frees what the first owner has
+		"usage/changes nothing": func(a *brokenAllocator) { // frees the leases of the first owner
 			a.usage = func(ctx context.Context) (ipam.Usage, error) {
 				u, err := a.Pool.Usage(ctx)
 				return u, errors.Join(err, a.Pool.Release(ctx, owner("a")))

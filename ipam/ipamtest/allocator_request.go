@@ -10,11 +10,11 @@ import (
 
 func requestRules() []allocatorRule {
 	return []allocatorRule{
-		{"requested/is what the owner gets", dual(), checkRequested},
+		{"requested/the owner gets the address", dual(), checkRequested},
 		{"requested/in IPv6 notation, and twice", dual(), checkRequestedMapped},
 		{"requested/again", dual(), checkRequestedAgain},
 		{"requested/taken is refused", dual(), checkRequestedTaken},
-		{"requested/what is never handed out is refused", requestable(), checkRequestedNever},
+		{"requested/an address that is never handed out is refused", requestable(), checkRequestedNever},
 		{"requested/with a zone is refused", dual(), checkRequestedZone},
 		{"requested/two addresses of one set are refused", dual(), checkRequestedTwo},
 		{"requested/another one than the owner has is refused, and costs nothing", dual(), checkRequestedOther},

@@ -44,12 +44,12 @@ func update(fn func(tx ipam.Tx) error) func(context.Context, ipam.Store) error {
 
 func reservationRules() []storeRule {
 	return []storeRule{
-		{name: "reserve/takes what is free", check: checkReserve},
-		{name: "reserve/refuses what is taken", check: checkReserveTaken},
-		{name: "release/frees what the owner holds", check: checkRelease},
-		{name: "release/leaves alone what another holds", check: checkReleaseOther},
+		{name: "reserve/takes a free address", check: checkReserve},
+		{name: "reserve/refuses a taken address", check: checkReserveTaken},
+		{name: "release/frees the owner's address", check: checkRelease},
+		{name: "release/keeps another owner's address", check: checkReleaseOther},
 		{name: "release/absent is nil", check: update(func(tx ipam.Tx) error { return tx.Release(addr("10.1.0.5"), owner("a")) })},
-		{name: "last/is what was noted, for each set", check: checkLast},
+		{name: "last/returns the recorded address of each set", check: checkLast},
 		{name: "empty/reads as empty", check: checkEmpty},
 	}
 }
@@ -183,7 +183,7 @@ func lookupRules() []storeRule {
 		{name: "next/none is the zero address", check: checkNextNone},
 		{name: "next/at the ends of the families", check: checkNextEnds},
 		{name: "next/in huge ranges", check: checkNextHuge},
-		{name: "next/sees what the same update did", check: checkNextInUpdate},
+		{name: "next/sees the changes of the same update", check: checkNextInUpdate},
 	}
 }
 
@@ -325,7 +325,7 @@ func nextSince(tx ipam.ReadTx, first, last string, rested time.Time, want string
 
 func lockRules() []storeRule {
 	return []storeRule{
-		{name: "update/returns the error and keeps what was done", check: checkNoRollBack},
+		{name: "update/returns the error and keeps the changes", check: checkNoRollBack},
 		{name: "update/one at a time", check: checkExclusive},
 		{name: "update/waits until the context ends", check: checkWait},
 		{name: "view/not during an update", check: checkViewWaits},

@@ -110,7 +110,7 @@ func holder(tx ipam.Tx, a netip.Addr) ipam.Owner {
 func TestStoreCatchesEachFault(t *testing.T) {
 	exists := errors.New("no such file")
 	faults := map[string]func(s *brokenStore){
-		"reserve/takes what is free": func(s *brokenStore) { // not what is IPv6 and ends in 5
+		"reserve/takes a free address": func(s *brokenStore) { // except an IPv6 address that ends in 5
 			s.reserve = func(tx ipam.Tx, a netip.Addr, o ipam.Owner) (bool, error) {
 				if a == addr("fd00::5") {
 					return false, nil
@@ -118,7 +118,7 @@ func TestStoreCatchesEachFault(t *testing.T) {
 				return tx.Reserve(a, o)
 			}
 		},
-		"reserve/refuses what is taken": func(s *brokenStore) { // by the same owner
+		"reserve/refuses a taken address": func(s *brokenStore) { // by the same owner
 			s.reserve = func(tx ipam.Tx, a netip.Addr, o ipam.Owner) (bool, error) {
 				if holder(tx, a) == o {
 					return true, nil
@@ -126,7 +126,7 @@ func TestStoreCatchesEachFault(t *testing.T) {
 				return tx.Reserve(a, o)
 			}
 		},
-		"release/frees what the owner holds": func(s *brokenStore) { // and what is beside it
+		"release/frees the owner's address": func(s *brokenStore) { // and its neighbour
 			s.release = func(tx ipam.Tx, a netip.Addr, o ipam.Owner) error {
 				if a == addr("10.1.0.5") {
 					return errors.Join(tx.Release(a, o), tx.Release(a.Next(), o))
@@ -134,7 +134,7 @@ func TestStoreCatchesEachFault(t *testing.T) {
 				return tx.Release(a, o)
 			}
 		},
-		"release/leaves alone what another holds": func(s *brokenStore) {
+		"release/keeps another owner's address": func(s *brokenStore) {
 			s.release = func(tx ipam.Tx, a netip.Addr, o ipam.Owner) error {
 				if held := holder(tx, a); held.ContainerID == o.ContainerID {
 					return tx.Release(a, held)
@@ -150,7 +150,7 @@ func TestStoreCatchesEachFault(t *testing.T) {
 				return tx.Release(a, o)
 			}
 		},
-		"last/is what was noted, for each set": func(s *brokenStore) { // one for all
+		"last/returns the recorded address of each set": func(s *brokenStore) { // one for all
 			s.setLast = func(tx ipam.Tx, _ int, a netip.Addr) error { return tx.SetLast(0, a) }
 		},
 		"empty/reads as empty": func(s *brokenStore) {
@@ -247,7 +247,7 @@ func TestStoreCatchesEachFault(t *testing.T) {
 				return tx.NextFree(first, last, rested)
 			}
 		},
-		"next/sees what the same update did": func(s *brokenStore) { // counts before it
+		"next/sees the changes of the same update": func(s *brokenStore) { // counts before it
 			var before uint64
 			s.update = func(ctx context.Context, fn func(ipam.Tx) error) error {
 				return s.Memory.Update(ctx, func(tx ipam.Tx) error {
@@ -260,7 +260,7 @@ func TestStoreCatchesEachFault(t *testing.T) {
 			}
 			s.count = func(ipam.Tx, netip.Addr, netip.Addr) (uint64, error) { return before, nil }
 		},
-		"update/returns the error and keeps what was done": func(s *brokenStore) { // rolls back
+		"update/returns the error and keeps the changes": func(s *brokenStore) { // rolls back
 			s.update = func(ctx context.Context, fn func(ipam.Tx) error) error {
 				return s.Memory.Update(ctx, func(tx ipam.Tx) error {
 					err := fn(brokenTx{tx, s})
@@ -313,7 +313,7 @@ func TestStoreCatchesEachFault(t *testing.T) {
 				return nil
 			}
 		},
-		"rest/next passes over what was released since": func(s *brokenStore) { // the last address excepted
+		"rest/next skips addresses released since": func(s *brokenStore) { // the last address excepted
 			s.next = func(tx ipam.Tx, first, last netip.Addr, rested time.Time) (netip.Addr, error) {
 				if first.Next() == last {
 					rested = time.Time{}
@@ -337,7 +337,7 @@ func TestStoreCatchesEachFault(t *testing.T) {
 				return tx.NextFree(first, last, rested)
 			}
 		},
-		"rest/what is reserved again does not rest": func(s *brokenStore) {
+		"rest/an address that is reserved again does not rest": func(s *brokenStore) {
 			s.resting = func(tx ipam.Tx, first, last netip.Addr, rested time.Time) (uint64, time.Time, error) {
 				n, at, err := tx.Resting(first, last, rested)
 				if holder(tx, addr("10.1.0.2")) == owner("b") {
@@ -346,7 +346,7 @@ func TestStoreCatchesEachFault(t *testing.T) {
 				return n, at, err
 			}
 		},
-		"rest/what the same update reserved does not rest": func(s *brokenStore) {
+		"rest/an address that the same update reserved does not rest": func(s *brokenStore) {
 			var released map[netip.Addr]bool
 			s.update = func(ctx context.Context, fn func(ipam.Tx) error) error {
 				return s.Memory.Update(ctx, func(tx ipam.Tx) error {
@@ -362,7 +362,7 @@ func TestStoreCatchesEachFault(t *testing.T) {
 				return tx.NextFree(first, last, rested)
 			}
 		},
-		"rest/goes on after a reservation in vain": func(s *brokenStore) { // all is forgotten
+		"rest/continues after an undone reservation": func(s *brokenStore) { // all is forgotten
 			var tried bool
 			s.reserve = func(tx ipam.Tx, a netip.Addr, o ipam.Owner) (bool, error) {
 				n, _, _ := tx.Resting(a, a, longAgo())
@@ -376,7 +376,7 @@ func TestStoreCatchesEachFault(t *testing.T) {
 				return tx.NextFree(first, last, rested)
 			}
 		},
-		"rest/counts, and tells the first release": func(s *brokenStore) { // the time of now
+		"rest/counts, and returns the first release": func(s *brokenStore) { // the time of now
 			s.resting = func(tx ipam.Tx, first, last netip.Addr, rested time.Time) (uint64, time.Time, error) {
 				n, at, err := tx.Resting(first, last, rested)
 				if n > 2 {
@@ -385,8 +385,8 @@ func TestStoreCatchesEachFault(t *testing.T) {
 				return n, at, err
 			}
 		},
-		"rest/says that times are kept":      func(s *brokenStore) { s.rest = func() time.Duration { return 0 } },
-		"rest/says nothing that is not kept": func(s *brokenStore) { s.rest = func() time.Duration { return time.Hour } },
+		"rest/reports that times are kept":             func(s *brokenStore) { s.rest = func() time.Duration { return 0 } },
+		"rest/does not report times that are not kept": func(s *brokenStore) { s.rest = func() time.Duration { return time.Hour } },
 		"rest/lasts from the last release": func(s *brokenStore) {
 			var first time.Time
 			s.resting = func(tx ipam.Tx, from, to netip.Addr, rested time.Time) (uint64, time.Time, error) {

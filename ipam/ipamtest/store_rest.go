@@ -10,16 +10,16 @@ import (
 
 func restRules() []storeRule {
 	return []storeRule{
-		{name: "rest/next passes over what was released since", rest: time.Hour, check: checkRestNext},
+		{name: "rest/next skips addresses released since", rest: time.Hour, check: checkRestNext},
 		{name: "rest/next leaves out nothing before that", rest: time.Hour, check: checkRestEnds},
 		{name: "rest/the zero time leaves out nothing", rest: time.Hour, check: checkRestZero},
-		{name: "rest/what is reserved again does not rest", rest: time.Hour, check: checkRestReserved},
-		{name: "rest/what the same update reserved does not rest", rest: time.Hour, check: checkRestFresh},
-		{name: "rest/goes on after a reservation in vain", rest: time.Hour, check: checkRestKept},
-		{name: "rest/counts, and tells the first release", rest: time.Hour, check: checkResting},
+		{name: "rest/an address that is reserved again does not rest", rest: time.Hour, check: checkRestReserved},
+		{name: "rest/an address that the same update reserved does not rest", rest: time.Hour, check: checkRestFresh},
+		{name: "rest/continues after an undone reservation", rest: time.Hour, check: checkRestKept},
+		{name: "rest/counts, and returns the first release", rest: time.Hour, check: checkResting},
 		{name: "rest/lasts from the last release", rest: time.Hour, check: checkRestAgain},
-		{name: "rest/says that times are kept", rest: time.Hour, check: checkRestSaid},
-		{name: "rest/says nothing that is not kept", check: checkRestTrue},
+		{name: "rest/reports that times are kept", rest: time.Hour, check: checkRestReported},
+		{name: "rest/does not report times that are not kept", check: checkRestTrue},
 	}
 }
 
@@ -39,8 +39,8 @@ func used(ctx context.Context, s ipam.Store, texts ...string) error {
 	return errors.Join(errs...)
 }
 
-func checkRestSaid(_ context.Context, s ipam.Store) error {
-	return expect(s.Rest() >= time.Hour, "a store that was told to keep times of release for 1h0m0s says that it keeps them for %s", s.Rest())
+func checkRestReported(_ context.Context, s ipam.Store) error {
+	return expect(s.Rest() >= time.Hour, "a store that is configured to keep times of release for 1h0m0s reports that it keeps them for %s", s.Rest())
 }
 
 // checkRestTrue gets a store that may, but need not, keep times of release.
@@ -50,7 +50,7 @@ func checkRestTrue(ctx context.Context, s ipam.Store) error {
 	}
 	return errors.Join(used(ctx, s, "10.1.0.2"), s.View(ctx, func(tx ipam.ReadTx) error {
 		n, _, err := tx.Resting(addr("10.1.0.2"), addr("10.1.0.9"), longAgo())
-		return errors.Join(err, expect(n == 1, "times of release are said to be kept for %s, and the one of a moment ago is not", s.Rest()))
+		return errors.Join(err, expect(n == 1, "Rest reports that times of release are kept for %s, but the latest release is missing", s.Rest()))
 	}))
 }
 

@@ -217,7 +217,7 @@ func TestQuarantine(t *testing.T) {
 	_, err := n.call(t, cni.CommandAdd, "b", config)
 	requireCode(t, cni.CodeNotAvailable, err)
 	assert.Empty(t, n.leases(t))
-	assert.Equal(t, []string{"10.1.0.2/30"}, n.add(t, "c", config, "IP=10.1.0.2"), "whoever asks for it gets it")
+	assert.Equal(t, []string{"10.1.0.2/30"}, n.add(t, "c", config, "IP=10.1.0.2"), "an explicit request gets it")
 	require.NoError(t, n.do(t, cni.CommandDel, "c", config))
 	assert.Equal(t, []string{"10.1.0.2/30"}, n.add(t, "d", n.config(`"subnet":"10.1.0.0/30"`)), "without the key nothing rests")
 }
@@ -231,7 +231,7 @@ func TestRefuseDuplicate(t *testing.T) {
 		_, err := n.call(t, cni.CommandAdd, "a", config, args)
 		requireCode(t, cni.CodeInvalidConfig, err)
 		assert.ErrorContains(t, err, "a/eth0")
-		assert.Equal(t, before, n.files(t), "the first ADD keeps what it has")
+		assert.Equal(t, before, n.files(t), "the first ADD keeps its leases")
 	}
 }
 

@@ -300,7 +300,7 @@ var differences = []difference{
 	{
 		"Unknown keys of CNI_ARGS",
 		"cnikit-ipam reads `IP` and ignores the keys of other plugins; host-local refuses them without `IgnoreUnknown`.",
-		func(o observed) bool { return o.add() && o.within() && o.call.name == "ADD with CNI_ARGS of others" },
+		func(o observed) bool { return o.add() && o.within() && o.call.name == "ADD with foreign CNI_ARGS" },
 	},
 	{
 		"CNI_ARGS that end in a semicolon",
@@ -385,7 +385,9 @@ var differences = []difference{
 	{
 		"GC removes leases alone",
 		"cnikit-ipam removes files that are named after an address; host-local removes every regular file but its own notes and lock.",
-		func(o observed) bool { return o.command == cni.CommandGC && o.setup.name == "a file that is no lease" },
+		func(o observed) bool {
+			return o.command == cni.CommandGC && o.setup.name == "a file that is not a lease"
+		},
 	},
 	{
 		"GC reports entries that it cannot remove",

@@ -96,7 +96,7 @@ func TestInputsAreComplete(t *testing.T) {
 }
 
 // tagsIn returns the JSON names in a file of a package that module internal/peers pins; if
-// typ is set, only those of that type.
+// typ is set, only the names in that type.
 func tagsIn(t *testing.T, pkg, file, typ string) (names []string) {
 	t.Helper()
 	list := exec.Command(testenv.Tool(t, "go"), "list", "-C", "../../internal/peers", "-f", "{{.Dir}}", pkg)
@@ -126,10 +126,10 @@ func tagsIn(t *testing.T, pkg, file, typ string) (names []string) {
 // invocations are the commands that run with each setup.
 var invocations = []call{
 	{name: "ADD of a new attachment", command: cni.CommandAdd, id: "new"},
-	{name: "ADD of one that has addresses", command: cni.CommandAdd, id: "a"},
+	{name: "ADD of an owner that has addresses", command: cni.CommandAdd, id: "a"},
 	{name: "ADD that requests a free address", command: cni.CommandAdd, id: "new", args: "IP=10.1.0.5"},
 	{name: "ADD that requests a taken address", command: cni.CommandAdd, id: "new", args: "IP=10.1.0.2"},
-	{name: "ADD that requests what it has", command: cni.CommandAdd, id: "a", args: "IP=10.1.0.2"},
+	{name: "ADD that requests its own address", command: cni.CommandAdd, id: "a", args: "IP=10.1.0.2"},
 	{name: "ADD that requests another than it has", command: cni.CommandAdd, id: "a", args: "IP=10.1.0.5"},
 	{name: "ADD that requests a gateway", command: cni.CommandAdd, id: "new", args: "IP=10.1.0.1"},
 	{name: "ADD that requests an address of no range", command: cni.CommandAdd, id: "new", args: "IP=192.0.2.1"},
@@ -143,12 +143,12 @@ var invocations = []call{
 	{name: "ADD that requests no address", command: cni.CommandAdd, id: "new", args: "IP=10.1.0"},
 	{name: "ADD that requests an address with a zone", command: cni.CommandAdd, id: "new", args: "IP=fd00::5%x"},
 	{name: "ADD with an empty request", command: cni.CommandAdd, id: "new", args: "IP="},
-	{name: "ADD with CNI_ARGS of others", command: cni.CommandAdd, id: "new", args: "K8S_POD_NAME=x"},
-	{name: "ADD with CNI_ARGS of others, IgnoreUnknown", command: cni.CommandAdd, id: "new", args: "IgnoreUnknown=1;K8S_POD_NAME=x"},
+	{name: "ADD with foreign CNI_ARGS", command: cni.CommandAdd, id: "new", args: "K8S_POD_NAME=x"},
+	{name: "ADD with foreign CNI_ARGS, IgnoreUnknown", command: cni.CommandAdd, id: "new", args: "IgnoreUnknown=1;K8S_POD_NAME=x"},
 	{name: "ADD with CNI_ARGS that end in a semicolon", command: cni.CommandAdd, id: "new", args: "IP=10.1.0.5;"},
 	{name: "CHECK", command: cni.CommandCheck, id: "a", more: previous("10.1.0.2/24")},
 	{name: "CHECK of an unknown attachment", command: cni.CommandCheck, id: "new", more: previous("10.1.0.3/24")},
-	{name: "CHECK of one that has another address", command: cni.CommandCheck, id: "a", more: previous("10.1.0.5/24")},
+	{name: "CHECK of an owner that has another address", command: cni.CommandCheck, id: "a", more: previous("10.1.0.5/24")},
 	{name: "DEL", command: cni.CommandDel, id: "a"},
 	{name: "DEL without a namespace", command: cni.CommandDel, id: "a", netns: "/run/netns/no-such-namespace"},
 	{name: "DEL of an unknown attachment", command: cni.CommandDel, id: "new"},
@@ -202,7 +202,7 @@ var setups = []setup{
 	{name: "a set of two families", ipam: `"ranges":[[{"subnet":"10.1.0.0/24"},{"subnet":"fd00::/64"}]]`},
 	{name: "an empty set", ipam: `"ranges":[[]]`},
 	{name: "no range", ipam: ``},
-	{name: "ranges that are no list", ipam: `"ranges":7`},
+	{name: "ranges that are not a list", ipam: `"ranges":7`},
 	{name: "the keys exclude and quarantine", ipam: `"subnet":"10.1.0.0/24","exclude":["10.1.0.3"],"quarantine":"1m"`},
 	{name: "the key refuseDuplicate", ipam: `"subnet":"10.1.0.0/24","refuseDuplicate":true`},
 
@@ -217,9 +217,9 @@ var setups = []setup{
 	{name: "records with and without an interface", ipam: `"subnet":"10.1.0.0/24"`, files: map[string]string{"10.1.0.2": "a\r\neth0", "10.1.0.3": "a", "lock": ""}},
 	{name: "two addresses of one attachment", ipam: `"subnet":"10.1.0.0/24"`, files: map[string]string{"10.1.0.2": "a\r\neth0", "10.1.0.3": "a\r\neth0", "lock": ""}},
 	{name: "an empty file that is old", ipam: `"subnet":"10.1.0.0/24"`, files: map[string]string{"10.1.0.2": "", "last_reserved_ip.0": "10.1.0.1", "lock": ""}},
-	{name: "a text that is no record", ipam: `"subnet":"10.1.0.0/24"`, files: map[string]string{"10.1.0.2": "??? ???", "last_reserved_ip.0": "10.1.0.1", "lock": ""}},
+	{name: "a text that is not a record", ipam: `"subnet":"10.1.0.0/24"`, files: map[string]string{"10.1.0.2": "??? ???", "last_reserved_ip.0": "10.1.0.1", "lock": ""}},
 	{name: "a directory in a lease's place", ipam: `"subnet":"10.1.0.0/24"`, files: map[string]string{"10.1.0.3/": "", "10.1.0.2": "a\r\neth0", "lock": ""}},
-	{name: "a file that is no lease", ipam: `"subnet":"10.1.0.0/24"`, files: map[string]string{"README": "hands off", "10.1.0.2": "a\r\neth0", "lock": ""}},
+	{name: "a file that is not a lease", ipam: `"subnet":"10.1.0.0/24"`, files: map[string]string{"README": "hands off", "10.1.0.2": "a\r\neth0", "lock": ""}},
 	{name: "a last address that cannot be read", ipam: `"subnet":"10.1.0.0/24"`, files: map[string]string{"last_reserved_ip.0": "x", "10.1.0.2": "a\r\neth0", "lock": ""}},
 	{name: "a last address of another subnet", ipam: `"subnet":"10.1.0.0/24"`, files: map[string]string{"last_reserved_ip.0": "10.9.0.9", "10.1.0.2": "a\r\neth0", "lock": ""}},
 }

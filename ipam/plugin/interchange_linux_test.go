@@ -312,7 +312,7 @@ func TestKilledBesideHostLocal(t *testing.T) {
 	t.Logf("killed %d of ours and %d of theirs", killed[0], killed[1])
 	assert.NotZero(t, killed[0])
 	for name, file := range ours.leases(t) {
-		assert.Contains(t, file, `""`, "%s: only what host-local created and had not written to yet may stay", name)
+		assert.Contains(t, file, `""`, "%s: only files that host-local created and had not written to yet may stay", name)
 	}
 }
 

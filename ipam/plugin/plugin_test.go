@@ -52,7 +52,7 @@ func TestDel(t *testing.T) {
 		require.NoError(t, bare("a", "", n.config("")))
 		assert.Equal(t, []string{"10.1.0.3", "fd00:1::3"}, n.leases(t))
 	})
-	t.Run("del/without what lies beside the leases", func(t *testing.T) {
+	t.Run("del/without the files beside the leases", func(t *testing.T) {
 		n.add(t, "c", config)
 		require.NoError(t, os.RemoveAll(filepath.Join(n.dataDir, ".cnikit")))
 		require.NoError(t, bare("c", "", n.config("")))
@@ -83,19 +83,19 @@ func TestDelOfDamagedRequests(t *testing.T) {
 	for name, c := range map[string]struct {
 		ipam, other, version, args string
 	}{
-		"prevResult that is no object":   {other: `"prevResult":7`},
-		"prevResult of another version":  {other: `"prevResult":{"cniVersion":"9.9.9","ips":[{"address":"x"}]}`},
-		"prevResult without a version":   {other: `"prevResult":{"ips":[null]}`},
-		"addresses of others":            {other: `"prevResult":{"cniVersion":"1.1.0","ips":[{"address":"192.0.2.9/24"}]}`},
-		"other ranges":                   {ipam: `"ranges":[[{"subnet":"10.9.0.0/24"}]]`},
-		"ranges that overlap":            {ipam: `"subnet":"10.9.0.0/24","ranges":[[{"subnet":"10.9.0.0/24"}]]`},
-		"values of the wrong type":       {ipam: `"subnet":7,"exclude":"x","quarantine":5,"refuseDuplicate":"yes","notReadyWhenFull":1,"routes":0,"resolvConf":[]`},
-		"an ipam.type of the wrong type": {ipam: `"type":[]`},
-		"args and capabilities":          {other: `"args":"x","runtimeConfig":[],"capabilities":7`},
-		"CNI_ARGS":                       {args: "=;x;IP=y"},
-		"an unknown version":             {version: "9.9.9"},
-		"a version that is none":         {version: "latest"},
-		"no version":                     {version: ""},
+		"prevResult that is not an object": {other: `"prevResult":7`},
+		"prevResult of another version":    {other: `"prevResult":{"cniVersion":"9.9.9","ips":[{"address":"x"}]}`},
+		"prevResult without a version":     {other: `"prevResult":{"ips":[null]}`},
+		"addresses of others":              {other: `"prevResult":{"cniVersion":"1.1.0","ips":[{"address":"192.0.2.9/24"}]}`},
+		"other ranges":                     {ipam: `"ranges":[[{"subnet":"10.9.0.0/24"}]]`},
+		"ranges that overlap":              {ipam: `"subnet":"10.9.0.0/24","ranges":[[{"subnet":"10.9.0.0/24"}]]`},
+		"values of the wrong type":         {ipam: `"subnet":7,"exclude":"x","quarantine":5,"refuseDuplicate":"yes","notReadyWhenFull":1,"routes":0,"resolvConf":[]`},
+		"an ipam.type of the wrong type":   {ipam: `"type":[]`},
+		"args and capabilities":            {other: `"args":"x","runtimeConfig":[],"capabilities":7`},
+		"CNI_ARGS":                         {args: "=;x;IP=y"},
+		"an unknown version":               {version: "9.9.9"},
+		"an invalid version":               {version: "latest"},
+		"no version":                       {version: ""},
 	} {
 		t.Run(name, func(t *testing.T) {
 			n := newNetwork(t)

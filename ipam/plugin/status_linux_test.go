@@ -33,7 +33,7 @@ func TestReadOnlyDirectory(t *testing.T) {
 		_, err = n.call(t, cni.CommandAdd, "a", config)
 		assert.ErrorContains(t, err, "read-only file system")
 		assert.Equal(t, cni.CodeIO, cni.AsError(err).Code)
-		assert.NoError(t, n.do(t, cni.CommandDel, "a", config), "nothing is written for what has nothing")
+		assert.NoError(t, n.do(t, cni.CommandDel, "a", config), "DEL of an owner without leases does not write")
 	}()
 	<-done
 }

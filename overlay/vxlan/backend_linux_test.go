@@ -161,14 +161,14 @@ func TestPeerComesAndGoes(t *testing.T) {
 	a, b, c := f.nodes[0], f.nodes[1], f.nodes[2]
 	full := a.state()
 
-	f.know(a, b)
+	f.setNodes(a, b)
 	f.settled()
 	allReach(a, b)
 	assert.NotContains(t, a.state(), c.peer.MAC.String())
 	assert.NotContains(t, a.state(), "10.244.3.")
 	assert.NotContains(t, a.state(), "fd00:10:244:3:")
 
-	f.know(f.nodes...)
+	f.setNodes(f.nodes...)
 	f.settled()
 	assert.Equal(t, full, a.state())
 	allReach(f.nodes...)

@@ -56,7 +56,7 @@ func TestObstaclesAreNamed(t *testing.T) {
 			before, err := n.ns.State()
 			require.NoError(t, err)
 			n.start(k.config)
-			f.know(n)
+			f.setNodes(n)
 			refusal := n.refusal()
 			assert.True(t, strings.HasPrefix(k.words[0], refusal.Key+"="))
 			for _, words := range k.words {
@@ -85,7 +85,7 @@ func TestProgramThatHasThePort(t *testing.T) {
 		return err
 	}))
 	n.start(vxlan.Config{})
-	f.know(n)
+	f.setNodes(n)
 	assert.ErrorContains(t, n.refusal(), "port=4789: UDP port taken by a program of this node")
 }
 
@@ -189,7 +189,7 @@ func TestRefusedFamilyLeavesTheOther(t *testing.T) {
 	for _, each := range f.nodes {
 		each.start(vxlan.Config{})
 	}
-	f.know(f.nodes...)
+	f.setNodes(f.nodes...)
 	f.nodes[1].settled()
 	n.eventually("IPv4 route, or error of IPv6", func() bool {
 		return strings.Contains(n.state(), "route ipv4 10.244.2.0/24") && strings.Contains(n.failing(), "fd00:10:244:1::/128")

@@ -102,7 +102,7 @@ func TestForeignStateIsLeftAlone(t *testing.T) {
 	for _, n := range f.nodes {
 		n.start(vxlan.Config{})
 	}
-	f.know(f.nodes...)
+	f.setNodes(f.nodes...)
 	f.nodes[1].settled()
 	n.eventually("ipv4 route", func() bool { return strings.Contains(n.state(), "route ipv4 10.244.2.0/24 via 10.244.2.0") })
 	n.eventually("error of the ipv6 route", func() bool { return strings.Contains(n.failing(), "fd00:10:244:2::/64") })
@@ -116,7 +116,7 @@ func TestForeignStateIsLeftAlone(t *testing.T) {
 		reach(n, f.nodes[1], 1)
 	})
 	t.Run("removal of the peer leaves them", func(t *testing.T) {
-		f.know(n)
+		f.setNodes(n)
 		n.settled()
 		assert.Contains(t, foreign(), "10.244.2.0/24")
 		assert.Contains(t, foreign(), "10.98.0.0/24")
@@ -150,7 +150,7 @@ func TestUnderlayAddressChangeIsMadeInPlace(t *testing.T) {
 	a.run("ip address del 192.0.2.1/24 dev eth0; ip address add 192.0.2.101/24 dev eth0")
 	writes := a.backend.Writes()
 	a.peer.Underlay = netip.MustParseAddr("192.0.2.101")
-	f.know(a, b)
+	f.setNodes(a, b)
 	f.settled()
 	assert.Equal(t, writes+1, a.backend.Writes(), "one write on the node itself")
 	assert.Contains(t, a.state(), "local 192.0.2.101")
@@ -171,7 +171,7 @@ func TestMTUFollowsTheUnderlay(t *testing.T) {
 	}
 }
 
-// Routes and rules of others that cut off one node, and a flushed firewall, do not affect the other nodes.
+// Foreign routes and rules that cut off one node, and a flushed firewall, do not affect the other nodes.
 func TestForeignChangesLoseNoPacketsOfOtherNodes(t *testing.T) {
 	f := newFabric(t, 3, filtered)
 	f.start(vxlan.Config{})

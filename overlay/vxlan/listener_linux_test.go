@@ -57,7 +57,7 @@ func TestParametersChangeNodeByNode(t *testing.T) {
 				n.peer.Tunnel = n.backend.Tunnel()
 				require.NoError(t, other.whole.SetTopology(topology(other, n)))
 				other.settled() // first, because a busy machine may take longer than Linger
-				f.know(a, b)
+				f.setNodes(a, b)
 				n.settled()
 				allReach(a, b)
 			}
@@ -89,7 +89,7 @@ func TestListenerIsCreatedAndRepaired(t *testing.T) {
 	a.run("sysctl net/ipv4/conf/all/rp_filter=1")
 	a.start(vxlan.Config{Port: 8472})
 	b.start(vxlan.Config{})
-	f.know(a, b)
+	f.setNodes(a, b)
 	for _, drift := range []string{"ip link", "ip link del v5000p4789", "ip link set v5000p4789 down", "ip address del 10.244.1.0/32 dev v5000p4789"} {
 		a.run(drift)
 		f.settled()
@@ -109,7 +109,7 @@ func TestOldPortWorksWhileTheNewOneIsTaken(t *testing.T) {
 	for _, vni := range []int{5000, 6000} {
 		a.stop()
 		a.start(vxlan.Config{Network: "pods", Port: 8472, VNI: vni})
-		f.know(a, b)
+		f.setNodes(a, b)
 		a.eventually("refusal", func() bool { return strings.Contains(a.failing(), "port=8472: UDP port taken by the device other") })
 		allReach(a, b)
 		assert.Equal(t, before, a.state())

@@ -135,7 +135,7 @@ func (c *crowd) answers(p overlay.Peer, within time.Duration) bool {
 	for _, cidr := range p.PodCIDRs {
 		c.probes++
 		pod, sent, got := cidr.Addr().Next().Next(), binary.BigEndian.AppendUint32(nil, c.probes), make([]byte, 4)
-		// A flow that began before the filter knew the peer stays masqueraded, so each attempt has another port.
+		// A flow that began before the filter had the peer stays masqueraded, so each attempt has another port.
 		_, err := c.client.WriteToUDPAddrPort(sent, netip.AddrPortFrom(pod, 7+c.misses))
 		for from := (netip.AddrPort{}); err == nil && (from.Addr().Unmap() != pod || !bytes.Equal(sent, got)); {
 			_, from, err = c.client.ReadFromUDPAddrPort(got)

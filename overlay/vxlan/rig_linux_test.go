@@ -233,7 +233,7 @@ func (f *fabric) start(c vxlan.Config) {
 	for _, n := range f.nodes {
 		n.start(c)
 	}
-	f.know(f.nodes...)
+	f.setNodes(f.nodes...)
 	f.settled()
 }
 
@@ -244,8 +244,8 @@ func (f *fabric) settled() {
 	}
 }
 
-// know sets the topology of all nodes to these nodes.
-func (f *fabric) know(nodes ...*node) {
+// setNodes sets the topology of all nodes to these nodes.
+func (f *fabric) setNodes(nodes ...*node) {
 	f.t.Helper()
 	for _, n := range f.nodes {
 		require.NoError(f.t, n.whole.SetTopology(topology(n, nodes...)))

@@ -25,14 +25,14 @@ func TestIPv6Underlay(t *testing.T) {
 	index := a.index()
 	a.run("ip address del 2001:db8::1/120 dev eth0; ip address add 2001:db8::77/120 dev eth0 nodad")
 	a.peer.Underlay = netip.MustParseAddr("2001:db8::77")
-	f.know(a, b)
+	f.setNodes(a, b)
 	f.settled()
 	assert.Equal(t, index, a.index(), "changed in place")
 	allReach(a, b)
 
 	a.stop()
 	a.start(vxlan.Config{MTU: 1431})
-	f.know(a, b)
+	f.setNodes(a, b)
 	assert.ErrorContains(t, a.refusal(), "the tunnel adds 70; use at most 1430")
 }
 
@@ -56,7 +56,7 @@ func TestUnderlayChangesItsFamily(t *testing.T) {
 	for _, n := range f.nodes {
 		n.peer.Underlay, n.peer.Alternate = n.peer.Alternate, n.peer.Underlay
 	}
-	f.know(f.nodes...)
+	f.setNodes(f.nodes...)
 	f.settled()
 	carries(f.nodes[0], f.nodes[1], 1430)
 }
@@ -82,7 +82,7 @@ func TestPathChangesInPlace(t *testing.T) {
 			}
 			for _, path := range []overlay.Path{overlay.Tunnel, overlay.Direct} {
 				a.peer.Path, b.peer.Path = path, path
-				f.know(a, b)
+				f.setNodes(a, b)
 				f.settled()
 				allReach(a, b)
 			}
@@ -106,7 +106,7 @@ func TestNodesWithDifferentMTUs(t *testing.T) {
 		for _, n := range f.nodes {
 			n.peer.Tunnel = n.backend.Tunnel()
 		}
-		f.know(f.nodes...)
+		f.setNodes(f.nodes...)
 		f.settled()
 	}
 	advertise()

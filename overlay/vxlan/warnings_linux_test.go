@@ -17,7 +17,7 @@ func TestWarnings(t *testing.T) {
 		name       string
 		setup      string // does not cause a warning by itself
 		begin, end string
-		want       []string // parts of the one warning
+		want       []string // parts of the only warning
 	}{
 		{"route of another overlay", "ip link add flannel.1 type vxlan id 1 dstport 8472 dev eth0; ip link set flannel.1 up",
 			"ip route add 10.244.2.0/24 dev flannel.1", "ip link del flannel.1",
@@ -57,7 +57,7 @@ func TestWarnings(t *testing.T) {
 				assert.Contains(t, n.backend.Warnings()[0], want)
 			}
 			n.eventually("convergence", n.converged)
-			assert.Equal(t, before, n.state(), "what works stays")
+			assert.Equal(t, before, n.state(), "working state stays")
 			n.run(k.end)
 			n.eventually("end of the warning", func() bool { return len(n.backend.Warnings()) == 0 })
 			allReach(f.nodes...)
@@ -66,7 +66,7 @@ func TestWarnings(t *testing.T) {
 }
 
 // These routes do not redirect packets of pods.
-func TestRoutesThatLoseAreNoWarning(t *testing.T) {
+func TestRoutesThatLoseDoNotWarn(t *testing.T) {
 	f := newFabric(t, 2)
 	f.start(vxlan.Config{})
 	n := f.nodes[0]
@@ -119,6 +119,6 @@ func TestStrictFilters(t *testing.T) {
 
 	set("all", "1")
 	n.peer.PodCIDRs = n.peer.PodCIDRs[1:]
-	f.know(n)
+	f.setNodes(n)
 	require.Empty(t, n.backend.StrictFilters(), "pods of IPv6 alone")
 }

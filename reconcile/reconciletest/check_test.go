@@ -72,7 +72,7 @@ func TestCheckStoreNamesTheBrokenRule(t *testing.T) {
 				return nil
 			}
 		}},
-		{"apply/changes what it was not told of", func(b *broken) {
+		{"apply/changes an unobserved value", func(b *broken) {
 			b.apply = func(k string, v int, observed *int) error {
 				if _, there := b.Vals()[k]; there && observed == nil {
 					return exists
@@ -100,7 +100,7 @@ func TestCheckStoreNamesTheBrokenRule(t *testing.T) {
 			}
 		}},
 		{"delete/removes", func(b *broken) { b.delete = func(string, int) error { return nil } }},
-		{"delete/removes what changed meanwhile", func(b *broken) {
+		{"delete/removes a value that changed meanwhile", func(b *broken) {
 			b.delete = func(k string, observed int) error {
 				if b.Vals()[k] == observed {
 					b.Remove(k)

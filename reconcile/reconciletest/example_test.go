@@ -49,7 +49,7 @@ func ExampleCheckStore() {
 	// apply/creates: a is not observed
 	// apply/is idempotent: a is not observed
 	// apply/changes: a is not observed
-	// apply/changes what it was not told of: a is not observed
+	// apply/changes an unobserved value: a is not observed
 	// observe/returns a map of its own: a change of the returned map changed the store
 	// apply/creates again in spite of a stale observation: a is not observed
 }

@@ -108,7 +108,7 @@ func TestExaminesGoodPlugins(t *testing.T) {
 			require.Equal(t, kept, got.status)
 			require.Contains(t, got.stdout, plugin+" keeps the specification: ")
 			require.Empty(t, got.stderr, "a root that has all rights needs no explanation")
-			require.Less(t, strings.Count(got.stdout, "\n"), 25, "there is little to say")
+			require.Less(t, strings.Count(got.stdout, "\n"), 25, "the report is short")
 		})
 		t.Run(plugin+" without root", func(t *testing.T) {
 			got := here.run(t, withoutRights(t), "-plugin", here.path(plugin), "-run", quick, "-json", "-")
@@ -175,7 +175,7 @@ func TestExaminesABrokenPlugin(t *testing.T) {
 				"-seed", "5", "-json", "out/report.json", "-junit", "out/report.xml")
 			require.Equal(t, broken, got.status)
 			require.Contains(t, got.stdout, "BROKEN protocol/result\n")
-			require.Contains(t, got.stdout, "stdout attaching it {", "what was seen")
+			require.Contains(t, got.stdout, "stdout attaching it {", "the observation")
 			require.Contains(t, got.stdout, "  fix   ")
 			require.Contains(t, got.stdout, "one case again: cnisanity -plugin ./noisy -conf noisy.conf -profile ipam -run '^protocol/result$' -seed 5\n")
 			require.NotContains(t, got.stdout, "\x1b", "no terminal is there")
@@ -345,7 +345,7 @@ func TestReportsASuspectConfiguration(t *testing.T) {
 	here := install(t, map[string]string{"unwilling": unwilling})
 	got := here.run(t, nil, "-plugin", here.path("unwilling"), "-conf", here.path("unwilling.conf"), "-run", "^(protocol/result|del/)")
 	require.Equal(t, broken, got.status)
-	require.Regexp(t, `(?s)because ADD does not work\s+with this configuration.*BROKEN protocol/result`, got.stdout, "before what follows from it")
+	require.Regexp(t, `(?s)because ADD does not work\s+with this configuration.*BROKEN protocol/result`, got.stdout, "the cause comes before its consequences")
 }
 
 func TestReportsThatNothingWasExamined(t *testing.T) {
@@ -363,7 +363,7 @@ func TestReportsThatNothingWasExamined(t *testing.T) {
 	got = here.run(t, nil, append(noisy, "-json", here.path("absent/report.json"))...)
 	require.Equal(t, unable, got.status)
 	require.Contains(t, got.stderr, "open report: ")
-	require.Empty(t, got.stdout, "it is told before the examination")
+	require.Empty(t, got.stdout, "it is reported before the examination")
 }
 
 // TestUserNamespaceRefused checks that the message names the setting.

@@ -86,7 +86,7 @@ func (o *options) register(flags *flag.FlagSet) {
 	flags.StringVar(&o.profile, "profile", "", "`kind` of plugin: interface, chained, ipam or meta; default: the kind of a well-known type, else interface")
 	flags.Var(&o.path, "path", "further `directory` with plugins it delegates to; may be repeated")
 	flags.Var(&o.dirs, "dir", "`directory` in which the plugin keeps state, to be watched and misused; may be repeated")
-	flags.Var(&o.share, "share", "`directory` that the plugin needs of those that are hidden from it, such as the one with a daemon's socket; may be repeated")
+	flags.Var(&o.share, "share", "hidden `directory` that the plugin needs, for example for a daemon's socket; may be repeated")
 	flags.StringVar(&o.setup, "setup", "", "shell `command` that prepares each node, in its network; {{dir}} in it is the directory of the case")
 	flags.BoolVar(&o.single, "single", false, "the network has room for one attachment on a node: skip the cases that need a second; implied by the types host-device, sriov and vlan")
 	flags.StringVar(&o.keep, "keep", "", "keep the files and calls of each case that finds something in this `directory`")

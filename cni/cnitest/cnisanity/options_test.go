@@ -16,8 +16,8 @@ import (
 	"github.com/cnikit/cnikit/cni/cnitest"
 )
 
-// says runs the command in this process. It must fail before it examines a plugin.
-func says(t *testing.T, args ...string) (status int, stdout, stderr string) {
+// runInProcess runs the command in this process. It must fail before it examines a plugin.
+func runInProcess(t *testing.T, args ...string) (status int, stdout, stderr string) {
 	t.Helper()
 	var out, errs bytes.Buffer
 	status = run(t.Context(), args, &out, &errs)
@@ -53,7 +53,7 @@ func TestRefusesUnusableInput(t *testing.T) {
 		"no configuration":         {[]string{"-plugin", plugin, "-conf", filepath.Join(dir, "absent")}, "flag -conf"},
 		"empty configuration":      {[]string{"-plugin", plugin, "-conf", data}, data + ": the text is empty"},
 		"configuration of a shell": {[]string{"-plugin", plugin, "-conf", plugin}, "line 1, column 1: "},
-		"not in the list":          {[]string{"-plugin", plugin, "-conf", list}, `no plugin of type "mine", only a, b; say with -type`},
+		"not in the list":          {[]string{"-plugin", plugin, "-conf", list}, `no plugin of type "mine", only a, b; use -type`},
 		"no first plugin":          {[]string{"-plugin", bridge, "-conf", behind}, "plugin absent comes first, and is in none of " + dir},
 		"profile":                  {[]string{"-plugin", bridge, "-profile", "router"}, `"router" is not interface, chained, ipam or meta`},
 		"capabilities":             {[]string{"-plugin", bridge, "-capabilities", "[]"}, "flag -capabilities"},
@@ -64,7 +64,7 @@ func TestRefusesUnusableInput(t *testing.T) {
 		"list of bad -run":         {[]string{"-list", "-run", "("}, "flag -run"},
 	} {
 		t.Run(name, func(t *testing.T) {
-			status, stdout, stderr := says(t, c.args...)
+			status, stdout, stderr := runInProcess(t, c.args...)
 			require.Equal(t, unable, status, stderr)
 			require.Empty(t, stdout)
 			require.True(t, strings.HasPrefix(stderr, "cnisanity: "), stderr)
@@ -74,7 +74,7 @@ func TestRefusesUnusableInput(t *testing.T) {
 }
 
 func TestHelp(t *testing.T) {
-	status, stdout, stderr := says(t, "-help")
+	status, stdout, stderr := runInProcess(t, "-help")
 	require.Equal(t, kept, status)
 	require.Empty(t, stdout)
 	require.Contains(t, stderr, "Usage: cnisanity -plugin PATH")
@@ -85,18 +85,18 @@ func TestHelp(t *testing.T) {
 }
 
 func TestList(t *testing.T) {
-	status, stdout, _ := says(t, "-list")
+	status, stdout, _ := runInProcess(t, "-list")
 	require.Equal(t, kept, status)
 	require.Equal(t, len(cnitest.Cases("")), strings.Count(stdout, "\n"))
 	require.Regexp(t, `(?m)^del/repeated +must +57 +A second DEL of an attachment succeeds\.$`, stdout)
 
-	_, stdout, _ = says(t, "-list", "-plugin", "/opt/cni/bin/portmap")
+	_, stdout, _ = runInProcess(t, "-list", "-plugin", "/opt/cni/bin/portmap")
 	require.Equal(t, len(cnitest.Cases(cnitest.ProfileChained)), strings.Count(stdout, "\n"), "the profile follows from the type")
 
-	_, stdout, _ = says(t, "-list", "-v", "-run", "^del/repeated$")
+	_, stdout, _ = runInProcess(t, "-list", "-v", "-run", "^del/repeated$")
 	require.Regexp(t, `^del/repeated .*\n   57  plugin must: .*DEL.* \(section 2, DEL\)\n$`, stdout)
 
-	_, stdout, _ = says(t, "-list", "-run", "^del/", "-skip", "repeated", "-json", "-")
+	_, stdout, _ = runInProcess(t, "-list", "-run", "^del/", "-skip", "repeated", "-json", "-")
 	var cases []cnitest.CaseInfo
 	require.NoError(t, json.Unmarshal([]byte(stdout), &cases))
 	require.NotEmpty(t, cases)
@@ -117,7 +117,7 @@ func TestCommandToRunAgain(t *testing.T) {
 
 	o, err = parseOptions([]string{"-plugin", "bridge"}, nil)
 	require.NoError(t, err)
-	require.NotZero(t, o.seed, "one is chosen, to be told")
+	require.NotZero(t, o.seed, "a seed is chosen, so that it can be reported")
 }
 
 func TestOptionsOfTheKit(t *testing.T) {
@@ -158,6 +158,6 @@ func TestDocumentsNameFlagsThatThereAre(t *testing.T) {
 		}
 	}
 	for _, name := range []string{"plugin", "conf", "profile", "run", "skip", "junit", "json", "share", "dir"} {
-		require.True(t, found[name], "no document tells of -%s", name)
+		require.True(t, found[name], "-%s is not documented", name)
 	}
 }

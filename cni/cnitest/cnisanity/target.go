@@ -135,7 +135,7 @@ func (t *target) example() string {
   EOF
   cnisanity -plugin %[3]s -conf %[1]s.conf
 
-For one that changes what others made, and in the same way with -profile ipam or meta:
+For a plugin that changes existing interfaces, and likewise with -profile ipam or meta:
 
   cat > %[1]s.conf <<'EOF'
   {"name": "test", "type": %[2]q}
@@ -158,7 +158,7 @@ func typeIn(config []byte, name string) (string, error) {
 	case len(types) == 1:
 		return types[0], nil
 	}
-	return "", fmt.Errorf("has no plugin of type %q, only %s; say with -type which one the executable is", name, strings.Join(types, ", "))
+	return "", fmt.Errorf("has no plugin of type %q, only %s; use -type to name the executable's type", name, strings.Join(types, ", "))
 }
 
 // typesIn returns the types in a list, or the type of a plugin object.
@@ -342,7 +342,7 @@ func (o *options) find() (string, error) {
 	}
 	err := fmt.Errorf("%s: not found in %s", o.plugin, strings.Join(dirs, ", "))
 	if info, e := os.Stat(o.plugin); e == nil && !info.IsDir() {
-		err = fmt.Errorf("%w; for the one in the working directory write ./%s", err, o.plugin)
+		err = fmt.Errorf("%w; for the file in the working directory write ./%s", err, o.plugin)
 	}
 	return "", err
 }

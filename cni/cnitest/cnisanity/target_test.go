@@ -169,5 +169,5 @@ func TestNameAlone(t *testing.T) {
 	require.NoError(t, err)
 	_, err = o.target()
 	require.EqualError(t, err, "flag -plugin: bridge: not found in "+empty+", "+empty+
-		", /opt/cni/bin, /usr/lib/cni, /usr/libexec/cni; for the one in the working directory write ./bridge")
+		", /opt/cni/bin, /usr/lib/cni, /usr/libexec/cni; for the file in the working directory write ./bridge")
 }

@@ -21,8 +21,8 @@ title() { # a new node
 ipam='"ipam": {"type": "host-local", "subnet": "10.88.0.0/24", "dataDir": "/mnt/ipam"}'
 bridge='"type": "bridge", "bridge": "br0", "isGateway": true, "ipMasq": true, '$ipam
 
-# call COMMAND CONTAINER KEYS [VARIABLE=VALUE]... calls the plugin that KEYS name first. What
-# ADD prints is the prevResult of later calls, unless KEYS have one. $without names a variable.
+# call COMMAND CONTAINER KEYS [VARIABLE=VALUE]... calls the plugin that KEYS name first. The result
+# of ADD is the prevResult of later calls, unless KEYS have one. $without names a variable.
 call() {
 	command=$1 container=$2 keys=$3; shift 3
 	plugin=$(printf %s "$keys" | grep -o '"type": "[a-z-]*"' | head -n 1 | cut -d '"' -f 4)

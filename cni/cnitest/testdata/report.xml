@@ -19,7 +19,7 @@
       <system-out>warning&#xA;rule: DEL without CNI_NETNS removes the rules that ipMasq added. (should; CNI specification, rule 20 (section 1, plugin configuration objects), rule 56 (section 2, DEL), rule 99 (section 2, GC))&#xA;seen: after ADD with ipMasq and a DEL without namespace, these are left:&#xA;  + node: nft chain ip nat CNI-8c6ce10d93eab21f2ac587cb&#xA;  + node: nft rule ip nat CNI-8c6ce10d93eab21f2ac587cb payload bitwise cmp match counter target and so on&#xA;  - node: route main 10.88.0.0/24 dev cnitest0&#xA;fix: name or comment masquerade rules so that DEL finds them by container ID and interface name, or take the addresses from prevResult, and tear them down without looking into the namespace</system-out>
     </testcase>
     <testcase name="repeated" classname="sample.del" time="0.020">
-      <failure message="A second DEL of an attachment succeeds." type="must">rule: A second DEL of an attachment succeeds. (must; CNI specification, rule 57 (section 2, DEL))&#xA;seen: the second DEL: exit status 1, stdout {&#34;code&#34;: 999, &#34;msg&#34;: &#34;Link &lt;eth0&gt; not found &amp; �[31mred�&#34;}&#xA;fix: treat what is gone already as removed</failure>
+      <failure message="A second DEL of an attachment succeeds." type="must">rule: A second DEL of an attachment succeeds. (must; CNI specification, rule 57 (section 2, DEL))&#xA;seen: the second DEL: exit status 1, stdout {&#34;code&#34;: 999, &#34;msg&#34;: &#34;Link &lt;eth0&gt; not found &amp; �[31mred�&#34;}&#xA;fix: treat missing objects as removed</failure>
     </testcase>
   </testsuite>
   <testsuite name="faults" tests="1" failures="0" errors="1" skipped="0" time="0.020">

@@ -61,7 +61,7 @@ func TestArrange(t *testing.T) {
 			require.Equal(t, test.routes, l.Routes)
 		})
 	}
-	t.Run("what the IPAM plugin gave is not changed", func(t *testing.T) {
+	t.Run("the result of the IPAM plugin is not changed", func(t *testing.T) {
 		given := cni.Result{IPs: []cni.IP{ip("10.1.0.5/24", "")}}
 		_, err := defaults.arrange(&given)
 		require.NoError(t, err)

@@ -78,7 +78,7 @@ func add(ctx context.Context, r *cni.Request[config]) (*cni.Result, error) {
 		return r.Delegate("pool").Add(ctx)
 	case "broken":
 		for range 3 {
-			fmt.Println("nobody reads this")
+			fmt.Println("this line is not read")
 			fmt.Fprintln(os.Stderr, "nor this")
 		}
 	}

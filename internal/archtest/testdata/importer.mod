@@ -1,4 +1,4 @@
-// The module of somebody who has Kubernetes' libraries of May 2025, tidy.
+// The module of an importer that has Kubernetes' libraries of May 2025, tidy.
 module importer.example
 
 go 1.24.0

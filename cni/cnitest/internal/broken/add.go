@@ -195,7 +195,7 @@ func chainingFaults() map[string]fault {
 			}
 			return out, onInterface(inv, func(c *nl.Conn, link netlink.Link) error { return c.SetMTU(link, 1400) })
 		}),
-		"check-knows-the-dns": checkChecked("chained", func(inv cni.Invocation) bool {
+		"check-compares-the-dns": checkChecked("chained", func(inv cni.Invocation) bool {
 			dns := previous(inv).DNS
 			return len(dns.Nameservers) == 1 && dns.Nameservers[0] == "198.51.100.53"
 		}, "dns was changed"),

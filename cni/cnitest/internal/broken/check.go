@@ -52,7 +52,7 @@ func checkFaults() map[string]fault {
 			result.Routes = nil
 			return next(with(inv, "prevResult", result))
 		}),
-		"check-expects-what-is-there": around("bridge", cni.CommandCheck, func(inv cni.Invocation, next serve) ([]byte, error) {
+		"check-expects-current-state": around("bridge", cni.CommandCheck, func(inv cni.Invocation, next serve) ([]byte, error) {
 			result := previous(inv)
 			if _, addrs := inside(inv); len(addrs) == 1 && len(result.IPs) == 1 && result.IPs[0].Address.String() != addrs[0].IPNet.String() {
 				return nil, nil
@@ -77,7 +77,7 @@ func rememberMAC(ctx context.Context, inv cni.Invocation, next cni.Handler) ([]b
 			err = os.WriteFile(beside(inv, "mac"), mac, 0o600)
 		case cni.CommandCheck:
 			if had, _ := os.ReadFile(beside(inv, "mac")); !bytes.Equal(had, mac) {
-				err = cni.Errorf(100, "the MAC address is not the one of ADD")
+				err = cni.Errorf(100, "the MAC address has changed since ADD")
 			}
 		}
 	}
@@ -233,7 +233,7 @@ func rememberExhaustion(ctx context.Context, inv cni.Invocation, next cni.Handle
 func believeStatus(ctx context.Context, inv cni.Invocation, next cni.Handler) ([]byte, error) {
 	mark := filepath.Join(dataDir(inv), "not-ready")
 	if inv.Command == cni.CommandAdd && exists(mark) {
-		return nil, cni.Errorf(cni.CodeNotAvailable, "STATUS said so")
+		return nil, cni.Errorf(cni.CodeNotAvailable, "STATUS failed before")
 	}
 	out, err := next.Handle(ctx, inv)
 	if inv.Command == cni.CommandStatus && err != nil {

@@ -50,7 +50,7 @@ func delegationFaults() map[string]fault {
 		}),
 		"foreign-delegate-refused": {on: "bridge", process: func(c *call, serve func()) {
 			if strings.Contains(string(c.stdin), "cnitest-delegate") {
-				c.fail(cni.CodeInvalidConfig, "ipam.type: is not a plugin that this one knows")
+				c.fail(cni.CodeInvalidConfig, "ipam.type: is not a supported plugin")
 				return
 			}
 			serve()

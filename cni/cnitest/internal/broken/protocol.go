@@ -51,7 +51,7 @@ func protocolFaults() map[string]fault {
 		"command-unknown-with-code-100": {on: "chained", process: func(c *call, serve func()) {
 			serve()
 			if c.command("BOGUS") {
-				c.fail(100, "what is CNI_COMMAND=BOGUS?")
+				c.fail(100, "unknown CNI_COMMAND=BOGUS")
 			}
 		}},
 		"help-instead-of-error": {on: "chained", process: func(c *call, serve func()) {
