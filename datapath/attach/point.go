@@ -1,6 +1,7 @@
 package attach
 
 import (
+	"errors"
 	"fmt"
 
 	"github.com/cilium/ebpf"
@@ -20,6 +21,23 @@ type Point interface {
 
 // Points has the program for each hook point, by its name in the collection.
 type Points map[Point]string
+
+// ErrGone means that an interface, namespace, cgroup or array does not exist, or that another tool detached the program.
+var ErrGone = errors.New("the hook point is gone")
+
+// ErrTaken means that a foreign program has the place.
+var ErrTaken = errors.New("another program has the place")
+
+// PointError is an error at a hook point.
+type PointError struct {
+	Point Point
+	Err   error
+}
+
+func (e *PointError) Error() string { return fmt.Sprintf("%v: %v", e.Point, e.Err) }
+
+// Unwrap returns Err.
+func (e *PointError) Unwrap() error { return e.Err }
 
 // TCX is a place in the list of TC programs of an interface (Linux 6.6). If a program returns TCX_NEXT (-1), the next
 // program runs; any other verdict ends the run. By default the new program is the last.
