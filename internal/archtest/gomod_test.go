@@ -27,6 +27,8 @@ var lowest = map[string]struct{ version, reason string }{
 	"github.com/vishvananda/netlink":      {"v1.3.0", "RouteListFilteredIter"},
 	"github.com/vishvananda/netns":        {"v0.0.4", "netlink"},
 	"golang.org/x/sys":                    {"v0.37.0", "cilium/ebpf"},
+	"google.golang.org/grpc":              {"v1.64.1", "NewClient, without the monolithic module genproto"},
+	"google.golang.org/protobuf":          {"v1.36.5", "client-go"},
 	"k8s.io/api":                          {"v0.33.0", "client-go"},
 	"k8s.io/apimachinery":                 {"v0.33.0", "client-go"},
 	"k8s.io/client-go":                    {"v0.33.0", "ListWatch.ListWithContextFunc"},

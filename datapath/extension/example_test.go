@@ -1,0 +1,70 @@
+package extension_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+
+	"github.com/cilium/ebpf"
+
+	"github.com/cnikit/cnikit/datapath"
+	"github.com/cnikit/cnikit/datapath/attach"
+	"github.com/cnikit/cnikit/datapath/extension"
+)
+
+func ExampleServe() {
+	ctx := context.Background()
+	object, err := os.ReadFile("meter.o")
+	if err != nil {
+		fmt.Println(err)
+		return
+	}
+	err = extension.Serve(ctx, extension.Server{
+		Socket: "/var/run/cilium/plugins/meter/plugin.sock",
+		Object: object,
+		Prepare: func(_ context.Context, r *extension.Request) (extension.Answer, error) {
+			answer := extension.Answer{Uniform: true}
+			if r.Context.Kind == extension.Pod {
+				answer.Hooks = []extension.Hook{{Entrypoint: "cil_to_container", Kind: datapath.Pre, Program: "count"}}
+			}
+			return answer, nil
+		},
+	})
+	fmt.Println(err)
+}
+
+func ExampleHost() {
+	ctx, spec, index := context.Background(), &ebpf.CollectionSpec{}, 7
+	host, err := extension.NewHost(extension.Options{
+		Root:    "/sys/fs/bpf/acme",
+		Sources: []extension.Source{extension.Directory{Path: "/run/acme/extensions"}},
+	})
+	if err != nil {
+		panic(err)
+	}
+	go func() { fmt.Println(host.Run(ctx)) }()
+
+	err = host.Attach(ctx, extension.Attachment{
+		Name:    "veth7",
+		Context: extension.Context{Kind: extension.Pod, Interface: "veth7", PodNamespace: "shop", PodName: "web-0"},
+		Spec:    spec,
+		Points:  attach.Points{attach.TCX{Interface: index, Egress: true}: "to_pod"},
+	})
+	if errors.Is(err, extension.ErrUnavailable) {
+		err = host.Wait(ctx, "veth7")
+	}
+	fmt.Println(host.Status(), err)
+}
+
+func ExampleStatic() {
+	_, err := extension.NewHost(extension.Options{
+		Root: "/sys/fs/bpf/acme",
+		Sources: []extension.Source{extension.Static{
+			{Name: "firewall.example.com", Socket: "/run/firewall.sock", Policy: extension.Always, Link: true},
+			{Name: "meter", Socket: "/run/meter.sock", Policy: "Sometimes"},
+		}},
+	})
+	fmt.Println(err)
+	// Output: make host of extensions: extension "meter": the policy is "Sometimes": use Always, Eventually or BestEffort
+}

@@ -1,0 +1,13 @@
+// Package extensiontest tests both sides of the protocol of package extension, in any implementation.
+//
+// [Run] is a scripted host. It drives an extension through both phases, and through the faults of hosts:
+//
+//	extensiontest.Run(t, extensiontest.Subject{Serve: serve})
+//
+// [Extension] is a scripted extension for the tests of a host. Its hooks count or deny, and it can have any [Fault]:
+//
+//	meter := &extensiontest.Extension{Fault: extensiontest.HangsInInstrument}
+//	stop := extensiontest.Start(t, socket, meter.Serve)
+//
+// The tests need root. The cases for slots also need a kernel that loads program extensions.
+package extensiontest

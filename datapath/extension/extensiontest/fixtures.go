@@ -1,0 +1,118 @@
+package extensiontest
+
+import (
+	"context"
+	"errors"
+	"os"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/cilium/ebpf"
+	"github.com/cilium/ebpf/asm"
+
+	"github.com/cnikit/cnikit/datapath/extension"
+	"github.com/cnikit/cnikit/internal/testenv"
+)
+
+// Datapath returns an attachment without hook points. Its programs pass everything, and have the names and types of Cilium's
+// entrypoints for the kind.
+func Datapath(kind extension.Kind) extension.Attachment {
+	spec := &ebpf.CollectionSpec{Programs: map[string]*ebpf.ProgramSpec{}, Maps: map[string]*ebpf.MapSpec{}}
+	a := extension.Attachment{Name: string(kind), Context: extension.Context{Kind: kind, Interface: "eth0"}, Spec: spec}
+	add := func(name string, t ebpf.ProgramType, attachType ebpf.AttachType, pass int32) {
+		spec.Programs[name] = &ebpf.ProgramSpec{
+			Name: name, Type: t, AttachType: attachType, License: "Dual BSD/GPL", Instructions: asm.Instructions{asm.Mov.Imm(asm.R0, pass).WithSymbol(name), asm.Return()},
+		}
+	}
+	place := string(kind)
+	switch kind {
+	case extension.XDP:
+		add("cil_xdp_entry", ebpf.XDP, ebpf.AttachXDP, 2)
+		return a
+	case extension.Socket:
+		add("cil_sock4_connect", ebpf.CGroupSockAddr, ebpf.AttachCGroupInet4Connect, 1)
+		add("cil_sock6_connect", ebpf.CGroupSockAddr, ebpf.AttachCGroupInet6Connect, 1)
+		a.Context.Interface = ""
+		return a
+	case extension.Pod:
+		place, a.Context.PodNamespace, a.Context.PodName = "container", "default", "web-0"
+	case extension.Device:
+		place = "netdev"
+	}
+	add("cil_from_"+place, ebpf.SchedCLS, ebpf.AttachNone, 0)
+	add("cil_to_"+place, ebpf.SchedCLS, ebpf.AttachNone, 0)
+	return a
+}
+
+// BPFFS mounts a bpf file system until the test ends, and returns its path.
+func BPFFS(t testing.TB) string {
+	t.Helper()
+	testenv.BPF(t)
+	testenv.Root(t)
+	dir := t.TempDir()
+	testenv.Need(t, "a bpf file system", mount(dir))
+	t.Cleanup(func() {
+		if err := unmount(dir); err != nil {
+			t.Error(err)
+		}
+	})
+	return dir
+}
+
+// Start runs an extension until stop is called or the test ends. It returns when the extension has a new socket at the path.
+func Start(t testing.TB, socket string, serve func(ctx context.Context, socket string) error) (stop func()) {
+	t.Helper()
+	before, _ := os.Stat(socket)
+	stop, ended := background(t, func(ctx context.Context) error { return serve(ctx, socket) })
+	for deadline := time.After(time.Minute); ; {
+		if now, err := os.Stat(socket); err == nil && (!os.SameFile(before, now) || !before.ModTime().Equal(now.ModTime())) {
+			return stop
+		}
+		select {
+		case <-ended:
+			t.Fatalf("the extension ended without a socket at %s", socket)
+		case <-deadline:
+			t.Fatalf("the extension did not create a socket at %s", socket)
+		case <-time.After(2 * time.Millisecond):
+		}
+	}
+}
+
+// StartHost runs a host until stop is called or the test ends. The default Root is a new bpffs, and the default times suit
+// tests on a busy machine.
+func StartHost(t testing.TB, o extension.Options) (h *extension.Host, stop func()) {
+	t.Helper()
+	if o.Root == "" {
+		o.Root = BPFFS(t)
+	}
+	if o.Timeout == 0 {
+		o.Timeout = time.Minute
+	}
+	if o.Interval == 0 {
+		o.Interval = 100 * time.Millisecond
+	}
+	h, err := extension.NewHost(o)
+	if err != nil {
+		t.Fatal(err)
+	}
+	stop, _ = background(t, h.Run)
+	return h, stop
+}
+
+func background(t testing.TB, run func(context.Context) error) (stop func(), ended chan struct{}) {
+	ctx, cancel := context.WithCancel(t.Context())
+	ended = make(chan struct{})
+	go func() {
+		defer close(ended)
+		if err := run(ctx); err != nil && ctx.Err() == nil && !errors.Is(err, extension.ErrReplaced) {
+			t.Error(err)
+		}
+	}()
+	stop = sync.OnceFunc(func() {
+		cancel()
+		<-ended
+	})
+	t.Cleanup(stop)
+	return stop, ended
+}

@@ -1,0 +1,271 @@
+package extensiontest
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"os"
+	"path/filepath"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/encoding/protowire"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
+
+	"github.com/cnikit/cnikit/datapath/attach"
+	"github.com/cnikit/cnikit/datapath/extension"
+	"github.com/cnikit/cnikit/datapath/extension/internal/wire"
+)
+
+// Subject is the extension under test.
+type Subject struct {
+	// Serve runs the extension at a socket until ctx ends, in this process or in another.
+	Serve func(ctx context.Context, socket string) error
+
+	// Attachments are loaded in each case, with all maps granted. The default is [Datapath] for each kind.
+	Attachments []extension.Attachment
+
+	// Check tests the hooks at the end of each case; see [extension.Host.Collection]. It may be nil.
+	Check func(*testing.T, *extension.Host)
+
+	SkipLinked bool // the extension does not hand over an object
+	SkipPlain  bool // the extension needs more than Cilium's protocol
+}
+
+// Run runs each case with a host that links objects, one that has slots, and one that has only Cilium's protocol. In each
+// case the extension must have hooks, and all attachments must become ready.
+func Run(t *testing.T, s Subject) {
+	if s.Attachments == nil {
+		for _, kind := range []extension.Kind{extension.Pod, extension.Device, extension.Overlay, extension.WireGuard, extension.XDP, extension.Socket} {
+			s.Attachments = append(s.Attachments, Datapath(kind))
+		}
+	}
+	for _, mode := range []string{"linked", "slots", "plain"} {
+		t.Run(mode, func(t *testing.T) {
+			if mode == "linked" && s.SkipLinked || mode == "plain" && s.SkipPlain {
+				t.Skip("the subject does not support this host")
+			}
+			if support, _ := attach.Probe(); mode != "linked" && support.Freplace != nil {
+				t.Skip(support.Freplace)
+			}
+			for _, c := range scripts() {
+				t.Run(c.name, func(t *testing.T) {
+					if err := play(t, s, mode, c); err != nil {
+						t.Error(err)
+					}
+				})
+			}
+		})
+	}
+}
+
+// script is a case. Its functions run before the relay passes the first request of a phase on.
+type script struct {
+	name       string
+	prepare    func(context.Context, *relay, *wire.PrepareRequest) error
+	instrument func(context.Context, *relay, *wire.InstrumentRequest) error
+	restart    bool
+}
+
+func scripts() []script {
+	return []script{
+		{name: "concurrent loads"},
+		{name: "restart", restart: true},
+		{name: "abandoned load", prepare: func(ctx context.Context, r *relay, request *wire.PrepareRequest) error {
+			return r.call(ctx, wire.Prepare, request, &wire.PrepareResponse{})
+		}},
+		{name: "unknown fields", prepare: func(_ context.Context, _ *relay, request *wire.PrepareRequest) error {
+			request.ProtoReflect().SetUnknown(protowire.AppendVarint(protowire.AppendTag(nil, 999, protowire.VarintType), 1))
+			return nil
+		}},
+		{name: "empty requests", prepare: func(ctx context.Context, r *relay, _ *wire.PrepareRequest) error {
+			return errors.Join(
+				survived(r.call(ctx, wire.Prepare, &wire.PrepareRequest{}, &wire.PrepareResponse{})),
+				survived(r.call(ctx, wire.Instrument, &wire.InstrumentRequest{}, &wire.InstrumentResponse{})),
+			)
+		}},
+		{name: "short deadline", prepare: func(ctx context.Context, r *relay, request *wire.PrepareRequest) error {
+			ctx, cancel := context.WithTimeout(ctx, time.Millisecond)
+			defer cancel()
+			return survived(r.call(ctx, wire.Prepare, request, &wire.PrepareResponse{}))
+		}},
+		{name: "target is gone", instrument: damage(func(s *wire.Slot) { s.AttachTarget = &wire.AttachTarget{SubprogName: "gone"} })},
+		{name: "directory is gone", instrument: damage(func(s *wire.Slot) { s.PinPath += "/gone" })},
+	}
+}
+
+// survived accepts every reply of a living extension.
+func survived(err error) error {
+	if status.Code(err) == codes.Unavailable {
+		return fmt.Errorf("the extension did not survive the request: %w", err)
+	}
+	return nil
+}
+
+// damage sends a request that cannot succeed, and fails the load. The host then begins again.
+func damage(change func(*wire.Slot)) func(context.Context, *relay, *wire.InstrumentRequest) error {
+	return func(ctx context.Context, r *relay, request *wire.InstrumentRequest) error {
+		for _, slot := range request.Hooks {
+			change(slot)
+		}
+		for name := range request.ObjectMaps {
+			request.ObjectMaps[name] = &wire.Object{}
+		}
+		err := r.call(ctx, wire.Instrument, request, &wire.InstrumentResponse{})
+		if err == nil && len(request.Hooks) > 0 {
+			return errors.New("the extension reported success for slots that it cannot fill")
+		}
+		return cmp.Or(survived(err), errScripted)
+	}
+}
+
+func play(t *testing.T, s Subject, mode string, c script) error {
+	root := BPFFS(t)
+	dir, err := os.MkdirTemp("", "cnikit") // the name of a test is too long for a socket
+	if err != nil {
+		return err
+	}
+	t.Cleanup(func() { _ = os.RemoveAll(dir) })
+	r := &relay{script: c, plain: mode == "plain", socket: filepath.Join(dir, extension.SocketName)}
+	registered := extension.Extension{Name: "subject", Socket: filepath.Join(dir, "relay"), Policy: extension.Always, Link: mode == "linked", Maps: []string{"*"}}
+	stop, stopRelay := Start(t, r.socket, s.Serve), Start(t, registered.Socket, r.serve)
+	h, _ := StartHost(t, extension.Options{Root: root, Sources: []extension.Source{extension.Static{registered}}})
+	if c.restart || c.instrument != nil {
+		if err := attachAll(t.Context(), h, s.Attachments); err != nil && c.restart {
+			return err
+		}
+	}
+	if c.restart {
+		stopRelay()
+		stop()
+		Start(t, r.socket, s.Serve)
+		Start(t, registered.Socket, r.serve)
+	}
+	if err = errors.Join(attachAll(t.Context(), h, s.Attachments), r.finding()); err == nil && s.Check != nil {
+		s.Check(t, h)
+	}
+	return err
+}
+
+func attachAll(ctx context.Context, h *extension.Host, attachments []extension.Attachment) error {
+	errs := make([]error, len(attachments))
+	var loads sync.WaitGroup
+	for i, a := range attachments {
+		loads.Go(func() { errs[i] = h.Attach(ctx, a) })
+	}
+	loads.Wait()
+	unused := errors.New("the extension does not have hooks: pass its collections in Subject.Attachments")
+	var faults error
+	for _, a := range h.Status().Attachments {
+		for _, u := range a.Extensions {
+			if faults = errors.Join(faults, u.Err); u.State == extension.Attached {
+				unused = nil
+			}
+		}
+	}
+	return cmp.Or(errors.Join(errs...), faults, unused)
+}
+
+// relay passes the calls of a real host to the subject, and adds the faults of a script.
+type relay struct {
+	script
+	plain  bool
+	socket string
+	played atomic.Bool
+	found  atomic.Pointer[error]
+}
+
+func (r *relay) serve(ctx context.Context, socket string) error {
+	l, err := net.Listen("unix", socket+"-next") // the file exists before it accepts connections
+	if err != nil {
+		return err
+	}
+	server := grpc.NewServer(grpc.WaitForHandlers(true))
+	wire.Register(server, r)
+	defer context.AfterFunc(ctx, server.Stop)()
+	return errors.Join(os.Rename(socket+"-next", socket), server.Serve(l))
+}
+
+// call opens a connection for each call, so the subject must not depend on one.
+func (r *relay) call(ctx context.Context, method string, request, response proto.Message) error {
+	conn, err := grpc.NewClient("unix://"+r.socket, grpc.WithTransportCredentials(insecure.NewCredentials()))
+	if err != nil {
+		return err
+	}
+	defer func() { _ = conn.Close() }()
+	if r.plain {
+		defer strip(response)
+		strip(request)
+	}
+	return conn.Invoke(metadata.AppendToOutgoingContext(ctx, wire.VersionKey, "1.20.2"), method, request, response)
+}
+
+// once plays a step of the script, if it is the first.
+func (r *relay) once(step func() error) (err error) {
+	if r.played.Swap(true) {
+		return nil
+	}
+	if err = step(); err != nil && !errors.Is(err, errScripted) {
+		r.found.Store(&err)
+	}
+	return err
+}
+
+func (r *relay) finding() error { return *cmp.Or(r.found.Load(), new(error)) }
+
+func (r *relay) Prepare(ctx context.Context, request *wire.PrepareRequest) (*wire.PrepareResponse, error) {
+	if r.prepare != nil {
+		if err := r.once(func() error { return r.prepare(ctx, r, request) }); err != nil {
+			return nil, err
+		}
+	}
+	response := &wire.PrepareResponse{}
+	return response, r.call(ctx, wire.Prepare, request, response)
+}
+
+func (r *relay) Instrument(ctx context.Context, request *wire.InstrumentRequest) (*wire.InstrumentResponse, error) {
+	if r.instrument != nil {
+		if err := r.once(func() error { return r.instrument(ctx, r, request) }); err != nil {
+			return nil, err
+		}
+	}
+	response := &wire.InstrumentResponse{}
+	return response, r.call(ctx, wire.Instrument, request, response)
+}
+
+func (*relay) Check(context.Context, *wire.CheckRequest) (*wire.CheckResponse, error) {
+	return &wire.CheckResponse{}, nil
+}
+
+// strip removes the additions to Cilium's protocol from a message, and ignores other values.
+func strip(value any) {
+	const firstAddition = 1000
+	switch v := value.(type) {
+	case proto.Message:
+		strip(v.ProtoReflect())
+	case protoreflect.Message:
+		for field, inner := range v.Range {
+			if strip(inner.Interface()); field.Number() >= firstAddition {
+				v.Clear(field)
+			}
+		}
+	case protoreflect.List:
+		for i := range v.Len() {
+			strip(v.Get(i).Interface())
+		}
+	case protoreflect.Map:
+		for _, inner := range v.Range {
+			strip(inner.Interface())
+		}
+	}
+}

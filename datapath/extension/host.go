@@ -1,0 +1,322 @@
+package extension
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"log/slog"
+	"os"
+	"path/filepath"
+	"reflect"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/cnikit/cnikit/datapath"
+	"github.com/cnikit/cnikit/datapath/attach"
+)
+
+// Options configure a [Host]. Only Root is required.
+type Options struct {
+	Root    string   // a directory in bpffs for this host alone; extensions must see it at the same path
+	Sources []Source // if several have the same name, the first counts
+	Version string   // sent to extensions; default: "cnikit"
+	Limits  Limits
+
+	Timeout  time.Duration // for each call, and for the first lists of the sources; default: 10 s
+	Interval time.Duration // between health checks, and before the first retry; default: 500 ms
+	Pause    time.Duration // without calls to an extension after a timeout; it doubles up to a minute; default: 15 s
+
+	OnEvent func(Event)  // may run concurrently, and must not block
+	Log     *slog.Logger // nil discards
+}
+
+// Host attaches collections with the hooks of extensions, and keeps the hooks up to date. It is safe for concurrent use. It
+// needs CAP_BPF, CAP_NET_ADMIN and CAP_SYS_ADMIN, and for extensions of other users CAP_CHOWN and CAP_DAC_OVERRIDE.
+type Host struct {
+	opts     Options
+	cache    *cache
+	features datapath.Features
+	loads    atomic.Uint64
+
+	ran     atomic.Bool
+	running sync.WaitGroup
+	lookups chan lookup   // served by Run
+	ended   chan struct{} // closed when Run has returned
+	listed  chan struct{} // closed when all sources have delivered
+	listDue time.Time     // loads wait for the sources until then
+	turns   chan struct{} // limits the loads that extensions cause
+
+	mu          sync.Mutex
+	lists       map[int][]Extension // by source
+	sourceErrs  []error
+	members     []*member // by name; replaced, never changed
+	attachments map[string]*attachment
+	changed     chan struct{} // closed and replaced when the status of an attachment changes
+}
+
+// lookup asks Run for the attachment with a name.
+type lookup struct {
+	name  string
+	found chan *attachment
+}
+
+const parallelLoads = 4
+
+// NewHost returns a host. Its methods wait for [Host.Run].
+func NewHost(o Options) (*Host, error) {
+	if err := o.check(); err != nil {
+		return nil, fmt.Errorf("make host of extensions: %w", err)
+	}
+	o.Sources, o.Version, o.Limits = slices.Clone(o.Sources), cmp.Or(o.Version, "cnikit"), o.Limits.withDefaults()
+	o.Timeout, o.Interval, o.Pause = cmp.Or(o.Timeout, 10*time.Second), cmp.Or(o.Interval, 500*time.Millisecond), cmp.Or(o.Pause, 15*time.Second)
+	o.Log = cmp.Or(o.Log, slog.New(slog.DiscardHandler))
+	if len(o.Sources) == 0 {
+		o.Sources = []Source{Static{}}
+	}
+	return &Host{
+		opts: o, cache: &cache{dir: filepath.Join(o.Root, cacheDir), entries: map[string]*entry{}, uniform: map[[2]string]*entry{}},
+		lookups: make(chan lookup), ended: make(chan struct{}), listed: make(chan struct{}), turns: make(chan struct{}, parallelLoads),
+		lists: map[int][]Extension{}, sourceErrs: make([]error, len(o.Sources)), attachments: map[string]*attachment{}, changed: make(chan struct{}),
+	}, nil
+}
+
+func (o Options) check() error {
+	switch l := o.Limits; {
+	case !filepath.IsAbs(o.Root):
+		return fmt.Errorf("field Root is %q: set it to an absolute path in a bpf file system", o.Root)
+	case slices.Contains(o.Sources, nil):
+		return errors.New("a source is nil: leave it out")
+	case min(o.Timeout, o.Interval, o.Pause, l.Verifier) < 0 || min(l.Hooks, l.AnswerBytes, l.Instructions, l.Maps, l.MapBytes) < 0:
+		return errors.New("a duration or a limit is negative: use 0 for the default")
+	case slices.ContainsFunc([]byte(o.Version), func(b byte) bool { return b < ' ' || b > '~' }):
+		return fmt.Errorf("field Version is %q: use printable ASCII, as gRPC requires", o.Version)
+	}
+	for _, source := range o.Sources {
+		list, _ := source.(Static)
+		for _, e := range list {
+			if err := e.Validate(); err != nil {
+				return &Error{e.Name, err}
+			}
+		}
+	}
+	return nil
+}
+
+func (h *Host) path(names ...string) string {
+	return filepath.Join(h.opts.Root, filepath.Join(names...))
+}
+
+// Run runs the host until ctx ends, and then returns nil. Programs and hooks stay, and the next host with the same Root
+// recovers them; it waits until this one has ended. Run fails only if it cannot use Root or eBPF, never because of an
+// extension or a source. A host runs once.
+func (h *Host) Run(ctx context.Context) error {
+	if h.ran.Swap(true) {
+		return errors.New("run host of extensions: it has run before: make a new host")
+	}
+	defer close(h.ended)
+	if err := h.run(ctx); err != nil && ctx.Err() == nil {
+		return fmt.Errorf("run host of extensions: %w", err)
+	}
+	return nil
+}
+
+func (h *Host) run(ctx context.Context) error {
+	lock, err := attach.Open(ctx, h.opts.Root, lockDir) // it also checks the file system and the permissions
+	if err != nil {
+		return err
+	}
+	defer func() { _ = lock.Close() }()
+	ctx, cancel := context.WithCancel(ctx)
+	defer h.running.Wait()
+	defer cancel()
+	if err := h.recover(ctx); err != nil {
+		return err
+	}
+	h.listDue = time.Now().Add(h.opts.Timeout)
+	for i := range h.opts.Sources {
+		h.running.Go(func() { h.follow(ctx, i) })
+	}
+	for tick := time.Tick(h.opts.Interval); ; {
+		select {
+		case <-ctx.Done():
+			return nil
+		case l := <-h.lookups:
+			l.found <- h.attachment(ctx, l.name)
+		case <-tick:
+			h.wake()
+			h.collect()
+		}
+	}
+}
+
+// recover opens the attachments of an earlier process, so that the cache keeps their entries.
+func (h *Host) recover(ctx context.Context) error {
+	support, err := attach.Probe()
+	h.features = support.Features
+	root, statErr := os.Stat(h.opts.Root)
+	if err := cmp.Or(err, statErr); err != nil {
+		return err
+	}
+	_ = os.RemoveAll(h.path(operationsDir)) // an extension may still pin there; the next start removes the rest
+	err = errors.Join(os.Chmod(h.opts.Root, root.Mode()|0o011), makeDir(h.path(operationsDir), 0o711), makeDir(h.cache.dir, 0o700), h.cache.read(h.opts.Limits))
+	found, listErr := h.List()
+	if err := cmp.Or(err, listErr); err != nil {
+		return err
+	}
+	for _, s := range found {
+		a := h.attachment(ctx, s.Name)
+		if err := a.do(ctx, a.recover); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (h *Host) collect() {
+	members := h.registered()
+	err := h.cache.collect(func(owner string) bool {
+		return slices.ContainsFunc(members, func(m *member) bool { return m.Name == owner })
+	})
+	if err != nil {
+		h.opts.Log.Warn("datapath: unused entries of the cache stay", "error", err)
+	}
+}
+
+// follow runs a source until ctx ends.
+func (h *Host) follow(ctx context.Context, source int) {
+	var failures atomic.Int32
+	for {
+		err := h.opts.Sources[source].Run(ctx, func(list []Extension) {
+			failures.Store(0)
+			for _, name := range h.register(ctx, source, list) {
+				h.emit(Event{Reason: "unregistered", Extension: name})
+			}
+		})
+		if ctx.Err() != nil || err == nil {
+			return
+		}
+		h.mu.Lock()
+		h.sourceErrs[source] = err
+		h.mu.Unlock()
+		h.emit(Event{Reason: "source failed", Err: err})
+		if !sleep(ctx, backoff(h.opts.Interval, int(failures.Add(1)))) {
+			return
+		}
+	}
+}
+
+// register applies the list of a source, and returns the names that are gone.
+func (h *Host) register(ctx context.Context, source int, list []Extension) (gone []string) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if _, known := h.lists[source]; !known && len(h.lists) == len(h.opts.Sources)-1 {
+		defer close(h.listed)
+	}
+	h.lists[source], h.sourceErrs[source] = slices.Clone(list), nil
+	wanted := h.wanted()
+	var members []*member
+	for _, m := range h.members {
+		switch e, ok := wanted[m.Name]; {
+		case reflect.DeepEqual(e, m.Extension):
+			members = append(members, m)
+			delete(wanted, m.Name)
+			continue
+		case !ok:
+			gone = append(gone, m.Name)
+		}
+		m.stop()
+	}
+	for _, e := range wanted {
+		ctx, stop := context.WithCancel(ctx)
+		m := &member{Extension: e, host: h, stop: stop, checks: make(chan chan struct{}), gone: make(chan struct{}), health: Health{Err: errUnchecked}}
+		h.running.Go(func() { m.watch(ctx) })
+		members = append(members, m)
+	}
+	h.members = slices.SortedFunc(slices.Values(members), func(a, b *member) int { return cmp.Compare(a.Name, b.Name) })
+	return gone
+}
+
+// wanted merges the lists and sets the defaults.
+func (h *Host) wanted() map[string]Extension {
+	wanted := map[string]Extension{}
+	for source := range h.opts.Sources {
+		for _, e := range h.lists[source] {
+			if _, taken := wanted[e.Name]; !taken {
+				e.Policy, e.Timeout, e.Maps = cmp.Or(e.Policy, Eventually), cmp.Or(e.Timeout, h.opts.Timeout), slices.Clone(e.Maps)
+				wanted[e.Name] = e
+			}
+		}
+	}
+	return wanted
+}
+
+func (h *Host) registered() []*member {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return h.members
+}
+
+// awaitLists fails until all sources have delivered, because a load would remove the hooks of the missing extensions.
+func (h *Host) awaitLists(ctx context.Context) error {
+	select {
+	case <-h.listed:
+	case <-ctx.Done():
+	case <-time.After(time.Until(h.listDue)):
+	}
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if len(h.lists) < len(h.opts.Sources) {
+		return errors.Join(fmt.Errorf("the list of extensions is %w", ErrUnavailable), errors.Join(h.sourceErrs...))
+	}
+	return nil
+}
+
+// wake makes each attachment check whether it is up to date.
+func (h *Host) wake() {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	for _, a := range h.attachments {
+		select {
+		case a.woken <- struct{}{}:
+		default:
+		}
+	}
+}
+
+// Remove detaches all programs of the host with this root, and removes its pins. It waits while the host runs. A missing root
+// is not an error.
+func Remove(ctx context.Context, root string) error {
+	if _, err := os.Stat(root); errors.Is(err, fs.ErrNotExist) {
+		return nil
+	}
+	lock, err := attach.Open(ctx, root, lockDir)
+	if err == nil {
+		err = errors.Join(removeLocked(ctx, root), lock.Close())
+	}
+	if err != nil {
+		return fmt.Errorf("remove host of extensions: %w", err)
+	}
+	_ = os.Remove(root) // it may be a mount point, or have foreign pins
+	return nil
+}
+
+func removeLocked(ctx context.Context, root string) error {
+	found, err := attach.List(filepath.Join(root, attachmentsDir))
+	for _, s := range found {
+		a, failed := attach.Open(ctx, filepath.Join(root, attachmentsDir), s.Name)
+		if failed == nil {
+			failed = errors.Join(a.Detach(), a.Close())
+		}
+		err = errors.Join(err, failed)
+	}
+	for _, dir := range []string{attachmentsDir, operationsDir, cacheDir} {
+		if err == nil {
+			err = os.RemoveAll(filepath.Join(root, dir))
+		}
+	}
+	return err
+}

@@ -1,0 +1,66 @@
+package kube
+
+import (
+	"errors"
+	"fmt"
+	"net/http"
+	"net/http/httptest"
+	"sync/atomic"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	"k8s.io/client-go/rest"
+
+	"github.com/cnikit/cnikit/datapath/extension"
+)
+
+// internal/e2e tests the manifests and the status with a real API server.
+func TestWatchExpiresAndCRDDisappears(t *testing.T) {
+	const kind = `"apiVersion": "cnikit.io/v1alpha1", "kind": "DatapathExtension`
+	object := func(name string) string { return `{` + kind + `", "metadata": {"name": "` + name + `"}}` }
+	list := func(name string) string { return `{` + kind + `List", "items": [` + object(name) + `]}` }
+	replies := []string{
+		list("a"),
+		`{"type": "ADDED", "object": ` + object("b") + `} {"type": "DELETED", "object": ` + object("a") + `}
+		 {"type": "ERROR", "object": {"apiVersion": "v1", "kind": "Status", "status": "Failure", "reason": "Expired", "code": 410}}`,
+		list("c"), "",
+	}
+	var requests atomic.Int32
+	api := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if n := int(requests.Add(1)); n <= len(replies) {
+			w.Header().Set("Content-Type", "application/json")
+			fmt.Fprint(w, replies[n-1])
+			return
+		}
+		http.NotFound(w, r)
+	}))
+	defer api.Close()
+	var names []string
+	err := Source{Config: &rest.Config{Host: api.URL}, Dir: "/run", Interval: watchTime}.Run(t.Context(), func(list []extension.Extension) {
+		names = append(names, "")
+		for _, e := range list {
+			names[len(names)-1] += e.Name
+		}
+	})
+	require.ErrorContains(t, err, "apply datapath/extension/kube/manifests.yaml")
+	require.Equal(t, []string{"a", "ab", "b", "c"}, names)
+}
+
+func TestStatusOfALargeClusterIsASample(t *testing.T) {
+	var r resource
+	r.Status.Nodes = map[string]health{}
+	report := func(err error) (writes int) {
+		now := healthOf(extension.Health{}, []extension.AttachmentStatus{{Extensions: []extension.Use{{Err: err}}}})
+		for i := range 1000 {
+			if entry, changed := r.entryFor(fmt.Sprint(i), now); changed {
+				writes++
+				if delete(r.Status.Nodes, fmt.Sprint(i)); entry != nil {
+					r.Status.Nodes[fmt.Sprint(i)] = *entry
+				}
+			}
+		}
+		return writes
+	}
+	require.Equal(t, []int{50, 0, 100, 100, 0}, []int{report(nil), report(nil), report(errors.New("failed")), report(nil), report(nil)})
+	require.Len(t, r.Status.Nodes, 50)
+}

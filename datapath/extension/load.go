@@ -1,0 +1,374 @@
+package extension
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/cilium/ebpf"
+
+	"github.com/cnikit/cnikit/datapath"
+	"github.com/cnikit/cnikit/datapath/attach"
+)
+
+// load is one pass of the protocol for an attachment.
+type load struct {
+	a       *attachment
+	parties []*party // by name
+}
+
+// errAgain means that a party has given up its offer. Each party has at most two, so the attempts end.
+var errAgain = errors.New("try again")
+
+func newLoad(a *attachment) *load {
+	l := &load{a: a}
+	for _, m := range a.members {
+		l.parties = append(l.parties, newParty(m, a.want, a.uses[m.Name]))
+	}
+	return l
+}
+
+func (l *load) close() {
+	for _, p := range l.parties {
+		l.a.host.cache.release(p.held...)
+	}
+}
+
+func (l *load) run(ctx context.Context) error {
+	all := l.a.requested || l.a.status.State == Waiting
+	l.ask(ctx, func(p *party) bool { return all || p.before.member != p.member || l.a.outdated(p.member) })
+	if l.changed() { // omitted extensions get another chance, and programs with maps of the host may need another load
+		l.ask(ctx, func(p *party) bool { return p.entry == nil || len(p.entry.HostMaps) > 0 })
+	}
+	for ctx.Err() == nil {
+		if err := l.attempt(ctx); !errors.Is(err, errAgain) {
+			return err
+		}
+	}
+	return ctx.Err()
+}
+
+func (l *load) ask(ctx context.Context, chosen func(*party) bool) {
+	var calls sync.WaitGroup
+	for _, p := range l.parties {
+		if !p.asked && chosen(p) {
+			calls.Go(func() { p.ask(ctx) })
+		}
+	}
+	calls.Wait()
+}
+
+// each runs a step for all parties with an offer, in parallel. It returns errAgain if some have failed.
+func (l *load) each(step func(*party) error) error {
+	var calls sync.WaitGroup
+	var failed atomic.Bool
+	for _, p := range l.where(func(p *party) bool { return p.offer() != nil }) {
+		calls.Go(func() {
+			if err := step(p); err != nil {
+				p.fail(err)
+				failed.Store(true)
+			}
+		})
+	}
+	if calls.Wait(); failed.Load() {
+		return errAgain
+	}
+	return nil
+}
+
+func (l *load) where(matches func(*party) bool) []*party {
+	return slices.DeleteFunc(slices.Clone(l.parties), func(p *party) bool { return !matches(p) })
+}
+
+func named(parties []*party, name string) *party {
+	if i := slices.IndexFunc(parties, func(p *party) bool { return p.Name == name }); i >= 0 {
+		return parties[i]
+	}
+	return nil
+}
+
+// changed reports whether the programs would differ from those that run.
+func (l *load) changed() bool {
+	for name, u := range l.a.uses {
+		if u.entry.offer().hasHooks() && named(l.parties, name) == nil {
+			return true
+		}
+	}
+	return l.a.requested || slices.ContainsFunc(l.parties, (*party).changed)
+}
+
+func (l *load) attempt(ctx context.Context) error {
+	hooked := l.where(func(p *party) bool { return p.offer().hasHooks() })
+	if err := l.admit(ctx, hooked); err != nil {
+		return err
+	}
+	if !l.changed() {
+		for _, p := range hooked {
+			p.entry = p.before.entry
+		}
+		return l.bind(l.a.active())
+	}
+	plan, g, err := l.build(ctx, hooked)
+	if err != nil {
+		return l.blame(ctx, hooked, err)
+	}
+	defer func() { _ = g.Discard() }()
+	if err := l.each(func(p *party) error { return p.fill(ctx, g, plan.Slots()) }); err != nil {
+		return err
+	}
+	return l.activate(plan, g)
+}
+
+// admit checks the offers, and applies the policy to the parties without one.
+func (l *load) admit(ctx context.Context, hooked []*party) error {
+	err := l.each(func(p *party) error {
+		for _, name := range p.offer().response.Requires {
+			if named(hooked, name) == nil {
+				return fmt.Errorf("it requires %.253q, which does not have hooks here", name)
+			}
+		}
+		return p.admit(ctx)
+	})
+	for _, p := range l.parties {
+		if p.required() && p.offer() == nil {
+			err = errors.Join(err, p.fault)
+		}
+	}
+	return err
+}
+
+func (l *load) activate(plan *datapath.Plan, g *attach.Generation) error {
+	var points attach.Points // none keeps the present points: the index of a deleted interface may be in use again
+	if l.a.requested {
+		points = l.a.want.Points
+	}
+	if err := l.bind(g); err != nil {
+		return err
+	}
+	if err := g.Activate(points); err != nil {
+		return err
+	}
+	l.a.requested, l.a.ignored, l.a.want.Load.Fresh = false, plan.Ignored(), nil
+	return nil
+}
+
+// uses returns the result of the load. After a failure, the entries stay as they are.
+func (l *load) uses(succeeded bool) map[string]use {
+	uses := map[string]use{}
+	if !succeeded {
+		maps.Copy(uses, l.a.uses)
+		maps.DeleteFunc(uses, func(_ string, u use) bool { return u.entry == nil })
+	}
+	for _, p := range l.parties {
+		u := use{p.before.entry, p.member, p.session, p.fault}
+		if succeeded {
+			u.entry = p.entry
+		}
+		if succeeded && p.answer != nil {
+			p.entry.answered.Store(p.session)
+			p.record(p.session, nil)
+		}
+		uses[p.Name] = u
+	}
+	return uses
+}
+
+// build loads a generation with the hooks of some parties.
+func (l *load) build(ctx context.Context, parties []*party) (plan *datapath.Plan, g *attach.Generation, err error) {
+	defer catch(&err)
+	var hooks []datapath.Hook
+	for _, p := range parties {
+		hooks = append(hooks, p.offer().hooks()...)
+	}
+	if plan, err = datapath.NewPlan(l.a.want.Spec, hooks, l.a.want.Plan); err != nil {
+		return nil, nil, err
+	}
+	o, linked := l.a.want.Load, false
+	o.Fresh, o.Collection.MapReplacements = slices.Clone(o.Fresh), map[string]*ebpf.Map{}
+	maps.Copy(o.Collection.MapReplacements, l.a.want.Load.Collection.MapReplacements)
+	for _, p := range parties {
+		if p.offer().linked() {
+			opened := map[string]*ebpf.Map{}
+			defer closeAll(opened)
+			if err := p.entry.openMaps(opened); err != nil {
+				return nil, nil, err
+			}
+			linked = true
+			replaceMaps(&o, plan, p.offer(), opened)
+		}
+	}
+	o.Loader = func(spec *ebpf.CollectionSpec, options ebpf.CollectionOptions) (*ebpf.Collection, error) {
+		return l.verify(ctx, spec, options, linked)
+	}
+	g, err = l.a.kernel.Load(plan, o)
+	return plan, g, err
+}
+
+// replaceMaps makes the hooks of an object use the maps of its entry. Its other maps are new in each generation.
+func replaceMaps(options *attach.LoadOptions, plan *datapath.Plan, o *offer, opened map[string]*ebpf.Map) {
+	for _, h := range o.hooks() {
+		for name, merged := range plan.Maps(h.Entrypoint, h.Owner, h.Name) {
+			if opened[name] != nil {
+				options.Collection.MapReplacements[merged] = opened[name]
+			} else if !slices.Contains(h.SharedMaps, name) {
+				options.Fresh = append(options.Fresh, merged)
+			}
+		}
+	}
+}
+
+// verify loads a collection. A load with linked code has a deadline. The verifier cannot be stopped, so a late load continues
+// with clones of the maps until the kernel's limit of instructions ends it.
+func (l *load) verify(ctx context.Context, spec *ebpf.CollectionSpec, o ebpf.CollectionOptions, linked bool) (_ *ebpf.Collection, err error) {
+	host, loader := l.a.host, l.a.want.Load.Loader
+	if o.MapReplacements, err = cloneAll(o.MapReplacements); err != nil {
+		return nil, err
+	}
+	var late <-chan time.Time
+	if linked {
+		late = time.After(host.opts.Limits.Verifier)
+	}
+	loaded, failed, left := make(chan *ebpf.Collection), make(chan error, 1), make(chan struct{})
+	defer close(left)
+	host.loads.Add(1)
+	host.running.Go(func() {
+		c, err := loadCollection(loader, spec, o)
+		if err != nil {
+			failed <- err
+			return
+		}
+		select {
+		case loaded <- c:
+		case <-left:
+			c.Close()
+		}
+	})
+	select {
+	case c := <-loaded:
+		return c, nil
+	case err := <-failed:
+		return nil, err
+	case <-late:
+		return nil, fmt.Errorf("%w after %v in the verifier", errTimeout, host.opts.Limits.Verifier)
+	case <-ctx.Done():
+		return nil, ctx.Err()
+	}
+}
+
+// loadCollection adds the binding to the result of a loader, and closes the replacements that the loader does not keep.
+func loadCollection(loader func(*ebpf.CollectionSpec, ebpf.CollectionOptions) (*ebpf.Collection, error), spec *ebpf.CollectionSpec, o ebpf.CollectionOptions) (c *ebpf.Collection, err error) {
+	defer catch(&err)
+	clones := maps.Clone(o.MapReplacements)
+	defer closeAll(clones)
+	if loader == nil {
+		loader = ebpf.NewCollectionWithOptions
+	}
+	if c, err = loader(spec, o); err != nil {
+		return nil, err
+	}
+	maps.DeleteFunc(clones, func(name string, m *ebpf.Map) bool { return c.Maps[name] == m })
+	if c.Maps == nil {
+		c.Maps = map[string]*ebpf.Map{}
+	}
+	if c.Maps[bindingMap], err = newBinding(); err != nil {
+		c.Close()
+	}
+	return c, err
+}
+
+// bindingMap has the IDs of a generation's entries as its keys. It is pinned with the generation, so both change in one step.
+const bindingMap = "dp_extensions"
+
+func newBinding() (*ebpf.Map, error) {
+	const uuidSize, noPrealloc = 36, 1
+	return ebpf.NewMap(&ebpf.MapSpec{Name: bindingMap, Type: ebpf.Hash, KeySize: uuidSize, ValueSize: 1, MaxEntries: 512, Flags: noPrealloc})
+}
+
+func boundEntries(g *attach.Generation) (ids []string, err error) {
+	m := g.Collection.Maps[bindingMap]
+	if m == nil {
+		return nil, nil
+	}
+	var id, value []byte
+	all := m.Iterate()
+	for all.Next(&id, &value) {
+		ids = append(ids, string(id))
+	}
+	return ids, all.Err()
+}
+
+func (l *load) bind(g *attach.Generation) error {
+	m := g.Collection.Maps[bindingMap]
+	surplus, err := boundEntries(g)
+	for _, p := range l.where(func(p *party) bool { return p.entry != nil }) {
+		err = errors.Join(err, m.Put(p.entry.id, uint8(0)))
+		surplus = slices.DeleteFunc(surplus, func(id string) bool { return id == p.entry.id })
+	}
+	for _, id := range surplus {
+		err = errors.Join(err, m.Delete(id))
+	}
+	return err
+}
+
+// blame finds the parties that made a build fail. It returns the error itself if the fault is the host's.
+func (l *load) blame(ctx context.Context, hooked []*party, err error) error {
+	var cycle *datapath.CycleError
+	if errors.As(err, &cycle) {
+		weakest(l.where(func(p *party) bool {
+			return slices.ContainsFunc(p.offer().hooks(), func(h datapath.Hook) bool { return slices.Contains(cycle.Hooks, h.ID()) })
+		})).fail(cycle)
+		return errAgain
+	}
+	if len(hooked) == 0 || l.try(ctx) != nil {
+		return err
+	}
+	// A timeout or a lack of memory may pass, so it does not remove hooks that run.
+	suspects := slices.DeleteFunc(slices.Clone(hooked), func(p *party) bool { return !p.changed() && !refusal(err) })
+	if len(suspects) == 0 {
+		return err
+	}
+	found := false
+	for _, p := range suspects {
+		if alone := l.try(ctx, p); alone != nil && (p.changed() || refusal(alone)) {
+			p.fail(alone)
+			found = true
+		}
+	}
+	if !found {
+		weakest(suspects).fail(fmt.Errorf("its hooks do not load together with the others: %w", err))
+	}
+	return errAgain
+}
+
+// refusal reports whether an error is a verdict about code.
+func refusal(err error) bool { return errors.As(err, new(*datapath.HookError)) }
+
+func (l *load) try(ctx context.Context, parties ...*party) error {
+	_, g, err := l.build(ctx, parties)
+	if err != nil {
+		return err
+	}
+	return g.Discard()
+}
+
+// weakest returns the party that yields in a conflict: an optional one before a required one, then one whose hooks do not run
+// yet, then the last by name.
+func weakest(parties []*party) *party {
+	for _, weak := range []func(*party) bool{
+		func(p *party) bool { return !p.required() && p.changed() },
+		func(p *party) bool { return !p.required() },
+		(*party).changed,
+	} {
+		for _, p := range slices.Backward(parties) {
+			if weak(p) {
+				return p
+			}
+		}
+	}
+	return parties[len(parties)-1]
+}

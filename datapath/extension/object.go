@@ -1,0 +1,235 @@
+package extension
+
+import (
+	"bytes"
+	"cmp"
+	"debug/elf"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/cilium/ebpf"
+)
+
+// Limits apply to each answer of an extension. A zero field means the default.
+type Limits struct {
+	Hooks       int // default: 64
+	AnswerBytes int // also of the sections of an object; default: 4 MiB
+
+	// The other limits apply to linked objects.
+	Instructions int           // of all programs; default: 65,536
+	Maps         int           // default: 32
+	MapBytes     int           // an estimate for all maps when they are full; default: 64 MiB
+	Verifier     time.Duration // for the load of a collection with linked hooks; default: 30 s
+}
+
+func (l Limits) withDefaults() Limits {
+	return Limits{
+		Hooks: cmp.Or(l.Hooks, 64), AnswerBytes: cmp.Or(l.AnswerBytes, 4<<20), Instructions: cmp.Or(l.Instructions, 1<<16),
+		Maps: cmp.Or(l.Maps, 32), MapBytes: cmp.Or(l.MapBytes, 64<<20), Verifier: cmp.Or(l.Verifier, 30*time.Second),
+	}
+}
+
+// parseObject reads the object of another process.
+func parseObject(object []byte, l Limits) (spec *ebpf.CollectionSpec, err error) {
+	defer catch(&err)
+	if err := checkSections(object, uint64(l.AnswerBytes)); err != nil {
+		return nil, err
+	}
+	return ebpf.LoadCollectionSpecFromReader(bytes.NewReader(object))
+}
+
+// catch turns a panic into an error. Neither debug/elf nor cilium/ebpf promises to survive a malformed object.
+func catch(err *error) {
+	if reason := recover(); reason != nil {
+		*err = fmt.Errorf("panic: %v", reason)
+	}
+}
+
+// checkSections limits the memory for parsing: a small file can declare a large or compressed section.
+func checkSections(object []byte, limit uint64) error {
+	var header elf.Header64
+	_, err := binary.Decode(object, binary.NativeEndian, &header)
+	if err != nil || elf.Machine(header.Machine) != elf.EM_BPF || elf.Class(header.Ident[elf.EI_CLASS]) != elf.ELFCLASS64 ||
+		header.Shnum == 0 || header.Shoff > uint64(len(object)) || int(header.Shentsize) != binary.Size(elf.Section64{}) {
+		return errors.New(`it is not an ELF file for eBPF in the host's byte order: compile it with "clang -target bpf"`)
+	}
+	sections := make([]elf.Section64, header.Shnum)
+	if _, err := binary.Decode(object[header.Shoff:], binary.NativeEndian, sections); err != nil {
+		return io.ErrUnexpectedEOF
+	}
+	left, compressed := limit, bytes.Contains(object, []byte(".zdebug"))
+	for _, s := range sections {
+		if s.Size > left {
+			return fmt.Errorf("its sections have more than %d bytes: use maps for large data", limit)
+		}
+		left, compressed = left-s.Size, compressed || elf.SectionFlag(s.Flags)&elf.SHF_COMPRESSED != 0
+	}
+	if compressed {
+		return errors.New("it has compressed sections: compile it without -gz")
+	}
+	return nil
+}
+
+// checkObject returns all reasons not to link an object.
+func (l Limits) checkObject(spec *ebpf.CollectionSpec, hostMaps []string) error {
+	var errs []error
+	var instructions, own int
+	var memory float64 // a product of sizes can exceed 64 bits
+	for _, name := range sortedKeys(spec.Programs) {
+		instructions += len(spec.Programs[name].Instructions)
+		for _, ins := range spec.Programs[name].Instructions {
+			if ins.IsLoadFromMap() && ins.Reference() == "" {
+				errs = append(errs, fmt.Errorf("program %q uses a map by its file descriptor: declare the map in the object", name))
+				break
+			}
+		}
+	}
+	for _, name := range sortedKeys(spec.Maps) {
+		if m := spec.Maps[name]; !slices.Contains(hostMaps, name) {
+			own, memory = own+1, memory+mapBytes(m)
+			if m.Pinning != ebpf.PinNone {
+				errs = append(errs, fmt.Errorf("map %q is pinned by name: remove the attribute, because the host keeps the map anyway", name))
+			}
+		}
+	}
+	return errors.Join(append(errs, exceeds("instructions", instructions, l.Instructions), exceeds("maps", own, l.Maps), exceeds("bytes in maps", memory, l.MapBytes))...)
+}
+
+func exceeds[N int | float64](what string, n N, limit int) error {
+	if n <= N(limit) {
+		return nil
+	}
+	return fmt.Errorf("it has %.0f %s, and the limit is %d", float64(n), what, limit)
+}
+
+// mapBytes estimates the memory of a full map.
+func mapBytes(m *ebpf.MapSpec) float64 {
+	const element, page = 64, 4096 // the overhead of a hash element with its bucket
+	entries, value := float64(m.MaxEntries), float64((uint64(m.ValueSize)+7)&^7)
+	switch m.Type {
+	case ebpf.RingBuf, ebpf.UserRingbuf:
+		return entries
+	case ebpf.Arena:
+		return entries * page
+	case ebpf.Array:
+		return entries * value
+	case ebpf.PerCPUArray, ebpf.PerCPUHash, ebpf.LRUCPUHash:
+		cpus, _ := ebpf.PossibleCPU()
+		value *= float64(max(cpus, 1))
+	}
+	if m.InnerMap != nil {
+		value += mapBytes(m.InnerMap)
+	}
+	return max(entries, 1) * (element + float64(m.KeySize) + value)
+}
+
+func setConstants[V any](spec *ebpf.CollectionSpec, constants map[string]V) error {
+	var errs []error
+	for _, name := range sortedKeys(constants) {
+		if v := spec.Variables[name]; v == nil || !v.Constant() {
+			errs = append(errs, fmt.Errorf(`the object has no constant %q: declare it as "volatile const"`, name))
+		} else if err := v.Set(constants[name]); err != nil {
+			errs = append(errs, fmt.Errorf("set constant %q: %w", name, err))
+		}
+	}
+	return errors.Join(errs...)
+}
+
+// withoutVariables returns a copy that has the values of the variables in its maps. cilium/ebpf maps the sections of variables
+// into memory, so they would stay in the kernel until a garbage collection.
+func withoutVariables(spec *ebpf.CollectionSpec) *ebpf.CollectionSpec {
+	c := *spec
+	c.Maps, c.Variables = maps.Clone(spec.Maps), nil
+	for name, m := range spec.Maps {
+		var data []byte
+		for _, v := range spec.Variables {
+			if v.SectionName != name || len(v.Value) == 0 {
+				continue
+			}
+			if data == nil {
+				data = sectionData(m)
+				c.Maps[name] = m.Copy()
+				c.Maps[name].Contents = []ebpf.MapKV{{Key: uint32(0), Value: data}}
+			}
+			copy(data[min(int(v.Offset), len(data)):], v.Value)
+		}
+	}
+	return &c
+}
+
+func sectionData(m *ebpf.MapSpec) []byte {
+	data := make([]byte, m.ValueSize)
+	for _, kv := range m.Contents {
+		initial, _ := kv.Value.([]byte)
+		copy(data, initial)
+	}
+	return data
+}
+
+// stateMaps returns the maps that all hooks of an extension share, each with a digest of its definition. The next version of
+// the object keeps the maps whose digests stay.
+func stateMaps(spec *ebpf.CollectionSpec, hostMaps []string) map[string]string {
+	digests := map[string]string{}
+	for name, m := range spec.Maps {
+		partOfCode := m.Type == ebpf.ProgramArray || m.InnerMap != nil && len(m.Contents) > 0 || strings.HasPrefix(name, ".rodata") || name == ".kconfig"
+		if partOfCode || slices.Contains(hostMaps, name) {
+			continue
+		}
+		for ; m != nil; m = m.InnerMap {
+			digests[name] = digest(digests[name], name, uint32(m.Type), m.KeySize, m.ValueSize, m.MaxEntries, m.Flags, m.MapExtra, m.Contents)
+		}
+	}
+	for _, name := range sortedKeys(spec.Variables) {
+		if v := spec.Variables[name]; digests[v.SectionName] != "" {
+			digests[v.SectionName] = digest(digests[v.SectionName], name, v.Offset, v.Size())
+		}
+	}
+	return digests
+}
+
+// newMap creates one map of a collection. Unlike [ebpf.NewMap], it sets the flags that sections of variables need.
+func newMap(spec *ebpf.CollectionSpec, name string) (*ebpf.Map, error) {
+	m := spec.Maps[name].Copy()
+	m.Pinning = ebpf.PinNone
+	c, err := ebpf.NewCollection(&ebpf.CollectionSpec{Maps: map[string]*ebpf.MapSpec{name: m}, Types: spec.Types, ByteOrder: spec.ByteOrder})
+	if err != nil {
+		return nil, err
+	}
+	return c.Maps[name], nil
+}
+
+func mapIDs(all map[string]*ebpf.Map) (map[string]ebpf.MapID, error) {
+	ids := map[string]ebpf.MapID{}
+	for name, m := range all {
+		info, err := m.Info()
+		if err != nil {
+			return nil, fmt.Errorf("read map %q: %w", name, err)
+		}
+		ids[name], _ = info.ID()
+	}
+	return ids, nil
+}
+
+func cloneAll[T interface{ Clone() (T, error) }](all map[string]T) (clones map[string]T, err error) {
+	clones = map[string]T{}
+	for name, one := range all {
+		if clones[name], err = one.Clone(); err != nil {
+			return nil, err // cilium/ebpf closes the others when they are garbage
+		}
+	}
+	return clones, nil
+}
+
+func closeAll[T io.Closer](all map[string]T) {
+	for _, one := range all {
+		_ = one.Close()
+	}
+}
+
+func sortedKeys[V any](m map[string]V) []string { return slices.Sorted(maps.Keys(m)) }

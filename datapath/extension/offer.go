@@ -1,0 +1,166 @@
+package extension
+
+import (
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+
+	"github.com/cilium/ebpf"
+
+	"github.com/cnikit/cnikit/datapath"
+	"github.com/cnikit/cnikit/datapath/extension/internal/wire"
+)
+
+// offer is an answer of an extension. It does not change. The exported fields are stored in the cache.
+type offer struct {
+	Owner  string
+	Shape  string // digest of the request without the names in its context
+	Key    string // equal for offers that can share their programs
+	Answer []byte // a PrepareResponse
+
+	response *wire.PrepareResponse
+	object   func() (*object, error) // of a linked offer
+}
+
+// object is a parsed object with its constants.
+type object struct {
+	spec  *ebpf.CollectionSpec
+	state map[string]string // see stateMaps
+}
+
+func newOffer(owner, shape string, response *wire.PrepareResponse, l Limits) (*offer, error) {
+	if len(response.Hooks) == 0 {
+		response = &wire.PrepareResponse{Uniform: response.Uniform, Digest: "none"}
+	}
+	answer, err := wire.Codec{}.Marshal(response)
+	o := &offer{Owner: owner, Shape: shape, Key: digest(owner, shape, answer), Answer: answer}
+	if o.complete(response, l); !o.shared() {
+		o.Key = rand.Text()
+	}
+	return o, err
+}
+
+// complete sets the fields that are not stored.
+func (o *offer) complete(response *wire.PrepareResponse, l Limits) {
+	o.response = response
+	o.object = sync.OnceValues(func() (*object, error) {
+		spec, err := parseObject(response.Object, l)
+		if err == nil {
+			err = errors.Join(l.checkObject(spec, response.HostMaps), setConstants(spec, response.Constants))
+		}
+		if err != nil {
+			return nil, fmt.Errorf("object: %w", err)
+		}
+		return &object{withoutVariables(spec), stateMaps(spec, response.HostMaps)}, nil
+	})
+}
+
+func (o *offer) hasHooks() bool { return o != nil && len(o.response.Hooks) > 0 }
+func (o *offer) linked() bool   { return o != nil && len(o.response.Object) > 0 }
+func (o *offer) hasSlots() bool { return o.hasHooks() && !o.linked() }
+func (o *offer) shared() bool   { return o.response.Digest != "" || o.linked() }
+func (o *offer) uniform() bool  { return o.response.Uniform && o.shared() }
+
+// effect is equal for offers that lead to the same programs.
+func (o *offer) effect() string {
+	if !o.hasHooks() {
+		return ""
+	}
+	return o.Key
+}
+
+// maxList limits the lists in an answer that do not have a field in Limits.
+const maxList = 256
+
+// check returns all faults of the offer as an answer to a request. Package datapath checks the code.
+func (o *offer) check(request *wire.PrepareRequest, l Limits) error {
+	r := o.response
+	err := errors.Join(
+		exceeds("hooks", len(r.Hooks), l.Hooks), exceeds("required extensions", len(r.Requires), maxList),
+		exceeds("constants", len(r.Constants), maxList), exceeds("maps of the host", len(r.HostMaps), maxList),
+	)
+	if err != nil {
+		return err
+	}
+	errs := []error{o.checkCode(request.Features)}
+	for _, name := range r.HostMaps {
+		if request.Collection.Maps[name].GetWithheld() {
+			errs = append(errs, errWithheld(name))
+		}
+	}
+	for i, h := range r.Hooks {
+		for _, err := range checkHook(h, request.Collection.Programs) {
+			if err != nil {
+				errs = append(errs, fmt.Errorf("hook %d: %w", i, err))
+			}
+		}
+	}
+	return errors.Join(errs...)
+}
+
+func errWithheld(name string) error {
+	return fmt.Errorf("it uses the host's map %q: grant the map in the registration", name)
+}
+
+func (o *offer) checkCode(f *wire.Features) (err error) {
+	switch {
+	case o.hasSlots() && !f.Slots:
+		return fmt.Errorf("%w: it needs slots, and the host cannot load program extensions: hand over an object, and allow Link in the registration", errors.ErrUnsupported)
+	case o.linked() && !f.Objects:
+		return errors.New("it has an object: allow Link in the registration")
+	case o.linked():
+		_, err = o.object()
+	}
+	return err
+}
+
+func checkHook(h *wire.HookSpec, programs map[string]*wire.ProgramSpec) []error {
+	errs := []error{
+		exceeds("constraints", len(h.Constraints), maxList), exceeds("verdicts to proceed with", len(h.Proceed), maxList),
+		exceeds("bytes in a name", max(len(h.Name), len(h.Program)), maxName),
+	}
+	switch target := programs[h.Target]; {
+	case target == nil:
+		errs = append(errs, fmt.Errorf("the collection has no program %.253q: name one of %v", h.Target, sortedKeys(programs)))
+	case ebpf.ProgramType(target.Type) == ebpf.XDP && target.Flags&flagFrags != 0 && !h.Frags:
+		errs = append(errs, fmt.Errorf(`%q handles XDP frags, and the hook does not: use the section "xdp.frags"`, h.Target))
+	}
+	if decodeHook(h).Kind == 0 {
+		errs = append(errs, fmt.Errorf("the type is %v: use PRE, or POST for post hooks and observers", h.Type))
+	}
+	for _, c := range h.Constraints[:min(len(h.Constraints), maxList)] {
+		if c.Order != wire.Order_BEFORE && c.Order != wire.Order_AFTER || c.Plugin == "" || max(len(c.Plugin), len(c.Hook)) > maxName {
+			errs = append(errs, fmt.Errorf("a constraint is %v %.253q: use BEFORE or AFTER with the name of an extension", c.Order, c.Plugin))
+		}
+	}
+	return errs
+}
+
+// hooks returns the hooks of a checked offer. Hooks without a name at one point are one hook, as in Cilium.
+func (o *offer) hooks() (hooks []datapath.Hook) {
+	if o == nil {
+		return nil
+	}
+	for _, w := range o.response.Hooks {
+		h := decodeHook(w)
+		same := slices.IndexFunc(hooks, func(other datapath.Hook) bool {
+			return other.Entrypoint == h.Entrypoint && other.Name == h.Name && other.Program == h.Program
+		})
+		if same >= 0 && w.Name == "" {
+			hooks[same].Before, hooks[same].After = append(hooks[same].Before, h.Before...), append(hooks[same].After, h.After...)
+			continue
+		}
+		hook := datapath.Hook{
+			Owner: o.Owner, Name: h.Name, Entrypoint: h.Entrypoint, Kind: h.Kind, Program: h.Program,
+			Before: h.Before, After: h.After, Priority: h.Priority, Proceed: h.Proceed, AfterTermination: h.AfterTermination,
+		}
+		if o.linked() {
+			object, _ := o.object()
+			hook.Collection, hook.SharedMaps = object.spec, o.response.HostMaps
+		}
+		hooks = append(hooks, hook)
+	}
+	return hooks
+}

@@ -1,0 +1,71 @@
+package extension
+
+import (
+	"debug/elf"
+	"encoding/binary"
+	"os"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/datapath"
+	"github.com/cnikit/cnikit/datapath/extension/internal/wire"
+)
+
+func TestHookSurvivesTheWire(t *testing.T) {
+	h := Hook{"entry", datapath.Observer, "program", "name", []string{"a", "b/c"}, []string{"d"}, -3, []int32{-1, 2}, true, true}
+	require.Equal(t, h, decodeHook(h.encode()))
+}
+
+func TestNamelessHooksAtOnePointAreOne(t *testing.T) {
+	hook := func(before string) *wire.HookSpec {
+		return &wire.HookSpec{Type: wire.HookType_PRE, Target: "entry", Constraints: []*wire.Constraint{{Order: wire.Order_BEFORE, Plugin: before}}}
+	}
+	o, err := newOffer("e", "", &wire.PrepareResponse{Hooks: []*wire.HookSpec{hook("a"), hook("b")}}, Limits{})
+	require.NoError(t, err)
+	require.Equal(t, []datapath.Hook{{Owner: "e", Name: "pre", Entrypoint: "entry", Kind: datapath.Pre, Before: []string{"a", "b"}}}, o.hooks())
+}
+
+func TestPlainHostDoesNotGetAdditions(t *testing.T) {
+	require.NoError(t, Answer{Hooks: []Hook{{Kind: datapath.Pre}, {Kind: datapath.Post}}}.checkPlain())
+	for _, a := range []Answer{
+		{Requires: []string{"a"}}, {Hooks: []Hook{{Kind: datapath.Observer}}}, {Hooks: []Hook{{Proceed: []int32{0}}}}, {Hooks: []Hook{{AfterTermination: true}}}, {Hooks: []Hook{{}, {}}},
+	} {
+		require.ErrorContains(t, a.checkPlain(), "only Cilium's protocol")
+	}
+}
+
+func TestSmallObjectCannotDeclareLargeSections(t *testing.T) {
+	for message, change := range map[string]elf.Section64{"more than 4194304 bytes": {Size: 1 << 40}, "compressed": {Flags: uint64(elf.SHF_COMPRESSED)}} {
+		object, err := os.ReadFile("extensiontest/hooks.o")
+		require.NoError(t, err)
+		_, err = binary.Encode(object[len(object)-binary.Size(change):], binary.LittleEndian, change)
+		require.NoError(t, err)
+		_, err = parseObject(object, Limits{}.withDefaults())
+		require.ErrorContains(t, err, message)
+	}
+}
+
+// An answer that passes the checks has valid hooks.
+func FuzzAnswer(f *testing.F) {
+	object, err := os.ReadFile("extensiontest/hooks.o")
+	require.NoError(f, err)
+	seed, err := wire.Codec{}.Marshal(&wire.PrepareResponse{Object: object, Hooks: []*wire.HookSpec{Hook{Entrypoint: "e", Kind: datapath.Pre, Before: []string{"a"}}.encode()}})
+	require.NoError(f, err)
+	f.Add(seed)
+	request := &wire.PrepareRequest{Features: &wire.Features{Slots: true, Objects: true}, Collection: &wire.CollectionSpec{Programs: map[string]*wire.ProgramSpec{"e": {}}}}
+	f.Fuzz(func(t *testing.T, data []byte) {
+		response, limits := &wire.PrepareResponse{}, Limits{}.withDefaults()
+		if (wire.Codec{}).Unmarshal(data, response) != nil {
+			return
+		}
+		o, err := newOffer("owner", "", response, limits)
+		require.NoError(t, err)
+		if o.check(request, limits) != nil {
+			return
+		}
+		for _, h := range o.hooks() {
+			require.True(t, h.Entrypoint == "e" && h.Kind != 0 && o.linked() == (h.Collection != nil), "%+v", h)
+		}
+	})
+}

@@ -1,0 +1,219 @@
+package extension
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strconv"
+
+	"github.com/cilium/ebpf"
+	"github.com/cilium/ebpf/btf"
+
+	"github.com/cnikit/cnikit/datapath"
+	"github.com/cnikit/cnikit/datapath/extension/internal/wire"
+)
+
+// operation is a call of the second phase, with its directory in bpffs. Running hooks never depend on that directory.
+type operation struct {
+	*party
+	dir       string
+	message   *wire.InstrumentRequest
+	functions []function // of the slots
+	lent      int
+}
+
+// function identifies a function of a loaded program.
+type function struct {
+	btf btf.ID
+	id  btf.TypeID
+}
+
+const hooksDir = "hooks"
+
+// operate calls fn with a new operation. The extension can write only to its subdirectories, and cannot replace them.
+func (p *party) operate(fn func(*operation) error) error {
+	op := &operation{party: p, dir: p.host.path(operationsDir, newUUID())}
+	op.message = &wire.InstrumentRequest{AttachmentContext: p.request.AttachmentContext, Config: p.request.Config, Cookie: p.offer().response.Cookie}
+	if err := makeDir(op.dir, 0o711); err != nil {
+		return err
+	}
+	defer func() { // the new name stops an extension that still pins after its deadline
+		_, _ = os.Rename(op.dir, op.dir+"-ended"), os.RemoveAll(op.dir+"-ended")
+	}()
+	for _, path := range []string{filepath.Join(op.dir, hooksDir), filepath.Join(op.dir, pinsDir)} {
+		if err := cmp.Or(makeDir(path, 0o700), os.Lchown(path, p.session.uid, -1)); err != nil {
+			return err
+		}
+	}
+	return fn(op)
+}
+
+// makeDir ignores the umask.
+func makeDir(path string, mode os.FileMode) error {
+	return cmp.Or(os.MkdirAll(path, mode), os.Chmod(path, mode))
+}
+
+// lend pins an object for the extension, which would need CAP_SYS_ADMIN to open it by its ID.
+func (op *operation) lend(object interface{ FD() int }) (string, error) {
+	op.lent++
+	path := filepath.Join(op.dir, fmt.Sprint("lent-", op.lent))
+	return path, cmp.Or(pin(object, path), os.Lchown(path, op.session.uid, -1))
+}
+
+// introduce gives an extension the maps of its linked object.
+func (op *operation) introduce(ctx context.Context) error {
+	opened := map[string]*ebpf.Map{}
+	defer closeAll(opened)
+	err := op.entry.openMaps(opened)
+	if err == nil {
+		op.message.ObjectMaps, err = op.describeMaps(opened, func(string) bool { return true })
+	}
+	if err != nil {
+		return err
+	}
+	return op.call(ctx, op.session, wire.Instrument, op.message, &wire.InstrumentResponse{})
+}
+
+func (op *operation) describeMaps(all map[string]*ebpf.Map, granted func(string) bool) (map[string]*wire.Object, error) {
+	objects := map[string]*wire.Object{}
+	ids, err := mapIDs(all)
+	for name, id := range ids {
+		if objects[name] = (&wire.Object{Id: uint32(id)}); granted(name) && err == nil {
+			objects[name].PinPath, err = op.lend(all[name])
+		}
+	}
+	return objects, err
+}
+
+// instrument has the extension load the programs for its slots, and moves them to an entry.
+func (op *operation) instrument(ctx context.Context, c *ebpf.Collection, slots []datapath.SlotInfo, e *entry) (map[string]ebpf.MapID, error) {
+	dir, err := os.Open(filepath.Join(op.dir, hooksDir))
+	if err != nil {
+		return nil, err
+	}
+	defer func() { _ = dir.Close() }()
+	if err := op.describe(c, slots); err != nil {
+		return nil, err
+	}
+	var response wire.InstrumentResponse
+	if err := op.call(ctx, op.session, wire.Instrument, op.message, &response); err != nil {
+		return nil, err
+	}
+	if n := len(response.Receipts); n != 0 && n != len(slots) {
+		return nil, fmt.Errorf("it sent %d receipts for %d hooks", n, len(slots))
+	}
+	in := inspection{operation: op, receipts: response.Receipts, hostMaps: map[string]ebpf.MapID{}}
+	var errs []error
+	for i, s := range slots {
+		program, err := openPin(dir, strconv.Itoa(i), op.session.uid)
+		if err == nil {
+			err = errors.Join(in.check(i, program), pin(program, e.programPin(s.Hook.Entrypoint, s.Hook.Name)), program.Close())
+		}
+		if err != nil {
+			errs = append(errs, fmt.Errorf("hook %q at %q: %w", s.Hook.Name, s.Hook.Entrypoint, err))
+		}
+	}
+	return in.hostMaps, errors.Join(append(errs, os.Rename(op.message.Pins, filepath.Join(e.dir, pinsDir)))...)
+}
+
+func (op *operation) describe(c *ebpf.Collection, slots []datapath.SlotInfo) error {
+	maps, err := op.describeMaps(c.Maps, op.granted)
+	if err != nil {
+		return err
+	}
+	programs, types := map[string]*wire.Object{}, map[string]btf.ID{}
+	for name, program := range c.Programs {
+		info, err := program.Info()
+		if err != nil {
+			return err
+		}
+		id, _ := info.ID()
+		programs[name] = &wire.Object{Id: uint32(id)}
+		types[name], _ = info.BTFID()
+	}
+	op.message.Collection, op.message.Pins = &wire.Collection{Programs: programs, Maps: maps}, filepath.Join(op.dir, pinsDir)
+	for i, s := range slots {
+		f, err := findFunction(types[s.Entrypoint], s.Function)
+		if err != nil {
+			return fmt.Errorf("read the types of %q, which needs CAP_SYS_ADMIN in the host: %w", s.Entrypoint, err)
+		}
+		target := &wire.AttachTarget{ProgramId: programs[s.Entrypoint].Id, SubprogName: s.Function, BtfId: uint32(f.id)}
+		if target.PinPath, err = op.lend(c.Programs[s.Entrypoint]); err != nil {
+			return err
+		}
+		op.functions = append(op.functions, f)
+		op.message.Hooks = append(op.message.Hooks, &wire.Slot{
+			Type: encodeKind(s.Hook.Kind), Target: s.Hook.Entrypoint, Name: s.Hook.Name, AttachTarget: target, PinPath: filepath.Join(op.dir, hooksDir, strconv.Itoa(i)),
+		})
+	}
+	return nil
+}
+
+func findFunction(types btf.ID, name string) (function, error) {
+	handle, err := btf.NewHandleFromID(types)
+	if err != nil {
+		return function{}, err
+	}
+	defer func() { _ = handle.Close() }()
+	spec, err := handle.Spec(nil)
+	if err != nil {
+		return function{}, err
+	}
+	var f *btf.Func
+	if err := spec.TypeByName(name, &f); err != nil {
+		return function{}, err
+	}
+	id, err := spec.TypeID(f)
+	return function{types, id}, err
+}
+
+// inspection checks the programs that an extension has pinned.
+type inspection struct {
+	*operation
+	receipts []*wire.Receipt
+	seen     []ebpf.ProgramID // one program may fill several slots, and is loaded for the first
+	hostMaps map[string]ebpf.MapID
+}
+
+func (in *inspection) check(slot int, program *ebpf.Program) error {
+	info, err := program.Info()
+	if err != nil {
+		return err
+	}
+	if info.Type != ebpf.Extension {
+		return fmt.Errorf("the program has the type %v, not Extension", info.Type)
+	}
+	id, _ := info.ID()
+	target, err := loadTarget(program)
+	errs := []error{err, in.checkMaps(info)}
+	if target.btf != 0 && target != in.functions[slot] && !slices.Contains(in.seen, id) {
+		errs = append(errs, errors.New("the program was loaded for another target"))
+	}
+	in.seen = append(in.seen, id)
+	if uid, _ := info.CreatedByUID(); int(uid) != in.session.uid {
+		errs = append(errs, fmt.Errorf("the program was loaded by user %d, not %d", uid, in.session.uid))
+	}
+	if len(in.receipts) > 0 {
+		const format = "%.15q with tag %.16q"
+		if got, want := fmt.Sprintf(format, info.Name, info.Tag), fmt.Sprintf(format, in.receipts[slot].Name, in.receipts[slot].Tag); got != want {
+			errs = append(errs, fmt.Errorf("the program is %s, and the receipt is for %s", got, want))
+		}
+	}
+	return errors.Join(errs...)
+}
+
+func (in *inspection) checkMaps(info *ebpf.ProgramInfo) (err error) {
+	used, _ := info.MapIDs()
+	for name, m := range in.message.Collection.Maps {
+		if id := ebpf.MapID(m.Id); slices.Contains(used, id) {
+			if in.hostMaps[name] = id; !in.granted(name) {
+				err = errors.Join(err, errWithheld(name))
+			}
+		}
+	}
+	return err
+}

@@ -1,0 +1,202 @@
+package extension
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/cilium/ebpf"
+
+	"github.com/cnikit/cnikit/datapath"
+	"github.com/cnikit/cnikit/datapath/attach"
+	"github.com/cnikit/cnikit/datapath/extension/internal/wire"
+)
+
+// party is an extension in one load. Each failure moves it one step down: from its new answer to a cached one, and from there
+// to none.
+type party struct {
+	*member
+	request *wire.PrepareRequest
+	shape   string
+	before  use
+
+	asked   bool
+	session *session // hides the member's, which may change during the load
+	answer  *offer
+	cached  *entry
+	entry   *entry // of the offer, once its kernel objects exist
+	fault   error  // the first failure
+	held    []*entry
+}
+
+func newParty(m *member, want *Attachment, before use) *party {
+	p := &party{member: m, before: before, session: before.session, cached: before.entry, entry: before.entry, fault: before.fault}
+	p.request = &wire.PrepareRequest{
+		Collection: encodeSpec(want.Spec, m.Extension), Config: want.Config, Features: &wire.Features{Slots: m.host.features.Freplace, Objects: m.Link},
+	}
+	nameless, _ := wire.Codec{}.Marshal(p.request) // the call reports an error
+	p.shape, p.request.AttachmentContext = digest(want.Context.Kind, nameless), want.Context.encode()
+	return p
+}
+
+// offer returns the answer that applies, or nil.
+func (p *party) offer() *offer {
+	if p.answer != nil {
+		return p.answer
+	}
+	return p.cached.offer()
+}
+
+func (p *party) changed() bool { return p.offer().effect() != p.before.entry.offer().effect() }
+
+// hold keeps an entry until the end of the load.
+func (p *party) hold(e *entry) *entry {
+	p.held = append(p.held, e)
+	return e
+}
+
+// note records a failure.
+func (p *party) note(err error) {
+	err = &Error{p.Name, err}
+	if p.record(p.session, err); p.fault == nil {
+		p.fault = err
+	}
+}
+
+// fail gives up the offer.
+func (p *party) fail(err error) {
+	if p.note(err); p.answer == nil {
+		p.cached = nil
+	}
+	p.answer, p.entry = nil, p.cached
+}
+
+// ask is the first phase.
+func (p *party) ask(ctx context.Context) {
+	p.asked, p.fault = true, nil
+	uniform := p.hold(p.host.cache.findUniform(p.Name, p.shape))
+	if p.cached == nil {
+		p.cached, p.entry = uniform, uniform
+	}
+	var err error
+	switch p.session, err = p.latest(ctx); {
+	case err != nil:
+	case uniform != nil && uniform.answered.Load() == p.session:
+		p.answer = uniform.Offer
+	default:
+		p.answer, err = p.prepare(ctx)
+	}
+	if err != nil {
+		p.note(err)
+	} else if p.entry != nil && p.entry.Offer.Key != p.answer.Key {
+		p.entry = nil
+	}
+}
+
+func (p *party) prepare(ctx context.Context) (*offer, error) {
+	response := &wire.PrepareResponse{}
+	if err := p.call(ctx, p.session, wire.Prepare, p.request, response); err != nil {
+		return nil, err
+	}
+	o, err := newOffer(p.Name, p.shape, response, p.host.opts.Limits)
+	if err != nil {
+		return nil, err
+	}
+	if known := p.hold(p.host.cache.find(func(e *entry) bool { return e.Offer.Key == o.Key })); known != nil {
+		return known.Offer, nil // its object is parsed
+	}
+	return o, nil
+}
+
+// admit checks the offer, also a cached one, because collection and registration may have changed. For a linked object it is
+// also the second phase.
+func (p *party) admit(ctx context.Context) error {
+	o := p.offer()
+	if err := o.check(p.request, p.host.opts.Limits); err != nil {
+		return fmt.Errorf("the answer is refused: %w", err)
+	}
+	if p.entry == nil && !o.hasSlots() {
+		e, err := p.host.cache.ensure(o)
+		if p.entry = p.hold(e); err != nil {
+			return err
+		}
+	}
+	if p.answer.linked() && p.entry.introduced.Load() != p.session {
+		if err := p.operate(func(op *operation) error { return op.introduce(ctx) }); err != nil {
+			return err
+		}
+		p.entry.introduced.Store(p.session)
+	}
+	return p.checkGrants()
+}
+
+func (p *party) checkGrants() (err error) {
+	if p.entry != nil {
+		for _, name := range sortedKeys(p.entry.HostMaps) {
+			if !p.granted(name) {
+				err = errors.Join(err, errWithheld(name))
+			}
+		}
+	}
+	return err
+}
+
+// fill is the second phase for slots. It calls the extension only if the cache does not have the programs.
+func (p *party) fill(ctx context.Context, g *attach.Generation, slots []datapath.SlotInfo) error {
+	if !p.offer().hasSlots() {
+		return nil
+	}
+	slots = slices.DeleteFunc(slices.Clone(slots), func(s datapath.SlotInfo) bool {
+		return s.Hook.Owner != p.Name || g.Collection.Programs[s.Entrypoint] == nil // a Loader may omit programs
+	})
+	if err := p.findPrograms(ctx, p.visible(g.Collection), slots); err != nil {
+		return err
+	}
+	for _, s := range slots {
+		program, err := ebpf.LoadPinnedProgram(p.entry.programPin(s.Hook.Entrypoint, s.Hook.Name), nil)
+		if err == nil {
+			err = errors.Join(g.Fill(s, program), program.Close())
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// visible returns the collection without the maps of other extensions.
+func (p *party) visible(c *ebpf.Collection) *ebpf.Collection {
+	own := &ebpf.Collection{Programs: c.Programs, Maps: map[string]*ebpf.Map{}}
+	for name, m := range c.Maps {
+		if p.request.Collection.Maps[name] != nil {
+			own.Maps[name] = m
+		}
+	}
+	return own
+}
+
+func (p *party) findPrograms(ctx context.Context, c *ebpf.Collection, slots []datapath.SlotInfo) error {
+	ids, err := mapIDs(c.Maps)
+	if err != nil {
+		return err
+	}
+	if p.entry = p.hold(p.host.cache.findFor(p.offer(), ids)); p.entry != nil {
+		return nil
+	}
+	if p.answer == nil {
+		return errors.New("its cached programs use maps of the host that this collection does not have")
+	}
+	e, err := p.host.cache.add(p.answer, func(e *entry) (hostMaps map[string]ebpf.MapID, err error) {
+		if len(slots) == 0 {
+			return nil, nil
+		}
+		err = p.operate(func(op *operation) (err error) {
+			hostMaps, err = op.instrument(ctx, c, slots, e)
+			return err
+		})
+		return hostMaps, err
+	})
+	p.entry = p.hold(e)
+	return err
+}

@@ -1,0 +1,206 @@
+package extension
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"io/fs"
+	"log/slog"
+	"net"
+	"os"
+	"path/filepath"
+	"sync"
+	"time"
+
+	"github.com/cilium/ebpf"
+	"google.golang.org/grpc"
+
+	"github.com/cnikit/cnikit/datapath/extension/internal/wire"
+)
+
+// Server is an extension. It needs Socket, Prepare, and either Object or Instrument. Its functions may run concurrently; an
+// error or a panic fails only the call of the host.
+type Server struct {
+	Socket  string // its path: the host's directory of sockets, the name of the extension, and [SocketName]
+	Version string // for the host's status
+
+	// Prepare chooses the hooks for a collection.
+	Prepare func(context.Context, *Request) (Answer, error)
+
+	// Object is the ELF file with the programs of the hooks, compiled with BTF. The host links it if it allows that;
+	// otherwise the server loads the programs for slots. The hooks in all collections share one set of maps.
+	Object []byte
+
+	// HostMaps names maps of Object that stand for the host's maps of the same names.
+	HostMaps []string
+
+	// Configure gets the maps of Object before a hook of this version runs, and again if the maps are replaced. They may
+	// have the data of an earlier process, and stay open until the next call has succeeded or Serve returns.
+	Configure func(context.Context, map[string]*ebpf.Map) error
+
+	// PinDir is a directory in bpffs that keeps the maps of slots for the next process. Without it, each process starts with
+	// new maps. The maps of a linked object are always kept, by the host.
+	PinDir string
+
+	// Instrument replaces Object for extensions that load their programs themselves. The host calls it for each collection.
+	Instrument func(context.Context, *Loaded) error
+
+	HostUID int                 // a user that may connect, besides root and the server's user
+	GRPC    []grpc.ServerOption // for example interceptors
+	Log     *slog.Logger        // nil discards
+}
+
+// ErrReplaced is returned by [Serve] after another process has taken over the socket.
+var ErrReplaced = errors.New("another process serves the socket")
+
+// Serve serves an extension until ctx ends, and then returns nil. The hooks stay.
+//
+// Serve takes the socket over from a running process in one step. That process finishes its calls and gets [ErrReplaced]. If
+// the socket or its directory is removed, Serve creates it again.
+func Serve(ctx context.Context, s Server) error {
+	svc, err := newService(s)
+	if err == nil {
+		err = svc.run(ctx)
+	}
+	if err != nil {
+		return fmt.Errorf("serve extension at %q: %w", s.Socket, err)
+	}
+	return nil
+}
+
+func newService(s Server) (svc *service, err error) {
+	switch {
+	case s.Socket == "" || s.Prepare == nil:
+		return nil, errors.New("field Socket or Prepare is empty: set both")
+	case (len(s.Object) == 0) == (s.Instrument == nil):
+		return nil, errors.New("the programs need one origin: set either Object or Instrument")
+	}
+	svc = &service{server: s, log: cmp.Or(s.Log, slog.New(slog.DiscardHandler)), spec: &ebpf.CollectionSpec{}, code: digest(s.Version, s.Object)}
+	if s.Instrument == nil {
+		if svc.spec, err = ebpf.LoadCollectionSpecFromReader(bytes.NewReader(s.Object)); err != nil {
+			return nil, fmt.Errorf("read Object: %w", err)
+		}
+	}
+	for _, name := range s.HostMaps {
+		if svc.spec.Maps[name] == nil {
+			return nil, fmt.Errorf("the object has no map %q, which is in HostMaps: declare it as the host does", name)
+		}
+	}
+	return svc, nil
+}
+
+func (s *service) run(ctx context.Context) error {
+	server := grpc.NewServer(append([]grpc.ServerOption{grpc.ChainUnaryInterceptor(s.guard), grpc.WaitForHandlers(true)}, s.server.GRPC...)...)
+	wire.Register(server, s)
+	var running sync.WaitGroup
+	defer func() {
+		server.Stop()
+		running.Wait()
+		closeAll(s.maps)
+	}()
+	for ctx.Err() == nil {
+		l, socket, err := listen(s.server.Socket)
+		if err != nil {
+			return err
+		}
+		running.Go(func() { _ = server.Serve(checkedListener{l, s}) })
+		if awaitLoss(ctx, s.server.Socket, socket) {
+			finishing, finished := context.WithTimeout(ctx, time.Minute)
+			running.Go(func() {
+				server.GracefulStop()
+				finished()
+			})
+			<-finishing.Done()
+			return ErrReplaced
+		}
+		_ = l.Close()
+	}
+	return nil
+}
+
+func (s *service) guard(ctx context.Context, request any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler) (_ any, err error) {
+	defer func() {
+		if err != nil {
+			s.log.Warn("call failed", "method", info.FullMethod, "error", err)
+		}
+	}()
+	defer catch(&err)
+	return next(ctx, request)
+}
+
+// listen replaces the socket at a path. The file stays after Close, because it may belong to a successor by then.
+func listen(path string) (l *net.UnixListener, socket fs.FileInfo, err error) {
+	if present, err := os.Lstat(path); err == nil && present.Mode().Type() != fs.ModeSocket {
+		return nil, nil, errors.New("the file is not a socket: remove it, or choose another path")
+	}
+	if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
+		return nil, nil, err
+	}
+	next := filepath.Join(filepath.Dir(path), "."+rand.Text()[:10])
+	err = withShortPath(next, func(short string) (err error) {
+		l, err = net.ListenUnix("unix", &net.UnixAddr{Name: short})
+		return err
+	})
+	if err != nil {
+		return nil, nil, err
+	}
+	l.SetUnlinkOnClose(false)
+	socket, err = os.Stat(next)
+	if err = cmp.Or(err, os.Chmod(next, 0o666)); err == nil { // Accept checks the user
+		err = os.Rename(next, path)
+	}
+	if err != nil {
+		return nil, nil, errors.Join(err, l.Close(), os.Remove(next))
+	}
+	return l, socket, nil
+}
+
+// awaitLoss returns when the socket is removed or replaced, or ctx ends.
+func awaitLoss(ctx context.Context, path string, socket fs.FileInfo) (replaced bool) {
+	for sleep(ctx, pollInterval) {
+		switch now, err := os.Stat(path); {
+		case errors.Is(err, fs.ErrNotExist):
+			return false
+		case err == nil && !sameSocket(now, socket):
+			return true
+		}
+	}
+	return false
+}
+
+// sameSocket also compares times, because file systems reuse inodes. A missing socket is nil.
+func sameSocket(a, b fs.FileInfo) bool {
+	return a == nil && b == nil || os.SameFile(a, b) && a.ModTime().Equal(b.ModTime())
+}
+
+// checkedListener closes the connections of other users.
+type checkedListener struct {
+	*net.UnixListener
+	service *service
+}
+
+func (l checkedListener) Accept() (net.Conn, error) {
+	for {
+		conn, err := l.AcceptUnix()
+		if err != nil {
+			return nil, err
+		}
+		if _, err = checkPeer(conn, l.service.server.HostUID); err == nil {
+			return conn, nil
+		}
+		l.service.log.Warn("connection refused", "error", err)
+		_ = conn.Close()
+	}
+}
+
+// checkPeer returns the user at the other end, if it is root, the caller's user or the allowed one.
+func checkPeer(conn *net.UnixConn, allowed int) (int, error) {
+	uid, err := peerUID(conn)
+	if err == nil && uid != 0 && uid != os.Geteuid() && uid != allowed {
+		err = fmt.Errorf("%w: the process at the socket runs as user %d: allow this UID, or change its user", fs.ErrPermission, uid)
+	}
+	return uid, err
+}

@@ -1,0 +1,186 @@
+package extension
+
+import (
+	"errors"
+	"fmt"
+	"io/fs"
+	"path/filepath"
+	"slices"
+
+	"github.com/cilium/ebpf"
+	"google.golang.org/protobuf/types/known/anypb"
+
+	"github.com/cnikit/cnikit/datapath/extension/internal/wire"
+)
+
+// Loaded is a collection that a host has loaded with empty slots. It is valid during the call of Server.Instrument, which has
+// to fill all slots: with [Loaded.Load], or one by one with [Slot.Fill].
+type Loaded struct {
+	Context Context
+	Config  *anypb.Any
+	Slots   []*Slot
+	Pins    string // a directory in bpffs whose pins the host keeps as long as the hooks
+
+	maps map[string]*wire.Object
+}
+
+// Slot is the place of a hook in a loaded program.
+type Slot struct {
+	Hook     Hook
+	Target   *ebpf.Program // for ProgramSpec.AttachTarget
+	Function string        // for ProgramSpec.AttachTo
+
+	request *wire.Slot
+	receipt *wire.Receipt
+}
+
+func (l *Loaded) openSlots(slots []*wire.Slot, hooks []Hook) (err error) {
+	for _, w := range slots {
+		i := slices.IndexFunc(hooks, func(h Hook) bool {
+			return h.Entrypoint == w.Target && encodeKind(h.Kind) == w.Type && (w.Name == "" || w.Name == h.Name)
+		})
+		if i < 0 {
+			return fmt.Errorf("the host has a %v slot in %q that the extension did not ask for", w.Type, w.Target)
+		}
+		s := &Slot{Hook: hooks[i], Function: w.AttachTarget.GetSubprogName(), request: w}
+		if path := w.AttachTarget.GetPinPath(); path != "" {
+			s.Target, err = ebpf.LoadPinnedProgram(path, nil)
+		} else {
+			s.Target, err = ebpf.NewProgramFromID(ebpf.ProgramID(w.AttachTarget.GetProgramId()))
+		}
+		if err != nil {
+			return fmt.Errorf("open program %q: %w", w.Target, advise(err, w.AttachTarget.GetPinPath()))
+		}
+		l.Slots = append(l.Slots, s)
+	}
+	return nil
+}
+
+// advise adds the requirement to an error from opening an object of the host.
+func advise(err error, pin string) error {
+	switch {
+	case err != nil && pin != "":
+		return fmt.Errorf("%w: the extension needs the host's bpffs at %s", err, pin)
+	case errors.Is(err, fs.ErrPermission):
+		return fmt.Errorf("%w: the host sent only an ID, which needs CAP_SYS_ADMIN", err)
+	}
+	return err
+}
+
+func (l *Loaded) close() {
+	for _, s := range l.Slots {
+		_ = s.Target.Close()
+	}
+}
+
+// Map opens a map of the host. The caller closes it.
+func (l *Loaded) Map(name string) (*ebpf.Map, error) {
+	m, err := openMap(l.maps[name])
+	if err != nil {
+		return nil, fmt.Errorf("open the host's map %q: %w", name, err)
+	}
+	return m, nil
+}
+
+func openMap(o *wire.Object) (m *ebpf.Map, err error) {
+	switch {
+	case o == nil:
+		return nil, errors.New("the host does not have it")
+	case o.PinPath != "":
+		m, err = ebpf.LoadPinnedMap(o.PinPath, nil)
+	default:
+		m, err = ebpf.NewMapFromID(ebpf.MapID(o.Id))
+	}
+	return m, advise(err, o.PinPath)
+}
+
+// Load fills each slot with the program of spec that its hook names. It creates the maps that are not in replacements, and
+// pins PROG_ARRAYs, which the kernel would empty otherwise.
+func (l *Loaded) Load(spec *ebpf.CollectionSpec, replacements map[string]*ebpf.Map) error {
+	rest := withoutVariables(spec)
+	rest.Programs = tailCalled(spec)
+	c, err := ebpf.NewCollectionWithOptions(rest, ebpf.CollectionOptions{MapReplacements: replacements})
+	if err != nil {
+		return err
+	}
+	defer c.Close()
+	for name, m := range c.Maps {
+		if m.Type() == ebpf.ProgramArray {
+			if err := pin(m, filepath.Join(l.Pins, digest(name))); err != nil {
+				return err
+			}
+		}
+	}
+	for _, s := range l.Slots {
+		if err := s.load(spec.Programs[s.Hook.Program].Copy(), c.Maps); err != nil {
+			return fmt.Errorf("load program %q for %q: %w", s.Hook.Program, s.Hook.Entrypoint, err)
+		}
+	}
+	return nil
+}
+
+func tailCalled(spec *ebpf.CollectionSpec) map[string]*ebpf.ProgramSpec {
+	programs := map[string]*ebpf.ProgramSpec{}
+	for _, m := range spec.Maps {
+		for _, kv := range m.Contents {
+			if name, _ := kv.Value.(string); m.Type == ebpf.ProgramArray && spec.Programs[name] != nil {
+				programs[name] = spec.Programs[name]
+			}
+		}
+	}
+	return programs
+}
+
+func (s *Slot) load(spec *ebpf.ProgramSpec, maps map[string]*ebpf.Map) error {
+	if spec == nil {
+		return errors.New("the collection does not have it")
+	}
+	spec.Type, spec.AttachType, spec.AttachTarget, spec.AttachTo = ebpf.Extension, ebpf.AttachNone, s.Target, s.Function
+	for i := range spec.Instructions {
+		if ins := &spec.Instructions[i]; ins.IsLoadFromMap() && maps[ins.Reference()] != nil {
+			if err := ins.AssociateMap(maps[ins.Reference()]); err != nil {
+				return err
+			}
+		}
+	}
+	program, err := s.newProgram(spec)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = program.Close() }()
+	return s.Fill(program)
+}
+
+// newProgram prefers cilium/ebpf, which looks the function up in the target's BTF and needs CAP_SYS_ADMIN for that.
+func (s *Slot) newProgram(spec *ebpf.ProgramSpec) (*ebpf.Program, error) {
+	types, err := s.Target.Handle()
+	_ = types.Close()
+	if function := s.request.AttachTarget.GetBtfId(); function != 0 && errors.Is(err, fs.ErrPermission) {
+		return loadForFunction(spec, function)
+	}
+	return ebpf.NewProgram(spec)
+}
+
+// Fill hands a program of the type Extension to the host. The caller can close it afterwards.
+func (s *Slot) Fill(program *ebpf.Program) error {
+	info, err := program.Info()
+	if err == nil {
+		err = pin(program, s.request.PinPath)
+	}
+	if err != nil {
+		return fmt.Errorf("fill slot: %w", err)
+	}
+	s.receipt = &wire.Receipt{Name: info.Name, Tag: info.Tag}
+	return nil
+}
+
+func (l *Loaded) receipts() (*wire.InstrumentResponse, error) {
+	response := &wire.InstrumentResponse{}
+	for _, s := range l.Slots {
+		if s.receipt == nil {
+			return nil, fmt.Errorf("the slot %q of %q is empty: call Fill", s.Hook.Name, s.Hook.Entrypoint)
+		}
+		response.Receipts = append(response.Receipts, s.receipt)
+	}
+	return response, nil
+}

@@ -1,0 +1,132 @@
+package extension
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"time"
+)
+
+// Policy applies to an extension that fails, in either phase and for any reason, if the cache does not have its hooks.
+type Policy string
+
+// The policies.
+const (
+	Always     Policy = "Always"     // the collection is not attached, and the earlier programs stay, until the extension works
+	Eventually Policy = "Eventually" // the collection is attached without the extension, and with it as soon as it works
+	BestEffort Policy = "BestEffort" // the collection is attached without the extension, until it is loaded for another reason
+)
+
+// SocketName is the name of the socket in the directory of an extension.
+const SocketName = "plugin.sock"
+
+// Extension registers an extension with a host.
+type Extension struct {
+	Name    string // at most 253 bytes, without a slash
+	Socket  string // its path
+	Policy  Policy // default: Eventually
+	Version string // any text; after a change, the host asks the extension again
+
+	Timeout time.Duration // for each call; default: Options.Timeout
+	UID     int           // a user that may serve the socket, besides root and the host's user
+	Maps    []string      // the host's maps that the hooks may use; "*" grants all
+
+	// Link allows the extension to hand over its object. Linked hooks are faster, and work on kernels that refuse program
+	// extensions, but the host loads them with its own capabilities.
+	Link bool
+}
+
+const maxName = 253
+
+// Validate reports a field that a host cannot use.
+func (e Extension) Validate() error {
+	switch {
+	case e.Name == "" || len(e.Name) > maxName || strings.Contains(e.Name, "/") || e.Name != valid(e.Name):
+		return fmt.Errorf("the name is %q: use 1 to %d bytes of UTF-8 without a slash", e.Name, maxName)
+	case !slices.Contains([]Policy{"", Always, Eventually, BestEffort}, e.Policy):
+		return fmt.Errorf("the policy is %q: use %s, %s or %s", e.Policy, Always, Eventually, BestEffort)
+	case e.Socket == "":
+		return errors.New("the socket is empty: set its path")
+	case e.Timeout < 0:
+		return fmt.Errorf("the timeout is %v: use a positive duration, or 0 for the default", e.Timeout)
+	}
+	return nil
+}
+
+// required is also true for an unknown policy, which may be a misspelled Always.
+func (e Extension) required() bool { return e.Policy != Eventually && e.Policy != BestEffort }
+
+func (e Extension) granted(name string) bool {
+	return slices.Contains(e.Maps, name) || slices.Contains(e.Maps, "*")
+}
+
+// Source delivers the registered extensions. Package kube has a source for Kubernetes.
+type Source interface {
+	// Run calls deliver with the complete list, at first and after each change, until ctx ends. If it cannot read the
+	// list, it returns the error: the host keeps the last list, and calls Run again.
+	Run(ctx context.Context, deliver func([]Extension)) error
+}
+
+// Static is a fixed list of extensions.
+type Static []Extension
+
+// Run implements [Source].
+func (s Static) Run(ctx context.Context, deliver func([]Extension)) error {
+	deliver(s)
+	<-ctx.Done()
+	return nil
+}
+
+// Directory is a source with an extension for each subdirectory, whose socket is Path/name/plugin.sock. An extension without
+// a socket is down; remove its directory to remove its hooks. A missing Path is empty.
+type Directory struct {
+	Path string
+	Each Extension // the fields of all extensions, except Name and Socket
+}
+
+// pollInterval is the time between two reads of a directory of sockets. Polling saves the few inotify instances of a node.
+const pollInterval = 250 * time.Millisecond
+
+// Run implements [Source].
+func (d Directory) Run(ctx context.Context, deliver func([]Extension)) error {
+	if d.Path == "" {
+		return errors.New("field Path of Directory is empty: set it to the directory of the sockets")
+	}
+	for {
+		files, err := os.ReadDir(d.Path)
+		if err != nil && !errors.Is(err, fs.ErrNotExist) {
+			return err
+		}
+		var list []Extension
+		for _, file := range files {
+			if e := d.Each; file.IsDir() && !strings.HasPrefix(file.Name(), ".") {
+				e.Name, e.Socket = file.Name(), filepath.Join(d.Path, file.Name(), SocketName)
+				list = append(list, e)
+			}
+		}
+		deliver(list)
+		if !sleep(ctx, pollInterval) {
+			return nil
+		}
+	}
+}
+
+// sleep returns false if ctx ends first.
+func sleep(ctx context.Context, d time.Duration) bool {
+	select {
+	case <-ctx.Done():
+		return false
+	case <-time.After(d):
+		return true
+	}
+}
+
+// backoff returns the pause after a number of failures in a row.
+func backoff(first time.Duration, failures int) time.Duration {
+	return min(first<<min(max(failures-1, 0), 16), time.Minute)
+}

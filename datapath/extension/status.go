@@ -1,0 +1,164 @@
+package extension
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/cnikit/cnikit/datapath"
+	"github.com/cnikit/cnikit/datapath/attach"
+)
+
+// ErrUnavailable means that an extension is down or does not answer in time, or that a source has not delivered its list yet.
+var ErrUnavailable = errors.New("unavailable")
+
+// Error is the failure of an extension in one collection.
+type Error struct {
+	Extension string
+	Err       error
+}
+
+// Error limits the length of the text, because the extension chooses parts of it.
+func (e *Error) Error() string { return fmt.Sprintf("extension %q: %.4000v", e.Extension, e.Err) }
+
+// Unwrap returns Err.
+func (e *Error) Unwrap() error { return e.Err }
+
+// State is the state of an attachment, or of an extension in an attachment.
+type State string
+
+// The states of attachments.
+const (
+	Ready     State = "ready"     // it runs with the current hooks of all extensions
+	Degraded  State = "degraded"  // it runs, and some extensions are cached or omitted
+	Waiting   State = "waiting"   // it is not loaded as requested; earlier programs stay, and the host tries again
+	Recovered State = "recovered" // it runs as an earlier process left it, until Attach or Detach
+)
+
+// The states of extensions in an attachment.
+const (
+	Attached State = "attached"
+	Unused   State = "unused"  // the extension does not want hooks here
+	Cached   State = "cached"  // the extension failed, and an earlier answer applies
+	Omitted  State = "omitted" // the attachment does not have the hooks of the extension
+)
+
+// Status is the state of a host. Its lists are sorted by name.
+type Status struct {
+	Extensions  []Health
+	Attachments []AttachmentStatus
+	Err         error  // of the sources
+	Loads       uint64 // collections that the host has passed to the verifier
+}
+
+// Health is the state of an extension.
+type Health struct {
+	Extension
+	Serving             string // the version that the process reports, if any
+	Err                 error  // nil if the host can call the extension
+	LastError           error  // its last failure in any collection
+	Prepare, Instrument Calls
+}
+
+// Calls counts the calls of one phase.
+type Calls struct {
+	Count, Failures uint64
+	Total, Last     time.Duration
+}
+
+// AttachmentStatus is the state of an attachment. [Host.List] returns its hooks and their counters.
+type AttachmentStatus struct {
+	Name       string
+	Context    Context
+	State      State
+	Err        error // the reason for Waiting
+	Generation int   // the active one, or 0
+	Extensions []Use
+	Ignored    []datapath.Constraint // constraints that name absent hooks
+}
+
+// Use is the state of an extension in an attachment.
+type Use struct {
+	Name  string
+	State State
+	Err   error // an [*Error], or nil
+}
+
+// Event is a change of the health of an extension, or of the state or generation of an attachment. A failure of a source has
+// neither name.
+type Event struct {
+	Reason                string // "up", "down", "unregistered", "detached", "source failed", or the State of an attachment
+	Extension, Attachment string
+	Err                   error
+}
+
+func (h *Host) emit(e Event) {
+	log, args := h.opts.Log.Info, []any{"extension", e.Extension, "attachment", e.Attachment}
+	if e.Err != nil {
+		log, args = h.opts.Log.Warn, append(args, "error", e.Err)
+	}
+	log("datapath: "+e.Reason, args...)
+	if h.opts.OnEvent != nil {
+		h.opts.OnEvent(e)
+	}
+}
+
+// Status returns the state of the host. It does not wait for extensions or for the kernel.
+func (h *Host) Status() Status {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	s := Status{Loads: h.loads.Load(), Err: errors.Join(h.sourceErrs...)}
+	for _, m := range h.members {
+		s.Extensions = append(s.Extensions, m.status())
+	}
+	for _, name := range sortedKeys(h.attachments) {
+		a := h.attachments[name].status
+		a.Extensions, a.Ignored = slices.Clone(a.Extensions), slices.Clone(a.Ignored)
+		s.Attachments = append(s.Attachments, a)
+	}
+	return s
+}
+
+// List reads hook points, hooks and counters from the kernel, as [attach.List] does. It does not need [Host.Run].
+func (h *Host) List() ([]attach.Status, error) { return attach.List(h.path(attachmentsDir)) }
+
+// faults returns the reasons for Waiting or Degraded.
+func (s AttachmentStatus) faults() error {
+	if s.Err != nil {
+		return s.Err
+	}
+	var errs []error
+	for _, u := range s.Extensions {
+		errs = append(errs, u.Err)
+	}
+	return errors.Join(errs...)
+}
+
+// String returns a line for each extension, attachment and failure.
+func (s Status) String() string {
+	var b strings.Builder
+	end := func(err error) {
+		if err != nil {
+			b.WriteString(strings.ReplaceAll("\n"+err.Error(), "\n", "\n  "))
+		}
+		b.WriteString("\n")
+	}
+	if s.Err != nil {
+		b.WriteString("sources")
+		end(s.Err)
+	}
+	for _, e := range s.Extensions {
+		fmt.Fprintf(&b, "extension %s: %s, version %q", e.Name, e.Policy, e.Serving)
+		end(e.Err)
+	}
+	for _, a := range s.Attachments {
+		fmt.Fprintf(&b, "attachment %s: %s", a.Name, a.State)
+		for _, u := range a.Extensions {
+			fmt.Fprintf(&b, ", %s %s", u.Name, u.State)
+		}
+		end(a.faults())
+	}
+	return b.String()
+}
