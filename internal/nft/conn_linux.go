@@ -2,11 +2,13 @@ package nft
 
 import (
 	"bytes"
+	"cmp"
 	"encoding/binary"
 	"errors"
 	"fmt"
 	"slices"
 	"syscall"
+	"time"
 
 	"golang.org/x/sys/unix"
 
@@ -61,8 +63,12 @@ func (c *conn) dump(kind uint16, request *message) ([]message, error) {
 	if request == nil {
 		request = &message{family: unix.NFPROTO_UNSPEC}
 	}
-	for range attempts {
+	for attempt := range attempts {
 		got, err := c.ask(kind, unix.NLM_F_DUMP, request)
+		if err == nil && kind == unix.NFT_MSG_GETSETELEM && repeats(got) {
+			time.Sleep(time.Millisecond << attempt)
+			continue
+		}
 		if !errors.Is(err, errChanged) && !errors.Is(err, unix.EINTR) {
 			return got, err
 		}
@@ -70,22 +76,42 @@ func (c *conn) dump(kind uint16, request *message) ([]message, error) {
 	return nil, errChanged
 }
 
+// repeats reports whether a list of elements has a key twice. The kernel resizes a hash table in the background; a dump
+// during that time may repeat some elements and omit others, without NLM_F_DUMP_INTR.
+func repeats(lists []message) bool {
+	type identity struct {
+		key, end string
+		behind   bool
+	}
+	all := members(lists)
+	seen := make(map[identity]bool, len(all))
+	for _, m := range all {
+		seen[identity{string(m.Key), string(m.End), m.Behind}] = true
+	}
+	return len(seen) < len(all)
+}
+
 // ask sends a request and returns the answers before the end of the dump or the acknowledgement.
-func (c *conn) ask(kind, flags uint16, request *message) ([]message, error) {
+func (c *conn) ask(kind, flags uint16, request *message) (all []message, err error) {
+	err = c.each(kind, flags, request, func(m message) { all = append(all, m) })
+	return all, err
+}
+
+// each is ask for answers that are too many to keep.
+func (c *conn) each(kind, flags uint16, request *message, answer func(message)) error {
 	c.seq++
 	if err := unix.Sendto(c.fd, encode(kind, flags, c.seq, request), 0, &unix.SockaddrNetlink{Family: unix.AF_NETLINK}); err != nil {
-		return nil, err
+		return err
 	}
-	var all []message
 	var changed error
 	for {
 		n, _, err := unix.Recvfrom(c.fd, c.buf, 0)
 		if err != nil {
-			return nil, err
+			return err
 		}
 		parsed, err := syscall.ParseNetlinkMessage(bytes.Clone(c.buf[:n])) // messages point into it
 		if err != nil {
-			return nil, err
+			return err
 		}
 		for _, m := range parsed {
 			if m.Header.Seq != c.seq {
@@ -96,11 +122,11 @@ func (c *conn) ask(kind, flags uint16, request *message) ([]message, error) {
 			}
 			switch m.Header.Type {
 			case unix.NLMSG_DONE:
-				return all, changed
+				return changed
 			case unix.NLMSG_ERROR:
-				return all, errnoOf(m.Data)
+				return errnoOf(m.Data)
 			default:
-				all = append(all, decode(m.Data))
+				answer(decode(m.Data))
 			}
 		}
 	}
@@ -159,6 +185,24 @@ func eachAttr(b []byte, fn func(kind uint16, value []byte)) {
 	}
 }
 
+// find returns an attribute in b, or nil.
+func find(b []byte, kind uint16) (found []byte) {
+	eachAttr(b, func(k uint16, value []byte) {
+		if k == kind {
+			found = value
+		}
+	})
+	return found
+}
+
+func nest(kind uint16, attrs ...[]byte) []byte {
+	return attrOf(kind|unix.NLA_F_NESTED, slices.Concat(attrs...))
+}
+
+func integer(kind uint16, n uint32) []byte {
+	return attrOf(kind, binary.BigEndian.AppendUint32(nil, n))
+}
+
 // attr encodes a string attribute.
 func attr(kind uint16, value string) []byte { return attrOf(kind, append([]byte(value), 0)) }
 
@@ -192,14 +236,22 @@ func Flush(ns *netns.NS) error {
 // transact sends requests as one transaction and returns the first error. The kernel has queued all errors when the call returns.
 func (c *conn) transact(requests []byte) error {
 	batch := slices.Concat(control(unix.NFNL_MSG_BATCH_BEGIN), requests, control(unix.NFNL_MSG_BATCH_END))
+	// The buffer must hold the whole transaction. In a user namespace, net.core.wmem_max limits it.
+	if len(batch) > 128<<10 && unix.SetsockoptInt(c.fd, unix.SOL_SOCKET, unix.SO_SNDBUFFORCE, len(batch)) != nil {
+		_ = unix.SetsockoptInt(c.fd, unix.SOL_SOCKET, unix.SO_SNDBUF, len(batch))
+	}
 	if err := unix.Sendto(c.fd, batch, 0, &unix.SockaddrNetlink{Family: unix.AF_NETLINK}); err != nil {
 		return err
 	}
-	var first error
+	var first, lost error
 	for answer := make([]byte, unix.SizeofNlMsghdr+4); ; {
 		_, _, err := unix.Recvfrom(c.fd, answer, unix.MSG_DONTWAIT)
 		if errors.Is(err, unix.EAGAIN) {
-			return first
+			return cmp.Or(first, lost)
+		}
+		if errors.Is(err, unix.ENOBUFS) { // too many errors; the queued ones must not remain for the next transaction
+			lost = err
+			continue
 		}
 		if err != nil {
 			return err

@@ -2,7 +2,8 @@
 // binary of nftables.
 //
 // [Drops] finds the rule that drops a forwarded packet, in nftables and in the older iptables.
-// [ReadTable] reads rules and set elements of one table, and [WriteTable] changes elements.
+// [ReadTable] reads rules and set elements of one table, and [WriteTable] changes elements, or a
+// whole [Ruleset].
 //
 // [Objects] lists every table, chain, rule, set, set element, stateful object and flow table of
 // all families, including the rules of iptables-nft and expressions that the package cannot

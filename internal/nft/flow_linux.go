@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"net/netip"
+	"slices"
 
 	"golang.org/x/sys/unix"
 
@@ -17,15 +18,17 @@ const (
 	conntrackGet    = unix.NFNL_SUBSYS_CTNETLINK<<8 | 1
 	conntrackDelete = unix.NFNL_SUBSYS_CTNETLINK<<8 | 2
 
-	ctaTupleOrig = 1
-	ctaID        = 12
-	ctaZone      = 18
-	ctaFilter    = 25
+	ctaTupleOrig  = 1
+	ctaTupleReply = 2
+	ctaID         = 12
+	ctaZone       = 18
+	ctaFilter     = 25
 
 	ctaTupleIP    = 1
 	ctaTupleProto = 2
 	ctaProtoNum   = 1
-	ctaProtoPort  = 3 // destination
+	ctaSourcePort = 2
+	ctaDestPort   = 3
 
 	filterOrigFlags = 1
 	filterProtoNum  = 1 << 3
@@ -51,11 +54,30 @@ func ForgetUDP(ns *netns.NS, forget func(dst netip.AddrPort) bool) error {
 		}
 		flows = append(flows, got...)
 	}
+	return c.forget(slices.DeleteFunc(flows, func(flow message) bool {
+		protocol, _, dst := ends(flow.attrs[ctaTupleOrig])
+		return protocol != unix.IPPROTO_UDP || !forget(dst)
+	}))
+}
+
+// Forget deletes the connection tracking entries for which unwanted returns true, so that rules treat their next packets as new.
+func (w *Writer) Forget(unwanted func(Flow) bool) error {
+	var flows []message
+	err := w.conn.each(conntrackGet, unix.NLM_F_DUMP, &message{family: unix.AF_UNSPEC}, func(flow message) {
+		protocol, from, _ := ends(flow.attrs[ctaTupleOrig])
+		if _, to, _ := ends(flow.attrs[ctaTupleReply]); unwanted(Flow{protocol, from.Addr(), to}) {
+			flows = append(flows, flow)
+		}
+	})
+	if err != nil {
+		return fmt.Errorf("read connection tracking: %w", err)
+	}
+	return w.conn.forget(flows)
+}
+
+func (c *conn) forget(flows []message) error {
 	var errs []error
 	for _, flow := range flows {
-		if protocol, dst := destination(flow.attrs[ctaTupleOrig]); protocol != unix.IPPROTO_UDP || !forget(dst) {
-			continue
-		}
 		same := attrOf(ctaTupleOrig|unix.NLA_F_NESTED, flow.attrs[ctaTupleOrig])
 		for _, kind := range []uint16{ctaID, ctaZone} {
 			if value := flow.attrs[kind]; value != nil {
@@ -69,21 +91,20 @@ func ForgetUDP(ns *netns.NS, forget func(dst netip.AddrPort) bool) error {
 	return errors.Join(errs...)
 }
 
-// destination reads a tuple.
-func destination(tuple []byte) (protocol byte, dst netip.AddrPort) {
-	var addr netip.Addr
-	var port uint16
-	eachAttr(tuple, func(kind uint16, nested []byte) {
-		eachAttr(nested, func(of uint16, value []byte) {
-			switch {
-			case kind == ctaTupleIP && of%2 == 0: // the attributes of sources have odd numbers
-				addr, _ = netip.AddrFromSlice(value)
-			case kind == ctaTupleProto && of == ctaProtoNum && len(value) == 1:
-				protocol = value[0]
-			case kind == ctaTupleProto && of == ctaProtoPort && len(value) == 2:
-				port = binary.BigEndian.Uint16(value)
-			}
-		})
+// ends reads a tuple.
+func ends(tuple []byte) (protocol byte, src, dst netip.AddrPort) {
+	var addrs [2]netip.Addr
+	var ports [2]uint16
+	eachAttr(find(tuple, ctaTupleIP), func(of uint16, value []byte) {
+		addrs[1-of%2], _ = netip.AddrFromSlice(value) // the attributes of sources have odd numbers
 	})
-	return protocol, netip.AddrPortFrom(addr, port)
+	eachAttr(find(tuple, ctaTupleProto), func(of uint16, value []byte) {
+		switch {
+		case of == ctaProtoNum && len(value) == 1:
+			protocol = value[0]
+		case (of == ctaSourcePort || of == ctaDestPort) && len(value) == 2:
+			ports[of-ctaSourcePort] = binary.BigEndian.Uint16(value)
+		}
+	})
+	return protocol, netip.AddrPortFrom(addrs[0], ports[0]), netip.AddrPortFrom(addrs[1], ports[1])
 }

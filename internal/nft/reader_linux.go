@@ -14,6 +14,7 @@ import (
 type Member struct {
 	Key, End []byte // the first and the last key of a range, or the same key twice
 	Data     []byte // of a map
+	Jump     string // the chain, in a map of verdicts
 	Comment  string
 
 	// Behind is true for the end of a range in a set of single addresses: the first key after the range.
@@ -132,6 +133,9 @@ func members(lists []message) (all []Member) {
 					m.End = data(value)
 				case unix.NFTA_SET_ELEM_DATA:
 					m.Data = data(value)
+					if v := find(value, unix.NFTA_DATA_VERDICT); int32(number(find(v, unix.NFTA_VERDICT_CODE))) == nftJump {
+						m.Jump = text(find(v, unix.NFTA_VERDICT_CHAIN))
+					}
 				case unix.NFTA_SET_ELEM_USERDATA:
 					m.Comment = comment(value)
 				case unix.NFTA_SET_ELEM_FLAGS:

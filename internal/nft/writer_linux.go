@@ -8,7 +8,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// A Writer adds and deletes keys of the sets of one table. Unlike a library, it reveals its port, by which a watcher can ignore the
+// A Writer changes one table. Unlike a library, it reveals its port, by which a watcher can ignore the
 // events of its writes.
 type Writer struct {
 	Port   uint32 // of its netlink socket
@@ -47,19 +47,11 @@ func (w *Writer) Delete(sets map[string][]Member) error {
 }
 
 func (w *Writer) commit(kind, flags uint16, sets map[string][]Member) error {
-	var requests []byte
+	b := batch{Writer: w}
 	for name, members := range sets {
-		for len(members) > 0 {
-			var list []byte
-			list, members = elementList(members)
-			payload := append(attr(unix.NFTA_SET_ELEM_LIST_TABLE, w.table), attr(unix.NFTA_SET_ELEM_LIST_SET, name)...)
-			requests = append(requests, encode(kind, flags, 0, &message{family: w.family, payload: append(payload, list...)})...)
-		}
+		b.members(kind, flags, name, members)
 	}
-	if err := w.conn.transact(requests); err != nil {
-		return fmt.Errorf("change nftables table %s: %w", w.table, err)
-	}
-	return nil
+	return b.send()
 }
 
 // elementList encodes the members that fit into one attribute. It does not separate the ends of a range.
@@ -69,6 +61,9 @@ func elementList(members []Member) (list []byte, rest []Member) {
 		element := attrOf(unix.NFTA_SET_ELEM_KEY|unix.NLA_F_NESTED, attrOf(unix.NFTA_DATA_VALUE, rest[0].Key))
 		if rest[0].Behind {
 			element = append(element, end...)
+		}
+		if chain := rest[0].Jump; chain != "" {
+			element = append(element, nest(unix.NFTA_SET_ELEM_DATA, decision(nftJump, attr(unix.NFTA_VERDICT_CHAIN, chain)...))...)
 		}
 		list = append(list, attrOf(unix.NFTA_LIST_ELEM|unix.NLA_F_NESTED, element)...)
 	}
