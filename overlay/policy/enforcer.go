@@ -1,0 +1,248 @@
+package policy
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net/netip"
+	"slices"
+	"sync"
+
+	"github.com/cnikit/cnikit/internal/names"
+	"github.com/cnikit/cnikit/reconcile"
+)
+
+// Config configures an [Enforcer]. Only Node is required.
+type Config struct {
+	Node    string // the name of this node in [Pod].Node
+	Network string // part of the name of the table, after "cnikit_policy_"; default "cnikit"
+	NetNS   string // path of the network namespace of the rules; default: the namespace of the process
+
+	// Bridge names the bridge that joins the pods; leave it empty only if the node routes between them. While any pod is isolated,
+	// the enforcer keeps net.bridge.bridge-nf-call-iptables and -ip6tables at 1, which needs the module br_netfilter, and drops
+	// broadcast, multicast and link-local packets between pods, except for ARP and neighbour discovery.
+	Bridge string
+
+	Log *slog.Logger // nil discards
+}
+
+func (c Config) validate() error {
+	switch reason := names.Interface(c.Bridge); {
+	case c.Node == "":
+		return errors.New("node: is empty; use the name that the pods have for this node")
+	case len(c.Network) > 200:
+		return fmt.Errorf("network=%s: too long for the name of a table; use up to 200 bytes", c.Network)
+	case c.Bridge != "" && reason != "":
+		return fmt.Errorf("bridge=%q: %s; use the name of an interface", c.Bridge, reason)
+	}
+	return nil
+}
+
+func (c Config) table() string { return "cnikit_policy_" + cmp.Or(c.Network, "cnikit") }
+
+// An Enforcer keeps the rules in the kernel equal to the result of [Compile]. Its methods are safe for concurrent use.
+type Enforcer struct {
+	config Config
+	kernel *kernel
+	table  *reconcile.Table[string, layout] // has one key, because an update is one transaction
+
+	mu      sync.Mutex
+	index   *index
+	missing []string // the kinds of objects before their first Replace
+	want    layout
+	have    layout        // last read or written
+	failure error         // of the last write, or of a later read that failed
+	changed chan struct{} // closed with the next change of these fields
+}
+
+// New checks the configuration and returns an enforcer. It does no I/O.
+func New(c Config) (*Enforcer, error) {
+	if err := c.validate(); err != nil {
+		return nil, fmt.Errorf("configure policies: %w", err)
+	}
+	c.Log = cmp.Or(c.Log, slog.New(slog.DiscardHandler))
+	e := &Enforcer{config: c, index: newIndex(c.Node), missing: []string{"pods", "namespaces", "policies"}, changed: make(chan struct{})}
+	e.kernel = &kernel{Config: c, report: e.record}
+	e.table = reconcile.NewTable("policy rules", e.kernel, reconcile.TableOptions[string, layout]{
+		Equal: layout.equal, Format: func(table string, l layout) string {
+			elements := 0
+			for _, s := range l.Sets {
+				elements += len(s.Items)
+			}
+			return fmt.Sprintf("%s with %d chains, %d sets, %d elements", table, len(l.Chains), len(l.Sets), elements)
+		},
+	})
+	return e, nil
+}
+
+// Targets returns the targets for the engine.
+func (e *Enforcer) Targets() []reconcile.Target { return []reconcile.Target{e.table} }
+
+// Watch calls trigger, usually [reconcile.Engine.Trigger], when another program changes the table. It returns nil when ctx ends.
+func (e *Enforcer) Watch(ctx context.Context, trigger func(...reconcile.Target)) error {
+	err := e.kernel.watch(ctx, func() { trigger(e.table) })
+	if errors.Is(err, errors.ErrUnsupported) { // a kernel without nftables, which the engine reports
+		<-ctx.Done()
+	}
+	if ctx.Err() != nil {
+		return nil
+	}
+	return fmt.Errorf("watch nftables: %w", err)
+}
+
+// Rules returns the desired rules, or nil until the source has delivered all kinds of objects.
+func (e *Enforcer) Rules() *Rules {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	return e.want.rules
+}
+
+// Problems returns the errors of [Policy.Validate] for all policies, sorted.
+func (e *Enforcer) Problems() (problems []error) {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	for _, policies := range e.index.policies {
+		for _, p := range policies {
+			if err := p.Validate(); err != nil {
+				problems = append(problems, err)
+			}
+		}
+	}
+	slices.SortFunc(problems, func(a, b error) int { return cmp.Compare(a.Error(), b.Error()) })
+	return problems
+}
+
+// A Sink receives the objects of a cluster from a source.
+type Sink struct {
+	Pods       Objects[Pod]
+	Namespaces Objects[Namespace]
+	Policies   Objects[Policy]
+}
+
+// Objects receives one kind of objects. Its methods are safe for concurrent use and do no I/O. They keep the slices and pointers in
+// an object, so do not change these afterwards.
+type Objects[T any] interface {
+	// Replace sets all objects of the kind. A source calls it first, and only with a complete list.
+	Replace(all []T)
+	// Set adds or changes objects. One call with many objects is cheaper than many calls.
+	Set(objects ...T)
+	// Delete removes the objects with the same namespaces and names, if they exist.
+	Delete(objects ...T)
+}
+
+// Sink returns the sink for the source. The enforcer does not change the kernel before each kind has had a Replace.
+func (e *Enforcer) Sink() Sink {
+	x := e.index
+	return Sink{
+		Pods:       objects[Pod]{e, "pods", x.replacePods, x.setPod, x.deletePod},
+		Namespaces: objects[Namespace]{e, "namespaces", x.replaceNamespaces, x.setNamespace, x.deleteNamespace},
+		Policies:   objects[Policy]{e, "policies", x.replacePolicies, x.setPolicy, x.deletePolicy},
+	}
+}
+
+type objects[T any] struct {
+	e           *Enforcer
+	kind        string
+	replace     func([]T)
+	set, delete func(T)
+}
+
+func (o objects[T]) Set(objects ...T)    { o.each(objects, o.set) }
+func (o objects[T]) Delete(objects ...T) { o.each(objects, o.delete) }
+
+func (o objects[T]) each(objects []T, do func(T)) {
+	o.e.change(func() {
+		for _, object := range objects {
+			do(object)
+		}
+	})
+}
+
+func (o objects[T]) Replace(all []T) {
+	o.e.change(func() {
+		o.replace(all)
+		o.e.missing = slices.DeleteFunc(o.e.missing, func(kind string) bool { return kind == o.kind })
+	})
+}
+
+// change runs a change of the fields, passes new rules to the engine, and wakes Wait.
+func (e *Enforcer) change(do func()) {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	do()
+	close(e.changed)
+	e.changed = make(chan struct{})
+	if len(e.missing) > 0 {
+		return
+	}
+	if rules := e.index.compile(); rules != e.want.rules {
+		e.want = e.want.next(rules, e.config.Bridge)
+		e.table.Replace(map[string]layout{e.config.table(): e.want})
+	}
+}
+
+// record stores the outcome of a read or write for Wait.
+func (e *Enforcer) record(have layout, err error) {
+	e.change(func() {
+		if e.have = have; err != nil || have.rules != nil {
+			e.failure = err
+		}
+	})
+}
+
+// An Attachment is an interface of a pod on this node, as a plugin reports it.
+type Attachment struct {
+	ID                   string // unique on the node, such as container ID and interface name
+	Namespace, Name, UID string // of the pod; empty for a container that is not a pod
+	Addresses            []netip.Addr
+}
+
+// Attach assigns addresses to a pod before the source reports them, and overrides other pods that still list them. While the source
+// lacks the pod itself, each policy of its namespace isolates it without exceptions. After a restart, attach the running pods before
+// you start the source.
+func (e *Enforcer) Attach(a Attachment) { e.change(func() { e.index.attach(a) }) }
+
+// Detach undoes Attach. An unknown ID has no effect.
+func (e *Enforcer) Detach(id string) { e.change(func() { e.index.detach(id) }) }
+
+// Wait returns nil when the kernel has the rules for a pod after [Enforcer.Attach]. If ctx ends first, the error has the reason.
+func (e *Enforcer) Wait(ctx context.Context, a Attachment) error {
+	var revision uint64 // the first with the pod; later changes must not prolong the wait
+	for {
+		e.mu.Lock()
+		changed, err := e.changed, e.undelivered(a)
+		if err == nil {
+			revision = cmp.Or(revision, e.want.revision)
+			err = e.unwritten(a, revision)
+		}
+		e.mu.Unlock()
+		if err == nil {
+			return nil
+		}
+		select {
+		case <-changed:
+		case <-ctx.Done():
+			return fmt.Errorf("wait for the policies of pod %s/%s: %w: %w", a.Namespace, a.Name, context.Cause(ctx), err)
+		}
+	}
+}
+
+func (e *Enforcer) undelivered(a Attachment) error {
+	if len(e.missing) > 0 {
+		return fmt.Errorf("the source has not listed the %s yet", e.missing[0])
+	}
+	if len(e.index.policies[a.Namespace]) > 0 && e.index.podOf(&a) == nil {
+		return errors.New("the source has not delivered the pod yet")
+	}
+	return nil
+}
+
+func (e *Enforcer) unwritten(a Attachment, revision uint64) error {
+	written := e.have.revision >= revision || e.have.Equal(e.want.Ruleset)
+	if !written || e.have.bypassed && slices.ContainsFunc(plain(a.Addresses), e.want.rules.isolates) {
+		return cmp.Or(e.failure, errors.New("the engine has not written the rules yet"))
+	}
+	return nil
+}

@@ -1,0 +1,215 @@
+package policy
+
+import (
+	"cmp"
+	"net/netip"
+	"reflect"
+	"slices"
+)
+
+// An index stores the objects of a cluster, and records which parts of the rules their changes affect.
+type index struct {
+	node       string
+	pods       namespaced[Pod]
+	policies   namespaced[Policy]
+	namespaces map[string]Labels
+	claims     map[netip.Addr][]*Pod // the pods that list an address, in the order of precedence
+	attached   map[netip.Addr]*Attachment
+	local      map[netip.Addr]bool // the addresses of this node's pods
+
+	rules *Rules       // of the last compile
+	dirty []netip.Addr // their groups may have changed since
+	stale bool         // the chains may have changed since
+}
+
+func newIndex(node string) *index {
+	return &index{
+		node: node, pods: namespaced[Pod]{}, policies: namespaced[Policy]{}, namespaces: map[string]Labels{},
+		claims: map[netip.Addr][]*Pod{}, attached: map[netip.Addr]*Attachment{}, local: map[netip.Addr]bool{}, rules: &Rules{},
+	}
+}
+
+// namespaced has objects by namespace and name.
+type namespaced[T any] map[string]map[string]*T
+
+func (n namespaced[T]) set(namespace, name string, object *T) {
+	if n[namespace] == nil {
+		n[namespace] = map[string]*T{}
+	}
+	n[namespace][name] = object
+}
+
+func (n namespaced[T]) delete(namespace, name string) {
+	if delete(n[namespace], name); len(n[namespace]) == 0 {
+		delete(n, namespace)
+	}
+}
+
+// owner returns the pod that has an address. For an attached pod that the source has not delivered, it returns only the namespace.
+func (x *index) owner(a netip.Addr) (namespace string, pod *Pod) {
+	if attachment := x.attached[a]; attachment != nil {
+		return attachment.Namespace, x.podOf(attachment)
+	}
+	if pods := x.claims[a]; len(pods) > 0 {
+		return pods[0].Namespace, pods[0]
+	}
+	return "", nil
+}
+
+// podOf ignores another pod of the same name.
+func (x *index) podOf(a *Attachment) *Pod {
+	pod := x.pods[a.Namespace][a.Name]
+	if pod != nil && pod.UID != "" && a.UID != "" && pod.UID != a.UID {
+		return nil
+	}
+	return pod
+}
+
+func precedence(a, b *Pod) int {
+	switch {
+	case a.Terminating == b.Terminating:
+		return cmp.Or(b.Created.Compare(a.Created), cmp.Compare(a.Namespace, b.Namespace), cmp.Compare(a.Name, b.Name))
+	case a.Terminating:
+		return 1
+	}
+	return -1
+}
+
+// touch records a change of the owner of an address.
+func (x *index) touch(a netip.Addr) {
+	if len(x.dirty) <= fewAddresses {
+		x.dirty = append(x.dirty, a)
+	}
+	if _, pod := x.owner(a); x.attached[a] != nil || pod != nil && pod.Node == x.node {
+		x.local[a], x.stale = true, true
+	} else if x.local[a] {
+		delete(x.local, a)
+		x.stale = true
+	}
+}
+
+func (x *index) touchPod(p *Pod) {
+	for _, a := range p.Addresses {
+		x.touch(a)
+	}
+	for a, attachment := range x.attached {
+		if attachment.Name == p.Name && attachment.Namespace == p.Namespace {
+			x.touch(a)
+		}
+	}
+}
+
+// plain returns the valid addresses in the form that packets have.
+func plain(addresses []netip.Addr) (valid []netip.Addr) {
+	for _, a := range addresses {
+		if a.IsValid() {
+			valid = append(valid, a.Unmap().WithZone(""))
+		}
+	}
+	return valid
+}
+
+func (x *index) setPod(p Pod) {
+	p.Addresses = plain(p.Addresses)
+	if reflect.DeepEqual(x.pods[p.Namespace][p.Name], &p) {
+		return
+	}
+	x.deletePod(p)
+	x.pods.set(p.Namespace, p.Name, &p)
+	for _, a := range p.Addresses {
+		x.claims[a] = append(x.claims[a], &p)
+		slices.SortFunc(x.claims[a], precedence)
+	}
+	x.touchPod(&p)
+}
+
+func (x *index) deletePod(p Pod) {
+	old := x.pods[p.Namespace][p.Name]
+	if old == nil {
+		return
+	}
+	x.pods.delete(p.Namespace, p.Name)
+	for _, a := range old.Addresses {
+		if x.claims[a] = slices.DeleteFunc(x.claims[a], func(p *Pod) bool { return p == old }); len(x.claims[a]) == 0 {
+			delete(x.claims, a)
+		}
+	}
+	x.touchPod(old)
+}
+
+func (x *index) replacePods(all []Pod) {
+	listed := make(map[[2]string]bool, len(all))
+	for _, p := range all {
+		listed[[2]string{p.Namespace, p.Name}] = true
+		x.setPod(p)
+	}
+	for namespace, pods := range x.pods {
+		for name, p := range pods {
+			if !listed[[2]string{namespace, name}] {
+				x.deletePod(*p)
+			}
+		}
+	}
+}
+
+func (x *index) setNamespace(n Namespace) {
+	if old, known := x.namespaces[n.Name]; !known || old != n.Labels {
+		x.deleteNamespace(n)
+		x.namespaces[n.Name] = n.Labels
+	}
+}
+
+func (x *index) deleteNamespace(n Namespace) {
+	delete(x.namespaces, n.Name)
+	for _, p := range x.pods[n.Name] {
+		x.touchPod(p)
+	}
+}
+
+func (x *index) replaceNamespaces(all []Namespace) {
+	for name := range x.namespaces {
+		x.deleteNamespace(Namespace{Name: name})
+	}
+	for _, n := range all {
+		x.setNamespace(n)
+	}
+}
+
+func (x *index) setPolicy(p Policy) {
+	x.deletePolicy(p)
+	x.policies.set(p.Namespace, p.Name, &p)
+}
+
+func (x *index) deletePolicy(p Policy) {
+	x.policies.delete(p.Namespace, p.Name)
+	for a := range x.local {
+		if namespace, _ := x.owner(a); x.stale || namespace == p.Namespace {
+			x.stale = true
+			return
+		}
+	}
+}
+
+func (x *index) replacePolicies(all []Policy) {
+	x.policies, x.stale = namespaced[Policy]{}, true
+	for _, p := range all {
+		x.setPolicy(p)
+	}
+}
+
+func (x *index) attach(attachment Attachment) {
+	x.detach(attachment.ID)
+	for _, a := range plain(attachment.Addresses) {
+		x.attached[a] = &attachment
+		x.touch(a)
+	}
+}
+
+func (x *index) detach(id string) {
+	for a, attachment := range x.attached {
+		if attachment.ID == id {
+			delete(x.attached, a)
+			x.touch(a)
+		}
+	}
+}

@@ -1,0 +1,171 @@
+package policy
+
+import (
+	"context"
+	"os"
+	"os/exec"
+	"slices"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/internal/nft"
+	"github.com/cnikit/cnikit/internal/testenv"
+)
+
+func tableFor(c Cluster) layout { return layout{}.next(Compile("here", c), "br0") }
+
+// skeleton returns all objects but the elements. A rule that is written again has another handle.
+func (r *rig) skeleton() []nft.Object {
+	all, err := nft.Objects(r.node)
+	r.must(err)
+	return slices.DeleteFunc(all, func(o nft.Object) bool { return o.Kind == nft.Element })
+}
+
+// The enforcer would hide a refused difference by replacing the table.
+func TestUpdatesDoNotReplaceTheTable(t *testing.T) {
+	r := newRig(t)
+	r.stop()
+	m := newModel(0, r.Sink())
+	r.must(r.kernel.open(func(w *nft.Writer) (err error) {
+		var have nft.Ruleset
+		for range rounds(t, 20, 100) {
+			m.step(r.Sink())
+			r.must(w.Update(have, r.want.Ruleset))
+			have, err = w.Read()
+			r.must(err)
+			require.True(t, have.Equal(r.want.Ruleset))
+		}
+		return nil
+	}))
+}
+
+func TestPodsChangeOnlyElements(t *testing.T) {
+	r, c := newRig(t), shop()
+	r.enforce(c)
+	before := r.skeleton()
+	c.Pods = []Pod{podAt(other, "db"), podAt(web, "db"), podAt(outside, "web")}
+	r.enforce(c)
+	require.True(t, r.read().Equal(tableFor(c).Ruleset))
+	require.Equal(t, before, r.skeleton())
+}
+
+func TestLargeTransaction(t *testing.T) {
+	testenv.BPF(t) // outside of user namespaces, where net.core.wmem_max does not limit a transaction
+	r, c := newRig(t), large(min(rounds(t, 200, 10000), 50000))
+	r.enforce(c)
+	require.True(t, r.read().Equal(tableFor(c).Ruleset))
+}
+
+func TestRestartTakesTheRulesOver(t *testing.T) {
+	r, c := newRig(t).wire(TCP, UDP), shop()
+	r.enforce(c)
+	flow, before := r.flow(addressesOf(farWeb)[0], addressesOf(db)[0]), r.skeleton()
+	for _, step := range []func(){
+		r.stop, r.start,
+		func() { r.Sink().Pods.Replace(c.Pods); r.Sink().Namespaces.Replace(nil) },
+		func() { r.enforce(c); r.must(r.Wait(t.Context(), attachmentOf(c.Pods[db]))) },
+	} {
+		step()
+		flow.mark++
+		require.True(t, flow.answered(patience))
+		r.reach(false, addressesOf(other), addressesOf(db), dbPort)
+		require.Equal(t, before, r.skeleton())
+	}
+	r.stop()
+	r.must(Cleanup(t.Context(), r.config), Cleanup(t.Context(), r.config))
+	require.Empty(t, r.skeleton())
+	r.reach(true, addressesOf(other), addressesOf(db), dbPort)
+}
+
+func TestDriftIsRepaired(t *testing.T) {
+	const table = " inet cnikit_policy_cnikit "
+	r, want := newRig(t), tableFor(shop())
+	r.enforce(shop())
+	chain := want.rules.isolated[ingress][addressesOf(db)[0]]
+	saved := r.run("nft", "list ruleset")
+	for _, damage := range []string{
+		"flush ruleset",
+		"flush table" + table,
+		"add table" + table + "{ flags dormant; }",
+		"add chain" + table + "ingress { policy drop; }",
+		"add chain" + table + "foreign { type filter hook forward priority 5; policy drop; }",
+		"insert rule" + table + chain.name + " tcp dport { 1, 2 } accept",
+		"flush set" + table + "isolated_ingress_v6",
+		"add element" + table + "ingress_v4 { 10.0.1.9 : accept }",
+		"add element" + table + chain.grants[0].group + "_v4 { 192.0.3.0/24 }",
+		"add element" + table + chain.grants[2].group + "_v4 { * }",
+		"flush ruleset\n" + saved, // administrators save and load rulesets
+	} {
+		r.run("nft", damage)
+		require.Eventually(t, func() bool { return r.read().Equal(want.Ruleset) }, patience, 5*time.Millisecond, damage)
+		require.Len(t, r.run("nft", "list ruleset"), len(saved), damage) // the order of objects varies
+	}
+}
+
+const victim = "CNIKIT_TEST_POLICY_VICTIM"
+
+// changedShop differs from shop in chains, sets and elements.
+func changedShop() Cluster {
+	c := shop()
+	c.Policies[0].Pods, c.Policies[0].Ingress.Allow[0].Peers = nil, []Peer{{Pods: app("other")}}
+	return c
+}
+
+// init is the process that TestKillAtEveryStep traces. Only init runs on the first thread for certain.
+func init() {
+	if os.Getenv(victim) == "" {
+		return
+	}
+	k, have, want := &kernel{report: func(layout, error) {}}, tableFor(shop()), tableFor(changedShop())
+	_ = unix.Tgkill(os.Getpid(), unix.Gettid(), unix.SIGWINCH)
+	_ = k.Apply(context.Background(), "", want, &have)
+	unix.Exit(0)
+}
+
+// killAt kills an update at the nth entry or exit of a system call. It returns false if the update ends before.
+func (r *rig) killAt(n int) (killed bool) {
+	r.must(r.node.Do(func() error {
+		child := exec.Command("/proc/self/exe")
+		child.Env, child.SysProcAttr = []string{victim + "=1"}, &syscall.SysProcAttr{Ptrace: true}
+		r.must(child.Start())
+		defer child.Wait() //nolint:errcheck // it is killed or reaped
+		for began := false; ; {
+			var status unix.WaitStatus
+			if _, err := unix.Wait4(child.Process.Pid, &status, 0, nil); err != nil || !status.Stopped() {
+				return err
+			}
+			resume := unix.PtraceCont
+			if began = began || status.StopSignal() == unix.SIGWINCH; began {
+				resume, n = unix.PtraceSyscall, n-1
+			}
+			if killed = n < 0; killed {
+				return child.Process.Kill()
+			}
+			r.must(resume(child.Process.Pid, 0))
+		}
+	}))
+	return killed
+}
+
+func TestKillAtEveryStep(t *testing.T) {
+	r := newRig(t)
+	r.stop()
+	before, after, stride := tableFor(shop()), tableFor(changedShop()), 25
+	if testenv.Everything(t) {
+		stride = 1
+	}
+	outcomes := map[bool]int{}
+	for n, killed := 0, true; killed; n += stride {
+		r.must(r.kernel.Apply(t.Context(), "", before, nil))
+		killed = r.killAt(n)
+		have := r.read()
+		require.True(t, have.Equal(before.Ruleset) || have.Equal(after.Ruleset), "step %d", n)
+		outcomes[have.Equal(after.Ruleset)]++
+	}
+	require.Len(t, outcomes, 2)
+	t.Logf("old rules %d times, new rules %d times", outcomes[false], outcomes[true])
+}

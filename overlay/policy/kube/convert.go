@@ -1,0 +1,148 @@
+package kube
+
+import (
+	"cmp"
+	"math"
+	"net/netip"
+	"slices"
+
+	corev1 "k8s.io/api/core/v1"
+	networkingv1 "k8s.io/api/networking/v1"
+	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
+
+	"github.com/cnikit/cnikit/overlay/policy"
+)
+
+// podOf returns false for a Pod that cannot have addresses of its own. A finished Pod still lists its former addresses.
+func podOf(p *corev1.Pod) (policy.Pod, bool) {
+	pod := policy.Pod{
+		Namespace: p.Namespace, Name: p.Name, Node: p.Spec.NodeName, Labels: policy.NewLabels(p.Labels),
+		Terminating: p.DeletionTimestamp != nil, Created: p.CreationTimestamp.Time,
+		UID: cmp.Or(p.Annotations[corev1.MirrorPodAnnotationKey], string(p.UID)), // a static pod has another UID on its node
+	}
+	for _, ip := range p.Status.PodIPs {
+		if a, err := netip.ParseAddr(ip.IP); err == nil {
+			pod.Addresses = append(pod.Addresses, a)
+		}
+	}
+	for _, c := range p.Spec.Containers {
+		pod.Ports = appendNamed(pod.Ports, c.Ports)
+	}
+	for _, c := range p.Spec.InitContainers {
+		if c.RestartPolicy != nil && *c.RestartPolicy == corev1.ContainerRestartPolicyAlways { // a sidecar
+			pod.Ports = appendNamed(pod.Ports, c.Ports)
+		}
+	}
+	return pod, pod.Node != "" && !p.Spec.HostNetwork && p.Status.Phase != corev1.PodSucceeded && p.Status.Phase != corev1.PodFailed
+}
+
+func appendNamed(named []policy.NamedPort, ports []corev1.ContainerPort) []policy.NamedPort {
+	for _, p := range ports {
+		if p.Name != "" {
+			named = append(named, policy.NamedPort{Name: p.Name, Protocol: protocolOf(p.Protocol), Number: uint16(p.ContainerPort)})
+		}
+	}
+	return named
+}
+
+func namespaceOf(n *corev1.Namespace) (policy.Namespace, bool) {
+	return policy.Namespace{Name: n.Name, Labels: policy.NewLabels(n.Labels)}, true
+}
+
+// Convert returns a NetworkPolicy in the form for [policy.Compile], with the defaults of the API server. Values that it cannot read
+// become invalid values, which [policy.Policy.Validate] reports.
+func Convert(p *networkingv1.NetworkPolicy) policy.Policy {
+	converted, types := policy.Policy{Namespace: p.Namespace, Name: p.Name, Pods: selectorOf(&p.Spec.PodSelector)}, p.Spec.PolicyTypes
+	if len(types) == 0 || slices.Contains(types, networkingv1.PolicyTypeIngress) {
+		converted.Ingress = &policy.Isolation{}
+		for _, r := range p.Spec.Ingress {
+			converted.Ingress.Allow = append(converted.Ingress.Allow, ruleOf(r.From, r.Ports))
+		}
+	}
+	if len(types) == 0 && len(p.Spec.Egress) > 0 || slices.Contains(types, networkingv1.PolicyTypeEgress) {
+		converted.Egress = &policy.Isolation{}
+		for _, r := range p.Spec.Egress {
+			converted.Egress.Allow = append(converted.Egress.Allow, ruleOf(r.To, r.Ports))
+		}
+	}
+	return converted
+}
+
+func ruleOf(peers []networkingv1.NetworkPolicyPeer, ports []networkingv1.NetworkPolicyPort) (r policy.Rule) {
+	for _, p := range peers {
+		r.Peers = append(r.Peers, peerOf(p))
+	}
+	for _, p := range ports {
+		r.Ports = append(r.Ports, portOf(p))
+	}
+	return r
+}
+
+func peerOf(p networkingv1.NetworkPolicyPeer) policy.Peer {
+	peer := policy.Peer{Pods: selectorOf(p.PodSelector)}
+	if p.NamespaceSelector != nil {
+		namespaces := selectorOf(p.NamespaceSelector)
+		peer.Namespaces = &namespaces
+	}
+	if p.IPBlock != nil {
+		peer.Block = &policy.Block{Prefix: prefixOf(p.IPBlock.CIDR)}
+		for _, cidr := range p.IPBlock.Except {
+			peer.Block.Except = append(peer.Block.Except, prefixOf(cidr))
+		}
+	} else if p.PodSelector == nil && p.NamespaceSelector == nil { // a kind of peer from a later Kubernetes
+		peer.Block = &policy.Block{}
+	}
+	return peer
+}
+
+func prefixOf(cidr string) netip.Prefix {
+	p, _ := netip.ParsePrefix(cidr) // the zero value is invalid
+	return p
+}
+
+func selectorOf(s *metav1.LabelSelector) policy.Selector {
+	if s == nil {
+		return nil
+	}
+	selector := policy.Match(s.MatchLabels)
+	for _, e := range s.MatchExpressions {
+		selector = append(selector, policy.Requirement{Key: e.Key, Operator: policy.Operator(e.Operator), Values: e.Values})
+	}
+	return selector
+}
+
+func portOf(p networkingv1.NetworkPolicyPort) policy.Port {
+	port := policy.Port{Protocol: policy.TCP}
+	if p.Protocol != nil {
+		port.Protocol = protocolOf(*p.Protocol)
+	}
+	valid := true
+	number := func(n int32) uint16 {
+		valid = valid && n >= 1 && n <= math.MaxUint16
+		return uint16(n)
+	}
+	if p.Port != nil {
+		if port.Name = p.Port.StrVal; port.Name == "" {
+			port.Number = number(p.Port.IntVal)
+		}
+	}
+	if p.EndPort != nil {
+		port.End = number(*p.EndPort)
+	}
+	if !valid {
+		port.Number, port.End = 0, math.MaxUint16 // an invalid range; 0 alone would allow all ports
+	}
+	return port
+}
+
+func protocolOf(p corev1.Protocol) policy.Protocol {
+	switch p {
+	case corev1.ProtocolTCP, "":
+		return policy.TCP
+	case corev1.ProtocolUDP:
+		return policy.UDP
+	case corev1.ProtocolSCTP:
+		return policy.SCTP
+	}
+	return 0
+}

@@ -1,0 +1,250 @@
+package policy
+
+import (
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"maps"
+	"net/netip"
+	"slices"
+	"strconv"
+	"time"
+	"unique"
+)
+
+// A Pod is a running or starting pod of any node. Sources omit finished pods, and pods in the network namespace of their node.
+type Pod struct {
+	Namespace, Name string
+	UID             string // as the runtime passes it to plugins; may be empty
+	Node            string
+	Labels          Labels
+	Addresses       []netip.Addr // empty until the node has reported them
+	Ports           []NamedPort
+
+	// If several pods list an address, it belongs to a pod that is not terminating, and then to the newest.
+	Terminating bool
+	Created     time.Time
+}
+
+// A NamedPort is a port of a container to which policies can refer by name.
+type NamedPort struct {
+	Name     string
+	Protocol Protocol
+	Number   uint16
+}
+
+// A Namespace is a group of pods and policies.
+type Namespace struct {
+	Name   string
+	Labels Labels
+}
+
+// Labels are the immutable labels of an object. Equal labels share their memory. The zero value is empty.
+type Labels struct {
+	packed unique.Handle[string] // keys and values, each after four bytes with its length
+}
+
+// NewLabels returns the labels in a map.
+func NewLabels(labels map[string]string) Labels {
+	if len(labels) == 0 {
+		return Labels{}
+	}
+	var packed []byte
+	for _, key := range slices.Sorted(maps.Keys(labels)) {
+		for _, s := range []string{key, labels[key]} {
+			packed = append(binary.BigEndian.AppendUint32(packed, uint32(len(s))), s...)
+		}
+	}
+	return Labels{unique.Make(string(packed))}
+}
+
+// Get returns the value of a label, and whether the label exists.
+func (l Labels) Get(key string) (string, bool) {
+	if l == (Labels{}) {
+		return "", false
+	}
+	rest := l.packed.Value()
+	next := func() (s string) {
+		end := 4 + binary.BigEndian.Uint32([]byte(rest[:4]))
+		s, rest = rest[4:end], rest[end:]
+		return s
+	}
+	for rest != "" {
+		if k, value := next(), next(); k == key {
+			return value, true
+		}
+	}
+	return "", false
+}
+
+// A Selector matches labels that meet all its requirements. An empty selector matches all labels.
+type Selector []Requirement
+
+// A Requirement is a condition on one label.
+type Requirement struct {
+	Key      string
+	Operator Operator
+	Values   []string // for In and NotIn
+}
+
+// An Operator is the kind of a requirement.
+type Operator string
+
+// The operators are the same as in Kubernetes. NotIn also matches if the label is missing.
+const (
+	In           Operator = "In"
+	NotIn        Operator = "NotIn"
+	Exists       Operator = "Exists"
+	DoesNotExist Operator = "DoesNotExist"
+)
+
+// Match returns the selector for objects that have all these labels.
+func Match(labels map[string]string) (s Selector) {
+	for _, key := range slices.Sorted(maps.Keys(labels)) {
+		s = append(s, Requirement{key, In, []string{labels[key]}})
+	}
+	return s
+}
+
+func (s Selector) matches(l Labels) bool {
+	for _, r := range s {
+		value, found := l.Get(r.Key)
+		if r.Operator == In || r.Operator == NotIn {
+			found = found && slices.Contains(r.Values, value)
+		}
+		if found != (r.Operator == In || r.Operator == Exists) {
+			return false
+		}
+	}
+	return true
+}
+
+func (s Selector) validate() error {
+	for _, r := range s {
+		if !slices.Contains([]Operator{In, NotIn, Exists, DoesNotExist}, r.Operator) {
+			return fmt.Errorf("label %q: operator %q is unknown; use In, NotIn, Exists or DoesNotExist", r.Key, r.Operator)
+		}
+	}
+	return nil
+}
+
+// A Policy isolates pods of its namespace. An isolated pod has only the connections that any of its policies allows.
+type Policy struct {
+	Namespace, Name string
+	Pods            Selector
+	Ingress, Egress *Isolation // nil: the policy does not affect this direction
+}
+
+// Isolation denies the connections in one direction, with exceptions.
+type Isolation struct{ Allow []Rule }
+
+// A Rule matches connections with any of its peers to any of its ports.
+type Rule struct {
+	Peers []Peer // empty: all addresses
+	Ports []Port // empty: all protocols and ports
+}
+
+// A Peer selects the other end of a connection: pods, or with Block addresses.
+type Peer struct {
+	Namespaces *Selector // nil: the namespace of the policy
+	Pods       Selector
+	Block      *Block
+}
+
+// A Block is a range of addresses, which may also belong to pods.
+type Block struct {
+	Prefix netip.Prefix
+	Except []netip.Prefix
+}
+
+// A Port selects ports of the destination. Without Number and Name it selects all ports of the protocol.
+type Port struct {
+	Protocol Protocol
+	Number   uint16
+	End      uint16 // the last port of a range that starts at Number; 0: one port
+	Name     string // of a [NamedPort] of the destination
+}
+
+// Protocol is the number of a protocol in the IP header.
+type Protocol uint8
+
+// These are the protocols that a [Port] can have.
+const (
+	TCP  Protocol = 6
+	UDP  Protocol = 17
+	SCTP Protocol = 132
+)
+
+// String returns the name in lower case, or the number.
+func (p Protocol) String() string {
+	switch p {
+	case TCP:
+		return "tcp"
+	case UDP:
+		return "udp"
+	case SCTP:
+		return "sctp"
+	}
+	return strconv.Itoa(int(p))
+}
+
+// Validate returns the first fault of a policy. A fault never allows a connection: an invalid rule is omitted, and a policy with
+// invalid Pods isolates its whole namespace without exceptions.
+func (p Policy) Validate() error {
+	if err := p.Pods.validate(); err != nil {
+		return fmt.Errorf("policy %s/%s isolates all pods of its namespace: %w", p.Namespace, p.Name, err)
+	}
+	for d := range directions {
+		if isolation := p.isolation(d); isolation != nil {
+			for i, r := range isolation.Allow {
+				if err := r.validate(); err != nil {
+					return fmt.Errorf("policy %s/%s: %v[%d] is omitted: %w", p.Namespace, p.Name, d, i, err)
+				}
+			}
+		}
+	}
+	return nil
+}
+
+func (p Policy) isolation(d direction) *Isolation {
+	if d == ingress {
+		return p.Ingress
+	}
+	return p.Egress
+}
+
+func (r Rule) validate() error {
+	for i, p := range r.Peers {
+		if err := p.validate(); err != nil {
+			return fmt.Errorf("peer %d: %w", i, err)
+		}
+	}
+	for i, p := range r.Ports {
+		switch {
+		case p.Protocol != TCP && p.Protocol != UDP && p.Protocol != SCTP:
+			return fmt.Errorf("ports[%d]: protocol %v is not supported; use TCP, UDP or SCTP", i, p.Protocol)
+		case p.Name != "" && p.Number != 0:
+			return fmt.Errorf("ports[%d]: has the name %q and the number %d; use one of them", i, p.Name, p.Number)
+		case p.End != 0 && (p.Number == 0 || p.End < p.Number):
+			return fmt.Errorf("ports[%d]: %d-%d is not a range; use ascending numbers from 1 to 65535", i, p.Number, p.End)
+		}
+	}
+	return nil
+}
+
+func (p Peer) validate() error {
+	switch {
+	case p.Block == nil && p.Namespaces == nil:
+		return p.Pods.validate()
+	case p.Block == nil:
+		return slices.Concat(*p.Namespaces, p.Pods).validate()
+	case p.Namespaces != nil || len(p.Pods) > 0:
+		return errors.New("has a block and selectors; use a peer for each")
+	}
+	for _, prefix := range append([]netip.Prefix{p.Block.Prefix}, p.Block.Except...) {
+		if !prefix.IsValid() || prefix.Addr().Is4In6() {
+			return fmt.Errorf("the block has %v; write an IPv4 or IPv6 prefix such as 192.0.2.0/24", prefix)
+		}
+	}
+	return nil
+}

@@ -1,0 +1,197 @@
+package policy
+
+import (
+	"context"
+	"fmt"
+	"net/netip"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/internal/guest"
+	"github.com/cnikit/cnikit/internal/testenv"
+)
+
+func TestPacketsFollowTheNaiveEvaluator(t *testing.T) {
+	for seed := range rounds(t, 1, 3) {
+		t.Run(fmt.Sprint(seed), func(t *testing.T) { followModel(t, seed, min(rounds(t, 2, 20), 20), TCP, UDP) })
+	}
+}
+
+func followModel(t *testing.T, seed, steps int, protocols ...Protocol) {
+	r := newRig(t).wire(protocols...)
+	m := newModel(seed, r.Sink())
+	for range steps {
+		for range 4 {
+			m.step(r.Sink())
+		}
+		r.settle()
+		r.require(connections(protocols...), m.allows)
+	}
+}
+
+func TestInGuests(t *testing.T) {
+	modules := []string{"crc32c_generic", "veth", "bridge", "nf_tables", "nft_ct", "nf_conntrack_netlink"}
+	for i, kernel := range guest.Kernels(t) {
+		t.Run(kernel, func(t *testing.T) {
+			guest.Test(t, "^(TestGuestSCTP|TestUpdatesDoNotReplaceTheTable|TestReusedAddress)$", guest.Options{Kernel: kernel, Modules: append(modules, "br_netfilter", "sctp")})
+			if i == 0 {
+				guest.Test(t, "^TestGuestWithoutBridgeNetfilter$", guest.Options{Kernel: kernel, Modules: modules})
+			}
+		})
+	}
+}
+
+func TestGuestSCTP(t *testing.T) {
+	testenv.InGuest(t)
+	followModel(t, 1, 5, SCTP)
+}
+
+func TestGuestWithoutBridgeNetfilter(t *testing.T) {
+	testenv.InGuest(t)
+	r := newRig(t).wire(TCP, UDP)
+	r.enforce(Cluster{Pods: shop().Pods})
+	r.Sink().replace(shop())
+	r.must(r.Wait(t.Context(), attachmentOf(podAt(other, "other"))))
+	ctx, cancel := context.WithCancel(t.Context())
+	cancel()
+	require.ErrorContains(t, r.Wait(ctx, attachmentOf(podAt(db, "db"))), "load the module br_netfilter")
+	r.reach(true, addressesOf(farWeb), addressesOf(db), dbPort)
+	r.reach(false, addressesOf(outside), addressesOf(db), dbPort)
+}
+
+func TestNodeAndPodsAlwaysReachEachOther(t *testing.T) {
+	r := newRig(t).wire(TCP, UDP)
+	r.enforce(shop())
+	r.reach(true, gatewaysOf(db), addressesOf(db), closedPort)
+	r.reach(true, addressesOf(db), gatewaysOf(db), closedPort)
+	r.reach(false, addressesOf(db), addressesOf(outside), closedPort)
+}
+
+// The rules of the table "proxy" stand for Services and for hostPort.
+func TestPoliciesApplyToTranslatedDestinations(t *testing.T) {
+	r := newRig(t).wire(TCP, UDP)
+	r.run("nft", `table inet proxy {
+		chain pre { type nat hook prerouting priority -100
+			meta l4proto { tcp, udp } th dport 80 dnat ip to 10.0.1.2:255
+			meta l4proto { tcp, udp } th dport 80 dnat ip6 to [fd00:1::2]:255
+			meta l4proto { tcp, udp } th dport 255 dnat ip to 10.0.1.2:256
+			meta l4proto { tcp, udp } th dport 255 dnat ip6 to [fd00:1::2]:256
+		}
+		chain post { type nat hook postrouting priority 100
+			ip saddr 10.0.1.2 ip daddr 10.0.1.2 masquerade
+			ip6 saddr fd00:1::2 ip6 daddr fd00:1::2 masquerade
+		}
+	}`)
+	r.enforce(shop())
+	for _, front := range [][]netip.Addr{{netip.MustParseAddr("10.96.0.1"), netip.MustParseAddr("fd00:96::1")}, gatewaysOf(outside)} {
+		for host, allowed := range map[int]bool{db: true, web: true, farWeb: true, other: false, outside: false} {
+			r.reach(allowed, addressesOf(host), front, 80)
+		}
+		r.reach(false, addressesOf(web), front, dbPort)
+	}
+}
+
+func TestOtherAddressesOnTheBridgeDoNotBypassPolicies(t *testing.T) {
+	r := newRig(t).wire(TCP, UDP)
+	const port = 300 // only the database listens
+	server := r.socket(r.at[addressesOf(db)[0]], UDP, netip.IPv6Unspecified(), port)
+	defer unix.Close(server)
+	r.must(unix.SetNonblock(server, true), unix.SetsockoptInt(server, unix.SOL_IP, unix.IP_MULTICAST_ALL, 1))
+	for mark, c := range []Cluster{{}, shop()} {
+		r.enforce(c)
+		open := mark == 0
+		r.reach(open, []netip.Addr{linkLocalOf(other), addressesOf(other)[1]}, []netip.Addr{linkLocalOf(db), linkLocalOf(db)}, dbPort)
+		r.reach(open, []netip.Addr{linkLocalOf(db)}, addressesOf(other)[1:], dbPort)
+		r.reach(true, addressesOf(web), addressesOf(other), dbPort)
+		for i, to := range []string{"10.0.1.255", "ff02::1", "224.0.0.1"} {
+			p := r.dial(connection{UDP, addressesOf(other)[i%2], netip.AddrPortFrom(netip.MustParseAddr(to), port)})
+			defer unix.Close(p.fd)
+			p.mark = byte(10*mark + i + 1)
+			p.send()
+			wait := silence
+			if open {
+				wait = patience
+			}
+			require.Equal(t, open, probe{fd: server, mark: p.mark}.answered(wait), to)
+		}
+	}
+}
+
+// flow returns a connection with replies.
+func (r *rig) flow(from, to netip.Addr) *probe {
+	p := r.dial(connection{UDP, from, netip.AddrPortFrom(to, dbPort)})
+	r.Cleanup(func() { _ = unix.Close(p.fd) })
+	require.True(r, p.answered(patience), p)
+	p.mark++
+	return &p
+}
+
+func TestReusedAddress(t *testing.T) {
+	r := newRig(t).wire(TCP, UDP)
+	c := shop()
+	former := podAt(db, "web")
+	former.Name, c.Pods[db].Addresses = "former", nil
+	c.Pods = append(c.Pods, former)
+	r.enforce(c)
+	var kept, ended []*probe
+	for i, a := range addressesOf(db) {
+		kept = append(kept, r.flow(addressesOf(web)[i], a), r.flow(gatewaysOf(db)[i], a))
+		ended = append(ended, r.flow(addressesOf(other)[i], a), r.flow(a, addressesOf(outside)[i]))
+	}
+	attachment := attachmentOf(podAt(db, "db"))
+	r.Attach(attachment)
+	r.must(r.Wait(t.Context(), attachment))
+	r.reach(false, addressesOf(other), addressesOf(db), dbPort)
+	for _, p := range ended {
+		require.False(t, p.answered(silence), p)
+	}
+	r.Sink().Pods.Delete(c.Pods[web]) // from now on, only connection tracking passes its packets
+	r.settle()
+	for _, p := range kept {
+		require.True(t, p.answered(patience), p)
+	}
+}
+
+func TestBridgeSettingsAreRepaired(t *testing.T) {
+	r := newRig(t).wire(TCP, UDP)
+	for _, key := range bridgeSettings() {
+		_, err := r.conn(r.node).SetSysctl(key, "0")
+		r.must(err)
+		r.engine.Trigger()
+		r.enforce(shop())
+		require.Eventually(t, func() (on bool) {
+			return r.node.Do(func() error { on = bridgesCallRules(); return nil }) == nil && on
+		}, patience, silence)
+		r.reach(false, addressesOf(other), addressesOf(db), dbPort)
+	}
+}
+
+// Each update moves the database to another chain, while a neighbour sends denied packets.
+func TestNoPacketPassesDuringUpdates(t *testing.T) {
+	r := newRig(t).wire(UDP)
+	r.enforce(shop())
+	r.flow(addressesOf(web)[0], addressesOf(db)[0])
+	p := r.dial(connection{UDP, addressesOf(web)[0], netip.AddrPortFrom(addressesOf(db)[0], closedPort)})
+	defer unix.Close(p.fd)
+	ctx, cancel := context.WithCancel(t.Context())
+	defer cancel()
+	sent := make(chan int, 1)
+	go func() {
+		n := 0
+		for ; ctx.Err() == nil; n++ {
+			p.send()
+		}
+		sent <- n
+	}()
+	for i := range rounds(t, 3, 200) {
+		changed := shop().Policies[0]
+		changed.Ingress.Allow[0].Ports[0].Number = uint16(1000 + i)
+		r.Sink().Policies.Set(changed)
+		r.settle()
+	}
+	cancel()
+	t.Log(<-sent, "packets")
+	require.False(t, p.answered(silence))
+}

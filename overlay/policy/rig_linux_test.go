@@ -1,0 +1,297 @@
+package policy
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"net/netip"
+	"os"
+	"os/exec"
+	"strconv"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"github.com/vishvananda/netlink"
+	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/internal/netns"
+	"github.com/cnikit/cnikit/internal/nft"
+	"github.com/cnikit/cnikit/internal/nl"
+	"github.com/cnikit/cnikit/internal/testenv"
+	"github.com/cnikit/cnikit/reconcile"
+)
+
+const (
+	patience = time.Minute
+	silence  = 30 * time.Millisecond // for denied packets; a slow machine cannot make a test fail
+)
+
+// A rig is a node with an enforcer. It does not run other programs, so it works in guests.
+type rig struct {
+	testing.TB
+	*Enforcer
+	node   *netns.NS
+	at     map[netip.Addr]*netns.NS
+	engine *reconcile.Engine
+	stop   func()
+	port   uint16 // the last source port; a reused one could match a tracked connection
+}
+
+func (r *rig) must(errs ...error) {
+	r.Helper()
+	require.NoError(r, errors.Join(errs...))
+}
+
+func (r *rig) namespace() *netns.NS {
+	ns, err := netns.New()
+	r.must(err)
+	r.Cleanup(func() { _ = ns.Close() })
+	return ns
+}
+
+func (r *rig) conn(ns *netns.NS) *nl.Conn {
+	c, err := nl.OpenIn(ns)
+	r.must(err)
+	r.Cleanup(c.Close)
+	return c
+}
+
+func newRig(t testing.TB) *rig {
+	testenv.NetAdmin(t)
+	r := &rig{TB: t, at: map[netip.Addr]*netns.NS{}, port: 1024}
+	r.node = r.namespace()
+	r.start()
+	return r
+}
+
+// start runs a new enforcer. Its engine observes the kernel only after events.
+func (r *rig) start() {
+	var err error
+	r.Enforcer, err = New(Config{Node: "here", Bridge: "br0", NetNS: r.node.Path()})
+	r.must(err)
+	r.engine, err = reconcile.New(reconcile.Options{Targets: r.Targets(), Resync: -1, Coalesce: -1, BackoffMin: time.Millisecond, BackoffMax: 50 * time.Millisecond})
+	r.must(err)
+	ctx, cancel := context.WithCancel(context.Background())
+	ended := make(chan error)
+	go func() { ended <- r.engine.Run(ctx) }()
+	go func() { ended <- r.Watch(ctx, r.engine.Trigger) }()
+	r.stop = sync.OnceFunc(func() {
+		cancel()
+		r.must(<-ended, <-ended)
+	})
+	r.Cleanup(r.stop)
+}
+
+func (r *rig) settle() {
+	r.Helper()
+	ctx, cancel := context.WithTimeout(context.Background(), patience)
+	defer cancel()
+	r.must(r.engine.Wait(ctx))
+}
+
+func (r *rig) enforce(c Cluster) {
+	r.Helper()
+	r.Sink().replace(c)
+	r.settle()
+}
+
+func (r *rig) read() (have nft.Ruleset) {
+	r.must(r.kernel.open(func(w *nft.Writer) (err error) {
+		have, err = w.Read()
+		return err
+	}))
+	return have
+}
+
+// run runs a program on the node.
+func (r *rig) run(tool string, args ...string) string {
+	r.Helper()
+	var out []byte
+	command := exec.Command(testenv.Tool(r, tool), args...)
+	err := r.node.Do(func() (err error) {
+		out, err = command.CombinedOutput()
+		return err
+	})
+	require.NoError(r, err, "%s", out)
+	return string(out)
+}
+
+func gatewaysOf(host int) []netip.Addr {
+	a := addressesOf(host)
+	return []netip.Addr{subnetOf(a[0]).Addr().Next(), subnetOf(a[1]).Addr().Next()}
+}
+
+func subnetOf(a netip.Addr) netip.Prefix { return netip.PrefixFrom(a, a.BitLen()-8).Masked() }
+
+func linkLocalOf(host int) netip.Addr { return netip.MustParseAddr(fmt.Sprint("fe80::", 2+host)) }
+
+// wire adds the hosts, with servers on all ports.
+func (r *rig) wire(protocols ...Protocol) *rig {
+	testenv.Kernel(r, testenv.Bridge, testenv.Veth)
+	node := r.conn(r.node)
+	for _, key := range []string{"net/ipv4/ip_forward", "net/ipv6/conf/all/forwarding"} {
+		_, err := node.SetSysctl(key, "1")
+		r.must(err)
+	}
+	var bridge *netlink.Bridge
+	for host := range hosts {
+		if host%localHosts == 0 {
+			bridge = &netlink.Bridge{LinkAttrs: netlink.LinkAttrs{Name: fmt.Sprint("br", host), HardwareAddr: net.HardwareAddr{2, 0, 0, 0, 0, byte(host)}}}
+			r.must(node.AddLink(bridge))
+			r.configure(node, bridge, append(gatewaysOf(host), linkLocalOf(-1)))
+		}
+		pod, name := r.conn(r.namespace()), "port"+strconv.Itoa(host)
+		eth0 := &netlink.Veth{LinkAttrs: netlink.LinkAttrs{Name: "eth0"}, PeerName: name, PeerNamespace: netlink.NsFd(r.node.Fd())}
+		r.must(pod.AddLink(eth0))
+		port, err := node.Link(name)
+		r.must(err)
+		r.must(node.SetMaster(port, bridge), node.SetBridgePort(port, nl.BridgePort{Hairpin: true}), node.SetUp(port))
+		r.configure(pod, eth0, append(addressesOf(host), linkLocalOf(host)))
+		for _, gateway := range gatewaysOf(host) {
+			r.must(pod.AddRoute(&netlink.Route{Gw: gateway.AsSlice()}))
+		}
+		r.serve(pod.NS(), protocols)
+	}
+	r.serve(r.node, protocols)
+	return r
+}
+
+func (r *rig) configure(c *nl.Conn, link netlink.Link, addresses []netip.Addr) {
+	r.must(c.SetNoLinkLocal(link), c.SetUp(link))
+	for _, a := range addresses {
+		r.at[a] = c.NS()
+		r.must(c.ReplaceAddr(link, &netlink.Addr{IPNet: &net.IPNet{IP: a.AsSlice(), Mask: net.CIDRMask(subnetOf(a).Bits(), a.BitLen())}, Flags: unix.IFA_F_NODAD}))
+	}
+}
+
+// sockaddr returns an address for a socket of both families.
+func sockaddr(a netip.Addr, port uint16) unix.Sockaddr {
+	return &unix.SockaddrInet6{Addr: a.As16(), Port: int(port)}
+}
+
+func (r *rig) socket(ns *netns.NS, protocol Protocol, a netip.Addr, port uint16) (fd int) {
+	kind := unix.SOCK_STREAM
+	if protocol == UDP {
+		kind = unix.SOCK_DGRAM
+	}
+	r.must(ns.Do(func() (err error) {
+		fd, err = unix.Socket(unix.AF_INET6, kind|unix.SOCK_CLOEXEC, int(protocol))
+		return err
+	}))
+	if !ns.Equal(r.node) {
+		r.must(unix.BindToDevice(fd, "eth0")) // for link-local addresses
+	}
+	r.must(unix.SetsockoptInt(fd, unix.SOL_SOCKET, unix.SO_BROADCAST, 1), unix.Bind(fd, sockaddr(a, port)))
+	return fd
+}
+
+// serve sends a byte for each datagram and connection.
+func (r *rig) serve(ns *netns.NS, protocols []Protocol) {
+	for _, protocol := range protocols {
+		for _, port := range ports {
+			fd := r.socket(ns, protocol, netip.IPv6Unspecified(), port)
+			r.must(unix.SetNonblock(fd, true))
+			if protocol != UDP {
+				r.must(unix.Listen(fd, 100))
+			}
+			file := os.NewFile(uintptr(fd), "server")
+			r.Cleanup(func() { _ = file.Close() })
+			server, err := file.SyscallConn()
+			r.must(err)
+			go server.Read(func(uintptr) bool { //nolint:errcheck // ends with the file
+				for {
+					if errors.Is(answer(fd, protocol), unix.EAGAIN) {
+						return false
+					}
+				}
+			})
+		}
+	}
+}
+
+func answer(fd int, protocol Protocol) error {
+	data := make([]byte, 1)
+	if protocol == UDP {
+		_, from, err := unix.Recvfrom(fd, data, 0)
+		if err == nil {
+			_ = unix.Sendto(fd, data, 0, from)
+		}
+		return err
+	}
+	client, _, err := unix.Accept4(fd, unix.SOCK_CLOEXEC)
+	if err == nil {
+		_, _ = unix.Write(client, data)
+		_ = unix.Close(client)
+	}
+	return err
+}
+
+// A probe is the client of a connection.
+type probe struct {
+	connection
+	fd   int
+	mark byte // of datagrams; replies to earlier marks do not count
+}
+
+func (r *rig) dial(c connection) probe {
+	r.port++
+	p := probe{c, r.socket(r.at[c.from], c.protocol, c.from, r.port), 0}
+	r.must(unix.SetNonblock(p.fd, true))
+	if c.protocol == UDP {
+		p.send()
+	} else if err := unix.Connect(p.fd, sockaddr(c.to.Addr(), c.to.Port())); !errors.Is(err, unix.EINPROGRESS) {
+		r.must(err)
+	}
+	return p
+}
+
+func (p probe) send() { _ = unix.Sendto(p.fd, []byte{p.mark}, 0, sockaddr(p.to.Addr(), p.to.Port())) }
+
+// answered waits for the byte of the server.
+func (p probe) answered(within time.Duration) bool {
+	data := make([]byte, 1)
+	for began := time.Now(); ; time.Sleep(5 * time.Millisecond) {
+		for n := 1; n == 1; {
+			if n, _ = unix.Read(p.fd, data); n == 1 && data[0] == p.mark {
+				return true
+			}
+		}
+		if time.Since(began) >= within {
+			return false
+		}
+		if p.protocol == UDP {
+			p.send()
+		}
+	}
+}
+
+// require tries all connections at once.
+func (r *rig) require(all []connection, allowed func(connection) bool) {
+	r.Helper()
+	probes := map[bool][]probe{}
+	for _, c := range all {
+		p := r.dial(c)
+		defer unix.Close(p.fd)
+		probes[allowed(c)] = append(probes[allowed(c)], p)
+	}
+	for _, p := range probes[true] {
+		require.True(r, p.answered(patience), "%v is allowed\n%v", p, r.Rules())
+	}
+	time.Sleep(silence)
+	for _, p := range probes[false] {
+		require.False(r, p.answered(0), "%v is denied\n%v", p, r.Rules())
+	}
+}
+
+// reach requires an outcome for TCP and UDP between each pair of addresses.
+func (r *rig) reach(allowed bool, from, to []netip.Addr, port uint16) {
+	r.Helper()
+	var all []connection
+	for i, a := range to {
+		all = append(all, connection{TCP, from[i], netip.AddrPortFrom(a, port)}, connection{UDP, from[i], netip.AddrPortFrom(a, port)})
+	}
+	r.require(all, func(connection) bool { return allowed })
+}

@@ -1,0 +1,182 @@
+package policy
+
+import (
+	"crypto/sha256"
+	"fmt"
+	"maps"
+	"net/netip"
+	"slices"
+	"strings"
+)
+
+// Rules are the compiled policies of one node. They are immutable.
+type Rules struct {
+	isolated [directions]map[netip.Addr]*chain
+	groups   map[string]*group // by name
+}
+
+type direction int
+
+const (
+	ingress direction = iota
+	egress
+	directions // their number
+)
+
+func (d direction) String() string { return [...]string{"ingress", "egress"}[d] }
+
+// A chain has the exceptions of an isolated pod. Its name derives from its content, so pods share it, and it never changes.
+type chain struct {
+	name   string
+	grants []grant
+}
+
+// A grant allows connections with the members of a group.
+type grant struct {
+	group       string   // "": all addresses
+	protocol    Protocol // 0: all
+	first, last uint16   // ports; 0: all, or the ports in the group
+}
+
+func (g grant) String() string {
+	text := "allow"
+	if g.protocol != 0 {
+		text += " " + g.protocol.String()
+	}
+	if g.first != 0 {
+		text += fmt.Sprint(" ", g.first)
+	}
+	if g.last != g.first {
+		text += fmt.Sprint("-", g.last)
+	}
+	if g.group == "" {
+		return text + " with all"
+	}
+	return text + " with " + g.group
+}
+
+// nameFor returns the name of a chain or group. The digest is long enough that the author of a policy cannot produce the name of another.
+func nameFor(kind, content string) string {
+	sum := sha256.Sum256([]byte(content))
+	return fmt.Sprintf("%s_%x", kind, sum[:12])
+}
+
+// Allows reports whether the policies of this node's pods allow a new connection. A connection between two nodes must pass the
+// rules of both. Connections between a pod and its own node are not subject to the rules.
+func (r *Rules) Allows(protocol Protocol, from netip.Addr, to netip.AddrPort) bool {
+	passes := func(c *chain, peer netip.Addr) bool {
+		return c == nil || slices.ContainsFunc(c.grants, func(g grant) bool {
+			return (g.protocol == 0 || g.protocol == protocol) &&
+				(g.first == 0 || g.first <= to.Port() && to.Port() <= g.last) &&
+				(g.group == "" || r.groups[g.group].has(peer, to.Port()))
+		})
+	}
+	return from == to.Addr() || passes(r.isolated[egress][from], to.Addr()) && passes(r.isolated[ingress][to.Addr()], from)
+}
+
+func (r *Rules) isolates(a netip.Addr) bool {
+	return r.isolated[ingress][a] != nil || r.isolated[egress][a] != nil
+}
+
+// String lists the isolated addresses with their exceptions, and then the groups of peers. The names are the same in the kernel.
+func (r *Rules) String() string {
+	var text strings.Builder
+	for _, chains := range r.isolated {
+		for _, a := range slices.SortedFunc(maps.Keys(chains), netip.Addr.Compare) {
+			fmt.Fprintf(&text, "%v: %s\n", a, chains[a].name)
+			for _, g := range chains[a].grants {
+				fmt.Fprintf(&text, "  %v\n", g)
+			}
+		}
+	}
+	for _, name := range slices.Sorted(maps.Keys(r.groups)) {
+		fmt.Fprintf(&text, "%s:%v\n", name, r.groups[name])
+	}
+	return text.String()
+}
+
+// A group is a set of peers: the pods that a query selects, or ranges of addresses.
+type group struct {
+	query   *query           // nil for ranges
+	members []netip.AddrPort // sorted; the port is 0 unless the query names one
+	spans   []span           // sorted, with gaps between them
+}
+
+func (g *group) hasPorts() bool { return g.query != nil && g.query.port.Name != "" }
+
+func (g *group) has(a netip.Addr, port uint16) bool {
+	if !g.hasPorts() {
+		port = 0
+	}
+	_, found := slices.BinarySearchFunc(g.members, netip.AddrPortFrom(a, port), netip.AddrPort.Compare)
+	return found || covers(g.spans, a)
+}
+
+func (g *group) String() string {
+	var text strings.Builder
+	for _, m := range g.members {
+		if g.hasPorts() {
+			fmt.Fprint(&text, " ", m)
+		} else {
+			fmt.Fprint(&text, " ", m.Addr())
+		}
+	}
+	for _, s := range g.spans {
+		fmt.Fprint(&text, " ", s)
+	}
+	return text.String()
+}
+
+// A span is a range of addresses of one family.
+type span struct{ first, last netip.Addr }
+
+func (s span) String() string { return s.first.String() + "-" + s.last.String() }
+
+func spanOf(p netip.Prefix) span {
+	bytes := p.Addr().AsSlice()
+	for bit := p.Bits(); bit < 8*len(bytes); bit++ {
+		bytes[bit/8] |= 0x80 >> (bit % 8)
+	}
+	last, _ := netip.AddrFromSlice(bytes)
+	return span{p.Masked().Addr(), last}
+}
+
+func covers(spans []span, a netip.Addr) bool {
+	i, _ := slices.BinarySearchFunc(spans, a, func(s span, a netip.Addr) int { return s.last.Compare(a) })
+	return i < len(spans) && !a.Less(spans[i].first)
+}
+
+// spans returns the addresses of a block without its exceptions.
+func (b *Block) spans() (kept []span) {
+	var holes []span
+	for _, p := range b.Except {
+		if p.Overlaps(b.Prefix) {
+			holes = append(holes, spanOf(p))
+		}
+	}
+	rest := spanOf(b.Prefix)
+	for _, hole := range merge(holes) {
+		if rest.first.Less(hole.first) {
+			kept = append(kept, span{rest.first, hole.first.Prev()})
+		}
+		if !hole.last.Less(rest.last) {
+			return kept
+		}
+		rest.first = hole.last.Next()
+	}
+	return append(kept, rest)
+}
+
+// merge sorts spans, and joins them if they overlap or touch.
+func merge(spans []span) (merged []span) {
+	slices.SortFunc(spans, func(a, b span) int { return a.first.Compare(b.first) })
+	for _, s := range spans {
+		switch n := len(merged) - 1; {
+		case n < 0 || merged[n].last.Less(s.first) && merged[n].last.Next() != s.first:
+			merged = append(merged, s)
+		case merged[n].last.Less(s.last):
+			merged[n].last = s.last
+		}
+	}
+	return merged
+}
