@@ -24,6 +24,12 @@ rules:
   - apiGroups: [""]
     resources: [nodes]
     verbs: [get, list, watch]
+  - apiGroups: [""] # this rule and the next are for -network-policy
+    resources: [pods, namespaces]
+    verbs: [list, watch]
+  - apiGroups: [networking.k8s.io]
+    resources: [networkpolicies]
+    verbs: [list, watch]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
@@ -101,6 +107,7 @@ spec:
           command: [/bin/cnikit-agent, run]
           args:
             - -source=kube
+            - -network-policy
             - -bin-dir=/opt/cni/bin
             - -conflist-template=/etc/cnikit/conflist.template
           env:

@@ -149,6 +149,8 @@ type agent struct {
 	cacheError, advertiseError, linkError error // current failures, which are warnings
 	eventError, conditionError            error // likewise
 
+	restored chan struct{} // closed when podAdded has run for the recorded pods
+
 	wantedBridge *bridgeState // nil: unknown
 	marksPorts   atomic.Bool  // the conflist has cnikit-bridge
 
@@ -162,7 +164,7 @@ type agent struct {
 }
 
 func newAgent(opts options, log *slog.Logger) (*agent, error) {
-	a := &agent{opts: opts, log: log, fine: map[string]bool{}}
+	a := &agent{opts: opts, log: log, fine: map[string]bool{}, restored: make(chan struct{})}
 	if err := a.addTargets(); err != nil {
 		return nil, err
 	}

@@ -16,6 +16,7 @@ import (
 func features() []feature {
 	return []feature{
 		probeFeature(), gcFeature(), checkFeature(),
+		policyFeature(),
 		kubeFeature(),
 	}
 }

@@ -13,6 +13,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync"
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/netif"
@@ -117,6 +118,8 @@ func useNotices(config map[string]any) bool {
 // with the conflist of its ADD. The leases are in the directory of cnikit-ipam, so the flag can change
 // while pods run.
 func (a *agent) servePlugins(ctx context.Context) error {
+	restored := sync.OnceFunc(func() { close(a.restored) })
+	defer restored()
 	if _, err := os.Stat(a.opts.remoteDir()); err != nil && len(a.opts.serve) == 0 {
 		return nil
 	}
@@ -124,6 +127,7 @@ func (a *agent) servePlugins(ctx context.Context) error {
 	err := server.Server{
 		Socket: a.opts.socket(), IPAM: plugin.Plugin().Handler(), Notices: notices, MTU: a.backend.MTU, Ready: a.readyForPods, Log: a.log,
 		Start: func(ctx context.Context) error {
+			defer restored()
 			if err := notices.Restore(ctx, lostLink); err != nil {
 				a.log.Warn("some records of pods are not restored", "error", err)
 			}
