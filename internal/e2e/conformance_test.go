@@ -22,12 +22,15 @@ import (
 const (
 	conformanceDocument = root + "/docs/kubernetes-suite.md"
 	conformanceCases    = 47 // of the pinned Kubernetes version
+	policyCases         = 48 // without SCTP
+	sctpCases           = 3
 )
 
 // TestConformance runs the network cases of Kubernetes' own end-to-end suite. "make
 // conformance-k8s" sets the variables: with CNIKIT_SUITE_WIDE=yes it runs all cases that can
-// pass here, CNIKIT_SUITE_PROXY is the mode of kube-proxy, and with CNIKIT_SUITE=write it
-// writes the document, which it otherwise compares.
+// pass here, with CNIKIT_SUITE_POLICY=yes the cases for NetworkPolicy instead of a sample,
+// CNIKIT_SUITE_PROXY is the mode of kube-proxy, and with CNIKIT_SUITE=write it writes the
+// document, which it otherwise compares.
 func TestConformance(t *testing.T) {
 	requireMachine(t)
 	proxy := cmp.Or(os.Getenv("CNIKIT_SUITE_PROXY"), cluster.ProxyNFTables)
@@ -48,12 +51,16 @@ func TestConformance(t *testing.T) {
 		return ""
 	})
 	r := conformance.Record{Cases: "conformance", Kubernetes: s.version(t), Proxy: proxy}
-	if os.Getenv("CNIKIT_SUITE_WIDE") == "" {
-		r.Outcomes = s.runSuite(t, conformance.Conformance())
-		assert.Len(t, r.Outcomes, conformanceCases)
-	} else {
+	switch {
+	case os.Getenv("CNIKIT_SUITE_POLICY") != "":
+		r.Cases, r.Outcomes = "policy", s.runPolicyCases(t)
+	case os.Getenv("CNIKIT_SUITE_WIDE") != "":
 		r.Cases, r.Outcomes = "wide", s.runSuite(t, conformance.Wide())
 		s.requireFailure(t)
+	default:
+		r.Outcomes = s.runSuite(t, conformance.Conformance())
+		assert.Len(t, r.Outcomes, conformanceCases)
+		s.requirePolicySample(t)
 	}
 	for _, o := range r.Outcomes {
 		assert.Empty(t, o.Failure, o.Name)
@@ -67,6 +74,30 @@ func TestConformance(t *testing.T) {
 	if r.Cases == "conformance" { // the number of other cases that skip themselves depends on the machine
 		assert.Equal(t, string(old), conformance.Document(string(old), r), "make conformance-k8s writes it")
 	}
+}
+
+// requirePolicySample runs a few cases for NetworkPolicy.
+func (s *suite) requirePolicySample(t *testing.T) {
+	t.Helper()
+	outcomes := s.runSuite(t, conformance.PolicySample())
+	require.Len(t, outcomes, 2)
+	for _, o := range outcomes {
+		require.Empty(t, o.Failure, o.Name)
+	}
+}
+
+// runPolicyCases starts with the sample, because failing cases take very long.
+func (s *suite) runPolicyCases(t *testing.T) []conformance.Outcome {
+	t.Helper()
+	s.requirePolicySample(t)
+	want := policyCases
+	_, err := os.Stat("/proc/net/sctp")
+	if err == nil {
+		want += sctpCases
+	}
+	outcomes := s.runSuite(t, conformance.Policy(err == nil))
+	assert.Len(t, outcomes, want)
+	return outcomes
 }
 
 // requireFailure checks that the suite detects unreachable pods on other nodes.

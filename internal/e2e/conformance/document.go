@@ -14,7 +14,7 @@ const documentHead = `# Kubernetes' own end-to-end suite
 The network cases of Kubernetes' end-to-end suite, unchanged, on three nodes with [the bridge + VXLAN
 example](../examples/bridge-vxlan/deploy) as deployed by default, real kubelets, containerd, kube-proxy and CoreDNS. Every
 network for Kubernetes has to pass the conformance cases. ` + "`make conformance-k8s`" + ` writes this page from its runs, also
-those with WIDE=yes and PROXY=iptables.
+those with WIDE=yes, POLICY=yes and PROXY=iptables.
 
 | cases | Kubernetes | kube-proxy | passed | failed |
 |---|---|---|---|---|
@@ -22,7 +22,7 @@ those with WIDE=yes and PROXY=iptables.
 
 // Record is a run in the form for the document.
 type Record struct {
-	Cases      string // "conformance" or "wide"
+	Cases      string // "conformance", "wide" or "policy"
 	Kubernetes string // version
 	Proxy      string // mode of kube-proxy
 	Outcomes   []Outcome
@@ -44,7 +44,7 @@ func (r Record) row() string {
 func Document(old string, r Record) string {
 	s := strings.Builder{}
 	s.WriteString(documentHead)
-	for _, cases := range []string{"conformance", "wide"} {
+	for _, cases := range []string{"conformance", "wide", "policy"} {
 		for _, proxy := range []string{cluster.ProxyNFTables, cluster.ProxyIPTables} {
 			if cases == r.Cases && proxy == r.Proxy {
 				s.WriteString(r.row())
@@ -82,7 +82,7 @@ type Skip struct {
 // Skipped returns the network cases that cannot pass here, or that disturb others.
 func Skipped() []Skip {
 	return []Skip{
-		{`\[Feature:NetworkPolicy\]`, "the network has no policies yet"},
+		{`\[Feature:NetworkPolicy\]`, "the policy run has them"},
 		{`when ExternalTrafficPolicy changes`, "a node that asks its own node port is masqueraded, and by the address of the tunnel when the pod is elsewhere: so with every overlay whose tunnel has an address"},
 		{`\[Feature:SCTPConnectivity\]`, "the kernel has to have SCTP"},
 		{`\[Feature:Networking-`, "asks for the internet"},

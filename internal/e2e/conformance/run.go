@@ -22,6 +22,20 @@ type Cases struct {
 // Conformance returns the network cases that every network for Kubernetes must pass.
 func Conformance() Cases { return Cases{Focus: `\[sig-network\].*\[Conformance\]`} }
 
+// Policy returns the cases for NetworkPolicy. Three of them need a kernel with SCTP.
+func Policy(sctp bool) Cases {
+	cases := Cases{Focus: `\[sig-network\] Netpol`}
+	if !sctp {
+		cases.Skip = []string{`\[Feature:SCTPConnectivity\]`}
+	}
+	return cases
+}
+
+// PolicySample returns two cases of [Policy], one for each direction.
+func PolicySample() Cases {
+	return Cases{Focus: `Netpol.*should allow (ingress access from updated pod|egress access on one named port)`}
+}
+
 // Wide returns all network cases except the [Skipped] ones.
 func Wide() Cases {
 	wide := Cases{Focus: `\[sig-network\]`}
