@@ -117,7 +117,7 @@ func (p *policies) plan(ctx context.Context) error {
 	records := server.Notices{Dir: filepath.Join(p.agent.opts.remoteDir(), "attachments")}
 	pods, _ := records.Attachments() // run omits unreadable records, too
 	for _, pod := range slices.DeleteFunc(pods, lostLink) {
-		p.enforcer.Attach(policyAttachment(pod))
+		p.attach(pod)
 	}
 	var following sync.WaitGroup
 	defer following.Wait()
@@ -142,9 +142,15 @@ func policyAttachment(pod server.Attachment) policy.Attachment {
 	return a
 }
 
+// attach ignores records from an earlier agent with notices: without the DEL, they would outlast their pods.
+func (p *policies) attach(pod server.Attachment) {
+	if slices.Contains(p.agent.opts.serve, serveNotices) {
+		p.enforcer.Attach(policyAttachment(pod))
+	}
+}
+
 func (p *policies) podAdded(ctx context.Context, pod server.Attachment) error {
-	attachment := policyAttachment(pod)
-	p.enforcer.Attach(attachment)
+	p.attach(pod)
 	select {
 	case <-p.agent.restored:
 	default:
@@ -152,7 +158,7 @@ func (p *policies) podAdded(ctx context.Context, pod server.Attachment) error {
 	}
 	ctx, cancel := context.WithTimeout(ctx, policyPatience)
 	defer cancel()
-	if err := p.enforcer.Wait(ctx, attachment); err != nil {
+	if err := p.enforcer.Wait(ctx, policyAttachment(pod)); err != nil {
 		return cni.Errorf(cni.CodeTryAgain, "%v; see the warnings of the agent", err)
 	}
 	return nil

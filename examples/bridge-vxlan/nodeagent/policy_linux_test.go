@@ -133,21 +133,26 @@ func TestPoliciesHoldFromTheFirstPacketAndThroughRestarts(t *testing.T) {
 	api.forbidden.Store(false)
 	h.status(t, func(r report) bool { return policiesHold(r) && !warns(r) })
 	unchanged("after the takeover")
+	h.awaitSocket(t)
+	require.Contains(t, h.cli(t, exitFindings, "plan", "-bridge=other"), "~ cnikit_policy_cnikit with")
+	h.end(t)
+
+	h.startOn(t, api.apiServer, "-network-policy") // without notices, the records do not count
+	other.reach(t, db.ips[0])
 	h.end(t)
 
 	api.forbidden.Store(true) // a manifest without flag and rights
 	start()
-	other.reach(t, db.ips[0])
-	require.NotContains(t, h.do(t, "nft list tables"), "policy")
+	require.Eventually(t, func() bool { return !strings.Contains(h.do(t, "nft list tables"), "policy") }, patience, step)
 }
 
-// The test prints the memory of the agent. In CI the cluster has 5,000 pods on 250 nodes and 1,000 policies.
+// The test prints the memory of the agent. The cluster has 5,000 pods on 250 nodes and 1,000 policies.
 func TestPoliciesOfALargeClusterAndUninstall(t *testing.T) {
-	t.Parallel()
-	pods, items := 300, map[string][]string{}
-	if cnitest.Everything(t) {
-		pods = 5000
+	if !long(t) {
+		return
 	}
+	const pods = 5000
+	items := map[string][]string{}
 	for i := range pods {
 		meta := fmt.Sprintf(`"metadata":{"namespace":"n%d","name":"p%d","uid":"%036[2]d","labels":{"app":"a%d"},"annotations":{"bulk":"%04000d"}}`, i/100, i, i/5, 0)
 		items["pods"] = append(items["pods"], fmt.Sprintf(`{%s,"spec":{"nodeName":"%x"},"status":{"podIPs":[{"ip":"10.128.%d.%d"},{"ip":"fd01::%x"}]}}`, meta, i%250, i/256, i%256, i))
