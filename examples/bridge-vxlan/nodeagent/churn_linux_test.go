@@ -95,12 +95,13 @@ func (c churn) measure(t *testing.T, name string, bursts, size int, change func(
 }
 
 func TestChurnCostsABoundedNumberOfWrites(t *testing.T) {
-	sizes, bursts := []int{30}, 1
-	if most := cnitest.Scale(t, 500); cnitest.Everything(t) {
-		sizes, bursts = []int{100, most}, 10
-		if most >= 10_000 {
-			sizes = []int{100, 1000, 5000, 10_000}
-		}
+	if !cnitest.Everything(t) { // and not parallel, because it prints times
+		return
+	}
+	const bursts = 10
+	sizes := []int{100, cnitest.Scale(t, 500)}
+	if sizes[1] >= 10_000 {
+		sizes = []int{100, 1000, 5000, 10_000}
 	}
 	for _, size := range sizes {
 		t.Run(fmt.Sprint("nodes=", size), func(t *testing.T) {

@@ -87,7 +87,9 @@ func TestPrivilegesAreNeeded(t *testing.T) {
 
 // A host without an agent gets a working network.
 func TestInstallWithAConflist(t *testing.T) {
-	t.Parallel()
+	if !long(t) {
+		return
+	}
 	h := newHost(t)
 	out, err := h.install(t, "-executables", imageDir(t), "-conf-dir", h.path("net.d"), "-data-dir", h.path("leases"),
 		"-pod-cidrs", "10.9.8.0/24,fd00:98::/64", "-mtu", "1400")
@@ -105,7 +107,9 @@ func TestInstallWithAConflist(t *testing.T) {
 
 // A runtime must not see a conflist before its plugins exist.
 func TestTheConflistWaitsForThePlugins(t *testing.T) {
-	t.Parallel()
+	if !long(t) {
+		return
+	}
 	h := newHost(t)
 	foreign := h.path("bin", "cnikit-bridge")
 	require.NoError(t, os.Mkdir(h.path("bin"), 0o755))
@@ -124,7 +128,9 @@ func TestTheConflistWaitsForThePlugins(t *testing.T) {
 }
 
 func TestAgentRepairsThePlugins(t *testing.T) {
-	t.Parallel()
+	if !long(t) {
+		return
+	}
 	h := newHost(t)
 	h.publish(t, nodeA())
 	h.start(t, "-bin-dir", h.path("bin"), "-executables", imageDir(t))
@@ -143,7 +149,9 @@ func (h *host) putConflist(t *testing.T, content string) {
 // The name of the network identifies our conflist, also after other changes, and install reports a
 // foreign conflist.
 func TestAConflistIsOursByItsNetwork(t *testing.T) {
-	t.Parallel()
+	if !long(t) {
+		return
+	}
 	h := newHost(t)
 	require.NoError(t, os.Mkdir(h.path("net.d"), 0o755))
 	flags := []string{"-executables", imageDir(t), "-conf-dir", h.path("net.d"), "-pod-cidrs", "10.9.8.0/24"}

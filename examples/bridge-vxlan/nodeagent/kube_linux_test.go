@@ -40,7 +40,9 @@ func TestAgentFollowsTheNodesOfAnAPIServer(t *testing.T) {
 
 // If the API server is down, a ready node stays ready, and the status reports the error.
 func TestAgentOutlivesTheAPIServer(t *testing.T) {
-	t.Parallel()
+	if !long(t) {
+		return
+	}
 	h := newHost(t)
 	api := newAPIServer(t, h, nodeA(), nodeB())
 	h.startOn(t, api)
