@@ -290,6 +290,7 @@ func (a *apiServer) watch(w http.ResponseWriter, r *http.Request, b behavior, in
 		a.codecs.EncoderForVersion(info.Serializer, corev1.SchemeGroupVersion))
 	for {
 		for _, e := range send {
+			e.Object = e.Object.DeepCopyObject() // the encoder changes its kind, and other watches share it
 			last := b.cuts && e.Type == watch.Bookmark
 			if last || encoder.Encode(&e) != nil || e.Type == watch.Error {
 				return
