@@ -16,7 +16,8 @@ import (
 	"github.com/cnikit/cnikit/overlay"
 )
 
-// TunnelAnnotation is the annotation of a Node for the field Tunnel of [overlay.Node].
+// TunnelAnnotation is the annotation of a Node for the parameters with which it receives, such as "port=4789,vni=5000,mtu=1450";
+// each key is optional. An agent that advertises writes it, or else an operator.
 const TunnelAnnotation = "cnikit.io/tunnel"
 
 // An Advertisement has the values that a node publishes for the other nodes. An empty field leaves its annotation unchanged.

@@ -21,7 +21,8 @@ import (
 	"github.com/cnikit/cnikit/overlay"
 )
 
-// AddressAnnotation is the default annotation of a Node for its addresses, see [Options].
+// AddressAnnotation is the default annotation of a Node for its addresses, such as "192.0.2.1,2001:db8::1", which replace its
+// InternalIPs. An operator writes it, or an agent that advertises the addresses of an interface.
 const AddressAnnotation = "cnikit.io/underlay-address"
 
 // Options configure a [Source]. The zero value is usable. The callbacks may be nil; they are called from Run, on the
