@@ -5,12 +5,16 @@ import (
 	"net/http"
 	"os"
 	"path/filepath"
+	"regexp"
 	"strings"
 	"testing"
 
 	"github.com/containernetworking/cni/libcni"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/cni/cnitest"
 )
 
 // serveCRI answers every call with a gRPC status and a body, and returns the socket.
@@ -87,6 +91,24 @@ func TestGCByTheListOfTheRuntime(t *testing.T) {
 	assert.Regexp(t, "^.*deleted: gone/.*\n.*kept: podman/.*\n.*passed: live/.*\ncnikit-agent: ", h.cli(t, exitFindings, "gc", "-gc-grace=0s", "-check"))
 	assert.Len(t, h.leases(t), 6)
 	assert.NoFileExists(t, h.path("libcni/results/cnikit-gone-eth0"))
+}
+
+// Other plugins do not mark their interfaces. Their pods survive a wrong list, even without a cache.
+func TestGCSparesUnmarkedPods(t *testing.T) {
+	if !long(t) || !cnitest.OwnMounts(t) {
+		return
+	}
+	require.NoError(t, unix.Mount("run", "/run", "tmpfs", 0, "mode=755"))
+	h := gcHost(t, "-gc-grace=0s", "-cri-socket", serveCRI(t, "0", twoSandboxes))
+	p := h.libcniPod(t, "cnikit", "other")
+	h.do(t, "ip link set "+regexp.MustCompile(`veth\w+`).FindString(h.do(t, "ip link show master cni0"))+" alias none")
+	assert.Regexp(t, "kept: other/.* has its interface", h.cli(t, exitFindings, "gc"))
+
+	require.NoError(t, os.RemoveAll(h.path("libcni")))
+	(&host{dir: "/run"}).put(t, "netns/other", "")
+	require.NoError(t, unix.Mount(p.ns.Path(), "/run/netns/other", "", unix.MS_BIND, ""))
+	assert.Regexp(t, "kept: other/.*/run/netns/other has its address", h.cli(t, exitFindings, "gc"))
+	assert.Len(t, h.leases(t), 2)
 }
 
 func TestGCOfSeveralNetworksByTheResultCache(t *testing.T) {

@@ -276,6 +276,8 @@ func TestAgentWorksWithReadOnlySettings(t *testing.T) {
 		assert.FileExists(t, h.conflist())
 		if forwards == "0" {
 			assert.Contains(t, strings.Join(r.Warnings, " "), "ip_forward")
+			h.awaitSocket(t)
+			assert.Regexp(t, "FAIL  sysctls .*ip_forward.*read-only", h.cli(t, exitFindings, "check", "-host-root", h.dir))
 		}
 		h.routes(t, []string{"10.244.2.0/24"}, nil)
 		h.end(t)
