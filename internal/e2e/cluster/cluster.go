@@ -20,7 +20,7 @@ import (
 )
 
 // Cluster is a running cluster. Its methods may be called from several goroutines, but not at the
-// same time as Close, KillAPIServer or StartAPIServer.
+// same time as Close or a method that changes the API server or etcd.
 type Cluster struct {
 	options  Options
 	home     *home.Home
@@ -77,6 +77,9 @@ func (c *Cluster) start(ctx context.Context) (err error) {
 	}
 	if err := c.join(ctx); err != nil {
 		return err
+	}
+	if c.options.APIOnly {
+		return c.control.awaitAPI(ctx, "/readyz")
 	}
 	serving := make(chan struct{}) // closed when the API server accepts requests
 	steps := []func(context.Context) error{func(ctx context.Context) error { return c.startControl(ctx, serving) }}
@@ -299,17 +302,6 @@ func (c *Cluster) Node(name string) *Node {
 // of this machine. Killing the started process kills the process there.
 func (c *Cluster) Command(ctx context.Context, name string, args ...string) *exec.Cmd {
 	return c.control.command(ctx, name, args...)
-}
-
-// KillAPIServer sends SIGKILL to the API server and waits for its end.
-func (c *Cluster) KillAPIServer(ctx context.Context) error { return c.control.api.kill(ctx) }
-
-// StartAPIServer starts the API server after KillAPIServer and waits until it is ready.
-func (c *Cluster) StartAPIServer(ctx context.Context) error {
-	if err := c.control.startAPI(); err != nil {
-		return err
-	}
-	return c.control.awaitAPI(ctx, "/readyz")
 }
 
 // sayLogs prints the end of each log before the log is removed.

@@ -62,26 +62,32 @@ type controlPlane struct {
 func newControlPlane(ctx context.Context, name, dir string, group *os.File, o Options) (_ *controlPlane, err error) {
 	p := &controlPlane{
 		dir: dir, logs: filepath.Join(dir, "logs"), binaries: o.Binaries, clusterCIDRs: o.ClusterCIDRs, nodeGrace: o.NodeGrace,
+		credentials: &credentials{dir: dir, token: rand.Text()},
 	}
 	if err := os.MkdirAll(p.logs, 0o755); err != nil {
 		return nil, fmt.Errorf("start control plane: %w", err)
 	}
-	addrs := []net.IP{net.ParseIP(apiHost), net.ParseIP(firstService4), net.ParseIP(firstService6), net.IPv4(127, 0, 0, 1)}
-	names := []string{"kubernetes", "kubernetes.default", "kubernetes.default.svc", "localhost"}
-	if p.credentials, err = newCredentials(dir, addrs, names); err != nil {
-		return nil, err
-	}
-	if err := writeKubeconfig(p.kubeconfig(), p.credentials); err != nil {
-		return nil, err
-	}
 	if p.machine, err = newMachine(ctx, name, group); err != nil {
 		return nil, err
 	}
-	p.config = restConfig(p.ns, p.credentials)
-	if p.core, err = corev1.NewForConfig(p.config); err != nil {
+	if err := p.certify(); err != nil {
 		return nil, errors.Join(err, p.off(context.WithoutCancel(ctx)))
 	}
 	return p, nil
+}
+
+// certify makes a new certificate for the API server, and the configurations of its clients.
+func (p *controlPlane) certify() (err error) {
+	addrs := []net.IP{net.ParseIP(apiHost), net.ParseIP(firstService4), net.ParseIP(firstService6), net.IPv4(127, 0, 0, 1)}
+	names := []string{"kubernetes", "kubernetes.default", "kubernetes.default.svc", "localhost"}
+	if err := p.credentials.write(addrs, names); err != nil {
+		return err
+	}
+	p.config = restConfig(p.ns, p.credentials)
+	if p.core, err = corev1.NewForConfig(p.config); err != nil {
+		return err
+	}
+	return writeKubeconfig(p.kubeconfig(), p.credentials)
 }
 
 func (p *controlPlane) kubeconfig() string { return filepath.Join(p.dir, "kubeconfig") }
@@ -94,7 +100,7 @@ func (p *controlPlane) join(ctx context.Context, u *underlay) error {
 // startStore starts etcd and, at the same time, the API server, which waits for etcd.
 func (p *controlPlane) startStore() (err error) {
 	p.etcd, err = p.component("etcd",
-		"--name=etcd", "--data-dir="+filepath.Join(p.dir, "etcd"), "--unsafe-no-fsync",
+		"--name=etcd", "--data-dir="+p.store(), "--unsafe-no-fsync",
 		"--listen-client-urls="+etcdURL, "--advertise-client-urls="+etcdURL,
 		"--listen-peer-urls="+etcdPeerURL, "--initial-advertise-peer-urls="+etcdPeerURL,
 		"--initial-cluster=etcd="+etcdPeerURL)
@@ -163,21 +169,21 @@ type credentials struct {
 	token string // of the user admin, in the group system:masters
 }
 
-func newCredentials(dir string, addrs []net.IP, names []string) (*credentials, error) {
-	c := &credentials{dir: dir, token: rand.Text()}
+// write writes the files, with a new certificate.
+func (c *credentials) write(addrs []net.IP, names []string) error {
 	certificates, key, err := cert.GenerateSelfSignedCertKey("kube-apiserver", addrs, names)
 	if err != nil {
-		return nil, fmt.Errorf("make credentials: %w", err)
+		return fmt.Errorf("make credentials: %w", err)
 	}
 	c.ca = certificates // of the server, then of its authority
 	for name, data := range map[string][]byte{
 		"apiserver.crt": certificates, "apiserver.key": key, "tokens.csv": []byte(c.token + ",admin,admin,system:masters\n"),
 	} {
 		if err := os.WriteFile(c.path(name), data, 0o600); err != nil {
-			return nil, fmt.Errorf("make credentials: %w", err)
+			return fmt.Errorf("make credentials: %w", err)
 		}
 	}
-	return c, nil
+	return nil
 }
 
 func (c *credentials) path(name string) string { return filepath.Join(c.dir, name) }

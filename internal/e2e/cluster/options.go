@@ -45,7 +45,9 @@ type Binaries interface {
 // Options describe the cluster to start.
 type Options struct {
 	Binaries Binaries      // required
-	Nodes    []NodeOptions // at least one
+	Nodes    []NodeOptions // at least one, except with APIOnly
+	// APIOnly starts only etcd and the API server.
+	APIOnly bool
 	// ClusterCIDRs are the ranges of the Pod CIDRs, at most one of each family; a Node gets
 	// a /24 and a /64. Default: 10.244.0.0/16, fd00:10:244::/56.
 	ClusterCIDRs []string
@@ -89,8 +91,8 @@ func (o Options) complete() (Options, error) {
 	if o.Binaries == nil {
 		return o, errors.New("options of cluster: Binaries must say where the components are, see package binaries")
 	}
-	if len(o.Nodes) == 0 || len(o.Nodes) > maxNodes {
-		return o, fmt.Errorf("options of cluster: Nodes has %d entries, want 1 to %d", len(o.Nodes), maxNodes)
+	if (len(o.Nodes) == 0) != o.APIOnly || len(o.Nodes) > maxNodes {
+		return o, fmt.Errorf("options of cluster: Nodes has %d entries, want 1 to %d, or 0 with APIOnly", len(o.Nodes), maxNodes)
 	}
 	if len(o.ClusterCIDRs) == 0 {
 		o.ClusterCIDRs = []string{"10.244.0.0/16", "fd00:10:244::/56"}
