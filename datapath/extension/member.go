@@ -64,10 +64,10 @@ func (m *member) watch(ctx context.Context) {
 
 func (m *member) check(ctx context.Context) {
 	socket, _ := os.Stat(m.Socket)
-	old, restarted := m.session, !sameSocket(socket, m.socket)
+	old := m.session
 	s, err := old, m.Validate()
-	if err == nil && (old == nil || restarted) {
-		s, err = m.connect(ctx)
+	if err == nil && (old == nil || !sameSocket(socket, m.socket)) {
+		s, socket, err = m.connectToCurrent(ctx, socket)
 	}
 	var response wire.CheckResponse
 	if err == nil {
@@ -81,11 +81,11 @@ func (m *member) check(ctx context.Context) {
 		s = nil
 	}
 	m.mu.Lock()
-	changed := s != old || errors.Is(m.health.Err, errUnchecked)
-	m.session, m.socket, m.health.Err, m.health.Serving = s, socket, err, fmt.Sprintf("%.*s", maxName, response.Version)
-	if restarted {
+	if !sameSocket(socket, m.socket) {
 		m.paused = time.Time{}
 	}
+	changed := s != old || errors.Is(m.health.Err, errUnchecked)
+	m.session, m.socket, m.health.Err, m.health.Serving = s, socket, err, fmt.Sprintf("%.*s", maxName, response.Version)
 	m.mu.Unlock()
 	if changed {
 		old.close()
@@ -102,6 +102,17 @@ func (m *member) announce(ctx context.Context, err error) {
 		m.host.emit(Event{Reason: "up", Extension: m.Name})
 	}
 	m.host.wake()
+}
+
+// connectToCurrent connects again if the socket is replaced meanwhile, so that a restart is not seen twice.
+func (m *member) connectToCurrent(ctx context.Context, socket fs.FileInfo) (*session, fs.FileInfo, error) {
+	s, err := m.connect(ctx)
+	if now, _ := os.Stat(m.Socket); !sameSocket(now, socket) {
+		s.close()
+		socket = now
+		s, err = m.connect(ctx)
+	}
+	return s, socket, err
 }
 
 func (m *member) connect(ctx context.Context) (*session, error) {

@@ -97,7 +97,8 @@ func scripts() []script {
 		{name: "short deadline", prepare: func(ctx context.Context, r *relay, request *wire.PrepareRequest) error {
 			ctx, cancel := context.WithTimeout(ctx, time.Millisecond)
 			defer cancel()
-			return survived(r.call(ctx, wire.Prepare, request, &wire.PrepareResponse{}))
+			_ = r.call(ctx, wire.Prepare, request, &wire.PrepareResponse{})
+			return nil // the next call shows whether the extension has survived
 		}},
 		{name: "target is gone", instrument: damage(func(s *wire.Slot) { s.AttachTarget = &wire.AttachTarget{SubprogName: "gone"} })},
 		{name: "directory is gone", instrument: damage(func(s *wire.Slot) { s.PinPath += "/gone" })},
