@@ -17,7 +17,7 @@ func features() []feature {
 	return []feature{
 		probeFeature(), gcFeature(), checkFeature(),
 		policyFeature(),
-		kubeFeature(),
+		kubeFeature(), extensionsFeature(),
 	}
 }
 

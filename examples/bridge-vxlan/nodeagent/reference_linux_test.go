@@ -18,7 +18,7 @@ import (
 // allFeatures has the flags that switch every feature on.
 var allFeatures = []string{
 	"-network-policy",
-	"-probe-interval=1m", "-gc-interval=1m", "-check-interval=1m", "-events",
+	"-probe-interval=1m", "-gc-interval=1m", "-check-interval=1m", "-events", "-extensions=kube",
 }
 
 func TestReference(t *testing.T) {
