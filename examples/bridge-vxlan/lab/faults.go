@@ -198,10 +198,15 @@ func (l *lab) unreported(bad []overlay.Node) (string, error) {
 
 // joinNode adds a node with pods.
 func (l *lab) joinNode(ctx context.Context) error {
-	n, err := l.addNode(ctx)
-	if err != nil {
+	if _, err := l.addNode(ctx); err != nil {
 		return err
 	}
+	return l.admitLast(ctx)
+}
+
+// admitLast publishes the last node, and starts its agent and its pods.
+func (l *lab) admitLast(ctx context.Context) error {
+	n := l.nodes[len(l.nodes)-1]
 	if err := l.publish(); err != nil {
 		return err
 	}

@@ -98,7 +98,13 @@ func (l *lab) saveLogs() string {
 	if err != nil {
 		return "none: " + err.Error()
 	}
-	if err := os.CopyFS(filepath.Join(saved, l.name), os.DirFS(l.dir())); err != nil {
+	for _, path := range files(l.dir()) { // os.CopyFS fails at a socket
+		to := filepath.Join(saved, l.name, strings.TrimPrefix(path, l.dir()))
+		if content, gone := os.ReadFile(path); gone == nil {
+			err = errors.Join(err, os.MkdirAll(filepath.Dir(to), 0o755), os.WriteFile(to, content, 0o644))
+		}
+	}
+	if err != nil {
 		return saved + " (incomplete: " + err.Error() + ")"
 	}
 	return filepath.Join(saved, l.name)
@@ -306,6 +312,7 @@ func (o options) remove() (removed, error) {
 		errs = append(errs, err, cnitest.RemoveNamespace(path))
 		r.namespaces++
 	}
+	errs = append(errs, unmountBPF(o.bpfDir()))
 	entries, err := os.ReadDir(o.dir())
 	if !errors.Is(err, fs.ErrNotExist) {
 		errs = append(errs, err)

@@ -39,6 +39,7 @@ func TestLab(t *testing.T) {
 			"1450  1450", "fragments made by the nodes: none",
 			"forwarding entry  bridge fdb del ", "conflist deleted  rm CONF/10-cnikit.conflist",
 			"node4 is ready", "gone from the others", "thief", "cnitool: ", "net1: ",
+			"port 69 dropped", "upgraded under traffic", "from the cache", "counts from its absence",
 			"UDP echo, IPv4 ", "TCP stream, IPv6 ", "The restart wrote nothing", "done: every step",
 		} {
 			require.Contains(t, r.output(), want)
@@ -333,5 +334,6 @@ func buildAll(t *testing.T) string {
 		require.NoError(t, os.Symlink(cnitest.Build(t, "../"+name), filepath.Join(bin, name)))
 	}
 	require.NoError(t, os.Symlink(cnitest.Build(t, "github.com/containernetworking/cni/cnitool"), filepath.Join(bin, "cnitool")))
+	require.NoError(t, os.Symlink(cnitest.Build(t, "../../"+extensionProgram), filepath.Join(bin, extensionProgram)))
 	return bin
 }

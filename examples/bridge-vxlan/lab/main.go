@@ -264,6 +264,7 @@ func (l *lab) steps() []step {
 		{"cnitool", "one more pod, attached by the runtime of the CNI project", (*lab).runCNITool},
 		{"net1", "a second interface, from a second network that has no default route", (*lab).attachSecondNetwork},
 		{"restart", "agents killed with -9 and started again, while traffic flows", (*lab).restartAgents},
+		{"extension", "a new node whose agent hosts eBPF extensions, and one that counts and drops by port", (*lab).hostExtension},
 		{"delete", "DEL twice, DEL of a namespace that is gone, DEL without an ADD", (*lab).deleteTwice},
 	}
 	takeDown := []step{

@@ -28,6 +28,7 @@ type node struct {
 	dir      string
 	bin      string
 	topology string
+	flags    []string // of its agent, besides the usual ones
 	pods     []*pod
 	log      *os.File      // of the agent and the plugins
 	before   cnitest.State // state before the agent ran
@@ -83,6 +84,7 @@ func (n *node) startAgent(ctx context.Context) error {
 	ctx, stop := context.WithCancel(context.WithoutCancel(ctx))
 	cmd := n.agentCommand(ctx, "run", "-node", n.member.Name, "-topology", n.topology,
 		"-resync", "-1s") // no periodic look: events must start each repair
+	cmd.Args = append(cmd.Args, n.flags...)
 	cmd.Cancel = func() error { return cmd.Process.Signal(syscall.SIGTERM) }
 	cmd.WaitDelay = 5 * time.Second // from SIGTERM to SIGKILL
 	if err := cmd.Start(); err != nil {

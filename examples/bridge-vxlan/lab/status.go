@@ -30,6 +30,12 @@ type agentStatus struct {
 		Converged bool              `json:"converged"`
 		Failing   map[string]string `json:"failing"`
 	} `json:"targets"`
+	Features struct {
+		Extensions map[string]struct {
+			Generation int               `json:"generation"`
+			Extensions map[string]string `json:"extensions"`
+		} `json:"extensions"`
+	} `json:"features"`
 }
 
 func (n *node) status() (agentStatus, error) {

@@ -1,6 +1,8 @@
 package lab
 
 import (
+	"errors"
+	"io/fs"
 	"os"
 	"os/exec"
 	"syscall"
@@ -9,6 +11,22 @@ import (
 // flock takes the lock of an open file, or fails at once. The kernel releases it when the process
 // ends.
 func flock(f *os.File) error { return syscall.Flock(int(f.Fd()), syscall.LOCK_EX|syscall.LOCK_NB) }
+
+func mountBPF(dir string) error {
+	if err := os.MkdirAll(dir, 0o700); err != nil {
+		return err
+	}
+	return syscall.Mount("none", dir, "bpf", 0, "")
+}
+
+// unmountBPF also removes the mount point, which fails while it is mounted. A missing one is not an error.
+func unmountBPF(dir string) error {
+	_ = syscall.Unmount(dir, syscall.MNT_DETACH)
+	if err := os.Remove(dir); !errors.Is(err, fs.ErrNotExist) {
+		return err
+	}
+	return nil
+}
 
 // detach protects a process from the terminal's Ctrl-C, which only the lab handles.
 func detach(cmd *exec.Cmd) { cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true} }

@@ -10,4 +10,7 @@ import (
 
 func flock(*os.File) error { return errors.ErrUnsupported }
 
+func mountBPF(string) error   { return errors.ErrUnsupported }
+func unmountBPF(string) error { return errors.ErrUnsupported }
+
 func detach(*exec.Cmd) {}
