@@ -207,11 +207,9 @@ func (s devices) makeRoom(conn netConn, name string, want device, cause error) e
 			return conn.DelLink(l)
 		}
 		if sameName {
-			return &FieldError{Key: "device", Value: name, Reason: fmt.Sprintf("a %s link that is not ours has the name", l.Type()),
-				Fix: "remove or rename it, or use another name"}
+			return nameTaken(l)
 		}
-		return &FieldError{Key: "vni", Value: want.VNI, Reason: fmt.Sprintf("the device %s, which is not ours, has it on port %d", v.Name, v.Port),
-			Fix: "remove that device, or use another VNI or port on all nodes"}
+		return vniTaken(v)
 	}
 	return cause
 }
@@ -262,7 +260,7 @@ func (s devices) up(conn netConn, link netlink.Link, want device) error {
 			user = "the device " + v.Name
 		}
 	}
-	return &FieldError{Key: "port", Value: want.Port, Reason: "UDP port taken by " + user, Fix: "stop it, or use another port on all nodes"}
+	return portTaken(want.Port, user)
 }
 
 // Delete implements [reconcile.Store].
