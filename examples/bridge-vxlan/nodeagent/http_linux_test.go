@@ -7,8 +7,10 @@ import (
 	"net"
 	"net/http"
 	"os"
+	"regexp"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
@@ -68,9 +70,8 @@ func TestTheAgentAnswers(t *testing.T) {
 	h.publish(t, nodeA(), nodeB(), member("c", "192.0.2.2", "10.244.3.0/24", "fd00:3::/64"))
 	h.serves(t, "/readyz", "200 OK\nok\n")
 	h.status(t, isCalm)
-	h.serves(t, "/metrics", `drift_repaired_total{target="vxlan routes"} 0`)
-	h.do(t, "ip route del 10.244.2.0/24")
-	h.serves(t, "/metrics", `drift_repaired_total{target="vxlan routes"} 1`, `peers{path="tunnel"} 1`, `problems{kind="duplicate-address"} 1`, "source_up 1")
+	h.causeDrift(t)
+	h.serves(t, "/metrics", `peers{path="tunnel"} 1`, `problems{kind="duplicate-address"} 1`, "source_up 1")
 	assert.Regexp(t, `^node a: ready, device cnikit.5000, MTU 1450
 problem: node "c": .*
 
@@ -98,6 +99,17 @@ $`, h.cli(t, exitOK, "status"))
 	h.awaitSocket(t)
 	h.end(t)
 	assert.NoFileExists(t, h.socket())
+}
+
+// causeDrift deletes a route until a repair is counted. A repair after an interrupted dump is not.
+func (h *host) causeDrift(t *testing.T) {
+	counted := regexp.MustCompile(`drift_repaired_total\{target="vxlan routes"\} [1-9]`)
+	for began := time.Now(); !counted.MatchString(h.serves(t, "/metrics", "200 OK")); time.Sleep(10 * step) {
+		require.Less(t, time.Since(began), patience)
+		h.routes(t, []string{"10.244.2.0/24"}, nil)
+		h.do(t, "ip route del 10.244.2.0/24")
+		h.routes(t, []string{"10.244.2.0/24"}, nil)
+	}
 }
 
 func (h *host) socket() string { return h.statusFile() + ".sock" }

@@ -9,6 +9,7 @@ import (
 	"regexp"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
@@ -75,14 +76,16 @@ func scrapeHealthyAndDamaged(t *testing.T) (healthy, damaged string) {
 	a.do(t, "ip link set lo up")
 	a.end(t)
 	a.start(t, "-probe-interval=1s", "-gc-interval=1h", "-check-interval=1h", "-result-cache", a.path("libcni"))
-	for healthy == "" || strings.Contains(healthy, `{result="answered"} 0`) {
+	unsettled := regexp.MustCompile(`^$|"answered"\} 0|state="failing".* [1-9]`)
+	for began := time.Now(); unsettled.MatchString(healthy); time.Sleep(10 * step) {
+		require.Less(t, time.Since(began), patience, healthy)
 		healthy = a.serves(t, "/metrics", "cnikit_agent_ready 1", "source_up 1", "cnikit_agent_warnings 0", "unreachable_peers 0")
 	}
 	b.do(t, "iptables -I INPUT -p udp -j DROP")
-	a.do(t, "ip route del 10.244.2.0/24")
 	a.put(t, "net.d/00-other.conf", "{}")
+	a.causeDrift(t)
 	a.publish(t, append(c.nodes, member("c", "192.0.2.2", "10.244.3.0/24", "fd00:3::/64"))...)
-	a.serves(t, "/metrics", "unreachable_peers 1", `{kind="duplicate-address"} 1`, `drift_repaired_total{target="vxlan routes"} 1`)
+	a.serves(t, "/metrics", "unreachable_peers 1", `{kind="duplicate-address"} 1`, "cnikit_agent_warnings 1")
 	a.raw(t, "{")
 	a.do(t, "ip link del eth0")
 	return healthy, a.serves(t, "/metrics", "cnikit_agent_ready 0", "source_up 0", `keys{state="failing",target="vxlan device"} 1`)

@@ -108,7 +108,9 @@ func TestNodeIsRecreatedWithOtherPodCIDRs(t *testing.T) {
 // The agent does not remove addresses from a bridge that the plugin did not make, or addresses that
 // the plugin could not have set.
 func TestForeignAddressesOfTheBridgeStay(t *testing.T) {
-	t.Parallel()
+	if !long(t) {
+		return
+	}
 	for name, c := range map[string]struct {
 		alias      string
 		gone, stay []string

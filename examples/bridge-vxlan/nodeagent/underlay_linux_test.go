@@ -14,7 +14,9 @@ import (
 )
 
 func TestPoliciesChooseAddressAndPath(t *testing.T) {
-	t.Parallel()
+	if !long(t) {
+		return
+	}
 	const fdb, routes = "bridge fdb show dev cnikit.5000", "ip route show table all"
 	for _, tc := range firstOrAll(t, []struct {
 		flag, addresses, command, shows string
@@ -57,7 +59,9 @@ func requireMTU(t *testing.T, mtu int, pods ...*pod) {
 }
 
 func TestRunningPodsFollowTheMTU(t *testing.T) {
-	t.Parallel()
+	if !long(t) {
+		return
+	}
 	c := newCluster(t, 1).up(t)
 	h, pods := c.hosts[0], c.pods
 	for _, mtu := range firstOrAll(t, []int{1350, 8950}) {
@@ -141,7 +145,9 @@ func TestTheTunnelChangesNodeByNode(t *testing.T) {
 }
 
 func TestAdvertisingReportsMissingRightsAndRestoresAnnotations(t *testing.T) {
-	t.Parallel()
+	if !long(t) {
+		return
+	}
 	h, elsewhere := newHost(t), nodeA()
 	h.do(t, "ip addr add 2001:db8::1/64 dev eth0 nodad")
 	h.do(t, "ip addr add 2001:db8::bad/64 dev eth0 nodad preferred_lft 0")

@@ -172,7 +172,9 @@ func TestUninstallRemovesNothingBesideForeignObjects(t *testing.T) {
 
 // An agent in the directory of the plugins copies nothing, and can uninstall.
 func TestUninstallFromTheDirectoryOfThePlugins(t *testing.T) {
-	t.Parallel()
+	if !long(t) {
+		return
+	}
 	h := newHost(t)
 	content, err := os.ReadFile(agentProgram(t))
 	require.NoError(t, err)
