@@ -38,7 +38,7 @@ func build(ctx context.Context, o options, stderr io.Writer) error {
 	args := []string{"build", "-trimpath", "-buildvcs=false", "-ldflags=-s -w -X 'main.version=" + cmp.Or(o.version, commit(ctx)) + "'"}
 	if o.newest {
 		if err := upgrade(ctx, o.bin, stderr); err != nil {
-			return fmt.Errorf("-newest: %w; the messages of go are above, and the newest dependencies may need the newest Go", err)
+			return fmt.Errorf("-newest: %w; if the messages above ask for a newer Go, install it or name it in GOTOOLCHAIN", err)
 		}
 		args = append(args, "-mod=mod", "-modfile", filepath.Join(o.bin, "go.mod"))
 	}
@@ -69,7 +69,11 @@ func upgrade(ctx context.Context, dir string, stderr io.Writer) error {
 	if err != nil {
 		return err
 	}
-	_, err = goTool(ctx, "", stderr, append([]string{"get", "-modfile", filepath.Join(dir, "go.mod")}, strings.Fields(direct)...)...)
+	modfile := "-modfile=" + filepath.Join(dir, "go.mod")
+	if _, err := goTool(ctx, "", stderr, append([]string{"get", modfile}, strings.Fields(direct)...)...); err != nil {
+		return err
+	}
+	_, err = goTool(ctx, "", stderr, "list", "-m", modfile) // fails with too old a Go: -modfile does not select a toolchain
 	return err
 }
 
