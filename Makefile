@@ -61,7 +61,7 @@ setup-e2e: # only root can run that tier
 .PHONY: build
 build: setup ## Build every executable into bin/.
 	@mkdir -p $(BIN)
-	CGO_ENABLED=0 $(GO) build -o $(BIN)/ ./examples/bridge-vxlan/cnikit-* ./examples/inspect-leases ./examples/run-network
+	CGO_ENABLED=0 $(GO) build -o $(BIN)/ ./examples/bridge-vxlan/cnikit-* ./examples/datapath-extension ./examples/inspect-leases ./examples/run-network
 	CGO_ENABLED=0 $(NEWGO) build -C internal/peers -o $(CURDIR)/$(BIN)/cnitool github.com/containernetworking/cni/cnitool
 
 .PHONY: lab
@@ -97,7 +97,7 @@ unit: ## Run the tests that need no rights, without the race detector.
 	$(GO) test -short $(TESTFLAGS) ./...
 
 # The parts of soak, each an hour at most.
-SOAK := cnitest cni datapath ipam rest fuzz peers conformance kubernetes policy
+SOAK := cnitest cni datapath ipam rest fuzz peers cilium conformance kubernetes policy
 
 soak-cnitest:  PACKAGES = ./cni/cnitest/...
 soak-cni:      PACKAGES = $$($(GO) list ./cni/... | grep -v /cni/cnitest)
@@ -106,7 +106,7 @@ soak-ipam:     PACKAGES = ./ipam/...
 soak-rest:     PACKAGES = $$($(GO) list ./... | grep -vE '^[^/]+/[^/]+/[^/]+/(cni|datapath|ipam)(/|$$)')
 
 .PHONY: soak $(SOAK:%=soak-%)
-soak: $(SOAK:%=soak-%) ## Run every test at full size (SOAK_SCALE=20), or a part: soak-cnitest, -cni, -datapath, -ipam, -rest, -fuzz, -peers, -conformance, -kubernetes, -policy.
+soak: $(SOAK:%=soak-%) ## Run every test at full size (SOAK_SCALE=20), or a part: soak-cnitest, -cni, -datapath, -ipam, -rest, -fuzz, -peers, -cilium, -conformance, -kubernetes, -policy.
 
 $(SOAK:%=soak-%): setup-soak
 soak-cnitest soak-cni soak-datapath soak-ipam soak-rest:
@@ -116,6 +116,8 @@ soak-fuzz:
 		$(GO) test "./$${file%/*}" -run '^$$' -fuzz "^$$name$$" -fuzztime $(FUZZTIME) || exit; done
 soak-peers:
 	CNIKIT_SCALE=$(SOAK_SCALE) $(NEWGO) test -C internal/peers -v -count=1 -timeout 1h $(TESTFLAGS) .
+soak-cilium:
+	CNIKIT_SCALE=1 $(NEWGO) test -C internal/cilium -tags loader -v -count=1 -timeout 1h $(TESTFLAGS) .
 soak-conformance:
 	$(MAKE) conformance CONFORMANCE=check
 soak-kubernetes:
@@ -145,6 +147,7 @@ vet: ## Run go vet.
 lint: linter ## Run golangci-lint (built from internal/tools).
 	$(CACHE)/golangci-lint run ./...
 	cd internal/e2e && $(CURDIR)/$(CACHE)/golangci-lint run ./...
+	cd internal/cilium && $(CURDIR)/$(CACHE)/golangci-lint run ./...
 	cd internal/peers && $(CURDIR)/$(CACHE)/golangci-lint run ./...
 
 .PHONY: linter
