@@ -39,16 +39,21 @@ func (p *pod) await(t *testing.T, to netip.Addr) {
 }
 
 // total adds the numbers that a pattern finds in files.
-func total(files, pattern string) (sum int) {
+func total(files, pattern string) (n int) {
 	paths, _ := filepath.Glob(files)
 	for _, path := range paths {
 		text, _ := os.ReadFile(path)
-		for _, m := range regexp.MustCompile(pattern).FindAllSubmatch(text, -1) {
-			n, _ := strconv.Atoi(string(m[1]))
-			sum += n
-		}
+		n += sum(string(text), pattern)
 	}
-	return sum
+	return n
+}
+
+func sum(text, pattern string) (n int) {
+	for _, m := range regexp.MustCompile(pattern).FindAllStringSubmatch(text, -1) {
+		value, _ := strconv.Atoi(m[1])
+		n += value
+	}
+	return n
 }
 
 // churn is a cluster whose node a watches an API server with many Nodes.
@@ -66,11 +71,13 @@ const writesPerNode = 8
 func (c churn) measure(t *testing.T, name string, bursts, size int, change func(i int)) {
 	a, proc := c.hosts[0], fmt.Sprint("/proc/", c.hosts[0].agent.Process.Pid)
 	cost := func() (cpu, applied, deleted int) {
-		for logged := ""; logged != a.log(); a.status(t, isCalm) { // the echo comes before the deletes
-			logged = a.log()
+		for last := -1; last != applied+deleted; a.status(t, isCalm) { // the echo comes before the deletes
+			last = applied + deleted
 			time.Sleep(20 * step)
+			page := a.serves(t, "/metrics", "reconcile_applied_total")
+			applied, deleted = sum(page, `reconcile_applied_total (\d+)`), sum(page, `reconcile_deleted_total (\d+)`)
 		}
-		return total(proc+"/task/*/schedstat", `^(\d+)`), total(a.path("log"), ` applied=(\d+)`), total(a.path("log"), ` deleted=(\d+)`)
+		return total(proc+"/task/*/schedstat", `^(\d+)`), applied, deleted
 	}
 	cpu0, applied0, deleted0 := cost()
 	var delays []time.Duration
@@ -91,6 +98,7 @@ func (c churn) measure(t *testing.T, name string, bursts, size int, change func(
 	t.Logf("%-20s %5d changes, each %6v CPU, %.1f writes, %.1f deletes; first echo p50 %v, p99 %v; peak RSS %d MiB",
 		name, changes, time.Duration((cpu-cpu0)/changes).Round(10*time.Microsecond), float64(applied-applied0)/float64(changes),
 		float64(deleted-deleted0)/float64(changes), delays[bursts/2], delays[bursts*99/100], total(proc+"/status", `VmHWM:\s+(\d+)`)>>10)
+	require.Greater(t, applied, applied0, name)
 	require.LessOrEqual(t, max(applied-applied0, deleted-deleted0), writesPerNode*changes, name)
 }
 

@@ -5,6 +5,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -89,9 +90,8 @@ func TestAnUpgradeWritesOnlyTheChangedPlugin(t *testing.T) {
 	})
 	changes, err := monitor.Changes()
 	require.NoError(t, err)
-	require.Empty(t, slices.DeleteFunc(changes, func(c cnitest.Change) bool { // the kernel adds these with a delay
-		return c.Port == 0 && (strings.Contains(c.What, " fe80:") || strings.Contains(c.What, " ff00:"))
-	}))
+	late := regexp.MustCompile(` fe80:| ff00:|^new link .*(veth|cni0|eth0)`) // the kernel announces these some time after an ADD
+	require.Empty(t, slices.DeleteFunc(changes, func(c cnitest.Change) bool { return c.Port == 0 && late.MatchString(c.What) }))
 	require.Equal(t, before, h.stamps(t, others...))
 	require.NotEqual(t, installed, h.stamps(t, plugin))
 	require.NotContains(t, h.log(), "not ready")
