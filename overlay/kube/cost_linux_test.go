@@ -35,12 +35,14 @@ const (
 	changes      = 400
 )
 
-// BenchmarkCluster runs cnikit-agent beside informers on whole Nodes, each in its own process, on a server with TLS, HTTP/2 and
+// BenchmarkCluster runs cnikit-agent and the source alone beside informers on whole Nodes, each in its own process, on a server with TLS, HTTP/2 and
 // protobuf. It takes two minutes. A latency lasts from the change in the server to the kernel's notice of the route.
 func BenchmarkCluster(b *testing.B) {
 	c := newBigCluster(b)
 	agent := c.startAgent(b)
-	processes := map[string]int{"agent": agent, "informer": c.startInformer(b, false), "streaming-informer": c.startInformer(b, true)}
+	processes := map[string]int{
+		"agent": agent, "source": c.startReader(b, "source", true), "informer": c.startReader(b, "informer", false), "streaming-informer": c.startReader(b, "informer", true),
+	}
 	go c.beat(b.Context())
 	for b.Loop() {
 		before := map[string]float64{}
@@ -125,11 +127,11 @@ func (c *bigCluster) startAgent(b *testing.B) (pid int) {
 	b.Cleanup(func() { _ = os.RemoveAll(run) })
 	return c.start(b, exec.Command(testenv.Build(b, "../../examples/bridge-vxlan/cnikit-agent"), "run", "-node", realNode(1).Name,
 		"-source", "kube", "-kubeconfig", c.kubeconfig, "-conf-dir", b.TempDir(), "-data-dir", b.TempDir(), "-status-file", run+"/status.json"),
-		"pods can be attached")
+		"pods can be attached", "KUBE_FEATURE_WatchListClient=true")
 }
 
-func (c *bigCluster) startInformer(b *testing.B, streams bool) (pid int) {
-	return c.start(b, exec.Command(testenv.Build(b, "./testdata/informer"), c.kubeconfig),
+func (c *bigCluster) startReader(b *testing.B, kind string, streams bool) (pid int) {
+	return c.start(b, exec.Command(testenv.Build(b, "./testdata/reader"), c.kubeconfig, kind),
 		fmt.Sprint(clusterSize, " Nodes"), fmt.Sprint("KUBE_FEATURE_WatchListClient=", streams))
 }
 

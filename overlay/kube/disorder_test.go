@@ -2,12 +2,14 @@ package kube
 
 import (
 	"fmt"
+	"log/slog"
 	"math/rand/v2"
 	"slices"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
+	utilnet "k8s.io/apimachinery/pkg/util/net"
 	"k8s.io/apimachinery/pkg/watch"
 
 	"github.com/cnikit/cnikit/internal/testenv"
@@ -121,4 +123,15 @@ func TestARestoreBetweenTwoWatchesIsNoticed(t *testing.T) {
 	r.requireError("back at an older state", `lacks Node "b"`)
 	a.put(apiNode("c", 3))
 	r.requireUpsert(overlayNode("c", 3))
+}
+
+// The reflector resumes after a refused connection, and lists after any other error.
+func TestOnlyALongOutageCausesAList(t *testing.T) {
+	a := newAPIServer(t, behavior{})
+	a.goAway()
+	n, err := newNodes(a.config(), slog.New(slog.DiscardHandler))
+	require.NoError(t, err)
+	require.True(t, utilnet.IsConnectionRefused(n.resumable(t.Context(), "1")))
+	n.health.since = n.health.since.Add(-longOutage)
+	require.IsType(t, opaque{}, n.resumable(t.Context(), "1"))
 }

@@ -9,6 +9,7 @@ import (
 	"net/url"
 	"strings"
 	"sync"
+	"time"
 
 	apierrors "k8s.io/apimachinery/pkg/api/errors"
 )
@@ -19,9 +20,10 @@ type health struct {
 	changed chan struct{} // of capacity 1: the result of get may have changed
 
 	mu       sync.Mutex
-	failure  failure // of kind none without a failure
-	streamed bool    // the last request was a streamed list, and was accepted
-	listed   bool    // the streamed list is complete
+	failure  failure   // of kind none without a failure
+	since    time.Time // of the first failure in a row
+	streamed bool      // the last request was a streamed list, and was accepted
+	listed   bool      // the streamed list is complete
 }
 
 func newHealth() health { return health{changed: make(chan struct{}, 1)} }
@@ -54,8 +56,18 @@ func (h *health) refused() {
 func (h *health) fail(f failure) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
+	if h.failure.kind == none {
+		h.since = time.Now()
+	}
 	h.failure = f
 	notify(h.changed)
+}
+
+// failingFor returns the time since the first of the present failures.
+func (h *health) failingFor() time.Duration {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return time.Since(h.since)
 }
 
 // good records that a watch has begun.

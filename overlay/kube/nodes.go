@@ -20,6 +20,7 @@ import (
 const (
 	listTimeout  = 2 * time.Minute // of one list; the API server stops after one minute
 	writeTimeout = 30 * time.Second
+	longOutage   = 30 * time.Second // by then the back-off of the reflector spreads the requests of the nodes
 	watchGrace   = 30 * time.Second // after the end time that a watch requests from the API server
 )
 
@@ -115,13 +116,13 @@ func (n *nodes) watch(ctx context.Context, o metav1.ListOptions) (watch.Interfac
 }
 
 // resumable returns an error, which makes the reflector list again, if a watch from this version could miss events. An API server
-// whose store was restored accepts a version of its future, and is silent until it gets there. After an outage it may already
-// have got there by other events.
+// whose store was restored accepts a version of its future, and is silent until it gets there. After a long outage it may
+// already have got there by other events.
 func (n *nodes) resumable(ctx context.Context, from string) error {
 	now, err := n.get(ctx, metav1.ListOptions{FieldSelector: versionOnly})
 	switch {
-	case apierrors.IsTooManyRequests(err):
-		return err // the reflector waits and resumes, where a list would add to the load
+	case apierrors.IsTooManyRequests(err), utilnet.IsConnectionRefused(err) && n.health.failingFor() < longOutage:
+		return err // the reflector waits and resumes, where the lists of all nodes would add to the load
 	case err != nil:
 		return opaque{err}
 	case older(version(now.ResourceVersion), version(from)):

@@ -70,14 +70,15 @@ type Event struct {
 const (
 	maxMessage  = 1024             // bytes; the limit of the API server for Events
 	eventWindow = 10 * time.Minute // of maxEvents
-	maxEvents   = 25               // in a window, and in the queue
+	maxEvents   = 8                // of one reason in a window
+	maxWaiting  = 32
 )
 
 // Record makes [Source.Run] create an Event in the namespace default, which needs the verb create on events there. It returns
 // at once, and may be called at any time.
 //
-// Record accepts 25 Events in ten minutes and drops further ones. Run sends one a second. During an outage the newest 25 wait,
-// and keep the time of their call.
+// Record accepts eight Events of a reason in ten minutes and drops further ones. Run sends one a second. During an outage the
+// newest 32 wait, and keep the time of their call.
 func (s *Source) Record(e Event) {
 	if s.events.add(e, time.Now()) {
 		notify(s.events.filled)
@@ -90,7 +91,7 @@ type eventQueue struct {
 
 	mu       sync.Mutex
 	waiting  []timedEvent
-	accepted []time.Time // within the window
+	accepted []timedEvent // within the window
 }
 
 type timedEvent struct {
@@ -101,15 +102,21 @@ type timedEvent struct {
 func (q *eventQueue) add(e Event, now time.Time) bool {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	q.accepted = slices.DeleteFunc(q.accepted, func(t time.Time) bool { return now.Sub(t) >= eventWindow })
-	if len(q.accepted) == maxEvents {
+	q.accepted = slices.DeleteFunc(q.accepted, func(o timedEvent) bool { return now.Sub(o.at) >= eventWindow })
+	alike := 0
+	for _, o := range q.accepted {
+		if o.Reason == e.Reason {
+			alike++
+		}
+		if !now.After(o.at) { // the time is the name
+			now = o.at.Add(time.Nanosecond)
+		}
+	}
+	if alike == maxEvents {
 		return false
 	}
-	for slices.ContainsFunc(q.accepted, now.Equal) { // the time is the name
-		now = now.Add(time.Nanosecond)
-	}
-	q.accepted = append(q.accepted, now)
-	q.waiting = append(q.waiting[max(len(q.waiting)+1-maxEvents, 0):], timedEvent{e, now})
+	q.accepted = append(q.accepted, timedEvent{e, now})
+	q.waiting = append(q.waiting[max(len(q.waiting)+1-maxWaiting, 0):], timedEvent{e, now})
 	return true
 }
 

@@ -93,9 +93,12 @@ func TestEventsAreLimited(t *testing.T) {
 	for i := range maxEvents + 1 {
 		require.Equal(t, i < maxEvents, q.add(Event{Message: fmt.Sprint(i)}, created))
 	}
+	for i := range maxWaiting - maxEvents {
+		require.True(t, q.add(Event{Reason: fmt.Sprint(i)}, created))
+	}
 	require.True(t, q.add(Event{}, created.Add(eventWindow+time.Second)))
 	e, _ := q.first()
 	require.Equal(t, "1", e.Message, "the oldest one is dropped")
 	q.remove(e)
-	require.Len(t, q.waiting, maxEvents-1)
+	require.Len(t, q.waiting, maxWaiting-1)
 }

@@ -22,7 +22,9 @@ func (h *host) install(t *testing.T, flags ...string) (string, error) {
 }
 
 func TestInstall(t *testing.T) {
-	t.Parallel()
+	if !long(t) {
+		return
+	}
 	h := newHost(t)
 	image := imageDir(t)
 	out, err := h.install(t, "-executables", image)

@@ -14,7 +14,6 @@ const (
 	reasonNotReady = "PodNetworkNotReady"
 	reasonProblem  = "PodNetworkNodeProblem"
 	reasonWarning  = "PodNetworkHostWarning"
-	reasonSource   = "PodNetworkSourceFailed"
 
 	readyMessage = "pods can be attached"
 )
@@ -27,7 +26,6 @@ func eventReasons() []eventReason {
 		{reasonNotReady, "Warning", "Pods cannot be attached; the message has the reason."},
 		{reasonProblem, "Warning", "This Node, or one of its Pod CIDRs, is invalid or has lost a conflict with another Node."},
 		{reasonWarning, "Warning", "This host has a fault that may cost packets, and that the agent cannot repair."},
-		{reasonSource, "Warning", "The agent could not watch the Nodes, and kept the last ones."},
 	}
 }
 
@@ -85,7 +83,7 @@ func (k *kubeReporter) reported(r report) {
 }
 
 // eventsOf returns an Event for each statement of a report, the readiness first. It omits the
-// problems of other nodes, which every agent of the cluster would record.
+// problems of other nodes and of the API server, which every agent of the cluster would record.
 func (k *kubeReporter) eventsOf(r report) (events []kube.Event) {
 	add := func(reason string, messages ...string) {
 		reasons := eventReasons()
@@ -106,6 +104,5 @@ func (k *kubeReporter) eventsOf(r report) (events []kube.Event) {
 	}
 	own := k.warnings() // an outage would add an Event for each failed write
 	add(reasonWarning, slices.DeleteFunc(slices.Clone(r.Warnings), func(text string) bool { return slices.Contains(own, text) })...)
-	add(reasonSource, r.Source...)
 	return events
 }

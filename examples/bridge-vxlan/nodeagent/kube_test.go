@@ -17,7 +17,6 @@ func TestEventsConcernOnlyTheOwnNode(t *testing.T) {
 		{Node: "a", Warning: true, Reason: reasonNotReady, Message: "reason"},
 		{Node: "a", Warning: true, Reason: reasonProblem, Message: "own"},
 		{Node: "a", Warning: true, Reason: reasonWarning, Message: "firewall"},
-		{Node: "a", Warning: true, Reason: reasonSource, Message: "outage"},
 	}, k.eventsOf(report{
 		Node: "a", Reason: "reason", Warnings: []string{"firewall", "a failed write"}, Source: []string{"outage"},
 		Problems: []overlay.Problem{{Node: "a", Message: "own"}, {Node: "b", Other: "a", Message: "other"}},

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"math/rand/v2"
+	"net/netip"
 	"os"
 	"slices"
 	"strings"
@@ -64,7 +65,7 @@ func TestAnOlderStoredTopologyDoesNotChangeTheDataPath(t *testing.T) {
 // Every third agent starts without its API server, from the file that a killed agent has left.
 func TestKillsDuringChurnLoseNoPacket(t *testing.T) {
 	t.Parallel()
-	kills := 2
+	kills := 3
 	if cnitest.Everything(t) {
 		kills = cnitest.Scale(t, 10)
 	}
@@ -123,6 +124,7 @@ func (h *host) requirePeers(t *testing.T, nodes []overlay.Node) {
 		mac := overlay.TunnelMAC(n.UID)
 		want = append(want, fmt.Sprintf("%v dst %s ", mac, n.Addresses[0]))
 		for _, cidr := range n.PodCIDRs {
+			cidr = netip.MustParsePrefix(cidr).String() // as ip prints it
 			gateway, _, _ := strings.Cut(cidr, "/")
 			want = append(want, cidr+" via "+gateway, fmt.Sprintf("%s lladdr %v", gateway, mac))
 		}

@@ -92,15 +92,13 @@ func (s *scene) testReports() {
 	h.awaitStatus(func(st status) bool { return well(st) && len(st.Warnings) == 0 })
 
 	h.stop()
+	h.write("net.d/00-other.conflist", []byte(`{"cniVersion": "1.0.0", "name": "other", "plugins": [{"type": "other"}]}`))
 	h.start("-events", "-node-condition")
 	for range 2 { // at the start, and later
 		s.patch(`{"status": {"conditions": [{"type": "NetworkUnavailable", "status": "True", "reason": "NoRouteCreated"}]}}`, "status")
 		s.awaitCondition("False PodNetworkReady")
 	}
-	h.relay.disconnect()
-	h.awaitStatus(readyDespite("check that the API server runs"))
-	h.relay.down.Store(false)
-	s.awaitEvents(append(want, "Warning PodNetworkSourceFailed")) // and not a second PodNetworkReady
+	s.awaitEvents(append(want, "Warning PodNetworkHostWarning")) // and not a second PodNetworkReady
 }
 
 func (s *scene) patch(patch string, subresource ...string) {
