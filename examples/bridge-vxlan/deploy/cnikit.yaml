@@ -57,6 +57,7 @@ spec:
   selector:
     matchLabels:
       app.kubernetes.io/name: cnikit
+  minReadySeconds: 5 # a version that fails soon after its start stops the roll-out
   updateStrategy:
     type: RollingUpdate
     rollingUpdate:

@@ -123,6 +123,7 @@ type agent struct {
 	metrics     agentMetrics
 
 	reported  atomic.Pointer[report] // the last one, for readers that must not wait
+	portBusy  atomic.Bool            // of -http
 	changedAt sync.Map               // name of a node to the time of its last change
 
 	local    overlay.Local  // facts that the planner has; only the start and rounds use it

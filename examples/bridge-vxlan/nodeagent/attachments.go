@@ -11,6 +11,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/cnikit/cnikit/cni"
@@ -82,16 +83,52 @@ func (o options) findTraces(ctx context.Context, list *chain.List) ([]*trace, er
 	}), nil
 }
 
+// pluginKeys has the keys of a plugin that lead to the traces of its pods.
+type pluginKeys struct {
+	Type, Bridge string
+	IPAM         struct{ Type, DataDir string }
+	Plugins      []pluginKeys
+}
+
+func keysOf(list *chain.List) []pluginKeys {
+	var whole pluginKeys
+	text, _ := json.Marshal(list)
+	_ = json.Unmarshal(text, &whole) // another form belongs to another plugin
+	return append(whole.Plugins, whole)
+}
+
+// blindSpot returns a reason why a running pod may be neither listed nor visible, or "". A list from
+// the wrong runtime or directory must not free its address.
+func blindSpot(list *chain.List, all []*trace) string {
+	links, err := hostLinks()
+	if err != nil {
+		return err.Error()
+	}
+	first, listed, explained := keysOf(list)[0], false, map[string]bool{}
+	for _, t := range all {
+		if listed = listed || t.listed; t.cached != nil && t.cached.Result != nil && (t.listed || t.alive != "") {
+			for _, link := range t.cached.Result.Interfaces {
+				explained[link.Name] = true
+			}
+		}
+	}
+	if !listed && first.Type != "cnikit-bridge" && first.Type != "cnikit-ptp" {
+		return "the runtime does not list any pod of the network"
+	}
+	master := slices.IndexFunc(links, func(l netif.Link) bool {
+		return strings.HasSuffix(first.Type, "bridge") && l.Name == cmp.Or(first.Bridge, "cni0")
+	})
+	for _, link := range links {
+		if master >= 0 && link.Master == links[master].Index && link.Paired() && link.Alias == "" && !explained[link.Name] {
+			return "the port " + link.Name + " does not belong to a known pod"
+		}
+	}
+	return ""
+}
+
 // leaseDirs returns the data directories of the IPAM plugins that use the format of host-local.
 func leaseDirs(list *chain.List) (dirs []string) {
-	type config struct {
-		IPAM    struct{ Type, DataDir string }
-		Plugins []config
-	}
-	var whole config
-	text, _ := json.Marshal(list)
-	_ = json.Unmarshal(text, &whole) // another form belongs to another IPAM plugin
-	for _, p := range append(whole.Plugins, whole) {
+	for _, p := range keysOf(list) {
 		if p.IPAM.Type == plugin.Type || p.IPAM.Type == "host-local" {
 			dirs = append(dirs, cmp.Or(p.IPAM.DataDir, hostlocal.DefaultDataDir))
 		}

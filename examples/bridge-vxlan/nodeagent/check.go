@@ -8,11 +8,13 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
+	"net"
 	"net/netip"
 	"os"
 	"path/filepath"
 	"slices"
 	"strings"
+	"syscall"
 
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/reconcile"
@@ -240,10 +242,22 @@ func (d *doctor) leftovers() {
 	}
 }
 
+func (d *doctor) httpPort() {
+	if d.opts.httpAddress == "" {
+		return
+	}
+	if listener, err := net.Listen("tcp", d.opts.httpAddress); err == nil {
+		_ = listener.Close()
+	} else if errors.Is(err, syscall.EADDRINUSE) {
+		d.judge("agent", "", d.opts.busyPort())
+	}
+}
+
 func (d *doctor) runningAgent(ctx context.Context) {
 	v, err := d.opts.askAgent(ctx)
 	if err != nil {
 		d.note("agent", "does not answer, which is normal before the installation; otherwise see its log")
+		d.httpPort()
 		return
 	}
 	faults := append(v.faults(), v.Reason)

@@ -86,6 +86,12 @@ func TestCheckNamesEachCause(t *testing.T) {
 		{"tunnel .*the device other, which is not ours", run("ip link add other type vxlan id 5000 dstport 4789")},
 		{"tunnel .*a bridge link that is not ours", run("ip link add cnikit.5000 type bridge")},
 		{"tunnel .*no link of this node has the address", run("ip addr flush dev eth0")},
+		{"agent .*another program has the port", func(t *testing.T, h *host) {
+			h.do(t, "ip link set lo up")
+			var socket net.Listener
+			require.NoError(t, h.ns.Do(func() (err error) { socket, err = net.Listen("tcp", defaultHTTP); return err }))
+			t.Cleanup(func() { socket.Close() })
+		}},
 		{"pods .*raise it to 1330", run("ip link set eth0 mtu 1300")},
 		{"firewall .*drops packets", run("iptables -P FORWARD DROP")},
 		{"bridge .*10.42.0.1/24 of another network", run("ip link add cni0 type bridge", "ip addr add 10.42.0.1/24 dev cni0")},

@@ -177,11 +177,12 @@ func (o options) collect(ctx context.Context, list *chain.List, note func(result
 	if err != nil {
 		return err
 	}
+	doubt := blindSpot(list, all)
 	var valid []cni.Attachment
 	for _, t := range all {
 		result, reason := "", ""
 		if !t.listed {
-			result, reason = o.collectOne(ctx, list, t)
+			result, reason = o.collectOne(ctx, list, t, doubt)
 			note(result, t.String()+reason)
 		}
 		if result != resultDeleted {
@@ -191,14 +192,17 @@ func (o options) collect(ctx context.Context, list *chain.List, note func(result
 	if !o.gc.exclusive || o.gc.dryRun {
 		return nil
 	}
-	if slices.ContainsFunc(all, func(t *trace) bool { return t.running && t.cached == nil }) || !o.hasResultCache() {
-		return errors.New("GC is not sent, because the result cache lacks running pods; correct -result-cache")
+	if slices.ContainsFunc(all, func(t *trace) bool { return t.running && t.cached == nil }) {
+		doubt = "the result cache lacks running pods"
+	}
+	if doubt != "" {
+		return fmt.Errorf("GC is not sent, because %s; check -result-cache and -cri-socket", doubt)
 	}
 	return o.runner().GC(ctx, list, valid)
 }
 
 // collectOne deletes an attachment that the runtime does not list, unless there is a doubt.
-func (o options) collectOne(ctx context.Context, list *chain.List, t *trace) (result, reason string) {
+func (o options) collectOne(ctx context.Context, list *chain.List, t *trace, doubt string) (result, reason string) {
 	switch {
 	case t.cached == nil && len(t.leases) == 0:
 		return resultSkipped, ": it has only an interface, as during an ADD or a DEL"
@@ -206,6 +210,8 @@ func (o options) collectOne(ctx context.Context, list *chain.List, t *trace) (re
 		return resultSkipped, ": it is younger than -gc-grace"
 	case t.alive != "":
 		return resultKept, ": the runtime does not list it, but " + t.alive + "; if the pod is gone, delete its namespace with ip netns delete"
+	case doubt != "":
+		return resultKept, ": it may be in use, because " + doubt + "; check -result-cache and -cri-socket"
 	case o.gc.dryRun:
 		return resultStale, ""
 	}
@@ -251,8 +257,8 @@ func (o options) checkOne(ctx context.Context, list *chain.List, t *trace) (resu
 	if t.cached == nil || t.netns == "" {
 		return resultSkipped, ": its cached result or its namespace is not known"
 	}
-	if _, err := os.Stat(t.netns); err != nil && t.alive != "" {
-		return resultSkipped, ": its namespace " + t.netns + " is not visible; mount the directory"
+	if _, err := os.Stat(t.netns); err != nil {
+		return resultSkipped, ": its namespace " + t.netns + " is gone or not mounted; GC with -cri-socket deletes pods that are gone"
 	}
 	switch err := o.runner().Check(ctx, list, chain.Attachment{ContainerID: t.ContainerID, IfName: t.IfName, NetNS: t.netns}); {
 	case err == nil:

@@ -101,10 +101,16 @@ func TestGCSparesUnmarkedPods(t *testing.T) {
 	require.NoError(t, unix.Mount("run", "/run", "tmpfs", 0, "mode=755"))
 	h := gcHost(t, "-gc-grace=0s", "-cri-socket", serveCRI(t, "0", twoSandboxes))
 	p := h.libcniPod(t, "cnikit", "other")
-	h.do(t, "ip link set "+regexp.MustCompile(`veth\w+`).FindString(h.do(t, "ip link show master cni0"))+" alias none")
+	port := regexp.MustCompile(`veth\w+`).FindString(h.do(t, "ip link show master cni0"))
+	require.NoError(t, h.ns.Command(t.Context(), cnitest.Tool(t, "ip"), "link", "set", port, "alias", "").Run())
 	assert.Regexp(t, "kept: other/.* has its interface", h.cli(t, exitFindings, "gc"))
 
 	require.NoError(t, os.RemoveAll(h.path("libcni")))
+	assert.Regexp(t, "kept: other/.*the port "+port+".*\n.*GC is not sent", h.cli(t, exitFailed, "gc", "-exclusive"))
+	h.put(t, "net.d/20.conf", `{"cniVersion":"1.1.0","name":"lan","type":"macvlan","ipam":{"type":"host-local","dataDir":"`+h.path("leases")+`"}}`)
+	h.put(t, "leases/lan/10.207.15.9", "hidden")
+	assert.Regexp(t, "kept: hidden/.*does not list any pod.*\n.*GC is not sent", h.cli(t, exitFailed, "gc", "-exclusive", "-gc-networks=lan"))
+
 	(&host{dir: "/run"}).put(t, "netns/other", "")
 	require.NoError(t, unix.Mount(p.ns.Path(), "/run/netns/other", "", unix.MS_BIND, ""))
 	assert.Regexp(t, "kept: other/.*/run/netns/other has its address", h.cli(t, exitFindings, "gc"))

@@ -14,6 +14,7 @@ import (
 	"path/filepath"
 	"runtime/pprof"
 	"strconv"
+	"strings"
 	"syscall"
 	"time"
 
@@ -89,17 +90,28 @@ func health(s reconcile.Status) error {
 
 // readiness does not take a lock of the agent, so that it answers while a round hangs.
 func (a *agent) readiness() error {
-	if r := a.lastReport(); !r.Ready {
+	switch r := a.lastReport(); {
+	case !r.Ready:
 		return errors.New(r.Reason)
+	case r.inherited: // a roll-out must not continue because of the previous agent's work
+		return errors.New(strings.Join(append([]string{"pods can still be attached, but this agent has not reconciled the node yet"}, r.Source...), "; "))
 	}
 	return health(a.engine.Status())
 }
 
 func (a *agent) serveHTTP(ctx context.Context) error {
 	if address := a.opts.httpAddress; address != "" {
-		a.keepServing(ctx, "http", a.publicRoutes(), func() (net.Listener, error) { return net.Listen("tcp", address) })
+		a.keepServing(ctx, "http", a.publicRoutes(), func() (net.Listener, error) {
+			listener, err := net.Listen("tcp", address)
+			a.portBusy.Store(errors.Is(err, syscall.EADDRINUSE))
+			return listener, err
+		})
 	}
 	return nil
+}
+
+func (o options) busyPort() string {
+	return "-http=" + o.httpAddress + ": another program has the port, and gets the probes and scrapes of this agent; use another port in the flag and in the probes"
 }
 
 func (a *agent) serveControl(ctx context.Context) error {

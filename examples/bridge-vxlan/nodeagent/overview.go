@@ -11,6 +11,7 @@ import (
 	"maps"
 	"net/http"
 	"net/netip"
+	"os"
 	"slices"
 	"strings"
 	"text/tabwriter"
@@ -59,6 +60,7 @@ agent does not answer, it prints the status file and fails.`,
 type overview struct {
 	report
 	Build string    `json:"build,omitempty"`
+	Pod   string    `json:"pod,omitempty"`
 	Flags []string  `json:"flags,omitempty"`
 	Nodes []nodeRow `json:"nodes,omitempty"` // sorted by name
 }
@@ -84,9 +86,12 @@ func (a *agent) noteChange(c overlay.Change) {
 }
 
 func (a *agent) serveOverview(w http.ResponseWriter, _ *http.Request) {
-	v := overview{report: a.lastReport(), Build: a.opts.build, Flags: a.opts.arguments, Nodes: a.nodeRows()}
+	v := overview{report: a.lastReport(), Build: a.opts.build, Pod: os.Getenv("POD_NAME"), Flags: a.opts.arguments, Nodes: a.nodeRows()}
 	if err := health(a.engine.Status()); err != nil {
 		v.Ready, v.Reason = false, err.Error()
+	}
+	if a.portBusy.Load() {
+		v.Warnings = append([]string{a.opts.busyPort()}, v.Warnings...)
 	}
 	w.Header().Set("Content-Type", "application/json")
 	_ = json.NewEncoder(w).Encode(v) // the client reports an incomplete answer

@@ -32,6 +32,9 @@ func (c command) withAgentFlags(ctx context.Context, args []string, env environm
 		fmt.Fprintf(env.stderr, "%s: using only the given flags, because %v\n", programName, err)
 		return args
 	}
+	if v.Pod != "" && v.Pod != env.getenv("POD_NAME") {
+		fmt.Fprintf(env.stderr, "%s: the agent's flags have the paths of its pod %s; run this there, or give -kubeconfig, and -conf-dir, -bin-dir and -conflist-template where the host's differ\n", programName, v.Pod)
+	}
 	return slices.Concat([]string{"-node=" + v.Node}, v.Flags, args)
 }
 

@@ -43,6 +43,8 @@ type report struct {
 	Targets  map[string]targetReport `json:"targets"`
 	Features map[string]any          `json:"features,omitempty"`
 	Omitted  int                     `json:"omitted,omitempty"` // number of entries that exceed the limit of a list
+
+	inherited bool // from an earlier agent
 }
 
 type targetReport struct {
@@ -156,7 +158,7 @@ func (a *agent) lastWords() *report {
 // at the start of the agent as later.
 func (a *agent) stillSo(t overlay.Topology) report {
 	r := *a.before
-	r.Node = a.opts.node
+	r.Node, r.inherited = a.opts.node, true
 	r.Omitted, r.Stale = 0, stale(t)
 	r.Problems = append([]overlay.Problem{}, shorten(t.Problems, &r.Omitted)...)
 	r.Source = texts(shorten(a.trouble, &r.Omitted))
