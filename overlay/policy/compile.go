@@ -31,7 +31,7 @@ const fewAddresses = 512
 // compile returns the current rules. They share unchanged parts with the previous rules, and are the same pointer after a change
 // that does not concern this node.
 func (x *index) compile() *Rules {
-	next := &Rules{isolated: x.rules.isolated, groups: maps.Clone(x.rules.groups)}
+	next := &Rules{isolated: x.rules.isolated, groups: maps.Clone(x.rules.groups), refused: x.rules.refused}
 	if x.stale {
 		next = x.isolate()
 	}
@@ -55,16 +55,54 @@ func (x *index) compile() *Rules {
 	return x.rules
 }
 
+// These are the limits of one namespace on one node. Without them, the author of a policy could exhaust the memory of the node, or
+// block the transaction for all namespaces.
+const (
+	maxGroups = 500
+	maxGrants = 20000
+)
+
+func newRules() *Rules {
+	return &Rules{isolated: [directions]map[netip.Addr]*chain{{}, {}}, groups: map[string]*group{}}
+}
+
 // isolate returns the chains of the local pods. The groups do not have their pods yet.
 func (x *index) isolate() *Rules {
-	r := &Rules{groups: map[string]*group{}}
+	r, addresses := newRules(), map[string][]netip.Addr{}
+	for a := range x.local {
+		namespace, _ := x.owner(a)
+		addresses[namespace] = append(addresses[namespace], a)
+	}
+	for namespace, local := range addresses {
+		part := x.isolateSome(local, true)
+		if part == nil {
+			part, r.refused = x.isolateSome(local, false), append(r.refused, namespace)
+		}
+		maps.Copy(r.groups, part.groups)
+		for d := range directions {
+			maps.Copy(r.isolated[d], part.isolated[d])
+		}
+	}
+	return r
+}
+
+// isolateSome returns nil if the exceptions exceed the limits.
+func (x *index) isolateSome(addresses []netip.Addr, exceptions bool) *Rules {
+	r, chains, grants := newRules(), map[string]*chain{}, 0
 	for d := range directions {
-		r.isolated[d] = map[netip.Addr]*chain{}
-		for a := range x.local {
+		for _, a := range addresses {
 			namespace, pod := x.owner(a)
-			if c := r.chainOf(pod, d, x.policies[namespace]); c != nil {
-				r.isolated[d][a] = c
+			c := r.chainOf(pod, d, x.policies[namespace], exceptions)
+			if c == nil {
+				continue
 			}
+			if chains[c.name] == nil {
+				chains[c.name], grants = c, grants+len(c.grants)
+			}
+			if grants > maxGrants || len(r.groups) > maxGroups {
+				return nil
+			}
+			r.isolated[d][a] = chains[c.name]
 		}
 	}
 	return r
@@ -73,7 +111,7 @@ func (x *index) isolate() *Rules {
 // chainOf returns nil for a pod that is not isolated. A nil pod has unknown labels, so each policy may select it.
 //
 // Only this function decides how policies combine. A tier of policies for the whole cluster belongs before or after these grants.
-func (r *Rules) chainOf(pod *Pod, d direction, policies map[string]*Policy) *chain {
+func (r *Rules) chainOf(pod *Pod, d direction, policies map[string]*Policy, exceptions bool) *chain {
 	var grants []grant
 	isolated := false
 	for _, p := range policies {
@@ -81,6 +119,8 @@ func (r *Rules) chainOf(pod *Pod, d direction, policies map[string]*Policy) *cha
 		case p.isolation(d) == nil:
 		case pod == nil || p.Pods.validate() != nil:
 			isolated = true
+		case !exceptions:
+			isolated = isolated || p.Pods.matches(pod.Labels)
 		case p.Pods.matches(pod.Labels):
 			isolated = true
 			for _, rule := range p.isolation(d).Allow {

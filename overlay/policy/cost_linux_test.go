@@ -10,7 +10,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/vishvananda/netlink/nl"
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/internal/nft"
@@ -69,6 +68,21 @@ func BenchmarkEvent(b *testing.B) {
 		contender{"remote", toggle(r, sink.Pods, c.Pods[1])},
 		contender{"local", toggle(r, sink.Pods, c.Pods[0])},
 		contender{"policy", toggle(r, sink.Policies, c.Policies[50])})
+}
+
+// BenchmarkTrackedFlows measures the isolation and release of a pod on a node with 50,000 connections.
+func BenchmarkTrackedFlows(b *testing.B) {
+	r, c := newRig(b).wire(), shop()
+	r.enforce(c)
+	_, err := r.conn(r.node).SetSysctl("net/netfilter/nf_conntrack_udp_timeout", "600")
+	r.must(err)
+	p := r.dial(connection{UDP, addressesOf(web)[0], netip.AddrPortFrom(addressesOf(outside)[0], 1)})
+	defer unix.Close(p.fd)
+	for port := range uint16(50000) {
+		r.must(unix.Sendto(p.fd, nil, 0, sockaddr(p.to.Addr(), port+1)))
+	}
+	step := toggle(r, r.Sink().Pods, c.Pods[db])
+	compare(b, 1, contender{"local", func(int) { step(0); step(1) }})
 }
 
 func toggle[T any](r *rig, sink Objects[T], object T) func(int) {
@@ -158,11 +172,16 @@ func (r *rig) queue() {
 	}))
 	socket := os.NewFile(uintptr(fd), "queue")
 	r.Cleanup(func() { _ = socket.Close() })
-	send := func(kind, attr int, value ...byte) error {
-		request := nl.NewNetlinkRequest(unix.NFNL_SUBSYS_QUEUE<<8|kind, 0)
-		request.AddData(&nl.Nfgenmsg{})
-		request.AddData(nl.NewRtAttr(attr, value))
-		_, err := socket.Write(request.Serialize())
+	send := func(kind, attr uint16, value ...byte) error {
+		const headers = unix.SizeofNlMsghdr + 4
+		request, order := make([]byte, headers+unix.SizeofNlAttr+(len(value)+3)&^3), binary.NativeEndian
+		order.PutUint32(request, uint32(len(request)))
+		order.PutUint16(request[4:], unix.NFNL_SUBSYS_QUEUE<<8|kind)
+		order.PutUint16(request[6:], unix.NLM_F_REQUEST)
+		order.PutUint16(request[headers:], uint16(unix.SizeofNlAttr+len(value)))
+		order.PutUint16(request[headers+2:], attr)
+		copy(request[headers+unix.SizeofNlAttr:], value)
+		_, err := socket.Write(request)
 		return err
 	}
 	r.must(send(config, command, 1, 0, 0, 0), send(config, parameters, 0, 0, 0, 128, 2)) // bind, and copy 128 bytes of each packet

@@ -99,7 +99,8 @@ func (e *Enforcer) Rules() *Rules {
 	return e.want.rules
 }
 
-// Problems returns the errors of [Policy.Validate] for all policies, sorted.
+// Problems returns the errors of [Policy.Validate] for all policies, and an error for each namespace whose rules on this node
+// exceed the limits, sorted.
 func (e *Enforcer) Problems() (problems []error) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -109,6 +110,10 @@ func (e *Enforcer) Problems() (problems []error) {
 				problems = append(problems, err)
 			}
 		}
+	}
+	for _, namespace := range e.index.rules.refused {
+		problems = append(problems, fmt.Errorf("the policies of namespace %s allow nothing on this node: they need more than %d sets of peers or %d exceptions; merge or remove rules",
+			namespace, maxGroups, maxGrants))
 	}
 	slices.SortFunc(problems, func(a, b error) int { return cmp.Compare(a.Error(), b.Error()) })
 	return problems
@@ -199,8 +204,8 @@ type Attachment struct {
 	Addresses            []netip.Addr
 }
 
-// Attach assigns addresses to a pod before the source reports them, and overrides other pods that still list them. While the source
-// lacks the pod itself, each policy of its namespace isolates it without exceptions. After a restart, attach the running pods before
+// Attach assigns addresses to a pod before the source reports them, and overrides other pods that still list them. Until the source
+// has delivered the pod, each policy of its namespace isolates it without exceptions. After a restart, attach the running pods before
 // you start the source.
 func (e *Enforcer) Attach(a Attachment) { e.change(func() { e.index.attach(a) }) }
 

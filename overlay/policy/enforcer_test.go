@@ -132,6 +132,10 @@ func TestAttachedPodIsClosedUntilItArrives(t *testing.T) {
 	require.ErrorContains(t, e.Wait(ended, a), "has not written the rules")
 	require.True(t, e.Rules().admits(other, db))
 
+	e.Sink().Pods.Delete(successor)
+	require.True(t, e.Rules().admits(other, db), "the pod outlives its object")
+	e.Sink().Pods.Set(successor)
+
 	again := a
 	again.ID = "next sandbox"
 	e.Attach(again)
@@ -142,6 +146,23 @@ func TestAttachedPodIsClosedUntilItArrives(t *testing.T) {
 
 	e.Attach(Attachment{ID: "not a pod", Addresses: addressesOf(web)})
 	require.False(t, e.Rules().admits(web, db), "the rights of the former owner end")
+}
+
+func TestLimitsAffectOnlyTheirNamespace(t *testing.T) {
+	groups, grants := []Rule{{}}, []Rule{{}, {}}
+	for i := range maxGrants {
+		if grants[1].Ports = append(grants[1].Ports, Port{Protocol: TCP, Number: uint16(i)}); i <= maxGroups {
+			groups = append(groups, Rule{Peers: []Peer{{Pods: app(fmt.Sprint(i))}}})
+		}
+	}
+	for _, rules := range [][]Rule{groups, grants} {
+		c := shop()
+		c.Pods[other].Namespace, c.Policies = "y", append(c.Policies, Policy{Namespace: "y", Ingress: &Isolation{rules}})
+		e := enforcerOf(t, c)
+		require.False(t, e.Rules().admits(web, other))
+		require.True(t, e.Rules().admits(web, db))
+		require.Contains(t, fmt.Sprint(e.Problems()), "namespace y allow nothing")
+	}
 }
 
 func TestManyChangesAtOnce(t *testing.T) {

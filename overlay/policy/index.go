@@ -15,6 +15,7 @@ type index struct {
 	namespaces map[string]Labels
 	claims     map[netip.Addr][]*Pod // the pods that list an address, in the order of precedence
 	attached   map[netip.Addr]*Attachment
+	last       map[string]*Pod     // by the ID of an attachment: its pod before the last change or the deletion
 	local      map[netip.Addr]bool // the addresses of this node's pods
 
 	rules *Rules       // of the last compile
@@ -25,7 +26,7 @@ type index struct {
 func newIndex(node string) *index {
 	return &index{
 		node: node, pods: namespaced[Pod]{}, policies: namespaced[Policy]{}, namespaces: map[string]Labels{},
-		claims: map[netip.Addr][]*Pod{}, attached: map[netip.Addr]*Attachment{}, local: map[netip.Addr]bool{}, rules: &Rules{},
+		claims: map[netip.Addr][]*Pod{}, attached: map[netip.Addr]*Attachment{}, local: map[netip.Addr]bool{}, last: map[string]*Pod{}, rules: &Rules{},
 	}
 }
 
@@ -56,11 +57,11 @@ func (x *index) owner(a netip.Addr) (namespace string, pod *Pod) {
 	return "", nil
 }
 
-// podOf ignores another pod of the same name.
+// podOf ignores another pod of the same name. A pod may outlive its object, as after a deletion by force.
 func (x *index) podOf(a *Attachment) *Pod {
 	pod := x.pods[a.Namespace][a.Name]
-	if pod != nil && pod.UID != "" && a.UID != "" && pod.UID != a.UID {
-		return nil
+	if pod == nil || pod.UID != "" && a.UID != "" && pod.UID != a.UID {
+		return x.last[a.ID]
 	}
 	return pod
 }
@@ -68,7 +69,7 @@ func (x *index) podOf(a *Attachment) *Pod {
 func precedence(a, b *Pod) int {
 	switch {
 	case a.Terminating == b.Terminating:
-		return cmp.Or(b.Created.Compare(a.Created), cmp.Compare(a.Namespace, b.Namespace), cmp.Compare(a.Name, b.Name))
+		return cmp.Or(b.Since.Compare(a.Since), cmp.Compare(a.Namespace, b.Namespace), cmp.Compare(a.Name, b.Name))
 	case a.Terminating:
 		return 1
 	}
@@ -128,6 +129,11 @@ func (x *index) deletePod(p Pod) {
 	if old == nil {
 		return
 	}
+	for _, a := range x.attached {
+		if a.Name == p.Name && x.podOf(a) == old {
+			x.last[a.ID] = old
+		}
+	}
 	x.pods.delete(p.Namespace, p.Name)
 	for _, a := range old.Addresses {
 		if x.claims[a] = slices.DeleteFunc(x.claims[a], func(p *Pod) bool { return p == old }); len(x.claims[a]) == 0 {
@@ -161,6 +167,11 @@ func (x *index) setNamespace(n Namespace) {
 
 func (x *index) deleteNamespace(n Namespace) {
 	delete(x.namespaces, n.Name)
+	for a, attachment := range x.attached {
+		if attachment.Namespace == n.Name {
+			x.touch(a)
+		}
+	}
 	for _, p := range x.pods[n.Name] {
 		x.touchPod(p)
 	}
@@ -206,6 +217,7 @@ func (x *index) attach(attachment Attachment) {
 }
 
 func (x *index) detach(id string) {
+	delete(x.last, id)
 	for a, attachment := range x.attached {
 		if attachment.ID == id {
 			delete(x.attached, a)

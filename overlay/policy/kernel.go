@@ -27,7 +27,7 @@ func Cleanup(ctx context.Context, c Config) error {
 // kernel is the store of the table.
 type kernel struct {
 	Config
-	report func(layout, error) // after each read and write
+	report func(layout, error) // after each read, and around each write
 
 	mu     sync.Mutex
 	writer *nft.Writer // watch ignores its events; nil unless watch runs
@@ -56,6 +56,7 @@ func (k *kernel) Apply(_ context.Context, _ string, want layout, observed *layou
 	if observed != nil {
 		have = *observed
 	}
+	k.report(layout{revision: have.revision, bypassed: have.bypassed}, nil) // the content is unknown during the write
 	err := k.open(func(w *nft.Writer) error {
 		before, err := update(w, have.Ruleset, want.Ruleset)
 		if err != nil {
@@ -110,6 +111,19 @@ func revoke(w *nft.Writer, r *Rules, of map[netip.Addr]bool) error {
 		own := node[f.From] || node[f.To.Addr()] || f.From.IsLoopback()
 		return !own && (of[f.From] || of[f.To.Addr()]) && !r.Allows(Protocol(f.Protocol), f.From, f.To)
 	})
+}
+
+// CheckBridges returns an error if the kernel cannot pass the packets of a bridge to the rules. It does not change anything.
+func CheckBridges() error {
+	c, err := nl.Open()
+	if err != nil {
+		return err
+	}
+	defer c.Close()
+	if _, err := c.Sysctl(bridgeSettings()[0]); err != nil {
+		return fmt.Errorf("policies cannot hold between the pods of this node: %w; load the module br_netfilter", err)
+	}
+	return nil
 }
 
 func bridgeSettings() []string {

@@ -66,7 +66,11 @@ func TestRestartTakesTheRulesOver(t *testing.T) {
 	flow, before := r.flow(addressesOf(farWeb)[0], addressesOf(db)[0]), r.skeleton()
 	for _, step := range []func(){
 		r.stop, r.start,
-		func() { r.Sink().Pods.Replace(c.Pods); r.Sink().Namespaces.Replace(nil) },
+		func() {
+			r.Sink().Pods.Replace(c.Pods)
+			r.Sink().Namespaces.Replace(nil)
+			require.False(t, r.table.Synced())
+		},
 		func() { r.enforce(c); r.must(r.Wait(t.Context(), attachmentOf(c.Pods[db]))) },
 	} {
 		step()
@@ -154,7 +158,7 @@ func (r *rig) killAt(n int) (killed bool) {
 func TestKillAtEveryStep(t *testing.T) {
 	r := newRig(t)
 	r.stop()
-	before, after, stride := tableFor(shop()), tableFor(changedShop()), 25
+	before, after, stride := tableFor(shop()), tableFor(changedShop()), 5
 	if testenv.Everything(t) {
 		stride = 1
 	}
@@ -164,7 +168,9 @@ func TestKillAtEveryStep(t *testing.T) {
 		killed = r.killAt(n)
 		have := r.read()
 		require.True(t, have.Equal(before.Ruleset) || have.Equal(after.Ruleset), "step %d", n)
-		outcomes[have.Equal(after.Ruleset)]++
+		if killed {
+			outcomes[have.Equal(after.Ruleset)]++
+		}
 	}
 	require.Len(t, outcomes, 2)
 	t.Logf("old rules %d times, new rules %d times", outcomes[false], outcomes[true])

@@ -110,7 +110,7 @@ func (m *model) step(sink Sink) {
 		m.clock++
 		p := podAt(m.IntN(hosts), "")
 		p.Namespace, p.Name, p.Labels = namespace, pick(m, "a", "b", "c", "d"), m.someLabels()
-		p.Addresses, p.Created, p.Terminating = p.Addresses[:pick(m, 0, 1, 2, 2, 2, 2)], time.Unix(m.clock, 0), m.IntN(5) == 0
+		p.Addresses, p.Since, p.Terminating = p.Addresses[:pick(m, 0, 1, 2, 2, 2, 2)], time.Unix(m.clock, 0), m.IntN(5) == 0
 		p.Ports = some(m, 4, func() NamedPort { return NamedPort{pick(m, "a", "b"), pick(m, TCP, UDP, SCTP), pick(m, ports...)} })
 		deliver(m, m.pods, namespace+p.Name, p, sink.Pods)
 	}
@@ -169,7 +169,7 @@ func (m *model) isolation() *Isolation {
 func (m *model) owner(a netip.Addr) (owner Pod) {
 	for _, terminating := range []bool{false, true} {
 		for _, p := range m.pods {
-			if p.Terminating == terminating && slices.Contains(p.Addresses, a) && p.Created.After(owner.Created) {
+			if p.Terminating == terminating && slices.Contains(p.Addresses, a) && p.Since.After(owner.Since) {
 				owner = p
 			}
 		}

@@ -21,9 +21,9 @@ type Pod struct {
 	Addresses       []netip.Addr // empty until the node has reported them
 	Ports           []NamedPort
 
-	// If several pods list an address, it belongs to a pod that is not terminating, and then to the newest.
+	// If several pods list an address, it belongs to a pod that is not terminating, and then to the latest Since.
 	Terminating bool
-	Created     time.Time
+	Since       time.Time // when the pod got its addresses, or else its creation
 }
 
 // A NamedPort is a port of a container to which policies can refer by name.

@@ -4,6 +4,9 @@ import (
 	"context"
 	"fmt"
 	"net/netip"
+	"runtime"
+	"sync"
+	"sync/atomic"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -32,9 +35,12 @@ func followModel(t *testing.T, seed, steps int, protocols ...Protocol) {
 }
 
 func TestInGuests(t *testing.T) {
-	modules := []string{"crc32c_generic", "veth", "bridge", "nf_tables", "nft_ct", "nf_conntrack_netlink"}
 	for i, kernel := range guest.Kernels(t) {
 		t.Run(kernel, func(t *testing.T) {
+			modules := []string{"veth", "bridge", "nf_tables", "nft_ct", "nf_conntrack_netlink"}
+			if kernel == "6.1" || kernel == "6.12" { // their nf_tables needs it, but modules.dep does not list it
+				modules = append([]string{"crc32c_generic"}, modules...)
+			}
 			guest.Test(t, "^(TestGuestSCTP|TestUpdatesDoNotReplaceTheTable|TestReusedAddress)$", guest.Options{Kernel: kernel, Modules: append(modules, "br_netfilter", "sctp")})
 			if i == 0 {
 				guest.Test(t, "^TestGuestWithoutBridgeNetfilter$", guest.Options{Kernel: kernel, Modules: modules})
@@ -51,6 +57,7 @@ func TestGuestSCTP(t *testing.T) {
 func TestGuestWithoutBridgeNetfilter(t *testing.T) {
 	testenv.InGuest(t)
 	r := newRig(t).wire(TCP, UDP)
+	require.ErrorContains(t, CheckBridges(), "load the module br_netfilter")
 	r.enforce(Cluster{Pods: shop().Pods})
 	r.Sink().replace(shop())
 	r.must(r.Wait(t.Context(), attachmentOf(podAt(other, "other"))))
@@ -156,6 +163,7 @@ func TestReusedAddress(t *testing.T) {
 
 func TestBridgeSettingsAreRepaired(t *testing.T) {
 	r := newRig(t).wire(TCP, UDP)
+	r.must(r.node.Do(CheckBridges))
 	for _, key := range bridgeSettings() {
 		_, err := r.conn(r.node).SetSysctl(key, "0")
 		r.must(err)
@@ -177,21 +185,23 @@ func TestNoPacketPassesDuringUpdates(t *testing.T) {
 	defer unix.Close(p.fd)
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
-	sent := make(chan int, 1)
-	go func() {
-		n := 0
-		for ; ctx.Err() == nil; n++ {
+	var sent atomic.Int64
+	var sending sync.WaitGroup
+	sending.Go(func() {
+		for ; ctx.Err() == nil; sent.Add(1) {
 			p.send()
 		}
-		sent <- n
-	}()
+	})
 	for i := range rounds(t, 3, 200) {
+		for before := sent.Load(); sent.Load() == before; {
+			runtime.Gosched()
+		}
 		changed := shop().Policies[0]
 		changed.Ingress.Allow[0].Ports[0].Number = uint16(1000 + i)
 		r.Sink().Policies.Set(changed)
 		r.settle()
 	}
 	cancel()
-	t.Log(<-sent, "packets")
+	sending.Wait()
 	require.False(t, p.answered(silence))
 }

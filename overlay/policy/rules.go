@@ -13,6 +13,7 @@ import (
 type Rules struct {
 	isolated [directions]map[netip.Addr]*chain
 	groups   map[string]*group // by name
+	refused  []string          // the namespaces above the limits
 }
 
 type direction int

@@ -4,9 +4,7 @@ import (
 	"context"
 	"errors"
 	"flag"
-	"fmt"
 	"net"
-	"os"
 	"path/filepath"
 	"slices"
 	"sync"
@@ -41,10 +39,10 @@ func policyFeature() feature {
 			return startPolicies(a)
 		},
 		check: func(context.Context, options) []error {
-			if _, err := os.Stat("/proc/sys/net/bridge"); on && err != nil {
-				return []error{fmt.Errorf("NetworkPolicies cannot hold between the pods of this node: %w; load the module br_netfilter", err)}
+			if !on {
+				return nil
 			}
-			return nil
+			return flatten(policy.CheckBridges())
 		},
 		uninstall: removePolicies,
 	}
@@ -155,6 +153,12 @@ func (p *policies) podAdded(ctx context.Context, pod server.Attachment) error {
 	case <-p.agent.restored:
 	default:
 		return nil // the pod runs already, under the rules of the earlier agent
+	}
+	p.agent.updating.Lock()
+	trouble := p.trouble
+	p.agent.updating.Unlock()
+	if trouble != nil {
+		return cni.Errorf(cni.CodeTryAgain, "the NetworkPolicies of the pod may have changed: %v", trouble)
 	}
 	ctx, cancel := context.WithTimeout(ctx, policyPatience)
 	defer cancel()

@@ -129,6 +129,7 @@ func TestPoliciesHoldFromTheFirstPacketAndThroughRestarts(t *testing.T) {
 	start("-network-policy")
 	warns := func(r report) bool { return strings.Contains(fmt.Sprint(r.Warnings), "add the verbs list and watch") }
 	require.True(t, h.status(t, warns).Ready)
+	require.ErrorContains(t, h.newPod(t, "late").add(t), "add the verbs list and watch")
 	unchanged("without the rights")
 	api.forbidden.Store(false)
 	h.status(t, func(r report) bool { return policiesHold(r) && !warns(r) })

@@ -17,8 +17,13 @@ import (
 func podOf(p *corev1.Pod) (policy.Pod, bool) {
 	pod := policy.Pod{
 		Namespace: p.Namespace, Name: p.Name, Node: p.Spec.NodeName, Labels: policy.NewLabels(p.Labels),
-		Terminating: p.DeletionTimestamp != nil, Created: p.CreationTimestamp.Time,
+		Terminating: p.DeletionTimestamp != nil, Since: p.CreationTimestamp.Time,
 		UID: cmp.Or(p.Annotations[corev1.MirrorPodAnnotationKey], string(p.UID)), // a static pod has another UID on its node
+	}
+	for _, c := range p.Status.Conditions { // after a reboot, old Pods get new addresses
+		if c.Type == corev1.PodReadyToStartContainers && c.Status == corev1.ConditionTrue {
+			pod.Since = c.LastTransitionTime.Time
+		}
 	}
 	for _, ip := range p.Status.PodIPs {
 		if a, err := netip.ParseAddr(ip.IP); err == nil {

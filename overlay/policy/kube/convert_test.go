@@ -4,6 +4,7 @@ import (
 	"encoding/json"
 	"net/netip"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 	corev1 "k8s.io/api/core/v1"
@@ -48,10 +49,11 @@ func TestPodOf(t *testing.T) {
 			"labels":{"a":"b"},"deletionTimestamp":"2025-01-01T00:00:00Z"},
 		"spec":{"nodeName":"n","containers":[{"ports":[{"containerPort":1},{"name":"dns","containerPort":53,"protocol":"UDP"}]}],
 			"initContainers":[{"ports":[{"name":"early","containerPort":2}]},{"restartPolicy":"Always","ports":[{"name":"proxy","containerPort":3}]}]},
-		"status":{"podIPs":[{"ip":"10.0.0.2"},{"ip":"fd00::2"}]}}`))
+		"status":{"conditions":[{"type":"PodReadyToStartContainers","status":"True","lastTransitionTime":"1970-01-01T00:00:09Z"}],
+			"podIPs":[{"ip":"10.0.0.2"},{"ip":"fd00::2"}]}}`))
 	require.True(t, wanted)
 	require.Equal(t, policy.Pod{
-		Namespace: "x", Name: "a", UID: "static", Node: "n", Labels: policy.NewLabels(map[string]string{"a": "b"}), Terminating: true,
+		Namespace: "x", Name: "a", UID: "static", Node: "n", Labels: policy.NewLabels(map[string]string{"a": "b"}), Terminating: true, Since: time.Unix(9, 0),
 		Addresses: []netip.Addr{netip.MustParseAddr("10.0.0.2"), netip.MustParseAddr("fd00::2")},
 		Ports:     []policy.NamedPort{{Name: "dns", Protocol: policy.UDP, Number: 53}, {Name: "proxy", Protocol: policy.TCP, Number: 3}},
 	}, pod)

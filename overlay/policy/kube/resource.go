@@ -17,6 +17,7 @@ import (
 	"k8s.io/apimachinery/pkg/api/meta"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/apimachinery/pkg/runtime"
+	utilnet "k8s.io/apimachinery/pkg/util/net"
 	"k8s.io/apimachinery/pkg/watch"
 	"k8s.io/client-go/rest"
 
@@ -41,6 +42,7 @@ type resource[K metav1.Object, T any] struct {
 	convert func(K) (T, bool) // false: the sink must not have the object
 	sink    policy.Objects[T]
 
+	api     *rest.RESTClient
 	version string // of the last list or event
 }
 
@@ -48,18 +50,15 @@ type resource[K metav1.Object, T any] struct {
 // an older state.
 func (r *resource[K, T]) follow(ctx context.Context) {
 	for pause := firstPause; ; pause = min(2*pause, lastPause) {
-		err := r.list(ctx)
-		listed := time.Now()
-		for err == nil {
-			err = r.watch(ctx)
-		}
+		began := time.Now()
+		err := r.listAndWatch(ctx)
 		if ctx.Err() != nil {
 			return
 		}
 		if !apierrors.IsResourceExpired(err) && !apierrors.IsGone(err) {
 			r.report(r.path, r.explain(err))
 		}
-		if time.Since(listed) > lastPause {
+		if time.Since(began) > lastPause {
 			pause = firstPause
 		}
 		select {
@@ -68,6 +67,18 @@ func (r *resource[K, T]) follow(ctx context.Context) {
 		case <-time.After(pause/2 + rand.N(pause/2)):
 		}
 	}
+}
+
+// listAndWatch always returns an error. It uses a new client, because the CA may have been replaced.
+func (r *resource[K, T]) listAndWatch(ctx context.Context) (err error) {
+	if r.api, err = r.connect(); err != nil {
+		return err
+	}
+	defer utilnet.CloseIdleConnectionsFor(r.api.Client.Transport)
+	for err = r.list(ctx); err == nil; {
+		err = r.watch(ctx)
+	}
+	return err
 }
 
 func (r *resource[K, T]) explain(err error) error {

@@ -7,7 +7,7 @@ import (
 	"fmt"
 	"log/slog"
 	"maps"
-	"net/http"
+	"os"
 	"slices"
 	"sync"
 
@@ -16,7 +16,6 @@ import (
 	networkingv1 "k8s.io/api/networking/v1"
 	"k8s.io/apimachinery/pkg/runtime"
 	"k8s.io/apimachinery/pkg/runtime/serializer"
-	utilnet "k8s.io/apimachinery/pkg/util/net"
 	"k8s.io/client-go/rest"
 
 	"github.com/cnikit/cnikit/overlay/policy"
@@ -54,11 +53,10 @@ func New(cfg *rest.Config, o Options) (*Source, error) {
 // later within 30 seconds; the delivered objects stay meanwhile. Run returns nil when ctx ends, and an error only if the
 // configuration cannot be used, for instance because a certificate file is missing.
 func (s *Source) Run(ctx context.Context, sink policy.Sink) error {
-	c, err := s.connect()
-	if err != nil {
+	c := &client{Source: s, failures: map[string]error{}}
+	if _, err := s.connect(); err != nil {
 		return fmt.Errorf("watch NetworkPolicies: %w", err)
 	}
-	defer utilnet.CloseIdleConnectionsFor(c.http.Transport)
 	ctx = logr.NewContext(ctx, logr.Discard()) // client-go would print the errors that Run reports
 	var running sync.WaitGroup
 	for _, r := range []interface{ follow(context.Context) }{
@@ -77,18 +75,16 @@ func (s *Source) Run(ctx context.Context, sink policy.Sink) error {
 	return nil
 }
 
-// A client is the connection of one Run, with the failures of its resources.
+// A client is the state that the resources of one Run share.
 type client struct {
 	*Source
-	api  rest.Interface
-	http *http.Client
 
 	mu       sync.Mutex
 	failures map[string]error // by path
 }
 
-// connect reads the files that the configuration names.
-func (s *Source) connect() (c *client, err error) {
+// connect reads the files that the configuration names. client-go shares connections while their content is the same.
+func (s *Source) connect() (*rest.RESTClient, error) {
 	scheme := runtime.NewScheme()
 	if err := errors.Join(corev1.AddToScheme(scheme), networkingv1.AddToScheme(scheme)); err != nil {
 		return nil, err
@@ -97,15 +93,17 @@ func (s *Source) connect() (c *client, err error) {
 	config.GroupVersion = &corev1.SchemeGroupVersion
 	config.NegotiatedSerializer = serializer.NewCodecFactory(scheme).WithoutConversion()
 	config.AcceptContentTypes = runtime.ContentTypeProtobuf + "," + runtime.ContentTypeJSON
+	if config.CAFile != "" && len(config.CAData) == 0 { // some versions of client-go cache the file by its name
+		data, err := os.ReadFile(config.CAFile)
+		if err != nil {
+			return nil, err
+		}
+		config.CAFile, config.CAData = "", data
+	}
 	config.Timeout = 0
 	config.QPS = cmp.Or(config.QPS, -1) // each resource has one request at a time
 	config.UserAgent = cmp.Or(config.UserAgent, "cnikit/overlay/policy/kube")
-	c = &client{Source: s, failures: map[string]error{}}
-	if c.http, err = rest.HTTPClientFor(config); err != nil {
-		return nil, err
-	}
-	c.api, err = rest.RESTClientForConfigAndClient(config, c.http)
-	return c, err
+	return rest.RESTClientFor(config)
 }
 
 // report records the state of a resource, and publishes a change.

@@ -2,17 +2,23 @@ package kube
 
 import (
 	"context"
+	"encoding/pem"
 	"fmt"
 	"io"
 	"net/http"
+	"net/http/httptest"
+	"os"
+	"path/filepath"
 	"strings"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"github.com/stretchr/testify/require"
 	corev1 "k8s.io/api/core/v1"
 	"k8s.io/apimachinery/pkg/watch"
 	"k8s.io/client-go/rest"
+	"k8s.io/client-go/util/cert"
 
 	"github.com/cnikit/cnikit/overlay/policy"
 )
@@ -107,6 +113,27 @@ func TestLastEventOfABatchCounts(t *testing.T) {
 	r := resource[*corev1.Pod, policy.Pod]{convert: podOf, sink: s}
 	require.NoError(t, r.deliver([]watch.Event{event(watch.Deleted, "a"), event(watch.Added, "a"), event(watch.Added, "b"), event(watch.Deleted, "b")}))
 	require.Equal(t, []string{"set a", "delete b"}, s.log)
+}
+
+func TestReplacedCA(t *testing.T) {
+	server := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusForbidden) }))
+	defer server.Close()
+	ca := filepath.Join(t.TempDir(), "ca.crt")
+	former, _, err := cert.GenerateSelfSignedCertKey("former", nil, nil)
+	require.NoError(t, err)
+	require.NoError(t, os.WriteFile(ca, former, 0o600))
+	require.NoError(t, os.WriteFile(ca+".new", pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: server.Certificate().Raw}), 0o600))
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
+	source, err := New(&rest.Config{Host: server.URL, TLSClientConfig: rest.TLSClientConfig{CAFile: ca}}, Options{OnError: func(err error) {
+		_ = os.Rename(ca+".new", ca) // succeeds once
+		if strings.Contains(err.Error(), "add the verbs") {
+			cancel()
+		}
+	}})
+	require.NoError(t, err)
+	require.NoError(t, source.Run(ctx, policy.Sink{}))
+	require.Equal(t, context.Canceled, ctx.Err(), "the server has answered")
 }
 
 func TestUnusableConfig(t *testing.T) {
