@@ -114,12 +114,9 @@ func (h *host) start(flags ...string) {
 	h.agent = agent
 }
 
-func (h *host) signal(s syscall.Signal) { assert.NoError(h, h.agent.Process.Signal(s)) }
-
 func (h *host) stop() {
 	if h.agent != nil {
-		h.signal(syscall.SIGCONT)
-		h.signal(syscall.SIGTERM)
+		assert.NoError(h, h.agent.Process.Signal(syscall.SIGTERM))
 		assert.NoError(h, h.agent.Wait())
 	}
 	h.agent = nil

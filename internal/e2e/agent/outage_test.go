@@ -96,8 +96,9 @@ func (s *scene) testLongDisconnect() {
 // A new API server lacks the history. Agent b sleeps through the outage, so it resumes its watch and
 // gets 410.
 func (s *scene) testKilled() {
+	s.env = []string{noPings}
 	s.during(func(a, b *host) {
-		b.sleep()
+		wake := b.sleep()
 		s.change()
 		require.NoError(s, s.cluster.KillAPIServer(s.Context()))
 		a.awaitStatus(readyDespite(unreachable))
@@ -105,24 +106,23 @@ func (s *scene) testKilled() {
 		a.reach(b)
 		require.NoError(s, s.cluster.StartAPIServer(s.Context()))
 		s.connect()
-		b.signal(syscall.SIGCONT)
+		wake()
 		b.awaitPeers(1, 4, 5)
 		require.Contains(s, b.log(), "too old resource version")
 	}, "-log-level=debug")
 }
 
-// sleep stops the agent and ends its watch. The watch first gets an event, without which client-go
+// noPings keeps an agent from noticing a frozen connection.
+const noPings = "HTTP2_READ_IDLE_TIMEOUT_SECONDS=0"
+
+// sleep freezes the watch of the agent. The watch first gets an event, without which client-go
 // may not resume it.
-func (h *host) sleep() {
+func (h *host) sleep() (wake func()) {
 	h.join(9)
 	h.awaitPeers(1, 3, 4, 9)
 	h.leave(9)
 	h.awaitPeers(1, 3, 4)
-	h.signal(syscall.SIGSTOP)
-	var state syscall.WaitStatus
-	_, err := syscall.Wait4(h.agent.Process.Pid, &state, syscall.WUNTRACED, nil)
-	require.NoError(h, err)
-	h.relay.cut()
+	return h.relay.freeze()
 }
 
 // The connections stay open, so only pings show the outage.
@@ -167,6 +167,7 @@ func (s *scene) testRightsWithdrawn() {
 
 // The backup lacks Node 3. Agent b sleeps through the outage, so only the version shows the restore.
 func (s *scene) testRestore() {
+	s.env = []string{noPings}
 	s.join(1, 2, 4)
 	a, b := s.pair()
 	defer a.talk(b)()
@@ -176,14 +177,14 @@ func (s *scene) testRestore() {
 		s.patch(of(i, `{"metadata": {"labels": {"round": "N"}}}`)[0])
 	}
 	s.join(3)
-	b.sleep()
+	wake := b.sleep()
 	a.awaitPeers(2, 3, 4)
 
 	require.NoError(s, s.cluster.RestoreStore(s.Context(), s.TempDir()))
 	a.awaitStatus(readyDespite("rejects these credentials"))
 	require.NoError(s, s.cluster.RestoreStore(s.Context(), backup))
 	s.connect()
-	b.signal(syscall.SIGCONT)
+	wake()
 	both(a, b, readyDespite(`lacks Node "node3"`))
 	s.join(5)
 	a.awaitPeers(2, 3, 4, 5)

@@ -11,9 +11,10 @@ import (
 
 // A relay is the way from one host to the API server, like a load balancer on its loopback.
 type relay struct {
-	down  atomic.Bool  // new connections are closed
-	delay atomic.Int64 // of each part of an answer, in nanoseconds
-	open  sync.Map     // the keys are the connections
+	down   atomic.Bool  // new connections are closed
+	delay  atomic.Int64 // of each part of an answer, in nanoseconds
+	frozen sync.RWMutex // while it is locked, neither answers nor the end of a connection pass
+	open   sync.Map     // the keys are the connections
 }
 
 func (r *relay) serve(ctx context.Context, l net.Listener, dial func() (net.Conn, error)) {
@@ -46,7 +47,9 @@ func (r *relay) forward(near net.Conn, dial func() (net.Conn, error)) {
 		var n int
 		n, err = far.Read(part)
 		time.Sleep(time.Duration(r.delay.Load()))
+		r.frozen.RLock()
 		_, _ = near.Write(part[:n]) // the other direction notices a failure
+		r.frozen.RUnlock()
 	}
 }
 
@@ -61,4 +64,13 @@ func (r *relay) cut() {
 func (r *relay) disconnect() {
 	r.down.Store(true)
 	r.cut()
+}
+
+// freeze hides the API server without an error. thaw drops the connections with their pending answers.
+func (r *relay) freeze() (thaw func()) {
+	r.frozen.Lock()
+	return func() {
+		r.cut()
+		r.frozen.Unlock()
+	}
 }
