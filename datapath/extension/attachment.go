@@ -32,9 +32,10 @@ type Attachment struct {
 
 // Attach loads a collection with the hooks of all extensions, and attaches it in place of the earlier one with the same name.
 //
-// If it fails, the earlier programs stay, and the attachment is [Waiting]: the host tries again until [Host.Detach]. The
+// If the load fails, the earlier programs stay, and the attachment is [Waiting]: the host tries again until [Host.Detach]. The
 // error contains an [*Error] for each extension with the policy [Always] that has failed. Failures of other extensions appear
-// only in [Host.Status]. If ctx ends, a load that has begun continues.
+// only in [Host.Status]. If ctx ends, a load that has begun continues. The host does not keep an attachment that
+// is invalid, or whose directory it cannot open.
 func (h *Host) Attach(ctx context.Context, want Attachment) error {
 	want.Points, want.Plan.WithoutRefused = maps.Clone(want.Points), false
 	if want.Context.encode() == nil {
@@ -89,7 +90,7 @@ func (h *Host) Detach(ctx context.Context, name string) error {
 		}
 		a.setUses(nil)
 		a.retire()
-		h.emit(Event{Reason: "detached", Attachment: name})
+		h.emit(Event{Reason: Detached, Attachment: name})
 		return a.close()
 	})
 }
@@ -233,8 +234,7 @@ func (a *attachment) run(ctx context.Context) {
 		case j = <-a.jobs:
 			err = j.run(ctx)
 		case turn <- struct{}{}:
-			_ = a.update(ctx) // it is in the status
-			<-turn
+			a.updateInTurn(ctx)
 		}
 		if a.kernel == nil {
 			a.host.change(func() { delete(a.host.attachments, a.name) })
@@ -244,6 +244,14 @@ func (a *attachment) run(ctx context.Context) {
 		j.result <- err
 		a.retire()
 	}
+}
+
+// updateInTurn returns the turn after an interval at the latest, so that a slow extension does not hold up the others.
+func (a *attachment) updateInTurn(ctx context.Context) {
+	turn, end := context.WithTimeout(ctx, a.host.opts.Interval)
+	defer end()
+	context.AfterFunc(turn, func() { <-a.host.turns })
+	_ = a.update(ctx) // it is in the status
 }
 
 // change changes the status, and wakes the callers of Wait.
@@ -304,7 +312,7 @@ func (a *attachment) setUses(uses map[string]use) {
 	}
 	for _, u := range uses {
 		if u.entry != nil {
-			a.host.cache.use(u.entry, u.session != nil && u.entry.answered.Load() == u.session)
+			a.host.cache.use(u.entry, u.current(), u.member == nil)
 		}
 	}
 	a.uses = uses
@@ -389,11 +397,20 @@ func (a *attachment) publish(err error) {
 	before := a.status
 	a.host.change(func() { a.status = s })
 	if s.State != before.State || s.Generation != before.Generation || err != nil && before.Err == nil {
-		a.host.emit(Event{Reason: string(s.State), Attachment: a.name, Err: s.faults()})
+		a.host.emit(Event{Reason: Changed, State: s.State, Attachment: a.name, Err: s.faults()})
 	}
 }
 
-func (u use) state() State {
+// current reports whether the entry is the answer of the process that runs now.
+func (u use) current() bool {
+	if u.member == nil || u.fault != nil {
+		return false
+	}
+	s, _ := u.member.current()
+	return s != nil && s == u.entry.answered.Load()
+}
+
+func (u use) state() UseState {
 	switch {
 	case u.entry == nil:
 		return Omitted

@@ -45,10 +45,14 @@ func BenchmarkRegenerate(b *testing.B) {
 }
 
 func (r *rig) regenerate() {
-	for i := range 200 {
+	n := 200
+	if inGuest() {
+		n = min(n, testenv.Scale(r.t, 20))
+	}
+	for i := range n {
 		require.NoError(r.t, r.attach(fmt.Sprint(i)))
 	}
-	r.collection("199").Close() // it waits for the removal
+	r.collection(fmt.Sprint(n - 1)).Close() // it waits for the removal
 }
 
 // costs counts a pass of the verifier for each collection and each call for a slot, because both have one program.
@@ -65,10 +69,12 @@ func (r *rig) costs() map[string]float64 {
 	return costs
 }
 
-// BenchmarkInGuest runs BenchmarkRegenerate on a kernel with slots. The machine is emulated, so only ratios count.
+// BenchmarkInGuest runs BenchmarkRegenerate on a kernel with slots. The machine is emulated, so only ratios count, and it has
+// 20 attachments for each unit of CNIKIT_SCALE, up to 200.
 func BenchmarkInGuest(b *testing.B) {
 	testenv.Guest(b)
 	o := guest.Options{Kernel: "6.12", Program: testenv.BuildTest(b), Args: []string{"-test.run=^$", "-test.bench=Regenerate", "-test.benchtime=1x"}}
+	o.Env, o.Timeout = []string{fmt.Sprint("CNIKIT_SCALE=", testenv.Scale(b, 1))}, 30*time.Minute
 	for b.Loop() {
 		result := must(guest.Run(b, o))(b)
 		fmt.Printf("%s", result.Output)

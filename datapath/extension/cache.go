@@ -27,6 +27,7 @@ const (
 
 	// In the directory of an entry.
 	recordFile = "record"
+	uniformDir = "uniform"
 	pinsDir    = "pins"
 )
 
@@ -69,13 +70,16 @@ type cache struct {
 	creating sync.Mutex // two loads must not create the same map
 }
 
-// read reads the entries of an earlier process. An entry without a record was incomplete.
+// read reads the entries of an earlier process. An entry without a record was incomplete. An unreadable one stays unused.
 func (c *cache) read(l Limits) error {
 	files, err := os.ReadDir(c.dir)
 	for _, file := range files {
 		e := &entry{id: file.Name(), dir: filepath.Join(c.dir, file.Name())}
-		if err := e.read(l); err != nil && !errors.Is(err, fs.ErrNotExist) {
-			return fmt.Errorf("read %s: %w", e.dir, err)
+		if failed := e.read(l); failed != nil && !errors.Is(failed, fs.ErrNotExist) {
+			e.Offer, e.users, err = nil, 1, errors.Join(err, fmt.Errorf("read %s: %w", e.dir, failed))
+		}
+		if _, missing := os.Stat(filepath.Join(e.dir, uniformDir)); missing == nil && e.Offer != nil {
+			c.uniform[[2]string{e.Offer.Owner, e.Offer.Shape}] = e
 		}
 		c.entries[e.id], c.last = e, max(c.last, e.Number)
 	}
@@ -213,16 +217,29 @@ func (e *entry) openMaps(opened map[string]*ebpf.Map) error {
 	return nil
 }
 
-// use adds an attachment as a user. An answer that is current or newer replaces the uniform entry of its shape.
-func (c *cache) use(e *entry, current bool) {
+// use adds an attachment as a user. An answer that is current, or recovered and newer, replaces the uniform entry of its shape.
+func (c *cache) use(e *entry, current, recovered bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	e.users++
 	key := [2]string{e.Offer.Owner, e.Offer.Shape}
-	if old := c.uniform[key]; current || old == nil || old.Number < e.Number {
+	if old := c.uniform[key]; old != e && (current || recovered && (old == nil || old.Number < e.Number)) {
+		if old != nil {
+			_ = os.Remove(filepath.Join(old.dir, uniformDir))
+		}
 		if delete(c.uniform, key); e.Offer.uniform() {
 			c.uniform[key] = e
+			_ = os.Mkdir(filepath.Join(e.dir, uniformDir), 0o700) // without it, only a restart loses an unused entry
 		}
+	}
+}
+
+// keepAll keeps the present entries for attachments that cannot be read.
+func (c *cache) keepAll() {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, e := range c.entries {
+		e.users++
 	}
 }
 

@@ -71,7 +71,7 @@ func (c child) main() error {
 	case "host":
 		return c.host(ctx)
 	case "guard":
-		return (&script{Deny: true, Version: fmt.Sprint(c.KillAt), Step: func(context.Context, string) { step() }}).Serve(ctx, c.Socket)
+		return (&script{Deny: true, Version: fmt.Sprint(time.Now().UnixNano()), Step: func(context.Context, string) { step() }}).Serve(ctx, c.Socket)
 	case "object":
 		s := server(c.Object, c.Program)
 		s.Socket, s.Configure = c.Socket, func(_ context.Context, maps map[string]*ebpf.Map) error { return maps["own"].Put(uint32(0), int32(77)) }

@@ -53,6 +53,7 @@ type Host struct {
 	mu          sync.Mutex
 	lists       map[int][]Extension // by source
 	sourceErrs  []error
+	unread      error     // pins of an earlier process that stay as they are
 	members     []*member // by name; replaced, never changed
 	attachments map[string]*attachment
 	changed     chan struct{} // closed and replaced when the status of an attachment changes
@@ -162,21 +163,29 @@ func (h *Host) recover(ctx context.Context) error {
 		return err
 	}
 	_ = os.RemoveAll(h.path(operationsDir)) // an extension may still pin there; the next start removes the rest
-	err = errors.Join(os.Chmod(h.opts.Root, root.Mode()|0o011), makeDir(h.path(operationsDir), 0o711), makeDir(h.cache.dir, 0o700), h.cache.read(h.opts.Limits))
-	found, listErr := h.List()
-	if err := cmp.Or(err, listErr); err != nil {
+	err = errors.Join(os.Chmod(h.opts.Root, root.Mode()|0o011), makeDir(h.path(operationsDir), 0o711), makeDir(h.cache.dir, 0o700))
+	if err != nil {
 		return err
 	}
+	unread := h.cache.read(h.opts.Limits)
+	found, err := h.List()
 	for _, s := range found {
 		a := h.attachment(ctx, s.Name)
-		if err := a.do(ctx, a.recover); err != nil {
-			return err
-		}
+		err = errors.Join(err, a.do(ctx, a.recover))
 	}
+	if err != nil {
+		h.cache.keepAll()
+	}
+	h.change(func() { h.unread = errors.Join(unread, err) })
 	return nil
 }
 
 func (h *Host) collect() {
+	select {
+	case <-h.listed:
+	default:
+		return // the owners of unused entries may still be registered
+	}
 	members := h.registered()
 	err := h.cache.collect(func(owner string) bool {
 		return slices.ContainsFunc(members, func(m *member) bool { return m.Name == owner })
@@ -193,7 +202,7 @@ func (h *Host) follow(ctx context.Context, source int) {
 		err := h.opts.Sources[source].Run(ctx, func(list []Extension) {
 			failures.Store(0)
 			for _, name := range h.register(ctx, source, list) {
-				h.emit(Event{Reason: "unregistered", Extension: name})
+				h.emit(Event{Reason: Unregistered, Extension: name})
 			}
 		})
 		if ctx.Err() != nil || err == nil {
@@ -202,7 +211,7 @@ func (h *Host) follow(ctx context.Context, source int) {
 		h.mu.Lock()
 		h.sourceErrs[source] = err
 		h.mu.Unlock()
-		h.emit(Event{Reason: "source failed", Err: err})
+		h.emit(Event{Reason: SourceFailed, Err: err})
 		if !sleep(ctx, backoff(h.opts.Interval, int(failures.Add(1)))) {
 			return
 		}

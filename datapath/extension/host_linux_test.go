@@ -129,6 +129,36 @@ func TestCycle(t *testing.T) {
 	require.Equal(t, "lead-in/pre a/pre", r.hooks("pod"))
 }
 
+// The upgrade displaces an optional extension, and then fails in the verifier.
+func TestFailedUpgradeDoesNotDisplaceOthers(t *testing.T) {
+	t.Parallel()
+	r, s := newRig(t, extension.Options{}), server(object(t), "")
+	r.add("optional", extension.BestEffort, &script{Hooks: before("required")})
+	r.add("required", extension.Always, &script{})
+	require.NoError(t, r.attach("a"))
+	s.Prepare = func(context.Context, *extension.Request) (extension.Answer, error) {
+		return extension.Answer{Hooks: []extension.Hook{{Entrypoint: entry, Kind: datapath.Pre, Program: "unsafe", Before: []string{"optional"}}}}, nil
+	}
+	r.serveOwn("required", s)
+	require.NoError(t, r.attach("a"))
+	require.Equal(t, "degraded, optional attached, required cached", r.summary("a"))
+}
+
+func TestCacheAfterARestartWithoutAttachments(t *testing.T) {
+	t.Parallel()
+	r := newRig(t, extension.Options{})
+	stop := r.add("guard", extension.Always, &script{Uniform: true})
+	require.NoError(t, errors.Join(r.attach("a"), r.Detach(t.Context(), "a")))
+	stop()
+	r.stop()
+	require.NoError(t, os.MkdirAll(r.options.Root+"/cache/damaged/record", 0o700))
+	r.start()
+	require.NoError(t, r.attach("pod"))
+	require.Equal(t, "guard/pre", r.hooks("pod"))
+	require.ErrorContains(t, r.Status().Err, "damaged")
+	require.ErrorIs(t, r.Attach(t.Context(), extensiontest.Datapath(extension.Pod)), extension.ErrUnavailable, "the guard has not seen the second program")
+}
+
 func TestBothAdditions(t *testing.T) {
 	t.Parallel()
 	r := newRig(t, extension.Options{})
@@ -170,7 +200,7 @@ func TestBothDirectoryWithKubernetesNames(t *testing.T) {
 	r.await(name, "ready")
 	require.Equal(t, pass, r.verdict(name))
 	require.NoError(t, r.Detach(t.Context(), name))
-	for _, e := range []extension.Event{{Reason: "up", Extension: name}, {Reason: "ready", Attachment: name}, {Reason: "unregistered", Extension: name}, {Reason: "detached", Attachment: name}} {
+	for _, e := range []extension.Event{{Reason: "up", Extension: name}, {Reason: extension.Changed, State: extension.Ready, Attachment: name}, {Reason: "unregistered", Extension: name}, {Reason: "detached", Attachment: name}} {
 		r.eventually(func() bool { _, ok := events.Load(e); return ok })
 	}
 }

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"sync"
 	"sync/atomic"
+	"syscall"
 	"time"
 
 	"github.com/cilium/ebpf"
@@ -49,8 +50,26 @@ func (l *load) run(ctx context.Context) error {
 		if err := l.attempt(ctx); !errors.Is(err, errAgain) {
 			return err
 		}
+		l.restore()
 	}
 	return ctx.Err()
+}
+
+// restore brings back the parties that have yielded, once for each withdrawn answer.
+func (l *load) restore() {
+	if !slices.ContainsFunc(l.parties, func(p *party) bool { return p.withdrew }) {
+		return
+	}
+	for _, p := range l.parties {
+		if p.withdrew = false; p.restore != nil {
+			p.restore()
+		}
+	}
+}
+
+// shortage reports whether the host lacks descriptors or memory, which is not a reason to remove cached hooks.
+func shortage(err error) bool {
+	return errors.Is(err, syscall.EMFILE) || errors.Is(err, syscall.ENFILE) || errors.Is(err, syscall.ENOMEM)
 }
 
 func (l *load) ask(ctx context.Context, chosen func(*party) bool) {
@@ -67,15 +86,21 @@ func (l *load) ask(ctx context.Context, chosen func(*party) bool) {
 func (l *load) each(step func(*party) error) error {
 	var calls sync.WaitGroup
 	var failed atomic.Bool
+	var own atomic.Pointer[error]
 	for _, p := range l.where(func(p *party) bool { return p.offer() != nil }) {
 		calls.Go(func() {
-			if err := step(p); err != nil {
+			if err := step(p); p.answer == nil && shortage(err) {
+				own.Store(&err)
+			} else if err != nil {
 				p.fail(err)
 				failed.Store(true)
 			}
 		})
 	}
-	if calls.Wait(); failed.Load() {
+	if calls.Wait(); own.Load() != nil {
+		return *own.Load()
+	}
+	if failed.Load() {
 		return errAgain
 	}
 	return nil
@@ -321,7 +346,7 @@ func (l *load) blame(ctx context.Context, hooked []*party, err error) error {
 	if errors.As(err, &cycle) {
 		weakest(l.where(func(p *party) bool {
 			return slices.ContainsFunc(p.offer().hooks(), func(h datapath.Hook) bool { return slices.Contains(cycle.Hooks, h.ID()) })
-		})).fail(cycle)
+		})).yield(cycle)
 		return errAgain
 	}
 	if len(hooked) == 0 || l.try(ctx) != nil {
@@ -332,6 +357,10 @@ func (l *load) blame(ctx context.Context, hooked []*party, err error) error {
 	if len(suspects) == 0 {
 		return err
 	}
+	if len(hooked) == 1 {
+		hooked[0].fail(err)
+		return errAgain
+	}
 	found := false
 	for _, p := range suspects {
 		if alone := l.try(ctx, p); alone != nil && (p.changed() || refusal(alone)) {
@@ -340,7 +369,7 @@ func (l *load) blame(ctx context.Context, hooked []*party, err error) error {
 		}
 	}
 	if !found {
-		weakest(suspects).fail(fmt.Errorf("its hooks do not load together with the others: %w", err))
+		weakest(suspects).yield(fmt.Errorf("its hooks do not load together with the others: %w", err))
 	}
 	return errAgain
 }

@@ -97,9 +97,9 @@ func (m *member) announce(ctx context.Context, err error) {
 	switch {
 	case ctx.Err() != nil:
 	case err != nil:
-		m.host.emit(Event{Reason: "down", Extension: m.Name, Err: err})
+		m.host.emit(Event{Reason: Down, Extension: m.Name, Err: err})
 	default:
-		m.host.emit(Event{Reason: "up", Extension: m.Name})
+		m.host.emit(Event{Reason: Up, Extension: m.Name})
 	}
 	m.host.wake()
 }

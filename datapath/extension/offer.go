@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 	"sync"
 
 	"github.com/cilium/ebpf"
@@ -15,10 +16,11 @@ import (
 
 // offer is an answer of an extension. It does not change. The exported fields are stored in the cache.
 type offer struct {
-	Owner  string
-	Shape  string // digest of the request without the names in its context
-	Key    string // equal for offers that can share their programs
-	Answer []byte // a PrepareResponse
+	Owner    string
+	Shape    string   // digest of the request without the names in its context
+	Key      string   // equal for offers that can share their programs
+	Programs []string // of the request
+	Answer   []byte   // a PrepareResponse
 
 	response *wire.PrepareResponse
 	object   func() (*object, error) // of a linked offer
@@ -86,7 +88,9 @@ func (o *offer) check(request *wire.PrepareRequest, l Limits) error {
 	}
 	errs := []error{o.checkCode(request.Features)}
 	for _, name := range r.HostMaps {
-		if request.Collection.Maps[name].GetWithheld() {
+		if m := request.Collection.Maps[name]; m == nil && strings.HasPrefix(name, "dp_") {
+			errs = append(errs, fmt.Errorf("the name %.253q is reserved for the maps of dispatchers and other extensions: use a map of the request", name))
+		} else if m.GetWithheld() {
 			errs = append(errs, errWithheld(name))
 		}
 	}

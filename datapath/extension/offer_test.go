@@ -26,6 +26,12 @@ func TestNamelessHooksAtOnePointAreOne(t *testing.T) {
 	require.Equal(t, []datapath.Hook{{Owner: "e", Name: "pre", Entrypoint: "entry", Kind: datapath.Pre, Before: []string{"a", "b"}}}, o.hooks())
 }
 
+func TestMapsOfOtherExtensionsAreNotShared(t *testing.T) {
+	o, err := newOffer("e", "", &wire.PrepareResponse{Hooks: []*wire.HookSpec{{}}, HostMaps: []string{"dp_entry__other__pre__map"}}, Limits{})
+	require.NoError(t, err)
+	require.ErrorContains(t, o.check(&wire.PrepareRequest{Features: &wire.Features{}, Collection: &wire.CollectionSpec{}}, Limits{}.withDefaults()), "is reserved")
+}
+
 func TestPlainHostDoesNotGetAdditions(t *testing.T) {
 	require.NoError(t, Answer{Hooks: []Hook{{Kind: datapath.Pre}, {Kind: datapath.Post}}}.checkPlain())
 	for _, a := range []Answer{

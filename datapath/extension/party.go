@@ -28,6 +28,9 @@ type party struct {
 	entry   *entry // of the offer, once its kernel objects exist
 	fault   error  // the first failure
 	held    []*entry
+
+	withdrew bool   // it has just given up its new answer for good
+	restore  func() // undoes yield
 }
 
 func newParty(m *member, want *Attachment, before use) *party {
@@ -69,7 +72,19 @@ func (p *party) fail(err error) {
 	if p.note(err); p.answer == nil {
 		p.cached = nil
 	}
+	p.withdrew = p.answer != nil
 	p.answer, p.entry = nil, p.cached
+}
+
+// yield is fail in a conflict. An optional party returns if another one withdraws, which may end the conflict.
+func (p *party) yield(err error) {
+	answer, cached, entry, fault := p.answer, p.cached, p.entry, p.fault
+	if p.fail(err); p.required() {
+		return
+	}
+	if p.withdrew = false; p.restore == nil {
+		p.restore = func() { p.answer, p.cached, p.entry, p.fault, p.restore = answer, cached, entry, fault, nil }
+	}
 }
 
 // ask is the first phase.
@@ -103,6 +118,7 @@ func (p *party) prepare(ctx context.Context) (*offer, error) {
 	if err != nil {
 		return nil, err
 	}
+	o.Programs = sortedKeys(p.request.Collection.Programs)
 	if known := p.hold(p.host.cache.find(func(e *entry) bool { return e.Offer.Key == o.Key })); known != nil {
 		return known.Offer, nil // its object is parsed
 	}
@@ -115,6 +131,11 @@ func (p *party) admit(ctx context.Context) error {
 	o := p.offer()
 	if err := o.check(p.request, p.host.opts.Limits); err != nil {
 		return fmt.Errorf("the answer is refused: %w", err)
+	}
+	for name := range p.request.Collection.Programs {
+		if p.required() && !slices.Contains(o.Programs, name) {
+			return fmt.Errorf("its cached answer is for a collection without the program %q", name)
+		}
 	}
 	if p.entry == nil && !o.hasSlots() {
 		e, err := p.host.cache.ensure(o)

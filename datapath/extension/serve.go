@@ -42,7 +42,7 @@ type Server struct {
 	Configure func(context.Context, map[string]*ebpf.Map) error
 
 	// PinDir is a directory in bpffs that keeps the maps of slots for the next process. Without it, each process starts with
-	// new maps. The maps of a linked object are always kept, by the host.
+	// new maps. The maps of a linked object are kept by the host, while hooks are attached or the answer is uniform.
 	PinDir string
 
 	// Instrument replaces Object for extensions that load their programs themselves. The host calls it for each collection.

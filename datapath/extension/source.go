@@ -83,7 +83,8 @@ func (s Static) Run(ctx context.Context, deliver func([]Extension)) error {
 }
 
 // Directory is a source with an extension for each subdirectory, whose socket is Path/name/plugin.sock. An extension without
-// a socket is down; remove its directory to remove its hooks. A missing Path is empty.
+// a socket is down; remove its directory to remove its hooks. A missing Path is empty, except with the policy
+// Always: then it is an error, so that attachments wait after a reboot or without the mount.
 type Directory struct {
 	Path string
 	Each Extension // the fields of all extensions, except Name and Socket
@@ -99,7 +100,7 @@ func (d Directory) Run(ctx context.Context, deliver func([]Extension)) error {
 	}
 	for {
 		files, err := os.ReadDir(d.Path)
-		if err != nil && !errors.Is(err, fs.ErrNotExist) {
+		if err != nil && (!errors.Is(err, fs.ErrNotExist) || d.Each.Policy == Always) {
 			return err
 		}
 		var list []Extension

@@ -26,7 +26,7 @@ func (e *Error) Error() string { return fmt.Sprintf("extension %q: %.4000v", e.E
 // Unwrap returns Err.
 func (e *Error) Unwrap() error { return e.Err }
 
-// State is the state of an attachment, or of an extension in an attachment.
+// State is the state of an attachment.
 type State string
 
 // The states of attachments.
@@ -37,19 +37,22 @@ const (
 	Recovered State = "recovered" // it runs as an earlier process left it, until Attach or Detach
 )
 
+// UseState is the state of an extension in an attachment.
+type UseState string
+
 // The states of extensions in an attachment.
 const (
-	Attached State = "attached"
-	Unused   State = "unused"  // the extension does not want hooks here
-	Cached   State = "cached"  // the extension failed, and an earlier answer applies
-	Omitted  State = "omitted" // the attachment does not have the hooks of the extension
+	Attached UseState = "attached"
+	Unused   UseState = "unused"  // the extension does not want hooks here
+	Cached   UseState = "cached"  // the extension failed, and an earlier answer applies
+	Omitted  UseState = "omitted" // the attachment does not have the hooks of the extension
 )
 
 // Status is the state of a host. Its lists are sorted by name.
 type Status struct {
 	Extensions  []Health
 	Attachments []AttachmentStatus
-	Err         error  // of the sources
+	Err         error  // of the sources, and of pins that the host could not read at its start
 	Loads       uint64 // collections that the host has passed to the verifier
 }
 
@@ -82,24 +85,38 @@ type AttachmentStatus struct {
 // Use is the state of an extension in an attachment.
 type Use struct {
 	Name  string
-	State State
+	State UseState
 	Err   error // an [*Error], or nil
 }
+
+// Reason is the kind of an [Event].
+type Reason string
+
+// The reasons.
+const (
+	Up           Reason = "up"
+	Down         Reason = "down"
+	Unregistered Reason = "unregistered"
+	Changed      Reason = "changed"
+	Detached     Reason = "detached"
+	SourceFailed Reason = "source failed"
+)
 
 // Event is a change of the health of an extension, or of the state or generation of an attachment. A failure of a source has
 // neither name.
 type Event struct {
-	Reason                string // "up", "down", "unregistered", "detached", "source failed", or the State of an attachment
+	Reason                Reason
+	State                 State // with Changed
 	Extension, Attachment string
 	Err                   error
 }
 
 func (h *Host) emit(e Event) {
-	log, args := h.opts.Log.Info, []any{"extension", e.Extension, "attachment", e.Attachment}
+	log, args := h.opts.Log.Info, []any{"extension", e.Extension, "attachment", e.Attachment, "state", e.State}
 	if e.Err != nil {
 		log, args = h.opts.Log.Warn, append(args, "error", e.Err)
 	}
-	log("datapath: "+e.Reason, args...)
+	log("datapath: "+string(e.Reason), args...)
 	if h.opts.OnEvent != nil {
 		h.opts.OnEvent(e)
 	}
@@ -109,7 +126,7 @@ func (h *Host) emit(e Event) {
 func (h *Host) Status() Status {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	s := Status{Loads: h.loads.Load(), Err: errors.Join(h.sourceErrs...)}
+	s := Status{Loads: h.loads.Load(), Err: errors.Join(errors.Join(h.sourceErrs...), h.unread)}
 	for _, m := range h.members {
 		s.Extensions = append(s.Extensions, m.status())
 	}
@@ -146,7 +163,7 @@ func (s Status) String() string {
 		b.WriteString("\n")
 	}
 	if s.Err != nil {
-		b.WriteString("sources")
+		b.WriteString("host")
 		end(s.Err)
 	}
 	for _, e := range s.Extensions {

@@ -3,7 +3,7 @@
 //
 //	datapath-extension -socket /run/cnikit/extensions/ports/plugin.sock -count 53 -drop 69
 //
-// To change ports or code, start the next process: it takes the socket over, and this one ends. The hooks keep running
+// To change ports or code, start the next process: it takes the socket over, and this one idles. The hooks keep running
 // without a process.
 package main
 
@@ -49,7 +49,9 @@ func main() {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
 	go f.report(os.Stdout)
-	if err := extension.Serve(ctx, s); err != nil && !errors.Is(err, extension.ErrReplaced) {
+	if err := extension.Serve(ctx, s); errors.Is(err, extension.ErrReplaced) {
+		<-ctx.Done() // after an exit, a supervisor would start this version again
+	} else if err != nil {
 		fmt.Fprintln(os.Stderr, "datapath-extension:", err)
 		os.Exit(1)
 	}

@@ -9,7 +9,7 @@ import (
 	"os"
 	"slices"
 	"strings"
-	"sync/atomic"
+	"sync"
 
 	"github.com/cilium/ebpf"
 	"google.golang.org/grpc"
@@ -71,24 +71,35 @@ type Extension struct {
 	// Step is called before and after each phase, with "prepare", "prepared", "instrument" or "instrumented". It may block.
 	Step func(ctx context.Context, step string)
 
-	runs atomic.Pointer[ebpf.Map]
+	mu   sync.Mutex
+	runs *ebpf.Map
 }
 
 // Serve is [extension.Serve] for the script.
 func (e *Extension) Serve(ctx context.Context, socket string) error {
+	defer func() { _ = e.setRuns(nil) }()
 	return extension.Serve(ctx, extension.Server{
 		Socket: socket, Version: e.Version, PinDir: e.PinDir, Object: []byte(object), Prepare: e.prepare, GRPC: []grpc.ServerOption{grpc.ChainUnaryInterceptor(e.intercept)},
 		Configure: func(_ context.Context, maps map[string]*ebpf.Map) error {
-			e.runs.Store(maps[".bss"])
-			return nil
+			return e.setRuns(maps[".bss"])
 		},
 	})
 }
 
+func (e *Extension) setRuns(m *ebpf.Map) (err error) {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	_ = e.runs.Close()
+	e.runs, err = m.Clone()
+	return err
+}
+
 // Runs returns how often the hooks have run, or 0 before they are loaded and after Serve has returned.
 func (e *Extension) Runs() (runs uint64) {
-	if m := e.runs.Load(); m != nil {
-		_ = m.Lookup(uint32(0), &runs)
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	if e.runs != nil {
+		_ = e.runs.Lookup(uint32(0), &runs)
 	}
 	return runs
 }

@@ -54,6 +54,9 @@ func (l *lab) hostExtension(ctx context.Context) error {
 	x, root := &extended{lab: l, node: n, from: l.nodes[0].pods[0]}, filepath.Join(l.bpfDir(), "agent")
 	defer x.kill()
 	n.flags = []string{"-extensions=directory", "-extension-policy=Always", "-extension-link", "-extension-dir", x.sockets(), "-bpf-dir", root}
+	if err := os.MkdirAll(x.sockets(), 0o755); err != nil {
+		return err
+	}
 	if err := mountBPF(l.bpfDir()); err != nil {
 		return fmt.Errorf("mount a bpf file system: %w", err)
 	}
@@ -172,10 +175,10 @@ func (x *extended) upgrade(ctx context.Context) (err error) {
 		err = x.send(x.node.pods[0])
 	}
 	if err = errors.Join(err, <-upgraded); err == nil {
-		err = errors.Join(x.processes[0].Wait(), x.counted(ctx))
+		err = x.counted(ctx)
 	}
 	if err == nil {
-		x.out.say("upgraded under traffic: the old process has ended, and the hooks saw all %d datagrams", 2*x.sent)
+		x.out.say("upgraded under traffic: the hooks saw all %d datagrams", 2*x.sent)
 	}
 	return err
 }

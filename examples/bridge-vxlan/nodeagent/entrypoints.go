@@ -110,7 +110,7 @@ func (x *extensions) watchDevices(ctx context.Context) error {
 	return node.Watch(ctx, func() { nudge(x.moved) })
 }
 
-// followDevices keeps the entrypoints of the node on its current devices. The host reports a failed Attach, and tries again.
+// followDevices keeps the entrypoints of the node on its current devices.
 func (x *extensions) followDevices(ctx context.Context) error {
 	node, err := netif.Current()
 	if err != nil {
@@ -122,15 +122,16 @@ func (x *extensions) followDevices(ctx context.Context) error {
 		if slices.Contains(x.kinds(), kind) {
 			attached[kind] = netif.Link{}
 		} else if kind == extension.Socket && x.cgroup != "" {
-			_ = x.host.Attach(ctx, x.entrypoints(kind, netif.Link{}))
+			x.attach(ctx, kind, netif.Link{})
 		} else if err := x.host.Detach(ctx, string(kind)); err != nil {
 			x.agent.log.Warn("unused entrypoints stay", "error", err)
 		}
 	}
 	for {
 		for kind, old := range attached {
-			if link := x.device(node, kind); link.Index != 0 && (link.Index != old.Index || link.Name != old.Name) {
-				_ = x.host.Attach(ctx, x.entrypoints(kind, link))
+			link := x.device(node, kind)
+			changed := link.Index != old.Index || link.Name != old.Name || xdpFlags(link.MTU) != xdpFlags(old.MTU)
+			if link.Index != 0 && changed && x.attach(ctx, kind, link) {
 				attached[kind] = link
 			}
 		}
@@ -140,6 +141,16 @@ func (x *extensions) followDevices(ctx context.Context) error {
 		case <-x.moved:
 		}
 	}
+}
+
+// attach reports whether the host has the attachment, and so repeats a failed load by itself.
+func (x *extensions) attach(ctx context.Context, kind extension.Kind, link netif.Link) bool {
+	err := x.host.Attach(ctx, x.entrypoints(kind, link))
+	kept := slices.ContainsFunc(x.host.Status().Attachments, func(a extension.AttachmentStatus) bool { return a.Name == string(kind) })
+	if !kept && ctx.Err() == nil {
+		x.agent.log.Warn("entrypoints are not attached", "place", kind, "error", err)
+	}
+	return kept
 }
 
 // device returns the tunnel device, or the interface with the node's address. It is zero while it is unknown.

@@ -216,17 +216,17 @@ func (x *extensions) warnings() []string {
 
 // hookedPlace is an attachment in the status file.
 type hookedPlace struct {
-	Interface  string                     `json:"interface,omitempty"`
-	Pod        string                     `json:"pod,omitempty"`
-	State      extension.State            `json:"state"`
-	Generation int                        `json:"generation"`
-	Extensions map[string]extension.State `json:"extensions,omitempty"`
+	Interface  string                        `json:"interface,omitempty"`
+	Pod        string                        `json:"pod,omitempty"`
+	State      extension.State               `json:"state"`
+	Generation int                           `json:"generation"`
+	Extensions map[string]extension.UseState `json:"extensions,omitempty"`
 }
 
 func (x *extensions) details() any {
 	places := map[string]hookedPlace{}
 	for _, a := range x.host.Status().Attachments {
-		places[a.Name] = hookedPlace{a.Context.Interface, strings.Trim(a.Context.PodNamespace+"/"+a.Context.PodName, "/"), a.State, a.Generation, map[string]extension.State{}}
+		places[a.Name] = hookedPlace{a.Context.Interface, strings.Trim(a.Context.PodNamespace+"/"+a.Context.PodName, "/"), a.State, a.Generation, map[string]extension.UseState{}}
 		for _, u := range a.Extensions {
 			places[a.Name].Extensions[u.Name] = u.State
 		}

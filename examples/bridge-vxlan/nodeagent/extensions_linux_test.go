@@ -35,7 +35,7 @@ func emptyCgroup(t *testing.T) string {
 }
 
 // hooked waits until the places have the hooks of the extension "guard", in a state and at least a generation.
-func (h *host) hooked(t *testing.T, state extension.State, generation int, names ...string) (places map[string]hookedPlace) {
+func (h *host) hooked(t *testing.T, state extension.UseState, generation int, names ...string) (places map[string]hookedPlace) {
 	h.status(t, func(r report) bool {
 		text, _ := json.Marshal(r.Features["extensions"])
 		all := json.Unmarshal(text, &places) == nil && r.Ready
