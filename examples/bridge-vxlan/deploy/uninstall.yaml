@@ -66,6 +66,8 @@ spec:
               mountPath: /run/cnikit
             - name: leases
               mountPath: /var/lib/cni/networks
+            - name: bpf
+              mountPath: /host/bpf
       containers:
         - name: done
           image: localhost/cnikit:dev
@@ -84,6 +86,9 @@ spec:
             capabilities:
               drop: [ALL]
       volumes:
+        - name: bpf # has the programs of the component extensions
+          hostPath:
+            path: /sys/fs/bpf
         - name: plugins
           hostPath:
             path: /opt/cni/bin

@@ -1,0 +1,25 @@
+# Agents host the datapath extensions that resources of the kind DatapathExtension name. Nodes need a bpf file system at
+# /sys/fs/bpf. manifests.yaml is a copy from datapath/extension/kube.
+apiVersion: kustomize.config.k8s.io/v1alpha1
+kind: Component
+resources:
+  - manifests.yaml
+  - rights.yaml
+patches:
+  - target: {kind: DaemonSet, name: cnikit}
+    patch: |
+      - op: add
+        path: /spec/template/spec/containers/0/args/-
+        value: -extensions=kube
+      - op: add
+        path: /spec/template/spec/containers/0/args/-
+        value: -bpf-dir=/host/bpf/cnikit # the default profiles of AppArmor forbid writes below /sys/fs/bpf
+      - op: add
+        path: /spec/template/spec/containers/0/securityContext/capabilities/add/-
+        value: CHOWN # for extensions of other users; SYS_ADMIN includes BPF and PERFMON
+      - op: add
+        path: /spec/template/spec/containers/0/volumeMounts/-
+        value: {name: bpf, mountPath: /host/bpf}
+      - op: add
+        path: /spec/template/spec/volumes/-
+        value: {name: bpf, hostPath: {path: /sys/fs/bpf, type: Directory}}
