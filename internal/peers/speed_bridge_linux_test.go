@@ -32,7 +32,8 @@ type scenario struct {
 // BenchmarkBesideBridge attaches and deletes containers in three ways, in random turns, on one bridge: with the
 // reference plugins bridge and host-local, with this project's plugin, whose IPAM plugin is built in, and with the bare netlink
 // requests. It reports medians in milliseconds, and the ratios of this project's plugin to the reference. CPU is the time of the
-// processes of an ADD and its DEL; start is the time in which this project's plugin answers VERSION.
+// processes of an ADD and its DEL; start is the time in which this project's plugin answers VERSION, and announce the time in which the
+// kernel floods one gratuitous ARP.
 func BenchmarkBesideBridge(b *testing.B) {
 	paths := bridgePaths(b)
 	for _, s := range []scenario{
@@ -115,6 +116,8 @@ func (s samples) round(b *testing.B, ways map[string]attacher) {
 		s.add(name+"-DEL", del.wall)
 		if add.cpu > 0 {
 			s.add(name+"-CPU", add.cpu+del.cpu)
+		} else {
+			s.add(name+"-announce", add.announce)
 		}
 	}
 }
@@ -135,7 +138,7 @@ type attacher interface {
 	del(*timedPod) (cost, error)
 }
 
-type cost struct{ wall, cpu time.Duration }
+type cost struct{ wall, cpu, announce time.Duration }
 
 type timedPod struct {
 	number int
@@ -245,7 +248,12 @@ func (n bareNode) add(pod *timedPod) (cost, error) {
 	for port := (nl.BridgePort{}); err == nil && port.State != nl.PortForwarding; {
 		port, err = n.conn.BridgePort(pod.link)
 	}
-	return cost{wall: time.Since(start)}, err
+	c := cost{wall: time.Since(start)}
+	if err == nil {
+		_, err = inside.SetSysctl("net/ipv4/conf/eth0/arp_notify", "1")
+	}
+	c.announce = took(func() { err = errors.Join(err, inside.SetMAC(eth0, net.HardwareAddr{2, 0, 0, 0, 0, 1})) })
+	return c, err
 }
 
 func (n bareNode) del(pod *timedPod) (c cost, err error) {
