@@ -50,7 +50,7 @@ linters:
       analyze-types: true
       forbid:
         - pattern: ^context\.(Background|TODO)$
-          msg: take a context from the caller; context.WithoutCancel(ctx) for what must outlive it
+          msg: take a context from the caller; context.WithoutCancel(ctx) for work that must outlive it
         - pattern: ^fmt\.Print(|f|ln)$
           msg: stdout belongs to the caller; log with the *slog.Logger given
         - pattern: ^(print|println)$

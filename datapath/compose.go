@@ -111,7 +111,7 @@ func (h *plannedHook) propose(limit int) error {
 	return nil
 }
 
-const vagueStack = "it computes addresses on its stack, of which the verifier knows the size better"
+const vagueStack = "it computes addresses on its stack, whose size the verifier determines more exactly"
 
 func (e *entrypoint) proposeOriginal(o Options) {
 	original := &e.original

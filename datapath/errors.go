@@ -46,7 +46,7 @@ func (e *CycleError) Error() string {
 	what, drop := "cannot come before one another", "drop at least one of"
 	switch {
 	case itself:
-		what, drop = "is told to run "+strings.Join(sides, " and ")+" itself", "drop"
+		what, drop = "is constrained to run "+strings.Join(sides, " and ")+" itself", "drop"
 	case len(hooks) == 1:
 		what = "cannot come before itself"
 	}

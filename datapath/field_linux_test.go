@@ -183,7 +183,7 @@ func fieldPackets() [][]byte {
 	}
 }
 
-// download returns the directory of a module. The default version is the one in go.mod.
+// download returns the directory of a module. The default version comes from go.mod.
 func download(t testing.TB, module, version string) string {
 	t.Helper()
 	args := []string{"list", "-m", "-json", module}

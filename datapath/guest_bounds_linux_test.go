@@ -40,7 +40,7 @@ func TestGuestStackRules(t *testing.T) {
 					continue
 				}
 				largest = size
-				assert.True(t, loadsAtAll(t, plan.Build()), "%d bytes: the builder says yes and the kernel no", size)
+				assert.True(t, loadsAtAll(t, plan.Build()), "%d bytes: the builder accepts the program and the kernel refuses it", size)
 			}
 			assert.Equal(t, rule.largest[features.SmallFrames], largest, "the largest size")
 		})

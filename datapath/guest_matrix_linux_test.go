@@ -33,7 +33,7 @@ func everyKind() []kind {
 		for attach, pass := range attachTypes {
 			k := kind{name: typ.String(), program: typ, attach: attach, pass: pass, proceed: []int32{1}}
 			switch {
-			case typ == ebpf.CGroupSKB && attach == ebpf.AttachCGroupInetIngress: // its number is zero, like that of no attach type
+			case typ == ebpf.CGroupSKB && attach == ebpf.AttachCGroupInetIngress: // its number is zero, like an unset attach type
 				k.name += " CGroupInetIngress"
 			case attach != ebpf.AttachNone:
 				k.name += " " + attach.String()
@@ -132,7 +132,7 @@ func (k kind) checkAround(t *testing.T, composition datapath.Composition) {
 	got := trace.Take(t)
 	want := []int32{0, originalID, 1, k.pass, 2, k.pass}
 	require.GreaterOrEqual(t, len(got), len(want), "it did not run: %v", got)
-	assert.Equal(t, want, got[:len(want)], "who ran, and what post hooks were told")
+	assert.Equal(t, want, got[:len(want)], "the programs that ran, and the verdicts that post hooks received")
 	assert.Zero(t, len(got)%len(want), "each run is complete: %v", got)
 }
 

@@ -44,7 +44,7 @@ func kernelFrames(t *testing.T, c *ebpf.CollectionSpec, program string) []int {
 }
 
 // Estimated frames are at least as large as the kernel's, however programs use their stack.
-func TestFramesAreThoseOfTheKernel(t *testing.T) {
+func TestFramesMatchTheKernel(t *testing.T) {
 	testenv.BPF(t)
 	equal, all := 0, 0
 	seeds := 15
@@ -94,7 +94,7 @@ func TestCompiledFrames(t *testing.T) {
 }
 
 // The expected values of the cases are the kernel's values.
-func TestFrameCasesAreThoseOfTheKernel(t *testing.T) {
+func TestFrameCasesMatchTheKernel(t *testing.T) {
 	testenv.BPF(t)
 	for _, c := range stackCases() {
 		if c.loads {
@@ -121,7 +121,7 @@ func loops(f facts, c *ebpf.CollectionSpec, n int) bool {
 }
 
 // The list of helpers that need a GPL-compatible licence is the same as the kernel's.
-func TestGPLOnlyHelpersAreThoseOfTheKernel(t *testing.T) {
+func TestGPLOnlyHelpersMatchTheKernel(t *testing.T) {
 	testenv.BPF(t)
 	const helpers = 212 // of the newest kernel tried, 6.18
 	found := 0

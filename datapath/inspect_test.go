@@ -239,7 +239,7 @@ func TestUnwrittenStack(t *testing.T) {
 		"on both ways":            {false, join(asm.JEq.Imm(asm.R1, 0, "else"), store(-8, asm.DWord), asm.Ja.Label("on"), store(-8, asm.Byte).WithSymbol("else"), load(-8, asm.DWord).WithSymbol("on"))},
 		"not reached":             {false, join(asm.Ja.Label("out"), load(-8, asm.DWord))},
 		"by a helper":             {false, join(at[0], at[1], asm.FnXdpLoadBytes.Call(), load(-16, asm.DWord))},
-		"below what a helper has": {true, join(at[0], at[1], asm.FnXdpLoadBytes.Call(), load(-32, asm.DWord))},
+		"below a helper's buffer": {true, join(at[0], at[1], asm.FnXdpLoadBytes.Call(), load(-32, asm.DWord))},
 		"through a pointer":       {false, join(at[0], at[1], asm.StoreImm(asm.R2, 0, 0, asm.Byte), load(-24, asm.DWord))},
 		"read through a pointer":  {true, join(at[0], at[1], asm.LoadMem(asm.R3, asm.R2, 8, asm.DWord))},
 		"added to":                {true, join(asm.AddAtomic.Mem(asm.RFP, asm.R1, asm.DWord, -8))},

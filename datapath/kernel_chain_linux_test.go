@@ -211,7 +211,7 @@ func (c chain) compare(t *testing.T, trace *datapathtest.Trace, program *ebpf.Pr
 	want, verdict := c.expect()
 	for range 2 {
 		assert.Equal(t, verdict, c.kind.run(t, program), "verdict")
-		assert.Equal(t, want, trace.Take(t), "who ran, and what post hooks were told")
+		assert.Equal(t, want, trace.Take(t), "the programs that ran, and the verdicts that post hooks received")
 	}
 }
 

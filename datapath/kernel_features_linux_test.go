@@ -281,7 +281,7 @@ func compileLikeDocument(t *testing.T, source string) (object string) {
 	return filepath.Join(dir, "hooks.o")
 }
 
-// The hooks in the document compile with its command and do what it describes, and their maps have the names that the plan returns.
+// The hooks in the document compile with its command and behave as described, and their maps have the names that the plan returns.
 func TestDocumentedHooks(t *testing.T) {
 	testenv.BPF(t)
 	spec := program(ebpf.XDP, 0, 2)

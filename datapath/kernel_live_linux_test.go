@@ -98,11 +98,11 @@ func (o *occasion) chains() map[string]chain {
 	}
 	proceed := o.proceed[0]
 	return map[string]chain{
-		"all proceed":        with(o.pass, preLink("a", proceed), postLink("b", proceed), observerLink("c")),
-		"a pre hook ends":    with(o.pass, preLink("a", proceed), preLink("b", o.deny), postLink("c", proceed), observerLink("d")),
-		"a post hook denies": with(o.pass, preLink("a", -1), postLink("b", o.deny), postLink("c", proceed), observerLink("d")),
-		"the original says":  with(o.stop, preLink("a", proceed), postLink("b", -1), observerLink("c")),
-		"a post hook passes": with(o.stop, link{name: "a", kind: datapath.Post, returns: o.pass, proceed: []int32{-1}}, observerLink("b")),
+		"all proceed":          with(o.pass, preLink("a", proceed), postLink("b", proceed), observerLink("c")),
+		"a pre hook ends":      with(o.pass, preLink("a", proceed), preLink("b", o.deny), postLink("c", proceed), observerLink("d")),
+		"a post hook denies":   with(o.pass, preLink("a", -1), postLink("b", o.deny), postLink("c", proceed), observerLink("d")),
+		"the original decides": with(o.stop, preLink("a", proceed), postLink("b", -1), observerLink("c")),
+		"a post hook passes":   with(o.stop, link{name: "a", kind: datapath.Post, returns: o.pass, proceed: []int32{-1}}, observerLink("b")),
 	}
 }
 

@@ -147,7 +147,7 @@ func (l *linker) hook(entry *ebpf.ProgramSpec, c *ebpf.CollectionSpec, program, 
 }
 
 func refuseThrow() error {
-	return &refusal{"calls bpf_throw, which ends the whole run without asking anybody", "return a verdict instead"}
+	return &refusal{"calls bpf_throw, which ends the whole run unconditionally", "return a verdict instead"}
 }
 
 // compatible compares the properties of the two programs, except their types.

@@ -145,16 +145,16 @@ func TestCycleErrorNamesTheWayOut(t *testing.T) {
 	require.EqualError(t, errors.Join(errs...), `order pre hooks of entrypoint "entry": a/x, b/x cannot come before one another: drop at least one of "a/x after b", "b/x after a"`)
 
 	_, _, errs = order(parseHooks("a/x >a/x", "b/y >a/x"))
-	require.EqualError(t, errors.Join(errs...), `order pre hooks of entrypoint "entry": a/x is told to run after itself: drop "a/x after a/x"`)
+	require.EqualError(t, errors.Join(errs...), `order pre hooks of entrypoint "entry": a/x is constrained to run after itself: drop "a/x after a/x"`)
 
 	_, _, errs = order(parseHooks("a/x >a/x <a/x"))
-	require.EqualError(t, errors.Join(errs...), `order pre hooks of entrypoint "entry": a/x is told to run after and before itself: drop "a/x after a/x", "a/x before a/x"`)
+	require.EqualError(t, errors.Join(errs...), `order pre hooks of entrypoint "entry": a/x is constrained to run after and before itself: drop "a/x after a/x", "a/x before a/x"`)
 
 	_, _, errs = order(parseHooks("a/x >gone <gone"))
 	require.EqualError(t, errors.Join(errs...), `order pre hooks of entrypoint "entry": a/x cannot come before itself: drop at least one of "a/x after gone", "a/x before gone"`)
 
 	_, _, errs = order([]Hook{{Entrypoint: "entry", Kind: Pre, Owner: "\x1b[2J", Name: "x", Before: []string{"\x1b[2J/x"}}})
-	require.EqualError(t, errors.Join(errs...), `order pre hooks of entrypoint "entry": "\x1b[2J/x" is told to run before itself: drop "\x1b[2J/x before \x1b[2J/x"`)
+	require.EqualError(t, errors.Join(errs...), `order pre hooks of entrypoint "entry": "\x1b[2J/x" is constrained to run before itself: drop "\x1b[2J/x before \x1b[2J/x"`)
 }
 
 // A ladder has 2^n paths from its top to its foot, so a search that follows each path would not end.
@@ -185,7 +185,7 @@ func TestOrderIsLinear(t *testing.T) {
 	const n = 1000
 	for name, line := range map[string]string{
 		"all before one owner": "o#/x <all", "all after their owner's others": "all/h# >all", "all before and after them": "all/h# <all >all",
-		"in a row": "o#/x >o+/x", "through what is absent": "o#/x <gone >gone/h", "one owner's hooks in a row": "all/h# >all/h+",
+		"in a row": "o#/x >o+/x", "through absent hooks": "o#/x <gone >gone/h", "one owner's hooks in a row": "all/h# >all/h+",
 	} {
 		t.Run(name, func(t *testing.T) {
 			var lines []string

@@ -85,7 +85,7 @@ func NewPlan(spec *ebpf.CollectionSpec, hooks []Hook, o Options) (*Plan, error) 
 
 func newPlan(spec *ebpf.CollectionSpec, hooks []Hook, o Options) (*Plan, error) {
 	if spec == nil {
-		return nil, errors.New("plan hooks: no collection: pass the one whose programs are to be hooked")
+		return nil, errors.New("plan hooks: no collection: pass the collection whose programs are to be hooked")
 	}
 	if entry := nilEntry(spec); entry != "" {
 		return nil, fmt.Errorf("plan hooks: %s of the collection is nil: set it, or delete it from the collection", entry)

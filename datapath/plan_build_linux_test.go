@@ -96,7 +96,7 @@ func TestHooksOfTheCollectionItselfLoad(t *testing.T) {
 			require.NoError(t, err)
 			built := plan.Build()
 			assert.Equal(t, tc.stays, built.Programs["hook"] != nil)
-			assert.NotNil(t, spec.Programs["hook"], "what the caller gave stays as it was")
+			assert.NotNil(t, spec.Programs["hook"], "the caller's collection is not changed")
 			assert.Equal(t, int32(2), onPacket(t, datapathtest.Load(t, built).Programs["entry"]))
 		})
 	}

@@ -172,7 +172,7 @@ func TestBuildLeavesOthersAlone(t *testing.T) {
 	again.Maps["progs"].MaxEntries = 99
 	again.Programs["entry"].Instructions[0].Constant = 99
 	third := plan.Build()
-	assert.Equal(t, built, third, "what was built belongs to the caller")
+	assert.Equal(t, built, third, "the built collection belongs to the caller")
 }
 
 // The library's copies of maps share their initial contents.
@@ -189,7 +189,7 @@ func TestBuildCopiesMapContents(t *testing.T) {
 		return bytes
 	}
 	begin(plan.Build())[0] = 2
-	assert.Equal(t, []byte{1}, begin(spec), "what the plan was made from")
+	assert.Equal(t, []byte{1}, begin(spec), "the input of the plan")
 	begin(spec)[0] = 3
 	assert.Equal(t, []byte{1}, begin(plan.Build()), "another copy")
 }

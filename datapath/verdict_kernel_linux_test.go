@@ -37,12 +37,12 @@ func openCases() []verdictCase {
 		{"of them only those", 2, []link{preLink("a", 1), {name: "b", kind: datapath.Post, returns: -1, after: true}, postLink("c", 4), {name: "d", kind: datapath.Post, returns: -1, after: true}}, 1, "a b(1) d(1)"},
 		{"all of them otherwise", 2, []link{preLink("a", -1), {name: "b", kind: datapath.Post, returns: -1, after: true}, postLink("c", -1), {name: "d", kind: datapath.Post, returns: 3, after: true}}, 3, "a * b(2) c(2) d(2)"},
 		{"a post hook overrides and later ones do not run", 2, []link{postLink("b", 4), postLink("c", 3)}, 4, "* b(2)"},
-		{"observers see what it made", 2, []link{postLink("b", 4), postLink("c", 3), observerLink("d"), observerLink("e")}, 4, "* b(2) d(4) e(4)"},
+		{"observers see its verdict", 2, []link{postLink("b", 4), postLink("c", 3), observerLink("d"), observerLink("e")}, 4, "* b(2) d(4) e(4)"},
 		{"observers change nothing", 2, []link{observerLink("d")}, 2, "* d(2)"},
 		{"a mask of one", 2, []link{{name: "a", kind: datapath.Pre, returns: 2, proceed: []int32{2}}, {name: "b", kind: datapath.Pre, returns: -1, proceed: []int32{2}}}, -1, "a b"},
 		{"a mask of several", 2, []link{{name: "a", kind: datapath.Pre, returns: 3, proceed: []int32{-1, 2, 3}}, {name: "b", kind: datapath.Pre, returns: -1, proceed: []int32{3, -1}}, {name: "c", kind: datapath.Post, returns: 0, proceed: []int32{0, 1}}, {name: "d", kind: datapath.Post, returns: 2, proceed: []int32{0, 1}}, postLink("e", 1)}, 2, "a b * c(2) d(2)"},
 		{"the original's own -1", -1, []link{preLink("a", -1), postLink("c", -1), observerLink("d")}, -1, "a * c(-1) d(-1)"},
-		{"a verdict that nobody knows", 77, []link{postLink("a", -1), observerLink("b")}, 77, "* a(77) b(77)"},
+		{"an unknown verdict", 77, []link{postLink("a", -1), observerLink("b")}, 77, "* a(77) b(77)"},
 	}
 }
 
@@ -54,10 +54,10 @@ func rangedCases() []verdictCase {
 		{"a pre hook denies", 1, []link{preLink("a", 0), postLink("b", 1), observerLink("c")}, 0, "a c(0)"},
 		{"a pre hook allows and ends the run", 0, []link{{name: "a", kind: datapath.Pre, returns: 1, proceed: []int32{-1}}, postLink("b", 1), observerLink("c")}, 1, "a c(1)"},
 		{"a post hook denies", 1, []link{postLink("b", 0), postLink("c", 1), observerLink("d")}, 0, "* b(1) d(0)"},
-		{"a post hook allows what was denied", 0, []link{{name: "b", kind: datapath.Post, returns: 1, proceed: []int32{-1}}, observerLink("d")}, 1, "* b(0) d(1)"},
-		{"what is out of range denies", 1, []link{preLink("a", 77), observerLink("d")}, 0, "a d(0)"},
+		{"a post hook overrides a denial", 0, []link{{name: "b", kind: datapath.Post, returns: 1, proceed: []int32{-1}}, observerLink("d")}, 1, "* b(0) d(1)"},
+		{"a verdict out of range denies", 1, []link{preLink("a", 77), observerLink("d")}, 0, "a d(0)"},
 		{"in the middle too", 1, []link{postLink("a", -77), observerLink("d")}, 0, "* a(1) d(0)"},
-		{"observers return what they like", 1, []link{observerLink("d")}, 1, "* d(1)"},
+		{"observers may return any value", 1, []link{observerLink("d")}, 1, "* d(1)"},
 		{"only pre hooks", 1, []link{preLink("a", 1), preLink("b", 99)}, 0, "a b"},
 		{"after the end", 1, []link{preLink("a", 0), {name: "b", kind: datapath.Post, returns: -1, after: true}, {name: "c", kind: datapath.Post, returns: 1, proceed: []int32{-1}}, {name: "d", kind: datapath.Post, returns: 1, proceed: []int32{-1}, after: true}}, 1, "a b(0) d(0)"},
 	}

@@ -162,9 +162,9 @@ func FuzzPlan(f *testing.F) {
 		bad := Node{Name: name, UID: uid, Created: time.Unix(2, 0), PodCIDRs: []string{cidr, "10.9.2.0/24"}, Addresses: []string{address, "192.0.2.2"}}
 		got := Plan([]Node{bad, good}, local, Policy{})
 		requireSound(t, got, local)
-		require.NotNil(t, got.Self, "whatever a younger node says, it does no harm")
+		require.NotNil(t, got.Self, "a younger node cannot displace it")
 		if len(got.Peers) == 0 {
-			require.NotEmpty(t, got.Problems, "who is left out is told why")
+			require.NotEmpty(t, got.Problems, "an omitted node has a problem with the reason")
 		}
 	})
 }

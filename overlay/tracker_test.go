@@ -58,8 +58,8 @@ func TestTracker(t *testing.T) {
 		require.Len(t, b.got, 1, "an empty network is known too")
 	})
 	t.Run("changes/each one is planned and delivered", func(t *testing.T) {
-		var told []overlay.Topology
-		tr, b := fresh(overlay.TrackerOptions{OnTopology: func(top overlay.Topology) { told = append(told, top) }})
+		var reports []overlay.Topology
+		tr, b := fresh(overlay.TrackerOptions{OnTopology: func(top overlay.Topology) { reports = append(reports, top) }})
 		tr.Replace(good()[:1])
 		tr.Upsert(good()[1])
 		require.Len(t, b.last().Peers, 1)
@@ -68,7 +68,7 @@ func TestTracker(t *testing.T) {
 		tr.SetLocal(overlay.Local{NodeName: "b"})
 		require.Nil(t, b.last().Self)
 		require.Len(t, b.got, 4)
-		require.Equal(t, b.got, told)
+		require.Equal(t, b.got, reports)
 		current, known := tr.Topology()
 		require.True(t, known)
 		require.Equal(t, b.last(), current)
@@ -89,7 +89,7 @@ func TestTracker(t *testing.T) {
 		tr.Upsert(n)
 		require.Equal(t, overlay.TunnelMAC("another"), b.last().Peers[0].MAC)
 	})
-	t.Run("changes/what a source changes afterwards does not matter", func(t *testing.T) {
+	t.Run("changes/later changes by the source do not matter", func(t *testing.T) {
 		tr, b := fresh(overlay.TrackerOptions{})
 		nodes := good()
 		tr.Replace(nodes)
@@ -106,36 +106,36 @@ func TestTracker(t *testing.T) {
 		tr.Upsert(good()[1])
 		require.Empty(t, b.last().Problems)
 	})
-	t.Run("problems/are told when they change, and when they are over", func(t *testing.T) {
-		var told [][]overlay.Problem
-		tr, _ := fresh(overlay.TrackerOptions{OnProblems: func(ps []overlay.Problem) { told = append(told, ps) }})
+	t.Run("problems/are reported when they change, and when they are over", func(t *testing.T) {
+		var reports [][]overlay.Problem
+		tr, _ := fresh(overlay.TrackerOptions{OnProblems: func(ps []overlay.Problem) { reports = append(reports, ps) }})
 		tr.Replace(good())
-		require.Empty(t, told)
+		require.Empty(t, reports)
 		tr.Upsert(node("x", 9, "192.0.2.9", "bad"))
 		tr.Upsert(node("y", 9, "192.0.2.10", "10.1.10.0/24"))
-		require.Len(t, told, 1)
-		require.Equal(t, "x", told[0][0].Node)
+		require.Len(t, reports, 1)
+		require.Equal(t, "x", reports[0][0].Node)
 		tr.Delete("x")
-		require.Len(t, told, 2)
-		require.Empty(t, told[1])
+		require.Len(t, reports, 2)
+		require.Empty(t, reports[1])
 	})
-	t.Run("no backend/the callbacks are told all the same", func(t *testing.T) {
-		var told []overlay.Topology
+	t.Run("no backend/the callbacks are still called", func(t *testing.T) {
+		var reports []overlay.Topology
 		var problems []overlay.Problem
 		tr := overlay.NewTracker(nil, overlay.TrackerOptions{
 			Local:      onA,
-			OnTopology: func(top overlay.Topology) { told = append(told, top) },
+			OnTopology: func(top overlay.Topology) { reports = append(reports, top) },
 			OnProblems: func(ps []overlay.Problem) { problems = ps },
 			OnError:    func(err error) { t.Error(err) },
 		})
 		tr.Replace(good())
 		tr.Upsert(node("x", 9, "192.0.2.9", "bad"))
 		tr.Upsert(good()[1])
-		require.Len(t, told, 2, "the last changes nothing")
+		require.Len(t, reports, 2, "the last changes nothing")
 		require.Equal(t, "x", problems[0].Node)
 		current, known := tr.Topology()
 		require.True(t, known)
-		require.Equal(t, told[1], current)
+		require.Equal(t, reports[1], current)
 	})
 	t.Run("errors/a refused topology is reported and offered again", func(t *testing.T) {
 		var errs []error
@@ -149,7 +149,7 @@ func TestTracker(t *testing.T) {
 		tr.Upsert(good()[0])
 		require.Len(t, b.got, 2)
 	})
-	t.Run("concurrent use/ends with what was last said of each node", func(t *testing.T) {
+	t.Run("concurrent use/ends with the last update of each node", func(t *testing.T) {
 		tr, b := fresh(overlay.TrackerOptions{})
 		tr.Replace(good()[:1])
 		var wg sync.WaitGroup
@@ -216,7 +216,7 @@ func TestMissingDataChangesNothing(t *testing.T) {
 		{"all nodes", list(func([]overlay.Node) []overlay.Node { return nil }), overlay.NotHere, "is not among the nodes any more, which are 0 now; the nodes that were known before stay"},
 		{"the own node", list(func(ns []overlay.Node) []overlay.Node { return ns[1:] }), overlay.NotHere, "is not among the nodes any more, which are 2 now"},
 		{"the own node and others", list(func(ns []overlay.Node) []overlay.Node { return ns[2:] }), overlay.NotHere, "which are 1 now"},
-		{"all nodes, for those of another network", list(func([]overlay.Node) []overlay.Node {
+		{"all nodes, for the nodes of another network", list(func([]overlay.Node) []overlay.Node {
 			return []overlay.Node{node("x", 0, "192.0.2.2", "10.1.1.0/24"), node("y", 0, "192.0.2.9", "10.1.2.0/24")}
 		}), overlay.NotHere, "which are 2 now"},
 	} {
@@ -231,7 +231,7 @@ func TestMissingDataChangesNothing(t *testing.T) {
 				require.Contains(t, b.last().String(), tc.phrase)
 				require.Contains(t, kinds(b.last()), tc.kind)
 			}
-			require.Len(t, b.got, 2, "the second time is no news")
+			require.Len(t, b.got, 2, "the second time is not a change")
 			tr.Replace(good())
 			require.Empty(t, b.last().Problems)
 			require.Equal(t, before, peersOf(b.last()))
@@ -283,7 +283,7 @@ func TestEndsOfAGap(t *testing.T) {
 		tr, b := fresh()
 		tr.Upsert(homeless)
 		tr.Upsert(node("x", 9, "192.0.2.2", "10.1.9.0/24"))
-		require.Equal(t, "c x", names(b.last()), "the address was given to somebody else")
+		require.Equal(t, "c x", names(b.last()), "the address was given to another node")
 	})
 	t.Run("another node with the pod cidr", func(t *testing.T) {
 		tr, b := fresh()

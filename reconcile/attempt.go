@@ -37,7 +37,7 @@ func (t *Table[K, V]) record(ctx context.Context, r *round, c Write[K, V], looke
 	}
 	a := w.attempts[c.Key]
 	if err == nil && (a == nil || a.err != nil) {
-		delete(w.told, c.Key) // log the next failure at once
+		delete(w.warned, c.Key) // log the next failure at once
 	}
 	switch {
 	case err == nil && !looked: // a change by the caller; take has dropped the earlier attempts
@@ -83,9 +83,9 @@ func (t *Table[K, V]) settle(r *round, now time.Time) {
 		applies, deletes := t.diffKey(w.seen, key, nil, nil)
 		return len(applies)+len(deletes) == 0
 	}
-	for key := range w.told {
+	for key := range w.warned {
 		if stands(key) {
-			delete(w.told, key)
+			delete(w.warned, key)
 		}
 	}
 	for key, a := range w.attempts {
@@ -136,13 +136,13 @@ func (t *Table[K, V]) keyError(a *attempt) KeyError {
 }
 
 const (
-	tellAgain   = time.Minute // until a lasting failure is logged for the second time; doubled each time
-	tellAtMost  = time.Hour   // the limit of the doubling
-	tellInRound = 5           // lines for one target and round; further failures are only counted
+	logAgain   = time.Minute // until a lasting failure is logged for the second time; doubled each time
+	logAtMost  = time.Hour   // the limit of the doubling
+	logInRound = 5           // lines for one target and round; further failures are only counted
 )
 
-// A telling records when a failure was last logged. The zero value is a failure that was not logged yet.
-type telling struct {
+// A logRecord records when a failure was last logged. The zero value is a failure that was not logged yet.
+type logRecord struct {
 	text string
 	at   time.Time
 	wait time.Duration // until the next log entry
@@ -150,14 +150,14 @@ type telling struct {
 
 // due reports whether to log a failure: a new or changed failure at once, a lasting failure at growing intervals. A result
 // of true counts as logged.
-func (m *telling) due(text string, now time.Time) bool {
+func (m *logRecord) due(text string, now time.Time) bool {
 	switch {
 	case m.at.IsZero() || m.text != text:
-		m.wait = tellAgain
+		m.wait = logAgain
 	case now.Sub(m.at) < m.wait:
 		return false
 	default:
-		m.wait = min(2*m.wait, tellAtMost)
+		m.wait = min(2*m.wait, logAtMost)
 	}
 	m.text, m.at = text, now
 	return true
@@ -184,19 +184,19 @@ func (t *Table[K, V]) reportKey(r *round, key K, a *attempt) {
 	default:
 		text, msg = a.err.Error(), "cannot apply"
 	}
-	told := t.work.told[key]
-	if told == nil {
-		told = &telling{}
-		t.work.told[key] = told
+	warned := t.work.warned[key]
+	if warned == nil {
+		warned = &logRecord{}
+		t.work.warned[key] = warned
 	}
-	if told.due(text, time.Now()) {
+	if warned.due(text, time.Now()) {
 		r.logFailure(msg, e)
 	}
 }
 
 // logFailure logs a failure, unless the round has already logged many failures of the target.
 func (r *round) logFailure(msg string, e KeyError) {
-	if r.told[e.Target]++; r.told[e.Target] > tellInRound {
+	if r.warned[e.Target]++; r.warned[e.Target] > logInRound {
 		return
 	}
 	attrs := []any{"target", e.Target}
@@ -213,8 +213,8 @@ func (r *round) logFailure(msg string, e KeyError) {
 
 // logOmitted logs the number of failures that logFailure omitted.
 func (r *round) logOmitted() {
-	for _, target := range slices.Sorted(maps.Keys(r.told)) {
-		if rest := r.told[target] - tellInRound; rest > 0 {
+	for _, target := range slices.Sorted(maps.Keys(r.warned)) {
+		if rest := r.warned[target] - logInRound; rest > 0 {
 			r.opts.Log.Warn("more failures, see the status", "target", target, "keys", rest)
 		}
 	}

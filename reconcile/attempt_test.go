@@ -97,7 +97,7 @@ func TestFailuresInTheLog(t *testing.T) {
 			require.Len(t, lines, 1)
 			require.Contains(t, lines[0], "error=worse")
 		}},
-		{"over/a new failure is told again", func(t *testing.T) {
+		{"over/a new failure is logged again", func(t *testing.T) {
 			j, f, tbl := failing(t, "bad")
 			j.lines()
 			f.Fail("bad", nil)
@@ -116,7 +116,7 @@ func TestFailuresInTheLog(t *testing.T) {
 			pass(2 * time.Second)
 			require.Len(t, j.lines(), 1)
 		}},
-		{"another key/is told whatever fails before it", func(t *testing.T) {
+		{"another key/is logged despite earlier failures", func(t *testing.T) {
 			j, f, tbl := failing(t, "bad1")
 			j.lines()
 			f.Fail("bad2", errBad)
@@ -170,7 +170,7 @@ func TestFailuresInTheLog(t *testing.T) {
 			require.Contains(t, lines[0], `msg="cannot keep" target=one key=a error="does not stay as applied`)
 			require.LessOrEqual(t, len(lines), 8)
 		}},
-		{"deletes/say so", func(t *testing.T) {
+		{"deletes/are logged as deletes", func(t *testing.T) {
 			j, f := &journal{}, reconciletest.NewFake(vals{"a": 1})
 			f.Fail("a", errBad)
 			tbl := reconcile.NewTable("one", f, opts{})

@@ -32,7 +32,7 @@ func TestSynced(t *testing.T) {
 		require.True(t, tbl.Synced())
 		require.True(t, r.target("one").Converged)
 		require.Equal(t, vals{"a": 1}, f.Vals())
-	}}, {"what waits for the other waits for a look after its first replace", func(t *testing.T) {
+	}}, {"a dependent target waits for a look after the other's first replace", func(t *testing.T) {
 		f, g := reconciletest.NewFake(vals{"dev": 1}), reconciletest.NewFake(vals{"r": 1})
 		f.Before(func(context.Context, call) error { time.Sleep(time.Second); return nil })
 		device := reconcile.NewTable("device", f, opts{})
@@ -43,7 +43,7 @@ func TestSynced(t *testing.T) {
 		device.Replace(vals{"dev": 1})
 		pass(time.Second - time.Millisecond)
 		require.Equal(t, []call{observe()}, f.Calls())
-		require.False(t, r.target("device").Converged, "what was seen before says nothing")
+		require.False(t, r.target("device").Converged, "an earlier observation does not count")
 		require.Empty(t, g.Calls())
 		pass(time.Second + 5*time.Millisecond)
 		require.Equal(t, []call{observe()}, f.Calls())
@@ -79,7 +79,7 @@ func TestGuard(t *testing.T) {
 			pass(9 * time.Second)
 			tbl.Replace(many(35, 1))
 			pass(5 * time.Millisecond)
-			require.Len(t, f.Vals(), 35, "what is left is no surprise and goes at once")
+			require.Len(t, f.Vals(), 35, "the remaining keys are expected and deleted at once")
 			require.Len(t, writes(f.Calls()), 5)
 			require.Empty(t, r.target("one").Held)
 			pass(time.Hour)
@@ -141,7 +141,7 @@ func TestGuard(t *testing.T) {
 			pass(5 * time.Millisecond)
 			require.Len(t, f.Vals(), 40)
 		}},
-		{"time alone is no second look", func(t *testing.T) {
+		{"time alone is not a second look", func(t *testing.T) {
 			f, tbl := one(many(40, 1))
 			f.Before(func(_ context.Context, c call) error {
 				if c == apply("slow") {
@@ -248,7 +248,7 @@ func (o *onion) start(t *testing.T) *rig { return start(t, quiet, o.fdb, o.neigh
 
 func TestDeleteOrder(t *testing.T) {
 	subtests(t, rules{
-		{"held/lower phases keep what the held ones need, and go with them", func(t *testing.T) {
+		{"held/lower phases keep the keys that held keys need, and go with them", func(t *testing.T) {
 			o := newOnion(8)
 			r := o.start(t)
 			r.newRounds()
@@ -270,12 +270,12 @@ func TestDeleteOrder(t *testing.T) {
 			pass(9 * time.Second)
 			o.want(7)
 			pass(5 * time.Millisecond)
-			require.Equal(t, [3]int{7, 14, 14}, o.left(), "what is left is no surprise and goes at once")
+			require.Equal(t, [3]int{7, 14, 14}, o.left(), "the remaining keys are expected and deleted at once")
 			require.Empty(t, r.target("fdb").Held)
 			pass(time.Hour)
 			require.Equal(t, [3]int{7, 14, 14}, o.left())
 		}},
-		{"held/what passed the guard and only waits its turn is not held again", func(t *testing.T) {
+		{"held/a delete that passed the guard and only waits its turn is not held again", func(t *testing.T) {
 			o := newOnion(8)
 			o.routeStore.Fail("k00000", errBad)
 			o.start(t)
@@ -358,7 +358,7 @@ func TestDeleteOrder(t *testing.T) {
 			pass(9 * time.Second)
 			require.Less(t, len(r.newRounds()), 10)
 		}},
-		{"plan/says that they are held", func(t *testing.T) {
+		{"plan/reports that they are held", func(t *testing.T) {
 			o := newOnion(8)
 			o.want(0)
 			e, err := reconcile.New(reconcile.Options{Targets: []reconcile.Target{o.fdb, o.neigh, o.route}})

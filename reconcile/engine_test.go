@@ -117,7 +117,7 @@ func TestChanges(t *testing.T) {
 			require.Equal(t, []call{apply("a"), apply("b")}, f.Calls())
 			require.Len(t, r.newRounds(), 1)
 		}},
-		{"freshness/what changes during a round is applied as it is by then", func(t *testing.T) {
+		{"freshness/a key that changes during a round is applied as it is by then", func(t *testing.T) {
 			f, tbl := one(vals{"z": 0})
 			f.Before(func(_ context.Context, c call) error {
 				if c == apply("a") {
@@ -185,7 +185,7 @@ func TestLooks(t *testing.T) {
 			require.Equal(t, []call{observe(), observe()}, f.Calls())
 			require.True(t, r.target("two").Converged)
 		}},
-		{"trigger/repairs whatever differs", func(t *testing.T) {
+		{"trigger/repairs every difference", func(t *testing.T) {
 			f, tbl := one(vals{"a": 1, "b": 2, "c": 3})
 			r := start(t, quiet, tbl)
 			f.Put("a", 9)
@@ -305,8 +305,8 @@ func TestOrder(t *testing.T) {
 			require.True(t, r.target("last").Converged)
 			rounds := r.newRounds()
 			require.Len(t, rounds, 2)
-			require.Equal(t, 3, rounds[0].Looks, "the round that converges the one takes the others along")
-			require.Equal(t, 1, rounds[1].Looks, "the last looks again after the delete of what it waits for")
+			require.Equal(t, 3, rounds[0].Looks, "the round that converges one target includes its dependents")
+			require.Equal(t, 1, rounds[1].Looks, "the last looks again after the delete in its dependency")
 		}},
 		{"after/looks afresh when the other has come back", func(t *testing.T) {
 			f, device := one(vals{"dev": 1})

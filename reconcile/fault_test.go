@@ -97,7 +97,7 @@ func TestBackoff(t *testing.T) {
 			require.Empty(t, r.target("one").Failing)
 			require.True(t, r.target("one").Converged)
 		}},
-		{"key/no longer wanted, and what the failure left is deleted", func(t *testing.T) {
+		{"key/no longer wanted, and the leftover of the failure is deleted", func(t *testing.T) {
 			f, tbl := one(nil)
 			f.Before(func(_ context.Context, c call) error {
 				if c == apply("half") {
@@ -161,7 +161,7 @@ func TestBackoff(t *testing.T) {
 			require.True(t, r.target("one").Converged)
 			require.Empty(t, r.target("one").Failing)
 		}},
-		{"key/what fails together is retried together", func(t *testing.T) {
+		{"key/keys that fail together are retried together", func(t *testing.T) {
 			f, tbl := one(nil)
 			for k := range many(1000, 1) {
 				f.Fail(k, errBad)
@@ -260,13 +260,13 @@ func TestContested(t *testing.T) {
 		require.Empty(t, r.target("one").Failing)
 	}
 	subtests(t, rules{
-		{"another party changes it back/backs off, says so, recovers", func(t *testing.T) {
+		{"another party changes it back/backs off, reports it, recovers", func(t *testing.T) {
 			fight(t, vals{"a": 1}, func(f *fake, _ call) { f.Put("a", 2) })
 		}},
 		{"another party removes it/likewise", func(t *testing.T) {
 			fight(t, vals{"a": 1}, func(f *fake, _ call) { f.Remove("a") })
 		}},
-		{"another party puts back what is deleted/likewise", func(t *testing.T) {
+		{"another party puts back a deleted key/likewise", func(t *testing.T) {
 			fight(t, nil, func(f *fake, _ call) { f.Put("a", 2) })
 		}},
 		{"drift/is repaired at once, also a few times in a row", func(t *testing.T) {
@@ -413,7 +413,7 @@ func TestEnd(t *testing.T) {
 			require.NoError(t, e.Run(ctx), "it can run again")
 			require.Equal(t, many(100, 1), f.Vals())
 		}},
-		{"an observation under way is no failure", func(t *testing.T) {
+		{"an observation under way is not a failure", func(t *testing.T) {
 			f, tbl := one(nil)
 			f.Before(func(ctx context.Context, _ call) error { <-ctx.Done(); return ctx.Err() })
 			e, err := reconcile.New(reconcile.Options{Targets: []reconcile.Target{tbl}})

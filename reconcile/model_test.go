@@ -25,7 +25,7 @@ func (o owned) Observe(ctx context.Context) (vals, error) {
 	return seen, err
 }
 
-// A world is a table, its store and a model of what the table wants, changed at random.
+// A world is a table, its store and a model of the desired state, changed at random.
 type world struct {
 	*rand.Rand
 	faults *rand.Rand // of its own, because the engine's goroutine uses it

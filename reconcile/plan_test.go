@@ -16,7 +16,7 @@ import (
 
 func TestPlan(t *testing.T) {
 	subtests(t, rules{
-		{"prints what a round would do, and does nothing", func(t *testing.T) {
+		{"prints the changes of a round without applying them", func(t *testing.T) {
 			f, device := one(vals{"dev": 1})
 			f.Remove("dev")
 			g := reconciletest.NewFake(vals{"same": 1, "differs": 9, "stray": 5})
@@ -68,7 +68,7 @@ emptied (phase 2), after routes:
 			require.True(t, p.Empty())
 			require.Equal(t, "one (phase 0): nothing to do\n", p.String())
 		}},
-		{"shows what waits for what", func(t *testing.T) {
+		{"shows dependencies", func(t *testing.T) {
 			first := reconcile.NewTable("first", reconciletest.NewFake[string, int](nil), opts{})
 			second := reconcile.NewTable("second", reconciletest.NewFake[string, int](nil), opts{After: []reconcile.Target{first}})
 			third := reconcile.NewTable("third", reconciletest.NewFake[string, int](nil), opts{After: []reconcile.Target{second}})
@@ -87,7 +87,7 @@ third (phase 0), after second: nothing to do
 			require.NoError(t, err)
 			require.NotContains(t, p.String(), "after")
 		}},
-		{"of a failing store says why", func(t *testing.T) {
+		{"of a failing store reports the cause", func(t *testing.T) {
 			f, tbl := one(nil)
 			f.Before(func(context.Context, call) error { return errBad })
 			r := start(t, quiet, tbl)

@@ -184,7 +184,7 @@ type round struct {
 	resync bool
 	jitter float64        // of this round's back-offs: keys that failed together are retried together, after one observation
 	active bool           // a store was called, or deletes were held
-	told   map[string]int // failures to log, by target
+	warned map[string]int // failures to log, by target
 	lowest *int           // deletes of lower phases have to wait; nil: none
 }
 
@@ -194,7 +194,7 @@ func newRound(o Options, resync bool) *round {
 		opts:   o,
 		resync: resync,
 		jitter: 0.5 + rand.Float64()/2,
-		told:   map[string]int{},
+		warned: map[string]int{},
 	}
 }
 

@@ -100,7 +100,7 @@ func (t *Table[K, V]) look(ctx context.Context, r *round) bool {
 	}
 	// Observing takes at most half of the time, however often it is requested.
 	w.lookFrom = now.Add(now.Sub(started))
-	w.lookTries, w.lookTold, w.lookWanted, w.lastLook = 0, telling{}, false, now
+	w.lookTries, w.lookTold, w.lookWanted, w.lastLook = 0, logRecord{}, false, now
 	t.settle(r, now)
 	return true
 }

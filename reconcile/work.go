@@ -16,21 +16,21 @@ type work[K comparable, V any] struct {
 	lookFrom   time.Time // earliest time of the next observation
 	lookTries  int       // consecutive failed observations
 	lookError  KeyError  // of the last failed observation, while lookTries > 0
-	lookTold   telling   // log state of that failure
+	lookTold   logRecord // log state of that failure
 	lookedAt   time.Time // the last observation, failed or not
 	lastLook   time.Time // the last complete observation
 
-	synced   bool            // the wanted state is complete
-	changed  map[K]struct{}  // by callers, to reconcile
-	attempts map[K]*attempt  // keys whose last operation failed or may not last
-	failing  map[K]*attempt  // the failing or contested keys in attempts
-	told     map[K]*telling  // warnings about keys
-	held     map[K]time.Time // keys whose deletion the guard holds back, and since when
-	passed   map[K]bool      // keys whose deletion passed the guard and waits for deletes of higher phases
-	doomed   []change[K, V]  // to delete at the end of the round
-	waiting  []string        // targets to wait for
-	writes   uint64          // applies and deletes that succeeded
-	trusted  uint64          // the writes of the targets in After when the last observation began; seen may miss later writes
+	synced   bool             // the wanted state is complete
+	changed  map[K]struct{}   // by callers, to reconcile
+	attempts map[K]*attempt   // keys whose last operation failed or may not last
+	failing  map[K]*attempt   // the failing or contested keys in attempts
+	warned   map[K]*logRecord // warnings about keys
+	held     map[K]time.Time  // keys whose deletion the guard holds back, and since when
+	passed   map[K]bool       // keys whose deletion passed the guard and waits for deletes of higher phases
+	doomed   []change[K, V]   // to delete at the end of the round
+	waiting  []string         // targets to wait for
+	writes   uint64           // applies and deletes that succeeded
+	trusted  uint64           // the writes of the targets in After when the last observation began; seen may miss later writes
 
 	drifted  map[K]bool // keys that another party has changed, until their repair
 	repaired uint64
@@ -40,7 +40,7 @@ type work[K comparable, V any] struct {
 }
 
 func newWork[K comparable, V any]() work[K, V] {
-	return work[K, V]{lookWanted: true, attempts: map[K]*attempt{}, failing: map[K]*attempt{}, told: map[K]*telling{}, held: map[K]time.Time{}}
+	return work[K, V]{lookWanted: true, attempts: map[K]*attempt{}, failing: map[K]*attempt{}, warned: map[K]*logRecord{}, held: map[K]time.Time{}}
 }
 
 // applies is the table's part in the first half of a round: it observes if necessary, compares, creates and changes. Deletes

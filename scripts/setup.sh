@@ -14,7 +14,7 @@ die() {
 	exit 1
 }
 
-# The lowest Go that builds this module, as go.mod says it.
+# The lowest Go that builds this module, from go.mod.
 need_go=$(sed -n 's/^go //p' go.mod)
 command -v go >/dev/null || die "Go is missing: install Go $need_go or newer from https://go.dev/dl/ and put it on PATH"
 have_go=$(go env GOVERSION) || die "this Go cannot build the module: Go $need_go or newer is needed"
@@ -44,10 +44,10 @@ for tier; do
 		modules+=(internal/cilium/go.mod internal/e2e/go.mod internal/e2e/*/go.mod)
 		;;
 	rules) rules=yes ;;
-	guest) # amd64 alone; elsewhere its tests say so
+	guest) # amd64 alone; elsewhere its tests report that
 		[ "$(uname -m)" != x86_64 ] || guests=yes needed+=(qemu-system-x86_64:qemu-system-x86 xz:xz-utils depmod:kmod busybox:busybox-static)
 		;;
-	*) die "unknown tier $tier: leave it out, or say test, e2e, rules or guest" ;;
+	*) die "unknown tier $tier: leave it out, or use test, e2e, rules or guest" ;;
 	esac
 done
 

@@ -44,7 +44,7 @@ func testAdd(t *testing.T, executed bool) {
 	assert.Equal(t, `{"mac":"02:00:00:00:00:01"}`, calls[2].key(t, "runtimeConfig"))
 	assert.Empty(t, calls[0].key(t, "prevResult"))
 	const first = `"cniVersion":"1.1.0","ips":[{"address":"10.0.0.2/24"}],"x-a":12345678901234567890.0`
-	assert.Equal(t, `{`+first+`}`, calls[1].key(t, "prevResult"), "the text of the plugin before, keys that nobody knows included")
+	assert.Equal(t, `{`+first+`}`, calls[1].key(t, "prevResult"), "the output of the previous plugin, unknown keys included")
 	assert.Equal(t, `{`+first+`,"x-b":12345678901234567890.0}`, calls[2].key(t, "prevResult"))
 	assert.Equal(t, "12345678901234567890.0", string(result.Extra["x-c"]))
 }
@@ -104,7 +104,7 @@ func testAddFails(t *testing.T, executed bool) {
 			assert.Equal(t, "/run/netns/c1", c.Inv.NetNS)
 		}
 	})
-	t.Run("rollback/goes on and says what remains", func(t *testing.T) {
+	t.Run("rollback/continues and reports the leftovers", func(t *testing.T) {
 		k := newKit(t, executed, map[string]script{"a": nil, "b": {cni.CommandAdd: failing, cni.CommandDel: {Code: 5, Msg: "stuck"}}, "c": nil})
 		_, err := k.Add(t.Context(), l, pod())
 		check(t, k, err)
@@ -132,7 +132,7 @@ func testAddFails(t *testing.T, executed bool) {
 		check(t, k, err)
 		require.ErrorIs(t, err, cni.ErrPluginNotFound)
 		var rollback *RollbackError
-		require.NotErrorAs(t, err, &rollback, "what is not there made nothing")
+		require.NotErrorAs(t, err, &rollback, "a missing plugin did not create anything")
 		require.Equal(t, []string{"ADD a", "DEL a"}, k.order())
 	})
 	t.Run("plugin/misses its delegate", func(t *testing.T) {

@@ -139,7 +139,7 @@ func TestDelNamespaceBelowProc(t *testing.T) {
 	assert.Equal(t, a.NetNS, k.seen()[0].Inv.NetNS)
 	k.forget()
 	require.NoError(t, k.Del(t.Context(), l, a))
-	assert.Equal(t, a.NetNS, k.seen()[0].Inv.NetNS, "the caller knows")
+	assert.Equal(t, a.NetNS, k.seen()[0].Inv.NetNS, "the caller's namespace is used")
 }
 
 func TestDelNamespaceOfAnother(t *testing.T) {
@@ -154,7 +154,7 @@ func TestDelNamespaceOfAnother(t *testing.T) {
 	require.NoError(t, err)
 	k.forget()
 	require.NoError(t, k.Del(t.Context(), l, Attachment{ContainerID: "c1", IfName: "eth1"}))
-	assert.Equal(t, old.NetNS, k.seen()[0].Inv.NetNS, "the same container's other interface is no reason")
+	assert.Equal(t, old.NetNS, k.seen()[0].Inv.NetNS, "the same container's other interface is not a reason")
 
 	next := Attachment{ContainerID: "c2", NetNS: old.NetNS, IfName: "eth0"}
 	_, err = k.Add(t.Context(), l, next)
@@ -167,7 +167,7 @@ func TestDelNamespaceOfAnother(t *testing.T) {
 	require.NoError(t, err)
 	k.forget()
 	require.NoError(t, k.Del(t.Context(), l, next))
-	assert.Equal(t, next.NetNS, k.seen()[0].Inv.NetNS, "the caller knows")
+	assert.Equal(t, next.NetNS, k.seen()[0].Inv.NetNS, "the caller's namespace is used")
 }
 
 // TestDamagedCache truncates the cache file at every length and replaces it by other content that a crash or a user

@@ -17,17 +17,17 @@ type config struct {
 
 // plugin returns a plugin that only prints its commands.
 func plugin(name string, add func(*cni.Request[config]) (*cni.Result, error)) cni.Handler {
-	tell := func(_ context.Context, r *cni.Request[config]) error {
+	printCall := func(_ context.Context, r *cni.Request[config]) error {
 		fmt.Println(r.Command, name, r.ContainerID)
 		return nil
 	}
 	return cni.Plugin[config]{
 		Type: name,
 		Add: func(ctx context.Context, r *cni.Request[config]) (*cni.Result, error) {
-			_ = tell(ctx, r)
+			_ = printCall(ctx, r)
 			return add(r)
 		},
-		Del: tell, Check: tell, Status: tell, GC: tell,
+		Del: printCall, Check: printCall, Status: printCall, GC: printCall,
 		AllowHostNetNS: true, // the plugin does not enter the namespace, so any namespace is allowed
 	}.Handler()
 }

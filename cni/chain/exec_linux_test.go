@@ -133,9 +133,9 @@ func TestEnvironmentOfPlugins(t *testing.T) {
 	t.Setenv("SECRET", "x")
 	t.Setenv("CNI_ARGS", "FROM=outside")
 	for name, test := range map[string]struct{ env, want []string }{
-		"default is PATH":  {nil, []string{"PATH=" + os.Getenv("PATH")}},
-		"what is given":    {[]string{"A=1", "CNI_NETNS=/other"}, []string{"A=1"}},
-		"nothing is given": {[]string{}, nil},
+		"default is PATH":    {nil, []string{"PATH=" + os.Getenv("PATH")}},
+		"explicit variables": {[]string{"A=1", "CNI_NETNS=/other"}, []string{"A=1"}},
+		"nothing is given":   {[]string{}, nil},
 	} {
 		t.Run(name, func(t *testing.T) {
 			k := newKit(t, true, nil)

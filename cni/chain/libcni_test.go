@@ -26,8 +26,8 @@ const (
 	alwaysRuntime     = "runtimeConfig is always inserted (the same section)"
 	reservedIsOurs    = "a stored runtimeConfig, prevResult or cni.dev/ key would speak for the runtime"
 	exactNumbers      = "unknown fields pass unchanged (section 1); libcni takes numbers through float64"
-	losslessResults   = "a later plugin sees what an earlier one printed; libcni drops what its types do not have"
-	sameVersion       = "prevResult has the version of the request; libcni hands on what was printed"
+	losslessResults   = "a later plugin gets the whole result of an earlier plugin; libcni drops keys that its types do not have"
+	sameVersion       = "prevResult has the version of the request; libcni passes it on as printed"
 	rollsBack         = "a failed ADD is undone; libcni leaves that to its callers"
 	needsResult       = "CHECK needs the result of an ADD (section 2); libcni runs it without"
 	disabledIsSuccess = "disableCheck means success whatever the version (section 3)"
@@ -185,7 +185,7 @@ func compareCommands(t *testing.T, peer libcni) {
 				`GC b: runtimeConfig: libcni {}, chain nothing`: reservedIsOurs,
 			},
 		},
-		"gc of what cannot be deleted": {
+		"gc of an attachment that cannot be deleted": {
 			list:     `{"cniVersion":"1.0.0","name":"net","plugins":[{"type":"scripted-a","runtimeConfig":{}},{"type":"scripted-b","runtimeConfig":{}}]}`,
 			plugins:  map[string]script{"a": {cni.CommandAdd: {Print: `{"cniVersion":"1.0.0"}`}}, "b": {cni.CommandAdd: {Print: `{"cniVersion":"1.0.0"}`}, cni.CommandDel: {Code: 5, Msg: "no"}}},
 			commands: []command{"add", "gc"},
@@ -248,7 +248,7 @@ func compareParse(t *testing.T, peer libcni) {
 		"no name":              {`{` + plugins + `}`, "refused", "refused", ""},
 		"no plugins in list":   {`{"name":"n","plugins":[]}`, "refused", "refused", ""},
 		"no type":              {`{"name":"n","plugins":[{}]}`, "refused", "refused", ""},
-		"no version":           {`{"name":"n",` + plugins + `}`, "n||p", "n|0.1.0|p", "the specification's meaning of none, said early"},
+		"no version":           {`{"name":"n",` + plugins + `}`, "n||p", "n|0.1.0|p", "the specification's default, applied early"},
 		"only a newer version": {`{"cniVersion":"9.9.0","name":"n",` + plugins + `}`, "n|9.9.0|p", "refused", "no plugin supports the version"},
 		"all versions newer":   {`{"cniVersion":"9.9.0","cniVersions":["9.8.0"],"name":"n",` + plugins + `}`, "n|9.9.0|p", "refused", "the same"},
 		"a version between":    {`{"cniVersion":"0.4.0","cniVersions":["1.0.5"],"name":"n",` + plugins + `}`, "n|1.0.5|p", "n|0.4.0|p", "1.0.5 does not exist"},
@@ -258,7 +258,7 @@ func compareParse(t *testing.T, peer libcni) {
 		"a type that is path":  {`{"cniVersion":"1.0.0","name":"n","plugins":[{"type":"../x"}]}`, "n|1.0.0|../x", "refused", "names an executable"},
 		"a key twice":          {`{"cniVersion":"1.0.0","name":"n","name":"m",` + plugins + `}`, "m|1.0.0|p", "refused", "readers disagree about which counts"},
 		"a misspelled type":    {`{"cniVersion":"1.0.0","name":"n","plugins":[{"TYPE":"p"}]}`, "n|1.0.0|p", "n|1.0.0|p", ""},
-		"a misspelled switch":  {`{"cniVersion":"1.0.0","name":"n","DisableGC":true,` + plugins + `}`, "n|1.0.0|p", "refused", "libcni ignores it, and frees what belongs to others"},
+		"a misspelled switch":  {`{"cniVersion":"1.0.0","name":"n","DisableGC":true,` + plugins + `}`, "n|1.0.0|p", "refused", "libcni ignores it, and frees the resources of other runtimes"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			got, err := peer.run(t, map[string]any{"Command": "parse", "List": test.text})

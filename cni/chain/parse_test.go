@@ -187,7 +187,7 @@ func TestLoad(t *testing.T) {
 		raw, err := json.Marshal(l)
 		require.NoError(t, err)
 		again := parsed(t, string(raw))
-		assert.Equal(t, l.Plugins, again.Plugins, "the list keeps what was added")
+		assert.Equal(t, l.Plugins, again.Plugins, "the list keeps the additions")
 	})
 	t.Run("folder/alone", func(t *testing.T) {
 		dir := writeFiles(t, map[string]string{"a.conflist": `{"name":"a"}`, "a/1.conf": `{"type":"p"}`})
@@ -308,7 +308,7 @@ func FuzzParse(f *testing.F) {
 		require.NoError(t, err)
 		again, err := Parse(raw)
 		require.NoError(t, err)
-		require.Equal(t, l, again, "parsing what was rendered changes nothing")
+		require.Equal(t, l, again, "parsing the rendered list does not change it")
 		for _, p := range l.Plugins {
 			require.NoError(t, checkPluginType("type", p.Type))
 			request, err := l.request(p, parameters{command: cni.CommandAdd})

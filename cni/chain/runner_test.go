@@ -339,7 +339,7 @@ func TestCached(t *testing.T) {
 	assert.Equal(t, "10.0.0.2/24", got.Result.IPs[0].Address.String())
 	assert.Equal(t, "12345678901234567890.0", string(got.Result.Extra["x-c"]))
 	assert.Equal(t, l, parsed(t, string(got.Config)))
-	require.NoError(t, k.Check(t.Context(), l, got.Attachment), "what is listed can be used")
+	require.NoError(t, k.Check(t.Context(), l, got.Attachment), "a listed attachment can be used")
 
 	hashed, err := k.Cached(other)
 	require.NoError(t, err)

@@ -127,13 +127,13 @@ func TestConformanceRecord(t *testing.T) {
 	r := readRecord(t)
 	document, err := os.ReadFile(documentFile)
 	require.NoError(t, err)
-	require.Equal(t, r.document(), string(document), "docs/conformance.md is not what testdata/conformance.json says: make conformance CASES='^$'")
+	require.Equal(t, r.document(), string(document), "docs/conformance.md does not match testdata/conformance.json: make conformance CASES='^$'")
 	var missing []string
 	for _, p := range r.Peers {
 		missing = append(missing, p.missing()...)
 		for id, verdict := range p.Verdicts {
 			if p.From == ours && verdict != cnitest.Kept && verdict != cnitest.Skipped {
-				t.Errorf("testdata/conformance.json says of %s: %s %s", p.Plugin, verdict, id)
+				t.Errorf("testdata/conformance.json records for %s: %s %s", p.Plugin, verdict, id)
 			}
 		}
 	}

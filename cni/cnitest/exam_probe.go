@@ -413,6 +413,6 @@ func (p *probe) alone() {
 func (p *probe) nowhere() {
 	p.path = []string{p.directory("empty")}
 	if got := p.answered(p.add(p.container())); got.succeeded() {
-		p.skip("the delegate is built in: the plugin attaches although CNI_PATH has none")
+		p.skip("the delegate is built in: the plugin attaches although CNI_PATH does not contain it")
 	}
 }

@@ -79,14 +79,14 @@ func TestConflist(t *testing.T) {
 	t.Run("has the fields of the reference types", func(t *testing.T) {
 		var list types.NetConfList
 		require.NoError(t, json.Unmarshal([]byte(rendered), &list))
-		require.Equal(t, "1.0.0", list.CNIVersion, "what a runtime takes that does not know cniVersions")
+		require.Equal(t, "1.0.0", list.CNIVersion, "the version for a runtime that does not support cniVersions")
 		require.Equal(t, "pods", list.Name)
 		require.Len(t, list.Plugins, 2)
 		require.Equal(t, "cnikit-bridge", list.Plugins[0].Type)
 		require.Equal(t, "cnikit-ipam", list.Plugins[0].IPAM.Type)
 		require.True(t, list.Plugins[1].Capabilities["portMappings"])
 	})
-	t.Run("what STATUS looks at", func(t *testing.T) {
+	t.Run("the inputs of STATUS", func(t *testing.T) {
 		n := sample()
 		n.ReadyFile, n.TunnelDevice = "/run/cnikit/status.json", "cnikit.5000"
 		got, err := Conflist(n)

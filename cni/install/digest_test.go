@@ -63,7 +63,7 @@ func TestDigester(t *testing.T) {
 		}
 		require.Equal(t, hello, read(t, d).digest)
 	})
-	t.Run("what changed just now is not remembered: it might change again within the same tick", func(t *testing.T) {
+	t.Run("a file that changed just now is not remembered: it might change again within the same tick", func(t *testing.T) {
 		put(t, path, "hello", 0o640)
 		info, err := os.Stat(path)
 		require.NoError(t, err)
@@ -115,5 +115,5 @@ func TestVersionOfAProgramIsRecordedAndPlanned(t *testing.T) {
 	r, err := s.open(t).store.readRecord()
 	require.NoError(t, err)
 	require.Equal(t, wanted.version, r.Files[plugin].Installed.Version)
-	require.Empty(t, r.Files[other].Installed.Version, "a script has none")
+	require.Empty(t, r.Files[other].Installed.Version, "a script does not have a version")
 }

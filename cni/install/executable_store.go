@@ -349,7 +349,7 @@ func (s *programs) retire(ctx context.Context, r record, name string) (bool, err
 	switch {
 	case err != nil:
 		return false, err
-	case p != nil && r.knows(name, *p):
+	case p != nil && r.hasProgram(name, *p):
 		r.retire(name, *p)
 		return true, nil
 	case p != nil && r.Files[name].Installed != nil:

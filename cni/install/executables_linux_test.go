@@ -187,7 +187,7 @@ func TestInstallSurvivesKill(t *testing.T) {
 		}
 		require.Equal(t, 4, steps, "record, two programs, record")
 	})
-	t.Run("what somebody else puts there afterwards is theirs", func(t *testing.T) {
+	t.Run("a file that another program puts there afterwards is foreign", func(t *testing.T) {
 		for _, tc := range []struct {
 			how     string
 			last    int

@@ -101,7 +101,7 @@ func TestInstall(t *testing.T) {
 		require.NoError(t, err)
 		require.Zero(t, info.Mode()&0o111, "no runtime executes it")
 	})
-	t.Run("what is the same is not written", func(t *testing.T) {
+	t.Run("an identical file is not written", func(t *testing.T) {
 		s := newSite(t)
 		s.install(t)
 		before := s.state(t)
@@ -143,7 +143,7 @@ func TestInstall(t *testing.T) {
 			s.has(t, plugin, script("one"))
 		}
 	})
-	t.Run("what a crash left over is removed, and nothing else", func(t *testing.T) {
+	t.Run("only the leftovers of a crash are removed", func(t *testing.T) {
 		s := newSite(t)
 		s.install(t)
 		for _, n := range []string{"." + plugin + tempMark + "1", "." + recordFile + tempMark + "2", "." + "foreign" + tempMark + "3", ".hidden"} {
@@ -169,7 +169,7 @@ func TestInstallRefusesSources(t *testing.T) {
 			require.NoError(t, os.Remove(filepath.Join(s.from, other)))
 			require.NoError(t, tc.spoil(filepath.Join(s.from, other)))
 			require.ErrorContains(t, s.open(t).Install(t.Context()), tc.want)
-			require.Empty(t, list(t, s.dir), "not even the one that is fine")
+			require.Empty(t, list(t, s.dir), "not even the valid executable")
 
 			got := round(t, s.open(t))
 			require.Equal(t, 1, got.Applied, "an engine goes on with the rest")
@@ -295,7 +295,7 @@ func TestInstallWithALostRecord(t *testing.T) {
 			require.NoError(t, s.open(t).Cleanup(t.Context()))
 			require.Empty(t, list(t, s.dir))
 			put(t, filepath.Join(s.dir, recordFile), content, 0o644)
-			require.NoError(t, s.open(t).Cleanup(t.Context()), "nothing is there that it could have told of")
+			require.NoError(t, s.open(t).Cleanup(t.Context()), "the files that it could have listed do not exist")
 			require.Empty(t, list(t, s.dir))
 		})
 	}
@@ -308,7 +308,7 @@ func TestInstallWithALostRecord(t *testing.T) {
 }
 
 func TestExecutablesCleanup(t *testing.T) {
-	t.Run("what is unchanged, former names too, twice", func(t *testing.T) {
+	t.Run("unchanged files, former names too, twice", func(t *testing.T) {
 		s := newSite(t)
 		put(t, filepath.Join(s.dir, "foreign"), "", 0o755)
 		put(t, filepath.Join(s.dir, "."+recordFile+tempMark+"2"), "", 0o600)
@@ -320,7 +320,7 @@ func TestExecutablesCleanup(t *testing.T) {
 		require.NoError(t, e.Cleanup(t.Context()))
 		require.Equal(t, []string{"foreign"}, list(t, s.dir))
 	})
-	t.Run("a changed one is reported and left until somebody removes it", func(t *testing.T) {
+	t.Run("a changed file is reported and stays until it is removed", func(t *testing.T) {
 		s := newSite(t)
 		s.install(t)
 		put(t, filepath.Join(s.dir, plugin), "changed", 0o755)
@@ -388,14 +388,14 @@ $`, plan())
 		s.source(t, "three")
 		require.Regexp(t, `~ a-plugin: -rwxr-xr-x, 19 bytes, sha256 [0-9a-f]{12} => a-plugin: -rwxr-xr-x, 21 bytes`, plan())
 	})
-	t.Run("removes what is left over", func(t *testing.T) {
+	t.Run("removes leftovers", func(t *testing.T) {
 		s := newSite(t)
 		put(t, filepath.Join(s.dir, "."+plugin+tempMark+"1"), "", 0o600)
 		put(t, filepath.Join(s.dir, "."+recordFile+tempMark+"2"), "", 0o600)
 		require.Equal(t, 2, round(t, s.open(t)).Deleted)
 		require.Equal(t, []string{recordFile, plugin, other}, list(t, s.dir))
 	})
-	t.Run("notes what a crash left unnoted", func(t *testing.T) {
+	t.Run("completes the record after a crash", func(t *testing.T) {
 		s := newSite(t)
 		s.install(t)
 		e := s.open(t)

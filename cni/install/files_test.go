@@ -112,7 +112,7 @@ func TestFiles(t *testing.T) {
 		require.ErrorContains(t, got.Failed[0], "is a directory; remove it by hand")
 		require.Equal(t, []string{name}, list(t, dir))
 	})
-	t.Run("unwanted/deleted, and so is what a crash left, and nothing else", func(t *testing.T) {
+	t.Run("unwanted/deleted with the leftovers of a crash, and nothing else", func(t *testing.T) {
 		dir := t.TempDir()
 		foreign := []string{".10-net.conflist.swp", ".hidden", ".other.conflist" + tempMark + "7", "10-net.conf", "99-other.conflist"}
 		ours := []string{name, "old.conflist", "." + name + tempMark + "123"}
@@ -145,7 +145,7 @@ func TestFiles(t *testing.T) {
 		f.Replace(hello)
 		require.Equal(t, 1, round(t, f).Applied)
 	})
-	t.Run("cleanup/removes what is managed, twice", func(t *testing.T) {
+	t.Run("cleanup/removes managed files, twice", func(t *testing.T) {
 		dir := t.TempDir()
 		f := fresh(t, dir, hello)
 		round(t, f)

@@ -120,8 +120,8 @@ func (r record) stands(name string, p program) standing {
 	return foreign
 }
 
-// knows reports whether a program was installed under the name.
-func (r record) knows(name string, p program) bool {
+// hasProgram reports whether a program was installed under the name.
+func (r record) hasProgram(name string, p program) bool {
 	e := r.Files[name]
 	return e.Installing.is(p) || e.Installed.is(p)
 }

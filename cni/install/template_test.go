@@ -104,7 +104,7 @@ func TestTemplate(t *testing.T) {
 		require.Equal(t, []any{"cni0", "/run/ready", "tun0", "cnikit-bridge", "cnikit-ipam", false, 4., 6., "10.1.2.1", "<&>"}, doc.Plugins[0].All)
 		require.Contains(t, string(got), `"<&>"`)
 	})
-	t.Run("the default one is that of Conflist", func(t *testing.T) {
+	t.Run("the default template matches Conflist", func(t *testing.T) {
 		got, err := render(t, DefaultTemplate, sample())
 		require.NoError(t, err)
 		require.Equal(t, rendered, string(got))

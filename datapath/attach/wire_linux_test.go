@@ -82,7 +82,7 @@ type paths struct {
 	NetNS, Root, Cgroup, Array string
 }
 
-// newWire returns a wire that has the hook points of the kinds, and those of a veth.
+// newWire returns a wire that has the hook points of the kinds, and of a veth.
 func newWire(t testing.TB, kinds ...kind) *wire {
 	t.Helper()
 	w := &wire{paths: paths{Root: bpffs(t) + "/acme"}, near: newNamespace(t), far: newNamespace(t)}

@@ -140,7 +140,7 @@ func TestChain(t *testing.T) {
 	l := newLab(t)
 	result, err := l.runner.Add(t.Context(), l.list, l.attachment())
 	require.NoError(t, err)
-	require.Len(t, result.Interfaces, 3, "what the bridge reported is kept")
+	require.Len(t, result.Interfaces, 3, "the result of the bridge is kept")
 	require.Equal(t, "2", l.value(t))
 	require.Equal(t, []string{"pods@c1@eth0"}, l.files(t))
 	require.NoError(t, l.runner.Check(t.Context(), l.list, l.attachment()))
@@ -200,7 +200,7 @@ func TestAddAfterAKilledOne(t *testing.T) {
 	// As if the first ADD had been killed before its answer: the runtime tries again.
 	require.NoError(t, l.call(t.Context(), t, cni.CommandAdd, something))
 	require.NoError(t, l.call(t.Context(), t, cni.CommandDel, nil))
-	require.Equal(t, "0", l.value(t), "what was before both")
+	require.Equal(t, "0", l.value(t), "the value from before both")
 }
 
 func TestUndo(t *testing.T) {

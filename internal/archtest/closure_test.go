@@ -165,6 +165,6 @@ func TestClosureCheckFindsFaults(t *testing.T) {
 	add(cniTypes, "github.com/containernetworking/cni", "go.opentelemetry.io/otel")
 	add("go.opentelemetry.io/otel", "go.opentelemetry.io/otel")
 	findings := checkClosure(nodes, table)
-	require.Len(t, findings, 2, "both cni and what imports it link the newcomer")
+	require.Len(t, findings, 2, "both cni and its importers link the newcomer")
 	assert.Contains(t, findings[0], "cni links module go.opentelemetry.io/otel (by "+cniTypes+")")
 }

@@ -42,10 +42,10 @@ var remoteTests = []string{"cni/bridge", "cni/chain", "cni/netif", "cni/ptp", "c
 var table = []row{
 	{path: "internal/archtest", why: "it judges the tree and must not depend on it"},
 	{path: "internal/netns", why: "namespaces alone: the lowest layer, without links"},
-	{path: "internal/nl", own: []string{"internal/netns"}, third: []string{netlinkAll, netnsLib}, why: "one place to count, name and test what is sent to the kernel"},
-	{path: "internal/nft", own: []string{"internal/netns"}, why: "reads what nftables holds by itself, so that the kits that use it bring no nftables library"},
+	{path: "internal/nl", own: []string{"internal/netns"}, third: []string{netlinkAll, netnsLib}, why: "one place to count, name and test requests to the kernel"},
+	{path: "internal/nft", own: []string{"internal/netns"}, why: "reads the nftables ruleset itself, so that the kits that use it do not link an nftables library"},
 	{path: "internal/nat", own: []string{"internal/nft"}, third: []string{nftables}, why: "plugins and the overlay translate addresses in one way, by attachment"},
-	{path: "internal/testenv", own: []string{"internal/netns", "internal/nl"}, third: []string{netlink}, why: "probes what a test needs by trying it"},
+	{path: "internal/testenv", own: []string{"internal/netns", "internal/nl"}, third: []string{netlink}, why: "probes the requirements of a test by trying them"},
 	{path: "internal/names", tests: []string{"public"}, pure: true, open: true, why: "open to every package: a name is accepted or refused everywhere alike"},
 	{path: "internal/ordered", pure: true, open: true, why: "open to every package: configurations and results are handed on without loss everywhere"},
 	{path: "internal/document", pure: true, open: true, why: "open to every package: a file is accepted, or its slip named, everywhere alike"},
@@ -53,17 +53,17 @@ var table = []row{
 	{path: "internal/watch", third: []string{fsnotify}, why: "directories move, and watches run out, alike for every file"},
 	{path: "internal/disk", why: "the promise that no crash leaves half a file is made, and tested, once"},
 	{path: "internal/guest", own: []string{"internal/guest/kernels", "internal/guest/wire", "internal/testenv"}, why: "boots other kernels for tests"},
-	{path: "internal/guest/kernels", why: "reads what scripts/kernels.sh fetched"},
-	{path: "internal/guest/wire", why: "what the two sides of a guest agree on"},
+	{path: "internal/guest/kernels", why: "reads the kernels that scripts/kernels.sh fetched"},
+	{path: "internal/guest/wire", why: "the protocol between host and guest"},
 	{path: "internal/guest/init", own: []string{"internal/guest/wire"}, why: "the first process of a guest: small, it is loaded with each"},
 
 	{path: "cni", third: []string{cniTypes, cni100, cniVersion}, pure: true, why: "a plugin is executed for each pod: it must start fast, and its author must not inherit our dependencies"},
 	{path: "cni/netif", own: []string{"internal/netns", "internal/nft", "internal/nl"}, third: []string{netlink}, why: "interfaces are useful to programs that are not CNI plugins, so not even `cni`"},
 	{path: "cni/internal/pair", own: []string{"cni", "cni/ifconfig", "cni/netif", "internal/nat"}, tests: []string{"cni/bridge", "cni/portmap", "cni/ptp", "ipam/plugin"}, why: "the common parts of bridge and ptp"},
-	{path: "cni/bridge", own: []string{"cni", "cni/internal/pair", "cni/netif"}, why: "a plugin is composition; what it does to the kernel is in `netif` and `nat`"},
-	{path: "cni/ptp", own: []string{"cni", "cni/internal/pair", "cni/netif"}, tests: []string{"cni/bridge", "ipam/plugin"}, why: "a plugin is composition; what it does to the kernel is in `netif` and `nat`"},
-	{path: "cni/portmap", own: []string{"cni", "cni/netif", "internal/nat"}, why: "a plugin is composition; what it does to the kernel is in `nat`"},
-	{path: "cni/ifconfig", own: []string{"cni", "cni/netif"}, why: "the one place that turns results into interfaces, for plugins of others, too"},
+	{path: "cni/bridge", own: []string{"cni", "cni/internal/pair", "cni/netif"}, why: "a plugin is composition; its kernel operations are in `netif` and `nat`"},
+	{path: "cni/ptp", own: []string{"cni", "cni/internal/pair", "cni/netif"}, tests: []string{"cni/bridge", "ipam/plugin"}, why: "a plugin is composition; its kernel operations are in `netif` and `nat`"},
+	{path: "cni/portmap", own: []string{"cni", "cni/netif", "internal/nat"}, why: "a plugin is composition; its kernel operations are in `nat`"},
+	{path: "cni/ifconfig", own: []string{"cni", "cni/netif"}, why: "the only place that turns results into interfaces, also for third-party plugins"},
 	{path: "cni/chain", own: []string{"cni", "internal/disk"}, why: "a runtime needs no kernel access of its own"},
 	{path: "cni/remote", own: []string{"cni", "cni/remote/internal/wire"}, tests: remoteTests, why: "a plugin is executed for each pod, so it does not link net/http"},
 	{path: "cni/remote/internal/wire", own: []string{"cni", "internal/disk"}, why: "the requests, the directory and the queue that both sides share"},
@@ -72,7 +72,7 @@ var table = []row{
 	{path: "cni/install", own: []string{"cni", "cni/chain", "internal/disk", "internal/watch", "reconcile"}, why: "files on a host drift like routes do, so they are a target of the engine"},
 	{path: "cni/fromskel", own: []string{"cni"}, third: []string{"github.com/containernetworking/cni/pkg/skel", cniTypes, cniVersion, netnsLib}, why: "the only user of skel, which brings a library for namespaces"},
 	{path: "cni/cnitest", own: append([]string{"cni", "cni/chain"}, fixtures...), third: []string{netlinkAll}, why: "a kit is imported by tests of other modules: it brings no assertion library"},
-	{path: "cni/cnitest/cnisanity", own: append([]string{"cni", "cni/cnitest", "ipam/plugin"}, fixtures...), why: "the kit as a command; it has an IPAM plugin for those that have none beside them"},
+	{path: "cni/cnitest/cnisanity", own: append([]string{"cni", "cni/cnitest", "ipam/plugin"}, fixtures...), why: "the kit as a command; it includes an IPAM plugin for plugins that come without one"},
 	{path: "cni/cnitest/internal/broken", own: []string{"cni", "cni/bridge", "internal/netns", "internal/nl", "ipam/plugin"}, third: []string{netlink, nftables}, why: "sound plugins with one fault each, to test the kit with"},
 
 	{path: "ipam", pure: true, why: "address arithmetic must be usable, and testable, without a kernel"},
@@ -86,9 +86,9 @@ var table = []row{
 
 	{path: "overlay", own: []string{"internal/disk", "reconcile"}, pure: true, why: "a backend contributes targets; the model itself needs neither kernel nor Kubernetes"},
 	{path: "overlay/internal/tunnels", own: []string{"overlay"}, why: "the backend and its filter must agree on the ports in use"},
-	{path: "overlay/vxlan", own: []string{"internal/netns", "internal/nft", "internal/nl", "overlay", "overlay/internal/tunnels", "reconcile"}, third: []string{netlink}, tests: []string{"overlay/filter"}, why: "a backend per package: programs link the one that they use"},
+	{path: "overlay/vxlan", own: []string{"internal/netns", "internal/nft", "internal/nl", "overlay", "overlay/internal/tunnels", "reconcile"}, third: []string{netlink}, tests: []string{"overlay/filter"}, why: "a backend per package: programs link only the backend that they use"},
 	{path: "overlay/filter", own: []string{"internal/nat", "internal/netns", "internal/nl", "overlay", "overlay/internal/tunnels", "reconcile"}, tests: []string{"internal/nft", "overlay/vxlan"}, why: "a table of its own, usable with any backend"},
-	{path: "overlay/file", own: []string{"internal/disk", "internal/watch", "overlay"}, why: "a source per package: programs link the one that they use"},
+	{path: "overlay/file", own: []string{"internal/disk", "internal/watch", "overlay"}, why: "a source per package: programs link only the source that they use"},
 	{path: "overlay/kube", own: []string{"overlay"}, third: []string{clientGo, apiMachine, kubeAPI, logr}, why: "the only user of Kubernetes' libraries; logr leads client-go's log into ours"},
 	{path: "overlay/policy", own: []string{"internal/netns", "internal/nft", "internal/nl", "reconcile"}, why: "a table of its own, usable with any backend; the compiler needs neither kernel nor Kubernetes"},
 	{path: "overlay/policy/kube", own: []string{"overlay/policy"}, third: []string{clientGo, apiMachine, kubeAPI, logr}, why: "programs with another source of policies do not link Kubernetes' libraries"},
@@ -120,7 +120,7 @@ var table = []row{
 
 // forTests has the imports that _test.go files may use in addition to the row of their
 // package; they may also import the test kits and the package under test. Of this module's
-// packages, tests of examples may only import those of their row.
+// packages, tests of examples may only import the packages of their row.
 var forTests = row{
 	own: fixtures,
 	third: []string{

@@ -24,7 +24,7 @@ const bridgePlugin = "cnikit-bridge"
 // plugin's STATUS, if its runtime uses STATUS.
 func (s *suite) testInstall(t *testing.T) {
 	for _, n := range s.nodes {
-		await(t, n.Name()+" says that there is no network", func() string {
+		await(t, n.Name()+" reports that there is no network", func() string {
 			c := s.ready(t, n.Name())
 			if c.Status == core.ConditionFalse && strings.Contains(c.Message, "cni plugin not initialized") {
 				return ""

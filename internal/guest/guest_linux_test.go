@@ -144,7 +144,7 @@ func TestMissingKernel(t *testing.T) {
 	require.Error(t, err)
 	assert.Contains(t, string(out), "--- FAIL: TestChild")
 	out, err = child(t, "unnamed", "CI=", "CNIKIT_SCALE=1").CombinedOutput()
-	require.Error(t, err, "no kernel asked for is no kernel missing")
+	require.Error(t, err, "an unset kernel is an error, not a missing kernel")
 	assert.Contains(t, string(out), "set Options.Kernel")
 }
 

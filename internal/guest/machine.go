@@ -80,7 +80,7 @@ func (m *machine) emulate(ctx context.Context) error {
 	case err != nil:
 		return fmt.Errorf("run qemu: %w\n%s", err, &said)
 	default:
-		return errors.New("the machine ended before the program did: the kernel panicked, or was told to stop")
+		return errors.New("the machine ended before the program did: the kernel panicked, or was shut down")
 	}
 }
 

@@ -72,7 +72,7 @@ func (t *table) iptables(from, chain string) error {
 	return nil
 }
 
-// legacy does the same for the older kind of iptables, before nftables. It runs the tools of iptables, because only they know
+// legacy does the same for the older kind of iptables, before nftables. It runs the tools of iptables, because only they implement
 // the format of the kernel's tables.
 func legacy(tool, chain string) error {
 	tables, err := os.ReadFile("/proc/thread-self/net/" + strings.TrimSuffix(tool, "tables") + "_tables_names")

@@ -152,7 +152,7 @@ func TestRemoveLeavesOthersAlone(t *testing.T) {
 		require.NoError(t, netns.Remove(leftover))
 		assert.False(t, exists(leftover))
 	})
-	t.Run("an empty file system of somebody else stays mounted", func(t *testing.T) {
+	t.Run("an empty foreign file system stays mounted", func(t *testing.T) {
 		leftover := filepath.Join(mounted, "leftover")
 		require.NoError(t, os.WriteFile(leftover, nil, 0o444))
 		require.NoError(t, netns.Remove(leftover))

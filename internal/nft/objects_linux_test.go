@@ -46,7 +46,7 @@ func TestObjects(t *testing.T) {
 func TestFlush(t *testing.T) {
 	testenv.NetAdmin(t)
 	ns := newNS(t)
-	require.NoError(t, nft.Flush(ns), "nothing to delete is no error")
+	require.NoError(t, nft.Flush(ns), "an empty ruleset is not an error")
 	conn, err := nftables.New(nftables.WithNetNSFd(ns.Fd()))
 	require.NoError(t, err)
 	for _, family := range []nftables.TableFamily{nftables.TableFamilyINet, nftables.TableFamilyIPv4} {

@@ -21,7 +21,7 @@ func sample() []overlay.Node {
 }
 
 func TestDocument(t *testing.T) {
-	t.Run("what is written is read", func(t *testing.T) {
+	t.Run("a written document is read back", func(t *testing.T) {
 		data, err := encode(sample())
 		require.NoError(t, err)
 		nodes, bad, err := parse(data)
@@ -46,20 +46,20 @@ func TestDocument(t *testing.T) {
 		}
 	})
 	for name, tc := range map[string]struct{ data, want string }{
-		"another version is refused":    {`{"version":2,"nodes":[]}`, "version: 2 is not known; write 1, or use a release that reads it"},
-		"version of another type":       {`{"version":"1","nodes":[]}`, "version: want a number, not a string"},
-		"version that is no integer":    {`{"version":1.5,"nodes":[]}`, "version: 1.5 is not known; write 1"},
-		"no version is refused":         {`{"nodes":[]}`, `"version" is missing; write 1`},
-		"an empty object is refused":    {`{}`, `"version" is missing; write 1`},
-		"no nodes are refused":          {`{"version":1}`, `"nodes" is missing; list the nodes`},
-		"null nodes are refused":        {`{"version":1,"nodes":null}`, `"nodes" is missing`},
-		"nodes of another type":         {`{"version":1,"nodes":{}}`, "nodes: want a list of objects, not an object"},
-		"something behind the document": {`{"version":1,"nodes":[]}{}`, "line 1, column 25: invalid character '{' after top-level value; replace the file as a whole, by rename"},
-		"a key in another case":         {`{"version":1,"Nodes":[]}`, `key "Nodes" is not known; spell it nodes`},
-		"another document":              {`[]`, `want an object with "version" and "nodes", not a list`},
-		"another document that is null": {`null`, `want an object with "version" and "nodes", not null`},
-		"an empty file says that it is": {``, "the text is empty; replace the file as a whole, by rename"},
-		"white space alone is empty":    {" \n\n", "the text is empty"},
+		"another version is refused":         {`{"version":2,"nodes":[]}`, "version: 2 is not known; write 1, or use a release that reads it"},
+		"version of another type":            {`{"version":"1","nodes":[]}`, "version: want a number, not a string"},
+		"version that is not an integer":     {`{"version":1.5,"nodes":[]}`, "version: 1.5 is not known; write 1"},
+		"no version is refused":              {`{"nodes":[]}`, `"version" is missing; write 1`},
+		"an empty object is refused":         {`{}`, `"version" is missing; write 1`},
+		"no nodes are refused":               {`{"version":1}`, `"nodes" is missing; list the nodes`},
+		"null nodes are refused":             {`{"version":1,"nodes":null}`, `"nodes" is missing`},
+		"nodes of another type":              {`{"version":1,"nodes":{}}`, "nodes: want a list of objects, not an object"},
+		"something behind the document":      {`{"version":1,"nodes":[]}{}`, "line 1, column 25: invalid character '{' after top-level value; replace the file as a whole, by rename"},
+		"a key in another case":              {`{"version":1,"Nodes":[]}`, `key "Nodes" is not known; spell it nodes`},
+		"another document":                   {`[]`, `want an object with "version" and "nodes", not a list`},
+		"another document that is null":      {`null`, `want an object with "version" and "nodes", not null`},
+		"an empty file is reported as empty": {``, "the text is empty; replace the file as a whole, by rename"},
+		"white space alone is empty":         {" \n\n", "the text is empty"},
 		"truncated": {"{\n  \"version\": 1,\n  \"nodes\": [\n    {\"name\"\n",
 			"line 4, column 12: unexpected end of JSON input; replace the file as a whole, by rename"},
 		"a key given twice":      {`{"version":1,"nodes":[],"nodes":[{}]}`, `key "nodes" is given twice; keep one of the two`},
@@ -72,17 +72,17 @@ func TestDocument(t *testing.T) {
 		})
 	}
 	for name, tc := range map[string]struct{ entry, want string }{
-		"a string for a list":   {`{"name":"b","podCIDRs":"10.1.0.0/24"}`, `node "b" (entry 2): podCIDRs: want a list of strings, not a string`},
-		"a number in a list":    {`{"name":"b","addresses":["192.0.2.1",7]}`, `node "b" (entry 2): addresses[1]: want a string, not a number`},
-		"null in a list":        {`{"name":"b","addresses":[null]}`, `addresses[0]: want a string, not null`},
-		"an object for a list":  {`{"name":"b","addresses":{}}`, `addresses: want a list of strings, not an object`},
-		"a number for a string": {`{"name":"b","uid":7}`, `uid: want a string, not a number`},
-		"a name that is none":   {`{"name":true}`, `entry 2: name: want a string, not a boolean`},
-		"no time":               {`{"name":"b","created":"today"}`, `created: write RFC 3339, such as 2025-03-01T12:00:00Z, not "today"`},
-		"a number for a time":   {`{"name":"b","created":1740830400}`, `created: write RFC 3339, such as 2025-03-01T12:00:00Z, not 1740830400`},
-		"no object":             {`7`, `entry 2: want an object, not a number`},
-		"null":                  {`null`, `entry 2: want an object, not null`},
-		"all that is wrong":     {`{"name":"b","uid":7,"addresses":7}`, `uid: want a string, not a number; addresses: want a list of strings, not a number`},
+		"a string for a list":         {`{"name":"b","podCIDRs":"10.1.0.0/24"}`, `node "b" (entry 2): podCIDRs: want a list of strings, not a string`},
+		"a number in a list":          {`{"name":"b","addresses":["192.0.2.1",7]}`, `node "b" (entry 2): addresses[1]: want a string, not a number`},
+		"null in a list":              {`{"name":"b","addresses":[null]}`, `addresses[0]: want a string, not null`},
+		"an object for a list":        {`{"name":"b","addresses":{}}`, `addresses: want a list of strings, not an object`},
+		"a number for a string":       {`{"name":"b","uid":7}`, `uid: want a string, not a number`},
+		"a name that is not a string": {`{"name":true}`, `entry 2: name: want a string, not a boolean`},
+		"no time":                     {`{"name":"b","created":"today"}`, `created: write RFC 3339, such as 2025-03-01T12:00:00Z, not "today"`},
+		"a number for a time":         {`{"name":"b","created":1740830400}`, `created: write RFC 3339, such as 2025-03-01T12:00:00Z, not 1740830400`},
+		"no object":                   {`7`, `entry 2: want an object, not a number`},
+		"null":                        {`null`, `entry 2: want an object, not null`},
+		"all that is wrong":           {`{"name":"b","uid":7,"addresses":7}`, `uid: want a string, not a number; addresses: want a list of strings, not a number`},
 	} {
 		t.Run("entry/"+name+" is named, the others are read", func(t *testing.T) {
 			nodes, bad, err := parse([]byte(`{"version":1,"nodes":[{"name":"a"},` + tc.entry + `,{"name":"d"}]}`))
@@ -104,7 +104,7 @@ func TestDocument(t *testing.T) {
 	t.Run("entry/a key given twice makes it unusable", func(t *testing.T) {
 		nodes, bad, err := parse([]byte(`{"version":1,"nodes":[{"name":"a","podCIDRs":["x"],"uid":"podCIDRs", "podC\u0049DRs" : []},{"name":"name","uid":"name"}]}`))
 		require.NoError(t, err)
-		require.Equal(t, []overlay.Node{{Name: "name", UID: "name"}}, nodes, "values are no keys")
+		require.Equal(t, []overlay.Node{{Name: "name", UID: "name"}}, nodes, "values are not keys")
 		require.Len(t, bad, 1)
 		require.EqualError(t, bad[0], `node "a" (entry 1): key "podCIDRs" is given twice; keep one of the two; the node is left out`)
 	})

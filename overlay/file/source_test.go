@@ -100,7 +100,7 @@ func TestSource(t *testing.T) {
 			w.requireNames(names)
 		}
 	})
-	t.Run("write/of the same content is no change", func(t *testing.T) {
+	t.Run("write/of the same content is not a change", func(t *testing.T) {
 		w := start(t, "a")
 		require.NoError(t, Write(w.path, nodes("a")))
 		require.NoError(t, Write(w.path, nodes("b")))
@@ -178,7 +178,7 @@ func TestSource(t *testing.T) {
 		require.NoError(t, os.Rename(filepath.Join(dir, "..tmp"), filepath.Join(dir, "..data")))
 		w.requireNames("two")
 	})
-	t.Run("bad/the end of it is told", func(t *testing.T) {
+	t.Run("bad/the end of it is reported", func(t *testing.T) {
 		w := start(t, "a")
 		good, err := os.ReadFile(w.path)
 		require.NoError(t, err)
@@ -187,7 +187,7 @@ func TestSource(t *testing.T) {
 		require.NoError(t, replace(w.path, good))
 		receive(t, w.good)
 	})
-	t.Run("unknown key/is told, with the node", func(t *testing.T) {
+	t.Run("unknown key/is reported, with the node", func(t *testing.T) {
 		w := start(t, "a")
 		require.NoError(t, replace(w.path, []byte(`{"version":1,"nodes":[{"name":"b","adresses":[]}]}`)))
 		w.requireError(`key "adresses" is not known`)
@@ -208,8 +208,8 @@ func TestSource(t *testing.T) {
 }
 
 func TestReports(t *testing.T) {
-	var told []string
-	s := New(filepath.Join(t.TempDir(), "topology.json"), Options{OnError: func(err error) { told = append(told, err.Error()) }})
+	var reports []string
+	s := New(filepath.Join(t.TempDir(), "topology.json"), Options{OnError: func(err error) { reports = append(reports, err.Error()) }})
 	sink := recorder{make(chan []overlay.Node, 10)}
 	r := &run{Source: s, sink: sink}
 	look := r.look
@@ -220,15 +220,15 @@ func TestReports(t *testing.T) {
 	}
 	look()
 	look()
-	require.Len(t, told, 1, "an error that lasts is told once")
+	require.Len(t, reports, 1, "an error that lasts is reported once")
 	put(`{"version":1,"nodes":[]}`)
 	put(`{"version":1,"nodes":[7]}`)
-	require.Len(t, told, 2)
+	require.Len(t, reports, 2)
 	require.NotEmpty(t, r.reported, "an entry stays bad as long as the file stays the same")
 	put(`{"version":1,"nodes":[]}`)
 	put(`{"version":1,"nodes":[7]}`)
-	require.Len(t, told, 3, "an error that comes back is told again")
-	require.Len(t, sink.got, 4, "what did not change is not delivered")
+	require.Len(t, reports, 3, "an error that comes back is reported again")
+	require.Len(t, sink.got, 4, "unchanged nodes are not delivered")
 }
 
 // Joining errors one by one would render the text of all with each: a minute for a
@@ -241,15 +241,15 @@ func TestFaultsOfManyNodesAreJoinedOnce(t *testing.T) {
 	}
 	path := filepath.Join(t.TempDir(), "topology.json")
 	require.NoError(t, replace(path, []byte(`{"version":1,"nodes":[`+b.String()[1:]+`]}`)))
-	var told []error
-	s := New(path, Options{Log: slog.New(slog.NewTextHandler(&log, nil)), OnError: func(err error) { told = append(told, err) }})
+	var reports []error
+	s := New(path, Options{Log: slog.New(slog.NewTextHandler(&log, nil)), OnError: func(err error) { reports = append(reports, err) }})
 	sink := recorder{make(chan []overlay.Node, 10)}
 	r := &run{Source: s, sink: sink}
 	r.look()
 	r.look()
 	require.Len(t, <-sink.got, count)
-	require.Len(t, told, 1)
-	joined, ok := told[0].(interface{ Unwrap() []error })
+	require.Len(t, reports, 1)
+	joined, ok := reports[0].(interface{ Unwrap() []error })
 	require.True(t, ok)
 	require.Len(t, joined.Unwrap(), count)
 	for _, err := range joined.Unwrap() {

@@ -145,12 +145,12 @@ func (f *Backend) Targets() []reconcile.Target {
 
 // SetTopology implements [overlay.Backend].
 func (f *Backend) SetTopology(t overlay.Topology) error {
-	f.know(t)
+	f.setNodes(t)
 	return f.Backend.SetTopology(t)
 }
 
-// know sets the desired members. Without the own node, whose pods must be included, the last members stay.
-func (f *Backend) know(t overlay.Topology) {
+// setNodes sets the desired members. Without the own node, whose pods must be included, the last members stay.
+func (f *Backend) setNodes(t overlay.Topology) {
 	if t.Self == nil {
 		return
 	}

@@ -76,7 +76,7 @@ func newSite(t *testing.T, c filter.Config) *site {
 		ip(t, s.outside, fmt.Sprintf("route add 10.244.%d.0/24 via 192.0.2.%d", i+1, i+1), fmt.Sprintf("route add fd00:%d::/64 via 2001:db8::%d", i+1, i+1))
 		n.start(c)
 	}
-	s.know(s.a, s.b)
+	s.setNodes(s.a, s.b)
 	return s
 }
 
@@ -143,8 +143,8 @@ func (n *node) start(c filter.Config) {
 	n.t.Cleanup(func() { n.stop(); _ = tunnel.Close() })
 }
 
-// know sets the topology of both nodes to these nodes.
-func (s *site) know(nodes ...*node) {
+// setNodes sets the topology of both nodes to these nodes.
+func (s *site) setNodes(nodes ...*node) {
 	s.t.Helper()
 	for _, n := range []*node{s.a, s.b} {
 		topology := overlay.Topology{Self: &n.peer}
@@ -391,11 +391,11 @@ func TestRulesOutliveTheProgram(t *testing.T) {
 	s.b.settled()
 	require.Equal(t, want, s.b.ruleset())
 	require.True(t, s.arrives(s.a.ns, s.b, "192.0.2.2"))
-	s.know(s.a, s.b)
+	s.setNodes(s.a, s.b)
 	require.Equal(t, want, s.b.ruleset())
 	s.b.stop()
 	s.b.start(filter.Config{SkipMasquerade: true, SkipSources: true})
-	s.know(s.a, s.b)
+	s.setNodes(s.a, s.b)
 	require.NotContains(t, s.b.ruleset(), "masquerade\n")
 	require.True(t, s.arrives(s.outside, s.b, "192.0.2.2"))
 }
@@ -408,7 +408,7 @@ func TestNothingIsFilteredOnADoubt(t *testing.T) {
 	for i := range 9 {
 		others = append(others, &node{peer: newPeer(20 + i)})
 	}
-	s.know(others...)
+	s.setNodes(others...)
 	require.NoError(t, s.b.backend.SetTopology(overlay.Topology{Self: &s.b.peer}))
 	plan, err := s.b.engine.Plan(t.Context())
 	require.NoError(t, err)
@@ -429,7 +429,7 @@ func TestPodCIDRsChange(t *testing.T) {
 	s := newSite(t, filter.Config{})
 	for _, cidr := range []string{"10.244.2.0/23", "10.244.2.0/25", "10.244.2.0/24", "10.244.2.64/26", "10.244.2.0/23"} {
 		s.b.peer.PodCIDRs = []netip.Prefix{netip.MustParsePrefix(cidr), s.b.peer.PodCIDRs[1]}
-		s.know(s.a, s.b)
+		s.setNodes(s.a, s.b)
 		require.Contains(t, s.a.ruleset(), strings.TrimSuffix(cidr, "/24"), "a block has the length of the own Pod CIDR")
 		if s.b.addr(0) == "10.244.2.2" {
 			require.Equal(t, []string{"192.0.2.1", "2001:db8::1", "192.0.2.1", "2001:db8::1", "10.244.1.2", "fd00:1::2"}, s.sources())

@@ -23,7 +23,7 @@ func TestAdvertisedTunnelsAreProtected(t *testing.T) {
 		nodes = append(nodes, &node{peer: newPeer(20 + i)})
 		nodes[i+2].peer.Tunnel.Port = 9000 + i
 	}
-	s.know(nodes...)
+	s.setNodes(nodes...)
 	require.True(t, s.arrives(s.a.ns, s.b, "192.0.2.2"), "from a node")
 	require.False(t, s.arrives(s.outside, s.b, "192.0.2.2"), "from outside")
 	require.False(t, s.arrives(s.a.pod, s.b, "192.0.2.2"), "from a pod")
@@ -36,7 +36,7 @@ func TestAdvertisedTunnelsAreProtected(t *testing.T) {
 	for _, n := range nodes {
 		n.peer.Tunnel.Port = 0
 	}
-	s.know(nodes...)
+	s.setNodes(nodes...)
 	_, chains, _ := strings.Cut(before, "chain ")
 	s.b.eventually("end of the rules", func() bool { return strings.HasSuffix(s.b.ruleset(), chains) })
 }
@@ -45,7 +45,7 @@ func TestOnlyNodesReachTheTunnelOverIPv6(t *testing.T) {
 	testenv.NetAdmin(t)
 	s := newSite(t, filter.Config{})
 	s.a.peer.Underlay, s.b.peer.Underlay = netip.MustParseAddr("2001:db8::1"), netip.MustParseAddr("2001:db8::2")
-	s.know(s.a, s.b)
+	s.setNodes(s.a, s.b)
 	require.True(t, s.arrives(s.a.ns, s.b, "2001:db8::2"), "from a node")
 	require.Zero(t, s.a.tracked()+s.b.tracked())
 	require.False(t, s.arrives(s.outside, s.b, "2001:db8::2"), "from outside")

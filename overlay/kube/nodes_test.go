@@ -15,7 +15,7 @@ import (
 func TestRelist(t *testing.T) {
 	t.Parallel()
 	for name, b := range map[string]behavior{"streamed list": {}, "list": {noStream: true}} {
-		t.Run("what happened unseen arrives/"+name, func(t *testing.T) {
+		t.Run("missed changes arrive/"+name, func(t *testing.T) {
 			t.Parallel()
 			a := newAPIServer(t, b, apiNode("a", 1), apiNode("b", 2), apiNode("c", 3))
 			r := start(t, a.config(), Options{})
@@ -37,7 +37,7 @@ func TestRelist(t *testing.T) {
 			good := slices.IndexFunc(got, func(c call) bool { return c.op == "good" })
 			require.True(t, good == 1 || good == 0 && b.noStream, "%+v", got)
 			require.Equal(t, []call{{op: "Replace", nodes: []overlay.Node{want, overlayNode("c", 3), overlayNode("d", 4)}}},
-				slices.Delete(got, good, good+1), "a is gone, and that a list says so")
+				slices.Delete(got, good, good+1), "a is gone, and a list reports it")
 			require.NoError(t, r.stop())
 			require.Empty(t, r.calls, "c had a heartbeat only")
 		})
@@ -114,8 +114,8 @@ func TestRead(t *testing.T) {
 			},
 			func(n *overlay.Node) { n.Addresses = []string{"2001:db8::7", "198.51.100.7", "bad"} },
 		},
-		"annotation/an empty one is none": {func(n *corev1.Node) { n.Annotations = map[string]string{AddressAnnotation: " , "} }, nil},
-		"annotation/another is not ours":  {func(n *corev1.Node) { n.Annotations = map[string]string{"x": "198.51.100.7"} }, nil},
+		"annotation/an empty value is ignored": {func(n *corev1.Node) { n.Annotations = map[string]string{AddressAnnotation: " , "} }, nil},
+		"annotation/another is not ours":       {func(n *corev1.Node) { n.Annotations = map[string]string{"x": "198.51.100.7"} }, nil},
 		"status/all InternalIPs, in their order": {
 			func(n *corev1.Node) {
 				n.Status.Addresses = []corev1.NodeAddress{
@@ -164,7 +164,7 @@ func TestRead(t *testing.T) {
 			stripped, err := r.strip(n)
 			require.NoError(t, err)
 			again, same := r.read(stripped.(*corev1.Node), got)
-			require.True(t, same, "what is read is not stripped")
+			require.True(t, same, "the fields in use are not stripped")
 			require.Equal(t, want, again)
 		})
 	}

@@ -75,7 +75,7 @@ func endOfRun(t *testing.T, a *apiServer, hangs bool) time.Duration {
 	began := time.Now()
 	require.NoError(t, r.stop())
 	took := time.Since(began)
-	require.Empty(t, r.calls, "the end of the context is no error")
+	require.Empty(t, r.calls, "the end of the context is not an error")
 	require.NotContains(t, stacks(), "Reflector).RunWithContext", "Run does not wait for it")
 	return took
 }

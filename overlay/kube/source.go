@@ -152,10 +152,10 @@ func (s *Source) Run(ctx context.Context, sink overlay.Sink) error {
 // run is the state of one Run.
 type run struct {
 	*Source
-	sink   overlay.Sink
-	mirror *mirror
-	health *health
-	told   kind // of the last reported error, while it lasts
+	sink     overlay.Sink
+	mirror   *mirror
+	health   *health
+	reported kind // of the last reported error, while it lasts
 }
 
 // deliver delivers changes, then a new state of health. It reads health first, so that a list that was complete before a watch
@@ -167,11 +167,11 @@ func (r *run) deliver() {
 		failure, bad = restore(r.config.Host, lost), true
 	}
 	switch {
-	case bad && failure.kind != r.told:
-		r.told = failure.kind
-		r.tell(failure.err)
-	case !bad && r.told != none:
-		r.told = none
+	case bad && failure.kind != r.reported:
+		r.reported = failure.kind
+		r.reportError(failure.err)
+	case !bad && r.reported != none:
+		r.reported = none
 		r.opts.Log.Info("Kubernetes Nodes are watched again", "server", r.config.Host)
 		if r.opts.OnGood != nil {
 			r.opts.OnGood()
@@ -179,7 +179,7 @@ func (r *run) deliver() {
 	}
 }
 
-func (r *run) tell(err error) {
+func (r *run) reportError(err error) {
 	meanwhile := "no node is known so far"
 	if r.mirror.complete() {
 		meanwhile = "the nodes read before stay"

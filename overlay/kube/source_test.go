@@ -296,7 +296,7 @@ func TestRefusals(t *testing.T) {
 			}
 			before := len(a.seen())
 			require.Eventually(t, func() bool { return len(a.seen()) >= before+2 }, time.Minute, 10*time.Millisecond)
-			require.Empty(t, r.calls, "the same error again is not told")
+			require.Empty(t, r.calls, "the same error again is not reported")
 			a.behave(behavior{})
 			if tt.status["list"] != 0 {
 				r.requireReplace(overlayNode("a", 1))

@@ -189,7 +189,7 @@ func (l *lab) unreported(bad []overlay.Node) (string, error) {
 		for _, b := range bad {
 			named := func(p overlay.Problem) bool { return p.Node == b.Name && strings.Contains(p.Message, b.Name) }
 			if !slices.ContainsFunc(status.Problems, named) {
-				wrong = append(wrong, fmt.Sprintf("%s says nothing about %s", n.member.Name, b.Name))
+				wrong = append(wrong, fmt.Sprintf("%s does not mention %s", n.member.Name, b.Name))
 			}
 		}
 	}

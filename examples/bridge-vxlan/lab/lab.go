@@ -211,7 +211,7 @@ func lockDir(dir string) (unlock func(), err error) {
 	}
 }
 
-// same reports whether the open file is still the one at path.
+// same reports whether the open file is still at path.
 func same(f *os.File, path string) bool {
 	one, err := f.Stat()
 	if err != nil {

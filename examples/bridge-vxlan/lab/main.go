@@ -124,7 +124,7 @@ func parseOptions(args []string, stderr io.Writer) (options, error) {
 	f.Var((*decimal)(&o.nodeCount), "nodes", fmt.Sprintf("`number` of nodes, 2 to %d", maxNodes))
 	f.Var((*decimal)(&o.podCount), "pods", fmt.Sprintf("`number` of pods on each node, 1 to %d", maxPods))
 	f.StringVar(&o.bin, "bin", "", "`directory` with the executables (default: the directory of this program)")
-	f.BoolVar(&o.keep, "keep", false, "leave the cluster up and say how to look around and how to take it down")
+	f.BoolVar(&o.keep, "keep", false, "leave the cluster up and print how to look around and how to take it down")
 	f.BoolVar(&o.down, "down", false, "take down a lab that was kept or killed; ends everything that runs in its namespaces")
 	if err := f.Parse(args); err != nil {
 		return o, err

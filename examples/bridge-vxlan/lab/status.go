@@ -56,12 +56,12 @@ func (n *node) unready() string {
 	case err != nil:
 		return err.Error()
 	case !s.Ready:
-		return fmt.Sprintf("the agent of %s says: not ready, %s", n.member.Name, s.Reason)
+		return fmt.Sprintf("the agent of %s reports: not ready, %s", n.member.Name, s.Reason)
 	}
 	var wrong []string
 	for name, target := range s.Targets {
 		if !target.Converged {
-			wrong = append(wrong, fmt.Sprintf("the agent of %s says: target %s has not converged %v", n.member.Name, name, target.Failing))
+			wrong = append(wrong, fmt.Sprintf("the agent of %s reports: target %s has not converged %v", n.member.Name, name, target.Failing))
 		}
 	}
 	slices.Sort(wrong)

@@ -28,8 +28,8 @@ func runCommand() command {
 		usage: "-node name [flags]",
 		about: "keep tunnel, routes, conflist and plugins as they should be, until it is ended",
 		text: `
-Keeps what the pods of this node need as the list of nodes says, and repairs what others
-change: the VXLAN device with its routes, neighbours and forwarding entries, the bridge
+Keeps the pod network of this node in line with the list of nodes, and repairs foreign
+changes: the VXLAN device with its routes, neighbours and forwarding entries, the bridge
 that the plugin has made, the conflist, and with -bin-dir the plugins. Whatever happens to
 the agent, all of that stays.
 
@@ -42,7 +42,7 @@ One agent of a network runs on a host; another one waits a few seconds for it to
 With a template that cannot be used the conflist of the network that is there stays as it
 is, with a warning; the first one is held back.
 
-The status file says in JSON whether pods can be attached ("ready"), why not ("reason"),
+The status file shows in JSON whether pods can be attached ("ready"), why not ("reason"),
 and everything that is wrong, with other nodes too, and with this host where the agent does
 not mend it ("warnings"). The conflist names it, so that the runtime asks it as well.
 
@@ -55,9 +55,9 @@ asked; others than the agent's own count as older than 1.1.0 when they cannot be
 		flags: func(o *options, f *flag.FlagSet, env environment) {
 			o.sourceFlags(f, env)
 			o.nameFlags(f)
-			f.Lookup("conflist").Usage += "; the file is the agent's, which replaces whatever is there"
+			f.Lookup("conflist").Usage += "; the file is the agent's, which replaces any existing file"
 			o.contentFlags(f)
-			o.statusFlag(f, "`file` below /run that says whether the node is ready, and why not; empty: none, and the conflist names none")
+			o.statusFlag(f, "`file` below /run that records whether the node is ready, and why not; if empty, it is neither written nor named in the conflist")
 			f.StringVar(&o.binDir, "bin-dir", "", "`directory` to keep the plugins in, "+defaultBinDir+" as a rule (default: none, for plugins that are installed by other means)")
 			o.executablesFlag(f)
 			o.serveFlag(f)
@@ -158,10 +158,10 @@ type agent struct {
 	agree   func(conflist []byte) ([]byte, error) // on CNI versions; set while the agent runs
 	discord string                                // logged reason why the conflist lacks versions
 
-	full         func() []string // returns warnings of ranges without a free address; set while the agent runs
-	firewallRead time.Time
-	firewallSays []string
-	before       *report // report of an earlier run, until newer data arrives; nil: absent, or not ready
+	full             func() []string // returns warnings of ranges without a free address; set while the agent runs
+	firewallRead     time.Time
+	firewallFindings []string
+	before           *report // report of an earlier run, until newer data arrives; nil: absent, or not ready
 }
 
 func newAgent(opts options, log *slog.Logger) (*agent, error) {

@@ -137,7 +137,7 @@ func TestOneAgentOfANetworkRunsOnAHost(t *testing.T) {
 	second := h.command(t, slices.Concat([]string{"run"}, h.flags, []string{"-topology", h.path("topology.json")})...)
 	require.Error(t, second.Run())
 	assert.Contains(t, h.log(), fmt.Sprintf("cnikit-agent: an agent of network \"cnikit\" runs on this host (pid %d): end it first\n", pid))
-	assert.Equal(t, 1, strings.Count(h.log(), "waits until the other agent ends"), "said once")
+	assert.Equal(t, 1, strings.Count(h.log(), "waits until the other agent ends"), "logged once")
 
 	before := h.state(t)
 	out, err := h.uninstall(t)

@@ -140,7 +140,7 @@ func help(args []string, env environment) error {
 		}
 		return err
 	}
-	fmt.Fprintf(env.stdout, "%s keeps one node of a bridge + VXLAN network as its topology says.\n\n", programName)
+	fmt.Fprintf(env.stdout, "%s keeps one node of a bridge + VXLAN network in line with its topology.\n\n", programName)
 	fmt.Fprintf(env.stdout, "Usage: %s [command] [flags]\n\nCommands:\n", programName)
 	for _, c := range commands() {
 		fmt.Fprintf(env.stdout, "  %-9s  %s\n", c.name, c.about)

@@ -281,7 +281,7 @@ func (a *agent) present(podCIDRs []netip.Prefix, err error) ([]byte, error) {
 	}
 	if a.flaw != err.Error() {
 		a.flaw = err.Error()
-		a.log.Error("no new conflist can be made, so the one that is there stays", "error", err)
+		a.log.Error("cannot make a new conflist, so the existing file stays", "error", err)
 	}
 	return a.kept, nil
 }

@@ -52,7 +52,7 @@ func TestWithABadTemplateTheFirstConflistIsHeldBack(t *testing.T) {
 	assert.Contains(t, h.status(t, notReady).Reason, "-conflist-template=")
 	content, err := os.ReadFile(h.conflist())
 	require.NoError(t, err)
-	assert.Equal(t, theirs, string(content), "the pods of another network are none of ours")
+	assert.Equal(t, theirs, string(content), "the pods of another network are not the agent's")
 }
 
 // An update with a bad template does not harm old or new pods.
@@ -78,7 +78,7 @@ func TestWithABadTemplateTheConflistThatIsThereStays(t *testing.T) {
 		assert.True(t, r.Ready)
 		assert.Contains(t, r.Warnings[0], want)
 	}
-	assert.Equal(t, 4, strings.Count(h.log(), `level=ERROR msg="no new conflist can be made, so the one that is there stays" error="-conflist-template=`), "said once by each")
+	assert.Equal(t, 4, strings.Count(h.log(), `level=ERROR msg="cannot make a new conflist, so the existing file stays" error="-conflist-template=`), "logged once by each")
 	assert.NotContains(t, h.log(), "not ready")
 	after, err := os.Stat(h.conflist())
 	require.NoError(t, err)

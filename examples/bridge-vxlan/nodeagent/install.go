@@ -39,7 +39,7 @@ then.`,
 			o.contentFlags(f)
 			f.Var((*number)(&o.mtu), "mtu", "MTU of pods in `bytes` (default: the MTU of the bridge)")
 			f.StringVar(&o.status, "status-file", "", "`file` below /run that STATUS asks, which an agent has to keep (default: none)")
-			f.StringVar(&o.device, "device", "", "`name` of a device without which STATUS says that the node is not ready (default: none)")
+			f.StringVar(&o.device, "device", "", "`name` of a device without which STATUS reports that the node is not ready (default: none)")
 		},
 		checks: []func(options) error{
 			options.validateInstall, options.validateExecutables,

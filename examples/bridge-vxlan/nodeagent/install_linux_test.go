@@ -40,7 +40,7 @@ func TestInstall(t *testing.T) {
 
 	require.NoError(t, os.WriteFile(h.path("bin", "cnikit-ipam"), []byte("mine"), 0o755))
 	out, err = h.install(t, "-executables", image)
-	require.NoError(t, err, "what was installed is repaired: %s", out)
+	require.NoError(t, err, "the installation is repaired: %s", out)
 
 	require.NoError(t, os.RemoveAll(h.path("bin")))
 	require.NoError(t, os.Mkdir(h.path("bin"), 0o755))

@@ -84,7 +84,7 @@ func (o *options) sourceFlags(f *flag.FlagSet, env environment) {
 	f.Lookup("node").DefValue = "" // the help must not depend on the environment
 	f.StringVar(&o.source, "source", sourceFile, "`kind` of source of the nodes: file, or kube for the Nodes of the Kubernetes API")
 	f.StringVar(&o.topology, "topology", defaultTopology, "source file: `file` with the nodes of the cluster")
-	f.StringVar(&o.kubeconfig, "kubeconfig", "", "source kube: `file` that says how to reach the API (default: the service account of the pod)")
+	f.StringVar(&o.kubeconfig, "kubeconfig", "", "source kube: `file` that describes how to reach the API (default: the service account of the pod)")
 }
 
 // nameFlags registers the flags that select a conflist.

@@ -112,7 +112,7 @@ func TestOptionsOfRun(t *testing.T) {
 		require.Equal(t, "worker-7", o.node)
 		o, err = parse(t, env, "run", "-node", "a")
 		require.NoError(t, err)
-		require.Equal(t, "a", o.node, "what is given counts")
+		require.Equal(t, "a", o.node, "the explicit value counts")
 	})
 	t.Run("device/has the default of its network identifier", func(t *testing.T) {
 		o, err := parse(t, env, "run", "-node", "a", "-vni", "7")
@@ -129,12 +129,12 @@ func TestOptionsOfRun(t *testing.T) {
 		require.NoError(t, err)
 		require.Equal(t, "/opt/agent/bin", o.executables)
 	})
-	t.Run("status/may be none", func(t *testing.T) {
+	t.Run("status/may be empty", func(t *testing.T) {
 		o, err := parse(t, env, "run", "-node", "a", "-status-file=")
 		require.NoError(t, err)
 		require.Empty(t, o.status)
 	})
-	t.Run("help is no error of its own", func(t *testing.T) {
+	t.Run("help is not an error of its own", func(t *testing.T) {
 		_, err := parse(t, env, "run", "-h")
 		require.ErrorIs(t, err, flag.ErrHelp)
 	})
@@ -149,8 +149,8 @@ func TestOptionsOfTheOtherCommands(t *testing.T) {
 		"install/flags of the conflist":        {"install", "-mtu 1400", `-mtu: is for a conflist, and none is written; give -pod-cidrs as well, or leave it out`},
 		"install/a legal device":               {"install", "-pod-cidrs 10.1.2.0/24 -device a/b", `-device="a/b": contains '/'; use the name`},
 		"install/the device is not the bridge": {"install", "-pod-cidrs 10.1.2.0/24 -device cni0", `-bridge="cni0": is the name of the VXLAN device`},
-		"install/knows no source":              {"install", "-source kube", `flag provided but not defined: -source; see "cnikit-agent help install"`},
-		"uninstall/knows no node":              {"uninstall", "-node a", `flag provided but not defined: -node`},
+		"install/does not accept -source":      {"install", "-source kube", `flag provided but not defined: -source; see "cnikit-agent help install"`},
+		"uninstall/does not accept -node":      {"uninstall", "-node a", `flag provided but not defined: -node`},
 		"uninstall/its own conflists":          {"uninstall", "-conflist a/b.conflist", `-conflist="a/b.conflist": is not a plain file name`},
 		"uninstall/a legal device":             {"uninstall", "-vni 0", `-vni=0: not a VXLAN network identifier`},
 		"uninstall/directories":                {"uninstall", "-conf-dir net.d", `-conf-dir="net.d": is not an absolute path`},

@@ -94,7 +94,7 @@ func TestNodeIsRecreatedWithOtherPodCIDRs(t *testing.T) {
 				require.NoError(t, kept.del(t))
 			}
 			assert.ElementsMatch(t, []string{young.ips[0].String(), young.ips[1].String(), second.ips[0].String(), second.ips[1].String()}, h.leases(t))
-			require.NoError(t, young.check(t), "what the others leave")
+			require.NoError(t, young.check(t), "the remaining pod still works")
 
 			api.put(inherits())
 			h.routes(t, []string{"10.244.1.0/24", "fd00:1::/64", "10.244.2.0/24"}, nil)

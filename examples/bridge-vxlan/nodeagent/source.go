@@ -41,9 +41,9 @@ func (a *agent) newSource() (overlay.Source, error) {
 	return source, nil
 }
 
-// toldAtOnce is the maximum number of problems in the log for one change of the topology; the log
+// maxLoggedProblems is the maximum number of problems in the log for one change of the topology; the log
 // has only the number of the others. The status file lists more.
-const toldAtOnce = 5
+const maxLoggedProblems = 5
 
 // onProblems logs new problems with nodes. Each change of a node reports all current problems, up
 // to one for each of ten thousand nodes.
@@ -57,14 +57,14 @@ func (a *agent) onProblems(problems []overlay.Problem) {
 		}
 		a.problems[p.Message] = true
 	}
-	for _, p := range fresh[:min(len(fresh), toldAtOnce)] {
+	for _, p := range fresh[:min(len(fresh), maxLoggedProblems)] {
 		if p.Kind == overlay.Stale {
 			a.log.Warn("the stored topology is in use", "reason", p.Message)
 			continue
 		}
 		a.log.Warn("node cannot be used as it is", "node", p.Node, "kind", p.Kind, "reason", p.Message)
 	}
-	if rest := len(fresh) - toldAtOnce; rest > 0 {
+	if rest := len(fresh) - maxLoggedProblems; rest > 0 {
 		a.log.Warn("more nodes cannot be used as they are, see the status file", "problems", rest)
 	}
 	a.updateStatus()

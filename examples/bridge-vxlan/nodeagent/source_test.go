@@ -15,6 +15,6 @@ func TestFlattenSplitsJoinedErrorsOnly(t *testing.T) {
 	assert.Empty(t, flatten(nil))
 	assert.Equal(t, []error{a}, flatten(a))
 	assert.Equal(t, []error{a, b, c}, flatten(errors.Join(errors.Join(a, b), c)))
-	assert.Equal(t, []error{both}, flatten(both), "it says more than its parts")
-	assert.Equal(t, []error{around, c}, flatten(errors.Join(around, c)), "so does what is around them")
+	assert.Equal(t, []error{both}, flatten(both), "it has more text than its parts")
+	assert.Equal(t, []error{around, c}, flatten(errors.Join(around, c)), "so does an error that wraps them")
 }

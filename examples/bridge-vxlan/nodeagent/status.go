@@ -270,9 +270,9 @@ func readyCommand() command {
 	return command{
 		name:  "ready",
 		usage: "[flags]",
-		about: "say by the exit code whether the node is ready, for probes",
+		about: "report by the exit code whether the node is ready, for probes",
 		text: `
-Exits with 0 and prints nothing when the status file says that pods can be attached; else
+Exits with 0 and prints nothing when the status file shows that pods can be attached; else
 it exits with 1 and prints the reason. It is for probes in an image without a shell.`,
 		flags: func(o *options, f *flag.FlagSet, _ environment) {
 			o.statusFlag(f, "`file` that the agent keeps")

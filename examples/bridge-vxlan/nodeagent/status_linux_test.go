@@ -69,7 +69,7 @@ func TestReadinessIsLogged(t *testing.T) {
 			h.do(t, "ip link del cnikit.5000")
 			require.Eventually(t, func() bool { return strings.Count(h.log()[len(before):], "msg=round") > 0 }, patience, 5*time.Millisecond)
 			h.end(t)
-			assert.Equal(t, 1, strings.Count(h.log(), "not ready"), "what stays the same is said once")
+			assert.Equal(t, 1, strings.Count(h.log(), "not ready"), "an unchanged state is logged once")
 			assert.Equal(t, 1, strings.Count(h.log(), "ready: pods"))
 		})
 	}
@@ -108,7 +108,7 @@ func TestTheStatusShowsFaultsOfTheTopologyFile(t *testing.T) {
 	r = h.status(t, func(r report) bool {
 		return strings.Contains(r.Reason, `key "adresses" is not known`) && strings.Contains(r.Reason, "do not contain an IPv4 or IPv6 unicast address")
 	})
-	assert.NotContains(t, r.Reason, "entry 2", "another node's entry is no reason")
+	assert.NotContains(t, r.Reason, "entry 2", "another node's entry is not a reason")
 	assert.Len(t, r.Source, 2)
 
 	h.raw(t, `{"version":1,"nodes":[{"name":7}]}`)
@@ -188,7 +188,7 @@ func TestTheConflistStaysWhenTheBridgeBecomesSomethingElse(t *testing.T) {
 }
 
 // The report of an earlier agent may be outdated. In this test the API server does not answer.
-func TestAStaleFileDoesNotSayReadyForLong(t *testing.T) {
+func TestAStaleFileDoesNotReportReadyForLong(t *testing.T) {
 	if !long(t) {
 		return
 	}
@@ -215,7 +215,7 @@ func TestAStaleFileDoesNotSayReadyForLong(t *testing.T) {
 			}
 			api.awaitRequest(t)
 			before := h.status(t, func(report) bool { return true })
-			assert.True(t, before.Ready, "a restart is no outage")
+			assert.True(t, before.Ready, "a restart is not an outage")
 
 			api.stop()
 			r := h.status(t, func(r report) bool { return len(r.Source) > 0 })
@@ -240,7 +240,7 @@ func TestAStaleFileDoesNotComplainForLong(t *testing.T) {
 	h.start(t)
 	h.status(t, isReady)
 	h.kill(t)
-	require.NoError(t, os.WriteFile(h.statusFile(), []byte(`{"ready":false,"reason":"what was long ago"}`), 0o600))
+	require.NoError(t, os.WriteFile(h.statusFile(), []byte(`{"ready":false,"reason":"an outdated reason"}`), 0o600))
 	api := newAPIServer(t, h)
 	api.stop()
 	h.startOn(t, api, "-cache-file=")

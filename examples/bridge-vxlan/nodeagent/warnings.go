@@ -116,9 +116,9 @@ func (a *agent) fullRanges(ctx context.Context) []string {
 // firewalls returns the rules that drop packets between pods of this node and of other nodes.
 func (a *agent) firewalls() []string {
 	if time.Since(a.firewallRead) < firewallInterval {
-		return a.firewallSays
+		return a.firewallFindings
 	}
-	a.firewallRead, a.firewallSays = time.Now(), nil
+	a.firewallRead, a.firewallFindings = time.Now(), nil
 	host, err := netif.Current()
 	if err != nil {
 		return nil
@@ -126,13 +126,13 @@ func (a *agent) firewalls() []string {
 	defer host.Close()
 	for _, flow := range a.flows() {
 		by, err := host.DroppedBy(flow)
-		if err != nil || by == "" || slices.ContainsFunc(a.firewallSays, func(s string) bool { return strings.HasPrefix(s, by) }) {
+		if err != nil || by == "" || slices.ContainsFunc(a.firewallFindings, func(s string) bool { return strings.HasPrefix(s, by) }) {
 			continue
 		}
-		a.firewallSays = append(a.firewallSays, fmt.Sprintf("%s: drops packets between the pods of this node and of other nodes (%s to %s); accept what the host forwards from and to the Pod CIDRs of the cluster",
+		a.firewallFindings = append(a.firewallFindings, fmt.Sprintf("%s: drops packets between the pods of this node and of other nodes (%s to %s); accept packets that the host forwards from and to the Pod CIDRs of the cluster",
 			by, flow.In, flow.Out))
 	}
-	return a.firewallSays
+	return a.firewallFindings
 }
 
 // flows returns the flows between a pod of this node and a pod of another node, in both directions

@@ -153,7 +153,7 @@ func TestAFileThatComesBeforeTheConflistIsReported(t *testing.T) {
 	}
 	put("05-other.conflist")
 	put("06-other.conflist")
-	assert.Contains(t, h.warned(t, 1)[0], "05-other.conflist: ", "the first is what counts")
+	assert.Contains(t, h.warned(t, 1)[0], "05-other.conflist: ", "the first file counts")
 }
 
 func TestPluginsThatATemplateNeedsAreReportedWhenTheyAreNotThere(t *testing.T) {

@@ -99,7 +99,7 @@ func (b *buffer) await(t *testing.T, text string) {
 		select {
 		case <-b.grew:
 		case <-limit:
-			require.FailNow(t, "not said in a minute", "%q in %q", text, b)
+			require.FailNow(t, "not printed within a minute", "%q in %q", text, b)
 		}
 	}
 }
@@ -128,7 +128,7 @@ func TestEnsure(t *testing.T) {
 	assert.Regexp(t, `^hello: building into \S+/hello-[0-9a-f]{16}\nhello: built in \d+s\n$`, log.String())
 	assert.Len(t, names(t, dir), 2, "the part and the lock, nothing temporary")
 
-	t.Run("what is there is not built", func(t *testing.T) {
+	t.Run("existing binaries are not built", func(t *testing.T) {
 		log := newBuffer()
 		began := time.Now()
 		again, err := ensure(t.Context(), repository, []part{hello()}, Options{Log: log, Dir: dir})
@@ -137,7 +137,7 @@ func TestEnsure(t *testing.T) {
 		assert.Equal(t, set, again)
 		assert.Empty(t, log.String())
 	})
-	t.Run("what is incomplete is built anew", func(t *testing.T) {
+	t.Run("an incomplete build is repeated", func(t *testing.T) {
 		require.NoError(t, os.Remove(set.Path("hello/bonjour")))
 		log := newBuffer()
 		_, err := ensure(t.Context(), repository, []part{hello()}, Options{Log: log, Dir: dir})

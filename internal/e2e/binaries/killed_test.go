@@ -67,7 +67,7 @@ func TestKilledBuildDoesNotCount(t *testing.T) {
 	require.NoError(t, err, "the go command ends with who started it")
 
 	left := names(t, dir)
-	require.Len(t, left, 2, "the test is of what a killed build leaves: %q", left)
+	require.Len(t, left, 2, "the test needs the leftovers of a killed build: %q", left)
 	require.True(t, strings.HasPrefix(left[0], tmpPrefix), "%q", left)
 
 	log := newBuffer()

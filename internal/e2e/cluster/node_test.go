@@ -20,7 +20,7 @@ func (e *env) testServices(t *testing.T) {
 	n := e.Node("new")
 	was := e.running(t, "pod-new")
 	require.NoError(t, n.StopContainerd(t.Context()))
-	require.NoError(t, n.StopContainerd(t.Context()), "twice is no error")
+	require.NoError(t, n.StopContainerd(t.Context()), "a second call is not an error")
 	require.NoError(t, n.StopKubelet(t.Context()))
 	assert.NotContains(t, commands(t, n), "kubelet")
 	e.awaitReady(t, n, core.ConditionUnknown)
@@ -44,7 +44,7 @@ func (e *env) testPower(t *testing.T) {
 	link := output(t, old, "ip", "-brief", "link", "show", "eth0")
 
 	require.NoError(t, old.Kill(t.Context()))
-	require.NoError(t, old.Kill(t.Context()), "twice is no error")
+	require.NoError(t, old.Kill(t.Context()), "a second call is not an error")
 	assert.Nil(t, old.Namespace())
 	assert.Empty(t, mentioned(t, filepath.Join(filepath.Dir(filepath.Dir(old.TraceDir())), "node-old")))
 	require.ErrorIs(t, old.Command(t.Context(), "true").Run(), cluster.ErrOff)
@@ -62,7 +62,7 @@ func (e *env) testPower(t *testing.T) {
 	require.NoError(t, err)
 	assert.Equal(t, hardware(link), hardware(output(t, old, "ip", "-brief", "link", "show", "eth0")))
 	assert.NotEqual(t, boot, output(t, old, "cat", "/proc/sys/kernel/random/boot_id"))
-	assert.Equal(t, "1", output(t, old, "cat", "/proc/sys/vm/overcommit_memory"), "what the kubelet wants")
+	assert.Equal(t, "1", output(t, old, "cat", "/proc/sys/vm/overcommit_memory"), "the value that the kubelet requires")
 	for _, place := range places[:4] {
 		assert.FileExists(t, old.Path(place))
 	}

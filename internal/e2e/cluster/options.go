@@ -89,7 +89,7 @@ var nodeName = regexp.MustCompile(`^[a-z0-9]([a-z0-9-]{0,38}[a-z0-9])?$`)
 // complete sets defaults and validates the options.
 func (o Options) complete() (Options, error) {
 	if o.Binaries == nil {
-		return o, errors.New("options of cluster: Binaries must say where the components are, see package binaries")
+		return o, errors.New("options of cluster: Binaries must specify where the components are, see package binaries")
 	}
 	if (len(o.Nodes) == 0) != o.APIOnly || len(o.Nodes) > maxNodes {
 		return o, fmt.Errorf("options of cluster: Nodes has %d entries, want 1 to %d, or 0 with APIOnly", len(o.Nodes), maxNodes)

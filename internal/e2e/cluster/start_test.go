@@ -40,7 +40,7 @@ func TestStartNamesTheFault(t *testing.T) {
 		o    cluster.Options
 		want string
 	}{
-		"binaries":   {cluster.Options{Nodes: one()}, "Binaries must say where"},
+		"binaries":   {cluster.Options{Nodes: one()}, "Binaries must specify where"},
 		"nodes":      {cluster.Options{Binaries: set}, "Nodes has 0 entries"},
 		"name":       {cluster.Options{Binaries: set, Nodes: []cluster.NodeOptions{{Name: "a/b"}}}, `"a/b" is not a DNS label`},
 		"twice":      {cluster.Options{Binaries: set, Nodes: append(one(), one()...)}, `two nodes are called "node1"`},
@@ -89,15 +89,15 @@ func TestStartCancelled(t *testing.T) {
 func TestStartCancelledEarly(t *testing.T) {
 	set, dir, before := programs(t), newDir(t), look(t)
 	for after := range 10 {
-		ctx, cancel := context.WithTimeoutCause(t.Context(), time.Duration(5+10*after)*time.Millisecond, errTold)
+		ctx, cancel := context.WithTimeoutCause(t.Context(), time.Duration(5+10*after)*time.Millisecond, errAskedToStop)
 		_, err := cluster.Start(ctx, cluster.Options{Binaries: set, Nodes: one(), Dir: dir})
 		cancel()
-		require.ErrorIs(t, err, errTold)
+		require.ErrorIs(t, err, errAskedToStop)
 	}
 	requireNothing(t, dir, nil, before)
 }
 
-var errTold = errors.New("told to stop")
+var errAskedToStop = errors.New("asked to stop")
 
 func TestKilledProcessLeavesNothing(t *testing.T) {
 	t.Parallel()

@@ -19,7 +19,7 @@ import (
 	"github.com/cnikit/cnikit/internal/testenv"
 )
 
-func TestPauseReapsOrphansAndEndsWhenTold(t *testing.T) {
+func TestPauseReapsOrphansAndEndsOnSignal(t *testing.T) {
 	testenv.Root(t)
 	nsenter := testenv.Tool(t, "nsenter")
 	runtime.LockOSThread() // Pdeathsig depends on the thread

@@ -82,7 +82,7 @@ type content struct {
 	config, manifest []byte
 }
 
-// writeLayout writes the layers last, so that a reader already knows the images of each layer. It
+// writeLayout writes the layers last, so that a reader already has the images of each layer. It
 // writes a blob that several images share once.
 func writeLayout(tw *tar.Writer, images []content) error {
 	if err := measureAll(images); err != nil {

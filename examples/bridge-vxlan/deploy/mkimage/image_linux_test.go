@@ -110,7 +110,7 @@ func TestImage(t *testing.T) {
 			require.True(t, bytes.Equal(want, got), name)
 		}
 	})
-	t.Run("agent knows the commands and flags of the manifests", func(t *testing.T) {
+	t.Run("agent accepts the commands and flags of the manifests", func(t *testing.T) {
 		for _, name := range []string{"cnikit.yaml", "uninstall.yaml"} {
 			for _, args := range commands(t, manifest(t, name)) {
 				out, err := r.run(t, "", nil, append(args, "-help")...)
