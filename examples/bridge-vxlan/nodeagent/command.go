@@ -32,6 +32,9 @@ func (e environment) log() *slog.Logger { return slog.New(slog.NewTextHandler(e.
 // Main is the whole program. It ends the process. The command version prints version, or, if it is
 // empty, the version that the go command recorded in the executable.
 func Main(version string) {
+	if os.Getenv("GOGC") == "" { // the agent is mostly idle, and its memory is reserved on every node
+		debug.SetGCPercent(50)
+	}
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	code := program(ctx, os.Args[1:], environment{
 		getenv: os.Getenv, executable: os.Executable, stdout: os.Stdout, stderr: os.Stderr, version: version,
