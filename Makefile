@@ -85,7 +85,7 @@ components: setup-e2e
 
 .PHONY: e2e
 e2e: components ## Run the tests on a real Kubernetes (root; RUN='TestKubernetes/(nodes|pods)').
-	$(GO) test -C internal/e2e -v -count=1 -timeout 40m $(TESTFLAGS) .
+	$(GO) test -C internal/e2e -v -p 1 -count=1 -timeout 40m $(TESTFLAGS) . ./agent
 
 .PHONY: conformance-k8s
 conformance-k8s: components ## Run Kubernetes' network cases, write docs/kubernetes-suite.md (root; WIDE=yes, POLICY=yes, PROXY=iptables).
@@ -97,7 +97,7 @@ unit: ## Run the tests that need no rights, without the race detector.
 	$(GO) test -short $(TESTFLAGS) ./...
 
 # The parts of soak, each an hour at most.
-SOAK := cnitest cni datapath ipam rest fuzz peers cilium conformance kubernetes policy
+SOAK := cnitest cni datapath ipam rest fuzz peers cilium conformance kubernetes policy outages
 
 soak-cnitest:  PACKAGES = ./cni/cnitest/...
 soak-cni:      PACKAGES = $$($(GO) list ./cni/... | grep -v /cni/cnitest)
@@ -106,7 +106,7 @@ soak-ipam:     PACKAGES = ./ipam/...
 soak-rest:     PACKAGES = $$($(GO) list ./... | grep -vE '^[^/]+/[^/]+/[^/]+/(cni|datapath|ipam)(/|$$)')
 
 .PHONY: soak $(SOAK:%=soak-%)
-soak: $(SOAK:%=soak-%) ## Run every test at full size (SOAK_SCALE=20), or a part: soak-cnitest, -cni, -datapath, -ipam, -rest, -fuzz, -peers, -cilium, -conformance, -kubernetes, -policy.
+soak: $(SOAK:%=soak-%) ## Run every test at full size (SOAK_SCALE=20), or a part: soak-cnitest, -cni, -datapath, -ipam, -rest, -fuzz, -peers, -cilium, -conformance, -kubernetes, -policy, -outages.
 
 $(SOAK:%=soak-%): setup-soak
 soak-cnitest soak-cni soak-datapath soak-ipam soak-rest:
@@ -124,6 +124,8 @@ soak-kubernetes:
 	timeout 1h $(MAKE) conformance-k8s CONFORMANCE=check WIDE=yes
 soak-policy:
 	timeout 1h $(MAKE) conformance-k8s CONFORMANCE=check POLICY=yes
+soak-outages: components
+	CNIKIT_SCALE=$(SOAK_SCALE) $(GO) test -C internal/e2e -v -count=1 -timeout 1h $(TESTFLAGS) ./agent
 
 .PHONY: conformance
 conformance: setup-guest ## Run the kit on the reference plugins and ours, write docs/conformance.md (root; CASES=regexp PLUGINS=regexp).

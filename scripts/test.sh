@@ -62,8 +62,10 @@ if [ "${CI:-}" != true ]; then
 fi
 
 start_build
-test_sdk "$@"
+failed=0
+test_sdk "$@" || failed=1
 await_build
 # Without the race detector: the cluster is other processes, it would watch the tests
 # alone, and compile Kubernetes' client once more. One cluster at a time.
 scripts/nested.sh test -vet=off -p 1 -count=1 -timeout 40m "$@"
+exit "$failed"
