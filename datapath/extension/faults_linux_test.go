@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -178,8 +179,10 @@ func TestRefusedObjects(t *testing.T) {
 func TestVerifierDeadline(t *testing.T) {
 	t.Parallel()
 	r, a := newRig(t, extension.Options{Limits: extension.Limits{Verifier: time.Millisecond}}), pod("a")
+	var late atomic.Int32
 	a.Load.Loader = func(spec *ebpf.CollectionSpec, o ebpf.CollectionOptions) (*ebpf.Collection, error) {
 		if len(spec.Maps) > 0 {
+			late.Add(1)
 			<-t.Context().Done()
 		}
 		return ebpf.NewCollectionWithOptions(spec, o)
@@ -187,6 +190,10 @@ func TestVerifierDeadline(t *testing.T) {
 	r.add("complex", extension.BestEffort, &script{Deny: true})
 	require.NoError(t, r.Attach(t.Context(), a))
 	require.ErrorContains(t, r.status("a").Extensions[0].Err, "timeout after 1ms in the verifier")
+	for range 3 {
+		require.NoError(t, r.Attach(t.Context(), a))
+	}
+	require.LessOrEqual(t, late.Load(), int32(1), "abandoned loads do not pile up")
 	require.Equal(t, pass, r.verdict("a"))
 }
 

@@ -41,6 +41,7 @@ type Host struct {
 	cache    *cache
 	features datapath.Features
 	loads    atomic.Uint64
+	overdue  sync.Map // the abandoned loads that still run, by their linked extensions
 
 	ran     atomic.Bool
 	running sync.WaitGroup

@@ -213,7 +213,7 @@ func (l *load) build(ctx context.Context, parties []*party) (plan *datapath.Plan
 	if plan, err = datapath.NewPlan(l.a.want.Spec, hooks, l.a.want.Plan); err != nil {
 		return nil, nil, err
 	}
-	o, linked := l.a.want.Load, false
+	o, linked := l.a.want.Load, ""
 	o.Fresh, o.Collection.MapReplacements = slices.Clone(o.Fresh), map[string]*ebpf.Map{}
 	maps.Copy(o.Collection.MapReplacements, l.a.want.Load.Collection.MapReplacements)
 	for _, p := range parties {
@@ -223,7 +223,7 @@ func (l *load) build(ctx context.Context, parties []*party) (plan *datapath.Plan
 			if err := p.entry.openMaps(opened); err != nil {
 				return nil, nil, err
 			}
-			linked = true
+			linked += fmt.Sprintln(p.Name, p.changed())
 			replaceMaps(&o, plan, p.offer(), opened)
 		}
 	}
@@ -248,20 +248,25 @@ func replaceMaps(options *attach.LoadOptions, plan *datapath.Plan, o *offer, ope
 }
 
 // verify loads a collection. A load with linked code has a deadline. The verifier cannot be stopped, so a late load continues
-// with clones of the maps until the kernel's limit of instructions ends it.
-func (l *load) verify(ctx context.Context, spec *ebpf.CollectionSpec, o ebpf.CollectionOptions, linked bool) (_ *ebpf.Collection, err error) {
+// with clones of the maps until the kernel's limit of instructions ends it. Until then, the same linked code is not loaded again.
+func (l *load) verify(ctx context.Context, spec *ebpf.CollectionSpec, o ebpf.CollectionOptions, linked string) (_ *ebpf.Collection, err error) {
 	host, loader := l.a.host, l.a.want.Load.Loader
+	timeout := fmt.Errorf("%w after %v in the verifier", errTimeout, host.opts.Limits.Verifier)
+	if _, running := host.overdue.Load(linked); running {
+		return nil, timeout
+	}
 	if o.MapReplacements, err = cloneAll(o.MapReplacements); err != nil {
 		return nil, err
 	}
 	var late <-chan time.Time
-	if linked {
+	if linked != "" {
 		late = time.After(host.opts.Limits.Verifier)
 	}
 	loaded, failed, left := make(chan *ebpf.Collection), make(chan error, 1), make(chan struct{})
 	defer close(left)
 	host.loads.Add(1)
 	host.running.Go(func() {
+		defer func() { <-left; host.overdue.CompareAndDelete(linked, left) }()
 		c, err := loadCollection(loader, spec, o)
 		if err != nil {
 			failed <- err
@@ -279,7 +284,8 @@ func (l *load) verify(ctx context.Context, spec *ebpf.CollectionSpec, o ebpf.Col
 	case err := <-failed:
 		return nil, err
 	case <-late:
-		return nil, fmt.Errorf("%w after %v in the verifier", errTimeout, host.opts.Limits.Verifier)
+		host.overdue.Store(linked, left)
+		return nil, timeout
 	case <-ctx.Done():
 		return nil, ctx.Err()
 	}
