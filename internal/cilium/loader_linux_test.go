@@ -18,6 +18,7 @@ import (
 // names, so that the other tests and checks do not download them.
 func TestTheirLoader(t *testing.T) {
 	testenv.Guest(t)
+	testenv.BPF(t)
 	dir := t.TempDir()
 	for _, name := range []string{"go.mod", "go.sum"} {
 		require.NoError(t, os.WriteFile(filepath.Join(dir, name), must(os.ReadFile(name))(t), 0o600))
@@ -27,5 +28,8 @@ func TestTheirLoader(t *testing.T) {
 	build.Env = append(os.Environ(), "CGO_ENABLED=0")
 	out, err := build.CombinedOutput()
 	require.NoError(t, err, "%s", out)
+	out, err = exec.CommandContext(t.Context(), dir+"/tests", "-test.v", "-test.run=^TestPlans$").CombinedOutput()
+	t.Logf("%s", out)
+	require.NoError(t, err)
 	guest.Test(t, "^TestLoader$", guest.Options{Kernel: "6.12", Program: dir + "/tests", Memory: 1024})
 }
