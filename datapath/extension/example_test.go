@@ -25,8 +25,10 @@ func ExampleServe() {
 		Object: object,
 		Prepare: func(_ context.Context, r *extension.Request) (extension.Answer, error) {
 			answer := extension.Answer{Uniform: true}
-			if r.Context.Kind == extension.Pod {
-				answer.Hooks = []extension.Hook{{Entrypoint: "cil_to_container", Kind: datapath.Pre, Program: "count"}}
+			for _, name := range []string{"cil_to_container", "to_pod"} { // in Cilium, and in cnikit-agent
+				if r.Context.Kind == extension.Pod && r.Programs[name] != nil {
+					answer.Hooks = []extension.Hook{{Entrypoint: name, Kind: datapath.Pre, Program: "count"}}
+				}
 			}
 			return answer, nil
 		},

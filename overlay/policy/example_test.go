@@ -30,6 +30,7 @@ func ExampleCompile() {
 	// Output:
 	// 10.244.1.5: ingress_93910b0437386d3d1404d633
 	//   allow tcp 5432 with pods_74fc85d8186e4ec8718f1dc4
+	//   deny the rest
 	// pods_74fc85d8186e4ec8718f1dc4: 10.244.2.7
 	// true
 	// false

@@ -159,7 +159,7 @@ type Block struct {
 
 // A Port selects ports of the destination. Without Number and Name it selects all ports of the protocol.
 type Port struct {
-	Protocol Protocol
+	Protocol Protocol // required; [Policy.Validate] reports a rule without it, which allows nothing
 	Number   uint16
 	End      uint16 // the last port of a range that starts at Number; 0: one port
 	Name     string // of a [NamedPort] of the destination

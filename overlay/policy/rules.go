@@ -88,6 +88,7 @@ func (r *Rules) String() string {
 			for _, g := range chains[a].grants {
 				fmt.Fprintf(&text, "  %v\n", g)
 			}
+			text.WriteString("  deny the rest\n")
 		}
 	}
 	for _, name := range slices.Sorted(maps.Keys(r.groups)) {

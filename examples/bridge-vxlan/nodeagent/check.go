@@ -169,6 +169,9 @@ func (d *doctor) network(ctx context.Context) {
 	d.judge("routes", "foreign routes and filters do not divert packets of pods", a.backend.Warnings()...)
 	d.judge("bridge", "", append(a.bridgeWarnings(), a.foreignGateways()...)...)
 	d.judge("firewall", "does not certainly drop forwarded packets of pods", a.firewalls()...)
+	if !d.opts.given["probe-interval"] {
+		d.note("firewall", "a firewall that drops UDP port %d between nodes is not found here; run the agent with -probe-interval", d.opts.port)
+	}
 }
 
 func (d *doctor) nodes(a *agent, failure error) {

@@ -200,6 +200,8 @@ func (c command) parse(args []string, env environment) (options, error) {
 		return o, err
 	case err != nil:
 		return o, fmt.Errorf("%w; see %s", err, c.helpCommand())
+	case f.Arg(0) == "true" || f.Arg(0) == "false":
+		return o, fmt.Errorf("argument %q: is not a flag; write -flag=%[1]s, without a space", f.Arg(0))
 	case f.NArg() > 0:
 		return o, fmt.Errorf("argument %q: is not a flag; see %s", f.Arg(0), c.helpCommand())
 	}

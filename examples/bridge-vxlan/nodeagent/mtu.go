@@ -31,6 +31,13 @@ type mtuRange struct {
 	wanted      bool // the range is desired, not observed
 }
 
+func (r mtuRange) String() string {
+	if r.least == r.most {
+		return fmt.Sprint("mtu ", r.most)
+	}
+	return fmt.Sprintf("mtu %d to %d", r.least, r.most)
+}
+
 // mtuStore reads and changes the MTUs in the kernel.
 type mtuStore struct {
 	bridge, network string

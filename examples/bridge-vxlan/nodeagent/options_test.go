@@ -89,6 +89,7 @@ func TestOptionsOfRun(t *testing.T) {
 		"resync/has a unit":             {"-resync 5", `invalid value "5" for flag -resync: it has no unit; write 5s for seconds, or 5m for minutes; see "cnikit-agent help run"`},
 		"resync/is a duration":          {"-resync often", `invalid value "often" for flag -resync: it is not a duration; write one such as 90s or 1m30s`},
 		"arguments are refused":         {"extra", `argument "extra": is not a flag; see "cnikit-agent help run"`},
+		"a switch has no argument":      {"-masquerade false", `write -flag=false`},
 		"unknown flags are refused":     {"-nod b", `flag provided but not defined: -nod; see "cnikit-agent help run"`},
 	} {
 		t.Run(name, func(t *testing.T) {
