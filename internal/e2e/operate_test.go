@@ -23,8 +23,8 @@ func TestOperations(t *testing.T) {
 	s := start(t, cluster.Options{Nodes: nodes()[:2]})
 	s.kustomize(t, "advertise", "events", "node-condition", "monitoring", "gc", "gc-containerd")
 	pods := s.runPods(t, "steady", s.nodes...)
-	for _, p := range pods {
-		n := p.node
+	for i, p := range pods {
+		n, other := p.node, pods[1-i].node
 		t.Run("commands/"+n.Name(), func(t *testing.T) {
 			require.Regexp(t, `node\d .* tunnel `, s.inAgent(t, n, "status"))
 			require.Contains(t, s.inAgent(t, n, "plan"), "nothing to do")
@@ -34,13 +34,26 @@ func TestOperations(t *testing.T) {
 		t.Run("sysctls and MTU without privileges/"+n.Name(), func(t *testing.T) {
 			shellOn(t, n, "echo 0 >/proc/sys/net/ipv4/ip_forward; ip link set eth0 mtu 1400")
 			awaitMTU(t, p, 1350)
+			awaitLimitedRoutes(t, other, len(p.ips))
 			shellOn(t, n, "ip link set eth0 mtu 1500")
 			awaitMTU(t, p, podMTU)
+			awaitLimitedRoutes(t, other, 0)
 			await(t, "forwarding is on", func() string { return strings.TrimPrefix(shellOn(t, n, "cat /proc/sys/net/ipv4/ip_forward"), "1\n") })
 		})
 		t.Run("multi-platform image/"+n.Name(), func(t *testing.T) { s.testPlatforms(t, n) })
 	}
 	requireAllPairs(t, pods...)
+}
+
+// awaitLimitedRoutes waits until an advertised MTU has reached a node.
+func awaitLimitedRoutes(t *testing.T, n *cluster.Node, want int) {
+	t.Helper()
+	await(t, fmt.Sprint(want, " routes have a lower MTU"), func() string {
+		if routes := shellOn(t, n, "ip route show proto 155; ip -6 route show proto 155"); strings.Count(routes, " mtu ") != want {
+			return "routes: " + routes
+		}
+		return ""
+	})
 }
 
 // kustomize applies a user's kustomization.
