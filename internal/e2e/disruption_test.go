@@ -236,6 +236,9 @@ func (s *suite) testNodeDeleted(t *testing.T) {
 			t.Logf("Pod CIDRs were %v and are %v", before.Spec.PodCIDRs, now.Spec.PodCIDRs)
 			return ""
 		})
+		// The controller does not count again when a Node returns to its pod, but when the DaemonSet changes.
+		out, err := s.cluster.Kubectl(t.Context(), "-n", namespace, "annotate", "--overwrite", "daemonset", daemonSet, "replaced="+string(before.UID)).CombinedOutput()
+		require.NoError(t, err, "%s", out)
 		s.settled(t)
 		requireAllPairs(t, append(s.runPods(t, "again", gone), pods...)...)
 	})
