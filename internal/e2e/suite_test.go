@@ -126,7 +126,7 @@ func await(t *testing.T, what string, wrong func() string) {
 }
 
 // TestKubernetes runs the deployment of examples/bridge-vxlan on real components. The
-// scenarios share a cluster and run in this order; each can also be run alone:
+// scenarios share a cluster and run in this order; each but "runtime" can also be run alone:
 //
 //	go test -run TestKubernetes/reboot
 func TestKubernetes(t *testing.T) {
