@@ -16,7 +16,7 @@ import (
 
 const (
 	locksDir = "locks"
-	// lockPause is the longest pause between two attempts to lock, a fraction of the time of a usual ADD.
+	// lockPause is the usual pause between two attempts to lock, a fraction of the time of a usual ADD.
 	lockPause = 10 * time.Millisecond
 	// containerPrefix begins the names of the lock files that exist only while they are held.
 	containerPrefix = "container-"

@@ -20,7 +20,7 @@ import (
 // lockDir is a directory in which only root can create lock files.
 const lockDir = "/run/cnikit"
 
-// lockPause is the longest pause between two attempts to take a lock: dozens of plugins may
+// lockPause is the usual pause between two attempts to take a lock: dozens of plugins may
 // wait, and each attempt costs the holder.
 const lockPause = 32 * time.Millisecond
 

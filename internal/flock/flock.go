@@ -50,9 +50,12 @@ func InPlace(f *os.File) bool {
 	return err == nil && os.SameFile(opened, named)
 }
 
-// wait polls: a wait for flock in the kernel cannot be cancelled.
+// wait polls: a wait for flock in the kernel cannot be cancelled. A long wait polls up to 16 times
+// less often, because hundreds of waiters would otherwise take the processor from the holder.
 func wait(ctx context.Context, pause time.Duration, open func() (*os.File, error), how int) (*os.File, error) {
-	for next := pause / 32; ; next = min(2*next, pause) {
+	began := time.Now()
+	limit := func() time.Duration { return min(max(pause, time.Since(began)/16), 16*pause) }
+	for next := pause / 32; ; next = min(2*next, limit()) {
 		f, err := try(open, how)
 		if !errors.Is(err, ErrHeld) {
 			return f, err

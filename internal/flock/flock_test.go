@@ -9,6 +9,7 @@ import (
 	"path/filepath"
 	"sync"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/assert"
@@ -114,4 +115,21 @@ func TestRemovedFile(t *testing.T) {
 		})
 	}
 	all.Wait()
+}
+
+// Hundreds of waiters must leave the processor to the holder.
+func TestLongWaitPollsRarely(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		dir, attempts := t.TempDir(), 0
+		open := func() (*os.File, error) { attempts++; return os.Open(dir) }
+		held, err := TryLock(open)
+		require.NoError(t, err)
+		time.AfterFunc(time.Minute, func() { Unlock(held) })
+		began := time.Now()
+		f, err := Lock(t.Context(), 32*time.Millisecond, open)
+		require.NoError(t, err)
+		Unlock(f)
+		require.Less(t, attempts, 250)
+		require.Less(t, time.Since(began), time.Minute+time.Second)
+	})
 }
