@@ -232,8 +232,9 @@ func exists(id any) bool {
 	switch id := id.(type) {
 	case ebpf.ProgramID:
 		object, err = ebpf.NewProgramFromID(id)
-	case ebpf.MapID:
-		object, err = ebpf.NewMapFromID(id)
+	case ebpf.MapID: // not opened: the kernel leaks a PROG_ARRAY that is opened and closed while it waits to be emptied
+		next, err := ebpf.MapGetNextID(id - 1)
+		return next == id || err != nil && !errors.Is(err, fs.ErrNotExist)
 	case link.ID:
 		object, err = link.NewFromID(id)
 	}
