@@ -235,3 +235,17 @@ func (n *Namespace) explainVeth(v Veth, peer *Namespace, err error) error {
 	}
 	return fmt.Errorf("create veth pair: %q: %w", v.Name, ErrExists)
 }
+
+// LeadsTo reports whether the interface is the end of a pair whose other end is in a namespace,
+// which may be its own. [Link].Peer does not prove that: namespaces use the same indexes.
+func (n *Namespace) LeadsTo(name string, other *Namespace) (bool, error) {
+	link, err := n.find(name)
+	if err != nil || !facts(link).Paired() {
+		return false, err
+	}
+	if link.Attrs().NetNsID < 0 {
+		return n.ns.Inode() == other.ns.Inode(), nil
+	}
+	id, err := n.conn.NamespaceID(other.ns)
+	return err == nil && id == link.Attrs().NetNsID, err
+}

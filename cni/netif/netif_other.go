@@ -194,3 +194,6 @@ func (n *Namespace) CheckNetkit() error { return errUnsupported }
 
 // CheckVLANFiltering is not supported on this platform.
 func (n *Namespace) CheckVLANFiltering() error { return errUnsupported }
+
+// LeadsTo is not supported on this platform.
+func (n *Namespace) LeadsTo(string, *Namespace) (bool, error) { return false, errUnsupported }

@@ -140,6 +140,17 @@ func TestHiddenContainer(t *testing.T) {
 	_, _, err = node.CreateVeth(netif.Veth{Name: "veth0", Peer: "eth0"}, inside)
 	require.NoError(t, err)
 
+	// A visible pair elsewhere has the same indexes.
+	var strangers []*netif.Namespace
+	for _, other := range []*cnitest.Namespace{n.pod(t), newNode(t).pod(t)} {
+		handle, err := netif.Open(other.Path())
+		require.NoError(t, err)
+		t.Cleanup(handle.Close)
+		strangers = append(strangers, handle)
+	}
+	_, _, err = strangers[0].CreateVeth(netif.Veth{Name: "veth0", Peer: "eth0"}, strangers[1])
+	require.NoError(t, err)
+
 	// As in a pod with the host's network, but without its processes.
 	run := func() (string, error) {
 		cmd := exec.CommandContext(t.Context(), cnitest.Tool(t, "nsenter"), "--net="+host.Path(),

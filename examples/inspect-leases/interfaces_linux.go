@@ -47,29 +47,25 @@ func look(subnets []netip.Prefix) (found interfaces, hidden string, err error) {
 	if err != nil {
 		return nil, "", err
 	}
-	s := search{namespaces: map[string]bool{here: true}, mounts: map[string]bool{}, found: interfaces{}, ends: map[end]bool{}}
+	s := search{namespaces: map[string]bool{here: true}, mounts: map[string]bool{}, found: interfaces{}, reached: map[int]bool{}}
+	if s.host, err = netif.Current(); err != nil {
+		return nil, "", err
+	}
+	defer s.host.Close()
 	if s.own, err = tables(self); err != nil {
 		return nil, "", err
 	}
 	if err := s.processes(); err != nil {
 		return nil, "", err
 	}
-	own, err := read(self + "/ns/net")
+	own, err := s.read(self + "/ns/net") // both ends may be in this namespace
 	for _, l := range own {
-		if l.Index != l.Peer { // both ends may be in this namespace
-			s.ends[end{l.Index, l.Peer}] = true
-		}
-	}
-	for _, l := range own {
-		if l.Paired() && !s.ends[end{l.Peer, l.Index}] && !l.isUplink(subnets) {
+		if l.Paired() && !s.reached[l.Index] && !l.isUplink(subnets) {
 			hidden = l.Name
 		}
 	}
 	return s.found, hidden, err
 }
-
-// end identifies one end of a veth pair by the indexes of both ends.
-type end struct{ index, peer int }
 
 // link is an interface with its addresses.
 type link struct {
@@ -88,8 +84,8 @@ func (l link) isUplink(subnets []netip.Prefix) bool {
 	return len(l.addresses) > 0
 }
 
-// read returns the interfaces of a namespace.
-func read(path string) ([]link, error) {
+// read returns the interfaces of a namespace, and notes its pairs with the host.
+func (s *search) read(path string) ([]link, error) {
 	n, err := netif.Open(path)
 	if err != nil {
 		return nil, err
@@ -102,6 +98,9 @@ func read(path string) ([]link, error) {
 	links := make([]link, 0, len(all))
 	for _, l := range all {
 		addresses, err := n.Addresses(l.Name)
+		if err == nil && l.Paired() && !s.reached[l.Peer] {
+			s.reached[l.Peer], err = n.LeadsTo(l.Name, s.host)
+		}
 		if errors.Is(err, netif.ErrNotFound) {
 			continue
 		}
@@ -119,7 +118,8 @@ type search struct {
 	namespaces map[string]bool // namespaces that were read, by their names in the kernel: "net:[4026531840]"
 	mounts     map[string]bool // mount namespaces whose mounts were read
 	found      interfaces
-	ends       map[end]bool
+	host       *netif.Namespace
+	reached    map[int]bool // the host's interfaces whose other end was found, by index
 	own        []netip.Addr // addresses of the host
 }
 
@@ -244,13 +244,12 @@ func (s *search) add(name, path string) error {
 	if stat, ok := info.Sys().(*syscall.Stat_t); !ok || name != fmt.Sprintf("net:[%d]", stat.Ino) {
 		return nil
 	}
-	links, err := read(path)
+	links, err := s.read(path)
 	if err != nil {
 		return err
 	}
 	s.namespaces[name] = true
 	for _, l := range links {
-		s.ends[end{l.Index, l.Peer}] = true
 		for _, addr := range l.addresses {
 			s.found[addr.Addr()] = path
 		}
