@@ -25,7 +25,7 @@ func TestPlans(t *testing.T) {
 		return
 	}
 	objects, _ := filepath.Glob(dir + "/*.o")
-	loaded := 0
+	require.NotEmpty(t, objects)
 	for _, object := range objects {
 		t.Run(filepath.Base(object), func(t *testing.T) {
 			spec, err := ebpf.LoadCollectionSpec(object)
@@ -34,15 +34,11 @@ func TestPlans(t *testing.T) {
 				m.Pinning, m.MaxEntries = ebpf.PinNone, min(m.MaxEntries, 4096)
 			}
 			alone, _, err := bpf.LoadCollection(slog.Default(), spec, nil)
-			if err != nil {
-				t.Skipf("the object does not load without hooks either: %v", err)
-			}
+			require.NoError(t, err, "the object does not load without hooks; remove it from CNIKIT_OBJECTS")
 			alone.Close()
 			loadWithHooks(t, spec)
-			loaded++
 		})
 	}
-	require.NotZero(t, loaded)
 }
 
 func returning(kind ebpf.ProgramType, first asm.Instructions, verdict int32) *ebpf.CollectionSpec {
