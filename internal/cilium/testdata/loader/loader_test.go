@@ -25,7 +25,7 @@ import (
 	"github.com/cnikit/cnikit/datapath/extension/extensiontest"
 )
 
-// Cilium exports these functions only as parts of a whole agent. The signatures are those of the version in go.mod.
+// Cilium exports these functions only as parts of a whole agent. The signatures match the version in go.mod.
 
 //go:linkname newRegistry github.com/cilium/cilium/pkg/datapath/plugins.newRegistry
 func newRegistry(*slog.Logger, chan struct{}, struct{ dir string }) types.Registry
