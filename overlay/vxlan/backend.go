@@ -24,7 +24,7 @@ type Backend struct {
 	listeners *reconcile.Table[string, device]
 	addresses *reconcile.Table[netip.Prefix, address]
 	sysctls   *reconcile.Table[string, string]
-	neighbors *reconcile.Table[netip.Addr, neighbor]
+	neighbors *reconcile.Table[ip, neighbor]
 	fdb       *reconcile.Table[fdbKey, fdbEntry]
 	routes    *reconcile.Table[routeKey, route]
 
@@ -63,8 +63,8 @@ func New(c Config) (*Backend, error) {
 	b.fdb = fdbStore(b.kernel).table("vxlan forwarding entries", reconcile.TableOptions[fdbKey, fdbEntry]{
 		Phase: 2, After: device, Equal: equal[fdbEntry], Format: format[fdbKey, fdbEntry],
 	})
-	b.neighbors = neighborStore(b.kernel).table("vxlan neighbours", reconcile.TableOptions[netip.Addr, neighbor]{
-		Phase: 3, After: device, Equal: equal[neighbor], Format: format[netip.Addr, neighbor],
+	b.neighbors = neighborStore(b.kernel).table("vxlan neighbours", reconcile.TableOptions[ip, neighbor]{
+		Phase: 3, After: device, Equal: equal[neighbor], Format: format[ip, neighbor],
 	})
 	// Routes come after the addresses, but do not wait for all of them: an address that
 	// the kernel refuses would block the other family.
@@ -153,7 +153,7 @@ func (b *Backend) ChangePeers(c overlay.Change) error {
 	for _, p := range slices.Concat(c.Added, c.Removed) {
 		update(b.fdb, b.want.fdb, fdbKey{MAC: p.MAC})
 		for _, cidr := range p.PodCIDRs {
-			update(b.neighbors, b.want.neighbors, cidr.Addr())
+			update(b.neighbors, b.want.neighbors, ipOf(cidr.Addr()))
 			update(b.routes, b.want.routes, keyFor(cidr))
 		}
 	}

@@ -41,7 +41,7 @@ func (b *Backend) Contradicted(ctx context.Context, t overlay.Topology) (names [
 type present struct {
 	devices   map[string]device
 	addresses map[netip.Prefix]address
-	neighbors map[netip.Addr]neighbor
+	neighbors map[ip]neighbor
 	fdb       map[fdbKey]fdbEntry
 	routes    map[routeKey]route
 	lengths   map[int]bool // of the routes
@@ -55,7 +55,7 @@ func (b *Backend) observe(ctx context.Context) (present, error) {
 	s.fdb, errs[3] = fdbStore(b.kernel).Observe(ctx)
 	s.routes, errs[4] = routeStore(b.kernel).Observe(ctx)
 	for key := range s.routes {
-		s.lengths[key.Prefix.Bits()] = true
+		s.lengths[int(key.Bits)] = true
 	}
 	return s, errors.Join(slices.DeleteFunc(errs, func(err error) bool { return errors.Is(err, reconcile.ErrPartial) })...)
 }
@@ -73,7 +73,7 @@ func (s present) contradictsSelf(want desired, name string) bool {
 // contradicts reports whether the entries of a peer would redirect packets.
 func (s present) contradicts(want desired, p overlay.Peer) bool {
 	return differs(want.fdb, s.fdb, fdbKey{MAC: p.MAC}, equal) || slices.ContainsFunc(p.PodCIDRs, func(cidr netip.Prefix) bool {
-		return differs(want.neighbors, s.neighbors, cidr.Addr(), equal) || differs(want.routes, s.routes, keyFor(cidr), route.equal) || s.covers(cidr)
+		return differs(want.neighbors, s.neighbors, ipOf(cidr.Addr()), equal) || differs(want.routes, s.routes, keyFor(cidr), route.equal) || s.covers(cidr)
 	})
 }
 

@@ -15,7 +15,7 @@ type desired struct {
 	listeners map[string]device
 	addresses map[netip.Prefix]address
 	sysctls   map[string]string
-	neighbors map[netip.Addr]neighbor
+	neighbors map[ip]neighbor
 	fdb       map[fdbKey]fdbEntry
 	routes    map[routeKey]route
 
@@ -32,7 +32,7 @@ func desire(c Config, self overlay.Peer, peers []overlay.Peer) (desired, error) 
 		devices:   map[string]device{c.Device: own},
 		addresses: map[netip.Prefix]address{},
 		sysctls:   map[string]string{},
-		neighbors: make(map[netip.Addr]neighbor, cidrs),
+		neighbors: make(map[ip]neighbor, cidrs),
 		fdb:       make(map[fdbKey]fdbEntry, len(peers)),
 		routes:    make(map[routeKey]route, cidrs),
 		users:     make(map[overlay.MAC]int, len(peers)),
@@ -95,7 +95,7 @@ func (d *desired) peer(c Config, self, p overlay.Peer) error {
 		if !ok {
 			continue // the own node has no pods of this family
 		}
-		key, r := keyFor(cidr), route{Via: cidr.Addr(), Src: src, Path: overlay.Tunnel, MTU: int32(p.Tunnel.MTU)}
+		key, r := keyFor(cidr), route{Via: ipOf(cidr.Addr()), Src: ipOf(src), MTU: int32(p.Tunnel.MTU)}
 		if d.taken(key, r.Via) {
 			errs = append(errs, fmt.Errorf("pod CIDR %v: another node has it; give each node its own", cidr))
 			continue
@@ -104,10 +104,10 @@ func (d *desired) peer(c Config, self, p overlay.Peer) error {
 			r.MTU = max(r.MTU, minMTU)
 		}
 		if via := gateway(self, p, src); via.IsValid() {
-			r.Via, r.Path = via, overlay.Direct
+			r.Via, r.Direct = ipOf(via), true
 		} else {
 			d.neighbors[r.Via] = neighbor{MAC: p.MAC}
-			d.fdb[fdbKey{MAC: p.MAC}] = fdbEntry{Dst: p.Underlay, Port: unless(c.Port, p.Tunnel.Port), VNI: unless(c.VNI, p.Tunnel.VNI)}
+			d.fdb[fdbKey{MAC: p.MAC}] = fdbEntry{Dst: ipOf(p.Underlay), Port: unless(c.Port, p.Tunnel.Port), VNI: unless(c.VNI, p.Tunnel.VNI)}
 			d.users[p.MAC]++
 		}
 		d.routes[key] = r
@@ -129,18 +129,18 @@ func gateway(self, p overlay.Peer, like netip.Addr) netip.Addr {
 }
 
 // unless returns 0 for the value of the device, as the kernel does in a forwarding entry.
-func unless(ofDevice, value int) int {
+func unless(ofDevice, value int) int32 {
 	if value == ofDevice {
 		return 0
 	}
-	return value
+	return int32(value)
 }
 
 // remove is the reverse of peer, for a peer that was added without an error.
 func (d *desired) remove(p overlay.Peer) {
 	release(d.mtus, p.Tunnel.MTU)
 	for _, cidr := range p.PodCIDRs {
-		if r, ok := d.routes[keyFor(cidr)]; ok && r.Path == overlay.Tunnel {
+		if r, ok := d.routes[keyFor(cidr)]; ok && !r.Direct {
 			delete(d.neighbors, r.Via)
 			if release(d.users, p.MAC) {
 				delete(d.fdb, fdbKey{MAC: p.MAC})
@@ -159,7 +159,7 @@ func release[K comparable](counts map[K]int, key K) bool {
 	return true
 }
 
-func keyFor(cidr netip.Prefix) routeKey { return routeKey{Prefix: cidr, Metric: Metric(cidr)} }
+func keyFor(cidr netip.Prefix) routeKey { return newRouteKey(cidr, Metric(cidr), 0) }
 
 func unicast(mac overlay.MAC) bool { return mac != overlay.MAC{} && mac[0]&1 == 0 }
 
@@ -188,7 +188,7 @@ func (d *desired) check(self, p overlay.Peer) error {
 	case p.MAC == self.MAC:
 		return fmt.Errorf("tunnel MAC address %v: it is our own; the nodes must have different UIDs", p.MAC)
 	}
-	if other, taken := d.fdb[fdbKey{MAC: p.MAC}]; taken && other.Dst != p.Underlay {
+	if other, taken := d.fdb[fdbKey{MAC: p.MAC}]; taken && other.Dst.addr() != p.Underlay {
 		return fmt.Errorf("tunnel MAC address %v: the peer at %v has it; the nodes must have different UIDs", p.MAC, other.Dst)
 	}
 	for _, cidr := range p.PodCIDRs {
@@ -201,10 +201,10 @@ func (d *desired) check(self, p overlay.Peer) error {
 
 // taken reports whether a Pod CIDR, or its tunnel address, belongs to another node or
 // to the own node.
-func (d *desired) taken(key routeKey, via netip.Addr) bool {
+func (d *desired) taken(key routeKey, via ip) bool {
 	_, route := d.routes[key]
 	_, neighbor := d.neighbors[via]
-	_, own := d.addresses[tunnelPrefix(key.Prefix)]
+	_, own := d.addresses[tunnelPrefix(key.prefix())]
 	return route || neighbor || own
 }
 

@@ -45,11 +45,11 @@ func TestDesire(t *testing.T) {
 			"net/ipv4/ip_forward": "1", "net/ipv6/conf/all/forwarding": "1",
 			"net/ipv4/conf/cnikit.5000/forwarding": "1", "net/ipv4/conf/cnikit.5000/rp_filter": "2",
 		},
-		neighbors: map[netip.Addr]neighbor{v4.Addr(): {MAC: overlay.MAC{2, 0, 0, 0, 0, 2}}, v6.Addr(): {MAC: overlay.MAC{2, 0, 0, 0, 0, 2}}},
-		fdb:       map[fdbKey]fdbEntry{{MAC: overlay.MAC{2, 0, 0, 0, 0, 2}}: {Dst: netip.MustParseAddr("192.0.2.2")}},
+		neighbors: map[ip]neighbor{ipOf(v4.Addr()): {MAC: overlay.MAC{2, 0, 0, 0, 0, 2}}, ipOf(v6.Addr()): {MAC: overlay.MAC{2, 0, 0, 0, 0, 2}}},
+		fdb:       map[fdbKey]fdbEntry{{MAC: overlay.MAC{2, 0, 0, 0, 0, 2}}: {Dst: ipOf(netip.MustParseAddr("192.0.2.2"))}},
 		routes: map[routeKey]route{
-			{Prefix: v4, Metric: Metric(v4)}: {Via: v4.Addr(), Src: netip.MustParseAddr("10.244.1.0"), Path: overlay.Tunnel},
-			{Prefix: v6, Metric: 1024}:       {Via: v6.Addr(), Src: netip.MustParseAddr("fd00:10:244:1::"), Path: overlay.Tunnel},
+			newRouteKey(v4, Metric(v4), 0): {Via: ipOf(v4.Addr()), Src: ipOf(netip.MustParseAddr("10.244.1.0"))},
+			newRouteKey(v6, 1024, 0):       {Via: ipOf(v6.Addr()), Src: ipOf(netip.MustParseAddr("fd00:10:244:1::"))},
 		},
 		users: map[overlay.MAC]int{{2, 0, 0, 0, 0, 2}: 2}, mtus: map[int]int{},
 	}, d)
@@ -94,8 +94,8 @@ func TestDesireKeepsTheGoodCIDRsOfAPeer(t *testing.T) {
 	p.PodCIDRs = cidrs("10.244.2.0/24", "10.244.9.0/24")
 	d, err := desire(Config{}.withDefaults(), testPeer(1), []overlay.Peer{testPeer(2), p})
 	require.ErrorContains(t, err, "10.244.2.0/24")
-	assert.Contains(t, d.routes, routeKey{Prefix: p.PodCIDRs[1], Metric: Metric(p.PodCIDRs[1])})
-	assert.Equal(t, overlay.MAC{2, 0, 0, 0, 0, 2}, d.neighbors[netip.MustParseAddr("10.244.2.0")].MAC)
+	assert.Contains(t, d.routes, newRouteKey(p.PodCIDRs[1], Metric(p.PodCIDRs[1]), 0))
+	assert.Equal(t, overlay.MAC{2, 0, 0, 0, 0, 2}, d.neighbors[ipOf(netip.MustParseAddr("10.244.2.0"))].MAC)
 }
 
 func TestDesireSkipsFamiliesWithoutPodsHere(t *testing.T) {
@@ -116,8 +116,8 @@ func TestDirectPeersNeedNoTunnelForIPv4(t *testing.T) {
 	assert.Empty(t, d.neighbors)
 	assert.Empty(t, d.fdb)
 	assert.Equal(t, map[string]string{"net/ipv4/conf/cnikit.5000/rp_filter": "2"}, d.sysctls)
-	key := routeKey{Prefix: p.PodCIDRs[0], Metric: Metric(p.PodCIDRs[0])}
-	assert.Equal(t, route{Via: p.Underlay, Src: netip.MustParseAddr("10.244.1.0"), Path: overlay.Direct}, d.routes[key])
+	key := newRouteKey(p.PodCIDRs[0], Metric(p.PodCIDRs[0]), 0)
+	assert.Equal(t, route{Via: ipOf(p.Underlay), Src: ipOf(netip.MustParseAddr("10.244.1.0")), Direct: true}, d.routes[key])
 }
 
 func TestSetTopologyRefusesABadSelf(t *testing.T) {
@@ -144,13 +144,13 @@ func TestStateIsPrinted(t *testing.T) {
 	d.MTU, d.Underlay, d.Learning, d.Down, d.NoARP, d.Unmarked, d.LinkLocal, d.Odd = 1300, "eth1", true, true, true, true, true, "ttl"
 	assert.Equal(t, "vni 5000 port 4789 local 192.0.2.1 mac 02:00:00:00:00:01 mtu 1300 dev eth1 learning down noarp unmarked link-local ttl", d.String())
 	p := netip.MustParsePrefix("10.1.2.0/24")
-	assert.Equal(t, "10.1.2.0/24", routeKey{Prefix: p, Metric: Metric(p)}.String())
-	assert.Equal(t, "10.1.2.0/24 metric 5", routeKey{Prefix: p, Metric: 5}.String())
-	assert.Equal(t, "10.1.2.0/24 metric 5 tos 8", routeKey{Prefix: p, Metric: 5, TOS: 8}.String())
-	assert.Equal(t, "tunnel via 10.1.2.0 src 10.1.1.0 twice", route{Via: p.Addr(), Src: netip.MustParseAddr("10.1.1.0"), Odd: "twice"}.String())
-	assert.Equal(t, "00:00:00:00:00:00 at 192.0.2.1", fdbKey{Group: d.Local}.String())
+	assert.Equal(t, "10.1.2.0/24", newRouteKey(p, Metric(p), 0).String())
+	assert.Equal(t, "10.1.2.0/24 metric 5", newRouteKey(p, 5, 0).String())
+	assert.Equal(t, "10.1.2.0/24 metric 5 tos 8", newRouteKey(p, 5, 8).String())
+	assert.Equal(t, "tunnel via 10.1.2.0 src 10.1.1.0 twice", route{Via: ipOf(p.Addr()), Src: ipOf(netip.MustParseAddr("10.1.1.0")), Odd: twice}.String())
+	assert.Equal(t, "00:00:00:00:00:00 at 192.0.2.1", fdbKey{Group: ipOf(d.Local)}.String())
 	assert.Equal(t, "02:00:00:00:00:01", fdbKey{MAC: d.MAC}.String())
-	assert.Equal(t, "at 192.0.2.1 dynamic vni 7", fdbEntry{Dst: d.Local, Dynamic: true, VNI: 7}.String())
+	assert.Equal(t, "at 192.0.2.1 dynamic vni 7", fdbEntry{Dst: ipOf(d.Local), Dynamic: true, VNI: 7}.String())
 	assert.Equal(t, "at 02:00:00:00:00:01 dynamic", neighbor{MAC: d.MAC, Dynamic: true}.String())
 	assert.Equal(t, "present but unusable", address{Unusable: true}.String())
 }
@@ -185,4 +185,12 @@ func TestMetricsAreSpread(t *testing.T) {
 	}
 	assert.LessOrEqual(t, worst, 4)
 	assert.Greater(t, len(seen), 65000)
+}
+
+func TestIPKeepsEveryFormOfAddress(t *testing.T) {
+	assert.Equal(t, ip{}, ipOf(netip.Addr{}))
+	assert.False(t, ip{}.addr().IsValid())
+	for _, text := range []string{"0.0.0.0", "192.0.2.1", "::", "::ffff:192.0.2.1", "fd00::1"} {
+		assert.Equal(t, text, ipOf(netip.MustParseAddr(text)).String())
+	}
 }

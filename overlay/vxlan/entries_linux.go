@@ -87,17 +87,17 @@ func ipNet(p netip.Prefix) *net.IPNet {
 }
 
 // neighborStore has the neighbours on the backend's device. The backend owns all of them.
-func neighborStore(k *kernel) batched[netip.Addr, neighbor] {
+func neighborStore(k *kernel) batched[ip, neighbor] {
 	// Entries in other states record a running or failed resolution, or addresses that do not need one.
 	const located = unix.NUD_PERMANENT | unix.NUD_REACHABLE | unix.NUD_STALE | unix.NUD_DELAY | unix.NUD_PROBE
-	return entryStore(k, func(conn netConn, device int, seen map[netip.Addr]neighbor) error {
+	return entryStore(k, func(conn netConn, device int, seen map[ip]neighbor) error {
 		return conn.EachNeighbor(unix.AF_UNSPEC, device, func(n *nl.Neighbor) {
 			if n.State&located != 0 && !n.IP.IsMulticast() {
-				seen[n.IP] = neighbor{MAC: n.MAC, Dynamic: n.State != unix.NUD_PERMANENT}
+				seen[ipOf(n.IP)] = neighbor{MAC: n.MAC, Dynamic: n.State != unix.NUD_PERMANENT}
 			}
 		})
-	}, writeNeighbors(func(w *reconcile.Write[netip.Addr, neighbor]) nl.Neighbor {
-		return nl.Neighbor{IP: w.Key, MAC: w.Desired.MAC, State: unix.NUD_PERMANENT}
+	}, writeNeighbors(func(w *reconcile.Write[ip, neighbor]) nl.Neighbor {
+		return nl.Neighbor{IP: w.Key.addr(), MAC: w.Desired.MAC, State: unix.NUD_PERMANENT}
 	}))
 }
 
@@ -110,25 +110,27 @@ func fdbStore(k *kernel) batched[fdbKey, fdbEntry] {
 		return conn.EachNeighbor(unix.AF_BRIDGE, device, func(n *nl.Neighbor) {
 			key := fdbKey{MAC: n.MAC}
 			if !unicast(key.MAC) {
-				key.Group = n.IP
+				key.Group = ipOf(n.IP)
 			}
-			seen[key] = fdbEntry{Dst: n.IP, Port: n.Port, VNI: n.VNI, Dynamic: n.State&permanent == 0}
+			seen[key] = fdbEntry{Dst: ipOf(n.IP), Port: int32(n.Port), VNI: int32(n.VNI), Dynamic: n.State&permanent == 0}
 		})
 	}, writeNeighbors(func(w *reconcile.Write[fdbKey, fdbEntry]) nl.Neighbor {
 		e := w.Desired // zero for a deletion, which then matches all destinations
-		return nl.Neighbor{Forwarding: true, MAC: w.Key.MAC, IP: e.Dst, Port: e.Port, VNI: e.VNI, State: permanent}
+		return nl.Neighbor{Forwarding: true, MAC: w.Key.MAC, IP: e.Dst.addr(), Port: int(e.Port), VNI: int(e.VNI), State: permanent}
 	}))
 }
 
 // writeNeighbors returns the function that sends a batch of neighbours or forwarding entries.
 func writeNeighbors[K comparable, V any](entry func(*reconcile.Write[K, V]) nl.Neighbor) func(netConn, int, []reconcile.Write[K, V]) {
+	var all []nl.Neighbor
 	return func(conn netConn, device int, writes []reconcile.Write[K, V]) {
-		op, all := nl.Set, make([]nl.Neighbor, len(writes))
+		op := nl.Set
 		if writes[0].Op == reconcile.Remove {
 			op = nl.Delete
 		}
+		all = all[:0]
 		for i := range writes {
-			all[i] = entry(&writes[i])
+			all = append(all, entry(&writes[i]))
 			all[i].Link = device
 		}
 		for i, err := range conn.WriteNeighbors(op, all) {

@@ -38,9 +38,9 @@ func sysctlStore(*kernel) batched[string, string]   { return unsupported[string,
 func addressStore(*kernel) batched[netip.Prefix, address] {
 	return unsupported[netip.Prefix, address]()
 }
-func neighborStore(*kernel) batched[netip.Addr, neighbor] { return unsupported[netip.Addr, neighbor]() }
-func fdbStore(*kernel) batched[fdbKey, fdbEntry]          { return unsupported[fdbKey, fdbEntry]() }
-func routeStore(*kernel) batched[routeKey, route]         { return unsupported[routeKey, route]() }
+func neighborStore(*kernel) batched[ip, neighbor] { return unsupported[ip, neighbor]() }
+func fdbStore(*kernel) batched[fdbKey, fdbEntry]  { return unsupported[fdbKey, fdbEntry]() }
+func routeStore(*kernel) batched[routeKey, route] { return unsupported[routeKey, route]() }
 
 // Watch is not supported on this platform.
 func (b *Backend) Watch(context.Context, func(...reconcile.Target)) error { return errUnsupported }

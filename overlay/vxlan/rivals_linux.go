@@ -15,9 +15,9 @@ import (
 
 // beaten reports whether the kernel prefers a foreign route of the main table to the backend's
 // route: the longest prefix wins, then the lowest metric.
-func (p *pods) beaten(by routeKey) bool {
-	cidr, ok := p.around(by.Prefix)
-	return ok && (by.Prefix.Bits() > cidr.Bits() || by.Metric <= Metric(cidr))
+func (p *pods) beaten(by *nl.Route) bool {
+	cidr, ok := p.around(by.Dst)
+	return ok && (by.Dst.Bits() > cidr.Bits() || by.Metric <= Metric(cidr))
 }
 
 // beatenAtHome reports whether pods of this node lose packets because of a route of

@@ -6,20 +6,19 @@ import (
 	"fmt"
 	"net/netip"
 	"slices"
-	"strings"
 
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/internal/nl"
-	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
 // routes is the store of the backend's routes in the main table.
 type routes struct {
-	k    *kernel
-	size int // of the last observation
+	k     *kernel
+	size  int        // of the last observation
+	batch []nl.Route // the buffer of send
 
 	// taken has the keys of foreign routes to pods. A replacement would affect the first route of a key, whoever owns it.
 	taken map[routeKey]bool
@@ -42,14 +41,14 @@ func (s *routes) observe(context.Context) (map[routeKey]route, error) {
 		return nil, err
 	}
 	seen := make(map[routeKey]route, s.size)
-	var last nl.Route
+	var last routeKey
 	foreign, err := s.scan(conn, on, func(r *nl.Route) {
 		key, have := keyOf(r), describeRoute(r, on)
 		// Routes with one key follow each other. An identical route is a repetition by the dump.
-		if key == keyOf(&last) && seen[key] != have {
-			have.Odd = "twice"
+		if key == last && seen[key] != have {
+			have.Odd = twice
 		}
-		seen[key], last = have, *r
+		seen[key], last = have, key
 	})
 	if err != nil && !errors.Is(err, nl.ErrPartial) {
 		return nil, err
@@ -67,7 +66,7 @@ func (s *routes) scan(conn netConn, on links, own func(*nl.Route)) (foreign []nl
 		err = errors.Join(err, conn.EachRoute(family, unix.RT_TABLE_MAIN, func(r *nl.Route) {
 			if s.ours(r, on) {
 				own(r)
-			} else if s.k.pods.beatenAtHome(r, on.parent) || s.k.pods.beaten(keyOf(r)) {
+			} else if s.k.pods.beatenAtHome(r, on.parent) || s.k.pods.beaten(r) {
 				foreign = append(foreign, *r)
 				s.taken[keyOf(r)] = true
 			}
@@ -89,27 +88,22 @@ func (s *routes) ours(r *nl.Route, on links) bool {
 		r.Metric == Metric(r.Dst) && (r.Dst.Addr().Is4() || r.Gateway.IsValid())
 }
 
-func keyOf(r *nl.Route) routeKey { return routeKey{Prefix: r.Dst, Metric: r.Metric, TOS: r.TOS} }
-
-const onAnotherLink = "on another link"
+func keyOf(r *nl.Route) routeKey { return newRouteKey(r.Dst, r.Metric, r.TOS) }
 
 // describeRoute converts a kernel route to the form of a wanted route.
 func describeRoute(r *nl.Route, on links) route {
-	have := route{Via: r.Gateway, Src: r.Src, Path: overlay.Tunnel, MTU: int32(r.MTU), DeviceMTU: int32(on.mtu)}
-	if r.Link == on.parent && on.parent != 0 {
-		have.Path = overlay.Direct
-	}
-	odd := func(on bool, name string) {
+	have := route{Via: ipOf(r.Gateway), Src: ipOf(r.Src), Direct: r.Link == on.parent && on.parent != 0, MTU: int32(r.MTU), DeviceMTU: int32(on.mtu)}
+	odd := func(on bool, o routeFlaws) {
 		if on {
-			have.Odd = strings.TrimPrefix(have.Odd+", "+name, ", ")
+			have.Odd |= o
 		}
 	}
 	odd(r.Link != on.tunnel && r.Link != on.parent, onAnotherLink)
-	odd(r.Link == on.tunnel && !r.OnLink, "not onlink")
-	odd(r.Type != unix.RTN_UNICAST, "not unicast")
-	odd(len(r.Paths) > 0, "multipath")
-	odd(r.Encapsulated, "encapsulated")
-	odd(r.Tuned, "with metrics")
+	odd(r.Link == on.tunnel && !r.OnLink, notOnLink)
+	odd(r.Type != unix.RTN_UNICAST, notUnicast)
+	odd(len(r.Paths) > 0, multipath)
+	odd(r.Encapsulated, encapsulated)
+	odd(r.Tuned, tuned)
 	return have
 }
 
@@ -154,10 +148,10 @@ func (s *routes) makeRoom(conn netConn, on links, writes []*routeWrite) []*route
 		case err != nil:
 		case s.taken[w.Key]:
 			w.Err = fmt.Errorf("route to %v: a route that is not ours has this destination and metric %d; remove it, or give it another metric",
-				w.Key.Prefix, w.Key.Metric)
+				w.Key.prefix(), w.Key.Metric)
 		case exists != nil && !own[w.Key]: // the dump may have missed a foreign route
 			w.Err = exists
-		case w.Observed != nil && w.Observed.Odd != "" && w.Observed.Odd != onAnotherLink:
+		case w.Observed != nil && w.Observed.Odd&^onAnotherLink != 0:
 			w.Err = s.purge(conn, w.Key)
 		}
 		return w.Err != nil
@@ -168,24 +162,24 @@ func (s *routes) makeRoom(conn netConn, on links, writes []*routeWrite) []*route
 // receives its event and the next observation finds the others.
 func (s *routes) purge(conn netConn, key routeKey) error {
 	return conn.DelRoute(&netlink.Route{
-		Dst: ipNet(key.Prefix), Priority: key.Metric, Tos: key.TOS, Protocol: netlink.RouteProtocol(s.k.config.RouteProtocol), Scope: netlink.SCOPE_NOWHERE,
+		Dst: ipNet(key.prefix()), Priority: int(key.Metric), Tos: int(key.TOS), Protocol: netlink.RouteProtocol(s.k.config.RouteProtocol), Scope: netlink.SCOPE_NOWHERE,
 	})
 }
 
 // send writes the desired routes.
 func (s *routes) send(conn netConn, on links, op nl.Op, writes []*routeWrite) {
-	all := make([]nl.Route, len(writes))
-	for i, w := range writes {
+	s.batch = s.batch[:0]
+	for _, w := range writes {
 		r := s.anyRoute(w.Key)
-		r.Gateway, r.Src, r.MTU = w.Desired.Via, w.Desired.Src, int(w.Desired.mtuOn(int32(on.mtu)))
-		if r.Link = on.parent; w.Desired.Path == overlay.Tunnel {
+		r.Gateway, r.Src, r.MTU = w.Desired.Via.addr(), w.Desired.Src.addr(), int(w.Desired.mtuOn(int32(on.mtu)))
+		if r.Link = on.parent; !w.Desired.Direct {
 			r.Link, r.OnLink = on.tunnel, true
 		}
-		all[i] = r
+		s.batch = append(s.batch, r)
 	}
-	for i, err := range conn.WriteRoutes(op, all) {
+	for i, err := range conn.WriteRoutes(op, s.batch) {
 		if err != nil {
-			err = s.insist(conn, op, all[i], err)
+			err = s.insist(conn, op, s.batch[i], err)
 		}
 		writes[i].Err = err
 	}
@@ -216,10 +210,10 @@ func (s *routes) remove(writes []routeWrite) error {
 	all := make([]nl.Route, len(writes))
 	for i, w := range writes {
 		all[i] = s.anyRoute(w.Key)
-		all[i].Gateway = w.Observed.Via
+		all[i].Gateway = w.Observed.Via.addr()
 	}
 	for i, err := range conn.WriteRoutes(nl.Delete, all) {
-		if err == nil && writes[i].Observed.Odd == "twice" {
+		if err == nil && writes[i].Observed.Odd == twice {
 			err = s.purge(conn, writes[i].Key)
 		}
 		writes[i].Err = err
@@ -229,5 +223,5 @@ func (s *routes) remove(writes []routeWrite) error {
 
 // anyRoute matches the backend's route of this key with any gateway and link.
 func (s *routes) anyRoute(key routeKey) nl.Route {
-	return nl.Route{Dst: key.Prefix, Metric: key.Metric, TOS: key.TOS, Protocol: s.k.config.RouteProtocol}
+	return nl.Route{Dst: key.prefix(), Metric: int(key.Metric), TOS: int(key.TOS), Protocol: s.k.config.RouteProtocol}
 }

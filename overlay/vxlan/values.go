@@ -3,6 +3,7 @@ package vxlan
 import (
 	"fmt"
 	"net/netip"
+	"strings"
 
 	"github.com/cnikit/cnikit/overlay"
 )
@@ -51,6 +52,22 @@ type address struct {
 
 func (a address) String() string { return with("present", a.Unusable, "but unusable") }
 
+// ip is a [netip.Addr] without a zone. Unlike netip.Addr it does not contain a pointer, so the garbage collector skips the tables of
+// peers, which are also half as large.
+type ip struct {
+	bytes [16]byte
+	bits  uint8 // 0: invalid
+}
+
+func ipOf(a netip.Addr) ip { return ip{a.As16(), uint8(a.BitLen())} }
+
+func (i ip) addr() netip.Addr {
+	a, _ := netip.AddrFromSlice(i.bytes[16-i.bits/8:])
+	return a
+}
+
+func (i ip) String() string { return i.addr().String() }
+
 // neighbor maps a tunnel address, its key, to a MAC address.
 type neighbor struct {
 	MAC     overlay.MAC
@@ -63,11 +80,11 @@ func (n neighbor) String() string { return with("at "+n.MAC.String(), n.Dynamic,
 // MAC address, and several for a group or the all-zero address.
 type fdbKey struct {
 	MAC   overlay.MAC
-	Group netip.Addr // the destination, when MAC can have several
+	Group ip // the destination, when MAC can have several
 }
 
 func (k fdbKey) String() string {
-	if k.Group.IsValid() {
+	if k.Group != (ip{}) {
 		return k.MAC.String() + " at " + k.Group.String()
 	}
 	return k.MAC.String()
@@ -75,8 +92,8 @@ func (k fdbKey) String() string {
 
 // fdbEntry is the destination of frames for a MAC address.
 type fdbEntry struct {
-	Dst       netip.Addr
-	Port, VNI int  // 0: as the device
+	Port, VNI int32 // 0: as the device
+	Dst       ip
 	Dynamic   bool // learned, or not permanent
 }
 
@@ -96,27 +113,33 @@ func with(s string, on bool, word string) string {
 // routeKey identifies a route: the kernel has one per destination, metric and (IPv4)
 // type of service.
 type routeKey struct {
-	Prefix netip.Prefix
-	Metric int
-	TOS    int
+	Metric    uint32
+	Dst       ip
+	Bits, TOS uint8
 }
+
+func newRouteKey(dst netip.Prefix, metric, tos int) routeKey {
+	return routeKey{Dst: ipOf(dst.Addr()), Bits: uint8(dst.Bits()), Metric: uint32(metric), TOS: uint8(tos)}
+}
+
+func (k routeKey) prefix() netip.Prefix { return netip.PrefixFrom(k.Dst.addr(), int(k.Bits)) }
 
 func (k routeKey) String() string {
 	switch {
 	case k.TOS != 0:
-		return fmt.Sprintf("%v metric %d tos %d", k.Prefix, k.Metric, k.TOS)
-	case k.Metric != Metric(k.Prefix):
-		return fmt.Sprintf("%v metric %d", k.Prefix, k.Metric)
+		return fmt.Sprintf("%v metric %d tos %d", k.prefix(), k.Metric, k.TOS)
+	case int(k.Metric) != Metric(k.prefix()):
+		return fmt.Sprintf("%v metric %d", k.prefix(), k.Metric)
 	default:
-		return k.Prefix.String()
+		return k.prefix().String()
 	}
 }
 
 // route leads to a Pod CIDR.
 type route struct {
-	Via, Src netip.Addr
-	Path     overlay.Path
-	Odd      string // other settings that should not exist
+	Via, Src ip
+	Direct   bool // not through the tunnel
+	Odd      routeFlaws
 
 	MTU       int32 // of the peer; 0: unlimited
 	DeviceMTU int32 // of an observed route; 0 in a desired route, which does not depend on the kernel
@@ -136,6 +159,33 @@ func (r route) equal(observed route) bool {
 }
 
 func (r route) String() string {
-	s := fmt.Sprintf("%v via %v src %v", r.Path, r.Via, r.Src)
-	return with(with(s, r.MTU != 0, fmt.Sprintf("mtu %d", r.MTU)), r.Odd != "", r.Odd)
+	path := overlay.Tunnel
+	if r.Direct {
+		path = overlay.Direct
+	}
+	s := fmt.Sprintf("%v via %v src %v", path, r.Via, r.Src)
+	return with(with(s, r.MTU != 0, fmt.Sprintf("mtu %d", r.MTU)), r.Odd != 0, r.Odd.String())
+}
+
+// routeFlaws is a set of properties that a route should not have.
+type routeFlaws uint8
+
+const (
+	onAnotherLink routeFlaws = 1 << iota
+	notOnLink
+	notUnicast
+	multipath
+	encapsulated
+	tuned
+	twice
+)
+
+func (o routeFlaws) String() string {
+	var names []string
+	for i, name := range []string{"on another link", "not onlink", "not unicast", "multipath", "encapsulated", "with metrics", "twice"} {
+		if o&(1<<i) != 0 {
+			names = append(names, name)
+		}
+	}
+	return strings.Join(names, ", ")
 }
