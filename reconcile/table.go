@@ -134,18 +134,8 @@ func (t *Table[K, V]) Unset(key K) {
 func (t *Table[K, V]) Replace(desired map[K]V) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if t.changed == nil && len(t.desired) == 0 {
-		t.changed = make(map[K]struct{}, len(desired))
-	}
-	for k := range t.desired {
-		if _, ok := desired[k]; !ok {
-			t.touch(k)
-		}
-	}
-	for k, v := range desired {
-		if old, ok := t.desired[k]; !ok || !t.opts.Equal(v, old) {
-			t.touch(k)
-		}
+	if t.synced || len(t.desired) > 0 { // otherwise the first observation finds all keys
+		t.touchDifferent(desired)
 	}
 	t.desired = maps.Clone(desired)
 	if t.desired == nil {
@@ -226,6 +216,20 @@ func (t *Table[K, V]) touch(key K) {
 		t.changed = map[K]struct{}{}
 	}
 	t.changed[key] = struct{}{}
+}
+
+// touchDifferent is called with t.mu held.
+func (t *Table[K, V]) touchDifferent(desired map[K]V) {
+	for k := range t.desired {
+		if _, ok := desired[k]; !ok {
+			t.touch(k)
+		}
+	}
+	for k, v := range desired {
+		if old, ok := t.desired[k]; !ok || !t.opts.Equal(v, old) {
+			t.touch(k)
+		}
+	}
 }
 
 // wake is called with t.mu held.
