@@ -161,14 +161,20 @@ func (t Tunnel) packets() []expr.Any {
 
 // Members returns all members of the groups.
 func (o *Overlay) Members() (map[Member]struct{}, error) {
-	all := map[Member]struct{}{}
+	found, count := map[Group][][]Range{}, 0
 	for g, sets := range o.groups {
 		for _, s := range sets {
 			elements, err := o.table.reader.Members(s.Name)
 			if err != nil {
 				return nil, err
 			}
-			for _, r := range ranges(elements, s.Interval) {
+			found[g], count = append(found[g], ranges(elements, s.Interval)), count+len(elements)
+		}
+	}
+	all := make(map[Member]struct{}, count) // a growing map would cost more than the dumps
+	for g, families := range found {
+		for _, family := range families {
+			for _, r := range family {
 				all[Member{g, r}] = struct{}{}
 			}
 		}
@@ -179,6 +185,7 @@ func (o *Overlay) Members() (map[Member]struct{}, error) {
 // ranges joins the ends of ranges: each range has an element for its first address, and one after its last, except for the
 // last address of the family. Without intervals each element is one address.
 func ranges(elements []nft.Member, intervals bool) (all []Range) {
+	all = slices.Grow(all, len(elements))
 	if !intervals {
 		for _, e := range elements {
 			addr, _ := netip.AddrFromSlice(e.Key)

@@ -6,6 +6,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
+	"hash/maphash"
 	"slices"
 	"syscall"
 	"time"
@@ -80,15 +81,16 @@ func (c *conn) dump(kind uint16, request *message) ([]message, error) {
 // during that time may repeat some elements and omit others, without NLM_F_DUMP_INTR.
 func repeats(lists []message) bool {
 	type identity struct {
-		key, end string
+		key, end uint64 // hashes: a collision only repeats the dump
 		behind   bool
 	}
-	all := members(lists)
-	seen := make(map[identity]bool, len(all))
-	for _, m := range all {
-		seen[identity{string(m.Key), string(m.End), m.Behind}] = true
-	}
-	return len(seen) < len(all)
+	count, seed := countElements(lists), maphash.MakeSeed()
+	seen := make(map[identity]struct{}, count)
+	eachElement(lists, func(element []byte) {
+		m := decodeMember(element)
+		seen[identity{maphash.Bytes(seed, m.Key), maphash.Bytes(seed, m.End), m.Behind}] = struct{}{}
+	})
+	return len(seen) < count
 }
 
 // ask sends a request and returns the answers before the end of the dump or the acknowledgement.

@@ -4,6 +4,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
+	"slices"
 
 	"golang.org/x/sys/unix"
 
@@ -120,35 +121,46 @@ func (r *Reader) ask(kind, flags uint16, payload []byte) ([]message, error) {
 	return got, nil
 }
 
-func members(lists []message) (all []Member) {
-	for _, list := range lists {
-		eachAttr(list.attrs[unix.NFTA_SET_ELEM_LIST_ELEMENTS], func(_ uint16, element []byte) {
-			const end = 10 // NFTA_SET_ELEM_KEY_END, which x/sys lacks
-			var m Member
-			eachAttr(element, func(kind uint16, value []byte) {
-				switch kind {
-				case unix.NFTA_SET_ELEM_KEY:
-					m.Key = data(value)
-				case end:
-					m.End = data(value)
-				case unix.NFTA_SET_ELEM_DATA:
-					m.Data = data(value)
-					if v := find(value, unix.NFTA_DATA_VERDICT); int32(number(find(v, unix.NFTA_VERDICT_CODE))) == nftJump {
-						m.Jump = text(find(v, unix.NFTA_VERDICT_CHAIN))
-					}
-				case unix.NFTA_SET_ELEM_USERDATA:
-					m.Comment = comment(value)
-				case unix.NFTA_SET_ELEM_FLAGS:
-					m.Behind = number(value)&unix.NFT_SET_ELEM_INTERVAL_END != 0
-				}
-			})
-			if m.End == nil {
-				m.End = m.Key
-			}
-			all = append(all, m)
-		})
-	}
+func members(lists []message) []Member {
+	all := slices.Grow([]Member(nil), countElements(lists))
+	eachElement(lists, func(element []byte) { all = append(all, decodeMember(element)) })
 	return all
+}
+
+func eachElement(lists []message, fn func(element []byte)) {
+	for _, list := range lists {
+		eachAttr(list.attrs[unix.NFTA_SET_ELEM_LIST_ELEMENTS], func(_ uint16, element []byte) { fn(element) })
+	}
+}
+
+func countElements(lists []message) (n int) {
+	eachElement(lists, func([]byte) { n++ })
+	return n
+}
+
+func decodeMember(element []byte) (m Member) {
+	const end = 10 // NFTA_SET_ELEM_KEY_END, which x/sys lacks
+	eachAttr(element, func(kind uint16, value []byte) {
+		switch kind {
+		case unix.NFTA_SET_ELEM_KEY:
+			m.Key = data(value)
+		case end:
+			m.End = data(value)
+		case unix.NFTA_SET_ELEM_DATA:
+			m.Data = data(value)
+			if v := find(value, unix.NFTA_DATA_VERDICT); int32(number(find(v, unix.NFTA_VERDICT_CODE))) == nftJump {
+				m.Jump = text(find(v, unix.NFTA_VERDICT_CHAIN))
+			}
+		case unix.NFTA_SET_ELEM_USERDATA:
+			m.Comment = comment(value)
+		case unix.NFTA_SET_ELEM_FLAGS:
+			m.Behind = number(value)&unix.NFT_SET_ELEM_INTERVAL_END != 0
+		}
+	})
+	if m.End == nil {
+		m.End = m.Key
+	}
+	return m
 }
 
 // comment returns the comment in the user data of a rule or an element, a list of type, length and value. In both a
