@@ -168,17 +168,13 @@ func (all traces) addLinks(network string) error {
 	return err
 }
 
-func (o options) hasResultCache() bool {
-	return slices.ContainsFunc(commaList(o.gc.caches), func(dir string) bool {
-		_, err := os.Stat(filepath.Join(dir, "results"))
-		return err == nil
-	})
-}
-
 func (all traces) addCached(o options, network string) error {
-	decides, dirs := o.gc.criSocket == "", commaList(o.gc.caches)
-	if decides && len(all) > 0 && !o.hasResultCache() {
-		return &cni.FieldError{Key: "-result-cache", Value: o.gc.caches, Reason: "lacks the directory results", Fix: "name the cache of the runtime, or give -cri-socket"}
+	decides, dirs, chainDirs := o.gc.criSocket == "", o.cachesWith(libcniResults), o.cachesWith(chainResults)
+	if len(chainDirs) > 1 {
+		return &cni.FieldError{Key: "-result-cache", Value: o.gc.caches, Reason: "has several caches of package cni/chain", Fix: "name only the cache of the runtime"}
+	}
+	if decides && len(all) > 0 && len(dirs)+len(chainDirs) == 0 {
+		return &cni.FieldError{Key: "-result-cache", Value: o.gc.caches, Reason: "lacks the directory results or attachments", Fix: "name the cache of the runtime, or give -cri-socket"}
 	}
 	entries, err := o.runner().Cached(nil)
 	for _, c := range entries {
@@ -191,7 +187,10 @@ func (all traces) addCached(o options, network string) error {
 		t := all.of(c.ContainerID, c.IfName)
 		t.cached, t.netns, t.listed, t.running = &c, namespaceOf(c), true, true
 		for _, dir := range dirs {
-			t.noteFile(dir, "results", network+"-"+c.ContainerID+"-"+c.IfName)
+			t.noteFile(dir, libcniResults, network+"-"+c.ContainerID+"-"+c.IfName)
+		}
+		if t.written.IsZero() && len(chainDirs) > 0 { // the names of its files are private, but each write renews the directory
+			t.noteFile(chainDirs[0], chainResults)
 		}
 	}
 	return err

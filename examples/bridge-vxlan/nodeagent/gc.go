@@ -37,7 +37,7 @@ func (o *options) gcFlags(f *flag.FlagSet) {
 	g.grace = 10 * time.Minute
 	f.Var((*interval)(&g.grace), "gc-grace", "`duration` for which a new attachment is kept, because runtimes list a pod only when it has started")
 	f.StringVar(&g.networks, "gc-networks", "", "`names` of the networks for GC and CHECK, with commas (default: the -network)")
-	f.StringVar(&g.caches, "result-cache", "/var/lib/cni,/var/lib/cni/multus", "`directories`, with commas, in which the runtime caches the results of ADD")
+	f.StringVar(&g.caches, "result-cache", "/var/lib/cni,/var/lib/cni/multus", "`directories`, with commas, in which the runtime caches the results of ADD, with libcni or package cni/chain")
 	f.Func("cri-socket", "`path` of the runtime's socket, such as /run/containerd/containerd.sock, for the list of pods (default: the -result-cache is the list)", func(path string) error {
 		g.criSocket = strings.TrimPrefix(path, "unix://")
 		return nil
@@ -160,12 +160,38 @@ func (o options) loadNetwork(name string) (*chain.List, error) {
 	return list, err
 }
 
-// runner returns a runtime on the cache of the real one. Its own directory has only locks and versions.
+// runner returns a runtime on the cache of the real one.
 func (o options) runner() chain.Runner {
-	return chain.Runner{
-		Path: []string{cmp.Or(o.binDir, defaultBinDir)}, LibcniDirs: commaList(o.gc.caches), BestEffortDel: true,
-		CacheDir: filepath.Join(o.dataDir, ".cnikit-gc"),
+	r := chain.Runner{Path: []string{cmp.Or(o.binDir, defaultBinDir)}, LibcniDirs: commaList(o.gc.caches), BestEffortDel: true, CacheDir: o.gcDir()}
+	if dirs := o.cachesWith(chainResults); len(dirs) > 0 {
+		r.CacheDir = dirs[0]
 	}
+	return r
+}
+
+// gcDir has only locks and versions, for which a cache of libcni lacks a place.
+func (o options) gcDir() string { return filepath.Join(o.dataDir, ".cnikit-gc") }
+
+// The subdirectories with the results in a cache.
+const (
+	libcniResults = "results"
+	chainResults  = "attachments"
+)
+
+// cachesWith returns the result caches that have a subdirectory.
+func (o options) cachesWith(name string) []string {
+	return slices.DeleteFunc(commaList(o.gc.caches), func(dir string) bool {
+		_, err := os.Stat(filepath.Join(dir, name))
+		return err != nil
+	})
+}
+
+// pluginFailure returns the reason of an outcome, with the way out if a plugin is missing.
+func pluginFailure(err error) string {
+	if errors.Is(err, cni.ErrPluginNotFound) {
+		return fmt.Sprintf(": %v; name the directory of the plugins with -bin-dir", err)
+	}
+	return ": " + err.Error()
 }
 
 func (o options) collect(ctx context.Context, list *chain.List, note func(result, text string)) error {
@@ -216,7 +242,7 @@ func (o options) collectOne(ctx context.Context, list *chain.List, t *trace, dou
 		return resultStale, ""
 	}
 	if err := o.runner().Del(ctx, list, chain.Attachment{ContainerID: t.ContainerID, IfName: t.IfName}); err != nil {
-		return resultFailed, ": " + err.Error()
+		return resultFailed, pluginFailure(err)
 	}
 	return resultDeleted, ""
 }
@@ -263,6 +289,8 @@ func (o options) checkOne(ctx context.Context, list *chain.List, t *trace) (resu
 	switch err := o.runner().Check(ctx, list, chain.Attachment{ContainerID: t.ContainerID, IfName: t.IfName, NetNS: t.netns}); {
 	case err == nil:
 		return resultPassed, ""
+	case errors.Is(err, cni.ErrPluginNotFound):
+		return resultFailed, pluginFailure(err)
 	case errors.Is(err, errors.ErrUnsupported):
 		return resultSkipped, ": " + err.Error()
 	default:
@@ -276,7 +304,7 @@ func gcFeature() feature {
 			s := &sweeper{agent: a, name: "gc", every: a.opts.gc.every, do: a.opts.collect}
 			return s.hooks("Attachments that the runtime did not list", resultDeleted, resultKept, resultSkipped, resultFailed), nil
 		},
-		uninstall: func(_ context.Context, o options) error { return os.RemoveAll(o.runner().CacheDir) },
+		uninstall: func(_ context.Context, o options) error { return os.RemoveAll(o.gcDir()) },
 	}
 }
 

@@ -93,6 +93,31 @@ func TestGCByTheListOfTheRuntime(t *testing.T) {
 	assert.NoFileExists(t, h.path("libcni/results/cnikit-gone-eth0"))
 }
 
+// The lab is such a runtime.
+func TestGCByTheCacheOfPackageChain(t *testing.T) {
+	t.Parallel()
+	h := gcHost(t, "-gc-grace=0s")
+	require.NoError(t, h.newPod(t, "live").add(t))
+	h.put(t, "leases/cnikit/10.207.13.9", "lost\r\neth0")
+	cache := "-result-cache=" + h.path("cache")
+	h.put(t, "second/attachments/other", "")
+	assert.Contains(t, h.cli(t, exitFailed, "gc", cache+","+h.path("second")), "has several caches")
+	assert.Regexp(t, "(?s)failed: lost/.* -bin-dir\n.*failed: live/.* -bin-dir\n", h.cli(t, exitFailed, "gc", cache, "-check", "-bin-dir", h.dir))
+	assert.Regexp(t, "^.*deleted: lost/.*\n.*passed: live/.*\n$", h.cli(t, exitOK, "gc", cache, "-check"))
+
+	gone := h.newPod(t, "gone")
+	require.NoError(t, gone.add(t))
+	gone.vanish(t)
+	for _, ip := range gone.ips { // as at the start of an ADD
+		require.NoError(t, os.Remove(h.path("leases/cnikit", ip.String())))
+	}
+	socket := "-cri-socket=" + serveCRI(t, "0", twoSandboxes)
+	assert.Contains(t, h.cli(t, exitOK, "gc", cache, socket, "-gc-grace=1h"), "gone/eth0: it is younger")
+	assert.Contains(t, h.cli(t, exitOK, "gc", cache, socket), "deleted: gone/eth0")
+	assert.Equal(t, "nothing to do\n", h.cli(t, exitOK, "gc", cache, socket))
+	assert.Len(t, h.leases(t), 2)
+}
+
 // Other plugins do not mark their interfaces. Their pods survive a wrong list, even without a cache.
 func TestGCSparesUnmarkedPods(t *testing.T) {
 	if !long(t) || !cnitest.OwnMounts(t) {
