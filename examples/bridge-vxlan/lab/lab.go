@@ -251,8 +251,9 @@ Look around on a node:
   ip netns exec %[1]s ip -d link show %[2]s
   ip netns exec %[1]s ip route show proto 155
   ip netns exec %[1]s bridge fdb show dev %[2]s
-Ask its agent, also with plan or check (gc needs the cache of containerd or CRI-O):
+Ask its agent, also with plan or check:
   ip netns exec %[1]s %[7]s/cnikit-agent status -status-file %[5]s/status.json
+  ip netns exec %[1]s %[7]s/cnikit-agent gc -check -bin-dir %[7]s -status-file %[5]s/status.json
   ip netns exec %[1]s curl -s 127.0.0.1:9655/metrics
 In a pod:
   ip netns exec %[3]s ip addr

@@ -181,6 +181,11 @@ func testKept(t *testing.T, bin string) {
 	processes, err := ns.Processes()
 	require.NoError(t, err)
 	require.Len(t, processes, 1, "the agent runs on")
+	gc := strings.Fields(regexp.MustCompile(`\S+/cnikit-agent gc .*`).FindString(r.output()))
+	require.NotEmpty(t, gc, "%s", r.output())
+	out, err := ns.Command(t.Context(), gc[0], gc[1:]...).CombinedOutput()
+	require.NoError(t, err, "%s", out)
+	require.Contains(t, string(out), "passed: node1-pod1/eth0")
 
 	require.Equal(t, exitCannotRun, r.run(t, nil), "%s", r.output())
 	require.Contains(t, r.output(), "is up, -keep left it")

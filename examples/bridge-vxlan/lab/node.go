@@ -82,7 +82,7 @@ func (n *node) agentCommand(ctx context.Context, command string, flags ...string
 // startAgent starts the agent as a separate process, which outlives the lab.
 func (n *node) startAgent(ctx context.Context) error {
 	ctx, stop := context.WithCancel(context.WithoutCancel(ctx))
-	cmd := n.agentCommand(ctx, "run", "-node", n.member.Name, "-topology", n.topology,
+	cmd := n.agentCommand(ctx, "run", "-node", n.member.Name, "-topology", n.topology, "-result-cache", n.cacheDir(),
 		"-resync", "-1s") // no periodic look: events must start each repair
 	cmd.Args = append(cmd.Args, n.flags...)
 	cmd.Cancel = func() error { return cmd.Process.Signal(syscall.SIGTERM) }
