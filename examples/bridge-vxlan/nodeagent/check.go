@@ -14,9 +14,11 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync"
 	"syscall"
 
 	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
@@ -28,9 +30,10 @@ func checkCommand() command {
 		about: "look for faults of this host, before the installation or for a bug report",
 		text: `
 Checks rights, kernel, nodes, tunnel port, MTU, sysctls, routes, firewall, the directories
-of the runtime, remains of other CNIs, and the running agent. It prints a line for each
-cause, with the way out: FAIL breaks the network, note may matter. It does not change the
-host, but the kernel may load modules. Paste the whole output into a bug report.` + inheritedFlags,
+of the runtime, remains of other CNIs, and the running agent. If the agent is ready, it
+pings up to 100 other nodes on the path of pods. It prints a line for each cause, with the
+way out: FAIL breaks the network, note may matter. It does not change the host, but the
+kernel may load modules. Paste the whole output into a bug report.` + inheritedFlags,
 		inherits: true, checks: run.checks,
 		flags: func(o *options, f *flag.FlagSet, env environment) {
 			run.flags(o, f, env)
@@ -52,8 +55,9 @@ type doctor struct {
 	out               io.Writer
 	procSys, hostRoot string
 
-	said   []string
-	faults int
+	topology overlay.Topology // zero if this host cannot have a tunnel
+	said     []string
+	faults   int
 }
 
 // say prints a line, unless an earlier line had the same cause.
@@ -160,6 +164,7 @@ func (d *doctor) network(ctx context.Context) {
 		return
 	}
 	if a.mtu != 0 { // otherwise the tunnel has the fault
+		d.topology, _ = a.tracker.Topology()
 		d.judge("pods", fmt.Sprintf("MTU %d, after %d bytes for the tunnel", a.mtu, a.backend.Overhead()), a.unfit)
 	}
 	if err := unobserved(plan); err != nil {
@@ -169,9 +174,6 @@ func (d *doctor) network(ctx context.Context) {
 	d.judge("routes", "foreign routes and filters do not divert packets of pods", a.backend.Warnings()...)
 	d.judge("bridge", "", append(a.bridgeWarnings(), a.foreignGateways()...)...)
 	d.judge("firewall", "does not certainly drop forwarded packets of pods", a.firewalls()...)
-	if !d.opts.given["probe-interval"] {
-		d.note("firewall", "a firewall that drops UDP port %d between nodes is not found here; run the agent with -probe-interval", d.opts.port)
-	}
 }
 
 func (d *doctor) nodes(a *agent, failure error) {
@@ -258,6 +260,7 @@ func (d *doctor) httpPort() {
 
 func (d *doctor) runningAgent(ctx context.Context) {
 	v, err := d.opts.askAgent(ctx)
+	pinged := d.peers(ctx, err == nil && v.Ready)
 	if err != nil {
 		d.note("agent", "does not answer, which is normal before the installation; otherwise see its log")
 		d.httpPort()
@@ -265,9 +268,62 @@ func (d *doctor) runningAgent(ctx context.Context) {
 	}
 	faults := append(v.faults(), v.Reason)
 	for _, p := range v.Problems {
-		if p.Kind == unreachable {
+		if p.Kind == unreachable && !slices.ContainsFunc(pinged, func(peer overlay.Peer) bool { return peer.Name == p.Node }) {
 			faults = append(faults, p.Message)
 		}
 	}
 	d.judge("agent", "is ready: "+v.Build, faults...)
+}
+
+// peers looks for firewalls between the nodes, and returns the nodes that it has pinged.
+func (d *doctor) peers(ctx context.Context, ready bool) []overlay.Peer {
+	t := d.topology
+	if t.Self == nil || len(t.Peers) == 0 {
+		return nil
+	}
+	if !ready {
+		d.note("peers", "are not pinged, so a firewall that drops UDP port %d is not found; run this again when the agent is ready", d.opts.port)
+		return nil
+	}
+	if err := mayPing(); err != nil {
+		d.note("peers", "are not pinged: %v; run this with the capability NET_RAW", err)
+		return nil
+	}
+	sample := t.Peers[:min(len(t.Peers), mostProbed)]
+	blocked, down := silentPeers(ctx, *t.Self, sample)
+	if ctx.Err() != nil {
+		return nil
+	}
+	fault := func(peers []overlay.Peer, symptom, other string) string {
+		if len(peers) == 0 {
+			return ""
+		}
+		return fmt.Sprintf("%d of %d pinged nodes %s, such as %q; let firewalls pass %s, and see whether %s",
+			len(peers), len(sample), symptom, peers[0].Name, d.opts.probeTraffic(*t.Self, peers[0]), other)
+	}
+	d.judge("peers", fmt.Sprintf("%d of %[1]d pinged nodes answer on the path of pods", len(sample)),
+		fault(blocked, "answer only on the underlay", "its agent is ready"), fault(down, "do not answer at all", "the node is up"))
+	return sample
+}
+
+// silentPeers returns the peers that do not answer on the path of pods. Blocked ones answer on the underlay.
+func silentPeers(ctx context.Context, self overlay.Peer, peers []overlay.Peer) (blocked, down []overlay.Peer) {
+	var p prober
+	var probes sync.WaitGroup
+	silent, up := make([]bool, len(peers)), make([]bool, len(peers))
+	for i, peer := range peers {
+		probes.Go(func() {
+			silent[i] = p.firstSilent(ctx, self, peer).IsValid()
+			up[i] = !silent[i] || p.answers(ctx, self.Underlay, peer.Underlay)
+		})
+	}
+	probes.Wait()
+	for i, peer := range peers {
+		if !up[i] {
+			down = append(down, peer)
+		} else if silent[i] {
+			blocked = append(blocked, peer)
+		}
+	}
+	return blocked, down
 }

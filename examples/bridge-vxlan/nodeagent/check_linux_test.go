@@ -54,11 +54,27 @@ func TestCheckPassesBeforeAndAfterTheInstallation(t *testing.T) {
 	for _, topic := range []string{"rights", "kernel", "nodes", "tunnel", "pods +MTU 1450", "sysctls", "routes", "firewall", "runtime", "other CNIs"} {
 		assert.Regexp(t, "\nok +"+topic, out)
 	}
+	assert.Regexp(t, "\nnote +peers +.*UDP port 4789", out)
 	assert.Empty(t, before.Diff(h.state(t)))
+	h.publish(t, nodeA()) // b would not answer
 	h.start(t)
 	h.status(t, isCalm)
 	h.awaitSocket(t)
 	assert.Regexp(t, "\nok +agent +is ready", h.cli(t, exitOK, "check", "-host-root", h.dir))
+}
+
+func TestCheckFindsABlockedTunnelPort(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, 3).up(t)
+	a := c.hosts[0]
+	a.awaitSocket(t)
+	assert.Regexp(t, "\nok +peers +2 of 2 ", a.cli(t, exitOK, "check", "-host-root", a.dir))
+	c.hosts[1].do(t, "iptables -I INPUT -p udp --dport 4789 -j DROP")
+	a.do(t, "iptables -I OUTPUT -d 192.0.2.3 -j DROP")
+	out := a.cli(t, exitFindings, "check", "-host-root", a.dir)
+	assert.Regexp(t, `\nFAIL +peers +1 of 2 .* only on the underlay, such as "b".* UDP port 4789 between 192.0.2.1 and 192.0.2.2`, out)
+	assert.Regexp(t, `\nFAIL +peers +1 of 2 .* do not answer .*"c".* the node is up`, out)
+	assert.Contains(t, out, "faults: 2\n")
 }
 
 func TestCheckNamesEachCause(t *testing.T) {

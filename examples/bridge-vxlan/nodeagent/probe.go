@@ -79,9 +79,16 @@ func (p *prober) checkRights() error {
 	if p.every == 0 {
 		return nil
 	}
+	if err := mayPing(); err != nil {
+		return fmt.Errorf("-probe-interval: %w; give the agent the capability NET_RAW", err)
+	}
+	return nil
+}
+
+func mayPing() error {
 	socket, err := net.ListenIP("ip4:1", nil)
 	if err != nil {
-		return fmt.Errorf("-probe-interval: %w; give the agent the capability NET_RAW", err)
+		return err
 	}
 	return socket.Close()
 }
@@ -145,16 +152,21 @@ func (p *prober) probe(ctx context.Context, self, peer overlay.Peer) {
 		}
 		return
 	}
-	needed := fmt.Sprintf("UDP port %d", cmp.Or(peer.Tunnel.Port, p.agent.opts.port))
-	if peer.Path == overlay.Direct {
-		needed = "the addresses of pods"
-	}
-	text := fmt.Sprintf("node %q: tunnel address %q: does not answer pings; see whether the node is up, and whether firewalls pass ICMP and %s between %v and %v",
-		peer.Name, silent, needed, self.Underlay, peer.Underlay)
+	text := fmt.Sprintf("node %q: tunnel address %q: does not answer pings; see whether the node is up, and whether firewalls pass %s",
+		peer.Name, silent, p.agent.opts.probeTraffic(self, peer))
 	p.silent[peer.Name] = overlay.Problem{Node: peer.Name, Kind: unreachable, Value: silent.String(), Message: text}
 	if !before {
 		p.agent.log.Warn("node is unreachable", "node", peer.Name, "reason", text)
 	}
+}
+
+// probeTraffic names the packets that firewalls must pass for a probe.
+func (o options) probeTraffic(self, peer overlay.Peer) string {
+	needed := fmt.Sprintf("UDP port %d", cmp.Or(peer.Tunnel.Port, o.port))
+	if peer.Path == overlay.Direct {
+		needed = "the addresses of pods"
+	}
+	return fmt.Sprintf("ICMP and %s between %v and %v", needed, self.Underlay, peer.Underlay)
 }
 
 // firstSilent pings one tunnel address of each common family, and returns the first without an answer.
