@@ -30,8 +30,20 @@ func TestPlan(t *testing.T) {
 	h.status(t, isCalm)
 	h.awaitSocket(t)
 	assert.Equal(t, "nothing to do\n", h.cli(t, exitOK, "plan"))
-	assert.Regexp(t, `~ cnikit.5000: .* => .*1400`, h.cli(t, exitFindings, "plan", "-mtu", "1400"))
+	out = h.cli(t, exitFindings, "plan", "-mtu", "1400", "-disable-gc")
+	assert.Regexp(t, `~ cnikit.5000: .* => .*1400`, out)
+	assert.Contains(t, out, " bytes\n      .disableGC: absent => true\n      .plugins[0].mtu: 1450 => 1400\ncnikit-agent: ")
 	h.end(t)
+
+	conflist := h.do(t, "cat "+h.conflist())
+	for content, want := range map[string]string{
+		conflist + "\n":             "all keys keep their values",
+		`{"old":[],` + conflist[1:]: ".old: [] => absent",
+		"{":                         "is not a conflist",
+	} {
+		h.put(t, "net.d/10-cnikit.conflist", content)
+		assert.Contains(t, h.cli(t, exitFindings, "plan", flags...), want)
+	}
 
 	h.do(t, "ip route del 10.244.2.0/24")
 	require.NoError(t, os.Remove(h.path("topology.json")))

@@ -3,11 +3,14 @@ package nodeagent
 import (
 	"cmp"
 	"context"
+	"encoding/json"
 	"errors"
 	"flag"
 	"fmt"
 	"log/slog"
+	"maps"
 	"slices"
+	"strings"
 
 	"github.com/cnikit/cnikit/reconcile"
 )
@@ -111,6 +114,11 @@ func (a *agent) printPlan(plan reconcile.Plan, env environment) error {
 	}
 	changes, errs := 0, append(a.trouble, a.backend.Obstacles())
 	for _, target := range plan.Targets {
+		for i, c := range target.Changes {
+			if target.Name == a.conflist.Name() && c.Op == reconcile.Modify {
+				target.Changes[i].Text = strings.Join(append([]string{c.Text}, a.conflistChanges()...), "\n      ")
+			}
+		}
 		if changes += len(target.Changes); len(target.Changes) > 0 {
 			fmt.Fprint(env.stdout, target)
 		}
@@ -126,6 +134,49 @@ func (a *agent) printPlan(plan reconcile.Plan, env environment) error {
 	}
 	fmt.Fprintln(env.stdout, "nothing to do")
 	return nil
+}
+
+// conflistChanges returns a line for each key that differs between the present and the desired conflist.
+func (a *agent) conflistChanges() (lines []string) {
+	present, unread := readConflist(a.opts.conflistPath())
+	desired, err := a.opts.renderServed(a.madeFor, a.mtu)
+	if unread != nil || err != nil {
+		return causes(unread) // printPlan reports err
+	}
+	before, after := leaves{}, leaves{}
+	before.add("", present.text)
+	after.add("", a.speakAll(desired))
+	both := maps.Clone(before)
+	maps.Copy(both, after)
+	for _, path := range slices.Sorted(maps.Keys(both)) {
+		if before[path] != after[path] {
+			lines = append(lines, fmt.Sprintf("%s: %s => %s", path, cmp.Or(before[path], "absent"), cmp.Or(after[path], "absent")))
+		}
+	}
+	if len(lines) == 0 {
+		return []string{"all keys keep their values"}
+	}
+	return lines
+}
+
+// leaves has the innermost values of a JSON document by their paths, such as .plugins[0].mtu.
+type leaves map[string]string
+
+func (l leaves) add(path string, value []byte) {
+	var object map[string]json.RawMessage
+	var array []json.RawMessage
+	switch {
+	case json.Unmarshal(value, &object) == nil && len(object) > 0:
+		for key, inner := range object {
+			l.add(path+"."+key, inner)
+		}
+	case json.Unmarshal(value, &array) == nil && len(array) > 0:
+		for i, inner := range array {
+			l.add(fmt.Sprintf("%s[%d]", path, i), inner)
+		}
+	default:
+		l[path] = string(value)
+	}
 }
 
 // unobserved returns the errors of the targets that could not be read.
