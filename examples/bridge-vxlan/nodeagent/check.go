@@ -24,6 +24,7 @@ import (
 
 func checkCommand() command {
 	run, hostRoot := runCommand(), ""
+	var flags *flag.FlagSet
 	return command{
 		name:  "check",
 		usage: "[flags]",
@@ -36,10 +37,12 @@ way out: FAIL breaks the network, note may matter. It does not change the host, 
 kernel may load modules. Paste the whole output into a bug report.` + inheritedFlags,
 		inherits: true, checks: run.checks,
 		flags: func(o *options, f *flag.FlagSet, env environment) {
+			flags = f
 			run.flags(o, f, env)
 			f.StringVar(&hostRoot, "host-root", "/", "`directory` with the root of the host, for the configuration of the runtime")
 		},
 		run: func(ctx context.Context, o options, env environment) error {
+			fmt.Fprintf(env.stdout, "%s, kernel %s\nflags: %s\n\n", o.build, readSetting("kernel/osrelease"), givenFlags(flags))
 			d := &doctor{opts: o, out: env.stdout, procSys: cmp.Or(env.getenv("CNIKIT_PROC_SYS"), "/proc/sys"), hostRoot: hostRoot}
 			if d.examine(ctx); d.faults > 0 {
 				return findings(fmt.Sprintf("faults: %d", d.faults))
@@ -47,6 +50,19 @@ kernel may load modules. Paste the whole output into a bug report.` + inheritedF
 			return nil
 		},
 	}
+}
+
+// givenFlags returns each flag of the arguments once, with its final value.
+func givenFlags(flags *flag.FlagSet) string {
+	var words []string
+	flags.Visit(func(f *flag.Flag) {
+		value := f.Value.String()
+		if list, ok := f.Value.(*prefixes); ok {
+			value = cell(*list)
+		}
+		words = append(words, "-"+f.Name+"="+value)
+	})
+	return strings.Join(words, " ")
 }
 
 // A doctor runs the checks and prints their results.
@@ -96,7 +112,6 @@ func causes(errs ...error) []string { return texts(flatten(errors.Join(errs...))
 
 func (d *doctor) examine(ctx context.Context) {
 	o := d.opts
-	fmt.Fprintf(d.out, "%s, kernel %s\nflags: %s\n\n", o.build, readSetting("kernel/osrelease"), strings.Join(o.arguments, " "))
 	unprivileged := checkPrivileges()
 	d.judge("rights", "may configure the network and write its files", causes(unprivileged, o.checkDirectories())...)
 	if unprivileged == nil {

@@ -144,3 +144,14 @@ func TestLaterFilesOfARuntimeWin(t *testing.T) {
 	h.put(t, "etc/crio/crio.conf.d/10", "plugin_dirs = [\n\t\"/a/\", # \"/not\"\n\t'/b',\n]\nnetwork_dir = ''\n")
 	assert.Equal(t, runtimeConfig{h.path("etc/crio/crio.conf"), []string{"/etc/cni/net.d"}, []string{"/a", "/b"}}, findRuntime(h.dir))
 }
+
+func TestCheckPrintsEachFlagOnce(t *testing.T) {
+	t.Parallel()
+	h := newHost(t)
+	h.publish(t, nodeA())
+	h.start(t, "-mtu", "1400", "-keep-source", "10.1.0.0/16", "-cri-socket", h.path("cri"))
+	h.status(t, isCalm)
+	h.awaitSocket(t)
+	assert.Regexp(t, `\nflags: -conf-dir=\S+ -cri-socket=\S+/cri -data-dir=\S+ -host-root=\S+ -keep-source=10.1.0.0/16,10.2.0.0/16 -mtu=1300 -node=a -resync=-1s -status-file=\S+ -topology=\S+\n`,
+		h.cli(t, exitOK, "check", "-host-root", h.dir, "-mtu=1300", "-keep-source=10.2.0.0/16"))
+}

@@ -38,10 +38,7 @@ func (o *options) gcFlags(f *flag.FlagSet) {
 	f.Var((*interval)(&g.grace), "gc-grace", "`duration` for which a new attachment is kept, because runtimes list a pod only when it has started")
 	f.StringVar(&g.networks, "gc-networks", "", "`names` of the networks for GC and CHECK, with commas (default: the -network)")
 	f.StringVar(&g.caches, "result-cache", "/var/lib/cni,/var/lib/cni/multus", "`directories`, with commas, in which the runtime caches the results of ADD, with libcni or package cni/chain")
-	f.Func("cri-socket", "`path` of the runtime's socket, such as /run/containerd/containerd.sock, for the list of pods (default: the -result-cache is the list)", func(path string) error {
-		g.criSocket = strings.TrimPrefix(path, "unix://")
-		return nil
-	})
+	f.StringVar(&g.criSocket, "cri-socket", "", "`path` of the runtime's socket, such as /run/containerd/containerd.sock, for the list of pods (default: the -result-cache is the list)")
 }
 
 func (o options) validateGC() error {
@@ -300,6 +297,10 @@ func (o options) checkOne(ctx context.Context, list *chain.List, t *trace) (resu
 
 func gcFeature() feature {
 	return feature{
+		complete: func(o *options) error {
+			o.gc.criSocket = strings.TrimPrefix(o.gc.criSocket, "unix://")
+			return nil
+		},
 		start: func(a *agent) (hooks, error) {
 			s := &sweeper{agent: a, name: "gc", every: a.opts.gc.every, do: a.opts.collect}
 			return s.hooks("Attachments that the runtime did not list", resultDeleted, resultKept, resultSkipped, resultFailed), nil
