@@ -87,6 +87,7 @@ func TestVersion(t *testing.T) {
 		assert.Equal(t, want, version("", info))
 	}
 	assert.Equal(t, "cnikit-agent abc-dirty"+built, version("abc-dirty", &debug.BuildInfo{Main: debug.Module{Version: "(devel)"}}))
+	assert.Equal(t, "v1.2.3", shortVersion(version("v1.2.3", nil)))
 }
 
 func TestWait(t *testing.T) {

@@ -66,6 +66,7 @@ func TestTheAgentAnswers(t *testing.T) {
 	h.serves(t, "/healthz", "200 OK")
 	h.serves(t, "/readyz", "503 ", "topology.json")
 	h.serves(t, "/metrics", "source_up 0", "source_errors_total 1", "cnikit_agent_ready 0")
+	assert.Regexp(t, `\ncnikit_agent_info\{.*version="\S+"\} 1`, h.serves(t, "/metrics", "200 OK"))
 
 	h.publish(t, nodeA(), nodeB(), member("c", "192.0.2.2", "10.244.3.0/24", "fd00:3::/64"))
 	h.serves(t, "/readyz", "200 OK\nok\n")

@@ -2,6 +2,7 @@ package nodeagent
 
 import (
 	"net/http"
+	"strings"
 	"sync"
 
 	"github.com/cnikit/cnikit/overlay"
@@ -25,7 +26,7 @@ func (a *agent) collectors() []metrics.Collector {
 	all := []metrics.Collector{
 		a.metrics.engine, a.metrics.topology,
 		metrics.Func("cnikit_agent_info", "Always 1.",
-			func(add metrics.Add) { add(1, a.opts.node, a.opts.network, a.opts.build) }, "node", "network", "version"),
+			func(add metrics.Add) { add(1, a.opts.node, a.opts.network, shortVersion(a.opts.build)) }, "node", "network", "version"),
 		metrics.Func("cnikit_agent_ready", "Whether pods can be attached and /healthz succeeds.",
 			func(add metrics.Add) { add.If(a.lastReport().Ready && health(a.engine.Status()) == nil) }),
 		metrics.Func("cnikit_agent_warnings", "Faults of this host that the agent does not repair.",
@@ -37,6 +38,12 @@ func (a *agent) collectors() []metrics.Collector {
 		all = append(all, h.collectors...)
 	}
 	return all
+}
+
+// shortVersion returns only the version from the line of the command version.
+func shortVersion(build string) string {
+	short, _, _ := strings.Cut(strings.TrimPrefix(build, programName+" "), " ")
+	return short
 }
 
 // wholeTopology returns the topology with the problems of the features.
