@@ -51,9 +51,8 @@ func newFragment(program asm.Instructions, prefix string) (*fragment, error) {
 // converts the return value.
 func (f *fragment) called(symbol string, proto *btf.FuncProto) (asm.Instructions, error) {
 	fn := f.functions[0]
-	targeted := fn.targeted()
 	code, err := f.emit(0, symbol, func(b *body, i int) {
-		if targeted[i] || i == 0 || !setsNumber(&fn.code[i-1]) {
+		if fn.targeted[i] || i == 0 || !setsNumber(&fn.code[i-1]) {
 			b.emit(asm.Mov.Reg32(asm.R0, asm.R0))
 		}
 	})

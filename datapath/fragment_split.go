@@ -16,10 +16,11 @@ func (r *refusal) Error() string { return r.reason + ": " + r.fix }
 // call or function pointer, and ends at the next function (kernel/bpf/verifier.c, add_subprog_and_kfunc). Jumps and calls,
 // by label or by offset, are resolved to indexes.
 type function struct {
-	name    string           // its symbol, empty if it has none
-	code    asm.Instructions // shared with the program: read only
-	targets []int            // by instruction: the index it jumps to, or -1
-	calls   []int            // by instruction: the number of the function it calls or points to, or -1
+	name     string           // its symbol, empty if it has none
+	code     asm.Instructions // shared with the program: read only
+	targets  []int            // by instruction: the index it jumps to, or -1
+	targeted []bool           // by instruction: it is the target of a jump
+	calls    []int            // by instruction: the number of the function it calls or points to, or -1
 }
 
 // split returns the functions of a program. The main function is the first.
@@ -104,7 +105,8 @@ func (l *layout) callee(i int) (int, error) {
 
 // function resolves the jumps from start to end. A jump out of this range is an error.
 func (l *layout) function(start, end int) (*function, error) {
-	f := &function{name: l.program[start].Symbol(), code: l.program[start:end:end], targets: make([]int, end-start), calls: make([]int, end-start)}
+	size := end - start
+	f := &function{name: l.program[start].Symbol(), code: l.program[start:end:end], targets: make([]int, size), targeted: make([]bool, size), calls: make([]int, size)}
 	for i := range f.code {
 		f.targets[i], f.calls[i] = -1, -1
 		if slices.ContainsFunc(registers(&f.code[i]), func(r asm.Register) bool { return r > asm.RFP }) {
@@ -120,7 +122,7 @@ func (l *layout) function(start, end int) (*function, error) {
 		if !ok || target < start || target >= end {
 			return nil, &refusal{fmt.Sprintf("jumps out of the function %q at instruction %d", f.name, start+i), "correct the jump's label or offset"}
 		}
-		f.targets[i] = target - start
+		f.targets[i], f.targeted[target-start] = target-start, true
 	}
 	if !endsFlow(&f.code[len(f.code)-1]) {
 		return nil, &refusal{fmt.Sprintf("runs over the end of the function %q", f.name), "end each function with an exit or a jump back"}
@@ -140,17 +142,6 @@ func (l *layout) target(i int) (int, bool) {
 		return target, ok
 	}
 	return slices.BinarySearch(l.offsets, l.offsets[i]+1+distance)
-}
-
-// targeted reports, by instruction, whether it is the target of a jump.
-func (fn *function) targeted() []bool {
-	targeted := make([]bool, len(fn.code))
-	for _, target := range fn.targets {
-		if target >= 0 {
-			targeted[target] = true
-		}
-	}
-	return targeted
 }
 
 // isJump reports whether the instruction is a jump within its function, with or without a condition.

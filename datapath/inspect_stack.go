@@ -21,8 +21,8 @@ type value struct {
 	frame  bool
 	vague  bool // of a pointer: its offset may be lower
 	exact  bool
+	width  uint8
 	offset int32
-	width  int32
 	number int32
 }
 
@@ -55,8 +55,28 @@ const stackWords = maxStack / 8
 // stackState describes registers and stack before an instruction.
 type stackState struct {
 	registers [asm.RFP + 1]value
-	written   uint64            // a bit for each word that was written, at least in part, on every path
-	spills    [stackWords]value // the words
+	written   uint64  // a bit for each word that was written, at least in part, on every path
+	spills    []value // the first words; all others are any number
+}
+
+// spill returns a word of the stack.
+func (s *stackState) spill(w int) value {
+	if w < len(s.spills) {
+		return s.spills[w]
+	}
+	return anyNumber()
+}
+
+// grow extends the spills to at least n words.
+func (s *stackState) grow(n int) {
+	for len(s.spills) < n {
+		s.spills = append(s.spills, anyNumber())
+	}
+}
+
+// set makes s a copy of another state, and reuses its memory.
+func (s *stackState) set(to *stackState) {
+	s.registers, s.written, s.spills = to.registers, to.written, append(s.spills[:0], to.spills...)
 }
 
 // words returns the bits for size bytes from a place on. If size is zero, it returns the bits for all words above.
@@ -71,17 +91,21 @@ func words(place, size int) uint64 {
 	return (1<<(first+1) - 1) &^ (1<<last - 1)
 }
 
+// joinedState is the state of all paths to an instruction.
+type joinedState struct {
+	stackState
+	joins int // number of states that were merged into the first
+}
+
 // stackMeter finds the lowest stack address that a function uses. It follows the frame pointer through registers and the
 // stack until the states do not change. The kernel does this with exact ranges for each path; stackMeter has one state before
 // each jump target for all paths.
 type stackMeter struct {
 	fn      *function
-	targets []bool
-	states  []*stackState // before jump targets, and the first instruction
-	joins   []int         // number of joins before each jump target
-	pending []int         // jump targets with a changed state, sorted
-	before  int           // number of instructions before the first jump or jump target
-	at      int           // the current instruction
+	states  []*joinedState // before jump targets, and the first instruction
+	pending []int          // jump targets with a changed state, sorted
+	before  int            // number of instructions before the first jump or jump target
+	at      int            // the current instruction
 	use     stackUse
 }
 
@@ -89,41 +113,39 @@ func measureStack(fn *function) stackUse {
 	if !slices.ContainsFunc(fn.code, func(ins asm.Instruction) bool { return slices.Contains(registers(&ins), asm.RFP) }) {
 		return stackUse{}
 	}
-	m := &stackMeter{fn: fn, targets: fn.targeted(), states: make([]*stackState, len(fn.code)), joins: make([]int, len(fn.code))}
-	for m.before < len(fn.code) && fn.targets[m.before] < 0 && !m.targets[m.before] {
+	m := &stackMeter{fn: fn, states: make([]*joinedState, len(fn.code))}
+	for m.before < len(fn.code) && fn.targets[m.before] < 0 && !fn.targeted[m.before] {
 		m.before++
 	}
-	var start stackState
-	for r := range start.registers {
-		start.registers[r] = anyNumber()
+	var state stackState
+	for r := range state.registers {
+		state.registers[r] = anyNumber()
 	}
-	for w := range start.spills {
-		start.spills[w] = anyNumber()
-	}
-	start.registers[asm.RFP] = value{frame: true}
-	m.reach(0, &start)
+	state.registers[asm.RFP] = value{frame: true}
+	m.reach(0, &state)
 	for len(m.pending) > 0 {
 		i := m.pending[0]
-		m.pending = m.pending[1:]
-		m.run(i, *m.states[i])
+		m.pending = slices.Delete(m.pending, 0, 1)
+		state.set(&m.states[i].stackState)
+		m.run(i, &state)
 	}
 	return m.use
 }
 
 // run follows the instructions from i to the next jump target.
-func (m *stackMeter) run(i int, state stackState) {
+func (m *stackMeter) run(i int, state *stackState) {
 	for {
 		m.at = i
 		ins := &m.fn.code[i]
-		m.step(ins, &state)
+		m.step(ins, state)
 		if target := m.fn.targets[i]; target >= 0 {
-			m.reach(target, &state)
+			m.reach(target, state)
 		}
 		if i++; i == len(m.fn.code) || endsFlow(ins) {
 			return
 		}
-		if m.targets[i] {
-			m.reach(i, &state)
+		if m.fn.targeted[i] {
+			m.reach(i, state)
 			return
 		}
 	}
@@ -132,21 +154,22 @@ func (m *stackMeter) run(i int, state stackState) {
 // reach merges a state into the state before an instruction.
 func (m *stackMeter) reach(i int, state *stackState) {
 	if m.states[i] == nil {
-		first := *state
-		m.states[i] = &first
+		m.states[i] = &joinedState{}
+		m.states[i].set(state)
 		m.schedule(i)
 		return
 	}
-	m.joins[i]++
 	known := m.states[i]
+	known.joins++
+	known.grow(len(state.spills))
 	changed := known.written&^state.written != 0
 	known.written &= state.written
 	for r := range known.registers {
 		changed = m.join(i, &known.registers[r], state.registers[r]) || changed
 	}
 	for w := range known.spills {
-		if known.spills[w] != state.spills[w] { // rare
-			changed = m.join(i, &known.spills[w], state.spills[w]) || changed
+		if v := state.spill(w); v != known.spills[w] { // rare
+			changed = m.join(i, &known.spills[w], v) || changed
 		}
 	}
 	if changed {
@@ -167,7 +190,7 @@ func (m *stackMeter) schedule(i int) {
 func (m *stackMeter) join(i int, known *value, v value) bool {
 	const rounds = 16
 	joined := known.join(v)
-	if m.joins[i] > rounds && joined.offset < known.offset {
+	if m.states[i].joins > rounds && joined.offset < known.offset {
 		joined.offset, joined.vague = known.offset, true
 	}
 	changed := joined != *known
@@ -222,11 +245,11 @@ func (m *stackMeter) load(ins *asm.Instruction, from value, s *stackState) value
 	}
 	switch {
 	case size == 8 && from.frame && place < 0 && place >= -maxStack:
-		return s.spills[(-place-1)/8]
+		return s.spill((-place - 1) / 8)
 	case ins.OpCode.Class() == asm.LdXClass && ins.OpCode.Mode() == asm.MemSXMode:
 		return anyNumber()
 	}
-	return value{width: int32(8 * size)}
+	return value{width: uint8(8 * size)}
 }
 
 // write records a store. A store through a pointer other than the frame pointer may go to a higher address.
@@ -245,11 +268,12 @@ func (m *stackMeter) write(ins *asm.Instruction, to, stored value, s *stackState
 		s.written |= words(place, 0)
 	}
 	if place < 0 && place >= -maxStack {
-		w := &s.spills[(-place-1)/8]
-		if ins.Dst != asm.RFP && w.frame {
-			stored = w.join(stored)
+		w := (-place - 1) / 8
+		s.grow(w + 1)
+		if ins.Dst != asm.RFP && s.spills[w].frame {
+			stored = s.spills[w].join(stored)
 		}
-		*w = stored
+		s.spills[w] = stored
 	}
 }
 
@@ -287,7 +311,7 @@ func isStoreRelease(ins *asm.Instruction) bool {
 // compute returns the destination after an arithmetic instruction.
 func (m *stackMeter) compute(ins *asm.Instruction, s *[asm.RFP + 1]value) value {
 	dst, op := s[ins.Dst], ins.OpCode.ALUOp()
-	src := value{width: int32(bits.Len64(uint64(ins.Constant))), exact: true, number: int32(ins.Constant)} // 64 bits for a negative constant
+	src := value{width: uint8(bits.Len64(uint64(ins.Constant))), exact: true, number: int32(ins.Constant)} // 64 bits for a negative constant
 	if ins.OpCode.Source() != asm.ImmSource {
 		src = anyNumber()
 		if len(registers(ins)) > 1 {
@@ -334,7 +358,7 @@ func move(v value, by int32) value {
 }
 
 // width returns the largest number of bits of a result.
-func width(op asm.ALUOp, dst, src value, ins *asm.Instruction) int32 {
+func width(op asm.ALUOp, dst, src value, ins *asm.Instruction) uint8 {
 	switch op {
 	case asm.Mov:
 		return src.width
@@ -354,9 +378,9 @@ func width(op asm.ALUOp, dst, src value, ins *asm.Instruction) int32 {
 	}
 	switch op {
 	case asm.LSh:
-		return min(wide, dst.width+int32(ins.Constant))
+		return min(wide, dst.width+uint8(ins.Constant))
 	case asm.RSh:
-		return max(0, dst.width-int32(ins.Constant))
+		return dst.width - min(dst.width, uint8(ins.Constant))
 	}
 	return wide
 }

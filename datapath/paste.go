@@ -16,9 +16,7 @@ import (
 // The fragment must not be unpastable.
 func (f *fragment) pasted(shift int16, keep ...asm.Register) (asm.Instructions, error) {
 	fn := f.functions[0]
-	p := paster{
-		fn: fn, callees: f.names, shift: shift, names: renameRegisters(savedRegisters(fn.code), keep), targeted: fn.targeted(), body: newBody(len(fn.code)),
-	}
+	p := paster{fn: fn, callees: f.names, shift: shift, names: renameRegisters(savedRegisters(fn.code), keep), body: newBody(len(fn.code))}
 	for i := range fn.code {
 		p.body.at[i] = len(p.body.out)
 		p.instruction(i)
@@ -47,13 +45,12 @@ func renameRegisters(used, keep []asm.Register) [asm.RFP + 1]asm.Register {
 }
 
 type paster struct {
-	fn       *function
-	callees  []string // names of functions, by number
-	shift    int16
-	names    [asm.RFP + 1]asm.Register
-	targeted []bool // by instruction: it is the target of a jump
-	moved    bool   // the next instruction has to add the shift to the pointer
-	body     *body
+	fn      *function
+	callees []string // names of functions, by number
+	shift   int16
+	names   [asm.RFP + 1]asm.Register
+	moved   bool // the next instruction has to add the shift to the pointer
+	body    *body
 }
 
 func (p *paster) instruction(i int) {
@@ -155,7 +152,7 @@ func (p *paster) emitShifted(i int, ins asm.Instruction) {
 // addsNext reports whether the next instruction adds a constant to the copy of the frame pointer from instruction i, and is
 // not the target of a jump. It can then add the shift, too.
 func (p *paster) addsNext(i int) bool {
-	if i+1 >= len(p.fn.code) || p.targeted[i+1] {
+	if i+1 >= len(p.fn.code) || p.fn.targeted[i+1] {
 		return false
 	}
 	next := &p.fn.code[i+1]
