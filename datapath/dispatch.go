@@ -15,6 +15,7 @@ import (
 // confuses a later slot with its neighbour.
 func (e *entrypoint) instrument() (*ebpf.ProgramSpec, error) {
 	m := &mainCode{entrypoint: e, steps: e.parts(), labels: map[string]int{}}
+	m.code = make(asm.Instructions, 0, m.expectedSize())
 	m.write()
 	m.resolve()
 	for _, p := range m.steps {
@@ -63,6 +64,18 @@ const (
 )
 
 func labelStep(i int) string { return fmt.Sprintf("dp_step_%d", i) }
+
+// expectedSize estimates the number of instructions of the program.
+func (m *mainCode) expectedSize() (size int) {
+	const generated = 8 // around a part
+	for _, p := range m.steps {
+		size += generated
+		if p.fragment != nil {
+			size += p.fragment.entrySize + len(p.fragment.subs)
+		}
+	}
+	return size
+}
 
 func (m *mainCode) write() {
 	m.begin()

@@ -73,7 +73,7 @@ func (f *fragment) emit(n int, name string, beforeExit func(b *body, i int)) (as
 	b := newBody(len(fn.code))
 	for i := range fn.code {
 		b.at[i] = len(b.out)
-		ins := withoutNames(fn.code[i])
+		ins := withoutNames(&fn.code[i])
 		if isExit(&ins) && beforeExit != nil {
 			beforeExit(b, i)
 		}
@@ -131,9 +131,14 @@ func describe(first asm.Instruction, name string, fn *btf.Func) asm.Instruction 
 	return first
 }
 
-// withoutNames removes metadata that is valid only in the old program: symbol, function, and metadata of other libraries.
-func withoutNames(ins asm.Instruction) asm.Instruction {
-	for _, key := range foreignNotes(&ins) {
+// withoutNames returns a copy without the metadata that is valid only in the old program: symbol, function, and metadata of
+// other libraries.
+func withoutNames(old *asm.Instruction) asm.Instruction {
+	ins := *old
+	if ins.Metadata == (asm.Metadata{}) {
+		return ins
+	}
+	for _, key := range foreignNotes(old) { // reflection would move the copy to the heap
 		ins.Metadata.Set(key, nil)
 	}
 	if ins.Symbol() != "" {

@@ -290,8 +290,11 @@ func (m *merger) claim() {
 			continue
 		}
 		for i := range p.Instructions {
+			if !p.Instructions[i].IsLoadFromMap() {
+				continue
+			}
 			name := p.Instructions[i].Reference()
-			if array := m.from.Maps[name]; array != nil && array.Type == ebpf.ProgramArray && p.Instructions[i].IsLoadFromMap() {
+			if array := m.from.Maps[name]; array != nil && array.Type == ebpf.ProgramArray {
 				m.owners[whatArray(name)] = ownerOf(p)
 			}
 		}

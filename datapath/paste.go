@@ -54,7 +54,7 @@ type paster struct {
 }
 
 func (p *paster) instruction(i int) {
-	ins := withoutNames(p.fn.code[i])
+	ins := withoutNames(&p.fn.code[i])
 	if isExit(&ins) {
 		p.exit(i, &ins)
 		return
