@@ -57,6 +57,15 @@ func stackCases() []stackCase {
 		{"spilled itself", asm.Instructions{
 			asm.StoreMem(asm.RFP, -8, asm.RFP, asm.DWord), asm.LoadMem(asm.R3, asm.RFP, -8, asm.DWord), asm.Add.Imm(asm.R3, -72), store(asm.R3, 0),
 		}, 72, false, true},
+		{"spilled beside a counter", join(index(15), copyTo(asm.R2, -40), asm.Instructions{
+			asm.StoreMem(asm.RFP, -8, asm.R2, asm.DWord), asm.StoreMem(asm.RFP, -16, asm.R0, asm.DWord),
+			asm.LoadMem(asm.R1, asm.RFP, -16, asm.DWord), asm.Add.Imm(asm.R1, -400), asm.FnGetPrandomU32.Call(),
+			asm.LoadMem(asm.R3, asm.RFP, -8, asm.DWord), store(asm.R3, 0),
+		}), 40, false, true},
+		{"spilled on the later path", join(index(1), asm.Instructions{
+			asm.JEq.Imm(asm.R0, 0, "here"), asm.StoreMem(asm.RFP, -16, asm.RFP, asm.DWord),
+			asm.LoadMem(asm.R3, asm.RFP, -16, asm.DWord).WithSymbol("here"), store(asm.R3, -72),
+		}), 72, false, false},
 		{"either", join(asm.Instructions{asm.LoadMem(asm.R3, asm.R1, 16, asm.Word)}, copyTo(asm.R2, -8), asm.Instructions{
 			asm.JEq.Imm(asm.R3, 1, "here"), asm.Mov.Reg(asm.R2, asm.RFP), asm.Add.Imm(asm.R2, -104), store(asm.R2, 0).WithSymbol("here"),
 		}), 104, false, true},
