@@ -12,19 +12,17 @@ import (
 	"slices"
 	"strings"
 	"sync"
-	"syscall"
 	"testing"
 	"time"
-	"unsafe"
 
 	"github.com/cilium/ebpf"
 	"github.com/cilium/ebpf/link"
 	"github.com/cilium/ebpf/pin"
 	"github.com/stretchr/testify/require"
 	"github.com/vishvananda/netlink"
-	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/datapath/attach"
+	"github.com/cnikit/cnikit/datapath/internal/crash"
 	"github.com/cnikit/cnikit/internal/nl"
 	"github.com/cnikit/cnikit/internal/testenv"
 )
@@ -81,7 +79,7 @@ func runAgent(text string) error {
 	}
 	l, err := ag.Design.loader()
 	if err == nil && ag.Traced {
-		err = stopAtChanges()
+		err = crash.StopAtSteps()
 	}
 	if err != nil {
 		return err
@@ -105,60 +103,20 @@ func runAgent(text string) error {
 	return errors.Join(err, attach.Retire(a), a.Close())
 }
 
-// stopAtChanges makes the thread stop for its tracer before each system call that can change bpffs or a hook point. Stops at all
-// system calls would be too slow in a guest.
-func stopAtChanges() error {
-	const load, equal, ret = unix.BPF_LD | unix.BPF_W | unix.BPF_ABS, unix.BPF_JMP | unix.BPF_JEQ, unix.BPF_RET
-	stopAt := func(values ...uint32) (code []unix.SockFilter) {
-		for _, value := range values {
-			code = append(code, unix.SockFilter{Code: equal, K: value, Jf: 1}, unix.SockFilter{Code: ret, K: unix.SECCOMP_RET_TRACE})
-		}
-		return code
-	}
-	allow := unix.SockFilter{Code: ret, K: unix.SECCOMP_RET_ALLOW}
-	code := slices.Concat(
-		[]unix.SockFilter{{Code: load}}, // the number of the call
-		stopAt(unix.SYS_MKDIRAT, unix.SYS_RENAMEAT, unix.SYS_RENAMEAT2, unix.SYS_UNLINKAT, unix.SYS_SYMLINKAT, unix.SYS_SENDTO),
-		[]unix.SockFilter{{Code: equal, K: unix.SYS_BPF, Jt: 1}, allow, {Code: load, K: 16}}, // its first argument
-		stopAt(unix.BPF_OBJ_PIN, unix.BPF_LINK_CREATE, unix.BPF_LINK_UPDATE, unix.BPF_LINK_DETACH),
-		stopAt(unix.BPF_PROG_ATTACH, unix.BPF_PROG_DETACH, unix.BPF_MAP_UPDATE_ELEM, unix.BPF_MAP_DELETE_ELEM),
-		[]unix.SockFilter{allow},
-	)
-	filter := unix.SockFprog{Len: uint16(len(code)), Filter: &code[0]}
-	if _, _, errno := unix.Syscall(unix.SYS_SECCOMP, unix.SECCOMP_SET_MODE_FILTER, 0, uintptr(unsafe.Pointer(&filter))); errno != 0 {
-		return fmt.Errorf("set seccomp filter: %w", errno)
-	}
-	return nil
-}
-
 // interrupt runs the agent, and calls fn while the agent is stopped before a change. It reports whether the agent has that many
 // steps, and returns its error message. The caller's goroutine is locked to its thread.
 func (ag agent) interrupt(t *testing.T, step int, fn func(*os.Process)) (reached bool, message string) {
 	ag.Traced = true
 	var stderr strings.Builder
 	cmd := child(string(must(json.Marshal(ag))(t)))
-	cmd.Stderr, cmd.SysProcAttr = &stderr, &syscall.SysProcAttr{Ptrace: true}
-	require.NoError(t, cmd.Start())
-	defer func() { _ = cmd.Process.Kill() }()
-	pid := cmd.Process.Pid
-	var status unix.WaitStatus
-	must(unix.Wait4(pid, &status, 0, nil))(t)
-	require.NoError(t, unix.PtraceSetOptions(pid, unix.PTRACE_O_TRACESECCOMP|unix.PTRACE_O_EXITKILL))
-	for signal := 0; ; {
-		_ = unix.PtraceCont(pid, signal) // fails after a kill
-		if must(unix.Wait4(pid, &status, 0, nil))(t); !status.Stopped() {
-			break
-		}
-		if signal = int(status.StopSignal()); status.TrapCause() != unix.PTRACE_EVENT_SECCOMP {
-			continue
-		}
+	cmd.Stderr = &stderr
+	require.NoError(t, crash.Trace(cmd, func() {
 		if step == 0 {
 			reached = true
 			fn(cmd.Process)
 		}
-		signal, step = 0, step-1
-	}
-	_ = cmd.Wait()
+		step--
+	}))
 	return reached, stderr.String()
 }
 

@@ -9,17 +9,14 @@ import (
 	"net"
 	"os"
 	"os/exec"
-	"slices"
-	"sync/atomic"
 	"syscall"
 	"testing"
 	"time"
-	"unsafe"
 
 	"github.com/cilium/ebpf"
-	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/datapath/extension"
+	"github.com/cnikit/cnikit/datapath/internal/crash"
 )
 
 const isChild = "CNIKIT_EXTENSION_CHILD"
@@ -63,7 +60,7 @@ func (c child) run(ctx context.Context, attr *syscall.SysProcAttr) error {
 
 func (c child) main() error {
 	ctx := context.Background()
-	step, err := killAt(c.KillAt)
+	step, err := crash.KillAt(c.KillAt)
 	if err != nil {
 		return err
 	}
@@ -101,55 +98,4 @@ func (c child) host(ctx context.Context) error {
 		}
 	}
 	return err
-}
-
-// killAt sends SIGKILL to the process before its nth step. Steps are the calls of the result, and the system calls of any thread
-// that can change files, maps or hook points.
-func killAt(n int) (step func(), err error) {
-	if n == 0 {
-		return nil, nil
-	}
-	var steps atomic.Int64
-	step = func() {
-		if steps.Add(1) == int64(n) {
-			_ = unix.Kill(os.Getpid(), unix.SIGKILL)
-		}
-	}
-	const load, equal, ret = unix.BPF_LD | unix.BPF_W | unix.BPF_ABS, unix.BPF_JMP | unix.BPF_JEQ, unix.BPF_RET
-	stopAt := func(values ...uint32) (code []unix.SockFilter) {
-		for _, value := range values {
-			code = append(code, unix.SockFilter{Code: equal, K: value, Jf: 1}, unix.SockFilter{Code: ret, K: unix.SECCOMP_RET_USER_NOTIF})
-		}
-		return code
-	}
-	allow := unix.SockFilter{Code: ret, K: unix.SECCOMP_RET_ALLOW}
-	code := slices.Concat(
-		[]unix.SockFilter{{Code: load}}, // the number of the call
-		stopAt(unix.SYS_MKDIRAT, unix.SYS_RENAMEAT, unix.SYS_RENAMEAT2, unix.SYS_UNLINKAT, unix.SYS_SYMLINKAT, unix.SYS_FCHOWNAT),
-		[]unix.SockFilter{{Code: equal, K: unix.SYS_BPF, Jt: 1}, allow, {Code: load, K: 16}}, // its first argument
-		stopAt(unix.BPF_OBJ_PIN, unix.BPF_LINK_CREATE, unix.BPF_LINK_UPDATE, unix.BPF_MAP_UPDATE_ELEM, unix.BPF_MAP_DELETE_ELEM),
-		[]unix.SockFilter{allow},
-	)
-	const flags = unix.SECCOMP_FILTER_FLAG_NEW_LISTENER | unix.SECCOMP_FILTER_FLAG_TSYNC | unix.SECCOMP_FILTER_FLAG_TSYNC_ESRCH
-	listener, _, errno := unix.Syscall(unix.SYS_SECCOMP, unix.SECCOMP_SET_MODE_FILTER, flags, uintptr(unsafe.Pointer(&unix.SockFprog{Len: uint16(len(code)), Filter: &code[0]})))
-	if errno != 0 {
-		return nil, fmt.Errorf("set seccomp filter: %w", errno)
-	}
-	go supervise(listener, step)
-	return step, nil
-}
-
-func supervise(listener uintptr, step func()) {
-	for {
-		var call [10]uint64 // struct seccomp_notif, which begins with an ID
-		if _, _, errno := unix.Syscall(unix.SYS_IOCTL, listener, unix.SECCOMP_IOCTL_NOTIF_RECV, uintptr(unsafe.Pointer(&call))); errno != 0 {
-			continue
-		}
-		step()
-		reply := struct {
-			id, _    uint64
-			_, flags uint32
-		}{id: call[0], flags: unix.SECCOMP_USER_NOTIF_FLAG_CONTINUE}
-		_, _, _ = unix.Syscall(unix.SYS_IOCTL, listener, unix.SECCOMP_IOCTL_NOTIF_SEND, uintptr(unsafe.Pointer(&reply)))
-	}
 }

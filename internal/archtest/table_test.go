@@ -33,7 +33,7 @@ const (
 )
 
 // fixtures are the internal packages that tests and kits use.
-var fixtures = []string{"datapath/internal/random", "internal/guest", "internal/netns", "internal/nft", "internal/nl", "internal/testenv"}
+var fixtures = []string{"datapath/internal/crash", "datapath/internal/random", "internal/guest", "internal/netns", "internal/nft", "internal/nl", "internal/testenv"}
 
 // remoteTests are the packages from which tests assemble plugins and agents.
 var remoteTests = []string{"cni/bridge", "cni/chain", "cni/netif", "cni/ptp", "cni/remote/...", "ipam", "ipam/plugin"}
@@ -103,6 +103,7 @@ var table = []row{
 	{path: "datapath/extension/metrics", own: []string{"datapath/extension", "datapath/metrics"}, third: []string{prometheus}, why: "programs without Prometheus do not link it"},
 	{path: "datapath/extension/kube", own: []string{"datapath/extension"}, third: []string{clientGo, apiMachine, kubeAPI}, why: "extensions named by a CRD"},
 	{path: "datapath/metrics", own: []string{"datapath", "datapath/attach"}, third: []string{ebpf, prometheus}, why: "programs without Prometheus do not link it"},
+	{path: "datapath/internal/crash", why: "the tests of attachments and extensions interrupt a process at the same system calls"},
 	{path: "datapath/internal/random", third: []string{ebpf}, why: "programs for the dispatcher's own tests, and for users who took them from datapathtest"},
 	{path: "datapath/datapathtest", own: append([]string{"datapath"}, fixtures...), third: []string{netlink, ebpf}, why: "a kit is imported by tests of other modules: it brings no assertion library"},
 
