@@ -25,7 +25,6 @@ var lowest = map[string]struct{ version, reason string }{
 	"github.com/prometheus/client_golang": {"v1.19.0", "the first that does not link golang_protobuf_extensions"},
 	"github.com/stretchr/testify":         {"v1.10.0", "client-go"},
 	"github.com/vishvananda/netlink":      {"v1.3.0", "RouteListFilteredIter"},
-	"github.com/vishvananda/netns":        {"v0.0.4", "netlink"},
 	"golang.org/x/sys":                    {"v0.37.0", "cilium/ebpf"},
 	"google.golang.org/grpc":              {"v1.64.1", "NewClient, without the monolithic module genproto"},
 	"google.golang.org/protobuf":          {"v1.36.5", "client-go"},

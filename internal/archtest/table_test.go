@@ -42,7 +42,7 @@ var remoteTests = []string{"cni/bridge", "cni/chain", "cni/netif", "cni/ptp", "c
 var table = []row{
 	{path: "internal/archtest", why: "it judges the tree and must not depend on it"},
 	{path: "internal/netns", why: "namespaces alone: the lowest layer, without links"},
-	{path: "internal/nl", own: []string{"internal/netns"}, third: []string{netlinkAll, netnsLib}, why: "one place to count, name and test requests to the kernel"},
+	{path: "internal/nl", own: []string{"internal/netns"}, third: []string{netlinkAll}, why: "one place to count, name and test requests to the kernel"},
 	{path: "internal/nft", own: []string{"internal/netns"}, why: "reads the nftables ruleset itself, so that the kits that use it do not link an nftables library"},
 	{path: "internal/nat", own: []string{"internal/nft"}, third: []string{nftables}, why: "plugins and the overlay translate addresses in one way, by attachment"},
 	{path: "internal/testenv", own: []string{"internal/netns", "internal/nl"}, third: []string{netlink}, why: "probes the requirements of a test by trying them"},

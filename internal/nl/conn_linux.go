@@ -10,8 +10,6 @@ import (
 	"time"
 
 	"github.com/vishvananda/netlink"
-	nlsys "github.com/vishvananda/netlink/nl"
-	vishns "github.com/vishvananda/netns"
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/internal/netns"
@@ -33,7 +31,7 @@ type Conn struct {
 	ns     *netns.NS
 	plain  *netlink.Handle // all requests without a handle of their own
 	strict *netlink.Handle // route dumps that the kernel filters
-	raw    map[int]*nlsys.SocketHandle
+	raw    *socket         // frequent requests, and requests that the library lacks
 	writes atomic.Uint64
 
 	// requests is held for reading by each request, because the library sends the requests of a
@@ -46,7 +44,7 @@ var errClosed = fmt.Errorf("handle on the network namespace: %w", fs.ErrClosed)
 
 // Open opens the network namespace of the calling thread.
 func Open() (*Conn, error) {
-	c := &Conn{}
+	c := &Conn{raw: newSocket()}
 	if err := c.open(); err != nil { // without setns, which needs CAP_SYS_ADMIN
 		c.Close()
 		return nil, fmt.Errorf("open route netlink: %w", err)
@@ -57,7 +55,7 @@ func Open() (*Conn, error) {
 // OpenIn opens a network namespace. The Conn keeps the namespace alive; ns may be
 // closed.
 func OpenIn(ns *netns.NS) (*Conn, error) {
-	c := &Conn{}
+	c := &Conn{raw: newSocket()}
 	if err := ns.Call(c.open); err != nil {
 		c.Close()
 		return nil, fmt.Errorf("open route netlink in %s: %w", ns.Path(), err)
@@ -76,21 +74,8 @@ func (c *Conn) open() (err error) {
 	if c.strict, err = newHandle(); err != nil {
 		return err
 	}
-	socket, err := nlsys.GetNetlinkSocketAt(vishns.None(), vishns.None(), unix.NETLINK_ROUTE)
-	if err != nil {
-		return err
-	}
-	c.raw = map[int]*nlsys.SocketHandle{unix.NETLINK_ROUTE: {Socket: socket}}
-	limit := unix.NsecToTimeval(timeout.Nanoseconds())
-	if err := errors.Join(socket.SetSendTimeout(&limit), socket.SetReceiveTimeout(&limit)); err != nil {
-		return err
-	}
-	// Kernels before 4.20 do not support either option: they do not filter, and return fewer
-	// details.
-	_ = socket.SetExtAck(true)
-	_ = unix.SetsockoptInt(socket.GetFd(), unix.SOL_NETLINK, unix.NETLINK_GET_STRICT_CHK, 1)
-	_ = c.strict.SetStrictCheck(true)
-	return nil
+	_ = c.strict.SetStrictCheck(true) // kernels before 4.20 do not filter
+	return c.raw.open()
 }
 
 func newHandle() (*netlink.Handle, error) {
@@ -118,9 +103,7 @@ func (c *Conn) Close() {
 			h.Close()
 		}
 	}
-	for _, socket := range c.raw {
-		socket.Close()
-	}
+	c.raw.Close()
 	if c.ns != nil {
 		_ = c.ns.Close()
 	}
@@ -160,18 +143,6 @@ func (c *Conn) del(op, object string, send func() error) error {
 		return nil
 	}
 	return err
-}
-
-// request is a request on the raw socket.
-func (c *Conn) request(kind, flags int) *nlsys.NetlinkRequest {
-	return &nlsys.NetlinkRequest{
-		NlMsghdr: unix.NlMsghdr{
-			Len:   unix.SizeofNlMsghdr,
-			Type:  uint16(kind),
-			Flags: unix.NLM_F_REQUEST | uint16(flags),
-		},
-		Sockets: c.raw,
-	}
 }
 
 // dump repeats an interrupted dump and returns the best result.

@@ -21,6 +21,8 @@ var (
 	// ErrPartial means that a dump was interrupted by changes at each attempt. The
 	// returned data is real but may lack entries: it proves presence, never absence.
 	ErrPartial = errors.New("dump interrupted, entries may be missing")
+
+	errLinkNotFound = errors.New("link not found")
 )
 
 // Error is a failed operation on a kernel object.
@@ -41,7 +43,7 @@ func (e *Error) Is(target error) bool {
 	case ErrNotFound:
 		return absent(e.Err)
 	case ErrNoLink:
-		return errors.Is(e.Err, syscall.ENODEV) || errors.As(e.Err, new(netlink.LinkNotFoundError))
+		return noLink(e.Err)
 	case ErrExists:
 		return errors.Is(e.Err, syscall.EEXIST)
 	default:
@@ -52,6 +54,9 @@ func (e *Error) Is(target error) bool {
 // absent reports whether err means that the object does not exist: ENODEV for links,
 // ESRCH for routes, ENOENT for neighbours, forwarding entries and files.
 func absent(err error) bool {
-	return errors.Is(err, syscall.ENODEV) || errors.Is(err, syscall.ESRCH) ||
-		errors.Is(err, syscall.ENOENT) || errors.As(err, new(netlink.LinkNotFoundError))
+	return noLink(err) || errors.Is(err, syscall.ESRCH) || errors.Is(err, syscall.ENOENT)
+}
+
+func noLink(err error) bool {
+	return errors.Is(err, syscall.ENODEV) || errors.Is(err, errLinkNotFound) || errors.As(err, new(netlink.LinkNotFoundError))
 }

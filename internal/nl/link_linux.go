@@ -13,7 +13,7 @@ import (
 
 // Link returns the link with this name, or an error that matches [ErrNotFound].
 func (c *Conn) Link(name string) (netlink.Link, error) {
-	link, err := c.lookup(func() (netlink.Link, error) { return c.plain.LinkByName(name) })
+	link, err := c.linkByName(name)
 	if err != nil {
 		return nil, &Error{Op: "get link", Object: name, Err: err}
 	}
@@ -22,7 +22,7 @@ func (c *Conn) Link(name string) (netlink.Link, error) {
 
 // LinkByIndex returns the link with this index, or an error that matches [ErrNotFound].
 func (c *Conn) LinkByIndex(index int) (netlink.Link, error) {
-	link, err := c.lookup(func() (netlink.Link, error) { return c.plain.LinkByIndex(index) })
+	link, err := c.lookup(index)
 	if err != nil {
 		return nil, &Error{Op: "get link", Object: fmt.Sprintf("with index %d", index), Err: err}
 	}
@@ -77,7 +77,7 @@ func (c *Conn) learnIndex(attrs *netlink.LinkAttrs) error {
 
 // DelLink deletes a link. An absent link is not an error.
 func (c *Conn) DelLink(l netlink.Link) error {
-	err := c.onLink("delete link", l, c.plain.LinkDel)
+	err := c.onLink("delete link", l, func(l netlink.Link) error { return c.changeLink(unix.RTM_DELLINK, unix.AF_UNSPEC, l) })
 	if absent(err) {
 		return nil
 	}
@@ -113,12 +113,12 @@ func kindInfo(kind string, encode func(data *nlsys.RtAttr)) *nlsys.RtAttr {
 
 // newLink sends the request that creates a link.
 func (c *Conn) newLink(kind string, attrs []*nlsys.RtAttr, encode func(data *nlsys.RtAttr)) error {
-	req := c.request(unix.RTM_NEWLINK, unix.NLM_F_CREATE|unix.NLM_F_EXCL|unix.NLM_F_ACK)
+	req := nlsys.NewNetlinkRequest(unix.RTM_NEWLINK, unix.NLM_F_CREATE|unix.NLM_F_EXCL|unix.NLM_F_ACK)
 	req.AddData(nlsys.NewIfInfomsg(unix.AF_UNSPEC))
 	for _, attr := range append(attrs, kindInfo(kind, encode)) {
 		req.AddData(attr)
 	}
-	_, err := req.Execute(unix.NETLINK_ROUTE, 0)
+	_, err := c.raw.ask(req)
 	return err
 }
 
@@ -135,14 +135,14 @@ func (c *Conn) probe(kind string, attr int, invalid []byte, without unix.Errno) 
 }
 
 func (c *Conn) changeLink(kind, family int, l netlink.Link, attrs ...nlsys.NetlinkRequestData) error {
-	req := c.request(kind, unix.NLM_F_ACK)
+	req := nlsys.NewNetlinkRequest(kind, unix.NLM_F_ACK)
 	msg := nlsys.NewIfInfomsg(family)
 	msg.Index = int32(l.Attrs().Index)
 	req.AddData(msg)
 	for _, attr := range attrs {
 		req.AddData(attr)
 	}
-	_, err := req.Execute(unix.NETLINK_ROUTE, 0)
+	_, err := c.raw.ask(req)
 	return err
 }
 
@@ -163,12 +163,28 @@ func (v VXLANChange) encode(data *nlsys.RtAttr) {
 
 // SetUp brings a link up.
 func (c *Conn) SetUp(l netlink.Link) error {
-	return c.onLink("set up link", l, c.plain.LinkSetUp)
+	return c.switchLink("set up link", l, unix.IFF_UP)
 }
 
 // SetDown takes a link down.
 func (c *Conn) SetDown(l netlink.Link) error {
-	return c.onLink("set down link", l, c.plain.LinkSetDown)
+	return c.switchLink("set down link", l, 0)
+}
+
+func (c *Conn) switchLink(op string, l netlink.Link, up uint32) error {
+	return c.onLink(op, l, func(l netlink.Link) error {
+		req := nlsys.NewNetlinkRequest(unix.RTM_NEWLINK, unix.NLM_F_ACK)
+		req.AddData(&nlsys.IfInfomsg{IfInfomsg: unix.IfInfomsg{Index: int32(l.Attrs().Index), Flags: up, Change: unix.IFF_UP}})
+		_, err := c.raw.ask(req)
+		return err
+	})
+}
+
+// setLink sets one attribute.
+func (c *Conn) setLink(op string, l netlink.Link, attr int, value []byte) error {
+	return c.onLink(op, l, func(l netlink.Link) error {
+		return c.changeLink(unix.RTM_SETLINK, unix.AF_UNSPEC, l, nlsys.NewRtAttr(attr, value))
+	})
 }
 
 // SetNoLinkLocal prevents IPv6 from creating a link-local address on a link (addrgenmode none), even if /proc/sys is
@@ -176,15 +192,9 @@ func (c *Conn) SetDown(l netlink.Link) error {
 func (c *Conn) SetNoLinkLocal(l netlink.Link) error {
 	const none = 1 // IN6_ADDR_GEN_MODE_NONE of linux/if_link.h
 	return c.onLink("keep link-local addresses from link", l, func(l netlink.Link) error {
-		req := c.request(unix.RTM_SETLINK, unix.NLM_F_ACK)
-		msg := nlsys.NewIfInfomsg(unix.AF_UNSPEC)
-		msg.Index = int32(l.Attrs().Index)
-		req.AddData(msg)
 		families := nlsys.NewRtAttr(unix.IFLA_AF_SPEC, nil)
 		families.AddRtAttr(unix.AF_INET6, nil).AddRtAttr(unix.IFLA_INET6_ADDR_GEN_MODE, []byte{none})
-		req.AddData(families)
-		_, err := req.Execute(unix.NETLINK_ROUTE, 0)
-		return err
+		return c.changeLink(unix.RTM_SETLINK, unix.AF_UNSPEC, l, families)
 	})
 }
 
@@ -197,9 +207,7 @@ func (c *Conn) SetMTU(l netlink.Link, mtu int) error {
 
 // SetMAC sets the hardware address.
 func (c *Conn) SetMAC(l netlink.Link, mac net.HardwareAddr) error {
-	return c.onLink(fmt.Sprintf("set MAC address %s on link", mac), l, func(l netlink.Link) error {
-		return c.plain.LinkSetHardwareAddr(l, mac)
-	})
+	return c.setLink(fmt.Sprintf("set MAC address %s on link", mac), l, unix.IFLA_ADDRESS, mac)
 }
 
 // SetName renames a link. Kernels before 6.2 refuse this while the link is up.
@@ -211,9 +219,7 @@ func (c *Conn) SetName(l netlink.Link, name string) error {
 
 // SetAlias sets the alias, a free text by which an owner can identify its links.
 func (c *Conn) SetAlias(l netlink.Link, alias string) error {
-	return c.onLink(fmt.Sprintf("set alias %q on link", alias), l, func(l netlink.Link) error {
-		return c.plain.LinkSetAlias(l, alias)
-	})
+	return c.setLink(fmt.Sprintf("set alias %q on link", alias), l, unix.IFLA_IFALIAS, []byte(alias))
 }
 
 // SetMaster puts a link under a master: a bridge, bond or VRF.
@@ -223,9 +229,7 @@ func (c *Conn) SetMaster(l, master netlink.Link) error {
 	if err != nil {
 		return &Error{Op: op, Object: describe(l), Err: err}
 	}
-	return c.onLink(op, l, func(l netlink.Link) error {
-		return c.plain.LinkSetMasterByIndex(l, found.Attrs().Index)
-	})
+	return c.setLink(op, l, unix.IFLA_MASTER, nlsys.Uint32Attr(uint32(found.Attrs().Index)))
 }
 
 // SetNoMaster removes a link from its master; without a master it does nothing.
@@ -256,15 +260,29 @@ func (c *Conn) resolve(l netlink.Link) (netlink.Link, error) {
 	if l.Attrs().Index != 0 {
 		return l, nil
 	}
-	return c.lookup(func() (netlink.Link, error) { return c.plain.LinkByName(l.Attrs().Name) })
+	return c.linkByName(l.Attrs().Name)
 }
 
-func (c *Conn) lookup(ask func() (netlink.Link, error)) (link netlink.Link, err error) {
+func (c *Conn) linkByName(name string) (link netlink.Link, err error) {
+	if name != "" && len(name) < unix.IFNAMSIZ {
+		return c.lookup(0, nlsys.NewRtAttr(unix.IFLA_IFNAME, nlsys.ZeroTerminated(name)))
+	}
 	err = c.exchange(func() (err error) {
-		link, err = ask()
+		link, err = c.plain.LinkByName(name) // finds long alternative names on every kernel
 		return err
 	})
 	return link, err
+}
+
+func (c *Conn) lookup(index int, attrs ...*nlsys.RtAttr) (netlink.Link, error) {
+	answers, err := c.getLink(index, attrs...)
+	if errors.Is(err, unix.ENODEV) || err == nil && len(answers) == 0 {
+		return nil, errLinkNotFound
+	}
+	if err != nil {
+		return nil, err
+	}
+	return netlink.LinkDeserialize(nil, answers[0])
 }
 
 func describe(l netlink.Link) string {
@@ -294,7 +312,7 @@ func (c *Conn) linkInfo(op string, link netlink.Link, path ...uint16) ([]byte, e
 }
 
 func (c *Conn) getLink(index int, attrs ...*nlsys.RtAttr) (answers [][]byte, err error) {
-	req := c.request(unix.RTM_GETLINK, unix.NLM_F_ACK)
+	req := nlsys.NewNetlinkRequest(unix.RTM_GETLINK, unix.NLM_F_ACK)
 	msg := nlsys.NewIfInfomsg(unix.AF_UNSPEC)
 	msg.Index = int32(index)
 	req.AddData(msg)
@@ -302,7 +320,7 @@ func (c *Conn) getLink(index int, attrs ...*nlsys.RtAttr) (answers [][]byte, err
 		req.AddData(attr)
 	}
 	err = c.exchange(func() (err error) {
-		answers, err = req.Execute(unix.NETLINK_ROUTE, unix.RTM_NEWLINK)
+		answers, err = c.raw.ask(req)
 		return err
 	})
 	return answers, err
@@ -319,11 +337,11 @@ type LinkAddr struct {
 // select them, so that its cost does not depend on the number of links. The list is empty for an absent link.
 func (c *Conn) LinkAddrs(l netlink.Link, family int) ([]LinkAddr, error) {
 	return dump(c, "list", "addresses of "+describe(l), func() (addrs []LinkAddr, err error) {
-		req := c.request(unix.RTM_GETADDR, unix.NLM_F_DUMP)
+		req := nlsys.NewNetlinkRequest(unix.RTM_GETADDR, unix.NLM_F_DUMP)
 		wanted := nlsys.NewIfAddrmsg(family)
 		wanted.Index = uint32(l.Attrs().Index)
 		req.AddData(wanted)
-		answers, err := req.Execute(unix.NETLINK_ROUTE, unix.RTM_NEWADDR)
+		answers, err := c.raw.ask(req)
 		if errors.Is(err, unix.ENODEV) {
 			return nil, nil
 		}

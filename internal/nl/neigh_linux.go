@@ -78,12 +78,12 @@ func (c *Conn) FDB(ifindex int) ([]netlink.Neigh, error) {
 // dumpNeighbors builds the request itself: the kernel refuses the library's request
 // under strict checking, without which it dumps all links.
 func (c *Conn) dumpNeighbors(ifindex, family int) ([]netlink.Neigh, error) {
-	req := c.request(unix.RTM_GETNEIGH, unix.NLM_F_DUMP)
+	req := nlsys.NewNetlinkRequest(unix.RTM_GETNEIGH, unix.NLM_F_DUMP)
 	req.AddData(&netlink.Ndmsg{Family: uint8(family)})
 	if ifindex != 0 {
 		req.AddData(nlsys.NewRtAttr(netlink.NDA_IFINDEX, nlsys.Uint32Attr(uint32(ifindex))))
 	}
-	messages, err := req.Execute(unix.NETLINK_ROUTE, unix.RTM_NEWNEIGH)
+	messages, err := c.raw.ask(req)
 	neighbors := make([]netlink.Neigh, 0, len(messages))
 	for _, m := range messages {
 		n, ok := parseNeighbor(m)
