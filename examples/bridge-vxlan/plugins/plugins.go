@@ -3,6 +3,7 @@ package plugins
 import (
 	"context"
 	"encoding/json"
+	"runtime"
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/bridge"
@@ -48,6 +49,7 @@ func (a addresses) Handle(ctx context.Context, inv cni.Invocation) ([]byte, erro
 // Main serves the plugin with the name of the executable: a plugin of [All], or the reference
 // plugin that it replaces.
 func Main() {
+	runtime.GOMAXPROCS(1) // the steps are sequential, and further threads only cost wake-ups
 	all := All()
 	for name, ours := range map[string]string{"bridge": "cnikit-bridge", "ptp": "cnikit-ptp", "host-local": "cnikit-ipam", "portmap": "cnikit-portmap"} {
 		all[name] = all[ours]
