@@ -29,13 +29,16 @@ type scenario struct {
 	pods       int // that are attached already
 }
 
-// BenchmarkBesideBridge attaches and deletes containers in three ways, in random turns, on one bridge: with the
+// BenchmarkBesideBridge attaches and deletes containers in four ways, in random turns, on one bridge: with the
 // reference plugins bridge and host-local, with this project's plugin, whose IPAM plugin is built in, and with the bare netlink
-// requests. It reports medians in milliseconds, and the ratios of this project's plugin to the reference. CPU is the time of the
+// requests, from a running process and from a minimal executable.
+//
+// It reports medians in milliseconds, and the ratios of this project's plugin to the reference. CPU is the time of the
 // processes of an ADD and its DEL; start is the time in which this project's plugin answers VERSION, and announce the time in which the
 // kernel floods one gratuitous ARP.
 func BenchmarkBesideBridge(b *testing.B) {
-	paths := bridgePaths(b)
+	paths, minimal := bridgePaths(b), cacheDir(b, "minimal")
+	command(b, "go", "build", "-o", filepath.Join(minimal, "bridge"), "./testdata/minimal")
 	for _, s := range []scenario{
 		{name: "plain", fs: "tmpfs"},
 		{name: "disk", fs: "disk"},
@@ -47,7 +50,7 @@ func BenchmarkBesideBridge(b *testing.B) {
 			ours.fill(b, s.pods)
 			reference.ns = ours.ns
 			require.NoError(b, os.CopyFS(reference.leases, os.DirFS(ours.leases)))
-			ways := map[string]attacher{"reference": reference, "ours": ours, "netlink": newBareNode(b, ours.ns)}
+			ways := map[string]attacher{"reference": reference, "ours": ours, "netlink": newBareNode(b, ours.ns), "minimal": pluginNode{ns: ours.ns, path: minimal}}
 			times := samples{}
 			for b.Loop() {
 				for range 6 * rounds {
