@@ -64,7 +64,7 @@ func (w *watcher) arm() time.Duration {
 		w.forget()
 		w.names, w.linked = map[string]*watchedFile{}, map[string]bool{}
 		for _, f := range w.files {
-			err = errors.Join(err, w.armFile(f))
+			err = errors.Join(err, w.armPath(f.path, f))
 		}
 	}
 	if err != nil || w.denied != "" {
@@ -100,26 +100,26 @@ func (w *watcher) forget() {
 	}
 }
 
-func (w *watcher) armFile(f *watchedFile) error {
-	var errs []error
-	child, file := f.path, f
-	for dir := filepath.Dir(child); dir != child; child, dir, file = dir, filepath.Dir(dir), nil {
-		watched, err := w.armDir(dir)
-		if err != nil {
-			errs = append(errs, err)
-		}
-		if watched == "" {
-			continue
-		}
-		w.names[filepath.Join(watched, filepath.Base(child))] = file
-		if _, known := w.names[watched]; !known {
-			w.names[watched] = nil
-		}
-		if info, err := os.Lstat(child); file != nil && err == nil && info.Mode()&fs.ModeSymlink != 0 {
-			w.linked[watched] = true
-		}
+// armPath watches the directories above a path; file is nil for a directory. It starts at the root: a directory that appears
+// meanwhile causes an event only if its parent is already watched.
+func (w *watcher) armPath(path string, file *watchedFile) error {
+	dir := filepath.Dir(path)
+	if dir == path {
+		return nil
 	}
-	return errors.Join(errs...)
+	above := w.armPath(dir, nil)
+	watched, err := w.armDir(dir)
+	if watched == "" {
+		return errors.Join(above, err)
+	}
+	w.names[filepath.Join(watched, filepath.Base(path))] = file
+	if _, known := w.names[watched]; !known {
+		w.names[watched] = nil
+	}
+	if info, err := os.Lstat(path); file != nil && err == nil && info.Mode()&fs.ModeSymlink != 0 {
+		w.linked[watched] = true
+	}
+	return above
 }
 
 // armDir returns the path under which events name the directory, "" when it is not watched. The kernel has one watch for a
