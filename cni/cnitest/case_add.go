@@ -53,14 +53,17 @@ func addReachable(p *probe) {
 	})
 	var other *attachment
 	for _, addr := range addrs {
-		fromNode := p.reaches(p.node, Ping{To: addr})
-		if fromNode == nil {
+		if p.reaches(p.node, Ping{To: addr, Timeout: time.Second}) == nil { // briefly: an isolated node waits in vain
 			continue
 		}
 		if other == nil {
 			other = p.attached()
 		}
-		if err := p.reaches(other.ns, Ping{To: addr}); err != nil {
+		err := p.reaches(other.ns, Ping{To: addr})
+		if err == nil {
+			continue
+		}
+		if fromNode := p.reaches(p.node, Ping{To: addr}); fromNode != nil {
 			p.fault("no packet reaches %s of the container, neither from the node (%v) nor from another container (%v)", addr, fromNode, err)
 		}
 	}
