@@ -64,6 +64,7 @@ func (n *node) rules(t *testing.T) int {
 func TestChange(t *testing.T) {
 	t.Parallel()
 	testenv.Tool(t, "iptables")
+	testenv.Tool(t, "nft")
 	program := filepath.Join(testenv.Peers(t, "github.com/containernetworking/plugins/plugins/meta/portmap"), "portmap")
 	backends := []string{"nftables"}
 	if testenv.Everything(t) {

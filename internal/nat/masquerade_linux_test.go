@@ -362,6 +362,7 @@ func BenchmarkAdd(b *testing.B) {
 
 // TestMasqueradeOfReference deletes a container that the reference plugin attached.
 func TestMasqueradeOfReference(t *testing.T) {
+	testenv.Tool(t, "nft")
 	testenv.Tool(t, "iptables")
 	const plugins = "github.com/containernetworking/plugins/plugins/"
 	dir := testenv.Peers(t, plugins+"main/ptp", plugins+"ipam/static")
