@@ -48,10 +48,15 @@ test_sdk() {
 # By hand these tests are left to CI, unless arguments select tests.
 long=(
 	'^TestImage$' # compiles all dependencies once more, with -trimpath
-	'^TestEndlessNest$'
-	'^TestSoundPlugins$/^(ipam|chained)$'
+	'^TestDifferences$'
+	'^TestRestingMemoryAgainstOracle$'
+	'^TestMemoryPerNode$/(JSON|streamed)'
 	'^TestLab$/^(sabotage|interrupted)$'
-	'^Test(Conformance|Executable)$/^(faults|concurrency)$' # the kit's slowest groups, for each example
+	# the kit's slowest tests, and its slowest groups for each plugin
+	'^Test(EndlessNest|HangingADD|BlamesDEL)$'
+	'^TestSoundPlugins$/^(ipam|chained)$'
+	'^Test(Conformance|Executable)$/^(faults|concurrency)$'
+	'^TestConformance$/^program$/^(faults|concurrency)$'
 )
 
 if [ "${CI:-}" != true ]; then

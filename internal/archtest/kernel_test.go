@@ -130,10 +130,9 @@ func TestKernelCheckFindsFaults(t *testing.T) {
 }
 
 func TestKernelExceptionsAreNeeded(t *testing.T) {
-	src := source(t)
+	without := checkKernel(source(t), netlinkFuncs(t), map[string]string{})
 	for name, reason := range kernelExceptions {
 		assert.NotEmpty(t, reason, "%s: no reason", name)
-		without := checkKernel(src, netlinkFuncs(t), map[string]string{})
 		assert.Contains(t, strings.Join(without, "\n"), name, "%s needs its exception no longer", name)
 	}
 }

@@ -10,6 +10,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 	"testing/fstest"
 
@@ -137,7 +138,9 @@ func root(t testing.TB) string {
 // source returns this module's tree.
 func source(t testing.TB) *tree {
 	t.Helper()
-	src, err := load(os.DirFS(root(t)))
+	dir := root(t)
+	parsed.Do(func() { parsed.tree, parsed.err = load(os.DirFS(dir)) })
+	src, err := parsed.tree, parsed.err
 	require.NoError(t, err)
 	require.NotEmpty(t, src.packages, "no package was read: the other checks would look at nothing")
 	return src
@@ -179,4 +182,11 @@ func TestLoad(t *testing.T) {
 	require.Len(t, src.packages, 1)
 	require.Equal(t, "cni/chain", src.packages[0].path)
 	require.Len(t, src.packages[0].files, 2)
+}
+
+// parsed is the source of the module, which all tests share and do not change.
+var parsed struct {
+	sync.Once
+	tree *tree
+	err  error
 }
