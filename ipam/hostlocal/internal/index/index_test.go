@@ -428,3 +428,10 @@ func TestChecksumOfAPage(t *testing.T) {
 	sealed.seal(7)
 	assert.Equal(t, p, sealed)
 }
+
+func TestEarlyAndLateSumsAgree(t *testing.T) {
+	for _, nth := range []uint64{1, 1000} {
+		assert.Equal(t, uint32(0xe3069283), crc32.Checksum([]byte("123456789"), sumTable(nth)), "the check value of CRC-32C")
+		assert.Equal(t, crc32.MakeTable(crc32.Castagnoli), sumTable(nth))
+	}
+}

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"hash/crc32"
 	"io"
+	"sync/atomic"
 )
 
 // version changes with the layout of the index. An index of another version is ignored and
@@ -88,10 +89,29 @@ var errDamaged = errors.New("lease index is damaged")
 type page [pageSize]byte
 
 func (p *page) sum(number uint32) uint32 {
-	castagnoli := crc32.MakeTable(crc32.Castagnoli)
+	castagnoli := sumTable(sums.Add(1))
 	var n [4]byte
 	binary.LittleEndian.PutUint32(n[:], number)
 	return crc32.Update(crc32.Update(0, castagnoli, n[:]), castagnoli, p[4:])
+}
+
+var sums atomic.Uint64 //nolint:gochecknoglobals // package crc32 prepares its table once for the process
+
+// sumTable returns the table of CRC-32C for the nth sum of the process. The table of package crc32 selects the processor's
+// instruction, but its preparation takes as long as 30 sums without it, and an executed plugin needs about five.
+func sumTable(nth uint64) *crc32.Table {
+	if nth > 16 {
+		return crc32.MakeTable(crc32.Castagnoli)
+	}
+	var table crc32.Table
+	for i := range table {
+		sum := uint32(i)
+		for range 8 {
+			sum = sum>>1 ^ (sum&1)*crc32.Castagnoli
+		}
+		table[i] = sum
+	}
+	return &table
 }
 
 func (p *page) seal(number uint32) { binary.LittleEndian.PutUint32(p[:4], p.sum(number)) }
