@@ -35,6 +35,7 @@ type work[K comparable, V any] struct {
 	drifted  map[K]bool // keys that another party has changed, until their repair
 	repaired uint64
 
+	interrupted bool // Run ended during the applies, and a full comparison has not followed
 	converged   bool
 	lastSuccess time.Time
 }
@@ -67,7 +68,9 @@ func (t *Table[K, V]) applies(ctx context.Context, r *round) {
 	if len(w.seen.vals) == 0 {
 		w.seen.vals = make(map[K]V, len(applies))
 	}
-	if !t.write(ctx, r, applies) {
+	done := t.write(ctx, r, applies)
+	w.interrupted = w.interrupted && !full || len(applies) > 0 && ctx.Err() != nil
+	if !done {
 		return
 	}
 	w.changed = nil
@@ -137,7 +140,7 @@ func (t *Table[K, V]) unconverged() []string {
 // observation from before the first Replace does not count.
 func (t *Table[K, V]) judge(r *round) {
 	w := &t.work
-	converged := len(w.waiting) == 0 && len(w.changed) == 0 && w.seen.known && !w.seen.partial && w.seen.synced
+	converged := len(w.waiting) == 0 && len(w.changed) == 0 && !w.interrupted && w.seen.known && !w.seen.partial && w.seen.synced
 	for _, a := range w.failing {
 		converged = converged && a.deleting
 	}

@@ -51,3 +51,29 @@ func TestBatchesIsolateAFailingKeyAndHeldDeletesWait(t *testing.T) {
 		require.Equal(t, want, store.Vals())
 	})
 }
+
+func TestInterruptedRoundDoesNotConverge(t *testing.T) {
+	for _, desired := range []vals{{"a": 1}, {"a": 1, "b": 2}} {
+		synctest.Test(t, func(t *testing.T) {
+			ctx, cancel := context.WithCancel(t.Context())
+			defer cancel()
+			f := reconciletest.NewFake[string, int](nil)
+			f.Before(func(ctx context.Context, c call) error {
+				if c == apply("a") {
+					cancel()
+				}
+				return ctx.Err()
+			})
+			tbl := reconcile.NewTable("one", f, opts{})
+			tbl.Replace(desired)
+			e, err := reconcile.New(reconcile.Options{Targets: []reconcile.Target{tbl}})
+			require.NoError(t, err)
+			require.NoError(t, e.Run(ctx))
+			require.False(t, e.Status().Targets[0].Converged)
+
+			go func() { _ = e.Run(t.Context()) }()
+			require.NoError(t, e.Wait(t.Context()))
+			require.Equal(t, desired, f.Vals())
+		})
+	}
+}
