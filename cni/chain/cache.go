@@ -239,6 +239,8 @@ type Cached struct {
 	// Err is the reason why the rest could not be read; it matches [ErrDamaged] if the file is damaged, and [ErrIncomplete] if only
 	// the result is missing. A DEL still works.
 	Err error
+	// File is the path of the record. Its modification time is the time of the ADD.
+	File string
 }
 
 // Cached returns the attachments of the network that were added and not yet deleted, by network, container and interface. If l is nil, it
@@ -258,7 +260,7 @@ func (r Runner) Cached(l *List) ([]Cached, error) {
 }
 
 func (e entry) cached() Cached {
-	c := Cached{Network: e.key.network, Attachment: Attachment{ContainerID: e.key.containerID, IfName: e.key.ifName}, Err: e.err}
+	c := Cached{Network: e.key.network, Attachment: Attachment{ContainerID: e.key.containerID, IfName: e.key.ifName}, Err: e.err, File: e.file}
 	if e.record == nil {
 		return c
 	}

@@ -262,7 +262,7 @@ Break something, and watch the agent repair it:
   ip netns exec %[1]s timeout 3 ip monitor link route & sleep 1; ip netns exec %[1]s ip link del %[2]s; wait
 The node's status, conflist, leases, result cache and log are in
   %[5]s
-Attach one more pod there, by the runtime of the CNI project (see "ip netns list"; it caches in /var/lib/cni):
+Attach one more pod there, by the runtime of the CNI project (see "ip netns list"; it caches in /var/lib/cni, which gc does not read here):
   ip netns add mine
   ip netns exec %[1]s env NETCONFPATH=%[6]s CNI_PATH=%[7]s %[7]s/cnitool add %[8]s /run/netns/mine
   ip netns exec %[1]s env NETCONFPATH=%[6]s CNI_PATH=%[7]s %[7]s/cnitool del %[8]s /run/netns/mine

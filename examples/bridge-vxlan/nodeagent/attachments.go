@@ -189,9 +189,7 @@ func (all traces) addCached(o options, network string) error {
 		for _, dir := range dirs {
 			t.noteFile(dir, libcniResults, network+"-"+c.ContainerID+"-"+c.IfName)
 		}
-		if t.written.IsZero() && len(chainDirs) > 0 { // the names of its files are private, but each write renews the directory
-			t.noteFile(chainDirs[0], chainResults)
-		}
+		t.noteFile(c.File)
 	}
 	return err
 }

@@ -113,7 +113,8 @@ func TestGCByTheCacheOfPackageChain(t *testing.T) {
 	}
 	socket := "-cri-socket=" + serveCRI(t, "0", twoSandboxes)
 	assert.Contains(t, h.cli(t, exitOK, "gc", cache, socket, "-gc-grace=1h"), "gone/eth0: it is younger")
-	assert.Contains(t, h.cli(t, exitOK, "gc", cache, socket), "deleted: gone/eth0")
+	h.do(t, "find "+h.path("cache/attachments")+" -name *gone* -exec touch -d yesterday {} +") // other pods keep the directory young
+	assert.Contains(t, h.cli(t, exitOK, "gc", cache, socket, "-gc-grace=1h"), "deleted: gone/eth0")
 	assert.Equal(t, "nothing to do\n", h.cli(t, exitOK, "gc", cache, socket))
 	assert.Len(t, h.leases(t), 2)
 }
