@@ -293,7 +293,8 @@ func (d *doctor) runningAgent(ctx context.Context) {
 // peers looks for firewalls between the nodes, and returns the nodes that it has pinged.
 func (d *doctor) peers(ctx context.Context, ready bool) []overlay.Peer {
 	t := d.topology
-	if t.Self == nil || len(t.Peers) == 0 {
+	sample := slices.DeleteFunc(slices.Clone(t.Peers), func(peer overlay.Peer) bool { return t.Self == nil || !shareFamily(*t.Self, peer) })
+	if sample = sample[:min(len(sample), mostProbed)]; len(sample) == 0 {
 		return nil
 	}
 	if !ready {
@@ -304,7 +305,6 @@ func (d *doctor) peers(ctx context.Context, ready bool) []overlay.Peer {
 		d.note("peers", "are not pinged: %v; run this with the capability NET_RAW", err)
 		return nil
 	}
-	sample := t.Peers[:min(len(t.Peers), mostProbed)]
 	blocked, down := silentPeers(ctx, *t.Self, sample)
 	if ctx.Err() != nil {
 		return nil
@@ -316,9 +316,20 @@ func (d *doctor) peers(ctx context.Context, ready bool) []overlay.Peer {
 		return fmt.Sprintf("%d of %d pinged nodes %s, such as %q; let firewalls pass %s, and see whether %s",
 			len(peers), len(sample), symptom, peers[0].Name, d.opts.probeTraffic(*t.Self, peers[0]), other)
 	}
-	d.judge("peers", fmt.Sprintf("%d of %[1]d pinged nodes answer on the path of pods", len(sample)),
-		fault(blocked, "answer only on the underlay", "its agent is ready"), fault(down, "do not answer at all", "the node is up"))
+	unanswered := fault(down, "do not answer at all", "the node is up")
+	if len(down) > 0 && len(down) < len(sample) { // not a fault of this host
+		d.note("peers", "%s", unanswered)
+		unanswered = ""
+	}
+	d.judge("peers", fmt.Sprintf("%d of %d pinged nodes answer on the path of pods", len(sample)-len(down), len(sample)),
+		fault(blocked, "answer only on the underlay", "its agent is ready"), unanswered)
 	return sample
+}
+
+func shareFamily(a, b overlay.Peer) bool {
+	return slices.ContainsFunc(a.PodCIDRs, func(own netip.Prefix) bool {
+		return slices.ContainsFunc(b.PodCIDRs, func(other netip.Prefix) bool { return isIPv6(own) == isIPv6(other) })
+	})
 }
 
 // silentPeers returns the peers that do not answer on the path of pods. Blocked ones answer on the underlay.
