@@ -53,7 +53,7 @@ func addReachable(p *probe) {
 	})
 	var other *attachment
 	for _, addr := range addrs {
-		if p.reaches(p.node, Ping{To: addr, Timeout: time.Second}) == nil { // briefly: an isolated node waits in vain
+		if p.reaches(p.node, Ping{To: addr, Timeout: time.Second}) == nil { // a short timeout, because the plugin may isolate the node
 			continue
 		}
 		if other == nil {

@@ -14,7 +14,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// setFilter sets a seccomp filter that takes the action before each step and each of the other system calls. Stops at all system
+// setFilter sets a seccomp filter that takes the action before each step and each system call in others. Stops at all system
 // calls would be too slow in a guest. The architectures in the build constraint do not have renameat.
 func setFilter(action uint32, flags uintptr, others ...uint32) (listener uintptr, err error) {
 	const load, equal, ret = unix.BPF_LD | unix.BPF_W | unix.BPF_ABS, unix.BPF_JMP | unix.BPF_JEQ, unix.BPF_RET
