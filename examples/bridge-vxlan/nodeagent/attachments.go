@@ -83,18 +83,9 @@ func (o options) findTraces(ctx context.Context, list *chain.List) ([]*trace, er
 	}), nil
 }
 
-// pluginKeys has the keys of a plugin that lead to the traces of its pods.
-type pluginKeys struct {
-	Type, Bridge string
-	IPAM         struct{ Type, DataDir string }
-	Plugins      []pluginKeys
-}
-
 func keysOf(list *chain.List) []pluginKeys {
-	var whole pluginKeys
 	text, _ := json.Marshal(list)
-	_ = json.Unmarshal(text, &whole) // another form belongs to another plugin
-	return append(whole.Plugins, whole)
+	return pluginKeysOf(text)
 }
 
 // blindSpot returns a reason why a running pod may be neither listed nor visible, or "". A list from
@@ -116,7 +107,7 @@ func blindSpot(list *chain.List, all []*trace) string {
 		return "the runtime does not list any pod of the network"
 	}
 	master := slices.IndexFunc(links, func(l netif.Link) bool {
-		return strings.HasSuffix(first.Type, "bridge") && l.Name == cmp.Or(first.Bridge, "cni0")
+		return strings.HasSuffix(first.Type, "bridge") && l.Name == first.Bridge
 	})
 	for _, link := range links {
 		if master >= 0 && link.Master == links[master].Index && link.Paired() && link.Alias == "" && !explained[link.Name] {

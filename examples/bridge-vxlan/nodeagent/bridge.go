@@ -2,7 +2,6 @@ package nodeagent
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"net/netip"
@@ -72,46 +71,23 @@ func (s bridgeState) missing(observed bridgeState) []netip.Prefix {
 
 // wantedBridge returns the state that the plugin gives the bridge according to a conflist.
 func wantedBridge(conflist []byte, bridge string, podCIDRs []netip.Prefix) bridgeState {
-	var list struct {
-		Plugins []struct {
-			Bridge           string `json:"bridge"`
-			MTU              int    `json:"mtu"`
-			Hairpin          bool   `json:"hairpinMode"`
-			Isolated         bool   `json:"portIsolation"`
-			VLAN             int    `json:"vlan"`
-			VLANTrunk        []any  `json:"vlanTrunk"`
-			IsGateway        bool   `json:"isGateway"`
-			IsDefaultGateway bool   `json:"isDefaultGateway"`
-			IPAM             struct {
-				Ranges [][]struct {
-					Subnet  netip.Prefix `json:"subnet"`
-					Gateway netip.Addr   `json:"gateway"`
-				} `json:"ranges"`
-			} `json:"ipam"`
-		} `json:"plugins"`
-	}
-	_ = json.Unmarshal(conflist, &list) // if the conflist has another form, the gateways are unknown
 	want := bridgeState{up: true, wanted: true}
 	bridges := 0
-	for _, p := range list.Plugins {
+	for _, p := range pluginKeysOf(conflist) {
 		if p.Bridge != "" {
 			bridges++
 		}
 		if p.Bridge == bridge {
-			want.mtu, want.ports = p.MTU, &netif.PortOptions{Hairpin: p.Hairpin, Isolated: p.Isolated}
+			want.mtu, want.ports = p.MTU, &netif.PortOptions{Hairpin: p.HairpinMode, Isolated: p.PortIsolation}
 		}
 		if p.VLAN != 0 || len(p.VLANTrunk) > 0 { // only the plugin sets VLANs
 			bridges++
 		}
-		if p.Bridge != bridge || !p.IsGateway && !p.IsDefaultGateway {
+		if p.Bridge != bridge || !p.IsGateway && !p.IsDefaultGateway || p.VLAN != 0 { // the gateway of a VLAN is another interface
 			continue
 		}
-		gateways := map[netip.Prefix]netip.Addr{}
-		for _, r := range slices.Concat(p.IPAM.Ranges...) {
-			gateways[r.Subnet.Masked()] = r.Gateway
-		}
 		for _, cidr := range podCIDRs {
-			gateway := install.Subnet{Prefix: cidr, Gateway: gateways[cidr]}.FirstGateway()
+			gateway := install.Subnet{Prefix: cidr, Gateway: p.gateway(cidr)}.FirstGateway()
 			want.gateways = append(want.gateways, netip.PrefixFrom(gateway, cidr.Bits()))
 			want.forwards = want.forwards || cidr.Addr().Is4()
 		}

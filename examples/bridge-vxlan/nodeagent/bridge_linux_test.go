@@ -80,9 +80,13 @@ func TestWantedBridge(t *testing.T) {
 		`{"plugins":[{"bridge":"cni0","isGateway":true}]}`: "10.1.0.1/24 fd00:1::1/64",
 		`{"plugins":[{"bridge":"cni0","isDefaultGateway":true,"ipam":{"ranges":[
 			[{"subnet":"10.1.0.0/24","gateway":"10.1.0.254"}],[{"subnet":"fd00:1::/64"}]]}}]}`: "10.1.0.254/24 fd00:1::1/64",
-		`{"plugins":[{"bridge":"cni0"}]}`:                   "",
-		`{"plugins":[{"bridge":"other","isGateway":true}]}`: "",
-		`{"plugins":[{"type":"ptp"}]}`:                      "",
+		`{"plugins":[{"bridge":"cni0","isGateway":true,"ipam":{"subnet":"10.1.0.0/24","gateway":"10.1.0.254"}}]}`: "10.1.0.254/24 fd00:1::1/64",
+
+		`{"plugins":[{"type":"cnikit-bridge","isGateway":true}]}`:   "10.1.0.1/24 fd00:1::1/64",
+		`{"plugins":[{"bridge":"cni0","isGateway":true,"vlan":7}]}`: "",
+		`{"plugins":[{"bridge":"cni0"}]}`:                           "",
+		`{"plugins":[{"bridge":"other","isGateway":true}]}`:         "",
+		`{"plugins":[{"type":"ptp"}]}`:                              "",
 	} {
 		var got []string
 		for _, g := range wantedBridge([]byte(conflist), "cni0", podCIDRs).gateways {

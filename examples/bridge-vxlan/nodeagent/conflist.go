@@ -86,7 +86,7 @@ func badBridge(name string) string {
 	}
 	return (&cni.FieldError{
 		Key: "-bridge", Value: name, Reason: fmt.Sprintf("is an interface of kind %q, not a bridge", link.Kind),
-		Fix: "use the name of a bridge, or one that no interface has",
+		Fix: "use the name of a bridge, or an unused name",
 	}).Error()
 }
 
@@ -238,6 +238,51 @@ func (o options) render(podCIDRs []netip.Prefix, mtu int) ([]byte, error) {
 		return nil, fmt.Errorf("conflist: %w", err)
 	}
 	return content, nil
+}
+
+// pluginKeys has the keys of a plugin that the agent reads.
+type pluginKeys struct {
+	Type, Bridge string
+	MTU, VLAN    int
+	VLANTrunk    []any
+
+	HairpinMode, PortIsolation  bool
+	IsGateway, IsDefaultGateway bool
+
+	IPAM struct {
+		Type, DataDir string
+		Ranges        [][]rangeKeys
+		rangeKeys
+	}
+	Plugins []pluginKeys
+}
+
+type rangeKeys struct{ Subnet, Gateway string }
+
+// pluginKeysOf returns the plugins of a conflist, or the only plugin of a configuration.
+func pluginKeysOf(text []byte) []pluginKeys {
+	var whole pluginKeys
+	_ = json.Unmarshal(text, &whole) // a key of another form belongs to another plugin
+	all := whole.Plugins
+	if len(all) == 0 {
+		all = []pluginKeys{whole}
+	}
+	for i, p := range all {
+		if strings.HasSuffix(p.Type, "bridge") {
+			all[i].Bridge = cmp.Or(p.Bridge, "cni0")
+		}
+	}
+	return all
+}
+
+// gateway returns the configured gateway of a subnet, or the zero address.
+func (p pluginKeys) gateway(of netip.Prefix) (gateway netip.Addr) {
+	for _, r := range append(slices.Concat(p.IPAM.Ranges...), p.IPAM.rangeKeys) {
+		if subnet, _ := netip.ParsePrefix(r.Subnet); subnet.Masked() == of {
+			gateway, _ = netip.ParseAddr(r.Gateway)
+		}
+	}
+	return gateway
 }
 
 // withoutMasquerade switches ipMasq off in all plugins. The agent masquerades pods, and a
