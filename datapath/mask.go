@@ -22,7 +22,7 @@ type Masks struct {
 }
 
 // A mask has a bit for each hook that does not run. An array has the masks of low indexes, because it is faster than a
-// hash map. A hash map has the others, because the kernel counts indexes up as interfaces come and go.
+// hash map. A hash map has the other indexes, because the kernel counts indexes up as interfaces come and go.
 const (
 	maskBits    = 64
 	maskEntries = 16384 // of each map

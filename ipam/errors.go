@@ -30,7 +30,7 @@ type ExhaustedError struct {
 	Set      int       // index of the range set in its pool
 	Ranges   RangeSet  // the set itself
 	Size     uint64    // assignable addresses of the set
-	Resting  uint64    // of these, in quarantine; the others are taken
+	Resting  uint64    // of these, in quarantine; the other addresses are taken
 	Next     time.Time // end of the first quarantine; zero if no address rests
 	KeptBack uint64    // addresses of the ranges that are never assigned; zero if there are too many to count
 }

@@ -16,7 +16,7 @@ import (
 // failure, for the next attempt. Deleting an unknown attachment runs the plugins and succeeds.
 //
 // The plugins, their configuration and the version come from the ADD, even if l has changed since. If one of these plugins is no longer
-// installed or refuses the old configuration, Del runs the others, and then the changed l. An incomplete attachment is always deleted on a
+// installed or refuses the old configuration, Del runs the other plugins, and then the changed l. An incomplete attachment is always deleted on a
 // best-effort basis.
 //
 // A missing or damaged cache file is not an error; the plugins of l then get no result. Omitted parameters come from the cache, except a

@@ -74,7 +74,7 @@ func (x run) lock(ctx context.Context, command cni.Command, held *locks) error {
 // locks are the file locks of one operation. The kernel releases them when the process ends.
 //
 // A scope has two files. Operations on containers share SCOPE.work, and GC holds it alone. flock(2) does not prefer a waiting writer, so GC
-// first locks SCOPE.gate, which the others hold only on their way in.
+// first locks SCOPE.gate, which the other callers hold only on their way in.
 type locks struct {
 	dir       string
 	files     []*os.File

@@ -31,7 +31,7 @@
 // ends. The handlers are safe for concurrent use in this sense. An executable serves
 // only one call and is not affected. A program that serves many calls has these limits:
 //
-//   - Slow callbacks delay the others.
+//   - Slow callbacks delay the other calls.
 //   - Output of other goroutines to os.Stdout during an ADD is printed after the ADD, or
 //     makes it fail if it looks like a result. On systems other than Linux, os.Stdout is
 //     replaced during the ADD, which is a data race with these goroutines.

@@ -219,7 +219,7 @@ func (a *Attachment) detach() error {
 	return a.collect()
 }
 
-// Close releases the attachment for the next [Open]. The active generation stays attached, and the others are removed. An
+// Close releases the attachment for the next [Open]. The active generation stays attached, and the other generations are removed. An
 // empty directory is removed, too.
 func (a *Attachment) Close() error {
 	return a.do("close", func() error {

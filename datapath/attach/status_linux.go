@@ -23,7 +23,7 @@ func (a *Attachment) Status() (s Status, err error) {
 
 // List returns the status of the attachments that the caller's user has in a root directory. It does not lock or change
 // them, so it works beside the process that has them open. A missing root is empty. If some attachments cannot be read,
-// List returns the others with the error.
+// List returns the other attachments with the error.
 func List(root string) ([]Status, error) {
 	files, err := os.ReadDir(root)
 	if except(err, fs.ErrNotExist) != nil {

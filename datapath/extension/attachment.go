@@ -156,7 +156,7 @@ func (h *Host) do(ctx context.Context, verb, name string, fn func(context.Contex
 	return nil
 }
 
-// attachment is the state of an Attachment. Each has a goroutine, so a slow load does not delay the others.
+// attachment is the state of an Attachment. Each has a goroutine, so a slow load does not delay the other attachments.
 type attachment struct {
 	host   *Host
 	name   string
@@ -246,7 +246,7 @@ func (a *attachment) run(ctx context.Context) {
 	}
 }
 
-// updateInTurn returns the turn after an interval at the latest, so that a slow extension does not hold up the others.
+// updateInTurn returns the turn after an interval at the latest, so that a slow extension does not hold up the other attachments.
 func (a *attachment) updateInTurn(ctx context.Context) {
 	turn, end := context.WithTimeout(ctx, a.host.opts.Interval)
 	defer end()

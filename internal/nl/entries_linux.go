@@ -50,7 +50,7 @@ func (b *Bulk) EachRoute(family, table int, take func(*Route)) error {
 	})
 }
 
-// WriteRoutes returns one result for each route. A refused route does not affect the others.
+// WriteRoutes returns one result for each route. A refused route does not affect the other writes.
 func (b *Bulk) WriteRoutes(op Op, routes []Route) []error {
 	return named(op, routes, b.write(op, unix.RTM_NEWROUTE, len(routes), func(out []byte, i int) []byte { return routes[i].encode(out, op) }))
 }
@@ -167,7 +167,7 @@ func (b *Bulk) EachNeighbor(family, link int, take func(*Neighbor)) error {
 	})
 }
 
-// WriteNeighbors returns one result for each entry. A refused entry does not affect the others.
+// WriteNeighbors returns one result for each entry. A refused entry does not affect the other writes.
 func (b *Bulk) WriteNeighbors(op Op, entries []Neighbor) []error {
 	b.echoes.expect(op, entries)
 	errs := b.write(op, unix.RTM_NEWNEIGH, len(entries), func(out []byte, i int) []byte { return entries[i].encode(out) })

@@ -8,7 +8,7 @@ import (
 // EventKind is the kind of object in an event.
 type EventKind int
 
-// These are the kinds of events. [Overflow] is always delivered, the others only if
+// These are the kinds of events. [Overflow] is always delivered, the other kinds only if
 // subscribed.
 const (
 	LinkEvent    EventKind = iota + 1 // a link was added, deleted or changed

@@ -24,7 +24,7 @@ func (c *Conn) Routes(filter *netlink.Route, mask uint64, family int) ([]netlink
 }
 
 // RoutesWhere is like Routes, but returns only the routes for which keep returns true. It
-// does not store the others in memory: a host may have a million routes.
+// does not store the other routes in memory: a host may have a million routes.
 func (c *Conn) RoutesWhere(filter *netlink.Route, mask uint64, family int, keep func(netlink.Route) bool) ([]netlink.Route, error) {
 	if family == netlink.FAMILY_ALL {
 		v4, err4 := c.RoutesWhere(filter, mask, netlink.FAMILY_V4, keep)
@@ -93,7 +93,7 @@ func (c *Conn) AddRouteBeside(r *netlink.Route) error {
 }
 
 // ReplaceRoute adds a route and replaces the route with the same destination, table, type
-// of service and metric, whoever owns that route, or adds it beside the others.
+// of service and metric, whoever owns that route, or adds it beside the other routes.
 func (c *Conn) ReplaceRoute(r *netlink.Route) error {
 	return c.write("set route", describeRoute(r), func() error { return c.plain.RouteReplace(r) })
 }

@@ -135,7 +135,7 @@ func (s *routes) write(_ context.Context, writes []routeWrite) error {
 	return nil
 }
 
-// makeRoom returns the writes that may replace a route, and sets the error of the others.
+// makeRoom returns the writes that may replace a route, and sets the error of the other writes.
 func (s *routes) makeRoom(conn netConn, on links, writes []*routeWrite) []*routeWrite {
 	var err error
 	own := map[routeKey]bool{}
@@ -159,7 +159,7 @@ func (s *routes) makeRoom(conn netConn, on links, writes []*routeWrite) []*route
 }
 
 // purge deletes one of the backend's routes with a key that may have several. The request is not part of a batch, so that Watch
-// receives its event and the next observation finds the others.
+// receives its event and the next observation finds the other routes.
 func (s *routes) purge(conn netConn, key routeKey) error {
 	return conn.DelRoute(&netlink.Route{
 		Dst: ipNet(key.prefix()), Priority: int(key.Metric), Tos: int(key.TOS), Protocol: netlink.RouteProtocol(s.k.config.RouteProtocol), Scope: netlink.SCOPE_NOWHERE,

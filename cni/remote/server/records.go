@@ -23,7 +23,7 @@ type record struct {
 }
 
 // Attachments returns the records, sorted by network, container and interface name. With an error for
-// unreadable files it still returns the others. Any process may call it at any time.
+// unreadable files it still returns the other records. Any process may call it at any time.
 func (n *Notices) Attachments() ([]Attachment, error) {
 	records, err := n.records()
 	var all []Attachment

@@ -56,7 +56,7 @@ func (a *agent) replay(ctx, work context.Context, replayed func()) {
 }
 
 // round starts the DELs that are due. A slow DEL frees its slot after an interval, so that it does not
-// delay the others.
+// delay the other DELs.
 func (a *agent) round(ctx, work context.Context) *sync.WaitGroup {
 	var started sync.WaitGroup
 	slots := make(chan struct{}, replayers)

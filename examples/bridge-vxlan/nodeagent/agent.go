@@ -50,8 +50,8 @@ A node that is not ready restarts no container, and after five minutes Kubernete
 its pods. So it is not ready only where no pod can be attached: without a Pod CIDR, an
 address, a tunnel device, plugins or a conflist. Other causes of lost packets are warnings.
 
-The conflist lists the versions of CNI that all its plugins speak. Those in -bin-dir are
-asked; others than the agent's own count as older than 1.1.0 when they cannot be.`,
+The conflist lists the versions of CNI that all its plugins speak. The agent runs VERSION
+on the plugins in -bin-dir; a foreign plugin without an answer counts as older than 1.1.0.`,
 		flags: func(o *options, f *flag.FlagSet, env environment) {
 			o.sourceFlags(f, env)
 			o.nameFlags(f)

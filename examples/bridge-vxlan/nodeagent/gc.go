@@ -353,7 +353,7 @@ func (s *sweeper) run(ctx context.Context) error {
 	return nil
 }
 
-// record counts the outcomes, and returns the ones that need attention.
+// record counts the outcomes, and returns the outcomes that need attention.
 func (s *sweeper) record(all []outcome) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -42,7 +42,7 @@ func (a *agent) newSource() (overlay.Source, error) {
 }
 
 // maxLoggedProblems is the maximum number of problems in the log for one change of the topology; the log
-// has only the number of the others. The status file lists more.
+// has only the number of the other problems. The status file lists more.
 const maxLoggedProblems = 5
 
 // onProblems logs new problems with nodes. Each change of a node reports all current problems, up

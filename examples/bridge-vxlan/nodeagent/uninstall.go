@@ -34,8 +34,8 @@ file, the stored topology, and the plugins, and prints a line for each. It can b
 End the agent first: as long as one of the network runs on this host, nothing is removed.
 
 The conflist is ours when it has the name of -network, whatever else is in it; tunnel and bridge
-when they have our mark; a plugin when it is recorded, and it is removed when it is still
-what was installed. The files of -status-file and -cache-file are taken for ours.
+when they have our mark; a plugin when it is recorded, and it is removed if it is
+unchanged. The files of -status-file and -cache-file are taken for ours.
 
 As long as pods are attached, nothing is removed: a runtime needs conflist and plugins to
 delete them. When one is attached while the conflist is removed, that is put back. Nor is
