@@ -15,9 +15,7 @@ import (
 // Each case damages node a, whose agent has no resync, while the pods of b and c talk. The agent
 // repairs the damage or names it, and leaves foreign state alone.
 func TestDamageIsRepairedOrReported(t *testing.T) {
-	if !long(t) {
-		return
-	}
+	t.Parallel()
 	c := newCluster(t, 3).up(t)
 	a := c.hosts[0]
 	run := func(commands string) {

@@ -21,6 +21,21 @@ func parse(t *testing.T, env environment, name string, args ...string) (options,
 	return c.parse(args, env)
 }
 
+func TestFlagsReachTheFilter(t *testing.T) {
+	env := environment{getenv: func(string) string { return "" }, executable: os.Executable}
+	for args, want := range map[string]string{
+		"-port=4789":              "[] false false",
+		"-keep-source=10.0.0.0/8": "[10.0.0.0/8] false false",
+		"-masquerade=false":       "[] true false",
+		"-source-filter=false":    "[] false true",
+	} {
+		o, err := parse(t, env, "run", "-node=a", args)
+		require.NoError(t, err)
+		c := o.filter()
+		assert.Equal(t, want, fmt.Sprint(c.KeepSource, c.SkipMasquerade, c.SkipSources), args)
+	}
+}
+
 func TestOptionsOfRun(t *testing.T) {
 	const mtu = `: not an MTU that IPv6 and VXLAN can use; use 1280 to 65485, or 0 for the underlay's less 50`
 	for name, c := range map[string]struct {

@@ -14,9 +14,7 @@ import (
 )
 
 func TestPoliciesChooseAddressAndPath(t *testing.T) {
-	if !long(t) {
-		return
-	}
+	t.Parallel()
 	const fdb, routes = "bridge fdb show dev cnikit.5000", "ip route show table all"
 	for _, tc := range firstOrAll(t, []struct {
 		flag, addresses, command, shows string
@@ -59,9 +57,7 @@ func requireMTU(t *testing.T, mtu int, pods ...*pod) {
 }
 
 func TestRunningPodsFollowTheMTU(t *testing.T) {
-	if !long(t) {
-		return
-	}
+	t.Parallel()
 	c := newCluster(t, 1).up(t)
 	h, pods := c.hosts[0], c.pods
 	for _, mtu := range firstOrAll(t, []int{1350, 8950}) {
@@ -98,9 +94,7 @@ func TestMinimumMTUFallsAndRises(t *testing.T) {
 }
 
 func TestTheTunnelChangesNodeByNode(t *testing.T) {
-	if !long(t) {
-		return
-	}
+	t.Parallel()
 	const old, changed = "port=4789,vni=5000,mtu=1450", "port=8472,vni=6000,mtu=1400"
 	type move struct {
 		node   int

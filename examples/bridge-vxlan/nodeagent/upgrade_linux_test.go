@@ -102,10 +102,7 @@ func TestReleasesTakeOverFromEachOther(t *testing.T) {
 	if !long(t) {
 		return
 	}
-	this, other := thisRelease(t), nextRelease(t)
-	if cnitest.Scale(t, 1) > 1 {
-		other = lastRelease(t)
-	}
+	this, other := thisRelease(t), lastRelease(t)
 	c, h := installedPair(t, other)
 	requireNoLoss(t, c.pods[0], c.pods[1], func() {
 		for i, r := range []release{this, other, this} {
