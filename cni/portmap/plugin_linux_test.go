@@ -86,20 +86,22 @@ func TestLoopbackIsForTheNode(t *testing.T) {
 	a.serve(t, 80)
 	n.serve(t, 9090)
 	n.must(t, cni.CommandAdd, a, mapped("127.0.0.1:8080:80"))
-	require.NoError(t, b.ns.Do(func() error {
-		return os.WriteFile("/proc/sys/net/ipv4/conf/eth0/route_localnet", []byte("1"), 0o644)
-	}))
-	require.NoError(t, b.ns.Do(func() error { // 127.0.0.1 is no longer b itself
-		dialer := net.Dialer{Timeout: time.Second, LocalAddr: &net.TCPAddr{IP: net.ParseIP("10.1.0.6")}}
-		for _, port := range []string{"8080", "9090"} {
-			conn, err := dialer.Dial("tcp", "127.0.0.1:"+port)
-			if err == nil {
-				_ = conn.Close()
-				return fmt.Errorf("port %s answers", port)
+	require.NoError(t, b.DeleteAddresses("lo", prefixes("127.0.0.1/8")...)) // b now routes that address to the node
+	_, err := b.SetSetting("eth0", "ipv4/conf/route_localnet", "1")
+	require.NoError(t, err)
+	got, err := b.ask("tcp", "10.1.0.1:9090")
+	require.NoError(t, err)
+	require.Equal(t, "node 10.1.0.6", got)
+	for _, addr := range []string{"127.0.0.1:8080", "127.0.0.1:9090"} {
+		err := b.ns.Do(func() error {
+			conn, err := net.DialTimeout("tcp", addr, time.Second)
+			if err != nil {
+				return err
 			}
-		}
-		return nil
-	}))
+			return conn.Close()
+		})
+		assert.True(t, os.IsTimeout(err), "the node does not drop packets to %s: the dial returns %v", addr, err)
+	}
 }
 
 // A client keeps its port while containers are replaced. Each datagram must reach the current container.
