@@ -17,6 +17,8 @@ import (
 	"k8s.io/apimachinery/pkg/runtime/serializer"
 	utilnet "k8s.io/apimachinery/pkg/util/net"
 	"k8s.io/client-go/rest"
+
+	"github.com/cnikit/cnikit/internal/kubeca"
 )
 
 // A connection is a client for core/v1 with a scheme of its own.
@@ -28,7 +30,7 @@ type connection struct {
 
 	mu   sync.Mutex
 	rest *rest.RESTClient
-	ca   []byte // that rest trusts, if it comes from a file
+	ca   []byte // that rest trusts
 }
 
 func newConnection(config *rest.Config, log *slog.Logger) (*connection, error) {
@@ -62,25 +64,20 @@ func (c *connection) client() *rest.RESTClient {
 }
 
 // renew makes the first client, and a new one when the file of the CA has changed: client-go reads it only once.
-func (c *connection) renew() (err error) {
-	config := *c.config
-	var ca []byte
-	if config.CAFile != "" && len(config.CAData) == 0 {
-		if ca, err = os.ReadFile(config.CAFile); err != nil {
-			return err
-		}
-		config.CAData = ca
+func (c *connection) renew() error {
+	config, err := kubeca.Load(c.config)
+	if err != nil {
+		return err
 	}
-	// An empty file is being written. It would select the CAs of the system.
-	if c.rest != nil && (len(ca) == 0 || bytes.Equal(ca, c.ca)) {
+	if c.rest != nil && bytes.Equal(config.CAData, c.ca) {
 		return nil
 	}
-	client, err := rest.RESTClientFor(&config)
+	client, err := rest.RESTClientFor(config)
 	if err != nil {
 		return err
 	}
 	c.close()
-	c.rest, c.ca = client, ca
+	c.rest, c.ca = client, config.CAData
 	return nil
 }
 

@@ -23,6 +23,7 @@ import (
 	"k8s.io/client-go/rest"
 
 	"github.com/cnikit/cnikit/datapath/extension"
+	"github.com/cnikit/cnikit/internal/kubeca"
 )
 
 // Source delivers the DatapathExtensions of a cluster.
@@ -70,7 +71,10 @@ func (s Source) Run(ctx context.Context, deliver func([]extension.Extension)) er
 		return errors.New("watch DatapathExtensions: set Config and Dir, both or neither of Node and Status, and an Interval of 0 or more")
 	}
 	s.Interval, s.Log = cmp.Or(s.Interval, 10*time.Second), cmp.Or(s.Log, slog.New(slog.DiscardHandler))
-	config := rest.CopyConfig(s.Config)
+	config, err := kubeca.Load(s.Config) // an outdated CA fails a request, and the host calls Run again
+	if err != nil {
+		return fmt.Errorf("watch DatapathExtensions: %w", err)
+	}
 	config.Timeout = 0 // it would end a watch
 	client, err := dynamic.NewForConfig(config)
 	for err == nil { // the client limits the rate of lists

@@ -1,10 +1,13 @@
 package kube
 
 import (
+	"encoding/pem"
 	"errors"
 	"fmt"
 	"net/http"
 	"net/http/httptest"
+	"os"
+	"path/filepath"
 	"sync/atomic"
 	"testing"
 
@@ -44,6 +47,17 @@ func TestWatchExpiresAndCRDDisappears(t *testing.T) {
 	})
 	require.ErrorContains(t, err, "apply datapath/extension/kube/manifests.yaml")
 	require.Equal(t, []string{"a", "ab", "b", "c"}, names)
+}
+
+func TestEachRunReadsTheCA(t *testing.T) {
+	api := httptest.NewTLSServer(http.NotFoundHandler())
+	defer api.Close()
+	ca := filepath.Join(t.TempDir(), "ca.crt")
+	source := Source{Config: &rest.Config{Host: api.URL, TLSClientConfig: rest.TLSClientConfig{CAFile: ca}}, Dir: t.TempDir()}
+	require.NoError(t, os.WriteFile(ca, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: api.Certificate().Raw}), 0o600))
+	require.ErrorContains(t, source.Run(t.Context(), nil), "manifests.yaml", "the server has answered")
+	require.NoError(t, os.WriteFile(ca, nil, 0o600))
+	require.ErrorContains(t, source.Run(t.Context(), nil), "the file is empty")
 }
 
 func TestStatusOfALargeClusterIsASample(t *testing.T) {

@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"log/slog"
 	"maps"
-	"os"
 	"slices"
 	"sync"
 
@@ -18,6 +17,7 @@ import (
 	"k8s.io/apimachinery/pkg/runtime/serializer"
 	"k8s.io/client-go/rest"
 
+	"github.com/cnikit/cnikit/internal/kubeca"
 	"github.com/cnikit/cnikit/overlay/policy"
 )
 
@@ -89,17 +89,13 @@ func (s *Source) connect() (*rest.RESTClient, error) {
 	if err := errors.Join(corev1.AddToScheme(scheme), networkingv1.AddToScheme(scheme)); err != nil {
 		return nil, err
 	}
-	config := rest.CopyConfig(s.config)
+	config, err := kubeca.Load(s.config)
+	if err != nil {
+		return nil, err
+	}
 	config.GroupVersion = &corev1.SchemeGroupVersion
 	config.NegotiatedSerializer = serializer.NewCodecFactory(scheme).WithoutConversion()
 	config.AcceptContentTypes = runtime.ContentTypeProtobuf + "," + runtime.ContentTypeJSON
-	if config.CAFile != "" && len(config.CAData) == 0 { // some versions of client-go cache the file by its name
-		data, err := os.ReadFile(config.CAFile)
-		if err != nil {
-			return nil, err
-		}
-		config.CAFile, config.CAData = "", data
-	}
 	config.Timeout = 0
 	config.QPS = cmp.Or(config.QPS, -1) // each resource has one request at a time
 	config.UserAgent = cmp.Or(config.UserAgent, "cnikit/overlay/policy/kube")
