@@ -27,7 +27,7 @@ const commonChain = `{"cniVersion": "1.0.0", "name": "pods", "plugins": [
 
 // TestCommonChain runs the usual chain of a node with this project's plugins in the places of
 // some reference plugins. While a container runs, each plugin changes places with its
-// counterpart.
+// counterpart, and the new plugins attach a second container.
 func TestCommonChain(t *testing.T) {
 	if !onNode(t) {
 		return
@@ -61,9 +61,20 @@ func TestCommonChain(t *testing.T) {
 			a.check(t, chain)
 			a.answers(t, "127.0.0.1:8080", true)
 
+			b := newAttachment(t, "")
+			b.node, b.runtime, b.ContainerID = a.node, after, "second-container"
+			b.CapabilityArgs["portMappings"] = []map[string]any{{"hostPort": 8081, "containerPort": 80, "protocol": "tcp"}}
+			_, err = b.add(t, chain)
+			require.NoError(t, err)
+			b.check(t, chain)
+			a.answers(t, "127.0.0.1:8080", true)
+			b.answers(t, "127.0.0.1:8081", true)
+
 			a.runtime = after
 			a.del(t, chain)
 			a.answers(t, "127.0.0.1:8080", false)
+			b.answers(t, "127.0.0.1:8081", true)
+			b.del(t, chain)
 			state, err := a.pod.State()
 			require.NoError(t, err)
 			require.NotContains(t, state.String(), "eth0")
