@@ -16,10 +16,11 @@ import (
 // replaced are the suites of the plugins that this project replaces, with the specs that cannot pass.
 var replaced = []struct {
 	pkg        string
+	passed     int               // minimum number of specs that pass, also in a short run without VLAN filtering
 	exceptions map[string]string // the differences, by a regular expression for the names
 }{
-	{"plugins/main/ptp", nil},
-	{"plugins/main/bridge", map[string]string{
+	{"plugins/main/ptp", 16, nil},
+	{"plugins/main/bridge", 60, map[string]string{
 		`\[0\.[12]\.0\] .*(\(3\)|l2 bridge|veth peer)`: "they compare the words of an error",
 		`checks ip release in case of error`:           "it sets a variable inside the reference plugin",
 		`ipMasqBackend|mac spoof-check`:                "the container's namespace is the plugin's own, which is refused",
@@ -49,12 +50,15 @@ func TestReplacedPlugins(t *testing.T) {
 				switch {
 				case excepted:
 				case needsVLANs.MatchString(name):
+					t.Logf("fails, and may need VLAN filtering: %s\n%s", name, report[name].Failure.Message)
 					elsewhere = append(elsewhere, name)
 				default:
 					assert.Fail(t, name, report[name].Failure.Message)
 				}
 			}
-			t.Logf("%d of %d specs pass", len(report)-len(report.failed()), len(report))
+			passed := len(report) - len(report.failed())
+			t.Logf("%d of %d specs pass", passed, len(report))
+			assert.GreaterOrEqual(t, passed, r.passed, "specs that pass")
 			if len(elsewhere) > 0 && testenv.Scale(t, 1) > 1 {
 				b.passInGuest(t, s, elsewhere)
 			}
