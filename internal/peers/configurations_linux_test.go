@@ -35,14 +35,22 @@ func TestConfigurations(t *testing.T) {
 	for _, file := range files {
 		t.Run(filepath.Base(file), func(t *testing.T) {
 			c := readConfiguration(t, file)
-			if all, err := newAttachment(t, ours).effects(t, c); err == nil && len(c.uses(filtering)) > 0 {
+			want, wantErr := newAttachment(t, reference).effects(t, c.without(filtering))
+			got, err := newAttachment(t, ours).effects(t, c.without(filtering))
+			if wantErr != nil && len(c.uses([]string{"vlan"})) > 0 {
+				require.Error(t, err, "the reference plugin fails: %v", wantErr)
+				t.Logf("the kernel may lack VLAN filtering: reference: %v; ours: %v", wantErr, err)
+				return
+			}
+			require.NoError(t, wantErr)
+			require.NoError(t, err)
+			assert.Equal(t, want, got)
+
+			all, err := newAttachment(t, ours).effects(t, c)
+			require.NoError(t, err)
+			if len(c.uses(filtering)) > 0 {
 				require.Contains(t, all, "cnikit_")
 			}
-			c = c.without(filtering)
-			want, wantErr := newAttachment(t, reference).effects(t, c)
-			got, err := newAttachment(t, ours).effects(t, c)
-			require.Equal(t, wantErr == nil, err == nil, "a kernel may lack VLAN filtering: reference: %v; ours: %v", wantErr, err)
-			assert.Equal(t, want, got)
 		})
 	}
 }
