@@ -51,7 +51,8 @@ long=(
 	'^TestDifferences$'
 	'^TestRestingMemoryAgainstOracle$'
 	'^TestMemoryPerNode$/(JSON|streamed)'
-	'^TestLab$/^(sabotage|interrupted)$'
+	'^TestLab$/^(sabotage|interrupted|kept.*)$'
+	'^TestBackoff$/^key$/retried_together'
 	# the kit's slowest tests, and its slowest groups for each plugin
 	'^Test(EndlessNest|HangingADD|BlamesDEL)$'
 	'^TestSoundPlugins$/^(ipam|chained)$'
@@ -61,7 +62,7 @@ long=(
 
 if [ "${CI:-}" != true ]; then
 	[ $# != 0 ] || set -- -skip "$(IFS='|' && echo "${long[*]}")"
-	test_sdk "$@"
+	GOGC=${GOGC:-300} test_sdk "$@" # compiler and linker take a third of the time, and collect less this way
 	echo "The other tests: make guest (other kernels), make e2e (Kubernetes), make soak (full size); CI=true make test runs every tier."
 	exit
 fi
