@@ -364,8 +364,11 @@ func TestPartial(t *testing.T) {
 			f, tbl := one(nil)
 			f.Hide("other")
 			start(t, quiet, tbl)
-			pass(time.Hour + 300*time.Millisecond)
-			f.Calls()
+			pass(time.Hour)
+			// The repetitions are jittered. After one of them, the next is at least 500 ms away.
+			for f.Calls(); len(f.Calls()) == 0; {
+				pass(time.Millisecond)
+			}
 			tbl.Set("new", 1)
 			pass(5 * time.Millisecond)
 			require.Equal(t, []call{apply("new")}, f.Calls())
