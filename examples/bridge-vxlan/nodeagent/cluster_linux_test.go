@@ -139,7 +139,9 @@ func firstOrAll[T any](t *testing.T, cases []T) []T {
 }
 
 // long reports whether a test that only complete runs include is to run, and makes it parallel.
+// Such a test is in the kernel tier, so -short skips it before it builds programs.
 func long(t *testing.T) bool {
+	cnitest.Need(t)
 	t.Parallel()
 	return cnitest.Everything(t)
 }

@@ -39,7 +39,7 @@ func lastRelease(t *testing.T) release {
 	dir := t.TempDir()
 	out, err := exec.CommandContext(t.Context(), "sh", "-ec", `cd ../../..; git archive e52adee288 | tar -xC "$0"; cd "$0"
 		for p in agent bridge ipam; do CGO_ENABLED=0 go build -ldflags=-w -o cnikit-$p ./examples/bridge-vxlan/$p; done`, dir).CombinedOutput()
-	require.NoError(t, err, "%s", out)
+	require.NoError(t, err, "the test needs a clone with the whole history (git fetch --unshallow)\n%s", out)
 	return release{filepath.Join(dir, "cnikit-agent"), dir}
 }
 
