@@ -8,6 +8,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"strings"
 	"sync"
@@ -43,8 +44,10 @@ func newSpace(t *testing.T) space {
 	require.NoError(t, err)
 	t.Cleanup(func() { conn.Close(); _ = ns.Close() })
 	s := space{ns, conn}
-	for _, key := range []string{"ipv4/ip_forward", "ipv6/conf/all/forwarding"} {
-		_, err = conn.SetSysctl("net/"+key, "1")
+	for key, value := range map[string]string{
+		"ipv4/ip_forward": "1", "ipv6/conf/all/forwarding": "1", "ipv6/conf/all/accept_dad": "0", "ipv6/conf/default/accept_dad": "0",
+	} {
+		_, err = conn.SetSysctl("net/"+key, value)
 		require.NoError(t, err)
 	}
 	lo, err := conn.Link("lo")
@@ -76,6 +79,20 @@ func connect(t *testing.T, a, b space, nameInA, nameInB string, ofA, ofB []strin
 		}
 		require.NoError(t, end.nl.SetUp(link))
 	}
+	a.awaitLinkLocal(t, nameInA)
+	b.awaitLinkLocal(t, nameInB)
+}
+
+// awaitLinkLocal waits for a valid link-local address. Without it a router does not solicit neighbours, and drops the packet
+// after three seconds.
+func (s space) awaitLinkLocal(t *testing.T, name string) {
+	t.Helper()
+	link, err := s.nl.Link(name)
+	require.NoError(t, err)
+	require.Eventually(t, func() bool {
+		addrs, err := s.nl.Addrs(link, unix.AF_INET6)
+		return err == nil && slices.ContainsFunc(addrs, func(a netlink.Addr) bool { return a.IP.IsLinkLocalUnicast() && a.Flags&unix.IFA_F_TENTATIVE == 0 })
+	}, patience, 5*time.Millisecond)
 }
 
 func (s space) route(t *testing.T, via ...string) {
