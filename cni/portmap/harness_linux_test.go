@@ -86,7 +86,19 @@ func newNode(t *testing.T) *node {
 		_, err = n.SetSetting(link, "ipv4/conf/forwarding", "1")
 		require.NoError(t, err)
 	}
+	n.await(t, "uplink", "2001:db8::1/64")
+	n.world.await(t, "eth0", "2001:db8::9/64")
 	return n
+}
+
+// await waits until an interface answers for its addresses. The kernel completes a link in the background, and gives a
+// neighbour up after three seconds.
+func (s *space) await(t *testing.T, link string, addrs ...string) {
+	t.Helper()
+	require.NoError(t, s.WaitRunning(t.Context(), link))
+	for _, addr := range prefixes(addrs...) {
+		require.NoError(t, s.WaitAnswering(t.Context(), link, addr.Addr()))
+	}
 }
 
 // container attaches a container, like a plugin before this one.
@@ -98,6 +110,9 @@ func (n *node) container(t *testing.T, id string, addrs ...string) *space {
 	require.NoError(t, n.SetPort("veth"+id, "cni0", netif.PortOptions{Hairpin: n.hairpin}))
 	require.NoError(t, c.AddAddresses("eth0", prefixes(addrs...)...))
 	require.NoError(t, errors.Join(n.SetUp("veth"+id), c.SetUp("eth0")))
+	require.NoError(t, n.WaitForwarding(t.Context(), "veth"+id))
+	n.await(t, "cni0", "fd01::1/64")
+	c.await(t, "eth0", addrs...)
 	c.result = &cni.Result{Interfaces: []cni.Interface{{Name: "cni0"}, {Name: "eth0", Sandbox: c.ns.Path()}}}
 	index := 1
 	for _, addr := range prefixes(addrs...) {
@@ -166,7 +181,7 @@ func (n *node) must(t *testing.T, command cni.Command, c *space, configs ...map[
 	require.NoError(t, err)
 }
 
-const patience = 10 * time.Second
+const patience = time.Minute
 
 // serve answers on a port, over TCP and UDP, with the container's name and the client's address.
 func (s *space) serve(t *testing.T, port int) {
