@@ -9,8 +9,10 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/internal/nft"
@@ -120,4 +122,21 @@ func TestChange(t *testing.T) {
 			answers("9090", "d")
 		})
 	}
+}
+
+// Other programs hold the lock of the older kind of iptables for seconds. A DEL needs it only for rules of the reference plugin.
+func TestDelWhileIptablesIsLocked(t *testing.T) {
+	lock, err := os.Create(filepath.Join(t.TempDir(), "xtables.lock"))
+	require.NoError(t, err)
+	defer lock.Close()
+	t.Setenv("XTABLES_LOCKFILE", lock.Name())
+	n := newNode(t)
+	a := n.container(t, "a", "10.1.0.5/24")
+	testenv.Need(t, "the table nat of iptables-legacy", n.ns.Do(exec.CommandContext(t.Context(), testenv.Tool(t, "iptables-legacy"), "-t", "nat", "-N", "OTHER").Run))
+	n.must(t, cni.CommandAdd, a, mapped("8080:80"))
+	require.NoError(t, unix.Flock(int(lock.Fd()), unix.LOCK_EX))
+	release := time.AfterFunc(patience, func() { _ = lock.Close() })
+	n.must(t, cni.CommandDel, a)
+	require.True(t, release.Stop(), "the DEL has waited for the lock")
+	require.Zero(t, n.rules(t))
 }

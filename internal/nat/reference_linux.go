@@ -72,6 +72,9 @@ func (t *table) iptables(from, chain string) error {
 	return nil
 }
 
+// legacyWait is the time limit for the lock of iptables, in seconds. The caller may hold the node's lock, which every ADD needs.
+const legacyWait = "30"
+
 // legacy does the same for the older kind of iptables, before nftables. It runs the tools of iptables, because only they implement
 // the format of the kernel's tables.
 func legacy(tool, chain string) error {
@@ -82,10 +85,10 @@ func legacy(tool, chain string) error {
 	if _, err := exec.LookPath(tool + "-legacy"); err == nil {
 		tool += "-legacy"
 	}
-	if exec.Command(tool, "-w", "-t", "nat", "-S", chain).Run() != nil {
+	rules, err := exec.Command(tool+"-save", "-t", "nat").Output() // does not wait for the lock of iptables
+	if !strings.Contains(string(rules), "\n:"+chain+" ") {
 		return nil // the chain does not exist; without the tool, the reference plugins cannot have created it
 	}
-	rules, err := exec.Command(tool+"-save", "-t", "nat").Output()
 	if err != nil {
 		return fmt.Errorf("read chain %s with %s-save: %w", chain, tool, err)
 	}
@@ -95,7 +98,7 @@ func legacy(tool, chain string) error {
 			commands = append(commands, "-D "+rest)
 		}
 	}
-	restore := exec.Command(tool+"-restore", "-w", "--noflush")
+	restore := exec.Command(tool+"-restore", "-w", legacyWait, "--noflush")
 	restore.Stdin = strings.NewReader(strings.Join(commands, "") + "-F " + chain + "\n-X " + chain + "\nCOMMIT\n")
 	if out, err := restore.CombinedOutput(); err != nil {
 		return fmt.Errorf("remove chain %s with %s-restore: %w: %s", chain, tool, err, out)
