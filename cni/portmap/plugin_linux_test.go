@@ -40,6 +40,7 @@ func TestWhere(t *testing.T) {
 		"iptables destination":   {config: map[string]any{"conditionsV4": []string{"!", "-d", "192.0.2.2/32"}}, ports: []string{"8080:80"}, open: []string{first, ipv6}, closed: []string{second}},
 		"nftables destination":   {config: map[string]any{"conditionsV4": []string{"ip daddr != { 192.0.2.2, 198.51.100.0/24 }"}}, ports: []string{"8080:80"}, open: []string{first, ipv6}, closed: []string{second}},
 		"source and IPv6":        {config: map[string]any{"conditionsV4": []string{"-s", "10.0.0.0/8"}, "conditionsV6": []string{"!", "-d", "2001:db8::/32"}}, ports: []string{"8080:80"}, closed: []string{first, ipv6}},
+		"overlapping prefixes":   {config: map[string]any{"conditionsV4": []string{"-s", "192.0.2.8/29,192.0.2.0/24,192.0.2.9"}}, ports: []string{"8080:80"}, open: []string{first, ipv6}, closed: []string{loopback}},
 		"masquerade all":         {config: map[string]any{"masqAll": true}, ports: []string{"8080:80"}, open: []string{first, ipv6}, client: map[string]string{first: "10.1.0.1", ipv6: "fd01::1"}},
 		"masquerade nothing":     {config: map[string]any{"snat": false}, ports: []string{"8080:80"}, open: []string{first, ipv6}, client: map[string]string{first: "192.0.2.9"}},
 		"keys without an effect": {config: map[string]any{"backend": "iptables", "markMasqBit": 5, "externalSetMarkChain": "KUBE-MARK-MASQ"}, ports: []string{"8080:80"}, open: []string{first, ipv6, loopback}},

@@ -129,7 +129,7 @@ func (f family) condition(words []string) (c condition, rest []string, err error
 		if err != nil || familyOf(p.Addr()).key != f.key {
 			break
 		}
-		c.ranges = append(c.ranges, nat.RangeOf(p))
+		c.ranges = append(c.ranges, region{nat.RangeOf(p)}.without(c.ranges...)...) // a set refuses ranges that overlap
 		words = words[1:]
 	}
 	if len(c.ranges) == 0 {
