@@ -5,6 +5,7 @@ import (
 	"net"
 	"net/netip"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
@@ -177,7 +178,7 @@ func TestAddEnds(t *testing.T) {
 	unlock, err := handle.Lock(t.Context())
 	require.NoError(t, err)
 	defer unlock()
-	_, err = n.add(pod, "eth0", config())
+	synctest.Test(t, func(*testing.T) { _, err = n.add(pod, "eth0", config()) }) // time passes only in the wait for the lock
 	requireCode(t, err, cni.CodeTryAgain, "lock network namespace")
 	require.Zero(t, n.ipam.held())
 }

@@ -212,8 +212,9 @@ func TestMACStays(t *testing.T) {
 			}
 			pods := []*space{newSpace(t, "a"), newSpace(t, "b"), newSpace(t, "c"), newSpace(t, "d")}
 			mac := n.mustAdd(t, pods[0], "eth0", c).Interfaces[0].MAC
+			random := rand.New(rand.NewPCG(1, 0))
 			for step := range steps {
-				if pod := pods[rand.N(len(pods))]; pod.link(t, "eth0") == nil {
+				if pod := pods[random.IntN(len(pods))]; pod.link(t, "eth0") == nil {
 					require.Equal(t, mac, n.mustAdd(t, pod, "eth0", c).Interfaces[0].MAC)
 				} else {
 					require.NoError(t, n.del(pod, "eth0", c))

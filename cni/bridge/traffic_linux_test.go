@@ -2,6 +2,7 @@ package bridge_test
 
 import (
 	"encoding/hex"
+	"errors"
 	"fmt"
 	"net"
 	"net/netip"
@@ -62,6 +63,9 @@ func receives(t *testing.T, fd int, timeout time.Duration) bool {
 	require.NoError(t, unix.SetsockoptTimeval(fd, unix.SOL_SOCKET, unix.SO_RCVTIMEO, &tv))
 	for buf := make([]byte, 2000); ; {
 		_, from, err := unix.Recvfrom(fd, buf, 0)
+		if errors.Is(err, unix.EINTR) { // the kernel does not restart a call with a timeout after a signal, such as SIGCHLD
+			continue
+		}
 		if err != nil {
 			require.ErrorIs(t, err, unix.EAGAIN)
 			return false

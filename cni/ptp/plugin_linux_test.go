@@ -8,6 +8,7 @@ import (
 	"os"
 	"path/filepath"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
@@ -91,7 +92,7 @@ func (l *lab) add(t *testing.T, id string, pod *cnitest.Namespace, edits ...any)
 
 func reach(t *testing.T, from *cnitest.Namespace, to netip.Addr) {
 	t.Helper()
-	_, err := from.Ping(t.Context(), cnitest.Ping{To: to})
+	_, err := from.Ping(t.Context(), cnitest.Ping{To: to, Timeout: time.Minute})
 	require.NoError(t, err)
 }
 
