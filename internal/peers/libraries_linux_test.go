@@ -25,6 +25,7 @@ type library map[string]func(context.Context) error
 // stage has the configurations, plugins and container for one library.
 type stage struct {
 	t          *testing.T
+	name       string // of the library, in scenes
 	dir, netns string
 	start      func(*stage) (library, error)
 	library    library
@@ -152,7 +153,11 @@ func TestLibraries(t *testing.T) {
 	for _, scene := range scenes {
 		var got [3]string
 		for i, start := range []func(*stage) (library, error){openGoCNI, openOCICNI, openChain} {
-			t.Run(scene.name, func(t *testing.T) { got[i] = scene.playOn(newStage(t, start)) })
+			t.Run(scene.name, func(t *testing.T) {
+				s := newStage(t, start)
+				s.name = []string{"go-cni", "ocicni", "chain"}[i]
+				got[i] = scene.playOn(s)
+			})
 		}
 		same := got[0] == got[1] && got[1] == got[2]
 		assert.Equal(t, same, scene.reason == "", "%s: %q", scene.name, got)

@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"os"
+	"slices"
 	"strings"
 	"time"
 
@@ -57,9 +58,14 @@ func withFile(name, text string, verbs ...string) func(*stage) {
 	return func(s *stage) { s.write(name, text); s.do(verbs...) }
 }
 
-// duringAdd calls disturb while plugin b holds an ADD. It releases the plugin when disturb returns, or when it has evidently blocked.
-func duringAdd(disturb func(s *stage, cancelAndWait func())) func(*stage) {
+// duringAdd calls disturb while plugin b holds an ADD. It releases the plugin when disturb returns, or when it has evidently blocked. Libraries
+// that are not expected to block get a minute, so that a slow machine does not change the transcript.
+func duringAdd(blocking []string, disturb func(s *stage, cancelAndWait func())) func(*stage) {
 	return func(s *stage) {
+		limit := time.Minute
+		if slices.Contains(blocking, s.name) {
+			limit = 4 * time.Second
+		}
 		ctx, cancel := context.WithCancel(s.t.Context())
 		defer cancel()
 		added, disturbed := make(chan struct{}), make(chan struct{})
@@ -68,7 +74,7 @@ func duringAdd(disturb func(s *stage, cancelAndWait func())) func(*stage) {
 		go func() { defer close(disturbed); disturb(s, func() { cancel(); <-added }) }()
 		select {
 		case <-disturbed:
-		case <-time.After(4 * time.Second):
+		case <-time.After(limit):
 			s.note("*waits*")
 		}
 		require.NoError(s.t, os.Remove(s.dir+"/held"))
@@ -132,19 +138,20 @@ var scenes = []scene{
 	{name: "gc, and DEL of b fails", b: `DEL*) fail 100 no`, verbs: "add", then: func(s *stage) { s.do("gc") }, reason: "GC continues, because a holds the address."},
 	{name: "gc without attachments sends `[]`", b: `GC*'attachments":[]'*) note yes`, verbs: "gc", reason: "ocicni sends null, which plugins may take for a missing list."},
 	{
-		name: "del during add", b: `ADD*) hold`, then: duringAdd(func(s *stage, _ func()) { s.call(s.t.Context(), "del") }),
+		name: "del during add", b: `ADD*) hold`, then: duringAdd([]string{"ocicni", "chain"}, func(s *stage, _ func()) { s.call(s.t.Context(), "del") }),
 		reason: "The specification forbids parallel operations on a container.",
 	},
 	{
-		name: "del by a second instance during add", b: `ADD*) hold`, then: duringAdd(func(s *stage, _ func()) { second := *s; second.do("del") }),
+		name: "del by a second instance during add", b: `ADD*) hold`, then: duringAdd([]string{"chain"}, func(s *stage, _ func()) { second := *s; second.do("del") }),
 		reason: "The locks of ocicni are in memory.",
 	},
 	{
-		name: "gc during add", b: `ADD*) hold`, then: duringAdd(func(s *stage, _ func()) { s.call(s.t.Context(), "gc") }),
+		name: "gc during add", b: `ADD*) hold`, then: duringAdd([]string{"ocicni", "chain"}, func(s *stage, _ func()) { s.call(s.t.Context(), "gc") }),
 		reason: "The list of valid attachments is older than the attachment.",
 	},
 	{
-		name: "add is cancelled, a child of b holds the pipe", b: `ADD*) hold & wait`, then: duringAdd(func(_ *stage, cancelAndWait func()) { cancelAndWait() }),
+		name: "add is cancelled, a child of b holds the pipe", b: `ADD*) hold & wait`,
+		then:   duringAdd([]string{"go-cni", "ocicni"}, func(_ *stage, cancelAndWait func()) { cancelAndWait() }),
 		reason: "The whole process group is ended.",
 	},
 }
