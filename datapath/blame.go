@@ -2,6 +2,7 @@ package datapath
 
 import (
 	"errors"
+	"maps"
 	"regexp"
 	"slices"
 	"strconv"
@@ -16,22 +17,30 @@ type span struct {
 	part *part
 }
 
-// Blame returns the hook, pasted or called, whose code the kernel's verifier refused. The argument is the error from
-// loading the collection that [Plan.Build] returned. Owner and Hook are empty if the verifier refused the original.
+// Blame returns the hook, pasted or called, whose code the kernel's verifier refused, or which brought the refused
+// program for its tail calls. The argument is the error from loading the collection that [Plan.Build] returned. Owner and
+// Hook are empty if the verifier refused the original.
 //
-// Blame returns nil for any other error. It also returns nil if several entrypoints have hooks and err does not name
-// the program; errors of [ebpf.NewCollection] do.
+// Blame returns nil for any other error, such as the refusal of a program without hooks. It also returns nil if several
+// entrypoints have hooks and err does not name the program; errors of [ebpf.NewCollection] do.
 func (p *Plan) Blame(err error) *HookError {
 	var refused *ebpf.VerifierError
 	if !errors.As(err, &refused) {
 		return nil
 	}
+	log, text := withoutStatistics(refused.Log), err.Error()
+	if len(log) == 0 {
+		return nil
+	}
+	named := func(program string) bool { return strings.Contains(text, "program "+program+": ") }
+	nameless := !slices.ContainsFunc(slices.Collect(maps.Keys(p.linked.Programs)), named)
 	for _, e := range p.entrypoints {
-		if len(p.entrypoints) > 1 && !strings.Contains(err.Error(), "program "+e.key+": ") {
-			continue
+		at := e.bringer(p.linked, named)
+		if named(e.key) || nameless && len(p.entrypoints) == 1 {
+			at = e.refused(p.linked.Programs[e.key], log)
 		}
-		if at, reason := e.refused(p.linked.Programs[e.key], refused.Log); at != nil {
-			blamed := &HookError{Entrypoint: e.name, Reason: "is refused by the verifier (" + reason + ")", Fix: "correct its code, or leave it out"}
+		if at != nil {
+			blamed := &HookError{Entrypoint: e.name, Reason: "is refused by the verifier (" + log[len(log)-1] + ")", Fix: "correct its code, or leave it out"}
 			if at.hook != nil {
 				blamed.Owner, blamed.Hook = at.hook.Owner, at.hook.Name
 			}
@@ -41,20 +50,36 @@ func (p *Plan) Blame(err error) *HookError {
 	return nil
 }
 
+// bringer returns the first hook whose PROG_ARRAYs have added a matching program to the built collection, or nil.
+func (e *entrypoint) bringer(built *ebpf.CollectionSpec, matches func(program string) bool) *part {
+	added := func(kv ebpf.MapKV) bool {
+		program, _ := kv.Value.(string)
+		return strings.HasPrefix(program, reserved) && matches(program)
+	}
+	for _, h := range e.hooks {
+		for _, key := range h.maps {
+			if m := built.Maps[key]; m.Type == ebpf.ProgramArray && slices.ContainsFunc(m.Contents, added) {
+				return &h.part
+			}
+		}
+	}
+	return nil
+}
+
+// withoutStatistics returns a log whose last line is the reason of the refusal.
+func withoutStatistics(log []string) []string {
+	return slices.DeleteFunc(slices.Clone(log), func(line string) bool {
+		return line == "" || strings.HasPrefix(line, "processed ") || strings.HasPrefix(line, "verification time ") || strings.HasPrefix(line, "stack depth ")
+	})
+}
+
 // logged matches instruction numbers in the verifier's log: at the start of a line, and in messages.
 var logged = regexp.MustCompile(`^(\d+): \([0-9a-f]{2}\) |\binsn (\d+)`)
 
-// refused returns the part at which the verifier's log ends, and the reason in the log.
-func (e *entrypoint) refused(program *ebpf.ProgramSpec, log []string) (*part, string) {
-	log = slices.DeleteFunc(slices.Clone(log), func(line string) bool {
-		return line == "" || strings.HasPrefix(line, "processed ") || strings.HasPrefix(line, "verification time ") || strings.HasPrefix(line, "stack depth ")
-	})
-	if len(log) == 0 {
-		return nil, ""
-	}
-	reason := log[len(log)-1]
-	if strings.Contains(reason, "stack size") || strings.Contains(reason, "call stack") {
-		return e.deepest(), reason
+// refused returns the part at which the verifier's log ends, or nil.
+func (e *entrypoint) refused(program *ebpf.ProgramSpec, log []string) *part {
+	if reason := log[len(log)-1]; strings.Contains(reason, "stack size") || strings.Contains(reason, "call stack") {
+		return e.deepest()
 	}
 	for _, line := range slices.Backward(log) {
 		if found := logged.FindStringSubmatch(line); found != nil {
@@ -62,10 +87,10 @@ func (e *entrypoint) refused(program *ebpf.ProgramSpec, log []string) (*part, st
 			if err != nil {
 				break
 			}
-			return e.partAt(program, offset), reason
+			return e.partAt(program, offset)
 		}
 	}
-	return nil, ""
+	return nil
 }
 
 // partAt returns the part that contains the instruction at an offset, in units of 8 bytes.

@@ -83,3 +83,22 @@ func TestBlameInOneOfSeveralPrograms(t *testing.T) {
 	assert.Nil(t, plan.Blame(errors.New("out of memory")))
 	assert.Nil(t, plan.Blame(nil))
 }
+
+// The instruction numbers in the log of a program without hooks do not refer to the only entrypoint.
+func TestBlameOutsideOfEntrypoints(t *testing.T) {
+	testenv.BPF(t)
+	k, bad := runnable()[2], asm.Instructions{asm.Mov.Imm(asm.R1, 0), asm.Return()}
+	fine, spec := hook(datapath.Pre, "fine", k.spec(returning(-1))), k.spec(returning(0))
+	spec.Programs["other"] = k.spec(bad).Programs["entry"]
+	assert.Nil(t, blame(t, spec, []datapath.Hook{fine}, datapath.Options{}))
+
+	calling := hook(datapath.Pre, "tail", tailCalling(k, "once", -1, 0))
+	called := calling.Collection.Maps["progs"].Contents[0].Value.(string)
+	calling.Collection.Programs[called].Instructions = bad
+	for _, o := range []datapath.Options{{}, {ExitHandlers: "entry"}} {
+		blamed := blame(t, k.spec(returning(0)), []datapath.Hook{fine, calling}, o)
+		require.NotNil(t, blamed, "%+v", o)
+		assert.Equal(t, "entry acme/tail", blamed.Entrypoint+" "+blamed.Owner+"/"+blamed.Hook)
+		assert.Contains(t, blamed.Reason, "R0 !read_ok")
+	}
+}
