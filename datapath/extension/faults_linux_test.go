@@ -197,7 +197,8 @@ func TestVerifierDeadline(t *testing.T) {
 	require.Equal(t, pass, r.verdict("a"))
 }
 
-// Each extension fits alone, and together they exceed the 64 hooks of a shared program.
+// Each extension fits alone, and two of them exceed the 64 hooks of a shared program. The small one is the last by name, and
+// fits beside either.
 func TestOptionalExtensionYields(t *testing.T) {
 	t.Parallel()
 	r, a := newRig(t, extension.Options{}), pod("a")
@@ -208,6 +209,14 @@ func TestOptionalExtensionYields(t *testing.T) {
 	}
 	r.add("optional", extension.BestEffort, &script{Hooks: hooks})
 	r.add("required", extension.Always, &script{Hooks: hooks})
+	r.add("small", extension.BestEffort, &script{})
 	require.NoError(t, r.Attach(t.Context(), a))
-	require.Equal(t, "degraded, optional omitted, required attached", r.summary("a"))
+	require.Equal(t, "degraded, optional omitted, required attached, small attached", r.summary("a"))
+
+	r.register(extension.Extension{Name: "optional", Policy: extension.Always})
+	r.register(extension.Extension{Name: "small", Policy: extension.Always})
+	a.Name = "b"
+	err := r.Attach(t.Context(), a)
+	require.ErrorContains(t, err, `extension "required": its hooks do not load together`)
+	require.NotContains(t, err.Error(), `extension "small"`)
 }

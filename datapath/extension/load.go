@@ -375,9 +375,26 @@ func (l *load) blame(ctx context.Context, hooked []*party, err error) error {
 		}
 	}
 	if !found {
-		weakest(suspects).yield(fmt.Errorf("its hooks do not load together with the others: %w", err))
+		p, reason := l.surplus(ctx, hooked, suspects, err)
+		p.yield(fmt.Errorf("its hooks do not load together with the others: %w", reason))
 	}
 	return errAgain
+}
+
+// surplus returns the strongest suspect that does not load together with the stronger parties, and the reason. The weakest
+// suspect may not be a part of the conflict.
+func (l *load) surplus(ctx context.Context, hooked, suspects []*party, err error) (*party, error) {
+	found := weakest(suspects)
+	for len(suspects) > 1 && len(hooked) > 2 { // each suspect loads alone
+		same := func(p *party) bool { return p == found }
+		hooked, suspects = slices.DeleteFunc(slices.Clone(hooked), same), slices.DeleteFunc(slices.Clone(suspects), same)
+		next, without := weakest(suspects), l.try(ctx, hooked...)
+		if without == nil || !next.changed() && !refusal(without) {
+			break
+		}
+		found, err = next, without
+	}
+	return found, err
 }
 
 // refusal reports whether an error is a verdict about code.
