@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"io/fs"
 	"runtime"
+	"slices"
 	"unsafe"
 
 	"github.com/cilium/ebpf"
@@ -143,17 +144,30 @@ func takenBy(id ebpf.ProgramID) error {
 // that is the whole list, whatever Before and After are.
 func Programs(p Point) ([]Program, error) {
 	var programs []Program
-	err := visit(p, func(s site) error {
-		entries, err := s.entries()
-		if err == nil {
-			programs, err = withNames(entries)
-		}
+	err := visit(p, func(s site) (err error) {
+		programs, err = programsAt(s)
 		return err
 	})
 	if err != nil {
 		return nil, fmt.Errorf("list programs: %w", &PointError{p, err})
 	}
 	return programs, nil
+}
+
+// programsAt reads a site again if a program was unloaded before its name was read, because it may have a successor.
+func programsAt(s site) ([]Program, error) {
+	var before []entry
+	for {
+		entries, err := s.entries()
+		if err != nil {
+			return nil, err
+		}
+		programs, err := withNames(entries)
+		if err != nil || len(programs) == len(entries) || slices.Equal(entries, before) { // a classic filter does not have an ID
+			return programs, err
+		}
+		before = entries
+	}
 }
 
 // withNames reads the names of programs. It omits programs that were unloaded in the meantime.
