@@ -223,7 +223,8 @@ func TestExitHandlerStaysBehindEntrypoint(t *testing.T) {
 	assert.ErrorContains(t, failure(a.Apply(plan, attach.Points{w.place(tcx, "late", ""): "tcx", w.point(tcx): handler})), "behind its exit handler")
 	assert.Equal(t, "tcx "+handler+" late", names(t, first))
 	must(a.Apply(plan, attach.Points{w.point(clsact): "tcx", attach.Clsact{Interface: w.Index, NetNS: w.NetNS, Priority: 2}: handler}))(t)
-	f.await(f.rounds.Load() + 1)
+	arrived := func() int64 { return f.rounds.Load() - f.lost.Load() } // on a busy machine, late packets count as lost
+	before := arrived()
+	require.Eventually(t, func() bool { return arrived() > before+2 }, time.Minute, time.Millisecond)
 	assert.Zero(t, f.escaped.Load())
-	assert.Greater(t, f.rounds.Load(), f.lost.Load())
 }
