@@ -152,8 +152,14 @@ func (l *lab) inCgroup(attach ebpf.AttachType) func(t *testing.T, p *ebpf.Progra
 		t.Helper()
 		attached, err := ebpflink.AttachCgroup(ebpflink.CgroupOptions{Path: l.cgroup, Attach: attach, Program: p})
 		require.NoError(t, err)
-		t.Cleanup(func() { require.NoError(t, attached.Close()) })
+		detachAtEnd(t, attached)
 	}
+}
+
+// detachAtEnd detaches a link at the end of the test. After Close alone, the program stays while a process that lists the kernel's links has it
+// open.
+func detachAtEnd(t *testing.T, l ebpflink.Link) {
+	t.Cleanup(func() { require.NoError(t, errors.Join(l.Detach(), l.Close())) })
 }
 
 // address returns an address of the loopback interface, in the given family.

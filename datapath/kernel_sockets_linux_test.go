@@ -66,7 +66,7 @@ func (l *lab) inNamespace(*testing.T) func(t *testing.T, p *ebpf.Program) {
 		defer func() { _ = unix.Close(fd) }()
 		attached, err := ebpflink.AttachNetNs(fd, p)
 		require.NoError(t, err)
-		t.Cleanup(func() { require.NoError(t, attached.Close()) })
+		detachAtEnd(t, attached)
 	}
 }
 
@@ -84,7 +84,7 @@ func TestInterfacePrograms(t *testing.T) {
 			attachTo: func(t *testing.T, p *ebpf.Program) {
 				attached, err := attach(p)
 				require.NoError(t, err)
-				t.Cleanup(func() { require.NoError(t, attached.Close()) })
+				detachAtEnd(t, attached)
 			},
 			provoke: func(t *testing.T) error { return l.exchange(t, unix.AF_INET) },
 		}
