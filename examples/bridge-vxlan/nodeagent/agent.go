@@ -159,6 +159,7 @@ type agent struct {
 	discord string                                // logged reason why the conflist lacks versions
 
 	full             func() []string // returns warnings of ranges without a free address; set while the agent runs
+	fullFindings     []string
 	firewallRead     time.Time
 	firewallFindings []string
 	before           *report // report of an earlier run, until newer data arrives; nil: absent, or not ready

@@ -132,7 +132,9 @@ func (all traces) addLeases(ctx context.Context, dir, network string) error {
 	if err != nil {
 		return err
 	}
-	return store.View(ctx, func(tx ipam.ReadTx) error {
+	ctx, cancel := context.WithTimeout(ctx, askTimeout)
+	defer cancel()
+	err = store.View(ctx, func(tx ipam.ReadTx) error {
 		for lease, err := range tx.All() {
 			if err != nil || lease.Owner.ContainerID == "" {
 				continue // a DEL needs an owner
@@ -144,6 +146,10 @@ func (all traces) addLeases(ctx context.Context, dir, network string) error {
 		}
 		return nil
 	})
+	if errors.Is(err, context.DeadlineExceeded) {
+		return fmt.Errorf("read the leases in %s: %w; look for a plugin that hangs, and end it", filepath.Join(dir, network), err)
+	}
+	return err
 }
 
 // addLinks uses the fact that the kernel deletes a pair together with the pod's namespace.

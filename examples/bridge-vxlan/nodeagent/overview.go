@@ -124,7 +124,7 @@ func (a *agent) rowOf(p overlay.Peer, path string) nodeRow {
 	return row
 }
 
-// askTimeout limits the wait of a command for the agent, the source or the runtime.
+// askTimeout limits the wait of a command for the agent, the source, the runtime or the leases.
 const askTimeout = 30 * time.Second
 
 func (o options) askAgent(ctx context.Context) (v overview, err error) {

@@ -98,19 +98,27 @@ func (a *agent) attaches(podCIDRs []netip.Prefix) bool {
 	})
 }
 
+// leasesTimeout limits the wait of a round for the lock of the leases, which a plugin that hangs may hold.
+const leasesTimeout = 250 * time.Millisecond
+
 // fullRanges returns a warning if new pods cannot get an address. The node stays ready: its pods
-// work, and Kubernetes would evict them.
+// work, and Kubernetes would evict them. While the leases are locked, it returns the last result.
 func (a *agent) fullRanges(ctx context.Context) []string {
 	conflist := a.opts.ownConflist()
 	if conflist == nil {
 		return nil
 	}
+	ctx, cancel := context.WithTimeout(ctx, leasesTimeout)
+	defer cancel()
 	var full *ipam.ExhaustedError
-	if !errors.As(plugin.CheckFree(ctx, conflist), &full) {
-		return nil // STATUS reports other errors
+	switch err := plugin.CheckFree(ctx, conflist); {
+	case errors.As(err, &full):
+		a.fullFindings = []string{fmt.Sprintf("%s: all addresses of pods are taken, so that new pods wait for one; delete pods, look for stale leases in %s, or give the node a larger Pod CIDR",
+			full.Ranges, a.opts.dataDir)}
+	case !errors.Is(err, context.DeadlineExceeded):
+		a.fullFindings = nil // STATUS reports other errors
 	}
-	return []string{fmt.Sprintf("%s: all addresses of pods are taken, so that new pods wait for one; delete pods, look for stale leases in %s, or give the node a larger Pod CIDR",
-		full.Ranges, a.opts.dataDir)}
+	return a.fullFindings
 }
 
 // firewalls returns the rules that drop packets between pods of this node and of other nodes.
