@@ -76,7 +76,7 @@ func scrapeHealthyAndDamaged(t *testing.T) (healthy, damaged string) {
 	a.do(t, "ip link set lo up")
 	a.end(t)
 	a.start(t, "-probe-interval=1s", "-gc-interval=1h", "-check-interval=1h", "-result-cache", a.path("libcni"))
-	unsettled := regexp.MustCompile(`^$|"answered"\} 0|state="failing".* [1-9]`)
+	unsettled := regexp.MustCompile(`^$|"answered"\} 0|round_duration_seconds_count 0|state="failing".* [1-9]`)
 	for began := time.Now(); unsettled.MatchString(healthy); time.Sleep(10 * step) {
 		require.Less(t, time.Since(began), patience, healthy)
 		healthy = a.serves(t, "/metrics", "cnikit_agent_ready 1", "source_up 1", "cnikit_agent_warnings 0", "unreachable_peers 0")
