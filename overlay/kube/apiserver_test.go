@@ -34,6 +34,7 @@ type behavior struct {
 	cuts     bool           // ends streamed lists early
 	paged    bool           // applies limits, like a server without a watch cache
 	expires  bool           // ends each watch with 410
+	early410 bool           // refuses a watch with a dropped version, where a real server accepts it and then sends 410
 	hangs    bool           // does not answer
 	status   map[string]int // verb (list, watch): return this status
 }
@@ -198,6 +199,8 @@ func (a *apiServer) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		mime = runtime.ContentTypeJSON
 	}
 	a.requests = append(a.requests, request{q, r.UserAgent(), mime})
+	from, _ := strconv.Atoi(q.Get("resourceVersion"))
+	dropped := verb == "watch" && q.Get("sendInitialEvents") == "" && from < a.oldest
 	a.mu.Unlock()
 	info, _ := runtime.SerializerInfoForMediaType(a.codecs.SupportedMediaTypes(), mime)
 	w.Header().Set("Warning", `299 - "nodes will be renamed"`)
@@ -208,6 +211,8 @@ func (a *apiServer) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		refuse(w, verb, http.StatusUnprocessableEntity)
 	case b.status[verb] != 0:
 		refuse(w, verb, b.status[verb])
+	case b.early410 && dropped:
+		refuse(w, verb, http.StatusGone)
 	case b.hangs:
 		<-r.Context().Done()
 	case verb == "list":

@@ -12,9 +12,11 @@ import (
 	"github.com/cnikit/cnikit/overlay"
 )
 
+// The reflector tries to resume a watch that has lasted a second, as on a busy machine. With early410 that attempt does not cause
+// a call of OnGood, so the order of the calls does not depend on the time.
 func TestRelist(t *testing.T) {
 	t.Parallel()
-	for name, b := range map[string]behavior{"streamed list": {}, "list": {noStream: true}} {
+	for name, b := range map[string]behavior{"streamed list": {early410: true}, "list": {noStream: true}} {
 		t.Run("missed changes arrive/"+name, func(t *testing.T) {
 			t.Parallel()
 			a := newAPIServer(t, b, apiNode("a", 1), apiNode("b", 2), apiNode("c", 3))
@@ -32,7 +34,7 @@ func TestRelist(t *testing.T) {
 			a.comeBack()
 			want := overlayNode("b", 2)
 			want.UID = "uid-new"
-			// Without streamed lists the watch may work for a moment before the server reports that its version is gone.
+			// Without early410 the watch may work for a moment before the server reports that its version is gone.
 			got := []call{r.next(), r.next()}
 			good := slices.IndexFunc(got, func(c call) bool { return c.op == "good" })
 			require.True(t, good == 1 || good == 0 && b.noStream, "%+v", got)
@@ -44,7 +46,7 @@ func TestRelist(t *testing.T) {
 	}
 	t.Run("much at once is one Replace", func(t *testing.T) {
 		t.Parallel()
-		a := newAPIServer(t, behavior{}, apiNode("a", 1))
+		a := newAPIServer(t, behavior{early410: true}, apiNode("a", 1))
 		r := start(t, a.config(), Options{})
 		r.requireReplace(overlayNode("a", 1))
 		a.goAway()
