@@ -1,6 +1,7 @@
 package kube
 
 import (
+	"context"
 	"fmt"
 	"log/slog"
 	"math/rand/v2"
@@ -9,6 +10,7 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	utilnet "k8s.io/apimachinery/pkg/util/net"
 	"k8s.io/apimachinery/pkg/watch"
 
@@ -134,4 +136,18 @@ func TestOnlyALongOutageCausesAList(t *testing.T) {
 	require.True(t, utilnet.IsConnectionRefused(n.resumable(t.Context(), "1")))
 	n.health.since = n.health.since.Add(-longOutage)
 	require.IsType(t, opaque{}, n.resumable(t.Context(), "1"))
+}
+
+// Otherwise Run could call OnError for the request that the end of its context has interrupted.
+func TestACanceledRequestIsNotAFailure(t *testing.T) {
+	n, err := newNodes(newAPIServer(t, behavior{}).config(), slog.New(slog.DiscardHandler))
+	require.NoError(t, err)
+	ctx, cancel := context.WithCancel(t.Context())
+	cancel()
+	_, err = n.list(ctx, metav1.ListOptions{})
+	require.ErrorIs(t, err, context.Canceled)
+	_, err = n.watch(ctx, metav1.ListOptions{})
+	require.ErrorIs(t, err, context.Canceled)
+	failure, bad := n.health.get()
+	require.False(t, bad, "%v", failure.err)
 }

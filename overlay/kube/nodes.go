@@ -68,7 +68,7 @@ func (n *nodes) get(ctx context.Context, o metav1.ListOptions) (list *corev1.Nod
 	if err == nil {
 		return list, nil
 	}
-	if !expired(err) {
+	if !expired(err) && ctx.Err() == nil {
 		n.health.fail(explain("list", n.server, err, wire.err != nil))
 	}
 	return nil, err
@@ -106,7 +106,7 @@ func (n *nodes) watch(ctx context.Context, o metav1.ListOptions) (watch.Interfac
 	}
 	cancel()
 	n.health.refused()
-	if !expired(err) && (!streamed || wire) {
+	if !expired(err) && (!streamed || wire) && ctx.Err() == nil {
 		n.health.fail(explain("watch", n.server, err, wire))
 	}
 	if streamed && (utilnet.IsConnectionRefused(err) || apierrors.IsTooManyRequests(err)) {
