@@ -91,8 +91,9 @@ type Backend struct {
 	members *reconcile.Table[nat.Member, struct{}]
 	rules   *reconcile.Table[string, layout]
 
-	blocks atomic.Pointer[blocks] // nil before the first topology
-	mu     sync.Mutex             // orders the changes of rules
+	self   atomic.Pointer[overlay.Peer] // the last own node; nil before the first topology
+	blocks atomic.Pointer[blocks]       // likewise
+	mu     sync.Mutex                   // orders the changes of rules
 }
 
 var _ overlay.IncrementalBackend = (*Backend)(nil)
@@ -149,23 +150,29 @@ func (f *Backend) SetTopology(t overlay.Topology) error {
 	return f.Backend.SetTopology(t)
 }
 
-// setNodes sets the desired members. Without the own node, whose pods must be included, the last members stay.
+// setNodes sets the desired members. Without the own node it uses the last one, because the wrapped backend still follows the peers.
 func (f *Backend) setNodes(t overlay.Topology) {
-	if t.Self == nil {
+	if t.Self != nil {
+		own := *t.Self
+		own.PodCIDRs = slices.Clone(own.PodCIDRs)
+		f.self.Store(&own)
+	}
+	self := f.self.Load()
+	if self == nil {
 		return
 	}
 	var usual blocks
-	for _, cidr := range t.Self.PodCIDRs {
+	for _, cidr := range self.PodCIDRs {
 		*usual.of(cidr) = max(cidr.Bits(), 0)
 	}
 	want := usual.members(t.Peers)
 	for _, m := range f.exempt {
 		want[m] = struct{}{}
 	}
-	maps.Copy(want, usual.members([]overlay.Peer{{PodCIDRs: t.Self.PodCIDRs}}))
+	maps.Copy(want, usual.members([]overlay.Peer{{PodCIDRs: self.PodCIDRs}}))
 	f.members.Replace(want)
 	f.blocks.Store(&usual)
-	f.tunnels.Replace(*t.Self, t.Peers)
+	f.tunnels.Replace(*self, t.Peers)
 	f.wantRules()
 }
 

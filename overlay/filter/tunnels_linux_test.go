@@ -52,6 +52,21 @@ func TestOnlyNodesReachTheTunnelOverIPv6(t *testing.T) {
 	require.False(t, s.arrives(s.a.pod, s.b, "2001:db8::2"), "from a pod")
 }
 
+// The Node of an agent is deleted. Its tunnel still follows the peers, so its rules must follow them, too.
+func TestPeersChangeWithoutTheOwnNode(t *testing.T) {
+	testenv.NetAdmin(t)
+	s := newSite(t, filter.Config{})
+	ip(t, s.b.ns, "address add 192.0.2.3/24 dev eth0")
+	s.b.peer.Underlay = netip.MustParseAddr("192.0.2.3")
+	require.NoError(t, s.b.backend.SetTopology(overlay.Topology{Self: &s.b.peer, Peers: []overlay.Peer{s.a.peer}}))
+	require.NoError(t, s.a.backend.SetTopology(overlay.Topology{Peers: []overlay.Peer{s.b.peer}}))
+	s.a.settled()
+	s.b.settled()
+	require.Contains(t, s.a.ruleset(), "elements = { 192.0.2.3 }")
+	require.Equal(t, s.b.addr(0), source(t, s.b.pod, s.a.pod, s.a.addr(0)))
+	require.Equal(t, "192.0.2.1", source(t, s.a.pod, s.outside, outside4), "the own pods are still members")
+}
+
 // The ends of a range are elements of their own, which the ranges of a split or merged Pod CIDR share.
 func TestRangesAreSplitAndMerged(t *testing.T) {
 	testenv.NetAdmin(t)

@@ -99,8 +99,9 @@ func (b *Backend) Targets() []reconcile.Target {
 func (b *Backend) Essential() []reconcile.Target { return []reconcile.Target{b.devices} }
 
 // SetTopology sets the desired state of the targets; it returns at once and does no I/O.
-// With a nil Self the last topology stays in force; before the first topology the
-// targets do not change anything. The error names invalid peers, which are omitted.
+// With a nil Self the last own node stays in force, and the peers still change; before the
+// first own node the targets do not change anything. The error names invalid peers, which
+// are omitted.
 func (b *Backend) SetTopology(t overlay.Topology) error {
 	b.mu.Lock()
 	defer b.mu.Unlock()
