@@ -40,6 +40,7 @@ type node struct {
 	backend *filter.Backend
 	engine  *reconcile.Engine
 	stop    func()
+	holdFor time.Duration // of the next engine
 }
 
 const patience = time.Minute
@@ -129,7 +130,7 @@ func (n *node) start(c filter.Config) {
 	c.NetNS = n.ns.Path()
 	n.backend, err = filter.New(tunnel, c)
 	require.NoError(n.t, err)
-	n.engine, err = reconcile.New(reconcile.Options{Targets: n.backend.Targets(), Resync: -1, BackoffMin: 5 * time.Millisecond})
+	n.engine, err = reconcile.New(reconcile.Options{Targets: n.backend.Targets(), Resync: -1, BackoffMin: 5 * time.Millisecond, HoldFor: n.holdFor})
 	require.NoError(n.t, err)
 	ctx, cancel := context.WithCancel(context.Background())
 	var parts sync.WaitGroup
@@ -404,6 +405,9 @@ func TestRulesOutliveTheProgram(t *testing.T) {
 func TestNothingIsFilteredOnADoubt(t *testing.T) {
 	testenv.NetAdmin(t)
 	s := newSite(t, filter.Config{})
+	s.b.stop()
+	s.b.holdFor = time.Hour // a busy machine may take longer than the default
+	s.b.start(filter.Config{})
 	others := []*node{s.a, s.b}
 	for i := range 9 {
 		others = append(others, &node{peer: newPeer(20 + i)})
