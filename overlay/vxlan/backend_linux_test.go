@@ -260,6 +260,7 @@ func TestMalformedPeerDoesNotStopTheOthers(t *testing.T) {
 	a.eventually("route of the good peer", func() bool { return strings.Contains(a.state(), "route ipv6 fd00:10:244:2::/64") })
 	allReach(a, b)
 
+	a.eventually("error of the refused route", func() bool { return strings.Contains(a.failing(), "10.244.8.0/24") }) // it follows the writes
 	for _, target := range a.engine.Status().Targets {
 		if target.Name != "vxlan routes" {
 			assert.True(t, target.Converged, target.Name)
