@@ -95,7 +95,7 @@ type Process struct {
 // have, or an error document. It returns the exit code, 0 for success.
 //
 // Without CNI_COMMAND, Stdin is not read, and a user at a terminal gets an explanation
-// on Stderr. Invocation.Log writes to Stderr.
+// on Stderr. Invocation.Log writes to Stderr. More than 16 MiB on Stdin are refused.
 func (p Process) Run(ctx context.Context, h Handler) int {
 	p = p.withDefaults()
 	inv := p.invocation()
@@ -181,6 +181,9 @@ func checkDocument(doc []byte, command Command) error {
 	return nil
 }
 
+// maxInput is the limit for standard input, in bytes. A GC request of this size lists more than 50,000 attachments.
+const maxInput = 16 << 20
+
 // runRead reads a stream to its end, or until the context ends, because a runtime may
 // never close the stream.
 func runRead(ctx context.Context, from io.Reader) ([]byte, error) {
@@ -190,13 +193,16 @@ func runRead(ctx context.Context, from io.Reader) ([]byte, error) {
 	}
 	done := make(chan outcome, 1)
 	go func() {
-		data, err := io.ReadAll(from)
+		data, err := io.ReadAll(io.LimitReader(from, maxInput+1))
 		done <- outcome{data, err}
 	}()
 	select {
 	case read := <-done:
 		if read.err != nil {
 			return nil, Errorf(CodeIO, "read standard input: %w", read.err)
+		}
+		if len(read.data) > maxInput {
+			return nil, Errorf(CodeDecode, "read standard input: is larger than %d MiB, the limit for a configuration", maxInput>>20)
 		}
 		return read.data, nil
 	case <-ctx.Done():

@@ -88,6 +88,12 @@ func TestProcessInput(t *testing.T) {
 		assert.Equal(t, cni.CodeIO, e.Code)
 		assert.Contains(t, e.Msg, "read standard input: unexpected EOF")
 	})
+	t.Run("a stream is not read beyond the limit", func(t *testing.T) {
+		stdin := io.MultiReader(strings.NewReader(strings.Repeat(" ", 16<<20+1)), iotest.ErrReader(io.ErrNoProgress))
+		e := runContext(t.Context(), testPlugin(), environment("ADD"), stdin).failed(t)
+		assert.Equal(t, cni.CodeDecode, e.Code)
+		assert.Equal(t, "read standard input: is larger than 16 MiB, the limit for a configuration", e.Msg)
+	})
 	t.Run("a stream that never ends does not outlast the context", func(t *testing.T) {
 		ctx, cancel := context.WithCancel(context.Background())
 		cancel()

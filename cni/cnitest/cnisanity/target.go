@@ -98,16 +98,22 @@ func (t *target) configure(o *options) error {
 	return nil
 }
 
+// maxConf is the limit for a configuration, in bytes.
+const maxConf = 1 << 20
+
 // readConf reads the configuration once: inside the namespaces, it comes from the command
 // that has read it.
 func (o *options) readConf() ([]byte, error) {
-	read := func() ([]byte, error) { return document.ReadFile(o.conf, 1<<20) }
+	read := func() ([]byte, error) { return document.ReadFile(o.conf, maxConf) }
 	if o.conf == "-" || inside() {
-		read = func() ([]byte, error) { return io.ReadAll(os.Stdin) }
+		read = func() ([]byte, error) { return io.ReadAll(io.LimitReader(os.Stdin, maxConf+1)) }
 	}
 	text, err := read()
 	if err != nil {
 		return nil, err
+	}
+	if len(text) > maxConf {
+		return nil, fmt.Errorf("read standard input: is larger than %d MiB, the limit for such a file", maxConf>>20)
 	}
 	config, err := document.Parse(text)
 	if err != nil {

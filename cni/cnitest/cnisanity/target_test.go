@@ -102,6 +102,19 @@ func TestConfigurationAsPeopleSaveIt(t *testing.T) {
 	require.ErrorContains(t, err, path+": line 1, column 14: invalid character '}' looking for beginning of object key string; remove the comma before it")
 }
 
+func TestConfigurationOnStandardInputHasALimit(t *testing.T) {
+	path := filepath.Join(t.TempDir(), "conf")
+	require.NoError(t, os.WriteFile(path, []byte(`{"type": "a"}`+strings.Repeat(" ", 1<<20)), 0o644))
+	file, err := os.Open(path)
+	require.NoError(t, err)
+	defer file.Close()
+	defer func(stdin *os.File) { os.Stdin = stdin }(os.Stdin)
+	os.Stdin = file
+	o := options{conf: "-"}
+	_, err = o.readConf()
+	require.EqualError(t, err, "read standard input: is larger than 1 MiB, the limit for such a file")
+}
+
 func TestPluginByNameAlone(t *testing.T) {
 	first, second := programs(t, "host-local"), programs(t, "bridge")
 	t.Setenv("CNI_PATH", second)
