@@ -28,7 +28,7 @@ func (p *probe) chooseVersion() {
 		x.versions = []string{x.version}
 	case x.version == "":
 		if x.version = newest(x.versions); x.version == "" {
-			p.can(fmt.Errorf("it speaks %v, and the kit %v", x.versions, cni.SupportedVersions()))
+			p.can(fmt.Errorf("it speaks %s, and the kit %v", printable(fmt.Sprint(x.versions)), cni.SupportedVersions()))
 		}
 		if x.limit.below(x.version) {
 			x.version, x.because = x.limit.version, ": "+x.limit.String()

@@ -37,7 +37,7 @@ func Run(t *testing.T, target Target, o Options) {
 		t.Fatal(err)
 	}
 	x := testExam(t, target, o)
-	t.Logf("%s as %s, versions %v, seed %d", x.target.Plugin, x.target.Profile, x.versions, x.seed)
+	t.Logf("%s as %s, versions %s, seed %d", x.target.Plugin, x.target.Profile, printable(fmt.Sprint(x.versions)), x.seed)
 	outcomes := make([]Outcome, len(x.cases))
 	t.Cleanup(func() { x.conclude(t, outcomes) }) // when parallel subtests have ended, too
 	for i, c := range x.cases {

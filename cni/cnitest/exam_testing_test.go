@@ -19,15 +19,18 @@ import (
 	"github.com/cnikit/cnikit/internal/testenv"
 )
 
-// runVariable makes the test binary run a failing test: "strict", "lenient" or
-// "racing".
+// runVariable makes the test binary run a failing test: "strict", "lenient",
+// "racing" or "escaping".
 const runVariable = "CNITEST_RUN"
 
 // flawed breaks version/echo, a "must" case, and version/known, a "should" case.
-func flawed() cni.Handler {
+func flawed() cni.Handler { return listing(`"0.4.0", "1.0.0", "1.1.0", "7.0.0"`) }
+
+// listing answers VERSION with these members of a JSON list.
+func listing(versions string) cni.Handler {
 	return handler{passing(), func(inv cni.Invocation, out []byte, err error) ([]byte, error) {
 		if inv.Command == cni.CommandVersion {
-			out = []byte(`{"cniVersion": "1.1.0", "supportedVersions": ["0.4.0", "1.0.0", "1.1.0", "7.0.0"]}`)
+			out = []byte(`{"cniVersion": "1.1.0", "supportedVersions": [` + versions + `]}`)
 		}
 		return out, err
 	}}
@@ -50,6 +53,9 @@ func TestRun(t *testing.T) {
 		run, plugin := "^version/", flawed()
 		if mode == "racing" {
 			run, plugin = "^concurrency/add$", losing()
+		}
+		if mode == "escaping" {
+			plugin = listing(`"1.1.0", ` + escapes)
 		}
 		cnitest.Run(t, cnitest.Target{
 			Config: []byte(`{"name": "net", "type": "passing"}`), Profile: cnitest.ProfileChained, Handler: plugin,
@@ -83,6 +89,12 @@ func TestRun(t *testing.T) {
 		require.Contains(t, out, "/^add$'\n")
 		require.Contains(t, out, "no seed repeats a race: run it several times\n")
 	})
+	t.Run("versions with escapes", func(t *testing.T) {
+		out, err := runAgain(t, "escaping", "5", "^TestRun$/^version$/^known$", "-test.v")
+		require.NoError(t, err, out)
+		require.Contains(t, out, "versions [1.1.0 ")
+		requireHarmless(t, out)
+	})
 	t.Run("bad seed", func(t *testing.T) {
 		out, err := runAgain(t, "lenient", "five", "^TestRun$")
 		require.Error(t, err)
@@ -90,9 +102,26 @@ func TestRun(t *testing.T) {
 	})
 }
 
-func runAgain(t *testing.T, mode, seed, pattern string) (string, error) {
+// escapes is a JSON string with a command for a terminal and a command for a CI system.
+const escapes = `"\u001b[2J\n::error::x"`
+
+func requireHarmless(t *testing.T, text string) {
 	t.Helper()
-	cmd := exec.CommandContext(t.Context(), os.Args[0], "-test.run="+pattern)
+	require.NotContains(t, text, "\x1b")
+	require.NotRegexp(t, `(?m)^\s*::`, text)
+}
+
+// cnisanity prints this error, and Run logs it.
+func TestErrorEscapesUnknownVersions(t *testing.T) {
+	testenv.NetAdmin(t)
+	_, err := cnitest.Examine(t.Context(), cnitest.Target{Config: []byte(`{"type": "passing"}`), Handler: listing(escapes)}, cnitest.Options{Run: "^version/known$"})
+	require.ErrorContains(t, err, "error::x")
+	requireHarmless(t, err.Error())
+}
+
+func runAgain(t *testing.T, mode, seed, pattern string, flags ...string) (string, error) {
+	t.Helper()
+	cmd := exec.CommandContext(t.Context(), os.Args[0], append(flags, "-test.run="+pattern)...)
 	cmd.Env = append(os.Environ(), runVariable+"="+mode, "CNITEST_SEED="+seed)
 	out, err := cmd.CombinedOutput()
 	return string(out), err
