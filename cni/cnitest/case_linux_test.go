@@ -369,3 +369,16 @@ func TestNoAddressIsGivenTwice(t *testing.T) {
 		assert.Equal(t, cnitest.Kept, o.Verdict, "%s: %s%s", o.ID(), o.Seen, o.Reason)
 	}
 }
+
+// The specification permits a GC to disconnect a running container that is not in its list, so
+// the case is kept, with a note.
+func TestGCOfARunningContainerIsNoted(t *testing.T) {
+	testenv.Kernel(t, testenv.Bridge, testenv.Veth)
+	const note = "GC deletes the interface of a container that is not in the list"
+	for kind, deletes := range map[string]bool{"bridge": true, "chained": false} {
+		r, err := cnitest.Examine(t.Context(), brokenTarget(t, kind, ""), cnitest.Options{Run: "^gc/keeps-valid$", Seed: 1, Timeout: time.Minute})
+		require.NoError(t, err)
+		assert.Equal(t, cnitest.Kept, r.Verdict(), kind)
+		assert.Equal(t, deletes, strings.Contains(strings.Join(r.Notes, "\n"), note), "%s: %v", kind, r.Notes)
+	}
+}
