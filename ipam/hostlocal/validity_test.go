@@ -222,7 +222,7 @@ func TestGranularity(t *testing.T) {
 	}
 	t.Run("less than that: no index", func(t *testing.T) {
 		s, p, eyes := watched(t, Options{})
-		eyes.kept = 24 * time.Hour
+		eyes.kept = 100 * 365 * 24 * time.Hour // with a day, a random stamp of the last hour could be midnight
 		put(t, s, "10.1.0.9", "other\r\neth0")
 		requireWithoutIndex(t, s, p)
 	})
