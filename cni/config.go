@@ -163,7 +163,7 @@ func (f *fields) attachments() (all []Attachment, listed bool) {
 		}
 	}
 	if !named {
-		f.fail("cni.dev/valid-attachments", "is missing, and without a list every attachment would be stale; list the valid attachments, [] if there is none")
+		f.fail("cni.dev/valid-attachments", "is missing, and without a list every attachment would be stale; list the valid attachments, [] for an empty list")
 	}
 	return all, listed
 }

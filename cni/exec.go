@@ -45,7 +45,7 @@ var _ Executor = Executors(nil)
 
 // Execute tries the executors in order.
 func (x Executors) Execute(ctx context.Context, plugin string, inv Invocation) ([]byte, error) {
-	err := fmt.Errorf("execute plugin %q: %w: there is no executor", plugin, ErrPluginNotFound)
+	err := fmt.Errorf("execute plugin %q: %w: the list of executors is empty", plugin, ErrPluginNotFound)
 	for _, executor := range x {
 		var out []byte
 		out, err = executor.Execute(ctx, plugin, inv)

@@ -266,7 +266,7 @@ func TestHandlerGC(t *testing.T) {
 		"empty: everything is stale":          {`"cni.dev/valid-attachments":[]`, nil, ""},
 		"null beside a list":                  {`"cni.dev/valid-attachments":null,"cni.dev/attachments":[` + a + `]`, []cni.Attachment{attachmentA}, ""},
 		"null beside an empty list":           {`"cni.dev/valid-attachments":[],"cni.dev/attachments":null`, nil, ""},
-		"a missing list is not an empty list": {`"x":1`, nil, "cni.dev/valid-attachments: is missing, and without a list every attachment would be stale; list the valid attachments, [] if there is none"},
+		"a missing list is not an empty list": {`"x":1`, nil, "cni.dev/valid-attachments: is missing, and without a list every attachment would be stale; list the valid attachments, [] for an empty list"},
 		"no list type":                        {`"cni.dev/valid-attachments":{}`, nil, "cni.dev/valid-attachments: is {}, want a list"},
 		"an entry without container":          {`"cni.dev/attachments":[{"ifname":"eth0"}]`, nil, "cni.dev/attachments[0].containerID: is missing"},
 		"an entry without interface":          {`"cni.dev/attachments":[{"containerID":"a"}]`, nil, "cni.dev/attachments[0].ifname: is missing"},

@@ -46,7 +46,7 @@ func checkWithoutAddresses(p *probe) {
 	checkAll := func(when string) {
 		for i, a := range attached {
 			if got := p.check(a); !got.succeeded() {
-				p.broken("without ipam, %s, CHECK of attachment %d that is there: %s", when, i+1, got)
+				p.broken("without ipam, %s, CHECK of the existing attachment %d: %s", when, i+1, got)
 			}
 		}
 	}

@@ -20,7 +20,7 @@ func delegationPath(p *probe) {
 	}
 	slices.Reverse(p.path[:2])
 	if first := p.add(p.container()); len(p.calls(s, cni.CommandAdd)) == 0 {
-		p.skip("needs a plugin that calls the delegate that the configuration names; ADD with a delegate of type %s calls none, whichever directory of CNI_PATH has it: %s", delegateType, first)
+		p.skip("needs a plugin that calls the delegate that the configuration names; ADD with a delegate of type %s does not call it, whichever directory of CNI_PATH has it: %s", delegateType, first)
 	}
 	p.broken("the second directory of CNI_PATH has the delegate %s, and ADD does not call it: %s", delegateType, got)
 }
@@ -232,7 +232,7 @@ func (p *probe) delegated(replies map[cni.Command]Reply) *Scripted {
 	s := p.script(answer(delegateResult(p.version, nil, trialAddress)))
 	trial := p.container()
 	if got := p.add(trial); len(p.calls(s, cni.CommandAdd)) == 0 {
-		p.skip("needs a plugin that calls the delegate that the configuration names; ADD with a delegate of type %s, which CNI_PATH has, calls none: %s", delegateType, got)
+		p.skip("needs a plugin that calls the delegate that the configuration names; ADD with a delegate of type %s, which CNI_PATH has, does not call it: %s", delegateType, got)
 	}
 	if p.target.Single {
 		p.needed(p.del(trial))

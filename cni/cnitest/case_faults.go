@@ -255,6 +255,6 @@ func previousNonsense(p *probe) {
 	}
 	if got := p.del(a); !got.succeeded() {
 		p.needRepeatedDEL()
-		p.fault("DEL with the right prevResult, after some that made no sense: %s", got)
+		p.fault("DEL with the right prevResult, after malformed ones: %s", got)
 	}
 }

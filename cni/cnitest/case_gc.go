@@ -36,7 +36,7 @@ func gcKeepsValid(p *probe) {
 		p.broken("after GC with one of two attachments in the list, CHECK of the listed one: %s", got)
 	}
 	if p.inventory(a.ns).links[a.ifname] == nil {
-		p.note("GC deletes the interface of a container that is not in the list, and whose namespace is there. The specification permits it; a runtime that leaves a running container out of the list disconnects it.")
+		p.note("GC deletes the interface of a container that is not in the list, and whose namespace exists. The specification permits it; a runtime that leaves a running container out of the list disconnects it.")
 	}
 }
 

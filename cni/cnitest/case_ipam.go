@@ -76,7 +76,7 @@ func ipamFailureLeavesNothing(p *probe) {
 	a := p.container()
 	got := p.add(a)
 	if got.exit == 0 {
-		p.skip("needs an ADD that fails for want of an address in one of two ranges: %s", got)
+		p.skip("needs an ADD that fails because one of two ranges is full: %s", got)
 	}
 	if left := p.mentions(a); len(left) > 0 {
 		p.broken("all addresses of %s are taken, and ADD fails; files still name the container: %s", smallSubnet, strings.Join(left, ", "))

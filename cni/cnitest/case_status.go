@@ -33,7 +33,7 @@ func statusExhausted(p *probe) {
 	got := p.answered(p.status())
 	if got.exit == 0 {
 		p.note("STATUS succeeds while no address is left. The specification recommends an error; under Kubernetes success is better, because the pods of a node whose STATUS fails are not restarted, and evicted after five minutes.")
-		p.skip("STATUS does not fail for want of an address")
+		p.skip("STATUS does not fail when the range is full")
 	}
 	p.note("STATUS fails while no address is left, as the specification recommends. Under Kubernetes the node is not ready then: no pod is restarted there, and after five minutes all are evicted. An option that has STATUS succeed, and a warning in the log, avoid that.")
 	p.needed(p.del(a))

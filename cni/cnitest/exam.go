@@ -117,7 +117,7 @@ func (x *exam) progress(i int) {
 
 // errNoNamespaces is the error for a missing permission to create namespaces. Nothing can be
 // examined then.
-var errNoNamespaces = errors.New("no network namespace can be made: root is needed, or a user namespace (unshare -rn)")
+var errNoNamespaces = errors.New("cannot create a network namespace: root is needed, or a user namespace (unshare -rn)")
 
 type exam struct {
 	target   Target

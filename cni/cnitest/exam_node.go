@@ -284,7 +284,7 @@ func (p *probe) nothingLeftByDEL(what string, before State, a *attachment, conta
 	}
 	p.onAnother("usual", func(q *probe) {
 		if len(q.oneLife()) > 0 {
-			q.skip("needs a DEL that leaves nothing when nothing is the matter; see del/leaves-nothing")
+			q.skip("needs a DEL that leaves nothing in the absence of faults; see del/leaves-nothing")
 		}
 	})
 	for _, text := range left {

@@ -187,7 +187,7 @@ func (p *probe) occupy(r *request) func(reply) error {
 }
 
 // wantsPrevious is the remedy for a plugin that is examined with the wrong profile.
-const wantsPrevious = "The plugin wants a prevResult: if it is chained, examine it with -profile chained " +
+const wantsPrevious = "The plugin requires a prevResult: if it is chained, examine it with -profile chained " +
 	"(Target.Profile: cnitest.ProfileChained), or put the plugin before it in a list."
 
 // wanting reports an ADD that failed because prevResult is missing, before other causes are considered.

@@ -337,7 +337,7 @@ func TestConfigurationOfAVersionThatIsNotSpoken(t *testing.T) {
 // plugin.
 func TestChainedPluginExaminedAsAnother(t *testing.T) {
 	testenv.NetAdmin(t)
-	const hint = "The plugin wants a prevResult: if it is chained, examine it with -profile chained (Target.Profile: cnitest.ProfileChained), or put the plugin before it in a list"
+	const hint = "The plugin requires a prevResult: if it is chained, examine it with -profile chained (Target.Profile: cnitest.ProfileChained), or put the plugin before it in a list"
 	examine := func(msg, run string, profile cnitest.Profile) *cnitest.Report {
 		plugin := &cnitest.Scripted{Replies: map[cni.Command]cnitest.Reply{
 			cni.CommandAdd: {Stdout: `{"cniVersion": "1.0.0", "code": 7, "msg": "` + msg + `"}`, Exit: 1},

@@ -27,8 +27,8 @@ func Main(funcs skel.CNIFuncs, versions version.PluginInfo, about string) {
 // Plugin returns a plugin whose functions run the callbacks. It has the same arguments
 // as skel.PluginMainFuncs.
 //
-// C is the configuration type of functions that replace callbacks, struct{} if there
-// are no such functions. A configuration that does not decode into C is refused before
+// C is the configuration type of functions that replace callbacks, struct{} without
+// such functions. A configuration that does not decode into C is refused before
 // a callback of ADD, CHECK or STATUS runs.
 //
 // A nil callback leaves its function nil, and the plugin returns an error for the

@@ -11,7 +11,7 @@ const maxAlias = 255 // bytes; IFALIASZ with its zero byte is 256
 // [Owner.Alias] marks the interface, so that DEL and GC find it without a result, without
 // the container's namespace and after the plugin was killed. `ip link` shows the mark.
 type Owner struct {
-	Plugin      string // a short name of the plugin, which distinguishes its marks from others
+	Plugin      string // a short name of the plugin, which distinguishes its marks from the marks of other plugins
 	Network     string // the name of the network configuration
 	ContainerID string
 	IfName      string // in the container

@@ -244,8 +244,8 @@ func TestUnknownAttachments(t *testing.T) {
 		"there are only flags":            {"extra"},
 		"no plugin has the key ipam.type": {"-conf", n.path("plain.conflist")},
 		`ipam.quarantine="x": is not`:     {"-conf", n.path("broken.conflist")},
-		`ipam.type "dhcp" keeps no leases in a directory of host-local; known are cnikit-ipam, host-local; -any-type`: {"-conf", n.path("dhcp.conflist")},
-		"DIR/netwroks/pods does not exist: nothing was ever attached, or name or dataDir differ":                      {"-conf", n.path("away.conflist"), "-attachments", none},
+		`ipam.type "dhcp" does not keep its leases in a directory of host-local; known are cnikit-ipam, host-local; -any-type`: {"-conf", n.path("dhcp.conflist")},
+		"DIR/netwroks/pods does not exist: nothing was ever attached, or name or dataDir differ":                               {"-conf", n.path("away.conflist"), "-attachments", none},
 	} {
 		t.Run(want, func(t *testing.T) {
 			out, err := n.inspect(t, append([]string{"-grace", "0", "-delete"}, args...)...)

@@ -53,7 +53,7 @@ func open(path string, anyType bool) (*network, error) {
 		case anyType || slices.Contains(types(), c.IPAM.Type):
 			return openConfig(list.Name, c)
 		default:
-			return nil, fmt.Errorf("%s: ipam.type %q keeps no leases in a directory of host-local; known are %s; -any-type insists that it does",
+			return nil, fmt.Errorf("%s: ipam.type %q does not keep its leases in a directory of host-local; known are %s; -any-type insists that it does",
 				path, c.IPAM.Type, strings.Join(types(), ", "))
 		}
 	}

@@ -153,7 +153,7 @@ func (s server) check(ctx context.Context, r *cni.Request[Config]) error {
 		return err
 	}
 	if len(leases) == 0 {
-		return cni.Errorf(CodeLeaseLost, "%s holds no address of network %q any more; attach it again", owner(r), r.Network)
+		return cni.Errorf(CodeLeaseLost, "%s does not hold an address of network %q any more; attach it again", owner(r), r.Network)
 	}
 	if r.PrevResult == nil {
 		return nil

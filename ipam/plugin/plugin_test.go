@@ -180,7 +180,7 @@ func TestCheck(t *testing.T) {
 		lose(t, "10.1.0.2")
 		err := n.do(t, cni.CommandCheck, "a", n.config(dualStack, prev))
 		requireCode(t, CodeLeaseLost, err)
-		assert.ErrorContains(t, err, `a/eth0 holds no address of network "net" any more`)
+		assert.ErrorContains(t, err, `a/eth0 does not hold an address of network "net" any more`)
 	})
 }
 

@@ -354,7 +354,7 @@ func TestReportsThatNothingWasExamined(t *testing.T) {
 
 	got := here.run(t, nil, append(noisy, "-run", "^nothing$")...)
 	require.Equal(t, unable, got.status)
-	require.Contains(t, got.stderr, "no case of this profile is left by -run and -skip")
+	require.Contains(t, got.stderr, "-run and -skip exclude every case of this profile")
 
 	got = here.run(t, nil, append(noisy, "-run", "^gc/")...)
 	require.Equal(t, unable, got.status, "all are skipped: it does not speak version 1.1.0")

@@ -47,10 +47,10 @@ func (o *options) examine(ctx context.Context, t *target, stdout, stderr io.Writ
 // conclude writes the reports and returns the exit status.
 func (o *options) conclude(report *cnitest.Report, interrupted error, out *outputs) (int, error) {
 	if len(report.Outcomes) == 0 && interrupted == nil {
-		return unable, errors.New("no case of this profile is left by -run and -skip; see cnisanity -list")
+		return unable, errors.New("-run and -skip exclude every case of this profile; see cnisanity -list")
 	}
 	if n := blocked(report); n > len(report.Outcomes)/3 {
-		report.Notes = append(report.Notes, fmt.Sprintf("%d cases had nothing to look at, because ADD does not work with this configuration: "+
+		report.Notes = append(report.Notes, fmt.Sprintf("%d cases were skipped, because ADD does not work with this configuration: "+
 			"repair that first, or give another configuration with -conf", n))
 	}
 	err := out.write(report, o)

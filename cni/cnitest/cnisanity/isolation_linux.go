@@ -152,7 +152,7 @@ func refused(err error) error {
 	if errors.Is(err, unix.ENOSPC) {
 		err = fmt.Errorf("the limit of the kernel is reached: %w", err)
 	}
-	return fmt.Errorf("no namespaces to examine the plugin in: %w\n%s", err, wayOut())
+	return fmt.Errorf("create namespaces for the plugin: %w\n%s", err, wayOut())
 }
 
 // wayOut returns the settings of the kernel that forbid namespaces.

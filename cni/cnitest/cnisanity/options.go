@@ -97,13 +97,13 @@ func (o *options) register(flags *flag.FlagSet) {
 	flags.BoolVar(&o.list, "list", false, "list the cases with the numbers of their rules, with -v also the rules, and exit; with -json as JSON")
 	flags.Uint64Var(&o.seed, "seed", 0, "seed `number` of the random choices; default: a new one each time")
 	flags.DurationVar(&o.timeout, "timeout", cnitest.DefaultTimeout, "time limit of one call of the plugin")
-	flags.DurationVar(&o.budget, "budget", 0, "start no further case after this time; default: no limit")
+	flags.DurationVar(&o.budget, "budget", 0, "do not start another case after this time; default: no limit")
 	flags.BoolVar(&o.parallel, "parallel", false, "examine several cases at once; for a plugin that keeps nothing outside its network namespaces and {{dir}}")
 	flags.StringVar(&o.json, "json", "", "write the report as JSON to the `file`; - is standard output, instead of the report for people")
 	flags.StringVar(&o.junit, "junit", "", "write the report for CI systems to the `file`; - is standard output, instead of the report for people")
 	flags.BoolVar(&o.strict, "strict", false, "count a broken rule that should be kept like one that must be kept")
 	flags.BoolVar(&o.verbose, "v", false, "print every case, and long documents in full; with -list, print the rules")
-	flags.BoolVar(&o.plain, "no-color", false, "no colors, and a line of progress every few seconds instead of one that moves; the default when no terminal is there")
+	flags.BoolVar(&o.plain, "no-color", false, "do not use colors, and print a line of progress every few seconds; the default without a terminal")
 }
 
 func (o *options) check() error {

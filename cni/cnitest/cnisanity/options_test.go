@@ -54,7 +54,7 @@ func TestRefusesUnusableInput(t *testing.T) {
 		"empty configuration":      {[]string{"-plugin", plugin, "-conf", data}, data + ": the text is empty"},
 		"configuration of a shell": {[]string{"-plugin", plugin, "-conf", plugin}, "line 1, column 1: "},
 		"not in the list":          {[]string{"-plugin", plugin, "-conf", list}, `no plugin of type "mine", only a, b; use -type`},
-		"no first plugin":          {[]string{"-plugin", bridge, "-conf", behind}, "plugin absent comes first, and is in none of " + dir},
+		"no first plugin":          {[]string{"-plugin", bridge, "-conf", behind}, "plugin absent comes first, and is not in any of " + dir},
 		"profile":                  {[]string{"-plugin", bridge, "-profile", "router"}, `"router" is not interface, chained, ipam or meta`},
 		"capabilities":             {[]string{"-plugin", bridge, "-capabilities", "[]"}, "flag -capabilities"},
 		"arguments":                {[]string{"-plugin", bridge, "-args", "novalue"}, "flag -args"},

@@ -91,7 +91,7 @@ func (t *target) configure(o *options) error {
 	}
 	for _, before := range typesBefore(config, t.Plugin) {
 		if !t.has(before) {
-			return fmt.Errorf("flag -conf: %s: plugin %s comes first, and is in none of %s; give its directory with -path",
+			return fmt.Errorf("flag -conf: %s: plugin %s comes first, and is not in any of %s; give its directory with -path",
 				o.conf, before, strings.Join(t.Path, ", "))
 		}
 	}
@@ -148,8 +148,8 @@ For a plugin that changes existing interfaces, and likewise with -profile ipam o
   EOF
   cnisanity -plugin %[3]s -conf %[1]s.conf -profile chained
 
-Add the keys that the plugin wants; {{dir}} in them becomes a fresh directory for each case.
-For a well-known plugin under another file name, say which: -type bridge`, t.Plugin, t.Plugin, t.executable)
+Add the keys that the plugin requires; {{dir}} in them becomes a fresh directory for each case.
+For a well-known plugin under another file name, give its type: -type bridge`, t.Plugin, t.Plugin, t.executable)
 }
 
 // typeIn returns the type of the plugin in a configuration: the name of its file, or the
