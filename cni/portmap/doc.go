@@ -16,6 +16,8 @@
 // list table inet cnikit_hostports` shows them. If several containers claim a port, the newest container gets it, so
 // that a container that died without a DEL does not block the port. When the newest container is deleted, the previous
 // one gets the port again. When a port changes its container, its UDP clients are removed from the connection tracking.
+// When a container gets the address of a dead container of its network, ADD removes the old mappings, even if the new
+// container does not have ports. Such a container does not need nftables.
 //
 // DEL needs neither runtimeConfig nor the previous result. It also removes the mappings that the reference plugin
 // created for the container, with iptables or nftables, so that a node can change to this plugin while containers run.

@@ -56,6 +56,7 @@ type node struct {
 	*space
 	world   *space
 	hairpin bool
+	prepare func() error // runs on the thread of the plugin, unless it is nil
 }
 
 // filterBridge enables or disables the filtering of bridged packets by IP rules.
@@ -169,6 +170,11 @@ func (n *node) call(command cni.Command, c *space, configs ...map[string]any) ([
 	}
 	var out []byte
 	err = n.ns.Do(func() error {
+		if n.prepare != nil {
+			if err := n.prepare(); err != nil {
+				return err
+			}
+		}
 		out, err = portmap.Plugin().Handler().Handle(context.Background(), inv)
 		return err
 	})

@@ -33,18 +33,47 @@ func Plugin() cni.Plugin[Config] {
 
 func add(ctx context.Context, r *cni.Request[Config]) (*cni.Result, error) {
 	prev, err := r.RequirePrevResult()
-	if err != nil || len(r.Config.RuntimeConfig.PortMappings) == 0 {
-		return prev, err
+	if err != nil {
+		return nil, err
 	}
 	targets, err := wanted(r)
 	if err != nil {
 		return nil, err
 	}
 	warnUnmapped(r, targets)
+	if err := vacate(ctx, r, targets); err != nil {
+		return nil, err
+	}
 	if len(targets) == 0 {
 		return prev, nil
 	}
 	return prev, publish(ctx, r, targets)
+}
+
+// vacate removes the mappings of dead containers to the addresses that do not get a mapping; publish does so for the others.
+// Usually it only reads, without the lock. A container without ports also starts if the table cannot be read.
+func vacate(ctx context.Context, r *cni.Request[Config], targets []nat.Target) error {
+	var addrs []netip.Addr
+	for _, ip := range r.PrevResult.IPs {
+		if addr := ip.Address.Addr(); inContainer(r, ip) && !slices.ContainsFunc(targets, func(t nat.Target) bool { return t.Addr == addr }) {
+			addrs = append(addrs, addr)
+		}
+	}
+	if len(addrs) == 0 {
+		return nil
+	}
+	var occupied bool
+	err := orWithout(open(func(p *nat.PortMap) (err error) {
+		occupied, err = p.Occupied(owner(r), addrs...)
+		return err
+	}))
+	if err != nil {
+		r.Log.Warn("the ports of a dead container with the same address may lead to this container", "error", err)
+	}
+	if !occupied {
+		return nil
+	}
+	return orWithout(change(ctx, func(p *nat.PortMap) error { return p.Vacate(owner(r), addrs...) }))
 }
 
 // publish adds the mappings, then enables route_localnet. An ADD never leaves that setting on without

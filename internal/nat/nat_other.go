@@ -70,5 +70,11 @@ func (p *PortMap) Add(Owner, ...Target) error { return errUnsupported }
 // Check is not supported on this platform.
 func (p *PortMap) Check(Owner, ...Target) error { return errUnsupported }
 
+// Occupied is not supported on this platform.
+func (p *PortMap) Occupied(Owner, ...netip.Addr) (bool, error) { return false, errUnsupported }
+
+// Vacate is not supported on this platform.
+func (p *PortMap) Vacate(Owner, ...netip.Addr) error { return errUnsupported }
+
 // Forget is not supported on this platform.
 func (p *PortMap) Forget() error { return errUnsupported }

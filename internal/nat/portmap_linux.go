@@ -47,7 +47,7 @@ func (p *PortMap) Add(o Owner, targets ...Target) error {
 	dead, order := map[string]bool{}, uint32(1)
 	for _, c := range claims {
 		order = max(order, binary.BigEndian.Uint32(c.Key[len(c.Key)-4:])+1)
-		reused := func(t Target) bool { return bytes.Equal(c.Data[:len(c.Data)-4], t.Addr.AsSlice()) }
+		reused := func(t Target) bool { return c.container() == t.Addr }
 		dead[c.Comment] = dead[c.Comment] || !o.owns(c) && slices.ContainsFunc(targets, reused)
 	}
 	elements := p.elements(o, targets)
@@ -62,6 +62,42 @@ func (p *PortMap) Add(o Owner, targets ...Target) error {
 	}
 	p.changed = slices.Concat(p.changed, removed, elements)
 	return errors.Join(p.put(elements), p.settle())
+}
+
+// Occupied reports whether [PortMap.Vacate] would remove mappings. It may overlap with changes by other handles.
+func (p *PortMap) Occupied(o Owner, addrs ...netip.Addr) (bool, error) {
+	dead, err := p.predecessors(o, addrs)
+	return len(dead) > 0, err
+}
+
+// Vacate removes the mappings of the attachments that had one of these addresses before o, in the same network. Other networks
+// may be isolated, and have the same addresses.
+func (p *PortMap) Vacate(o Owner, addrs ...netip.Addr) error {
+	dead, err := p.predecessors(o, addrs)
+	if err != nil {
+		return err
+	}
+	return p.end(func(e element) bool { return dead[e.Comment] })
+}
+
+// predecessors returns the comments of the other attachments of a network whose claims lead to one of the addresses.
+func (p *PortMap) predecessors(o Owner, addrs []netip.Addr) (map[string]bool, error) {
+	claims, err := p.list(func(s *set) bool {
+		return isClaim(s) && slices.ContainsFunc(addrs, func(a netip.Addr) bool { return strings.HasSuffix(s.Name, families()[familyOf(a)].name) })
+	})
+	dead, other := map[string]bool{}, stale(o.Network, []Owner{o})
+	for _, c := range claims {
+		if other(c) && slices.Contains(addrs, c.container()) {
+			dead[c.Comment] = true
+		}
+	}
+	return dead, err
+}
+
+// container returns the address to which a claim leads.
+func (e element) container() netip.Addr {
+	addr, _ := netip.AddrFromSlice(e.Data[:len(e.Data)-4])
+	return addr
 }
 
 // Check returns an error when a part of the result of [PortMap.Add] is missing.

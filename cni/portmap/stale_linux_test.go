@@ -1,0 +1,111 @@
+package portmap_test
+
+import (
+	"net/netip"
+	"runtime"
+	"testing"
+	"unsafe"
+
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/internal/nft"
+	"github.com/cnikit/cnikit/internal/testenv"
+)
+
+// flow sends a datagram from the world to port 8080 of the node, and returns when the server behind it has answered.
+func (n *node) flow(t *testing.T) {
+	t.Helper()
+	_, err := n.world.ask("udp", "192.0.2.1:8080")
+	require.NoError(t, err)
+	require.True(t, n.tracks(t))
+}
+
+// tracks reports whether the node's connection tracking has a UDP flow to its port 8080.
+func (n *node) tracks(t *testing.T) (found bool) {
+	t.Helper()
+	require.NoError(t, nft.ForgetUDP(n.ns, func(dst netip.AddrPort) bool {
+		found = found || dst.Port() == 8080
+		return false
+	}))
+	return found
+}
+
+// The next container with the address of a dead one does not get its packets, even without a mapping for that address.
+func TestAddressWithoutPortsEndsStaleMappings(t *testing.T) {
+	t.Parallel()
+	for name, config := range map[string]map[string]any{"no ports": nil, "ports of the other family": mapped(":::7070:80")} {
+		t.Run(name, func(t *testing.T) {
+			n := newNode(t)
+			a, other := n.container(t, "a", "10.1.0.5/24", "fd01::5/64"), n.container(t, "other", "10.1.0.6/24")
+			a.serve(t, 80)
+			n.must(t, cni.CommandAdd, other, mapped("9090:80"))
+			before := n.rules(t)
+			ports := mapped("0.0.0.0:8080:80", "0.0.0.0:8080:80/udp")
+			n.must(t, cni.CommandAdd, a, ports)
+			n.flow(t)
+
+			b := *a
+			b.id = "b"
+			n.must(t, cni.CommandAdd, &b, map[string]any{"name": "isolated"}) // networks may have the same addresses
+			n.must(t, cni.CommandCheck, a, ports)
+
+			n.must(t, cni.CommandAdd, &b, config)
+			_, err := n.world.ask("tcp", "192.0.2.1:8080")
+			require.ErrorIs(t, err, unix.ECONNREFUSED)
+			require.False(t, n.tracks(t))
+			n.must(t, cni.CommandDel, &b)
+			require.Equal(t, before, n.rules(t))
+			n.must(t, cni.CommandCheck, other, mapped("9090:80"))
+		})
+	}
+}
+
+// callWithoutNetfilter is call on a thread on which socket(2) fails for netfilter.
+func (n *node) callWithoutNetfilter(t *testing.T, errno unix.Errno, command cni.Command, c *space, configs ...map[string]any) error {
+	t.Helper()
+	const load, equal = unix.BPF_LD | unix.BPF_W | unix.BPF_ABS, unix.BPF_JMP | unix.BPF_JEQ
+	filter := []unix.SockFilter{ // number, domain and protocol in a little-endian seccomp_data
+		{Code: load}, {Code: equal, K: unix.SYS_SOCKET, Jf: 5},
+		{Code: load, K: 16}, {Code: equal, K: unix.AF_NETLINK, Jf: 3},
+		{Code: load, K: 32}, {Code: equal, K: unix.NETLINK_NETFILTER, Jf: 1},
+		{Code: unix.BPF_RET, K: unix.SECCOMP_RET_ERRNO | uint32(errno)},
+		{Code: unix.BPF_RET, K: unix.SECCOMP_RET_ALLOW},
+	}
+	var refused error
+	faulty := *n
+	faulty.prepare = func() error {
+		runtime.LockOSThread() // and never unlocked: the thread ends, with its filter
+		program := unix.SockFprog{Len: uint16(len(filter)), Filter: &filter[0]}
+		if _, _, errno := unix.Syscall(unix.SYS_SECCOMP, unix.SECCOMP_SET_MODE_FILTER, 0, uintptr(unsafe.Pointer(&program))); errno != 0 {
+			refused = errno
+		}
+		return refused
+	}
+	_, err := faulty.call(command, c, configs...)
+	testenv.Need(t, "seccomp filters", refused)
+	return err
+}
+
+func TestContainerWithoutPortsDoesNotNeedNftables(t *testing.T) {
+	t.Parallel()
+	n := newNode(t)
+	a := n.container(t, "a", "10.1.0.5/24")
+	for _, errno := range []unix.Errno{unix.EPROTONOSUPPORT, unix.EPERM} {
+		require.NoError(t, n.callWithoutNetfilter(t, errno, cni.CommandAdd, a))
+		require.Error(t, n.callWithoutNetfilter(t, errno, cni.CommandAdd, a, mapped("8080:80")))
+	}
+}
+
+// Most containers do not have ports. Their ADDs do not wait for each other.
+func TestContainerWithoutPortsDoesNotLock(t *testing.T) {
+	t.Parallel()
+	n := newNode(t)
+	a, b := n.container(t, "a", "10.1.0.5/24"), n.container(t, "b", "10.1.0.6/24")
+	n.must(t, cni.CommandAdd, a, mapped("8080:80"))
+	unlock, err := n.Lock(t.Context())
+	require.NoError(t, err)
+	defer unlock()
+	n.must(t, cni.CommandAdd, b)
+}
