@@ -19,11 +19,11 @@
 // When a container gets the address of a dead container of its network, ADD removes the old mappings, even if the new
 // container does not have ports. Such a container does not need nftables.
 //
-// DEL needs neither runtimeConfig nor the previous result. It also removes the mappings that the reference plugin
-// created for the container, with iptables or nftables, so that a node can change to this plugin while containers run.
-// In the other direction, the reference plugin does not remove the mappings of this plugin. Its own mappings take
-// precedence; `nft delete table inet cnikit_hostports` removes the old ones when the last container of this plugin is
-// gone.
+// DEL needs neither runtimeConfig nor the previous result. If it fails or is killed before the UDP clients are removed,
+// the next DEL or GC removes them. DEL also removes the mappings that the reference plugin created for the container,
+// with iptables or nftables, so that a node can change to this plugin while containers run. In the other direction, the
+// reference plugin does not remove the mappings of this plugin. Its own mappings take precedence;
+// `nft delete table inet cnikit_hostports` removes the old ones when the last container of this plugin is gone.
 //
 // CHECK reports missing mappings. STATUS fails on a kernel without nf_tables. The plugin needs Linux
 // 5.6.

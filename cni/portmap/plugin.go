@@ -81,12 +81,10 @@ func vacate(ctx context.Context, r *cni.Request[Config], targets []nat.Target) e
 func publish(ctx context.Context, r *cni.Request[Config], targets []nat.Target) error {
 	var created, guarding bool
 	r.Undo("port mappings", func(ctx context.Context) error {
-		return orWithout(change(ctx, func(p *nat.PortMap) error {
-			if err := p.Delete(owner(r)); err != nil || guarding || !created {
-				return err
-			}
-			return p.RetireUnused()
-		}))
+		if err := del(ctx, r); err != nil || guarding || !created {
+			return err
+		}
+		return change(ctx, (*nat.PortMap).RetireUnused)
 	})
 	err := change(ctx, func(p *nat.PortMap) error {
 		err := p.Add(owner(r), targets...)
@@ -182,7 +180,11 @@ func open(use func(*nat.PortMap) error) error {
 func change(ctx context.Context, do func(*nat.PortMap) error) error {
 	return open(func(p *nat.PortMap) error {
 		err := locked(ctx, func() error { return do(p) })
-		return errors.Join(err, p.Forget())
+		forgetErr := p.Forget()
+		if err == nil && orWithout(forgetErr) == nil && p.Unfinished() {
+			err = locked(ctx, p.Finish)
+		}
+		return errors.Join(err, forgetErr)
 	})
 }
 

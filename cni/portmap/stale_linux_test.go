@@ -2,6 +2,7 @@ package portmap_test
 
 import (
 	"net/netip"
+	"os"
 	"runtime"
 	"testing"
 	"unsafe"
@@ -10,6 +11,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/internal/nat"
 	"github.com/cnikit/cnikit/internal/nft"
 	"github.com/cnikit/cnikit/internal/testenv"
 )
@@ -17,6 +19,9 @@ import (
 // flow sends a datagram from the world to port 8080 of the node, and returns when the server behind it has answered.
 func (n *node) flow(t *testing.T) {
 	t.Helper()
+	require.NoError(t, n.ns.Do(func() error { // the flow must outlast a slow test
+		return os.WriteFile("/proc/sys/net/netfilter/nf_conntrack_udp_timeout", []byte("3600"), 0o644)
+	}))
 	_, err := n.world.ask("udp", "192.0.2.1:8080")
 	require.NoError(t, err)
 	require.True(t, n.tracks(t))
@@ -60,6 +65,62 @@ func TestAddressWithoutPortsEndsStaleMappings(t *testing.T) {
 			n.must(t, cni.CommandCheck, other, mapped("9090:80"))
 		})
 	}
+}
+
+// A DEL has removed the mappings and is killed before it reaches the connection tracking.
+func TestFlowsEndAfterKilledDel(t *testing.T) {
+	t.Parallel()
+	for name, test := range map[string]struct {
+		config  map[string]any
+		command cni.Command
+		id      string
+	}{
+		"repeated DEL":     {nil, cni.CommandDel, "a"},
+		"without snat":     {map[string]any{"snat": false}, cni.CommandDel, "a"},
+		"GC":               {map[string]any{"cni.dev/valid-attachments": []any{}}, cni.CommandGC, "a"},
+		"ADD without port": {nil, cni.CommandAdd, "b"},
+		"ADD with a port":  {mapped("7070:80"), cni.CommandAdd, "b"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			n := newNode(t)
+			a := n.container(t, "a", "10.1.0.5/24")
+			a.serve(t, 80)
+			n.must(t, cni.CommandAdd, a, test.config, mapped("192.0.2.1:8080:80/udp"))
+			n.flow(t)
+			require.NoError(t, n.ns.Do(func() error {
+				p, err := nat.OpenPortMap()
+				if err != nil {
+					return err
+				}
+				defer p.Close()
+				return p.Delete(nat.Owner{Network: "pods", ContainerID: "a", IfName: "eth0"})
+			}))
+			require.True(t, n.tracks(t))
+
+			next := *a
+			next.id = test.id
+			n.must(t, test.command, &next, test.config)
+			require.False(t, n.tracks(t))
+			if test.command == cni.CommandAdd {
+				n.must(t, cni.CommandDel, &next)
+			}
+			require.Zero(t, n.rules(t))
+		})
+	}
+}
+
+// The mapping of another container has the same port at another address of the node.
+func TestDelSparesFlowsOfOthers(t *testing.T) {
+	t.Parallel()
+	n := newNode(t)
+	a, b := n.container(t, "a", "10.1.0.5/24"), n.container(t, "b", "10.1.0.6/24")
+	a.serve(t, 80)
+	n.must(t, cni.CommandAdd, a, mapped("192.0.2.1:8080:80/udp"))
+	n.flow(t)
+	n.must(t, cni.CommandAdd, b, mapped("192.0.2.2:8080:80/udp"))
+	n.must(t, cni.CommandDel, b)
+	n.must(t, cni.CommandDel, b)
+	require.True(t, n.tracks(t))
 }
 
 // callWithoutNetfilter is call on a thread on which socket(2) fails for netfilter.

@@ -78,3 +78,9 @@ func (p *PortMap) Vacate(Owner, ...netip.Addr) error { return errUnsupported }
 
 // Forget is not supported on this platform.
 func (p *PortMap) Forget() error { return errUnsupported }
+
+// Unfinished returns false.
+func (p *PortMap) Unfinished() bool { return false }
+
+// Finish is not supported on this platform.
+func (p *PortMap) Finish() error { return errUnsupported }

@@ -5,7 +5,6 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
-	"net"
 	"net/netip"
 	"slices"
 	"strings"
@@ -19,11 +18,12 @@ import (
 
 // PortMap forwards packets from ports of the node to containers. If several containers claim a port, the newest one gets it.
 // When that is deleted, the previous one gets the port again. Changes must not overlap with changes by another handle;
-// call [PortMap.Forget] after them.
+// call [PortMap.Forget] after them, and then [PortMap.Finish].
 type PortMap struct {
 	*table
 	families [2]portSets
-	changed  []element // for Forget
+	changed  []element      // for Forget
+	traces   map[trace]bool // for Finish
 }
 
 // OpenPortMap opens the nftables table cnikit_hostports. The first change creates the missing parts of the table.
@@ -32,7 +32,7 @@ func OpenPortMap() (*PortMap, error) {
 	if err != nil {
 		return nil, err
 	}
-	p := &PortMap{table: t}
+	p := &PortMap{table: t, traces: map[trace]bool{}}
 	p.layOut()
 	return p, nil
 }
@@ -44,18 +44,20 @@ func (p *PortMap) Add(o Owner, targets ...Target) error {
 	if err != nil {
 		return err
 	}
-	dead, order := map[string]bool{}, uint32(1)
+	var addrs []netip.Addr
+	for _, t := range targets {
+		addrs = append(addrs, t.Addr)
+	}
+	isDead, order := dead(o, claims, addrs), uint32(1)
 	for _, c := range claims {
 		order = max(order, binary.BigEndian.Uint32(c.Key[len(c.Key)-4:])+1)
-		reused := func(t Target) bool { return c.container() == t.Addr }
-		dead[c.Comment] = dead[c.Comment] || !o.owns(c) && slices.ContainsFunc(targets, reused)
 	}
 	elements := p.elements(o, targets)
 	for i, e := range elements {
 		elements[i] = e.claim(claims, order)
 	}
-	removed, err := p.remove(func(e element) bool {
-		return dead[e.Comment] || o.owns(e) && isClaim(e.set) && !slices.ContainsFunc(elements, e.equal)
+	removed, err := p.withdraw(func(e element) bool {
+		return isDead(e) || o.owns(e) && isClaim(e.set) && !slices.ContainsFunc(elements, e.equal)
 	})
 	if err != nil {
 		return err
@@ -64,39 +66,54 @@ func (p *PortMap) Add(o Owner, targets ...Target) error {
 	return errors.Join(p.put(elements), p.settle())
 }
 
-// Occupied reports whether [PortMap.Vacate] would remove mappings. It may overlap with changes by other handles.
+// Occupied reports whether [PortMap.Vacate] would remove elements. It may overlap with changes by other handles.
 func (p *PortMap) Occupied(o Owner, addrs ...netip.Addr) (bool, error) {
-	dead, err := p.predecessors(o, addrs)
-	return len(dead) > 0, err
+	left, err := p.leftAt(o, addrs)
+	return len(left) > 0, err
 }
 
 // Vacate removes the mappings of the attachments that had one of these addresses before o, in the same network. Other networks
 // may be isolated, and have the same addresses.
 func (p *PortMap) Vacate(o Owner, addrs ...netip.Addr) error {
-	dead, err := p.predecessors(o, addrs)
+	left, err := p.leftAt(o, addrs)
 	if err != nil {
 		return err
 	}
-	return p.end(func(e element) bool { return dead[e.Comment] })
+	return p.end(dead(o, left, addrs))
 }
 
-// predecessors returns the comments of the other attachments of a network whose claims lead to one of the addresses.
-func (p *PortMap) predecessors(o Owner, addrs []netip.Addr) (map[string]bool, error) {
-	claims, err := p.list(func(s *set) bool {
-		return isClaim(s) && slices.ContainsFunc(addrs, func(a netip.Addr) bool { return strings.HasSuffix(s.Name, families()[familyOf(a)].name) })
+// leftAt returns the claims and traces that other attachments of the network have for these container addresses.
+func (p *PortMap) leftAt(o Owner, addrs []netip.Addr) ([]element, error) {
+	all, err := p.list(func(s *set) bool {
+		ofFamily := func(a netip.Addr) bool { return strings.HasSuffix(s.Name, families()[familyOf(a)].name) }
+		return (isClaim(s) || isMapped(s)) && slices.ContainsFunc(addrs, ofFamily)
 	})
-	dead, other := map[string]bool{}, stale(o.Network, []Owner{o})
-	for _, c := range claims {
-		if other(c) && slices.Contains(addrs, c.container()) {
-			dead[c.Comment] = true
+	other := stale(o.Network, []Owner{o})
+	return slices.DeleteFunc(all, func(e element) bool {
+		return !other(e) || !isClaim(e.set) && !e.isTrace() || !slices.Contains(addrs, e.container())
+	}), err
+}
+
+// dead selects the elements of the other attachments with a claim for one of the addresses of o, and their traces there.
+func dead(o Owner, elements []element, addrs []netip.Addr) func(element) bool {
+	owners := map[string]bool{}
+	for _, e := range elements {
+		if isClaim(e.set) && slices.Contains(addrs, e.container()) {
+			owners[e.Comment] = true
 		}
 	}
-	return dead, err
+	return func(e element) bool {
+		return !o.owns(e) && (owners[e.Comment] || e.isTrace() && slices.Contains(addrs, e.container()))
+	}
 }
 
-// container returns the address to which a claim leads.
+// container returns the container's address in a claim or a trace.
 func (e element) container() netip.Addr {
-	addr, _ := netip.AddrFromSlice(e.Data[:len(e.Data)-4])
+	part, after := e.Key, 8
+	if isClaim(e.set) {
+		part, after = e.Data, 4
+	}
+	addr, _ := netip.AddrFromSlice(part[:len(part)-after])
 	return addr
 }
 
@@ -128,12 +145,14 @@ func (p *PortMap) Delete(o Owner) error { return errors.Join(p.end(o.owns), p.re
 func (p *PortMap) GC(network string, valid ...Owner) error { return p.end(stale(network, valid)) }
 
 func (p *PortMap) end(unwanted func(element) bool) error {
-	removed, err := p.remove(unwanted)
+	removed, err := p.withdraw(unwanted)
 	p.changed = append(p.changed, removed...)
 	return errors.Join(err, p.settle())
 }
 
 func isClaim(s *set) bool { return strings.HasPrefix(s.Name, "claims") }
+
+func isMapped(s *set) bool { return strings.HasPrefix(s.Name, "mapped") }
 
 // claim returns the claim of an attachment on an element: the existing claim, or a new one.
 func (e element) claim(claims []element, order uint32) element {
@@ -225,7 +244,7 @@ type portSets struct {
 	ports     *set // for all addresses of the node
 	addresses *set // for one address
 	ranges    *set // for some sources, or several addresses
-	mapped    *set // the containers that claim the port
+	mapped    *set // the containers that claim the port; see also trace
 	clients   *set // the clients that are masqueraded towards a container
 }
 
@@ -312,7 +331,7 @@ func (p *PortMap) elements(o Owner, targets []Target) []element {
 		for _, m := range t.Ports {
 			service := []byte{m.Protocol, 0, 0, 0, byte(m.Port >> 8), byte(m.Port), 0, 0}
 			to := slices.Concat(addr, []byte{byte(m.To >> 8), byte(m.To), 0, 0})
-			if len(t.Masquerade) > 0 {
+			if len(t.Masquerade) > 0 || m.Protocol == unix.IPPROTO_UDP {
 				key := slices.Concat(addr, service)
 				add(sets.mapped, key, key, nil)
 			}
@@ -336,37 +355,4 @@ func (p portSets) place(from, at Range) (s *set, key, end []byte) {
 		return p.addresses, at.First.AsSlice(), at.First.AsSlice()
 	}
 	return p.ranges, slices.Concat(from.First.AsSlice(), at.First.AsSlice()), slices.Concat(from.Last.AsSlice(), at.Last.AsSlice())
-}
-
-// Forget makes the next UDP packets to the changed mappings follow the current rules. It reads all connections of the node,
-// which takes long; other handles may change the table meanwhile.
-func (p *PortMap) Forget() error {
-	at := map[uint16][]Range{}
-	for _, e := range p.changed {
-		before := len(e.Key) - 12
-		if !isClaim(e.set) || e.Key[before] != unix.IPPROTO_UDP {
-			continue
-		}
-		n := len(e.Data) - 4 // of an address, if the key has one: it precedes protocol and port
-		first, last := make([]byte, n), slices.Repeat([]byte{0xff}, n)
-		if before > 0 {
-			first, last = e.Key[before-n:before], e.End[before-n:before]
-		}
-		a, _ := netip.AddrFromSlice(first)
-		b, _ := netip.AddrFromSlice(last)
-		port := binary.BigEndian.Uint16(e.Key[before+4:])
-		at[port] = append(at[port], Range{a, b})
-	}
-	if len(at) == 0 {
-		return nil
-	}
-	own, err := net.InterfaceAddrs()
-	if err != nil {
-		return err
-	}
-	return nft.ForgetUDP(nil, func(dst netip.AddrPort) bool {
-		addr := dst.Addr()
-		local := addr.IsLoopback() || slices.ContainsFunc(own, func(a net.Addr) bool { return a.(*net.IPNet).IP.Equal(addr.AsSlice()) })
-		return local && slices.ContainsFunc(at[dst.Port()], func(r Range) bool { return r.First.Is4() == addr.Is4() && r.contains(addr) })
-	})
 }
