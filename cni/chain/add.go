@@ -5,7 +5,9 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"math/rand/v2"
 	"slices"
+	"strconv"
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/internal/ordered"
@@ -136,6 +138,7 @@ func (x run) save(result json.RawMessage) error {
 		Config:       x.list.source.Encode(),
 		Result:       result,
 		Incomplete:   result == nil,
+		Nonce:        strconv.FormatUint(rand.Uint64(), 16),
 		args:         x.call.args,
 	})
 }
@@ -148,7 +151,7 @@ func (x run) rollback(ctx context.Context, ran int, previous json.RawMessage, ca
 		return e.Index == ran-1 && unstarted(e) && unstarted(cause) // it created nothing
 	})
 	if len(remain) > 0 {
-		_ = x.save(nil) // replaces a result that was written but not synced; otherwise the file already has this content
+		_ = x.save(nil) // replaces a result that was written but not synced; otherwise the file already has these parameters
 		return &RollbackError{Err: cause, Remain: remain}
 	}
 	if x.remains { // plugins after the failed one may still have resources of the earlier ADD

@@ -29,6 +29,7 @@ type record struct {
 	Config       json.RawMessage            `json:"config"`               // the list at the time of the ADD
 	Result       json.RawMessage            `json:"result"`               // of the last plugin
 	Incomplete   bool                       `json:"incomplete,omitempty"` // the ADD has begun, and Result is null
+	Nonce        string                     `json:"nonce,omitempty"`      // distinguishes ADDs of one attachment; times and inode numbers of files repeat
 
 	args         cni.Args
 	lacksDropIns bool // Config has only the inlined plugins

@@ -71,16 +71,22 @@ func (x run) gc(ctx context.Context, valid []cni.Attachment, before []entry) err
 	return errors.Join(listErr, x.deleteStale(ctx, entries, valid), x.collect(ctx, encoded), x.sweep())
 }
 
-// withNew adds the attachments whose ADD ended between two listings of the cache.
+// withNew adds the attachments whose ADD ended between two listings of the cache, also after a DEL of the same attachment.
 func (x run) withNew(valid []cni.Attachment, before, after []entry) []cni.Attachment {
-	old := make(map[key]bool, len(before))
+	type add struct {
+		key   key
+		nonce string
+	}
+	old := make(map[add]bool, len(before))
 	for _, e := range before {
-		old[e.key] = e.added()
+		if e.added() {
+			old[add{e.key, e.record.Nonce}] = true
+		}
 	}
 	valid = slices.Clone(valid)
 	for _, e := range after {
 		a := cni.Attachment{ContainerID: e.key.containerID, IfName: e.key.ifName}
-		if e.key.network == x.list.Name && e.added() && !old[e.key] && !slices.Contains(valid, a) {
+		if e.key.network == x.list.Name && e.added() && !old[add{e.key, e.record.Nonce}] && !slices.Contains(valid, a) {
 			valid = append(valid, a)
 		}
 	}

@@ -160,6 +160,27 @@ func TestGCOfTheCacheItself(t *testing.T) {
 	assert.Equal(t, []string{"GC a"}, k.order(), "nor does it keep the plugins from theirs")
 }
 
+// A container is deleted and added with the same ID after the caller has listed the valid attachments.
+func TestGCKeepsAttachmentThatIsAddedAgain(t *testing.T) {
+	k, l := newKit(t, false, map[string]script{"a": nil}), conflist(t, "1.1.0", "a")
+	require.NoError(t, k.attach(t.Context(), l, "again"))
+	require.NoError(t, k.attach(t.Context(), l, "stale"))
+	collector := k.Runner
+	collector.Observer = func(ctx context.Context, s Step) (context.Context, func(error)) {
+		if s.Command == cni.CommandGC && s.Plugin == "" { // the wait for the locks begins
+			require.NoError(t, k.Del(ctx, l, Attachment{ContainerID: "again", IfName: "eth0"}))
+			require.NoError(t, k.attach(ctx, l, "again"))
+			k.forget()
+		}
+		return ctx, nil
+	}
+	require.NoError(t, collector.GC(t.Context(), l, nil))
+	calls := k.seen()
+	require.Equal(t, []string{"DEL a", "GC a"}, k.order())
+	assert.Equal(t, "stale", calls[0].Inv.ContainerID)
+	assert.JSONEq(t, `[{"containerID":"again","ifname":"eth0"}]`, calls[1].key(t, "cni.dev/valid-attachments"))
+}
+
 func TestGCWithoutAList(t *testing.T) {
 	l := conflist(t, "1.1.0", "a")
 	k := added(t, false, l, map[string]script{"a": nil})

@@ -313,7 +313,7 @@ func TestCacheFile(t *testing.T) {
 	assert.Len(t, others, 1, "no temporary file stays")
 	data, err := os.ReadFile(path)
 	require.NoError(t, err)
-	golden(t, "cache.json", data)
+	golden(t, "cache.json", regexp.MustCompile(`"nonce":"[0-9a-f]+"`).ReplaceAll(data, []byte(`"nonce":"random"`)))
 }
 
 func TestCached(t *testing.T) {
