@@ -35,6 +35,25 @@ func TestQueuedDELsRunOnceInOrderBeforeADD(t *testing.T) {
 	require.Empty(t, queued(c))
 }
 
+// A plugin replaces a queued DEL by one with a prevResult while the agent runs the first.
+func TestDELThatIsReplacedDuringReplayRuns(t *testing.T) {
+	c := newClient(t)
+	r, release := hanging(t, del, "a")
+	require.NoError(t, call(t, c.Handler(), del, "a"))
+	start(t, c, server.Server{Plugin: r})
+	r.await(t, "DEL a")
+	inv := invocation(del, "a", withResult)
+	ended, cancel := context.WithCancel(t.Context())
+	cancel() // the plugin queues its DEL at once
+	_, err := c.Handler().Handle(ended, inv)
+	require.NoError(t, err)
+	release()
+	require.NoError(t, call(t, c.Handler(), add, "a"))
+	require.Equal(t, []string{"DEL a", "DEL a", "ADD a"}, r.calls())
+	require.Equal(t, inv.Config, r.invocations()[1].Config)
+	require.Empty(t, queued(c))
+}
+
 func TestFullQueue(t *testing.T) {
 	c := newClient(t)
 	c.QueueLimit = 3

@@ -1,6 +1,7 @@
 package server
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -132,14 +133,22 @@ func (a *agent) runFiles(ctx context.Context, files []string) error {
 	entries, err := a.read(files)
 	slices.SortFunc(entries, func(x, y wire.Entry) int { return x.Queued.Compare(y.Queued) })
 	for _, e := range entries {
-		if _, failed := a.call(ctx, e.Request); failed != nil && cni.AsError(failed).Code != cni.CodeUnknownContainer {
-			err = errors.Join(err, fmt.Errorf("DEL of %s/%s: %w; to give it up, remove %s", e.ContainerID, e.IfName, failed, e.File))
-			continue
-		}
-		a.Log.Info("a queued DEL is done", "service", e.Service, "container", e.ContainerID, "ifname", e.IfName, "queued", e.Queued)
-		err = errors.Join(err, disk.Remove(e.File))
+		err = errors.Join(err, a.runEntry(ctx, e))
 	}
 	return err
+}
+
+// runEntry runs a DEL and removes its file. If a plugin has added a prevResult to the file meanwhile, which
+// happens once at most, the DEL runs again.
+func (a *agent) runEntry(ctx context.Context, e wire.Entry) error {
+	if _, err := a.call(ctx, e.Request); err != nil && cni.AsError(err).Code != cni.CodeUnknownContainer {
+		return fmt.Errorf("DEL of %s/%s: %w; to give it up, remove %s", e.ContainerID, e.IfName, err, e.File)
+	}
+	if now, err := wire.ReadEntry(e.File); err == nil && !bytes.Equal(now.Config, e.Config) {
+		return a.runEntry(ctx, now)
+	}
+	a.Log.Info("a queued DEL is done", "service", e.Service, "container", e.ContainerID, "ifname", e.IfName, "queued", e.Queued)
+	return disk.Remove(e.File)
 }
 
 // read returns the entries that this agent can serve.
