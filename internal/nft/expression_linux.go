@@ -153,11 +153,13 @@ func (e *evaluation) read(register []byte, length int) []byte {
 	return value[:length]
 }
 
+// bitwiseOp is NFTA_BITWISE_OP, which x/sys lacks; its value 0 is "mask, then xor".
+const bitwiseOp = 6
+
 func (e *evaluation) bitwise(attrs map[uint16][]byte) {
-	const operation = 6 // NFTA_BITWISE_OP, which x/sys lacks; 0 is "mask, then xor"
 	value := bytes.Clone(e.read(attrs[unix.NFTA_BITWISE_SREG], int(number(attrs[unix.NFTA_BITWISE_LEN]))))
 	mask, xor := data(attrs[unix.NFTA_BITWISE_MASK]), data(attrs[unix.NFTA_BITWISE_XOR])
-	if number(attrs[operation]) != 0 || len(mask) != len(value) || len(xor) != len(value) {
+	if number(attrs[bitwiseOp]) != 0 || len(mask) != len(value) || len(xor) != len(value) {
 		value = nil
 	}
 	for i := range value {

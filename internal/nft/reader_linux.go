@@ -28,6 +28,8 @@ type Entry struct {
 	Handle  uint64
 	Comment string
 	Jump    string // the chain to which it jumps
+
+	expressions []byte
 }
 
 // A Reader reads one table. For missing objects it returns an empty result without an error.
@@ -70,7 +72,8 @@ func (r *Reader) Rules(chain string) ([]Entry, error) {
 			e.Handle = binary.BigEndian.Uint64(handle)
 		}
 		ev := evaluation{inSet: func(string, []byte) match { return perhaps }}
-		eachAttr(m.attrs[unix.NFTA_RULE_EXPRESSIONS], func(_ uint16, expression []byte) { ev.expression(expression) })
+		e.expressions = m.attrs[unix.NFTA_RULE_EXPRESSIONS]
+		eachAttr(e.expressions, func(_ uint16, expression []byte) { ev.expression(expression) })
 		e.Jump = ev.chain
 		rules = append(rules, e)
 	}

@@ -2,6 +2,7 @@ package nft
 
 import (
 	"cmp"
+	"crypto/sha256"
 	"encoding/binary"
 	"maps"
 	"net/netip"
@@ -27,7 +28,7 @@ type Rules struct {
 }
 
 func (r Rules) equal(o Rules) bool {
-	return r.Hook == o.Hook && slices.EqualFunc(r.Lines, o.Lines, func(a, b Line) bool { return a.Comment == b.Comment })
+	return r.Hook == o.Hook && slices.EqualFunc(r.Lines, o.Lines, func(a, b Line) bool { return a.comment == b.comment && a.digest == b.digest })
 }
 
 // A Hook is the place of a chain in the path of packets.
@@ -40,11 +41,24 @@ const (
 	OtherHook             // only read, never written
 )
 
-// A Line is a rule. Its comment identifies it: if you change the other fields, change the comment, too.
+// A Line is a rule. Two lines are equal if they have the same comment and the same expressions.
 type Line struct {
-	Comment string // up to 127 bytes
-	If      []Condition
-	Then    Action
+	comment string
+	digest  digest
+
+	// A line from [Writer.Read] lacks these fields, and cannot be written.
+	conditions []Condition
+	then       Action
+}
+
+// digest identifies the expressions of a rule.
+type digest [sha256.Size]byte
+
+// NewLine returns a rule. The comment has up to 127 bytes.
+func NewLine(comment string, then Action, conditions ...Condition) Line {
+	l := Line{comment: comment, conditions: conditions, then: then}
+	l.digest = l.sum()
+	return l
 }
 
 // An Action is the verdict of a rule.

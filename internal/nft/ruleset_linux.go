@@ -10,7 +10,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Read returns the content of the table; of each rule only the comment. A missing table is not an error.
+// Read returns the content of the table; of each rule only enough for a comparison. A missing table is not an error.
 func (w *Writer) Read() (Ruleset, error) {
 	r := &Reader{w.conn, w.family, w.table}
 	tables, err := r.ask(unix.NFT_MSG_GETTABLE, unix.NLM_F_ACK, attr(unix.NFTA_TABLE_NAME, w.table))
@@ -39,7 +39,7 @@ func (r *Reader) chains() (map[string]Rules, error) {
 	rules, err := r.Rules("")
 	for _, rule := range rules {
 		c := chains[rule.Chain]
-		c.Lines = append(c.Lines, Line{Comment: rule.Comment})
+		c.Lines = append(c.Lines, Line{comment: rule.Comment, digest: digestOf(rule.expressions)})
 		chains[rule.Chain] = c
 	}
 	return chains, err
@@ -202,7 +202,7 @@ func (b *batch) fillChain(name string, have, want Rules) {
 	chain := attr(unix.NFTA_RULE_CHAIN, name)
 	b.add(unix.NFT_MSG_DELRULE, 0, chain)
 	for _, l := range want.Lines {
-		comment := append([]byte{0, byte(len(l.Comment) + 1)}, l.Comment+"\x00"...)
+		comment := append([]byte{0, byte(len(l.comment) + 1)}, l.comment+"\x00"...)
 		b.add(unix.NFT_MSG_NEWRULE, unix.NLM_F_CREATE|unix.NLM_F_APPEND, chain,
 			nest(unix.NFTA_RULE_EXPRESSIONS, l.encode()), attrOf(unix.NFTA_RULE_USERDATA, comment))
 	}
@@ -252,11 +252,11 @@ func (t SetType) encode() []byte {
 }
 
 func (l Line) encode() (list []byte) {
-	for i, c := range l.If {
-		list = append(list, c.encode(l.Then == Dispatch && i == len(l.If)-1)...)
+	for i, c := range l.conditions {
+		list = append(list, c.encode(l.then == Dispatch && i == len(l.conditions)-1)...)
 	}
 	code := int32(nfAccept)
-	switch l.Then {
+	switch l.then {
 	case Dispatch:
 		return list
 	case Drop:

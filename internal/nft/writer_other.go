@@ -29,3 +29,5 @@ func (w *Writer) Remove() error { return errNoTables }
 
 // Forget is not supported on this platform.
 func (w *Writer) Forget(func(Flow) bool) error { return errNoTables }
+
+func (Line) sum() digest { return digest{} }

@@ -2,9 +2,12 @@ package policy
 
 import (
 	"context"
+	"fmt"
 	"os"
 	"os/exec"
+	"regexp"
 	"slices"
+	"strings"
 	"syscall"
 	"testing"
 	"time"
@@ -107,6 +110,32 @@ func TestDriftIsRepaired(t *testing.T) {
 		r.run("nft", damage)
 		require.Eventually(t, func() bool { return r.read().Equal(want.Ruleset) }, patience, 5*time.Millisecond, damage)
 		require.Len(t, r.run("nft", "list ruleset"), len(saved), damage) // the order of objects varies
+	}
+}
+
+// The rules keep their comments, so only the listing of nft(8) shows the result.
+func TestEditedRulesAreRepaired(t *testing.T) {
+	r := newRig(t)
+	r.enforce(shop())
+	lines := func() []string { return slices.Sorted(strings.Lines(r.run("nft", "list ruleset"))) } // the order of objects varies
+	saved, want := r.run("nft", "list ruleset"), lines()
+	repaired := func(damage string) {
+		r.run("nft", damage)
+		require.Eventually(t, func() bool { return slices.Equal(want, lines()) }, patience, 5*time.Millisecond, damage)
+	}
+	handle := regexp.MustCompile(`"isolated pods" # handle (\d+)`).FindStringSubmatch(r.run("nft", "-a", "list chain inet cnikit_policy_cnikit ingress"))
+	repaired("replace rule inet cnikit_policy_cnikit ingress handle " + handle[1] + ` accept comment "isolated pods"`)
+	for _, edit := range [][2]string{
+		{" drop comment", " accept comment"},
+		{" drop comment", " limit rate 1/hour drop comment"},
+		{fmt.Sprint("dport ", dbPort), "dport 1"},
+		{"@isolated_ingress_v4 drop", "@isolated_egress_v4 drop"},
+		{"@isolated_ingress_v4 drop", "!= @isolated_ingress_v4 drop"},
+		{"daddr @isolated_ingress_v4", "saddr @isolated_ingress_v4"},
+		{"established,related", "established,related,new"},
+	} {
+		require.Contains(t, saved, edit[0])
+		repaired("flush ruleset\n" + strings.Replace(saved, edit[0], edit[1], 1))
 	}
 }
 

@@ -75,7 +75,11 @@ func (l layout) next(r *Rules, bridge string) layout {
 		Active: true, Chains: make(map[string]nft.Rules, len(l.Chains)), Sets: make(map[string]nft.Keys, len(l.Sets)),
 	}}
 	for d := range directions {
-		n.Chains[d.String()] = baseChain(d)
+		base, known := l.Chains[d.String()]
+		if !known {
+			base = baseChain(d)
+		}
+		n.Chains[d.String()] = base
 		for _, c := range r.isolated[d] {
 			lines, known := l.Chains[c.name]
 			if !known {
@@ -99,7 +103,7 @@ func (l layout) next(r *Rules, bridge string) layout {
 }
 
 func line(comment string, then nft.Action, conditions ...nft.Condition) nft.Line {
-	return nft.Line{Comment: comment, If: conditions, Then: then}
+	return nft.NewLine(comment, then, conditions...)
 }
 
 // baseChain returns the fixed rules of a direction. A packet must pass both base chains.
