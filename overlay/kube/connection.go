@@ -88,7 +88,7 @@ func (c *connection) close() {
 	}
 }
 
-// transport records the error of an exchange in the context of its request.
+// transport records the error of an exchange in the context of its request, and the progress of a streamed list.
 type transport struct{ next http.RoundTripper }
 
 // RoundTrip implements [http.RoundTripper].
@@ -96,6 +96,9 @@ func (t transport) RoundTrip(r *http.Request) (*http.Response, error) {
 	resp, err := t.next.RoundTrip(r)
 	if e, ok := r.Context().Value(exchangeKey{}).(*exchange); ok {
 		e.err = err
+	}
+	if heard, ok := r.Context().Value(heardKey{}).(chan struct{}); ok && err == nil {
+		resp.Body = heardBody{resp.Body, heard}
 	}
 	return resp, err
 }

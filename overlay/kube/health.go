@@ -90,6 +90,13 @@ func (h *health) complete() {
 	}
 }
 
+// isListed reports whether the list of the last request is complete.
+func (h *health) isListed() bool {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return h.listed
+}
+
 // kind classifies a failure. Failures of the same kind are reported once, even if their texts contain different ports or
 // times.
 type kind string

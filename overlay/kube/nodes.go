@@ -18,7 +18,7 @@ import (
 )
 
 const (
-	listTimeout  = 2 * time.Minute // of one list; the API server stops after one minute
+	listTimeout  = 2 * time.Minute // of one list, and of a pause in a streamed list; the API server stops after one minute
 	writeTimeout = 30 * time.Second
 	longOutage   = 30 * time.Second // by then the back-off of the reflector spreads the requests of the nodes
 	watchGrace   = 30 * time.Second // after the end time that a watch requests from the API server
@@ -96,6 +96,9 @@ func (n *nodes) watch(ctx context.Context, o metav1.ListOptions) (watch.Interfac
 		limit = time.Duration(*o.TimeoutSeconds) * time.Second
 	}
 	attempt, cancel := context.WithTimeout(ctx, limit+watchGrace)
+	if streamed {
+		attempt = n.limitSilence(attempt)
+	}
 	o.Watch = true
 	events, wire, err := n.open(attempt, o, limit)
 	if err == nil {
