@@ -185,7 +185,7 @@ func newAgent(opts options, log *slog.Logger) (*agent, error) {
 			OnProblems: a.onProblems,
 			OnError:    func(err error) { log.Error("topology refused", "error", err) },
 		},
-		Engine: reconcile.Options{Targets: a.targets(), Resync: opts.resync, Log: log, OnRound: a.onRound},
+		Engine: reconcile.Options{Targets: a.targets(), Resync: opts.resync, HoldFor: opts.holdFor, Log: log, OnRound: a.onRound},
 		Cache:  a.cache(),
 	})
 	if err != nil {

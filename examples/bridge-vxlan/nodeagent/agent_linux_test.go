@@ -163,7 +163,7 @@ func TestANewAgentWaitsForTheOldOneToEnd(t *testing.T) {
 			h.start(t)
 			h.status(t, isReady)
 			old := h.agent
-			h.start(t)
+			h.startPatient(t)
 			young := h.agent
 			h.logs(t, "waits until the other agent ends", 1)
 			h.agent = old
@@ -171,7 +171,7 @@ func TestANewAgentWaitsForTheOldOneToEnd(t *testing.T) {
 			h.logs(t, "ready: pods can be attached", 2)
 
 			h.agent = young
-			h.start(t)
+			h.startPatient(t)
 			third := h.agent
 			h.logs(t, "waits until the other agent ends", 2)
 			h.agent = third

@@ -111,11 +111,14 @@ func TestPodCIDRsAreSwappedWhileDeletesAreHeld(t *testing.T) {
 	}
 	c := newCluster(t, 4)
 	c.nodes = append(c.nodes, absentNodes(20)...)
-	a := c.up(t).hosts[0]
+	a := c.hosts[0]
+	a.publish(t, c.nodes...)
+	a.startPatient(t)
+	c.up(t)
 	swapped := slices.Clone(c.nodes[:4])
 	swapped[1].PodCIDRs, swapped[2].PodCIDRs = swapped[2].PodCIDRs, swapped[1].PodCIDRs
 	requireNoLoss(t, c.pods[0], c.pods[3], func() {
-		for i, h := range c.hosts[1:3] { // first, because they take longer than deletes are held
+		for i, h := range c.hosts[1:3] {
 			require.NoError(t, c.pods[i+1].del(t))
 			h.publish(t, swapped...)
 			h.shows(t, "cat "+h.conflist(), swapped[i+1].PodCIDRs[0], 1)

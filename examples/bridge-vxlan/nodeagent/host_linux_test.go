@@ -113,7 +113,12 @@ func (h *host) publish(t *testing.T, nodes ...overlay.Node) {
 
 // command prepares the program, with its output in the log.
 func (h *host) command(t *testing.T, args ...string) *cnitest.Cmd {
-	cmd := h.ns.Command(context.WithoutCancel(t.Context()), agentProgram(t), args...)
+	return h.logged(t, agentProgram(t), args...)
+}
+
+// logged is like command, for any program.
+func (h *host) logged(t *testing.T, program string, args ...string) *cnitest.Cmd {
+	cmd := h.ns.Command(context.WithoutCancel(t.Context()), program, args...)
 	log, err := os.OpenFile(h.path("log"), os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o600)
 	require.NoError(t, err)
 	t.Cleanup(func() { _ = log.Close() })
@@ -150,7 +155,10 @@ func (h *host) startOn(t *testing.T, api *apiServer, flags ...string) {
 }
 
 func (h *host) startAgent(t *testing.T, flags ...string) {
-	agent := h.command(t, slices.Concat([]string{"run"}, h.flags, flags)...)
+	h.launch(t, h.command(t, slices.Concat([]string{"run"}, h.flags, flags)...))
+}
+
+func (h *host) launch(t *testing.T, agent *cnitest.Cmd) {
 	h.agent = agent
 	require.NoError(t, agent.Start())
 	t.Cleanup(func() {

@@ -1,6 +1,7 @@
 package nodeagent
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -57,7 +58,8 @@ func (e *busyError) Error() string {
 // lock waits until no other agent of the network runs on this host, because two agents would undo
 // each other's changes.
 func (o options) lock(ctx context.Context, log *slog.Logger) (unlock func(), err error) {
-	timeout := time.After(lockPatience)
+	longest := cmp.Or(o.lockFor, lockPatience)
+	timeout := time.After(longest)
 	for said := false; ; said = true {
 		unlock, err := o.tryLock()
 		if err == nil {
@@ -68,7 +70,7 @@ func (o options) lock(ctx context.Context, log *slog.Logger) (unlock func(), err
 			return nil, err
 		}
 		if !said {
-			log.Info("waits until the other agent ends", "pid", busy.pid, "agent", busy.name, "longest", lockPatience)
+			log.Info("waits until the other agent ends", "pid", busy.pid, "agent", busy.name, "longest", longest)
 		}
 		select {
 		case <-ctx.Done():

@@ -76,6 +76,8 @@ type options struct {
 
 	features []feature
 	removals []func(context.Context, options) error // of the features, for uninstall
+
+	holdFor, lockFor time.Duration // without flags, for tests; 0: the default of the engine, and lockPatience
 }
 
 func (o *options) sourceFlags(f *flag.FlagSet, env environment) {

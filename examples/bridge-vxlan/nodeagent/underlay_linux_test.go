@@ -47,6 +47,7 @@ func requireMTU(t *testing.T, mtu int, pods ...*pod) {
 	}
 	for i, from := range pods {
 		for _, ip := range pods[(i+1)%len(pods)].ips {
+			from.reach(t, ip) // a single packet is lost if the first neighbour solicitations are
 			_, err := from.ns.Ping(t.Context(), cnitest.Ping{To: ip, Size: mtu, DontFragment: true, Timeout: patience})
 			require.NoError(t, err)
 			_, err = from.ns.Ping(t.Context(), cnitest.Ping{To: ip, Size: mtu + 1, DontFragment: true})

@@ -1,10 +1,12 @@
 package nodeagent
 
 import (
+	"context"
 	"os"
 	"path/filepath"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/assert"
@@ -292,13 +294,32 @@ func TestUninstallThatIsEndedWhileItWaitsPutsTheConflistBack(t *testing.T) {
 	h.start(t)
 	h.status(t, isReady)
 	h.end(t)
+	ns, err := netif.Open(h.ns.Path())
+	require.NoError(t, err)
+	defer ns.Close()
+	unlock, err := ns.Lock(t.Context()) // the wait cannot end before the signal
+	require.NoError(t, err)
+	defer unlock()
 	cmd := h.command(t, "uninstall", "-cache-file=", "-conf-dir", h.path("net.d"), "-status-file", h.statusFile(), "-bin-dir=")
 	require.NoError(t, cmd.Start())
 	require.Eventually(t, func() bool { _, err := os.Stat(h.aside()); return err == nil }, patience, time.Millisecond)
 	require.NoError(t, cmd.Process.Signal(os.Interrupt))
 	require.Error(t, cmd.Wait())
-	assert.Contains(t, h.log(), "nothing is removed: context canceled")
+	assert.Regexp(t, "nothing is removed: .*context canceled", h.log())
 	assert.FileExists(t, h.conflist())
 	assert.NoFileExists(t, h.aside())
 	assert.FileExists(t, h.statusFile())
+}
+
+func TestTheWaitForLatePodsEndsWithItsContext(t *testing.T) {
+	h := newHost(t)
+	synctest.Test(t, func(t *testing.T) {
+		const after = lateADD/2 + lookInterval/2
+		ctx, cancel := context.WithTimeout(t.Context(), after)
+		defer cancel()
+		began := time.Now()
+		err := h.ns.Do(func() error { return options{network: "cnikit"}.awaitPods(ctx) })
+		require.ErrorIs(t, err, context.DeadlineExceeded)
+		require.Equal(t, after, time.Since(began))
+	})
 }
