@@ -14,7 +14,9 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
 
+	"github.com/cnikit/cnikit/cni/install"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/reconcile"
 )
@@ -94,4 +96,25 @@ func TestVersionsOfTheStatusFile(t *testing.T) {
 		assert.NoError(t, err)
 		assert.Equal(t, want, got)
 	}
+}
+
+// encodings is a detail of a feature that counts its encodings.
+type encodings struct{ count int }
+
+func (e *encodings) MarshalJSON() ([]byte, error) {
+	e.count++
+	return []byte("0"), nil
+}
+
+// Each round publishes a report, and a changed peer does not change it.
+func TestAnUnchangedReportIsNotEncodedAgain(t *testing.T) {
+	status, err := install.NewFiles("status", t.TempDir(), install.Options{Names: []string{"a.json"}})
+	require.NoError(t, err)
+	var detail encodings
+	a := &agent{opts: options{status: "a.json"}, log: slog.New(slog.DiscardHandler), status: status}
+	a.hooks = []hooks{{name: "counter", details: func() any { return &detail }}}
+	for _, converged := range []bool{true, true, false, false, true} {
+		a.publish(report{Ready: true, Targets: map[string]targetReport{"routes": {Converged: converged}}})
+	}
+	assert.Equal(t, 3, detail.count)
 }

@@ -51,7 +51,7 @@ type hooks struct {
 
 	// These run with agent.updating held, so they must not block. agent.refresh causes a call.
 	warnings func() []string
-	details  func() any   // for the status file, under the name
+	details  func() any   // for the status file, under the name; a returned value must not change later
 	reported func(report) // receives each report, also an unchanged one
 }
 

@@ -12,6 +12,7 @@ import (
 	"net/netip"
 	"os"
 	"path/filepath"
+	"reflect"
 	"slices"
 	"strings"
 
@@ -100,9 +101,9 @@ func (a *agent) publish(r report) {
 	}
 	r.Version = statusVersion
 	a.shareReport(&r)
-	a.reported.Store(&r)
+	last := a.reported.Swap(&r)
 	a.logReadiness(r)
-	if a.status == nil {
+	if a.status == nil || reflect.DeepEqual(last, &r) { // most rounds change only peers
 		return
 	}
 	content, err := json.MarshalIndent(r, "", "  ")
