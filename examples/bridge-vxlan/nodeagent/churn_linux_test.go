@@ -70,16 +70,22 @@ const writesPerNode = 8
 // first echo shows that the agent has caught up.
 func (c churn) measure(t *testing.T, name string, bursts, size int, change func(i int)) {
 	a, proc := c.hosts[0], fmt.Sprint("/proc/", c.hosts[0].agent.Process.Pid)
+	used := func() int { return total(proc+"/task/*/schedstat", `^(\d+)`) }
+	// The CPU time omits the requests for metrics after the last write: each copies all peers.
 	cost := func() (cpu, applied, deleted int) {
 		for last := -1; last != applied+deleted; a.status(t, isCalm) { // the echo comes before the deletes
 			last = applied + deleted
 			time.Sleep(20 * step)
-			page := a.serves(t, "/metrics", "reconcile_applied_total")
+			before, page := used(), a.serves(t, "/metrics", "reconcile_applied_total")
 			applied, deleted = sum(page, `reconcile_applied_total (\d+)`), sum(page, `reconcile_deleted_total (\d+)`)
+			if last != applied+deleted {
+				cpu = before
+			}
 		}
-		return total(proc+"/task/*/schedstat", `^(\d+)`), applied, deleted
+		return cpu, applied, deleted
 	}
-	cpu0, applied0, deleted0 := cost()
+	_, applied0, deleted0 := cost()
+	cpu0 := used()
 	var delays []time.Duration
 	for burst := range bursts {
 		c.api.remove("c")
