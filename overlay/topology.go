@@ -129,7 +129,7 @@ func unknownSelf(name string, names []string) Problem {
 	if len(known) > few {
 		which += fmt.Sprintf(" and %d more", len(known)-few)
 	} else if len(known) == 0 {
-		which, way = "because there are no nodes with a name", "add the node"
+		which, way = "because the list does not have a named node", "add the node"
 	}
 	p.Message = fmt.Sprintf("node %q: is not among the nodes, %s; %s", name, which, way)
 	return p

@@ -175,8 +175,8 @@ func TestPlanSelfUnknown(t *testing.T) {
 	}{
 		{"a few known names", good()[1:], "a", `node "a": is not among the nodes, which are "b", "c"; correct the name, or add the node`},
 		{"not all names", many, "a", `node "a": is not among the nodes, which are "b", "c", "d" and 1 more; correct the name, or add the node`},
-		{"no names", nil, "a", `node "a": is not among the nodes, because there are no nodes with a name; add the node`},
-		{"nameless nodes do not count", []overlay.Node{{}}, "a", `node "a": is not among the nodes, because there are no nodes with a name; add the node`},
+		{"no names", nil, "a", `node "a": is not among the nodes, because the list does not have a named node; add the node`},
+		{"nameless nodes do not count", []overlay.Node{{}}, "a", `node "a": is not among the nodes, because the list does not have a named node; add the node`},
 		{"the own name is empty", good(), "", `node "": the own name is empty; give the name that this node has among the nodes`},
 	} {
 		t.Run(tc.rule, func(t *testing.T) {

@@ -250,7 +250,7 @@ func (l *lab) leaveNode(ctx context.Context) error {
 	if _, err := l.pingAll(ctx); err != nil {
 		return err
 	}
-	l.out.say("its routes, neighbours and forwarding entries are gone from the others after %s; %s answer", milliseconds(took), l.pairs())
+	l.out.say("its routes, neighbours and forwarding entries are gone from the other nodes after %s; %s answer", milliseconds(took), l.pairs())
 	return nil
 }
 

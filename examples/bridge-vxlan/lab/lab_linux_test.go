@@ -38,7 +38,7 @@ func TestLab(t *testing.T) {
 			"node3 ", "node1-pod2 ", "30 pairs of pods in both families, none lost",
 			"1450  1450", "fragments made by the nodes: none",
 			"forwarding entry  bridge fdb del ", "conflist deleted  rm CONF/10-cnikit.conflist",
-			"node4 is ready", "gone from the others", "thief", "cnitool: ", "net1: ",
+			"node4 is ready", "gone from the other nodes", "thief", "cnitool: ", "net1: ",
 			"port 69 dropped", "upgraded under traffic", "from the cache", "counts from its absence",
 			"UDP echo, IPv4 ", "TCP stream, IPv6 ", "The restart wrote nothing", "done: every step",
 		} {
