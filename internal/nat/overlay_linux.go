@@ -30,6 +30,7 @@ func OpenOverlay(c OverlayConfig) (*Overlay, error) {
 	if err != nil {
 		return nil, err
 	}
+	t.exact = true
 	o := &Overlay{table: t, config: c, groups: map[Group][2]*set{}}
 	for _, g := range []Group{Blocks, Pods, Nodes, Exempt} {
 		var sets [2]*set
@@ -282,16 +283,31 @@ func (o *Overlay) each(members []Member, queue func(*nftables.Set, []nftables.Se
 	return nil
 }
 
-// HasRules reports whether the rules exist as configured.
+// HasRules reports whether the rules exist as configured, and are in force.
 func (o *Overlay) HasRules() (bool, error) {
 	if err := o.table.Usable(); err != nil {
 		return false, err
 	}
-	return o.table.complete() == nil, nil
+	dormant, tableErr := o.table.reader.Dormant()
+	drops, chainErr := o.table.reader.Drops()
+	return !dormant && !drops && o.table.complete() == nil, errors.Join(tableErr, chainErr)
 }
 
-// WriteRules writes the rules, in one transaction.
-func (o *Overlay) WriteRules() error { return o.table.write() }
+// WriteRules writes the rules, in one transaction. A dormant table is switched on before it, because the kernel refuses new
+// hooks in the transaction that does so.
+func (o *Overlay) WriteRules() error {
+	dormant, err := o.table.reader.Dormant()
+	if dormant {
+		err = o.table.change(func(c *nftables.Conn) error {
+			c.AddTable(o.table.Table)
+			return nil
+		})
+	}
+	if err != nil {
+		return err
+	}
+	return o.table.write()
+}
 
 // Remove deletes the table. A missing table is not an error.
 func (o *Overlay) Remove() error {

@@ -28,6 +28,7 @@ type table struct {
 	chains []*chain
 
 	created bool // by this handle
+	exact   bool // rules are compared by their expressions, too
 }
 
 // A set has elements of attachments. Its rivals serve the same look-up: the set with the longest keys, and sets without some of
@@ -54,6 +55,10 @@ func (t *table) set(name, rivals string, ranges bool, parts ...nftables.SetDatat
 // hook adds a chain.
 func (t *table) hook(name string, kind nftables.ChainType, hook *nftables.ChainHook, priority *nftables.ChainPriority) *chain {
 	c := &chain{Chain: &nftables.Chain{Table: t.Table, Name: name, Type: kind, Hooknum: hook, Priority: priority}}
+	if hook != nil {
+		accept := nftables.ChainPolicyAccept // without it, a repair would keep a changed policy
+		c.Policy = &accept
+	}
 	t.chains = append(t.chains, c)
 	return c
 }
@@ -367,11 +372,22 @@ func (t *table) complete() error {
 func (t *table) compareRules(all []nft.Entry) error {
 	for _, c := range t.chains {
 		there := slices.DeleteFunc(slices.Clone(all), func(e nft.Entry) bool { return e.Chain != c.Name })
-		if !slices.EqualFunc(c.rules, there, func(r rule, e nft.Entry) bool { return r.comment == e.Comment }) {
+		if !slices.EqualFunc(c.rules, there, t.isSame) {
 			return fmt.Errorf("nftables: chain %s of table %s is missing or was changed; the next ADD on the node repairs it", c.Name, t.Name)
 		}
 	}
 	return nil
+}
+
+func (t *table) isSame(r rule, e nft.Entry) bool {
+	if !t.exact || r.comment != e.Comment {
+		return r.comment == e.Comment
+	}
+	encoded := make([][]byte, len(r.exprs))
+	for i, x := range r.exprs {
+		encoded[i], _ = expr.Marshal(byte(t.Family), x) // the repair reports the error
+	}
+	return e.Has(encoded)
 }
 
 // addSets queues the creation of the table and its sets. Existing objects stay.

@@ -71,6 +71,8 @@ func attributesOf(expression string) attributes {
 			numbers:   []uint16{unix.NFTA_LOOKUP_FLAGS},
 			names:     []uint16{unix.NFTA_LOOKUP_SET},
 		}
+	case "masq":
+		return attributes{registers: []uint16{unix.NFTA_MASQ_REG_PROTO_MIN, unix.NFTA_MASQ_REG_PROTO_MAX}, numbers: []uint16{unix.NFTA_MASQ_FLAGS}}
 	case "immediate":
 		return attributes{registers: []uint16{unix.NFTA_IMMEDIATE_DREG}, constants: []uint16{unix.NFTA_IMMEDIATE_DATA}}
 	}
@@ -78,3 +80,12 @@ func attributesOf(expression string) attributes {
 }
 
 func (l Line) sum() digest { return digestOf(l.encode()) }
+
+// Has reports whether the rule has exactly these expressions, each encoded as in a request.
+func (e Entry) Has(expressions [][]byte) bool {
+	var list []byte
+	for _, expression := range expressions {
+		list = append(list, nest(unix.NFTA_LIST_ELEM, expression)...)
+	}
+	return digestOf(list) == digestOf(e.expressions)
+}

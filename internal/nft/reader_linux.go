@@ -55,6 +55,21 @@ func (r *Reader) Beside(family byte, table string) *Reader { return &Reader{r.co
 // Close closes the reader.
 func (r *Reader) Close() { r.conn.close() }
 
+// Dormant reports whether the table is switched off.
+func (r *Reader) Dormant() (bool, error) {
+	tables, err := r.ask(unix.NFT_MSG_GETTABLE, unix.NLM_F_ACK, attr(unix.NFTA_TABLE_NAME, r.table))
+	return len(tables) > 0 && number(tables[0].attrs[unix.NFTA_TABLE_FLAGS])&unix.NFT_TABLE_F_DORMANT != 0, err
+}
+
+// Drops reports whether a chain of the table has the policy drop.
+func (r *Reader) Drops() (bool, error) {
+	chains, err := r.ask(unix.NFT_MSG_GETCHAIN, unix.NLM_F_DUMP, nil)
+	return slices.ContainsFunc(chains, func(m message) bool {
+		policy := m.attrs[unix.NFTA_CHAIN_POLICY]
+		return m.text(unix.NFTA_CHAIN_TABLE) == r.table && policy != nil && number(policy) != nfAccept
+	}), err
+}
+
 // Rules returns the rules of a chain; "" means all chains.
 func (r *Reader) Rules(chain string) ([]Entry, error) {
 	request := attr(unix.NFTA_RULE_TABLE, r.table)

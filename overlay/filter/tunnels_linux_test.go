@@ -2,6 +2,7 @@ package filter_test
 
 import (
 	"net/netip"
+	"regexp"
 	"strings"
 	"testing"
 	"time"
@@ -97,4 +98,22 @@ func TestChangesNeedAnIncrementalBackend(t *testing.T) {
 		require.ErrorContains(t, f.ChangePeers(overlay.Change{}), "call SetTopology")
 	}
 	require.ErrorContains(t, tunnel.ChangePeers(overlay.Change{}), "call SetTopology")
+}
+
+func TestEditedRulesAreRepaired(t *testing.T) {
+	testenv.NetAdmin(t)
+	const chain = " inet cnikit_overlay_cnikit postrouting "
+	s := newSite(t, filter.Config{})
+	want := s.a.ruleset()
+	for _, edit := range []string{"accept", "meta nfproto ipv4 ip saddr @pods4 masquerade random"} {
+		handle := regexp.MustCompile(`"masquerade the rest" # handle (\d+)`).FindStringSubmatch(run(t, s.a.ns, "", "nft", "-a", "list chain"+chain))
+		run(t, s.a.ns, "", "nft", "replace rule"+chain+"handle "+handle[1]+" "+edit+` comment "masquerade the rest"`)
+		s.a.eventually("repair of "+edit, func() bool { return s.a.ruleset() == want })
+		s.a.settled()
+	}
+	for _, edit := range []string{"add table inet cnikit_overlay_cnikit { flags dormant; }", "add chain inet cnikit_overlay_cnikit forward { policy drop; }"} {
+		run(t, s.a.ns, "", "nft", edit)
+		s.a.eventually("repair of "+edit, func() bool { return s.a.ruleset() == want })
+		s.a.settled()
+	}
 }

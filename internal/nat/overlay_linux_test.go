@@ -1,0 +1,47 @@
+package nat_test
+
+import (
+	"errors"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/internal/guest"
+	"github.com/cnikit/cnikit/internal/nat"
+)
+
+// If the kernel's form of a rule counted as a change, an agent would write its rules for ever.
+func TestOverlayFindsItsRules(t *testing.T) {
+	c := nat.OverlayConfig{
+		Network: "net", Tunnel: nat.Tunnel{Port: 4789, VNI: 5000}, Others: []nat.Tunnel{{Port: 8472, VNI: 1}},
+		BlockBits: [2]int{24, 64}, Inside: []string{"cni0"},
+	}
+	var before, after bool
+	require.NoError(t, newSpace(t).Do(func() error {
+		o, err := nat.OpenOverlay(c)
+		if err != nil {
+			return err
+		}
+		defer o.Close()
+		if before, err = o.HasRules(); err != nil {
+			return err
+		}
+		written := o.WriteRules()
+		after, err = o.HasRules()
+		return errors.Join(written, err)
+	}))
+	require.False(t, before)
+	require.True(t, after)
+}
+
+func TestInGuests(t *testing.T) {
+	for _, kernel := range guest.Kernels(t) {
+		t.Run(kernel, func(t *testing.T) {
+			modules := []string{"veth", "nft_chain_nat", "nft_masq", "nft_ct"}
+			if kernel == "6.1" || kernel == "6.12" { // their nf_tables needs it, but modules.dep does not list it
+				modules = append([]string{"crc32c_generic"}, modules...)
+			}
+			guest.Test(t, "^TestOverlayFindsItsRules$", guest.Options{Kernel: kernel, Modules: modules})
+		})
+	}
+}
