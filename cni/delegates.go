@@ -81,10 +81,15 @@ func (ds Delegates) Status(ctx context.Context) error { return ds.all(ctx, ds.ca
 // GC runs GC forward and completely, and joins the errors. Each delegate gets the valid
 // attachments of all delegates whose network has the same name.
 func (ds Delegates) GC(ctx context.Context) error {
-	valid := map[string][]Attachment{}
+	type entry struct {
+		network string
+		Attachment
+	}
+	valid, listed := map[string][]Attachment{}, map[entry]bool{}
 	for _, d := range ds {
 		for _, a := range d.validAttachments() {
-			if !slices.Contains(valid[d.network], a) {
+			if e := (entry{d.network, a}); !listed[e] {
+				listed[e] = true
 				valid[d.network] = append(valid[d.network], a)
 			}
 		}

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
@@ -360,4 +361,32 @@ func TestDelegatesGC(t *testing.T) {
 		run(delegating(x, three), environment("GC"), network("1.1.0")).succeeded(t, "")
 		assert.Contains(t, string(x.calls[0].Config), `"cni.dev/valid-attachments":[]`)
 	})
+}
+
+// Joining the lists costs a few times as much as passing one on; a quadratic join costs over a
+// hundred times as much. The comparison is repeated, because load can delay one side.
+func TestDelegatesGCOfManyAttachments(t *testing.T) {
+	valid := make([]cni.Attachment, 50_000)
+	for i := range valid {
+		valid[i] = cni.Attachment{ContainerID: fmt.Sprintf("%064d", i), IfName: "eth0"}
+	}
+	joined := delegating(&recorder{}, func(r *request) cni.Delegates {
+		return cni.Delegates{r.DelegateWith("a", cni.DelegateOptions{Valid: valid})}
+	})
+	alone := joined
+	alone.GC = func(ctx context.Context, r *request) error {
+		return r.DelegateWith("a", cni.DelegateOptions{Valid: valid}).GC(ctx)
+	}
+	cost := func(p plugin) float64 {
+		began := time.Now()
+		run(p, environment("GC"), network("1.1.0")).succeeded(t, "")
+		return time.Since(began).Seconds()
+	}
+	for range 5 {
+		ratio := cost(joined) / cost(alone)
+		if t.Logf("ratio %.1f", ratio); ratio < 30 {
+			return
+		}
+	}
+	t.Error("Delegates.GC is more than thirty times slower than Delegate.GC")
 }
