@@ -18,6 +18,7 @@ type Pool struct {
 	store   Store
 	options PoolOptions
 	spaces  []space
+	order   []place // of the ranges, by address
 }
 
 // PoolOptions are the options of a [Pool]. The zero value is the default.
@@ -47,7 +48,7 @@ func NewPool(store Store, o PoolOptions, sets ...RangeSet) (*Pool, error) {
 		return nil, fmt.Errorf("quarantine %s: the store keeps times of release for %s only; "+
 			"set Rest in its options (hostlocal.Options, ipam.MemoryOptions) to at least %[1]s", o.Quarantine, kept)
 	}
-	return &Pool{store: store, options: o, spaces: spaces(sets)}, nil
+	return &Pool{store: store, options: o, spaces: spaces(sets), order: byStart(sets)}, nil
 }
 
 // Allocate implements [Allocator].
@@ -202,11 +203,24 @@ func preferExact(held []Reservation, o Owner) []Reservation {
 	return held
 }
 
-func (p *Pool) lease(o Owner, addr netip.Addr) Lease {
-	for _, s := range p.spaces {
-		if s.Contains(addr) {
-			return s.lease(o, addr)
+// find returns the range that contains addr as a space of its own, or an empty space.
+func (p *Pool) find(addr netip.Addr) space {
+	n, ok := slices.BinarySearchFunc(p.order, addr.Unmap(), func(at place, addr netip.Addr) int {
+		if r := p.spaces[at.set].RangeSet[at.i]; !r.Contains(addr) {
+			return r.Start.Compare(addr)
 		}
+		return 0
+	})
+	if !ok {
+		return space{}
+	}
+	s, i := p.spaces[p.order[n].set], p.order[n].i
+	return space{s.RangeSet[i : i+1], s.segments[i : i+1]}
+}
+
+func (p *Pool) lease(o Owner, addr netip.Addr) Lease {
+	if s := p.find(addr); s.Contains(addr) {
+		return s.lease(o, addr)
 	}
 	return Lease{Owner: o, Address: netip.PrefixFrom(addr, addr.BitLen())}
 }

@@ -269,17 +269,24 @@ func (s RangeSet) normalize(set int) (RangeSet, error) {
 	return out, nil
 }
 
-// checkOverlap refuses an address in two ranges. Sorted by their first addresses, ranges that overlap are
-// neighbours.
-func checkOverlap(sets []RangeSet) error {
-	type place struct{ set, i int }
-	var order []place
+// place is the position of a range in a list of sets.
+type place struct{ set, i int }
+
+// byStart returns the places of all ranges, sorted by their first addresses.
+func byStart(sets []RangeSet) (order []place) {
 	for set, s := range sets {
 		for i := range s {
 			order = append(order, place{set, i})
 		}
 	}
 	slices.SortStableFunc(order, func(a, b place) int { return sets[a.set][a.i].Start.Compare(sets[b.set][b.i].Start) })
+	return order
+}
+
+// checkOverlap refuses an address in two ranges. Sorted by their first addresses, ranges that overlap are
+// neighbours.
+func checkOverlap(sets []RangeSet) error {
+	order := byStart(sets)
 	for n := 1; n < len(order); n++ {
 		a, b := order[n-1], order[n]
 		if b.set < a.set || b.set == a.set && b.i < a.i {

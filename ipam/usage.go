@@ -158,7 +158,7 @@ func (p *Pool) outside(tx ReadTx) ([]Lease, error) {
 			errs = append(errs, err)
 			continue
 		}
-		if slices.ContainsFunc(p.spaces, func(s space) bool { return s.holds(r.Address) }) {
+		if p.find(r.Address).holds(r.Address) {
 			continue
 		}
 		_, taken, err := tx.Get(r.Address) // All has torn records, too

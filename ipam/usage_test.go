@@ -261,3 +261,39 @@ func TestExhaustedKeepsBack(t *testing.T) {
 	resting := &ExhaustedError{Set: 1, Size: 5, Resting: 2, Next: time.Unix(60, 0).UTC()}
 	assert.ErrorContains(t, resting, "of 5, 3 are taken and 2 rest in quarantine, the first until 1970-01-01T00:01:00Z;")
 }
+
+// Many ranges must cost about as much as one range with the same leases; a search through all
+// ranges for each lease costs a hundred times more. The comparison is repeated, because load can
+// delay one side.
+func TestUsageOfManyRanges(t *testing.T) {
+	const number = 10_000
+	m, many := NewMemory(MemoryOptions{}), make(RangeSet, number)
+	require.NoError(t, m.Update(t.Context(), func(tx Tx) error {
+		for i := range many {
+			a := netip.AddrFrom4([4]byte{10, byte(i >> 8), byte(i), 9})
+			many[number-1-i].Subnet = netip.PrefixFrom(a, 24).Masked()
+			for _, a := range []netip.Addr{a, netip.AddrFrom4([4]byte{11, byte(i >> 8), byte(i), 9})} {
+				if _, err := tx.Reserve(a, owner(a.String())); err != nil {
+					return err
+				}
+			}
+		}
+		return nil
+	}))
+	cost := func(set RangeSet) float64 {
+		p, err := NewPool(m, PoolOptions{}, set)
+		require.NoError(t, err)
+		began := time.Now()
+		u, err := p.Usage(t.Context())
+		require.NoError(t, err)
+		require.Len(t, u.Outside, number)
+		return time.Since(began).Seconds()
+	}
+	for range 5 {
+		ratio := cost(many) / cost(RangeSet{{Subnet: pfx("10.0.0.0/8")}})
+		if t.Logf("ratio %.1f", ratio); ratio < 20 {
+			return
+		}
+	}
+	t.Error("Usage of many ranges is more than twenty times slower than Usage of one range")
+}
