@@ -10,6 +10,7 @@ import (
 	"maps"
 	"slices"
 
+	files "github.com/cnikit/cnikit/internal/document"
 	naming "github.com/cnikit/cnikit/internal/names"
 )
 
@@ -23,25 +24,23 @@ type network struct {
 func (n *network) plugin() document { return n.plugins[n.index] }
 
 func parseNetwork(config []byte, plugin string) (*network, error) {
-	doc, err := parseDocument(config)
+	list, err := files.ParseConflist(config)
 	if err != nil {
 		return nil, err
 	}
-	n := &network{name: cmp.Or(doc.text("name"), "cnitest"), version: doc.text("cniVersion"), index: -1}
-	entries, isList := doc["plugins"].([]any)
-	if !isList {
-		entries = []any{map[string]any(doc)}
-		if doc.text("type") == "" && plugin != "" {
-			doc["type"] = plugin
-		}
-	}
-	for i, entry := range entries {
-		object, ok := entry.(map[string]any)
-		if !ok {
+	n := &network{name: cmp.Or(list.Name, "cnitest"), version: list.CNIVersion, index: -1}
+	for i, text := range list.Plugins {
+		object, err := parseDocument(text)
+		switch {
+		case err != nil && list.Single:
+			return nil, err
+		case err != nil:
 			return nil, fmt.Errorf("plugins[%d] is not an object", i)
+		case list.Single && object.text("type") == "" && plugin != "":
+			object["type"] = plugin
 		}
 		n.plugins = append(n.plugins, object)
-		if plugin == "" || !isList || document(object).text("type") == plugin {
+		if plugin == "" || list.Single || object.text("type") == plugin {
 			n.index = i
 		}
 	}

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"testing"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni/cnitest"
@@ -56,4 +57,18 @@ func TestKnownTargetOfOtherTypes(t *testing.T) {
 	require.ErrorIs(t, err, errors.ErrUnsupported)
 	require.NotErrorIs(t, err, cnitest.ErrNoDefault)
 	require.ErrorContains(t, err, "DHCP server")
+}
+
+// TestConfigurationAsPeopleSaveIt checks that the kit reads a configuration as cnisanity does.
+func TestConfigurationAsPeopleSaveIt(t *testing.T) {
+	for config, want := range map[string]string{
+		"\ufeff" + `{"type": "a"}`:        "target has neither Path",
+		"{\n\"type\": \"a\",}":            "line 2, column 13",
+		`{"Plugins": [{"type": "b"}]}`:    `plugins does not have an entry of type "a"`,
+		`{"plugins": [{"type": "a"}, 7]}`: "plugins[1] is not an object",
+		`null`:                            "is null, want an object",
+	} {
+		_, err := cnitest.Examine(t.Context(), cnitest.Target{Plugin: "a", Config: []byte(config)}, cnitest.Options{})
+		assert.ErrorContains(t, err, want, config)
+	}
 }

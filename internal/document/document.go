@@ -162,3 +162,23 @@ func Short(text string) string {
 	}
 	return strings.ToValidUTF8(text[:most], "") + "…"
 }
+
+// Conflist is the outline of a network configuration, for readers that only look for plugins in
+// it. Package cni/chain validates the configurations that it runs.
+type Conflist struct {
+	Name       string            `json:"name"`
+	CNIVersion string            `json:"cniVersion"`
+	Plugins    []json.RawMessage `json:"plugins"`
+	Single     bool              `json:"-"` // the configuration does not have "plugins", and is its own plugin
+}
+
+// ParseConflist is [Parse] for a list of plugins or a single plugin.
+func ParseConflist(data []byte) (l Conflist, err error) {
+	if data, err = Parse(data); err == nil {
+		err = json.Unmarshal(data, &l)
+	}
+	if l.Single = l.Plugins == nil; l.Single {
+		l.Plugins = []json.RawMessage{data}
+	}
+	return l, err
+}

@@ -284,19 +284,9 @@ func (s server) status(ctx context.Context, r *cni.Request[Config]) error {
 // number of leases while only cnikit-ipam writes there. If the directory does not exist, every
 // address is free.
 func CheckFree(ctx context.Context, configuration []byte) error {
-	var list struct {
-		Name    string            `json:"name"`
-		Plugins []json.RawMessage `json:"plugins"`
-	}
-	configuration, err := document.Parse(configuration)
-	if err == nil {
-		err = json.Unmarshal(configuration, &list)
-	}
+	list, err := document.ParseConflist(configuration)
 	if err != nil {
 		return fmt.Errorf("read network configuration: %w", err)
-	}
-	if list.Plugins == nil {
-		list.Plugins = []json.RawMessage{configuration}
 	}
 	var errs []error
 	for i, text := range list.Plugins {

@@ -168,22 +168,19 @@ func typeIn(config []byte, name string) (string, error) {
 }
 
 // typesIn returns the types in a list, or the type of a plugin object.
-func typesIn(config []byte) ([]string, error) {
-	var list struct {
-		Type    string `json:"type"`
-		Plugins []struct {
-			Type string `json:"type"`
-		} `json:"plugins"`
-	}
-	if err := json.Unmarshal(config, &list); err != nil {
+func typesIn(config []byte) (types []string, err error) {
+	list, err := document.ParseConflist(config)
+	if err != nil {
 		return nil, err
 	}
-	var types []string
-	for _, p := range list.Plugins {
-		types = append(types, p.Type)
-	}
-	if list.Type != "" && len(types) == 0 {
-		types = []string{list.Type}
+	for _, text := range list.Plugins {
+		var p struct{ Type string }
+		if err := json.Unmarshal(text, &p); err != nil {
+			return nil, err
+		}
+		if p.Type != "" || !list.Single {
+			types = append(types, p.Type)
+		}
 	}
 	return types, nil
 }
