@@ -41,8 +41,8 @@ forerun() { # gives a container the interface that a chained plugin works on
 delegate() { mkdir bin; printf '#!/bin/sh\necho $CNI_COMMAND >>/mnt/delegated\n%s\n' "$1" >bin/scripted; chmod +x bin/scripted; }
 scripted='"type": "bridge", "bridge": "br0", "isGateway": true, "ipam": {"type": "scripted"}'
 
-title "version/echo: asked with 1.0.0, it answers 1.1.0"
-show "$(echo '{"cniVersion": "1.0.0"}' | CNI_COMMAND=VERSION "$CNI_PATH/bridge" | cut -c 1-24)"
+title "version/echo: asked with 0.4.0, it answers with its newest version"
+show "$(echo '{"cniVersion": "0.4.0"}' | CNI_COMMAND=VERSION "$CNI_PATH/bridge" | cut -c 1-24)"
 title "protocol/no-command: exit status 0, and no error object"
 show "$("$CNI_PATH/bridge" 2>/dev/null </dev/null; echo "exit status $?")"
 title "protocol/error-version: the error has no cniVersion"
@@ -50,7 +50,7 @@ call BOGUS a "$bridge"
 title "protocol/optional-variables, del/optional-variables, status/environment: CNI_PATH is demanded"
 for command in ADD DEL STATUS; do without=CNI_PATH call $command a "\"type\": \"host-local\", $ipam"; done
 
-title "check/without-addresses: the MAC address of the bridge has changed with its ports"
+title "check/without-addresses: the MAC address of the bridge has changed with its ports; 1.1.1 calls a delegate without a name"
 plain='"type": "bridge", "bridge": "br0"'
 call ADD a "$plain"; call ADD b "$plain"; call CHECK a "$plain"; call DEL a "$plain"; call CHECK b "$plain" # one of the two
 title "del/one-of-two: both interfaces of a container have one iptables chain, and DEL of one fails"
@@ -107,6 +107,9 @@ title "faults/state-full: ADD fails, and leaves the interface"
 mkdir ipam; mount -t tmpfs -o size=64k none ipam; call ADD b "$bridge"; cat /dev/zero >ipam/filler 2>/dev/null; call ADD a "$bridge"; show "leases: $(leases), in the container: $(ip -n a -br link show eth0)"
 title "faults/killed-add: killed between the creation of a lease and the write to it, host-local leaves an empty one, which neither DEL nor GC of the bridge removes"
 mkdir -p ipam/net; : >ipam/net/10.88.0.2; call DEL a "$bridge"; call GC a "$bridge, \"cni.dev/valid-attachments\": []"; show "leases: $(leases)"
+title "faults/killed-add: 1.1.1, killed before it has set the MAC address of its new bridge, fails in the next ADD, because the address is zero"
+ip link add br0 type bridge; ip link add port type veth peer name eth0 netns a; ip link set port master br0; call DEL a "$bridge"
+show "$(ip -br link show br0)"; call ADD b "$bridge"
 title "faults/killed-del: killed when it has deleted the interface, DEL leaves the rules, and so does the next"
 call ADD a "$bridge"; ip -n a link del eth0; call DEL a "$bridge"; call DEL a "$bridge"; show "lines of iptables: $(chains)"
 
@@ -132,8 +135,11 @@ forerun a; call ADD a "$sbr, $previous"; call DEL a "$sbr"; show "main table: $(
 title "del/no-namespace-leaves-nothing: tuning keeps a file of the container"
 tuning='"type": "tuning", "mtu": 1400, "dataDir": "/mnt/tuning"'
 forerun a; call ADD a "$tuning, $previous"; call DEL a "$tuning" CNI_NETNS=; show "files: $(ls tuning)"
-title "faults/previous-empty, faults/previous-other-version, faults/previous-nonsense: DEL fails, and crashes"
+title "del/one-of-two: DEL of eth1 removes the rules of eth0, and loopback switches lo off"
 portmap='"type": "portmap", "runtimeConfig": {"portMappings": [{"hostPort": 8080, "containerPort": 80, "protocol": "tcp"}]}'
+forerun a; call ADD a "$portmap, $previous"; call DEL a "$portmap" CNI_IFNAME=eth1; show "rules for port 8080: $(iptables -t nat -S | grep -c 8080)"
+call ADD a '"type": "loopback"'; call DEL a '"type": "loopback"' CNI_IFNAME=eth1; show "$(ip -n a -br link show lo)"
+title "faults/previous-empty, faults/previous-other-version, faults/previous-nonsense: DEL fails, and crashes"
 call DEL a "$sbr, \"prevResult\": {}"
 call DEL a "$portmap, \"prevResult\": {\"cniVersion\": \"0.4.0\"}"
 call DEL a "$portmap, \"prevResult\": {\"cniVersion\": \"$version\", \"ips\": [null]}"
