@@ -69,8 +69,15 @@ func rulesText(rows []int) string {
 // means that the examination could not start. When ctx ends, Examine returns its error and
 // a report with the finished cases.
 func Examine(ctx context.Context, target Target, o Options) (*Report, error) {
+	return examineWith(ctx, target, o, context.WithTimeout)
+}
+
+// timer sets the time limit of a call. It is [context.WithTimeout], except in tests of plugins that hang.
+type timer func(context.Context, time.Duration) (context.Context, context.CancelFunc)
+
+func examineWith(ctx context.Context, target Target, o Options, within timer) (*Report, error) {
 	began := time.Now()
-	x, err := newExam(ctx, target, o)
+	x, err := newExam(ctx, target, o, within)
 	if err != nil {
 		return nil, err
 	}
@@ -123,6 +130,7 @@ type exam struct {
 	target   Target
 	net      *network
 	o        Options
+	within   timer
 	cases    []examCase
 	dir      string // has a directory for each case
 	versions []string
@@ -139,7 +147,7 @@ type exam struct {
 	notes []string
 }
 
-func newExam(ctx context.Context, target Target, o Options) (*exam, error) {
+func newExam(ctx context.Context, target Target, o Options, within timer) (*exam, error) {
 	t, net, err := target.prepared()
 	if err != nil {
 		return nil, fmt.Errorf("examine plugin: %w", err)
@@ -155,7 +163,7 @@ func newExam(ctx context.Context, target Target, o Options) (*exam, error) {
 		return nil, fmt.Errorf("examine plugin: option Parallel: cases share the directories %s; leave one of the two out, or have the configuration name %s",
 			strings.Join(t.Dirs, ", "), Placeholder)
 	}
-	x := &exam{target: t, net: net, o: o, seed: o.Seed, killing: defaultKilling, answers: answerLog{answered: map[string]bool{}, late: map[string]int{}}}
+	x := &exam{target: t, net: net, o: o, within: within, seed: o.Seed, killing: defaultKilling, answers: answerLog{answered: map[string]bool{}, late: map[string]int{}}}
 	if x.seed == 0 {
 		x.seed = rand.Uint64()
 	}

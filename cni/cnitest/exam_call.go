@@ -178,7 +178,7 @@ func (p *probe) do(r *request) reply {
 
 // call makes a call. The error reports a failure of the kit. It is safe for concurrent use.
 func (p *probe) call(r *request) (reply, error) {
-	ctx, cancel := context.WithTimeout(p.ctx, p.o.Timeout)
+	ctx, cancel := p.within(p.ctx, p.o.Timeout)
 	defer cancel()
 	began := time.Now()
 	got := reply{plugin: r.plugin, command: r.env["CNI_COMMAND"], limit: p.o.Timeout}

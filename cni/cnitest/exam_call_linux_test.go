@@ -175,12 +175,13 @@ func TestKillsOfAPluginThatHangs(t *testing.T) {
 	t.Parallel()
 	testenv.NetAdmin(t)
 	dir := t.TempDir()
-	const hanging = "#!/bin/sh\n[ $CNI_COMMAND = VERSION ] || sleep 60\n" +
+	sign := filepath.Join(t.TempDir(), "hangs")
+	hanging := "#!/bin/sh\n[ $CNI_COMMAND = VERSION ] || { : >" + sign + "; sleep 60; }\n" +
 		`echo '{"cniVersion": "1.0.0", "supportedVersions": ["1.0.0"]}'` + "\n"
 	require.NoError(t, os.WriteFile(filepath.Join(dir, "hanging"), []byte(hanging), 0o755))
-	report, err := cnitest.Examine(t.Context(), cnitest.Target{
+	report, err := cnitest.ExamineHanging(t.Context(), cnitest.Target{
 		Config: []byte(`{"name": "net", "type": "hanging"}`), Path: []string{dir},
-	}, cnitest.Options{Run: "^(protocol/result|faults/killed-add)$", Timeout: busy})
+	}, cnitest.Options{Run: "^(protocol/result|faults/killed-add)$"}, sign)
 	require.NoError(t, err)
 	require.Equal(t, []string{"protocol/result"}, verdicts(report, cnitest.Broken))
 	require.Contains(t, skipped(report, "faults/killed-add"), "needs hanging ADD to work, and it hangs")

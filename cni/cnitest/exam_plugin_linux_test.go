@@ -141,11 +141,17 @@ func TestBlamesDEL(t *testing.T) {
 	}
 }
 
-// patient does not answer ADD while the delegate is missing.
-type patient struct{ cni.Handler }
+// patient does not answer ADD while the delegate is missing; it creates the file sign then.
+type patient struct {
+	cni.Handler
+	sign string
+}
 
 func (h patient) Handle(ctx context.Context, inv cni.Invocation) ([]byte, error) {
 	if _, err := os.Stat(filepath.Join(inv.Path[0], "pool")); err != nil && inv.Command == cni.CommandAdd {
+		if err := os.WriteFile(h.sign, nil, 0o600); err != nil {
+			return nil, err
+		}
 		<-ctx.Done()
 		return nil, ctx.Err()
 	}
@@ -159,9 +165,10 @@ func TestLateAnswerIsNotAFailure(t *testing.T) {
 	testenv.NetAdmin(t)
 	dir := t.TempDir()
 	require.NoError(t, attaching().Install(dir, "pool"))
-	r, err := cnitest.Examine(t.Context(), cnitest.Target{
-		Config: []byte(`{"type": "attaching", "ipam": {"type": "pool"}}`), Path: []string{dir}, Handler: patient{attaching()},
-	}, cnitest.Options{Run: "^(protocol/result|status/delegate-missing)$", Seed: 1, Timeout: busy})
+	sign := filepath.Join(t.TempDir(), "hangs")
+	r, err := cnitest.ExamineHanging(t.Context(), cnitest.Target{
+		Config: []byte(`{"type": "attaching", "ipam": {"type": "pool"}}`), Path: []string{dir}, Handler: patient{attaching(), sign},
+	}, cnitest.Options{Run: "^(protocol/result|status/delegate-missing)$", Seed: 1}, sign)
 	require.NoError(t, err)
 	assert.Contains(t, skipped(r, "status/delegate-missing"), "needs attaching ADD to work, and it failed: no answer within")
 }
@@ -174,7 +181,7 @@ VERSION) echo '{"cniVersion": "1.1.0", "supportedVersions": ["1.1.0"]}'; exit ;;
 esac
 echo "$CNI_COMMAND" >>CALLS
 case $CNI_COMMAND in
-HANGS) exec sleep 60 ;;
+HANGS) : >CALLS.hangs; exec sleep 60 ;;
 ADD) echo '{"cniVersion": "1.1.0", "ips": [{"address": "192.0.2.1/24"}]}' ;;
 esac
 `
@@ -187,10 +194,10 @@ func examineMute(t *testing.T, hangs string, o cnitest.Options) (*cnitest.Report
 	calls := filepath.Join(t.TempDir(), "calls")
 	script := strings.NewReplacer("HANGS", hangs, "CALLS", calls).Replace(mute)
 	require.NoError(t, os.WriteFile(filepath.Join(dir, "mute"), []byte(script), 0o755))
-	o.Timeout, o.Seed = busy, 1
-	r, err := cnitest.Examine(t.Context(), cnitest.Target{
+	o.Seed = 1
+	r, err := cnitest.ExamineHanging(t.Context(), cnitest.Target{
 		Config: []byte(`{"name": "net", "type": "mute"}`), Path: []string{dir}, Profile: cnitest.ProfileIPAM,
-	}, o)
+	}, o, calls+".hangs")
 	require.NoError(t, err)
 	made, err := os.ReadFile(calls)
 	require.NoError(t, err)
@@ -207,8 +214,8 @@ func TestHangingADD(t *testing.T) {
 			assert.Contains(t, o.Seen, "ADD: no answer within")
 		}
 	}
-	assert.Contains(t, r.Notes, "mute ADD gave no answer within 2s; if the plugin is slow, and does not hang, give it more time, with -timeout or Options.Timeout")
-	assert.Contains(t, skipped(r, "add/repeated"), "needs mute ADD to work, and it hangs: no answer within 2s; see protocol/result")
+	assert.Contains(t, r.Notes, "mute ADD gave no answer within 30s; if the plugin is slow, and does not hang, give it more time, with -timeout or Options.Timeout")
+	assert.Contains(t, skipped(r, "add/repeated"), "needs mute ADD to work, and it hangs: no answer within 30s; see protocol/result")
 	assert.Contains(t, skipped(r, "faults/killed-add"), "it hangs")
 	assert.Contains(t, skipped(r, "concurrency/storm"), "it hangs")
 	assert.Empty(t, verdicts(r, cnitest.FailedToRun))
@@ -227,7 +234,7 @@ func TestHangingDEL(t *testing.T) {
 	assert.Contains(t, caught(r), "del/succeeds")
 	assert.Contains(t, verdicts(r, cnitest.Kept), "protocol/result")
 	for _, id := range []string{"del/repeated", "concurrency/del", "concurrency/storm"} {
-		assert.Contains(t, skipped(r, id), "needs mute DEL to work, and it hangs: no answer within 2s; see del/succeeds", id)
+		assert.Contains(t, skipped(r, id), "needs mute DEL to work, and it hangs: no answer within 30s; see del/succeeds", id)
 	}
 	made := 0
 	for _, call := range calls {
@@ -245,7 +252,7 @@ func TestHangWithoutItsOwnCase(t *testing.T) {
 	r, calls := examineMute(t, "ADD", cnitest.Options{Run: "^(add|del)/"})
 	assert.Equal(t, cnitest.FailedToRun, r.Verdict())
 	assert.Equal(t, 1, r.Count(cnitest.FailedToRun))
-	assert.Contains(t, skipped(r, "del/repeated"), "needs mute ADD to work, and it hangs: no answer within 2s")
+	assert.Contains(t, skipped(r, "del/repeated"), "needs mute ADD to work, and it hangs: no answer within 30s")
 	assert.Equal(t, "ADD", strings.Join(calls, " ")[:3])
 	assert.LessOrEqual(t, len(calls), 4, "%v", calls)
 }

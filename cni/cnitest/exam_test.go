@@ -17,10 +17,6 @@ import (
 	"github.com/cnikit/cnikit/internal/testenv"
 )
 
-// busy is the time limit for an answering plugin in the tests of plugins that do not
-// answer: a busy machine may start a shell late.
-const busy = 2 * time.Second
-
 type anyConfig struct{}
 
 // passing is a chained plugin that changes nothing.
@@ -200,8 +196,8 @@ func TestVersionWithoutAnswer(t *testing.T) {
 	dir := t.TempDir()
 	s := &cnitest.Scripted{Replies: map[cni.Command]cnitest.Reply{cni.CommandVersion: {Delay: time.Hour}}}
 	require.NoError(t, s.Install(dir, "silent"))
-	_, err := cnitest.Examine(t.Context(), cnitest.Target{Config: []byte(`{"type": "silent"}`), Path: []string{dir}}, cnitest.Options{Timeout: busy})
-	require.ErrorContains(t, err, "VERSION got no answer within 2s")
+	_, err := cnitest.Examine(t.Context(), cnitest.Target{Config: []byte(`{"type": "silent"}`), Path: []string{dir}}, cnitest.Options{Timeout: time.Second})
+	require.ErrorContains(t, err, "VERSION got no answer within 1s")
 }
 
 // TestDependencies checks that the test of a plugin that imports the kit links only these

@@ -2,6 +2,7 @@ package cnitest
 
 import (
 	"bytes"
+	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -72,7 +73,7 @@ func (x *exam) conclude(t *testing.T, outcomes []Outcome) {
 // namespaces the test is skipped.
 func testExam(t testing.TB, target Target, o Options) *exam {
 	t.Helper()
-	x, err := newExam(t.Context(), target, o)
+	x, err := newExam(t.Context(), target, o, context.WithTimeout)
 	if errors.Is(err, errNoNamespaces) && os.Getenv("CI") != "true" {
 		t.Skip(err)
 	}

@@ -3,6 +3,7 @@
 package cnitest
 
 import (
+	"context"
 	"os"
 	"path/filepath"
 	"strings"
@@ -42,7 +43,7 @@ esac
 func outcome(t *testing.T, target Target, o Options) Outcome {
 	t.Helper()
 	o.Seed, o.Timeout = 1, time.Minute
-	x, err := newExam(t.Context(), target, o)
+	x, err := newExam(t.Context(), target, o, context.WithTimeout)
 	require.NoError(t, err)
 	defer x.close()
 	x.killing = 5 * time.Minute
@@ -113,7 +114,7 @@ func TestKilledDEL(t *testing.T) {
 // TestKilledWithoutTracing covers systems that refuse ptrace.
 func TestKilledWithoutTracing(t *testing.T) {
 	t.Parallel()
-	x, err := newExam(t.Context(), filing(t, "touch DIR/ID; sleep 1000", "rm -f DIR/ID"), Options{Seed: 1})
+	x, err := newExam(t.Context(), filing(t, "touch DIR/ID; sleep 1000", "rm -f DIR/ID"), Options{Seed: 1}, context.WithTimeout)
 	require.NoError(t, err)
 	defer x.close()
 	p, err := x.probe(t.Context(), "timed")
@@ -146,7 +147,7 @@ func TestObjectKey(t *testing.T) {
 // leaves.
 func TestTablesOfIptables(t *testing.T) {
 	nft := testenv.Tool(t, "nft")
-	x, err := newExam(t.Context(), filing(t, ":", ":"), Options{})
+	x, err := newExam(t.Context(), filing(t, ":", ":"), Options{}, context.WithTimeout)
 	require.NoError(t, err)
 	defer x.close()
 	p, err := x.probe(t.Context(), "tables")
