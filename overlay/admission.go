@@ -14,8 +14,8 @@ type verdict struct {
 	out      bool // cannot be a peer
 }
 
-// note records a problem.
-func (v *verdict) note(p Problem) { v.problems = append(slices.Clip(v.problems), p) }
+// note records problems. It copies the earlier ones, so a loop collects its problems first.
+func (v *verdict) note(ps ...Problem) { v.problems = append(slices.Clip(v.problems), ps...) }
 
 // reject records a problem that excludes the whole node.
 func (v *verdict) reject(p Problem) {
@@ -101,6 +101,7 @@ func (s *claims) addressTaken(c *candidate, a netip.Addr) bool {
 // podCIDRs drops the conflicting Pod CIDRs; others, such as Pod CIDRs of the other family, stay.
 func (s *claims) podCIDRs(c *candidate) {
 	var kept []netip.Prefix
+	var found []Problem
 	for _, p := range c.PodCIDRs {
 		other, kind := s.conflict(c, kept, p)
 		if kind == "" {
@@ -115,9 +116,10 @@ func (s *claims) podCIDRs(c *candidate) {
 		if other == c.Name {
 			whose = "of the node itself"
 		}
-		c.note(problem(c.Name, kind, "pod CIDR", p.String(),
+		found = append(found, problem(c.Name, kind, "pod CIDR", p.String(),
 			"%s %s; assign the node another one", what, whose).with(other))
 	}
+	c.note(found...)
 	c.PodCIDRs = kept
 }
 
@@ -137,11 +139,17 @@ func (s *claims) conflict(c *candidate, kept []netip.Prefix, p netip.Prefix) (ot
 // holder returns an older node whose Pod CIDRs (PodCIDROverlap) or addresses (PodCIDROnNode) overlap p.
 func (s *claims) holder(c *candidate, p netip.Prefix) (other, kind string) {
 	lists := s.overlapping(p)
-	if other, ok := winner(c, func(o *candidate) bool { return slices.ContainsFunc(o.PodCIDRs, p.Overlaps) }, lists...); ok {
+	if other, ok := winner(c, func(o *candidate) bool { return overlapsOne(o.PodCIDRs, p) }, lists...); ok {
 		return other, PodCIDROverlap
 	}
 	if other, ok := winner(c, func(o *candidate) bool { return p.Contains(o.Underlay) || p.Contains(o.Alternate) }, lists...); ok {
 		return other, PodCIDROnNode
 	}
 	return "", ""
+}
+
+// overlapsOne reports whether p overlaps one of the Pod CIDRs of an admitted node, which are in order and do not overlap each other.
+func overlapsOne(cidrs []netip.Prefix, p netip.Prefix) bool {
+	i, _ := slices.BinarySearchFunc(cidrs, p, comparePrefix)
+	return slices.ContainsFunc(cidrs[max(i-1, 0):min(i+1, len(cidrs))], p.Overlaps)
 }

@@ -86,6 +86,7 @@ func (h *hostSide) family(v *verdict, n Node) {
 
 // podCIDRs drops the Pod CIDRs that are valid in the network, but not on this host.
 func (h *hostSide) podCIDRs(v *verdict) {
+	var found []Problem
 	v.PodCIDRs = slices.DeleteFunc(slices.Clone(v.PodCIDRs), func(p netip.Prefix) bool {
 		i := slices.IndexFunc(h.taken, p.Overlaps)
 		if i < 0 {
@@ -95,8 +96,9 @@ func (h *hostSide) podCIDRs(v *verdict) {
 		if h.inUse[p] {
 			way = "it stays in use; remove that route or address, or " + way
 		}
-		v.note(problem(v.Name, HostOverlap, "pod CIDR", p.String(), "overlaps %s, which this host reaches otherwise; %s", h.taken[i], way))
+		found = append(found, problem(v.Name, HostOverlap, "pod CIDR", p.String(), "overlaps %s, which this host reaches otherwise; %s", h.taken[i], way))
 		return !h.inUse[p]
 	})
+	v.note(found...)
 	v.out = len(v.PodCIDRs) == 0
 }

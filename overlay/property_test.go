@@ -189,3 +189,23 @@ func BenchmarkPlan(b *testing.B) {
 		})
 	}
 }
+
+// BenchmarkPlanOfEqualPodCIDRs plans two nodes with the same Pod CIDRs. The time for each Pod CIDR must not grow with their number.
+func BenchmarkPlanOfEqualPodCIDRs(b *testing.B) {
+	for _, n := range []int{200, 20_000} {
+		var cidrs []string
+		for i := range n {
+			cidrs = append(cidrs, fmt.Sprintf("10.%d.%d.0/24", i>>8, i&0xff))
+		}
+		nodes := []Node{
+			{Name: "a", UID: "1", PodCIDRs: cidrs, Addresses: []string{"192.0.2.1"}},
+			{Name: "b", UID: "2", PodCIDRs: cidrs, Addresses: []string{"192.0.2.2"}},
+		}
+		b.Run(fmt.Sprintf("cidrs=%d", n), func(b *testing.B) {
+			for b.Loop() {
+				require.Empty(b, Plan(nodes, Local{NodeName: "a"}, Policy{}).Peers)
+			}
+			b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(b.N*n), "ns/cidr")
+		})
+	}
+}
