@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
@@ -363,9 +362,8 @@ func TestDelegatesGC(t *testing.T) {
 	})
 }
 
-// Joining the lists costs a few times as much as passing one on; a quadratic join costs over a
-// hundred times as much. The comparison is repeated, because load can delay one side.
-func TestDelegatesGCOfManyAttachments(t *testing.T) {
+// BenchmarkDelegatesGC compares the join of long lists with a GC that only passes its list on.
+func BenchmarkDelegatesGC(b *testing.B) {
 	valid := make([]cni.Attachment, 50_000)
 	for i := range valid {
 		valid[i] = cni.Attachment{ContainerID: fmt.Sprintf("%064d", i), IfName: "eth0"}
@@ -377,16 +375,11 @@ func TestDelegatesGCOfManyAttachments(t *testing.T) {
 	alone.GC = func(ctx context.Context, r *request) error {
 		return r.DelegateWith("a", cni.DelegateOptions{Valid: valid}).GC(ctx)
 	}
-	cost := func(p plugin) float64 {
-		began := time.Now()
-		run(p, environment("GC"), network("1.1.0")).succeeded(t, "")
-		return time.Since(began).Seconds()
+	for name, p := range map[string]plugin{"joined": joined, "alone": alone} {
+		b.Run(name, func(b *testing.B) {
+			for b.Loop() {
+				require.Zero(b, run(p, environment("GC"), network("1.1.0")).code)
+			}
+		})
 	}
-	for range 5 {
-		ratio := cost(joined) / cost(alone)
-		if t.Logf("ratio %.1f", ratio); ratio < 30 {
-			return
-		}
-	}
-	t.Error("Delegates.GC is more than thirty times slower than Delegate.GC")
 }

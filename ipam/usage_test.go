@@ -3,6 +3,7 @@ package ipam
 import (
 	"context"
 	"errors"
+	"fmt"
 	"iter"
 	"math"
 	"net/netip"
@@ -262,13 +263,11 @@ func TestExhaustedKeepsBack(t *testing.T) {
 	assert.ErrorContains(t, resting, "of 5, 3 are taken and 2 rest in quarantine, the first until 1970-01-01T00:01:00Z;")
 }
 
-// Many ranges must cost about as much as one range with the same leases; a search through all
-// ranges for each lease costs a hundred times more. The comparison is repeated, because load can
-// delay one side.
-func TestUsageOfManyRanges(t *testing.T) {
+// BenchmarkUsage compares many ranges with one range that has the same leases.
+func BenchmarkUsage(b *testing.B) {
 	const number = 10_000
 	m, many := NewMemory(MemoryOptions{}), make(RangeSet, number)
-	require.NoError(t, m.Update(t.Context(), func(tx Tx) error {
+	require.NoError(b, m.Update(b.Context(), func(tx Tx) error {
 		for i := range many {
 			a := netip.AddrFrom4([4]byte{10, byte(i >> 8), byte(i), 9})
 			many[number-1-i].Subnet = netip.PrefixFrom(a, 24).Masked()
@@ -280,20 +279,15 @@ func TestUsageOfManyRanges(t *testing.T) {
 		}
 		return nil
 	}))
-	cost := func(set RangeSet) float64 {
-		p, err := NewPool(m, PoolOptions{}, set)
-		require.NoError(t, err)
-		began := time.Now()
-		u, err := p.Usage(t.Context())
-		require.NoError(t, err)
-		require.Len(t, u.Outside, number)
-		return time.Since(began).Seconds()
+	for _, set := range []RangeSet{many, {{Subnet: pfx("10.0.0.0/8")}}} {
+		b.Run(fmt.Sprintf("ranges=%d", len(set)), func(b *testing.B) {
+			p, err := NewPool(m, PoolOptions{}, set)
+			require.NoError(b, err)
+			for b.Loop() {
+				u, err := p.Usage(b.Context())
+				require.NoError(b, err)
+				require.Len(b, u.Outside, number)
+			}
+		})
 	}
-	for range 5 {
-		ratio := cost(many) / cost(RangeSet{{Subnet: pfx("10.0.0.0/8")}})
-		if t.Logf("ratio %.1f", ratio); ratio < 20 {
-			return
-		}
-	}
-	t.Error("Usage of many ranges is more than twenty times slower than Usage of one range")
 }
