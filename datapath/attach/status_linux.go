@@ -37,7 +37,7 @@ func List(root string) ([]Status, error) {
 		if err != nil || checkPrivate(dir) != nil {
 			continue
 		}
-		if s, err := snapshot(name, dir); err != nil {
+		if s, err := snapshot(dir, func(files []fs.DirEntry) (Status, error) { return readStatus(name, dir, files) }); err != nil {
 			errs = append(errs, fmt.Errorf("read attachment %q: %w", name, err))
 		} else if len(s.Generations) > 0 {
 			all = append(all, s)
@@ -46,25 +46,46 @@ func List(root string) ([]Status, error) {
 	return all, errors.Join(errs...)
 }
 
-// snapshot reads an attachment again until its generations have kept their states during the read.
-func snapshot(name, dir string) (Status, error) {
+// snapshot reads an attachment again until its generations have kept their states during the read. An activation that is
+// undone during a read leaves the states as they were, so a fault counts only if two reads in a row have it.
+func snapshot(dir string, read func([]fs.DirEntry) (Status, error)) (Status, error) {
 	const attempts = 1000
+	var suspected string
 	for range attempts {
 		before, err := os.ReadDir(dir)
 		if err != nil {
 			return Status{}, except(err, fs.ErrNotExist)
 		}
-		var s Status
-		a := &Attachment{name: name, dir: dir}
-		if err = a.read(); err == nil {
-			s, err = a.status()
-		}
+		s, err := read(before)
 		after, _ := os.ReadDir(dir)
-		if slices.EqualFunc(before, after, func(x, y fs.DirEntry) bool { return x.Name() == y.Name() }) && (err == nil || len(before) > 0) {
+		found := faults(s, err)
+		if slices.EqualFunc(before, after, func(x, y fs.DirEntry) bool { return x.Name() == y.Name() }) && (found == "" || found == suspected) {
 			return s, err
 		}
+		suspected = found
 	}
 	return Status{}, errors.New("its generations change faster than they can be read: try again")
+}
+
+// faults returns the text of all errors of a read.
+func faults(s Status, err error) string {
+	errs := []error{err}
+	for _, p := range s.Points {
+		errs = append(errs, p.Err)
+	}
+	if err := errors.Join(errs...); err != nil {
+		return err.Error()
+	}
+	return ""
+}
+
+// readStatus reads only the generations in files, because a later one may be gone again before its pins are read.
+func readStatus(name, dir string, files []fs.DirEntry) (Status, error) {
+	a := &Attachment{name: name, dir: dir}
+	if err := a.readListed(files); err != nil {
+		return Status{}, err
+	}
+	return a.status()
 }
 
 func (a *Attachment) status() (s Status, err error) {

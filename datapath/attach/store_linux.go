@@ -121,6 +121,10 @@ func (a *Attachment) read() error {
 	if err != nil {
 		return err
 	}
+	return a.readListed(files)
+}
+
+func (a *Attachment) readListed(files []fs.DirEntry) error {
 	for _, file := range files {
 		digits, state, _ := strings.Cut(file.Name(), "-")
 		number, err := strconv.Atoi(digits)
