@@ -15,6 +15,7 @@ import (
 
 	"github.com/cilium/ebpf"
 
+	"github.com/cnikit/cnikit/datapath"
 	"github.com/cnikit/cnikit/datapath/extension/internal/wire"
 )
 
@@ -53,6 +54,12 @@ func (e *entry) offer() *offer {
 
 func (e *entry) programPin(entrypoint, hook string) string {
 	return filepath.Join(e.dir, "program-"+digest(entrypoint, hook))
+}
+
+// lacks reports whether the entry is from a load whose Loader omitted the entrypoint of a slot.
+func (e *entry) lacks(s datapath.SlotInfo) bool {
+	_, err := os.Lstat(e.programPin(s.Hook.Entrypoint, s.Hook.Name))
+	return errors.Is(err, fs.ErrNotExist)
 }
 
 func (e *entry) mapPin(digest string) string { return filepath.Join(e.dir, "map-"+digest) }
@@ -142,15 +149,15 @@ func (c *cache) find(matches func(*entry) bool) (found *entry) {
 	return found
 }
 
-// findFor returns an entry of an offer whose programs work with these maps of the host, or nil.
-func (c *cache) findFor(o *offer, hostMaps map[string]ebpf.MapID) *entry {
+// findFor returns an entry of an offer whose programs fill these slots and work with these maps of the host, or nil.
+func (c *cache) findFor(o *offer, slots []datapath.SlotInfo, hostMaps map[string]ebpf.MapID) *entry {
 	return c.find(func(e *entry) bool {
 		for name, id := range e.HostMaps {
 			if hostMaps[name] != id {
 				return false
 			}
 		}
-		return e.Offer.Key == o.Key
+		return e.Offer.Key == o.Key && !slices.ContainsFunc(slots, e.lacks)
 	})
 }
 
@@ -162,7 +169,7 @@ func (c *cache) findUniform(owner, shape string) *entry {
 func (c *cache) ensure(o *offer) (*entry, error) {
 	c.creating.Lock()
 	defer c.creating.Unlock()
-	if e := c.findFor(o, nil); e != nil {
+	if e := c.findFor(o, nil, nil); e != nil {
 		return e, nil
 	}
 	return c.add(o, func(e *entry) (map[string]ebpf.MapID, error) {

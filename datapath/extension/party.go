@@ -202,11 +202,11 @@ func (p *party) findPrograms(ctx context.Context, c *ebpf.Collection, slots []da
 	if err != nil {
 		return err
 	}
-	if p.entry = p.hold(p.host.cache.findFor(p.offer(), ids)); p.entry != nil {
+	if p.entry = p.hold(p.host.cache.findFor(p.offer(), slots, ids)); p.entry != nil {
 		return nil
 	}
 	if p.answer == nil {
-		return errors.New("its cached programs use maps of the host that this collection does not have")
+		return errors.New("its cached programs do not fill all slots of this collection, or use maps of the host that it does not have")
 	}
 	e, err := p.host.cache.add(p.answer, func(e *entry) (hostMaps map[string]ebpf.MapID, err error) {
 		if len(slots) == 0 {

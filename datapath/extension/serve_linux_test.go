@@ -160,3 +160,29 @@ func TestGuestKit(t *testing.T) {
 	}
 	extensiontest.Run(t, s)
 }
+
+// The attachments have one shape, and so one uniform answer, but their loaders keep different programs.
+func TestGuestLoaderOmitsAnEntrypoint(t *testing.T) {
+	testenv.InGuest(t)
+	r := newRig(t, extension.Options{})
+	attachWithout := func(name string, omitted ...string) error {
+		a := extensiontest.Datapath(extension.Pod)
+		a.Name, a.Load.Loader = name, func(spec *ebpf.CollectionSpec, o ebpf.CollectionOptions) (*ebpf.Collection, error) {
+			for _, program := range omitted {
+				delete(spec.Programs, program)
+			}
+			return ebpf.NewCollectionWithOptions(spec, o)
+		}
+		return r.Attach(t.Context(), a)
+	}
+	stop := r.add("guard", extension.Always, &script{Uniform: true, Deny: true})
+	require.NoError(t, attachWithout("part", entry))
+	require.NoError(t, attachWithout("whole"))
+	require.Equal(t, drop, r.verdict("whole"))
+	require.NoError(t, attachWithout("other part", "cil_from_container"))
+	require.EqualValues(t, 2, r.health("guard").Instrument.Count, "an entry with more programs fits")
+
+	stop()
+	require.NoError(t, attachWithout("part"), "the entry of another attachment has the missing program")
+	require.Equal(t, drop, r.verdict("part"))
+}
