@@ -1,6 +1,7 @@
 package extension
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -173,6 +174,7 @@ type attachment struct {
 	replaced  []*entry  // of generations that are not retired yet
 	members   []*member // at the last load
 	ignored   []datapath.Constraint
+	lost      error // the points of want that a load has omitted
 	failures  int
 	retry     time.Time
 }
@@ -370,11 +372,33 @@ func (a *attachment) update(ctx context.Context) error {
 		return errEnded
 	}
 	a.publish(err)
-	if a.failures++; a.status.State == Ready {
+	if a.failures++; err == nil && a.status.extensionFaults() == nil {
 		a.failures = 0
 	}
 	a.retry = time.Now().Add(backoff(a.host.opts.Interval, a.failures))
 	return err
+}
+
+// findLost compares the points of want with the active generation, which does not have the points that were gone at its
+// activation. If it cannot read them, the earlier result stays.
+func (a *attachment) findLost() {
+	if len(a.want.Points) == 0 {
+		return
+	}
+	s, err := a.kernel.Status()
+	if err != nil {
+		return
+	}
+	missing := maps.Clone(a.want.Points)
+	for _, p := range s.Points {
+		delete(missing, p.Point)
+	}
+	var errs []error
+	for point := range missing {
+		errs = append(errs, &attach.PointError{Point: point, Err: attach.ErrGone})
+	}
+	slices.SortFunc(errs, func(x, y error) int { return cmp.Compare(x.Error(), y.Error()) })
+	a.lost = errors.Join(errs...)
 }
 
 // publish sets the status, and emits an event if state or generation have changed.
@@ -391,12 +415,12 @@ func (a *attachment) publish(err error) {
 	}
 	if err != nil {
 		s.State = Waiting
-	} else if s.faults() != nil {
+	} else if s.Err = a.lost; s.faults() != nil {
 		s.State = Degraded
 	}
 	before := a.status
 	a.host.change(func() { a.status = s })
-	if s.State != before.State || s.Generation != before.Generation || err != nil && before.Err == nil {
+	if s.State != before.State || s.Generation != before.Generation || s.Err != nil && before.Err == nil {
 		a.host.emit(Event{Reason: Changed, State: s.State, Attachment: a.name, Err: s.faults()})
 	}
 }

@@ -178,6 +178,11 @@ func (l *load) activate(plan *datapath.Plan, g *attach.Generation) error {
 	if err := g.Activate(points); err != nil {
 		return err
 	}
+	if l.a.requested {
+		l.a.lost = nil
+	} else {
+		l.a.findLost()
+	}
 	l.a.requested, l.a.ignored, l.a.want.Load.Fresh = false, plan.Ignored(), nil
 	return nil
 }

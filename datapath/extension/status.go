@@ -32,7 +32,7 @@ type State string
 // The states of attachments.
 const (
 	Ready     State = "ready"     // it runs with the current hooks of all extensions
-	Degraded  State = "degraded"  // it runs, and some extensions are cached or omitted
+	Degraded  State = "degraded"  // it runs, and some extensions are cached or omitted, or a load has omitted a point that was gone
 	Waiting   State = "waiting"   // it is not loaded as requested; earlier programs stay, and the host tries again
 	Recovered State = "recovered" // it runs as an earlier process left it, until Attach or Detach
 )
@@ -76,7 +76,7 @@ type AttachmentStatus struct {
 	Name       string
 	Context    Context
 	State      State
-	Err        error // the reason for Waiting
+	Err        error // the reason for Waiting; with Degraded, the omitted points, which match [attach.ErrGone]
 	Generation int   // the active one, or 0
 	Extensions []Use
 	Ignored    []datapath.Constraint // constraints that name absent hooks
@@ -143,9 +143,13 @@ func (h *Host) List() ([]attach.Status, error) { return attach.List(h.path(attac
 
 // faults returns the reasons for Waiting or Degraded.
 func (s AttachmentStatus) faults() error {
-	if s.Err != nil {
+	if s.Err != nil && s.State != Degraded {
 		return s.Err
 	}
+	return errors.Join(s.Err, s.extensionFaults())
+}
+
+func (s AttachmentStatus) extensionFaults() error {
 	var errs []error
 	for _, u := range s.Extensions {
 		errs = append(errs, u.Err)
