@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"net/netip"
 	"slices"
 
@@ -87,12 +88,21 @@ func (x *extensions) podRemoved(ctx context.Context, pod server.Attachment) erro
 	return x.host.Detach(ctx, placeOf(pod))
 }
 
-// podCheck fails if another tool has detached a program of the pod.
-func (x *extensions) podCheck(ctx context.Context, pod server.Attachment) (err error) {
+// podCheck fails unless each entrypoint of the pod is attached. After another tool has detached one, the next generation does
+// not have its point.
+func (x *extensions) podCheck(ctx context.Context, pod server.Attachment) error {
 	if !slices.Contains(x.kinds(), extension.Pod) {
 		return nil
 	}
 	s, err := x.host.Inspect(ctx, placeOf(pod))
+	if err != nil {
+		return err
+	}
+	for _, name := range slices.Sorted(maps.Values(x.entrypoints(extension.Pod, netif.Link{}).Points)) {
+		if !slices.ContainsFunc(s.Points, func(p attach.PointStatus) bool { return p.Program == name }) {
+			s.Points = append(s.Points, attach.PointStatus{Program: name, Err: attach.ErrGone})
+		}
+	}
 	for _, p := range s.Points {
 		if p.Err != nil {
 			err = errors.Join(err, fmt.Errorf("entrypoint %s: %w", p.Program, p.Err))

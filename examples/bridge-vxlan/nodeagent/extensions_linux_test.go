@@ -9,6 +9,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/cilium/ebpf/link"
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni"
@@ -100,6 +101,41 @@ func TestHostsExtensions(t *testing.T) {
 	h.start(t, plain...)
 	require.Eventually(t, func() bool { _, err := os.Stat(root); return err != nil }, patience, step)
 	client.reach(t, web.ips[1])
+}
+
+func TestCheckFailsAfterAnEntrypointIsDetached(t *testing.T) {
+	if !long(t) {
+		return
+	}
+	h, root := newHost(t), extensiontest.BPFFS(t)+"/agent"
+	h.publish(t, nodeA())
+	flags := []string{
+		"-extensions=directory", "-extension-dir", h.path("x"), "-extension-link", "-extension-points=pod", "-bpf-dir", root,
+		"-bin-dir", h.path("bin"), "-executables", imageDir(t),
+	}
+	h.start(t, flags...)
+	h.status(t, isReady)
+	require.Eventually(t, func() bool { return h.runtimeStatus(t) == nil }, patience, step)
+	web := h.newPod(t, "web")
+	require.NoError(t, errors.Join(web.add(t), web.check(t)))
+
+	pins, err := filepath.Glob(root + "/attachments/pod*/links/*")
+	require.NoError(t, err)
+	require.Len(t, pins, 2)
+	l, err := link.LoadPinnedLink(pins[0], nil)
+	require.NoError(t, err)
+	require.NoError(t, errors.Join(l.Detach(), l.Close()))
+	require.ErrorContains(t, web.check(t), attach.ErrGone.Error())
+
+	extensiontest.Start(t, h.path("x", "guard", extension.SocketName), new(extensiontest.Extension).Serve)
+	place := h.hooked(t, extension.Attached, 2, "pod/web/eth0")["pod/web/eth0"]
+	require.ErrorContains(t, web.check(t), attach.ErrGone.Error(), "the new generation does not have the point")
+	require.Equal(t, extension.Degraded, place.State)
+
+	h.end(t)
+	h.start(t, flags...)
+	h.hooked(t, extension.Attached, 3, "pod/web/eth0")
+	require.Eventually(t, func() bool { return web.check(t) == nil }, patience, step)
 }
 
 func TestExtensionFlags(t *testing.T) {
