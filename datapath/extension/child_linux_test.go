@@ -38,7 +38,8 @@ type child struct {
 	Socket, Program, Root, NetNS string
 	Object                       []byte
 	List                         extension.Static
-	KillAt                       int // the number of a step, from 1
+	Lie                          string // a key of lies
+	KillAt                       int    // the number of a step, from 1
 }
 
 var errKilled = errors.New("killed")
@@ -73,6 +74,8 @@ func (c child) main() error {
 		s := server(c.Object, c.Program)
 		s.Socket, s.Configure = c.Socket, func(_ context.Context, maps map[string]*ebpf.Map) error { return maps["own"].Put(uint32(0), int32(77)) }
 		return extension.Serve(ctx, s)
+	case "liar":
+		return serveLie(ctx, c.Socket, lies[c.Lie])
 	case "client": // a gRPC server speaks first
 		conn, err := net.Dial("unix", c.Socket)
 		if err == nil {

@@ -19,7 +19,7 @@ import (
 // Limits apply to each answer of an extension. A zero field means the default.
 type Limits struct {
 	Hooks       int // default: 64
-	AnswerBytes int // also of the sections of an object; default: 4 MiB
+	AnswerBytes int // also of the sections of an object, and of its names; default: 4 MiB
 
 	// The other limits apply to linked objects.
 	Instructions int           // of all programs; default: 65,536
@@ -72,6 +72,37 @@ func checkSections(object []byte, limit uint64) error {
 	}
 	if compressed {
 		return errors.New("it has compressed sections: compile it without -gz")
+	}
+	return checkNames(object, sections, uint32(header.Shstrndx), limit)
+}
+
+// checkNames limits the names of sections and symbols. The parser copies each, and all can refer to one long string.
+func checkNames(object []byte, sections []elf.Section64, sectionNames uint32, limit uint64) error {
+	content := func(section uint32) []byte {
+		if uint64(section) >= uint64(len(sections)) {
+			return nil // the parser reports it
+		}
+		rest := object[min(sections[section].Off, uint64(len(object))):]
+		return rest[:min(sections[section].Size, uint64(len(rest)))]
+	}
+	var total uint64
+	count := func(table []byte, offset uint32) {
+		if total <= limit && uint64(offset) < uint64(len(table)) {
+			name, _, _ := bytes.Cut(table[offset:], []byte{0})
+			total += uint64(len(name))
+		}
+	}
+	for i, s := range sections {
+		count(content(sectionNames), s.Name)
+		if elf.SectionType(s.Type) != elf.SHT_SYMTAB {
+			continue
+		}
+		for symbols := content(uint32(i)); len(symbols) >= elf.Sym64Size; symbols = symbols[elf.Sym64Size:] {
+			count(content(s.Link), binary.NativeEndian.Uint32(symbols))
+		}
+	}
+	if total > limit {
+		return fmt.Errorf("its names have more than %d bytes: use fewer or shorter names of sections and symbols", limit)
 	}
 	return nil
 }
@@ -133,7 +164,7 @@ func setConstants[V any](spec *ebpf.CollectionSpec, constants map[string]V) erro
 	var errs []error
 	for _, name := range sortedKeys(constants) {
 		if v := spec.Variables[name]; v == nil || !v.Constant() {
-			errs = append(errs, fmt.Errorf(`the object has no constant %q: declare it as "volatile const"`, name))
+			errs = append(errs, fmt.Errorf(`the object has no constant %.253q: declare it as "volatile const"`, name))
 		} else if err := v.Set(constants[name]); err != nil {
 			errs = append(errs, fmt.Errorf("set constant %q: %w", name, err))
 		}

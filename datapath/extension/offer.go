@@ -76,7 +76,7 @@ func (o *offer) effect() string {
 // maxList limits the lists in an answer that do not have a field in Limits.
 const maxList = 256
 
-// check returns all faults of the offer as an answer to a request. Package datapath checks the code.
+// check returns all faults of the offer as an answer to a request, with one constraint for each hook at most. Package datapath checks the code.
 func (o *offer) check(request *wire.PrepareRequest, l Limits) error {
 	r := o.response
 	err := errors.Join(
@@ -137,6 +137,7 @@ func checkHook(h *wire.HookSpec, programs map[string]*wire.ProgramSpec) []error 
 	for _, c := range h.Constraints[:min(len(h.Constraints), maxList)] {
 		if c.Order != wire.Order_BEFORE && c.Order != wire.Order_AFTER || c.Plugin == "" || max(len(c.Plugin), len(c.Hook)) > maxName {
 			errs = append(errs, fmt.Errorf("a constraint is %v %.253q: use BEFORE or AFTER with the name of an extension", c.Order, c.Plugin))
+			break // each attachment keeps the error
 		}
 	}
 	return errs

@@ -1,6 +1,7 @@
 package extension
 
 import (
+	"bytes"
 	"debug/elf"
 	"encoding/binary"
 	"os"
@@ -49,6 +50,26 @@ func TestSmallObjectCannotDeclareLargeSections(t *testing.T) {
 		require.NoError(t, err)
 		_, err = parseObject(object, Limits{}.withDefaults())
 		require.ErrorContains(t, err, message)
+	}
+}
+
+// The parser copies the name of each section and symbol, and all of them can refer to one long string.
+func TestSmallObjectCannotRepeatALongName(t *testing.T) {
+	const start, long, many, symbolSize = 64, 10_000, 1000, 24
+	for what, c := range map[string]struct{ sections, names, symbols uint16 }{"sections": {many, 1, 0}, "symbols": {3, 0, many}} {
+		header := elf.Header64{
+			Ident: [16]byte{0x7f, 'E', 'L', 'F', byte(elf.ELFCLASS64), byte(elf.ELFDATA2LSB), 1}, Machine: uint16(elf.EM_BPF), Version: 1,
+			Shoff: start + long + many*symbolSize, Shentsize: 64, Shnum: c.sections, Shstrndx: c.names,
+		}
+		sections := make([]elf.Section64, c.sections)
+		sections[1] = elf.Section64{Type: uint32(elf.SHT_STRTAB), Off: start, Size: long + 1}
+		sections[2] = elf.Section64{Type: uint32(elf.SHT_SYMTAB), Off: start + long, Size: uint64(c.symbols) * symbolSize, Link: 1}
+		var object bytes.Buffer
+		for _, part := range []any{header, bytes.Repeat([]byte("x"), long), make([]elf.Sym64, many), sections} {
+			require.NoError(t, binary.Write(&object, binary.LittleEndian, part))
+		}
+		_, err := parseObject(object.Bytes(), Limits{}.withDefaults())
+		require.ErrorContains(t, err, "its names have more than 4194304 bytes", what)
 	}
 }
 
