@@ -178,6 +178,22 @@ func TestGuestSlotsTakeHooksThatChangePackets(t *testing.T) {
 	}
 }
 
+// The kernel counts a tail call as a change of packets, also in types that do not have packets.
+func TestGuestCgroupSlotsTakeHooksWithTailCalls(t *testing.T) {
+	testenv.InGuest(t)
+	for _, k := range everyKind() {
+		if !slices.Contains([]ebpf.ProgramType{ebpf.CGroupSKB, ebpf.CGroupSock, ebpf.CGroupSockAddr, ebpf.SockOps}, k.program) || !k.loads(t) {
+			continue
+		}
+		t.Run(k.name, func(t *testing.T) {
+			code := packetChangers(t, k)["a tail call"]
+			code = append(code[:len(code)-len(returning(1))], returning(1)...)
+			d := loadDispatcher(t, k.spec(returning(k.pass)), []datapath.Hook{hook(datapath.Pre, "a", nil)}, datapath.Options{})
+			d.fill(t, func(datapath.SlotInfo) asm.Instructions { return code })
+		})
+	}
+}
+
 // packetChangers returns code that the kernel treats as changing packets, and that proceeds.
 func packetChangers(t *testing.T, k kind) map[string]asm.Instructions {
 	t.Helper()

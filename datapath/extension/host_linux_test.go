@@ -176,6 +176,17 @@ func TestBothAdditions(t *testing.T) {
 	require.EqualValues(t, 4, meter.Runs())
 }
 
+// The hook denies with a verdict that it has declared to proceed with.
+func TestBothProceedAndCounters(t *testing.T) {
+	t.Parallel()
+	r, a := newRig(t, extension.Options{}), pod("a")
+	a.Plan.Counters, a.Plan.SlotsFailOpen = true, true // an empty slot would return drop, too
+	r.add("lenient", extension.Always, &script{Deny: true, Hooks: []extension.Hook{{Kind: datapath.Pre, Proceed: []int32{-1, drop}}}})
+	require.NoError(t, r.Attach(t.Context(), a))
+	require.Equal(t, pass, r.verdict("a"))
+	require.Regexp(t, `pre lenient/pre, \w+, runs 1, terminations 0`, must(r.List())(t)[0].String())
+}
+
 func TestBothDirectoryWithKubernetesNames(t *testing.T) {
 	t.Parallel()
 	dir, events := t.TempDir()+"/missing", sync.Map{}
