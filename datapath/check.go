@@ -68,7 +68,7 @@ func check(spec *ebpf.CollectionSpec, h *Hook) error {
 	}
 	if _, ok := typeOf(program); !ok {
 		return &refusal{
-			fmt.Sprintf("is for a program of type %s and attach type %s, for which there are no dispatchers", program.Type, program.AttachType),
+			fmt.Sprintf("is for a program of type %s and attach type %s, which dispatchers do not support", program.Type, program.AttachType),
 			"hook an XDP, TC, cgroup_skb, cgroup sock or sock_addr, sock_ops or sk_lookup program",
 		}
 	}

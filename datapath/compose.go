@@ -123,7 +123,7 @@ func (e *entrypoint) proposeOriginal(o Options) {
 	case o.CallOriginal:
 		original.composition, original.fixed, original.why = Called, true, "as asked"
 	case onlyPre && !original.fragment.unwritten:
-		original.composition, original.follows, original.why = Pasted, true, "the last to run: there is no post hook or observer"
+		original.composition, original.follows, original.why = Pasted, true, "the last to run: post hooks and observers are absent"
 	case original.fragment.unpastable != "":
 		original.composition, original.why = Called, original.fragment.unpastable
 	case original.fragment.vague:

@@ -26,7 +26,7 @@ func (e *entrypoint) limitStack(small bool) error {
 			return err
 		}
 		largest.composition, largest.follows = Called, false
-		largest.why = fmt.Sprintf("its %d bytes of stack would lie above others'", largest.fragment.frame)
+		largest.why = fmt.Sprintf("its %d bytes of stack would lie above the stack of other code", largest.fragment.frame)
 	}
 }
 

@@ -110,7 +110,7 @@ func (l *layout) function(start, end int) (*function, error) {
 	for i := range f.code {
 		f.targets[i], f.calls[i] = -1, -1
 		if slices.ContainsFunc(registers(&f.code[i]), func(r asm.Register) bool { return r > asm.RFP }) {
-			return nil, &refusal{fmt.Sprintf("uses a register after r10 at instruction %d", start+i), "there is none: correct the instruction"}
+			return nil, &refusal{fmt.Sprintf("uses a register after r10 at instruction %d", start+i), "such a register does not exist: correct the instruction"}
 		}
 		if !isJump(&f.code[i]) {
 			continue

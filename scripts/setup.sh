@@ -62,7 +62,7 @@ links_c || missing+=(gcc libc6-dev)
 	[ -e /etc/pki/tls/certs/ca-bundle.crt ] || missing+=(ca-certificates)
 install() { # the missing packages
 	mapfile -t missing < <(printf '%s\n' "${missing[@]}" | sort -u)
-	command -v apt-get >/dev/null || die "missing: ${missing[*]} (Debian's names); there is no apt-get here, install them by hand"
+	command -v apt-get >/dev/null || die "missing: ${missing[*]} (Debian's names); apt-get is not available, so install them by hand"
 	[ "$(id -u)" = 0 ] || die "missing: ${missing[*]}; run as root: apt-get install ${missing[*]}"
 	echo "setup: installing ${missing[*]}"
 	# With its lists, which a mirror may have changed meanwhile. A machine that was just
