@@ -222,6 +222,16 @@ func (n *Namespace) Orphaned(name string) (bool, error) {
 	return n.conn.Orphaned(link)
 }
 
+// HadCarrier reports whether both ends of a pair have been on at the same time. It distinguishes an
+// interface that was switched off from the interface of an unfinished ADD.
+func (n *Namespace) HadCarrier(name string) (bool, error) {
+	link, err := n.find(name)
+	if err != nil {
+		return false, err
+	}
+	return n.conn.HadCarrier(link)
+}
+
 // explainVeth names the missing feature, or the name that caused the kernel's EEXIST.
 func (n *Namespace) explainVeth(v Veth, peer *Namespace, err error) error {
 	if v.Netkit && errors.Is(err, errors.ErrUnsupported) {

@@ -195,5 +195,8 @@ func (n *Namespace) CheckNetkit() error { return errUnsupported }
 // CheckVLANFiltering is not supported on this platform.
 func (n *Namespace) CheckVLANFiltering() error { return errUnsupported }
 
+// HadCarrier is not supported on this platform.
+func (n *Namespace) HadCarrier(string) (bool, error) { return false, errUnsupported }
+
 // LeadsTo is not supported on this platform.
 func (n *Namespace) LeadsTo(string, *Namespace) (bool, error) { return false, errUnsupported }

@@ -1,9 +1,11 @@
 package nl
 
 import (
+	"bytes"
 	"errors"
 	"math"
 	"net"
+	"slices"
 
 	"github.com/vishvananda/netlink"
 	nlsys "github.com/vishvananda/netlink/nl"
@@ -76,6 +78,17 @@ func (c *Conn) Orphaned(end netlink.Link) (bool, error) {
 		_, err = c.getLink(found.Attrs().ParentIndex, nlsys.NewRtAttr(unix.IFLA_TARGET_NETNSID, nlsys.Uint32Attr(uint32(id))))
 		return errors.Is(err, unix.EINVAL), nil
 	}
+}
+
+// HadCarrier reports whether a link has had a carrier since its creation.
+func (c *Conn) HadCarrier(l netlink.Link) (bool, error) {
+	answers, err := c.getLink(l.Attrs().Index)
+	if err != nil {
+		return false, &Error{Op: "get link", Object: describe(l), Err: err}
+	}
+	return !slices.ContainsFunc(answers, func(answer []byte) bool { // a kernel before 4.16 lacks the count
+		return bytes.Equal(attribute(answer[unix.SizeofIfInfomsg:], unix.IFLA_CARRIER_UP_COUNT), make([]byte, 4))
+	}), nil
 }
 
 // NamespaceID returns the number by which links of this namespace refer to another namespace, or -1 if it does not have one.

@@ -166,6 +166,25 @@ func TestNetkit(t *testing.T) {
 	})
 }
 
+// A node agent leaves a pair alone until it has had a carrier, because its ADD may still run.
+func TestHadCarrier(t *testing.T) {
+	node, pod := newSpace(t), newSpace(t)
+	for name, netkit := range map[string]bool{"veth": false, "netkit": node.links.CheckNetkit() == nil} {
+		_, _, err := node.links.CreateVeth(netif.Veth{Name: name, Peer: name, Netkit: netkit}, pod.links)
+		require.NoError(t, err)
+		var history []bool
+		for _, step := range []func(string) error{pod.links.SetUp, node.links.SetUp, node.links.SetDown} {
+			require.NoError(t, step(name))
+			had, err := node.links.HadCarrier(name)
+			require.NoError(t, err)
+			history = append(history, had)
+		}
+		require.Equal(t, []bool{false, true, true}, history, name)
+	}
+	_, err := node.links.HadCarrier("absent")
+	require.ErrorIs(t, err, netif.ErrNotFound)
+}
+
 func TestInGuests(t *testing.T) {
 	modules := []string{"bridge", "veth", "nf_tables", "nft_chain_nat", "nft_ct", "nft_fib_inet", "nft_masq", "nft_nat", "nft_meta_bridge", "nf_conntrack_netlink"}
 	for _, kernel := range guest.Kernels(t) {
@@ -175,7 +194,7 @@ func TestInGuests(t *testing.T) {
 			if kernel == "6.1" || kernel == "6.12" { // their nf_tables needs it, but modules.dep does not list it
 				modules = append([]string{"crc32c_generic"}, modules...)
 			}
-			guest.Test(t, "^TestNetkit$", guest.Options{Kernel: kernel, Modules: modules})
+			guest.Test(t, "^Test(Netkit|HadCarrier)$", guest.Options{Kernel: kernel, Modules: modules})
 		})
 	}
 }

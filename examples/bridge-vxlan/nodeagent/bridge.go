@@ -30,7 +30,7 @@ type bridgeState struct {
 	absent    bool               // observed: the interface does not exist
 	foreign   bool               // observed: another program made it
 	settingUp bool               // observed: an ADD is making it
-	cutOff    []string           // observed: interfaces of pods that are down or not connected to a bridge
+	cutOff    []string           // observed: interfaces of attached pods that are down or not connected to a bridge
 	mtu       int                // desired, for a new bridge
 	ports     *netif.PortOptions // desired; nil: unknown, so ports stay unchanged
 }
@@ -133,7 +133,13 @@ func (s bridgeStore) look(host *netif.Namespace) (bridgeState, error) {
 			state.settingUp = strings.HasPrefix(link.Alias, bridgeMark+":")
 			state.foreign = link.Kind != "bridge" || link.Alias != bridgeMark
 		case attachedBy(s.network, link) && (link.Master == 0 || !link.Up):
-			state.cutOff = append(state.cutOff, link.Name)
+			cutOff, err := isCutOff(host, link.Name)
+			if err != nil && !errors.Is(err, netif.ErrNotFound) {
+				return bridgeState{}, err
+			}
+			if cutOff {
+				state.cutOff = append(state.cutOff, link.Name)
+			}
 		}
 	}
 	if state.absent {
@@ -151,6 +157,17 @@ func (s bridgeStore) look(host *netif.Namespace) (bridgeState, error) {
 	forwards, err := host.Setting(s.name, forwardingSetting)
 	state.forwards = forwards != "0"
 	return state, err
+}
+
+// isCutOff reports whether the port of an attached pod is off or lacks its bridge. A port that has never been on belongs to an
+// unfinished ADD, which does not hold the lock while it waits for rules and hooks.
+func isCutOff(host *netif.Namespace, port string) (bool, error) {
+	attached, err := host.HadCarrier(port)
+	if err != nil {
+		return false, err
+	}
+	link, err := host.Link(port) // again, because the ADD may have ended meanwhile
+	return err == nil && (link.Up && link.Master == 0 || !link.Up && attached), err
 }
 
 func isIPv6(p netip.Prefix) bool { return p.Addr().Is6() }

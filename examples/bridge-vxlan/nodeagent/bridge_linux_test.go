@@ -1,6 +1,7 @@
 package nodeagent
 
 import (
+	"errors"
 	"net/netip"
 	"strings"
 	"testing"
@@ -108,4 +109,28 @@ func TestWantedPorts(t *testing.T) {
 	} {
 		require.Equal(t, want, wantedBridge([]byte(`{"plugins": [`+plugin+`]}`), "cni0", nil).ports, plugin)
 	}
+}
+
+// An ADD switches its link on last, when rules and hooks are in place. A repair must not do that earlier.
+func TestThePortOfAnUnfinishedADDStaysOff(t *testing.T) {
+	t.Parallel()
+	h := newHost(t)
+	store, want := bridgeStore{"cni0", "cnikit"}, bridgeState{up: true, wanted: true, ports: &netif.PortOptions{}}
+	repairs := func(commands ...string) (repaired bool) {
+		for _, command := range commands {
+			h.do(t, "ip link "+command)
+		}
+		require.NoError(t, h.ns.Do(func() error {
+			seen, err := store.Observe(t.Context())
+			repaired = !want.good(seen["cni0"])
+			return errors.Join(err, store.Apply(t.Context(), "cni0", want, nil))
+		}))
+		return repaired
+	}
+	assert.False(t, repairs("add cni0 up type bridge", "set cni0 alias "+bridgeMark,
+		"add port0 type veth peer name pod0", "set port0 alias cnikit:cnikit:pod:eth0"))
+	assert.False(t, repairs("set port0 master cni0", "set pod0 up"))
+	require.Empty(t, h.do(t, "ip link show port0 up"))
+	assert.True(t, repairs("set port0 up", "set port0 down"))
+	require.NotEmpty(t, h.do(t, "ip link show port0 up"))
 }
