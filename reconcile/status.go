@@ -146,6 +146,8 @@ type Round struct {
 	Deleted int           `json:"deleted"`          // keys deleted
 	Held    int           `json:"held"`             // deletes held back, by the guard or by the order, at the end of the round
 	Failed  []KeyError    `json:"failed,omitempty"` // failures of this round
+
+	Repaired []string `json:"repaired,omitempty"` // names of the targets in which the round undid drift
 }
 
 // A KeyError is the failure of one key, or of a whole observation when Key is empty.

@@ -30,6 +30,11 @@ func TestOnlyDriftCountsAsRepaired(t *testing.T) {
 		r.HoldDeletes(false)
 		pass(time.Hour)
 		require.EqualValues(t, 3, r.target("one").Repaired)
+		var named []string
+		for _, round := range r.newRounds() {
+			named = append(named, round.Repaired...)
+		}
+		require.Equal(t, []string{"one", "one"}, named, "once in each round with repairs")
 	})
 }
 

@@ -71,6 +71,9 @@ func (t *Table[K, V]) written(r *round, w Write[K, V]) {
 	if t.work.drifted[w.Key] {
 		delete(t.work.drifted, w.Key)
 		t.work.repaired++
+		if !slices.Contains(r.Repaired, t.name) {
+			r.Repaired = append(r.Repaired, t.name)
+		}
 	}
 	if w.Op == Remove {
 		delete(t.work.seen.vals, w.Key)

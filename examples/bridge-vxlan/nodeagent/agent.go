@@ -9,6 +9,7 @@ import (
 	"log/slog"
 	"net/netip"
 	"path/filepath"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -386,6 +387,9 @@ func (a *agent) onRound(r reconcile.Round) {
 func logRound(log *slog.Logger, r reconcile.Round) {
 	if r.Applied+r.Deleted > 0 {
 		log.Info("round", "number", r.Number, "took", r.Took, "applied", r.Applied, "deleted", r.Deleted, "held", r.Held)
+	}
+	if len(r.Repaired) > 0 {
+		log.Info("changes of another program are repaired", "targets", strings.Join(r.Repaired, ", "))
 	}
 }
 
