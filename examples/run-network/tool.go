@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"maps"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -29,6 +30,11 @@ func (t *tool) add(ctx context.Context, operands []string) error {
 	list, err := t.attachment(operands, t.network)
 	if err != nil {
 		return err
+	}
+	for _, name := range slices.Sorted(maps.Keys(t.pod.Capabilities)) {
+		if !slices.ContainsFunc(list.Plugins, func(p chain.Plugin) bool { return p.Capabilities[name] }) {
+			fmt.Fprintf(t.stderr, "warning: -cap %s does not have an effect: correct the name, or add it to the \"capabilities\" of a plugin of %s\n", plain(name), list.Name)
+		}
 	}
 	result, err := t.runner.Add(ctx, list, t.pod)
 	if err != nil {
