@@ -12,6 +12,9 @@
 //	go enforcer.Watch(ctx, engine.Trigger)
 //	err = engine.Run(ctx)
 //
+// A source of your own calls Replace on all three fields of the [Sink], also with an empty list. Until then the engine reports a
+// target without a desired state.
+//
 // Each update is one transaction. The rules stay when the program ends, and the next enforcer does not change them before its source
 // has delivered all objects. With [Enforcer.Attach] and [Enforcer.Wait], the policies of a pod hold before its first packet.
 //

@@ -14,7 +14,7 @@ import (
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-// Config configures an [Enforcer]. Only Node is required.
+// Config configures an [Enforcer]. Node is required, and Bridge if a bridge joins the pods.
 type Config struct {
 	Node    string // the name of this node in [Pod].Node
 	Network string // part of the name of the table, after "cnikit_policy_"; default "cnikit"

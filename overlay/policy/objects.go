@@ -33,7 +33,8 @@ type NamedPort struct {
 	Number   uint16
 }
 
-// A Namespace is a group of pods and policies.
+// A Namespace is a group of pods and policies. Selectors see only Labels: to select by name, a source adds the label
+// kubernetes.io/metadata.name, as the API server does.
 type Namespace struct {
 	Name   string
 	Labels Labels

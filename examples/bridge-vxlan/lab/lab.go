@@ -251,7 +251,7 @@ Look around on a node:
   ip netns exec %[1]s ip -d link show %[2]s
   ip netns exec %[1]s ip route show proto 155
   ip netns exec %[1]s bridge fdb show dev %[2]s
-Ask its agent, also with plan or check:
+Ask its agent, also with plan or check (it runs without a resync, so only check finds a new firewall):
   ip netns exec %[1]s %[7]s/cnikit-agent status -status-file %[5]s/status.json
   ip netns exec %[1]s %[7]s/cnikit-agent gc -check -bin-dir %[7]s -status-file %[5]s/status.json
   ip netns exec %[1]s curl -s 127.0.0.1:9655/metrics
