@@ -43,7 +43,7 @@ func TestTheBridgeIsKept(t *testing.T) {
 	}
 	h.do(t, "ip -6 addr flush dev cni0") // also its link-local address, which it needs to find pods
 	require.Eventually(t, func() bool { return strings.Contains(h.do(t, "ip -6 addr show dev cni0"), "inet6 fe80::") }, patience, step)
-	h.warned(t, 0)
+	h.unwarned(t)
 
 	h.do(t, "ip link set cni0 alias cnikit:bridge:new") // the mark of a bridge that an ADD is making
 	h.do(t, "ip addr flush dev cni0")
@@ -64,13 +64,13 @@ func TestABridgeOfAnotherPluginIsReported(t *testing.T) {
 	} {
 		h.do(t, command)
 	}
-	h.warned(t, 0)
+	h.unwarned(t)
 	h.do(t, "ip addr del 10.244.1.1/24 dev cni0")
-	assert.Contains(t, h.warned(t, 1)[0], "cni0: lacks the gateway addresses [10.244.1.1/24], so that pods are cut off")
+	h.warned(t, "cni0: lacks the gateway addresses [10.244.1.1/24], so that pods are cut off")
 	h.do(t, "ip addr add 10.244.1.1/24 dev cni0")
-	h.warned(t, 0)
+	h.unwarned(t)
 	h.do(t, "ip link set cni0 down")
-	assert.Contains(t, h.warned(t, 1)[0], "cni0: is down")
+	h.warned(t, "cni0: is down")
 }
 
 // The conflist defines whether the bridge is the gateway, and its address.

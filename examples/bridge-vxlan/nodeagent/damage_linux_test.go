@@ -94,14 +94,12 @@ func TestAFullDiskIsAWarning(t *testing.T) {
 
 	h.publish(t, nodeA(), nodeB())
 	h.start(t, append(flags, "-mtu=1400")...)
-	for _, warning := range h.warned(t, 2) {
-		require.Contains(t, warning, "no space left")
-	}
+	h.warned(t, "no space left", "no space left")
 	h.routes(t, nodeB().PodCIDRs, nil)
 	h.shows(t, conflist, `"mtu": 1450`, 1)
 	require.NoError(t, os.Remove(disk+"/filler"))
 	h.publish(t, nodeA())
-	h.warned(t, 0)
+	h.unwarned(t)
 	h.shows(t, conflist, `"mtu": 1400`, 1)
 }
 

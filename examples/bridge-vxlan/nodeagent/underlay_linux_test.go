@@ -73,11 +73,11 @@ func TestRunningPodsFollowTheMTU(t *testing.T) {
 	require.NoError(t, hidden.add(t))
 	(&host{ns: pods[0].ns}).do(t, "ip link set eth0 mtu 1290")
 	h.do(t, "ip link set eth0 mtu 1500")
-	require.Contains(t, h.warned(t, 1)[0], "do not have the MTU 1450, and their namespaces are not visible")
+	h.warned(t, "do not have the MTU 1450, and their namespaces are not visible")
 	(&host{ns: pods[0].ns}).shows(t, "ip link show eth0", "mtu 1290", 1)
 	h.do(t, "ip link add vethother mtu 1480 master cni0 type veth peer name other")
 	require.NoError(t, hidden.del(t))
-	h.warned(t, 0)
+	h.unwarned(t)
 	h.shows(t, "ip link show vethother", "mtu 1480", 1)
 }
 
@@ -153,7 +153,7 @@ func TestAdvertisingReportsMissingRightsAndRestoresAnnotations(t *testing.T) {
 	r := h.status(t, func(r report) bool { return r.Ready && len(r.Warnings) > 0 })
 	require.Contains(t, r.Warnings[0], `the verb patch on "nodes/status"`)
 	api.readOnly.Store(false)
-	h.warned(t, 0)
+	h.unwarned(t)
 	api.put(elsewhere)
 	api.awaitNode(t, "a", func(n overlay.Node) bool {
 		return n.Tunnel == "port=4789,vni=5000,mtu=1450" && slices.Equal(n.Addresses, []string{"192.0.2.1", "2001:db8::1"})

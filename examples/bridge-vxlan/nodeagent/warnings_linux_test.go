@@ -5,6 +5,7 @@ import (
 	"net/netip"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -26,12 +27,19 @@ func (h *host) filter(t *testing.T, conf, value string) {
 	}))
 }
 
-// warned waits until the status has a number of warnings, and requires that the node is ready.
-func (h *host) warned(t *testing.T, count int) []string {
+// warned waits until the status has one warning with each text and no others, and requires that the node is ready.
+// Earlier warnings may differ, because the agent also reads the host in the middle of a change.
+func (h *host) warned(t *testing.T, texts ...string) []string {
 	t.Helper()
-	r := h.status(t, func(r report) bool { return len(r.Warnings) == count })
+	r := h.status(t, func(r report) bool { return slices.EqualFunc(r.Warnings, texts, strings.Contains) })
 	assert.True(t, r.Ready)
 	return r.Warnings
+}
+
+// unwarned is like warned, for a status without warnings.
+func (h *host) unwarned(t *testing.T) {
+	t.Helper()
+	h.warned(t)
 }
 
 // With a warning, answers do not arrive; without a warning, they do.
@@ -50,7 +58,7 @@ func TestStrictReversePathFiltersAreReported(t *testing.T) {
 	}
 	for _, h := range []*host{a, b} {
 		h.status(t, isReady)
-		h.warned(t, 0)
+		h.unwarned(t)
 	}
 	p := a.newPod(t, "pod")
 	require.NoError(t, p.add(t))
@@ -59,10 +67,10 @@ func TestStrictReversePathFiltersAreReported(t *testing.T) {
 
 	const atB = "eth0: its reverse path filter is strict and drops packets of pods of other nodes to addresses of this node; set sysctl net.ipv4.conf.eth0.rp_filter=2"
 	b.filter(t, "eth0", "1")
-	assert.Equal(t, []string{atB}, b.warned(t, 1))
+	assert.Equal(t, []string{atB}, b.warned(t, atB))
 	p.requireCutOff(t, other, "the filter is strict")
 	b.filter(t, "eth0", "2")
-	b.warned(t, 0)
+	b.unwarned(t)
 	p.reach(t, other)
 
 	a.filter(t, "cnikit.5000", "1") // the agent repairs it
@@ -70,10 +78,10 @@ func TestStrictReversePathFiltersAreReported(t *testing.T) {
 
 	b.filter(t, "all", "1") // the default of some distributions
 	b.filter(t, "eth0", "0")
-	assert.Equal(t, []string{atB}, b.warned(t, 1))
+	assert.Equal(t, []string{atB}, b.warned(t, atB))
 	p.requireCutOff(t, other, "the filter is strict")
 	b.filter(t, "eth0", "2")
-	b.warned(t, 0)
+	b.unwarned(t)
 	p.reach(t, other) // the greater value counts
 	p.reach(t, netip.MustParseAddr("10.244.2.0"))
 
@@ -97,7 +105,7 @@ func TestPodsReachTheWorld(t *testing.T) {
 		h.publish(t, nodeA(), nodeB())
 		h.start(t, flags...)
 		h.status(t, isReady)
-		h.warned(t, 0)
+		h.unwarned(t)
 	}
 	p := a.newPod(t, "pod")
 	require.NoError(t, p.add(t))
@@ -107,7 +115,7 @@ func TestPodsReachTheWorld(t *testing.T) {
 	a.kill(t)
 	p.reach(t, outside)
 	a.start(t, append(flags, "-masquerade=false")...)
-	a.warned(t, 1)
+	a.warned(t, "reverse path filter is strict")
 	require.Eventually(t, func() bool {
 		_, err := p.ns.Ping(t.Context(), cnitest.Ping{To: outside, Timeout: time.Second})
 		return errors.Is(err, cnitest.ErrNoReply)
@@ -122,10 +130,10 @@ func TestReversePathFiltersOfIPv6PodsDoNotMatter(t *testing.T) {
 	n := nodeA()
 	h.publish(t, n)
 	h.start(t, "-masquerade=false")
-	h.warned(t, 1)
+	h.warned(t, "reverse path filter is strict")
 	n.PodCIDRs = n.PodCIDRs[1:]
 	h.publish(t, n)
-	h.warned(t, 0)
+	h.unwarned(t)
 }
 
 // A runtime takes the first file by name, and pods get its network.
@@ -143,17 +151,17 @@ func TestAFileThatComesBeforeTheConflistIsReported(t *testing.T) {
 	put("20-other.conflist")
 	h.start(t, "-resync", "50ms")
 	h.status(t, isReady)
-	h.warned(t, 0)
+	h.unwarned(t)
 	for _, name := range []string{"05-other.conf", "10-cni.json", ".hidden.conflist"} {
 		path := put(name)
 		assert.Equal(t, []string{path + `: comes before 10-cnikit.conflist, and a runtime takes the first file by name, so that pods are not in network "cnikit"; ` +
-			"remove it, or give ours a name that comes before it (-conflist)"}, h.warned(t, 1))
+			"remove it, or give ours a name that comes before it (-conflist)"}, h.warned(t, path))
 		require.NoError(t, os.Remove(path))
-		h.warned(t, 0)
+		h.unwarned(t)
 	}
 	put("05-other.conflist")
 	put("06-other.conflist")
-	assert.Contains(t, h.warned(t, 1)[0], "05-other.conflist: ", "the first file counts")
+	h.warned(t, "05-other.conflist: ") // the first file counts
 }
 
 func TestPluginsThatATemplateNeedsAreReportedWhenTheyAreNotThere(t *testing.T) {
@@ -170,11 +178,11 @@ func TestPluginsThatATemplateNeedsAreReportedWhenTheyAreNotThere(t *testing.T) {
 	missing := func(names string) string {
 		return h.conflist() + ": needs " + names + ", not in " + h.path("bin") + ", so that no pod can be attached; put the missing plugins there"
 	}
-	assert.Equal(t, []string{missing("bridge, host-local")}, h.warned(t, 1))
+	assert.Equal(t, []string{missing("bridge, host-local")}, h.warned(t, missing("bridge, host-local")))
 	require.NoError(t, os.Chmod(h.path("bin", "bridge"), 0o755))
 	h.status(t, func(r report) bool { return r.Ready && len(r.Warnings) == 1 && r.Warnings[0] == missing("host-local") })
 	require.NoError(t, os.WriteFile(h.path("bin", "host-local"), nil, 0o755))
-	h.warned(t, 0)
+	h.unwarned(t)
 	assert.Contains(t, h.log(), missing("host-local"))
 }
 
@@ -198,11 +206,11 @@ func TestAFirewallThatDropsPacketsOfPodsIsReported(t *testing.T) {
 		"iptables-legacy": "the chain FORWARD of iptables-legacy: drops", "iptables-nft": "the policy of chain FORWARD in the nftables table ip filter: drops",
 	} {
 		a.do(t, tool+" -P FORWARD DROP")
-		assert.Contains(t, a.warned(t, 1)[0], by)
+		a.warned(t, by)
 		p.requireCutOff(t, q.ips[0], "the policy is to drop")
 		a.do(t, tool+" -I FORWARD -s 10.244.0.0/16 -j ACCEPT")
 		a.do(t, tool+" -I FORWARD -d 10.244.0.0/16 -j ACCEPT")
-		a.warned(t, 0)
+		a.unwarned(t)
 		p.reach(t, q.ips[0])
 	}
 	a.end(t)
@@ -218,13 +226,13 @@ func TestAFullRangeIsReported(t *testing.T) {
 	h.publish(t, overlay.Node{Name: "a", UID: "uid-a", Addresses: []string{"192.0.2.1"}, PodCIDRs: []string{"10.244.1.0/30"}})
 	h.start(t, "-bin-dir", h.path("bin"), "-executables", imageDir(t), "-resync", "50ms")
 	h.status(t, isReady)
-	h.warned(t, 0)
+	h.unwarned(t)
 	p := h.newPod(t, "pod")
 	require.NoError(t, p.add(t))
-	assert.Contains(t, h.warned(t, 1)[0], "all addresses of pods are taken")
+	h.warned(t, "all addresses of pods are taken")
 	require.NoError(t, h.runtimeStatus(t))
 	require.NoError(t, p.del(t))
-	h.warned(t, 0)
+	h.unwarned(t)
 }
 
 // Outdated plugins, for example after an update on a full disk, still attach pods.
@@ -245,7 +253,7 @@ func TestAFailedUpdateLeavesTheNodeReady(t *testing.T) {
 	require.NoError(t, os.Remove(h.path("bin", ".cnikit-agent.cnikit-installed")))
 	require.NoError(t, install.WriteFile(own, install.File{Content: append(content, 0), Mode: 0o755})) // works, but is not recorded
 	h.start(t, flags...)
-	assert.Contains(t, h.warned(t, 1)[0], "executables is not as it should be")
+	h.warned(t, "executables is not as it should be")
 	require.NoError(t, h.newPod(t, "pod").add(t))
 	assert.NotContains(t, h.log(), "not ready")
 
