@@ -12,6 +12,18 @@ import (
 	"github.com/cnikit/cnikit/cni/netif"
 )
 
+// locked runs a function while the agent cannot repair the bridge. It first waits until a running repair ends.
+func (h *host) locked(t *testing.T, fn func()) {
+	t.Helper()
+	ns, err := netif.Open(h.ns.Path())
+	require.NoError(t, err)
+	defer ns.Close()
+	unlock, err := ns.Lock(t.Context())
+	require.NoError(t, err)
+	defer unlock()
+	fn()
+}
+
 // Network managers change unknown interfaces, which cuts off all pods of a node.
 func TestTheBridgeIsKept(t *testing.T) {
 	if !long(t) {
@@ -30,10 +42,11 @@ func TestTheBridgeIsKept(t *testing.T) {
 		"sysctl -w net.ipv4.conf.cni0.forwarding=0", "sysctl -w net.ipv6.conf.cni0.disable_ipv6=1",
 		"ip link del cni0",
 	} {
-		h.do(t, harm)
+		h.locked(t, func() { h.do(t, harm) }) // a flush fails if the addresses keep coming back
 		for _, to := range append(gateways, outside) {
 			p.reach(t, to)
 		}
+		h.locked(t, func() {}) // a port passes packets before it has its options
 		require.NoError(t, p.check(t), harm)
 	}
 	port, _, _ := strings.Cut(strings.Fields(h.do(t, "ip -o link show master cni0"))[1], "@")
@@ -41,7 +54,7 @@ func TestTheBridgeIsKept(t *testing.T) {
 		h.do(t, "ip link set "+port+" "+harm)
 		p.reach(t, outside)
 	}
-	h.do(t, "ip -6 addr flush dev cni0") // also its link-local address, which it needs to find pods
+	h.locked(t, func() { h.do(t, "ip -6 addr flush dev cni0") }) // also its link-local address, which it needs to find pods
 	require.Eventually(t, func() bool { return strings.Contains(h.do(t, "ip -6 addr show dev cni0"), "inet6 fe80::") }, patience, step)
 	h.unwarned(t)
 
