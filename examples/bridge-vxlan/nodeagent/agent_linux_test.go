@@ -293,11 +293,10 @@ func TestWorkingStateStays(t *testing.T) {
 				flags[1] = a.path("bin")
 				a.start(t, flags...)
 			}
-			r := a.status(t, func(r report) bool { return c.want == "" || len(r.Problems) > 0 })
+			r := a.status(t, func(r report) bool { // a slow start first reports the stored topology as stale
+				return c.want == "" || len(r.Problems) > 0 && strings.Contains(r.Problems[0].Message, c.want)
+			})
 			assert.True(t, r.Ready)
-			if c.want != "" {
-				assert.Contains(t, r.Problems[0].Message, c.want)
-			}
 			pods[0].reach(t, other)
 
 			a.publish(t, nodeA(), nodeB())

@@ -56,7 +56,8 @@ func (h *host) takeOver(t *testing.T, r release, last string) {
 		_ = agent.Process.Kill()
 		_ = agent.Wait()
 	})
-	h.shows(t, fmt.Sprintf("tail -c +%d %s", logged+1, h.path("log")), "target="+last+" converged=true", 1)
+	line := "target=" + last + " converged=true" // repeated after an interrupted dump
+	require.Eventually(t, func() bool { return strings.Contains(h.log()[logged:], line) }, patience, step, line)
 }
 
 // stamps returns inode and time of files, which show any write.
