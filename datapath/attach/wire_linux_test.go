@@ -224,18 +224,21 @@ func sendSocket() error {
 	return unix.Sendmsg(3, []byte{0}, unix.UnixRights(int(file.Fd())), nil, 0)
 }
 
-// run runs commands, separated by "; ", and returns the output of the last one.
+// run runs commands, separated by "; ", and returns the standard output of the last one. On standard error, "ip link show"
+// reports the files in /run/netns that other processes are creating or removing.
 func run(t testing.TB, ns *netns.NS, lines string) string {
 	t.Helper()
 	var out []byte
 	for line := range strings.SplitSeq(lines, "; ") {
 		words := strings.Fields(line)
 		cmd := exec.Command(testenv.Tool(t, words[0]), words[1:]...)
+		var stderr strings.Builder
+		cmd.Stderr = &stderr
 		err := ns.Do(func() (err error) {
-			out, err = cmd.CombinedOutput()
+			out, err = cmd.Output()
 			return err
 		})
-		require.NoError(t, err, "%s: %s", line, out)
+		require.NoError(t, err, "%s: %s", line, &stderr)
 	}
 	return string(out)
 }
