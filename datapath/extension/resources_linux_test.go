@@ -27,7 +27,7 @@ import (
 // loads and the removal of entries would stop all three.
 func TestBothLoadsAndRemovalsDoNotWaitForEachOther(t *testing.T) {
 	t.Parallel()
-	r, a := newRig(t, extension.Options{Timeout: time.Hour}), pod("held")
+	r, a := newRig(t, extension.Options{Timeout: time.Hour, Limits: extension.Limits{Verifier: time.Hour}}), pod("held")
 	ctx, cancel := context.WithTimeout(t.Context(), 5*time.Minute)
 	defer cancel()
 	var other atomic.Bool // the steps belong to the other load
