@@ -29,13 +29,49 @@ func shell(t *testing.T, dir, name, text string) {
 	require.NoError(t, os.Rename(path+".new", path))
 }
 
+// patient hides the deadline from the working plugins, and from the ADD of scripted-b until the file exists. So the speed of the machine
+// does not matter.
+type patient struct {
+	cni.Executor
+	file string
+}
+
+func (p patient) Execute(ctx context.Context, plugin string, inv cni.Invocation) ([]byte, error) {
+	if plugin != "scripted-b" || inv.Command != cni.CommandAdd {
+		return p.Executor.Execute(context.WithoutCancel(ctx), plugin, inv)
+	}
+	late, end := context.WithTimeout(context.WithoutCancel(ctx), time.Minute)
+	defer end()
+	context.AfterFunc(ctx, func() {
+		defer end()
+		for ; late.Err() == nil; time.Sleep(10 * time.Millisecond) {
+			if info, err := os.Stat(p.file); err == nil && info.Size() > 0 {
+				return
+			}
+		}
+	})
+	return p.Executor.Execute(expiring{late}, plugin, inv)
+}
+
+// expiring reports the end of a context as its deadline.
+type expiring struct{ context.Context }
+
+func (e expiring) Value(any) any { return nil } // otherwise derived contexts get the error of the inner one
+
+func (e expiring) Err() error {
+	if e.Context.Err() != nil {
+		return context.DeadlineExceeded
+	}
+	return nil
+}
+
 // TestDeadline runs a plugin that hangs, with a child that holds standard output, after a working
 // plugin.
 func TestDeadline(t *testing.T) {
 	t.Parallel()
 	k := newKit(t, true, nil)
-	k.Timeout = 5 * time.Second // which the other plugins must not need
-	k.Executor = cni.Exec{Grace: 100 * time.Millisecond}
+	k.Timeout = time.Second
+	k.Executor = patient{cni.Exec{Grace: 100 * time.Millisecond}, filepath.Join(k.dir, "child")}
 	shell(t, k.dir, "scripted-a", fmt.Sprintf(`echo $CNI_COMMAND a >> %s/order; echo '{"cniVersion":"1.1.0"}'`, k.dir))
 	shell(t, k.dir, "scripted-b", fmt.Sprintf(`
 		echo $CNI_COMMAND b >> %[1]s/order
@@ -50,7 +86,7 @@ func TestDeadline(t *testing.T) {
 	t.Logf("ADD with a hanging plugin took %s", took)
 	assert.Less(t, took, time.Minute)
 	require.ErrorIs(t, err, context.DeadlineExceeded)
-	require.ErrorContains(t, err, "ADD network net: plugin scripted-b (plugins[1]): no answer within 5s: ")
+	require.ErrorContains(t, err, "ADD network net: plugin scripted-b (plugins[1]): no answer within 1s: ")
 	var rollback *RollbackError
 	require.NotErrorAs(t, err, &rollback)
 	order, err := os.ReadFile(filepath.Join(k.dir, "order"))
@@ -91,7 +127,7 @@ func TestNoDeadline(t *testing.T) {
 
 func TestPluginDiesWithoutAWord(t *testing.T) {
 	k := newKit(t, true, nil)
-	k.Executor = cni.Exec{Stderr: new(strings.Builder)}
+	k.Executor = cni.Exec{Stderr: new(strings.Builder), Grace: time.Minute}
 	shell(t, k.dir, "scripted-a", "echo 'panic: oh' >&2; exit 2")
 	_, err := k.Add(t.Context(), conflist(t, "1.1.0", "a"), pod())
 	require.ErrorContains(t, err, "panic: oh")
