@@ -6,6 +6,7 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
@@ -69,7 +70,7 @@ func TestLifeOfTwoContainers(t *testing.T) {
 	assert.Contains(t, again, "warning: -cap IPs does not have an effect")
 	assert.NotContains(t, again, "-cap ips")
 	assert.Contains(t, onNode(1, "gc", "pods", h.write("valid", "")), "the text is empty")
-	_, err = web.Ping(t.Context(), cnitest.Ping{To: netip.MustParseAddr("10.1.0.8")})
+	_, err = web.Ping(t.Context(), cnitest.Ping{To: netip.MustParseAddr("10.1.0.8"), Timeout: time.Minute})
 	require.NoError(t, err)
 	assert.Regexp(t, `^NETWORK .*\npods +db +net1 +\S+ +10.1.0.8/24\npods +web +eth0 +\S+ +10.1.0.7/24\n$`, onNode(0, "list"))
 

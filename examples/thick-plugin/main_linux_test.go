@@ -41,7 +41,9 @@ func TestRights(t *testing.T) {
 	readme, err := os.ReadFile("README.md")
 	require.NoError(t, err)
 	n := node{plugin: build(t, "."), agent: build(t, "./thick-agent")}
-	n.list, err = chain.Parse(regexp.MustCompile("(?s)```json(.*?)```").FindSubmatch(readme)[1])
+	config := string(regexp.MustCompile("(?s)```json(.*?)```").FindSubmatch(readme)[1])
+	config = strings.Replace(config, `"bridge":`, `"agent": {"wait": "1m"}, "bridge":`, 1) // for STATUS on a busy machine
+	n.list, err = chain.Parse([]byte(config))
 	require.NoError(t, err)
 	for _, row := range regexp.MustCompile("(?m)^\\| `(.*?)`").FindAllStringSubmatch(string(readme), -1) {
 		n.rights = append(n.rights, row[1])

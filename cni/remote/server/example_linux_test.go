@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"time"
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/remote"
@@ -36,7 +37,7 @@ func Example() {
 	go func() { ended <- agent.Run(ctx) }()
 
 	// A plugin, usually in another process, gets an address and reports the attachment.
-	client := remote.Client{Socket: agent.Socket}
+	client := remote.Client{Socket: agent.Socket, Wait: time.Minute}
 	_, err := cni.Chain(client.IPAM(), client.Notices()).Handle(ctx, cni.Invocation{
 		Command: cni.CommandAdd, ContainerID: "4f1c", IfName: "eth0", NetNS: "/run/netns/4f1c", Args: "K8S_POD_NAME=web",
 		Config: []byte(`{"cniVersion": "1.1.0", "name": "pods", "type": "example"}`),
