@@ -18,7 +18,10 @@ import (
 func TestNodesOfTheFileReachEachOther(t *testing.T) {
 	cnitest.Need(t, "veth", "bridge", "vxlan")
 	program, file := cnitest.Build(t, "."), filepath.Join(t.TempDir(), "nodes")
-	write := func(text string) { require.NoError(t, os.WriteFile(file, []byte(text), 0o600)) }
+	write := func(text string) { // in one step, so that an agent does not read an empty list
+		require.NoError(t, os.WriteFile(file+".new", []byte(text), 0o600))
+		require.NoError(t, os.Rename(file+".new", file))
+	}
 	write("a 192.0.2.1 10.1.1.0/24\n")
 
 	a, b := newNamespace(t), newNamespace(t)
