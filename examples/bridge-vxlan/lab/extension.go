@@ -33,6 +33,13 @@ type extended struct {
 	from      *pod
 	processes []*cnitest.Cmd
 	sent      int // datagrams for each port
+	open      map[endpoint]*net.UDPConn
+}
+
+// endpoint is a UDP port of a pod.
+type endpoint struct {
+	pod  *pod
+	port int
 }
 
 // hostExtension adds a node with extensions, takes one through its life, and retires the node.
@@ -51,8 +58,9 @@ func (l *lab) hostExtension(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	x, root := &extended{lab: l, node: n, from: l.nodes[0].pods[0]}, filepath.Join(l.bpfDir(), "agent")
+	x, root := &extended{lab: l, node: n, from: l.nodes[0].pods[0], open: map[endpoint]*net.UDPConn{}}, filepath.Join(l.bpfDir(), "agent")
 	defer x.kill()
+	defer x.closeSockets()
 	n.flags = []string{"-extensions=directory", "-extension-policy=Always", "-extension-link", "-extension-dir", x.sockets(), "-bpf-dir", root}
 	if err := os.MkdirAll(x.sockets(), 0o755); err != nil {
 		return err
@@ -109,19 +117,37 @@ func (x *extended) kill() {
 	}
 }
 
+// socket returns the socket of an endpoint. It stays open during the step: a child process keeps the port of a closed
+// socket bound from its fork to its exec.
+func (x *extended) socket(at endpoint) (*net.UDPConn, error) {
+	if socket := x.open[at]; socket != nil {
+		return socket, nil
+	}
+	err := at.pod.ns.Do(func() error {
+		socket, err := net.ListenUDP("udp4", &net.UDPAddr{Port: at.port})
+		if err == nil {
+			x.open[at] = socket
+		}
+		return err
+	})
+	return x.open[at], err
+}
+
+func (x *extended) closeSockets() {
+	for _, socket := range x.open {
+		_ = socket.Close()
+	}
+}
+
 // send sends a datagram to each port of a pod. Only the second must arrive.
 func (x *extended) send(to *pod) error {
 	var sockets []*net.UDPConn
-	for i, port := range []int{0, droppedPort, countedPort} {
-		err := []*pod{x.from, to, to}[i].ns.Do(func() error {
-			socket, err := net.ListenUDP("udp4", &net.UDPAddr{Port: port})
-			sockets = append(sockets, socket)
-			return err
-		})
+	for _, at := range []endpoint{{x.from, 0}, {to, droppedPort}, {to, countedPort}} {
+		socket, err := x.socket(at)
 		if err != nil {
 			return err
 		}
-		defer func() { _ = sockets[i].Close() }()
+		sockets = append(sockets, socket)
 	}
 	for _, port := range []uint16{droppedPort, countedPort} {
 		if _, err := sockets[0].WriteToUDPAddrPort([]byte{0}, netip.AddrPortFrom(to.addrs[ipv4], port)); err != nil {
