@@ -187,7 +187,8 @@ func (l *lab) fill(ctx context.Context, n *node) error {
 // unlock removes the directory if it is empty.
 func lockDir(dir string) (unlock func(), err error) {
 	for {
-		if err := os.MkdirAll(dir, 0o755); err != nil {
+		// A lab that ends removes the parent. Open then fails, too.
+		if err := os.MkdirAll(dir, 0o755); err != nil && !errors.Is(err, fs.ErrNotExist) {
 			return nil, fmt.Errorf("make the directory of the lab: %w", err)
 		}
 		f, err := os.Open(dir)
@@ -204,6 +205,7 @@ func lockDir(dir string) (unlock func(), err error) {
 			return func() {
 				_ = os.Remove(dir)
 				_ = os.Remove(filepath.Dir(dir))
+				funlock(f)
 				_ = f.Close()
 			}, nil
 		}

@@ -9,6 +9,7 @@ import (
 )
 
 func flock(*os.File) error { return errors.ErrUnsupported }
+func funlock(*os.File)     {}
 
 func mountBPF(string) error   { return errors.ErrUnsupported }
 func unmountBPF(string) error { return errors.ErrUnsupported }
