@@ -243,7 +243,8 @@ func (l *lab) leaveNode(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	if err := errors.Join(last.unlike(ctx), last.ns.Remove()); err != nil {
+	// The kernel deletes a namespace later. Until then eth0 would answer for the address of the next new node.
+	if err := errors.Join(last.unlike(ctx), last.operate(ctx, "ip", "link", "del", "eth0"), last.ns.Remove()); err != nil {
 		return err
 	}
 	last.release()

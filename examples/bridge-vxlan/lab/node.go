@@ -11,7 +11,6 @@ import (
 	"slices"
 	"strings"
 	"syscall"
-	"time"
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/chain"
@@ -86,7 +85,7 @@ func (n *node) startAgent(ctx context.Context) error {
 		"-resync", "-1s") // no periodic look: events must start each repair
 	cmd.Args = append(cmd.Args, n.flags...)
 	cmd.Cancel = func() error { return cmd.Process.Signal(syscall.SIGTERM) }
-	cmd.WaitDelay = 5 * time.Second // from SIGTERM to SIGKILL
+	cmd.WaitDelay = patience // from SIGTERM to SIGKILL
 	if err := cmd.Start(); err != nil {
 		stop()
 		return fmt.Errorf("start agent of %s: %w", n.member.Name, err)
