@@ -22,6 +22,7 @@ type lab struct {
 	options
 	out    *console
 	before hook
+	quiet  time.Duration // of the step "idle"
 
 	wire     *cnitest.Namespace // holds the underlay
 	underlay *cnitest.Underlay

@@ -116,13 +116,15 @@ func raiseMTUs(ctx context.Context, l *lab) error {
 	return errors.Join(errs...)
 }
 
-// keepWriting starts a process that changes a route ten times a second.
+// keepWriting starts a process that changes a route twice a second. The lab listens for longer, because the process
+// may stall.
 func keepWriting(ctx context.Context, l *lab) error {
+	l.quiet = repairLimit
 	return l.nodes[0].operate(ctx, "sh", "-ec", `
 		while :; do
 			ip route add blackhole 198.51.100.0/24
 			ip route del blackhole 198.51.100.0/24
-			sleep 0.1
+			sleep 0.5
 		done >/dev/null 2>&1 &`)
 }
 
@@ -138,8 +140,7 @@ func testInterrupted(t *testing.T, bin string) {
 		t.Run(signal.String(), func(t *testing.T) {
 			t.Parallel()
 			r := newRun(t, bin, name, "-nodes", "2", "-pods", "1")
-			cmd := r.start(t)
-			r.readUntil(t, "] drift: ")
+			cmd := r.startHeld(t)
 			require.NoError(t, cmd.Process.Signal(signal))
 			r.readRest(t)
 			require.Error(t, cmd.Wait())
@@ -154,8 +155,7 @@ func testInterrupted(t *testing.T, bin string) {
 func testKilled(t *testing.T, bin string) {
 	t.Parallel()
 	r := newRun(t, bin, "kill", "-nodes", "2", "-pods", "1")
-	cmd := r.start(t)
-	r.readUntil(t, "] drift: ")
+	cmd := r.startHeld(t)
 	require.NoError(t, cmd.Process.Kill())
 	require.Error(t, cmd.Wait())
 	left, err := cnitest.FindNamespaces(namespaceDir, r.prefix())
@@ -165,7 +165,7 @@ func testKilled(t *testing.T, bin string) {
 	enough := errors.New("enough")
 	require.Equal(t, exitFailed, r.run(t, func(context.Context, string, *lab) error { return enough }), "%s", r.output())
 	// The agents, and the current command of the lab.
-	require.Regexp(t, `leftovers: an earlier run did not clean up; removed 5 namespaces, [2-9] processes, \d+ files\n(?s:.*)cnikit-agent run -node node1`, r.output())
+	require.Regexp(t, `leftovers: an earlier run did not clean up; removed 5 namespaces, 3 processes, \d+ files\n(?s:.*)cnikit-agent run -node node1`, r.output())
 	r.requireNothingLeft(t)
 }
 
@@ -284,15 +284,30 @@ func (r *labRun) run(t *testing.T, before hook, args ...string) int {
 	return run(t.Context(), slices.Concat(r.args, args), &r.out, &r.errs, before)
 }
 
-// start starts the executable.
-func (r *labRun) start(t *testing.T) *exec.Cmd {
+// holdScript replaces bridge(8), which only the step "drift" runs. It makes a file for its parent and blocks.
+const holdScript = `#!/bin/sh
+: >"$0.$PPID"
+exec sleep 1800
+`
+
+func holdDir(bin string) string { return filepath.Join(bin, "hold") }
+
+// startHeld starts the executable, and waits until it blocks in the step "drift".
+func (r *labRun) startHeld(t *testing.T) *exec.Cmd {
 	t.Helper()
 	cmd := exec.Command(filepath.Join(r.bin, "cnikit-lab"), r.args...)
+	cmd.Env = append(os.Environ(), "PATH="+holdDir(r.bin)+":"+os.Getenv("PATH"))
 	out, err := cmd.StdoutPipe()
 	require.NoError(t, err)
 	cmd.Stderr = cmd.Stdout
 	require.NoError(t, cmd.Start())
 	r.lines = bufio.NewReader(io.TeeReader(out, &r.out))
+	r.readUntil(t, "] drift: ")
+	_, err = await(t.Context(), 2*patience, "a call of bridge", func() (string, error) {
+		_, err := os.Stat(filepath.Join(holdDir(r.bin), fmt.Sprint("bridge.", cmd.Process.Pid)))
+		return "", err
+	})
+	require.NoError(t, err)
 	return cmd
 }
 
@@ -340,5 +355,8 @@ func buildAll(t *testing.T) string {
 	}
 	require.NoError(t, os.Symlink(cnitest.Build(t, "github.com/containernetworking/cni/cnitool"), filepath.Join(bin, "cnitool")))
 	require.NoError(t, os.Symlink(cnitest.Build(t, "../../"+extensionProgram), filepath.Join(bin, extensionProgram)))
+	// Before the parallel tests, whose children would keep the file open for writing.
+	require.NoError(t, os.Mkdir(holdDir(bin), 0o755))
+	require.NoError(t, os.WriteFile(filepath.Join(holdDir(bin), "bridge"), []byte(holdScript), 0o755))
 	return bin
 }

@@ -63,7 +63,7 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer, before ho
 		return exitCannotRun
 	}
 	defer unlock()
-	l := &lab{options: opts, out: newConsole(stdout), before: before}
+	l := &lab{options: opts, out: newConsole(stdout), before: before, quiet: quiet}
 	switch {
 	case opts.down:
 		return l.takeAway()

@@ -361,12 +361,12 @@ func (l *lab) stayIdle(ctx context.Context) error {
 	select {
 	case <-ctx.Done():
 		return errors.Join(context.Cause(ctx), m.silence("meanwhile"))
-	case <-time.After(quiet):
+	case <-time.After(l.quiet):
 	}
 	if err := m.silence("while nothing changed"); err != nil {
 		return err
 	}
-	l.out.say("for %s no node announced a change of a link, address, route, rule, neighbour or forwarding entry", quiet)
+	l.out.say("for %s no node announced a change of a link, address, route, rule, neighbour or forwarding entry", l.quiet)
 	return nil
 }
 
