@@ -60,7 +60,7 @@ func TestExtensions(t *testing.T) {
 	s.remove(t, s.agent(t)...)
 	shellOn(t, n, "test -d /sys/fs/bpf/cnikit/attachments/device")
 	s.apply(t, manifest(t, "uninstall.yaml")...)
-	await(t, "the pins are gone", func() string { return shellOn(t, n, "find /sys/fs/bpf -maxdepth 1 -name cnikit") })
+	await(t, "the pins are gone", func() string { return shellOn(t, n, "test ! -e /sys/fs/bpf/cnikit || echo they are there") })
 }
 
 func buildExtension(t *testing.T) []byte {
