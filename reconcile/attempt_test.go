@@ -145,7 +145,7 @@ func TestFailuresInTheLog(t *testing.T) {
 			pass(5 * time.Second)
 			require.Empty(t, j.lines())
 			f.Before(nil)
-			pass(10 * time.Second)
+			pass(30 * time.Second) // the longest back-off
 			f.Before(func(context.Context, call) error { return errBad })
 			tbl.Set("a", 2)
 			pass(2 * time.Second)
