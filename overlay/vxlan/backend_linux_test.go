@@ -117,8 +117,8 @@ func TestPlan(t *testing.T) {
 	n := f.nodes[0]
 	n.stop()
 	n.run("ip route add 10.200.0.0/24 via 10.200.0.1 dev cnikit.5000 onlink")
-	_, err := n.ns.Ping(t.Context(), cnitest.Ping{To: netip.MustParseAddr("10.200.0.1"), Timeout: 10 * time.Millisecond})
-	require.ErrorIs(t, err, cnitest.ErrNoReply)
+	_, err := listenUDP(t, n.ns, "udp4", 0).WriteToUDPAddrPort([]byte("x"), netip.MustParseAddrPort("10.200.0.1:9"))
+	require.NoError(t, err)
 	require.Regexp(t, "10.200.0.1 .*(INCOMPLETE|FAILED)", n.run("ip neighbour show dev cnikit.5000 nud all"))
 	n.start(vxlan.Config{})
 	require.NoError(t, n.backend.SetTopology(topology(n, f.nodes...)))

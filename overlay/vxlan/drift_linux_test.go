@@ -5,6 +5,7 @@ import (
 	"net/netip"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
@@ -132,6 +133,8 @@ func TestForeignRouteBesideOursIsNotReplaced(t *testing.T) {
 	f.start(vxlan.Config{})
 	n := f.nodes[0]
 	n.run("ip route prepend 10.244.2.0/24 via 192.0.2.66 metric 28299876 proto static")
+	// The kernel cannot make a replacement depend on the owner, so the backend must have noticed the route.
+	n.eventually("warning", func() bool { return strings.Contains(fmt.Sprint(n.backend.Warnings()), "via 192.0.2.66") })
 	self := n.peer
 	self.PodCIDRs = []netip.Prefix{netip.MustParsePrefix("10.244.55.0/24")} // another source address for all routes
 	all := topology(n, f.nodes...)
@@ -178,6 +181,12 @@ func TestForeignChangesLoseNoPacketsOfOtherNodes(t *testing.T) {
 	n := f.nodes[0]
 	defer echo(n, f.nodes[2])()
 	rules := n.run("nft list ruleset")
+	// After an observation a target pauses for the duration of that observation. If only the addresses paused, the rules would
+	// return before them.
+	asked := time.Now()
+	n.engine.Trigger()
+	n.eventually("full look", func() bool { return n.lookedSince(asked) })
+	time.Sleep(time.Since(asked))
 	n.run("nft flush ruleset; ip route add blackhole 10.244.2.0/24; ip route add blackhole fd00:10:244:2::/64 table 7; ip -6 rule add lookup 7 pref 7")
 	n.settled()
 	assert.Equal(t, rules, n.run("nft list ruleset"))
