@@ -247,13 +247,29 @@ func frame(to *node, vni uint32, port int, payload string) []byte {
 	return slices.Concat(vxlan, to.peer.MAC[:], []byte{2, 0, 0, 0, 0, 9, 8, 0}, header, udp, []byte{0, 0}, []byte(payload))
 }
 
+// forge makes a sender put a frame on the wire, and returns the socket of the pod for it.
+func (s *site) forge(sender *cnitest.Namespace, to *node, at string) (there *net.UDPConn, port int) {
+	s.t.Helper()
+	there = listen(s.t, to.pod, to.addr(0), 0)
+	port = there.LocalAddr().(*net.UDPAddr).Port
+	send(s.t, sender, at, cmp.Or(to.peer.Tunnel.Port, 4789), frame(to, 5000, port, "forged"))
+	return there, port
+}
+
+// passes is arrives for a frame that must arrive. It waits for the frame itself, which a later datagram could overtake.
+func (s *site) passes(sender *cnitest.Namespace, to *node, at string) bool {
+	s.t.Helper()
+	there, _ := s.forge(sender, to, at)
+	buf := make([]byte, 16)
+	n, err := there.Read(buf)
+	return err == nil && string(buf[:n]) == "forged"
+}
+
 // arrives reports whether a pod receives a frame that a sender puts on the wire. A later datagram from the pod through the
 // other node ends the wait.
 func (s *site) arrives(sender *cnitest.Namespace, to *node, at string) bool {
 	s.t.Helper()
-	there := listen(s.t, to.pod, to.addr(0), 0)
-	port := there.LocalAddr().(*net.UDPAddr).Port
-	send(s.t, sender, at, cmp.Or(to.peer.Tunnel.Port, 4789), frame(to, 5000, port, "forged"))
+	there, port := s.forge(sender, to, at)
 	from := s.a
 	if to == s.a {
 		from = s.b
@@ -269,9 +285,9 @@ func TestOnlyNodesReachTheTunnel(t *testing.T) {
 	testenv.NetAdmin(t)
 	s := newSite(t, filter.Config{Inside: []string{"pod", "cnikit.5000"}})
 	require.False(t, s.arrives(s.outside, s.b, "192.0.2.2"), "from outside")
-	require.True(t, s.arrives(s.a.ns, s.b, "192.0.2.2"), "from a node")
+	require.True(t, s.passes(s.a.ns, s.b, "192.0.2.2"), "from a node")
 	open := newSite(t, filter.Config{SkipSources: true})
-	require.True(t, open.arrives(open.outside, open.b, "192.0.2.2"), "from outside, without the filter")
+	require.True(t, open.passes(open.outside, open.b, "192.0.2.2"), "from outside, without the filter")
 	for name, at := range map[string]string{"another node": "192.0.2.2", "its gateway": "10.244.2.1", "its tunnel address": "10.244.2.0"} {
 		require.False(t, s.arrives(s.a.pod, s.b, at), "from a pod to %s", name)
 		require.False(t, open.arrives(open.a.pod, open.b, at), "from a pod to %s, without the filter", name)
@@ -291,7 +307,11 @@ func TestPodsWithTheAddressOfANode(t *testing.T) {
 				require.NoError(t, s.a.ns.Do(func() error { return os.WriteFile("/proc/sys/net/ipv4/conf/"+link+"/rp_filter", []byte("0"), 0) }))
 			}
 			ip(t, s.a.pod, "link set lo up", "address add 192.0.2.2/32 dev lo", "route add 192.0.2.1 via 10.244.1.1 src 192.0.2.2")
-			require.Equal(t, inside == nil, s.arrives(s.a.pod, s.a, "192.0.2.1"))
+			if inside == nil {
+				require.True(t, s.passes(s.a.pod, s.a, "192.0.2.1"))
+			} else {
+				require.False(t, s.arrives(s.a.pod, s.a, "192.0.2.1"))
+			}
 		})
 	}
 }
@@ -391,14 +411,14 @@ func TestRulesOutliveTheProgram(t *testing.T) {
 	s.b.start(filter.Config{})
 	s.b.settled()
 	require.Equal(t, want, s.b.ruleset())
-	require.True(t, s.arrives(s.a.ns, s.b, "192.0.2.2"))
+	require.True(t, s.passes(s.a.ns, s.b, "192.0.2.2"))
 	s.setNodes(s.a, s.b)
 	require.Equal(t, want, s.b.ruleset())
 	s.b.stop()
 	s.b.start(filter.Config{SkipMasquerade: true, SkipSources: true})
 	s.setNodes(s.a, s.b)
 	require.NotContains(t, s.b.ruleset(), "masquerade\n")
-	require.True(t, s.arrives(s.outside, s.b, "192.0.2.2"))
+	require.True(t, s.passes(s.outside, s.b, "192.0.2.2"))
 }
 
 // Before the first topology, and after a list that lacks most nodes, no additional packets are filtered.
@@ -417,7 +437,7 @@ func TestNothingIsFilteredOnADoubt(t *testing.T) {
 	plan, err := s.b.engine.Plan(t.Context())
 	require.NoError(t, err)
 	require.Contains(t, plan.String(), "- peers 192.0.2.1 (held)")
-	require.True(t, s.arrives(s.a.ns, s.b, "192.0.2.2"))
+	require.True(t, s.passes(s.a.ns, s.b, "192.0.2.2"))
 
 	s.b.stop()
 	run(t, s.b.ns, "", "nft", "flush ruleset")

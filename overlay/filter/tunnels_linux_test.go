@@ -25,7 +25,7 @@ func TestAdvertisedTunnelsAreProtected(t *testing.T) {
 		nodes[i+2].peer.Tunnel.Port = 9000 + i
 	}
 	s.setNodes(nodes...)
-	require.True(t, s.arrives(s.a.ns, s.b, "192.0.2.2"), "from a node")
+	require.True(t, s.passes(s.a.ns, s.b, "192.0.2.2"), "from a node")
 	require.False(t, s.arrives(s.outside, s.b, "192.0.2.2"), "from outside")
 	require.False(t, s.arrives(s.a.pod, s.b, "192.0.2.2"), "from a pod")
 
@@ -47,7 +47,7 @@ func TestOnlyNodesReachTheTunnelOverIPv6(t *testing.T) {
 	s := newSite(t, filter.Config{})
 	s.a.peer.Underlay, s.b.peer.Underlay = netip.MustParseAddr("2001:db8::1"), netip.MustParseAddr("2001:db8::2")
 	s.setNodes(s.a, s.b)
-	require.True(t, s.arrives(s.a.ns, s.b, "2001:db8::2"), "from a node")
+	require.True(t, s.passes(s.a.ns, s.b, "2001:db8::2"), "from a node")
 	require.Zero(t, s.a.tracked()+s.b.tracked())
 	require.False(t, s.arrives(s.outside, s.b, "2001:db8::2"), "from outside")
 	require.False(t, s.arrives(s.a.pod, s.b, "2001:db8::2"), "from a pod")
