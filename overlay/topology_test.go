@@ -215,9 +215,9 @@ func TestPlanPath(t *testing.T) {
 func TestTunnelMAC(t *testing.T) {
 	require.Equal(t, "72:8a:c4:ed:66:aa", overlay.TunnelMAC("4f9f8b1e-6c1a-4f9e-8f53-0d3a5b0f6c11").String(),
 		"a change would cut every running network off from its upgraded nodes")
-	seen := map[overlay.MAC]bool{}
+	seen, random := map[overlay.MAC]bool{}, rand.New(rand.NewPCG(1, 1))
 	for range 10_000 {
-		m := overlay.TunnelMAC(time.Duration(rand.Int64()).String())
+		m := overlay.TunnelMAC(time.Duration(random.Int64()).String())
 		require.Equal(t, byte(0x02), m[0]&0x03, "locally administered, not a group")
 		require.False(t, seen[m])
 		seen[m] = true
