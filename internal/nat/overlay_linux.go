@@ -183,6 +183,12 @@ func (o *Overlay) Members() (map[Member]struct{}, error) {
 	return all, nil
 }
 
+// HasMembers reports whether a group has a member for IPv4.
+func (o *Overlay) HasMembers(g Group) (bool, error) {
+	elements, err := o.table.reader.Members(o.groups[g][0].Name)
+	return len(elements) > 0, err
+}
+
 // ranges joins the ends of ranges: each range has an element for its first address, and one after its last, except for the
 // last address of the family. Without intervals each element is one address.
 func ranges(elements []nft.Member, intervals bool) (all []Range) {

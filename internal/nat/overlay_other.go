@@ -14,6 +14,9 @@ func (o *Overlay) Members() (map[Member]struct{}, error) { return nil, errUnsupp
 // Change is not supported on this platform.
 func (o *Overlay) Change([]Member, bool) error { return errUnsupported }
 
+// HasMembers is not supported on this platform.
+func (o *Overlay) HasMembers(Group) (bool, error) { return false, errUnsupported }
+
 // HasRules is not supported on this platform.
 func (o *Overlay) HasRules() (bool, error) { return false, errUnsupported }
 

@@ -1,7 +1,9 @@
 package filter
 
 import (
+	"cmp"
 	"context"
+	"errors"
 	"slices"
 	"sync"
 
@@ -105,9 +107,15 @@ func (s rules) Observe(context.Context) (map[string]layout, error) {
 	return map[string]layout{s.f.config.Table(): have}, err
 }
 
-// Apply implements [reconcile.Store].
+// Apply implements [reconcile.Store]. Rules with empty sets would drop the packets of all nodes, so it fails if the table was
+// removed after the last observation of the addresses. Multicast is always exempt.
 func (s rules) Apply(_ context.Context, _ string, want layout, _ *layout) error {
-	return s.f.open(want, (*nat.Overlay).WriteRules)
+	return s.f.open(want, func(o *nat.Overlay) error {
+		if filled, err := o.HasMembers(nat.Exempt); !filled {
+			return cmp.Or(err, errors.New("another program has removed the addresses; the rules wait for their repair"))
+		}
+		return o.WriteRules()
+	})
 }
 
 // Delete implements [reconcile.Store].

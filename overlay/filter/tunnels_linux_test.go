@@ -1,9 +1,11 @@
 package filter_test
 
 import (
+	"context"
 	"net/netip"
 	"regexp"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -116,4 +118,25 @@ func TestEditedRulesAreRepaired(t *testing.T) {
 		s.a.eventually("repair of "+edit, func() bool { return s.a.ruleset() == want })
 		s.a.settled()
 	}
+}
+
+// A flush may come between the observations of addresses and rules. Rules with empty sets would drop all packets of the tunnel.
+func TestRulesDoNotReturnBeforeTheirAddresses(t *testing.T) {
+	testenv.NetAdmin(t)
+	n := newSite(t, filter.Config{}).a
+	want := n.ruleset()
+	n.stop()
+	rounds := n.engine.Status().Round.Number
+	ctx, cancel := context.WithCancel(t.Context())
+	var running sync.WaitGroup
+	running.Go(func() { _ = n.engine.Run(ctx) }) // without Watch
+	n.stop = func() { cancel(); running.Wait() }
+	n.eventually("first round", func() bool { r := n.engine.Status().Round; return r.Number > rounds && r.Full })
+
+	run(t, n.ns, "", "nft", "flush ruleset")
+	n.engine.Trigger(n.backend.Targets()[1])
+	n.eventually("attempt", func() bool { return n.ruleset() != "" || n.engine.Status().Ready(0) != nil })
+	require.Empty(t, n.ruleset())
+	n.engine.Trigger()
+	n.eventually("repair", func() bool { return n.ruleset() == want })
 }

@@ -5,7 +5,6 @@ import (
 	"net/netip"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
@@ -181,12 +180,6 @@ func TestForeignChangesLoseNoPacketsOfOtherNodes(t *testing.T) {
 	n := f.nodes[0]
 	defer echo(n, f.nodes[2])()
 	rules := n.run("nft list ruleset")
-	// After an observation a target pauses for the duration of that observation. If only the addresses paused, the rules would
-	// return before them.
-	asked := time.Now()
-	n.engine.Trigger()
-	n.eventually("full look", func() bool { return n.lookedSince(asked) })
-	time.Sleep(time.Since(asked))
 	n.run("nft flush ruleset; ip route add blackhole 10.244.2.0/24; ip route add blackhole fd00:10:244:2::/64 table 7; ip -6 rule add lookup 7 pref 7")
 	n.settled()
 	assert.Equal(t, rules, n.run("nft list ruleset"))
