@@ -49,13 +49,14 @@ test_sdk() {
 long=(
 	'^TestImage$' # compiles all dependencies once more, with -trimpath
 	'^TestDifferences$'
-	'^TestRestingMemoryAgainstOracle$'
+	'^Test(Resting)?MemoryAgainstOracle$'
+	'^TestLiesNeedBoundedMemory$'
 	'^TestMemoryPerNode$/(JSON|streamed)'
-	'^TestLab$/^(sabotage|interrupted|kept.*)$'
+	'^TestLab$' # "make lab" runs the same steps
 	'^TestBackoff$/^key$/retried_together'
 	# the kit's slowest tests, and its slowest groups for each plugin
 	'^Test(EndlessNest|HangingADD|BlamesDEL)$'
-	'^TestSoundPlugins$/^(ipam|chained)$'
+	'^TestSoundPlugins$' # the tests of each plugin run the kit, too
 	'^Test(Conformance|Executable)$/^(faults|concurrency)$'
 	'^TestConformance$/^program$/^(faults|concurrency)$'
 )
