@@ -57,8 +57,16 @@ func (r *Reader) Close() { r.conn.close() }
 
 // Dormant reports whether the table is switched off.
 func (r *Reader) Dormant() (bool, error) {
+	_, dormant, err := r.state()
+	return dormant, err
+}
+
+func (r *Reader) state() (exists, dormant bool, err error) {
 	tables, err := r.ask(unix.NFT_MSG_GETTABLE, unix.NLM_F_ACK, attr(unix.NFTA_TABLE_NAME, r.table))
-	return len(tables) > 0 && number(tables[0].attrs[unix.NFTA_TABLE_FLAGS])&unix.NFT_TABLE_F_DORMANT != 0, err
+	if err != nil || len(tables) == 0 {
+		return false, false, err
+	}
+	return true, number(tables[0].attrs[unix.NFTA_TABLE_FLAGS])&unix.NFT_TABLE_F_DORMANT != 0, nil
 }
 
 // Drops reports whether a chain of the table has the policy drop.

@@ -13,11 +13,11 @@ import (
 // Read returns the content of the table; of each rule only enough for a comparison. A missing table is not an error.
 func (w *Writer) Read() (Ruleset, error) {
 	r := &Reader{w.conn, w.family, w.table}
-	tables, err := r.ask(unix.NFT_MSG_GETTABLE, unix.NLM_F_ACK, attr(unix.NFTA_TABLE_NAME, w.table))
-	if err != nil || len(tables) == 0 {
+	exists, dormant, err := r.state()
+	if !exists {
 		return Ruleset{}, err
 	}
-	all := Ruleset{Active: number(tables[0].attrs[unix.NFTA_TABLE_FLAGS])&unix.NFT_TABLE_F_DORMANT == 0}
+	all := Ruleset{Active: !dormant}
 	if all.Chains, err = r.chains(); err != nil {
 		return Ruleset{}, err
 	}
