@@ -118,6 +118,14 @@ func TestEditedRulesAreRepaired(t *testing.T) {
 		s.a.eventually("repair of "+edit, func() bool { return s.a.ruleset() == want })
 		s.a.settled()
 	}
+
+	s.a.stop() // the kernel refuses these two changes in one transaction, and their repair, too
+	run(t, s.a.ns, "", "nft", "flush chain"+chain+"; delete chain"+chain)
+	run(t, s.a.ns, "", "nft", "add table inet cnikit_overlay_cnikit { flags dormant; }")
+	s.a.start(filter.Config{})
+	s.setNodes(s.a, s.b)
+	objects := func(ruleset string) []string { return strings.Split(strings.TrimSuffix(ruleset, "\n}\n"), "\n\n") }
+	require.ElementsMatch(t, objects(want), objects(s.a.ruleset())) // nft lists the new chain last
 }
 
 // A flush may come between the observations of addresses and rules. Rules with empty sets would drop all packets of the tunnel.
