@@ -4,6 +4,7 @@ import (
 	"context"
 	"net/netip"
 	"regexp"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -15,6 +16,7 @@ import (
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/filter"
 	"github.com/cnikit/cnikit/overlay/vxlan"
+	"github.com/cnikit/cnikit/reconcile"
 )
 
 func TestAdvertisedTunnelsAreProtected(t *testing.T) {
@@ -134,12 +136,14 @@ func TestRulesDoNotReturnBeforeTheirAddresses(t *testing.T) {
 	n := newSite(t, filter.Config{}).a
 	want := n.ruleset()
 	n.stop()
-	rounds := n.engine.Status().Round.Number
+	stopped := time.Now()
 	ctx, cancel := context.WithCancel(t.Context())
 	var running sync.WaitGroup
 	running.Go(func() { _ = n.engine.Run(ctx) }) // without Watch
 	n.stop = func() { cancel(); running.Wait() }
-	n.eventually("first round", func() bool { r := n.engine.Status().Round; return r.Number > rounds && r.Full })
+	n.eventually("observation of each target", func() bool { // a target that pauses is observed in a later round
+		return !slices.ContainsFunc(n.engine.Status().Targets, func(s reconcile.TargetStatus) bool { return !s.LastLook.After(stopped) })
+	})
 
 	run(t, n.ns, "", "nft", "flush ruleset")
 	n.engine.Trigger(n.backend.Targets()[1])
