@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"net"
 	"net/netip"
+	"slices"
 
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
@@ -29,28 +30,27 @@ func (n *Namespace) Announce(name string, addrs ...netip.Addr) error {
 	return nil
 }
 
-// AnnounceChanges makes the kernel announce all addresses of the interface: now, when the
-// MAC address changes, and when the interface is switched on (the settings arp_notify and
-// ndisc_notify). The interface must be running, and loses its neighbour entries.
-// AnnounceChanges is faster than [Namespace.Announce], which waits for the kernel to close
-// a socket.
+// AnnounceChanges makes the kernel announce the addresses of the interface: now, when the
+// MAC address changes, and when the interface is switched on. It sets arp_notify, and
+// ndisc_notify if the interface has an IPv6 address that is not link-local. The interface
+// must be running, and loses its neighbour entries. AnnounceChanges is faster than
+// [Namespace.Announce], which waits for the kernel to close a socket.
 func (i Interface) AnnounceChanges() error {
 	link, err := i.Link()
 	if err != nil {
 		return err
 	}
-	err = i.in.ns.Call(func() error { // enters the namespace once for both settings
-		for _, setting := range []string{"ipv4/conf/arp_notify", "ipv6/conf/ndisc_notify"} {
-			if _, err := i.SetSetting(setting, "1"); err != nil && !errors.Is(err, errors.ErrUnsupported) {
-				return err
-			}
-		}
-		return nil
-	})
+	device := &netlink.GenericLink{LinkAttrs: netlink.LinkAttrs{Name: link.Name, Index: link.Index}}
+	has, err := i.in.addresses(device)
+	if err == nil && slices.ContainsFunc(has, func(p netip.Prefix) bool { return p.Addr().Is6() }) {
+		_, err = i.SetSetting("ipv6/conf/ndisc_notify", "1")
+	}
+	if err == nil {
+		err = i.in.conn.SetARPNotify(device)
+	}
 	if err != nil {
 		return fmt.Errorf("announce addresses of %q: %w", link.Name, err)
 	}
-	device := &netlink.GenericLink{LinkAttrs: netlink.LinkAttrs{Name: link.Name, Index: link.Index}}
 	return i.in.conn.SetMAC(device, link.MAC) // the same address, which the kernel treats as a change
 }
 

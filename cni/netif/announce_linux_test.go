@@ -52,6 +52,18 @@ func TestAnnounce(t *testing.T) {
 	}
 }
 
+// A path below /proc/sys/net is slow on a node with many containers.
+func TestIPv4NeedsNoProcSys(t *testing.T) {
+	node, pod := newSpace(t), newSpace(t)
+	plug(t, node, pod, "veth1", "10.1.0.2/24")
+	gateway := netip.MustParsePrefix("10.1.0.1/24")
+	require.NoError(t, node.EnableForwarding(t.Context(), gateway))
+	t.Setenv("CNIKIT_PROC_SYS", "/dev/null")
+	require.NoError(t, node.EnableForwarding(t.Context(), gateway))
+	require.NoError(t, node.ForwardFrom("veth1"))
+	require.NoError(t, pod.announceChanges(nil))
+}
+
 // announceChanges lets the kernel announce, and then changes the MAC address unless it is nil.
 func (s space) announceChanges(mac net.HardwareAddr) error {
 	eth0, err := s.Interface("eth0")

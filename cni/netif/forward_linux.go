@@ -9,6 +9,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/internal/nft"
+	"github.com/cnikit/cnikit/internal/nl"
 )
 
 const ipv6Forwarding = "net/ipv6/conf/all/forwarding"
@@ -38,15 +39,15 @@ func (n *Namespace) EnableForwarding(ctx context.Context, addrs ...netip.Prefix)
 	}
 	var off []string
 	for _, addr := range addrs {
-		key := "net/ipv4/ip_forward"
+		key, family := "net/ipv4/ip_forward", unix.AF_INET
 		if addr.Addr().Is6() {
-			key = ipv6Forwarding
+			key, family = ipv6Forwarding, unix.AF_INET6
 		}
-		value, err := n.conn.Sysctl(key)
+		on, err := n.conn.Forwards(family, nl.AllLinks)
 		if err != nil {
 			return err
 		}
-		if value == "0" {
+		if !on {
 			off = append(off, key)
 		}
 	}
@@ -80,11 +81,11 @@ func (n *Namespace) ForwardFrom(names ...string) error {
 	if err := n.check(); err != nil {
 		return err
 	}
-	byDefault, err := n.conn.Sysctl("net/ipv4/conf/default/forwarding")
+	byDefault, err := n.conn.Forwards(unix.AF_INET, nl.NewLinks)
 	if err != nil {
 		return err
 	}
-	if byDefault == "0" {
+	if !byDefault {
 		exits, err := n.exits()
 		if err != nil {
 			return err
@@ -92,11 +93,21 @@ func (n *Namespace) ForwardFrom(names ...string) error {
 		names = append(exits, names...)
 	}
 	for _, name := range names {
-		if _, err := n.SetSetting(name, "ipv4/conf/forwarding", "1"); err != nil && !errors.Is(err, ErrNotFound) {
+		if err := n.forwardFrom(name); err != nil && !errors.Is(err, ErrNotFound) {
 			return fmt.Errorf("packets that come in through %s would not be forwarded: %w", name, err)
 		}
 	}
 	return nil
+}
+
+func (n *Namespace) forwardFrom(name string) error {
+	if link, err := n.find(name); err == nil {
+		if on, _ := n.conn.Forwards(unix.AF_INET, link.Attrs().Index); on {
+			return nil
+		}
+	}
+	_, err := n.SetSetting(name, "ipv4/conf/forwarding", "1") // slower, and explains each error
+	return err
 }
 
 // exits returns the interfaces of the IPv4 default routes.

@@ -11,6 +11,7 @@ import (
 	"strings"
 
 	"github.com/vishvananda/netlink"
+	nlsys "github.com/vishvananda/netlink/nl"
 	"golang.org/x/sys/unix"
 )
 
@@ -89,6 +90,41 @@ func cause(err error) error {
 		return pathErr.Err
 	}
 	return err
+}
+
+// These indexes select the settings "all" and "default" in [Conn.Forwards].
+const (
+	AllLinks = -1
+	NewLinks = -2
+)
+
+// Forwards reports whether packets of a family that arrive through the link with this index are forwarded.
+// It is faster than [Conn.Sysctl]: the kernel compares a path below /proc/sys/net with the same path of
+// every other namespace, which takes half a millisecond beside 500 containers.
+func (c *Conn) Forwards(family, index int) (bool, error) {
+	const netconfIndex, netconfForwarding = 1, 2 // NETCONFA_* of linux/netconf.h
+	req := nlsys.NewNetlinkRequest(unix.RTM_GETNETCONF, unix.NLM_F_ACK)
+	req.AddRawData([]byte{byte(family), 0, 0, 0})
+	req.AddRawData(nlsys.NewRtAttr(netconfIndex, nlsys.Uint32Attr(uint32(index))).Serialize())
+	var answers [][]byte
+	err := c.exchange(func() (err error) {
+		answers, err = c.raw.ask(req)
+		return err
+	})
+	if err != nil {
+		return false, &Error{Op: "get forwarding of link", Object: fmt.Sprintf("with index %d", index), Err: err}
+	}
+	return slices.ContainsFunc(answers, func(answer []byte) bool { return attrInt32(answer, 4, netconfForwarding) != 0 }), nil
+}
+
+// SetARPNotify sets arp_notify of a link to 1, even if /proc/sys is read-only.
+func (c *Conn) SetARPNotify(l netlink.Link) error {
+	const arpNotify = 22 // IPV4_DEVCONF_ARP_NOTIFY of linux/ip.h
+	return c.onLink("set arp_notify of link", l, func(l netlink.Link) error {
+		families := nlsys.NewRtAttr(unix.IFLA_AF_SPEC, nil)
+		families.AddRtAttr(unix.AF_INET, nil).AddRtAttr(unix.IFLA_INET_CONF, nil).AddRtAttr(arpNotify, nlsys.Uint32Attr(1))
+		return c.changeLink(unix.RTM_SETLINK, unix.AF_UNSPEC, l, families)
+	})
 }
 
 // KeepAdvertisements preserves links that depend on router advertisements when IPv6

@@ -50,6 +50,26 @@ func TestSetSysctlWritesOnlyChanges(t *testing.T) {
 	}
 }
 
+func TestForwardsEqualsTheSysctl(t *testing.T) {
+	c := open(t)
+	indexes := map[string]int{"all": nl.AllLinks, "default": nl.NewLinks, "a0": pair(t, c, "a0").Attrs().Index}
+	for dir, family := range map[string]int{"net/ipv4/conf/": syscall.AF_INET, "net/ipv6/conf/": syscall.AF_INET6} {
+		for _, change := range [][2]string{{"all", "0"}, {"a0", "1"}, {"all", "1"}, {"default", "0"}, {"a0", "0"}} {
+			_, err := c.SetSysctl(dir+change[0]+"/forwarding", change[1])
+			require.NoError(t, err)
+			for name, index := range indexes {
+				value, err := c.Sysctl(dir + name + "/forwarding")
+				require.NoError(t, err)
+				on, err := c.Forwards(family, index)
+				require.NoError(t, err)
+				assert.Equal(t, value == "1", on, "%s%s after %v", dir, name, change)
+			}
+		}
+	}
+	_, err := c.Forwards(syscall.AF_INET, 999)
+	require.Error(t, err)
+}
+
 func TestSysctlErrors(t *testing.T) {
 	c := open(t)
 	_, err := c.Sysctl("net/ipv4/conf/none/forwarding")

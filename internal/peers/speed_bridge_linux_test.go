@@ -253,7 +253,7 @@ func (n bareNode) add(pod *timedPod) (cost, error) {
 	}
 	c := cost{wall: time.Since(start)}
 	if err == nil {
-		_, err = inside.SetSysctl("net/ipv4/conf/eth0/arp_notify", "1")
+		err = inside.SetARPNotify(eth0)
 	}
 	c.announce = took(func() { err = errors.Join(err, inside.SetMAC(eth0, net.HardwareAddr{2, 0, 0, 0, 0, 1})) })
 	return c, err

@@ -30,8 +30,7 @@ func main() {
 	for state := 0; state != nl.PortForwarding; {
 		state = must(node.BridgePort(end)).State
 	}
-	must(pod.SetSysctl("net/ipv4/conf/eth0/arp_notify", "1"))
-	check(pod.SetMAC(eth0, eth0.Attrs().HardwareAddr), ns.Close()) // announces the address
+	check(pod.SetARPNotify(eth0), pod.SetMAC(eth0, eth0.Attrs().HardwareAddr), ns.Close()) // announces the address
 }
 
 func must[T any](v T, err error) T {
