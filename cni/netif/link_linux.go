@@ -73,6 +73,17 @@ func (n *Namespace) DeleteLink(name string) error {
 	return n.conn.DelLink(link)
 }
 
+// DeleteThen is [Interface.Delete] that calls next as soon as the interface is gone, and not
+// after an error. The kernel needs some 30 ms more to free an interface; since Linux 6.2, next
+// runs during that wait. DeleteThen returns when both have ended.
+func (i Interface) DeleteThen(next func()) error {
+	link, err := i.in.find(i.Name())
+	if err != nil {
+		return err
+	}
+	return i.in.conn.DelLinkThen(link, next)
+}
+
 // SetUp switches the interface on.
 func (n *Namespace) SetUp(name string) error {
 	link, err := n.find(name)

@@ -186,6 +186,9 @@ func (i Interface) SetVLANs(bool, ...VLAN) error { return errUnsupported }
 // WaitProbed is not supported on this platform.
 func (i Interface) WaitProbed(context.Context, ...netip.Addr) error { return errUnsupported }
 
+// DeleteThen is not supported on this platform.
+func (i Interface) DeleteThen(func()) error { return errUnsupported }
+
 // AnnounceChanges is not supported on this platform.
 func (i Interface) AnnounceChanges() error { return errUnsupported }
 

@@ -5,12 +5,14 @@ import (
 	"fmt"
 	"io/fs"
 	"net"
+	"slices"
 	"syscall"
 	"testing"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	"github.com/vishvananda/netlink"
+	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/internal/netns"
 	"github.com/cnikit/cnikit/internal/nl"
@@ -264,6 +266,22 @@ func TestDeletingTheAbsentIsNil(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) { require.NoError(t, del()) })
 	}
+}
+
+func TestDelLinkThen(t *testing.T) {
+	c := open(t)
+	link := pair(t, c, "a0")
+	for _, state := range []string{"present", "absent"} {
+		var seen []netlink.Link
+		require.NoError(t, c.DelLinkThen(link, func() { seen, _ = c.Links() }), state)
+		assert.False(t, slices.ContainsFunc(seen, func(l netlink.Link) bool { return l.Type() == "veth" }), "%s: both ends are gone before next", state)
+		assert.NotEmpty(t, seen, "%s: next was called", state)
+	}
+	never := func() { t.Error("next was called after an error") }
+	require.ErrorIs(t, c.DelLinkThen(byName("lo"), never), unix.EOPNOTSUPP)
+	require.ErrorIs(t, nl.BeginUnsendable(), unix.EMSGSIZE, "a request that was not sent does not have an answer to wait for")
+	c.Close()
+	require.ErrorIs(t, c.DelLinkThen(link, never), fs.ErrClosed)
 }
 
 func TestErrorsNameOperationAndObject(t *testing.T) {

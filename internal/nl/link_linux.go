@@ -84,6 +84,29 @@ func (c *Conn) DelLink(l netlink.Link) error {
 	return err
 }
 
+// DelLinkThen is [Conn.DelLink] that calls next as soon as the link is gone, and not after an error. It returns when next has
+// returned and the kernel has freed the link, which takes some 30 ms more. Before Linux 6.2, next is called after that wait.
+func (c *Conn) DelLinkThen(l netlink.Link, next func()) error {
+	freed := func() {}
+	err := c.onLink("delete link", l, func(l netlink.Link) (err error) {
+		s := newSocket()
+		if err := c.ns.Call(s.open); err != nil {
+			s.Close()
+			return err
+		}
+		req := nlsys.NewNetlinkRequest(unix.RTM_DELLINK, unix.NLM_F_ACK|unix.NLM_F_ECHO)
+		req.AddData(&nlsys.IfInfomsg{IfInfomsg: unix.IfInfomsg{Index: int32(l.Attrs().Index)}})
+		freed, err = s.begin(req)
+		return err
+	})
+	defer freed()
+	if err != nil && !absent(err) {
+		return err
+	}
+	next()
+	return nil
+}
+
 // VXLANChange has the values that [Conn.ChangeVXLAN] can change while the device works; zero values are not changed. The
 // kernel refuses any other change of a VXLAN device.
 type VXLANChange struct {

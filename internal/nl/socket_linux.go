@@ -7,7 +7,9 @@ import (
 	"errors"
 	"fmt"
 	"iter"
+	"os"
 	"sync"
+	"time"
 
 	nlsys "github.com/vishvananda/netlink/nl"
 	"golang.org/x/sys/unix"
@@ -125,6 +127,38 @@ func (s *socket) ask(req *nlsys.NetlinkRequest) (answers [][]byte, _ error) {
 		}
 	})
 	return answers, cmp.Or(err, refused, interrupted)
+}
+
+// begin sends the only request of a socket from another goroutine, because the kernel handles a request inside the call
+// that sends it. It returns at the first answer. end waits for the call and closes the socket.
+func (s *socket) begin(req *nlsys.NetlinkRequest) (end func(), _ error) {
+	if err := unix.SetNonblock(s.fd, true); err != nil {
+		return s.Close, err
+	}
+	file := os.NewFile(uintptr(s.fd), "netlink")
+	var sending sync.WaitGroup
+	var unsent error
+	sending.Go(func() {
+		// Without an address, the kernel also checks the rights of the thread that opened the socket.
+		if unsent = unix.Sendto(s.fd, req.Serialize(), 0, nil); unsent != nil {
+			_ = file.SetReadDeadline(time.Now())
+		}
+	})
+	end = func() {
+		sending.Wait()
+		_ = file.Close()
+	}
+	n, err := file.Read(s.in)
+	if err != nil {
+		sending.Wait()
+		return end, cmp.Or(unsent, err)
+	}
+	for m := range messages(s.in[:n]) {
+		if m.final() {
+			return end, m.err()
+		}
+	}
+	return end, nil
 }
 
 // A message is a netlink message inside a receive buffer.

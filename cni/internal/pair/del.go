@@ -18,33 +18,30 @@ import (
 // reference plugin, which may have served the network before, does not set marks.
 func (a *Attachment) Del(ctx context.Context, served func(host netif.Link) bool) error {
 	var err error
-	if !a.deleteMarked() {
-		var cut bool
-		if cut, err = a.unplug(served); !cut && !a.netns.Gone {
-			return err
-		}
-		err = errors.Join(err, a.deleteRules())
+	if host, ok := a.markedEnd(); ok && host.DeleteThen(func() { err = a.release(ctx) }) == nil {
+		return err
 	}
-	err = errors.Join(err, a.notify.run(ctx, (*cni.Delegate).Del))
+	cut, err := a.unplug(served)
+	if !cut && !a.netns.Gone {
+		return err
+	}
+	return errors.Join(err, a.release(ctx))
+}
+
+// markedEnd returns the node's end in the usual case, in which it has the name and the mark of the attachment.
+func (a *Attachment) markedEnd() (_ netif.Interface, ok bool) {
+	link, err := a.Node.Link(a.HostName())
+	o, marked := a.ownerOf(link)
+	return a.Node.On(link), err == nil && marked && o == a.Owner && link.Paired()
+}
+
+// release removes the rules and the address of an attachment without a link. It continues after errors.
+func (a *Attachment) release(ctx context.Context) error {
+	err := errors.Join(a.deleteRules(), a.notify.run(ctx, (*cni.Delegate).Del))
 	if a.delegate == nil {
 		return err
 	}
 	return errors.Join(err, a.delegate.Del(ctx))
-}
-
-// deleteMarked deletes pair and rules in the usual case, in which the node's end has the name and
-// the mark of the attachment. It reports false in other cases and after an error.
-//
-// The kernel waits for packets in flight after the deletion of rules, and during the deletion of a
-// link. In this order the waits overlap. The link is switched off first, so that packets never pass
-// without the rules.
-func (a *Attachment) deleteMarked() bool {
-	link, err := a.Node.Link(a.HostName())
-	if o, marked := a.ownerOf(link); err != nil || !marked || o != a.Owner || !link.Paired() {
-		return false
-	}
-	host := a.Node.On(link)
-	return host.SetDown() == nil && a.deleteRules() == nil && host.Delete() == nil
 }
 
 // unplug deletes the pair through any end that exists. cut is true if the container has
