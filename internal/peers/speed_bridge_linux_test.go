@@ -10,6 +10,7 @@ import (
 	"path/filepath"
 	"strings"
 	"sync"
+	"syscall"
 	"testing"
 	"time"
 
@@ -39,6 +40,7 @@ type scenario struct {
 func BenchmarkBesideBridge(b *testing.B) {
 	paths, minimal := bridgePaths(b), cacheDir(b, "minimal")
 	command(b, "go", "build", "-o", filepath.Join(minimal, "bridge"), "./testdata/minimal")
+	minimal = installed(b, minimal)
 	for _, s := range []scenario{
 		{name: "plain", fs: "tmpfs"},
 		{name: "disk", fs: "disk"},
@@ -161,7 +163,17 @@ func newNS(b *testing.B) *netns.NS {
 func bridgePaths(b *testing.B) map[string]string {
 	testenv.Root(b)
 	const plugins = "github.com/containernetworking/plugins/plugins/"
-	return map[string]string{"reference": testenv.Peers(b, plugins+"ipam/host-local", plugins+"main/bridge"), "ours": buildOurs(b)}
+	reference := testenv.Peers(b, plugins+"ipam/host-local", plugins+"main/bridge")
+	return map[string]string{"reference": installed(b, reference), "ours": installed(b, buildOurs(b))}
+}
+
+// installed copies the executables of a directory, as an installer does. A file that the linker has just written starts
+// half a millisecond more slowly than its copy, which would count against the program that was built last.
+func installed(b *testing.B, dir string) string {
+	to := b.TempDir()
+	require.NoError(b, os.CopyFS(to, os.DirFS(dir)))
+	syscall.Sync()
+	return to
 }
 
 // pluginNode executes the plugin bridge of a directory.
