@@ -6,6 +6,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"strings"
 	"sync"
 	"testing"
@@ -21,7 +22,7 @@ import (
 // incomplete executable is never visible.
 func Build(t testing.TB, pkg string) string {
 	t.Helper()
-	dir, done := buildDir(t, pkg)
+	dir, done := buildDir(t, programKey(t, pkg))
 	defer done()
 	buildOnce(t, dir, ".", nil, pkg)
 	built, err := filepath.Glob(filepath.Join(dir, "*"))
@@ -36,9 +37,10 @@ func Build(t testing.TB, pkg string) string {
 // cached as in [Build].
 func Peers(t testing.TB, pkgs ...string) string {
 	t.Helper()
-	dir, done := buildDir(t, "peers "+strings.Join(pkgs, " "))
+	peers := filepath.Dir(above(t, filepath.Join("internal", "peers", "go.mod")))
+	dir, done := buildDir(t, peers+" "+strings.Join(pkgs, " "))
 	defer done()
-	buildOnce(t, dir, filepath.Join(moduleRoot(t), "internal", "peers"), []string{"GOTOOLCHAIN=auto"}, pkgs...) // the programs may need a newer Go
+	buildOnce(t, dir, peers, []string{"GOTOOLCHAIN=auto"}, pkgs...) // the programs may need a newer Go
 	return dir
 }
 
@@ -61,46 +63,62 @@ func buildOnce(t testing.TB, dir, from string, env []string, pkgs ...string) {
 	upToDate.Store(dir, true)
 }
 
-// moduleRoot returns the directory above the test's that has the pinned programs.
-func moduleRoot(t testing.TB) string {
+// programKey returns the same text for a package in all tests of a module, so that they share its executable.
+func programKey(t testing.TB, pkg string) string {
+	t.Helper()
+	if strings.HasPrefix(pkg, ".") {
+		dir, err := filepath.Abs(pkg)
+		if err != nil {
+			t.Fatalf("build %s: %v", pkg, err)
+		}
+		return dir
+	}
+	goMod := above(t, "go.mod")
+	text, _ := os.ReadFile(goMod) // the go command reports a fault
+	if module := regexp.MustCompile(`(?m)^module\s+(\S+)`).FindSubmatch(text); module != nil {
+		if rest, own := strings.CutPrefix(pkg, string(module[1])+"/"); own {
+			return filepath.Join(filepath.Dir(goMod), rest)
+		}
+	}
+	return goMod + " " + pkg
+}
+
+// above returns the path of a file in the test's directory, or in the nearest directory above it.
+func above(t testing.TB, name string) string {
 	t.Helper()
 	dir, err := os.Getwd()
 	if err != nil {
 		t.Fatal(err)
 	}
 	for {
-		if _, err := os.Stat(filepath.Join(dir, "internal", "peers", "go.mod")); err == nil {
-			return dir
+		if _, err := os.Stat(filepath.Join(dir, name)); err == nil {
+			return filepath.Join(dir, name)
 		}
 		if dir == filepath.Dir(dir) {
-			t.Fatal("no directory above the test's has internal/peers")
+			t.Fatalf("no directory above the test's has %s", name)
 		}
 		dir = filepath.Dir(dir)
 	}
 }
 
-// buildDir returns the directory that contains only the executable of pkg. The caller has
+// buildDir returns the directory that contains only the executables of a key. The caller has
 // exclusive use of it until done: the go command creates temporary files beside the
 // executable, and of two concurrent builds the second would replace the result of the
 // first, which may already be running.
-func buildDir(t testing.TB, pkg string) (dir string, done func()) {
+func buildDir(t testing.TB, key string) (dir string, done func()) {
 	t.Helper()
-	cwd, err := os.Getwd()
-	if err != nil {
-		t.Fatalf("build %s: %v", pkg, err)
-	}
 	cache, err := os.UserCacheDir()
 	if err != nil {
 		cache = os.TempDir()
 	}
-	key := sha256.Sum256([]byte(cwd + "\x00" + pkg))
-	dir = filepath.Join(cache, "cnikit", "testenv", hex.EncodeToString(key[:8]))
+	sum := sha256.Sum256([]byte(key))
+	dir = filepath.Join(cache, "cnikit", "testenv", hex.EncodeToString(sum[:8]))
 	if err := os.MkdirAll(dir, 0o700); err != nil {
-		t.Fatalf("build %s: %v", pkg, err)
+		t.Fatalf("build %s: %v", key, err)
 	}
 	lock, err := flock.Lock(t.Context(), 100*time.Millisecond, func() (*os.File, error) { return os.Open(dir) })
 	if err != nil {
-		t.Fatalf("build %s: %v", pkg, err)
+		t.Fatalf("build %s: %v", key, err)
 	}
 	return dir, func() { flock.Unlock(lock) }
 }
