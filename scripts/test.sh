@@ -7,6 +7,7 @@ cd "$(dirname "$0")/.."
 go=${GO:-go}
 cache=.cache
 log=$cache/e2e-build.log
+cores=$(getconf _NPROCESSORS_ONLN)
 build=
 
 finish() { # ends a build that is no longer needed; finished programs stay
@@ -42,28 +43,40 @@ await_build() {
 # Tests wait for the kernel more than they compute, so more of them run at once than there are
 # processors. "make lint" runs vet. The race detector would sleep for a second in each process.
 test_sdk() {
-	GORACE=atexit_sleep_ms=0 CGO_ENABLED=1 "$go" test -race -vet=off -count=1 -timeout 30m -p $(($(getconf _NPROCESSORS_ONLN) + 1)) -parallel 4 "$@" ./...
+	GORACE=atexit_sleep_ms=0 CGO_ENABLED=1 "$go" test -race -vet=off -count=1 -timeout 30m -p $((cores + 1)) -parallel 4 "$@" ./...
 }
 
 # By hand these tests are left to CI, unless arguments select tests.
+groups='faults|concurrency|protocol|results|version|check|gc' # of the conformance kit
 long=(
 	'^TestImage$' # compiles all dependencies once more, with -trimpath
 	'^TestDifferences$'
 	'^Test(Resting)?MemoryAgainstOracle$'
 	'^TestLiesNeedBoundedMemory$'
 	'^TestMemoryPerNode$/(JSON|streamed)'
+	'^Test(ManyRanges|Processes|TreeAgainstMap)$'
+	'^TestAgainstSkel$/^executed$'
+	'^Test(Remote|Runtime)SurvivesKills$'
+	'^TestTraceKills$/^.?[1-9]$' # the tenth and the twentieth change remain
 	'^TestLab$' # "make lab" runs the same steps
 	'^TestBackoff$/^key$/retried_together'
-	# the kit's slowest tests, and its slowest groups for each plugin
-	'^Test(EndlessNest|HangingADD|BlamesDEL)$'
-	'^TestSoundPlugins$' # the tests of each plugin run the kit, too
-	'^Test(Conformance|Executable)$/^(faults|concurrency)$'
-	'^TestConformance$/^program$/^(faults|concurrency)$'
+	'^Test(EndlessNest|HangingADD|BlamesDEL|KnownFaults)$' # the kit's slowest tests
+	'^TestSoundPlugins$'                                   # the tests of each plugin run the kit, too
+	"^TestConformance$/^($groups)$"
+	"^TestConformance$/^(program|handler)$/^($groups)$"
+	'^TestExecutable$/^(faults|concurrency)$' # this plugin runs the other groups
 )
 
 if [ "${CI:-}" != true ]; then
 	[ $# != 0 ] || set -- -skip "$(IFS='|' && echo "${long[*]}")"
-	GOGC=${GOGC:-300} test_sdk "$@" # compiler and linker take a third of the time, and collect less this way
+	# Compiler and linker take half of the time. They omit debug information, collect less garbage, and do not
+	# optimise code that is large and hardly computes. GOFLAGS also reaches the programs that tests build.
+	flags=-gcflags=all=-dwarf=false
+	for large in k8s.io google.golang.org github.com/{gogo,prometheus} \
+		github.com/cnikit/cnikit/{cni,datapath/{attach,extension},examples,overlay/{filter,policy,vxlan}}; do
+		flags+=" '-gcflags=$large/...=-dwarf=false -N -l'"
+	done
+	GOFLAGS="$flags ${GOFLAGS:-}" GOGC=${GOGC:-300} test_sdk -p $((cores + 2)) "$@"
 	echo "The other tests: make guest (other kernels), make e2e (Kubernetes), make soak (full size); CI=true make test runs every tier."
 	exit
 fi

@@ -71,9 +71,9 @@ func buildImporter(t *testing.T, importPath string) string {
 	write("go.mod", "module importer.example\n\ngo "+goLine+"\n\nrequire "+modulePath+" v0.0.0\n\nreplace "+modulePath+" => "+root(t)+"\n")
 	write("go.sum", string(sums))
 	write("main.go", "package main\n\nimport _ \""+importPath+"\"\n\nfunc main() {}\n")
-	build := exec.Command("go", "build", "-mod=mod", "-o", "importer")
+	build := exec.Command("go", "build", "-mod=mod", "-buildvcs=false", "-ldflags=-w", "-o", "importer")
 	build.Dir = dir
-	build.Env = append(build.Environ(), "CGO_ENABLED=0", "GOFLAGS=-buildvcs=false")
+	build.Env = append(build.Environ(), "CGO_ENABLED=0")
 	out, err := build.CombinedOutput()
 	require.NoError(t, err, "%s", out)
 	return filepath.Join(dir, "importer")

@@ -58,7 +58,11 @@ var otherKeys = []string{"name", "cniVersion", "ipam", "type", "dataDir", "runti
 func TestInputs(t *testing.T) {
 	ours, theirs := executables(t)
 	add := call{name: "ADD", command: cni.CommandAdd, id: "new"}
-	for _, version := range cni.SupportedVersions() {
+	versions := cni.SupportedVersions()
+	if !testenv.Everything(t) {
+		versions = versions[len(versions)-1:]
+	}
+	for _, version := range versions {
 		without := setup{name: "nothing", ipam: `"subnet":"10.1.0.0/24"`, version: version}.run(t, theirs, add)
 		for key, in := range inputs {
 			t.Run(version+" "+key, func(t *testing.T) {
