@@ -137,6 +137,9 @@ func (n *node) addPod() {
 	}
 	batch(n.t, n.ns, node...)
 	batch(n.t, n.pod, pod...)
+	n.eventually("local routes", func() bool { // the kernel adds them in the background, and tests compare states
+		return strings.Count(n.run("ip -6 route show table local dev pod type local"), "\n") >= strings.Count(strings.Join(node, ""), "nodad")
+	})
 }
 
 func noDAD(cidr netip.Prefix) string {
