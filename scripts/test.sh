@@ -54,7 +54,7 @@ long=(
 	'^Test(Resting)?MemoryAgainstOracle$'
 	'^TestLiesNeedBoundedMemory$'
 	'^TestMemoryPerNode$/(JSON|streamed)'
-	'^Test(ManyRanges|Processes|TreeAgainstMap)$'
+	'^Test(ManyRanges|KilledWorkers|TreeAgainstMap)$'
 	'^TestAgainstSkel$/^executed$'
 	'^Test(Remote|Runtime)SurvivesKills$'
 	'^TestTraceKills$/^.?[1-9]$' # the tenth and the twentieth change remain
