@@ -7,7 +7,7 @@ cd "$(dirname "$0")/.."
 go=${GO:-go}
 cache=.cache
 log=$cache/e2e-build.log
-cores=$(getconf _NPROCESSORS_ONLN)
+packages=$(($(getconf _NPROCESSORS_ONLN) + 1)) # at once
 build=
 
 finish() { # ends a build that is no longer needed; finished programs stay
@@ -43,10 +43,10 @@ await_build() {
 # Tests wait for the kernel more than they compute, so more of them run at once than there are
 # processors. "make lint" runs vet. The race detector would sleep for a second in each process.
 test_sdk() {
-	GORACE=atexit_sleep_ms=0 CGO_ENABLED=1 "$go" test -race -vet=off -count=1 -timeout 30m -p $((cores + 1)) -parallel 4 "$@" ./...
+	GORACE=atexit_sleep_ms=0 CGO_ENABLED=1 "$go" test -race -vet=off -count=1 -timeout 30m -p "$packages" -parallel 4 "$@" ./...
 }
 
-# By hand these tests are left to CI, unless arguments select tests.
+# Without CI=true these tests are skipped, unless -run or -skip is given.
 groups='faults|concurrency|protocol|results|version|check|gc' # of the conformance kit
 long=(
 	'^TestImage$' # compiles all dependencies once more, with -trimpath
@@ -57,27 +57,28 @@ long=(
 	'^Test(ManyRanges|KilledWorkers|TreeAgainstMap)$'
 	'^TestAgainstSkel$/^executed$'
 	'^Test(Remote|Runtime)SurvivesKills$'
-	'^TestTraceKills$/^.?[1-9]$' # the tenth and the twentieth change remain
+	'^TestTraceKills$/^.?[1-9]$' # all subtests but 10 and 20
 	'^TestLab$' # "make lab" runs the same steps
 	'^TestBackoff$/^key$/retried_together'
 	'^Test(EndlessNest|HangingADD|BlamesDEL|KnownFaults)$' # the kit's slowest tests
 	'^TestSoundPlugins$'                                   # the tests of each plugin run the kit, too
 	"^TestConformance$/^($groups)$"
 	"^TestConformance$/^(program|handler)$/^($groups)$"
-	'^TestExecutable$/^(faults|concurrency)$' # this plugin runs the other groups
+	'^TestExecutable$/^(faults|concurrency)$' # minimal-plugin still runs all other groups
 )
 
 if [ "${CI:-}" != true ]; then
-	[ $# != 0 ] || set -- -skip "$(IFS='|' && echo "${long[*]}")"
+	[[ " $*" =~ \ --?(run|skip) ]] || set -- -skip "$(IFS='|' && echo "${long[*]}")" "$@"
+	packages=$((packages + 1)) # the e2e components are not built meanwhile
 	# Compiler and linker take half of the time. They omit debug information, collect less garbage, and do not
-	# optimise code that is large and hardly computes. GOFLAGS also reaches the programs that tests build.
+	# optimise large packages in which tests spend little time. GOFLAGS also reaches the programs that tests build.
 	flags=-gcflags=all=-dwarf=false
 	for large in k8s.io google.golang.org github.com/{gogo,prometheus} \
 		github.com/cnikit/cnikit/{cni,datapath/{attach,extension},examples,overlay/{filter,policy,vxlan}}; do
 		flags+=" '-gcflags=$large/...=-dwarf=false -N -l'"
 	done
-	GOFLAGS="$flags ${GOFLAGS:-}" GOGC=${GOGC:-300} test_sdk -p $((cores + 2)) "$@"
-	echo "The other tests: make guest (other kernels), make e2e (Kubernetes), make soak (full size); CI=true make test runs every tier."
+	GOFLAGS="$flags ${GOFLAGS:-}" GOGC=${GOGC:-300} test_sdk "$@"
+	echo "The other tests: make test RUN=. (with the long ones), make guest (other kernels), make e2e (Kubernetes), make soak (full size); CI=true make test runs every tier."
 	exit
 fi
 
