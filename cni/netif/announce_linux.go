@@ -30,11 +30,13 @@ func (n *Namespace) Announce(name string, addrs ...netip.Addr) error {
 	return nil
 }
 
-// AnnounceChanges makes the kernel announce the addresses of the interface: now, when the
-// MAC address changes, and when the interface is switched on. It sets arp_notify, and
-// ndisc_notify if the interface has an IPv6 address that is not link-local. The interface
-// must be running, and loses its neighbour entries. AnnounceChanges is faster than
-// [Namespace.Announce], which waits for the kernel to close a socket.
+// AnnounceChanges makes the kernel announce the addresses of the interface at once, and again
+// whenever the MAC address changes or the interface is switched on. It sets arp_notify, and
+// ndisc_notify if the interface has an IPv6 address that is not link-local. Call it when the
+// interface runs and has its addresses; earlier, the first announcement is lost without an error.
+//
+// AnnounceChanges is faster than [Namespace.Announce], which waits for the kernel to close a
+// socket, but it removes the neighbour entries of the interface, including permanent ones.
 func (i Interface) AnnounceChanges() error {
 	link, err := i.Link()
 	if err != nil {

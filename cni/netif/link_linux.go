@@ -73,9 +73,12 @@ func (n *Namespace) DeleteLink(name string) error {
 	return n.conn.DelLink(link)
 }
 
-// DeleteThen is [Interface.Delete] that calls next as soon as the interface is gone, and not
-// after an error. The kernel needs some 30 ms more to free an interface; since Linux 6.2, next
-// runs during that wait. DeleteThen returns when both have ended.
+// DeleteThen deletes the interface, and calls next on the calling goroutine as soon as the
+// interface is gone, or if it did not exist. It does not call next if the deletion fails. next
+// may use the Namespace.
+//
+// The kernel needs some 30 ms more to free an interface, and DeleteThen waits for that. On
+// Linux 6.2 and newer, next runs during the wait; on older kernels after it.
 func (i Interface) DeleteThen(next func()) error {
 	link, err := i.in.find(i.Name())
 	if err != nil {
