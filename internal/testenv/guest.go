@@ -47,7 +47,7 @@ func Need(t testing.TB, what string, err error) {
 // static and runs in a guest, and returns its path. The binary is cached as in [Build].
 func BuildTest(t testing.TB) string {
 	t.Helper()
-	dir, done := buildDir(t, "test binary")
+	dir, done := buildDir(t, "tests of "+programKey(t, "."))
 	defer done()
 	path := filepath.Join(dir, "tests")
 	build := exec.Command(Tool(t, "go"), "test", "-c", "-o", path, ".")

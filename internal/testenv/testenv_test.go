@@ -149,6 +149,20 @@ func TestBuild(t *testing.T) {
 	assert.True(t, os.SameFile(info, again), "linked again though nothing changed")
 }
 
+// The tests of several packages boot guests at the same time, each with its own binary.
+func TestBuildTestKeepsPackagesApart(t *testing.T) {
+	var paths []string
+	for range 2 {
+		t.Chdir(t.TempDir())
+		require.NoError(t, os.WriteFile("go.mod", []byte("module example.com/empty\n"), 0o600))
+		require.NoError(t, os.WriteFile("empty_test.go", []byte("package empty\n"), 0o600))
+		path := testenv.BuildTest(t)
+		t.Cleanup(func() { _ = os.RemoveAll(filepath.Dir(path)) })
+		paths = append(paths, path)
+	}
+	assert.NotEqual(t, paths[0], paths[1])
+}
+
 // TestBuildAtOnce checks that a process can run the executable while others build it.
 func TestBuildAtOnce(t *testing.T) {
 	path := testenv.Build(t, "./testdata/hello")
