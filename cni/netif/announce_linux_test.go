@@ -53,7 +53,7 @@ func TestAnnounce(t *testing.T) {
 }
 
 // A path below /proc/sys/net is slow on a node with many containers.
-func TestIPv4NeedsNoProcSys(t *testing.T) {
+func TestIPv4DoesNotUseProcSys(t *testing.T) {
 	node, pod := newSpace(t), newSpace(t)
 	plug(t, node, pod, "veth1", "10.1.0.2/24")
 	gateway := netip.MustParsePrefix("10.1.0.1/24")

@@ -1,13 +1,16 @@
 package nl_test
 
 import (
+	"bytes"
 	"errors"
 	"fmt"
 	"io/fs"
 	"net"
+	"runtime"
 	"slices"
 	"syscall"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
@@ -282,6 +285,30 @@ func TestDelLinkThen(t *testing.T) {
 	require.ErrorIs(t, nl.BeginUnsendable(), unix.EMSGSIZE, "a request that was not sent does not have an answer to wait for")
 	c.Close()
 	require.ErrorIs(t, c.DelLinkThen(link, never), fs.ErrClosed)
+}
+
+func TestDelLinkThenUsesTheKernelsWait(t *testing.T) {
+	c := open(t)
+	var host unix.Utsname
+	require.NoError(t, unix.Uname(&host))
+	version := make([]int, 2)
+	_, err := fmt.Sscanf(unix.ByteSliceToString(host.Release[:]), "%d.%d", &version[0], &version[1])
+	require.NoError(t, err)
+	echoes := slices.Compare(version, []int{6, 2}) >= 0
+
+	sending := func() bool {
+		stacks := make([]byte, 1<<20)
+		return bytes.Contains(stacks[:runtime.Stack(stacks, true)], []byte("unix.Sendto("))
+	}
+	var during bool
+	for try := 0; try == 0 || echoes && !during; try++ { // on a busy machine the wait may end first
+		require.Less(t, try, 50, "next never ran while the kernel was busy with the request")
+		require.NoError(t, c.DelLinkThen(pair(t, c, "a0"), func() {
+			time.Sleep(time.Millisecond) // an acknowledgement would be followed by the return of Sendto
+			during = sending()
+		}))
+		require.False(t, sending(), "the request has outlived the call")
+	}
 }
 
 func TestErrorsNameOperationAndObject(t *testing.T) {
