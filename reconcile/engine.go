@@ -18,13 +18,16 @@ import (
 // use.
 type Engine struct {
 	opts    Options
-	targets []Target // in the order in which they are applied
-	woken   chan struct{}
+	targets []Target      // in the order in which they are applied
+	pending atomic.Bool   // changes wait for a round
+	woken   chan struct{} // of capacity 1: likewise
+	flushed chan struct{} // of capacity 1: these changes are complete
 	turn    chan struct{} // holds a token while the stores are in use
 	running atomic.Bool
 	holding atomic.Bool // deletes
 
 	resyncAt time.Time // used by Run only; zero: never
+	passedAt time.Time // likewise; the end of the last round
 	rounds   uint64    // likewise
 
 	mu        sync.Mutex
@@ -39,7 +42,9 @@ func New(o Options) (*Engine, error) {
 	if err := o.validate(); err != nil {
 		return nil, fmt.Errorf("reconcile: %w", err)
 	}
-	e := &Engine{opts: o, woken: make(chan struct{}, 1), turn: make(chan struct{}, 1), ended: make(chan struct{})}
+	e := &Engine{
+		opts: o, woken: make(chan struct{}, 1), flushed: make(chan struct{}, 1), turn: make(chan struct{}, 1), ended: make(chan struct{}),
+	}
 	for i, t := range o.Targets {
 		if err := t.join(e); err != nil {
 			for _, joined := range o.Targets[:i] {
@@ -80,12 +85,22 @@ func (e *Engine) wait(ctx context.Context) (resync bool) {
 	case <-ctx.Done():
 	case <-timer:
 	case <-e.woken:
-		select {
-		case <-ctx.Done():
-		case <-time.After(e.opts.Coalesce):
-		}
+		e.collect(ctx)
 	}
 	return !e.resyncAt.IsZero() && !time.Now().Before(e.resyncAt)
+}
+
+// collect waits for more changes.
+func (e *Engine) collect(ctx context.Context) {
+	flushed := e.flushed
+	if time.Since(e.passedAt) < e.opts.Coalesce {
+		flushed = nil // a series of changes has begun
+	}
+	select {
+	case <-ctx.Done():
+	case <-flushed:
+	case <-time.After(e.opts.Coalesce):
+	}
 }
 
 // due returns the time of the next round without a wake-up; zero: never.
@@ -102,6 +117,9 @@ func (e *Engine) round(ctx context.Context, resync bool) {
 	if e.lock(ctx) != nil {
 		return
 	}
+	drain(e.woken) // the pass includes all earlier changes
+	drain(e.flushed)
+	e.pending.Store(false)
 	e.mu.Lock()
 	e.busySince = time.Now()
 	e.mu.Unlock()
@@ -110,6 +128,7 @@ func (e *Engine) round(ctx context.Context, resync bool) {
 	if r.active && ctx.Err() == nil {
 		e.finish(r)
 	}
+	e.passedAt = time.Now()
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	e.busySince = time.Time{}
@@ -192,10 +211,30 @@ func (e *Engine) HoldDeletes(hold bool) {
 	}
 }
 
+// Flush marks the changes so far as complete, so that their round starts without the delay of [Options].Coalesce. It does not wait
+// for the round. Changes that begin within Coalesce after a round keep the delay, so a series of changes still shares its rounds.
+func (e *Engine) Flush() {
+	if e.pending.Load() {
+		notify(e.flushed)
+	}
+}
+
 // wake starts a round soon.
 func (e *Engine) wake() {
+	e.pending.Store(true)
+	notify(e.woken)
+}
+
+func notify(c chan<- struct{}) {
 	select {
-	case e.woken <- struct{}{}:
+	case c <- struct{}{}:
+	default:
+	}
+}
+
+func drain(c <-chan struct{}) {
+	select {
+	case <-c:
 	default:
 	}
 }
@@ -217,7 +256,7 @@ type Options struct {
 	Targets []Target // the names must differ
 
 	Resync   time.Duration // between full observations without a trigger, jittered by ±10 %; default 1 min, negative: none
-	Coalesce time.Duration // time to collect changes before a round; default 5 ms, negative: 0
+	Coalesce time.Duration // time to collect changes before a round, see [Engine.Flush]; default 5 ms, negative: 0
 	Timeout  time.Duration // of one call of a store; default 10 s
 
 	BackoffMin time.Duration // before the first retry of a failed key or observation; default 100 ms

@@ -117,6 +117,60 @@ func TestChanges(t *testing.T) {
 			require.Equal(t, []call{apply("a"), apply("b")}, f.Calls())
 			require.Len(t, r.newRounds(), 1)
 		}},
+		{"coalescing/changes that a round has included cause no second pass", func(t *testing.T) {
+			_, tbl := one(nil)
+			r := start(t, quiet, tbl)
+			pass(time.Second)
+			tbl.Set("a", 1)
+			pass(time.Millisecond)
+			tbl.Set("b", 2)
+			pass(4 * time.Millisecond)
+			passed := time.Now()
+			pass(time.Second)
+			require.Equal(t, passed, r.Status().Targets[0].LastSuccess)
+		}},
+		{"flush/starts the round at once", func(t *testing.T) {
+			f, tbl := one(nil)
+			r := start(t, quiet, tbl)
+			pass(time.Second)
+			f.Calls()
+			tbl.Set("a", 1)
+			pass(time.Millisecond)
+			tbl.Set("b", 2)
+			r.Flush()
+			pass(0)
+			require.Equal(t, []call{apply("a"), apply("b")}, f.Calls())
+		}},
+		{"flush/a series of changes is still collected", func(t *testing.T) {
+			f, tbl := one(nil)
+			r := start(t, quiet, tbl)
+			pass(time.Second)
+			r.newRounds()
+			for i := 1; i <= 1000; i++ {
+				tbl.Set("a", i)
+				r.Flush()
+				pass(time.Millisecond)
+			}
+			require.Len(t, r.newRounds(), 200)
+			pass(time.Second)
+			require.Equal(t, vals{"a": 1000}, f.Vals())
+		}},
+		{"flush/does not affect later changes", func(t *testing.T) {
+			f, tbl := one(vals{"a": 1})
+			r := start(t, quiet, tbl)
+			for _, before := range []func(){func() {}, func() { tbl.Set("b", 1) }, func() { tbl.Set("b", 2); r.Flush(); pass(0); tbl.Set("b", 3) }} {
+				pass(time.Second)
+				before()
+				r.Flush()
+				pass(time.Second)
+				f.Calls()
+				tbl.Unset("a")
+				pass(4 * time.Millisecond)
+				tbl.Set("a", 1)
+				pass(time.Second)
+				require.Empty(t, f.Calls())
+			}
+		}},
 		{"freshness/a key that changes during a round is applied as it is by then", func(t *testing.T) {
 			f, tbl := one(vals{"z": 0})
 			f.Before(func(_ context.Context, c call) error {
