@@ -183,6 +183,7 @@ func (c *cache) run(ctx context.Context) {
 	t, changed := c.tracker, c.changed
 	waited, beat := time.After(cmp.Or(c.Wait, 250*time.Millisecond)), time.Tick(heartbeat)
 	rolled, left := c.head.Roll.after(c.Grace), c.head.Left.after(2*c.Grace)
+	var next time.Time // of the earliest write of changes
 	var paused <-chan time.Time
 	for {
 		select {
@@ -201,14 +202,27 @@ func (c *cache) run(ctx context.Context) {
 		case <-beat:
 			c.save()
 		case <-changed:
-			c.save()
-			if changed, paused = nil, time.After(savePause); c.failed { // each retry writes all nodes
-				paused = time.After(retryPause)
+			if wait := time.Until(next); wait > 0 { // only now: the timer would wake the process a second time for a single change
+				changed, paused = nil, time.After(wait)
+			} else {
+				next = c.saveChanges()
 			}
 		case <-paused:
-			changed = c.changed
+			changed, next = c.changed, c.saveChanges()
 		}
 	}
+}
+
+// saveChanges is save, and returns the earliest time of its next call.
+func (c *cache) saveChanges() time.Time {
+	select {
+	case <-c.changed: // this write includes them
+	default:
+	}
+	if c.save(); c.failed { // each retry writes all nodes
+		return time.Now().Add(retryPause)
+	}
+	return time.Now().Add(savePause)
 }
 
 // save appends the changed nodes to the journal, or starts it again with all nodes.

@@ -163,6 +163,27 @@ func TestCacheAppendsChangesAndStaysSmall(t *testing.T) {
 	})
 }
 
+func TestCacheGathersChangesAfterAWrite(t *testing.T) {
+	withCache(t, func(t *testing.T, c *cached) {
+		linesAfter := func(d time.Duration) int {
+			time.Sleep(d)
+			synctest.Wait()
+			return bytes.Count(c.file(), []byte("\n"))
+		}
+		c.run(list(good()...), func(tr *overlay.Tracker) {
+			tr.Delete("c")
+			require.Equal(t, 2, linesAfter(0), "a single change is written at once")
+			tr.Upsert(good()[2])
+			require.Equal(t, 2, linesAfter(100*time.Millisecond))
+			tr.Delete("b")
+			require.Equal(t, 2, linesAfter(99*time.Millisecond))
+			require.Equal(t, 3, linesAfter(time.Millisecond))
+			require.Equal(t, 3, linesAfter(time.Second))
+		})
+		require.Equal(t, "c", names(c.run()))
+	})
+}
+
 func TestSilentNodesKeepTheFormerParametersForTheGrace(t *testing.T) {
 	withCache(t, func(t *testing.T, c *cached) {
 		nodes := append(good(), node("new", 25, "192.0.2.9", "10.1.9.0/24"))
