@@ -48,7 +48,9 @@ func NewAgent(source Source, backend Backend, o RunOptions) (*Agent, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &Agent{Tracker: NewTracker(backend, o.Tracker), Engine: engine, source: source, backend: backend, cache: &o.Cache}, nil
+	tracker := NewTracker(backend, o.Tracker)
+	tracker.flush = engine.Flush
+	return &Agent{Tracker: tracker, Engine: engine, source: source, backend: backend, cache: &o.Cache}, nil
 }
 
 // Run is the function [Run].

@@ -3,11 +3,15 @@ package overlay_test
 import (
 	"context"
 	"errors"
+	"path/filepath"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/file"
 	"github.com/cnikit/cnikit/reconcile"
 	"github.com/cnikit/cnikit/reconcile/reconciletest"
 )
@@ -33,4 +37,45 @@ func TestRunEndsWithItsParts(t *testing.T) {
 	ctx, cancel := context.WithCancelCause(t.Context())
 	cancel(cause)
 	require.NoError(t, overlay.Run(ctx, inventory{}, newBackend(), overlay.RunOptions{}))
+}
+
+// runHosts runs an agent until the end of a test in a synctest bubble, and returns when it is idle.
+func runHosts(t *testing.T, source overlay.Source) (*overlay.Tracker, *reconciletest.Fake[string, string]) {
+	routes := reconciletest.NewFake[string, string](nil)
+	backend := hosts{reconcile.NewTable("routes", routes, reconcile.TableOptions[string, string]{})}
+	a, err := overlay.NewAgent(source, backend, overlay.RunOptions{Tracker: overlay.TrackerOptions{Local: onA}})
+	require.NoError(t, err)
+	ended := make(chan error)
+	go func() { ended <- a.Run(t.Context()) }()
+	t.Cleanup(func() { require.NoError(t, <-ended) })
+	time.Sleep(time.Second)
+	return a.Tracker, routes
+}
+
+func TestOnlyAFlushStartsTheRoundAtOnce(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		tracker, routes := runHosts(t, inventory(good()))
+		all := routes.Vals()
+		tracker.Delete("b")
+		synctest.Wait()
+		require.Equal(t, all, routes.Vals(), "the source may be about to replace the node")
+		tracker.Flush()
+		synctest.Wait()
+		require.Less(t, len(routes.Vals()), len(all))
+	})
+	require.NotPanics(t, overlay.NewTracker(nil, overlay.TrackerOptions{}).Flush)
+}
+
+func TestTheFileSourceFlushes(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		path := filepath.Join(t.TempDir(), "nodes.json")
+		require.NoError(t, file.Write(path, good()))
+		source := file.New(path, file.Options{Unwatched: true})
+		_, routes := runHosts(t, source)
+		require.NotEmpty(t, routes.Vals())
+		require.NoError(t, file.Write(path, good()[:1]))
+		source.Look()
+		time.Sleep(6 * time.Millisecond) // the source itself gathers the events of the file for 5 ms
+		require.Empty(t, routes.Vals())
+	})
 }

@@ -41,6 +41,7 @@ type Tracker struct {
 	backend Backend // nil: none
 	opts    TrackerOptions
 	current *current
+	flush   func() // of the engine; nil: not part of an Agent
 
 	mu        sync.Mutex // guards the rest, and orders the calls of the backend and the callbacks
 	view      viewpoint
@@ -132,6 +133,14 @@ func (t *Tracker) Delete(name string) {
 	t.roster.set(name, record{})
 	delete(t.doubted, name)
 	t.update()
+}
+
+// Flush is for sources: it marks the changes so far as complete, so that an [Agent] programs them without waiting for more, see
+// [reconcile.Engine.Flush]. Do not call it between a Delete and the Upsert that replaces the node.
+func (t *Tracker) Flush() {
+	if t.flush != nil {
+		t.flush()
+	}
 }
 
 // SetLocal sets the local facts of the own node, for example after a change of its addresses.

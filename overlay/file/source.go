@@ -114,6 +114,9 @@ func (r *run) look() {
 	if fresh {
 		r.sink.Replace(slices.Clone(r.nodes))
 	}
+	if tracker, ok := r.sink.(*overlay.Tracker); ok {
+		tracker.Flush()
+	}
 	if err == nil {
 		r.report(nil)
 	}

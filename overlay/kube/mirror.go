@@ -238,6 +238,9 @@ func (m *mirror) complete() bool {
 func (m *mirror) deliver(sink overlay.Sink) {
 	tracker, amends := sink.(*overlay.Tracker)
 	all, gone, changed := m.take(amends)
+	if amends {
+		defer tracker.Flush()
+	}
 	if len(gone)+len(changed) > burst {
 		tracker.Amend(changed, gone)
 		return

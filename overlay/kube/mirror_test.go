@@ -1,0 +1,54 @@
+package kube
+
+import (
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/reconcile"
+	"github.com/cnikit/cnikit/reconcile/reconciletest"
+)
+
+// owners is the part of a backend that writes the name of each peer under its Pod CIDRs.
+type owners struct {
+	overlay.Backend
+	table *reconcile.Table[string, string]
+}
+
+func (o owners) Targets() []reconcile.Target { return []reconcile.Target{o.table} }
+
+func (o owners) SetTopology(t overlay.Topology) error {
+	names := map[string]string{}
+	for _, p := range t.Peers {
+		names[p.PodCIDRs[0].String()] = p.Name
+	}
+	o.table.Replace(names)
+	return nil
+}
+
+func TestADeliveryIsProgrammedAtOnceAndWhole(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		store := reconciletest.NewFake[string, string](nil)
+		backend := owners{table: reconcile.NewTable("owners", store, reconcile.TableOptions[string, string]{})}
+		a, err := overlay.NewAgent(nil, backend, overlay.RunOptions{Tracker: overlay.TrackerOptions{Local: overlay.Local{NodeName: "a"}}})
+		require.NoError(t, err)
+		ended := make(chan error)
+		go func() { ended <- a.Engine.Run(t.Context()) }()
+		t.Cleanup(func() { require.NoError(t, <-ended) })
+		m := newMirror(AddressAnnotation, &health{})
+		require.NoError(t, m.Replace([]any{apiNode("a", 1), apiNode("b", 2)}, "1"))
+		m.deliver(a.Tracker)
+		time.Sleep(time.Second)
+		store.Calls()
+
+		require.NoError(t, m.Delete(apiNode("b", 2)))
+		require.NoError(t, m.Add(apiNode("renamed", 2)))
+		m.deliver(a.Tracker)
+		synctest.Wait()
+		require.Equal(t, map[string]string{"10.0.2.0/24": "renamed"}, store.Vals())
+		require.Len(t, store.Calls(), 1, "the key is replaced, not deleted and created")
+	})
+}
