@@ -59,7 +59,8 @@ func sum(text, pattern string) (n int) {
 // churn is a cluster whose node a watches an API server with many Nodes.
 type churn struct {
 	*cluster
-	api *apiServer
+	api   *apiServer
+	pause time.Duration // before node c leaves, and before each burst
 }
 
 // writesPerNode is the number of entries of a dual-stack peer: two routes, two neighbours, a
@@ -88,8 +89,10 @@ func (c churn) measure(t *testing.T, name string, bursts, size int, change func(
 	cpu0 := used()
 	var delays []time.Duration
 	for burst := range bursts {
+		time.Sleep(c.pause)
 		c.api.remove("c")
 		a.shows(t, "ip -6 route show fd00:3::/64", "via", 0)
+		time.Sleep(c.pause)
 		began := time.Now()
 		for i := range size {
 			change(burst*size + i)
@@ -135,6 +138,9 @@ func TestChurnCostsABoundedNumberOfWrites(t *testing.T) {
 func (c churn) scenarios(t *testing.T, nodes []overlay.Node, bursts int) {
 	size := len(nodes)
 	c.measure(t, "one node", bursts*bursts, 0, nil)
+	rare := c
+	rare.pause = 250 * time.Millisecond // the stored topology is synced for each change
+	rare.measure(t, "one node, rarely", 2*bursts, 0, nil)
 	c.measure(t, "a tenth replaced", bursts, size/10/bursts, func(i int) {
 		c.api.remove(nodes[i].Name)
 		nodes[i] = absentNode(size + i)

@@ -101,6 +101,9 @@ func (h *host) locks(t *testing.T) []string {
 
 func (h *host) statusFile() string { return filepath.Join(h.run, "status", "a.json") }
 
+// logFile has a directory of its own: in a directory above a watched file, each line would wake the agent.
+func (h *host) logFile() string { return h.path("log", "agent") }
+
 func (h *host) conflist() string { return h.path("net.d", "10-cnikit.conflist") }
 
 func (h *host) path(parts ...string) string {
@@ -119,7 +122,8 @@ func (h *host) command(t *testing.T, args ...string) *cnitest.Cmd {
 // logged is like command, for any program.
 func (h *host) logged(t *testing.T, program string, args ...string) *cnitest.Cmd {
 	cmd := h.ns.Command(context.WithoutCancel(t.Context()), program, args...)
-	log, err := os.OpenFile(h.path("log"), os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o600)
+	require.NoError(t, os.MkdirAll(filepath.Dir(h.logFile()), 0o700))
+	log, err := os.OpenFile(h.logFile(), os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o600)
 	require.NoError(t, err)
 	t.Cleanup(func() { _ = log.Close() })
 	cmd.Stdout, cmd.Stderr = log, log
@@ -140,7 +144,7 @@ func (h *host) uninstall(t *testing.T, flags ...string) (string, error) {
 }
 
 func (h *host) log() string {
-	data, _ := os.ReadFile(h.path("log"))
+	data, _ := os.ReadFile(h.logFile())
 	return string(data)
 }
 

@@ -59,7 +59,7 @@ func TestTheAgentAnswers(t *testing.T) {
 	var busy net.Listener
 	require.NoError(t, h.ns.Do(func() (err error) { busy, err = net.Listen("tcp", defaultHTTP); return err }))
 	h.start(t, "-log-format", "json", "-conflist-template", h.path("absent"))
-	h.shows(t, "cat "+h.path("log"), "address already in use", 1)
+	h.shows(t, "cat "+h.logFile(), "address already in use", 1)
 	h.awaitSocket(t)
 	assert.Regexp(t, "(?s)node a: not ready: .*another program has the port", h.cli(t, exitFindings, "status"))
 	require.NoError(t, busy.Close())

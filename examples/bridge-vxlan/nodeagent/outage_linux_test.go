@@ -50,7 +50,7 @@ func TestAnOlderStoredTopologyDoesNotChangeTheDataPath(t *testing.T) {
 			}
 			h.start(t, "-cache-file", earlier.path("leases", ".cnikit-topology-cnikit"))
 			if tc.node == 0 {
-				h.shows(t, "cat "+h.path("log"), "the data path has other values for the own node", 1)
+				h.shows(t, "cat "+h.logFile(), "the data path has other values for the own node", 1)
 			}
 			h.routes(t, []string{"fd01:1::/64"}, nil)
 			h.status(t, func(r report) bool { return r.Ready && len(r.Source) > 0 && r.Stale == (tc.node != 0) })

@@ -173,7 +173,7 @@ func TestANodeBootsWhileTheAPIServerHangs(t *testing.T) {
 	api.setSilent(true)
 
 	h.startOn(t, api, "-cache-max-age=1ms")
-	h.shows(t, "cat "+h.path("log"), "old, more than 1ms", 1)
+	h.shows(t, "cat "+h.logFile(), "old, more than 1ms", 1)
 	h.end(t)
 	h.startOn(t, api)
 	r := h.status(t, isReady)

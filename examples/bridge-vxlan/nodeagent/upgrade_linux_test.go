@@ -152,5 +152,5 @@ func TestASecondAgentNamesThePodOfTheFirst(t *testing.T) {
 	defer (&host{agent: first}).end(t)
 	h.status(t, isReady)
 	h.start(t)
-	h.shows(t, "cat "+h.path("log"), `agent="pod cnikit-x7k2p, since 2`, 1)
+	h.shows(t, "cat "+h.logFile(), `agent="pod cnikit-x7k2p, since 2`, 1)
 }
