@@ -117,11 +117,11 @@ type fields struct {
 }
 
 func readFields(path string, data []byte) (*fields, error) {
-	f := &fields{path: path}
-	if err := json.Unmarshal(data, &f.members); err != nil || f.members == nil {
+	o, err := ordered.Parse(data)
+	if err != nil {
 		return nil, fmt.Errorf("%s: is %s, want an object", orDocument(path), describeJSON(data))
 	}
-	return f, nil
+	return &fields{path: path, members: o.Map()}, nil
 }
 
 func orDocument(path string) string {
@@ -186,8 +186,12 @@ func (f *fields) take(key string, into any, want string) {
 	}
 }
 
-func (f *fields) text(key string) (s string) {
-	f.take(key, &s, "a string")
+func (f *fields) text(key string) string {
+	value := f.raw(key)
+	s, ok := ordered.Unquote(value)
+	if value != nil && !ok {
+		f.fail(key, "is %s, want a string", describeJSON(value))
+	}
 	return s
 }
 

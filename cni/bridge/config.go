@@ -9,6 +9,7 @@ import (
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/internal/pair"
 	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/internal/ordered"
 )
 
 const defaultBridge = "cni0"
@@ -168,14 +169,12 @@ type IPAM struct {
 // UnmarshalJSON records whether the object has values besides the type. Programs write
 // empty values, too.
 func (i *IPAM) UnmarshalJSON(data []byte) error {
-	*i = IPAM{}
-	if err := json.Unmarshal(data, &i.IPAM); err != nil {
+	named, err := ordered.Unmarshal[cni.IPAM](data)
+	if *i = (IPAM{IPAM: named}); err != nil {
 		return err
 	}
-	var keys map[string]json.RawMessage
-	if err := json.Unmarshal(data, &keys); err != nil {
-		return err
-	}
+	members, _ := ordered.Parse(data) // an object or null
+	keys := members.Map()
 	maps.DeleteFunc(keys, func(_ string, value json.RawMessage) bool {
 		return slices.Contains([]string{`""`, "null", "[]", "{}"}, string(value))
 	})

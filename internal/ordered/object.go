@@ -7,6 +7,7 @@ import (
 	"io"
 	"slices"
 	"strings"
+	"unicode/utf8"
 )
 
 // Object is a JSON object. Its methods return copies and do not change it.
@@ -21,6 +22,42 @@ type Member struct {
 // Parse reads data, which must be exactly one JSON object. With an error it returns the members
 // before the fault.
 func Parse(data []byte) (Object, error) {
+	if text := bytes.TrimSpace(data); json.Valid(data) && text[0] == '{' {
+		return split(bytes.Clone(text)), nil
+	}
+	return decode(data)
+}
+
+// split cuts a valid object at its own colons and commas.
+func split(text []byte) Object {
+	o, depth, start := Object{}, 0, 1
+	var key []byte
+	for i := 0; i < len(text); i++ {
+		switch text[i] {
+		case '"':
+			for i++; text[i] != '"'; i++ {
+				if text[i] == '\\' {
+					i++
+				}
+			}
+		case '{', '[':
+			depth++
+		case '}', ']':
+			depth--
+		}
+		switch {
+		case depth == 1 && text[i] == ':':
+			key, start = bytes.TrimSpace(text[start:i]), i+1
+		case depth == 1 && text[i] == ',', depth == 0 && key != nil:
+			name, _ := Unquote(key)
+			o, start = append(o, Member{name, slices.Clip(bytes.TrimSpace(text[start:i]))}), i+1
+		}
+	}
+	return o
+}
+
+// decode is Parse for any text.
+func decode(data []byte) (Object, error) {
 	decoder := json.NewDecoder(bytes.NewReader(data))
 	start, err := decoder.Token()
 	if err != nil {
@@ -65,11 +102,34 @@ func (o Object) Get(key string) json.RawMessage {
 }
 
 // Text returns the value of key if it is a string, and "" otherwise.
-func (o Object) Text(key string) (s string) {
-	if json.Unmarshal(o.Get(key), &s) != nil {
-		return ""
-	}
+func (o Object) Text(key string) string {
+	s, _ := Unquote(o.Get(key))
 	return s
+}
+
+// Map returns the values by their keys. If a key is repeated, the last value counts.
+func (o Object) Map() map[string]json.RawMessage {
+	values := make(map[string]json.RawMessage, len(o))
+	for _, m := range o {
+		values[m.Key] = m.Value
+	}
+	return values
+}
+
+// Unquote returns the string that a JSON value is, and false for another value.
+func Unquote(value json.RawMessage) (string, bool) {
+	if value == nil {
+		return "", false
+	}
+	special := func(r rune) bool { return r < ' ' || r == '"' || r == '\\' || r == utf8.RuneError }
+	if n := len(value); n >= 2 && value[0] == '"' && value[n-1] == '"' && !bytes.ContainsFunc(value[1:n-1], special) {
+		return string(value[1 : n-1]), true
+	}
+	var s *string
+	if json.Unmarshal(value, &s) != nil || s == nil {
+		return "", false
+	}
+	return *s, true
 }
 
 // Fold returns a copy in which the given keys have the given upper and lower case: Go's

@@ -11,6 +11,7 @@ import (
 	"strings"
 
 	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/internal/ordered"
 )
 
 const (
@@ -56,15 +57,14 @@ func CheckBackend(backend string) error {
 
 // WarnTypos logs unknown keys that are similar to a key of the configuration type C.
 func WarnTypos[C any](log *slog.Logger, config json.RawMessage) {
-	var keys map[string]json.RawMessage
-	_ = json.Unmarshal(config, &keys) // decoded before
+	members, _ := ordered.Parse(config) // decoded before
 	known := []string{"cniVersion", "cniVersions", "name", "type", "args", "capabilities", "runtimeConfig", "prevResult"}
 	for _, field := range reflect.VisibleFields(reflect.TypeFor[C]()) {
 		if tag := field.Tag.Get("json"); tag != "" {
 			known = append(known, tag)
 		}
 	}
-	for _, key := range slices.Sorted(maps.Keys(keys)) {
+	for _, key := range slices.Sorted(maps.Keys(members.Map())) {
 		if slices.ContainsFunc(known, func(k string) bool { return strings.EqualFold(k, key) }) {
 			continue
 		}
