@@ -30,6 +30,7 @@ import (
 // Without CNI_PATH, which runtimes may omit, delegates are searched in the directory of
 // the executable.
 func Main(h Handler) {
+	growStack(-1)
 	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM, os.Interrupt) //nolint:forbidigo // a process starts here
 	context.AfterFunc(ctx, stop)
 	ignoreBrokenPipes()
@@ -39,6 +40,18 @@ func Main(h Handler) {
 	}
 	code := Process{Env: withPath(os.Environ(), os.Args[0]), Stdin: os.Stdin, Stdout: stdout, Stderr: os.Stderr}.Run(ctx, persistent{h})
 	os.Exit(code)
+}
+
+// growStack makes the runtime grow the stack at once to the size that a request needs. Otherwise it grows in several steps
+// deep inside the request, and each step reads the frame tables of all callers from pages of the executable that are not mapped yet.
+//
+//go:noinline
+func growStack(at int) byte {
+	if at < 0 {
+		return 0 // the frame exists, but is not written
+	}
+	var frame [24 << 10]byte
+	return frame[at]
 }
 
 // Main serves the plugin that has the name of the executable, as [Main] does, so that one file can serve
