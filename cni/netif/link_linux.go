@@ -18,7 +18,7 @@ func (n *Namespace) Link(name string) (Link, error) {
 	if known := n.cachedLink(name); known != nil {
 		return n.LinkByIndex(known.Index)
 	}
-	link, err := n.conn.Link(name)
+	link, err := n.conn.BriefLink(name)
 	if err != nil {
 		return Link{}, explainLink(fmt.Sprintf("%q", name), err)
 	}
@@ -28,7 +28,7 @@ func (n *Namespace) Link(name string) (Link, error) {
 // LinkByIndex returns the interface with that index. The error matches [ErrNotFound]
 // when it does not exist.
 func (n *Namespace) LinkByIndex(index int) (Link, error) {
-	link, err := n.conn.LinkByIndex(index)
+	link, err := n.conn.BriefLinkByIndex(index)
 	if err != nil {
 		return Link{}, explainLink(strconv.Itoa(index), err)
 	}

@@ -1,6 +1,7 @@
 package nl
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -30,9 +31,11 @@ const (
 type Conn struct {
 	ns     *netns.NS
 	plain  *netlink.Handle // all requests without a handle of their own
-	strict *netlink.Handle // route dumps that the kernel filters
 	raw    *socket         // frequent requests, and requests that the library lacks
 	writes atomic.Uint64
+
+	opening sync.Mutex
+	strict  *netlink.Handle // route dumps that the kernel filters; nil until the first one
 
 	// requests is held for reading by each request, because the library sends the requests of a
 	// closed handle through the namespace of the calling thread.
@@ -71,11 +74,23 @@ func (c *Conn) open() (err error) {
 	if c.plain, err = newHandle(); err != nil {
 		return err
 	}
-	if c.strict, err = newHandle(); err != nil {
-		return err
-	}
-	_ = c.strict.SetStrictCheck(true) // kernels before 4.20 do not filter
 	return c.raw.open()
+}
+
+// filtering returns the handle for route dumps that the kernel filters; most plugins never need it. If it cannot be opened, or the
+// kernel is older than 4.20, only the library filters. It is called inside an exchange.
+func (c *Conn) filtering() *netlink.Handle {
+	c.opening.Lock()
+	defer c.opening.Unlock()
+	if c.strict == nil {
+		_ = c.ns.Call(func() (err error) {
+			if c.strict, err = newHandle(); err == nil {
+				_ = c.strict.SetStrictCheck(true)
+			}
+			return err
+		})
+	}
+	return cmp.Or(c.strict, c.plain)
 }
 
 func newHandle() (*netlink.Handle, error) {

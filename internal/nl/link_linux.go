@@ -11,29 +11,6 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Link returns the link with this name, or an error that matches [ErrNotFound].
-func (c *Conn) Link(name string) (netlink.Link, error) {
-	link, err := c.linkByName(name)
-	if err != nil {
-		return nil, &Error{Op: "get link", Object: name, Err: err}
-	}
-	return link, nil
-}
-
-// LinkByIndex returns the link with this index, or an error that matches [ErrNotFound].
-func (c *Conn) LinkByIndex(index int) (netlink.Link, error) {
-	link, err := c.lookup(index)
-	if err != nil {
-		return nil, &Error{Op: "get link", Object: fmt.Sprintf("with index %d", index), Err: err}
-	}
-	return link, nil
-}
-
-// Links returns all links; see [ErrPartial].
-func (c *Conn) Links() ([]netlink.Link, error) {
-	return dump(c, "list", "links", c.plain.LinkList)
-}
-
 // AddLink creates a link, sets its index in l, and puts it under its master if l has one (a separate write). If the link
 // exists, the error matches [ErrExists]. If a later step fails, the link is deleted again.
 func (c *Conn) AddLink(l netlink.Link) error {
@@ -67,7 +44,7 @@ func (c *Conn) learnIndex(attrs *netlink.LinkAttrs) error {
 	if attrs.Index != 0 {
 		return nil
 	}
-	made, err := c.Link(attrs.Name)
+	made, err := c.BriefLink(attrs.Name)
 	if err != nil {
 		return fmt.Errorf("find the link just added: %w", err)
 	}
@@ -277,125 +254,9 @@ func (c *Conn) onLink(op string, l netlink.Link, send func(netlink.Link) error) 
 	return c.write(op, describe(l), func() error { return send(found) })
 }
 
-// resolve ensures that the link has an index. The library looks up names too, but continues with index 0 if the name does not
-// exist.
-func (c *Conn) resolve(l netlink.Link) (netlink.Link, error) {
-	if l.Attrs().Index != 0 {
-		return l, nil
-	}
-	return c.linkByName(l.Attrs().Name)
-}
-
-func (c *Conn) linkByName(name string) (link netlink.Link, err error) {
-	if name != "" && len(name) < unix.IFNAMSIZ {
-		return c.lookup(0, nlsys.NewRtAttr(unix.IFLA_IFNAME, nlsys.ZeroTerminated(name)))
-	}
-	err = c.exchange(func() (err error) {
-		link, err = c.plain.LinkByName(name) // finds long alternative names on every kernel
-		return err
-	})
-	return link, err
-}
-
-func (c *Conn) lookup(index int, attrs ...*nlsys.RtAttr) (netlink.Link, error) {
-	answers, err := c.getLink(index, attrs...)
-	if errors.Is(err, unix.ENODEV) || err == nil && len(answers) == 0 {
-		return nil, errLinkNotFound
-	}
-	if err != nil {
-		return nil, err
-	}
-	return netlink.LinkDeserialize(nil, answers[0])
-}
-
 func describe(l netlink.Link) string {
 	if name := l.Attrs().Name; name != "" {
 		return name
 	}
 	return fmt.Sprintf("with index %d", l.Attrs().Index)
-}
-
-// linkInfo returns the attributes of a link that depend on its kind, or the attribute at the path below them; nil if the
-// kernel does not return it.
-func (c *Conn) linkInfo(op string, link netlink.Link, path ...uint16) ([]byte, error) {
-	found, err := c.resolve(link)
-	if err != nil {
-		return nil, &Error{Op: op, Object: describe(link), Err: err}
-	}
-	answers, err := c.getLink(found.Attrs().Index)
-	if err != nil {
-		return nil, &Error{Op: op, Object: describe(link), Err: err}
-	}
-	for _, answer := range answers {
-		if value := attribute(answer[unix.SizeofIfInfomsg:], append([]uint16{unix.IFLA_LINKINFO}, path...)...); value != nil {
-			return value, nil
-		}
-	}
-	return nil, nil
-}
-
-func (c *Conn) getLink(index int, attrs ...*nlsys.RtAttr) (answers [][]byte, err error) {
-	req := nlsys.NewNetlinkRequest(unix.RTM_GETLINK, unix.NLM_F_ACK)
-	msg := nlsys.NewIfInfomsg(unix.AF_UNSPEC)
-	msg.Index = int32(index)
-	req.AddData(msg)
-	for _, attr := range attrs {
-		req.AddData(attr)
-	}
-	err = c.exchange(func() (err error) {
-		answers, err = c.raw.ask(req)
-		return err
-	})
-	return answers, err
-}
-
-// LinkAddr is an address of a link.
-type LinkAddr struct {
-	Prefix netip.Prefix // of full length, if the address has a peer
-	Scope  uint8        // RT_SCOPE_*
-	Flags  uint8        // IFA_F_*, up to IFA_F_PERMANENT
-}
-
-// LinkAddrs returns the addresses of the link with the index in l; see [ErrPartial]. Unlike [Conn.Addrs], it lets the kernel
-// select them, so that its cost does not depend on the number of links. The list is empty for an absent link.
-func (c *Conn) LinkAddrs(l netlink.Link, family int) ([]LinkAddr, error) {
-	return dump(c, "list", "addresses of "+describe(l), func() (addrs []LinkAddr, err error) {
-		req := nlsys.NewNetlinkRequest(unix.RTM_GETADDR, unix.NLM_F_DUMP)
-		wanted := nlsys.NewIfAddrmsg(family)
-		wanted.Index = uint32(l.Attrs().Index)
-		req.AddData(wanted)
-		answers, err := c.raw.ask(req)
-		if errors.Is(err, unix.ENODEV) {
-			return nil, nil
-		}
-		for _, answer := range answers {
-			msg, attrs := nlsys.DeserializeIfAddrmsg(answer), answer[unix.SizeofIfAddrmsg:]
-			addr, _ := netip.AddrFromSlice(attribute(attrs, unix.IFA_ADDRESS))
-			prefix := netip.PrefixFrom(addr, int(msg.Prefixlen))
-			if local, ok := netip.AddrFromSlice(attribute(attrs, unix.IFA_LOCAL)); ok && local != addr {
-				prefix = netip.PrefixFrom(local, local.BitLen())
-			}
-			if prefix.IsValid() && msg.Index == wanted.Index { // kernels before 4.20 do not select
-				addrs = append(addrs, LinkAddr{Prefix: prefix, Scope: msg.Scope, Flags: msg.Flags})
-			}
-		}
-		return addrs, err
-	})
-}
-
-// attribute returns the value at a path of nested attributes, or nil.
-func attribute(data []byte, path ...uint16) []byte {
-	for _, kind := range path {
-		attrs, err := nlsys.ParseRouteAttr(data)
-		if err != nil {
-			return nil
-		}
-		data = nil
-		for _, a := range attrs {
-			if a.Attr.Type&^unix.NLA_F_NESTED == kind {
-				data = a.Value
-			}
-		}
-	}
-	return data
 }

@@ -11,47 +11,6 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Addrs returns the addresses of a link, or of all links when link is nil, in one
-// family (netlink.FAMILY_V4, FAMILY_V6) or both (FAMILY_ALL); see [ErrPartial].
-func (c *Conn) Addrs(link netlink.Link, family int) ([]netlink.Addr, error) {
-	object := "addresses"
-	if link != nil {
-		object += " of " + describe(link)
-		found, err := c.resolve(link)
-		if err != nil {
-			return nil, &Error{Op: "list", Object: object, Err: err}
-		}
-		link = found
-	}
-	return dump(c, "list", object, func() ([]netlink.Addr, error) { return c.plain.AddrList(link, family) })
-}
-
-// AddAddr adds an address. If it exists, the error matches [ErrExists].
-func (c *Conn) AddAddr(l netlink.Link, addr *netlink.Addr) error {
-	return c.onLink("add address "+addr.IPNet.String()+" to link", l, func(l netlink.Link) error {
-		return c.plain.AddrAdd(l, addr)
-	})
-}
-
-// ReplaceAddr adds an address, or changes the flags and lifetimes of an existing
-// address.
-func (c *Conn) ReplaceAddr(l netlink.Link, addr *netlink.Addr) error {
-	return c.onLink("set address "+addr.IPNet.String()+" on link", l, func(l netlink.Link) error {
-		return c.plain.AddrReplace(l, addr)
-	})
-}
-
-// DelAddr removes an address. An absent address or link is not an error.
-func (c *Conn) DelAddr(l netlink.Link, addr *netlink.Addr) error {
-	err := c.onLink("delete address "+addr.IPNet.String()+" from link", l, func(l netlink.Link) error {
-		return c.plain.AddrDel(l, addr)
-	})
-	if absent(err) || errors.Is(err, unix.EADDRNOTAVAIL) {
-		return nil
-	}
-	return err
-}
-
 // Neighbors returns the neighbour entries of a link, or of all links when ifindex is
 // 0, in one family or both (netlink.FAMILY_ALL); see [ErrPartial].
 func (c *Conn) Neighbors(ifindex, family int) ([]netlink.Neigh, error) {

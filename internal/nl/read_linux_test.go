@@ -1,6 +1,7 @@
 package nl_test
 
 import (
+	"errors"
 	"net"
 	"net/netip"
 	"testing"
@@ -175,4 +176,44 @@ func TestAddrsAndRulesAndLinks(t *testing.T) {
 	byIndex, err := c.LinkByIndex(a.Attrs().Index)
 	require.NoError(t, err)
 	assert.Equal(t, "a", byIndex.Attrs().Name)
+}
+
+func TestRoutesAreFilteredWithoutTheSecondSocket(t *testing.T) {
+	testenv.Kernel(t, testenv.Veth)
+	c := open(t)
+	index := pair(t, c, "a").Attrs().Index
+	require.NoError(t, c.AddRoute(&netlink.Route{Dst: cidr("10.9.1.0/24"), LinkIndex: index, Protocol: 155}))
+	require.NoError(t, c.AddRoute(&netlink.Route{Dst: cidr("10.9.2.0/24"), LinkIndex: index, Protocol: 4}))
+	require.NoError(t, c.NS().Close(), "as if the process had lost the right to enter it")
+	routes, err := c.Routes(&netlink.Route{Protocol: 155}, netlink.RT_FILTER_PROTOCOL, netlink.FAMILY_V4)
+	require.NoError(t, err)
+	require.Len(t, routes, 1)
+	require.Equal(t, "10.9.1.0/24", routes[0].Dst.String())
+}
+
+func TestBriefLinksAgreeWithWholeOnes(t *testing.T) {
+	testenv.Kernel(t, testenv.Veth)
+	c := open(t)
+	for _, name := range []string{"used", "left"} {
+		require.NoError(t, c.AddLink(&netlink.Bridge{LinkAttrs: attrs(name)}))
+	}
+	require.NoError(t, c.AddLink(&netlink.Veth{LinkAttrs: attrs("port"), PeerName: "end"}))
+	port := byName("port")
+	require.NoError(t, errors.Join(c.SetMaster(port, byName("left")), c.SetMaster(port, byName("used")), c.SetAlias(port, "an alias"), c.SetMTU(port, 1400)))
+	brief := func(l netlink.Link, err error) []any {
+		require.NoError(t, err)
+		a := l.Attrs()
+		bridge, _ := l.(*netlink.Bridge)
+		filters := bridge != nil && bridge.VlanFiltering != nil && *bridge.VlanFiltering
+		return []any{l.Type(), a.Index, a.Name, a.Alias, a.HardwareAddr, a.MTU, a.RawFlags, a.MasterIndex, a.ParentIndex, filters}
+	}
+	links, err := c.Links()
+	require.NoError(t, err)
+	require.GreaterOrEqual(t, len(links), 5)
+	for _, whole := range links {
+		require.Equal(t, brief(whole, nil), brief(c.BriefLink(whole.Attrs().Name)))
+		require.Equal(t, brief(whole, nil), brief(c.BriefLinkByIndex(whole.Attrs().Index)))
+	}
+	require.ErrorIs(t, errOf(c.BriefLink("absent")), nl.ErrNotFound)
+	require.ErrorIs(t, errOf(c.BriefLinkByIndex(9999)), nl.ErrNotFound)
 }

@@ -34,12 +34,16 @@ func (c *Conn) RoutesWhere(filter *netlink.Route, mask uint64, family int, keep 
 	if filter == nil {
 		filter, mask = &netlink.Route{}, 0
 	}
-	handle, want := c.plain, *filter
-	if mask&^kernelFilters == 0 {
-		handle, want = c.strict, strictFilter(filter, mask)
+	want, inKernel := *filter, mask&^kernelFilters == 0
+	if inKernel {
+		want = strictFilter(filter, mask)
 		mask |= netlink.RT_FILTER_TABLE
 	}
 	return dump(c, "list", "routes", func() ([]netlink.Route, error) {
+		handle := c.plain
+		if inKernel {
+			handle = c.filtering()
+		}
 		var routes []netlink.Route
 		err := handle.RouteListFilteredIter(family, &want, mask, func(r netlink.Route) bool {
 			if keep(r) {
