@@ -1,6 +1,7 @@
 package bridge_test
 
 import (
+	"encoding/json"
 	"net/netip"
 	"os/exec"
 	"strings"
@@ -56,6 +57,20 @@ func TestMasquerade(t *testing.T) {
 	requireReach(t, pod, netip.MustParseAddr("192.0.2.2"), 10)
 	require.NoError(t, n.del(pod, "eth0", config()), "the configuration has changed since")
 	require.Zero(t, n.rulesOf(t, pod))
+}
+
+// A DEL with our own result skips the search for rules only on a node without their tables.
+func TestDelRemovesRulesThatAreNoLongerConfigured(t *testing.T) {
+	for _, key := range []string{"ipMasq", "macspoofchk"} {
+		t.Run(key, func(t *testing.T) {
+			n, pod := newNode(t), newSpace(t, "c1")
+			result, err := n.mustAdd(t, pod, "eth0", config(key, true)).Encode("1.1.0")
+			require.NoError(t, err)
+			require.NotZero(t, n.rulesOf(t, pod))
+			require.NoError(t, n.del(pod, "eth0", config("prevResult", json.RawMessage(result))))
+			require.Zero(t, n.rulesOf(t, pod))
+		})
+	}
 }
 
 func TestMasqueradeIsCollected(t *testing.T) {

@@ -18,7 +18,7 @@ type SourceMACs struct{ *table }
 
 // OpenSourceMACs opens the nftables table, "cnikit_macs" of the family bridge.
 func OpenSourceMACs() (*SourceMACs, error) {
-	t, err := open(nftables.TableFamilyBridge, "cnikit_macs")
+	t, err := open(nftables.TableFamilyBridge, macsTable)
 	if err != nil {
 		return nil, err
 	}

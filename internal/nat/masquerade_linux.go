@@ -7,6 +7,7 @@ import (
 
 	"github.com/google/nftables"
 	"github.com/google/nftables/expr"
+	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/internal/nft"
 )
@@ -15,11 +16,27 @@ import (
 // leave the node. Packets to the network itself and to multicast groups are not changed.
 type Masquerade struct{ *table }
 
+const masqueradeTable, macsTable = "cnikit_masquerade", "cnikit_macs"
+
+// WithoutPairTables reports whether the namespace of the calling thread certainly has neither the default table of [Masquerade] nor
+// the table of [SourceMACs]. It is cheaper than opening them.
+func WithoutPairTables() bool {
+	masquerade, err := nft.ReadTable(nil, unix.NFPROTO_INET, masqueradeTable)
+	if err != nil {
+		return false
+	}
+	defer masquerade.Close()
+	return !slices.ContainsFunc([]*nft.Reader{masquerade, masquerade.Beside(unix.NFPROTO_BRIDGE, macsTable)}, func(r *nft.Reader) bool {
+		exists, err := r.Exists()
+		return exists || err != nil
+	})
+}
+
 // OpenMasquerade opens the nftables table of that name, of the family inet; "" is "cnikit_masquerade". The first change
 // creates the missing parts of the table.
 func OpenMasquerade(name string) (*Masquerade, error) {
 	if name == "" {
-		name = "cnikit_masquerade"
+		name = masqueradeTable
 	}
 	t, err := open(nftables.TableFamilyINet, name)
 	if err != nil {

@@ -13,6 +13,9 @@ var errUnsupported = fmt.Errorf("translation of addresses needs Linux: %w", erro
 // Masquerade cannot exist on this platform; see the Linux documentation.
 type Masquerade struct{}
 
+// WithoutPairTables returns false.
+func WithoutPairTables() bool { return false }
+
 // OpenMasquerade is not supported on this platform.
 func OpenMasquerade(string) (*Masquerade, error) { return nil, errUnsupported }
 

@@ -55,6 +55,12 @@ func (r *Reader) Beside(family byte, table string) *Reader { return &Reader{r.co
 // Close closes the reader.
 func (r *Reader) Close() { r.conn.close() }
 
+// Exists reports whether the table exists.
+func (r *Reader) Exists() (bool, error) {
+	exists, _, err := r.state()
+	return exists, err
+}
+
 // Dormant reports whether the table is switched off.
 func (r *Reader) Dormant() (bool, error) {
 	_, dormant, err := r.state()

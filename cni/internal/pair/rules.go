@@ -143,6 +143,9 @@ func (a *Attachment) checkSource() error {
 // deleteRules ignores the configuration, which may have changed since the ADD. On a kernel
 // without nftables it does nothing.
 func (a *Attachment) deleteRules() error {
+	if a.own() && !a.Masquerade && !a.CheckSource && nat.WithoutPairTables() {
+		return nil
+	}
 	if err := a.openRules(); err != nil {
 		return orWithout(err)
 	}
