@@ -113,7 +113,7 @@ func (c *Conn) changeAddr(kind, flags int, l netlink.Link, addr *netlink.Addr) e
 		}
 	}
 	if addr.ValidLft > 0 || addr.PreferedLft > 0 { // otherwise for ever
-		times := nlsys.IfaCacheInfo{IfaCacheinfo: unix.IfaCacheinfo{Valid: uint32(addr.ValidLft), Prefered: uint32(addr.PreferedLft)}}
+		times := nlsys.IfaCacheInfo{IfaCacheinfo: unix.IfaCacheinfo{Valid: uint32(addr.ValidLft), Prefered: uint32(addr.PreferedLft)}} //nolint:misspell // the name of the field
 		req.AddData(nlsys.NewRtAttr(unix.IFA_CACHEINFO, times.Serialize()))
 	}
 	_, err := c.raw.ask(req)

@@ -47,7 +47,7 @@ type (
 	}
 	inheriting struct{ Own struct{ counted } }
 	oddKey     struct {
-		A int `json:"-,"`
+		A int `json:"-,"` //nolint:staticcheck // the key is a dash
 	}
 )
 
