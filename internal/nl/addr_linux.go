@@ -87,7 +87,7 @@ func (c *Conn) DelAddr(l netlink.Link, addr *netlink.Addr) error {
 	return err
 }
 
-// changeAddr sends the library's request through the cheaper socket, because each ADD has one.
+// changeAddr builds the same request as the library, whose socket would cost each ADD a buffer of 64 KiB.
 func (c *Conn) changeAddr(kind, flags int, l netlink.Link, addr *netlink.Addr) error {
 	family, peer := nlsys.GetIPFamily(addr.IP), cmp.Or(addr.Peer, addr.IPNet)
 	bits, _ := peer.Mask.Size()

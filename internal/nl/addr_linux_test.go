@@ -11,7 +11,7 @@ import (
 	"github.com/cnikit/cnikit/internal/testenv"
 )
 
-func TestAddressesEqualThoseOfTheLibrary(t *testing.T) {
+func TestAddressesAreWrittenAsByTheLibrary(t *testing.T) {
 	testenv.Kernel(t, testenv.Veth)
 	for name, addr := range map[string]netlink.Addr{
 		"subnet":             {IPNet: cidr("10.1.0.77/22")},

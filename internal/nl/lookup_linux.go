@@ -80,7 +80,7 @@ type linkDecoder func(message []byte) (netlink.Link, error)
 
 func wholeLink(message []byte) (netlink.Link, error) { return netlink.LinkDeserialize(nil, message) }
 
-// briefLink leaves only those kinds to the library that an ADD does not look up a dozen times.
+// briefLink decodes veth pairs and bridges, which an ADD looks up a dozen times, and passes other kinds to the library.
 func briefLink(message []byte) (netlink.Link, error) {
 	header := nlsys.DeserializeIfInfomsg(message)
 	attrs := netlink.LinkAttrs{Index: int(header.Index), RawFlags: header.Flags}
@@ -139,7 +139,7 @@ func (c *Conn) getLink(index int, attrs ...*nlsys.RtAttr) (answers [][]byte, err
 	msg := nlsys.NewIfInfomsg(unix.AF_UNSPEC)
 	msg.Index = int32(index)
 	req.AddData(msg)
-	const skipCounters = 1 << 3 // RTEXT_FILTER_SKIP_STATS of linux/rtnetlink.h: the kernel would add up those of all CPUs
+	const skipCounters = 1 << 3 // RTEXT_FILTER_SKIP_STATS of linux/rtnetlink.h: the kernel would add up the counters of all CPUs
 	req.AddData(nlsys.NewRtAttr(unix.IFLA_EXT_MASK, nlsys.Uint32Attr(skipCounters)))
 	for _, attr := range attrs {
 		req.AddData(attr)

@@ -116,7 +116,7 @@ func (o Object) Map() map[string]json.RawMessage {
 	return values
 }
 
-// Unquote returns the string that a JSON value is, and false for another value.
+// Unquote decodes a JSON string. It reports false for any other value.
 func Unquote(value json.RawMessage) (string, bool) {
 	if value == nil {
 		return "", false
