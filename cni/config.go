@@ -8,10 +8,12 @@ import (
 	"fmt"
 	"log/slog"
 	"maps"
+	"math"
 	"reflect"
 	"slices"
 	"strconv"
 	"strings"
+	"time"
 
 	"github.com/cnikit/cnikit/internal/document"
 	"github.com/cnikit/cnikit/internal/names"
@@ -281,7 +283,7 @@ func narrowFault[C any](path string, value json.RawMessage, fault error, within 
 	e := &FieldError{Key: path, Value: value, Reason: fault.Error()}
 	var mismatch *json.UnmarshalTypeError
 	if errors.As(fault, &mismatch) {
-		e.Reason = "has the wrong type: want " + nameKind(mismatch.Type) + ", not " + mismatch.Value
+		e.Reason = explainMismatch(mismatch)
 	}
 	return e
 }
@@ -322,10 +324,31 @@ func eachPart(value json.RawMessage, fn func(step string, part json.RawMessage, 
 	}
 }
 
+// explainMismatch distinguishes a number that is out of range, which package json also reports as a wrong type.
+func explainMismatch(e *json.UnmarshalTypeError) string {
+	number, isNumber := strings.CutPrefix(e.Value, "number ")
+	whole := isNumber && json.Valid([]byte(number)) && strings.Trim(number, "-0123456789") == ""
+	switch zero := reflect.Zero(e.Type); {
+	case whole && zero.CanUint():
+		return fmt.Sprintf("is out of range: want 0 to %d", uint64(math.MaxUint64)>>(64-e.Type.Bits()))
+	case whole && zero.CanInt():
+		most := int64(math.MaxInt64) >> (64 - e.Type.Bits())
+		return fmt.Sprintf("is out of range: want %d to %d", -most-1, most)
+	case isNumber && zero.CanFloat():
+		return "is out of range: want a number that fits a " + e.Type.Kind().String()
+	}
+	return "has the wrong type: want " + nameKind(e.Type) + ", not " + e.Value
+}
+
 // nameKind returns the JSON name of a Go type.
 func nameKind(t reflect.Type) string {
-	if reflect.PointerTo(t).Implements(reflect.TypeFor[encoding.TextUnmarshaler]()) {
+	switch {
+	case reflect.PointerTo(t).Implements(reflect.TypeFor[encoding.TextUnmarshaler]()):
 		return "a string"
+	case t == reflect.TypeFor[[]byte]():
+		return "a string in base64"
+	case t == reflect.TypeFor[time.Duration]():
+		return "a whole number of nanoseconds"
 	}
 	switch t.Kind() {
 	case reflect.String:

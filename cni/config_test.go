@@ -7,6 +7,7 @@ import (
 	"net/netip"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/containernetworking/cni/pkg/types"
 	"github.com/stretchr/testify/assert"
@@ -61,12 +62,23 @@ type deepConfig struct {
 		Exclude []string `json:"exclude"`
 	} `json:"ranges"`
 	Sysctl map[string]string `json:"sysctl"`
+	Port   uint16            `json:"port"`
+	Offset *int8             `json:"offset"`
+	Share  float32           `json:"share"`
+	Key    []byte            `json:"key"`
+	Wait   time.Duration     `json:"wait"`
 }
 
 // An error of a configuration has the invalid key and value, with their original text.
 func TestConfigFaults(t *testing.T) {
 	for member, want := range map[string]string{
 		`"mtu":1.5`:                        `mtu=1.5: has the wrong type: want a whole number (int), not number 1.5`,
+		`"port":70000`:                     `port=70000: is out of range: want 0 to 65535`,
+		`"port":-1`:                        `port=-1: is out of range: want 0 to 65535`,
+		`"offset":128`:                     `offset=128: is out of range: want -128 to 127`,
+		`"share":1e99`:                     `share=1e99: is out of range: want a number that fits a float32`,
+		`"key":5`:                          `key=5: has the wrong type: want a string in base64, not number`,
+		`"wait":"3s"`:                      `wait="3s": has the wrong type: want a whole number of nanoseconds, not string`,
 		`"MTU":"x"`:                        `MTU="x": has the wrong type: want a whole number (int), not string`,
 		`"mtu":{"a":"x"}`:                  `mtu={"a":"x"}: has the wrong type: want a whole number (int), not object`,
 		`"mtu":[[1]]`:                      `mtu=[[1]]: has the wrong type: want a whole number (int), not array`,
