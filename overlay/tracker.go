@@ -135,8 +135,9 @@ func (t *Tracker) Delete(name string) {
 	t.update()
 }
 
-// Flush is for sources: it marks the changes so far as complete, so that an [Agent] programs them without waiting for more, see
-// [reconcile.Engine.Flush]. Do not call it between a Delete and the Upsert that replaces the node.
+// Flush is for sources: it marks the changes so far as complete, so that an idle [Agent] programs them without waiting for more, see
+// [reconcile.Engine.Flush]. That round may also include a part of the next changes: replace a node by Upsert alone, or several by
+// Amend, not by Delete and Upsert.
 func (t *Tracker) Flush() {
 	if t.flush != nil {
 		t.flush()
