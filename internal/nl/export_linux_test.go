@@ -1,6 +1,7 @@
 package nl
 
 import (
+	"github.com/vishvananda/netlink"
 	nlsys "github.com/vishvananda/netlink/nl"
 	"golang.org/x/sys/unix"
 )
@@ -14,6 +15,8 @@ var (
 )
 
 func Dump(read func() ([]int, error)) ([]int, error) { return dump(&Conn{}, "list", "numbers", read) }
+
+func StrictHandle(c *Conn) *netlink.Handle { return c.strict }
 
 // BeginUnsendable begins a request that exceeds the send buffer of its socket.
 func BeginUnsendable() error {

@@ -10,7 +10,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Link returns the link with this name, or an error that matches [ErrNotFound].
+// Link returns the link with this name, or an error that matches [ErrNotFound]. Its Statistics may be missing.
 func (c *Conn) Link(name string) (netlink.Link, error) { return c.named(name, wholeLink) }
 
 // BriefLink is [Conn.Link] for a fraction of the memory. The link may have only its type, index, name, alias, MAC address, MTU,

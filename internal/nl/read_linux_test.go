@@ -9,6 +9,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	"github.com/vishvananda/netlink"
+	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/internal/nl"
 	"github.com/cnikit/cnikit/internal/testenv"
@@ -176,6 +177,16 @@ func TestAddrsAndRulesAndLinks(t *testing.T) {
 	byIndex, err := c.LinkByIndex(a.Attrs().Index)
 	require.NoError(t, err)
 	assert.Equal(t, "a", byIndex.Attrs().Name)
+}
+
+// The results are the same either way, but without the kernel's filter each dump has all routes of the host.
+func TestTheFirstFilteredDumpOpensAStrictSocket(t *testing.T) {
+	c, absent := open(t), &netlink.Route{Table: 4000}
+	require.Nil(t, nl.StrictHandle(c))
+	require.NoError(t, errOf(c.Routes(absent, netlink.RT_FILTER_TABLE, netlink.FAMILY_V4)))
+	require.NotNil(t, nl.StrictHandle(c))
+	_, err := nl.StrictHandle(c).RouteListFiltered(netlink.FAMILY_V4, absent, netlink.RT_FILTER_TABLE)
+	require.ErrorIs(t, err, unix.ENOENT, "only a kernel that filters looks for the table")
 }
 
 func TestRoutesAreFilteredWithoutTheSecondSocket(t *testing.T) {
