@@ -1,4 +1,4 @@
-// Reader only keeps the Nodes, for BenchmarkCluster: by the source, or by client-go's informer, in protobuf and without a clientset.
+// Command reader only keeps the Nodes, for BenchmarkCluster: by the source, or by client-go's informer, in protobuf and without a clientset.
 package main
 
 import (
