@@ -1,7 +1,6 @@
 package portmap_test
 
 import (
-	"net/netip"
 	"os"
 	"runtime"
 	"testing"
@@ -30,8 +29,8 @@ func (n *node) flow(t *testing.T) {
 // tracks reports whether the node's connection tracking has a UDP flow to its port 8080.
 func (n *node) tracks(t *testing.T) (found bool) {
 	t.Helper()
-	require.NoError(t, nft.ForgetUDP(n.ns, func(dst netip.AddrPort) bool {
-		found = found || dst.Port() == 8080
+	require.NoError(t, nft.Forget(n.ns, func(f nft.Flow) bool {
+		found = found || f.Protocol == unix.IPPROTO_UDP && f.Orig.Dst.Port() == 8080
 		return false
 	}))
 	return found

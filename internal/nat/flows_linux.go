@@ -57,7 +57,11 @@ func (p *PortMap) Forget() error {
 	if err != nil {
 		return err
 	}
-	return nft.ForgetUDP(nil, func(dst netip.AddrPort) bool {
+	return nft.Forget(nil, func(f nft.Flow) bool {
+		if f.Protocol != unix.IPPROTO_UDP {
+			return false
+		}
+		dst := f.Orig.Dst
 		addr := dst.Addr()
 		local := addr.IsLoopback() || slices.ContainsFunc(own, func(a net.Addr) bool { return a.(*net.IPNet).IP.Equal(addr.AsSlice()) })
 		return local && slices.ContainsFunc(at[dst.Port()], func(r Range) bool { return r.First.Is4() == addr.Is4() && r.contains(addr) })

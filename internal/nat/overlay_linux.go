@@ -295,7 +295,7 @@ func (o *Overlay) HasRules() (bool, error) {
 		return false, err
 	}
 	dormant, tableErr := o.table.reader.Dormant()
-	drops, chainErr := o.table.reader.Drops()
+	drops, chainErr := o.table.drops()
 	return !dormant && !drops && o.table.complete() == nil, errors.Join(tableErr, chainErr)
 }
 

@@ -2,6 +2,8 @@
 
 package nat
 
+import "github.com/cnikit/cnikit/internal/nft"
+
 // Overlay cannot exist on this platform; see the Linux documentation.
 type Overlay struct{ Masquerade }
 
@@ -27,10 +29,10 @@ func (o *Overlay) WriteRules() error { return errUnsupported }
 func (o *Overlay) Remove() error { return errUnsupported }
 
 // OverlayWriter cannot exist on this platform.
-type OverlayWriter struct {
-	Overlay
-	Port uint32
-}
+type OverlayWriter struct{ Overlay }
+
+// Watcher is not supported on this platform.
+func (w *OverlayWriter) Watcher() (*nft.Watcher, error) { return nil, errUnsupported }
 
 // OpenOverlayWriter is not supported on this platform.
 func OpenOverlayWriter(OverlayConfig) (*OverlayWriter, error) { return nil, errUnsupported }

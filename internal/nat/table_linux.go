@@ -369,6 +369,15 @@ func (t *table) complete() error {
 	return t.compareRules(all)
 }
 
+// drops reports whether a chain has the policy drop.
+func (t *table) drops() (bool, error) {
+	var names []string
+	for _, c := range t.chains {
+		names = append(names, c.Name)
+	}
+	return t.reader.Drops(names...)
+}
+
 func (t *table) compareRules(all []nft.Entry) error {
 	for _, c := range t.chains {
 		there := slices.DeleteFunc(slices.Clone(all), func(e nft.Entry) bool { return e.Chain != c.Name })

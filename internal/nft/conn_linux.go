@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"hash/maphash"
+	"maps"
 	"slices"
 	"syscall"
 	"time"
@@ -27,6 +28,8 @@ type conn struct {
 	fd  int
 	seq uint32
 	buf []byte // for answers
+
+	received int // bytes
 }
 
 // message is one nftables message: the family of its nfgenmsg header and its attributes.
@@ -59,14 +62,19 @@ func dial(ns *netns.NS) (*conn, error) {
 
 func (c *conn) close() { _ = unix.Close(c.fd) }
 
-// dump requests a list; request may restrict it.
+// dump requests a list; request may restrict it. A commit to any table marks a dump as interrupted, so a long list beside a busy
+// program is never unmarked: dump also accepts a list that it has read twice in a row.
 func (c *conn) dump(kind uint16, request *message) ([]message, error) {
 	if request == nil {
 		request = &message{family: unix.NFPROTO_UNSPEC}
 	}
+	var last []message
 	for attempt := range attempts {
 		got, err := c.ask(kind, unix.NLM_F_DUMP, request)
-		if err == nil && kind == unix.NFT_MSG_GETSETELEM && repeats(got) {
+		if errors.Is(err, errChanged) && attempt > 0 && sameObjects(kind, got, last) {
+			err = nil
+		}
+		if last = got; err == nil && kind == unix.NFT_MSG_GETSETELEM && repeats(got) {
 			time.Sleep(time.Millisecond << attempt)
 			continue
 		}
@@ -75,6 +83,25 @@ func (c *conn) dump(kind uint16, request *message) ([]message, error) {
 		}
 	}
 	return nil, errChanged
+}
+
+// sameObjects reports whether two dumps are equal. Rules are compared by their handles, because they may have counters.
+func sameObjects(kind uint16, a, b []message) bool {
+	return slices.EqualFunc(a, b, func(a, b message) bool {
+		if kind == unix.NFT_MSG_GETRULE {
+			return bytes.Equal(a.attrs[unix.NFTA_RULE_HANDLE], b.attrs[unix.NFTA_RULE_HANDLE])
+		}
+		return maps.EqualFunc(a.attrs, b.attrs, bytes.Equal)
+	})
+}
+
+// generation returns a number that each commit to any table of the namespace raises by one.
+func (c *conn) generation() (uint32, error) {
+	got, err := c.ask(unix.NFT_MSG_GETGEN, unix.NLM_F_ACK, &message{})
+	if len(got) == 0 {
+		return 0, cmp.Or(err, error(unix.EBADMSG))
+	}
+	return number(got[0].attrs[unix.NFTA_GEN_ID]), err
 }
 
 // repeats reports whether a list of elements has a key twice. The kernel resizes a hash table in the background; a dump
@@ -101,6 +128,11 @@ func (c *conn) ask(kind, flags uint16, request *message) (all []message, err err
 
 // each is ask for answers that are too many to keep.
 func (c *conn) each(kind, flags uint16, request *message, answer func(message)) error {
+	return c.eachRaw(kind, flags, request, func(data []byte) { answer(decode(bytes.Clone(data))) })
+}
+
+// eachRaw is each without decoding. The data are valid only during the call.
+func (c *conn) eachRaw(kind, flags uint16, request *message, answer func(data []byte)) error {
 	c.seq++
 	if err := unix.Sendto(c.fd, encode(kind, flags, c.seq, request), 0, &unix.SockaddrNetlink{Family: unix.AF_NETLINK}); err != nil {
 		return err
@@ -111,7 +143,8 @@ func (c *conn) each(kind, flags uint16, request *message, answer func(message)) 
 		if err != nil {
 			return err
 		}
-		parsed, err := syscall.ParseNetlinkMessage(bytes.Clone(c.buf[:n])) // messages point into it
+		c.received += n
+		parsed, err := syscall.ParseNetlinkMessage(c.buf[:n])
 		if err != nil {
 			return err
 		}
@@ -128,7 +161,7 @@ func (c *conn) each(kind, flags uint16, request *message, answer func(message)) 
 			case unix.NLMSG_ERROR:
 				return errnoOf(m.Data)
 			default:
-				answer(decode(m.Data))
+				answer(m.Data)
 			}
 		}
 	}

@@ -3,7 +3,7 @@
 //
 // [Drops] finds the rule that drops a forwarded packet, in nftables and in the older iptables.
 // [ReadTable] reads rules and set elements of one table, and [WriteTable] changes elements, or a
-// whole [Ruleset].
+// whole [Ruleset]. [WatchTable] notices changes by other programs.
 //
 // [Objects] lists every table, chain, rule, set, set element, stateful object and flow table of
 // all families, including the rules of iptables-nft and expressions that the package cannot
@@ -11,5 +11,5 @@
 // without decoding them, and omits counters, so that two lists of an unchanged rule set are
 // equal whatever traffic has passed.
 //
-// [Flush] removes all objects, for tests. [ForgetUDP] removes flows from connection tracking.
+// [Flush] removes all objects, for tests. [Forget] removes flows from connection tracking.
 package nft

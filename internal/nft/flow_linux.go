@@ -1,28 +1,28 @@
 package nft
 
 import (
+	"bytes"
 	"encoding/binary"
 	"errors"
 	"fmt"
 	"net/netip"
-	"slices"
 
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/internal/netns"
 )
 
-// These are constants of linux/netfilter/nfnetlink_conntrack.h, and for the filter of net/netfilter/nf_internals.h in the
-// kernel.
+// These are constants of linux/netfilter/nfnetlink_conntrack.h and nf_conntrack_common.h.
 const (
 	conntrackGet    = unix.NFNL_SUBSYS_CTNETLINK<<8 | 1
 	conntrackDelete = unix.NFNL_SUBSYS_CTNETLINK<<8 | 2
+	conntrackStats  = unix.NFNL_SUBSYS_CTNETLINK<<8 | 5
 
 	ctaTupleOrig  = 1
 	ctaTupleReply = 2
+	ctaStatus     = 3
 	ctaID         = 12
 	ctaZone       = 18
-	ctaFilter     = 25
 
 	ctaTupleIP    = 1
 	ctaTupleProto = 2
@@ -30,49 +30,61 @@ const (
 	ctaSourcePort = 2
 	ctaDestPort   = 3
 
-	filterOrigFlags = 1
-	filterProtoNum  = 1 << 3
+	ctaEntries = 1
+	seenReply  = 1 << 1
 )
 
-// ForgetUDP deletes the connection tracking entries in ns of UDP packets to the destinations for which forget returns true.
-// Otherwise the kernel continues to send their packets to the first destination, even after a change of the rules. A nil ns
-// is the namespace of the calling thread.
-func ForgetUDP(ns *netns.NS, forget func(dst netip.AddrPort) bool) error {
+// Forget deletes the connection tracking entries in ns for which unwanted returns true, so that rules treat their next packets as
+// new. Otherwise the kernel translates these like the first packet, even after a change of the rules. A nil ns is the namespace of the
+// calling thread. Its cost grows with the connections of the host, but is small for a namespace without any.
+func Forget(ns *netns.NS, unwanted func(Flow) bool) error {
 	c, err := dial(ns)
 	if err != nil {
 		return fmt.Errorf("read connection tracking: %w", err)
 	}
 	defer c.close()
-	// Kernels before 5.8 list all protocols.
-	request := attrOf(ctaTupleOrig|unix.NLA_F_NESTED, attrOf(ctaTupleProto|unix.NLA_F_NESTED, attrOf(ctaProtoNum, []byte{unix.IPPROTO_UDP})))
-	request = append(request, attrOf(ctaFilter|unix.NLA_F_NESTED, attrOf(filterOrigFlags, binary.NativeEndian.AppendUint32(nil, filterProtoNum)))...)
-	var flows []message
-	for _, family := range []byte{unix.AF_INET, unix.AF_INET6} {
-		got, err := c.dump(conntrackGet, &message{family: family, payload: request})
-		if err != nil {
-			return fmt.Errorf("read connection tracking: %w", err)
-		}
-		flows = append(flows, got...)
-	}
-	return c.forget(slices.DeleteFunc(flows, func(flow message) bool {
-		protocol, _, dst := ends(flow.attrs[ctaTupleOrig])
-		return protocol != unix.IPPROTO_UDP || !forget(dst)
-	}))
+	return c.forgetFlows(unwanted)
 }
 
-// Forget deletes the connection tracking entries for which unwanted returns true, so that rules treat their next packets as new.
-func (w *Writer) Forget(unwanted func(Flow) bool) error {
+// Forget is the function [Forget] in the namespace of the writer.
+func (w *Writer) Forget(unwanted func(Flow) bool) error { return w.conn.forgetFlows(unwanted) }
+
+// forgetFlows does not use the kernel's filters: each dump walks the whole hash table, and a filter has only one address.
+func (c *conn) forgetFlows(unwanted func(Flow) bool) error {
+	if c.tracksNothing() {
+		return nil
+	}
 	var flows []message
-	err := w.conn.each(conntrackGet, unix.NLM_F_DUMP, &message{family: unix.AF_UNSPEC}, func(flow message) {
-		protocol, from, _ := ends(flow.attrs[ctaTupleOrig])
-		if _, to, _ := ends(flow.attrs[ctaTupleReply]); unwanted(Flow{protocol, from.Addr(), to}) {
-			flows = append(flows, flow)
+	err := c.eachRaw(conntrackGet, unix.NLM_F_DUMP, &message{family: unix.AF_UNSPEC}, func(data []byte) {
+		if len(data) > 4 && unwanted(flowOf(data[4:])) {
+			flows = append(flows, decode(bytes.Clone(data)))
 		}
 	})
 	if err != nil {
 		return fmt.Errorf("read connection tracking: %w", err)
 	}
-	return w.conn.forget(flows)
+	return c.forget(flows)
+}
+
+// tracksNothing reports whether the namespace certainly has no entries.
+func (c *conn) tracksNothing() bool {
+	got, err := c.ask(conntrackStats, unix.NLM_F_ACK, &message{})
+	return err == nil && len(got) == 1 && got[0].attrs[ctaEntries] != nil && number(got[0].attrs[ctaEntries]) == 0
+}
+
+func flowOf(attrs []byte) (f Flow) {
+	eachAttr(attrs, func(kind uint16, value []byte) {
+		switch kind {
+		case ctaTupleOrig:
+			f.Protocol, f.Orig.Src, f.Orig.Dst = ends(value)
+		case ctaTupleReply:
+			_, f.Reply.Src, f.Reply.Dst = ends(value)
+		case ctaStatus:
+			f.Replied = number(value)&seenReply != 0
+		}
+	})
+	f.From, f.To = f.Orig.Src.Addr(), f.Reply.Src
+	return f
 }
 
 func (c *conn) forget(flows []message) error {

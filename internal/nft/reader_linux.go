@@ -1,6 +1,7 @@
 package nft
 
 import (
+	"cmp"
 	"encoding/binary"
 	"errors"
 	"fmt"
@@ -55,33 +56,86 @@ func (r *Reader) Beside(family byte, table string) *Reader { return &Reader{r.co
 // Close closes the reader.
 func (r *Reader) Close() { r.conn.close() }
 
+// Generation returns a number that changes with each commit to any table of the namespace.
+func (r *Reader) Generation() (uint32, error) { return r.conn.generation() }
+
 // Exists reports whether the table exists.
 func (r *Reader) Exists() (bool, error) {
-	exists, _, err := r.state()
-	return exists, err
+	table, err := r.header()
+	return table.exists, err
 }
 
 // Dormant reports whether the table is switched off.
 func (r *Reader) Dormant() (bool, error) {
-	_, dormant, err := r.state()
-	return dormant, err
+	table, err := r.header()
+	return table.dormant, err
 }
 
-func (r *Reader) state() (exists, dormant bool, err error) {
+// A header describes a table without its content.
+type header struct {
+	exists, dormant bool
+	handle          string // changes when the table is replaced
+	objects         int    // chains, sets, stateful objects and flow tables
+}
+
+func (r *Reader) header() (header, error) {
+	const handle = 4 // NFTA_TABLE_HANDLE, which x/sys lacks
 	tables, err := r.ask(unix.NFT_MSG_GETTABLE, unix.NLM_F_ACK, attr(unix.NFTA_TABLE_NAME, r.table))
 	if err != nil || len(tables) == 0 {
-		return false, false, err
+		return header{}, err
 	}
-	return true, number(tables[0].attrs[unix.NFTA_TABLE_FLAGS])&unix.NFT_TABLE_F_DORMANT != 0, nil
+	attrs := tables[0].attrs
+	return header{true, number(attrs[unix.NFTA_TABLE_FLAGS])&unix.NFT_TABLE_F_DORMANT != 0, string(attrs[handle]), int(number(attrs[unix.NFTA_TABLE_USE]))}, nil
 }
 
-// Drops reports whether a chain of the table has the policy drop.
-func (r *Reader) Drops() (bool, error) {
-	chains, err := r.ask(unix.NFT_MSG_GETCHAIN, unix.NLM_F_DUMP, nil)
-	return slices.ContainsFunc(chains, func(m message) bool {
-		policy := m.attrs[unix.NFTA_CHAIN_POLICY]
-		return m.text(unix.NFTA_CHAIN_TABLE) == r.table && policy != nil && number(policy) != nfAccept
-	}), err
+func (r *Reader) setHeaders() ([]message, error) {
+	return r.ask(unix.NFT_MSG_GETSET, unix.NLM_F_DUMP, attr(unix.NFTA_SET_TABLE, r.table))
+}
+
+// chainHeaders returns all chains of the table. The kernel lists chains only for a whole family, where kube-proxy may have 50,000, so
+// it asks for the expected ones by name, and lists the family only if the table has more.
+func (r *Reader) chainHeaders(expected []string) (found []message, err error) {
+	for _, name := range slices.Compact(slices.Sorted(slices.Values(expected))) {
+		got, err := r.chain(name)
+		if err != nil {
+			return nil, err
+		}
+		found = append(found, got...)
+	}
+	table, tableErr := r.header()
+	sets, setErr := r.setHeaders()
+	stateful, objectErr := r.ask(unix.NFT_MSG_GETOBJ, unix.NLM_F_DUMP, attr(unix.NFTA_OBJ_TABLE, r.table))
+	if err := cmp.Or(tableErr, setErr, objectErr); err != nil || table.objects <= len(found)+len(sets)+len(stateful) {
+		return found, err
+	}
+	found = nil
+	err = r.conn.each(unix.NFT_MSG_GETCHAIN, unix.NLM_F_DUMP, &message{family: r.family}, func(m message) {
+		if m.text(unix.NFTA_CHAIN_TABLE) == r.table {
+			found = append(found, m)
+		}
+	})
+	if err != nil && !errors.Is(err, errChanged) { // a write that misses a chain fails, and replaces the table
+		return nil, fmt.Errorf("read nftables table %s: %w", r.table, err)
+	}
+	return found, nil
+}
+
+func (r *Reader) chain(name string) ([]message, error) {
+	if name == "" {
+		return nil, nil
+	}
+	return r.ask(unix.NFT_MSG_GETCHAIN, unix.NLM_F_ACK, append(attr(unix.NFTA_CHAIN_TABLE, r.table), attr(unix.NFTA_CHAIN_NAME, name)...))
+}
+
+// Drops reports whether a chain of the table has the policy drop. It is cheap if the table has only the expected chains.
+func (r *Reader) Drops(expected ...string) (bool, error) {
+	chains, err := r.chainHeaders(expected)
+	return slices.ContainsFunc(chains, drops), err
+}
+
+func drops(chain message) bool {
+	policy := chain.attrs[unix.NFTA_CHAIN_POLICY]
+	return policy != nil && number(policy) != nfAccept
 }
 
 // Rules returns the rules of a chain; "" means all chains.
@@ -111,7 +165,7 @@ func (r *Reader) Rules(chain string) ([]Entry, error) {
 
 // HasChain reports whether a chain of that name exists.
 func (r *Reader) HasChain(name string) (bool, error) {
-	got, err := r.ask(unix.NFT_MSG_GETCHAIN, unix.NLM_F_ACK, append(attr(unix.NFTA_CHAIN_TABLE, r.table), attr(unix.NFTA_CHAIN_NAME, name)...))
+	got, err := r.chain(name)
 	return len(got) > 0, err
 }
 

@@ -5,7 +5,6 @@ import (
 	"crypto/sha256"
 	"encoding/binary"
 	"maps"
-	"net/netip"
 	"slices"
 )
 
@@ -25,6 +24,8 @@ func (r Ruleset) Equal(o Ruleset) bool {
 type Rules struct {
 	Hook  Hook
 	Lines []Line
+
+	drops bool // the policy of a chain that was read
 }
 
 func (r Rules) equal(o Rules) bool {
@@ -185,11 +186,4 @@ func Difference(from, to []Item) (removed, added []Item) {
 		}
 	}
 	return append(removed, from...), append(added, to...)
-}
-
-// A Flow is a tracked connection, as the forward hook sees its first packet: only the destination is translated.
-type Flow struct {
-	Protocol byte
-	From     netip.Addr
-	To       netip.AddrPort
 }

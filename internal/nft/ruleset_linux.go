@@ -13,36 +13,49 @@ import (
 // Read returns the content of the table; of each rule only enough for a comparison. A missing table is not an error.
 func (w *Writer) Read() (Ruleset, error) {
 	r := &Reader{w.conn, w.family, w.table}
-	exists, dormant, err := r.state()
-	if !exists {
+	table, err := r.header()
+	if !table.exists {
 		return Ruleset{}, err
 	}
-	all := Ruleset{Active: !dormant}
-	if all.Chains, err = r.chains(); err != nil {
+	all := Ruleset{Active: !table.dormant}
+	if all.Sets, err = r.sets(); err != nil {
 		return Ruleset{}, err
 	}
-	all.Sets, err = r.sets()
-	return all, err
+	var targets []string
+	for _, s := range all.Sets {
+		for i := 0; s.Type.Jumps && i < len(s.Items); i++ {
+			targets = append(targets, s.Items[i].Jump)
+		}
+	}
+	if all.Chains, err = r.chains(targets...); err != nil {
+		return Ruleset{}, err
+	}
+	return all, nil
 }
 
-func (r *Reader) chains() (map[string]Rules, error) {
-	listed, err := r.ask(unix.NFT_MSG_GETCHAIN, unix.NLM_F_DUMP, nil)
+// chains returns all chains. The expected names spare a search for chains without rules.
+func (r *Reader) chains(expected ...string) (map[string]Rules, error) {
+	rules, err := r.Rules("")
+	if err != nil {
+		return nil, err
+	}
+	for _, rule := range rules {
+		expected = append(expected, rule.Chain)
+	}
+	listed, err := r.chainHeaders(expected)
 	if err != nil {
 		return nil, err
 	}
 	chains := map[string]Rules{}
 	for _, m := range listed {
-		if m.text(unix.NFTA_CHAIN_TABLE) == r.table {
-			chains[m.text(unix.NFTA_CHAIN_NAME)] = Rules{Hook: hookOf(m)}
-		}
+		chains[m.text(unix.NFTA_CHAIN_NAME)] = Rules{Hook: hookOf(m), drops: drops(m)}
 	}
-	rules, err := r.Rules("")
 	for _, rule := range rules {
 		c := chains[rule.Chain]
 		c.Lines = append(c.Lines, Line{comment: rule.Comment, digest: digestOf(rule.expressions)})
 		chains[rule.Chain] = c
 	}
-	return chains, err
+	return chains, nil
 }
 
 func hookOf(chain message) Hook {
@@ -50,15 +63,14 @@ func hookOf(chain message) Hook {
 	switch {
 	case hook == nil:
 		return NoHook
-	case number(find(hook, unix.NFTA_HOOK_HOOKNUM)) == hookForward && number(find(hook, unix.NFTA_HOOK_PRIORITY)) == 0 &&
-		number(chain.attrs[unix.NFTA_CHAIN_POLICY]) == nfAccept:
+	case number(find(hook, unix.NFTA_HOOK_HOOKNUM)) == hookForward && number(find(hook, unix.NFTA_HOOK_PRIORITY)) == 0 && !drops(chain):
 		return Forward
 	}
 	return OtherHook
 }
 
 func (r *Reader) sets() (map[string]Keys, error) {
-	listed, err := r.ask(unix.NFT_MSG_GETSET, unix.NLM_F_DUMP, attr(unix.NFTA_SET_TABLE, r.table))
+	listed, err := r.setHeaders()
 	if err != nil {
 		return nil, err
 	}
@@ -144,7 +156,7 @@ func (b *batch) add(kind, flags uint16, attrs ...[]byte) {
 }
 
 func (b *batch) send() error {
-	if err := b.conn.transact(b.requests); err != nil {
+	if err := b.transact(b.requests); err != nil {
 		return fmt.Errorf("change nftables table %s: %w", b.table, err)
 	}
 	return nil

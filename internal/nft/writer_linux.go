@@ -2,19 +2,17 @@ package nft
 
 import (
 	"encoding/binary"
-	"errors"
 	"fmt"
 
 	"golang.org/x/sys/unix"
 )
 
-// A Writer changes one table. Unlike a library, it reveals its port, by which a watcher can ignore the
-// events of its writes.
+// A Writer changes one table.
 type Writer struct {
-	Port   uint32 // of its netlink socket
-	conn   *conn
-	family byte
-	table  string
+	conn    *conn
+	family  byte
+	table   string
+	watcher *Watcher // nil: none
 }
 
 // WriteTable opens a writer in the namespace of the calling thread.
@@ -24,13 +22,14 @@ func WriteTable(family byte, table string) (*Writer, error) {
 		return nil, fmt.Errorf("open nftables table %s: %w", table, err)
 	}
 	_ = unix.SetsockoptInt(c.fd, unix.SOL_NETLINK, unix.NETLINK_CAP_ACK, 1) // errors need not quote the request
-	bound := unix.Bind(c.fd, &unix.SockaddrNetlink{Family: unix.AF_NETLINK})
-	addr, err := unix.Getsockname(c.fd)
-	if err = errors.Join(bound, err); err != nil {
-		c.close()
-		return nil, fmt.Errorf("open nftables table %s: %w", table, err)
+	return &Writer{conn: c, family: family, table: table}, nil
+}
+
+func (w *Writer) transact(requests []byte) error {
+	if w.watcher == nil {
+		return w.conn.transact(requests)
 	}
-	return &Writer{addr.(*unix.SockaddrNetlink).Pid, c, family, table}, nil
+	return w.watcher.commit(w.conn, requests)
 }
 
 // Close closes the writer.

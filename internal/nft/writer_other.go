@@ -3,14 +3,17 @@
 package nft
 
 import (
+	"context"
 	"errors"
 	"fmt"
+
+	"github.com/cnikit/cnikit/internal/netns"
 )
 
 var errNoTables = fmt.Errorf("nftables needs Linux: %w", errors.ErrUnsupported)
 
 // Writer cannot exist on this platform; see the Linux documentation.
-type Writer struct{ Port uint32 }
+type Writer struct{}
 
 // WriteTable is not supported on this platform.
 func WriteTable(byte, string) (*Writer, error) { return nil, errNoTables }
@@ -29,5 +32,23 @@ func (w *Writer) Remove() error { return errNoTables }
 
 // Forget is not supported on this platform.
 func (w *Writer) Forget(func(Flow) bool) error { return errNoTables }
+
+// Forget is not supported on this platform.
+func Forget(*netns.NS, func(Flow) bool) error { return errNoTables }
+
+// Watcher cannot exist on this platform; see the Linux documentation.
+type Watcher struct{}
+
+// Watcher is not supported on this platform.
+func (w *Writer) Watcher() (*Watcher, error) { return nil, errNoTables }
+
+// Close does nothing on this platform.
+func (w *Watcher) Close() {}
+
+// Wrote does nothing on this platform.
+func (w *Watcher) Wrote() {}
+
+// Run does nothing on this platform.
+func (w *Watcher) Run(context.Context, func()) {}
 
 func (Line) sum() digest { return digest{} }

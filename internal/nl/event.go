@@ -17,7 +17,6 @@ const (
 	NeighEvent                        // a neighbour or a forwarding (FDB) entry
 	RuleEvent                         // an IPv4 or IPv6 routing rule
 	NetconfEvent                      // a per-interface sysctl such as forwarding
-	TableEvent                        // any object in an nftables table; needs a subscription of its own
 	Overflow                          // events were lost: read the whole state again
 )
 
@@ -36,8 +35,6 @@ func (k EventKind) String() string {
 		return "rule"
 	case NetconfEvent:
 		return "netconf"
-	case TableEvent:
-		return "table"
 	case Overflow:
 		return "overflow"
 	default:
@@ -59,9 +56,6 @@ type Event struct {
 	Dst        netip.Prefix
 	Protocol   int
 	OtherTable bool // not in the main table
-
-	// Table is the name of an nftables table, of any family.
-	Table string
 
 	// Gone is true if the object was deleted.
 	Gone bool

@@ -1,13 +1,11 @@
 package nl
 
 import (
-	"bytes"
 	"context"
 	"encoding/binary"
 	"errors"
 	"fmt"
 	"os"
-	"slices"
 	"sync"
 	"sync/atomic"
 	"syscall"
@@ -62,11 +60,7 @@ func subscribe(ns *netns.NS, buffer int, kinds []EventKind) (*Subscription, erro
 }
 
 func (s *Subscription) open(buffer int, kinds []EventKind) error {
-	protocol := unix.NETLINK_ROUTE
-	if slices.Contains(kinds, TableEvent) {
-		protocol = unix.NETLINK_NETFILTER
-	}
-	fd, err := unix.Socket(unix.AF_NETLINK, unix.SOCK_RAW|unix.SOCK_CLOEXEC|unix.SOCK_NONBLOCK, protocol)
+	fd, err := unix.Socket(unix.AF_NETLINK, unix.SOCK_RAW|unix.SOCK_CLOEXEC|unix.SOCK_NONBLOCK, unix.NETLINK_ROUTE)
 	if err != nil {
 		return err
 	}
@@ -116,8 +110,6 @@ func (k EventKind) groups() ([]int, error) {
 		return []int{unix.RTNLGRP_IPV4_RULE, unix.RTNLGRP_IPV6_RULE}, nil
 	case NetconfEvent:
 		return []int{unix.RTNLGRP_IPV4_NETCONF, unix.RTNLGRP_IPV6_NETCONF}, nil
-	case TableEvent:
-		return []int{unix.NFNLGRP_NFTABLES}, nil
 	case Overflow:
 		return nil, nil
 	default:
@@ -250,12 +242,6 @@ func parseEvent(m syscall.NetlinkMessage) (Event, bool) {
 	case unix.RTM_NEWNETCONF, unix.RTM_DELNETCONF: // struct netconfmsg: one byte, padded
 		link := attrInt32(m.Data, unix.NLMSG_ALIGNTO, netconfIfindex)
 		return Event{Kind: NetconfEvent, Link: link, Gone: m.Header.Type == unix.RTM_DELNETCONF}, true
-	}
-	// All messages of nf_tables except this one begin with the name of a table
-	// (linux/netfilter/nf_tables.h).
-	generation := m.Header.Type&0xff == unix.NFT_MSG_NEWGEN
-	if table := attr(m.Data, unix.NLMSG_ALIGNTO, unix.NFTA_TABLE_NAME); m.Header.Type>>8 == unix.NFNL_SUBSYS_NFTABLES && !generation {
-		return Event{Kind: TableEvent, Table: string(bytes.TrimRight(table, "\x00"))}, true
 	}
 	return Event{}, false
 }

@@ -6,7 +6,6 @@ import (
 	"net"
 	"net/netip"
 	"os"
-	"os/exec"
 	"slices"
 	"syscall"
 	"testing"
@@ -143,15 +142,6 @@ func TestOnlySubscribedKindsAndNamespace(t *testing.T) {
 
 	_, err := nl.Subscribe(c.NS(), nl.EventKind(42))
 	require.ErrorContains(t, err, "event 42")
-}
-
-func TestTablesAreSeen(t *testing.T) {
-	c := still(t)
-	s := watch(t, c, nl.TableEvent)
-	for _, command := range []string{"add table ip a", "add chain ip a c", "add set ip a s { type mark; }", "add element ip a s { 1 }", "flush ruleset"} {
-		require.NoError(t, c.NS().Do(func() error { return exec.CommandContext(t.Context(), testenv.Tool(t, "nft"), command).Run() }))
-		assert.Contains(t, receive(t, s), nl.Event{Kind: nl.TableEvent, Table: "a"}, command)
-	}
 }
 
 // Reading must not cause events.

@@ -15,7 +15,7 @@ import (
 	"github.com/cnikit/cnikit/internal/names"
 	"github.com/cnikit/cnikit/internal/nat"
 	"github.com/cnikit/cnikit/internal/netns"
-	"github.com/cnikit/cnikit/internal/nl"
+	"github.com/cnikit/cnikit/internal/nft"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/internal/tunnels"
 	"github.com/cnikit/cnikit/reconcile"
@@ -94,6 +94,8 @@ type Backend struct {
 	self   atomic.Pointer[overlay.Peer] // the last own node; nil before the first topology
 	blocks atomic.Pointer[blocks]       // likewise
 	mu     sync.Mutex                   // orders the changes of rules
+
+	watcher atomic.Pointer[nft.Watcher] // nil before Watch
 }
 
 var _ overlay.IncrementalBackend = (*Backend)(nil)
@@ -264,12 +266,12 @@ func (f *Backend) Watch(ctx context.Context, trigger func(...reconcile.Target)) 
 // watch triggers an observation after each change of the table by another program.
 func (f *Backend) watch(ctx context.Context, trigger func(...reconcile.Target)) error {
 	var quick *nat.OverlayWriter
-	var events *nl.Subscription
+	var watcher *nft.Watcher
 	err := f.inside(func() (err error) {
 		if quick, err = nat.OpenOverlayWriter(f.config); err != nil {
 			return err
 		}
-		if events, err = nl.SubscribeOthers(nil, quick.Port, nl.TableEvent); err != nil {
+		if watcher, err = quick.Watcher(); err != nil {
 			quick.Close()
 		}
 		return err
@@ -281,22 +283,19 @@ func (f *Backend) watch(ctx context.Context, trigger func(...reconcile.Target)) 
 	if err != nil {
 		return fmt.Errorf("watch nftables: %w", err)
 	}
-	defer func() { _ = events.Close() }()
+	defer watcher.Close()
 	defer quick.Close()
 	f.store.swap(nil, quick)
 	defer f.store.swap(quick, nil)
-	trigger(f.members, f.rules)
-	for {
-		batch, err := events.Receive(ctx)
-		if ctx.Err() != nil {
-			return nil
-		}
-		if err != nil {
-			return fmt.Errorf("watch nftables: %w", err)
-		}
-		if slices.ContainsFunc(batch, func(e nl.Event) bool { return e.Kind == nl.Overflow || e.Table == f.config.Table() }) {
-			trigger(f.members, f.rules)
-		}
+	f.watcher.Store(watcher)
+	watcher.Run(ctx, func() { trigger(f.members, f.rules) })
+	return nil
+}
+
+// wrote notes a change of the table without the quick writer.
+func (f *Backend) wrote() {
+	if w := f.watcher.Load(); w != nil {
+		w.Wrote()
 	}
 }
 

@@ -354,8 +354,8 @@ func TestPodsDoNotReachThePortOutside(t *testing.T) {
 func (n *node) tracked() (count int) {
 	n.t.Helper()
 	require.NoError(n.t, n.ns.Do(func() error {
-		return nft.ForgetUDP(nil, func(to netip.AddrPort) (forget bool) {
-			if to.Port() == 4789 {
+		return nft.Forget(nil, func(f nft.Flow) (forget bool) {
+			if f.Orig.Dst.Port() == 4789 {
 				count++
 			}
 			return false

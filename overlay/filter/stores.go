@@ -17,7 +17,7 @@ type members struct {
 	f *Backend
 
 	mu sync.Mutex
-	// quick writes without reading the sets, and Watch ignores its events. It is nil unless Watch runs.
+	// quick writes without reading the sets, and Watch ignores its commits. It is nil unless Watch runs.
 	quick *nat.OverlayWriter
 	// displaced is true if a write since the last observation may have removed members that overlap new ones. A blind deletion of such
 	// a member could hit the ends of its successors.
@@ -60,6 +60,7 @@ func (s *members) change(all []nat.Member, remove bool) error {
 		return nil
 	}
 	s.displaced = true
+	defer s.f.wrote()
 	return s.f.open(layout{}, func(o *nat.Overlay) error { return o.Change(all, remove) })
 }
 
@@ -110,6 +111,7 @@ func (s rules) Observe(context.Context) (map[string]layout, error) {
 // Apply implements [reconcile.Store]. Rules with empty sets would drop the packets of all nodes, so it fails if the table was
 // removed after the last observation of the addresses. Multicast is always exempt.
 func (s rules) Apply(_ context.Context, _ string, want layout, _ *layout) error {
+	defer s.f.wrote()
 	return s.f.open(want, func(o *nat.Overlay) error {
 		if filled, err := o.HasMembers(nat.Exempt); !filled {
 			return cmp.Or(err, errors.New("another program has removed the addresses; the rules wait for their repair"))

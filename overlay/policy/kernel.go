@@ -30,7 +30,7 @@ type kernel struct {
 	report func(layout, error) // after each read, and around each write
 
 	mu     sync.Mutex
-	writer *nft.Writer // watch ignores its events; nil unless watch runs
+	writer *nft.Writer // watch ignores its commits; nil unless watch runs
 }
 
 var _ reconcile.Store[string, layout] = (*kernel)(nil)
@@ -156,15 +156,15 @@ func makeBridgesCallRules() error {
 	return nil
 }
 
-// watch calls changed at its start, and after each change of the table by another program. It always returns an error.
+// watch calls changed at its start, and after each change of the table by another program, until ctx ends.
 func (k *kernel) watch(ctx context.Context, changed func()) error {
 	var w *nft.Writer
-	var events *nl.Subscription
+	var watcher *nft.Watcher
 	err := k.inside(func() (err error) {
 		if w, err = nft.WriteTable(familyINet, k.table()); err != nil {
 			return err
 		}
-		if events, err = nl.SubscribeOthers(nil, w.Port, nl.TableEvent); err != nil {
+		if watcher, err = w.Watcher(); err != nil {
 			w.Close()
 		}
 		return err
@@ -172,20 +172,12 @@ func (k *kernel) watch(ctx context.Context, changed func()) error {
 	if err != nil {
 		return err
 	}
-	defer func() { _ = events.Close() }()
+	defer watcher.Close()
 	defer w.Close()
 	k.use(w)
 	defer k.use(nil)
-	changed()
-	for {
-		batch, err := events.Receive(ctx)
-		if err != nil {
-			return err
-		}
-		if slices.ContainsFunc(batch, func(e nl.Event) bool { return e.Kind == nl.Overflow || e.Table == k.table() }) {
-			changed()
-		}
-	}
+	watcher.Run(ctx, changed)
+	return nil
 }
 
 func (k *kernel) use(w *nft.Writer) {
