@@ -2,7 +2,6 @@ package bridge
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -15,6 +14,7 @@ import (
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/internal/pair"
 	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/internal/document"
 )
 
 // timeout is the kubelet's default timeout for a runtime. A call that waits longer, for
@@ -138,7 +138,7 @@ func checkReport(file string) error {
 		return fmt.Errorf("the node agent's report cannot be read: %w; see whether the agent writes to that path", err)
 	}
 	var r report
-	if err := json.Unmarshal(data, &r); err != nil {
+	if err := document.Unmarshal(data, &r); err != nil {
 		return notReport(file, err.Error())
 	}
 	switch {

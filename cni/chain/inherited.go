@@ -88,7 +88,7 @@ func readLibcni(path string) (*record, error) {
 		CapabilityArgs map[string]json.RawMessage
 		Result         json.RawMessage
 	}
-	switch err := json.Unmarshal(data, &f); {
+	switch err := document.Unmarshal(data, &f); {
 	case err != nil:
 		return nil, fmt.Errorf("%w: %s: %w", ErrDamaged, path, err)
 	case f.Kind == "":

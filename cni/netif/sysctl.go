@@ -12,7 +12,7 @@ func CheckSetting(setting string) error {
 	if len(parts) != 3 || parts[0] != "ipv4" && parts[0] != "ipv6" || parts[1] != "conf" && parts[1] != "neigh" {
 		return fmt.Errorf(`is not a setting of an interface; write it as "ipv4/conf/rp_filter" or "ipv6/neigh/gc_stale_time"`)
 	}
-	for _, c := range []byte(parts[2]) {
+	for _, c := range parts[2] {
 		if (c < 'a' || c > 'z') && (c < '0' || c > '9') && c != '_' {
 			return fmt.Errorf("contains %q behind the second slash", c)
 		}

@@ -65,13 +65,10 @@ func Parse(data []byte) (json.RawMessage, error) {
 		return bytes.Clone(bytes.TrimSpace(text)), nil
 	}
 	var value json.RawMessage
-	err := json.Unmarshal(text, &value)
+	err := Unmarshal(text, &value)
 	var syntax *json.SyntaxError
 	if errors.As(err, &syntax) {
-		at := max(0, min(int(syntax.Offset), len(text))-1)
-		for at > 0 && !utf8.RuneStart(text[at]) { // Go 1.27 counts the whole character
-			at--
-		}
+		at := faultAt(text, syntax)
 		return text, &SyntaxError{PlaceOf(text, at), fmt.Errorf("%w%s", err, hint(text, at))}
 	}
 	return value, err

@@ -61,12 +61,15 @@ func NewInterface(name string) string {
 // function does not use a regular expression, because compiling it would cost each plugin half
 // a millisecond.
 func Identifier(name string) string {
-	for i := range len(name) {
-		c := name[i]
+	for i, c := range name {
 		switch {
 		case 'a' <= c && c <= 'z', 'A' <= c && c <= 'Z', '0' <= c && c <= '9':
-		case i == 0:
+		case i == 0 && c < utf8.RuneSelf:
 			return "must start with a letter or digit"
+		case c == utf8.RuneError && !utf8.ValidString(name):
+			return "is not UTF-8"
+		case c >= utf8.RuneSelf:
+			return fmt.Sprintf("contains %q; ASCII letters, digits, '_', '.' and '-' are allowed", c)
 		case c != '_' && c != '.' && c != '-':
 			return fmt.Sprintf("contains %q; letters, digits, '_', '.' and '-' are allowed", c)
 		}
