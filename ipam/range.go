@@ -17,7 +17,7 @@ type Range struct {
 	Subnet  netip.Prefix // the subnet, by its network address
 	Start   netip.Addr   // first address, inclusive; default: first usable address of the subnet
 	End     netip.Addr   // last address, inclusive; default: last usable address of the subnet
-	Gateway netip.Addr   // never assigned by any range of the pool; default: first usable address of the subnet
+	Gateway netip.Addr   // in the subnet, or IPv6 link-local; never assigned by any range of the pool; default: first usable address of the subnet
 	// Exclude are parts of the subnet that are never assigned, see [ParseExclude].
 	Exclude []netip.Prefix
 }
@@ -141,7 +141,8 @@ func (r Range) checkAddrs() error {
 		if f.addr.Zone() != "" {
 			return &RangeError{Key: f.key, Value: f.addr.String(), Reason: "has a zone", Fix: "write it without %" + f.addr.Zone()}
 		}
-		if f.addr.IsValid() && !r.Subnet.Contains(f.addr) {
+		onEveryLink := f.key == "gateway" && r.Subnet.Addr().Is6() && f.addr.Is6() && f.addr.IsLinkLocalUnicast()
+		if f.addr.IsValid() && !r.Subnet.Contains(f.addr) && !onEveryLink {
 			return &RangeError{Key: f.key, Value: f.addr.String(), Reason: "is outside the subnet " + r.Subnet.String(), Fix: f.fix}
 		}
 	}

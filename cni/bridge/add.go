@@ -110,7 +110,18 @@ func (a *attachment) complete(ctx context.Context) error {
 	if err := a.SwitchOn(ctx); err != nil {
 		return err
 	}
-	return a.announce(ctx)
+	if err := a.announce(ctx); err != nil {
+		return err
+	}
+	if a.isGateway() {
+		if err := a.routeShadowed(); err != nil {
+			return err
+		}
+	}
+	if !a.lateHairpin() {
+		return nil
+	}
+	return a.setPort(true)
 }
 
 // announce waits until the link passes packets and answers for its addresses, and the

@@ -52,8 +52,11 @@ func (a *attachment) joinReady(ctx context.Context) (joined bool, err error) {
 	}
 	a.bridge, a.gateway = a.Node.On(bridge), a.Node.On(bridge)
 	if a.isGateway() {
-		has, err := a.bridge.Addresses()
+		has, err := pair.GatewaysOf(a.bridge, a.Layout.Gateways())
 		if err != nil || !sameAddresses(has, a.Layout.Gateways()) {
+			return false, err
+		}
+		if missing, err := missingRoutes(a.bridge, a.Layout); err != nil || len(missing) > 0 {
 			return false, err
 		}
 	}
@@ -76,13 +79,24 @@ func (a *attachment) addPort(mtu int) error {
 	if err := a.Plug(mtu); err != nil {
 		return err
 	}
-	if err := a.Host.SetPort(a.bridge, netif.PortOptions{Hairpin: a.c.HairpinMode, Isolated: a.c.PortIsolation}); err != nil {
+	if err := a.setPort(a.c.HairpinMode && !a.lateHairpin()); err != nil {
 		return err
 	}
 	if !a.c.hasVLANs() {
 		return nil
 	}
 	return a.Host.SetVLANs(a.c.PreserveDefaultVLAN, a.c.portVLANs()...)
+}
+
+func (a *attachment) setPort(hairpin bool) error {
+	return a.Host.SetPort(a.bridge, netif.PortOptions{Hairpin: hairpin, Isolated: a.c.PortIsolation})
+}
+
+// lateHairpin reports whether hairpin mode waits for the announcement of the addresses. The port would return the announcement
+// of an IPv6 address to the container, whose kernel logs that as an address conflict.
+func (a *attachment) lateHairpin() bool {
+	ipv6 := slices.ContainsFunc(a.Layout.IPs, func(ip cni.IP) bool { return ip.Address.Addr().Is6() })
+	return a.c.HairpinMode && (ipv6 || a.c.IPAM.needsLink())
 }
 
 // serve configures the bridge for addresses that were assigned after the link was
@@ -198,12 +212,15 @@ func (a *attachment) setGateways(bridge netif.Link) (err error) {
 	if err != nil {
 		return explainAddress(a.c, err)
 	}
-	if change.Empty() {
-		return nil
+	if !change.Empty() {
+		err = a.undoUnlessJoined("take back the gateway addresses", func(node *netif.Namespace, _ netif.Interface) error {
+			return node.RevertAddresses(a.c.gatewayName(), change)
+		})
 	}
-	return a.undoUnlessJoined("take back the gateway addresses", func(node *netif.Namespace, _ netif.Interface) error {
-		return node.RevertAddresses(a.c.gatewayName(), change)
-	})
+	if err != nil {
+		return err
+	}
+	return a.routeSubnets()
 }
 
 // joinVLAN returns the node's interface in the VLAN of the containers. It is one end of a
@@ -340,7 +357,7 @@ func deleteBridge(node *netif.Namespace, name string) (gone bool, err error) {
 // linkMTU returns the MTU of the container's link. It refuses an MTU above the MTU of an uplink
 // of the bridge, because longer frames would be lost without a message. The MTU of other
 // containers does not matter: it may differ while a change of the configuration spreads, and
-// the kernel reduces the MTU of a bridge that this plugin created to the least of its ports.
+// the kernel gives a bridge the least MTU of its ports, unless a program has set another.
 func (a *attachment) linkMTU(bridge netif.Link) (int, error) {
 	wanted := a.c.MTU
 	if wanted == 0 {
@@ -349,12 +366,12 @@ func (a *attachment) linkMTU(bridge netif.Link) (int, error) {
 	if wanted <= bridge.MTU && ownBridge(bridge) {
 		return wanted, nil
 	}
-	if !ownBridge(bridge) && wanted > bridge.MTU {
-		return 0, mtuError(wanted, fmt.Sprintf("the bridge %s, which something else created, has only %d bytes", bridge.Name, bridge.MTU), bridge.MTU)
-	}
 	ports, err := a.bridge.Ports()
 	if err != nil {
 		return 0, err
+	}
+	if !ownBridge(bridge) && wanted > bridge.MTU && !followsPorts(bridge, ports) {
+		return 0, mtuError(wanted, fmt.Sprintf("the bridge %s, which something else created, has only %d bytes", bridge.Name, bridge.MTU), bridge.MTU)
 	}
 	for _, port := range ports {
 		if !port.Paired() && wanted > port.MTU {
@@ -362,6 +379,11 @@ func (a *attachment) linkMTU(bridge netif.Link) (int, error) {
 		}
 	}
 	return wanted, nil
+}
+
+// followsPorts reports whether the bridge has the least MTU of its ports.
+func followsPorts(bridge netif.Link, ports []netif.Link) bool {
+	return len(ports) > 0 && slices.MinFunc(ports, func(a, b netif.Link) int { return a.MTU - b.MTU }).MTU == bridge.MTU
 }
 
 func mtuError(mtu int, reason string, most int) error {

@@ -82,7 +82,11 @@ func checkGateways(a *pair.Attachment, c Config) error {
 		return nil
 	}
 	name := c.gatewayName()
-	has, err := a.Node.Addresses(name)
+	link, err := a.Node.Interface(name)
+	if err != nil {
+		return err
+	}
+	has, err := pair.GatewaysOf(link, own.Gateways())
 	if err != nil {
 		return err
 	}
@@ -91,5 +95,9 @@ func checkGateways(a *pair.Attachment, c Config) error {
 			return fmt.Errorf("%q has lost the gateway address %s", name, gateway)
 		}
 	}
-	return nil
+	missing, err := missingRoutes(link, own)
+	if err == nil && len(missing) > 0 {
+		return fmt.Errorf("the node has lost the route to %s through %q", missing[0].Dst, name)
+	}
+	return err
 }

@@ -40,7 +40,7 @@ type Config struct {
 
 	// MTU of the container's link in bytes, 68 to 65535, with IPv6 at least 1280.
 	// Default: the MTU of the bridge. It cannot exceed the MTU of an uplink of the
-	// bridge, or of a bridge that the plugin did not create.
+	// bridge, or an MTU that another program has set for its bridge.
 	MTU int `json:"mtu"`
 
 	// Link is the kind of the container's link: "veth", the default, or "netkit", which needs
@@ -145,7 +145,7 @@ func (c Config) validateModes() error {
 func (c Config) shared() pair.Config {
 	return pair.Config{
 		Mark: pair.Bridge, IPAM: c.IPAM.Type, Notify: c.Notify, DNS: c.DNS, MTU: c.MTU, Masquerade: c.IPMasq && c.IPAM.Type != "", CheckSource: c.MACSpoofCheck, Probe: c.EnableDAD,
-		Gateway: c.gateway(), DefaultRoute: c.IsDefaultGateway, Link: c.Link,
+		Gateway: c.gateway(), DefaultRoute: c.IsDefaultGateway, Link: c.Link, Bridge: c.bridge(), VLAN: c.VLAN,
 	}
 }
 

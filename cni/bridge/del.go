@@ -17,7 +17,7 @@ func del(ctx context.Context, r *cni.Request[Config]) error {
 		return err
 	}
 	defer a.Close()
-	return a.Del(ctx, func(host netif.Link) bool { return isPort(a, r, host) })
+	return errors.Join(unroute(a, r.Config), a.Del(ctx, func(host netif.Link) bool { return isPort(a, r, host) }))
 }
 
 // isPort reports whether the interface is a port of the network's bridge, or of the bridge in

@@ -27,7 +27,7 @@ type AddressOptions struct {
 	OffLink bool
 }
 
-// AddressInUse reports that another host on the link has the IPv6 address.
+// AddressInUse reports that another host on the link has the address.
 type AddressInUse struct {
 	Link    string
 	Address netip.Addr

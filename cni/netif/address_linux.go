@@ -41,14 +41,14 @@ func (n *Namespace) AddAddressesWith(name string, o AddressOptions, addrs ...net
 // SetGateways adds the gateway addresses to the interface, usually a bridge, and returns
 // the changes. An address that conflicts with them is an error of type [*AddressConflict],
 // or is removed with force: for IPv4 every other address, for IPv6 an address whose subnet
-// overlaps. Addresses of link scope are ignored. If SetGateways fails, the addresses are
+// overlaps. Addresses of link scope never conflict. If SetGateways fails, the addresses are
 // unchanged.
 func (n *Namespace) SetGateways(name string, gateways []netip.Prefix, force bool) (AddressChange, error) {
 	link, err := n.find(name)
 	if err != nil {
 		return AddressChange{}, err
 	}
-	has, err := n.addresses(link)
+	has, err := n.gateways(link, gateways)
 	if err != nil {
 		return AddressChange{}, err
 	}
@@ -120,6 +120,25 @@ func (n *Namespace) LinkLocal(name string) (netip.Addr, error) {
 	return netip.Addr{}, err
 }
 
+// LinkLocals returns all IPv6 link-local addresses of the interface, which [Interface.Addresses] omits. A gateway may be one of them.
+func (i Interface) LinkLocals() ([]netip.Addr, error) {
+	link, err := i.in.find(i.Name())
+	if err != nil {
+		return nil, err
+	}
+	addrs, err := i.in.conn.LinkAddrs(link, unix.AF_INET6)
+	var locals []netip.Addr
+	for _, addr := range addrs {
+		if addr.Prefix.Addr().IsLinkLocalUnicast() {
+			locals = append(locals, addr.Prefix.Addr())
+		}
+	}
+	if len(locals) == 0 && err == nil { // as for a missing interface
+		_, err = i.Link()
+	}
+	return locals, err
+}
+
 // apply makes a change completely or not at all. Addresses are removed first: the kernel
 // would make a new address in the subnet of an old one secondary and remove both.
 func (n *Namespace) apply(link netlink.Link, change AddressChange, o AddressOptions) error {
@@ -167,17 +186,24 @@ func (n *Namespace) revert(link netlink.Link, change AddressChange) error {
 }
 
 func (n *Namespace) addresses(link netlink.Link) ([]netip.Prefix, error) {
+	return n.gateways(link, nil)
+}
+
+// gateways returns the addresses of global scope, and the wanted link-local addresses that the interface has.
+func (n *Namespace) gateways(link netlink.Link, wanted []netip.Prefix) ([]netip.Prefix, error) {
 	addrs, err := n.conn.LinkAddrs(link, unix.AF_UNSPEC)
 	if err != nil {
 		return nil, err
 	}
-	var global []netip.Prefix
+	var has []netip.Prefix
 	for _, addr := range addrs {
 		if addr.Scope == unix.RT_SCOPE_UNIVERSE {
-			global = append(global, addr.Prefix)
+			has = append(has, addr.Prefix)
+		} else if i := slices.IndexFunc(wanted, func(p netip.Prefix) bool { return p.Addr() == addr.Prefix.Addr() }); i >= 0 && wanted[i].Addr().Is6() {
+			has = append(has, wanted[i])
 		}
 	}
-	return global, nil
+	return has, nil
 }
 
 func kernelAddr(p netip.Prefix) *netlink.Addr {

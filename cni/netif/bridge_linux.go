@@ -146,6 +146,9 @@ func (n *Namespace) DeleteBridge(name string) (gone bool, err error) {
 	if err != nil || len(ports) > 0 {
 		return false, err
 	}
+	if link, err := n.Link(name); err == nil {
+		n.forgetPorts(link)
+	}
 	return true, n.DeleteLink(name)
 }
 

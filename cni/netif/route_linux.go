@@ -90,7 +90,7 @@ func (n *Namespace) DeleteRoutes(name string, routes ...Route) error {
 	if err != nil {
 		return err
 	}
-	has, err := n.routes(unix.AF_UNSPEC)
+	has, err := n.routesThrough(link)
 	if err != nil {
 		return err
 	}
@@ -117,7 +117,7 @@ func (n *Namespace) Routes(name string) ([]Route, error) {
 	if err != nil {
 		return nil, err
 	}
-	has, err := n.routes(unix.AF_UNSPEC)
+	has, err := n.routesThrough(link)
 	if err != nil {
 		return nil, err
 	}
@@ -185,6 +185,13 @@ func (n *Namespace) conflict(route Route, h *netlink.Route) error {
 // routes returns the routes of all tables.
 func (n *Namespace) routes(family int) ([]netlink.Route, error) {
 	return n.conn.Routes(&netlink.Route{Table: unix.RT_TABLE_UNSPEC}, netlink.RT_FILTER_TABLE, family)
+}
+
+// routesThrough returns the routes of all tables through an interface. The kernel selects them: a node has a route to each other node.
+func (n *Namespace) routesThrough(link netlink.Link) ([]netlink.Route, error) {
+	filter := &netlink.Route{Table: unix.RT_TABLE_UNSPEC, LinkIndex: link.Attrs().Index}
+	routes, err := n.conn.Routes(filter, netlink.RT_FILTER_TABLE|netlink.RT_FILTER_OIF, unix.AF_UNSPEC)
+	return routes, unlessGone(err)
 }
 
 // nameLink replaces the interface's index by its name.

@@ -171,7 +171,7 @@ func check(ctx context.Context, r *request) error {
 
 // checkHost verifies the gateway addresses on the node's end, and the routes through it.
 func checkHost(host netif.Interface, layout pair.Layout) error {
-	addrs, err := host.Addresses()
+	addrs, err := pair.GatewaysOf(host, alone(layout.Gateways()))
 	if err != nil {
 		return err
 	}

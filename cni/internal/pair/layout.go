@@ -1,7 +1,6 @@
 package pair
 
 import (
-	"context"
 	"fmt"
 	"net/netip"
 	"slices"
@@ -22,18 +21,6 @@ type Layout struct {
 	DNS    cni.DNS
 
 	offLink bool
-}
-
-// Allocate runs the IPAM plugin, if configured, and sets the layout.
-func (a *Attachment) Allocate(ctx context.Context) (err error) {
-	var allocated *cni.Result
-	if a.delegate != nil {
-		if allocated, err = a.delegate.Add(ctx); err != nil {
-			return err
-		}
-	}
-	a.Layout, err = a.arrange(allocated)
-	return err
 }
 
 // arrange returns the layout of one attachment. allocated is nil without an IPAM plugin.
@@ -77,6 +64,8 @@ func (c Config) completeIP(ip *cni.IP) error {
 		ip.Gateway = ip.Address.Masked().Addr().Next()
 	}
 	switch {
+	case LinkLocal(ip.Gateway) && ip.Address.Addr().Is6() && ip.Gateway != ip.Address.Addr():
+		return nil
 	case !ip.Address.Contains(ip.Gateway) && (!given || !c.OffLink):
 		return c.gatewayError(ip, "is outside the subnet, so that the node cannot be it")
 	case ip.Gateway == ip.Address.Addr():
@@ -120,15 +109,37 @@ func (l *Layout) Addresses() []netip.Prefix {
 	return addrs
 }
 
-// Gateways returns the gateway addresses, with the lengths of the subnets.
+// LinkLocal reports whether a gateway is an IPv6 link-local address, which every interface reaches without a route.
+func LinkLocal(gateway netip.Addr) bool { return gateway.Is6() && gateway.IsLinkLocalUnicast() }
+
+// Gateways returns the gateway addresses, with the lengths of their subnets.
 func (l *Layout) Gateways() []netip.Prefix {
 	var gateways []netip.Prefix
 	for _, ip := range l.IPs {
-		if ip.Gateway.IsValid() {
+		switch {
+		case LinkLocal(ip.Gateway):
+			gateways = append(gateways, netip.PrefixFrom(ip.Gateway, 64))
+		case ip.Gateway.IsValid():
 			gateways = append(gateways, netip.PrefixFrom(ip.Gateway, ip.Address.Bits()))
 		}
 	}
 	return gateways
+}
+
+// GatewaysOf returns the addresses of an interface to compare with the wanted gateways: those of global scope, and the wanted
+// link-local ones that it has.
+func GatewaysOf(i netif.Interface, wanted []netip.Prefix) ([]netip.Prefix, error) {
+	has, err := i.Addresses()
+	for _, gateway := range wanted {
+		if err != nil || !LinkLocal(gateway.Addr()) {
+			continue
+		}
+		var locals []netip.Addr
+		if locals, err = i.LinkLocals(); slices.Contains(locals, gateway.Addr()) {
+			has = append(has, gateway)
+		}
+	}
+	return has, err
 }
 
 // Hosts returns the addresses without the lengths of their subnets.
@@ -156,7 +167,9 @@ func (l *Layout) subnetRoutes() []netif.Route {
 	var routes []netif.Route
 	for _, ip := range l.IPs {
 		gateway := netip.PrefixFrom(ip.Gateway, ip.Gateway.BitLen())
-		routes = append(routes, netif.Route{Dst: gateway})
+		if !LinkLocal(ip.Gateway) {
+			routes = append(routes, netif.Route{Dst: gateway})
+		}
 		if subnet := ip.Address.Masked(); subnet != gateway && !ip.Address.IsSingleIP() {
 			routes = append(routes, netif.Route{Dst: subnet, Via: ip.Gateway})
 		}

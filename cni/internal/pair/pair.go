@@ -28,6 +28,9 @@ type Config struct {
 	MTU  int     // bytes; 0: the default of the plugin
 	MAC  [6]byte // of the container's interface; zero: a random one
 
+	Bridge string // of which the node's end is a port; empty: none
+	VLAN   int    // of the container on that bridge; 0: none
+
 	Notify string // type of the plugin that runs before the link is on; empty: none
 
 	Masquerade  bool
@@ -271,6 +274,9 @@ func (a *Attachment) own() bool {
 // Recorded returns the layout of the container's interface in the previous result.
 func (a *Attachment) Recorded() Layout {
 	l := Layout{}
+	if a.prev == nil {
+		return l
+	}
 	_, index := a.prev.Interface(a.Owner.IfName, a.netns.Path)
 	for _, ip := range a.prev.IPs {
 		if ip.Interface != nil && *ip.Interface == index {

@@ -26,6 +26,8 @@ type bridgeState struct {
 	forwards  bool // IPv4
 	linkLocal bool // has an IPv6 link-local address, or needs none
 	gateways  []netip.Prefix
+	locals    []netip.Addr       // observed: its IPv6 link-local addresses
+	subnets   []netip.Prefix     // to which it has routes; desired: those with a link-local gateway, for which the kernel makes none
 	wanted    bool               // the state is desired, not observed
 	absent    bool               // observed: the interface does not exist
 	foreign   bool               // observed: another program made it
@@ -49,7 +51,7 @@ func newBridge(name, network string) *reconcile.Table[string, bridgeState] {
 // good reports whether the observed bridge has everything desired. It may have more.
 func (s bridgeState) good(observed bridgeState) bool {
 	if observed.wanted {
-		return s.forwards == observed.forwards && slices.Equal(s.gateways, observed.gateways)
+		return s.forwards == observed.forwards && slices.Equal(s.gateways, observed.gateways) && slices.Equal(s.subnets, observed.subnets)
 	}
 	switch {
 	case observed.foreign:
@@ -62,11 +64,11 @@ func (s bridgeState) good(observed bridgeState) bool {
 
 // passes reports whether the observed bridge itself passes the packets of its ports.
 func (s bridgeState) passes(observed bridgeState) bool {
-	return observed.up && observed.linkLocal && (observed.forwards || !s.forwards) && len(s.missing(observed)) == 0
+	return observed.up && observed.linkLocal && (observed.forwards || !s.forwards) && len(s.missing(observed))+len(without(s.subnets, observed.subnets)) == 0
 }
 
 func (s bridgeState) missing(observed bridgeState) []netip.Prefix {
-	return without(s.gateways, observed.gateways)
+	return slices.DeleteFunc(without(s.gateways, observed.gateways), func(p netip.Prefix) bool { return slices.Contains(observed.locals, p.Addr()) })
 }
 
 // wantedBridge returns the state that the plugin gives the bridge according to a conflist.
@@ -88,7 +90,11 @@ func wantedBridge(conflist []byte, bridge string, podCIDRs []netip.Prefix) bridg
 		}
 		for _, cidr := range podCIDRs {
 			gateway := install.Subnet{Prefix: cidr, Gateway: p.gateway(cidr)}.FirstGateway()
-			want.gateways = append(want.gateways, netip.PrefixFrom(gateway, cidr.Bits()))
+			bits := cidr.Bits()
+			if gateway.Is6() && gateway.IsLinkLocalUnicast() {
+				bits, want.subnets = 64, append(want.subnets, cidr)
+			}
+			want.gateways = append(want.gateways, netip.PrefixFrom(gateway, bits))
 			want.forwards = want.forwards || cidr.Addr().Is4()
 		}
 	}
@@ -149,14 +155,31 @@ func (s bridgeStore) look(host *netif.Namespace) (bridgeState, error) {
 	if err != nil {
 		return bridgeState{}, err
 	}
-	local, err := host.LinkLocal(s.name)
-	if err != nil {
+	if state.locals, state.subnets, err = s.lookIPv6(host); err != nil {
 		return bridgeState{}, err
 	}
-	state.gateways, state.linkLocal = gateways, local.IsValid() || !slices.ContainsFunc(gateways, isIPv6)
+	state.gateways, state.linkLocal = gateways, len(state.locals) > 0 || !slices.ContainsFunc(gateways, isIPv6)
 	forwards, err := host.Setting(s.name, forwardingSetting)
 	state.forwards = forwards != "0"
 	return state, err
+}
+
+// lookIPv6 returns the link-local addresses of the bridge and the subnets to which it has routes.
+func (s bridgeStore) lookIPv6(host *netif.Namespace) (locals []netip.Addr, subnets []netip.Prefix, err error) {
+	link, err := host.Interface(s.name)
+	if err != nil {
+		return nil, nil, err
+	}
+	if locals, err = link.LinkLocals(); err != nil {
+		return nil, nil, err
+	}
+	routes, err := link.Routes()
+	for _, r := range routes {
+		if isIPv6(r.Dst) && !r.Via.IsValid() {
+			subnets = append(subnets, r.Dst)
+		}
+	}
+	return locals, subnets, err
 }
 
 // isCutOff reports whether the port of an attached pod is off or lacks its bridge. A port that has never been on belongs to an
@@ -193,6 +216,9 @@ func (s bridgeStore) Apply(ctx context.Context, _ string, want bridgeState, _ *b
 		}
 	}
 	_, err = host.SetGateways(s.name, want.gateways, false)
+	for _, subnet := range without(want.subnets, has.subnets) {
+		err = errors.Join(err, host.AddRoutesBeside(s.name, netif.Route{Dst: subnet}))
+	}
 	if want.forwards && !has.forwards {
 		_, e := host.SetSetting(s.name, forwardingSetting, "1")
 		err = errors.Join(err, e)
@@ -264,6 +290,9 @@ func (a *agent) bridgeWarnings() []string {
 	}
 	if missing := a.wantedBridge.missing(has); len(missing) > 0 {
 		lacks = append(lacks, fmt.Sprintf("lacks the gateway addresses %v", missing))
+	}
+	if missing := without(a.wantedBridge.subnets, has.subnets); len(missing) > 0 {
+		lacks = append(lacks, fmt.Sprintf("lacks the routes to %v", missing))
 	}
 	if !has.linkLocal {
 		lacks = append(lacks, "lacks an IPv6 link-local address")

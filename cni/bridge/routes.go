@@ -1,0 +1,97 @@
+package bridge
+
+import (
+	"context"
+	"errors"
+	"net/netip"
+	"slices"
+
+	"github.com/cnikit/cnikit/cni/internal/pair"
+	"github.com/cnikit/cnikit/cni/netif"
+)
+
+// subnetRoutes returns the node's routes to the subnets with a link-local gateway. The kernel derives the routes to the other
+// subnets from their gateway addresses.
+func subnetRoutes(l pair.Layout) (routes []netif.Route) {
+	for _, ip := range l.IPs {
+		if pair.LinkLocal(ip.Gateway) {
+			routes = append(routes, netif.Route{Dst: ip.Address.Masked()})
+		}
+	}
+	return routes
+}
+
+// missingRoutes returns the routes of subnetRoutes that the interface lacks.
+func missingRoutes(gateway netif.Interface, l pair.Layout) ([]netif.Route, error) {
+	wanted := subnetRoutes(l)
+	if len(wanted) == 0 {
+		return nil, nil
+	}
+	has, err := gateway.Routes()
+	return slices.DeleteFunc(wanted, func(r netif.Route) bool {
+		return slices.ContainsFunc(has, func(h netif.Route) bool { return h.Dst == r.Dst && !h.Via.IsValid() })
+	}), err
+}
+
+// routeSubnets adds the missing routes of subnetRoutes. The caller holds the node's lock.
+func (a *attachment) routeSubnets() error {
+	missing, err := missingRoutes(a.gateway, a.Layout)
+	if err != nil || len(missing) == 0 {
+		return err
+	}
+	err = a.undoUnlessJoined("take back the routes to the subnets", func(node *netif.Namespace, _ netif.Interface) error {
+		return node.DeleteRoutes(a.c.gatewayName(), missing...)
+	})
+	if err != nil {
+		return err
+	}
+	return a.gateway.AddRoutesBeside(missing...)
+}
+
+func hostRoute(addr netip.Addr) netif.Route {
+	return netif.Route{Dst: netip.PrefixFrom(addr, addr.BitLen())}
+}
+
+// routeShadowed gives the node a route to each address that it would send to another bridge. The bridge of a former network keeps
+// its route to the subnet, which its remaining containers need.
+func (a *attachment) routeShadowed() error {
+	for _, addr := range pair.Hosts(a.Layout.Addresses()) {
+		other, err := a.Node.LinkTo(addr)
+		if err != nil || other.Kind != "bridge" || other.Name == a.c.bridge() { // the main table need not have a route
+			continue
+		}
+		subnets, err := a.Node.Addresses(other.Name)
+		if err != nil && !errors.Is(err, netif.ErrNotFound) {
+			return err
+		}
+		if !slices.ContainsFunc(subnets, func(p netip.Prefix) bool { return p.Contains(addr) }) {
+			continue
+		}
+		own, err := a.gateway.Link()
+		if err != nil || own.Master != other.Master { // a VRF has its own routes
+			return err
+		}
+		a.Log.Warn("another bridge has the subnet, and its containers do not reach this one; delete it when they are gone", "bridge", other.Name, "address", addr)
+		a.Undo("remove the route to the container", func(_ context.Context, node *netif.Namespace) error {
+			return node.DeleteRoutes(a.c.gatewayName(), hostRoute(addr))
+		})
+		if err := a.gateway.AddRoutesBeside(hostRoute(addr)); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// unroute deletes the routes of routeShadowed. Without a previous result they stay, and lead to the bridge like the subnet's.
+func unroute(a *pair.Attachment, c Config) error {
+	if !c.gateway() {
+		return nil
+	}
+	var routes []netif.Route
+	for _, ip := range a.Recorded().IPs {
+		if !ip.Address.IsSingleIP() {
+			routes = append(routes, hostRoute(ip.Address.Addr()))
+		}
+	}
+	return a.Node.DeleteRoutes(c.gatewayName(), routes...)
+}

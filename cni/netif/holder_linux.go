@@ -1,0 +1,224 @@
+package netif
+
+import (
+	"errors"
+	"io/fs"
+	"net/netip"
+	"slices"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/internal/nl"
+)
+
+// PeerAddresses returns the addresses of global scope in the namespace that has the other end of a pair. It does not need a
+// path of that namespace, so it also works in a container without the host's processes and mounts. The list is empty for
+// another kind of interface, if both ends are in this namespace, and if the other namespace has ended. It needs CAP_NET_ADMIN
+// there; before Linux 4.20 the error matches [errors.ErrUnsupported].
+func (n *Namespace) PeerAddresses(name string) ([]netip.Addr, error) {
+	link, err := n.conn.Link(name)
+	if err != nil || !facts(link).Paired() {
+		return nil, explainLink(name, err)
+	}
+	return n.conn.PeerAddrs(link)
+}
+
+// Holders returns a function that finds the present user of an address, whichever plugin gave it out. The function returns the
+// interface of this namespace that leads to the user, lo for an address of the namespace itself, and the zero Link if the address
+// is free. It serves one ADD, and is not safe for concurrent use.
+//
+// It finds the containers on the bridge. With [Reach].Routed it also finds those to which the namespace has a route, and those on
+// other bridges that have the subnet. It asks the kernel and sends no packet, so it misses hosts behind an uplink, and the
+// containers for which [Namespace.PeerAddresses] lacks the kernel or the rights.
+//
+// The addresses behind ports with the mark of an [Owner] are cached in /run/cnikit, so that the number of requests depends only on
+// the ports without a mark.
+func (n *Namespace) Holders(r Reach) (func(netip.Addr) (Link, error), error) {
+	if err := n.check(); err != nil {
+		return nil, err
+	}
+	s := &holderSearch{Namespace: n, Reach: r, ports: map[int]map[netip.Addr][]int{}}
+	return s.find, s.findBridges()
+}
+
+type holderSearch struct {
+	*Namespace
+	Reach
+	ports map[int]map[netip.Addr][]int // by the index of a bridge that was read: the ports for each address
+
+	own    Link             // the bridge; zero if it does not exist
+	rivals []subnetOfBridge // of the other bridges in its routing domain
+}
+
+type subnetOfBridge struct {
+	subnet netip.Prefix
+	bridge Link
+}
+
+func (s *holderSearch) find(addr netip.Addr) (Link, error) {
+	if s.own.Index != 0 {
+		if port, err := s.onBridge(s.own, s.VLAN, addr); port.Index != 0 || err != nil {
+			return port, err
+		}
+	}
+	for _, rival := range s.rivals {
+		if !rival.subnet.Contains(addr) {
+			continue
+		}
+		if port, err := s.onBridge(rival.bridge, 0, addr); port.Index != 0 || err != nil {
+			return port, err
+		}
+	}
+	if !s.Routed || s.own.Master != 0 { // a VRF has its own routes
+		return Link{}, nil
+	}
+	return s.byRoute(addr)
+}
+
+// findBridges finds the bridge and its rivals.
+func (s *holderSearch) findBridges() error {
+	if s.Bridge == "" {
+		return nil
+	}
+	own, err := s.Link(s.Bridge)
+	if err != nil || own.Kind != "bridge" {
+		return unlessGone(err)
+	}
+	s.own = own
+	if !s.Routed {
+		return nil
+	}
+	bridges, err := s.conn.Bridges()
+	if err != nil && !errors.Is(err, nl.ErrPartial) { // other ADDs interrupt the dump
+		return err
+	}
+	for _, link := range bridges {
+		if link.Attrs().Index == own.Index || link.Attrs().MasterIndex != own.Master {
+			continue
+		}
+		subnets, err := s.addresses(link)
+		if err != nil && !errors.Is(err, nl.ErrPartial) {
+			return err
+		}
+		for _, subnet := range subnets {
+			s.rivals = append(s.rivals, subnetOfBridge{subnet, facts(link)})
+		}
+	}
+	return nil
+}
+
+// byRoute looks behind the interface to which the namespace would send packets for the address.
+func (s *holderSearch) byRoute(addr netip.Addr) (Link, error) {
+	routes, err := s.conn.RouteTo(addr)
+	for _, noRoute := range []error{unix.ENETUNREACH, unix.EHOSTUNREACH, unix.EACCES, unix.EINVAL, unix.EOPNOTSUPP} {
+		if errors.Is(err, noRoute) { // EACCES: prohibit; EINVAL: blackhole
+			return Link{}, nil
+		}
+	}
+	if err != nil || len(routes) == 0 || routes[0].Gw != nil || routes[0].LinkIndex == s.own.Index {
+		return Link{}, err
+	}
+	link, err := s.LinkByIndex(routes[0].LinkIndex)
+	switch {
+	case err != nil:
+		return Link{}, unlessGone(err)
+	case routes[0].Type == unix.RTN_LOCAL:
+		return link, nil
+	case link.Kind == "bridge":
+		return s.onBridge(link, 0, addr)
+	}
+	return s.confirm(link.Index, addr)
+}
+
+func (s *holderSearch) onBridge(bridge Link, vlan int, addr netip.Addr) (_ Link, err error) {
+	if s.ports[bridge.Index] == nil {
+		if s.ports[bridge.Index], err = s.portsByAddress(bridge); err != nil {
+			return Link{}, unlessGone(err)
+		}
+	}
+	for _, index := range s.ports[bridge.Index][addr] {
+		port, err := s.confirm(index, addr)
+		if err != nil {
+			return Link{}, err
+		}
+		if port.Index == 0 {
+			continue
+		}
+		if vlan == 0 || !bridge.VLANFiltering {
+			return port, nil
+		}
+		vlans, err := s.On(port).VLANs()
+		if unlessGone(err) != nil || slices.ContainsFunc(vlans, func(v VLAN) bool { return v.ID == vlan }) {
+			return port, err
+		}
+	}
+	return Link{}, nil
+}
+
+// confirm returns the interface if the address is behind it now.
+func (s *holderSearch) confirm(index int, addr netip.Addr) (Link, error) {
+	link, addrs, err := s.behind(index)
+	if !slices.Contains(addrs, addr) {
+		return Link{}, err
+	}
+	return link, nil
+}
+
+// behind returns an interface and the addresses at its other end, as far as the kernel shows them.
+func (n *Namespace) behind(index int) (Link, []netip.Addr, error) {
+	link, err := n.conn.LinkByIndex(index)
+	if err != nil {
+		return Link{}, nil, unlessGone(err)
+	}
+	var addrs []netip.Addr
+	if facts(link).Paired() {
+		addrs, err = n.conn.PeerAddrs(link)
+	}
+	if errors.Is(err, errors.ErrUnsupported) || errors.Is(err, fs.ErrPermission) {
+		err = nil
+	}
+	return facts(link), addrs, err
+}
+
+// portsByAddress returns the indexes of the ports for each address behind the bridge. A container may have lost an address since.
+func (n *Namespace) portsByAddress(bridge Link) (map[netip.Addr][]int, error) {
+	const worthSaving = 8 // ports; to read fewer again is as fast as to write the file
+	indexes, err := n.conn.PortIndexes(bridge.Name)
+	if err != nil {
+		return nil, err
+	}
+	old, next := n.loadPorts(bridge), portCache{}
+	ports, added := make(map[netip.Addr][]int, len(indexes)), 0
+	for _, index := range indexes {
+		addrs, cached := old[index]
+		if !cached {
+			var port Link
+			if port, addrs, err = n.behind(index); err != nil {
+				return nil, err
+			}
+			// Read before the addresses, the carrier shows that an ADD has assigned all of them.
+			if _, marked := ParseOwner(port.Alias); marked && port.Carrier && len(addrs) > 0 {
+				cached = true
+				added++
+			}
+		}
+		if cached {
+			next[index] = addrs
+		}
+		for _, addr := range addrs {
+			ports[addr] = append(ports[addr], index)
+		}
+	}
+	if added >= worthSaving {
+		n.savePorts(bridge, next)
+	}
+	return ports, nil
+}
+
+// unlessGone drops the error for an interface that was deleted meanwhile.
+func unlessGone(err error) error {
+	if errors.Is(err, ErrNotFound) || errors.Is(err, nl.ErrNoLink) {
+		return nil
+	}
+	return err
+}
