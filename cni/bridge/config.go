@@ -89,6 +89,10 @@ type Config struct {
 	// object, the link has no addresses; an object that lacks only the type is refused.
 	IPAM IPAM `json:"ipam"`
 
+	// RulesDir is a directory below /run in which the plugin records the rules of ipMasq and macspoofchk, so that a node agent can
+	// restore them; see package cni/rules. Default: none.
+	RulesDir string `json:"rulesDir"`
+
 	// Notify is the type of a chained plugin that gets the ADD before the link passes packets, and
 	// the DEL after the link is gone, such as the notices of package cni/remote. It gets this
 	// configuration and the other commands, too; its result is ignored. With an IPAM plugin that needs
@@ -121,6 +125,7 @@ func (c Config) Validate() error {
 	for _, check := range []func() error{
 		func() error { return pair.CheckMTU(c.MTU, "leave it out to use the MTU of the bridge") },
 		c.validateReady, c.IPAM.validate, func() error { return pair.CheckBackend(c.IPMasqBackend) },
+		func() error { return pair.CheckRulesDir(c.RulesDir) },
 		func() error { return pair.CheckLink(c.Link) }, c.validateVLANs, c.validateModes,
 	} {
 		if err := check(); err != nil {
@@ -145,7 +150,7 @@ func (c Config) validateModes() error {
 func (c Config) shared() pair.Config {
 	return pair.Config{
 		Mark: pair.Bridge, IPAM: c.IPAM.Type, Notify: c.Notify, DNS: c.DNS, MTU: c.MTU, Masquerade: c.IPMasq && c.IPAM.Type != "", CheckSource: c.MACSpoofCheck, Probe: c.EnableDAD,
-		Gateway: c.gateway(), DefaultRoute: c.IsDefaultGateway, Link: c.Link, Bridge: c.bridge(), VLAN: c.VLAN,
+		Gateway: c.gateway(), DefaultRoute: c.IsDefaultGateway, Link: c.Link, Bridge: c.bridge(), VLAN: c.VLAN, RulesDir: c.RulesDir,
 	}
 }
 

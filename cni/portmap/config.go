@@ -3,6 +3,7 @@ package portmap
 import (
 	"fmt"
 	"net/netip"
+	"path"
 	"slices"
 	"strings"
 
@@ -33,6 +34,10 @@ type Config struct {
 	MarkMasqBit          *int    `json:"markMasqBit"`
 	ExternalSetMarkChain *string `json:"externalSetMarkChain"`
 
+	// RulesDir is a directory below /run in which the plugin records the mappings of each container, so that a node agent can restore
+	// them; see package cni/rules. Default: none.
+	RulesDir string `json:"rulesDir"`
+
 	RuntimeConfig struct {
 		PortMappings []PortMapping `json:"portMappings"`
 	} `json:"runtimeConfig"`
@@ -50,6 +55,9 @@ type PortMapping struct {
 func (c Config) Validate() error {
 	if !slices.Contains([]string{"", "iptables", "nftables"}, c.Backend) {
 		return &cni.FieldError{Key: "backend", Value: c.Backend, Reason: "is not known", Fix: "leave it out, the plugin uses nftables"}
+	}
+	if c.RulesDir != "" && !path.IsAbs(c.RulesDir) {
+		return &cni.FieldError{Key: "rulesDir", Value: c.RulesDir, Reason: "is not an absolute path", Fix: "use one such as /run/cnikit/rules, or leave it out"}
 	}
 	for _, f := range families() {
 		if _, _, err := f.conditions(c); err != nil {
@@ -84,8 +92,24 @@ func (m PortMapping) validate(at string) error {
 
 // protocol returns the number of the protocol, 0 for an unknown protocol.
 func (m PortMapping) protocol() byte {
-	return map[string]byte{"": 6, "tcp": 6, "udp": 17, "sctp": 132}[strings.ToLower(m.Protocol)]
+	switch strings.ToLower(m.Protocol) {
+	case "", "tcp":
+		return 6
+	case "udp":
+		return 17
+	case "sctp":
+		return 132
+	}
+	return 0
 }
+
+// A service is a port of the node.
+type service struct {
+	protocol byte
+	port     uint16
+}
+
+func (m PortMapping) service() service { return service{m.protocol(), uint16(m.HostPort)} }
 
 // address returns the node's address, or the zero Addr for all addresses of both
 // families.
@@ -127,16 +151,34 @@ func (c Config) target(container netip.Prefix) (nat.Target, error) {
 	case c.snat():
 		t.Masquerade = region{nat.RangeOf(container), f.loopback}
 	}
+	t.Ports = c.mappings(from, at)
+	return t, nil
+}
+
+// mappings returns the mappings for packets from some sources to some addresses of the node. Of entries for the same port and
+// address, the first one counts.
+func (c Config) mappings(from, at region) (all []nat.PortMapping) {
+	type place struct {
+		service
+		addr netip.Addr // zero: all
+	}
+	taken, earlier := map[place]bool{}, map[service]region{}
 	for _, m := range c.RuntimeConfig.PortMappings {
-		next := nat.PortMapping{Protocol: m.protocol(), Port: uint16(m.HostPort), To: uint16(m.ContainerPort), From: from, At: m.at(at)}
-		for _, before := range t.Ports { // the first entry counts
-			if before.Port == next.Port && before.Protocol == next.Protocol {
-				next.At = region(next.At).without(before.At...)
-			}
+		s, here := m.service(), m.at(at)
+		addr, _ := m.address() // here is empty after an error
+		if addr.IsUnspecified() {
+			addr = netip.Addr{}
 		}
-		if len(next.At) > 0 {
-			t.Ports = append(t.Ports, next)
+		if len(here) == 0 || taken[place{s, addr}] || taken[place{service: s}] {
+			continue
+		}
+		if !addr.IsValid() {
+			here = here.without(earlier[s]...)
+		}
+		taken[place{s, addr}], earlier[s] = true, append(earlier[s], here...)
+		if len(here) > 0 {
+			all = append(all, nat.PortMapping{Protocol: s.protocol, Port: s.port, To: uint16(m.ContainerPort), From: from, At: here})
 		}
 	}
-	return t, nil
+	return all
 }

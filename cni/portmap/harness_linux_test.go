@@ -1,6 +1,7 @@
 package portmap_test
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -28,11 +29,12 @@ type space struct {
 	ns *netns.NS
 	*netif.Namespace
 	id     string
+	ifName string      // of a container; default eth0
 	result *cni.Result // of a container
 	stop   func()      // stops the servers
 }
 
-func newSpace(t *testing.T, id string) *space {
+func newSpace(t testing.TB, id string) *space {
 	t.Helper()
 	testenv.Kernel(t, testenv.Bridge, testenv.Veth)
 	ns, err := netns.New()
@@ -70,7 +72,7 @@ func (n *node) filterBridge(t *testing.T, on bool) {
 	}))
 }
 
-func newNode(t *testing.T) *node {
+func newNode(t testing.TB) *node {
 	t.Helper()
 	n := &node{space: newSpace(t, "node"), world: newSpace(t, "world")}
 	_, _, err := n.EnsureBridge(netif.Bridge{Name: "cni0"})
@@ -94,7 +96,7 @@ func newNode(t *testing.T) *node {
 
 // await waits until an interface answers for its addresses. The kernel completes a link in the background, and gives a
 // neighbour up after three seconds.
-func (s *space) await(t *testing.T, link string, addrs ...string) {
+func (s *space) await(t testing.TB, link string, addrs ...string) {
 	t.Helper()
 	require.NoError(t, s.WaitRunning(t.Context(), link))
 	for _, addr := range prefixes(addrs...) {
@@ -103,7 +105,7 @@ func (s *space) await(t *testing.T, link string, addrs ...string) {
 }
 
 // container attaches a container, like a plugin before this one.
-func (n *node) container(t *testing.T, id string, addrs ...string) *space {
+func (n *node) container(t testing.TB, id string, addrs ...string) *space {
 	t.Helper()
 	c := newSpace(t, id)
 	_, _, err := n.CreateVeth(netif.Veth{Name: "veth" + id, Peer: "eth0"}, c.Namespace)
@@ -154,7 +156,7 @@ func (n *node) call(command cni.Command, c *space, configs ...map[string]any) ([
 	config := map[string]any{"cniVersion": "1.1.0", "name": "pods", "type": "cnikit-portmap"}
 	inv := cni.Invocation{Command: command}
 	if c != nil {
-		inv.ContainerID, inv.IfName, inv.NetNS = c.id, "eth0", c.ns.Path()
+		inv.ContainerID, inv.IfName, inv.NetNS = c.id, cmp.Or(c.ifName, "eth0"), c.ns.Path()
 		prev, err := c.result.Encode("1.1.0")
 		if err != nil {
 			return nil, err
@@ -181,7 +183,7 @@ func (n *node) call(command cni.Command, c *space, configs ...map[string]any) ([
 	return out, err
 }
 
-func (n *node) must(t *testing.T, command cni.Command, c *space, configs ...map[string]any) {
+func (n *node) must(t testing.TB, command cni.Command, c *space, configs ...map[string]any) {
 	t.Helper()
 	_, err := n.call(command, c, configs...)
 	require.NoError(t, err)

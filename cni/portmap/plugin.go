@@ -3,7 +3,6 @@ package portmap
 import (
 	"context"
 	"errors"
-	"fmt"
 	"net/netip"
 	"slices"
 	"time"
@@ -12,9 +11,6 @@ import (
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/internal/nat"
 )
-
-// routeLocalnet lets packets from 127.0.0.1 leave the node through an interface, once they are masqueraded.
-const routeLocalnet = "ipv4/conf/route_localnet"
 
 // Plugin returns the plugin, of type "cnikit-portmap". It works on the network namespace of the calling thread as the node's.
 func Plugin() cni.Plugin[Config] {
@@ -31,7 +27,36 @@ func Plugin() cni.Plugin[Config] {
 	}
 }
 
-func add(ctx context.Context, r *cni.Request[Config]) (*cni.Result, error) {
+type request = cni.Request[Config]
+
+// node has the handles of a command.
+type node struct {
+	*netif.Namespace
+	ports *nat.PortMap
+}
+
+// open runs a function on the network namespace of the calling thread.
+func open(rulesDir string, use func(node) error) error {
+	host, err := netif.Current()
+	if err != nil {
+		return err
+	}
+	defer host.Close()
+	ports, err := nat.OpenPortMap()
+	if err != nil {
+		return err
+	}
+	defer ports.Close()
+	ports.KeepRecords(rulesDir)
+	return use(node{host, ports})
+}
+
+// change runs changes under the lock of the node.
+func (n node) change(ctx context.Context, changes func() error) error {
+	return n.ports.Change(func() (func(), error) { return n.Lock(ctx) }, changes)
+}
+
+func add(ctx context.Context, r *request) (*cni.Result, error) {
 	prev, err := r.RequirePrevResult()
 	if err != nil {
 		return nil, err
@@ -47,12 +72,13 @@ func add(ctx context.Context, r *cni.Request[Config]) (*cni.Result, error) {
 	if len(targets) == 0 {
 		return prev, nil
 	}
-	return prev, publish(ctx, r, targets)
+	markSecondary(r, targets)
+	return prev, open(r.Config.RulesDir, func(n node) error { return n.publish(ctx, r, targets) })
 }
 
 // vacate removes the mappings of dead containers to the addresses that do not get a mapping; publish does so for the others.
 // Usually it only reads, without the lock. A container without ports also starts if the table cannot be read.
-func vacate(ctx context.Context, r *cni.Request[Config], targets []nat.Target) error {
+func vacate(ctx context.Context, r *request, targets []nat.Target) error {
 	var addrs []netip.Addr
 	for _, ip := range r.PrevResult.IPs {
 		if addr := ip.Address.Addr(); inContainer(r, ip) && !slices.ContainsFunc(targets, func(t nat.Target) bool { return t.Addr == addr }) {
@@ -63,56 +89,115 @@ func vacate(ctx context.Context, r *cni.Request[Config], targets []nat.Target) e
 		return nil
 	}
 	var occupied bool
-	err := orWithout(open(func(p *nat.PortMap) (err error) {
-		occupied, err = p.Occupied(owner(r), addrs...)
-		return err
-	}))
-	if err != nil {
-		r.Log.Warn("the ports of a dead container with the same address may lead to this container", "error", err)
-	}
-	if !occupied {
-		return nil
-	}
-	return orWithout(change(ctx, func(p *nat.PortMap) error { return p.Vacate(owner(r), addrs...) }))
-}
-
-// publish adds the mappings, then enables route_localnet. An ADD never leaves that setting on without
-// the table, which keeps containers away from the node's 127.0.0.1.
-func publish(ctx context.Context, r *cni.Request[Config], targets []nat.Target) error {
-	var created, guarding bool
-	r.Undo("port mappings", func(ctx context.Context) error {
-		if err := del(ctx, r); err != nil || guarding || !created {
+	err := orWithout(open(r.Config.RulesDir, func(n node) (err error) {
+		if occupied, err = n.ports.Occupied(owner(r), nil, addrs...); !occupied {
 			return err
 		}
-		return change(ctx, (*nat.PortMap).RetireUnused)
-	})
-	err := change(ctx, func(p *nat.PortMap) error {
-		err := p.Add(owner(r), targets...)
-		created = p.Created()
-		return err
-	})
-	if err != nil {
-		return err
+		return n.change(ctx, func() error { return n.ports.Vacate(owner(r), nil, addrs...) })
+	}))
+	if err != nil && !occupied {
+		r.Log.Warn("the ports of a dead container with the same address may lead to this container", "error", err)
+		return nil
 	}
-	return reachFromLoopback(targets, func(node *netif.Namespace, link string) (err error) {
-		guarding, err = node.SetSetting(link, routeLocalnet, "1")
-		return err
+	return err
+}
+
+// markSecondary marks the addresses whose interface does not have the container's default route. The answers for their ports would
+// leave through another network, where a reverse path filter drops them.
+func markSecondary(r *request, targets []nat.Target) {
+	container, err := netif.Open(r.NetNS.Path)
+	if err != nil {
+		return // the newest attachment gets the ports
+	}
+	defer container.Close()
+	for i, t := range targets {
+		link, _ := container.LinkTo(nat.Elsewhere(t.Addr)) // fails without a default route
+		targets[i].Behind = link.Name != r.IfName
+	}
+}
+
+func (n node) publish(ctx context.Context, r *request, targets []nat.Target) error {
+	r.Undo("port mappings", func(ctx context.Context) error {
+		created := n.ports.Created()
+		return open(r.Config.RulesDir, func(n node) error {
+			if err := n.withdraw(ctx, r); err != nil || !created {
+				return err
+			}
+			return n.change(ctx, n.retireUnused)
+		})
 	})
+	return n.change(ctx, func() error {
+		if err := n.ports.Add(owner(r), targets...); err != nil {
+			return err
+		}
+		if r.Config.RulesDir != "" {
+			if err := n.ports.Record(owner(r), n.hostEnd(r)); err != nil {
+				r.Log.Warn("the ports may not return after a reload of the firewall", "error", err)
+			}
+		}
+		for _, t := range targets {
+			if _, err := n.LinkTo(t.Addr); isUnreachable(err) {
+				r.Log.Warn("the ports do not answer while the node does not have a route to the container", "address", t.Addr)
+			}
+		}
+		return n.openLoopback(targets)
+	})
+}
+
+// hostEnd returns the node's end of the container's interface, or the zero value if that is not a pair.
+func (n node) hostEnd(r *request) nat.Link {
+	container, err := netif.Open(r.NetNS.Path)
+	if err != nil {
+		return nat.Link{}
+	}
+	defer container.Close()
+	inside, _ := container.Link(r.IfName) // after an error it is not a pair
+	host, err := n.LinkByIndex(inside.Peer)
+	if err != nil || !inside.Paired() || host.Peer != inside.Index {
+		return nat.Link{}
+	}
+	return nat.Link{Name: host.Name, Index: host.Index}
 }
 
 // warnUnmapped logs a warning instead of failing the ADD: the reference plugin starts
 // such containers, too.
-func warnUnmapped(r *cni.Request[Config], targets []nat.Target) {
+func warnUnmapped(r *request, targets []nat.Target) {
+	mapped := map[service]bool{}
+	for _, t := range targets {
+		for _, p := range t.Ports {
+			mapped[service{p.Protocol, p.Port}] = true
+		}
+	}
 	for _, m := range r.Config.RuntimeConfig.PortMappings {
-		mapped := func(p nat.PortMapping) bool { return int(p.Port) == m.HostPort && p.Protocol == m.protocol() }
-		if !slices.ContainsFunc(targets, func(t nat.Target) bool { return slices.ContainsFunc(t.Ports, mapped) }) {
+		if !mapped[m.service()] {
 			r.Log.Warn("port is not mapped: there is nothing at hostIP that can lead to an address of the container", "hostPort", m.HostPort, "hostIP", m.HostIP)
 		}
 	}
 }
 
-func del(ctx context.Context, r *cni.Request[Config]) error {
-	return orWithout(change(ctx, func(p *nat.PortMap) error { return p.Delete(owner(r)) }))
+func del(ctx context.Context, r *request) error {
+	return orWithout(open(r.Config.RulesDir, func(n node) error {
+		var targets []nat.Target
+		if r.PrevResult != nil && r.Config.Validate() == nil {
+			targets, _ = wanted(r) // fails only for an invalid configuration
+		}
+		return n.change(ctx, func() error {
+			return errors.Join(n.ports.Delete(owner(r)), n.closeLoopback(), n.guardLoopback(targets))
+		})
+	}))
+}
+
+// withdraw is the DEL of a failed ADD.
+func (n node) withdraw(ctx context.Context, r *request) error {
+	return orWithout(n.change(ctx, func() error { return errors.Join(n.ports.DeleteOwn(owner(r)), n.closeLoopback()) }))
+}
+
+// retireUnused keeps a table that still guards an interface.
+func (n node) retireUnused() error {
+	if links, _, err := n.ports.Opened(); err != nil || len(links) > 0 {
+		return err
+	}
+	return n.ports.RetireUnused()
 }
 
 // orWithout returns nil for the error of a kernel without nftables: it cannot have
@@ -124,21 +209,31 @@ func orWithout(err error) error {
 	return err
 }
 
-func gc(ctx context.Context, r *cni.Request[Config]) error {
+func gc(ctx context.Context, r *request) error {
 	var valid []nat.Owner
 	for _, a := range r.Valid {
 		valid = append(valid, nat.Owner{Network: r.Network, ContainerID: a.ContainerID, IfName: a.IfName})
 	}
-	return orWithout(change(ctx, func(p *nat.PortMap) error { return p.GC(r.Network, valid...) }))
+	return orWithout(open(r.Config.RulesDir, func(n node) error {
+		return n.change(ctx, func() error { return errors.Join(n.ports.GC(r.Network, valid...), n.closeLoopback()) })
+	}))
 }
 
 // Cleanup removes the plugin's nftables table when a node is retired. While containers have mappings, it keeps the
 // table and returns an error. It works on the network namespace of the calling thread.
 //
-// Remove the bridge first, or set its route_localnet to 0: without the table, its ports reach 127.0.0.1 of the node.
-func Cleanup() error { return orWithout(open((*nat.PortMap).Retire)) }
+// It switches route_localnet off where the plugin has switched it on. Earlier releases did not note that, so remove the bridge first,
+// or set its route_localnet to 0: without the table, its ports reach 127.0.0.1 of the node.
+func Cleanup() error {
+	return orWithout(open("", func(n node) error {
+		if err := n.closeLoopback(); err != nil {
+			return err
+		}
+		return n.ports.Retire()
+	}))
+}
 
-func check(ctx context.Context, r *cni.Request[Config]) error {
+func check(ctx context.Context, r *request) error {
 	if _, err := r.RequirePrevResult(); err != nil {
 		return err
 	}
@@ -146,64 +241,29 @@ func check(ctx context.Context, r *cni.Request[Config]) error {
 	if err != nil || len(targets) == 0 {
 		return err
 	}
-	if err := reachFromLoopback(targets, func(node *netif.Namespace, link string) error {
-		value, err := node.Setting(link, routeLocalnet)
-		if err == nil && value != "1" {
-			return fmt.Errorf("the ports cannot be reached at 127.0.0.1: route_localnet of %s is %s; set it to 1", link, value)
+	return open("", func(n node) error {
+		if err := n.checkLoopback(targets); err != nil {
+			return err
 		}
-		return err
-	}); err != nil {
-		return err
-	}
-	return open(func(p *nat.PortMap) error { // a port moves between containers in two transactions
-		return locked(ctx, func() error { return p.Check(owner(r), targets...) })
+		unlock, err := n.Lock(ctx) // a port moves between containers in two transactions
+		if err != nil {
+			return err
+		}
+		defer unlock()
+		return n.ports.Check(owner(r), targets...)
 	})
 }
 
-func status(context.Context, *cni.Request[Config]) error { return open((*nat.PortMap).Usable) }
+func status(context.Context, *request) error {
+	return open("", func(n node) error { return n.ports.Try() })
+}
 
-func owner(r *cni.Request[Config]) nat.Owner {
+func owner(r *request) nat.Owner {
 	return nat.Owner{Network: r.Network, ContainerID: r.ContainerID, IfName: r.IfName}
 }
 
-func open(use func(*nat.PortMap) error) error {
-	p, err := nat.OpenPortMap()
-	if err != nil {
-		return err
-	}
-	defer p.Close()
-	return use(p)
-}
-
-// change runs do under a lock that excludes other plugins: a port that one container loses may
-// be about to move to the next.
-func change(ctx context.Context, do func(*nat.PortMap) error) error {
-	return open(func(p *nat.PortMap) error {
-		err := locked(ctx, func() error { return do(p) })
-		forgetErr := p.Forget()
-		if err == nil && orWithout(forgetErr) == nil && p.Unfinished() {
-			err = locked(ctx, p.Finish)
-		}
-		return errors.Join(err, forgetErr)
-	})
-}
-
-func locked(ctx context.Context, do func() error) error {
-	node, err := netif.Current()
-	if err != nil {
-		return err
-	}
-	defer node.Close()
-	unlock, err := node.Lock(ctx)
-	if err != nil {
-		return err
-	}
-	defer unlock()
-	return do()
-}
-
 // wanted returns the first address of each family that the container's interface has, with the ports that lead to it.
-func wanted(r *cni.Request[Config]) ([]nat.Target, error) {
+func wanted(r *request) ([]nat.Target, error) {
 	var all []nat.Target
 	var done []bool
 	for _, ip := range r.PrevResult.IPs {
@@ -223,33 +283,10 @@ func wanted(r *cni.Request[Config]) ([]nat.Target, error) {
 	return all, nil
 }
 
-func inContainer(r *cni.Request[Config], ip cni.IP) bool {
+func inContainer(r *request, ip cni.IP) bool {
 	if ip.Interface == nil || *ip.Interface < 0 || *ip.Interface >= len(r.PrevResult.Interfaces) {
 		return true
 	}
 	i := r.PrevResult.Interfaces[*ip.Interface]
 	return i.Name == r.IfName && i.Sandbox != ""
-}
-
-// reachFromLoopback calls do for the node's interface to a container that must be reachable from
-// 127.0.0.1.
-func reachFromLoopback(targets []nat.Target, do func(node *netif.Namespace, link string) error) error {
-	loopback := netip.MustParseAddr("127.0.0.1")
-	here := func(r region) bool { return len(r.within(nat.Range{First: loopback, Last: loopback})) > 0 }
-	for _, t := range targets {
-		if !t.Addr.Is4() || !here(t.Masquerade) || !slices.ContainsFunc(t.Ports, func(p nat.PortMapping) bool { return here(p.At) }) {
-			continue
-		}
-		node, err := netif.Current()
-		if err != nil {
-			return err
-		}
-		defer node.Close()
-		link, err := node.LinkTo(t.Addr)
-		if err != nil {
-			return fmt.Errorf("find the interface to the container: %w", err)
-		}
-		return do(node, link.Name)
-	}
-	return nil
 }

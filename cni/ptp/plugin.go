@@ -33,6 +33,10 @@ type Config struct {
 	IPMasq        bool   `json:"ipMasq"`
 	IPMasqBackend string `json:"ipMasqBackend"`
 
+	// RulesDir is a directory below /run in which the plugin records the rules of ipMasq, so that a node agent can
+	// restore them; see package cni/rules. Default: none.
+	RulesDir string `json:"rulesDir"`
+
 	// Notify is the type of a chained plugin that gets the ADD before the link passes packets, and
 	// the DEL after the link is gone, such as the notices of package cni/remote. It gets this
 	// configuration and the other commands, too; its result is ignored. Default: none.
@@ -54,11 +58,17 @@ func (c Config) Validate() error {
 	if err := pair.CheckLink(c.Link); err != nil {
 		return err
 	}
+	if err := pair.CheckRulesDir(c.RulesDir); err != nil {
+		return err
+	}
 	return pair.CheckBackend(c.IPMasqBackend)
 }
 
 func (c Config) shared() pair.Config {
-	return pair.Config{Mark: pair.PTP, IPAM: c.IPAM.Type, Notify: c.Notify, DNS: c.DNS, MTU: c.MTU, Link: c.Link, Masquerade: c.IPMasq, Gateway: true, OffLink: true}
+	return pair.Config{
+		Mark: pair.PTP, IPAM: c.IPAM.Type, Notify: c.Notify, DNS: c.DNS, MTU: c.MTU, Link: c.Link, Gateway: true, OffLink: true,
+		Masquerade: c.IPMasq, RulesDir: c.RulesDir,
+	}
 }
 
 // Plugin returns the plugin, of type "cnikit-ptp". Its Delegates may be set before use, and

@@ -16,4 +16,6 @@
 //	err = m.Check(owner, addresses...) // CHECK: the error names the missing parts
 //	err = m.Delete(owner)              // DEL: before the addresses are given back
 //	err = m.GC(r.Network, valid...)    // GC: deletes the elements of invalid owners
+//
+// With KeepRecords and Record, a plugin also stores the elements in a file, from which Repair restores them for a node agent.
 package nat

@@ -2,6 +2,7 @@ package nat
 
 import (
 	"encoding/binary"
+	"errors"
 	"net"
 	"net/netip"
 	"slices"
@@ -11,30 +12,61 @@ import (
 	"github.com/cnikit/cnikit/internal/nft"
 )
 
+// forget is [nft.Forget], but a kernel without ctnetlink is not an error: its entries time out.
+func forget(unwanted func(nft.Flow) bool) error {
+	if err := nft.Forget(nil, unwanted); !errors.Is(err, errors.ErrUnsupported) {
+		return err
+	}
+	return nil
+}
+
+// ForgetContainer removes the connections from and to the addresses of a deleted container from the connection tracking. They
+// would keep ports of the node, and lead the packets of their peers to the next container with the address.
+func ForgetContainer(addrs ...netip.Addr) error {
+	if len(addrs) == 0 {
+		return nil
+	}
+	return forget(func(f nft.Flow) bool {
+		return slices.Contains(addrs, f.Orig.Src.Addr()) || slices.Contains(addrs, f.Reply.Src.Addr())
+	})
+}
+
+// A service is a port of the node.
+type service struct {
+	protocol byte
+	port     uint16
+}
+
+func serviceOf(key []byte) service {
+	key = key[len(key)-serviceSize:]
+	return service{key[0], binary.BigEndian.Uint16(key[4:])}
+}
+
 // A trace is a UDP element of a set "mapped". It outlasts its claims until their flows are removed from the connection
 // tracking, so that the next DEL finds the port after a failure or a kill in between. Alone it does not affect packets.
 type trace struct {
 	comment   string
 	container netip.Addr
-	port      uint16
+	service
 }
 
-func (e element) isTrace() bool { return isMapped(e.set) && e.Key[len(e.Key)-8] == unix.IPPROTO_UDP }
+func (e element) isTrace() bool {
+	return isMapped(e.set) && serviceOf(e.Key).protocol == unix.IPPROTO_UDP
+}
 
 // trace returns the trace that an element is, or that belongs to a claim. ok is false for other elements.
 func (e element) trace() (t trace, ok bool) {
-	service := len(e.Key) - 8
-	if isClaim(e.set) {
-		service -= 4
+	switch {
+	case isClaim(e.set):
+		t = trace{e.Comment, e.container(), serviceOf(e.mapping().Key)}
+	case isMapped(e.set):
+		t = trace{e.Comment, e.container(), serviceOf(e.Key)}
 	}
-	if !isClaim(e.set) && !isMapped(e.set) || e.Key[service] != unix.IPPROTO_UDP {
-		return trace{}, false
-	}
-	return trace{e.Comment, e.container(), binary.BigEndian.Uint16(e.Key[service+4:])}, true
+	return t, t.protocol == unix.IPPROTO_UDP
 }
 
-// withdraw is remove, but leaves the traces to Finish.
-func (p *PortMap) withdraw(unwanted func(element) bool) ([]element, error) {
+// withdraw is remove, but leaves the traces to finish.
+func (p *PortMap) withdraw(unwanted func(element) bool) error {
 	return p.remove(func(e element) bool {
 		if !e.isTrace() {
 			return unwanted(e)
@@ -46,58 +78,69 @@ func (p *PortMap) withdraw(unwanted func(element) bool) ([]element, error) {
 	})
 }
 
-// Forget makes the next UDP packets to the changed mappings follow the current rules. It reads all connections of the node,
-// which takes long; other handles may change the table meanwhile.
-func (p *PortMap) Forget() error {
-	at := p.changedPorts()
-	if len(at) == 0 {
-		return nil
-	}
-	own, err := net.InterfaceAddrs()
-	if err != nil {
-		return err
-	}
-	return nft.Forget(nil, func(f nft.Flow) bool {
-		if f.Protocol != unix.IPPROTO_UDP {
-			return false
-		}
-		dst := f.Orig.Dst
-		addr := dst.Addr()
-		local := addr.IsLoopback() || slices.ContainsFunc(own, func(a net.Addr) bool { return a.(*net.IPNet).IP.Equal(addr.AsSlice()) })
-		return local && slices.ContainsFunc(at[dst.Port()], func(r Range) bool { return r.First.Is4() == addr.Is4() && r.contains(addr) })
-	})
+// A move is a claim that was added or removed.
+type move struct {
+	at        Range // addresses of the node
+	container netip.Addr
+	removed   bool
 }
 
-// changedPorts returns the addresses of the node for each changed UDP port. A trace without its claims stands for all addresses.
-func (p *PortMap) changedPorts() map[uint16][]Range {
-	at, claimed := map[uint16][]Range{}, map[trace]bool{}
-	all := func(t trace) Range { return RangeOf(netip.PrefixFrom(t.container, 0)) }
-	for _, e := range p.changed {
-		t, ok := e.trace()
-		if !ok || !isClaim(e.set) {
-			continue
+// moves returns the changed claims. A trace without its claims stands for all addresses.
+func (p *PortMap) moves() map[service][]move {
+	all, claimed := map[service][]move{}, map[trace]bool{}
+	for i, e := range slices.Concat(p.removed, p.added) {
+		if isClaim(e.set) {
+			t, _ := e.trace()
+			all[t.service], claimed[t] = append(all[t.service], move{e.mapping().area().at, t.container, i < len(p.removed)}), true
 		}
-		r := all(t)
-		if end, n := len(e.Key)-12, t.container.BitLen()/8; end > 0 { // the key has an address before protocol and port
-			r.First, _ = netip.AddrFromSlice(e.Key[end-n : end])
-			r.Last, _ = netip.AddrFromSlice(e.End[end-n : end])
-		}
-		at[t.port], claimed[t] = append(at[t.port], r), true
 	}
 	for t := range p.traces {
 		if !claimed[t] {
-			at[t.port] = append(at[t.port], all(t))
+			all[t.service] = append(all[t.service], move{RangeOf(netip.PrefixFrom(t.container, 0)), t.container, true})
 		}
 	}
-	return at
+	return all
 }
 
-// Unfinished reports whether the changes need [PortMap.Finish].
-func (p *PortMap) Unfinished() bool { return len(p.traces) > 0 }
+// forgetMoved makes the next packets to the changed ports follow the current rules. It reads all connections of the node, which takes
+// long; other handles may change the table meanwhile.
+func (p *PortMap) forgetMoved() error {
+	moves := p.moves()
+	if len(moves) == 0 {
+		return nil
+	}
+	local, err := localAddresses()
+	if err != nil {
+		return err
+	}
+	moved := func(protocol byte, end netip.AddrPort, concerns func(move) bool) bool {
+		return slices.ContainsFunc(moves[service{protocol, end.Port()}], func(m move) bool {
+			return (end.Addr().IsLoopback() || local[end.Addr()]) && m.at.contains(end.Addr()) && concerns(m)
+		})
+	}
+	return forget(func(f nft.Flow) bool {
+		udp := f.Protocol == unix.IPPROTO_UDP
+		// A working connection of TCP or SCTP stays with its server as long as that has the mapping.
+		arriving := func(m move) bool { return udp || !f.Replied || m.removed && f.Reply.Src.Addr() == m.container }
+		// A flow that left from the port takes the packets of its peer as answers. Only the holder of the port may have one.
+		leaving := func(m move) bool { return udp && m.removed == (f.Orig.Src.Addr() == m.container) }
+		return moved(f.Protocol, f.Orig.Dst, arriving) || moved(f.Protocol, f.Reply.Dst, leaving)
+	})
+}
 
-// Finish removes the last elements of removed UDP mappings. It is a change. Call it only after the earlier changes and
-// [PortMap.Forget] have succeeded.
-func (p *PortMap) Finish() error {
+func localAddresses() (map[netip.Addr]bool, error) {
+	own, err := net.InterfaceAddrs()
+	local := map[netip.Addr]bool{}
+	for _, a := range own {
+		if p, err := netip.ParsePrefix(a.String()); err == nil {
+			local[p.Addr()] = true
+		}
+	}
+	return local, err
+}
+
+// finish removes the last elements of removed UDP mappings.
+func (p *PortMap) finish() error {
 	claims, err := p.list(isClaim)
 	if err != nil {
 		return err
@@ -107,9 +150,8 @@ func (p *PortMap) Finish() error {
 			delete(p.traces, t) // added again since
 		}
 	}
-	_, err = p.remove(func(e element) bool {
+	return p.remove(func(e element) bool {
 		t, ok := e.trace()
 		return ok && p.traces[t]
 	})
-	return err
 }

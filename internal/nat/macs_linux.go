@@ -1,12 +1,14 @@
 package nat
 
 import (
+	"bytes"
 	"errors"
 	"fmt"
 	"net"
 	"slices"
 
 	"github.com/google/nftables"
+	"github.com/google/nftables/binaryutil"
 	"github.com/google/nftables/expr"
 	"golang.org/x/sys/unix"
 
@@ -18,11 +20,13 @@ type SourceMACs struct{ *table }
 
 // OpenSourceMACs opens the nftables table, "cnikit_macs" of the family bridge.
 func OpenSourceMACs() (*SourceMACs, error) {
-	t, err := open(nftables.TableFamilyBridge, macsTable)
+	t, err := open(nftables.TableFamilyBridge, MACsTable)
 	if err != nil {
 		return nil, err
 	}
+	t.needs = "the family bridge of nf_tables"
 	ports := t.set("ports", "ports", false, nftables.TypeIFName)
+	ports.KeyByteOrder = binaryutil.NativeEndian // else nft(8) prints empty names, and refuses to read them
 	sources := t.set("sources", "sources", false, nftables.TypeIFName, nftables.TypeEtherAddr)
 	port := field{unix.IFNAMSIZ, func(register uint32) expr.Any { return &expr.Meta{Key: expr.MetaKeyIIFNAME, Register: register} }}
 	source := field{6, func(register uint32) expr.Any {
@@ -35,9 +39,20 @@ func OpenSourceMACs() (*SourceMACs, error) {
 	return &SourceMACs{t}, nil
 }
 
-// Add restricts the port to the address. An existing entry is not an error.
+// Add restricts the port to the address, in place of the address of an earlier port of that name. An existing entry is not an error.
 func (m *SourceMACs) Add(o Owner, port string, mac [6]byte) error {
-	return m.put(m.elements(o, port, mac))
+	m.added = m.elements(o, port, mac)
+	name, source := m.added[0], m.added[1]
+	earlier, err := m.reader.Find(name.set.Name, name.Key)
+	if err == nil && len(earlier) > 0 {
+		err = m.remove(func(e element) bool {
+			return e.set == source.set && bytes.HasPrefix(e.Key, name.Key) && !e.equal(source)
+		})
+	}
+	if err != nil {
+		return err
+	}
+	return m.put(m.added)
 }
 
 // Check returns an error when a part of the result of [SourceMACs.Add] is missing. If the attachment was added with
@@ -63,8 +78,7 @@ func (m *SourceMACs) Delete(o Owner) error { return errors.Join(m.table.Delete(o
 func (m *SourceMACs) DeleteOwn(o Owner) error { return m.table.Delete(o) }
 
 func (m *SourceMACs) elements(o Owner, port string, mac [6]byte) []element {
-	name := make([]byte, unix.IFNAMSIZ)
-	copy(name, port)
+	name := interfaceKey(port)
 	elements := make([]element, len(m.sets))
 	for i, key := range [][]byte{name, slices.Concat(name, mac[:], []byte{0, 0})} { // padded to registers
 		elements[i] = element{set: m.sets[i], Member: nft.Member{Key: key, End: key, Comment: o.comment()}, probe: key}

@@ -16,32 +16,43 @@ import (
 // leave the node. Packets to the network itself and to multicast groups are not changed.
 type Masquerade struct{ *table }
 
-const masqueradeTable, macsTable = "cnikit_masquerade", "cnikit_macs"
-
-// WithoutPairTables reports whether the namespace of the calling thread certainly has neither the default table of [Masquerade] nor
-// the table of [SourceMACs]. It is cheaper than opening them.
-func WithoutPairTables() bool {
-	masquerade, err := nft.ReadTable(nil, unix.NFPROTO_INET, masqueradeTable)
+// Missing returns the tables of attachments that the namespace of the calling thread certainly does not have. It is cheaper than
+// opening them.
+func Missing(tables ...string) map[string]bool {
+	missing := map[string]bool{}
+	r, err := nft.ReadTable(nil, unix.NFPROTO_INET, "")
 	if err != nil {
-		return false
+		return missing
 	}
-	defer masquerade.Close()
-	return !slices.ContainsFunc([]*nft.Reader{masquerade, masquerade.Beside(unix.NFPROTO_BRIDGE, macsTable)}, func(r *nft.Reader) bool {
-		exists, err := r.Exists()
-		return exists || err != nil
-	})
+	defer r.Close()
+	for _, name := range tables {
+		exists, err := r.Beside(familyOfTable(name), name).Exists()
+		missing[name] = !exists && err == nil
+	}
+	return missing
+}
+
+// Watch opens a watcher for a table of attachments, in the namespace of the calling thread.
+func Watch(table string) (*nft.Watcher, error) { return nft.WatchTable(familyOfTable(table), table) }
+
+func familyOfTable(name string) byte {
+	if name == MACsTable {
+		return unix.NFPROTO_BRIDGE
+	}
+	return unix.NFPROTO_INET
 }
 
 // OpenMasquerade opens the nftables table of that name, of the family inet; "" is "cnikit_masquerade". The first change
 // creates the missing parts of the table.
 func OpenMasquerade(name string) (*Masquerade, error) {
 	if name == "" {
-		name = masqueradeTable
+		name = MasqueradeTable
 	}
 	t, err := open(nftables.TableFamilyINet, name)
 	if err != nil {
 		return nil, err
 	}
+	t.needs = "Linux 5.6 with the modules nft_chain_nat and nft_masq"
 	t.masquerade()
 	return &Masquerade{t}, nil
 }
@@ -49,7 +60,43 @@ func OpenMasquerade(name string) (*Masquerade, error) {
 // Add masquerades the addresses of an attachment. Their prefix lengths determine its network. Existing addresses are not an
 // error.
 func (m *Masquerade) Add(o Owner, addresses ...netip.Prefix) error {
-	return m.put(m.sources(o, addresses))
+	m.added = m.sources(o, addresses)
+	return m.put(m.added)
+}
+
+// Vacate ends the masquerading of addresses for the attachments that had them before o. See [PortMap.Vacate] for gone.
+func (m *Masquerade) Vacate(o Owner, gone func(Owner) bool, addresses ...netip.Prefix) error {
+	isDead := predecessors(o, gone)
+	return m.converge(func() (out, in []element, err error) {
+		_, out, err = m.compare(m.sources(o, addresses))
+		return slices.DeleteFunc(out, func(e element) bool { return !isDead(e.Comment) }), nil, err
+	})
+}
+
+// Freed returns the addresses whose masquerading this handle has ended.
+func (m *Masquerade) Freed() (addrs []netip.Addr) {
+	for _, e := range m.removed {
+		addrs = append(addrs, e.source())
+	}
+	return addrs
+}
+
+func (e element) source() netip.Addr {
+	addr, _ := netip.AddrFromSlice(e.Key[:len(e.Key)/2])
+	return addr
+}
+
+// Change is [table.Change]. Then it removes the flows without an answer that left with an address of a container before its element
+// was added: they would never be masqueraded.
+func (m *Masquerade) Change(lock func() (unlock func(), err error), changes func() error) error {
+	if err := m.table.Change(lock, changes); err != nil || len(m.added) == 0 {
+		return err
+	}
+	added := map[netip.Addr]bool{}
+	for _, e := range m.added {
+		added[e.source()] = true
+	}
+	return forget(func(f nft.Flow) bool { return !f.Replied && added[f.From] && f.Reply.Dst == f.Orig.Src })
 }
 
 // Check returns an error when a part of the result of [Masquerade.Add] is missing.

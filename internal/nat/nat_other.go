@@ -6,6 +6,8 @@ import (
 	"errors"
 	"fmt"
 	"net/netip"
+
+	"github.com/cnikit/cnikit/internal/nft"
 )
 
 var errUnsupported = fmt.Errorf("translation of addresses needs Linux: %w", errors.ErrUnsupported)
@@ -13,8 +15,14 @@ var errUnsupported = fmt.Errorf("translation of addresses needs Linux: %w", erro
 // Masquerade cannot exist on this platform; see the Linux documentation.
 type Masquerade struct{}
 
-// WithoutPairTables returns false.
-func WithoutPairTables() bool { return false }
+// Missing returns nil.
+func Missing(...string) map[string]bool { return nil }
+
+// Watch is not supported on this platform.
+func Watch(string) (*nft.Watcher, error) { return nil, errUnsupported }
+
+// ForgetContainer is not supported on this platform.
+func ForgetContainer(...netip.Addr) error { return errUnsupported }
 
 // OpenMasquerade is not supported on this platform.
 func OpenMasquerade(string) (*Masquerade, error) { return nil, errUnsupported }
@@ -37,8 +45,29 @@ func (m *Masquerade) DeleteOwn(Owner) error { return errUnsupported }
 // GC is not supported on this platform.
 func (m *Masquerade) GC(string, ...Owner) error { return errUnsupported }
 
-// Usable is not supported on this platform.
-func (m *Masquerade) Usable() error { return errUnsupported }
+// Try is not supported on this platform.
+func (m *Masquerade) Try() error { return errUnsupported }
+
+// Vacate is not supported on this platform.
+func (m *Masquerade) Vacate(Owner, func(Owner) bool, ...netip.Prefix) error { return errUnsupported }
+
+// Freed does nothing.
+func (m *Masquerade) Freed() []netip.Addr { return nil }
+
+// KeepRecords does nothing.
+func (m *Masquerade) KeepRecords(string) {}
+
+// Record is not supported on this platform.
+func (m *Masquerade) Record(Owner, Link) error { return errUnsupported }
+
+// Faults is not supported on this platform.
+func (m *Masquerade) Faults(Host) (string, error) { return "", errUnsupported }
+
+// Repair is not supported on this platform.
+func (m *Masquerade) Repair(Host) error { return errUnsupported }
+
+// Change is not supported on this platform.
+func (m *Masquerade) Change(func() (func(), error), func() error) error { return errUnsupported }
 
 // Retire is not supported on this platform.
 func (m *Masquerade) Retire() error { return errUnsupported }
@@ -74,16 +103,27 @@ func (p *PortMap) Add(Owner, ...Target) error { return errUnsupported }
 func (p *PortMap) Check(Owner, ...Target) error { return errUnsupported }
 
 // Occupied is not supported on this platform.
-func (p *PortMap) Occupied(Owner, ...netip.Addr) (bool, error) { return false, errUnsupported }
+func (p *PortMap) Occupied(Owner, func(Owner) bool, ...netip.Addr) (bool, error) {
+	return false, errUnsupported
+}
 
 // Vacate is not supported on this platform.
-func (p *PortMap) Vacate(Owner, ...netip.Addr) error { return errUnsupported }
+func (p *PortMap) Vacate(Owner, func(Owner) bool, ...netip.Addr) error { return errUnsupported }
 
-// Forget is not supported on this platform.
-func (p *PortMap) Forget() error { return errUnsupported }
+// Has is not supported on this platform.
+func (p *PortMap) Has(Owner) (bool, error) { return false, errUnsupported }
 
-// Unfinished returns false.
-func (p *PortMap) Unfinished() bool { return false }
+// Guard is not supported on this platform.
+func (p *PortMap) Guard() error { return errUnsupported }
 
-// Finish is not supported on this platform.
-func (p *PortMap) Finish() error { return errUnsupported }
+// NoteOpened is not supported on this platform.
+func (p *PortMap) NoteOpened(string) error { return errUnsupported }
+
+// NoteClosed is not supported on this platform.
+func (p *PortMap) NoteClosed(string) error { return errUnsupported }
+
+// Opened is not supported on this platform.
+func (p *PortMap) Opened() ([]string, bool, error) { return nil, false, errUnsupported }
+
+// BesideReference does nothing.
+func (p *PortMap) BesideReference() bool { return false }

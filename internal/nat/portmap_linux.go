@@ -1,7 +1,6 @@
 package nat
 
 import (
-	"bytes"
 	"encoding/binary"
 	"errors"
 	"fmt"
@@ -10,31 +9,43 @@ import (
 	"strings"
 
 	"github.com/google/nftables"
+	"github.com/google/nftables/binaryutil"
 	"github.com/google/nftables/expr"
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/internal/nft"
 )
 
-// PortMap forwards packets from ports of the node to containers. If several containers claim a port, the newest one gets it.
-// When that is deleted, the previous one gets the port again. Changes must not overlap with changes by another handle;
-// call [PortMap.Forget] after them, and then [PortMap.Finish].
+// PortMap forwards packets from ports of the node to containers. If several containers claim a port at the same address, the newest
+// one gets it. When that is deleted, the previous one gets the port again. Make changes inside [PortMap.Change].
 type PortMap struct {
 	*table
 	families [2]portSets
-	changed  []element      // for Forget
-	traces   map[trace]bool // for Finish
+	opened   *nftables.Set
+	traces   map[trace]bool // for finish
 }
 
 // OpenPortMap opens the nftables table cnikit_hostports. The first change creates the missing parts of the table.
 func OpenPortMap() (*PortMap, error) {
-	t, err := open(nftables.TableFamilyINet, "cnikit_hostports")
+	t, err := open(nftables.TableFamilyINet, PortsTable)
 	if err != nil {
 		return nil, err
 	}
+	t.needs = "Linux 5.6 with the modules nft_chain_nat, nft_nat, nft_masq, nft_ct and nft_fib_inet"
 	p := &PortMap{table: t, traces: map[trace]bool{}}
 	p.layOut()
 	return p, nil
+}
+
+// Change runs changes under a lock that excludes other handles: a port that one container loses may be about to move to the next. Then
+// it updates the connection tracking, without the lock.
+func (p *PortMap) Change(lock func() (unlock func(), err error), changes func() error) error {
+	err := p.table.Change(lock, changes)
+	forgetErr := p.forgetMoved()
+	if err == nil && forgetErr == nil && len(p.traces) > 0 {
+		err = p.table.Change(lock, p.finish)
+	}
+	return errors.Join(err, forgetErr)
 }
 
 // Add sets the mappings of an attachment and removes its earlier ones. It also removes the mappings of other attachments with
@@ -45,71 +56,93 @@ func (p *PortMap) Add(o Owner, targets ...Target) error {
 		return err
 	}
 	var addrs []netip.Addr
+	var elements []element
 	for _, t := range targets {
 		addrs = append(addrs, t.Addr)
+		elements = append(elements, claim(p.elements(o, t), claims, orderOf(o, t.Behind, claims))...)
 	}
-	isDead, order := dead(o, claims, addrs), uint32(1)
-	for _, c := range claims {
-		order = max(order, binary.BigEndian.Uint32(c.Key[len(c.Key)-4:])+1)
+	gone, wanted := dead(o, claims, addrs), identities(elements)
+	if err := p.dropRecords(gone.owners); err != nil {
+		return err
 	}
-	elements := p.elements(o, targets)
-	for i, e := range elements {
-		elements[i] = e.claim(claims, order)
-	}
-	removed, err := p.withdraw(func(e element) bool {
-		return isDead(e) || o.owns(e) && isClaim(e.set) && !slices.ContainsFunc(elements, e.equal)
+	own := o.comment()
+	err = p.withdraw(func(e element) bool {
+		return gone.has(e) || e.Comment == own && !isMapping(e.set) && !wanted[e.identity()]
 	})
 	if err != nil {
 		return err
 	}
-	p.changed = slices.Concat(p.changed, removed, elements)
+	p.added = elements
 	return errors.Join(p.put(elements), p.settle())
 }
 
 // Occupied reports whether [PortMap.Vacate] would remove elements. It may overlap with changes by other handles.
-func (p *PortMap) Occupied(o Owner, addrs ...netip.Addr) (bool, error) {
-	left, err := p.leftAt(o, addrs)
+func (p *PortMap) Occupied(o Owner, gone func(Owner) bool, addrs ...netip.Addr) (bool, error) {
+	left, err := p.leftAt(predecessors(o, gone), addrs)
 	return len(left) > 0, err
 }
 
-// Vacate removes the mappings of the attachments that had one of these addresses before o, in the same network. Other networks
-// may be isolated, and have the same addresses.
-func (p *PortMap) Vacate(o Owner, addrs ...netip.Addr) error {
-	left, err := p.leftAt(o, addrs)
+// Vacate removes the mappings of the attachments that had one of these addresses before o. Other networks may be isolated, and have
+// the same addresses, so their attachments count only if gone returns true. gone may be nil.
+func (p *PortMap) Vacate(o Owner, gone func(Owner) bool, addrs ...netip.Addr) error {
+	left, err := p.leftAt(predecessors(o, gone), addrs)
 	if err != nil {
 		return err
 	}
-	return p.end(dead(o, left, addrs))
+	leavers := dead(o, left, addrs)
+	if err := p.dropRecords(leavers.owners); err != nil {
+		return err
+	}
+	return p.end(leavers.has)
 }
 
-// leftAt returns the claims and traces that other attachments of the network have for these container addresses.
-func (p *PortMap) leftAt(o Owner, addrs []netip.Addr) ([]element, error) {
+// predecessors selects the attachments that cannot have an address of o any longer.
+func predecessors(o Owner, gone func(Owner) bool) owners {
+	ofOurs, own := stale(o.Network, []Owner{o}), o.comment()
+	return func(comment string) bool {
+		parts := strings.SplitN(comment, ":", 3)
+		return ofOurs(comment) || comment != own && gone != nil && len(parts) == 3 && gone(Owner{parts[0], parts[1], parts[2]})
+	}
+}
+
+// leftAt returns the claims and traces that some attachments have for these container addresses.
+func (p *PortMap) leftAt(of owners, addrs []netip.Addr) ([]element, error) {
 	all, err := p.list(func(s *set) bool {
 		ofFamily := func(a netip.Addr) bool { return strings.HasSuffix(s.Name, families()[familyOf(a)].name) }
 		return (isClaim(s) || isMapped(s)) && slices.ContainsFunc(addrs, ofFamily)
 	})
-	other := stale(o.Network, []Owner{o})
 	return slices.DeleteFunc(all, func(e element) bool {
-		return !other(e) || !isClaim(e.set) && !e.isTrace() || !slices.Contains(addrs, e.container())
+		return !isClaim(e.set) && !e.isTrace() || !slices.Contains(addrs, e.container()) || !of(e.Comment)
 	}), err
 }
 
-// dead selects the elements of the other attachments with a claim for one of the addresses of o, and their traces there.
-func dead(o Owner, elements []element, addrs []netip.Addr) func(element) bool {
-	owners := map[string]bool{}
+// leavers are the other attachments with a claim for an address of a new one.
+type leavers struct {
+	comments map[string]bool
+	own      string
+	addrs    []netip.Addr
+}
+
+func dead(o Owner, elements []element, addrs []netip.Addr) leavers {
+	l := leavers{map[string]bool{}, o.comment(), addrs}
 	for _, e := range elements {
-		if isClaim(e.set) && slices.Contains(addrs, e.container()) {
-			owners[e.Comment] = true
+		if isClaim(e.set) && e.Comment != l.own && slices.Contains(addrs, e.container()) {
+			l.comments[e.Comment] = true
 		}
 	}
-	return func(e element) bool {
-		return !o.owns(e) && (owners[e.Comment] || e.isTrace() && slices.Contains(addrs, e.container()))
-	}
+	return l
+}
+
+func (l leavers) owners(comment string) bool { return l.comments[comment] }
+
+// has selects their elements, and foreign traces at the addresses.
+func (l leavers) has(e element) bool {
+	return l.comments[e.Comment] || e.Comment != l.own && e.isTrace() && slices.Contains(l.addrs, e.container())
 }
 
 // container returns the container's address in a claim or a trace.
 func (e element) container() netip.Addr {
-	part, after := e.Key, 8
+	part, after := e.Key, serviceSize
 	if isClaim(e.set) {
 		part, after = e.Data, 4
 	}
@@ -117,17 +150,19 @@ func (e element) container() netip.Addr {
 	return addr
 }
 
+func isMapped(s *set) bool { return strings.HasPrefix(s.Name, "mapped") }
+
 // Check returns an error when a part of the result of [PortMap.Add] is missing.
 func (p *PortMap) Check(o Owner, targets ...Target) error {
-	elements := p.elements(o, targets)
 	claims, err := p.list(isClaim)
 	if err != nil {
 		return err
 	}
-	for i, e := range elements {
-		elements[i] = e.claim(claims, 0)
+	var elements []element
+	for _, t := range targets {
+		elements = append(elements, p.elements(o, t)...)
 	}
-	if err := p.check(elements); err != nil {
+	if err := p.check(claim(elements, claims, 0)); err != nil {
 		return err
 	}
 	over, missing, err := p.unsettled()
@@ -137,103 +172,59 @@ func (p *PortMap) Check(o Owner, targets ...Target) error {
 	return err
 }
 
+// Has reports whether an attachment has claims or traces. It may overlap with changes by other handles.
+func (p *PortMap) Has(o Owner) (bool, error) {
+	all, err := p.list(func(s *set) bool { return isClaim(s) || isMapped(s) })
+	return slices.ContainsFunc(all, o.owns), err
+}
+
 // Delete removes the mappings of an attachment, even if the reference plugin created them. An unknown attachment is not an
 // error.
-func (p *PortMap) Delete(o Owner) error { return errors.Join(p.end(o.owns), p.referencePorts(o)) }
+func (p *PortMap) Delete(o Owner) error { return errors.Join(p.DeleteOwn(o), p.referencePorts(o)) }
+
+// DeleteOwn is Delete without the mappings of the reference plugin.
+func (p *PortMap) DeleteOwn(o Owner) error {
+	if err := p.dropRecord(o.comment()); err != nil {
+		return err
+	}
+	return p.end(o.owns)
+}
 
 // GC removes the mappings of all attachments of a network, except the valid ones.
-func (p *PortMap) GC(network string, valid ...Owner) error { return p.end(stale(network, valid)) }
+func (p *PortMap) GC(network string, valid ...Owner) error {
+	isStale := stale(network, valid)
+	if err := p.dropRecords(isStale); err != nil {
+		return err
+	}
+	return p.end(isStale.elements)
+}
 
 func (p *PortMap) end(unwanted func(element) bool) error {
-	removed, err := p.withdraw(unwanted)
-	p.changed = append(p.changed, removed...)
+	err := p.withdraw(unwanted)
 	return errors.Join(err, p.settle())
 }
 
-func isClaim(s *set) bool { return strings.HasPrefix(s.Name, "claims") }
-
-func isMapped(s *set) bool { return strings.HasPrefix(s.Name, "mapped") }
-
-// claim returns the claim of an attachment on an element: the existing claim, or a new one.
-func (e element) claim(claims []element, order uint32) element {
-	if e.set.claims == nil {
-		return e
-	}
-	if at := slices.IndexFunc(claims, func(c element) bool { return e.equal(c.claimed(e.set)) }); at >= 0 {
-		return claims[at]
-	}
-	e.Key, e.End = binary.BigEndian.AppendUint32(slices.Clone(e.Key), order), binary.BigEndian.AppendUint32(slices.Clone(e.End), order)
-	e.set = e.set.claims
-	return e
-}
-
-// claimed returns the element of a claim, if the claim is on an element of this set.
-func (e element) claimed(s *set) element {
-	if s.claims == e.set {
-		e.set, e.Key, e.End = s, e.Key[:len(e.Key)-4], e.End[:len(e.End)-4]
-	}
-	return e
-}
-
-// settle assigns each port to the newest attachment that claims it.
-func (p *PortMap) settle() error {
-	for {
-		over, missing, err := p.unsettled()
-		if err != nil || len(over)+len(missing) == 0 {
-			return err
-		}
-		if len(over) > most { // first, because they may conflict with the missing ones
-			over, missing = over[:most], nil
-		}
-		missing = missing[:min(len(missing), most)]
-		if err := p.change(func(c *nftables.Conn) error {
-			return errors.Join(p.each(over, c.SetDeleteElements), p.each(missing, c.SetAddElements))
-		}); err != nil {
-			return err
-		}
-	}
-}
-
-// unsettled returns the elements without a valid claim, and the missing elements.
-func (p *PortMap) unsettled() (over, missing []element, err error) {
-	claims, err := p.list(isClaim)
+// Faults is [table.Faults], with the mappings that differ from the claims.
+func (p *PortMap) Faults(h Host) (string, error) {
+	r, err := p.survey(h, h.Open != "")
 	if err != nil {
-		return nil, nil, err
+		return "", err
 	}
-	slices.SortStableFunc(claims, func(a, b element) int { return bytes.Compare(b.Key[len(b.Key)-4:], a.Key[len(a.Key)-4:]) })
-	over, err = p.list(func(s *set) bool { return s.claims != nil })
-	if err != nil {
-		return nil, nil, err
-	}
-	there, taken := byPort(over), map[string][]element{}
-	for _, c := range claims {
-		for _, s := range p.sets {
-			if s.claims != c.set {
-				continue
-			}
-			e := c.claimed(s)
-			if slices.ContainsFunc(taken[e.port()], e.overlaps) {
-				continue
-			}
-			taken[e.port()] = append(taken[e.port()], e)
-			if !slices.ContainsFunc(there[e.port()], e.equal) {
-				missing = append(missing, e)
-			}
-		}
-	}
-	over = slices.DeleteFunc(over, func(e element) bool { return slices.ContainsFunc(taken[e.port()], e.equal) })
-	return over, missing, nil
+	over, missing, err := p.unsettled()
+	r.dead, r.lost = append(r.dead, over...), append(r.lost, missing...)
+	return r.String(), err
 }
 
-// port returns the common part of conflicting elements: family, protocol and port.
-func (e element) port() string { return e.set.rivals + string(e.Key[len(e.Key)-8:]) }
-
-func byPort(elements []element) map[string][]element {
-	all := map[string][]element{}
-	for _, e := range elements {
-		all[e.port()] = append(all[e.port()], e)
+// Repair is [table.Repair]. It also restores the rules without any mapping, if they guard an open interface.
+func (p *PortMap) Repair(h Host) error {
+	noted, err := p.reader.HasSet(p.opened.Name)
+	if err != nil {
+		return err
 	}
-	return all
+	if err := errors.Join(p.repair(h, h.Open != ""), p.settle()); err != nil || noted || h.Open == "" {
+		return err
+	}
+	return p.NoteOpened(h.Open) // the note was lost with the table, or an earlier release did not make it
 }
 
 // afterOthers is the priority of the chains that change destinations: kube-proxy and the reference plugin run first.
@@ -253,8 +244,9 @@ func (p *PortMap) layOut() {
 	out := p.hook("output", nftables.ChainTypeNAT, nftables.ChainHookOutput, nftables.ChainPriorityRef(afterOthers))
 	post := p.hook("postrouting", nftables.ChainTypeNAT, nftables.ChainHookPostrouting, nftables.ChainPriorityNATSource)
 	input := p.hook("input", nftables.ChainTypeFilter, nftables.ChainHookInput, nftables.ChainPriorityFilter)
-	hostPorts := &chain{Chain: &nftables.Chain{Table: p.Table, Name: "hostports"}}
-	p.chains = append(p.chains, hostPorts)
+	hostPorts := p.hook("hostports", "", nil, nil)
+	p.opened = &nftables.Set{Table: p.Table, Name: "opened", KeyType: nftables.TypeIFName, KeyByteOrder: binaryutil.NativeEndian}
+	p.common = append(p.common, fixed{Set: p.opened})
 
 	// The kernel drops packets to 127.0.0.1 from outside, until route_localnet is enabled. It always drops answers to ::1.
 	const comment = "loopback addresses are for the node alone"
@@ -267,7 +259,7 @@ func (p *PortMap) layOut() {
 
 	toNode := []expr.Any{&expr.Fib{Register: 1, FlagDADDR: true, ResultADDRTYPE: true}, equal(binary.NativeEndian.AppendUint32(nil, unix.RTN_LOCAL)...)}
 	for _, c := range []*chain{pre, out} {
-		c.rule("packets to the node", toNode, nil, &expr.Verdict{Kind: expr.VerdictJump, Chain: hostPorts.Name})
+		c.rule("packets to the node", toNode, nil, hostPorts.jump())
 	}
 	for i, f := range families() {
 		p.layOutFamily(f, &p.families[i], hostPorts, post)
@@ -275,35 +267,50 @@ func (p *PortMap) layOut() {
 }
 
 func (p *PortMap) layOutFamily(f family, sets *portSets, hostPorts, post *chain) {
+	p.addPortSets(f, sets)
 	protocol := field{4, func(register uint32) expr.Any { return &expr.Meta{Key: expr.MetaKeyL4PROTO, Register: register} }}
 	port := field{4, func(register uint32) expr.Any {
 		return &expr.Payload{DestRegister: register, Base: expr.PayloadBaseTransportHeader, Offset: 2, Len: 2}
 	}}
-	first := field{4, func(register uint32) expr.Any { return &expr.Ct{Key: expr.CtKeyPROTODST, Register: register} }}
-	service := []nftables.SetDatatype{nftables.TypeInetProto, nftables.TypeInetService}
+	tracked := func(key expr.CtKey) field {
+		return field{4, func(register uint32) expr.Any { return &expr.Ct{Key: key, Register: register} }}
+	}
+	translate := &expr.NAT{
+		Type: expr.NATTypeDestNAT, Family: uint32(f.proto), RegAddrMin: unix.NFT_REG32_00, RegProtoMin: unix.NFT_REG32_00 + f.address.Bytes/4,
+	}
+	some, answers := p.hook("some"+f.name, "", nil, nil), p.hook("answers"+f.name, "", nil, nil)
+	hostPorts.rule("one address", f.only(), in(sets.addresses.Set, f.dest, protocol, port), translate)
+	hostPorts.rule("all addresses", f.only(), in(sets.ports.Set, protocol, port), translate)
+	hostPorts.rule("some", f.only(), nil, some.jump())
+	post.rule("answers have to come through the node", append(f.only(), translated(expr.CmpOpNeq)...), in(sets.clients.Set, f.source, f.dest), answers.jump())
 
+	// nft 1.0.6 reads these rules back only if they name one protocol, and without "meta l4proto" in a key with ranges.
+	for _, number := range []byte{unix.IPPROTO_TCP, unix.IPPROTO_UDP, unix.IPPROTO_SCTP} {
+		only := append(f.only(), protocol.load(1), equal(number))
+		some.rule("some sources or addresses", only, in(sets.ranges.Set, f.source, f.dest, tracked(expr.CtKeyPROTOCOL), port), translate)
+		answers.rule("clients of a mapping", only, in(sets.mapped.Set, f.dest, protocol, tracked(expr.CtKeyPROTODST)), &expr.Masq{})
+	}
+}
+
+func (p *PortMap) addPortSets(f family, sets *portSets) {
+	service := []nftables.SetDatatype{nftables.TypeInetProto, nftables.TypeInetService}
 	one, two := []nftables.SetDatatype{f.address}, []nftables.SetDatatype{f.address, f.address}
-	sets.ports = p.set("ports"+f.name, "ports"+f.name, false, service...)
-	sets.addresses = p.set("addresses"+f.name, "ports"+f.name, false, slices.Concat(one, service)...)
-	sets.ranges = p.set("ranges"+f.name, "ports"+f.name, true, slices.Concat(two, service)...)
-	sets.mapped = p.set("mapped"+f.name, "mapped"+f.name, false, slices.Concat(one, service)...)
-	sets.clients = p.set("clients"+f.name, "clients"+f.name, true, two...)
+	sets.ports = p.set("ports"+f.name, "", false, service...)
+	sets.addresses = p.set("addresses"+f.name, "", false, slices.Concat(one, service)...)
+	sets.ranges = p.set("ranges"+f.name, "", true, slices.Concat(two, service)...)
+	sets.mapped = p.set("mapped"+f.name, "", false, slices.Concat(one, service)...)
+	sets.clients = p.set("clients"+f.name, "", true, two...)
+	sets.ranges.ranged, sets.clients.ranged = 2*int(f.address.Bytes), int(f.address.Bytes)
 	for _, s := range []*set{sets.ports, sets.addresses, sets.ranges} {
-		s.claims = p.set("claims_"+s.Name, "claims_"+s.Name, s.Interval, append(nftables.ConcatSetTypeElements(s.KeyType), nftables.TypeMark)...)
+		s.claims = p.set("claims_"+s.Name, "", s.Interval, append(nftables.ConcatSetTypeElements(s.KeyType), nftables.TypeMark)...)
+		s.claims.claimed, s.claims.ranged = s, s.ranged
 		for _, m := range []*set{s, s.claims} {
 			m.IsMap, m.DataType = true, nftables.MustConcatSetType(f.address, nftables.TypeInetService)
 		}
 	}
-
-	translate := &expr.NAT{
-		Type: expr.NATTypeDestNAT, Family: uint32(f.proto), RegAddrMin: unix.NFT_REG32_00, RegProtoMin: unix.NFT_REG32_00 + f.address.Bytes/4,
-	}
-	hostPorts.rule("one address", f.only(), in(sets.addresses.Set, f.dest, protocol, port), translate)
-	hostPorts.rule("all addresses", f.only(), in(sets.ports.Set, protocol, port), translate)
-	hostPorts.rule("some", f.only(), in(sets.ranges.Set, f.source, f.dest, protocol, port), translate)
-	post.rule("answers have to come through the node", append(f.only(), translated(expr.CmpOpNeq)...),
-		append(in(sets.clients.Set, f.source, f.dest), in(sets.mapped.Set, f.dest, protocol, first)...), &expr.Masq{})
 }
+
+func (c *chain) jump() expr.Any { return &expr.Verdict{Kind: expr.VerdictJump, Chain: c.Name} }
 
 // translated compares the status bit for a changed destination of the connection with "no".
 func translated(op expr.CmpOp) []expr.Any {
@@ -318,28 +325,26 @@ func translated(op expr.CmpOp) []expr.Any {
 // first matches packets that are not answers.
 func first() []expr.Any { return []expr.Any{&expr.Ct{Key: expr.CtKeyDIRECTION, Register: 1}, equal(0)} }
 
-func (p *PortMap) elements(o Owner, targets []Target) []element {
-	var all []element
-	for _, t := range targets {
-		sets, addr := p.families[familyOf(t.Addr)], t.Addr.AsSlice()
-		add := func(s *set, key, end, data []byte) {
-			all = append(all, element{set: s, Member: nft.Member{Key: key, End: end, Data: data, Comment: o.comment()}})
+// elements returns the elements for one address of an attachment, with mappings in place of its claims.
+func (p *PortMap) elements(o Owner, t Target) (all []element) {
+	sets, addr, comment := p.families[familyOf(t.Addr)], t.Addr.AsSlice(), o.comment()
+	add := func(s *set, key, end, data []byte) {
+		all = append(all, element{set: s, Member: nft.Member{Key: key, End: end, Data: data, Comment: comment}})
+	}
+	for _, client := range t.Masquerade {
+		add(sets.clients, slices.Concat(client.First.AsSlice(), addr), slices.Concat(client.Last.AsSlice(), addr), nil)
+	}
+	for _, m := range t.Ports {
+		service := []byte{m.Protocol, 0, 0, 0, byte(m.Port >> 8), byte(m.Port), 0, 0}
+		to := slices.Concat(addr, []byte{byte(m.To >> 8), byte(m.To), 0, 0})
+		if len(t.Masquerade) > 0 || m.Protocol == unix.IPPROTO_UDP {
+			key := slices.Concat(addr, service)
+			add(sets.mapped, key, key, nil)
 		}
-		for _, client := range t.Masquerade {
-			add(sets.clients, slices.Concat(client.First.AsSlice(), addr), slices.Concat(client.Last.AsSlice(), addr), nil)
-		}
-		for _, m := range t.Ports {
-			service := []byte{m.Protocol, 0, 0, 0, byte(m.Port >> 8), byte(m.Port), 0, 0}
-			to := slices.Concat(addr, []byte{byte(m.To >> 8), byte(m.To), 0, 0})
-			if len(t.Masquerade) > 0 || m.Protocol == unix.IPPROTO_UDP {
-				key := slices.Concat(addr, service)
-				add(sets.mapped, key, key, nil)
-			}
-			for _, from := range m.From {
-				for _, at := range m.At {
-					s, key, end := sets.place(from, at)
-					add(s, append(key, service...), append(end, service...), to)
-				}
+		for _, from := range m.From {
+			for _, at := range m.At {
+				s, key, end := sets.place(area{from, at})
+				add(s, append(key, service...), append(end, service...), to)
 			}
 		}
 	}
@@ -347,12 +352,13 @@ func (p *PortMap) elements(o Owner, targets []Target) []element {
 }
 
 // place returns the set for a mapping, and the first part of its key.
-func (p portSets) place(from, at Range) (s *set, key, end []byte) {
+func (p portSets) place(a area) (s *set, key, end []byte) {
 	switch {
-	case from.all() && at.all():
+	case a.from.all() && a.at.all():
 		return p.ports, nil, nil
-	case from.all() && at.First == at.Last:
-		return p.addresses, at.First.AsSlice(), at.First.AsSlice()
+	case a.from.all() && a.at.First == a.at.Last:
+		return p.addresses, a.at.First.AsSlice(), a.at.First.AsSlice()
 	}
-	return p.ranges, slices.Concat(from.First.AsSlice(), at.First.AsSlice()), slices.Concat(from.Last.AsSlice(), at.Last.AsSlice())
+	key, end = a.keys()
+	return p.ranges, key, end
 }

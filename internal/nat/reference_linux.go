@@ -3,6 +3,7 @@ package nat
 import (
 	"crypto/sha512"
 	"encoding/hex"
+	"errors"
 	"fmt"
 	"os"
 	"os/exec"
@@ -18,6 +19,8 @@ import (
 // module delete the containers that the reference plugins attached. The remaining rules of such a container would redirect
 // packets of the next container with its address or port.
 
+const referencePortsChain = "CNI-HOSTPORT-DNAT"
+
 // digest shortens names in the same way as the reference plugins.
 func digest(text string, length int) string {
 	sum := sha512.Sum512([]byte(text))
@@ -32,7 +35,7 @@ func (t *table) referencePorts(o Owner) error {
 			return err
 		}
 	}
-	return t.iptables("CNI-HOSTPORT-DNAT", "CNI-DN-"+digest(o.Network+o.ContainerID, 21))
+	return t.iptables(referencePortsChain, "CNI-DN-"+digest(o.Network+o.ContainerID, 21))
 }
 
 // referenceMasquerade removes the rules of the plugins bridge and ptp for a container.
@@ -78,22 +81,12 @@ const legacyWait = "30"
 // legacy does the same for the older kind of iptables, before nftables. It runs the tools of iptables, because only they implement
 // the format of the kernel's tables.
 func legacy(tool, chain string) error {
-	tables, err := os.ReadFile("/proc/thread-self/net/" + strings.TrimSuffix(tool, "tables") + "_tables_names")
-	if err != nil || !strings.Contains(string(tables), "nat\n") {
-		return nil // a table of that kind does not exist
-	}
-	if _, err := exec.LookPath(tool + "-legacy"); err == nil {
-		tool += "-legacy"
-	}
-	rules, err := exec.Command(tool+"-save", "-t", "nat").Output() // does not wait for the lock of iptables
-	if !strings.Contains(string(rules), "\n:"+chain+" ") {
-		return nil // the chain does not exist; without the tool, the reference plugins cannot have created it
-	}
-	if err != nil {
-		return fmt.Errorf("read chain %s with %s-save: %w", chain, tool, err)
+	tool, rules, err := legacyRules(tool, chain)
+	if err != nil || rules == "" {
+		return err
 	}
 	commands := []string{"*nat\n"}
-	for rule := range strings.Lines(string(rules)) {
+	for rule := range strings.Lines(rules) {
 		if rest, ok := strings.CutPrefix(rule, "-A "); ok && strings.HasSuffix(rule, " -j "+chain+"\n") {
 			commands = append(commands, "-D "+rest)
 		}
@@ -104,6 +97,33 @@ func legacy(tool, chain string) error {
 		return fmt.Errorf("remove chain %s with %s-restore: %w: %s", chain, tool, err, out)
 	}
 	return nil
+}
+
+// legacyRules returns the tool for the older kind of iptables, and the rules of its table nat if that has the chain.
+func legacyRules(tool, chain string) (_, rules string, _ error) {
+	tables, err := os.ReadFile("/proc/thread-self/net/" + strings.TrimSuffix(tool, "tables") + "_tables_names")
+	if err != nil || !strings.Contains(string(tables), "nat\n") {
+		return "", "", nil // a table of that kind does not exist
+	}
+	if _, err := exec.LookPath(tool + "-legacy"); err == nil {
+		tool += "-legacy"
+	}
+	saved, err := exec.Command(tool+"-save", "-t", "nat").Output() // does not wait for the lock of iptables
+	if !strings.Contains(string(saved), "\n:"+chain+" ") {
+		return "", "", nil // the chain does not exist; without the tool, the reference plugins cannot have created it
+	}
+	if err != nil {
+		return "", "", fmt.Errorf("read chain %s with %s-save: %w", chain, tool, err)
+	}
+	return tool, string(saved), nil
+}
+
+// BesideReference reports whether the reference plugin may have IPv4 mappings, which need route_localnet, too.
+func (p *PortMap) BesideReference() bool {
+	byNftables, tableErr := p.reader.Beside(unix.NFPROTO_IPV4, "cni_hostport").Exists()
+	byIptables, chainErr := p.reader.Beside(unix.NFPROTO_IPV4, "nat").HasChain(referencePortsChain)
+	_, byLegacy, legacyErr := legacyRules(families()[0].iptables, referencePortsChain)
+	return byNftables || byIptables || byLegacy != "" || errors.Join(tableErr, chainErr, legacyErr) != nil
 }
 
 // foreign removes rules of one chain or of all chains, and then whole chains.

@@ -1,11 +1,9 @@
 package nat
 
 import (
-	"bytes"
 	"errors"
 	"fmt"
 	"slices"
-	"strings"
 
 	"github.com/google/nftables"
 	"github.com/google/nftables/expr"
@@ -27,26 +25,34 @@ type table struct {
 	common []fixed
 	chains []*chain
 
-	created bool // by this handle
-	exact   bool // rules are compared by their expressions, too
+	needs   string // of the kernel
+	exact   bool   // complete compares the expressions of rules, too
+	records string // directory; empty: none
+
+	// These are the changes of this handle.
+	created        bool
+	added, removed []element // added: also the elements that existed; removed: also those of a failed transaction
 }
 
-// A set has elements of attachments. Its rivals serve the same look-up: the set with the longest keys, and sets without some of
-// the first parts, which then match any value. Of all elements in them that match a packet, only one may exist.
+// A set has elements of attachments. Of the elements that match a packet, only one may exist.
 type set struct {
 	*nftables.Set
-	rivals string // their common name
-	parts  []int  // bytes of a key
-	claims *set   // on its elements, with their order of arrival after the key; nil: each attachment has elements of its own
+	parts  []int // bytes of a key
+	ranged int   // bytes at the beginning of a key that may be ranges
+
+	claims, claimed *set // lead from a set of mappings to its claims, and back
 }
 
 // set adds a set. With ranges, each part of a key is a range.
-func (t *table) set(name, rivals string, ranges bool, parts ...nftables.SetDatatype) *set {
-	s := &set{rivals: rivals, Set: &nftables.Set{
+func (t *table) set(name, _ string, ranges bool, parts ...nftables.SetDatatype) *set {
+	s := &set{Set: &nftables.Set{
 		Table: t.Table, Name: name, KeyType: nftables.MustConcatSetType(parts...), Interval: ranges, Concatenation: ranges,
 	}}
 	for _, part := range parts {
 		s.parts = append(s.parts, int(part.Bytes+3)&^3)
+	}
+	if ranges {
+		s.ranged = int(s.KeyType.Bytes)
 	}
 	t.sets = append(t.sets, s)
 	return s
@@ -64,7 +70,7 @@ func (t *table) hook(name string, kind nftables.ChainType, hook *nftables.ChainH
 }
 
 func open(family nftables.TableFamily, name string) (t *table, err error) {
-	t = &table{Table: &nftables.Table{Name: name, Family: family}}
+	t = &table{Table: &nftables.Table{Name: name, Family: family}, needs: "the modules of nf_tables"}
 	if t.reader, err = nft.ReadTable(nil, byte(family), name); err != nil {
 		return nil, err
 	}
@@ -82,35 +88,32 @@ func (t *table) Close() {
 	_ = t.conn.CloseLasting()
 }
 
-// Delete removes all elements of an attachment from the table. An unknown attachment is not an error.
-func (t *table) Delete(o Owner) error {
-	_, err := t.remove(o.owns)
-	return err
-}
-
-// GC removes the elements of all attachments of a network, except the valid ones.
-func (t *table) GC(network string, valid ...Owner) error {
-	_, err := t.remove(stale(network, valid))
-	return err
+// Change runs changes under a lock that excludes other handles.
+func (t *table) Change(lock func() (unlock func(), err error), changes func() error) error {
+	unlock, err := lock()
+	if err != nil {
+		return err
+	}
+	defer unlock()
+	return changes()
 }
 
 // Retire removes the whole table. If an attachment has elements in it, the error matches [ErrInUse]. A missing table is not an
 // error.
 func (t *table) Retire() error {
 	return t.change(func(c *nftables.Conn) error {
-		left, err := t.list(func(*set) bool { return true })
+		left, err := t.list(anySet)
 		if err != nil {
 			return err
 		}
 		if len(left) > 0 {
 			return fmt.Errorf("remove nftables table %s: left alone: %w, such as %s", t.Name, ErrInUse, left[0].Comment)
 		}
-		rules, err := t.reader.Rules("")
-		if err != nil || len(rules) == 0 {
-			return err
+		exists, err := t.reader.Exists()
+		if exists {
+			c.DelTable(t.Table)
 		}
-		c.DelTable(t.Table)
-		return nil
+		return err
 	})
 }
 
@@ -147,202 +150,26 @@ func (c *chain) rule(comment string, only, match []expr.Any, then ...expr.Any) {
 	c.rules = append(c.rules, rule{comment, slices.Concat(only, match, then)})
 }
 
-// A rule is identified by its comment: if you change the expressions, change the comment, too.
+// Released programs compare the rules of attachments by their comments: keep number, order and comments of the rules in a chain.
 type rule struct {
 	comment string
 	exprs   []expr.Any
 }
 
-// An element belongs to an attachment. It replaces elements of others that match the same packets.
-type element struct {
-	set *set
-	nft.Member
-
-	// probe is a key that all of these elements match, if it exists. The cost of finding them then does not depend on the size
-	// of the set.
-	probe []byte
-}
-
-func (e element) equal(o element) bool {
-	return e.set == o.set && e.Comment == o.Comment && bytes.Equal(e.Key, o.Key) && bytes.Equal(e.End, o.End) && bytes.Equal(e.Data, o.Data)
-}
-
-// overlaps reports whether a packet could match both elements.
-func (e element) overlaps(o element) bool {
-	if len(e.Key) < len(o.Key) {
-		return o.overlaps(e)
-	}
-	skipped := len(e.Key) - len(o.Key)
-	at := 0
-	for _, size := range e.set.parts {
-		if from, to := at-skipped, at-skipped+size; from >= 0 &&
-			(bytes.Compare(e.Key[at:at+size], o.End[from:to]) > 0 || bytes.Compare(o.Key[from:to], e.End[at:at+size]) > 0) {
-			return false
-		}
-		at += size
-	}
-	return true
-}
-
-// most is the maximum number of elements in a transaction, and in one of its messages: a socket takes 200 kB, an attribute 64
-// kB.
-const (
-	most    = 500
-	message = 100
-)
-
-// put adds elements, for an ordinary container in one transaction. If the table is missing or damaged, put creates it first.
-func (t *table) put(elements []element) error {
-	rules, err := t.reader.Rules("")
-	if err != nil {
-		return err
-	}
-	if t.compareRules(rules) != nil {
-		t.created = t.created || len(rules) == 0
-		if err := t.write(); err != nil {
-			return err
-		}
-	}
-	for part := range slices.Chunk(elements, most) {
-		err := t.change(func(c *nftables.Conn) error {
-			missing, inTheWay, err := t.compare(part)
-			if err != nil {
-				return err
-			}
-			return errors.Join(t.each(inTheWay, c.SetDeleteElements), t.each(missing, c.SetAddElements))
-		})
-		if err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
-// compare returns the elements that the table lacks, and the elements that conflict with them.
-func (t *table) compare(elements []element) (missing, inTheWay []element, err error) {
-	known := map[string][]element{}
-	for _, e := range elements {
-		there, listed := known[e.set.rivals]
-		if e.probe != nil {
-			there, err = t.find(e)
-		} else if !listed {
-			there, err = t.list(func(s *set) bool { return s.rivals == e.set.rivals })
-			known[e.set.rivals] = there
-		}
-		if err != nil {
-			return nil, nil, err
-		}
-		if slices.ContainsFunc(there, e.equal) {
-			continue
-		}
-		missing = append(missing, e)
-		for _, other := range there {
-			if e.overlaps(other) && !slices.ContainsFunc(inTheWay, other.equal) {
-				inTheWay = append(inTheWay, other)
-			}
-		}
-	}
-	return missing, inTheWay, nil
-}
-
-func (t *table) find(e element) ([]element, error) {
-	members, err := t.reader.Find(e.set.Name, e.probe)
-	return of(e.set, members), err
-}
-
-// list returns the elements of some sets.
-func (t *table) list(wanted func(*set) bool) (all []element, err error) {
-	for _, s := range t.sets {
-		if wanted(s) {
-			members, err := t.reader.Members(s.Name)
-			if err != nil {
-				return nil, err
-			}
-			all = append(all, of(s, members)...)
-		}
-	}
-	return all, nil
-}
-
-func of(s *set, members []nft.Member) (elements []element) {
-	for _, m := range members {
-		elements = append(elements, element{set: s, Member: m})
-	}
-	return elements
-}
-
-// each queues a change of elements.
-func (t *table) each(elements []element, queue func(*nftables.Set, []nftables.SetElement) error) error {
-	bySet := map[*set][]nftables.SetElement{}
-	for _, e := range elements {
-		next := nftables.SetElement{Key: e.Key, Val: e.Data, Comment: e.Comment}
-		if e.set.Interval {
-			next.KeyEnd = e.End
-		}
-		bySet[e.set] = append(bySet[e.set], next)
-	}
-	for s, all := range bySet {
-		for part := range slices.Chunk(all, message) {
-			if err := queue(s.Set, part); err != nil {
-				return err
-			}
-		}
-	}
-	return nil
-}
-
-func (o Owner) owns(e element) bool { return e.Comment == o.comment() }
-
-// stale returns a function that selects the elements of a network whose owners are not valid.
-func stale(network string, valid []Owner) func(element) bool {
-	keep := map[string]bool{}
-	for _, o := range valid {
-		keep[o.comment()] = true
-	}
-	return func(e element) bool { return strings.HasPrefix(e.Comment, ofNetwork(network)) && !keep[e.Comment] }
-}
-
-// remove deletes unwanted elements, for an ordinary container in one transaction, and returns them.
-func (t *table) remove(unwanted func(element) bool) (removed []element, err error) {
-	for more := true; more && err == nil; {
-		err = t.change(func(c *nftables.Conn) error {
-			all, err := t.list(func(*set) bool { return true })
-			if err != nil {
-				return err
-			}
-			all = slices.DeleteFunc(all, func(e element) bool { return !unwanted(e) })
-			more = len(all) > most
-			all = all[:min(len(all), most)]
-			removed = append(removed, all...)
-			return t.each(all, c.SetDeleteElements)
-		})
-	}
-	return removed, err
-}
-
-// check returns an error that names the missing elements.
-func (t *table) check(elements []element) error {
-	if err := t.complete(); err != nil {
-		return err
-	}
-	missing, _, err := t.compare(elements)
-	if err != nil || len(missing) == 0 {
-		return err
-	}
-	return fmt.Errorf("nftables: table %s has lost %d elements of %s, the first in set %s; restart the container to get them back",
-		t.Name, len(missing), missing[0].Comment, missing[0].set.Name)
-}
-
 // change calls prepare, which reads the table and queues a transaction. It repeats both if the transaction fails because
 // another process has created or deleted one of the objects first.
 func (t *table) change(prepare func(*nftables.Conn) error) error {
-	var err error
-	for range attempts {
+	return t.retry(func() error {
 		if err := prepare(t.conn); err != nil {
-			t.reset()
 			return err
 		}
-		if err = t.conn.Flush(); err == nil {
+		return t.flush()
+	})
+}
+
+func (t *table) retry(attempt func() error) (err error) {
+	for range attempts {
+		if err = attempt(); err == nil {
 			return nil
 		}
 		t.reset()
@@ -350,7 +177,14 @@ func (t *table) change(prepare func(*nftables.Conn) error) error {
 			break
 		}
 	}
-	return fmt.Errorf("change nftables table %s: %w", t.Name, err)
+	return err
+}
+
+func (t *table) flush() error {
+	if err := t.conn.Flush(); err != nil {
+		return fmt.Errorf("change nftables table %s: %w", t.Name, err)
+	}
+	return nil
 }
 
 // reset discards the queued messages, and answers that may remain in the socket. The new connection opens a socket for each
@@ -360,13 +194,36 @@ func (t *table) reset() {
 	t.conn = &nftables.Conn{}
 }
 
-// complete returns an error for the first chain whose rules differ from the rules of the table.
+// complete returns an error for the first chain whose rules differ from the rules of the table. Unless the table is exact, it accepts
+// the rules of earlier releases, which have the same comments but do not jump to all chains.
 func (t *table) complete() error {
 	all, err := t.reader.Rules("")
 	if err != nil {
 		return err
 	}
-	return t.compareRules(all)
+	return t.compareRules(all, t.exact)
+}
+
+func (t *table) compareRules(all []nft.Entry, exact bool) error {
+	for _, c := range t.chains {
+		if !exact && c.Hooknum == nil && !slices.ContainsFunc(all, func(e nft.Entry) bool { return e.Jump == c.Name }) {
+			continue
+		}
+		there := slices.DeleteFunc(slices.Clone(all), func(e nft.Entry) bool { return e.Chain != c.Name })
+		if !slices.EqualFunc(c.rules, there, func(r rule, e nft.Entry) bool { return r.comment == e.Comment && (!exact || t.isSame(r, e)) }) {
+			return fmt.Errorf("nftables: chain %s of table %s is missing or was changed, as by a reload of the firewall; a node agent repairs it, else restart the container",
+				c.Name, t.Name)
+		}
+	}
+	return nil
+}
+
+func (t *table) isSame(r rule, e nft.Entry) bool {
+	encoded := make([][]byte, len(r.exprs))
+	for i, x := range r.exprs {
+		encoded[i], _ = expr.Marshal(byte(t.Family), x) // the repair reports the error
+	}
+	return e.Has(encoded)
 }
 
 // drops reports whether a chain has the policy drop.
@@ -378,25 +235,41 @@ func (t *table) drops() (bool, error) {
 	return t.reader.Drops(names...)
 }
 
-func (t *table) compareRules(all []nft.Entry) error {
-	for _, c := range t.chains {
-		there := slices.DeleteFunc(slices.Clone(all), func(e nft.Entry) bool { return e.Chain != c.Name })
-		if !slices.EqualFunc(c.rules, there, t.isSame) {
-			return fmt.Errorf("nftables: chain %s of table %s is missing or was changed; the next ADD on the node repairs it", c.Name, t.Name)
-		}
+// inForce reports whether the table has exactly its rules, and packets pass them.
+func (t *table) inForce() (bool, error) {
+	rules, err := t.reader.Rules("")
+	if err != nil || t.compareRules(rules, true) != nil {
+		return false, err
 	}
-	return nil
+	dormant, tableErr := t.reader.Dormant()
+	drops, chainErr := t.drops()
+	return !dormant && !drops, errors.Join(tableErr, chainErr)
 }
 
-func (t *table) isSame(r rule, e nft.Entry) bool {
-	if !t.exact || r.comment != e.Comment {
-		return r.comment == e.Comment
+// ensure writes the table unless it has exactly its rules.
+func (t *table) ensure() error {
+	rules, err := t.reader.Rules("")
+	if err != nil || t.compareRules(rules, true) == nil {
+		return err
 	}
-	encoded := make([][]byte, len(r.exprs))
-	for i, x := range r.exprs {
-		encoded[i], _ = expr.Marshal(byte(t.Family), x) // the repair reports the error
+	t.created = t.created || len(rules) == 0
+	return t.rewrite()
+}
+
+// rewrite is write for a table that may be dormant. It switches the table on first, because the kernel refuses new hooks in the
+// transaction that does so.
+func (t *table) rewrite() error {
+	dormant, err := t.reader.Dormant()
+	if dormant {
+		err = t.change(func(c *nftables.Conn) error {
+			c.AddTable(t.Table)
+			return nil
+		})
 	}
-	return e.Has(encoded)
+	if err != nil {
+		return err
+	}
+	return t.write()
 }
 
 // addSets queues the creation of the table and its sets. Existing objects stay.
@@ -419,12 +292,48 @@ func (t *table) write() error {
 		for _, chain := range t.chains {
 			c.AddChain(chain.Chain)
 		}
-		for _, chain := range t.chains {
-			c.FlushChain(chain.Chain)
-			for _, r := range chain.rules {
-				c.AddRule(&nftables.Rule{Table: t.Table, Chain: chain.Chain, Exprs: r.exprs, UserData: userdata.AppendString(nil, userdata.TypeComment, r.comment)})
-			}
-		}
+		t.addRules(c)
 		return nil
 	})
+}
+
+func (t *table) addRules(c *nftables.Conn) {
+	for _, chain := range t.chains {
+		c.FlushChain(chain.Chain)
+		for _, r := range chain.rules {
+			c.AddRule(&nftables.Rule{Table: t.Table, Chain: chain.Chain, Exprs: r.exprs, UserData: userdata.AppendString(nil, userdata.TypeComment, r.comment)})
+		}
+	}
+}
+
+// Try returns the reason why the table cannot be written, without a change. If the kernel lacks one of its sets or expressions, the
+// error matches [errors.ErrUnsupported].
+//
+// Unless the table exists, Try writes it under another name in a transaction whose last request fails. The chains do not have hooks
+// there, because the kernel drops the queued packets of other programs when it removes a hook.
+func (t *table) Try() error {
+	rules, err := t.reader.Rules("")
+	if err != nil || t.compareRules(rules, false) == nil {
+		return err
+	}
+	name := t.Name
+	defer func() { t.Name = name }()
+	defer t.reset()
+	t.Name = "cnikit_trial"
+	t.addSets(t.conn)
+	for _, chain := range t.chains {
+		t.conn.AddChain(&nftables.Chain{Table: t.Table, Name: chain.Name})
+	}
+	t.addRules(t.conn)
+	t.conn.CreateTable(t.Table)
+	err = t.conn.Flush()
+	for _, errno := range []unix.Errno{unix.EOPNOTSUPP, unix.EINVAL, unix.ENOENT, unix.EAFNOSUPPORT} {
+		if errors.Is(err, errno) {
+			return fmt.Errorf("the kernel refuses the nftables table %s (%v): %w; it needs %s", name, errno, errors.ErrUnsupported, t.needs)
+		}
+	}
+	if errors.Is(err, unix.EEXIST) {
+		return nil
+	}
+	return fmt.Errorf("try nftables table %s: %w", name, err)
 }

@@ -169,6 +169,12 @@ func (r *Reader) HasChain(name string) (bool, error) {
 	return len(got) > 0, err
 }
 
+// HasSet reports whether a set of that name exists.
+func (r *Reader) HasSet(name string) (bool, error) {
+	got, err := r.ask(unix.NFT_MSG_GETSET, unix.NLM_F_ACK, append(attr(unix.NFTA_SET_TABLE, r.table), attr(unix.NFTA_SET_NAME, name)...))
+	return len(got) > 0, err
+}
+
 // Members returns the elements of a set.
 func (r *Reader) Members(set string) ([]Member, error) {
 	got, err := r.ask(unix.NFT_MSG_GETSETELEM, unix.NLM_F_DUMP, r.inSet(set))

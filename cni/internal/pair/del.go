@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"net/netip"
 	"slices"
 	"strings"
 
@@ -18,14 +19,15 @@ import (
 // reference plugin, which may have served the network before, does not set marks.
 func (a *Attachment) Del(ctx context.Context, served func(host netif.Link) bool) error {
 	var err error
-	if host, ok := a.markedEnd(); ok && host.DeleteThen(func() { err = a.release(ctx) }) == nil {
+	addrs := a.addresses()
+	if host, ok := a.markedEnd(); ok && host.DeleteThen(func() { err = a.release(ctx, addrs) }) == nil {
 		return err
 	}
 	cut, err := a.unplug(served)
 	if !cut && !a.netns.Gone {
 		return err
 	}
-	return errors.Join(err, a.release(ctx))
+	return errors.Join(err, a.release(ctx, a.unused(addrs)))
 }
 
 // markedEnd returns the node's end in the usual case, in which it has the name and the mark of the attachment.
@@ -35,9 +37,10 @@ func (a *Attachment) markedEnd() (_ netif.Interface, ok bool) {
 	return a.Node.On(link), err == nil && marked && o == a.Owner && link.Paired()
 }
 
-// release removes the rules and the address of an attachment without a link. It continues after errors.
-func (a *Attachment) release(ctx context.Context) error {
-	err := errors.Join(a.deleteRules(), a.notify.run(ctx, (*cni.Delegate).Del))
+// release removes the rules, the connections and the address of an attachment without a link. It continues after errors.
+func (a *Attachment) release(ctx context.Context, addrs []netip.Addr) error {
+	err := errors.Join(a.deleteRules(ctx), a.notify.run(ctx, (*cni.Delegate).Del))
+	a.forgetFlows(addrs)
 	if a.delegate == nil {
 		return err
 	}
@@ -205,7 +208,7 @@ func (a *Attachment) GC(ctx context.Context, valid []cni.Attachment) error {
 			errs = append(errs, a.Node.DeleteLink(link.Name))
 		}
 	}
-	errs = append(errs, a.collectRules(valid), a.notify.run(ctx, (*cni.Delegate).GC))
+	errs = append(errs, a.collectRules(ctx, valid), a.notify.run(ctx, (*cni.Delegate).GC))
 	if a.delegate != nil {
 		errs = append(errs, a.delegate.GC(ctx))
 	}

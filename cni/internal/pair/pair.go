@@ -34,7 +34,8 @@ type Config struct {
 	Notify string // type of the plugin that runs before the link is on; empty: none
 
 	Masquerade  bool
-	CheckSource bool // drop frames of the container with another source than its MAC address
+	CheckSource bool   // drop frames of the container with another source than its MAC address
+	RulesDir    string // for records of both; empty: none
 
 	Gateway      bool // the node is the gateway; if the IPAM plugin has no gateway, at the first address of the subnet
 	DefaultRoute bool // through the gateway, for the families without one

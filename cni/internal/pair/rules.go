@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"path"
 	"syscall"
 
 	"github.com/cnikit/cnikit/cni"
@@ -17,7 +18,7 @@ type rules struct {
 	*nat.SourceMACs
 }
 
-func openRules() (*rules, error) {
+func openRules(dir string) (*rules, error) {
 	masquerade, err := nat.OpenMasquerade("")
 	if err != nil {
 		return nil, err
@@ -27,6 +28,8 @@ func openRules() (*rules, error) {
 		masquerade.Close()
 		return nil, err
 	}
+	masquerade.KeepRecords(dir)
+	macs.KeepRecords(dir)
 	return &rules{masquerade, macs}, nil
 }
 
@@ -48,14 +51,17 @@ func (a *Attachment) ruleOwner() nat.Owner {
 // openRules opens the tables for the time of the command.
 func (a *Attachment) openRules() (err error) {
 	if a.rules == nil {
-		a.rules, err = openRules()
+		a.rules, err = openRules(a.RulesDir)
 	}
 	return err
 }
 
 // AddRules adds the configured rules: masquerading of the container's addresses, and a check
-// of the source MAC address at the node's end.
+// of the source MAC address at the node's end. First it removes the rules of earlier containers with the same addresses.
 func (a *Attachment) AddRules(ctx context.Context) error {
+	if err := a.vacate(ctx); err != nil {
+		return err
+	}
 	masquerade := a.Masquerade && len(a.Layout.IPs) > 0
 	if !masquerade && !a.CheckSource {
 		return nil
@@ -76,14 +82,31 @@ func (a *Attachment) AddRules(ctx context.Context) error {
 		}
 	}
 	if a.CheckSource {
-		return a.rules.SourceMACs.Add(owner, a.HostName(), a.MAC)
+		if err := a.rules.SourceMACs.Add(owner, a.HostName(), a.MAC); err != nil {
+			return err
+		}
+	}
+	if err := a.recordRules(); err != nil {
+		a.Log.Warn("the rules may not return after a reload of the firewall", "error", err)
 	}
 	return nil
 }
 
+func (a *Attachment) recordRules() error {
+	if a.RulesDir == "" {
+		return nil
+	}
+	host, err := a.Host.Link()
+	if err != nil {
+		return err
+	}
+	link := nat.Link{Name: host.Name, Index: host.Index}
+	return errors.Join(a.rules.Masquerade.Record(a.ruleOwner(), link), a.rules.SourceMACs.Record(a.ruleOwner(), link))
+}
+
 // undoRules removes the rules of a failed ADD, and the tables that it created unless they are in use.
 func (a *Attachment) undoRules(ctx context.Context, node *netif.Namespace) error {
-	r, err := openRules()
+	r, err := openRules(a.RulesDir)
 	if err != nil {
 		return err
 	}
@@ -103,6 +126,14 @@ func (a *Attachment) undoRules(ctx context.Context, node *netif.Namespace) error
 		err = errors.Join(err, r.SourceMACs.RetireUnused())
 	}
 	return err
+}
+
+// CheckRulesDir reports a directory for records that depends on the working directory.
+func CheckRulesDir(dir string) error {
+	if dir == "" || path.IsAbs(dir) {
+		return nil
+	}
+	return &cni.FieldError{Key: "rulesDir", Value: dir, Reason: "is not an absolute path", Fix: "use one such as /run/cnikit/rules, or leave it out"}
 }
 
 // checkRules verifies the rules of an attachment of this module.
@@ -142,20 +173,29 @@ func (a *Attachment) checkSource() error {
 
 // deleteRules ignores the configuration, which may have changed since the ADD. On a kernel
 // without nftables it does nothing.
-func (a *Attachment) deleteRules() error {
-	if a.own() && !a.Masquerade && !a.CheckSource && nat.WithoutPairTables() {
-		return nil
+func (a *Attachment) deleteRules(ctx context.Context) error {
+	missing := nat.Missing(nat.MasqueradeTable, nat.MACsTable, nat.PortsTable)
+	var err error
+	if !missing[nat.PortsTable] {
+		err = a.deletePorts(ctx)
 	}
-	if err := a.openRules(); err != nil {
-		return orWithout(err)
+	if a.own() && !a.Masquerade && !a.CheckSource && missing[nat.MasqueradeTable] && missing[nat.MACsTable] {
+		return err
 	}
-	if a.own() {
-		return orWithout(a.rules.delete(a.ruleOwner()))
-	}
-	return orWithout(errors.Join(a.rules.Masquerade.Delete(a.ruleOwner()), a.rules.SourceMACs.Delete(a.ruleOwner())))
+	return errors.Join(err, orWithout(a.deleteOwnRules()))
 }
 
-func (a *Attachment) collectRules(valid []cni.Attachment) error {
+func (a *Attachment) deleteOwnRules() error {
+	if err := a.openRules(); err != nil {
+		return err
+	}
+	if a.own() {
+		return a.rules.delete(a.ruleOwner())
+	}
+	return errors.Join(a.rules.Masquerade.Delete(a.ruleOwner()), a.rules.SourceMACs.Delete(a.ruleOwner()))
+}
+
+func (a *Attachment) collectRules(ctx context.Context, valid []cni.Attachment) error {
 	if err := a.openRules(); err != nil {
 		return orWithout(err)
 	}
@@ -163,12 +203,14 @@ func (a *Attachment) collectRules(valid []cni.Attachment) error {
 	for i, v := range valid {
 		owners[i] = nat.Owner{Network: a.Owner.Network, ContainerID: v.ContainerID, IfName: v.IfName}
 	}
-	return orWithout(errors.Join(a.rules.Masquerade.GC(a.Owner.Network, owners...), a.rules.SourceMACs.GC(a.Owner.Network, owners...)))
+	err := errors.Join(a.rules.Masquerade.GC(a.Owner.Network, owners...), a.rules.SourceMACs.GC(a.Owner.Network, owners...), a.collectPorts(ctx, owners))
+	a.forgetFlows(nil)
+	return orWithout(err)
 }
 
 // RetireRules removes the tables without rules of an attachment. The caller holds the node's lock.
 func RetireRules() error {
-	r, err := openRules()
+	r, err := openRules("")
 	if err != nil {
 		return orWithout(err)
 	}
@@ -204,8 +246,11 @@ func (a *Attachment) Status(ctx context.Context) error {
 	}
 	if a.Masquerade || a.CheckSource {
 		err := a.openRules()
-		if err == nil {
-			err = a.rules.Masquerade.Usable()
+		if err == nil && a.Masquerade {
+			err = a.rules.Masquerade.Try()
+		}
+		if err == nil && a.CheckSource {
+			err = a.rules.SourceMACs.Try()
 		}
 		if err != nil {
 			return cni.Errorf(cni.CodeNotAvailable, "ipMasq and macspoofchk need nftables: %w", err)

@@ -1,0 +1,135 @@
+package pair
+
+import (
+	"context"
+	"errors"
+	"net/netip"
+	"slices"
+
+	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/internal/nat"
+)
+
+// An address passes from one container to the next, and the host ports and connections of the first must not pass with it. The plugin
+// for ports cannot ensure that alone: it misses the DEL and the next ADD when it has left the configuration.
+
+// vacate removes the host ports and the masquerading that earlier containers have left at the addresses. A container also starts if the
+// tables cannot be read.
+func (a *Attachment) vacate(ctx context.Context) error {
+	if len(a.Layout.IPs) == 0 {
+		return nil
+	}
+	missing := nat.Missing(nat.PortsTable, nat.MasqueradeTable)
+	if !missing[nat.MasqueradeTable] && !a.Masquerade && a.openRules() == nil { // otherwise the new element replaces the old one
+		if err := orWithout(a.rules.Masquerade.Vacate(a.ruleOwner(), a.isGone, a.Layout.Addresses()...)); err != nil {
+			a.Log.Warn("the container may be masqueraded like a dead container with the same address", "error", err)
+		}
+	}
+	if missing[nat.PortsTable] {
+		return nil
+	}
+	var found bool
+	owner, addrs := a.ruleOwner(), Hosts(a.Layout.Addresses())
+	err := a.withPorts(func(p *nat.PortMap) error {
+		own, ownErr := p.Has(owner) // from before a reboot, as the pair is new
+		others, otherErr := p.Occupied(owner, a.isGone, addrs...)
+		if found = own || others; !found {
+			return errors.Join(ownErr, otherErr)
+		}
+		return p.Change(a.locker(ctx), func() error { return errors.Join(p.DeleteOwn(owner), p.Vacate(owner, a.isGone, addrs...)) })
+	})
+	if err != nil && !found {
+		a.Log.Warn("the ports of a dead container with the same address may lead to this container", "error", err)
+		return nil
+	}
+	return err
+}
+
+// isGone reports whether an attachment of another network has lost its address to this one: the node routes the address here, and does
+// not have the pair of the other attachment.
+func (a *Attachment) isGone(o nat.Owner) bool {
+	_, err := a.Node.Link(netif.HostName(o.ContainerID, o.IfName))
+	return a.Gateway && errors.Is(err, netif.ErrNotFound)
+}
+
+func (a *Attachment) deletePorts(ctx context.Context) error {
+	return a.withPorts(func(p *nat.PortMap) error {
+		if has, _ := p.Has(a.ruleOwner()); !has { // the next ADD of the address removes what an error hides
+			return nil
+		}
+		return p.Change(a.locker(ctx), func() error { return p.DeleteOwn(a.ruleOwner()) })
+	})
+}
+
+func (a *Attachment) collectPorts(ctx context.Context, valid []nat.Owner) error {
+	if nat.Missing(nat.PortsTable)[nat.PortsTable] {
+		return nil
+	}
+	return a.withPorts(func(p *nat.PortMap) error {
+		return p.Change(a.locker(ctx), func() error { return p.GC(a.Owner.Network, valid...) })
+	})
+}
+
+func (a *Attachment) withPorts(use func(*nat.PortMap) error) error {
+	p, err := nat.OpenPortMap()
+	if err != nil {
+		return orWithout(err)
+	}
+	defer p.Close()
+	return orWithout(use(p))
+}
+
+func (a *Attachment) locker(ctx context.Context) func() (func(), error) {
+	return func() (func(), error) { return a.Node.Lock(ctx) }
+}
+
+// addresses returns the addresses of the container of a DEL, as far as they are known and the node routes them. Call it while the pair
+// exists.
+func (a *Attachment) addresses() (addrs []netip.Addr) {
+	if !a.Gateway && !a.Masquerade { // an isolated network may have the addresses of another one
+		return nil
+	}
+	if a.prev != nil {
+		for i, link := range a.prev.Interfaces {
+			if link.Name == a.Owner.IfName && link.Sandbox != "" { // a DEL may lack the path of the namespace
+				addrs = append(addrs, Hosts(a.prev.Addresses(i))...)
+			}
+		}
+	}
+	if len(addrs) > 0 || a.netns.Gone {
+		return addrs
+	}
+	pod, err := netif.Open(a.netns.Path)
+	if err != nil {
+		return nil
+	}
+	defer pod.Close()
+	has, _ := pod.Addresses(a.Owner.IfName) // after an error the connections stay until they time out
+	return Hosts(has)
+}
+
+// unused returns the addresses that no container has now. A runtime may repeat a DEL when the next container has them.
+func (a *Attachment) unused(addrs []netip.Addr) []netip.Addr {
+	if len(addrs) == 0 {
+		return nil
+	}
+	holderOf, err := a.Node.Holders(netif.Reach{Bridge: a.Bridge, Routed: true})
+	if err != nil {
+		return nil
+	}
+	return slices.DeleteFunc(addrs, func(addr netip.Addr) bool {
+		holder, err := holderOf(addr)
+		return err != nil || holder.Index != 0
+	})
+}
+
+// forgetFlows removes the connections of some addresses, and of those that the command has stopped masquerading.
+func (a *Attachment) forgetFlows(addrs []netip.Addr) {
+	if a.rules != nil {
+		freed := slices.DeleteFunc(a.rules.Masquerade.Freed(), func(addr netip.Addr) bool { return slices.Contains(addrs, addr) })
+		addrs = append(addrs, a.unused(freed)...)
+	}
+	if err := nat.ForgetContainer(addrs...); err != nil {
+		a.Log.Warn("connections of the container stay in the connection tracking until they time out", "error", err)
+	}
+}

@@ -1,0 +1,106 @@
+package portmap
+
+import (
+	"errors"
+	"fmt"
+	"net/netip"
+	"slices"
+	"syscall"
+
+	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/internal/nat"
+)
+
+// routeLocalnet lets packets from 127.0.0.1 leave the node through an interface, once they are masqueraded. It also lets packets to
+// 127.0.0.1 in, so it is on only while the table has the rule that drops these.
+const routeLocalnet = "ipv4/conf/route_localnet"
+
+// loopbackLink returns the node's interface to a container that must be reachable from 127.0.0.1. It returns "" if no container
+// must be, or if the node does not have a route to it.
+func (n node) loopbackLink(targets []nat.Target) (string, error) {
+	loopback := netip.MustParseAddr("127.0.0.1")
+	here := func(r region) bool { return len(r.within(nat.Range{First: loopback, Last: loopback})) > 0 }
+	for _, t := range targets {
+		if !t.Addr.Is4() || !here(t.Masquerade) || !slices.ContainsFunc(t.Ports, func(p nat.PortMapping) bool { return here(p.At) }) {
+			continue
+		}
+		link, err := n.LinkTo(t.Addr)
+		if err != nil && !isUnreachable(err) {
+			return "", fmt.Errorf("find the interface to the container: %w", err)
+		}
+		return link.Name, nil
+	}
+	return "", nil
+}
+
+// isUnreachable reports whether the error of a route lookup stands for no route, or one of the types unreachable, prohibit and
+// blackhole.
+func isUnreachable(err error) bool {
+	return slices.ContainsFunc([]error{syscall.ENETUNREACH, syscall.EHOSTUNREACH, syscall.EACCES, syscall.EINVAL}, func(errno error) bool {
+		return errors.Is(err, errno)
+	})
+}
+
+// openLoopback switches route_localnet on, and notes that for closeLoopback. The table must exist.
+func (n node) openLoopback(targets []nat.Target) error {
+	link, err := n.loopbackLink(targets)
+	if link == "" {
+		return err
+	}
+	if value, err := n.Setting(link, routeLocalnet); err != nil || value == "1" {
+		return err
+	}
+	if err := n.ports.NoteOpened(link); err != nil {
+		return err
+	}
+	_, err = n.SetSetting(link, routeLocalnet, "1")
+	return err
+}
+
+// closeLoopback switches route_localnet off again after the last mapping, unless the reference plugin needs it. It forgets
+// interfaces that are gone.
+func (n node) closeLoopback() error {
+	links, needed, err := n.ports.Opened()
+	if len(links) == 0 {
+		return err
+	}
+	needed = needed || err != nil
+	for _, link := range links {
+		_, failed := n.Link(link)
+		if failed == nil && needed {
+			continue
+		}
+		if failed == nil && !n.ports.BesideReference() {
+			_, failed = n.SetSetting(link, routeLocalnet, "0")
+		}
+		if failed == nil || errors.Is(failed, netif.ErrNotFound) {
+			failed = n.ports.NoteClosed(link)
+		}
+		err = errors.Join(err, failed)
+	}
+	return err
+}
+
+// guardLoopback restores the rules if route_localnet has outlasted them. After the DEL of the last container no CHECK would report it.
+func (n node) guardLoopback(targets []nat.Target) error {
+	link, _ := n.loopbackLink(targets) // a DEL does not fail for a network that is gone
+	if link == "" {
+		return nil
+	}
+	if value, _ := n.Setting(link, routeLocalnet); value != "1" {
+		return nil
+	}
+	return n.ports.Guard()
+}
+
+func (n node) checkLoopback(targets []nat.Target) error {
+	link, err := n.loopbackLink(targets)
+	if link == "" {
+		return err
+	}
+	value, err := n.Setting(link, routeLocalnet)
+	if err == nil && value != "1" {
+		return fmt.Errorf("the ports cannot be reached at 127.0.0.1: route_localnet of %s is %s; set it to 1", link, value)
+	}
+	return err
+}

@@ -1,0 +1,152 @@
+package rules_test
+
+import (
+	"os"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/cni/rules"
+)
+
+func TestRulesReturn(t *testing.T) {
+	forEachKind(t, func(t *testing.T, n *node) {
+		n.keep()
+		p := n.attach("a", 8080)
+		p.serve(80)
+		n.world.serve(123)
+		for _, damage := range []string{
+			"flush ruleset",
+			"flush ruleset",
+			"flush table inet cnikit_hostports",
+			"flush map inet cnikit_hostports ports4",
+			"flush map inet cnikit_hostports claims_ports6",
+			"flush chain inet cnikit_hostports answers4",
+			"flush set inet cnikit_masquerade sources4",
+		} {
+			n.nft("", damage)
+			require.Eventually(t, func() bool { return n.check(p) == nil }, patience, 10*time.Millisecond, damage)
+		}
+		n.nft("", "add table inet cnikit_hostports { flags dormant; }")
+		n.world.answers("192.0.2.9", 0, "192.0.2.1:8080")
+		p.answers("192.0.2.1", 0, "192.0.2.9:123")
+	})
+}
+
+// The firewall is reloaded while the agent is away, and containers come and go before it returns.
+func TestChangesWithoutTheKeeper(t *testing.T) {
+	forEachKind(t, func(t *testing.T, n *node) {
+		a, deleted, dead := n.attach("a", 8080), n.attach("deleted", 8081), n.attach("dead", 8082)
+		a.serve(80)
+		n.world.serve(123)
+		n.load("table ip host { chain c { type nat hook postrouting priority 0; ct mark 1 masquerade; }; }")
+		require.ErrorContains(t, n.check(a), "reload of the firewall")
+		require.Empty(t, n.world.ask(5000, "192.0.2.1:8080"))
+		require.Empty(t, a.ask(123, "192.0.2.9:123"))
+		require.NoError(t, n.call("portmap", cni.CommandDel, deleted))
+		n.kill(dead)
+		b := n.attach("b", 8083)
+
+		n.keep()
+		require.NoError(t, n.check(a))
+		require.NoError(t, n.check(b))
+		require.NotRegexp(t, "8081|8082|dead", n.saved())
+		n.world.answers("192.0.2.9", 5000, "192.0.2.1:8080") // both flows began without the rules
+		a.answers("192.0.2.1", 123, "192.0.2.9:123")
+	})
+}
+
+func TestContainersOfEarlierReleasesAreRecorded(t *testing.T) {
+	forEachKind(t, func(t *testing.T, n *node) {
+		delete(n.keys, "rulesDir")
+		p := n.attach("a", 8080)
+		n.keep()()
+		n.load("")
+		stop := n.keep()
+		require.NoError(t, n.check(p))
+		stop()
+
+		require.NoError(t, n.call("portmap", cni.CommandDel, p))
+		require.NoError(t, n.call(n.kind, cni.CommandDel, p))
+		n.keep()
+		require.NotContains(t, n.saved(), "pods:a:")
+		left, err := os.ReadDir(n.config.Dir)
+		require.NoError(t, err)
+		require.Empty(t, left)
+	})
+}
+
+func TestOpenLoopbackGetsItsGuardBack(t *testing.T) {
+	n := newNode(t, "bridge")
+	n.kill(n.attach("a", 8080))
+	n.load("")
+	n.keep()
+	require.Contains(t, n.nft("", "list chain inet cnikit_hostports input"), "127.0.0.0/8")
+	require.NotContains(t, n.saved(), "8080")
+}
+
+func TestIdleKeeperCreatesNothing(t *testing.T) {
+	n := newNode(t, "bridge")
+	n.keep()
+	require.Empty(t, n.saved())
+	require.NoDirExists(t, n.config.Dir)
+}
+
+func TestRulesOfOthersStay(t *testing.T) {
+	forEachKind(t, func(t *testing.T, n *node) {
+		delete(n.keys, "rulesDir")
+		n.keys["ipMasq"], n.keys["macspoofchk"] = false, false
+		unmarked := n.attach("unmarked", 8080)
+		require.NoError(t, n.links.SetAlias(netif.HostName("unmarked", "eth0"), "")) // as after a reference plugin
+		n.keys["name"], n.keys["bridge"] = "other", "cni0"
+		n.keys["ipam"] = map[string]any{"type": "cnikit-ipam", "dataDir": t.TempDir(), "subnet": "10.1.0.0/24", "rangeStart": "10.1.0.9"}
+		n.kill(n.attach("elsewhere", 8081))
+		before := n.content()
+		n.keep()()
+		require.Equal(t, before, n.content())
+
+		n.kill(unmarked)
+		n.keep()
+		require.NotContains(t, n.saved(), "8080")
+		require.Contains(t, n.saved(), "8081")
+	})
+}
+
+func TestDamagedRecordIsReplaced(t *testing.T) {
+	n := newNode(t, "bridge")
+	p := n.attach("a", 8080)
+	for _, content := range []string{"", `{"version": 1, "elements": [{"set": "claims_ports4", "key": "AA==", "end": "AA=="}]}`} {
+		require.NoError(t, os.WriteFile(n.config.Dir+"/cnikit_hostports@pods:a:eth0", []byte(content), 0o600))
+		n.keep()()
+		n.load("")
+		n.keep()()
+		require.NoError(t, n.check(p))
+	}
+}
+
+func TestCleanup(t *testing.T) {
+	forEachKind(t, func(t *testing.T, n *node) {
+		n.kill(n.attach("a", 8080))
+		n.keys["name"], n.keys["rulesDir"] = "other", ""
+		n.keys["ipam"] = map[string]any{"type": "cnikit-ipam", "dataDir": t.TempDir(), "subnet": "10.1.0.0/24", "rangeStart": "10.1.0.9"}
+		other := n.attach("b", 8081)
+		keeper, _ := n.newEngine()
+		for range 2 {
+			require.NoError(t, keeper.Cleanup(t.Context()))
+		}
+		require.NotContains(t, n.saved(), "pods:")
+		require.NoDirExists(t, n.config.Dir)
+		require.NoError(t, n.check(other))
+	})
+}
+
+func TestInvalidConfig(t *testing.T) {
+	for key, c := range map[string]rules.Config{"network": {Dir: "/run/rules"}, "dir": {Network: "pods", Dir: "rules"}} {
+		_, err := rules.NewKeeper(c)
+		require.True(t, strings.HasPrefix(err.Error(), key), err)
+	}
+}

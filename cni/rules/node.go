@@ -1,0 +1,134 @@
+package rules
+
+import (
+	"context"
+	"errors"
+	"net/netip"
+
+	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/internal/nat"
+	"github.com/cnikit/cnikit/internal/netns"
+)
+
+// kept is a table of a plugin.
+type kept interface {
+	KeepRecords(dir string)
+	Faults(nat.Host) (string, error)
+	Repair(nat.Host) error
+	GC(network string, valid ...nat.Owner) error
+	Change(lock func() (unlock func(), err error), changes func() error) error
+	Close()
+}
+
+// node is the network namespace of the calling thread.
+type node struct {
+	*netif.Namespace
+	Config
+}
+
+func (k *Keeper) inside(do func() error) error {
+	if k.config.NetNS == "" {
+		return do()
+	}
+	ns, err := netns.Open(k.config.NetNS)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = ns.Close() }()
+	return ns.Do(do)
+}
+
+func (k *Keeper) onNode(do func(node) error) error {
+	return k.inside(func() error {
+		host, err := netif.Current()
+		if err != nil {
+			return err
+		}
+		defer host.Close()
+		return do(node{host, k.config})
+	})
+}
+
+// change runs a function with a table, under the lock of the node.
+func (k *Keeper) change(ctx context.Context, table string, do func(kept, node) error) error {
+	return k.onNode(func(n node) error {
+		return n.open(table, func(t kept) error {
+			return t.Change(func() (func(), error) { return n.Lock(ctx) }, func() error { return do(t, n) })
+		})
+	})
+}
+
+func (n node) open(table string, use func(kept) error) (err error) {
+	var t kept
+	switch table {
+	case nat.PortsTable:
+		t, err = nat.OpenPortMap()
+	case nat.MasqueradeTable:
+		t, err = nat.OpenMasquerade("")
+	default:
+		t, err = nat.OpenSourceMACs()
+	}
+	if err != nil {
+		return orWithout(err)
+	}
+	defer t.Close()
+	t.KeepRecords(n.Dir)
+	return orWithout(use(t))
+}
+
+// survey sets the faults of each table.
+func (n node) survey(found map[string]faults) error {
+	host, err := n.evidence()
+	if err != nil {
+		return err
+	}
+	for _, table := range tables() {
+		found[table] = ""
+		err = errors.Join(err, n.open(table, func(t kept) error {
+			text, err := t.Faults(host)
+			found[table] = faults(text)
+			return err
+		}))
+	}
+	return err
+}
+
+// evidence relies on the kernel, which deletes a pair together with the container's namespace.
+func (n node) evidence() (nat.Host, error) {
+	links, err := n.Links()
+	if err != nil {
+		return nat.Host{}, err
+	}
+	h := nat.Host{Network: n.Network, Links: map[nat.Link]bool{}, Marked: map[nat.Owner]nat.Link{}}
+	for _, link := range links {
+		end := nat.Link{Name: link.Name, Index: link.Index}
+		h.Links[end] = true
+		if o, ok := netif.ParseOwner(link.Alias); ok && o.Network == n.Network {
+			h.Marked[nat.Owner{Network: o.Network, ContainerID: o.ContainerID, IfName: o.IfName}] = end
+		}
+	}
+	h.MayRun = func(addr netip.Addr) bool { return n.leadsToUnmarked(addr, links) }
+	if n.Bridge != "" {
+		if value, _ := n.Setting(n.Bridge, "ipv4/conf/route_localnet"); value == "1" { // the bridge may not exist yet
+			h.Open = n.Bridge
+		}
+	}
+	return h, nil
+}
+
+// leadsToUnmarked reports whether the node's route to an address may end at a container of a plugin that does not mark its interfaces.
+func (n node) leadsToUnmarked(addr netip.Addr, links []netif.Link) bool {
+	unmarked := func(l netif.Link) bool {
+		_, marked := netif.ParseOwner(l.Alias)
+		return !marked
+	}
+	via, _ := n.LinkTo(addr)      // fails without a route
+	bridge, _ := n.Link(n.Bridge) // counts even while it lacks its route
+	for _, port := range links {
+		if port.Master != 0 && (port.Master == via.Index || port.Master == bridge.Index) && port.Paired() && unmarked(port) {
+			return true
+		}
+	}
+	uplink, _ := n.LinkTo(nat.Elsewhere(addr))
+	return via.Index != 0 && via.Index != uplink.Index && via.Kind != "bridge" && unmarked(via)
+}

@@ -1,0 +1,247 @@
+package rules_test
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+	"net"
+	"net/netip"
+	"os/exec"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/cni/bridge"
+	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/cni/portmap"
+	"github.com/cnikit/cnikit/cni/ptp"
+	"github.com/cnikit/cnikit/cni/rules"
+	"github.com/cnikit/cnikit/internal/netns"
+	"github.com/cnikit/cnikit/internal/nft"
+	"github.com/cnikit/cnikit/internal/testenv"
+	"github.com/cnikit/cnikit/ipam/plugin"
+	"github.com/cnikit/cnikit/reconcile"
+)
+
+const patience = 30 * time.Second
+
+type space struct {
+	*netns.NS
+	t     *testing.T
+	links *netif.Namespace
+}
+
+func newSpace(t *testing.T) *space {
+	t.Helper()
+	testenv.Kernel(t, testenv.Bridge, testenv.Veth)
+	ns, err := netns.New()
+	require.NoError(t, err)
+	links, err := netif.Open(ns.Path())
+	require.NoError(t, err)
+	s := &space{ns, t, links}
+	t.Cleanup(s.end)
+	require.NoError(t, links.SetUp("lo"))
+	return s
+}
+
+func (s *space) end() {
+	s.links.Close()
+	_ = s.Close()
+}
+
+// A node has the address 192.0.2.1. Its world, 192.0.2.9, does not have routes to the containers.
+type node struct {
+	*space
+	world  *space
+	kind   string // of the plugin that attaches
+	config rules.Config
+	keys   map[string]any // of all plugins
+}
+
+func newNode(t *testing.T, kind string) *node {
+	t.Helper()
+	n := &node{space: newSpace(t), world: newSpace(t), kind: kind}
+	n.config = rules.Config{Network: "pods", Bridge: "cni0", Dir: t.TempDir() + "/rules", NetNS: n.Path()}
+	n.keys = map[string]any{"cniVersion": "1.1.0", "name": "pods", "rulesDir": n.config.Dir, "isGateway": true, "ipMasq": true, "macspoofchk": true}
+	n.newLeases()
+	_, _, err := n.links.CreateVeth(netif.Veth{Name: "uplink", Peer: "uplink"}, n.world.links)
+	require.NoError(t, err)
+	for addr, s := range map[string]*space{"192.0.2.1/24": n.space, "192.0.2.9/24": n.world} {
+		require.NoError(t, errors.Join(s.links.AddAddresses("uplink", netip.MustParsePrefix(addr)), s.links.SetUp("uplink")))
+	}
+	require.NoError(t, n.links.AddRoutes("uplink", netif.Route{Dst: netip.MustParsePrefix("0.0.0.0/0"), Via: netip.MustParseAddr("192.0.2.9")}))
+	return n
+}
+
+// newLeases makes the next container get the first addresses.
+func (n *node) newLeases() {
+	n.keys["ipam"] = json.RawMessage(fmt.Sprintf(`{"type": "cnikit-ipam", "dataDir": %q, "routes": [{"dst": "0.0.0.0/0"}, {"dst": "::/0"}],
+		"ranges": [[{"subnet": "10.1.0.0/24"}], [{"subnet": "fd00:1::/64"}]]}`, n.t.TempDir()))
+}
+
+type pod struct {
+	*space
+	id     string
+	keys   map[string]any
+	result json.RawMessage
+}
+
+// attach starts a container whose port 80 is at these ports of the node.
+func (n *node) attach(id string, ports ...int) *pod {
+	n.t.Helper()
+	var mappings []portmap.PortMapping
+	for _, port := range ports {
+		mappings = append(mappings, portmap.PortMapping{HostPort: port, ContainerPort: 80}, portmap.PortMapping{HostPort: port, ContainerPort: 80, Protocol: "udp"})
+	}
+	p := &pod{space: newSpace(n.t), id: id, keys: maps.Clone(n.keys)}
+	p.keys["runtimeConfig"] = map[string]any{"portMappings": mappings}
+	require.NoError(n.t, n.call(n.kind, cni.CommandAdd, p))
+	if len(ports) > 0 {
+		require.NoError(n.t, n.call("portmap", cni.CommandAdd, p))
+	}
+	return p
+}
+
+func (n *node) call(name string, command cni.Command, p *pod) error {
+	b, r := bridge.Plugin(), ptp.Plugin()
+	b.Delegates = cni.Builtin{"cnikit-ipam": plugin.Plugin().Handler()}
+	r.Delegates = b.Delegates
+	keys := maps.Clone(p.keys)
+	if keys["type"] = name; p.result != nil {
+		keys["prevResult"] = p.result
+	}
+	config, err := json.Marshal(keys)
+	require.NoError(n.t, err)
+	return n.Do(func() error {
+		handler := cni.Builtin{"bridge": b.Handler(), "ptp": r.Handler(), "portmap": portmap.Plugin().Handler()}[name]
+		out, err := handler.Handle(context.Background(), cni.Invocation{Command: command, ContainerID: p.id, IfName: "eth0", NetNS: p.Path(), Config: config})
+		if len(out) > 0 {
+			p.result = out
+		}
+		return err
+	})
+}
+
+func (n *node) check(p *pod) error {
+	return errors.Join(n.call(n.kind, cni.CommandCheck, p), n.call("portmap", cni.CommandCheck, p))
+}
+
+// kill ends a container without a DEL.
+func (n *node) kill(p *pod) {
+	require.NoError(n.t, n.links.DeleteLink(netif.HostName(p.id, "eth0")))
+	p.end()
+}
+
+func (n *node) newEngine() (*rules.Keeper, *reconcile.Engine) {
+	keeper, err := rules.NewKeeper(n.config)
+	require.NoError(n.t, err)
+	engine, err := reconcile.New(reconcile.Options{Targets: []reconcile.Target{keeper.Target()}, Resync: -1})
+	require.NoError(n.t, err)
+	return keeper, engine
+}
+
+// keep runs a keeper, and returns after its first repairs.
+func (n *node) keep() (stop func()) {
+	keeper, engine := n.newEngine()
+	ctx, cancel := context.WithCancel(n.t.Context())
+	var running sync.WaitGroup
+	running.Go(func() { assert.NoError(n.t, engine.Run(ctx)) })
+	running.Go(func() { assert.NoError(n.t, keeper.Watch(ctx, engine.Trigger)) })
+	stop = func() {
+		cancel()
+		running.Wait()
+	}
+	n.t.Cleanup(stop)
+	require.Eventually(n.t, func() bool { return engine.Status().Targets[0].Converged }, patience, time.Millisecond)
+	return stop
+}
+
+func (s *space) nft(input string, args ...string) string {
+	s.t.Helper()
+	cmd := exec.CommandContext(s.t.Context(), testenv.Tool(s.t, "nft"), args...)
+	cmd.Stdin = strings.NewReader(input)
+	var out []byte
+	err := s.Do(func() (err error) {
+		out, err = cmd.CombinedOutput()
+		return err
+	})
+	require.NoError(s.t, err, "%s", out)
+	return string(out)
+}
+
+func (s *space) saved() string { return s.nft("", "list", "ruleset") }
+
+func (s *space) load(ruleset string) { s.nft("flush ruleset\n"+ruleset, "-f", "-") }
+
+// content returns the words of the ruleset, because the order of tables and elements varies.
+func (s *space) content() []string {
+	return slices.Sorted(strings.FieldsSeq(strings.ReplaceAll(s.saved(), ",", " ")))
+}
+
+// serve answers at a UDP port with the address of the client.
+func (s *space) serve(port int) (stop func()) {
+	s.t.Helper()
+	var conn *net.UDPConn
+	require.NoError(s.t, s.Do(func() (err error) {
+		conn, err = net.ListenUDP("udp4", &net.UDPAddr{Port: port})
+		return err
+	}))
+	go func() {
+		buf := make([]byte, 1)
+		for _, client, err := conn.ReadFromUDP(buf); err == nil; _, client, err = conn.ReadFromUDP(buf) {
+			_, _ = conn.WriteTo([]byte(client.IP.String()), client)
+		}
+	}()
+	stop = func() { _ = conn.Close() }
+	s.t.Cleanup(stop)
+	return stop
+}
+
+// ask sends a datagram from a port, and returns the answer; "" if it does not come soon.
+func (s *space) ask(from int, to string) string {
+	s.t.Helper()
+	var conn *net.UDPConn
+	require.NoError(s.t, s.Do(func() (err error) {
+		conn, err = net.DialUDP("udp4", &net.UDPAddr{Port: from}, net.UDPAddrFromAddrPort(netip.MustParseAddrPort(to)))
+		return err
+	}))
+	defer conn.Close()
+	_, _ = conn.Write([]byte("?"))
+	_ = conn.SetReadDeadline(time.Now().Add(200 * time.Millisecond))
+	buf := make([]byte, 64)
+	size, _ := conn.Read(buf)
+	return string(buf[:size])
+}
+
+// answers repeats ask until the answer comes.
+func (s *space) answers(want string, from int, to string) {
+	s.t.Helper()
+	require.Eventually(s.t, func() bool { return s.ask(from, to) == want }, patience, 10*time.Millisecond, "%s does not answer %q", to, want)
+}
+
+// tracked returns the number of connections from and to the first container.
+func (n *node) tracked() (count int) {
+	first := netip.MustParseAddr("10.1.0.2")
+	require.NoError(n.t, nft.Forget(n.NS, func(f nft.Flow) bool {
+		if f.From == first || f.To.Addr() == first {
+			count++
+		}
+		return false
+	}))
+	return count
+}
+
+func forEachKind(t *testing.T, test func(*testing.T, *node)) {
+	t.Parallel()
+	for _, kind := range []string{"bridge", "ptp"} {
+		t.Run(kind, func(t *testing.T) { test(t, newNode(t, kind)) })
+	}
+}

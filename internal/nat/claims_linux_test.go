@@ -1,0 +1,81 @@
+package nat
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"net/netip"
+	"slices"
+	"testing"
+
+	"github.com/google/nftables"
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
+)
+
+func unopenedPortMap() *PortMap {
+	p := &PortMap{table: &table{Table: &nftables.Table{}}}
+	p.layOut()
+	return p
+}
+
+func host(n int) netip.Addr {
+	return netip.AddrFrom4([4]byte{10, byte(n >> 16), byte(n >> 8), byte(n)})
+}
+
+// The model: a packet belongs to the newest claim that matches it.
+func TestEachPacketGoesToTheNewestClaim(t *testing.T) {
+	const hosts = 6
+	p, random := unopenedPortMap(), rand.New(rand.NewPCG(1, 2))
+	someRange := func() Range {
+		first := random.IntN(hosts)
+		return []Range{RangeOf(netip.MustParsePrefix("0.0.0.0/0")), {host(first), host(first)}, {host(first), host(first + random.IntN(hosts))}}[random.IntN(3)]
+	}
+	for round := range 500 {
+		var claims []element
+		for i := range 1 + random.IntN(5) {
+			o := Owner{"net", fmt.Sprint(i), "eth0"}
+			target := Target{Addr: host(100 + i), Ports: []PortMapping{{unix.IPPROTO_TCP, 80, 80, []Range{someRange()}, []Range{someRange()}}}}
+			claims = append(claims, claim(p.elements(o, target), claims, orderOf(o, false, claims))...)
+		}
+		mappings := p.mappings(slices.Clone(claims))
+		for n := range (hosts + 1) * (hosts + 1) {
+			from, to := host(n/(hosts+1)), host(n%(hosts+1))
+			matches := func(e element) bool { return e.area().from.contains(from) && e.area().at.contains(to) }
+			var want, got string
+			for _, c := range claims {
+				if matches(c.mapping()) {
+					want = c.Comment
+				}
+			}
+			for _, s := range []*set{p.families[0].ranges, p.families[0].ports, p.families[0].addresses} { // the rules have the reverse order
+				found := slices.DeleteFunc(slices.Clone(mappings), func(e element) bool { return e.set != s || !matches(e) })
+				require.LessOrEqual(t, len(found), 1, "round %d: the kernel refuses elements that overlap", round)
+				if len(found) == 1 {
+					got = found[0].Comment
+				}
+			}
+			require.Equal(t, want, got, "round %d: from %v to %v", round, from, to)
+		}
+	}
+}
+
+func TestOrderOfAttachmentsOfOneContainer(t *testing.T) {
+	p := unopenedPortMap()
+	var claims []element
+	add := func(container, ifName string, behind bool) {
+		o, all := Owner{ifName, container, ifName}, []Range{RangeOf(netip.MustParsePrefix("0.0.0.0/0"))}
+		target := Target{Addr: host(len(claims)), Ports: []PortMapping{{unix.IPPROTO_TCP, 80, 80, all, all}}}
+		claims = append(claims, claim(p.elements(o, target), claims, orderOf(o, behind, claims))...)
+	}
+	add("dead", "eth0", false)
+	add("c", "eth0", true)
+	add("c", "eth1", true)
+	add("c", "eth2", false)
+	add("c", "eth3", true)
+	var holders []string
+	for len(claims) > 0 {
+		holders = append(holders, p.mappings(claims)[0].Comment)
+		claims = slices.DeleteFunc(claims, func(c element) bool { return c.Comment == holders[len(holders)-1] })
+	}
+	require.Equal(t, []string{"eth2:c:eth2", "eth0:c:eth0", "eth1:c:eth1", "eth3:c:eth3", "eth0:dead:eth0"}, holders)
+}

@@ -1,0 +1,59 @@
+package nat
+
+import (
+	"net/netip"
+	"slices"
+	"strings"
+
+	"github.com/google/nftables"
+	"golang.org/x/sys/unix"
+)
+
+// A port answers at 127.0.0.1 only if the interface to its container has route_localnet switched on. The rules of [PortMap] then keep
+// others away from the node's loopback addresses. The set "opened" notes the interfaces on which this module has switched it on.
+
+func interfaceKey(name string) []byte {
+	key := make([]byte, unix.IFNAMSIZ)
+	copy(key, name)
+	return key
+}
+
+// Guard writes missing rules, unless the reference plugin is responsible for route_localnet.
+func (p *PortMap) Guard() error {
+	if p.complete() == nil || p.BesideReference() {
+		return nil
+	}
+	return p.ensure()
+}
+
+// NoteOpened notes an interface before its route_localnet is switched on. The table must exist.
+func (p *PortMap) NoteOpened(link string) error {
+	return p.change(func(c *nftables.Conn) error {
+		return c.SetAddElements(p.opened, []nftables.SetElement{{Key: interfaceKey(link)}})
+	})
+}
+
+// NoteClosed is the reverse of NoteOpened.
+func (p *PortMap) NoteClosed(link string) error {
+	return p.change(func(c *nftables.Conn) error {
+		there, err := p.reader.Find(p.opened.Name, interfaceKey(link))
+		if len(there) == 0 {
+			return err
+		}
+		return c.SetDeleteElements(p.opened, []nftables.SetElement{{Key: interfaceKey(link)}})
+	})
+}
+
+// Opened returns the noted interfaces, and whether any mapping is for 127.0.0.1.
+func (p *PortMap) Opened() (links []string, needed bool, err error) {
+	members, err := p.reader.Members(p.opened.Name)
+	if len(members) == 0 {
+		return nil, false, err
+	}
+	for _, m := range members {
+		links = append(links, strings.TrimRight(string(m.Key), "\x00"))
+	}
+	claims, err := p.list(isClaim)
+	loopback := netip.AddrFrom4([4]byte{127, 0, 0, 1})
+	return links, slices.ContainsFunc(claims, func(c element) bool { return c.mapping().area().at.contains(loopback) }), err
+}

@@ -1,0 +1,127 @@
+package nat
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+)
+
+// A repair has the differences between a table and the attachments of one network.
+type repair struct {
+	rules      bool      // are missing, changed or switched off
+	dead, lost []element // to delete, and to add
+
+	unrecorded map[string][]element // of running attachments, by comment
+	outdated   []string             // comments of records
+	links      map[string]Link      // of the marked attachments, by comment
+}
+
+// String names the faults of the table; it is empty without any.
+func (r repair) String() string {
+	var faults []string
+	if r.rules {
+		faults = append(faults, "its rules are missing or changed")
+	}
+	if len(r.lost) > 0 {
+		faults = append(faults, fmt.Sprintf("%d elements are missing, the first of %s", len(r.lost), r.lost[0].Comment))
+	}
+	if len(r.dead) > 0 {
+		faults = append(faults, fmt.Sprintf("%d elements are left over, the first of %s", len(r.dead), r.dead[0].Comment))
+	}
+	if n := len(r.unrecorded) + len(r.outdated); n > 0 {
+		faults = append(faults, fmt.Sprintf("%d records are missing or outdated", n))
+	}
+	return strings.Join(faults, ", ")
+}
+
+// Faults describes the changes that Repair would make; it is empty if there are none. Without the lock of the node it may report
+// the state in the middle of an ADD or DEL.
+func (t *table) Faults(h Host) (string, error) {
+	r, err := t.survey(h, false)
+	return r.String(), err
+}
+
+// Repair restores the rules and the recorded elements of running attachments, removes the elements of dead ones, and records the
+// attachments of earlier releases. The caller holds the lock of the node.
+func (t *table) Repair(h Host) error { return t.repair(h, false) }
+
+func (t *table) repair(h Host, needed bool) error {
+	var r repair
+	err := t.converge(func() (out, in []element, err error) {
+		if r, err = t.survey(h, needed); err == nil && r.rules {
+			err = t.rewrite()
+		}
+		t.added = append(t.added, r.lost...)
+		return r.dead, r.lost, err
+	})
+	if err != nil {
+		return err
+	}
+	for _, comment := range r.outdated {
+		err = errors.Join(err, t.dropRecord(comment))
+	}
+	for comment, elements := range r.unrecorded {
+		err = errors.Join(err, t.writeRecord(comment, r.links[comment], elements))
+	}
+	return err
+}
+
+// survey compares the table with the host. A missing table is a fault only if it is needed, or has lost elements.
+func (t *table) survey(h Host, needed bool) (r repair, err error) {
+	exists, err := t.reader.Exists()
+	if err != nil {
+		return r, err
+	}
+	var all []element
+	if exists {
+		if all, err = t.list(func(s *set) bool { return !isMapping(s) }); err != nil {
+			return r, err
+		}
+	}
+	if r, err = t.compareOwners(h, all); err != nil {
+		return r, err
+	}
+	// Another attachment may have taken the place of a lost element. It is the newer one.
+	others := rivalsAmong(except(all, r.dead))
+	r.lost = slices.DeleteFunc(r.lost, func(e element) bool { return len(others.of(e)) > 0 })
+	if exists || needed || len(r.lost) > 0 {
+		inForce, err := t.inForce()
+		r.rules = !inForce
+		return r, err
+	}
+	return r, nil
+}
+
+func (t *table) compareOwners(h Host, all []element) (repair, error) {
+	r := repair{unrecorded: map[string][]element{}, links: map[string]Link{}}
+	for o, link := range h.Marked {
+		r.links[o.comment()] = link
+	}
+	ofOurs, has := stale(h.Network, nil), map[string][]element{}
+	for _, e := range all {
+		if ofOurs(e.Comment) {
+			has[e.Comment] = append(has[e.Comment], e)
+		}
+	}
+	recorded, err := t.recorded()
+	ended := map[string]bool{}
+	for _, comment := range slices.DeleteFunc(recorded, func(c string) bool { return !ofOurs(c) }) {
+		link, wanted, ok := t.readRecord(comment)
+		if !ok || link != (Link{}) && !h.Links[link] {
+			r.outdated, ended[comment] = append(r.outdated, comment), ok
+			continue
+		}
+		r.dead, r.lost = append(r.dead, except(has[comment], wanted)...), append(r.lost, except(wanted, has[comment])...)
+		delete(has, comment)
+	}
+	for comment, elements := range has {
+		mayRun := func(e element) bool { return isClaim(e.set) && h.MayRun(e.container()) }
+		if _, marked := r.links[comment]; marked && t.records != "" {
+			r.unrecorded[comment] = elements
+		} else if !marked && (ended[comment] || !slices.ContainsFunc(elements, mayRun)) {
+			r.dead = append(r.dead, elements...)
+		}
+	}
+	return r, err
+}
