@@ -12,7 +12,9 @@ import (
 
 	apierrors "k8s.io/apimachinery/pkg/api/errors"
 	"k8s.io/apimachinery/pkg/types"
+	"k8s.io/client-go/rest"
 
+	"github.com/cnikit/cnikit/internal/follow"
 	"github.com/cnikit/cnikit/overlay"
 )
 
@@ -122,6 +124,14 @@ func (s *Source) missing(m *mirror) (name string, annotations map[string]string)
 	return a.Node, annotations
 }
 
+const writeTimeout = 30 * time.Second
+
+// nodes sends the writes of a source.
+type nodes struct {
+	client func() *rest.RESTClient // for the next request
+	server string
+}
+
 // object is a part of a patch.
 type object = map[string]any
 
@@ -139,7 +149,7 @@ func (n *nodes) patch(ctx context.Context, verb, name string, kind types.PatchTy
 
 // refusal adds the remedy to the error of a write that needs the role.
 func (n *nodes) refusal(verb, name string, err error, role string) error {
-	fix := again
+	fix := follow.Again
 	if apierrors.IsForbidden(err) {
 		fix = "let " + role + " be bound to this user"
 	}

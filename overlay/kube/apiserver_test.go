@@ -238,7 +238,7 @@ func refuse(w http.ResponseWriter, verb string, code int) {
 func (a *apiServer) list(w http.ResponseWriter, q url.Values, b behavior, info runtime.SerializerInfo) {
 	a.mu.Lock()
 	names := slices.Sorted(maps.Keys(a.nodes))
-	if q.Get("fieldSelector") == versionOnly {
+	if q.Get("fieldSelector") == "metadata.name=-" {
 		names = nil
 	}
 	from, _ := strconv.Atoi(q.Get("continue"))

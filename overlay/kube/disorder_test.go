@@ -1,17 +1,13 @@
 package kube
 
 import (
-	"context"
 	"fmt"
-	"log/slog"
 	"math/rand/v2"
 	"slices"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
-	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
-	utilnet "k8s.io/apimachinery/pkg/util/net"
 	"k8s.io/apimachinery/pkg/watch"
 
 	"github.com/cnikit/cnikit/internal/testenv"
@@ -125,29 +121,4 @@ func TestARestoreBetweenTwoWatchesIsNoticed(t *testing.T) {
 	r.requireError("back at an older state", `lacks Node "b"`)
 	a.put(apiNode("c", 3))
 	r.requireUpsert(overlayNode("c", 3))
-}
-
-// The reflector resumes after a refused connection, and lists after any other error.
-func TestOnlyALongOutageCausesAList(t *testing.T) {
-	a := newAPIServer(t, behavior{})
-	a.goAway()
-	n, err := newNodes(a.config(), slog.New(slog.DiscardHandler))
-	require.NoError(t, err)
-	require.True(t, utilnet.IsConnectionRefused(n.resumable(t.Context(), "1")))
-	n.health.since = n.health.since.Add(-longOutage)
-	require.IsType(t, opaque{}, n.resumable(t.Context(), "1"))
-}
-
-// Otherwise Run could call OnError for the request that the end of its context has interrupted.
-func TestACanceledRequestIsNotAFailure(t *testing.T) {
-	n, err := newNodes(newAPIServer(t, behavior{}).config(), slog.New(slog.DiscardHandler))
-	require.NoError(t, err)
-	ctx, cancel := context.WithCancel(t.Context())
-	cancel()
-	_, err = n.list(ctx, metav1.ListOptions{})
-	require.ErrorIs(t, err, context.Canceled)
-	_, err = n.watch(ctx, metav1.ListOptions{})
-	require.ErrorIs(t, err, context.Canceled)
-	failure, bad := n.health.get()
-	require.False(t, bad, "%v", failure.err)
 }

@@ -24,9 +24,9 @@
 //
 // # Cost
 //
-// Of client-go the package links only one REST client, with a scheme for core/v1, and the reflector. It requests protobuf, and
-// stores a few hundred bytes of each Node. The API server sends each heartbeat in full; the source skips images and
-// other unused fields without decoding them, and reads a list Node by Node.
+// Of client-go the package links only one REST client, with a scheme for Nodes, and the reflector. It requests protobuf, and
+// stores a few hundred bytes of each Node. It drops images and other unused fields as soon as a Node is decoded, and reads a
+// list Node by Node.
 //
 // Streamed lists save memory in the API server. client-go before v0.35 requests them only with
 // KUBE_FEATURE_WatchListClient=true in the environment.

@@ -3,12 +3,11 @@ package kube
 import (
 	"maps"
 	"slices"
-	"strconv"
 	"sync"
 
 	corev1 "k8s.io/api/core/v1"
-	"k8s.io/client-go/tools/cache"
 
+	"github.com/cnikit/cnikit/internal/follow"
 	"github.com/cnikit/cnikit/overlay"
 )
 
@@ -16,12 +15,10 @@ import (
 // processes all nodes on each call would otherwise do so for each of thousands of nodes after an outage.
 const burst = 16
 
-// A mirror is a buffer between the reflector, which fills it, and Run, which empties it. It stores the Nodes of the API server
+// A mirror is a buffer between the follower, which fills it, and Run, which empties it. It stores the Nodes of the API server
 // and the names of undelivered Nodes, so that neither side waits for the other, and its size is limited by the number of Nodes.
 type mirror struct {
-	reader  reader
-	health  *health
-	changed chan struct{} // of capacity 1: changes are ready for delivery
+	reader reader
 
 	mu     sync.Mutex
 	nodes  map[string]overlay.Node // nil until the list is complete
@@ -43,69 +40,49 @@ type sighting struct {
 // tombstones is the number of deleted Nodes above which the mirror forgets their versions.
 const tombstones = 1024
 
-var _ cache.ReflectorStore = (*mirror)(nil)
+var _ follow.Store[*corev1.Node] = (*mirror)(nil)
 
-func newMirror(annotation string, h *health) *mirror {
-	return &mirror{
-		reader: reader{annotation: annotation}, health: h,
-		changed: make(chan struct{}, 1), dirty: map[string]struct{}{}, last: map[string]sighting{},
-	}
+func newMirror(annotation string) *mirror {
+	return &mirror{reader: reader{annotation: annotation}, dirty: map[string]struct{}{}, last: map[string]sighting{}}
 }
 
-// Transformer makes the reflector of client-go v0.34 and later strip Nodes while it collects a streamed list.
-func (m *mirror) Transformer() cache.TransformFunc { return m.reader.strip }
-
-// Add is called with a new Node.
-func (m *mirror) Add(obj any) error { return m.Update(obj) }
-
-// Update is called with a new or changed Node.
-func (m *mirror) Update(obj any) error {
-	n, err := asNode(obj)
-	if err != nil {
-		return err
-	}
+// Set is called with a new or changed Node.
+func (m *mirror) Set(n *corev1.Node) (changed bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
+	before := m.last[n.Name].condition
 	if !m.sight(n, true) {
-		return nil
+		return false
 	}
-	_, back := m.kept[n.Name]
-	if m.put(m.nodes, n) || back {
+	if _, back := m.kept[n.Name]; m.put(m.nodes, n) || back {
 		delete(m.kept, n.Name)
 		m.yield(m.nodes[n.Name])
-		m.wake()
+		return true
 	}
-	return nil
+	return m.last[n.Name].condition != before
 }
 
 // Delete is called with the last state of a deleted Node.
-func (m *mirror) Delete(obj any) error {
-	n, err := asNode(obj)
-	if err != nil {
-		return err
-	}
+func (m *mirror) Delete(n *corev1.Node) (changed bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if len(m.last) > len(m.nodes)+tombstones {
 		maps.DeleteFunc(m.last, func(_ string, s sighting) bool { return !s.exists })
 	}
-	if _, ok := m.nodes[n.Name]; m.sight(n, false) && ok {
-		delete(m.nodes, n.Name)
-		delete(m.kept, n.Name)
-		m.dirty[n.Name] = struct{}{}
-		m.wake()
+	if _, ok := m.nodes[n.Name]; !m.sight(n, false) || !ok {
+		return false
 	}
-	return nil
+	delete(m.nodes, n.Name)
+	delete(m.kept, n.Name)
+	m.dirty[n.Name] = struct{}{}
+	return true
 }
 
 // sight records an event. It reports false if a later event of the name has overtaken it. It is called with m.mu held.
 func (m *mirror) sight(n *corev1.Node, exists bool) bool {
-	last, now := m.last[n.Name], sighting{version(n.ResourceVersion), conditionOf(n), exists}
-	if older(now.version, last.version) {
+	now := sighting{follow.Version(n.ResourceVersion), conditionOf(n), exists}
+	if follow.Older(now.version, m.last[n.Name].version) {
 		return false
-	}
-	if now.condition != last.condition {
-		m.wake()
 	}
 	m.last[n.Name], m.version = now, max(m.version, now.version)
 	return true
@@ -113,31 +90,24 @@ func (m *mirror) sight(n *corev1.Node, exists bool) bool {
 
 // Replace is called with a complete list. A missing Node was deleted unobserved, unless the list is older than an earlier
 // answer: then the API server has lost the Node, as after a restore from a backup, and the mirror keeps it.
-func (m *mirror) Replace(list []any, listed string) error {
+func (m *mirror) Replace(list []*corev1.Node, listed string) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	nodes := make(map[string]overlay.Node, len(list))
 	m.last = make(map[string]sighting, len(list))
-	for _, obj := range list {
-		n, err := asNode(obj)
-		if err != nil {
-			return err
-		}
+	for _, n := range list {
 		if old, ok := m.nodes[n.Name]; ok {
 			nodes[n.Name] = old
 		}
 		m.put(nodes, n)
-		m.last[n.Name] = sighting{version(n.ResourceVersion), conditionOf(n), true}
+		m.last[n.Name] = sighting{follow.Version(n.ResourceVersion), conditionOf(n), true}
 	}
-	m.miss(nodes, version(listed))
-	m.wake()
-	m.health.complete()
-	return nil
+	m.miss(nodes, follow.Version(listed))
 }
 
 // miss drops or keeps the Nodes that are missing in a list with the given version. It is called with m.mu held.
 func (m *mirror) miss(nodes map[string]overlay.Node, listed uint64) {
-	restored, present := older(listed, m.version), slices.Collect(maps.Values(nodes))
+	restored, present := follow.Older(listed, m.version), slices.Collect(maps.Values(nodes))
 	kept := map[string]struct{}{}
 	for name, n := range m.nodes {
 		if _, ok := nodes[name]; ok {
@@ -197,21 +167,6 @@ func (m *mirror) lost() []string {
 	return slices.Sorted(maps.Keys(m.kept))
 }
 
-// version returns a resource version as a number, which every API server uses; 0 for any other text.
-func version(s string) uint64 {
-	if s == "" {
-		return 0 // avoids the allocation of an error
-	}
-	v, _ := strconv.ParseUint(s, 10, 64)
-	return v
-}
-
-// older reports whether a is a known version before b.
-func older(a, b uint64) bool { return a != 0 && a < b }
-
-// Resync implements [cache.ReflectorStore]. It does nothing, because the entries do not become stale.
-func (*mirror) Resync() error { return nil }
-
 // put stores n in nodes, and reports whether it differs from the old one. It is called with m.mu held.
 func (m *mirror) put(nodes map[string]overlay.Node, n *corev1.Node) bool {
 	old, ok := nodes[n.Name]
@@ -223,9 +178,6 @@ func (m *mirror) put(nodes map[string]overlay.Node, n *corev1.Node) bool {
 	m.dirty[n.Name] = struct{}{}
 	return true
 }
-
-// wake makes Run deliver.
-func (m *mirror) wake() { notify(m.changed) }
 
 // complete reports whether a complete list was ever received.
 func (m *mirror) complete() bool {

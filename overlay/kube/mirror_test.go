@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	corev1 "k8s.io/api/core/v1"
 
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/reconcile"
@@ -38,14 +39,14 @@ func TestADeliveryIsProgrammedAtOnceAndWhole(t *testing.T) {
 		ended := make(chan error)
 		go func() { ended <- a.Engine.Run(t.Context()) }()
 		t.Cleanup(func() { require.NoError(t, <-ended) })
-		m := newMirror(AddressAnnotation, &health{})
-		require.NoError(t, m.Replace([]any{apiNode("a", 1), apiNode("b", 2)}, "1"))
+		m := newMirror(AddressAnnotation)
+		m.Replace([]*corev1.Node{apiNode("a", 1), apiNode("b", 2)}, "1")
 		m.deliver(a.Tracker)
 		time.Sleep(time.Second)
 		store.Calls()
 
-		require.NoError(t, m.Delete(apiNode("b", 2)))
-		require.NoError(t, m.Add(apiNode("renamed", 2)))
+		m.Delete(apiNode("b", 2))
+		m.Set(apiNode("renamed", 2))
 		m.deliver(a.Tracker)
 		synctest.Wait()
 		require.Equal(t, map[string]string{"10.0.2.0/24": "renamed"}, store.Vals())

@@ -1,7 +1,6 @@
 package kube
 
 import (
-	"fmt"
 	"slices"
 	"strings"
 
@@ -83,11 +82,7 @@ func conditionOf(n *corev1.Node) condition {
 }
 
 // strip returns a Node with only the fields that the mirror uses, without references that keep the rest of n in memory.
-func (r *reader) strip(obj any) (any, error) {
-	n, err := asNode(obj)
-	if err != nil {
-		return nil, err
-	}
+func (r *reader) strip(n *corev1.Node) (_ *corev1.Node, wanted bool) {
 	stripped := &corev1.Node{
 		ObjectMeta: metav1.ObjectMeta{
 			Name: n.Name, UID: n.UID, ResourceVersion: n.ResourceVersion, CreationTimestamp: n.CreationTimestamp,
@@ -103,13 +98,5 @@ func (r *reader) strip(obj any) (any, error) {
 			metav1.SetMetaDataAnnotation(&stripped.ObjectMeta, key, value)
 		}
 	}
-	return stripped, nil
-}
-
-func asNode(obj any) (*corev1.Node, error) {
-	n, ok := obj.(*corev1.Node)
-	if !ok {
-		return nil, fmt.Errorf("read Node: the API server sent a %T", obj)
-	}
-	return n, nil
+	return stripped, true
 }

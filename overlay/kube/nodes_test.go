@@ -163,9 +163,8 @@ func TestRead(t *testing.T) {
 			require.Equal(t, want, got)
 			require.Empty(t, got.PodCIDRs[len(got.PodCIDRs):cap(got.PodCIDRs)])
 
-			stripped, err := r.strip(n)
-			require.NoError(t, err)
-			again, same := r.read(stripped.(*corev1.Node), got)
+			stripped, _ := r.strip(n)
+			again, same := r.read(stripped, got)
 			require.True(t, same, "the fields in use are not stripped")
 			require.Equal(t, want, again)
 		})
@@ -184,32 +183,17 @@ func TestReadCopies(t *testing.T) {
 func TestStripDropsTheRest(t *testing.T) {
 	n := realNode(1)
 	r := reader{annotation: AddressAnnotation}
-	got, err := r.strip(n)
-	require.NoError(t, err)
-	require.Less(t, got.(*corev1.Node).Size(), 400)
-	require.Equal(t, n.ResourceVersion, got.(*corev1.Node).ResourceVersion)
+	got, _ := r.strip(n)
+	require.Less(t, got.Size(), 400)
+	require.Equal(t, n.ResourceVersion, got.ResourceVersion)
 }
 
 func TestHeartbeatAllocatesNothing(t *testing.T) {
-	h := newHealth()
-	m := newMirror(AddressAnnotation, &h)
+	m := newMirror(AddressAnnotation)
 	n := realNode(1)
 	n.Annotations[AddressAnnotation] = "198.51.100.7,2001:db8::7"
-	require.NoError(t, m.Replace([]any{n}, "1"))
-	require.Zero(t, testing.AllocsPerRun(100, func() { _ = m.Update(n) }))
-}
-
-func TestMirrorRefusesOthers(t *testing.T) {
-	h := newHealth()
-	m := newMirror(AddressAnnotation, &h)
-	const want = "read Node: the API server sent a *v1.Pod"
-	require.EqualError(t, m.Add(&corev1.Pod{}), want)
-	require.EqualError(t, m.Delete(&corev1.Pod{}), want)
-	require.EqualError(t, m.Replace([]any{&corev1.Pod{}}, "1"), want)
-	_, err := m.Transformer()(&corev1.Pod{})
-	require.EqualError(t, err, want)
-	require.False(t, m.complete())
-	require.NoError(t, m.Resync())
+	m.Replace([]*corev1.Node{n}, "1")
+	require.Zero(t, testing.AllocsPerRun(100, func() { m.Set(n) }))
 }
 
 func TestReadAddressTypesAndTunnel(t *testing.T) {
@@ -217,9 +201,8 @@ func TestReadAddressTypesAndTunnel(t *testing.T) {
 	n.Annotations = map[string]string{TunnelAnnotation: "port=8472"}
 	n.Status.Addresses = []corev1.NodeAddress{{Type: corev1.NodeInternalIP, Address: "192.0.2.1"}, {Type: corev1.NodeExternalIP, Address: "2001:db8::1"}}
 	r := reader{annotation: AddressAnnotation, types: []string{"ExternalIP", "InternalIP"}}
-	stripped, err := r.strip(n)
-	require.NoError(t, err)
-	got, _ := r.read(stripped.(*corev1.Node), overlay.Node{})
+	stripped, _ := r.strip(n)
+	got, _ := r.read(stripped, overlay.Node{})
 	require.Equal(t, []string{"2001:db8::1", "192.0.2.1"}, got.Addresses)
 	require.Equal(t, "port=8472", got.Tunnel)
 }
@@ -227,13 +210,12 @@ func TestReadAddressTypesAndTunnel(t *testing.T) {
 func TestATrackerGetsABurstAsOneChange(t *testing.T) {
 	var changes []int
 	tracker := overlay.NewTracker(nil, overlay.TrackerOptions{OnChange: func(c overlay.Change) { changes = append(changes, len(c.Removed), len(c.Added)) }})
-	h := newHealth()
-	m := newMirror(AddressAnnotation, &h)
-	require.NoError(t, m.Replace([]any{apiNode("gone", 1)}, "1"))
+	m := newMirror(AddressAnnotation)
+	m.Replace([]*corev1.Node{apiNode("gone", 1)}, "1")
 	m.deliver(tracker)
-	require.NoError(t, m.Delete(apiNode("gone", 1)))
+	m.Delete(apiNode("gone", 1))
 	for i := range burst {
-		require.NoError(t, m.Add(apiNode(string(rune('a'+i)), i+1)))
+		m.Set(apiNode(string(rune('a'+i)), i+1))
 	}
 	m.deliver(tracker)
 	require.Equal(t, []int{0, 1, 1, burst}, changes)

@@ -5,6 +5,8 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
+	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 	"sync"
@@ -168,7 +170,7 @@ func (e timedEvent) object(uid string) corev1.Event {
 	return corev1.Event{
 		ObjectMeta:     metav1.ObjectMeta{Name: fmt.Sprintf("%s.%x", host, e.at.UnixNano())},
 		InvolvedObject: corev1.ObjectReference{APIVersion: "v1", Kind: "Node", Name: e.Node, UID: types.UID(uid)},
-		Source:         corev1.EventSource{Component: program(), Host: e.Node},
+		Source:         corev1.EventSource{Component: filepath.Base(os.Args[0]), Host: e.Node},
 		Type:           kind, Reason: e.Reason, Message: clip(e.Message),
 		FirstTimestamp: metav1.NewTime(e.at), LastTimestamp: metav1.NewTime(e.at), Count: 1,
 	}

@@ -3,7 +3,6 @@ package kube
 import (
 	"fmt"
 	"io"
-	"log/slog"
 	"net/http"
 	"net/http/httptest"
 	"strings"
@@ -37,9 +36,10 @@ func newDesk(t *testing.T) *desk {
 	var err error
 	d.Source, err = New(&rest.Config{Host: server.URL}, Options{})
 	require.NoError(t, err)
-	d.api, err = newNodes(d.config, slog.New(slog.DiscardHandler))
+	d.mirror = newMirror(AddressAnnotation)
+	follower, err := d.newFollower(d.mirror)
 	require.NoError(t, err)
-	d.mirror = newMirror(AddressAnnotation, &d.api.health)
+	d.api = &nodes{client: follower.Client, server: server.URL}
 	return d
 }
 
@@ -59,7 +59,7 @@ func TestOnlyADifferentConditionIsWritten(t *testing.T) {
 	} {
 		n := apiNode("a", 1)
 		n.Status.Conditions = []corev1.NodeCondition{{Type: corev1.NodeNetworkUnavailable, Status: tc.has, Reason: "Old"}}
-		require.NoError(t, d.mirror.Replace([]any{n}, "1"))
+		d.mirror.Replace([]*corev1.Node{n}, "1")
 		d.SetCondition(tc.want)
 		sent, err := d.writeCondition(t.Context(), d.api, d.mirror)
 		require.NoError(t, err)

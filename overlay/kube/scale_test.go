@@ -105,35 +105,26 @@ func heap() uint64 {
 	return m.HeapAlloc
 }
 
-// BenchmarkHeartbeat measures the two steps of a heartbeat, "decode" and "compare", beside the generated decoder.
+// BenchmarkHeartbeat measures the two steps of a heartbeat.
 func BenchmarkHeartbeat(b *testing.B) {
-	h := newHealth()
-	m := newMirror(AddressAnnotation, &h)
+	m := newMirror(AddressAnnotation)
 	n := realNode(1)
-	if err := m.Replace([]any{n}, "1"); err != nil {
-		b.Fatal(err)
-	}
-	b.Run("compare", func(b *testing.B) {
+	m.Replace([]*corev1.Node{n}, "1")
+	data, err := n.Marshal()
+	require.NoError(b, err)
+	b.Run("decode", func(b *testing.B) {
 		b.ReportAllocs()
 		for b.Loop() {
-			if err := m.Update(n); err != nil {
+			if err := new(corev1.Node).Unmarshal(data); err != nil {
 				b.Fatal(err)
 			}
 		}
 	})
-	data, err := n.Marshal()
-	require.NoError(b, err)
-	for name, decode := range map[string]func() error{
-		"decode":    func() error { _, err := decodeNode(data); return err },
-		"generated": func() error { return new(corev1.Node).Unmarshal(data) },
-	} {
-		b.Run(name, func(b *testing.B) {
-			b.ReportAllocs()
-			for b.Loop() {
-				if err := decode(); err != nil {
-					b.Fatal(err)
-				}
-			}
-		})
-	}
+	b.Run("compare", func(b *testing.B) {
+		b.ReportAllocs()
+		for b.Loop() {
+			stripped, _ := m.reader.strip(n)
+			m.Set(stripped)
+		}
+	})
 }

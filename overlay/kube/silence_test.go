@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"io"
-	"log/slog"
 	"net/http"
 	"strings"
 	"testing"
@@ -12,7 +11,6 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
-	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/client-go/rest"
 )
 
@@ -22,7 +20,10 @@ type slowServer struct {
 	events []string // of a streamed list, each after a pause
 }
 
-const pause = listTimeout - time.Second
+const (
+	listTimeout = 2 * time.Minute
+	pause       = listTimeout - time.Second
+)
 
 func (slowServer) CloseIdleConnections() {}
 
@@ -79,20 +80,4 @@ func TestStreamedListStalls(t *testing.T) {
 			})
 		})
 	}
-	t.Run("a quiet watch continues", func(t *testing.T) {
-		synctest.Test(t, func(t *testing.T) {
-			n, err := newNodes(&rest.Config{Host: "http://127.0.0.1", Transport: slowServer{}}, slog.New(slog.DiscardHandler))
-			require.NoError(t, err)
-			streamed, seconds := true, int64(600)
-			w, err := n.watch(t.Context(), metav1.ListOptions{SendInitialEvents: &streamed, TimeoutSeconds: &seconds})
-			require.NoError(t, err)
-			defer w.Stop()
-			n.health.complete()
-			select {
-			case <-w.ResultChan():
-				require.Fail(t, "the watch has ended")
-			case <-time.After(3 * listTimeout):
-			}
-		})
-	})
 }

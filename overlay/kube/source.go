@@ -11,13 +11,12 @@ import (
 	"sync"
 	"sync/atomic"
 
-	"github.com/go-logr/logr"
 	corev1 "k8s.io/api/core/v1"
 	"k8s.io/client-go/rest"
-	"k8s.io/client-go/tools/cache"
 	"k8s.io/client-go/tools/clientcmd"
 	certutil "k8s.io/client-go/util/cert"
 
+	"github.com/cnikit/cnikit/internal/follow"
 	"github.com/cnikit/cnikit/overlay"
 )
 
@@ -30,9 +29,9 @@ const AddressAnnotation = "cnikit.io/underlay-address"
 type Options struct {
 	Log *slog.Logger // nil discards
 
-	// OnError is called when the Nodes cannot be listed or watched. It is called once while the cause stays the same, even if
-	// the request is repeated. Delivered Nodes stay. The error wraps the status error of the API server, if the server sent
-	// one.
+	// OnError is called when the Nodes cannot be listed or watched, or the first list takes more than 30 seconds. It is called
+	// once while the cause stays the same, even if the request is repeated. Delivered Nodes stay. The error wraps the status
+	// error of the API server, if the server sent one.
 	OnError func(error)
 	// OnGood is called when Nodes are watched again after an error. A list that preceded the watch has been delivered by then.
 	OnGood func()
@@ -106,47 +105,37 @@ func New(cfg *rest.Config, o Options) (*Source, error) {
 // The sink may be slow: pending changes are limited to one per Node, and the API server does not wait.
 //
 // While the API server is unreachable or refuses requests, Run calls [Options].OnError and retries, at first after a second
-// and later after 30 to 60 seconds; delivered nodes stay. HTTP/2 pings detect a dead connection within 45 seconds.
+// and later after 30 to 60 seconds, but not before a Retry-After has passed; delivered nodes stay. It resumes its watch after an
+// outage of less than 30 seconds. HTTP/2 pings detect a dead connection within 45 seconds.
 //
 // Run returns nil when ctx ends, and an error only when cfg cannot be used, for instance because a certificate file is
 // missing. All its goroutines end with it, except the goroutines of client-go that watch each pair of files with a client
 // certificate: the next Run uses them again.
 func (s *Source) Run(ctx context.Context, sink overlay.Sink) error {
-	nodes, err := newNodes(s.config, s.opts.Log)
+	mirror := newMirror(s.opts.AddressAnnotation)
+	mirror.reader.types = s.opts.AddressTypes
+	follower, err := s.newFollower(mirror)
 	if err != nil {
 		return fmt.Errorf("watch Kubernetes Nodes: %w", err)
 	}
-	defer nodes.close()
-	mirror := newMirror(s.opts.AddressAnnotation, &nodes.health)
-	mirror.reader.types = s.opts.AddressTypes
-	reflector := cache.NewReflectorWithOptions(nodes, &corev1.Node{}, mirror, cache.ReflectorOptions{Name: "cnikit/overlay/kube"})
-
-	ctx, cancel := context.WithCancel(logr.NewContext(ctx, clientLogger(s.opts.Log)))
+	ctx, cancel := context.WithCancel(ctx)
 	var running sync.WaitGroup
 	defer running.Wait()
 	defer cancel()
-	running.Go(func() { reflector.RunWithContext(ctx) })
+	api := &nodes{client: follower.Client, server: s.config.Host}
 	for _, w := range s.writers() {
-		running.Go(func() { w.run(ctx, s.opts.Log, nodes, mirror) })
+		running.Go(func() { w.run(ctx, s.opts.Log, api, mirror) })
 	}
-	r := &run{Source: s, sink: sink, mirror: mirror, health: &nodes.health}
-	for {
-		select {
-		case <-ctx.Done():
-		case <-nodes.health.changed:
-		case <-mirror.changed:
-		}
-		if ctx.Err() != nil {
-			return nil
-		}
-		r.deliver()
-		if s.advertised.Load() != nil {
-			notify(s.compare)
-		}
-		if s.condition.Load() != nil {
-			notify(s.compareCondition)
-		}
-	}
+	r := &run{Source: s, sink: sink, mirror: mirror}
+	follower.Run(ctx, mirror, r.deliver)
+	return nil
+}
+
+func (s *Source) newFollower(m *mirror) (*follow.Follower[*corev1.Node], error) {
+	return follow.New(s.config, follow.Resource{
+		Version: "v1", Kind: "Node", Name: "nodes", Reader: "cnikit/overlay/kube",
+		Forbidden: `let a ClusterRole with the verbs get, list and watch on "nodes" of apiGroup "" be bound to this user by a ClusterRoleBinding`,
+	}, m.reader.strip, s.opts.Log)
 }
 
 // run is the state of one Run.
@@ -154,29 +143,42 @@ type run struct {
 	*Source
 	sink     overlay.Sink
 	mirror   *mirror
-	health   *health
-	reported kind // of the last reported error, while it lasts
+	reported string // the cause of the last reported error, while it lasts
 }
 
-// deliver delivers changes, then a new state of health. It reads health first, so that a list that was complete before a watch
-// failed is delivered before the failure.
-func (r *run) deliver() {
-	failure, bad := r.health.get()
+// deliver delivers changes, then a new failure or its end, and wakes the writers.
+func (r *run) deliver(failure follow.Failure) {
 	r.mirror.deliver(r.sink)
-	if lost := r.mirror.lost(); !bad && len(lost) > 0 {
-		failure, bad = restore(r.config.Host, lost), true
+	if lost := r.mirror.lost(); failure.Err == nil && len(lost) > 0 {
+		failure = restore(r.config.Host, lost)
 	}
 	switch {
-	case bad && failure.kind != r.reported:
-		r.reported = failure.kind
-		r.reportError(failure.err)
-	case !bad && r.reported != none:
-		r.reported = none
+	case failure.Cause == r.reported:
+	case failure.Err != nil:
+		r.reportError(failure.Err)
+	default:
 		r.opts.Log.Info("Kubernetes Nodes are watched again", "server", r.config.Host)
 		if r.opts.OnGood != nil {
 			r.opts.OnGood()
 		}
 	}
+	r.reported = failure.Cause
+	if r.advertised.Load() != nil {
+		notify(r.compare)
+	}
+	if r.condition.Load() != nil {
+		notify(r.compareCondition)
+	}
+}
+
+// restore returns the failure of an API server that has lost Nodes.
+func restore(server string, lost []string) follow.Failure {
+	more := ""
+	if len(lost) > 1 {
+		more = fmt.Sprintf(" and %d more", len(lost)-1)
+	}
+	return follow.Failure{Cause: "restored", Err: fmt.Errorf("list nodes at %s: the API server is back at an older state, which lacks Node %q%s; "+
+		"restart the kubelet there, so that it registers again, or restart this program when the node is gone", server, lost[0], more)}
 }
 
 func (r *run) reportError(err error) {

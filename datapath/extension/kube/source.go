@@ -11,19 +11,17 @@ import (
 	"math/rand/v2"
 	"path/filepath"
 	"slices"
+	"sync"
+	"sync/atomic"
 	"time"
 
-	apierrors "k8s.io/apimachinery/pkg/api/errors"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/apimachinery/pkg/runtime"
-	"k8s.io/apimachinery/pkg/runtime/schema"
 	"k8s.io/apimachinery/pkg/types"
-	"k8s.io/apimachinery/pkg/watch"
-	"k8s.io/client-go/dynamic"
 	"k8s.io/client-go/rest"
 
 	"github.com/cnikit/cnikit/datapath/extension"
-	"github.com/cnikit/cnikit/internal/kubeca"
+	"github.com/cnikit/cnikit/internal/follow"
 )
 
 // Source delivers the DatapathExtensions of a cluster.
@@ -37,21 +35,44 @@ type Source struct {
 	Interval time.Duration           // mean time between calls of Status; default: 10 s
 
 	Log *slog.Logger // nil discards
+
+	// OnError is called when the watch is interrupted and Run tries to resume it, and with nil when the watch works again or Run
+	// returns. It may be nil.
+	OnError func(error)
 }
 
 var _ extension.Source = Source{}
 
 // resource is a DatapathExtension.
 type resource struct {
-	Metadata struct{ Name string }
-	Spec     struct {
-		AttachmentPolicy    extension.Policy
-		Version             string
-		TimeoutSeconds, UID int
-		Link                bool
-		Maps                []string
-	}
-	Status struct{ Nodes map[string]health }
+	metav1.TypeMeta   `json:",inline"`
+	metav1.ObjectMeta `json:"metadata"`
+
+	Spec struct {
+		AttachmentPolicy extension.Policy `json:"attachmentPolicy"`
+		Version          string           `json:"version"`
+		TimeoutSeconds   int              `json:"timeoutSeconds"`
+		UID              int              `json:"uid"`
+		Link             bool             `json:"link"`
+		Maps             []string         `json:"maps"`
+	} `json:"spec"`
+	Status struct {
+		Nodes map[string]health `json:"nodes"`
+	} `json:"status"`
+}
+
+// DeepCopyObject implements [runtime.Object].
+func (r *resource) DeepCopyObject() runtime.Object {
+	c := *r
+	r.DeepCopyInto(&c.ObjectMeta)
+	c.Spec.Maps, c.Status.Nodes = slices.Clone(r.Spec.Maps), maps.Clone(r.Status.Nodes)
+	return &c
+}
+
+// strip drops the managed fields, which have an entry for each node in the status.
+func strip(r *resource) (_ *resource, wanted bool) {
+	r.ObjectMeta = metav1.ObjectMeta{Name: r.Name, ResourceVersion: r.ResourceVersion}
+	return r, true
 }
 
 type health struct {
@@ -61,103 +82,104 @@ type health struct {
 }
 
 const (
+	plural         = "datapathextensions"
+	applyManifests = "apply datapath/extension/kube/manifests.yaml, and bind its ClusterRole"
 	requestTimeout = 30 * time.Second
-	watchTime      = 10 * time.Minute // up to twice as long, so that the nodes do not list at the same time
 )
 
-// Run implements [extension.Source]. A missing CRD is an error, not an empty list.
+// Run implements [extension.Source]. It returns an error if a list fails, the first one takes more than 30 seconds, or the watch is
+// refused. A missing CRD is an error, not an empty list. Run resumes an interrupted watch after pauses that grow, and lists again
+// after an outage of 30 seconds.
 func (s Source) Run(ctx context.Context, deliver func([]extension.Extension)) error {
 	if s.Config == nil || s.Dir == "" || (s.Node == "") != (s.Status == nil) || s.Interval < 0 {
 		return errors.New("watch DatapathExtensions: set Config and Dir, both or neither of Node and Status, and an Interval of 0 or more")
 	}
 	s.Interval, s.Log = cmp.Or(s.Interval, 10*time.Second), cmp.Or(s.Log, slog.New(slog.DiscardHandler))
-	config, err := kubeca.Load(s.Config) // an outdated CA fails a request, and the host calls Run again
-	if err != nil {
-		return fmt.Errorf("watch DatapathExtensions: %w", err)
+	follower, err := follow.New(s.Config, follow.Resource{
+		Group: "cnikit.io", Version: "v1alpha1", Kind: "DatapathExtension", Name: plural, Newest: true,
+		Reader: "cnikit/datapath/extension/kube", Forbidden: applyManifests, NotFound: applyManifests,
+	}, strip, s.Log)
+	if err == nil {
+		err = (&mirror{Source: s, follower: follower, deliver: deliver}).run(ctx)
+		follower.Pause(ctx) // the host may call Run again at once
 	}
-	config.Timeout = 0 // it would end a watch
-	client, err := dynamic.NewForConfig(config)
-	for err == nil { // the client limits the rate of lists
-		m := mirror{s, client.Resource(schema.GroupVersionResource{Group: "cnikit.io", Version: "v1alpha1", Resource: "datapathextensions"}), map[string]resource{}}
-		err = m.follow(ctx, deliver)
-	}
-	switch {
-	case ctx.Err() != nil:
+	if ctx.Err() != nil {
 		return nil
-	case apierrors.IsNotFound(err), apierrors.IsForbidden(err):
-		return fmt.Errorf("watch DatapathExtensions: %w: apply datapath/extension/kube/manifests.yaml, and bind its ClusterRole", err)
 	}
 	return fmt.Errorf("watch DatapathExtensions: %w", err)
 }
 
-// mirror has the resources during one watch.
+// mirror has the resources during one Run. It implements [follow.Store].
 type mirror struct {
 	Source
-	client    dynamic.ResourceInterface
-	resources map[string]resource
+	follower *follow.Follower[*resource]
+	deliver  func([]extension.Extension)
+	warned   string // the cause of the present interruption
+
+	interrupted atomic.Bool
+
+	mu        sync.Mutex
+	resources map[string]*resource
 }
 
-// follow returns nil when the watch has ended.
-func (m mirror) follow(ctx context.Context, deliver func([]extension.Extension)) error {
-	version, err := m.list(ctx)
-	if err != nil {
-		return err
+// run returns the first failure that is more than an interruption.
+func (m *mirror) run(ctx context.Context) error {
+	ctx, end := context.WithCancelCause(ctx)
+	var reporting sync.WaitGroup
+	defer reporting.Wait()
+	defer end(nil)
+	if m.Status != nil {
+		reporting.Go(func() { m.keepReporting(ctx) })
 	}
-	seconds := int64((watchTime + rand.N(watchTime)).Seconds())
-	ctx, cancel := context.WithTimeout(ctx, 2*watchTime+requestTimeout)
-	defer cancel()
-	w, err := m.client.Watch(ctx, metav1.ListOptions{ResourceVersion: version, TimeoutSeconds: &seconds})
-	if err != nil {
-		return err
-	}
-	defer w.Stop()
-	for tick := time.Tick(m.Interval/2 + 1 + rand.N(m.Interval)); err == nil; {
-		deliver(m.extensions())
-		select {
-		case <-tick:
-			m.report(ctx)
-		case event, open := <-w.ResultChan():
-			if !open {
-				return nil
-			}
-			err = m.apply(event.Type, event.Object)
+	defer m.warn(follow.Failure{})
+	m.follower.Run(ctx, m, func(failure follow.Failure) {
+		if failure.Err != nil && !failure.Interrupted {
+			end(failure.Err)
+			return
 		}
-	}
-	if apierrors.IsResourceExpired(err) || apierrors.IsGone(err) {
-		return nil
-	}
-	return err
+		m.warn(failure)
+	})
+	return context.Cause(ctx)
 }
 
-func (m mirror) list(ctx context.Context) (version string, err error) {
-	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
-	defer cancel()
-	list, err := m.client.List(ctx, metav1.ListOptions{})
-	if err != nil {
-		return "", err
+// warn reports the start and the end of an interruption.
+func (m *mirror) warn(failure follow.Failure) {
+	if failure.Cause == m.warned {
+		return
 	}
-	return list.GetResourceVersion(), list.EachListItem(func(object runtime.Object) error { return m.apply(watch.Added, object) })
+	m.interrupted.Store(failure.Err != nil)
+	if m.warned = failure.Cause; failure.Err != nil {
+		m.Log.Warn("DatapathExtensions cannot be watched", "error", failure.Err)
+	}
+	if m.OnError != nil {
+		m.OnError(failure.Err)
+	}
 }
 
-func (m mirror) apply(change watch.EventType, object runtime.Object) error {
-	if change == watch.Error {
-		return apierrors.FromObject(object)
-	}
-	var r resource
-	text, err := json.Marshal(object)
-	if err = cmp.Or(err, json.Unmarshal(text, &r)); err != nil {
-		return fmt.Errorf("read %q: %w", r.Metadata.Name, err)
-	}
-	switch change {
-	case watch.Added, watch.Modified:
-		m.resources[r.Metadata.Name] = r
-	case watch.Deleted:
-		delete(m.resources, r.Metadata.Name)
-	}
-	return nil
+func (m *mirror) Replace(all []*resource, _ string) {
+	m.change(func() {
+		m.resources = map[string]*resource{}
+		for _, r := range all {
+			m.resources[r.Name] = r
+		}
+	})
 }
 
-func (m mirror) extensions() (list []extension.Extension) {
+func (m *mirror) Set(r *resource) bool    { return m.change(func() { m.resources[r.Name] = r }) }
+func (m *mirror) Delete(r *resource) bool { return m.change(func() { delete(m.resources, r.Name) }) }
+
+// change changes the resources, and delivers them itself: they are few.
+func (m *mirror) change(do func()) (undelivered bool) {
+	m.mu.Lock()
+	do()
+	list := m.extensions()
+	m.mu.Unlock()
+	m.deliver(list)
+	return false
+}
+
+// extensions is called with m.mu held.
+func (m *mirror) extensions() (list []extension.Extension) {
 	for _, name := range slices.Sorted(maps.Keys(m.resources)) {
 		spec := m.resources[name].Spec
 		list = append(list, extension.Extension{
@@ -171,28 +193,46 @@ func (m mirror) extensions() (list []extension.Extension) {
 // maxNodes limits the status, because each node receives each change. Half of the places are for failures.
 const maxNodes = 100
 
-func (m mirror) report(ctx context.Context) {
-	if m.Status == nil {
-		return
+// keepReporting does not write during an interruption, when the known status may be outdated.
+func (m *mirror) keepReporting(ctx context.Context) {
+	tick := time.Tick(m.Interval/2 + 1 + rand.N(m.Interval))
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-tick:
+		}
+		if !m.interrupted.Load() {
+			m.report(ctx)
+		}
 	}
+}
+
+func (m *mirror) report(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
 	status := m.Status()
 	for _, e := range status.Extensions {
-		r, registered := m.resources[e.Name]
+		m.mu.Lock()
+		r := m.resources[e.Name]
+		m.mu.Unlock()
+		if r == nil {
+			continue
+		}
 		entry, changed := r.entryFor(m.Node, healthOf(e, status.Attachments))
-		if !registered || !changed {
+		if !changed {
 			continue
 		}
 		patch, _ := json.Marshal(map[string]any{"status": map[string]any{"nodes": map[string]*health{m.Node: entry}}})
-		if _, err := m.client.Patch(ctx, e.Name, types.MergePatchType, patch, metav1.PatchOptions{}, "status"); err != nil {
+		err := m.follower.Client().Patch(types.MergePatchType).Resource(plural).Name(e.Name).SubResource("status").Body(patch).Do(ctx).Error()
+		if err != nil && !errors.Is(err, context.Canceled) {
 			m.Log.Warn("the status of a DatapathExtension is not written", "extension", e.Name, "error", err)
 		}
 	}
 }
 
 // entryFor returns the entry of a node in the status, or nil if the status does not have room for it.
-func (r resource) entryFor(node string, now health) (entry *health, changed bool) {
+func (r *resource) entryFor(node string, now health) (entry *health, changed bool) {
 	before, listed := r.Status.Nodes[node]
 	others := len(r.Status.Nodes)
 	if listed {

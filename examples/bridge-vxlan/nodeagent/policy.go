@@ -13,6 +13,7 @@ import (
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/remote/server"
 	"github.com/cnikit/cnikit/overlay/kube"
+	"github.com/cnikit/cnikit/overlay/metrics"
 	"github.com/cnikit/cnikit/overlay/policy"
 	policykube "github.com/cnikit/cnikit/overlay/policy/kube"
 )
@@ -74,6 +75,10 @@ func startPolicies(a *agent) (_ hooks, err error) {
 	}
 	return hooks{
 		name: "policies", targets: p.enforcer.Targets(), run: p.run, plan: p.plan, podAdded: p.podAdded, podRemoved: p.podRemoved, warnings: p.warnings,
+		collectors: []metrics.Collector{
+			metrics.Func("cnikit_policy_listed", "Whether the first lists of Pods, Namespaces and NetworkPolicies are complete.",
+				func(add metrics.Add) { add.If(p.enforcer.Rules() != nil) }),
+		},
 	}, nil
 }
 

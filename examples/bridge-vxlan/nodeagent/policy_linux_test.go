@@ -52,6 +52,8 @@ func (s *policyAPI) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		s.server.Config.Handler.ServeHTTP(w, r)
 	case s.forbidden.Load():
 		refuse(w, http.StatusForbidden, "Forbidden")
+	case query.Has("sendInitialEvents"):
+		refuse(w, http.StatusBadRequest, "BadRequest")
 	case query.Has("watch"):
 		_ = http.NewResponseController(w).Flush()
 		<-r.Context().Done()
@@ -59,7 +61,7 @@ func (s *policyAPI) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		from, _ := strconv.Atoi(query.Get("continue"))
 		limit, _ := strconv.Atoi(query.Get("limit"))
 		items, next := s.items[resource][from:], ""
-		if len(items) > limit {
+		if limit > 0 && len(items) > limit {
 			items, next = items[:limit], strconv.Itoa(from+limit)
 		}
 		_, version, _ := strings.Cut(strings.Trim(dir, "/"), "/")
@@ -177,6 +179,17 @@ func TestPoliciesOfALargeClusterAndUninstall(t *testing.T) {
 	out, err := h.uninstall(t)
 	require.NoError(t, err, out)
 	require.Empty(t, h.do(t, "nft list tables"))
+}
+
+func TestAMissingFirstListIsAMetric(t *testing.T) {
+	t.Parallel()
+	h := newHost(t)
+	api := newPolicyAPI(t, h, nil)
+	api.forbidden.Store(true)
+	h.startOn(t, api.apiServer, "-network-policy")
+	h.serves(t, "/metrics", "cnikit_policy_listed 0")
+	api.forbidden.Store(false)
+	h.serves(t, "/metrics", "cnikit_policy_listed 1")
 }
 
 func TestPoliciesNeedKubernetes(t *testing.T) {

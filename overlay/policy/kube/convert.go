@@ -54,6 +54,8 @@ func namespaceOf(n *corev1.Namespace) (policy.Namespace, bool) {
 	return policy.Namespace{Name: n.Name, Labels: policy.NewLabels(n.Labels)}, true
 }
 
+func policyOf(p *networkingv1.NetworkPolicy) (policy.Policy, bool) { return Convert(p), true }
+
 // Convert returns a NetworkPolicy in the form for [policy.Compile], with the defaults of the API server. Values that it cannot read
 // become invalid values, which [policy.Policy.Validate] reports.
 func Convert(p *networkingv1.NetworkPolicy) policy.Policy {

@@ -10,6 +10,7 @@
 //	- {apiGroups: [""], resources: [pods, namespaces], verbs: [list, watch]}
 //	- {apiGroups: [networking.k8s.io], resources: [networkpolicies], verbs: [list, watch]}
 //
-// The source does not store objects. It requests protobuf, and converts each page of a list before it requests the next one; the
-// reflector of client-go would hold all Pods of a plain list in full.
+// The source does not store objects. It requests protobuf, and converts each object as soon as it is decoded, also within a list.
+// Streamed lists save memory in the API server. client-go before v0.35 requests them only with KUBE_FEATURE_WatchListClient=true in
+// the environment.
 package kube

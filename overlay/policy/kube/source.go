@@ -10,14 +10,10 @@ import (
 	"slices"
 	"sync"
 
-	"github.com/go-logr/logr"
-	corev1 "k8s.io/api/core/v1"
 	networkingv1 "k8s.io/api/networking/v1"
-	"k8s.io/apimachinery/pkg/runtime"
-	"k8s.io/apimachinery/pkg/runtime/serializer"
 	"k8s.io/client-go/rest"
 
-	"github.com/cnikit/cnikit/internal/kubeca"
+	"github.com/cnikit/cnikit/internal/follow"
 	"github.com/cnikit/cnikit/overlay/policy"
 )
 
@@ -26,7 +22,7 @@ type Options struct {
 	Log *slog.Logger // nil discards
 
 	// OnError is called with the joined errors of all resources that cannot be listed or watched, whenever the causes change, and
-	// with nil when all are watched again. Calls do not overlap.
+	// with nil when all are watched again. A first list that takes more than 30 seconds is an error, too. Calls do not overlap.
 	OnError func(error)
 }
 
@@ -49,76 +45,80 @@ func New(cfg *rest.Config, o Options) (*Source, error) {
 	return &Source{rest.CopyConfig(cfg), o}, nil
 }
 
-// Run delivers the complete list of each kind, and then each change. After a failure it lists again, at first within a second and
-// later within 30 seconds; the delivered objects stay meanwhile. Run returns nil when ctx ends, and an error only if the
-// configuration cannot be used, for instance because a certificate file is missing.
+// Run delivers the complete list of each kind, and then each change. Changes that arrive while the sink works are delivered together.
+//
+// After a failure Run retries, at first after a second and later after 30 to 60 seconds, but not before a Retry-After has passed; the
+// delivered objects stay meanwhile. It resumes its watches, and lists again only after an outage of 30 seconds or a refusal, or if the
+// API server has dropped the history or is back at an older state.
+//
+// Run returns nil when ctx ends, and an error only if the configuration cannot be used, for instance because a certificate file is
+// missing.
 func (s *Source) Run(ctx context.Context, sink policy.Sink) error {
-	c := &client{Source: s, failures: map[string]error{}}
-	if _, err := s.connect(); err != nil {
+	r := &run{Source: s, failures: map[string]follow.Failure{}}
+	err := cmp.Or(
+		add(r, follow.Resource{Kind: "Pod", Name: "pods", Namespaced: true, Fields: "status.phase!=Succeeded,status.phase!=Failed"},
+			podOf, sink.Pods, func(p policy.Pod) key { return key{p.Namespace, p.Name} }),
+		add(r, follow.Resource{Kind: "Namespace", Name: "namespaces"},
+			namespaceOf, sink.Namespaces, func(n policy.Namespace) key { return key{name: n.Name} }),
+		add(r, follow.Resource{Group: networkingv1.GroupName, Kind: "NetworkPolicy", Name: "networkpolicies", Namespaced: true},
+			policyOf, sink.Policies, func(p policy.Policy) key { return key{p.Namespace, p.Name} }),
+	)
+	if err != nil {
 		return fmt.Errorf("watch NetworkPolicies: %w", err)
 	}
-	ctx = logr.NewContext(ctx, logr.Discard()) // client-go would print the errors that Run reports
 	var running sync.WaitGroup
-	for _, r := range []interface{ follow(context.Context) }{
-		&resource[*corev1.Pod, policy.Pod]{
-			client: c, path: "/api/v1/pods", fields: "status.phase!=Succeeded,status.phase!=Failed", convert: podOf, sink: sink.Pods,
-		},
-		&resource[*corev1.Namespace, policy.Namespace]{client: c, path: "/api/v1/namespaces", convert: namespaceOf, sink: sink.Namespaces},
-		&resource[*networkingv1.NetworkPolicy, policy.Policy]{
-			client: c, path: "/apis/networking.k8s.io/v1/networkpolicies", sink: sink.Policies,
-			convert: func(p *networkingv1.NetworkPolicy) (policy.Policy, bool) { return Convert(p), true },
-		},
-	} {
-		running.Go(func() { r.follow(ctx) })
+	for _, follower := range r.followers {
+		running.Go(func() { follower(ctx) })
 	}
 	running.Wait()
 	return nil
 }
 
-// A client is the state that the resources of one Run share.
-type client struct {
+// run is the state that the resources of one Run share.
+type run struct {
 	*Source
+	followers []func(context.Context)
 
 	mu       sync.Mutex
-	failures map[string]error // by path
+	failures map[string]follow.Failure // by resource
 }
 
-// connect reads the files that the configuration names. client-go shares connections while their content is the same.
-func (s *Source) connect() (*rest.RESTClient, error) {
-	scheme := runtime.NewScheme()
-	if err := errors.Join(corev1.AddToScheme(scheme), networkingv1.AddToScheme(scheme)); err != nil {
-		return nil, err
-	}
-	config, err := kubeca.Load(s.config)
+// add adds the follower of a resource to a run.
+func add[O any, P follow.Pointer[O], T any](r *run, resource follow.Resource, convert func(P) (T, bool), sink policy.Objects[T], keyOf func(T) key) error {
+	resource.Version, resource.Reader = "v1", "cnikit/overlay/policy/kube"
+	resource.Forbidden = "add the verbs list and watch on this resource to the ClusterRole of this user"
+	resource.Newest = true // a restart must not bring back older rules
+	follower, err := follow.New(r.config, resource, convert, r.opts.Log)
 	if err != nil {
-		return nil, err
+		return err
 	}
-	config.GroupVersion = &corev1.SchemeGroupVersion
-	config.NegotiatedSerializer = serializer.NewCodecFactory(scheme).WithoutConversion()
-	config.AcceptContentTypes = runtime.ContentTypeProtobuf + "," + runtime.ContentTypeJSON
-	config.Timeout = 0
-	config.QPS = cmp.Or(config.QPS, -1) // each resource has one request at a time
-	config.UserAgent = cmp.Or(config.UserAgent, "cnikit/overlay/policy/kube")
-	return rest.RESTClientFor(config)
+	q := &queue[T]{keyOf: keyOf}
+	r.followers = append(r.followers, func(ctx context.Context) {
+		follower.Run(ctx, q, func(failure follow.Failure) {
+			q.deliver(sink)
+			r.report(resource.Name, failure)
+		})
+	})
+	return nil
 }
 
 // report records the state of a resource, and publishes a change.
-func (c *client) report(path string, err error) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if fmt.Sprint(err) == fmt.Sprint(c.failures[path]) {
+func (r *run) report(resource string, failure follow.Failure) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if failure.Cause == r.failures[resource].Cause {
 		return
 	}
-	if c.failures[path] = err; err != nil {
-		c.opts.Log.Warn("objects for policies cannot be watched", "error", err)
+	if r.failures[resource] = failure; failure.Err != nil {
+		r.opts.Log.Warn("objects for policies cannot be watched", "error", failure.Err)
 	} else {
-		c.opts.Log.Info("objects for policies are watched again", "path", path)
+		r.opts.Log.Info("objects for policies are watched again", "resource", resource)
 	}
 	var all []error
-	for _, path := range slices.Sorted(maps.Keys(c.failures)) {
-		all = append(all, c.failures[path])
+	for _, name := range slices.Sorted(maps.Keys(r.failures)) {
+		all = append(all, r.failures[name].Err)
 	}
-	if c.opts.OnError != nil {
-		c.opts.OnError(errors.Join(all...))
+	if r.opts.OnError != nil {
+		r.opts.OnError(errors.Join(all...))
 	}
 }

@@ -8,30 +8,65 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"os"
+	"path"
 	"path/filepath"
 	"strings"
+	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/require"
-	corev1 "k8s.io/api/core/v1"
-	"k8s.io/apimachinery/pkg/watch"
+	utilruntime "k8s.io/apimachinery/pkg/util/runtime"
 	"k8s.io/client-go/rest"
 	"k8s.io/client-go/util/cert"
 
 	"github.com/cnikit/cnikit/overlay/policy"
 )
 
-// A script answers the requests for Pods in order, and records them with their effects.
+func TestMain(m *testing.M) {
+	// The second handler pauses until a millisecond after the process's last error, which is decades ahead of synctest's clock.
+	utilruntime.ErrorHandlers = utilruntime.ErrorHandlers[:1]
+	os.Exit(m.Run())
+}
+
+// A script answers the requests for Pods in order, and records them with their effects. It does not stream lists.
 type script struct {
 	answers []string // a status code and a body; empty: the connection ends
-	log     []string
 	end     func()
+
+	mu  sync.Mutex
+	log []string
 }
 
 func (s *script) note(a ...any) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
 	s.log = append(s.log, strings.Join(strings.Fields(fmt.Sprintln(a...)), " "))
+}
+
+// ignored is the sink for the other resources.
+type ignored[T any] struct{ policy.Objects[T] }
+
+func (ignored[T]) Replace([]T) {}
+
+// slowly returns each part of a text between "|" after two seconds, so that its effects precede the next part.
+type slowly struct{ text string }
+
+func (s *slowly) Close() error { return nil }
+
+func (s *slowly) Read(p []byte) (int, error) {
+	if s.text == "" {
+		return 0, io.EOF
+	}
+	if rest, found := strings.CutPrefix(s.text, "|"); found {
+		time.Sleep(2 * time.Second)
+		s.text = rest
+	}
+	part, _, _ := strings.Cut(s.text, "|")
+	n := copy(p, part)
+	s.text = s.text[n:]
+	return n, nil
 }
 
 func (s *script) Replace(all []policy.Pod)  { s.note("replace", len(all)) }
@@ -44,27 +79,44 @@ func (s *script) noteEach(verb string, pods []policy.Pod) {
 	}
 }
 
+func (*script) CloseIdleConnections() {}
+
 func (s *script) RoundTrip(r *http.Request) (*http.Response, error) {
-	if r.URL.Path != "/api/v1/pods" {
-		<-r.Context().Done()
-		return nil, r.Context().Err()
+	answer := func(text string) (*http.Response, error) {
+		code, body, answered := strings.Cut(text, " ")
+		if !answered {
+			return nil, io.EOF
+		}
+		response := &http.Response{Header: http.Header{"Content-Type": {"application/json"}}, Body: &slowly{body}}
+		_, err := fmt.Sscan(code, &response.StatusCode)
+		return response, err
 	}
+	query := r.URL.Query()
+	kind, other := map[string]string{"namespaces": "Namespace", "networkpolicies": "NetworkPolicy"}[path.Base(r.URL.Path)]
+	switch {
+	case query.Has("sendInitialEvents"):
+		return answer("400 {}")
+	case other && query.Has("watch"):
+		return answer("200 ||||")
+	case other:
+		return answer(`200 {"kind":"` + kind + `List","metadata":{"resourceVersion":"9"}}`)
+	}
+	time.Sleep(time.Millisecond) // for the effects of the last answer
 	if len(s.answers) == 0 {
 		s.end()
 		return nil, context.Canceled
 	}
-	if query := r.URL.Query(); query.Has("watch") {
+	if query.Get("fieldSelector") != "status.phase!=Succeeded,status.phase!=Failed" {
+		s.note("selector", query.Get("fieldSelector"))
+	}
+	if query.Has("watch") {
 		s.note("WATCH", query.Get("resourceVersion"))
 	} else {
-		s.note("LIST", query.Get("continue"))
+		s.note("LIST", query.Get("resourceVersion"), query.Get("continue"))
 	}
-	code, body, answered := strings.Cut(s.answers[0], " ")
-	if s.answers = s.answers[1:]; !answered {
-		return nil, io.EOF
-	}
-	response := &http.Response{Header: http.Header{"Content-Type": {"application/json"}}, Body: io.NopCloser(strings.NewReader(body))}
-	_, err := fmt.Sscan(code, &response.StatusCode)
-	return response, err
+	next := s.answers[0]
+	s.answers = s.answers[1:]
+	return answer(next)
 }
 
 func TestListsWatchesAndRecovers(t *testing.T) {
@@ -82,37 +134,40 @@ func TestListsWatchesAndRecovers(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
 		s := &script{end: cancel, answers: []string{
 			"403 " + status(403, "Forbidden"), "403 " + status(403, "Forbidden"),
-			page("more"), "410 " + status(410, "Expired"),
-			page("more"), page(""),
-			"200 " + event("ADDED", pod(3, "Pending")) + event("MODIFIED", pod(4, "Succeeded")) + event("DELETED", pod(5, "Running")) + event("BOOKMARK", pod(6, "")),
+			page("more"), "410 " + status(410, "Expired"), page(""),
+			"200 |" + event("ADDED", pod(3, "Pending")) + "|" + event("MODIFIED", pod(4, "Succeeded")) + "|" + event("DELETED", pod(5, "Running")) + event("BOOKMARK", pod(6, "")),
+			"", "200 |",
 			"200 " + event("ERROR", status(410, "Expired")),
-			page(""), "200 ",
-			page(""), "",
+			page(""), "200 ", "200 ",
 		}}
 		source, err := New(&rest.Config{Host: "http://127.0.0.1", Transport: s}, Options{OnError: func(err error) { s.note(strings.Split(fmt.Sprint(err), "; check")[0]) }})
 		require.NoError(t, err)
-		require.NoError(t, source.Run(ctx, policy.Sink{Pods: s}))
-		const failed = "read pods at http://127.0.0.1: "
+		require.NoError(t, source.Run(ctx, policy.Sink{Pods: s, Namespaces: ignored[policy.Namespace]{}, Policies: ignored[policy.Policy]{}}))
+		time.Sleep(time.Minute) // until the answers for the other resources have ended
+		const failed = " pods at http://127.0.0.1: "
 		require.Equal(t, []string{
-			"LIST", failed + "Forbidden; add the verbs list and watch on this resource to the ClusterRole of this user", "LIST",
-			"LIST", "LIST more",
-			"LIST", "LIST more", "replace 2",
+			"LIST", "list" + failed + "Forbidden; add the verbs list and watch on this resource to the ClusterRole of this user", "LIST",
+			"LIST", "LIST more", "LIST", "replace 1",
 			"WATCH 2", "<nil>", "set p3", "delete p4", "delete p5",
+			"WATCH 6", "watch" + failed + "EOF", "WATCH 6", "<nil>",
 			"WATCH 6",
-			"LIST", "replace 1", "WATCH 2", failed + "the watch ended at once",
-			"LIST", "replace 1", "WATCH 2", failed + "the request for a watch was not answered",
+			"LIST 6", "replace 1", "WATCH 2", "WATCH 2", "watch" + failed + "the watch has ended at once, as behind a proxy that buffers answers or at the end of a server",
 		}, s.log)
 	})
 }
 
-func TestLastEventOfABatchCounts(t *testing.T) {
-	event := func(kind watch.EventType, name string) watch.Event {
-		return watch.Event{Type: kind, Object: parse[corev1.Pod](t, `{"metadata":{"name":"`+name+`"},"spec":{"nodeName":"n"}}`)}
-	}
-	s := &script{}
-	r := resource[*corev1.Pod, policy.Pod]{convert: podOf, sink: s}
-	require.NoError(t, r.deliver([]watch.Event{event(watch.Deleted, "a"), event(watch.Added, "a"), event(watch.Added, "b"), event(watch.Deleted, "b")}))
-	require.Equal(t, []string{"set a", "delete b"}, s.log)
+func TestLastUndeliveredChangeCounts(t *testing.T) {
+	s, q := &script{}, &queue[policy.Pod]{keyOf: func(p policy.Pod) key { return key{p.Namespace, p.Name} }}
+	a, b := policy.Pod{Name: "a"}, policy.Pod{Name: "b"}
+	q.Set(policy.Pod{Name: "before the list"})
+	q.Replace(nil, "1")
+	q.Set(b)
+	q.Delete(b)
+	q.Delete(a)
+	q.Set(a)
+	q.deliver(s)
+	q.deliver(s)
+	require.Equal(t, []string{"replace 0", "set a", "delete b"}, s.log)
 }
 
 func TestReplacedCA(t *testing.T) {

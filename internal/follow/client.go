@@ -1,4 +1,4 @@
-package kube
+package follow
 
 import (
 	"bytes"
@@ -9,54 +9,57 @@ import (
 	"os"
 	"path/filepath"
 	goruntime "runtime"
+	"strconv"
 	"sync"
+	"time"
 
 	"github.com/go-logr/logr"
-	corev1 "k8s.io/api/core/v1"
+	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/apimachinery/pkg/runtime"
+	"k8s.io/apimachinery/pkg/runtime/schema"
 	"k8s.io/apimachinery/pkg/runtime/serializer"
 	utilnet "k8s.io/apimachinery/pkg/util/net"
 	"k8s.io/client-go/rest"
-
-	"github.com/cnikit/cnikit/internal/kubeca"
 )
 
-// A connection is a client for core/v1 with a scheme of its own.
-type connection struct {
-	server  string
-	params  runtime.ParameterCodec
-	decoder runtime.Decoder
-	config  *rest.Config
+// A client is a REST client with a scheme for one kind. client-go shares the connections of clients with equal credentials.
+type client struct {
+	config *rest.Config
+	params runtime.ParameterCodec
 
 	mu   sync.Mutex
 	rest *rest.RESTClient
 	ca   []byte // that rest trusts
 }
 
-func newConnection(config *rest.Config, log *slog.Logger) (*connection, error) {
+func newClient(config *rest.Config, r Resource, example Object, log *slog.Logger) (*client, error) {
+	version := schema.GroupVersion{Group: r.Group, Version: r.Version}
 	scheme := runtime.NewScheme()
-	if err := corev1.AddToScheme(scheme); err != nil {
-		return nil, err
-	}
-	codecs := serializer.NewCodecFactory(scheme)
+	scheme.AddKnownTypeWithName(version.WithKind(r.Kind), example)
+	metav1.AddToGroupVersion(scheme, version)
+
 	config = rest.CopyConfig(config)
-	config.APIPath, config.GroupVersion = "/api", &corev1.SchemeGroupVersion
-	config.NegotiatedSerializer = leanCodecs{codecs.WithoutConversion()}
-	config.AcceptContentTypes = runtime.ContentTypeProtobuf + "," + runtime.ContentTypeJSON
-	config.Timeout = 0
+	config.APIPath, config.GroupVersion = "/apis", &version
+	if r.Group == "" {
+		config.APIPath = "/api"
+	}
+	config.NegotiatedSerializer = serializer.NewCodecFactory(scheme).WithoutConversion()
+	config.AcceptContentTypes = runtime.ContentTypeJSON
+	if _, ok := example.(message); ok {
+		config.AcceptContentTypes = runtime.ContentTypeProtobuf + "," + runtime.ContentTypeJSON
+	}
+	config.Timeout = 0 // it would end a watch
 	config.WarningHandler, config.WarningHandlerWithContext = nil, warnings{log}
 	if config.UserAgent == "" {
-		config.UserAgent = fmt.Sprintf("%s (%s/%s) cnikit/overlay/kube", program(), goruntime.GOOS, goruntime.GOARCH)
+		config.UserAgent = fmt.Sprintf("%s (%s/%s) %s", filepath.Base(os.Args[0]), goruntime.GOOS, goruntime.GOARCH, r.Reader)
 	}
 	config.Wrap(func(next http.RoundTripper) http.RoundTripper { return transport{next} })
-	c := &connection{server: config.Host, params: runtime.NewParameterCodec(scheme), decoder: codecs.UniversalDeserializer(), config: config}
+	c := &client{config: config, params: runtime.NewParameterCodec(scheme)}
 	return c, c.renew()
 }
 
-func program() string { return filepath.Base(os.Args[0]) }
-
-// client returns the client for the next request.
-func (c *connection) client() *rest.RESTClient {
+// get returns the client for the next request.
+func (c *client) get() *rest.RESTClient {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	_ = c.renew() // the last CA stays in use; if it is outdated, the request reports it
@@ -64,41 +67,71 @@ func (c *connection) client() *rest.RESTClient {
 }
 
 // renew makes the first client, and a new one when the file of the CA has changed: client-go reads it only once.
-func (c *connection) renew() error {
-	config, err := kubeca.Load(c.config)
+func (c *client) renew() error {
+	config, err := loadCA(c.config)
 	if err != nil {
 		return err
 	}
 	if c.rest != nil && bytes.Equal(config.CAData, c.ca) {
 		return nil
 	}
-	client, err := rest.RESTClientFor(config)
+	renewed, err := rest.RESTClientFor(config)
 	if err != nil {
 		return err
 	}
-	c.close()
-	c.rest, c.ca = client, config.CAData
+	if c.rest != nil {
+		closeIdle(c.rest)
+	}
+	c.rest, c.ca = renewed, config.CAData
 	return nil
 }
 
 // close closes idle connections.
-func (c *connection) close() {
-	if c.rest != nil {
-		utilnet.CloseIdleConnectionsFor(c.rest.Client.Transport)
-	}
+func (c *client) close() {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	closeIdle(c.rest)
 }
 
-// transport records the error of an exchange in the context of its request, and the progress of a streamed list.
+func closeIdle(c *rest.RESTClient) { utilnet.CloseIdleConnectionsFor(c.Client.Transport) }
+
+// loadCA returns a copy of config with the current content of CAFile in CAData, unless CAData is set. Some versions of client-go
+// cache the file by its name. An empty file is an error, because client-go would trust the CAs of the system.
+func loadCA(config *rest.Config) (*rest.Config, error) {
+	config = rest.CopyConfig(config)
+	if config.CAFile == "" || len(config.CAData) > 0 {
+		return config, nil
+	}
+	data, err := os.ReadFile(config.CAFile)
+	if err != nil {
+		return nil, err
+	}
+	if len(data) == 0 {
+		return nil, fmt.Errorf("CAFile=%q: the file is empty; write the CA of the cluster to it", config.CAFile)
+	}
+	config.CAFile, config.CAData = "", data
+	return config, nil
+}
+
+// An exchange has the results of a request that client-go may hide.
+type exchange struct {
+	err        error // if no answer was received
+	retryAfter time.Duration
+}
+
+type exchangeKey struct{}
+
+// transport fills the exchange in the context of a request.
 type transport struct{ next http.RoundTripper }
 
 // RoundTrip implements [http.RoundTripper].
 func (t transport) RoundTrip(r *http.Request) (*http.Response, error) {
 	resp, err := t.next.RoundTrip(r)
 	if e, ok := r.Context().Value(exchangeKey{}).(*exchange); ok {
-		e.err = err
-	}
-	if heard, ok := r.Context().Value(heardKey{}).(chan struct{}); ok && err == nil {
-		resp.Body = heardBody{resp.Body, heard}
+		*e = exchange{err: err}
+		if err == nil && resp.StatusCode >= http.StatusBadRequest {
+			e.retryAfter = retryAfter(resp.Header.Get("Retry-After"))
+		}
 	}
 	return resp, err
 }
@@ -106,15 +139,13 @@ func (t transport) RoundTrip(r *http.Request) (*http.Response, error) {
 // WrappedRoundTripper returns the inner transport, so that apimachinery can close its idle connections.
 func (t transport) WrappedRoundTripper() http.RoundTripper { return t.next }
 
-type exchangeKey struct{}
-
-// exchange holds the result of the last exchange of a request.
-type exchange struct{ err error }
-
-// trace returns a context in which transport records the error of an exchange.
-func trace(ctx context.Context) (context.Context, *exchange) {
-	e := &exchange{}
-	return context.WithValue(ctx, exchangeKey{}, e), e
+// retryAfter parses the value of the header: seconds, or from a proxy a date. It returns 0 for other text.
+func retryAfter(value string) time.Duration {
+	if date, err := http.ParseTime(value); err == nil {
+		return time.Until(date)
+	}
+	seconds, _ := strconv.ParseInt(value, 10, 32)
+	return time.Duration(seconds) * time.Second
 }
 
 // clientLogger returns a logger for client-go that writes to log at debug level. client-go logs errors on each attempt, and

@@ -1,0 +1,80 @@
+package kube
+
+import (
+	"sync"
+
+	"github.com/cnikit/cnikit/overlay/policy"
+)
+
+type key struct{ namespace, name string }
+
+// A queue has the undelivered list of a resource and the last undelivered change of each object, so that a busy cluster does not
+// outrun the sink.
+type queue[T any] struct {
+	keyOf func(T) key
+
+	mu      sync.Mutex
+	pending pending[T]
+}
+
+type pending[T any] struct {
+	listed  bool
+	all     []T
+	changes []change[T] // after the list
+	index   map[key]int // of changes
+}
+
+type change[T any] struct {
+	object  T
+	deleted bool
+}
+
+func (q *queue[T]) Replace(all []T, _ string) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	q.pending = pending[T]{listed: true, all: all}
+}
+
+func (q *queue[T]) Set(object T) bool    { return q.add(change[T]{object, false}) }
+func (q *queue[T]) Delete(object T) bool { return q.add(change[T]{object, true}) }
+
+func (q *queue[T]) add(c change[T]) bool {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	p, k := &q.pending, q.keyOf(c.object)
+	if i, ok := p.index[k]; ok {
+		p.changes[i] = c
+		return true
+	}
+	if p.index == nil {
+		p.index = map[key]int{}
+	}
+	p.index[k] = len(p.changes)
+	p.changes = append(p.changes, c)
+	return true
+}
+
+// deliver empties the queue. The sink is called without q.mu.
+func (q *queue[T]) deliver(sink policy.Objects[T]) {
+	q.mu.Lock()
+	p := q.pending
+	q.pending = pending[T]{}
+	q.mu.Unlock()
+	if p.listed {
+		sink.Replace(p.all)
+	}
+	var set, deleted []T
+	for _, c := range p.changes {
+		if c.deleted {
+			deleted = append(deleted, c.object)
+		} else {
+			set = append(set, c.object)
+		}
+	}
+	if len(set) > 0 { // first, so that a policy and its successor leave no gap
+		sink.Set(set...)
+	}
+	if len(deleted) > 0 {
+		sink.Delete(deleted...)
+	}
+}
