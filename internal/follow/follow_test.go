@@ -104,7 +104,7 @@ func TestBrokenWatchesAreOneFailure(t *testing.T) {
 			require.Len(t, s.failures, 1, name)
 			require.Equal(t, 1, s.lists(), name)
 			s.wait(12 * time.Minute)
-			require.Less(t, len(s.requests), 65, name)
+			require.Less(t, len(s.requests), 100, name) // newer versions of client-go reset the back-off every two minutes
 			require.Len(t, s.failures, 2, name)
 			require.Zero(t, s.failures[1], name)
 		})

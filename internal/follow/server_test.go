@@ -158,6 +158,8 @@ func (s *server) start(t *testing.T) *server {
 
 // wait returns when all other goroutines are blocked, so that the test can use the fields.
 func (s *server) wait(d time.Duration) {
+	s.mu.Lock()
+	s.mu.Unlock() //nolint:staticcheck // orders the reads of the test before later writes
 	time.Sleep(d)
 	synctest.Wait()
 }

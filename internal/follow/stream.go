@@ -122,7 +122,15 @@ func (s *stream) translate(event watch.Event) (watch.Event, Object, error) {
 // relayList passes the events of a streamed list, and then of the watch that it becomes.
 func (s *stream) relayList() {
 	s.cut = true
-	for event := range s.source.ResultChan() {
+	for {
+		var event watch.Event
+		select {
+		case <-s.ctx.Done():
+		case event = <-s.source.ResultChan():
+		}
+		if event.Object == nil { // the stream has ended
+			return
+		}
 		notify(s.heard)
 		event, object, err := s.translate(event)
 		if err != nil {
