@@ -31,6 +31,7 @@ type extensions struct {
 
 	agent   *agent
 	host    *extension.Host
+	trouble error // of the source; guarded by agent.updating
 	support func() (attach.Support, error)
 	moved   chan struct{} // the devices may have changed
 	changed chan struct{} // the status of the host has changed
@@ -132,7 +133,7 @@ func (x *extensions) newSource() (extension.Source, error) {
 		return extension.Directory{Path: x.dir, Each: x.each}, nil
 	}
 	config, err := kube.Config(x.agent.opts.kubeconfig)
-	return extensionkube.Source{Config: config, Dir: x.dir, Node: x.agent.opts.node, Status: func() extension.Status { return x.host.Status() }, Log: x.agent.log}, err
+	return extensionkube.Source{Config: config, Dir: x.dir, Node: x.agent.opts.node, Status: func() extension.Status { return x.host.Status() }, Log: x.agent.log, OnError: x.agent.warnOf(&x.trouble)}, err
 }
 
 // bpfLink is a symbolic link to -bpf-dir, for uninstall and for an agent with other flags.
@@ -195,7 +196,7 @@ func (x *extensions) followStatus(ctx context.Context) error {
 // warnings has one text for each extension that fails, however many pods it affects.
 func (x *extensions) warnings() []string {
 	s := x.host.Status()
-	errs, named := []error{s.Err}, map[string]bool{}
+	errs, named := []error{s.Err, x.trouble}, map[string]bool{}
 	for _, e := range s.Extensions {
 		if e.Err != nil {
 			errs, named[e.Name] = append(errs, &extension.Error{Extension: e.Name, Err: e.Err}), true

@@ -60,8 +60,8 @@ func TestRulesAndDashboard(t *testing.T) {
 	}
 	require.Greater(t, min(len(quiet), len(firing)), 5)
 	tests, err := json.Marshal(promtoolKeys{"rule_files": []string{rules}, "tests": []promtoolKeys{
-		{"interval": "1m", "input_series": hourOf(healthy + "up 1\n"), "promql_expr_test": quiet},
-		{"interval": "1m", "input_series": hourOf(damaged + "up 0\n"), "promql_expr_test": firing},
+		{"interval": "1m", "input_series": hourOf(healthy + "up 1\ncnikit_policy_listed 1\n"), "promql_expr_test": quiet},
+		{"interval": "1m", "input_series": hourOf(damaged + "up 0\ncnikit_policy_listed 0\n"), "promql_expr_test": firing},
 	}})
 	require.NoError(t, err)
 	file := filepath.Join(t.TempDir(), "tests.json")

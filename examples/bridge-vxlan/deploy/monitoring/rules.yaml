@@ -24,6 +24,13 @@ groups:
         annotations:
           summary: The source of nodes is down for {{ $value }} agents.
           description: They use the last nodes. Check the API server and the rights of the agents.
+      - alert: CnikitPoliciesNotListed
+        expr: count by (job) (cnikit_policy_listed == 0)
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: The first list of Pods, Namespaces or NetworkPolicies is late for {{ $value }} agents.
+          description: They do not update the rules of their nodes. Check the API server and the rights of the agents.
       - alert: CnikitKeysFailing
         expr: cnikit_reconcile_keys{state="failing"} > 0
         for: 10m
