@@ -2,8 +2,17 @@
 package main
 
 import (
+	"os"
+	"path/filepath"
+
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/examples/bridge-vxlan/plugins"
 )
 
-func main() { cni.Main(plugins.All()["cnikit-bridge"]) }
+func main() {
+	name := "cnikit-bridge"
+	if filepath.Base(os.Args[0]) == "loopback" { // the agent installs a copy under this name
+		name = "cnikit-loopback"
+	}
+	cni.Main(plugins.All()[name])
+}

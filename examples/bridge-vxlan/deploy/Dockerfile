@@ -22,6 +22,7 @@ ENV GOARCH=${TARGETARCH}
 ARG VERSION
 RUN go build -ldflags="-s -w -X main.version=${VERSION}" -o /out/ ./examples/bridge-vxlan/cnikit-agent ./examples/bridge-vxlan/cnikit-bridge
 RUN ln -s cnikit-bridge /out/cnikit-ipam
+RUN ln -s cnikit-bridge /out/cnikit-loopback
 RUN ln -s cnikit-bridge /out/cnikit-portmap
 RUN ln -s cnikit-bridge /out/cnikit-ptp
 

@@ -7,6 +7,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/bridge"
+	"github.com/cnikit/cnikit/cni/loopback"
 	"github.com/cnikit/cnikit/cni/portmap"
 	"github.com/cnikit/cnikit/cni/ptp"
 	"github.com/cnikit/cnikit/cni/remote"
@@ -23,10 +24,11 @@ func All() cni.Builtin {
 	bridge, ptp := bridge.Plugin(), ptp.Plugin()
 	bridge.Delegates, ptp.Delegates = delegates, delegates
 	return cni.Builtin{
-		"cnikit-bridge":  agent.WithMTU(bridge.Handler()),
-		"cnikit-ptp":     agent.WithMTU(ptp.Handler()),
-		"cnikit-ipam":    ipam,
-		"cnikit-portmap": portmap.Plugin().Handler(),
+		"cnikit-bridge":   agent.WithMTU(bridge.Handler()),
+		"cnikit-ptp":      agent.WithMTU(ptp.Handler()),
+		"cnikit-ipam":     ipam,
+		"cnikit-portmap":  portmap.Plugin().Handler(),
+		"cnikit-loopback": loopback.Plugin().Handler(),
 	}
 }
 
@@ -51,7 +53,9 @@ func (a addresses) Handle(ctx context.Context, inv cni.Invocation) ([]byte, erro
 func Main() {
 	runtime.GOMAXPROCS(1) // the steps are sequential, and further threads only cost wake-ups
 	all := All()
-	for name, ours := range map[string]string{"bridge": "cnikit-bridge", "ptp": "cnikit-ptp", "host-local": "cnikit-ipam", "portmap": "cnikit-portmap"} {
+	for name, ours := range map[string]string{
+		"bridge": "cnikit-bridge", "ptp": "cnikit-ptp", "host-local": "cnikit-ipam", "portmap": "cnikit-portmap", "loopback": "cnikit-loopback",
+	} {
 		all[name] = all[ours]
 	}
 	all.Main(nil)

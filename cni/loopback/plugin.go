@@ -1,0 +1,140 @@
+package loopback
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"net"
+	"net/netip"
+	"slices"
+	"strings"
+
+	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/internal/netns"
+)
+
+const lo = "lo"
+
+type request = cni.Request[struct{}]
+
+// Plugin returns the plugin of type "loopback".
+func Plugin() cni.Plugin[struct{}] {
+	return cni.Plugin[struct{}]{
+		Type: "loopback", About: "loopback switches on the interface lo of a container",
+		Add: add, Del: del, Check: check, Status: cni.Ready[struct{}], GC: cni.NoState[struct{}],
+	}
+}
+
+func add(_ context.Context, r *request) (*cni.Result, error) {
+	pod, err := netif.Open(r.NetNS.Path)
+	if err != nil {
+		return nil, err
+	}
+	defer pod.Close()
+	link, err := pod.Link(lo)
+	if err != nil {
+		return nil, err
+	}
+	if !link.Up {
+		r.Undo("switch on lo", func(context.Context) error { return switchOff(r.NetNS.Path) })
+	}
+	if err := pod.SetUp(lo); err != nil {
+		return nil, err
+	}
+	if r.PrevResult != nil {
+		return r.PrevResult, nil
+	}
+	return describe(r.NetNS.Path)
+}
+
+// describe returns the result for lo. It lacks ::1 in a namespace without IPv6.
+func describe(path string) (*cni.Result, error) {
+	all, err := addresses(path)
+	if err != nil {
+		return nil, fmt.Errorf("read the addresses of lo: %w", err)
+	}
+	result := &cni.Result{}
+	index := result.AddInterface(cni.Interface{Name: lo, MAC: "00:00:00:00:00:00", Sandbox: path})
+	for _, four := range []bool{true, false} {
+		first := slices.IndexFunc(all, func(p netip.Prefix) bool { return p.Addr().IsLoopback() && p.Addr().Is4() == four })
+		if first >= 0 {
+			result.IPs = append(result.IPs, cni.IP{Address: all[first], Interface: index})
+		}
+	}
+	return result, nil
+}
+
+// addresses returns the addresses of lo. Package netif omits them, because their scope is the host.
+func addresses(path string) (found []netip.Prefix, err error) {
+	ns, err := netns.Open(path)
+	if err != nil {
+		return nil, err
+	}
+	defer ns.Close() //nolint:errcheck // nothing was written
+	err = ns.Do(func() error {
+		link, err := net.InterfaceByName(lo)
+		if err != nil {
+			return err
+		}
+		addrs, err := link.Addrs()
+		for _, addr := range addrs {
+			if p, err := netip.ParsePrefix(addr.String()); err == nil {
+				found = append(found, p)
+			}
+		}
+		return err
+	})
+	return found, err
+}
+
+func del(_ context.Context, r *request) error {
+	if r.NetNS.Gone || r.IfName != lo && needed(r) {
+		return nil
+	}
+	return switchOff(r.NetNS.Path)
+}
+
+// needed reports whether the container may have an active interface of another attachment.
+func needed(r *request) bool {
+	pod, err := netif.Open(r.NetNS.Path)
+	if err != nil {
+		return true
+	}
+	defer pod.Close()
+	var own cni.Interface
+	if r.PrevResult != nil {
+		own, _ = r.PrevResult.Interface(r.IfName, r.NetNS.Path)
+	}
+	links, err := pod.Links()
+	return err != nil || slices.ContainsFunc(links, func(l netif.Link) bool {
+		ours := l.Name == r.IfName && (own.MAC == "" || strings.EqualFold(own.MAC, l.MAC.String())) // the path may be in use again
+		return l.Up && l.Name != lo && !ours
+	})
+}
+
+func switchOff(path string) error {
+	pod, err := netif.Open(path)
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil
+	}
+	if err != nil {
+		return err
+	}
+	defer pod.Close()
+	return pod.SetDown(lo)
+}
+
+func check(_ context.Context, r *request) error {
+	pod, err := netif.Open(r.NetNS.Path)
+	if err != nil {
+		return err
+	}
+	defer pod.Close()
+	link, err := pod.Link(lo)
+	if err == nil && !link.Up {
+		return errors.New("the interface lo of the container is down; attach the container again")
+	}
+	return err
+}
