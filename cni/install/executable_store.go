@@ -27,6 +27,9 @@ type programs struct {
 	replace bool
 	plugins bool
 
+	aliases  map[string]string // name to the name of its source
+	fallback bool
+
 	digests *digester
 	wanted  func(map[string]program) // called with the sources at every look
 	step    func(string) error       // called before each change of the disk, for tests
@@ -57,7 +60,7 @@ func (s *programs) unseen() map[string]program {
 func (s *programs) sources(ctx context.Context) map[string]program {
 	wanted := map[string]program{}
 	for _, name := range s.names {
-		p, err := s.source(ctx, filepath.Join(s.from, name))
+		p, err := s.source(ctx, s.sourcePath(name))
 		if err != nil {
 			p = program{fault: fmt.Errorf("source of %s: %w", name, err)}
 		}
@@ -65,6 +68,10 @@ func (s *programs) sources(ctx context.Context) map[string]program {
 		wanted[name] = p
 	}
 	return wanted
+}
+
+func (s *programs) sourcePath(name string) string {
+	return filepath.Join(s.from, orDefault(s.aliases[name], name))
 }
 
 func (s *programs) source(ctx context.Context, path string) (program, error) {
@@ -132,6 +139,9 @@ func (s *programs) look(ctx context.Context, name string, r record) (*program, e
 		return nil, fmt.Errorf("look at executable: %w", err)
 	}
 	p.standing = r.stands(name, p)
+	if s.fallback && !r.hasProgram(name, p) {
+		p.standing = preferred
+	}
 	return &p, nil
 }
 
@@ -182,9 +192,9 @@ func (s *programs) ask(ctx context.Context, names []string) error {
 		return nil
 	}
 	for _, name := range names {
-		if _, err := askVersions(ctx, s.from, name); err != nil {
+		if _, err := askVersions(ctx, s.from, filepath.Base(s.sourcePath(name))); err != nil {
 			return fmt.Errorf("install into %s: %s does not answer VERSION: %w; the installed programs stay; use a release that runs on this host",
-				s.dir, filepath.Join(s.from, name), err)
+				s.dir, s.sourcePath(name), err)
 		}
 	}
 	return nil
@@ -210,7 +220,7 @@ func (s *programs) put(ctx context.Context, name string, want program, old *prog
 	}
 	err = s.step("rename")
 	if err == nil {
-		err = disk.Commit(staged, s.path(name))
+		err = s.commit(ctx, staged, name, r)
 	}
 	if err != nil {
 		_ = os.Remove(staged) // if it is still there
@@ -219,13 +229,32 @@ func (s *programs) put(ctx context.Context, name string, want program, old *prog
 	return s.finish(name, r)
 }
 
+// commit gives a staged program its name. Other installers do not take the lock, so a fallback yields to a file that has come
+// during the copy; that file differs from the record, and is foreign.
+func (s *programs) commit(ctx context.Context, staged, name string, r record) error {
+	if !s.fallback {
+		return disk.Commit(staged, s.path(name))
+	}
+	if os.Link(staged, s.path(name)) == nil { // unlike a rename, it does not replace a file
+		return disk.Remove(staged)
+	}
+	there, err := s.look(ctx, name, r)
+	if err != nil {
+		return err
+	}
+	if there != nil && there.standing == preferred {
+		return disk.Remove(staged)
+	}
+	return disk.Commit(staged, s.path(name))
+}
+
 // stage copies the source into a temporary file beside its destination: containerd does not notice a file that is moved in from
 // another directory, and a rename does not cross file systems.
 func (s *programs) stage(ctx context.Context, name string, want program) (string, error) {
 	if err := s.step("stage"); err != nil {
 		return "", err
 	}
-	source, err := os.Open(filepath.Join(s.from, name))
+	source, err := os.Open(s.sourcePath(name))
 	if err != nil {
 		return "", err
 	}
@@ -352,7 +381,7 @@ func (s *programs) retire(ctx context.Context, r record, name string) (bool, err
 	case p != nil && r.hasProgram(name, *p):
 		r.retire(name, *p)
 		return true, nil
-	case p != nil && r.Files[name].Installed != nil:
+	case p != nil && r.Files[name].Installed != nil && !s.fallback:
 		return false, fmt.Errorf("uninstall %s (%v): %w; remove it by hand and try again", s.path(name), *p, ErrChanged)
 	}
 	delete(r.Files, name)
@@ -367,13 +396,13 @@ func (s *programs) closeRecord(r record) error {
 	return s.writeRecord(r)
 }
 
-// uninstallUnknown removes a damaged record if none of the names exists.
+// uninstallUnknown removes a damaged record if none of the names exists. Fallbacks count as foreign.
 func (s *programs) uninstallUnknown(r record) error {
 	names, err := s.list()
 	if err != nil {
 		return err
 	}
-	if len(names) == 0 {
+	if len(names) == 0 || s.fallback {
 		return s.removeFile(s.recordName())
 	}
 	return fmt.Errorf("uninstall %s from %s: the list of installed files is lost with the %w; remove them by hand if they are this program's, and the record",

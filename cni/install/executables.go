@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"maps"
 	"path/filepath"
 
 	"github.com/cnikit/cnikit/cni"
@@ -21,6 +22,14 @@ type ExecutablesOptions struct {
 	// Plugins means that the programs are CNI plugins. A source is installed only if it answers VERSION, and replaces a program
 	// only if all sources answer, so that a broken release leaves the previous one whole.
 	Plugins bool
+
+	// Sources has the file name in From of each program that is installed under another name.
+	Sources map[string]string
+
+	// Fallback means that the programs are wanted only where no other program has their names. Every file that is not exactly
+	// the installed program is foreign then, even if it has replaced that program. It is accepted and never changed, also
+	// not by Replace or Cleanup. Use an Owner of its own: an installer without Fallback would repair such a file.
+	Fallback bool
 
 	Phase int                // see [reconcile.TableOptions]
 	After []reconcile.Target // likewise
@@ -65,8 +74,15 @@ func NewExecutables(name, dir string, o ExecutablesOptions) (*Executables, error
 		return nil, &cni.FieldError{Key: "owner", Value: owner, Reason: "cannot be part of a file name",
 			Fix: "use a name without slashes that does not begin with a dot"}
 	}
+	for _, source := range o.Sources {
+		if !isPlain(source) {
+			return nil, &cni.FieldError{Key: "sources", Value: source, Reason: "is not a plain file name",
+				Fix: "use a name without slashes that does not begin with a dot"}
+		}
+	}
 	s := &programs{
 		folder: where, from: filepath.Clean(o.From), owner: owner, replace: o.Replace, plugins: o.Plugins,
+		aliases: maps.Clone(o.Sources), fallback: o.Fallback,
 		digests: newDigester(), step: func(string) error { return nil },
 	}
 	table := reconcile.NewTable(name, s, reconcile.TableOptions[string, program]{
@@ -137,6 +153,13 @@ func (e *Executables) Cleanup(ctx context.Context) error {
 	return e.store.change(ctx, func(r record) error { return e.store.uninstallAll(ctx, r) })
 }
 
+// Disown is Cleanup for programs that others have come to need: it removes the record and temporary files, and leaves the
+// programs. They are foreign afterwards.
+func (e *Executables) Disown(ctx context.Context) error {
+	s := e.store
+	return s.change(ctx, func(record) error { return errors.Join(s.sweep(), s.removeFile(s.recordName())) })
+}
+
 // executable is the mode of installed programs.
 const executable fs.FileMode = 0o755
 
@@ -154,15 +177,19 @@ type program struct {
 type standing byte
 
 const (
-	ours     standing = iota // recorded, or wanted
-	unnoted                  // recorded as about to be installed, before a crash
-	foreign                  // not recorded, or not a regular file
-	leftover                 // a temporary file
+	ours      standing = iota // recorded, or wanted
+	unnoted                   // recorded as about to be installed, before a crash
+	foreign                   // not recorded, or not a regular file
+	leftover                  // a temporary file
+	preferred                 // foreign, in place of a fallback
 )
 
 // equal reports whether observed needs no change. A foreign file with the same content is accepted, whatever mode its package
 // sets.
 func (p program) equal(observed program) bool {
+	if p.standing == preferred || observed.standing == preferred {
+		return true
+	}
 	if p.fault != nil || observed.fault != nil {
 		return p.fault != nil && observed.fault != nil && p.fault.Error() == observed.fault.Error()
 	}
@@ -183,9 +210,10 @@ func (p program) String() string {
 		text += ", " + p.version
 	}
 	return text + map[standing]string{
-		unnoted:  ", not noted yet",
-		foreign:  ", not installed by this program",
-		leftover: ", left over",
+		unnoted:   ", not noted yet",
+		foreign:   ", not installed by this program",
+		leftover:  ", left over",
+		preferred: ", not installed by this program",
 	}[p.standing]
 }
 
