@@ -3,6 +3,7 @@ module github.com/cnikit/cnikit
 go 1.25.0
 
 require (
+	github.com/BurntSushi/toml v1.0.0
 	github.com/cilium/ebpf v0.21.0
 	github.com/containernetworking/cni v1.2.2
 	github.com/fsnotify/fsnotify v1.6.0

@@ -60,7 +60,7 @@ func TestCheckPassesBeforeAndAfterTheInstallation(t *testing.T) {
 	t.Parallel()
 	h := newHost(t)
 	h.publish(t, nodeA(), nodeB())
-	h.put(t, "etc/containerd/config.toml", `conf_dir = "/net.d"`)
+	h.put(t, "etc/containerd/config.toml", `plugins.cri.cni.conf_dir = "/net.d"`)
 	before := h.state(t)
 	out := h.cli(t, exitOK, "check", slices.Concat(h.flags, []string{"-topology", h.path("topology.json"), "-host-root", h.dir})...)
 	for _, topic := range []string{"rights", "kernel", "nodes", "tunnel", "pods +MTU 1450", "sysctls", "routes", "firewall", "runtime", "other CNIs"} {
@@ -129,7 +129,11 @@ func TestCheckNamesEachCause(t *testing.T) {
 		{"rights .*-data-dir: cannot write", put("leases", "")},
 		{"nodes .*topology.json", put("topology.json", "{")},
 		{"nodes .*is not among the nodes", func(t *testing.T, h *host) { h.publish(t, nodeB()) }},
-		{"runtime .*uses /k3s/net.d", put("var/lib/rancher/k3s/agent/etc/containerd/config.toml", "  conf_dir = '/k3s/net.d'")},
+		{"runtime .*uses /k3s/net.d", put("var/lib/rancher/k3s/agent/etc/containerd/config.toml", "plugins.cri.cni.conf_dir = '/k3s/net.d'")},
+		{"runtime .*lacks an executable plugin loopback", func(t *testing.T, h *host) {
+			h.put(t, "etc/containerd/config.toml", "plugins.cri.cni = {conf_dir = '/net.d', bin_dir = '/bin'}")
+			require.NoError(t, os.Symlink(imageDir(t), h.path("bin")))
+		}},
 	}) {
 		h := newHost(t)
 		h.publish(t, nodeA(), nodeB())
@@ -138,13 +142,6 @@ func TestCheckNamesEachCause(t *testing.T) {
 		assert.Regexp(t, "\nFAIL  "+c.want, out)
 		assert.Contains(t, out, "faults: 1\n")
 	}
-}
-
-func TestLaterFilesOfARuntimeWin(t *testing.T) {
-	h := &host{dir: t.TempDir()}
-	h.put(t, "etc/crio/crio.conf", "plugin_dirs = [\"/old\"]\n# network_dir = \"/comment\"\n")
-	h.put(t, "etc/crio/crio.conf.d/10", "plugin_dirs = [\n\t\"/a/\", # \"/not\"\n\t'/b',\n]\nnetwork_dir = ''\n")
-	assert.Equal(t, runtimeConfig{h.path("etc/crio/crio.conf"), []string{"/etc/cni/net.d"}, []string{"/a", "/b"}}, findRuntime(h.dir))
 }
 
 func TestCheckPrintsEachFlagOnce(t *testing.T) {

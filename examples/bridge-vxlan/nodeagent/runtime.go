@@ -11,73 +11,17 @@ import (
 	"net/http"
 	"os"
 	"path/filepath"
-	"regexp"
 	"slices"
-	"strings"
 )
-
-// runtimeConfig has the directories in the configuration of a container runtime.
-type runtimeConfig struct {
-	file              string
-	confDirs, binDirs []string
-}
-
-var (
-	directoryKey = regexp.MustCompile(`(?m)^\s*(conf_dir|network_dir|bin_dirs?|plugin_dirs)\s*=\s*(\[[^\]]*\]|.*)`)
-	quotedPath   = regexp.MustCompile(`["']([^"'\s,]+)["']`)
-	tomlComment  = regexp.MustCompile(`#.*`)
-)
-
-// findRuntime reads the configuration of the first runtime that the host has. Distributions come
-// first, because their hosts may have Docker's containerd too. file is empty without a runtime.
-func findRuntime(root string) runtimeConfig {
-	c := runtimeConfig{confDirs: []string{"/etc/cni/net.d"}, binDirs: []string{defaultBinDir}}
-	for _, patterns := range [][]string{
-		{"var/lib/rancher/*/agent/etc/containerd/config.toml"},
-		{"var/snap/microk8s/current/args/containerd.toml"},
-		{"etc/k0s/containerd.toml", "etc/k0s/containerd.d/*.toml"},
-		{"etc/crio/crio.conf", "etc/crio/crio.conf.d/*"},
-		{"etc/containerd/config.toml", "etc/containerd/conf.d/*.toml"},
-	} {
-		for _, pattern := range patterns {
-			files, _ := filepath.Glob(filepath.Join(root, pattern)) // an invalid root has no files
-			for _, file := range files {
-				c.read(file)
-			}
-		}
-		if c.file != "" {
-			break
-		}
-	}
-	return c
-}
-
-func (c *runtimeConfig) read(file string) {
-	text, err := os.ReadFile(file)
-	if err != nil {
-		return
-	}
-	c.file = cmp.Or(c.file, file)
-	plain := strings.ReplaceAll(tomlComment.ReplaceAllString(string(text), ""), "${SNAP_DATA}", "/var/snap/microk8s/current")
-	for _, setting := range directoryKey.FindAllStringSubmatch(plain, -1) {
-		var dirs []string
-		for _, quoted := range quotedPath.FindAllStringSubmatch(setting[2], -1) {
-			dirs = append(dirs, filepath.Clean(quoted[1]))
-		}
-		switch {
-		case len(dirs) == 0:
-		case setting[1] == "conf_dir" || setting[1] == "network_dir":
-			c.confDirs = dirs
-		default:
-			c.binDirs = dirs
-		}
-	}
-}
 
 func (d *doctor) runtime() {
 	c := findRuntime(d.hostRoot)
 	if c.file == "" {
 		d.note("runtime", "its directories are not checked, because %s lacks a configuration of containerd or CRI-O; run this on the host, or give -host-root", d.hostRoot)
+		return
+	}
+	if c.doubt != nil {
+		d.note("runtime", "its directories are not checked, because they are uncertain: %v", c.doubt)
 		return
 	}
 	differs := func(flag, ours string, theirs []string) string {
@@ -88,9 +32,12 @@ func (d *doctor) runtime() {
 	}
 	d.judge("runtime", fmt.Sprintf("uses %s and %s (%s)", cell(c.confDirs), cell(c.binDirs), c.file),
 		differs("-conf-dir", d.opts.confDir, c.confDirs), differs("-bin-dir", d.opts.binDir, c.binDirs))
-	hasLoopback := func(dir string) bool { return isExecutable(filepath.Join(d.hostRoot, dir, "loopback")) }
-	if strings.Contains(c.file, "containerd") && !slices.ContainsFunc(c.binDirs, hasLoopback) {
-		d.note("runtime", "%s lacks the plugin loopback, which containerd runs for each pod by default; install the reference plugins", cell(c.binDirs))
+	switch {
+	case !c.runsLoopback || hasPlugin(d.hostRoot, c.binDirs, loopbackType):
+	case hasPlugin(d.hostRoot, c.binDirs, bridgeType):
+		d.judge("runtime", "", causes(lacksLoopback(c.binDirs))...)
+	default: // before the installation
+		d.note("runtime", "%v", lacksLoopback(c.binDirs))
 	}
 }
 

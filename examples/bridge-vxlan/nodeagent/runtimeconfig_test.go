@@ -1,0 +1,71 @@
+package nodeagent
+
+import (
+	"os"
+	"path/filepath"
+	"testing"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+)
+
+func TestFindRuntime(t *testing.T) {
+	const (
+		main, dropIn = "etc/containerd/config.toml", "etc/containerd/conf.d/10.toml"
+		v2           = "version = 2\n[plugins.\"io.containerd.grpc.v1.cri\"]\n"
+		v3           = "[plugins.'io.containerd.cri.v1.runtime'.cni]\n"
+		usual        = "/etc/cni/net.d /opt/cni/bin loopback"
+	)
+	type files = map[string]string
+	for name, c := range map[string]struct {
+		files files
+		want  string
+	}{
+		"no runtime":   {nil, "none"},
+		"Docker's":     {files{main: `disabled_plugins = ["cri"]`}, "none"},
+		"empty":        {files{main: ""}, usual},
+		"version 1":    {files{main: "[plugins.cri.cni]\nbin_dir = '/a'"}, "/etc/cni/net.d /a loopback"},
+		"dotted keys":  {files{main: v2 + "cni.bin_dir = '/a/'\ncni.\"conf_dir\" = '/c'"}, "/c /a loopback"},
+		"inline table": {files{main: v2 + `cni = {bin_dir = "/a#\u0062", conf_dir = ""}`}, "/etc/cni/net.d /a#b loopback"},
+		"version 3": {
+			files{main: "version = 3\n" + v3 + "bin_dir = ''\nbin_dirs = [\n'/a', # '/not'\n'/b',\n]\nuse_internal_loopback = true"}, "/etc/cni/net.d /a,/b",
+		},
+		"table of another version":  {files{main: "version = 3\n[plugins.\"io.containerd.grpc.v1.cri\".cni]\nbin_dir = '/a'"}, usual},
+		"other tables and strings":  {files{main: v2 + "x = '''\nbin_dir = \"/a\"\n'''\n[plugins.other]\nconf_dir = '/c'\n[plugins.other.more]\nbin_dir = 1"}, usual},
+		"file that is not imported": {files{main: "version = 3", dropIn: v3 + "bin_dirs = ['/a']"}, usual},
+		"imports with a cycle": {files{
+			main:   "version = 3\nimports = ['/etc/containerd/conf.d/*.toml', 'none/*']\n" + v3 + "conf_dir = '/c'\nbin_dirs = ['/old']",
+			dropIn: "imports = ['../config.toml', '../last']\n" + v3 + "bin_dirs = ['/a']", "etc/containerd/last": v3 + "bin_dirs = ['/b']",
+		}, "/c /b loopback"},
+		"import that releases read differently": {files{main: "imports = ['conf.d/10.toml']\n" + v2 + "cni.bin_dir = '/a'", dropIn: v2}, "doubt"},
+		"missing import":                        {files{main: "imports = ['absent.toml']"}, "doubt"},
+		"invalid":                               {files{main: "[plugins"}, "doubt"},
+		"wrong type":                            {files{main: v2 + "cni.bin_dir = 1"}, "doubt"},
+		"MicroK8s": {
+			files{"var/snap/microk8s/current/args/containerd.toml": v2 + "cni.bin_dir = '${SNAP_DATA}/bin'", main: ""},
+			"/etc/cni/net.d /var/snap/microk8s/current/bin loopback",
+		},
+		"CRI-O": {files{
+			"etc/crio/crio.conf":        "[crio.network]\nplugin_dirs = ['/old']\nnetwork_dir = '/c'",
+			"etc/crio/crio.conf.d/10":   "crio.network.plugin_dirs = ['/older']",
+			"etc/crio/crio.conf.d/20/x": "[crio]\nnetwork = {plugin_dirs = ['/a/', '/b'], network_dir = ''}\n[crio.nri]\nplugin_dirs = ['/not']",
+		}, "/c /a,/b"},
+	} {
+		root := t.TempDir()
+		for path, content := range c.files {
+			require.NoError(t, os.MkdirAll(filepath.Join(root, filepath.Dir(path)), 0o755))
+			require.NoError(t, os.WriteFile(filepath.Join(root, path), []byte(content), 0o600))
+		}
+		found := findRuntime(root)
+		got := filepath.ToSlash(cell(found.confDirs) + " " + cell(found.binDirs))
+		switch {
+		case found.file == "":
+			got = "none"
+		case found.doubt != nil:
+			got = "doubt"
+		case found.runsLoopback:
+			got += " loopback"
+		}
+		assert.Equal(t, c.want, got, "%s: %v", name, found.doubt)
+	}
+}
