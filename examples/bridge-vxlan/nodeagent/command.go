@@ -77,6 +77,7 @@ func (f findings) Error() string { return string(f) }
 
 // program runs the command in the arguments and returns the exit code.
 func program(ctx context.Context, args []string, env environment) int {
+	env.stdout, env.stderr = terminal{env.stdout}, terminal{env.stderr}
 	err := dispatch(ctx, args, env)
 	if err == nil {
 		return exitOK

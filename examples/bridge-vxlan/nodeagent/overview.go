@@ -146,15 +146,15 @@ func (o options) askAgent(ctx context.Context) (v overview, err error) {
 
 func (v overview) print(to io.Writer) error {
 	if v.Ready {
-		fmt.Fprintf(to, "node %s: ready, device %s, MTU %d\n", v.Node, v.Device, v.MTU)
+		fmt.Fprintf(to, "node %s: ready, device %s, MTU %d\n", word(v.Node), word(v.Device), v.MTU)
 	} else {
-		fmt.Fprintf(to, "node %s: not ready: %s\n", v.Node, v.Reason)
+		fmt.Fprintf(to, "node %s: not ready: %s\n", word(v.Node), oneLine(v.Reason))
 	}
 	for _, text := range v.faults() {
-		fmt.Fprintln(to, "warning:", text)
+		fmt.Fprintln(to, "warning:", oneLine(text))
 	}
 	for _, p := range v.Problems {
-		fmt.Fprintln(to, "problem:", p)
+		fmt.Fprintln(to, "problem:", oneLine(p.String()))
 	}
 	if v.Omitted > 0 {
 		fmt.Fprintf(to, "and %d more\n", v.Omitted)
@@ -169,7 +169,7 @@ func (v overview) print(to io.Writer) error {
 		if !n.Changed.IsZero() {
 			age = time.Since(n.Changed).Round(time.Second).String()
 		}
-		fmt.Fprintf(table, "%s\t%s\t%s\t%s\t%s\t%s\n", cmp.Or(n.Name, "-"), cell(n.Addresses), cell(n.PodCIDRs), n.Path, age, cell(n.Problems))
+		fmt.Fprintf(table, "%s\t%s\t%s\t%s\t%s\t%s\n", word(cmp.Or(n.Name, "-")), cell(n.Addresses), cell(n.PodCIDRs), word(n.Path), age, word(cell(n.Problems)))
 	}
 	return table.Flush()
 }

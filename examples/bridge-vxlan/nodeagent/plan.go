@@ -36,7 +36,7 @@ func (c command) withAgentFlags(ctx context.Context, args []string, env environm
 		return args
 	}
 	if v.Pod != "" && v.Pod != env.getenv("POD_NAME") {
-		fmt.Fprintf(env.stderr, "%s: the agent's flags have the paths of its pod %s; run this there, or give -kubeconfig, and -conf-dir, -bin-dir and -conflist-template where the host's differ\n", programName, v.Pod)
+		fmt.Fprintf(env.stderr, "%s: the agent's flags have the paths of its pod %s; run this there, or give -kubeconfig, and -conf-dir, -bin-dir and -conflist-template where the host's differ\n", programName, word(v.Pod))
 	}
 	return slices.Concat([]string{"-node=" + v.Node}, v.Flags, args)
 }
@@ -110,14 +110,19 @@ func (a *agent) plan(ctx context.Context) (reconcile.Plan, error) {
 func (a *agent) printPlan(plan reconcile.Plan, env environment) error {
 	t, _ := a.tracker.Summary()
 	for _, p := range t.Problems {
-		fmt.Fprintln(env.stdout, "problem:", p)
+		fmt.Fprintln(env.stdout, "problem:", oneLine(p.String()))
 	}
 	changes, errs := 0, append(a.trouble, a.backend.Obstacles())
 	for _, target := range plan.Targets {
 		for i, c := range target.Changes {
+			lines := []string{c.Text}
 			if target.Name == a.conflist.Name() && c.Op == reconcile.Modify {
-				target.Changes[i].Text = strings.Join(append([]string{c.Text}, a.conflistChanges()...), "\n      ")
+				lines = append(lines, a.conflistChanges()...)
 			}
+			for n, line := range lines {
+				lines[n] = oneLine(line)
+			}
+			target.Changes[i].Key, target.Changes[i].Text = oneLine(c.Key), strings.Join(lines, "\n      ")
 		}
 		if changes += len(target.Changes); len(target.Changes) > 0 {
 			fmt.Fprint(env.stdout, target)
