@@ -42,7 +42,7 @@ kernel may load modules. Paste the whole output into a bug report.` + inheritedF
 			f.StringVar(&hostRoot, "host-root", "/", "`directory` with the root of the host, for the configuration of the runtime")
 		},
 		run: func(ctx context.Context, o options, env environment) error {
-			fmt.Fprintf(env.stdout, "%s, kernel %s\nflags: %s\n\n", o.build, readSetting("kernel/osrelease"), givenFlags(flags))
+			fmt.Fprintf(env.stdout, "%s, kernel %s\nflags: %s\n\n", o.build, readSetting("kernel/osrelease"), oneLine(givenFlags(flags)))
 			d := &doctor{opts: o, out: env.stdout, procSys: cmp.Or(env.getenv("CNIKIT_PROC_SYS"), "/proc/sys"), hostRoot: hostRoot}
 			if d.examine(ctx); d.faults > 0 {
 				return findings(fmt.Sprintf("faults: %d", d.faults))
@@ -84,7 +84,7 @@ func (d *doctor) say(level, topic, text string) bool {
 	if level != "ok" {
 		d.said = append(d.said, text)
 	}
-	fmt.Fprintf(d.out, "%-4s  %-10s  %s\n", level, topic, strings.ReplaceAll(text, "\n", "; "))
+	fmt.Fprintf(d.out, "%-4s  %-10s  %s\n", level, topic, oneLine(strings.ReplaceAll(text, "\n", "; ")))
 	return true
 }
 
@@ -120,6 +120,8 @@ func (d *doctor) examine(ctx context.Context) {
 	}
 	d.runtime()
 	d.judge("plugins", "", append(o.missingPlugins(), causes(o.checkExecutables(), o.badTemplate)...)...)
+	d.optionalPlugins()
+	d.namespaces()
 	d.leftovers()
 	for _, ft := range o.features {
 		if ft.check != nil {
@@ -127,6 +129,17 @@ func (d *doctor) examine(ctx context.Context) {
 		}
 	}
 	d.runningAgent(ctx)
+}
+
+func (d *doctor) optionalPlugins() {
+	if findRuntime(d.hostRoot).file == "" { // otherwise the check of the runtime has the result
+		d.judge("plugins", "", causes(d.opts.missingLoopback())...)
+	}
+	if err := d.opts.ignoredPorts(); errors.Is(err, errPluginsUnseen) {
+		d.note("plugins", "%v", err)
+	} else {
+		d.judge("plugins", "", causes(err)...)
+	}
 }
 
 // readSetting returns a sysctl, or "" if it cannot be read.

@@ -38,7 +38,7 @@ func (a *agent) wantConflist(self overlay.Peer, mtu int) {
 	if a.unfit = a.tooNarrow(self.PodCIDRs, mtu); a.unfit != "" {
 		return
 	}
-	content, err := a.opts.renderServed(self.PodCIDRs, mtu)
+	content, err := a.offered().renderServed(self.PodCIDRs, mtu)
 	if err != nil {
 		content, err = a.present(self.PodCIDRs, err)
 	} else {
@@ -156,12 +156,16 @@ func (o options) precedence() []string {
 		if e.Name() >= o.conflist {
 			break
 		}
-		if !e.IsDir() && slices.Contains([]string{".conf", ".conflist", ".json"}, filepath.Ext(e.Name())) {
+		if isNetworkFile(e) {
 			return []string{fmt.Sprintf("%s: comes before %s, and a runtime takes the first file by name, so that pods are not in network %q; remove it, or give ours a name that comes before it (-conflist)",
 				filepath.Join(o.confDir, e.Name()), o.conflist, o.network)}
 		}
 	}
 	return nil
+}
+
+func isNetworkFile(e fs.DirEntry) bool {
+	return !e.IsDir() && slices.Contains([]string{".conf", ".conflist", ".json"}, filepath.Ext(e.Name()))
 }
 
 // missingPlugins returns a warning if executables of the present conflist are not in -bin-dir. It
@@ -230,7 +234,7 @@ func (o options) render(podCIDRs []netip.Prefix, mtu int) ([]byte, error) {
 		}
 		return content, o.ofTemplate(err)
 	}
-	if o.mapsPorts() {
+	if o.noPortmap() == nil {
 		network.Chained = []json.RawMessage{[]byte(`{"type":"` + portmapType + `","capabilities":{"portMappings":true}}`)}
 	}
 	content, err := install.Conflist(network)
@@ -375,11 +379,16 @@ func (a *agent) speakAll(conflist []byte) []byte {
 	return conflist
 }
 
-// otherPlugins returns the paths of the executables in the conflist that the agent does not
+// otherPlugins returns the paths of the executables that pods need and that the agent does not
 // install.
 func (o options) otherPlugins() (paths []string) {
 	if o.binDir == "" {
-		return nil
+		for _, dir := range o.pluginDirs() {
+			if hasPlugin("/", []string{dir}, bridgeType) {
+				paths = append(paths, filepath.Join(dir, portmapType), filepath.Join(dir, loopbackType))
+			}
+		}
+		return paths
 	}
 	content, err := o.render([]netip.Prefix{netip.MustParsePrefix("192.0.2.0/24")}, 0) // any prefix works
 	if err != nil {

@@ -13,7 +13,6 @@ import (
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/install"
-	"github.com/cnikit/cnikit/cni/portmap"
 )
 
 func installCommand() command {
@@ -24,7 +23,8 @@ func installCommand() command {
 		text: `
 Puts the plugins into the directory that the runtime executes them from, each whole or not
 at all. Equal files are not written. Files of other programs stay, with an error. The
-previous plugins stay unless all new ones answer VERSION.
+previous plugins stay unless all new ones answer VERSION. The plugin loopback, which
+containerd needs, is installed only if no other program has that name.
 
 With -pod-cidrs it also writes a conflist, for a host on which no agent runs. An agent
 writes its own, when its tunnel is in place. A file of that name is replaced when it is a
@@ -33,7 +33,7 @@ then.`,
 		flags: func(o *options, f *flag.FlagSet, _ environment) {
 			f.StringVar(&o.binDir, "bin-dir", defaultBinDir, "`directory` that the runtime executes plugins from")
 			o.executablesFlag(f)
-			f.BoolVar(&o.replace, "replace", false, "take over files of these names that something else has put there")
+			f.BoolVar(&o.replace, "replace", false, "take over files of these names that something else has put there, except loopback")
 			f.Var(&o.podCIDRs, "pod-cidrs", "write a conflist with these `prefixes` for pods, such as 10.1.2.0/24,fd00:1:2::/64; the flags for conflist and network apply to it")
 			o.nameFlags(f)
 			o.contentFlags(f)
@@ -90,6 +90,9 @@ func (o options) install(ctx context.Context, env environment) error {
 		return explainForeign(err)
 	}
 	env.log().Info("plugins are in place", "directory", o.binDir, "names", o.brought())
+	if err := o.installLoopback(ctx); err != nil { // other runtimes work without it
+		env.log().Warn("the plugin loopback is not installed", "reason", err)
+	}
 	if len(o.podCIDRs) == 0 {
 		return nil
 	}
@@ -113,22 +116,12 @@ func (o options) install(ctx context.Context, env environment) error {
 
 // plugins returns the executables that the default conflist can need. The last one forwards ports
 // of the host to pods.
-func plugins() []string { return []string{"cnikit-bridge", "cnikit-ipam", portmapType} }
+func plugins() []string { return []string{bridgeType, "cnikit-ipam", portmapType} }
 
-const portmapType = "cnikit-portmap"
-
-// mapsPorts reports whether the default conflist has the plugin for ports: if the agent installs it
-// and the kernel supports it. Without nf_tables, its STATUS would take the whole node out of
-// service.
-func (o options) mapsPorts() bool {
-	if o.binDir == "" || !isExecutable(filepath.Join(o.executables, portmapType)) {
-		return false
-	}
-	_, err := portmap.Plugin().Handler().Handle(context.Background(), cni.Invocation{
-		Command: cni.CommandStatus, Config: []byte(`{"cniVersion": "1.1.0", "name": "ports", "type": "` + portmapType + `"}`),
-	})
-	return !errors.Is(err, errors.ErrUnsupported)
-}
+const (
+	bridgeType  = "cnikit-bridge"
+	portmapType = "cnikit-portmap"
+)
 
 // brought returns the plugins that the agent installs.
 func (o options) brought() []string {
