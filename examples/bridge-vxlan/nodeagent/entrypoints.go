@@ -1,12 +1,16 @@
 package nodeagent
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"io/fs"
 	"maps"
 	"net/netip"
 	"slices"
+	"strings"
+	"time"
 
 	"github.com/cilium/ebpf"
 	"github.com/cilium/ebpf/asm"
@@ -55,7 +59,7 @@ func xdpFlags(mtu int) uint32 {
 }
 
 func (x *extensions) tcPoint(link netif.Link, egress bool) attach.Point {
-	if support, _ := x.support(); support.TCX != nil {
+	if x.lacksTCX.Load() {
 		return attach.Clsact{Interface: link.Index, Egress: egress, Priority: 155} // other tools usually take 1
 	}
 	return attach.TCX{Interface: link.Index, Egress: egress}
@@ -63,10 +67,41 @@ func (x *extensions) tcPoint(link netif.Link, egress bool) attach.Point {
 
 func placeOf(pod server.Attachment) string { return "pod/" + pod.ContainerID + "/" + pod.IfName }
 
+// awaitHost returns the host, or nil if this node cannot run one.
+func (x *extensions) awaitHost(ctx context.Context) (*extension.Host, error) {
+	select {
+	case <-x.tried:
+		return x.host.Load(), nil
+	case <-ctx.Done():
+		return nil, ctx.Err()
+	}
+}
+
+// podAdded lets a pod start without its entrypoints, unless an extension is required. It gets them when that is possible.
 func (x *extensions) podAdded(ctx context.Context, pod server.Attachment) error {
 	if !slices.Contains(x.kinds(), extension.Pod) {
 		return x.podRemoved(ctx, pod)
 	}
+	host, err := x.awaitHost(ctx)
+	if err != nil {
+		return err
+	}
+	defer x.pods.Store(placeOf(pod), pod) // last, so that followPods does not attach it at the same time
+	if err = errNoHost; host != nil {
+		err = x.attachPod(ctx, host, pod)
+	}
+	switch {
+	case err == nil || !x.required() && !errors.As(err, new(*extension.Error)):
+		return nil
+	case host == nil:
+		return cni.Errorf(cni.CodeTryAgain, "an extension may have the policy Always, and %v", err)
+	case errors.Is(err, extension.ErrUnavailable):
+		return cni.Errorf(cni.CodeTryAgain, "%v", err)
+	}
+	return err
+}
+
+func (x *extensions) attachPod(ctx context.Context, host *extension.Host, pod server.Attachment) error {
 	node, err := netif.Current()
 	if err != nil {
 		return err
@@ -78,23 +113,70 @@ func (x *extensions) podAdded(ctx context.Context, pod server.Attachment) error 
 	}
 	a := x.entrypoints(extension.Pod, link)
 	a.Name, a.Context.PodNamespace, a.Context.PodName = placeOf(pod), pod.PodNamespace, pod.PodName
-	if err = x.host.Attach(ctx, a); errors.Is(err, extension.ErrUnavailable) {
-		return cni.Errorf(cni.CodeTryAgain, "%v", err)
-	}
-	return err
+	return x.attach(ctx, host, a)
 }
 
+// podRemoved succeeds without a host: the next one removes the pins of the pod.
 func (x *extensions) podRemoved(ctx context.Context, pod server.Attachment) error {
-	return x.host.Detach(ctx, placeOf(pod))
+	x.pods.Delete(placeOf(pod))
+	x.refused.Delete(placeOf(pod))
+	host, err := x.awaitHost(ctx)
+	if host == nil {
+		return err
+	}
+	return host.Detach(ctx, placeOf(pod))
+}
+
+// followPods attaches the pods that the host lacks, and removes the pins of pods that have ended without the host.
+func (x *extensions) followPods(ctx context.Context, host *extension.Host) error {
+	for {
+		asked := map[string]bool{}
+		for _, a := range host.Status().Attachments {
+			asked[a.Name] = a.State != extension.Recovered
+			if _, known := x.pods.Load(a.Name); !known && !asked[a.Name] && podGone(ctx, host, a.Name) {
+				_ = host.Detach(ctx, a.Name) // the next round repeats it
+			}
+		}
+		for name, pod := range x.pods.Range {
+			if pod := pod.(server.Attachment); !asked[placeOf(pod)] {
+				_ = x.attachPod(ctx, host, pod) // it is in the warnings
+				if _, still := x.pods.Load(name); !still {
+					_ = x.podRemoved(ctx, pod) // its DEL has come meanwhile
+				}
+			}
+		}
+		if !pause(ctx, quickRetry) {
+			return nil
+		}
+	}
+}
+
+// podGone reports whether a place is a pod that has lost all its entrypoints with its link.
+func podGone(ctx context.Context, host *extension.Host, name string) bool {
+	if !strings.HasPrefix(name, "pod/") {
+		return false
+	}
+	s, err := host.Inspect(ctx, name)
+	return err == nil && !slices.ContainsFunc(s.Points, func(p attach.PointStatus) bool { return !errors.Is(p.Err, attach.ErrGone) })
 }
 
 // podCheck fails unless each entrypoint of the pod is attached. After another tool has detached one, the next generation does
-// not have its point.
+// not have its point. A pod that was allowed to start without entrypoints passes.
 func (x *extensions) podCheck(ctx context.Context, pod server.Attachment) error {
 	if !slices.Contains(x.kinds(), extension.Pod) {
 		return nil
 	}
-	s, err := x.host.Inspect(ctx, placeOf(pod))
+	host, err := x.awaitHost(ctx)
+	if host == nil && x.required() {
+		return cmp.Or(err, errNoHost)
+	}
+	if host == nil {
+		return err
+	}
+	s, err := host.Inspect(ctx, placeOf(pod))
+	if errors.Is(err, fs.ErrNotExist) && !x.required() {
+		return nil
+	}
 	if err != nil {
 		return err
 	}
@@ -121,7 +203,7 @@ func (x *extensions) watchDevices(ctx context.Context) error {
 }
 
 // followDevices keeps the entrypoints of the node on its current devices.
-func (x *extensions) followDevices(ctx context.Context) error {
+func (x *extensions) followDevices(ctx context.Context, host *extension.Host) error {
 	node, err := netif.Current()
 	if err != nil {
 		return err
@@ -129,42 +211,67 @@ func (x *extensions) followDevices(ctx context.Context) error {
 	defer node.Close()
 	attached := map[extension.Kind]netif.Link{}
 	for _, kind := range []extension.Kind{extension.Overlay, extension.Device, extension.XDP, extension.Socket} {
-		if slices.Contains(x.kinds(), kind) {
+		if slices.Contains(x.kinds(), kind) || kind == extension.Socket && x.cgroup != "" {
 			attached[kind] = netif.Link{}
-		} else if kind == extension.Socket && x.cgroup != "" {
-			x.attach(ctx, kind, netif.Link{})
-		} else if err := x.host.Detach(ctx, string(kind)); err != nil {
+		} else if err := host.Detach(ctx, string(kind)); err != nil {
 			x.agent.log.Warn("unused entrypoints stay", "error", err)
 		}
 	}
-	for {
+	for again := time.Tick(quickRetry); ; {
 		for kind, old := range attached {
 			link := x.device(node, kind)
 			changed := link.Index != old.Index || link.Name != old.Name || xdpFlags(link.MTU) != xdpFlags(old.MTU)
-			if link.Index != 0 && changed && x.attach(ctx, kind, link) {
-				attached[kind] = link
+			if link.Index != 0 && changed {
+				_ = x.attach(ctx, host, x.entrypoints(kind, link)) // it is in the warnings
+				if _, refused := x.refused.Load(string(kind)); !refused {
+					attached[kind] = link
+				}
 			}
 		}
 		select {
 		case <-ctx.Done():
 			return nil
 		case <-x.moved:
+		case <-again:
 		}
 	}
 }
 
-// attach reports whether the host has the attachment, and so repeats a failed load by itself.
-func (x *extensions) attach(ctx context.Context, kind extension.Kind, link netif.Link) bool {
-	err := x.host.Attach(ctx, x.entrypoints(kind, link))
-	kept := slices.ContainsFunc(x.host.Status().Attachments, func(a extension.AttachmentStatus) bool { return a.Name == string(kind) })
-	if !kept && ctx.Err() == nil {
-		x.agent.log.Warn("entrypoints are not attached", "place", kind, "error", err)
+// attach records a refusal if the host does not keep the attachment. Otherwise the host repeats a failed load by itself.
+func (x *extensions) attach(ctx context.Context, host *extension.Host, a extension.Attachment) error {
+	err := host.Attach(ctx, a)
+	kept := err == nil || slices.ContainsFunc(host.Status().Attachments, func(s extension.AttachmentStatus) bool { return s.Name == a.Name })
+	var changed bool
+	if kept {
+		_, changed = x.refused.LoadAndDelete(a.Name)
+	} else {
+		before, _ := x.refused.Swap(a.Name, err.Error())
+		changed = before != err.Error()
 	}
-	return kept
+	if changed {
+		nudge(x.changed)
+	}
+	return err
 }
 
-// device returns the tunnel device, or the interface with the node's address. It is zero while it is unknown.
+// firstRefusal returns one error for all refused places, because they have the same cause as a rule.
+func (x *extensions) firstRefusal() error {
+	var reasons []string
+	for _, reason := range x.refused.Range {
+		reasons = append(reasons, reason.(string))
+	}
+	if len(reasons) == 0 {
+		return nil
+	}
+	return fmt.Errorf("-extensions: entrypoints are not attached: %s", slices.Min(reasons))
+}
+
+// device returns the tunnel device, or the interface with the node's address. It is zero while it is unknown. For the cgroup
+// it returns a stand-in without a name.
 func (x *extensions) device(node *netif.Namespace, kind extension.Kind) netif.Link {
+	if kind == extension.Socket {
+		return netif.Link{Index: -1}
+	}
 	if kind == extension.Overlay {
 		link, _ := node.Link(x.agent.opts.device)
 		return link

@@ -12,6 +12,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/datapath/attach"
@@ -30,16 +31,24 @@ type extensions struct {
 	each                              extension.Extension
 
 	agent   *agent
-	host    *extension.Host
-	trouble error // of the source; guarded by agent.updating
-	support func() (attach.Support, error)
+	list    extension.Source
+	trouble error         // of the source; guarded by agent.updating
 	moved   chan struct{} // the devices may have changed
 	changed chan struct{} // the status of the host has changed
+	tried   chan struct{} // closed when the first host runs or has failed
+
+	host       atomic.Pointer[extension.Host]        // nil while this node cannot run one
+	registered atomic.Pointer[[]extension.Extension] // the last list of the source; nil: unknown
+	lacksTCX   atomic.Bool
+	pods       sync.Map // name of a place to its server.Attachment
+	refused    sync.Map // name of a place to the reason why the host has not kept it
 }
 
+const extensionsPart = "-extensions" // its name in warnings
+
 func extensionsFeature() feature {
-	x := &extensions{support: sync.OnceValues(attach.Probe), moved: make(chan struct{}, 1), changed: make(chan struct{}, 1)}
-	return feature{flags: x.flags, complete: x.complete, start: x.start, check: x.check, uninstall: removeEntrypoints}
+	x := &extensions{moved: make(chan struct{}, 1), changed: make(chan struct{}, 1), tried: make(chan struct{})}
+	return feature{flags: x.flags, complete: x.complete, start: x.start, check: x.check, uninstall: uninstallEntrypoints}
 }
 
 func (x *extensions) flags(f *flag.FlagSet) {
@@ -68,7 +77,7 @@ func (x *extensions) complete(o *options) error {
 			return &cni.FieldError{Key: "-extension-points", Value: kind, Reason: "is not a place", Fix: "use pod, overlay, device or xdp"}
 		}
 	}
-	x.root = filepath.Clean(cmp.Or(x.root, "/sys/fs/bpf/cnikit-"+strings.ReplaceAll(o.network, ".", ":"))) // bpffs refuses dots
+	x.root = filepath.Clean(cmp.Or(x.root, defaultBPFDir(o.network)))
 	for name, path := range map[string]string{"-bpf-dir": x.root, "-extension-dir": x.dir, "-extension-cgroup": cmp.Or(x.cgroup, "/")} {
 		if !filepath.IsAbs(path) {
 			return &cni.FieldError{Key: name, Value: path, Reason: "is not an absolute path", Fix: "begin it with a slash"}
@@ -91,11 +100,18 @@ func (x *extensions) check(context.Context, options) []error {
 	if x.source == "" {
 		return nil
 	}
-	support, err := x.support()
+	support, err := attach.Probe()
 	if err == nil && x.source == sourceDirectory && !x.each.Link && support.Freplace != nil {
 		err = fmt.Errorf("-extensions: %w with -extension-link", support.Freplace)
 	}
-	return []error{err}
+	errs := []error{err}
+	if !inBPFFS(x.root) {
+		errs = append(errs, fmt.Errorf("-bpf-dir: %s is not in a bpf file system; run mount -t bpf bpf /sys/fs/bpf on the node, and then restart an agent in a container", x.root))
+	}
+	if x.cgroup != "" && (!hasFile(x.cgroup, ".") || mountOf(x.cgroup).kind != "cgroup2") {
+		errs = append(errs, fmt.Errorf("-extension-cgroup: %s is not a directory of cgroup2; create it, or name another one", x.cgroup))
+	}
+	return errs
 }
 
 func (x *extensions) start(a *agent) (hooks, error) {
@@ -103,21 +119,18 @@ func (x *extensions) start(a *agent) (hooks, error) {
 		if _, err := os.Lstat(a.opts.bpfLink()); err != nil {
 			return hooks{}, nil
 		}
-		return hooks{name: "extensions", run: x.switchOff}, nil
+		return hooks{name: "extensions", run: func(ctx context.Context) error { return removeEntrypoints(ctx, a.opts) }}, nil
 	}
 	source, err := x.newSource()
 	if err != nil {
 		return hooks{}, err
 	}
-	x.host, err = extension.NewHost(extension.Options{Root: x.root, Sources: []extension.Source{source}, Log: a.log, OnEvent: func(extension.Event) { nudge(x.changed) }})
-	if err != nil {
-		return hooks{}, err
-	}
+	x.list = notedSource{source, &x.registered}
 	h := hooks{
-		name: "extensions", run: x.run, podAdded: x.podAdded, podRemoved: x.podRemoved, podCheck: x.podCheck,
+		name: "extensions", run: x.run, podAdded: x.podAdded, podRemoved: x.podRemoved, podCheck: x.podCheck, optional: x.neverRequired,
 		warnings: x.warnings, details: x.details, reported: func(report) { nudge(x.moved) },
 	}
-	h.collectors = append(h.collectors, extensionmetrics.NewCollector(x.host.Status), datapathmetrics.NewCollector(x.host.List))
+	h.collectors = append(h.collectors, extensionmetrics.NewCollector(x.status), datapathmetrics.NewCollector(x.attachments))
 	return h, nil
 }
 
@@ -133,53 +146,132 @@ func (x *extensions) newSource() (extension.Source, error) {
 		return extension.Directory{Path: x.dir, Each: x.each}, nil
 	}
 	config, err := kube.Config(x.agent.opts.kubeconfig)
-	return extensionkube.Source{Config: config, Dir: x.dir, Node: x.agent.opts.node, Status: func() extension.Status { return x.host.Status() }, Log: x.agent.log, OnError: x.agent.warnOf(&x.trouble)}, err
+	return extensionkube.Source{Config: config, Dir: x.dir, Node: x.agent.opts.node, Status: x.status, Log: x.agent.log, OnError: x.agent.warnOf(&x.trouble)}, err
 }
 
-// bpfLink is a symbolic link to -bpf-dir, for uninstall and for an agent with other flags.
-func (o options) bpfLink() string { return filepath.Join(o.remoteDir(), "bpf") }
+// notedSource keeps the last list of a source.
+type notedSource struct {
+	extension.Source
+	last *atomic.Pointer[[]extension.Extension]
+}
 
-func removeEntrypoints(ctx context.Context, o options) error {
-	root, err := os.Readlink(o.bpfLink())
-	if errors.Is(err, fs.ErrNotExist) {
+// Run implements [extension.Source].
+func (s notedSource) Run(ctx context.Context, deliver func([]extension.Extension)) error {
+	return s.Source.Run(ctx, func(list []extension.Extension) {
+		s.last.Store(&list)
+		deliver(list)
+	})
+}
+
+// neverRequired reports whether the flags exclude the policy Always.
+func (x *extensions) neverRequired() bool {
+	return x.source == sourceDirectory && x.each.Policy != extension.Always
+}
+
+// required reports whether an extension has the policy Always, or may have it.
+func (x *extensions) required() bool {
+	if x.neverRequired() {
+		return false
+	}
+	list := x.registered.Load()
+	return list == nil || slices.ContainsFunc(*list, func(e extension.Extension) bool {
+		return !slices.Contains([]extension.Policy{"", extension.Eventually, extension.BestEffort}, e.Policy)
+	})
+}
+
+// run starts hosts until one works. Meanwhile it runs the source itself, because its policies decide whether pods may start.
+func (x *extensions) run(ctx context.Context) error {
+	tried := sync.OnceFunc(func() { close(x.tried) })
+	var stopSource func()
+	endStandby := func() {
+		if stopSource != nil {
+			stopSource()
+			stopSource = nil
+		}
+	}
+	defer endStandby()
+	return x.agent.persist(ctx, extensionsPart, quickRetry, func(ctx context.Context) error {
+		defer tried()
+		err := x.runHost(ctx, func() {
+			tried()
+			endStandby()
+			x.agent.setStalled(extensionsPart, nil)
+		})
+		if stopSource == nil {
+			stopSource = x.standBy(ctx)
+		}
+		if err != nil {
+			return fmt.Errorf("pods start without hooks, or wait for extensions with the policy Always: %w", err)
+		}
 		return nil
+	})
+}
+
+// standBy runs the source without a host.
+func (x *extensions) standBy(ctx context.Context) (stop func()) {
+	const part = "list of extensions"
+	ctx, cancel := context.WithCancel(ctx)
+	var running sync.WaitGroup
+	running.Go(func() {
+		_ = x.agent.persist(ctx, part, quickRetry, func(ctx context.Context) error { return x.list.Run(ctx, func([]extension.Extension) {}) })
+	})
+	return func() {
+		cancel()
+		running.Wait()
+		x.agent.stalled.Delete(part)
 	}
-	if err == nil {
-		err = extension.Remove(ctx, root)
-	}
+}
+
+// runHost runs a new host until ctx ends or a part fails. It calls started when the host takes attachments.
+func (x *extensions) runHost(ctx context.Context, started func()) error {
+	host, err := extension.NewHost(extension.Options{
+		Root: x.root, Sources: []extension.Source{x.list}, Log: x.agent.log, OnEvent: func(extension.Event) { nudge(x.changed) },
+	})
 	if err != nil {
 		return err
 	}
-	return os.Remove(o.bpfLink())
-}
-
-func (x *extensions) switchOff(ctx context.Context) error {
-	if err := removeEntrypoints(ctx, x.agent.opts); err != nil {
-		x.agent.log.Warn("the eBPF programs of an earlier agent stay", "error", err)
+	if err := x.agent.recordRoot(ctx, x.root); err != nil {
+		return err
 	}
-	return nil
-}
-
-func (x *extensions) run(ctx context.Context) error {
-	o := x.agent.opts
-	if root, _ := os.Readlink(o.bpfLink()); root != x.root {
-		if err := cmp.Or(removeEntrypoints(ctx, o), os.MkdirAll(o.remoteDir(), 0o700), os.Symlink(x.root, o.bpfLink())); err != nil {
-			return err
-		}
-	}
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	parts := []func(context.Context) error{x.host.Run, x.watchDevices, x.followDevices, x.followStatus}
-	errs := make([]error, len(parts))
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer x.host.Store(nil)
 	var running sync.WaitGroup
-	for i, run := range parts {
-		running.Go(func() {
-			defer cancel()
-			errs[i] = run(ctx)
-		})
+	start := func(run func(context.Context) error) { running.Go(func() { cancel(run(ctx)) }) }
+	start(host.Run)
+	if _, err := host.Inspect(ctx, string(extension.Pod)); errors.Is(err, fs.ErrNotExist) { // the answer of a host that runs
+		support, _ := attach.Probe() // it has worked for the host
+		x.lacksTCX.Store(support.TCX != nil)
+		x.host.Store(host)
+		started()
+		start(x.watchDevices)
+		start(x.followStatus)
+		start(func(ctx context.Context) error { return x.followDevices(ctx, host) })
+		start(func(ctx context.Context) error { return x.followPods(ctx, host) })
 	}
 	running.Wait()
-	return errors.Join(errs...)
+	return context.Cause(ctx)
+}
+
+// status reports all extensions as failing while there is no host.
+func (x *extensions) status() (s extension.Status) {
+	if host := x.host.Load(); host != nil {
+		return host.Status()
+	}
+	if list := x.registered.Load(); list != nil {
+		for _, e := range *list {
+			s.Extensions = append(s.Extensions, extension.Health{Extension: e, Err: errNoHost})
+		}
+	}
+	return s
+}
+
+var errNoHost = errors.New("this node cannot run extensions, see the warnings of its agent")
+
+func (x *extensions) attachments() ([]attach.Status, error) {
+	if host := x.host.Load(); host != nil {
+		return host.List()
+	}
+	return nil, nil
 }
 
 func (x *extensions) followStatus(ctx context.Context) error {
@@ -195,8 +287,12 @@ func (x *extensions) followStatus(ctx context.Context) error {
 
 // warnings has one text for each extension that fails, however many pods it affects.
 func (x *extensions) warnings() []string {
-	s := x.host.Status()
-	errs, named := []error{s.Err, x.trouble}, map[string]bool{}
+	host := x.host.Load()
+	if host == nil {
+		return nil // run reports the cause
+	}
+	s := host.Status()
+	errs, named := []error{s.Err, x.firstRefusal()}, map[string]bool{}
 	for _, e := range s.Extensions {
 		if e.Err != nil {
 			errs, named[e.Name] = append(errs, &extension.Error{Extension: e.Name, Err: e.Err}), true
@@ -226,7 +322,7 @@ type hookedPlace struct {
 
 func (x *extensions) details() any {
 	places := map[string]hookedPlace{}
-	for _, a := range x.host.Status().Attachments {
+	for _, a := range x.status().Attachments {
 		places[a.Name] = hookedPlace{a.Context.Interface, strings.Trim(a.Context.PodNamespace+"/"+a.Context.PodName, "/"), a.State, a.Generation, map[string]extension.UseState{}}
 		for _, u := range a.Extensions {
 			places[a.Name].Extensions[u.Name] = u.State

@@ -8,6 +8,7 @@ import (
 	"errors"
 	"flag"
 	"fmt"
+	"io/fs"
 	"net/netip"
 	"os"
 	"path/filepath"
@@ -27,6 +28,8 @@ const (
 	serveNotices = "notices"
 
 	noticesType = "cnikit-notices" // a built-in delegate of package plugins
+
+	servePart = "-serve" // its name in warnings
 )
 
 // services is the value of the flag -serve.
@@ -124,7 +127,7 @@ func (a *agent) servePlugins(ctx context.Context) error {
 		return nil
 	}
 	notices := &server.Notices{Dir: filepath.Join(a.opts.remoteDir(), "attachments"), Added: a.podAdded, Removed: a.podRemoved, Check: a.podCheck}
-	err := server.Server{
+	s := server.Server{
 		Socket: a.opts.socket(), IPAM: plugin.Plugin().Handler(), Notices: notices, MTU: a.backend.MTU, Ready: a.readyForPods, Log: a.log,
 		Start: func(ctx context.Context) error {
 			defer restored()
@@ -133,11 +136,57 @@ func (a *agent) servePlugins(ctx context.Context) error {
 			}
 			return nil
 		},
-	}.Run(ctx)
-	if err != nil && len(a.opts.serve) == 0 { // new pods do not need the socket
-		a.log.Warn("pods that were attached with -serve are no longer served", "error", err)
+	}
+	if len(a.opts.serve) == 0 { // new pods do not need the socket
+		if err := s.Run(ctx); err != nil {
+			a.log.Warn("pods that were attached with -serve are no longer served", "error", err)
+		}
 		return nil
 	}
+	return a.persist(ctx, servePart, quickRetry, func(ctx context.Context) error {
+		defer restored()
+		err := s.Run(ctx)
+		if err != nil && a.needsNotices() {
+			return fmt.Errorf("new pods wait: %w", err)
+		}
+		return err
+	})
+}
+
+// needsNotices reports whether a feature may have to protect a pod before its first packet.
+func (a *agent) needsNotices() bool {
+	return slices.Contains(a.opts.serve, serveNotices) && slices.ContainsFunc(a.hooks, func(h hooks) bool {
+		return h.podAdded != nil && (h.optional == nil || !h.optional())
+	})
+}
+
+// offered returns the options with the services that the conflist names. While the agent cannot serve, the plugins work alone.
+func (a *agent) offered() options {
+	o := a.opts
+	if _, stalled := a.stalled.Load(servePart); stalled && !a.needsNotices() {
+		o.serve = nil
+	}
+	return o
+}
+
+func serveFeature() feature { return feature{uninstall: removeRemoteDir} }
+
+// removeRemoteDir removes socket, lock, queue and records. The link to pins that have stayed remains for the next attempt.
+func removeRemoteDir(_ context.Context, o options) error {
+	if !isPlain(o.network) { // the path would be another directory
+		return nil
+	}
+	entries, err := os.ReadDir(o.remoteDir())
+	if errors.Is(err, fs.ErrNotExist) {
+		err = nil
+	}
+	for _, e := range entries {
+		if path := filepath.Join(o.remoteDir(), e.Name()); path != o.bpfLink() {
+			err = errors.Join(err, os.RemoveAll(path))
+		}
+	}
+	_ = os.Remove(o.remoteDir())               // unless it has the link
+	_ = os.Remove(filepath.Dir(o.remoteDir())) // unless it has other networks
 	return err
 }
 
