@@ -173,8 +173,10 @@ spec:
               mountPath: /host/proc/sys/net
             - name: namespaces
               mountPath: /var/run/netns
-              mountPropagation: HostToContainer
               readOnly: true
+            - name: filesystems
+              mountPath: /host/sys/fs
+              readOnly: true # it does not apply to the bpffs below
             - name: settings
               mountPath: /etc/cnikit
               readOnly: true
@@ -199,7 +201,11 @@ spec:
           hostPath:
             path: /proc/sys/net
             type: Directory
-        - name: namespaces # of running pods, for a change of the MTU and for CHECK
+        - name: filesystems # to remove the programs of the component extensions; not every kernel has /sys/fs/bpf
+          hostPath:
+            path: /sys/fs
+            type: Directory
+        - name: namespaces # of pods that are older than the agent, for a change of the MTU; see the component namespaces
           hostPath:
             path: /run/netns
             type: DirectoryOrCreate

@@ -66,8 +66,9 @@ spec:
               mountPath: /run/cnikit
             - name: leases
               mountPath: /var/lib/cni/networks
-            - name: bpf
-              mountPath: /host/bpf
+            - name: filesystems
+              mountPath: /host/sys/fs
+              readOnly: true # it does not apply to the bpffs below
       containers:
         - name: done
           image: localhost/cnikit:dev
@@ -86,9 +87,10 @@ spec:
             capabilities:
               drop: [ALL]
       volumes:
-        - name: bpf # has the programs of the component extensions
+        - name: filesystems # to remove the programs of the component extensions; not every kernel has /sys/fs/bpf
           hostPath:
-            path: /sys/fs/bpf
+            path: /sys/fs
+            type: Directory
         - name: plugins
           hostPath:
             path: /opt/cni/bin

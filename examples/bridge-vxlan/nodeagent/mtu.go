@@ -103,7 +103,7 @@ func (s mtuStore) Apply(ctx context.Context, _ string, want mtuRange, _ *mtuRang
 	}
 	if len(left) > 0 {
 		err = errors.Join(err, fmt.Errorf("%d pods, such as the pod at %s, do not have the MTU %d, and their namespaces are not visible; "+
-			"create them again, or give the agent /var/run/netns or the processes of the host (hostPID)", len(left), left[0], want.most))
+			"restart the agent's pod, or create them again, or give the agent /var/run/netns with mount propagation (component namespaces)", len(left), left[0], want.most))
 	}
 	return err
 }
@@ -112,6 +112,26 @@ func (s mtuStore) Apply(ctx context.Context, _ string, want mtuRange, _ *mtuRang
 // A container with the host's processes reaches them through process 1.
 func mountedNamespaces() []string {
 	return []string{"/run/netns/*", "/var/run/netns/*", "/proc/1/root/run/netns/*"}
+}
+
+// isNamespace is false for the empty file that a later namespace is in a mount without propagation.
+func isNamespace(path string) bool {
+	ns, err := netif.Open(path)
+	if err == nil {
+		ns.Close()
+	}
+	return err == nil
+}
+
+// namespaces notes a mount that does not receive later mounts. It shows the namespaces that are older than the container. It does
+// not keep them alive: the kernel detaches the copies of a mount when the runtime removes its file.
+func (d *doctor) namespaces() {
+	const dir = "/var/run/netns"
+	if m := mountOf(dir); m.kind != "" && !m.propagates {
+		d.note("mounts", "%s is not on a shared mount, so an agent in a container sees only the namespaces of pods that are older than it: "+
+			"GC and CHECK skip later pods, and these get a new MTU when the agent's pod restarts; "+
+			"the component namespaces lifts the limit, after mount --make-rshared /run on each node", dir)
+	}
 }
 
 // Delete implements [reconcile.Store]. The key is always desired.

@@ -4,6 +4,7 @@ import (
 	"encoding/json"
 	"net/netip"
 	"os"
+	"path/filepath"
 	"regexp"
 	"strings"
 	"testing"
@@ -152,4 +153,23 @@ func TestReferenceBridge(t *testing.T) {
 	}`, string(conflist))
 	_, err = template.Render(install.Network{Name: "cnikit", Bridge: "cni0", Subnets: []install.Subnet{{Prefix: netip.MustParsePrefix("10.244.1.0/24")}}})
 	require.NoError(t, err, "before the MTU is known")
+}
+
+// A runtime refuses a container with mount propagation unless the node's mount is shared, and cannot create a missing directory
+// in /sys or /proc. An upgrade would replace a working agent by a pod that does not start.
+func TestManifestsStartOnEveryNode(t *testing.T) {
+	base, err := filepath.Glob("../*.yaml")
+	require.NoError(t, err)
+	components, err := filepath.Glob("../components/*/*.yaml")
+	require.NoError(t, err)
+	require.NotEmpty(t, components)
+	for _, path := range append(base, components...) {
+		name := filepath.ToSlash(path[len("../"):])
+		require.Equal(t, name == "components/namespaces/kustomization.yaml", strings.Contains(manifest(t, name), "mountPropagation"), name)
+	}
+	for _, name := range []string{"cnikit.yaml", "uninstall.yaml"} {
+		for _, volume := range matches(t, manifest(t, name), `hostPath:\s+path: (.*\s+.*)$`) {
+			require.Regexp(t, `^(/(sys/fs|proc/sys/net)\s+type: Directory|/(opt|etc|run|var)/\S+\s+type: DirectoryOrCreate)$`, volume, name)
+		}
+	}
 }

@@ -1,5 +1,5 @@
-# Agents host the datapath extensions that resources of the kind DatapathExtension name. Nodes need a bpf file system at
-# /sys/fs/bpf. manifests.yaml is a copy from datapath/extension/kube.
+# Agents host the datapath extensions that resources of the kind DatapathExtension name. Without a bpf file system at
+# /sys/fs/bpf, the agent of a node warns and runs without them. manifests.yaml is a copy from datapath/extension/kube.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 resources:

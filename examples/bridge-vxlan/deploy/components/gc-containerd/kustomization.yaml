@@ -10,7 +10,7 @@ patches:
         value: -cri-socket=/run/containerd/containerd.sock
       - op: add
         path: /spec/template/spec/containers/0/volumeMounts/-
-        value: {name: runtime, mountPath: /run/containerd, readOnly: true, mountPropagation: HostToContainer}
+        value: {name: runtime, mountPath: /run/containerd, readOnly: true}
       - op: add
         path: /spec/template/spec/volumes/-
         value: {name: runtime, hostPath: {path: /run/containerd, type: Directory}}

@@ -1,4 +1,5 @@
-# Agents delete forgotten attachments and run CHECK, by the runtime's cache of results.
+# Agents delete forgotten attachments and run CHECK, by the runtime's cache of results. Add the component namespaces:
+# without it, CHECK skips the pods that are younger than the agent.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 patches:

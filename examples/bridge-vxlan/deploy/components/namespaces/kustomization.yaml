@@ -1,0 +1,16 @@
+# Agents also see the network namespaces of pods that start after them: for a changed MTU of the underlay, for GC and for
+# CHECK. The agent's pod then starts only on nodes whose /run is a shared mount, as systemd makes it.
+apiVersion: kustomize.config.k8s.io/v1alpha1
+kind: Component
+patches:
+  - patch: |
+      apiVersion: apps/v1
+      kind: DaemonSet
+      metadata: {name: cnikit, namespace: kube-system}
+      spec:
+        template:
+          spec:
+            containers:
+              - name: agent
+                volumeMounts:
+                  - {name: namespaces, mountPath: /var/run/netns, mountPropagation: HostToContainer}
