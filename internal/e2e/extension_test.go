@@ -27,9 +27,12 @@ func TestExtensions(t *testing.T) {
 	program := buildExtension(t)
 	s := start(t, cluster.Options{Nodes: nodes()[1:2], NodeGrace: time.Minute})
 	n := s.nodes[0]
-	shellOn(t, n, "mount -t bpf bpf /sys/fs/bpf")
+	shellOn(t, n, "while umount /sys/fs/bpf; do :; done")
 	s.kustomize(t, "extensions")
 	web := s.runPods(t, "web", n)[0]
+	require.Contains(t, s.inAgent(t, n, "status"), "is not in a bpf file system")
+	shellOn(t, n, "mount -t bpf bpf /sys/fs/bpf")
+	s.restartAgents(t)
 
 	resource := &unstructured.Unstructured{Object: map[string]any{
 		"apiVersion": "cnikit.io/v1alpha1", "kind": "DatapathExtension", "metadata": map[string]any{"name": "ports.example.com"},
@@ -56,11 +59,16 @@ func TestExtensions(t *testing.T) {
 	s.remove(t, resource)
 	awaitPort(t, web, true)
 
+	pins := func() string { return shellOn(t, n, "test ! -e /sys/fs/bpf/cnikit || echo they are there") }
+	s.kustomize(t, "events")
+	await(t, "the pins are gone without the component", pins)
+	s.kustomize(t, "extensions")
+
 	s.deletePods(t, web.name)
 	s.remove(t, s.agent(t)...)
 	shellOn(t, n, "test -d /sys/fs/bpf/cnikit/attachments/device")
 	s.apply(t, manifest(t, "uninstall.yaml")...)
-	await(t, "the pins are gone", func() string { return shellOn(t, n, "test ! -e /sys/fs/bpf/cnikit || echo they are there") })
+	await(t, "the pins are gone", pins)
 }
 
 func buildExtension(t *testing.T) []byte {

@@ -21,14 +21,14 @@ import (
 func TestOperations(t *testing.T) {
 	requireMachine(t)
 	s := start(t, cluster.Options{Nodes: nodes()[:2]})
-	s.kustomize(t, "advertise", "events", "node-condition", "monitoring", "gc", "gc-containerd")
+	s.kustomize(t, "advertise", "events", "node-condition", "monitoring", "gc", "gc-containerd", "namespaces")
 	pods := s.runPods(t, "steady", s.nodes...)
 	for i, p := range pods {
 		n, other := p.node, pods[1-i].node
 		t.Run("commands/"+n.Name(), func(t *testing.T) {
 			require.Regexp(t, `node\d .* tunnel `, s.inAgent(t, n, "status"))
 			require.Contains(t, s.inAgent(t, n, "plan"), "nothing to do")
-			t.Log(s.inAgent(t, n, "check"))
+			require.NotContains(t, s.inAgent(t, n, "check"), "shared mount")
 		})
 		t.Run("GC and CHECK/"+n.Name(), func(t *testing.T) { s.testSweep(t, p) })
 		t.Run("sysctls and MTU without privileges/"+n.Name(), func(t *testing.T) {

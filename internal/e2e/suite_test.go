@@ -37,12 +37,13 @@ type suite struct {
 	bare     map[*cluster.Node]cnitest.State // before the first installation
 }
 
-// The first node has the old runtime, whose newest CNI version is 1.0.0.
+// The first node has the old runtime, whose newest CNI version is 1.0.0. The last one lacks a
+// shared /run and the plugin loopback.
 func nodes() []cluster.NodeOptions {
 	return []cluster.NodeOptions{
 		{Name: "node1", Containerd: cluster.Containerd16},
 		{Name: "node2", Containerd: cluster.Containerd24},
-		{Name: "node3", Containerd: cluster.Containerd24},
+		{Name: "node3", Containerd: cluster.Containerd24, Minimal: true},
 	}
 }
 

@@ -3,6 +3,7 @@ package e2e
 import (
 	"fmt"
 	"net"
+	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -28,7 +29,19 @@ func (s *suite) testTunnelChanged(t *testing.T) {
 		}
 	})
 	requireAllPairs(t, pods...)
+	s.requireNamespaceEnds(t, pods[2])
 	s.remove(t, rights...)
+}
+
+// requireNamespaceEnds checks that the agent's mount of /run/netns, which does not receive the runtime's unmount, does not keep
+// the namespace of an older pod.
+func (s *suite) requireNamespaceEnds(t *testing.T, p *pod) {
+	t.Helper()
+	require.Regexp(t, `note +mounts +/var/run/netns is not on a shared mount`, s.inAgent(t, p.node, "check"))
+	const mounts = `cat /proc/[0-9]*/mountinfo 2>/dev/null | grep /netns/cni- | cut -d' ' -f1 | sort -u`
+	require.Len(t, strings.Fields(shellOn(t, p.node, mounts)), 2, "the node's mount and the agent's")
+	s.deletePods(t, p.name)
+	await(t, "the namespace is gone", func() string { return shellOn(t, p.node, "ls /run/netns; "+mounts) })
 }
 
 // rollOut adds flags to the agents of the deployment, and waits until all Nodes advertise a tunnel.

@@ -11,7 +11,7 @@
 //
 // A cluster has no pod network: a Node stays NotReady until a network is installed. The
 // reference plugins bridge, host-local, loopback and portmap are in /opt/cni/bin of each
-// node, and each call of a plugin is recorded; see [Node.Calls]. kube-proxy, DNS and IPv6 on
+// node (but see [NodeOptions].Minimal), and each call of a plugin is recorded; see [Node.Calls]. kube-proxy, DNS and IPv6 on
 // the underlay are optional, see [Options].
 //
 // A cluster cannot outlive the process that started it: the init of each namespace ends

@@ -53,6 +53,9 @@ func (n *Node) setUp(plugins []string) (err error) {
 		}
 	}
 	for _, name := range referencePlugins() {
+		if name == "loopback" && n.options.Minimal {
+			continue
+		}
 		if err := copyProgram(n.cluster.Binaries.Path("cni/"+name), filepath.Join(n.disk.path(pluginDir), name)); err != nil {
 			return fmt.Errorf("set up %s: %w", n.options.Name, err)
 		}
@@ -70,7 +73,12 @@ func (n *Node) boot(ctx context.Context) (err error) {
 		return err
 	}
 	n.machine = m
-	return m.enter(unix.CLONE_NEWNS, n.disk.mount)
+	return m.enter(unix.CLONE_NEWNS, func() error {
+		if err := n.disk.mount(); err != nil || !n.options.Minimal {
+			return err
+		}
+		return unix.Mount("", "/run", "", unix.MS_PRIVATE, "")
+	})
 }
 
 // join also adds a route to the addresses of Services: kube-proxy translates them after

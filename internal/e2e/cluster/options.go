@@ -82,6 +82,10 @@ type Options struct {
 type NodeOptions struct {
 	Name       string // a DNS label
 	Containerd string // Containerd24 (the default) or Containerd16
+
+	// Minimal is a node without systemd and without the package of the reference plugins, as far as a
+	// CNI notices: /run is not a shared mount, and the plugin loopback is missing.
+	Minimal bool
 }
 
 var nodeName = regexp.MustCompile(`^[a-z0-9]([a-z0-9-]{0,38}[a-z0-9])?$`)
