@@ -89,7 +89,20 @@ func removeEntrypoints(ctx context.Context, o options) error {
 func removePins(ctx context.Context, root string) error {
 	ctx, cancel := context.WithTimeout(ctx, askTimeout)
 	defer cancel()
-	return extension.Remove(ctx, root)
+	err := extension.Remove(ctx, root)
+	if err != nil && ctx.Err() == nil && onlyDirectories(root) { // a kernel that refuses bpf(2) has let the agent get that far
+		return os.RemoveAll(root)
+	}
+	return err
+}
+
+func onlyDirectories(root string) bool {
+	return filepath.WalkDir(root, func(_ string, entry fs.DirEntry, err error) error {
+		if err == nil && !entry.IsDir() {
+			return fs.ErrExist
+		}
+		return err
+	}) == nil
 }
 
 // entrypointsLoaded reports whether the kernel may have entrypoints of any agent. It does not after a reboot.
