@@ -7,6 +7,7 @@
 // [Executables] does the same for the programs that an agent ships, such as its plugins. They are compared by digest and can be
 // replaced while they run. A record lists the installed programs, so that foreign files are neither overwritten nor removed.
 // [Executables.Install] installs them once, for an install command, and [Executables.Cleanup] removes them.
+// With the option Fallback, a program such as loopback is installed only where no other package has its name.
 //
 // [Conflist] renders the network configuration list of a network on package bridge, so that an agent does not have to assemble
 // JSON. A [Template] renders an operator's conflist for other plugins. [WriteFile] writes a single file for other purposes as
