@@ -17,6 +17,7 @@ const goLine = "1.25.0"
 // lowest are the direct requirements: the lowest versions with the features that the code
 // uses, which the reason names. Importers inherit them, and "go get" raises them silently.
 var lowest = map[string]struct{ version, reason string }{
+	"github.com/BurntSushi/toml":          {"v1.0.0", "the first stable release with TOML 1.0"},
 	"github.com/cilium/ebpf":              {"v0.21.0", "VariableSpec.SectionName"},
 	"github.com/containernetworking/cni":  {"v1.2.2", "results of version 1.1.0"},
 	"github.com/fsnotify/fsnotify":        {"v1.6.0", "Event.Has"},

@@ -30,6 +30,7 @@ const (
 	apiMachine = "k8s.io/apimachinery/..."
 	kubeAPI    = "k8s.io/api/..."
 	logr       = "github.com/go-logr/logr"
+	toml       = "github.com/BurntSushi/toml"
 )
 
 // fixtures are the internal packages that tests and kits use.
@@ -65,6 +66,7 @@ var table = []row{
 	{path: "cni/ptp", own: []string{"cni", "cni/internal/pair", "cni/netif"}, tests: []string{"cni/bridge", "ipam/plugin"}, why: "a plugin is composition; its kernel operations are in `netif` and `nat`"},
 	{path: "cni/portmap", own: []string{"cni", "cni/netif", "internal/nat"}, why: "a plugin is composition; its kernel operations are in `nat`"},
 	{path: "cni/rules", own: []string{"cni", "cni/netif", "internal/nat", "internal/netns", "internal/nft", "reconcile"}, tests: []string{"cni/bridge", "cni/portmap", "cni/ptp", "cni/cnitest", "ipam/plugin"}, why: "the agent's side of the plugins' tables, apart because plugins do not link the engine"},
+	{path: "cni/loopback", own: []string{"cni", "cni/netif", "internal/netns"}, why: "a plugin is composition; its kernel operations are in `netif`"},
 	{path: "cni/ifconfig", own: []string{"cni", "cni/netif"}, why: "the only place that turns results into interfaces, also for third-party plugins"},
 	{path: "cni/chain", own: []string{"cni", "internal/disk"}, why: "a runtime needs no kernel access of its own"},
 	{path: "cni/remote", own: []string{"cni", "cni/remote/internal/wire"}, tests: remoteTests, why: "a plugin is executed for each pod, so it does not link net/http"},
@@ -118,6 +120,7 @@ var table = []row{
 	{path: "examples/datapath-extension", own: []string{"public"}, third: []string{ebpf}, why: "like order-hooks"},
 	{path: "examples/internal/wire", own: []string{"public"}, third: []string{ebpf}, why: "the veth pairs of these three examples"},
 	{path: "examples/custom-backend", own: []string{"public"}, third: []string{netlink}, why: "a reader's backend configures the kernel with a library of its choice"},
+	{path: "examples/bridge-vxlan/nodeagent", own: []string{"public", "examples/bridge-vxlan/..."}, third: []string{ebpf, toml}, why: "the agent reads the configuration of runtimes; the plugins do not link a parser for it"},
 	{path: "examples/bridge-vxlan/...", own: []string{"public", "examples/bridge-vxlan/..."}, third: []string{ebpf}, why: "its programs share packages, which others may import, too"},
 }
 
@@ -143,6 +146,7 @@ var brings = map[string][]string{
 	"github.com/vishvananda/netns":       {"golang.org/x/sys"},
 	"github.com/fsnotify/fsnotify":       {"golang.org/x/sys"},
 	"github.com/go-logr/logr":            nil,
+	"github.com/BurntSushi/toml":         nil,
 	"github.com/cilium/ebpf":             {"golang.org/x/sys"},
 	"github.com/google/nftables": {
 		"github.com/mdlayher/netlink", "github.com/mdlayher/socket",

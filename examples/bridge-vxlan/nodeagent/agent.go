@@ -7,6 +7,7 @@ import (
 	"flag"
 	"fmt"
 	"log/slog"
+	"maps"
 	"net/netip"
 	"path/filepath"
 	"strings"
@@ -126,6 +127,7 @@ type agent struct {
 	reported  atomic.Pointer[report] // the last one, for readers that must not wait
 	portBusy  atomic.Bool            // of -http
 	changedAt sync.Map               // name of a node to the time of its last change
+	stalled   sync.Map               // name of an optional part that does not run to its warning
 
 	local    overlay.Local  // facts that the planner has; only the start and rounds use it
 	standing []netip.Prefix // Pod CIDRs that an earlier agent has set up; only the start and rounds use it
@@ -308,7 +310,7 @@ func (a *agent) parts() map[string]func(context.Context) error {
 	}
 	for _, h := range a.hooks {
 		if h.run != nil {
-			parts[h.name] = h.run
+			parts[h.name] = func(ctx context.Context) error { return a.persist(ctx, h.name, longestRetry, h.run) }
 		}
 	}
 	return parts
@@ -340,6 +342,9 @@ func (a *agent) files() map[string]func() {
 		for _, name := range a.opts.brought() {
 			add(look(a.executables), filepath.Join(a.opts.binDir, name))
 		}
+	}
+	for _, h := range a.hooks {
+		maps.Copy(files, h.files)
 	}
 	if a.status != nil {
 		add(look(a.status), a.opts.status)

@@ -292,7 +292,7 @@ func (x *extensions) warnings() []string {
 		return nil // run reports the cause
 	}
 	s := host.Status()
-	errs, named := []error{s.Err, x.firstRefusal()}, map[string]bool{}
+	errs, named := []error{s.Err, x.trouble, x.firstRefusal()}, map[string]bool{}
 	for _, e := range s.Extensions {
 		if e.Err != nil {
 			errs, named[e.Name] = append(errs, &extension.Error{Extension: e.Name, Err: e.Err}), true

@@ -17,7 +17,8 @@ func features() []feature {
 	return []feature{
 		probeFeature(), gcFeature(), checkFeature(),
 		policyFeature(),
-		kubeFeature(), extensionsFeature(),
+		kubeFeature(), extensionsFeature(), serveFeature(), // the last removes the directory with the link of extensions
+		loopbackFeature(), hostPortsFeature(),
 	}
 }
 
@@ -41,11 +42,14 @@ type hooks struct {
 	name       string // for errors
 	targets    []reconcile.Target
 	collectors []metrics.Collector
+	files      map[string]func() // by path: called after a change
 
-	run  func(context.Context) error // until the context ends; an error ends the agent
+	run  func(context.Context) error // until the context ends; an error is a warning, and it runs again
 	plan func(context.Context) error // replaces run in the command plan: it only fills the targets
 
 	podAdded, podRemoved, podCheck func(context.Context, server.Attachment) error // see [server.Notices]
+
+	optional func() bool // reports whether pods may start without podAdded; nil: they may not
 
 	problems func() []overlay.Problem // with other nodes; called from any goroutine
 
@@ -106,7 +110,8 @@ func (a *agent) startFeatures() error {
 	return nil
 }
 
-func (a *agent) featureWarnings() (found []string) {
+func (a *agent) featureWarnings() []string {
+	found := a.stalledWarnings()
 	for _, h := range a.hooks {
 		if h.warnings != nil {
 			found = append(found, h.warnings()...)

@@ -124,7 +124,7 @@ const (
 type outcome struct{ network, result, text string }
 
 func (r outcome) String() string {
-	return fmt.Sprintf("network %s: %s: %s", r.network, r.result, r.text)
+	return oneLine(fmt.Sprintf("network %s: %s: %s", r.network, r.result, r.text))
 }
 
 // A visit is the work on one network.
@@ -280,7 +280,7 @@ func (o options) checkOne(ctx context.Context, list *chain.List, t *trace) (resu
 	if t.cached == nil || t.netns == "" {
 		return resultSkipped, ": its cached result or its namespace is not known"
 	}
-	if _, err := os.Stat(t.netns); err != nil {
+	if !isNamespace(t.netns) {
 		return resultSkipped, ": its namespace " + t.netns + " is gone or not mounted; GC with -cri-socket deletes pods that are gone"
 	}
 	switch err := o.runner().Check(ctx, list, chain.Attachment{ContainerID: t.ContainerID, IfName: t.IfName, NetNS: t.netns}); {

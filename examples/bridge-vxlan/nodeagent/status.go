@@ -304,7 +304,7 @@ func ready(path string) error {
 	case said.Reason == "":
 		return fmt.Errorf("not ready: the agent gives no reason in %s, see its log", path)
 	}
-	return fmt.Errorf("not ready: %s", said.Reason)
+	return fmt.Errorf("not ready: %s", oneLine(said.Reason))
 }
 
 // readStatus parses a status file. Of a later format it returns only the readiness.
