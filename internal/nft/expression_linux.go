@@ -7,110 +7,173 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// ctStateNew is the state of a new connection in nftables and the older iptables (linux/netfilter/nf_conntrack_common.h).
-const ctStateNew = 1 << 3
-
 // These are verdicts of linux/netfilter/nf_tables.h, in addition to the verdicts of netfilter.
 const (
-	nftJump   = -3
-	nftGoto   = -4
-	nftReturn = -5
+	nftContinue = -1
+	nftJump     = -3
+	nftGoto     = -4
+	nftReturn   = -5
 )
+
+// An expression is a part of a rule.
+type expression struct {
+	name  []byte
+	attrs [12][]byte // by their type
+}
+
+// decodeExpressions appends the expressions of a rule.
+func decodeExpressions(all []expression, list []byte) []expression {
+	eachAttr(list, func(_ uint16, element []byte) {
+		x := expression{name: bytes.TrimRight(find(element, unix.NFTA_EXPR_NAME), "\x00")}
+		eachAttr(find(element, unix.NFTA_EXPR_DATA), func(kind uint16, value []byte) {
+			if int(kind) < len(x.attrs) {
+				x.attrs[kind] = value
+			}
+		})
+		all = append(all, x)
+	})
+	return all
+}
+
+func (x *expression) number(kind int) uint32 { return number(x.attrs[kind]) }
+
+// number reads an integer in the format of nftables.
+func number(b []byte) uint32 {
+	if len(b) != 4 {
+		return 0
+	}
+	return binary.BigEndian.Uint32(b)
+}
+
+// data returns the value in a nested attribute.
+func data(nested []byte) []byte { return find(nested, unix.NFTA_DATA_VALUE) }
+
+// verdictOf returns the verdict at the end of a rule, if it is a constant.
+func verdictOf(list []byte) (s step) {
+	var last []byte
+	eachAttr(list, func(_ uint16, element []byte) { last = element })
+	if text(find(last, unix.NFTA_EXPR_NAME)) == "immediate" {
+		s.decide(find(find(last, unix.NFTA_EXPR_DATA), unix.NFTA_IMMEDIATE_DATA))
+	}
+	return s
+}
+
+// Packets returns the number of packets that the rule has counted.
+func (e Entry) Packets() (n uint64) {
+	for _, x := range decodeExpressions(nil, e.expressions) {
+		if packets := x.attrs[unix.NFTA_COUNTER_PACKETS]; string(x.name) == "counter" && len(packets) == 8 {
+			n += binary.BigEndian.Uint64(packets)
+		}
+	}
+	return n
+}
+
+// sets answers the look-ups of rules.
+type sets interface {
+	// keySize returns the bytes of a key, or 0 if the content of the set is unknown.
+	keySize(set string) int
+	// element returns the nested data of the element that matches a key.
+	element(set string, key []byte) (value []byte, found match)
+}
 
 // An evaluation runs the expressions of a rule for a packet, as the kernel does: they load values into registers and compare
 // them.
 type evaluation struct {
 	step
-	packet  Packet
-	header  []byte     // of the network layer
-	segment []byte     // of TCP
-	words   [20][]byte // registers of four bytes; nil: unknown
-	inSet   func(set string, key []byte) match
+	packet    *probe
+	sets      sets
+	registers [4 * words]byte
+	known     [words]bool
 }
 
-func newEvaluation(p Packet) *evaluation {
-	e := &evaluation{packet: p, step: step{match: always}}
-	e.header, e.segment = p.encode()
-	return e
-}
+const words = 20 // registers of four bytes
 
-// encode returns the headers of IP and TCP. The ports do not belong to a service.
-func (p Packet) encode() (header, segment []byte) {
-	segment = []byte{0x9c, 0x40, 0x9c, 0x41, 0, 0, 0, 1, 0, 0, 0, 0, 0x50, 2, 0xff, 0xff, 0, 0, 0, 0}
-	if p.Src.Is4() {
-		header = []byte{0x45, 0, 0, 40, 0, 1, 0x40, 0, 63, unix.IPPROTO_TCP, 0, 0}
-	} else {
-		header = []byte{0x60, 0, 0, 0, 0, 20, unix.IPPROTO_TCP, 63}
+func evaluate(all []expression, p *probe, s sets) step {
+	e := evaluation{packet: p, sets: s, step: step{match: always}}
+	for i := 0; i < len(all) && e.match != never; i++ {
+		e.run(&all[i])
 	}
-	return append(append(header, p.Src.AsSlice()...), p.Dst.AsSlice()...), segment
+	return e.step
 }
 
-// expression runs one expression. An unknown expression may have any result.
-func (e *evaluation) expression(element []byte) {
-	var name string
-	attrs := map[uint16][]byte{}
-	eachAttr(element, func(kind uint16, value []byte) {
-		switch kind {
-		case unix.NFTA_EXPR_NAME:
-			name = text(value)
-		case unix.NFTA_EXPR_DATA:
-			eachAttr(value, func(kind uint16, value []byte) { attrs[kind] = value })
-		}
-	})
-	switch name {
+func (e *evaluation) require(m match) { e.match = both(e.match, m) }
+
+// run runs one expression. An unknown expression may have any result.
+func (e *evaluation) run(x *expression) {
+	switch string(x.name) {
 	case "meta":
-		e.load(attrs[unix.NFTA_META_DREG], e.meta(number(attrs[unix.NFTA_META_KEY])))
+		e.marks = e.marks || x.attrs[unix.NFTA_META_SREG] != nil && x.number(unix.NFTA_META_KEY) == unix.NFT_META_MARK
+		e.load(x.attrs[unix.NFTA_META_DREG], e.packet.meta(x.number(unix.NFTA_META_KEY)))
 	case "ct":
-		e.load(attrs[unix.NFTA_CT_DREG], connection(number(attrs[unix.NFTA_CT_KEY])))
+		e.connection(x)
 	case "payload":
-		e.load(attrs[unix.NFTA_PAYLOAD_DREG], e.payload(attrs))
+		e.load(x.attrs[unix.NFTA_PAYLOAD_DREG], e.payload(x))
+	case "fib":
+		e.load(x.attrs[unix.NFTA_FIB_DREG], e.route(x))
 	case "bitwise":
-		e.bitwise(attrs)
+		e.bitwise(x)
 	case "cmp":
-		e.match = both(e.match, e.compare(attrs))
+		e.require(e.compare(x.attrs[unix.NFTA_CMP_SREG], x.number(unix.NFTA_CMP_OP), x.attrs[unix.NFTA_CMP_DATA]))
+	case "range":
+		from := e.compare(x.attrs[unix.NFTA_RANGE_SREG], unix.NFT_CMP_GTE, x.attrs[unix.NFTA_RANGE_FROM_DATA])
+		to := e.compare(x.attrs[unix.NFTA_RANGE_SREG], unix.NFT_CMP_LTE, x.attrs[unix.NFTA_RANGE_TO_DATA])
+		e.require(both(from, to).unless(x.number(unix.NFTA_RANGE_OP) == unix.NFT_RANGE_NEQ))
 	case "lookup":
-		e.match = both(e.match, e.lookup(attrs))
+		e.lookup(x)
 	case "match":
-		e.match = both(e.match, extension(text(attrs[unix.NFTA_MATCH_NAME]), attrs[unix.NFTA_MATCH_INFO]))
+		name := bytes.TrimRight(x.attrs[unix.NFTA_MATCH_NAME], "\x00")
+		e.require(e.packet.extension(name, x.number(unix.NFTA_MATCH_REV), x.attrs[unix.NFTA_MATCH_INFO]))
 	case "immediate":
-		e.immediate(attrs)
+		e.store(x.attrs[unix.NFTA_IMMEDIATE_DREG], x.attrs[unix.NFTA_IMMEDIATE_DATA])
+	case "target":
+		e.target(text(x.attrs[unix.NFTA_TARGET_NAME]))
 	case "reject":
 		e.verdict = drop
-	case "target":
-		e.verdict = target(text(attrs[unix.NFTA_TARGET_NAME]))
-	case "counter", "log", "notrack", "last", "objref", "dynset":
+	case "nat", "masq", "redir":
+		e.verdict = translate
+	case "queue":
+		e.target("NFQUEUE")
+	case "counter", "log", "notrack", "last", "flow_offload":
 	default:
-		e.match = both(e.match, perhaps)
+		e.require(perhaps)
+		clear(e.known[:])
 	}
 }
 
-func (e *evaluation) meta(key uint32) []byte {
-	family, protocol := byte(unix.NFPROTO_IPV6), []byte{0x86, 0xdd}
-	if e.packet.Src.Is4() {
-		family, protocol = unix.NFPROTO_IPV4, []byte{8, 0}
+func (e *evaluation) connection(x *expression) {
+	key := x.number(unix.NFTA_CT_KEY)
+	if x.attrs[unix.NFTA_CT_SREG] != nil {
+		e.marks = e.marks || key == unix.NFT_CT_MARK
+		return
 	}
-	name := func(s string) []byte { return append([]byte(s), make([]byte, unix.IFNAMSIZ-len(s))...) }
-	return map[uint32][]byte{
-		unix.NFT_META_IIFNAME: name(e.packet.In), unix.NFT_META_OIFNAME: name(e.packet.Out),
-		unix.NFT_META_NFPROTO: {family}, unix.NFT_META_L4PROTO: {unix.IPPROTO_TCP},
-		unix.NFT_META_PROTOCOL: protocol, unix.NFT_META_MARK: make([]byte, 4),
-	}[key]
+	e.require(matches(!e.packet.Untracked || key == unix.NFT_CT_STATE))
+	e.load(x.attrs[unix.NFTA_CT_DREG], e.packet.connection(key))
 }
 
-func connection(key uint32) []byte {
-	return map[uint32][]byte{
-		unix.NFT_CT_STATE: binary.NativeEndian.AppendUint32(nil, ctStateNew), unix.NFT_CT_STATUS: make([]byte, 4), unix.NFT_CT_MARK: make([]byte, 4),
-	}[key]
+func (e *evaluation) payload(x *expression) []byte {
+	from := int(x.number(unix.NFTA_PAYLOAD_OFFSET))
+	to := from + int(x.number(unix.NFTA_PAYLOAD_LEN))
+	switch x.number(unix.NFTA_PAYLOAD_BASE) {
+	case unix.NFT_PAYLOAD_NETWORK_HEADER:
+		return e.packet.network(from, to)
+	case unix.NFT_PAYLOAD_TRANSPORT_HEADER:
+		return e.packet.transport(from, to)
+	}
+	return nil
 }
 
-func (e *evaluation) payload(attrs map[uint16][]byte) []byte {
-	layer := map[uint32][]byte{unix.NFT_PAYLOAD_NETWORK_HEADER: e.header, unix.NFT_PAYLOAD_TRANSPORT_HEADER: e.segment}[number(attrs[unix.NFTA_PAYLOAD_BASE])]
-	from := int(number(attrs[unix.NFTA_PAYLOAD_OFFSET]))
-	to := from + int(number(attrs[unix.NFTA_PAYLOAD_LEN]))
-	if to > len(layer) {
+// route returns the result of a look-up in the routes, if that is the type of an address.
+func (e *evaluation) route(x *expression) []byte {
+	if x.number(unix.NFTA_FIB_RESULT) != unix.NFT_FIB_RESULT_ADDRTYPE {
 		return nil
 	}
-	return layer[from:to]
+	switch x.number(unix.NFTA_FIB_FLAGS) {
+	case unix.NFTA_FIB_F_SADDR:
+		return native(e.packet.addressType(source))
+	case unix.NFTA_FIB_F_DADDR:
+		return native(e.packet.addressType(destination))
+	}
+	return nil
 }
 
 // word returns the index of the first word of a register: four registers of 16 bytes, and each word, have numbers.
@@ -125,170 +188,101 @@ func word(register []byte) int {
 // load sets a register; an unknown value is nil.
 func (e *evaluation) load(register, value []byte) {
 	at := word(register)
-	if at == 0 {
+	if at == 0 || at >= words {
 		return // the expression sets a value of the packet, and does not read one
 	}
 	if value == nil {
-		for i := at; i < min(at+4, len(e.words)); i++ {
-			e.words[i] = nil
-		}
-		return
+		clear(e.known[at:min(at+4, words)])
 	}
-	for ; len(value) > 0 && at < len(e.words); at++ {
-		part := make([]byte, 4)
-		value = value[copy(part, value):]
-		e.words[at] = part
+	for ; len(value) > 0 && at < words; at++ {
+		var part [4]byte
+		value = value[copy(part[:], value):]
+		copy(e.registers[4*at:], part[:])
+		e.known[at] = true
 	}
 }
 
 // read returns length bytes from a register, nil if one of them is unknown.
 func (e *evaluation) read(register []byte, length int) []byte {
-	var value []byte
-	for at := word(register); len(value) < length; at++ {
-		if at >= len(e.words) || e.words[at] == nil {
+	first := word(register)
+	for at := first; 4*at < 4*first+length; at++ {
+		if at >= words || !e.known[at] {
 			return nil
 		}
-		value = append(value, e.words[at]...)
 	}
-	return value[:length]
+	if length == 0 {
+		return nil
+	}
+	return e.registers[4*first:][:length]
 }
 
 // bitwiseOp is NFTA_BITWISE_OP, which x/sys lacks; its value 0 is "mask, then xor".
 const bitwiseOp = 6
 
-func (e *evaluation) bitwise(attrs map[uint16][]byte) {
-	value := bytes.Clone(e.read(attrs[unix.NFTA_BITWISE_SREG], int(number(attrs[unix.NFTA_BITWISE_LEN]))))
-	mask, xor := data(attrs[unix.NFTA_BITWISE_MASK]), data(attrs[unix.NFTA_BITWISE_XOR])
-	if number(attrs[bitwiseOp]) != 0 || len(mask) != len(value) || len(xor) != len(value) {
+func (e *evaluation) bitwise(x *expression) {
+	value := bytes.Clone(e.read(x.attrs[unix.NFTA_BITWISE_SREG], int(x.number(unix.NFTA_BITWISE_LEN))))
+	mask, xor := data(x.attrs[unix.NFTA_BITWISE_MASK]), data(x.attrs[unix.NFTA_BITWISE_XOR])
+	if x.number(bitwiseOp) != 0 || len(mask) != len(value) || len(xor) != len(value) {
 		value = nil
 	}
 	for i := range value {
 		value[i] = value[i]&mask[i] ^ xor[i]
 	}
-	e.load(attrs[unix.NFTA_BITWISE_DREG], value)
+	e.load(x.attrs[unix.NFTA_BITWISE_DREG], value)
 }
 
-// data returns the value in a nested attribute.
-func data(nested []byte) (value []byte) {
-	eachAttr(nested, func(kind uint16, v []byte) {
-		if kind == unix.NFTA_DATA_VALUE {
-			value = v
-		}
-	})
-	return value
-}
-
-func (e *evaluation) compare(attrs map[uint16][]byte) match {
-	with := data(attrs[unix.NFTA_CMP_DATA])
-	value := e.read(attrs[unix.NFTA_CMP_SREG], len(with))
+func (e *evaluation) compare(register []byte, op uint32, nested []byte) match {
+	with := data(nested)
+	value := e.read(register, len(with))
 	if value == nil {
 		return perhaps
 	}
 	order := bytes.Compare(value, with)
-	return matches([]bool{order == 0, order != 0, order < 0, order <= 0, order > 0, order >= 0}[number(attrs[unix.NFTA_CMP_OP])%6])
+	return matches([]bool{order == 0, order != 0, order < 0, order <= 0, order > 0, order >= 0}[op%6])
 }
 
-// lookup searches sets, but not maps from values to verdicts.
-func (e *evaluation) lookup(attrs map[uint16][]byte) match {
-	if attrs[unix.NFTA_LOOKUP_DREG] != nil {
-		e.verdict = accept
-		return perhaps
+// lookup searches a set, or a map to values or verdicts.
+func (e *evaluation) lookup(x *expression) {
+	set := text(x.attrs[unix.NFTA_LOOKUP_SET])
+	var value []byte
+	found := perhaps
+	if key := e.read(x.attrs[unix.NFTA_LOOKUP_SREG], e.sets.keySize(set)); key != nil {
+		value, found = e.sets.element(set, bytes.Clone(key))
 	}
-	// The key has the same length as the elements.
-	var key []byte
-	for length := 1; length <= 64; length++ {
-		value := e.read(attrs[unix.NFTA_LOOKUP_SREG], length)
-		if value == nil {
-			break
-		}
-		key = value
+	e.require(found.unless(x.number(unix.NFTA_LOOKUP_FLAGS)&unix.NFT_LOOKUP_F_INV != 0))
+	if result := x.attrs[unix.NFTA_LOOKUP_DREG]; result != nil {
+		e.store(result, value)
 	}
-	found := e.inSet(text(attrs[unix.NFTA_LOOKUP_SET]), key)
-	if number(attrs[unix.NFTA_LOOKUP_FLAGS])&unix.NFT_LOOKUP_F_INV != 0 {
-		found = always - found
-	}
-	return found
 }
 
-func (e *evaluation) immediate(attrs map[uint16][]byte) {
-	nested := attrs[unix.NFTA_IMMEDIATE_DATA]
-	if number(attrs[unix.NFTA_IMMEDIATE_DREG]) != unix.NFT_REG_VERDICT {
-		e.load(attrs[unix.NFTA_IMMEDIATE_DREG], data(nested))
+// store puts a nested value or verdict into a register.
+func (e *evaluation) store(register, nested []byte) {
+	switch {
+	case number(register) != unix.NFT_REG_VERDICT:
+		e.load(register, data(nested))
+	case nested == nil:
+		e.verdict = accept // of an unknown element
+	default:
+		e.decide(nested)
+	}
+}
+
+func (s *step) decide(nested []byte) {
+	decided := find(nested, unix.NFTA_DATA_VERDICT)
+	if decided == nil {
 		return
 	}
-	eachAttr(nested, func(kind uint16, value []byte) {
-		if kind != unix.NFTA_DATA_VERDICT {
-			return
-		}
-		eachAttr(value, func(kind uint16, value []byte) {
-			switch kind {
-			case unix.NFTA_VERDICT_CODE:
-				e.decide(int32(number(value)))
-			case unix.NFTA_VERDICT_CHAIN:
-				e.chain = text(value)
-			}
-		})
-	})
-}
-
-func (e *evaluation) decide(code int32) {
-	switch code {
+	switch code := int32(number(find(decided, unix.NFTA_VERDICT_CODE))); code {
+	case nftContinue:
 	case nfDrop:
-		e.verdict = drop
+		s.verdict = drop
 	case nftReturn:
-		e.verdict = back
+		s.verdict = back
 	case nftJump, nftGoto:
-		e.verdict, e.last = jump, code == nftGoto
+		s.verdict, s.last, s.chain = jump, code == nftGoto, text(find(decided, unix.NFTA_VERDICT_CHAIN))
 	case nfAccept:
-		e.verdict = accept
-	default: // to a program, which may accept
-		e.verdict, e.match = accept, both(e.match, perhaps)
+		s.verdict = accept
+	default:
+		s.target("NFQUEUE")
 	}
-}
-
-// target returns the verdict of an iptables extension.
-func target(name string) verdict {
-	if name == "REJECT" || name == "DROP" {
-		return drop
-	}
-	return next
-}
-
-// extension returns the match of an iptables extension.
-func extension(name string, info []byte) match {
-	switch name {
-	case "comment":
-		return always
-	case "conntrack":
-		return conntrack(info)
-	case "state":
-		return matches(len(info) >= 4 && binary.NativeEndian.Uint32(info)&ctStateNew != 0)
-	case "tcp": // ranges of ports, as in [Packet.encode]
-		if len(info) >= 8 && (outside(40000, info) || outside(40001, info[4:])) {
-			return never
-		}
-	case "mark", "connmark": // mark, mask, invert
-		if len(info) < 9 {
-			return perhaps
-		}
-		return matches((binary.NativeEndian.Uint32(info) == 0) != (info[8] != 0))
-	}
-	return perhaps
-}
-
-func outside(port uint16, bounds []byte) bool {
-	return port < binary.NativeEndian.Uint16(bounds) || port > binary.NativeEndian.Uint16(bounds[2:])
-}
-
-// conntrack reads a struct xt_conntrack_mtinfo3 (linux/netfilter/xt_conntrack.h) that only compares the state.
-func conntrack(info []byte) match {
-	const (
-		flagsAt = 8*16 + 4 + 4 + 2 + 4*2 // after addresses, times and ports
-		state   = 1
-	)
-	if len(info) < flagsAt+6 || binary.NativeEndian.Uint16(info[flagsAt:]) != state {
-		return perhaps
-	}
-	inverted := binary.NativeEndian.Uint16(info[flagsAt+2:])&state != 0
-	return matches((binary.NativeEndian.Uint16(info[flagsAt+4:])&ctStateNew != 0) != inverted)
 }

@@ -5,14 +5,11 @@ import (
 	"encoding/binary"
 	"fmt"
 	"os"
-	"slices"
 	"strconv"
 	"strings"
 	"unsafe"
 
 	"golang.org/x/sys/unix"
-
-	"github.com/cnikit/cnikit/internal/netns"
 )
 
 // These are options of the older iptables (linux/netfilter_ipv4/ip_tables.h; ip6_tables.h has the same
@@ -26,6 +23,7 @@ const (
 type legacy struct {
 	names         string // file with the existing tables; a request for another table would create it
 	family, level int
+	tool          string
 	addr          int  // bytes of an address
 	proto         int  // offset of the protocol in an entry; the flags follow it
 	invert        int  // offset of the flags for inverted conditions
@@ -34,65 +32,93 @@ type legacy struct {
 	goTo          byte // flag of a jump without return
 }
 
-func legacyOf(p Packet) legacy {
-	if p.Src.Is4() {
-		return legacy{names: "ip_tables_names", family: unix.AF_INET, level: unix.SOL_IP, addr: 4, proto: 80, invert: 83, offsets: 88, matches: 112, goTo: 2}
+func legacies() []legacy {
+	return []legacy{
+		{names: "ip_tables_names", family: unix.AF_INET, level: unix.SOL_IP, tool: "iptables-legacy", addr: 4, proto: 80, invert: 83, offsets: 88, matches: 112, goTo: 2},
+		{names: "ip6_tables_names", family: unix.AF_INET6, level: unix.SOL_IPV6, tool: "ip6tables-legacy", addr: 16, proto: 128, invert: 132, offsets: 140, matches: 168, goTo: 4},
 	}
-	return legacy{names: "ip6_tables_names", family: unix.AF_INET6, level: unix.SOL_IPV6, addr: 16, proto: 128, invert: 132, offsets: 140, matches: 168, goTo: 4}
 }
 
-// dropsLegacy follows the chain FORWARD of the table filter.
-func dropsLegacy(ns *netns.NS, p Packet) (string, error) {
-	l := legacyOf(p)
-	var entries []byte
-	var forward, policy int
-	err := ns.Do(func() (err error) {
+// largestLegacy limits the bytes of a table, about 25,000 rules: the kernel returns only whole tables.
+const largestLegacy = 8 << 20
+
+// legacyBases returns the built-in chains in the namespace of the calling thread. It reads the rules of a table when they are
+// first needed, and keeps only one table. Without CAP_NET_RAW it returns an error.
+func legacyBases(work *int) (bases []base, err error) {
+	loaded := &legacyRules{work: work}
+	for _, l := range legacies() {
 		names, _ := os.ReadFile("/proc/thread-self/net/" + l.names) // missing on a kernel without the older iptables
-		if slices.Contains(strings.Fields(string(names)), "filter") {
-			entries, forward, policy, err = l.read()
+		for table := range strings.FieldsSeq(string(names)) {
+			info := make([]byte, 84) // struct ipt_getinfo
+			copy(info, table)
+			if err := l.get(getInfo, info); err != nil {
+				return nil, fmt.Errorf("read table %s of %s: %w", table, l.tool, err)
+			}
+			bases = append(bases, l.bases(table, info, loaded)...)
 		}
-		return err
-	})
-	if err != nil {
-		return "", fmt.Errorf("read rules of iptables: %w", err)
 	}
-	if entries == nil {
-		return "", nil
-	}
-	w := walk{steps: func(from string) ([]step, error) { return l.steps(entries, from, p), nil }}
-	v, err := w.through(strconv.Itoa(forward), 0)
-	if v == back {
-		v, err = w.through(strconv.Itoa(policy), 0)
-	}
-	if err != nil || v != drop || w.doubt {
-		return "", err
-	}
-	return "the chain FORWARD of iptables-legacy", nil
+	return bases, nil
 }
 
-// read returns the rules of the table filter, and the offsets of the first rule and of the policy of
-// FORWARD.
-func (l legacy) read() (entries []byte, forward, policy int, err error) {
+func (l legacy) bases(table string, info []byte, loaded *legacyRules) (bases []base) {
+	field := func(at int) int { return int(binary.NativeEndian.Uint32(info[at:])) }
+	hooks, size := field(32), field(80)
+	for hook, name := range []string{"PREROUTING", "INPUT", "FORWARD", "OUTPUT", "POSTROUTING"} {
+		if hooks&(1<<hook) == 0 || size > largestLegacy {
+			continue
+		}
+		title := fmt.Sprintf("chain %s of %s", name, l.tool)
+		if table != "filter" {
+			title += " -t " + table
+		}
+		bases = append(bases, base{
+			family: byte(l.family), hook: hook, nat: table == "nat", legacy: true, title: title,
+			rules: func(chain string, yield func(rule) bool) error {
+				entries, err := loaded.of(l, table, size)
+				if err != nil {
+					return err
+				}
+				l.chain(entries, chain, field(36+4*hook), field(56+4*hook), yield)
+				return nil
+			},
+		})
+	}
+	return bases
+}
+
+// legacyRules has the rules of the table that was read last.
+type legacyRules struct {
+	name   string
+	buffer []byte
+	work   *int
+}
+
+func (r *legacyRules) of(l legacy, table string, size int) ([]byte, error) {
+	const header = 40 // struct ipt_get_entries
+	if name := l.tool + table; r.name != name {
+		if cap(r.buffer) < header+size {
+			r.buffer = make([]byte, header+size)
+		}
+		r.name, r.buffer = "", r.buffer[:header+size]
+		clear(r.buffer[:header])
+		copy(r.buffer, table)
+		binary.NativeEndian.PutUint32(r.buffer[32:], uint32(size))
+		if err := l.get(getEntries, r.buffer); err != nil { // EAGAIN: the table has changed
+			return nil, fmt.Errorf("read table %s of %s: %w", table, l.tool, err)
+		}
+		r.name = name
+		*r.work += size >> 10
+	}
+	return r.buffer[header:], nil
+}
+
+func (l legacy) get(option int, buf []byte) error {
 	fd, err := unix.Socket(l.family, unix.SOCK_RAW|unix.SOCK_CLOEXEC, unix.IPPROTO_RAW)
 	if err != nil {
-		return nil, 0, 0, err
+		return err
 	}
-	defer unix.Close(fd)     //nolint:errcheck // nothing was written
-	info := make([]byte, 84) // struct ipt_getinfo
-	copy(info, "filter")
-	if err := getsockopt(fd, l.level, getInfo, info); err != nil {
-		return nil, 0, 0, err
-	}
-	const header = 40 // struct ipt_get_entries
-	size := binary.NativeEndian.Uint32(info[80:])
-	entries = make([]byte, header+size)
-	copy(entries, "filter")
-	binary.NativeEndian.PutUint32(entries[32:], size)
-	if err := getsockopt(fd, l.level, getEntries, entries); err != nil {
-		return nil, 0, 0, err // EAGAIN: the table has changed
-	}
-	at := func(list int) int { return int(binary.NativeEndian.Uint32(info[list+4*hookForward:])) }
-	return entries[header:], at(36), at(56), nil
+	defer unix.Close(fd) //nolint:errcheck // nothing was written
+	return getsockopt(fd, l.level, option, buf)
 }
 
 func getsockopt(fd, level, option int, buf []byte) error {
@@ -105,31 +131,39 @@ func getsockopt(fd, level, option int, buf []byte) error {
 	return nil
 }
 
-// steps returns the rules from an offset to the end of the chain, which is a rule for every packet.
-func (l legacy) steps(entries []byte, from string, p Packet) (steps []step) {
-	at, _ := strconv.Atoi(from)
-	for at+l.matches < len(entries) {
+// chain yields the rules of a chain, whose name is its offset. The built-in chain has the name "": it jumps to its rules, so that
+// a return leads to the policy, which is a rule, too.
+func (l legacy) chain(entries []byte, name string, first, policy int, yield func(rule) bool) {
+	at, _ := strconv.Atoi(name)
+	if name == "" {
+		at = policy
+		yield(func(*probe) step { return step{match: always, verdict: jump, chain: strconv.Itoa(first)} })
+	}
+	for at+l.matches < len(entries) && (at != policy || name == "") {
 		entry := entries[at:]
-		target, size := int(binary.NativeEndian.Uint16(entry[l.offsets:])), int(binary.NativeEndian.Uint16(entry[l.offsets+2:]))
-		if size == 0 || size > len(entry) || target+40 > size {
-			return steps
-		}
-		s := step{match: both(l.match(entry, p), extensions(entry[l.matches:target]))}
-		l.target(&s, entry[target:size], at+size)
-		s.last = entry[l.invert-1]&l.goTo != 0
-		steps = append(steps, s)
-		if s.match == always && (s.verdict == accept || s.verdict == drop || s.verdict == back) {
-			return steps
+		target, size := int(short(entry[l.offsets:])), int(short(entry[l.offsets+2:]))
+		if size > len(entry) || target < l.matches || target+36 > size {
+			return
 		}
 		at += size
+		more := yield(func(p *probe) step {
+			s := step{match: l.match(entry, p), last: entry[l.invert-1]&l.goTo != 0}
+			if s.match != never {
+				s.match = both(s.match, p.extensions(entry[l.matches:target]))
+				l.target(&s, entry[target:size], at)
+			}
+			return s
+		})
+		if !more { // at the latest after the last rule of a chain, which matches every packet
+			return
+		}
 	}
-	return steps
 }
 
 // target reads the effect of a match: a verdict, a jump or an extension.
 func (l legacy) target(s *step, t []byte, next int) {
-	if name := text(t[2:31]); name != "" {
-		s.verdict = target(name)
+	if name := extensionName(t); len(name) > 0 {
+		s.target(string(name))
 		return
 	}
 	switch code := int32(binary.NativeEndian.Uint32(t[32:])); {
@@ -139,51 +173,56 @@ func (l legacy) target(s *step, t []byte, next int) {
 		s.verdict = accept
 	case code == -5: // XT_RETURN
 		s.verdict = back
-	case code >= 0 && int(code) != next: // otherwise the rule has no target
+	case code < 0:
+		s.target("NFQUEUE")
+	case int(code) != next: // otherwise the rule does not have a target
 		s.verdict, s.chain = jump, strconv.Itoa(int(code))
 	}
 }
 
+// extensionName returns the name in a struct xt_entry_match or xt_entry_target.
+func extensionName(extension []byte) []byte {
+	name, _, _ := bytes.Cut(extension[2:31], []byte{0})
+	return name
+}
+
 // match compares addresses, interfaces and protocol.
-func (l legacy) match(entry []byte, p Packet) match {
-	field := func(at, length int) []byte { return entry[at : at+length] }
-	masked := func(value, want, mask []byte) bool {
-		for i := range mask {
-			if (value[i]^want[i])&mask[i] != 0 {
-				return false
+func (l legacy) match(entry []byte, p *probe) match {
+	masked := func(value []byte, at, maskAt, length int) match {
+		for i, mask := range entry[maskAt : maskAt+length] {
+			if mask != 0 && value == nil {
+				return perhaps
+			}
+			if mask != 0 && (value[i]^entry[at+i])&mask != 0 {
+				return never
 			}
 		}
-		return true
+		return always
 	}
-	link := func(name string) []byte { return append([]byte(name), make([]byte, unix.IFNAMSIZ-len(name))...) }
-	a, inverted := 4*l.addr, entry[l.invert]
-	protocol := field(l.proto, 2)
-	for _, c := range []struct {
-		bit byte
-		ok  bool
-	}{
-		{0x08, masked(p.Src.AsSlice(), field(0, l.addr), field(2*l.addr, l.addr))},
-		{0x10, masked(p.Dst.AsSlice(), field(l.addr, l.addr), field(3*l.addr, l.addr))},
-		{0x01, masked(link(p.In), field(a, 16), field(a+32, 16))},
-		{0x02, masked(link(p.Out), field(a+16, 16), field(a+48, 16))},
-		{0x40, bytes.Equal(protocol, []byte{0, 0}) || binary.NativeEndian.Uint16(protocol) == unix.IPPROTO_TCP},
-	} {
-		if c.ok == (inverted&c.bit != 0) {
-			return never
-		}
+	links, inverted, protocol := 4*l.addr, entry[l.invert], short(entry[l.proto:])
+	in, out := p.links()
+	m := min(
+		masked(p.address(source), 0, 2*l.addr, l.addr).unless(inverted&0x08 != 0),
+		masked(p.address(destination), l.addr, 3*l.addr, l.addr).unless(inverted&0x10 != 0),
+		masked(in.name, links, links+32, unix.IFNAMSIZ).unless(inverted&0x01 != 0),
+		masked(out.name, links+16, links+48, unix.IFNAMSIZ).unless(inverted&0x02 != 0),
+		matches(protocol == 0 || protocol == uint16(p.protocol())).unless(inverted&0x40 != 0),
+	)
+	if l.family == unix.AF_INET && entry[l.invert-1]&1 != 0 { // --fragment
+		return both(m, matches(inverted&0x20 != 0))
 	}
-	return always
+	return m
 }
 
 // extensions reads the list of struct xt_entry_match.
-func extensions(list []byte) match {
+func (p *probe) extensions(list []byte) match {
 	m := always
 	for len(list) >= 32 {
-		size := int(binary.NativeEndian.Uint16(list))
+		size := int(short(list))
 		if size < 32 || size > len(list) {
 			return both(m, perhaps)
 		}
-		m = both(m, extension(text(list[2:31]), list[32:size]))
+		m = both(m, p.extension(extensionName(list), uint32(list[31]), list[32:size]))
 		list = list[size:]
 	}
 	return m

@@ -1,11 +1,76 @@
 package nft
 
-import "net/netip"
+import (
+	"math/big"
+	"net/netip"
+	"time"
+)
 
-// Packet is the first packet of a TCP connection that a host has to forward.
+// A Packet is an example of the packets that a firewall has to pass.
 type Packet struct {
-	In, Out  string // interfaces
-	Src, Dst netip.Addr
+	Way      Way
+	In, Out  string     // interfaces; "" is unknown
+	Src, Dst netip.Addr // as the filter chains see them
+
+	// Peers replaces the one of Src and Dst that is invalid: the packet stands for one packet for each of these addresses.
+	Peers []netip.Addr
+
+	UDP              bool   // otherwise TCP
+	SrcPort, DstPort uint16 // 0 is unknown
+	Data             []byte // the beginning of the payload
+
+	Reply      bool // of an established connection; otherwise the first packet
+	Untracked  bool
+	DNAT, SNAT bool // of its connection
+	Bridged    bool // between two ports of a bridge
+	FollowNAT  bool // also evaluate the chains that translate addresses
+}
+
+// A Way is the path of a packet through a host.
+type Way int
+
+// These are the ways.
+const (
+	Forwarded Way = iota
+	Arriving
+	Leaving
+)
+
+// Answer returns the reply to a first packet.
+func (p Packet) Answer() Packet {
+	p.In, p.Out = p.Out, p.In
+	p.Src, p.Dst = p.Dst, p.Src
+	p.SrcPort, p.DstPort = p.DstPort, p.SrcPort
+	p.Way = [...]Way{Forwarded: Forwarded, Arriving: Leaving, Leaving: Arriving}[p.Way]
+	p.Reply = true
+	return p
+}
+
+func (p Packet) is4() bool { return p.Src.Is4() || p.Dst.Is4() }
+
+// A Fate is the effect of the firewalls on a [Packet].
+type Fate struct {
+	Blocks     []Block
+	DNAT, SNAT string // a chain that may translate the packet, if any
+
+	risks []int // for each peer; 0: the packet certainly passes
+}
+
+// Safer reports whether the packet is more likely to pass than another packet with the same peers, for at least one peer.
+func (f Fate) Safer(other Fate) bool {
+	for i, risk := range f.risks {
+		if risk < other.risks[i] {
+			return true
+		}
+	}
+	return false
+}
+
+// A Block is a chain that certainly drops a packet.
+type Block struct {
+	By        string     // such as "the policy of chain FORWARD in the nftables table ip filter"
+	Amendable bool       // the rules of [Firewall.Admit] would replace the policy that drops the packet
+	Peer      netip.Addr // the first of [Packet].Peers whose packet is dropped
 }
 
 // match is the result of comparing a rule with a packet. It is "perhaps" for conditions
@@ -28,60 +93,116 @@ func matches(ok bool) match {
 	return never
 }
 
+func (m match) unless(inverted bool) match {
+	if inverted {
+		return always - m
+	}
+	return m
+}
+
+// A verdict is one bit, so that the possible verdicts of a chain are one value.
 type verdict int
 
 const (
-	next verdict = iota // the rule has no verdict
-	accept
+	next   verdict = 0 // the rule does not have a verdict
+	accept verdict = 1 << iota
 	drop
 	back // continue in the calling chain, or apply the policy
 	jump
+	translate
 )
 
 // A step is the effect of a rule on a packet.
 type step struct {
 	match   match
 	verdict verdict
-	chain   string // to jump to
-	last    bool   // a jump that does not return to this chain
+	chain   string   // to jump to
+	last    bool     // a jump that does not return to this chain
+	marks   bool     // the rule sets a mark of the packet or its connection
+	peers   *big.Int // a bit for each peer that the step applies to; nil: all
 }
 
-// A walk follows a packet through chains.
+// unknown is the step for rules that are not evaluated.
+func unknown() step { return step{match: perhaps, verdict: accept} }
+
+func (s step) idle() bool { return s.match == never || s.verdict == next && !s.marks }
+
+// final reports whether packets cannot reach the next rule.
+func (s step) final() bool {
+	return s.match == always && s.peers == nil && s.verdict != next && (s.verdict != jump || s.last)
+}
+
+// A walk follows the packet of one peer through chains.
 type walk struct {
-	steps func(chain string) ([]step, error)
-	doubt bool // a rule that may match lets the packet pass
+	steps func(chain string) []step
+	peer  int
+	known map[string]verdict // by chain
+
+	accepts int  // rules that may accept the packet
+	marked  bool // a rule may have set a mark
+	varies  bool // the packets of other peers may take another way
 }
 
-// deepest is the maximum depth of jumps in the kernel.
-const deepest = 16
-
-// through returns the verdict for the packet in a chain: accept, drop or back.
-func (w *walk) through(chain string, depth int) (verdict, error) {
-	if depth > deepest {
-		w.doubt = true
-		return back, nil
+// through returns the possible verdicts for the packet in a chain, without jump.
+func (w *walk) through(chain string) (possible verdict) {
+	if v, ok := w.known[chain]; ok {
+		return v
 	}
-	steps, err := w.steps(chain)
-	if err != nil {
-		return back, err
-	}
-	for _, s := range steps {
-		v := s.verdict
-		if s.match == never || v == next {
+	w.known[chain] = accept // ends a loop, which a change between two reads can feign
+	defer func() { w.known[chain] = possible }()
+	for _, s := range w.steps(chain) {
+		w.varies = w.varies || s.peers != nil
+		if s.peers != nil && s.peers.Bit(w.peer) == 0 {
 			continue
 		}
+		w.marked = w.marked || s.marks
+		v, goesOn := s.verdict, s.match != always || s.verdict == next
+		if v == accept {
+			w.accepts++
+		}
 		if v == jump {
-			if v, err = w.through(s.chain, depth+1); err != nil {
-				return back, err
-			}
-			if v == back && !s.last {
-				continue
+			if v = w.through(s.chain); v&back != 0 && !s.last {
+				v, goesOn = v&^back, true
 			}
 		}
-		if s.match == always {
-			return v, nil
+		if possible |= v; !goesOn {
+			return possible
 		}
-		w.doubt = w.doubt || v != drop
 	}
-	return back, nil
+	return possible | back
 }
+
+// certain is the risk of a packet that a chain certainly drops.
+const certain = 1 << 20
+
+// risk rates the possible verdicts of a base chain after its policy. Of two packets in doubt, the one with more rules that may
+// accept it is safer.
+func (w *walk) risk(possible verdict) int {
+	switch {
+	case possible == drop:
+		return certain
+	case possible&drop != 0:
+		return max(1, 1000-w.accepts)
+	}
+	return 0
+}
+
+// An Inquiry connects repeated calls of a [Firewall] for one purpose. It is not safe for concurrent use.
+type Inquiry struct {
+	// Rest is the time to wait after the last call. It grows with the rules that were read, so that the share of CPU time does not.
+	Rest time.Duration
+
+	generation uint32    // of nftables, which never is 0
+	expires    time.Time // of the results, even in this generation; zero: never
+	packets    []Packet
+	fates      []Fate
+	prefixes   []netip.Prefix
+	admitted   bool
+}
+
+func (q *Inquiry) holdsAt(generation uint32) bool {
+	return q.generation == generation && (q.expires.IsZero() || time.Now().Before(q.expires))
+}
+
+// restPerObject is about 200 times the time to read and evaluate a chain or a rule.
+const restPerObject = 2 * time.Millisecond

@@ -1,0 +1,138 @@
+package nft
+
+import (
+	"bytes"
+	"encoding/binary"
+
+	"golang.org/x/sys/unix"
+)
+
+// The extensions of iptables have the same data in both of its generations: the structs of linux/netfilter/xt_*.h.
+
+// target applies the target of a rule.
+func (s *step) target(name string) {
+	switch name {
+	case "REJECT", "DROP":
+		s.verdict = drop
+	case "DNAT", "SNAT", "MASQUERADE", "REDIRECT", "NETMAP":
+		s.verdict = translate
+	case "MARK", "CONNMARK", "HMARK":
+		s.marks = true
+	case "NFQUEUE": // to a program, which may accept
+		s.verdict, s.match = accept, both(s.match, perhaps)
+	}
+}
+
+func short(b []byte) uint16 { return binary.NativeEndian.Uint16(b) }
+
+// extension returns the match of an extension.
+func (p *probe) extension(name []byte, revision uint32, info []byte) match {
+	is := func(wanted string, size int) bool { return string(name) == wanted && len(info) >= size }
+	switch {
+	case is("comment", 0):
+		return always
+	case is("conntrack", conntrackFlags+6) && revision >= 2:
+		return p.conntrack(info)
+	case is("state", 4):
+		return matches(binary.NativeEndian.Uint32(info)&p.state() != 0)
+	case is("udp", 9):
+		return p.ports(info, info[8])
+	case is("tcp", 12) && info[8] == 0: // without an option
+		return both(p.ports(info, info[11]), matches(p.tcpFlags()&info[9] == info[10]).unless(info[11]&4 != 0))
+	case is("multiport", 48) && revision == 1:
+		return p.multiport(info)
+	case is("addrtype", 8) && revision == 1 && binary.NativeEndian.Uint32(info[4:]) <= 3: // not limited to an interface
+		return p.addressTypes(info)
+	case is("iprange", 65):
+		return both(p.inRange(source, info), p.inRange(destination, info))
+	case is("pkttype", 8):
+		return matches(binary.NativeEndian.Uint32(info) == unix.PACKET_HOST).unless(binary.NativeEndian.Uint32(info[4:]) != 0)
+	case is("physdev", 66) && info[65] == 4: // only --physdev-is-bridged
+		return matches(p.Bridged).unless(info[64]&4 != 0)
+	case is("mark", 9) && !p.marked, is("connmark", 9) && !p.marked && !p.Reply: // mark, mask, invert
+		return matches(binary.NativeEndian.Uint32(info) == 0).unless(info[8] != 0)
+	}
+	return perhaps
+}
+
+// between compares a port with a range; port 0 is unknown.
+func between(port, first, last uint16) match {
+	if port == 0 && (first > 1 || last < 0xffff) {
+		return perhaps
+	}
+	return matches(port == 0 || first <= port && port <= last)
+}
+
+// ports reads the ranges of both ports.
+func (p *probe) ports(info []byte, inverted byte) match {
+	from := between(p.SrcPort, short(info), short(info[2:]))
+	to := between(p.DstPort, short(info[4:]), short(info[6:]))
+	return both(from.unless(inverted&1 != 0), to.unless(inverted&2 != 0))
+}
+
+func (p *probe) multiport(info []byte) match {
+	const ports, isRange, invert, most = 2, 32, 47, 15
+	found := never
+	for i := 0; i < min(int(info[1]), most); i++ {
+		first := short(info[ports+2*i:])
+		if info[isRange+i] != 0 {
+			i++
+		}
+		last := short(info[ports+2*i:])
+		if info[0] != byte(destination) {
+			found = max(found, between(p.SrcPort, first, last))
+		}
+		if info[0] != byte(source) {
+			found = max(found, between(p.DstPort, first, last))
+		}
+	}
+	return found.unless(info[invert] != 0)
+}
+
+func (p *probe) addressTypes(info []byte) match {
+	m, inverted := always, binary.NativeEndian.Uint32(info[4:])
+	for _, e := range []end{source, destination} {
+		if types := short(info[2*e:]); types != 0 {
+			m = both(m, matches(types&(1<<p.addressType(e)) != 0).unless(inverted&(1<<e) != 0))
+		}
+	}
+	return m
+}
+
+func (p *probe) inRange(e end, info []byte) match {
+	flags := info[64] >> e
+	if flags&1 == 0 {
+		return always
+	}
+	addr := p.address(e)
+	if addr == nil {
+		return perhaps
+	}
+	first, last := info[32*e:][:len(addr)], info[32*e+16:][:len(addr)]
+	return matches(bytes.Compare(first, addr) <= 0 && bytes.Compare(addr, last) <= 0).unless(flags&0x10 != 0)
+}
+
+// conntrackFlags is the offset of the flags in a struct xt_conntrack_mtinfo2, after addresses, times and ports.
+const conntrackFlags = 8*16 + 4 + 4 + 2 + 4*2
+
+// conntrack evaluates the state of the connection. Other conditions are unknown.
+func (p *probe) conntrack(info []byte) match {
+	const (
+		byState, alias        = 1, 1 << 13 // flags; the alias is "-m state"
+		snat, dnat, untracked = 1 << 6, 1 << 7, 1 << 8
+	)
+	flags, inverted, states := short(info[conntrackFlags:])&^alias, short(info[conntrackFlags+2:]), short(info[conntrackFlags+4:])
+	m := always
+	if flags != byState {
+		m = perhaps
+	}
+	if flags&byState == 0 {
+		return both(m, matches(!p.Untracked))
+	}
+	state := uint16(p.state())
+	if p.Untracked {
+		state = untracked
+	}
+	has := states&state != 0 || p.DNAT && states&dnat != 0 || p.SNAT && p.Reply && states&snat != 0
+	return both(m, matches(has).unless(inverted&byState != 0))
+}
