@@ -1,6 +1,10 @@
 package nat
 
-import "fmt"
+import (
+	"fmt"
+	"net/netip"
+	"time"
+)
 
 // A Tunnel is the UDP port and the VNI of a VXLAN network.
 type Tunnel struct{ Port, VNI int }
@@ -14,7 +18,33 @@ type OverlayConfig struct {
 	Inside      []string // interfaces that lead to pods
 	KeepSources bool     // do not masquerade
 	AdmitAll    bool     // accept tunnel packets from any address
+
+	Address                     netip.Addr    // at which the node receives tunnel packets
+	TrackArriving, TrackLeaving bool          // tunnel packets
+	Sources                     []SourceRoute // the first one that matches a packet applies
 }
+
+// A SourceRoute sets the source address of the packets of pods that leave the cluster through an interface.
+type SourceRoute struct {
+	Link   string
+	To     netip.Prefix
+	Source netip.Addr // invalid: an address of the interface
+}
+
+// OverlayDrops counts the tunnel packets that the rules have dropped since they were written.
+type OverlayDrops struct {
+	OfStrangers, OfPods uint64
+	Strangers           []netip.Addr // of the last minute
+}
+
+// These limit the set of strangers, which anybody can fill.
+const (
+	mostStrangers = 64
+	strangerTime  = time.Minute
+)
+
+// Mark returns the name of the table in a length that fits into comments.
+func (c OverlayConfig) Mark() string { return "cnikit_overlay_" + short(c.Network, maxNetwork) }
 
 // Table returns the name of the nftables table, whose family is inet.
 func (c OverlayConfig) Table() string { return "cnikit_overlay_" + c.Network }

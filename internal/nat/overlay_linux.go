@@ -3,15 +3,11 @@ package nat
 import (
 	"bytes"
 	"cmp"
-	"encoding/binary"
 	"errors"
-	"fmt"
-	"net"
 	"net/netip"
 	"slices"
 
 	"github.com/google/nftables"
-	"github.com/google/nftables/expr"
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/internal/nft"
@@ -22,6 +18,8 @@ type Overlay struct {
 	table  *table
 	config OverlayConfig
 	groups map[Group][2]*set // by family
+
+	strangers [2]*nftables.Set // the sources of dropped packets, which the kernel adds
 }
 
 // OpenOverlay opens the table. It does not create it.
@@ -40,124 +38,14 @@ func OpenOverlay(c OverlayConfig) (*Overlay, error) {
 		}
 		o.groups[g] = sets
 	}
+	for i, f := range families() {
+		o.strangers[i] = &nftables.Set{
+			Table: t.Table, Name: "strangers" + f.name, KeyType: f.address, Dynamic: true, HasTimeout: true, Timeout: strangerTime, Size: mostStrangers,
+		}
+		t.common = append(t.common, fixed{Set: o.strangers[i]})
+	}
 	o.layOut()
 	return o, nil
-}
-
-func (o *Overlay) layOut() {
-	filter := func(name string, hook *nftables.ChainHook, priority *nftables.ChainPriority) *chain {
-		return o.table.hook(name, nftables.ChainTypeFilter, hook, priority)
-	}
-	arriving := filter("prerouting", nftables.ChainHookPrerouting, nftables.ChainPriorityRaw)
-	leaving := filter("output", nftables.ChainHookOutput, nftables.ChainPriorityRaw)
-	local := filter("input", nftables.ChainHookInput, nftables.ChainPriorityFilter)
-	forward := filter("forward", nftables.ChainHookForward, nftables.ChainPriorityFilter)
-	post := o.table.hook("postrouting", nftables.ChainTypeNAT, nftables.ChainHookPostrouting, nftables.ChainPriorityNATSource)
-
-	// These chains receive the packets to any of the tunnels.
-	toNode, through := o.table.hook("tunnel_input", "", nil, nil), o.table.hook("tunnel_forward", "", nil, nil)
-	jump := func(to *chain) expr.Any { return &expr.Verdict{Kind: expr.VerdictJump, Chain: to.Name} }
-	drop := decide(expr.VerdictDrop)
-
-	for _, t := range append([]Tunnel{o.config.Tunnel}, o.config.Others...) {
-		name := func(what string) string { return fmt.Sprintf("%s, port %d, VNI %d", what, t.Port, t.VNI) }
-		closed := t.packets() // the advertisement of a node must not close a port such as 53 for all pods
-		if t == o.config.Tunnel {
-			closed = t.toPort()
-		}
-		local.rule(name("check tunnel packets"), closed, nil, jump(toNode))
-		forward.rule(name("check tunnel packets"), closed, nil, jump(through))
-		for i, f := range families() {
-			nodes := o.groups[Nodes][i]
-			arriving.rule(name("do not track tunnel packets"), t.packets(), o.member(f, nodes, f.source), &expr.Notrack{})
-			leaving.rule(name("do not track tunnel packets"), t.packets(), o.member(f, nodes, f.dest), &expr.Notrack{})
-			if !o.config.AdmitAll {
-				local.rule(name("drop tunnel packets of unknown nodes"), t.packets(), o.stranger(f, nodes, f.source), drop)
-			}
-		}
-	}
-	o.excludePods(toNode, through)
-	if !o.config.KeepSources {
-		o.masquerade(post)
-	}
-}
-
-// excludePods drops the packets of pods to this node, and through it to any destination but pods.
-func (o *Overlay) excludePods(toNode, through *chain) {
-	drop := decide(expr.VerdictDrop)
-	for i, f := range families() {
-		for _, to := range o.pods(i, f.dest) {
-			through.rule("pass packets to "+to.comment, f.only(), to.exprs, decide(expr.VerdictReturn))
-		}
-	}
-	for _, c := range []*chain{toNode, through} {
-		for _, link := range o.config.Inside {
-			c.rule("drop tunnel packets from "+link, from(link), nil, drop)
-		}
-		for i, f := range families() {
-			for _, of := range o.pods(i, f.source) {
-				c.rule("drop tunnel packets of "+of.comment, f.only(), of.exprs, drop)
-			}
-		}
-	}
-}
-
-func (o *Overlay) masquerade(post *chain) {
-	for i, f := range families() {
-		for _, to := range o.pods(i, f.dest) {
-			post.rule("keep the source of packets to "+to.comment, f.only(), to.exprs, decide(expr.VerdictReturn))
-		}
-		exempt := []*nftables.Set{o.groups[Exempt][i].Set}
-		for _, of := range o.pods(i, f.source) {
-			post.masquerade(f, of.exprs, exempt...)
-			exempt = nil
-		}
-	}
-}
-
-// pods returns conditions, of which one matches if the address belongs to a pod.
-func (o *Overlay) pods(family int, address field) []rule {
-	all := []rule{{"pods", in(o.groups[Pods][family].Set, address)}}
-	if bits := o.config.BlockBits[family]; bits != 0 {
-		all = append(all, rule{fmt.Sprintf("pods in blocks of /%d", bits), []expr.Any{
-			address.load(1),
-			&expr.Bitwise{SourceRegister: 1, DestRegister: 1, Len: address.size, Mask: net.CIDRMask(bits, 8*int(address.size)), Xor: make([]byte, address.size)},
-			&expr.Lookup{SourceRegister: 1, SetName: o.groups[Blocks][family].Name},
-		}})
-	}
-	return all
-}
-
-// member matches packets whose address is in a set; stranger matches the other packets of the family.
-func (o *Overlay) member(f family, s *set, address field) []expr.Any {
-	return append(f.only(), in(s.Set, address)...)
-}
-
-func (o *Overlay) stranger(f family, s *set, address field) []expr.Any {
-	exprs := o.member(f, s, address)
-	exprs[len(exprs)-1].(*expr.Lookup).Invert = true
-	return exprs
-}
-
-// from matches packets that arrive through an interface.
-func from(link string) []expr.Any {
-	name := make([]byte, unix.IFNAMSIZ)
-	copy(name, link)
-	return []expr.Any{&expr.Meta{Key: expr.MetaKeyIIFNAME, Register: 1}, equal(name...)}
-}
-
-// toPort matches packets to the port of the tunnel.
-func (t Tunnel) toPort() []expr.Any {
-	return []expr.Any{
-		&expr.Meta{Key: expr.MetaKeyL4PROTO, Register: 1}, equal(unix.IPPROTO_UDP),
-		&expr.Payload{DestRegister: 1, Base: expr.PayloadBaseTransportHeader, Offset: 2, Len: 2}, equal(binary.BigEndian.AppendUint16(nil, uint16(t.Port))...),
-	}
-}
-
-// packets matches packets of the overlay's VXLAN network. Other networks may use the same port.
-func (t Tunnel) packets() []expr.Any {
-	vni := binary.BigEndian.AppendUint32(nil, uint32(t.VNI))[1:]
-	return append(t.toPort(), &expr.Payload{DestRegister: 1, Base: expr.PayloadBaseTransportHeader, Offset: 12, Len: 3}, equal(vni...))
 }
 
 // Members returns all members of the groups.

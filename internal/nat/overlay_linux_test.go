@@ -2,6 +2,7 @@ package nat_test
 
 import (
 	"errors"
+	"net/netip"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -14,7 +15,12 @@ import (
 func TestOverlayFindsItsRules(t *testing.T) {
 	c := nat.OverlayConfig{
 		Network: "net", Tunnel: nat.Tunnel{Port: 4789, VNI: 5000}, Others: []nat.Tunnel{{Port: 8472, VNI: 1}},
-		BlockBits: [2]int{24, 64}, Inside: []string{"cni0"},
+		BlockBits: [2]int{24, 64}, Inside: []string{"cni0"}, Address: netip.MustParseAddr("192.0.2.1"),
+		Sources: []nat.SourceRoute{
+			{Link: "eth0", To: netip.MustParsePrefix("192.0.2.0/24")},
+			{Link: "eth0", To: netip.MustParsePrefix("0.0.0.0/0"), Source: netip.MustParseAddr("198.51.100.1")},
+			{Link: "eth0", To: netip.MustParsePrefix("2000::/3"), Source: netip.MustParseAddr("2001:db8::1")},
+		},
 	}
 	var before, after bool
 	require.NoError(t, newSpace(t).Do(func() error {
@@ -37,7 +43,7 @@ func TestOverlayFindsItsRules(t *testing.T) {
 func TestInGuests(t *testing.T) {
 	for _, kernel := range guest.Kernels(t) {
 		t.Run(kernel, func(t *testing.T) {
-			modules := []string{"veth", "nft_chain_nat", "nft_masq", "nft_ct"}
+			modules := []string{"veth", "nft_chain_nat", "nft_masq", "nft_nat", "nft_ct"}
 			if kernel == "6.1" || kernel == "6.12" { // their nf_tables needs it, but modules.dep does not list it
 				modules = append([]string{"crc32c_generic"}, modules...)
 			}

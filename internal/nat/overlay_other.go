@@ -28,6 +28,12 @@ func (o *Overlay) WriteRules() error { return errUnsupported }
 // Remove is not supported on this platform.
 func (o *Overlay) Remove() error { return errUnsupported }
 
+// Drops is not supported on this platform.
+func (o *Overlay) Drops() (OverlayDrops, error) { return OverlayDrops{}, errUnsupported }
+
+// HasHostPorts is false on this platform.
+func HasHostPorts() bool { return false }
+
 // OverlayWriter cannot exist on this platform.
 type OverlayWriter struct{ Overlay }
 

@@ -19,11 +19,12 @@ func ExampleNew() {
 		fmt.Println(err)
 		return
 	}
-	for _, target := range backend.Targets()[:3] {
+	for _, target := range backend.Targets()[:4] {
 		fmt.Println(target.Name())
 	}
 	// Output:
 	// filter addresses
 	// filter rules
+	// filter forward
 	// vxlan device
 }

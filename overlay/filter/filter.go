@@ -39,7 +39,24 @@ type Config struct {
 	KeepSource     []netip.Prefix // destinations outside of the cluster that receive packets with the addresses of pods
 	SkipMasquerade bool           // all destinations do
 	SkipSources    bool           // accept packets of the tunnel from any address
+
+	Tracking Tracking // of the packets of the tunnel; default [TrackWhenNeeded]
+
+	// AcceptForward keeps rules that accept packets from and to the Pod CIDRs of the node at the end of each forward chain of nftables
+	// or iptables-nft whose policy is drop. Without it, such rules of the network are removed. iptables-legacy is never changed.
+	AcceptForward bool
 }
+
+// Tracking is the condition under which connection tracking sees the packets of the tunnel. Each flow of pods then takes two more
+// entries.
+type Tracking int
+
+// These are the conditions.
+const (
+	TrackWhenNeeded Tracking = iota // while rules of the host would drop untracked packets, or have to translate them
+	TrackAlways
+	TrackNever
+)
 
 func (c Config) withDefaults() Config {
 	if c.Port == 0 {
@@ -70,6 +87,7 @@ func (c Config) Validate() error {
 	refuse(c.VNI < 1 || c.VNI > 1<<24-1, "vni", c.VNI, "not a VXLAN network identifier; use 1 to 16777215")
 	refuse(len(c.Network) > 200, "network", c.Network, "too long for the name of a table; use up to 200 bytes")
 	refuse(c.Linger < 0, "linger", c.Linger, "negative; use the value of the backend")
+	refuse(c.Tracking < TrackWhenNeeded || c.Tracking > TrackNever, "tracking", c.Tracking, "not known; use TrackWhenNeeded, TrackAlways or TrackNever")
 	for _, name := range c.Inside {
 		reason := names.Interface(name)
 		refuse(reason != "", "inside", fmt.Sprintf("%q", name), reason+"; use the name of an interface")
@@ -90,6 +108,16 @@ type Backend struct {
 	store   *members
 	members *reconcile.Table[nat.Member, struct{}]
 	rules   *reconcile.Table[string, layout]
+	forward *reconcile.Table[string, admission]
+
+	tracking  Tracking
+	accepts   bool
+	cluster   cluster
+	firewall  nft.Firewall
+	host      hostWatch
+	admitted  admissions
+	inspector inspector
+	flows     flows
 
 	self   atomic.Pointer[overlay.Peer] // the last own node; nil before the first topology
 	blocks atomic.Pointer[blocks]       // likewise
@@ -109,6 +137,7 @@ func New(b overlay.Backend, c Config) (*Backend, error) {
 	f := &Backend{Backend: b, netNS: c.NetNS, exempt: exempt(c.KeepSource), config: nat.OverlayConfig{
 		Network: c.Network, Tunnel: nat.Tunnel{Port: c.Port, VNI: c.VNI}, Inside: c.Inside, KeepSources: c.SkipMasquerade, AdmitAll: c.SkipSources,
 	}}
+	f.tracking, f.accepts, f.firewall.Skip, f.flows.woken = c.Tracking, c.AcceptForward, "cnikit_", make(chan struct{}, 1)
 	f.tunnels, f.store = tunnels.NewSet(tunnels.ID(f.config.Tunnel), 2*c.Linger), &members{f: f}
 	f.members = reconcile.NewTable("filter addresses", f.store, reconcile.TableOptions[nat.Member, struct{}]{
 		Batch: f.store.write, Equal: func(_, _ struct{}) bool { return true },
@@ -122,6 +151,7 @@ func New(b overlay.Backend, c Config) (*Backend, error) {
 			return table + " is damaged"
 		},
 	})
+	f.forward = reconcile.NewTable("filter forward", forward{f}, reconcile.TableOptions[string, admission]{Equal: admission.equal, Format: formatAdmission})
 	return f, nil
 }
 
@@ -143,7 +173,7 @@ func exempt(prefixes []netip.Prefix) (members []nat.Member) {
 
 // Targets returns the targets of the backend and of the rules.
 func (f *Backend) Targets() []reconcile.Target {
-	return append([]reconcile.Target{f.members, f.rules}, f.Backend.Targets()...)
+	return append([]reconcile.Target{f.members, f.rules, f.forward}, f.Backend.Targets()...)
 }
 
 // SetTopology implements [overlay.Backend].
@@ -172,7 +202,9 @@ func (f *Backend) setNodes(t overlay.Topology) {
 		want[m] = struct{}{}
 	}
 	maps.Copy(want, usual.members([]overlay.Peer{{PodCIDRs: self.PodCIDRs}}))
+	f.cluster.replace(*self, t.Peers)
 	f.members.Replace(want)
+	f.forward.Replace(map[string]admission{forwardKey: f.admission()})
 	f.blocks.Store(&usual)
 	f.tunnels.Replace(*self, t.Peers)
 	f.wantRules()
@@ -208,7 +240,10 @@ func (f *Backend) wantRules() {
 }
 
 func (f *Backend) layout() layout {
-	return layout{others: f.tunnels.Others(), blocks: *cmp.Or(f.blocks.Load(), &blocks{})}
+	return layout{
+		others: f.tunnels.Others(), blocks: *cmp.Or(f.blocks.Load(), &blocks{}),
+		address: cmp.Or(f.self.Load(), &overlay.Peer{}).Underlay, revision: f.host.facts().revision,
+	}
 }
 
 // AcceptsChanges implements [overlay.IncrementalBackend]. The wrapped backend must accept changes, too.
@@ -224,6 +259,7 @@ func (f *Backend) ChangePeers(c overlay.Change) error {
 	if !ok || usual == nil {
 		return fmt.Errorf("change peers: backend %s needs a whole topology; call SetTopology", f.Name())
 	}
+	f.cluster.change(c)
 	added := usual.members(c.Added)
 	for m := range added {
 		f.members.Set(m, struct{}{})
@@ -257,6 +293,8 @@ func (f *Backend) Watch(ctx context.Context, trigger func(...reconcile.Target)) 
 		own = f.watch(ctx, trigger)
 	})
 	watching.Go(func() { f.tunnels.Run(ctx, f.wantRules) })
+	watching.Go(func() { f.followHost(ctx, trigger) })
+	watching.Go(func() { f.forgetFlows(ctx) })
 	err := f.Backend.Watch(ctx, trigger)
 	cancel()
 	watching.Wait()
@@ -288,7 +326,7 @@ func (f *Backend) watch(ctx context.Context, trigger func(...reconcile.Target)) 
 	f.store.swap(nil, quick)
 	defer f.store.swap(quick, nil)
 	f.watcher.Store(watcher)
-	watcher.Run(ctx, func() { trigger(f.members, f.rules) })
+	watcher.Run(ctx, func() { trigger(f.members, f.rules, f.forward) })
 	return nil
 }
 
@@ -299,9 +337,9 @@ func (f *Backend) wrote() {
 	}
 }
 
-// Cleanup implements [overlay.Backend]: it removes the table with all its content.
+// Cleanup implements [overlay.Backend]: it removes the table with all its content, and the rules of [Config].AcceptForward.
 func (f *Backend) Cleanup(ctx context.Context) error {
-	return errors.Join(f.Backend.Cleanup(ctx), f.open(layout{}, (*nat.Overlay).Remove))
+	return errors.Join(f.Backend.Cleanup(ctx), f.open(layout{}, (*nat.Overlay).Remove), f.admit(nil))
 }
 
 // inside runs a function in the network namespace.
@@ -320,7 +358,9 @@ func (f *Backend) inside(do func() error) error {
 // open runs a function with the table, whose rules also cover other tunnels and their devices.
 func (f *Backend) open(l layout, do func(*nat.Overlay) error) error {
 	c := f.config
-	c.BlockBits = l.blocks
+	host := f.host.facts()
+	c.BlockBits, c.Address, c.Sources = l.blocks, l.address, host.sources
+	c.TrackArriving, c.TrackLeaving = host.arriving != "", host.leaving != ""
 	for _, id := range l.others {
 		c.Others, c.Inside = append(c.Others, nat.Tunnel(id)), append(slices.Clip(c.Inside), id.Device())
 	}

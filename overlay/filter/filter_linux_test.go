@@ -333,12 +333,12 @@ func TestThePortOfTheTunnelIsOpenToOthers(t *testing.T) {
 	require.NoError(t, err)
 }
 
-func TestPodsDoNotReachThePortOutside(t *testing.T) {
+func TestPodsDoNotSendTunnelPacketsOutside(t *testing.T) {
 	testenv.NetAdmin(t)
 	s := newSite(t, filter.Config{})
 	for _, addr := range []string{outside4, outside6} {
 		tunnel, other := listen(t, s.outside, addr, 4789), listen(t, s.outside, addr, 4790)
-		send(t, s.a.pod, addr, 4789, []byte("x"))
+		send(t, s.a.pod, addr, 4789, frame(s.b, 5000, 9, "x"))
 		send(t, s.a.pod, addr, 4790, []byte("x"))
 		_, err := other.Read(make([]byte, 8))
 		require.NoError(t, err)

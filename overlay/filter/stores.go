@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"net/netip"
 	"slices"
 	"sync"
 
@@ -39,6 +40,9 @@ func (s *members) write(ctx context.Context, writes []reconcile.Write[nat.Member
 	all, remove := make([]nat.Member, len(writes)), writes[0].Op == reconcile.Remove
 	for i, w := range writes {
 		all[i] = w.Key
+	}
+	if !remove {
+		defer s.f.flows.afterMembers(all)
 	}
 	err := s.change(all, remove)
 	if err == nil || len(all) == 1 {
@@ -88,21 +92,25 @@ type rules struct{ f *Backend }
 
 // A layout is the state of the rules.
 type layout struct {
-	others  []tunnels.ID // the tunnels besides the configured one
-	blocks  blocks
-	damaged bool
+	others   []tunnels.ID // the tunnels besides the configured one
+	blocks   blocks
+	address  netip.Addr // of the own node
+	revision int        // of the [hostFacts]
+	damaged  bool
 }
 
 func (l layout) equal(o layout) bool {
-	return l.damaged == o.damaged && l.blocks == o.blocks && slices.Equal(l.others, o.others)
+	return l.damaged == o.damaged && l.blocks == o.blocks && l.address == o.address && l.revision == o.revision && slices.Equal(l.others, o.others)
 }
 
 // Observe implements [reconcile.Store].
 func (s rules) Observe(context.Context) (map[string]layout, error) {
+	s.f.firstLook()
 	have := s.f.layout()
 	err := s.f.open(have, func(o *nat.Overlay) error {
 		right, err := o.HasRules()
 		have.damaged = !right
+		s.f.flows.afterLook(right)
 		return err
 	})
 	return map[string]layout{s.f.config.Table(): have}, err
@@ -116,7 +124,11 @@ func (s rules) Apply(_ context.Context, _ string, want layout, _ *layout) error 
 		if filled, err := o.HasMembers(nat.Exempt); !filled {
 			return cmp.Or(err, errors.New("another program has removed the addresses; the rules wait for their repair"))
 		}
-		return o.WriteRules()
+		if err := o.WriteRules(); err != nil {
+			return err
+		}
+		s.f.flows.afterRules()
+		return nil
 	})
 }
 

@@ -1,0 +1,165 @@
+package filter
+
+import (
+	"context"
+	"errors"
+	"net/netip"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/cnikit/cnikit/internal/nat"
+	"github.com/cnikit/cnikit/internal/nft"
+)
+
+// flows schedules the removal of connection tracking entries that contradict the rules. The kernel decides on the translation of a
+// flow at its first packet, and keeps the entry as long as packets follow.
+type flows struct {
+	woken chan struct{}
+
+	mu      sync.Mutex
+	inForce bool                // the rules were right or written at least once
+	pending bool                // entries may be older than rules or members
+	urgent  bool                // the rules are new
+	joined  map[netip.Addr]bool // the first addresses of the Pod CIDRs that were added since the last removal
+}
+
+// restPerFlow is about 200 times the time to read an entry. All entries have to be read, so a removal for new nodes waits for the
+// rest of the last one.
+const restPerFlow = 500 * time.Microsecond
+
+// afterLook covers an earlier process that ended between its write and its removal, and a table that was restored at boot.
+func (s *flows) afterLook(right bool) {
+	s.mu.Lock()
+	first := right && !s.inForce
+	s.mu.Unlock()
+	if first {
+		s.afterRules()
+	}
+}
+
+func (s *flows) afterRules() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.inForce, s.pending, s.urgent = true, true, true
+	select {
+	case s.woken <- struct{}{}:
+	default:
+	}
+}
+
+func (s *flows) afterMembers(added []nat.Member) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.joined == nil {
+		s.joined = map[netip.Addr]bool{}
+	}
+	for _, m := range added {
+		if m.Group == nat.Blocks || m.Group == nat.Pods {
+			s.joined[m.First], s.pending = true, true
+		}
+	}
+}
+
+// take returns the work that is due.
+func (s *flows) take(rested bool) (joined map[netip.Addr]bool, due bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if !s.inForce || !s.pending || !s.urgent && !rested {
+		return nil, false
+	}
+	joined, s.joined, s.pending, s.urgent = s.joined, nil, false, false
+	return joined, true
+}
+
+// putBack repeats work that has failed.
+func (s *flows) putBack(joined map[netip.Addr]bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.pending = true; s.joined == nil {
+		s.joined = map[netip.Addr]bool{}
+	}
+	for first := range joined {
+		s.joined[first] = true
+	}
+}
+
+// forgetFlows removes entries until ctx ends.
+func (f *Backend) forgetFlows(ctx context.Context) {
+	if f.config.KeepSources {
+		return
+	}
+	ticker := time.NewTicker(tick)
+	defer ticker.Stop()
+	var rested time.Time
+	var sources []nat.SourceRoute // at the last removal
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-ticker.C:
+		case <-f.flows.woken:
+		}
+		joined, due := f.flows.take(time.Now().After(rested))
+		if !due {
+			continue
+		}
+		current := f.host.facts().sources
+		count, err := f.forget(joined, sources)
+		rested = time.Now().Add(2*tick + time.Duration(count)*restPerFlow)
+		if err != nil && !errors.Is(err, errors.ErrUnsupported) {
+			f.flows.putBack(joined)
+			continue
+		}
+		sources = current
+	}
+}
+
+// forget removes the outdated entries, and returns the number of all entries.
+func (f *Backend) forget(joined map[netip.Addr]bool, former []nat.SourceRoute) (count int, err error) {
+	err = f.withRoutes(func(r *routes) error {
+		j := flowJudge{nodes: f.cluster.nodes(), exempt: f.exempt, joined: joined, isLocal: r.isLocal}
+		if j.nodes == nil {
+			return nil
+		}
+		for _, route := range former {
+			if route.Source.IsValid() && !r.isLocal(route.Source) {
+				j.lost = append(j.lost, route.Source)
+			}
+		}
+		return nft.Forget(nil, func(flow nft.Flow) bool {
+			count++
+			return j.outdated(flow)
+		})
+	})
+	return count, err
+}
+
+// A flowJudge compares flows with the rules for masquerading.
+type flowJudge struct {
+	*nodes
+	exempt  []nat.Member
+	joined  map[netip.Addr]bool
+	lost    []netip.Addr // former sources of routes that the host no longer has
+	isLocal func(netip.Addr) bool
+}
+
+// outdated reports whether the rules would give the flow of a pod another source. A connection that has worked stays, because it would
+// not survive that.
+func (j flowJudge) outdated(flow nft.Flow) bool {
+	const tcp, sctp = 6, 132
+	from, seenAs, to := flow.Orig.Src.Addr(), flow.Reply.Dst.Addr(), flow.Reply.Src.Addr()
+	switch {
+	case !j.isPod(from):
+		return false
+	case slices.Contains(j.lost, seenAs):
+		return true
+	case flow.Replied && (flow.Protocol == tcp || flow.Protocol == sctp):
+		return false
+	}
+	if cidr, toPod := j.podCIDR(to); toPod { // other programs masquerade flows to Services and host ports
+		return seenAs != from && j.joined[cidr.Addr()] && flow.Orig.Dst == flow.Reply.Src
+	}
+	exempt := slices.ContainsFunc(j.exempt, nat.Member{Group: nat.Exempt, Range: nat.Range{First: to, Last: to}}.Overlaps)
+	return seenAs == from && !exempt && !j.isLocal(to)
+}

@@ -1,0 +1,185 @@
+package filter
+
+import (
+	"cmp"
+	"context"
+	"encoding/binary"
+	"net/netip"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/cnikit/cnikit/internal/nat"
+	"github.com/cnikit/cnikit/internal/nft"
+	"github.com/cnikit/cnikit/reconcile"
+)
+
+// hostFacts are the properties of the host that the rules depend on.
+type hostFacts struct {
+	arriving, leaving string // the reason to track these packets of the tunnel; "": they are not tracked
+	sources           []nat.SourceRoute
+	revision          int // counts the changes after the first look
+}
+
+// hostWatch finds the facts. Events cannot report their changes: iptables-legacy does not have any, and a listener makes the kernel
+// keep a message for each object in the transactions of other programs.
+type hostWatch struct {
+	current atomic.Pointer[hostFacts] // nil before the first look
+
+	mu                     sync.Mutex // orders the looks, and guards the rest
+	inquiry                nft.Inquiry
+	exits                  [2]exit // to the internet, at the last look at the routes
+	due, firewallDue, routesDue time.Time
+}
+
+func (h *hostWatch) facts() hostFacts { return *cmp.Or(h.current.Load(), &hostFacts{}) }
+
+const (
+	tick         = time.Second
+	hostInterval = 2 * time.Second
+	restPerRoute = 5 * time.Millisecond // about 500 times the time to read it
+)
+
+// followHost adapts the rules to the firewall and the routes of the host until ctx ends.
+func (f *Backend) followHost(ctx context.Context, trigger func(...reconcile.Target)) {
+	interval := hostInterval
+	if f.accepts { // pods are cut off until the rules are back
+		interval = tick / 2
+	}
+	ticker := time.NewTicker(interval)
+	defer ticker.Stop()
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-ticker.C:
+		}
+		if f.lookAtHost() {
+			f.wantRules()
+		}
+		if f.accepts && f.admissionLost() {
+			trigger(f.forward)
+		}
+	}
+}
+
+// firstLook finds the facts before the first rules, so that a restart does not change these.
+func (f *Backend) firstLook() {
+	if f.host.current.Load() == nil && f.lookAtHost() {
+		f.wantRules()
+	}
+}
+
+// lookAtHost reports whether known facts have changed. After an error they stay as they are.
+func (f *Backend) lookAtHost() (changed bool) {
+	h := &f.host
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	n, now := f.cluster.nodes(), time.Now()
+	if n == nil || now.Before(h.due) {
+		return false
+	}
+	h.due = now.Add(hostInterval * 3 / 4)
+	before := h.facts()
+	found := before
+	if f.tracking == TrackAlways {
+		found.arriving, found.leaving = "the configuration asks for it", "the configuration asks for it"
+	}
+	_ = f.withRoutes(func(r *routes) error { // the targets report a namespace that cannot be read
+		if f.tracking == TrackWhenNeeded && !now.Before(h.firewallDue) {
+			if arriving, leaving, err := f.needsTracking(&h.inquiry, n, r); err == nil {
+				found.arriving, found.leaving = arriving, leaving
+			}
+			h.firewallDue = now.Add(h.inquiry.Rest)
+		}
+		if !f.config.KeepSources {
+			found.sources = h.sources(n, r, f.config.Inside, before.sources)
+		}
+		return nil
+	})
+	same := (found.arriving == "") == (before.arriving == "") && (found.leaving == "") == (before.leaving == "") && slices.Equal(found.sources, before.sources)
+	if changed = !same && h.current.Load() != nil; changed {
+		found.revision++
+	}
+	h.current.Store(&found)
+	return changed
+}
+
+// sources reads all routes after a rest that grows with their number, and at once after a change of the way to the internet.
+func (h *hostWatch) sources(n *nodes, r *routes, inside []string, before []nat.SourceRoute) []nat.SourceRoute {
+	exits := [2]exit{r.to(internet(true)), r.to(internet(false))}
+	if exits == h.exits && time.Now().Before(h.routesDue) {
+		return before
+	}
+	all, count, err := r.outward(n, inside)
+	h.exits, h.routesDue = exits, time.Now().Add(hostInterval+time.Duration(count)*restPerRoute)
+	if err != nil {
+		return before
+	}
+	return sourceRoutes(all)
+}
+
+// internet returns an address that stands for the destinations of the default route. Firewalls often drop the ranges for
+// documentation. Nothing is sent to it.
+func internet(ipv4 bool) netip.Addr {
+	if ipv4 {
+		return netip.AddrFrom4([4]byte{23, 45, 67, 89})
+	}
+	return netip.AddrFrom16([16]byte{0x26, 0, 0x14, 0, 15: 0x89})
+}
+
+// clientPort stands for the ephemeral ports.
+const clientPort = 40000
+
+// tunnelPackets returns the tracked packets of the tunnel from and to all peers.
+func (f *Backend) tunnelPackets(n *nodes, r *routes) (arriving, leaving nft.Packet) {
+	t, link := f.config.Tunnel, r.linkTo(n.samples[0])
+	header := binary.BigEndian.AppendUint32([]byte{8, 0, 0, 0}, uint32(t.VNI)<<8)
+	arriving = nft.Packet{Peers: n.tunneled, UDP: true, SrcPort: clientPort, DstPort: uint16(t.Port), Data: header}
+	leaving = arriving
+	arriving.Way, arriving.In, arriving.Dst = nft.Arriving, link, n.self.Underlay
+	leaving.Way, leaving.Out, leaving.Src, leaving.FollowNAT = nft.Leaving, link, n.self.Underlay, true
+	return arriving, leaving
+}
+
+func untracked(p nft.Packet) nft.Packet {
+	p.Untracked, p.FollowNAT = true, false
+	return p
+}
+
+// needsTracking returns for each direction why the packets of the tunnel must be tracked, or "".
+func (f *Backend) needsTracking(q *nft.Inquiry, n *nodes, r *routes) (arriving, leaving string, err error) {
+	if len(n.tunneled) == 0 {
+		return "", "", nil
+	}
+	in, out := f.tunnelPackets(n, r)
+	fates, err := f.firewall.Judge(q, []nft.Packet{in, untracked(in), out, untracked(out)})
+	if err != nil {
+		return "", "", err
+	}
+	return stateful(fates[0], fates[1]), cmp.Or(f.translated(fates[2], n, r, out.Out), stateful(fates[2], fates[3])), nil
+}
+
+// stateful returns the reason why a tracked packet passes more likely than an untracked one, or "".
+func stateful(tracked, untracked nft.Fate) string {
+	switch {
+	case !tracked.Safer(untracked):
+		return ""
+	case len(untracked.Blocks) > 0:
+		return untracked.Blocks[0].By + " drops untracked packets"
+	}
+	return "the firewall may drop untracked packets"
+}
+
+// translated names the chain whose translation the packets to the peers need, or returns "". A general rule that masquerades must not
+// apply if the node's address is valid on the link: the source filter of the peers would drop packets from another address.
+func (f *Backend) translated(fate nft.Fate, n *nodes, r *routes, link string) string {
+	switch {
+	case fate.DNAT != "":
+		return fate.DNAT + " translates the destination"
+	case fate.SNAT != "" && (f.config.AdmitAll || link != "" && !r.linkHas(link, n.self.Underlay)):
+		return fate.SNAT + " translates the source"
+	}
+	return ""
+}

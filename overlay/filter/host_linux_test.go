@@ -1,0 +1,475 @@
+package filter_test
+
+import (
+	"bytes"
+	"fmt"
+	"net"
+	"net/netip"
+	"os"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/internal/nft"
+	"github.com/cnikit/cnikit/internal/testenv"
+	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/filter"
+)
+
+func inside() []string { return []string{"pod", "cnikit.5000"} }
+
+// do runs commands, which semicolons separate, on the node.
+func (n *node) do(commands string) (out string) {
+	n.t.Helper()
+	for command := range strings.SplitSeq(commands, ";") {
+		words := strings.Fields(command)
+		out = run(n.t, n.ns, "", words[0], words[1:]...)
+	}
+	return out
+}
+
+// exchange sends a datagram between two sockets, and returns its source if it arrives soon.
+func exchange(t *testing.T, from, to *net.UDPConn, data []byte) (netip.AddrPort, bool) {
+	t.Helper()
+	_, _ = from.WriteTo(data, to.LocalAddr()) // a local firewall may refuse it
+	require.NoError(t, to.SetDeadline(time.Now().Add(50*time.Millisecond)))
+	defer func() { require.NoError(t, to.SetDeadline(time.Now().Add(patience))) }()
+	_, sender, err := to.ReadFromUDPAddrPort(make([]byte, 128))
+	return netip.AddrPortFrom(sender.Addr().Unmap(), sender.Port()), err == nil
+}
+
+// podsConnect waits until datagrams pass between the pods in both directions.
+func (s *site) podsConnect(why string) {
+	s.t.Helper()
+	a, b := listen(s.t, s.a.pod, s.a.addr(0), 0), listen(s.t, s.b.pod, s.b.addr(0), 0)
+	s.a.eventually("packets "+why, func() bool {
+		_, there := exchange(s.t, a, b, []byte("x"))
+		_, back := exchange(s.t, b, a, []byte("x"))
+		return there && back
+	})
+}
+
+func (n *node) obstacles() (all []string) {
+	n.t.Helper()
+	time.Sleep(300 * time.Millisecond) // the rest after the last call, for up to 150 rules
+	found, err := n.backend.Obstacles("pod", "cnikit.5000")
+	require.NoError(n.t, err)
+	for _, o := range found {
+		all = append(all, o.Message+" "+o.Option)
+	}
+	return all
+}
+
+func (n *node) drops() filter.Drops {
+	n.t.Helper()
+	drops, err := n.backend.Drops()
+	require.NoError(n.t, err)
+	return drops
+}
+
+func TestOtherPacketsToThePortPass(t *testing.T) {
+	testenv.NetAdmin(t)
+	t.Parallel()
+	s := newSite(t, filter.Config{Inside: inside()})
+	for family, addr := range []string{outside4, outside6} {
+		client, server := listen(t, s.outside, addr, 4789), listen(t, s.a.pod, s.a.addr(family), 53)
+		for _, answer := range [][]byte{[]byte("x"), []byte("a long answer"), frame(s.b, 42, 9, "another network")} {
+			_, err := client.WriteTo([]byte("?"), server.LocalAddr())
+			require.NoError(t, err)
+			_, sender, err := server.ReadFrom(make([]byte, 8))
+			require.NoError(t, err)
+			_, err = server.WriteTo(answer, sender)
+			require.NoError(t, err)
+			_, err = client.Read(make([]byte, 128))
+			require.NoError(t, err, "%q to %s", answer, addr)
+		}
+	}
+
+	// Node a is the router between node b and a machine with a tunnel of its own, for which it translates addresses.
+	s.a.do("iptables -t nat -A POSTROUTING -d " + beyond4 + " -j MASQUERADE")
+	ip(t, s.b.ns, "route add "+beyond4+" via 192.0.2.1")
+	machine := listen(t, s.outside, beyond4, 4789)
+	send(t, s.b.ns, beyond4, 4789, frame(s.b, 5000, 9, "forwarded"))
+	_, sender, err := machine.ReadFromUDPAddrPort(make([]byte, 128))
+	require.NoError(t, err)
+	require.Equal(t, "192.0.2.1", sender.Addr().Unmap().String())
+	require.Zero(t, s.a.drops())
+}
+
+// Without masquerading the kernel does not track connections, and so does not join fragments before the rules.
+func TestFragmentsDoNotHideTheVNI(t *testing.T) {
+	testenv.NetAdmin(t)
+	t.Parallel()
+	s := newSite(t, filter.Config{Inside: inside(), SkipMasquerade: true, SkipSources: true})
+	var raw *net.IPConn
+	require.NoError(t, s.a.pod.Do(func() (err error) {
+		raw, err = net.DialIP("ip4:255", nil, &net.IPAddr{IP: net.ParseIP(outside4)})
+		return err
+	}))
+	defer raw.Close() //nolint:errcheck // nothing is buffered
+	inPieces := func(id byte, first int, vni uint32) {
+		data := frame(s.b, vni, 9, fmt.Sprint("in pieces ", id))
+		datagram := append([]byte{0x30, 0x39, 4789 >> 8, 4789 & 0xff, 0, byte(8 + len(data)), 0, 0}, data...)
+		header := func(flags, offset byte) []byte {
+			return []byte{0x45, 0, 0, 0, 0, id, flags, offset, 64, 17, 0, 0, 10, 244, 1, 2, 192, 0, 2, 9}
+		}
+		for _, piece := range [][]byte{append(header(0x20, 0), datagram[:first]...), append(header(0, byte(first/8)), datagram[first:]...)} {
+			_, err := raw.Write(piece)
+			require.NoError(t, err)
+		}
+	}
+	there := listen(t, s.outside, outside4, 4789)
+	inPieces(1, 8, 5000)
+	inPieces(2, 16, 5000)
+	inPieces(3, 16, 42)
+	got := make([]byte, 128)
+	n, err := there.Read(got)
+	require.NoError(t, err)
+	require.True(t, bytes.HasSuffix(got[:n], []byte("in pieces 3")), "%q", got[:n])
+	require.Equal(t, filter.Drops{OfPods: 2}, s.a.drops())
+}
+
+func TestDropsAreCountedAndAreNotDrift(t *testing.T) {
+	testenv.NetAdmin(t)
+	t.Parallel()
+	s := newSite(t, filter.Config{Inside: inside()})
+	require.False(t, s.arrives(s.outside, s.b, "192.0.2.2"))
+	require.False(t, s.arrives(s.outside, s.b, "2001:db8::2"))
+	require.False(t, s.arrives(s.b.pod, s.b, "192.0.2.2"))
+	want := filter.Drops{OfUnknownSources: 2, OfPods: 1, Sources: []netip.Addr{netip.MustParseAddr(outside4), netip.MustParseAddr(outside6)}}
+	s.b.eventually("counters", func() bool { return s.b.drops().OfUnknownSources == 2 })
+	require.Equal(t, want, s.b.drops())
+	s.b.stop()
+	s.b.start(filter.Config{Inside: inside()})
+	s.setNodes(s.a, s.b)
+	require.Equal(t, want, s.b.drops(), "a rewrite would reset them")
+
+	s.setNodes(s.a, s.b, &node{peer: newPeer(9)})
+	require.Equal(t, want.Sources[1:], s.b.drops().Sources, "the sender has become a node")
+
+	var commands []string
+	for i := range 100 { // more than the set takes
+		commands = append(commands, fmt.Sprintf("address add 192.0.2.%d/24 dev eth0", 100+i))
+	}
+	ip(t, s.outside, commands...)
+	for i := range 100 {
+		_, err := listen(t, s.outside, fmt.Sprint("192.0.2.", 100+i), 0).WriteTo(frame(s.b, 5000, 9, "x"), &net.UDPAddr{IP: net.ParseIP("192.0.2.2"), Port: 4789})
+		require.NoError(t, err)
+	}
+	s.b.eventually("100 more drops", func() bool { return s.b.drops().OfUnknownSources == 102 })
+}
+
+func TestTheTunnelIsTrackedWhenTheHostNeedsIt(t *testing.T) {
+	testenv.NetAdmin(t)
+	t.Parallel()
+	for name, test := range map[string]struct{ rules, reason string }{
+		"INPUT":  {"TOOL -A INPUT -p udp --dport 4789 -m conntrack --ctstate NEW -j ACCEPT; TOOL -A INPUT -m state --state ESTABLISHED -j ACCEPT; TOOL -P INPUT DROP", "INPUT"},
+		"OUTPUT": {"TOOL -A OUTPUT -m state --state NEW,ESTABLISHED -j ACCEPT; TOOL -P OUTPUT DROP", "OUTPUT"},
+		"DNAT":   {"ip route add 192.0.2.2 via 192.0.2.77; TOOL -t nat -A OUTPUT -d 192.0.2.2 -j DNAT --to 192.0.2.22", "translates the destination"},
+	} {
+		for _, tool := range []string{"iptables-nft", "iptables-legacy"} {
+			t.Run(name+"/"+tool, func(t *testing.T) {
+				t.Parallel()
+				s := newSite(t, filter.Config{})
+				ip(t, s.b.ns, "address add 192.0.2.22/24 dev eth0")
+				s.a.do(strings.ReplaceAll(test.rules, "TOOL", tool))
+				s.podsConnect("with the host's rules")
+				require.Contains(t, s.a.backend.Tracked(), test.reason)
+				require.Empty(t, s.a.obstacles())
+
+				handles := s.a.do("nft -a list table inet cnikit_overlay_cnikit")
+				s.a.stop()
+				s.a.start(filter.Config{})
+				s.setNodes(s.a, s.b)
+				require.Equal(t, handles, s.a.do("nft -a list table inet cnikit_overlay_cnikit"), "a restart does not write")
+
+				s.a.stop()
+				s.a.start(filter.Config{Tracking: filter.TrackNever})
+				s.setNodes(s.a, s.b)
+				require.Regexp(t, test.reason+".* Tracking$", strings.Join(s.a.obstacles(), "\n"))
+			})
+		}
+	}
+}
+
+func TestTheTunnelIsNotTrackedWithoutNeed(t *testing.T) {
+	testenv.NetAdmin(t)
+	t.Parallel()
+	s := newSite(t, filter.Config{})
+	s.a.do("iptables -A INPUT -p udp --dport 4789 -m conntrack --ctstate NEW -j ACCEPT; iptables -P INPUT DROP")
+	s.podsConnect("that are new")
+	s.a.do("iptables -t nat -A POSTROUTING -o eth0 -j MASQUERADE; iptables -t nat -A OUTPUT -d 192.0.2.7 -j DNAT --to 192.0.2.8")
+	s.a.do("iptables -A INPUT -s 192.0.2.0/24 -p udp --dport 4789 -j ACCEPT")
+	s.a.eventually("end of the tracking", func() bool { return s.a.backend.Tracked() == "" })
+
+	s.b.stop()
+	s.b.start(filter.Config{Tracking: filter.TrackAlways})
+	s.setNodes(s.a, s.b)
+	require.NotContains(t, s.b.ruleset(), "notrack")
+}
+
+// The node's address is on the loopback, and only a translated one passes the link.
+func TestTheTunnelFollowsSourceNAT(t *testing.T) {
+	testenv.NetAdmin(t)
+	t.Parallel()
+	s := newSite(t, filter.Config{SkipSources: true})
+	s.b.do("iptables -A INPUT -s 192.0.2.1 -j DROP")
+	ip(t, s.a.ns, "address add 192.0.2.11/24 dev eth0")
+	s.a.do("iptables -t nat -A POSTROUTING -d 192.0.2.2 -j SNAT --to 192.0.2.11")
+	s.podsConnect("from the translated address")
+}
+
+func TestObstaclesNameEachPath(t *testing.T) {
+	testenv.NetAdmin(t)
+	t.Parallel()
+	for rules, want := range map[string]string{
+		"iptables -P FORWARD DROP": "policy of chain FORWARD in the nftables table ip filter: drops packets between the pods of this node and of other nodes.* AcceptForward$",
+		"ip6tables-legacy -A FORWARD -s fd00::/16 -d fd00::/16 -j ACCEPT; ip6tables-legacy -P FORWARD DROP":    "ip6tables-legacy: drops packets from pods to addresses outside of the cluster; .*cluster $",
+		"iptables -A FORWARD -s 10.244.0.0/16 -j ACCEPT; iptables -A FORWARD -j REJECT":                        "a rule of .* from pods to addresses outside.*cluster $",
+		"iptables -A FORWARD -m conntrack --ctstate DNAT -j DROP; nft add table inet cnikit_hostports":         "drops packets to host ports;",
+		"iptables -A FORWARD -m conntrack --ctstate DNAT -j DROP":                                              "^$",
+		"iptables -A FORWARD -m physdev --physdev-is-bridged -j DROP":                                          "drops packets between the pods of this node;",
+		"iptables -A FORWARD -s 192.0.2.0/24 -j DROP":                                                          "drops packets from the addresses of other nodes to pods;",
+		"iptables -A OUTPUT -o cnikit.5000 -j DROP":                                                            "OUTPUT .* drops packets from this node to the pods of other nodes;",
+		"iptables -A INPUT -p udp -s 192.0.2.2 -j DROP":                                                        "INPUT .* tunnel from other nodes, such as 192.0.2.2; accept UDP port 4789",
+		"iptables-legacy -A OUTPUT -p udp --dport 4789 -j DROP":                                                "OUTPUT .* tunnel to other nodes",
+		"iptables -t raw -A PREROUTING -i eth0 -p udp -j DROP":                                                 "PREROUTING .* ip raw: drops packets of the tunnel from",
+		"iptables -A FORWARD -i pod -j ACCEPT; iptables -A FORWARD -o pod -j ACCEPT; iptables -P FORWARD DROP": "^$",
+	} {
+		t.Run(rules, func(t *testing.T) {
+			t.Parallel()
+			n := newSite(t, filter.Config{}).a
+			require.NoError(t, n.ns.Do(func() error { return os.WriteFile("/proc/sys/net/bridge/bridge-nf-call-iptables", []byte("1"), 0) }))
+			n.do(rules)
+			require.Regexp(t, want, strings.Join(n.obstacles(), "\n"))
+		})
+	}
+}
+
+func TestObstaclesOfDirectPaths(t *testing.T) {
+	testenv.NetAdmin(t)
+	t.Parallel()
+	s := newSite(t, filter.Config{})
+	s.a.do("iptables -A INPUT -p udp -j DROP; iptables -A FORWARD -o cnikit.5000 -j DROP")
+	require.Len(t, s.a.obstacles(), 2)
+	s.a.peer.Path, s.b.peer.Path = overlay.Direct, overlay.Direct
+	s.setNodes(s.a, s.b)
+	s.podsConnect("without the tunnel")
+	require.Empty(t, s.a.obstacles())
+	s.a.do("iptables -A FORWARD -i eth0 -s 10.244.0.0/16 -j DROP")
+	require.Regexp(t, "drops packets between the pods of this node and of other nodes;", s.a.obstacles()[0])
+}
+
+func TestAcceptForward(t *testing.T) {
+	testenv.NetAdmin(t)
+	t.Parallel()
+	s := newSite(t, filter.Config{AcceptForward: true})
+	const ours = `-A FORWARD -s 10.244.1.0/24 -m comment --comment "cnikit_overlay_cnikit from 10.244.1.0/24" -j ACCEPT
+-A FORWARD -d 10.244.1.0/24 -m comment --comment "cnikit_overlay_cnikit to 10.244.1.0/24" -j ACCEPT
+`
+	has := func(want string) {
+		t.Helper()
+		s.a.eventually(want, func() bool { return s.a.do("iptables -S FORWARD") == want })
+	}
+	s.a.do("iptables -P FORWARD DROP; ip6tables -P FORWARD DROP")
+	run(t, s.a.ns, "table inet host { chain forward { type filter hook forward priority 10; policy drop; }; }", "nft", "-f", "-")
+	s.podsConnect("with the option")
+	s.a.settled()
+	require.Equal(t, []string{"192.0.2.1", "2001:db8::1", "192.0.2.1", "2001:db8::1", "10.244.1.2", "fd00:1::2"}, s.sources())
+	require.Empty(t, s.a.obstacles())
+	require.Contains(t, s.a.do("ip6tables-save"), `-A FORWARD -d fd00:1::/64 -m comment --comment "cnikit_overlay_cnikit to fd00:1::/64" -j ACCEPT`)
+
+	const theirs = "-P FORWARD DROP\n-A FORWARD -d 192.0.2.7/32 -j DROP\n"
+	s.a.do("iptables -A FORWARD -d 192.0.2.7 -j DROP")
+	has(theirs + ours)
+	run(t, s.a.ns, s.a.do("iptables-save"), "iptables-restore")
+	s.a.settled()
+	has(theirs + ours)
+	run(t, s.a.ns, "*filter\n:FORWARD DROP [0:0]\n-A FORWARD -d 192.0.2.7 -j DROP\nCOMMIT", "iptables-restore")
+	has(theirs + ours)
+	s.a.do("iptables -I FORWARD -i pod -j RETURN")
+	require.Regexp(t, "^the policy of chain FORWARD .* cluster $", strings.Join(s.a.obstacles(), "\n"), "packets do not reach the rules")
+	s.a.do("iptables -D FORWARD 1")
+
+	s.a.stop()
+	s.a.start(filter.Config{})
+	s.setNodes(s.a, s.b)
+	has(theirs)
+	s.a.stop()
+	s.a.start(filter.Config{AcceptForward: true})
+	s.setNodes(s.a, s.b)
+	has(theirs + ours)
+	s.a.stop()
+	require.NoError(t, s.a.backend.Cleanup(t.Context()))
+	require.NotContains(t, s.a.ruleset(), "cnikit")
+}
+
+// flows returns the tracked flows of UDP from a port.
+func (n *node) flows(port uint16) (found []nft.Flow) {
+	n.t.Helper()
+	require.NoError(n.t, n.ns.Do(func() error {
+		return nft.Forget(nil, func(f nft.Flow) bool {
+			if f.Orig.Src.Port() == port {
+				found = append(found, f)
+			}
+			return false
+		})
+	}))
+	return found
+}
+
+func (n *node) eventuallyFrom(want string, from, to *net.UDPConn) {
+	n.t.Helper()
+	n.eventually("datagram from "+want, func() bool {
+		sender, _ := exchange(n.t, from, to, []byte("x"))
+		return sender.Addr().String() == want
+	})
+}
+
+func TestFlowsFollowMasquerading(t *testing.T) {
+	testenv.NetAdmin(t)
+	t.Parallel()
+	keep := []netip.Prefix{netip.MustParsePrefix("198.51.100.0/24")}
+	s := newSite(t, filter.Config{SkipMasquerade: true})
+	s.a.do("iptables -t nat -A POSTROUTING -m mark --mark 1 -j MASQUERADE; ip6tables -t nat -A POSTROUTING -m mark --mark 1 -j MASQUERADE")
+	pod := listen(t, s.a.pod, "", 123)
+	servers := []*net.UDPConn{listen(t, s.outside, outside4, 123), listen(t, s.outside, outside6, 123)}
+	for family, server := range servers {
+		s.a.eventuallyFrom(s.a.addr(family), pod, server)
+	}
+	others := listen(t, s.a.pod, "", 124)
+	for _, server := range []*net.UDPConn{listen(t, s.outside, beyond4, 0), listen(t, s.b.pod, s.b.addr(0), 0), listen(t, s.a.ns, "192.0.2.1", 0)} {
+		s.a.eventuallyFrom(s.a.addr(0), others, server)
+	}
+	client, server := connect(t, s.a.pod, s.outside, outside4)
+
+	s.a.stop()
+	s.a.start(filter.Config{KeepSource: keep})
+	s.setNodes(s.a, s.b)
+	s.a.eventuallyFrom("192.0.2.1", pod, servers[0])
+	s.a.eventuallyFrom("2001:db8::1", pod, servers[1])
+	require.Len(t, s.a.flows(124), 3, "other flows stay")
+	_, err := client.Write([]byte("x"))
+	require.NoError(t, err)
+	_, err = server.Read(make([]byte, 1))
+	require.NoError(t, err, "a connection that works stays")
+}
+
+// connect returns the ends of a TCP connection.
+func connect(t *testing.T, from, to *cnitest.Namespace, addr string) (client, server net.Conn) {
+	t.Helper()
+	var listener net.Listener
+	require.NoError(t, to.Do(func() (err error) {
+		listener, err = net.Listen("tcp", addr+":0")
+		return err
+	}))
+	t.Cleanup(func() { _ = listener.Close() })
+	require.NoError(t, from.Do(func() (err error) {
+		client, err = net.DialTimeout("tcp", listener.Addr().String(), patience)
+		return err
+	}))
+	server, err := listener.Accept()
+	require.NoError(t, err)
+	t.Cleanup(func() { _, _ = client.Close(), server.Close() })
+	require.NoError(t, server.SetDeadline(time.Now().Add(patience)))
+	return client, server
+}
+
+// The kernel itself ends a masqueraded flow only if its interface changes.
+func TestFlowsToANewPeerLoseTheirMasquerading(t *testing.T) {
+	testenv.NetAdmin(t)
+	t.Parallel()
+	s := newSite(t, filter.Config{})
+	ip(t, s.outside, "address add 10.244.9.2/32 dev lo")
+	pod, server := listen(t, s.a.pod, "", 0), listen(t, s.outside, "10.244.9.2", 0)
+	s.a.eventuallyFrom("192.0.2.1", pod, server)
+	ip(t, s.a.ns, "route add 10.244.9.2 via "+outside4)
+	s.setNodes(s.a, s.b, &node{peer: newPeer(9)})
+	s.a.eventuallyFrom(s.a.addr(0), pod, server)
+}
+
+func TestPodsLeaveWithTheSourceOfTheRoute(t *testing.T) {
+	testenv.NetAdmin(t)
+	t.Parallel()
+	s := newSite(t, filter.Config{})
+	second := newNamespace(t)
+	ip(t, s.a.ns, "link add eth1 up type veth peer name eth0 netns "+second.Path(), "address add 203.0.113.1/24 dev eth1",
+		"address add 198.18.0.1/32 dev eth0", "address add 2001:db8:18::1/128 dev lo", "address add 192.0.2.11/24 dev eth0",
+		"route replace default via "+outside4+" src 198.18.0.1", "route replace default via "+outside6+" src 2001:db8:18::1",
+		"route add 198.51.100.16/28 via "+outside4, "route add 198.51.100.20/30 via "+outside4+" src 192.0.2.11")
+	ip(t, second, "address add 203.0.113.9/24 dev eth0", "link set eth0 up")
+	ip(t, s.outside, "address add 198.51.100.17/32 dev lo", "address add 198.51.100.21/32 dev lo",
+		"route add 198.18.0.0/24 via 192.0.2.1", "route add 2001:db8:18::1 via 2001:db8::1")
+	s.a.eventually("rules", func() bool { return strings.Count(s.a.ruleset(), " snat ") == 3 })
+	for _, addr := range []string{beyond4, beyond6, outside4, outside6, "198.51.100.17", "198.51.100.21"} {
+		require.Equal(t, source(t, s.a.ns, s.outside, addr), source(t, s.a.pod, s.outside, addr), "to %s", addr)
+	}
+	require.Equal(t, "203.0.113.1", source(t, s.a.pod, second, "203.0.113.9"))
+	require.Equal(t, s.a.addr(0), source(t, s.a.pod, s.b.pod, s.b.addr(0)))
+	s.a.eventuallyFrom("192.0.2.1", listen(t, s.a.ns, "192.0.2.1", 0), listen(t, s.outside, beyond4, 0))
+
+	pod, server := listen(t, s.a.pod, "", 0), listen(t, s.outside, beyond4, 0)
+	s.a.eventuallyFrom("198.18.0.1", pod, server)
+	ip(t, s.a.ns, "address add 198.18.0.2/32 dev eth0", "route replace default via "+outside4+" src 198.18.0.2", "address del 198.18.0.1/32 dev eth0")
+	s.a.eventuallyFrom("198.18.0.2", pod, server)
+}
+
+// A routing protocol gives each of its routes the address on the loopback as source.
+func TestManyRoutesNeedFewRules(t *testing.T) {
+	testenv.NetAdmin(t)
+	t.Parallel()
+	s := newSite(t, filter.Config{})
+	commands := []string{"address add 198.18.0.1/32 dev lo", "route del default"}
+	for i := range 200 {
+		commands = append(commands, fmt.Sprintf("route add 198.51.100.%d via %s src 198.18.0.1", i, outside4))
+	}
+	ip(t, s.a.ns, commands...)
+	s.a.eventually("one rule", func() bool { return strings.Count(s.a.ruleset(), " snat ") == 1 })
+	require.Equal(t, "198.18.0.1", source(t, s.a.pod, s.outside, beyond4))
+	require.Equal(t, "192.0.2.1", source(t, s.a.pod, s.outside, outside4))
+}
+
+// A host saves its rules, and restores them at the next boot.
+func TestRulesReadBack(t *testing.T) {
+	testenv.NetAdmin(t)
+	t.Parallel()
+	for name, c := range map[string]filter.Config{
+		"default": {Inside: inside(), AcceptForward: true, KeepSource: []netip.Prefix{netip.MustParsePrefix("203.0.113.0/24")}},
+		"open":    {SkipMasquerade: true, SkipSources: true, Tracking: filter.TrackAlways},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			s := newSite(t, c)
+			s.a.stop()
+			ip(t, s.a.ns, "address add 192.0.2.11/24 dev eth0", "route replace default via "+outside4+" src 192.0.2.11",
+				"address add 2001:db8:18::1/128 dev lo", "route add 2001:db8:1::/48 via "+outside6+" src 2001:db8:18::1")
+			s.a.do("iptables -P FORWARD " + map[bool]string{true: "DROP", false: "ACCEPT"}[c.AcceptForward])
+			s.a.start(c)
+			other := &node{peer: newPeer(20)}
+			other.peer.Tunnel.Port, other.peer.PodCIDRs[0] = 8472, netip.MustParsePrefix("10.244.20.0/23")
+			s.setNodes(s.a, s.b, other)
+			s.a.stop()
+			want := s.sources()
+			if !c.SkipSources {
+				require.False(t, s.arrives(s.outside, s.a, "192.0.2.1"))
+			}
+
+			stateless := func() []string { return slices.Sorted(strings.Lines(s.a.do("nft --stateless list ruleset"))) }
+			before := stateless()
+			run(t, s.a.ns, "flush ruleset\n"+s.a.ruleset(), "nft", "-f", "-")
+			require.Equal(t, before, stateless())
+			require.Equal(t, want, s.sources())
+			if !c.SkipSources {
+				require.False(t, s.arrives(s.outside, s.a, "192.0.2.1"))
+			}
+			s.a.start(c)
+			s.setNodes(s.a, s.b)
+			require.NotContains(t, s.a.ruleset(), "10.244.20.0")
+			require.Equal(t, want, s.sources())
+		})
+	}
+}

@@ -1,0 +1,269 @@
+package filter
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"net/netip"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/cnikit/cnikit/internal/nat"
+	"github.com/cnikit/cnikit/internal/nft"
+	"github.com/cnikit/cnikit/overlay"
+)
+
+// Drops counts the packets to the tunnel that the rules have dropped. The numbers begin at 0 whenever the rules are written.
+type Drops struct {
+	OfUnknownSources uint64 // by the source filter
+	OfPods           uint64
+
+	// Sources has the senders that the source filter has dropped in the last minute and that are still not nodes: up to 64 of each
+	// family, sorted.
+	Sources []netip.Addr
+}
+
+// Drops reads the counters from the kernel. They are 0 without the rules.
+func (f *Backend) Drops() (Drops, error) {
+	var d nat.OverlayDrops
+	err := f.open(layout{}, func(o *nat.Overlay) (err error) {
+		d, err = o.Drops()
+		return err
+	})
+	if len(d.Strangers) > 0 {
+		n := cmp.Or(f.cluster.nodes(), &nodes{})
+		d.Strangers = slices.DeleteFunc(d.Strangers, func(a netip.Addr) bool { return f.config.AdmitAll || slices.Contains(n.tunneled, a) })
+		slices.SortFunc(d.Strangers, netip.Addr.Compare)
+	}
+	return Drops{OfUnknownSources: d.OfStrangers, OfPods: d.OfPods, Sources: d.Strangers}, err
+}
+
+// Tracked returns the reason why connection tracking sees packets of the tunnel, or "" if it does not. See [Tracking].
+func (f *Backend) Tracked() string {
+	facts := f.host.facts()
+	return cmp.Or(facts.arriving, facts.leaving)
+}
+
+// An Obstacle is a chain of the host's firewall that keeps packets of the network from their destination.
+type Obstacle struct {
+	Message string // names the chain, the packets, and the rules that the firewall needs
+	Option  string // the field of [Config] that removes the obstacle, too: "AcceptForward", "Tracking" or ""
+}
+
+// inspector has the last result of [Backend.Obstacles].
+type inspector struct {
+	mu      sync.Mutex
+	inquiry nft.Inquiry
+	due     time.Time
+	found   []Obstacle
+}
+
+// Obstacles evaluates the rules of nftables, iptables-nft and iptables-legacy for packets of the tunnel, between pods, from pods to the
+// outside, to host ports if there are any, and from nodes to pods. podLink and tunnelLink name the interfaces that lead to the pods of
+// this node and of other nodes. A rule that cannot be evaluated is assumed to let packets pass.
+//
+// The result is empty before the first topology. After many rules had to be read, it is repeated for a time that grows with their number.
+func (f *Backend) Obstacles(podLink, tunnelLink string) ([]Obstacle, error) {
+	i := &f.inspector
+	i.mu.Lock()
+	defer i.mu.Unlock()
+	n := f.cluster.nodes()
+	if n == nil || time.Now().Before(i.due) {
+		return slices.Clone(i.found), nil
+	}
+	err := f.withRoutes(func(r *routes) error {
+		all := paths{nodes: n, routes: r, pods: podLink, tunnel: tunnelLink, masquerade: !f.config.KeepSources, hostPorts: nat.HasHostPorts()}
+		for _, cidr := range n.self.PodCIDRs {
+			all.addFamily(cidr)
+		}
+		found, err := f.obstacles(&i.inquiry, &all)
+		if err == nil {
+			i.found = found
+		}
+		return err
+	})
+	i.due = time.Now().Add(i.inquiry.Rest)
+	if errors.Is(err, errors.ErrUnsupported) {
+		err = nil
+	}
+	return slices.Clone(i.found), err
+}
+
+func (f *Backend) obstacles(q *nft.Inquiry, all *paths) ([]Obstacle, error) {
+	pods := len(all.packets)
+	if len(all.tunneled) > 0 {
+		in, out := f.tunnelPackets(all.nodes, all.routes)
+		all.packets = append(all.packets, in, untracked(in), out, untracked(out))
+	}
+	pending := f.admissionPending()
+	fates, err := f.firewall.Judge(q, all.packets)
+	if err != nil {
+		return nil, err
+	}
+	found := f.podObstacles(all, fates[:pods], pending || f.admissionPending())
+	if tunnel := fates[pods:]; len(tunnel) > 0 {
+		found = slices.Concat(found, f.tunnelObstacles("from", tunnel[0], tunnel[1]), f.tunnelObstacles("to", tunnel[2], tunnel[3]))
+		if reason := f.translated(tunnel[2], all.nodes, all.routes, all.packets[pods+2].Out); reason != "" && f.tracking == TrackNever {
+			found = append(found, Obstacle{reason + " of packets to other nodes, but not of the untracked packets of the tunnel; exempt them from the rule", "Tracking"})
+		}
+	}
+	return found, nil
+}
+
+// tunnelObstacles returns the chains that drop the packets from or to the peers.
+func (f *Backend) tunnelObstacles(direction string, tracked, untracked nft.Fate) (found []Obstacle) {
+	blocks := tracked.Blocks
+	if f.tracking == TrackNever || f.tracking == TrackWhenNeeded && !tracked.Safer(untracked) {
+		blocks = untracked.Blocks
+	}
+	for _, b := range blocks {
+		o := Obstacle{Message: fmt.Sprintf("%s: drops packets of the tunnel %s other nodes, such as %v; accept UDP port %d %[2]s the addresses of all nodes",
+			b.By, direction, b.Peer, f.config.Tunnel.Port)}
+		if !slices.ContainsFunc(tracked.Blocks, func(other nft.Block) bool { return other.By == b.By }) {
+			o.Message, o.Option = o.Message+", also for untracked packets", "Tracking"
+		}
+		found = append(found, o)
+	}
+	return found
+}
+
+// podObstacles returns one obstacle for each chain, with all paths that it cuts. While the rules of AcceptForward are pending, it omits
+// the chains that are about to get them.
+func (f *Backend) podObstacles(all *paths, fates []nft.Fate, pending bool) (found []Obstacle) {
+	type cause struct {
+		nft.Block
+		forwarded bool
+	}
+	var causes []cause
+	cut := map[cause][]string{}
+	for i, fate := range fates {
+		for _, b := range fate.Blocks {
+			b.Peer = netip.Addr{}
+			c := cause{b, all.packets[i].Way == nft.Forwarded}
+			if cut[c] == nil {
+				causes = append(causes, c)
+			}
+			if !slices.Contains(cut[c], all.names[i]) {
+				cut[c] = append(cut[c], all.names[i])
+			}
+		}
+	}
+	for _, c := range causes {
+		o := Obstacle{Message: fmt.Sprintf("%s: drops packets %s; accept packets ", c.By, enumerate(cut[c]))}
+		switch {
+		case !c.forwarded:
+			o.Message += "between this host and the Pod CIDRs of the cluster"
+		case c.Amendable && pending: // the target reports a failure to add the rules
+			continue
+		case c.Amendable && !f.accepts:
+			o.Option = "AcceptForward"
+			fallthrough
+		default:
+			o.Message += "that the host forwards from and to the Pod CIDRs of the cluster"
+		}
+		found = append(found, o)
+	}
+	return found
+}
+
+func enumerate(parts []string) string {
+	text := parts[0]
+	for i, part := range parts[1:] {
+		if text += ", "; i == len(parts)-2 {
+			text += "and "
+		}
+		text += part
+	}
+	return text
+}
+
+// paths collects examples of the packets of pods.
+type paths struct {
+	*nodes
+	routes                *routes
+	pods, tunnel          string // interfaces
+	masquerade, hostPorts bool
+
+	packets []nft.Packet
+	names   []string // of the path of each packet
+}
+
+// add adds the first packet of a connection and its answer. If its port is unknown, a firewall that passes some ports is not an
+// obstacle.
+func (p *paths) add(name string, first nft.Packet) {
+	first.SrcPort = clientPort
+	p.packets, p.names = append(p.packets, first, first.Answer()), append(p.names, name, name)
+}
+
+// addBetweenPods adds a connection to a port that firewalls do not name, because pods need all ports.
+func (p *paths) addBetweenPods(name string, first nft.Packet) {
+	first.DstPort = clientPort + 1
+	p.add(name, first)
+}
+
+func firstPod(cidr netip.Prefix) netip.Addr { return cidr.Addr().Next().Next() }
+
+func (p *paths) addFamily(own netip.Prefix) {
+	pod := firstPod(own)
+	if len(p.samples[0])+len(p.samples[1]) == 0 { // the rules must be ready for the first peer
+		p.addPeers(own, p.tunnel, []overlay.Peer{{PodCIDRs: []netip.Prefix{own}}})
+	}
+	p.addPeers(own, p.tunnel, p.samples[0])
+	p.addPeers(own, p.routes.linkTo(p.samples[1]), p.samples[1])
+	if p.routes.filtersBridges(pod.Is4()) {
+		p.addBetweenPods("between the pods of this node", nft.Packet{In: p.pods, Out: p.pods, Src: pod, Dst: pod.Next(), Bridged: true})
+	}
+	if outside, link := p.outside(pod); link != "" {
+		p.add("from pods to addresses outside of the cluster", nft.Packet{In: p.pods, Out: link, Src: pod, Dst: outside, SNAT: p.masquerade})
+		if p.hostPorts {
+			p.add("to host ports", nft.Packet{In: link, Out: p.pods, Src: outside, Dst: pod, DNAT: true})
+		}
+	}
+	p.add("from this node to its pods", nft.Packet{Way: nft.Leaving, Out: p.pods, Src: own.Addr().Next(), Dst: pod})
+}
+
+// addPeers adds the packets from and to peers behind one interface.
+func (p *paths) addPeers(own netip.Prefix, link string, peers []overlay.Peer) {
+	pod := firstPod(own)
+	var pods, hosts []netip.Addr // hosts has the sources of the nodes' own packets
+	for _, peer := range peers {
+		at := slices.IndexFunc(peer.PodCIDRs, func(cidr netip.Prefix) bool { return cidr.Addr().Is4() == pod.Is4() })
+		if at < 0 {
+			continue
+		}
+		pods = append(pods, firstPod(peer.PodCIDRs[at]))
+		if addr := peer.Address(pod); addr.IsValid() {
+			hosts = append(hosts, addr)
+		}
+	}
+	if len(pods) == 0 {
+		return
+	}
+	const between = "between the pods of this node and of other nodes"
+	p.addBetweenPods(between, nft.Packet{In: p.pods, Out: link, Src: pod, Peers: pods})
+	p.addBetweenPods(between, nft.Packet{In: link, Out: p.pods, Peers: pods, Dst: pod})
+	if len(hosts) == 0 {
+		return
+	}
+	p.add("from the addresses of other nodes to pods", nft.Packet{In: link, Out: p.pods, Peers: hosts, Dst: pod})
+	for _, source := range []netip.Addr{p.routes.to(pods[0]).source, p.self.Address(pod)} {
+		if source.IsValid() {
+			p.add("from this node to the pods of other nodes", nft.Packet{Way: nft.Leaving, Out: link, Src: source, Peers: pods})
+		}
+	}
+}
+
+// outside returns an address outside of the cluster in the family of a pod, and the interface to it: an address of the internet, or
+// without a route to that a neighbour of the node.
+func (p *paths) outside(pod netip.Addr) (netip.Addr, string) {
+	for _, addr := range []netip.Addr{internet(pod.Is4()), p.self.Address(pod).Next(), p.self.Address(pod).Prev()} {
+		if !addr.IsValid() {
+			continue
+		}
+		if link := p.routes.to(addr).link; link != "" {
+			return addr, link
+		}
+	}
+	return netip.Addr{}, ""
+}

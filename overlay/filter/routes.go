@@ -1,0 +1,96 @@
+package filter
+
+import (
+	"cmp"
+	"maps"
+	"net/netip"
+	"slices"
+
+	"github.com/cnikit/cnikit/internal/nat"
+	"github.com/cnikit/cnikit/overlay"
+)
+
+// An exit is the way of the node's own packets to an address. It is zero if there is none.
+type exit struct {
+	link   string
+	source netip.Addr
+}
+
+// linkTo returns the interface that leads to all these peers, or "".
+func (r *routes) linkTo(peers []overlay.Peer) (link string) {
+	for i, p := range peers {
+		next := r.to(p.Underlay).link
+		if i > 0 && next != link {
+			return ""
+		}
+		link = next
+	}
+	return link
+}
+
+// A route is a next hop of the main table. Its Source is valid only if masquerading would select another address.
+type route struct {
+	nat.SourceRoute
+	metric int
+}
+
+// These limit the routes in memory, and the rules for them. Beyond the limits, packets are masqueraded.
+const (
+	mostRoutes  = 20_000
+	mostSources = 32
+)
+
+// sourceRoutes returns few rules that select the same sources as the routes.
+func sourceRoutes(all []route) (rules []nat.SourceRoute) {
+	type side struct {
+		link string
+		bits int
+	}
+	sides := map[side][]route{}
+	for _, r := range all {
+		s := side{r.Link, r.To.Addr().BitLen()}
+		sides[s] = append(sides[s], r)
+	}
+	order := func(a, b side) int { return cmp.Or(cmp.Compare(a.bits, b.bits), cmp.Compare(a.link, b.link)) }
+	for _, s := range slices.SortedFunc(maps.Keys(sides), order) {
+		few, ok := condense(sides[s], mostSources-len(rules))
+		if !ok {
+			few, _ = condense(withUsualSource(sides[s]), mostSources-len(rules))
+		}
+		rules = append(rules, few...)
+	}
+	return rules
+}
+
+// condense omits the routes of a link that have the source of the next wider one, and returns the others, the narrowest first.
+func condense(all []route, most int) (rules []nat.SourceRoute, ok bool) {
+	slices.SortStableFunc(all, func(a, b route) int {
+		return cmp.Or(a.To.Bits()-b.To.Bits(), a.To.Addr().Compare(b.To.Addr()), cmp.Compare(a.metric, b.metric))
+	})
+	for i, r := range all {
+		var wider netip.Addr
+		if at := slices.IndexFunc(rules, func(w nat.SourceRoute) bool { return w.To.Contains(r.To.Addr()) }); at >= 0 {
+			wider = rules[at].Source
+		}
+		if r.Source == wider || i > 0 && all[i-1].To == r.To {
+			continue
+		}
+		if rules = slices.Insert(rules, 0, r.SourceRoute); len(rules) > most {
+			return nil, false
+		}
+	}
+	return rules, true
+}
+
+// withUsualSource adds a default route with the most frequent source, for a link with many routes from a routing protocol. It does
+// not change a result, because each packet on the link has one of the other routes.
+func withUsualSource(all []route) []route {
+	counts, usual := map[netip.Addr]int{}, all[0]
+	for _, r := range all {
+		if counts[r.Source]++; counts[r.Source] > counts[usual.Source] {
+			usual = r
+		}
+	}
+	usual.To, usual.metric = netip.PrefixFrom(usual.To.Addr(), 0).Masked(), 1<<31-1
+	return append(all, usual)
+}

@@ -1,0 +1,157 @@
+package filter
+
+import (
+	"net"
+	"net/netip"
+	"slices"
+
+	"github.com/vishvananda/netlink"
+	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/internal/nat"
+	"github.com/cnikit/cnikit/internal/nl"
+)
+
+// routes reads the routes and addresses of the host during one look.
+type routes struct {
+	conn  *nl.Conn
+	links map[int]netlink.Link
+	addrs map[int][]nl.LinkAddr
+}
+
+// withRoutes runs a function in the network namespace.
+func (f *Backend) withRoutes(do func(*routes) error) error {
+	return f.inside(func() error {
+		conn, err := nl.Open()
+		if err != nil {
+			return err
+		}
+		defer conn.Close()
+		return do(&routes{conn: conn, links: map[int]netlink.Link{}, addrs: map[int][]nl.LinkAddr{}})
+	})
+}
+
+func addrOf(ip net.IP) netip.Addr {
+	addr, _ := netip.AddrFromSlice(ip)
+	return addr.Unmap()
+}
+
+// name returns the name of an interface, or "".
+func (r *routes) name(index int) string {
+	link, known := r.links[index]
+	if !known {
+		link, _ = r.conn.BriefLinkByIndex(index)
+		r.links[index] = link
+	}
+	if link == nil {
+		return ""
+	}
+	return link.Attrs().Name
+}
+
+// addresses returns the addresses of an interface, in the order of the kernel.
+func (r *routes) addresses(index int) []nl.LinkAddr {
+	if _, known := r.addrs[index]; !known && r.name(index) != "" {
+		r.addrs[index], _ = r.conn.LinkAddrs(r.links[index], netlink.FAMILY_ALL)
+	}
+	return r.addrs[index]
+}
+
+func (r *routes) to(addr netip.Addr) exit {
+	found, err := r.conn.RouteTo(addr)
+	if err != nil || len(found) == 0 || found[0].Type != unix.RTN_UNICAST {
+		return exit{}
+	}
+	return exit{r.name(found[0].LinkIndex), addrOf(found[0].Src)}
+}
+
+func (r *routes) isLocal(addr netip.Addr) bool {
+	found, err := r.conn.RouteTo(addr)
+	return err == nil && len(found) > 0 && found[0].Type != unix.RTN_UNICAST
+}
+
+func (r *routes) linkHas(name string, addr netip.Addr) bool {
+	link, err := r.conn.BriefLink(name)
+	return err == nil && slices.ContainsFunc(r.addresses(link.Attrs().Index), func(a nl.LinkAddr) bool { return a.Prefix.Addr() == addr })
+}
+
+// outward returns the routes that lead out of the cluster, and the number of all routes.
+func (r *routes) outward(n *nodes, inside []string) (all []route, count int, err error) {
+	type hop struct {
+		route
+		index int
+		via   netip.Addr
+	}
+	var hops []hop
+	withSource := map[int]bool{}
+	_, err = r.conn.RoutesWhere(nil, 0, netlink.FAMILY_ALL, func(k netlink.Route) bool {
+		to := destination(k)
+		cidr, toPods := n.podCIDR(to.Addr())
+		if count++; k.Type != unix.RTN_UNICAST || toPods && cidr.Bits() <= to.Bits() || to.Addr().IsLinkLocalUnicast() || len(hops) > mostRoutes {
+			return false
+		}
+		for _, h := range append(k.MultiPath, &netlink.NexthopInfo{LinkIndex: k.LinkIndex, Gw: k.Gw}) {
+			hops = append(hops, hop{route{nat.SourceRoute{To: to, Source: addrOf(k.Src)}, k.Priority}, h.LinkIndex, addrOf(h.Gw)})
+			withSource[h.LinkIndex] = withSource[h.LinkIndex] || k.Src != nil
+		}
+		return false
+	})
+	if err != nil || len(hops) > mostRoutes {
+		return nil, count, err
+	}
+	for _, h := range hops {
+		if h.index == 0 || !withSource[h.index] {
+			continue
+		}
+		if h.Link = r.name(h.index); h.Link == "" || slices.Contains(inside, h.Link) {
+			continue
+		}
+		if !h.via.IsValid() {
+			h.via = h.To.Addr()
+		}
+		if !h.Source.IsGlobalUnicast() || h.Source == masqueraded(r.addresses(h.index), h.via) {
+			h.Source = netip.Addr{}
+		}
+		all = append(all, h.route)
+	}
+	return all, count, nil
+}
+
+func destination(r netlink.Route) netip.Prefix {
+	var addr netip.Addr
+	var bits int
+	if r.Dst != nil {
+		addr = addrOf(r.Dst.IP)
+		bits, _ = r.Dst.Mask.Size()
+	}
+	switch {
+	case bits > 0:
+		return netip.PrefixFrom(addr, bits)
+	case r.Family == netlink.FAMILY_V4:
+		return netip.PrefixFrom(netip.IPv4Unspecified(), 0)
+	}
+	return netip.PrefixFrom(netip.IPv6Unspecified(), 0)
+}
+
+// masqueraded returns the address that the kernel selects among those of a link for a next hop, if that is certain. For IPv4 it is the
+// first one in the subnet of the next hop, or else the first one.
+func masqueraded(addrs []nl.LinkAddr, via netip.Addr) netip.Addr {
+	addrs = slices.DeleteFunc(slices.Clone(addrs), func(a nl.LinkAddr) bool {
+		return a.Scope != unix.RT_SCOPE_UNIVERSE || a.Prefix.Addr().Is4() != via.Is4()
+	})
+	if len(addrs) == 0 || via.Is6() && len(addrs) > 1 {
+		return netip.Addr{}
+	}
+	at := slices.IndexFunc(addrs, func(a nl.LinkAddr) bool { return a.Prefix.Contains(via) })
+	return addrs[max(at, 0)].Prefix.Addr()
+}
+
+// filtersBridges reports whether the chains of a family see the packets between the ports of a bridge.
+func (r *routes) filtersBridges(ipv4 bool) bool {
+	setting := "net/bridge/bridge-nf-call-ip6tables"
+	if ipv4 {
+		setting = "net/bridge/bridge-nf-call-iptables"
+	}
+	on, _ := r.conn.Sysctl(setting) // missing without br_netfilter
+	return on == "1"
+}

@@ -1,0 +1,25 @@
+//go:build !linux
+
+package filter
+
+import (
+	"errors"
+	"net/netip"
+)
+
+// routes cannot be read on this platform.
+type routes struct{}
+
+func (f *Backend) withRoutes(func(*routes) error) error { return errors.ErrUnsupported }
+
+func (r *routes) to(netip.Addr) exit { return exit{} }
+
+func (r *routes) isLocal(netip.Addr) bool { return false }
+
+func (r *routes) linkHas(string, netip.Addr) bool { return false }
+
+func (r *routes) outward(*nodes, []string) ([]route, int, error) {
+	return nil, 0, errors.ErrUnsupported
+}
+
+func (r *routes) filtersBridges(bool) bool { return false }
