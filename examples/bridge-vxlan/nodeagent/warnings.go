@@ -8,10 +8,8 @@ import (
 	"net/netip"
 	"path/filepath"
 	"slices"
-	"strings"
 	"time"
 
-	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/ipam"
 	"github.com/cnikit/cnikit/ipam/plugin"
 )
@@ -26,7 +24,7 @@ func (a *agent) lookForWarnings() {
 	}
 	a.updating.Lock()
 	defer a.updating.Unlock()
-	found := slices.Concat(a.backend.Warnings(), a.bridgeWarnings(), a.failures(), a.firewalls(), a.full(), a.opts.precedence(), a.opts.missingPlugins(), a.featureWarnings())
+	found := slices.Concat(a.backend.Warnings(), a.bridgeWarnings(), a.failures(), a.full(), a.opts.precedence(), a.opts.missingPlugins(), a.featureWarnings())
 	found = append(found, texts(flatten(errors.Join(a.cacheError, a.advertiseError, a.linkError)))...)
 	for _, text := range found {
 		if !slices.Contains(a.warnings, text) {
@@ -56,14 +54,10 @@ func (a *agent) warnOf(field *error) func(error) {
 	}
 }
 
-// firewallInterval is the minimum time between two reads of the firewall rules: nodes may have
-// thousands.
-const firewallInterval = 5 * time.Second
-
 // failures returns the failing targets of this node if pods can still be attached. Failures for
 // other nodes are in the targets of the report.
 func (a *agent) failures() (found []string) {
-	local := []string{a.bridge.Name(), a.podMTU.Name(), "vxlan listener", "vxlan sysctls", "vxlan addresses", "filter addresses", "filter rules"}
+	local := []string{a.bridge.Name(), a.podMTU.Name(), "vxlan listener", "vxlan sysctls", "vxlan addresses", "filter addresses", "filter rules", "filter forward"}
 	if t, _ := a.tracker.Summary(); t.Self != nil && a.attaches(t.Self.PodCIDRs) {
 		for _, target := range a.needed() {
 			local = append(local, target.Name())
@@ -119,50 +113,4 @@ func (a *agent) fullRanges(ctx context.Context) []string {
 		a.fullFindings = nil // STATUS reports other errors
 	}
 	return a.fullFindings
-}
-
-// firewalls returns the rules that drop packets between pods of this node and of other nodes.
-func (a *agent) firewalls() []string {
-	if time.Since(a.firewallRead) < firewallInterval {
-		return a.firewallFindings
-	}
-	a.firewallRead, a.firewallFindings = time.Now(), nil
-	host, err := netif.Current()
-	if err != nil {
-		return nil
-	}
-	defer host.Close()
-	for _, flow := range a.flows() {
-		by, err := host.DroppedBy(flow)
-		if err != nil || by == "" || slices.ContainsFunc(a.firewallFindings, func(s string) bool { return strings.HasPrefix(s, by) }) {
-			continue
-		}
-		a.firewallFindings = append(a.firewallFindings, fmt.Sprintf("%s: drops packets between the pods of this node and of other nodes (%s to %s); accept packets that the host forwards from and to the Pod CIDRs of the cluster",
-			by, flow.In, flow.Out))
-	}
-	return a.firewallFindings
-}
-
-// flows returns the flows between a pod of this node and a pod of another node, in both directions
-// and each family.
-func (a *agent) flows() (flows []netif.Flow) {
-	t, _ := a.tracker.Summary()
-	if t.Self == nil {
-		return nil
-	}
-	pod := func(cidr netip.Prefix) netip.Addr { return cidr.Addr().Next().Next() }
-	for _, own := range t.Self.PodCIDRs {
-		other := own // if there are no other nodes
-		if peer := a.sample.Load(); peer != nil {
-			for _, cidr := range peer.PodCIDRs {
-				if cidr.Addr().Is4() == own.Addr().Is4() {
-					other = cidr
-				}
-			}
-		}
-		flows = append(flows,
-			netif.Flow{In: a.opts.bridge, Out: a.opts.device, Src: pod(own), Dst: pod(other)},
-			netif.Flow{In: a.opts.device, Out: a.opts.bridge, Src: pod(other), Dst: pod(own)})
-	}
-	return flows
 }

@@ -208,8 +208,9 @@ func TestAFirewallThatDropsPacketsOfPodsIsReported(t *testing.T) {
 		a.do(t, tool+" -P FORWARD DROP")
 		a.warned(t, by)
 		p.requireCutOff(t, q.ips[0], "the policy is to drop")
-		a.do(t, tool+" -I FORWARD -s 10.244.0.0/16 -j ACCEPT")
-		a.do(t, tool+" -I FORWARD -d 10.244.0.0/16 -j ACCEPT")
+		for _, rule := range []string{"-N PODS", "-A PODS -s 10.244.0.0/16 -j ACCEPT", "-A PODS -d 10.244.0.0/16 -j ACCEPT", "-I FORWARD -j PODS"} {
+			a.do(t, tool+" "+rule) // the last one changes the warning
+		}
 		a.unwarned(t)
 		p.reach(t, q.ips[0])
 	}
