@@ -137,7 +137,7 @@ func (n *Namespace) exits() ([]string, error) {
 // DroppedBy describes the firewall of the host that drops the first packet of a flow on its way
 // from one interface to the other; "" if the packet passes. It reads nftables, iptables-nft and
 // iptables-legacy from the kernel, without running a program. A rule that it cannot evaluate is
-// assumed to let the packet pass.
+// assumed to let the packet pass, and so is a table of iptables-legacy above 8 MB.
 func (n *Namespace) DroppedBy(f Flow) (string, error) {
 	return nft.Drops(n.ns, nft.Packet{In: f.In, Out: f.Out, Src: f.Src, Dst: f.Dst})
 }

@@ -2,6 +2,7 @@ package nat_test
 
 import (
 	"errors"
+	"fmt"
 	"net/netip"
 	"testing"
 
@@ -21,6 +22,12 @@ func TestOverlayFindsItsRules(t *testing.T) {
 			{Link: "eth0", To: netip.MustParsePrefix("0.0.0.0/0"), Source: netip.MustParseAddr("198.51.100.1")},
 			{Link: "eth0", To: netip.MustParsePrefix("2000::/3"), Source: netip.MustParseAddr("2001:db8::1")},
 		},
+	}
+	for i := range 4 { // up to the most rules that package filter asks for, which must fit into one transaction
+		c.Others, c.Inside = append(c.Others, nat.Tunnel{Port: 9000 + i, VNI: 1}), append(c.Inside, fmt.Sprint("a", i), fmt.Sprint("b", i))
+	}
+	for i := range 29 {
+		c.Sources = append(c.Sources, nat.SourceRoute{Link: fmt.Sprint("eth", i), To: c.Sources[2].To, Source: c.Sources[2].Source})
 	}
 	var before, after bool
 	require.NoError(t, newSpace(t).Do(func() error {

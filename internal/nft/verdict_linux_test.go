@@ -193,7 +193,6 @@ func TestJudgeNftables(t *testing.T) {
 		{firewalld + allow + "ip saddr { 192.0.2.0/30, 192.0.2.100-192.0.2.199 } accept", "in egress pods"},
 		{firewalld + allow + "ip saddr . udp dport { 192.0.2.0/24 . 4789 } accept", "egress pods"},
 		{firewalld + zones + `oifname vmap { "tunnel" : goto trusted, "eth0" : drop }`, "in egress"},
-		{firewalld + zones + `oifname vmap { "eth0" : drop, * : accept }`, "in egress"},
 		{firewalld + "add table inet firewalld { flags dormant; }\nadd table ip other", ""},
 		{fmt.Sprintf(output, "dnat to ip daddr map { 192.0.2.3 : 203.0.113.3 }"), "dnat"},
 		{fmt.Sprintf(output, "dnat to ip daddr map { 192.0.2.4 : 203.0.113.3 }"), ""},
@@ -206,6 +205,13 @@ func TestJudgeNftables(t *testing.T) {
 		}
 		require.Equal(t, test.want, summary(t, ns), strings.TrimPrefix(test.rules, firewalld))
 	}
+}
+
+// Linux has such elements since 5.13.
+func TestJudgeCatchAll(t *testing.T) {
+	testenv.NetAdmin(t)
+	rules := firewalld + `add rule inet firewalld zones oifname vmap { "eth0" : drop, * : accept }`
+	require.Equal(t, "in egress", summary(t, load(t, "nft -f -", rules)))
 }
 
 func TestJudgeDoesNotGrowWithOtherObjects(t *testing.T) {

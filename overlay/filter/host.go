@@ -27,9 +27,9 @@ type hostFacts struct {
 type hostWatch struct {
 	current atomic.Pointer[hostFacts] // nil before the first look
 
-	mu                     sync.Mutex // orders the looks, and guards the rest
-	inquiry                nft.Inquiry
-	exits                  [2]exit // to the internet, at the last look at the routes
+	mu                          sync.Mutex // orders the looks, and guards the rest
+	inquiry                     nft.Inquiry
+	exits                       [2]exit // to the internet, at the last look at the routes
 	due, firewallDue, routesDue time.Time
 }
 

@@ -398,7 +398,7 @@ func TestPodsLeaveWithTheSourceOfTheRoute(t *testing.T) {
 	s := newSite(t, filter.Config{})
 	second := newNamespace(t)
 	ip(t, s.a.ns, "link add eth1 up type veth peer name eth0 netns "+second.Path(), "address add 203.0.113.1/24 dev eth1",
-		"address add 198.18.0.1/32 dev eth0", "address add 2001:db8:18::1/128 dev lo", "address add 192.0.2.11/24 dev eth0",
+		"address add 198.18.0.1/32 dev eth0", "address add 2001:db8:18::1/128 dev lo nodad", "address add 192.0.2.11/24 dev eth0",
 		"route replace default via "+outside4+" src 198.18.0.1", "route replace default via "+outside6+" src 2001:db8:18::1",
 		"route add 198.51.100.16/28 via "+outside4, "route add 198.51.100.20/30 via "+outside4+" src 192.0.2.11")
 	ip(t, second, "address add 203.0.113.9/24 dev eth0", "link set eth0 up")
@@ -446,7 +446,7 @@ func TestRulesReadBack(t *testing.T) {
 			s := newSite(t, c)
 			s.a.stop()
 			ip(t, s.a.ns, "address add 192.0.2.11/24 dev eth0", "route replace default via "+outside4+" src 192.0.2.11",
-				"address add 2001:db8:18::1/128 dev lo", "route add 2001:db8:1::/48 via "+outside6+" src 2001:db8:18::1")
+				"address add 2001:db8:18::1/128 dev lo nodad", "route add 2001:db8:1::/48 via "+outside6+" src 2001:db8:18::1")
 			s.a.do("iptables -P FORWARD " + map[bool]string{true: "DROP", false: "ACCEPT"}[c.AcceptForward])
 			s.a.start(c)
 			other := &node{peer: newPeer(20)}
