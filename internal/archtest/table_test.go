@@ -91,7 +91,7 @@ var table = []row{
 	{path: "overlay", own: []string{"internal/disk", "reconcile"}, tests: []string{"overlay/file"}, pure: true, why: "a backend contributes targets; the model itself needs neither kernel nor Kubernetes"},
 	{path: "overlay/internal/tunnels", own: []string{"overlay"}, why: "the backend and its filter must agree on the ports in use"},
 	{path: "overlay/vxlan", own: []string{"internal/netns", "internal/nft", "internal/nl", "overlay", "overlay/internal/tunnels", "reconcile"}, third: []string{netlink}, tests: []string{"overlay/filter"}, why: "a backend per package: programs link only the backend that they use"},
-	{path: "overlay/filter", own: []string{"internal/nat", "internal/netns", "internal/nft", "overlay", "overlay/internal/tunnels", "reconcile"}, tests: []string{"overlay/vxlan"}, why: "a table of its own, usable with any backend"},
+	{path: "overlay/filter", own: []string{"internal/nat", "internal/netns", "internal/nft", "internal/nl", "overlay", "overlay/internal/tunnels", "reconcile"}, third: []string{netlink}, tests: []string{"overlay/vxlan"}, why: "a table of its own, usable with any backend"},
 	{path: "overlay/file", own: []string{"internal/disk", "internal/watch", "overlay"}, why: "a source per package: programs link only the source that they use"},
 	{path: "overlay/kube", own: []string{"internal/follow", "overlay"}, third: []string{clientGo, apiMachine, kubeAPI}, tests: []string{"reconcile"}, why: "programs with another source do not link Kubernetes' libraries"},
 	{path: "overlay/policy", own: []string{"internal/netns", "internal/nft", "internal/nl", "reconcile"}, why: "a table of its own, usable with any backend; the compiler needs neither kernel nor Kubernetes"},

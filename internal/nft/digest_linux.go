@@ -73,6 +73,10 @@ func attributesOf(expression string) attributes {
 		}
 	case "masq":
 		return attributes{registers: []uint16{unix.NFTA_MASQ_REG_PROTO_MIN, unix.NFTA_MASQ_REG_PROTO_MAX}, numbers: []uint16{unix.NFTA_MASQ_FLAGS}}
+	case "nat":
+		return attributes{registers: []uint16{unix.NFTA_NAT_REG_ADDR_MIN, unix.NFTA_NAT_REG_PROTO_MIN}, numbers: []uint16{unix.NFTA_NAT_TYPE, unix.NFTA_NAT_FAMILY}}
+	case "dynset":
+		return attributes{registers: []uint16{unix.NFTA_DYNSET_SREG_KEY}, numbers: []uint16{unix.NFTA_DYNSET_OP}, names: []uint16{unix.NFTA_DYNSET_SET_NAME}}
 	case "immediate":
 		return attributes{registers: []uint16{unix.NFTA_IMMEDIATE_DREG}, constants: []uint16{unix.NFTA_IMMEDIATE_DATA}}
 	}

@@ -154,10 +154,8 @@ func (r *Reader) Rules(chain string) ([]Entry, error) {
 		if handle := m.attrs[unix.NFTA_RULE_HANDLE]; len(handle) == 8 {
 			e.Handle = binary.BigEndian.Uint64(handle)
 		}
-		ev := evaluation{inSet: func(string, []byte) match { return perhaps }}
 		e.expressions = m.attrs[unix.NFTA_RULE_EXPRESSIONS]
-		eachAttr(e.expressions, func(_ uint16, expression []byte) { ev.expression(expression) })
-		e.Jump = ev.chain
+		e.Jump = verdictOf(e.expressions).chain
 		rules = append(rules, e)
 	}
 	return rules, err

@@ -133,9 +133,8 @@ type agent struct {
 	standing []netip.Prefix // Pod CIDRs that an earlier agent has set up; only the start and rounds use it
 	looked   bool
 
-	problems map[string]bool              // messages that were logged last
-	self     *overlay.Peer                // at the last change; only the tracker's callbacks use it
-	sample   atomic.Pointer[overlay.Peer] // any peer, for the check of firewalls
+	problems map[string]bool // messages that were logged last
+	self     *overlay.Peer   // at the last change; only the tracker's callbacks use it
 
 	updating sync.Mutex     // guards conflist and status
 	trouble  []error        // current errors of the source
@@ -161,11 +160,9 @@ type agent struct {
 	agree   func(conflist []byte) ([]byte, error) // on CNI versions; set while the agent runs
 	discord string                                // logged reason why the conflist lacks versions
 
-	full             func() []string // returns warnings of ranges without a free address; set while the agent runs
-	fullFindings     []string
-	firewallRead     time.Time
-	firewallFindings []string
-	before           *report // report of an earlier run, until newer data arrives; nil: absent, or not ready
+	full         func() []string // returns warnings of ranges without a free address; set while the agent runs
+	fullFindings []string
+	before       *report // report of an earlier run, until newer data arrives; nil: absent, or not ready
 }
 
 func newAgent(opts options, log *slog.Logger) (*agent, error) {
@@ -359,10 +356,6 @@ func (a *agent) files() map[string]func() {
 func (a *agent) onChange(c overlay.Change) {
 	a.metrics.topology.OnChange(c)
 	a.noteChange(c)
-	if len(c.Added) > 0 {
-		sample := c.Added[0]
-		a.sample.Store(&sample)
-	}
 	t, _ := a.tracker.Summary()
 	before := a.self
 	a.self = t.Self

@@ -201,7 +201,7 @@ func (d *doctor) network(ctx context.Context) {
 	d.sysctls(plan)
 	d.judge("routes", "foreign routes and filters do not divert packets of pods", a.backend.Warnings()...)
 	d.judge("bridge", "", append(a.bridgeWarnings(), a.foreignGateways()...)...)
-	d.judge("firewall", "does not certainly drop forwarded packets of pods", a.firewalls()...)
+	d.firewall(a)
 }
 
 func (d *doctor) nodes(a *agent, failure error) {

@@ -86,7 +86,8 @@ func TestCheckFindsABlockedTunnelPort(t *testing.T) {
 	out := a.cli(t, exitFindings, "check", "-host-root", a.dir)
 	assert.Regexp(t, `\nFAIL +peers +1 of 2 .* only on the underlay, such as "b".* UDP port 4789 between 192.0.2.1 and 192.0.2.2`, out)
 	assert.Regexp(t, `\nnote +peers +1 of 2 .* do not answer .*"c".* the node is up`, out)
-	assert.Contains(t, out, "faults: 1\n")
+	assert.Regexp(t, `\nFAIL +firewall +a rule of chain OUTPUT .* to other nodes, such as 192.0.2.3`, out)
+	assert.Contains(t, out, "faults: 2\n")
 	a.do(t, "iptables -I OUTPUT -d 192.0.2.2 -j DROP")
 	assert.Regexp(t, `\nFAIL +peers +2 of 2 .* do not answer`, a.cli(t, exitFindings, "check", "-host-root", a.dir))
 }

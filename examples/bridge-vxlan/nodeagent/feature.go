@@ -18,7 +18,7 @@ func features() []feature {
 		probeFeature(), gcFeature(), checkFeature(),
 		policyFeature(),
 		kubeFeature(), extensionsFeature(), serveFeature(), // the last removes the directory with the link of extensions
-		loopbackFeature(), hostPortsFeature(),
+		loopbackFeature(), hostPortsFeature(), firewallFeature(),
 	}
 }
 

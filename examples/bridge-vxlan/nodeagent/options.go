@@ -38,6 +38,8 @@ type options struct {
 	topology   string
 	kubeconfig string
 
+	firewall firewallOptions
+
 	network      string
 	bridge       string
 	confDir      string
@@ -147,6 +149,7 @@ func (o options) filter() filter.Config {
 	return filter.Config{
 		Port: o.port, VNI: o.vni, Network: o.network, Inside: []string{o.bridge, o.device},
 		KeepSource: o.keepSource, SkipMasquerade: !o.masquerade, SkipSources: !o.sourceFilter, Linger: linger,
+		Tracking: o.firewall.tracking, AcceptForward: o.firewall.acceptForward,
 	}
 }
 
