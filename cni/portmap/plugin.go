@@ -12,6 +12,9 @@ import (
 	"github.com/cnikit/cnikit/internal/nat"
 )
 
+// ErrInUse means that [Cleanup] has kept the table, because containers have mappings.
+var ErrInUse = nat.ErrInUse
+
 // Plugin returns the plugin, of type "cnikit-portmap". It works on the network namespace of the calling thread as the node's.
 func Plugin() cni.Plugin[Config] {
 	return cni.Plugin[Config]{
@@ -220,7 +223,7 @@ func gc(ctx context.Context, r *request) error {
 }
 
 // Cleanup removes the plugin's nftables table when a node is retired. While containers have mappings, it keeps the
-// table and returns an error. It works on the network namespace of the calling thread.
+// table and returns [ErrInUse]. It works on the network namespace of the calling thread.
 //
 // It switches route_localnet off where the plugin has switched it on. Earlier releases did not note that, so remove the bridge first,
 // or set its route_localnet to 0: without the table, its ports reach 127.0.0.1 of the node.

@@ -93,12 +93,17 @@ func (k *Keeper) Watch(ctx context.Context, trigger func(...reconcile.Target)) e
 	return nil
 }
 
-// Cleanup removes the rules and the records of the network, whether its containers still run or not. The tables stay, even if they
-// are empty: bridge.Cleanup and portmap.Cleanup remove them. Missing rules are not an error. The engine must not run.
+// Cleanup removes the rules and the records of the network, whether its containers still run or not. It also removes the tables that
+// are empty then, except that of host ports, which portmap.Cleanup removes after the bridge. Missing rules are not an error. The engine must not run.
 func (k *Keeper) Cleanup(ctx context.Context) error {
 	var errs []error
 	for _, table := range tables() {
-		errs = append(errs, k.change(ctx, table, func(t kept, _ node) error { return t.GC(k.config.Network) }))
+		errs = append(errs, k.change(ctx, table, func(t kept, _ node) error {
+			if err := t.GC(k.config.Network); err != nil || table == nat.PortsTable {
+				return err
+			}
+			return t.RetireUnused()
+		}))
 	}
 	if err := os.Remove(k.config.Dir); err != nil && !errors.Is(err, fs.ErrNotExist) && !errors.Is(err, fs.ErrExist) { // other networks may use it
 		errs = append(errs, err)
@@ -107,6 +112,18 @@ func (k *Keeper) Cleanup(ctx context.Context) error {
 		return fmt.Errorf("remove the rules of plugins: %w", err)
 	}
 	return nil
+}
+
+// CheckKernel returns an error for each table of the plugins that the kernel refuses, joined. It does not change the namespace of the
+// calling thread, but the kernel may load modules.
+func CheckKernel() (err error) {
+	uses := map[string]string{nat.PortsTable: "hostPort", nat.MasqueradeTable: "ipMasq", nat.MACsTable: "macspoofchk"}
+	for _, table := range tables() {
+		if refused := open(table, kept.Try); refused != nil {
+			err = errors.Join(err, fmt.Errorf("%s cannot work: %w", uses[table], refused))
+		}
+	}
+	return err
 }
 
 // store reads and changes the tables.

@@ -17,6 +17,8 @@ type kept interface {
 	Repair(nat.Host) error
 	GC(network string, valid ...nat.Owner) error
 	Change(lock func() (unlock func(), err error), changes func() error) error
+	RetireUnused() error
+	Try() error
 	Close()
 }
 
@@ -58,7 +60,15 @@ func (k *Keeper) change(ctx context.Context, table string, do func(kept, node) e
 	})
 }
 
-func (n node) open(table string, use func(kept) error) (err error) {
+// open runs a function with a table and its records.
+func (n node) open(table string, use func(kept) error) error {
+	return orWithout(open(table, func(t kept) error {
+		t.KeepRecords(n.Dir)
+		return use(t)
+	}))
+}
+
+func open(table string, use func(kept) error) (err error) {
 	var t kept
 	switch table {
 	case nat.PortsTable:
@@ -69,11 +79,10 @@ func (n node) open(table string, use func(kept) error) (err error) {
 		t, err = nat.OpenSourceMACs()
 	}
 	if err != nil {
-		return orWithout(err)
+		return err
 	}
 	defer t.Close()
-	t.KeepRecords(n.Dir)
-	return orWithout(use(t))
+	return use(t)
 }
 
 // survey sets the faults of each table.

@@ -25,9 +25,9 @@ func OpenSourceMACs() (*SourceMACs, error) {
 		return nil, err
 	}
 	t.needs = "the family bridge of nf_tables"
-	ports := t.set("ports", "ports", false, nftables.TypeIFName)
+	ports := t.set("ports", false, nftables.TypeIFName)
 	ports.KeyByteOrder = binaryutil.NativeEndian // else nft(8) prints empty names, and refuses to read them
-	sources := t.set("sources", "sources", false, nftables.TypeIFName, nftables.TypeEtherAddr)
+	sources := t.set("sources", false, nftables.TypeIFName, nftables.TypeEtherAddr)
 	port := field{unix.IFNAMSIZ, func(register uint32) expr.Any { return &expr.Meta{Key: expr.MetaKeyIIFNAME, Register: register} }}
 	source := field{6, func(register uint32) expr.Any {
 		return &expr.Payload{DestRegister: register, Base: expr.PayloadBaseLLHeader, Offset: 6, Len: 6}

@@ -119,7 +119,7 @@ func (t *table) masquerade() {
 	for _, f := range families() {
 		exempt := &nftables.Set{Table: t.Table, Name: "exempt" + f.name, KeyType: f.address, Interval: true}
 		// An element has an address and its network. The network contains the address, so that one set serves both look-ups.
-		sources := t.set("sources"+f.name, "sources"+f.name, true, f.address, f.address)
+		sources := t.set("sources"+f.name, true, f.address, f.address)
 		t.common = append(t.common, fixed{exempt, f.intervals(f.multicast)})
 		post.rule("keep it within a network", f.only(), in(sources.Set, f.source, f.dest), decide(expr.VerdictReturn))
 		post.masquerade(f, in(sources.Set, f.source, f.source), exempt)

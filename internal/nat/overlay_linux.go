@@ -28,12 +28,12 @@ func OpenOverlay(c OverlayConfig) (*Overlay, error) {
 	if err != nil {
 		return nil, err
 	}
-	t.exact = true
+	t.needs = "Linux 5.2 with the modules nft_chain_nat, nft_masq, nft_nat and nft_ct"
 	o := &Overlay{table: t, config: c, groups: map[Group][2]*set{}}
 	for _, g := range []Group{Blocks, Pods, Nodes, Exempt} {
 		var sets [2]*set
 		for i, f := range families() {
-			sets[i] = t.set(string(g)+f.name, "", false, f.address)
+			sets[i] = t.set(string(g)+f.name, false, f.address)
 			sets[i].Interval = g.hasRanges()
 		}
 		o.groups[g] = sets
@@ -179,29 +179,14 @@ func (o *Overlay) each(members []Member, queue func(*nftables.Set, []nftables.Se
 
 // HasRules reports whether the rules exist as configured, and are in force.
 func (o *Overlay) HasRules() (bool, error) {
-	if err := o.table.Usable(); err != nil {
-		return false, err
-	}
-	dormant, tableErr := o.table.reader.Dormant()
-	drops, chainErr := o.table.drops()
-	return !dormant && !drops && o.table.complete() == nil, errors.Join(tableErr, chainErr)
+	return o.table.inForce()
 }
 
-// WriteRules writes the rules, in one transaction. A dormant table is switched on before it, because the kernel refuses new
-// hooks in the transaction that does so.
-func (o *Overlay) WriteRules() error {
-	dormant, err := o.table.reader.Dormant()
-	if dormant {
-		err = o.table.change(func(c *nftables.Conn) error {
-			c.AddTable(o.table.Table)
-			return nil
-		})
-	}
-	if err != nil {
-		return err
-	}
-	return o.table.write()
-}
+// WriteRules writes the rules, in one transaction.
+func (o *Overlay) WriteRules() error { return o.table.rewrite() }
+
+// Try is [table.Try].
+func (o *Overlay) Try() error { return o.table.Try() }
 
 // Remove deletes the table. A missing table is not an error.
 func (o *Overlay) Remove() error {

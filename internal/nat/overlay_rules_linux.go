@@ -241,7 +241,7 @@ func (o *Overlay) Drops() (d OverlayDrops, err error) {
 
 // HasHostPorts reports whether a plugin has mapped ports with nftables or iptables-nft in the namespace of the calling thread.
 func HasHostPorts() bool {
-	own, err := nft.ReadTable(nil, unix.NFPROTO_INET, "cnikit_hostports")
+	own, err := nft.ReadTable(nil, unix.NFPROTO_INET, PortsTable)
 	if err != nil {
 		return false
 	}
@@ -249,7 +249,7 @@ func HasHostPorts() bool {
 	found, _ := own.Exists()
 	for _, f := range families() {
 		table, _ := own.Beside(f.proto, "cni_hostport").Exists()
-		chain, _ := own.Beside(f.proto, "nat").HasChain("CNI-HOSTPORT-DNAT")
+		chain, _ := own.Beside(f.proto, "nat").HasChain(referencePortsChain)
 		found = found || table || chain
 	}
 	return found

@@ -295,14 +295,14 @@ func (p *PortMap) layOutFamily(f family, sets *portSets, hostPorts, post *chain)
 func (p *PortMap) addPortSets(f family, sets *portSets) {
 	service := []nftables.SetDatatype{nftables.TypeInetProto, nftables.TypeInetService}
 	one, two := []nftables.SetDatatype{f.address}, []nftables.SetDatatype{f.address, f.address}
-	sets.ports = p.set("ports"+f.name, "", false, service...)
-	sets.addresses = p.set("addresses"+f.name, "", false, slices.Concat(one, service)...)
-	sets.ranges = p.set("ranges"+f.name, "", true, slices.Concat(two, service)...)
-	sets.mapped = p.set("mapped"+f.name, "", false, slices.Concat(one, service)...)
-	sets.clients = p.set("clients"+f.name, "", true, two...)
+	sets.ports = p.set("ports"+f.name, false, service...)
+	sets.addresses = p.set("addresses"+f.name, false, slices.Concat(one, service)...)
+	sets.ranges = p.set("ranges"+f.name, true, slices.Concat(two, service)...)
+	sets.mapped = p.set("mapped"+f.name, false, slices.Concat(one, service)...)
+	sets.clients = p.set("clients"+f.name, true, two...)
 	sets.ranges.ranged, sets.clients.ranged = 2*int(f.address.Bytes), int(f.address.Bytes)
 	for _, s := range []*set{sets.ports, sets.addresses, sets.ranges} {
-		s.claims = p.set("claims_"+s.Name, "", s.Interval, append(nftables.ConcatSetTypeElements(s.KeyType), nftables.TypeMark)...)
+		s.claims = p.set("claims_"+s.Name, s.Interval, append(nftables.ConcatSetTypeElements(s.KeyType), nftables.TypeMark)...)
 		s.claims.claimed, s.claims.ranged = s, s.ranged
 		for _, m := range []*set{s, s.claims} {
 			m.IsMap, m.DataType = true, nftables.MustConcatSetType(f.address, nftables.TypeInetService)

@@ -26,7 +26,6 @@ type table struct {
 	chains []*chain
 
 	needs   string // of the kernel
-	exact   bool   // complete compares the expressions of rules, too
 	records string // directory; empty: none
 
 	// These are the changes of this handle.
@@ -44,7 +43,7 @@ type set struct {
 }
 
 // set adds a set. With ranges, each part of a key is a range.
-func (t *table) set(name, _ string, ranges bool, parts ...nftables.SetDatatype) *set {
+func (t *table) set(name string, ranges bool, parts ...nftables.SetDatatype) *set {
 	s := &set{Set: &nftables.Set{
 		Table: t.Table, Name: name, KeyType: nftables.MustConcatSetType(parts...), Interval: ranges, Concatenation: ranges,
 	}}
@@ -128,12 +127,6 @@ func (t *table) RetireUnused() error {
 // Created reports whether an Add of this handle found the table missing. It also works after Close.
 func (t *table) Created() bool { return t.created }
 
-// Usable returns the reason why the table cannot be changed: the kernel lacks nf_tables, or the permission is missing.
-func (t *table) Usable() error {
-	_, err := t.reader.Rules("")
-	return err
-}
-
 // fixed is a set that belongs to the table itself.
 type fixed struct {
 	*nftables.Set
@@ -194,14 +187,14 @@ func (t *table) reset() {
 	t.conn = &nftables.Conn{}
 }
 
-// complete returns an error for the first chain whose rules differ from the rules of the table. Unless the table is exact, it accepts
-// the rules of earlier releases, which have the same comments but do not jump to all chains.
+// complete returns an error for the first chain whose rules differ from the rules of the table. It accepts the
+// rules of earlier releases, which have the same comments but do not jump to all chains.
 func (t *table) complete() error {
 	all, err := t.reader.Rules("")
 	if err != nil {
 		return err
 	}
-	return t.compareRules(all, t.exact)
+	return t.compareRules(all, false)
 }
 
 func (t *table) compareRules(all []nft.Entry, exact bool) error {

@@ -49,7 +49,7 @@ func TestTry(t *testing.T) {
 		table.hook("unknown", "", nil, nil).rule("like an expression of a later kernel", nil, nil, &expr.Meta{Key: 250, Register: 1})
 		require.ErrorIs(t, table.Try(), errors.ErrUnsupported)
 		table.chains = table.chains[:len(table.chains)-1]
-		table.set("unknown", "", true, nftables.TypeIPAddr).KeyType.Bytes = 200
+		table.set("unknown", true, nftables.TypeIPAddr).KeyType.Bytes = 200
 		require.ErrorIs(t, table.Try(), errors.ErrUnsupported)
 		objects, err := nft.Objects(nil)
 		require.NoError(t, err)

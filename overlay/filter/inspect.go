@@ -39,6 +39,10 @@ func (f *Backend) Drops() (Drops, error) {
 	return Drops{OfUnknownSources: d.OfStrangers, OfPods: d.OfPods, Sources: d.Strangers}, err
 }
 
+// CheckKernel returns the reason why the kernel refuses the rules, or nil. It does not change the namespace, but the kernel may load
+// modules.
+func (f *Backend) CheckKernel() error { return f.open(f.layout(), (*nat.Overlay).Try) }
+
 // Tracked returns the reason why connection tracking sees packets of the tunnel, or "" if it does not. See [Tracking].
 func (f *Backend) Tracked() string {
 	facts := f.host.facts()

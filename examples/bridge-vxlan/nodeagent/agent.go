@@ -17,6 +17,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni/install"
 	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/cni/rules"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/file"
 	"github.com/cnikit/cnikit/overlay/filter"
@@ -117,6 +118,7 @@ type agent struct {
 	gateways    *gateways
 	bridge      *reconcile.Table[string, bridgeState]
 	podMTU      *reconcile.Table[string, mtuRange]
+	rules       *rules.Keeper
 	executables *install.Executables // nil: other means install the plugins
 	conflist    *install.Files
 	status      *install.Files // nil: no status file
@@ -205,6 +207,9 @@ func (a *agent) addTargets() (err error) {
 	}
 	a.gateways, a.bridge = newGateways(o.bridge), newBridge(o.bridge, o.network)
 	a.podMTU = newPodMTU(o.bridge, o.network, &a.marksPorts)
+	if a.rules, err = o.newKeeper(); err != nil {
+		return err
+	}
 	if o.binDir != "" {
 		if a.executables, err = o.newExecutables(executablesPhase); err != nil {
 			return err
@@ -234,7 +239,7 @@ func (a *agent) needed() []reconcile.Target {
 
 // targets returns the targets besides the backend's.
 func (a *agent) targets() []reconcile.Target {
-	targets := []reconcile.Target{a.gateways, a.bridge, a.podMTU}
+	targets := []reconcile.Target{a.gateways, a.bridge, a.podMTU, a.rules.Target()}
 	if a.executables != nil {
 		targets = append(targets, a.executables)
 	}
@@ -300,6 +305,7 @@ func (a *agent) parts() map[string]func(context.Context) error {
 	parts := map[string]func(context.Context) error{
 		"network": a.network.Run,
 		"bridge":  a.watchLinks,
+		"rules":   func(ctx context.Context) error { return a.rules.Watch(ctx, a.engine.Trigger) },
 		"http":    a.serveHTTP,
 		"socket":  a.serveControl,
 		"plugins": a.servePlugins,
@@ -313,14 +319,14 @@ func (a *agent) parts() map[string]func(context.Context) error {
 	return parts
 }
 
-// watchLinks triggers the bridge targets when a network manager may have changed the bridge.
+// watchLinks triggers the bridge targets when a network manager may have changed the bridge, or a pod has ended.
 func (a *agent) watchLinks(ctx context.Context) error {
 	host, err := netif.Current()
 	if err != nil {
 		return err
 	}
 	defer host.Close()
-	return host.Watch(ctx, func() { a.engine.Trigger(a.gateways, a.bridge, a.podMTU) })
+	return host.Watch(ctx, func() { a.engine.Trigger(a.gateways, a.bridge, a.podMTU, a.rules.Target()) })
 }
 
 // files returns all files that the agent keeps or reads, with a function to call after a change.

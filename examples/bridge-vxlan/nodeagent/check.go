@@ -198,6 +198,7 @@ func (d *doctor) network(ctx context.Context) {
 	if err := unobserved(plan); err != nil {
 		d.judge("state", "", fmt.Sprintf("cannot be read: %v; for rules the kernel needs nf_tables", err))
 	}
+	d.tables(a)
 	d.sysctls(plan)
 	d.judge("routes", "foreign routes and filters do not divert packets of pods", a.backend.Warnings()...)
 	d.judge("bridge", "", append(a.bridgeWarnings(), a.foreignGateways()...)...)

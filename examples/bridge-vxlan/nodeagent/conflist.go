@@ -39,6 +39,9 @@ func (a *agent) wantConflist(self overlay.Peer, mtu int) {
 		return
 	}
 	content, err := a.offered().renderServed(self.PodCIDRs, mtu)
+	if err == nil {
+		content, err = a.opts.withRulesDir(content)
+	}
 	if err != nil {
 		content, err = a.present(self.PodCIDRs, err)
 	} else {
@@ -292,6 +295,18 @@ func (p pluginKeys) gateway(of netip.Prefix) (gateway netip.Addr) {
 // withoutMasquerade switches ipMasq off in all plugins. The agent masquerades pods, and a
 // plugin would do it between pods of different nodes, too.
 func withoutMasquerade(conflist []byte) ([]byte, error) {
+	return editPlugins(conflist, func(plugin map[string]json.RawMessage) (changed bool) {
+		for key, value := range plugin {
+			if strings.EqualFold(key, "ipMasq") && string(value) == "true" {
+				plugin[key], changed = json.RawMessage("false"), true
+			}
+		}
+		return changed
+	})
+}
+
+// editPlugins calls edit for each plugin. It keeps the text of a conflist that edit does not change.
+func editPlugins(conflist []byte, edit func(plugin map[string]json.RawMessage) (changed bool)) ([]byte, error) {
 	var list map[string]json.RawMessage
 	var plugins []map[string]json.RawMessage
 	if err := cmp.Or(json.Unmarshal(conflist, &list), json.Unmarshal(list["plugins"], &plugins)); err != nil {
@@ -299,11 +314,7 @@ func withoutMasquerade(conflist []byte) ([]byte, error) {
 	}
 	found := false
 	for _, plugin := range plugins {
-		for key, value := range plugin {
-			if strings.EqualFold(key, "ipMasq") && string(value) == "true" {
-				plugin[key], found = json.RawMessage("false"), true
-			}
-		}
+		found = edit(plugin) || found
 	}
 	if !found {
 		return conflist, nil

@@ -24,6 +24,11 @@ func (o options) noPortmap() error {
 	if !hasPlugin("/", dirs, portmapType) {
 		return fmt.Errorf("%s lacks %s; put it there", cell(dirs), portmapType)
 	}
+	return o.portsRefused()
+}
+
+// tryPorts returns the reason why the kernel refuses the table for host ports, or nil.
+func tryPorts() error {
 	_, err := portmap.Plugin().Handler().Handle(context.Background(), cni.Invocation{
 		Command: cni.CommandStatus, Config: []byte(`{"cniVersion": "1.1.0", "name": "ports", "type": "` + portmapType + `"}`),
 	})

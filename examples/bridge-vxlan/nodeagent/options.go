@@ -11,6 +11,7 @@ import (
 	"path/filepath"
 	"strconv"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/cnikit/cnikit/cni"
@@ -54,6 +55,8 @@ type options struct {
 	binDir      string
 	executables string
 	replace     bool
+
+	portsRefused func() error // tryPorts, once: a trial delays the commits of other programs
 
 	podCIDRs prefixes
 
@@ -128,6 +131,7 @@ func (o *options) complete(env environment) error {
 		}
 		o.executables = filepath.Dir(self)
 	}
+	o.portsRefused = sync.OnceValue(tryPorts)
 	o.readTemplate(env)
 	return o.completeFeatures()
 }

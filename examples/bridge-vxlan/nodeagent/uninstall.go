@@ -17,7 +17,6 @@ import (
 	"github.com/cnikit/cnikit/cni/bridge"
 	"github.com/cnikit/cnikit/cni/install"
 	"github.com/cnikit/cnikit/cni/netif"
-	"github.com/cnikit/cnikit/cni/portmap"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/filter"
 	"github.com/cnikit/cnikit/overlay/vxlan"
@@ -30,7 +29,7 @@ func uninstallCommand() command {
 		about: "undo run and install on this host",
 		text: `
 Removes, in this order, the conflist, the tunnel with its routes and rules, the bridge, the status
-file, the stored topology, and the plugins, and prints a line for each. It can be repeated.
+file, the host ports of pods that ended without a DEL, the stored topology, and the plugins. It can be repeated.
 End the agent first: as long as one of the network runs on this host, nothing is removed.
 
 The conflist is ours when it has the name of -network, whatever else is in it; tunnel and bridge
@@ -100,14 +99,11 @@ func (o options) remove(ctx context.Context) error {
 	}
 	err = o.removeTunnel(ctx)
 	bridgeErr := o.removeBridge(ctx)
-	if bridgeErr == nil { // the table keeps the ports of the bridge away from 127.0.0.1
-		bridgeErr = portmap.Cleanup()
-	}
 	err = errors.Join(err, bridgeErr, removeFile(ctx, o.status), removeDeadSocket(o.controlPath()))
 	if late := o.latePods(ctx); late != nil {
 		return errors.Join(err, late, o.putBack())
 	}
-	err = errors.Join(err, o.removeFeatures(ctx), o.removeConflist(ctx))
+	err = errors.Join(err, o.removeRules(ctx, bridgeErr == nil), o.removeFeatures(ctx), o.removeConflist(ctx))
 	if path := o.cachePath(); path != "" {
 		err = errors.Join(err, overlay.RemoveCache(path))
 	}

@@ -57,7 +57,7 @@ func (a *agent) warnOf(field *error) func(error) {
 // failures returns the failing targets of this node if pods can still be attached. Failures for
 // other nodes are in the targets of the report.
 func (a *agent) failures() (found []string) {
-	local := []string{a.bridge.Name(), a.podMTU.Name(), "vxlan listener", "vxlan sysctls", "vxlan addresses", "filter addresses", "filter rules", "filter forward"}
+	local := []string{a.bridge.Name(), a.podMTU.Name(), a.rules.Target().Name(), "vxlan listener", "vxlan sysctls", "vxlan addresses", "filter addresses", "filter rules", "filter forward"}
 	if t, _ := a.tracker.Summary(); t.Self != nil && a.attaches(t.Self.PodCIDRs) {
 		for _, target := range a.needed() {
 			local = append(local, target.Name())
