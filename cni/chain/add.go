@@ -24,7 +24,8 @@ import (
 // with [ErrIncomplete], until DEL, GC or the next Add removes its remains.
 //
 // An interface that is already in the cache, for any network, is refused with [ErrAttached]: a second ADD that fails would remove the first
-// attachment, and so would a DEL after this error.
+// attachment, and so would a DEL after this error. But if the network namespace of the cached attachment has ended, as after a reboot, Add
+// first deletes that attachment with the parameters of its ADD. The new namespace may have the same path.
 func (r Runner) Add(ctx context.Context, l *List, a Attachment) (*cni.Result, error) {
 	c, err := newCall(l, a)
 	if err == nil {
@@ -38,7 +39,7 @@ func (r Runner) Add(ctx context.Context, l *List, a Attachment) (*cni.Result, er
 	var result *cni.Result
 	err = x.operate(ctx, cni.CommandAdd, func(ctx context.Context) (err error) {
 		if err = x.admit(ctx); err == nil && !nested && !l.loopback() { // a meta plugin passes its own interface on
-			err = x.cache().checkUnused(c.key)
+			err = x.admitInterface(ctx)
 		}
 		if err != nil {
 			return fmt.Errorf("add attachment: %w", err)
@@ -52,7 +53,7 @@ func (r Runner) Add(ctx context.Context, l *List, a Attachment) (*cni.Result, er
 // loopback reports whether the list has only the plugin loopback, which ignores the name of the interface.
 func (l *List) loopback() bool { return len(l.Plugins) == 1 && l.Plugins[0].Type == "loopback" }
 
-// admit refuses an attachment that exists, and deletes an incomplete one.
+// admit refuses an attachment that exists, and deletes an incomplete or ended one.
 func (x run) admit(ctx context.Context) error {
 	if err := makeDir(x.cache().dir); err != nil {
 		return err
@@ -67,7 +68,7 @@ func (x run) admit(ctx context.Context) error {
 	case err != nil:
 		return err
 	case !cached.Incomplete, cached.Version != recordVersion: // an inherited attachment may be in use
-		return fmt.Errorf("%s: %w; DEL it first", k, ErrAttached)
+		return x.replace(ctx, cached)
 	}
 	x.call, x.undoing = call{key: k, netns: x.call.netns}.recall(cached), true
 	failed := x.detach(ctx, cached)
@@ -81,13 +82,35 @@ func (x run) admit(ctx context.Context) error {
 	return x.cache().remove(k)
 }
 
+// admitInterface refuses an interface that is attached to another network, unless that attachment has ended.
+func (x run) admitInterface(ctx context.Context) error {
+	k := x.call.key
+	entries, err := x.cache().listOf(k.containerID)
+	for _, e := range entries {
+		if e.key.containerID != k.containerID || e.key.ifName != k.ifName || e.key.network == k.network || e.loopback() {
+			continue
+		}
+		if e.record == nil {
+			return attachedElsewhere(e.key)
+		}
+		if err := x.replace(ctx, e.record); err != nil {
+			return err
+		}
+	}
+	return err
+}
+
+func attachedElsewhere(k key) error {
+	return fmt.Errorf("%s: %w; DEL it first, or choose another interface name", k, ErrAttached)
+}
+
 // attach runs the attempts of an ADD. It repeats only an attempt that was undone: a plugin must get a DEL between two ADDs.
 func (x run) attach(ctx context.Context) (result *cni.Result, err error) {
 	if x.list, err = x.negotiate(ctx); err != nil {
 		return nil, err
 	}
 	_, absent := x.cache().load(x.call.key)
-	x.remains = absent == nil
+	x.remains, x.identity = absent == nil, identify(x.call.netns)
 	for ; ; x.retry++ {
 		if err := x.save(nil); err != nil {
 			return nil, fmt.Errorf("add attachment: %w", err)
@@ -133,6 +156,7 @@ func (x run) keep(raw json.RawMessage) (*cni.Result, error) {
 func (x run) save(result json.RawMessage) error {
 	return x.cache().save(x.call.key, record{
 		NetNS:        x.call.netns,
+		Identity:     x.identity,
 		Capabilities: x.call.capabilities,
 		CNIVersion:   x.list.Version(),
 		Config:       x.list.source.Encode(),

@@ -10,6 +10,7 @@ import (
 	"strings"
 
 	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/internal/document"
 	"github.com/cnikit/cnikit/internal/ordered"
 )
 
@@ -23,6 +24,7 @@ type record struct {
 	ContainerID  string                     `json:"containerID"`
 	IfName       string                     `json:"ifName"`
 	NetNS        string                     `json:"netns"`
+	Identity     *identity                  `json:"netnsIdentity,omitempty"` // absent in old files, and if NetNS is not a namespace
 	Args         string                     `json:"args,omitempty"`
 	Capabilities map[string]json.RawMessage `json:"capabilities,omitempty"`
 	CNIVersion   string                     `json:"cniVersion"`           // of the result
@@ -104,17 +106,6 @@ func (c cache) load(k key) (*record, error) {
 	return r, nil
 }
 
-// checkUnused refuses an interface that is attached to another network.
-func (c cache) checkUnused(k key) error {
-	entries, err := c.listOf(k.containerID)
-	for _, e := range entries {
-		if e.key.containerID == k.containerID && e.key.ifName == k.ifName && e.key.network != k.network && !e.loopback() {
-			return fmt.Errorf("%s: %w; DEL it first, or choose another interface name", e.key, ErrAttached)
-		}
-	}
-	return err
-}
-
 func (e entry) loopback() bool {
 	if e.record == nil {
 		return false
@@ -144,7 +135,7 @@ func readRecord(path string) (*record, error) {
 		return nil, err
 	}
 	var r record
-	if err := json.Unmarshal(data, &r); err != nil {
+	if err := document.Unmarshal(data, &r); err != nil {
 		return nil, fmt.Errorf("%w: %w", ErrDamaged, err)
 	}
 	if r.Version != recordVersion {

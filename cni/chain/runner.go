@@ -84,6 +84,8 @@ type run struct {
 	retry   int  // number of earlier attempts
 	undoing bool // the DEL is a rollback
 	remains bool // an earlier ADD could not be deleted
+
+	identity *identity // of the namespace of an ADD
 }
 
 func (r Runner) run(l *List, c call) run {

@@ -1,0 +1,143 @@
+package chain
+
+import (
+	"bytes"
+	"errors"
+	"io/fs"
+	"net"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/internal/netns"
+)
+
+// identify returns the identity of the network namespace at a path, nil if it cannot be read.
+func identify(path string) *identity {
+	ns, err := netns.Open(path)
+	if err != nil {
+		return nil
+	}
+	defer ns.Close() //nolint:errcheck // opened for reading
+	return identityOf(ns)
+}
+
+func identityOf(ns *netns.NS) *identity {
+	boot, err := os.ReadFile("/proc/sys/kernel/random/boot_id")
+	if err != nil {
+		return nil
+	}
+	id := &identity{Boot: string(bytes.TrimSpace(boot)), Inode: ns.Inode()}
+	_ = ns.Call(func() error { // the cookie is optional
+		return withSocket(func(fd int) (err error) {
+			id.Cookie, err = unix.GetsockoptUint64(fd, unix.SOL_SOCKET, unix.SO_NETNS_COOKIE)
+			return err
+		})
+	})
+	return id
+}
+
+func withSocket(use func(fd int) error) error {
+	fd, err := unix.Socket(unix.AF_UNIX, unix.SOCK_DGRAM|unix.SOCK_CLOEXEC, 0)
+	if err != nil {
+		return err
+	}
+	defer unix.Close(fd) //nolint:errcheck // nothing was sent
+	return use(fd)
+}
+
+// namespaceEnded reports whether next is a network namespace, and no namespace in sight has the attachment.
+func (f footprint) namespaceEnded(next string) bool {
+	if found, err := f.at(next, byName); found || err != nil {
+		return false
+	}
+	found, err := f.at(f.netns, byAddress)
+	if found || err != nil && !errors.Is(err, fs.ErrNotExist) && !errors.Is(err, netns.ErrNotNetNS) {
+		return false
+	}
+	processes, _ := filepath.Glob("/proc/[0-9]*/ns/net") // the pattern is valid
+	seen := map[string]bool{}
+	for _, path := range processes { // a container survives the loss of its path
+		name, err := os.Readlink(path)
+		if err != nil || seen[name] {
+			continue
+		}
+		found, err := f.at(path, byMAC)
+		if found {
+			return false
+		}
+		seen[name] = err == nil
+	}
+	return true
+}
+
+// A match is the least evidence that makes an interface the attachment's. It depends on the path to the namespace.
+type match int
+
+const (
+	byName    match = iota // the path of the new ADD: the name is enough
+	byAddress              // the path of the cached ADD, which another container may have now: name and address
+	byMAC                  // any other path
+)
+
+// at reports whether the namespace at a path is the attachment's: by its identity if that is certain, otherwise by its interfaces.
+func (f footprint) at(path string, least match) (found bool, err error) {
+	ns, err := netns.Open(path)
+	if err != nil {
+		return false, err
+	}
+	defer ns.Close() //nolint:errcheck // opened for reading
+	if old := f.identity; old != nil {
+		switch now := identityOf(ns); {
+		case now == nil:
+		case now.Boot != old.Boot || now.Inode != old.Inode:
+			return false, nil
+		case now.Cookie != 0 && old.Cookie != 0:
+			return now.Cookie == old.Cookie, nil
+		}
+	}
+	err = ns.Call(func() error {
+		links, err := net.Interfaces()
+		found = slices.ContainsFunc(links, func(link net.Interface) bool { return f.is(link, least) })
+		return err
+	})
+	return found, err
+}
+
+// is runs in the namespace of the interface.
+func (f footprint) is(link net.Interface, least match) bool {
+	switch {
+	case link.Flags&net.FlagLoopback != 0: // every namespace has it, and the plugin loopback switches it on
+		return least == byName && link.Name == f.ifName && link.Flags&net.FlagUp != 0
+	case f.mac != "" && strings.EqualFold(f.mac, link.HardwareAddr.String()):
+		return true
+	case link.Name != f.ifName || least == byMAC:
+		return false
+	case least == byName || len(f.ips) == 0:
+		return true
+	}
+	addrs, err := link.Addrs()
+	return err != nil || slices.ContainsFunc(addrs, func(addr net.Addr) bool {
+		return slices.ContainsFunc(f.ips, func(ip cni.IP) bool { return ip.Address.String() == addr.String() })
+	})
+}
+
+// paired reports whether the host has an end of a veth or netkit pair with this name. It returns true on a doubt.
+func paired(name string) bool {
+	driver := ""
+	err := withSocket(func(fd int) error {
+		info, err := unix.IoctlGetEthtoolDrvinfo(fd, name)
+		if err == nil {
+			driver = unix.ByteSliceToString(info.Driver[:])
+		}
+		return err
+	})
+	if errors.Is(err, unix.ENODEV) || errors.Is(err, unix.EOPNOTSUPP) || errors.Is(err, unix.EINVAL) { // EINVAL: not the name of an interface
+		return false
+	}
+	return err != nil || driver == "veth" || driver == "netkit"
+}

@@ -1,0 +1,9 @@
+//go:build !linux
+
+package chain
+
+func identify(string) *identity { return nil }
+
+func (footprint) namespaceEnded(string) bool { return false }
+
+func paired(string) bool { return true }
