@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
-	"net/netip"
 	"os"
 	"path/filepath"
 
@@ -21,9 +20,6 @@ func (a attached) add(containerID, ifName string) {
 	a[ipam.Owner{ContainerID: containerID, IfName: ifName}] = true
 	a[ipam.Owner{ContainerID: containerID}] = true
 }
-
-// interfaces has the addresses of the machine's interfaces, with the network namespace of each.
-type interfaces map[netip.Addr]string
 
 // live returns the attachments of a network. It fails if a file is unreadable, because its
 // attachment may be alive.

@@ -4,7 +4,7 @@
 //	inspect-leases -conf /etc/cni/net.d/10-pods.conflist
 //
 // A lease is an orphan if its attachment is not in the cache of a runtime, or in the list of
-// -attachments, and no interface on the machine has an address of its container. Run the command as
+// -attachments, and package ipam/orphan finds no sign of its container. Run the command as
 // root on the host. It changes nothing without -delete.
 package main
 
@@ -22,6 +22,8 @@ import (
 	"syscall"
 	"time"
 	"unicode"
+
+	"github.com/cnikit/cnikit/ipam/orphan"
 )
 
 func main() {
@@ -87,11 +89,9 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) error {
 	if err != nil {
 		return err
 	}
-	used, err := lookAtInterfaces(n.subnets)
-	if err != nil {
+	if err := s.judge(ctx, orphan.Network{Name: n.name, Plugin: n.plugin, Subnets: n.subnets, Grace: o.grace}, live); err != nil {
 		return err
 	}
-	s.judge(live, used, time.Now().Add(-o.grace))
 	if err := s.print(stdout); err != nil {
 		return err
 	}
@@ -101,15 +101,15 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) error {
 // settle releases the orphans if -delete is set, and prints the outcome.
 func (o options) settle(ctx context.Context, n *network, s *survey, stdout io.Writer) error {
 	var text string
-	if young := len(s.pick(func(l lease) bool { return l.young })); young > 0 {
+	if young := len(s.pick(orphan.Young)); young > 0 {
 		text = fmt.Sprintf("\n%s of no attachment %s younger than %s (-grace) and %s left alone\n",
 			count(young, "lease"), choose(young, "is", "are"), o.grace, choose(young, "was", "were"))
 	}
-	if used := len(s.pick(func(l lease) bool { return l.used != "" })); used > 0 {
+	if used := len(s.pick(orphan.InUse)); used > 0 {
 		text += fmt.Sprintf("\n%s of no attachment %s to a container that has an interface and %s left alone; name its runtime's cache by -cache, or remove its network namespace if it is gone\n",
 			count(used, "lease"), choose(used, "belongs", "belong"), choose(used, "was", "were"))
 	}
-	orphans := s.pick(func(l lease) bool { return l.orphan })
+	orphans := s.pick(orphan.Orphan)
 	switch number := len(orphans); {
 	case number == 0:
 	case o.remove:

@@ -23,6 +23,7 @@ import (
 // network is a network with its ranges and leases.
 type network struct {
 	name    string
+	plugin  string // type of the plugin with the key ipam
 	dir     string
 	subnets []netip.Prefix
 	store   *hostlocal.Store
@@ -51,7 +52,7 @@ func open(path string, anyType bool) (*network, error) {
 		switch {
 		case c.IPAM.Type == "":
 		case anyType || slices.Contains(types(), c.IPAM.Type):
-			return openConfig(list.Name, c)
+			return openConfig(list.Name, p.Type, c)
 		default:
 			return nil, fmt.Errorf("%s: ipam.type %q does not keep its leases in a directory of host-local; known are %s; -any-type insists that it does",
 				path, c.IPAM.Type, strings.Join(types(), ", "))
@@ -60,7 +61,7 @@ func open(path string, anyType bool) (*network, error) {
 	return nil, fmt.Errorf("%s: no plugin has the key ipam.type; name the configuration of a network with addresses", path)
 }
 
-func openConfig(name string, c plugin.Config) (*network, error) {
+func openConfig(name, pluginType string, c plugin.Config) (*network, error) {
 	sets, err := c.RangeSets()
 	if err != nil {
 		return nil, err
@@ -77,7 +78,7 @@ func openConfig(name string, c plugin.Config) (*network, error) {
 	if err != nil {
 		return nil, err
 	}
-	n := &network{name: name, dir: filepath.Join(cmp.Or(c.IPAM.DataDir, hostlocal.DefaultDataDir), name), store: store, pool: pool}
+	n := &network{name: name, plugin: pluginType, dir: filepath.Join(cmp.Or(c.IPAM.DataDir, hostlocal.DefaultDataDir), name), store: store, pool: pool}
 	for _, r := range slices.Concat(sets...) {
 		n.subnets = append(n.subnets, r.Subnet)
 	}

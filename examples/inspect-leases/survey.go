@@ -1,8 +1,10 @@
 package main
 
 import (
+	"context"
 	"fmt"
 	"io"
+	"net/netip"
 	"slices"
 	"strings"
 	"text/tabwriter"
@@ -10,6 +12,7 @@ import (
 
 	"github.com/cnikit/cnikit/ipam"
 	"github.com/cnikit/cnikit/ipam/hostlocal"
+	"github.com/cnikit/cnikit/ipam/orphan"
 )
 
 // survey is the state of a network's leases.
@@ -25,36 +28,30 @@ type survey struct {
 type lease struct {
 	ipam.Reservation
 	written time.Time
-	orphan  bool   // without attachment
-	young   bool   // without attachment, but an ADD may be under way
-	used    string // without attachment, but its container is alive: the evidence
-	stale   bool   // older than the last start of the machine
-	outside bool   // outside of all ranges
+	verdict orphan.Verdict
+	stale   bool // older than the last start of the machine
+	outside bool // outside of all ranges
 }
 
-// judge finds the leases without attachment. They are orphans if they are older than before and no
-// interface has an address of their container: a cache may be lost, or belong to another runtime.
-func (s *survey) judge(live attached, used interfaces, before time.Time) {
-	alive := map[string]string{} // by container
-	for _, l := range s.leases {
-		if where, ok := used[l.Address]; ok {
-			alive[l.Owner.ContainerID] = fmt.Sprintf("an interface in %s has %s", where, l.Address)
-		}
+// judge gives each lease its verdict. It fails if a container is not visible.
+func (s *survey) judge(ctx context.Context, n orphan.Network, live attached) error {
+	attachments := make([]orphan.Attachment, len(s.leases))
+	for i, l := range s.leases {
+		attachments[i] = orphan.Attachment{Owner: l.Owner, Addresses: []netip.Addr{l.Address}, Written: l.written, Listed: live[l.Owner]}
 	}
-	for i := range s.leases {
-		l := &s.leases[i]
-		if live[l.Owner] {
-			continue
+	verdicts, err := orphan.Judge(ctx, n, attachments)
+	for i, v := range verdicts {
+		if v.State == orphan.Unknown {
+			return fmt.Errorf("look at the interfaces of containers: %s; run this as root in the host's PID namespace (hostPID in Kubernetes)", v.Reason)
 		}
-		l.used = alive[l.Owner.ContainerID]
-		l.young = l.used == "" && !l.written.Before(before)
-		l.orphan = l.used == "" && !l.young
+		s.leases[i].verdict = v
 	}
+	return err
 }
 
-// pick returns the leases for which is returns true.
-func (s *survey) pick(is func(lease) bool) []lease {
-	return slices.DeleteFunc(slices.Clone(s.leases), func(l lease) bool { return !is(l) })
+// pick returns the leases in a state.
+func (s *survey) pick(state orphan.State) []lease {
+	return slices.DeleteFunc(slices.Clone(s.leases), func(l lease) bool { return l.verdict.State != state })
 }
 
 func (s *survey) print(out io.Writer) error {
@@ -79,7 +76,12 @@ func (l lease) remarks() string {
 	for _, r := range []struct {
 		is   bool
 		text string
-	}{{l.orphan, "orphan"}, {l.used != "", "of no attachment, but " + l.used}, {l.stale, "from before the machine was started"}, {l.outside, "outside of the ranges"}} {
+	}{
+		{l.verdict.State == orphan.Orphan, "orphan"},
+		{l.verdict.State == orphan.InUse, "of no attachment, but " + l.verdict.Reason},
+		{l.stale, "from before the machine was started"},
+		{l.outside, "outside of the ranges"},
+	} {
 		if r.is {
 			remarks = append(remarks, r.text)
 		}

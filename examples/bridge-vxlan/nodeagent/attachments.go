@@ -15,11 +15,11 @@ import (
 	"time"
 
 	"github.com/cnikit/cnikit/cni"
-	"github.com/cnikit/cnikit/cni/bridge"
 	"github.com/cnikit/cnikit/cni/chain"
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/ipam"
 	"github.com/cnikit/cnikit/ipam/hostlocal"
+	"github.com/cnikit/cnikit/ipam/orphan"
 	"github.com/cnikit/cnikit/ipam/plugin"
 )
 
@@ -30,7 +30,7 @@ type trace struct {
 	netns   string        // from the result cache
 	leases  []netip.Addr
 	written time.Time // of its newest file
-	alive   string    // a sign that its network namespace exists
+	verdict orphan.Verdict
 
 	listed, running bool // according to the runtime
 }
@@ -77,7 +77,6 @@ func (o options) findTraces(ctx context.Context, list *chain.List) ([]*trace, er
 	if err := cmp.Or(all.addLinks(list.Name), all.addCached(o, list.Name), all.addSandboxes(ctx, o.gc.criSocket)); err != nil {
 		return nil, err
 	}
-	all.addNamespaces()
 	return slices.SortedFunc(maps.Values(all), func(a, b *trace) int {
 		return cmp.Or(cmp.Compare(a.ContainerID, b.ContainerID), cmp.Compare(a.IfName, b.IfName))
 	}), nil
@@ -97,7 +96,7 @@ func blindSpot(list *chain.List, all []*trace) string {
 	}
 	first, listed, explained := keysOf(list)[0], false, map[string]bool{}
 	for _, t := range all {
-		if listed = listed || t.listed; t.cached != nil && t.cached.Result != nil && (t.listed || t.alive != "") {
+		if listed = listed || t.listed; t.cached != nil && t.cached.Result != nil && t.verdict.State != orphan.Orphan {
 			for _, link := range t.cached.Result.Interfaces {
 				explained[link.Name] = true
 			}
@@ -152,14 +151,12 @@ func (all traces) addLeases(ctx context.Context, dir, network string) error {
 	return err
 }
 
-// addLinks uses the fact that the kernel deletes a pair together with the pod's namespace.
+// addLinks adds the attachments that have a marked interface on the host.
 func (all traces) addLinks(network string) error {
 	links, err := hostLinks()
 	for _, link := range links {
-		if owner, a, ok := bridge.Owner(link.Alias); ok && owner == network {
-			all.of(a.ContainerID, a.IfName).alive = "its interface " + link.Name + " exists"
-		} else if o, ok := netif.ParseOwner(link.Alias); ok && o.Network == network {
-			all.of(o.ContainerID, o.IfName).alive = "its interface " + link.Name + " exists"
+		if o, ok := netif.ParseOwner(link.Alias); ok && o.Network == network {
+			all.of(o.ContainerID, o.IfName)
 		}
 	}
 	return err
@@ -217,52 +214,27 @@ func (all traces) addSandboxes(ctx context.Context, socket string) error {
 	return nil
 }
 
-// addNamespaces looks for signs of life of the unlisted attachments whose plugin does not mark links.
-func (all traces) addNamespaces() {
-	var holders map[netip.Addr]string
-	for _, t := range all {
-		if t.listed || t.alive != "" {
-			continue
+// judge gives each attachment its verdict.
+func (o options) judge(ctx context.Context, list *chain.List, all []*trace) error {
+	network := orphan.Network{Name: list.Name, Grace: o.gc.grace}
+	for _, p := range keysOf(list) {
+		if p.IPAM.Type != "" {
+			network.Plugin = cmp.Or(network.Plugin, p.Type)
 		}
-		if holders == nil {
-			holders = addressHolders()
-		}
-		for _, addr := range t.leases {
-			if path := holders[addr]; path != "" {
-				t.alive = "the namespace " + path + " has its address"
-			}
-		}
-		if t.netns != "" && errors.Is(netif.CheckVacant(t.netns, t.IfName), netif.ErrExists) {
-			t.alive = "the namespace " + t.netns + " has its interface"
-		}
-	}
-}
-
-// addressHolders returns the mounted network namespaces by their addresses.
-func addressHolders() map[netip.Addr]string {
-	holders := map[netip.Addr]string{}
-	for _, pattern := range mountedNamespaces() {
-		paths, _ := filepath.Glob(pattern) // the patterns are valid
-		for _, path := range paths {
-			for _, p := range addressesIn(path) {
-				holders[p.Addr()] = path
+		for _, r := range append(slices.Concat(p.IPAM.Ranges...), p.IPAM.rangeKeys) {
+			if subnet, err := netip.ParsePrefix(r.Subnet); err == nil {
+				network.Subnets = append(network.Subnets, subnet)
 			}
 		}
 	}
-	return holders
-}
-
-// addressesIn ignores errors, because a namespace and its links may end at any time.
-func addressesIn(path string) (found []netip.Prefix) {
-	ns, err := netif.Open(path)
-	if err != nil {
-		return nil
+	attachments := make([]orphan.Attachment, len(all))
+	for i, t := range all {
+		owner := ipam.Owner{ContainerID: t.ContainerID, IfName: t.IfName}
+		attachments[i] = orphan.Attachment{Owner: owner, Addresses: t.leases, Written: t.written, NetNS: t.netns, Listed: t.listed}
 	}
-	defer ns.Close()
-	links, _ := ns.Links()
-	for _, link := range links {
-		addresses, _ := ns.Addresses(link.Name)
-		found = append(found, addresses...)
+	verdicts, err := orphan.Judge(ctx, network, attachments)
+	for i, v := range verdicts {
+		all[i].verdict = v
 	}
-	return found
+	return err
 }

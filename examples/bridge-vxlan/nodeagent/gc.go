@@ -15,6 +15,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/chain"
+	"github.com/cnikit/cnikit/ipam/orphan"
 	"github.com/cnikit/cnikit/overlay/metrics"
 )
 
@@ -200,6 +201,9 @@ func (o options) collect(ctx context.Context, list *chain.List, note func(result
 	if err != nil {
 		return err
 	}
+	if err := o.judge(ctx, list, all); err != nil {
+		return err
+	}
 	doubt := blindSpot(list, all)
 	var valid []cni.Attachment
 	for _, t := range all {
@@ -229,12 +233,14 @@ func (o options) collectOne(ctx context.Context, list *chain.List, t *trace, dou
 	switch {
 	case t.cached == nil && len(t.leases) == 0:
 		return resultSkipped, ": it has only an interface, as during an ADD or a DEL"
-	case time.Since(t.written) < o.gc.grace:
+	case t.verdict.State == orphan.Young:
 		return resultSkipped, ": it is younger than -gc-grace"
-	case t.alive != "":
-		return resultKept, ": the runtime does not list it, but " + t.alive + "; if the pod is gone, delete its namespace with ip netns delete"
+	case t.verdict.State == orphan.InUse:
+		return resultKept, ": the runtime does not list it, but " + t.verdict.Reason + "; if the pod is gone, delete its namespace with ip netns delete"
 	case doubt != "":
 		return resultKept, ": it may be in use, because " + doubt + "; check -result-cache and -cri-socket"
+	case t.verdict.State != orphan.Orphan:
+		return resultKept, ": it may be in use, because " + t.verdict.Reason + "; run gc on the node, or give the agent the processes of the host (hostPID)"
 	case o.gc.dryRun:
 		return resultStale, ""
 	}

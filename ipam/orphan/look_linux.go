@@ -1,4 +1,4 @@
-package main
+package orphan
 
 import (
 	"encoding/hex"
@@ -12,59 +12,58 @@ import (
 	"strconv"
 	"strings"
 	"syscall"
-	"time"
 
 	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/ipam"
 )
 
 // self is this process. Its namespace is the host's, whose addresses do not belong to a container.
 const self = "/proc/thread-self"
 
-// settling is the time that the kernel has to remove the interfaces of an ended container.
-const settling = 5 * time.Second
-
-// lookAtInterfaces returns the addresses of all interfaces on this machine, with the network
-// namespace of each. It fails if a container is not visible, because a runtime's cache alone does
-// not prove that a container has ended.
-func lookAtInterfaces(subnets []netip.Prefix) (interfaces, error) {
-	for deadline := time.Now().Add(settling); ; time.Sleep(settling / 20) {
-		found, hidden, err := look(subnets)
-		if err != nil {
-			return nil, fmt.Errorf("look at the interfaces of containers: %w; run this as root in the host's PID and network namespaces", err)
-		}
-		if hidden == "" {
-			return found, nil
-		}
-		if time.Now().After(deadline) {
-			return nil, fmt.Errorf("look at the interfaces of containers: %s leads to a container that cannot be seen from here; run this as root in the host's PID namespace (hostPID in Kubernetes)", hidden)
-		}
-	}
-}
-
-// look also returns the name of an interface whose other end was not found, or "".
-func look(subnets []netip.Prefix) (found interfaces, hidden string, err error) {
+// look reads the addresses of all containers on this machine, and the pairs of the host.
+func look(n Network) (sight, error) {
 	here, err := os.Readlink(self + "/ns/net")
 	if err != nil {
-		return nil, "", err
+		return sight{}, err
 	}
-	s := search{namespaces: map[string]bool{here: true}, mounts: map[string]bool{}, found: interfaces{}, reached: map[int]bool{}}
+	s := search{namespaces: map[string]bool{here: true}, mounts: map[string]bool{}, found: map[netip.Addr]string{}, reached: map[int]bool{}}
 	if s.host, err = netif.Current(); err != nil {
-		return nil, "", err
+		return sight{}, err
 	}
 	defer s.host.Close()
 	if s.own, err = tables(self); err != nil {
-		return nil, "", err
+		return sight{}, err
 	}
 	if err := s.processes(); err != nil {
-		return nil, "", err
+		return sight{}, err
 	}
 	own, err := s.read(self + "/ns/net") // both ends may be in this namespace
+	if err != nil {
+		return sight{}, err
+	}
+	seen := sight{addresses: s.found, marks: map[ipam.Owner]string{}}
 	for _, l := range own {
-		if l.Paired() && !s.reached[l.Index] && !l.isUplink(subnets) {
-			hidden = l.Name
+		if o, marked := netif.ParseOwner(l.Alias); marked && o.Network == n.Name {
+			seen.marks[ipam.Owner{ContainerID: o.ContainerID, IfName: o.IfName}] = l.Name
+			seen.marks[ipam.Owner{ContainerID: o.ContainerID}] = l.Name
+		}
+		if !l.Paired() || s.reached[l.Index] {
+			continue
+		}
+		if shown := s.behind(l.Name); (!shown || !n.paired()) && !l.isUplink(n.Subnets) {
+			seen.hidden = l.Name
 		}
 	}
-	return s.found, hidden, err
+	return seen, nil
+}
+
+// behind notes the addresses at the other end of a pair of the host, and reports whether the kernel shows them.
+func (s *search) behind(name string) bool {
+	addrs, err := s.host.PeerAddresses(name)
+	for _, addr := range addrs {
+		s.found[addr] = "the namespace behind " + name
+	}
+	return err == nil || errors.Is(err, netif.ErrNotFound)
 }
 
 // link is an interface with its addresses.
@@ -81,7 +80,7 @@ func (l link) isUplink(subnets []netip.Prefix) bool {
 			return false
 		}
 	}
-	return len(l.addresses) > 0
+	return len(l.addresses) > 0 && len(subnets) > 0
 }
 
 // read returns the interfaces of a namespace, and notes its pairs with the host.
@@ -115,9 +114,9 @@ func (s *search) read(path string) ([]link, error) {
 // search reads each network namespace that a process is in, holds open or can reach through a
 // mount. Runtimes keep the namespaces of pods as mounts, each in its own directory.
 type search struct {
-	namespaces map[string]bool // namespaces that were read, by their names in the kernel: "net:[4026531840]"
-	mounts     map[string]bool // mount namespaces whose mounts were read
-	found      interfaces
+	namespaces map[string]bool       // namespaces that were read, by their names in the kernel: "net:[4026531840]"
+	mounts     map[string]bool       // mount namespaces whose mounts were read
+	found      map[netip.Addr]string // the namespace with each address
 	host       *netif.Namespace
 	reached    map[int]bool // the host's interfaces whose other end was found, by index
 	own        []netip.Addr // addresses of the host

@@ -1,0 +1,125 @@
+package orphan
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/netip"
+	"slices"
+	"time"
+
+	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/ipam"
+)
+
+// Network describes the network of the attachments.
+type Network struct {
+	Name   string
+	Plugin string // type of the plugin that creates the interfaces; empty: unknown
+
+	// Subnets are the subnets of its ranges. A pair whose end on the host has only other addresses is the uplink of a host that is
+	// itself a container, and does not count as a hidden container. Without subnets, every pair counts.
+	Subnets []netip.Prefix
+
+	// Grace is the least age of an orphan; 0: none.
+	Grace time.Duration
+}
+
+// Attachment has the stored facts about one attachment. Its IfName may be empty, as in old leases.
+type Attachment struct {
+	ipam.Owner
+	Addresses []netip.Addr // of its leases
+	Written   time.Time    // of its newest lease or cache file; zero: long ago
+	NetNS     string       // path of its network namespace; empty: unknown
+	Listed    bool         // a runtime has it in its list or cache
+}
+
+// State is the class of a [Verdict]. Only [Orphan] allows the release of an address.
+type State int
+
+// These are the states.
+const (
+	Unknown State = iota // no sign of life was found, but a container is hidden
+	Listed               // a runtime lists it
+	Young                // its ADD may be under way
+	InUse                // its container is alive
+	Orphan               // its container is gone
+)
+
+// Verdict is the result for one attachment.
+type Verdict struct {
+	State  State
+	Reason string // a clause such as "its interface veth1 exists"; empty for an orphan
+}
+
+// Judge returns a verdict for each attachment, in their order. Pass all attachments of the network: an address of one keeps the others
+// of its container. Judge waits up to five seconds for the kernel to remove the pairs of ended containers. It fails if it cannot read the
+// host, and on other platforms than Linux with an error that matches [errors.ErrUnsupported].
+func Judge(ctx context.Context, n Network, attachments []Attachment) ([]Verdict, error) {
+	verdicts := make([]Verdict, len(attachments))
+	for i, a := range attachments {
+		switch {
+		case a.Listed:
+			verdicts[i] = Verdict{Listed, "a runtime lists it"}
+		case time.Since(a.Written) < n.Grace:
+			verdicts[i] = Verdict{Young, "it is younger than " + n.Grace.String()}
+		}
+	}
+	const settling, pause = 5 * time.Second, 250 * time.Millisecond
+	open := func(v Verdict) bool { return v.State == Unknown }
+	for deadline := time.Now().Add(settling); slices.ContainsFunc(verdicts, open); {
+		seen, err := look(n)
+		if err != nil {
+			return nil, fmt.Errorf("look at the interfaces of containers: %w; run this as root in the host's PID and network namespaces", err)
+		}
+		seen.judge(attachments, verdicts)
+		if !slices.ContainsFunc(verdicts, open) || time.Now().After(deadline) {
+			break
+		}
+		select {
+		case <-ctx.Done():
+			return nil, ctx.Err()
+		case <-time.After(pause):
+		}
+	}
+	return verdicts, nil
+}
+
+// paired reports whether the plugin connects each container to the host by a pair.
+func (n Network) paired() bool {
+	return slices.Contains([]string{"bridge", "ptp", "cnikit-bridge", "cnikit-ptp"}, n.Plugin)
+}
+
+// sight is the result of one look at the host.
+type sight struct {
+	addresses map[netip.Addr]string // the namespace with each address
+	marks     map[ipam.Owner]string // the host's interface of each attachment of the network, also under its container alone
+	hidden    string                // an interface of the host whose other end was not found
+}
+
+// judge sets the verdicts that are still unknown.
+func (s sight) judge(attachments []Attachment, verdicts []Verdict) {
+	alive := map[string]string{} // by container
+	for _, a := range attachments {
+		for _, addr := range a.Addresses {
+			if where, ok := s.addresses[addr]; ok {
+				alive[a.ContainerID] = fmt.Sprintf("an interface in %s has its address %s", where, addr)
+			}
+		}
+	}
+	for i, a := range attachments {
+		switch {
+		case verdicts[i].State != Unknown:
+		case s.marks[a.Owner] != "":
+			verdicts[i] = Verdict{InUse, "its interface " + s.marks[a.Owner] + " exists"}
+		case a.NetNS != "" && errors.Is(netif.CheckVacant(a.NetNS, a.IfName), netif.ErrExists):
+			verdicts[i] = Verdict{InUse, "the namespace " + a.NetNS + " has its interface"}
+		case alive[a.ContainerID] != "":
+			verdicts[i] = Verdict{InUse, alive[a.ContainerID]}
+		case s.hidden != "":
+			verdicts[i].Reason = s.hidden + " leads to a container that cannot be seen from here"
+		default:
+			verdicts[i] = Verdict{State: Orphan}
+		}
+	}
+}
