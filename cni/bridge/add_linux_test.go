@@ -237,6 +237,18 @@ func TestAddVariants(t *testing.T) {
 		r := n.mustAdd(t, pod, "eth0", config("bridge", "br0"))
 		require.Equal(t, 1380, r.Interfaces[2].MTU)
 	})
+	t.Run("a higher mtu on an adopted bridge that follows its ports", func(t *testing.T) {
+		n := newNode(t)
+		br, old := n.addBridge(t, "cni0"), n.addLink(t, "old")
+		require.NoError(t, n.nl.SetMTU(old, 1400))
+		require.NoError(t, n.nl.SetMaster(old, br))
+		r := n.mustAdd(t, newSpace(t, "c1"), "eth0", config("mtu", 1450))
+		require.Equal(t, []int{1400, 1450}, []int{r.Interfaces[0].MTU, r.Interfaces[2].MTU})
+
+		require.NoError(t, n.nl.SetMTU(br, 1380))
+		_, err := n.add(newSpace(t, "c2"), "eth0", config("mtu", 1450))
+		requireCode(t, err, cni.CodeInvalidConfig, "at most 1380")
+	})
 	t.Run("another mtu while older containers stay", func(t *testing.T) {
 		n, a, b := newNode(t), newSpace(t, "a"), newSpace(t, "b")
 		n.mustAdd(t, a, "eth0", config("mtu", 1400))

@@ -2,6 +2,7 @@ package bridge_test
 
 import (
 	"encoding/json"
+	"fmt"
 	"net/netip"
 	"os/exec"
 	"strings"
@@ -262,6 +263,19 @@ func TestGuestVLAN(t *testing.T) {
 }
 
 // A failed ADD disables the filtering that it enabled on a bridge with containers.
+func TestGuestVLANsShareAddresses(t *testing.T) {
+	testenv.InGuest(t)
+	n := newNode(t)
+	for i, c := range []struct {
+		vlan int
+		want string
+	}{{100, "10.1.0.2"}, {101, "10.1.0.2"}, {100, "10.1.0.3"}} {
+		n.ipam.next = 1
+		r := n.mustAdd(t, newSpace(t, fmt.Sprint("c", i)), "eth0", config("isDefaultGateway", nil, "vlan", c.vlan))
+		require.Equal(t, c.want, address(t, r, false).String())
+	}
+}
+
 func TestGuestFailedVLAN(t *testing.T) {
 	testenv.InGuest(t)
 	n, old, pod := newNode(t), newSpace(t, "old"), newSpace(t, "c1")

@@ -8,6 +8,10 @@ import (
 	"github.com/cnikit/cnikit/cni/netif"
 )
 
+func TestCheckSettingNamesTheCharacter(t *testing.T) {
+	assert.ErrorContains(t, netif.CheckSetting("ipv4/conf/größe"), "'ö'")
+}
+
 func TestCheckSetting(t *testing.T) {
 	for _, setting := range []string{"ipv4/conf/rp_filter", "ipv6/conf/accept_ra", "ipv4/neigh/gc_stale_time", "ipv6/conf/a2"} {
 		assert.NoError(t, netif.CheckSetting(setting))

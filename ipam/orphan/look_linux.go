@@ -127,12 +127,13 @@ func (s *search) processes() error {
 	if err != nil {
 		return err
 	}
-	for _, e := range entries {
-		if _, err := strconv.Atoi(e.Name()); err != nil {
-			continue
-		}
-		process := filepath.Join("/proc", e.Name())
-		for _, look := range []func(string) error{s.threads, s.files, s.mounted} {
+	// Mounts come first, because their paths are the best names for a message.
+	for _, look := range []func(string) error{s.mounted, s.threads, s.files} {
+		for _, e := range entries {
+			if _, err := strconv.Atoi(e.Name()); err != nil {
+				continue
+			}
+			process := filepath.Join("/proc", e.Name())
 			err := look(process)
 			if errors.Is(err, fs.ErrPermission) { // the process has rights that this process lacks
 				err = s.closed(process)

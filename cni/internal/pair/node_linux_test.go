@@ -194,7 +194,7 @@ func TestInGuests(t *testing.T) {
 			if kernel == "6.1" || kernel == "6.12" { // their nf_tables needs it, but modules.dep does not list it
 				modules = append([]string{"crc32c_generic"}, modules...)
 			}
-			guest.Test(t, "^Test(Netkit|HadCarrier)$", guest.Options{Kernel: kernel, Modules: modules})
+			guest.Test(t, "^Test(Netkit|HadCarrier|AddressOnNewerBridge|AnnouncementDoesNotReturn)$", guest.Options{Kernel: kernel, Modules: modules})
 		})
 	}
 }

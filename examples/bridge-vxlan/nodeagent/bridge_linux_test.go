@@ -147,3 +147,24 @@ func TestThePortOfAnUnfinishedADDStaysOff(t *testing.T) {
 	assert.True(t, repairs("set port0 up", "set port0 down"))
 	require.NotEmpty(t, h.do(t, "ip link show port0 up"))
 }
+
+func TestALinkLocalGatewayIsKept(t *testing.T) {
+	t.Parallel()
+	h := newHost(t)
+	conflist := `{"type": "cnikit-bridge", "bridge": "cni0", "isGateway": true, "ipam": {"subnet": "fd00:1::/64", "gateway": "fe80::1"}}`
+	store, want := bridgeStore{"cni0", "cnikit"}, wantedBridge([]byte(conflist), "cni0", []netip.Prefix{netip.MustParsePrefix("fd00:1::/64")})
+	h.do(t, "ip link add cni0 type bridge")
+	h.do(t, "ip link set cni0 alias "+bridgeMark)
+	for _, harm := range []string{"link set cni0 down", "addr del fe80::1/64 dev cni0", "route del fd00:1::/64", "link set cni0 down"} {
+		h.do(t, "ip -6 "+harm)
+		require.NoError(t, h.ns.Do(func() error {
+			before, err1 := store.Observe(t.Context())
+			err2 := store.Apply(t.Context(), "cni0", want, nil)
+			after, err3 := store.Observe(t.Context())
+			assert.Equal(t, []bool{false, true}, []bool{want.good(before["cni0"]), want.good(after["cni0"])}, harm)
+			return errors.Join(err1, err2, err3)
+		}))
+		assert.Contains(t, h.do(t, "ip addr show dev cni0"), "fe80::1/64")
+		assert.Contains(t, h.do(t, "ip -6 route"), "fd00:1::/64 dev cni0")
+	}
+}

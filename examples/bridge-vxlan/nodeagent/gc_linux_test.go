@@ -132,7 +132,9 @@ func TestGCSparesUnmarkedPods(t *testing.T) {
 	assert.Regexp(t, "kept: other/.* has its interface", h.cli(t, exitFindings, "gc"))
 
 	require.NoError(t, os.RemoveAll(h.path("libcni")))
-	assert.Regexp(t, "kept: other/.*the port "+port+".*\n.*GC is not sent", h.cli(t, exitFailed, "gc", "-exclusive"))
+	h.put(t, "leases/cnikit/10.207.13.8", "lost\r\neth0")
+	assert.Regexp(t, "kept: lost/.*the port "+port+".*\n.*kept: other/.* has its address.*\n.*GC is not sent", h.cli(t, exitFailed, "gc", "-exclusive"))
+	require.NoError(t, os.Remove(h.path("leases/cnikit/10.207.13.8")))
 	h.put(t, "net.d/20.conf", `{"cniVersion":"1.1.0","name":"lan","type":"macvlan","ipam":{"type":"host-local","dataDir":"`+h.path("leases")+`"}}`)
 	h.put(t, "leases/lan/10.207.15.9", "hidden")
 	assert.Regexp(t, "kept: hidden/.*does not list any pod.*\n.*GC is not sent", h.cli(t, exitFailed, "gc", "-exclusive", "-gc-networks=lan"))

@@ -1,0 +1,84 @@
+package orphan
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"net/netip"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/ipam"
+)
+
+func open(t *testing.T) (*cnitest.Namespace, *netif.Namespace) {
+	t.Helper()
+	cnitest.Need(t, "veth")
+	ns, err := cnitest.NewNamespace()
+	require.NoError(t, err)
+	links, err := netif.Open(ns.Path())
+	require.NoError(t, err)
+	t.Cleanup(func() { links.Close(); _ = ns.Close() })
+	return ns, links
+}
+
+// attachment has an address that other tests on this machine do not use.
+func attachment(container, ifName string) Attachment {
+	addr := netip.MustParseAddr(fmt.Sprintf("fd00:%x:%x::2", rand.N(1<<16), rand.N(1<<16)))
+	return Attachment{Owner: ipam.Owner{ContainerID: container, IfName: ifName}, Addresses: []netip.Addr{addr}}
+}
+
+func states(t *testing.T, host *cnitest.Namespace, n Network, attachments ...Attachment) (all []State) {
+	t.Helper()
+	require.NoError(t, host.Do(func() error {
+		verdicts, err := Judge(t.Context(), n, attachments)
+		for _, v := range verdicts {
+			all = append(all, v.State)
+		}
+		return err
+	}))
+	return all
+}
+
+func TestEvidence(t *testing.T) {
+	t.Parallel()
+	host, node := open(t)
+	pod, inside := open(t)
+	listed, young, byAddress, byPath := attachment("listed", "eth0"), attachment("young", "eth0"), attachment("a", "eth0"), attachment("b", "eth0")
+	listed.Listed, young.Written, byPath.NetNS = true, time.Now(), pod.Path()
+	require.NoError(t, inside.AddAddresses("lo", netip.PrefixFrom(byAddress.Addresses[0], 128)))
+	_, _, err := node.CreateVeth(netif.Veth{Name: "veth0", Peer: "eth0", Alias: "any:pods:marked:eth0"}, inside)
+	require.NoError(t, err)
+
+	n := Network{Name: "pods", Grace: time.Hour}
+	require.Equal(t, []State{Listed, Young, InUse, InUse, InUse, InUse, InUse, Orphan, Orphan}, states(t, host, n, listed, young,
+		byAddress, attachment("a", "net1"), byPath, attachment("marked", "eth0"), attachment("marked", ""),
+		attachment("marked", "net1"), attachment("gone", "eth0")))
+	require.Equal(t, []State{Orphan}, states(t, host, Network{Name: "other"}, attachment("marked", "eth0")))
+}
+
+// Only a socket keeps the container's namespace, so that it is as hidden as without the host's processes and mounts.
+func TestHiddenContainer(t *testing.T) {
+	t.Parallel()
+	host, node := open(t)
+	pod, inside := open(t)
+	hidden, gone := attachment("hidden", "eth0"), attachment("gone", "eth0")
+	_, _, err := node.CreateVeth(netif.Veth{Name: "veth0", Peer: "eth0"}, inside)
+	require.NoError(t, err)
+	require.NoError(t, inside.AddAddresses("eth0", netip.PrefixFrom(hidden.Addresses[0], 64)))
+	var socket int
+	require.NoError(t, pod.Do(func() (err error) {
+		socket, err = unix.Socket(unix.AF_INET, unix.SOCK_DGRAM|unix.SOCK_CLOEXEC, 0)
+		return err
+	}))
+	defer unix.Close(socket)
+	inside.Close()
+	require.NoError(t, pod.Close())
+
+	require.Equal(t, []State{InUse, Orphan}, states(t, host, Network{Plugin: "bridge"}, hidden, gone))
+	require.Equal(t, []State{InUse, Unknown}, states(t, host, Network{Plugin: "macvlan"}, hidden, gone))
+}
