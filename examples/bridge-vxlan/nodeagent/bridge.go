@@ -271,14 +271,18 @@ func (s bridgeStore) connect(ctx context.Context, host *netif.Namespace, want br
 // Delete implements [reconcile.Store]. The plugin's Cleanup removes the bridge.
 func (s bridgeStore) Delete(context.Context, string, bridgeState) error { return nil }
 
-// bridgeWarnings returns the faults of a bridge that cut off pods, if another program made the
-// bridge, so that the agent does not repair it.
+// bridgeWarnings returns the faults of bridges that the agent does not repair.
 func (a *agent) bridgeWarnings() []string {
 	host, err := netif.Current()
 	if err != nil {
 		return nil
 	}
 	defer host.Close()
+	return append(a.foreignBridgeWarnings(host), a.formerBridgeWarnings(host)...)
+}
+
+// foreignBridgeWarnings returns the faults of the bridge that cut off pods, if another program made it.
+func (a *agent) foreignBridgeWarnings(host *netif.Namespace) []string {
 	has, err := bridgeStore{a.opts.bridge, a.opts.network}.look(host)
 	ports, _ := host.Ports(a.opts.bridge) // after an error, no pod is cut off
 	if err != nil || !has.foreign || has.settingUp || len(ports)+len(has.cutOff) == 0 || a.wantedBridge == nil {
