@@ -37,14 +37,14 @@ func (n *Namespace) Holders(r Reach) (func(netip.Addr) (Link, error), error) {
 	if err := n.check(); err != nil {
 		return nil, err
 	}
-	s := &holderSearch{Namespace: n, Reach: r, ports: map[int]map[netip.Addr][]int{}}
+	s := &holderSearch{Namespace: n, Reach: r, ports: map[int][]portAddress{}}
 	return s.find, s.findBridges()
 }
 
 type holderSearch struct {
 	*Namespace
 	Reach
-	ports map[int]map[netip.Addr][]int // by the index of a bridge that was read: the ports for each address
+	ports map[int][]portAddress // by the index of each bridge that was read
 
 	own    Link             // the bridge; zero if it does not exist
 	rivals []subnetOfBridge // of the other bridges in its routing domain
@@ -131,13 +131,16 @@ func (s *holderSearch) byRoute(addr netip.Addr) (Link, error) {
 }
 
 func (s *holderSearch) onBridge(bridge Link, vlan int, addr netip.Addr) (_ Link, err error) {
-	if s.ports[bridge.Index] == nil {
-		if s.ports[bridge.Index], err = s.portsByAddress(bridge); err != nil {
+	if _, read := s.ports[bridge.Index]; !read {
+		if s.ports[bridge.Index], err = s.portAddresses(bridge); err != nil {
 			return Link{}, unlessGone(err)
 		}
 	}
-	for _, index := range s.ports[bridge.Index][addr] {
-		port, err := s.confirm(index, addr)
+	for _, p := range s.ports[bridge.Index] {
+		if p.addr != addr.As16() {
+			continue
+		}
+		port, err := s.confirm(p.index, addr)
 		if err != nil {
 			return Link{}, err
 		}
@@ -180,39 +183,44 @@ func (n *Namespace) behind(index int) (Link, []netip.Addr, error) {
 	return facts(link), addrs, err
 }
 
-// portsByAddress returns the indexes of the ports for each address behind the bridge. A container may have lost an address since.
-func (n *Namespace) portsByAddress(bridge Link) (map[netip.Addr][]int, error) {
-	const worthSaving = 8 // ports; to read fewer again is as fast as to write the file
+// portAddresses returns the addresses behind the ports of the bridge. A container may have lost its address since.
+func (n *Namespace) portAddresses(bridge Link) ([]portAddress, error) {
 	indexes, err := n.conn.PortIndexes(bridge.Name)
 	if err != nil {
 		return nil, err
 	}
-	old, next := n.loadPorts(bridge), portCache{}
-	ports, added := make(map[netip.Addr][]int, len(indexes)), 0
-	for _, index := range indexes {
-		addrs, cached := old[index]
-		if !cached {
-			var port Link
-			if port, addrs, err = n.behind(index); err != nil {
-				return nil, err
-			}
-			// Read before the addresses, the carrier shows that an ADD has assigned all of them.
-			if _, marked := ParseOwner(port.Alias); marked && port.Carrier && len(addrs) > 0 {
-				cached = true
-				added++
-			}
+	slices.Sort(indexes)
+	known := make([]bool, len(indexes))
+	cached := slices.DeleteFunc(n.loadPorts(bridge), func(p portAddress) bool {
+		i, present := slices.BinarySearch(indexes, p.index)
+		if present {
+			known[i] = true
 		}
-		if cached {
-			next[index] = addrs
+		return !present
+	})
+	var others []portAddress
+	added := 0
+	for i, index := range indexes {
+		if known[i] {
+			continue
+		}
+		port, addrs, err := n.behind(index)
+		if err != nil {
+			return nil, err
+		}
+		// The carrier, which was read before the addresses, shows that the ADD has assigned all of them.
+		into := &others
+		if _, marked := ParseOwner(port.Alias); marked && port.Carrier && len(addrs) > 0 {
+			into, added = &cached, added+1
 		}
 		for _, addr := range addrs {
-			ports[addr] = append(ports[addr], index)
+			*into = append(*into, portAddress{index, addr.As16()})
 		}
 	}
 	if added >= worthSaving {
-		n.savePorts(bridge, next)
+		n.savePorts(bridge, cached)
 	}
-	return ports, nil
+	return append(cached, others...), nil
 }
 
 // unlessGone drops the error for an interface that was deleted meanwhile.

@@ -3,7 +3,6 @@ package orphan_test
 import (
 	"context"
 	"fmt"
-	"log"
 	"net/netip"
 	"time"
 
@@ -20,7 +19,8 @@ func Example() {
 	}
 	verdicts, err := orphan.Judge(context.Background(), network, attachments)
 	if err != nil {
-		log.Fatal(err)
+		fmt.Println(err)
+		return
 	}
 	for i, v := range verdicts {
 		if v.State == orphan.Orphan {

@@ -175,7 +175,7 @@ func TestLostLeases(t *testing.T) {
 
 func TestRequestsDoNotGrowWithContainers(t *testing.T) {
 	eachKind(t, func(t *testing.T, n *node) {
-		const round = 8 // ADDs, after which the cache of the ports is written
+		const round = 8 // ADDs, within which the cache of the ports is written
 		var most [4]int
 		for i := range len(most) * round {
 			var f fault
