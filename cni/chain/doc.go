@@ -28,6 +28,7 @@
 //   - A result is on disk before ADD returns, or the attachment is undone. After a killed process or a power failure, the old or the new
 //     state is on disk. File names are free of collisions and made of validated parts.
 //   - CHECK and DEL use the configuration and the parameters of the ADD. DEL and GC also find an ADD whose process was killed.
+//   - ADD replaces a cached attachment whose network namespace has ended, as after a reboot, and refuses any other.
 //   - Operations on one container run one after the other, and GC runs alone, across goroutines and processes.
 //   - DEL works without the cache, and without the namespace. CHECK never runs without a cached result.
 //   - A plugin cannot block for ever: each call has a deadline, and executables are ended with all their children.

@@ -10,8 +10,8 @@
 //
 // A container can join a network twice. It sends through the first link as long as that exists.
 //
-// ADD, DEL, CHECK, GC and STATUS behave as in package bridge: a failed ADD undoes all its changes,
-// DEL needs neither namespace nor result, and the interfaces on the node have the mark
-// "cnikit-ptp:NETWORK:CONTAINER:INTERFACE". A network can change between the two plugins, and from
-// the reference plugin to this one, while containers run.
+// ADD, DEL, CHECK, GC and STATUS behave as in package bridge: ADD skips addresses in use, a failed
+// ADD undoes all its changes, DEL needs neither namespace nor result, and the interfaces on the node
+// have the mark "cnikit-ptp:NETWORK:CONTAINER:INTERFACE". A network can change between the two
+// plugins, and from the reference plugin to this one, while containers run.
 package ptp
