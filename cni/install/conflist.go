@@ -201,7 +201,7 @@ func (s Subnet) validateGateway(key string) error {
 			Fix: "use an address of it that pods could have, such as " + s.Prefix.Addr().Next().String()}
 	}
 	switch {
-	case s.Gateway == netip.Addr{}:
+	case s.Gateway == netip.Addr{}, s.Prefix.Addr().Is6() && s.Gateway.Unmap().Is6() && s.Gateway.Zone() == "" && s.Gateway.IsLinkLocalUnicast():
 		return nil
 	case !s.Prefix.Contains(s.Gateway):
 		return fault("is not in the subnet " + s.Prefix.String())

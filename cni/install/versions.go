@@ -15,6 +15,7 @@ import (
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/chain"
 	"github.com/cnikit/cnikit/internal/disk"
+	"github.com/cnikit/cnikit/internal/document"
 	"github.com/cnikit/cnikit/internal/ordered"
 )
 
@@ -144,7 +145,7 @@ func askVersions(ctx context.Context, dir, plugin string) ([]string, error) {
 	var answer struct {
 		SupportedVersions []string `json:"supportedVersions"`
 	}
-	if err := json.Unmarshal(out, &answer); err != nil {
+	if err := document.Unmarshal(out, &answer); err != nil {
 		return nil, err
 	}
 	if len(answer.SupportedVersions) == 0 {

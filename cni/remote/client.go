@@ -9,6 +9,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/remote/internal/wire"
+	"github.com/cnikit/cnikit/internal/document"
 	"github.com/cnikit/cnikit/internal/ordered"
 )
 
@@ -87,7 +88,7 @@ func (w withMTU) Handle(ctx context.Context, inv cni.Invocation) ([]byte, error)
 		return nil, err
 	}
 	var node wire.NodeFacts
-	if err := json.Unmarshal(out, &node); err != nil {
+	if err := document.Unmarshal(out, &node); err != nil {
 		return nil, cni.Errorf(cni.CodeDecode, "read the MTU of the node agent: %w", err)
 	}
 	if node.MTU != 0 {

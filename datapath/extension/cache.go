@@ -17,6 +17,7 @@ import (
 
 	"github.com/cnikit/cnikit/datapath"
 	"github.com/cnikit/cnikit/datapath/extension/internal/wire"
+	"github.com/cnikit/cnikit/internal/document"
 )
 
 // The names below Options.Root. docs/extension.md describes the format.
@@ -310,7 +311,7 @@ func readRecord(m *ebpf.Map, value any) error {
 	r := record{Value: value}
 	text, err := m.LookupBytes(uint32(0))
 	if err == nil {
-		err = json.Unmarshal(text, &r)
+		err = document.Unmarshal(text, &r)
 	}
 	if err == nil && r.Version != recordVersion {
 		err = fmt.Errorf("the record has format %d, not %d: use the version that wrote it", r.Version, recordVersion)

@@ -68,7 +68,7 @@ var table = []row{
 	{path: "cni/rules", own: []string{"cni", "cni/netif", "internal/nat", "internal/netns", "internal/nft", "reconcile"}, tests: []string{"cni/bridge", "cni/portmap", "cni/ptp", "cni/cnitest", "ipam/plugin"}, why: "the agent's side of the plugins' tables, apart because plugins do not link the engine"},
 	{path: "cni/loopback", own: []string{"cni", "cni/netif", "internal/netns"}, why: "a plugin is composition; its kernel operations are in `netif`"},
 	{path: "cni/ifconfig", own: []string{"cni", "cni/netif"}, why: "the only place that turns results into interfaces, also for third-party plugins"},
-	{path: "cni/chain", own: []string{"cni", "internal/disk"}, why: "a runtime needs no kernel access of its own"},
+	{path: "cni/chain", own: []string{"cni", "internal/disk", "internal/netns"}, why: "a runtime only looks whether a namespace has ended, and links no netlink library"},
 	{path: "cni/remote", own: []string{"cni", "cni/remote/internal/wire"}, tests: remoteTests, why: "a plugin is executed for each pod, so it does not link net/http"},
 	{path: "cni/remote/internal/wire", own: []string{"cni", "internal/disk"}, why: "the requests, the directory and the queue that both sides share"},
 	{path: "cni/remote/server", own: []string{"cni", "cni/remote/internal/wire", "internal/disk"}, tests: remoteTests, why: "the agent's side, apart because it links net/http"},
@@ -83,6 +83,7 @@ var table = []row{
 	{path: "ipam/hostlocal/internal/index", pure: true, why: "a file format and its questions: no lease depends on it"},
 	{path: "ipam/hostlocal", own: []string{"internal/disk", "ipam", "ipam/hostlocal/internal/index"}, why: "the store is replaceable; its format belongs to the reference plugin"},
 	{path: "ipam/plugin", own: []string{"cni", "ipam", "ipam/hostlocal"}, why: "the only place where allocation meets the protocol"},
+	{path: "ipam/orphan", own: []string{"cni/netif", "ipam"}, why: "one rule for all programs that free leases without a DEL; it reads the kernel, which `ipam` must not"},
 	{path: "ipam/ipamtest", own: append([]string{"ipam"}, fixtures...), third: []string{netlink}, why: "a kit is imported by tests of other modules: it brings no assertion library"},
 
 	{path: "reconcile", pure: true, why: "reconciliation must be usable, and testable, without a kernel"},

@@ -185,7 +185,7 @@ func (a *agent) hostAddresses(host *netif.Namespace) ([][]netip.Prefix, error) {
 	var found [][]netip.Prefix
 	for _, link := range links {
 		// A port of a bridge has no addresses, and a node has a port for each pod.
-		if !link.Up || link.Name == a.opts.bridge || link.Kind == "vxlan" || link.Master != 0 {
+		if !link.Up || link.Name == a.opts.bridge || link.Kind == "vxlan" || link.Master != 0 || a.isFormerBridge(host, link, links) {
 			continue
 		}
 		addresses, err := host.Addresses(link.Name)

@@ -2,7 +2,6 @@ package wire
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"os"
@@ -11,6 +10,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/internal/disk"
+	"github.com/cnikit/cnikit/internal/document"
 	"github.com/cnikit/cnikit/internal/flock"
 	"github.com/cnikit/cnikit/internal/ordered"
 )
@@ -130,7 +130,7 @@ func ReadEntry(file string) (Entry, error) {
 		return Entry{}, err
 	}
 	var s stored
-	if err := json.Unmarshal(content, &s); err != nil {
+	if err := document.Unmarshal(content, &s); err != nil {
 		return Entry{}, fmt.Errorf("%s %w: %w", file, ErrDamaged, err)
 	}
 	r, err := ParseRequest(s.Target, []byte(s.Config))
