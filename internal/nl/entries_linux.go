@@ -1,7 +1,9 @@
 package nl
 
 import (
+	"cmp"
 	"encoding/binary"
+	"errors"
 	"fmt"
 	"net"
 	"net/netip"
@@ -48,6 +50,47 @@ func (b *Bulk) EachRoute(family, table int, take func(*Route)) error {
 			take(&r)
 		}
 	})
+}
+
+// RouteFor returns the entry of the routing tables that the host's own packets from src to dst match, with all its next hops and
+// without a learned MTU. If they cannot be sent, the error matches [ErrNotFound].
+func (b *Bulk) RouteFor(dst, src netip.Addr) (Route, error) {
+	r, err := b.getRoute(dst, src, unix.RTM_F_FIB_MATCH)
+	if err == nil && r.Link == 0 && len(r.Paths) == 0 { // a next hop object, with nexthop_compat_mode=0
+		var chosen Route
+		chosen, err = b.getRoute(dst, src, 0)
+		r.Link = chosen.Link
+	}
+	if err != nil {
+		return Route{}, &Error{Op: "look up", Object: "route to " + dst.String(), Err: err}
+	}
+	return r, nil
+}
+
+func (b *Bulk) getRoute(dst, src netip.Addr, flags uint32) (r Route, refused error) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.queue(unix.RTM_GETROUTE, unix.NLM_F_ACK, func(out []byte) []byte {
+		out = append(out, addressFamily(dst), byte(dst.BitLen()), byte(src.BitLen()), 0, 0, 0, 0, 0)
+		out = binary.NativeEndian.AppendUint32(out, flags)
+		return putAddr(putAddr(out, unix.RTA_DST, dst), unix.RTA_SRC, src)
+	})
+	err := b.exchange(func(m message) {
+		switch {
+		case m.seq != b.seq:
+		case m.final():
+			refused = m.err()
+		default:
+			r.decode(m.data)
+		}
+	})
+	// These are the results of a missing route, and of the types unreachable, prohibit, blackhole and throw.
+	for _, errno := range []unix.Errno{unix.ENETUNREACH, unix.EHOSTUNREACH, unix.EACCES, unix.EINVAL, unix.EAGAIN} {
+		if errors.Is(refused, errno) {
+			return r, fmt.Errorf("%w: %w", ErrNotFound, refused)
+		}
+	}
+	return r, cmp.Or(err, refused)
 }
 
 // WriteRoutes returns one result for each route. A refused route does not affect the other writes.

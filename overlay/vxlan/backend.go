@@ -121,6 +121,7 @@ func (b *Backend) SetTopology(t overlay.Topology) error {
 	b.want, b.whole = &want, err == nil
 	b.tunnels.Replace(*b.self, t.Peers)
 	b.pods.replace(*b.self, t.Peers)
+	b.kernel.paths.replace(*b.self, t.Peers)
 	b.kernel.want(want)
 	b.devices.Replace(want.devices)
 	b.listeners.Replace(want.listeners)
@@ -151,6 +152,7 @@ func (b *Backend) ChangePeers(c overlay.Change) error {
 	err := b.want.add(b.config, *b.self, c.Added)
 	b.tunnels.Change(c)
 	b.pods.change(c)
+	b.kernel.paths.change(c)
 	for _, p := range slices.Concat(c.Added, c.Removed) {
 		update(b.fdb, b.want.fdb, fdbKey{MAC: p.MAC})
 		for _, cidr := range p.PodCIDRs {
@@ -184,10 +186,9 @@ func checkSelf(self overlay.Peer) error {
 	return checkTunnel(self.Tunnel)
 }
 
-// MTU returns the maximum MTU of pods, in bytes: the configured MTU, or the MTU of the
-// underlay less [Backend.Overhead]; see also [Config].MinimumMTU. It returns 0 while the
-// MTU is undetermined: before the first topology, while no link has the node's address,
-// or when the configured MTU is too large. It may send a request to the kernel.
+// MTU returns the maximum MTU of pods, in bytes, see [Config].MTU and MinimumMTU. It returns 0
+// while the MTU is undetermined: before the first topology, while no link has the node's address,
+// or when the configured MTU is too large for that link. It may send requests to the kernel.
 func (b *Backend) MTU() int {
 	mtu := b.kernel.mtu()
 	if !b.config.MinimumMTU {

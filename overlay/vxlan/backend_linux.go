@@ -13,7 +13,7 @@ import (
 
 // Watch implements [overlay.Backend]. It triggers an observation of the targets that a
 // kernel event may have changed. It triggers all targets when it starts, when the device
-// or its underlay changed, or when events were lost. Its own routes, neighbours and
+// or a link to the peers changed, or when events were lost. Its own routes, neighbours and
 // forwarding entries do not cause an observation. Watch also ends [Config].Linger. It
 // returns an error when the kernel cannot be watched.
 func (b *Backend) Watch(ctx context.Context, trigger func(...reconcile.Target)) error {
@@ -27,15 +27,17 @@ func (b *Backend) Watch(ctx context.Context, trigger func(...reconcile.Target)) 
 	}
 	defer func() { _ = events.Close() }()
 	b.kernel.routesTouched.Store(true)
+	b.kernel.paths.doubtSome(-1)
 	b.kernel.watchers.Add(1)
 	defer b.kernel.watchers.Add(-1)
 	trigger(b.Targets()...)
 
-	var timer sync.WaitGroup
-	defer timer.Wait()
+	var helpers sync.WaitGroup
+	defer helpers.Wait()
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	timer.Go(func() { b.tunnels.Run(ctx, func() { trigger(b.devices) }) })
+	helpers.Go(func() { b.tunnels.Run(ctx, func() { trigger(b.devices) }) })
+	helpers.Go(func() { b.kernel.followPaths(ctx, conn, func() { trigger(b.devices, b.listeners, b.routes) }) })
 	for {
 		batch, err := events.Receive(ctx)
 		if ctx.Err() != nil {
@@ -44,12 +46,34 @@ func (b *Backend) Watch(ctx context.Context, trigger func(...reconcile.Target)) 
 		if err != nil {
 			return fmt.Errorf("watch vxlan: %w", err)
 		}
+		b.doubtPaths(batch)
 		if targets := b.concerned(batch); len(targets) > 0 {
 			if slices.Contains(targets, reconcile.Target(b.routes)) {
 				b.kernel.routesTouched.Store(true)
 			}
 			trigger(targets...)
 		}
+	}
+}
+
+// doubtPaths requests a look-up for the peers whose routes may have changed. A route to one peer costs one look-up.
+func (b *Backend) doubtPaths(events []nl.Event) {
+	paths, all := b.kernel.paths, false
+	for _, e := range events {
+		switch e.Kind {
+		case nl.Overflow, nl.RuleEvent:
+			all = true
+		case nl.AddrEvent: // the kernel deletes routes with their source address without an event
+			all = all || e.Link == b.kernel.seen().parent || paths.uses(e.Link)
+		case nl.RouteEvent:
+			if !all && e.Protocol != b.config.RouteProtocol && !b.pods.contain(e.Dst) {
+				paths.doubt(e.Dst)
+			}
+		}
+	}
+	if all {
+		paths.doubtSome(-1)
+		paths.signal()
 	}
 }
 
@@ -82,7 +106,7 @@ func (b *Backend) concernedBy(e nl.Event, on links) []reconcile.Target {
 	case nl.Overflow:
 		return b.Targets()
 	case nl.LinkEvent:
-		if onTunnel || onParent || onOther || on.tunnel == 0 || on.parent == 0 {
+		if onTunnel || onParent || onOther || on.tunnel == 0 || on.parent == 0 || b.kernel.paths.uses(e.Link) {
 			return b.Targets()
 		}
 		if b.kernel.competing(e.Link) { // the kernel does not announce routes that it deletes with their link
@@ -108,7 +132,7 @@ func (b *Backend) concernedBy(e nl.Event, on links) []reconcile.Target {
 		if onTunnel {
 			return []reconcile.Target{b.devices, b.sysctls}
 		}
-		if onOther || e.Link < 0 {
+		if onOther || e.Link < 0 || onParent || b.kernel.paths.uses(e.Link) { // the last two for the warnings
 			return []reconcile.Target{b.sysctls}
 		}
 	case nl.RuleEvent:

@@ -33,9 +33,10 @@ type Config struct {
 	Port   int    // UDP port of the tunnel, also for peers that do not advertise one; default 4789
 	Device string // name of the device; default "cnikit." and the VNI
 
-	// MTU is the MTU of the device in bytes. By default it is the MTU of the underlay less
-	// [Backend.Overhead] and follows it. A larger MTU is refused, because packets would be
-	// fragmented outside the tunnel, or lost.
+	// MTU is the MTU of the device in bytes. By default it follows the paths to the
+	// peers: the least MTU of a route and of its links, less [Backend.Overhead]. A value that
+	// is too large for the link with the node's address is refused; [Backend.Warnings] reports
+	// a value that is too large for a path.
 	MTU int
 
 	// MinimumMTU limits [Backend.MTU] to the smallest MTU that a peer advertises, so that
@@ -61,7 +62,7 @@ type Config struct {
 
 	// Masqueraded means that packets of pods reach other nodes with the addresses of
 	// nodes, as with package overlay/filter: a strict reverse path filter does not drop
-	// them.
+	// them, see [Backend.StrictFilters].
 	Masqueraded bool
 
 	// SkipForwarding prevents the backend from setting the sysctls for forwarding; the

@@ -3,6 +3,7 @@ package vxlan
 import (
 	"context"
 	"net"
+	"net/netip"
 
 	"github.com/vishvananda/netlink"
 
@@ -38,6 +39,7 @@ type netConn interface {
 	Rules(family int) ([]netlink.Rule, error)
 	DelRoute(*netlink.Route) error
 	EachRoute(family, table int, take func(*nl.Route)) error
+	RouteFor(dst, src netip.Addr) (nl.Route, error)
 	WriteRoutes(nl.Op, []nl.Route) []error
 	EachNeighbor(family, link int, take func(*nl.Neighbor)) error
 	WriteNeighbors(nl.Op, []nl.Neighbor) []error

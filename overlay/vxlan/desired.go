@@ -21,6 +21,8 @@ type desired struct {
 
 	users map[overlay.MAC]int // number of neighbours of a forwarding entry
 	mtus  map[int]int         // number of peers that advertise an MTU
+
+	tunneled int // number of IPv4 routes through the tunnel
 }
 
 // desire computes the desired state. It is pure. It omits an invalid peer and names it
@@ -109,6 +111,9 @@ func (d *desired) peer(c Config, self, p overlay.Peer) error {
 			d.neighbors[r.Via] = neighbor{MAC: p.MAC}
 			d.fdb[fdbKey{MAC: p.MAC}] = fdbEntry{Dst: ipOf(p.Underlay), Port: unless(c.Port, p.Tunnel.Port), VNI: unless(c.VNI, p.Tunnel.VNI)}
 			d.users[p.MAC]++
+			if src.Is4() {
+				d.tunneled++
+			}
 		}
 		d.routes[key] = r
 	}
@@ -142,6 +147,9 @@ func (d *desired) remove(p overlay.Peer) {
 	for _, cidr := range p.PodCIDRs {
 		if r, ok := d.routes[keyFor(cidr)]; ok && !r.Direct {
 			delete(d.neighbors, r.Via)
+			if cidr.Addr().Is4() {
+				d.tunneled--
+			}
 			if release(d.users, p.MAC) {
 				delete(d.fdb, fdbKey{MAC: p.MAC})
 			}

@@ -35,7 +35,10 @@ func (s devices) Observe(context.Context) (map[string]device, error) {
 	if err != nil && !errors.Is(err, nl.ErrPartial) {
 		return nil, err
 	}
-	on, seen := links{parent: u.index}, map[string]device{}
+	if err := s.k.survey(conn, s.k.seen()); err != nil {
+		return nil, err
+	}
+	on, seen := links{parent: u.index, deadEnd: u.deadEnd}, map[string]device{}
 	for _, l := range all {
 		v, ours := s.k.ours(l)
 		if !ours {
@@ -66,13 +69,11 @@ func (s devices) describe(conn netConn, v *netlink.Vxlan, u underlay) (device, e
 	}
 	if u.index == 0 { // no link has the node's address now: the present device may still work
 		d.MTU = s.k.config.MTU
-	}
-	fit, err := s.k.fit(u)
-	switch {
-	case u.index == 0:
-	case err != nil: // Apply reports the reason
+	} else if fit, err := s.k.fit(conn, u); errors.As(err, new(*FieldError)) { // Apply reports the reason
 		d.Odd = strings.TrimPrefix(d.Odd+",mtu beyond the underlay", ",")
-	case s.k.config.MTU == 0 && v.MTU == fit:
+	} else if err != nil {
+		return device{}, err
+	} else if s.k.config.MTU == 0 && v.MTU == fit {
 		d.MTU = 0
 	}
 	if v.VtepDevIndex != u.index && u.index != 0 {
@@ -128,7 +129,7 @@ func (s devices) ensure(conn netConn, name string, want device) error {
 	if err != nil {
 		return err
 	}
-	mtu, err := s.k.fit(u)
+	mtu, err := s.k.fit(conn, u)
 	if err != nil {
 		return err
 	}
@@ -221,7 +222,7 @@ func (s devices) change(conn netConn, name string, want, have device, u underlay
 		return err
 	}
 	on := s.k.seen().with(name == s.k.config.Device, link.Attrs().Index, mtu)
-	on.parent = u.index
+	on.parent, on.deadEnd = u.index, u.deadEnd
 	s.k.saw(on)
 	for _, step := range []struct {
 		needed bool

@@ -21,8 +21,8 @@
 //
 //   - device: a VXLAN device with the node's tunnel MAC address on the link that has
 //     the node's own underlay address, without learning and without an IPv6 link-local
-//     address. Its MTU is 50 bytes less than the MTU of the underlay (70 over IPv6), and
-//     follows it.
+//     address. That link may be the loopback: the host's routes lead to the peers. The MTU
+//     is 50 bytes less than the MTU of these paths (70 over IPv6), and follows it.
 //   - listener: a second device, while the node advertises another port or VNI than
 //     the configured ones.
 //   - addresses: the node's own tunnel addresses, /32 and /128, on the device.
@@ -33,7 +33,8 @@
 //     the port and VNI that it advertises.
 //   - routes: a peer's Pod CIDR via its tunnel address, with the own tunnel address as
 //     source; or, for a peer on a direct path, via its underlay address without a
-//     tunnel. The route has the peer's MTU if that is smaller than the own MTU.
+//     tunnel. The route has the MTU of the peer or of the path to it, if that is smaller
+//     than the own MTU.
 //
 // Each IPv4 route has a metric of its own, see [Metric]. The families are independent
 // of each other: a node without IPv6 Pod CIDRs does not have IPv6 state. Both families

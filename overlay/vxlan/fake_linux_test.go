@@ -285,6 +285,11 @@ func (k *fakeKernel) EachRoute(family, _ int, take func(*nl.Route)) error {
 	return err
 }
 
+func (k *fakeKernel) RouteFor(dst, _ netip.Addr) (nl.Route, error) {
+	r := nl.Route{Dst: netip.PrefixFrom(dst, 8).Masked(), Link: k.underlay.Index, Type: unix.RTN_UNICAST}
+	return r, k.call(func() error { return nil })
+}
+
 func (k *fakeKernel) WriteRoutes(op nl.Op, all []nl.Route) (errs []error) {
 	for _, r := range all {
 		errs = append(errs, k.write(func() error { return k.writeRoute(op, r) }))

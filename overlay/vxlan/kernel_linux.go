@@ -24,6 +24,7 @@ type kernel struct {
 	config  Config
 	pods    *pods
 	tunnels *tunnels.Set
+	paths   *paths
 
 	watchers      atomic.Int32 // running calls of Watch
 	routesTouched atomic.Bool  // another program may have changed routes to pods since their last dump
@@ -41,10 +42,11 @@ type links struct {
 	tunnel, parent int
 	mtu            int   // of tunnel
 	others         []int // further devices of the backend
+	deadEnd        bool  // of parent
 }
 
 func newKernel(c Config, p *pods, t *tunnels.Set) *kernel {
-	return &kernel{config: c, pods: p, tunnels: t}
+	return &kernel{config: c, pods: p, tunnels: t, paths: newPaths()}
 }
 
 func (k *kernel) want(d desired) {
@@ -141,87 +143,6 @@ func (k *kernel) onDevice() (netConn, links, error) {
 		err = &nl.Error{Op: "find device", Object: k.config.Device, Err: nl.ErrNotFound}
 	}
 	return conn, on, err
-}
-
-// underlay is the link that has the node's underlay address.
-type underlay struct {
-	index, mtu int
-	name       string
-}
-
-var errNoTopology = errors.New("no topology yet")
-
-// underlay returns the underlay link. It ignores the backend's own device.
-func (k *kernel) underlay(conn netConn) (underlay, error) {
-	local := k.pods.own().Underlay
-	if !local.IsValid() {
-		return underlay{}, errNoTopology
-	}
-	family := netlink.FAMILY_V4
-	if local.Is6() {
-		family = netlink.FAMILY_V6
-	}
-	addrs, err := conn.Addrs(nil, family)
-	if err != nil {
-		return underlay{}, err
-	}
-	tunnel := k.seen().tunnel
-	for _, a := range addrs {
-		if a.LinkIndex == tunnel || !a.IP.Equal(local.AsSlice()) {
-			continue
-		}
-		l, err := conn.LinkByIndex(a.LinkIndex)
-		if err != nil {
-			return underlay{}, err
-		}
-		if l.Attrs().Name == "lo" {
-			return underlay{}, &FieldError{Key: "underlay", Value: local, Reason: "on the loopback, which no packet leaves by",
-				Fix: "use an address of the link that leads to the other nodes"}
-		}
-		return underlay{index: l.Attrs().Index, mtu: l.Attrs().MTU, name: l.Attrs().Name}, nil
-	}
-	return underlay{}, &FieldError{Key: "underlay", Value: local, Reason: "no link of this node has the address",
-		Fix: "give the node the address that the other nodes use for it, or correct the node's record"}
-}
-
-// underlayIfAny is like underlay, but a missing underlay is not an error and has the index 0.
-func (k *kernel) underlayIfAny(conn netConn) (underlay, error) {
-	u, err := k.underlay(conn)
-	if errors.Is(err, errNoTopology) || errors.As(err, new(*FieldError)) {
-		return u, nil
-	}
-	return u, err
-}
-
-// fit returns the MTU that the device must have on this underlay.
-func (k *kernel) fit(u underlay) (int, error) {
-	overhead := overheadOver(k.pods.own().Underlay)
-	most := u.mtu - overhead
-	if k.config.MTU == 0 {
-		return most, nil
-	}
-	if k.config.MTU > most {
-		return 0, &FieldError{Key: "mtu", Value: k.config.MTU,
-			Reason: fmt.Sprintf("the underlay %s has an MTU of %d and the tunnel adds %d", u.name, u.mtu, overhead),
-			Fix:    fmt.Sprintf("use at most %d, or 0 to follow the underlay", most)}
-	}
-	return k.config.MTU, nil
-}
-
-func (k *kernel) mtu() int {
-	conn, err := k.connect()
-	if err != nil {
-		return 0
-	}
-	u, err := k.underlay(conn)
-	if err != nil {
-		return 0
-	}
-	mtu, err := k.fit(u)
-	if err != nil {
-		return 0
-	}
-	return mtu
 }
 
 // partial marks the error of an interrupted dump for the engine.

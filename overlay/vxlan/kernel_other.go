@@ -8,13 +8,19 @@ import (
 	"fmt"
 	"net/netip"
 
+	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/internal/tunnels"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
 var errUnsupported = fmt.Errorf("vxlan needs Linux: %w", errors.ErrUnsupported)
 
-type kernel struct{}
+type kernel struct{ paths paths }
+
+type paths struct{}
+
+func (paths) replace(overlay.Peer, []overlay.Peer) {}
+func (paths) change(overlay.Change)                {}
 
 func newKernel(Config, *pods, *tunnels.Set) *kernel { return &kernel{} }
 

@@ -138,7 +138,7 @@ func TestInGuests(t *testing.T) {
 			if kernel == "6.1" || kernel == "6.12" { // their nftables needs a checksum that it does not declare
 				modules = append([]string{"crc32c_generic"}, modules...)
 			}
-			guest.Test(t, "^Test(ParametersChange|PathChanges|NodesWithDifferent|OldPort)/^(port|IPv6)$", guest.Options{
+			guest.Test(t, "^Test(ParametersChange|PathChanges|NodesWithDifferent|OldPort|AddressOffThePath)/^(port|IPv6)$", guest.Options{
 				Kernel: kernel, Files: files, Modules: modules,
 			})
 		})

@@ -19,7 +19,7 @@ func (b *Backend) Obstacles() error {
 	}
 	u, err := k.underlay(conn)
 	if err == nil {
-		_, err = k.fit(u)
+		_, err = k.fit(conn, u)
 	} else if errors.Is(err, errNoTopology) {
 		err = nil
 	}

@@ -5,7 +5,6 @@ import (
 	"net"
 	"net/netip"
 	"slices"
-	"strings"
 
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
@@ -99,9 +98,7 @@ func (r *rival) name(conn netConn, pods *pods) {
 // warnings returns the warnings of [Backend.Warnings], without the filters.
 func (k *kernel) warnings() (found []string) {
 	if conn, err := k.connect(); err == nil {
-		if text := k.underlayDown(conn); text != "" {
-			found = append(found, text)
-		}
+		found = k.underlayWarnings(conn)
 	}
 	k.mu.Lock()
 	defer k.mu.Unlock()
@@ -109,24 +106,6 @@ func (k *kernel) warnings() (found []string) {
 		found = append(found, r.String())
 	}
 	return found
-}
-
-// underlayDown returns the reason why packets cannot leave for other nodes; "" if they can.
-func (k *kernel) underlayDown(conn netConn) string {
-	u, err := k.underlay(conn)
-	if err != nil {
-		return strings.TrimSpace(err.Error())
-	}
-	l, err := conn.LinkByIndex(u.index)
-	switch {
-	case err != nil:
-		return ""
-	case l.Attrs().RawFlags&unix.IFF_UP == 0:
-		return fmt.Sprintf("%s: the link to the other nodes is down; set it up, as by \"ip link set %s up\"", u.name, u.name)
-	case l.Attrs().RawFlags&unix.IFF_RUNNING == 0:
-		return fmt.Sprintf("%s: the link to the other nodes has no carrier; check its cable, its switch, or its member links", u.name)
-	}
-	return ""
 }
 
 // detours returns routes of other tables that routing rules select before the main table, which

@@ -40,6 +40,9 @@ func (s *routes) observe(context.Context) (map[routeKey]route, error) {
 	if on.tunnel, on.mtu, err = s.k.device(conn); err != nil {
 		return nil, err
 	}
+	if err := s.k.paths.measure(conn, on); err != nil {
+		return nil, err
+	}
 	seen := make(map[routeKey]route, s.size)
 	var last routeKey
 	foreign, err := s.scan(conn, on, func(r *nl.Route) {
@@ -52,6 +55,10 @@ func (s *routes) observe(context.Context) (map[routeKey]route, error) {
 	})
 	if err != nil && !errors.Is(err, nl.ErrPartial) {
 		return nil, err
+	}
+	for key, have := range seen { // not during the dump, whose connection a look-up may be waiting for
+		have.PathMTU = s.k.ceiling(key.prefix(), on.mtu)
+		seen[key] = have
 	}
 	s.size = len(seen)
 	s.k.compete(conn, foreign)
@@ -116,11 +123,18 @@ func (s *routes) write(_ context.Context, writes []routeWrite) error {
 	if err != nil {
 		return err
 	}
+	if err := s.k.paths.measure(conn, on); err != nil {
+		return err
+	}
 	var added, changed []*routeWrite
 	for i := range writes {
-		if w := &writes[i]; w.Observed == nil {
+		switch w := &writes[i]; {
+		case w.Desired.Direct && on.deadEnd:
+			w.Err = fmt.Errorf("direct route to %v: the node's address is on the loopback or a dummy, which does not lead to the peer; use the tunnel",
+				w.Key.prefix())
+		case w.Observed == nil:
 			added = append(added, w)
-		} else {
+		default:
 			changed = append(changed, w)
 		}
 	}
@@ -171,7 +185,8 @@ func (s *routes) send(conn netConn, on links, op nl.Op, writes []*routeWrite) {
 	s.batch = s.batch[:0]
 	for _, w := range writes {
 		r := s.anyRoute(w.Key)
-		r.Gateway, r.Src, r.MTU = w.Desired.Via.addr(), w.Desired.Src.addr(), int(w.Desired.mtuOn(int32(on.mtu)))
+		r.Gateway, r.Src = w.Desired.Via.addr(), w.Desired.Src.addr()
+		r.MTU = int(w.Desired.mtuOn(int32(on.mtu), s.k.ceiling(r.Dst, on.mtu)))
 		if r.Link = on.parent; !w.Desired.Direct {
 			r.Link, r.OnLink = on.tunnel, true
 		}

@@ -102,17 +102,19 @@ func (s sysctls) Apply(_ context.Context, key, want string, _ *string) error {
 // now depend on it.
 func (s sysctls) Delete(context.Context, string, string) error { return nil }
 
-// strictFilters returns the links, of underlay and tunnel, that filter strictly.
+// strictFilters returns the links, of uplinks and tunnel, that filter strictly.
 func (k *kernel) strictFilters() []string {
 	conn, err := k.connect()
 	if err != nil {
 		return nil
 	}
-	links := []string{k.config.Device}
+	var links []string
 	if u, err := k.underlay(conn); err == nil {
-		links = []string{u.name, k.config.Device}
+		for _, l := range k.uplinks(conn, u, false) {
+			links = append(links, l.name)
+		}
 	}
-	return slices.DeleteFunc(links, func(link string) bool {
+	return slices.DeleteFunc(append(links, k.config.Device), func(link string) bool {
 		filter, err := rpFilter(conn, link)
 		return err != nil || filter != rpStrict
 	})

@@ -143,18 +143,29 @@ type route struct {
 
 	MTU       int32 // of the peer; 0: unlimited
 	DeviceMTU int32 // of an observed route; 0 in a desired route, which does not depend on the kernel
+	PathMTU   int32 // likewise: the largest packet of a pod that the underlay carries to the peer
 }
 
 // mtuOn returns the MTU that the route has in the kernel. It must not exceed the MTU of the device, which it would override.
-func (r route) mtuOn(device int32) int32 {
-	if device != 0 && r.MTU >= device {
+func (r route) mtuOn(device, path int32) int32 {
+	mtu := lesser(r.MTU, path)
+	if device != 0 && mtu >= device {
 		return 0
 	}
-	return r.MTU
+	return mtu
+}
+
+// lesser returns the lesser of two MTUs, of which 0 is unlimited.
+func lesser[T int | int32](a, b T) T {
+	if a == 0 || b == 0 {
+		return a + b
+	}
+	return min(a, b)
 }
 
 func (r route) equal(observed route) bool {
-	r.MTU, r.DeviceMTU = r.mtuOn(observed.DeviceMTU), observed.DeviceMTU
+	r.MTU = r.mtuOn(observed.DeviceMTU, observed.PathMTU)
+	r.DeviceMTU, r.PathMTU = observed.DeviceMTU, observed.PathMTU
 	return r == observed
 }
 

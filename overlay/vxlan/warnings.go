@@ -10,7 +10,8 @@ import (
 // Warnings returns the reasons why this host loses packets of the network although all
 // targets have converged. Each reason is one line with the cause and the remedy:
 //
-//   - the link with the node's underlay address is down or missing;
+//   - no link has the node's underlay address, or a link to the peers is down;
+//   - the path to a peer is too narrow for [Config].MTU, or for IPv6;
 //   - foreign routes or routing rules redirect packets for pods;
 //   - the underlay filters strictly by reverse path, see [Backend.StrictFilters].
 //
@@ -28,16 +29,22 @@ func (b *Backend) Warnings() []string {
 	}
 	found := b.kernel.warnings()
 	for _, link := range b.StrictFilters() {
-		found = append(found, strictFilter(link, b.config.Device))
+		found = append(found, b.config.strictFilter(link))
 	}
 	return found
 }
 
 // strictFilter returns the warning about a strict filter on a link.
-func strictFilter(link, device string) string {
+func (c Config) strictFilter(link string) string {
 	lost := "packets of pods of other nodes to addresses of this node"
-	if link == device {
+	switch {
+	case link == c.Device && c.Masqueraded:
+		lost = "connections from the addresses of other nodes to pods of this node"
+	case link == c.Device:
 		lost = "answers of other nodes to pods of this node"
+	case c.Masqueraded:
+		lost = "the answers of pods of other nodes to connections from this node's address " +
+			"(a socket bound to it, or a Service that is not masqueraded), but no packets between pods"
 	}
 	// sysctl(8) writes the dots of a name as slashes.
 	key := "net.ipv4.conf." + strings.ReplaceAll(link, ".", "/") + ".rp_filter"
@@ -75,9 +82,9 @@ const (
 	rpLoose  = "2"
 )
 
-// StrictFilters returns the links, of underlay and tunnel, on which the kernel filters
+// StrictFilters returns the links, of those to the peers and the tunnel, on which the kernel filters
 // strictly by reverse path (RFC 3704), and so drops packets between IPv4 pods and the
-// addresses of other nodes. It is empty without IPv4 pods and with [Config].Masqueraded.
+// addresses of other nodes. It is empty without IPv4 pods, and if all peers are direct.
 // An unreadable filter counts as loose. StrictFilters may send requests to the kernel.
 //
 // A pod's packet to the address of another node leaves by the underlay, with the address
@@ -86,15 +93,25 @@ const (
 // packets on a link by which they would not answer. Pods of different nodes use the
 // tunnel in both directions and do not lose packets.
 //
+// With [Config].Masqueraded only connections from a node's IPv4 address to a pod of another node
+// are lost: the answers are not masqueraded, and the filter of the connecting node drops them.
+//
 // The engine sets the filter of the backend's device. It does not change the filter of
 // the underlay, because that protects the node. A net.ipv4.conf.LINK.rp_filter of 2 is a
 // loose filter, which is sufficient; the kernel uses the greater of it and
 // net.ipv4.conf.all.rp_filter. IPv6 does not have this setting.
 func (b *Backend) StrictFilters() []string {
 	b.mu.Lock()
-	self := b.self
+	self, alone, tunneled := b.self, len(b.want.routes) == 0, b.want.tunneled > 0
 	b.mu.Unlock()
-	if self == nil || b.config.Masqueraded || !slices.ContainsFunc(self.PodCIDRs, func(p netip.Prefix) bool { return p.Addr().Is4() }) {
+	if self == nil || !slices.ContainsFunc(self.PodCIDRs, func(p netip.Prefix) bool { return p.Addr().Is4() }) {
+		return nil
+	}
+	affected := tunneled || alone
+	if b.config.Masqueraded {
+		affected = tunneled && self.Address(netip.IPv4Unspecified()).IsValid()
+	}
+	if !affected {
 		return nil
 	}
 	return b.kernel.strictFilters()

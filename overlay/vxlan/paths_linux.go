@@ -1,0 +1,390 @@
+package vxlan
+
+import (
+	"errors"
+	"fmt"
+	"maps"
+	"net/netip"
+	"slices"
+	"sync"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/internal/nl"
+	"github.com/cnikit/cnikit/overlay"
+)
+
+// paths has the routes of the host to the underlay addresses of the peers. The kernel routes the tunnel's packets like any
+// others: the link that has the node's address need not carry them.
+type paths struct {
+	wake chan struct{} // of capacity 1: Watch has to call measure
+
+	// news guards the input, so that a new topology does not wait for the kernel.
+	news    sync.Mutex
+	own     netip.Addr
+	peers   map[string]netip.Addr // by name
+	names   map[netip.Addr]string
+	pending map[string]struct{} // peers that need a look-up, or have left
+
+	mu      turn       // guards the rest; locked before news
+	from    netip.Addr // the own address at the last look-up
+	known   map[string]path
+	last    string          // a peer that has left, and stays known until there is another one
+	ways    map[string]*way // by their String
+	uplinks map[int]uplink  // the links of the ways, by index
+	mtu     int             // of the device, as last chosen or found; 0: unknown
+	changed bool            // since the last call of takeChange, in a way that concerns the targets
+}
+
+// A turn is a mutex that may be held during a slow request: waiting for a [sync.Mutex] stops the clock of testing/synctest.
+type turn chan struct{}
+
+func (t turn) Lock()   { t <- struct{}{} }
+func (t turn) Unlock() { <-t }
+
+// A path has the ways to one peer; nil: none.
+type path struct {
+	to  netip.Addr
+	now *way
+	// usual is now, or the way before a fault, see [way.outlasts]. The MTU of the device depends on it, so that it does not follow
+	// each flap of a link or a routing daemon.
+	usual *way
+}
+
+// A way is the part of a route that many peers have in common.
+type way struct {
+	links     []int // sorted
+	mtu       int   // of the route; 0: none
+	isDefault bool
+
+	users, votes int // references by paths: all, and as usual
+}
+
+func (w *way) String() string { return fmt.Sprint(w.links, w.mtu, w.isDefault) }
+
+func (w *way) equal(o *way) bool {
+	return w == o || w != nil && o != nil && w.mtu == o.mtu && w.isDefault == o.isDefault && slices.Equal(w.links, o.links)
+}
+
+// outlasts reports whether a change from w to next looks like a fault: the route is withdrawn, or has lost next hops.
+func (w *way) outlasts(next *way) bool {
+	if next == nil || next.isDefault && !w.isDefault {
+		return true
+	}
+	isNew := func(link int) bool { return !slices.Contains(w.links, link) }
+	return next.mtu == w.mtu && len(next.links) < len(w.links) && !slices.ContainsFunc(next.links, isNew)
+}
+
+func newPaths() *paths {
+	return &paths{
+		wake: make(chan struct{}, 1), mu: make(turn, 1),
+		peers: map[string]netip.Addr{}, names: map[netip.Addr]string{}, pending: map[string]struct{}{},
+		known: map[string]path{}, ways: map[string]*way{}, uplinks: map[int]uplink{},
+	}
+}
+
+func (p *paths) signal() {
+	select {
+	case p.wake <- struct{}{}:
+	default:
+	}
+}
+
+// replace sets all nodes. It does no I/O.
+func (p *paths) replace(self overlay.Peer, peers []overlay.Peer) {
+	p.news.Lock()
+	defer p.news.Unlock()
+	before, moved := p.peers, p.own != self.Underlay
+	p.own, p.peers, p.names = self.Underlay, make(map[string]netip.Addr, len(peers)), make(map[netip.Addr]string, len(peers))
+	for _, peer := range peers {
+		p.peers[peer.Name], p.names[peer.Underlay] = peer.Underlay, peer.Name
+		if moved || before[peer.Name] != peer.Underlay {
+			p.pending[peer.Name] = struct{}{}
+		}
+	}
+	for name := range before {
+		if _, stays := p.peers[name]; !stays {
+			p.pending[name] = struct{}{}
+		}
+	}
+	p.signal()
+}
+
+// change is replace for some peers. A new peer does not wake Watch: the write of its routes measures it.
+func (p *paths) change(c overlay.Change) {
+	p.news.Lock()
+	defer p.news.Unlock()
+	for _, peer := range c.Removed {
+		delete(p.peers, peer.Name)
+		delete(p.names, peer.Underlay)
+		p.pending[peer.Name] = struct{}{}
+		p.signal()
+	}
+	for _, peer := range c.Added {
+		p.peers[peer.Name], p.names[peer.Underlay] = peer.Underlay, peer.Name
+		p.pending[peer.Name] = struct{}{}
+	}
+}
+
+// doubt requests a look-up for the peers in a prefix.
+func (p *paths) doubt(dst netip.Prefix) {
+	p.news.Lock()
+	defer p.news.Unlock()
+	if name, ok := p.names[dst.Addr()]; ok {
+		p.pending[name] = struct{}{}
+	}
+	if !dst.IsSingleIP() && dst.Addr().Is4() == p.own.Is4() {
+		for addr, name := range p.names {
+			if dst.Contains(addr) {
+				p.pending[name] = struct{}{}
+			}
+		}
+	}
+	if len(p.pending) > 0 {
+		p.signal()
+	}
+}
+
+// doubtSome requests a look-up for up to n random peers; with a negative n for all.
+func (p *paths) doubtSome(n int) {
+	p.news.Lock()
+	defer p.news.Unlock()
+	for name := range p.peers {
+		if n == 0 {
+			break
+		}
+		p.pending[name] = struct{}{}
+		n--
+	}
+}
+
+// takePending returns the own address, and the addresses of the pending peers. The address of a peer that has left is invalid.
+func (p *paths) takePending() (own netip.Addr, peers map[string]netip.Addr) {
+	p.news.Lock()
+	defer p.news.Unlock()
+	if len(p.pending) == 0 {
+		return p.own, nil
+	}
+	peers = make(map[string]netip.Addr, len(p.pending))
+	for name := range p.pending {
+		peers[name] = p.peers[name]
+	}
+	p.pending = map[string]struct{}{} // a new map, because a large map does not shrink
+	return p.own, peers
+}
+
+func (p *paths) putBack(peers map[string]netip.Addr) {
+	p.news.Lock()
+	defer p.news.Unlock()
+	for name := range peers {
+		p.pending[name] = struct{}{}
+	}
+}
+
+// measure looks up the pending peers. It ignores routes over the links of the backend, whose MTU would depend on itself.
+func (p *paths) measure(conn netConn, on links) error {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	own, pending := p.takePending()
+	if own != p.from {
+		p.from, p.last = own, ""
+		clear(p.known)
+		clear(p.ways)
+		clear(p.uplinks)
+	}
+	for name, to := range pending {
+		if !to.IsValid() {
+			p.leave(name)
+		} else if err := p.lookUp(conn, on, name, to); err != nil {
+			p.putBack(pending)
+			return err
+		}
+		delete(pending, name)
+	}
+	if p.last != "" && len(p.known) > 1 {
+		p.set(p.last, path{})
+		p.last = ""
+	}
+	if p.changed {
+		p.signal()
+	}
+	return nil
+}
+
+// leave keeps the path of the last peer, so that the MTU stays while the node is alone.
+func (p *paths) leave(name string) {
+	if _, known := p.known[name]; known && len(p.known) == 1 {
+		p.last = name
+		return
+	}
+	p.set(name, path{})
+}
+
+func (p *paths) lookUp(conn netConn, on links, name string, to netip.Addr) error {
+	now, err := findWay(conn, on, p.from, to)
+	if err != nil {
+		return err
+	}
+	if name == p.last {
+		p.last = ""
+	}
+	old, known := p.known[name]
+	if old.to == to && now.equal(old.now) && p.intact(old.usual) {
+		return nil
+	}
+	if now, err = p.share(conn, now); err != nil {
+		return err
+	}
+	next := path{to: to, now: now, usual: now}
+	if old.to == to && old.usual != nil && p.intact(old.usual) && old.usual.outlasts(now) {
+		next.usual = old.usual
+	}
+	// The routes of a new peer are not written yet.
+	p.changed = p.changed || known && p.narrowest(old.now, old.usual) != p.narrowest(next.now, next.usual)
+	p.set(name, next)
+	return nil
+}
+
+// findWay returns nil if the host does not have a route.
+func findWay(conn netConn, on links, from, to netip.Addr) (*way, error) {
+	r, err := conn.RouteFor(to, from)
+	if errors.Is(err, nl.ErrNotFound) {
+		return nil, nil
+	}
+	if err != nil {
+		return nil, err
+	}
+	links := slices.DeleteFunc(append(r.Paths, r.Link), func(link int) bool {
+		return link == 0 || link == on.tunnel || slices.Contains(on.others, link)
+	})
+	if r.Type != unix.RTN_UNICAST || len(links) == 0 {
+		return nil, nil
+	}
+	slices.Sort(links)
+	return &way{links: slices.Compact(links), mtu: r.MTU, isDefault: r.Dst.Bits() == 0}, nil
+}
+
+// share returns the known way that equals w, or else reads the links of w.
+func (p *paths) share(conn netConn, w *way) (*way, error) {
+	if w == nil {
+		return nil, nil
+	}
+	if same, ok := p.ways[w.String()]; ok {
+		return same, nil
+	}
+	for _, index := range w.links {
+		if _, known := p.uplinks[index]; known { // readLinks must notice its changes
+			continue
+		}
+		l, err := readUplink(conn, index, p.from)
+		if err != nil {
+			return nil, err
+		}
+		p.uplinks[index] = l
+	}
+	return w, nil
+}
+
+// intact reports whether all links of a way still exist.
+func (p *paths) intact(w *way) bool {
+	return w == nil || !slices.ContainsFunc(w.links, func(index int) bool { return p.uplinks[index].name == "" })
+}
+
+// set replaces the path of a peer. The zero path deletes it.
+func (p *paths) set(name string, next path) {
+	old := p.known[name]
+	if p.known[name] = next; !next.to.IsValid() {
+		delete(p.known, name)
+	}
+	p.count(next.now, 1, 0)
+	p.count(next.usual, 1, 1)
+	p.count(old.now, -1, 0)
+	p.count(old.usual, -1, -1)
+}
+
+func (p *paths) count(w *way, users, votes int) {
+	if w == nil {
+		return
+	}
+	if w.users == 0 {
+		p.ways[w.String()] = w
+	}
+	voted := w.votes > 0
+	w.users += users
+	w.votes += votes
+	p.changed = p.changed || voted != (w.votes > 0)
+	if w.users == 0 {
+		delete(p.ways, w.String())
+	}
+}
+
+// readLinks reads the links of all ways again. If one has changed, all peers are pending, because the kernel changes and deletes
+// routes with their link without an event.
+func (p *paths) readLinks(conn netConn) error {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	now, changed := map[int]uplink{}, false
+	for _, index := range p.linksOf(func(*way) bool { return true }) {
+		l, err := readUplink(conn, index, p.from)
+		if err != nil {
+			return err
+		}
+		now[index], changed = l, changed || l != p.uplinks[index]
+	}
+	if p.uplinks = now; changed {
+		p.changed = true
+		p.doubtSome(-1)
+	}
+	return nil
+}
+
+// linksOf returns the sorted links of some ways. It is called with p.mu held.
+func (p *paths) linksOf(wanted func(*way) bool) []int {
+	links := map[int]bool{}
+	for _, w := range p.ways {
+		for _, index := range w.links {
+			if wanted(w) {
+				links[index] = true
+			}
+		}
+	}
+	return slices.Sorted(maps.Keys(links))
+}
+
+// uses reports whether a link leads to a peer.
+func (p *paths) uses(link int) bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	_, ok := p.uplinks[link]
+	return ok
+}
+
+func (p *paths) takeChange() bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	changed := p.changed
+	p.changed = false
+	return changed
+}
+
+// narrowest returns the largest packet that passes all these ways, in bytes; 0: unknown. It is called with p.mu held.
+func (p *paths) narrowest(ways ...*way) (mtu int) {
+	for _, w := range ways {
+		if w == nil {
+			continue
+		}
+		mtu = lesser(mtu, w.mtu)
+		for _, index := range w.links {
+			mtu = lesser(mtu, p.uplinks[index].usable)
+		}
+	}
+	return mtu
+}
+
+// to returns the MTU of the path to a peer, 0 if it is unknown.
+func (p *paths) to(name string) int {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	known := p.known[name]
+	return p.narrowest(known.now, known.usual)
+}
