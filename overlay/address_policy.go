@@ -45,7 +45,10 @@ func (p Policy) addresses() AddressPolicy {
 }
 
 // path chooses the path to a peer.
-func (p Policy) path(peer netip.Addr, l Local) Path {
+func (p Policy) path(own, peer netip.Addr, l Local) Path {
+	if slices.Contains(l.OffLink, own) {
+		return Tunnel
+	}
 	has := func(subnet netip.Prefix) bool { return subnet.Contains(peer) }
 	if p.AlwaysDirect || p.DirectOnLink && (slices.ContainsFunc(l.Underlay, has) || slices.ContainsFunc(l.OnLink, has)) {
 		return Direct
@@ -114,7 +117,7 @@ func (p AddressPolicy) lacks(n Node, family, remedy string) Problem {
 	if len(p.Within) > 0 {
 		within = fmt.Sprintf(" in %v", p.Within)
 	}
-	return problem(n.Name, NoAddress, "addresses", strings.Join(n.Addresses, ", "),
+	return problem(n.Name, NoAddress, "addresses", joinFew(n.Addresses),
 		"do not contain an %s unicast address%s; %s", family, within, remedy)
 }
 

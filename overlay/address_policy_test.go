@@ -2,6 +2,7 @@ package overlay_test
 
 import (
 	"fmt"
+	"net/netip"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -58,6 +59,8 @@ func TestPathPolicy(t *testing.T) {
 		peers := overlay.Plan(good(), local, policy).Peers
 		require.Equal(t, want, fmt.Sprint(peers[0].Path, peers[1].Path))
 	}
+	local.OffLink = []netip.Addr{netip.MustParseAddr("192.0.2.1")}
+	require.Equal(t, overlay.Tunnel, overlay.Plan(good(), local, overlay.Policy{AlwaysDirect: true}).Peers[0].Path)
 }
 
 func TestAdvertisedParameters(t *testing.T) {

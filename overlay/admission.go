@@ -67,15 +67,15 @@ func (s *claims) judge(c *candidate) {
 
 func (s *claims) identity(c *candidate) {
 	always := func(*candidate) bool { return true }
-	if other, ok := winner(c, always, s.names[c.Name]); ok {
+	if other, ok := s.winner(c, always, s.names[c.Name]); ok {
 		c.reject(problem(c.Name, BadName, "UID", c.UID, "an older node has the same name; rename one").with(other))
 	}
 	if c.UID == "" {
 		return
 	}
-	if other, ok := winner(c, func(o *candidate) bool { return o.UID == c.UID }, s.macs[c.MAC]); ok {
+	if other, ok := s.winner(c, func(o *candidate) bool { return o.UID == c.UID }, s.macs[c.MAC]); ok {
 		c.reject(problem(c.Name, BadUID, "UID", c.UID, "the older node %q has the same; recreate one of them", other).with(other))
-	} else if other, ok := winner(c, always, s.macs[c.MAC]); ok {
+	} else if other, ok := s.winner(c, always, s.macs[c.MAC]); ok {
 		c.reject(problem(c.Name, MACCollision, "UID", c.UID,
 			"gives the tunnel address %s, which the older node %q has; recreate one of them", c.MAC, other).with(other))
 	}
@@ -101,7 +101,7 @@ func (s *claims) addressTaken(c *candidate, a netip.Addr) bool {
 // podCIDRs drops the conflicting Pod CIDRs; others, such as Pod CIDRs of the other family, stay.
 func (s *claims) podCIDRs(c *candidate) {
 	var kept []netip.Prefix
-	var found []Problem
+	var found tally
 	for _, p := range c.PodCIDRs {
 		other, kind := s.conflict(c, kept, p)
 		if kind == "" {
@@ -116,10 +116,9 @@ func (s *claims) podCIDRs(c *candidate) {
 		if other == c.Name {
 			whose = "of the node itself"
 		}
-		found = append(found, problem(c.Name, kind, "pod CIDR", p.String(),
-			"%s %s; assign the node another one", what, whose).with(other))
+		found.add(c.Name, kind, p.String(), other, "%s %s; assign the node another one", what, whose)
 	}
-	c.note(found...)
+	c.note(found.problems()...)
 	c.PodCIDRs = kept
 }
 
@@ -139,10 +138,10 @@ func (s *claims) conflict(c *candidate, kept []netip.Prefix, p netip.Prefix) (ot
 // holder returns an older node whose Pod CIDRs (PodCIDROverlap) or addresses (PodCIDROnNode) overlap p.
 func (s *claims) holder(c *candidate, p netip.Prefix) (other, kind string) {
 	lists := s.overlapping(p)
-	if other, ok := winner(c, func(o *candidate) bool { return overlapsOne(o.PodCIDRs, p) }, lists...); ok {
+	if other, ok := s.winner(c, func(o *candidate) bool { return overlapsOne(o.PodCIDRs, p) }, lists...); ok {
 		return other, PodCIDROverlap
 	}
-	if other, ok := winner(c, func(o *candidate) bool { return p.Contains(o.Underlay) || p.Contains(o.Alternate) }, lists...); ok {
+	if other, ok := s.winner(c, func(o *candidate) bool { return p.Contains(o.Underlay) || p.Contains(o.Alternate) }, lists...); ok {
 		return other, PodCIDROnNode
 	}
 	return "", ""

@@ -106,6 +106,18 @@ func TestCacheClosesGapsOfTheFirstList(t *testing.T) {
 	})
 }
 
+func TestStoredAddressesYieldToHostAndSource(t *testing.T) {
+	withCache(t, func(t *testing.T, c *cached) {
+		host := func(tr *overlay.Tracker) {
+			tr.SetLocal(overlay.Local{NodeName: "a", Underlay: prefixes("2001:db8::1/64")})
+		}
+		moved := c.run(host, list(at(good()[0], "2001:db8::1"), at(good()[1], "2001:db8::2")))
+		require.Equal(t, "b", names(moved))
+		require.Empty(t, moved.Problems)
+		require.Equal(t, peersOf(moved), peersOf(c.run()), "the file has the new addresses")
+	})
+}
+
 func TestCacheAges(t *testing.T) {
 	withCache(t, func(t *testing.T, c *cached) {
 		c.MaxAge = 2 * time.Minute

@@ -23,6 +23,9 @@ func (s shelf[K]) set(key K, c *candidate, present bool) {
 	}
 }
 
+// A listID identifies a list of a shelf until the shelf changes.
+type listID **candidate
+
 // claims finds the candidates that may conflict with a given one. It needs a map look-up for each length of Pod CIDRs; a
 // network has only a few lengths.
 type claims struct {
@@ -31,6 +34,10 @@ type claims struct {
 	at      shelf[netip.Prefix] // Pod CIDRs and addresses
 	inside  shelf[netip.Prefix] // the same, under each shorter prefix of a known length
 	lengths map[bool][]int      // by "is IPv4"
+
+	// losers has the number of rejected candidates at the start of a list, during one pass in order of age; nil: not counted.
+	// Without it, many nodes with the same faulty value would take quadratic time.
+	losers map[listID]int
 }
 
 func newClaims() *claims {
@@ -90,13 +97,20 @@ func (s *claims) overlapping(p netip.Prefix) [][]*candidate {
 	return lists
 }
 
-// younger returns the candidates whose verdict may depend on c, some of them several times.
-func (s *claims) younger(c *candidate) (found []*candidate) {
+// younger returns the candidates whose verdict may depend on c, some of them several times. It omits the lists in seen, and
+// adds the others: in calls in order of age, a list cannot yield anything new.
+func (s *claims) younger(c *candidate, seen map[listID]bool) (found []*candidate) {
 	lists := [][]*candidate{s.names[c.parsed.Name], s.macs[c.parsed.MAC]}
 	for _, p := range c.prefixes() {
 		lists = append(lists, s.overlapping(p)...)
 	}
 	for _, list := range lists {
+		if len(list) == 0 || seen[&list[0]] {
+			continue
+		}
+		if len(list) > 1 {
+			seen[&list[0]] = true
+		}
 		i, itself := slices.BinarySearchFunc(list, c, byAge)
 		if itself {
 			i++
@@ -107,15 +121,29 @@ func (s *claims) younger(c *candidate) (found []*candidate) {
 }
 
 // winner returns the name of the oldest admitted candidate of the lists that is older than c and conflicts with it.
-func winner(c *candidate, conflicts func(*candidate) bool, lists ...[]*candidate) (name string, found bool) {
+func (s *claims) winner(c *candidate, conflicts func(*candidate) bool, lists ...[]*candidate) (name string, found bool) {
 	oldest := c
 	for _, list := range lists {
 		older, _ := slices.BinarySearchFunc(list, oldest, byAge)
-		if i := slices.IndexFunc(list[:older], func(o *candidate) bool { return !o.out && conflicts(o) }); i >= 0 {
-			oldest = list[i]
+		rivals := s.withoutLosers(list[:older])
+		if i := slices.IndexFunc(rivals, func(o *candidate) bool { return !o.out && conflicts(o) }); i >= 0 {
+			oldest = rivals[i]
 		}
 	}
 	return oldest.Name, oldest != c
+}
+
+// withoutLosers omits the rejected candidates at the start of a list, whose verdicts are all final.
+func (s *claims) withoutLosers(list []*candidate) []*candidate {
+	if s.losers == nil || len(list) == 0 || !list[0].out {
+		return list
+	}
+	n := s.losers[&list[0]]
+	for n < len(list) && list[n].out {
+		n++
+	}
+	s.losers[&list[0]] = n
+	return list[min(n, len(list)):]
 }
 
 // prefixes returns the Pod CIDRs and addresses that c claims.

@@ -52,7 +52,7 @@ func (h *hostSide) see(c *candidate) verdict {
 		h.ownAddress(&v)
 	} else {
 		h.family(&v, c.node)
-		v.Path = h.policy.path(v.Underlay, h.local)
+		v.Path = h.policy.path(h.self.Underlay, v.Underlay, h.local)
 	}
 	if !v.out {
 		h.podCIDRs(&v)
@@ -86,7 +86,7 @@ func (h *hostSide) family(v *verdict, n Node) {
 
 // podCIDRs drops the Pod CIDRs that are valid in the network, but not on this host.
 func (h *hostSide) podCIDRs(v *verdict) {
-	var found []Problem
+	var found tally
 	v.PodCIDRs = slices.DeleteFunc(slices.Clone(v.PodCIDRs), func(p netip.Prefix) bool {
 		i := slices.IndexFunc(h.taken, p.Overlaps)
 		if i < 0 {
@@ -96,9 +96,9 @@ func (h *hostSide) podCIDRs(v *verdict) {
 		if h.inUse[p] {
 			way = "it stays in use; remove that route or address, or " + way
 		}
-		found = append(found, problem(v.Name, HostOverlap, "pod CIDR", p.String(), "overlaps %s, which this host reaches otherwise; %s", h.taken[i], way))
+		found.add(v.Name, HostOverlap, p.String(), "", "overlaps %s, which this host reaches otherwise; %s", h.taken[i], way)
 		return !h.inUse[p]
 	})
-	v.note(found...)
+	v.note(found.problems()...)
 	v.out = len(v.PodCIDRs) == 0
 }

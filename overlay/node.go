@@ -113,11 +113,11 @@ func (r *parser) check(n Node, policy AddressPolicy) verdict {
 	if len(n.PodCIDRs) == 0 {
 		c.reject(problem(n.Name, NoPodCIDR, "pod CIDRs", "", "are missing; assign one to the node"))
 	}
-	var invalid []Problem
+	var invalid tally
 	for _, s := range n.PodCIDRs {
 		p, reason := parsePodCIDR(s, r.special)
 		if reason != "" {
-			invalid = append(invalid, problem(n.Name, BadPodCIDR, "pod CIDR", s, "%s", reason))
+			invalid.add(n.Name, BadPodCIDR, s, "", "%s", reason)
 			continue
 		}
 		c.PodCIDRs = append(c.PodCIDRs, p)
@@ -125,7 +125,7 @@ func (r *parser) check(n Node, policy AddressPolicy) verdict {
 			c.Alternate = netip.Addr{}
 		}
 	}
-	c.note(invalid...)
+	c.note(invalid.problems()...)
 	slices.SortFunc(c.PodCIDRs, comparePrefix)
 	var reason string
 	if c.Tunnel, reason = parseParameters(n.Tunnel); reason != "" {

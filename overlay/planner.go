@@ -30,16 +30,22 @@ func newPlanner(mac func(uid string) MAC) *planner {
 
 // change replaces all nodes of some names. A name without nodes is deleted.
 func (p *planner) change(nodes map[string][]Node, policy AddressPolicy) {
-	var added, rivals []*candidate
+	var added, removed, rivals []*candidate
 	for name, twins := range nodes {
 		p.touched[name] = struct{}{}
-		for _, c := range slices.Clone(p.claims.names[name]) {
-			if p.claims.set(c, false); !c.out {
-				rivals = append(rivals, p.claims.younger(c)...)
-			}
-		}
+		removed = append(removed, p.claims.names[name]...)
 		for _, n := range twins {
 			added = append(added, p.parser.parse(n, policy))
+		}
+	}
+	slices.SortFunc(removed, byAge)
+	for _, c := range slices.Backward(removed) { // so that most removals truncate
+		p.claims.set(c, false)
+	}
+	seen := map[listID]bool{}
+	for _, c := range removed {
+		if !c.out {
+			rivals = append(rivals, p.claims.younger(c, seen)...)
 		}
 	}
 	slices.SortFunc(added, byAge) // so that most insertions append
@@ -48,10 +54,7 @@ func (p *planner) change(nodes map[string][]Node, policy AddressPolicy) {
 		p.claims.set(c, true)
 	}
 	p.waiting = added
-	p.await(slices.DeleteFunc(rivals, func(c *candidate) bool {
-		_, replaced := nodes[c.Name]
-		return replaced
-	}))
+	p.await(rivals)
 	p.settle()
 }
 
@@ -66,6 +69,8 @@ func (p *planner) await(cs []*candidate) {
 
 // settle judges the waiting candidates. In order of age each is judged once.
 func (p *planner) settle() {
+	seen := map[listID]bool{}
+	p.claims.losers = map[listID]int{}
 	for len(p.waiting) > 0 {
 		c := p.waiting[0]
 		p.waiting = p.waiting[1:]
@@ -73,10 +78,10 @@ func (p *planner) settle() {
 		p.claims.judge(c)
 		p.touched[c.Name] = struct{}{}
 		if c.out != before.out || !c.out && !c.Peer.Equal(before.Peer) {
-			p.await(p.claims.younger(c))
+			p.await(p.claims.younger(c, seen))
 		}
 	}
-	p.waiting = nil
+	p.waiting, p.claims.losers = nil, nil
 }
 
 // results returns the results that may have changed since the last call, sorted by name. If the view has changed, the caller

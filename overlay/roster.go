@@ -2,8 +2,9 @@ package overlay
 
 import (
 	"fmt"
+	"maps"
+	"net/netip"
 	"slices"
-	"strings"
 )
 
 // A roster has the records of the nodes in use, and finds the names whose nodes need a new plan.
@@ -73,6 +74,39 @@ func (s *roster) count(name string, r record, by int) {
 	}
 }
 
+// endMoves ends the gaps of nodes that have moved to the other family. The own node has moved if the host has the address that the
+// source delivers, and lacks the earlier one. The earlier addresses of peers are useless when the own tunnel has left their family.
+func (s *roster) endMoves(local Local, policy AddressPolicy, hostChanged bool) {
+	_, ownChanged := s.changed[local.NodeName]
+	if ownChanged || hostChanged {
+		s.endMove(local.NodeName, policy, func(last, now netip.Addr) bool { return local.has(now) && !local.has(last) })
+	}
+	own, _ := policy.choose(s.records[local.NodeName].full.Addresses)
+	if !own.IsValid() || policy.prefers(own) {
+		return
+	}
+	names := maps.Keys(s.changed)
+	if ownChanged || hostChanged {
+		names = maps.Keys(s.records)
+	}
+	for _, name := range slices.Collect(names) {
+		s.endMove(name, policy, func(last, now netip.Addr) bool { return last.Is4() != now.Is4() })
+	}
+}
+
+// endMove forgets the earlier addresses of a node, if the source has a usable one and the node has moved there.
+func (s *roster) endMove(name string, policy AddressPolicy, moved func(last, now netip.Addr) bool) {
+	r := s.records[name]
+	if !r.lacks() {
+		return
+	}
+	last, _ := policy.choose(r.full.Addresses)
+	if now, _ := policy.choose(r.said[0].Addresses); now.IsValid() && moved(last, now) {
+		r.full.Addresses = r.said[0].Addresses
+		s.set(name, r)
+	}
+}
+
 // take returns the nodes of the names that have changed since the last call.
 func (s *roster) take(policy AddressPolicy) map[string][]Node {
 	nodes := make(map[string][]Node, len(s.changed))
@@ -126,7 +160,8 @@ func (r record) complete(n Node, policy AddressPolicy) Node {
 	}
 	now, _ := policy.choose(n.Addresses)
 	last, _ := policy.choose(before.Addresses)
-	// The loss of the preferred family is a gap, too. A network leaves a family by a change of the policy.
+	// The loss of the preferred family is a gap, too. A network leaves a family by a change of the policy, or see
+	// [roster.endMoves].
 	if last.IsValid() && !now.IsValid() || policy.prefers(last) && !policy.prefers(now) {
 		n.Addresses = before.Addresses
 	}
@@ -170,7 +205,11 @@ func (r record) fill(taken map[string]int, policy AddressPolicy) (n Node, gaps [
 		gaps = append(gaps, problem(n.Name, BadUID, "UID", "", "is missing; the last known, %q, %s", n.UID, holds))
 	}
 	free := func(now, known []string) bool {
-		return !slices.ContainsFunc(known, func(s string) bool { return taken[s] > 0 && !slices.Contains(now, s) })
+		own := slices.Sorted(slices.Values(now))
+		return !slices.ContainsFunc(known, func(s string) bool {
+			_, isOwn := slices.BinarySearch(own, s)
+			return taken[s] > 0 && !isOwn
+		})
 	}
 	if a, _ := policy.choose(r.full.Addresses); !slices.Equal(n.Addresses, r.full.Addresses) && free(n.Addresses, r.full.Addresses) {
 		gaps = append(gaps, policy.lacks(n, familyOf(a), fmt.Sprintf("the last known, %v, %s", a, holds)))
@@ -181,8 +220,8 @@ func (r record) fill(taken map[string]int, policy AddressPolicy) (n Node, gaps [
 		if len(n.PodCIDRs) == 0 {
 			kind = NoPodCIDR
 		}
-		gaps = append(gaps, problem(n.Name, kind, "pod CIDRs", strings.Join(n.PodCIDRs, ", "),
-			"some are missing or cannot be used; the last known, %s, %s", strings.Join(r.full.PodCIDRs, ", "), holds))
+		gaps = append(gaps, problem(n.Name, kind, "pod CIDRs", joinFew(n.PodCIDRs),
+			"some are missing or cannot be used; the last known, %s, %s", joinFew(r.full.PodCIDRs), holds))
 		n.PodCIDRs = r.full.PodCIDRs
 	}
 	return n, gaps

@@ -22,6 +22,17 @@ type Local struct {
 	HostRoutes []netip.Prefix
 	// OnLink has further subnets whose peers are on link. Unlike Underlay it only affects the path.
 	OnLink []netip.Prefix
+	// Addresses are the addresses of all links of the host. They are optional. Without them or Underlay, a [Tracker] cannot tell
+	// a source that has lost the own node's address from a node that has moved to the other family.
+	Addresses []netip.Addr
+	// OffLink has the own addresses on links that do not lead to other nodes, such as the loopback. A node with such an address
+	// tunnels to all peers, whatever the policy.
+	OffLink []netip.Addr
+}
+
+// has reports whether the host is known to have an address.
+func (l Local) has(a netip.Addr) bool {
+	return slices.Contains(l.Addresses, a) || slices.ContainsFunc(l.Underlay, func(p netip.Prefix) bool { return p.Addr() == a })
 }
 
 // A Topology is the network from the point of view of one node.
@@ -227,6 +238,41 @@ func problem(node, kind, what, value, reason string, args ...any) Problem {
 func (p Problem) with(other string) Problem {
 	p.Other = other
 	return p
+}
+
+// mostListed limits the Pod CIDRs of a node that get a problem of their own in one check, and the values in a problem. Each problem
+// repeats the name of its node, so it may be a thousand times larger than its cause.
+const mostListed = 3
+
+// A tally collects the problems with the Pod CIDRs of one node.
+type tally struct {
+	listed []Problem
+	more   int
+}
+
+// add is like [problem] for a Pod CIDR.
+func (t *tally) add(node, kind, cidr, other, reason string, args ...any) {
+	if len(t.listed) == mostListed {
+		t.more++
+		return
+	}
+	t.listed = append(t.listed, problem(node, kind, "pod CIDR", cidr, reason, args...).with(other))
+}
+
+// problems returns the first problems; the last one has the number of the others.
+func (t *tally) problems() []Problem {
+	if t.more > 0 {
+		t.listed[mostListed-1].Message += fmt.Sprintf("; %d more pod CIDRs of the node have a problem", t.more)
+	}
+	return t.listed
+}
+
+// joinFew returns the first values, with commas.
+func joinFew(values []string) string {
+	if len(values) <= mostListed {
+		return strings.Join(values, ", ")
+	}
+	return fmt.Sprintf("%s and %d more", strings.Join(values[:mostListed], ", "), len(values)-mostListed)
 }
 
 // sortProblems sorts by node, kind and text, and drops duplicates.

@@ -30,6 +30,8 @@ type TrackerOptions struct {
 //
 //   - If addresses, Pod CIDRs or the UID of a node are missing or invalid, the node keeps its last valid values until it has new ones,
 //     another node has them, or the node is deleted.
+//     An address also ends when the source only has one of the other family, and this host has moved to that family, see
+//     [Local].Addresses.
 //   - A list without the own node, which an earlier list had, may be empty or belong to another network. It takes effect
 //     when the own node is listed again. Until then Upsert and Delete still take effect.
 //   - A Pod CIDR in use stays in use when the host gets a route that overlaps it.
@@ -73,7 +75,10 @@ func (t *Tracker) Replace(nodes []Node) {
 	for _, n := range nodes {
 		r, twin := list[n.Name]
 		if twin {
-			r.said = append(slices.Clip(r.said), n.clone())
+			if len(r.said) == 1 { // the roster may share it
+				r.said = slices.Clip(r.said)
+			}
+			r.said = append(r.said, n.clone())
 		} else {
 			r = t.next(n)
 		}
@@ -200,6 +205,7 @@ func (t *Tracker) update() {
 	if !t.synced {
 		return
 	}
+	t.roster.endMoves(t.view.local, t.view.policy.addresses(), t.planner.host == nil)
 	changed := t.roster.take(t.view.policy.addresses())
 	t.planner.change(changed, t.view.policy.addresses())
 	results := t.planner.results(t.view, t.current.inUse)

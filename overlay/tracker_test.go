@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net/netip"
 	"strings"
 	"sync"
 	"testing"
@@ -366,5 +367,47 @@ func TestHostRoutesTakeNothingAway(t *testing.T) {
 			require.Empty(t, b.last().Problems)
 			require.Equal(t, before, peersOf(b.last()))
 		})
+	}
+}
+
+// The earlier address of a node ends when source and host agree on the other family, and not before.
+func TestNodesMoveToTheOtherFamily(t *testing.T) {
+	for family, format := range map[overlay.Family][2]string{
+		overlay.PreferIPv4: {"192.0.2.%d", "2001:db8::%d"}, overlay.PreferIPv6: {"2001:db8::%d", "192.0.2.%d"},
+	} {
+		old := func(n int) string { return fmt.Sprintf(format[0], n) }
+		next := func(n int) string { return fmt.Sprintf(format[1], n) }
+		b := &backend{}
+		tr := overlay.NewTracker(b, overlay.TrackerOptions{Local: onA, Policy: overlay.Policy{Address: &overlay.AddressPolicy{Family: family}}})
+		host := func(addresses ...string) {
+			local := onA
+			for _, a := range addresses {
+				local.Addresses = append(local.Addresses, netip.MustParseAddr(a))
+			}
+			tr.SetLocal(local)
+		}
+		uses := func(rule string, want ...string) {
+			t.Helper()
+			got := []string{b.last().Self.Underlay.String()}
+			for _, p := range b.last().Peers {
+				got = append(got, p.Underlay.String())
+			}
+			require.Equal(t, want, got, rule)
+		}
+		tr.Replace([]overlay.Node{at(good()[0], old(1)), at(good()[1], old(2)), at(good()[2], old(3))})
+		host(next(1))
+		uses("the source still has the address", old(1), old(2), old(3))
+		host(old(1), next(1))
+		tr.Replace([]overlay.Node{at(good()[0], next(1)), at(good()[1], next(2)), at(good()[2], old(3))})
+		uses("the host still has the address", old(1), old(2), old(3))
+		host(next(9))
+		uses("the host lacks the new address", old(1), old(2), old(3))
+		host(next(1))
+		uses("both have moved, with one peer", next(1), next(2))
+		tr.Upsert(at(good()[2], next(3)))
+		uses("the last peer has moved", next(1), next(2), next(3))
+		require.Empty(t, b.last().Problems)
+		tr.Replace([]overlay.Node{at(good()[0]), at(good()[1]), at(good()[2])})
+		uses("the new addresses hold in a gap", next(1), next(2), next(3))
 	}
 }

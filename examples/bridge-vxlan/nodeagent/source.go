@@ -3,7 +3,9 @@ package nodeagent
 import (
 	"cmp"
 	"errors"
+	"net"
 	"net/netip"
+	"reflect"
 	"slices"
 	"strings"
 
@@ -141,22 +143,24 @@ func (a *agent) lookAround() {
 		return
 	}
 	defer host.Close()
-	addresses, err := a.hostAddresses(host)
-	if err != nil {
+	addresses, offLink, err := a.hostAddresses(host)
+	all, unlisted := allAddresses()
+	if err := cmp.Or(err, unlisted); err != nil {
 		a.log.Warn("networks of this host are not known", "error", err)
 		return
 	}
 	if !a.looked {
 		a.standing = a.leftStanding(host)
 	}
-	networks, onLink := subnets(slices.Concat(addresses...)), a.onLink(addresses)
+	networks := subnets(slices.Concat(addresses...))
 	if _, known := a.tracker.Summary(); !known {
 		networks = slices.DeleteFunc(networks, func(p netip.Prefix) bool { return slices.ContainsFunc(a.standing, p.Overlaps) })
 	}
-	if a.looked && slices.Equal(networks, a.local.HostRoutes) && slices.Equal(onLink, a.local.OnLink) {
+	local := overlay.Local{NodeName: a.opts.node, HostRoutes: networks, OnLink: a.onLink(addresses), Addresses: all, OffLink: offLink}
+	if a.looked && reflect.DeepEqual(local, a.local) {
 		return
 	}
-	a.looked, a.local = true, overlay.Local{NodeName: a.opts.node, HostRoutes: networks, OnLink: onLink}
+	a.looked, a.local = true, local
 	a.tracker.SetLocal(a.local)
 }
 
@@ -176,13 +180,13 @@ func (a *agent) onLink(links [][]netip.Prefix) []netip.Prefix {
 }
 
 // hostAddresses returns the addresses of each link of the host, without the links of this network
-// and of other overlays.
-func (a *agent) hostAddresses(host *netif.Namespace) ([][]netip.Prefix, error) {
+// and of other overlays. offLink has the addresses of the loopback and of dummies.
+func (a *agent) hostAddresses(host *netif.Namespace) (found [][]netip.Prefix, offLink []netip.Addr, _ error) {
+	const loopback = 1 // its index in every namespace
 	links, err := host.Links()
 	if err != nil {
-		return nil, err
+		return nil, nil, err
 	}
-	var found [][]netip.Prefix
 	for _, link := range links {
 		// A port of a bridge has no addresses, and a node has a port for each pod.
 		if !link.Up || link.Name == a.opts.bridge || link.Kind == "vxlan" || link.Master != 0 || a.isFormerBridge(host, link, links) {
@@ -193,11 +197,28 @@ func (a *agent) hostAddresses(host *netif.Namespace) ([][]netip.Prefix, error) {
 			continue // deleted since the listing
 		}
 		if err != nil {
-			return nil, err
+			return nil, nil, err
+		}
+		for _, p := range addresses {
+			if (link.Index == loopback || link.Kind == "dummy") && p.Addr().IsGlobalUnicast() {
+				offLink = append(offLink, p.Addr())
+			}
 		}
 		found = append(found, slices.DeleteFunc(addresses, func(p netip.Prefix) bool { return !ownNetwork(p) }))
 	}
-	return found, nil
+	return found, offLink, nil
+}
+
+// allAddresses returns the sorted addresses that a node may have in its record, also of links that are down.
+func allAddresses() (found []netip.Addr, _ error) {
+	addresses, err := net.InterfaceAddrs()
+	for _, address := range addresses {
+		if p, err := netip.ParsePrefix(address.String()); err == nil && p.Addr().IsGlobalUnicast() {
+			found = append(found, p.Addr())
+		}
+	}
+	slices.SortFunc(found, netip.Addr.Compare)
+	return slices.Compact(found), err
 }
 
 // subnets returns the sorted subnets of addresses.

@@ -138,6 +138,16 @@ func (a *agent) followInterface() error {
 	return nil
 }
 
+// notDirect returns an error if the node cannot follow -direct=always. Only the start and rounds may call it.
+func (a *agent) notDirect() error {
+	t, _ := a.tracker.Summary()
+	if a.opts.direct != "always" || t.Self == nil || !slices.Contains(a.local.OffLink, t.Self.Underlay) {
+		return nil
+	}
+	return fmt.Errorf("-direct=always: the node's address %v is on the loopback or a dummy, so packets take the tunnel; "+
+		"use -direct=never, or give all nodes an address of their common link", t.Self.Underlay)
+}
+
 // stableAddresses puts addresses without a subnet last: they often move between nodes.
 func stableAddresses(link string) ([]netip.Prefix, error) {
 	host, err := netif.Current()
