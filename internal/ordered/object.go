@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"io"
+	"iter"
 	"slices"
 	"strings"
 	"unicode/utf8"
@@ -28,32 +29,61 @@ func Parse(data []byte) (Object, error) {
 	return decode(data)
 }
 
-// split cuts a valid object at its own colons and commas.
+// split cuts a valid object into its members.
 func split(text []byte) Object {
-	o, depth, start := Object{}, 0, 1
+	o, start := Object{}, 1
 	var key []byte
-	for i := 0; i < len(text); i++ {
-		switch text[i] {
-		case '"':
-			for i++; text[i] != '"'; i++ {
-				if text[i] == '\\' {
-					i++
-				}
-			}
-		case '{', '[':
-			depth++
-		case '}', ']':
-			depth--
-		}
-		switch {
-		case depth == 1 && text[i] == ':':
-			key, start = bytes.TrimSpace(text[start:i]), i+1
-		case depth == 1 && text[i] == ',', depth == 0 && key != nil:
+	for at := range separators(text) {
+		part := slices.Clip(bytes.TrimSpace(text[start:at]))
+		if start = at + 1; text[at] == ':' {
+			key = part
+		} else if key != nil {
 			name, _ := Unquote(key)
-			o, start = append(o, Member{name, slices.Clip(bytes.TrimSpace(text[start:i]))}), i+1
+			o = append(o, Member{name, part})
 		}
 	}
 	return o
+}
+
+// separators yields the offsets of the own colons and commas of a valid object or list, and of its last byte.
+func separators(text []byte) iter.Seq[int] {
+	return func(yield func(int) bool) {
+		depth := 0
+		for i := 0; i < len(text); i++ {
+			switch text[i] {
+			case '"':
+				for i++; text[i] != '"'; i++ {
+					if text[i] == '\\' {
+						i++
+					}
+				}
+			case '{', '[':
+				depth++
+			case '}', ']':
+				depth--
+			}
+			if (depth == 0 || depth == 1 && (text[i] == ':' || text[i] == ',')) && !yield(i) {
+				return
+			}
+		}
+	}
+}
+
+// Items yields the values of a valid list without a copy. It yields nothing for any other valid value.
+func Items(list json.RawMessage) iter.Seq2[int, json.RawMessage] {
+	return func(yield func(int, json.RawMessage) bool) {
+		if len(list) == 0 || list[0] != '[' {
+			return
+		}
+		start, n := 1, 0
+		for at := range separators(list) {
+			item := slices.Clip(bytes.TrimSpace(list[start:at]))
+			if len(item) == 0 || !yield(n, item) {
+				return
+			}
+			start, n = at+1, n+1
+		}
+	}
 }
 
 // decode is Parse for any text.

@@ -50,3 +50,17 @@ func TestParseRefuses(t *testing.T) {
 		require.Len(t, o, members, "the members before the fault of %s", text)
 	}
 }
+
+func TestItems(t *testing.T) {
+	for text, want := range map[string][]string{
+		`[]`: nil, `[ ]`: nil, `null`: nil, `{"a":1}`: nil, `[1]`: {`1`},
+		`[ "],\":" , {"a":[1,2]},[],null ]`: {`"],\":"`, `{"a":[1,2]}`, `[]`, `null`},
+	} {
+		var got []string
+		for i, item := range Items([]byte(text)) {
+			require.Len(t, got, i)
+			got = append(got, string(item))
+		}
+		require.Equal(t, want, got, text)
+	}
+}

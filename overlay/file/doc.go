@@ -18,6 +18,8 @@
 // The fields of a node have the same meaning as the fields of [overlay.Node]. [overlay.Plan] checks prefixes and addresses,
 // and reports an invalid value under the name of its node. Keys are case-sensitive; unknown and misspelt keys are reported.
 //
+// Entries of under 64 bytes cannot describe a node. After 10,000 of them, one error reports the number of the further ones.
+//
 // The key "tunnel" is optional. The source never writes the file: change the key after the node has got its new parameters.
 //
 // Replace the file as a whole, as [Write] does: if a program writes into it in place, the source may read an incomplete file.

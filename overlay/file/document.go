@@ -1,10 +1,12 @@
 package file
 
 import (
+	"cmp"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"path/filepath"
+	"slices"
 	"time"
 
 	"github.com/cnikit/cnikit/internal/disk"
@@ -45,20 +47,40 @@ type entry struct {
 }
 
 // parse decodes a file. The error concerns the whole file; errors of single entries are returned separately, so that the other
-// entries are used.
-func parse(data []byte) ([]overlay.Node, []*EntryError, error) {
-	_, entries, err := split(data)
+// entries are used. last has the nodes of the file before.
+func parse(data []byte, last ...overlay.Node) ([]overlay.Node, []*EntryError, error) {
+	list, err := split(data)
 	if err != nil {
 		return nil, nil, err
 	}
-	nodes, bad := parseEntries(entries)
+	nodes, bad := parseEntries(list, last)
 	return nodes, bad, nil
 }
 
-func parseEntries(entries []json.RawMessage) ([]overlay.Node, []*EntryError) {
-	nodes := make([]overlay.Node, 0, len(entries))
-	var bad []*EntryError
-	for i, raw := range entries {
+const (
+	// An entry of fewer bytes than this is a stub: it cannot have a name, a UID, a Pod CIDR and an address.
+	shortestNode = 64
+	// mostStubs limits the stubs that are delivered or reported one by one. Each takes more memory than a valid node.
+	mostStubs = 10_000
+)
+
+// parseEntries only counts the stubs beyond the limit, unless they name one of the last nodes, which must keep its state.
+func parseEntries(list json.RawMessage, last []overlay.Node) (nodes []overlay.Node, bad []*EntryError) {
+	var known map[string]overlay.Node
+	stubs, skipped, first := 0, 0, 0
+	for i, raw := range ordered.Items(list) {
+		if len(raw) < shortestNode {
+			stubs++
+		}
+		if len(raw) < shortestNode && stubs > mostStubs {
+			if known == nil {
+				known = byName(last)
+			}
+			if !takeName(known, raw) {
+				first, skipped = cmp.Or(first, i), skipped+1
+				continue
+			}
+		}
 		n, err := parseEntry(raw)
 		if err != nil {
 			err.Index = i
@@ -68,42 +90,58 @@ func parseEntries(entries []json.RawMessage) ([]overlay.Node, []*EntryError) {
 			nodes = append(nodes, n)
 		}
 	}
+	if skipped > 0 {
+		err := fmt.Errorf("is too short for a node, as are %d earlier entries and %d later ones, which are left out too; "+
+			"give each node name, uid, podCIDRs and addresses", mostStubs, skipped-1)
+		bad = slices.Insert(bad, 0, &EntryError{Index: first, Err: err}) // logs and status only have the first errors
+	}
 	return nodes, bad
 }
 
-// split returns the undecoded nodes of a file, as a list and one by one.
-func split(data []byte) (json.RawMessage, []json.RawMessage, error) {
+// takeName deletes the node that an entry names, and reports whether there was one.
+func takeName(nodes map[string]overlay.Node, entry json.RawMessage) bool {
+	if len(nodes) == 0 || len(entry) < len(`{"name":""}`) {
+		return false
+	}
+	fields, _ := ordered.Parse(entry) // other values do not have a name
+	name := fields.Text("name")
+	_, known := nodes[name]
+	delete(nodes, name)
+	return known
+}
+
+// split returns the undecoded list of nodes of a file.
+func split(data []byte) (json.RawMessage, error) {
 	text, err := document.Parse(data)
 	if err != nil {
-		return nil, nil, fmt.Errorf("%w; %s", err, whole)
+		return nil, fmt.Errorf("%w; %s", err, whole)
 	}
 	if kind := document.Kind(text); kind != document.Object {
-		return nil, nil, fmt.Errorf(`want an object with "version" and "nodes", not %s`, kind)
+		return nil, fmt.Errorf(`want an object with "version" and "nodes", not %s`, kind)
 	}
 	o, err := ordered.Parse(text)
 	if err != nil {
-		return nil, nil, err
+		return nil, err
 	}
 	if m, found := o.Repeated(); found {
-		return nil, nil, errors.New(givenTwice(m.Key))
+		return nil, errors.New(givenTwice(m.Key))
 	}
 	for i, m := range o.Fold("version", "nodes") {
 		if o[i].Key != m.Key {
-			return nil, nil, fmt.Errorf("key %q is not known; spell it %s", o[i].Key, m.Key)
+			return nil, fmt.Errorf("key %q is not known; spell it %s", o[i].Key, m.Key)
 		}
 	}
 	if err := checkVersion(o.Get("version")); err != nil {
-		return nil, nil, err
+		return nil, err
 	}
 	raw := o.Get("nodes")
 	if raw == nil {
-		return nil, nil, errors.New(`"nodes" is missing; list the nodes`)
+		return nil, errors.New(`"nodes" is missing; list the nodes`)
 	}
-	var entries []json.RawMessage
-	if json.Unmarshal(raw, &entries) != nil {
-		return nil, nil, fmt.Errorf("nodes: want a list of objects, not %s", document.Kind(raw))
+	if document.Kind(raw) != document.List {
+		return nil, fmt.Errorf("nodes: want a list of objects, not %s", document.Kind(raw))
 	}
-	return raw, entries, nil
+	return raw, nil
 }
 
 // whole is the remedy for an incomplete file.

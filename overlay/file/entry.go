@@ -4,6 +4,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"strconv"
 	"strings"
 
 	"github.com/cnikit/cnikit/internal/document"
@@ -39,6 +40,9 @@ func (e *EntryError) Error() string {
 // Unwrap returns Err.
 func (e *EntryError) Unwrap() error { return e.Err }
 
+// mostReasons suffices for an entry with one repeated key and no valid value.
+const mostReasons = 7
+
 // parseEntry decodes one node, value by value, so that the error names each invalid one.
 func parseEntry(raw json.RawMessage) (overlay.Node, *EntryError) {
 	var n overlay.Node
@@ -57,8 +61,8 @@ func parseEntry(raw json.RawMessage) (overlay.Node, *EntryError) {
 		reason, known := parseField(&n, m.Key, m.Value)
 		switch {
 		case !known:
-			unknown = append(unknown, fmt.Sprintf("%q", document.Short(m.Key)))
-		case reason != "":
+			unknown = append(unknown, m.Key)
+		case reason != "" && len(wrong) < mostReasons:
 			wrong = append(wrong, reason)
 		}
 	}
@@ -74,6 +78,9 @@ func parseEntry(raw json.RawMessage) (overlay.Node, *EntryError) {
 
 func unknownKeys(keys []string) string {
 	const most = 5
+	for i, key := range keys[:min(len(keys), most)] {
+		keys[i] = strconv.Quote(document.Short(key))
+	}
 	others := ""
 	if len(keys) > 1 {
 		others = ", nor " + strings.Join(keys[1:min(len(keys), most)], ", ")
@@ -123,20 +130,17 @@ func parseText(raw json.RawMessage) (s string, err error) {
 	if len(raw) > maxText {
 		return "", fmt.Errorf(": has %d bytes; write up to %d", len(raw), maxText)
 	}
-	return s, json.Unmarshal(raw, &s)
+	s, _ = ordered.Unquote(raw)
+	return s, nil
 }
 
 // parseTexts decodes a list of strings. Null is an empty list.
 func parseTexts(raw json.RawMessage) ([]string, error) {
-	var items []json.RawMessage
 	if kind := document.Kind(raw); kind != document.List && kind != "null" {
 		return nil, fmt.Errorf(": want a list of strings, not %s", kind)
 	}
-	if err := json.Unmarshal(raw, &items); err != nil {
-		return nil, err
-	}
 	var texts []string
-	for i, item := range items {
+	for i, item := range ordered.Items(raw) {
 		if kind := document.Kind(item); kind != "a string" {
 			return nil, fmt.Errorf("[%d]: want a string, not %s", i, kind)
 		}

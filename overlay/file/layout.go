@@ -7,6 +7,7 @@ import (
 	"sort"
 	"unicode/utf8"
 
+	"github.com/cnikit/cnikit/internal/ordered"
 	"github.com/cnikit/cnikit/overlay"
 )
 
@@ -22,20 +23,20 @@ type span struct{ start, end int }
 
 // newLayout returns the layout of a valid file with these nodes, or nil if it cannot have one.
 func newLayout(data []byte, nodes []overlay.Node) *layout {
-	list, entries, err := split(data)
+	list, err := split(data)
 	if err != nil || bytes.Count(data, list) != 1 {
 		return nil
 	}
-	l := &layout{spans: locate(data, bytes.Index(data, list), entries), names: map[string]struct{}{}}
+	l := &layout{spans: locate(data, bytes.Index(data, list), list), names: map[string]struct{}{}}
 	if !l.rename(nil, nodes) {
 		return nil
 	}
 	return l
 }
 
-// locate returns the spans of consecutive entries after an offset.
-func locate(data []byte, at int, entries []json.RawMessage) (spans []span) {
-	for _, e := range entries {
+// locate returns the spans of the entries of a list after an offset.
+func locate(data []byte, at int, list json.RawMessage) (spans []span) {
+	for _, e := range ordered.Items(list) {
 		at += bytes.IndexByte(data[at:], '{')
 		spans = append(spans, span{at, at + len(e)})
 		at += len(e)
@@ -73,19 +74,18 @@ func (l *layout) follow(old, data []byte, nodes []overlay.Node) (e edit, ok bool
 	}
 	start, growth := l.spans[e.first].start, len(data)-len(old)
 	text := slices.Concat([]byte("["), data[start:l.spans[e.end-1].end+growth], []byte("]"))
-	var entries []json.RawMessage
-	if !utf8.Valid(text) || json.Unmarshal(text, &entries) != nil || len(entries) == 0 {
+	if !utf8.Valid(text) || !json.Valid(text) {
 		return e, false
 	}
 	var bad []*EntryError
-	if e.nodes, bad = parseEntries(entries); len(bad) > 0 {
+	if e.nodes, bad = parseEntries(text, nil); len(bad) > 0 || len(e.nodes) == 0 {
 		return e, false
 	}
 	for i := e.end; i < len(l.spans); i++ {
 		l.spans[i].start += growth
 		l.spans[i].end += growth
 	}
-	l.spans = slices.Replace(l.spans, e.first, e.end, locate(data, start, entries)...)
+	l.spans = slices.Replace(l.spans, e.first, e.end, locate(data, start, text)...)
 	return e, l.rename(nodes[e.first:e.end], e.nodes)
 }
 

@@ -135,7 +135,7 @@ func (r *run) read() (fresh bool, err error) {
 	case r.amend(data):
 		return false, nil
 	}
-	nodes, bad, err := parse(data)
+	nodes, bad, err := parse(data, r.nodes...)
 	if err != nil {
 		return false, fmt.Errorf("parse topology %s: %w; %s", r.path, err, r.meanwhile())
 	}
