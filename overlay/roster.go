@@ -107,6 +107,38 @@ func (s *roster) endMove(name string, policy AddressPolicy, moved func(last, now
 	}
 }
 
+// cede forgets the earlier values of a node that have caused a conflict with the present value of another one, and reports whether
+// there were any. Equal values do not get that far, see [roster.nodes].
+func (s *roster) cede(conflict Problem) bool {
+	r := s.records[conflict.Other]
+	if !r.lacks() || conflict.Node == conflict.Other || s.records[conflict.Node].lacks() {
+		return false
+	}
+	disputed := func(value string) bool { return prefixOf(value).Overlaps(prefixOf(conflict.Value)) }
+	said := r.said[0]
+	switch {
+	case slices.ContainsFunc(said.PodCIDRs, disputed) || slices.ContainsFunc(said.Addresses, disputed):
+		return false
+	case slices.ContainsFunc(r.full.PodCIDRs, disputed):
+		r.full.PodCIDRs = said.PodCIDRs
+	case slices.ContainsFunc(r.full.Addresses, disputed):
+		r.full.Addresses = said.Addresses
+	default:
+		return false
+	}
+	s.set(conflict.Other, r)
+	return true
+}
+
+// prefixOf parses a prefix or an address. The result for another text does not overlap anything.
+func prefixOf(s string) netip.Prefix {
+	if a, err := netip.ParseAddr(s); err == nil {
+		return hostPrefix(a)
+	}
+	p, _ := netip.ParsePrefix(s)
+	return p
+}
+
 // take returns the nodes of the names that have changed since the last call.
 func (s *roster) take(policy AddressPolicy) map[string][]Node {
 	nodes := make(map[string][]Node, len(s.changed))

@@ -205,9 +205,7 @@ func (t *Tracker) update() {
 	if !t.synced {
 		return
 	}
-	t.roster.endMoves(t.view.local, t.view.policy.addresses(), t.planner.host == nil)
-	changed := t.roster.take(t.view.policy.addresses())
-	t.planner.change(changed, t.view.policy.addresses())
+	changed := t.plan()
 	results := t.planner.results(t.view, t.current.inUse)
 	for i, r := range results {
 		results[i].problems = append(r.problems, t.doubts(r.name)...)
@@ -222,6 +220,35 @@ func (t *Tracker) update() {
 	if !d.empty() {
 		t.runCallbacks(d)
 	}
+}
+
+// plan passes the changed nodes to the planner, and returns them. Earlier values yield to the host and to other nodes.
+func (t *Tracker) plan() map[string][]Node {
+	policy := t.view.policy.addresses()
+	t.roster.endMoves(t.view.local, policy, t.planner.host == nil)
+	changed := t.roster.take(policy)
+	t.planner.change(changed, policy)
+	for t.cede() {
+		ceded := t.roster.take(policy)
+		t.planner.change(ceded, policy)
+		maps.Copy(changed, ceded)
+	}
+	return changed
+}
+
+// cede reports whether a new conflict has ended the earlier values of a node.
+func (t *Tracker) cede() (ended bool) {
+	if len(t.roster.keepers) == 0 {
+		return false
+	}
+	for name := range t.planner.touched {
+		for _, c := range t.planner.claims.names[name] {
+			for _, p := range c.problems {
+				ended = p.Other != "" && t.roster.cede(p) || ended
+			}
+		}
+	}
+	return ended
 }
 
 // doubts returns a problem for each earlier value of a node that stays in use.

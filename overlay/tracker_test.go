@@ -294,6 +294,25 @@ func TestEndsOfAGap(t *testing.T) {
 		tr.Upsert(node("x", 9, "192.0.2.9", "10.1.2.0/24"))
 		require.Equal(t, "c x", names(b.last()))
 	})
+	t.Run("another node with a part of the pod cidr", func(t *testing.T) {
+		tr, b := fresh()
+		n := good()[1]
+		tr.Upsert(node("x", 9, "192.0.2.9", "10.1.2.128/25"))
+		require.Equal(t, "b c", names(b.last()))
+		n.PodCIDRs = nil
+		tr.Upsert(n)
+		require.Equal(t, "c x", names(b.last()))
+	})
+	t.Run("another node with the address among its pods", func(t *testing.T) {
+		tr, b := fresh()
+		tr.Upsert(homeless)
+		tr.Upsert(node("x", 9, "192.0.2.9", "10.1.2.128/25"))
+		require.Equal(t, "b c", names(b.last()), "the source still has the Pod CIDR")
+		tr.Upsert(at(good()[1], "198.51.100.2"))
+		tr.Upsert(homeless)
+		tr.Upsert(node("x", 9, "192.0.2.9", "198.51.100.0/24"))
+		require.Equal(t, "c x", names(b.last()))
+	})
 	t.Run("a list with the own node", func(t *testing.T) {
 		tr, b := fresh()
 		tr.Replace(nil)
