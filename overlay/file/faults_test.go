@@ -1,11 +1,11 @@
 package file
 
 import (
-	"fmt"
 	"log/slog"
 	"os"
 	"path/filepath"
 	"runtime"
+	"strconv"
 	"strings"
 	"testing"
 
@@ -20,10 +20,8 @@ const ownEntry = `{"name":"own","uid":"own","created":"2025-01-01T00:00:00Z","po
 func repeat(item string) string {
 	var items []string
 	for i, size := 0, 0; size < 256<<10; i++ {
-		text := item
-		if strings.ContainsAny(item, "#@") {
-			text = strings.NewReplacer("#", fmt.Sprint(i), "@", fmt.Sprintf("%d.%d", i>>8, i&0xff)).Replace(item)
-		}
+		text := strings.ReplaceAll(item, "#", strconv.Itoa(i))
+		text = strings.ReplaceAll(text, "@", strconv.Itoa(i>>8)+"."+strconv.Itoa(i&0xff))
 		items, size = append(items, text), size+len(text)+1
 	}
 	return strings.Join(items, ",")
@@ -53,15 +51,16 @@ func (r *reader) load(t *testing.T, entries string) uint64 {
 
 func TestFaultsCostAboutAsMuchAsValidNodes(t *testing.T) {
 	const valid = `{"name":"n#","uid":"u#","podCIDRs":["11.@.0/24"],"addresses":["12.0.@"]}`
+	good := repeat(valid)
 	cost := func(t *testing.T, entries string) uint64 {
 		r := newReader(t)
 		bytes := r.load(t, entries+","+ownEntry)
 		top, _ := r.tracker.Summary()
 		require.NotNil(t, top.Self, "the valid node is used")
-		require.Equal(t, entries == repeat(valid), len(top.Problems) == 0 && r.bad == nil, "the fault is reported")
+		require.Equal(t, entries == good, len(top.Problems) == 0 && r.bad == nil, "the fault is reported")
 		return bytes + r.load(t, ownEntry)
 	}
-	usual := cost(t, repeat(valid))
+	usual := cost(t, good)
 	long := `{"name":"` + strings.Repeat("x", 1000) + `","uid":"x",`
 	for fault, entries := range map[string]string{
 		"empty objects":     repeat(`{}`),

@@ -51,7 +51,7 @@ func TestDesire(t *testing.T) {
 			newRouteKey(v4, Metric(v4), 0): {Via: ipOf(v4.Addr()), Src: ipOf(netip.MustParseAddr("10.244.1.0"))},
 			newRouteKey(v6, 1024, 0):       {Via: ipOf(v6.Addr()), Src: ipOf(netip.MustParseAddr("fd00:10:244:1::"))},
 		},
-		users: map[overlay.MAC]int{{2, 0, 0, 0, 0, 2}: 2}, mtus: map[int]int{},
+		users: map[overlay.MAC]int{{2, 0, 0, 0, 0, 2}: 2}, mtus: map[int]int{}, tunneled: 1,
 	}, d)
 }
 

@@ -231,7 +231,7 @@ func (k *kernel) mtu() int {
 		return 0
 	}
 	u, err := k.underlay(conn)
-	if err != nil {
+	if err != nil || k.paths.readLinks(conn) != nil {
 		return 0
 	}
 	mtu, err := k.fit(conn, u)

@@ -1,0 +1,86 @@
+package nodeagent
+
+import (
+	"fmt"
+	"net"
+	"net/netip"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+)
+
+func TestNodeAddressesOnTheLoopback(t *testing.T) {
+	t.Parallel()
+	for _, direct := range firstOrAll(t, []string{"always", "same-link"}) {
+		t.Run(direct, func(t *testing.T) {
+			c := newCluster(t, 2)
+			for i, h := range c.hosts {
+				c.nodes[i].Addresses = []string{fmt.Sprint("198.51.100.", i+1)}
+				h.do(t, "ip link set lo up")
+				h.do(t, fmt.Sprintf("ip addr add 198.51.100.%d/32 dev lo", i+1))
+				h.do(t, fmt.Sprintf("ip route add 198.51.100.%d via 192.0.2.%[1]d mtu 1400", 2-i))
+			}
+			requireMTU(t, 1350, c.up(t, "-direct="+direct).pods...)
+			if direct == "always" {
+				c.hosts[0].warned(t, "-direct=always: the node's address 198.51.100.1 is on the loopback")
+			} else {
+				c.hosts[0].unwarned(t)
+			}
+		})
+	}
+}
+
+func TestRunningNodesLeaveIPv4OneAfterTheOther(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, 2).up(t)
+	for i, h := range c.hosts {
+		c.nodes[i].Addresses = c.nodes[i].Addresses[1:]
+		c.publish(t)
+		h.status(t, func(r report) bool { return strings.Contains(fmt.Sprint(r.Problems), fmt.Sprint("the last known, 192.0.2.", i+1)) })
+		h.do(t, "ip -4 addr flush dev eth0")
+		h.status(t, func(r report) bool { return r.Ready && r.MTU == 1430 })
+	}
+	for _, h := range c.hosts {
+		h.status(t, func(r report) bool { return isCalm(r) && len(r.Problems)+len(r.Warnings) == 0 })
+	}
+	c.requireMesh(t)
+}
+
+// Only the filter of the connecting node drops packets.
+func TestStrictFilterDropsAnswersToTheNodeAddress(t *testing.T) {
+	if !long(t) {
+		return
+	}
+	c := newCluster(t, 2).up(t)
+	a, b := c.hosts[0], c.hosts[1]
+	var listener net.Listener
+	require.NoError(t, c.pods[1].ns.Do(func() (err error) {
+		listener, err = net.Listen("tcp4", ":80")
+		return err
+	}))
+	defer listener.Close()
+	connect := func(timeout time.Duration) error {
+		return a.ns.Do(func() error {
+			dialer := net.Dialer{LocalAddr: &net.TCPAddr{IP: net.IPv4(192, 0, 2, 1)}, Timeout: timeout}
+			conn, err := dialer.Dial("tcp4", netip.AddrPortFrom(c.pods[1].ips[0], 80).String())
+			if err != nil {
+				return err
+			}
+			return conn.Close()
+		})
+	}
+	const warning = "eth0: its reverse path filter is strict and drops the answers of pods of other nodes to connections from this node's address"
+	a.filter(t, "eth0", "2")
+	b.filter(t, "all", "0")
+	b.filter(t, "eth0", "1")
+	b.warned(t, warning)
+	a.unwarned(t)
+	require.NoError(t, connect(patience))
+	a.filter(t, "all", "0")
+	a.filter(t, "eth0", "1")
+	a.warned(t, warning)
+	require.Error(t, connect(time.Second))
+	c.requireMesh(t)
+}
