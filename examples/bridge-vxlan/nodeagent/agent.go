@@ -382,7 +382,7 @@ func (a *agent) onRound(r reconcile.Round) {
 		a.updateStatus()
 		return
 	}
-	a.setFault(&a.linkError, a.followInterface())
+	a.setFault(&a.linkError, errors.Join(a.followInterface(), a.notDirect()))
 	a.lookAround()
 	a.refresh()
 }

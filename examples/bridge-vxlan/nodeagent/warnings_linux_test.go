@@ -105,7 +105,7 @@ func TestPodsReachTheWorld(t *testing.T) {
 		h.publish(t, nodeA(), nodeB())
 		h.start(t, flags...)
 		h.status(t, isReady)
-		h.unwarned(t)
+		h.warned(t, "connections from this node's address")
 	}
 	p := a.newPod(t, "pod")
 	require.NoError(t, p.add(t))
@@ -115,7 +115,7 @@ func TestPodsReachTheWorld(t *testing.T) {
 	a.kill(t)
 	p.reach(t, outside)
 	a.start(t, append(flags, "-masquerade=false")...)
-	a.warned(t, "reverse path filter is strict")
+	a.warned(t, "reverse path filter is strict and drops packets of pods")
 	require.Eventually(t, func() bool {
 		_, err := p.ns.Ping(t.Context(), cnitest.Ping{To: outside, Timeout: time.Second})
 		return errors.Is(err, cnitest.ErrNoReply)
