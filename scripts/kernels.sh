@@ -3,7 +3,7 @@
 # into the user's cache. It needs no rights, and the machine's package lists stay as they
 # are. A kernel in the cache stays, too: remove its directory to fetch a newer one.
 #
-#	scripts/kernels.sh LINE...    6.1, 6.12, 6.18 or newest
+#	scripts/kernels.sh LINE...    5.10, 6.1, 6.12, 6.18 or newest
 set -euo pipefail
 umask 022
 cache=${CNIKIT_GUEST_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/cnikit/guest}
@@ -15,10 +15,11 @@ die() {
 
 suite() { # of Debian, which has the line
 	case $1 in
+	5.10) echo bullseye ;;
 	6.1) echo bookworm ;;
 	6.12) echo trixie ;;
 	6.18 | newest) echo trixie-backports ;;
-	*) die "unknown kernel $1: the lines are 6.1, 6.12, 6.18 and newest" ;;
+	*) die "unknown kernel $1: the lines are 5.10, 6.1, 6.12, 6.18 and newest" ;;
 	esac
 }
 

@@ -89,7 +89,7 @@ for mod in "${modules[@]}"; do
 done
 
 # Quick when they are in the user's cache.
-[ -z "$guests" ] || scripts/retry.sh scripts/kernels.sh 6.1 6.12 || {
+[ -z "$guests" ] || scripts/retry.sh scripts/kernels.sh 5.10 6.1 6.12 || {
 	[ "${CI:-}" != true ] || die "no kernels for the guest tier"
 	echo "setup: no kernels, so the tests of the guest tier will be skipped" >&2
 }

@@ -12,6 +12,10 @@ import (
 	"github.com/cnikit/cnikit/internal/testenv"
 )
 
+// Oldest is the oldest kernel on which the overlay, masquerading and host ports are tested.
+// [Kernels] omits it, because the datapath needs a newer one.
+const Oldest = "5.10"
+
 // Kernels returns the kernels for tests on several kernels: 6.1 and 6.12, the long-term
 // kernels of Debian's stable releases. If CNIKIT_SCALE is above 1 ("make soak"), it adds
 // 6.18, the next long-term kernel, and the newest available kernel.
