@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Fetches the Linux kernels that guests boot (package internal/guest) from Debian's archive
 # into the user's cache. It needs no rights, and the machine's package lists stay as they
-# are. A kernel in the cache stays, too: remove its directory to fetch a newer one.
+# are. A kernel in the cache stays, too, unless it lacks modules: remove its directory to fetch a newer one.
 #
 #	scripts/kernels.sh LINE...    5.10, 6.1, 6.12, 6.18 or newest
 set -euo pipefail
@@ -74,7 +74,10 @@ unpack_image() {
 }
 
 # Networking, virtual links and their foundations need no hardware: a tenth of all modules.
-modules='kernel/((arch|crypto|lib|net)/.*|drivers/net/((bonding|ipvlan|netdevsim|ovpn|team|vxlan|wireguard)/)?[^/]*)'
+# The file systems and virtio give a guest the files of its host.
+modules='kernel/((arch|crypto|lib|net|fs/(9p|fscache|netfs|overlayfs)|drivers/virtio)/.*|drivers/net/((bonding|ipvlan|netdevsim|ovpn|team|vxlan|wireguard)/)?[^/]*)'
+
+cached() { [ "$(cat "$cache/$1/selection" 2>/dev/null)" = "$modules" ]; }
 
 fetch() { # one line, whose directory appears when it is complete
 	local line=$1 work deb tree
@@ -94,8 +97,10 @@ fetch() { # one line, whose directory appears when it is complete
 	PATH=$PATH:/usr/sbin:/sbin depmod --basedir "$PWD" "${tree##*/}"
 	mkdir "$work/done"
 	mv image lib "$work/done"
+	echo "$modules" >"$work/done/selection"
 	chmod 755 "$work/done"
 	sync -f "$work/done"
+	[ ! -d "$cache/$line" ] || mv -T "$cache/$line" "$work/old"
 	mv -T "$work/done" "$cache/$line"
 	rm -rf "$work"
 	echo "kernels: $line is ${tree##*/}" >&2
@@ -105,7 +110,7 @@ fetch() { # one line, whose directory appears when it is complete
 missing=()
 for line; do
 	suite "$line" >/dev/null
-	[ -d "$cache/$line" ] || missing+=("$line")
+	cached "$line" || missing+=("$line")
 done
 [ ${#missing[@]} != 0 ] || exit 0
 mkdir -p "$cache"
@@ -113,5 +118,5 @@ exec 9>"$cache/lock"
 flock 9
 rm -rf "$cache"/.fetching-* # of killed processes
 for line in "${missing[@]}"; do
-	[ -d "$cache/$line" ] || fetch "$line"
+	cached "$line" || fetch "$line"
 done

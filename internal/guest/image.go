@@ -18,7 +18,18 @@ import (
 
 // writeImage writes the guest's initial file system to a file.
 func writeImage(file string, kernel *kernels.Kernel, initProgram string, o Options) error {
-	order, err := json.Marshal(wire.Run{Args: o.Args, Env: append(inherited(), o.Env...)})
+	run, root := wire.Run{Args: o.Args, Env: inherited()}, "/"
+	if o.Host {
+		dir, err := os.Getwd()
+		if err != nil {
+			return err
+		}
+		run.Host, root = &wire.Host{Dir: dir, Modules: kernel.Modules()}, wire.Upper
+		run.Env = append(run.Env, hostEnvironment()...)
+		o.Modules = append([]string{"virtio_pci", "9pnet_virtio", "9p", "overlay"}, o.Modules...)
+	}
+	run.Env = append(run.Env, o.Env...)
+	order, err := json.Marshal(run)
 	if err != nil {
 		return err
 	}
@@ -32,7 +43,7 @@ func writeImage(file string, kernel *kernels.Kernel, initProgram string, o Optio
 	}
 	image := newCPIO(f)
 	image.file(wire.Order, order)
-	copies := map[string]string{wire.Init: initProgram, wire.Program: o.Program}
+	copies := map[string]string{wire.Init: initProgram, path.Join(root, wire.Program): o.Program}
 	for i, module := range modules {
 		copies[path.Join(wire.Modules, fmt.Sprintf("%04d-%s", i, path.Base(module)))] = module
 	}
@@ -41,7 +52,7 @@ func writeImage(file string, kernel *kernels.Kernel, initProgram string, o Optio
 		if !path.IsAbs(name) {
 			err = errors.Join(err, fmt.Errorf("file %q: the path is not absolute", name))
 		}
-		image.file(path.Clean(name), o.Files[name])
+		image.file(path.Join(root, name), o.Files[name])
 	}
 	return errors.Join(err, image.close(), f.Close())
 }
@@ -52,6 +63,17 @@ func inherited() []string {
 	env := []string{"CI=true"}
 	if scale, ok := os.LookupEnv("CNIKIT_SCALE"); ok {
 		env = append(env, "CNIKIT_SCALE="+scale)
+	}
+	return env
+}
+
+// hostEnvironment returns the variables with which a guest finds the host's programs and caches.
+func hostEnvironment() []string {
+	env := []string{"CGO_ENABLED=0", "GOPROXY=off"}
+	for _, name := range []string{"PATH", "HOME", "XDG_CACHE_HOME", "GOCACHE", "GOFLAGS", "GOMODCACHE", "GOPATH"} {
+		if value, ok := os.LookupEnv(name); ok {
+			env = append(env, name+"="+value)
+		}
 	}
 	return env
 }

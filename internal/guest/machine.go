@@ -35,7 +35,10 @@ const (
 
 // run boots the machine and returns its report. The machine has ended when run returns,
 // and ends with this process.
-func (m *machine) run(ctx context.Context) (*Result, error) {
+func (m *machine) run(ctx context.Context, initProgram string) (*Result, error) {
+	if err := writeImage(m.path(initrdFile), m.kernel, initProgram, m.options); err != nil {
+		return nil, fmt.Errorf("make the guest's file system: %w", err)
+	}
 	ctx, cancel := context.WithTimeoutCause(ctx, m.options.Timeout, fmt.Errorf("did not end within %v", m.options.Timeout))
 	defer cancel()
 	err := m.emulate(ctx)
@@ -97,6 +100,11 @@ func (m *machine) args() []string {
 			"console=ttyS0", "loglevel=5", "panic=-1", "oops=panic",
 			"no_timer_check", // counts the interrupts of a short time, in which a busy machine may not run the emulator
 		}, " "),
+	}
+	if m.options.Host {
+		args = append(args,
+			"-virtfs", "local,path=/,readonly=on,security_model=none,multidevs=remap,mount_tag="+wire.HostTag,
+			"-icount", "shift=0") // an instruction takes a nanosecond
 	}
 	for _, name := range []string{consoleFile, outputFile, reportFile} {
 		args = append(args, "-serial", "file:"+m.path(name))

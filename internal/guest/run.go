@@ -2,7 +2,9 @@ package guest
 
 import (
 	"bytes"
+	"context"
 	"fmt"
+	"os/exec"
 	"path/filepath"
 	"strings"
 	"testing"
@@ -33,13 +35,29 @@ func Kernels(t testing.TB) []string {
 // machine does not meet a requirement, the test is skipped, or fails in CI.
 func Run(t testing.TB, o Options) (*Result, error) {
 	t.Helper()
-	o = o.withDefaults()
-	m := &machine{qemu: testenv.Guest(t), kernel: find(t, o.Kernel), dir: t.TempDir(), options: o}
-	initProgram := testenv.Build(t, "github.com/cnikit/cnikit/internal/guest/init")
-	if err := writeImage(m.path(initrdFile), m.kernel, initProgram, o); err != nil {
-		return nil, fmt.Errorf("make the guest's file system: %w", err)
+	m := &machine{qemu: testenv.Guest(t), kernel: find(t, o.Kernel), dir: t.TempDir(), options: o.withDefaults()}
+	return m.run(t.Context(), testenv.Build(t, initPackage))
+}
+
+const initPackage = "github.com/cnikit/cnikit/internal/guest/init"
+
+// Boot is [Run] for a command, which runs in a directory of this module. The machine's files are in dir.
+func Boot(ctx context.Context, dir string, o Options) (*Result, error) {
+	cache, err := kernels.Dir()
+	if err != nil {
+		return nil, err
 	}
-	return m.run(t.Context())
+	kernel, err := kernels.Find(cache, o.Kernel)
+	if err != nil {
+		return nil, err
+	}
+	m := &machine{qemu: "qemu-system-x86_64", kernel: kernel, dir: dir, options: o.withDefaults()}
+	build := exec.CommandContext(ctx, "go", "build", "-ldflags=-w", "-o", m.path("init"), initPackage)
+	build.Env = append(build.Environ(), "CGO_ENABLED=0")
+	if out, err := build.CombinedOutput(); err != nil {
+		return nil, fmt.Errorf("build %s: %w\n%s", initPackage, err, out)
+	}
+	return m.run(ctx, m.path("init"))
 }
 
 func find(t testing.TB, pattern string) *kernels.Kernel {
@@ -93,6 +111,12 @@ type Options struct {
 	Memory  int               // MiB; 0 is 512
 	CPUs    int               // 0 is 1, which is the fastest
 	Timeout time.Duration     // from the start of the machine to its end; 0 is 8 minutes, as busy machines take ten times as long
+
+	// Host gives the guest the files of this machine, with its programs, and this process's working directory. Changes
+	// stay in the guest's memory. The kernel loads modules on demand. The guest's clock counts instructions while it
+	// works, so that time limits of ordinary tests hold on a busy machine. [testenv.Build] returns the executables
+	// of the host's cache there: build them before the boot.
+	Host bool
 }
 
 func (o Options) withDefaults() Options {

@@ -52,6 +52,7 @@ var upToDate sync.Map //nolint:gochecknoglobals // tests do not share another va
 func buildOnce(t testing.TB, dir, from string, env []string, pkgs ...string) {
 	t.Helper()
 	_, built := upToDate.Load(dir)
+	built = built || inGuest() // by its host: the go command would take minutes there
 	if present, _ := os.ReadDir(dir); built && len(present) == len(pkgs) {
 		return
 	}

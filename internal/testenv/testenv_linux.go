@@ -72,6 +72,28 @@ func BPF(t testing.TB) {
 	}
 }
 
+// WithoutPerfmon calls f on a thread that has only CAP_BPF and CAP_NET_ADMIN. The verifier then guards against leaks of pointers and
+// against speculative execution.
+func WithoutPerfmon(t testing.TB, f func()) {
+	t.Helper()
+	runtime.LockOSThread() // after a failure the thread ends with the test
+	header := unix.CapUserHeader{Version: unix.LINUX_CAPABILITY_VERSION_3}
+	var all [2]unix.CapUserData
+	if err := unix.Capget(&header, &all[0]); err != nil {
+		t.Fatalf("read capabilities: %v", err)
+	}
+	few := all
+	few[0].Effective, few[1].Effective = 1<<unix.CAP_NET_ADMIN, 1<<(unix.CAP_BPF-32)
+	if err := unix.Capset(&header, &few[0]); err != nil {
+		t.Fatalf("drop capabilities: %v", err)
+	}
+	f()
+	if err := unix.Capset(&header, &all[0]); err != nil {
+		t.Fatalf("restore capabilities: %v", err)
+	}
+	runtime.UnlockOSThread()
+}
+
 // loadProgram loads the shortest XDP program and closes it. The kernel identifies the attributes by position (union bpf_attr,
 // BPF_PROG_LOAD).
 func loadProgram() error {

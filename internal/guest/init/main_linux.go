@@ -35,9 +35,6 @@ func run() error {
 	if os.Getpid() != 1 {
 		return errors.New("this is the first process of a guest, not a command to call")
 	}
-	if err := mountAll(); err != nil {
-		return err
-	}
 	content, err := os.ReadFile(wire.Order)
 	if err != nil {
 		return err
@@ -47,6 +44,14 @@ func run() error {
 		return fmt.Errorf("read %s: %w", wire.Order, err)
 	}
 	if err := loadModules(); err != nil {
+		return err
+	}
+	if order.Host != nil {
+		if err := enterHost(order.Host); err != nil {
+			return fmt.Errorf("use the host's files: %w", err)
+		}
+	}
+	if err := mountAll(temporary(order)); err != nil {
 		return err
 	}
 	if err := raiseLoopback(); err != nil {
@@ -75,7 +80,10 @@ func execute(order wire.Run) (int, error) {
 	}
 	program := exec.Command(wire.Program, order.Args...)
 	program.Dir = "/guest"
-	program.Env = append(environment(), order.Env...)
+	if order.Host != nil {
+		program.Dir = order.Host.Dir
+	}
+	program.Env = append(environment(temporary(order)), order.Env...)
 	program.Stdout, program.Stderr = output, output // the file itself, without a copying goroutine
 	err = program.Run()
 	if exit := (*exec.ExitError)(nil); err != nil && !errors.As(err, &exit) {
@@ -91,12 +99,20 @@ func execute(order wire.Run) (int, error) {
 	return state.ExitStatus(), nil
 }
 
-func environment() []string {
+// temporary returns the directory for temporary files. The host's /tmp stays visible, because it may have the sources.
+func temporary(order wire.Run) string {
+	if order.Host != nil {
+		return "/gtmp"
+	}
+	return "/tmp"
+}
+
+func environment(tmp string) []string {
 	var name unix.Utsname
 	_ = unix.Uname(&name) // fails only for an invalid pointer
 	return []string{
 		"PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
-		"HOME=/root", "TMPDIR=/tmp",
+		"HOME=/root", "TMPDIR=" + tmp,
 		wire.ReleaseVariable + "=" + unix.ByteSliceToString(name.Release[:]),
 		wire.OutVariable + "=" + wire.Out,
 	}
@@ -151,12 +167,12 @@ func report(status int) error {
 }
 
 // mountAll mounts the file systems that programs expect.
-func mountAll() error {
+func mountAll(tmp string) error {
 	for _, m := range []struct{ what, where string }{
 		{"proc", "/proc"},
 		{"sysfs", "/sys"},
 		{"devtmpfs", "/dev"},
-		{"tmpfs", "/tmp"},
+		{"tmpfs", tmp},
 		{"tmpfs", "/run"},
 		{"bpf", "/sys/fs/bpf"},
 		{"cgroup2", "/sys/fs/cgroup"},
@@ -169,7 +185,36 @@ func mountAll() error {
 			return fmt.Errorf("mount %s: %w", m.where, err)
 		}
 	}
-	return errors.Join(os.Chmod("/tmp", 0o1777), os.MkdirAll(wire.Out, 0o755), os.MkdirAll("/root", 0o700))
+	return errors.Join(os.Chmod(tmp, 0o1777), os.MkdirAll(wire.Out, 0o755), os.MkdirAll("/root", 0o700))
+}
+
+// enterHost makes the host's files the root. Changes stay in the guest's memory. The kernel's threads share the root
+// of the first process, so the kernel finds the host's modprobe.
+func enterHost(host *wire.Host) error {
+	const lower, work, root = "/lower", "/work", "/new"
+	for _, m := range []struct {
+		what, where, kind, options string
+		flags                      uintptr
+	}{
+		{wire.HostTag, lower, "9p", "trans=virtio,version=9p2000.L,cache=loose,msize=512000", unix.MS_RDONLY},
+		{"overlay", root, "overlay", "lowerdir=" + lower + ",upperdir=" + wire.Upper + ",workdir=" + work, 0},
+		{lower + host.Modules, root + "/lib/modules", "", "", unix.MS_BIND},
+	} {
+		if err := errors.Join(os.MkdirAll(m.where, 0o755), os.MkdirAll(work, 0o755)); err != nil {
+			return err
+		}
+		if err := unix.Mount(m.what, m.where, m.kind, m.flags, m.options); err != nil {
+			return fmt.Errorf("mount %s: %w", m.where, err)
+		}
+	}
+	if err := os.Chdir(root); err != nil {
+		return err
+	}
+	// After chroot alone, the kernel would refuse user namespaces.
+	if err := unix.Mount(".", "/", "", unix.MS_MOVE, ""); err != nil {
+		return fmt.Errorf("move %s: %w", root, err)
+	}
+	return unix.Chroot(".")
 }
 
 // loadModules loads the modules of the host, in the order of their names.

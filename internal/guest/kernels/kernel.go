@@ -54,6 +54,9 @@ func Find(dir, line string) (*Kernel, error) {
 // Image returns the path of the kernel's image for qemu.
 func (k *Kernel) Image() string { return k.image }
 
+// Modules returns the directory that is /lib/modules for the kernel.
+func (k *Kernel) Modules() string { return filepath.Dir(k.tree) }
+
 // Load returns the files of modules and of their dependencies, in load order. It omits
 // modules that are built into the kernel.
 func (k *Kernel) Load(names ...string) ([]string, error) {

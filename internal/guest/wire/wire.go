@@ -7,7 +7,11 @@ const (
 	Program = "/guest/program"
 	Modules = "/guest/modules" // files named by their position in the load order
 	Out     = "/out"           // its files are returned with the report
+	Upper   = "/upper"         // with Run.Host: the files that lie over the host's
 )
+
+// HostTag is the name under which qemu offers the host's files.
+const HostTag = "host"
 
 // These are the serial ports. The first port is the kernel's console.
 const (
@@ -41,4 +45,11 @@ const (
 type Run struct {
 	Args []string // without the program's name
 	Env  []string
+	Host *Host // nil if the guest does not see the host's files
+}
+
+// Host has paths of the host for a guest that sees its files.
+type Host struct {
+	Dir     string // the working directory
+	Modules string // the kernel's /lib/modules
 }
