@@ -11,18 +11,20 @@ import (
 	"github.com/cilium/ebpf"
 )
 
-// span is where the code of a part begins in the built program.
+// span is where the code of a part, or the generated code around it, begins in the built program.
 type span struct {
-	from int // index of the instruction
-	part *part
+	from    int // index of the instruction
+	part    *part
+	brought bool // the code is not generated
 }
 
 // Blame returns the hook, pasted or called, whose code the kernel's verifier refused, or which brought the refused
 // program for its tail calls. The argument is the error from loading the collection that [Plan.Build] returned. Owner and
 // Hook are empty if the verifier refused the original.
 //
-// Blame returns nil for any other error, such as the refusal of a program without hooks. It also returns nil if several
-// entrypoints have hooks and err does not name the program; errors of [ebpf.NewCollection] do.
+// Blame returns nil for any other error, such as the refusal of a program without hooks, or of the code that the plan
+// generates. It also returns nil if several entrypoints have hooks and err does not name the program; errors of
+// [ebpf.NewCollection] do.
 func (p *Plan) Blame(err error) *HookError {
 	var refused *ebpf.VerifierError
 	if !errors.As(err, &refused) {
@@ -74,11 +76,16 @@ func withoutStatistics(log []string) []string {
 }
 
 // logged matches instruction numbers in the verifier's log: at the start of a line, and in messages.
-var logged = regexp.MustCompile(`^(\d+): \([0-9a-f]{2}\) |\binsn (\d+)`)
+var logged = regexp.MustCompile(`^(\d+): \([0-9a-f]{2}\) |(?:\binsn |alloc_insn=)(\d+)`)
+
+// aftermath matches the reasons for which the verifier refuses generated code because of the part before it: the part's
+// result, a lock or reference that it holds, a loop without an end, and its number of paths.
+var aftermath = regexp.MustCompile(`^R0 |lock|reference|unreachable|too (large|complex)`)
 
 // refused returns the part at which the verifier's log ends, or nil.
 func (e *entrypoint) refused(program *ebpf.ProgramSpec, log []string) *part {
-	if reason := log[len(log)-1]; strings.Contains(reason, "stack size") || strings.Contains(reason, "call stack") {
+	reason := log[len(log)-1]
+	if strings.Contains(reason, "stack size") || strings.Contains(reason, "call stack") {
 		return e.deepest()
 	}
 	for _, line := range slices.Backward(log) {
@@ -87,15 +94,18 @@ func (e *entrypoint) refused(program *ebpf.ProgramSpec, log []string) *part {
 			if err != nil {
 				break
 			}
-			return e.partAt(program, offset)
+			if s := e.spanAt(program, offset); s.brought || aftermath.MatchString(reason) {
+				return s.part
+			}
+			break
 		}
 	}
 	return nil
 }
 
-// partAt returns the part that contains the instruction at an offset, in units of 8 bytes.
-func (e *entrypoint) partAt(program *ebpf.ProgramSpec, offset int) *part {
-	found := &e.original
+// spanAt returns the span that contains the instruction at an offset, in units of 8 bytes. The start of main does not
+// have a part.
+func (e *entrypoint) spanAt(program *ebpf.ProgramSpec, offset int) (found span) {
 	index := 0
 	for _, s := range e.spans {
 		for ; index < s.from; index++ {
@@ -104,7 +114,7 @@ func (e *entrypoint) partAt(program *ebpf.ProgramSpec, offset int) *part {
 		if offset < 0 {
 			break
 		}
-		found = s.part
+		found = s
 	}
 	return found
 }

@@ -53,12 +53,21 @@ func (m *mainCode) findCounters() {
 }
 
 // countVerdict counts the verdict in r0, which does not change.
+//
+// Without CAP_PERFMON, the verifier requires that a number which is added to a pointer has the same bounds on every
+// path (update_alu_sanitation_state), but it knows the constants that a hook returns. Adding and subtracting a
+// number from the map hides them, and other verdicts have an addition of their own.
 func (m *mainCode) countVerdict(h *plannedHook) {
 	m.emit(
 		asm.Mov.Reg32(asm.R1, asm.R0),
 		asm.Add.Imm32(asm.R1, -countersLow),
-		skip(asm.JLT.Imm32(asm.R1, countersVerdicts, ""), 1),
-		asm.Mov.Imm32(asm.R1, countersOthers),
+		asm.LoadMem(asm.R2, regCounters, 0, asm.Word),
+		asm.Add.Reg32(asm.R1, asm.R2),
+		asm.Sub.Reg32(asm.R1, asm.R2),
+		skip(asm.JLT.Imm32(asm.R1, countersVerdicts, ""), 3),
+		asm.Mov.Reg(asm.R1, regCounters),
+		asm.Add.Imm(asm.R1, 8*countersOthers),
+		skip(asm.Ja.Label(""), 2),
 		asm.LSh.Imm(asm.R1, 3),
 		asm.Add.Reg(asm.R1, regCounters),
 	)

@@ -3,6 +3,7 @@ package datapath
 import (
 	"fmt"
 	"math"
+	"math/bits"
 	"slices"
 
 	"github.com/cilium/ebpf"
@@ -55,6 +56,8 @@ type mainCode struct {
 	labels map[string]int // instructions of main, for its own jumps
 	line   string         // of source, for the next instruction
 	err    error
+
+	spilled uint64 // a bit for each word of the stack in which earlier code may have left a register
 }
 
 const (
@@ -129,7 +132,7 @@ func (m *mainCode) function(p *part) {
 		m.add(p.fragment.called(p.symbol, m.proto(p.kind)))
 	}
 	if p.fragment != nil {
-		m.emit(p.fragment.subs...)
+		m.add(p.fragment.subs, nil)
 	}
 }
 
@@ -138,11 +141,17 @@ func (m *mainCode) add(insns asm.Instructions, err error) {
 	if err != nil && m.err == nil {
 		m.err = err
 	}
+	if len(insns) == 0 {
+		return
+	}
+	p := m.spans[len(m.spans)-1].part
+	m.spans = append(m.spans, span{from: len(m.code), part: p, brought: true})
 	m.emit(insns...)
+	m.begins(p)
 }
 
 // begins records that the next instructions belong to the part.
-func (m *mainCode) begins(p *part) { m.spans = append(m.spans, span{len(m.code), p}) }
+func (m *mainCode) begins(p *part) { m.spans = append(m.spans, span{from: len(m.code), part: p}) }
 
 // at sets a label on the next instruction.
 func (m *mainCode) at(label string) { m.labels[label] = len(m.code) }
@@ -233,15 +242,32 @@ func (m *mainCode) run(p *part) {
 	case p.composition != Pasted:
 		m.emit(asm.Call.Label(p.symbol))
 	case p.fragment.leaves(len(live)):
+		m.reuseStack(p.fragment, m.shift)
 		m.add(p.fragment.pasted(m.shift, live...))
 	default:
 		for i, r := range live {
 			m.emit(asm.StoreMem(asm.RFP, -m.kept()-int16(8*(i+1)), r, asm.DWord))
+			m.spilled |= words(-int(m.kept())-8*(i+1), 8)
 		}
+		m.reuseStack(p.fragment, m.shift)
 		m.add(p.fragment.pasted(m.shift))
 		for i, r := range live {
 			m.emit(asm.LoadMem(r, asm.RFP, -m.kept()-int16(8*(i+1)), asm.DWord))
 		}
+	}
+}
+
+// reuseStack prepares the stack for pasted code that uses it shift bytes lower. Without CAP_PERFMON, the verifier refuses
+// a short write to a word with a register ("attempt to corrupt spilled pointer"), so such words become zero.
+func (m *mainCode) reuseStack(f *fragment, shift int16) {
+	stale := m.spilled & (f.partial << (shift / 8))
+	m.spilled |= f.spilled << (shift / 8)
+	if stale != 0 {
+		m.emit(asm.Mov.Imm(asm.R0, 0))
+	}
+	for ; stale != 0; stale &= stale - 1 {
+		word := int16(bits.TrailingZeros64(stale))
+		m.emit(asm.StoreMem(asm.RFP, -8*(word+1), asm.R0, asm.DWord))
 	}
 }
 
@@ -277,6 +303,7 @@ func (m *mainCode) runOriginal(i int) {
 		m.broken()
 		m.at(labelStep(i))
 		m.emit(asm.Mov.Reg(asm.R1, regContext))
+		m.reuseStack(o.fragment, 0)
 		m.add(o.fragment.following())
 		return
 	}

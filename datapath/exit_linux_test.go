@@ -3,7 +3,6 @@ package datapath_test
 import (
 	"errors"
 	"math/rand/v2"
-	"os"
 	"slices"
 	"testing"
 
@@ -44,7 +43,7 @@ type egressList struct {
 func onLists(t *testing.T, test func(t *testing.T, l *egressList)) {
 	testenv.BPF(t)
 	for name, clsact := range map[string]bool{"TCX": false, "clsact": true} {
-		if !clsact && os.Getenv("CNIKIT_GUEST") != "" && !guestIsAtLeast(t, 6, 6) {
+		if !clsact && testenv.Before(6, 6) {
 			continue
 		}
 		t.Run(name, func(t *testing.T) {

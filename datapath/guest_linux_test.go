@@ -24,10 +24,10 @@ import (
 // These tests run on older and newer kernels: the tests for guests, and the tests of dispatchers again. docs/datapath.md has the results.
 func TestInGuests(t *testing.T) {
 	o := guest.Options{Env: []string{"CNIKIT_SCALE=1"}, Modules: []string{"sch_ingress", "cls_bpf"}} // more seeds and rounds run only outside of guests
-	tests := `^(TestGuest.*|TestCountersAddUp|TestExit.*|TestMasks.*)$`
+	tests := `^(TestGuest.*|TestCountersAddUp|TestExit.*|TestMasks.*|Test.*WithoutPerfmon|TestBlame.*|TestVerdictInRange.*)$`
 	if testenv.Scale(t, 1) > 1 {
 		o.Timeout = 20 * time.Minute
-		tests = `^(TestGuest.*|TestCountersAddUp|TestExit.*|TestMasks.*|TestVerdicts|TestEmptySlots|TestRandom.*|TestTailCall.*)$`
+		tests += `|^(TestVerdicts|TestEmptySlots|TestRandom.*|TestTailCall.*)$`
 	}
 	var lock sync.Mutex
 	found := matrix{}

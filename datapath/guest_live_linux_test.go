@@ -121,7 +121,7 @@ func useDatagrams(where unix.Sockaddr) error {
 // Dispatchers run on live netkit devices, at both ends, and the kernel obeys each verdict: a packet that a pre hook drops does not arrive.
 func TestGuestNetkit(t *testing.T) {
 	testenv.InGuest(t)
-	if !guestIsAtLeast(t, 6, 7) {
+	if testenv.Before(6, 7) {
 		return // the kernel does not have netkit
 	}
 	conn, err := nl.Open()

@@ -94,11 +94,11 @@ func (k kind) loads(t *testing.T) bool {
 	t.Helper()
 	switch k.attach {
 	case ebpf.AttachTCXIngress, ebpf.AttachTCXEgress:
-		if !guestIsAtLeast(t, 6, 6) {
+		if testenv.Before(6, 6) {
 			return false
 		}
 	case ebpf.AttachNetkitPrimary, ebpf.AttachNetkitPeer:
-		if !guestIsAtLeast(t, 6, 7) {
+		if testenv.Before(6, 7) {
 			return false
 		}
 	}

@@ -22,20 +22,6 @@ import (
 	"github.com/cnikit/cnikit/internal/testenv"
 )
 
-// guestKernel returns the version of the kernel that the test runs on.
-func guestKernel(t *testing.T) (major, minor int) {
-	t.Helper()
-	_, err := fmt.Sscanf(os.Getenv("CNIKIT_GUEST"), "%d.%d.", &major, &minor)
-	require.NoError(t, err)
-	return major, minor
-}
-
-func guestIsAtLeast(t *testing.T, wantMajor, wantMinor int) bool {
-	t.Helper()
-	major, minor := guestKernel(t)
-	return major > wantMajor || major == wantMajor && minor >= wantMinor
-}
-
 // inSlots limits a kind to the verdicts that extensions of its type can return, because the verifier limits them to the range of the type.
 func (k kind) inSlots() kind {
 	k.proceed = k.proceed[:1]
@@ -225,7 +211,7 @@ func checkPacketChanger(t *testing.T, k kind, code asm.Instructions) {
 		asm.Return(),
 	})
 	ext, err := ebpf.NewProgram(extension(datapathtest.Load(t, plain).Programs["entry"], s, slices.Clone(code)))
-	if guestIsAtLeast(t, 6, 12) {
+	if !testenv.Before(6, 12) {
 		require.ErrorContains(t, err, "changes packet data")
 		return
 	}
@@ -240,7 +226,7 @@ func TestGuestSlotsAndProgArrays(t *testing.T) {
 	hooks := []datapath.Hook{hook(datapath.Pre, "a", nil)}
 	array := &ebpf.MapSpec{Name: "progs", Type: ebpf.ProgramArray, KeySize: 4, ValueSize: 4, MaxEntries: 2}
 
-	if guestIsAtLeast(t, 6, 12) {
+	if !testenv.Before(6, 12) {
 		checkProgArrayExclusion(t, hooks, array)
 	}
 	spec := program(ebpf.SchedCLS, 0, 0)

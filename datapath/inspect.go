@@ -22,6 +22,8 @@ type facts struct {
 	frame, sure int
 	vague       bool // the main function may use more than frame
 
+	spilled, partial uint64 // of the main function, as in stackUse
+
 	tailCalls      bool   // in any function
 	gplOnly        string // kernel's name of a called function that is only for GPL-compatible programs, or empty
 	throws         bool   // it calls bpf_throw, which ends the whole program
@@ -62,6 +64,7 @@ func inspectFunctions(functions []*function) (facts, error) {
 		}
 		if n == 0 {
 			f.entrySize, f.frame, f.sure, f.vague, f.unwritten = sizeOf(fn), s.frame, s.sure, s.vague, s.unwritten
+			f.spilled, f.partial = s.spilled, s.partial
 			f.savedRegisters = len(savedRegisters(fn.code))
 			f.unpastable = unpastable(fn, s)
 		}

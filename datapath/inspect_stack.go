@@ -13,6 +13,10 @@ type stackUse struct {
 	sure      int  // bytes that the kernel certainly counts, for the code before the first jump
 	vague     bool // the function may use more than frame, because an address could not be computed
 	unwritten bool // it may read stack before writing it
+
+	// These have a bit for each word.
+	spilled uint64 // the verifier may keep a register in it
+	partial uint64 // its first write may be shorter than the word
 }
 
 // value describes a register or a word of the stack. It is a pointer into the function's stack, with its lowest distance from
@@ -215,6 +219,7 @@ func (m *stackMeter) step(ins *asm.Instruction, state *stackState) {
 		for r := asm.R1; r <= asm.R5; r++ {
 			m.touch(s[r], 0)
 			if s[r].frame { // the size of the write is unknown; pointers there count as unchanged
+				m.use.partial |= words(int(s[r].offset), 0) &^ state.written
 				state.written |= words(int(s[r].offset), 0)
 			}
 			s[r] = anyNumber()
@@ -262,11 +267,17 @@ func (m *stackMeter) write(ins *asm.Instruction, to, stored value, s *stackState
 	if size < 8 {
 		stored = anyNumber()
 	}
+	written := words(place, 0)
 	if ins.Dst == asm.RFP {
-		s.written |= words(place, size)
-	} else {
-		s.written |= words(place, 0)
+		written = words(place, size)
 	}
+	if place%8 == 0 {
+		m.use.spilled |= written
+	}
+	if size < 8 || ins.Dst != asm.RFP {
+		m.use.partial |= written &^ s.written
+	}
+	s.written |= written
 	if place < 0 && place >= -maxStack {
 		w := (-place - 1) / 8
 		s.grow(w + 1)

@@ -149,6 +149,7 @@ func (m *mainCode) loadMask() {
 	m.emit(asm.LoadMem(asm.R0, asm.R0, 0, asm.DWord))
 	m.at(loaded)
 	m.emit(asm.StoreMem(asm.RFP, stackMask, asm.R0, asm.DWord))
+	m.spilled |= words(stackMask, 8)
 }
 
 // skipMasked jumps to next if the mask excludes the hook.

@@ -18,6 +18,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
+	"github.com/cnikit/cnikit/datapath"
 	"github.com/cnikit/cnikit/datapath/attach"
 	"github.com/cnikit/cnikit/internal/testenv"
 )
@@ -204,6 +205,9 @@ func TestCloseLeavesNothing(t *testing.T) {
 func TestWithoutSysAdmin(t *testing.T) {
 	t.Parallel()
 	kinds := []kind{tcx, clsact, xdp, cgroup}
+	if testenv.Before(6, 6) {
+		kinds = kinds[1:]
+	}
 	w := newWire(t, kinds...)
 	require.NoError(t, errors.Join(os.Chmod(filepath.Dir(filepath.Dir(w.Root)), 0o755), os.Chmod(w.Cgroup, 0o755)))
 	for range 2 {
@@ -215,4 +219,16 @@ func TestWithoutSysAdmin(t *testing.T) {
 	w.trickle(t, kinds...).check(t)
 	assert.ErrorIs(t, failure(attach.Open(t.Context(), w.Root, "agent")), fs.ErrPermission)
 	assert.Empty(t, must(attach.List(w.Root))(t))
+}
+
+func TestExitHandlersNamePerfmon(t *testing.T) {
+	t.Parallel()
+	a := newWire(t).open(t, "a")
+	hook := datapath.Hook{Owner: "acme.io", Name: "sound", Entrypoint: "entry", Kind: datapath.Post, Collection: single(ebpf.SchedCLS, "hook", exit(-1)), Program: "hook"}
+	plan := must(datapath.NewPlan(single(ebpf.SchedCLS, "entry", exit(0)), []datapath.Hook{hook}, datapath.Options{ExitHandlers: "entry"}))(t)
+	var err error
+	testenv.WithoutPerfmon(t, func() { _, err = a.Load(plan, attach.LoadOptions{}) })
+	assert.ErrorContains(t, err, "lacks CAP_PERFMON")
+	assert.NotErrorAs(t, err, new(*datapath.HookError))
+	assert.NoError(t, failure(a.Load(plan, attach.LoadOptions{})))
 }

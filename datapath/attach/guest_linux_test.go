@@ -3,9 +3,7 @@ package attach_test
 import (
 	"errors"
 	"fmt"
-	"os"
 	"runtime"
-	"strings"
 	"testing"
 	"time"
 
@@ -30,7 +28,7 @@ func TestInGuests(t *testing.T) {
 			if scale := testenv.Scale(t, 1); scale > 1 && kernel == "6.12" {
 				o.Env, o.Timeout = []string{fmt.Sprint("CNIKIT_SCALE=", scale)}, 55*time.Minute
 			}
-			t.Logf("%s", guest.Test(t, "^TestGuest", o).Output)
+			t.Logf("%s", guest.Test(t, "^Test(Guest|WithoutSysAdmin$|ExitHandlersNamePerfmon$|ProbeWithoutRights$)", o).Output)
 		})
 	}
 }
@@ -38,7 +36,7 @@ func TestInGuests(t *testing.T) {
 // guestKind returns TCX, or clsact on the kernel that has neither TCX nor netkit.
 func guestKind(t *testing.T) kind {
 	testenv.InGuest(t)
-	if strings.HasPrefix(os.Getenv("CNIKIT_GUEST"), "6.1.") {
+	if testenv.Before(6, 6) {
 		return clsact
 	}
 	return tcx

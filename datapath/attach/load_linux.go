@@ -44,11 +44,8 @@ func (a *Attachment) load(plan *datapath.Plan, o LoadOptions) (*Generation, erro
 		return nil, err
 	}
 	collection, err := o.load(spec, carried.Maps)
-	if blamed := plan.Blame(err); blamed != nil {
-		return nil, fmt.Errorf("%w: %w", blamed, err)
-	}
 	if err != nil {
-		return nil, err
+		return nil, explain(plan, err)
 	}
 	for name, m := range collection.Maps {
 		if carried.Maps[name] == m {
@@ -69,6 +66,25 @@ func (a *Attachment) load(plan *datapath.Plan, o LoadOptions) (*Generation, erro
 		return nil, errors.Join(err, g.remove())
 	}
 	return g, nil
+}
+
+// explain adds the hook at fault to an error of the loader, and the capability that makes the verifier less strict.
+func explain(plan *datapath.Plan, err error) error {
+	if blamed := plan.Blame(err); blamed != nil {
+		err = fmt.Errorf("%w: %w", blamed, err)
+	}
+	if errors.As(err, new(*ebpf.VerifierError)) && lacksPerfmon() {
+		return fmt.Errorf("%w; the process lacks CAP_PERFMON, which exit handlers and some uses of pointers need", err)
+	}
+	return err
+}
+
+// lacksPerfmon reports whether the thread has neither CAP_PERFMON nor CAP_SYS_ADMIN, which includes it.
+func lacksPerfmon() bool {
+	var sets [2]unix.CapUserData
+	err := unix.Capget(&unix.CapUserHeader{Version: unix.LINUX_CAPABILITY_VERSION_3}, &sets[0])
+	effective := uint64(sets[1].Effective)<<32 | uint64(sets[0].Effective)
+	return err == nil && effective&(1<<unix.CAP_PERFMON|1<<unix.CAP_SYS_ADMIN) == 0
 }
 
 func (o LoadOptions) check(spec *ebpf.CollectionSpec) error {
