@@ -2,12 +2,15 @@ package nodeagent
 
 import (
 	"fmt"
+	"net"
+	"net/netip"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"regexp"
 	"slices"
 	"strings"
+	"syscall"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -34,11 +37,13 @@ func nextRelease(t *testing.T) release {
 	return thisRelease(t).with(t, "cnikit-bridge", func(b []byte) []byte { return append(b, 0) })
 }
 
-// lastRelease builds the released commit, which the clone must have. Its dependencies take minutes.
-func lastRelease(t *testing.T) release {
+// released builds a commit, which the clone must have, with programs of examples/bridge-vxlan that it had. Its
+// dependencies take minutes.
+func released(t *testing.T, commit string, folders ...string) release {
 	dir := t.TempDir()
-	out, err := exec.CommandContext(t.Context(), "sh", "-ec", `cd ../../..; git archive e52adee288 | tar -xC "$0"; cd "$0"
-		for p in agent bridge ipam; do CGO_ENABLED=0 go build -ldflags=-w -o cnikit-$p ./examples/bridge-vxlan/$p; done`, dir).CombinedOutput()
+	const script = `cd ../../..; git archive "$1" | tar -xC "$0"; cd "$0"; shift
+		for p; do CGO_ENABLED=0 go build -ldflags=-w -o cnikit-${p#cnikit-} ./examples/bridge-vxlan/$p; done`
+	out, err := exec.CommandContext(t.Context(), "sh", append([]string{"-ec", script, dir, commit}, folders...)...).CombinedOutput()
 	require.NoError(t, err, "the test needs a clone with the whole history (git fetch --unshallow)\n%s", out)
 	return release{filepath.Join(dir, "cnikit-agent"), dir}
 }
@@ -103,23 +108,102 @@ func TestReleasesTakeOverFromEachOther(t *testing.T) {
 	if !long(t) {
 		return
 	}
-	this, other := thisRelease(t), lastRelease(t)
-	c, h := installedPair(t, other)
+	t.Run("e52adee288", func(t *testing.T) {
+		other := released(t, "e52adee288", "agent", "bridge", "ipam")
+		c, h := installedPair(t, other)
+		c.alternate(t, other, func(i int) *pod { return h.runPod(t, fmt.Sprint("pod", i)) }, func(*pod) {})
+	})
+	t.Run("515930f15a", func(t *testing.T) {
+		testTakeOverWithRules(t, released(t, "515930f15a", "cnikit-agent", "cnikit-bridge", "cnikit-ipam", "cnikit-portmap"))
+	})
+}
+
+// alternate changes the first node from another release to this one, back, and to this one again. The old release adds
+// a pod before each change. The new one checks and deletes it, after works has returned.
+func (c *cluster) alternate(t *testing.T, other release, add func(i int) *pod, works func(*pod)) {
+	this, h := thisRelease(t), c.hosts[0]
+	leases := h.leases(t)
 	requireNoLoss(t, c.pods[0], c.pods[1], func() {
 		for i, r := range []release{this, other, this} {
-			p := h.runPod(t, fmt.Sprint("pod", i))
+			p := add(i)
 			h.takeOver(t, r, "conflist")
 			h.do(t, "cmp "+h.path("bin", "cnikit-bridge")+" "+filepath.Join(r.plugins, "cnikit-bridge"))
 			for _, reader := range []release{this, other} {
 				h.do(t, reader.agent+" ready -status-file "+h.statusFile())
 			}
 			p.reach(t, c.pods[1].ips[1])
+			works(p)
 			require.NoError(t, h.runtimeStatus(t))
 			require.NoError(t, p.check(t))
 			require.NoError(t, p.del(t))
 		}
 	})
-	require.Len(t, h.leases(t), 2)
+	require.Equal(t, leases, h.leases(t))
+}
+
+// testTakeOverWithRules is for releases with host ports and masquerading, whose nftables tables the next one inherits.
+func testTakeOverWithRules(t *testing.T, other release) {
+	c, h := installedPair(t, other)
+	outside := joinHost(t, c.underlay, "outside", "192.0.2.9/24") // without routes to pods
+	outside.do(t, "ip addr add 2001:db8::9/64 dev eth0 nodad")
+	lasting := h.podAtPort(t, 8080)
+	works := func(p *pod) {
+		for _, p := range []*pod{p, lasting} {
+			for _, node := range c.nodes[0].Addresses {
+				require.NoError(t, outside.connectToPortOf(p, node), p.name)
+			}
+			p.reach(t, netip.MustParseAddr("192.0.2.9"))
+			p.reach(t, netip.MustParseAddr("2001:db8::9"))
+		}
+		require.NoError(t, lasting.check(t))
+	}
+	var passing []*pod
+	c.alternate(t, other, func(i int) *pod {
+		passing = append(passing, h.podAtPort(t, 8081+i))
+		works(passing[i])
+		return passing[i]
+	}, works)
+
+	require.NoError(t, lasting.del(t))
+	rules := h.do(t, "nft list ruleset")
+	for _, p := range append(passing, lasting) {
+		require.NotContains(t, rules, p.name)
+		for _, node := range c.nodes[0].Addresses {
+			require.ErrorIs(t, outside.connectToPortOf(p, node), syscall.ECONNREFUSED, p.name)
+		}
+	}
+	require.NoError(t, c.pods[0].del(t))
+	h.end(t)
+	out, err := h.uninstall(t)
+	require.NoError(t, err, out)
+	require.Empty(t, h.do(t, "nft list tables"))
+}
+
+// podAtPort attaches a pod with a process, and with a server behind a port of the host.
+func (h *host) podAtPort(t *testing.T, port int) *pod {
+	p := h.newPod(t, fmt.Sprint("pod-at-", port))
+	p.ports = []map[string]any{{"hostPort": port, "containerPort": 80, "protocol": "tcp"}}
+	process := p.ns.Command(t.Context(), cnitest.Tool(t, "sleep"), "3600")
+	require.NoError(t, process.Start())
+	t.Cleanup(func() { _ = process.Wait() })
+	require.NoError(t, p.add(t))
+	for _, network := range []string{"tcp4", "tcp6"} {
+		var server net.Listener
+		require.NoError(t, p.ns.Do(func() (err error) { server, err = net.Listen(network, ":80"); return err }))
+		t.Cleanup(func() { _ = server.Close() })
+	}
+	return p
+}
+
+// connectToPortOf opens and closes a connection to the host port of a pod, at an address of its node.
+func (h *host) connectToPortOf(p *pod, node string) error {
+	return h.ns.Do(func() error {
+		client, err := net.DialTimeout("tcp", net.JoinHostPort(node, fmt.Sprint(p.ports[0]["hostPort"])), patience)
+		if err != nil {
+			return err
+		}
+		return client.Close()
+	})
 }
 
 func TestABrokenReleaseLeavesThePreviousPlugins(t *testing.T) {
