@@ -77,6 +77,7 @@ func TestFramesMatchTheKernel(t *testing.T) {
 // Estimated frames of compiled code are exactly as large as the kernel's.
 func TestCompiledFrames(t *testing.T) {
 	testenv.BPF(t)
+	testenv.Since(t, 6, 2, "bpf_rcu_read_lock")
 	spec := datapathtest.Compile(t, "testdata/fragment.c")
 	for name := range spec.Programs {
 		if name != "all_tc" && !testenv.Everything(t) {
@@ -100,7 +101,11 @@ func TestFrameCasesMatchTheKernel(t *testing.T) {
 		if c.loads {
 			t.Run(c.name, func(t *testing.T) {
 				spec := &ebpf.CollectionSpec{Programs: map[string]*ebpf.ProgramSpec{"stack": c.program()}}
-				assert.Equal(t, c.frame, kernelFrames(t, spec, "stack")[0])
+				frame := kernelFrames(t, spec, "stack")[0]
+				if testenv.Before(6, 8) { // these kernels report the lowest byte, and round later
+					frame = (frame + 7) &^ 7
+				}
+				assert.Equal(t, c.frame, frame)
 			})
 		}
 	}

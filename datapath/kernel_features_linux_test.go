@@ -6,6 +6,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 
@@ -36,6 +37,9 @@ func TestFeaturesNextToEachOther(t *testing.T) {
 		for original := range features() {
 			for hook, pastable := range features() {
 				runSome(t, 11, strings.TrimPrefix(suffix, "_")+"/"+hook+" around "+original, func(t *testing.T) {
+					if pair := []string{original, hook}; slices.Contains(pair, "loops") || slices.Contains(pair, "dynptr") {
+						testenv.Since(t, 6, 4, "an iterator, or a dynptr of a packet,")
+					}
 					f := featured{kind: k, original: only(from, original+suffix), hook: only(from, hook+suffix), pastable: pastable}
 					f.compare(t, datapath.Auto, datapath.Options{})
 					if hook == original {
@@ -50,6 +54,7 @@ func TestFeaturesNextToEachOther(t *testing.T) {
 // Compiled code of all kinds gives the same results in a dispatcher as in separate programs.
 func TestCompiledPrograms(t *testing.T) {
 	testenv.BPF(t)
+	testenv.Since(t, 6, 2, "bpf_rcu_read_lock")
 	for version, flags := range map[string][]string{"v1": {"-mcpu=v1"}, "v3": nil, "small": {"-Os"}} {
 		if flags != nil && !testenv.Everything(t) {
 			continue
@@ -105,6 +110,7 @@ func TestRareInstructions(t *testing.T) {
 		ins.Constant = int64(ins.OpCode.AtomicOp() >> 8)
 		return ins
 	}
+	since := map[string]int{"fourth instruction set": 6, "may_goto": 9, "ordered loads and stores": 15} // Linux 6.N
 	for _, c := range []struct {
 		name   string
 		pasted bool
@@ -140,6 +146,7 @@ func TestRareInstructions(t *testing.T) {
 		)},
 	} {
 		t.Run(c.name, func(t *testing.T) {
+			testenv.Since(t, 6, since[c.name], "the instruction")
 			spec := k.spec(c.code)
 			spec.Programs["entry"].License = "GPL"
 			compareAll(t, featured{kind: k, original: spec, hook: spec, pastable: c.pasted})

@@ -108,6 +108,7 @@ func (o *occasion) chains() map[string]chain {
 
 // check attaches each chain in turn, in each composition, and triggers a run.
 func (o *occasion) check(t *testing.T, l *lab) {
+	needAttachType(t, o.attach)
 	for name, c := range o.chains() {
 		for _, composition := range []datapath.Composition{datapath.Pasted, datapath.Called} {
 			runSome(t, 5, fmt.Sprintf("%s, %s", name, composition), func(t *testing.T) {

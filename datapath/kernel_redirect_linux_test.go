@@ -14,6 +14,7 @@ import (
 	"github.com/cnikit/cnikit/datapath"
 	"github.com/cnikit/cnikit/datapath/datapathtest"
 	"github.com/cnikit/cnikit/internal/nl"
+	"github.com/cnikit/cnikit/internal/testenv"
 )
 
 // wires are two pairs of veth devices. A frame from the near end of the first pair arrives at its far end, where XDP in the driver passes it
@@ -140,6 +141,7 @@ func TestRedirectPrograms(t *testing.T) {
 
 // A program that is bound to an interface can have hooks, but no hooks with tail calls: most kernels refuse PROG_ARRAYs in such programs.
 func TestBoundPrograms(t *testing.T) {
+	testenv.Since(t, 6, 3, "BPF_F_XDP_DEV_BOUND_ONLY")
 	l := newLab(t)
 	l.do(t, func() {
 		w := newWires(t, ebpf.DevMap)

@@ -148,6 +148,7 @@ func onIngress(t testing.TB, index int, p *ebpf.Program) (l ebpflink.Link) {
 
 // One program is attached to interfaces with low and high indexes, and runs another hook on each.
 func TestSharedDispatcherOnInterfaces(t *testing.T) {
+	needAttachType(t, ebpf.AttachTCXIngress)
 	for _, k := range []kind{runnable()[1], tcKind()} {
 		inQuietNamespace(t, func(conn *nl.Conn) {
 			indexes := []int{16383, 16384, 1 << 30}

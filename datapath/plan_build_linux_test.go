@@ -300,6 +300,7 @@ func TestGenerationsUnderTraffic(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			for _, k := range runnable() {
 				if k.name == tc.kind {
+					needAttachType(t, k.attach)
 					l.do(t, func() { checkGenerations(t, k, tc.attach(t, k)) })
 				}
 			}

@@ -48,6 +48,17 @@ func programTypes() map[ebpf.ProgramType]map[ebpf.AttachType]int32 {
 	}
 }
 
+// needAttachType declares that the test loads or attaches programs with the attach type.
+func needAttachType(t *testing.T, attach ebpf.AttachType) {
+	t.Helper()
+	switch attach {
+	case ebpf.AttachTCXIngress, ebpf.AttachTCXEgress:
+		testenv.Since(t, 6, 6, "TCX")
+	case ebpf.AttachCgroupUnixConnect, ebpf.AttachCgroupUnixSendmsg, ebpf.AttachCgroupUnixRecvmsg, ebpf.AttachCgroupUnixGetpeername, ebpf.AttachCgroupUnixGetsockname:
+		testenv.Since(t, 6, 7, "a program for Unix sockets")
+	}
+}
+
 // The verifier accepts every composition for every type: ranges of verdicts, contexts, functions.
 func TestEveryTypeLoads(t *testing.T) {
 	testenv.BPF(t)
@@ -55,6 +66,7 @@ func TestEveryTypeLoads(t *testing.T) {
 	for typ, attachTypes := range programTypes() {
 		for attach, verdict := range attachTypes {
 			t.Run(typ.String()+"/"+attach.String(), func(t *testing.T) {
+				needAttachType(t, attach)
 				for _, original := range []bool{false, true} {
 					var hooks []datapath.Hook
 					for _, kind := range []datapath.Kind{datapath.Pre, datapath.Post, datapath.Observer} {

@@ -26,6 +26,7 @@ import (
 const nobody = 65534
 
 func TestStatus(t *testing.T) {
+	needTCX(t)
 	t.Parallel()
 	w := newWire(t)
 	a := w.open(t, "pod.default/eth0")
@@ -87,6 +88,7 @@ func TestOpenRefuses(t *testing.T) {
 }
 
 func TestForeignPinsStay(t *testing.T) {
+	needTCX(t)
 	t.Parallel()
 	w := newWire(t)
 	pins := []string{"beside", "a/inside", "a/links/inside", "a/7-notes/inside", "a/1-retired/inside"}
@@ -125,6 +127,7 @@ func TestGenerationInDoubtStays(t *testing.T) {
 
 // Later versions have to read this format, because the pins outlive an upgrade of the agent.
 func TestStoredFormat(t *testing.T) {
+	needTCX(t)
 	t.Parallel()
 	w := newWire(t)
 	a, dir := w.open(t, "a"), w.Root+"/a/1-active"
@@ -152,6 +155,7 @@ func TestStoredFormat(t *testing.T) {
 
 // Users of one attachment take turns, and a reader always finds an attached generation.
 func TestConcurrentUse(t *testing.T) {
+	needTCX(t)
 	t.Parallel()
 	w := newWire(t)
 	plan, rounds := guarded(t, tcx), 2
@@ -186,6 +190,7 @@ func TestConcurrentUse(t *testing.T) {
 }
 
 func TestCloseLeavesNothing(t *testing.T) {
+	needTCX(t)
 	w := newWire(t)
 	defer debug.SetGCPercent(debug.SetGCPercent(-1)) // the collector would close leaked descriptors
 	before := files(t, "/proc/self/fd")

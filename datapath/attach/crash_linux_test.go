@@ -330,6 +330,7 @@ func TestKillAtStartAndEnd(t *testing.T) {
 
 // An interface that is deleted at any step does not leave the other points between two generations.
 func TestInterfaceDeletedAtEveryStep(t *testing.T) {
+	needTCX(t)
 	t.Parallel()
 	w := newWire(t)
 	ag := newAgent(w, "upgrade", design{Kinds: []kind{tcx}})
@@ -358,6 +359,7 @@ func TestInterfaceDeletedAtEveryStep(t *testing.T) {
 // At any step, a second process is locked out of the attachment, can read it, and can use another attachment of the same root.
 // If it takes the place of a new filter first, it keeps the place.
 func TestOtherProcessAtEveryStep(t *testing.T) {
+	needTCX(t)
 	t.Parallel()
 	w := newWire(t)
 	ag, plan := newAgent(w, "upgrade", design{Kinds: []kind{tcx}}), bare(t, single(ebpf.SchedCLS, "foreign", exit(-1)))

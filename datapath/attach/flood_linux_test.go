@@ -179,7 +179,7 @@ func TestSwapUnderFlood(t *testing.T) {
 		}
 	})
 	t.Run("exit handler", func(t *testing.T) {
-		swapUnderFlood(t, newWire(t), design{Kinds: []kind{tcx}, Hooks: 1, Options: datapath.Options{ExitHandlers: "tcx"}}, swaps)
+		swapUnderFlood(t, newWire(t, tcx), design{Kinds: []kind{tcx}, Hooks: 1, Options: datapath.Options{ExitHandlers: "tcx"}}, swaps)
 	})
 }
 

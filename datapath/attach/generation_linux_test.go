@@ -40,6 +40,7 @@ func TestActivateAsOne(t *testing.T) {
 }
 
 func TestAddAndRemoveOutliveRollback(t *testing.T) {
+	needTCX(t)
 	t.Parallel()
 	w := newWire(t)
 	a, plan := w.open(t, "a"), guarded(t, tcx, clsact)
@@ -124,6 +125,7 @@ func TestMapsAreCarriedOver(t *testing.T) {
 
 // The caller's loader can omit a program that does not load, and a map that it pins by name outlives the attachment.
 func TestOwnLoader(t *testing.T) {
+	needTCX(t)
 	t.Parallel()
 	w := newWire(t)
 	a, spec := w.open(t, "a"), single(ebpf.SchedCLS, "tcx", tcx.guard(-1))
@@ -205,6 +207,7 @@ func TestRetireWaitsForPackets(t *testing.T) {
 // An entrypoint never runs without its exit handler, which alone returns the verdict of the guard. Packets can be lost
 // while a pair is added or removed, because a handler without its entrypoint fails closed.
 func TestExitHandlerStaysBehindEntrypoint(t *testing.T) {
+	needTCX(t)
 	t.Parallel()
 	w := newWire(t)
 	a, plan := w.open(t, "a"), must(design{Kinds: []kind{tcx}, Options: datapath.Options{ExitHandlers: "tcx"}}.plan())(t)

@@ -39,7 +39,7 @@ func neighbour(t *testing.T, point attach.Point, name string) *attach.Attachment
 	return a
 }
 
-func TestAnchors(t *testing.T) { t.Parallel(); checkAnchors(t, newWire(t), tcx) }
+func TestAnchors(t *testing.T) { t.Parallel(); checkAnchors(t, newWire(t, tcx), tcx) }
 
 func checkAnchors(t *testing.T, w *wire, k kind) {
 	const long = "cil_from_netdev_and_more"
@@ -68,6 +68,7 @@ func checkAnchors(t *testing.T, w *wire, k kind) {
 
 // A program gets its place even while its anchor is replaced and other programs come and go.
 func TestAnchorsWhileOthersChange(t *testing.T) {
+	needTCX(t)
 	t.Parallel()
 	w := newWire(t)
 	other, a, spec := neighbour(t, w.point(tcx), "anchor"), w.open(t, "a"), single(ebpf.SchedCLS, "anchor", exit(-1))
@@ -179,6 +180,7 @@ func TestDisplaced(t *testing.T) {
 }
 
 func TestClsactBesideOtherFilters(t *testing.T) {
+	needTCX(t)
 	t.Parallel()
 	w := newWire(t)
 	a, plan := w.open(t, "a"), guarded(t, clsact)
@@ -286,6 +288,7 @@ func TestCgroupSocketPrograms(t *testing.T) {
 }
 
 func TestSameIndexInTwoNamespaces(t *testing.T) {
+	needTCX(t)
 	t.Parallel()
 	w, v := newWire(t), newWire(t)
 	require.Equal(t, w.Index, v.Index)
@@ -316,6 +319,7 @@ func TestNamespaceWithNewPath(t *testing.T) {
 
 // A link follows its interface to another namespace. A new interface with the old index gets a link of its own.
 func TestInterfaceMoves(t *testing.T) {
+	needTCX(t)
 	t.Parallel()
 	w := newWire(t)
 	a, plan := w.open(t, "a"), guarded(t, tcx, xdp)
@@ -349,6 +353,7 @@ func checkGone(t *testing.T, w *wire, remove func(), kinds ...kind) {
 }
 
 func TestPointsGo(t *testing.T) {
+	needTCX(t)
 	t.Parallel()
 	w := newWire(t)
 	checkGone(t, w, func() { run(t, w.near, "ip link delete eth0") }, tcx, clsact, xdp)
@@ -376,6 +381,7 @@ func TestLinkDetachedByAnotherTool(t *testing.T) {
 }
 
 func TestBadPoints(t *testing.T) {
+	needTCX(t)
 	t.Parallel()
 	w := newWire(t, tailCall)
 	a, plan := w.open(t, "a"), guarded(t, tcx, xdp)

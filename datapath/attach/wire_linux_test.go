@@ -82,9 +82,17 @@ type paths struct {
 	NetNS, Root, Cgroup, Array string
 }
 
+func needTCX(t testing.TB) {
+	t.Helper()
+	testenv.Since(t, 6, 6, "TCX")
+}
+
 // newWire returns a wire that has the hook points of the kinds, and of a veth.
 func newWire(t testing.TB, kinds ...kind) *wire {
 	t.Helper()
+	if slices.Contains(kinds, tcx) {
+		needTCX(t)
+	}
 	w := &wire{paths: paths{Root: bpffs(t) + "/acme"}, near: newNamespace(t), far: newNamespace(t)}
 	w.NetNS = w.near.Path()
 	attrs := netlink.NewLinkAttrs()

@@ -219,6 +219,7 @@ func eachStep(t *testing.T, gap int, fn func(step int, rng *rand.Rand) (killed b
 }
 
 func TestBothHostIsKilled(t *testing.T) {
+	testenv.Since(t, 6, 6, "TCX")
 	r, gap := newCrashRig(t), 50
 	if inGuest() {
 		gap = 15
@@ -251,6 +252,7 @@ func wasKilled(t *testing.T, err error) bool {
 }
 
 func TestBothExtensionIsKilled(t *testing.T) {
+	testenv.Since(t, 6, 6, "TCX")
 	r := newCrashRig(t)
 	eachStep(t, 3, func(step int, _ *rand.Rand) bool {
 		ctx, cancel := context.WithCancel(t.Context())
@@ -270,6 +272,7 @@ func TestBothExtensionIsKilled(t *testing.T) {
 
 // A load that an extension causes does not attach a point again, because its index may belong to another interface.
 func TestGonePointDegradesTheAttachment(t *testing.T) {
+	testenv.Since(t, 6, 6, "TCX")
 	t.Parallel()
 	r, a := newRig(t, extension.Options{}), guarded(newNamespace(t).Path())
 	require.NoError(t, r.Attach(t.Context(), a))

@@ -42,7 +42,10 @@ func TestInGuests(t *testing.T) {
 	}
 }
 
-func inGuest() bool { return os.Getenv("CNIKIT_GUEST") != "" }
+// inGuest reports whether TestInGuests runs the test: alone, and with slots.
+func inGuest() bool {
+	return os.Getenv("CNIKIT_GUEST") != "" && os.Getenv(testenv.KernelVariable) == ""
+}
 
 const (
 	guestObject = "/object.o"

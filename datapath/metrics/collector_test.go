@@ -76,6 +76,7 @@ slot_empty{attachment="a",entrypoint="e",hook="h",owner="o"} 1
 // A ping and its reply pass a hook, and the next scrape has both.
 func TestPacketsAreCounted(t *testing.T) {
 	testenv.BPF(t)
+	testenv.Since(t, 6, 6, "TCX")
 	ns, err := cnitest.NewNamespace()
 	require.NoError(t, err)
 	defer ns.Close()
