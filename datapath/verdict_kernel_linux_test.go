@@ -250,6 +250,7 @@ func TestVerdictInRangeWhateverHooksCompare(t *testing.T) {
 // code, with which the program must not compute.
 func TestUnwrittenStack(t *testing.T) {
 	testenv.BPF(t)
+	testenv.Since(t, 6, 3, "a read of unwritten stack")
 	for _, k := range runnable() {
 		if k.program == ebpf.SkLookup {
 			continue // does not accept arbitrary bytes as a context, and has no other code that uses stack
