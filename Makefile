@@ -99,18 +99,42 @@ unit: ## Run the tests that need no rights, without the race detector.
 # The parts of soak, each an hour at most.
 SOAK := cnitest cni datapath ipam rest fuzz peers cilium conformance kubernetes policy outages
 
+# These parts run the kernel tier in guests: soak-oldest-cni, soak-middle-cni and so on.
+AREAS   := cnitest cni datapath overlay agent rest
+KERNELS := $(AREAS:%=oldest-%) $(AREAS:%=middle-%)
+SOAK    += $(KERNELS)
+
 soak-cnitest:  PACKAGES = ./cni/cnitest/...
 soak-cni:      PACKAGES = $$($(GO) list ./cni/... | grep -v /cni/cnitest)
 soak-datapath: PACKAGES = ./datapath/...
 soak-ipam:     PACKAGES = ./ipam/...
 soak-rest:     PACKAGES = $$($(GO) list ./... | grep -vE '^[^/]+/[^/]+/[^/]+/(cni|datapath|ipam)(/|$$)')
 
+# The datapath needs Linux 6.1, and three of its examples 6.6.
+soak-oldest-%:        KERNEL = 5.10
+soak-oldest-datapath: KERNEL = 6.1
+soak-middle-%:        KERNEL = 6.12
+TCX_EXAMPLES := count-and-drop redirect-packets trace-verdicts
+BPF_PACKAGES := ./datapath/... ./examples/datapath-extension ./examples/order-hooks
+
+soak-oldest-cnitest soak-middle-cnitest: PACKAGES = ./cni/cnitest/...
+soak-oldest-cni soak-middle-cni:         PACKAGES = $$($(GO) list ./cni/... | grep -v /cni/cnitest)
+soak-oldest-datapath:                    PACKAGES = $(BPF_PACKAGES)
+soak-middle-datapath:                    PACKAGES = $(BPF_PACKAGES) $(TCX_EXAMPLES:%=./examples/%)
+soak-oldest-overlay soak-middle-overlay: PACKAGES = ./overlay/...
+soak-oldest-agent soak-middle-agent:     PACKAGES = ./examples/bridge-vxlan/...
+soak-oldest-rest soak-middle-rest:       PACKAGES = $$($(GO) list ./... | grep -vxFf <($(GO) list \
+	./cni/... ./overlay/... ./examples/bridge-vxlan/... $(BPF_PACKAGES) $(TCX_EXAMPLES:%=./examples/%)))
+
 .PHONY: soak $(SOAK:%=soak-%)
-soak: $(SOAK:%=soak-%) ## Run every test at full size (SOAK_SCALE=20), or a part: soak-cnitest, -cni, -datapath, -ipam, -rest, -fuzz, -peers, -cilium, -conformance, -kubernetes, -policy, -outages.
+soak: $(SOAK:%=soak-%) ## Run every test at full size (SOAK_SCALE=20), or a part: soak-cnitest, -cni, -datapath, -ipam, -rest, -fuzz, -peers, -cilium, -conformance, -kubernetes, -policy, -outages; on other kernels -oldest-AREA and -middle-AREA (cnitest, cni, datapath, overlay, agent, rest).
 
 $(SOAK:%=soak-%): setup-soak
 soak-cnitest soak-cni soak-datapath soak-ipam soak-rest:
 	CNIKIT_SCALE=$(SOAK_SCALE) CGO_ENABLED=1 timeout 1h $(GO) test -race -count=1 -timeout 1h $(TESTFLAGS) $(PACKAGES)
+$(KERNELS:%=soak-%):
+	CGO_ENABLED=0 $(GO) build -o $(CACHE)/ ./internal/guest/kerneltier
+	CNIKIT_KERNEL=$(KERNEL) CGO_ENABLED=0 timeout 1h $(GO) test -exec $(CURDIR)/$(CACHE)/kerneltier -p 2 -timeout 1h $(TESTFLAGS) $(PACKAGES)
 soak-fuzz:
 	git grep -o '^func Fuzz\w*' -- '*_test.go' | while IFS=' :' read -r file _ name; do \
 		$(GO) test "./$${file%/*}" -run '^$$' -fuzz "^$$name$$" -fuzztime $(FUZZTIME) || exit; done

@@ -22,6 +22,9 @@
 // the program writes into the directory in CNIKIT_GUEST_OUT. The machine ends together with the
 // program, even if other processes still run.
 //
+// With [Options.Host] the guest has the files and programs of this machine instead. The command
+// kerneltier runs the ordinary tests of a package in such a guest.
+//
 // # Requirements
 //
 // qemu-system-x86_64, an amd64 machine and the kernels of
