@@ -110,10 +110,11 @@ soak-datapath: PACKAGES = ./datapath/...
 soak-ipam:     PACKAGES = ./ipam/...
 soak-rest:     PACKAGES = $$($(GO) list ./... | grep -vE '^[^/]+/[^/]+/[^/]+/(cni|datapath|ipam)(/|$$)')
 
-# The datapath needs Linux 6.1, and three of its examples 6.6.
+# The datapath needs Linux 6.1, and so do the agent's extensions. Three examples need 6.6.
 soak-oldest-%:        KERNEL = 5.10
 soak-oldest-datapath: KERNEL = 6.1
 soak-middle-%:        KERNEL = 6.12
+soak-oldest-agent:    override TESTFLAGS += -skip '^Test(Lab|HostsExtensions)$$'
 TCX_EXAMPLES := count-and-drop redirect-packets trace-verdicts
 BPF_PACKAGES := ./datapath/... ./examples/datapath-extension ./examples/order-hooks
 
