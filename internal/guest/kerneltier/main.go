@@ -27,7 +27,7 @@ import (
 
 func main() {
 	// go test sends SIGQUIT at its time limit.
-	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM, syscall.SIGQUIT)
+	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM, syscall.SIGQUIT) //nolint:forbidigo // a command
 	err := run(ctx, os.Getenv(testenv.KernelVariable), os.Args[1:])
 	stop()
 	if err != nil {
@@ -48,7 +48,7 @@ func run(ctx context.Context, kernel string, command []string) error {
 	}
 	unit, others := unitTests(short)
 	if !others {
-		fmt.Println("PASS")
+		fmt.Fprintln(os.Stdout, "PASS")
 		return nil
 	}
 	args = append(args, skipping(args, unit))
@@ -84,13 +84,13 @@ func unitTests(output string) (unit []string, others bool) {
 
 // skipping returns a flag that skips tests in addition to those that the arguments skip.
 func skipping(args, tests []string) string {
-	flag := "-test.skip=^(" + strings.Join(tests, "|") + ")$"
+	patterns := []string{"^(" + strings.Join(tests, "|") + ")$"}
 	for _, arg := range args {
 		if pattern, ok := strings.CutPrefix(arg, "-test.skip="); ok && pattern != "" {
-			flag += "|" + pattern
+			patterns = append(patterns, pattern)
 		}
 	}
-	return flag
+	return "-test.skip=" + strings.Join(patterns, "|")
 }
 
 func runInGuest(ctx context.Context, kernel, program string, args []string) error {
