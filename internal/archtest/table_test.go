@@ -56,6 +56,7 @@ var table = []row{
 	{path: "internal/follow", third: []string{clientGo, apiMachine, kubeAPI, logr}, why: "all sources for Kubernetes list, watch, resume and back off in one way; logr leads client-go's log into ours"},
 	{path: "internal/guest", own: []string{"internal/guest/kernels", "internal/guest/wire", "internal/testenv"}, why: "boots other kernels for tests"},
 	{path: "internal/guest/kernels", why: "reads the kernels that scripts/kernels.sh fetched"},
+	{path: "internal/guest/kerneltier", own: []string{"internal/guest", "internal/testenv"}, why: "runs the ordinary tests of a package on another kernel"},
 	{path: "internal/guest/wire", why: "the protocol between host and guest"},
 	{path: "internal/guest/init", own: []string{"internal/guest/wire"}, why: "the first process of a guest: small, it is loaded with each"},
 
