@@ -27,8 +27,8 @@
 //
 // The rules use sets with the members of the cluster. The rules are written, in one transaction, when the sets are complete,
 // so packets are not filtered before the nodes are known. A round accepts a node before it writes its routes, and excludes it
-// after it has deleted them. The state in the kernel stays when the program ends. Changes by other programs are repaired at
-// once.
+// after it has deleted them. The state in the kernel stays when the program ends. Changes by other programs are repaired within
+// about half a second.
 //
 // While [Backend.Watch] runs, it removes the entries of conntrack that contradict the rules: of flows that left the cluster before
 // the masquerading was in force, and of flows that were masqueraded before their destination was a member. TCP and SCTP connections
