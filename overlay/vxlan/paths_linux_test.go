@@ -205,6 +205,14 @@ func TestLoopbackWithoutRoutes(t *testing.T) {
 	a.eventually("refusal", func() bool { return strings.Contains(a.failing(), "is on the loopback or a dummy") })
 }
 
+// The kernel itself adds this route before Linux 5.14.
+func TestBroadcastRouteDoesNotHideTheTunnelAddress(t *testing.T) {
+	f := newFabric(t, 3)
+	f.nodes[0].run("ip route replace broadcast 10.244.1.0 dev pod table local proto kernel scope link src 10.244.1.1")
+	f.start(vxlan.Config{})
+	allReach(f.nodes...)
+}
+
 // The test of the agent in examples/bridge-vxlan shows the lost packets.
 func TestStrictFilterWithMasquerading(t *testing.T) {
 	f := newFabric(t, 2)

@@ -200,7 +200,7 @@ func (s *routes) send(conn netConn, on links, op nl.Op, writes []*routeWrite) {
 	}
 }
 
-// insist repeats a write whose gateway the kernel has refused.
+// insist repeats a write whose gateway or source the kernel has refused.
 func (s *routes) insist(conn netConn, op nl.Op, r nl.Route, err error) error {
 	write := func(op nl.Op, r nl.Route) error { return conn.WriteRoutes(op, []nl.Route{r})[0] }
 	switch {
@@ -213,8 +213,22 @@ func (s *routes) insist(conn netConn, op nl.Op, r nl.Route, err error) error {
 		if refused := write(nl.Add, step); refused == nil || errors.Is(refused, nl.ErrExists) {
 			return errors.Join(write(op, r), write(nl.Delete, step))
 		}
+	case r.Src.Is4() && errors.Is(err, unix.EINVAL) && endBroadcast(conn, r.Src):
+		return write(op, r)
 	}
 	return err
+}
+
+// endBroadcast reports whether the kernel accepts the tunnel address as its own now. Before Linux 5.14 the first address of a subnet
+// is a broadcast address, and hides the tunnel address if the bridge of the pods is older than the device.
+func endBroadcast(conn netConn, addr netip.Addr) bool {
+	found, err := conn.RouteFor(addr, addr)
+	if err != nil || found.Type != unix.RTN_BROADCAST {
+		return err == nil && found.Type == unix.RTN_LOCAL // after an earlier route of the same batch
+	}
+	return conn.DelRoute(&netlink.Route{
+		Dst: ipNet(netip.PrefixFrom(addr, 32)), Table: unix.RT_TABLE_LOCAL, Type: unix.RTN_BROADCAST, Protocol: unix.RTPROT_KERNEL, Scope: netlink.SCOPE_NOWHERE,
+	}) == nil
 }
 
 func (s *routes) remove(writes []routeWrite) error {

@@ -38,7 +38,9 @@ func TestRunningNodesLeaveIPv4OneAfterTheOther(t *testing.T) {
 	for i, h := range c.hosts {
 		c.nodes[i].Addresses = c.nodes[i].Addresses[1:]
 		c.publish(t)
-		h.status(t, func(r report) bool { return strings.Contains(fmt.Sprint(r.Problems), fmt.Sprint("the last known, 192.0.2.", i+1)) })
+		h.status(t, func(r report) bool {
+			return strings.Contains(fmt.Sprint(r.Problems), fmt.Sprint("the last known, 192.0.2.", i+1))
+		})
 		h.do(t, "ip -4 addr flush dev eth0")
 		h.status(t, func(r report) bool { return r.Ready && r.MTU == 1430 })
 	}
