@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"cmp"
 	"errors"
+	"fmt"
 	"net/netip"
 	"slices"
 
@@ -183,7 +184,21 @@ func (o *Overlay) HasRules() (bool, error) {
 }
 
 // WriteRules writes the rules, in one transaction.
-func (o *Overlay) WriteRules() error { return o.table.rewrite() }
+func (o *Overlay) WriteRules() error {
+	conn, err := nftables.New(nftables.AsLasting(), nftables.WithSockOptions(enlarge))
+	if err != nil {
+		return fmt.Errorf("open nftables table %s: %w", o.table.Name, err)
+	}
+	o.table.reset()
+	o.table.conn = conn
+	return o.table.rewrite()
+}
+
+// enlarge makes room for the kernel's answers to each rule of the largest table. The type is that of a package which only the library
+// imports.
+func enlarge[Socket interface{ SetReadBuffer(int) error }](s Socket) error {
+	return s.SetReadBuffer(2 << 20)
+}
 
 // Try is [table.Try].
 func (o *Overlay) Try() error { return o.table.Try() }

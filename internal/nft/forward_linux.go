@@ -257,7 +257,7 @@ func (s *survey) tables(skip string) (active map[chainName]bool, summary string,
 			continue
 		}
 		active[chainName{family: m.family, table: name}] = true
-		fmt.Fprintln(&all, m.family, name, m.attrs[tableHandle], min(number(m.attrs[unix.NFTA_TABLE_USE]), largeTable))
+		fmt.Fprintf(&all, "%d %q %x %d\n", m.family, name, m.attrs[tableHandle], min(number(m.attrs[unix.NFTA_TABLE_USE]), largeTable))
 	}
 	return active, all.String(), err
 }

@@ -110,7 +110,7 @@ func TestFragmentsDoNotHideTheVNI(t *testing.T) {
 		raw, err = net.DialIP("ip4:255", nil, &net.IPAddr{IP: net.ParseIP(outside4)})
 		return err
 	}))
-	defer raw.Close() //nolint:errcheck // nothing is buffered
+	defer raw.Close()
 	inPieces := func(id byte, first int, vni uint32) {
 		data := frame(s.b, vni, 9, fmt.Sprint("in pieces ", id))
 		datagram := append([]byte{0x30, 0x39, 4789 >> 8, 4789 & 0xff, 0, byte(8 + len(data)), 0, 0}, data...)

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"net/netip"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -172,14 +173,11 @@ func (f *Backend) podObstacles(all *paths, fates []nft.Fate, pending bool) (foun
 }
 
 func enumerate(parts []string) string {
-	text := parts[0]
-	for i, part := range parts[1:] {
-		if text += ", "; i == len(parts)-2 {
-			text += "and "
-		}
-		text += part
+	last := len(parts) - 1
+	if last == 0 {
+		return parts[0]
 	}
-	return text
+	return strings.Join(parts[:last], ", ") + ", and " + parts[last]
 }
 
 // paths collects examples of the packets of pods.
