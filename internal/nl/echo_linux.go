@@ -124,9 +124,16 @@ func (e *echoes) take(n Neighbor, gone bool) bool {
 	return ok && want == value
 }
 
-// own reports whether a message is the echo of an own write.
+// repeatSize is the size of an event with only a MAC address. Before Linux 6.13 the kernel sends one after each event of a tunnel's
+// forwarding entry.
+const repeatSize = unix.SizeofNdMsg + unix.SizeofRtAttr + 8
+
+// own reports whether a message is the echo of an own write, or repeats another event.
 func (e *echoes) own(m syscall.NetlinkMessage) bool {
 	var n Neighbor
 	gone := m.Header.Type == unix.RTM_DELNEIGH
-	return e != nil && (gone || m.Header.Type == unix.RTM_NEWNEIGH) && n.decode(m.Data) && e.take(n, gone)
+	if e == nil || !gone && m.Header.Type != unix.RTM_NEWNEIGH || !n.decode(m.Data) {
+		return false
+	}
+	return n.Forwarding && len(m.Data) == repeatSize || e.take(n, gone)
 }
