@@ -35,10 +35,13 @@ func TestConformance(t *testing.T) {
 	requireMachine(t)
 	proxy := cmp.Or(os.Getenv("CNIKIT_SUITE_PROXY"), cluster.ProxyNFTables)
 	s := start(t, cluster.Options{
-		Nodes: []cluster.NodeOptions{{Name: "node1"}, {Name: "node2"}, {Name: "node3"}},
+		Nodes: []cluster.NodeOptions{{Name: "node1"}, {Name: "node2"}, {Name: "node3", Minimal: true, LateProxy: true}},
 		Proxy: proxy, DNS: true, DualStack: true, SuiteImages: true, NodeGrace: time.Minute,
 	})
 	s.apply(t, manifest(t, "cnikit.yaml")...)
+	late := s.nodes[2]
+	await(t, "the agent runs before kube-proxy", func() string { return shellOn(t, late, "test -e "+readyFile+" || echo it does not") })
+	require.NoError(t, late.StartProxy(t.Context()))
 	s.settled(t)
 	await(t, "the DNS is ready", func() string {
 		d, err := s.apps.Deployments(namespace).Get(t.Context(), "coredns", metav1.GetOptions{})

@@ -63,7 +63,7 @@ func start(t *testing.T, o cluster.Options) *suite {
 	t.Helper()
 	set, err := binaries.Ensure(t.Context(), binaries.Options{Log: t.Output()})
 	require.NoError(t, err)
-	o.Binaries, o.Images, o.Log = set, []string{agentImage(t)}, t.Output()
+	o.Binaries, o.Images, o.Log = set, append(o.Images, imageOf(t, root)), t.Output()
 	began := time.Now()
 	c, err := cluster.Start(t.Context(), o)
 	require.NoError(t, err)
@@ -94,12 +94,12 @@ func finish(t *testing.T, c *cluster.Cluster) {
 	require.NoError(t, c.Close(ctx))
 }
 
-// agentImage builds the image of the deployment and returns its file.
-func agentImage(t *testing.T) string {
+// imageOf builds the image of the deployment in a tree of the SDK, and returns its file.
+func imageOf(t *testing.T, tree string, flags ...string) string {
 	t.Helper()
 	file, err := filepath.Abs(filepath.Join(t.TempDir(), "cnikit.tar"))
 	require.NoError(t, err)
-	build := exec.CommandContext(t.Context(), "go", "run", "-C", root, "./examples/bridge-vxlan/deploy/mkimage", "-o", file)
+	build := exec.CommandContext(t.Context(), "go", append([]string{"run", "-C", tree, "./examples/bridge-vxlan/deploy/mkimage", "-o", file}, flags...)...)
 	out, err := build.CombinedOutput()
 	require.NoError(t, err, "%s", out)
 	return file

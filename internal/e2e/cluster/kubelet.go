@@ -84,12 +84,20 @@ func (c *Cluster) startDNS(ctx context.Context) error {
 	return nil
 }
 
-// startProxy starts kube-proxy, if the cluster has it. It must not write the limits of the
-// connection table, which belong to the machine.
-func (n *Node) startProxy(context.Context) (err error) {
-	if n.cluster.Proxy == "" {
+// startProxy starts kube-proxy, if the cluster has it and the node does not hold it back.
+func (n *Node) startProxy(ctx context.Context) error {
+	if n.cluster.Proxy == "" || n.options.LateProxy {
 		return nil
 	}
+	return n.StartProxy(ctx)
+}
+
+// StartProxy starts kube-proxy on a node with LateProxy. If kube-proxy runs, it returns an error.
+func (n *Node) StartProxy(context.Context) (err error) {
+	if err := n.canStart(n.proxy); err != nil {
+		return fmt.Errorf("start kube-proxy of %s: %w", n.options.Name, err)
+	}
+	// It must not write the limits of the connection table, which belong to the machine.
 	n.proxy, err = n.machine.startComponent(n.logs(), "kube-proxy", nil, n.cluster.Binaries.Path("kube/kube-proxy"),
 		"--kubeconfig="+n.kubeconfig, "--hostname-override="+n.options.Name, "--proxy-mode="+n.cluster.Proxy,
 		"--detect-local-mode=NodeCIDR", "--conntrack-max-per-core=0", "--conntrack-min=0", "--v=2")

@@ -86,6 +86,10 @@ type NodeOptions struct {
 	// Minimal is a node without systemd and without the package of the reference plugins, as far as a
 	// CNI notices: /run is not a shared mount, and the plugin loopback is missing.
 	Minimal bool
+
+	// LateProxy holds kube-proxy back after each boot, until [Node.StartProxy]. In most clusters it is a
+	// pod, and so starts after the kubelet.
+	LateProxy bool
 }
 
 var nodeName = regexp.MustCompile(`^[a-z0-9]([a-z0-9-]{0,38}[a-z0-9])?$`)

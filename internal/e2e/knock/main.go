@@ -1,0 +1,38 @@
+// Command knock is a pod whose first act is a request. It sends its first argument by UDP and by TCP to
+// each address of the other arguments, and ends a second later, whatever the answers are. With
+// STAY set, it waits for a signal instead.
+package main
+
+import (
+	"context"
+	"log"
+	"net"
+	"os"
+	"os/signal"
+	"syscall"
+	"time"
+)
+
+func main() {
+	for _, address := range os.Args[2:] {
+		for _, network := range []string{"udp", "tcp"} {
+			go send(network, address, os.Args[1])
+		}
+	}
+	if os.Getenv("STAY") == "" {
+		time.Sleep(time.Second)
+		return
+	}
+	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM)
+	defer stop()
+	<-ctx.Done()
+}
+
+func send(network, address, text string) {
+	conn, err := net.Dial(network, address)
+	if err == nil {
+		_, err = conn.Write([]byte(text))
+		_ = conn.Close() // the text is in the kernel
+	}
+	log.Println(network, address, err)
+}
