@@ -62,7 +62,7 @@ func (c Client) Notices() cni.Handler { return service{c, wire.Notices} }
 
 // WithMTU returns a handler that calls h, for ADD with the agent's MTU in the key "mtu". It does not
 // change a configuration that has an MTU, or for which neither the client nor "agent" names a socket, or
-// whose agent does not serve an MTU.
+// whose agent does not serve an MTU, or that has "agent": {"skipMTU": true}.
 func (c Client) WithMTU(h cni.Handler) cni.Handler { return withMTU{c, h} }
 
 type withMTU struct {
@@ -77,7 +77,8 @@ func (w withMTU) Handle(ctx context.Context, inv cni.Invocation) ([]byte, error)
 	config, err := ordered.Parse(inv.Config)
 	agent, _ := ordered.Parse(config.Get(agentKey))
 	given := config.Fold("mtu").Get("mtu")
-	if err != nil || given != nil && string(given) != "0" || w.client.Socket == "" && agent.Get("socket") == nil {
+	skip := given != nil && string(given) != "0" || string(agent.Get("skipMTU")) == "true"
+	if err != nil || skip || w.client.Socket == "" && agent.Get("socket") == nil {
 		return w.next.Handle(ctx, inv)
 	}
 	out, err := service{w.client, wire.Node}.Handle(ctx, inv)

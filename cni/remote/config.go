@@ -60,6 +60,8 @@ func (c *Client) set(m ordered.Member) (want string, ok bool) {
 		return "a positive whole number", json.Unmarshal(m.Value, &c.QueueLimit) == nil && c.QueueLimit > 0
 	case "vital":
 		return "true or false", json.Unmarshal(m.Value, &c.Vital) == nil
+	case "gate", "skipMTU": // the handlers read them
+		return "true or false", json.Unmarshal(m.Value, new(bool)) == nil
 	case "env":
 		c.Env = nil // the decoder would write into the caller's slice
 		return "a list of names", json.Unmarshal(m.Value, &c.Env) == nil

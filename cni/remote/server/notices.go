@@ -6,7 +6,7 @@ import (
 	"fmt"
 	"io/fs"
 	"net/netip"
-	"slices"
+	"reflect"
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/remote/internal/wire"
@@ -64,14 +64,14 @@ func (n *Notices) handle(ctx context.Context, inv cni.Invocation) ([]byte, error
 		},
 		Del: n.del, Check: n.check, GC: n.gc,
 		Status: func(context.Context, *request) error { return n.writable() },
-	}.Handler().Handle(ctx, inOwnNetNS(inv))
+	}.Handler().Handle(ctx, wire.InOwnNetNS(inv))
 }
 
 func (n *Notices) add(ctx context.Context, r *request, netns string) error {
 	if _, err := r.RequirePrevResult(); err != nil {
 		return err
 	}
-	a := describe(r, netns)
+	a := Attachment(wire.Describe(r, netns))
 	old, err := n.read(a.key())
 	repeated := err == nil && old.NetNS == a.NetNS && old.Link == a.Link && old.MAC == a.MAC
 	if !repeated {
@@ -82,34 +82,16 @@ func (n *Notices) add(ctx context.Context, r *request, netns string) error {
 		}
 		r.Undo("record of the attachment", func(ctx context.Context) error { return n.del(ctx, r) })
 	}
-	if err := n.write(a); err != nil {
-		return fmt.Errorf("record the attachment: %w", err)
+	if !reflect.DeepEqual(old, a) { // a gate has written it already
+		if err := wire.Records(n.Dir).Write(wire.Record(a)); err != nil {
+			return fmt.Errorf("record the attachment: %w", err)
+		}
 	}
 	return notify(ctx, n.Added, a)
 }
 
 func identify(r *request) Attachment {
 	return Attachment{Network: r.Network, ContainerID: r.ContainerID, IfName: r.IfName}
-}
-
-func describe(r *request, netns string) Attachment {
-	a, prev := identify(r), r.PrevResult
-	a.NetNS = netns
-	a.PodNamespace, _ = r.Args.Get("K8S_POD_NAMESPACE")
-	a.PodName, _ = r.Args.Get("K8S_POD_NAME")
-	a.PodUID, _ = r.Args.Get("K8S_POD_UID")
-	a.Addresses = prev.Addresses(-1)
-	index := slices.IndexFunc(prev.Interfaces, func(i cni.Interface) bool { return i.Name == r.IfName && i.Sandbox != "" })
-	if index < 0 {
-		return a
-	}
-	a.MAC, a.Addresses = prev.Interfaces[index].MAC, append(prev.Addresses(index), a.Addresses...)
-	for _, i := range []int{index - 1, index + 1} {
-		if a.Link == "" && i >= 0 && i < len(prev.Interfaces) && prev.Interfaces[i].Sandbox == "" {
-			a.Link = prev.Interfaces[i].Name
-		}
-	}
-	return a
 }
 
 func (n *Notices) del(ctx context.Context, r *request) error {
@@ -130,7 +112,7 @@ func (n *Notices) forget(ctx context.Context, r record) error {
 	} else if !errors.Is(r.err, fs.ErrNotExist) && !errors.Is(r.err, wire.ErrDamaged) {
 		return r.err
 	}
-	return n.remove(r.key)
+	return wire.Records(n.Dir).Remove(func(key wire.Key) bool { return key == r.key })
 }
 
 func (n *Notices) check(ctx context.Context, r *request) error {
@@ -142,14 +124,10 @@ func (n *Notices) check(ctx context.Context, r *request) error {
 }
 
 func (n *Notices) gc(ctx context.Context, r *request) error {
-	valid := map[wire.Key]bool{}
-	for _, v := range r.Valid {
-		valid[wire.KeyOf(r.Network, v.ContainerID, v.IfName)] = true
-	}
-	network := identify(r).key().Network
+	stale := wire.Stale(r)
 	records, err := n.records()
 	for _, record := range records {
-		if record.key.Network == network && !valid[record.key] {
+		if stale(record.key) {
 			err = errors.Join(err, n.forget(ctx, record))
 		}
 	}

@@ -50,7 +50,7 @@ func (n *Notices) records() ([]record, error) {
 	return records, err
 }
 
-func (n *Notices) file(key wire.Key) string { return filepath.Join(n.Dir, key.String()+".json") }
+func (n *Notices) file(key wire.Key) string { return wire.Records(n.Dir).File(key) }
 
 func (n *Notices) read(key wire.Key) (a Attachment, err error) {
 	content, err := os.ReadFile(n.file(key))
@@ -63,17 +63,6 @@ func (n *Notices) read(key wire.Key) (a Attachment, err error) {
 	return a, nil
 }
 
-func (n *Notices) write(a Attachment) error {
-	content, err := json.Marshal(a)
-	if err != nil {
-		return err
-	}
-	if err := disk.MakeDir(n.Dir, 0o700); err != nil {
-		return err
-	}
-	return disk.Replace(n.file(a.key()), a.key().String()+".*.tmp", append(content, '\n'), 0o600)
-}
-
 // writable reports a directory in which every ADD would fail.
 func (n *Notices) writable() error {
 	probe := filepath.Join(n.Dir, ".probe")
@@ -81,13 +70,4 @@ func (n *Notices) writable() error {
 		return cni.Errorf(cni.CodeNotAvailable, "the node agent cannot record attachments: %w", err)
 	}
 	return nil
-}
-
-// remove removes the record and its incomplete files.
-func (n *Notices) remove(key wire.Key) error {
-	files, err := wire.FilesByKey(n.Dir, "")
-	for _, file := range files[key] {
-		err = errors.Join(err, disk.Remove(file))
-	}
-	return err
 }

@@ -156,7 +156,7 @@ func (a *agent) service(path string) func(context.Context, cni.Invocation) ([]by
 		return a.Plugin.Handle
 	case path == wire.IPAM && a.IPAM != nil:
 		return func(ctx context.Context, inv cni.Invocation) ([]byte, error) {
-			return a.IPAM.Handle(ctx, inOwnNetNS(inv))
+			return a.IPAM.Handle(ctx, wire.InOwnNetNS(inv))
 		}
 	case path == wire.Notices && a.Notices != nil:
 		return a.Notices.handle
@@ -166,13 +166,4 @@ func (a *agent) service(path string) func(context.Context, cni.Invocation) ([]by
 		}
 	}
 	return nil
-}
-
-// inOwnNetNS replaces the namespace for a handler that does not enter it: a [cni.Plugin] refuses a path
-// that it cannot see.
-func inOwnNetNS(inv cni.Invocation) cni.Invocation {
-	if inv.NetNS != "" {
-		inv.NetNS = "/proc/thread-self/ns/net"
-	}
-	return inv
 }

@@ -1,0 +1,195 @@
+package remote
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net/netip"
+	"os"
+	"path/filepath"
+	"slices"
+	"time"
+
+	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/cni/remote/internal/wire"
+	"github.com/cnikit/cnikit/internal/disk"
+	"github.com/cnikit/cnikit/internal/ordered"
+)
+
+const (
+	gateVersion = 1
+
+	// gateTime is the time that the agent has to answer a notice that does not depend on it.
+	gateTime = time.Second
+)
+
+// A Gate is the agent's last word on which pods need it, for [Client.GatedNotices]. It is a file beside the socket.
+type Gate struct {
+	Closed  []string `json:"closed"`            // the namespaces whose pods wait for the agent
+	Trusted []string `json:"trusted,omitempty"` // namespaces; only the agent and its plugin give them a meaning
+}
+
+type gateFile struct {
+	Version int `json:"version"`
+	Gate
+}
+
+// GatePath returns the path of the gate of an agent. Without this file, all pods wait for the agent.
+func GatePath(socket string) string { return socket + ".gate" }
+
+// ReadGate reads the gate of an agent. A damaged file and a file of another version are errors.
+func ReadGate(socket string) (Gate, error) {
+	content, err := os.ReadFile(GatePath(socket))
+	if err != nil {
+		return Gate{}, err
+	}
+	var f gateFile
+	if json.Unmarshal(content, &f) != nil || f.Version != gateVersion || f.Closed == nil {
+		return Gate{}, fmt.Errorf("the gate %s %w, or is not of version %d", GatePath(socket), wire.ErrDamaged, gateVersion)
+	}
+	return f.Gate, nil
+}
+
+// Write returns when the gate is on disk; an equal file stays. After an error, as on a full disk, it removes the outdated file.
+func (g Gate) Write(socket string) error {
+	if old, err := ReadGate(socket); err == nil && slices.Equal(old.Closed, g.Closed) && slices.Equal(old.Trusted, g.Trusted) {
+		return nil
+	}
+	g.Closed = append([]string{}, g.Closed...)           // not null
+	content, _ := json.Marshal(gateFile{gateVersion, g}) // has only strings and a number
+	err := wire.MakeDir(socket)
+	if err == nil {
+		err = disk.Replace(GatePath(socket), ".gate-*.tmp", append(content, '\n'), 0o600)
+	}
+	if err != nil {
+		return fmt.Errorf("write the gate %s: %w", GatePath(socket), errors.Join(err, disk.Remove(GatePath(socket))))
+	}
+	return nil
+}
+
+// A Passage is an attachment that passes the gate without the agent.
+type Passage struct {
+	Gate      Gate
+	Network   string
+	Namespace string // of the pod; empty if CNI_ARGS lacks K8S_POD_NAMESPACE
+	Link      string // the node's end
+	Addresses []netip.Addr
+}
+
+// GatedNotices is [Client.Notices], unless the configuration has "agent": {"gate": true}. Then only the ADD of a pod in a closed
+// namespace depends on the agent, and any ADD while the [Gate] cannot be read or the record cannot be written.
+//
+// The plugin writes and removes the records itself, in the directory "attachments" beside the socket; use it as Dir of
+// server.Notices. The agent still gets ADD, DEL and GC if it answers within a second. If it does not accept the ADD of another pod,
+// the plugin calls alone instead, which may be nil. So the agent must read the records when an interface changes, and after it has
+// closed a namespace. CHECK and STATUS succeed, and a DEL is not queued.
+func (c Client) GatedNotices(alone func(context.Context, Passage) error) cni.Handler {
+	return gated{c, alone}
+}
+
+type gated struct {
+	client Client
+	alone  func(context.Context, Passage) error
+}
+
+func (g gated) Handle(ctx context.Context, inv cni.Invocation) ([]byte, error) {
+	config, _ := ordered.Parse(inv.Config)
+	agent, _ := ordered.Parse(config.Get(agentKey))
+	c, err := g.client.configured(config.Get(agentKey), inv.Command != cni.CommandAdd)
+	if string(agent.Get("gate")) != "true" || err != nil || inv.Command == "" || inv.Command == cni.CommandVersion {
+		return g.client.Notices().Handle(ctx, inv) // reports the error
+	}
+	n := notice{gated{c, g.alone}, wire.Request{Service: wire.Notices, Invocation: inv}, wire.Records(filepath.Join(filepath.Dir(c.Socket), "attachments"))}
+	n.request.Env = c.allowed(inv.Env)
+	return cni.Plugin[struct{}]{
+		Type: "notices", AllowHostNetNS: true, Add: n.add, Check: cni.NoState[struct{}], Status: cni.Ready[struct{}],
+		Del: func(ctx context.Context, r *cni.Request[struct{}]) error {
+			own := n.request.Key()
+			return n.forget(ctx, r, func(key wire.Key) bool { return key == own })
+		},
+		GC: func(ctx context.Context, r *cni.Request[struct{}]) error { return n.forget(ctx, r, wire.Stale(r)) },
+	}.Handler().Handle(ctx, wire.InOwnNetNS(inv))
+}
+
+// notice is one command at a gate.
+type notice struct {
+	gated
+	request wire.Request
+	records wire.Records
+}
+
+// add writes the record before it reads the gate, and the agent reads the records after it has written the gate. So a pod that
+// starts together with the first policy of its namespace either waits, or the agent has it.
+func (n notice) add(ctx context.Context, r *cni.Request[struct{}]) (*cni.Result, error) {
+	if _, err := r.RequirePrevResult(); err != nil {
+		return nil, err
+	}
+	record := wire.Describe(r, n.request.NetNS)
+	r.Undo("record of the attachment", func(context.Context) error {
+		return n.records.Remove(func(key wire.Key) bool { return key == n.request.Key() })
+	})
+	why := wire.MakeDir(n.client.Socket)
+	if why == nil {
+		why = n.records.Write(record)
+	}
+	if why == nil {
+		_, why = n.passage(record)
+	}
+	if why != nil {
+		return r.PrevResult, n.wait(ctx, why)
+	}
+	if n.offer(ctx) == nil {
+		return r.PrevResult, nil
+	}
+	p, why := n.passage(record) // the agent may have closed the namespace meanwhile
+	switch {
+	case why != nil:
+		return r.PrevResult, n.wait(ctx, why)
+	case n.alone == nil:
+		return r.PrevResult, nil
+	}
+	return r.PrevResult, n.alone(ctx, p)
+}
+
+// passage returns the reason why a pod needs the agent, if it does.
+func (n notice) passage(r wire.Record) (Passage, error) {
+	gate, err := ReadGate(n.client.Socket)
+	if err != nil {
+		return Passage{}, err
+	}
+	if slices.Contains(gate.Closed, r.PodNamespace) {
+		return Passage{}, fmt.Errorf("the agent protects the namespace %s", r.PodNamespace)
+	}
+	p := Passage{Gate: gate, Network: r.Network, Namespace: r.PodNamespace, Link: r.Link}
+	for _, a := range r.Addresses {
+		p.Addresses = append(p.Addresses, a.Addr())
+	}
+	return p, nil
+}
+
+func (n notice) wait(ctx context.Context, why error) error {
+	if _, err := n.client.insist(ctx, n.request); err != nil {
+		return cni.Errorf(cni.CodeTryAgain, "the pod waits for the node agent (%v): %v", why, n.client.explain(cni.CommandAdd, err))
+	}
+	return nil
+}
+
+// offer sends the request once.
+func (n notice) offer(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, gateTime)
+	defer cancel()
+	_, err := n.client.exchange(ctx, n.request)
+	return err
+}
+
+// forget does not fail: the agent ignores a record whose link is gone.
+func (n notice) forget(ctx context.Context, r *cni.Request[struct{}], unwanted func(wire.Key) bool) error {
+	if n.offer(ctx) == nil {
+		return nil
+	}
+	if err := n.records.Remove(unwanted); err != nil {
+		r.Log.Warn("a record stays until the next start of the node agent", "error", err)
+	}
+	return nil
+}

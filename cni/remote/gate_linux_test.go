@@ -1,0 +1,122 @@
+package remote_test
+
+import (
+	"context"
+	"errors"
+	"net/netip"
+	"os"
+	"path/filepath"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/cni/remote"
+	"github.com/cnikit/cnikit/cni/remote/server"
+)
+
+const withGate = `"agent":{"gate":true}`
+
+// gateRig is a plugin with a gate, for the pod of podArgs.
+type gateRig struct {
+	*testing.T
+	client  remote.Client
+	notices *server.Notices
+	passed  []remote.Passage
+}
+
+func newGateRig(t *testing.T) *gateRig {
+	c := newClient(t)
+	return &gateRig{T: t, client: c, notices: &server.Notices{Dir: filepath.Join(filepath.Dir(c.Socket), "attachments")}}
+}
+
+func (r *gateRig) shut(namespaces ...string) {
+	require.NoError(r, remote.Gate{Closed: namespaces}.Write(r.client.Socket))
+}
+
+func (r *gateRig) call(command cni.Command, members ...string) error {
+	inv := invocation(command, "a", append(members, withGate)...)
+	inv.Args = podArgs
+	_, err := r.client.GatedNotices(func(_ context.Context, p remote.Passage) error {
+		r.passed = append(r.passed, p)
+		return nil
+	}).Handle(r.Context(), inv)
+	return err
+}
+
+func (r *gateRig) requireRecords(want ...server.Attachment) {
+	r.Helper()
+	all, err := r.notices.Attachments()
+	require.NoError(r, err)
+	require.Equal(r, want, all)
+}
+
+// The client would wait a minute for the agent.
+func TestOpenNamespaceDoesNotNeedTheAgent(t *testing.T) {
+	r := newGateRig(t)
+	require.NoError(t, errors.Join(r.call(status), r.call(check, withResult), r.call(del), r.call(gc, noneValid)))
+	r.shut("bank")
+	require.NoError(t, r.call(add, withResult))
+	r.requireRecords(podA())
+	require.Equal(t, []remote.Passage{{
+		Gate: remote.Gate{Closed: []string{"bank"}}, Network: "pods", Namespace: "shop", Link: "veth0", Addresses: []netip.Addr{podA().Addresses[0].Addr()},
+	}}, r.passed)
+	require.NoError(t, r.call(gc, `"cni.dev/valid-attachments":[{"containerID":"a","ifname":"eth0"}]`))
+	r.requireRecords(podA())
+	require.NoError(t, r.call(gc, noneValid))
+	r.requireRecords()
+	require.NoError(t, errors.Join(r.call(add, withResult), r.call(del)))
+	r.requireRecords()
+	require.Empty(t, queued(r.client))
+}
+
+func TestGateFailsClosed(t *testing.T) {
+	r := newGateRig(t)
+	r.client = hasty(r.client)
+	requireCode(t, r.call(add, withResult), cni.CodeTryAgain, "no such file")
+	r.shut("shop")
+	requireCode(t, r.call(add, withResult), cni.CodeTryAgain, "protects the namespace shop")
+	for _, content := range []string{"", "{}", `{"version":1}`, `{"version":2,"closed":[]}`, `{"version":1,"closed":[`} {
+		require.NoError(t, os.WriteFile(remote.GatePath(r.client.Socket), []byte(content), 0o600))
+		requireCode(t, r.call(add, withResult), cni.CodeTryAgain, "is damaged")
+	}
+	r.requireRecords()
+	r.shut()
+	require.NoError(t, errors.Join(os.Remove(r.notices.Dir), os.WriteFile(r.notices.Dir, nil, 0o600)))
+	requireCode(t, r.call(add, withResult), cni.CodeTryAgain, "attachments")
+	require.NoError(t, r.call(del))
+	require.Empty(t, r.passed)
+}
+
+func TestGateAsksARunningAgent(t *testing.T) {
+	r, answers := newGateRig(t), make(chan func() error, 2)
+	r.notices.Added = func(context.Context, server.Attachment) error { return (<-answers)() }
+	start(t, r.client, server.Server{Notices: r.notices})
+	refuse := func() error { return errors.New("no rules") }
+
+	answers <- func() error { return nil }
+	require.NoError(t, r.call(add, withResult))
+	require.Empty(t, r.passed)
+
+	r.shut()
+	answers <- refuse
+	require.NoError(t, r.call(add, withResult))
+	require.Len(t, r.passed, 1)
+	r.requireRecords(podA())
+
+	answers <- func() error {
+		return errors.Join(remote.Gate{Closed: []string{"shop"}}.Write(r.client.Socket), refuse())
+	}
+	answers <- refuse
+	requireCode(t, r.call(add, withResult), cni.CodeTryAgain, "no rules")
+	require.Len(t, r.passed, 1, "the namespace was closed during the ADD")
+	r.requireRecords()
+}
+
+func TestGateThatCannotBeWrittenIsRemoved(t *testing.T) {
+	r := newGateRig(t)
+	r.shut()
+	require.NoError(t, os.Chmod(filepath.Dir(r.client.Socket), 0o755))
+	require.Error(t, remote.Gate{Closed: []string{"shop"}}.Write(r.client.Socket))
+	require.NoFileExists(t, remote.GatePath(r.client.Socket))
+}

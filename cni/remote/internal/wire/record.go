@@ -1,0 +1,94 @@
+package wire
+
+import (
+	"encoding/json"
+	"errors"
+	"net/netip"
+	"path/filepath"
+	"slices"
+
+	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/internal/disk"
+)
+
+// Record has the fields of server.Attachment, which documents them.
+type Record struct {
+	Network      string         `json:"network"`
+	ContainerID  string         `json:"containerID"`
+	IfName       string         `json:"ifname"`
+	NetNS        string         `json:"netns"`
+	PodNamespace string         `json:"podNamespace,omitempty"`
+	PodName      string         `json:"podName,omitempty"`
+	PodUID       string         `json:"podUID,omitempty"`
+	Link         string         `json:"link,omitempty"`
+	MAC          string         `json:"mac,omitempty"`
+	Addresses    []netip.Prefix `json:"addresses,omitempty"`
+}
+
+// Describe returns the record for an ADD with a prevResult.
+func Describe(r *cni.Request[struct{}], netns string) Record {
+	a, prev := Record{Network: r.Network, ContainerID: r.ContainerID, IfName: r.IfName, NetNS: netns}, r.PrevResult
+	a.PodNamespace, _ = r.Args.Get("K8S_POD_NAMESPACE")
+	a.PodName, _ = r.Args.Get("K8S_POD_NAME")
+	a.PodUID, _ = r.Args.Get("K8S_POD_UID")
+	a.Addresses = prev.Addresses(-1)
+	index := slices.IndexFunc(prev.Interfaces, func(i cni.Interface) bool { return i.Name == r.IfName && i.Sandbox != "" })
+	if index < 0 {
+		return a
+	}
+	a.MAC, a.Addresses = prev.Interfaces[index].MAC, append(prev.Addresses(index), a.Addresses...)
+	for _, i := range []int{index - 1, index + 1} {
+		if a.Link == "" && i >= 0 && i < len(prev.Interfaces) && prev.Interfaces[i].Sandbox == "" {
+			a.Link = prev.Interfaces[i].Name
+		}
+	}
+	return a
+}
+
+// Records is a directory with a file for each attachment.
+type Records string
+
+// File returns the path of a record.
+func (dir Records) File(key Key) string { return filepath.Join(string(dir), key.String()+".json") }
+
+// Write returns when the record is on disk.
+func (dir Records) Write(r Record) error {
+	content, err := json.Marshal(r)
+	if err != nil {
+		return err
+	}
+	if err := disk.MakeDir(string(dir), 0o700); err != nil {
+		return err
+	}
+	key := KeyOf(r.Network, r.ContainerID, r.IfName)
+	return disk.Replace(dir.File(key), key.String()+".*.tmp", append(content, '\n'), 0o600)
+}
+
+// Remove removes some records and their incomplete files.
+func (dir Records) Remove(unwanted func(Key) bool) error {
+	all, err := FilesByKey(string(dir), "")
+	for key, files := range all {
+		for i := 0; unwanted(key) && i < len(files); i++ {
+			err = errors.Join(err, disk.Remove(files[i]))
+		}
+	}
+	return err
+}
+
+// Stale selects the attachments that a GC does not list.
+func Stale(r *cni.Request[struct{}]) func(Key) bool {
+	valid, network := map[Key]bool{}, digest(r.Network)
+	for _, v := range r.Valid {
+		valid[KeyOf(r.Network, v.ContainerID, v.IfName)] = true
+	}
+	return func(key Key) bool { return key.Network == network && !valid[key] }
+}
+
+// InOwnNetNS replaces the namespace for a handler that does not enter it: a [cni.Plugin] refuses a path
+// that it cannot see.
+func InOwnNetNS(inv cni.Invocation) cni.Invocation {
+	if inv.NetNS != "" {
+		inv.NetNS = "/proc/thread-self/ns/net"
+	}
+	return inv
+}
