@@ -79,9 +79,11 @@ type field struct {
 }
 
 // header is a field of the network header.
-func header(offset, size uint32) field {
+func header(offset, size uint32) field { return payload(expr.PayloadBaseNetworkHeader, offset, size) }
+
+func payload(base expr.PayloadBase, offset, size uint32) field {
 	return field{size, func(register uint32) expr.Any {
-		return &expr.Payload{DestRegister: register, Base: expr.PayloadBaseNetworkHeader, Offset: offset, Len: size}
+		return &expr.Payload{DestRegister: register, Base: base, Offset: offset, Len: size}
 	}}
 }
 

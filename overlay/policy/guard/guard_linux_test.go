@@ -1,0 +1,302 @@
+package guard_test
+
+import (
+	"bytes"
+	"context"
+	"encoding/binary"
+	"errors"
+	"net"
+	"net/netip"
+	"os/exec"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+	"github.com/vishvananda/netlink"
+	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/internal/guest"
+	"github.com/cnikit/cnikit/internal/netns"
+	"github.com/cnikit/cnikit/internal/nl"
+	"github.com/cnikit/cnikit/internal/testenv"
+	"github.com/cnikit/cnikit/overlay/policy/guard"
+)
+
+const (
+	own4, other4, node4 = "10.1.0.2", "10.1.0.3", "10.1.0.1"
+	own6, other6, node6 = "fd00::2", "fd00::3", "fd00::1"
+	linkLocal           = "fe80::2"
+
+	patience = time.Minute
+)
+
+func ip(text string) []byte { return netip.MustParseAddr(text).AsSlice() }
+
+func be(n int) []byte { return binary.BigEndian.AppendUint16(nil, uint16(n)) }
+
+// A frame begins with its type.
+type frame []byte
+
+func ipv4(source string) frame {
+	header := slices.Concat([]byte{0x45, 0, 0, 24, 0, 0, 0, 0, 64, 253, 0, 0}, ip(source), ip(node4))
+	sum := 0
+	for pair := range slices.Chunk(header, 2) {
+		sum += int(binary.BigEndian.Uint16(pair))
+	}
+	copy(header[10:], be(^(sum&0xffff + sum>>16)))
+	return slices.Concat(be(unix.ETH_P_IP), header, []byte("data"))
+}
+
+func ipv6(source string, protocol byte, body []byte) frame {
+	return slices.Concat(be(unix.ETH_P_IPV6), []byte{0x60, 0, 0, 0}, be(len(body)), []byte{protocol, 255}, ip(source), ip(node6), body)
+}
+
+func data6(source string) frame { return ipv6(source, 253, []byte("data")) }
+
+func message(kind byte, target string) []byte {
+	return slices.Concat([]byte{kind, 0, 0, 0, 0, 0, 0, 0}, ip(target))
+}
+
+func icmp(source string, kind byte, target string) frame {
+	return ipv6(source, unix.IPPROTO_ICMPV6, message(kind, target))
+}
+
+// withOptions has a hop-by-hop header before its message.
+func withOptions(source string, kind byte, target string) frame {
+	return ipv6(source, 0, append([]byte{unix.IPPROTO_ICMPV6, 0, 5, 2, 0, 0, 1, 0}, message(kind, target)...))
+}
+
+func arp(sender string) frame {
+	return slices.Concat(be(unix.ETH_P_ARP), []byte{0, 1, 8, 0, 6, 4, 0, 2}, make([]byte, 6), ip(sender), make([]byte, 6), ip(other4))
+}
+
+func tagged(kind int, f frame) frame { return slices.Concat(be(kind), be(0), f) }
+
+// A rig is a node with the link "port" to a pod.
+type rig struct {
+	*testing.T
+	guard.Guard
+	node      *netns.NS
+	link      guard.Link
+	pod       int         // socket
+	receivers map[int]int // sockets of the node, by type of frame
+}
+
+func (r *rig) must(errs ...error) {
+	r.Helper()
+	require.NoError(r, errors.Join(errs...))
+}
+
+func (r *rig) namespace() *nl.Conn {
+	ns, err := netns.New()
+	r.must(err)
+	r.Cleanup(func() { _ = ns.Close() })
+	c, err := nl.OpenIn(ns)
+	r.must(err)
+	r.Cleanup(c.Close)
+	return c
+}
+
+func (r *rig) socket(ns *netns.NS, domain, protocol int) (fd int) {
+	r.must(ns.Do(func() (err error) {
+		fd, err = unix.Socket(domain, unix.SOCK_RAW|unix.SOCK_CLOEXEC, protocol)
+		return err
+	}))
+	r.Cleanup(func() { _ = unix.Close(fd) })
+	r.must(unix.SetsockoptTimeval(fd, unix.SOL_SOCKET, unix.SO_RCVTIMEO, &unix.Timeval{Usec: 50_000}))
+	return fd
+}
+
+func (r *rig) packetSocket(c *nl.Conn, name string) int {
+	link, err := c.Link(name)
+	r.must(err)
+	fd := r.socket(c.NS(), unix.AF_PACKET, 0)
+	r.must(unix.Bind(fd, &unix.SockaddrLinklayer{Ifindex: link.Attrs().Index, Protocol: binary.NativeEndian.Uint16(be(unix.ETH_P_ALL))}))
+	return fd
+}
+
+func newRig(t *testing.T, bridged bool) *rig {
+	testenv.NetAdmin(t)
+	testenv.Kernel(t, testenv.Bridge, testenv.Veth)
+	r := &rig{T: t, link: guard.Link{Name: "port", Bridged: bridged, Addresses: []netip.Addr{netip.MustParseAddr(own4), netip.MustParseAddr(own6)}}}
+	node, pod := r.namespace(), r.namespace()
+	r.node = node.NS()
+	eth0 := &netlink.Veth{LinkAttrs: netlink.LinkAttrs{Name: "eth0"}, PeerName: "port", PeerNamespace: netlink.NsFd(r.node.Fd())}
+	r.must(pod.AddLink(eth0))
+	port, err := node.Link("port")
+	r.must(err)
+	r.must(pod.SetNoLinkLocal(eth0), pod.SetUp(eth0), node.SetUp(port))
+	r.pod = r.packetSocket(pod, "eth0")
+	if bridged {
+		bridge := &netlink.Bridge{LinkAttrs: netlink.LinkAttrs{Name: "br0"}, MulticastSnooping: new(bool)}
+		r.must(node.AddLink(bridge))
+		r.must(node.SetMaster(port, bridge), node.SetNoLinkLocal(bridge), node.SetUp(bridge))
+		r.receivers = map[int]int{0: r.packetSocket(node, "br0")}
+	} else {
+		for _, a := range []string{node4, node6} {
+			bits := 8 * len(ip(a))
+			r.must(node.ReplaceAddr(port, &netlink.Addr{IPNet: &net.IPNet{IP: ip(a), Mask: net.CIDRMask(bits-8, bits)}, Flags: unix.IFA_F_NODAD}))
+		}
+		r.receivers = map[int]int{unix.ETH_P_IP: r.socket(r.node, unix.AF_INET, 253), unix.ETH_P_IPV6: r.socket(r.node, unix.AF_INET6, 253)}
+	}
+	r.passes(true, ipv4(other4), "without a guard")
+	return r
+}
+
+// arrives sends a frame. It takes a short silence for a drop, so a slow machine cannot make a test fail.
+func (r *rig) arrives(f frame) bool {
+	_, err := unix.Write(r.pod, slices.Concat([]byte{255, 255, 255, 255, 255, 255, 2, 0, 0, 0, 0, 2}, f))
+	r.must(err)
+	fd, end := r.receivers[0], f[len(f)-22:]
+	if !r.link.Bridged {
+		fd, end = r.receivers[int(binary.BigEndian.Uint16(f))], f[len(f)-4:]
+	}
+	for buffer := make([]byte, 200); ; {
+		n, err := unix.Read(fd, buffer)
+		if err == nil && bytes.HasSuffix(buffer[:n], end) || errors.Is(err, unix.EAGAIN) {
+			return err == nil
+		}
+	}
+}
+
+func (r *rig) passes(want bool, f frame, what string) {
+	r.Helper()
+	got := r.arrives(f)
+	for end := time.Now().Add(patience); want && !got && time.Now().Before(end); {
+		got = r.arrives(f)
+	}
+	assert.Equal(r, want, got, what)
+}
+
+func (r *rig) keep(links ...guard.Link) {
+	r.Helper()
+	r.must(r.node.Do(func() error { return r.Keep(func() []guard.Link { return links }) }))
+}
+
+func (r *rig) nft(input string, args ...string) string {
+	r.Helper()
+	command := exec.CommandContext(r.Context(), testenv.Tool(r, "nft"), args...)
+	command.Stdin = strings.NewReader(input)
+	var out []byte
+	err := r.node.Do(func() (err error) {
+		out, err = command.CombinedOutput()
+		return err
+	})
+	require.NoError(r, err, "%s", out)
+	return string(out)
+}
+
+func (r *rig) requireRestricted() {
+	r.Helper()
+	for what, f := range map[string]frame{"another IPv4 address": ipv4(other4), "another IPv6 address": data6(other6), "data from ::": data6("::")} {
+		r.passes(false, f, what)
+	}
+	for what, f := range map[string]frame{"its IPv4 address": ipv4(own4), "its IPv6 address": data6(own6), "link-local": data6(linkLocal)} {
+		r.passes(true, f, what)
+	}
+	if !r.link.Bridged {
+		return
+	}
+	for what, f := range map[string]frame{
+		"ARP for another address": arp(other4), "solicitation from another address": icmp(other6, 135, node6),
+		"advertisement of another address": icmp(own6, 136, other6), "the same from link-local": icmp(linkLocal, 136, other6),
+		"the same behind options": withOptions(own6, 136, other6), "router advertisement": icmp(linkLocal, 134, own6), "redirect": icmp(linkLocal, 137, own6),
+		"tag": tagged(unix.ETH_P_8021Q, ipv4(other4)), "tag with its address": tagged(unix.ETH_P_8021Q, ipv4(own4)),
+		"two tags": tagged(unix.ETH_P_8021AD, tagged(unix.ETH_P_8021Q, data6(other6))),
+	} {
+		r.passes(false, f, what)
+	}
+	for what, f := range map[string]frame{
+		"ARP": arp(own4), "ARP probe": arp("0.0.0.0"), "DAD": icmp("::", 135, own6), "advertisement": icmp(own6, 136, own6),
+		"link-local advertisement": icmp(linkLocal, 136, linkLocal), "MLD": withOptions("::", 131, "ff02::1:ff00:2"), "MLDv2": withOptions("::", 143, "::"),
+	} {
+		r.passes(true, f, what)
+	}
+}
+
+func forEachKind(t *testing.T, test func(*rig)) {
+	for name, bridged := range map[string]bool{"bridged": true, "routed": false} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			test(newRig(t, bridged))
+		})
+	}
+}
+
+func TestLinkAdmitsOnlyItsAddresses(t *testing.T) {
+	forEachKind(t, func(r *rig) {
+		earlier := r.link
+		earlier.Addresses = []netip.Addr{netip.MustParseAddr(other4), netip.MustParseAddr(other6)}
+		r.must(r.node.Do(func() error { return errors.Join(r.Restrict(earlier), r.Restrict(r.link)) }))
+		r.requireRestricted()
+
+		earlier.Name = "another"
+		r.keep(earlier)
+		r.passes(true, data6(other6), "a link that is not listed")
+		r.keep(earlier, r.link)
+		r.passes(false, data6(other6), "the address of another link")
+		r.must(r.node.Do(r.Remove), r.node.Do(r.Remove))
+		r.passes(true, data6(other6), "without the table")
+	})
+}
+
+func TestTableIsReadableAndRepaired(t *testing.T) {
+	forEachKind(t, func(r *rig) {
+		r.keep()
+		require.Empty(r, r.nft("", "list", "ruleset"))
+		r.keep(r.link)
+		saved := r.nft("", "list", "ruleset")
+		r.nft("flush ruleset\n"+saved, "-f", "-")
+		r.requireRestricted()
+		r.keep(r.link)
+		require.Equal(r, saved, r.nft("", "list", "ruleset"))
+
+		ctx, cancel := context.WithCancel(r.Context())
+		changed, ended := make(chan bool, 100), make(chan error)
+		go func() { ended <- r.node.Do(func() error { return r.Watch(ctx, func() { changed <- true }) }) }()
+		<-changed // one for each family
+		<-changed
+		table := strings.TrimSuffix(strings.SplitN(saved, "\n", 2)[0], " {")
+		for _, damage := range []string{"flush ruleset", "flush ruleset", "flush " + table, "add " + table + " { flags dormant; }"} {
+			r.nft(damage, "-f", "-")
+			<-changed
+			r.keep(r.link)
+			require.Equal(r, saved, r.nft("", "list", "ruleset"), damage)
+		}
+		cancel()
+		r.must(<-ended)
+	})
+}
+
+func TestReleaseTakesAddressesOutOfAllSets(t *testing.T) {
+	r := newRig(t, false)
+	release := func() error { return r.Release(r.link.Addresses...) }
+	r.must(r.node.Do(release))
+	r.nft(`table inet cnikit_policy_cnikit {
+		chain pod {}
+		map chains { type ipv4_addr : verdict; elements = { 10.1.0.2 : jump pod, 10.1.0.3 : jump pod }; }
+		set pods { type ipv6_addr; elements = { fd00::2, a01:2:: }; }
+		set ports { type ipv4_addr . inet_service; elements = { 10.1.0.2 . 80, 10.1.0.2 . 81, 10.1.0.4 . 80 }; }
+		set blocks { type ipv4_addr; flags interval; elements = { 10.1.0.2/31 }; }
+	}`, "-f", "-")
+	r.must(r.node.Do(release))
+	left := r.nft("", "list", "ruleset")
+	for _, elements := range []string{"10.1.0.3 : jump pod", "a01:2::", "10.1.0.4 . 80", "10.1.0.2/31"} {
+		require.Contains(t, left, "{ "+elements+" }")
+	}
+}
+
+func TestInGuests(t *testing.T) {
+	for _, kernel := range guest.Kernels(t) {
+		t.Run(kernel, func(t *testing.T) {
+			modules := []string{"veth", "bridge", "nf_tables"}
+			if kernel == "5.10" || kernel == "6.1" || kernel == "6.12" { // their nf_tables needs it, but modules.dep does not list it
+				modules = append([]string{"crc32c_generic"}, modules...)
+			}
+			guest.Test(t, "^TestLinkAdmitsOnlyItsAddresses$", guest.Options{Kernel: kernel, Modules: modules})
+		})
+	}
+}
