@@ -3,15 +3,19 @@ package plugins
 import (
 	"context"
 	"encoding/json"
+	"errors"
 	"runtime"
+	"slices"
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/bridge"
 	"github.com/cnikit/cnikit/cni/loopback"
+	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/cni/portmap"
 	"github.com/cnikit/cnikit/cni/ptp"
 	"github.com/cnikit/cnikit/cni/remote"
 	"github.com/cnikit/cnikit/ipam/plugin"
+	"github.com/cnikit/cnikit/overlay/policy/guard"
 )
 
 // All returns the plugins by type. The IPAM plugin cnikit-ipam is built in; CNI_PATH has other IPAM
@@ -20,7 +24,7 @@ import (
 func All() cni.Builtin {
 	agent := remote.Client{}
 	ipam := addresses{local: plugin.Plugin().Handler(), remote: agent.IPAM()}
-	delegates := cni.Executors{cni.Builtin{"cnikit-ipam": ipam, "cnikit-notices": agent.Notices()}, cni.Exec{}}
+	delegates := cni.Executors{cni.Builtin{"cnikit-ipam": ipam, "cnikit-notices": agent.GatedNotices(admit)}, cni.Exec{}}
 	bridge, ptp := bridge.Plugin(), ptp.Plugin()
 	bridge.Delegates, ptp.Delegates = delegates, delegates
 	return cni.Builtin{
@@ -30,6 +34,30 @@ func All() cni.Builtin {
 		"cnikit-portmap":  portmap.Plugin().Handler(),
 		"cnikit-loopback": loopback.Plugin().Handler(),
 	}
+}
+
+// admit does the work of an agent with -network-policy for a pod whose namespace does not have policies.
+func admit(_ context.Context, p remote.Passage) error {
+	g := guard.Guard{Network: p.Network}
+	if err := g.Release(p.Addresses...); err != nil {
+		return cni.Errorf(cni.CodeTryAgain, "%w", err)
+	}
+	if len(p.Gate.Closed) == 0 || slices.Contains(p.Gate.Trusted, p.Namespace) {
+		return nil
+	}
+	node, err := netif.Current()
+	if err != nil {
+		return err
+	}
+	defer node.Close()
+	link, err := node.Link(p.Link)
+	if err == nil {
+		err = g.Restrict(guard.Link{Name: link.Name, Bridged: link.Master != 0, Addresses: p.Addresses})
+	}
+	if err != nil && !errors.Is(err, errors.ErrUnsupported) { // the agent warns of such a kernel
+		return cni.Errorf(cni.CodeTryAgain, "%w", err)
+	}
+	return nil
 }
 
 // addresses is cnikit-ipam: it runs in the agent if ipam.remote is true.
