@@ -2,6 +2,7 @@ package nat
 
 import (
 	"bytes"
+	"errors"
 	"net/netip"
 	"slices"
 
@@ -31,6 +32,7 @@ type Sources struct {
 	ports   *set
 	own     []*set // by family
 	targets *set   // of neighbour advertisements; nil unless the interfaces are ports of a bridge
+	wrote   bool
 }
 
 // OpenSources opens the nftables table of that name: of the family bridge for the ports of bridges, otherwise of the family inet.
@@ -52,7 +54,7 @@ func OpenSources(name string, bridged bool) (*Sources, error) {
 		raw := nftables.TypeInteger
 		raw.Bytes = 16
 		s.targets = t.set("targets6", "", false, nftables.TypeIFName, raw)
-		t.needs = "the family bridge of nf_tables"
+		t.needs = "the family bridge of nf_tables, and the module nft_meta_bridge"
 	}
 	s.addRules()
 	return s, nil
@@ -76,7 +78,7 @@ func (s *Sources) addRules() {
 	pass, refuse := decide(expr.VerdictAccept), decide(expr.VerdictDrop)
 	v4, v6 := families()[0], families()[1]
 	only4, only6 := v4.only(), v6.only()
-	if s.targets != nil { // a frame with a VLAN tag has neither type, and reaches the last rule
+	if s.targets != nil {
 		only4, only6 = etherType.is(0x08, 0x00), etherType.is(0x86, 0xdd)
 	}
 	icmp := slices.Concat(only6, []expr.Any{&expr.Meta{Key: expr.MetaKeyL4PROTO, Register: 1}, equal(unix.IPPROTO_ICMPV6)})
@@ -85,7 +87,7 @@ func (s *Sources) addRules() {
 	c := s.t.hook("prerouting", nftables.ChainTypeFilter, nftables.ChainHookPrerouting, nftables.ChainPriorityRaw)
 	c.rule("other interfaces", nil, notIn(s.ports, port), pass)
 	if s.targets != nil {
-		// When nft(8) reads the rules back, it tests the type of the packet behind a tag.
+		// The last rule is not enough: after nft(8) has read the rules back, they match the packet behind a tag.
 		c.rule("VLAN tags", nil, etherType.is(0x81, 0x00), refuse)
 		c.rule("service VLAN tags", nil, etherType.is(0x88, 0xa8), refuse)
 	}
@@ -114,8 +116,8 @@ func (s *Sources) Close() { s.t.Close() }
 // Watch opens a watcher of the table, in the namespace of the calling thread.
 func (s *Sources) Watch() (*nft.Watcher, error) { return nft.WatchTable(byte(s.t.Family), s.t.Name) }
 
-// Try returns the reason why the table cannot be written; see [table.Try].
-func (s *Sources) Try() error { return s.t.Try() }
+// Wrote reports whether Keep may have changed the table.
+func (s *Sources) Wrote() bool { return s.wrote }
 
 // Restrict sets the addresses of one interface.
 func (s *Sources) Restrict(port string, addrs []netip.Addr) error {
@@ -145,7 +147,9 @@ func (s *Sources) Keep(want func() map[string][]netip.Addr) error {
 		if len(wanted) > 0 {
 			err = s.ensure()
 		}
-		return except(all, wanted), except(wanted, all), err
+		out, in = except(all, wanted), except(wanted, all)
+		s.wrote = s.wrote || len(out)+len(in) > 0
+		return out, in, err
 	})
 }
 
@@ -164,6 +168,10 @@ func (s *Sources) ensure() error {
 	if inForce, err := s.t.inForce(); inForce || err != nil {
 		return err
 	}
+	if err := s.t.Try(); errors.Is(err, errors.ErrUnsupported) {
+		return err
+	}
+	s.wrote = true
 	if err := s.declareTargets(); err != nil {
 		return err
 	}

@@ -8,6 +8,7 @@ import (
 
 // The table shows which addresses each pod may use.
 func ExampleGuard_Table() {
-	fmt.Println("nft list table bridge", guard.Guard{Network: "pods"}.Table())
+	g := guard.Guard{Network: "pods"}
+	fmt.Println("nft list table bridge", g.Table())
 	// Output: nft list table bridge cnikit_sources_pods
 }

@@ -3,12 +3,15 @@ package guard
 import (
 	"cmp"
 	"net/netip"
+	"sync"
 )
 
-// A Guard names the tables of one network. Its methods work in the network namespace of the calling thread. If the kernel lacks a
+// A Guard names the tables of one network. Its methods are safe for concurrent use, and work in the network namespace of the calling thread. If the kernel lacks a
 // part of nftables, their errors match [errors.ErrUnsupported].
 type Guard struct {
 	Network string // as in policy.Config; default "cnikit"
+
+	watchers sync.Map // of Watch, by Link.Bridged
 }
 
 // A Link is the node's end of a pod.
@@ -19,4 +22,4 @@ type Link struct {
 }
 
 // Table returns the name of the tables with the addresses: one of the family bridge, and one of the family inet for routed links.
-func (g Guard) Table() string { return "cnikit_sources_" + cmp.Or(g.Network, "cnikit") }
+func (g *Guard) Table() string { return "cnikit_sources_" + cmp.Or(g.Network, "cnikit") }

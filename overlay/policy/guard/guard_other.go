@@ -12,16 +12,16 @@ import (
 var errUnsupported = fmt.Errorf("the guard of addresses needs Linux: %w", errors.ErrUnsupported)
 
 // Restrict is not supported on this platform.
-func (g Guard) Restrict(Link) error { return errUnsupported }
+func (g *Guard) Restrict(Link) error { return errUnsupported }
 
 // Keep is not supported on this platform.
-func (g Guard) Keep(func() []Link) error { return errUnsupported }
+func (g *Guard) Keep(func() []Link) error { return errUnsupported }
 
 // Remove is not supported on this platform.
-func (g Guard) Remove() error { return errUnsupported }
+func (g *Guard) Remove() error { return errUnsupported }
 
 // Watch is not supported on this platform.
-func (g Guard) Watch(context.Context, func()) error { return errUnsupported }
+func (g *Guard) Watch(context.Context, func()) error { return errUnsupported }
 
 // Release is not supported on this platform.
-func (g Guard) Release(...netip.Addr) error { return errUnsupported }
+func (g *Guard) Release(...netip.Addr) error { return errUnsupported }
