@@ -5,7 +5,6 @@ import (
 	"errors"
 	"flag"
 	"net"
-	"path/filepath"
 	"slices"
 	"sync"
 	"time"
@@ -18,18 +17,26 @@ import (
 	policykube "github.com/cnikit/cnikit/overlay/policy/kube"
 )
 
-// policyPatience is the time for which an ADD waits for the rules of its pod.
-const policyPatience = 20 * time.Second
+// These are the times for which an ADD waits for the rules of its pod.
+const (
+	policyPatience = 20 * time.Second
+	openPatience   = 300 * time.Millisecond // in a namespace without policies; then the pod starts all the same
+)
 
 func policyFeature() feature {
 	var on bool
+	var routers namespaces
 	return feature{
 		flags: func(f *flag.FlagSet) {
-			f.BoolVar(&on, "network-policy", false, "source kube: enforce NetworkPolicies, with -serve=notices from the first packet of a pod; needs the rights list and watch on pods, namespaces and networkpolicies")
+			f.BoolVar(&on, "network-policy", false, "source kube: enforce NetworkPolicies, from the first packet of a pod; needs the rights list and watch on pods, namespaces and networkpolicies")
+			f.Var(&routers, "network-policy-routers", "`namespaces`, with commas, whose pods route for others: they may send from any address, and so bypass all policies (default: none)")
 		},
 		complete: func(o *options) error {
 			if on && o.source == sourceFile {
 				return errors.New("-network-policy: policies come from the Kubernetes API; use -source kube, or leave it out")
+			}
+			if on {
+				o.serve = append(o.serve, serveGate)
 			}
 			return nil
 		},
@@ -37,7 +44,7 @@ func policyFeature() feature {
 			if !on {
 				return hooks{name: "policies", run: a.removeOldPolicies}, nil
 			}
-			return startPolicies(a)
+			return startPolicies(a, routers)
 		},
 		check: func(context.Context, options) []error {
 			if !on {
@@ -50,7 +57,7 @@ func policyFeature() feature {
 }
 
 func removePolicies(ctx context.Context, o options) error {
-	return policy.Cleanup(ctx, policy.Config{Network: o.network})
+	return errors.Join(policy.Cleanup(ctx, policy.Config{Network: o.network}), removeGate(o))
 }
 
 // removeOldPolicies removes the rules of an earlier agent, which would isolate the next pods with the same addresses.
@@ -65,15 +72,18 @@ func (a *agent) removeOldPolicies(ctx context.Context) error {
 type policies struct {
 	agent    *agent
 	enforcer *policy.Enforcer
+	gate     *gate
 	trouble  error // of the source; guarded by agent.updating
 }
 
-func startPolicies(a *agent) (_ hooks, err error) {
+func startPolicies(a *agent, routers namespaces) (_ hooks, err error) {
 	p := &policies{agent: a}
 	if p.enforcer, err = policy.New(policy.Config{Node: a.opts.node, Network: a.opts.network, Bridge: a.opts.bridge, Log: a.log}); err != nil {
 		return hooks{}, err
 	}
+	p.gate = newGate(a, p.enforcer, routers)
 	return hooks{
+		optional: func() bool { return a.opts.gated() && p.gate.idle() }, files: p.gate.files(), reported: func(report) { nudge(p.gate.reported) },
 		name: "policies", targets: p.enforcer.Targets(), run: p.run, plan: p.plan, podAdded: p.podAdded, podRemoved: p.podRemoved, warnings: p.warnings,
 		collectors: []metrics.Collector{
 			metrics.Func("cnikit_policy_listed", "Whether the first lists of Pods, Namespaces and NetworkPolicies are complete.",
@@ -83,7 +93,7 @@ func startPolicies(a *agent) (_ hooks, err error) {
 }
 
 // follow runs the source.
-func (p *policies) follow(ctx context.Context, onError func(error)) error {
+func (p *policies) follow(ctx context.Context, sink policy.Sink, onError func(error)) error {
 	config, err := kube.Config(p.agent.opts.kubeconfig)
 	if err != nil {
 		return err
@@ -92,7 +102,7 @@ func (p *policies) follow(ctx context.Context, onError func(error)) error {
 	if err != nil {
 		return err
 	}
-	return source.Run(ctx, p.enforcer.Sink())
+	return source.Run(ctx, sink)
 }
 
 // run starts the source after the recorded pods are attached. Otherwise the first update could release a pod whose address is not in
@@ -103,30 +113,31 @@ func (p *policies) run(ctx context.Context) error {
 	case <-ctx.Done():
 		return nil
 	}
+	p.gate.start(ctx)
 	ctx, cancel := context.WithCancel(ctx)
 	watched := make(chan error)
-	go func() {
-		err := p.enforcer.Watch(ctx, p.agent.engine.Trigger)
+	watch := func(run func(context.Context) error) {
+		err := run(ctx)
 		cancel()
 		watched <- err
-	}()
-	err := p.follow(ctx, p.agent.warnOf(&p.trouble))
+	}
+	go watch(func(ctx context.Context) error { return p.enforcer.Watch(ctx, p.agent.engine.Trigger) })
+	go watch(p.gate.run)
+	err := p.follow(ctx, p.gate.sink(), p.agent.warnOf(&p.trouble))
 	cancel()
-	return errors.Join(err, <-watched)
+	return errors.Join(err, <-watched, <-watched)
 }
 
 // plan returns when the source has delivered all objects, or has failed.
 func (p *policies) plan(ctx context.Context) error {
-	records := server.Notices{Dir: filepath.Join(p.agent.opts.remoteDir(), "attachments")}
-	pods, _ := records.Attachments() // run omits unreadable records, too
-	for _, pod := range slices.DeleteFunc(pods, lostLink) {
-		p.attach(pod)
+	if err := p.gate.attach(ctx); err != nil {
+		return err
 	}
 	var following sync.WaitGroup
 	defer following.Wait()
 	ctx, fail := context.WithCancelCause(ctx)
 	defer fail(nil)
-	following.Go(func() { fail(p.follow(ctx, fail)) })
+	following.Go(func() { fail(p.follow(ctx, p.enforcer.Sink(), fail)) })
 	for p.enforcer.Rules() == nil {
 		select {
 		case <-ctx.Done():
@@ -145,19 +156,17 @@ func policyAttachment(pod server.Attachment) policy.Attachment {
 	return a
 }
 
-// attach ignores records from an earlier agent with notices: without the DEL, they would outlast their pods.
-func (p *policies) attach(pod server.Attachment) {
-	if slices.Contains(p.agent.opts.serve, serveNotices) {
-		p.enforcer.Attach(policyAttachment(pod))
-	}
-}
-
 func (p *policies) podAdded(ctx context.Context, pod server.Attachment) error {
-	p.attach(pod)
 	select {
 	case <-p.agent.restored:
 	default:
 		return nil // the pod runs already, under the rules of the earlier agent
+	}
+	if err := p.gate.admit(ctx, pod.Link); err != nil {
+		return cni.Errorf(cni.CodeTryAgain, "%v", err)
+	}
+	if p.agent.opts.gated() && p.gate.isOpen(pod.PodNamespace) {
+		return p.release(ctx, policyAttachment(pod))
 	}
 	p.agent.updating.Lock()
 	trouble := p.trouble
@@ -165,16 +174,26 @@ func (p *policies) podAdded(ctx context.Context, pod server.Attachment) error {
 	if trouble != nil {
 		return cni.Errorf(cni.CodeTryAgain, "the NetworkPolicies of the pod may have changed: %v", trouble)
 	}
-	ctx, cancel := context.WithTimeout(ctx, policyPatience)
+	wait, cancel := context.WithTimeout(ctx, policyPatience)
 	defer cancel()
-	if err := p.enforcer.Wait(ctx, policyAttachment(pod)); err != nil {
+	if err := p.enforcer.Wait(wait, policyAttachment(pod)); err != nil {
 		return cni.Errorf(cni.CodeTryAgain, "%v; see the warnings of the agent", err)
 	}
-	return nil
+	return p.gate.admit(ctx, pod.Link) // the first list of policies may have come meanwhile
 }
 
-func (p *policies) podRemoved(_ context.Context, pod server.Attachment) error {
-	p.enforcer.Detach(policyAttachment(pod).ID)
+// release frees the addresses of a pod without policies from the rules for their earlier owner.
+func (p *policies) release(ctx context.Context, pod policy.Attachment) error {
+	ctx, cancel := context.WithTimeout(ctx, openPatience)
+	defer cancel()
+	if p.enforcer.Rules() != nil && p.enforcer.Wait(ctx, pod) == nil {
+		return nil
+	}
+	return p.gate.release(pod)
+}
+
+func (p *policies) podRemoved(context.Context, server.Attachment) error {
+	p.gate.trigger()
 	return nil
 }
 
@@ -191,5 +210,5 @@ func (p *policies) warnings() (found []string) {
 	if _, err := net.InterfaceByName("kube-ipvs0"); err == nil {
 		found = append(found, "connections through Services bypass the NetworkPolicies of this node, because kube-proxy uses IPVS; use its mode nftables or iptables")
 	}
-	return append(found, texts(p.enforcer.Problems())...)
+	return slices.Concat(found, p.gate.warnings(), texts(p.enforcer.Problems()))
 }

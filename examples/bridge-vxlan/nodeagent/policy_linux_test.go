@@ -140,8 +140,10 @@ func TestPoliciesHoldFromTheFirstPacketAndThroughRestarts(t *testing.T) {
 	require.Contains(t, h.cli(t, exitFindings, "plan", "-bridge=other"), "~ cnikit_policy_cnikit with")
 	h.end(t)
 
-	h.startOn(t, api.apiServer, "-network-policy") // without notices, the records do not count
-	other.reach(t, db.ips[0])
+	h.startOn(t, api.apiServer, "-network-policy") // the records also count without notices
+	h.shows(t, "cat "+h.conflist(), `"gate"`, 1)
+	h.status(t, policiesHold)
+	unchanged("with the gate")
 	h.end(t)
 
 	api.forbidden.Store(true) // a manifest without flag and rights

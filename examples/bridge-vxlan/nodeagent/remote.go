@@ -26,6 +26,7 @@ import (
 const (
 	serveIPAM    = "ipam"
 	serveNotices = "notices"
+	serveGate    = "gate" // notices that only pods with policies wait for; -network-policy adds it
 
 	noticesType = "cnikit-notices" // a built-in delegate of package plugins
 
@@ -82,19 +83,51 @@ func (o options) renderServed(podCIDRs []netip.Prefix, mtu int) ([]byte, error) 
 	if slices.Contains(o.serve, serveNotices) && !o.connect(members, useNotices) {
 		return nil, fmt.Errorf(`-serve=%s: the conflist does not have cnikit-bridge or cnikit-ptp without another "notify"; change the template, or do not serve %[1]s`, serveNotices)
 	}
+	if o.gated() && !o.connect(members, o.useGate) && len(o.serve) == 1 {
+		return conflist, nil // see lacksGate
+	}
 	return json.MarshalIndent(list, "", "  ")
+}
+
+// gated reports whether the plugins decide by the gate. With notices, all pods wait for the agent.
+func (o options) gated() bool {
+	return slices.Contains(o.serve, serveGate) && !slices.Contains(o.serve, serveNotices)
+}
+
+// lacksGate reports whether the template does not have a plugin that can wait for policies.
+func (o options) lacksGate() bool {
+	conflist, err := o.renderServed([]netip.Prefix{netip.MustParsePrefix("192.0.2.0/24")}, 0) // any prefix works
+	return err == nil && !bytes.Contains(conflist, []byte(`"`+noticesType+`"`))
+}
+
+// useGate uses only keys that released plugins accept: after a rollback, a runtime deletes a pod with the conflist of its ADD.
+func (o options) useGate(config map[string]any) bool {
+	if !useNotices(config) {
+		return false
+	}
+	settings := agentSettings(config)
+	settings["gate"] = true
+	if !slices.Contains(o.serve, serveIPAM) {
+		settings["skipMTU"] = true
+	}
+	return true
+}
+
+// agentSettings returns the object "agent" of a plugin, in which a template may set time limits.
+func agentSettings(config map[string]any) map[string]any {
+	settings, ok := config["agent"].(map[string]any)
+	if !ok {
+		settings = map[string]any{}
+		config["agent"] = settings
+	}
+	return settings
 }
 
 // connect adds the socket to each plugin that use has changed, and reports whether there was one.
 func (o options) connect(members []any, use func(config map[string]any) bool) (found bool) {
 	for _, member := range members {
 		if config, _ := member.(map[string]any); use(config) {
-			settings, ok := config["agent"].(map[string]any) // a template may set time limits
-			if !ok {
-				settings = map[string]any{}
-			}
-			settings["socket"] = o.socket()
-			config["agent"], found = settings, true
+			agentSettings(config)["socket"], found = o.socket(), true
 		}
 	}
 	return found
@@ -126,7 +159,7 @@ func (a *agent) servePlugins(ctx context.Context) error {
 	if _, err := os.Stat(a.opts.remoteDir()); err != nil && len(a.opts.serve) == 0 {
 		return nil
 	}
-	notices := &server.Notices{Dir: filepath.Join(a.opts.remoteDir(), "attachments"), Added: a.podAdded, Removed: a.podRemoved, Check: a.podCheck}
+	notices := &server.Notices{Dir: a.opts.recordsDir(), Added: a.podAdded, Removed: a.podRemoved, Check: a.podCheck}
 	s := server.Server{
 		Socket: a.opts.socket(), IPAM: plugin.Plugin().Handler(), Notices: notices, MTU: a.backend.MTU, Ready: a.readyForPods, Log: a.log,
 		Start: func(ctx context.Context) error {
@@ -155,6 +188,9 @@ func (a *agent) servePlugins(ctx context.Context) error {
 
 // needsNotices reports whether a feature may have to protect a pod before its first packet.
 func (a *agent) needsNotices() bool {
+	if a.opts.gated() {
+		return slices.ContainsFunc(a.hooks, func(h hooks) bool { return h.optional != nil && !h.optional() })
+	}
 	return slices.Contains(a.opts.serve, serveNotices) && slices.ContainsFunc(a.hooks, func(h hooks) bool {
 		return h.podAdded != nil && (h.optional == nil || !h.optional())
 	})

@@ -1,0 +1,84 @@
+package policy
+
+import (
+	"context"
+	"fmt"
+	"net/netip"
+
+	"github.com/cnikit/cnikit/internal/nft"
+)
+
+// A Standing is the outcome of the policies for an address of this node. An agent stores it for [Enforcer.Shut].
+type Standing struct {
+	Namespace       string // of the owner; empty: none
+	Ingress, Egress bool   // the address is isolated
+}
+
+// Standing returns the standing of an address. ok is false until the source has delivered all kinds of objects.
+func (e *Enforcer) Standing(a netip.Addr) (s Standing, ok bool) {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	rules := e.want.rules
+	if rules == nil {
+		return s, false
+	}
+	s.Namespace, _ = e.index.owner(a)
+	s.Ingress, s.Egress = rules.isolated[ingress][a] != nil, rules.isolated[egress][a] != nil
+	return s, true
+}
+
+// Shut isolates addresses without exceptions, if the kernel has lost the rules and the source has not delivered the objects for new
+// ones. It reports whether it has done so. Call it repeatedly while [Enforcer.Rules] returns nil.
+func (e *Enforcer) Shut(ctx context.Context, last map[netip.Addr]Standing) (bool, error) {
+	e.mu.Lock() // keeps the first rules of the source behind these
+	defer e.mu.Unlock()
+	if e.want.rules != nil {
+		return false, nil
+	}
+	interim, err := New(e.config)
+	if err != nil {
+		return false, err
+	}
+	c := closedCluster(e.config.Node, last)
+	if len(c.Pods) == 0 {
+		return false, nil
+	}
+	if inForce, err := interim.kernel.inForce(); inForce || err != nil {
+		return false, err
+	}
+	sink := interim.Sink()
+	sink.Namespaces.Replace(nil)
+	sink.Pods.Replace(c.Pods)
+	sink.Policies.Replace(c.Policies)
+	if err := interim.kernel.Apply(ctx, e.config.table(), interim.want, nil); err != nil {
+		return false, fmt.Errorf("close the pods that were isolated: %w", err)
+	}
+	return true, nil
+}
+
+// closedCluster returns a namespace with a pod and a policy for each isolated address.
+func closedCluster(node string, last map[netip.Addr]Standing) (c Cluster) {
+	for a, s := range last {
+		p := Policy{Namespace: a.String()}
+		if s.Ingress {
+			p.Ingress = &Isolation{}
+		}
+		if s.Egress {
+			p.Egress = &Isolation{}
+		}
+		if s.Ingress || s.Egress {
+			c.Policies = append(c.Policies, p)
+			c.Pods = append(c.Pods, Pod{Namespace: p.Namespace, Node: node, Addresses: []netip.Addr{a}})
+		}
+	}
+	return c
+}
+
+// inForce reports whether packets pass rules of the table.
+func (k *kernel) inForce() (found bool, err error) {
+	err = k.inside(func() (err error) {
+		found, err = nft.HasRules(familyINet, k.table(), ingress.String(), egress.String())
+		return err
+	})
+	return found, err
+}
