@@ -45,15 +45,15 @@ func OpenSources(name string, bridged bool) (*Sources, error) {
 	if err != nil {
 		return nil, err
 	}
-	s := &Sources{t: t, ports: t.set("ports", "", false, nftables.TypeIFName)}
+	s := &Sources{t: t, ports: t.set("ports", false, nftables.TypeIFName)}
 	s.ports.KeyByteOrder = binaryutil.NativeEndian // else nft(8) prints empty names
 	for _, f := range families() {
-		s.own = append(s.own, t.set("sources"+f.name, "", false, nftables.TypeIFName, f.address))
+		s.own = append(s.own, t.set("sources"+f.name, false, nftables.TypeIFName, f.address))
 	}
 	if bridged {
 		raw := nftables.TypeInteger
 		raw.Bytes = 16
-		s.targets = t.set("targets6", "", false, nftables.TypeIFName, raw)
+		s.targets = t.set("targets6", false, nftables.TypeIFName, raw)
 		t.needs = "the family bridge of nf_tables, and the module nft_meta_bridge"
 	}
 	s.addRules()
