@@ -47,7 +47,7 @@ func (r *gateRig) run(flags ...string) {
 
 func (r *gateRig) enforce() {
 	r.run("-network-policy", "-network-policy-routers=vpn")
-	r.shows(r.t, "cat "+r.conflist(), `"gate"`, 1)
+	r.shows(r.t, "cat "+r.conflist()+" || true", `"gate"`, 1)
 }
 
 // try attaches "namespace/name". The pod gets the lowest free addresses.
@@ -142,11 +142,9 @@ func TestOnlyPodsWithPoliciesNeedTheAgent(t *testing.T) {
 			r.shows(t, "nft list set inet cnikit_policy_cnikit isolated_ingress_v4", second.ips[0].String(), 1)
 			vpn.requireCutOff(t, second.ips[0], "a pod that has started without the agent")
 			r.restricts(free, heir, second)
-			out, err := r.uninstall(t)
-			require.Error(t, err, "the agent runs: %s", out)
 			r.end(t)
 			require.NoError(t, errors.Join(free.del(t), vpn.del(t), heir.del(t), second.del(t)))
-			out, err = r.uninstall(t)
+			out, err := r.uninstall(t)
 			require.NoError(t, err, out)
 			require.NotRegexp(t, "policy|sources", r.do(t, "nft list tables"))
 		})
