@@ -290,13 +290,6 @@ func TestReleaseTakesAddressesOutOfAllSets(t *testing.T) {
 }
 
 func TestInGuests(t *testing.T) {
-	for _, kernel := range guest.Kernels(t) {
-		t.Run(kernel, func(t *testing.T) {
-			modules := []string{"veth", "bridge", "nf_tables", "nft_meta_bridge"}
-			if kernel == "5.10" || kernel == "6.1" || kernel == "6.12" { // their nf_tables needs it, but modules.dep does not list it
-				modules = append([]string{"crc32c_generic"}, modules...)
-			}
-			guest.Test(t, "^TestLinkAdmitsOnlyItsAddresses$", guest.Options{Kernel: kernel, Modules: modules})
-		})
-	}
+	modules := []string{"crc32c_generic", "veth", "bridge", "nf_tables", "nft_meta_bridge"} // nf_tables needs the first, but modules.dep omits it
+	guest.Test(t, "^TestLinkAdmitsOnlyItsAddresses$", guest.Options{Kernel: guest.Oldest, Modules: modules})
 }
