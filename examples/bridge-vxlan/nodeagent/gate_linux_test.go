@@ -47,7 +47,10 @@ func (r *gateRig) run(flags ...string) {
 
 func (r *gateRig) enforce() {
 	r.run("-network-policy", "-network-policy-routers=vpn")
-	r.shows(r.t, "cat "+r.conflist()+" || true", `"gate"`, 1)
+	require.Eventually(r.t, func() bool {
+		conflist, _ := os.ReadFile(r.conflist())
+		return strings.Contains(string(conflist), `"gate"`)
+	}, patience, step)
 }
 
 // try attaches "namespace/name". The pod gets the lowest free addresses.
@@ -112,6 +115,8 @@ func TestOnlyPodsWithPoliciesNeedTheAgent(t *testing.T) {
 			r := newGateRig(t)
 			if kind == "ptp" {
 				r.put(t, "template", fmt.Sprintf(ptp, r.path("leases")))
+				require.NoError(t, os.MkdirAll(r.path("bin"), 0o755))
+				require.NoError(t, os.Symlink(filepath.Join(r.image, "cnikit-bridge"), r.path("bin", "cnikit-ptp")))
 				r.extra = []string{"-conflist-template", r.path("template")}
 			}
 			r.enforce()
