@@ -458,7 +458,10 @@ func TestRulesReadBack(t *testing.T) {
 				require.False(t, s.arrives(s.outside, s.a, "192.0.2.1"))
 			}
 
-			stateless := func() []string { return slices.Sorted(strings.Lines(s.a.do("nft --stateless list ruleset"))) }
+			stateless := func() []string {
+				// Linux 5.10 repeats the timeout of the set in an element that a packet has added.
+				return slices.Sorted(strings.Lines(strings.ReplaceAll(s.a.do("nft --stateless list ruleset"), " timeout 1m }", " }")))
+			}
 			before := stateless()
 			run(t, s.a.ns, "flush ruleset\n"+s.a.ruleset(), "nft", "-f", "-")
 			require.Equal(t, before, stateless())
