@@ -35,10 +35,13 @@ func (r Rules) equal(o Rules) bool {
 // A Hook is the place of a chain in the path of packets.
 type Hook int
 
-// These are the hooks.
+// These are the hooks. Their chains have the policy accept.
 const (
 	NoHook    Hook = iota // other chains jump to the chain
-	Forward               // with priority 0 and the policy accept
+	Forward               // with priority 0
+	Input                 // after IPVS has taken its packets, and before the translation of sources
+	Output                // with priority 0
+	Bridged               // forward in the family bridge, before br_netfilter, which skips the other chains of priority 0
 	OtherHook             // only read, never written
 )
 
@@ -50,6 +53,7 @@ type Line struct {
 	// A line from [Writer.Read] lacks these fields, and cannot be written.
 	conditions []Condition
 	then       Action
+	target     string // of NewGoto
 }
 
 // digest identifies the expressions of a rule.
@@ -58,6 +62,13 @@ type digest [sha256.Size]byte
 // NewLine returns a rule. The comment has up to 127 bytes.
 func NewLine(comment string, then Action, conditions ...Condition) Line {
 	l := Line{comment: comment, conditions: conditions, then: then}
+	l.digest = l.sum()
+	return l
+}
+
+// NewGoto returns a rule that continues in another chain, and does not return.
+func NewGoto(comment, chain string, conditions ...Condition) Line {
+	l := Line{comment: comment, conditions: conditions, target: chain}
 	l.digest = l.sum()
 	return l
 }
@@ -75,7 +86,8 @@ const (
 // A Field is a value of a packet.
 type Field int
 
-// These are the fields. A rule must check Family before an address, and Protocol before Port and ICMPType.
+// These are the fields. A rule must check Family or EtherType before an address, Protocol before a port and ICMPType, and
+// InLinkType before SourceMAC.
 const (
 	Family Field = iota
 	Protocol
@@ -90,6 +102,12 @@ const (
 	HopLimit
 	Port // of the destination
 	ICMPType
+	SourcePort
+	Direction  // of connection tracking: 1 for a reply
+	InLink     // like OutLink
+	InLinkType // two bytes in the order of the host
+	EtherType
+	SourceMAC
 )
 
 // A Condition is a part of a rule.
@@ -98,6 +116,7 @@ type Condition struct {
 	first, last []byte
 	bits        []byte
 	set         string
+	absent      bool // from the set
 }
 
 // Is matches a field with a value.
@@ -115,6 +134,11 @@ func Has(f Field, bits uint32) Condition {
 
 // In matches if the fields, each padded to four bytes, are a key of the set.
 func In(set string, fields ...Field) Condition { return Condition{fields: fields, set: set} }
+
+// NotIn is the opposite of [In].
+func NotIn(set string, fields ...Field) Condition {
+	return Condition{fields: fields, set: set, absent: true}
+}
 
 // Keys is the content of a set.
 type Keys struct {
@@ -139,12 +163,13 @@ type SetType struct {
 const (
 	typeIPv4 = 7
 	typeIPv6 = 8
+	typeMAC  = 9
 	typePort = 13
 	typeLink = 41
 	typeBits = 6 // of each part of a concatenation
 )
 
-// Of returns the type with keys that consist of addresses, a [Port] after an address, or an [OutLink].
+// Of returns the type with keys that consist of addresses, a port after an address, the name of a link, or a [SourceMAC].
 func (t SetType) Of(fields ...Field) SetType {
 	for _, f := range fields {
 		var key, size uint32
@@ -153,9 +178,11 @@ func (t SetType) Of(fields ...Field) SetType {
 			key, size = typeIPv4, 4
 		case Source6, Dest6:
 			key, size = typeIPv6, 16
-		case Port:
+		case Port, SourcePort:
 			key, size = typePort, 4
-		case OutLink:
+		case SourceMAC:
+			key, size = typeMAC, 6
+		case OutLink, InLink:
 			key, size = typeLink, 16
 		}
 		t.key, t.size = t.key<<typeBits|key, t.size+size

@@ -60,13 +60,29 @@ func (r *Reader) chains(expected ...string) (map[string]Rules, error) {
 
 func hookOf(chain message) Hook {
 	hook := chain.attrs[unix.NFTA_CHAIN_HOOK]
-	switch {
-	case hook == nil:
+	if hook == nil {
 		return NoHook
-	case number(find(hook, unix.NFTA_HOOK_HOOKNUM)) == hookForward && number(find(hook, unix.NFTA_HOOK_PRIORITY)) == 0 && !drops(chain):
-		return Forward
+	}
+	for h := Forward; h < OtherHook && !drops(chain); h++ {
+		at, priority := h.place()
+		if number(find(hook, unix.NFTA_HOOK_HOOKNUM)) == at && number(find(hook, unix.NFTA_HOOK_PRIORITY)) == uint32(priority) {
+			return h
+		}
 	}
 	return OtherHook
+}
+
+// place returns the number of the hook in the kernel, and the priority.
+func (h Hook) place() (at uint32, priority int32) {
+	switch h {
+	case Input:
+		return unix.NF_INET_LOCAL_IN, 99
+	case Output:
+		return unix.NF_INET_LOCAL_OUT, 0
+	case Bridged:
+		return hookForward, -200
+	}
+	return hookForward, 0
 }
 
 func (r *Reader) sets() (map[string]Keys, error) {
@@ -243,8 +259,9 @@ func (h Hook) encode() []byte {
 	if h == NoHook {
 		return nil
 	}
+	at, priority := h.place()
 	return append(attr(unix.NFTA_CHAIN_TYPE, "filter"),
-		nest(unix.NFTA_CHAIN_HOOK, integer(unix.NFTA_HOOK_HOOKNUM, hookForward), integer(unix.NFTA_HOOK_PRIORITY, 0))...)
+		nest(unix.NFTA_CHAIN_HOOK, integer(unix.NFTA_HOOK_HOOKNUM, at), integer(unix.NFTA_HOOK_PRIORITY, uint32(priority)))...)
 }
 
 func (t SetType) encode() []byte {
@@ -267,14 +284,16 @@ func (l Line) encode() (list []byte) {
 	for i, c := range l.conditions {
 		list = append(list, c.encode(l.then == Dispatch && i == len(l.conditions)-1)...)
 	}
-	code := int32(nfAccept)
-	switch l.then {
-	case Dispatch:
+	then := decision(nfAccept)
+	switch {
+	case l.target != "":
+		then = decision(nftGoto, attr(unix.NFTA_VERDICT_CHAIN, l.target)...)
+	case l.then == Dispatch:
 		return list
-	case Drop:
-		code = nfDrop
+	case l.then == Drop:
+		then = decision(nfDrop)
 	}
-	return append(list, expr("immediate", integer(unix.NFTA_IMMEDIATE_DREG, unix.NFT_REG_VERDICT), nest(unix.NFTA_IMMEDIATE_DATA, decision(code)))...)
+	return append(list, expr("immediate", integer(unix.NFTA_IMMEDIATE_DREG, unix.NFT_REG_VERDICT), nest(unix.NFTA_IMMEDIATE_DATA, then))...)
 }
 
 func (c Condition) encode(dispatch bool) (list []byte) {
@@ -290,6 +309,9 @@ func (c Condition) encode(dispatch bool) (list []byte) {
 		var result []byte
 		if dispatch {
 			result = integer(unix.NFTA_LOOKUP_DREG, unix.NFT_REG_VERDICT)
+		}
+		if c.absent {
+			result = integer(unix.NFTA_LOOKUP_FLAGS, unix.NFT_LOOKUP_F_INV)
 		}
 		return append(list, expr("lookup", attr(unix.NFTA_LOOKUP_SET, c.set), integer(unix.NFTA_LOOKUP_SREG, first), result)...)
 	case c.bits != nil:
@@ -323,6 +345,12 @@ func (f Field) load(register uint32) []byte {
 		HopLimit:   {"payload", network, 7, 1},
 		Port:       {"payload", transport, 2, 2},
 		ICMPType:   {"payload", transport, 0, 1},
+		SourcePort: {"payload", transport, 0, 2},
+		Direction:  {name: "ct", key: unix.NFT_CT_DIRECTION},
+		InLink:     {name: "meta", key: unix.NFT_META_IIFNAME},
+		InLinkType: {name: "meta", key: unix.NFT_META_IIFTYPE},
+		EtherType:  {name: "meta", key: unix.NFT_META_PROTOCOL},
+		SourceMAC:  {"payload", unix.NFT_PAYLOAD_LL_HEADER, 6, 6},
 	}[f]
 	if from.size == 0 { // ct numbers its attributes like meta
 		return expr(from.name, integer(unix.NFTA_META_DREG, register), integer(unix.NFTA_META_KEY, from.key))

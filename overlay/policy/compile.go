@@ -6,6 +6,7 @@ import (
 	"maps"
 	"net/netip"
 	"slices"
+	"strconv"
 )
 
 // A Cluster has all objects that affect the rules of a node.
@@ -33,7 +34,16 @@ const fewAddresses = 512
 func (x *index) compile() *Rules {
 	next := &Rules{isolated: x.rules.isolated, groups: maps.Clone(x.rules.groups), refused: x.rules.refused}
 	if x.stale {
-		next = x.isolate()
+		x.classify()
+	}
+	if x.stale || x.tallies > 0 {
+		refused := x.admit()
+		if !slices.Equal(refused, x.rules.refused) {
+			x.stale, x.troubled = true, true
+		}
+		if x.stale {
+			next = x.isolate(refused)
+		}
 	}
 	many := len(x.dirty) > fewAddresses
 	slices.SortFunc(x.dirty, netip.Addr.Compare)
@@ -51,154 +61,121 @@ func (x *index) compile() *Rules {
 	if x.stale || !maps.Equal(next.groups, x.rules.groups) {
 		x.rules = next
 	}
-	x.stale, x.dirty = false, nil
+	x.stale, x.dirty, x.tallies = false, nil, 0
 	return x.rules
 }
 
-// These are the limits of one namespace on one node. Without them, the author of a policy could exhaust the memory of the node, or
-// block the transaction for all namespaces.
-const (
-	maxGroups = 500
-	maxGrants = 20000
-)
-
-func newRules() *Rules {
-	return &Rules{isolated: [directions]map[netip.Addr]*chain{{}, {}}, groups: map[string]*group{}}
+// A class has the local addresses that get the same chain in one direction.
+type class struct {
+	direction direction
+	drafts    []*draft // of the policies with exceptions for it
+	pod       *Pod     // any of them, for its named ports
+	addresses []netip.Addr
 }
 
-// isolate returns the chains of the local pods. The groups do not have their pods yet.
-func (x *index) isolate() *Rules {
-	r, addresses := newRules(), map[string][]netip.Addr{}
+// classify finds the policies of each isolated address, and the number of exceptions that each policy adds to the chains.
+func (x *index) classify() {
+	known, classes := x.drafts, map[string]*class{}
+	x.drafts = map[*Policy]*draft{}
+	draftOf := func(p *Policy) *draft {
+		if x.drafts[p] == nil {
+			if x.drafts[p] = known[p]; known[p] == nil {
+				x.drafts[p] = newDraft(p)
+			}
+			x.drafts[p].exceptions = 0
+		}
+		return x.drafts[p]
+	}
 	for a := range x.local {
-		namespace, _ := x.owner(a)
-		addresses[namespace] = append(addresses[namespace], a)
-	}
-	for namespace, local := range addresses {
-		part := x.isolateSome(local, true)
-		if part == nil {
-			part, r.refused = x.isolateSome(local, false), append(r.refused, namespace)
-		}
-		maps.Copy(r.groups, part.groups)
+		namespace, pod := x.owner(a)
 		for d := range directions {
-			maps.Copy(r.isolated[d], part.isolated[d])
-		}
-	}
-	return r
-}
-
-// isolateSome returns nil if the exceptions exceed the limits.
-func (x *index) isolateSome(addresses []netip.Addr, exceptions bool) *Rules {
-	r, chains, grants := newRules(), map[string]*chain{}, 0
-	for d := range directions {
-		for _, a := range addresses {
-			namespace, pod := x.owner(a)
-			c := r.chainOf(pod, d, x.policies[namespace], exceptions)
-			if c == nil {
+			policies, isolated := selecting(x.policies[namespace], pod, d)
+			if !isolated {
 				continue
 			}
-			if chains[c.name] == nil {
-				chains[c.name], grants = c, grants+len(c.grants)
+			c := &class{direction: d, pod: pod}
+			for _, p := range policies {
+				c.drafts = append(c.drafts, draftOf(p))
 			}
-			if grants > maxGrants || len(r.groups) > maxGroups {
-				return nil
-			}
-			r.isolated[d][a] = chains[c.name]
+			key := c.key(namespace)
+			classes[key] = cmp.Or(classes[key], c)
+			classes[key].addresses = append(classes[key].addresses, a)
 		}
 	}
-	return r
+	x.classes = slices.Collect(maps.Values(classes))
+	for _, c := range x.classes {
+		for _, d := range c.drafts {
+			d.exceptions += d.count(c.direction, c.pod)
+		}
+	}
 }
 
-// chainOf returns nil for a pod that is not isolated. A nil pod has unknown labels, so each policy may select it.
-//
-// Only this function decides how policies combine. A tier of policies for the whole cluster belongs before or after these grants.
-func (r *Rules) chainOf(pod *Pod, d direction, policies map[string]*Policy, exceptions bool) *chain {
-	var grants []grant
-	isolated := false
+// selecting returns the policies with exceptions for a pod, by name. A nil pod has unknown labels, so each policy may select it.
+func selecting(policies map[string]*Policy, pod *Pod, d direction) (found []*Policy, isolated bool) {
 	for _, p := range policies {
 		switch {
 		case p.isolation(d) == nil:
 		case pod == nil || p.Pods.validate() != nil:
 			isolated = true
-		case !exceptions:
-			isolated = isolated || p.Pods.matches(pod.Labels)
 		case p.Pods.matches(pod.Labels):
-			isolated = true
-			for _, rule := range p.isolation(d).Allow {
-				grants = append(grants, r.grantsOf(pod, d, rule)...)
+			if isolated = true; len(p.isolation(d).Allow) > 0 {
+				found = append(found, p)
 			}
 		}
 	}
-	if !isolated {
-		return nil
+	slices.SortFunc(found, func(a, b *Policy) int { return cmp.Compare(a.Name, b.Name) })
+	return found, isolated
+}
+
+// key is equal for the addresses of one class.
+func (c *class) key(namespace string) string {
+	key, named := fmt.Appendf(nil, "%v %q", c.direction, namespace), false
+	for _, d := range c.drafts {
+		key = strconv.AppendQuote(key, d.policy.Name)
+		named = named || c.direction == ingress && len(d.named) > 0
 	}
+	if named {
+		key = fmt.Appendf(key, "%#v", c.pod.Ports)
+	}
+	return string(key)
+}
+
+// isolate returns the chains of the local pods. The groups do not have their pods yet.
+func (x *index) isolate(refused []refusal) *Rules {
+	r := &Rules{isolated: [directions]map[netip.Addr]*chain{{}, {}}, groups: map[string]*group{}, refused: refused}
+	for _, c := range x.classes {
+		chain := r.chainOf(c)
+		for _, a := range c.addresses {
+			r.isolated[c.direction][a] = chain
+		}
+	}
+	return r
+}
+
+// chainOf returns the chain of a class, and adds the groups that it needs.
+//
+// Only this function decides how policies combine. A tier of policies for the whole cluster belongs before or after these grants.
+func (r *Rules) chainOf(c *class) *chain {
+	var grants []grant
+	for _, d := range c.drafts {
+		if !d.admitted {
+			continue
+		}
+		for _, g := range d.grantsFor(c.direction, c.pod) {
+			if grants = append(grants, g); g.group != "" {
+				r.groups[g.group] = d.groups[g.group]
+			}
+		}
+	}
+	grants = sortGrants(grants)
+	return &chain{nameFor(c.direction.String(), fmt.Sprint(grants)), grants}
+}
+
+func sortGrants(grants []grant) []grant {
 	slices.SortFunc(grants, func(a, b grant) int {
 		return cmp.Or(cmp.Compare(a.group, b.group), cmp.Compare(a.protocol, b.protocol), cmp.Compare(a.first, b.first), cmp.Compare(a.last, b.last))
 	})
-	grants = slices.Compact(grants)
-	return &chain{nameFor(d.String(), fmt.Sprint(grants)), grants}
-}
-
-// grantsOf compiles a rule for a pod, and adds the groups that it needs.
-func (r *Rules) grantsOf(pod *Pod, d direction, rule Rule) (grants []grant) {
-	if rule.validate() != nil {
-		return nil
-	}
-	peers := newQuery(pod.Namespace, rule.Peers)
-	var ports []Port
-	if len(rule.Ports) == 0 {
-		ports = []Port{{}}
-	}
-	for _, p := range rule.Ports {
-		switch {
-		case p.Name == "":
-			ports = append(ports, p)
-		case d == ingress:
-			for _, number := range pod.numbers(p) {
-				ports = append(ports, Port{Protocol: p.Protocol, Number: number})
-			}
-		default: // each destination has its own number
-			named := peers
-			named.port = p
-			grants = append(grants, grant{group: r.addGroup("ports", &named, &group{query: &named}), protocol: p.Protocol})
-		}
-	}
-	if len(ports) == 0 {
-		return grants
-	}
-	for _, name := range r.groupsOf(peers) {
-		for _, p := range ports {
-			grants = append(grants, grant{name, p.Protocol, p.Number, max(p.Number, p.End)})
-		}
-	}
-	return grants
-}
-
-// groupsOf separates pods from ranges: the kernel changes and searches a set of single addresses in constant time.
-func (r *Rules) groupsOf(q query) (names []string) {
-	if q.all {
-		return []string{""}
-	}
-	if len(q.spans) > 0 {
-		names = append(names, r.addGroup("blocks", &query{spans: q.spans}, &group{spans: q.spans}))
-	}
-	if q.spans = nil; len(q.peers) > 0 {
-		names = append(names, r.addGroup("pods", &q, &group{query: &q}))
-	}
-	return names
-}
-
-// addGroup names a group by its query, so that policies with equal peers share it.
-func (r *Rules) addGroup(kind string, q *query, g *group) string {
-	content := fmt.Appendf(nil, "%v %q %v %q %d", q.all, q.namespace, q.spans, q.port.Name, q.port.Protocol)
-	for _, p := range q.peers {
-		content = fmt.Appendf(content, " pods %q", p.Pods)
-		if p.Namespaces != nil {
-			content = fmt.Appendf(content, " in %q", *p.Namespaces)
-		}
-	}
-	name := nameFor(kind, string(content))
-	r.groups[name] = g
-	return name
+	return slices.Compact(grants)
 }
 
 // numbers returns the sorted numbers of a named port. Several containers of a pod may use a name.
@@ -245,35 +222,61 @@ func (x *index) reaches(q *query, p Peer, namespace string) bool {
 	return (known || len(*p.Namespaces) == 0) && p.Namespaces.matches(labels)
 }
 
-func (x *index) selects(q *query, pod *Pod) bool {
-	return slices.ContainsFunc(q.peers, func(p Peer) bool { return x.reaches(q, p, pod.Namespace) && p.Pods.matches(pod.Labels) })
+// A search is a query within one namespace.
+type search struct {
+	*query
+	selectors []Selector // of the peers that reach the namespace
+}
+
+func (x *index) search(q *query, namespace string) search {
+	s := search{query: q}
+	for _, p := range q.peers {
+		if x.reaches(q, p, namespace) {
+			s.selectors = append(s.selectors, p.Pods)
+		}
+	}
+	return s
+}
+
+// isEmpty reports whether the search cannot find any pod.
+func (s search) isEmpty() bool { return !s.all && len(s.spans) == 0 && len(s.selectors) == 0 }
+
+// appendMembers appends the members that the search has at an address of a pod.
+func (s search) appendMembers(members []netip.AddrPort, pod *Pod, a netip.Addr) []netip.AddrPort {
+	if !s.all && !covers(s.spans, a) && !slices.ContainsFunc(s.selectors, func(s Selector) bool { return s.matches(pod.Labels) }) {
+		return members
+	}
+	if s.port.Name == "" {
+		return append(members, netip.AddrPortFrom(a, 0))
+	}
+	for _, number := range pod.numbers(s.port) {
+		members = append(members, netip.AddrPortFrom(a, number))
+	}
+	return members
 }
 
 // appendMembers appends the members that a query has at an address.
 func (x *index) appendMembers(members []netip.AddrPort, q *query, a netip.Addr) []netip.AddrPort {
 	_, pod := x.owner(a)
-	if pod == nil || !q.all && !covers(q.spans, a) && !x.selects(q, pod) {
+	if pod == nil {
 		return members
 	}
-	if q.port.Name == "" {
-		return append(members, netip.AddrPortFrom(a, 0))
-	}
-	for _, number := range pod.numbers(q.port) {
-		members = append(members, netip.AddrPortFrom(a, number))
-	}
-	return members
+	return x.search(q, pod.Namespace).appendMembers(members, pod, a)
 }
 
 // fill returns the group of a query.
 func (x *index) fill(q *query) *group {
 	var members []netip.AddrPort
 	for namespace, pods := range x.pods {
-		if !q.all && len(q.spans) == 0 && !slices.ContainsFunc(q.peers, func(p Peer) bool { return x.reaches(q, p, namespace) }) {
+		s := x.search(q, namespace)
+		if s.isEmpty() {
 			continue
 		}
 		for _, pod := range pods {
 			for _, a := range pod.Addresses {
-				members = x.appendMembers(members, q, a)
+				if more := s.appendMembers(members, pod, a); len(more) > len(members) && x.attached[a] == nil && x.claims[a][0] == pod {
+					members = more
+				}
 			}
 		}
 	}

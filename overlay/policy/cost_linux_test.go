@@ -70,7 +70,7 @@ func BenchmarkEvent(b *testing.B) {
 		contender{"policy", toggle(r, sink.Policies, c.Policies[50])})
 }
 
-// BenchmarkTrackedFlows measures the isolation and release of a pod on a node with 50,000 connections.
+// BenchmarkTrackedFlows measures the attachment of an isolated pod to the address of another, on a node with 50,000 connections.
 func BenchmarkTrackedFlows(b *testing.B) {
 	r, c := newRig(b).wire(), shop()
 	r.enforce(c)
@@ -81,8 +81,10 @@ func BenchmarkTrackedFlows(b *testing.B) {
 	for port := range uint16(50000) {
 		r.must(unix.Sendto(p.fd, nil, 0, sockaddr(p.to.Addr(), port+1)))
 	}
-	step := toggle(r, r.Sink().Pods, c.Pods[db])
-	compare(b, 1, contender{"local", func(int) { step(0); step(1) }})
+	compare(b, 1, contender{"local", func(round int) {
+		r.Attach(Attachment{ID: "sandbox", Namespace: "x", Name: fmt.Sprint(round), Addresses: addressesOf(db)})
+		r.settle()
+	}})
 }
 
 func toggle[T any](r *rig, sink Objects[T], object T) func(int) {

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"maps"
 	"net/netip"
 	"slices"
 	"sync"
@@ -21,9 +22,17 @@ type Config struct {
 	NetNS   string // path of the network namespace of the rules; default: the namespace of the process
 
 	// Bridge names the bridge that joins the pods; leave it empty only if the node routes between them. While any pod is isolated,
-	// the enforcer keeps net.bridge.bridge-nf-call-iptables and -ip6tables at 1, which needs the module br_netfilter, and drops
-	// broadcast, multicast and link-local packets between pods, except for ARP and neighbour discovery.
+	// the enforcer keeps net.bridge.bridge-nf-call-iptables and -ip6tables at 1, which needs the module br_netfilter, and sets the
+	// same options of the bridge. It drops the broadcast, multicast and link-local packets between an isolated pod and other pods,
+	// except for ARP and neighbour discovery.
 	Bridge string
+
+	// OwnNode applies the policies for egress also to connections from a pod to this node, such as to the kubelet. Connections that
+	// the node opens always pass.
+	OwnNode bool
+
+	// OnProblems is called when the result of [Enforcer.Problems] has changed, while [Enforcer.Watch] runs. It may be nil.
+	OnProblems func()
 
 	Log *slog.Logger // nil discards
 }
@@ -55,6 +64,9 @@ type Enforcer struct {
 	have    layout        // last read or written
 	failure error         // of the last write, or of a later read that failed
 	changed chan struct{} // closed with the next change of these fields
+
+	problems []error
+	news     chan struct{} // has a value after a change of problems
 }
 
 // New checks the configuration and returns an enforcer. It does no I/O.
@@ -64,7 +76,8 @@ func New(c Config) (*Enforcer, error) {
 	}
 	c.Log = cmp.Or(c.Log, slog.New(slog.DiscardHandler))
 	e := &Enforcer{config: c, index: newIndex(c.Node), missing: []string{"pods", "namespaces", "policies"}, changed: make(chan struct{})}
-	e.kernel = &kernel{Config: c, report: e.record}
+	e.news = make(chan struct{}, 1)
+	e.kernel = &kernel{Config: c, desired: e.Rules, report: e.record}
 	e.table = reconcile.NewTable("policy rules", e.kernel, reconcile.TableOptions[string, layout]{
 		Equal: layout.equal, Format: func(table string, l layout) string {
 			elements := 0
@@ -80,8 +93,14 @@ func New(c Config) (*Enforcer, error) {
 // Targets returns the targets for the engine.
 func (e *Enforcer) Targets() []reconcile.Target { return []reconcile.Target{e.table} }
 
-// Watch calls trigger, usually [reconcile.Engine.Trigger], when another program changes the table. It returns nil when ctx ends.
+// Watch calls trigger, usually [reconcile.Engine.Trigger], when another program changes the tables or the sysctls of br_netfilter. It
+// returns nil when ctx ends.
 func (e *Enforcer) Watch(ctx context.Context, trigger func(...reconcile.Target)) error {
+	var announcing sync.WaitGroup
+	defer announcing.Wait()
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	announcing.Go(func() { e.announce(ctx) })
 	err := e.kernel.watch(ctx, func() { trigger(e.table) })
 	if errors.Is(err, errors.ErrUnsupported) { // a kernel without nftables, which the engine reports
 		<-ctx.Done()
@@ -92,6 +111,18 @@ func (e *Enforcer) Watch(ctx context.Context, trigger func(...reconcile.Target))
 	return fmt.Errorf("watch nftables: %w", err)
 }
 
+// announce calls OnProblems until ctx ends. It has a goroutine of its own, so that the function may use the enforcer.
+func (e *Enforcer) announce(ctx context.Context) {
+	for e.config.OnProblems != nil {
+		select {
+		case <-ctx.Done():
+			return
+		case <-e.news:
+			e.config.OnProblems()
+		}
+	}
+}
+
 // Rules returns the desired rules, or nil until the source has delivered all kinds of objects.
 func (e *Enforcer) Rules() *Rules {
 	e.mu.Lock()
@@ -99,24 +130,34 @@ func (e *Enforcer) Rules() *Rules {
 	return e.want.rules
 }
 
-// Problems returns the errors of [Policy.Validate] for all policies, and an error for each namespace whose rules on this node
-// exceed the limits, sorted.
+// Problems returns the errors of [Policy.Validate] for all policies, and an error for each policy that has lost its exceptions
+// because it exceeds the limits of this node, sorted.
 func (e *Enforcer) Problems() (problems []error) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	for _, policies := range e.index.policies {
-		for _, p := range policies {
-			if err := p.Validate(); err != nil {
-				problems = append(problems, err)
-			}
-		}
+	return slices.Clone(e.problems)
+}
+
+// noteProblems updates the problems after a change of the index.
+func (e *Enforcer) noteProblems() {
+	if !e.index.troubled {
+		return
 	}
-	for _, namespace := range e.index.rules.refused {
-		problems = append(problems, fmt.Errorf("the policies of namespace %s allow nothing on this node: they need more than %d sets of peers or %d exceptions; merge or remove rules",
-			namespace, maxGroups, maxGrants))
+	e.index.troubled = false
+	problems := slices.Collect(maps.Values(e.index.invalid))
+	for _, r := range e.index.rules.refused {
+		problems = append(problems, r.problem())
 	}
-	slices.SortFunc(problems, func(a, b error) int { return cmp.Compare(a.Error(), b.Error()) })
-	return problems
+	byText := func(a, b error) int { return cmp.Compare(a.Error(), b.Error()) }
+	slices.SortFunc(problems, byText)
+	if slices.CompareFunc(problems, e.problems, byText) == 0 {
+		return
+	}
+	e.problems = problems
+	select {
+	case e.news <- struct{}{}:
+	default:
+	}
 }
 
 // A Sink receives the objects of a cluster from a source.
@@ -179,13 +220,22 @@ func (e *Enforcer) change(do func()) {
 	do()
 	close(e.changed)
 	e.changed = make(chan struct{})
+	defer e.noteProblems()
+	touched := e.index.touched
+	e.index.touched = nil
 	if len(e.missing) > 0 {
 		return
 	}
-	if rules := e.index.compile(); rules != e.want.rules {
-		e.want = e.want.next(rules, e.config.Bridge)
-		e.table.Replace(map[string]layout{e.config.table(): e.want})
+	rules := e.index.compile()
+	if rules == e.want.rules {
+		return
 	}
+	first := e.want.rules == nil // the pods of the first rules run already
+	e.want = e.want.next(rules, e.config)
+	if !first {
+		e.want.follow(touched, e.have.epoch)
+	}
+	e.table.Replace(map[string]layout{e.config.table(): e.want})
 }
 
 // record stores the outcome of a read or write for Wait.
@@ -206,7 +256,8 @@ type Attachment struct {
 
 // Attach assigns addresses to a pod before the source reports them, and overrides other pods that still list them. Until the source
 // has delivered the pod, each policy of its namespace isolates it without exceptions. After a restart, attach the running pods before
-// you start the source.
+// you start the source. Later, call it before the first packet of the pod: if the pod is isolated for ingress, the enforcer forgets
+// the connections that were opened from an address that had another owner, or none.
 func (e *Enforcer) Attach(a Attachment) { e.change(func() { e.index.attach(a) }) }
 
 // Detach undoes Attach. An unknown ID has no effect.
@@ -245,7 +296,7 @@ func (e *Enforcer) undelivered(a Attachment) error {
 }
 
 func (e *Enforcer) unwritten(a Attachment, revision uint64) error {
-	written := e.have.revision >= revision || e.have.Equal(e.want.Ruleset)
+	written := e.have.revision >= revision || e.have.epoch == e.want.epoch && !e.have.astray && e.have.Equal(e.want.Ruleset)
 	if !written || e.have.bypassed && slices.ContainsFunc(plain(a.Addresses), e.want.rules.isolates) {
 		return cmp.Or(e.failure, errors.New("the engine has not written the rules yet"))
 	}

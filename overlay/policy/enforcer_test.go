@@ -148,23 +148,6 @@ func TestAttachedPodIsClosedUntilItArrives(t *testing.T) {
 	require.False(t, e.Rules().admits(web, db), "the rights of the former owner end")
 }
 
-func TestLimitsAffectOnlyTheirNamespace(t *testing.T) {
-	groups, grants := []Rule{{}}, []Rule{{}, {}}
-	for i := range maxGrants {
-		if grants[1].Ports = append(grants[1].Ports, Port{Protocol: TCP, Number: uint16(i)}); i <= maxGroups {
-			groups = append(groups, Rule{Peers: []Peer{{Pods: app(fmt.Sprint(i))}}})
-		}
-	}
-	for _, rules := range [][]Rule{groups, grants} {
-		c := shop()
-		c.Pods[other].Namespace, c.Policies = "y", append(c.Policies, Policy{Namespace: "y", Ingress: &Isolation{rules}})
-		e := enforcerOf(t, c)
-		require.False(t, e.Rules().admits(web, other))
-		require.True(t, e.Rules().admits(web, db))
-		require.Contains(t, fmt.Sprint(e.Problems()), "namespace y allow nothing")
-	}
-}
-
 func TestManyChangesAtOnce(t *testing.T) {
 	c := large(400)
 	e := enforcerOf(t, c)

@@ -21,12 +21,19 @@ type index struct {
 	rules *Rules       // of the last compile
 	dirty []netip.Addr // their groups may have changed since
 	stale bool         // the chains may have changed since
+
+	ledger
+	classes  []*class            // of the local pods
+	invalid  map[[2]string]error // by namespace and name of the policy
+	troubled bool                // the invalid or refused policies may have changed
+	touched  map[netip.Addr]bool // the local addresses that have changed; true if an attachment gave it to another pod
 }
 
 func newIndex(node string) *index {
 	return &index{
 		node: node, pods: namespaced[Pod]{}, policies: namespaced[Policy]{}, namespaces: map[string]Labels{},
 		claims: map[netip.Addr][]*Pod{}, attached: map[netip.Addr]*Attachment{}, local: map[netip.Addr]bool{}, last: map[string]*Pod{}, rules: &Rules{},
+		invalid: map[[2]string]error{},
 	}
 }
 
@@ -83,10 +90,18 @@ func (x *index) touch(a netip.Addr) {
 	}
 	if _, pod := x.owner(a); x.attached[a] != nil || pod != nil && pod.Node == x.node {
 		x.local[a], x.stale = true, true
+		x.note(a, false)
 	} else if x.local[a] {
 		delete(x.local, a)
 		x.stale = true
 	}
+}
+
+func (x *index) note(a netip.Addr, inherited bool) {
+	if x.touched == nil {
+		x.touched = map[netip.Addr]bool{}
+	}
+	x.touched[a] = x.touched[a] || inherited
 }
 
 func (x *index) touchPod(p *Pod) {
@@ -117,6 +132,7 @@ func (x *index) setPod(p Pod) {
 	}
 	x.deletePod(p)
 	x.pods.set(p.Namespace, p.Name, &p)
+	x.tally(&p, +1)
 	for _, a := range p.Addresses {
 		x.claims[a] = append(x.claims[a], &p)
 		slices.SortFunc(x.claims[a], precedence)
@@ -135,6 +151,7 @@ func (x *index) deletePod(p Pod) {
 		}
 	}
 	x.pods.delete(p.Namespace, p.Name)
+	x.tally(old, -1)
 	for _, a := range old.Addresses {
 		if x.claims[a] = slices.DeleteFunc(x.claims[a], func(p *Pod) bool { return p == old }); len(x.claims[a]) == 0 {
 			delete(x.claims, a)
@@ -161,12 +178,12 @@ func (x *index) replacePods(all []Pod) {
 func (x *index) setNamespace(n Namespace) {
 	if old, known := x.namespaces[n.Name]; !known || old != n.Labels {
 		x.deleteNamespace(n)
-		x.namespaces[n.Name] = n.Labels
+		x.retally(n.Name, func() { x.namespaces[n.Name] = n.Labels })
 	}
 }
 
 func (x *index) deleteNamespace(n Namespace) {
-	delete(x.namespaces, n.Name)
+	x.retally(n.Name, func() { delete(x.namespaces, n.Name) })
 	for a, attachment := range x.attached {
 		if attachment.Namespace == n.Name {
 			x.touch(a)
@@ -189,10 +206,17 @@ func (x *index) replaceNamespaces(all []Namespace) {
 func (x *index) setPolicy(p Policy) {
 	x.deletePolicy(p)
 	x.policies.set(p.Namespace, p.Name, &p)
+	if err := p.Validate(); err != nil {
+		x.invalid[[2]string{p.Namespace, p.Name}], x.troubled = err, true
+	}
 }
 
 func (x *index) deletePolicy(p Policy) {
 	x.policies.delete(p.Namespace, p.Name)
+	if key := [2]string{p.Namespace, p.Name}; x.invalid[key] != nil {
+		delete(x.invalid, key)
+		x.troubled = true
+	}
 	for a := range x.local {
 		if namespace, _ := x.owner(a); x.stale || namespace == p.Namespace {
 			x.stale = true
@@ -203,12 +227,25 @@ func (x *index) deletePolicy(p Policy) {
 
 func (x *index) replacePolicies(all []Policy) {
 	x.policies, x.stale = namespaced[Policy]{}, true
+	x.invalid, x.troubled = map[[2]string]error{}, true
 	for _, p := range all {
 		x.setPolicy(p)
 	}
 }
 
+// belongs reports whether the pod of an attachment is the owner of an address already.
+func (x *index) belongs(a netip.Addr, to Attachment) bool {
+	if old := x.attached[a]; old != nil {
+		return old.Namespace == to.Namespace && old.Name == to.Name
+	}
+	_, pod := x.owner(a)
+	return pod != nil && pod.Namespace == to.Namespace && pod.Name == to.Name
+}
+
 func (x *index) attach(attachment Attachment) {
+	for _, a := range plain(attachment.Addresses) {
+		x.note(a, !x.belongs(a, attachment))
+	}
 	x.detach(attachment.ID)
 	for _, a := range plain(attachment.Addresses) {
 		x.attached[a] = &attachment

@@ -4,10 +4,11 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net"
+	"maps"
 	"net/netip"
 	"slices"
 	"sync"
+	"time"
 
 	"github.com/cnikit/cnikit/internal/netns"
 	"github.com/cnikit/cnikit/internal/nft"
@@ -15,8 +16,8 @@ import (
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-// Cleanup removes the table of c.Network in c.NetNS, which ends all isolation. A missing table is not an error. The settings of
-// br_netfilter stay, because kube-proxy needs them, too.
+// Cleanup removes the tables of c.Network in c.NetNS, which ends all isolation, and with them the options nf_call_iptables and
+// nf_call_ip6tables of c.Bridge. A missing table is not an error. The sysctls of br_netfilter stay, because kube-proxy needs them, too.
 func Cleanup(ctx context.Context, c Config) error {
 	if err := (&kernel{Config: c}).Delete(ctx, c.table(), layout{}); !errors.Is(err, errors.ErrUnsupported) {
 		return err
@@ -24,13 +25,21 @@ func Cleanup(ctx context.Context, c Config) error {
 	return nil
 }
 
-// kernel is the store of the table.
+// kernel is the store of the tables.
 type kernel struct {
 	Config
-	report func(layout, error) // after each read, and around each write
+	desired func() *Rules
+	report  func(layout, error) // after each read, and around each write
 
-	mu     sync.Mutex
-	writer *nft.Writer // watch ignores its commits; nil unless watch runs
+	mu      sync.Mutex
+	writer  *nft.Writer // watch ignores its commits; nil unless watch runs
+	epoch   uint64      // of the last write
+	guarded bool        // the last read or write left the bridge with its sysctls
+
+	doors    doors // of the pods in located
+	located  *Rules
+	doorSets map[string]nft.Keys // last read or written
+	portless bool                // the kernel refuses the table of the family bridge
 }
 
 var _ reconcile.Store[string, layout] = (*kernel)(nil)
@@ -38,9 +47,13 @@ var _ reconcile.Store[string, layout] = (*kernel)(nil)
 // Observe implements [reconcile.Store].
 func (k *kernel) Observe(context.Context) (map[string]layout, error) {
 	var have layout
+	rules := k.desired()
 	err := k.open(func(w *nft.Writer) (err error) {
 		have.Ruleset, err = w.Read()
+		have.epoch = k.epoch
 		have.bypassed = have.filtersBridge() && !bridgesCallRules()
+		have.astray = !k.observeDoors(have.Sets, rules)
+		k.guarded = have.filtersBridge() && !have.bypassed
 		return err
 	})
 	k.report(have, err)
@@ -58,59 +71,82 @@ func (k *kernel) Apply(_ context.Context, _ string, want layout, observed *layou
 	}
 	k.report(layout{revision: have.revision, bypassed: have.bypassed}, nil) // the content is unknown during the write
 	err := k.open(func(w *nft.Writer) error {
-		before, err := update(w, have.Ruleset, want.Ruleset)
-		if err != nil {
+		var unlocated, bypassed error
+		if observed == nil || have.astray || want.epoch != k.epoch || !sameIsolation(k.located, want.rules) {
+			unlocated = k.closeDoors(want.rules) // first, because the table of an older version closes the whole bridge until the update
+		}
+		sets := k.doors.sets()
+		if err := update(w, withSets(have.Ruleset, k.doorSets), withSets(want.Ruleset, sets)); err != nil {
 			return err
 		}
 		if want.filtersBridge() && (have.bypassed || !have.filtersBridge()) {
-			err = makeBridgesCallRules()
+			bypassed = k.makeBridgesCallRules(have.filtersBridge())
+		}
+		if err := k.disinherit(w, want.heirs); err != nil {
+			k.Log.Warn("a pod may receive replies for the previous owner of its address", "error", err)
 		}
 		have = want
-		have.bypassed = err != nil
-		if err := revoke(w, want.rules, want.redirected(before)); err != nil {
-			k.Log.Warn("connections from before a policy stay open", "error", err)
-		}
-		return err
+		have.bypassed = bypassed != nil
+		k.epoch, k.doorSets, k.guarded = want.epoch, sets, have.filtersBridge() && !have.bypassed
+		return errors.Join(bypassed, unlocated)
 	})
 	k.report(have, err)
 	return err
 }
 
-// Delete implements [reconcile.Store].
-func (k *kernel) Delete(context.Context, string, layout) error { return k.open((*nft.Writer).Remove) }
+func sameIsolation(a, b *Rules) bool {
+	return a != nil && maps.Equal(a.isolated[ingress], b.isolated[ingress]) && maps.Equal(a.isolated[egress], b.isolated[egress])
+}
 
-// update writes the difference, and returns the previous content. After a change by another program it reads the table again, and as
-// the last resort replaces it.
-func update(w *nft.Writer, have, want nft.Ruleset) (nft.Ruleset, error) {
+// withSets returns a copy of a table with another content in some of its sets.
+func withSets(r nft.Ruleset, sets map[string]nft.Keys) nft.Ruleset {
+	r.Sets = maps.Clone(r.Sets)
+	for name, keys := range sets {
+		if _, exists := r.Sets[name]; exists {
+			r.Sets[name] = keys
+		}
+	}
+	return r
+}
+
+// Delete implements [reconcile.Store].
+func (k *kernel) Delete(context.Context, string, layout) error {
+	return k.open(func(w *nft.Writer) error {
+		if have, _ := w.Read(); have.Active { // otherwise the options are not ours
+			k.setBridgeOptions(false)
+		}
+		if err := w.Remove(); err != nil {
+			return err
+		}
+		return k.openPorts((*nft.Writer).Remove)
+	})
+}
+
+// update writes the difference. After a change by another program it reads the table again, and as the last resort replaces it.
+func update(w *nft.Writer, have, want nft.Ruleset) error {
 	if w.Update(have, want) == nil {
-		return have, nil
+		return nil
 	}
 	have, err := w.Read()
 	if err != nil || w.Update(have, want) == nil {
-		return have, err
-	}
-	return have, w.Update(nft.Ruleset{}, want)
-}
-
-// revoke forgets the denied connections of some addresses. They began before the policy, or with an earlier owner of the address.
-func revoke(w *nft.Writer, r *Rules, of map[netip.Addr]bool) error {
-	if len(of) == 0 {
-		return nil
-	}
-	addresses, err := net.InterfaceAddrs()
-	if err != nil {
 		return err
 	}
-	node := map[netip.Addr]bool{}
-	for _, a := range addresses {
-		if p, err := netip.ParsePrefix(a.String()); err == nil {
-			node[p.Addr()] = true
+	return w.Update(nft.Ruleset{}, want)
+}
+
+// disinherit forgets the connections that the previous owners of addresses have opened. Their replies would pass as long as the new
+// owner may connect to the server itself. The rules judge all other packets without this.
+func (k *kernel) disinherit(w *nft.Writer, heirs []heir) error {
+	addresses := map[netip.Addr]bool{}
+	for _, h := range heirs {
+		if h.epoch > k.epoch {
+			addresses[h.address] = true
 		}
 	}
-	return w.Forget(func(f nft.Flow) bool {
-		own := node[f.From] || node[f.To.Addr()] || f.From.IsLoopback()
-		return !own && (of[f.From] || of[f.To.Addr()]) && !r.Allows(Protocol(f.Protocol), f.From, f.To)
-	})
+	if len(addresses) == 0 {
+		return nil
+	}
+	return w.Forget(func(f nft.Flow) bool { return addresses[f.From] })
 }
 
 // CheckBridges returns an error if the kernel cannot pass the packets of a bridge to the rules. It does not change anything.
@@ -142,21 +178,60 @@ func bridgesCallRules() bool {
 	})
 }
 
-func makeBridgesCallRules() error {
+// makeBridgesCallRules sets the sysctls. It logs a change if they had been set before.
+func (k *kernel) makeBridgesCallRules(again bool) error {
 	c, err := nl.Open()
 	if err != nil {
 		return err
 	}
 	defer c.Close()
 	for _, key := range bridgeSettings() {
-		if _, err := c.SetSysctl(key, "1"); err != nil {
+		changed, err := c.SetSysctl(key, "1")
+		if err != nil {
 			return fmt.Errorf("policies do not hold between the pods of this node: %w; load the module br_netfilter, and set the value", err)
+		}
+		if changed && again {
+			k.Log.Warn("another program has switched off a sysctl that policies need; it is 1 again", "sysctl", key)
 		}
 	}
 	return nil
 }
 
-// watch calls changed at its start, and after each change of the table by another program, until ctx ends.
+// setBridgeOptions makes the bridge call the rules whatever the sysctls say, or ends this. The sysctls suffice if it fails.
+func (k *kernel) setBridgeOptions(on bool) {
+	c, err := nl.Open()
+	if err != nil {
+		return
+	}
+	defer c.Close()
+	if k.Bridge != "" {
+		_ = c.SetBridgeNetfilter(k.Bridge, on)
+	}
+}
+
+// patrolInterval is the time between two looks at the sysctls and at the table of the family bridge.
+const patrolInterval = time.Second
+
+// patrol calls changed when another program has changed one of them, until ctx ends.
+func (k *kernel) patrol(ctx context.Context, changed func()) {
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-time.After(time.Until(time.Now().Truncate(patrolInterval).Add(patrolInterval))): // together with the watcher
+		}
+		intact := true
+		_ = k.open(func(*nft.Writer) error { // the next observation reports the error
+			intact = !k.guarded || bridgesCallRules() && k.portsAreClosed(k.doors)
+			return nil
+		})
+		if !intact {
+			changed()
+		}
+	}
+}
+
+// watch calls changed at its start, and after each change of the tables or sysctls by another program, until ctx ends.
 func (k *kernel) watch(ctx context.Context, changed func()) error {
 	var w *nft.Writer
 	var watcher *nft.Watcher
@@ -176,6 +251,9 @@ func (k *kernel) watch(ctx context.Context, changed func()) error {
 	defer w.Close()
 	k.use(w)
 	defer k.use(nil)
+	var patrolling sync.WaitGroup
+	defer patrolling.Wait()
+	patrolling.Go(func() { k.patrol(ctx, changed) })
 	watcher.Run(ctx, changed)
 	return nil
 }

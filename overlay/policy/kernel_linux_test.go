@@ -19,7 +19,7 @@ import (
 	"github.com/cnikit/cnikit/internal/testenv"
 )
 
-func tableFor(c Cluster) layout { return layout{}.next(Compile("here", c), "br0") }
+func tableFor(c Cluster) layout { return layout{}.next(Compile("here", c), Config{Bridge: "br0"}) }
 
 // skeleton returns all objects but the elements. A rule that is written again has another handle.
 func (r *rig) skeleton() []nft.Object {
@@ -132,7 +132,8 @@ func TestEditedRulesAreRepaired(t *testing.T) {
 		{"@isolated_ingress_v4 drop", "@isolated_egress_v4 drop"},
 		{"@isolated_ingress_v4 drop", "!= @isolated_ingress_v4 drop"},
 		{"daddr @isolated_ingress_v4", "saddr @isolated_ingress_v4"},
-		{"established,related", "established,related,new"},
+		{"ct state related", "ct state related,new"},
+		{"ct direction reply", "ct direction original"},
 	} {
 		require.Contains(t, saved, edit[0])
 		repaired("flush ruleset\n" + strings.Replace(saved, edit[0], edit[1], 1))

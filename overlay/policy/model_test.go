@@ -163,6 +163,12 @@ func (m *model) isolation() *Isolation {
 		return p
 	}
 	allow := &Isolation{some(m, 3, func() Rule { return Rule{some(m, 3, peer), some(m, 2, port)} })}
+	if m.IntN(8) == 0 { // enough rules with equal ports to be merged
+		same := some(m, 2, port)
+		for range fewRules + 1 {
+			allow.Allow = append(allow.Allow, Rule{append(some(m, 1, peer), peer())[pick(m, 0, 0, 0, 0, 0, 0, 0, 1):], same})
+		}
+	}
 	return pick(m, nil, allow, allow)
 }
 
@@ -248,7 +254,7 @@ func TestRulesEqualTheNaiveEvaluator(t *testing.T) {
 			m.step(e.Sink())
 			rules := Compile("here", m.cluster())
 			require.Equal(t, rules.String(), e.Rules().String(), "seed %d", seed)
-			require.True(t, layout{}.next(rules, "").equal(e.want), "seed %d", seed)
+			require.True(t, layout{}.next(rules, Config{}).Equal(e.want.Ruleset), "seed %d", seed)
 			for _, c := range all {
 				want := m.allows(c)
 				if rules.Allows(c.protocol, c.from, c.to) != want {

@@ -3,6 +3,7 @@ package policy
 import (
 	"context"
 	"fmt"
+	"log/slog"
 	"net/netip"
 	"runtime"
 	"sync"
@@ -13,6 +14,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/internal/guest"
+	"github.com/cnikit/cnikit/internal/nft"
 	"github.com/cnikit/cnikit/internal/testenv"
 )
 
@@ -23,7 +25,7 @@ func TestPacketsFollowTheNaiveEvaluator(t *testing.T) {
 }
 
 func followModel(t *testing.T, seed, steps int, protocols ...Protocol) {
-	r := newRig(t).wire(protocols...)
+	r := newRig(t, ownNode).wire(protocols...)
 	m := newModel(seed, r.Sink())
 	for range steps {
 		for range 4 {
@@ -31,7 +33,21 @@ func followModel(t *testing.T, seed, steps int, protocols ...Protocol) {
 		}
 		r.settle()
 		r.require(connections(protocols...), m.allows)
+		r.require(connectionsToNode(protocols...), m.allows)
 	}
+}
+
+func connectionsToNode(protocols ...Protocol) (all []connection) {
+	for host := range localHosts {
+		for family, gateway := range gatewaysOf(host) {
+			for _, protocol := range protocols {
+				for _, port := range ports {
+					all = append(all, connection{protocol, addressesOf(host)[family], netip.AddrPortFrom(gateway, port)})
+				}
+			}
+		}
+	}
+	return all
 }
 
 func TestInGuests(t *testing.T) {
@@ -41,7 +57,7 @@ func TestInGuests(t *testing.T) {
 			if kernel == "6.1" || kernel == "6.12" { // their nf_tables needs it, but modules.dep does not list it
 				modules = append([]string{"crc32c_generic"}, modules...)
 			}
-			guest.Test(t, "^(TestGuestSCTP|TestUpdatesDoNotReplaceTheTable|TestReusedAddress)$", guest.Options{Kernel: kernel, Modules: append(modules, "br_netfilter", "sctp")})
+			guest.Test(t, "^(TestGuestSCTP|TestUpdatesDoNotReplaceTheTable|TestReusedAddress|TestOwnNode|TestOnlyIsolatedPodsLoseMulticast|TestOpenConnectionsFollowTheRules|TestBridgeSettingsAreRepaired)$", guest.Options{Kernel: kernel, Modules: append(modules, "br_netfilter", "sctp")})
 			if i == 0 {
 				guest.Test(t, "^TestGuestWithoutBridgeNetfilter$", guest.Options{Kernel: kernel, Modules: modules})
 			}
@@ -154,26 +170,68 @@ func TestReusedAddress(t *testing.T) {
 	for _, p := range ended {
 		require.False(t, p.answered(silence), p)
 	}
-	r.Sink().Pods.Delete(c.Pods[web]) // from now on, only connection tracking passes its packets
-	r.settle()
 	for _, p := range kept {
 		require.True(t, p.answered(patience), p)
 	}
 }
 
+// The replies of a server would pass, because the new owner may connect to it.
+func TestNewOwnerDoesNotInheritConnections(t *testing.T) {
+	r, c := newRig(t).wire(), shop()
+	c.Policies[0].Egress, c.Pods[db].Addresses = nil, nil
+	r.enforce(c)
+	attach := func(name string) {
+		pod := podAt(db, "db")
+		pod.Name, pod.Addresses = name, nil
+		r.Sink().Pods.Set(pod)
+		pod.Addresses = addressesOf(db)
+		r.Attach(attachmentOf(pod))
+		r.must(r.Wait(t.Context(), attachmentOf(pod)))
+	}
+	attach("first")
+	talks := r.talks(addressesOf(db), addressesOf(outside), closedPort)
+	attach("first")
+	r.hear(talks, true)
+	attach("second") // with the same rules
+	for _, talk := range talks {
+		require.False(t, talk.passes(server, silence))
+	}
+}
+
+// A lines receives the records of a logger.
+type lines chan string
+
+func (l lines) Write(p []byte) (int, error) {
+	l <- string(p)
+	return len(p), nil
+}
+
 func TestBridgeSettingsAreRepaired(t *testing.T) {
-	r := newRig(t).wire(TCP, UDP)
+	log := make(lines, 10)
+	r := newRig(t, func(c *Config) { c.Log = slog.New(slog.NewTextHandler(log, nil)) }).wire(TCP, UDP)
 	r.must(r.node.Do(CheckBridges))
-	for _, key := range bridgeSettings() {
+	r.enforce(shop())
+	set := func(key string) {
 		_, err := r.conn(r.node).SetSysctl(key, "0")
 		r.must(err)
-		r.engine.Trigger()
-		r.enforce(shop())
-		require.Eventually(t, func() (on bool) {
-			return r.node.Do(func() error { on = bridgesCallRules(); return nil }) == nil && on
-		}, patience, silence)
-		r.reach(false, addressesOf(other), addressesOf(db), dbPort)
 	}
+	for _, key := range bridgeSettings() {
+		set(key)
+		require.Eventually(t, func() bool { return len(log) > 0 }, patience, silence)
+		require.Contains(t, <-log, key)
+		value, err := r.conn(r.node).Sysctl(key)
+		r.must(err)
+		require.Equal(t, "1", value)
+	}
+	r.stop()
+	for _, key := range bridgeSettings() {
+		set(key)
+	}
+	r.reach(false, addressesOf(other), addressesOf(db), dbPort) // by the options of the bridge
+
+	r.must(Cleanup(t.Context(), r.config))
+	r.must(r.kernel.open(func(w *nft.Writer) error { return w.Update(nft.Ruleset{}, tableFor(shop()).Ruleset) }))
+	r.reach(true, addressesOf(other), addressesOf(db), dbPort) // Cleanup has reset them
 }
 
 // Each update moves the database to another chain, while a neighbour sends denied packets.

@@ -33,11 +33,12 @@ const (
 type rig struct {
 	testing.TB
 	*Enforcer
-	node   *netns.NS
-	at     map[netip.Addr]*netns.NS
-	engine *reconcile.Engine
-	stop   func()
-	port   uint16 // the last source port; a reused one could match a tracked connection
+	node    *netns.NS
+	at      map[netip.Addr]*netns.NS
+	engine  *reconcile.Engine
+	stop    func()
+	options []func(*Config)
+	port    uint16 // the last source port; a reused one could match a tracked connection
 }
 
 func (r *rig) must(errs ...error) {
@@ -59,9 +60,14 @@ func (r *rig) conn(ns *netns.NS) *nl.Conn {
 	return c
 }
 
-func newRig(t testing.TB) *rig {
+func ownNode(c *Config) { c.OwnNode = true }
+
+// routed gives each local host a link of its own in place of a port, like the plugin ptp.
+func routed(c *Config) { c.Bridge = "" }
+
+func newRig(t testing.TB, options ...func(*Config)) *rig {
 	testenv.NetAdmin(t)
-	r := &rig{TB: t, at: map[netip.Addr]*netns.NS{}, port: 1024}
+	r := &rig{TB: t, at: map[netip.Addr]*netns.NS{}, port: 1024, options: options}
 	r.node = r.namespace()
 	r.start()
 	return r
@@ -70,7 +76,11 @@ func newRig(t testing.TB) *rig {
 // start runs a new enforcer. Its engine observes the kernel only after events.
 func (r *rig) start() {
 	var err error
-	r.Enforcer, err = New(Config{Node: "here", Bridge: "br0", NetNS: r.node.Path()})
+	config := Config{Node: "here", Bridge: "br0", NetNS: r.node.Path()}
+	for _, change := range r.options {
+		change(&config)
+	}
+	r.Enforcer, err = New(config)
 	r.must(err)
 	r.engine, err = reconcile.New(reconcile.Options{Targets: r.Targets(), Resync: -1, Coalesce: -1, BackoffMin: time.Millisecond, BackoffMax: 50 * time.Millisecond})
 	r.must(err)
@@ -138,7 +148,8 @@ func (r *rig) wire(protocols ...Protocol) *rig {
 	}
 	var bridge *netlink.Bridge
 	for host := range hosts {
-		if host%localHosts == 0 {
+		bridged := r.config.Bridge != "" || host >= localHosts
+		if host%localHosts == 0 && bridged {
 			bridge = &netlink.Bridge{LinkAttrs: netlink.LinkAttrs{Name: fmt.Sprint("br", host), HardwareAddr: net.HardwareAddr{2, 0, 0, 0, 0, byte(host)}}}
 			r.must(node.AddLink(bridge))
 			r.configure(node, bridge, append(gatewaysOf(host), linkLocalOf(-1)))
@@ -148,7 +159,14 @@ func (r *rig) wire(protocols ...Protocol) *rig {
 		r.must(pod.AddLink(eth0))
 		port, err := node.Link(name)
 		r.must(err)
-		r.must(node.SetMaster(port, bridge), node.SetBridgePort(port, nl.BridgePort{Hairpin: true}), node.SetUp(port))
+		if bridged {
+			r.must(node.SetMaster(port, bridge), node.SetBridgePort(port, nl.BridgePort{Hairpin: true}), node.SetUp(port))
+		} else {
+			r.configure(node, port, append(gatewaysOf(host), linkLocalOf(-1)))
+			for _, a := range addressesOf(host) {
+				r.must(node.AddRoute(&netlink.Route{LinkIndex: port.Attrs().Index, Dst: netlink.NewIPNet(a.AsSlice())}))
+			}
+		}
 		r.configure(pod, eth0, append(addressesOf(host), linkLocalOf(host)))
 		for _, gateway := range gatewaysOf(host) {
 			r.must(pod.AddRoute(&netlink.Route{Gw: gateway.AsSlice()}))

@@ -13,7 +13,7 @@ import (
 type Rules struct {
 	isolated [directions]map[netip.Addr]*chain
 	groups   map[string]*group // by name
-	refused  []string          // the namespaces above the limits
+	refused  []refusal         // sorted
 }
 
 type direction int
@@ -31,6 +31,9 @@ type chain struct {
 	name   string
 	grants []grant
 }
+
+// allowsAll reports whether the chain has an exception for all addresses and protocols. The order of grants puts it first.
+func (c *chain) allowsAll() bool { return len(c.grants) > 0 && c.grants[0] == grant{} }
 
 // A grant allows connections with the members of a group.
 type grant struct {
@@ -62,8 +65,9 @@ func nameFor(kind, content string) string {
 	return fmt.Sprintf("%s_%x", kind, sum[:12])
 }
 
-// Allows reports whether the policies of this node's pods allow a new connection. A connection between two nodes must pass the
-// rules of both. Connections between a pod and its own node are not subject to the rules.
+// Allows reports whether the policies of this node's pods allow a connection. A connection between two nodes must pass the
+// rules of both. Connections from a node to its pods are not subject to the rules, and those from a pod to its node only with
+// [Config].OwnNode.
 func (r *Rules) Allows(protocol Protocol, from netip.Addr, to netip.AddrPort) bool {
 	passes := func(c *chain, peer netip.Addr) bool {
 		return c == nil || slices.ContainsFunc(c.grants, func(g grant) bool {
@@ -78,6 +82,8 @@ func (r *Rules) Allows(protocol Protocol, from netip.Addr, to netip.AddrPort) bo
 func (r *Rules) isolates(a netip.Addr) bool {
 	return r.isolated[ingress][a] != nil || r.isolated[egress][a] != nil
 }
+
+func (r *Rules) isolatesAny() bool { return len(r.isolated[ingress])+len(r.isolated[egress]) > 0 }
 
 // String lists the isolated addresses with their exceptions, and then the groups of peers. The names are the same in the kernel.
 func (r *Rules) String() string {

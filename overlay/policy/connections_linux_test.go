@@ -1,0 +1,303 @@
+package policy
+
+import (
+	"fmt"
+	"net/netip"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/internal/nft"
+	"github.com/cnikit/cnikit/internal/nl"
+)
+
+// These are the ends of a talk.
+const (
+	client = iota
+	server
+)
+
+// A talk is a UDP connection on which each end can send first.
+type talk struct {
+	name  string
+	fds   [2]int
+	peers [2]unix.Sockaddr
+	mark  byte
+}
+
+// talk opens a connection to a server, through front if that differs. The server must not have another socket for the client.
+func (r *rig) talk(from netip.Addr, front, to netip.AddrPort) *talk {
+	r.Helper()
+	r.port++
+	t := &talk{name: fmt.Sprint(from, " > ", to)}
+	t.fds = [2]int{r.socket(r.at[from], UDP, from, r.port), r.socket(r.at[to.Addr()], UDP, to.Addr(), to.Port())}
+	t.peers = [2]unix.Sockaddr{sockaddr(front.Addr(), front.Port()), sockaddr(from, r.port)}
+	for _, fd := range t.fds {
+		r.must(unix.SetNonblock(fd, true))
+		r.Cleanup(func() { _ = unix.Close(fd) })
+	}
+	r.hear([]*talk{t}, true)
+	return t
+}
+
+func (r *rig) talks(from, to []netip.Addr, port uint16) (all []*talk) {
+	r.Helper()
+	for i, a := range to {
+		all = append(all, r.talk(from[i], netip.AddrPortFrom(a, port), netip.AddrPortFrom(a, port)))
+	}
+	return all
+}
+
+// passes reports whether a datagram of one end arrives, from the address that the other end expects.
+func (t *talk) passes(from int, within time.Duration) bool {
+	t.mark++
+	data := make([]byte, 1)
+	for began := time.Now(); time.Since(began) < within; {
+		_ = unix.Sendto(t.fds[from], []byte{t.mark}, 0, t.peers[from])
+		for time.Sleep(time.Millisecond); ; {
+			_, sender, err := unix.Recvfrom(t.fds[1-from], data, 0)
+			if err != nil {
+				break
+			}
+			if data[0] == t.mark && sender.(*unix.SockaddrInet6).Addr == t.peers[1-from].(*unix.SockaddrInet6).Addr {
+				return true
+			}
+		}
+	}
+	return false
+}
+
+func waitFor(arrival bool) time.Duration {
+	if arrival {
+		return patience
+	}
+	return silence
+}
+
+// hear requires an outcome for the packets of both ends.
+func (r *rig) hear(talks []*talk, open bool) {
+	r.Helper()
+	for _, t := range talks {
+		require.Equal(r, open, t.passes(client, waitFor(open)), "%s, from the client", t.name)
+		require.Equal(r, open, t.passes(server, waitFor(open)), "%s, from the server", t.name)
+	}
+}
+
+// The policy is for ingress alone, so the server may connect to the client.
+func TestOpenConnectionsFollowTheRules(t *testing.T) {
+	r, c := newRig(t).wire(), shop()
+	c.Policies[0].Egress, c.Policies[0].Ingress.Allow[0].Ports = nil, []Port{{Protocol: UDP, Number: 300, End: 301}}
+	r.enforce(c)
+	talks := slices.Concat(r.talks(addressesOf(web), addressesOf(db), 300), r.talks(addressesOf(farWeb), addressesOf(db), 301))
+	terminating := slices.Clone(c.Pods)
+	terminating[web].Terminating, terminating[farWeb].Terminating = true, true
+	r.Sink().Pods.Set(terminating...)
+	r.settle()
+	r.hear(talks, true)
+
+	r.Sink().Pods.Set(podAt(web, "other"), podAt(farWeb, "other")) // only the peers change
+	r.settle()
+	r.hear(talks, false)
+	r.enforce(c)
+	for _, talk := range talks {
+		require.True(t, talk.passes(server, patience), talk.name)
+	}
+}
+
+// The Service is gone at the end, so only the entries of connection tracking can translate the packets.
+func TestDeniedConnectionsKeepTheirTranslation(t *testing.T) {
+	r, c := newRig(t).wire(), shop()
+	r.run("nft", `table inet proxy {
+		chain pre { type nat hook prerouting priority -100; udp dport 80 dnat ip to 10.0.1.2:255; udp dport 80 dnat ip6 to [fd00:1::2]:255; }
+		chain post { type nat hook postrouting priority 100; }
+	}`)
+	r.enforce(c)
+	var talks []*talk
+	for i, front := range []string{"10.96.0.1:80", "[fd00:96::1]:80"} {
+		talks = append(talks, r.talk(addressesOf(web)[i], netip.MustParseAddrPort(front), netip.AddrPortFrom(addressesOf(db)[i], dbPort)))
+	}
+	r.run("nft", "flush chain inet proxy pre")
+	r.Sink().Policies.Replace([]Policy{{Namespace: "x", Ingress: &Isolation{}}})
+	r.settle()
+	r.hear(talks, false)
+	r.enforce(c)
+	r.hear(talks, true)
+}
+
+// receives reports whether a datagram for a group arrives at a host.
+func (r *rig) receives(from, at netip.Addr, group string, want bool) {
+	r.Helper()
+	r.port++
+	receiver := r.socket(r.at[at], UDP, netip.IPv6Unspecified(), r.port)
+	defer unix.Close(receiver)
+	r.must(unix.SetNonblock(receiver, true), unix.SetsockoptInt(receiver, unix.SOL_IP, unix.IP_MULTICAST_ALL, 1))
+	p := r.dial(connection{UDP, from, netip.AddrPortFrom(netip.MustParseAddr(group), r.port)})
+	defer unix.Close(p.fd)
+	arrived := false
+	for began := time.Now(); !arrived && time.Since(began) < waitFor(want); p.send() {
+		arrived = probe{fd: receiver}.answered(time.Millisecond)
+	}
+	require.Equal(r, want, arrived, "%v > %s at %v", from, group, at)
+}
+
+// anonymous requires an outcome for all packets between two hosts that do not have the addresses of both.
+func (r *rig) anonymous(from, to int, want bool) {
+	r.Helper()
+	v4, v6 := addressesOf(from)[0], addressesOf(from)[1]
+	for _, group := range []string{"10.0.1.255", "255.255.255.255", "224.0.0.1"} {
+		r.receives(v4, addressesOf(to)[0], group, want)
+	}
+	for _, source := range []netip.Addr{v6, linkLocalOf(from)} {
+		r.receives(source, addressesOf(to)[0], "ff02::1", want)
+		r.receives(source, addressesOf(to)[0], linkLocalOf(to).String(), want)
+	}
+	r.receives(linkLocalOf(from), addressesOf(to)[0], addressesOf(to)[1].String(), want)
+}
+
+func TestOnlyIsolatedPodsLoseMulticast(t *testing.T) {
+	r, c := newRig(t).wire(), shop()
+	gone := podAt(db, "db") // its address is not behind any port
+	gone.Name, gone.Addresses = "gone", []netip.Addr{netip.MustParseAddr("10.0.1.99")}
+	c.Pods = append(c.Pods, gone)
+	r.enforce(c)
+	r.anonymous(web, other, true)
+	r.anonymous(other, db, false)
+	r.anonymous(db, other, false)
+
+	c.Policies[0].Egress, c.Policies[0].Ingress = nil, &Isolation{}
+	r.enforce(c)
+	r.anonymous(db, other, true)
+	c.Policies[0].Ingress = &Isolation{[]Rule{{}}}
+	r.enforce(c)
+	r.receives(addressesOf(other)[0], addressesOf(db)[0], "224.0.0.1", true)
+}
+
+func TestPortsAreRepaired(t *testing.T) {
+	r := newRig(t).wire()
+	r.enforce(shop())
+	saved := r.run("nft", "list table bridge cnikit_policy_cnikit")
+	r.run("nft", "delete table bridge cnikit_policy_cnikit")
+	require.Eventually(t, func() bool { return strings.Contains(r.run("nft", "list tables"), "bridge") }, patience, silence)
+	require.Len(t, r.run("nft", "list table bridge cnikit_policy_cnikit"), len(saved))
+
+	node := r.conn(r.node) // a new sandbox has another port, and the same rules
+	port, err := node.Link("port0")
+	r.must(err)
+	r.must(node.SetDown(port), node.SetName(port, "next"))
+	r.Attach(attachmentOf(podAt(db, "db")))
+	r.must(r.Wait(t.Context(), attachmentOf(podAt(db, "db"))))
+	require.Contains(t, r.run("nft", "list set bridge cnikit_policy_cnikit ingress_ports"), `{ "next" }`)
+
+	r.enforce(Cluster{})
+	require.NotContains(t, r.run("nft", "list tables"), "bridge")
+}
+
+func TestOpaquePortsCloseOnlyForALostAddress(t *testing.T) {
+	config, rules := Config{Bridge: "br0", OwnNode: true}, Compile("here", shop())
+	ends := []nl.FarEnd{{Name: "tap", Port: true, Opaque: true}, {Name: "web", Port: true, Addrs: addressesOf(web)}, {Name: "new", Port: true}}
+	require.Equal(t, doors{ports: [directions][]string{{"tap"}, {"tap"}}, links: []string{"br0"}}, config.doorsOf(rules, ends))
+	ends = append(ends, nl.FarEnd{Name: "db", Port: true, Addrs: addressesOf(db), MAC: []byte("abcdef")})
+	require.Equal(t, doors{ports: [directions][]string{{"db"}, {"db"}}, macs: []string{"abcdef"}}, config.doorsOf(rules, ends))
+}
+
+// These are the rules for a kernel without the family bridge.
+func TestWholeBridgeCanBeClosed(t *testing.T) {
+	r := newRig(t).wire()
+	r.enforce(shop())
+	r.stop()
+	r.must(r.kernel.open(func(w *nft.Writer) error {
+		r.must(r.kernel.openPorts((*nft.Writer).Remove))
+		return w.Update(nft.Ruleset{}, withSets(r.want.Ruleset, r.kernel.withoutPorts(r.kernel.doors).sets()))
+	}))
+	r.anonymous(other, db, false)
+}
+
+func TestOwnNode(t *testing.T) {
+	for name, options := range map[string][]func(*Config){"bridge": {ownNode}, "routed": {ownNode, routed}} {
+		t.Run(name, func(t *testing.T) {
+			r, c := newRig(t, options...).wire(TCP, UDP), shop()
+			r.enforce(Cluster{})
+			open := r.talks(addressesOf(db), gatewaysOf(db), 300)
+			probes := r.talks(gatewaysOf(db), addressesOf(db), 300)
+			r.enforce(c)
+			r.hear(open, false)
+			r.hear(probes, true)
+			r.reach(true, gatewaysOf(db), addressesOf(db), closedPort)
+			for host, allowed := range map[int]bool{db: false, web: true} {
+				v4, v6, local := addressesOf(host)[0], addressesOf(host)[1], linkLocalOf(host)
+				r.reach(allowed, addressesOf(host), gatewaysOf(host), dbPort)
+				for _, pair := range [][2]string{
+					{v4.String(), gatewaysOf(outside)[0].String()}, {v6.String(), gatewaysOf(outside)[1].String()},
+					{v4.String(), "10.0.1.255"}, {v4.String(), "224.0.0.1"}, {v6.String(), "ff02::1"}, {v6.String(), "fe80::1"},
+					{local.String(), "ff02::1"}, {local.String(), "fe80::1"}, {local.String(), gatewaysOf(host)[1].String()},
+				} {
+					r.receives(netip.MustParseAddr(pair[0]), gatewaysOf(host)[0], pair[1], allowed)
+				}
+			}
+			c.Policies[0].Egress.Allow = []Rule{{Ports: []Port{{Protocol: UDP, Number: 300}}}}
+			r.enforce(c)
+			r.hear(open, true)
+		})
+	}
+}
+
+func TestOwnNodeBehindAService(t *testing.T) {
+	r, c := newRig(t, ownNode).wire(TCP, UDP), shop()
+	r.run("nft", `table inet proxy { chain pre { type nat hook prerouting priority -100
+		meta l4proto { tcp, udp } th dport 80 dnat ip to 10.0.1.1:255
+		meta l4proto { tcp, udp } th dport 80 dnat ip6 to [fd00:1::1]:255
+	}; }`)
+	front := []netip.Addr{netip.MustParseAddr("10.96.0.1"), netip.MustParseAddr("fd00:96::1")}
+	for port, allowed := range map[uint16]bool{80: false, dbPort: true} {
+		c.Policies[0].Egress = &Isolation{[]Rule{{Ports: []Port{{Protocol: TCP, Number: port}, {Protocol: UDP, Number: port}}}}}
+		r.enforce(c)
+		r.reach(allowed, addressesOf(db), front, 80)
+	}
+}
+
+// Administrators save the ruleset, and a firewall loads it while no agent runs.
+func TestSavedRulesMeanTheSame(t *testing.T) {
+	for seed, options := range [][]func(*Config){{ownNode}, {}, {ownNode, routed}} {
+		r := newRig(t, options...).wire(TCP, UDP)
+		m := newModel(seed, r.Sink())
+		for range min(rounds(t, 2, 8), 20) {
+			for range 6 {
+				m.step(r.Sink())
+			}
+			r.settle()
+			r.stop()
+			saved, file := r.run("nft", "list ruleset"), filepath.Join(t.TempDir(), "ruleset")
+			r.must(os.WriteFile(file, []byte("flush ruleset\n"+saved), 0o600))
+			before := r.read()
+			r.run("nft", "-f", file)
+			require.Equal(t, saved, r.run("nft", "list ruleset"))
+			for name, keys := range r.read().Sets {
+				require.True(t, keys.Type.Ranges || slices.Equal(keys.Items, before.Sets[name].Items), name)
+			}
+			if r.config.Bridge != "" {
+				r.require(connections(TCP, UDP), m.allows)
+			}
+			r.require(connectionsToNode(TCP, UDP), func(c connection) bool { return !r.config.OwnNode || m.allows(c) })
+			r.start()
+			r.enforce(m.cluster())
+		}
+	}
+}
+
+func TestSavedDoorsMeanTheSame(t *testing.T) {
+	r := newRig(t, ownNode).wire()
+	r.enforce(shop())
+	r.stop()
+	r.run("nft", "flush ruleset\n"+r.run("nft", "list ruleset"))
+	r.anonymous(web, other, true)
+	r.anonymous(other, db, false)
+	for host, allowed := range map[int]bool{db: false, web: true} {
+		r.receives(linkLocalOf(host), gatewaysOf(host)[0], "fe80::1", allowed)
+	}
+}

@@ -1,0 +1,210 @@
+package policy
+
+import (
+	"fmt"
+	"maps"
+	"net/netip"
+	"slices"
+
+	"github.com/cnikit/cnikit/internal/nft"
+	"github.com/cnikit/cnikit/internal/nl"
+)
+
+// doors are the links of the isolated pods. The rules need them for the packets whose addresses do not identify a pod: broadcast,
+// multicast and link-local ones. They come from the kernel, so they do not depend on a plugin or on attachments.
+type doors struct {
+	ports   [directions][]string // of the bridge
+	bridges []string             // closed as a whole, because their ports cannot be checked
+
+	// With OwnNode, these identify the pods that are isolated for egress. The input hook sees the bridge in place of its port.
+	links, macs []string
+}
+
+// These are the sets of doors in the table of the family inet.
+const (
+	closedBridges = "closed_bridges"
+	egressLinks   = "egress_links"
+	egressMACs    = "egress_macs"
+)
+
+func (d doors) sets() map[string]nft.Keys {
+	return map[string]nft.Keys{closedBridges: linkSet(d.bridges...), egressLinks: linkSet(d.links...), egressMACs: setOf(nft.SourceMAC, d.macs)}
+}
+
+func setOf(field nft.Field, keys []string) nft.Keys {
+	set := nft.Keys{Type: nft.SetType{}.Of(field)}
+	for _, key := range slices.Compact(slices.Sorted(slices.Values(keys))) {
+		set.Items = append(set.Items, nft.Item{Key: key})
+	}
+	return set
+}
+
+func linkSet(names ...string) nft.Keys {
+	var keys []string
+	for _, name := range names {
+		var padded [16]byte
+		copy(padded[:], name)
+		keys = append(keys, string(padded[:]))
+	}
+	return setOf(nft.OutLink, keys)
+}
+
+// portTable returns the table of the family bridge, the only one that sees ports. It exists only while a port is closed.
+func (d doors) portTable() nft.Ruleset {
+	if len(d.ports[ingress])+len(d.ports[egress]) == 0 {
+		return nft.Ruleset{}
+	}
+	ipv4, ipv6 := nft.Is(nft.EtherType, 0x08, 0x00), nft.Is(nft.EtherType, 0x86, 0xdd)
+	return nft.Ruleset{
+		Active: true,
+		Sets:   map[string]nft.Keys{"ingress_ports": linkSet(d.ports[ingress]...), "egress_ports": linkSet(d.ports[egress]...)},
+		Chains: map[string]nft.Rules{
+			"ports": {Hook: nft.Bridged, Lines: []nft.Line{
+				nft.NewGoto("from isolated pods", "isolated", nft.In("egress_ports", nft.InLink)),
+				nft.NewGoto("to isolated pods", "isolated", nft.In("ingress_ports", nft.OutLink)),
+			}},
+			"isolated": {Lines: []nft.Line{
+				discovery(ipv6, neighbourSolicitation),
+				line("broadcast and multicast", nft.Drop, ipv4, isMulticast()),
+				line("broadcast and multicast", nft.Drop, ipv6, isMulticast()),
+				line("from link-local addresses", nft.Drop, ipv6, isLinkLocal(nft.Source6)),
+				line("to link-local addresses", nft.Drop, ipv6, isLinkLocal(nft.Dest6)),
+			}},
+		},
+	}
+}
+
+// doorsOf returns the doors of the isolated pods. While an isolated address is not behind any known link, it may be behind each port
+// that the kernel cannot see through, so these ports are closed, too.
+func (c Config) doorsOf(r *Rules, ends []nl.FarEnd) (found doors) {
+	for d, chains := range r.isolated {
+		closed := func(a netip.Addr) bool { return chains[a] != nil && !chains[a].allowsAll() }
+		lost := maps.Clone(chains)
+		for _, end := range ends {
+			for _, a := range end.Addrs {
+				delete(lost, a)
+			}
+		}
+		anyLost := slices.ContainsFunc(slices.Collect(maps.Keys(lost)), closed)
+		for _, end := range ends {
+			if !slices.ContainsFunc(end.Addrs, closed) && (!end.Opaque || !anyLost) {
+				continue
+			}
+			if end.Port {
+				found.ports[d] = append(found.ports[d], end.Name)
+			}
+			switch {
+			case !c.OwnNode || direction(d) == ingress:
+			case !end.Port:
+				found.links = append(found.links, end.Name)
+			case len(end.MAC) == 6:
+				found.macs = append(found.macs, string(end.MAC))
+			default:
+				found.links = append(found.links, c.Bridge)
+			}
+		}
+	}
+	return found
+}
+
+// locate asks the kernel for the doors.
+func (k *kernel) locate(r *Rules) (doors, error) {
+	if !r.isolatesAny() || k.Bridge == "" && !k.OwnNode {
+		return doors{}, nil
+	}
+	c, err := nl.Open()
+	if err != nil {
+		return doors{}, err
+	}
+	defer c.Close()
+	ends, err := c.FarEnds(k.Bridge)
+	return k.doorsOf(r, ends), err
+}
+
+// withoutPorts returns the doors for a kernel that refuses the table of the family bridge.
+func (k *kernel) withoutPorts(d doors) doors {
+	if d.portTable().Active {
+		d.ports, d.bridges = [directions][]string{}, []string{k.Bridge}
+	}
+	return d
+}
+
+// closeDoors finds the doors of the pods, and writes the table of the family bridge. If it cannot find them, it closes the whole bridge.
+func (k *kernel) closeDoors(r *Rules) error {
+	found, err := k.locate(r)
+	if err != nil {
+		if k.located = nil; k.Bridge != "" {
+			k.doors.bridges, k.doors.links = []string{k.Bridge}, append(k.doors.links, k.Bridge)
+		}
+		return fmt.Errorf("find the links of the isolated pods: %w", err)
+	}
+	if r.isolatesAny() {
+		k.setBridgeOptions(true)
+	}
+	err = k.openPorts(func(w *nft.Writer) error {
+		have, err := w.Read()
+		switch want := found.portTable(); {
+		case err == nil && samePorts(have, want):
+			return nil
+		case want.Active:
+			return update(w, have, want)
+		}
+		return w.Remove()
+	})
+	if err != nil {
+		found = k.withoutPorts(found)
+	}
+	if len(found.bridges) > 0 && !k.portless {
+		k.Log.Warn("all pods of the bridge lose broadcast, multicast and link-local packets; use a kernel with CONFIG_NF_TABLES_BRIDGE", "error", err)
+	}
+	k.doors, k.located, k.portless = found, r, len(found.bridges) > 0
+	return nil
+}
+
+func samePorts(have, want nft.Ruleset) bool {
+	return have.Equal(want) && (have.Chains == nil) == (want.Chains == nil) // a dormant table exists, too
+}
+
+// observeDoors reports whether the kernel has the doors that the rules need. It moves them out of the sets that were read.
+func (k *kernel) observeDoors(sets map[string]nft.Keys, r *Rules) bool {
+	k.doorSets = map[string]nft.Keys{}
+	for name, empty := range (doors{}).sets() {
+		if keys, exists := sets[name]; exists {
+			k.doorSets[name], sets[name] = keys, empty
+		}
+	}
+	if r == nil {
+		return false
+	}
+	want, err := k.locate(r)
+	if k.portless {
+		want = k.withoutPorts(want)
+	}
+	if err != nil || !(nft.Ruleset{Sets: k.doorSets}).Equal(nft.Ruleset{Sets: want.sets()}) || !k.portsAreClosed(want) {
+		k.located = nil
+		return false
+	}
+	k.doors, k.located = want, r
+	return true
+}
+
+// portsAreClosed reports whether the table of the family bridge is as the doors need it.
+func (k *kernel) portsAreClosed(d doors) bool {
+	var have nft.Ruleset
+	err := k.openPorts(func(w *nft.Writer) (err error) {
+		have, err = w.Read()
+		return err
+	})
+	want := d.portTable()
+	return k.portless || err != nil && !want.Active || samePorts(have, want)
+}
+
+// openPorts runs a function with the table of the family bridge. Call it in the network namespace.
+func (k *kernel) openPorts(do func(*nft.Writer) error) error {
+	w, err := nft.WriteTable(familyBridge, k.table())
+	if err != nil {
+		return err
+	}
+	defer w.Close()
+	return do(w)
+}
