@@ -155,7 +155,7 @@ func (k *kernel) closeDoors(r *Rules) error {
 		found = k.withoutPorts(found)
 	}
 	if len(found.bridges) > 0 && !k.portless {
-		k.Log.Warn("all pods of the bridge lose broadcast, multicast and link-local packets; use a kernel with CONFIG_NF_TABLES_BRIDGE", "error", err)
+		k.Log.Warn("all pods of the bridge lose broadcast, multicast and link-local packets; use a kernel with CONFIG_NF_TABLES_BRIDGE, and load the module nft_meta_bridge", "error", err)
 	}
 	k.doors, k.located, k.portless = found, r, len(found.bridges) > 0
 	return nil
