@@ -47,10 +47,10 @@ func (c cost) share(limit cost) (scarcest resource, part float64) {
 // limits grow with the cluster, so that a namespace can always have some lists of all pods.
 func (x *index) limits() (namespace, node cost) {
 	namespace = cost{
-		exceptions: 10_000, peerSets: 1000, elements: 100_000 + 4*x.addresses,
+		exceptions: 5000, peerSets: 1000, elements: 100_000 + 4*x.addresses,
 		comparisons: 10_000_000 + 100*x.addresses + 1000*len(x.namespaces),
 	}
-	return namespace, cost{exceptions: 20_000, peerSets: 3000, elements: 3 * namespace[elements], comparisons: 3 * namespace[comparisons]}
+	return namespace, cost{exceptions: 10_000, peerSets: 3000, elements: 3 * namespace[elements], comparisons: 3 * namespace[comparisons]}
 }
 
 // A refusal is a policy that isolates its pods without exceptions.

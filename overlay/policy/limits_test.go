@@ -46,7 +46,7 @@ func TestRulesWithEqualPortsAreMerged(t *testing.T) {
 
 func TestLimitsConfineThePolicyAtFault(t *testing.T) {
 	for lacking, rules := range map[resource]*Isolation{
-		exceptions: rulesOf(10_001, func(i int) Rule { return Rule{Ports: tcp(i + 1)} }),
+		exceptions: rulesOf(5001, func(i int) Rule { return Rule{Ports: tcp(i + 1)} }),
 		peerSets:   rulesOf(1001, nearlyAll),
 		elements:   rulesOf(400, nearlyAll),
 		comparisons: rulesOf(20_000, func(i int) Rule {
