@@ -208,7 +208,7 @@ func TestOpaquePortsCloseOnlyForALostAddress(t *testing.T) {
 
 // These are the rules for a kernel without the family bridge.
 func TestWholeBridgeCanBeClosed(t *testing.T) {
-	r := newRig(t).wire()
+	r := newRig(t).wire(TCP, UDP)
 	r.enforce(shop())
 	r.stop()
 	r.must(r.kernel.open(func(w *nft.Writer) error {
@@ -216,6 +216,8 @@ func TestWholeBridgeCanBeClosed(t *testing.T) {
 		return w.Update(nft.Ruleset{}, withSets(r.want.Ruleset, r.kernel.withoutPorts(r.kernel.doors).sets()))
 	}))
 	r.anonymous(other, db, false)
+	r.reach(true, addressesOf(web), addressesOf(db), dbPort)
+	r.reach(false, addressesOf(other), addressesOf(db), dbPort)
 }
 
 func TestOwnNode(t *testing.T) {

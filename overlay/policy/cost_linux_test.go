@@ -123,7 +123,7 @@ func BenchmarkPacket(b *testing.B) {
 				prepare(r)
 				return contender{name, r.sender(state == "established")}
 			}
-			all := []contender{node("none", func(*rig) {}), node("queue", (*rig).queue)}
+			all := []contender{node("none", func(*rig) {}), node("queue", (*rig).queue), node("open", func(r *rig) { r.enforce(Cluster{}) })}
 			for _, pods := range []int{100, 5000, 50000} {
 				c, anyPod := large(pods), &Isolation{[]Rule{{[]Peer{{Namespaces: &Selector{}}}, []Port{{Protocol: UDP, Number: dbPort}}}}}
 				c.Pods, c.Policies = append(c.Pods, shop().Pods...), append(c.Policies, Policy{Namespace: "x", Ingress: anyPod, Egress: anyPod})

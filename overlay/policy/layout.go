@@ -147,6 +147,7 @@ func (l layout) next(r *Rules, c Config) layout {
 			add(w.name(pod.name), func() nft.Rules { return r.podChain(w, pod) })
 		}
 	}
+	add(anonymous, anonymousChain)
 	if c.OwnNode {
 		add("to_node", inputChain)
 		add("from_node", outputChain)
@@ -200,17 +201,18 @@ func related() []nft.Line {
 // fixedChain returns the chain that each forwarded packet of the way passes. A packet must pass the chains of both directions.
 func (w way) fixedChain() nft.Rules {
 	if w.replies {
-		return nft.Rules{Lines: slices.Concat(related(), w.verdicts())}
+		return nft.Rules{Lines: w.verdicts()}
 	}
-	lines := []nft.Line{nft.NewGoto("replies", way{w.direction, true}.String(), isReply()), discovery(isIPv6(), neighbourSolicitation)}
-	lines = append(lines, related()...)
+	lines := []nft.Line{nft.NewGoto("replies", way{w.direction, true}.String(), isReply())}
 	if w.direction == ingress {
-		lines = append(lines, anonymous()...)
+		lines = append(lines,
+			line("routed broadcast and multicast", nft.Drop, isMulticast(), nft.In(bridges, nft.OutLink), nft.NotIn(bridges, nft.InLink)),
+			nft.NewGoto("bridges without known ports", anonymous, nft.In(closedBridges, nft.OutLink)))
 	}
 	return nft.Rules{Hook: nft.Forward, Lines: append(lines, w.verdicts()...)}
 }
 
-// verdicts returns the rules that decide by the address of the pod.
+// verdicts returns the rules that decide by the address of the pod. The frequent outcomes come first.
 //
 // The drop is here, with a set of its own, and not at the end of a pod's chain: a packet that is in the hook during a commit may miss
 // a replaced element of the map, or find the new chain still empty.
@@ -218,22 +220,34 @@ func (w way) verdicts() (lines []nft.Line) {
 	for _, f := range families() {
 		pod, _ := w.ends(f)
 		lines = append(lines,
-			line("exceptions of the pod", nft.Dispatch, f.only, nft.In(f.chains(w), pod)),
+			line("not isolated", nft.Accept, f.only, nft.NotIn(f.isolated(w.direction), pod)),
+			line("exceptions of the pod", nft.Dispatch, f.only, nft.In(f.chains(w), pod)))
+	}
+	lines = append(lines, discovery(isIPv6(), neighbourSolicitation))
+	lines = append(lines, related()...)
+	for _, f := range families() {
+		pod, _ := w.ends(f)
+		lines = append(lines,
 			line("a pod to itself", nft.Accept, f.only, nft.Has(nft.Status, statusDNAT), nft.In(f.hairpins(), f.source, f.dest)),
 			line("isolated pods", nft.Drop, f.only, nft.In(f.isolated(w.direction), pod)))
 	}
 	return lines
 }
 
-// anonymous returns the rules for packets whose addresses do not identify the pods, and whose ports the bridge's table cannot check.
-func anonymous() []nft.Line {
-	closed := nft.In(closedBridges, nft.OutLink)
-	return []nft.Line{
-		line("routed broadcast and multicast", nft.Drop, isMulticast(), nft.In(bridges, nft.OutLink), nft.NotIn(bridges, nft.InLink)),
-		line("broadcast and multicast", nft.Drop, isMulticast(), closed),
-		line("from link-local addresses", nft.Drop, isIPv6(), isLinkLocal(nft.Source6), closed),
-		line("to link-local addresses", nft.Drop, isIPv6(), isLinkLocal(nft.Dest6), closed),
-	}
+// anonymous is the name of anonymousChain.
+const anonymous = "anonymous"
+
+// anonymousChain drops the packets whose addresses do not identify the pods, on a bridge whose ports cannot be checked.
+func anonymousChain() nft.Rules {
+	return nft.Rules{Lines: slices.Concat(
+		[]nft.Line{discovery(isIPv6(), neighbourSolicitation)},
+		related(),
+		[]nft.Line{
+			line("broadcast and multicast", nft.Drop, isMulticast()),
+			line("from link-local addresses", nft.Drop, isIPv6(), isLinkLocal(nft.Source6)),
+			line("to link-local addresses", nft.Drop, isIPv6(), isLinkLocal(nft.Dest6)),
+		},
+		way{ingress, false}.verdicts())}
 }
 
 // inputChain applies the policies for egress to the packets for the node itself.
