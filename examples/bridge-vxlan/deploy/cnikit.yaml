@@ -109,6 +109,7 @@ spec:
           args:
             - -source=kube
             - -network-policy
+            - -network-policy-own-node
             - -bin-dir=/opt/cni/bin
             - -conflist-template=/etc/cnikit/conflist.template
           env:

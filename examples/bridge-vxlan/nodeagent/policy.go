@@ -24,11 +24,12 @@ const (
 )
 
 func policyFeature() feature {
-	var on bool
+	var on, ownNode bool
 	var routers namespaces
 	return feature{
 		flags: func(f *flag.FlagSet) {
 			f.BoolVar(&on, "network-policy", false, "source kube: enforce NetworkPolicies, from the first packet of a pod; needs the rights list and watch on pods, namespaces and networkpolicies")
+			f.BoolVar(&ownNode, "network-policy-own-node", false, "with -network-policy: policies for egress also hold for connections from a pod to its own node")
 			f.Var(&routers, "network-policy-routers", "`namespaces`, with commas, whose pods route for others: they may send from any address, and so bypass all policies (default: none)")
 		},
 		complete: func(o *options) error {
@@ -44,7 +45,7 @@ func policyFeature() feature {
 			if !on {
 				return hooks{name: "policies", run: a.removeOldPolicies}, nil
 			}
-			return startPolicies(a, routers)
+			return startPolicies(a, ownNode, routers)
 		},
 		check: func(context.Context, options) []error {
 			if !on {
@@ -57,7 +58,7 @@ func policyFeature() feature {
 }
 
 func removePolicies(ctx context.Context, o options) error {
-	return errors.Join(policy.Cleanup(ctx, policy.Config{Network: o.network}), removeGate(o))
+	return errors.Join(policy.Cleanup(ctx, policy.Config{Network: o.network, Bridge: o.bridge}), removeGate(o))
 }
 
 // removeOldPolicies removes the rules of an earlier agent, which would isolate the next pods with the same addresses.
@@ -76,9 +77,10 @@ type policies struct {
 	trouble  error // of the source; guarded by agent.updating
 }
 
-func startPolicies(a *agent, routers namespaces) (_ hooks, err error) {
+func startPolicies(a *agent, ownNode bool, routers namespaces) (_ hooks, err error) {
 	p := &policies{agent: a}
-	if p.enforcer, err = policy.New(policy.Config{Node: a.opts.node, Network: a.opts.network, Bridge: a.opts.bridge, Log: a.log}); err != nil {
+	config := policy.Config{Node: a.opts.node, Network: a.opts.network, Bridge: a.opts.bridge, OwnNode: ownNode, OnProblems: a.refresh, Log: a.log}
+	if p.enforcer, err = policy.New(config); err != nil {
 		return hooks{}, err
 	}
 	p.gate = newGate(a, p.enforcer, routers)
