@@ -1,6 +1,6 @@
 // Package kube is a source for package overlay/policy: the Pods, Namespaces and NetworkPolicies of a Kubernetes cluster.
 //
-//	source, err := kube.New(config, kube.Options{Log: log})
+//	source, err := kube.New(config, kube.Options{Node: node, Log: log})
 //	…
 //	err = source.Run(ctx, enforcer.Sink())
 //
@@ -10,7 +10,10 @@
 //	- {apiGroups: [""], resources: [pods, namespaces], verbs: [list, watch]}
 //	- {apiGroups: [networking.k8s.io], resources: [networkpolicies], verbs: [list, watch]}
 //
-// The source does not store objects. It requests protobuf, and converts each object as soon as it is decoded, also within a list.
+// With [Options.Node], the source watches the Pods of other nodes only while a policy needs them. A [Publisher] announces the addresses
+// of starting pods before the kubelet does.
+//
+// The source does not store whole objects. It requests protobuf, and converts each object as soon as it is decoded, also within a list.
 // Streamed lists save memory in the API server. client-go before v0.35 requests them only with KUBE_FEATURE_WatchListClient=true in
 // the environment.
 package kube

@@ -8,6 +8,10 @@ import (
 
 type key struct{ namespace, name string }
 
+func podKey(p policy.Pod) key             { return key{p.Namespace, p.Name} }
+func namespaceKey(n policy.Namespace) key { return key{name: n.Name} }
+func policyKey(p policy.Policy) key       { return key{p.Namespace, p.Name} }
+
 // A queue has the undelivered list of a resource and the last undelivered change of each object, so that a busy cluster does not
 // outrun the sink.
 type queue[T any] struct {

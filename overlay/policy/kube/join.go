@@ -1,0 +1,365 @@
+package kube
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"net/netip"
+	"slices"
+	"sync"
+	"time"
+
+	corev1 "k8s.io/api/core/v1"
+
+	"github.com/cnikit/cnikit/internal/follow"
+	"github.com/cnikit/cnikit/overlay/policy"
+)
+
+const (
+	linger      = 5 * time.Minute // of the watch of all Pods: a policy that is deleted and created again must not cost a list
+	reviewPause = 2 * time.Second // between two checks of doubted addresses
+)
+
+// A join makes one stream of pods out of two watches. The first has the pods of this node, and the second, which runs on demand,
+// the pods of the other nodes. No pod is in both, so their order does not matter. A name can be in both while a StatefulSet moves its
+// pod; the pod of this node then wins, because it may need isolation.
+type join struct {
+	run    *run
+	sink   policy.Sink
+	demand chan struct{} // of capacity 1: needs has changed
+
+	mu      sync.Mutex // also held during calls of the sink
+	own     side
+	peers   side
+	needs   needs        // nil until the policies are listed
+	started bool         // the sink has had a list of pods
+	doubts  map[key]bool // the pods whose published addresses are outside the Pod CIDRs of their node
+
+	peerFailure follow.Failure
+	toldMissing bool // the arguments of the last OnPeers
+	toldCause   string
+}
+
+func newJoin(r *run, sink policy.Sink) *join {
+	j := &join{run: r, sink: sink, demand: make(chan struct{}, 1), doubts: map[key]bool{}}
+	j.own.join, j.peers.join = j, j
+	return j
+}
+
+func (j *join) ownPod(p *corev1.Pod) (*entry, bool) {
+	e, wanted := entryOf(p)
+	return e, wanted && e.Node == j.run.opts.Node
+}
+
+func (j *join) peerPod(p *corev1.Pod) (*entry, bool) {
+	e, wanted := entryOf(p)
+	return e, wanted && e.Node != j.run.opts.Node
+}
+
+// A side has the pods of one watch. Its methods need join.mu.
+type side struct {
+	join *join
+	pods map[key]*entry // nil until they are listed
+}
+
+func (s *side) Replace(all []*entry) {
+	old := s.pods
+	s.pods = make(map[key]*entry, len(all))
+	for _, e := range all {
+		s.pods[entryKey(e)] = e
+	}
+	changed := slices.Collect(maps.Keys(s.pods))
+	for k := range old {
+		if s.pods[k] == nil {
+			changed = append(changed, k)
+		}
+	}
+	s.join.pass(changed)
+}
+
+func (s *side) Set(entries ...*entry) {
+	var changed []key
+	for _, e := range entries {
+		s.pods[entryKey(e)] = e
+		changed = append(changed, entryKey(e))
+	}
+	s.join.pass(changed)
+}
+
+func (s *side) Delete(entries ...*entry) {
+	var changed []key
+	for _, e := range entries {
+		if k := entryKey(e); s.pods[k] != nil {
+			delete(s.pods, k)
+			changed = append(changed, k)
+		}
+	}
+	s.join.pass(changed)
+}
+
+// pass delivers the present state of some names.
+func (j *join) pass(changed []key) {
+	if !j.started {
+		return
+	}
+	set := make([]policy.Pod, 0, len(changed))
+	var deleted []policy.Pod
+	for _, k := range changed {
+		if pod, exists := j.pod(k); exists {
+			set = append(set, pod)
+		} else {
+			deleted = append(deleted, pod)
+		}
+	}
+	if len(set) > 0 {
+		j.sink.Pods.Set(set...)
+	}
+	if len(deleted) > 0 {
+		j.sink.Pods.Delete(deleted...)
+	}
+}
+
+// pod returns the pod with a name, and records whether its published addresses are doubted.
+func (j *join) pod(k key) (_ policy.Pod, exists bool) {
+	delete(j.doubts, k)
+	e := j.own.pods[k]
+	if e == nil {
+		e = j.peers.pods[k]
+	}
+	if e == nil {
+		return policy.Pod{Namespace: k.namespace, Name: k.name}, false
+	}
+	pod := e.Pod
+	if e.published == nil || j.run.opts.PodCIDRs == nil {
+		return pod, true
+	}
+	prefixes := j.run.opts.PodCIDRs(e.Node)
+	for _, a := range e.published.addresses {
+		if !slices.ContainsFunc(prefixes, func(p netip.Prefix) bool { return p.Contains(a) }) {
+			j.doubts[k] = true
+			return pod, true
+		}
+	}
+	pod.Addresses, pod.Since = e.published.addresses, e.published.since
+	return pod, true
+}
+
+// reviewDoubts checks published addresses again, because a Node can arrive after its Pods.
+func (j *join) reviewDoubts(ctx context.Context) {
+	for sleep(ctx, reviewPause) {
+		j.mu.Lock()
+		var accepted []key
+		for _, k := range slices.Collect(maps.Keys(j.doubts)) {
+			if j.pod(k); !j.doubts[k] {
+				accepted = append(accepted, k)
+			}
+		}
+		j.pass(accepted)
+		j.mu.Unlock()
+	}
+}
+
+// sleep reports false if ctx ends first.
+func sleep(ctx context.Context, d time.Duration) bool {
+	select {
+	case <-ctx.Done():
+	case <-time.After(d):
+	}
+	return ctx.Err() == nil
+}
+
+// change runs a change of the fields, and draws its consequences.
+func (j *join) change(do func()) {
+	j.mu.Lock()
+	defer j.mu.Unlock()
+	do()
+	missing := len(j.needs) > 0 && j.peers.pods == nil
+	if !j.started && j.own.pods != nil && j.needs != nil && !missing {
+		j.start()
+	}
+	if tell := j.run.opts.OnPeers; tell != nil && (missing != j.toldMissing || j.peerFailure.Cause != j.toldCause) {
+		j.toldMissing, j.toldCause = missing, j.peerFailure.Cause
+		tell(missing, j.peerFailure.Err)
+	}
+}
+
+// start delivers the first list. An earlier one would remove allowed peers from the rules of the previous process.
+func (j *join) start() {
+	all := make([]policy.Pod, 0, len(j.own.pods)+len(j.peers.pods))
+	for k := range j.own.pods {
+		pod, _ := j.pod(k)
+		all = append(all, pod)
+	}
+	for k := range j.peers.pods {
+		if j.own.pods[k] == nil {
+			pod, _ := j.pod(k)
+			all = append(all, pod)
+		}
+	}
+	j.sink.Pods.Replace(all)
+	j.started = true
+}
+
+func (j *join) deliverOwn(q *queue[*entry]) {
+	j.change(func() {
+		q.deliver(&j.own)
+		if p := j.run.opts.Publisher; p != nil {
+			p.change(func() { p.pods = maps.Clone(j.own.pods) })
+		}
+	})
+}
+
+func (j *join) deliverPolicies(q *queue[policy.Policy]) {
+	j.change(func() {
+		q.deliver(policySink{j})
+		notify(j.demand)
+		if p := j.run.opts.Publisher; p != nil {
+			p.change(func() { p.needed = j.needs.namespaces() })
+		}
+	})
+}
+
+// notify sends a token unless a token is already waiting.
+func notify(c chan<- struct{}) {
+	select {
+	case c <- struct{}{}:
+	default:
+	}
+}
+
+// followPeers runs the watch of all Pods whenever policies need it.
+func (j *join) followPeers(ctx context.Context) {
+	for j.await(ctx, true) {
+		follower, err := newFollower(j.run.Source, podResource(), j.peerPod)
+		if err != nil { // a file of the configuration was readable at the start
+			j.deliverPeers(func() {}, follow.Failure{Err: fmt.Errorf("list pods: %w; %s", err, follow.Again), Cause: err.Error()})
+			sleep(ctx, follow.Late)
+			j.deliverPeers(func() {}, follow.Failure{})
+			continue
+		}
+		j.run.opts.Log.Info("a policy needs the Pods of other nodes; watching them")
+		following, stop := context.WithCancel(ctx)
+		var running sync.WaitGroup
+		running.Go(func() {
+			q := &queue[*entry]{keyOf: entryKey}
+			follower.Run(following, q, func(failure follow.Failure) { j.deliverPeers(func() { q.deliver(&j.peers) }, failure) })
+		})
+		j.awaitDisuse(ctx)
+		stop()
+		running.Wait()
+		if ctx.Err() != nil {
+			return
+		}
+		j.run.opts.Log.Info("the policies do not need the Pods of other nodes; the watch has ended")
+		j.deliverPeers(j.forgetPeers, follow.Failure{})
+	}
+}
+
+func (j *join) forgetPeers() {
+	j.peers.Replace(nil)
+	j.peers.pods = nil
+}
+
+func (j *join) deliverPeers(deliver func(), failure follow.Failure) {
+	if failure.Err != nil {
+		failure.Err = fmt.Errorf("pods of other nodes: %w", failure.Err)
+	}
+	j.change(func() {
+		deliver()
+		j.peerFailure = failure
+	})
+	if j.run.opts.OnPeers == nil {
+		j.run.report("pods of other nodes", failure)
+	}
+}
+
+// await returns true when the need for the pods of other nodes is as given, and false when ctx ends.
+func (j *join) await(ctx context.Context, needed bool) bool {
+	for ctx.Err() == nil {
+		j.mu.Lock()
+		now := len(j.needs) > 0
+		j.mu.Unlock()
+		if now == needed {
+			return true
+		}
+		select {
+		case <-ctx.Done():
+		case <-j.demand:
+		}
+	}
+	return false
+}
+
+// awaitDisuse returns when the policies have not needed the pods of other nodes for a while, or ctx has ended.
+func (j *join) awaitDisuse(ctx context.Context) {
+	for again := true; again && j.await(ctx, false); {
+		lingering, cancel := context.WithTimeout(ctx, linger)
+		again = j.await(lingering, true)
+		cancel()
+	}
+}
+
+// needs has the policies that need pods of other nodes, each with the namespace of these pods or with anyNamespace.
+type needs map[key]string
+
+const anyNamespace = ""
+
+func (n needs) set(p policy.Policy) {
+	k := policyKey(p)
+	delete(n, k)
+	for _, isolation := range []*policy.Isolation{p.Ingress, p.Egress} {
+		if isolation == nil {
+			continue
+		}
+		for _, rule := range isolation.Allow {
+			// The destination defines the number of a named port, also if a block selects it.
+			named := isolation == p.Egress && slices.ContainsFunc(rule.Ports, func(p policy.Port) bool { return p.Name != "" })
+			if named && len(rule.Peers) == 0 {
+				n[k] = anyNamespace
+				return
+			}
+			for _, peer := range rule.Peers {
+				switch {
+				case peer.Namespaces != nil, peer.Block != nil && named:
+					n[k] = anyNamespace
+					return
+				case peer.Block == nil:
+					n[k] = p.Namespace
+				}
+			}
+		}
+	}
+}
+
+func (n needs) namespaces() map[string]bool {
+	set := map[string]bool{}
+	for _, namespace := range n {
+		set[namespace] = true
+	}
+	return set
+}
+
+// policySink passes policies to the sink, and records their needs. Its methods need join.mu.
+type policySink struct{ *join }
+
+func (s policySink) Replace(all []policy.Policy) {
+	s.sink.Policies.Replace(all)
+	s.needs = needs{}
+	for _, p := range all {
+		s.needs.set(p)
+	}
+}
+
+func (s policySink) Set(policies ...policy.Policy) {
+	s.sink.Policies.Set(policies...)
+	for _, p := range policies {
+		s.needs.set(p)
+	}
+}
+
+func (s policySink) Delete(policies ...policy.Policy) {
+	s.sink.Policies.Delete(policies...)
+	for _, p := range policies {
+		delete(s.needs, policyKey(p))
+	}
+}

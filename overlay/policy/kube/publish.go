@@ -1,0 +1,279 @@
+package kube
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"math/rand/v2"
+	"net/netip"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	corev1 "k8s.io/api/core/v1"
+	apierrors "k8s.io/apimachinery/pkg/api/errors"
+	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
+	"k8s.io/apimachinery/pkg/types"
+	"k8s.io/client-go/rest"
+
+	"github.com/cnikit/cnikit/internal/follow"
+	"github.com/cnikit/cnikit/overlay/policy"
+)
+
+// The message of the condition has the addresses of a pod. For a replaced sandbox, the addresses that the status still lists follow:
+// "10.244.1.7 fd00::7 instead of 10.244.1.5 fd00::5". So the kubelet's next report ends the effect of the condition without a write.
+// Unlike an annotation, a condition cannot be set by the author of a Pod.
+const (
+	addressCondition = "cnikit.io/Addresses"
+	insteadOf        = " instead of "
+)
+
+const (
+	writeTimeout = 10 * time.Second
+	firstRetry   = time.Second
+	lastRetry    = 30 * time.Second
+)
+
+// An entry is a pod with the addresses of its status.
+type entry struct {
+	policy.Pod
+	objectUID types.UID    // differs from UID for a static pod
+	published *publication // nil unless the condition is in effect
+}
+
+type publication struct {
+	addresses []netip.Addr
+	since     time.Time
+}
+
+func entryKey(e *entry) key { return podKey(e.Pod) }
+
+func entryOf(p *corev1.Pod) (*entry, bool) {
+	pod, wanted := podOf(p)
+	e := &entry{Pod: pod, objectUID: p.UID}
+	for _, c := range p.Status.Conditions {
+		if c.Type != addressCondition || c.Status != corev1.ConditionTrue {
+			continue
+		}
+		text, outdated, _ := strings.Cut(c.Message, insteadOf)
+		if len(pod.Addresses) > 0 && format(pod.Addresses) != outdated {
+			continue
+		}
+		if addresses := parse(text); addresses != nil {
+			e.published = &publication{addresses, c.LastTransitionTime.Time}
+		}
+	}
+	return e, wanted
+}
+
+func format(addresses []netip.Addr) string { return strings.Trim(fmt.Sprint(addresses), "[]") }
+
+// parse returns nil unless the text has one or two addresses, like the status.
+func parse(text string) (addresses []netip.Addr) {
+	for word := range strings.FieldsSeq(text) {
+		a, err := netip.ParseAddr(word)
+		if err != nil || len(addresses) == 2 {
+			return nil
+		}
+		addresses = append(addresses, a)
+	}
+	return addresses
+}
+
+// A Publisher writes the addresses of starting pods to the condition cnikit.io/Addresses of their Pods. The kubelet reports them
+// only after the postStart hooks, so a hook that waits for an isolated pod of another node would wait for ever.
+//
+// It writes once for each sandbox, and only if a policy may select the pod as a peer. It withdraws addresses whose sandbox has ended
+// before the kubelet's report. It needs the right patch on pods/status, and a running [Source] that has it in [Options.Publisher].
+// Its methods are safe for concurrent use.
+type Publisher struct {
+	source  *Source
+	changed chan struct{} // of capacity 1
+
+	mu          sync.Mutex
+	attachments []policy.Attachment // the latest is last
+	pods        map[key]*entry      // of this node
+	needed      map[string]bool     // by namespace
+}
+
+// NewPublisher returns a publisher that writes to the API server of cfg. It does no I/O.
+func NewPublisher(cfg *rest.Config) (*Publisher, error) {
+	source, err := New(cfg, Options{})
+	if err != nil {
+		return nil, err
+	}
+	return &Publisher{source: source, changed: make(chan struct{}, 1)}, nil
+}
+
+// Attach records the addresses of a pod, and does not wait for the write. After a restart, attach the running pods before Run.
+func (p *Publisher) Attach(a policy.Attachment) {
+	a.Addresses = slices.Clone(a.Addresses)
+	p.change(func() {
+		p.remove(a.ID)
+		p.attachments = append(p.attachments, a)
+	})
+}
+
+// Detach undoes Attach. An unknown ID has no effect.
+func (p *Publisher) Detach(id string) { p.change(func() { p.remove(id) }) }
+
+func (p *Publisher) remove(id string) {
+	p.attachments = slices.DeleteFunc(p.attachments, func(a policy.Attachment) bool { return a.ID == id })
+}
+
+func (p *Publisher) change(do func()) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	do()
+	notify(p.changed)
+}
+
+// A write is a change of the condition of a Pod. It is comparable.
+type write struct {
+	pod     *entry // the state that needs the write
+	message string // empty withdraws the addresses
+}
+
+// due returns the writes that the Pods need.
+func (p *Publisher) due() (writes []write) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	for _, e := range p.pods {
+		addresses := p.unreported(e)
+		switch {
+		case e.published != nil && slices.Equal(e.published.addresses, addresses):
+		case addresses != nil && (p.needed[anyNamespace] || p.needed[e.Namespace]):
+			message := format(addresses)
+			if len(e.Addresses) > 0 {
+				message += insteadOf + format(e.Addresses)
+			}
+			writes = append(writes, write{e, message})
+		case e.published != nil:
+			writes = append(writes, write{pod: e})
+		}
+	}
+	return writes
+}
+
+// unreported returns the first address of each family in the latest attachment of a pod, unless the status has one of its addresses.
+func (p *Publisher) unreported(e *entry) (addresses []netip.Addr) {
+	for _, a := range p.attachments {
+		if a.Namespace != e.Namespace || a.Name != e.Name || a.UID != "" && e.UID != "" && a.UID != e.UID {
+			continue
+		}
+		addresses = nil
+		for _, address := range a.Addresses {
+			if slices.Contains(e.Addresses, address) {
+				return nil
+			}
+			if !slices.ContainsFunc(addresses, func(b netip.Addr) bool { return b.Is4() == address.Is4() }) {
+				addresses = append(addresses, address)
+			}
+		}
+	}
+	return addresses
+}
+
+// Run writes until ctx ends, and then returns nil. After a failure it retries, at first after a second and later after 30 to 60
+// seconds, but not before a Retry-After has passed. It calls onError, unless that is nil, with each failure, and with nil when all is
+// written again. It returns an error only if the configuration cannot be used.
+func (p *Publisher) Run(ctx context.Context, onError func(error)) error {
+	follower, err := newFollower(p.source, podResource(), entryOf) // only for its client, which reads a replaced CA
+	if err != nil {
+		return fmt.Errorf("publish the addresses of pods: %w", err)
+	}
+	w := &writer{client: follower.Client}
+	var retry <-chan time.Time
+	for failed := false; ; {
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-p.changed:
+		case <-retry:
+		}
+		next, err := w.round(ctx, p.due())
+		if retry = nil; err != nil {
+			retry = time.After(time.Until(next))
+		}
+		if onError != nil && ctx.Err() == nil && (failed || err != nil) {
+			onError(err)
+		}
+		failed = err != nil
+	}
+}
+
+// A writer sends writes. Each Pod has its own back-off, so that a refused one does not delay the others.
+type writer struct {
+	client    func() *rest.RESTClient
+	attempts  map[types.UID]attempt
+	notBefore time.Time // of any request, by Retry-After
+}
+
+type attempt struct {
+	write write
+	err   error
+	pause time.Duration
+	next  time.Time // after an error
+}
+
+// round sends the writes that do not wait. If some remain, it returns the time and the error of the next one.
+func (w *writer) round(ctx context.Context, writes []write) (next time.Time, err error) {
+	attempts := map[types.UID]attempt{}
+	for _, due := range writes {
+		if !sleep(ctx, time.Until(w.notBefore)) {
+			break
+		}
+		a := w.attempts[due.pod.objectUID]
+		underway := a.err == nil && a.write == due // the watch has not delivered it yet
+		if !underway && !time.Now().Before(a.next) {
+			a = w.try(ctx, due, a.pause)
+		}
+		attempts[due.pod.objectUID] = a
+		if a.err != nil && (err == nil || a.next.Before(next)) {
+			next, err = a.next, a.err
+		}
+	}
+	w.attempts = attempts
+	return next, err
+}
+
+func (w *writer) try(ctx context.Context, due write, pause time.Duration) attempt {
+	err := w.patch(ctx, due)
+	if err == nil || apierrors.IsNotFound(err) {
+		return attempt{write: due}
+	}
+	if seconds, ok := apierrors.SuggestsClientDelay(err); ok {
+		w.notBefore = time.Now().Add(min(time.Duration(seconds)*time.Second, 5*time.Minute))
+	}
+	fix := follow.Again
+	if apierrors.IsForbidden(err) {
+		fix = "add the verb patch on pods/status to the ClusterRole of this user, and check the admission policies for it"
+	}
+	pause = min(max(2*pause, firstRetry), lastRetry)
+	return attempt{
+		write: due, pause: pause, next: time.Now().Add(pause + rand.N(pause)),
+		err: fmt.Errorf("publish the addresses of pod %s/%s: %w; %s", due.pod.Namespace, due.pod.Name, err, fix),
+	}
+}
+
+func (w *writer) patch(ctx context.Context, due write) error {
+	status, reason := corev1.ConditionTrue, "Attached"
+	if due.message == "" {
+		status, reason = corev1.ConditionFalse, "Detached"
+	}
+	condition := map[string]any{
+		"type": addressCondition, "status": status, "reason": reason, "message": due.message, "lastTransitionTime": metav1.Now(),
+	}
+	body, err := json.Marshal(map[string]any{
+		"metadata": map[string]any{"uid": due.pod.objectUID}, // the API server refuses it for another Pod of this name
+		"status":   map[string]any{"conditions": []any{condition}},
+	})
+	if err != nil {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(ctx, writeTimeout)
+	defer cancel()
+	request := w.client().Patch(types.StrategicMergePatchType).Namespace(due.pod.Namespace).Resource("pods").Name(due.pod.Name)
+	return request.SubResource("status").Body(body).MaxRetries(0).Do(ctx).Error()
+}
