@@ -57,20 +57,20 @@ func entryOf(p *corev1.Pod) (*entry, bool) {
 			continue
 		}
 		text, outdated, _ := strings.Cut(c.Message, insteadOf)
-		if len(pod.Addresses) > 0 && format(pod.Addresses) != outdated {
+		if len(pod.Addresses) > 0 && formatAddresses(pod.Addresses) != outdated {
 			continue
 		}
-		if addresses := parse(text); addresses != nil {
+		if addresses := parseAddresses(text); addresses != nil {
 			e.published = &publication{addresses, c.LastTransitionTime.Time}
 		}
 	}
 	return e, wanted
 }
 
-func format(addresses []netip.Addr) string { return strings.Trim(fmt.Sprint(addresses), "[]") }
+func formatAddresses(addresses []netip.Addr) string { return strings.Trim(fmt.Sprint(addresses), "[]") }
 
-// parse returns nil unless the text has one or two addresses, like the status.
-func parse(text string) (addresses []netip.Addr) {
+// parseAddresses returns nil unless the text has one or two addresses, like the status.
+func parseAddresses(text string) (addresses []netip.Addr) {
 	for word := range strings.FieldsSeq(text) {
 		a, err := netip.ParseAddr(word)
 		if err != nil || len(addresses) == 2 {
@@ -144,9 +144,9 @@ func (p *Publisher) due() (writes []write) {
 		switch {
 		case e.published != nil && slices.Equal(e.published.addresses, addresses):
 		case addresses != nil && (p.needed[anyNamespace] || p.needed[e.Namespace]):
-			message := format(addresses)
+			message := formatAddresses(addresses)
 			if len(e.Addresses) > 0 {
-				message += insteadOf + format(e.Addresses)
+				message += insteadOf + formatAddresses(e.Addresses)
 			}
 			writes = append(writes, write{e, message})
 		case e.published != nil:
