@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"net"
+	"net/http"
 	"net/http/httptest"
 	"net/netip"
 	"os"
@@ -38,8 +39,8 @@ const (
 // BenchmarkCluster runs cnikit-agent and the source alone beside informers on whole Nodes, each in its own process, on a server with TLS, HTTP/2 and
 // protobuf. It takes two minutes. A latency lasts from the change in the server to the kernel's notice of the route.
 func BenchmarkCluster(b *testing.B) {
-	c := newBigCluster(b)
-	agent := c.startAgent(b)
+	c := newBigCluster(b, clusterSize, func(nodes http.Handler) http.Handler { return nodes })
+	agent := c.agent(b)().Process.Pid
 	processes := map[string]int{
 		"agent": agent, "source": c.startReader(b, "source", true), "informer": c.startReader(b, "informer", false), "streaming-informer": c.startReader(b, "informer", true),
 	}
@@ -67,25 +68,26 @@ func BenchmarkCluster(b *testing.B) {
 // bigCluster is a server and the host of its first Node.
 type bigCluster struct {
 	*apiServer
+	front      *httptest.Server // inside ns
 	ns         *netns.NS
 	routes     *nl.Subscription
 	kubeconfig string
 	next       int // the number of the next new Node
 }
 
-func newBigCluster(b *testing.B) *bigCluster {
+func newBigCluster(b *testing.B, size int, wrap func(nodes http.Handler) http.Handler) *bigCluster {
 	testenv.Root(b)
 	ns, err := netns.New()
 	require.NoError(b, err)
 	b.Cleanup(func() { _ = ns.Close() })
-	c := &bigCluster{apiServer: newAPIServer(b, behavior{}), ns: ns, kubeconfig: filepath.Join(b.TempDir(), "kubeconfig"), next: clusterSize + 1}
-	for i := range clusterSize {
+	c := &bigCluster{apiServer: newAPIServer(b, behavior{}), ns: ns, kubeconfig: filepath.Join(b.TempDir(), "kubeconfig"), next: size + 1}
+	for i := range size {
 		c.put(realNode(i + 1))
 	}
 	c.compact()
 	require.NoError(b, ns.Do(exec.Command("sh", "-ec",
 		"ip link set lo up; ip link add eth0 up type veth peer name far; ip link set far up; ip addr add 192.0.0.1/16 dev eth0").Run))
-	server := httptest.NewUnstartedServer(c.apiServer)
+	server := httptest.NewUnstartedServer(wrap(c.apiServer))
 	require.NoError(b, server.Listener.Close())
 	require.NoError(b, ns.Do(func() (err error) {
 		server.Listener, err = net.Listen("tcp", "127.0.0.1:0")
@@ -93,6 +95,7 @@ func newBigCluster(b *testing.B) *bigCluster {
 	}))
 	server.EnableHTTP2 = true
 	server.StartTLS()
+	c.front = server
 	b.Cleanup(server.Close)
 	require.NoError(b, os.WriteFile(c.kubeconfig, fmt.Appendf(nil, `current-context: c
 contexts: [{name: c, context: {cluster: c}}]
@@ -121,13 +124,21 @@ func (c *bigCluster) start(b *testing.B, cmd *exec.Cmd, text string, env ...stri
 	return cmd.Process.Pid
 }
 
-func (c *bigCluster) startAgent(b *testing.B) (pid int) {
+// agent returns a function that starts the agent, each time with the same directories.
+func (c *bigCluster) agent(b *testing.B, flags ...string) func() *exec.Cmd {
 	run, err := os.MkdirTemp("/run", "cnikit-bench-")
 	require.NoError(b, err)
 	b.Cleanup(func() { _ = os.RemoveAll(run) })
-	return c.start(b, exec.Command(testenv.Build(b, "../../examples/bridge-vxlan/cnikit-agent"), "run", "-node", realNode(1).Name,
-		"-source", "kube", "-kubeconfig", c.kubeconfig, "-conf-dir", b.TempDir(), "-data-dir", b.TempDir(), "-status-file", run+"/status.json"),
-		"pods can be attached", "KUBE_FEATURE_WatchListClient=true")
+	program := testenv.Build(b, "../../examples/bridge-vxlan/cnikit-agent")
+	args := append([]string{
+		"run", "-node", realNode(1).Name, "-source", "kube", "-kubeconfig", c.kubeconfig,
+		"-conf-dir", b.TempDir(), "-data-dir", b.TempDir(), "-status-file", run + "/status.json",
+	}, flags...)
+	return func() *exec.Cmd {
+		cmd := exec.Command(program, args...)
+		c.start(b, cmd, "pods can be attached", "KUBE_FEATURE_WatchListClient=true")
+		return cmd
+	}
 }
 
 func (c *bigCluster) startReader(b *testing.B, kind string, streams bool) (pid int) {
