@@ -48,12 +48,16 @@ func (s *scene) newHost(number int) *host {
 		require.NoError(s, os.RemoveAll(run))
 	})
 	h.write("ca.crt", s.cluster.Config().CAData)
+	h.useToken(s.token)
+	h.boot()
+	return h
+}
+
+func (h *host) useToken(token string) {
 	h.write("kubeconfig", fmt.Appendf(nil, `current-context: c
 contexts: [{name: c, context: {cluster: c, user: u}}]
 clusters: [{name: c, cluster: {server: "https://127.0.0.1:6443", certificate-authority: ca.crt}}]
-users: [{name: u, user: {token: %s}}]`, s.token))
-	h.boot()
-	return h
+users: [{name: u, user: {token: %s}}]`, token))
 }
 
 // boot gives the host a new kernel state and an empty /run.
@@ -159,13 +163,18 @@ func (h *host) awaitPeers(numbers ...int) {
 }
 
 // addPod attaches a pod as a runtime does.
-func (h *host) addPod() {
+func (h *host) addPod() { h.addPodWith("") }
+
+// addPodWith attaches a pod with CNI_ARGS.
+func (h *host) addPodWith(cniArgs string) {
+	args, err := cni.ParseArgs(cniArgs)
+	require.NoError(h, err)
 	list, err := chain.LoadNetwork(h.path("net.d"), "cnikit")
 	require.NoError(h, err)
 	runner := chain.Runner{Path: []string{h.bin}, CacheDir: h.path("results"), Executor: h.ns.Executor(cni.Exec{Stderr: h.Output()})}
 	require.NoError(h, runner.Status(h.Context(), list))
 	h.pod, h.ips = h.namespace(), nil
-	result, err := runner.Add(h.Context(), list, chain.Attachment{ContainerID: fmt.Sprint("pod", len(h.namespaces)), NetNS: h.pod.Path(), IfName: "eth0"})
+	result, err := runner.Add(h.Context(), list, chain.Attachment{ContainerID: fmt.Sprint("pod", len(h.namespaces)), NetNS: h.pod.Path(), IfName: "eth0", Args: args})
 	require.NoError(h, err)
 	for _, ip := range result.IPs {
 		h.ips = append(h.ips, ip.Address.Addr())

@@ -13,6 +13,7 @@ import (
 type relay struct {
 	down   atomic.Bool  // new connections are closed
 	delay  atomic.Int64 // of each part of an answer, in nanoseconds
+	bytes  atomic.Int64 // of all answers
 	frozen sync.RWMutex // while it is locked, neither answers nor the end of a connection pass
 	open   sync.Map     // the keys are the connections
 }
@@ -46,6 +47,7 @@ func (r *relay) forward(near net.Conn, dial func() (net.Conn, error)) {
 	for part := make([]byte, 2048); err == nil; {
 		var n int
 		n, err = far.Read(part)
+		r.bytes.Add(int64(n))
 		time.Sleep(time.Duration(r.delay.Load()))
 		r.frozen.RLock()
 		_, _ = near.Write(part[:n]) // the other direction notices a failure
