@@ -141,7 +141,7 @@ func (s *scene) testPublishedAddresses() {
 	a, b := s.newHost(1), s.newHost(2)
 	for _, h := range []*host{a, b} {
 		h.useToken(s.podToken(h.number))
-		h.start("-network-policy", "-network-policy-publish", "-serve=notices")
+		h.start("-network-policy", "-network-policy-publish")
 		h.awaitStatus(well)
 	}
 	start := func(h *host, pod string) {
