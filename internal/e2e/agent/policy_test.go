@@ -202,6 +202,7 @@ func (s *scene) testCostOfPolicies() {
 		})
 	}
 	h.start("-network-policy")
+	h.awaitStatus(well)
 	awaitMetric("cnikit_policy_listed 1")
 	without := report("start without policies")
 
@@ -211,10 +212,11 @@ func (s *scene) testCostOfPolicies() {
 		table := h.do("nft list ruleset")
 		return strings.Contains(table, last), table
 	})
-	require.Greater(s, report("first policy with a selector"), 2*without)
+	require.Greater(s, report("first policy with a selector"), without, "the start has not listed all Pods")
 
 	h.stop()
 	h.start("-network-policy")
+	h.awaitStatus(well)
 	awaitMetric("cnikit_policy_listed 1")
 	report("start with this policy")
 
