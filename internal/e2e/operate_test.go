@@ -21,7 +21,7 @@ import (
 func TestOperations(t *testing.T) {
 	requireMachine(t)
 	s := start(t, cluster.Options{Nodes: nodes()[:2]})
-	s.kustomize(t, "advertise", "events", "node-condition", "monitoring", "gc", "gc-containerd", "namespaces")
+	s.kustomize(t, "advertise", "events", "node-condition", "monitoring", "gc", "gc-containerd", "namespaces", "policy-publish")
 	pods := s.runPods(t, "steady", s.nodes...)
 	for i, p := range pods {
 		n, other := p.node, pods[1-i].node

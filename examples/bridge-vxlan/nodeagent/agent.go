@@ -21,6 +21,7 @@ import (
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/file"
 	"github.com/cnikit/cnikit/overlay/filter"
+	policykube "github.com/cnikit/cnikit/overlay/policy/kube"
 	"github.com/cnikit/cnikit/overlay/vxlan"
 	"github.com/cnikit/cnikit/reconcile"
 )
@@ -125,6 +126,8 @@ type agent struct {
 	engine      *reconcile.Engine
 	hooks       []hooks // of the features
 	metrics     agentMetrics
+
+	publisher *policykube.Publisher // nil without -network-policy-publish
 
 	reported  atomic.Pointer[report] // the last one, for readers that must not wait
 	portBusy  atomic.Bool            // of -http

@@ -16,7 +16,7 @@ import (
 func features() []feature {
 	return []feature{
 		probeFeature(), gcFeature(), checkFeature(),
-		policyFeature(),
+		policyFeature(), publishFeature(),
 		kubeFeature(), extensionsFeature(), serveFeature(), // the last removes the directory with the link of extensions
 		loopbackFeature(), hostPortsFeature(), firewallFeature(),
 	}

@@ -75,6 +75,7 @@ type policies struct {
 	enforcer *policy.Enforcer
 	gate     *gate
 	trouble  error // of the source; guarded by agent.updating
+	peers    policyPeers
 }
 
 func startPolicies(a *agent, ownNode bool, routers namespaces) (_ hooks, err error) {
@@ -88,19 +89,19 @@ func startPolicies(a *agent, ownNode bool, routers namespaces) (_ hooks, err err
 		optional: func() bool { return a.opts.gated() && p.gate.idle() }, files: p.gate.files(), reported: func(report) { nudge(p.gate.reported) },
 		name: "policies", targets: p.enforcer.Targets(), run: p.run, plan: p.plan, podAdded: p.podAdded, podRemoved: p.podRemoved, warnings: p.warnings,
 		collectors: []metrics.Collector{
-			metrics.Func("cnikit_policy_listed", "Whether the first lists of Pods, Namespaces and NetworkPolicies are complete.",
-				func(add metrics.Add) { add.If(p.enforcer.Rules() != nil) }),
+			metrics.Func("cnikit_policy_listed", "Whether the lists of Pods, Namespaces and NetworkPolicies that the rules need are complete.",
+				func(add metrics.Add) { add.If(p.enforcer.Rules() != nil && !p.peers.missing.Load()) }),
 		},
 	}, nil
 }
 
 // follow runs the source.
-func (p *policies) follow(ctx context.Context, sink policy.Sink, onError func(error)) error {
+func (p *policies) follow(ctx context.Context, sink policy.Sink, onError func(error), peers *policyPeers) error {
 	config, err := kube.Config(p.agent.opts.kubeconfig)
 	if err != nil {
 		return err
 	}
-	source, err := policykube.New(config, policykube.Options{OnError: onError})
+	source, err := policykube.New(config, p.agent.policyOptions(onError, peers))
 	if err != nil {
 		return err
 	}
@@ -125,7 +126,7 @@ func (p *policies) run(ctx context.Context) error {
 	}
 	go watch(func(ctx context.Context) error { return p.enforcer.Watch(ctx, p.agent.engine.Trigger) })
 	go watch(p.gate.run)
-	err := p.follow(ctx, p.gate.sink(), p.agent.warnOf(&p.trouble))
+	err := p.follow(ctx, p.gate.sink(), p.agent.warnOf(&p.trouble), &p.peers)
 	cancel()
 	return errors.Join(err, <-watched, <-watched)
 }
@@ -139,7 +140,7 @@ func (p *policies) plan(ctx context.Context) error {
 	defer following.Wait()
 	ctx, fail := context.WithCancelCause(ctx)
 	defer fail(nil)
-	following.Go(func() { fail(p.follow(ctx, p.enforcer.Sink(), fail)) })
+	following.Go(func() { fail(p.follow(ctx, p.enforcer.Sink(), fail, nil)) })
 	for p.enforcer.Rules() == nil {
 		select {
 		case <-ctx.Done():
@@ -200,7 +201,7 @@ func (p *policies) podRemoved(context.Context, server.Attachment) error {
 }
 
 func (p *policies) warnings() (found []string) {
-	faults := flatten(p.trouble)
+	faults := append(flatten(p.trouble), flatten(p.peers.trouble)...)
 	for _, t := range p.agent.engine.Status().Targets {
 		if t.Name == p.enforcer.Targets()[0].Name() && len(t.Failing) > 0 {
 			faults = append(faults, t.Failing[0].Err)

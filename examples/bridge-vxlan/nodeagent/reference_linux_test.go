@@ -17,7 +17,7 @@ import (
 
 // allFeatures has the flags that switch every feature on.
 var allFeatures = []string{
-	"-network-policy",
+	"-network-policy", "-network-policy-publish",
 	"-probe-interval=1m", "-gc-interval=1m", "-check-interval=1m", "-events", "-extensions=kube",
 }
 

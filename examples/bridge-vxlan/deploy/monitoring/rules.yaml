@@ -29,8 +29,8 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: The first list of Pods, Namespaces or NetworkPolicies is late for {{ $value }} agents.
-          description: They do not update the rules of their nodes. Check the API server and the rights of the agents.
+          summary: A list of Pods, Namespaces or NetworkPolicies is late for {{ $value }} agents.
+          description: They do not update the rules of their nodes, or deny allowed pods of other nodes. Check the API server and the rights of the agents.
       - alert: CnikitKeysFailing
         expr: cnikit_reconcile_keys{state="failing"} > 0
         for: 10m
