@@ -322,7 +322,7 @@ func (t *table) Try() error {
 	err = t.conn.Flush()
 	for _, errno := range []unix.Errno{unix.EOPNOTSUPP, unix.EINVAL, unix.ENOENT, unix.EAFNOSUPPORT} {
 		if errors.Is(err, errno) {
-			return fmt.Errorf("the kernel refuses the nftables table %s (%v): %w; it needs %s", name, errno, errors.ErrUnsupported, t.needs)
+			return fmt.Errorf("the kernel refuses the nftables table %s (%s): %w; it needs %s", name, errno.Error(), errors.ErrUnsupported, t.needs)
 		}
 	}
 	if errors.Is(err, unix.EEXIST) {

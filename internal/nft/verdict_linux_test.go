@@ -210,6 +210,7 @@ func TestJudgeNftables(t *testing.T) {
 // Linux has such elements since 5.13.
 func TestJudgeCatchAll(t *testing.T) {
 	testenv.NetAdmin(t)
+	testenv.Since(t, 5, 13, "a catch-all element")
 	rules := firewalld + `add rule inet firewalld zones oifname vmap { "eth0" : drop, * : accept }`
 	require.Equal(t, "in egress", summary(t, load(t, "nft -f -", rules)))
 }
