@@ -147,7 +147,8 @@ soak-conformance:
 	$(MAKE) conformance CONFORMANCE=check
 soak-kubernetes:
 	timeout 1h $(MAKE) conformance-k8s CONFORMANCE=check WIDE=yes
-soak-policy:
+soak-policy: components
+	CNIKIT_SCALE=$(SOAK_SCALE) $(GO) test -C internal/e2e -v -count=1 -timeout 15m -run '^TestPolicies$$' .
 	timeout 1h $(MAKE) conformance-k8s CONFORMANCE=check POLICY=yes
 soak-outages: components
 	CNIKIT_SCALE=$(SOAK_SCALE) $(GO) test -C internal/e2e -v -count=1 -timeout 1h $(TESTFLAGS) ./agent

@@ -26,6 +26,7 @@ import (
 	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/examples/bridge-vxlan/deploy/image"
 	"github.com/cnikit/cnikit/internal/e2e/cluster"
+	"github.com/cnikit/cnikit/internal/testenv"
 )
 
 const (
@@ -37,17 +38,21 @@ const (
 )
 
 // TestPolicies checks when NetworkPolicies hold, with the shipped manifest. The agents reach the API
-// server through kube-proxy, as in most clusters.
+// server through kube-proxy, as in most clusters. With CNIKIT_SCALE above 1 ("make soak-policy"), the
+// cluster begins with the last release, and 50 closed pods start instead of 10.
 func TestPolicies(t *testing.T) {
 	requireMachine(t)
-	released := checkOut(t, "515930f15a")
+	images, released := []string{buildKnock(t)}, ""
+	if testenv.Scale(t, 1) > 1 {
+		released = checkOut(t, "515930f15a")
+		images = append(images, imageOf(t, released, "-ref", releasedImage))
+	}
 	s := start(t, cluster.Options{
-		Nodes:  []cluster.NodeOptions{{Name: "node1", Containerd: cluster.Containerd16}, {Name: "node2", LateProxy: true}},
-		Proxy:  cluster.ProxyNFTables,
-		Images: []string{buildKnock(t), imageOf(t, released, "-ref", releasedImage)}, NodeGrace: time.Minute,
+		Nodes: []cluster.NodeOptions{{Name: "node1", Containerd: cluster.Containerd16}, {Name: "node2", LateProxy: true}},
+		Proxy: cluster.ProxyNFTables, Images: images, NodeGrace: time.Minute,
 	})
 	require.NoError(t, s.nodes[1].StartProxy(t.Context()))
-	if !t.Run("upgrade", func(t *testing.T) { s.testPoliciesThroughUpgrade(t, released) }) {
+	if released != "" && !t.Run("upgrade", func(t *testing.T) { s.testPoliciesThroughUpgrade(t, released) }) {
 		return
 	}
 	s.apply(t, manifest(t, "cnikit.yaml")...)
@@ -72,7 +77,7 @@ func TestPolicies(t *testing.T) {
 	for _, scenario := range []struct {
 		name string
 		run  func(*testing.T)
-	}{{"fifty starts", k.testStarts}, {"agent killed", k.testAgentKilled}, {"reboot without kube-proxy", k.testReboot}} {
+	}{{"starts", k.testStarts}, {"agent killed", k.testAgentKilled}, {"reboot without kube-proxy", k.testReboot}} {
 		passed := t.Run(scenario.name, func(t *testing.T) {
 			scenario.run(t)
 			require.Zero(t, k.count(closed), "requests have passed the policy deny-all")
@@ -138,7 +143,7 @@ const requestsPerPod = 4
 
 func (k *knocks) testStarts(t *testing.T) {
 	for _, n := range k.nodes { // the server's node, and another one
-		k.startJob(t, closed, "many", n, 25)
+		k.startJob(t, closed, "many", n, int32(min(testenv.Scale(t, 5), 25)))
 	}
 	for _, n := range k.nodes {
 		k.requireOpenPodStarts(t, "beside", n)
