@@ -4,8 +4,7 @@
 package main
 
 import (
-	"context"
-	"log"
+	"log/slog"
 	"net"
 	"os"
 	"os/signal"
@@ -23,9 +22,9 @@ func main() {
 		time.Sleep(time.Second)
 		return
 	}
-	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM)
-	defer stop()
-	<-ctx.Done()
+	end := make(chan os.Signal, 1)
+	signal.Notify(end, syscall.SIGTERM)
+	<-end
 }
 
 func send(network, address, text string) {
@@ -34,5 +33,5 @@ func send(network, address, text string) {
 		_, err = conn.Write([]byte(text))
 		_ = conn.Close() // the text is in the kernel
 	}
-	log.Println(network, address, err)
+	slog.Info("request", "network", network, "address", address, "error", err)
 }
