@@ -20,7 +20,7 @@
 //
 // Entries of under 64 bytes cannot describe a node. After 10,000 of them, one error reports the number of the further ones.
 //
-// The key "tunnel" is optional. The source never writes the file: change the key after the node has got its new parameters.
+// The keys "created" and "tunnel" are optional. The source never writes the file: change "tunnel" after the node has got its new parameters.
 //
 // Replace the file as a whole, as [Write] does: if a program writes into it in place, the source may read an incomplete file.
 // The source ignores a file that is not complete and valid.

@@ -70,7 +70,8 @@ func gcCommand() command {
 Compares leases, interfaces and cached results with the pods of the runtime, and runs DEL
 for each attachment that the runtime does not list. It keeps an attachment that is younger
 than -gc-grace or whose network namespace still exists, and skips networks with disableGC.
-It does not delete anything if the list cannot be read whole.` + inheritedFlags,
+It does not delete anything if the list cannot be read whole. Without -cri-socket the cached
+results are the list, so a pod that has ended without a DEL still counts.` + inheritedFlags,
 		inherits: true,
 		flags: func(o *options, f *flag.FlagSet, env environment) {
 			runCommand().flags(o, f, env)

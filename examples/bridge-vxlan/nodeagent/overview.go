@@ -139,7 +139,7 @@ func (o options) askAgent(ctx context.Context) (v overview, err error) {
 		err = errors.Join(json.NewDecoder(answer.Body).Decode(&v), answer.Body.Close())
 	}
 	if err != nil {
-		return v, fmt.Errorf("the agent does not answer: %w; run this as root, with the agent's -status-file or -socket", err)
+		return v, fmt.Errorf("the agent does not answer: %w; if it runs, run this as root, with the agent's -status-file or -socket", err)
 	}
 	return v, nil
 }

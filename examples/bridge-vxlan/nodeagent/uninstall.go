@@ -29,8 +29,9 @@ func uninstallCommand() command {
 		about: "undo run and install on this host",
 		text: `
 Removes, in this order, the conflist, the tunnel with its routes and rules, the bridge, the status
-file, the host ports of pods that ended without a DEL, the stored topology, and the plugins, and
-prints a line for each. Our loopback stays if the node has another network. It can be repeated.
+file, the host ports of pods that ended without a DEL, the stored topology, and the plugins. It
+prints a line for each file and interface. Our loopback stays if the node has another network.
+It can be repeated.
 End the agent first: as long as one of the network runs on this host, nothing is removed.
 
 The conflist is ours when it has the name of -network, whatever else is in it; tunnel and bridge
