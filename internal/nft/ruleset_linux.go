@@ -5,6 +5,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
 
 	"golang.org/x/sys/unix"
@@ -115,8 +116,10 @@ func (r *Reader) sets() (map[string]Keys, error) {
 
 // Update writes the difference between two contents of the table. It replaces the whole table if from is not active, or declares
 // an object in another way. Either is one transaction in one system call, and an error leaves the table unchanged.
-func (w *Writer) Update(from, to Ruleset) error {
-	b := batch{Writer: w}
+func (w *Writer) Update(from, to Ruleset) error { return w.difference(from, to).send() }
+
+func (w *Writer) difference(from, to Ruleset) *batch {
+	b := &batch{Writer: w}
 	if !from.leadsTo(to) {
 		from = Ruleset{}
 		b.add(unix.NFT_MSG_NEWTABLE, unix.NLM_F_CREATE) // so that the table exists for the deletion
@@ -131,7 +134,22 @@ func (w *Writer) Update(from, to Ruleset) error {
 		b.fillChain(name, from.Chains[name], want)
 	}
 	b.prune(from, to)
-	return b.send()
+	return b
+}
+
+// Try returns an error if the kernel refuses a content. It writes the table, which must not exist, in a transaction whose last request
+// fails. The chains do not have hooks there, because the kernel drops the queued packets of other programs when it removes a hook.
+func (w *Writer) Try(content Ruleset) error {
+	content.Chains = maps.Clone(content.Chains)
+	for name, c := range content.Chains {
+		content.Chains[name] = Rules{Lines: c.Lines}
+	}
+	b := w.difference(Ruleset{}, content)
+	b.add(unix.NFT_MSG_NEWTABLE, unix.NLM_F_CREATE|unix.NLM_F_EXCL)
+	if err := w.transact(b.requests); !errors.Is(err, unix.EEXIST) {
+		return err
+	}
+	return nil
 }
 
 // Remove deletes the table. A missing table is not an error.

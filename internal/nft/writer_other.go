@@ -27,6 +27,9 @@ func (w *Writer) Read() (Ruleset, error) { return Ruleset{}, errNoTables }
 // Update is not supported on this platform.
 func (w *Writer) Update(_, _ Ruleset) error { return errNoTables }
 
+// Try is not supported on this platform.
+func (w *Writer) Try(Ruleset) error { return errNoTables }
+
 // Remove is not supported on this platform.
 func (w *Writer) Remove() error { return errNoTables }
 

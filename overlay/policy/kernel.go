@@ -149,6 +149,22 @@ func (k *kernel) disinherit(w *nft.Writer, heirs []heir) error {
 	return w.Forget(func(f nft.Flow) bool { return addresses[f.From] })
 }
 
+// CheckKernel returns an error if the kernel refuses the rules of a sample cluster. It does not change anything, but the kernel may
+// load modules.
+func CheckKernel() error {
+	pod := Pod{Node: "sample", Addresses: []netip.Addr{netip.MustParseAddr("192.0.2.1"), netip.MustParseAddr("2001:db8::1")}}
+	allow := &Isolation{Allow: []Rule{
+		{Peers: []Peer{{}}, Ports: []Port{{Protocol: TCP, Number: 80, End: 90}}},
+		{Peers: []Peer{{Block: &Block{Prefix: netip.MustParsePrefix("198.51.100.0/24")}}}},
+	}}
+	rules := Compile(pod.Node, Cluster{Pods: []Pod{pod}, Policies: []Policy{{Ingress: allow, Egress: allow}}})
+	k := kernel{Config: Config{Network: "_trial", Bridge: "sample", OwnNode: true}}
+	if err := k.open(func(w *nft.Writer) error { return w.Try(layout{}.next(rules, k.Config).Ruleset) }); err != nil {
+		return fmt.Errorf("the kernel refuses the rules for NetworkPolicies: %w; they need Linux 6.1 with nf_tables and nft_ct", err)
+	}
+	return nil
+}
+
 // CheckBridges returns an error if the kernel cannot pass the packets of a bridge to the rules. It does not change anything.
 func CheckBridges() error {
 	c, err := nl.Open()

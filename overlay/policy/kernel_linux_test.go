@@ -28,6 +28,22 @@ func (r *rig) skeleton() []nft.Object {
 	return slices.DeleteFunc(all, func(o nft.Object) bool { return o.Kind == nft.Element })
 }
 
+func TestCheckKernelLeavesNothing(t *testing.T) {
+	r := newRig(t)
+	r.stop()
+	before := r.skeleton()
+	r.must(r.node.Do(CheckKernel))
+	require.Equal(t, before, r.skeleton())
+}
+
+func TestTryReportsARefusedRule(t *testing.T) {
+	r := newRig(t)
+	content := tableFor(changedShop()).Ruleset
+	content.Sets = nil // which its rules need
+	k := kernel{Config: Config{Network: "other", NetNS: r.node.Path()}}
+	require.ErrorIs(t, k.open(func(w *nft.Writer) error { return w.Try(content) }), unix.ENOENT)
+}
+
 // The enforcer would hide a refused difference by replacing the table.
 func TestUpdatesDoNotReplaceTheTable(t *testing.T) {
 	r := newRig(t)

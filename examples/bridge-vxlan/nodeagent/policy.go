@@ -51,7 +51,7 @@ func policyFeature() feature {
 			if !on {
 				return nil
 			}
-			return flatten(policy.CheckBridges())
+			return flatten(errors.Join(policy.CheckKernel(), policy.CheckBridges()))
 		},
 		uninstall: removePolicies,
 	}
