@@ -19,10 +19,10 @@ import (
 // namespace, or the other namespace has ended. Before Linux 4.20 the error matches [errors.ErrUnsupported].
 func (c *Conn) PeerAddrs(end netlink.Link) ([]netip.Addr, error) {
 	id := uint32(end.Attrs().NetNsID)
-	if id == math.MaxUint32 {
-		return nil, nil
-	}
 	return dump(c, "list", "addresses behind "+describe(end), func() (addrs []netip.Addr, _ error) {
+		if id == math.MaxUint32 {
+			return nil, nil
+		}
 		for _, family := range []int{unix.AF_INET, unix.AF_INET6} {
 			req := nlsys.NewNetlinkRequest(unix.RTM_GETADDR, unix.NLM_F_DUMP)
 			req.AddData(nlsys.NewIfAddrmsg(family))
@@ -87,11 +87,16 @@ func (c *Conn) PortIndexes(bridge string) ([]int, error) {
 	pinner.Pin(args)
 	copy(request.name[:unix.IFNAMSIZ-1], bridge)
 
-	c.raw.mu.Lock()
-	_, _, errno := unix.Syscall(unix.SYS_IOCTL, uintptr(c.raw.fd), unix.SIOCDEVPRIVATE, uintptr(unsafe.Pointer(&request)))
-	c.raw.mu.Unlock()
-	if errno != 0 {
-		return nil, &Error{Op: "list", Object: fmt.Sprintf("ports of %q", bridge), Err: errno}
+	err := c.exchange(func() error {
+		c.raw.mu.Lock()
+		defer c.raw.mu.Unlock()
+		if _, _, errno := unix.Syscall(unix.SYS_IOCTL, uintptr(c.raw.fd), unix.SIOCDEVPRIVATE, uintptr(unsafe.Pointer(&request))); errno != 0 {
+			return errno
+		}
+		return nil
+	})
+	if err != nil {
+		return nil, &Error{Op: "list", Object: fmt.Sprintf("ports of %q", bridge), Err: err}
 	}
 	indexes := make([]int, maxPorts)
 	for i, index := range byNumber {
