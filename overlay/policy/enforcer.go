@@ -31,9 +31,6 @@ type Config struct {
 	// the node opens always pass.
 	OwnNode bool
 
-	// OnProblems is called when the result of [Enforcer.Problems] has changed, while [Enforcer.Watch] runs. It may be nil.
-	OnProblems func()
-
 	Log *slog.Logger // nil discards
 }
 
@@ -96,11 +93,6 @@ func (e *Enforcer) Targets() []reconcile.Target { return []reconcile.Target{e.ta
 // Watch calls trigger, usually [reconcile.Engine.Trigger], when another program changes the tables or the sysctls of br_netfilter. It
 // returns nil when ctx ends.
 func (e *Enforcer) Watch(ctx context.Context, trigger func(...reconcile.Target)) error {
-	var announcing sync.WaitGroup
-	defer announcing.Wait()
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	announcing.Go(func() { e.announce(ctx) })
 	err := e.kernel.watch(ctx, func() { trigger(e.table) })
 	if errors.Is(err, errors.ErrUnsupported) { // a kernel without nftables, which the engine reports
 		<-ctx.Done()
@@ -111,14 +103,15 @@ func (e *Enforcer) Watch(ctx context.Context, trigger func(...reconcile.Target))
 	return fmt.Errorf("watch nftables: %w", err)
 }
 
-// announce calls OnProblems until ctx ends. It has a goroutine of its own, so that the function may use the enforcer.
-func (e *Enforcer) announce(ctx context.Context) {
-	for e.config.OnProblems != nil {
+// WatchProblems calls changed when the result of [Enforcer.Problems] has changed, until ctx ends. The function may use the enforcer.
+// Run at most one WatchProblems at a time.
+func (e *Enforcer) WatchProblems(ctx context.Context, changed func()) {
+	for {
 		select {
 		case <-ctx.Done():
 			return
 		case <-e.news:
-			e.config.OnProblems()
+			changed()
 		}
 	}
 }

@@ -120,10 +120,9 @@ func TestManyPoliciesShareALimit(t *testing.T) {
 func TestProblemsAreAnnounced(t *testing.T) {
 	announced := make(chan []error)
 	e := enforcerOf(t, shop())
-	e.config.OnProblems = func() { announced <- e.Problems() }
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
-	go e.announce(ctx)
+	go e.WatchProblems(ctx, func() { announced <- e.Problems() })
 	for _, rules := range []*Isolation{{[]Rule{{Ports: []Port{{}}}}}, rulesOf(1001, nearlyAll)} {
 		p := Policy{Namespace: "x", Name: "faulty", Ingress: rules}
 		e.Sink().Policies.Set(p)

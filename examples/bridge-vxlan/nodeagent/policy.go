@@ -80,7 +80,7 @@ type policies struct {
 
 func startPolicies(a *agent, ownNode bool, routers namespaces) (_ hooks, err error) {
 	p := &policies{agent: a}
-	config := policy.Config{Node: a.opts.node, Network: a.opts.network, Bridge: a.opts.bridge, OwnNode: ownNode, OnProblems: a.refresh, Log: a.log}
+	config := policy.Config{Node: a.opts.node, Network: a.opts.network, Bridge: a.opts.bridge, OwnNode: ownNode, Log: a.log}
 	if p.enforcer, err = policy.New(config); err != nil {
 		return hooks{}, err
 	}
@@ -126,9 +126,13 @@ func (p *policies) run(ctx context.Context) error {
 	}
 	go watch(func(ctx context.Context) error { return p.enforcer.Watch(ctx, p.agent.engine.Trigger) })
 	go watch(p.gate.run)
+	go watch(func(ctx context.Context) error {
+		p.enforcer.WatchProblems(ctx, p.agent.refresh)
+		return nil
+	})
 	err := p.follow(ctx, p.gate.sink(), p.agent.warnOf(&p.trouble), &p.peers)
 	cancel()
-	return errors.Join(err, <-watched, <-watched)
+	return errors.Join(err, <-watched, <-watched, <-watched)
 }
 
 // plan returns when the source has delivered all objects, or has failed.
