@@ -9,6 +9,7 @@ import (
 	"os"
 	"path"
 	"sync"
+	"time"
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/internal/nat"
@@ -88,9 +89,31 @@ func (k *Keeper) Watch(ctx context.Context, trigger func(...reconcile.Target)) e
 	for _, w := range watchers {
 		watching.Go(func() { w.Run(ctx, func() { trigger(k.target) }) })
 	}
-	<-ctx.Done()
+	k.watchRecords(ctx)
 	watching.Wait()
 	return nil
+}
+
+// recordInterval is the time between two looks at the directory of the records.
+const recordInterval = 200 * time.Millisecond
+
+// watchRecords tells the watchers of the plugins' writes, until ctx ends. They would miss a table that a plugin creates, and a flush
+// removes, between two looks.
+func (k *Keeper) watchRecords(ctx context.Context) {
+	var last time.Time
+	for {
+		if dir, err := os.Stat(k.config.Dir); err == nil && !dir.ModTime().Equal(last) {
+			last = dir.ModTime()
+			for _, table := range tables() {
+				k.wrote(table)
+			}
+		}
+		select {
+		case <-ctx.Done():
+			return
+		case <-time.After(time.Until(time.Now().Truncate(recordInterval).Add(recordInterval))): // together with the watchers
+		}
+	}
 }
 
 // Cleanup removes the rules and the records of the network, whether its containers still run or not. It also removes the tables that

@@ -37,6 +37,17 @@ func TestRulesReturn(t *testing.T) {
 	})
 }
 
+// The tables come and go between two looks of the watchers, unless the machine is slow.
+func TestFlushRightAfterTheFirstContainer(t *testing.T) {
+	forEachKind(t, func(t *testing.T, n *node) {
+		n.keep()
+		time.Sleep(time.Until(time.Now().Truncate(time.Second).Add(time.Second + 20*time.Millisecond)))
+		p := n.attach("a", 8080)
+		n.nft("", "flush ruleset")
+		require.Eventually(t, func() bool { return n.check(p) == nil }, patience, 10*time.Millisecond)
+	})
+}
+
 // The firewall is reloaded while the agent is away, and containers come and go before it returns.
 func TestChangesWithoutTheKeeper(t *testing.T) {
 	forEachKind(t, func(t *testing.T, n *node) {

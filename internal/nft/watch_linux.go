@@ -60,12 +60,12 @@ func (w *Writer) Watcher() (_ *Watcher, err error) {
 // Close closes the watcher, after Run has returned.
 func (w *Watcher) Close() { w.reader.Close() }
 
-// Wrote notes that this program has changed the table without the Writer. Otherwise the watcher would miss a change that restores
-// the content of its last read, such as the second removal of the table.
+// Wrote notes that the table was changed without the Writer; call it after the change. Otherwise the watcher would miss a change that
+// restores the content of its last read, such as the second removal of the table.
 func (w *Watcher) Wrote() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.written = true
+	w.written, w.known = true, 0 // the watcher may have seen that change already; the kernel skips generation 0
 }
 
 // commit runs a transaction of the Writer, and skips its generation unless another commit came between.
@@ -120,7 +120,9 @@ func (w *Watcher) poll() bool {
 	w.mu.Unlock()
 	before, start := w.content, w.reader.conn.received
 	if w.content, err = w.readContent(); err != nil {
-		w.Wrote()
+		w.mu.Lock()
+		w.written = true
+		w.mu.Unlock()
 	}
 	w.rested = time.Now().Add(min(time.Duration(w.reader.conn.received-start)*pausePerByte, longestPause))
 	return written || err != nil || w.content != before

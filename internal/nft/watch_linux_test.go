@@ -68,6 +68,20 @@ func (w *watched) restore() {
 	require.True(w.t, w.pollRested())
 }
 
+// The writer reports its write only after the watcher has seen the next removal.
+func TestWatcherLooksAgainAfterALateReport(t *testing.T) {
+	w := newWatched(t, 1)
+	other := &Writer{conn: w.foreign.conn, family: unix.NFPROTO_INET, table: "own"}
+	require.NoError(t, other.Remove())
+	require.True(t, w.pollRested())
+	require.NoError(t, other.Update(Ruleset{}, w.content))
+	require.NoError(t, other.Remove())
+	require.False(t, w.pollRested())
+	w.Wrote()
+	require.True(t, w.pollRested())
+	require.False(t, w.pollRested())
+}
+
 func (w *watched) commitElsewhere() {
 	require.NoError(w.t, w.foreign.Update(Ruleset{}, Ruleset{Active: true}))
 }
