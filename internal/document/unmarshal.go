@@ -26,7 +26,10 @@ func Unmarshal(text []byte, into any) error {
 	if size == 1 {
 		name = fmt.Sprintf(`'\x%02x'`, text[at])
 	}
-	return reworded{err, strings.Replace(err.Error(), strconv.QuoteRune(rune(text[at])), name, 1)}
+	return reworded{err, strings.NewReplacer(
+		strconv.QuoteRune(rune(text[at])), name,
+		strconv.Quote(`\`+string(text[at:at+1])), strconv.Quote(`\`+string(text[at:at+size])), // an escape sequence, in Go 1.27
+	).Replace(err.Error())}
 }
 
 // faultAt returns the offset of the invalid character.
