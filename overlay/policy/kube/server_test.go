@@ -86,7 +86,11 @@ func (c *cluster) start(o Options) {
 }
 
 // pass lets time pass, and returns when all effects are complete.
+// Its lock also orders the test's reads before the writes that timers cause.
 func (c *cluster) pass(d time.Duration) {
+	c.mu.Lock()
+	c.changed.Broadcast()
+	c.mu.Unlock()
 	time.Sleep(d)
 	synctest.Wait()
 }
@@ -94,7 +98,6 @@ func (c *cluster) pass(d time.Duration) {
 func (c *cluster) do(change func()) {
 	c.mu.Lock()
 	change()
-	c.changed.Broadcast()
 	c.mu.Unlock()
 	c.pass(0)
 }
@@ -250,17 +253,23 @@ func (c *cluster) report(name string, addresses ...string) {
 }
 
 func (c *cluster) Replace(all []policy.Pod) {
+	c.mu.Lock()
 	c.pods = map[string]policy.Pod{}
+	c.mu.Unlock()
 	c.Set(all...)
 }
 
 func (c *cluster) Set(pods ...policy.Pod) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
 	for _, p := range pods {
 		c.pods[p.Name] = p
 	}
 }
 
 func (c *cluster) Delete(pods ...policy.Pod) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
 	for _, p := range pods {
 		delete(c.pods, p.Name)
 	}
