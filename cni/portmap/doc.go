@@ -20,7 +20,7 @@
 // and gets all of it again when the newer one is deleted. A container in several networks has its ports in the first one, or in a
 // later one that has its default route.
 //
-// When a port changes its container, the flows that would bypass the new mapping are removed from the connection tracking: those of
+// When a port changes its container, the flows that would bypass the new mapping are removed from the connection tracking: flows of
 // UDP to and from the port, and connections without an answer. When a container gets the address of a dead container of its network,
 // ADD removes the old mappings, even if the new container does not have ports. Such a container does not need nftables. The plugins
 // bridge and ptp do the same, for a conflist that has lost this plugin.

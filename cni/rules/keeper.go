@@ -117,7 +117,8 @@ func (k *Keeper) watchRecords(ctx context.Context) {
 }
 
 // Cleanup removes the rules and the records of the network, whether its containers still run or not. It also removes the tables that
-// are empty then, except that of host ports, which portmap.Cleanup removes after the bridge. Missing rules are not an error. The engine must not run.
+// are empty then, except the table of host ports, which portmap.Cleanup removes after the bridge. Missing rules are not an error.
+// The engine must not run.
 func (k *Keeper) Cleanup(ctx context.Context) error {
 	var errs []error
 	for _, table := range tables() {

@@ -194,7 +194,7 @@ func (o *Overlay) WriteRules() error {
 	return o.table.rewrite()
 }
 
-// enlarge makes room for the kernel's answers to each rule of the largest table. The type is that of a package which only the library
+// enlarge makes room for the kernel's answers to each rule of the largest table. The type belongs to a package which only the library
 // imports.
 func enlarge[Socket interface{ SetReadBuffer(int) error }](s Socket) error {
 	return s.SetReadBuffer(2 << 20)

@@ -30,7 +30,7 @@ type table struct {
 
 	// These are the changes of this handle.
 	created        bool
-	added, removed []element // added: also the elements that existed; removed: also those of a failed transaction
+	added, removed []element // added: also the elements that existed; removed: also after a failed transaction
 }
 
 // A set has elements of attachments. Of the elements that match a packet, only one may exist.

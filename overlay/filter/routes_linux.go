@@ -133,7 +133,7 @@ func destination(r netlink.Route) netip.Prefix {
 	return netip.PrefixFrom(netip.IPv6Unspecified(), 0)
 }
 
-// masqueraded returns the address that the kernel selects among those of a link for a next hop, if that is certain. For IPv4 it is the
+// masqueraded returns the address that the kernel selects on a link for a next hop, if that is certain. For IPv4 it is the
 // first one in the subnet of the next hop, or else the first one.
 func masqueraded(addrs []nl.LinkAddr, via netip.Addr) netip.Addr {
 	addrs = slices.DeleteFunc(slices.Clone(addrs), func(a nl.LinkAddr) bool {

@@ -126,7 +126,7 @@ func (l *Layout) Gateways() []netip.Prefix {
 	return gateways
 }
 
-// GatewaysOf returns the addresses of an interface to compare with the wanted gateways: those of global scope, and the wanted
+// GatewaysOf returns the addresses of an interface to compare with the wanted gateways: the global addresses, and the wanted
 // link-local ones that it has.
 func GatewaysOf(i netif.Interface, wanted []netip.Prefix) ([]netip.Prefix, error) {
 	has, err := i.Addresses()

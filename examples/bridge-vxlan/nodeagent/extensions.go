@@ -252,7 +252,7 @@ func (x *extensions) runHost(ctx context.Context, started func()) error {
 	return context.Cause(ctx)
 }
 
-// status reports all extensions as failing while there is no host.
+// status reports all extensions as failing until the host has started.
 func (x *extensions) status() (s extension.Status) {
 	if host := x.host.Load(); host != nil {
 		return host.Status()

@@ -101,7 +101,7 @@ func (a *agent) firewalls() (found []string, err error) {
 	return found, err
 }
 
-// podLink returns the bridge, or a name like those of the interfaces that the plugins ptp make.
+// podLink returns the bridge, or a sample name for an interface of the plugins ptp.
 func (o options) podLink() string {
 	if conflist := o.ownConflist(); bytes.Contains(conflist, []byte(`ptp"`)) {
 		return "veth00000000"
@@ -122,7 +122,7 @@ func strangers(drops filter.Drops) []string {
 	if len(drops.Sources) > named {
 		senders = append(senders, "and more")
 	}
-	return []string{fmt.Sprintf("the source filter drops packets of the tunnel from addresses that are not those of nodes: %s; "+
+	return []string{fmt.Sprintf("the source filter drops packets of the tunnel from addresses that do not belong to nodes: %s; "+
 		"if a router translates the address of a node, end that or run the agent with -source-filter=false", strings.Join(senders, ", "))}
 }
 

@@ -8,7 +8,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// The firewall of node a is that of a host with Docker and a stateful INPUT chain.
+// Node a has the firewall of a host with Docker, and a stateful INPUT chain.
 func TestTheAgentBesideAFirewall(t *testing.T) {
 	t.Parallel()
 	underlay := newUnderlay(t, 1500)
@@ -45,7 +45,7 @@ func TestTheAgentBesideAFirewall(t *testing.T) {
 	b.serves(t, "/metrics", "cnikit_filter_tunnel_tracked 1")
 	require.Eventually(t, func() bool { return !strings.Contains(b.do(t, "nft list ruleset"), "notrack") }, patience, step)
 	q.requireCutOff(t, p.ips[0], "the source filter drops the translated address")
-	a.warned(t, "the source filter drops packets of the tunnel from addresses that are not those of nodes: 192.0.2.22;")
+	a.warned(t, "the source filter drops packets of the tunnel from addresses that do not belong to nodes: 192.0.2.22;")
 	assert.Regexp(t, `FAIL  filter .*192\.0\.2\.22.*\nnote  filter .*: [1-9]\d* by the source filter, 0 of pods`,
 		a.cli(t, exitFindings, "check", "-host-root", a.dir))
 
