@@ -2,6 +2,8 @@ package reconcile_test
 
 import (
 	"context"
+	"maps"
+	"slices"
 	"testing"
 	"time"
 
@@ -70,6 +72,16 @@ func TestGuard(t *testing.T) {
 			pass(10 * time.Millisecond)
 			require.Empty(t, f.Vals())
 			require.Empty(t, r.target("one").Held)
+		}},
+		{"an amendment is held as a whole, and its changes are applied", func(t *testing.T) {
+			f, tbl := one(many(40, 1))
+			r := start(t, quiet, tbl)
+			tbl.Amend(vals{"k00000": 2, "new": 3}, slices.Collect(maps.Keys(many(40, 1))))
+			pass(5 * time.Millisecond)
+			want := many(40, 1)
+			want["k00000"], want["new"] = 2, 3
+			require.Equal(t, want, f.Vals())
+			require.Len(t, r.target("one").Held, 39)
 		}},
 		{"a source that recovers in time loses nothing", func(t *testing.T) {
 			f, tbl := one(many(40, 1))

@@ -107,6 +107,10 @@ func (t *Table[K, V]) Name() string { return t.name }
 func (t *Table[K, V]) Set(key K, v V) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+	t.set(key, v)
+}
+
+func (t *Table[K, V]) set(key K, v V) {
 	old, ok := t.desired[key]
 	t.desired[key] = v
 	if ok && t.opts.Equal(v, old) {
@@ -120,12 +124,31 @@ func (t *Table[K, V]) Set(key K, v V) {
 func (t *Table[K, V]) Unset(key K) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+	t.unset(key)
+}
+
+func (t *Table[K, V]) unset(key K) {
 	if _, ok := t.desired[key]; !ok {
 		return
 	}
 	delete(t.desired, key)
 	t.touch(key)
 	t.wake()
+}
+
+// Amend is Set for the changed keys and Unset for the missing keys, in one step; a key in both is set. Use it
+// for a change of many keys: a round between single calls would see only some deletes, and not hold them back.
+func (t *Table[K, V]) Amend(changed map[K]V, missing []K) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for _, key := range missing {
+		if _, stays := changed[key]; !stays {
+			t.unset(key)
+		}
+	}
+	for key, v := range changed {
+		t.set(key, v)
+	}
 }
 
 // Replace sets the whole desired state; the engine deletes keys that desired lacks. The map is copied. The first Replace marks

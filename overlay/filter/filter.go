@@ -260,15 +260,7 @@ func (f *Backend) ChangePeers(c overlay.Change) error {
 		return fmt.Errorf("change peers: backend %s needs a whole topology; call SetTopology", f.Name())
 	}
 	f.cluster.change(c)
-	added := usual.members(c.Added)
-	for m := range added {
-		f.members.Set(m, struct{}{})
-	}
-	for m := range usual.members(c.Removed) {
-		if _, stays := added[m]; !stays {
-			f.members.Unset(m)
-		}
-	}
+	f.members.Amend(usual.members(c.Added), slices.Collect(maps.Keys(usual.members(c.Removed))))
 	f.tunnels.Change(c)
 	f.wantRules()
 	return inner.ChangePeers(c)

@@ -153,13 +153,18 @@ func (b *Backend) ChangePeers(c overlay.Change) error {
 	b.tunnels.Change(c)
 	b.pods.change(c)
 	b.kernel.paths.change(c)
+	var macs []fdbKey
+	var addresses []ip
+	var routes []routeKey
 	for _, p := range slices.Concat(c.Added, c.Removed) {
-		update(b.fdb, b.want.fdb, fdbKey{MAC: p.MAC})
+		macs = append(macs, fdbKey{MAC: p.MAC})
 		for _, cidr := range p.PodCIDRs {
-			update(b.neighbors, b.want.neighbors, ipOf(cidr.Addr()))
-			update(b.routes, b.want.routes, keyFor(cidr))
+			addresses, routes = append(addresses, ipOf(cidr.Addr())), append(routes, keyFor(cidr))
 		}
 	}
+	update(b.fdb, b.want.fdb, macs)
+	update(b.neighbors, b.want.neighbors, addresses)
+	update(b.routes, b.want.routes, routes)
 	if err != nil {
 		b.whole = false
 		return fmt.Errorf("change peers: %w", err)
@@ -167,13 +172,15 @@ func (b *Backend) ChangePeers(c overlay.Change) error {
 	return nil
 }
 
-// update copies one key of the desired state to its table.
-func update[K comparable, V any](table *reconcile.Table[K, V], want map[K]V, key K) {
-	if v, ok := want[key]; ok {
-		table.Set(key, v)
-	} else {
-		table.Unset(key)
+// update copies keys of the desired state to their table.
+func update[K comparable, V any](table *reconcile.Table[K, V], want map[K]V, keys []K) {
+	changed := make(map[K]V, len(keys))
+	for _, key := range keys {
+		if v, ok := want[key]; ok {
+			changed[key] = v
+		}
 	}
+	table.Amend(changed, keys)
 }
 
 func checkSelf(self overlay.Peer) error {
