@@ -171,6 +171,13 @@ func exempt(prefixes []netip.Prefix) (members []nat.Member) {
 	return members
 }
 
+// Describe implements [overlay.DescribedBackend]: it adds the rules to the description of the wrapped backend.
+func (f *Backend) Describe() overlay.Description {
+	d, _ := overlay.Describe(f.Backend)
+	d.Local = append(slices.Clone(d.Local), f.members, f.rules, f.forward)
+	return d
+}
+
 // Targets returns the targets of the backend and of the rules.
 func (f *Backend) Targets() []reconcile.Target {
 	return append([]reconcile.Target{f.members, f.rules, f.forward}, f.Backend.Targets()...)

@@ -27,6 +27,7 @@ type Advertisement struct {
 	Node      string
 	Tunnel    overlay.Parameters // for [TunnelAnnotation]
 	Addresses []netip.Addr       // for [Options].AddressAnnotation
+	Data      map[string]string  // for [overlay.Node].Data
 }
 
 // Advertise makes [Source.Run] keep the annotations of a Node equal to a, which replaces the last advertisement. It returns at

@@ -34,7 +34,10 @@ type Backend struct {
 	whole bool // want has all peers of the last call
 }
 
-var _ overlay.IncrementalBackend = (*Backend)(nil)
+var (
+	_ overlay.IncrementalBackend = (*Backend)(nil)
+	_ overlay.DescribedBackend   = (*Backend)(nil)
+)
 
 // New checks the configuration and returns a backend. It does no I/O: the first request
 // to the kernel is sent when the engine runs. The tables belong to one engine.
@@ -97,6 +100,20 @@ func (b *Backend) Targets() []reconcile.Target {
 // Targets that can fail for a single peer or family are not essential: a host with
 // disabled IPv6 still has an IPv4 network, and [reconcile.Engine.Status] shows failures.
 func (b *Backend) Essential() []reconcile.Target { return []reconcile.Target{b.devices} }
+
+// Describe implements [overlay.DescribedBackend].
+func (b *Backend) Describe() overlay.Description {
+	return overlay.Description{
+		Packets: overlay.Packets{Port: b.config.Port, VNI: b.config.VNI},
+		Device:  b.config.Device, DeviceKind: "vxlan", TunnelAddresses: true,
+
+		Essential: b.Essential(),
+		Local:     []reconcile.Target{b.listeners, b.sysctls, b.addresses},
+
+		MTU: b.MTU, Obstacles: b.Obstacles, Warnings: b.Warnings,
+		Advertise: func() (overlay.Parameters, map[string]string) { return b.Tunnel(), nil },
+	}
+}
 
 // SetTopology sets the desired state of the targets; it returns at once and does no I/O.
 // With a nil Self the last own node stays in force, and the peers still change; before the

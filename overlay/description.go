@@ -1,0 +1,67 @@
+package overlay
+
+import "github.com/cnikit/cnikit/reconcile"
+
+// A DescribedBackend is a [Backend] that says what it is. Package overlay/filter protects its packets, and package
+// overlay/agent derives the MTU of pods, readiness and warnings from it.
+type DescribedBackend interface {
+	Backend
+	// Describe returns the same description on each call, without I/O.
+	Describe() Description
+}
+
+// A Description has the facts of a backend. The zero value describes a backend that routes the packets of pods
+// without a tunnel. Any function may be nil; all may be called from any goroutine, and may read the kernel.
+type Description struct {
+	Packets Packets // between nodes
+
+	Device     string // name of the interface that leads to the pods of other nodes; empty: the underlay does
+	DeviceKind string // of that interface, as in "ip link add type vxlan"
+
+	// TunnelAddresses means that each node has the network address of its Pod CIDRs, such as 10.1.2.0 in
+	// 10.1.2.0/24. Agents ping these addresses to test the path of pods.
+	TunnelAddresses bool
+
+	// Essential has the targets that must converge before a pod is attached. Omit targets that can fail for
+	// a single peer or family.
+	Essential []reconcile.Target
+	// Local has the other targets whose failures concern this host and not single peers. Agents warn of them.
+	Local []reconcile.Target
+
+	// MTU returns the greatest MTU of pods in bytes, or 0 while it is undetermined. If it is nil, that is the MTU
+	// of the link with the node's address, less the overhead.
+	MTU func() int
+	// Obstacles returns the reasons why the backend cannot work on this host, joined. It does not change the host.
+	Obstacles func() error
+	// Warnings returns the reasons why this host loses packets although all targets have converged, each with
+	// its remedy.
+	Warnings func() []string
+	// Problems returns the peers that the backend cannot use as they are, for example without a key in their data.
+	Problems func() []Problem
+	// Advertise returns the values that this node publishes as soon as the essential targets have converged.
+	// Other nodes get them as Tunnel and Data of the [Peer].
+	Advertise func() (Parameters, map[string]string)
+}
+
+// Packets describes the packets of a tunnel. The zero value means that the packets of pods are not encapsulated.
+type Packets struct {
+	Port int // UDP port on which the node receives them
+	// VNI is the network identifier, if the packets have a VXLAN header; then other networks can share the port.
+	// With 0, every datagram to the port belongs to the tunnel.
+	VNI int
+}
+
+// Describe returns the description of a backend, and whether it has one. A backend that wraps another one passes
+// its description on with a method Describe, or with a method Unwrap() Backend.
+func Describe(b Backend) (Description, bool) {
+	for {
+		switch known := b.(type) {
+		case DescribedBackend:
+			return known.Describe(), true
+		case interface{ Unwrap() Backend }:
+			b = known.Unwrap()
+		default:
+			return Description{}, false
+		}
+	}
+}
