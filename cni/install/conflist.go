@@ -15,12 +15,12 @@ import (
 	"github.com/cnikit/cnikit/internal/ordered"
 )
 
-// Network describes a network of pods on one node: a bridge, with addresses from the node's Pod CIDRs.
+// Network describes a network of pods on one node, with addresses from the node's Pod CIDRs.
 type Network struct {
 	Name    string   // of the network
-	Bridge  string   // name of the bridge interface
+	Bridge  string   // name of the bridge interface; may be empty if the template does not use it
 	MTU     int      // bytes; 0: the default of the plugin
-	Subnets []Subnet // the node's Pod CIDRs; a pod gets an address of each
+	Subnets []Subnet // the node's Pod CIDRs; a pod gets one address of each family
 	DataDir string   // the directory of the IPAM plugin for its leases; empty: the default of the plugin
 
 	// ReadyFile is the file in which an agent reports whether pods can be attached, for the plugin's STATUS. The path is absolute
@@ -43,6 +43,20 @@ type Network struct {
 	// Chained are the configurations of further plugins, each an object with a "type". They run after the bridge plugin, in
 	// this order.
 	Chained []json.RawMessage
+}
+
+// RangeSets returns the subnets by family, in their order. An IPAM plugin such as host-local gives a pod one address
+// of each set, from any of its subnets.
+func (n Network) RangeSets() [][]Subnet {
+	var sets [][]Subnet
+	for _, s := range n.Subnets {
+		i := slices.IndexFunc(sets, func(set []Subnet) bool { return set[0].Family() == s.Family() })
+		if i < 0 {
+			i, sets = len(sets), append(sets, nil)
+		}
+		sets[i] = append(sets[i], s)
+	}
+	return sets
 }
 
 // Subnet is a range of addresses for pods.
@@ -97,14 +111,15 @@ const (
 )
 
 // validate returns the first value that does not work with any plugin, as a [*cni.FieldError].
-func (n Network) validate() error {
+func (n Network) validate(needsBridge bool) error {
+	badBridge := unless(n.Bridge == "" && !needsBridge, names.NewInterface(n.Bridge))
 	for _, c := range []struct {
 		key, value string
 		reason     string // "" for a valid value
 		fix        string
 	}{
 		{"name", n.Name, names.Identifier(n.Name), "begin with a letter or digit, then use letters, digits, '_', '.' and '-'"},
-		{"bridge", n.Bridge, names.NewInterface(n.Bridge), "use up to 15 letters, digits, dots, dashes and underscores, such as cni0"},
+		{"bridge", n.Bridge, badBridge, "use up to 15 letters, digits, dots, dashes and underscores, such as cni0"},
 		{"readyFile", n.ReadyFile, unless(n.ReadyFile == "" || isVolatile(n.ReadyFile), "is not a path below /run"), "use a file there, such as /run/cnikit/status.json: its content must not survive a reboot"},
 		{"tunnelDevice", n.TunnelDevice, optional(n.TunnelDevice, names.NewInterface), "use the name of the tunnel's device, up to 15 characters"},
 		{"type", n.BridgeType, names.Plugin(n.BridgeType), "give its name without a path"},

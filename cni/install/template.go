@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"regexp"
 	"strings"
 	"text/template"
 
@@ -14,7 +15,7 @@ import (
 	"github.com/cnikit/cnikit/internal/ordered"
 )
 
-// DefaultTemplate is the template of [Conflist]: package bridge with an address of each subnet, then the chained plugins.
+// DefaultTemplate is the template of [Conflist]: package bridge, then the chained plugins.
 const DefaultTemplate = `{
   "cniVersion": "1.0.0",
   "cniVersions": ["1.0.0", "1.1.0"],
@@ -42,8 +43,60 @@ const DefaultTemplate = `{
         "dataDir": {{json .}},
         {{- end}}
         "ranges": [
-          {{- range $i, $subnet := .Subnets}}{{if $i}},{{end}}
-          [{"subnet": {{json .Prefix}}{{if .Gateway.IsValid}}, "gateway": {{json .Gateway}}{{end}}}]
+          {{- range $i, $set := .RangeSets}}{{if $i}},{{end}}
+          [
+            {{- range $j, $subnet := $set}}{{if $j}},{{end}}
+            {"subnet": {{json .Prefix}}{{if .Gateway.IsValid}}, "gateway": {{json .Gateway}}{{end}}}
+            {{- end}}
+          ]
+          {{- end}}
+        ]
+      }
+    }
+    {{- range .Chained}},
+    {{json .}}
+    {{- end}}
+  ]
+}
+`
+
+// PTPTemplate is like [DefaultTemplate], with package ptp instead of the bridge. It ignores the fields Bridge,
+// BridgeType, NoHairpin and ForceAddress of the [Network].
+const PTPTemplate = `{
+  "cniVersion": "1.0.0",
+  "cniVersions": ["1.0.0", "1.1.0"],
+  "name": {{json .Name}},
+  "plugins": [
+    {
+      "type": "cnikit-ptp",
+      {{- with .MTU}}
+      "mtu": {{.}},
+      {{- end}}
+      {{- with .ReadyFile}}
+      "readyFile": {{json .}},
+      {{- end}}
+      {{- with .TunnelDevice}}
+      "tunnelDevice": {{json .}},
+      {{- end}}
+      "ipam": {
+        "type": {{json .IPAMType}},
+        {{- with .DataDir}}
+        "dataDir": {{json .}},
+        {{- end}}
+        {{- if not .NoDefaultGateway}}
+        "routes": [
+          {{- range $i, $set := .RangeSets}}{{if $i}},{{end}}
+          {"dst": {{if eq (index $set 0).Family 4}}"0.0.0.0/0"{{else}}"::/0"{{end}}}
+          {{- end}}
+        ],
+        {{- end}}
+        "ranges": [
+          {{- range $i, $set := .RangeSets}}{{if $i}},{{end}}
+          [
+            {{- range $j, $subnet := $set}}{{if $j}},{{end}}
+            {"subnet": {{json .Prefix}}{{if .Gateway.IsValid}}, "gateway": {{json .Gateway}}{{end}}}
+            {{- end}}
+          ]
           {{- end}}
         ]
       }
@@ -57,15 +110,17 @@ const DefaultTemplate = `{
 
 // A Template renders conflists for networks. It is safe for concurrent use.
 type Template struct {
-	parsed *template.Template
+	parsed     *template.Template
+	usesBridge bool
 }
 
 // ParseTemplate reads a template in the syntax of [text/template]. Its data is the [Network], with BridgeType and IPAMType
 // filled in; {{json X}} writes any value of it as JSON, strings quoted. The conflist of other plugins can thus use the values of
 // the network, for instance
 //
-//	"ranges": [{{range $i, $s := .Subnets}}{{if $i}},{{end}}
-//	  [{"subnet": {{json .Prefix}}, "gateway": {{json .FirstGateway}}}]{{end}}]
+//	"ranges": [{{range $i, $set := .RangeSets}}{{if $i}},{{end}}
+//	  [{{range $j, $s := $set}}{{if $j}},{{end}}
+//	    {"subnet": {{json .Prefix}}, "gateway": {{json .FirstGateway}}}{{end}}]{{end}}]
 //
 // See [DefaultTemplate] for a complete template, and the methods of [Subnet]. The error names the line.
 func ParseTemplate(text string) (*Template, error) {
@@ -78,7 +133,7 @@ func ParseTemplate(text string) (*Template, error) {
 	if err != nil {
 		return nil, fmt.Errorf("parse template: %w", withoutPrefix(err))
 	}
-	return &Template{parsed: parsed}, nil
+	return &Template{parsed: parsed, usesBridge: regexp.MustCompile(`\.Bridge\b`).MatchString(text)}, nil
 }
 
 // LoadTemplate reads a template from a file of up to 1 MiB, see [ParseTemplate].
@@ -97,7 +152,7 @@ func LoadTemplate(path string) (*Template, error) {
 // These errors name the line of the template, the line of its result or the key.
 func (t *Template) Render(n Network) ([]byte, error) {
 	n.BridgeType, n.IPAMType = orDefault(n.BridgeType, "cnikit-bridge"), orDefault(n.IPAMType, "cnikit-ipam")
-	if err := n.validate(); err != nil {
+	if err := n.validate(t.usesBridge); err != nil {
 		return nil, err
 	}
 	var text bytes.Buffer

@@ -1,0 +1,276 @@
+package repair
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/netip"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/cnikit/cnikit/cni/bridge"
+	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/reconcile"
+)
+
+// forwardingSetting lets the kernel forward packets that arrive at an interface. IPv6 has one
+// setting for all interfaces, which the tunnel backend sets.
+const forwardingSetting = "ipv4/conf/forwarding"
+
+// bridgeState is the state of the bridge, desired or observed.
+type bridgeState struct {
+	up        bool
+	forwards  bool // IPv4
+	linkLocal bool // has an IPv6 link-local address, or needs none
+	gateways  []netip.Prefix
+	locals    []netip.Addr       // observed: its IPv6 link-local addresses
+	subnets   []netip.Prefix     // to which it has routes; desired: those with a link-local gateway, for which the kernel makes none
+	wanted    bool               // the state is desired, not observed
+	absent    bool               // observed: the interface does not exist
+	foreign   bool               // observed: another program made it
+	settingUp bool               // observed: an ADD is making it
+	cutOff    []string           // observed: interfaces of attached pods that are down or not connected to a bridge
+	mtu       int                // desired, for a new bridge
+	ports     *netif.PortOptions // desired; nil: unknown, so ports stay unchanged
+}
+
+// newBridge returns the target that keeps the plugin's bridge as the plugin made it. Network
+// managers remove unknown addresses or switch links off, which cuts off every pod of the node. The
+// plugin makes the bridge for the first pod; the target makes it again if it is deleted while pods
+// run. The target does not change a bridge of another program.
+func newBridge(name, network string) *reconcile.Table[string, bridgeState] {
+	return reconcile.NewTable("bridge", bridgeStore{name, network}, reconcile.TableOptions[string, bridgeState]{
+		Phase: phase, Equal: bridgeState.good,
+		Format: func(name string, s bridgeState) string { return fmt.Sprintf("%s with %v", name, s.gateways) },
+	})
+}
+
+// good reports whether the observed bridge has everything desired. It may have more.
+func (s bridgeState) good(observed bridgeState) bool {
+	if observed.wanted {
+		return s.forwards == observed.forwards && slices.Equal(s.gateways, observed.gateways) && slices.Equal(s.subnets, observed.subnets)
+	}
+	switch {
+	case observed.foreign:
+		return true
+	case s.ports != nil && len(observed.cutOff) > 0:
+		return false
+	}
+	return observed.absent || s.passes(observed)
+}
+
+// passes reports whether the observed bridge itself passes the packets of its ports.
+func (s bridgeState) passes(observed bridgeState) bool {
+	return observed.up && observed.linkLocal && (observed.forwards || !s.forwards) && len(s.missing(observed))+len(without(s.subnets, observed.subnets)) == 0
+}
+
+func (s bridgeState) missing(observed bridgeState) []netip.Prefix {
+	return slices.DeleteFunc(without(s.gateways, observed.gateways), func(p netip.Prefix) bool { return slices.Contains(observed.locals, p.Addr()) })
+}
+
+// bridgeStore reads and changes the bridge in the kernel.
+type bridgeStore struct{ name, network string }
+
+var _ reconcile.Store[string, bridgeState] = bridgeStore{}
+
+// Observe implements [reconcile.Store].
+func (s bridgeStore) Observe(context.Context) (map[string]bridgeState, error) {
+	host, err := netif.Current()
+	if err != nil {
+		return nil, err
+	}
+	defer host.Close()
+	state, err := s.look(host)
+	return map[string]bridgeState{s.name: state}, err
+}
+
+func (s bridgeStore) look(host *netif.Namespace) (bridgeState, error) {
+	if s.name == "" {
+		return bridgeState{absent: true}, nil
+	}
+	links, err := host.Links()
+	if err != nil {
+		return bridgeState{}, err
+	}
+	state := bridgeState{absent: true}
+	for _, link := range links {
+		switch {
+		case link.Name == s.name:
+			state.absent, state.up = false, link.Up
+			state.settingUp = strings.HasPrefix(link.Alias, bridgeMark+":")
+			state.foreign = link.Kind != "bridge" || link.Alias != bridgeMark
+		case attachedBy(s.network, link) && (link.Master == 0 || !link.Up):
+			cutOff, err := isCutOff(host, link.Name)
+			if err != nil && !errors.Is(err, netif.ErrNotFound) {
+				return bridgeState{}, err
+			}
+			if cutOff {
+				state.cutOff = append(state.cutOff, link.Name)
+			}
+		}
+	}
+	if state.absent {
+		return state, nil
+	}
+	gateways, err := host.Addresses(s.name)
+	if err != nil {
+		return bridgeState{}, err
+	}
+	if state.locals, state.subnets, err = s.lookIPv6(host); err != nil {
+		return bridgeState{}, err
+	}
+	state.gateways, state.linkLocal = gateways, len(state.locals) > 0 || !slices.ContainsFunc(gateways, isIPv6)
+	forwards, err := host.Setting(s.name, forwardingSetting)
+	state.forwards = forwards != "0"
+	return state, err
+}
+
+// lookIPv6 returns the link-local addresses of the bridge and the subnets to which it has routes.
+func (s bridgeStore) lookIPv6(host *netif.Namespace) (locals []netip.Addr, subnets []netip.Prefix, err error) {
+	link, err := host.Interface(s.name)
+	if err != nil {
+		return nil, nil, err
+	}
+	if locals, err = link.LinkLocals(); err != nil {
+		return nil, nil, err
+	}
+	routes, err := link.Routes()
+	for _, r := range routes {
+		if isIPv6(r.Dst) && !r.Via.IsValid() {
+			subnets = append(subnets, r.Dst)
+		}
+	}
+	return locals, subnets, err
+}
+
+// isCutOff reports whether the port of an attached pod is off or lacks its bridge. A port that has never been on belongs to an
+// unfinished ADD, which does not hold the lock while it waits for rules and hooks.
+func isCutOff(host *netif.Namespace, port string) (bool, error) {
+	attached, err := host.HadCarrier(port)
+	if err != nil {
+		return false, err
+	}
+	link, err := host.Link(port) // again, because the ADD may have ended meanwhile
+	return err == nil && (link.Up && link.Master == 0 || !link.Up && attached), err
+}
+
+func isIPv6(p netip.Prefix) bool { return p.Addr().Is6() }
+
+// Apply implements [reconcile.Store]. It waits while an ADD makes changes.
+func (s bridgeStore) Apply(ctx context.Context, _ string, want bridgeState, _ *bridgeState) error {
+	host, release, err := lockHost(ctx)
+	if err != nil {
+		return err
+	}
+	defer release()
+	has, err := s.look(host)
+	if err != nil || want.good(has) {
+		return err
+	}
+	if has.absent {
+		if _, _, err := host.EnsureBridge(netif.Bridge{Name: s.name, MTU: want.mtu, Alias: bridgeMark}); err != nil {
+			return err
+		}
+	} else if !has.up { // before the addresses: the kernel drops IPv6 addresses of a link that is down
+		if err := host.SetUp(s.name); err != nil {
+			return err
+		}
+	}
+	_, err = host.SetGateways(s.name, want.gateways, false)
+	for _, subnet := range without(want.subnets, has.subnets) {
+		err = errors.Join(err, host.AddRoutesBeside(s.name, netif.Route{Dst: subnet}))
+	}
+	if want.forwards && !has.forwards {
+		_, e := host.SetSetting(s.name, forwardingSetting, "1")
+		err = errors.Join(err, e)
+	}
+	return errors.Join(err, s.restoreLinkLocal(host, want), s.connect(ctx, host, want, has.cutOff))
+}
+
+func (s bridgeStore) restoreLinkLocal(host *netif.Namespace, want bridgeState) error {
+	if !slices.ContainsFunc(want.gateways, isIPv6) {
+		return nil
+	}
+	link, err := host.Link(s.name)
+	if err != nil {
+		return err
+	}
+	if addr, err := host.LinkLocal(s.name); err != nil || addr.IsValid() || len(link.MAC) != 6 {
+		return err
+	}
+	mac := link.MAC // RFC 4291, appendix A
+	addr := netip.AddrFrom16([16]byte{0: 0xfe, 1: 0x80, 8: mac[0] ^ 2, 9: mac[1], 10: mac[2], 11: 0xff, 12: 0xfe, 13: mac[3], 14: mac[4], 15: mac[5]})
+	return host.AddAddresses(s.name, netip.PrefixFrom(addr, 64))
+}
+
+// connect adds interfaces of pods to the bridge again.
+func (s bridgeStore) connect(ctx context.Context, host *netif.Namespace, want bridgeState, ports []string) error {
+	if want.ports == nil || len(ports) == 0 {
+		return nil
+	}
+	var errs []error
+	for _, port := range ports {
+		err := host.SetPort(port, s.name, *want.ports)
+		if err == nil {
+			err = host.SetUp(port)
+		}
+		if !errors.Is(err, netif.ErrNotFound) { // the pod may have been deleted
+			errs = append(errs, err)
+		}
+	}
+	// Pods still have the MAC address of the old bridge in their caches.
+	ctx, cancel := context.WithTimeout(ctx, time.Second)
+	defer cancel()
+	if host.WaitRunning(ctx, s.name) == nil {
+		for _, gateway := range want.gateways {
+			errs = append(errs, host.Announce(s.name, gateway.Addr()))
+		}
+	}
+	return errors.Join(errs...)
+}
+
+// Delete implements [reconcile.Store]. The plugin's Cleanup removes the bridge.
+func (s bridgeStore) Delete(context.Context, string, bridgeState) error { return nil }
+
+// warnings returns the faults of the bridge that cut off pods, if another program made it.
+func (s bridgeStore) warnings(host *netif.Namespace, want bridgeState) []string {
+	has, err := s.look(host)
+	ports, _ := host.Ports(s.name) // after an error, no pod is cut off
+	if err != nil || !has.foreign || has.settingUp || len(ports)+len(has.cutOff) == 0 {
+		return nil
+	}
+	var lacks []string
+	if !has.up {
+		lacks = append(lacks, "is down")
+	}
+	if missing := want.missing(has); len(missing) > 0 {
+		lacks = append(lacks, fmt.Sprintf("lacks the gateway addresses %v", missing))
+	}
+	if missing := without(want.subnets, has.subnets); len(missing) > 0 {
+		lacks = append(lacks, fmt.Sprintf("lacks the routes to %v", missing))
+	}
+	if !has.linkLocal {
+		lacks = append(lacks, "lacks an IPv6 link-local address")
+	}
+	if want.forwards && !has.forwards {
+		lacks = append(lacks, "does not forward")
+	}
+	if want.ports != nil && len(has.cutOff) > 0 {
+		lacks = append(lacks, fmt.Sprintf("lacks %d ports of pods, such as %s", len(has.cutOff), has.cutOff[0]))
+	}
+	if len(lacks) == 0 {
+		return nil
+	}
+	return []string{fmt.Sprintf("%s: %s, so that pods are cut off; it was made by another plugin, so mend it by ip(8) and sysctl(8), or attach a pod", s.name, strings.Join(lacks, " and "))}
+}
+
+// bridgeMark is the beginning of the alias of a bridge that the plugin made, see package
+// cni/bridge.
+const bridgeMark = bridge.Mark
+
+// attachedBy reports whether the plugin made the interface for a pod of the network.
+func attachedBy(network string, link netif.Link) bool {
+	owner, _, ok := bridge.Owner(link.Alias)
+	return ok && owner == network
+}

@@ -1,0 +1,93 @@
+package repair
+
+import (
+	"cmp"
+	"encoding/json"
+	"net/netip"
+	"slices"
+	"strings"
+
+	"github.com/cnikit/cnikit/cni/bridge"
+	"github.com/cnikit/cnikit/cni/install"
+	"github.com/cnikit/cnikit/cni/netif"
+	ipamplugin "github.com/cnikit/cnikit/ipam/plugin"
+)
+
+// plugin is one plugin of a conflist. The keys of the bridge plugin include the keys that ptp and most other plugins
+// have in common with it.
+type plugin struct {
+	bridge.Config
+	kind   string // the key "type"
+	ranges []ipamplugin.Range
+}
+
+// pluginsOf returns the plugins of a conflist, or the only plugin of a configuration. It ignores a key of another form,
+// which belongs to another plugin.
+func pluginsOf(conflist []byte) (all []plugin) {
+	var list struct{ Plugins []json.RawMessage }
+	_ = json.Unmarshal(conflist, &list)
+	if len(list.Plugins) == 0 {
+		list.Plugins = []json.RawMessage{conflist}
+	}
+	for _, text := range list.Plugins {
+		var p plugin
+		var common struct {
+			ipamplugin.Config
+			Type string
+		}
+		_ = json.Unmarshal(text, &p.Config)
+		_ = json.Unmarshal(text, &common)
+		p.kind, p.ranges = common.Type, append(slices.Concat(common.IPAM.Ranges...), common.IPAM.Range)
+		if strings.HasSuffix(p.kind, "bridge") {
+			p.Bridge = cmp.Or(p.Bridge, "cni0")
+		}
+		all = append(all, p)
+	}
+	return all
+}
+
+// gateway returns the gateway of a subnet.
+func (p plugin) gateway(of netip.Prefix) netip.Addr {
+	s := install.Subnet{Prefix: of}
+	for _, r := range p.ranges {
+		if subnet, _ := netip.ParsePrefix(r.Subnet); subnet.Masked() == of {
+			s.Gateway, _ = netip.ParseAddr(r.Gateway)
+		}
+	}
+	return s.FirstGateway()
+}
+
+// wantedBridge returns the state that the plugins give the bridge.
+func wantedBridge(plugins []plugin, name string, podCIDRs []netip.Prefix) bridgeState {
+	want := bridgeState{up: true, wanted: true}
+	if name == "" {
+		return want
+	}
+	bridges := 0
+	for _, p := range plugins {
+		if p.Bridge != "" {
+			bridges++
+		}
+		if p.Bridge == name {
+			want.mtu, want.ports = p.MTU, &netif.PortOptions{Hairpin: p.HairpinMode, Isolated: p.PortIsolation}
+		}
+		if p.VLAN != 0 || len(p.VLANTrunk) > 0 { // only the plugin sets VLANs
+			bridges++
+		}
+		if p.Bridge != name || !p.IsGateway && !p.IsDefaultGateway || p.VLAN != 0 { // a VLAN has its own gateway
+			continue
+		}
+		for _, cidr := range podCIDRs {
+			gateway, bits := p.gateway(cidr), cidr.Bits()
+			if gateway.Is6() && gateway.IsLinkLocalUnicast() {
+				bits, want.subnets = 64, append(want.subnets, cidr)
+			}
+			want.gateways = append(want.gateways, netip.PrefixFrom(gateway, bits))
+			want.forwards = want.forwards || cidr.Addr().Is4()
+		}
+	}
+	if bridges > 1 { // an interface does not record its former bridge
+		want.ports = nil
+	}
+	return want
+}

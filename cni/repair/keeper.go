@@ -1,0 +1,140 @@
+package repair
+
+import (
+	"context"
+	"fmt"
+	"net/netip"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+
+	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/reconcile"
+)
+
+// phase is after the phases of a tunnel, and before the phase of a conflist.
+const phase = 8
+
+// Config names the objects that a [Keeper] repairs.
+type Config struct {
+	Network string // name of the network in the conflist
+	Bridge  string // empty: the network does not use one
+}
+
+// A Keeper repairs the node's interfaces of one network. It works on the network namespace of the calling thread, and
+// is safe for concurrent use.
+type Keeper struct {
+	config   Config
+	gateways *gateways
+	bridge   *reconcile.Table[string, bridgeState]
+	podMTU   *reconcile.Table[string, mtuRange]
+
+	setting    sync.Mutex                  // keeps the targets at the same conflist
+	marksPorts atomic.Bool                 // the conflist has cnikit-bridge
+	wanted     atomic.Pointer[bridgeState] // nil before the first conflist
+}
+
+// NewKeeper returns a keeper. It does not do I/O.
+func NewKeeper(c Config) *Keeper {
+	k := &Keeper{config: c, gateways: newGateways(c.Bridge), bridge: newBridge(c.Bridge, c.Network)}
+	k.podMTU = newPodMTU(c.Bridge, c.Network, &k.marksPorts)
+	return k
+}
+
+// Targets returns all targets for an engine, including [Keeper.Essential]. Their phase is 8.
+func (k *Keeper) Targets() []reconcile.Target {
+	return []reconcile.Target{k.gateways, k.bridge, k.podMTU}
+}
+
+// Essential returns the target that removes the gateways of former Pod CIDRs from the bridge. The plugin refuses pods
+// beside them, so a new conflist has to wait until this target has converged.
+func (k *Keeper) Essential() reconcile.Target { return k.gateways }
+
+// SetPodCIDRs sets the Pod CIDRs of the node for [Keeper.Essential]. trigger is [reconcile.Engine.Trigger].
+func (k *Keeper) SetPodCIDRs(podCIDRs []netip.Prefix, trigger func(...reconcile.Target)) {
+	k.gateways.want(podCIDRs, trigger)
+}
+
+// SetConflist sets the conflist of the network, and the Pod CIDRs for which it was made. Repairs begin with the first
+// call.
+func (k *Keeper) SetConflist(conflist []byte, podCIDRs []netip.Prefix) {
+	plugins := pluginsOf(conflist)
+	want := wantedBridge(plugins, k.config.Bridge, podCIDRs)
+	k.setting.Lock()
+	defer k.setting.Unlock()
+	k.marksPorts.Store(slices.ContainsFunc(plugins, func(p plugin) bool { return p.kind == "cnikit-bridge" }))
+	k.wanted.Store(&want)
+	k.bridge.Replace(map[string]bridgeState{k.config.Bridge: want})
+	k.podMTU.Replace(map[string]mtuRange{k.config.Bridge: {least: want.mtu, most: want.mtu, wanted: true}})
+}
+
+// Watch triggers the targets after changes of the node's interfaces, until ctx ends. trigger is
+// [reconcile.Engine.Trigger].
+func (k *Keeper) Watch(ctx context.Context, trigger func(...reconcile.Target)) error {
+	host, err := netif.Current()
+	if err != nil {
+		return err
+	}
+	defer host.Close()
+	return host.Watch(ctx, func() { trigger(k.Targets()...) })
+}
+
+// Warnings returns the faults that cut off pods and that the keeper does not repair, because another program made the
+// bridge.
+func (k *Keeper) Warnings() []string {
+	want := k.wanted.Load()
+	if want == nil || k.config.Bridge == "" {
+		return nil
+	}
+	host, err := netif.Current()
+	if err != nil {
+		return nil // the targets report the cause
+	}
+	defer host.Close()
+	return bridgeStore{k.config.Bridge, k.config.Network}.warnings(host, *want)
+}
+
+// Obstacles returns an error if another program made the bridge and gave it the gateway of other pods.
+func (k *Keeper) Obstacles() error {
+	host, err := netif.Current()
+	if err != nil {
+		return err
+	}
+	defer host.Close()
+	want := k.wanted.Load()
+	has, err := bridgeStore{k.config.Bridge, k.config.Network}.look(host)
+	if err != nil || !has.foreign || want == nil || len(want.gateways) == 0 {
+		return err
+	}
+	others := without(has.gateways, want.gateways)
+	if !slices.ContainsFunc(others, func(p netip.Prefix) bool { return p.Addr().Is4() }) {
+		return nil
+	}
+	list := strings.ReplaceAll(strings.Trim(fmt.Sprint(others), "[]"), " ", ",")
+	return fmt.Errorf("%s: has the addresses %s of another network; "+
+		"delete its pods and run ip link delete %[1]s, or use another -bridge", k.config.Bridge, list)
+}
+
+// CheckBridge returns a [*cni.FieldError] if an interface of another kind has the name of the bridge. It returns nil if
+// it cannot look, because the plugin will report that fault.
+func (k *Keeper) CheckBridge() error {
+	if link, found := lookUp(k.config.Bridge); found && link.Kind != "bridge" {
+		return &cni.FieldError{
+			Key: "-bridge", Value: link.Name, Reason: fmt.Sprintf("is an interface of kind %q, not a bridge", link.Kind),
+			Fix: "use the name of a bridge, or an unused name",
+		}
+	}
+	return nil
+}
+
+func lookUp(name string) (link netif.Link, found bool) {
+	host, err := netif.Current()
+	if err != nil {
+		return link, false
+	}
+	defer host.Close()
+	link, err = host.Link(name)
+	return link, err == nil
+}

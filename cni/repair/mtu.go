@@ -1,0 +1,127 @@
+package repair
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"path/filepath"
+	"strings"
+	"sync/atomic"
+
+	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/reconcile"
+)
+
+// newPodMTU returns the target that gives running pods the MTU of the conflist. A bridge drops a
+// packet that is too large for a port without an ICMP error, so all pods of a node must have the
+// same MTU. The only key is the name of the bridge.
+func newPodMTU(bridge, network string, marked *atomic.Bool) *reconcile.Table[string, mtuRange] {
+	return reconcile.NewTable("MTU of pods", mtuStore{bridge, network, marked}, reconcile.TableOptions[string, mtuRange]{
+		Phase: phase,
+		Equal: func(desired, observed mtuRange) bool {
+			return desired == observed || !observed.wanted && (desired.most == 0 || observed.most == 0 ||
+				observed.least == desired.least && observed.most == desired.most)
+		},
+	})
+}
+
+// An mtuRange has the MTUs of the pods, or zeros if there are no pods or any MTU is right.
+type mtuRange struct {
+	least, most int
+	wanted      bool // the range is desired, not observed
+}
+
+func (r mtuRange) String() string {
+	if r.least == r.most {
+		return fmt.Sprint("mtu ", r.most)
+	}
+	return fmt.Sprintf("mtu %d to %d", r.least, r.most)
+}
+
+// mtuStore reads and changes the MTUs in the kernel.
+type mtuStore struct {
+	bridge, network string
+	marked          *atomic.Bool // the plugin of the conflist marks its ports
+}
+
+var _ reconcile.Store[string, mtuRange] = mtuStore{}
+
+// Observe implements [reconcile.Store].
+func (s mtuStore) Observe(context.Context) (map[string]mtuRange, error) {
+	pods, err := s.pods()
+	var has mtuRange
+	for i, pod := range pods {
+		if i == 0 {
+			has.least = pod.MTU
+		}
+		has.least, has.most = min(has.least, pod.MTU), max(has.most, pod.MTU)
+	}
+	return map[string]mtuRange{s.bridge: has}, err
+}
+
+// pods returns the host's ends of the pods on the bridge. Other bridge plugins do not mark them, so
+// ports without a mark count if they have the usual name, and such a plugin made the bridge or uses it.
+func (s mtuStore) pods() (pods []netif.Link, err error) {
+	links, err := hostLinks()
+	bridge, shared := -1, false
+	for _, link := range links {
+		if link.Name == s.bridge && link.Kind == "bridge" {
+			bridge, shared = link.Index, !s.marked.Load() || !strings.HasPrefix(link.Alias, bridgeMark)
+		}
+	}
+	for _, link := range links {
+		if link.Master == bridge && link.Paired() && (attachedBy(s.network, link) || shared && link.Alias == "" && strings.HasPrefix(link.Name, "veth")) {
+			pods = append(pods, link)
+		}
+	}
+	return pods, err
+}
+
+// Apply implements [reconcile.Store]. It waits while an ADD makes changes. The kernel gives the
+// bridge the least MTU of its ports.
+func (s mtuStore) Apply(ctx context.Context, _ string, want mtuRange, _ *mtuRange) error {
+	host, release, err := lockHost(ctx)
+	if err != nil {
+		return err
+	}
+	defer release()
+	pods, err := s.pods()
+	var left []string
+	for _, pod := range pods {
+		if pod.MTU != want.most && want.most != 0 {
+			left = append(left, pod.Name)
+		}
+	}
+	for _, pattern := range append(mountedNamespaces(), "/proc/[0-9]*/ns/net") {
+		if len(left) == 0 {
+			break
+		}
+		paths, _ := filepath.Glob(pattern) // the patterns are valid
+		var failed error
+		left, failed = host.ResizePairs(want.most, left, paths)
+		err = errors.Join(err, failed)
+	}
+	if len(left) > 0 {
+		err = errors.Join(err, fmt.Errorf("%d pods, such as the pod at %s, do not have the MTU %d, and their namespaces are not visible; "+
+			"restart the agent's pod, or create them again, or give the agent /var/run/netns with mount propagation (component namespaces)", len(left), left[0], want.most))
+	}
+	return err
+}
+
+// mountedNamespaces returns the patterns of the paths at which runtimes mount the namespaces of pods.
+// A container with the host's processes reaches them through process 1.
+func mountedNamespaces() []string {
+	return []string{"/run/netns/*", "/var/run/netns/*", "/proc/1/root/run/netns/*"}
+}
+
+// Delete implements [reconcile.Store]. The key is always desired.
+func (s mtuStore) Delete(context.Context, string, mtuRange) error { return nil }
+
+func hostLinks() ([]netif.Link, error) {
+	host, err := netif.Current()
+	if err != nil {
+		return nil, err
+	}
+	defer host.Close()
+	return host.Links()
+}
