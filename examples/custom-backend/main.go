@@ -1,5 +1,5 @@
-// Command custom-backend is a node agent with its own backend, for nodes on one link that forward
-// packets. It routes the Pod CIDRs of the nodes in a file of package overlay/file:
+// Command custom-backend is a node agent with its own backend, package gateways, for nodes on
+// one link. It routes the Pod CIDRs of the nodes in a file of package overlay/file:
 //
 //	custom-backend NAME FILE
 //	custom-backend cleanup
@@ -15,6 +15,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/cnikit/cnikit/examples/custom-backend/gateways"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/file"
 	"github.com/cnikit/cnikit/reconcile"
@@ -30,10 +31,8 @@ func main() {
 }
 
 func run(ctx context.Context, args []string) error {
-	backend, err := newBackend()
+	backend := gateways.New()
 	switch {
-	case err != nil:
-		return err
 	case len(args) == 1 && args[0] == "cleanup":
 		return backend.Cleanup(ctx)
 	case len(args) != 2:

@@ -20,7 +20,7 @@ import (
 )
 
 func TestTheBackendHasUnder100Lines(t *testing.T) {
-	text, err := os.ReadFile("backend_linux.go")
+	text, err := os.ReadFile("gateways/backend_linux.go")
 	require.NoError(t, err)
 	require.Less(t, bytes.Count(text, []byte("\n")), 100)
 }
@@ -47,6 +47,10 @@ func TestRoutesFollowTheFileAndAreRepaired(t *testing.T) {
 	}
 	ip(a, "route add 198.51.100.0/24 via 192.0.2.2")
 	before := ip(a, "route")
+	forwarding := []string{"/proc/sys/net/ipv4/ip_forward", "/proc/sys/net/ipv6/conf/all/forwarding"}
+	for _, setting := range forwarding {
+		require.NoError(t, a.Do(func() error { return os.WriteFile(setting, []byte("0"), 0) }))
+	}
 	require.NoError(t, file.Write(path, nodes))
 	agent := a.Command(context.WithoutCancel(t.Context()), program, "1", path)
 	agent.Stderr = t.Output()
@@ -62,6 +66,9 @@ func TestRoutesFollowTheFileAndAreRepaired(t *testing.T) {
 	}
 	reach("10.1.2.7")
 	reach("fd00:2::7")
+	settings, err := a.Command(t.Context(), "cat", forwarding...).Output()
+	require.NoError(t, err)
+	require.Equal(t, "1\n1\n", string(settings), "forwarding")
 	ip(a, "route del 10.1.2.0/24")
 	reach("10.1.2.8")
 	nodes[1].PodCIDRs[0] = "10.1.3.0/24"

@@ -1,4 +1,4 @@
-package main
+package gateways
 
 import (
 	"context"
@@ -8,24 +8,26 @@ import (
 
 	"github.com/vishvananda/netlink"
 
+	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-// gateways is an [overlay.Backend] without a tunnel: each Pod CIDR is routed via the address of its node.
-type gateways struct {
+type backend struct {
 	routes *reconcile.Table[netip.Prefix, netip.Addr]
 }
 
-func newBackend() (overlay.Backend, error) {
-	return gateways{reconcile.NewTable("routes", kernel{}, reconcile.TableOptions[netip.Prefix, netip.Addr]{})}, nil
+// New returns the backend. It works in the network namespace of the calling thread.
+func New() overlay.Backend {
+	return backend{reconcile.NewTable("routes", kernel{}, reconcile.TableOptions[netip.Prefix, netip.Addr]{})}
 }
 
-func (gateways) Name() string                  { return "gateways" }
-func (gateways) Overhead() int                 { return 0 }
-func (g gateways) Targets() []reconcile.Target { return []reconcile.Target{g.routes} }
+func (backend) Name() string                  { return "gateways" }
+func (backend) Overhead() int                 { return 0 }
+func (backend) Describe() overlay.Description { return overlay.Description{} } // without a tunnel or a device
+func (b backend) Targets() []reconcile.Target { return []reconcile.Target{b.routes} }
 
-func (g gateways) SetTopology(t overlay.Topology) error {
+func (b backend) SetTopology(t overlay.Topology) error {
 	routes := map[netip.Prefix]netip.Addr{}
 	for _, peer := range t.Peers {
 		for _, cidr := range peer.PodCIDRs {
@@ -34,17 +36,17 @@ func (g gateways) SetTopology(t overlay.Topology) error {
 			}
 		}
 	}
-	g.routes.Replace(routes)
+	b.routes.Replace(routes)
 	return nil
 }
 
 // Watch leaves drift to the resync of the engine.
-func (gateways) Watch(ctx context.Context, _ func(...reconcile.Target)) error {
+func (backend) Watch(ctx context.Context, _ func(...reconcile.Target)) error {
 	<-ctx.Done()
 	return nil
 }
 
-func (gateways) Cleanup(ctx context.Context) error {
+func (backend) Cleanup(ctx context.Context) error {
 	routes, err := kernel{}.Observe(ctx)
 	for cidr, via := range routes {
 		err = errors.Join(err, kernel{}.Delete(ctx, cidr, via))
@@ -58,7 +60,8 @@ type kernel struct{}
 const mark = 156 // protocol and metric: the backend neither sees nor replaces other routes
 
 func (kernel) Observe(context.Context) (map[netip.Prefix]netip.Addr, error) {
-	routes, err := netlink.RouteListFiltered(netlink.FAMILY_ALL, &netlink.Route{Protocol: mark}, netlink.RT_FILTER_PROTOCOL)
+	marked := &netlink.Route{Protocol: mark}
+	routes, err := netlink.RouteListFiltered(netlink.FAMILY_ALL, marked, netlink.RT_FILTER_PROTOCOL)
 	seen := map[netip.Prefix]netip.Addr{}
 	for _, r := range routes {
 		if cidr, err := netip.ParsePrefix(r.Dst.String()); err == nil && r.Priority == mark {
@@ -68,7 +71,15 @@ func (kernel) Observe(context.Context) (map[netip.Prefix]netip.Addr, error) {
 	return seen, err
 }
 
-func (kernel) Apply(_ context.Context, cidr netip.Prefix, via netip.Addr, _ *netip.Addr) error {
+func (kernel) Apply(ctx context.Context, cidr netip.Prefix, via netip.Addr, _ *netip.Addr) error {
+	host, err := netif.Current()
+	if err != nil {
+		return err
+	}
+	defer host.Close()
+	if err := host.EnableForwarding(ctx, cidr); err != nil {
+		return err
+	}
 	return netlink.RouteReplace(route(cidr, via))
 }
 
