@@ -38,6 +38,8 @@ type storedNode struct {
 	PodCIDRs  []string  `json:"podCIDRs,omitempty"`
 	Addresses []string  `json:"addresses,omitempty"`
 	Tunnel    string    `json:"tunnel,omitempty"`
+
+	Data map[string]string `json:"data,omitempty"`
 }
 
 // line returns the page with these nodes as a line.

@@ -2,6 +2,7 @@ package overlay
 
 import (
 	"crypto/sha256"
+	"maps"
 	"net"
 	"net/netip"
 	"slices"
@@ -17,16 +18,20 @@ type Node struct {
 	PodCIDRs  []string  // prefixes of its pods, such as "10.1.2.0/24"; any number of either family
 	Addresses []string  // its addresses on the network between the nodes, the preferred one first
 	Tunnel    string    // the [Parameters] that it advertises, such as "port=4789,vni=5000,mtu=1450"; optional
+
+	// Data has the values that the node publishes for the backends of all nodes, such as a public key. It is optional.
+	Data map[string]string
 }
 
 // Equal reports whether n and o are equal in every field. Creation times are compared as instants.
 func (n Node) Equal(o Node) bool {
 	return n.Name == o.Name && n.UID == o.UID && n.Created.Equal(o.Created) && n.Tunnel == o.Tunnel &&
-		slices.Equal(n.PodCIDRs, o.PodCIDRs) && slices.Equal(n.Addresses, o.Addresses)
+		slices.Equal(n.PodCIDRs, o.PodCIDRs) && slices.Equal(n.Addresses, o.Addresses) && maps.Equal(n.Data, o.Data)
 }
 
 func (n Node) clone() Node {
 	n.PodCIDRs, n.Addresses = slices.Clone(n.PodCIDRs), slices.Clone(n.Addresses)
+	n.Data = maps.Clone(n.Data)
 	return n
 }
 
@@ -98,7 +103,7 @@ func (r *parser) parse(n Node, policy AddressPolicy) *candidate {
 
 // check checks a node without the other nodes.
 func (r *parser) check(n Node, policy AddressPolicy) verdict {
-	c := verdict{Peer: Peer{Name: n.Name, UID: n.UID}}
+	c := verdict{Peer: Peer{Name: n.Name, UID: n.UID, Data: n.Data}}
 	if n.Name == "" {
 		c.reject(problem("", BadName, "UID", n.UID, "has no name; give every node one"))
 	}

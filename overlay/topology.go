@@ -3,6 +3,7 @@ package overlay
 import (
 	"cmp"
 	"fmt"
+	"maps"
 	"net/netip"
 	"slices"
 	"strconv"
@@ -174,6 +175,9 @@ type Peer struct {
 
 	Alternate netip.Addr // its address in the other family than Underlay; invalid unless it is a dual-stack node
 	Tunnel    Parameters // with which it receives packets
+
+	// Data has the valid values of [Node].Data, or is nil. The map is shared and must not be changed.
+	Data map[string]string
 }
 
 // Address returns the address of the node, Underlay or Alternate, in the family of like. It is invalid if the node lacks that
@@ -188,7 +192,8 @@ func (p Peer) Address(like netip.Addr) netip.Addr {
 // Equal reports whether p and o are equal in every field.
 func (p Peer) Equal(o Peer) bool {
 	return p.Name == o.Name && p.UID == o.UID && p.MAC == o.MAC && p.Underlay == o.Underlay && p.Path == o.Path &&
-		p.Alternate == o.Alternate && p.Tunnel == o.Tunnel && slices.Equal(p.PodCIDRs, o.PodCIDRs)
+		p.Alternate == o.Alternate && p.Tunnel == o.Tunnel && slices.Equal(p.PodCIDRs, o.PodCIDRs) &&
+		maps.Equal(p.Data, o.Data)
 }
 
 // String prints the most important fields.

@@ -44,6 +44,8 @@ type entry struct {
 	PodCIDRs  []string  `json:"podCIDRs,omitempty"`
 	Addresses []string  `json:"addresses,omitempty"`
 	Tunnel    string    `json:"tunnel,omitempty"`
+
+	Data map[string]string `json:"data,omitempty"`
 }
 
 // parse decodes a file. The error concerns the whole file; errors of single entries are returned separately, so that the other
