@@ -47,7 +47,7 @@ func byAge(a, b *candidate) int {
 		return order
 	}
 	return cmp.Or(cmp.Compare(x.Name, y.Name), slices.Compare(x.Addresses, y.Addresses), slices.Compare(x.PodCIDRs, y.PodCIDRs),
-		cmp.Compare(x.Tunnel, y.Tunnel), cmp.Compare(a.serial, b.serial))
+		cmp.Compare(x.Tunnel, y.Tunnel), compareData(x.Data, y.Data), cmp.Compare(a.serial, b.serial))
 }
 
 // judge decides on a candidate after all older ones, so that in a conflict the older node wins on every node of the network and

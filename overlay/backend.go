@@ -2,24 +2,14 @@ package overlay
 
 import (
 	"context"
+	"reflect"
 
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-// A Sink receives the nodes of a source. Its methods return soon and may be called from one goroutine at a time.
-type Sink interface {
-	Replace(nodes []Node) // all nodes; the first call marks the source as complete
-	Upsert(node Node)     // a node was added or changed
-	Delete(name string)   // a node was deleted; an unknown name is ignored
-}
-
-// A Source delivers nodes.
-type Source interface {
-	// Run delivers to sink until ctx ends, and then returns nil. It returns an error when it cannot continue.
-	Run(ctx context.Context, sink Sink) error
-}
-
 // A Backend writes a topology to the data path. It does not run by itself: it provides targets for an engine.
+//
+// A backend that wraps another one should have a method Unwrap() Backend, for [Describe] and [Contradicted].
 type Backend interface {
 	Name() string
 	// Overhead returns the number of bytes that the backend adds to a packet; the MTU of pods must be smaller than the MTU of
@@ -46,6 +36,7 @@ type Change struct {
 }
 
 // An IncrementalBackend is a [Backend] whose cost for a changed node does not depend on the number of nodes.
+// A wrapper gets whole topologies unless it implements both methods itself; Unwrap would bypass its SetTopology.
 type IncrementalBackend interface {
 	Backend
 	// ChangePeers is like SetTopology with the last topology and these changes. A [Tracker] calls it only if the last call
@@ -62,4 +53,47 @@ type ComparingBackend interface {
 	// Contradicted returns the names of the nodes of t, which may include the own node, for which the data path has other
 	// values. Missing state is not a contradiction. It does not change anything, and is called before the engine runs.
 	Contradicted(ctx context.Context, t Topology) ([]string, error)
+}
+
+// Contradicted returns the answer of a [ComparingBackend], and nil for a backend that cannot compare. If b only wraps
+// such a backend, with a method Unwrap() Backend or as an embedded [Backend], the wrapped one answers. A wrapper that
+// changes the topology should implement the method, and call this function with the changed topology.
+func Contradicted(ctx context.Context, b Backend, t Topology) ([]string, error) {
+	if c := comparer(b); c != nil {
+		return c.Contradicted(ctx, t)
+	}
+	return nil, nil
+}
+
+// comparer returns the outermost backend that can compare, or nil.
+func comparer(b Backend) ComparingBackend {
+	switch known := b.(type) {
+	case nil:
+		return nil
+	case ComparingBackend:
+		return known
+	case interface{ Unwrap() Backend }:
+		return comparer(known.Unwrap())
+	}
+	return comparer(embedded(b))
+}
+
+// embedded returns the backend in an embedded interface, or nil. The interface hides the further methods of its
+// value, so the plainest wrapper would lose the comparison unnoticed. Unlike a wrong description, a needless
+// contradiction is harmless: it only leaves state as it is.
+func embedded(b Backend) Backend {
+	v := reflect.Indirect(reflect.ValueOf(b))
+	if v.Kind() != reflect.Struct {
+		return nil
+	}
+	for _, f := range reflect.VisibleFields(v.Type()) {
+		if !f.Anonymous || f.Type.Kind() != reflect.Interface || !f.Type.Implements(reflect.TypeFor[Backend]()) {
+			continue
+		}
+		if field, err := v.FieldByIndexErr(f.Index); err == nil && field.CanInterface() {
+			inner, _ := field.Interface().(Backend)
+			return inner
+		}
+	}
+	return nil
 }

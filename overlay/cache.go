@@ -35,6 +35,8 @@ type CacheOptions struct {
 	// Tunnel has the port and the VNI of the backend. If they differ from the last run, nodes that do not advertise parameters
 	// count as unchanged until Grace after that run. Self keeps the former values twice as long, so that the
 	// backend still receives from nodes that changed later. Such a network can change node by node within Grace.
+	//
+	// [NewAgent] takes a field of 0 from the [Description] of the backend, and refuses a value that contradicts it.
 	Tunnel Parameters
 	Grace  time.Duration
 }
@@ -44,6 +46,18 @@ func (o CacheOptions) validate() error {
 		return fmt.Errorf("cache: maximum age %v, wait %v, grace %v: must not be negative", o.MaxAge, o.Wait, o.Grace)
 	}
 	return nil
+}
+
+// tunnel returns Tunnel, completed from the description of the backend.
+func (o CacheOptions) tunnel(b Backend) (Parameters, error) {
+	d, _ := Describe(b)
+	described := Parameters{Port: d.Packets.Port, VNI: d.Packets.VNI}
+	given := Parameters{Port: o.Tunnel.Port, VNI: o.Tunnel.VNI}
+	if given.or(described) != described.or(given) {
+		return Parameters{}, fmt.Errorf("cache: Tunnel %q: backend %s has %q; leave it out, or change the backend",
+			given, b.Name(), described)
+	}
+	return o.Tunnel.or(described), nil
 }
 
 const (
@@ -74,7 +88,7 @@ func openCache(ctx context.Context, o CacheOptions, t *Tracker, engine *reconcil
 	view := t.view
 	t.mu.Unlock()
 	nodes, err := c.load()
-	if b, ok := t.backend.(ComparingBackend); ok && nodes != nil {
+	if b := comparer(t.backend); b != nil && nodes != nil {
 		view.roll, view.left = c.head.Roll, c.head.Left.From
 		nodes, err = uncontradicted(ctx, b, view, nodes)
 	}
@@ -106,6 +120,7 @@ func (c *cache) load() (map[string][]Node, error) {
 	case last.Node != c.head.Node:
 		return nil, fmt.Errorf("it belongs to node %q, not to %q", last.Node, c.head.Node)
 	}
+	last.Tunnel = last.Tunnel.or(c.Tunnel) // a value that the last run did not store is not a change
 	c.head.Time, c.head.Roll = last.Time, c.nextRoll(last)
 	if last.Tunnel != c.Tunnel {
 		last.Left = roll{From: last.Tunnel, Since: last.Time}

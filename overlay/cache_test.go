@@ -27,6 +27,7 @@ type cached struct {
 	routes *reconciletest.Fake[string, string]
 	errs   []error
 	policy overlay.Policy
+	wrap   func(overlay.Backend) overlay.Backend // may be nil
 }
 
 func withCache(t *testing.T, test func(*testing.T, *cached)) {
@@ -42,7 +43,10 @@ func withCache(t *testing.T, test func(*testing.T, *cached)) {
 
 // run runs an agent for a second, and for a second after each step. It returns the last topology.
 func (c *cached) run(steps ...func(*overlay.Tracker)) overlay.Topology {
-	backend := hosts{reconcile.NewTable("routes", c.routes, reconcile.TableOptions[string, string]{})}
+	var backend overlay.Backend = hosts{reconcile.NewTable("routes", c.routes, reconcile.TableOptions[string, string]{})}
+	if c.wrap != nil {
+		backend = c.wrap(backend)
+	}
 	a, err := overlay.NewAgent(broken{}, backend, overlay.RunOptions{Tracker: overlay.TrackerOptions{Local: onA, Policy: c.policy}, Cache: c.CacheOptions})
 	require.NoError(c.t, err)
 	ctx, cancel := context.WithCancel(c.t.Context())
@@ -139,6 +143,7 @@ func TestCacheFormat(t *testing.T) {
 	withCache(t, func(t *testing.T, c *cached) {
 		for _, tc := range []struct{ content, peers, err string }{
 			{line(first), "b", ""},
+			{line(strings.Replace(first, `"uid":"b"`, `"uid":"b","later":{"a":"1"}`, 1)), "b", ""},
 			{line(first) + second, "", ""},
 			{line(first) + second[:30], "b", ""},
 			{line(first) + second[1:] + second, "", "line 2: the checksum is wrong"},
@@ -157,6 +162,29 @@ func TestCacheFormat(t *testing.T) {
 		c.run(list(good()...))
 		require.NoError(t, c.errs[len(c.errs)-1])
 		require.Equal(t, "b c", names(c.run()))
+	})
+}
+
+func TestCacheKeepsValidData(t *testing.T) {
+	withCache(t, func(t *testing.T, c *cached) {
+		require.NotContains(t, string(c.file()), `"data"`)
+		nodes := good()
+		nodes[0].Data = map[string]string{"key": "own"}
+		nodes[1].Data = map[string]string{"key": "b", "binary": "\xff", "long": strings.Repeat("x", 100_000)}
+		nodes[2].Data = map[string]string{"key": "c", "removed": "soon"}
+		c.run(list(nodes...), func(tr *overlay.Tracker) {
+			delete(nodes[2].Data, "removed")
+			tr.Upsert(nodes[2])
+		})
+		require.Contains(t, string(c.file()), `"removed"`, "the change is a further line")
+		require.Less(t, len(c.file()), 2000)
+
+		stored := c.run()
+		require.Equal(t, []string{overlay.Stale}, kinds(stored))
+		require.Equal(t, map[string]string{"key": "own"}, stored.Self.Data)
+		require.Equal(t, map[string]string{"key": "b"}, stored.Peers[0].Data)
+		require.Equal(t, map[string]string{"key": "c"}, stored.Peers[1].Data)
+		require.Nil(t, c.run(list(good()...)).Peers[0].Data, "stored data do not return after their removal")
 	})
 }
 

@@ -10,5 +10,9 @@
 // A [Policy] chooses the addresses of nodes, in either family, and the paths between them. Nodes may advertise the [Parameters] of their
 // tunnel. With [CacheOptions] an agent starts without its source. An [IncrementalBackend] receives only the changed peers.
 //
+// A node may publish values for the backends of all nodes, such as a public key, as [Node].Data. A backend says what it
+// is in a [Description]. Sources, sinks and backends may be wrapped: [Amend], [Flush], [Describe] and [Contradicted]
+// work with any implementation.
+//
 // The package uses neither the kernel nor Kubernetes. Backends and sources are in packages of their own.
 package overlay

@@ -3,6 +3,8 @@ package overlay_test
 import (
 	"context"
 	"fmt"
+	"slices"
+	"sync"
 	"time"
 
 	"github.com/cnikit/cnikit/overlay"
@@ -132,4 +134,121 @@ func ExampleTracker() {
 	// Output:
 	// problems: [node "node-b": addresses "": do not contain an IPv4 or IPv6 unicast address; give the node one that the other nodes reach]
 	// peers: 0
+}
+
+// without is a Source that hides a node of another source.
+type without struct {
+	overlay.Source
+	name string
+}
+
+func (w without) Run(ctx context.Context, sink overlay.Sink) error {
+	return w.Source.Run(ctx, hiding{sink, w.name})
+}
+
+type hiding struct {
+	overlay.Sink
+	name string
+}
+
+func (h hiding) hides(n overlay.Node) bool { return n.Name == h.name }
+
+func (h hiding) Replace(nodes []overlay.Node) {
+	h.Sink.Replace(slices.DeleteFunc(slices.Clone(nodes), h.hides))
+}
+
+func (h hiding) Upsert(n overlay.Node) {
+	if h.hides(n) {
+		h.Delete(n.Name) // with a rule other than the name, the node may have passed before
+		return
+	}
+	h.Sink.Upsert(n)
+}
+
+// Unwrap is for overlay.Flush.
+func (h hiding) Unwrap() overlay.Sink { return h.Sink }
+
+// A source delivers a changed list in one call. This sink is wrapped, so it gets the whole list.
+func ExampleAmend() {
+	tracker := overlay.NewTracker(nil, overlay.TrackerOptions{Local: overlay.Local{NodeName: "node-a"}})
+	var sink overlay.Sink = hiding{tracker, "node-c"}
+
+	nodes := []overlay.Node{
+		{Name: "node-a", UID: "a1", Addresses: []string{"192.0.2.1"}, PodCIDRs: []string{"10.1.1.0/24"}},
+		{Name: "node-b", UID: "b1", Addresses: []string{"192.0.2.2"}, PodCIDRs: []string{"10.1.2.0/24"}},
+		{Name: "node-c", UID: "c1", Addresses: []string{"192.0.2.3"}, PodCIDRs: []string{"10.1.3.0/24"}},
+	}
+	sink.Replace(nodes[:1])
+	nodes[1].Data = map[string]string{"publicKey": "Yg=="}
+	overlay.Amend(sink, nodes[1:], nil, func() []overlay.Node { return nodes })
+	overlay.Flush(sink)
+
+	topology, _ := tracker.Topology()
+	for _, peer := range topology.Peers {
+		fmt.Println(peer.Name, peer.Data)
+	}
+	// Output:
+	// node-b map[publicKey:Yg==]
+}
+
+// keyed is a Backend that publishes a key, and needs the key of each peer.
+type keyed struct {
+	hosts
+	publicKey string
+
+	mu      sync.Mutex
+	keyless []overlay.Problem
+}
+
+func (k *keyed) Describe() overlay.Description {
+	return overlay.Description{
+		Packets:  overlay.Packets{Port: 51820},
+		Problems: k.peersWithoutKey,
+		Advertise: func() (overlay.Parameters, map[string]string) {
+			return overlay.Parameters{Port: 51820}, map[string]string{"publicKey": k.publicKey}
+		},
+	}
+}
+
+func (k *keyed) SetTopology(t overlay.Topology) error {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	k.keyless = nil
+	var usable []overlay.Peer
+	for _, peer := range t.Peers {
+		if peer.Data["publicKey"] != "" {
+			usable = append(usable, peer)
+			continue
+		}
+		message := fmt.Sprintf("node %q: data publicKey is missing; start its agent", peer.Name)
+		k.keyless = append(k.keyless, overlay.Problem{Node: peer.Name, Kind: "no-key", Message: message})
+	}
+	t.Peers = usable
+	return k.hosts.SetTopology(t)
+}
+
+func (k *keyed) peersWithoutKey() []overlay.Problem {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	return slices.Clone(k.keyless)
+}
+
+// A backend describes its packets, the data that it publishes, and the peers that it cannot use.
+func ExampleDescribe() {
+	store := reconciletest.NewFake[string, string](nil)
+	routes := reconcile.NewTable("routes", store, reconcile.TableOptions[string, string]{})
+	backend := &keyed{hosts: hosts{routes}, publicKey: "YQ=="}
+
+	tracker := overlay.NewTracker(backend, overlay.TrackerOptions{Local: overlay.Local{NodeName: "node-a"}})
+	tracker.Replace([]overlay.Node{
+		{Name: "node-a", UID: "a1", Addresses: []string{"192.0.2.1"}, PodCIDRs: []string{"10.1.1.0/24"}},
+		{Name: "node-b", UID: "b1", Addresses: []string{"192.0.2.2"}, PodCIDRs: []string{"10.1.2.0/24"}},
+	})
+
+	description, _ := overlay.Describe(backend)
+	fmt.Println(description.Advertise())
+	fmt.Println(description.Problems())
+	// Output:
+	// port=51820 map[publicKey:YQ==]
+	// [node "node-b": data publicKey is missing; start its agent]
 }

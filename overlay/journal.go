@@ -17,6 +17,7 @@ import (
 
 // The file of the cache is a journal, so that a changed node costs one line. Each line has the CRC-32 of its JSON text in eight
 // hexadecimal digits, a space, and a page as JSON. The first page has all nodes, each further page has the changed ones.
+// Readers ignore unknown keys, so a new key does not need a new version, which a rollback could not read.
 
 const journalVersion = 1
 
@@ -48,6 +49,7 @@ func (p page) line(nodes map[string][]Node) ([]byte, error) {
 	for name, twins := range nodes {
 		var stored []storedNode
 		for _, n := range twins {
+			n.Data, _, _ = checkData(n.Data) // it bounds the file, and JSON would change a value that is not UTF-8
 			stored = append(stored, storedNode(n))
 		}
 		p.Nodes[name] = stored

@@ -20,6 +20,7 @@ type Node struct {
 	Tunnel    string    // the [Parameters] that it advertises, such as "port=4789,vni=5000,mtu=1450"; optional
 
 	// Data has the values that the node publishes for the backends of all nodes, such as a public key. It is optional.
+	// [ValidData] has the limits. The values are not secret: each node gets them, and stores them on disk.
 	Data map[string]string
 }
 
@@ -103,7 +104,7 @@ func (r *parser) parse(n Node, policy AddressPolicy) *candidate {
 
 // check checks a node without the other nodes.
 func (r *parser) check(n Node, policy AddressPolicy) verdict {
-	c := verdict{Peer: Peer{Name: n.Name, UID: n.UID, Data: n.Data}}
+	c := verdict{Peer: Peer{Name: n.Name, UID: n.UID}}
 	if n.Name == "" {
 		c.reject(problem("", BadName, "UID", n.UID, "has no name; give every node one"))
 	}
@@ -135,6 +136,10 @@ func (r *parser) check(n Node, policy AddressPolicy) verdict {
 	var reason string
 	if c.Tunnel, reason = parseParameters(n.Tunnel); reason != "" {
 		c.note(problem(n.Name, BadTunnel, "tunnel", n.Tunnel, "%s", reason))
+	}
+	var key string
+	if c.Data, key, reason = checkData(n.Data); reason != "" {
+		c.note(problem(n.Name, BadData, "data", key, "%s", reason))
 	}
 	return c
 }

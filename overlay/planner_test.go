@@ -76,6 +76,12 @@ func anyStep(r *rand.Rand, tr *Tracker) {
 	case 8, 9, 10: // the same node, so that missing values are gaps
 		n.UID = tr.roster.records[n.Name].full.UID
 		tr.Upsert(n)
+	case 11: // only the data change
+		if said := tr.roster.records[n.Name].said; said != nil {
+			n = said[0]
+			n.Data = anyData(r)
+		}
+		tr.Upsert(n)
 	default:
 		tr.Upsert(n)
 	}
@@ -132,7 +138,7 @@ func TestAmendEqualsReplace(t *testing.T) {
 	amended.Replace(nil)
 	for range 200 {
 		n, missing := numbered(r.IntN(5)), numbered(r.IntN(8)).Name
-		n.PodCIDRs = numbered(r.IntN(9)).PodCIDRs
+		n.PodCIDRs, n.Data = numbered(r.IntN(9)).PodCIDRs, anyData(r)
 		delete(list, missing)
 		list[n.Name] = n
 		amended.Amend([]Node{n}, []string{missing})
@@ -150,6 +156,22 @@ func TestABackendThatEmbedsAnIncrementalOneGetsEveryTopology(t *testing.T) {
 	}
 	require.Equal(t, []int{1, 2}, []int{direct.wholes, inner.wholes})
 	require.Equal(t, inner.peers, direct.peers)
+}
+
+func TestAChangeOfDataAloneIsAChange(t *testing.T) {
+	f := &follower{}
+	tr, peer, own := cluster(f, 3), numbered(1), numbered(0)
+	for _, data := range []map[string]string{{"key": "old"}, {"key": "new"}, {"key": ""}, nil} {
+		peer.Data = data
+		tr.Upsert(peer)
+		require.Equal(t, data, f.peers[peer.Name].Data)
+	}
+	require.Equal(t, 1, f.wholes)
+
+	own.Data = map[string]string{"key": "own"}
+	tr.Upsert(own)
+	own.Data["key"] = "the source reuses its map"
+	require.Equal(t, map[string]string{"key": "own"}, f.self.Data)
 }
 
 func numbered(i int) Node {

@@ -34,7 +34,20 @@ func anyNode(r *rand.Rand) Node {
 		n.Addresses = append(n.Addresses, pick(r, "", "192.0.%d.1", "192.0.2.%d", "10.%d.1.1", "fd00::%d", "fd00:%d::1"))
 	}
 	n.Tunnel = pick(r, "", "", "port=%d", "mtu=%d")
+	n.Data = anyData(r)
 	return n
+}
+
+// anyData returns nil, an empty map, or values of which some are invalid.
+func anyData(r *rand.Rand) map[string]string {
+	if r.IntN(2) == 0 {
+		return nil
+	}
+	data := map[string]string{}
+	for range r.IntN(3) {
+		data[pick(r, "key", "key%d", "-%d")] = pick(r, "", "value%d", "\xff")
+	}
+	return data
 }
 
 // pick selects a random format and inserts a number from 1 to 4.
@@ -53,6 +66,10 @@ func TestPlanProperties(t *testing.T) {
 		var nodes []Node
 		for range r.IntN(30) {
 			nodes = append(nodes, anyNode(r))
+		}
+		for _, twin := range nodes[:len(nodes)/4] {
+			twin.Data = anyData(r)
+			nodes = append(nodes, twin)
 		}
 		want := plan(nodes, local, Policy{}, fewMACs, nil)
 		requireSound(t, want, local)
@@ -80,6 +97,7 @@ func requireSound(t *testing.T, top Topology, local Local) {
 	var pods []netip.Prefix
 	for _, p := range peers {
 		require.NotEmpty(t, p.PodCIDRs)
+		require.True(t, withinLimits(p.Data))
 		require.True(t, p.Underlay.IsGlobalUnicast() && (top.Self == nil || p.Underlay.Is4() == top.Self.Underlay.Is4()))
 		if p.Alternate.IsValid() {
 			require.False(t, addrs[p.Alternate] || p.Alternate.Is4() == p.Underlay.Is4(), "%v", top)

@@ -43,6 +43,11 @@ func NewAgent(source Source, backend Backend, o RunOptions) (*Agent, error) {
 	if err := o.Cache.validate(); err != nil {
 		return nil, err
 	}
+	tunnel, err := o.Cache.tunnel(backend)
+	if err != nil {
+		return nil, err
+	}
+	o.Cache.Tunnel = tunnel
 	o.Engine.Targets = slices.Concat(backend.Targets(), o.Engine.Targets)
 	engine, err := reconcile.New(o.Engine)
 	if err != nil {
@@ -51,6 +56,17 @@ func NewAgent(source Source, backend Backend, o RunOptions) (*Agent, error) {
 	tracker := NewTracker(backend, o.Tracker)
 	tracker.flush = engine.Flush
 	return &Agent{Tracker: tracker, Engine: engine, source: source, backend: backend, cache: &o.Cache}, nil
+}
+
+// Problems returns the problems of the topology and of the backend ([Description].Problems), sorted by node, kind and
+// message. [Tracker] and its callbacks only have the former. It may be called from any goroutine.
+func (a *Agent) Problems() []Problem {
+	t, _ := a.Tracker.Summary()
+	problems := slices.Clone(t.Problems)
+	if d, _ := Describe(a.backend); d.Problems != nil {
+		problems = append(problems, d.Problems()...)
+	}
+	return sortProblems(problems)
 }
 
 // Run is the function [Run].

@@ -21,22 +21,24 @@ type broken struct{ err error }
 
 func (b broken) Run(context.Context, overlay.Sink) error { return b.err }
 
+func newHosts() hosts {
+	store := reconciletest.NewFake[string, string](nil)
+	return hosts{reconcile.NewTable("routes", store, reconcile.TableOptions[string, string]{})}
+}
+
 func TestRunEndsWithItsParts(t *testing.T) {
-	newBackend := func() hosts {
-		return hosts{reconcile.NewTable("routes", reconciletest.NewFake[string, string](nil), reconcile.TableOptions[string, string]{})}
-	}
 	cause := errors.New("no nodes to be had")
-	err := overlay.Run(t.Context(), broken{cause}, newBackend(), overlay.RunOptions{})
+	err := overlay.Run(t.Context(), broken{cause}, newHosts(), overlay.RunOptions{})
 	require.ErrorIs(t, err, cause)
 	require.ErrorContains(t, err, "source: ")
 
-	backend := newBackend()
+	backend := newHosts()
 	err = overlay.Run(t.Context(), inventory{}, backend, overlay.RunOptions{Engine: reconcile.Options{Targets: backend.Targets()}})
 	require.ErrorContains(t, err, "routes", "a target given twice")
 
 	ctx, cancel := context.WithCancelCause(t.Context())
 	cancel(cause)
-	require.NoError(t, overlay.Run(ctx, inventory{}, newBackend(), overlay.RunOptions{}))
+	require.NoError(t, overlay.Run(ctx, inventory{}, newHosts(), overlay.RunOptions{}))
 }
 
 // runHosts runs an agent until the end of a test in a synctest bubble, and returns when it is idle.

@@ -109,6 +109,7 @@ func plan(nodes []Node, local Local, policy Policy, mac func(uid string) MAC, in
 func admit(nodes []Node, policy AddressPolicy, mac func(uid string) MAC) []*candidate {
 	cs, parser, admitted := make([]*candidate, len(nodes)), newParser(mac), newClaims()
 	for i, n := range nodes {
+		n.Data = maps.Clone(n.Data) // the peer shares it
 		cs[i] = parser.parse(n, policy)
 		admitted.learn(cs[i])
 	}
@@ -214,6 +215,7 @@ const (
 	PodCIDROverlap   = "pod-cidr-overlap"  // another node has the Pod CIDR, a part of it or more
 	PodCIDROnNode    = "pod-cidr-on-node"  // the Pod CIDR contains the address of a node
 	BadTunnel        = "bad-tunnel"        // an advertised parameter is not valid; the node is used without it
+	BadData          = "bad-data"          // a value of the data exceeds a limit; the node is used without it
 	HostOverlap      = "host-overlap"      // the Pod CIDR overlaps a destination of this host; only here
 	NotHere          = "not-here"          // the own node is unknown, or its address is not on this host; only here
 	Stale            = "stale"             // the nodes come from the cache, see [CacheOptions]; only here
@@ -222,7 +224,7 @@ const (
 // A Problem is the reason why a node, or one of its Pod CIDRs, is not used.
 type Problem struct {
 	Node    string `json:"node"`            // the node concerned
-	Kind    string `json:"kind"`            // one of the constants
+	Kind    string `json:"kind"`            // one of the constants, or a constant of a backend
 	Value   string `json:"value"`           // the invalid value
 	Other   string `json:"other,omitempty"` // the node that has it, in a conflict
 	Message string `json:"message"`         // node, value, reason and remedy, in one line

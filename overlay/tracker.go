@@ -57,7 +57,7 @@ type Tracker struct {
 	onPlan func(changed map[string][]Node) // for the cache: called after each plan that is not stale; may be nil
 }
 
-var _ Sink = (*Tracker)(nil)
+var _ IncrementalSink = (*Tracker)(nil)
 
 // NewTracker returns a tracker for the backend; with nil it only calls the callbacks.
 func NewTracker(b Backend, o TrackerOptions) *Tracker {
@@ -88,9 +88,11 @@ func (t *Tracker) Replace(nodes []Node) {
 	t.update()
 }
 
-// Amend is like Replace with the last list, in which the nodes with the missing names are removed, and then the changed nodes
-// are added or replaced. It is for sources that compare whole lists: unlike Upsert and Delete it makes all changes at once,
-// and doubts a list without the own node.
+// AcceptsAmend implements [IncrementalSink].
+func (t *Tracker) AcceptsAmend(s Sink) bool { return s == Sink(t) }
+
+// Amend implements [IncrementalSink]. Unlike Upsert and Delete it makes all changes at once, and doubts a list without
+// the own node. Sources call the function [Amend], which works for any sink.
 func (t *Tracker) Amend(changed []Node, missing []string) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -142,7 +144,7 @@ func (t *Tracker) Delete(name string) {
 
 // Flush is for sources: it marks the changes so far as complete, so that an idle [Agent] programs them without waiting for more, see
 // [reconcile.Engine.Flush]. That round may also include a part of the next changes: replace a node by Upsert alone, or several by
-// Amend, not by Delete and Upsert.
+// Amend, not by Delete and Upsert. Sources call the function [Flush], which works for any sink.
 func (t *Tracker) Flush() {
 	if t.flush != nil {
 		t.flush()

@@ -57,6 +57,7 @@ func (i inventory) Run(ctx context.Context, sink overlay.Sink) error {
 			}
 		}
 		sink.Replace(nodes)
+		overlay.Flush(sink)
 		select {
 		case <-ctx.Done():
 		case <-time.After(time.Second):

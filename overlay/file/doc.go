@@ -10,7 +10,8 @@
 //	      "created": "2025-03-01T12:00:00Z",
 //	      "podCIDRs": ["10.1.1.0/24", "fd00:1:1::/64"],
 //	      "addresses": ["192.0.2.1", "2001:db8::1"],
-//	      "tunnel": "port=4789,vni=5000,mtu=1450"
+//	      "tunnel": "port=4789,vni=5000,mtu=1450",
+//	      "data": {"publicKey": "xTIBA5rboUvnH4htodjb6e697QjLERt1NAB4mZqp8Dg="}
 //	    }
 //	  ]
 //	}
@@ -20,7 +21,11 @@
 //
 // Entries of under 64 bytes cannot describe a node. After 10,000 of them, one error reports the number of the further ones.
 //
-// The keys "created" and "tunnel" are optional. The source never writes the file: change "tunnel" after the node has got its new parameters.
+// The keys "created", "tunnel" and "data" are optional. The source never writes the file: change "tunnel" after the
+// node has got its new parameters.
+//
+// The values of "data" are strings for the backend, within the limits of [overlay.ValidData]. Any other value is
+// reported, and the node is used without it. Releases that do not read "data" report the key and use the node.
 //
 // Replace the file as a whole, as [Write] does: if a program writes into it in place, the source may read an incomplete file.
 // The source ignores a file that is not complete and valid.

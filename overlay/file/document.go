@@ -8,6 +8,7 @@ import (
 	"path/filepath"
 	"slices"
 	"time"
+	"unicode/utf8"
 
 	"github.com/cnikit/cnikit/internal/disk"
 	"github.com/cnikit/cnikit/internal/document"
@@ -169,6 +170,11 @@ func encode(nodes []overlay.Node) ([]byte, error) {
 		Nodes   []entry `json:"nodes"`
 	}{Version, make([]entry, 0, len(nodes))}
 	for _, n := range nodes {
+		for key, value := range n.Data {
+			if !utf8.ValidString(value) { // package json would write another value
+				return nil, fmt.Errorf("node %q: data %q: its value is not UTF-8; encode it in base64", n.Name, key)
+			}
+		}
 		d.Nodes = append(d.Nodes, entry(n))
 	}
 	data, err := json.MarshalIndent(d, "", "  ")

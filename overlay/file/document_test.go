@@ -16,7 +16,7 @@ func sample() []overlay.Node {
 	return []overlay.Node{
 		{Name: "a", UID: "ua", Created: time.Date(2025, 3, 1, 12, 0, 0, 5, time.UTC), PodCIDRs: []string{"10.1.1.0/24", "fd00::/64"},
 			Addresses: []string{"192.0.2.1"}},
-		{Name: "b", UID: "ub", PodCIDRs: []string{"any text"}},
+		{Name: "b", UID: "ub", PodCIDRs: []string{"any text"}, Data: map[string]string{"key": "<\"{é\n", "empty": ""}},
 	}
 }
 
@@ -98,7 +98,7 @@ func TestDocument(t *testing.T) {
 		require.Equal(t, []overlay.Node{{Name: "a", UID: "u"}}, nodes)
 		require.Len(t, bad, 1)
 		require.EqualError(t, bad[0], `node "a" (entry 1): key "adresses" is not known, nor "x", "podcidrs"; `+
-			`use name, uid, created, podCIDRs, addresses, tunnel; the other keys of the node are used`)
+			`use name, uid, created, podCIDRs, addresses, tunnel, data; the other keys of the node are used`)
 		require.True(t, bad[0].Used)
 	})
 	t.Run("entry/a key given twice makes it unusable", func(t *testing.T) {
@@ -140,6 +140,33 @@ func TestDocument(t *testing.T) {
 		require.Empty(t, bad)
 		require.Equal(t, []overlay.Node{{Name: "a"}}, nodes)
 	})
+}
+
+func TestFaultyDataDoNotCostTheNode(t *testing.T) {
+	long := strings.Repeat("x", 2*maxText)
+	for _, tc := range []struct {
+		text, err string
+		want      map[string]string
+	}{
+		{`null`, "", nil},
+		{`{}`, "", nil},
+		{`{"a":"1","b":null}`, "", map[string]string{"a": "1"}},
+		{`{"a":"1","b":"` + long + `"}`, "", map[string]string{"a": "1", "b": long}}, // the planner reports it
+		{`"a=1"`, "data: want an object of strings, not a string", nil},
+		{`{"port":51820,"a":"1"}`, `data: key "port": want a string, not a number`, map[string]string{"a": "1"}},
+		{`{"b":"2","a":"1","b":"3","b":"4"}`, `data: key "b" is given twice`, map[string]string{"a": "1"}},
+	} {
+		nodes, bad, err := parse([]byte(`{"version":1,"nodes":[{"name":"a","data":` + tc.text + `,"uid":"u"}]}`))
+		require.NoError(t, err)
+		require.Equal(t, []overlay.Node{{Name: "a", UID: "u", Data: tc.want}}, nodes)
+		if tc.err == "" {
+			require.Empty(t, bad)
+		} else {
+			require.ErrorContains(t, join(bad), tc.err)
+		}
+	}
+	_, err := encode([]overlay.Node{{Name: "a", Data: map[string]string{"key": "\xff"}}})
+	require.ErrorContains(t, err, `node "a": data "key": its value is not UTF-8`)
 }
 
 func FuzzParse(f *testing.F) {

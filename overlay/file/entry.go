@@ -16,7 +16,7 @@ import (
 type EntryError struct {
 	Index int    // of the entry, from 0
 	Node  string // name of the node; empty if the name is invalid
-	Used  bool   // the node is used: it only has an unknown key
+	Used  bool   // the node is used: it only has an unknown key, or data that are not strings
 	Err   error
 
 	kept bool // the node keeps its last valid state
@@ -54,10 +54,15 @@ func parseEntry(raw json.RawMessage) (overlay.Node, *EntryError) {
 		return n, &EntryError{Err: err}
 	}
 	var wrong, unknown []string
+	var badData error // it does not cost the node its other values
 	if m, found := fields.Repeated(); found {
 		wrong = append(wrong, givenTwice(m.Key))
 	}
 	for _, m := range fields {
+		if m.Key == "data" {
+			n.Data, badData = parseData(m.Value)
+			continue
+		}
 		reason, known := parseField(&n, m.Key, m.Value)
 		switch {
 		case !known:
@@ -67,6 +72,9 @@ func parseEntry(raw json.RawMessage) (overlay.Node, *EntryError) {
 		}
 	}
 	used := len(wrong) == 0
+	if badData != nil {
+		wrong = append(wrong, badData.Error())
+	}
 	if len(unknown) > 0 {
 		wrong = append(wrong, unknownKeys(unknown))
 	}
@@ -88,7 +96,7 @@ func unknownKeys(keys []string) string {
 	if len(keys) > most {
 		others += fmt.Sprintf(" and %d more", len(keys)-most)
 	}
-	return "key " + keys[0] + " is not known" + others + "; use name, uid, created, podCIDRs, addresses, tunnel"
+	return "key " + keys[0] + " is not known" + others + "; use name, uid, created, podCIDRs, addresses, tunnel, data"
 }
 
 // parseField sets one field of n and returns the reason for an invalid value.
@@ -151,6 +159,41 @@ func parseTexts(raw json.RawMessage) ([]string, error) {
 		texts = append(texts, s)
 	}
 	return texts, nil
+}
+
+// parseData returns the strings of an object, and an error for the first other value. Null is an absent value.
+// [overlay.Plan] checks the limits.
+func parseData(raw json.RawMessage) (data map[string]string, first error) {
+	switch kind := document.Kind(raw); kind {
+	case "null":
+		return nil, nil
+	case document.Object:
+	default:
+		return nil, fmt.Errorf("data: want an object of strings, not %s", kind)
+	}
+	members, err := ordered.Parse(raw)
+	if err != nil {
+		return nil, fmt.Errorf("data: %w", err)
+	}
+	seen := map[string]bool{}
+	for _, m := range members {
+		switch kind := document.Kind(m.Value); {
+		case seen[m.Key]:
+			delete(data, m.Key) // either value may be the wrong one
+			if first == nil {
+				first = errors.New("data: " + givenTwice(m.Key))
+			}
+		case kind == "a string":
+			if data == nil {
+				data = map[string]string{}
+			}
+			data[m.Key], _ = ordered.Unquote(m.Value)
+		case kind != "null" && first == nil:
+			first = fmt.Errorf("data: key %q: want a string, not %s", document.Short(m.Key), kind)
+		}
+		seen[m.Key] = true
+	}
+	return data, first
 }
 
 // brief returns a short value itself, and only the kind of a long value.

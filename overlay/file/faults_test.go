@@ -75,6 +75,8 @@ func TestFaultsCostAboutAsMuchAsValidNodes(t *testing.T) {
 		"invalid pod CIDRs": long + `"podCIDRs":[` + repeat(`""`) + `]}`,
 		"equal pod CIDRs":   long + `"podCIDRs":[` + repeat(`"11.0.0.0/8"`) + `]}`,
 		"invalid addresses": long + `"addresses":[` + repeat(`""`) + `]}`,
+		"many data":         long + `"data":{` + repeat(`"#":""`) + `}}`,
+		"invalid data":      long + `"data":{` + repeat(`"-#":""`) + `}}`,
 		"several in each":   repeat(`{"name":"#","podCIDRs":["0","1","2","3","4","5","6","7","8","9"]}`),
 	} {
 		t.Run(fault, func(t *testing.T) {

@@ -25,17 +25,19 @@ func newTracker() *overlay.Tracker {
 	return overlay.NewTracker(nil, overlay.TrackerOptions{Local: overlay.Local{NodeName: "n0"}})
 }
 
-// A sink of another type gets the whole file each time. Entries are replaced at random, and bytes are damaged.
+// The slow source parses the whole file each time. Entries are replaced at random, and bytes are damaged.
 func TestEditsEqualWholeFiles(t *testing.T) {
 	r, path := rand.New(rand.NewPCG(1, 1)), filepath.Join(t.TempDir(), "nodes")
-	edited, replaced := newTracker(), newTracker()
-	quick, slow := &run{Source: New(path, Options{}), sink: edited}, &run{Source: New(path, Options{}), sink: struct{ overlay.Sink }{replaced}}
+	edited, wrapped, replaced := newTracker(), newTracker(), newTracker()
+	to := func(sink overlay.Sink) *run { return &run{Source: New(path, Options{}), sink: sink} }
+	quick, plain, slow := to(edited), to(struct{ overlay.Sink }{wrapped}), to(replaced)
 	list, steps, edits := []overlay.Node{numbered(0), numbered(1)}, 60, 0
 	if testenv.Everything(t) {
 		steps = testenv.Scale(t, 3000)
 	}
 	for range steps {
 		at, other := r.IntN(len(list)+1), []overlay.Node{numbered(r.IntN(20))}
+		other[0].Data = []map[string]string{nil, {"key": "{"}, {"key": "}", "-": ""}}[r.IntN(3)]
 		list = slices.Replace(list, at, min(at+r.IntN(3), len(list)), other[:min(r.IntN(4), 1)]...)
 		data, err := encode(list)
 		require.NoError(t, err)
@@ -45,12 +47,16 @@ func TestEditsEqualWholeFiles(t *testing.T) {
 		require.NoError(t, os.WriteFile(path, data, 0o600))
 		before := quick.layout
 		quick.look()
+		plain.look()
+		slow.layout = nil
 		slow.look()
 		if before != nil && before == quick.layout {
 			edits++
 		}
 		want, _ := replaced.Topology()
 		got, _ := edited.Topology()
+		require.Equal(t, want, got, "%s", data)
+		got, _ = wrapped.Topology()
 		require.Equal(t, want, got, "%s", data)
 		require.Equal(t, slow.reported, quick.reported)
 	}

@@ -63,12 +63,13 @@ func (s *Source) Look() {
 }
 
 // Run implements [overlay.Source]. It delivers the whole file by Replace at the start and after each change of its
-// content. An [*overlay.Tracker] gets only the changed entries, with the same result.
+// content. An [overlay.IncrementalSink] gets only the changed entries, with the same result.
 //
 // A file that is missing, truncated, invalid or of an unknown version is reported, and the delivered nodes stay. If the
 // file is missing at the start, Run delivers nodes as soon as it exists. An invalid entry is reported by its name, and its
-// node stays as it was last read; an entry with an unknown key is reported and used. Run may start before the directory
-// exists, and continues after the directory was removed, renamed or replaced.
+// node stays as it was last read; an entry with an unknown key, or with data that are not strings, is reported and used
+// without them. Run may start before the directory exists, and continues after the directory was removed, renamed or
+// replaced.
 //
 // Run detects a rename over the file, a removal followed by a creation, and a changed symbolic link, as in a mounted
 // ConfigMap. It detects other changes by a check every ten seconds. It returns nil when ctx ends.
@@ -114,9 +115,7 @@ func (r *run) look() {
 	if fresh {
 		r.sink.Replace(slices.Clone(r.nodes))
 	}
-	if tracker, ok := r.sink.(*overlay.Tracker); ok {
-		tracker.Flush()
-	}
+	overlay.Flush(r.sink)
 	if err == nil {
 		r.report(nil)
 	}
@@ -140,7 +139,7 @@ func (r *run) read() (fresh bool, err error) {
 		return false, fmt.Errorf("parse topology %s: %w; %s", r.path, err, r.meanwhile())
 	}
 	r.content, r.nodes, r.bad = data, r.keep(nodes, bad), join(bad)
-	if _, ok := r.sink.(*overlay.Tracker); ok && r.bad == nil {
+	if r.bad == nil {
 		r.layout = newLayout(data, nodes)
 	}
 	return true, r.bad
@@ -148,8 +147,7 @@ func (r *run) read() (fresh bool, err error) {
 
 // amend delivers the changed entries of a new file, and reports false if the whole file has to be parsed.
 func (r *run) amend(data []byte) bool {
-	tracker, ok := r.sink.(*overlay.Tracker)
-	if !ok || r.layout == nil {
+	if r.layout == nil {
 		return false
 	}
 	e, ok := r.layout.follow(r.content, data, r.nodes)
@@ -161,8 +159,8 @@ func (r *run) amend(data []byte) bool {
 	for _, n := range r.nodes[e.first:e.end] {
 		replaced = append(replaced, n.Name)
 	}
-	tracker.Amend(e.nodes, replaced)
 	r.content, r.nodes = data, slices.Replace(r.nodes, e.first, e.end, e.nodes...)
+	overlay.Amend(r.sink, e.nodes, replaced, func() []overlay.Node { return slices.Clone(r.nodes) })
 	return true
 }
 
