@@ -3,8 +3,10 @@ package kube
 import (
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"log/slog"
+	"maps"
 	"net/netip"
 	"slices"
 	"strings"
@@ -22,12 +24,20 @@ import (
 // each key is optional. An agent that advertises writes it, or else an operator.
 const TunnelAnnotation = "cnikit.io/tunnel"
 
+// DataAnnotationPrefix is the prefix of the annotations with values for the backends, one for each key, such as
+// "data.cnikit.io/publicKey". An agent that advertises data writes them, or else an operator.
+const DataAnnotationPrefix = "data.cnikit.io/"
+
 // An Advertisement has the values that a node publishes for the other nodes. An empty field leaves its annotation unchanged.
 type Advertisement struct {
 	Node      string
 	Tunnel    overlay.Parameters // for [TunnelAnnotation]
 	Addresses []netip.Addr       // for [Options].AddressAnnotation
-	Data      map[string]string  // for [overlay.Node].Data
+
+	// Data is for the annotations with [DataAnnotationPrefix]. Nil leaves them unchanged. Any other map, also an empty
+	// one, has all of them: other keys are removed, whoever wrote them. A value that [overlay.ValidData] refuses is
+	// omitted, and reported to [Options].OnAdvertiseError.
+	Data map[string]string
 }
 
 // Advertise makes [Source.Run] keep the annotations of a Node equal to a, which replaces the last advertisement. It returns at
@@ -36,6 +46,7 @@ type Advertisement struct {
 // The program needs the verb patch on nodes/status, which does not allow changes of a Node's spec.
 func (s *Source) Advertise(a Advertisement) {
 	a.Addresses = slices.Clone(a.Addresses)
+	a.Data = maps.Clone(a.Data)
 	s.advertised.Store(&a)
 	notify(s.compare)
 }
@@ -58,7 +69,7 @@ func (s *Source) writers() []writer {
 
 // run writes after each wake-up, until ctx ends. It pauses after a request, up to 32 seconds after failures.
 func (w writer) run(ctx context.Context, log *slog.Logger, api *nodes, m *mirror) {
-	failures := 0
+	failing, failures := false, 0
 	for {
 		select {
 		case <-ctx.Done():
@@ -66,10 +77,11 @@ func (w writer) run(ctx context.Context, log *slog.Logger, api *nodes, m *mirror
 		case <-w.wake:
 		}
 		sent, err := w.write(ctx, api, m)
-		if ctx.Err() == nil && (err != nil) != (failures > 0) {
+		if ctx.Err() == nil && (err != nil) != failing {
 			w.report(log, err)
 		}
-		if failures++; err == nil {
+		failing = err != nil
+		if failures++; err == nil || !sent { // only a request can succeed the next time
 			failures = 0
 		} else {
 			notify(w.wake)
@@ -94,24 +106,49 @@ func (w writer) report(log *slog.Logger, err error) {
 
 // writeAnnotations patches the annotations that differ from the advertisement.
 func (s *Source) writeAnnotations(ctx context.Context, api *nodes, m *mirror) (sent bool, _ error) {
-	name, missing := s.missing(m)
-	if len(missing) == 0 {
-		return false, nil
-	}
-	return true, api.patch(ctx, "annotate", name, types.MergePatchType, object{"metadata": object{"annotations": missing}})
-}
-
-// missing returns the annotations that the advertised Node lacks, if it exists.
-func (s *Source) missing(m *mirror) (name string, annotations map[string]string) {
 	a := s.advertised.Load()
 	if a == nil {
-		return "", nil
+		return false, nil
+	}
+	valid, invalid := overlay.ValidData(a.Data) // the API server would refuse the whole patch for one key
+	if invalid != nil {
+		invalid = fmt.Errorf("annotate Node %q: %w", a.Node, invalid)
 	}
 	n, exists := m.get(a.Node)
 	if !exists {
-		return "", nil
+		return false, invalid
 	}
-	annotations = map[string]string{}
+	annotations := s.missing(a, n)
+	if a.Data != nil {
+		maps.Copy(annotations, dataPatch(n.Data, valid))
+	}
+	if len(annotations) == 0 {
+		return false, invalid
+	}
+	patch := object{"metadata": object{"annotations": annotations}}
+	err := api.patch(ctx, "annotate", a.Node, types.MergePatchType, patch)
+	return true, errors.Join(err, invalid)
+}
+
+// dataPatch returns the annotations that change the data of a Node. A merge patch removes a key by null.
+func dataPatch(has, want map[string]string) object {
+	annotations := object{}
+	for key := range has {
+		if _, stays := want[key]; !stays {
+			annotations[DataAnnotationPrefix+key] = nil
+		}
+	}
+	for key, value := range want {
+		if old, ok := has[key]; !ok || old != value {
+			annotations[DataAnnotationPrefix+key] = value
+		}
+	}
+	return annotations
+}
+
+// missing returns the annotations for tunnel and addresses that the advertised Node lacks.
+func (s *Source) missing(a *Advertisement, n overlay.Node) object {
+	annotations := object{}
 	if tunnel := a.Tunnel.String(); tunnel != "" && tunnel != n.Tunnel {
 		annotations[TunnelAnnotation] = tunnel
 	}
@@ -122,7 +159,7 @@ func (s *Source) missing(m *mirror) (name string, annotations map[string]string)
 	if addresses != nil && !slices.Equal(addresses, n.Addresses) {
 		annotations[s.opts.AddressAnnotation] = strings.Join(addresses, ",")
 	}
-	return a.Node, annotations
+	return annotations
 }
 
 const writeTimeout = 30 * time.Second

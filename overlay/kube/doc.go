@@ -11,8 +11,9 @@
 // may still run. Prefixes and addresses are not checked here; [overlay.Plan] checks them, and reports an invalid value under the
 // name of its Node. [Source.Run] describes changes and outages.
 //
-// The parameters of a Node's tunnel come from [TunnelAnnotation]. The source writes to the API only after [Source.Advertise],
-// [Source.SetCondition] or [Source.Record], which name the rights that they need.
+// The parameters of a Node's tunnel come from [TunnelAnnotation], and its data from the annotations with
+// [DataAnnotationPrefix]. The source writes to the API only after [Source.Advertise], [Source.SetCondition] or
+// [Source.Record], which name the rights that they need.
 //
 // The program needs the verbs get, list and watch on nodes, which only a ClusterRole can grant:
 //

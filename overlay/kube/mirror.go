@@ -188,13 +188,10 @@ func (m *mirror) complete() bool {
 
 // deliver delivers all undelivered changes. The sink is called without m.mu, from one goroutine at a time.
 func (m *mirror) deliver(sink overlay.Sink) {
-	tracker, amends := sink.(*overlay.Tracker)
-	all, gone, changed := m.take(amends)
-	if amends {
-		defer tracker.Flush()
-	}
+	defer overlay.Flush(sink)
+	all, gone, changed := m.take()
 	if len(gone)+len(changed) > burst {
-		tracker.Amend(changed, gone)
+		overlay.Amend(sink, changed, gone, m.list)
 		return
 	}
 	if all != nil {
@@ -208,20 +205,32 @@ func (m *mirror) deliver(sink overlay.Sink) {
 	}
 }
 
-// take returns the undelivered changes: all nodes, or deleted and changed ones. These exceed burst only with many.
-func (m *mirror) take(many bool) (all []overlay.Node, gone []string, changed []overlay.Node) {
+// list returns all Nodes, which then count as delivered.
+func (m *mirror) list() []overlay.Node {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.takeAll()
+}
+
+// takeAll is list with m.mu held.
+func (m *mirror) takeAll() []overlay.Node {
+	all := make([]overlay.Node, 0, len(m.nodes))
+	for _, name := range slices.Sorted(maps.Keys(m.nodes)) {
+		all = append(all, m.nodes[name])
+	}
+	m.synced, m.dirty = true, map[string]struct{}{} // a new map, because a large map does not shrink
+	return all
+}
+
+// take returns the undelivered changes: all nodes, or deleted and changed ones.
+func (m *mirror) take() (all []overlay.Node, gone []string, changed []overlay.Node) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.nodes == nil {
 		return nil, nil, nil
 	}
-	if !m.synced || len(m.dirty) > burst && !many {
-		all = make([]overlay.Node, 0, len(m.nodes))
-		for _, name := range slices.Sorted(maps.Keys(m.nodes)) {
-			all = append(all, m.nodes[name])
-		}
-		m.synced, m.dirty = true, map[string]struct{}{} // a new map, because a large map does not shrink
-		return all, nil, nil
+	if !m.synced {
+		return m.takeAll(), nil, nil
 	}
 	for _, name := range slices.Sorted(maps.Keys(m.dirty)) {
 		if n, ok := m.nodes[name]; ok {

@@ -1,6 +1,8 @@
 package kube
 
 import (
+	"fmt"
+	"slices"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -52,4 +54,53 @@ func TestADeliveryIsProgrammedAtOnceAndWhole(t *testing.T) {
 		require.Equal(t, map[string]string{"10.0.2.0/24": "renamed"}, store.Vals())
 		require.Len(t, store.Calls(), 1, "the key is replaced, not deleted and created")
 	})
+}
+
+// hiding embeds a tracker, and so inherits Amend, which would bypass its filter.
+type hiding struct{ *overlay.Tracker }
+
+func hidden(n overlay.Node) bool { return n.Name == "n1" }
+
+func (h hiding) Replace(nodes []overlay.Node) { h.Tracker.Replace(slices.DeleteFunc(nodes, hidden)) }
+
+func (h hiding) Upsert(n overlay.Node) {
+	if !hidden(n) {
+		h.Tracker.Upsert(n)
+	}
+}
+
+func TestAWrappedSinkLosesNothing(t *testing.T) {
+	for name, wrap := range map[string]func(*overlay.Tracker) overlay.Sink{
+		"embedded Tracker": func(tr *overlay.Tracker) overlay.Sink { return hiding{tr} },
+		"embedded Sink":    func(tr *overlay.Tracker) overlay.Sink { return struct{ overlay.Sink }{hiding{tr}} },
+	} {
+		t.Run(name, func(t *testing.T) {
+			changes := 0
+			tracker := overlay.NewTracker(nil, overlay.TrackerOptions{
+				Local: overlay.Local{NodeName: "a"}, OnChange: func(overlay.Change) { changes++ },
+			})
+			m := newMirror(AddressAnnotation)
+			deliver := func() overlay.Topology {
+				m.deliver(wrap(tracker))
+				got, _ := tracker.Topology()
+				return got
+			}
+			m.Replace([]*corev1.Node{apiNode("a", 100)}, "1")
+			deliver()
+
+			for i := range burst + 1 {
+				m.Set(apiNode(fmt.Sprint("n", i), 1+i))
+			}
+			require.Len(t, deliver().Peers, burst, "the filter sees a burst")
+			require.Equal(t, 2, changes, "which is one change")
+			m.Set(apiNode("n1", 50))
+			m.Delete(apiNode("n2", 3))
+			require.Len(t, deliver().Peers, burst-1)
+
+			m.Replace(nil, "2")
+			doubted := deliver()
+			require.Len(t, doubted.Peers, burst-1)
+			require.Equal(t, overlay.NotHere, doubted.Problems[0].Kind)
+		})
+	}
 }

@@ -25,11 +25,36 @@ func (r *reader) read(n *corev1.Node, old overlay.Node) (read overlay.Node, same
 		Name: n.Name, UID: string(n.UID), Created: n.CreationTimestamp.UTC(),
 		PodCIDRs: podCIDRs(n), Addresses: r.scratch, Tunnel: n.Annotations[TunnelAnnotation],
 	}
+	seen.Data = data(n, old.Data)
 	if seen.Equal(old) {
 		return old, true
 	}
 	seen.PodCIDRs, seen.Addresses = slices.Clone(seen.PodCIDRs), slices.Clone(seen.Addresses)
 	return seen, false
+}
+
+// data returns the data of n: nil if it does not have any, and old if they are equal.
+func data(n *corev1.Node, old map[string]string) map[string]string {
+	count, same := 0, true
+	for annotation, value := range n.Annotations {
+		if key, ok := strings.CutPrefix(annotation, DataAnnotationPrefix); ok {
+			before, had := old[key]
+			count, same = count+1, same && had && before == value
+		}
+	}
+	if count == 0 {
+		return nil
+	}
+	if same && count == len(old) {
+		return old
+	}
+	values := make(map[string]string, count)
+	for annotation, value := range n.Annotations {
+		if key, ok := strings.CutPrefix(annotation, DataAnnotationPrefix); ok {
+			values[key] = value
+		}
+	}
+	return values
 }
 
 // addresses appends the addresses of n to list.
@@ -93,8 +118,8 @@ func (r *reader) strip(n *corev1.Node) (_ *corev1.Node, wanted bool) {
 	if i := slices.IndexFunc(n.Status.Conditions, isNetworkCondition); i >= 0 {
 		stripped.Status.Conditions = []corev1.NodeCondition{n.Status.Conditions[i]}
 	}
-	for _, key := range []string{r.annotation, TunnelAnnotation} {
-		if value, ok := n.Annotations[key]; ok {
+	for key, value := range n.Annotations {
+		if key == r.annotation || key == TunnelAnnotation || strings.HasPrefix(key, DataAnnotationPrefix) {
 			metav1.SetMetaDataAnnotation(&stripped.ObjectMeta, key, value)
 		}
 	}

@@ -93,7 +93,7 @@ func New(cfg *rest.Config, o Options) (*Source, error) {
 }
 
 // Run implements [overlay.Source]. It first delivers all Nodes by one Replace, as soon as it has the complete list. Then it
-// delivers each changed Node by Upsert or Delete, or by another Replace if many have changed at once, as after an outage. A
+// delivers each changed Node by Upsert or Delete, or by [overlay.Amend] if many change at once, as after an outage. A
 // change of a Node that does not affect a field of [overlay.Node] is not delivered. A Node that was deleted and recreated
 // under its name is delivered with its new UID, even if the deletion was not observed. An event that is older
 // than the last event of its Node is ignored.
