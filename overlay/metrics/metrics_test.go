@@ -2,7 +2,9 @@ package metrics_test
 
 import (
 	"errors"
+	"fmt"
 	"net/http/httptest"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -65,6 +67,22 @@ func TestTheTopologyAgesOnlyWithoutItsSource(t *testing.T) {
 		time.Sleep(time.Hour)
 		requireSamples(t, c, prefix, "source_up 1", "topology_age_seconds 0")
 	})
+}
+
+func TestProblemsOfABackend(t *testing.T) {
+	const prefix = "cnikit_overlay_problems"
+	topology := overlay.Topology{Problems: []overlay.Problem{{Kind: "no-key"}, {Kind: "no-key"}, {}, {Kind: "\xff"}}}
+	c := metrics.NewTopology(func() (overlay.Topology, bool) { return topology, true })
+	requireSamples(t, c, prefix, `{kind="no-key"} 2`, `{kind="other"} 1`, `{kind="bad-data"} 0`)
+	topology.Problems = nil
+	requireSamples(t, c, prefix, `{kind="no-key"} 0`)
+
+	for i := range 1000 {
+		topology.Problems = append(topology.Problems, overlay.Problem{Kind: fmt.Sprint("no-key-of-node-", i)})
+	}
+	topology.Problems = append(topology.Problems, overlay.Problem{Kind: overlay.BadData})
+	page := requireSamples(t, c, prefix, `{kind="bad-data"} 1`)
+	require.Equal(t, 64, strings.Count(page, "\n"+prefix))
 }
 
 func TestBadMetrics(t *testing.T) {

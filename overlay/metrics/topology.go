@@ -1,6 +1,8 @@
 package metrics
 
 import (
+	"maps"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -15,15 +17,25 @@ type Topology struct {
 	read            func() (overlay.Topology, bool)
 	changes, errors prometheus.Counter
 	downSince       atomic.Pointer[time.Time] // nil: the source works
+
+	mu    sync.Mutex
+	kinds map[string]float64 // of problems so far, each with 0
 }
 
 // NewTopology returns a collector that calls read, usually [overlay.Tracker.Topology], during scrapes.
+// To count the problems of the backend, too, let read set Problems to the result of [overlay.Agent.Problems].
 func NewTopology(read func() (overlay.Topology, bool)) *Topology {
 	const prefix = "cnikit_overlay_"
 	t := &Topology{
 		read:    read,
 		changes: counter(prefix+"topology_changes_total", "Changes of the topology."),
 		errors:  counter(prefix+"source_errors_total", "Errors of the source of nodes; a lasting error counts once."),
+		kinds: map[string]float64{
+			overlay.BadName: 0, overlay.BadUID: 0, overlay.NoAddress: 0, overlay.DuplicateAddress: 0,
+			overlay.AddressInPods: 0, overlay.MACCollision: 0, overlay.NoPodCIDR: 0, overlay.BadPodCIDR: 0,
+			overlay.PodCIDROverlap: 0, overlay.PodCIDROnNode: 0, overlay.BadTunnel: 0, overlay.BadData: 0,
+			overlay.HostOverlap: 0, overlay.NotHere: 0, overlay.Stale: 0,
+		},
 	}
 	t.group = group{
 		t.changes, t.errors,
@@ -88,18 +100,29 @@ func (t *Topology) addPeers(add Add) {
 	}
 }
 
-// addProblems includes the kinds without a problem, so that graphs show zero and not a gap.
+// mostKinds limits the series of problems, also if a backend puts the name of a node into a kind.
+const mostKinds = 64
+
+// addProblems includes the kinds without a problem, so that graphs show zero and not a gap. A kind of a backend is
+// included from its first problem on.
 func (t *Topology) addProblems(add Add) {
 	topology, _ := t.read()
-	counts := map[string]float64{
-		overlay.BadName: 0, overlay.BadUID: 0, overlay.NoAddress: 0, overlay.DuplicateAddress: 0, overlay.AddressInPods: 0,
-		overlay.MACCollision: 0, overlay.NoPodCIDR: 0, overlay.BadPodCIDR: 0, overlay.PodCIDROverlap: 0, overlay.PodCIDROnNode: 0,
-		overlay.BadTunnel: 0, overlay.HostOverlap: 0, overlay.NotHere: 0, overlay.Stale: 0,
-	}
-	for _, p := range topology.Problems {
-		counts[p.Kind]++
-	}
-	for kind, count := range counts {
+	for kind, count := range t.countProblems(topology.Problems) {
 		add(count, kind)
 	}
+}
+
+func (t *Topology) countProblems(problems []overlay.Problem) map[string]float64 {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	counts := maps.Clone(t.kinds)
+	for _, p := range problems {
+		kind := p.Kind
+		if _, known := counts[kind]; kind == "" || !known && len(counts) >= mostKinds {
+			kind = "other"
+		}
+		t.kinds[kind] = 0
+		counts[kind]++
+	}
+	return counts
 }
