@@ -91,7 +91,7 @@ func embedded(b Backend) Backend {
 			continue
 		}
 		if field, err := v.FieldByIndexErr(f.Index); err == nil && field.CanInterface() {
-			inner, _ := field.Interface().(Backend)
+			inner, _ := reflect.TypeAssert[Backend](field)
 			return inner
 		}
 	}
