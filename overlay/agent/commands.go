@@ -1,0 +1,277 @@
+package agent
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"flag"
+	"fmt"
+	"io/fs"
+	"net/netip"
+	"os"
+
+	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/overlay/agent/internal/cli"
+	"github.com/cnikit/cnikit/overlay/agent/internal/host"
+	"github.com/cnikit/cnikit/overlay/agent/internal/status"
+	"github.com/cnikit/cnikit/overlay/agent/internal/text"
+)
+
+func runCommand(o *options) cli.Command {
+	return cli.Command{
+		Name: "run", Usage: "-node name [flags]",
+		About: "keep routes, conflist and plugins as they should be, until it is ended",
+		Text: `
+Keeps the pod network of this node in line with the list of nodes. It repairs changes by
+other programs: the paths to other nodes, the interfaces and rules of pods, the conflist,
+and with -bin-dir the plugins. The network keeps working when the agent ends.
+
+An agent that cannot reach its source starts with the nodes in -cache-file, and reports
+them as stale. Only one agent of a network runs on a host.
+
+The status file shows in JSON whether pods can be attached ("ready"), why not ("reason"),
+and the faults that the agent cannot repair ("warnings"). The plugins read it for STATUS.
+Kubernetes evicts the pods of a node that is not ready, so that state is only for a node
+that lacks a Pod CIDR, an address, a tunnel, plugins or a conflist. Other causes of lost
+packets are warnings.
+
+If the template is invalid, an existing conflist stays, with a warning. The conflist lists
+the versions of CNI that all its plugins support. The agent asks the plugins in -bin-dir;
+another plugin counts as older than 1.1.0.`,
+		Flags: o.runFlags,
+		Run: func(ctx context.Context, f *cli.Flags) error {
+			if err := o.configure(ctx, f, o.validateRun, host.CheckPrivileges, o.checkExecutables); err != nil {
+				return err
+			}
+			defer o.closeBackend()
+			a, err := newAgent(ctx, o, false)
+			if err != nil {
+				return err
+			}
+			return a.run(ctx)
+		},
+	}
+}
+
+func (o *options) checkExecutables() error { return o.files.CheckExecutables() }
+
+const inheritedFlags = `
+
+It has the flags of run. Without -node it takes the flags of the running agent first, if
+one answers; a given flag then replaces the agent's value, or adds to its list.`
+
+// inherit makes a command take the flags of run, before its own.
+func (o *options) inherit(c cli.Command, own func(*flag.FlagSet)) cli.Command {
+	c.Usage, c.Text, c.Defaults = "[flags]", c.Text+inheritedFlags, o.agentFlags
+	c.Flags = func(f *cli.Flags) {
+		o.runFlags(f)
+		f.Hide()
+		f.Group(ownTitle, own)
+	}
+	return c
+}
+
+// agentFlags returns the flags of the running agent, unless -node is given.
+func (o *options) agentFlags(ctx context.Context, given map[string]string) []string {
+	if _, ok := given["node"]; ok {
+		return nil
+	}
+	socket, ok := given["socket"]
+	statusFile, named := given["status-file"]
+	if !named {
+		statusFile = o.StatusFile
+	}
+	if !ok && statusFile != "" {
+		socket = statusFile + ".sock"
+	}
+	v, err := status.Ask(ctx, socket)
+	if err != nil {
+		fmt.Fprintf(o.stderr, "%s: using only the given flags, because %v\n", o.Program, err)
+		return nil
+	}
+	if v.Pod != "" && v.Pod != os.Getenv("POD_NAME") {
+		fmt.Fprintf(o.stderr, "%s: the agent's flags have the paths of its pod %s; run this there, or give -kubeconfig, and -conf-dir, -bin-dir and -conflist-template where the host's differ\n", o.Program, text.Word(v.Pod))
+	}
+	return append([]string{"-node=" + v.Node}, v.Flags...)
+}
+
+func installCommand(o *options) cli.Command {
+	var podCIDRs cli.Prefixes
+	return cli.Command{
+		Name: "install", Usage: "[flags]",
+		About: "put the plugins, and if asked a conflist, on this host once",
+		Text: `
+Copies the plugins of the conflist into the directory from which the runtime executes them,
+each whole or not at all. Equal files are not written. Files of other programs stay, with
+an error. The previous plugins stay unless all new ones answer VERSION. The plugin loopback,
+which containerd needs, is installed only if another program does not have that name.
+
+With -pod-cidrs it also writes a conflist, for a host without an agent. An existing file is
+replaced only if it is a conflist of the same network; otherwise nothing is installed.`,
+		Flags: func(f *cli.Flags) {
+			e := &o.Executables
+			f.Group(pluginsTitle, o.executablesFlag, func(f *flag.FlagSet) {
+				f.StringVar(&e.Dir, "bin-dir", cmp.Or(e.Dir, host.DefaultBinDir), "`directory` from which the runtime executes plugins")
+				f.BoolVar(&o.files.Replace, "replace", false, "replace files of other programs, except loopback")
+			})
+			f.Group(podsTitle, o.nameFlags, o.contentFlags, func(f *flag.FlagSet) {
+				f.Var(&podCIDRs, "pod-cidrs", "write a conflist with these `prefixes` for pods, such as 10.1.2.0/24,fd00:1:2::/64")
+				f.Var((*cli.Number)(&o.MTU), "mtu", "MTU of pods in `bytes` (default: the plugin's)")
+				f.StringVar(&o.StatusFile, "status-file", "", "`file` below /run that STATUS reads, and that an agent has to keep (default: none)")
+				f.StringVar(&o.files.Device, "device", "", "`name` of a device without which STATUS fails (default: none)")
+			})
+		},
+		Run: func(ctx context.Context, f *cli.Flags) error {
+			o.parsed(f)
+			if err := o.loadFiles(ctx); err != nil {
+				return err
+			}
+			if err := o.validateInstall(podCIDRs); err != nil {
+				return err
+			}
+			err := o.files.Install(ctx, podCIDRs, o.MTU, o.Log)
+			if errors.Is(err, fs.ErrPermission) {
+				return fmt.Errorf("%w; run as root, or as the owner of the directories", err)
+			}
+			return err
+		},
+	}
+}
+
+// validateInstall also refuses flags for the content of a conflist if install does not write one.
+func (o *options) validateInstall(podCIDRs []netip.Prefix) error {
+	if err := cli.Absolute("-bin-dir", o.Executables.Dir); err != nil {
+		return err
+	}
+	for _, name := range []string{"network", "bridge", "conf-dir", "conflist", "data-dir", "disable-gc", "mtu", "status-file", "device"} {
+		if len(podCIDRs) == 0 && o.given(name) {
+			return fmt.Errorf("-%s: is for a conflist, and none is written; give -pod-cidrs as well, or leave it out", name)
+		}
+	}
+	renders := func() (err error) {
+		if err = o.files.BadTemplate; err == nil && len(podCIDRs) > 0 {
+			_, err = o.files.Render(podCIDRs, o.MTU)
+		}
+		return err
+	}
+	return firstError(o.validateExecutables, o.validateStatus, o.files.ValidateName,
+		func() error { return o.files.Validate(podCIDRs, o.MTU) }, renders, o.files.ValidateBridge)
+}
+
+func statusCommand(o *options) cli.Command {
+	var asJSON bool
+	return cli.Command{
+		Name: "status", Usage: "[flags]",
+		About: "print the state of the running agent, and a table of the nodes",
+		Text: `
+Prints readiness and faults of this node, and a line for each node: name, addresses, Pod
+CIDRs, path, the time since the agent saw it change, and the kinds of its problems. If the
+agent does not answer, it prints the status file and fails.`,
+		Flags: func(f *cli.Flags) {
+			f.Group(ownTitle, o.statusFlag, o.socketFlag, func(f *flag.FlagSet) {
+				f.BoolVar(&asJSON, "json", false, "print JSON, which also has the details of optional features")
+			})
+		},
+		Run: func(ctx context.Context, f *cli.Flags) error {
+			o.parsed(f)
+			if err := o.validateStatus(); err != nil {
+				return err
+			}
+			v, err := status.Ask(ctx, o.socket)
+			if err != nil {
+				var unread error
+				if v.Report, unread = status.Read(o.StatusFile); unread != nil {
+					return err
+				}
+				err = fmt.Errorf("%w; the output is its last report", err)
+			} else if !v.Ready {
+				err = cli.Findings("the node is not ready")
+			}
+			if asJSON {
+				return cmp.Or(json.NewEncoder(o.stdout).Encode(v), err)
+			}
+			return cmp.Or(v.Print(o.stdout), err)
+		},
+	}
+}
+
+func (o *options) statusFlag(f *flag.FlagSet) {
+	f.StringVar(&o.StatusFile, "status-file", o.StatusFile, "`file` that the agent keeps")
+}
+
+func gcCommand(o *options) cli.Command {
+	return o.inherit(cli.Command{
+		Name:  "gc",
+		About: "delete the attachments that the runtime has forgotten, and free their addresses",
+		Text: `
+Compares leases, interfaces and cached results with the pods of the runtime, and runs DEL
+for each attachment that the runtime does not list. It keeps an attachment that is younger
+than -gc-grace or whose network namespace still exists, and skips networks with disableGC.
+It does not delete anything if the list cannot be read whole. Without -cri-socket the cached
+results are the list, so a pod that has ended without a DEL still counts.`,
+		Run: func(ctx context.Context, f *cli.Flags) error {
+			if err := o.configure(ctx, f); err != nil {
+				return err
+			}
+			err := firstError(o.files.ValidateName, o.validateCache, o.validateExecutables, o.gc.Validate, host.CheckPrivileges)
+			if err != nil {
+				return err
+			}
+			return o.gc.Print(ctx, o.stdout)
+		},
+	}, func(f *flag.FlagSet) {
+		f.BoolVar(&o.gc.DryRun, "dry-run", false, "only print the stale attachments")
+		f.BoolVar(&o.gc.Check, "check", false, "also run CHECK for each running pod")
+		f.BoolVar(&o.gc.Exclusive, "exclusive", false, "also send GC to the plugins, for state that only they can find; "+
+			"a pod that starts meanwhile loses its network, so stop the kubelet first")
+	})
+}
+
+func readyCommand(o *options) cli.Command {
+	return cli.Command{
+		Name: "ready", Usage: "[flags]",
+		About: "report by the exit code whether the node is ready, for probes",
+		Text: `
+Exits with 0 and prints nothing when the status file shows that pods can be attached; else
+it exits with 1 and prints the reason. It is for probes in an image without a shell.`,
+		Flags: func(f *cli.Flags) { f.Group(ownTitle, o.statusFlag) },
+		Run: func(context.Context, *cli.Flags) error {
+			if o.StatusFile == "" {
+				return &cni.FieldError{Key: "-status-file", Value: "", Reason: "is empty", Fix: "name the file that the agent keeps"}
+			}
+			if err := o.validateStatus(); err != nil {
+				return err
+			}
+			return status.Ready(o.StatusFile)
+		},
+	}
+}
+
+func waitCommand() cli.Command {
+	return cli.Command{
+		Name:  "wait",
+		About: "do nothing until it is ended, for the pods that uninstall",
+		Text: `
+Does nothing until it is ended, and then exits with 0. A pod of a DaemonSet has to keep
+running after its work, and the image does not have another program for that.`,
+		Run: func(ctx context.Context, _ *cli.Flags) error {
+			<-ctx.Done()
+			return nil
+		},
+	}
+}
+
+func versionCommand(o *options) cli.Command {
+	return cli.Command{
+		Name:  "version",
+		About: "print the version and the commit",
+		Text: `
+Prints version, Go release and platform, and the commit when the program was built in a
+clone.`,
+		Run: func(context.Context, *cli.Flags) error {
+			_, err := fmt.Fprintln(o.stdout, o.build)
+			return err
+		},
+	}
+}

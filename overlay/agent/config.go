@@ -1,0 +1,138 @@
+package agent
+
+import (
+	"cmp"
+	"context"
+	"io"
+	"log/slog"
+	"os"
+	"os/signal"
+	"path/filepath"
+	"runtime/debug"
+	"slices"
+	"syscall"
+
+	"github.com/cnikit/cnikit/cni/install"
+	"github.com/cnikit/cnikit/ipam/hostlocal"
+	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/agent/internal/cli"
+	"github.com/cnikit/cnikit/overlay/agent/internal/text"
+	"github.com/cnikit/cnikit/overlay/filter"
+)
+
+// Config describes a node agent. Only Backend is required.
+//
+// Its values are the defaults of the flags that the comments name, and errors name a value by its flag. A [Feature]
+// receives the values in force: there an empty path means that a flag has switched the thing off.
+type Config struct {
+	Program string // name in messages and in the record of installed plugins; default: the name of the executable
+	Version string // default: the version that the go command has recorded
+
+	Node    string // -node: name of this node in the source; default: the environment variable NODE_NAME
+	Network string // -network: name of the network, also in the default paths; default "cnikit"
+	MTU     int    // -mtu: of pods, in bytes; default: the greatest that the backend allows
+
+	// Backend writes the data path. It should be an [overlay.DescribedBackend]. The agent adds the rules of Filter, and
+	// closes a backend that is an [io.Closer] when it ends.
+	Backend overlay.Backend
+	// Filter configures masquerading and the protection of the tunnel. The agent sets Network and adds to Inside.
+	Filter filter.Config
+
+	// Source returns the source of the nodes. That source reports its errors to onError, and nil when it works again;
+	// the agent shows them in its status. Default: package overlay/file on the file of -topology.
+	Source func(onError func(error)) (overlay.Source, error)
+
+	Conflist    Conflist
+	Executables Executables
+	Serve       Services // -serve
+
+	DataDir    string // -data-dir: for leases and the stored topology; default /var/lib/cni/networks
+	StatusFile string // -status-file: below /run; default /run/NETWORK/status.json
+
+	// Sandboxes returns the pods of the container runtime by their IDs, with true for the running ones, so that GC
+	// finds the forgotten ones. Default: the runtime's cache of results is the list. See package cri.
+	Sandboxes func(context.Context) (map[string]bool, error)
+
+	Features []Feature
+	Log      *slog.Logger // default: standard error, with -log-format and -log-level
+}
+
+// Conflist describes the network configuration list that the agent keeps for the runtime.
+type Conflist struct {
+	Dir  string // -conf-dir; default /etc/cni/net.d
+	Name string // -conflist; default 10-NETWORK.conflist
+
+	// Plugin is -plugin: "bridge" (the default) for cnikit-bridge, or "ptp" for cnikit-ptp, each with cnikit-ipam
+	// and cnikit-portmap. A template replaces this choice.
+	Plugin string
+	Bridge string // -bridge; default cni0
+
+	// Template makes the conflist for other plugins. An operator can replace it with -conflist-template. The agent
+	// recognises the pods of every plugin that marks its links with a netif.Owner.
+	Template *install.Template
+}
+
+// Executables describes the plugins that the agent installs and repairs: each one that the conflist names and that
+// From has.
+type Executables struct {
+	Dir  string // -bin-dir; default: none for run, and /opt/cni/bin for install and uninstall
+	From string // -executables; default: the directory of the program
+}
+
+// Services are the parts of an ADD that the plugins leave to the agent, see package cni/remote.
+type Services struct {
+	IPAM    bool // the agent assigns addresses
+	Notices bool // each pod waits for [Hooks].PodAdded before its first packet
+	Gate    bool // only the pods wait that a remote.Gate names; a feature must write it
+}
+
+// withDefaults returns the defaults of the flags.
+func (c Config) withDefaults() Config {
+	c.Program = cmp.Or(c.Program, filepath.Base(os.Args[0]))
+	c.Network = cmp.Or(c.Network, "cnikit")
+	c.Node = cmp.Or(c.Node, os.Getenv("NODE_NAME"))
+	c.DataDir = cmp.Or(c.DataDir, hostlocal.DefaultDataDir)
+	c.StatusFile = cmp.Or(c.StatusFile, "/run/"+c.Network+"/status.json")
+	c.Conflist.Dir = cmp.Or(c.Conflist.Dir, "/etc/cni/net.d")
+	c.Conflist.Name = cmp.Or(c.Conflist.Name, "10-"+c.Network+".conflist")
+	c.Conflist.Plugin = cmp.Or(c.Conflist.Plugin, "bridge")
+	c.Conflist.Bridge = cmp.Or(c.Conflist.Bridge, "cni0")
+	c.Filter.KeepSource = slices.Clone(c.Filter.KeepSource) // a flag appends
+	return c
+}
+
+// Main is the whole program: it executes the command in the arguments of the process, and exits.
+func Main(c Config) {
+	if os.Getenv("GOGC") == "" { // the agent is mostly idle, and its memory is reserved on every node
+		debug.SetGCPercent(50)
+	}
+	//nolint:forbidigo // Main owns the process
+	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
+	code := Execute(ctx, c, os.Args[1:], os.Stdout, os.Stderr)
+	stop()
+	os.Exit(code)
+}
+
+// Execute runs the command in args, which do not include the name of the program. It returns the exit code: 0, 1 after
+// an error, or 2 if the command has printed something that needs attention.
+func Execute(ctx context.Context, c Config, args []string, stdout, stderr io.Writer) int {
+	return newProgram(c, stdout, stderr).Execute(ctx, args)
+}
+
+// Run is the command run with the given flags: it keeps this node until ctx ends, and then returns nil. It returns an
+// error if the configuration is invalid or the agent cannot continue. The network stays in both cases.
+func Run(ctx context.Context, c Config, flags ...string) error {
+	return newProgram(c, os.Stdout, os.Stderr).Dispatch(ctx, append([]string{"run"}, flags...))
+}
+
+func newProgram(c Config, stdout, stderr io.Writer) cli.Program {
+	o := newOptions(c, text.Terminal{To: stdout}, text.Terminal{To: stderr})
+	return cli.Program{
+		Name: o.Program, About: "keeps the pod network of one node in line with the list of nodes.",
+		Commands: []cli.Command{
+			runCommand(o), installCommand(o), uninstallCommand(o), statusCommand(o), planCommand(o), checkCommand(o),
+			gcCommand(o), readyCommand(o), waitCommand(), versionCommand(o),
+		},
+		Stdout: o.stdout, Stderr: o.stderr,
+	}
+}

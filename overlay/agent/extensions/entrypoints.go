@@ -1,0 +1,274 @@
+package extensions
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/cilium/ebpf"
+	"github.com/cilium/ebpf/asm"
+
+	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/cni/remote/server"
+	"github.com/cnikit/cnikit/datapath"
+	"github.com/cnikit/cnikit/datapath/attach"
+	"github.com/cnikit/cnikit/datapath/extension"
+	"github.com/cnikit/cnikit/overlay"
+	nodehost "github.com/cnikit/cnikit/overlay/agent/internal/host"
+	"github.com/cnikit/cnikit/overlay/agent/internal/status"
+)
+
+// entrypoints returns the programs for a place. The kernel forwards the packets of this network, so the programs pass
+// everything and exist only for their hooks.
+func (x *Host) entrypoints(kind extension.Kind, link netif.Link) extension.Attachment {
+	const tcNext, xdpPass, allow = -1, 2, 1
+	a := extension.Attachment{
+		Name: string(kind), Context: extension.Context{Kind: kind, Interface: link.Name},
+		Spec: &ebpf.CollectionSpec{Programs: map[string]*ebpf.ProgramSpec{}}, Points: attach.Points{}, Plan: datapath.Options{Counters: true},
+	}
+	add := func(name string, at attach.Point, p ebpf.ProgramSpec, verdict int32) {
+		p.Name, p.License = name, "Dual BSD/GPL" // linked hooks can call the helpers that need the GPL
+		p.Instructions = asm.Instructions{asm.Mov.Imm(asm.R0, verdict), asm.Return()}
+		a.Spec.Programs[name], a.Points[at] = &p, name
+	}
+	switch kind {
+	case extension.XDP:
+		add("xdp", attach.XDP{Interface: link.Index}, ebpf.ProgramSpec{Type: ebpf.XDP, AttachType: ebpf.AttachXDP, Flags: xdpFlags(link.MTU)}, xdpPass)
+	case extension.Socket:
+		for name, t := range map[string]ebpf.AttachType{"connect4": ebpf.AttachCGroupInet4Connect, "connect6": ebpf.AttachCGroupInet6Connect} {
+			add(name, attach.Cgroup{Path: x.opts.Cgroup, Type: t}, ebpf.ProgramSpec{Type: ebpf.CGroupSockAddr, AttachType: t}, allow)
+		}
+	default:
+		add("from_"+string(kind), x.tcPoint(link, false), ebpf.ProgramSpec{Type: ebpf.SchedCLS}, tcNext)
+		add("to_"+string(kind), x.tcPoint(link, true), ebpf.ProgramSpec{Type: ebpf.SchedCLS}, tcNext)
+	}
+	return a
+}
+
+// xdpFlags returns BPF_F_XDP_HAS_FRAGS for jumbo frames, which drivers do not keep in one buffer.
+func xdpFlags(mtu int) uint32 {
+	if mtu > 3000 {
+		return 1 << 5
+	}
+	return 0
+}
+
+func (x *Host) tcPoint(link netif.Link, egress bool) attach.Point {
+	if x.lacksTCX.Load() {
+		return attach.Clsact{Interface: link.Index, Egress: egress, Priority: 155} // other tools usually take 1
+	}
+	return attach.TCX{Interface: link.Index, Egress: egress}
+}
+
+func placeOf(pod server.Attachment) string { return "pod/" + pod.ContainerID + "/" + pod.IfName }
+
+// awaitHost returns the host, or nil if this node cannot run one.
+func (x *Host) awaitHost(ctx context.Context) (*extension.Host, error) {
+	select {
+	case <-x.tried:
+		return x.host.Load(), nil
+	case <-ctx.Done():
+		return nil, ctx.Err()
+	}
+}
+
+// podAdded lets a pod start without its entrypoints, unless an extension is required. It gets them when that is possible.
+func (x *Host) podAdded(ctx context.Context, pod server.Attachment) error {
+	if !slices.Contains(x.kinds(), extension.Pod) {
+		return x.podRemoved(ctx, pod)
+	}
+	host, err := x.awaitHost(ctx)
+	if err != nil {
+		return err
+	}
+	defer x.pods.Store(placeOf(pod), pod) // last, so that followPods does not attach it at the same time
+	if err = errNoHost; host != nil {
+		err = x.attachPod(ctx, host, pod)
+	}
+	switch {
+	case err == nil || !x.required() && !errors.As(err, new(*extension.Error)):
+		return nil
+	case host == nil:
+		return cni.Errorf(cni.CodeTryAgain, "an extension may have the policy Always, and %v", err)
+	case errors.Is(err, extension.ErrUnavailable):
+		return cni.Errorf(cni.CodeTryAgain, "%v", err)
+	}
+	return err
+}
+
+func (x *Host) attachPod(ctx context.Context, host *extension.Host, pod server.Attachment) error {
+	link, err := nodehost.Link(pod.Link)
+	if err != nil {
+		return err
+	}
+	a := x.entrypoints(extension.Pod, link)
+	a.Name, a.Context.PodNamespace, a.Context.PodName = placeOf(pod), pod.PodNamespace, pod.PodName
+	return x.attach(ctx, host, a)
+}
+
+// podRemoved succeeds without a host: the next one removes the pins of the pod.
+func (x *Host) podRemoved(ctx context.Context, pod server.Attachment) error {
+	x.pods.Delete(placeOf(pod))
+	x.refused.Delete(placeOf(pod))
+	host, err := x.awaitHost(ctx)
+	if host == nil {
+		return err
+	}
+	return host.Detach(ctx, placeOf(pod))
+}
+
+// followPods attaches the pods that the host lacks, and removes the pins of pods that have ended without the host.
+func (x *Host) followPods(ctx context.Context, host *extension.Host) error {
+	for {
+		asked := map[string]bool{}
+		for _, a := range host.Status().Attachments {
+			asked[a.Name] = a.State != extension.Recovered
+			if _, known := x.pods.Load(a.Name); !known && !asked[a.Name] && podGone(ctx, host, a.Name) {
+				_ = host.Detach(ctx, a.Name) // the next round repeats it
+			}
+		}
+		for name, pod := range x.pods.Range {
+			if pod := pod.(server.Attachment); !asked[placeOf(pod)] {
+				_ = x.attachPod(ctx, host, pod) // it is in the warnings
+				if _, still := x.pods.Load(name); !still {
+					_ = x.podRemoved(ctx, pod) // its DEL has come meanwhile
+				}
+			}
+		}
+		if !nodehost.Pause(ctx, status.QuickRetry) {
+			return nil
+		}
+	}
+}
+
+// podGone reports whether a place is a pod that has lost all its entrypoints with its link.
+func podGone(ctx context.Context, host *extension.Host, name string) bool {
+	if !strings.HasPrefix(name, "pod/") {
+		return false
+	}
+	s, err := host.Inspect(ctx, name)
+	return err == nil && !slices.ContainsFunc(s.Points, func(p attach.PointStatus) bool { return !errors.Is(p.Err, attach.ErrGone) })
+}
+
+// podCheck fails unless each entrypoint of the pod is attached. After another tool has detached one, the next generation does
+// not have its point. A pod that was allowed to start without entrypoints passes.
+func (x *Host) podCheck(ctx context.Context, pod server.Attachment) error {
+	if !slices.Contains(x.kinds(), extension.Pod) {
+		return nil
+	}
+	host, err := x.awaitHost(ctx)
+	if host == nil && x.required() {
+		return cmp.Or(err, errNoHost)
+	}
+	if host == nil {
+		return err
+	}
+	s, err := host.Inspect(ctx, placeOf(pod))
+	if errors.Is(err, fs.ErrNotExist) && !x.required() {
+		return nil
+	}
+	if err != nil {
+		return err
+	}
+	for _, name := range slices.Sorted(maps.Values(x.entrypoints(extension.Pod, netif.Link{}).Points)) {
+		if !slices.ContainsFunc(s.Points, func(p attach.PointStatus) bool { return p.Program == name }) {
+			s.Points = append(s.Points, attach.PointStatus{Program: name, Err: attach.ErrGone})
+		}
+	}
+	for _, p := range s.Points {
+		if p.Err != nil {
+			err = errors.Join(err, fmt.Errorf("entrypoint %s: %w", p.Program, p.Err))
+		}
+	}
+	return err
+}
+
+func (x *Host) watchDevices(ctx context.Context) error {
+	node, err := netif.Current()
+	if err != nil {
+		return err
+	}
+	defer node.Close()
+	return node.Watch(ctx, func() { nodehost.Nudge(x.moved) })
+}
+
+// followDevices keeps the entrypoints of the node on its current devices.
+func (x *Host) followDevices(ctx context.Context, host *extension.Host) error {
+	attached := map[extension.Kind]netif.Link{}
+	for _, kind := range []extension.Kind{extension.Overlay, extension.Device, extension.XDP, extension.Socket} {
+		if slices.Contains(x.kinds(), kind) || kind == extension.Socket && x.opts.Cgroup != "" {
+			attached[kind] = netif.Link{}
+		} else if err := host.Detach(ctx, string(kind)); err != nil {
+			x.config.Log.Warn("unused entrypoints stay", "error", err)
+		}
+	}
+	for again := time.Tick(status.QuickRetry); ; {
+		for kind, old := range attached {
+			link := x.device(kind)
+			changed := link.Index != old.Index || link.Name != old.Name || xdpFlags(link.MTU) != xdpFlags(old.MTU)
+			if link.Index != 0 && changed {
+				_ = x.attach(ctx, host, x.entrypoints(kind, link)) // it is in the warnings
+				if _, refused := x.refused.Load(string(kind)); !refused {
+					attached[kind] = link
+				}
+			}
+		}
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-x.moved:
+		case <-again:
+		}
+	}
+}
+
+// attach records a refusal if the host does not keep the attachment. Otherwise the host repeats a failed load by itself.
+func (x *Host) attach(ctx context.Context, host *extension.Host, a extension.Attachment) error {
+	err := host.Attach(ctx, a)
+	kept := err == nil || slices.ContainsFunc(host.Status().Attachments, func(s extension.AttachmentStatus) bool { return s.Name == a.Name })
+	var changed bool
+	if kept {
+		_, changed = x.refused.LoadAndDelete(a.Name)
+	} else {
+		before, _ := x.refused.Swap(a.Name, err.Error())
+		changed = before != err.Error()
+	}
+	if changed {
+		nodehost.Nudge(x.changed)
+	}
+	return err
+}
+
+// firstRefusal returns one error for all refused places, because they have the same cause as a rule.
+func (x *Host) firstRefusal() error {
+	var reasons []string
+	for _, reason := range x.refused.Range {
+		reasons = append(reasons, reason.(string))
+	}
+	if len(reasons) == 0 {
+		return nil
+	}
+	return fmt.Errorf("-extensions: entrypoints are not attached: %s", slices.Min(reasons))
+}
+
+// device returns the tunnel device, or the interface with the node's address. It is zero while it is unknown, and for a
+// backend without a device. For the cgroup it returns a stand-in without a name.
+func (x *Host) device(kind extension.Kind) (link netif.Link) {
+	switch self := x.node.Self(); {
+	case kind == extension.Socket:
+		link.Index = -1
+	case kind == extension.Overlay:
+		facts, _ := overlay.Describe(x.config.Backend)
+		link, _ = nodehost.Link(facts.Device)
+	case self != nil:
+		link = nodehost.LinkWith(self.Underlay)
+	}
+	return link
+}

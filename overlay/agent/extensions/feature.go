@@ -1,0 +1,173 @@
+// Package extensions is the feature of package agent that lets other programs hook the packets of pods and of the node
+// with eBPF, by the protocol of package datapath/extension.
+//
+// The kernel forwards the packets of the network, so the agent attaches programs that pass everything and exist only
+// for their hooks. A pod gets them before its first packet. docs/extension.md has the details. Start with [New].
+package extensions
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"flag"
+	"fmt"
+	"maps"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+
+	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/datapath/attach"
+	"github.com/cnikit/cnikit/datapath/extension"
+	"github.com/cnikit/cnikit/overlay/agent"
+	nodehost "github.com/cnikit/cnikit/overlay/agent/internal/host"
+	"github.com/cnikit/cnikit/overlay/agent/internal/text"
+)
+
+// sourceDirectory is the built-in source.
+const sourceDirectory = "directory"
+
+// Options are the defaults of the flags in the comments.
+type Options struct {
+	// Source is -extensions: "directory" for the sockets in Dir, or a key of Sources. With an empty one the feature is off,
+	// and removes the programs of an earlier agent.
+	Source string
+	// Sources has the constructors of further sources by name, such as package datapath/extension/kube. dir is Dir.
+	Sources map[string]func(n *agent.Node, dir string) (extension.Source, error)
+
+	Dir    string              // -extension-dir: has NAME/plugin.sock for each extension; default /run/cnikit/extensions
+	Each   extension.Extension // -extension-policy and -extension-link: the settings for the source directory
+	Points []extension.Kind    // -extension-points: the places for hooks; default pod, overlay and device
+	Cgroup string              // -extension-cgroup: directory of cgroup2 whose calls of connect get hooks; default none
+	BPFDir string              // -bpf-dir: in a bpffs; default /sys/fs/bpf/cnikit-NETWORK
+}
+
+// A Host runs the extensions of one agent. Its methods are safe for concurrent use.
+type Host struct {
+	opts   Options
+	points string // the flag
+
+	node    *agent.Node
+	config  agent.Config
+	list    extension.Source
+	moved   chan struct{} // the devices may have changed
+	changed chan struct{} // the status of the host has changed
+	tried   chan struct{} // closed when the first host runs or has failed
+
+	host       atomic.Pointer[extension.Host]        // nil while this node cannot run one
+	registered atomic.Pointer[[]extension.Extension] // the last list of the source; nil: unknown
+	lacksTCX   atomic.Bool
+	pods       sync.Map // name of a place to its server.Attachment
+	refused    sync.Map // name of a place to the reason why the host has not kept it
+}
+
+// New returns a host for [Host.Feature]. It does not do I/O.
+func New(o Options) *Host {
+	o.Dir = cmp.Or(o.Dir, "/run/cnikit/extensions")
+	x := &Host{opts: o, points: "pod,overlay,device", moved: make(chan struct{}, 1), changed: make(chan struct{}, 1), tried: make(chan struct{})}
+	if len(o.Points) > 0 {
+		x.points = text.Cell(o.Points)
+	}
+	return x
+}
+
+// Feature returns the feature of the host.
+func (x *Host) Feature() agent.Feature {
+	return agent.Feature{
+		Name: "extensions", Title: "Datapath extensions",
+		Flags: x.define, Configure: x.configure, Start: x.start, Check: x.check, Uninstall: uninstallEntrypoints,
+	}
+}
+
+func (x *Host) sources() []string {
+	return append([]string{sourceDirectory}, slices.Sorted(maps.Keys(x.opts.Sources))...)
+}
+
+func (x *Host) define(f *flag.FlagSet) {
+	o := &x.opts
+	f.StringVar(&o.Source, "extensions", o.Source, "`source` of extensions, "+strings.Join(x.sources(), " or ")+
+		", which implies -serve=notices; empty: the agent does not load eBPF programs")
+	f.StringVar(&o.Dir, "extension-dir", o.Dir, "`directory` with a socket NAME/plugin.sock for each extension")
+	f.StringVar((*string)(&o.Each.Policy), "extension-policy", string(o.Each.Policy),
+		"`policy` for the source directory: Always, Eventually or BestEffort (default: Eventually)")
+	f.BoolVar(&o.Each.Link, "extension-link", o.Each.Link,
+		"for the source directory: link the code of extensions, and load it with the agent's capabilities")
+	f.StringVar(&x.points, "extension-points", x.points,
+		"`places` for hooks, separated by commas: pod, overlay, and on the underlay device and xdp")
+	f.StringVar(&o.Cgroup, "extension-cgroup", o.Cgroup, "cgroup2 `directory` whose calls of connect get hooks")
+	f.StringVar(&o.BPFDir, "bpf-dir", o.BPFDir,
+		"`directory` in bpffs for the programs and their hooks (default: /sys/fs/bpf/cnikit-NETWORK)")
+}
+
+func (x *Host) configure(c *agent.Config) error {
+	switch {
+	case x.opts.Source != "" && !slices.Contains(x.sources(), x.opts.Source):
+		return &cni.FieldError{Key: "-extensions", Value: x.opts.Source, Reason: "is not a source", Fix: "use " + strings.Join(x.sources(), " or ")}
+	case x.opts.Source != sourceDirectory && (x.opts.Each.Policy != "" || x.opts.Each.Link):
+		return &cni.FieldError{Key: "-extensions", Value: x.opts.Source, Reason: "does not use -extension-policy and -extension-link", Fix: "use directory, or omit them"}
+	case x.opts.Source == "":
+		return nil
+	case !slices.Contains([]extension.Policy{"", extension.Always, extension.Eventually, extension.BestEffort}, x.opts.Each.Policy):
+		return &cni.FieldError{Key: "-extension-policy", Value: x.opts.Each.Policy, Reason: "is not a policy", Fix: "use Always, Eventually or BestEffort"}
+	}
+	for _, kind := range x.kinds() {
+		if !slices.Contains([]extension.Kind{extension.Pod, extension.Overlay, extension.Device, extension.XDP}, kind) {
+			return &cni.FieldError{Key: "-extension-points", Value: kind, Reason: "is not a place", Fix: "use pod, overlay, device or xdp"}
+		}
+	}
+	x.opts.BPFDir = filepath.Clean(cmp.Or(x.opts.BPFDir, defaultBPFDir(c.Network)))
+	for name, path := range map[string]string{"-bpf-dir": x.opts.BPFDir, "-extension-dir": x.opts.Dir, "-extension-cgroup": cmp.Or(x.opts.Cgroup, "/")} {
+		if !filepath.IsAbs(path) {
+			return &cni.FieldError{Key: name, Value: path, Reason: "is not an absolute path", Fix: "begin it with a slash"}
+		}
+	}
+	c.Serve.Notices = true
+	return nil
+}
+
+func (x *Host) kinds() (kinds []extension.Kind) {
+	for _, name := range text.List(x.points) {
+		kinds = append(kinds, extension.Kind(name))
+	}
+	return kinds
+}
+
+func (x *Host) check(context.Context, agent.Config) error {
+	if x.opts.Source == "" {
+		return nil
+	}
+	support, err := attach.Probe()
+	if err == nil && x.opts.Source == sourceDirectory && !x.opts.Each.Link && support.Freplace != nil {
+		err = fmt.Errorf("-extensions: %w with -extension-link", support.Freplace)
+	}
+	errs := []error{err}
+	if !inBPFFS(x.opts.BPFDir) {
+		errs = append(errs, fmt.Errorf("-bpf-dir: %s is not in a bpf file system; run mount -t bpf bpf /sys/fs/bpf on the node, and then restart an agent in a container", x.opts.BPFDir))
+	}
+	if x.opts.Cgroup != "" && (!nodehost.HasFile(x.opts.Cgroup, ".") || nodehost.MountOf(x.opts.Cgroup).Kind != "cgroup2") {
+		errs = append(errs, fmt.Errorf("-extension-cgroup: %s is not a directory of cgroup2; create it, or name another one", x.opts.Cgroup))
+	}
+	return errors.Join(errs...)
+}
+
+func (x *Host) start(n *agent.Node) (_ agent.Hooks, err error) {
+	x.node, x.config = n, n.Config()
+	var source extension.Source = extension.Directory{Path: x.opts.Dir, Each: x.opts.Each}
+	switch x.opts.Source {
+	case "":
+		return agent.Hooks{Run: func(ctx context.Context) error { return removeEntrypoints(ctx, x.config) }}, nil
+	case sourceDirectory:
+	default:
+		if source, err = x.opts.Sources[x.opts.Source](n, x.opts.Dir); err != nil {
+			return agent.Hooks{}, err
+		}
+	}
+	x.list = notedSource{source, &x.registered}
+	return agent.Hooks{
+		Run: x.run, PodAdded: x.podAdded, PodRemoved: x.podRemoved, PodCheck: x.podCheck, Optional: x.neverRequired,
+		Warnings: x.warnings, Details: x.details,
+		OnStatus: func(agent.Status, *agent.Status) { nodehost.Nudge(x.moved) },
+	}, nil
+}

@@ -1,0 +1,155 @@
+package extensions
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"github.com/cilium/ebpf"
+
+	"github.com/cnikit/cnikit/datapath/extension"
+	"github.com/cnikit/cnikit/overlay/agent"
+	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
+	"github.com/cnikit/cnikit/overlay/agent/internal/host"
+)
+
+// bpfMounts returns the paths of the node's bpffs: on the node, with the component extensions, and in cnikit.yaml and
+// uninstall.yaml.
+func bpfMounts() []string { return []string{"/sys/fs/bpf", "/host/bpf", "/host/sys/fs/bpf"} }
+
+func defaultBPFDir(network string) string {
+	return "/sys/fs/bpf/cnikit-" + strings.ReplaceAll(network, ".", ":") // bpffs refuses dots
+}
+
+func inBPFFS(path string) bool { return host.MountOf(path).Kind == "bpf" }
+
+// visibleRoot returns the path at which this process sees the -bpf-dir of another one, or "".
+func visibleRoot(root string) string {
+	paths := []string{root}
+	for _, theirs := range bpfMounts() {
+		if rest, ok := strings.CutPrefix(root+"/", theirs+"/"); ok {
+			for _, ours := range bpfMounts() {
+				paths = append(paths, filepath.Join(ours, rest))
+			}
+		}
+	}
+	paths = slices.DeleteFunc(paths, func(path string) bool { return !inBPFFS(path) })
+	if len(paths) == 0 {
+		return ""
+	}
+	return paths[max(0, slices.IndexFunc(paths, func(path string) bool { return host.HasFile(path, ".") }))]
+}
+
+// pinsLink is a symbolic link to -bpf-dir, for uninstall and for an agent with other flags. It stays as long as pins may exist.
+func pinsLink(c agent.Config) string { return conflist.PinsLink(c.DataDir, c.Network) }
+
+// recordRoot makes the link lead to root, after it has removed the pins of another -bpf-dir.
+func recordRoot(ctx context.Context, c agent.Config, root string) error {
+	former, err := os.Readlink(pinsLink(c))
+	if former == root || !inBPFFS(root) { // the host of extensions reports the latter
+		return nil
+	}
+	if err == nil && !host.SameFile(visibleRoot(former), root) {
+		if err := removeEntrypoints(ctx, c); err != nil {
+			c.Log.Warn("the eBPF programs of an earlier agent stay", "error", err)
+		}
+	}
+	if err := os.MkdirAll(filepath.Dir(pinsLink(c)), 0o700); err != nil {
+		return err
+	}
+	_ = os.Remove(pinsLink(c)) // Symlink reports a link that stays
+	return os.Symlink(root, pinsLink(c))
+}
+
+// removeEntrypoints removes the recorded pins, and then the link.
+func removeEntrypoints(ctx context.Context, c agent.Config) error {
+	root, err := os.Readlink(pinsLink(c))
+	if err != nil && !host.HasFile(pinsLink(c), "") {
+		return nil
+	}
+	if err != nil {
+		return err
+	}
+	if visible := visibleRoot(root); visible != "" {
+		err = removePins(ctx, visible)
+	} else if entrypointsLoaded() {
+		err = fmt.Errorf("the eBPF programs of an earlier agent stay, because %s is not in a bpf file system here; "+
+			"mount the node's /sys/fs/bpf, or reboot, or remove %s if they are gone", root, pinsLink(c))
+	}
+	if err != nil {
+		return err
+	}
+	return os.Remove(pinsLink(c))
+}
+
+// removePins does not wait for ever for the agent of another network with the same -bpf-dir.
+func removePins(ctx context.Context, root string) error {
+	ctx, cancel := context.WithTimeout(ctx, host.AskTimeout)
+	defer cancel()
+	err := extension.Remove(ctx, root)
+	if err != nil && ctx.Err() == nil && onlyDirectories(root) { // a kernel that refuses bpf(2) has let the agent get that far
+		return os.RemoveAll(root)
+	}
+	return err
+}
+
+func onlyDirectories(root string) bool {
+	return filepath.WalkDir(root, func(_ string, entry fs.DirEntry, err error) error {
+		if err == nil && !entry.IsDir() {
+			return fs.ErrExist
+		}
+		return err
+	}) == nil
+}
+
+// entrypointsLoaded reports whether the kernel may have entrypoints of any agent. It does not after a reboot.
+func entrypointsLoaded() bool {
+	names := []string{"from_pod", "to_pod", "from_overlay", "to_overlay", "from_device", "to_device", "xdp", "connect4", "connect6"}
+	id, err := ebpf.ProgramGetNextID(0)
+	for ; err == nil; id, err = ebpf.ProgramGetNextID(id) {
+		if slices.Contains(names, programNameOf(id)) {
+			return true
+		}
+	}
+	return errors.Is(err, fs.ErrPermission)
+}
+
+// programNameOf returns "" for a program that has just ended.
+func programNameOf(id ebpf.ProgramID) string {
+	program, err := ebpf.NewProgramFromID(id)
+	if err != nil {
+		return ""
+	}
+	defer program.Close() //nolint:errcheck // nothing was written
+	info, err := program.Info()
+	if err != nil {
+		return ""
+	}
+	return info.Name
+}
+
+// uninstallEntrypoints also removes the usual directories, because earlier agents removed the link if they did not see the bpffs.
+func uninstallEntrypoints(ctx context.Context, c agent.Config) error {
+	err := removeEntrypoints(ctx, c)
+	usual := []string{defaultBPFDir(c.Network)}
+	if c.Network == "cnikit" {
+		usual = append(usual, "/host/bpf/cnikit") // of the component extensions
+	}
+	links, _ := filepath.Glob(filepath.Join(filepath.Dir(filepath.Dir(pinsLink(c))), "*", "bpf")) // an invalid pattern has no files
+	for _, root := range usual {
+		root = visibleRoot(root)
+		recorded := slices.ContainsFunc(links, func(link string) bool {
+			target, _ := os.Readlink(link)
+			return visibleRoot(target) == root
+		})
+		if root != "" && !recorded {
+			err = errors.Join(err, removePins(ctx, root))
+		}
+	}
+	return err
+}

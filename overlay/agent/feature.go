@@ -1,0 +1,209 @@
+package agent
+
+import (
+	"cmp"
+	"context"
+	"flag"
+	"fmt"
+	"net/http"
+	"net/netip"
+
+	"github.com/cnikit/cnikit/cni/remote/server"
+	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/agent/internal/status"
+	"github.com/cnikit/cnikit/reconcile"
+)
+
+// A Feature is an optional part of an agent. Any function may be nil. A value serves one call of [Main], [Execute] or
+// [Run], because its flags are its state.
+type Feature struct {
+	Name  string // in warnings, and the key of its details in the status file
+	Title string // heading of its flags in the help; default: Name
+
+	Flags          func(*flag.FlagSet) // defines flags of run, plan, check and gc
+	UninstallFlags func(*flag.FlagSet) // defines flags of uninstall
+
+	// Configure runs after the flags of these commands are parsed. It validates its own flags, and may change the
+	// configuration, for example set the backend.
+	Configure func(*Config) error
+
+	// Start connects the feature to an agent; a feature that is off returns zero hooks. It must not change the host:
+	// plan and check call it too, and run calls it before an earlier agent has ended.
+	Start func(*Node) (Hooks, error)
+
+	Check     func(context.Context, Config) error // for check: returns faults of this host, joined, with their ways out
+	Uninstall func(context.Context, Config) error // runs after the last pod is gone, even if the feature was off
+}
+
+// Hooks are the contributions of a started [Feature]. Any field may be nil.
+type Hooks struct {
+	Targets []reconcile.Target      // join the engine; phases below 8 precede the plugins and the conflist
+	Files   map[string]func()       // are called after a change of the file at their absolute path
+	Pages   map[string]http.Handler // by pattern, such as "GET /metrics"; served on -http and on the socket
+	Metrics []Metric
+
+	// Run works until its context ends. An error becomes a warning, and Run is called again after a pause.
+	Run func(context.Context) error
+	// Plan replaces Run in the commands plan and check: it fills the targets and returns.
+	Plan func(context.Context) error
+
+	// These follow the pods, if [Config].Serve has Notices or Gate; see [server.Notices]. PodAdded runs before the first
+	// packet of a pod, and for each running pod when the agent starts.
+	PodAdded, PodRemoved, PodCheck func(context.Context, server.Attachment) error
+	// Optional reports whether pods may start without PodAdded while the agent cannot serve plugins; nil: they may not.
+	Optional func() bool
+
+	// The other functions must not block. The agent calls the next four one at a time; see [Node.Refresh].
+
+	Warnings func() []string // returns faults of this host, each with its way out
+	Details  func() any      // returns a value for the status file, which must not change afterwards
+	// OnStatus receives each status, also an unchanged one. At first, before is the last status of an earlier agent on
+	// this host, or nil.
+	OnStatus func(now Status, before *Status)
+	// Advertise publishes the values of this node to the other nodes. It is also called with unchanged values.
+	Advertise func(Advertisement)
+
+	Problems func() []overlay.Problem   // returns problems with other nodes; called from any goroutine
+	OnRound  func(reconcile.Round)      // follows each round of the engine
+	OnChange func(overlay.Change)       // follows each change of the topology
+	OnSource func(err error, down bool) // receives errors of the source, or nil; down means that all nodes may be stale
+}
+
+// A Metric is a value that a feature such as package prometheus exports. A name that ends in _total is a counter.
+type Metric struct {
+	Name, Help string
+	Labels     []string
+	Read       func(add func(value float64, labels ...string)) // called for each scrape, perhaps concurrently
+}
+
+// Status is the verdict of the agent on its node.
+type Status struct {
+	Ready    bool   // pods can be attached
+	Reason   string // why not
+	Stale    bool   // the nodes come from the stored topology
+	Warnings []string
+	Problems []overlay.Problem // with nodes, including the own
+}
+
+// An Advertisement has the values that the other nodes need of this node.
+type Advertisement struct {
+	Tunnel    overlay.Parameters // zero until the node receives with them
+	Data      map[string]string  // of the backend; nil until then
+	Addresses []netip.Addr       // of -underlay-interface
+}
+
+// A Node is the view of a feature on the running agent. Its methods are safe for concurrent use, also from hooks.
+// During [Feature].Start the node has neither topology nor engine.
+type Node struct {
+	agent   *agent
+	feature int
+}
+
+// Config returns the configuration in force, with the log.
+func (n *Node) Config() Config { return n.agent.opts.Config }
+
+// Topology returns the current topology, which must not be changed. It is zero before the first one.
+func (n *Node) Topology() overlay.Topology {
+	if n.agent.network == nil {
+		return overlay.Topology{}
+	}
+	t, _ := n.agent.network.Tracker.Topology()
+	t.Problems = append(n.agent.moreProblems(), t.Problems...)
+	return t
+}
+
+// Self returns the own node, or nil while it is unknown. It is cheaper than [Node.Topology].
+func (n *Node) Self() *overlay.Peer { return n.agent.summary().Self }
+
+// Engine returns the state of all targets.
+func (n *Node) Engine() reconcile.Status {
+	if n.agent.network == nil {
+		return reconcile.Status{}
+	}
+	return n.agent.network.Engine.Status()
+}
+
+// Conflist returns the conflist that the agent keeps, or nil before it has made one.
+func (n *Node) Conflist() []byte { return *cmp.Or(n.agent.desired.Load(), new([]byte)) }
+
+// Metrics returns the metrics of the agent and of the features that have started.
+func (n *Node) Metrics() []Metric {
+	all := n.agent.ownMetrics()
+	for _, h := range n.agent.hooks {
+		all = append(all, h.Metrics...)
+	}
+	return all
+}
+
+// Restored returns a channel that is closed when [Hooks].PodAdded has run for the pods of an earlier agent.
+func (n *Node) Restored() <-chan struct{} { return n.agent.restored }
+
+// Trigger makes the engine observe targets, see [reconcile.Engine.Trigger].
+func (n *Node) Trigger(targets ...reconcile.Target) { n.agent.trigger(targets...) }
+
+// Refresh makes the agent ask for warnings and details again. It returns at once. The agent also asks after each round
+// that has observed the kernel.
+func (n *Node) Refresh() { n.agent.refreshSoon() }
+
+// Warn shows an error as a warning of the node, until a call with the same subject replaces it; nil ends it.
+func (n *Node) Warn(subject string, err error) {
+	n.agent.warn(fmt.Sprint(n.feature, "/", subject), err)
+}
+
+// A started feature has its hooks.
+type started struct {
+	Hooks
+	name string
+	node *Node
+}
+
+func (a *agent) startFeatures(features []Feature) error {
+	for i, f := range features {
+		if f.Start == nil {
+			continue
+		}
+		node := &Node{a, i}
+		h, err := f.Start(node)
+		if err != nil {
+			return err
+		}
+		a.hooks = append(a.hooks, started{h, cmp.Or(f.Name, fmt.Sprint("feature ", i+1)), node})
+	}
+	return nil
+}
+
+// moreProblems returns the problems with nodes that the backend and the features have found.
+func (a *agent) moreProblems() (found []overlay.Problem) {
+	if a.facts.Problems != nil {
+		found = append(found, a.facts.Problems()...)
+	}
+	for _, h := range a.hooks {
+		if h.Problems != nil {
+			found = append(found, h.Problems()...)
+		}
+	}
+	return found
+}
+
+// share adds the details of the features to a report, and passes it to them.
+func (a *agent) share(r, before *status.Report) {
+	r.Problems = append(r.Problems, status.Shorten(a.moreProblems(), &r.Omitted)...)
+	r.Features = map[string]any{"hostPorts": a.files.HostPorts()}
+	for _, h := range a.hooks {
+		if h.Details != nil {
+			r.Features[h.name] = h.Details()
+		}
+	}
+	for _, h := range a.hooks {
+		if h.OnStatus != nil {
+			h.OnStatus(*statusOf(r), statusOf(before))
+		}
+	}
+}
+
+func statusOf(r *status.Report) *Status {
+	if r == nil {
+		return nil
+	}
+	return &Status{Ready: r.Ready, Reason: r.Reason, Stale: r.Stale, Warnings: r.Warnings, Problems: r.Problems}
+}

@@ -1,0 +1,190 @@
+package cli
+
+import (
+	"errors"
+	"flag"
+	"fmt"
+	"io"
+	"net/netip"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/overlay/agent/internal/text"
+)
+
+// Flags are the flags of a command, grouped by subject.
+type Flags struct {
+	*flag.FlagSet
+	Arguments []string // as parsed
+
+	groups []group
+}
+
+type group struct {
+	title string
+	flags *flag.FlagSet
+}
+
+// quietSet returns a set that does not print all its flags with each error.
+func quietSet(name string) *flag.FlagSet {
+	f := flag.NewFlagSet(name, flag.ContinueOnError)
+	f.SetOutput(io.Discard)
+	return f
+}
+
+// Group lists the flags that the functions define under a title, which an earlier group may have, too.
+func (f *Flags) Group(title string, define ...func(*flag.FlagSet)) {
+	earlier := map[string]bool{}
+	f.VisitAll(func(one *flag.Flag) { earlier[one.Name] = true })
+	for _, add := range define {
+		if add != nil {
+			add(f.FlagSet)
+		}
+	}
+	f.VisitAll(func(one *flag.Flag) {
+		if earlier[one.Name] {
+			return
+		}
+		i := slices.IndexFunc(f.groups, func(g group) bool { return g.title == title })
+		if i < 0 {
+			i, f.groups = len(f.groups), append(f.groups, group{title, quietSet(title)})
+		}
+		f.groups[i].flags.Var(one.Value, one.Name, one.Usage)
+		f.groups[i].flags.Lookup(one.Name).DefValue = one.DefValue
+	})
+}
+
+// Hide omits the present groups from the help.
+func (f *Flags) Hide() { f.groups = nil }
+
+func (f *Flags) print(to io.Writer) {
+	for _, g := range f.groups {
+		fmt.Fprintf(to, "\n%s:\n", g.title)
+		g.flags.SetOutput(to)
+		g.flags.PrintDefaults()
+	}
+}
+
+// peek returns the values in the arguments by name, without setting a flag. It reports whether they can be parsed.
+func (f *Flags) peek(args []string) (given map[string]string, ok bool) {
+	given, twin := map[string]string{}, quietSet(f.Name())
+	f.VisitAll(func(one *flag.Flag) {
+		define := twin.Func
+		if value, ok := one.Value.(interface{ IsBoolFlag() bool }); ok && value.IsBoolFlag() {
+			define = twin.BoolFunc
+		}
+		define(one.Name, "", func(value string) error {
+			given[one.Name] = value
+			return nil
+		})
+	})
+	return given, twin.Parse(args) == nil
+}
+
+// Given reports whether the arguments had a flag.
+func Given(f *flag.FlagSet, name string) (given bool) {
+	f.Visit(func(one *flag.Flag) { given = given || one.Name == name })
+	return given
+}
+
+// String returns each flag of the arguments once, with its final value.
+func (f *Flags) String() string {
+	var words []string
+	f.Visit(func(one *flag.Flag) {
+		value := one.Value.String()
+		if list, ok := one.Value.(*Prefixes); ok {
+			value = text.Cell(*list)
+		}
+		words = append(words, "-"+one.Name+"="+value)
+	})
+	return strings.Join(words, " ")
+}
+
+// Number is the value of a flag: a decimal integer. Package flag would read 0100 as 64.
+type Number int
+
+var _ flag.Value = (*Number)(nil)
+
+// Set implements [flag.Value].
+func (n *Number) Set(s string) error {
+	v, err := strconv.Atoi(s)
+	if err != nil && strings.HasPrefix(strings.ToLower(s), "0x") {
+		var hex int64
+		hex, err = strconv.ParseInt(s, 0, strconv.IntSize)
+		v = int(hex)
+	}
+	if err != nil {
+		return errors.New("it is not a whole number")
+	}
+	*n = Number(v)
+	return nil
+}
+
+// String implements [flag.Value].
+func (n *Number) String() string { return strconv.Itoa(int(*n)) }
+
+// Interval is the value of a flag: a duration. Its error explains the format.
+type Interval time.Duration
+
+var _ flag.Value = (*Interval)(nil)
+
+// Set implements [flag.Value].
+func (i *Interval) Set(s string) error {
+	d, err := time.ParseDuration(s)
+	if _, notNumber := strconv.ParseFloat(s, 64); err != nil && notNumber == nil {
+		return fmt.Errorf("it has no unit; write %ss for seconds, or %sm for minutes", s, s)
+	}
+	if err != nil {
+		return errors.New("it is not a duration; write one such as 90s or 1m30s")
+	}
+	*i = Interval(d)
+	return nil
+}
+
+// String implements [flag.Value].
+func (i *Interval) String() string { return time.Duration(*i).String() }
+
+// Prefixes is the value of a flag: prefixes with commas between them. A repeated flag adds to them.
+type Prefixes []netip.Prefix
+
+var _ flag.Value = (*Prefixes)(nil)
+
+// Set implements [flag.Value].
+func (p *Prefixes) Set(s string) error {
+	for part := range strings.SplitSeq(s, ",") {
+		prefix, err := netip.ParsePrefix(strings.TrimSpace(part))
+		if err != nil {
+			return fmt.Errorf("%q is not a prefix; write an address and a length, such as 10.1.2.0/24", part)
+		}
+		*p = append(*p, prefix)
+	}
+	return nil
+}
+
+// String implements [flag.Value].
+func (p *Prefixes) String() string {
+	if len(*p) == 0 {
+		return ""
+	}
+	return strings.Trim(fmt.Sprint([]netip.Prefix(*p)), "[]")
+}
+
+// Absolute returns an error unless the path of a flag is absolute.
+func Absolute(flag, path string) error {
+	if filepath.IsAbs(path) {
+		return nil
+	}
+	return &cni.FieldError{Key: flag, Value: path, Reason: "is not an absolute path", Fix: "start it with a slash"}
+}
+
+// Period returns an error unless the duration of a flag is 0, for never, or at least a second.
+func Period(flag string, d time.Duration) error {
+	if d != 0 && d < time.Second {
+		return &cni.FieldError{Key: flag, Value: d.String(), Reason: "is less than a second", Fix: "use one such as 1m, or 0 for never"}
+	}
+	return nil
+}

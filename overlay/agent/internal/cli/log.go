@@ -1,0 +1,88 @@
+package cli
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"log/slog"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+)
+
+// NewLog returns a log in the format "text" or "json". Above the level debug it limits repeated lines.
+func NewLog(to io.Writer, format string, level slog.Level) *slog.Logger {
+	settings := &slog.HandlerOptions{Level: level}
+	var handler slog.Handler = slog.NewTextHandler(to, settings)
+	if format == "json" {
+		handler = slog.NewJSONHandler(to, settings)
+	}
+	if level <= slog.LevelDebug {
+		return slog.New(handler)
+	}
+	return slog.New(limitedLog{Handler: handler, counts: &logCounts{to: handler}})
+}
+
+// The limits of the log in one window.
+const (
+	logWindow    = time.Minute
+	equalLines   = 10  // with the same message and attributes
+	similarLines = 120 // with the same message; enough for a line about each pod
+)
+
+// limitedLog omits repeated lines. It logs their number before the first line of a later window.
+type limitedLog struct {
+	slog.Handler
+	scope  string // attributes and groups of the logger
+	counts *logCounts
+}
+
+// Handle implements [slog.Handler].
+func (l limitedLog) Handle(ctx context.Context, r slog.Record) error {
+	line := fmt.Appendln(nil, r.Message, l.scope)
+	for attr := range r.Attrs {
+		line = fmt.Appendln(line, attr)
+	}
+	if !l.counts.admit(ctx, r.Message, string(line)) {
+		return nil
+	}
+	return l.Handler.Handle(ctx, r)
+}
+
+// WithAttrs implements [slog.Handler].
+func (l limitedLog) WithAttrs(attrs []slog.Attr) slog.Handler {
+	return limitedLog{l.Handler.WithAttrs(attrs), fmt.Sprint(l.scope, attrs), l.counts}
+}
+
+// WithGroup implements [slog.Handler].
+func (l limitedLog) WithGroup(name string) slog.Handler {
+	return limitedLog{l.Handler.WithGroup(name), l.scope + "." + name, l.counts}
+}
+
+// logCounts counts the lines of the present window.
+type logCounts struct {
+	to slog.Handler
+
+	mu                      sync.Mutex
+	since                   time.Time
+	equal, similar, omitted map[string]int
+}
+
+func (c *logCounts) admit(ctx context.Context, message, line string) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if time.Since(c.since) >= logWindow {
+		for _, message := range slices.Sorted(maps.Keys(c.omitted)) {
+			slog.New(c.to).WarnContext(ctx, "repeated lines were omitted", "message", message, "lines", c.omitted[message])
+		}
+		c.since, c.equal, c.similar, c.omitted = time.Now(), map[string]int{}, map[string]int{}, map[string]int{}
+	}
+	if c.equal[line] >= equalLines || c.similar[message] >= similarLines {
+		c.omitted[message]++
+		return false
+	}
+	c.equal[line]++
+	c.similar[message]++
+	return true
+}

@@ -1,0 +1,164 @@
+// Package cli is the command line of the agent: commands, flags in groups, help and exit codes.
+package cli
+
+import (
+	"context"
+	"errors"
+	"flag"
+	"fmt"
+	"io"
+	"runtime"
+	"runtime/debug"
+	"slices"
+	"strings"
+)
+
+// The exit codes.
+const (
+	ExitOK       = 0 // The command succeeded, or a signal ended run or wait.
+	ExitFailed   = 1 // The command failed or its flags are invalid; ready: the node is not ready.
+	ExitFindings = 2 // status: the node is not ready; plan: changes; check: faults; gc: attachments need attention.
+)
+
+// Findings is the error of a command that worked, and has printed something that needs attention.
+type Findings string
+
+func (f Findings) Error() string { return string(f) }
+
+// A Program has commands, of which it executes one.
+type Program struct {
+	Name, About    string
+	Commands       []Command // the first is the default
+	Stdout, Stderr io.Writer
+}
+
+// A Command is a subcommand of a program.
+type Command struct {
+	Name  string
+	Usage string // arguments, as in "-node name [flags]"
+	About string // one line
+	Text  string // details for the help
+
+	Flags func(*Flags) // may be nil
+
+	// Defaults returns arguments that precede the given ones, whose values it receives by name. It may be nil.
+	Defaults func(ctx context.Context, given map[string]string) []string
+
+	Run func(context.Context, *Flags) error
+}
+
+// Execute runs the command in the arguments, prints its error and returns the exit code.
+func (p Program) Execute(ctx context.Context, args []string) int {
+	err := p.Dispatch(ctx, args)
+	if err == nil {
+		return ExitOK
+	}
+	fmt.Fprintf(p.Stderr, "%s: %v\n", p.Name, err)
+	if errors.As(err, new(Findings)) {
+		return ExitFindings
+	}
+	return ExitFailed
+}
+
+// Dispatch runs the command in the arguments. If they begin with a flag, that is the default command.
+func (p Program) Dispatch(ctx context.Context, args []string) error {
+	name := p.Commands[0].Name
+	switch {
+	case len(args) > 0 && isHelp(args[0]):
+		return p.help(args[1:])
+	case len(args) > 0 && !strings.HasPrefix(args[0], "-"):
+		name, args = args[0], args[1:]
+	}
+	c, err := p.find(name)
+	if err != nil {
+		return err
+	}
+	f := c.newFlags()
+	if given, ok := f.peek(args); ok && c.Defaults != nil {
+		args = append(c.Defaults(ctx, given), args...)
+	}
+	f.Arguments = args
+	switch err := f.Parse(args); {
+	case errors.Is(err, flag.ErrHelp):
+		p.helpOf(c)
+		return nil
+	case err != nil:
+		return fmt.Errorf("%w; see \"%s help %s\"", err, p.Name, c.Name)
+	case f.Arg(0) == "true" || f.Arg(0) == "false":
+		return fmt.Errorf("argument %q: is not a flag; write -flag=%[1]s, without a space", f.Arg(0))
+	case f.NArg() > 0:
+		return fmt.Errorf("argument %q: is not a flag; see \"%s help %s\"", f.Arg(0), p.Name, c.Name)
+	}
+	return c.Run(ctx, f)
+}
+
+func isHelp(arg string) bool { return slices.Contains([]string{"help", "-h", "-help", "--help"}, arg) }
+
+func (p Program) find(name string) (Command, error) {
+	var known []string
+	for _, c := range p.Commands {
+		if c.Name == name {
+			return c, nil
+		}
+		known = append(known, c.Name)
+	}
+	return Command{}, fmt.Errorf("command %q: is not known; use %s or help", name, strings.Join(known, ", "))
+}
+
+func (c Command) newFlags() *Flags {
+	f := &Flags{FlagSet: quietSet(c.Name)}
+	if c.Flags != nil {
+		c.Flags(f)
+	}
+	return f
+}
+
+// help prints the list of commands, or the help of one command.
+func (p Program) help(args []string) error {
+	switch {
+	case len(args) > 1:
+		return fmt.Errorf("argument %q: is one too many; name one command", args[1])
+	case len(args) == 1 && !isHelp(args[0]):
+		c, err := p.find(args[0])
+		if err == nil {
+			p.helpOf(c)
+		}
+		return err
+	}
+	fmt.Fprintf(p.Stdout, "%s %s\n\nUsage: %[1]s [command] [flags]\n\nCommands:\n", p.Name, p.About)
+	for _, c := range p.Commands {
+		fmt.Fprintf(p.Stdout, "  %-9s  %s\n", c.Name, c.About)
+	}
+	fmt.Fprintf(p.Stdout, "  %-9s  %s\n\n", "help", "print this list, or the help of a command")
+	fmt.Fprintf(p.Stdout, "The default command is %s. For its flags see \"%s help %[1]s\".\n", p.Commands[0].Name, p.Name)
+	return nil
+}
+
+func (p Program) helpOf(c Command) {
+	usage := strings.TrimSpace(p.Name + " " + c.Name + " " + c.Usage)
+	fmt.Fprintf(p.Stdout, "Usage: %s\n\n%s\n", usage, strings.TrimSpace(c.Text))
+	c.newFlags().print(p.Stdout)
+}
+
+// Version formats the build information of a program as a line. A stamp replaces the version of the module.
+func Version(program, stamp string, info *debug.BuildInfo) string {
+	words := []string{program}
+	var revision, modified string
+	if stamp != "" {
+		words = append(words, stamp)
+	} else if info != nil {
+		words = append(words, info.Main.Version)
+		for _, s := range info.Settings {
+			switch {
+			case s.Key == "vcs.revision":
+				revision = s.Value
+			case s.Key == "vcs.modified" && s.Value == "true":
+				modified = " with changes"
+			}
+		}
+	}
+	if revision != "" {
+		words = append(words, "commit "+revision+modified)
+	}
+	return strings.Join(append(words, runtime.Version(), runtime.GOOS+"/"+runtime.GOARCH), " ")
+}

@@ -1,0 +1,215 @@
+package conflist
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"log/slog"
+	"net/netip"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/cni/chain"
+	"github.com/cnikit/cnikit/cni/install"
+	"github.com/cnikit/cnikit/ipam/plugin"
+	"github.com/cnikit/cnikit/overlay/agent/internal/host"
+)
+
+// The phases of the targets. They follow the data path and package repair.
+const (
+	executablesPhase = 9
+	conflistPhase    = 10
+)
+
+// CheckExecutables returns an error if the directory lacks the plugins, such as the directory of an
+// agent that was built alone.
+func (s Settings) CheckExecutables() error {
+	if s.BinDir == "" {
+		return nil
+	}
+	var lacks []string
+	for _, name := range s.brought {
+		if _, err := os.Stat(filepath.Join(s.From, name)); errors.Is(err, fs.ErrNotExist) {
+			lacks = append(lacks, name)
+		}
+	}
+	if len(lacks) == 0 {
+		return nil
+	}
+	return &cni.FieldError{Key: "-executables", Value: s.From, Reason: "lacks " + strings.Join(lacks, " and "), Fix: "give the directory that has the plugins"}
+}
+
+// Explain adds the flag that replaces a foreign executable to an error.
+func (s Settings) Explain(err error) error {
+	if !errors.Is(err, install.ErrForeign) {
+		return err
+	}
+	return fmt.Errorf("%w (%s)", err, s.replaceAdvice())
+}
+
+func (s Settings) replaceAdvice() string {
+	if s.TemplateFile != "" && s.Template != nil {
+		return fmt.Sprintf("%s install -replace does, with this -conflist-template", s.Program)
+	}
+	if s.Plugin != "bridge" {
+		return fmt.Sprintf("%s install -replace -plugin=%s does", s.Program, s.Plugin)
+	}
+	return s.Program + " install -replace does"
+}
+
+// newExecutables returns the target for the plugins in the directory from which runtimes execute them.
+func (s Settings) newExecutables() (*install.Executables, error) {
+	e, err := install.NewExecutables("executables", s.BinDir, install.ExecutablesOptions{
+		From: s.From, Names: s.brought, Replace: s.Replace, Owner: s.Program, Plugins: true, Phase: executablesPhase,
+	})
+	var field *cni.FieldError
+	if errors.As(err, &field) {
+		if flag, ok := map[string]string{"dir": "-bin-dir", "from": "-executables"}[field.Key]; ok {
+			return nil, &cni.FieldError{Key: flag, Value: field.Value, Reason: field.Reason, Fix: field.Fix}
+		}
+	}
+	return e, err
+}
+
+// Install puts the plugins on the host, and with Pod CIDRs a conflist. It writes the conflist last, because the
+// runtime executes the plugins as soon as the conflist exists.
+func (s Settings) Install(ctx context.Context, podCIDRs []netip.Prefix, mtu int, log *slog.Logger) error {
+	if len(podCIDRs) > 0 && !s.Replace {
+		if err := s.Foreign(); err != nil {
+			return fmt.Errorf("nothing is installed: %w; remove it, use another name (-conflist), or let it be replaced (-replace)", err)
+		}
+	}
+	if err := s.installPlugins(ctx); err != nil {
+		return err
+	}
+	log.Info("plugins are in place", "directory", s.BinDir, "names", s.brought)
+	if err := s.installLoopback(ctx); err != nil { // other runtimes work without it
+		log.Warn("the plugin loopback is not installed", "reason", err)
+	}
+	if len(podCIDRs) == 0 {
+		return nil
+	}
+	content, err := s.Render(podCIDRs, mtu)
+	if err != nil {
+		return err
+	}
+	content, err = s.agree(ctx, s.newVersions(), content)
+	if err != nil {
+		log.Warn("the conflist lists the versions of CNI that all plugins speak", "reason", err)
+	}
+	if err := os.MkdirAll(s.Dir, 0o755); err != nil {
+		return err
+	}
+	if err := install.WriteFile(s.Path(), install.File{Content: content}); err != nil {
+		return err
+	}
+	log.Info("conflist is in place", "path", s.Path())
+	return nil
+}
+
+func (s Settings) installPlugins(ctx context.Context) error {
+	if len(s.brought) == 0 {
+		return &cni.FieldError{Key: "-executables", Value: s.From, Reason: "lacks " + strings.Join(s.types, " and "), Fix: "give the directory that has the plugins"}
+	}
+	if err := s.CheckExecutables(); err != nil {
+		return err
+	}
+	executables, err := s.newExecutables()
+	if err != nil {
+		return err
+	}
+	return s.Explain(executables.Install(ctx))
+}
+
+// RemoveExecutables removes the recorded plugins.
+func (s Settings) RemoveExecutables(ctx context.Context) error {
+	s.From, s.brought = "/", []string{BridgeType} // nothing is copied, so any source is valid
+	executables, err := s.newExecutables()
+	if err != nil {
+		return err
+	}
+	return executables.Cleanup(ctx)
+}
+
+// otherTypes returns the executables that a conflist needs besides the ones that the agent installs.
+func (s Settings) otherTypes(list *chain.List) []string {
+	return slices.DeleteFunc(list.PluginTypes(), func(name string) bool { return slices.Contains(s.brought, name) })
+}
+
+// MissingPlugins returns a warning if executables of the present conflist are not in -bin-dir. It
+// ignores the plugins that the agent installs.
+func (s Settings) MissingPlugins() []string {
+	if s.BinDir == "" {
+		return nil
+	}
+	c, err := Read(s.Path())
+	if err != nil {
+		return nil // absent, or about to be replaced
+	}
+	missing := slices.DeleteFunc(s.otherTypes(c.List), func(name string) bool { return host.IsExecutable(filepath.Join(s.BinDir, name)) })
+	if len(missing) == 0 {
+		return nil
+	}
+	return []string{fmt.Sprintf("%s: needs %s, not in %s, so that no pod can be attached; put the missing plugins there", s.Path(), strings.Join(missing, ", "), s.BinDir)}
+}
+
+// pluginDirs returns the directories from which the runtime executes plugins, as far as the agent can see.
+func (s Settings) pluginDirs() []string {
+	if s.BinDir != "" {
+		return []string{s.BinDir}
+	}
+	return host.FindRuntime("/").BinDirs
+}
+
+// Installed reports whether one of the directories below root has the first plugin of the conflist, or ours.
+func (s Settings) Installed(root string, dirs []string) bool {
+	return host.HasPlugin(root, dirs, s.First().Type) || host.HasPlugin(root, dirs, BridgeType)
+}
+
+// otherPlugins returns the paths of the executables that pods need and that the agent does not install.
+func (s Settings) otherPlugins() (paths []string) {
+	for _, dir := range s.pluginDirs() {
+		names := s.types
+		if s.BinDir == "" {
+			if !s.Installed("/", []string{dir}) {
+				continue
+			}
+			names = []string{portmapType, LoopbackType}
+		}
+		for _, name := range names {
+			if !slices.Contains(s.brought, name) {
+				paths = append(paths, filepath.Join(dir, name))
+			}
+		}
+	}
+	return paths
+}
+
+// newVersions returns a reader of plugin versions. It executes the agent's own plugins in their source directory,
+// because they are installed at the same time as the conflist.
+func (s Settings) newVersions() *install.Versions {
+	return install.NewVersions(func(plugin string) string {
+		if slices.Contains(s.brought, plugin) {
+			return s.From
+		}
+		return s.BinDir
+	})
+}
+
+// agree keeps the versions in a conflist that all its plugins support: a runtime uses the highest one, and a plugin
+// without it fails every pod. Without -bin-dir it cannot execute plugins: ours support 1.1.0 in all releases, and other
+// plugins count as older.
+func (s Settings) agree(ctx context.Context, versions *install.Versions, conflist []byte) ([]byte, error) {
+	foreign := func(name string) bool {
+		return !slices.Contains([]string{BridgeType, PTPType, plugin.Type, portmapType}, name)
+	}
+	if list, err := chain.Parse(conflist); err == nil && s.BinDir == "" && !slices.ContainsFunc(list.PluginTypes(), foreign) {
+		return conflist, nil
+	}
+	conflist, errs := versions.Agree(ctx, conflist)
+	return conflist, errors.Join(errs...)
+}

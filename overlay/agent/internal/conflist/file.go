@@ -1,0 +1,183 @@
+package conflist
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io/fs"
+	"net/netip"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"github.com/cnikit/cnikit/cni/chain"
+	"github.com/cnikit/cnikit/overlay/agent/internal/host"
+)
+
+// A File is a conflist with its text.
+type File struct {
+	*chain.List
+	Text []byte
+}
+
+// Read returns the conflist in a file.
+func Read(path string) (File, error) {
+	if info, err := os.Stat(path); err == nil && !info.Mode().IsRegular() { // a pipe would block
+		return File{}, fmt.Errorf("%s: is not a conflist, but a file of mode %v", path, info.Mode())
+	}
+	text, err := os.ReadFile(path)
+	if err != nil {
+		return File{}, err
+	}
+	list, err := chain.Parse(text)
+	if err != nil {
+		return File{}, fmt.Errorf("%s: is not a conflist: %w", path, err)
+	}
+	return File{list, text}, nil
+}
+
+// Subnets returns the subnets from which the IPAM plugins of a conflist take addresses.
+func Subnets(conflist []byte) (subnets []netip.Prefix) {
+	for _, p := range KeysOf(conflist) {
+		for _, r := range append(slices.Concat(p.IPAM.Ranges...), p.IPAM.rangeKeys) {
+			if subnet, err := netip.ParsePrefix(r.Subnet); err == nil {
+				subnets = append(subnets, subnet)
+			}
+		}
+	}
+	return subnets
+}
+
+// Keys has the keys of a plugin that the agent reads.
+type Keys struct {
+	Type, Bridge string
+
+	IPAM struct {
+		Type, DataDir string
+		Ranges        [][]rangeKeys
+		rangeKeys
+	}
+	Plugins []Keys
+}
+
+type rangeKeys struct{ Subnet string }
+
+// Ours reports whether the plugin is one of our two that make the interface of a pod.
+func (k Keys) Ours() bool { return k.Type == BridgeType || k.Type == PTPType }
+
+// KeysOf returns the plugins of a conflist, or the only plugin of a configuration.
+func KeysOf(text []byte) []Keys {
+	var whole Keys
+	_ = json.Unmarshal(text, &whole) // a key of another form belongs to another plugin
+	all := whole.Plugins
+	if len(all) == 0 {
+		all = []Keys{whole}
+	}
+	for i, p := range all {
+		if strings.HasSuffix(p.Type, "bridge") {
+			all[i].Bridge = cmp.Or(p.Bridge, "cni0")
+		}
+	}
+	return all
+}
+
+// Own returns the present conflist, or nil if it is absent or belongs to another network.
+func (s Settings) Own() []byte {
+	c, err := Read(s.Path())
+	if err != nil || c.Name != s.Network {
+		return nil
+	}
+	return c.Text
+}
+
+// Foreign returns an error if the conflist belongs to another network, nil if it is absent.
+func (s Settings) Foreign() error {
+	c, err := Read(s.Path())
+	switch {
+	case errors.Is(err, fs.ErrNotExist), err == nil && c.Name == s.Network:
+		return nil
+	case err == nil:
+		err = fmt.Errorf("%s: is the conflist of network %q, not of %q", s.Path(), c.Name, s.Network)
+	}
+	return err
+}
+
+// Precedence returns a warning if the runtime uses another file instead of our conflist. Runtimes
+// take the first file of the directory by name, including hidden files; containerd and CRI-O read
+// lists and single plugins together, by these suffixes. The node stays ready, because the runtime
+// does not call our plugin then.
+func (s Settings) Precedence() []string {
+	entries, err := os.ReadDir(s.Dir) // sorted by name
+	if err != nil {
+		return nil
+	}
+	for _, e := range entries {
+		if e.Name() >= s.Name {
+			break
+		}
+		if isNetworkFile(e) {
+			return []string{fmt.Sprintf("%s: comes before %s, and a runtime takes the first file by name, so that pods are not in network %q; remove it, or give ours a name that comes before it (-conflist)",
+				filepath.Join(s.Dir, e.Name()), s.Name, s.Network)}
+		}
+	}
+	return nil
+}
+
+func isNetworkFile(e fs.DirEntry) bool {
+	return !e.IsDir() && slices.Contains([]string{".conf", ".conflist", ".json"}, filepath.Ext(e.Name()))
+}
+
+func (s Settings) hasOtherNetworks() (bool, error) {
+	entries, err := os.ReadDir(s.Dir)
+	if errors.Is(err, fs.ErrNotExist) {
+		return false, nil
+	}
+	return slices.ContainsFunc(entries, func(e fs.DirEntry) bool { return isNetworkFile(e) && e.Name() != s.Name }), err
+}
+
+// asideSuffix ends the name of the conflist during uninstall. A runtime may have begun to attach a pod with the
+// conflist, and cannot delete this pod without it. So uninstall first renames the conflist to a name that runtimes do not
+// read, and restores it if such a pod appears. If uninstall is killed, the next one restores it.
+const asideSuffix = ".aside"
+
+func (s Settings) asidePath() string { return s.Path() + asideSuffix }
+
+// SetAside renames the conflist, and reports whether it existed.
+func (s Settings) SetAside() (bool, error) {
+	if s.Name == "" {
+		return false, nil
+	}
+	err := os.Rename(s.Path(), s.asidePath())
+	if errors.Is(err, fs.ErrNotExist) {
+		return false, nil
+	}
+	return err == nil, err
+}
+
+// PutBack undoes SetAside. A conflist that exists again is newer and stays.
+func (s Settings) PutBack() error {
+	if s.Name == "" {
+		return nil
+	}
+	var err error
+	if _, there := os.Lstat(s.Path()); there == nil {
+		err = os.Remove(s.asidePath())
+	} else {
+		err = os.Rename(s.asidePath(), s.Path())
+	}
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil
+	}
+	return err
+}
+
+// Remove removes the conflist under both names.
+func (s Settings) Remove(ctx context.Context) error {
+	if s.Name == "" {
+		return nil
+	}
+	return errors.Join(host.RemoveFile(ctx, s.Path()), host.RemoveFile(ctx, s.asidePath()))
+}

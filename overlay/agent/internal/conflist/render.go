@@ -1,0 +1,245 @@
+package conflist
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net/netip"
+	"strings"
+
+	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/cni/install"
+	"github.com/cnikit/cnikit/cni/portmap"
+	"github.com/cnikit/cnikit/ipam/plugin"
+	"github.com/cnikit/cnikit/overlay/agent/internal/host"
+	"github.com/cnikit/cnikit/overlay/agent/internal/text"
+)
+
+// pods returns the network of a node's pods.
+func (s Settings) pods(podCIDRs []netip.Prefix, mtu int) install.Network {
+	network := install.Network{
+		Name: s.Network, Bridge: s.Bridge, MTU: mtu, DataDir: s.DataDir, ReadyFile: s.StatusFile, TunnelDevice: s.Device, DisableGC: s.DisableGC,
+	}
+	for _, cidr := range podCIDRs {
+		network.Subnets = append(network.Subnets, install.Subnet{Prefix: cidr})
+	}
+	return network
+}
+
+// Render returns the conflist of a node.
+func (s Settings) Render(podCIDRs []netip.Prefix, mtu int) ([]byte, error) {
+	network := s.pods(podCIDRs, mtu)
+	if s.BadTemplate != nil {
+		return nil, s.BadTemplate
+	}
+	if s.Template != nil {
+		content, err := s.Template.Render(network)
+		if err == nil && s.Masqueraded {
+			content, err = withoutMasquerade(content)
+		}
+		return content, s.ofTemplate(err)
+	}
+	if s.noPortmap() == nil {
+		network.Chained = []json.RawMessage{[]byte(`{"type":"` + portmapType + `","capabilities":{"portMappings":true}}`)}
+	}
+	content, err := s.renderDefault(network)
+	if err != nil {
+		return nil, fmt.Errorf("conflist: %w", err)
+	}
+	return content, nil
+}
+
+func (s Settings) renderDefault(network install.Network) ([]byte, error) {
+	if s.Plugin == "bridge" {
+		return install.Conflist(network)
+	}
+	template, err := install.ParseTemplate(install.PTPTemplate)
+	if err != nil {
+		return nil, err
+	}
+	return template.Render(network)
+}
+
+func (s Settings) ofTemplate(err error) error {
+	if err == nil || s.TemplateFile == "" {
+		return err
+	}
+	return fmt.Errorf("-conflist-template=%q: %w", s.TemplateFile, err)
+}
+
+// withoutMasquerade switches ipMasq off in all plugins. The agent masquerades pods, and a
+// plugin would do it between pods of different nodes, too.
+func withoutMasquerade(conflist []byte) ([]byte, error) {
+	return editPlugins(conflist, func(plugin map[string]json.RawMessage) (changed bool) {
+		for key, value := range plugin {
+			if strings.EqualFold(key, "ipMasq") && string(value) == "true" {
+				plugin[key], changed = json.RawMessage("false"), true
+			}
+		}
+		return changed
+	})
+}
+
+// withRulesDir names the directory in each plugin of ours that writes rules.
+func (s Settings) withRulesDir(conflist []byte) ([]byte, error) {
+	dir, _ := json.Marshal(s.RulesDir()) // a string has no errors
+	return editPlugins(conflist, func(plugin map[string]json.RawMessage) bool {
+		var keys struct {
+			Type                string
+			IPMasq, MACSpoofChk bool
+		}
+		text, _ := json.Marshal(plugin) // was decoded before
+		_ = json.Unmarshal(text, &keys) // a key of another form belongs to another plugin
+		pair := keys.Type == BridgeType || keys.Type == PTPType
+		if keys.Type != portmapType && (!pair || !keys.IPMasq && !keys.MACSpoofChk) {
+			return false
+		}
+		plugin["rulesDir"] = dir
+		return true
+	})
+}
+
+// editPlugins calls edit for each plugin. It keeps the text of a conflist that edit does not change.
+func editPlugins(conflist []byte, edit func(plugin map[string]json.RawMessage) (changed bool)) ([]byte, error) {
+	var list map[string]json.RawMessage
+	var plugins []map[string]json.RawMessage
+	if err := json.Unmarshal(conflist, &list); err != nil {
+		return nil, err
+	}
+	if err := json.Unmarshal(list["plugins"], &plugins); err != nil {
+		return nil, err
+	}
+	found := false
+	for _, plugin := range plugins {
+		found = edit(plugin) || found
+	}
+	if !found {
+		return conflist, nil
+	}
+	var err error
+	if list["plugins"], err = json.Marshal(plugins); err != nil {
+		return nil, err
+	}
+	return json.MarshalIndent(list, "", "  ")
+}
+
+// Services are the services of the agent that the conflist names.
+type Services struct{ IPAM, Notices, Gate bool }
+
+// Gated reports whether the plugins decide by the gate. With notices, all pods wait for the agent.
+func (s Services) Gated() bool { return s.Gate && !s.Notices }
+
+// withServices adds the keys that lead the plugins of a conflist to the agent.
+func (s Settings) withServices(conflist []byte, serve Services) ([]byte, error) {
+	var list map[string]any
+	decoder := json.NewDecoder(bytes.NewReader(conflist))
+	decoder.UseNumber()
+	if err := decoder.Decode(&list); err != nil {
+		return nil, err
+	}
+	members, _ := list["plugins"].([]any)
+	if serve.IPAM && !s.connect(members, useIPAM) {
+		return nil, fmt.Errorf("-serve=ipam: the conflist does not use %s; name it in ipam.type of the template, or do not serve ipam", plugin.Type)
+	}
+	if serve.Notices && !s.connect(members, useNotices) {
+		return nil, errors.New(`-serve=notices: the conflist does not have cnikit-bridge or cnikit-ptp without another "notify"; ` +
+			"change the template, or do not serve notices")
+	}
+	gated := serve.Gated() && s.connect(members, serve.useGate)
+	if !gated && !serve.IPAM && !serve.Notices {
+		return conflist, nil
+	}
+	return json.MarshalIndent(list, "", "  ")
+}
+
+// useGate uses only keys that released plugins accept: after a rollback, a runtime deletes a pod with the conflist of its ADD.
+func (s Services) useGate(config map[string]any) bool {
+	if !useNotices(config) {
+		return false
+	}
+	settings := agentSettings(config)
+	settings["gate"] = true
+	if !s.IPAM {
+		settings["skipMTU"] = true
+	}
+	return true
+}
+
+// agentSettings returns the object "agent" of a plugin, in which a template may set time limits.
+func agentSettings(config map[string]any) map[string]any {
+	settings, ok := config["agent"].(map[string]any)
+	if !ok {
+		settings = map[string]any{}
+		config["agent"] = settings
+	}
+	return settings
+}
+
+// connect adds the socket to each plugin that use has changed, and reports whether there was one.
+func (s Settings) connect(members []any, use func(config map[string]any) bool) (found bool) {
+	for _, member := range members {
+		if config, _ := member.(map[string]any); use(config) {
+			agentSettings(config)["socket"], found = Socket(s.DataDir, s.Network), true
+		}
+	}
+	return found
+}
+
+func useIPAM(config map[string]any) bool {
+	ipam, _ := config["ipam"].(map[string]any)
+	if ipam["type"] != plugin.Type {
+		return false
+	}
+	ipam["remote"] = true
+	return true
+}
+
+// useNotices also accepts another plugin, if the template says that it sends notices.
+func useNotices(config map[string]any) bool {
+	if config["notify"] == nil && (config["type"] == BridgeType || config["type"] == PTPType) {
+		config["notify"] = NoticesType
+	}
+	return config["notify"] == NoticesType
+}
+
+// ErrPluginsUnseen is not worth a warning: the node may be sound, and its pods may not use host ports.
+var ErrPluginsUnseen = errors.New("the agent does not see the runtime's plugins; give -bin-dir, or a -conflist-template with " + portmapType)
+
+// noPortmap returns the reason why the default conflist lacks the plugin for ports, or nil. A plugin that the runtime does not
+// find would fail every pod, and without nf_tables its STATUS would take the whole node out of service.
+func (s Settings) noPortmap() error {
+	dirs := []string{s.From}
+	if s.BinDir == "" {
+		if dirs = s.pluginDirs(); !host.HasPlugin("/", dirs, s.defaultType()) {
+			return ErrPluginsUnseen
+		}
+	}
+	if !host.HasPlugin("/", dirs, portmapType) {
+		return fmt.Errorf("%s lacks %s; put it there", text.Cell(dirs), portmapType)
+	}
+	return s.portsRefused()
+}
+
+// tryPorts returns the reason why the kernel refuses the table for host ports, or nil.
+func tryPorts(ctx context.Context) error {
+	_, err := portmap.Plugin().Handler().Handle(ctx, cni.Invocation{
+		Command: cni.CommandStatus, Config: []byte(`{"cniVersion": "1.1.0", "name": "ports", "type": "` + portmapType + `"}`),
+	})
+	if errors.Is(err, errors.ErrUnsupported) {
+		return err
+	}
+	return nil
+}
+
+// IgnoredPorts returns an error if the default conflist is in use, and lacks the plugin for ports.
+func (s Settings) IgnoredPorts() error {
+	if s.Template != nil || s.BadTemplate != nil {
+		return nil
+	}
+	if err := s.noPortmap(); err != nil {
+		return fmt.Errorf("hostPort of pods is ignored: %w", err)
+	}
+	return nil
+}

@@ -1,0 +1,197 @@
+// Package conflist makes the node's conflist, and keeps it and the executables that it names.
+//
+// The network's name identifies the owner of a conflist; leases, pods and tunnel are marked with the same name. A
+// running agent owns its file and replaces any content. The commands install and uninstall change the file only if it
+// belongs to the network.
+package conflist
+
+import (
+	"context"
+	"errors"
+	"io/fs"
+	"log/slog"
+	"net/netip"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+
+	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/cni/chain"
+	"github.com/cnikit/cnikit/cni/install"
+	"github.com/cnikit/cnikit/ipam/plugin"
+	"github.com/cnikit/cnikit/overlay/agent/internal/cli"
+	"github.com/cnikit/cnikit/overlay/agent/internal/host"
+)
+
+// The types of our plugins.
+const (
+	BridgeType   = "cnikit-bridge"
+	PTPType      = "cnikit-ptp"
+	portmapType  = "cnikit-portmap"
+	NoticesType  = "cnikit-notices" // a delegate that is built into the first two
+	LoopbackType = "loopback"
+)
+
+// Settings describe the conflist and the executables. Call [Settings.Load] before other methods.
+type Settings struct {
+	Program string // names the records of executables
+
+	Network, Plugin, Bridge, Device string
+	Dir, Name                       string // of the conflist
+	DataDir                         string
+	StatusFile                      string // empty: none
+	RunDir                          string // for state that must not survive a reboot
+	DisableGC                       bool
+	Masqueraded                     bool // by the agent
+
+	Template     *install.Template // nil: the default for Plugin
+	TemplateFile string            // replaces Template, if it exists
+	BadTemplate  error             // why that file is invalid
+
+	BinDir, From string // BinDir is empty if other means install the plugins
+	Replace      bool
+
+	types        []string     // the plugins that the conflist names, the first one first
+	keys         []Keys       // of a sample of the conflist
+	brought      []string     // the executables that the agent installs
+	portsRefused func() error // runs once: a trial delays the commits of other programs
+}
+
+// Load reads the template and looks for the executables. The template may be absent, because Kubernetes mounts it from an
+// optional ConfigMap. An invalid one is not an error, because an agent works without it.
+func (s *Settings) Load(ctx context.Context, log *slog.Logger) {
+	s.portsRefused = sync.OnceValue(func() error { return tryPorts(ctx) })
+	if s.TemplateFile != "" {
+		if template, err := install.LoadTemplate(s.TemplateFile); errors.Is(err, fs.ErrNotExist) {
+			log.Info("no template for the conflist there, so it is the default", "path", s.TemplateFile)
+		} else {
+			s.Template, s.BadTemplate = template, s.ofTemplate(err)
+		}
+	}
+	s.types, s.keys = []string{s.defaultType(), plugin.Type}, []Keys{{Type: s.defaultType()}}
+	if s.Plugin == "bridge" {
+		s.keys[0].Bridge = s.Bridge
+	}
+	required := s.types
+	if sample, ok := s.sample(); ok {
+		s.types, s.keys = sample.PluginTypes(), KeysOf(sample.Text)
+		required = slices.DeleteFunc([]string{BridgeType, plugin.Type}, func(t string) bool { return !slices.Contains(s.types, t) })
+	}
+	if s.BinDir == "" {
+		return
+	}
+	// The first three also serve pods of an earlier or a later conflist.
+	for _, name := range slices.Concat([]string{BridgeType, plugin.Type, portmapType}, s.types) {
+		wanted := slices.Contains(required, name) || host.IsExecutable(filepath.Join(s.From, name))
+		if wanted && name != LoopbackType && !slices.Contains(s.brought, name) {
+			s.brought = append(s.brought, name)
+		}
+	}
+}
+
+func (s Settings) defaultType() string { return "cnikit-" + s.Plugin }
+
+// sample renders the template for made-up Pod CIDRs, in the families that it accepts.
+func (s Settings) sample() (File, bool) {
+	both := []netip.Prefix{netip.MustParsePrefix("192.0.2.0/24"), netip.MustParsePrefix("2001:db8::/64")}
+	for _, podCIDRs := range [][]netip.Prefix{both[:1], both, both[1:]} {
+		if s.Template == nil {
+			break
+		}
+		if content, err := s.Render(podCIDRs, 0); err == nil {
+			list, err := chain.Parse(content)
+			return File{list, content}, err == nil
+		}
+	}
+	return File{}, false
+}
+
+// First returns the keys of the first plugin of the conflist, which makes the interface of a pod.
+func (s Settings) First() Keys { return s.keys[0] }
+
+// UsedBridge returns the name of the bridge, or "" if the conflist does not use a bridge.
+func (s Settings) UsedBridge() string {
+	if s.First().Type == PTPType || s.First().Type == "ptp" {
+		return ""
+	}
+	return s.Bridge
+}
+
+// Path returns the path of the conflist.
+func (s Settings) Path() string { return filepath.Join(s.Dir, s.Name) }
+
+// RulesDir returns the directory with the plugins' records of their nftables rules.
+func (s Settings) RulesDir() string { return filepath.Join(s.RunDir, "rules-"+s.Network) }
+
+// RemoteDir returns the directory with the socket for plugins, the queued DELs and the records of pods. It is among the
+// leases, because these survive a reboot and have the same path for agent and plugins. The name of a network cannot begin
+// with a dot.
+func RemoteDir(dataDir, network string) string {
+	return filepath.Join(dataDir, ".cnikit-agent", network)
+}
+
+// Socket returns the path of the socket for plugins.
+func Socket(dataDir, network string) string {
+	return filepath.Join(RemoteDir(dataDir, network), "agent.sock")
+}
+
+// RecordsDir returns the directory with a record of each pod.
+func RecordsDir(dataDir, network string) string {
+	return filepath.Join(RemoteDir(dataDir, network), "attachments")
+}
+
+// PinsLink returns the path of a symbolic link to the pins of eBPF programs. It stays as long as pins may exist.
+func PinsLink(dataDir, network string) string {
+	return filepath.Join(RemoteDir(dataDir, network), "bpf")
+}
+
+// ValidateName returns an error unless runtimes can read the conflist.
+func (s Settings) ValidateName() error {
+	switch {
+	case !host.IsPlain(s.Name):
+		return &cni.FieldError{Key: "-conflist", Value: s.Name, Reason: "is not a plain file name",
+			Fix: "use a name without slashes that does not begin with a dot"}
+	case filepath.Ext(s.Name) != ".conflist": // runtimes read .conf and .json as single plugins
+		return &cni.FieldError{Key: "-conflist", Value: s.Name, Reason: "runtimes do not read lists from such a name", Fix: "end it in .conflist"}
+	}
+	return cli.Absolute("-conf-dir", s.Dir)
+}
+
+// Validate reports errors that would otherwise appear when the conflist is made.
+func (s Settings) Validate(podCIDRs []netip.Prefix, mtu int) error {
+	if s.Plugin != "bridge" && s.Plugin != "ptp" {
+		return &cni.FieldError{Key: "-plugin", Value: s.Plugin, Reason: "is not known", Fix: "use bridge or ptp, or give a -conflist-template"}
+	}
+	if err := cli.Absolute("-data-dir", s.DataDir); err != nil {
+		return err
+	}
+	if podCIDRs == nil {
+		podCIDRs = []netip.Prefix{netip.MustParsePrefix("192.0.2.0/24")} // any prefix works
+	}
+	_, err := s.renderDefault(s.pods(podCIDRs, mtu))
+	var field *cni.FieldError
+	if errors.As(err, &field) && flagOf(field.Key) != "" {
+		return &cni.FieldError{Key: flagOf(field.Key), Value: field.Value, Reason: field.Reason, Fix: field.Fix}
+	}
+	return err
+}
+
+// flagOf returns the flag for a key of the conflist, or "".
+func flagOf(key string) string {
+	if strings.HasPrefix(key, "ipam.ranges") {
+		return "-pod-cidrs"
+	}
+	return map[string]string{
+		"name": "-network", "bridge": "-bridge", "mtu": "-mtu", "ipam.dataDir": "-data-dir",
+		"tunnelDevice": "-device", "readyFile": "-status-file",
+	}[key]
+}
+
+// ValidateBridge returns an error if bridge and device have the same name.
+func (s Settings) ValidateBridge() error {
+	if s.Bridge != "" && s.Bridge == s.Device {
+		return &cni.FieldError{Key: "-bridge", Value: s.Bridge, Reason: "is the name of the tunnel's device", Fix: "use another one, such as cni0, or rename the device"}
+	}
+	return nil
+}

@@ -1,0 +1,339 @@
+// Package gc deletes the attachments that a runtime has forgotten, and runs CHECK for runtimes that never do.
+//
+// The specification forbids a GC during an ADD, and only the runtime can keep the two apart: a GC would free the
+// address of a pod that starts after the listing. So the agent sends a DEL for each stale attachment, and a GC only if
+// the operator states that pods do not start.
+package gc
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"flag"
+	"fmt"
+	"io"
+	"log/slog"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/cni/chain"
+	"github.com/cnikit/cnikit/ipam/orphan"
+	"github.com/cnikit/cnikit/overlay/agent/internal/cli"
+	"github.com/cnikit/cnikit/overlay/agent/internal/host"
+	"github.com/cnikit/cnikit/overlay/agent/internal/text"
+)
+
+// Settings describe the networks and the runtime.
+type Settings struct {
+	Network, ConfDir, BinDir, DataDir string
+
+	// Sandboxes returns the pods of the runtime, with true for the running ones; nil: the result cache is the list.
+	Sandboxes func(context.Context) (map[string]bool, error)
+
+	Every, CheckEvery, Grace time.Duration
+	Caches, Networks         string // lists with commas
+
+	DryRun, Check, Exclusive bool // of the command gc
+}
+
+// Flags defines the flags of a running agent.
+func (s *Settings) Flags(f *flag.FlagSet) {
+	f.Var((*cli.Interval)(&s.Every), "gc-interval", "`duration` between searches for attachments that the runtime has "+
+		"forgotten, see the command gc (default: never)")
+	f.Var((*cli.Interval)(&s.CheckEvery), "check-interval",
+		"`duration` between CHECKs of all running pods; failures become warnings (default: never)")
+	s.Grace = 10 * time.Minute
+	f.Var((*cli.Interval)(&s.Grace), "gc-grace",
+		"keep a new attachment for this `duration`, because runtimes list a pod only after it has started")
+	f.StringVar(&s.Networks, "gc-networks", "",
+		"`names` of the networks for GC and CHECK, separated by commas (default: the -network)")
+	f.StringVar(&s.Caches, "result-cache", "/var/lib/cni,/var/lib/cni/multus",
+		"`directories` in which the runtime caches the results of ADD, separated by commas")
+}
+
+// Validate returns an error for the first invalid flag.
+func (s Settings) Validate() error {
+	if s.Grace < 0 {
+		return &cni.FieldError{Key: "-gc-grace", Value: s.Grace.String(), Reason: "is negative", Fix: "use one such as 10m"}
+	}
+	for _, dir := range text.List(s.Caches) {
+		if err := cli.Absolute("-result-cache", dir); err != nil {
+			return err
+		}
+	}
+	return cmp.Or(cli.Period("-gc-interval", s.Every), cli.Period("-check-interval", s.CheckEvery))
+}
+
+// Print is the command gc: it prints a line for each outcome.
+func (s Settings) Print(ctx context.Context, to io.Writer) error {
+	all := s.sweep(ctx, s.collect)
+	if s.Check {
+		all = append(all, s.sweep(ctx, s.checkPods)...)
+	}
+	var failure, found error
+	for _, r := range all {
+		switch r.result {
+		case resultFailed:
+			failure = errors.Join(failure, errors.New(r.String()))
+			continue
+		case resultStale, resultKept, resultBroken:
+			found = cli.Findings("some attachments need attention")
+		}
+		fmt.Fprintln(to, r)
+	}
+	if len(all) == 0 {
+		fmt.Fprintln(to, "nothing to do")
+	}
+	return cmp.Or(failure, found)
+}
+
+// The results of GC and CHECK.
+const (
+	resultDeleted = "deleted"
+	resultStale   = "stale" // in a dry run
+	resultKept    = "kept"
+	resultSkipped = "skipped"
+	resultPassed  = "passed"
+	resultBroken  = "broken"
+	resultFailed  = "failed"
+)
+
+// An outcome is the result for one attachment, or for a whole network.
+type outcome struct{ network, result, text string }
+
+func (r outcome) String() string {
+	return text.OneLine(fmt.Sprintf("network %s: %s: %s", r.network, r.result, r.text))
+}
+
+// A visit is the work on one network.
+type visit func(ctx context.Context, list *chain.List, note func(result, text string)) error
+
+// sweep visits all networks, also after an error.
+func (s Settings) sweep(ctx context.Context, do visit) (all []outcome) {
+	for _, network := range text.List(cmp.Or(s.Networks, s.Network)) {
+		note := func(result, text string) { all = append(all, outcome{network, result, text}) }
+		list, err := s.loadNetwork(network)
+		if err == nil {
+			err = do(ctx, list, note)
+		}
+		if err != nil {
+			note(resultFailed, err.Error())
+		}
+	}
+	return all
+}
+
+// loadNetwork falls back on the result cache, because the networks of Multus do not have files.
+func (s Settings) loadNetwork(name string) (*chain.List, error) {
+	list, err := chain.LoadNetwork(s.ConfDir, name)
+	if errors.Is(err, chain.ErrNetworkNotFound) {
+		entries, _ := s.runner().Cached(nil) // the first error is the better one
+		if i := slices.IndexFunc(entries, func(c chain.Cached) bool { return c.Network == name && len(c.Config) > 0 }); i >= 0 {
+			return chain.Parse(entries[i].Config)
+		}
+	}
+	return list, err
+}
+
+// runner returns a runtime on the cache of the real one.
+func (s Settings) runner() chain.Runner {
+	r := chain.Runner{Path: []string{cmp.Or(s.BinDir, host.DefaultBinDir)}, LibcniDirs: text.List(s.Caches), BestEffortDel: true, CacheDir: Dir(s.DataDir)}
+	if dirs := s.cachesWith(chainResults); len(dirs) > 0 {
+		r.CacheDir = dirs[0]
+	}
+	return r
+}
+
+// Dir returns the directory for locks and versions, for which a cache of libcni lacks a place.
+func Dir(dataDir string) string { return filepath.Join(dataDir, ".cnikit-gc") }
+
+// The subdirectories with the results in a cache.
+const (
+	libcniResults = "results"
+	chainResults  = "attachments"
+)
+
+// cachesWith returns the result caches that have a subdirectory.
+func (s Settings) cachesWith(name string) []string {
+	return slices.DeleteFunc(text.List(s.Caches), func(dir string) bool {
+		_, err := os.Stat(filepath.Join(dir, name))
+		return err != nil
+	})
+}
+
+// pluginFailure returns the reason of an outcome, with the way out if a plugin is missing.
+func pluginFailure(err error) string {
+	if errors.Is(err, cni.ErrPluginNotFound) {
+		return fmt.Sprintf(": %v; name the directory of the plugins with -bin-dir", err)
+	}
+	return ": " + err.Error()
+}
+
+func (s Settings) collect(ctx context.Context, list *chain.List, note func(result, text string)) error {
+	if list.DisableGC {
+		note(resultSkipped, "it has disableGC")
+		return nil
+	}
+	all, err := s.findTraces(ctx, list)
+	if err != nil {
+		return err
+	}
+	if err := s.judge(ctx, list, all); err != nil {
+		return err
+	}
+	doubt := blindSpot(list, all)
+	var valid []cni.Attachment
+	for _, t := range all {
+		result, reason := "", ""
+		if !t.listed {
+			result, reason = s.collectOne(ctx, list, t, doubt)
+			note(result, t.String()+reason)
+		}
+		if result != resultDeleted {
+			valid = append(valid, t.Attachment)
+		}
+	}
+	if !s.Exclusive || s.DryRun {
+		return nil
+	}
+	if slices.ContainsFunc(all, func(t *trace) bool { return t.running && t.cached == nil }) {
+		doubt = "the result cache lacks running pods"
+	}
+	if doubt != "" {
+		return fmt.Errorf("GC is not sent, because %s; check -result-cache and -cri-socket", doubt)
+	}
+	return s.runner().GC(ctx, list, valid)
+}
+
+// collectOne deletes an attachment that the runtime does not list, unless there is a doubt.
+func (s Settings) collectOne(ctx context.Context, list *chain.List, t *trace, doubt string) (result, reason string) {
+	switch {
+	case t.cached == nil && len(t.leases) == 0:
+		return resultSkipped, ": it has only an interface, as during an ADD or a DEL"
+	case t.verdict.State == orphan.Young:
+		return resultSkipped, ": it is younger than -gc-grace"
+	case t.verdict.State == orphan.InUse:
+		return resultKept, ": the runtime does not list it, but " + t.verdict.Reason + "; if the pod is gone, delete its namespace with ip netns delete"
+	case doubt != "":
+		return resultKept, ": it may be in use, because " + doubt + "; check -result-cache and -cri-socket"
+	case t.verdict.State != orphan.Orphan:
+		return resultKept, ": it may be in use, because " + t.verdict.Reason + "; run gc on the node, or give the agent the processes of the host (hostPID)"
+	case s.DryRun:
+		return resultStale, ""
+	}
+	if err := s.runner().Del(ctx, list, chain.Attachment{ContainerID: t.ContainerID, IfName: t.IfName}); err != nil {
+		return resultFailed, pluginFailure(err)
+	}
+	return resultDeleted, ""
+}
+
+// checkAgain is the pause before a failed CHECK is repeated: the runtime may be deleting the pod.
+const checkAgain = time.Second
+
+func (s Settings) checkPods(ctx context.Context, list *chain.List, note func(result, text string)) error {
+	if list.DisableCheck {
+		note(resultSkipped, "it has disableCheck")
+		return nil
+	}
+	suspects := map[cni.Attachment]bool{}
+	for _, again := range []bool{false, true} {
+		if again && (len(suspects) == 0 || !host.Pause(ctx, checkAgain)) {
+			break
+		}
+		all, err := s.findTraces(ctx, list)
+		if err != nil {
+			return err
+		}
+		for _, t := range all {
+			if !t.running || again && !suspects[t.Attachment] {
+				continue
+			}
+			result, reason := s.checkOne(ctx, list, t)
+			if result == resultBroken && !again {
+				suspects[t.Attachment] = true
+			} else {
+				note(result, t.String()+reason)
+			}
+		}
+	}
+	return ctx.Err()
+}
+
+func (s Settings) checkOne(ctx context.Context, list *chain.List, t *trace) (result, reason string) {
+	if t.cached == nil || t.netns == "" {
+		return resultSkipped, ": its cached result or its namespace is not known"
+	}
+	if !host.IsNamespace(t.netns) {
+		return resultSkipped, ": its namespace " + t.netns + " is gone or not mounted; GC with -cri-socket deletes pods that are gone"
+	}
+	switch err := s.runner().Check(ctx, list, chain.Attachment{ContainerID: t.ContainerID, IfName: t.IfName, NetNS: t.netns}); {
+	case err == nil:
+		return resultPassed, ""
+	case errors.Is(err, cni.ErrPluginNotFound):
+		return resultFailed, pluginFailure(err)
+	case errors.Is(err, errors.ErrUnsupported):
+		return resultSkipped, ": " + err.Error()
+	default:
+		return resultBroken, fmt.Sprintf(": %v; create the pod again", err)
+	}
+}
+
+// A Sweeper repeats GC or CHECK while the agent runs, and counts the results. It is safe for concurrent use.
+type Sweeper struct {
+	Name    string        // gc or check
+	Every   time.Duration // 0: never
+	Counted string        // describes the things that have results
+	Results []string
+
+	settings Settings
+	do       visit
+	mu       sync.Mutex
+	counts   map[string]int // by result
+}
+
+// Collector returns the sweeper that deletes stale attachments.
+func (s Settings) Collector() *Sweeper {
+	return &Sweeper{
+		Name: "gc", Every: s.Every, Counted: "Attachments that the runtime did not list",
+		Results:  []string{resultDeleted, resultKept, resultSkipped, resultFailed},
+		settings: s, do: s.collect, counts: map[string]int{},
+	}
+}
+
+// Checker returns the sweeper that runs CHECK.
+func (s Settings) Checker() *Sweeper {
+	return &Sweeper{
+		Name: "check", Every: s.CheckEvery, Counted: "CHECKs of running pods",
+		Results:  []string{resultPassed, resultBroken, resultSkipped, resultFailed},
+		settings: s, do: s.checkPods, counts: map[string]int{},
+	}
+}
+
+// Sweep visits all networks once, and returns the outcomes that need attention.
+func (s *Sweeper) Sweep(ctx context.Context, log *slog.Logger) error {
+	all := s.settings.sweep(ctx, s.do)
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	var faults []error
+	for _, r := range all {
+		switch s.counts[r.result]++; r.result {
+		case resultDeleted:
+			log.Info("stale attachment deleted", "network", r.network, "attachment", r.text)
+		case resultKept, resultBroken, resultFailed:
+			faults = append(faults, fmt.Errorf("%s of %v", strings.ToUpper(s.Name), r))
+		}
+	}
+	return errors.Join(faults...)
+}
+
+// Count returns how often a result has occurred.
+func (s *Sweeper) Count(result string) int {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.counts[result]
+}

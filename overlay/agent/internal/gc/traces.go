@@ -1,0 +1,258 @@
+package gc
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+	"net/netip"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/cni/chain"
+	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/ipam"
+	"github.com/cnikit/cnikit/ipam/hostlocal"
+	"github.com/cnikit/cnikit/ipam/orphan"
+	"github.com/cnikit/cnikit/ipam/plugin"
+	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
+	"github.com/cnikit/cnikit/overlay/agent/internal/host"
+	"github.com/cnikit/cnikit/overlay/agent/internal/text"
+)
+
+// A trace is the evidence of one attachment on this host.
+type trace struct {
+	cni.Attachment
+	cached  *chain.Cached // nil: not in the result cache
+	netns   string        // from the result cache
+	leases  []netip.Addr
+	written time.Time // of its newest file
+	verdict orphan.Verdict
+
+	listed, running bool // according to the runtime
+}
+
+func (t *trace) String() string {
+	name := t.ContainerID + "/" + t.IfName
+	if t.cached != nil {
+		if i := slices.IndexFunc(t.cached.Args, func(a cni.Arg) bool { return a.Key == "K8S_POD_NAME" }); i >= 0 {
+			name += " of pod " + t.cached.Args[i].Value
+		}
+	}
+	if len(t.leases) > 0 {
+		name += " with " + text.Cell(t.leases)
+	}
+	return name
+}
+
+func (t *trace) noteFile(path ...string) {
+	if info, err := os.Stat(filepath.Join(path...)); err == nil && info.ModTime().After(t.written) {
+		t.written = info.ModTime()
+	}
+}
+
+// traces has the attachments of one network.
+type traces map[cni.Attachment]*trace
+
+func (all traces) of(containerID, ifName string) *trace {
+	key := cni.Attachment{ContainerID: containerID, IfName: cmp.Or(ifName, "eth0")} // old leases lack the interface
+	if all[key] == nil {
+		all[key] = &trace{Attachment: key}
+	}
+	return all[key]
+}
+
+// findTraces returns the attachments of a network. It reads the leases first and the runtime's list
+// last, in the order of an ADD, and fails if any of them is incomplete.
+func (s Settings) findTraces(ctx context.Context, list *chain.List) ([]*trace, error) {
+	all := traces{}
+	for _, dir := range leaseDirs(list) {
+		if err := all.addLeases(ctx, dir, list.Name); err != nil {
+			return nil, err
+		}
+	}
+	if err := all.addLinks(list.Name); err != nil {
+		return nil, err
+	}
+	if err := all.addCached(s, list.Name); err != nil {
+		return nil, err
+	}
+	if err := all.addSandboxes(ctx, s.Sandboxes); err != nil {
+		return nil, err
+	}
+	return slices.SortedFunc(maps.Values(all), func(a, b *trace) int {
+		return cmp.Or(cmp.Compare(a.ContainerID, b.ContainerID), cmp.Compare(a.IfName, b.IfName))
+	}), nil
+}
+
+func textOf(list *chain.List) []byte {
+	content, _ := json.Marshal(list) // it was decoded before
+	return content
+}
+
+func keysOf(list *chain.List) []conflist.Keys { return conflist.KeysOf(textOf(list)) }
+
+// Leases returns the leases of a conflist that can be read, by attachment.
+func Leases(ctx context.Context, list *chain.List) map[cni.Attachment][]netip.Addr {
+	all, leases := traces{}, map[cni.Attachment][]netip.Addr{}
+	for _, dir := range leaseDirs(list) {
+		_ = all.addLeases(ctx, dir, list.Name)
+	}
+	for a, t := range all {
+		leases[a] = t.leases
+	}
+	return leases
+}
+
+// blindSpot returns a reason why a running pod may be neither listed nor visible, or "". A list from
+// the wrong runtime or directory must not free its address.
+func blindSpot(list *chain.List, all []*trace) string {
+	links, err := host.Links()
+	if err != nil {
+		return err.Error()
+	}
+	first, listed, explained := keysOf(list)[0], false, map[string]bool{}
+	for _, t := range all {
+		if listed = listed || t.listed; t.cached != nil && t.cached.Result != nil && t.verdict.State != orphan.Orphan {
+			for _, link := range t.cached.Result.Interfaces {
+				explained[link.Name] = true
+			}
+		}
+	}
+	if !listed && !first.Ours() {
+		return "the runtime does not list any pod of the network"
+	}
+	master := slices.IndexFunc(links, func(l netif.Link) bool {
+		return strings.HasSuffix(first.Type, "bridge") && l.Name == first.Bridge
+	})
+	for _, link := range links {
+		if master >= 0 && link.Master == links[master].Index && link.Paired() && link.Alias == "" && !explained[link.Name] {
+			return "the port " + link.Name + " does not belong to a known pod"
+		}
+	}
+	return ""
+}
+
+// leaseDirs returns the data directories of the IPAM plugins that use the format of host-local.
+func leaseDirs(list *chain.List) (dirs []string) {
+	for _, p := range keysOf(list) {
+		if p.IPAM.Type == plugin.Type || p.IPAM.Type == "host-local" {
+			dirs = append(dirs, cmp.Or(p.IPAM.DataDir, hostlocal.DefaultDataDir))
+		}
+	}
+	return slices.Compact(dirs)
+}
+
+func (all traces) addLeases(ctx context.Context, dir, network string) error {
+	store, err := hostlocal.New(dir, network, hostlocal.Options{})
+	if err != nil {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(ctx, host.AskTimeout)
+	defer cancel()
+	err = store.View(ctx, func(tx ipam.ReadTx) error {
+		for lease, err := range tx.All() {
+			if err != nil || lease.Owner.ContainerID == "" {
+				continue // a DEL needs an owner
+			}
+			t := all.of(lease.Owner.ContainerID, lease.Owner.IfName)
+			t.leases = append(t.leases, lease.Address)
+			slices.SortFunc(t.leases, netip.Addr.Compare)
+			t.noteFile(dir, network, lease.Address.String())
+		}
+		return nil
+	})
+	if errors.Is(err, context.DeadlineExceeded) {
+		return fmt.Errorf("read the leases in %s: %w; look for a plugin that hangs, and end it", filepath.Join(dir, network), err)
+	}
+	return err
+}
+
+// addLinks adds the attachments that have a marked interface on the host.
+func (all traces) addLinks(network string) error {
+	links, err := host.Links()
+	for _, link := range links {
+		if o, ok := netif.ParseOwner(link.Alias); ok && o.Network == network {
+			all.of(o.ContainerID, o.IfName)
+		}
+	}
+	return err
+}
+
+func (all traces) addCached(s Settings, network string) error {
+	decides, dirs, chainDirs := s.Sandboxes == nil, s.cachesWith(libcniResults), s.cachesWith(chainResults)
+	if len(chainDirs) > 1 {
+		return &cni.FieldError{Key: "-result-cache", Value: s.Caches, Reason: "has several caches of package cni/chain", Fix: "name only the cache of the runtime"}
+	}
+	if decides && len(all) > 0 && len(dirs)+len(chainDirs) == 0 {
+		return &cni.FieldError{Key: "-result-cache", Value: s.Caches, Reason: "lacks the directory results or attachments", Fix: "name the cache of the runtime, or give -cri-socket"}
+	}
+	entries, err := s.runner().Cached(nil)
+	for _, c := range entries {
+		if c.Network == "" && decides {
+			return fmt.Errorf("%w; remove the file if its pod is gone, or give -cri-socket", c.Err)
+		}
+		if c.Network != network {
+			continue
+		}
+		t := all.of(c.ContainerID, c.IfName)
+		t.cached, t.netns, t.listed, t.running = &c, namespaceOf(c), true, true
+		for _, dir := range dirs {
+			t.noteFile(dir, libcniResults, network+"-"+c.ContainerID+"-"+c.IfName)
+		}
+		t.noteFile(c.File)
+	}
+	return err
+}
+
+// namespaceOf also reads the result, because the cache of containerd 1.6 has the path only there.
+func namespaceOf(c chain.Cached) string {
+	path := c.NetNS
+	if c.Result != nil {
+		for _, link := range c.Result.Interfaces {
+			path = cmp.Or(path, link.Sandbox)
+		}
+	}
+	return path
+}
+
+// addSandboxes counts stopped pods as listed, because the runtime still sends their DEL.
+func (all traces) addSandboxes(ctx context.Context, list func(context.Context) (map[string]bool, error)) error {
+	if list == nil {
+		return nil
+	}
+	running, err := list(ctx)
+	if err != nil {
+		return err
+	}
+	for _, t := range all {
+		t.running, t.listed = running[t.ContainerID]
+	}
+	return nil
+}
+
+// judge gives each attachment its verdict.
+func (s Settings) judge(ctx context.Context, list *chain.List, all []*trace) error {
+	network := orphan.Network{Name: list.Name, Grace: s.Grace, Subnets: conflist.Subnets(textOf(list))}
+	for _, p := range keysOf(list) {
+		if p.IPAM.Type != "" {
+			network.Plugin = cmp.Or(network.Plugin, p.Type)
+		}
+	}
+	attachments := make([]orphan.Attachment, len(all))
+	for i, t := range all {
+		owner := ipam.Owner{ContainerID: t.ContainerID, IfName: t.IfName}
+		attachments[i] = orphan.Attachment{Owner: owner, Addresses: t.leases, Written: t.written, NetNS: t.netns, Listed: t.listed}
+	}
+	verdicts, err := orphan.Judge(ctx, network, attachments)
+	for i, v := range verdicts {
+		all[i].verdict = v
+	}
+	return err
+}

@@ -1,0 +1,5 @@
+package host
+
+import "golang.org/x/sys/unix"
+
+func writable(path string) error { return unix.Access(path, unix.W_OK) }

@@ -1,0 +1,127 @@
+package host
+
+import (
+	"bufio"
+	"context"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/cnikit/cnikit/cni/install"
+)
+
+// IsExecutable reports whether a path is a regular file that may be executed.
+func IsExecutable(path string) bool {
+	info, err := os.Stat(path)
+	return err == nil && info.Mode().IsRegular() && info.Mode()&0o111 != 0
+}
+
+// HasFile reports whether a directory has an entry of any kind.
+func HasFile(dir, name string) bool {
+	_, err := os.Lstat(filepath.Join(dir, name))
+	return err == nil
+}
+
+// SameFile reports whether two paths lead to one file.
+func SameFile(a, b string) bool {
+	one, errA := os.Stat(a)
+	other, errB := os.Stat(b)
+	return filepath.Clean(a) == filepath.Clean(b) || errA == nil && errB == nil && os.SameFile(one, other)
+}
+
+// IsPlain reports whether name is a file name that is not hidden.
+func IsPlain(name string) bool {
+	return name != "" && name == filepath.Base(name) && !strings.ContainsAny(name, `/\`) && !strings.HasPrefix(name, ".")
+}
+
+// RemoveFile removes a file that the agent kept, and its remains after a crash. An empty path is
+// allowed.
+func RemoveFile(ctx context.Context, path string) error {
+	if path == "" {
+		return nil
+	}
+	files, err := install.NewFiles("file", filepath.Dir(path), install.Options{Names: []string{filepath.Base(path)}})
+	if err != nil {
+		return err
+	}
+	return files.Cleanup(ctx)
+}
+
+// Writable returns an error if this process may not write to a file or directory.
+func Writable(path string) error { return writable(path) }
+
+// A Mount is a line of /proc/self/mountinfo, see proc_pid_mountinfo(5).
+type Mount struct {
+	Kind       string // of the file system; empty: unknown
+	Propagates bool   // it is shared or a slave, so it receives the mounts of its peers
+}
+
+// MountOf returns the mount that has a directory, or would have it.
+func MountOf(path string) Mount {
+	for info, err := os.Stat(path); (err != nil || !info.IsDir()) && path != filepath.Dir(path); info, err = os.Stat(path) {
+		path = filepath.Dir(path)
+	}
+	id := mountID(path)
+	table, _ := os.ReadFile("/proc/self/mountinfo") // after an error, the mount is unknown
+	for line := range strings.Lines(string(table)) {
+		fields := strings.Fields(line)
+		if end := slices.Index(fields, "-"); end >= 6 && end+1 < len(fields) && fields[0] == id {
+			return Mount{fields[end+1], slices.ContainsFunc(fields[6:end], func(tag string) bool {
+				return strings.HasPrefix(tag, "shared:") || strings.HasPrefix(tag, "master:")
+			})}
+		}
+	}
+	return Mount{}
+}
+
+// mountID asks the kernel, because paths do not show which of several mounts covers the others.
+func mountID(path string) string {
+	dir, err := os.Open(path)
+	if err != nil {
+		return ""
+	}
+	defer dir.Close() //nolint:errcheck // nothing was written
+	info, _ := os.ReadFile("/proc/self/fdinfo/" + strconv.Itoa(int(dir.Fd())))
+	_, rest, _ := strings.Cut(string(info), "mnt_id:")
+	id, _, _ := strings.Cut(rest, "\n")
+	return strings.TrimSpace(id)
+}
+
+// Numbers of capabilities (linux/capability.h): for links and routes, and for setns(2), which
+// package netif also uses for the host's namespace.
+const (
+	capNetAdmin = 12
+	capSysAdmin = 21
+)
+
+// CheckPrivileges returns an error if the program may not configure the network. If it cannot find
+// out, it returns nil, and the kernel reports the error later.
+func CheckPrivileges() error {
+	file, err := os.Open("/proc/self/status")
+	if err != nil {
+		return nil
+	}
+	defer file.Close() //nolint:errcheck // nothing was written
+	for lines := bufio.NewScanner(file); lines.Scan(); {
+		if mask, ok := strings.CutPrefix(lines.Text(), "CapEff:"); ok {
+			return privileged(strings.TrimSpace(mask))
+		}
+	}
+	return nil
+}
+
+// privileged checks a mask of effective capabilities, in the format of proc(5).
+func privileged(mask string) error {
+	bits, err := strconv.ParseUint(mask, 16, 64)
+	if err != nil {
+		return nil
+	}
+	const needed = 1<<capNetAdmin | 1<<capSysAdmin
+	if bits&needed != needed {
+		return fmt.Errorf("not permitted to configure the network: run as root (CAP_NET_ADMIN and CAP_SYS_ADMIN; this process has 0x%s)", mask)
+	}
+	return nil
+}

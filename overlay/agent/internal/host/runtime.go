@@ -1,0 +1,201 @@
+package host
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"github.com/BurntSushi/toml"
+)
+
+// DefaultBinDir is the directory in which runtimes look for plugins by default.
+const DefaultBinDir = "/opt/cni/bin"
+
+// A Runtime has the settings for CNI in the configuration of a container runtime.
+type Runtime struct {
+	File              string // the first one; empty: the host lacks a configuration, and the fields have the usual values
+	ConfDirs, BinDirs []string
+	RunsLoopback      bool
+	Doubt             error // why the runtime may use other values
+}
+
+func defaultRuntime() Runtime {
+	return Runtime{ConfDirs: []string{"/etc/cni/net.d"}, BinDirs: []string{DefaultBinDir}, RunsLoopback: true}
+}
+
+// FindRuntime reads the configuration of the first runtime that the host has. Distributions come
+// first, because their hosts may have Docker's containerd too.
+func FindRuntime(root string) Runtime {
+	for _, c := range []Runtime{
+		readContainerd(root, "var/lib/rancher/*/agent/etc/containerd/config.toml"),
+		readContainerd(root, "var/snap/microk8s/current/args/containerd.toml"),
+		readContainerd(root, "etc/k0s/containerd.toml", "etc/k0s/containerd.d/*.toml"),
+		readCRIO(root),
+		readContainerd(root, "etc/containerd/config.toml"),
+	} {
+		if c.File != "" {
+			return c
+		}
+	}
+	return defaultRuntime()
+}
+
+// decode reads a file into a struct, and reports whether that worked.
+func (c *Runtime) decode(file string, into any) bool {
+	c.File = cmp.Or(c.File, file)
+	info, err := os.Stat(file)
+	if err == nil && !info.Mode().IsRegular() { // a pipe would block
+		err = errors.New("is not a regular file")
+	}
+	if err == nil {
+		_, err = toml.DecodeFile(file, into)
+	}
+	if err != nil {
+		c.Doubt = cmp.Or(c.Doubt, fmt.Errorf("%s: %w", file, err))
+	}
+	return err == nil
+}
+
+// setDirs replaces a list, unless all new directories are empty.
+func setDirs(list *[]string, dirs ...string) {
+	var clean []string
+	for _, dir := range dirs {
+		if dir != "" {
+			clean = append(clean, filepath.Clean(strings.ReplaceAll(dir, "${SNAP_DATA}", "/var/snap/microk8s/current")))
+		}
+	}
+	if len(clean) > 0 {
+		*list = clean
+	}
+}
+
+// readCRIO reads crio.conf and then all files below crio.conf.d, by name. CRI-O switches on lo itself.
+func readCRIO(root string) Runtime {
+	c := defaultRuntime()
+	c.RunsLoopback = false
+	for _, top := range []string{"crio.conf", "crio.conf.d/"} {
+		_ = filepath.WalkDir(filepath.Join(root, "etc/crio")+"/"+top, func(path string, entry fs.DirEntry, err error) error {
+			var file struct {
+				Crio struct {
+					Network struct {
+						NetworkDir string   `toml:"network_dir"`
+						PluginDirs []string `toml:"plugin_dirs"`
+					}
+				}
+			}
+			if err == nil && !entry.IsDir() && c.decode(path, &file) {
+				setDirs(&c.ConfDirs, file.Crio.Network.NetworkDir)
+				setDirs(&c.BinDirs, file.Crio.Network.PluginDirs...)
+			}
+			return nil // both paths are optional
+		})
+	}
+	return c
+}
+
+type containerdFile struct {
+	Version  int
+	Imports  []string
+	Disabled []string `toml:"disabled_plugins"`
+	Plugins  struct {
+		V1 *criSection `toml:"cri"`
+		V2 *criSection `toml:"io.containerd.grpc.v1.cri"`
+		V3 *criSection `toml:"io.containerd.cri.v1.runtime"`
+	}
+}
+
+type criSection struct {
+	CNI struct {
+		ConfDir          string   `toml:"conf_dir"`
+		BinDir           string   `toml:"bin_dir"`
+		BinDirs          []string `toml:"bin_dirs"`
+		InternalLoopback *bool    `toml:"use_internal_loopback"`
+	}
+}
+
+// section returns the table that counts in the version of the file, or nil. Imported files often lack a version.
+func (f containerdFile) section() *criSection {
+	switch p := f.Plugins; {
+	case f.Version >= 3:
+		return p.V3
+	case f.Version == 2:
+		return cmp.Or(p.V2, p.V3)
+	default:
+		return cmp.Or(p.V1, p.V2, p.V3)
+	}
+}
+
+// readContainerd reads files and their imports in the order of containerd: each once, breadth first. It ignores a containerd
+// without CRI, such as Docker's.
+func readContainerd(root string, patterns ...string) Runtime {
+	c := defaultRuntime()
+	var files []string
+	for _, pattern := range patterns {
+		found, _ := filepath.Glob(filepath.Join(root, pattern)) // an invalid root has no files
+		files = append(files, found...)
+	}
+	merges := false
+	for i := 0; i < len(files); i++ {
+		var f containerdFile
+		if !c.decode(files[i], &f) {
+			continue
+		}
+		if slices.Contains(f.Disabled, "cri") || slices.Contains(f.Disabled, "io.containerd.grpc.v1.cri") {
+			return defaultRuntime()
+		}
+		merges = merges || f.Version >= 3
+		if section := f.section(); section != nil {
+			alone := defaultRuntime()
+			alone.apply(section)
+			c.apply(section)
+			if !merges && !slices.Equal(slices.Concat(c.ConfDirs, c.BinDirs), slices.Concat(alone.ConfDirs, alone.BinDirs)) {
+				c.Doubt = cmp.Or(c.Doubt, fmt.Errorf("%s: replaces the directories of earlier files in containerd 1, but not in containerd 2", files[i]))
+			}
+		}
+		for _, path := range imported(root, files[i], f.Imports) {
+			if !slices.Contains(files, path) {
+				files = append(files, path)
+			}
+		}
+	}
+	return c
+}
+
+func (c *Runtime) apply(s *criSection) {
+	setDirs(&c.ConfDirs, s.CNI.ConfDir)
+	setDirs(&c.BinDirs, s.CNI.BinDirs...)
+	setDirs(&c.BinDirs, s.CNI.BinDir)
+	if s.CNI.InternalLoopback != nil {
+		c.RunsLoopback = !*s.CNI.InternalLoopback
+	}
+}
+
+// imported returns the paths of the imports of a file. A pattern may match nothing, but a plain path must exist.
+func imported(root, parent string, imports []string) (paths []string) {
+	for _, path := range imports {
+		base := filepath.Dir(parent)
+		if filepath.IsAbs(path) {
+			base = root
+		}
+		found := []string{filepath.Join(base, path)}
+		if strings.Contains(path, "*") {
+			found, _ = filepath.Glob(found[0]) // containerd refuses an invalid pattern
+		}
+		paths = append(paths, found...)
+	}
+	return paths
+}
+
+// HasPlugin reports whether one of the directories has a plugin. It also accepts a symbolic link into a directory that is not visible, as in a container.
+func HasPlugin(root string, dirs []string, name string) bool {
+	return slices.ContainsFunc(dirs, func(dir string) bool {
+		path := filepath.Join(root, dir, name)
+		target, _ := os.Readlink(path)
+		return IsExecutable(path) || filepath.IsAbs(target) && !HasFile(filepath.Dir(target), ".")
+	})
+}

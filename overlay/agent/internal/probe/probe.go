@@ -1,0 +1,235 @@
+// Package probe pings other nodes on the path of pods. It finds faults that a node cannot see in its own kernel, such
+// as a firewall between the nodes.
+package probe
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"crypto/rand"
+	"encoding/binary"
+	"fmt"
+	"log/slog"
+	"maps"
+	"net"
+	"net/netip"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/cnikit/cnikit/overlay"
+)
+
+// Unreachable is a kind of problem: the node does not answer the pings of -probe-interval; only here.
+const Unreachable = "unreachable"
+
+// MostPeers is the greatest size of a sample.
+const MostPeers = 100
+
+const (
+	probeTries   = 3
+	probeTimeout = time.Second
+)
+
+// A Prober pings samples of the peers. Its methods are safe for concurrent use.
+type Prober struct {
+	Size int // of a sample
+	Port int // of the tunnel, for messages; 0: none
+	Log  *slog.Logger
+
+	mu     sync.Mutex
+	silent map[string]overlay.Problem // by node
+	counts Counts
+}
+
+// Counts are the results of all pings so far.
+type Counts struct {
+	Answered, Lost int
+	Waited         time.Duration // for all answers
+}
+
+// MayPing returns an error if this process cannot send pings.
+func MayPing() error {
+	socket, err := net.ListenIP("ip4:1", nil)
+	if err != nil {
+		return err
+	}
+	return socket.Close()
+}
+
+// Visit pings the sample that begins at a position in the list of peers, and returns when it has the results.
+func (p *Prober) Visit(ctx context.Context, t overlay.Topology, position int) {
+	var probes sync.WaitGroup
+	for _, peer := range p.sample(t.Peers, position) {
+		if t.Self != nil {
+			probes.Go(func() { p.probe(ctx, *t.Self, peer) })
+		}
+	}
+	probes.Wait()
+}
+
+// sample returns the next peers and the next silent peers, and forgets nodes that have left.
+func (p *Prober) sample(peers []overlay.Peer, position int) map[string]overlay.Peer {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	var again []overlay.Peer
+	still := map[string]overlay.Problem{}
+	for _, peer := range peers {
+		if problem, ok := p.silent[peer.Name]; ok {
+			again, still[peer.Name] = append(again, peer), problem
+		}
+	}
+	p.silent = still
+	chosen := map[string]overlay.Peer{}
+	for _, list := range [][]overlay.Peer{peers, again} {
+		for i := range min(p.Size, len(list)) {
+			peer := list[(position+i)%len(list)]
+			chosen[peer.Name] = peer
+		}
+	}
+	return chosen
+}
+
+func (p *Prober) probe(ctx context.Context, self, peer overlay.Peer) {
+	silent := p.firstSilent(ctx, self, peer)
+	if ctx.Err() != nil {
+		return
+	}
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	_, before := p.silent[peer.Name]
+	if !silent.IsValid() {
+		if delete(p.silent, peer.Name); before {
+			p.Log.Info("node answers again", "node", peer.Name)
+		}
+		return
+	}
+	line := fmt.Sprintf("node %q: tunnel address %q: does not answer pings; see whether the node is up, and whether firewalls pass %s",
+		peer.Name, silent, Traffic(self, peer, p.Port))
+	p.silent[peer.Name] = overlay.Problem{Node: peer.Name, Kind: Unreachable, Value: silent.String(), Message: line}
+	if !before {
+		p.Log.Warn("node is unreachable", "node", peer.Name, "reason", line)
+	}
+}
+
+// Traffic names the packets that firewalls must pass for a probe. port is the port of the tunnel, or 0.
+func Traffic(self, peer overlay.Peer, port int) string {
+	if port = cmp.Or(peer.Tunnel.Port, port); peer.Path == overlay.Direct {
+		port = 0
+	}
+	return fmt.Sprintf("ICMP and %s between %v and %v", Packets(port), self.Underlay, peer.Underlay)
+}
+
+// Packets names the packets of a tunnel with a port, or with 0 the packets of a direct path.
+func Packets(port int) string {
+	if port == 0 {
+		return "the addresses of pods"
+	}
+	return fmt.Sprint("UDP port ", port)
+}
+
+// firstSilent pings one tunnel address of each common family, and returns the first without an answer.
+func (p *Prober) firstSilent(ctx context.Context, self, peer overlay.Peer) netip.Addr {
+	for _, six := range []bool{false, true} {
+		inFamily := func(cidr netip.Prefix) bool { return cidr.Addr().Is6() == six }
+		from, to := slices.IndexFunc(self.PodCIDRs, inFamily), slices.IndexFunc(peer.PodCIDRs, inFamily)
+		if from >= 0 && to >= 0 && !p.answers(ctx, self.PodCIDRs[from].Addr(), peer.PodCIDRs[to].Addr()) {
+			return peer.PodCIDRs[to].Addr()
+		}
+	}
+	return netip.Addr{}
+}
+
+func (p *Prober) answers(ctx context.Context, from, to netip.Addr) (answered bool) {
+	for try := 0; try < probeTries && !answered && ctx.Err() == nil; try++ {
+		took, err := ping(from, to)
+		p.mu.Lock()
+		if answered = err == nil; answered {
+			p.counts.Answered, p.counts.Waited = p.counts.Answered+1, p.counts.Waited+took
+		} else {
+			p.counts.Lost++
+		}
+		p.mu.Unlock()
+	}
+	return answered
+}
+
+// Problems returns the nodes that did not answer their last probe.
+func (p *Prober) Problems() []overlay.Problem {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return slices.SortedFunc(maps.Values(p.silent), func(a, b overlay.Problem) int { return cmp.Compare(a.Node, b.Node) })
+}
+
+// Counts returns the results so far.
+func (p *Prober) Counts() Counts {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.counts
+}
+
+// ShareFamily reports whether two nodes have Pod CIDRs of one family.
+func ShareFamily(a, b overlay.Peer) bool {
+	return slices.ContainsFunc(a.PodCIDRs, func(own netip.Prefix) bool {
+		return slices.ContainsFunc(b.PodCIDRs, func(other netip.Prefix) bool { return own.Addr().Is6() == other.Addr().Is6() })
+	})
+}
+
+// Silent returns the peers that do not answer on the path of pods. Blocked ones answer on the underlay.
+func Silent(ctx context.Context, self overlay.Peer, peers []overlay.Peer) (blocked, down []overlay.Peer) {
+	var p Prober
+	var probes sync.WaitGroup
+	silent, up := make([]bool, len(peers)), make([]bool, len(peers))
+	for i, peer := range peers {
+		probes.Go(func() {
+			silent[i] = p.firstSilent(ctx, self, peer).IsValid()
+			up[i] = !silent[i] || p.answers(ctx, self.Underlay, peer.Underlay)
+		})
+	}
+	probes.Wait()
+	for i, peer := range peers {
+		if !up[i] {
+			down = append(down, peer)
+		} else if silent[i] {
+			blocked = append(blocked, peer)
+		}
+	}
+	return blocked, down
+}
+
+// ping sends an echo request (RFC 792, RFC 4443) and returns the time until the reply.
+func ping(from, to netip.Addr) (time.Duration, error) {
+	network, request, reply := "ip4:1", byte(8), byte(0)
+	if to.Is6() {
+		network, request, reply = "ip6:58", 128, 129
+	}
+	socket, err := net.DialIP(network, &net.IPAddr{IP: from.AsSlice()}, &net.IPAddr{IP: to.AsSlice()})
+	if err != nil {
+		return 0, err
+	}
+	defer socket.Close() //nolint:errcheck // nothing is buffered
+	packet := append([]byte{request, 0, 0, 0}, rand.Text()[:20]...)
+	binary.BigEndian.PutUint16(packet[2:], checksum(packet)) // the kernel replaces it for IPv6
+	began := time.Now()
+	if err := socket.SetDeadline(began.Add(probeTimeout)); err != nil {
+		return 0, err
+	}
+	_, err = socket.Write(packet)
+	for got := make([]byte, 128); err == nil; {
+		var n int
+		if n, _, err = socket.ReadFrom(got); n == len(packet) && got[0] == reply && bytes.Equal(got[4:n], packet[4:]) {
+			return time.Since(began), nil
+		}
+	}
+	return 0, err
+}
+
+// checksum implements RFC 1071 for an even number of bytes.
+func checksum(packet []byte) uint16 {
+	var sum uint32
+	for word := range slices.Chunk(packet, 2) {
+		sum += uint32(binary.BigEndian.Uint16(word))
+		sum = sum&0xffff + sum>>16
+	}
+	return ^uint16(sum)
+}

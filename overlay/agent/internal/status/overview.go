@@ -1,0 +1,133 @@
+package status
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"net/http"
+	"net/netip"
+	"slices"
+	"sync"
+	"text/tabwriter"
+	"time"
+
+	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/agent/internal/host"
+	"github.com/cnikit/cnikit/overlay/agent/internal/text"
+	"github.com/cnikit/cnikit/overlay/agent/internal/web"
+)
+
+// An Overview is the agent's answer to the commands. The nodes are not in the status file, because
+// each change of a node would cause a write.
+type Overview struct {
+	Report
+	Build string   `json:"build,omitempty"`
+	Pod   string   `json:"pod,omitempty"`
+	Flags []string `json:"flags,omitempty"`
+	Nodes []Node   `json:"nodes,omitempty"` // sorted by name
+}
+
+// A Node is a row in the table of the nodes.
+type Node struct {
+	Name      string         `json:"name"`
+	Addresses []netip.Addr   `json:"addresses,omitempty"`
+	PodCIDRs  []netip.Prefix `json:"podCIDRs,omitempty"`
+	Path      string         `json:"path"` // tunnel, direct, self, or none for a node that is not used
+	Changed   time.Time      `json:"changed,omitzero"`
+	Problems  []string       `json:"problems,omitempty"` // kinds
+}
+
+// Changes records when nodes have changed. The zero value is ready for concurrent use.
+type Changes struct{ at sync.Map }
+
+// Note records a change of peers.
+func (c *Changes) Note(change overlay.Change) {
+	for _, p := range change.Removed {
+		c.at.Delete(p.Name)
+	}
+	var now any = time.Now()
+	for _, p := range change.Added {
+		c.at.Store(p.Name, now)
+	}
+}
+
+// Nodes returns the table of a topology.
+func (c *Changes) Nodes(t overlay.Topology) []Node {
+	rows := map[string]Node{}
+	if t.Self != nil {
+		rows[t.Self.Name] = c.rowOf(*t.Self, "self")
+	}
+	for _, p := range t.Peers {
+		rows[p.Name] = c.rowOf(p, p.Path.String())
+	}
+	for _, p := range t.Problems {
+		row := rows[p.Node]
+		row.Name, row.Path, row.Problems = p.Node, cmp.Or(row.Path, "none"), slices.Compact(append(row.Problems, p.Kind))
+		rows[p.Node] = row
+	}
+	return slices.SortedFunc(maps.Values(rows), func(a, b Node) int { return cmp.Compare(a.Name, b.Name) })
+}
+
+func (c *Changes) rowOf(p overlay.Peer, path string) Node {
+	row := Node{Name: p.Name, Addresses: []netip.Addr{p.Underlay}, PodCIDRs: p.PodCIDRs, Path: path}
+	if p.Alternate.IsValid() {
+		row.Addresses = append(row.Addresses, p.Alternate)
+	}
+	changed, _ := c.at.Load(p.Name)
+	row.Changed, _ = changed.(time.Time)
+	return row
+}
+
+// Ask returns the overview of the agent that listens on a socket.
+func Ask(ctx context.Context, socket string) (v Overview, err error) {
+	if socket == "" {
+		return v, errors.New("the socket of the agent is not known; give -socket or -status-file")
+	}
+	ctx, cancel := context.WithTimeout(ctx, host.AskTimeout)
+	defer cancel()
+	request, _ := http.NewRequestWithContext(ctx, http.MethodGet, "http://agent/status", nil) // the arguments are valid
+	answer, err := web.UnixTransport(socket).RoundTrip(request)
+	if err == nil {
+		defer answer.Body.Close() //nolint:errcheck // nothing was written
+		err = json.NewDecoder(answer.Body).Decode(&v)
+	}
+	if err != nil {
+		return v, fmt.Errorf("the agent does not answer: %w; if it runs, run this as root, with the agent's -status-file or -socket", err)
+	}
+	return v, nil
+}
+
+// Print writes the overview for people.
+func (v Overview) Print(to io.Writer) error {
+	if v.Ready {
+		fmt.Fprintf(to, "node %s: ready, device %s, MTU %d\n", text.Word(v.Node), text.Word(v.Device), v.MTU)
+	} else {
+		fmt.Fprintf(to, "node %s: not ready: %s\n", text.Word(v.Node), text.OneLine(v.Reason))
+	}
+	for _, line := range v.Faults() {
+		fmt.Fprintln(to, "warning:", text.OneLine(line))
+	}
+	for _, p := range v.Problems {
+		fmt.Fprintln(to, "problem:", text.OneLine(p.String()))
+	}
+	if v.Omitted > 0 {
+		fmt.Fprintf(to, "and %d more\n", v.Omitted)
+	}
+	if len(v.Nodes) == 0 {
+		return nil
+	}
+	table := tabwriter.NewWriter(to, 0, 0, 2, ' ', 0)
+	fmt.Fprintln(table, "\nNAME\tADDRESSES\tPOD CIDRS\tPATH\tLAST CHANGE\tPROBLEMS")
+	for _, n := range v.Nodes {
+		age := "-"
+		if !n.Changed.IsZero() {
+			age = time.Since(n.Changed).Round(time.Second).String()
+		}
+		fmt.Fprintf(table, "%s\t%s\t%s\t%s\t%s\t%s\n", text.Word(cmp.Or(n.Name, "-")), text.Cell(n.Addresses), text.Cell(n.PodCIDRs), text.Word(n.Path), age, text.Word(text.Cell(n.Problems)))
+	}
+	return table.Flush()
+}

@@ -1,0 +1,135 @@
+// Package status decides whether the node is ready, and has the formats in which the agent says so: the status file,
+// and the answer on its socket.
+package status
+
+import (
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"maps"
+	"net/netip"
+	"os"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/agent/internal/text"
+	"github.com/cnikit/cnikit/reconcile"
+)
+
+// version changes only if a key changes its meaning. "ready" and "reason" never do.
+const version = 1
+
+// Report is the content of the status file. Ready means that pods can be attached; problems and
+// failing keys may concern only other nodes. Plugins read "ready" and "reason", see package
+// cni/bridge.
+type Report struct {
+	Version  int               `json:"version"` // of the format; absent: 1
+	Node     string            `json:"node"`
+	Ready    bool              `json:"ready"`
+	Reason   string            `json:"reason,omitempty"`   // why not ready
+	PodCIDRs []netip.Prefix    `json:"podCIDRs,omitempty"` // of this node
+	MTU      int               `json:"mtu,omitempty"`      // of pods, in bytes
+	Device   string            `json:"device,omitempty"`   // of the tunnel
+	Stale    bool              `json:"stale,omitempty"`    // the nodes come from the cache
+	Source   []string          `json:"source,omitempty"`   // errors of the source of the nodes
+	Warnings []string          `json:"warnings,omitempty"` // faults of this host, though pods can be attached
+	Problems []overlay.Problem `json:"problems"`           // with nodes
+	Targets  map[string]Target `json:"targets"`
+	Features map[string]any    `json:"features,omitempty"`
+	Omitted  int               `json:"omitted,omitempty"` // number of entries that exceed the limit of a list
+
+	Inherited bool `json:"-"` // from an earlier agent
+}
+
+// A Target is the state of a target of the engine.
+type Target struct {
+	Converged bool              `json:"converged"`
+	Failing   map[string]string `json:"failing,omitempty"` // key to error
+	Held      []string          `json:"held,omitempty"`    // deletions held back
+}
+
+// listed is the maximum length of a list in the report: even in a network of thousands of nodes,
+// plugins read the file with every STATUS.
+const listed = 100
+
+// Shorten cuts a list to the limit and counts the omitted entries.
+func Shorten[T any](list []T, omitted *int) []T {
+	*omitted += len(list) - min(len(list), listed)
+	return list[:min(len(list), listed)]
+}
+
+// Faults returns the faults of the source, the host and the targets, a line for each.
+func (r Report) Faults() []string {
+	lines := slices.Concat(r.Source, r.Warnings)
+	for _, name := range slices.Sorted(maps.Keys(r.Targets)) {
+		t := r.Targets[name]
+		for _, key := range slices.Sorted(maps.Keys(t.Failing)) {
+			if !slices.ContainsFunc(r.Warnings, func(w string) bool { return strings.Contains(w, t.Failing[key]) }) {
+				lines = append(lines, fmt.Sprintf("%s %s: %s", name, key, t.Failing[key]))
+			}
+		}
+		if len(t.Held) > 0 {
+			lines = append(lines, fmt.Sprintf("%s: %d deletes are held back, such as %s", name, len(t.Held), t.Held[0]))
+		}
+	}
+	return lines
+}
+
+// maxStatus is the maximum size of a status file, in bytes.
+const maxStatus = 16 << 20
+
+// Ready returns nil if the status file reports a ready node, else the reason.
+func Ready(path string) error {
+	said, err := Read(path)
+	switch {
+	case errors.Is(err, fs.ErrNotExist):
+		return fmt.Errorf("not ready: the agent has not reported yet, %s does not exist", path)
+	case err != nil:
+		return fmt.Errorf("read status: %w", err)
+	case said.Ready:
+		return nil
+	case said.Reason == "":
+		return fmt.Errorf("not ready: the agent gives no reason in %s, see its log", path)
+	}
+	return fmt.Errorf("not ready: %s", text.OneLine(said.Reason))
+}
+
+// Read parses a status file. Of a later format it returns only the readiness.
+func Read(path string) (Report, error) {
+	f, err := os.Open(path)
+	if err != nil {
+		return Report{}, err
+	}
+	defer f.Close() //nolint:errcheck // nothing was written
+	data, err := io.ReadAll(io.LimitReader(f, maxStatus))
+	if err != nil {
+		return Report{}, err
+	}
+	var stable struct {
+		Version int
+		Ready   bool
+		Reason  string
+	}
+	if json.Unmarshal(data, &stable) == nil && stable.Version > version {
+		return Report{Version: stable.Version, Ready: stable.Ready, Reason: stable.Reason}, nil
+	}
+	r := Report{Version: 1}
+	if err := json.Unmarshal(data, &r); err != nil {
+		return Report{}, fmt.Errorf("%s: %w; see whether an agent writes it", path, err)
+	}
+	return r, nil
+}
+
+const longestRound = 5 * time.Minute
+
+// Health fails only if a restart would help, so not for an outage of the source or a failing key.
+func Health(s reconcile.Status) error {
+	if busy := s.Time.Sub(s.BusySince); !s.BusySince.IsZero() && busy > longestRound {
+		return fmt.Errorf("a round has been running for %v; save /debug/pprof/goroutine for a bug report, and restart the agent", busy.Round(time.Second))
+	}
+	return nil
+}

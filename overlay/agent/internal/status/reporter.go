@@ -1,0 +1,167 @@
+package status
+
+import (
+	"cmp"
+	"encoding/json"
+	"log/slog"
+	"net/netip"
+	"path/filepath"
+	"reflect"
+	"slices"
+	"strings"
+	"sync/atomic"
+
+	"github.com/cnikit/cnikit/cni/install"
+	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/agent/internal/host"
+	"github.com/cnikit/cnikit/overlay/agent/internal/text"
+	"github.com/cnikit/cnikit/reconcile"
+)
+
+// A Reporter turns facts into reports, and keeps the status file and the log. Only [Reporter.Last] may be called
+// concurrently.
+type Reporter struct {
+	Node, Device string
+	Path         string         // of the status file
+	File         *install.Files // the target of Path; nil: no status file
+	Log          *slog.Logger
+
+	// Share may add to each report, also to an unchanged one. before is the last report, of an earlier agent too, or nil.
+	Share func(r, before *Report)
+
+	last     atomic.Pointer[Report]
+	earlier  *Report         // of an earlier agent, until newer data arrives; nil: absent, or not ready
+	fine     map[string]bool // targets that the reports show as converged
+	warnings []string
+}
+
+// Inherit reads the report of an earlier agent, and returns its Pod CIDRs if the node was ready.
+func (r *Reporter) Inherit() []netip.Prefix {
+	if r.File == nil {
+		return nil
+	}
+	said, err := Read(r.Path)
+	if err != nil || !said.Ready {
+		return nil
+	}
+	r.earlier = &said
+	return said.PodCIDRs
+}
+
+// Last returns the last report, and false before the first one.
+func (r *Reporter) Last() (Report, bool) {
+	if last := r.last.Load(); last != nil {
+		return *last, true
+	}
+	return Report{Version: version, Node: r.Node, Reason: "the agent has just started"}, false
+}
+
+// SetWarnings sets the warnings of the next reports. It logs each new or resolved one once.
+func (r *Reporter) SetWarnings(found []string) {
+	for _, line := range found {
+		if !slices.Contains(r.warnings, line) {
+			r.Log.Warn("this host needs attention", "reason", line)
+		}
+	}
+	for _, line := range r.warnings {
+		if !slices.Contains(found, line) {
+			r.Log.Info("this is over", "reason", line)
+		}
+	}
+	r.warnings = found
+}
+
+// Update publishes a report. It does not publish faults that the current round may still repair, so that a restart
+// does not look like an outage.
+func (r *Reporter) Update(f Facts) {
+	reason, settled := f.unready()
+	before := cmp.Or(r.last.Load(), r.earlier)
+	switch {
+	case r.earlier != nil && (f.Topology.Self == nil || !settled):
+		r.publish(r.stillSo(f), before)
+	case settled:
+		r.earlier = nil
+		r.publish(r.report(f, reason), before)
+	}
+}
+
+func (r *Reporter) report(f Facts, reason string) Report {
+	now := Report{Node: r.Node, Ready: reason == "", Reason: reason, MTU: f.MTU, Device: r.Device}
+	if self := f.Topology.Self; self != nil {
+		now.PodCIDRs = self.PodCIDRs
+	}
+	now.addSource(f)
+	now.Warnings = Shorten(r.warnings, &now.Omitted)
+	if now.Ready && f.Flaw != "" {
+		now.Warnings = append([]string{f.Flaw}, now.Warnings...)
+	}
+	now.Targets = r.targets(f.Engine, &now.Omitted)
+	return now
+}
+
+// stillSo returns the report of an earlier agent. It stays valid while this agent lacks newer data of the node and the
+// tunnel exists. So a source that is down, or has lost the node, does as little harm at the start as later.
+func (r *Reporter) stillSo(f Facts) Report {
+	now := *r.earlier
+	now.Node, now.Inherited, now.Omitted = r.Node, true, 0
+	now.addSource(f)
+	// If the name of the device has changed, the earlier device works until the new one exists.
+	if gone := host.DeviceGone(r.Device); gone != "" && host.DeviceGone(cmp.Or(now.Device, r.Device)) != "" {
+		now.Ready, now.Reason = false, strings.Join(append([]string{gone}, now.Source...), "; ")
+		r.earlier = nil
+	}
+	return now
+}
+
+// addSource adds the errors of the source and the problems of its nodes.
+func (r *Report) addSource(f Facts) {
+	r.Stale = stale(f.Topology)
+	r.Source = text.Of(Shorten(f.Trouble, &r.Omitted))
+	r.Problems = append([]overlay.Problem{}, Shorten(f.Topology.Problems, &r.Omitted)...)
+}
+
+// targets omits the status file itself: its content must not depend on whether it was written.
+func (r *Reporter) targets(s reconcile.Status, omitted *int) map[string]Target {
+	if r.fine == nil {
+		r.fine = map[string]bool{}
+	}
+	targets := make(map[string]Target, len(s.Targets))
+	for _, t := range s.Targets {
+		if r.File != nil && t.Name == r.File.Name() {
+			continue
+		}
+		// A change that only waits for the next round is not worth two writes of the file.
+		r.fine[t.Name] = t.Converged || r.fine[t.Name] && len(t.Failing)+len(t.Waiting) == 0
+		one := Target{Converged: r.fine[t.Name], Held: Shorten(t.Held, omitted)}
+		for _, e := range Shorten(t.Failing, omitted) {
+			if one.Failing == nil {
+				one.Failing = map[string]string{}
+			}
+			one.Failing[e.Key] = e.Err.Error()
+		}
+		targets[t.Name] = one
+	}
+	return targets
+}
+
+func (r *Reporter) publish(now Report, before *Report) {
+	now.Version = version
+	r.Share(&now, before)
+	last := r.last.Swap(&now)
+	switch { // the status file is hard to reach in a cluster
+	case last != nil && last.Ready == now.Ready && last.Reason == now.Reason:
+	case now.Ready:
+		r.Log.Info("ready: pods can be attached")
+	default:
+		r.Log.Warn("not ready", "reason", now.Reason)
+	}
+	if r.File == nil || reflect.DeepEqual(last, &now) { // most rounds change only peers
+		return
+	}
+	content, err := json.MarshalIndent(now, "", "  ")
+	if err != nil {
+		r.Log.Error("no status", "error", err)
+		return
+	}
+	r.File.Replace(map[string]install.File{filepath.Base(r.Path): {Content: append(content, '\n')}})
+}

@@ -1,0 +1,111 @@
+// Package text turns errors, names and lists into the lines that the agent prints.
+//
+// Names and messages come from nodes, pods, files and other programs. The commands do not print them raw: a terminal
+// would obey their control characters, and a line break would look like another finding.
+package text
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"io"
+	"strconv"
+	"strings"
+	"unicode"
+	"unicode/utf16"
+	"unicode/utf8"
+)
+
+// OneLine returns a text with escapes for all characters that are not printable.
+func OneLine(text string) string { return escape(text, "") }
+
+// Word returns a text as one cell of a table, in quotes if necessary.
+func Word(text string) string {
+	if strings.ContainsAny(text, ` "`) || OneLine(text) != text {
+		return strings.ReplaceAll(strconv.Quote(text), " ", `\x20`)
+	}
+	return text
+}
+
+// Cell joins values without blanks, so that scripts can split the columns.
+func Cell[T any](values []T) string {
+	return cmp.Or(strings.ReplaceAll(strings.Trim(fmt.Sprint(values), "[]"), " ", ","), "-")
+}
+
+// escape does not change the characters in keep. Its escapes of characters are valid in a string of JSON, too.
+func escape(text, keep string) string {
+	var b strings.Builder
+	for text != "" {
+		r, size := utf8.DecodeRuneInString(text)
+		switch {
+		case r == utf8.RuneError && size == 1:
+			fmt.Fprintf(&b, `\x%02x`, text[0])
+		case unicode.IsGraphic(r) || strings.ContainsRune(keep, r):
+			b.WriteRune(r)
+		case r == '\n':
+			b.WriteString(`\n`)
+		default:
+			for _, unit := range utf16.AppendRune(nil, r) {
+				fmt.Fprintf(&b, `\u%04x`, unit)
+			}
+		}
+		text = text[size:]
+	}
+	return b.String()
+}
+
+// Terminal escapes all output except line breaks and tabs. Each write must have whole characters.
+type Terminal struct{ To io.Writer }
+
+// Write implements [io.Writer].
+func (t Terminal) Write(text []byte) (int, error) {
+	if _, err := io.WriteString(t.To, escape(string(text), "\n\t")); err != nil {
+		return 0, err
+	}
+	return len(text), nil
+}
+
+// List splits a text at commas and spaces.
+func List(text string) []string {
+	return strings.FieldsFunc(text, func(r rune) bool { return r == ',' || r == ' ' })
+}
+
+// Causes returns a line for each error, also for joined ones.
+func Causes(errs ...error) []string { return Of(Flatten(errors.Join(errs...))) }
+
+// Of returns the text of each error.
+func Of(errs []error) []string {
+	var texts []string
+	for _, err := range errs {
+		texts = append(texts, err.Error())
+	}
+	return texts
+}
+
+// Flatten returns the errors that [errors.Join] has joined.
+func Flatten(err error) []error {
+	var joined interface {
+		error
+		Unwrap() []error
+	}
+	switch {
+	case err == nil:
+		return nil
+	case !errors.As(err, &joined) || !isJoin(err, joined.Unwrap()):
+		return []error{err}
+	}
+	var errs []error
+	for _, e := range joined.Unwrap() {
+		errs = append(errs, Flatten(e)...)
+	}
+	return errs
+}
+
+// isJoin reports whether the text of an error is only the text of its parts.
+func isJoin(err error, parts []error) bool {
+	var texts []string
+	for _, e := range parts {
+		texts = append(texts, e.Error())
+	}
+	return err.Error() == strings.Join(texts, "\n")
+}

@@ -1,0 +1,202 @@
+// Package kube is the feature of package agent for Kubernetes: the Nodes of the API are the source, and the agent may
+// publish annotations, Events and a condition on its own Node.
+//
+// The source needs the rights get, list and watch on nodes. Start with [Cluster].
+package kube
+
+import (
+	"cmp"
+	"errors"
+	"flag"
+	"fmt"
+	"log/slog"
+	"slices"
+	"strings"
+
+	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/agent"
+	"github.com/cnikit/cnikit/overlay/agent/internal/cli"
+	"github.com/cnikit/cnikit/overlay/agent/internal/status"
+	"github.com/cnikit/cnikit/overlay/agent/internal/text"
+	overlaykube "github.com/cnikit/cnikit/overlay/kube"
+)
+
+// A Cluster has the settings for the Kubernetes API. They are the defaults of the flags in the comments, and take their
+// values. The zero value reads the Nodes with the service account of the pod.
+type Cluster struct {
+	Kubeconfig   string   // -kubeconfig: absolute path; default: the service account
+	AddressTypes []string // -address-types: of the addresses of a Node, the preferred one first; default InternalIP
+
+	Advertise bool // -advertise: publish tunnel and data of the backend; needs the right patch on nodes/status
+	Events    bool // -events: record Events of the Node; needs the right create on events in the namespace default
+	Condition bool // -node-condition: keep the condition NetworkUnavailable; needs the right patch on nodes/status
+
+	Disabled bool // -source=file: the agent keeps its source, which is a file by default
+}
+
+// Feature returns the feature, which reads and sets the fields of c.
+func (c *Cluster) Feature() agent.Feature {
+	k := &feature{Cluster: c, kind: "kube", types: cmp.Or(strings.Join(c.AddressTypes, ","), "InternalIP")}
+	if c.Disabled {
+		k.kind = "file"
+	}
+	return agent.Feature{Name: "kube", Title: "Kubernetes", Flags: k.define, Configure: k.configure, Start: k.start}
+}
+
+type feature struct {
+	*Cluster
+	kind, types string
+	flags       *flag.FlagSet // nil in the command uninstall
+
+	name   string // of the node
+	node   *agent.Node
+	source *overlaykube.Source
+
+	writes status.Faults // of Events and the condition
+	shown  []string      // the last warnings of writes
+}
+
+func (k *feature) define(f *flag.FlagSet) {
+	k.flags = f
+	f.StringVar(&k.kind, "source", k.kind, "`kind` of source of the nodes: kube for the Nodes of the API, or file")
+	f.StringVar(&k.Kubeconfig, "kubeconfig", k.Kubeconfig,
+		"`file` that describes how to reach the API (default: the service account of the pod)")
+	f.StringVar(&k.types, "address-types", k.types,
+		"`types` of a Node's addresses, separated by commas, in order of preference: InternalIP, ExternalIP")
+	f.BoolVar(&k.Advertise, "advertise", k.Advertise, "publish the tunnel's port, VNI and MTU, and the data of "+
+		"the backend, in annotations of this Node; needs the right patch on nodes/status")
+	f.BoolVar(&k.Events, "events", k.Events,
+		"record Events of this Node; needs the right create on events in the namespace default")
+	f.BoolVar(&k.Condition, "node-condition", k.Condition,
+		"keep the condition NetworkUnavailable of this Node; needs the right patch on nodes/status")
+}
+
+func (k *feature) configure(c *agent.Config) error {
+	k.Disabled, k.AddressTypes, k.name = k.kind == "file", text.List(k.types), c.Node
+	if k.flags == nil {
+		return nil
+	}
+	if err := k.validate(); err != nil || k.Disabled {
+		return err
+	}
+	c.Source = func(onError func(error)) (overlay.Source, error) { return k.newSource(c.Log, onError) }
+	return nil
+}
+
+// validate also refuses flags of the other source, because they show a mistake.
+func (k *feature) validate() error {
+	others, known := map[string][]string{"file": {"kubeconfig", "address-types"}, "kube": {"topology"}}[k.kind]
+	if !known {
+		return &cni.FieldError{Key: "-source", Value: k.kind, Reason: "is not a source of nodes", Fix: "use file or kube"}
+	}
+	for _, other := range others {
+		if cli.Given(k.flags, other) {
+			return fmt.Errorf("-%s: has no meaning with -source %s; leave out one of the two", other, k.kind)
+		}
+	}
+	switch {
+	case k.Disabled && k.Advertise:
+		return errors.New(`-advertise: the agent does not write the file of -source file; set the key "tunnel" of the node there`)
+	case k.Disabled && (k.Events || k.Condition):
+		return errors.New("-events and -node-condition: write to Kubernetes; give -source kube as well, or leave them out")
+	case k.Kubeconfig != "":
+		return cli.Absolute("-kubeconfig", k.Kubeconfig)
+	}
+	return nil
+}
+
+func (k *feature) newSource(log *slog.Logger, onError func(error)) (overlay.Source, error) {
+	config, err := overlaykube.Config(k.Kubeconfig)
+	if err != nil {
+		return nil, err
+	}
+	onWrite := func(subject string) func(error) {
+		return func(err error) {
+			if k.writes.Set(subject, err) {
+				k.node.Refresh()
+			}
+		}
+	}
+	k.source, err = overlaykube.New(config, overlaykube.Options{
+		Log: log, OnError: onError, OnGood: func() { onError(nil) }, AddressTypes: k.AddressTypes,
+		OnAdvertiseError: func(err error) { k.node.Warn("advertise", err) },
+		OnEventError:     onWrite("events"),
+		OnConditionError: onWrite("condition"),
+	})
+	if err != nil {
+		return nil, err
+	}
+	return k.source, nil
+}
+
+func (k *feature) start(n *agent.Node) (h agent.Hooks, _ error) {
+	k.node = n
+	if k.source == nil && (k.Advertise || k.Events || k.Condition) {
+		return h, errors.New("-advertise, -events and -node-condition: a later feature has replaced the source; " +
+			"let it wrap Config.Source, or leave them out")
+	}
+	if k.Advertise {
+		h.Advertise = func(ad agent.Advertisement) {
+			k.source.Advertise(overlaykube.Advertisement{Node: k.name, Tunnel: ad.Tunnel, Data: ad.Data, Addresses: ad.Addresses})
+		}
+	}
+	if k.Events || k.Condition {
+		h.OnStatus, h.Warnings = k.report, k.warnings
+	}
+	return h, nil
+}
+
+func (k *feature) warnings() []string {
+	k.shown = k.writes.Lines()
+	return k.shown
+}
+
+// The reasons of Events. The condition has the first two.
+const (
+	reasonReady    = "PodNetworkReady"       // Normal: Pods can be attached, for the first time since the boot or again.
+	reasonNotReady = "PodNetworkNotReady"    // Warning: Pods cannot be attached; the message has the reason.
+	reasonProblem  = "PodNetworkNodeProblem" // Warning: This Node or its Pod CIDR is invalid, or has lost a conflict.
+	reasonWarning  = "PodNetworkHostWarning" // Warning: This host may lose packets, and the agent cannot repair that.
+)
+
+// report turns a status into Events and the condition. A restart does not repeat Events.
+func (k *feature) report(now agent.Status, before *agent.Status) {
+	events := k.eventsOf(now)
+	if k.Condition {
+		k.source.SetCondition(overlaykube.Condition{Node: k.name, Unavailable: !now.Ready, Reason: events[0].Reason, Message: events[0].Message})
+	}
+	var recorded []overlaykube.Event
+	if before != nil {
+		recorded = k.eventsOf(*before)
+	}
+	for _, e := range events {
+		if k.Events && !slices.Contains(recorded, e) {
+			k.source.Record(e)
+		}
+	}
+}
+
+// eventsOf returns an Event for each statement of a status, the readiness first. It omits the problems of other nodes and
+// of the API server, which every agent of the cluster would record.
+func (k *feature) eventsOf(s agent.Status) (events []overlaykube.Event) {
+	add := func(reason, message string) {
+		events = append(events, overlaykube.Event{Node: k.name, Warning: reason != reasonReady, Reason: reason, Message: message})
+	}
+	if s.Ready {
+		add(reasonReady, "pods can be attached")
+	} else {
+		add(reasonNotReady, s.Reason)
+	}
+	for _, p := range s.Problems {
+		if p.Node == k.name && !s.Stale {
+			add(reasonProblem, p.Message)
+		}
+	}
+	for _, warning := range s.Warnings {
+		if !slices.Contains(k.shown, warning) { // an outage would add an Event for each failed write
+			add(reasonWarning, warning)
+		}
+	}
+	return events
+}

@@ -1,0 +1,197 @@
+package agent
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	mathrand "math/rand/v2"
+	"strings"
+	"time"
+
+	"github.com/cnikit/cnikit/overlay/agent/internal/gc"
+	"github.com/cnikit/cnikit/overlay/agent/internal/host"
+	"github.com/cnikit/cnikit/overlay/agent/internal/probe"
+	"github.com/cnikit/cnikit/overlay/filter"
+)
+
+// ownFeatures returns the parts that watch the node beside the engine.
+func (a *agent) ownFeatures() []Feature {
+	return []Feature{
+		{Name: "probe", Start: a.startProbes},
+		{Name: "gc", Start: a.sweepWith(a.opts.gc.Collector())},
+		{Name: "check", Start: a.sweepWith(a.opts.gc.Checker())},
+		{Name: "firewall", Start: a.startFirewall},
+	}
+}
+
+// gauge returns a metric without labels.
+func gauge(name, help string, read func() float64) Metric {
+	return Metric{Name: name, Help: help, Read: func(add func(float64, ...string)) { add(read()) }}
+}
+
+func oneIf(condition bool) float64 {
+	if condition {
+		return 1
+	}
+	return 0
+}
+
+func (a *agent) ownMetrics() []Metric {
+	o := a.opts
+	version, _, _ := strings.Cut(strings.TrimPrefix(o.build, o.Program+" "), " ")
+	return []Metric{
+		{
+			Name: "cnikit_agent_info", Help: "Always 1.", Labels: []string{"node", "network", "version"},
+			Read: func(add func(float64, ...string)) { add(1, o.Node, o.Network, version) },
+		},
+		gauge("cnikit_agent_ready", "Whether pods can be attached and /healthz succeeds.",
+			func() float64 { return oneIf(a.lastReport().Ready && a.health() == nil) }),
+		gauge("cnikit_agent_warnings", "Faults of this host that the agent does not repair.",
+			func() float64 { return float64(len(a.lastReport().Warnings)) }),
+		gauge("cnikit_agent_pod_mtu_bytes", "MTU of pods; 0 while it is unknown.",
+			func() float64 { return float64(a.lastReport().MTU) }),
+	}
+}
+
+// checkProbes returns an error if the flags ask for pings that the agent cannot send.
+func (o *options) checkProbes() error {
+	if o.probeEvery == 0 {
+		return nil
+	}
+	if err := probe.MayPing(); err != nil {
+		return fmt.Errorf("-probe-interval: %w; give the agent the capability NET_RAW", err)
+	}
+	return nil
+}
+
+func (a *agent) startProbes(n *Node) (Hooks, error) {
+	if a.opts.probeEvery == 0 {
+		return Hooks{}, nil
+	}
+	p := &probe.Prober{Size: a.opts.probePeers, Port: a.facts.Packets.Port, Log: a.log}
+	run := func(ctx context.Context) error {
+		if err := a.opts.checkProbes(); errors.Is(err, fs.ErrPermission) {
+			n.Warn("rights", err)
+			return nil
+		}
+		// It starts at random, so that the agents do not all ping one node.
+		for position := mathrand.IntN(1 << 20); host.Pause(ctx, a.opts.probeEvery); position += p.Size {
+			if a.lastReport().Ready {
+				p.Visit(ctx, n.Topology(), position)
+				a.updateStatus()
+			}
+		}
+		return nil
+	}
+	return Hooks{Run: run, Problems: p.Problems, Metrics: []Metric{
+		{
+			Name: "cnikit_probe_pings_total", Help: "Pings to other nodes by result: answered or lost.", Labels: []string{"result"},
+			Read: func(add func(float64, ...string)) {
+				counts := p.Counts()
+				add(float64(counts.Answered), "answered")
+				add(float64(counts.Lost), "lost")
+			},
+		},
+		gauge("cnikit_probe_round_trip_seconds_total", "Sum of the round-trip times of answered pings.",
+			func() float64 { return p.Counts().Waited.Seconds() }),
+		gauge("cnikit_probe_unreachable_peers", "Nodes that did not answer their last probe.",
+			func() float64 { return float64(len(p.Problems())) }),
+	}}, nil
+}
+
+// sweepWith returns the start of a feature that repeats GC or CHECK.
+func (a *agent) sweepWith(s *gc.Sweeper) func(*Node) (Hooks, error) {
+	if s.Every == 0 {
+		return nil
+	}
+	counter := Metric{
+		Name: "cnikit_" + s.Name + "_results_total", Help: s.Counted + ", by result: " + strings.Join(s.Results, ", ") + ".",
+		Labels: []string{"result"},
+		Read: func(add func(float64, ...string)) {
+			for _, result := range s.Results {
+				add(float64(s.Count(result)), result)
+			}
+		},
+	}
+	return func(n *Node) (Hooks, error) {
+		return Hooks{Metrics: []Metric{counter}, Run: func(ctx context.Context) error {
+			for host.Pause(ctx, s.Every) {
+				if !a.lastReport().Ready { // conflist or plugins may be missing
+					continue
+				}
+				if err := s.Sweep(ctx, a.log); ctx.Err() == nil {
+					n.Warn("sweep", err)
+				}
+			}
+			return nil
+		}}, nil
+	}
+}
+
+// firewallInterval is the time between two looks at the firewall and at the counters. A look reads the rules of nftables only after
+// a change.
+const firewallInterval = 3 * time.Second
+
+// startFirewall reports the packets that the host's firewall or our own rules drop.
+func (a *agent) startFirewall(n *Node) (Hooks, error) {
+	run := func(ctx context.Context) error {
+		for tracked := ""; host.Pause(ctx, firewallInterval); {
+			if reason := a.backend.Tracked(); reason != tracked {
+				tracked = reason
+				a.log.Info("connection tracking of the tunnel has changed", "tracked", reason != "", "reason", reason)
+			}
+			// After an error the last results stay; the targets report rules that cannot be read.
+			found, _ := a.firewalls()
+			drops, _ := a.backend.Drops()
+			n.Warn("rules", errors.Join(append(found, strangers(drops))...))
+		}
+		return nil
+	}
+	return Hooks{Run: run, Metrics: []Metric{
+		{
+			Name: "cnikit_filter_dropped_packets_total", Labels: []string{"sender"},
+			Help: "Packets to the tunnel that the agent's rules have dropped, by sender: unknown or pod.",
+			Read: func(add func(float64, ...string)) {
+				if drops, err := a.backend.Drops(); err == nil {
+					add(float64(drops.OfUnknownSources), "unknown")
+					add(float64(drops.OfPods), "pod")
+				}
+			},
+		},
+		gauge("cnikit_filter_tunnel_tracked", "Whether connection tracking sees packets of the tunnel.",
+			func() float64 { return oneIf(a.backend.Tracked() != "") }),
+	}}, nil
+}
+
+// firewalls returns an error for each chain of the host that drops packets of the network.
+func (a *agent) firewalls() (found []error, err error) {
+	const samplePod = "veth00000000"
+	obstacles, err := a.backend.Obstacles(cmp.Or(a.opts.files.UsedBridge(), samplePod), a.facts.Device)
+	flags := map[string]string{"AcceptForward": ", or run the agent with -accept-forward", "Tracking": ", or run the agent with -track-tunnel=auto"}
+	for _, o := range obstacles {
+		if a.opts.Filter.AcceptForward && strings.Contains(o.Message, "tables-legacy:") {
+			o.Message += "; -accept-forward does not change the rules of iptables-legacy"
+		}
+		found = append(found, errors.New(o.Message+flags[o.Option]))
+	}
+	return found, err
+}
+
+// strangers returns an error if the source filter has dropped packets lately.
+func strangers(drops filter.Drops) error {
+	const named = 3
+	if len(drops.Sources) == 0 {
+		return nil
+	}
+	var senders []string
+	for _, addr := range drops.Sources[:min(len(drops.Sources), named)] {
+		senders = append(senders, addr.String())
+	}
+	if len(drops.Sources) > named {
+		senders = append(senders, "and more")
+	}
+	return fmt.Errorf("the source filter drops packets of the tunnel from addresses that do not belong to nodes: %s; "+
+		"if a router translates the address of a node, end that or run the agent with -source-filter=false", strings.Join(senders, ", "))
+}

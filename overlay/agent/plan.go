@@ -1,0 +1,110 @@
+package agent
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"strings"
+
+	"github.com/cnikit/cnikit/overlay/agent/internal/cli"
+	"github.com/cnikit/cnikit/overlay/agent/internal/host"
+	"github.com/cnikit/cnikit/overlay/agent/internal/text"
+	"github.com/cnikit/cnikit/reconcile"
+)
+
+func planCommand(o *options) cli.Command {
+	return o.inherit(cli.Command{
+		Name:  "plan",
+		About: "print the changes that run would make on this node, without making them",
+		Text: `
+Reads the nodes once, compares them with this host, and prints a line for each thing that
+run would create (+), change (~) or delete (-). It works beside a running agent, so
+"plan -mtu 1400" shows the effect of a flag before a roll-out.`,
+		Run: func(ctx context.Context, f *cli.Flags) error {
+			if err := o.configure(ctx, f, o.validateRun, host.CheckPrivileges, o.checkExecutables); err != nil {
+				return err
+			}
+			defer o.closeBackend()
+			a, err := newAgent(ctx, o, true)
+			if err != nil {
+				return err
+			}
+			plan, err := a.plan(ctx)
+			if err != nil {
+				return err
+			}
+			return a.printPlan(plan, o.stdout)
+		},
+	}, nil)
+}
+
+// plan fills the targets of a dry agent, and compares them with the host.
+func (a *agent) plan(ctx context.Context) (reconcile.Plan, error) {
+	if err := a.prepare(); err != nil {
+		return reconcile.Plan{}, err
+	}
+	loading, cancel := context.WithTimeout(ctx, host.AskTimeout)
+	defer cancel()
+	if err := a.network.Load(loading); err != nil {
+		return reconcile.Plan{}, cmp.Or(errors.Join(a.trouble...), err)
+	}
+	a.underlay.Look()
+	if known := a.known(); known.Topology.Self == nil {
+		return reconcile.Plan{}, errors.New(known.Homeless())
+	}
+	a.wantConflist(ctx)
+	for _, h := range a.hooks {
+		if h.Plan == nil {
+			continue
+		}
+		if err := h.Plan(loading); err != nil {
+			a.trouble = append(a.trouble, fmt.Errorf("%s is not planned: %w", h.name, err))
+		}
+	}
+	return a.network.Engine.Plan(ctx)
+}
+
+func (a *agent) printPlan(plan reconcile.Plan, to io.Writer) error {
+	for _, p := range append(a.moreProblems(), a.summary().Problems...) {
+		fmt.Fprintln(to, "problem:", text.OneLine(p.String()))
+	}
+	changes, errs := 0, append(a.trouble, a.obstacles())
+	for _, target := range plan.Targets {
+		for i, c := range target.Changes {
+			lines := []string{c.Text}
+			if target.Name == "conflist" && c.Op == reconcile.Modify {
+				lines = append(lines, a.files.Differences(*a.desired.Load())...)
+			}
+			for n, line := range lines {
+				lines[n] = text.OneLine(line)
+			}
+			target.Changes[i].Key, target.Changes[i].Text = text.OneLine(c.Key), strings.Join(lines, "\n      ")
+		}
+		if changes += len(target.Changes); len(target.Changes) > 0 {
+			fmt.Fprint(to, target)
+		}
+	}
+	if reason := cmp.Or(a.unfit, a.files.Flaw); reason != "" {
+		errs = append(errs, errors.New(reason))
+	}
+	if err := errors.Join(append(errs, unobserved(plan))...); err != nil {
+		return err
+	}
+	if changes > 0 {
+		return cli.Findings(fmt.Sprintf("changes: %d", changes))
+	}
+	fmt.Fprintln(to, "nothing to do")
+	return nil
+}
+
+// unobserved returns the errors of the targets that could not be read.
+func unobserved(plan reconcile.Plan) (err error) {
+	for _, t := range plan.Targets {
+		if t.Err != nil {
+			err = errors.Join(err, fmt.Errorf("%s: %w", t.Name, t.Err))
+		}
+	}
+	return err
+}

@@ -1,0 +1,262 @@
+package policies
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"net"
+	"net/netip"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/cni/remote/server"
+	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/agent"
+	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
+	"github.com/cnikit/cnikit/overlay/agent/internal/host"
+	"github.com/cnikit/cnikit/overlay/agent/internal/status"
+	"github.com/cnikit/cnikit/overlay/agent/internal/text"
+	overlaykube "github.com/cnikit/cnikit/overlay/kube"
+	"github.com/cnikit/cnikit/overlay/policy"
+	policykube "github.com/cnikit/cnikit/overlay/policy/kube"
+)
+
+// These are the times for which an ADD waits for the rules of its pod.
+const (
+	policyPatience = 20 * time.Second
+	openPatience   = 300 * time.Millisecond // in a namespace without policies; then the pod starts all the same
+)
+
+// planInterval is the time between two looks of the command plan at the lists.
+const planInterval = 50 * time.Millisecond
+
+// policies connects source, enforcer and gate.
+type policies struct {
+	node       *agent.Node
+	kubeconfig string
+	enforcer   *policy.Enforcer
+	gate       *gate
+	publisher  *policykube.Publisher // nil without Options.Publish
+
+	trouble, peersTrouble atomic.Pointer[error] // of the source; a new pod does not wait for the Pods of other nodes
+	peersMissing          atomic.Bool
+}
+
+func startEnforcing(n *agent.Node, kubeconfig string, o Options) (_ agent.Hooks, err error) {
+	c, p := n.Config(), &policies{node: n, kubeconfig: kubeconfig}
+	p.enforcer, err = policy.New(policy.Config{Node: c.Node, Network: c.Network, Bridge: c.Conflist.Bridge, OwnNode: o.OwnNode, Log: c.Log})
+	if err != nil {
+		return agent.Hooks{}, err
+	}
+	if o.Publish {
+		config, err := overlaykube.Config(kubeconfig)
+		if err != nil {
+			return agent.Hooks{}, err
+		}
+		if p.publisher, err = policykube.NewPublisher(config); err != nil {
+			return agent.Hooks{}, err
+		}
+	}
+	p.gate = newGate(n, p.enforcer, o.Routers)
+	return agent.Hooks{
+		Targets: p.enforcer.Targets(), Files: p.gate.files(), Run: p.run, Plan: p.plan,
+		PodAdded: p.podAdded, PodRemoved: p.podRemoved, Warnings: p.warnings,
+		Optional: func() bool { return p.gated() && p.gate.idle() },
+		OnStatus: func(agent.Status, *agent.Status) { host.Nudge(p.gate.reported) },
+		Metrics: []agent.Metric{{
+			Name: "cnikit_policy_listed", Read: p.readListed,
+			Help: "Whether the lists of Pods, Namespaces and NetworkPolicies that the rules need are complete.",
+		}},
+	}, nil
+}
+
+func (p *policies) readListed(add func(float64, ...string)) {
+	if p.enforcer.Rules() == nil || p.peersMissing.Load() {
+		add(0)
+		return
+	}
+	add(1)
+}
+
+func (p *policies) gated() bool { return conflist.Services(p.node.Config().Serve).Gated() }
+
+// note returns a callback that stores an error of the source and publishes it.
+func (p *policies) note(field *atomic.Pointer[error]) func(error) {
+	return func(err error) {
+		field.Store(&err)
+		p.node.Refresh()
+	}
+}
+
+func noted(field *atomic.Pointer[error]) error { return *cmp.Or(field.Load(), new(error)) }
+
+// follow runs the source.
+func (p *policies) follow(ctx context.Context, sink policy.Sink, o policykube.Options) error {
+	config, err := overlaykube.Config(p.kubeconfig)
+	if err != nil {
+		return err
+	}
+	o.Node, o.PodCIDRs, o.Publisher = p.node.Config().Node, p.podCIDRsOf, p.publisher
+	source, err := policykube.New(config, o)
+	if err != nil {
+		return err
+	}
+	return source.Run(ctx, sink)
+}
+
+// podCIDRsOf returns nil for a node that is unknown or unusable.
+func (p *policies) podCIDRsOf(node string) []netip.Prefix {
+	t := p.node.Topology()
+	if t.Self != nil && t.Self.Name == node {
+		return t.Self.PodCIDRs
+	}
+	i, found := slices.BinarySearchFunc(t.Peers, node, func(p overlay.Peer, name string) int { return cmp.Compare(p.Name, name) })
+	if !found {
+		return nil
+	}
+	return t.Peers[i].PodCIDRs
+}
+
+// run starts the source after the recorded pods are attached. Otherwise the first update could release a pod whose address
+// is not in the API yet.
+func (p *policies) run(ctx context.Context) error {
+	select {
+	case <-p.node.Restored():
+	case <-ctx.Done():
+		return nil
+	}
+	p.gate.start(ctx)
+	ctx, cancel := context.WithCancel(ctx)
+	watched := make(chan error)
+	watch := func(run func(context.Context) error) {
+		err := run(ctx)
+		cancel()
+		watched <- err
+	}
+	go watch(func(ctx context.Context) error { return p.enforcer.Watch(ctx, p.node.Trigger) })
+	go watch(p.gate.run)
+	go watch(func(ctx context.Context) error {
+		p.enforcer.WatchProblems(ctx, p.node.Refresh)
+		return nil
+	})
+	var publishing sync.WaitGroup
+	defer publishing.Wait()
+	publishing.Go(func() { p.publish(ctx) })
+	err := p.follow(ctx, p.gate.sink(), policykube.Options{
+		OnError: p.note(&p.trouble),
+		OnPeers: func(missing bool, err error) {
+			p.peersMissing.Store(missing)
+			p.note(&p.peersTrouble)(err)
+		},
+	})
+	cancel()
+	return errors.Join(err, <-watched, <-watched, <-watched)
+}
+
+// publish announces the addresses of starting pods to the policies of other nodes. Its faults never fail an ADD.
+func (p *policies) publish(ctx context.Context) {
+	if p.publisher == nil {
+		return
+	}
+	warn := func(err error) { p.node.Warn("publisher", err) }
+	status.Retry(ctx, "publisher", status.SlowRetry, warn, func(ctx context.Context) error {
+		return p.publisher.Run(ctx, func(err error) { p.node.Warn("publish", err) })
+	})
+}
+
+// plan returns when the source has delivered all objects, or has failed.
+func (p *policies) plan(ctx context.Context) error {
+	if err := p.gate.attach(ctx); err != nil {
+		return err
+	}
+	var following sync.WaitGroup
+	defer following.Wait()
+	ctx, fail := context.WithCancelCause(ctx)
+	defer fail(nil)
+	following.Go(func() { fail(p.follow(ctx, p.enforcer.Sink(), policykube.Options{OnError: fail})) })
+	for p.enforcer.Rules() == nil {
+		select {
+		case <-ctx.Done():
+			return context.Cause(ctx)
+		case <-time.After(planInterval):
+		}
+	}
+	return nil
+}
+
+func attachmentOf(pod server.Attachment) policy.Attachment {
+	a := policy.Attachment{ID: pod.ContainerID + "/" + pod.IfName, Namespace: pod.PodNamespace, Name: pod.PodName, UID: pod.PodUID}
+	for _, p := range pod.Addresses {
+		a.Addresses = append(a.Addresses, p.Addr())
+	}
+	return a
+}
+
+func (p *policies) podAdded(ctx context.Context, pod server.Attachment) error {
+	err := p.await(ctx, pod)
+	if p.publisher != nil {
+		p.publisher.Attach(attachmentOf(pod))
+	}
+	return err
+}
+
+// await returns when the rules of a pod are in force.
+func (p *policies) await(ctx context.Context, pod server.Attachment) error {
+	select {
+	case <-p.node.Restored():
+	default:
+		return nil // the pod runs already, under the rules of the earlier agent
+	}
+	if err := p.gate.admit(ctx, pod.Link); err != nil {
+		return cni.Errorf(cni.CodeTryAgain, "%v", err)
+	}
+	if p.gated() && p.gate.isOpen(pod.PodNamespace) {
+		return p.release(ctx, attachmentOf(pod))
+	}
+	if trouble := noted(&p.trouble); trouble != nil {
+		return cni.Errorf(cni.CodeTryAgain, "the NetworkPolicies of the pod may have changed: %v", trouble)
+	}
+	wait, cancel := context.WithTimeout(ctx, policyPatience)
+	defer cancel()
+	if err := p.enforcer.Wait(wait, attachmentOf(pod)); err != nil {
+		return cni.Errorf(cni.CodeTryAgain, "%v; see the warnings of the agent", err)
+	}
+	return p.gate.admit(ctx, pod.Link) // the first list of policies may have come meanwhile
+}
+
+// release frees the addresses of a pod without policies from the rules for their earlier owner.
+func (p *policies) release(ctx context.Context, pod policy.Attachment) error {
+	ctx, cancel := context.WithTimeout(ctx, openPatience)
+	defer cancel()
+	if p.enforcer.Rules() != nil && p.enforcer.Wait(ctx, pod) == nil {
+		return nil
+	}
+	return p.gate.release(pod)
+}
+
+func (p *policies) podRemoved(_ context.Context, pod server.Attachment) error {
+	if p.publisher != nil {
+		p.publisher.Detach(attachmentOf(pod).ID)
+	}
+	p.gate.trigger()
+	return nil
+}
+
+func (p *policies) warnings() (found []string) {
+	faults := append(text.Flatten(noted(&p.trouble)), text.Flatten(noted(&p.peersTrouble))...)
+	for _, t := range p.node.Engine().Targets {
+		if t.Name == p.enforcer.Targets()[0].Name() && len(t.Failing) > 0 {
+			faults = append(faults, t.Failing[0].Err)
+		}
+	}
+	for _, err := range faults {
+		found = append(found, "the rules for NetworkPolicies are not up to date: "+err.Error())
+	}
+	if _, err := net.InterfaceByName("kube-ipvs0"); err == nil {
+		found = append(found, "connections through Services bypass the NetworkPolicies of this node, because kube-proxy uses IPVS; use its mode nftables or iptables")
+	}
+	return slices.Concat(found, p.gate.warnings(), text.Of(p.enforcer.Problems()))
+}

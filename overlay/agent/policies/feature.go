@@ -1,0 +1,131 @@
+// Package policies is the feature of package agent that enforces Kubernetes' NetworkPolicies, from the first packet of
+// a pod.
+//
+// Pods of namespaces without policies start without the agent and the API server. All other pods wait until their
+// rules are in force. That needs a plugin that sends notices, such as cnikit-bridge or cnikit-ptp; with another plugin
+// the agent warns that new pods are open until the kubelet reports their addresses. Faults are warnings, because the
+// rules in the kernel continue to work.
+//
+// The agent needs the rights list and watch on pods, namespaces and networkpolicies. docs/policy.md has the details.
+package policies
+
+import (
+	"context"
+	"errors"
+	"flag"
+	"fmt"
+	"os"
+	"slices"
+	"strings"
+
+	"github.com/cnikit/cnikit/cni/remote"
+	"github.com/cnikit/cnikit/overlay/agent"
+	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
+	"github.com/cnikit/cnikit/overlay/agent/internal/host"
+	"github.com/cnikit/cnikit/overlay/agent/internal/text"
+	"github.com/cnikit/cnikit/overlay/agent/kube"
+	"github.com/cnikit/cnikit/overlay/policy"
+	"github.com/cnikit/cnikit/overlay/policy/guard"
+)
+
+// Options are the defaults of the flags in the comments.
+type Options struct {
+	Disabled bool // -network-policy=false: the agent removes the rules of an earlier agent
+
+	OwnNode bool     // -network-policy-own-node: policies for egress also hold for connections to the pod's node
+	Routers []string // -network-policy-routers: namespaces whose pods may send from any address
+	Publish bool     // -network-policy-publish: announce addresses early; needs the right patch on pods/status
+}
+
+// Feature returns the feature for the policies of a cluster, whose own feature must come first.
+func Feature(cluster *kube.Cluster, o Options) agent.Feature {
+	s := &settings{Options: o, cluster: cluster, on: !o.Disabled}
+	s.Routers = slices.Clone(s.Routers) // the flag appends
+	return agent.Feature{
+		Name: "policies", Title: "NetworkPolicy",
+		Flags: s.define, Configure: s.configure, Start: s.start, Check: s.check, Uninstall: remove,
+	}
+}
+
+type settings struct {
+	Options
+	cluster *kube.Cluster
+	on      bool
+}
+
+func (s *settings) define(f *flag.FlagSet) {
+	f.BoolVar(&s.on, "network-policy", s.on, "enforce NetworkPolicies from the first packet of a pod; "+
+		"needs -source kube, and the rights list and watch on pods, namespaces and networkpolicies")
+	f.BoolVar(&s.OwnNode, "network-policy-own-node", s.OwnNode,
+		"apply policies for egress also to connections from a pod to its own node")
+	f.Var((*namespaces)(&s.Routers), "network-policy-routers", "`namespaces` whose pods route for others, "+
+		"separated by commas; these pods may send from any address, and so bypass all policies")
+	f.BoolVar(&s.Publish, "network-policy-publish", s.Publish,
+		"publish the addresses of a starting pod before the kubelet does; needs the right patch on pods/status")
+}
+
+func (s *settings) configure(c *agent.Config) error {
+	switch {
+	case s.on && (s.cluster == nil || s.cluster.Disabled):
+		return errors.New("-network-policy: policies come from the Kubernetes API; use -source kube, or -network-policy=false")
+	case s.Publish && !s.on:
+		return errors.New("-network-policy-publish: only policies need the addresses; give -network-policy as well, or leave it out")
+	}
+	c.Serve.Gate = c.Serve.Gate || s.on
+	return nil
+}
+
+func (s *settings) start(n *agent.Node) (agent.Hooks, error) {
+	if s.on {
+		return startEnforcing(n, s.cluster.Kubeconfig, s.Options)
+	}
+	// The rules of an earlier agent would isolate the next pods with the same addresses.
+	return agent.Hooks{Run: func(ctx context.Context) error {
+		if err := remove(ctx, n.Config()); err != nil {
+			n.Config().Log.Warn("rules of an earlier agent with -network-policy may remain", "error", err)
+		}
+		return nil
+	}}, nil
+}
+
+func (s *settings) check(_ context.Context, c agent.Config) error {
+	if !s.on {
+		return nil
+	}
+	err := policy.CheckKernel()
+	if c.Conflist.Plugin == "ptp" {
+		return err
+	}
+	return errors.Join(err, policy.CheckBridges())
+}
+
+// remove also removes the files, because a later agent with -network-policy would take them for the last state.
+func remove(ctx context.Context, c agent.Config) error {
+	err := policy.Cleanup(ctx, policy.Config{Network: c.Network, Bridge: c.Conflist.Bridge})
+	err = errors.Join(err, (&guard.Guard{Network: c.Network}).Remove())
+	for _, path := range []string{remote.GatePath(conflist.Socket(c.DataDir, c.Network)), localPodsPath(c)} {
+		if _, missing := os.Lstat(path); missing == nil && host.IsPlain(c.Network) {
+			err = errors.Join(err, os.Remove(path))
+		}
+	}
+	return err
+}
+
+// namespaces is the value of the flag -network-policy-routers.
+type namespaces []string
+
+var _ flag.Value = (*namespaces)(nil)
+
+// Set implements [flag.Value].
+func (n *namespaces) Set(list string) error {
+	for _, name := range text.List(list) {
+		if strings.Trim(name, "abcdefghijklmnopqrstuvwxyz0123456789-") != "" {
+			return fmt.Errorf("%q is not the name of a namespace; write names such as vpn,vms", name)
+		}
+		*n = append(*n, name)
+	}
+	return nil
+}
+
+// String implements [flag.Value].
+func (n *namespaces) String() string { return strings.Join(*n, ",") }

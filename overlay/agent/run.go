@@ -1,0 +1,362 @@
+package agent
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+
+	"github.com/cnikit/cnikit/cni/install"
+	"github.com/cnikit/cnikit/cni/repair"
+	"github.com/cnikit/cnikit/cni/rules"
+	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
+	"github.com/cnikit/cnikit/overlay/agent/internal/host"
+	"github.com/cnikit/cnikit/overlay/agent/internal/status"
+	"github.com/cnikit/cnikit/overlay/agent/internal/text"
+	"github.com/cnikit/cnikit/overlay/agent/internal/underlay"
+	"github.com/cnikit/cnikit/overlay/file"
+	"github.com/cnikit/cnikit/overlay/filter"
+	"github.com/cnikit/cnikit/reconcile"
+)
+
+// statusPhase follows the phases of all other targets.
+const statusPhase = 11
+
+// agent connects the parts of a node.
+type agent struct {
+	opts *options
+	log  *slog.Logger
+	dry  bool // it only plans
+
+	network  *overlay.Agent      // tracker and engine; nil while features start
+	backend  *filter.Backend     // wraps the backend of the configuration
+	facts    overlay.Description // of backend
+	topology *file.Source        // nil: the nodes have another source
+	underlay *underlay.Observer
+	pods     *repair.Keeper
+	rules    *rules.Keeper
+	hooks    []started
+
+	faults    status.Faults
+	changes   status.Changes
+	desired   atomic.Pointer[[]byte] // the conflist
+	portBusy  atomic.Bool            // of -http
+	refreshes chan struct{}
+	restored  chan struct{} // closed when podAdded has run for the recorded pods
+
+	// Only the callbacks of the tracker use these.
+	problems map[string]bool // messages that were logged last
+	self     *overlay.Peer   // at the last change
+
+	updating sync.Mutex // guards the rest
+	files    *conflist.Keeper
+	reporter *status.Reporter
+	trouble  []error // current errors of the source
+	unfit    string  // why a conflist cannot attach pods
+	mtu      int     // of pods, at the last update
+}
+
+// newAgent does not change the host. The callbacks of the agent work until ctx ends.
+func newAgent(ctx context.Context, o *options, dry bool) (*agent, error) {
+	if dry {
+		o.Log = slog.New(slog.DiscardHandler)
+	}
+	a := &agent{opts: o, log: o.Log, dry: dry, refreshes: make(chan struct{}, 1), restored: make(chan struct{})}
+	if err := a.addTargets(ctx); err != nil {
+		return nil, err
+	}
+	source, err := a.newSource()
+	if err != nil {
+		return nil, err
+	}
+	if err := a.startFeatures(slices.Concat(a.ownFeatures(), o.Features)); err != nil {
+		return nil, err
+	}
+	engine, cache := o.engine, o.cache
+	engine.Targets, engine.Log = a.targets(), a.log
+	engine.OnRound = func(r reconcile.Round) { a.onRound(ctx, r) }
+	cache.OnError, cache.SourceDown = func(err error) { a.warn("cache", err) }, a.sourceDown
+	a.network, err = overlay.NewAgent(source, a.backend, overlay.RunOptions{
+		Tracker: overlay.TrackerOptions{
+			Local:      overlay.Local{NodeName: o.Node},
+			Policy:     o.underlay.Policy(o.underlay.Within),
+			OnChange:   func(c overlay.Change) { a.onChange(ctx, c) },
+			OnProblems: a.onProblems,
+			OnError:    func(err error) { a.log.Error("topology refused", "error", err) },
+		},
+		Engine: engine, Cache: cache,
+	})
+	if err != nil {
+		return nil, err
+	}
+	a.underlay = &underlay.Observer{
+		Settings: o.underlay, Node: o.Node, Bridge: o.files.UsedBridge(), Device: a.facts.Device,
+		Advertised: a.advertises(), Tracker: a.network.Tracker, Log: a.log,
+	}
+	return a, nil
+}
+
+func (a *agent) addTargets(ctx context.Context) (err error) {
+	o := a.opts
+	if a.backend, err = filter.New(o.Backend, o.filterConfig()); err != nil {
+		return err
+	}
+	a.facts = a.backend.Describe()
+	a.pods = repair.NewKeeper(repair.Config{Network: o.Network, Bridge: o.Conflist.Bridge})
+	if a.rules, err = o.newRulesKeeper(); err != nil {
+		return err
+	}
+	essential := append(slices.Clone(a.facts.Essential), a.pods.Essential())
+	if a.files, err = conflist.NewKeeper(ctx, o.files, a.log, essential); err != nil {
+		return err
+	}
+	a.reporter = &status.Reporter{Node: o.Node, Device: a.facts.Device, Path: o.StatusFile, Log: a.log, Share: a.share}
+	if o.StatusFile == "" {
+		return nil
+	}
+	a.reporter.File, err = install.NewFiles("status", filepath.Dir(o.StatusFile), install.Options{
+		Names: []string{filepath.Base(o.StatusFile)}, MakeDir: true, Phase: statusPhase,
+	})
+	return err
+}
+
+func (o *options) newRulesKeeper() (*rules.Keeper, error) {
+	return rules.NewKeeper(rules.Config{Network: o.Network, Bridge: o.Conflist.Bridge, Dir: o.files.RulesDir()})
+}
+
+func (a *agent) newSource() (overlay.Source, error) {
+	if a.opts.Source != nil {
+		return a.opts.Source(a.onTrouble)
+	}
+	a.topology = file.New(a.opts.topology, file.Options{
+		Log: a.log, OnError: a.onTrouble, OnGood: func() { a.onTrouble(nil) }, Unwatched: true,
+	})
+	return a.topology, nil
+}
+
+// targets returns the targets besides the backend's.
+func (a *agent) targets() []reconcile.Target {
+	targets := slices.Concat(a.pods.Targets(), []reconcile.Target{a.rules.Target()}, a.files.Targets())
+	if a.reporter.File != nil {
+		targets = append(targets, a.reporter.File)
+	}
+	for _, h := range a.hooks {
+		targets = append(targets, h.Targets...)
+	}
+	return targets
+}
+
+// run returns when ctx ends, or with the error of a part that fails.
+func (a *agent) run(ctx context.Context) error {
+	unlock, err := host.Lock(ctx, a.opts.Network, a.opts.lockTimeout, a.log)
+	if err != nil {
+		if ctx.Err() != nil {
+			return nil
+		}
+		return err
+	}
+	defer unlock()
+	if err := a.prepare(); err != nil {
+		return err
+	}
+	running, fail := context.WithCancelCause(ctx)
+	defer fail(nil)
+	a.refresh(ctx)
+	var parts sync.WaitGroup
+	for name, run := range a.parts() {
+		parts.Go(func() {
+			if err := run(running); err != nil {
+				fail(fmt.Errorf("%s: %w", name, err))
+			}
+		})
+	}
+	for _, h := range a.hooks {
+		if h.Run != nil {
+			warn := func(err error) { h.node.Warn("", err) }
+			parts.Go(func() { status.Retry(running, h.name, status.SlowRetry, warn, h.Run) })
+		}
+	}
+	parts.Wait()
+	if err := context.Cause(running); !errors.Is(err, context.Cause(ctx)) {
+		return err
+	}
+	return nil
+}
+
+// prepare reads the state of the host that the first topology depends on.
+func (a *agent) prepare() error {
+	a.files.MadeFor = a.reporter.Inherit()
+	a.underlay.Inherited = a.files.MadeFor
+	if err := a.underlay.Follow(); err != nil {
+		return err
+	}
+	a.underlay.Look()
+	return nil
+}
+
+// parts returns the functions that run concurrently, and without which the agent cannot work.
+func (a *agent) parts() map[string]func(context.Context) error {
+	pods := func(targets ...reconcile.Target) { a.trigger(append(targets, a.rules.Target())...) } // a pod may have ended
+	files := a.watchedFiles()
+	return map[string]func(context.Context) error{
+		"network": a.network.Run,
+		"pods":    func(ctx context.Context) error { return a.pods.Watch(ctx, pods) },
+		"rules":   func(ctx context.Context) error { return a.rules.Watch(ctx, a.trigger) },
+		"files":   func(ctx context.Context) error { return install.WatchFiles(ctx, a.log, files) },
+		"status":  a.keepFresh,
+		"http":    a.serveHTTP,
+		"socket":  a.serveControl,
+		"plugins": a.servePlugins,
+	}
+}
+
+// watchedFiles returns all files that the agent keeps or reads, with a function to call after a change. One watcher
+// serves all, because a node grants few watchers.
+func (a *agent) watchedFiles() map[string]func() {
+	files := a.files.Files(a.trigger)
+	for _, h := range a.hooks {
+		for path, changed := range h.Files {
+			if earlier, shared := files[path]; shared {
+				files[path] = func() { earlier(); changed() }
+			} else {
+				files[path] = changed
+			}
+		}
+	}
+	if a.reporter.File != nil {
+		files[a.opts.StatusFile] = func() { a.trigger(a.reporter.File) }
+	}
+	if a.topology != nil {
+		files[a.opts.topology] = a.topology.Look
+	}
+	return files
+}
+
+func (a *agent) trigger(targets ...reconcile.Target) {
+	if a.network != nil {
+		a.network.Engine.Trigger(targets...)
+	}
+}
+
+// summary returns the topology without its peers.
+func (a *agent) summary() (t overlay.Topology) {
+	if a.network != nil {
+		t, _ = a.network.Tracker.Summary()
+	}
+	return t
+}
+
+// onChange avoids work for a changed peer, because every node of the cluster would do it.
+func (a *agent) onChange(ctx context.Context, c overlay.Change) {
+	for _, h := range a.hooks {
+		if h.OnChange != nil {
+			h.OnChange(c)
+		}
+	}
+	a.changes.Note(c)
+	before := a.self
+	a.self = a.summary().Self
+	switch {
+	case before == nil || a.self == nil || !before.Equal(*a.self):
+		a.changes.Note(overlay.Change{Added: []overlay.Peer{{Name: a.opts.Node}}})
+		a.refresh(ctx)
+	case changesMTU(c):
+		a.followMTU(ctx)
+	}
+}
+
+// changesMTU reports whether a changed peer has or had an advertised MTU, which a backend may limit its own MTU to.
+func changesMTU(c overlay.Change) bool {
+	mtus := func(peers []overlay.Peer) (all []int) {
+		for _, p := range peers {
+			if p.Tunnel.MTU != 0 {
+				all = append(all, p.Tunnel.MTU)
+			}
+		}
+		return all
+	}
+	return !slices.Equal(mtus(c.Removed), mtus(c.Added))
+}
+
+// onRound updates planner, conflist and status from the kernel, for example after a change of the host's routes or
+// the underlay's MTU.
+func (a *agent) onRound(ctx context.Context, r reconcile.Round) {
+	logRound(a.log, r)
+	for _, h := range a.hooks {
+		if h.OnRound != nil {
+			h.OnRound(r)
+		}
+	}
+	if r.Looks == 0 {
+		a.updateStatus()
+		return
+	}
+	a.faults.Set("underlay", errors.Join(a.underlay.Follow(), a.underlay.NotDirect()))
+	a.underlay.Look()
+	a.refresh(ctx)
+}
+
+// logRound logs changes. The engine logs failures.
+func logRound(log *slog.Logger, r reconcile.Round) {
+	if r.Applied+r.Deleted > 0 {
+		log.Info("round", "number", r.Number, "took", r.Took, "applied", r.Applied, "deleted", r.Deleted, "held", r.Held)
+	}
+	if len(r.Repaired) > 0 {
+		log.Info("changes of another program are repaired", "targets", strings.Join(r.Repaired, ", "))
+	}
+}
+
+// maxLoggedProblems is the maximum number of problems in the log for one change of the topology; the log
+// has only the number of the other problems. The status file lists more.
+const maxLoggedProblems = 5
+
+// onProblems logs new problems with nodes. Each change of a node reports all current problems, up
+// to one for each of ten thousand nodes.
+func (a *agent) onProblems(problems []overlay.Problem) {
+	known := a.problems
+	a.problems = make(map[string]bool, len(problems))
+	var fresh []overlay.Problem
+	for _, p := range problems {
+		if !known[p.Message] {
+			fresh = append(fresh, p)
+		}
+		a.problems[p.Message] = true
+	}
+	for _, p := range fresh[:min(len(fresh), maxLoggedProblems)] {
+		if p.Kind == overlay.Stale {
+			a.log.Warn("the stored topology is in use", "reason", p.Message)
+			continue
+		}
+		a.log.Warn("node cannot be used as it is", "node", p.Node, "kind", p.Kind, "reason", p.Message)
+	}
+	if rest := len(fresh) - maxLoggedProblems; rest > 0 {
+		a.log.Warn("more nodes cannot be used as they are, see the status file", "problems", rest)
+	}
+	a.updateStatus()
+}
+
+// onTrouble records the current error of the source, nil if the source works.
+func (a *agent) onTrouble(err error) {
+	trouble := text.Flatten(err)
+	a.updating.Lock()
+	a.trouble = trouble
+	a.updating.Unlock()
+	for _, h := range a.hooks {
+		if h.OnSource != nil {
+			h.OnSource(err, status.SourceDown(trouble))
+		}
+	}
+	a.updateStatus()
+}
+
+func (a *agent) sourceDown() bool {
+	a.updating.Lock()
+	defer a.updating.Unlock()
+	return status.SourceDown(a.trouble)
+}

@@ -1,0 +1,214 @@
+package agent
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net"
+	"net/http"
+	"os"
+	"slices"
+	"strings"
+	"sync"
+	"syscall"
+
+	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/cni/remote/server"
+	"github.com/cnikit/cnikit/ipam/plugin"
+	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
+	"github.com/cnikit/cnikit/overlay/agent/internal/host"
+	"github.com/cnikit/cnikit/overlay/agent/internal/status"
+	"github.com/cnikit/cnikit/overlay/agent/internal/web"
+)
+
+// servePart is the name of the socket for plugins in warnings.
+const servePart = "-serve"
+
+// publicRoutes returns the pages that any process of the node may read.
+func (a *agent) publicRoutes() *http.ServeMux {
+	mux := http.NewServeMux()
+	mux.Handle("GET /healthz", web.Verdict(a.health))
+	mux.Handle("GET /readyz", web.Verdict(a.readiness))
+	for _, h := range a.hooks {
+		for pattern, page := range h.Pages {
+			mux.Handle(pattern, page)
+		}
+	}
+	return mux
+}
+
+func (a *agent) health() error { return status.Health(a.network.Engine.Status()) }
+
+// readiness does not take a lock of the agent, so that it answers while a round hangs.
+func (a *agent) readiness() error {
+	switch r := a.lastReport(); {
+	case !r.Ready:
+		return errors.New(r.Reason)
+	case r.Inherited: // a roll-out must not continue because of the previous agent's work
+		const reason = "pods can still be attached, but this agent has not reconciled the node yet"
+		return errors.New(strings.Join(append([]string{reason}, r.Source...), "; "))
+	}
+	return a.health()
+}
+
+func (a *agent) lastReport() status.Report {
+	r, _ := a.reporter.Last()
+	return r
+}
+
+func (a *agent) serveHTTP(ctx context.Context) error {
+	if address := a.opts.httpAddress; address != "" {
+		web.Serve(ctx, a.log, "http", a.publicRoutes(), func() (net.Listener, error) {
+			listener, err := net.Listen("tcp", address)
+			a.portBusy.Store(errors.Is(err, syscall.EADDRINUSE))
+			return listener, err
+		})
+	}
+	return nil
+}
+
+func (o *options) busyPort() string {
+	return "-http=" + o.httpAddress + ": another program has the port, and gets the probes and scrapes of this agent; use another port in the flag and in the probes"
+}
+
+func (a *agent) serveControl(ctx context.Context) error {
+	if path := a.opts.socket; path != "" {
+		mux := a.publicRoutes()
+		mux.HandleFunc("GET /status", a.serveOverview)
+		web.AddProfiles(mux)
+		web.Serve(ctx, a.log, "socket", mux, func() (net.Listener, error) { return web.ListenPrivately(path) })
+	}
+	return nil
+}
+
+func (a *agent) serveOverview(w http.ResponseWriter, _ *http.Request) {
+	v := status.Overview{
+		Report: a.lastReport(), Build: a.opts.build, Pod: os.Getenv("POD_NAME"), Flags: a.opts.flags.Arguments,
+		Nodes: a.changes.Nodes((&Node{agent: a}).Topology()),
+	}
+	if err := a.health(); err != nil {
+		v.Ready, v.Reason = false, err.Error()
+	}
+	if a.portBusy.Load() {
+		v.Warnings = append([]string{a.opts.busyPort()}, v.Warnings...)
+	}
+	w.Header().Set("Content-Type", "application/json")
+	_ = json.NewEncoder(w).Encode(v) // the client reports an incomplete answer
+}
+
+// servePlugins offers all services once an agent of this node has served any: a runtime may delete a pod with the
+// conflist of its ADD. The leases are in the directory of cnikit-ipam, so -serve can change while pods run.
+func (a *agent) servePlugins(ctx context.Context) error {
+	o := a.opts
+	restored := sync.OnceFunc(func() { close(a.restored) })
+	defer restored()
+	idle := o.Serve == Services{}
+	if _, err := os.Stat(conflist.RemoteDir(o.DataDir, o.Network)); err != nil && idle {
+		return nil
+	}
+	notices := &server.Notices{Dir: conflist.RecordsDir(o.DataDir, o.Network), Added: a.podAdded, Removed: a.podRemoved, Check: a.podCheck}
+	s := server.Server{
+		Socket: conflist.Socket(o.DataDir, o.Network), IPAM: plugin.Plugin().Handler(), Notices: notices, Ready: a.readyForPods, Log: a.log,
+		MTU: func() int {
+			mtu, _ := a.podMTU() // the status has the error
+			return mtu
+		},
+		Start: func(ctx context.Context) error {
+			defer restored()
+			if err := notices.Restore(ctx, lostLink); err != nil {
+				a.log.Warn("some records of pods are not restored", "error", err)
+			}
+			return nil
+		},
+	}
+	if idle { // new pods do not need the socket
+		if err := s.Run(ctx); err != nil {
+			a.log.Warn("pods that were attached with -serve are no longer served", "error", err)
+		}
+		return nil
+	}
+	status.Retry(ctx, servePart, status.QuickRetry, func(err error) { a.warn(servePart, err) }, func(ctx context.Context) error {
+		defer restored()
+		err := s.Run(ctx)
+		if err != nil && a.needsNotices() {
+			return fmt.Errorf("new pods wait: %w", err)
+		}
+		return err
+	})
+	return nil
+}
+
+// needsNotices reports whether a feature may have to protect a pod before its first packet.
+func (a *agent) needsNotices() bool {
+	if conflist.Services(a.opts.Serve).Gated() {
+		return slices.ContainsFunc(a.hooks, func(h started) bool { return h.Optional != nil && !h.Optional() })
+	}
+	return a.opts.Serve.Notices && slices.ContainsFunc(a.hooks, func(h started) bool {
+		return h.PodAdded != nil && (h.Optional == nil || !h.Optional())
+	})
+}
+
+// offered returns the services that the conflist names. While the agent cannot serve, the plugins work alone.
+func (a *agent) offered() conflist.Services {
+	if a.faults.Has(servePart) && !a.needsNotices() {
+		return conflist.Services{}
+	}
+	return conflist.Services(a.opts.Serve)
+}
+
+// lostLink reports whether the node's end of a pod is certainly gone, as after a reboot.
+func lostLink(pod server.Attachment) bool {
+	_, err := host.Link(pod.Link)
+	return errors.Is(err, netif.ErrNotFound)
+}
+
+// readyForPods returns the reason of the status file. Without the tunnel, running pods suffer, too.
+func (a *agent) readyForPods(context.Context) error {
+	switch said, ok := a.reporter.Last(); {
+	case !ok:
+		return errors.New("it has just started")
+	case said.Ready:
+		return nil
+	case host.DeviceGone(a.facts.Device) != "":
+		return cni.Errorf(cni.CodeLimitedConnectivity, "%s", said.Reason)
+	default:
+		return errors.New(said.Reason)
+	}
+}
+
+// podAdded runs before the first packet of a pod, and for each running pod at the start of the agent.
+func (a *agent) podAdded(ctx context.Context, pod server.Attachment) (err error) {
+	for _, h := range a.hooks {
+		if h.PodAdded != nil {
+			err = errors.Join(err, h.PodAdded(ctx, pod))
+		}
+	}
+	if err == nil {
+		a.log.Info("pod attached", "namespace", pod.PodNamespace, "pod", pod.PodName, "container", pod.ContainerID, "link", pod.Link, "addresses", pod.Addresses)
+	}
+	return err
+}
+
+// podRemoved runs after the last packet of a pod.
+func (a *agent) podRemoved(ctx context.Context, pod server.Attachment) (err error) {
+	for _, h := range slices.Backward(a.hooks) {
+		if h.PodRemoved != nil {
+			err = errors.Join(err, h.PodRemoved(ctx, pod))
+		}
+	}
+	if err == nil {
+		a.log.Info("pod detached", "namespace", pod.PodNamespace, "pod", pod.PodName, "container", pod.ContainerID, "link", pod.Link)
+	}
+	return err
+}
+
+func (a *agent) podCheck(ctx context.Context, pod server.Attachment) (err error) {
+	for _, h := range a.hooks {
+		if h.PodCheck != nil {
+			err = errors.Join(err, h.PodCheck(ctx, pod))
+		}
+	}
+	return err
+}

@@ -1,0 +1,328 @@
+package agent
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"flag"
+	"fmt"
+	"io/fs"
+	"net/netip"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/cnikit/cnikit/cni/bridge"
+	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/cni/portmap"
+	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/agent/internal/cli"
+	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
+	"github.com/cnikit/cnikit/overlay/agent/internal/gc"
+	"github.com/cnikit/cnikit/overlay/agent/internal/host"
+	"github.com/cnikit/cnikit/overlay/agent/internal/web"
+	"github.com/cnikit/cnikit/overlay/filter"
+)
+
+func uninstallCommand(o *options) cli.Command {
+	return cli.Command{
+		Name: "uninstall", Usage: "[flags]",
+		About: "undo run and install on this host",
+		Text: `
+Removes, in this order, the conflist, the tunnel with its routes and rules, the bridge, the status
+file, the host ports of pods that ended without a DEL, the stored topology, and the plugins. It
+prints a line for each file and interface. Our loopback stays if the node has another network.
+It can be repeated.
+End the agent first: as long as one of the network runs on this host, nothing is removed.
+
+The conflist is ours when it has the name of -network, whatever else is in it; tunnel and bridge
+when they have our mark; a plugin when it is recorded, and it is removed if it is
+unchanged. The files of -status-file and -cache-file are taken for ours.
+
+As long as pods are attached, nothing is removed: a runtime needs conflist and plugins to
+delete them. When one is attached while the conflist is removed, that is put back. Nor is
+anything removed when conflist or bridge belong to another program, unless an empty flag
+leaves them out. After any other error, everything that does not depend on it is removed;
+the plugins go only when all the rest is gone.`,
+		Flags: o.uninstallFlags,
+		Run: func(ctx context.Context, f *cli.Flags) error {
+			if err := o.configure(ctx, f, o.validateUninstall, host.CheckPrivileges); err != nil {
+				return err
+			}
+			defer o.closeBackend()
+			return removal{options: o}.run(ctx)
+		},
+	}
+}
+
+func (o *options) uninstallFlags(f *cli.Flags) {
+	f.Group(ownTitle, o.nameFlags, o.cacheFlag, o.socketFlag, func(f *flag.FlagSet) {
+		e := &o.Executables
+		f.StringVar(&e.Dir, "bin-dir", cmp.Or(e.Dir, host.DefaultBinDir), "`directory` with the installed plugins; empty: leave them there")
+		f.StringVar(&o.StatusFile, "status-file", o.StatusFile, "`file` that the agent kept; empty: none")
+		f.StringVar(&o.DataDir, "data-dir", o.DataDir, "`directory` of the address leases, which stay")
+		f.Lookup("bridge").Usage += "; empty: leave it, for one that another plugin made"
+		f.Lookup("conflist").Usage += "; empty: leave it"
+	})
+	for _, feature := range o.Features {
+		f.Group(cmp.Or(feature.Title, feature.Name, ownTitle), feature.UninstallFlags)
+	}
+}
+
+func (o *options) validateUninstall() error {
+	if o.Conflist.Name != "" {
+		if err := o.files.ValidateName(); err != nil {
+			return err
+		}
+	}
+	return firstError(o.validateStatus, o.validateExecutables, o.files.ValidateBridge, o.validateCache)
+}
+
+// A removal is the work of the command uninstall.
+type removal struct {
+	*options
+	subnets []netip.Prefix // of the conflist
+}
+
+// run prints the removed things, also after an error.
+func (r removal) run(ctx context.Context) error {
+	unlock, err := host.TryLock(r.Network)
+	if err != nil {
+		return fmt.Errorf("nothing is removed: %w", err)
+	}
+	defer unlock()
+	if err := r.files.PutBack(); err != nil {
+		return fmt.Errorf("nothing is removed: %w", err)
+	}
+	r.subnets = conflist.Subnets(r.files.Own())
+	if err := r.obstacles(); err != nil {
+		return fmt.Errorf("nothing is removed: %w", err)
+	}
+	before := r.inventory()
+	err = r.remove(ctx)
+	after := r.inventory()
+	for _, thing := range before {
+		if !slices.Contains(after, thing) {
+			fmt.Fprintln(r.stdout, "removed", thing)
+		}
+	}
+	return err
+}
+
+// remove removes the conflist first, so that new pods do not come, and checks for late pods before it removes anything
+// else. The steps in one call of errors.Join do not depend on each other.
+func (r removal) remove(ctx context.Context) error {
+	aside, err := r.files.SetAside()
+	if aside {
+		err = r.awaitPods(ctx)
+	}
+	if err != nil {
+		return fmt.Errorf("nothing is removed: %w", errors.Join(err, r.files.PutBack()))
+	}
+	err = r.removeBackend(ctx)
+	bridgeErr := r.removeBridge(ctx)
+	err = errors.Join(err, bridgeErr, host.RemoveFile(ctx, r.StatusFile), web.RemoveDeadSocket(r.socket))
+	if late := r.latePods(ctx); late != nil {
+		return errors.Join(err, late, r.files.PutBack())
+	}
+	err = errors.Join(err, r.removeRules(ctx, bridgeErr == nil), os.RemoveAll(gc.Dir(r.DataDir)))
+	for _, feature := range r.Features {
+		if feature.Uninstall != nil {
+			err = errors.Join(err, feature.Uninstall(ctx, r.Config))
+		}
+	}
+	err = errors.Join(err, r.removeRemoteDir(), r.files.RemoveLoopback(ctx), r.files.Remove(ctx))
+	if r.cache.Path != "" {
+		err = errors.Join(err, overlay.RemoveCache(r.cache.Path))
+	}
+	switch {
+	case r.Executables.Dir == "":
+		return err
+	case err != nil:
+		return fmt.Errorf("%w\nthe plugins in %s stay until the rest is gone", err, r.Executables.Dir)
+	}
+	return r.files.RemoveExecutables(ctx)
+}
+
+func (r removal) removeBackend(ctx context.Context) error {
+	c := r.filterConfig()
+	c.SkipSources = true // the agent may have run with an open tunnel
+	backend, err := filter.New(r.Backend, c)
+	if err != nil {
+		return err
+	}
+	return backend.Cleanup(ctx)
+}
+
+// removeBridge leaves the check of the bridge's owner to the plugin.
+func (r removal) removeBridge(ctx context.Context) error {
+	if r.Conflist.Bridge == "" {
+		return nil
+	}
+	return bridge.Cleanup(ctx, r.Conflist.Bridge)
+}
+
+// removeRules removes the rules of pods that have ended without a DEL, and the tables that no other network uses. The table of host
+// ports stays with the bridge, whose ports it keeps away from 127.0.0.1.
+func (r removal) removeRules(ctx context.Context, bridgeGone bool) error {
+	if !host.IsPlain(r.Network) { // no plugin accepts the name, and the path would be another directory
+		return nil
+	}
+	keeper, err := r.newRulesKeeper()
+	if err != nil {
+		return err
+	}
+	if err := keeper.Cleanup(ctx); err != nil || !bridgeGone {
+		return err
+	}
+	if err := portmap.Cleanup(); !errors.Is(err, portmap.ErrInUse) {
+		return err
+	}
+	return nil
+}
+
+// removeRemoteDir removes socket, lock, queue and records. The link to pins that have stayed remains for the next attempt.
+func (r removal) removeRemoteDir() error {
+	if !host.IsPlain(r.Network) { // the path would be another directory
+		return nil
+	}
+	dir := conflist.RemoteDir(r.DataDir, r.Network)
+	entries, err := os.ReadDir(dir)
+	if errors.Is(err, fs.ErrNotExist) {
+		err = nil
+	}
+	for _, e := range entries {
+		if path := filepath.Join(dir, e.Name()); path != conflist.PinsLink(r.DataDir, r.Network) {
+			err = errors.Join(err, os.RemoveAll(path))
+		}
+	}
+	_ = os.Remove(dir)               // unless it has the link
+	_ = os.Remove(filepath.Dir(dir)) // unless it has other networks
+	return err
+}
+
+// An ADD that has read the conflist makes its interface within lateADD after it gets the lock of
+// the host: before that it only gets addresses.
+const (
+	lateADD      = 2 * time.Second
+	lookInterval = 50 * time.Millisecond
+)
+
+// awaitPods returns an error as soon as there are pods, and nil if none appears within lateADD. The
+// time in which it waits for the lock does not count, because an ADD may wait as well.
+func (r removal) awaitPods(ctx context.Context) error {
+	for left := lateADD; ; left -= lookInterval {
+		if err := r.latePods(ctx); err != nil || left <= 0 {
+			return err
+		}
+		select {
+		case <-ctx.Done():
+			return ctx.Err()
+		case <-time.After(lookInterval):
+		}
+	}
+}
+
+// latePods returns an error if there are pods. An ADD holds the lock of the host while it makes an
+// interface.
+func (r removal) latePods(ctx context.Context) error {
+	ns, release, err := host.LockLinks(ctx)
+	if err != nil {
+		return err
+	}
+	defer release()
+	links, err := ns.Links()
+	if err != nil {
+		return err
+	}
+	if err := r.podsLeft(links); err != nil {
+		return fmt.Errorf("pods came meanwhile, so the conflist stays: %w", err)
+	}
+	return nil
+}
+
+// obstacles returns the reasons why uninstall cannot start. If there are pods, it returns only this
+// reason, because the advice for the bridge is valid only without pods.
+func (r removal) obstacles() error {
+	links, err := host.Links()
+	if err != nil {
+		return err
+	}
+	return cmp.Or(r.podsLeft(links), errors.Join(r.foreignBridge(links), r.conflistLeft()))
+}
+
+// podsLeft returns an error if the host has interfaces of the network's pods: the ports of its bridge, the links with
+// its mark, and other links to addresses in its subnets.
+func (r removal) podsLeft(links []netif.Link) error {
+	bridge := slices.IndexFunc(links, func(l netif.Link) bool { return l.Name == r.Conflist.Bridge && l.Kind == "bridge" })
+	var left []string
+	for _, link := range links {
+		if _, marked := host.Owner(r.Network, link); marked || bridge >= 0 && link.Master == links[bridge].Index {
+			left = append(left, link.Name)
+		}
+	}
+	if link := host.UnmarkedPod(links, r.subnets); link != "" {
+		left = append(left, link)
+	}
+	if len(left) == 0 {
+		return nil
+	}
+	const few = 3
+	return fmt.Errorf("%d interfaces of pods of network %q are attached, such as %s; delete the pods and try again",
+		len(left), r.Network, strings.Join(left[:min(len(left), few)], ", "))
+}
+
+// foreignBridge returns an error if the plugin did not make the bridge.
+func (r removal) foreignBridge(links []netif.Link) error {
+	for _, link := range links {
+		switch {
+		case link.Name != r.Conflist.Bridge:
+		case link.Kind != "bridge":
+			return fmt.Errorf("%s is a %s, not a bridge; -bridge= leaves it alone", link.Name, link.Kind)
+		case !strings.HasPrefix(link.Alias, bridge.Mark):
+			return fmt.Errorf("the bridge %s was made by something else; -bridge= leaves it alone, and ip link delete %s removes it", link.Name, link.Name)
+		}
+	}
+	return nil
+}
+
+func (r removal) conflistLeft() error {
+	if r.Conflist.Name == "" {
+		return nil
+	}
+	if err := r.files.Foreign(); err != nil {
+		return fmt.Errorf("%w; -conflist= leaves it alone, and -network names another network", err)
+	}
+	return nil
+}
+
+// inventory lists the present things that uninstall may remove, and similar things.
+func (r removal) inventory() []string {
+	var found []string
+	file := func(kind, path string) {
+		if _, err := os.Lstat(path); path != "" && err == nil {
+			found = append(found, kind+" "+path)
+		}
+	}
+	if r.Conflist.Name != "" {
+		file("conflist", r.files.Path())
+	}
+	facts, _ := overlay.Describe(r.Backend)
+	links, _ := host.Links() // after an error, the list is without interfaces
+	for _, link := range links {
+		if link.Name == r.Conflist.Bridge || link.Name == facts.Device || link.Kind != "" && link.Kind == facts.DeviceKind {
+			found = append(found, "interface "+link.Name)
+		}
+	}
+	file("status file", r.StatusFile)
+	file("stored topology", r.cache.Path)
+	names, _ := os.ReadDir(r.Executables.Dir) // after an error, the list has no plugins
+	for _, name := range names {
+		if !strings.HasPrefix(name.Name(), ".") { // a hidden file is a record, not a plugin
+			file("plugin", filepath.Join(r.Executables.Dir, name.Name()))
+		}
+	}
+	return found
+}
