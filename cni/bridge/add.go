@@ -96,11 +96,7 @@ func (a *attachment) complete(ctx context.Context) error {
 		return err
 	}
 	if a.c.gateway() {
-		names := []string{a.c.gatewayName()}
-		if a.c.TunnelDevice != "" {
-			names = append(names, a.c.TunnelDevice)
-		}
-		if err := a.Forward(ctx, names...); err != nil {
+		if err := a.Forward(ctx, a.c.gatewayName()); err != nil {
 			return err
 		}
 	}

@@ -53,7 +53,7 @@ func (a *attachment) joinReady(ctx context.Context) (joined bool, err error) {
 	a.bridge, a.gateway = a.Node.On(bridge), a.Node.On(bridge)
 	if a.isGateway() {
 		has, err := pair.GatewaysOf(a.bridge, a.Layout.Gateways())
-		if err != nil || !sameAddresses(has, a.Layout.Gateways()) {
+		if err != nil || !sameAddresses(has, a.Layout.GatewaysBeside(has)) {
 			return false, err
 		}
 		if missing, err := missingRoutes(a.bridge, a.Layout); err != nil || len(missing) > 0 {
@@ -208,7 +208,7 @@ func (a *attachment) setGateways(bridge netif.Link) (err error) {
 			return err
 		}
 	}
-	change, err := a.gateway.SetGateways(a.Layout.Gateways(), a.c.ForceAddress)
+	change, err := a.addGateways(bridge)
 	if err != nil {
 		return explainAddress(a.c, err)
 	}

@@ -31,7 +31,8 @@ type Config struct {
 	IsDefaultGateway bool `json:"isDefaultGateway"`
 
 	// ForceAddress lets the plugin remove addresses from the bridge that cannot stay
-	// beside the gateway addresses. Without it they are an error. The kernel removes the
+	// beside the gateway addresses; the gateways of other ranges of the same range set can
+	// stay. Without it they are an error. The kernel removes the
 	// routes that depend on such an address with it: those through a gateway of its
 	// subnet, and those with it as source. An ADD that fails later puts the address back,
 	// but neither these routes nor the address's label, lifetime or peer. Use it for
@@ -124,7 +125,7 @@ func (c Config) Validate() error {
 	}
 	for _, check := range []func() error{
 		func() error { return pair.CheckMTU(c.MTU, "leave it out to use the MTU of the bridge") },
-		c.validateReady, c.IPAM.validate, func() error { return pair.CheckBackend(c.IPMasqBackend) },
+		c.shared().ValidateReady, c.IPAM.validate, func() error { return pair.CheckBackend(c.IPMasqBackend) },
 		func() error { return pair.CheckRulesDir(c.RulesDir) },
 		func() error { return pair.CheckLink(c.Link) }, c.validateVLANs, c.validateModes,
 	} {
@@ -151,6 +152,7 @@ func (c Config) shared() pair.Config {
 	return pair.Config{
 		Mark: pair.Bridge, IPAM: c.IPAM.Type, Notify: c.Notify, DNS: c.DNS, MTU: c.MTU, Masquerade: c.IPMasq && c.IPAM.Type != "", CheckSource: c.MACSpoofCheck, Probe: c.EnableDAD,
 		Gateway: c.gateway(), DefaultRoute: c.IsDefaultGateway, Link: c.Link, Bridge: c.bridge(), VLAN: c.VLAN, RulesDir: c.RulesDir,
+		ReadyFile: c.ReadyFile, TunnelDevice: c.TunnelDevice,
 	}
 }
 

@@ -10,6 +10,24 @@ import (
 	"github.com/cnikit/cnikit/cni/netif"
 )
 
+// addGateways adds the gateways of the container beside the gateways of the other ranges of its range sets.
+func (a *attachment) addGateways(bridge netif.Link) (netif.AddressChange, error) {
+	has, err := pair.GatewaysOf(a.gateway, a.Layout.Gateways())
+	if err != nil {
+		return netif.AddressChange{}, err
+	}
+	wanted := a.Layout.GatewaysBeside(has)
+	change, err := a.gateway.SetGateways(wanted, a.c.ForceAddress)
+	var conflict *netif.AddressConflict
+	missing := slices.ContainsFunc(wanted, func(p netip.Prefix) bool { return !slices.Contains(has, p) })
+	if errors.As(err, &conflict) && !missing && ownBridge(bridge) {
+		// A range was removed, or an agent has added one before the runtime has read the new configuration.
+		a.Log.Warn("the bridge has an address of a range that is not configured", "address", conflict.Has)
+		return netif.AddressChange{}, nil
+	}
+	return change, err
+}
+
 // subnetRoutes returns the node's routes to the subnets with a link-local gateway. The kernel derives the routes to the other
 // subnets from their gateway addresses.
 func subnetRoutes(l pair.Layout) (routes []netif.Route) {

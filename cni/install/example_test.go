@@ -77,7 +77,11 @@ func ExampleTemplate() {
 		"plugins": [{
 			"type": "bridge", "bridge": {{json .Bridge}}, "mtu": {{.MTU}}, "isDefaultGateway": true,
 			"ipam": {"type": "host-local", "ranges": [
-				{{- range $i, $s := .Subnets}}{{if $i}},{{end}}[{"subnet": {{json .Prefix}}, "gateway": {{json .FirstGateway}}}]{{end -}}
+				{{- range $i, $set := .RangeSets}}{{if $i}},{{end}}[
+					{{- range $j, $s := $set}}{{if $j}},{{end}}
+					{"subnet": {{json .Prefix}}, "gateway": {{json .FirstGateway}}}
+					{{- end}}]
+				{{- end -}}
 			]}
 		}]
 	}`)

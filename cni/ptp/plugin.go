@@ -44,6 +44,14 @@ type Config struct {
 
 	// DNS replaces the DNS settings of the IPAM plugin in the result.
 	DNS cni.DNS `json:"dns"`
+
+	// ReadyFile is the file below /run in which the node agent reports whether the node is ready, as in package bridge.
+	// Only STATUS reads it. Default: none.
+	ReadyFile string `json:"readyFile"`
+
+	// TunnelDevice is the interface of the node through which containers reach other nodes. Only STATUS checks it: it
+	// must exist and be up. Default: none.
+	TunnelDevice string `json:"tunnelDevice"`
 }
 
 // Validate reports the first value that the plugin refuses, as a [*cni.FieldError].
@@ -61,13 +69,16 @@ func (c Config) Validate() error {
 	if err := pair.CheckRulesDir(c.RulesDir); err != nil {
 		return err
 	}
+	if err := c.shared().ValidateReady(); err != nil {
+		return err
+	}
 	return pair.CheckBackend(c.IPMasqBackend)
 }
 
 func (c Config) shared() pair.Config {
 	return pair.Config{
 		Mark: pair.PTP, IPAM: c.IPAM.Type, Notify: c.Notify, DNS: c.DNS, MTU: c.MTU, Link: c.Link, Gateway: true, OffLink: true,
-		Masquerade: c.IPMasq, RulesDir: c.RulesDir,
+		Masquerade: c.IPMasq, RulesDir: c.RulesDir, ReadyFile: c.ReadyFile, TunnelDevice: c.TunnelDevice,
 	}
 }
 
@@ -81,7 +92,7 @@ func Plugin() cni.Plugin[Config] {
 		Add:     add,
 		Del:     with(func(ctx context.Context, a *pair.Attachment, _ *request) error { return a.Del(ctx, isRouted) }),
 		Check:   check,
-		Status:  with(func(ctx context.Context, a *pair.Attachment, _ *request) error { return a.Status(ctx) }),
+		Status:  with(status),
 		GC:      with(func(ctx context.Context, a *pair.Attachment, r *request) error { return a.GC(ctx, r.Valid) }),
 		Timeout: timeout,
 	}
@@ -99,6 +110,13 @@ func with(fn func(context.Context, *pair.Attachment, *request) error) func(conte
 		defer a.Close()
 		return fn(ctx, a, r)
 	}
+}
+
+func status(ctx context.Context, a *pair.Attachment, _ *request) error {
+	if err := a.CheckReady(); err != nil {
+		return cni.Errorf(cni.CodeNotAvailable, "%w", err)
+	}
+	return a.Status(ctx)
 }
 
 // isRouted reports whether an interface of the node is not a port of a bridge.
@@ -131,8 +149,8 @@ func connect(ctx context.Context, a *pair.Attachment) error {
 		a.Configure,
 		func() error { return a.Forward(ctx, a.HostName()) },
 		func() error { return a.AddRules(ctx) },
-		func() error { return a.SwitchOn(ctx) },
-		func() error { return a.Host.AddRoutes(routesTo(own)...) },
+		func() error { return a.Introduce(ctx) },
+		func() error { return switchOn(ctx, a, own) },
 		func() error { return a.Host.WaitRunning(ctx) },
 		func() error { return a.Host.WaitAnswering(ctx, pair.Hosts(gateways)...) },
 		func() error { return a.WaitReachable(ctx) },
@@ -142,6 +160,19 @@ func connect(ctx context.Context, a *pair.Attachment) error {
 		}
 	}
 	return nil
+}
+
+// switchOn holds the node's lock, because package cni/repair takes a link that is on without its routes for damaged.
+func switchOn(ctx context.Context, a *pair.Attachment, own []netip.Prefix) error {
+	unlock, err := a.Node.RLock(ctx)
+	if err != nil {
+		return err
+	}
+	defer unlock()
+	if err := a.Host.SetUp(); err != nil {
+		return err
+	}
+	return a.Host.AddRoutes(routesTo(own)...)
 }
 
 // alone returns the addresses without their subnets, without duplicates.

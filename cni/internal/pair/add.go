@@ -106,8 +106,8 @@ func explainRoute(err error) error {
 }
 
 // Forward enables forwarding for the container's packets and their answers. The packets arrive through the
-// interfaces of these names.
-func (a *Attachment) Forward(ctx context.Context, names ...string) error {
+// interface of this name, and the tunnel device.
+func (a *Attachment) Forward(ctx context.Context, name string) error {
 	gateways := a.Layout.Gateways()
 	if err := a.Node.EnableForwarding(ctx, gateways...); err != nil {
 		return err
@@ -115,7 +115,10 @@ func (a *Attachment) Forward(ctx context.Context, names ...string) error {
 	if !slices.ContainsFunc(gateways, func(gateway netip.Prefix) bool { return gateway.Addr().Is4() }) {
 		return nil
 	}
-	return a.Node.ForwardFrom(names...)
+	if a.TunnelDevice == "" {
+		return a.Node.ForwardFrom(name)
+	}
+	return a.Node.ForwardFrom(name, a.TunnelDevice)
 }
 
 // WaitReachable waits until the container's interface passes packets and answers for its addresses. Both

@@ -20,6 +20,8 @@ type Layout struct {
 	Routes []cni.Route // of the result
 	DNS    cni.DNS
 
+	Siblings []Sibling // only during an ADD
+
 	offLink bool
 }
 
@@ -44,6 +46,10 @@ func (c Config) arrange(allocated *cni.Result) (Layout, error) {
 	}
 	if c.DefaultRoute {
 		l.addDefaultRoutes()
+	}
+	l.Siblings = siblingsOf(c.raw, l.IPs)
+	if c.Gateway {
+		l.routeSiblings()
 	}
 	return l, nil
 }
@@ -113,9 +119,11 @@ func (l *Layout) Addresses() []netip.Prefix {
 func LinkLocal(gateway netip.Addr) bool { return gateway.Is6() && gateway.IsLinkLocalUnicast() }
 
 // Gateways returns the gateway addresses, with the lengths of their subnets.
-func (l *Layout) Gateways() []netip.Prefix {
+func (l *Layout) Gateways() []netip.Prefix { return gatewaysOf(l.IPs) }
+
+func gatewaysOf(ips []cni.IP) []netip.Prefix {
 	var gateways []netip.Prefix
-	for _, ip := range l.IPs {
+	for _, ip := range ips {
 		switch {
 		case LinkLocal(ip.Gateway):
 			gateways = append(gateways, netip.PrefixFrom(ip.Gateway, 64))

@@ -36,8 +36,16 @@ func (n notifier) run(ctx context.Context, command func(*cni.Delegate, context.C
 // SwitchOn switches the node's end on, after the plugin of the key "notify" has accepted the
 // attachment: the hooks and rules of that plugin apply to the first packet.
 func (a *Attachment) SwitchOn(ctx context.Context) error {
+	if err := a.Introduce(ctx); err != nil {
+		return err
+	}
+	return a.Host.SetUp()
+}
+
+// Introduce is the part of [Attachment.SwitchOn] before the node's end is switched on.
+func (a *Attachment) Introduce(ctx context.Context) error {
 	if a.notify == nil {
-		return a.Host.SetUp()
+		return nil
 	}
 	result, err := a.Result(a.Host)
 	if err != nil {
@@ -48,5 +56,5 @@ func (a *Attachment) SwitchOn(ctx context.Context) error {
 	}
 	// This step runs before the DEL of the plugin, so its rules apply to the last packet, too.
 	a.Undo("cut the link", func(_ context.Context, node *netif.Namespace) error { return node.DeleteLink(a.HostName()) })
-	return a.Host.SetUp()
+	return nil
 }

@@ -41,6 +41,10 @@ type Config struct {
 	DefaultRoute bool // through the gateway, for the families without one
 	OffLink      bool // other hosts of the subnets are reached through the gateway
 	Probe        bool // look for duplicate addresses
+
+	ReadyFile, TunnelDevice string // for STATUS; empty: none
+
+	raw []byte // the whole configuration
 }
 
 // Attachment is one attachment during a command.
@@ -71,6 +75,7 @@ func For[C any](r *cni.Request[C], c Config) (*Attachment, error) {
 	if err != nil {
 		return nil, err
 	}
+	c.raw = r.RawConfig
 	a := &Attachment{
 		Config: c, Node: node, netns: &r.NetNS, prev: r.PrevResult, Log: r.Log, undo: r.Undo, notify: newNotifier(r, c.Notify),
 		Owner: netif.Owner{Plugin: c.Mark, Network: r.Network, ContainerID: r.ContainerID, IfName: r.IfName},

@@ -81,6 +81,9 @@ func (a *Attachment) AddRules(ctx context.Context) error {
 			return err
 		}
 	}
+	if err := a.spareSiblings(); err != nil {
+		return err
+	}
 	if a.CheckSource {
 		if err := a.rules.SourceMACs.Add(owner, a.HostName(), a.MAC); err != nil {
 			return err
