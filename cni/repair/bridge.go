@@ -25,7 +25,7 @@ type bridgeState struct {
 	linkLocal bool // has an IPv6 link-local address, or needs none
 	gateways  []netip.Prefix
 	locals    []netip.Addr       // observed: its IPv6 link-local addresses
-	subnets   []netip.Prefix     // to which it has routes; desired: those with a link-local gateway, for which the kernel makes none
+	subnets   []netip.Prefix     // to which it has routes
 	wanted    bool               // the state is desired, not observed
 	absent    bool               // observed: the interface does not exist
 	foreign   bool               // observed: another program made it
@@ -117,7 +117,7 @@ func (s bridgeStore) look(host *netif.Namespace) (bridgeState, error) {
 	if err != nil {
 		return bridgeState{}, err
 	}
-	if state.locals, state.subnets, err = s.lookIPv6(host); err != nil {
+	if state.locals, state.subnets, err = s.lookLink(host); err != nil {
 		return bridgeState{}, err
 	}
 	state.gateways, state.linkLocal = gateways, len(state.locals) > 0 || !slices.ContainsFunc(gateways, isIPv6)
@@ -126,8 +126,8 @@ func (s bridgeStore) look(host *netif.Namespace) (bridgeState, error) {
 	return state, err
 }
 
-// lookIPv6 returns the link-local addresses of the bridge and the subnets to which it has routes.
-func (s bridgeStore) lookIPv6(host *netif.Namespace) (locals []netip.Addr, subnets []netip.Prefix, err error) {
+// lookLink returns the link-local addresses of the bridge and the subnets to which it has routes.
+func (s bridgeStore) lookLink(host *netif.Namespace) (locals []netip.Addr, subnets []netip.Prefix, err error) {
 	link, err := host.Interface(s.name)
 	if err != nil {
 		return nil, nil, err
@@ -137,7 +137,7 @@ func (s bridgeStore) lookIPv6(host *netif.Namespace) (locals []netip.Addr, subne
 	}
 	routes, err := link.Routes()
 	for _, r := range routes {
-		if isIPv6(r.Dst) && !r.Via.IsValid() {
+		if !r.Via.IsValid() {
 			subnets = append(subnets, r.Dst)
 		}
 	}
@@ -177,31 +177,46 @@ func (s bridgeStore) Apply(ctx context.Context, _ string, want bridgeState, _ *b
 			return err
 		}
 	}
-	_, err = host.SetGateways(s.name, want.gateways, false)
-	for _, subnet := range without(want.subnets, has.subnets) {
-		err = errors.Join(err, host.AddRoutesBeside(s.name, netif.Route{Dst: subnet}))
-	}
+	err = s.restoreGateways(host, want)
 	if want.forwards && !has.forwards {
 		_, e := host.SetSetting(s.name, forwardingSetting, "1")
 		err = errors.Join(err, e)
 	}
-	return errors.Join(err, s.restoreLinkLocal(host, want), s.connect(ctx, host, want, has.cutOff))
+	return errors.Join(err, restoreLinkLocal(host, s.name, want.gateways), s.connect(ctx, host, want, has.cutOff))
 }
 
-func (s bridgeStore) restoreLinkLocal(host *netif.Namespace, want bridgeState) error {
-	if !slices.ContainsFunc(want.gateways, isIPv6) {
-		return nil
+// restoreGateways adds the gateways, then the routes that the kernel has not derived from them: to a subnet with a
+// link-local gateway, and after "ip route flush".
+func (s bridgeStore) restoreGateways(host *netif.Namespace, want bridgeState) error {
+	if _, err := host.SetGateways(s.name, want.gateways, false); err != nil {
+		return err
 	}
-	link, err := host.Link(s.name)
+	_, routed, err := s.lookLink(host)
 	if err != nil {
 		return err
 	}
-	if addr, err := host.LinkLocal(s.name); err != nil || addr.IsValid() || len(link.MAC) != 6 {
+	var routes []netif.Route
+	for _, subnet := range without(want.subnets, routed) {
+		routes = append(routes, netif.Route{Dst: subnet})
+	}
+	return host.AddRoutesBeside(s.name, routes...)
+}
+
+// restoreLinkLocal gives an interface with an IPv6 gateway a link-local address, which neighbour discovery needs.
+func restoreLinkLocal(host *netif.Namespace, name string, gateways []netip.Prefix) error {
+	if !slices.ContainsFunc(gateways, isIPv6) {
+		return nil
+	}
+	link, err := host.Link(name)
+	if err != nil {
+		return err
+	}
+	if addr, err := host.LinkLocal(name); err != nil || addr.IsValid() || len(link.MAC) != 6 {
 		return err
 	}
 	mac := link.MAC // RFC 4291, appendix A
 	addr := netip.AddrFrom16([16]byte{0: 0xfe, 1: 0x80, 8: mac[0] ^ 2, 9: mac[1], 10: mac[2], 11: 0xff, 12: 0xfe, 13: mac[3], 14: mac[4], 15: mac[5]})
-	return host.AddAddresses(s.name, netip.PrefixFrom(addr, 64))
+	return host.AddAddresses(name, netip.PrefixFrom(addr, 64))
 }
 
 // connect adds interfaces of pods to the bridge again.
@@ -240,6 +255,7 @@ func (s bridgeStore) warnings(host *netif.Namespace, want bridgeState) []string 
 	if err != nil || !has.foreign || has.settingUp || len(ports)+len(has.cutOff) == 0 {
 		return nil
 	}
+	want = want.inUse(host, ports)
 	var lacks []string
 	if !has.up {
 		lacks = append(lacks, "is down")
@@ -247,7 +263,7 @@ func (s bridgeStore) warnings(host *netif.Namespace, want bridgeState) []string 
 	if missing := want.missing(has); len(missing) > 0 {
 		lacks = append(lacks, fmt.Sprintf("lacks the gateway addresses %v", missing))
 	}
-	if missing := without(want.subnets, has.subnets); len(missing) > 0 {
+	if missing := want.lostRoutes(has); len(missing) > 0 {
 		lacks = append(lacks, fmt.Sprintf("lacks the routes to %v", missing))
 	}
 	if !has.linkLocal {
@@ -263,6 +279,34 @@ func (s bridgeStore) warnings(host *netif.Namespace, want bridgeState) []string 
 		return nil
 	}
 	return []string{fmt.Sprintf("%s: %s, so that pods are cut off; it was made by another plugin, so mend it by ip(8) and sysctl(8), or attach a pod", s.name, strings.Join(lacks, " and "))}
+}
+
+// lostRoutes returns the subnets without a route, unless the state of the bridge or of their gateway is the reason.
+func (s bridgeState) lostRoutes(observed bridgeState) []netip.Prefix {
+	return slices.DeleteFunc(without(s.subnets, observed.subnets), func(subnet netip.Prefix) bool {
+		i := slices.IndexFunc(s.gateways, subnet.Overlaps)
+		return i >= 0 && (!observed.up || !slices.Contains(observed.gateways, s.gateways[i]))
+	})
+}
+
+// inUse returns the state without the unused subnets of a family that has several: the plugin adds a gateway with the
+// first pod of its subnet.
+func (s bridgeState) inUse(host *netif.Namespace, ports []netif.Link) bridgeState {
+	unused := slices.DeleteFunc(slices.Clone(s.subnets), func(p netip.Prefix) bool {
+		return !slices.ContainsFunc(s.subnets, func(q netip.Prefix) bool { return q != p && isIPv6(q) == isIPv6(p) })
+	})
+	for _, port := range ports {
+		if len(unused) == 0 {
+			break
+		}
+		addrs, _ := host.PeerAddresses(port.Name) // the pod may have been deleted
+		unused = slices.DeleteFunc(unused, func(p netip.Prefix) bool { return slices.ContainsFunc(addrs, p.Contains) })
+	}
+	s.subnets = without(s.subnets, unused)
+	s.gateways = slices.DeleteFunc(slices.Clone(s.gateways), func(gateway netip.Prefix) bool {
+		return slices.Contains(unused, gateway.Masked())
+	})
+	return s
 }
 
 // bridgeMark is the beginning of the alias of a bridge that the plugin made, see package

@@ -9,6 +9,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni/bridge"
 	"github.com/cnikit/cnikit/cni/install"
+	"github.com/cnikit/cnikit/cni/internal/pair"
 	"github.com/cnikit/cnikit/cni/netif"
 	ipamplugin "github.com/cnikit/cnikit/ipam/plugin"
 )
@@ -18,7 +19,8 @@ import (
 type plugin struct {
 	bridge.Config
 	kind   string // the key "type"
-	ranges []ipamplugin.Range
+	ipam   ipamplugin.Config
+	ranges []ipamplugin.Range // empty if the conflist does not have all of them
 }
 
 // pluginsOf returns the plugins of a conflist, or the only plugin of a configuration. It ignores a key of another form,
@@ -33,17 +35,46 @@ func pluginsOf(conflist []byte) (all []plugin) {
 		var p plugin
 		var common struct {
 			ipamplugin.Config
-			Type string
+			Type         string
+			Capabilities struct{ IPRanges bool }
 		}
 		_ = json.Unmarshal(text, &p.Config)
 		_ = json.Unmarshal(text, &common)
-		p.kind, p.ranges = common.Type, append(slices.Concat(common.IPAM.Ranges...), common.IPAM.Range)
+		p.kind, p.ipam = common.Type, common.Config
+		if !common.Capabilities.IPRanges {
+			p.ranges = append(slices.Concat(common.IPAM.Ranges...), common.IPAM.Range)
+		}
 		if strings.HasSuffix(p.kind, "bridge") {
 			p.Bridge = cmp.Or(p.Bridge, "cni0")
 		}
 		all = append(all, p)
 	}
 	return all
+}
+
+// attacher returns the plugin that makes the interfaces of pods.
+func attacher(plugins []plugin, bridge string) plugin {
+	i := slices.IndexFunc(plugins, func(p plugin) bool { return bridge != "" && p.Bridge == bridge })
+	if i < 0 {
+		i = slices.IndexFunc(plugins, func(p plugin) bool { return p.IPAM.Type != "" })
+	}
+	return plugins[max(i, 0)]
+}
+
+// subnets returns the subnets of the ranges.
+func (p plugin) subnets() (all []netip.Prefix) {
+	for _, r := range p.ranges {
+		if subnet, err := netip.ParsePrefix(r.Subnet); err == nil {
+			all = append(all, subnet.Masked())
+		}
+	}
+	return all
+}
+
+// omits reports whether the plugin has ranges, but none in a Pod CIDR: a template may use only the first of a family.
+func (p plugin) omits(podCIDR netip.Prefix) bool {
+	subnets := p.subnets()
+	return len(subnets) > 0 && !slices.ContainsFunc(subnets, podCIDR.Overlaps)
 }
 
 // gateway returns the gateway of a subnet.
@@ -78,10 +109,14 @@ func wantedBridge(plugins []plugin, name string, podCIDRs []netip.Prefix) bridge
 			continue
 		}
 		for _, cidr := range podCIDRs {
-			gateway, bits := p.gateway(cidr), cidr.Bits()
-			if gateway.Is6() && gateway.IsLinkLocalUnicast() {
-				bits, want.subnets = 64, append(want.subnets, cidr)
+			if p.omits(cidr) {
+				continue
 			}
+			gateway, bits := p.gateway(cidr), cidr.Bits()
+			if pair.LinkLocal(gateway) {
+				bits = 64
+			}
+			want.subnets = append(want.subnets, cidr)
 			want.gateways = append(want.gateways, netip.PrefixFrom(gateway, bits))
 			want.forwards = want.forwards || cidr.Addr().Is4()
 		}

@@ -110,6 +110,11 @@ func (s gatewayStore) Apply(ctx context.Context, _ string, present []netip.Prefi
 	if len(gone) == 0 {
 		return nil
 	}
+	for _, gateway := range gone { // the kernel removes only the route that it made
+		if err := host.DeleteRoutes(s.bridge, netif.Route{Dst: gateway.Masked()}); err != nil {
+			return err
+		}
+	}
 	if err := host.RevertAddresses(s.bridge, netif.AddressChange{Added: gone}); err != nil {
 		return err
 	}
@@ -126,7 +131,10 @@ func without(all, some []netip.Prefix) []netip.Prefix {
 	return slices.DeleteFunc(slices.Clone(all), func(p netip.Prefix) bool { return slices.Contains(some, p) })
 }
 
-// lockHost opens the host's namespace and blocks ADD and DEL of the bridge plugin until release.
+// among returns the elements of all that are in some.
+func among(all, some []netip.Prefix) []netip.Prefix { return without(all, without(all, some)) }
+
+// lockHost opens the host's namespace and blocks the ADDs of the plugins until release.
 func lockHost(ctx context.Context) (host *netif.Namespace, release func(), err error) {
 	host, err = netif.Current()
 	if err != nil {

@@ -1,6 +1,7 @@
 package repair
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"net/netip"
@@ -11,6 +12,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/internal/nl"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
@@ -23,15 +25,20 @@ type Config struct {
 	Bridge  string // empty: the network does not use one
 }
 
-// A Keeper repairs the node's interfaces of one network. It works on the network namespace of the calling thread, and
+// A Keeper repairs the node's interfaces of one network. It works on the network namespace of the process, and
 // is safe for concurrent use.
 type Keeper struct {
 	config   Config
 	gateways *gateways
 	bridge   *reconcile.Table[string, bridgeState]
 	podMTU   *reconcile.Table[string, mtuRange]
+	routed   *routedPods
 
-	setting    sync.Mutex                  // keeps the targets at the same conflist
+	setting sync.Mutex                // keeps the targets at the same conflist
+	plugins []plugin                  // of the conflist
+	madeFor []netip.Prefix            // its Pod CIDRs that the node still has
+	trigger func(...reconcile.Target) // of Watch
+
 	marksPorts atomic.Bool                 // the conflist has cnikit-bridge
 	wanted     atomic.Pointer[bridgeState] // nil before the first conflist
 }
@@ -40,12 +47,13 @@ type Keeper struct {
 func NewKeeper(c Config) *Keeper {
 	k := &Keeper{config: c, gateways: newGateways(c.Bridge), bridge: newBridge(c.Bridge, c.Network)}
 	k.podMTU = newPodMTU(c.Bridge, c.Network, &k.marksPorts)
+	k.routed = newRoutedPods(c.Network)
 	return k
 }
 
 // Targets returns all targets for an engine, including [Keeper.Essential]. Their phase is 8.
 func (k *Keeper) Targets() []reconcile.Target {
-	return []reconcile.Target{k.gateways, k.bridge, k.podMTU}
+	return []reconcile.Target{k.gateways, k.bridge, k.podMTU, k.routed}
 }
 
 // Essential returns the target that removes the gateways of former Pod CIDRs from the bridge. The plugin refuses pods
@@ -54,6 +62,12 @@ func (k *Keeper) Essential() reconcile.Target { return k.gateways }
 
 // SetPodCIDRs sets the Pod CIDRs of the node for [Keeper.Essential]. trigger is [reconcile.Engine.Trigger].
 func (k *Keeper) SetPodCIDRs(podCIDRs []netip.Prefix, trigger func(...reconcile.Target)) {
+	k.setting.Lock()
+	if kept := among(k.madeFor, podCIDRs); len(kept) < len(k.madeFor) {
+		k.madeFor = kept
+		k.wantBridge() // or it restores the gateways that Essential removes
+	}
+	k.setting.Unlock()
 	k.gateways.want(podCIDRs, trigger)
 }
 
@@ -61,24 +75,59 @@ func (k *Keeper) SetPodCIDRs(podCIDRs []netip.Prefix, trigger func(...reconcile.
 // call.
 func (k *Keeper) SetConflist(conflist []byte, podCIDRs []netip.Prefix) {
 	plugins := pluginsOf(conflist)
-	want := wantedBridge(plugins, k.config.Bridge, podCIDRs)
+	main := attacher(plugins, k.config.Bridge)
 	k.setting.Lock()
 	defer k.setting.Unlock()
+	k.plugins, k.madeFor = plugins, slices.Clone(podCIDRs)
 	k.marksPorts.Store(slices.ContainsFunc(plugins, func(p plugin) bool { return p.kind == "cnikit-bridge" }))
-	k.wanted.Store(&want)
-	k.bridge.Replace(map[string]bridgeState{k.config.Bridge: want})
-	k.podMTU.Replace(map[string]mtuRange{k.config.Bridge: {least: want.mtu, most: want.mtu, wanted: true}})
+	k.wantBridge()
+	k.podMTU.Replace(map[string]mtuRange{k.mtuKey(): {least: main.MTU, most: main.MTU, wanted: true}})
+	if k.routed.want(&addressing{main, main.subnets(), k.madeFor}) && k.trigger != nil {
+		k.trigger(k.routed)
+	}
 }
 
-// Watch triggers the targets after changes of the node's interfaces, until ctx ends. trigger is
-// [reconcile.Engine.Trigger].
+func (k *Keeper) mtuKey() string { return cmp.Or(k.config.Bridge, k.config.Network) }
+
+func (k *Keeper) wantBridge() {
+	want := wantedBridge(k.plugins, k.config.Bridge, k.madeFor)
+	k.wanted.Store(&want)
+	k.bridge.Replace(map[string]bridgeState{k.config.Bridge: want})
+}
+
+// Watch triggers the targets after changes of the node's interfaces and routes. It returns nil when ctx ends. trigger
+// is [reconcile.Engine.Trigger].
 func (k *Keeper) Watch(ctx context.Context, trigger func(...reconcile.Target)) error {
-	host, err := netif.Current()
+	events, err := nl.Subscribe(nil, nl.LinkEvent, nl.AddrEvent, nl.NetconfEvent, nl.RouteEvent)
 	if err != nil {
-		return err
+		return fmt.Errorf("watch interfaces: %w", err)
 	}
-	defer host.Close()
-	return host.Watch(ctx, func() { trigger(k.Targets()...) })
+	defer func() { _ = events.Close() }()
+	k.setting.Lock()
+	k.trigger = trigger
+	k.setting.Unlock()
+	trigger(k.Targets()...)
+	for {
+		received, err := events.Receive(ctx)
+		switch {
+		case ctx.Err() != nil:
+			return nil
+		case err != nil:
+			return fmt.Errorf("watch interfaces: %w", err)
+		case slices.ContainsFunc(received, k.matters):
+			trigger(k.Targets()...)
+		}
+	}
+}
+
+// matters is false for the routes to other nodes, which change by the thousand.
+func (k *Keeper) matters(e nl.Event) bool {
+	if e.Kind != nl.RouteEvent {
+		return true
+	}
+	k.setting.Lock()
+	defer k.setting.Unlock()
+	return e.Gone && !e.OtherTable && (e.Dst.IsSingleIP() || slices.ContainsFunc(k.madeFor, e.Dst.Overlaps))
 }
 
 // Warnings returns the faults that cut off pods and that the keeper does not repair, because another program made the

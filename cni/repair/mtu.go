@@ -1,6 +1,7 @@
 package repair
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -8,13 +9,14 @@ import (
 	"strings"
 	"sync/atomic"
 
+	"github.com/cnikit/cnikit/cni/internal/pair"
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
 // newPodMTU returns the target that gives running pods the MTU of the conflist. A bridge drops a
 // packet that is too large for a port without an ICMP error, so all pods of a node must have the
-// same MTU. The only key is the name of the bridge.
+// same MTU. The only key is the name of the bridge, or of a network without one.
 func newPodMTU(bridge, network string, marked *atomic.Bool) *reconcile.Table[string, mtuRange] {
 	return reconcile.NewTable("MTU of pods", mtuStore{bridge, network, marked}, reconcile.TableOptions[string, mtuRange]{
 		Phase: phase,
@@ -48,7 +50,12 @@ var _ reconcile.Store[string, mtuRange] = mtuStore{}
 
 // Observe implements [reconcile.Store].
 func (s mtuStore) Observe(context.Context) (map[string]mtuRange, error) {
-	pods, err := s.pods()
+	host, err := netif.Current()
+	if err != nil {
+		return nil, err
+	}
+	defer host.Close()
+	pods, err := s.pods(host)
 	var has mtuRange
 	for i, pod := range pods {
 		if i == 0 {
@@ -56,25 +63,53 @@ func (s mtuStore) Observe(context.Context) (map[string]mtuRange, error) {
 		}
 		has.least, has.most = min(has.least, pod.MTU), max(has.most, pod.MTU)
 	}
-	return map[string]mtuRange{s.bridge: has}, err
+	return map[string]mtuRange{cmp.Or(s.bridge, s.network): has}, err
 }
 
-// pods returns the host's ends of the pods on the bridge. Other bridge plugins do not mark them, so
-// ports without a mark count if they have the usual name, and such a plugin made the bridge or uses it.
-func (s mtuStore) pods() (pods []netif.Link, err error) {
-	links, err := hostLinks()
-	bridge, shared := -1, false
+// pods returns the host's ends of the pods of the network, except for unfinished ADDs.
+func (s mtuStore) pods(host *netif.Namespace) (pods []netif.Link, _ error) {
+	links, err := host.Links()
+	if err != nil {
+		return nil, err
+	}
+	bridge, peers := netif.Link{Index: -1}, map[int]int{}
 	for _, link := range links {
 		if link.Name == s.bridge && link.Kind == "bridge" {
-			bridge, shared = link.Index, !s.marked.Load() || !strings.HasPrefix(link.Alias, bridgeMark)
+			bridge = link
 		}
+		peers[link.Index] = link.Peer
 	}
 	for _, link := range links {
-		if link.Master == bridge && link.Paired() && (attachedBy(s.network, link) || shared && link.Alias == "" && strings.HasPrefix(link.Name, "veth")) {
+		if !link.Paired() || !s.isPod(link, bridge) {
+			continue
+		}
+		attached, local := link.Up, false
+		if !attached {
+			attached, err = host.HadCarrier(link.Name)
+		}
+		if err == nil && peers[link.Peer] == link.Index { // a plugin may mark a pair within the node, too
+			local, err = host.LeadsTo(link.Name, host)
+		}
+		if err = unlessGone(host, link, err); err != nil {
+			return nil, err
+		}
+		if attached && !local {
 			pods = append(pods, link)
 		}
 	}
-	return pods, err
+	return pods, nil
+}
+
+// isPod reports whether a pair has the mark of the network. Other bridge plugins do not mark their ports, so ports
+// without a mark count if they have the usual name, and such a plugin made the bridge or uses it.
+func (s mtuStore) isPod(link, bridge netif.Link) bool {
+	if owner, marked := netif.ParseOwner(link.Alias); marked {
+		// A port of another bridge has the MTU of another plugin, or of a former conflist.
+		elsewhere := owner.Plugin == pair.Bridge && s.bridge != "" && link.Master != bridge.Index
+		return owner.Network == s.network && !elsewhere
+	}
+	shared := !s.marked.Load() || !strings.HasPrefix(bridge.Alias, bridgeMark)
+	return shared && link.Master == bridge.Index && link.Alias == "" && strings.HasPrefix(link.Name, "veth")
 }
 
 // Apply implements [reconcile.Store]. It waits while an ADD makes changes. The kernel gives the
@@ -85,7 +120,7 @@ func (s mtuStore) Apply(ctx context.Context, _ string, want mtuRange, _ *mtuRang
 		return err
 	}
 	defer release()
-	pods, err := s.pods()
+	pods, err := s.pods(host)
 	var left []string
 	for _, pod := range pods {
 		if pod.MTU != want.most && want.most != 0 {
@@ -116,12 +151,3 @@ func mountedNamespaces() []string {
 
 // Delete implements [reconcile.Store]. The key is always desired.
 func (s mtuStore) Delete(context.Context, string, mtuRange) error { return nil }
-
-func hostLinks() ([]netif.Link, error) {
-	host, err := netif.Current()
-	if err != nil {
-		return nil, err
-	}
-	defer host.Close()
-	return host.Links()
-}

@@ -1,0 +1,69 @@
+package repair
+
+import (
+	"errors"
+	"net/netip"
+	"syscall"
+
+	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/internal/nl"
+)
+
+// readNode reads the state of some links. It dumps addresses and routes once, because the kernel walks all routes for
+// each link that is asked for.
+func readNode(links []netif.Link) (nodeState, error) {
+	node := nodeState{links: make(map[int]*linkState, len(links)), routed: map[netip.Prefix]bool{}}
+	conn, err := nl.Open()
+	if err != nil {
+		return node, err
+	}
+	defer conn.Close()
+	for _, link := range links {
+		forwards, _ := conn.Forwards(syscall.AF_INET, link.Index) // the pod may have been deleted
+		node.links[link.Index] = &linkState{forwards: forwards}
+	}
+	node.forwardsIPv6, _ = conn.Forwards(syscall.AF_INET6, nl.AllLinks) // the kernel may lack IPv6
+	if err := node.readAddresses(conn); err != nil {
+		return node, err
+	}
+	return node, node.readRoutes(conn)
+}
+
+// readAddresses accepts a dump that ADDs and DELs have interrupted: adding an address that exists has no effect.
+func (n nodeState) readAddresses(conn *nl.Conn) error {
+	addrs, err := conn.Addrs(nil, syscall.AF_UNSPEC)
+	if err != nil && !errors.Is(err, nl.ErrPartial) {
+		return err
+	}
+	for _, a := range addrs {
+		addr, ok := netip.AddrFromSlice(a.IP)
+		if link := n.links[a.LinkIndex]; ok && link != nil {
+			bits, _ := a.Mask.Size()
+			link.addrs = append(link.addrs, netip.PrefixFrom(addr.Unmap(), bits))
+		}
+	}
+	return nil
+}
+
+func (n nodeState) readRoutes(conn *nl.Conn) error {
+	bulk, err := nl.OpenBulk(conn.NS())
+	if err != nil {
+		return err
+	}
+	defer bulk.Close()
+	for _, family := range []int{syscall.AF_INET, syscall.AF_INET6} {
+		err := bulk.EachRoute(family, syscall.RT_TABLE_MAIN, func(r *nl.Route) {
+			if !r.Dst.IsSingleIP() {
+				return
+			}
+			n.routed[r.Dst] = true
+			if link := n.links[r.Link]; link != nil {
+				link.routes = append(link.routes, r.Dst)
+			}
+		})
+		if err != nil && !errors.Is(err, nl.ErrPartial) {
+			return err
+		}
+	}
+	return nil
+}

@@ -1,0 +1,296 @@
+package repair
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"net/netip"
+	"reflect"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+
+	"github.com/cnikit/cnikit/cni/internal/pair"
+	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/reconcile"
+)
+
+// routedPods is the target that keeps the node's ends of the pods of package ptp as the plugin made them. Its only key
+// is the name of the network.
+type routedPods struct {
+	*reconcile.Table[string, faults]
+	network string
+	addrs   atomic.Pointer[addressing]
+
+	mu      sync.Mutex
+	known   map[int]routedPod // by the index of the link
+	knownBy *addressing
+}
+
+// faults describes the damaged links; it is empty without any.
+type faults string
+
+func newRoutedPods(network string) *routedPods {
+	r := &routedPods{network: network}
+	r.addrs.Store(&addressing{})
+	r.Table = reconcile.NewTable("links of pods", routedStore{r}, reconcile.TableOptions[string, faults]{
+		Phase:  phase,
+		Format: func(network string, f faults) string { return network + ": " + cmp.Or(string(f), "in order") },
+	})
+	return r
+}
+
+// want reports whether the target needs a new observation.
+func (r *routedPods) want(addrs *addressing) (changed bool) {
+	if changed = !reflect.DeepEqual(addrs, r.addrs.Load()); changed {
+		r.addrs.Store(addrs)
+	}
+	r.Replace(map[string]faults{r.network: ""})
+	return changed
+}
+
+// A damage has the differences between the node's end of a pod and the result of its ADD.
+type damage struct {
+	link netif.Link
+	pod  routedPod
+
+	gateways, routes             []netip.Prefix // missing
+	formerGateways, formerRoutes []netip.Prefix // of ranges that the node no longer has
+	noLinkLocal, noForwarding    bool
+}
+
+// String is empty if the link is in order.
+func (d damage) String() string {
+	var all []string
+	note := func(fault bool, text string) {
+		if fault {
+			all = append(all, text)
+		}
+	}
+	list := func(text string, prefixes []netip.Prefix) {
+		if len(prefixes) > 0 {
+			all = append(all, fmt.Sprint(text, prefixes))
+		}
+	}
+	note(!d.link.Up, "is down")
+	list("lacks the gateway addresses ", d.gateways)
+	list("lacks the routes to ", d.routes)
+	note(d.noLinkLocal, "lacks an IPv6 link-local address")
+	note(d.noForwarding, "does not forward")
+	list("has addresses or routes of a former range, ", slices.Concat(d.formerGateways, d.formerRoutes))
+	return strings.Join(all, " and ")
+}
+
+// survey returns the damaged links. Without the node's lock it may report the state in the middle of an ADD.
+func (r *routedPods) survey(ctx context.Context, host *netif.Namespace) (damaged []damage, _ error) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	links, err := r.links(host)
+	if err != nil {
+		return nil, err
+	}
+	if len(links) == 0 {
+		r.known = nil
+		return nil, nil
+	}
+	node, err := readNode(links)
+	if err != nil {
+		return nil, err
+	}
+	addrs := r.addrs.Load()
+	if addrs != r.knownBy {
+		r.known, r.knownBy = nil, addrs
+	}
+	leases := sync.OnceValues(func() (leases, error) { return addrs.leases(ctx, r.network) })
+	known := make(map[int]routedPod, len(links))
+	for _, link := range links {
+		pod, ok := r.known[link.Index]
+		if !ok || pod.alias != link.Alias || pod.unsure {
+			pod, err = addrs.identify(host, link, node, leases)
+			if err = unlessGone(host, link, err); err != nil {
+				return nil, err
+			}
+		}
+		known[link.Index] = pod
+		if d := compare(link, pod, node, addrs); d.String() != "" && isAlive(host, link) {
+			damaged = append(damaged, d)
+		}
+	}
+	r.known = known
+	return damaged, nil
+}
+
+// links returns the node's ends of the pods. A link that has never had a carrier belongs to an unfinished ADD, which
+// does not hold the lock while it waits for rules and hooks.
+func (r *routedPods) links(host *netif.Namespace) (pods []netif.Link, _ error) {
+	links, err := host.Links()
+	if err != nil {
+		return nil, err
+	}
+	for _, link := range links {
+		owner, _ := netif.ParseOwner(link.Alias)
+		if owner.Plugin != pair.PTP || owner.Network != r.network || !link.Paired() || link.Master != 0 {
+			continue
+		}
+		attached := link.Carrier
+		if !attached {
+			attached, err = host.HadCarrier(link.Name)
+		}
+		if err = unlessGone(host, link, err); err != nil {
+			return nil, err
+		}
+		if attached {
+			pods = append(pods, link)
+		}
+	}
+	return pods, nil
+}
+
+func compare(link netif.Link, pod routedPod, node nodeState, addrs *addressing) damage {
+	d := damage{link: link, pod: pod}
+	has := node.links[link.Index]
+	var kept []netip.Prefix
+	for _, a := range pod.addresses {
+		if addrs.isFormer(a.own.Addr()) {
+			continue
+		}
+		kept = append(kept, a.gateways...)
+		if !slices.Contains(has.routes, a.own) {
+			d.routes = append(d.routes, a.own)
+		}
+		if isIPv6(a.own) {
+			// The kernel makes the link-local address when the link begins to run.
+			d.noLinkLocal = link.Running && !slices.ContainsFunc(has.addrs, isLinkLocal)
+			d.noForwarding = d.noForwarding || !node.forwardsIPv6
+		} else {
+			d.noForwarding = d.noForwarding || !has.forwards
+		}
+	}
+	d.gateways = without(kept, has.addrs)
+	for _, a := range pod.addresses {
+		if addrs.isFormer(a.own.Addr()) {
+			d.formerGateways = append(d.formerGateways, among(without(a.gateways, kept), has.addrs)...)
+			d.formerRoutes = append(d.formerRoutes, among([]netip.Prefix{a.own}, has.routes)...)
+		}
+	}
+	return d
+}
+
+func isLinkLocal(p netip.Prefix) bool { return pair.LinkLocal(p.Addr()) }
+
+// isAlive is false for a link that a DEL has removed, or that the kernel is about to remove with its namespace.
+func isAlive(host *netif.Namespace, link netif.Link) bool {
+	orphaned, err := host.On(link).Orphaned()
+	return err == nil && !orphaned
+}
+
+// unlessGone drops the error for the link of a pod that has ended meanwhile.
+func unlessGone(host *netif.Namespace, link netif.Link, err error) error {
+	if err == nil || errors.Is(err, netif.ErrNotFound) || !isAlive(host, link) {
+		return nil
+	}
+	return err
+}
+
+// repair continues after errors. The caller holds the node's lock.
+func (d damage) repair(host *netif.Namespace) error {
+	end := host.On(d.link)
+	if !d.link.Up { // first: the kernel refuses routes through a link that is down
+		if err := end.SetUp(); err != nil {
+			return err
+		}
+	}
+	errs := []error{end.DeleteRoutes(routesTo(d.formerRoutes)...), end.DeleteAddresses(d.formerGateways...)}
+	errs = append(errs, end.AddAddresses(d.gateways...))
+	errs = append(errs, end.AddRoutes(routesTo(d.routes)...))
+	if d.noLinkLocal {
+		errs = append(errs, restoreLinkLocal(host, d.link.Name, d.pod.own()))
+	}
+	if d.noForwarding && slices.ContainsFunc(d.pod.own(), func(p netip.Prefix) bool { return !isIPv6(p) }) {
+		errs = append(errs, host.ForwardFrom(d.link.Name))
+	}
+	return errors.Join(errs...)
+}
+
+func routesTo(destinations []netip.Prefix) (routes []netif.Route) {
+	for _, dst := range destinations {
+		routes = append(routes, netif.Route{Dst: dst})
+	}
+	return routes
+}
+
+// routedStore reads and changes the links in the kernel.
+type routedStore struct{ *routedPods }
+
+var _ reconcile.Store[string, faults] = routedStore{}
+
+// Observe implements [reconcile.Store]. It confirms a fault under the node's lock, because an ADD may be at work.
+func (s routedStore) Observe(ctx context.Context) (map[string]faults, error) {
+	host, err := netif.Current()
+	if err != nil {
+		return nil, err
+	}
+	defer host.Close()
+	damaged, err := s.survey(ctx, host)
+	if err == nil && len(damaged) > 0 {
+		err = s.locked(ctx, func(_ *netif.Namespace, confirmed []damage) error {
+			damaged = confirmed
+			return nil
+		})
+	}
+	var found string
+	if len(damaged) > 0 {
+		found = fmt.Sprintf("%s %s (damaged links: %d)", damaged[0].link.Name, damaged[0], len(damaged))
+	}
+	return map[string]faults{s.network: faults(found)}, err
+}
+
+// locked calls fn with the damaged links, while ADDs wait.
+func (s routedStore) locked(ctx context.Context, fn func(*netif.Namespace, []damage) error) error {
+	host, release, err := lockHost(ctx)
+	if err != nil {
+		return err
+	}
+	defer release()
+	damaged, err := s.survey(ctx, host)
+	if err != nil {
+		return err
+	}
+	return fn(host, damaged)
+}
+
+// Apply implements [reconcile.Store].
+func (s routedStore) Apply(ctx context.Context, _ string, _ faults, _ *faults) error {
+	var unforwarded []netip.Prefix
+	err := s.locked(ctx, func(host *netif.Namespace, damaged []damage) error {
+		var errs []error
+		for _, d := range damaged {
+			if err := unlessGone(host, d.link, d.repair(host)); err != nil {
+				errs = append(errs, fmt.Errorf("%s %s: %w", d.link.Name, d, err))
+			}
+			if d.noForwarding {
+				unforwarded = append(unforwarded, d.pod.own()...)
+			}
+		}
+		if len(errs) > 1 {
+			return fmt.Errorf("%d links stay damaged: %w", len(errs), errs[0])
+		}
+		return errors.Join(errs...)
+	})
+	return errors.Join(err, enableForwarding(ctx, unforwarded))
+}
+
+// enableForwarding takes the node's lock itself.
+func enableForwarding(ctx context.Context, addrs []netip.Prefix) error {
+	host, err := netif.Current()
+	if err != nil {
+		return err
+	}
+	defer host.Close()
+	return host.EnableForwarding(ctx, addrs...)
+}
+
+// Delete implements [reconcile.Store]. The key is always desired.
+func (routedStore) Delete(context.Context, string, faults) error { return nil }
