@@ -31,12 +31,13 @@ type Config struct {
 	IsDefaultGateway bool `json:"isDefaultGateway"`
 
 	// ForceAddress lets the plugin remove addresses from the bridge that cannot stay
-	// beside the gateway addresses; the gateways of other ranges of the same range set can
-	// stay. Without it they are an error. The kernel removes the
+	// beside the gateway addresses. Without it they are an error. The kernel removes the
 	// routes that depend on such an address with it: those through a gateway of its
 	// subnet, and those with it as source. An ADD that fails later puts the address back,
 	// but neither these routes nor the address's label, lifetime or peer. Use it for
 	// bridges whose addresses nothing else relies on.
+	//
+	// The gateways of the other ranges of a range set always stay.
 	ForceAddress bool `json:"forceAddress"`
 
 	// MTU of the container's link in bytes, 68 to 65535, with IPv6 at least 1280.

@@ -28,6 +28,9 @@
 // container of a former network; [netif.Namespace.Holders] has the rules. If the node routes
 // the subnet to another bridge, the container gets a route of its own.
 //
+// The ranges of one range set in "ipam" form one network. The bridge gets the gateway of a range with its first
+// container, and keeps the gateways of the others.
+//
 // A failed ADD undoes all its changes, and removes the bridge if no ADD has succeeded on
 // it before. There are three exceptions. Forwarding stays enabled, because the whole node
 // shares it. The settings that depended on an address that forceAddress replaced are

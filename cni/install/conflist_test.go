@@ -188,3 +188,24 @@ func TestDisableGC(t *testing.T) {
 	require.NoError(t, err)
 	require.Contains(t, string(content), "\n  \"disableGC\": true\n")
 }
+
+func TestSubnetsOfAFamilyFormOneRangeSet(t *testing.T) {
+	n := sample()
+	n.Subnets = append(n.Subnets, Subnet{Prefix: netip.MustParsePrefix("10.1.9.0/24")})
+	const ranges = `"ranges":[[{"subnet":"10.1.2.0/24","gateway":"10.1.2.1"},{"subnet":"10.1.9.0/24"}],` +
+		`[{"subnet":"fd00:1:2::/64"}]]`
+	conflist, err := Conflist(n)
+	require.NoError(t, err)
+	require.Contains(t, strings.Join(strings.Fields(string(conflist)), ""), ranges)
+
+	n.Bridge = ""
+	_, err = Conflist(n)
+	require.ErrorContains(t, err, "bridge=")
+	ptp, err := ParseTemplate(PTPTemplate)
+	require.NoError(t, err)
+	conflist, err = ptp.Render(n)
+	require.NoError(t, err)
+	compact := strings.Join(strings.Fields(string(conflist)), "")
+	require.Contains(t, compact, `{"type":"cnikit-ptp","mtu":1450,`)
+	require.Contains(t, compact, `"routes":[{"dst":"0.0.0.0/0"},{"dst":"::/0"}],`+ranges+`}},{"type":"portmap"`)
+}

@@ -8,6 +8,9 @@
 // address on each link, and a route to the container's address. The IPAM plugin provides the
 // default routes.
 //
+// With [Config.ReadyFile] and [Config.TunnelDevice], STATUS includes the state of a node agent. Package cni/repair lets
+// that agent restore the node's ends.
+//
 // A container can join a network twice. It sends through the first link as long as that exists.
 //
 // ADD, DEL, CHECK, GC and STATUS behave as in package bridge: ADD skips addresses in use, a failed

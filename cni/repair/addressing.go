@@ -28,7 +28,7 @@ type linkState struct {
 type routedPod struct {
 	alias     string
 	addresses []podAddress
-	unsure    bool // a later look may find more
+	doubt     error // why an address in the pod's namespace neither counts nor is ruled out
 }
 
 // A podAddress has prefixes of single addresses.
@@ -78,24 +78,26 @@ func (a *addressing) identify(
 ) (routedPod, error) {
 	inside, err := host.PeerAddresses(link.Name)
 	if err != nil {
-		return routedPod{unsure: true}, err
+		return routedPod{}, err
 	}
 	owner, _ := netif.ParseOwner(link.Alias)
 	self := ipam.Owner{ContainerID: owner.ContainerID, IfName: owner.IfName}
 	has := node.links[link.Index]
-	pod := routedPod{alias: link.Alias, unsure: len(inside) == 0}
+	pod := routedPod{alias: link.Alias}
 	for _, addr := range inside {
 		own := slices.Contains(has.routes, single(addr))
 		if _, inRange := a.subnetOf(addr); !own && inRange {
 			leases, err := read()
-			if err != nil {
-				return routedPod{unsure: true}, err
-			}
 			holder, leased := leases.holders[addr]
-			own = leased && holder == self
-			if !leased && !leases.owners[self] {
-				own = !node.routed[single(addr)] && a.isOnly(addr, inside)
-				pod.unsure = pod.unsure || !own
+			switch {
+			case err != nil:
+				pod.doubt = err
+			case leased || leases.owners[self] || node.routed[single(addr)]:
+				own = holder == self
+			case a.isOnly(addr, inside):
+				own = true
+			case !slices.ContainsFunc(has.routes, func(p netip.Prefix) bool { return isBeside(p.Addr(), addr, inside) }):
+				pod.doubt = fmt.Errorf("%s does not have a lease, and is one of several addresses of the pod", addr)
 			}
 		}
 		if own {
@@ -103,6 +105,11 @@ func (a *addressing) identify(
 		}
 	}
 	return pod, nil
+}
+
+// isBeside reports whether other is among the addresses of a pod, and of the family of addr.
+func isBeside(other, addr netip.Addr, inside []netip.Addr) bool {
+	return other.Is4() == addr.Is4() && slices.Contains(inside, other)
 }
 
 // isOnly reports whether no other address of the family is in a range of the node.

@@ -71,9 +71,10 @@ func (p plugin) subnets() (all []netip.Prefix) {
 	return all
 }
 
-// omits reports whether the plugin has ranges, but none in a Pod CIDR: a template may use only the first of a family.
+// omits reports whether the plugin has ranges of the family of a Pod CIDR, but none in it: a template may use only the
+// first Pod CIDR of a family.
 func (p plugin) omits(podCIDR netip.Prefix) bool {
-	subnets := p.subnets()
+	subnets := slices.DeleteFunc(p.subnets(), func(s netip.Prefix) bool { return isIPv6(s) != isIPv6(podCIDR) })
 	return len(subnets) > 0 && !slices.ContainsFunc(subnets, podCIDR.Overlaps)
 }
 

@@ -1,6 +1,16 @@
 // Package repair lets a node agent keep the interfaces that plugins made for running pods. A plugin ends with its ADD,
 // so nothing else restores them after a network manager has removed an address or switched a link off.
 //
+// The keeper finds the pods of a network by the marks on their interfaces, see [netif.Owner]. It
+//
+//   - restores the bridge of package bridge, with its gateway addresses, routes, forwarding and ports;
+//   - restores the node's ends of the pods of package ptp, with their gateway addresses, routes and forwarding;
+//   - removes the gateways and routes of Pod CIDRs that the node no longer has, which cuts off their pods;
+//   - gives running pods the MTU of the conflist, whichever plugin has marked their pairs.
+//
+// It does not change the other settings of other plugins, a bridge of another program, or the link of an unfinished
+// ADD. It does not store anything: the conflist, the leases and the pods' namespaces have the facts after a restart.
+//
 // Add the targets of a [Keeper] to an engine, and run [Keeper.Watch] beside it. Call [Keeper.SetPodCIDRs] when the Pod
 // CIDRs of the node are known or change, and write the conflist once [Keeper.Essential] has converged. Then pass the
 // conflist to [Keeper.SetConflist].

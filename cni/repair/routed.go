@@ -23,6 +23,7 @@ type routedPods struct {
 	*reconcile.Table[string, faults]
 	network string
 	addrs   atomic.Pointer[addressing]
+	doubts  atomic.Pointer[[]string] // of the last survey
 
 	mu      sync.Mutex
 	known   map[int]routedPod // by the index of the link
@@ -49,6 +50,15 @@ func (r *routedPods) want(addrs *addressing) (changed bool) {
 	}
 	r.Replace(map[string]faults{r.network: ""})
 	return changed
+}
+
+// warnings names the first pod whose routes cannot be restored.
+func (r *routedPods) warnings() []string {
+	doubts := r.doubts.Load()
+	if doubts == nil || len(*doubts) == 0 {
+		return nil
+	}
+	return []string{(*doubts)[0]}
 }
 
 // A damage has the differences between the node's end of a pod and the result of its ADD.
@@ -93,6 +103,7 @@ func (r *routedPods) survey(ctx context.Context, host *netif.Namespace) (damaged
 	}
 	if len(links) == 0 {
 		r.known = nil
+		r.doubts.Store(nil)
 		return nil, nil
 	}
 	node, err := readNode(links)
@@ -104,21 +115,27 @@ func (r *routedPods) survey(ctx context.Context, host *netif.Namespace) (damaged
 		r.known, r.knownBy = nil, addrs
 	}
 	leases := sync.OnceValues(func() (leases, error) { return addrs.leases(ctx, r.network) })
+	var doubts []string
 	known := make(map[int]routedPod, len(links))
 	for _, link := range links {
-		pod, ok := r.known[link.Index]
-		if !ok || pod.alias != link.Alias || pod.unsure {
+		pod := r.known[link.Index]
+		if pod.alias != link.Alias || pod.doubt != nil || len(pod.addresses) == 0 {
 			pod, err = addrs.identify(host, link, node, leases)
 			if err = unlessGone(host, link, err); err != nil {
 				return nil, err
 			}
 		}
 		known[link.Index] = pod
+		if pod.doubt != nil {
+			doubts = append(doubts, fmt.Sprintf("%s: lacks a route to its pod, whose address is unknown: %v; "+
+				"create the pod again", link.Name, pod.doubt))
+		}
 		if d := compare(link, pod, node, addrs); d.String() != "" && isAlive(host, link) {
 			damaged = append(damaged, d)
 		}
 	}
 	r.known = known
+	r.doubts.Store(&doubts)
 	return damaged, nil
 }
 

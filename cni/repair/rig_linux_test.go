@@ -1,0 +1,262 @@
+package repair_test
+
+import (
+	"context"
+	"encoding/json"
+	"net"
+	"net/netip"
+	"os/exec"
+	"strings"
+	"sync"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/cni/bridge"
+	"github.com/cnikit/cnikit/cni/chain"
+	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/cni/install"
+	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/cni/ptp"
+	"github.com/cnikit/cnikit/cni/repair"
+	"github.com/cnikit/cnikit/internal/testenv"
+	"github.com/cnikit/cnikit/ipam/plugin"
+	"github.com/cnikit/cnikit/reconcile"
+)
+
+const patience = time.Minute
+
+// A node is the network namespace of the process. Behind its uplink is a far host, which stands for other nodes.
+type node struct {
+	t        *testing.T
+	kind     string // "bridge" or "ptp"
+	host     *netif.Namespace
+	far      *pod
+	network  install.Network
+	edit     *strings.Replacer // for the template
+	conflist []byte
+	podCIDRs []netip.Prefix
+	notify   func() // runs in an ADD, before the link is on
+
+	keeper *repair.Keeper
+	engine *reconcile.Engine
+}
+
+type pod struct {
+	*cnitest.Namespace
+	id, port string
+	addrs    []netip.Addr
+}
+
+// onNode runs a test in a process with its own namespaces, once for each kind of plugin.
+func onNode(t *testing.T, test func(*testing.T, *node), kinds ...string) {
+	t.Parallel()
+	testenv.Kernel(t, testenv.Bridge, testenv.Veth)
+	for _, kind := range kinds {
+		t.Run(kind, func(t *testing.T) {
+			if testenv.OwnUser(t) {
+				test(t, newNode(t, kind))
+			}
+		})
+	}
+}
+
+func newNode(t *testing.T, kind string) *node {
+	require.NoError(t, syscall.Mount("tmpfs", "/run", "tmpfs", 0, ""))
+	host, err := netif.Current()
+	require.NoError(t, err)
+	t.Cleanup(host.Close)
+	n := &node{t: t, kind: kind, host: host, edit: strings.NewReplacer()}
+	n.network = install.Network{Name: "pods", MTU: 1450, DataDir: "/run/leases"}
+	if kind == "bridge" {
+		n.network.Bridge = "cni0"
+	}
+	n.far = n.newPod("far")
+	n.far.addrs = []netip.Addr{netip.MustParseAddr("192.0.2.9"), netip.MustParseAddr("2001:db8::9")}
+	n.ip("link set lo up", "link add uplink type veth peer name eth0 netns far", "link set uplink up",
+		"addr add 192.0.2.1/24 dev uplink", "addr add 2001:db8::1/64 dev uplink nodad",
+		"addr add fe80::2/64 dev uplink nodad")
+	n.far.ip(t, "link set eth0 up", "addr add 192.0.2.9/24 dev eth0", "addr add 2001:db8::9/64 dev eth0 nodad",
+		"route add default via 192.0.2.1", "route add default via 2001:db8::1")
+	n.configure("10.1.0.0/24", "fd00:1::/64")
+	return n
+}
+
+func batch(t *testing.T, commands []string, args ...string) string {
+	t.Helper()
+	cmd := exec.CommandContext(t.Context(), testenv.Tool(t, "ip"), append(args, "-batch", "-")...)
+	cmd.Stdin = strings.NewReader(strings.Join(commands, "\n"))
+	out, err := cmd.CombinedOutput()
+	require.NoError(t, err, "%s", out)
+	return string(out)
+}
+
+func (n *node) ip(commands ...string) string {
+	n.t.Helper()
+	return batch(n.t, commands)
+}
+
+func (p *pod) ip(t *testing.T, commands ...string) string {
+	t.Helper()
+	return batch(t, commands, "-n", p.id)
+}
+
+// configure makes the conflist for Pod CIDRs, in the order of an agent.
+func (n *node) configure(podCIDRs ...string) {
+	n.t.Helper()
+	n.podCIDRs, n.network.Subnets = nil, nil
+	for _, text := range podCIDRs {
+		n.podCIDRs = append(n.podCIDRs, netip.MustParsePrefix(text))
+		n.network.Subnets = append(n.network.Subnets, install.Subnet{Prefix: netip.MustParsePrefix(text)})
+	}
+	text := map[string]string{"bridge": install.DefaultTemplate, "ptp": install.PTPTemplate}[n.kind]
+	template, err := install.ParseTemplate(n.edit.Replace(text))
+	require.NoError(n.t, err)
+	n.conflist, err = template.Render(n.network)
+	require.NoError(n.t, err)
+	if n.keeper != nil {
+		n.keeper.SetPodCIDRs(n.podCIDRs, n.engine.Trigger)
+		n.settle()
+		n.keeper.SetConflist(n.conflist, n.podCIDRs)
+	}
+}
+
+// withKeys adds keys to the plugin.
+func (n *node) withKeys(keys string) {
+	n.edit = strings.NewReplacer(`"ipam":`, keys+`, "ipam":`)
+	n.configure("10.1.0.0/24", "fd00:1::/64")
+}
+
+// keep starts a new keeper, and returns after its first repairs.
+func (n *node) keep() (stop func()) {
+	n.t.Helper()
+	keeper := repair.NewKeeper(repair.Config{Network: "pods", Bridge: n.network.Bridge})
+	engine, err := reconcile.New(reconcile.Options{Targets: keeper.Targets(), Resync: -1, Timeout: patience})
+	require.NoError(n.t, err)
+	n.keeper, n.engine = keeper, engine
+	keeper.SetPodCIDRs(n.podCIDRs, engine.Trigger)
+	keeper.SetConflist(n.conflist, n.podCIDRs)
+	ctx, cancel := context.WithCancel(n.t.Context())
+	var running sync.WaitGroup
+	running.Go(func() { assert.NoError(n.t, engine.Run(ctx)) })
+	running.Go(func() { assert.NoError(n.t, keeper.Watch(ctx, engine.Trigger)) })
+	stop = func() {
+		cancel()
+		running.Wait()
+		n.keeper = nil
+	}
+	n.t.Cleanup(stop)
+	n.settle()
+	return stop
+}
+
+func (n *node) settle() {
+	n.t.Helper()
+	ctx, cancel := context.WithTimeout(n.t.Context(), patience)
+	defer cancel()
+	require.NoError(n.t, n.engine.Wait(ctx))
+}
+
+func (n *node) newPod(id string) *pod {
+	n.t.Helper()
+	ns, err := cnitest.CreateNamespace("/run/netns", id)
+	require.NoError(n.t, err)
+	n.t.Cleanup(func() { _ = ns.Remove() })
+	return &pod{Namespace: ns, id: id, port: netif.HostName(id, "eth0")}
+}
+
+// runtime returns a runtime with the real plugins, and the conflist.
+func (n *node) runtime() (chain.Runner, *chain.List) {
+	n.t.Helper()
+	type request = cni.Request[json.RawMessage]
+	nothing := func(context.Context, *request) error { return nil }
+	hook := cni.Plugin[json.RawMessage]{
+		Add: func(_ context.Context, r *request) (*cni.Result, error) {
+			n.notify()
+			return r.PrevResult, nil
+		},
+		Del: nothing, Check: nothing, Status: nothing, GC: nothing,
+	}
+	b, p := bridge.Plugin(), ptp.Plugin()
+	b.Delegates = cni.Builtin{"cnikit-ipam": plugin.Plugin().Handler(), "hook": hook.Handler()}
+	p.Delegates = b.Delegates
+	list, err := chain.Parse(n.conflist)
+	require.NoError(n.t, err)
+	plugins := cni.Builtin{"cnikit-bridge": b.Handler(), "cnikit-ptp": p.Handler()}
+	return chain.Runner{Executor: plugins, CacheDir: "/run/cache"}, list
+}
+
+func (p *pod) attachment() chain.Attachment {
+	return chain.Attachment{ContainerID: p.id, NetNS: p.Path(), IfName: "eth0"}
+}
+
+func (n *node) attach(id string) *pod {
+	n.t.Helper()
+	p := n.newPod(id)
+	runner, list := n.runtime()
+	result, err := runner.Add(n.t.Context(), list, p.attachment())
+	require.NoError(n.t, err)
+	for _, ip := range result.IPs {
+		p.addrs = append(p.addrs, ip.Address.Addr())
+	}
+	return p
+}
+
+func (n *node) check(p *pod) error {
+	runner, list := n.runtime()
+	return runner.Check(n.t.Context(), list, p.attachment())
+}
+
+func (n *node) eventually(what string, condition func() bool) {
+	n.t.Helper()
+	require.Eventually(n.t, condition, patience, 5*time.Millisecond, what)
+}
+
+// reach waits until a pod reaches all addresses of others.
+func (n *node) reach(from *pod, others ...*pod) {
+	n.t.Helper()
+	for _, other := range others {
+		for _, to := range other.addrs {
+			n.eventually(from.id+" reaches "+to.String(), func() bool {
+				_, err := from.Ping(n.t.Context(), cnitest.Ping{To: to, Timeout: 100 * time.Millisecond})
+				return err == nil
+			})
+		}
+	}
+}
+
+// sourceAt returns the source with which a datagram of a pod arrives at an address of another pod.
+func (n *node) sourceAt(from, to *pod, addr netip.Addr) netip.Addr {
+	n.t.Helper()
+	var server, client *net.UDPConn
+	require.NoError(n.t, to.Do(func() (err error) {
+		server, err = net.ListenUDP("udp", net.UDPAddrFromAddrPort(netip.AddrPortFrom(addr, 0)))
+		return err
+	}))
+	defer server.Close()
+	require.NoError(n.t, from.Do(func() (err error) {
+		client, err = net.DialUDP("udp", nil, server.LocalAddr().(*net.UDPAddr))
+		return err
+	}))
+	defer client.Close()
+	_, err := client.Write([]byte("?"))
+	require.NoError(n.t, err)
+	require.NoError(n.t, server.SetReadDeadline(time.Now().Add(patience)))
+	_, source, err := server.ReadFromUDPAddrPort(make([]byte, 1))
+	require.NoError(n.t, err)
+	return source.Addr().Unmap()
+}
+
+func (n *node) link(name string) netif.Link {
+	n.t.Helper()
+	link, err := n.host.Link(name)
+	require.NoError(n.t, err)
+	return link
+}
+
+// state returns the addresses and routes of the node.
+func (n *node) state() string { return n.ip("addr show", "route show table all") }
