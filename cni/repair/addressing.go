@@ -153,7 +153,7 @@ func (a *addressing) leases(ctx context.Context, network string) (leases, error)
 		return all, fmt.Errorf("read leases: %w", err)
 	}
 	err = store.View(ctx, func(tx ipam.ReadTx) error {
-		for r := range tx.All() { // an unreadable lease has the zero owner
+		for r := range tx.All() { //nolint:errcheck // an unreadable lease has the zero owner
 			all.holders[r.Address], all.owners[r.Owner] = r.Owner, true
 		}
 		return nil

@@ -130,8 +130,8 @@ func (k *Keeper) matters(e nl.Event) bool {
 	return e.Gone && !e.OtherTable && (e.Dst.IsSingleIP() || slices.ContainsFunc(k.madeFor, e.Dst.Overlaps))
 }
 
-// Warnings returns the faults that cut off pods and that the keeper does not repair: on a bridge of another program, and
-// a lost route to a pod whose address is in doubt.
+// Warnings returns the faults that cut off pods and that the keeper does not repair: on a bridge of another program,
+// and a lost route to a pod whose address is in doubt.
 func (k *Keeper) Warnings() []string { return append(k.bridgeWarnings(), k.routed.warnings()...) }
 
 func (k *Keeper) bridgeWarnings() []string {

@@ -151,7 +151,8 @@ func TestRunningPodsGetTheMTU(t *testing.T) {
 			}
 		}
 		n.reach(a, n.far)
-		_, err := a.Ping(t.Context(), cnitest.Ping{To: n.far.addrs[0], Size: 1480, DontFragment: true, Timeout: patience})
+		largest := cnitest.Ping{To: n.far.addrs[0], Size: 1480, DontFragment: true, Timeout: patience}
+		_, err := a.Ping(t.Context(), largest)
 		require.NoError(t, err)
 		require.Equal(t, 1500, n.link("alien").MTU)
 
