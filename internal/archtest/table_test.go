@@ -67,6 +67,7 @@ var table = []row{
 	{path: "cni/ptp", own: []string{"cni", "cni/internal/pair", "cni/netif"}, tests: []string{"cni/bridge", "ipam/plugin"}, why: "a plugin is composition; its kernel operations are in `netif` and `nat`"},
 	{path: "cni/portmap", own: []string{"cni", "cni/netif", "internal/nat"}, why: "a plugin is composition; its kernel operations are in `nat`"},
 	{path: "cni/rules", own: []string{"cni", "cni/netif", "internal/nat", "internal/netns", "internal/nft", "reconcile"}, tests: []string{"cni/bridge", "cni/portmap", "cni/ptp", "cni/cnitest", "ipam/plugin"}, why: "the agent's side of the plugins' tables, apart because plugins do not link the engine"},
+	{path: "cni/repair", own: []string{"cni", "cni/bridge", "cni/install", "cni/internal/pair", "cni/netif", "internal/nl", "ipam", "ipam/plugin", "reconcile"}, tests: []string{"cni/chain", "cni/cnitest", "cni/ptp"}, why: "the agent's side of the plugins' interfaces, apart because plugins do not link the engine"},
 	{path: "cni/loopback", own: []string{"cni", "cni/netif", "internal/netns"}, why: "a plugin is composition; its kernel operations are in `netif`"},
 	{path: "cni/ifconfig", own: []string{"cni", "cni/netif"}, why: "the only place that turns results into interfaces, also for third-party plugins"},
 	{path: "cni/chain", own: []string{"cni", "internal/disk", "internal/netns"}, why: "a runtime only looks whether a namespace has ended, and links no netlink library"},

@@ -275,10 +275,7 @@ func (f *Backend) ChangePeers(c overlay.Change) error {
 
 // Contradicted implements [overlay.ComparingBackend] with the answer of the wrapped backend, if that can compare.
 func (f *Backend) Contradicted(ctx context.Context, t overlay.Topology) ([]string, error) {
-	if inner, ok := f.Backend.(overlay.ComparingBackend); ok {
-		return inner.Contradicted(ctx, t)
-	}
-	return nil, nil
+	return overlay.Contradicted(ctx, f.Backend, t)
 }
 
 // Watch implements [overlay.Backend].

@@ -41,8 +41,12 @@ data:
             "dataDir": {{json .}},
             {{- end}}
             "ranges": [
-              {{- range $i, $subnet := .Subnets}}{{if $i}},{{end}}
-              [{"subnet": {{json .Prefix}}{{if .Gateway.IsValid}}, "gateway": {{json .Gateway}}{{end}}}]
+              {{- range $i, $set := .RangeSets}}{{if $i}},{{end}}
+              [
+                {{- range $j, $subnet := $set}}{{if $j}},{{end}}
+                {"subnet": {{json .Prefix}}{{if .Gateway.IsValid}}, "gateway": {{json .Gateway}}{{end}}}
+                {{- end}}
+              ]
               {{- end}}
             ]
           }

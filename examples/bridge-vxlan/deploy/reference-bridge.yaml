@@ -7,7 +7,8 @@
 #
 # The template uses the syntax of Go's text/template and the fields of type Network in package
 # cni/install; json writes a value with its quotes. With forceAddress the plugin replaces the
-# gateways if a Node is created again with other Pod CIDRs.
+# gateways if a Node is created again with other Pod CIDRs. The template uses only the first Pod CIDR
+# of each family, because the reference bridge keeps one IPv4 gateway.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -36,8 +37,9 @@ data:
             "type": "host-local",
             "dataDir": {{json .DataDir}},
             "ranges": [
-              {{- range $i, $subnet := .Subnets}}{{if $i}},{{end}}
-              [{"subnet": {{json .Prefix}}, "gateway": {{json .FirstGateway}}}]
+              {{- range $i, $set := .RangeSets}}{{if $i}},{{end}}
+              {{- $first := index $set 0}}
+              [{"subnet": {{json $first.Prefix}}, "gateway": {{json $first.FirstGateway}}}]
               {{- end}}
             ]
           }
