@@ -1,12 +1,10 @@
 package nodeagent
 
 import (
-	"errors"
 	"net/netip"
 	"strings"
 	"testing"
 
-	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni/netif"
@@ -84,87 +82,4 @@ func TestABridgeOfAnotherPluginIsReported(t *testing.T) {
 	h.unwarned(t)
 	h.do(t, "ip link set cni0 down")
 	h.warned(t, "cni0: is down")
-}
-
-// The conflist defines whether the bridge is the gateway, and its address.
-func TestWantedBridge(t *testing.T) {
-	t.Parallel()
-	podCIDRs := []netip.Prefix{netip.MustParsePrefix("10.1.0.0/24"), netip.MustParsePrefix("fd00:1::/64")}
-	for conflist, want := range map[string]string{
-		`{"plugins":[{"bridge":"cni0","isGateway":true}]}`: "10.1.0.1/24 fd00:1::1/64",
-		`{"plugins":[{"bridge":"cni0","isDefaultGateway":true,"ipam":{"ranges":[
-			[{"subnet":"10.1.0.0/24","gateway":"10.1.0.254"}],[{"subnet":"fd00:1::/64"}]]}}]}`: "10.1.0.254/24 fd00:1::1/64",
-		`{"plugins":[{"bridge":"cni0","isGateway":true,"ipam":{"subnet":"10.1.0.0/24","gateway":"10.1.0.254"}}]}`: "10.1.0.254/24 fd00:1::1/64",
-
-		`{"plugins":[{"type":"cnikit-bridge","isGateway":true}]}`:   "10.1.0.1/24 fd00:1::1/64",
-		`{"plugins":[{"bridge":"cni0","isGateway":true,"vlan":7}]}`: "",
-		`{"plugins":[{"bridge":"cni0"}]}`:                           "",
-		`{"plugins":[{"bridge":"other","isGateway":true}]}`:         "",
-		`{"plugins":[{"type":"ptp"}]}`:                              "",
-	} {
-		var got []string
-		for _, g := range wantedBridge([]byte(conflist), "cni0", podCIDRs).gateways {
-			got = append(got, g.String())
-		}
-		assert.Equal(t, want, strings.Join(got, " "), conflist)
-	}
-}
-
-// A port that joins the bridge again keeps the settings that isolate its pod.
-func TestWantedPorts(t *testing.T) {
-	t.Parallel()
-	for plugin, want := range map[string]*netif.PortOptions{
-		`{"bridge": "cni0", "hairpinMode": true, "portIsolation": true}`: {Hairpin: true, Isolated: true},
-		`{"bridge": "cni0"}`:                           {},
-		`{"bridge": "cni0", "vlan": 7}`:                nil,
-		`{"bridge": "cni0", "vlanTrunk": [{"id": 7}]}`: nil,
-		`{"bridge": "cni0"}, {"bridge": "br1"}`:        nil,
-	} {
-		require.Equal(t, want, wantedBridge([]byte(`{"plugins": [`+plugin+`]}`), "cni0", nil).ports, plugin)
-	}
-}
-
-// An ADD switches its link on last, when rules and hooks are in place. A repair must not do that earlier.
-func TestThePortOfAnUnfinishedADDStaysOff(t *testing.T) {
-	t.Parallel()
-	h := newHost(t)
-	store, want := bridgeStore{"cni0", "cnikit"}, bridgeState{up: true, wanted: true, ports: &netif.PortOptions{}}
-	repairs := func(commands ...string) (repaired bool) {
-		for _, command := range commands {
-			h.do(t, "ip link "+command)
-		}
-		require.NoError(t, h.ns.Do(func() error {
-			seen, err := store.Observe(t.Context())
-			repaired = !want.good(seen["cni0"])
-			return errors.Join(err, store.Apply(t.Context(), "cni0", want, nil))
-		}))
-		return repaired
-	}
-	assert.False(t, repairs("add cni0 up type bridge", "set cni0 alias "+bridgeMark,
-		"add port0 type veth peer name pod0", "set port0 alias cnikit:cnikit:pod:eth0"))
-	assert.False(t, repairs("set port0 master cni0", "set pod0 up"))
-	require.Empty(t, h.do(t, "ip link show port0 up"))
-	assert.True(t, repairs("set port0 up", "set port0 down"))
-	require.NotEmpty(t, h.do(t, "ip link show port0 up"))
-}
-
-func TestALinkLocalGatewayIsKept(t *testing.T) {
-	t.Parallel()
-	h := newHost(t)
-	conflist := `{"type": "cnikit-bridge", "bridge": "cni0", "isGateway": true, "ipam": {"subnet": "fd00:1::/64", "gateway": "fe80::1"}}`
-	store, want := bridgeStore{"cni0", "cnikit"}, wantedBridge([]byte(conflist), "cni0", []netip.Prefix{netip.MustParsePrefix("fd00:1::/64")})
-	h.do(t, "ip link add cni0 type bridge")
-	h.do(t, "ip link set cni0 alias "+bridgeMark)
-	for _, harm := range []string{"link set cni0 down", "addr del fe80::1/64 dev cni0", "route del fd00:1::/64", "link set cni0 down"} {
-		h.do(t, "ip -6 "+harm)
-		require.NoError(t, h.ns.Do(func() error {
-			before, err1 := store.Observe(t.Context())
-			err2 := store.Apply(t.Context(), "cni0", want, nil)
-			after, err3 := store.Observe(t.Context())
-			assert.Equal(t, []bool{false, true}, []bool{want.good(before["cni0"]), want.good(after["cni0"])}, harm)
-			return errors.Join(err1, err2, err3)
-		}))
-		assert.Contains(t, h.do(t, "ip addr show dev cni0"), "fe80::1/64")
-		assert.Contains(t, h.do(t, "ip -6 route"), "fd00:1::/64 dev cni0")
-	}
 }

@@ -3,7 +3,6 @@ package nodeagent
 import (
 	"encoding/json"
 	"errors"
-	"flag"
 	"os"
 	"path/filepath"
 	"strings"
@@ -33,6 +32,14 @@ func emptyCgroup(t *testing.T) string {
 	require.NoError(t, err)
 	t.Cleanup(func() { os.Remove(dir) })
 	return dir
+}
+
+// hookedPlace is an attachment in the status file.
+type hookedPlace struct {
+	Interface, Pod string
+	State          extension.State
+	Generation     int
+	Extensions     map[string]extension.UseState
 }
 
 // hooked waits until the places have the hooks of the extension "guard", in a state and at least a generation.
@@ -136,19 +143,4 @@ func TestCheckFailsAfterAnEntrypointIsDetached(t *testing.T) {
 	h.start(t, flags...)
 	h.hooked(t, extension.Attached, 3, "pod/web/eth0")
 	require.Eventually(t, func() bool { return web.check(t) == nil }, patience, step)
-}
-
-func TestExtensionFlags(t *testing.T) {
-	for flags, want := range map[string]string{
-		"-extensions=crd": "is not a source",
-		"-extension-link": "does not use",
-		"-extensions=directory -extension-policy=never": "is not a policy",
-		"-extensions=directory -extension-points=pods":  "is not a place",
-		"-extensions=directory -bpf-dir=bpf":            "is not an absolute path",
-	} {
-		x, f := &extensions{}, flag.NewFlagSet("", flag.ContinueOnError)
-		x.flags(f)
-		require.NoError(t, f.Parse(strings.Fields(flags)))
-		require.ErrorContains(t, x.complete(&options{}), want)
-	}
 }

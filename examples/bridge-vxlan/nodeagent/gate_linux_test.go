@@ -3,10 +3,8 @@ package nodeagent
 import (
 	"errors"
 	"fmt"
-	"net/netip"
 	"os"
 	"path/filepath"
-	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -195,24 +193,4 @@ func TestPoliciesFailClosedWithoutTheAPIServer(t *testing.T) {
 	r.end(t)
 	r.run()
 	require.Eventually(t, func() bool { _, err := os.Stat(gate); return err != nil }, patience, step)
-}
-
-func TestGateInTheConflist(t *testing.T) {
-	prefixes := []netip.Prefix{netip.MustParsePrefix("10.244.1.0/24")}
-	for serve, want := range map[string][]string{"": {`"gate"`, `"skipMTU"`}, serveIPAM: {`"gate"`}, serveNotices: nil} {
-		o := options{network: "cnikit", bridge: "cni0", serve: append(strings.Fields(serve), serveGate)}
-		conflist, err := o.renderServed(prefixes, 1450)
-		require.NoError(t, err)
-		require.Contains(t, string(conflist), noticesType)
-		require.Equal(t, want, regexp.MustCompile(`"gate"|"skipMTU"`).FindAllString(string(conflist), -1))
-		require.False(t, o.lacksGate())
-	}
-	path := filepath.Join(t.TempDir(), "template")
-	require.NoError(t, os.WriteFile(path, []byte(`{"cniVersion":"1.0.0","name":"cnikit","plugins":[{"type":"bridge"}]}`), 0o600))
-	o := options{network: "cnikit", bridge: "cni0", serve: services{serveGate}, templateFile: path}
-	o.readTemplate(environment{})
-	conflist, err := o.renderServed(prefixes, 1450)
-	require.NoError(t, err)
-	require.NotContains(t, string(conflist), "agent")
-	require.True(t, o.lacksGate())
 }

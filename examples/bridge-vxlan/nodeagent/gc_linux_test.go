@@ -1,8 +1,8 @@
 package nodeagent
 
 import (
+	"context"
 	"net"
-	"net/http"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -13,39 +13,33 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
+	"google.golang.org/grpc"
+	criapi "k8s.io/cri-api/pkg/apis/runtime/v1"
 
 	"github.com/cnikit/cnikit/cni/cnitest"
 )
 
-// serveCRI answers every call with a gRPC status and a body, and returns the socket.
-func serveCRI(t *testing.T, status, body string) string {
-	dir, err := os.MkdirTemp("", "cri") // t.TempDir may be too long for a socket
-	require.NoError(t, err)
-	listener, err := net.Listen("unix", filepath.Join(dir, "sock"))
-	require.NoError(t, err)
-	server := &http.Server{Protocols: new(http.Protocols), Handler: http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
-		w.Header().Set(http.TrailerPrefix+"Grpc-Status", status)
-		_, _ = w.Write([]byte(body))
-	})}
-	server.Protocols.SetUnencryptedHTTP2(true)
-	go func() { _ = server.Serve(listener) }()
-	t.Cleanup(func() { server.Close(); os.RemoveAll(dir) })
-	return listener.Addr().String()
+// twoSandboxes is a runtime with a running and a stopped pod.
+type twoSandboxes struct {
+	criapi.UnimplementedRuntimeServiceServer
 }
 
-// twoSandboxes lists the running pod "live" and the stopped pod "stop".
-const twoSandboxes = "\x00\x00\x00\x00\x12" + "\x0a\x06\x0a\x04live" + "\x0a\x08\x0a\x04stop\x18\x01"
+func (*twoSandboxes) ListPodSandbox(context.Context, *criapi.ListPodSandboxRequest) (*criapi.ListPodSandboxResponse, error) {
+	return &criapi.ListPodSandboxResponse{Items: []*criapi.PodSandbox{
+		{Id: "live", State: criapi.PodSandboxState_SANDBOX_READY},
+		{Id: "stop", State: criapi.PodSandboxState_SANDBOX_NOTREADY},
+	}}, nil
+}
 
-func TestOnlyAWholeListOfSandboxesCounts(t *testing.T) {
-	running, err := listSandboxes(t.Context(), serveCRI(t, "0", twoSandboxes))
+// serveCRI returns the socket of [twoSandboxes].
+func serveCRI(t *testing.T) string {
+	listener, err := net.Listen("unix", filepath.Join(newRunDir(t), "cri")) // t.TempDir may be too long for a socket
 	require.NoError(t, err)
-	assert.Equal(t, map[string]bool{"live": true, "stop": false}, running)
-	for _, c := range [][2]string{
-		{"12", ""}, {"", twoSandboxes}, {"0", ""}, {"0", twoSandboxes[:13]}, {"0", "\x00\x00\x00\x00\x02\x0a\x7f"}, {"0", "\x00\x00\x00\x00\x02\x0a\x00"},
-	} {
-		_, err := listSandboxes(t.Context(), serveCRI(t, c[0], c[1]))
-		assert.Error(t, err, "%q", c)
-	}
+	server := grpc.NewServer()
+	criapi.RegisterRuntimeServiceServer(server, &twoSandboxes{})
+	go func() { _ = server.Serve(listener) }()
+	t.Cleanup(server.Stop)
+	return listener.Addr().String()
 }
 
 // gcHost returns a host with an agent. Its Pod CIDRs are unusual, because GC spares the addresses
@@ -77,7 +71,7 @@ func (p *pod) vanish(t *testing.T) { (&host{ns: p.ns}).do(t, "ip link del eth0")
 
 func TestGCByTheListOfTheRuntime(t *testing.T) {
 	t.Parallel()
-	h := gcHost(t, "-cri-socket", "unix://"+serveCRI(t, "0", twoSandboxes))
+	h := gcHost(t, "-cri-socket", "unix://"+serveCRI(t))
 	h.libcniPod(t, "cnikit", "live")
 	h.libcniPod(t, "cnikit", "stop").vanish(t)
 	h.libcniPod(t, "cnikit", "gone").vanish(t)
@@ -111,7 +105,7 @@ func TestGCByTheCacheOfPackageChain(t *testing.T) {
 	for _, ip := range gone.ips { // as at the start of an ADD
 		require.NoError(t, os.Remove(h.path("leases/cnikit", ip.String())))
 	}
-	socket := "-cri-socket=" + serveCRI(t, "0", twoSandboxes)
+	socket := "-cri-socket=" + serveCRI(t)
 	assert.Contains(t, h.cli(t, exitOK, "gc", cache, socket, "-gc-grace=1h"), "gone/eth0: it is younger")
 	h.do(t, "find "+h.path("cache/attachments")+" -name *gone* -exec touch -d yesterday {} +") // other pods keep the directory young
 	assert.Contains(t, h.cli(t, exitOK, "gc", cache, socket, "-gc-grace=1h"), "deleted: gone/eth0")
@@ -125,7 +119,7 @@ func TestGCSparesUnmarkedPods(t *testing.T) {
 		return
 	}
 	require.NoError(t, unix.Mount("run", "/run", "tmpfs", 0, "mode=755"))
-	h := gcHost(t, "-gc-grace=0s", "-cri-socket", serveCRI(t, "0", twoSandboxes))
+	h := gcHost(t, "-gc-grace=0s", "-cri-socket", serveCRI(t))
 	p := h.libcniPod(t, "cnikit", "other")
 	port := regexp.MustCompile(`veth\w+`).FindString(h.do(t, "ip link show master cni0"))
 	require.NoError(t, h.ns.Command(t.Context(), cnitest.Tool(t, "ip"), "link", "set", port, "alias", "").Run())

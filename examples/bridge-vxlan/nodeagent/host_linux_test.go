@@ -32,6 +32,51 @@ const (
 	step     = 10 * time.Millisecond // time between two looks
 )
 
+// These values are promises of the program.
+const (
+	exitOK, exitFailed, exitFindings = 0, 1, 2
+
+	defaultHTTP   = "127.0.0.1:9655"
+	defaultStatus = "/run/cnikit/status.json"
+	portmapType   = "cnikit-portmap"
+	loopbackType  = "loopback"
+)
+
+// report is the status file.
+type report struct {
+	Version              int
+	Node, Reason, Device string
+	Ready, Stale         bool
+	PodCIDRs             []netip.Prefix
+	MTU, Omitted         int
+	Source, Warnings     []string
+	Problems             []overlay.Problem
+	Targets              map[string]targetReport
+	Features             map[string]any
+}
+
+type targetReport struct {
+	Converged bool
+	Failing   map[string]string
+	Held      []string
+}
+
+// plugins returns the executables that the agent installs by default.
+func plugins() []string { return []string{"cnikit-bridge", "cnikit-ipam", portmapType} }
+
+func exists(path string) bool {
+	_, err := os.Lstat(path)
+	return err == nil
+}
+
+// pluginOf returns the value of -plugin for a test.
+func pluginOf(t *testing.T) string {
+	if strings.HasPrefix(t.Name(), "TestWithPTP/") {
+		return "ptp"
+	}
+	return "bridge"
+}
+
 // host is a namespace with an address on an underlay, and the directories of an agent.
 type host struct {
 	ns    *cnitest.Namespace
@@ -73,6 +118,9 @@ func joinHost(t *testing.T, underlay *cnitest.Underlay, node, addr string) *host
 	h.flags = []string{
 		"-node", node, "-conf-dir", h.path("net.d"), "-data-dir", h.path("leases"),
 		"-status-file", h.statusFile(), "-resync", "-1s",
+	}
+	if pluginOf(t) == "ptp" {
+		h.flags = append(h.flags, "-plugin=ptp")
 	}
 	return h
 }
@@ -152,6 +200,9 @@ func (h *host) log() string {
 func (h *host) start(t *testing.T, flags ...string) {
 	h.startAgent(t, append([]string{"-topology", h.path("topology.json")}, flags...)...)
 }
+
+// startPatient starts an agent that holds deletes back, and waits for another agent, for longer than any test takes.
+func (h *host) startPatient(t *testing.T) { h.start(t, "-hold-deletes=1h", "-lock-timeout=1h") }
 
 // startOn starts the agent on an API server.
 func (h *host) startOn(t *testing.T, api *apiServer, flags ...string) {
@@ -262,7 +313,7 @@ func (h *host) raw(t *testing.T, content string) {
 // agent installs the content.
 func imageDir(t *testing.T) string {
 	dir := t.TempDir()
-	for _, name := range plugins() {
+	for _, name := range append(plugins(), "cnikit-ptp") {
 		require.NoError(t, os.Symlink(cnitest.Build(t, "../cnikit-bridge"), filepath.Join(dir, name)))
 	}
 	return dir

@@ -118,21 +118,14 @@ func (h *host) causeDrift(t *testing.T) {
 
 func (h *host) socket() string { return h.statusFile() + ".sock" }
 
+// unixTransport sends all requests to a socket.
+func unixTransport(path string) *http.Transport {
+	return &http.Transport{DisableKeepAlives: true, Dial: func(string, string) (net.Conn, error) { return net.Dial("unix", path) }}
+}
+
 func (h *host) awaitSocket(t *testing.T) {
 	t.Helper()
 	require.Eventually(t, func() bool { return strings.HasPrefix(fetch(unixTransport(h.socket()), "/healthz"), "200") }, patience, step)
-}
-
-func TestASocketDoesNotReplaceAnotherSocketOrAFile(t *testing.T) {
-	t.Chdir(t.TempDir())
-	first, err := listenPrivately("socket")
-	require.NoError(t, err)
-	defer first.Close()
-	require.NoError(t, os.WriteFile("file", nil, 0o600))
-	for _, path := range []string{"socket", "file"} {
-		_, err = listenPrivately(path)
-		require.ErrorContains(t, err, "address already in use")
-	}
 }
 
 func TestProbeFindsAFirewallBetweenNodes(t *testing.T) {

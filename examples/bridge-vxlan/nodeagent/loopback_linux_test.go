@@ -58,7 +58,7 @@ func TestAgentKeepsLoopbackUntilAnotherComes(t *testing.T) {
 	require.Equal(t, foreignScript, readText(t, path))
 
 	require.NoError(t, os.Remove(path))
-	require.Eventually(t, func() bool { return isExecutable(path) }, patience, step)
+	require.Eventually(t, func() bool { return exists(path) }, patience, step)
 	h.runsLoopback(t)
 }
 

@@ -1,9 +1,10 @@
 package nodeagent
 
 import (
-	"flag"
+	"context"
+	"errors"
 	"fmt"
-	"net/netip"
+	"io"
 	"os"
 	"path/filepath"
 	"strings"
@@ -11,27 +12,45 @@ import (
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/agent"
 )
 
-// parse returns the options of a command.
-func parse(t *testing.T, env environment, name string, args ...string) (options, error) {
+// refusal returns the only output of a command that fails. Its context has ended, in case that it does not fail.
+func refusal(t *testing.T, args ...string) string {
 	t.Helper()
-	c, err := findCommand(name)
-	require.NoError(t, err)
-	return c.parse(args, env)
+	ctx, cancel := context.WithCancel(t.Context())
+	cancel()
+	code, stdout, stderr := execute(ctx, args...)
+	require.Equal(t, 1, code)
+	assert.Empty(t, stdout)
+	assert.Equal(t, 1, strings.Count(stderr, "\n"), stderr)
+	return stderr
+}
+
+// configured returns the configuration that a command makes of its flags, and does not run it.
+func configured(t *testing.T, args ...string) (got agent.Config) {
+	t.Helper()
+	c := config("")
+	c.Features = append(c.Features, agent.Feature{Configure: func(c *agent.Config) error {
+		got = *c
+		return errors.New("enough")
+	}})
+	var stderr strings.Builder
+	agent.Execute(t.Context(), c, args, io.Discard, &stderr)
+	require.Equal(t, "cnikit-agent: enough\n", stderr.String())
+	return got
 }
 
 func TestFlagsReachTheFilter(t *testing.T) {
-	env := environment{getenv: func(string) string { return "" }, executable: os.Executable}
 	for args, want := range map[string]string{
 		"-port=4789":              "[] false false",
 		"-keep-source=10.0.0.0/8": "[10.0.0.0/8] false false",
 		"-masquerade=false":       "[] true false",
 		"-source-filter=false":    "[] false true",
 	} {
-		o, err := parse(t, env, "run", "-node=a", args)
-		require.NoError(t, err)
-		c := o.filter()
+		c := configured(t, "-node=a", args).Filter
 		assert.Equal(t, want, fmt.Sprint(c.KeepSource, c.SkipMasquerade, c.SkipSources), args)
 	}
 }
@@ -77,9 +96,9 @@ func TestOptionsOfRun(t *testing.T) {
 		"executables/to somewhere":      {"-executables /x", `-executables: there is nowhere to put them; give -bin-dir as well, or leave it out`},
 		"bridge/a legal name":           {"-bridge a/b", `-bridge="a/b": contains '/'; use up to 15 letters`},
 		"bridge/some name":              {"-bridge=", `-bridge="": is missing; use up to 15 letters`},
-		"bridge/not the device":         {"-bridge cnikit.5000", `-bridge="cnikit.5000": is the name of the VXLAN device; use another one, such as cni0, or name the device by -device`},
-		"bridge/not another vni's":      {"-vni 7 -bridge cnikit.7", `-bridge="cnikit.7": is the name of the VXLAN device`},
-		"bridge/not the device's own":   {"-device vx -bridge vx", `-bridge="vx": is the name of the VXLAN device`},
+		"bridge/not the device":         {"-bridge cnikit.5000", `-bridge="cnikit.5000": is the name of the tunnel's device; use another one, such as cni0, or rename the device`},
+		"bridge/not another vni's":      {"-vni 7 -bridge cnikit.7", `-bridge="cnikit.7": is the name of the tunnel's device`},
+		"bridge/not the device's own":   {"-device vx -bridge vx", `-bridge="vx": is the name of the tunnel's device`},
 		"conflist/runtimes read it":     {"-conflist foo.txt", `-conflist="foo.txt": runtimes do not read lists from such a name; end it in .conflist`},
 		"conflist/it is a list":         {"-conflist 10-cnikit.conf", `-conflist="10-cnikit.conf": runtimes do not read lists`},
 		"conflist/nothing but a suffix": {"-conflist .conflist", `-conflist=".conflist": is not a plain file name; use a name without slashes that does not begin with a dot`},
@@ -103,56 +122,38 @@ func TestOptionsOfRun(t *testing.T) {
 		"resync/not the default":        {"-resync 0", `-resync="0s": is not an interval; use one such as 1m, or a negative one for never`},
 		"resync/has a unit":             {"-resync 5", `invalid value "5" for flag -resync: it has no unit; write 5s for seconds, or 5m for minutes; see "cnikit-agent help run"`},
 		"resync/is a duration":          {"-resync often", `invalid value "often" for flag -resync: it is not a duration; write one such as 90s or 1m30s`},
+		"plugin/is known":               {"-plugin macvlan", `-plugin="macvlan": is not known; use bridge or ptp`},
+		"serve/is known":                {"-serve ipam,dns", `"dns" is not a service`},
+		"timing/deletes are held":       {"-hold-deletes 0", `-hold-deletes="0s": is not positive`},
+		"timing/a wait":                 {"-lock-timeout -1s", `-lock-timeout="-1s": is negative`},
+		"extensions/source":             {"-extensions=crd", "is not a source; use directory or kube"},
+		"extensions/of a directory":     {"-extension-link", "does not use"},
+		"extensions/policy":             {"-extensions=directory -extension-policy=never", "is not a policy"},
+		"extensions/places":             {"-extensions=directory -extension-points=pods", "is not a place"},
+		"extensions/absolute":           {"-extensions=directory -bpf-dir=bpf", "is not an absolute path"},
 		"arguments are refused":         {"extra", `argument "extra": is not a flag; see "cnikit-agent help run"`},
 		"a switch has no argument":      {"-masquerade false", `write -flag=false`},
 		"unknown flags are refused":     {"-nod b", `flag provided but not defined: -nod; see "cnikit-agent help run"`},
 	} {
 		t.Run(name, func(t *testing.T) {
-			env, out, _ := outside()
-			_, err := parse(t, env, "run", append([]string{"-node", "a"}, strings.Fields(c.args)...)...)
-			require.ErrorContains(t, err, c.want)
-			assert.NotContains(t, err.Error(), "\n")
-			assert.Empty(t, out.String())
+			require.Contains(t, refusal(t, append([]string{"run", "-node", "a"}, strings.Fields(c.args)...)...), c.want)
 		})
 	}
-	env, _, _ := outside()
 	t.Run("network/without white space", func(t *testing.T) {
-		_, err := parse(t, env, "run", "-node", "a", "-network=a b")
-		require.ErrorContains(t, err, `-network="a b": contains ' '`)
+		require.Contains(t, refusal(t, "-node", "a", "-network=a b"), `-network="a b": contains ' '`)
 	})
 	t.Run("node/from the environment", func(t *testing.T) {
-		env, _, _ := outside()
-		env.getenv = func(name string) string { return map[string]string{"NODE_NAME": "worker-7"}[name] }
-		o, err := parse(t, env, "run", "-source", "kube")
-		require.NoError(t, err)
-		require.Equal(t, "worker-7", o.node)
-		o, err = parse(t, env, "run", "-node", "a")
-		require.NoError(t, err)
-		require.Equal(t, "a", o.node, "the explicit value counts")
-	})
-	t.Run("device/has the default of its network identifier", func(t *testing.T) {
-		o, err := parse(t, env, "run", "-node", "a", "-vni", "7")
-		require.NoError(t, err)
-		require.Equal(t, "cnikit.7", o.device)
+		t.Setenv("NODE_NAME", "worker-7")
+		require.Equal(t, "worker-7", configured(t, "-source", "kube").Node)
+		require.Equal(t, "a", configured(t, "-node", "a").Node, "the explicit value counts")
 	})
 	t.Run("numbers are decimal, also with leading zeros", func(t *testing.T) {
-		o, err := parse(t, env, "run", "-node", "a", "-vni", "0100", "-port", "08472", "-mtu", "0x5a0")
-		require.NoError(t, err)
-		require.Equal(t, []int{100, 8472, 1440}, []int{o.vni, o.port, o.mtu})
-	})
-	t.Run("executables/are beside the program", func(t *testing.T) {
-		o, err := parse(t, env, "run", "-node", "a", "-bin-dir", "/opt/cni/bin")
-		require.NoError(t, err)
-		require.Equal(t, "/opt/agent/bin", o.executables)
+		c := configured(t, "-node", "a", "-vni", "0100", "-port", "08472", "-mtu", "0x5a0")
+		tunnel, _ := overlay.Describe(c.Backend)
+		require.Equal(t, []any{100, 8472, 1440, "cnikit.100"}, []any{tunnel.Packets.VNI, tunnel.Packets.Port, c.MTU, tunnel.Device})
 	})
 	t.Run("status/may be empty", func(t *testing.T) {
-		o, err := parse(t, env, "run", "-node", "a", "-status-file=")
-		require.NoError(t, err)
-		require.Empty(t, o.status)
-	})
-	t.Run("help is not an error of its own", func(t *testing.T) {
-		_, err := parse(t, env, "run", "-h")
-		require.ErrorIs(t, err, flag.ErrHelp)
+		require.Empty(t, configured(t, "-node", "a", "-status-file=").StatusFile)
 	})
 }
 
@@ -164,7 +165,7 @@ func TestOptionsOfTheOtherCommands(t *testing.T) {
 		"install/an MTU for IPv6":              {"install", "-pod-cidrs fd00::/64 -mtu 1000", `-mtu=1000: is not between 1280 and 65535`},
 		"install/flags of the conflist":        {"install", "-mtu 1400", `-mtu: is for a conflist, and none is written; give -pod-cidrs as well, or leave it out`},
 		"install/a legal device":               {"install", "-pod-cidrs 10.1.2.0/24 -device a/b", `-device="a/b": contains '/'; use the name`},
-		"install/the device is not the bridge": {"install", "-pod-cidrs 10.1.2.0/24 -device cni0", `-bridge="cni0": is the name of the VXLAN device`},
+		"install/the device is not the bridge": {"install", "-pod-cidrs 10.1.2.0/24 -device cni0", `-bridge="cni0": is the name of the tunnel's device`},
 		"install/does not accept -source":      {"install", "-source kube", `flag provided but not defined: -source; see "cnikit-agent help install"`},
 		"uninstall/does not accept -node":      {"uninstall", "-node a", `flag provided but not defined: -node`},
 		"uninstall/its own conflists":          {"uninstall", "-conflist a/b.conflist", `-conflist="a/b.conflist": is not a plain file name`},
@@ -174,67 +175,20 @@ func TestOptionsOfTheOtherCommands(t *testing.T) {
 		"ready/takes no argument":              {"ready", "now", `argument "now": is not a flag; see "cnikit-agent help ready"`},
 	} {
 		t.Run(name, func(t *testing.T) {
-			env, _, _ := outside()
-			_, err := parse(t, env, c.command, strings.Fields(c.args)...)
-			require.ErrorContains(t, err, c.want)
+			require.Contains(t, refusal(t, append([]string{c.command}, strings.Fields(c.args)...)...), c.want)
 		})
 	}
-	env, _, _ := outside()
-	t.Run("uninstall/bridge may be left alone", func(t *testing.T) {
-		_, err := parse(t, env, "uninstall", "-bridge=", "-status-file=", "-bin-dir=")
-		require.NoError(t, err)
-	})
-	t.Run("install/prefixes of both families", func(t *testing.T) {
-		for _, args := range [][]string{{"-pod-cidrs", "10.1.2.0/24, fd00::/64"}, {"-pod-cidrs", "10.1.2.0/24", "-pod-cidrs", "fd00::/64"}} {
-			o, err := parse(t, env, "install", args...)
-			require.NoError(t, err)
-			want := prefixes{netip.MustParsePrefix("10.1.2.0/24"), netip.MustParsePrefix("fd00::/64")}
-			require.Equal(t, want, o.podCIDRs)
-			require.Equal(t, "10.1.2.0/24 fd00::/64", o.podCIDRs.String())
-		}
-	})
 }
 
-func TestConflistTemplate(t *testing.T) {
-	path := filepath.Join(t.TempDir(), "conflist.template")
-	env, _, stderr := outside()
-	args := []string{"-node", "a", "-conflist-template", path}
-
-	o, err := parse(t, env, "run", args...)
-	require.NoError(t, err, "a ConfigMap may be optional")
-	require.Nil(t, o.template)
-	require.Contains(t, stderr.String(), path)
-
-	for text, want := range map[string]string{
-		"{\n{{.Nme}}":   `-conflist-template="` + path + `": execute template: line 2`,
-		"{{":            `-conflist-template="` + path + `": parse template: line 1`,
-		`{"name":"no"}`: `-conflist-template="` + path + `": result of template: parse network configuration: plugins="": is missing`,
-	} {
+func TestInstallRefusesABadTemplate(t *testing.T) {
+	dir := t.TempDir()
+	path := filepath.Join(dir, "conflist.template")
+	install := func(template string) string {
+		return refusal(t, "install", "-bin-dir", dir, "-conf-dir", dir, "-pod-cidrs", "10.1.2.0/24", "-conflist-template", template)
+	}
+	for text, want := range map[string]string{"{\n{{.Nme}}": "execute template: line 2", "{{": "parse template: line 1"} {
 		require.NoError(t, os.WriteFile(path, []byte(text), 0o600))
-		_, err = parse(t, env, "install", "-pod-cidrs", "10.1.2.0/24", "-conflist-template", path)
-		require.ErrorContains(t, err, want)
-		o, err = parse(t, env, "run", args...)
-		require.NoError(t, err, "an agent works without")
-		_, err = o.render(prefixes{netip.MustParsePrefix("10.1.2.0/24")}, 1450)
-		require.ErrorContains(t, err, want)
+		require.Contains(t, install(path), fmt.Sprintf("-conflist-template=%q: %s", path, want))
 	}
-	_, err = parse(t, env, "install", "-pod-cidrs", "10.1.2.0/24", "-conflist-template", filepath.Dir(path))
-	require.ErrorContains(t, err, `-conflist-template="`+filepath.Dir(path)+`": read `, "unreadable is not absent")
-
-	require.NoError(t, os.WriteFile(path, []byte(`{"cniVersion":"1.0.0","name":{{json .Name}},"plugins":[{"type":"mine","dev":{{json .TunnelDevice}},"file":{{json .ReadyFile}}}]}`), 0o600))
-	o, err = parse(t, env, "run", args...)
-	require.NoError(t, err)
-	content, err := o.render(prefixes{netip.MustParsePrefix("10.1.2.0/24")}, 1450)
-	require.NoError(t, err)
-	require.JSONEq(t, `{"cniVersion":"1.0.0","name":"cnikit","plugins":[{"type":"mine","dev":"cnikit.5000","file":"/run/cnikit/status.json"}]}`, string(content))
-
-	const masquerading = `{"cniVersion":"1.0.0","name":"cnikit","plugins":[{"type":"bridge","ipMasq":%t},{"type":"portmap","snat":true}]}`
-	require.NoError(t, os.WriteFile(path, fmt.Appendf(nil, masquerading, true), 0o600))
-	for _, by := range []string{"agent", "plugin"} {
-		o, err = parse(t, env, "run", append(args, fmt.Sprintf("-masquerade=%t", by == "agent"))...)
-		require.NoError(t, err)
-		content, err = o.render(prefixes{netip.MustParsePrefix("10.1.2.0/24")}, 1450)
-		require.NoError(t, err)
-		require.JSONEq(t, fmt.Sprintf(masquerading, by == "plugin"), string(content), "%s masquerades", by)
-	}
+	require.Contains(t, install(dir), fmt.Sprintf("-conflist-template=%q: read ", dir), "unreadable is not absent")
 }

@@ -1,7 +1,6 @@
 package nodeagent
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -105,30 +104,6 @@ func TestPodsStartWhileTheAgentCannotServe(t *testing.T) {
 	require.Empty(t, h.leases(t))
 }
 
-func TestProtectionsKeepTheirNotices(t *testing.T) {
-	notice := hooks{podAdded: (&agent{}).podAdded}
-	for want, optional := range map[int][]func() bool{1: {nil, func() bool { return false }}, 0: {func() bool { return true }}} {
-		for _, notice.optional = range optional {
-			a := &agent{opts: options{serve: services{serveNotices}}, hooks: []hooks{notice}}
-			a.stalled.Store(servePart, "")
-			require.Len(t, a.offered().serve, want)
-		}
-	}
-}
-
-func TestAFailingPartIsAWarning(t *testing.T) {
-	a, attempts := &agent{opts: options{dry: true}}, 0
-	require.NoError(t, a.persist(t.Context(), "part", quickRetry, func(context.Context) error {
-		if attempts++; attempts == 1 {
-			return errors.New("the host lacks it")
-		}
-		require.Equal(t, []string{"part: the host lacks it; the agent tries again"}, a.featureWarnings())
-		return nil
-	}))
-	require.Equal(t, 2, attempts)
-	require.Empty(t, a.featureWarnings())
-}
-
 // pinnedPrograms returns the IDs of the programs below a directory.
 func pinnedPrograms(t *testing.T, root string) (ids []ebpf.ProgramID) {
 	pins, err := filepath.Glob(root + "/attachments/*/*/programs/*")
@@ -140,7 +115,7 @@ func pinnedPrograms(t *testing.T, root string) (ids []ebpf.ProgramID) {
 		require.NoError(t, errors.Join(err, program.Close()))
 		id, _ := info.ID()
 		ids = append(ids, id)
-		require.Regexp(t, "^(from|to)_", programNameOf(id), "entrypointsLoaded depends on the names")
+		require.Regexp(t, "^(from|to)_", info.Name, "an agent without bpffs recognises the programs by their names")
 	}
 	require.NotEmpty(t, ids)
 	return ids
@@ -158,7 +133,7 @@ func TestPinsGoWithTheirFlag(t *testing.T) {
 	for name, remove := range map[string]func(t *testing.T, h *host, bpffs, link string){
 		"by an agent with another view": func(t *testing.T, h *host, bpffs, link string) {
 			h.startInMounts(t, at(bpffs))
-			require.Eventually(t, func() bool { return !hasFile(link, "") }, patience, step)
+			require.Eventually(t, func() bool { return !exists(link) }, patience, step)
 		},
 		"by uninstall after an agent without bpffs": func(t *testing.T, h *host, bpffs, _ string) {
 			h.startInMounts(t, at(t.TempDir()))
@@ -184,7 +159,10 @@ func TestPinsGoWithTheirFlag(t *testing.T) {
 			remove(t, h, bpffs, link)
 			require.NoDirExists(t, root)
 			require.Eventually(t, func() bool {
-				return !slices.ContainsFunc(programs, func(id ebpf.ProgramID) bool { return programNameOf(id) != "" })
+				return !slices.ContainsFunc(programs, func(id ebpf.ProgramID) bool {
+					program, err := ebpf.NewProgramFromID(id)
+					return err == nil && program.Close() == nil
+				})
 			}, patience, step)
 		})
 	}

@@ -14,15 +14,6 @@ import (
 // hostile has an escape sequence, its form in C1, a change of direction, a tag character and a line break.
 const hostile = "\x1b[31m\u009b\u202e\U000e0001\r\x7f\nforged"
 
-func TestTerminalKeepsJSON(t *testing.T) {
-	var out strings.Builder
-	require.NoError(t, json.NewEncoder(terminal{&out}).Encode("ä"+hostile))
-	var back string
-	require.NoError(t, json.Unmarshal([]byte(out.String()), &back))
-	require.Equal(t, "ä"+hostile, back)
-	require.Equal(t, `ä\xff\n\u0009`, oneLine("ä\xff\n\t"))
-}
-
 func TestCommandsDoNotPrintForeignTextRaw(t *testing.T) {
 	t.Parallel()
 	h := newHost(t)

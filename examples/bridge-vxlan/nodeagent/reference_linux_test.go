@@ -1,7 +1,7 @@
 package nodeagent
 
 import (
-	"flag"
+	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -13,6 +13,10 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni/cnitest"
+	extensionmetrics "github.com/cnikit/cnikit/datapath/extension/metrics"
+	datapathmetrics "github.com/cnikit/cnikit/datapath/metrics"
+	"github.com/cnikit/cnikit/overlay/agent"
+	"github.com/cnikit/cnikit/overlay/metrics"
 )
 
 // allFeatures has the flags that switch every feature on.
@@ -21,25 +25,29 @@ var allFeatures = []string{
 	"-probe-interval=1m", "-gc-interval=1m", "-check-interval=1m", "-events", "-extensions=kube",
 }
 
+const sdk = "../../../overlay/"
+
 func TestReference(t *testing.T) {
+	cnitest.Need(t)
 	const file, update = "../deploy/reference.md", cnitest.GoldenUpdate + "=1 go test ./examples/bridge-vxlan/nodeagent -run TestReference"
 	page := "# Reference of cnikit-agent\n\nThis page is generated from the code by\n`" + update + "`.\n[operations.md](operations.md) is the manual.\n"
-	for _, c := range commands() {
-		page += commandSection(c)
+	_, list, _ := execute(t.Context(), "help")
+	for _, command := range regexp.MustCompile(`(?m)^  (\w+) `).FindAllStringSubmatch(list, -1) {
+		if name := command[1]; name != "help" {
+			page += commandSection(t, name)
+		}
 	}
-	page += "\n## Exit codes\n" + markdownTable("code | meaning", sourceRows(t, "command.go", `exit\w+ += (\d+) // (.*)`, "$1 | $2"))
+	page += "\n## Exit codes\n" + markdownTable("code | meaning",
+		sourceRows(t, sdk+"agent/internal/cli/program.go", `Exit\w+ += (\d+) // (.*)`, "$1 | $2"))
 	page += "\n## Metrics\n\nNames that end in `_total` are counters. An optional feature has metrics only while it is on. The agent also exports\nthe usual `go_*` and `process_*`.\n"
 	page += markdownTable("name | labels | meaning", metricRows(t))
 	page += "\n## Kinds of problems\n" + markdownTable("kind | meaning", slices.Concat(
-		sourceRows(t, "../../../overlay/topology.go", `\t\w+ += "([a-z-]+)" +// (.*)`, "`$1` | $2"),
-		sourceRows(t, "probe.go", `= "(\w+)" // a kind of problem: (.*)`, "`$1` | $2")))
-	var events []string
-	for _, e := range eventReasons() {
-		events = append(events, fmt.Sprintf("`%s` | %s | %s", e.Reason, e.Type, e.Meaning))
-	}
+		sourceRows(t, sdk+"topology.go", `\t\w+ += "([a-z-]+)" +// (.*)`, "`$1` | $2"),
+		sourceRows(t, sdk+"agent/internal/probe/probe.go", `a kind of problem: (.*)\.\nconst \w+ = "(\w+)"`, "`$2` | $1")))
+	events := sourceRows(t, sdk+"agent/kube/kube.go", `= "(PodNetwork\w+)" +// (\w+): (.*)`, "`$1` | $2 | $3")
 	page += "\n## Events\n\nWith `-events`, on the agent's Node.\n" + markdownTable("reason | type | meaning", events)
 	page += "\n## Annotations of Nodes\n\n[README.md](README.md#addresses-and-paths) explains their use.\n" + markdownTable("annotation | meaning",
-		sourceRows(t, "../../../overlay/kube/*.go", `// \w+Annotation is (.*(?:\n\s*//.*)*)\n\s*(?:const )?\w+Annotation += "(.*)"`, "`$2` | $1"))
+		sourceRows(t, sdk+"kube/*.go", `// \w+Annotation(?:Prefix)? is (.*(?:\n\s*//.*)*)\n\s*(?:const )?\w+Annotation(?:Prefix)? += "(.*)"`, "`$2` | $1"))
 	if os.Getenv(cnitest.GoldenUpdate) != "" {
 		require.NoError(t, os.WriteFile(file, []byte(page), 0o644))
 	}
@@ -59,14 +67,26 @@ func markdownTable(head string, rows []string) string {
 	return "\n| " + head + " |\n|" + strings.Repeat("---|", strings.Count(head, "|")+1) + "\n| " + strings.Join(rows, " |\n| ") + " |\n"
 }
 
-func commandSection(c command) string {
-	env, _, _ := outside()
-	var rows []string
-	c.ownFlags(env).VisitAll(func(f *flag.Flag) {
-		argument, usage := flag.UnquoteUsage(f)
-		rows = append(rows, fmt.Sprintf("`-%s` | %s | %s", strings.TrimSpace(f.Name+" "+argument), f.DefValue, strings.ReplaceAll(usage, "|", `\|`)))
-	})
-	return fmt.Sprintf("\n## %s\n%s\n%s", c.name, c.text, markdownTable("flag | default | meaning", rows))
+// commandSection turns the help of a command into text and tables.
+func commandSection(t *testing.T, name string) string {
+	_, help, _ := execute(t.Context(), "help", name)
+	parts := regexp.MustCompile(`\n\n.*:\n  -`).FindAllStringIndex(help, -1)
+	parts = append(parts, []int{len(help)})
+	_, about, _ := strings.Cut(help[:parts[0][0]], "\n")
+	section := fmt.Sprintf("\n## %s\n%s\n", name, strings.TrimRight(about, "\n"))
+	oneFlag := regexp.MustCompile(`(?m)^  (-.*)\n\s+(.*?)(?: \(default "?([^"]*)"?\))?$`)
+	for i, part := range parts[:len(parts)-1] {
+		title, flags, _ := strings.Cut(help[part[0]+2:parts[i+1][0]], ":\n")
+		var rows []string
+		for _, m := range oneFlag.FindAllStringSubmatch(flags, -1) {
+			rows = append(rows, fmt.Sprintf("`%s` | %s | %s", m[1], m[3], strings.ReplaceAll(m[2], "|", `\|`)))
+		}
+		if len(parts) > 2 {
+			section += "\n### " + title + "\n"
+		}
+		section += markdownTable("flag | default | meaning", rows)
+	}
+	return section
 }
 
 // sourceRows makes a row of each constant that a pattern finds in source files, without links to Go's documentation.
@@ -87,16 +107,19 @@ func metricRows(t *testing.T) (rows []string) {
 	kubeconfig := filepath.Join(t.TempDir(), "kubeconfig")
 	require.NoError(t, os.WriteFile(kubeconfig, []byte(`{"current-context": "c", "contexts": [{"name": "c", "context": {"cluster": "c"}}],
 		"clusters": [{"name": "c", "cluster": {"server": "https://unused.invalid"}}]}`), 0o600))
-	env, _, _ := outside()
-	o, err := parse(t, env, "run", append([]string{"-node=a", "-source=kube", "-kubeconfig", kubeconfig}, allFeatures...)...)
-	require.NoError(t, err)
-	a, err := newDryAgent(o)
-	require.NoError(t, err)
-	for i, h := range a.hooks {
-		require.NotEmpty(t, h.name, "feature %d is off; add its flag to allFeatures", i)
-	}
+	c := config("")
+	c.Features = append(c.Features, agent.Feature{Start: func(n *agent.Node) (agent.Hooks, error) {
+		for _, m := range n.Metrics() {
+			rows = append(rows, fmt.Sprintf("`%s` | %s | %s", m.Name, strings.Join(m.Labels, ", "), m.Help))
+		}
+		return agent.Hooks{}, errors.ErrUnsupported
+	}})
+	flags := append([]string{"-node=a", "-source=kube", "-kubeconfig", kubeconfig}, allFeatures...)
+	require.ErrorIs(t, agent.Run(t.Context(), c, flags...), errors.ErrUnsupported)
 	description := regexp.MustCompile(`fqName: "(\w+)", help: "(.*?)", .*variableLabels: \{(.*)\}\}`)
-	for _, c := range a.collectors() {
+	for _, c := range []metrics.Collector{
+		metrics.NewEngine(nil), metrics.NewTopology(nil), extensionmetrics.NewCollector(nil), datapathmetrics.NewCollector(nil),
+	} {
 		for _, text := range descriptions(c.Describe) {
 			m := description.FindStringSubmatch(text)
 			require.NotNil(t, m, text)

@@ -2,16 +2,12 @@ package nodeagent
 
 import (
 	"errors"
-	"net/netip"
 	"os"
-	"path/filepath"
 	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/cnikit/cnikit/cni"
-	"github.com/cnikit/cnikit/cni/install"
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/cni/remote/server"
 )
@@ -59,43 +55,4 @@ func TestServesAddressesAndNotices(t *testing.T) {
 	require.NoError(t, errors.Join(early.check(t), early.del(t), lost.del(t)))
 	require.Eventually(t, func() bool { return len(h.leases(t)) == 0 }, patience, step)
 	h.end(t)
-}
-
-func TestServedConflist(t *testing.T) {
-	o := options{network: "cnikit", bridge: "cni0", dataDir: "/leases"}
-	render := func(names string) (string, error) {
-		o.serve = nil
-		require.NoError(t, o.serve.Set(names))
-		conflist, err := o.renderServed([]netip.Prefix{netip.MustParsePrefix("10.1.2.0/24")}, 1450)
-		return string(conflist), err
-	}
-	for _, service := range []string{serveIPAM, serveNotices} {
-		conflist, err := render(service)
-		require.NoError(t, err)
-		require.Equal(t, 1, strings.Count(conflist, `"socket": "/leases/.cnikit-agent/cnikit/agent.sock"`))
-		require.Equal(t, service == serveIPAM, strings.Contains(conflist, `"remote": true`))
-		require.Equal(t, service == serveNotices, strings.Contains(conflist, `"notify": "cnikit-notices"`))
-	}
-	require.ErrorContains(t, o.serve.Set("ipam,dns"), `"dns" is not a service`)
-
-	file := filepath.Join(t.TempDir(), "template")
-	err := os.WriteFile(file, []byte(`{"cniVersion":"1.0.0","name":"cnikit","plugins":[{"type":"bridge","ipam":{"type":"host-local","subnet":"10.1.2.0/24"}}]}`), 0o600)
-	require.NoError(t, err)
-	o.template, err = install.LoadTemplate(file)
-	require.NoError(t, err)
-	for _, service := range []string{serveIPAM, serveNotices} {
-		_, err := render(service)
-		require.ErrorContains(t, err, "-serve="+service+": the conflist does not")
-	}
-}
-
-func TestReadyForPods(t *testing.T) {
-	h := newHost(t)
-	ready := func(device string, said *report) error {
-		return h.ns.Do(func() error { return (&agent{opts: options{device: device}, logged: said}).readyForPods(t.Context()) })
-	}
-	require.EqualError(t, ready("eth0", nil), "it has just started")
-	require.NoError(t, ready("eth0", &report{Ready: true}))
-	require.Equal(t, errors.New("no plugins"), ready("eth0", &report{Reason: "no plugins"}))
-	require.Equal(t, cni.CodeLimitedConnectivity, cni.AsError(ready("absent", &report{Reason: "no tunnel"})).Code)
 }

@@ -94,7 +94,8 @@ func (h savedHost) requireWhole(t *testing.T) {
 	require.Equal(t, h.do(t, "cat "+h.path("expected-cached")), text.String())
 	h.requireLeases(t, ".")
 	require.NoError(t, h.runner.Status(t.Context(), h.list(t)))
-	require.NoError(t, ready(defaultStatus))
+	code, _, reason := execute(t.Context(), "ready")
+	require.Equal(t, exitOK, code, reason)
 }
 
 // requireLeases requires exactly the saved leases that match a pattern.

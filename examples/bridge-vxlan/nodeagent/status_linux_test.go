@@ -251,6 +251,7 @@ func TestAStaleFileDoesNotComplainForLong(t *testing.T) {
 func TestTheStatusListsOnlySoManyProblems(t *testing.T) {
 	t.Parallel()
 	h := newHost(t)
+	const listed = 100
 	nodes := []overlay.Node{nodeA()}
 	for i := range listed + 20 {
 		nodes = append(nodes, overlay.Node{Name: fmt.Sprintf("bad%d", i), UID: fmt.Sprint(i), PodCIDRs: []string{"10.9.0.0/24"}})
@@ -266,10 +267,9 @@ func TestReady(t *testing.T) {
 	t.Parallel()
 	path := filepath.Join(newRunDir(t), "status.json")
 	ask := func() (code int, said string) {
-		env, stdout, stderr := outside()
-		code = program(t.Context(), []string{"ready", "-status-file", path}, env)
-		assert.Empty(t, stdout.String())
-		return code, stderr.String()
+		code, stdout, said := execute(t.Context(), "ready", "-status-file", path)
+		assert.Empty(t, stdout)
+		return code, said
 	}
 	code, said := ask()
 	assert.Equal(t, 1, code)

@@ -1,12 +1,10 @@
 package nodeagent
 
 import (
-	"context"
 	"os"
 	"path/filepath"
 	"strings"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/assert"
@@ -188,7 +186,7 @@ func TestUninstallFromTheDirectoryOfThePlugins(t *testing.T) {
 	assert.FileExists(t, h.path("bin", "cnikit-agent"))
 }
 
-func (h *host) aside() string { return h.conflist() + asideSuffix }
+func (h *host) aside() string { return h.conflist() + ".aside" }
 
 // A runtime that has read the conflist may attach a pod after its removal, and cannot delete the
 // pod without the conflist.
@@ -223,7 +221,7 @@ func TestUninstallGivesWayToAPodThatIsBeingAttached(t *testing.T) {
 		done <- result{out, err}
 	}()
 	require.Eventually(t, func() bool { _, err := os.Stat(h.conflist()); return err != nil }, patience, time.Millisecond)
-	time.Sleep(lateADD) // another process holds the lock for a long time
+	time.Sleep(2 * time.Second) // another process holds the lock for longer than uninstall waits for late pods
 	unlock()
 	require.NoError(t, <-added)
 	r := <-done
@@ -309,17 +307,4 @@ func TestUninstallThatIsEndedWhileItWaitsPutsTheConflistBack(t *testing.T) {
 	assert.FileExists(t, h.conflist())
 	assert.NoFileExists(t, h.aside())
 	assert.FileExists(t, h.statusFile())
-}
-
-func TestTheWaitForLatePodsEndsWithItsContext(t *testing.T) {
-	h := newHost(t)
-	synctest.Test(t, func(t *testing.T) {
-		const after = lateADD/2 + lookInterval/2
-		ctx, cancel := context.WithTimeout(t.Context(), after)
-		defer cancel()
-		began := time.Now()
-		err := h.ns.Do(func() error { return options{network: "cnikit"}.awaitPods(ctx) })
-		require.ErrorIs(t, err, context.DeadlineExceeded)
-		require.Equal(t, after, time.Since(began))
-	})
 }

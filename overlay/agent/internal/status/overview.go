@@ -103,7 +103,9 @@ func Ask(ctx context.Context, socket string) (v Overview, err error) {
 
 // Print writes the overview for people.
 func (v Overview) Print(to io.Writer) error {
-	if v.Ready {
+	if v.Ready && v.Device == "" {
+		fmt.Fprintf(to, "node %s: ready, MTU %d\n", text.Word(v.Node), v.MTU)
+	} else if v.Ready {
 		fmt.Fprintf(to, "node %s: ready, device %s, MTU %d\n", text.Word(v.Node), text.Word(v.Device), v.MTU)
 	} else {
 		fmt.Fprintf(to, "node %s: not ready: %s\n", text.Word(v.Node), text.OneLine(v.Reason))

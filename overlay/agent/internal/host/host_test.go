@@ -1,4 +1,4 @@
-package nodeagent
+package host
 
 import (
 	"os"
@@ -7,7 +7,24 @@ import (
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/overlay/agent/internal/text"
 )
+
+func TestPrivileges(t *testing.T) {
+	for mask, ok := range map[string]bool{
+		"000001ffffffffff": true,
+		"0000000000201000": true,
+		"0000000000001000": false,
+		"0000000000200000": false,
+		"0000000000000000": false,
+		"what is this":     true, // the kernel will report it
+	} {
+		assert.Equal(t, ok, privileged(mask) == nil, mask)
+	}
+	require.EqualError(t, privileged("0000000000000000"),
+		"not permitted to configure the network: run as root (CAP_NET_ADMIN and CAP_SYS_ADMIN; this process has 0x0000000000000000)")
+}
 
 func TestFindRuntime(t *testing.T) {
 	const (
@@ -56,16 +73,16 @@ func TestFindRuntime(t *testing.T) {
 			require.NoError(t, os.MkdirAll(filepath.Join(root, filepath.Dir(path)), 0o755))
 			require.NoError(t, os.WriteFile(filepath.Join(root, path), []byte(content), 0o600))
 		}
-		found := findRuntime(root)
-		got := filepath.ToSlash(cell(found.confDirs) + " " + cell(found.binDirs))
+		found := FindRuntime(root)
+		got := filepath.ToSlash(text.Cell(found.ConfDirs) + " " + text.Cell(found.BinDirs))
 		switch {
-		case found.file == "":
+		case found.File == "":
 			got = "none"
-		case found.doubt != nil:
+		case found.Doubt != nil:
 			got = "doubt"
-		case found.runsLoopback:
+		case found.RunsLoopback:
 			got += " loopback"
 		}
-		assert.Equal(t, c.want, got, "%s: %v", name, found.doubt)
+		assert.Equal(t, c.want, got, "%s: %v", name, found.Doubt)
 	}
 }

@@ -1,0 +1,78 @@
+package agent
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"io"
+	"log/slog"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/cni/remote/server"
+	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/reconcile"
+)
+
+func TestOnlyRoundsThatChangedSomethingAreLogged(t *testing.T) {
+	for name, c := range map[string]struct {
+		round reconcile.Round
+		want  string
+	}{
+		"a failure, which the engine logs": {reconcile.Round{Failed: []reconcile.KeyError{{Target: "t", Key: "k", Err: errors.New("no")}}}, ""},
+		"drift":                            {reconcile.Round{Repaired: []string{"a", "b"}}, `level=INFO msg="changes of another program are repaired" targets="a, b"` + "\n"},
+		"nothing":                          {reconcile.Round{Looks: 3}, ""},
+		"something":                        {reconcile.Round{Number: 2, Applied: 1}, "level=INFO msg=round number=2 took=0s applied=1 deleted=0 held=0\n"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			var out bytes.Buffer
+			logRound(slog.New(slog.NewTextHandler(&out, &slog.HandlerOptions{ReplaceAttr: func(_ []string, a slog.Attr) slog.Attr {
+				if a.Key == slog.TimeKey {
+					return slog.Attr{}
+				}
+				return a
+			}})), c.round)
+			assert.Equal(t, c.want, out.String())
+		})
+	}
+}
+
+func TestProtectionsKeepTheirNotices(t *testing.T) {
+	added := func(context.Context, server.Attachment) error { return nil }
+	for name, c := range map[string]struct {
+		optional func() bool
+		want     bool
+	}{
+		"by default": {nil, true},
+		"required":   {func() bool { return false }, true},
+		"optional":   {func() bool { return true }, false},
+	} {
+		a := &agent{opts: &options{}, hooks: []started{{Hooks: Hooks{PodAdded: added, Optional: c.optional}}}}
+		a.opts.Serve.Notices = true
+		a.faults.Set(servePart, errors.New("the socket is taken"))
+		assert.Equal(t, c.want, a.offered().Notices, name)
+	}
+}
+
+func TestTheNetworkNamesTheDefaultPaths(t *testing.T) {
+	var help strings.Builder
+	require.Zero(t, Execute(t.Context(), Config{Network: "mynet"}, []string{"help", "run"}, &help, io.Discard))
+	for _, path := range []string{"/run/mynet/status.json", "10-mynet.conflist", "/etc/mynet/topology.json"} {
+		assert.Contains(t, help.String(), `(default "`+path+`")`)
+	}
+}
+
+func TestABackendIsRequired(t *testing.T) {
+	require.ErrorContains(t, Run(t.Context(), Config{Node: "a"}), "set Config.Backend")
+}
+
+func TestOnlyAnAdvertisedMTUChangesTheOwn(t *testing.T) {
+	peers := func(mtu int) []overlay.Peer { return []overlay.Peer{{Tunnel: overlay.Parameters{MTU: mtu}}} }
+	assert.False(t, changesMTU(overlay.Change{Added: peers(0)}))
+	assert.False(t, changesMTU(overlay.Change{Removed: peers(1450), Added: peers(1450)}))
+	assert.True(t, changesMTU(overlay.Change{Removed: peers(1450), Added: peers(1400)}))
+	assert.True(t, changesMTU(overlay.Change{Removed: peers(1400)}))
+}

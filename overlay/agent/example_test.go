@@ -1,0 +1,45 @@
+package agent_test
+
+import (
+	"context"
+	"flag"
+	"fmt"
+	"os"
+	"path/filepath"
+
+	"github.com/cnikit/cnikit/overlay/agent"
+	"github.com/cnikit/cnikit/overlay/vxlan"
+)
+
+// A feature adds a flag, and a warning that depends on it. A program passes such a configuration to [agent.Main].
+func Example() {
+	var license string
+	licensed := agent.Feature{
+		Name:  "license",
+		Flags: func(f *flag.FlagSet) { f.StringVar(&license, "license", "", "`file` with the license") },
+		Configure: func(*agent.Config) error {
+			if !filepath.IsAbs(license) {
+				return fmt.Errorf("-license=%q: is not an absolute path", license)
+			}
+			return nil
+		},
+		Start: func(n *agent.Node) (agent.Hooks, error) {
+			look := func() {
+				_, err := os.Stat(license)
+				n.Warn("file", err)
+			}
+			return agent.Hooks{Files: map[string]func(){license: look}}, nil
+		},
+	}
+	backend, err := vxlan.New(vxlan.Config{})
+	if err != nil {
+		panic(err)
+	}
+	config := agent.Config{Program: "my-agent", Backend: backend, Features: []agent.Feature{licensed}}
+
+	code := agent.Execute(context.Background(), config, []string{"run", "-node=a", "-license=here"}, os.Stdout, os.Stdout)
+	fmt.Println("exit code", code)
+	// Output:
+	// my-agent: -license="here": is not an absolute path
+	// exit code 1
+}

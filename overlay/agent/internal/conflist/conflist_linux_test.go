@@ -1,0 +1,144 @@
+package conflist
+
+import (
+	"fmt"
+	"log/slog"
+	"net/netip"
+	"os"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
+)
+
+var podCIDRs = []netip.Prefix{netip.MustParsePrefix("10.244.1.0/30")}
+
+// newKeeper returns a keeper in new directories, with a template unless it is empty.
+func newKeeper(t *testing.T, template string, change ...func(*Settings)) *Keeper {
+	dir, log := t.TempDir(), slog.New(slog.DiscardHandler)
+	s := Settings{
+		Program: "agent", Network: "cnikit", Plugin: "bridge", Bridge: "cni0", Device: "cnikit.5000", Dir: dir, Name: "10.conflist",
+		DataDir: filepath.Join(dir, "leases"), StatusFile: "/run/cnikit/status.json", RunDir: "/run/cnikit",
+		TemplateFile: filepath.Join(dir, "template"),
+	}
+	if template != "" {
+		require.NoError(t, os.WriteFile(s.TemplateFile, []byte(template), 0o600))
+	}
+	for _, apply := range change {
+		apply(&s)
+	}
+	s.Load(t.Context(), log)
+	k, err := NewKeeper(t.Context(), s, log, nil)
+	require.NoError(t, err)
+	return k
+}
+
+func made(t *testing.T, k *Keeper, serve Services) string {
+	content, err := k.Make(t.Context(), podCIDRs, 1450, serve)
+	require.NoError(t, err)
+	return string(content)
+}
+
+func templateOf(plugins string) string {
+	return `{"cniVersion":"1.0.0","name":"cnikit","plugins":[` + plugins + `]}`
+}
+
+func TestATemplateReplacesTheDefault(t *testing.T) {
+	require.Contains(t, made(t, newKeeper(t, ""), Services{}), BridgeType, "a ConfigMap may be optional")
+
+	k := newKeeper(t, templateOf(`{"type":"mine","dev":{{json .TunnelDevice}},"file":{{json .ReadyFile}}}`))
+	require.JSONEq(t, templateOf(`{"type":"mine","dev":"cnikit.5000","file":"/run/cnikit/status.json"}`), made(t, k, Services{}))
+
+	for template, want := range map[string]string{
+		"{\n{{.Nme}}":   "execute template: line 2",
+		"{{":            "parse template: line 1",
+		`{"name":"no"}`: `result of template: parse network configuration: plugins="": is missing`,
+	} {
+		k := newKeeper(t, template)
+		_, err := k.Make(t.Context(), podCIDRs, 1450, Services{})
+		require.ErrorContains(t, err, `-conflist-template="`+k.TemplateFile+`": `+want)
+	}
+}
+
+func TestOnlyAgentOrPluginMasquerades(t *testing.T) {
+	masquerading := templateOf(`{"type":"bridge","ipMasq":%t},{"type":"portmap","snat":true}`)
+	for _, byAgent := range []bool{true, false} {
+		k := newKeeper(t, fmt.Sprintf(masquerading, true), func(s *Settings) { s.Masqueraded = byAgent })
+		require.JSONEq(t, fmt.Sprintf(masquerading, !byAgent), made(t, k, Services{}))
+	}
+}
+
+func TestServicesInTheConflist(t *testing.T) {
+	keys := regexp.MustCompile(`"(gate|skipMTU|socket|remote|notify)"`)
+	for serve, want := range map[Services]string{
+		{}:                          "",
+		{IPAM: true}:                `"socket" "remote"`,
+		{Notices: true}:             `"socket" "notify"`,
+		{Gate: true}:                `"gate" "skipMTU" "socket" "notify"`,
+		{Gate: true, IPAM: true}:    `"gate" "socket" "remote" "notify"`,
+		{Gate: true, Notices: true}: `"socket" "notify"`,
+	} {
+		for _, plugin := range []string{"bridge", "ptp"} {
+			k := newKeeper(t, "", func(s *Settings) { s.Plugin = plugin })
+			content := made(t, k, serve)
+			assert.Equal(t, want, strings.Join(keys.FindAllString(content, -1), " "), "%s with %+v", plugin, serve)
+			assert.Equal(t, want != "", strings.Contains(content, k.DataDir+"/.cnikit-agent/cnikit/agent.sock"))
+		}
+	}
+}
+
+func TestServicesNeedPluginsThatUseThem(t *testing.T) {
+	k := newKeeper(t, templateOf(`{"type":"bridge","ipam":{"type":"host-local","subnet":"10.1.2.0/24"}}`))
+	for name, serve := range map[string]Services{"ipam": {IPAM: true}, "notices": {Notices: true}} {
+		_, err := k.Make(t.Context(), podCIDRs, 1450, serve)
+		require.ErrorContains(t, err, "-serve="+name+": the conflist does not")
+	}
+	require.NotContains(t, made(t, k, Services{Gate: true}), "agent")
+
+	k = newKeeper(t, templateOf(`{"type":"mine","notify":"cnikit-notices"}`))
+	require.Contains(t, made(t, k, Services{Notices: true}), "agent.sock")
+}
+
+func TestTheNamedPluginsAreBrought(t *testing.T) {
+	from := t.TempDir()
+	for _, name := range []string{"cnikit-ipam", PTPType, "mine", "unnamed"} {
+		require.NoError(t, os.WriteFile(filepath.Join(from, name), nil, 0o700))
+	}
+	brought := func(template, plugin string) []string {
+		return newKeeper(t, template, func(s *Settings) { s.BinDir, s.From, s.Plugin = t.TempDir(), from, plugin }).brought
+	}
+	assert.Equal(t, []string{"cnikit-ipam", PTPType}, brought("", "ptp"))
+	assert.Equal(t, []string{BridgeType, "cnikit-ipam"}, brought("", "bridge"), "a missing one is an error later")
+	assert.Equal(t, []string{"cnikit-ipam", "mine"}, brought(templateOf(`{"type":"mine"},{"type":"tuning"}`), "bridge"))
+	dualStack := templateOf(`{"type":"mine","six":{{json (index .Subnets 1).Prefix}}}`)
+	assert.Equal(t, []string{"cnikit-ipam", "mine"}, brought(dualStack, "bridge"))
+}
+
+func TestTheWaitForLockedLeasesIsLimited(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		k := newKeeper(t, "")
+		leases := filepath.Join(k.DataDir, "cnikit")
+		require.NoError(t, os.MkdirAll(leases, 0o700))
+		require.NoError(t, os.WriteFile(k.Path(), []byte(made(t, k, Services{})), 0o600))
+		require.NoError(t, os.WriteFile(filepath.Join(leases, "10.244.1.2"), []byte("pod\r\neth0"), 0o600))
+		full := k.fullRanges(t.Context())
+		require.Len(t, full, 1)
+
+		lock, err := os.Create(filepath.Join(leases, "lock"))
+		require.NoError(t, err)
+		require.NoError(t, unix.Flock(int(lock.Fd()), unix.LOCK_EX))
+		began := time.Now()
+		require.NoError(t, os.Remove(filepath.Join(leases, "10.244.1.2")))
+		require.Equal(t, full, k.fullRanges(t.Context()), "the last warning stays")
+		require.Less(t, time.Since(began), time.Second)
+
+		require.NoError(t, lock.Close())
+		require.Empty(t, k.fullRanges(t.Context()))
+	})
+}
