@@ -44,11 +44,13 @@ type Attachment struct {
 // decodeConfig decodes a configuration, which is an object, into the plugin's type
 // and validates it. An error names key, value and reason.
 func decodeConfig[C any](data []byte) (C, error) {
+	var c C
 	if path, value, found := document.Repeated(data); found && !strings.HasPrefix(path, "prevResult") {
-		return *new(C), invalidConfig(&FieldError{Key: path, Value: value, Reason: "the key is given twice", Fix: "keep one of the two"})
+		return c, invalidConfig(&FieldError{
+			Key: path, Value: value, Reason: "the key is given twice", Fix: "keep one of the two",
+		})
 	}
-	c, err := ordered.Unmarshal[C](data)
-	if err != nil {
+	if err := json.Unmarshal(data, &c); err != nil {
 		return c, Errorf(CodeInvalidConfig, "invalid configuration: %w", findFault[C](data, err))
 	}
 	type validator interface{ Validate() error }
@@ -76,8 +78,8 @@ func invalidConfig(err error) *Error {
 // salvageConfig decodes the valid members of a configuration. A plugin that cleans up
 // must accept the configuration that made an ADD fail.
 func salvageConfig[C any](data []byte, log *slog.Logger) C {
-	c, err := ordered.Unmarshal[C](data)
-	if err == nil {
+	var c C
+	if json.Unmarshal(data, &c) == nil {
 		return c
 	}
 	eachMember(data, func(key string, value, member json.RawMessage) bool {

@@ -174,8 +174,8 @@ type IPAM struct {
 // UnmarshalJSON records whether the object has values besides the type. Programs write
 // empty values, too.
 func (i *IPAM) UnmarshalJSON(data []byte) error {
-	named, err := ordered.Unmarshal[cni.IPAM](data)
-	if *i = (IPAM{IPAM: named}); err != nil {
+	*i = IPAM{}
+	if err := json.Unmarshal(data, &i.IPAM); err != nil {
 		return err
 	}
 	members, _ := ordered.Parse(data) // an object or null

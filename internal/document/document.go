@@ -61,8 +61,6 @@ func Parse(data []byte) (json.RawMessage, error) {
 			valid += size
 		}
 		return text, &SyntaxError{PlaceOf(text, valid), errors.New("the text is not UTF-8; save it as UTF-8")}
-	case json.Valid(text): // much cheaper than Unmarshal in a new process
-		return bytes.Clone(bytes.TrimSpace(text)), nil
 	}
 	var value json.RawMessage
 	err := Unmarshal(text, &value)

@@ -8,7 +8,6 @@ import (
 	"iter"
 	"slices"
 	"strings"
-	"unicode/utf8"
 )
 
 // Object is a JSON object. Its methods return copies and do not change it.
@@ -23,71 +22,6 @@ type Member struct {
 // Parse reads data, which must be exactly one JSON object. With an error it returns the members
 // before the fault.
 func Parse(data []byte) (Object, error) {
-	if text := bytes.TrimSpace(data); json.Valid(data) && text[0] == '{' {
-		return split(bytes.Clone(text)), nil
-	}
-	return decode(data)
-}
-
-// split cuts a valid object into its members.
-func split(text []byte) Object {
-	o, start := Object{}, 1
-	var key []byte
-	for at := range separators(text) {
-		part := slices.Clip(bytes.TrimSpace(text[start:at]))
-		if start = at + 1; text[at] == ':' {
-			key = part
-		} else if key != nil {
-			name, _ := Unquote(key)
-			o = append(o, Member{name, part})
-		}
-	}
-	return o
-}
-
-// separators yields the offsets of the own colons and commas of a valid object or list, and of its last byte.
-func separators(text []byte) iter.Seq[int] {
-	return func(yield func(int) bool) {
-		depth := 0
-		for i := 0; i < len(text); i++ {
-			switch text[i] {
-			case '"':
-				for i++; text[i] != '"'; i++ {
-					if text[i] == '\\' {
-						i++
-					}
-				}
-			case '{', '[':
-				depth++
-			case '}', ']':
-				depth--
-			}
-			if (depth == 0 || depth == 1 && (text[i] == ':' || text[i] == ',')) && !yield(i) {
-				return
-			}
-		}
-	}
-}
-
-// Items yields the values of a valid list without a copy. It yields nothing for any other valid value.
-func Items(list json.RawMessage) iter.Seq2[int, json.RawMessage] {
-	return func(yield func(int, json.RawMessage) bool) {
-		if len(list) == 0 || list[0] != '[' {
-			return
-		}
-		start, n := 1, 0
-		for at := range separators(list) {
-			item := slices.Clip(bytes.TrimSpace(list[start:at]))
-			if len(item) == 0 || !yield(n, item) {
-				return
-			}
-			start, n = at+1, n+1
-		}
-	}
-}
-
-// decode is Parse for any text.
-func decode(data []byte) (Object, error) {
 	decoder := json.NewDecoder(bytes.NewReader(data))
 	start, err := decoder.Token()
 	if err != nil {
@@ -115,6 +49,24 @@ func decode(data []byte) (Object, error) {
 		return o, fmt.Errorf("more text follows the object")
 	}
 	return o, nil
+}
+
+// Items yields the values of a valid list as parts of it, so that a long list does not need more memory. It yields
+// nothing for any other valid value.
+func Items(list json.RawMessage) iter.Seq2[int, json.RawMessage] {
+	return func(yield func(int, json.RawMessage) bool) {
+		decoder := json.NewDecoder(bytes.NewReader(list))
+		if start, _ := decoder.Token(); start != json.Delim('[') {
+			return
+		}
+		var item json.RawMessage
+		for i := 0; decoder.More() && decoder.Decode(&item) == nil; i++ {
+			end := int(decoder.InputOffset())
+			if !yield(i, list[end-len(item):end:end]) {
+				return
+			}
+		}
+	}
 }
 
 // Get returns the value of key, nil if it is absent or null. If a key is repeated, the last
@@ -148,13 +100,6 @@ func (o Object) Map() map[string]json.RawMessage {
 
 // Unquote decodes a JSON string. It reports false for any other value.
 func Unquote(value json.RawMessage) (string, bool) {
-	if value == nil {
-		return "", false
-	}
-	special := func(r rune) bool { return r < ' ' || r == '"' || r == '\\' || r == utf8.RuneError }
-	if n := len(value); n >= 2 && value[0] == '"' && value[n-1] == '"' && !bytes.ContainsFunc(value[1:n-1], special) {
-		return string(value[1 : n-1]), true
-	}
 	var s *string
 	if json.Unmarshal(value, &s) != nil || s == nil {
 		return "", false

@@ -64,3 +64,13 @@ func TestItems(t *testing.T) {
 		require.Equal(t, want, got, text)
 	}
 }
+
+func TestUnquote(t *testing.T) {
+	text, ok := Unquote([]byte(`"\u00e4\n"`))
+	require.True(t, ok)
+	require.Equal(t, "ä\n", text)
+	for _, other := range []string{``, `null`, `1`, `"`, `["a"]`} {
+		_, ok := Unquote([]byte(other))
+		require.False(t, ok, other)
+	}
+}
