@@ -1,4 +1,6 @@
 // Command bridge is the plugin cnikit-bridge under its former import path.
+//
+// Deprecated: use github.com/cnikit/cnikit/examples/bridge-vxlan/cnikit-bridge.
 package main
 
 import (

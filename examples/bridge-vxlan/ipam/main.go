@@ -1,4 +1,6 @@
 // Command ipam is the plugin cnikit-ipam under its former import path.
+//
+// Deprecated: use github.com/cnikit/cnikit/examples/bridge-vxlan/cnikit-ipam.
 package main
 
 import (
