@@ -1,17 +1,15 @@
-// Package lab is the program cnikit-lab, which runs the whole project on one machine: a cluster
-// whose nodes are network namespaces on an underlay bridge. Each node has an agent as a process,
-// and pods that the CNI plugin attaches with the agent's conflist. The lab then damages and changes
-// the cluster (drift, a new node, a removed node, bad nodes, a killed agent), measures the effect
-// on pods, and proves that the clean-up is complete.
+// Package lab is the program cnikit-lab, which shows the network at work on one machine: a cluster whose nodes are
+// network namespaces on an underlay bridge. Each node has an agent as a process, and pods that the CNI plugin attaches
+// with the agent's conflist. The lab sends packets between the pods while it damages a node, kills agents, adds a node
+// with an eBPF extension, and removes that node again.
 //
 //	cnikit-lab [-nodes 3] [-pods 2] [-name lab] [-bin DIR] [-keep | -down]
 //
-// It needs root, Linux, iproute2, and the executables cnikit-agent, cnikit-bridge, cnikit-ipam and
-// cnitool beside it or in -bin; "make lab" builds and runs it. It does not change the network of
-// the machine itself.
+// It needs root, Linux, iproute2, and the executables cnikit-agent, cnikit-bridge and cnikit-ipam beside it or in
+// -bin; "make lab" builds and runs it. It does not change the network of the machine itself.
 //
-// The exit code is 0 if every step succeeded, 1 if a step failed, 2 if the lab could not run, and
-// 130 if it was interrupted. The clean-up runs in any case.
+// The exit code is 0 if every step succeeded, 1 if a step failed, 2 if the lab could not run, and 130 if it was
+// interrupted. The clean-up runs in any case.
 //
-// Function steps lists the steps; each is in the file of its subject.
+// Start to read at steps.go.
 package lab

@@ -33,22 +33,30 @@ func TestLab(t *testing.T) {
 
 	t.Run("passes", func(t *testing.T) {
 		r := newRun(t, bin, "pass")
-		require.Equal(t, exitOK, r.run(t, nil), "%s", r.output())
+		code := r.run(t, func(_ context.Context, step string, l *lab) error {
+			if step == "leave" {
+				requireNoFragments(t, l)
+				requireCNIToolWorks(t, l)
+				requireExtensionSurvives(t, l)
+			}
+			return nil
+		})
+		require.Equal(t, exitOK, code, "%s", r.output())
 		for _, want := range []string{
-			"node3 ", "node1-pod2 ", "30 pairs of pods in both families, none lost",
-			"1450  1450", "fragments made by the nodes: none",
-			"forwarding entry  bridge fdb del ", "conflist deleted  rm CONF/10-cnikit.conflist",
-			"node4 is ready", "gone from the other nodes", "thief", "cnitool: ", "net1: ",
-			"port 69 dropped", "upgraded under traffic", "from the cache", "counts from its absence",
-			"UDP echo, IPv4 ", "TCP stream, IPv6 ", "The restart wrote nothing", "done: every step",
+			"node3 ", "node1-pod2 ", "30 pairs of pods in both families, none lost", "1450 bytes",
+			"UDP echo, IPv4 ", "TCP stream, IPv6 ", "node4 is ready", "port 69 was dropped",
+			"gone from the other nodes", "as it was before its agent ran", "done: every step",
 		} {
 			require.Contains(t, r.output(), want)
 		}
-		require.Len(t, regexp.MustCompile(`(?m)^ +(route|neighbour|forwarding|device|conflist).* ms$`).FindAllString(r.output(), -1), 8,
-			"milliseconds to repair of every drift:\n%s", r.output())
+		repairs := regexp.MustCompile(`(?m)^ +(ip|bridge|rm) .*\dm?s$`).FindAllString(r.output(), -1)
+		require.Len(t, repairs, 4, "%s", r.output())
 		r.requireNothingLeft(t)
 	})
 	t.Run("refuses", func(t *testing.T) { testRefuses(t, bin) })
+	if !cnitest.Everything(t) {
+		return
+	}
 	// Labs of different names are independent, and mostly wait.
 	t.Run("sabotage", func(t *testing.T) { testSabotage(t, bin) })
 	t.Run("interrupted", func(t *testing.T) { testInterrupted(t, bin) })
@@ -56,34 +64,31 @@ func TestLab(t *testing.T) {
 	t.Run("kept and taken down", func(t *testing.T) { testKept(t, bin) })
 }
 
-// testSabotage breaks one thing outside of the lab's control. The step that checks it must fail,
-// print its observation, and leave nothing.
+// testSabotage breaks one thing outside of the lab's control. The step that shows it must fail, print its
+// observation, and leave nothing.
 func testSabotage(t *testing.T, bin string) {
 	t.Parallel()
-	for _, c := range []struct {
-		name   string
-		lab    string
-		step   string
+	stopAgent := func(ctx context.Context, l *lab) error { return l.nodes[0].stopAgent(ctx) }
+	for step, c := range map[string]struct {
 		breaks func(context.Context, *lab) error
 		seen   string
 	}{
-		{"one forwarding entry missing and no agent", "fdb", "ping", loseForwardingEntry, "node1-pod1 to node2-pod1: ping 10.244.2.2 .*no reply"},
-		{"a tunnel with the MTU of the underlay", "mtu", "mtu", raiseMTUs, `1500 bytes; fragments made: .*IpFragCreates of node1 is \d+`},
-		{"a program that writes", "idle", "idle", keepWriting, "node1: (new|delete) route ipv4 198.51.100.0"},
-		{"no agent", "drift", "drift", func(_ context.Context, l *lab) error { return l.nodes[0].stopAgent() }, "- route ipv4 10.244.2.0/24 via 10.244.2.0"},
-		{"one lease left", "lease", "sweep", leaveLease, "lease .*/node2/data/cnikit/10.244.2.77"},
+		"ping":      {loseForwardingEntry, "node1-pod1 to node2-pod1: ping 10.244.2.2 .*no reply"},
+		"mtu":       {lowerMTU, "has 1400 bytes, want 1450"},
+		"drift":     {stopAgent, "- route ipv4 10.244.2.0/24 via 10.244.2.0"},
+		"take down": {leaveFile, "node2 is not as it was before.*forgotten"},
 	} {
-		t.Run(c.name, func(t *testing.T) {
+		t.Run(step, func(t *testing.T) {
 			t.Parallel()
-			r := newRun(t, bin, c.lab, "-nodes", "2", "-pods", "1")
-			code := r.run(t, func(ctx context.Context, step string, l *lab) error {
-				if step != c.step {
+			r := newRun(t, bin, step[:3], "-nodes", "2", "-pods", "1")
+			code := r.run(t, func(ctx context.Context, now string, l *lab) error {
+				if now != step {
 					return nil
 				}
 				return c.breaks(ctx, l)
 			})
 			require.Equal(t, exitFailed, code, "%s", r.output())
-			require.Regexp(t, `FAILED after [\d.]+s: step "`+c.step+`"\n  expected: .*\n(?s:.*)  seen: +(?s:.*)`+c.seen, r.output())
+			require.Regexp(t, `(?s)FAILED: step "`+step+`"\n.*`+c.seen, r.output())
 			require.NotContains(t, r.output(), "done: ")
 			r.requireNothingLeft(t)
 			r.requireLogs(t)
@@ -92,45 +97,24 @@ func testSabotage(t *testing.T, bin string) {
 }
 
 func loseForwardingEntry(ctx context.Context, l *lab) error {
-	n, other := l.nodes[0], l.nodes[1].member
-	return errors.Join(n.stopAgent(),
-		n.operate(ctx, "bridge", "fdb", "del", overlay.TunnelMAC(other.UID).String(), "dev", device, "dst", other.Addresses[0]))
-}
-
-// raiseMTUs sets every MTU between the pods to the underlay's MTU, so that the packets of the
-// tunnel do not fit. The kernel does not allow a larger MTU for a tunnel than its underlay has room
-// for at that moment.
-func raiseMTUs(ctx context.Context, l *lab) error {
-	var errs []error
-	for _, n := range l.nodes {
-		errs = append(errs, n.stopAgent(), n.operate(ctx, "sh", "-ec", `
-			ip link set eth0 mtu 1600
-			for dev in $(ip -o link | cut -d: -f2 | cut -d@ -f1); do
-				case $dev in lo|eth0) ;; *) ip link set "$dev" mtu 1500 ;; esac
-			done
-			ip link set eth0 mtu 1500`))
-		for _, p := range n.pods {
-			errs = append(errs, p.ns.Command(ctx, "ip", "link", "set", "eth0", "mtu", "1500").Run())
-		}
+	n, other := l.nodes[0], l.nodes[1]
+	if err := n.stopAgent(ctx); err != nil {
+		return err
 	}
-	return errors.Join(errs...)
+	mac := overlay.TunnelMAC(other.UID).String()
+	return n.operate(ctx, "bridge", "fdb", "del", mac, "dev", device, "dst", other.Addresses[0])
 }
 
-// keepWriting starts a process that changes a route twice a second. The lab listens for longer, because the process
-// may stall.
-func keepWriting(ctx context.Context, l *lab) error {
-	l.quiet = repairLimit
-	return l.nodes[0].operate(ctx, "sh", "-ec", `
-		while :; do
-			ip route add blackhole 198.51.100.0/24
-			ip route del blackhole 198.51.100.0/24
-			sleep 0.5
-		done >/dev/null 2>&1 &`)
+func lowerMTU(ctx context.Context, l *lab) error {
+	n := l.nodes[0]
+	if err := n.stopAgent(ctx); err != nil {
+		return err
+	}
+	return n.pods[0].ns.Command(ctx, "ip", "link", "set", "eth0", "mtu", "1400").Run()
 }
 
-func leaveLease(_ context.Context, l *lab) error {
-	dir := filepath.Join(l.nodes[1].dataDir(), network)
-	return os.WriteFile(filepath.Join(dir, "10.244.2.77"), []byte("forgotten\r\neth0"), 0o600)
+func leaveFile(_ context.Context, l *lab) error {
+	return os.WriteFile(l.nodes[1].path("conf", "forgotten"), nil, 0o600)
 }
 
 // testInterrupted sends the signal of Ctrl-C in the middle of a step.
@@ -165,7 +149,7 @@ func testKilled(t *testing.T, bin string) {
 	enough := errors.New("enough")
 	require.Equal(t, exitFailed, r.run(t, func(context.Context, string, *lab) error { return enough }), "%s", r.output())
 	// The agents, and the current command of the lab.
-	require.Regexp(t, `leftovers: an earlier run did not clean up; removed 5 namespaces, 3 processes, \d+ files\n(?s:.*)cnikit-agent run -node node1`, r.output())
+	require.Contains(t, r.output(), "leftovers of an earlier run: removed 5 namespaces, 3 processes")
 	r.requireNothingLeft(t)
 }
 
@@ -173,7 +157,7 @@ func testKilled(t *testing.T, bin string) {
 func testKept(t *testing.T, bin string) {
 	t.Parallel()
 	r := newRun(t, bin, "kept", "-nodes", "2", "-pods", "1")
-	require.Equal(t, exitOK, r.run(t, nil, "-keep"), "%s", r.output())
+	require.Equal(t, exitOK, r.run(t, noHook, "-keep"), "%s", r.output())
 	require.Contains(t, r.output(), "-down -name "+r.name)
 	ns, err := cnitest.OpenNamespace(filepath.Join(namespaceDir, r.prefix()+"node1"))
 	require.NoError(t, err)
@@ -187,10 +171,10 @@ func testKept(t *testing.T, bin string) {
 	require.NoError(t, err, "%s", out)
 	require.Contains(t, string(out), "passed: node1-pod1/eth0")
 
-	require.Equal(t, exitCannotRun, r.run(t, nil), "%s", r.output())
+	require.Equal(t, exitCannotRun, r.run(t, noHook), "%s", r.output())
 	require.Contains(t, r.output(), "is up, -keep left it")
 
-	require.Equal(t, exitOK, r.run(t, nil, "-down"), "%s", r.output())
+	require.Equal(t, exitOK, r.run(t, noHook, "-down"), "%s", r.output())
 	require.Contains(t, r.output(), "removed 5 namespaces, 2 processes")
 	r.requireNothingLeft(t)
 }
@@ -199,7 +183,7 @@ func testRefuses(t *testing.T, bin string) {
 	r := newRun(t, bin, "no")
 	refuses := func(t *testing.T, want string, args ...string) {
 		t.Helper()
-		require.Equal(t, exitCannotRun, r.run(t, nil, args...))
+		require.Equal(t, exitCannotRun, r.run(t, noHook, args...))
 		require.Regexp(t, "(?s)^cnikit-lab: [^\n]*"+want+"[^\n]*\n$", r.errs.String(), "one line that names it")
 		r.requireNothingLeft(t)
 	}
@@ -217,7 +201,7 @@ func testRefuses(t *testing.T, bin string) {
 	t.Run("a second lab of the same name", func(t *testing.T) {
 		unlock, err := lockDir(filepath.Join(runDir, r.name))
 		require.NoError(t, err)
-		require.Equal(t, exitCannotRun, r.run(t, nil))
+		require.Equal(t, exitCannotRun, r.run(t, noHook))
 		unlock()
 		require.Contains(t, r.errs.String(), fmt.Sprintf("lab %q is running", r.name))
 		r.requireNothingLeft(t)
@@ -262,9 +246,9 @@ func newRun(t *testing.T, bin, name string, args ...string) *labRun {
 	r := &labRun{name: fmt.Sprintf("%s%d", name, os.Getpid()%1e9), bin: bin}
 	r.args = append([]string{"-name", r.name, "-bin", bin}, args...)
 	t.Cleanup(func() { // remains of a failed test, and saved logs
-		o := options{name: r.name}
-		_, err := o.remove()
-		require.NoError(t, errors.Join(err, os.RemoveAll(o.dir())))
+		var out bytes.Buffer
+		code := run(context.Background(), []string{"-down", "-name", r.name}, &out, &out, noHook)
+		require.Equal(t, exitOK, code, "%s", &out)
 		saved, err := filepath.Glob(filepath.Join(os.TempDir(), "cnikit-lab-"+r.name+"-failed-*"))
 		require.NoError(t, err)
 		for _, dir := range saved {
@@ -303,9 +287,9 @@ func (r *labRun) startHeld(t *testing.T) *exec.Cmd {
 	require.NoError(t, cmd.Start())
 	r.lines = bufio.NewReader(io.TeeReader(out, &r.out))
 	r.readUntil(t, "] drift: ")
-	_, err = await(t.Context(), 2*patience, "a call of bridge", func() (string, error) {
+	err = await(t.Context(), 2*patience, func() error {
 		_, err := os.Stat(filepath.Join(holdDir(r.bin), fmt.Sprint("bridge.", cmd.Process.Pid)))
-		return "", err
+		return err
 	})
 	require.NoError(t, err)
 	return cmd
@@ -341,7 +325,7 @@ func (r *labRun) requireNothingLeft(t *testing.T) {
 // requireLogs requires the logs in the directory that the lab prints.
 func (r *labRun) requireLogs(t *testing.T) {
 	t.Helper()
-	found := regexp.MustCompile(`(?m)^  logs: +(\S+)$`).FindStringSubmatch(r.output())
+	found := regexp.MustCompile(`(?m)^ +logs: (\S+)$`).FindStringSubmatch(r.output())
 	require.NotNil(t, found, "%s", r.output())
 	require.FileExists(t, filepath.Join(found[1], "node1", "log"))
 }

@@ -6,7 +6,7 @@ import (
 	"flag"
 	"fmt"
 	"io"
-	"net/netip"
+	"io/fs"
 	"os"
 	"os/exec"
 	"os/signal"
@@ -18,7 +18,6 @@ import (
 	"time"
 
 	"github.com/cnikit/cnikit/cni/cnitest"
-	"github.com/cnikit/cnikit/overlay"
 )
 
 // Exit codes.
@@ -38,13 +37,15 @@ func Main() {
 		fmt.Fprintln(os.Stderr, "cnikit-lab:", err)
 		os.Exit(exitCannotRun)
 	}
-	os.Exit(run(ctx, os.Args[1:], os.Stdout, os.Stderr, nil))
+	os.Exit(run(ctx, os.Args[1:], os.Stdout, os.Stderr, noHook))
 }
 
 // hook runs before each step; tests break the cluster in it.
 type hook func(ctx context.Context, step string, l *lab) error
 
-// run is the whole program. before may be nil.
+func noHook(context.Context, string, *lab) error { return nil }
+
+// run is the whole program.
 func run(ctx context.Context, args []string, stdout, stderr io.Writer, before hook) int {
 	opts, err := parseOptions(args, stderr)
 	if errors.Is(err, flag.ErrHelp) {
@@ -63,12 +64,13 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer, before ho
 		return exitCannotRun
 	}
 	defer unlock()
-	l := &lab{options: opts, out: newConsole(stdout), before: before, quiet: quiet}
-	switch {
-	case opts.down:
-		return l.takeAway()
-	case opts.isKept():
-		fmt.Fprintf(stderr, "cnikit-lab: lab %q is up, -keep left it; take it down with: %s\n", opts.name, opts.downCommand())
+	l := &lab{options: opts, out: stdout, start: time.Now(), before: before}
+	if opts.down {
+		return l.clean("down")
+	}
+	if _, err := os.Stat(opts.keptFile()); err == nil {
+		fmt.Fprintf(stderr, "cnikit-lab: lab %q is up, -keep left it; take it down with: %s\n",
+			opts.name, opts.downCommand())
 		return exitCannotRun
 	}
 	return l.run(ctx)
@@ -171,14 +173,12 @@ func (o options) requirements() error {
 	if o.down {
 		return nil
 	}
-	for _, tool := range [][2]string{
-		{"ip", "iproute2"}, {"bridge", "iproute2"}, {"unshare", "util-linux"}, {"mount", "mount"}, {"sh", "dash"}, {"rm", "coreutils"},
-	} {
-		if _, err := exec.LookPath(tool[0]); err != nil {
-			return fmt.Errorf("needs the program %q: install it (Debian: apt-get install %s)", tool[0], tool[1])
+	for _, tool := range []string{"ip", "bridge"} {
+		if _, err := exec.LookPath(tool); err != nil {
+			return fmt.Errorf("needs the program %q: install it (Debian: apt-get install iproute2)", tool)
 		}
 	}
-	for _, program := range []string{agentProgram, "cnikit-bridge", "cnikit-ipam", cnitoolProgram} {
+	for _, program := range []string{"cnikit-agent", "cnikit-bridge", "cnikit-ipam"} {
 		if _, err := exec.LookPath(filepath.Join(o.bin, program)); err != nil {
 			return fmt.Errorf("needs the program %s in %s: build it with \"make build\", or use -bin", program, o.bin)
 		}
@@ -196,83 +196,59 @@ func (o options) dir() string { return filepath.Join(runDir, o.name) }
 // of a lab is never the beginning of another lab's prefix.
 func (o options) namespace(what string) string { return "cnikit-lab-" + o.name + "-" + what }
 
-// The address plan: node N has the address 192.0.2.N on the underlay and gives its pods
-// addresses of 10.244.N.0/24 and fd00:10:244:N::/64.
-const (
-	underlayMTU = 1500
+// bpfDir returns the mount point of the lab's bpffs.
+func (o options) bpfDir() string { return o.dir() + "-bpf" }
 
-	// vxlanOverhead is the size that the tunnel adds to a packet, in bytes: Ethernet (14), VXLAN
-	// (8), UDP (8) and IPv4 (20) headers.
-	vxlanOverhead = 50
+func (o options) topologyFile() string { return filepath.Join(o.dir(), "topology.json") }
 
-	// podMTU is the largest packet that a pod can send unfragmented.
-	podMTU = underlayMTU - vxlanOverhead
+// keptFile returns the file that marks a lab which -keep left up.
+func (o options) keptFile() string { return filepath.Join(o.dir(), "kept") }
 
-	underlayBits = 24
-	network      = "cnikit"
-	device       = "cnikit.5000"
-)
+func (o options) downCommand() string {
+	self, err := os.Executable()
+	if err != nil {
+		self = os.Args[0]
+	}
+	return self + " -down -name " + o.name
+}
 
-func nodeName(number int) string { return fmt.Sprintf("node%d", number) }
-
-func nodeAddr(number int) netip.Addr { return netip.AddrFrom4([4]byte{192, 0, 2, byte(number)}) }
-
-// member returns the node as an entry of the topology. Later nodes are younger.
-func member(number int) overlay.Node {
-	return overlay.Node{
-		Name:      nodeName(number),
-		UID:       fmt.Sprintf("00000000-0000-4000-8000-%012d", number),
-		Created:   time.Date(2025, time.January, 1, 0, number, 0, 0, time.UTC),
-		PodCIDRs:  []string{fmt.Sprintf("10.244.%d.0/24", number), fmt.Sprintf("fd00:10:244:%x::/64", number)},
-		Addresses: []string{nodeAddr(number).String()},
+// lockDir makes the directory of a lab and locks it, so that a second lab of the same name fails.
+// unlock removes the directory if it is empty.
+func lockDir(dir string) (unlock func(), err error) {
+	for {
+		// A lab that ends removes the parent. Open then fails, too.
+		if err := os.MkdirAll(dir, 0o755); err != nil && !errors.Is(err, fs.ErrNotExist) {
+			return nil, fmt.Errorf("make the directory of the lab: %w", err)
+		}
+		f, err := os.Open(dir)
+		if errors.Is(err, fs.ErrNotExist) {
+			continue // another lab has just ended
+		}
+		if err != nil {
+			return nil, fmt.Errorf("open the directory of the lab: %w", err)
+		}
+		if err := flock(f); err != nil {
+			_ = f.Close()
+			return nil, fmt.Errorf("lab %q is running (lock %s: %w); use another -name", filepath.Base(dir), dir, err)
+		}
+		if same(f, dir) {
+			return func() {
+				_ = os.Remove(dir)
+				_ = os.Remove(filepath.Dir(dir))
+				funlock(f)
+				_ = f.Close()
+			}, nil
+		}
+		_ = f.Close()
 	}
 }
 
-// tunnelAddrs returns a node's own addresses in the overlay: the network addresses of its Pod
-// CIDRs.
-func tunnelAddrs(n overlay.Node) []string {
-	var addrs []string
-	for _, cidr := range n.PodCIDRs {
-		addrs = append(addrs, netip.MustParsePrefix(cidr).Addr().String())
+// same reports whether the open file is still at path.
+func same(f *os.File, path string) bool {
+	one, err := f.Stat()
+	if err != nil {
+		return false
 	}
-	return addrs
-}
-
-// step is an action of the lab with its check.
-type step struct {
-	name  string
-	about string
-	run   func(*lab, context.Context) error
-}
-
-// steps returns all steps in order. Each step restores the cluster, except the first steps, which
-// build it, and the last steps, which take it down.
-func (l *lab) steps() []step {
-	build := []step{
-		{"underlay", fmt.Sprintf("%s, each a network namespace, on a bridge with MTU %d", count(l.nodeCount, "node"), underlayMTU), (*lab).buildNodes},
-		{"agents", "a node agent in each, which sets up the tunnel and writes the conflist", (*lab).startAgents},
-		{"pods", fmt.Sprintf("%s on each node, by executing the plugins of that conflist", count(l.podCount, "pod")), (*lab).attachPods},
-	}
-	check := []step{
-		{"ping", "every pod to every other pod, each way, in both families", (*lab).pingPairs},
-		{"mtu", "the largest packet that passes unfragmented", (*lab).measureMTU},
-		{"idle", "a cluster in which nothing happens, and agents that have nothing to do", (*lab).stayIdle},
-		{"drift", "an operator breaks things on node1; its agent learns of it by events alone", (*lab).repairDrift},
-		{"join", "a new node", (*lab).joinNode},
-		{"leave", "the new node goes again", (*lab).leaveNode},
-		{"bad nodes", "three nodes that must not be believed", (*lab).refuseBadNodes},
-		{"cnitool", "one more pod, attached by the runtime of the CNI project", (*lab).runCNITool},
-		{"net1", "a second interface, from a second network that has no default route", (*lab).attachSecondNetwork},
-		{"restart", "agents killed with -9 and started again, while traffic flows", (*lab).restartAgents},
-		{"extension", "a new node whose agent hosts eBPF extensions, and one that counts and drops by port", (*lab).hostExtension},
-		{"delete", "DEL twice, DEL of a namespace that is gone, DEL without an ADD", (*lab).deleteTwice},
-	}
-	takeDown := []step{
-		{"take down", "pods detached, agents stopped and uninstalled", (*lab).takeDown},
-		{"sweep", "look for leftovers", (*lab).sweep},
-	}
-	if l.keep {
-		takeDown = nil
-	}
-	return append(append(build, check...), takeDown...)
+	other, err := os.Stat(path)
+	return err == nil && os.SameFile(one, other)
 }

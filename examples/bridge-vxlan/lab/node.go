@@ -2,142 +2,242 @@ package lab
 
 import (
 	"context"
-	"errors"
+	"encoding/json"
 	"fmt"
-	"io"
 	"net/netip"
 	"os"
 	"path/filepath"
 	"slices"
 	"strings"
 	"syscall"
+	"time"
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/chain"
 	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/file"
 )
 
-const agentProgram = "cnikit-agent"
+const (
+	underlayMTU   = 1500
+	vxlanOverhead = 50 // bytes: the headers of Ethernet (14), VXLAN (8), UDP (8) and IPv4 (20)
+
+	network = "cnikit"
+	device  = "cnikit.5000"
+)
 
 // node is a member of the cluster: a network namespace, and a directory in place of /etc and /var.
 type node struct {
-	member   overlay.Node
-	ns       *cnitest.Namespace
-	dir      string
-	bin      string
-	topology string
-	flags    []string // of its agent, besides the usual ones
-	pods     []*pod
-	log      *os.File      // of the agent and the plugins
-	before   cnitest.State // state before the agent ran
-
-	agent *cnitest.Cmd // nil: not running
-	stop  context.CancelFunc
+	overlay.Node
+	opts   options
+	ns     *cnitest.Namespace
+	pods   []*pod
+	log    *os.File      // of the agent and the plugins
+	before cnitest.State // before the agent ran
+	flags  []string      // of its agent, besides the usual ones
+	agent  *cnitest.Cmd  // nil: not running
 }
 
-// addNode makes the next node and connects it to the underlay, without an agent.
-func (l *lab) addNode(ctx context.Context) (*node, error) {
+// addNode makes the next node and connects it to the underlay. Node N has the address 192.0.2.N.
+func (l *lab) addNode(ctx context.Context) (_ *node, err error) {
 	number := len(l.nodes) + 1
-	n := &node{member: member(number), bin: l.bin, topology: l.topologyFile()}
-	n.dir = filepath.Join(l.dir(), n.member.Name)
-	for _, dir := range []string{n.confDir(), n.dataDir(), n.cacheDir()} {
-		if err := os.MkdirAll(dir, 0o755); err != nil {
+	addr := netip.AddrFrom4([4]byte{192, 0, 2, byte(number)})
+	n := &node{opts: l.options, Node: overlay.Node{
+		Name:      fmt.Sprintf("node%d", number),
+		UID:       fmt.Sprintf("00000000-0000-4000-8000-%012d", number),
+		Created:   time.Date(2025, time.January, 1, 0, number, 0, 0, time.UTC),
+		PodCIDRs:  []string{fmt.Sprintf("10.244.%d.0/24", number), fmt.Sprintf("fd00:10:244:%x::/64", number)},
+		Addresses: []string{addr.String()},
+	}}
+	for _, dir := range []string{"conf", "data", "cache"} {
+		if err := os.MkdirAll(n.path(dir), 0o755); err != nil {
 			return nil, err
 		}
 	}
-	var err error
-	if n.log, err = os.Create(filepath.Join(n.dir, "log")); err != nil {
+	if n.log, err = os.Create(n.path("log")); err != nil {
 		return nil, err
 	}
-	if n.ns, err = cnitest.CreateNamespace(namespaceDir, l.namespace(n.member.Name)); err != nil {
-		return nil, errors.Join(err, n.log.Close())
+	if n.ns, err = cnitest.CreateNamespace(namespaceDir, l.namespace(n.Name)); err != nil {
+		_ = n.log.Close()
+		return nil, err
 	}
 	l.nodes = append(l.nodes, n)
-	if err := l.underlay.Join(ctx, n.ns, "eth0", netip.PrefixFrom(nodeAddr(number), underlayBits)); err != nil {
+	if err := l.underlay.Join(ctx, n.ns, "eth0", netip.PrefixFrom(addr, 24)); err != nil {
 		return nil, err
 	}
 	n.before, err = n.state()
 	return n, err
 }
 
-func (n *node) confDir() string    { return filepath.Join(n.dir, "conf") }
-func (n *node) dataDir() string    { return filepath.Join(n.dir, "data") }
-func (n *node) cacheDir() string   { return filepath.Join(n.dir, "cache") }
-func (n *node) statusFile() string { return filepath.Join(n.dir, "status.json") }
-
-// state returns everything that the cluster's software may change on the node.
-func (n *node) state() (cnitest.State, error) { return n.ns.State(n.confDir()) }
-
-// agentCommand prepares a command of the agent for this node.
-func (n *node) agentCommand(ctx context.Context, command string, flags ...string) *cnitest.Cmd {
-	names := []string{"-network", network, "-device", device, "-conf-dir", n.confDir(), "-status-file", n.statusFile(), "-data-dir", n.dataDir()}
-	cmd := n.ns.Command(ctx, filepath.Join(n.bin, agentProgram), slices.Concat([]string{command}, flags, names)...)
-	cmd.Stdout, cmd.Stderr = n.log, n.log
-	detach(cmd.Cmd)
-	return cmd
-}
-
-// startAgent starts the agent as a separate process, which outlives the lab.
-func (n *node) startAgent(ctx context.Context) error {
-	ctx, stop := context.WithCancel(context.WithoutCancel(ctx))
-	cmd := n.agentCommand(ctx, "run", "-node", n.member.Name, "-topology", n.topology, "-result-cache", n.cacheDir(),
-		"-resync", "-1s") // no periodic look: events must start each repair
-	cmd.Args = append(cmd.Args, n.flags...)
-	cmd.Cancel = func() error { return cmd.Process.Signal(syscall.SIGTERM) }
-	cmd.WaitDelay = patience // from SIGTERM to SIGKILL
-	if err := cmd.Start(); err != nil {
-		stop()
-		return fmt.Errorf("start agent of %s: %w", n.member.Name, err)
+// publish writes the list of nodes, which the agents watch in place of an API server.
+func (l *lab) publish() error {
+	var members []overlay.Node
+	for _, n := range l.nodes {
+		members = append(members, n.Node)
 	}
-	n.agent, n.stop = cmd, stop
-	return nil
+	return file.Write(l.topologyFile(), members)
 }
 
-// stopAgent ends the agent with SIGTERM, as an init system does, and requires success.
-func (n *node) stopAgent() error {
-	n.stop()
-	err := n.agent.Wait()
-	code := n.agent.ProcessState.ExitCode()
-	n.agent, n.stop = nil, nil
-	if code != 0 {
-		return &failure{fmt.Sprintf("that the agent of %s ends with exit code 0 after SIGTERM", n.member.Name), fmt.Sprint(err)}
-	}
-	return nil
+func (n *node) path(names ...string) string {
+	return filepath.Join(n.opts.dir(), n.Name, filepath.Join(names...))
 }
 
-// killAgent ends the agent with SIGKILL.
-func (n *node) killAgent() error {
-	defer n.stop()
-	if err := n.agent.Process.Kill(); err != nil {
-		return fmt.Errorf("kill agent of %s: %w", n.member.Name, err)
-	}
-	_ = n.agent.Wait() // returns the error of the kill
-	n.agent = nil
-	return os.Remove(n.statusFile())
+// state returns everything that the agent and the plugins may change on the node.
+func (n *node) state() (cnitest.State, error) { return n.ns.State(n.path("conf")) }
+
+// overlayState returns the state of the tunnel and the conflist. The kernel changes the interfaces of pods for some
+// seconds after their ADD.
+func (n *node) overlayState() (cnitest.State, error) {
+	state, err := n.state()
+	return slices.DeleteFunc(state, func(line string) bool {
+		return !strings.Contains(line, device) && !strings.Contains(line, ".conflist")
+	}), err
 }
 
-// runtime returns the runtime side of the node: a runner of conflists.
-func (n *node) runtime() chain.Runner {
-	return chain.Runner{Executor: n.ns.Executor(cni.Exec{Stderr: n.log}), Path: []string{n.bin}, CacheDir: n.cacheDir()}
-}
-
-// inNetwork calls fn with a network from the node's conflists.
-func (n *node) inNetwork(name string, fn func(chain.Runner, *chain.List) error) error {
-	list, err := chain.LoadNetwork(n.confDir(), name)
-	if err != nil {
-		return err
-	}
-	return fn(n.runtime(), list)
+// awaitState waits until look returns an earlier state again.
+func (n *node) awaitState(ctx context.Context, want cnitest.State, look func() (cnitest.State, error)) error {
+	return await(ctx, repairLimit, func() error {
+		now, err := look()
+		if err != nil {
+			return err
+		}
+		if diff := want.Diff(now); diff != "" {
+			return fmt.Errorf("%s is not as it was before:\n%s", n.Name, diff)
+		}
+		return nil
+	})
 }
 
 // operate runs an operator's command on the node.
 func (n *node) operate(ctx context.Context, command ...string) error {
 	out, err := n.ns.Command(ctx, command[0], command[1:]...).CombinedOutput()
 	if err != nil {
-		return fmt.Errorf("%s on %s: %w: %s", strings.Join(command, " "), n.member.Name, err, strings.TrimSpace(string(out)))
+		return fmt.Errorf("%s on %s: %w: %s", strings.Join(command, " "), n.Name, err, out)
 	}
 	return nil
+}
+
+func (n *node) agentCommand(ctx context.Context, args ...string) *cnitest.Cmd {
+	args = append(args, "-network", network, "-device", device, "-conf-dir", n.path("conf"),
+		"-status-file", n.path("status.json"), "-data-dir", n.path("data"))
+	cmd := n.ns.Command(ctx, filepath.Join(n.opts.bin, "cnikit-agent"), args...)
+	cmd.Stdout, cmd.Stderr = n.log, n.log
+	detach(cmd.Cmd)
+	return cmd
+}
+
+// startAgents starts an agent on each of the nodes, and waits until all are ready. The agents outlive the lab.
+func startAgents(ctx context.Context, nodes ...*node) error {
+	for _, n := range nodes {
+		args := []string{
+			"run", "-node", n.Name, "-topology", n.opts.topologyFile(), "-result-cache", n.path("cache"),
+			"-resync", "-1s", // only events start a repair
+		}
+		cmd := n.agentCommand(context.WithoutCancel(ctx), slices.Concat(args, n.flags)...)
+		if err := cmd.Start(); err != nil {
+			return fmt.Errorf("start the agent of %s: %w", n.Name, err)
+		}
+		n.agent = cmd
+	}
+	for _, n := range nodes {
+		if err := await(ctx, patience, n.ready); err != nil {
+			return fmt.Errorf("the agent of %s: %w", n.Name, err)
+		}
+	}
+	return nil
+}
+
+// status is the part of an agent's status file that the lab reads.
+type status struct {
+	Ready    bool
+	Reason   string
+	Targets  map[string]struct{ Converged bool }
+	Features struct {
+		Extensions map[string]struct { // by place
+			Generation int
+			Extensions map[string]string // the state of each
+		}
+	}
+}
+
+func (n *node) status() (s status, err error) {
+	data, err := os.ReadFile(n.path("status.json"))
+	if err != nil {
+		return s, err
+	}
+	err = json.Unmarshal(data, &s)
+	return s, err
+}
+
+// ready returns the reason why the agent has not finished its setup.
+func (n *node) ready() error {
+	s, err := n.status()
+	if err != nil {
+		return err
+	}
+	if !s.Ready {
+		return fmt.Errorf("not ready: %s", s.Reason)
+	}
+	for name, target := range s.Targets {
+		if !target.Converged {
+			return fmt.Errorf("target %s has not converged", name)
+		}
+	}
+	return nil
+}
+
+// stopAgent ends the agent as an init system does.
+func (n *node) stopAgent(ctx context.Context) error {
+	agent := n.agent
+	if err := agent.Process.Signal(syscall.SIGTERM); err != nil {
+		return fmt.Errorf("stop the agent of %s: %w", n.Name, err)
+	}
+	ctx, cancel := context.WithTimeout(ctx, patience)
+	defer cancel()
+	context.AfterFunc(ctx, func() { _ = agent.Process.Kill() })
+	n.agent = nil
+	if err := agent.Wait(); err != nil {
+		return fmt.Errorf("stop the agent of %s: %w", n.Name, err)
+	}
+	return nil
+}
+
+func (n *node) killAgent() error {
+	kill(n.agent)
+	n.agent = nil
+	return os.Remove(n.path("status.json")) // it would show the next agent as ready
+}
+
+// kill ends a process with SIGKILL, unless it has ended.
+func kill(cmd *cnitest.Cmd) {
+	_ = cmd.Process.Kill()
+	_ = cmd.Wait()
+}
+
+// retire detaches the pods, stops and uninstalls the agent, and waits until nothing of them is left.
+func (n *node) retire(ctx context.Context) error {
+	list, err := chain.LoadNetwork(n.path("conf"), network)
+	if err != nil {
+		return err
+	}
+	for _, p := range n.pods {
+		if err := n.runtime().Del(ctx, list, p.attachment()); err != nil {
+			return fmt.Errorf("detach %s: %w", p.name, err)
+		}
+		if err := p.ns.Remove(); err != nil {
+			return err
+		}
+	}
+	n.pods = nil
+	if err := n.stopAgent(ctx); err != nil {
+		return err
+	}
+	// The plugins stay, because the other nodes use the same files.
+	if err := n.agentCommand(ctx, "uninstall", "-bin-dir=").Run(); err != nil {
+		return fmt.Errorf("uninstall the agent of %s: %w", n.Name, err)
+	}
+	return n.awaitState(ctx, n.before, n.state)
 }
 
 // release closes the handles of the node. Its processes continue.
@@ -145,185 +245,58 @@ func (n *node) release() {
 	for _, p := range n.pods {
 		_ = p.ns.Close()
 	}
-	for _, c := range []io.Closer{n.ns, n.log} {
-		_ = c.Close()
-	}
+	_ = n.ns.Close()
+	_ = n.log.Close()
 }
 
-// reap waits for an ended agent.
-func (n *node) reap() {
-	if n.agent != nil {
-		n.stop()
-		_ = n.agent.Wait()
-	}
+// runtime returns the part of a container runtime that executes conflists.
+func (n *node) runtime() chain.Runner {
+	executor := n.ns.Executor(cni.Exec{Stderr: n.log})
+	return chain.Runner{Executor: executor, Path: []string{n.opts.bin}, CacheDir: n.path("cache")}
 }
 
-// family is an IP family.
-type family string
-
-const (
-	ipv4 family = "IPv4"
-	ipv6 family = "IPv6"
-)
-
-// families returns both IP families.
-func families() []family { return []family{ipv4, ipv6} }
-
-// pod is a container for the network: a namespace with an ID.
+// pod is a network namespace with a container ID.
 type pod struct {
-	node   *node
-	name   string // also the container ID
-	ns     *cnitest.Namespace
-	addrs  map[family]netip.Addr // of eth0
-	before cnitest.State         // state before the first ADD
+	name  string
+	ns    *cnitest.Namespace
+	addrs [2]netip.Addr // IPv4 and IPv6
 }
 
-// newPod makes a namespace. The caller attaches it.
-func (l *lab) newPod(n *node, name string) (*pod, error) {
-	p := &pod{node: n, name: n.member.Name + "-" + name}
-	var err error
-	if p.ns, err = cnitest.CreateNamespace(namespaceDir, l.namespace(p.name)); err != nil {
+// startPod makes the next pod of the node and attaches it.
+func (n *node) startPod(ctx context.Context) (_ *pod, err error) {
+	p := &pod{name: fmt.Sprintf("%s-pod%d", n.Name, len(n.pods)+1)}
+	if p.ns, err = cnitest.CreateNamespace(namespaceDir, n.opts.namespace(p.name)); err != nil {
 		return nil, err
-	}
-	if p.before, err = p.ns.State(); err != nil {
-		return nil, errors.Join(err, p.ns.Remove())
-	}
-	return p, nil
-}
-
-// startPod makes a pod and attaches it to the cluster's network.
-func (l *lab) startPod(ctx context.Context, n *node, name string) (*pod, error) {
-	p, err := l.newPod(n, name)
-	if err != nil {
-		return nil, err
-	}
-	result, err := p.add(ctx, network, "eth0")
-	if err == nil {
-		p.addrs, err = addresses(result)
-	}
-	if err != nil {
-		return nil, errors.Join(fmt.Errorf("attach %s: %w", p.name, err), p.ns.Close())
-	}
-	return p, nil
-}
-
-// stop detaches the pod from the cluster's network and removes its namespace, whose state must be
-// as before the ADD.
-func (p *pod) stop(ctx context.Context) error {
-	if err := p.del(ctx, network, "eth0"); err != nil {
-		return fmt.Errorf("detach %s: %w", p.name, err)
-	}
-	after, err := p.ns.State()
-	if err != nil {
-		return err
-	}
-	left := append(running(p.ns), p.before.Diff(after))
-	if text := strings.TrimSpace(strings.Join(left, "\n")); text != "" {
-		return &failure{"the namespace of " + p.name + " as it was before ADD", text}
-	}
-	return p.ns.Remove()
-}
-
-func (p *pod) attachment(ifName string) chain.Attachment {
-	return chain.Attachment{ContainerID: p.name, NetNS: p.ns.Path(), IfName: ifName}
-}
-
-// add attaches the pod to a network of its node.
-func (p *pod) add(ctx context.Context, name, ifName string) (result *cni.Result, err error) {
-	err = p.node.inNetwork(name, func(r chain.Runner, list *chain.List) (err error) {
-		result, err = r.Add(ctx, list, p.attachment(ifName))
-		return err
-	})
-	return result, err
-}
-
-// check runs CHECK on the attachment.
-func (p *pod) check(ctx context.Context, name, ifName string) error {
-	return p.node.inNetwork(name, func(r chain.Runner, list *chain.List) error {
-		return r.Check(ctx, list, p.attachment(ifName))
-	})
-}
-
-// del detaches the pod from a network of its node.
-func (p *pod) del(ctx context.Context, name, ifName string) error {
-	return p.node.inNetwork(name, func(r chain.Runner, list *chain.List) error {
-		return r.Del(ctx, list, p.attachment(ifName))
-	})
-}
-
-// addresses returns the address of each family in a result.
-func addresses(r *cni.Result) (map[family]netip.Addr, error) {
-	addrs := map[family]netip.Addr{}
-	for _, ip := range r.IPs {
-		if addr := ip.Address.Addr(); addr.Is4() {
-			addrs[ipv4] = addr
-		} else {
-			addrs[ipv6] = addr
-		}
-	}
-	if len(addrs) != 2 {
-		return nil, &failure{"an address of each family", fmt.Sprintf("%v", r.IPs)}
-	}
-	return addrs, nil
-}
-
-const cnitoolProgram = "cnitool"
-
-// runCNITool attaches a pod with the runtime of the CNI project, because our runtime and our plugin
-// could share a mistake.
-func (l *lab) runCNITool(ctx context.Context) error {
-	n := l.nodes[0]
-	before, err := l.states()
-	if err != nil {
-		return err
-	}
-	p, err := l.newPod(n, "cnitool")
-	if err != nil {
-		return err
-	}
-	defer func() { _ = p.ns.Remove() }()
-	result, err := n.cnitool(ctx, "add", p)
-	if err != nil {
-		return err
-	}
-	parsed, err := cni.ParseResult(result, "1.0.0")
-	if err != nil {
-		return fmt.Errorf("parse the output of cnitool: %w", err)
-	}
-	if p.addrs, err = addresses(parsed); err != nil {
-		return err
 	}
 	n.pods = append(n.pods, p)
-	_, err = l.pingAll(ctx)
-	pairs := l.pairs()
-	n.pods = n.pods[:len(n.pods)-1]
+	list, err := chain.LoadNetwork(n.path("conf"), network)
 	if err != nil {
-		return err
-	}
-	for _, command := range []string{"check", "del", "del"} {
-		if _, err := n.cnitool(ctx, command, p); err != nil {
-			return err
-		}
-	}
-	l.out.say("add (%s, %s), check, del twice; %s answered", p.addrs[ipv4], p.addrs[ipv6], pairs)
-	return l.asBefore(ctx, before)
-}
-
-// cnitool runs the program inside the node and returns its output. The program keeps its cache in
-// /var/lib/cni, so it runs in a mount namespace with its own /var/lib.
-func (n *node) cnitool(ctx context.Context, command string, p *pod) ([]byte, error) {
-	varLib := filepath.Join(n.dir, "var-lib")
-	if err := os.MkdirAll(varLib, 0o755); err != nil {
 		return nil, err
 	}
-	cmd := n.ns.Command(ctx, "unshare", "--mount", "sh", "-ec", `mount --bind "$0" /var/lib; exec "$@"`,
-		varLib, filepath.Join(n.bin, cnitoolProgram), command, network, p.ns.Path())
-	cmd.Env = append(os.Environ(), "NETCONFPATH="+n.confDir(), "CNI_PATH="+n.bin)
-	var said strings.Builder
-	cmd.Stderr = &said
-	out, err := cmd.Output()
+	result, err := n.runtime().Add(ctx, list, p.attachment())
 	if err != nil {
-		return nil, fmt.Errorf("cnitool %s %s %s: %w: %s%s", command, network, p.ns.Path(), err, said.String(), out)
+		return nil, fmt.Errorf("attach %s: %w", p.name, err)
 	}
-	return out, nil
+	for _, ip := range result.IPs {
+		if addr := ip.Address.Addr(); addr.Is4() {
+			p.addrs[0] = addr
+		} else {
+			p.addrs[1] = addr
+		}
+	}
+	return p, nil
+}
+
+func (p *pod) attachment() chain.Attachment {
+	return chain.Attachment{ContainerID: p.name, NetNS: p.ns.Path(), IfName: "eth0"}
+}
+
+// ping returns the time of a round trip for each address of the other pod.
+func (p *pod) ping(ctx context.Context, to *pod) (trips [2]time.Duration, err error) {
+	for i, addr := range to.addrs {
+		if trips[i], err = p.ns.Ping(ctx, cnitest.Ping{To: addr}); err != nil {
+			return trips, fmt.Errorf("%s to %s: %w", p.name, to.name, err)
+		}
+	}
+	return trips, nil
 }
