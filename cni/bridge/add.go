@@ -2,7 +2,6 @@ package bridge
 
 import (
 	"context"
-	"errors"
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/internal/pair"
@@ -70,11 +69,17 @@ func (a *attachment) connectFirst(ctx context.Context) error {
 	if err := a.join(ctx); err != nil {
 		return err
 	}
-	if err := errors.Join(a.Container.SetUp(), a.SwitchOn(ctx)); err != nil {
+	if err := a.Container.SetUp(); err != nil {
+		return err
+	}
+	if err := a.SwitchOn(ctx); err != nil {
 		return err
 	}
 	a.Live = true
-	if err := errors.Join(a.Host.WaitForwarding(ctx), a.Container.WaitRunning(ctx)); err != nil {
+	if err := a.Host.WaitForwarding(ctx); err != nil {
+		return err
+	}
+	if err := a.Container.WaitRunning(ctx); err != nil {
 		return err
 	}
 	if err := a.Allocate(ctx); err != nil {
@@ -127,7 +132,13 @@ func (a *attachment) complete(ctx context.Context) error {
 // announce waits until the link passes packets and answers for its addresses, and the
 // bridge for the gateways, then announces the addresses.
 func (a *attachment) announce(ctx context.Context) error {
-	err := errors.Join(a.Host.WaitForwarding(ctx), a.bridge.WaitRunning(ctx), a.WaitReachable(ctx))
+	if err := a.Host.WaitForwarding(ctx); err != nil {
+		return err
+	}
+	if err := a.bridge.WaitRunning(ctx); err != nil {
+		return err
+	}
+	err := a.WaitReachable(ctx)
 	if err == nil && a.isGateway() {
 		err = a.gateway.WaitAnswering(ctx, pair.Hosts(a.Layout.Gateways())...)
 	}

@@ -61,10 +61,13 @@ func child(what string, args []string) error {
 		}
 		return e.Install(ctx)
 	case "read-only":
-		err := errors.Join(
-			unix.Mount("", "/", "", unix.MS_REC|unix.MS_PRIVATE, ""),
-			unix.Mount(args[0], args[0], "", unix.MS_BIND, ""),
-			unix.Mount("", args[0], "", unix.MS_BIND|unix.MS_REMOUNT|unix.MS_RDONLY, ""))
+		err := unix.Mount("", "/", "", unix.MS_REC|unix.MS_PRIVATE, "")
+		if err == nil {
+			err = unix.Mount(args[0], args[0], "", unix.MS_BIND, "")
+		}
+		if err == nil {
+			err = unix.Mount("", args[0], "", unix.MS_BIND|unix.MS_REMOUNT|unix.MS_RDONLY, "")
+		}
 		if err != nil {
 			return fmt.Errorf("mount: %w", err)
 		}
@@ -408,7 +411,10 @@ func TestDriftOfExecutablesIsRepairedByEvents(t *testing.T) {
 		"truncated":    func() error { return os.Truncate(path, 0) },
 		"mode changed": func() error { return os.Chmod(path, 0o644) },
 		"renamed over": func() error {
-			return errors.Join(os.WriteFile(path+".new", []byte("new"), 0o755), os.Rename(path+".new", path))
+			if err := os.WriteFile(path+".new", []byte("new"), 0o755); err != nil {
+				return err
+			}
+			return os.Rename(path+".new", path)
 		},
 		"directory deleted": h.removeDir,
 	} {
@@ -418,7 +424,8 @@ func TestDriftOfExecutablesIsRepairedByEvents(t *testing.T) {
 		}
 	}
 	h.quiet()
-	require.NoError(t, errors.Join(os.Symlink("elsewhere", path+".new"), os.Rename(path+".new", path)))
+	require.NoError(t, os.Symlink("elsewhere", path+".new"))
+	require.NoError(t, os.Rename(path+".new", path))
 	for r := next(); len(r.Failed) == 0 || !errors.Is(r.Failed[0], ErrForeign); r = next() {
 	}
 }

@@ -3,7 +3,6 @@ package install
 import (
 	"bytes"
 	"context"
-	"errors"
 	"io/fs"
 	"os"
 	"path/filepath"
@@ -90,7 +89,10 @@ func TestFiles(t *testing.T) {
 			"mode":      func() error { return os.Chmod(path, 0o600) },
 			"no mode":   func() error { return os.Chmod(path, 0) },
 			"link": func() error {
-				return errors.Join(os.Rename(path, filepath.Join(dir, "target")), os.Symlink("target", path))
+				if err := os.Rename(path, filepath.Join(dir, "target")); err != nil {
+					return err
+				}
+				return os.Symlink("target", path)
 			},
 		} {
 			round(t, fresh(t, dir, hello))

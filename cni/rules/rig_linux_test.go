@@ -75,7 +75,8 @@ func newNode(t *testing.T, kind string) *node {
 	_, _, err := n.links.CreateVeth(netif.Veth{Name: "uplink", Peer: "uplink"}, n.world.links)
 	require.NoError(t, err)
 	for addr, s := range map[string]*space{"192.0.2.1/24": n.space, "192.0.2.9/24": n.world} {
-		require.NoError(t, errors.Join(s.links.AddAddresses("uplink", netip.MustParsePrefix(addr)), s.links.SetUp("uplink")))
+		require.NoError(t, s.links.AddAddresses("uplink", netip.MustParsePrefix(addr)))
+		require.NoError(t, s.links.SetUp("uplink"))
 	}
 	require.NoError(t, n.links.AddRoutes("uplink", netif.Route{Dst: netip.MustParsePrefix("0.0.0.0/0"), Via: netip.MustParseAddr("192.0.2.9")}))
 	return n

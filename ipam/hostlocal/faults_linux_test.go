@@ -1,7 +1,6 @@
 package hostlocal
 
 import (
-	"errors"
 	"fmt"
 	"io/fs"
 	"os"
@@ -103,10 +102,16 @@ func TestNoFiles(t *testing.T) {
 		"a link to nowhere": func(path string) error { return os.Symlink("nowhere/at/all", path) },
 		"a link to itself":  func(path string) error { return os.Symlink(path, path) },
 		"a link to a pipe": func(path string) error {
-			return errors.Join(syscall.Mkfifo(path+".pipe", 0o600), os.Symlink(path+".pipe", path))
+			if err := syscall.Mkfifo(path+".pipe", 0o600); err != nil {
+				return err
+			}
+			return os.Symlink(path+".pipe", path)
 		},
 		"a link to something": func(path string) error {
-			return errors.Join(os.WriteFile(path+".file", []byte("x"), 0o600), os.Symlink(path+".file", path))
+			if err := os.WriteFile(path+".file", []byte("x"), 0o600); err != nil {
+				return err
+			}
+			return os.Symlink(path+".file", path)
 		},
 	}
 	for name, place := range makers {

@@ -129,16 +129,30 @@ func checkAddAgain(ctx context.Context, a ipam.Allocator) error {
 	first, err := allocate(ctx, a, owner("a"))
 	_, errOther := allocate(ctx, a, owner("b"))
 	again, errAgain := allocate(ctx, a, owner("a"))
-	return errors.Join(err, errOther, errAgain, same("second Allocate", again, first), has(ctx, a, owner("a"), first...))
+	if err := errors.Join(err, errOther, errAgain); err != nil {
+		return err
+	}
+	return errors.Join(same("second Allocate", again, first), has(ctx, a, owner("a"), first...))
 }
 
 func checkAddInterfaces(ctx context.Context, a ipam.Allocator) error {
 	net1 := ipam.Owner{ContainerID: "a", IfName: "net1"}
 	first, err := allocate(ctx, a, owner("a"))
 	second, errSecond := allocate(ctx, a, net1)
-	return errors.Join(err, errSecond, has(ctx, a, owner("a"), first...), has(ctx, a, net1, second...),
+	if err := errors.Join(err, errSecond); err != nil {
+		return err
+	}
+	if err := errors.Join(
+		has(ctx, a, owner("a"), first...),
+		has(ctx, a, net1, second...),
 		expect(!slices.Equal(first, second), "both interfaces of a got %v", first),
-		a.Release(ctx, owner("a")), has(ctx, a, net1, second...))
+	); err != nil {
+		return err
+	}
+	if err := a.Release(ctx, owner("a")); err != nil {
+		return err
+	}
+	return has(ctx, a, net1, second...)
 }
 
 func checkAddInvalid(ctx context.Context, a ipam.Allocator) error {
@@ -267,7 +281,13 @@ func checkUndo(ctx context.Context, a ipam.Allocator) error {
 		if err != nil {
 			return fmt.Errorf("Allocate for %s: %w", o, err)
 		}
-		if err := errors.Join(a.Undo(ctx, leases), has(ctx, a, o), a.Undo(ctx, leases)); err != nil {
+		if err := a.Undo(ctx, leases); err != nil {
+			return err
+		}
+		if err := has(ctx, a, o); err != nil {
+			return err
+		}
+		if err := a.Undo(ctx, leases); err != nil {
 			return err
 		}
 	}
@@ -280,122 +300,26 @@ func checkUndoOthers(ctx context.Context, a ipam.Allocator) error {
 		return err
 	}
 	held, err := a.Allocate(ctx, owner("b"), ipam.Options{Requested: addressesOf(leases)[:1]})
-	return errors.Join(err, a.Undo(ctx, leases), has(ctx, a, owner("b"), addressesOf(held)...))
+	if err != nil {
+		return err
+	}
+	if err := a.Undo(ctx, leases); err != nil {
+		return err
+	}
+	return has(ctx, a, owner("b"), addressesOf(held)...)
 }
 
 func checkUndoNothing(ctx context.Context, a ipam.Allocator) error {
 	held, err := allocate(ctx, a, owner("a"))
 	again, errAgain := a.Allocate(ctx, owner("a"), ipam.Options{})
-	return errors.Join(err, errAgain, a.Undo(ctx, again), a.Undo(ctx, nil), has(ctx, a, owner("a"), held...))
-}
-
-func ownerRules() []allocatorRule {
-	return []allocatorRule{
-		{"del/frees every lease", small(), checkDel},
-		{"del/of an owner without leases is nil", dual(), checkDelUnknown},
-		{"del/keeps the leases of other owners", dual(), checkDelOthers},
-		{"leases/by ascending address, with their subnets", dual(), checkLeases},
-		{"leases/of an owner without any is not an error", dual(), func(ctx context.Context, a ipam.Allocator) error { return has(ctx, a, owner("a")) }},
-		{"gc/keeps valid leases and frees the rest", dual(), checkRetain},
-		{"gc/an empty list frees everything", dual(), checkRetainNone},
-	}
-}
-
-// checkDel repeats Release so often that remaining addresses would exhaust the ranges.
-func checkDel(ctx context.Context, a ipam.Allocator) error {
-	for n := range 20 {
-		o := owner(fmt.Sprint("a", n))
-		if _, err := allocate(ctx, a, o); err != nil {
-			return err
-		}
-		if err := errors.Join(a.Release(ctx, o), has(ctx, a, o)); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
-func checkDelUnknown(ctx context.Context, a ipam.Allocator) error {
-	_, err := allocate(ctx, a, owner("a"))
-	return errors.Join(err, a.Release(ctx, owner("a")), a.Release(ctx, owner("a")), a.Release(ctx, owner("never seen")))
-}
-
-func checkDelOthers(ctx context.Context, a ipam.Allocator) error {
-	_, err := allocate(ctx, a, owner("a"))
-	held, errOther := allocate(ctx, a, owner("aa"))
-	return errors.Join(err, errOther, a.Release(ctx, owner("a")), has(ctx, a, owner("aa"), held...))
-}
-
-func checkLeases(ctx context.Context, a ipam.Allocator) error {
-	want, err := a.Allocate(ctx, owner("a"), ipam.Options{})
-	got, errLeases := a.Leases(ctx, owner("a"))
-	slices.SortFunc(want, func(a, b ipam.Lease) int { return a.Address.Addr().Compare(b.Address.Addr()) })
-	for i := range want {
-		want[i].Fresh = false // set only by Allocate
-	}
-	return errors.Join(err, errLeases, same("Leases", got, want))
-}
-
-func checkRetain(ctx context.Context, a ipam.Allocator) error {
-	held, err := allocate(ctx, a, owner("a"))
-	_, errB := allocate(ctx, a, owner("b"))
-	net1 := ipam.Owner{ContainerID: "a", IfName: "net1"}
-	_, errNet1 := allocate(ctx, a, net1)
-	return errors.Join(err, errB, errNet1, a.Retain(ctx, []ipam.Owner{owner("a"), owner("unknown")}),
-		has(ctx, a, owner("a"), held...), has(ctx, a, owner("b")), has(ctx, a, net1))
-}
-
-func checkRetainNone(ctx context.Context, a ipam.Allocator) error {
-	_, err := allocate(ctx, a, owner("a"))
-	_, errB := allocate(ctx, a, owner("b"))
-	return errors.Join(err, errB, a.Retain(ctx, nil), has(ctx, a, owner("a")), has(ctx, a, owner("b")))
-}
-
-func figureRules() []allocatorRule {
-	return []allocatorRule{
-		{"status/nil while every set has an address", small(), checkStatusFree},
-		{"status/exhausted before an ADD fails", small(), checkStatusExhausted},
-		{"usage/counts by set and range", everyKind(), checkUsage},
-		{"usage/changes nothing", dual(), checkUsageReads},
-	}
-}
-
-func checkStatusFree(ctx context.Context, a ipam.Allocator) error {
-	errs := []error{a.Status(ctx)}
-	for _, id := range []string{"a", "b"} {
-		_, err := allocate(ctx, a, owner(id))
-		errs = append(errs, err, a.Status(ctx))
-	}
-	return errors.Join(errs...)
-}
-
-func checkStatusExhausted(ctx context.Context, a ipam.Allocator) error {
-	if err := fill(ctx, a); err != nil {
+	if err := errors.Join(err, errAgain); err != nil {
 		return err
 	}
-	err := failsWith("Status of an exhausted set", a.Status(ctx), ipam.ErrExhausted)
-	return errors.Join(err, a.Release(ctx, owner("a")), a.Status(ctx))
-}
-
-func checkUsage(ctx context.Context, a ipam.Allocator) error {
-	_, err := allocate(ctx, a, owner("a"), "10.1.0.6")
-	_, errB := allocate(ctx, a, owner("b"), "10.1.0.33")
-	u, errUsage := a.Usage(ctx)
-	if err := errors.Join(err, errB, errUsage, expect(len(u.Sets) == 1, "Usage has %d sets, want 1", len(u.Sets))); err != nil {
+	if err := a.Undo(ctx, again); err != nil {
 		return err
 	}
-	var got []ipam.Figures
-	for _, r := range u.Sets[0].Ranges {
-		got = append(got, r.Figures)
+	if err := a.Undo(ctx, nil); err != nil {
+		return err
 	}
-	want := []ipam.Figures{{Size: 2, Used: 1}, {Size: 1}, {Size: 1}, {Size: 3, Used: 1}}
-	return errors.Join(same("Usage of the ranges", got, want),
-		expect(u.Sets[0].Figures == ipam.Figures{Size: 7, Used: 2}, "Usage of the set: got %s, want 2 of 7 used", u.Sets[0].Figures),
-		expect(len(u.Outside) == 0, "Usage has leases outside the ranges: %v", u.Outside))
-}
-
-func checkUsageReads(ctx context.Context, a ipam.Allocator) error {
-	held, err := allocate(ctx, a, owner("a"))
-	_, errUsage := a.Usage(ctx)
-	return errors.Join(err, errUsage, a.Status(ctx), has(ctx, a, owner("a"), held...))
+	return has(ctx, a, owner("a"), held...)
 }

@@ -23,7 +23,13 @@ func requestRules() []allocatorRule {
 
 func checkRequested(ctx context.Context, a ipam.Allocator) error {
 	got, err := allocate(ctx, a, owner("a"), "fd00::77", "10.1.0.9")
-	return errors.Join(err, same("Allocate", got, []netip.Addr{addr("10.1.0.9"), addr("fd00::77")}), has(ctx, a, owner("a"), got...))
+	if err != nil {
+		return err
+	}
+	return errors.Join(
+		same("Allocate", got, []netip.Addr{addr("10.1.0.9"), addr("fd00::77")}),
+		has(ctx, a, owner("a"), got...),
+	)
 }
 
 func checkRequestedMapped(ctx context.Context, a ipam.Allocator) error {
@@ -38,7 +44,13 @@ func checkRequestedAgain(ctx context.Context, a ipam.Allocator) error {
 	first, err := allocate(ctx, a, owner("a"), "10.1.0.9")
 	again, errAgain := allocate(ctx, a, owner("a"), "10.1.0.9")
 	without, errWithout := allocate(ctx, a, owner("a"))
-	return errors.Join(err, errAgain, errWithout, same("second Allocate", again, first), same("Allocate without a request", without, first))
+	if err := errors.Join(err, errAgain, errWithout); err != nil {
+		return err
+	}
+	return errors.Join(
+		same("second Allocate", again, first),
+		same("Allocate without a request", without, first),
+	)
 }
 
 func checkRequestedTaken(ctx context.Context, a ipam.Allocator) error {

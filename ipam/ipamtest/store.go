@@ -79,31 +79,42 @@ func checkReserveTaken(ctx context.Context, s ipam.Store) error {
 }
 
 func checkRelease(ctx context.Context, s ipam.Store) error {
-	err := errors.Join(
-		reserve(ctx, s, "10.1.0.5", owner("a")),
-		reserve(ctx, s, "10.1.0.6", owner("a")),
-		s.Update(ctx, func(tx ipam.Tx) error { return tx.Release(addr("10.1.0.5"), owner("a")) }),
-		holds(ctx, s, "10.1.0.6", owner("a")),
-		isFree(ctx, s, "10.1.0.5"))
-	if err != nil {
+	if err := errors.Join(reserve(ctx, s, "10.1.0.5", owner("a")), reserve(ctx, s, "10.1.0.6", owner("a"))); err != nil {
+		return err
+	}
+	if err := s.Update(ctx, func(tx ipam.Tx) error { return tx.Release(addr("10.1.0.5"), owner("a")) }); err != nil {
+		return err
+	}
+	if err := errors.Join(holds(ctx, s, "10.1.0.6", owner("a")), isFree(ctx, s, "10.1.0.5")); err != nil {
 		return err
 	}
 	return reserve(ctx, s, "10.1.0.5", owner("b"))
 }
 
 func checkReleaseOther(ctx context.Context, s ipam.Store) error {
-	err := reserve(ctx, s, "10.1.0.5", owner("a"))
-	for _, o := range []ipam.Owner{owner("b"), {ContainerID: "a", IfName: "net1"}, {ContainerID: "a"}} {
-		err = errors.Join(err,
-			s.Update(ctx, func(tx ipam.Tx) error { return tx.Release(addr("10.1.0.5"), o) }),
-			holds(ctx, s, "10.1.0.5", owner("a")))
+	if err := reserve(ctx, s, "10.1.0.5", owner("a")); err != nil {
+		return err
 	}
-	return err
+	for _, o := range []ipam.Owner{owner("b"), {ContainerID: "a", IfName: "net1"}, {ContainerID: "a"}} {
+		if err := s.Update(ctx, func(tx ipam.Tx) error { return tx.Release(addr("10.1.0.5"), o) }); err != nil {
+			return err
+		}
+		if err := holds(ctx, s, "10.1.0.5", owner("a")); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 func checkLast(ctx context.Context, s ipam.Store) error {
 	err := s.Update(ctx, func(tx ipam.Tx) error {
-		return errors.Join(tx.SetLast(0, addr("10.1.0.9")), tx.SetLast(2, addr("fd00::9")), tx.SetLast(0, addr("10.1.0.8")))
+		if err := tx.SetLast(0, addr("10.1.0.9")); err != nil {
+			return err
+		}
+		if err := tx.SetLast(2, addr("fd00::9")); err != nil {
+			return err
+		}
+		return tx.SetLast(0, addr("10.1.0.8"))
 	})
 	return errors.Join(err, s.View(ctx, func(tx ipam.ReadTx) error {
 		var got []netip.Addr
@@ -254,13 +265,16 @@ func scattered(ctx context.Context, s ipam.Store) error {
 }
 
 func checkCount(ctx context.Context, s ipam.Store) error {
-	return errors.Join(scattered(ctx, s), s.View(ctx, func(tx ipam.ReadTx) error {
+	if err := scattered(ctx, s); err != nil {
+		return err
+	}
+	return s.View(ctx, func(tx ipam.ReadTx) error {
 		return errors.Join(
 			countIs(tx, "10.1.0.2", "10.1.0.5", 3), countIs(tx, "10.1.0.3", "10.1.0.4", 1), countIs(tx, "10.1.0.4", "10.1.0.4", 0),
 			countIs(tx, "10.1.0.5", "10.1.0.2", 0), countIs(tx, "10.1.0.0", "10.1.16.0", 5), countIs(tx, "10.1.16.0", "10.255.255.255", 2),
 			countIs(tx, "0.0.0.0", "255.255.255.255", 6), countIs(tx, "fd00::", "fd00::ffff:ffff:ffff:ffff", 2),
 			countIs(tx, "::", "ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff", 2), countIs(tx, "fd00::3", "fd00::ffff:0:0:1", 0))
-	}))
+	})
 }
 
 func countIs(tx ipam.ReadTx, first, last string, want uint64) error {
@@ -269,19 +283,25 @@ func countIs(tx ipam.ReadTx, first, last string, want uint64) error {
 }
 
 func checkNext(ctx context.Context, s ipam.Store) error {
-	return errors.Join(scattered(ctx, s), s.View(ctx, func(tx ipam.ReadTx) error {
+	if err := scattered(ctx, s); err != nil {
+		return err
+	}
+	return s.View(ctx, func(tx ipam.ReadTx) error {
 		return errors.Join(
 			nextIs(tx, "10.1.0.1", "10.1.0.9", "10.1.0.1"), nextIs(tx, "10.1.0.2", "10.1.0.9", "10.1.0.4"),
 			nextIs(tx, "10.1.0.5", "10.1.0.9", "10.1.0.6"), nextIs(tx, "10.1.0.2", "10.1.0.4", "10.1.0.4"),
 			nextIs(tx, "10.1.15.255", "10.1.20.0", "10.1.16.1"), nextIs(tx, "fd00::2", "fd00::9", "fd00::3"))
-	}))
+	})
 }
 
 func checkNextNone(ctx context.Context, s ipam.Store) error {
-	return errors.Join(scattered(ctx, s), s.View(ctx, func(tx ipam.ReadTx) error {
+	if err := scattered(ctx, s); err != nil {
+		return err
+	}
+	return s.View(ctx, func(tx ipam.ReadTx) error {
 		return errors.Join(nextIs(tx, "10.1.0.2", "10.1.0.3", ""), nextIs(tx, "10.1.0.5", "10.1.0.5", ""),
 			nextIs(tx, "10.1.15.255", "10.1.16.0", ""), nextIs(tx, "fd00::2", "fd00::2", ""), nextIs(tx, "10.1.0.9", "10.1.0.8", ""))
-	}))
+	})
 }
 
 func checkNextEnds(ctx context.Context, s ipam.Store) error {
@@ -294,19 +314,30 @@ func checkNextEnds(ctx context.Context, s ipam.Store) error {
 }
 
 func checkNextHuge(ctx context.Context, s ipam.Store) error {
-	return errors.Join(scattered(ctx, s), s.View(ctx, func(tx ipam.ReadTx) error {
+	if err := scattered(ctx, s); err != nil {
+		return err
+	}
+	return s.View(ctx, func(tx ipam.ReadTx) error {
 		return errors.Join(nextIs(tx, "fd00::2", "fdff:ffff::", "fd00::3"),
 			nextIs(tx, "fd00::ffff:0:0:2", "fdff:ffff::", "fd00::ffff:0:0:3"), nextIs(tx, "::", "fdff::", "::"))
-	}))
+	})
 }
 
 func checkNextInUpdate(ctx context.Context, s ipam.Store) error {
 	return s.Update(ctx, func(tx ipam.Tx) error {
-		err := errors.Join(reserveIn(tx, "10.1.0.2", owner("a")), reserveIn(tx, "10.1.0.3", owner("a")), nextIs(tx, "10.1.0.2", "10.1.0.9", "10.1.0.4"))
-		if err != nil {
+		if err := errors.Join(reserveIn(tx, "10.1.0.2", owner("a")), reserveIn(tx, "10.1.0.3", owner("a"))); err != nil {
 			return err
 		}
-		return errors.Join(tx.Release(addr("10.1.0.2"), owner("a")), nextIs(tx, "10.1.0.2", "10.1.0.9", "10.1.0.2"), countIs(tx, "10.1.0.2", "10.1.0.9", 1))
+		if err := nextIs(tx, "10.1.0.2", "10.1.0.9", "10.1.0.4"); err != nil {
+			return err
+		}
+		if err := tx.Release(addr("10.1.0.2"), owner("a")); err != nil {
+			return err
+		}
+		return errors.Join(
+			nextIs(tx, "10.1.0.2", "10.1.0.9", "10.1.0.2"),
+			countIs(tx, "10.1.0.2", "10.1.0.9", 1),
+		)
 	})
 }
 

@@ -48,10 +48,13 @@ func checkRestTrue(ctx context.Context, s ipam.Store) error {
 	if s.Rest() < time.Hour {
 		return expect(s.Rest() >= 0, "times of release are kept for %s, want 0s if they are not", s.Rest())
 	}
-	return errors.Join(used(ctx, s, "10.1.0.2"), s.View(ctx, func(tx ipam.ReadTx) error {
+	if err := used(ctx, s, "10.1.0.2"); err != nil {
+		return err
+	}
+	return s.View(ctx, func(tx ipam.ReadTx) error {
 		n, _, err := tx.Resting(addr("10.1.0.2"), addr("10.1.0.9"), longAgo())
 		return errors.Join(err, expect(n == 1, "Rest reports that times of release are kept for %s, but the latest release is missing", s.Rest()))
-	}))
+	})
 }
 
 // These times stand for before and after all steps of the rules, whatever the precision
@@ -60,44 +63,76 @@ func longAgo() time.Time { return time.Now().Add(-30 * time.Minute) }
 func later() time.Time   { return time.Now().Add(30 * time.Minute) }
 
 func checkRestNext(ctx context.Context, s ipam.Store) error {
-	err := errors.Join(used(ctx, s, "10.1.0.2", "10.1.0.3"), reserve(ctx, s, "10.1.0.4", owner("b")))
-	return errors.Join(err, s.View(ctx, func(tx ipam.ReadTx) error {
+	if err := used(ctx, s, "10.1.0.2", "10.1.0.3"); err != nil {
+		return err
+	}
+	if err := reserve(ctx, s, "10.1.0.4", owner("b")); err != nil {
+		return err
+	}
+	return s.View(ctx, func(tx ipam.ReadTx) error {
 		return errors.Join(nextSince(tx, "10.1.0.2", "10.1.0.9", longAgo(), "10.1.0.5"), nextSince(tx, "10.1.0.2", "10.1.0.3", longAgo(), ""))
-	}))
+	})
 }
 
 func checkRestEnds(ctx context.Context, s ipam.Store) error {
-	return errors.Join(used(ctx, s, "10.1.0.2", "10.1.0.3"), reserve(ctx, s, "10.1.0.2", owner("b")), s.View(ctx, func(tx ipam.ReadTx) error {
+	if err := used(ctx, s, "10.1.0.2", "10.1.0.3"); err != nil {
+		return err
+	}
+	if err := reserve(ctx, s, "10.1.0.2", owner("b")); err != nil {
+		return err
+	}
+	return s.View(ctx, func(tx ipam.ReadTx) error {
 		return nextSince(tx, "10.1.0.2", "10.1.0.9", later(), "10.1.0.3")
-	}))
+	})
 }
 
 func checkRestZero(ctx context.Context, s ipam.Store) error {
-	return errors.Join(used(ctx, s, "10.1.0.2"), s.View(ctx, func(tx ipam.ReadTx) error {
+	if err := used(ctx, s, "10.1.0.2"); err != nil {
+		return err
+	}
+	return s.View(ctx, func(tx ipam.ReadTx) error {
 		return nextIs(tx, "10.1.0.2", "10.1.0.9", "10.1.0.2")
-	}))
+	})
 }
 
 func checkRestReserved(ctx context.Context, s ipam.Store) error {
-	err := errors.Join(used(ctx, s, "10.1.0.2", "10.1.0.3"), reserve(ctx, s, "10.1.0.2", owner("b")))
-	return errors.Join(err, s.View(ctx, func(tx ipam.ReadTx) error {
+	if err := used(ctx, s, "10.1.0.2", "10.1.0.3"); err != nil {
+		return err
+	}
+	if err := reserve(ctx, s, "10.1.0.2", owner("b")); err != nil {
+		return err
+	}
+	return s.View(ctx, func(tx ipam.ReadTx) error {
 		n, _, err := tx.Resting(addr("10.1.0.2"), addr("10.1.0.9"), longAgo())
 		return errors.Join(err, expect(n == 1, "resting addresses: got %d, want 1: the other one is reserved", n))
-	}))
+	})
 }
 
 func checkRestFresh(ctx context.Context, s ipam.Store) error {
 	return s.Update(ctx, func(tx ipam.Tx) error {
-		return errors.Join(reserveIn(tx, "10.1.0.2", owner("a")), tx.Release(addr("10.1.0.2"), owner("a")),
-			nextSince(tx, "10.1.0.2", "10.1.0.9", longAgo(), "10.1.0.2"))
+		if err := reserveIn(tx, "10.1.0.2", owner("a")); err != nil {
+			return err
+		}
+		if err := tx.Release(addr("10.1.0.2"), owner("a")); err != nil {
+			return err
+		}
+		return nextSince(tx, "10.1.0.2", "10.1.0.9", longAgo(), "10.1.0.2")
 	})
 }
 
 func checkRestKept(ctx context.Context, s ipam.Store) error {
-	return errors.Join(used(ctx, s, "10.1.0.2"), s.Update(ctx, func(tx ipam.Tx) error {
-		return errors.Join(reserveIn(tx, "10.1.0.2", owner("b")), tx.Release(addr("10.1.0.2"), owner("b")),
-			nextSince(tx, "10.1.0.2", "10.1.0.9", longAgo(), "10.1.0.3"))
-	}))
+	if err := used(ctx, s, "10.1.0.2"); err != nil {
+		return err
+	}
+	return s.Update(ctx, func(tx ipam.Tx) error {
+		if err := reserveIn(tx, "10.1.0.2", owner("b")); err != nil {
+			return err
+		}
+		if err := tx.Release(addr("10.1.0.2"), owner("b")); err != nil {
+			return err
+		}
+		return nextSince(tx, "10.1.0.2", "10.1.0.9", longAgo(), "10.1.0.3")
+	})
 }
 
 func checkResting(ctx context.Context, s ipam.Store) error {
@@ -125,7 +160,10 @@ func checkRestAgain(ctx context.Context, s ipam.Store) error {
 		return at, errors.Join(err, expect(n == 1, "resting addresses: got %d, want 1", n))
 	}
 	var once, twice time.Time
-	err := errors.Join(used(ctx, s, "10.1.0.2"), s.View(ctx, func(tx ipam.ReadTx) (err error) { once, err = first(tx); return err }))
+	if err := used(ctx, s, "10.1.0.2"); err != nil {
+		return err
+	}
+	err := s.View(ctx, func(tx ipam.ReadTx) (err error) { once, err = first(tx); return err })
 	for start := time.Now(); time.Since(start) < time.Millisecond; {
 		err = errors.Join(err, used(ctx, s, "10.1.0.2"))
 	}

@@ -69,10 +69,25 @@ func (s stepper) WriteNeighbors(op nl.Op, all []nl.Neighbor) (errs []error) {
 // observations had been empty, as after incomplete dumps.
 func (b *Backend) ApplyBlindly(ctx context.Context, t overlay.Topology) error {
 	d, err := desire(b.config, *t.Self, t.Peers)
-	return errors.Join(err,
-		applyAll(ctx, deviceStore(b.kernel), d.devices), applyAll(ctx, sysctlStore(b.kernel), d.sysctls),
-		applyAll(ctx, addressStore(b.kernel), d.addresses), applyAll(ctx, neighborStore(b.kernel), d.neighbors),
-		applyAll(ctx, fdbStore(b.kernel), d.fdb), applyAll(ctx, routeStore(b.kernel), d.routes))
+	if err != nil {
+		return err
+	}
+	if err := applyAll(ctx, deviceStore(b.kernel), d.devices); err != nil {
+		return err
+	}
+	if err := applyAll(ctx, sysctlStore(b.kernel), d.sysctls); err != nil {
+		return err
+	}
+	if err := applyAll(ctx, addressStore(b.kernel), d.addresses); err != nil {
+		return err
+	}
+	if err := applyAll(ctx, neighborStore(b.kernel), d.neighbors); err != nil {
+		return err
+	}
+	if err := applyAll(ctx, fdbStore(b.kernel), d.fdb); err != nil {
+		return err
+	}
+	return applyAll(ctx, routeStore(b.kernel), d.routes)
 }
 
 func applyAll[K comparable, V any](ctx context.Context, s reconcile.Store[K, V], want map[K]V) error {

@@ -136,7 +136,9 @@ func rename(conn netConn, l netlink.Link, name string) error {
 	}
 	err := conn.SetName(l, name)
 	if errors.Is(err, unix.EBUSY) && l.Attrs().Flags&net.FlagUp != 0 {
-		err = errors.Join(conn.SetDown(l), conn.SetName(l, name), conn.SetUp(l))
+		if err = conn.SetDown(l); err == nil {
+			err = errors.Join(conn.SetName(l, name), conn.SetUp(l)) // up again, under either name
+		}
 	}
 	if errors.Is(err, nl.ErrExists) {
 		return &FieldError{Key: "device", Value: name, Reason: "another link has the name, which " + l.Attrs().Name + " needs while port or VNI change",

@@ -122,7 +122,10 @@ func (a *Attachment) Forward(ctx context.Context, names ...string) error {
 // ends must be on.
 func (a *Attachment) WaitReachable(ctx context.Context) error {
 	own := Hosts(a.Layout.Addresses())
-	err := errors.Join(a.Container.WaitRunning(ctx), a.Container.WaitAnswering(ctx, own...))
+	if err := a.Container.WaitRunning(ctx); err != nil {
+		return err
+	}
+	err := a.Container.WaitAnswering(ctx, own...)
 	if err == nil && a.Probe {
 		err = a.Container.WaitProbed(ctx, own...)
 	}

@@ -230,7 +230,12 @@ func TestLinkAdmitsOnlyItsAddresses(t *testing.T) {
 	forEachKind(t, func(r *rig) {
 		earlier := r.link
 		earlier.Addresses = []netip.Addr{netip.MustParseAddr(other4), netip.MustParseAddr(other6)}
-		r.must(r.node.Do(func() error { return errors.Join(r.Restrict(earlier), r.Restrict(r.link)) }))
+		r.must(r.node.Do(func() error {
+			if err := r.Restrict(earlier); err != nil {
+				return err
+			}
+			return r.Restrict(r.link)
+		}))
 		r.requireRestricted()
 
 		earlier.Name = "another"
