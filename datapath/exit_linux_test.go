@@ -97,7 +97,10 @@ func setFilter(priority uint16, p *ebpf.Program) error {
 		return err
 	}
 	attrs := netlink.FilterAttrs{LinkIndex: loopbackIndex, Parent: netlink.HANDLE_MIN_EGRESS, Handle: 1, Priority: priority, Protocol: unix.ETH_P_ALL}
-	return errors.Join(conn.AddClsact(lo), conn.ReplaceFilter(lo, &netlink.BpfFilter{FilterAttrs: attrs, Fd: p.FD(), DirectAction: true}))
+	if err := conn.AddClsact(lo); err != nil {
+		return err
+	}
+	return conn.ReplaceFilter(lo, &netlink.BpfFilter{FilterAttrs: attrs, Fd: p.FD(), DirectAction: true})
 }
 
 // passes sends a frame with a mark, and reports whether the list let it pass.

@@ -94,7 +94,12 @@ func useStream(where unix.Sockaddr) error {
 	if err != nil {
 		return err
 	}
-	err = errors.Join(unix.Listen(server, 1), unix.Connect(client, name))
+	if err := unix.Listen(server, 1); err != nil {
+		return errors.Join(err, unix.Close(client), unix.Close(server))
+	}
+	if err := unix.Connect(client, name); err != nil {
+		return errors.Join(err, unix.Close(client), unix.Close(server))
+	}
 	accepted, _, acceptErr := unix.Accept(server)
 	_, nameErr := unix.Getpeername(client)
 	return errors.Join(err, acceptErr, nameErr, unix.Close(client), unix.Close(server), unix.Close(accepted))

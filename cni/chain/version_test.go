@@ -1,7 +1,6 @@
 package chain
 
 import (
-	"errors"
 	"slices"
 	"strings"
 	"testing"
@@ -36,8 +35,11 @@ func TestNegotiate(t *testing.T) {
 			version, err := k.Negotiate(t.Context(), l)
 			require.NoError(t, err)
 			assert.Equal(t, test.want, version)
-			require.NoError(t, errors.Join(k.attach(t.Context(), l, "c1"), k.Check(t.Context(), l, pod()), k.Status(t.Context(), l),
-				k.GC(t.Context(), l, nil), k.Del(t.Context(), l, pod())))
+			require.NoError(t, k.attach(t.Context(), l, "c1"))
+			require.NoError(t, k.Check(t.Context(), l, pod()))
+			require.NoError(t, k.Status(t.Context(), l))
+			require.NoError(t, k.GC(t.Context(), l, nil))
+			require.NoError(t, k.Del(t.Context(), l, pod()))
 			for _, c := range k.seen() {
 				if c.Inv.Command != cni.CommandVersion {
 					assert.Equal(t, test.want, c.config(t).Text("cniVersion"), c)

@@ -2,7 +2,6 @@ package cnitest
 
 import (
 	"encoding/json"
-	"errors"
 	"fmt"
 	"maps"
 	"os"
@@ -135,7 +134,13 @@ func interfaceRenamed(p *probe) {
 	bystander, before := p.usual(a)
 	p.needAdd(a)
 	p.onInterface(a, func(c *nl.Conn, link netlink.Link) error { // old kernels do not rename an interface that is up
-		return errors.Join(c.SetDown(link), c.SetName(link, "moved0"), c.SetUp(link))
+		if err := c.SetDown(link); err != nil {
+			return err
+		}
+		if err := c.SetName(link, "moved0"); err != nil {
+			return err
+		}
+		return c.SetUp(link)
 	})
 	if got := p.del(a); !got.succeeded() {
 		p.broken("the interface %s was renamed, and DEL: %s", a.ifname, got)

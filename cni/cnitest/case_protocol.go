@@ -1,7 +1,6 @@
 package cnitest
 
 import (
-	"errors"
 	"fmt"
 	"maps"
 	"slices"
@@ -29,7 +28,10 @@ func protocolResult(p *probe) {
 func (p *probe) withoutUplink() {
 	p.can(p.node.withConn(func(c *nl.Conn) error {
 		link := veth(uplink, "")
-		return errors.Join(c.SetDown(link), c.SetName(link, "uplink0"))
+		if err := c.SetDown(link); err != nil {
+			return err
+		}
+		return c.SetName(link, "uplink0")
 	}))
 	if p.add(p.container()).succeeded() {
 		p.note("ADD fails because the node has an interface %[1]s, too: make the container's in the container, or under another name first. "+

@@ -22,7 +22,10 @@ func icmpSocket(to netip.Addr, dontFragment bool) (*os.File, error) {
 	if err != nil {
 		return nil, fmt.Errorf("open raw socket: %w", err)
 	}
-	err = errors.Join(setFragment(fd, to.Is4(), dontFragment), unix.Connect(fd, address))
+	err = setFragment(fd, to.Is4(), dontFragment)
+	if err == nil {
+		err = unix.Connect(fd, address)
+	}
 	if err != nil {
 		_ = unix.Close(fd)
 		return nil, err

@@ -2,7 +2,6 @@ package cnitest
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"net/netip"
 
@@ -103,7 +102,10 @@ func address(c *nl.Conn, ifName string, addr netip.Prefix) error {
 // startQuiet brings a link up without an IPv6 link-local address, which would appear later.
 func startQuiet(c *nl.Conn, name string) error {
 	link := veth(name, "")
-	return errors.Join(c.SetNoLinkLocal(link), c.SetUp(link))
+	if err := c.SetNoLinkLocal(link); err != nil {
+		return err
+	}
+	return c.SetUp(link)
 }
 
 // veth returns a pair of links, or with only a name a link to look up.

@@ -100,7 +100,8 @@ func TestNotReady(t *testing.T) {
 		requireCode(t, call(t, c.Handler(), add, "a", `"agent":{"wait":"10ms"}`), 11, "is not ready (no tunnel)")
 		requireCode(t, call(t, c.Handler(), check, "a"), code, "no tunnel")
 		requireCode(t, call(t, c.Handler(), status, ""), code, "no tunnel")
-		require.NoError(t, errors.Join(call(t, c.Handler(), del, "a"), call(t, c.Handler(), gc, "")))
+		require.NoError(t, call(t, c.Handler(), del, "a"))
+		require.NoError(t, call(t, c.Handler(), gc, ""))
 		require.Equal(t, []string{"DEL a", "GC "}, r.calls())
 	}
 }
@@ -200,7 +201,10 @@ func asOtherUser(fn func() error) error {
 			return errno
 		}
 		defer syscall.RawSyscall(syscall.SYS_SETRESUID, keep, 0, keep) //nolint:errcheck // the real user is always allowed
-		return errors.Join(syscall.Setfsuid(0), fn())
+		if err := syscall.Setfsuid(0); err != nil {
+			return err
+		}
+		return fn()
 	})
 }
 

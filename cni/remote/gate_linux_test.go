@@ -54,7 +54,10 @@ func (r *gateRig) requireRecords(want ...server.Attachment) {
 // The client would wait a minute for the agent.
 func TestOpenNamespaceDoesNotNeedTheAgent(t *testing.T) {
 	r := newGateRig(t)
-	require.NoError(t, errors.Join(r.call(status), r.call(check, withResult), r.call(del), r.call(gc, noneValid)))
+	require.NoError(t, r.call(status))
+	require.NoError(t, r.call(check, withResult))
+	require.NoError(t, r.call(del))
+	require.NoError(t, r.call(gc, noneValid))
 	r.shut("bank")
 	require.NoError(t, r.call(add, withResult))
 	r.requireRecords(podA())
@@ -65,7 +68,8 @@ func TestOpenNamespaceDoesNotNeedTheAgent(t *testing.T) {
 	r.requireRecords(podA())
 	require.NoError(t, r.call(gc, noneValid))
 	r.requireRecords()
-	require.NoError(t, errors.Join(r.call(add, withResult), r.call(del)))
+	require.NoError(t, r.call(add, withResult))
+	require.NoError(t, r.call(del))
 	r.requireRecords()
 	require.Empty(t, queued(r.client))
 }
@@ -82,7 +86,8 @@ func TestGateFailsClosed(t *testing.T) {
 	}
 	r.requireRecords()
 	r.shut()
-	require.NoError(t, errors.Join(os.Remove(r.notices.Dir), os.WriteFile(r.notices.Dir, nil, 0o600)))
+	require.NoError(t, os.Remove(r.notices.Dir))
+	require.NoError(t, os.WriteFile(r.notices.Dir, nil, 0o600))
 	requireCode(t, r.call(add, withResult), cni.CodeTryAgain, "attachments")
 	require.NoError(t, r.call(del))
 	require.Empty(t, r.passed)
@@ -105,7 +110,11 @@ func TestGateAsksARunningAgent(t *testing.T) {
 	r.requireRecords(podA())
 
 	answers <- func() error {
-		return errors.Join(remote.Gate{Closed: []string{"shop"}}.Write(r.client.Socket), refuse())
+		gate := remote.Gate{Closed: []string{"shop"}}
+		if err := gate.Write(r.client.Socket); err != nil {
+			return err
+		}
+		return refuse()
 	}
 	answers <- refuse
 	requireCode(t, r.call(add, withResult), cni.CodeTryAgain, "no rules")

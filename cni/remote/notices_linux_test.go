@@ -76,7 +76,9 @@ func TestNoticeIsRecorded(t *testing.T) {
 	require.Equal(t, []server.Attachment{podA()}, all)
 
 	require.NoError(t, call(t, j.plugin, add, "a", strings.Replace(withResult, "veth0", "veth1", 1)))
-	require.NoError(t, errors.Join(call(t, j.plugin, check, "a"), call(t, j.plugin, del, "a"), call(t, j.plugin, del, "a")))
+	require.NoError(t, call(t, j.plugin, check, "a"))
+	require.NoError(t, call(t, j.plugin, del, "a"))
+	require.NoError(t, call(t, j.plugin, del, "a"))
 	require.Equal(t, []string{"added a veth0", "removed a veth0", "added a veth1", "checked a veth1", "removed a veth1"}, j.take())
 	require.Empty(t, files(j.Dir))
 	requireCode(t, call(t, j.plugin, check, "a"), server.CodeNotRecorded, "a/eth0")
@@ -101,7 +103,8 @@ func TestFailingNotices(t *testing.T) {
 func TestNoticesWithoutDirectory(t *testing.T) {
 	j := newJournal(t)
 	require.NoError(t, call(t, j.plugin, status, ""))
-	require.NoError(t, errors.Join(os.Remove(j.Dir), os.WriteFile(j.Dir, nil, 0o600)))
+	require.NoError(t, os.Remove(j.Dir))
+	require.NoError(t, os.WriteFile(j.Dir, nil, 0o600))
 	requireCode(t, call(t, j.plugin, status, ""), 50, "cannot record attachments")
 	require.ErrorContains(t, call(t, j.plugin, add, "a", withResult), j.Dir)
 	require.Empty(t, j.take(), "Added needs a record")

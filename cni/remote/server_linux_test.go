@@ -43,7 +43,8 @@ func TestHangingHandlerDelaysOnlyItsAttachment(t *testing.T) {
 
 	collected := background(func() error { return call(t, c.Handler(), gc, "") })
 	require.NoError(t, call(t, hasty(c).Handler(), del, "slow"))
-	require.NoError(t, errors.Join(call(t, c.Handler(), add, "b"), call(t, c.Handler(), status, "")))
+	require.NoError(t, call(t, c.Handler(), add, "b"))
+	require.NoError(t, call(t, c.Handler(), status, ""))
 	require.Equal(t, []string{"ADD slow", "ADD b", "STATUS "}, r.calls(), "DEL and GC wait for the ADD")
 	release()
 	require.NoError(t, <-collected)

@@ -181,7 +181,8 @@ func TestVersionSkew(t *testing.T) {
 		})
 		t.Run(filepath.Base(dir)+"/files", func(t *testing.T) { // also the state after a reboot
 			c, removed := newClient(t), make(chan server.Attachment, 2)
-			require.NoError(t, errors.Join(wire.MakeDir(c.Socket), os.CopyFS(filepath.Dir(c.Socket), os.DirFS(dir))))
+			require.NoError(t, wire.MakeDir(c.Socket))
+			require.NoError(t, os.CopyFS(filepath.Dir(c.Socket), os.DirFS(dir)))
 			require.NoError(t, call(t, c.Notices(), del, "a"))
 			require.Len(t, queued(c), 1, "the same DEL has the same file")
 			start(t, c, server.Server{Notices: &server.Notices{

@@ -69,11 +69,12 @@ func TestAnyNameWorks(t *testing.T) {
 func TestOpenRefuses(t *testing.T) {
 	t.Parallel()
 	root, plain := bpffs(t), t.TempDir()
-	require.NoError(t, errors.Join(
-		os.Mkdir(root+"/wide", 0o700), os.Chmod(root+"/wide", 0o777),
-		os.Mkdir(root+"/theirs", 0o700), os.Chown(root+"/theirs", nobody, nobody),
-		os.Mkdir(root+"/ours", 0o700), os.Symlink("ours", root+"/link"),
-	))
+	require.NoError(t, os.Mkdir(root+"/wide", 0o700))
+	require.NoError(t, os.Chmod(root+"/wide", 0o777))
+	require.NoError(t, os.Mkdir(root+"/theirs", 0o700))
+	require.NoError(t, os.Chown(root+"/theirs", nobody, nobody))
+	require.NoError(t, os.Mkdir(root+"/ours", 0o700))
+	require.NoError(t, os.Symlink("ours", root+"/link"))
 	for _, c := range [][3]string{
 		{root, "", "use 1 to 255"}, {root, strings.Repeat("a", 256), "use 1 to 255"}, {"acme", "a", "absolute path"},
 		{plain + "/acme", "a", "mount -t bpf"}, {root + "/acme.io", "a", "has a dot"},
@@ -94,7 +95,8 @@ func TestForeignPinsStay(t *testing.T) {
 	pins := []string{"beside", "a/inside", "a/links/inside", "a/7-notes/inside", "a/1-retired/inside"}
 	for _, pin := range pins {
 		m, path := must(ebpf.NewMap(cell("")))(t), filepath.Join(w.Root, pin)
-		require.NoError(t, errors.Join(os.MkdirAll(filepath.Dir(path), 0o700), m.Pin(path), m.Close()))
+		require.NoError(t, os.MkdirAll(filepath.Dir(path), 0o700))
+		require.NoError(t, errors.Join(m.Pin(path), m.Close()))
 	}
 	require.NoError(t, os.Chown(w.Root+"/a/1-retired", nobody, nobody))
 	a := w.open(t, "a")
@@ -146,7 +148,8 @@ func TestStoredFormat(t *testing.T) {
 		"Hooks": [{"Entrypoint": "tcx", "Owner": "acme.io", "Name": "guard", "Kind": 1, "Composition": 1, "Element": 0}]}`,
 		idOf(t, g.Collection.Programs["extra"]), idOf(t, g.Collection.Programs["tcx"])), manifest)
 
-	require.NoError(t, errors.Join(a.Close(), os.Symlink(`{"Kind": "Future"}`, dir+"/points/future")))
+	require.NoError(t, a.Close())
+	require.NoError(t, os.Symlink(`{"Kind": "Future"}`, dir+"/points/future"))
 	assert.ErrorContains(t, failure(attach.Open(t.Context(), w.Root, "a")), `unknown kind of hook point "Future"`)
 	require.NoError(t, m.Put(uint32(0), []byte(strings.Replace(manifest, `"Version":1`, `"Version":2`, 1))))
 	assert.ErrorContains(t, failure(attach.List(w.Root)), "format 2")

@@ -92,7 +92,9 @@ func runAgent(text string) error {
 	case "start", "upgrade":
 		err = l.activate(a, ag.after())
 	case "rollback":
-		err = errors.Join(l.activate(a, ag.after()), a.Rollback())
+		if err = l.activate(a, ag.after()); err == nil {
+			err = a.Rollback()
+		}
 	case "fail":
 		if l.activate(a, ag.Paths.failing(ag.after())) == nil {
 			err = errors.New("the activation did not fail")
@@ -345,7 +347,9 @@ func TestInterfaceDeletedAtEveryStep(t *testing.T) {
 			configure(t, w.near, func(c *nl.Conn) error { return c.DelLink(other) })
 		})
 		a := w.open(t, "agent")
-		require.NoError(t, errors.Join(a.Remove(attach.TCX{Interface: both.Other}), a.Remove(attach.Clsact{Interface: both.Other}), a.Close()))
+		require.NoError(t, a.Remove(attach.TCX{Interface: both.Other}))
+		require.NoError(t, a.Remove(attach.Clsact{Interface: both.Other}))
+		require.NoError(t, a.Close())
 		if ag.recovered(t, w, old) == old {
 			require.Contains(t, message, attach.ErrGone.Error())
 		} else {

@@ -65,7 +65,10 @@ func (g *Generation) fill(s storedSlot, extension *ebpf.Program, keep []*ebpf.Ma
 	}
 	defer func() { _ = l.Close() }()
 	dir := g.path(slotsDir, s.file())
-	if err := errors.Join(os.RemoveAll(dir), os.MkdirAll(dir, 0o700)); err != nil {
+	if err := os.RemoveAll(dir); err != nil {
+		return err
+	}
+	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return err
 	}
 	for i, m := range keep {

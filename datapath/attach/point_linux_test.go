@@ -84,7 +84,14 @@ func TestAnchorsWhileOthersChange(t *testing.T) {
 	defer done.Store(true)
 	running.Go(func() {
 		for before := w.place(tcx, "anchor", ""); !done.Load(); {
-			assert.NoError(t, errors.Join(failure(other.Apply(plan, nil)), other.Add(before, "other"), other.Remove(before)))
+			err := failure(other.Apply(plan, nil))
+			if err == nil {
+				err = other.Add(before, "other")
+			}
+			if err == nil {
+				err = other.Remove(before)
+			}
+			assert.NoError(t, err)
 		}
 	})
 	for range rounds {
@@ -222,7 +229,8 @@ func TestXDPKeepsItsMode(t *testing.T) {
 	must(a.Apply(guarded(t, genericXDP), w.points(genericXDP)))(t)
 	requireRuns(t, a, must(a.Apply(guarded(t, xdp), w.points(xdp)))(t), w.points(xdp))
 	assert.Contains(t, run(t, w.near, "ip link show eth0"), " xdpgeneric ")
-	require.NoError(t, errors.Join(a.Remove(w.point(xdp)), a.Add(w.point(xdp), "xdp")))
+	require.NoError(t, a.Remove(w.point(xdp)))
+	require.NoError(t, a.Add(w.point(xdp), "xdp"))
 	assert.Contains(t, run(t, w.near, "ip link show eth0"), " xdp ")
 }
 
@@ -238,12 +246,15 @@ func TestXDPRefusals(t *testing.T) {
 		return w.near.Do(func() error { return failure(a.Apply(bare(t, spec), points)) })
 	}
 	const frags, bound = unix.BPF_F_XDP_HAS_FRAGS, unix.BPF_F_XDP_HAS_FRAGS | unix.BPF_F_XDP_DEV_BOUND_ONLY
-	require.NoError(t, errors.Join(apply(frags, 0, ebpf.AttachXDP), apply(0, 0, ebpf.AttachXDP), a.Detach()))
+	require.NoError(t, apply(frags, 0, ebpf.AttachXDP))
+	require.NoError(t, apply(0, 0, ebpf.AttachXDP))
+	require.NoError(t, a.Detach())
 	run(t, w.far, "ip link set eth1 mtu 9000")
 	run(t, w.near, "ip link add other index 77 type veth")
 	require.ErrorContains(t, apply(0, 0, ebpf.AttachXDP), "handles frags")
 	require.ErrorContains(t, apply(bound, 77, ebpf.AttachXDP), "bound to another device")
-	require.NoError(t, errors.Join(apply(bound, uint32(w.Index), ebpf.AttachXDP), apply(frags, 0, ebpf.AttachXDP)))
+	require.NoError(t, apply(bound, uint32(w.Index), ebpf.AttachXDP))
+	require.NoError(t, apply(frags, 0, ebpf.AttachXDP))
 	g := a.Active()
 	assert.ErrorContains(t, apply(0, 0, ebpf.AttachXDP), "handles frags")
 	assert.ErrorContains(t, apply(frags, 0, ebpf.AttachXDPDevMap), "attach type")

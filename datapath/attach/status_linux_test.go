@@ -1,7 +1,6 @@
 package attach
 
 import (
-	"errors"
 	"io/fs"
 	"os"
 	"testing"
@@ -54,7 +53,10 @@ func TestListWhileAnActivationIsUndone(t *testing.T) {
 			g, err := a.Load(plan, LoadOptions{})
 			require.NoError(t, err)
 			require.NoError(t, g.Activate(nil))
-			defer func() { require.NoError(t, errors.Join(a.Rollback(), Retire(a))) }()
+			defer func() {
+				require.NoError(t, a.Rollback())
+				require.NoError(t, Retire(a))
+			}()
 			return reader.status()
 		})
 		require.NoError(t, err)

@@ -110,7 +110,10 @@ func newWire(t testing.TB, kinds ...kind) *wire {
 	for i, ns := range []*netns.NS{w.near, w.far} {
 		configure(t, ns, func(c *nl.Conn) error {
 			end := must(c.Link(fmt.Sprint("eth", i)))(t)
-			return errors.Join(c.AddAddr(end, must(netlink.ParseAddr(fmt.Sprintf("192.0.2.%d/24", i+1)))(t)), c.SetUp(end))
+			if err := c.AddAddr(end, must(netlink.ParseAddr(fmt.Sprintf("192.0.2.%d/24", i+1)))(t)); err != nil {
+				return err
+			}
+			return c.SetUp(end)
 		})
 	}
 	if slices.Contains(kinds, cgroup) {

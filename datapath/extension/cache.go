@@ -281,7 +281,10 @@ func (c *cache) collect(registered func(owner string) bool) (err error) {
 			delete(c.uniform, [2]string{o.Owner, o.Shape})
 		}
 		e.Offer = nil
-		failed := errors.Join(os.RemoveAll(filepath.Join(e.dir, recordFile)), os.RemoveAll(e.dir))
+		failed := os.RemoveAll(filepath.Join(e.dir, recordFile))
+		if failed == nil {
+			failed = os.RemoveAll(e.dir)
+		}
 		if err = errors.Join(err, failed); failed == nil {
 			delete(c.entries, e.id)
 		}

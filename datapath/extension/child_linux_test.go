@@ -26,7 +26,11 @@ func TestMain(m *testing.M) {
 		os.Exit(m.Run())
 	}
 	var c child
-	if err := errors.Join(json.NewDecoder(os.Stdin).Decode(&c), c.main()); err != nil {
+	err := json.NewDecoder(os.Stdin).Decode(&c)
+	if err == nil {
+		err = c.main()
+	}
+	if err != nil {
 		fmt.Fprintln(os.Stderr, err)
 		os.Exit(1)
 	}

@@ -164,8 +164,13 @@ func (h *Host) recover(ctx context.Context) error {
 		return err
 	}
 	_ = os.RemoveAll(h.path(operationsDir)) // an extension may still pin there; the next start removes the rest
-	err = errors.Join(os.Chmod(h.opts.Root, root.Mode()|0o011), makeDir(h.path(operationsDir), 0o711), makeDir(h.cache.dir, 0o700))
-	if err != nil {
+	if err := os.Chmod(h.opts.Root, root.Mode()|0o011); err != nil {
+		return err
+	}
+	if err := makeDir(h.path(operationsDir), 0o711); err != nil {
+		return err
+	}
+	if err := makeDir(h.cache.dir, 0o700); err != nil {
 		return err
 	}
 	unread := h.cache.read(h.opts.Limits)

@@ -107,7 +107,8 @@ func TestBothXDPAndCgroup(t *testing.T) {
 
 	guard := &script{Deny: true, Hooks: []extension.Hook{{Kind: datapath.Post}}}
 	r.serve("guard", guard)
-	require.NoError(t, errors.Join(r.Wait(t.Context(), "xdp"), r.Attach(t.Context(), socket)))
+	require.NoError(t, r.Wait(t.Context(), "xdp"))
+	require.NoError(t, r.Attach(t.Context(), socket))
 	require.ErrorContains(t, connect(), "operation not permitted")
 	tr := startTraffic(t, ns)
 	r.eventually(func() bool { return guard.Runs() > 10 })

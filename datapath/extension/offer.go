@@ -50,7 +50,10 @@ func (o *offer) complete(response *wire.PrepareResponse, l Limits) {
 	o.object = sync.OnceValues(func() (*object, error) {
 		spec, err := parseObject(response.Object, l)
 		if err == nil {
-			err = errors.Join(l.checkObject(spec, response.HostMaps), setConstants(spec, response.Constants))
+			err = l.checkObject(spec, response.HostMaps)
+		}
+		if err == nil {
+			err = setConstants(spec, response.Constants)
 		}
 		if err != nil {
 			return nil, fmt.Errorf("object: %w", err)

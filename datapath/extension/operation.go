@@ -1,7 +1,6 @@
 package extension
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -45,7 +44,10 @@ func (p *party) operate(fn func(*operation) error) error {
 		_, _ = os.Rename(op.dir, op.dir+"-ended"), os.RemoveAll(op.dir+"-ended")
 	}()
 	for _, path := range []string{filepath.Join(op.dir, hooksDir), filepath.Join(op.dir, pinsDir)} {
-		if err := cmp.Or(makeDir(path, 0o700), os.Lchown(path, p.session.uid, -1)); err != nil {
+		if err := makeDir(path, 0o700); err != nil {
+			return err
+		}
+		if err := os.Lchown(path, p.session.uid, -1); err != nil {
 			return err
 		}
 	}
@@ -54,14 +56,20 @@ func (p *party) operate(fn func(*operation) error) error {
 
 // makeDir ignores the umask.
 func makeDir(path string, mode os.FileMode) error {
-	return cmp.Or(os.MkdirAll(path, mode), os.Chmod(path, mode))
+	if err := os.MkdirAll(path, mode); err != nil {
+		return err
+	}
+	return os.Chmod(path, mode)
 }
 
 // lend pins an object for the extension, which would need CAP_SYS_ADMIN to open it by its ID.
 func (op *operation) lend(object interface{ FD() int }) (string, error) {
 	op.lent++
 	path := filepath.Join(op.dir, fmt.Sprint("lent-", op.lent))
-	return path, cmp.Or(pin(object, path), os.Lchown(path, op.session.uid, -1))
+	if err := pin(object, path); err != nil {
+		return path, err
+	}
+	return path, os.Lchown(path, op.session.uid, -1)
 }
 
 // introduce gives an extension the maps of its linked object.
@@ -111,7 +119,10 @@ func (op *operation) instrument(ctx context.Context, c *ebpf.Collection, slots [
 	for i, s := range slots {
 		program, err := openPin(dir, strconv.Itoa(i), op.session.uid)
 		if err == nil {
-			err = errors.Join(in.check(i, program), pin(program, e.programPin(s.Hook.Entrypoint, s.Hook.Name)), program.Close())
+			if err = in.check(i, program); err == nil {
+				err = pin(program, e.programPin(s.Hook.Entrypoint, s.Hook.Name))
+			}
+			err = errors.Join(err, program.Close())
 		}
 		if err != nil {
 			errs = append(errs, fmt.Errorf("hook %q at %q: %w", s.Hook.Name, s.Hook.Entrypoint, err))

@@ -100,7 +100,10 @@ func TestGuestOwnLoader(t *testing.T) {
 			return err
 		}
 		defer m.Close()
-		return errors.Join(m.Put(uint32(0), int32(9)), l.Load(spec, map[string]*ebpf.Map{"shared": m}))
+		if err := m.Put(uint32(0), int32(9)); err != nil {
+			return err
+		}
+		return l.Load(spec, map[string]*ebpf.Map{"shared": m})
 	}
 	r.serveOwn("e", s)
 	r.register(extension.Extension{Name: "e", Policy: extension.Always})

@@ -92,7 +92,13 @@ func (f *filter) configure(_ context.Context, maps map[string]*ebpf.Map) (err er
 	defer f.mu.Unlock()
 	_ = f.packets.Close()
 	f.packets, err = maps["packets"].Clone()
-	return errors.Join(err, setPorts(maps["packets"], slices.Concat(f.count, f.drop)), setPorts(maps["dropped"], f.drop))
+	if err != nil {
+		return err
+	}
+	if err := setPorts(maps["packets"], slices.Concat(f.count, f.drop)); err != nil {
+		return err
+	}
+	return setPorts(maps["dropped"], f.drop)
 }
 
 // setPorts sets the keys of a map. The hooks of an earlier version may use it, so the entries of remaining ports do not change.

@@ -50,9 +50,19 @@ func add(ctx context.Context, r *request) (*cni.Result, error) {
 		gateways, routes = append(gateways, gateway), append(routes, netif.Route{Dst: alone(ip.Address.Addr())})
 	}
 	end := pair.Node.On(pair.Host)
-	err = errors.Join(end.AddAddresses(gateways...), end.SetUp(), end.AddRoutes(routes...),
-		ifconfig.Apply(pair.Pod.On(pair.Container), result), pair.Node.EnableForwarding(ctx, gateways...))
-	if err != nil {
+	if err := end.AddAddresses(gateways...); err != nil {
+		return nil, err
+	}
+	if err := end.SetUp(); err != nil {
+		return nil, err
+	}
+	if err := end.AddRoutes(routes...); err != nil {
+		return nil, err
+	}
+	if err := ifconfig.Apply(pair.Pod.On(pair.Container), result); err != nil {
+		return nil, err
+	}
+	if err := pair.Node.EnableForwarding(ctx, gateways...); err != nil {
 		return nil, err
 	}
 	return cni.MergeResults(r.PrevResult, result), nil
@@ -60,8 +70,12 @@ func add(ctx context.Context, r *request) (*cni.Result, error) {
 
 func alone(addr netip.Addr) netip.Prefix { return netip.PrefixFrom(addr, addr.BitLen()) }
 
+// del keeps the address while the link may still have it.
 func del(ctx context.Context, r *request) error {
-	return errors.Join(ifconfig.DeletePair(r, mark), r.Delegate(r.Config.IPAM.Type).Del(ctx))
+	if err := ifconfig.DeletePair(r, mark); err != nil {
+		return err
+	}
+	return r.Delegate(r.Config.IPAM.Type).Del(ctx)
 }
 
 func check(ctx context.Context, r *request) error {
@@ -70,6 +84,7 @@ func check(ctx context.Context, r *request) error {
 
 func status(ctx context.Context, r *request) error { return r.Delegate(r.Config.IPAM.Type).Status(ctx) }
 
+// gc continues after an error, as the specification asks.
 func gc(ctx context.Context, r *request) error {
 	return errors.Join(ifconfig.DeleteStalePairs(r, mark), r.Delegate(r.Config.IPAM.Type).GC(ctx))
 }

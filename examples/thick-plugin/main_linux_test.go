@@ -78,7 +78,8 @@ type node struct {
 // without attaches two containers on a new node, one for each form of CNI_NETNS.
 func (n node) without(t *testing.T, right string) error {
 	for _, dir := range []string{"/var/lib", "/run"} {
-		require.NoError(t, errors.Join(syscall.Mount("tmpfs", dir, "tmpfs", 0, ""), syscall.Mount("", dir, "", syscall.MS_SHARED, "")))
+		require.NoError(t, syscall.Mount("tmpfs", dir, "tmpfs", 0, ""))
+		require.NoError(t, syscall.Mount("", dir, "", syscall.MS_SHARED, ""))
 	}
 	require.NoError(t, errors.Join(os.Mkdir("/var/lib/cni", 0o755), os.Mkdir("/var/lib/thick-plugin", 0o755)))
 	kept := func(ns *cnitest.Namespace, err error) *cnitest.Namespace {
@@ -132,5 +133,14 @@ func (n node) attach(t *testing.T, pod *cnitest.Namespace) error {
 		return err
 	}
 	_, err = n.ns.Ping(t.Context(), cnitest.Ping{To: result.IPs[0].Address.Addr(), Timeout: time.Minute})
-	return errors.Join(err, runner.Status(t.Context(), n.list), runner.Check(t.Context(), n.list, a), runner.Del(t.Context(), n.list, a))
+	if err != nil {
+		return err
+	}
+	if err := runner.Status(t.Context(), n.list); err != nil {
+		return err
+	}
+	if err := runner.Check(t.Context(), n.list, a); err != nil {
+		return err
+	}
+	return runner.Del(t.Context(), n.list, a)
 }

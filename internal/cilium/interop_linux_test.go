@@ -151,7 +151,10 @@ func (p *plugin) serve(ctx context.Context, socket string) error {
 	server := grpc.NewServer()
 	api.RegisterDatapathPluginServer(server, p)
 	context.AfterFunc(ctx, server.Stop)
-	return errors.Join(os.Rename(socket+"~", socket), server.Serve(l))
+	if err := os.Rename(socket+"~", socket); err != nil {
+		return err
+	}
+	return server.Serve(l)
 }
 
 func (p *plugin) PrepareCollection(ctx context.Context, r *api.PrepareCollectionRequest) (*api.PrepareCollectionResponse, error) {

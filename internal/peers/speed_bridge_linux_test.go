@@ -259,7 +259,16 @@ func (n bareNode) add(pod *timedPod) (cost, error) {
 	eth0 := &netlink.Device{LinkAttrs: netlink.LinkAttrs{Name: "eth0"}}
 	addr := &netlink.Addr{IPNet: &net.IPNet{IP: net.IP{10, 1, 255, 250}, Mask: net.CIDRMask(16, 32)}}
 	start := time.Now()
-	err = errors.Join(n.conn.AddLink(pod.link), inside.AddAddr(eth0, addr), inside.SetUp(eth0), n.conn.SetUp(pod.link))
+	err = n.conn.AddLink(pod.link)
+	if err == nil {
+		err = inside.AddAddr(eth0, addr)
+	}
+	if err == nil {
+		err = inside.SetUp(eth0)
+	}
+	if err == nil {
+		err = n.conn.SetUp(pod.link)
+	}
 	for port := (nl.BridgePort{}); err == nil && port.State != nl.PortForwarding; {
 		port, err = n.conn.BridgePort(pod.link)
 	}

@@ -66,7 +66,14 @@ func (n *Notices) read(key wire.Key) (a Attachment, err error) {
 // writable reports a directory in which every ADD would fail.
 func (n *Notices) writable() error {
 	probe := filepath.Join(n.Dir, ".probe")
-	if err := cmp.Or(disk.MakeDir(n.Dir, 0o700), os.WriteFile(probe, nil, 0o600), os.RemoveAll(probe)); err != nil {
+	err := disk.MakeDir(n.Dir, 0o700)
+	if err == nil {
+		err = os.WriteFile(probe, nil, 0o600)
+	}
+	if err == nil {
+		err = os.RemoveAll(probe)
+	}
+	if err != nil {
 		return cni.Errorf(cni.CodeNotAvailable, "the node agent cannot record attachments: %w", err)
 	}
 	return nil

@@ -202,13 +202,25 @@ func (f Fault) inInstrument(ctx context.Context, slots []*wire.Slot, r *wire.Ins
 	case NoPin:
 		return os.Remove(first)
 	case PinsMap, WrongType:
-		return errors.Join(os.Remove(first), pinOther(first, f == PinsMap))
+		if err := os.Remove(first); err != nil {
+			return err
+		}
+		return pinOther(first, f == PinsMap)
 	case PinsSymlink:
-		return errors.Join(os.Rename(first, aside), os.Symlink(aside, first))
+		if err := os.Rename(first, aside); err != nil {
+			return err
+		}
+		return os.Symlink(aside, first)
 	case WrongOwner:
 		return os.Chown(first, os.Geteuid()+1, -1)
 	case WrongTarget:
-		return errors.Join(os.Rename(first, aside), os.Rename(last, first), os.Rename(aside, last))
+		if err := os.Rename(first, aside); err != nil {
+			return err
+		}
+		if err := os.Rename(last, first); err != nil {
+			return err
+		}
+		return os.Rename(aside, last)
 	case WrongName:
 		r.Receipts[0].Name = "other"
 	case WrongTag:

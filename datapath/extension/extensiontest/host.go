@@ -194,7 +194,10 @@ func (r *relay) serve(ctx context.Context, socket string) error {
 	server := grpc.NewServer(grpc.WaitForHandlers(true))
 	wire.Register(server, r)
 	defer context.AfterFunc(ctx, server.Stop)()
-	return errors.Join(os.Rename(socket+"-next", socket), server.Serve(l))
+	if err := os.Rename(socket+"-next", socket); err != nil {
+		return err
+	}
+	return server.Serve(l)
 }
 
 // call opens a connection for each call, so the subject must not depend on one.

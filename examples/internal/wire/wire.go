@@ -87,8 +87,16 @@ func (w *Wire) addPod(ctx context.Context, node *netif.Namespace, name string) (
 	if err != nil {
 		return netif.Link{}, err
 	}
-	err = errors.Join(pod.On(peer).AddAddresses(podAddress()), pod.On(peer).SetUp(), node.On(end).SetUp(), ns.Do(func() error { return w.listen(name) }))
-	if err != nil {
+	if err := pod.On(peer).AddAddresses(podAddress()); err != nil {
+		return netif.Link{}, err
+	}
+	if err := pod.On(peer).SetUp(); err != nil {
+		return netif.Link{}, err
+	}
+	if err := node.On(end).SetUp(); err != nil {
+		return netif.Link{}, err
+	}
+	if err := ns.Do(func() error { return w.listen(name) }); err != nil {
 		return netif.Link{}, err
 	}
 	return end, pod.On(peer).WaitRunning(ctx)

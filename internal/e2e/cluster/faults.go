@@ -34,14 +34,26 @@ func (c *Cluster) ChangeCertificate(ctx context.Context) error {
 // BackUpStore copies the data of etcd into a directory, as a crash would leave them.
 func (c *Cluster) BackUpStore(dir string) error {
 	etcd := c.control.etcd.cmd.Process
-	return errors.Join(etcd.Signal(syscall.SIGSTOP), os.CopyFS(dir, os.DirFS(c.control.store())), etcd.Signal(syscall.SIGCONT))
+	if err := etcd.Signal(syscall.SIGSTOP); err != nil {
+		return err
+	}
+	return errors.Join(os.CopyFS(dir, os.DirFS(c.control.store())), etcd.Signal(syscall.SIGCONT))
 }
 
 // RestoreStore kills etcd and the API server, and starts them with the data of BackUpStore. With an
 // empty directory all data are lost.
 func (c *Cluster) RestoreStore(ctx context.Context, dir string) error {
 	p := c.control
-	if err := errors.Join(p.etcd.kill(ctx), p.api.kill(ctx), os.RemoveAll(p.store()), os.CopyFS(p.store(), os.DirFS(dir))); err != nil {
+	if err := p.etcd.kill(ctx); err != nil {
+		return err
+	}
+	if err := p.api.kill(ctx); err != nil {
+		return err
+	}
+	if err := os.RemoveAll(p.store()); err != nil {
+		return err
+	}
+	if err := os.CopyFS(p.store(), os.DirFS(dir)); err != nil {
 		return err
 	}
 	if err := p.startStore(); err != nil {

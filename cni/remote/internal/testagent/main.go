@@ -8,7 +8,6 @@ package main
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -31,7 +30,10 @@ func main() {
 		Notices: &server.Notices{
 			Dir: filepath.Join(os.Args[2], "attachments"),
 			Added: func(_ context.Context, a server.Attachment) error {
-				return errors.Join(os.MkdirAll(hooks, 0o700), os.WriteFile(hook(a), nil, 0o600))
+				if err := os.MkdirAll(hooks, 0o700); err != nil {
+					return err
+				}
+				return os.WriteFile(hook(a), nil, 0o600)
 			},
 			Removed: func(_ context.Context, a server.Attachment) error { return os.RemoveAll(hook(a)) },
 			Check:   func(_ context.Context, a server.Attachment) error { _, err := os.Stat(hook(a)); return err },
