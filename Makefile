@@ -69,7 +69,7 @@ lab: build ## Run the three-node cluster on this machine (root; LABFLAGS='-keep 
 	$(BIN)/cnikit-lab -bin $(BIN) $(LABFLAGS)
 
 .PHONY: test
-test: setup-test ## Run the tests that take minutes, with the race detector; with CI=true every test (root; RUN=regexp for some).
+test: setup-test ## Run the tests, with the race detector (root; RUN=regexp; CNIKIT_SCALE=1 adds the long ones, CI=true every tier).
 	@GO=$(GO) scripts/test.sh $(TESTFLAGS)
 
 .PHONY: guest

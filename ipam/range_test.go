@@ -12,6 +12,8 @@ import (
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/internal/testenv"
 )
 
 func TestParseRangeDefaults(t *testing.T) {
@@ -303,6 +305,7 @@ func TestExcludeRefuses(t *testing.T) {
 // The cost of many ranges must not grow with the square of their number: the test would take
 // minutes.
 func TestManyRanges(t *testing.T) {
+	testenv.Long(t)
 	const number = 100_000
 	set := make(RangeSet, number)
 	first := addr("fd00::").As16()

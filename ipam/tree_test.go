@@ -12,6 +12,7 @@ import (
 
 // A tree gives the same answers as a map of addresses, and keeps its runs maximal.
 func TestTreeAgainstMap(t *testing.T) {
+	testenv.Long(t)
 	for seed := range uint64(testenv.Scale(t, 20)) {
 		rnd := rand.New(rand.NewPCG(seed, 2))
 		addrs := edges()

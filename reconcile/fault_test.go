@@ -10,6 +10,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/cnikit/cnikit/internal/testenv"
 	"github.com/cnikit/cnikit/reconcile"
 	"github.com/cnikit/cnikit/reconcile/reconciletest"
 )
@@ -162,6 +163,7 @@ func TestBackoff(t *testing.T) {
 			require.Empty(t, r.target("one").Failing)
 		}},
 		{"key/keys that fail together are retried together", func(t *testing.T) {
+			testenv.Long(t)
 			f, tbl := one(nil)
 			for k := range many(1000, 1) {
 				f.Fail(k, errBad)

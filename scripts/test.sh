@@ -46,39 +46,10 @@ test_sdk() {
 	GORACE=atexit_sleep_ms=0 CGO_ENABLED=1 "$go" test -race -vet=off -count=1 -timeout 30m -p "$packages" -parallel 4 "$@" ./...
 }
 
-# Without CI=true these tests are skipped, unless -run or -skip is given.
-groups='faults|concurrency|protocol|results|version|check|gc' # of the conformance kit
-long=(
-	'^TestImage$' # compiles all dependencies once more, with -trimpath
-	'^TestDifferences$'
-	'^Test(Resting)?MemoryAgainstOracle$'
-	'^TestLiesNeedBoundedMemory$'
-	'^TestMemoryPerNode$/(JSON|streamed)'
-	'^Test(ManyRanges|KilledWorkers|TreeAgainstMap)$'
-	'^TestAgainstSkel$/^executed$'
-	'^Test(Remote|Runtime)SurvivesKills$'
-	'^TestTraceKills$/^.?[1-9]$' # all subtests but 10 and 20
-	'^TestLab$' # "make lab" runs the same steps
-	'^TestBackoff$/^key$/retried_together'
-	'^Test(EndlessNest|HangingADD|BlamesDEL|KnownFaults)$' # the kit's slowest tests
-	'^TestSoundPlugins$'                                   # the tests of each plugin run the kit, too
-	"^TestConformance$/^($groups)$"
-	"^TestConformance$/^(program|handler)$/^($groups)$"
-	'^TestExecutable$/^(faults|concurrency)$' # minimal-plugin still runs all other groups
-)
-
 if [ "${CI:-}" != true ]; then
-	[[ " $*" =~ \ --?(run|skip) ]] || set -- -skip "$(IFS='|' && echo "${long[*]}")" "$@"
-	packages=$((packages + 1)) # the e2e components are not built meanwhile
-	# Compiler and linker take half of the time. They omit debug information, collect less garbage, and do not
-	# optimise large packages in which tests spend little time. GOFLAGS also reaches the programs that tests build.
-	flags=-gcflags=all=-dwarf=false
-	for large in k8s.io google.golang.org github.com/{gogo,prometheus} \
-		github.com/cnikit/cnikit/{cni,datapath/{attach,extension},examples,overlay/{filter,policy,vxlan}}; do
-		flags+=" '-gcflags=$large/...=-dwarf=false -N -l'"
-	done
-	GOFLAGS="$flags ${GOFLAGS:-}" GOGC=${GOGC:-300} test_sdk "$@"
-	echo "The other tests: make test RUN=. (with the long ones), make guest (other kernels), make e2e (Kubernetes), make soak (full size); CI=true make test runs every tier."
+	test_sdk "$@"
+	echo "The other tests: CNIKIT_SCALE=1 make test (with the long ones), make guest (other kernels),"
+	echo "make e2e (Kubernetes), make soak (full size). CI=true make test runs every tier."
 	exit
 fi
 

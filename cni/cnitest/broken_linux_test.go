@@ -42,6 +42,7 @@ func brokenTarget(t *testing.T, kind, fault string) cnitest.Target {
 
 // TestSoundPlugins checks that the plugins without a fault meet all rules.
 func TestSoundPlugins(t *testing.T) {
+	testenv.Long(t)
 	testenv.Kernel(t, testenv.Bridge, testenv.Veth)
 	for _, kind := range []string{"bridge", "ipam", "chained"} {
 		t.Run(kind, func(t *testing.T) {

@@ -270,6 +270,7 @@ func knownFaults() []knownFault {
 
 // TestKnownFaults checks that the kit finds the known faults of the reference plugins.
 func TestKnownFaults(t *testing.T) {
+	testenv.Long(t)
 	testenv.NetAdmin(t)
 	path := peerDirs(t, named(t, "bridge"), named(t, "ptp"), named(t, "loopback"), named(t, "host-local"))
 	for _, f := range knownFaults() {

@@ -120,6 +120,7 @@ func TestBlamesAResultThatCannotBeRead(t *testing.T) {
 // TestBlamesDEL checks that a failing second DEL is not reported as a race or as a fault
 // with prevResult, and that the remains of one container explain the remains of many.
 func TestBlamesDEL(t *testing.T) {
+	testenv.Long(t)
 	t.Parallel()
 	testenv.NetAdmin(t)
 	for fault, c := range map[string]struct {
@@ -206,6 +207,7 @@ func examineMute(t *testing.T, hangs string, o cnitest.Options) (*cnitest.Report
 
 // TestHangingADD checks that one case reports the fault, and that the others do not wait.
 func TestHangingADD(t *testing.T) {
+	testenv.Long(t)
 	t.Parallel()
 	r, calls := examineMute(t, "*", cnitest.Options{})
 	assert.Contains(t, caught(r), "protocol/result")

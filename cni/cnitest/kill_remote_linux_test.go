@@ -214,6 +214,7 @@ func (n *remoteNode) survives(kill func(*remoteNode, int) int, at int) (changes 
 
 // TestRemoteSurvivesKills tries every moment in "make soak", and otherwise some that CNITEST_SEED chooses.
 func TestRemoteSurvivesKills(t *testing.T) {
+	testenv.Long(t)
 	testenv.Kernel(t, testenv.Bridge, testenv.Veth)
 	seed, err := strconv.ParseUint(os.Getenv("CNITEST_SEED"), 10, 64)
 	if err != nil {
@@ -231,9 +232,6 @@ func TestRemoteSurvivesKills(t *testing.T) {
 		{"thin/agent", thin, (*remoteNode).killAgent}, {"thin/plugin", thin, (*remoteNode).killPlugin}, {"thin/timed", thin, (*remoteNode).killPluginLater},
 		{"thick/agent", thick, (*remoteNode).killAgent}, {"thick/plugin", thick, (*remoteNode).killPlugin}, {"thick/timed", thick, (*remoteNode).killPluginLater},
 	}, testenv.Scale(t, 6)
-	if !testenv.Everything(t) {
-		tests, kills = tests[:1], 1
-	}
 	for _, test := range tests {
 		t.Run(test.name, func(t *testing.T) {
 			moments := test.node.fresh(t).survives(test.kill, 0)

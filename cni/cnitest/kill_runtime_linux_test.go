@@ -151,19 +151,17 @@ func (n *runtimeNode) recoverBy(verb string, done *traced) {
 // TestRuntimeSurvivesKills kills the runtime, or a plugin, before each change that ADD, DEL and GC make to a file or to the network. A seeded
 // choice of commands then recovers. ADD and DEL use a version without the GC command, so that only the cache can lead GC to the remains.
 func TestRuntimeSurvivesKills(t *testing.T) {
+	testenv.Long(t)
 	for _, test := range []struct {
 		verb, version string
 		recoveries    []string
 	}{{"add", "1.0.0", []string{"del", "gc", "add"}}, {"del", "1.0.0", []string{"del", "gc"}}, {"gc", "1.1.0", []string{"del", "gc"}}} {
 		n := newRuntimeNode(t, test.version)
 		for victim, kill := range map[string]func(string, int) *traced{"runtime": n.killRuntime, "plugin": n.killPlugin} {
-			stride, kills := 1, 0
-			if !testenv.Everything(t) {
-				stride = 12
-			}
+			kills := 0
 			for seed := range testenv.Scale(t, 1) {
 				random := rand.New(rand.NewPCG(uint64(seed), 0))
-				for at := 1 + stride/6; ; at += stride {
+				for at := 1; ; at++ {
 					if test.verb != "add" {
 						require.NoError(t, n.do(n.runner, "add"))
 					}
@@ -179,8 +177,5 @@ func TestRuntimeSurvivesKills(t *testing.T) {
 			t.Logf("%s: killed the %s %d times", test.verb, victim, kills)
 		}
 		require.NoError(t, n.runner.Check(t.Context(), n.list, chain.Attachment{ContainerID: "bystander", IfName: "eth0"}))
-		if !testenv.Everything(t) {
-			return
-		}
 	}
 }

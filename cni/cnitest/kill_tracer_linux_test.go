@@ -139,6 +139,9 @@ func TestTraceKills(t *testing.T) {
 	_, _, changes := everyChange(t)
 	for number := range len(changes) {
 		t.Run(fmt.Sprintf("%d", number+1), func(t *testing.T) {
+			if (number+1)%10 != 0 {
+				testenv.Long(t)
+			}
 			t.Parallel()
 			before, after := kill(t, moment{number: number + 1}), kill(t, moment{number: number + 1, after: true})
 			if !strings.HasSuffix(changes[number], "new link") {

@@ -7,10 +7,13 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/assert"
+
+	"github.com/cnikit/cnikit/internal/testenv"
 )
 
 // Unclosed nesting would be read once per brace, which would take minutes.
 func TestEndlessNest(t *testing.T) {
+	testenv.Long(t)
 	const result = `{"cniVersion":"1.0.0"}`
 	found, rest, err := findResult([]byte(result + strings.Repeat(`{"a":`, 1<<17)))
 	assert.NoError(t, err)

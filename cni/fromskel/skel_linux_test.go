@@ -49,7 +49,10 @@ func TestAgainstSkel(t *testing.T) {
 	}
 	t.Logf("%d calls", len(cases))
 	found := w.compare(t, cases)
-	t.Run("executed", func(t *testing.T) { w.testProcesses(t, found) })
+	t.Run("executed", func(t *testing.T) {
+		testenv.Long(t)
+		w.testProcesses(t, found)
+	})
 	var text strings.Builder
 	differences := sorted(found)
 	for _, k := range classes() {

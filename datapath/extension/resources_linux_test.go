@@ -21,6 +21,7 @@ import (
 	"github.com/cnikit/cnikit/datapath/extension"
 	"github.com/cnikit/cnikit/datapath/extension/extensiontest"
 	"github.com/cnikit/cnikit/datapath/extension/internal/wire"
+	"github.com/cnikit/cnikit/internal/testenv"
 )
 
 // A load stops at each of its steps, until the host has made another load and removed its entry from the cache. A lock between
@@ -181,6 +182,7 @@ func serveLie(ctx context.Context, socket string, l lie) error {
 // The extension is another process, and the test is not parallel, so the allocations are the host's. Their sum does not depend
 // on the garbage collector, and limits the peak.
 func TestLiesNeedBoundedMemory(t *testing.T) {
+	testenv.Long(t)
 	for name, l := range lies {
 		t.Run(name, func(t *testing.T) {
 			r := newRig(t, extension.Options{Interval: time.Hour})

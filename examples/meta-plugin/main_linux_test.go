@@ -29,11 +29,15 @@ func entry(state string) string {
 
 // The plugin passes the conformance kit.
 func TestConformance(t *testing.T) {
+	options := cnitest.Options{Parallel: true, Kills: 8}
+	if !cnitest.Everything(t) { // each call starts several delegates
+		options.Run = "^(add|del|delegation)/"
+	}
 	cnitest.Run(t, cnitest.Target{
 		Path:    []string{plugins(t)},
 		Config:  []byte(`{"name": "pods", ` + entry("{{dir}}") + `}`),
 		Profile: cnitest.ProfileMeta,
-	}, cnitest.Options{Parallel: true, Kills: 8})
+	}, options)
 }
 
 // plugins returns a directory with the executables.

@@ -78,6 +78,14 @@ func Everything(t testing.TB) bool {
 	return os.Getenv("CI") == "true" || os.Getenv("CNIKIT_SCALE") != ""
 }
 
+// Long declares that a test or a subtest takes too long for "make test". It is skipped unless [Everything] runs.
+func Long(t testing.TB) {
+	t.Helper()
+	if !Everything(t) {
+		t.Skip("the test is long: it runs with CNIKIT_SCALE=1 or CI=true")
+	}
+}
+
 // Scale returns n times the environment variable CNIKIT_SCALE, which is 1 by default:
 // the number of rounds or seeds of a test that finds more the longer it runs. "make
 // soak" sets the variable.

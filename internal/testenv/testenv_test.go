@@ -33,6 +33,8 @@ func TestSubject(t *testing.T) {
 		testenv.BPF(t)
 	case "scale":
 		testenv.Scale(t, 1)
+	case "long":
+		testenv.Long(t)
 	case "guest":
 		testenv.Guest(t)
 	case "section":
@@ -223,6 +225,8 @@ func TestEverything(t *testing.T) {
 	}
 	t.Setenv("CNIKIT_SCALE", "")
 	assert.Contains(t, run(t, "", "guest"), "make guest", "guests belong to everything")
+	assert.Contains(t, run(t, "", "long"), "--- SKIP")
+	assert.Contains(t, run(t, "true", "long"), "went on")
 }
 
 func TestSection(t *testing.T) {

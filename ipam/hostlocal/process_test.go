@@ -187,6 +187,7 @@ func (w *worker) stop(t *testing.T) {
 // Processes share a directory, and some are killed at any point: an address never has
 // two owners, a DEL releases the leases of killed processes, and no address is lost.
 func TestKilledWorkers(t *testing.T) {
+	testenv.Long(t)
 	dataDir, claims := fastDir(t), fastDir(t)
 	s, p, err := workerPool(dataDir)
 	require.NoError(t, err)

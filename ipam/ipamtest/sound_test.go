@@ -17,12 +17,14 @@ import (
 
 // With "make soak" it runs millions of steps.
 func TestMemoryAgainstOracle(t *testing.T) {
+	testenv.Long(t)
 	for seed := range uint64(testenv.Scale(t, 10)) {
 		ipamtest.Oracle(t, ipam.NewMemory(ipam.MemoryOptions{}), ipamtest.OracleOptions{Seed: seed, Steps: 5000})
 	}
 }
 
 func TestRestingMemoryAgainstOracle(t *testing.T) {
+	testenv.Long(t)
 	for seed := range uint64(testenv.Scale(t, 10)) {
 		synctest.Test(t, func(t *testing.T) {
 			const rest = time.Minute

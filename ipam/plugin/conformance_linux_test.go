@@ -17,6 +17,7 @@ import (
 func TestConformance(t *testing.T) {
 	testenv.NetAdmin(t)
 	t.Run("program", func(t *testing.T) {
+		testenv.Long(t)
 		target, err := cnitest.KnownTarget(plugin.Type, "")
 		require.NoError(t, err)
 		target.Path = []string{t.TempDir()}

@@ -35,6 +35,7 @@ const (
 // compares success, result, and the files afterwards. Each difference must be in the list,
 // and each entry of the list must occur.
 func TestDifferences(t *testing.T) {
+	testenv.Long(t)
 	ours, theirs := executables(t)
 	var (
 		mu    sync.Mutex

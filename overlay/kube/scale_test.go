@@ -13,6 +13,7 @@ import (
 	"k8s.io/apimachinery/pkg/api/resource"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 
+	"github.com/cnikit/cnikit/internal/testenv"
 	"github.com/cnikit/cnikit/overlay"
 )
 
@@ -56,6 +57,7 @@ func (k keeper) Delete(string)                {}
 
 // TestMemoryPerNode measures the memory that the source uses for Nodes of 13 to 16 KB each.
 func TestMemoryPerNode(t *testing.T) {
+	testenv.Long(t)
 	const bound = int64(1500)
 	for name, b := range kinds() {
 		count := 5000

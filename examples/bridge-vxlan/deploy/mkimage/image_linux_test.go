@@ -73,6 +73,9 @@ func (r root) run(t *testing.T, input string, env []string, args ...string) (out
 
 // TestImage builds the image as the instructions do, and runs its programs.
 func TestImage(t *testing.T) {
+	if !cnitest.Everything(t) { // it compiles all dependencies once more, with -trimpath
+		return
+	}
 	cnitest.NeedRoot(t)
 	cnitest.Tool(t, "go")
 	dir := t.TempDir()
