@@ -91,6 +91,7 @@ func (n *node) newLeases() {
 type pod struct {
 	*space
 	id     string
+	netns  string
 	keys   map[string]any
 	result json.RawMessage
 }
@@ -103,6 +104,7 @@ func (n *node) attach(id string, ports ...int) *pod {
 		mappings = append(mappings, portmap.PortMapping{HostPort: port, ContainerPort: 80}, portmap.PortMapping{HostPort: port, ContainerPort: 80, Protocol: "udp"})
 	}
 	p := &pod{space: newSpace(n.t), id: id, keys: maps.Clone(n.keys)}
+	p.netns = p.Path()
 	p.keys["runtimeConfig"] = map[string]any{"portMappings": mappings}
 	require.NoError(n.t, n.call(n.kind, cni.CommandAdd, p))
 	if len(ports) > 0 {
@@ -123,7 +125,7 @@ func (n *node) call(name string, command cni.Command, p *pod) error {
 	require.NoError(n.t, err)
 	return n.Do(func() error {
 		handler := cni.Builtin{"bridge": b.Handler(), "ptp": r.Handler(), "portmap": portmap.Plugin().Handler()}[name]
-		out, err := handler.Handle(context.Background(), cni.Invocation{Command: command, ContainerID: p.id, IfName: "eth0", NetNS: p.Path(), Config: config})
+		out, err := handler.Handle(context.Background(), cni.Invocation{Command: command, ContainerID: p.id, IfName: "eth0", NetNS: p.netns, Config: config})
 		if len(out) > 0 {
 			p.result = out
 		}
@@ -139,6 +141,7 @@ func (n *node) check(p *pod) error {
 func (n *node) kill(p *pod) {
 	require.NoError(n.t, n.links.DeleteLink(netif.HostName(p.id, "eth0")))
 	p.end()
+	p.netns = n.t.TempDir() + "/gone" // the number in the old path may be given to another namespace
 }
 
 func (n *node) newEngine() (*rules.Keeper, *reconcile.Engine) {
