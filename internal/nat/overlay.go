@@ -6,7 +6,8 @@ import (
 	"time"
 )
 
-// A Tunnel is the UDP port and the VNI of a VXLAN network.
+// A Tunnel is the UDP port and the VNI of a VXLAN network. With VNI 0 it has every datagram to the port. The zero value
+// means that the overlay does not have a tunnel.
 type Tunnel struct{ Port, VNI int }
 
 // OverlayConfig configures the rules of a node in an overlay.
@@ -14,6 +15,7 @@ type OverlayConfig struct {
 	Network     string // in the name of the table
 	Tunnel      Tunnel
 	Others      []Tunnel // that some nodes use while port or VNI change
+	PeerPorts   []int    // of tunnels without a VNI on which only other nodes receive
 	BlockBits   [2]int   // prefix length of [Blocks], for IPv4 and IPv6; 0: the family has no blocks
 	Inside      []string // interfaces that lead to pods
 	KeepSources bool     // do not masquerade
@@ -41,6 +43,12 @@ type OverlayDrops struct {
 const (
 	mostStrangers = 64
 	strangerTime  = time.Minute
+)
+
+// These limit the set of the links that the kernel has recognised as uplinks.
+const (
+	mostLearned = 256
+	learnedTime = time.Minute
 )
 
 // Mark returns the name of the table in a length that fits into comments.

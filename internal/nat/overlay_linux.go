@@ -9,6 +9,7 @@ import (
 	"slices"
 
 	"github.com/google/nftables"
+	"github.com/google/nftables/binaryutil"
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/internal/nft"
@@ -21,6 +22,10 @@ type Overlay struct {
 	groups map[Group][2]*set // by family
 
 	strangers [2]*nftables.Set // the sources of dropped packets, which the kernel adds
+
+	// Tunnel packets pass only from these links. The kernel fills learned, for links that are newer than uplinks.
+	uplinks *set
+	learned *nftables.Set
 }
 
 // OpenOverlay opens the table. It does not create it.
@@ -29,7 +34,7 @@ func OpenOverlay(c OverlayConfig) (*Overlay, error) {
 	if err != nil {
 		return nil, err
 	}
-	t.needs = "Linux 5.2 with the modules nft_chain_nat, nft_masq, nft_nat and nft_ct"
+	t.needs = "Linux 5.2 with the modules nft_chain_nat, nft_masq, nft_nat, nft_ct and nft_fib_inet"
 	o := &Overlay{table: t, config: c, groups: map[Group][2]*set{}}
 	for _, g := range []Group{Blocks, Pods, Nodes, Exempt} {
 		var sets [2]*set
@@ -45,6 +50,13 @@ func OpenOverlay(c OverlayConfig) (*Overlay, error) {
 		}
 		t.common = append(t.common, fixed{Set: o.strangers[i]})
 	}
+	o.uplinks = t.set("uplinks", false, nftables.TypeIFName)
+	o.uplinks.KeyByteOrder = binaryutil.NativeEndian // else nft(8) prints empty names
+	o.learned = &nftables.Set{
+		Table: t.Table, Name: "learned_uplinks", KeyType: nftables.TypeIFName, KeyByteOrder: binaryutil.NativeEndian,
+		Dynamic: true, HasTimeout: true, Timeout: learnedTime, Size: mostLearned,
+	}
+	t.common = append(t.common, fixed{Set: o.learned})
 	o.layOut()
 	return o, nil
 }
@@ -176,6 +188,34 @@ func (o *Overlay) each(members []Member, queue func(*nftables.Set, []nftables.Se
 		}
 	}
 	return nil
+}
+
+// Uplinks returns the names of the links from which tunnel packets pass, sorted.
+func (o *Overlay) Uplinks() (names []string, err error) {
+	elements, err := o.table.reader.Members(o.uplinks.Name)
+	for _, e := range elements {
+		names = append(names, unix.ByteSliceToString(e.Key))
+	}
+	slices.Sort(names)
+	return names, err
+}
+
+// SetUplinks replaces these names, in one transaction.
+func (o *Overlay) SetUplinks(names []string) error {
+	var elements []nftables.SetElement
+	for _, name := range names {
+		elements = append(elements, nftables.SetElement{Key: interfaceKey(name)})
+	}
+	return o.table.change(func(c *nftables.Conn) error {
+		o.table.addSets(c)
+		c.FlushSet(o.uplinks.Set)
+		for part := range slices.Chunk(elements, message) {
+			if err := c.SetAddElements(o.uplinks.Set, part); err != nil {
+				return err
+			}
+		}
+		return nil
+	})
 }
 
 // HasRules reports whether the rules exist as configured, and are in force.

@@ -1,7 +1,6 @@
 package nat_test
 
 import (
-	"errors"
 	"fmt"
 	"net/netip"
 	"testing"
@@ -30,6 +29,7 @@ func TestOverlayFindsItsRules(t *testing.T) {
 		c.Sources = append(c.Sources, nat.SourceRoute{Link: fmt.Sprint("eth", i), To: c.Sources[2].To, Source: c.Sources[2].Source})
 	}
 	var before, after bool
+	var uplinks []string
 	require.NoError(t, newSpace(t).Do(func() error {
 		o, err := nat.OpenOverlay(c)
 		if err != nil {
@@ -39,18 +39,29 @@ func TestOverlayFindsItsRules(t *testing.T) {
 		if before, err = o.HasRules(); err != nil {
 			return err
 		}
-		written := o.WriteRules()
+		if err := o.WriteRules(); err != nil {
+			return err
+		}
+		for _, names := range [][]string{{"eth0", "gone"}, {"lo", "eth0"}} {
+			if err := o.SetUplinks(names); err != nil {
+				return err
+			}
+		}
+		if uplinks, err = o.Uplinks(); err != nil {
+			return err
+		}
 		after, err = o.HasRules()
-		return errors.Join(written, err)
+		return err
 	}))
 	require.False(t, before)
 	require.True(t, after)
+	require.Equal(t, []string{"eth0", "lo"}, uplinks)
 }
 
 func TestInGuests(t *testing.T) {
 	for _, kernel := range guest.Kernels(t) {
 		t.Run(kernel, func(t *testing.T) {
-			modules := []string{"veth", "nft_chain_nat", "nft_masq", "nft_nat", "nft_ct"}
+			modules := []string{"veth", "nft_chain_nat", "nft_masq", "nft_nat", "nft_ct", "nft_fib_inet"}
 			if kernel == "6.1" || kernel == "6.12" { // their nf_tables needs it, but modules.dep does not list it
 				modules = append([]string{"crc32c_generic"}, modules...)
 			}

@@ -19,6 +19,12 @@ func (o *Overlay) Change([]Member, bool) error { return errUnsupported }
 // HasMembers is not supported on this platform.
 func (o *Overlay) HasMembers(Group) (bool, error) { return false, errUnsupported }
 
+// Uplinks is not supported on this platform.
+func (o *Overlay) Uplinks() ([]string, error) { return nil, errUnsupported }
+
+// SetUplinks is not supported on this platform.
+func (o *Overlay) SetUplinks([]string) error { return errUnsupported }
+
 // HasRules is not supported on this platform.
 func (o *Overlay) HasRules() (bool, error) { return false, errUnsupported }
 

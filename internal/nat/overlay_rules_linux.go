@@ -30,12 +30,16 @@ func (o *Overlay) layOut() {
 	// These chains receive the packets to any of the tunnels.
 	toNode, through := o.table.hook("tunnel_input", "", nil, nil), o.table.hook("tunnel_forward", "", nil, nil)
 
-	o.skipTracking(arriving, leaving)
-	o.selectTunnels(local, toNode)
-	o.selectTunnels(forward, through)
-	o.excludePods(toNode, through)
-	if !o.config.AdmitAll {
-		o.excludeStrangers(toNode)
+	if o.config.Tunnel != (Tunnel{}) {
+		o.skipTracking(arriving, leaving)
+		o.learnUplinks(arriving)
+		o.selectTunnels(local, toNode)
+		o.selectTunnels(forward, through)
+		o.selectPeerPorts(forward, through)
+		o.excludePods(toNode, through)
+		if !o.config.AdmitAll {
+			o.excludeStrangers(toNode)
+		}
 	}
 	if !o.config.KeepSources {
 		o.masquerade(post)
@@ -45,6 +49,9 @@ func (o *Overlay) layOut() {
 func (o *Overlay) tunnels() []Tunnel { return append([]Tunnel{o.config.Tunnel}, o.config.Others...) }
 
 func (t Tunnel) comment(what string) string {
+	if t.VNI == 0 {
+		return fmt.Sprintf("%s, port %d", what, t.Port)
+	}
 	return fmt.Sprintf("%s, port %d, VNI %d", what, t.Port, t.VNI)
 }
 
@@ -66,6 +73,44 @@ func (o *Overlay) skipTracking(arriving, leaving *chain) {
 	}
 }
 
+// learnUplinks records a link that is not in the set of uplinks if it delivers a datagram of a node, and the route to
+// that node leads through it. A pod cannot cause that. Before Linux 5.19 only this hook can look up the route.
+func (o *Overlay) learnUplinks(arriving *chain) {
+	ports := slices.Clone(o.config.PeerPorts)
+	for _, t := range o.tunnels() {
+		ports = append(ports, t.Port)
+	}
+	slices.Sort(ports)
+	i := familyOf(o.config.Address)
+	f := families()[i]
+	for _, port := range slices.Compact(ports) {
+		t := Tunnel{Port: port}
+		ofNode := slices.Concat(not(in(o.uplinks.Set, inputLink())), o.member(f, o.groups[Nodes][i], f.source))
+		arriving.rule(t.comment("learn new uplinks"), t.toPort(), ofNode,
+			&expr.Fib{Register: 1, FlagSADDR: true, FlagIIF: true, ResultOIF: true},
+			&expr.Cmp{Op: expr.CmpOpNeq, Register: 1, Data: make([]byte, 4)},
+			inputLink().load(1),
+			&expr.Dynset{SrcRegKey: 1, SetName: o.learned.Name, Operation: unix.NFT_DYNSET_OP_UPDATE})
+	}
+}
+
+func inputLink() field {
+	return field{unix.IFNAMSIZ, func(register uint32) expr.Any {
+		return &expr.Meta{Key: expr.MetaKeyIIFNAME, Register: register}
+	}}
+}
+
+// selectPeerPorts passes on only the datagrams to nodes. Otherwise a node that advertises port 53 would block DNS.
+func (o *Overlay) selectPeerPorts(from, to *chain) {
+	check := &expr.Verdict{Kind: expr.VerdictGoto, Chain: to.Name}
+	for _, port := range o.config.PeerPorts {
+		t := Tunnel{Port: port}
+		for i, f := range families() {
+			from.rule(t.comment("check packets to nodes"), t.toPort(), o.member(f, o.groups[Nodes][i], f.dest), check)
+		}
+	}
+}
+
 // selectTunnels passes the packets of the tunnels to another chain. Without connection tracking, fragments are not joined before
 // the hooks, so it also passes on a first fragment that ends before the VNI.
 func (o *Overlay) selectTunnels(from, to *chain) {
@@ -75,7 +120,7 @@ func (o *Overlay) selectTunnels(from, to *chain) {
 	}
 	var ports []int
 	for _, t := range o.tunnels() {
-		if !slices.Contains(ports, t.Port) {
+		if t.VNI != 0 && !slices.Contains(ports, t.Port) {
 			ports = append(ports, t.Port)
 			from.rule("pass other packets to the port", t.withVNI(expr.CmpOpNeq), nil, decide(expr.VerdictAccept))
 			from.rule("check fragments that hide the VNI", t.longEnough(), nil, check)
@@ -83,7 +128,8 @@ func (o *Overlay) selectTunnels(from, to *chain) {
 	}
 }
 
-// excludePods drops the packets of pods to this node, and through it to any destination but pods.
+// excludePods drops the packets of pods to this node, and through it to any destination but pods. Every link that
+// is not an uplink counts as the link of a pod, so the rules do not change for a new pod.
 func (o *Overlay) excludePods(toNode, through *chain) {
 	drop := []expr.Any{&expr.Counter{}, decide(expr.VerdictDrop)}
 	for i, f := range families() {
@@ -95,10 +141,22 @@ func (o *Overlay) excludePods(toNode, through *chain) {
 		for _, link := range o.config.Inside {
 			c.rule("drop tunnel packets from "+link, onLink(expr.MetaKeyIIFNAME, link), nil, drop...)
 		}
+		unknown := slices.Concat(not(in(o.uplinks.Set, inputLink())), not(in(o.learned, inputLink())))
+		c.rule("drop tunnel packets from links that are not uplinks", unknown, nil, drop...)
 		for i, f := range families() {
 			for _, of := range o.pods(i, f.source) {
 				c.rule("drop tunnel packets of "+of.comment, f.only(), of.exprs, drop...)
 			}
+		}
+	}
+	// The node of a pod passes these as packets to pods, and on a direct path they arrive on an uplink.
+	for i, f := range families() {
+		only := f.only()
+		if own := o.config.Address; own.IsValid() && familyOf(own) == i { // saves the look-ups for real packets
+			only = append(only, f.dest.load(1), &expr.Cmp{Op: expr.CmpOpNeq, Register: 1, Data: own.AsSlice()})
+		}
+		for _, to := range o.pods(i, f.dest) {
+			toNode.rule("drop tunnel packets to the gateway of "+to.comment, only, to.exprs, drop...)
 		}
 	}
 }
@@ -198,8 +256,13 @@ func (t Tunnel) toPort() []expr.Any {
 	}
 }
 
-// packets matches packets of the overlay's VXLAN network. Other networks may use the same port.
-func (t Tunnel) packets() []expr.Any { return t.withVNI(expr.CmpOpEq) }
+// packets matches packets of the tunnel. Other networks may use the port of a VXLAN network.
+func (t Tunnel) packets() []expr.Any {
+	if t.VNI == 0 {
+		return t.toPort()
+	}
+	return t.withVNI(expr.CmpOpEq)
+}
 
 // withVNI compares the VNI of packets to the port. It never matches a packet that ends before the VNI.
 func (t Tunnel) withVNI(op expr.CmpOp) []expr.Any {

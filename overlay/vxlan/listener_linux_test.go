@@ -134,7 +134,7 @@ func TestInGuests(t *testing.T) {
 	for _, kernel := range guest.Kernels(t) {
 		t.Run(kernel, func(t *testing.T) {
 			t.Parallel()
-			modules := []string{"veth", "bridge", "vxlan", "nft_chain_nat", "nft_masq", "nft_ct"}
+			modules := []string{"veth", "bridge", "vxlan", "nft_chain_nat", "nft_masq", "nft_ct", "nft_fib_inet"}
 			if kernel == "6.1" || kernel == "6.12" { // their nftables needs a checksum that it does not declare
 				modules = append([]string{"crc32c_generic"}, modules...)
 			}
