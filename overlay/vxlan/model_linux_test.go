@@ -36,6 +36,8 @@ type model struct {
 	self    overlay.Peer
 	peers   []overlay.Peer
 	serial  int
+
+	coalesce time.Duration // of the engine
 }
 
 // The kernel refuses the IPv4 route of one node, and a foreign route has the key of the IPv6 route of another.
@@ -104,7 +106,9 @@ func (m *model) start() {
 	b, err := New(m.config)
 	require.NoError(m.t, err)
 	b.kernel.conn, m.backend = m.kernel, b
-	engine, err := reconcile.New(reconcile.Options{Targets: b.Targets(), Resync: map[bool]time.Duration{false: -1}[m.kernel.lies]})
+	engine, err := reconcile.New(reconcile.Options{
+		Targets: b.Targets(), Resync: map[bool]time.Duration{false: -1}[m.kernel.lies], Coalesce: m.coalesce,
+	})
 	require.NoError(m.t, err)
 	ctx, cancel := context.WithCancel(m.t.Context())
 	var parts sync.WaitGroup
