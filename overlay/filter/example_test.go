@@ -14,7 +14,7 @@ func ExampleNew() {
 		fmt.Println(err)
 		return
 	}
-	backend, err := filter.New(tunnel, filter.Config{Inside: []string{"cni0", "cnikit.5000"}})
+	backend, err := filter.New(tunnel, filter.Config{Network: "cnikit"})
 	if err != nil {
 		fmt.Println(err)
 		return

@@ -8,6 +8,7 @@ import (
 	"maps"
 	"net/netip"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -23,13 +24,17 @@ import (
 
 // Config configures a [Backend]. The zero value is a working default.
 type Config struct {
-	Port    int    // UDP port of the tunnel; default 4789
-	VNI     int    // VXLAN network identifier; default 5000
-	Network string // part of the name of the table, after "cnikit_overlay_"; default "cnikit"
+	// Port and VNI are the UDP port and the VXLAN network identifier of a backend without an [overlay.Description];
+	// the defaults for VXLAN are 4789 and 5000. With a description they must be 0 or equal to its values.
+	Port, VNI int
+
+	// Network is the name of the network in the marks of the links of pods, and a part of the name of the table, after
+	// "cnikit_overlay_"; default "cnikit".
+	Network string
 	NetNS   string // path of the network namespace of the rules; default: the namespace of the process
 
-	// Inside names the interfaces that lead to pods: the bridge, and the device of the tunnel. Without them a pod that forges
-	// the address of a node can send to the tunnel.
+	// Inside names more interfaces that lead to pods. The rules find the device in the description of the backend,
+	// links with the mark of Network, their bridges, and virtual links with an address in a Pod CIDR of the node.
 	Inside []string
 
 	// Linger is the Linger of the backend; default 30 s. The rules for a port or VNI that nodes no longer advertise stay twice as
@@ -38,7 +43,7 @@ type Config struct {
 
 	KeepSource     []netip.Prefix // destinations outside of the cluster that receive packets with the addresses of pods
 	SkipMasquerade bool           // all destinations do
-	SkipSources    bool           // accept packets of the tunnel from any address
+	SkipSources    bool           // accept packets of the tunnel from any address, and a tunnel without a UDP port
 
 	Tracking Tracking // of the packets of the tunnel; default [TrackWhenNeeded]
 
@@ -59,12 +64,6 @@ const (
 )
 
 func (c Config) withDefaults() Config {
-	if c.Port == 0 {
-		c.Port = 4789
-	}
-	if c.VNI == 0 {
-		c.VNI = 5000
-	}
 	if c.Network == "" {
 		c.Network = "cnikit"
 	}
@@ -83,8 +82,8 @@ func (c Config) Validate() error {
 			errs = append(errs, fmt.Errorf("%s=%v: %s", key, value, reason))
 		}
 	}
-	refuse(c.Port < 1 || c.Port > 65535, "port", c.Port, "not a UDP port; use 1 to 65535")
-	refuse(c.VNI < 1 || c.VNI > 1<<24-1, "vni", c.VNI, "not a VXLAN network identifier; use 1 to 16777215")
+	refuse(c.Port < 0 || c.Port > 65535, "port", c.Port, "not a UDP port; use 1 to 65535")
+	refuse(c.VNI < 0 || c.VNI > 1<<24-1, "vni", c.VNI, "not a VXLAN network identifier; use 1 to 16777215")
 	refuse(len(c.Network) > 200, "network", c.Network, "too long for the name of a table; use up to 200 bytes")
 	refuse(c.Linger < 0, "linger", c.Linger, "negative; use the value of the backend")
 	refuse(c.Tracking < TrackWhenNeeded || c.Tracking > TrackNever, "tracking", c.Tracking, "not known; use TrackWhenNeeded, TrackAlways or TrackNever")
@@ -103,6 +102,7 @@ type Backend struct {
 	overlay.Backend
 	config  nat.OverlayConfig
 	netNS   string
+	tunnel  tunnel
 	exempt  []nat.Member
 	tunnels *tunnels.Set
 	store   *members
@@ -110,11 +110,14 @@ type Backend struct {
 	rules   *reconcile.Table[string, layout]
 	forward *reconcile.Table[string, admission]
 
+	described overlay.Packets // for a backend without a description
 	tracking  Tracking
+	trackedBy string // the reason for TrackAlways
 	accepts   bool
 	cluster   cluster
 	firewall  nft.Firewall
 	host      hostWatch
+	uplinks   uplinks
 	admitted  admissions
 	inspector inspector
 	flows     flows
@@ -126,18 +129,36 @@ type Backend struct {
 	watcher atomic.Pointer[nft.Watcher] // nil before Watch
 }
 
-var _ overlay.IncrementalBackend = (*Backend)(nil)
+var (
+	_ overlay.IncrementalBackend = (*Backend)(nil)
+	_ overlay.ComparingBackend   = (*Backend)(nil)
+	_ overlay.DescribedBackend   = (*Backend)(nil)
+)
 
-// New checks the configuration and returns b with the rules. It does no I/O.
+// New checks the configuration and returns b with the rules. It refuses a tunnel that the rules cannot protect,
+// see the package comment. It does no I/O.
 func New(b overlay.Backend, c Config) (*Backend, error) {
 	if err := c.Validate(); err != nil {
 		return nil, fmt.Errorf("configure filter: %w", err)
 	}
 	c = c.withDefaults()
-	f := &Backend{Backend: b, netNS: c.NetNS, exempt: exempt(c.KeepSource), config: nat.OverlayConfig{
-		Network: c.Network, Tunnel: nat.Tunnel{Port: c.Port, VNI: c.VNI}, Inside: c.Inside, KeepSources: c.SkipMasquerade, AdmitAll: c.SkipSources,
+	t, err := tunnelOf(b, c)
+	if err != nil {
+		return nil, fmt.Errorf("configure filter: %w", err)
+	}
+	inside := slices.Clone(c.Inside)
+	if t.device != "" && !slices.Contains(inside, t.device) {
+		inside = append(inside, t.device)
+	}
+	f := &Backend{Backend: b, netNS: c.NetNS, tunnel: t, exempt: exempt(c.KeepSource), config: nat.OverlayConfig{
+		Network: c.Network, Tunnel: nat.Tunnel(t.Packets), Inside: inside,
+		KeepSources: c.SkipMasquerade, AdmitAll: c.SkipSources,
 	}}
-	f.tracking, f.accepts, f.firewall.Skip, f.flows.woken = c.Tracking, c.AcceptForward, "cnikit_", make(chan struct{}, 1)
+	if f.encapsulates() {
+		f.described = t.Packets
+	}
+	f.tracking, f.trackedBy = t.tracking(c.Tracking)
+	f.accepts, f.firewall.Skip, f.flows.woken = c.AcceptForward, "cnikit_", make(chan struct{}, 1)
 	f.tunnels, f.store = tunnels.NewSet(tunnels.ID(f.config.Tunnel), 2*c.Linger), &members{f: f}
 	f.members = reconcile.NewTable("filter addresses", f.store, reconcile.TableOptions[nat.Member, struct{}]{
 		Batch: f.store.write, Equal: func(_, _ struct{}) bool { return true },
@@ -145,10 +166,13 @@ func New(b overlay.Backend, c Config) (*Backend, error) {
 	})
 	f.rules = reconcile.NewTable("filter rules", rules{f}, reconcile.TableOptions[string, layout]{
 		After: []reconcile.Target{f.members}, Unaffected: true, Equal: layout.equal, Format: func(table string, l layout) string {
-			if !l.damaged {
+			if l.damaged {
+				return table + " is damaged"
+			}
+			if len(l.uplinks) == 0 {
 				return table + " as configured"
 			}
-			return table + " is damaged"
+			return table + " as configured, with the uplinks " + strings.Join(l.uplinks, ", ")
 		},
 	})
 	f.forward = reconcile.NewTable("filter forward", forward{f}, reconcile.TableOptions[string, admission]{Equal: admission.equal, Format: formatAdmission})
@@ -169,13 +193,6 @@ func exempt(prefixes []netip.Prefix) (members []nat.Member) {
 		}
 	}
 	return members
-}
-
-// Describe implements [overlay.DescribedBackend]: it adds the rules to the description of the wrapped backend.
-func (f *Backend) Describe() overlay.Description {
-	d, _ := overlay.Describe(f.Backend)
-	d.Local = append(slices.Clone(d.Local), f.members, f.rules, f.forward)
-	return d
 }
 
 // Targets returns the targets of the backend and of the rules.
@@ -248,7 +265,7 @@ func (f *Backend) wantRules() {
 
 func (f *Backend) layout() layout {
 	return layout{
-		others: f.tunnels.Others(), blocks: *cmp.Or(f.blocks.Load(), &blocks{}),
+		others: f.tunnels.Others(), uplinks: f.uplinks.current(), blocks: *cmp.Or(f.blocks.Load(), &blocks{}),
 		address: cmp.Or(f.self.Load(), &overlay.Peer{}).Underlay, revision: f.host.facts().revision,
 	}
 }
@@ -285,19 +302,25 @@ func (f *Backend) Contradicted(ctx context.Context, t overlay.Topology) ([]strin
 func (f *Backend) Watch(ctx context.Context, trigger func(...reconcile.Target)) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	var own error
+	var own, links error
 	var watching sync.WaitGroup
 	watching.Go(func() {
 		defer cancel()
 		own = f.watch(ctx, trigger)
 	})
+	if f.tunnel.Port != 0 {
+		watching.Go(func() {
+			defer cancel()
+			links = f.followLinks(ctx)
+		})
+	}
 	watching.Go(func() { f.tunnels.Run(ctx, f.wantRules) })
 	watching.Go(func() { f.followHost(ctx, trigger) })
 	watching.Go(func() { f.forgetFlows(ctx) })
 	err := f.Backend.Watch(ctx, trigger)
 	cancel()
 	watching.Wait()
-	return errors.Join(err, own)
+	return errors.Join(err, own, links)
 }
 
 // watch triggers an observation after each change of the table by another program.
@@ -361,6 +384,10 @@ func (f *Backend) open(l layout, do func(*nat.Overlay) error) error {
 	c.BlockBits, c.Address, c.Sources = l.blocks, l.address, host.sources
 	c.TrackArriving, c.TrackLeaving = host.arriving != "", host.leaving != ""
 	for _, id := range l.others {
+		if id.VNI == 0 {
+			c.PeerPorts = append(c.PeerPorts, id.Port)
+			continue
+		}
 		c.Others, c.Inside = append(c.Others, nat.Tunnel(id)), append(slices.Clip(c.Inside), id.Device())
 	}
 	return f.inside(func() error {

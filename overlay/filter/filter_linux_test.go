@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"net"
 	"net/netip"
-	"os"
 	"slices"
 	"strings"
 	"sync"
@@ -127,8 +126,16 @@ func (n *node) start(c filter.Config) {
 	n.t.Helper()
 	tunnel, err := vxlan.New(vxlan.Config{NetNS: n.ns.Path(), Linger: c.Linger})
 	require.NoError(n.t, err)
+	n.t.Cleanup(func() { _ = tunnel.Close() })
+	n.run(tunnel, c)
+}
+
+// run is start for any backend.
+func (n *node) run(b overlay.Backend, c filter.Config) {
+	n.t.Helper()
 	c.NetNS = n.ns.Path()
-	n.backend, err = filter.New(tunnel, c)
+	var err error
+	n.backend, err = filter.New(b, c)
 	require.NoError(n.t, err)
 	n.engine, err = reconcile.New(reconcile.Options{Targets: n.backend.Targets(), Resync: -1, BackoffMin: 5 * time.Millisecond, HoldFor: n.holdFor})
 	require.NoError(n.t, err)
@@ -141,7 +148,7 @@ func (n *node) start(c filter.Config) {
 		}
 	})
 	n.stop = sync.OnceFunc(func() { cancel(); parts.Wait() })
-	n.t.Cleanup(func() { n.stop(); _ = tunnel.Close() })
+	n.t.Cleanup(n.stop)
 }
 
 // setNodes sets the topology of both nodes to these nodes.
@@ -294,25 +301,6 @@ func TestOnlyNodesReachTheTunnel(t *testing.T) {
 	}
 	for _, at := range []string{"192.0.2.1", "10.244.1.1"} {
 		require.False(t, s.arrives(s.a.pod, s.a, at), "from a pod to its own node")
-	}
-}
-
-// With the address of another node, a pod can reach the tunnel of its own node, unless the interfaces of pods are configured.
-func TestPodsWithTheAddressOfANode(t *testing.T) {
-	testenv.NetAdmin(t)
-	for name, inside := range map[string][]string{"known": {"cnikit.5000", "pod"}, "unknown": nil} {
-		t.Run(name, func(t *testing.T) {
-			s := newSite(t, filter.Config{Inside: inside})
-			for _, link := range []string{"all", "pod"} {
-				require.NoError(t, s.a.ns.Do(func() error { return os.WriteFile("/proc/sys/net/ipv4/conf/"+link+"/rp_filter", []byte("0"), 0) }))
-			}
-			ip(t, s.a.pod, "link set lo up", "address add 192.0.2.2/32 dev lo", "route add 192.0.2.1 via 10.244.1.1 src 192.0.2.2")
-			if inside == nil {
-				require.True(t, s.passes(s.a.pod, s.a, "192.0.2.1"))
-			} else {
-				require.False(t, s.arrives(s.a.pod, s.a, "192.0.2.1"))
-			}
-		})
 	}
 }
 

@@ -84,7 +84,7 @@ func (f *Backend) lookAtHost() (changed bool) {
 	before := h.facts()
 	found := before
 	if f.tracking == TrackAlways {
-		found.arriving, found.leaving = "the configuration asks for it", "the configuration asks for it"
+		found.arriving, found.leaving = f.trackedBy, f.trackedBy
 	}
 	_ = f.withRoutes(func(r *routes) error { // the targets report a namespace that cannot be read
 		if f.tracking == TrackWhenNeeded && !now.Before(h.firewallDue) {
@@ -94,7 +94,7 @@ func (f *Backend) lookAtHost() (changed bool) {
 			h.firewallDue = now.Add(h.inquiry.Rest)
 		}
 		if !f.config.KeepSources {
-			found.sources = h.sources(n, r, f.config.Inside, before.sources)
+			found.sources = h.sources(n, r, f.leadsToPods, before.sources)
 		}
 		return nil
 	})
@@ -107,7 +107,7 @@ func (f *Backend) lookAtHost() (changed bool) {
 }
 
 // sources reads all routes after a rest that grows with their number, and at once after a change of the way to the internet.
-func (h *hostWatch) sources(n *nodes, r *routes, inside []string, before []nat.SourceRoute) []nat.SourceRoute {
+func (h *hostWatch) sources(n *nodes, r *routes, inside linkTest, before []nat.SourceRoute) []nat.SourceRoute {
 	exits := [2]exit{r.to(internet(true)), r.to(internet(false))}
 	if exits == h.exits && time.Now().Before(h.routesDue) {
 		return before
@@ -135,8 +135,10 @@ const clientPort = 40000
 // tunnelPackets returns the tracked packets of the tunnel from and to all peers.
 func (f *Backend) tunnelPackets(n *nodes, r *routes) (arriving, leaving nft.Packet) {
 	t, link := f.config.Tunnel, r.linkTo(n.samples[0])
-	header := binary.BigEndian.AppendUint32([]byte{8, 0, 0, 0}, uint32(t.VNI)<<8)
-	arriving = nft.Packet{Peers: n.tunneled, UDP: true, SrcPort: clientPort, DstPort: uint16(t.Port), Data: header}
+	arriving = nft.Packet{Peers: n.tunneled, UDP: true, DstPort: uint16(t.Port)}
+	if t.VNI != 0 { // source port and content of other tunnels are unknown
+		arriving.SrcPort, arriving.Data = clientPort, binary.BigEndian.AppendUint32([]byte{8, 0, 0, 0}, uint32(t.VNI)<<8)
+	}
 	leaving = arriving
 	arriving.Way, arriving.In, arriving.Dst = nft.Arriving, link, n.self.Underlay
 	leaving.Way, leaving.Out, leaving.Src, leaving.FollowNAT = nft.Leaving, link, n.self.Underlay, true
@@ -150,7 +152,7 @@ func untracked(p nft.Packet) nft.Packet {
 
 // needsTracking returns for each direction why the packets of the tunnel must be tracked, or "".
 func (f *Backend) needsTracking(q *nft.Inquiry, n *nodes, r *routes) (arriving, leaving string, err error) {
-	if len(n.tunneled) == 0 {
+	if len(n.tunneled) == 0 || !f.encapsulates() {
 		return "", "", nil
 	}
 	in, out := f.tunnelPackets(n, r)

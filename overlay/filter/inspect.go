@@ -68,6 +68,9 @@ type inspector struct {
 // outside, to host ports if there are any, and from nodes to pods. podLink and tunnelLink name the interfaces that lead to the pods of
 // this node and of other nodes. A rule that cannot be evaluated is assumed to let packets pass.
 //
+// An empty tunnelLink means the device in the description of the backend, and without a tunnel the link of the routes
+// to the other nodes. An empty podLink is unknown.
+//
 // The result is empty before the first topology. After many rules had to be read, it is repeated for a time that grows with their number.
 func (f *Backend) Obstacles(podLink, tunnelLink string) ([]Obstacle, error) {
 	i := &f.inspector
@@ -79,6 +82,10 @@ func (f *Backend) Obstacles(podLink, tunnelLink string) ([]Obstacle, error) {
 	}
 	err := f.withRoutes(func(r *routes) error {
 		all := paths{nodes: n, routes: r, pods: podLink, tunnel: tunnelLink, masquerade: !f.config.KeepSources, hostPorts: nat.HasHostPorts()}
+		all.tunnel = cmp.Or(all.tunnel, f.tunnel.device)
+		if all.tunnel == "" && !f.encapsulates() && f.Overhead() == 0 {
+			all.tunnel = r.linkTo(n.samples[0])
+		}
 		for _, cidr := range n.self.PodCIDRs {
 			all.addFamily(cidr)
 		}
@@ -97,7 +104,7 @@ func (f *Backend) Obstacles(podLink, tunnelLink string) ([]Obstacle, error) {
 
 func (f *Backend) obstacles(q *nft.Inquiry, all *paths) ([]Obstacle, error) {
 	pods := len(all.packets)
-	if len(all.tunneled) > 0 {
+	if len(all.tunneled) > 0 && f.encapsulates() {
 		in, out := f.tunnelPackets(all.nodes, all.routes)
 		all.packets = append(all.packets, in, untracked(in), out, untracked(out))
 	}

@@ -16,6 +16,9 @@ type exit struct {
 	source netip.Addr
 }
 
+// A linkTest selects links by their name and their alias.
+type linkTest func(name, alias string) bool
+
 // linkTo returns the interface that leads to all these peers, or "".
 func (r *routes) linkTo(peers []overlay.Peer) (link string) {
 	for i, p := range peers {

@@ -8,8 +8,10 @@ import (
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
+	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/internal/nat"
 	"github.com/cnikit/cnikit/internal/nl"
+	"github.com/cnikit/cnikit/overlay"
 )
 
 // routes reads the routes and addresses of the host during one look.
@@ -57,6 +59,40 @@ func (r *routes) addresses(index int) []nl.LinkAddr {
 	return r.addrs[index]
 }
 
+// allLinks returns all interfaces with their addresses.
+func (r *routes) allLinks() (all []link, err error) {
+	links, err := r.conn.Links()
+	if err != nil {
+		return nil, err
+	}
+	addrs, err := r.conn.Addrs(nil, netlink.FAMILY_ALL)
+	if err != nil {
+		return nil, err
+	}
+	global := map[int][]netip.Addr{}
+	for _, a := range addrs {
+		if addr := addrOf(a.IP); addr.IsGlobalUnicast() {
+			global[a.LinkIndex] = append(global[a.LinkIndex], addr)
+		}
+	}
+	for _, l := range links {
+		a := l.Attrs()
+		all = append(all, link{addrs: global[a.Index], Link: netif.Link{
+			Name: a.Name, Index: a.Index, Kind: l.Type(), Alias: a.Alias, Master: a.MasterIndex, Up: a.Flags&net.FlagUp != 0,
+		}})
+	}
+	return all, nil
+}
+
+// mayHaveVXLAN is false if it is certain that the host does not have a device for these packets.
+func (r *routes) mayHaveVXLAN(p overlay.Packets) bool {
+	links, err := r.conn.Links()
+	return err != nil || slices.ContainsFunc(links, func(l netlink.Link) bool {
+		device, ok := l.(*netlink.Vxlan)
+		return ok && device.Port == p.Port && (device.VxlanId == p.VNI || device.FlowBased)
+	})
+}
+
 func (r *routes) to(addr netip.Addr) exit {
 	found, err := r.conn.RouteTo(addr)
 	if err != nil || len(found) == 0 || found[0].Type != unix.RTN_UNICAST {
@@ -76,7 +112,7 @@ func (r *routes) linkHas(name string, addr netip.Addr) bool {
 }
 
 // outward returns the routes that lead out of the cluster, and the number of all routes.
-func (r *routes) outward(n *nodes, inside []string) (all []route, count int, err error) {
+func (r *routes) outward(n *nodes, inside linkTest) (all []route, count int, err error) {
 	type hop struct {
 		route
 		index int
@@ -103,7 +139,7 @@ func (r *routes) outward(n *nodes, inside []string) (all []route, count int, err
 		if h.index == 0 || !withSource[h.index] {
 			continue
 		}
-		if h.Link = r.name(h.index); h.Link == "" || slices.Contains(inside, h.Link) {
+		if h.Link = r.name(h.index); h.Link == "" || inside(h.Link, r.links[h.index].Attrs().Alias) {
 			continue
 		}
 		if !h.via.IsValid() {

@@ -5,6 +5,8 @@ package filter
 import (
 	"errors"
 	"net/netip"
+
+	"github.com/cnikit/cnikit/overlay"
 )
 
 // routes cannot be read on this platform.
@@ -18,8 +20,12 @@ func (r *routes) isLocal(netip.Addr) bool { return false }
 
 func (r *routes) linkHas(string, netip.Addr) bool { return false }
 
-func (r *routes) outward(*nodes, []string) ([]route, int, error) {
+func (r *routes) outward(*nodes, linkTest) ([]route, int, error) {
 	return nil, 0, errors.ErrUnsupported
 }
+
+func (r *routes) allLinks() ([]link, error) { return nil, errors.ErrUnsupported }
+
+func (r *routes) mayHaveVXLAN(overlay.Packets) bool { return true }
 
 func (r *routes) filtersBridges(bool) bool { return false }

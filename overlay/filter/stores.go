@@ -93,21 +93,30 @@ type rules struct{ f *Backend }
 // A layout is the state of the rules.
 type layout struct {
 	others   []tunnels.ID // the tunnels besides the configured one
+	uplinks  []string     // a set of the table, which changes without the rules; nil if desired: as it is
 	blocks   blocks
 	address  netip.Addr // of the own node
 	revision int        // of the [hostFacts]
 	damaged  bool
 }
 
-func (l layout) equal(o layout) bool {
+func (l layout) equal(have layout) bool {
+	return l.sameRules(have) && (l.uplinks == nil || slices.Equal(l.uplinks, have.uplinks))
+}
+
+func (l layout) sameRules(o layout) bool {
 	return l.damaged == o.damaged && l.blocks == o.blocks && l.address == o.address && l.revision == o.revision && slices.Equal(l.others, o.others)
 }
 
 // Observe implements [reconcile.Store].
 func (s rules) Observe(context.Context) (map[string]layout, error) {
 	s.f.firstLook()
+	_ = s.f.lookAtLinks() // Watch repeats it, and the kernel learns the uplinks meanwhile
 	have := s.f.layout()
-	err := s.f.open(have, func(o *nat.Overlay) error {
+	err := s.f.open(have, func(o *nat.Overlay) (err error) {
+		if have.uplinks, err = o.Uplinks(); err != nil {
+			return err
+		}
 		right, err := o.HasRules()
 		have.damaged = !right
 		s.f.flows.afterLook(right)
@@ -118,11 +127,19 @@ func (s rules) Observe(context.Context) (map[string]layout, error) {
 
 // Apply implements [reconcile.Store]. Rules with empty sets would drop the packets of all nodes, so it fails if the table was
 // removed after the last observation of the addresses. Multicast is always exempt.
-func (s rules) Apply(_ context.Context, _ string, want layout, _ *layout) error {
+func (s rules) Apply(_ context.Context, _ string, want layout, have *layout) error {
 	defer s.f.wrote()
 	return s.f.open(want, func(o *nat.Overlay) error {
 		if filled, err := o.HasMembers(nat.Exempt); !filled {
 			return cmp.Or(err, errors.New("another program has removed the addresses; the rules wait for their repair"))
+		}
+		if want.uplinks != nil {
+			if err := o.SetUplinks(want.uplinks); err != nil {
+				return err
+			}
+		}
+		if have != nil && have.sameRules(want) { // new rules would reset the counters
+			return nil
 		}
 		if err := o.WriteRules(); err != nil {
 			return err

@@ -18,11 +18,18 @@ const Linger = 30 * time.Second
 // most limits the tunnels in use, so that nodes with absurd advertisements do not cause thousands of rules.
 const most = 6
 
-// An ID identifies a tunnel.
+// An ID identifies a tunnel. VNI 0 means that it is not VXLAN, and port 0 that it does not use UDP.
 type ID struct{ Port, VNI int }
 
-// Of returns the tunnel on which a node receives: the values that it advertises, else the values of id.
+// Of returns the tunnel on which a node receives: the values that it advertises, else the values of id. An
+// advertisement cannot change the kind of the tunnel.
 func (id ID) Of(p overlay.Peer) ID {
+	switch {
+	case id.Port == 0:
+		return id
+	case id.VNI == 0:
+		return ID{Port: cmp.Or(p.Tunnel.Port, id.Port)}
+	}
 	return ID{cmp.Or(p.Tunnel.Port, id.Port), cmp.Or(p.Tunnel.VNI, id.VNI)}
 }
 

@@ -1,0 +1,144 @@
+package filter
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/netip"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/internal/nl"
+	"github.com/cnikit/cnikit/overlay"
+)
+
+// A link is an interface of the host.
+type link struct {
+	netif.Link
+	addrs []netip.Addr // of global scope
+}
+
+// uplinks has the names of the links that do not lead to pods. The rules take every other link for the link of a pod,
+// so they hold for a pod that is newer than the last look.
+type uplinks struct {
+	looking sync.Mutex // orders the looks
+
+	mu    sync.Mutex
+	names []string // sorted
+}
+
+func (u *uplinks) current() []string {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	return u.names
+}
+
+// replace reports whether the names have changed.
+func (u *uplinks) replace(names []string) bool {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	changed := !slices.Equal(u.names, names)
+	u.names = names
+	return changed
+}
+
+// marks reports whether a plugin has created the link with this alias for a pod of the network.
+func (f *Backend) marks(alias string) bool {
+	owner, ok := netif.ParseOwner(alias)
+	return ok && owner.Network == f.config.Network
+}
+
+// leadsToPods reports whether the configuration or a plugin names a link as a link to pods.
+func (f *Backend) leadsToPods(name, alias string) bool {
+	return slices.Contains(f.config.Inside, name) || f.marks(alias)
+}
+
+// selectUplinks returns the names of the links on which packets of other nodes may arrive, sorted.
+func (f *Backend) selectUplinks(all []link, self *overlay.Peer) (names []string) {
+	bridges, hasPorts, hasPods := map[int]bool{}, map[int]bool{}, map[int]bool{}
+	for _, l := range all {
+		bridges[l.Index], hasPorts[l.Master] = l.Kind == "bridge", true
+		hasPods[l.Master] = hasPods[l.Master] || f.marks(l.Alias)
+	}
+	isOwnPod := func(addr netip.Addr) bool {
+		return slices.ContainsFunc(self.PodCIDRs, func(cidr netip.Prefix) bool { return cidr.Contains(addr) })
+	}
+	isUplink := func(l link) bool {
+		switch {
+		case f.leadsToPods(l.Name, l.Alias), bridges[l.Master]: // the rules see the bridge in place of its port
+			return false
+		case l.Kind == "device", slices.Contains(l.addrs, self.Underlay):
+			return true
+		case hasPods[l.Index], slices.ContainsFunc(l.addrs, isOwnPod):
+			return false
+		case len(l.addrs) > 0:
+			return true
+		case l.Kind == "bridge": // a plugin may just have created it
+			return hasPorts[l.Index]
+		case l.Paired(), l.Kind == "tuntap": // likewise; a plugin marks a link before it sets the link up
+			return l.Up
+		}
+		return true
+	}
+	for _, l := range all {
+		if isUplink(l) {
+			names = append(names, l.Name)
+		}
+	}
+	slices.Sort(names)
+	return names
+}
+
+// lookAtLinks updates the desired uplinks. After an error they stay as they are.
+func (f *Backend) lookAtLinks() error {
+	f.uplinks.looking.Lock()
+	defer f.uplinks.looking.Unlock()
+	if f.blocks.Load() == nil || f.tunnel.Port == 0 {
+		return nil
+	}
+	return f.withRoutes(func(r *routes) error {
+		all, err := r.allLinks()
+		if err == nil && f.uplinks.replace(f.selectUplinks(all, f.self.Load())) {
+			f.wantRules()
+		}
+		return err
+	})
+}
+
+// followLinks looks at the links after each change of a link or an address, until ctx ends.
+func (f *Backend) followLinks(ctx context.Context) error {
+	var events *nl.Subscription
+	err := f.inside(func() (err error) {
+		events, err = nl.Subscribe(nil, nl.LinkEvent, nl.AddrEvent)
+		return err
+	})
+	if errors.Is(err, errors.ErrUnsupported) { // another platform, which the engine reports
+		<-ctx.Done()
+		return nil
+	}
+	if err != nil {
+		return fmt.Errorf("watch links: %w", err)
+	}
+	defer func() { _ = events.Close() }()
+	for {
+		began := time.Now()
+		failed := f.lookAtLinks() != nil
+		rest := min(20*time.Since(began), tick) // pods that come and go cause many events
+		if failed {
+			rest = tick
+		}
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-time.After(rest):
+		}
+		if failed {
+			continue
+		}
+		if _, err := events.Receive(ctx); err != nil && ctx.Err() == nil {
+			return fmt.Errorf("watch links: %w", err)
+		}
+	}
+}

@@ -1,0 +1,143 @@
+package filter
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/cnikit/cnikit/overlay"
+)
+
+// These are the defaults of a backend without a description.
+const (
+	defaultPort = 4789
+	defaultVNI  = 5000
+)
+
+// These are facts of VXLAN.
+const (
+	linuxPort    = 8472 // which Linux used before the standard
+	overheadIPv4 = 50
+	overheadIPv6 = 70
+)
+
+// A tunnel has the facts of the wrapped backend that the rules depend on.
+type tunnel struct {
+	overlay.Packets        // zero: the rules do not protect a tunnel
+	device          string // empty: unknown, or the backend does not have one
+	guessed         bool   // the backend does not have a description
+}
+
+// tunnelOf compares a backend with the configuration. It refuses a tunnel that the rules cannot protect.
+func tunnelOf(b overlay.Backend, c Config) (tunnel, error) {
+	if b == nil {
+		return tunnel{}, errors.New("the backend is nil; pass the backend that needs the rules")
+	}
+	d, described := overlay.Describe(b)
+	t := tunnel{Packets: d.Packets, device: d.Device, guessed: !described}
+	if !described {
+		t.Packets = guess(b, c)
+	} else if err := c.agrees(d); err != nil {
+		return t, fmt.Errorf("backend %s: %w", b.Name(), err)
+	}
+	if t.Port == 0 && b.Overhead() > 0 && !c.SkipSources {
+		way := "name its UDP port in Description.Packets"
+		if !described {
+			way = "set Port to its UDP port"
+		}
+		return t, fmt.Errorf("backend %s adds %d bytes to packets, but the rules can only protect a tunnel on a known "+
+			"UDP port; %s, or set SkipSources to leave the tunnel open to all hosts and pods", b.Name(), b.Overhead(), way)
+	}
+	return t, nil
+}
+
+// agrees returns an error if a description is invalid, or if the configuration contradicts it.
+func (c Config) agrees(d overlay.Description) error {
+	p := d.Packets
+	described := Config{Port: p.Port, VNI: p.VNI}
+	if d.Device != "" {
+		described.Inside = []string{d.Device}
+	}
+	if err := described.Validate(); err != nil {
+		return fmt.Errorf("description: %w", err)
+	}
+	if p.Port == 0 && p.VNI != 0 {
+		return fmt.Errorf("description: vni=%d without a port; set Packets.Port", p.VNI)
+	}
+	differs := func(key string, configured, described int) error {
+		if configured == 0 || configured == described {
+			return nil
+		}
+		return fmt.Errorf("%s=%d contradicts %[1]s=%[3]d in its description; leave the value 0", key, configured, described)
+	}
+	return errors.Join(differs("port", c.Port, p.Port), differs("vni", c.VNI, p.VNI))
+}
+
+// guess returns the packets of a backend without a description. On a doubt it selects the whole port, which also
+// protects VXLAN.
+func guess(b overlay.Backend, c Config) overlay.Packets {
+	vxlan := overlay.Packets{Port: cmp.Or(c.Port, defaultPort), VNI: cmp.Or(c.VNI, defaultVNI)}
+	name, overhead := strings.ToLower(b.Name()), b.Overhead()
+	fits := slices.Contains([]int{0, overheadIPv4, overheadIPv6}, overhead) // 0: before the first topology
+	usualPort := vxlan.Port == defaultPort || vxlan.Port == linuxPort
+	switch {
+	case strings.Contains(name, "vxlan"):
+		return vxlan
+	case strings.Contains(name, "geneve"): // which has the overhead of VXLAN
+	case fits && (usualPort || c.VNI != 0):
+		return vxlan
+	case overhead > overheadIPv4 && usualPort && (c.Port != 0 || c.VNI != 0):
+		return vxlan
+	}
+	return overlay.Packets{Port: c.Port}
+}
+
+// tracking returns the condition for connection tracking, and its reason if that is TrackAlways.
+func (t tunnel) tracking(configured Tracking) (Tracking, string) {
+	switch {
+	case t.Port == 0:
+		return TrackNever, ""
+	case configured == TrackAlways:
+		return TrackAlways, "the configuration asks for it"
+	case configured == TrackWhenNeeded && t.VNI == 0: // a stateful firewall passes answers only to tracked datagrams
+		return TrackAlways, "the tunnel is not VXLAN, and may need answers to its datagrams"
+	}
+	return configured, ""
+}
+
+// encapsulates reports whether the backend sends the packets that the rules protect. A backend without a description
+// and without an overhead has the rules for VXLAN only as a precaution.
+func (f *Backend) encapsulates() bool {
+	return f.tunnel.Port != 0 && (!f.tunnel.guessed || f.tunnel.VNI == 0 || f.Overhead() > 0)
+}
+
+// Describe implements [overlay.DescribedBackend]: it adds the targets of the rules to the description of the wrapped
+// backend. If that does not have one, the result has the packets that the rules protect.
+func (f *Backend) Describe() overlay.Description {
+	d, _ := overlay.Describe(f.Backend)
+	d.Local = append(slices.Clone(d.Local), f.members, f.rules, f.forward)
+	if f.tunnel.guessed {
+		d.Packets, d.Warnings = f.described, f.doubts
+	}
+	return d
+}
+
+// doubts returns a warning if the kernel does not confirm the guess that the tunnel is VXLAN.
+func (f *Backend) doubts() []string {
+	if f.tunnel.VNI == 0 || !f.encapsulates() || f.cluster.nodes() == nil {
+		return nil
+	}
+	found := true
+	_ = f.withRoutes(func(r *routes) error { // the targets report a namespace that cannot be read
+		found = r.mayHaveVXLAN(f.tunnel.Packets)
+		return nil
+	})
+	if found {
+		return nil
+	}
+	return []string{fmt.Sprintf("the filter protects VXLAN with port %d and VNI %d, but this host does not have such a "+
+		"device, so the tunnel of backend %s may be open; give the backend a method Describe",
+		f.tunnel.Port, f.tunnel.VNI, f.Name())}
+}
