@@ -58,7 +58,7 @@ type Tracking int
 
 // These are the conditions.
 const (
-	TrackWhenNeeded Tracking = iota // while rules of the host would drop untracked packets, or have to translate them
+	TrackWhenNeeded Tracking = iota // unless it is VXLAN, and the host neither drops untracked packets nor needs NAT
 	TrackAlways
 	TrackNever
 )

@@ -117,6 +117,7 @@ func TestPodsOfAnyPluginCannotForgeTheAddressOfANode(t *testing.T) {
 			}
 			pods := map[string]*cnitest.Namespace{"routed": routed("known1"), "bridged": bridged("known2")}
 			pods["unmarked, with a gateway"] = s.a.pod
+			ip(t, s.a.pod, "address add fe80::2/64 dev eth0 nodad") // the source of its neighbour solicitations
 			s.a.settled()
 			s.a.stop()
 			pods["routed, without the agent"], pods["bridged, without the agent"] = routed("new1"), bridged("new2")
