@@ -137,7 +137,8 @@ func (f *Backend) tunnelPackets(n *nodes, r *routes) (arriving, leaving nft.Pack
 	t, link := f.config.Tunnel, r.linkTo(n.samples[0])
 	arriving = nft.Packet{Peers: n.tunneled, UDP: true, DstPort: uint16(t.Port)}
 	if t.VNI != 0 { // source port and content of other tunnels are unknown
-		arriving.SrcPort, arriving.Data = clientPort, binary.BigEndian.AppendUint32([]byte{8, 0, 0, 0}, uint32(t.VNI)<<8)
+		arriving.SrcPort = clientPort
+		arriving.Data = binary.BigEndian.AppendUint32([]byte{8, 0, 0, 0}, uint32(t.VNI)<<8)
 	}
 	leaving = arriving
 	arriving.Way, arriving.In, arriving.Dst = nft.Arriving, link, n.self.Underlay

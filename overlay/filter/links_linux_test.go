@@ -96,7 +96,8 @@ func receives(t *testing.T, there *net.UDPConn, what string) {
 
 // uplinks returns the names in the set of the kernel.
 func (n *node) uplinks() (names []string) {
-	for _, match := range regexp.MustCompile(`"(.+?)"`).FindAllStringSubmatch(n.do("nft list set "+ownTable+" uplinks"), -1) {
+	listed := n.do("nft list set " + ownTable + " uplinks")
+	for _, match := range regexp.MustCompile(`"(.+?)"`).FindAllStringSubmatch(listed, -1) {
 		names = append(names, match[1])
 	}
 	return names
@@ -196,7 +197,8 @@ func TestAReleasedTableIsTakenOver(t *testing.T) {
 	s := newSite(t, filter.Config{})
 	want := s.b.ruleset()
 	s.b.stop()
-	released := regexp.MustCompile(`(?s:\tset \w*uplinks \{.*?\n\t\}\n)|.*(uplinks|gateway).*\n`).ReplaceAllString(want, "")
+	newer := regexp.MustCompile(`(?s:\tset \w*uplinks \{.*?\n\t\}\n)|.*(uplinks|gateway).*\n`)
+	released := newer.ReplaceAllString(want, "")
 	run(t, s.b.ns, "flush ruleset\n"+released, "nft", "-f", "-")
 	s.b.start(filter.Config{})
 	s.setNodes(s.a, s.b)

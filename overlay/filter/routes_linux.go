@@ -78,7 +78,8 @@ func (r *routes) allLinks() (all []link, err error) {
 	for _, l := range links {
 		a := l.Attrs()
 		all = append(all, link{addrs: global[a.Index], Link: netif.Link{
-			Name: a.Name, Index: a.Index, Kind: l.Type(), Alias: a.Alias, Master: a.MasterIndex, Up: a.Flags&net.FlagUp != 0,
+			Name: a.Name, Index: a.Index, Kind: l.Type(), Alias: a.Alias, Master: a.MasterIndex,
+			Up: a.Flags&net.FlagUp != 0,
 		}})
 	}
 	return all, nil

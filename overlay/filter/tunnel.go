@@ -48,7 +48,8 @@ func tunnelOf(b overlay.Backend, c Config) (tunnel, error) {
 			way = "set Port to its UDP port"
 		}
 		return t, fmt.Errorf("backend %s adds %d bytes to packets, but the rules can only protect a tunnel on a known "+
-			"UDP port; %s, or set SkipSources to leave the tunnel open to all hosts and pods", b.Name(), b.Overhead(), way)
+			"UDP port; %s, or set SkipSources to leave the tunnel open to all hosts and pods",
+			b.Name(), b.Overhead(), way)
 	}
 	return t, nil
 }
@@ -70,7 +71,8 @@ func (c Config) agrees(d overlay.Description) error {
 		if configured == 0 || configured == described {
 			return nil
 		}
-		return fmt.Errorf("%s=%d contradicts %[1]s=%[3]d in its description; leave the value 0", key, configured, described)
+		return fmt.Errorf("%s=%d contradicts %[1]s=%[3]d in its description; leave the value 0",
+			key, configured, described)
 	}
 	return errors.Join(differs("port", c.Port, p.Port), differs("vni", c.VNI, p.VNI))
 }
@@ -137,7 +139,7 @@ func (f *Backend) doubts() []string {
 	if found {
 		return nil
 	}
-	return []string{fmt.Sprintf("the filter protects VXLAN with port %d and VNI %d, but this host does not have such a "+
-		"device, so the tunnel of backend %s may be open; give the backend a method Describe",
+	return []string{fmt.Sprintf("the filter protects VXLAN with port %d and VNI %d, but this host does not have "+
+		"such a device, so the tunnel of backend %s may be open; give the backend a method Describe",
 		f.tunnel.Port, f.tunnel.VNI, f.Name())}
 }
