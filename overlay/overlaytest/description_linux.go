@@ -1,0 +1,130 @@
+package overlaytest
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/reconcile"
+)
+
+// described runs a check with two nodes and the description of the first, if the backend has one.
+func described(check func(w *network, a, b *node, d overlay.Description)) func(*network) {
+	return func(w *network) {
+		a, b := w.pair()
+		if !a.agent.described {
+			w.Skip("the backend does not have a description")
+		}
+		check(w, a, b, a.agent.description)
+	}
+}
+
+func checkTargets(w *network, a, _ *node, d overlay.Description) {
+	var targets, again []reconcile.Target
+	a.agent.do(func() { targets, again = a.agent.backend.Targets(), a.agent.backend.Targets() })
+	if !slices.Equal(targets, again) {
+		w.Fatal("Targets returns other targets on each call")
+	}
+	for _, target := range slices.Concat(d.Essential, d.Local) {
+		if !slices.Contains(targets, target) {
+			w.Fatalf("the description has the target %q, which Targets does not return", target.Name())
+		}
+	}
+}
+
+func checkDevice(w *network, a, b *node, d overlay.Description) {
+	name := d.Device
+	if name == "" {
+		name = uplink
+	}
+	device, err := a.conn.Link(name)
+	w.must(err, "find Description.Device")
+	if d.Device != "" && device.Type() != d.DeviceKind {
+		w.Fatalf("Description.DeviceKind is %q, but %s is of the kind %q", d.DeviceKind, name, device.Type())
+	}
+	for _, cidr := range b.podCIDRs {
+		if !slices.ContainsFunc(w.capture(a, name, podOf(cidr), 0), func(p packet) bool { return p.to == podOf(cidr) }) {
+			w.Fatalf("Description.Device is %q, but packets to %v do not leave through %s", d.Device, podOf(cidr), name)
+		}
+	}
+}
+
+func checkWire(w *network, a, b *node, d overlay.Description) {
+	const size = 1000 // more than the packets with which a backend may greet its peers
+	if t := a.tunnel; t.Port != 0 && t.Port != d.Packets.Port || t.VNI != 0 && t.VNI != d.Packets.VNI {
+		w.Fatalf("Description.Packets is %+v, but the node advertises %v", d.Packets, t)
+	}
+	want := b.agent.description.Packets // a packet has the port of its receiver
+	for _, cidr := range b.podCIDRs {
+		p := largest(w.capture(a, uplink, podOf(cidr), size))
+		matches := p.port == want.Port && p.port != 0 && (want.VNI == 0 || p.vni == want.VNI)
+		if want == (overlay.Packets{}) {
+			matches = p.to == podOf(cidr)
+		}
+		if !matches {
+			w.Fatalf("Description.Packets is %+v, but a packet to %v leaves as %v", want, podOf(cidr), p)
+		}
+	}
+}
+
+func checkTunnelAddresses(w *network, a, b *node, d overlay.Description) {
+	if !d.TunnelAddresses {
+		w.Skip("Description.TunnelAddresses is not set")
+	}
+	for _, cidr := range b.podCIDRs {
+		w.eventually("send from node-a to the tunnel address of node-b", func() error { return a.ping(cidr.Addr(), 0) })
+	}
+}
+
+func checkComplaints(w *network, a, b *node, d overlay.Description) {
+	w.connected(a, b)
+	w.eventually("accept a sound network", func() error {
+		var errs []error
+		a.agent.do(func() {
+			if d.Obstacles != nil {
+				errs = append(errs, d.Obstacles())
+			}
+			if d.Warnings != nil {
+				errs = append(errs, complaint("Warnings", d.Warnings()))
+			}
+			if d.Problems != nil {
+				errs = append(errs, complaint("Problems", d.Problems()))
+			}
+		})
+		return errors.Join(errs...)
+	})
+}
+
+func complaint[T any](field string, list []T) error {
+	if len(list) == 0 {
+		return nil
+	}
+	return fmt.Errorf("Description.%s returns %v", field, list)
+}
+
+// checkMTU sends the largest packet that the backend allows, and measures it on the underlay.
+func checkMTU(w *network) {
+	a, b := w.pair()
+	w.connected(a, b)
+	var overhead, mtu int
+	a.agent.do(func() {
+		overhead = a.agent.backend.Overhead()
+		mtu = underlayMTU - overhead
+		if d := a.agent.description; d.MTU != nil {
+			mtu = d.MTU()
+		}
+	})
+	if mtu <= 0 || mtu+overhead > underlayMTU {
+		w.Fatalf("the MTU is %d and Overhead is %d, but the underlay has the MTU %d", mtu, overhead, underlayMTU)
+	}
+	for _, cidr := range b.podCIDRs {
+		p := largest(w.capture(a, uplink, podOf(cidr), mtu))
+		if p.fragment {
+			w.Fatalf("a packet of %d bytes, the MTU of pods, leaves in fragments; Overhead is %d", mtu, overhead)
+		}
+		if p.size != mtu+overhead {
+			w.Fatalf("Overhead is %d, but a packet of %d bytes leaves with %d bytes", overhead, mtu, p.size)
+		}
+	}
+}

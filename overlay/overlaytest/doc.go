@@ -1,0 +1,45 @@
+// Package overlaytest is the conformance kit for backends and sources of package overlay. [Backend] and [Source] check
+// an implementation in one call, with a subtest for each rule; see the examples. The package does not import an
+// assertion library. A case that waits for its subject fails after 30 seconds.
+//
+// # Backends
+//
+// Each case builds nodes with one pod each from network namespaces on one link, and runs a backend and an engine on
+// each node. As an agent does, it passes the values of [overlay.Description].Advertise to the other nodes. The nodes
+// forward packets, as they do after a plugin has attached a pod. The groups of cases are:
+//
+//   - packets: pods reach each other on IPv4, IPv6 and dual-stack nodes.
+//   - mtu: a packet with the MTU of pods passes without fragments, and grows by exactly Overhead.
+//   - peer: a node joins, leaves, changes its address, UID or data, takes over a Pod CIDR, or does not advertise.
+//   - changes: ChangePeers of an [overlay.IncrementalBackend] has the same result as SetTopology.
+//   - self: a topology without the own node does not remove anything, even after a restart.
+//   - drift, watch: the kit deletes and changes the links, addresses, routes, neighbours and forwarding entries that
+//     the backend has added, and flushes nftables. The engine repairs the node, after Watch or after a resync.
+//   - restart: a new process does not write to a sound node, and removes peers that have left.
+//   - foreign state, cleanup: the backend removes all its state, and only that. Sysctls may stay.
+//   - description: the [overlay.Description] agrees with the targets, the kernel and the packets on the underlay.
+//
+// The cases need Linux, and root or a user namespace: "unshare -rn go test". Otherwise they are skipped, and with
+// CI=true in the environment they fail. The kit observes the objects of [cnitest.State]. It sees other state, such as
+// the peers of a WireGuard device or eBPF maps, only by its effect on packets and in the plan of the engine.
+//
+// # The namespace of a backend
+//
+// The kit calls a backend on threads in the namespace of its node. A backend that uses the namespace of the calling
+// thread, as plain calls of github.com/vishvananda/netlink do, therefore does not need a change.
+//
+// A goroutine that the backend starts is not in that namespace, and would change the network of the machine. Open its
+// sockets before you start it, or pass [Host].NetNS to the backend. "unshare -rn" protects the machine in any case.
+//
+// # Sources
+//
+// The cases for sources do not need rights. The groups are:
+//
+//   - first: the first call of the sink is Replace with all nodes, even if the list is empty.
+//   - fields: each field of [overlay.Node] arrives, and so does each change of a field.
+//   - node: nodes are added, changed and deleted, one by one and many at once. An invalid node does not hide others.
+//   - sink: the source works with a plain [overlay.Sink], a [overlay.Tracker] and a wrapper, one call at a time.
+//   - end: Run returns nil when its context ends, and does not call the sink afterwards.
+//
+// A source needs tests of its own for outages of its origin.
+package overlaytest

@@ -1,0 +1,133 @@
+package overlaytest
+
+import (
+	"errors"
+	"fmt"
+	"net/netip"
+	"slices"
+	"time"
+
+	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/overlay"
+)
+
+// A network is the fixture of one case: nodes on one link, and the list that their source would deliver.
+type network struct {
+	exam
+	fresh    func(Host) overlay.Backend
+	families []family // of nodes and pods; the first one carries a tunnel
+	underlay *cnitest.Underlay
+	created  int
+	listed   []*node
+}
+
+func newNetwork(e exam, families []family, fresh func(Host) overlay.Backend) *network {
+	underlay, err := cnitest.NewUnderlay(newSpace(e).ns, underlayMTU)
+	e.must(err, "build the network")
+	return &network{exam: e, fresh: fresh, families: families, underlay: underlay}
+}
+
+// node returns a new node, which is not listed and does not have an agent yet.
+func (w *network) node() *node {
+	w.created++
+	return newNode(w.exam, w.underlay, w.created, w.families)
+}
+
+// pair returns two nodes that have joined.
+func (w *network) pair() (a, b *node) {
+	w.Helper()
+	a, b = w.node(), w.node()
+	w.join(a, b)
+	return a, b
+}
+
+// join lists nodes, starts their agents and waits for all nodes.
+func (w *network) join(nodes ...*node) {
+	w.Helper()
+	w.listed = append(w.listed, nodes...)
+	for _, n := range nodes {
+		w.start(n)
+	}
+	w.settle()
+}
+
+// leave deletes a node from the list and waits for the other nodes. The node keeps its state, and so it would answer.
+func (w *network) leave(n *node) {
+	w.Helper()
+	w.stop(n)
+	w.listed = slices.DeleteFunc(w.listed, func(listed *node) bool { return listed == n })
+	w.settle()
+}
+
+func (w *network) start(n *node) {
+	n.agent = newAgent(n, w.fresh)
+	n.agent.run()
+}
+
+func (w *network) stop(n *node) {
+	w.Helper()
+	n.agent.halt()
+	n.agent.close()
+	n.agent = nil
+}
+
+// reinstall removes the backend of a node with its files, and starts a new one.
+func (w *network) reinstall(n *node) {
+	w.Helper()
+	n.agent.halt()
+	n.agent.cleanup("Cleanup")
+	n.agent.close()
+	n.host.Dir = w.TempDir()
+	w.start(n)
+}
+
+func (w *network) list() (nodes []overlay.Node) {
+	for _, n := range w.listed {
+		nodes = append(nodes, n.listing())
+	}
+	return nodes
+}
+
+// settle delivers the list until each agent has converged and has the values that the other agents advertise.
+func (w *network) settle() {
+	w.Helper()
+	running := slices.DeleteFunc(slices.Clone(w.listed), func(n *node) bool { return n.agent == nil })
+	w.must(retry(patience, func() error {
+		for _, n := range running {
+			n.agent.deliver(n.topology(w.list()))
+		}
+		var errs []error
+		for _, n := range running {
+			if err := errors.Join(n.agent.unsettled(), n.advertise()); err != nil {
+				errs = append(errs, fmt.Errorf("%s: %w", n.host.Name, err))
+			}
+		}
+		return errors.Join(errs...)
+	}), "converge")
+}
+
+// connected checks that the pod of each node reaches each address of the pods of the other nodes.
+func (w *network) connected(nodes ...*node) {
+	w.Helper()
+	for _, from := range nodes {
+		for _, to := range nodes {
+			if from != to {
+				w.reaches(from, to)
+			}
+		}
+	}
+}
+
+func (w *network) reaches(from, to *node) {
+	w.Helper()
+	for _, cidr := range to.podCIDRs {
+		step := fmt.Sprintf("send from the pod of %s to the pod of %s", from.host.Name, to.host.Name)
+		w.eventually(step, func() error { return from.pod.ping(podOf(cidr), 0) })
+	}
+}
+
+// ping sends a packet that must not be fragmented; size 0 is a small one.
+func (s *space) ping(to netip.Addr, size int) error {
+	_, err := s.ns.Ping(s.Context(), cnitest.Ping{To: to, Size: size, DontFragment: true, Timeout: 200 * time.Millisecond})
+	return err
+}

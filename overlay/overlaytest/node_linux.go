@@ -1,0 +1,216 @@
+package overlaytest
+
+import (
+	"fmt"
+	"net"
+	"net/netip"
+	"slices"
+	"strings"
+
+	"github.com/vishvananda/netlink"
+	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/internal/netns"
+	"github.com/cnikit/cnikit/internal/nl"
+	"github.com/cnikit/cnikit/overlay"
+)
+
+const (
+	uplink = "eth0" // of nodes and of pods
+	inside = "pod0" // the node's end of the link to its pod
+
+	underlayMTU = 1460 // not 1500, which a backend may assume
+)
+
+// A family is 4 or 6. Its methods are the address plan of the kit.
+type family int
+
+const (
+	ipv4 family = 4
+	ipv6 family = 6
+)
+
+// address returns the address with this number on the underlay.
+func (f family) address(n int) netip.Prefix { return f.prefix("192.0.2.%d/24", "2001:db8::%d/64", n) }
+
+// podCIDR returns the Pod CIDR with this number.
+func (f family) podCIDR(n int) netip.Prefix { return f.prefix("10.1.%d.0/24", "fd00:1:%d::/64", n) }
+
+func (f family) prefix(format4, format6 string, n int) netip.Prefix {
+	if f == ipv6 {
+		return netip.MustParsePrefix(fmt.Sprintf(format6, n))
+	}
+	return netip.MustParsePrefix(fmt.Sprintf(format4, n))
+}
+
+func gatewayOf(cidr netip.Prefix) netip.Addr { return cidr.Addr().Next() }
+func podOf(cidr netip.Prefix) netip.Addr     { return cidr.Addr().Next().Next() }
+
+// A space is a network namespace with a connection to its kernel.
+type space struct {
+	exam
+	ns   *cnitest.Namespace
+	conn *nl.Conn
+}
+
+// newSpace returns a namespace that ends with the test.
+func newSpace(e exam) *space {
+	ns, err := cnitest.NewNamespace()
+	e.must(err, "create a namespace")
+	e.Cleanup(func() { _ = ns.Remove() })
+	handle, err := netns.Open(ns.Path())
+	e.must(err, "open a namespace")
+	e.Cleanup(func() { _ = handle.Close() })
+	conn, err := nl.OpenIn(handle)
+	e.must(err, "connect to the kernel")
+	e.Cleanup(conn.Close)
+	return &space{exam: e, ns: ns, conn: conn}
+}
+
+func (s *space) set(key, value string) {
+	_, err := s.conn.SetSysctl(key, value)
+	s.must(err, "prepare a namespace")
+}
+
+func (s *space) link(name string) netlink.Link {
+	link, err := s.conn.Link(name)
+	s.must(err, "find a link")
+	return link
+}
+
+func (s *space) addAddress(link string, a netip.Prefix) {
+	s.must(s.conn.ReplaceAddr(s.link(link), &netlink.Addr{IPNet: ipNet(a), Flags: unix.IFA_F_NODAD}), "add an address")
+}
+
+func (s *space) deleteAddress(link string, a netip.Prefix) {
+	s.must(s.conn.DelAddr(s.link(link), &netlink.Addr{IPNet: ipNet(a)}), "delete an address")
+}
+
+// state omits the values that the kernel chooses anew when an object is created again: the MAC addresses of links,
+// link-local addresses with their routes, and the handles of nftables.
+func (s *space) state() cnitest.State {
+	all, err := s.ns.State()
+	s.must(err, "read the state")
+	var state cnitest.State
+	for _, line := range all {
+		words := strings.Fields(line)
+		for _, volatile := range [][2]string{{"link", "mac"}, {"nft", "handle"}} {
+			if i := slices.Index(words, volatile[1]); words[0] == volatile[0] && i >= 0 {
+				words = slices.Delete(words, i, min(i+2, len(words)))
+			}
+		}
+		if !automatic(line) {
+			state = append(state, strings.Join(words, " "))
+		}
+	}
+	slices.Sort(state)
+	return state
+}
+
+// automatic reports whether a line of a state or of a monitor is an address or a route that IPv6 gives each link.
+func automatic(line string) bool {
+	return strings.HasPrefix(line, "addr fe80:") || strings.Contains(line, "ipv6 fe80:") ||
+		strings.Contains(line, "ipv6 ff00::")
+}
+
+// differs returns the difference between an expected state and the present one.
+func (s *space) differs(want cnitest.State) error {
+	if diff := want.Diff(s.state()); diff != "" {
+		return fmt.Errorf("the node lacks (-) or has too much (+):\n%s", diff)
+	}
+	return nil
+}
+
+// A node is a member of the network with one pod, which has an address in each Pod CIDR of the node.
+type node struct {
+	*space
+	pod *space
+
+	host      Host
+	uid       string
+	addresses []netip.Prefix
+	podCIDRs  []netip.Prefix
+
+	tunnel overlay.Parameters // as advertised
+	data   map[string]string  // likewise
+	agent  *agent             // nil while it does not run
+}
+
+// newNode returns a node with a pod. It forwards packets, as it does after a plugin has attached a pod.
+func newNode(e exam, underlay *cnitest.Underlay, number int, families []family) *node {
+	name := fmt.Sprintf("node-%c", 'a'+number-1)
+	n := &node{space: newSpace(e), pod: newSpace(e), uid: "uid-" + name}
+	n.host = Host{Name: name, NetNS: n.ns.Path(), Uplink: uplink, Inside: inside, Dir: e.TempDir()}
+	n.set("net/ipv4/ip_forward", "1")
+	if slices.Contains(families, ipv6) {
+		n.set("net/ipv6/conf/all/forwarding", "1")
+		// A tentative address cannot ask for neighbours.
+		n.set("net/ipv6/conf/default/accept_dad", "0")
+		n.pod.set("net/ipv6/conf/default/accept_dad", "0")
+	}
+	e.must(underlay.Join(e.Context(), n.ns, uplink, families[0].address(number)), "build the network")
+	if slices.Contains(families, ipv6) { // the source of neighbour requests for forwarded packets
+		n.addAddress(uplink, netip.MustParsePrefix(fmt.Sprintf("fe80::%d/64", number)))
+	}
+	attrs := netlink.NewLinkAttrs()
+	attrs.Name, attrs.MTU = inside, underlayMTU
+	pair := &netlink.Veth{LinkAttrs: attrs, PeerName: uplink, PeerNamespace: netlink.NsFd(n.pod.conn.NS().Fd())}
+	e.must(n.conn.AddLink(pair), "attach a pod")
+	e.must(n.conn.SetUp(n.link(inside)), "attach a pod")
+	e.must(n.pod.conn.SetUp(n.pod.link(uplink)), "attach a pod")
+	n.renumber(number, families)
+	for _, f := range families {
+		cidr := f.podCIDR(number)
+		n.gain(cidr)
+		e.must(n.pod.conn.AddRoute(&netlink.Route{Gw: gatewayOf(cidr).AsSlice()}), "attach a pod")
+	}
+	return n
+}
+
+// renumber replaces the addresses of the node.
+func (n *node) renumber(number int, families []family) {
+	for _, a := range n.addresses {
+		n.deleteAddress(uplink, a)
+	}
+	n.addresses = nil
+	for _, f := range families {
+		n.addAddress(uplink, f.address(number))
+		n.addresses = append(n.addresses, f.address(number))
+	}
+}
+
+// gain gives the node a Pod CIDR.
+func (n *node) gain(cidr netip.Prefix) {
+	n.addAddress(inside, netip.PrefixFrom(gatewayOf(cidr), cidr.Bits()))
+	n.pod.addAddress(uplink, netip.PrefixFrom(podOf(cidr), cidr.Bits()))
+	n.podCIDRs = append(n.podCIDRs, cidr)
+}
+
+// lose undoes gain.
+func (n *node) lose(cidr netip.Prefix) {
+	n.deleteAddress(inside, netip.PrefixFrom(gatewayOf(cidr), cidr.Bits()))
+	n.pod.deleteAddress(uplink, netip.PrefixFrom(podOf(cidr), cidr.Bits()))
+	n.podCIDRs = slices.DeleteFunc(n.podCIDRs, func(p netip.Prefix) bool { return p == cidr })
+}
+
+// listing returns the node as a source delivers it.
+func (n *node) listing() overlay.Node {
+	l := overlay.Node{Name: n.host.Name, UID: n.uid, Tunnel: n.tunnel.String(), Data: n.data}
+	for _, a := range n.addresses {
+		l.Addresses = append(l.Addresses, a.Addr().String())
+	}
+	for _, cidr := range n.podCIDRs {
+		l.PodCIDRs = append(l.PodCIDRs, cidr.String())
+	}
+	return l
+}
+
+// topology returns the network from the point of view of the node.
+func (n *node) topology(nodes []overlay.Node) overlay.Topology {
+	return overlay.Plan(nodes, overlay.Local{NodeName: n.host.Name, Underlay: n.addresses}, overlay.Policy{})
+}
+
+func ipNet(p netip.Prefix) *net.IPNet {
+	return &net.IPNet{IP: p.Addr().AsSlice(), Mask: net.CIDRMask(p.Bits(), p.Addr().BitLen())}
+}

@@ -1,0 +1,155 @@
+package overlaytest
+
+import (
+	"fmt"
+	"slices"
+
+	"github.com/cnikit/cnikit/overlay"
+)
+
+// spare is a number in the address plan that nodes do not get by themselves.
+const spare = 99
+
+func checkPackets(w *network) { w.connected(w.pair()) }
+
+func checkJoin(w *network) {
+	a, b := w.pair()
+	c := w.node()
+	w.join(c)
+	w.connected(a, b, c)
+}
+
+func checkLeave(w *network) {
+	a, b := w.pair()
+	before := a.state()
+	c := w.node()
+	w.join(c)
+	w.leave(c)
+	w.eventually("return to the state before node-c joined", func() error { return a.differs(before) })
+	w.connected(a, b)
+
+	w.leave(b)
+	for _, cidr := range b.podCIDRs {
+		w.eventually("remove the last peer", func() error {
+			if a.pod.ping(podOf(cidr), 0) == nil {
+				return fmt.Errorf("%v still answers", podOf(cidr))
+			}
+			return nil
+		})
+	}
+}
+
+func checkNewAddress(w *network) {
+	a, b := w.pair()
+	b.renumber(spare, w.families)
+	w.settle()
+	w.connected(a, b)
+}
+
+func checkMovedPodCIDR(w *network) {
+	a, b, c := w.node(), w.node(), w.node()
+	for _, f := range w.families {
+		b.gain(f.podCIDR(spare))
+	}
+	w.join(a, b, c)
+	w.reaches(a, b)
+	for _, f := range w.families {
+		b.lose(f.podCIDR(spare))
+		c.gain(f.podCIDR(spare))
+	}
+	w.settle()
+	w.connected(a, b, c)
+}
+
+func checkNewUID(w *network) {
+	a, b := w.pair()
+	b.uid += "-again"
+	w.reinstall(b)
+	w.settle()
+	w.connected(a, b)
+}
+
+// checkNewData installs a node again, because only a backend can make up valid data, such as a public key.
+func checkNewData(w *network) {
+	a, b := w.pair()
+	w.reinstall(b)
+	w.settle()
+	w.connected(a, b)
+}
+
+func checkSilentPeer(w *network) {
+	a, silent, c := w.node(), w.node(), w.node()
+	silent.data = map[string]string{"other": "for another program"}
+	w.listed = append(w.listed, silent)
+	w.join(a, c)
+	w.connected(a, c)
+}
+
+func checkNilSelf(w *network) {
+	a, b := w.pair()
+	before := a.state()
+	absent := a.topology([]overlay.Node{b.listing()})
+	a.agent.deliver(absent)
+	w.must(retry(patience, a.agent.unsettled), "converge without the own node")
+	w.must(a.differs(before), "keep the state without the own node")
+	w.connected(a, b)
+
+	w.stop(a)
+	restarted := newAgent(a, w.fresh)
+	restarted.deliver(absent)
+	w.must(restarted.refusal, "SetTopology without the own node")
+	restarted.mustNotPlanWrites("after a restart without the own node")
+}
+
+// mustNotPlanWrites ignores failed observations: a backend may need its own node to observe.
+func (a *agent) mustNotPlanWrites(when string) {
+	a.Helper()
+	for _, target := range a.plan().Targets {
+		if len(target.Changes) > 0 {
+			a.Fatalf("%s the backend would write:\n%v", when, target)
+		}
+	}
+}
+
+// checkChanges changes the peers of one node by ChangePeers. The whole topology must not change anything after that.
+func checkChanges(w *network) {
+	a, b, c := w.node(), w.node(), w.node()
+	w.join(a)
+	backend, ok := a.agent.backend.(overlay.IncrementalBackend)
+	if !ok || !backend.AcceptsChanges(a.agent.backend) {
+		w.Skip("the backend does not accept changes")
+	}
+	w.join(b, c)
+	self, p, q := a.listing(), b.listing(), c.listing()
+	step := func(what string, peers ...overlay.Node) {
+		w.Helper()
+		next := a.topology(append(peers, self))
+		change := difference(a.agent.topology.Peers, next.Peers)
+		w.must(a.ns.Do(func() error { return backend.ChangePeers(change) }), "ChangePeers after "+what)
+		w.must(retry(patience, a.agent.unsettled), "converge after "+what)
+		a.agent.pause(func() {
+			a.agent.deliver(next)
+			w.must(a.agent.refusal, "SetTopology after "+what)
+			a.agent.mustNotPlanWrites("for the whole topology after " + what)
+		})
+	}
+	step("a peer left", p)
+	step("a peer joined", p, q)
+	p.Addresses, q.Addresses = q.Addresses, p.Addresses
+	step("two peers swapped their addresses", p, q)
+	p.PodCIDRs, q.PodCIDRs = q.PodCIDRs, p.PodCIDRs
+	step("two peers swapped their Pod CIDRs", p, q)
+	p.UID, q.UID, p.Data, q.Data = q.UID, p.UID, q.Data, p.Data
+	step("two peers swapped their UIDs and data", p, q)
+	step("all peers left")
+}
+
+// difference returns the change from one list of peers to another.
+func difference(from, to []overlay.Peer) overlay.Change {
+	without := func(peers, others []overlay.Peer) []overlay.Peer {
+		return slices.DeleteFunc(slices.Clone(peers), func(p overlay.Peer) bool {
+			return slices.ContainsFunc(others, p.Equal)
+		})
+	}
+	return overlay.Change{Removed: without(from, to), Added: without(to, from)}
+}
