@@ -157,6 +157,11 @@ func newNode(e exam, underlay *cnitest.Underlay, number int, families []family) 
 	attrs.Name, attrs.MTU = inside, underlayMTU
 	pair := &netlink.Veth{LinkAttrs: attrs, PeerName: uplink, PeerNamespace: netlink.NsFd(n.pod.conn.NS().Fd())}
 	e.must(n.conn.AddLink(pair), "attach a pod")
+	if slices.Contains(families, ipv6) { // a link that has just come up can lose the first neighbour request
+		n.set("net/ipv6/neigh/"+uplink+"/retrans_time_ms", "50")
+		n.set("net/ipv6/neigh/"+inside+"/retrans_time_ms", "50")
+		n.pod.set("net/ipv6/neigh/"+uplink+"/retrans_time_ms", "50")
+	}
 	e.must(n.conn.SetUp(n.link(inside)), "attach a pod")
 	e.must(n.pod.conn.SetUp(n.pod.link(uplink)), "attach a pod")
 	n.renumber(number, families)

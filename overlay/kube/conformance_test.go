@@ -1,0 +1,51 @@
+package kube
+
+import (
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	corev1 "k8s.io/api/core/v1"
+	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
+	"k8s.io/apimachinery/pkg/types"
+
+	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/overlaytest"
+)
+
+func TestConformance(t *testing.T) {
+	overlaytest.Source(t, func(t *testing.T) (overlay.Source, func([]overlay.Node)) {
+		server := newAPIServer(t, behavior{})
+		source, err := New(server.config(), Options{})
+		require.NoError(t, err)
+		var last []overlay.Node
+		return source, func(nodes []overlay.Node) {
+			listed := map[string]bool{}
+			for _, n := range nodes {
+				listed[n.Name] = true
+				server.put(asAPINode(n))
+			}
+			for _, n := range last {
+				if !listed[n.Name] {
+					server.remove(n.Name)
+				}
+			}
+			last = nodes
+		}
+	})
+}
+
+// asAPINode returns the Node from which the source reads n.
+func asAPINode(n overlay.Node) *corev1.Node {
+	node := &corev1.Node{Spec: corev1.NodeSpec{PodCIDRs: n.PodCIDRs}}
+	node.Name, node.UID, node.CreationTimestamp = n.Name, types.UID(n.UID), metav1.NewTime(n.Created)
+	for _, a := range n.Addresses {
+		node.Status.Addresses = append(node.Status.Addresses, corev1.NodeAddress{Type: corev1.NodeInternalIP, Address: a})
+	}
+	if n.Tunnel != "" {
+		metav1.SetMetaDataAnnotation(&node.ObjectMeta, TunnelAnnotation, n.Tunnel)
+	}
+	for key, value := range n.Data {
+		metav1.SetMetaDataAnnotation(&node.ObjectMeta, DataAnnotationPrefix+key, value)
+	}
+	return node
+}
