@@ -14,6 +14,7 @@ import (
 func TestConformance(t *testing.T) {
 	overlaytest.Source(t, func(t *testing.T) (overlay.Source, func([]overlay.Node)) {
 		path := filepath.Join(t.TempDir(), "nodes.json")
-		return file.New(path, file.Options{}), func(nodes []overlay.Node) { require.NoError(t, file.Write(path, nodes)) }
+		publish := func(nodes []overlay.Node) { require.NoError(t, file.Write(path, nodes)) }
+		return file.New(path, file.Options{}), publish
 	})
 }

@@ -39,7 +39,8 @@ func asAPINode(n overlay.Node) *corev1.Node {
 	node := &corev1.Node{Spec: corev1.NodeSpec{PodCIDRs: n.PodCIDRs}}
 	node.Name, node.UID, node.CreationTimestamp = n.Name, types.UID(n.UID), metav1.NewTime(n.Created)
 	for _, a := range n.Addresses {
-		node.Status.Addresses = append(node.Status.Addresses, corev1.NodeAddress{Type: corev1.NodeInternalIP, Address: a})
+		address := corev1.NodeAddress{Type: corev1.NodeInternalIP, Address: a}
+		node.Status.Addresses = append(node.Status.Addresses, address)
 	}
 	if n.Tunnel != "" {
 		metav1.SetMetaDataAnnotation(&node.ObjectMeta, TunnelAnnotation, n.Tunnel)

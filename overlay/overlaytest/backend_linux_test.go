@@ -112,7 +112,8 @@ func packetFaults() []backendFault {
 			do: ignores(func(p overlay.Peer) bool { return p.Underlay.Is4() && !p.Alternate.IsValid() }),
 		},
 		{
-			name: "needs IPv4 addresses", fails: []string{"packets/pass between IPv6 nodes", over6}, says: "ping fd00:1:2::2",
+			name: "needs IPv4 addresses", fails: []string{"packets/pass between IPv6 nodes", over6},
+			says: "ping fd00:1:2::2",
 			do: ignores(func(p overlay.Peer) bool { return p.Underlay.Is6() }),
 		},
 		{
@@ -138,7 +139,8 @@ func packetFaults() []backendFault {
 func peerFaults() []backendFault {
 	return []backendFault{
 		{
-			name: "takes only the first peers", fails: []string{"peer/is reached after it joins"}, says: "ping 10.1.3.2",
+			name: "takes only the first peers", fails: []string{"peer/is reached after it joins"},
+			says: "ping 10.1.3.2",
 			do: func(s *subject) {
 				room := 0
 				s.alter = func(t *overlay.Topology) {
@@ -150,7 +152,8 @@ func peerFaults() []backendFault {
 			},
 		},
 		{
-			name: "keeps all peers", fails: []string{"peer/is removed after it leaves"}, says: "+ route ipv4 10.1.3.0/24",
+			name: "keeps all peers", fails: []string{"peer/is removed after it leaves"},
+			says: "+ route ipv4 10.1.3.0/24",
 			do: func(s *subject) {
 				all := map[string]overlay.Peer{}
 				s.alter = func(t *overlay.Topology) {
@@ -182,7 +185,8 @@ func peerFaults() []backendFault {
 			}),
 		},
 		{
-			name: "keeps the first key of a UID", fails: []string{"peer/is reached with new data"}, says: "ping 10.1.2.2",
+			name: "keeps the first key of a UID", fails: []string{"peer/is reached with new data"},
+			says: "ping 10.1.2.2",
 			do: sticks(func(p *overlay.Peer, first overlay.Peer) {
 				if p.UID == first.UID {
 					p.Data = first.Data
@@ -194,7 +198,10 @@ func peerFaults() []backendFault {
 			fails: []string{"peer/that has not advertised does not hold up others"},
 			do: func(s *subject) {
 				s.alter = func(t *overlay.Topology) {
-					if i := slices.IndexFunc(t.Peers, func(p overlay.Peer) bool { return p.Data["key"] == "" }); i >= 0 {
+					_ = here(func(c *nl.Conn) error {
+_, err := c.SetSysctl("net/ipv4/icmp_echo_ignore_all", "1")
+return err
+})
 						t.Peers = t.Peers[:i]
 					}
 				}
@@ -246,7 +253,8 @@ func stateFaults() []backendFault {
 	}
 	return []backendFault{
 		{
-			name: "believes that its link exists", fails: []string{"drift/deleted state is restored"}, says: "- link extra0",
+			name: "believes that its link exists", fails: []string{"drift/deleted state is restored"},
+			says: "- link extra0",
 			do: observes(func(s *subject, seen map[string]int) bool { return s.applied && len(seen) == 0 }, sound),
 		},
 		{
@@ -275,13 +283,17 @@ func stateFaults() []backendFault {
 				return errors.Join(deleteExtraLink(c), c.DelLink(bridge("other0")))
 			}),
 		},
-		{name: "leaves a link in use", fails: []string{"cleanup/leaves nothing"}, says: "+ link extra0", do: forgets(true)},
+		{
+			name: "leaves a link in use", fails: []string{"cleanup/leaves nothing"}, says: "+ link extra0",
+			do: forgets(true),
+		},
 		{
 			name: "removes only links that it remembers", fails: []string{"cleanup/works in a new process"},
 			says: "+ link extra0", do: forgets(false),
 		},
 		{
-			name: "cannot remove an absent link", fails: []string{"cleanup/of nothing is nil"}, says: "call 2 of Cleanup",
+			name: "cannot remove an absent link", fails: []string{"cleanup/of nothing is nil"},
+			says: "call 2 of Cleanup",
 			do: unlinks(func(_ *subject, c *nl.Conn) error {
 				_, err := c.Link(extraLink)
 				return errors.Join(err, deleteExtraLink(c))
@@ -330,13 +342,23 @@ func descriptionFaults() []backendFault {
 			name: "describes another device", fails: device, says: "do not leave through extra0",
 			do: describes(func(d *overlay.Description) { d.Device, d.DeviceKind = extraLink, "bridge" }),
 		},
-		{name: "describes another port", fails: wire, says: "port 4789", do: packets(overlay.Packets{Port: 8472, VNI: 5000})},
-		{name: "describes another VNI", fails: wire, says: "VNI 5000", do: packets(overlay.Packets{Port: 4789, VNI: 1})},
+		{
+			name: "describes another port", fails: wire, says: "port 4789",
+			do: packets(overlay.Packets{Port: 8472, VNI: 5000}),
+		},
+		{
+			name: "describes another VNI", fails: wire, says: "VNI 5000",
+			do: packets(overlay.Packets{Port: 4789, VNI: 1}),
+		},
 		{name: "conceals its tunnel", fails: wire, says: "to 192.0.2.2", do: packets(overlay.Packets{})},
 		{
-			name: "does not answer pings", fails: []string{"description/tunnel addresses answer"}, says: "ping 10.1.2.0",
+			name: "does not answer pings", fails: []string{"description/tunnel addresses answer"},
+			says: "ping 10.1.2.0",
 			do: func(*subject) {
-				_ = here(func(c *nl.Conn) error { _, err := c.SetSysctl("net/ipv4/icmp_echo_ignore_all", "1"); return err })
+				_ = here(func(c *nl.Conn) error {
+_, err := c.SetSysctl("net/ipv4/icmp_echo_ignore_all", "1")
+return err
+})
 			},
 		},
 		{

@@ -44,7 +44,8 @@ func checkDevice(w *network, a, b *node, d overlay.Description) {
 		w.Fatalf("Description.DeviceKind is %q, but %s is of the kind %q", d.DeviceKind, name, device.Type())
 	}
 	for _, cidr := range b.podCIDRs {
-		if !slices.ContainsFunc(w.capture(a, name, podOf(cidr), 0), func(p packet) bool { return p.to == podOf(cidr) }) {
+		packets := w.capture(a, name, podOf(cidr), 0)
+		if !slices.ContainsFunc(packets, func(p packet) bool { return p.to == podOf(cidr) }) {
 			w.Fatalf("Description.Device is %q, but packets to %v do not leave through %s", d.Device, podOf(cidr), name)
 		}
 	}

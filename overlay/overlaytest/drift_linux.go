@@ -44,7 +44,7 @@ func (s *space) objects() (o objects) {
 func (o objects) since(old objects) objects {
 	return objects{
 		links:      added(old.links, o.links, func(l netlink.Link) string { return l.Attrs().Name }),
-		addresses:  added(old.addresses, o.addresses, func(a netlink.Addr) string { return fmt.Sprint(a.LinkIndex, a) }),
+		addresses:  added(old.addresses, o.addresses, func(a netlink.Addr) string { return a.IPNet.String() }),
 		routes:     added(old.routes, o.routes, func(r netlink.Route) string { return fmt.Sprint(r.Table, r.Dst) }),
 		neighbours: o.neighbours, // the kit does not add any
 		fdb:        o.fdb,
@@ -69,7 +69,9 @@ func checkDeletedState(w *network) {
 		{"its neighbours were deleted", func(n *node, own objects) error {
 			return each(own.neighbours, n.conn.DelNeighbor)
 		}},
-		{"its forwarding entries were deleted", func(n *node, own objects) error { return each(own.fdb, n.conn.DelFDB) }},
+		{"its forwarding entries were deleted", func(n *node, own objects) error {
+			return each(own.fdb, n.conn.DelFDB)
+		}},
 		{"its addresses were deleted", func(n *node, own objects) error {
 			return each(own.addresses, func(a *netlink.Addr) error {
 				return n.conn.DelAddr(&netlink.Device{LinkAttrs: netlink.LinkAttrs{Index: a.LinkIndex}}, a)

@@ -128,6 +128,7 @@ func (w *network) reaches(from, to *node) {
 
 // ping sends a packet that must not be fragmented; size 0 is a small one.
 func (s *space) ping(to netip.Addr, size int) error {
-	_, err := s.ns.Ping(s.Context(), cnitest.Ping{To: to, Size: size, DontFragment: true, Timeout: 200 * time.Millisecond})
+	ping := cnitest.Ping{To: to, Size: size, DontFragment: true, Timeout: 200 * time.Millisecond}
+	_, err := s.ns.Ping(s.Context(), ping)
 	return err
 }

@@ -144,7 +144,7 @@ func sourceFaults() []sourceFault {
 				sink.Replace(list)
 			}
 		}},
-		{"delivers on a goroutine for each change", []string{"sink/gets one call at a time"}, "before", func(m *memory) {
+		{"delivers on many goroutines", []string{"sink/gets one call at a time"}, "before", func(m *memory) {
 			var calls sync.WaitGroup
 			m.next = func(sink overlay.Sink, _, list []overlay.Node) { calls.Go(func() { sink.Replace(list) }) }
 			m.end = func(context.Context, overlay.Sink) error { calls.Wait(); return nil }
