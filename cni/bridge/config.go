@@ -36,6 +36,8 @@ type Config struct {
 	// subnet, and those with it as source. An ADD that fails later puts the address back,
 	// but neither these routes nor the address's label, lifetime or peer. Use it for
 	// bridges whose addresses nothing else relies on.
+	//
+	// The gateways of the other ranges of a range set always stay.
 	ForceAddress bool `json:"forceAddress"`
 
 	// MTU of the container's link in bytes, 68 to 65535, with IPv6 at least 1280.
@@ -124,7 +126,7 @@ func (c Config) Validate() error {
 	}
 	for _, check := range []func() error{
 		func() error { return pair.CheckMTU(c.MTU, "leave it out to use the MTU of the bridge") },
-		c.validateReady, c.IPAM.validate, func() error { return pair.CheckBackend(c.IPMasqBackend) },
+		c.shared().ValidateReady, c.IPAM.validate, func() error { return pair.CheckBackend(c.IPMasqBackend) },
 		func() error { return pair.CheckRulesDir(c.RulesDir) },
 		func() error { return pair.CheckLink(c.Link) }, c.validateVLANs, c.validateModes,
 	} {
@@ -151,6 +153,7 @@ func (c Config) shared() pair.Config {
 	return pair.Config{
 		Mark: pair.Bridge, IPAM: c.IPAM.Type, Notify: c.Notify, DNS: c.DNS, MTU: c.MTU, Masquerade: c.IPMasq && c.IPAM.Type != "", CheckSource: c.MACSpoofCheck, Probe: c.EnableDAD,
 		Gateway: c.gateway(), DefaultRoute: c.IsDefaultGateway, Link: c.Link, Bridge: c.bridge(), VLAN: c.VLAN, RulesDir: c.RulesDir,
+		ReadyFile: c.ReadyFile, TunnelDevice: c.TunnelDevice,
 	}
 }
 

@@ -1,0 +1,129 @@
+package repair
+
+import (
+	"cmp"
+	"encoding/json"
+	"net/netip"
+	"slices"
+	"strings"
+
+	"github.com/cnikit/cnikit/cni/bridge"
+	"github.com/cnikit/cnikit/cni/install"
+	"github.com/cnikit/cnikit/cni/internal/pair"
+	"github.com/cnikit/cnikit/cni/netif"
+	ipamplugin "github.com/cnikit/cnikit/ipam/plugin"
+)
+
+// plugin is one plugin of a conflist. The keys of the bridge plugin include the keys that ptp and most other plugins
+// have in common with it.
+type plugin struct {
+	bridge.Config
+	kind   string // the key "type"
+	ipam   ipamplugin.Config
+	ranges []ipamplugin.Range // empty if the conflist does not have all of them
+}
+
+// pluginsOf returns the plugins of a conflist, or the only plugin of a configuration. It ignores a key of another form,
+// which belongs to another plugin.
+func pluginsOf(conflist []byte) (all []plugin) {
+	var list struct{ Plugins []json.RawMessage }
+	_ = json.Unmarshal(conflist, &list)
+	if len(list.Plugins) == 0 {
+		list.Plugins = []json.RawMessage{conflist}
+	}
+	for _, text := range list.Plugins {
+		var p plugin
+		var common struct {
+			ipamplugin.Config
+			Type         string
+			Capabilities struct{ IPRanges bool }
+		}
+		_ = json.Unmarshal(text, &p.Config)
+		_ = json.Unmarshal(text, &common)
+		p.kind, p.ipam = common.Type, common.Config
+		if !common.Capabilities.IPRanges {
+			p.ranges = append(slices.Concat(common.IPAM.Ranges...), common.IPAM.Range)
+		}
+		if strings.HasSuffix(p.kind, "bridge") {
+			p.Bridge = cmp.Or(p.Bridge, "cni0")
+		}
+		all = append(all, p)
+	}
+	return all
+}
+
+// attacher returns the plugin that makes the interfaces of pods.
+func attacher(plugins []plugin, bridge string) plugin {
+	i := slices.IndexFunc(plugins, func(p plugin) bool { return bridge != "" && p.Bridge == bridge })
+	if i < 0 {
+		i = slices.IndexFunc(plugins, func(p plugin) bool { return p.IPAM.Type != "" })
+	}
+	return plugins[max(i, 0)]
+}
+
+// subnets returns the subnets of the ranges.
+func (p plugin) subnets() (all []netip.Prefix) {
+	for _, r := range p.ranges {
+		if subnet, err := netip.ParsePrefix(r.Subnet); err == nil {
+			all = append(all, subnet.Masked())
+		}
+	}
+	return all
+}
+
+// omits reports whether the plugin has ranges of the family of a Pod CIDR, but none in it: a template may use only the
+// first Pod CIDR of a family.
+func (p plugin) omits(podCIDR netip.Prefix) bool {
+	subnets := slices.DeleteFunc(p.subnets(), func(s netip.Prefix) bool { return isIPv6(s) != isIPv6(podCIDR) })
+	return len(subnets) > 0 && !slices.ContainsFunc(subnets, podCIDR.Overlaps)
+}
+
+// gateway returns the gateway of a subnet.
+func (p plugin) gateway(of netip.Prefix) netip.Addr {
+	s := install.Subnet{Prefix: of}
+	for _, r := range p.ranges {
+		if subnet, _ := netip.ParsePrefix(r.Subnet); subnet.Masked() == of {
+			s.Gateway, _ = netip.ParseAddr(r.Gateway)
+		}
+	}
+	return s.FirstGateway()
+}
+
+// wantedBridge returns the state that the plugins give the bridge.
+func wantedBridge(plugins []plugin, name string, podCIDRs []netip.Prefix) bridgeState {
+	want := bridgeState{up: true, wanted: true}
+	if name == "" {
+		return want
+	}
+	bridges := 0
+	for _, p := range plugins {
+		if p.Bridge != "" {
+			bridges++
+		}
+		if p.Bridge == name {
+			want.mtu, want.ports = p.MTU, &netif.PortOptions{Hairpin: p.HairpinMode, Isolated: p.PortIsolation}
+		}
+		if p.VLAN != 0 || len(p.VLANTrunk) > 0 { // only the plugin sets VLANs
+			bridges++
+		}
+		if p.Bridge != name || !p.IsGateway && !p.IsDefaultGateway || p.VLAN != 0 { // a VLAN has its own gateway
+			continue
+		}
+		for _, cidr := range podCIDRs {
+			if p.omits(cidr) {
+				continue
+			}
+			gateway, bits := p.gateway(cidr), cidr.Bits()
+			if pair.LinkLocal(gateway) {
+				bits = 64
+			}
+			want.subnets = append(want.subnets, cidr)
+			want.gateways = append(want.gateways, netip.PrefixFrom(gateway, bits))
+			want.forwards = want.forwards || cidr.Addr().Is4()
+		}
+	}
+	if bridges > 1 { // an interface does not record its former bridge
+		want.ports = nil
+	}
+	return want
+}
