@@ -114,7 +114,7 @@ func packetFaults() []backendFault {
 		{
 			name: "needs IPv4 addresses", fails: []string{"packets/pass between IPv6 nodes", over6},
 			says: "ping fd00:1:2::2",
-			do: ignores(func(p overlay.Peer) bool { return p.Underlay.Is6() }),
+			do:   ignores(func(p overlay.Peer) bool { return p.Underlay.Is6() }),
 		},
 		{
 			name: "routes one Pod CIDR of a peer", fails: []string{"packets/pass in each family of the nodes"},
@@ -198,10 +198,8 @@ func peerFaults() []backendFault {
 			fails: []string{"peer/that has not advertised does not hold up others"},
 			do: func(s *subject) {
 				s.alter = func(t *overlay.Topology) {
-					_ = here(func(c *nl.Conn) error {
-_, err := c.SetSysctl("net/ipv4/icmp_echo_ignore_all", "1")
-return err
-})
+					keyless := func(p overlay.Peer) bool { return p.Data["key"] == "" }
+					if i := slices.IndexFunc(t.Peers, keyless); i >= 0 {
 						t.Peers = t.Peers[:i]
 					}
 				}
@@ -255,7 +253,7 @@ func stateFaults() []backendFault {
 		{
 			name: "believes that its link exists", fails: []string{"drift/deleted state is restored"},
 			says: "- link extra0",
-			do: observes(func(s *subject, seen map[string]int) bool { return s.applied && len(seen) == 0 }, sound),
+			do:   observes(func(s *subject, seen map[string]int) bool { return s.applied && len(seen) == 0 }, sound),
 		},
 		{
 			name: "observes only names", fails: []string{"drift/changed state is corrected"}, says: "mtu 1399",
@@ -356,9 +354,9 @@ func descriptionFaults() []backendFault {
 			says: "ping 10.1.2.0",
 			do: func(*subject) {
 				_ = here(func(c *nl.Conn) error {
-_, err := c.SetSysctl("net/ipv4/icmp_echo_ignore_all", "1")
-return err
-})
+					_, err := c.SetSysctl("net/ipv4/icmp_echo_ignore_all", "1")
+					return err
+				})
 			},
 		},
 		{
