@@ -101,7 +101,7 @@ func complaint[T any](field string, list []T) error {
 	if len(list) == 0 {
 		return nil
 	}
-	return fmt.Errorf("Description.%s returns %v", field, list)
+	return fmt.Errorf("%s of the description returns %v", field, list)
 }
 
 // checkMTU sends the largest packet that the backend allows, and measures it on the underlay.
