@@ -20,9 +20,9 @@ var harmless = []string{"NewLinkAttrs", "NewIPNet", "ParseAddr", "ParseIPNet", "
 // kernelExceptions are the files that may access the kernel like internal/nl, each with
 // its reason.
 var kernelExceptions = map[string]string{
-	"cni/cnitest/monitor_linux.go":             "an independent witness: it joins the kernel's notifications and sends nothing",
-	"examples/custom-backend/backend_linux.go": "a reader cannot import internal/nl",
-	"overlay/vxlan/cost_linux_test.go":         "the bare library is the peer of the benchmarks",
+	"cni/cnitest/monitor_linux.go":                      "an independent witness: it joins the kernel's notifications and sends nothing",
+	"examples/custom-backend/gateways/backend_linux.go": "a reader cannot import internal/nl",
+	"overlay/vxlan/cost_linux_test.go":                  "the bare library is the peer of the benchmarks",
 }
 
 func TestOnlyNLTalksToTheKernelsNetworkConfiguration(t *testing.T) {

@@ -101,7 +101,7 @@ var table = []row{
 	{path: "overlay/policy/guard", own: []string{"internal/nat", "internal/nft"}, why: "apart from `overlay/policy`, because a plugin uses it and does not link the engine"},
 	{path: "overlay/policy/kube", own: []string{"internal/follow", "overlay/policy"}, third: []string{clientGo, apiMachine, kubeAPI}, why: "programs with another source of policies do not link Kubernetes' libraries"},
 	{path: "overlay/metrics", own: []string{"overlay", "reconcile"}, third: []string{prometheus}, why: "programs without Prometheus do not link it"},
-	{path: "overlay/overlaytest", own: append([]string{"overlay", "reconcile"}, fixtures...), third: []string{netlink}, why: "a kit is imported by tests of other modules: it brings no assertion library"},
+	{path: "overlay/overlaytest", own: append([]string{"cni/cnitest", "overlay", "reconcile"}, fixtures...), third: []string{netlink}, tests: []string{"overlay/file", "overlay/vxlan"}, why: "a kit is imported by tests of other modules: it brings no assertion library"},
 
 	{path: "datapath", third: []string{ebpf}, why: "plans programs; text in, text out"},
 	{path: "datapath/attach", own: []string{"datapath", "internal/netns", "internal/nl"}, third: []string{ebpf, netlink}, why: "the part that touches the kernel"},
@@ -123,7 +123,7 @@ var table = []row{
 	{path: "examples/redirect-packets", own: []string{"public", "examples/internal/wire"}, third: []string{ebpf}, why: "like order-hooks"},
 	{path: "examples/datapath-extension", own: []string{"public"}, third: []string{ebpf}, why: "like order-hooks"},
 	{path: "examples/internal/wire", own: []string{"public"}, third: []string{ebpf}, why: "the veth pairs of these three examples"},
-	{path: "examples/custom-backend", own: []string{"public"}, third: []string{netlink}, why: "a reader's backend configures the kernel with a library of its choice"},
+	{path: "examples/custom-backend/...", own: []string{"public", "examples/custom-backend/gateways"}, third: []string{netlink}, why: "a reader's backend configures the kernel with a library of its choice"},
 	{path: "examples/bridge-vxlan/nodeagent", own: []string{"public", "examples/bridge-vxlan/..."}, third: []string{ebpf, toml}, why: "the agent reads the configuration of runtimes; the plugins do not link a parser for it"},
 	{path: "examples/bridge-vxlan/...", own: []string{"public", "examples/bridge-vxlan/..."}, third: []string{ebpf}, why: "its programs share packages, which others may import, too"},
 }
