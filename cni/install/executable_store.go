@@ -29,6 +29,7 @@ type programs struct {
 
 	aliases  map[string]string // name to the name of its source
 	fallback bool
+	yielding []string
 
 	digests *digester
 	wanted  func(map[string]program) // called with the sources at every look
@@ -139,7 +140,8 @@ func (s *programs) look(ctx context.Context, name string, r record) (*program, e
 		return nil, fmt.Errorf("look at executable: %w", err)
 	}
 	p.standing = r.stands(name, p)
-	if s.fallback && !r.hasProgram(name, p) {
+	yields := p.standing == foreign && !s.replace && slices.Contains(s.yielding, name)
+	if yields || s.fallback && !r.hasProgram(name, p) {
 		p.standing = preferred
 	}
 	return &p, nil

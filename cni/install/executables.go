@@ -7,6 +7,7 @@ import (
 	"io/fs"
 	"maps"
 	"path/filepath"
+	"slices"
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/reconcile"
@@ -30,6 +31,10 @@ type ExecutablesOptions struct {
 	// the installed program is foreign then, even if it has replaced that program. It is accepted and never changed, also
 	// not by Replace or Cleanup. Use an Owner of its own: an installer without Fallback would repair such a file.
 	Fallback bool
+
+	// Yielding has the names for which a foreign file is not an error: it stays in place of the program, unless Replace
+	// is set. Unlike with Fallback, a program that was installed is repaired.
+	Yielding []string
 
 	Phase int                // see [reconcile.TableOptions]
 	After []reconcile.Target // likewise
@@ -82,7 +87,7 @@ func NewExecutables(name, dir string, o ExecutablesOptions) (*Executables, error
 	}
 	s := &programs{
 		folder: where, from: filepath.Clean(o.From), owner: owner, replace: o.Replace, plugins: o.Plugins,
-		aliases: maps.Clone(o.Sources), fallback: o.Fallback,
+		aliases: maps.Clone(o.Sources), fallback: o.Fallback, yielding: slices.Clone(o.Yielding),
 		digests: newDigester(), step: func(string) error { return nil },
 	}
 	table := reconcile.NewTable(name, s, reconcile.TableOptions[string, program]{
@@ -181,7 +186,7 @@ const (
 	unnoted                   // recorded as about to be installed, before a crash
 	foreign                   // not recorded, or not a regular file
 	leftover                  // a temporary file
-	preferred                 // foreign, in place of a fallback
+	preferred                 // foreign, in place of a program that yields
 )
 
 // equal reports whether observed needs no change. A foreign file with the same content is accepted, whatever mode its package

@@ -72,3 +72,24 @@ func TestSourcesArePlainNames(t *testing.T) {
 	_, err := NewExecutables("test", t.TempDir(), ExecutablesOptions{From: t.TempDir(), Names: []string{plugin}, Sources: map[string]string{plugin: "../x"}})
 	require.ErrorContains(t, err, `sources="../x": is not a plain file name`)
 }
+
+func TestAYieldingProgramLeavesOnlyAForeignFile(t *testing.T) {
+	s := newSite(t)
+	install := func(replace bool) {
+		e := s.open(t, func(o *ExecutablesOptions) {
+			o.Names, o.Yielding, o.Replace = []string{plugin}, []string{plugin}, replace
+		})
+		require.NoError(t, e.Install(t.Context()))
+	}
+	theirs := func() { put(t, filepath.Join(s.dir, plugin), script("theirs"), 0o755) }
+	s.source(t, "ours")
+	require.NoError(t, os.MkdirAll(s.dir, 0o755))
+	theirs()
+	install(false)
+	s.has(t, plugin, script("theirs"))
+	install(true)
+	s.has(t, plugin, script("ours"))
+	theirs()
+	install(false)
+	s.has(t, plugin, script("ours"))
+}

@@ -34,6 +34,7 @@ var cluster = map[string][]string{
 			"status": {"addresses": [{"type": "InternalIP", "address": "192.0.2.2"}]}}`,
 	},
 	"Namespace":     {`{"metadata": {"name": "open"}}`, `{"metadata": {"name": "closed"}}`},
+	"Pod":           {`{"metadata": {"name": "pod", "namespace": "closed"}, "spec": {"nodeName": "n2"}}`},
 	"NetworkPolicy": {`{"metadata": {"name": "deny", "namespace": "closed"}, "spec": {"policyTypes": ["Ingress"]}}`},
 }
 

@@ -73,7 +73,7 @@ type Conflist struct {
 }
 
 // Executables describes the plugins that the agent installs and repairs: each one that the conflist names and that
-// From has.
+// From has. If the operator has installed a plugin of a template, that file stays.
 type Executables struct {
 	Dir  string // -bin-dir; default: none for run, and /opt/cni/bin for install and uninstall
 	From string // -executables; default: the directory of the program

@@ -105,7 +105,7 @@ func newAgent(ctx context.Context, o *options, dry bool) (*agent, error) {
 func (a *agent) addTargets(ctx context.Context) (err error) {
 	o := a.opts
 	if a.backend, err = filter.New(o.Backend, o.filterConfig()); err != nil {
-		return err
+		return errors.New(strings.Replace(err.Error(), "set SkipSources", "give -source-filter=false", 1))
 	}
 	a.facts = a.backend.Describe()
 	a.pods = repair.NewKeeper(repair.Config{Network: o.Network, Bridge: o.Conflist.Bridge})

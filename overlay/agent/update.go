@@ -10,6 +10,7 @@ import (
 	"slices"
 
 	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
 	"github.com/cnikit/cnikit/overlay/agent/internal/status"
 	"github.com/cnikit/cnikit/reconcile"
@@ -220,10 +221,10 @@ func (a *agent) warnings(ctx context.Context) []string {
 func (a *agent) backendWarnings() []string {
 	found := a.unpublished()
 	if a.facts.Warnings != nil {
-		return append(found, a.facts.Warnings()...)
+		found = append(found, a.facts.Warnings()...)
 	}
 	self := a.summary().Self
-	if self == nil || !a.converged(a.backend.Targets()...) {
+	if own, _ := overlay.Describe(a.opts.Backend); own.Warnings != nil || self == nil || !a.converged(a.backend.Targets()...) {
 		return found
 	}
 	link := host.LinkWith(self.Underlay).Name

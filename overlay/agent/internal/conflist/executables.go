@@ -48,23 +48,16 @@ func (s Settings) Explain(err error) error {
 	if !errors.Is(err, install.ErrForeign) {
 		return err
 	}
-	return fmt.Errorf("%w (%s)", err, s.replaceAdvice())
-}
-
-func (s Settings) replaceAdvice() string {
-	if s.TemplateFile != "" && s.Template != nil {
-		return fmt.Sprintf("%s install -replace does, with this -conflist-template", s.Program)
-	}
 	if s.Plugin != "bridge" {
-		return fmt.Sprintf("%s install -replace -plugin=%s does", s.Program, s.Plugin)
+		return fmt.Errorf("%w (%s install -replace -plugin=%s does)", err, s.Program, s.Plugin)
 	}
-	return s.Program + " install -replace does"
+	return fmt.Errorf("%w (%s install -replace does)", err, s.Program)
 }
 
 // newExecutables returns the target for the plugins in the directory from which runtimes execute them.
 func (s Settings) newExecutables() (*install.Executables, error) {
 	e, err := install.NewExecutables("executables", s.BinDir, install.ExecutablesOptions{
-		From: s.From, Names: s.brought, Replace: s.Replace, Owner: s.Program, Plugins: true, Phase: executablesPhase,
+		From: s.From, Names: s.brought, Yielding: s.yielding, Replace: s.Replace, Owner: s.Program, Plugins: true, Phase: executablesPhase,
 	})
 	var field *cni.FieldError
 	if errors.As(err, &field) {
@@ -193,7 +186,8 @@ func (s Settings) otherPlugins() (paths []string) {
 // because they are installed at the same time as the conflist.
 func (s Settings) newVersions() *install.Versions {
 	return install.NewVersions(func(plugin string) string {
-		if slices.Contains(s.brought, plugin) {
+		inPlace := slices.Contains(s.yielding, plugin) && host.HasFile(s.BinDir, plugin)
+		if slices.Contains(s.brought, plugin) && !inPlace {
 			return s.From
 		}
 		return s.BinDir

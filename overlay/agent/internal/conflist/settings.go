@@ -55,6 +55,7 @@ type Settings struct {
 	types        []string     // the plugins that the conflist names, the first one first
 	keys         []Keys       // of a sample of the conflist
 	brought      []string     // the executables that the agent installs
+	yielding     []string     // the ones among them that only a template names; the operator may have installed them
 	portsRefused func() error // runs once: a trial delays the commits of other programs
 }
 
@@ -81,11 +82,15 @@ func (s *Settings) Load(ctx context.Context, log *slog.Logger) {
 	if s.BinDir == "" {
 		return
 	}
-	// The first three also serve pods of an earlier or a later conflist.
-	for _, name := range slices.Concat([]string{BridgeType, plugin.Type, portmapType}, s.types) {
+	usual := []string{BridgeType, plugin.Type, portmapType} // also serve the pods of an earlier or a later conflist
+	for _, name := range slices.Concat(usual, s.types) {
 		wanted := slices.Contains(required, name) || host.IsExecutable(filepath.Join(s.From, name))
-		if wanted && name != LoopbackType && !slices.Contains(s.brought, name) {
-			s.brought = append(s.brought, name)
+		if !wanted || name == LoopbackType || slices.Contains(s.brought, name) {
+			continue
+		}
+		s.brought = append(s.brought, name)
+		if s.Template != nil && !slices.Contains(usual, name) {
+			s.yielding = append(s.yielding, name)
 		}
 	}
 }
