@@ -61,7 +61,7 @@ func look(n Network) (sight, error) {
 func (s *search) behind(name string) bool {
 	addrs, err := s.host.PeerAddresses(name)
 	for _, addr := range addrs {
-		s.found[addr] = "the namespace behind " + name
+		s.note(addr, "the namespace behind "+name)
 	}
 	return err == nil || errors.Is(err, netif.ErrNotFound)
 }
@@ -122,6 +122,13 @@ type search struct {
 	own        []netip.Addr // addresses of the host
 }
 
+// note keeps the first place of an address, which has the best name.
+func (s *search) note(addr netip.Addr, place string) {
+	if _, known := s.found[addr]; !known {
+		s.found[addr] = place
+	}
+}
+
 func (s *search) processes() error {
 	entries, err := os.ReadDir("/proc")
 	if err != nil {
@@ -154,7 +161,7 @@ func (s *search) closed(process string) error {
 		return err
 	}
 	for _, addr := range addrs {
-		s.found[addr] = process + "/net"
+		s.note(addr, process+"/net")
 	}
 	return nil
 }
@@ -251,7 +258,7 @@ func (s *search) add(name, path string) error {
 	s.namespaces[name] = true
 	for _, l := range links {
 		for _, addr := range l.addresses {
-			s.found[addr.Addr()] = path
+			s.note(addr.Addr(), path)
 		}
 	}
 	return nil
