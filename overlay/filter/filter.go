@@ -357,8 +357,12 @@ func (f *Backend) wrote() {
 }
 
 // Cleanup implements [overlay.Backend]: it removes the table with all its content, and the rules of [Config].AcceptForward.
+// If the wrapped backend fails, the rules stay, because its tunnel may still exist.
 func (f *Backend) Cleanup(ctx context.Context) error {
-	return errors.Join(f.Backend.Cleanup(ctx), f.open(layout{}, (*nat.Overlay).Remove), f.admit(nil))
+	if err := f.Backend.Cleanup(ctx); err != nil {
+		return err
+	}
+	return errors.Join(f.open(layout{}, (*nat.Overlay).Remove), f.admit(nil))
 }
 
 // inside runs a function in the network namespace.
