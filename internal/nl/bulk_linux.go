@@ -8,6 +8,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/internal/netns"
+	"github.com/cnikit/cnikit/internal/nlmsg"
 )
 
 // perSend is the number of requests in one system call. The receive queue must have room for an error for each of them.
@@ -46,24 +47,11 @@ func (b *Bulk) Writes() uint64 { return b.writes.Load() }
 
 // dump passes the body of each entry to take, which must not keep it.
 func (b *Bulk) dump(object string, kind uint16, request []byte, take func([]byte)) error {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	b.queue(kind, unix.NLM_F_DUMP, func(out []byte) []byte { return append(out, request...) })
-	var result error
-	err := b.exchange(func(m message) {
-		if m.seq != b.seq {
-			return
-		}
-		if m.flags&unix.NLM_F_DUMP_INTR != 0 {
-			result = ErrPartial
-		}
-		if !m.final() {
-			take(m.data)
-		} else if err := m.err(); err != nil && !absent(err) { // a missing table or link is empty
-			result = err
-		}
-	})
-	if err = errors.Join(err, result); err != nil {
+	err := b.scan(kind, unix.NLM_F_DUMP, request, take)
+	if errors.Is(err, nlmsg.ErrChanged) {
+		err = ErrPartial
+	}
+	if err != nil && !absent(err) { // a missing table or link is empty
 		return &Error{Op: "list", Object: object, Err: err}
 	}
 	return nil
@@ -92,7 +80,7 @@ func (b *Bulk) write(op Op, kind uint16, n int, encode func(out []byte, i int) [
 			if i == len(part)-1 {
 				ack = unix.NLM_F_ACK
 			}
-			b.queue(kind, flags|ack, func(out []byte) []byte { return encode(out, from+i) })
+			b.sock.Queue(kind, flags|ack, func(out []byte) []byte { return encode(out, from+i) })
 		}
 		b.collect(part)
 	}
@@ -101,10 +89,10 @@ func (b *Bulk) write(op Op, kind uint16, n int, encode func(out []byte, i int) [
 
 // collect sends the queued requests and stores their results. If answers are lost, all requests count as failed.
 func (b *Bulk) collect(results []error) {
-	first := b.seq - uint32(len(results)) + 1
-	err := b.exchange(func(m message) {
-		if i := m.seq - first; i < uint32(len(results)) && m.final() {
-			results[i] = m.err()
+	first := b.sock.Seq - uint32(len(results)) + 1
+	err := b.sock.Exchange(func(m nlmsg.Message) {
+		if i := m.Seq - first; i < uint32(len(results)) && m.Final() {
+			results[i] = m.Err()
 		}
 	})
 	if err != nil {

@@ -8,22 +8,16 @@ import (
 	"sync"
 	"sync/atomic"
 	"syscall"
-	"time"
 
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/internal/netns"
+	"github.com/cnikit/cnikit/internal/nlmsg"
 )
 
-const (
-	// timeout limits the wait for a reply; the kernel answers at once or never.
-	timeout = 30 * time.Second
-
-	// dumpTries is the number of attempts for an interrupted dump before its data is returned with
-	// ErrPartial.
-	dumpTries = 4
-)
+// dumpTries is the number of attempts for an interrupted dump before its data is returned with ErrPartial.
+const dumpTries = 4
 
 // Conn reads and writes the network configuration of one namespace. It is safe for concurrent use.
 // Methods with a link parameter use the link's index, or its name when the index is 0. After
@@ -98,7 +92,7 @@ func newHandle() (*netlink.Handle, error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := h.SetSocketTimeout(timeout); err != nil {
+	if err := h.SetSocketTimeout(nlmsg.Timeout); err != nil {
 		h.Close()
 		return nil, err
 	}

@@ -6,11 +6,11 @@ import (
 	"fmt"
 	"net/netip"
 	"sync"
-	"syscall"
 
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/internal/netns"
+	"github.com/cnikit/cnikit/internal/nlmsg"
 )
 
 // Subscribe is the function [Subscribe] without the events of b's own writes, which would make the writer read all entries again.
@@ -129,10 +129,10 @@ func (e *echoes) take(n Neighbor, gone bool) bool {
 const repeatSize = unix.SizeofNdMsg + unix.SizeofRtAttr + 8
 
 // own reports whether a message is the echo of an own write, or repeats another event.
-func (e *echoes) own(m syscall.NetlinkMessage) bool {
+func (e *echoes) own(m nlmsg.Message) bool {
 	var n Neighbor
-	gone := m.Header.Type == unix.RTM_DELNEIGH
-	if e == nil || !gone && m.Header.Type != unix.RTM_NEWNEIGH || !n.decode(m.Data) {
+	gone := m.Kind == unix.RTM_DELNEIGH
+	if e == nil || !gone && m.Kind != unix.RTM_NEWNEIGH || !n.decode(m.Data) {
 		return false
 	}
 	return n.Forwarding && len(m.Data) == repeatSize || e.take(n, gone)

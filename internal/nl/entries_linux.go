@@ -9,6 +9,8 @@ import (
 	"net/netip"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/internal/nlmsg"
 )
 
 // A Route is a route of a [Bulk]. Writes create unicast routes in the main table. A deletion matches the fields that are not zero.
@@ -70,18 +72,18 @@ func (b *Bulk) RouteFor(dst, src netip.Addr) (Route, error) {
 func (b *Bulk) getRoute(dst, src netip.Addr, flags uint32) (r Route, refused error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.queue(unix.RTM_GETROUTE, unix.NLM_F_ACK, func(out []byte) []byte {
+	b.sock.Queue(unix.RTM_GETROUTE, unix.NLM_F_ACK, func(out []byte) []byte {
 		out = append(out, addressFamily(dst), byte(dst.BitLen()), byte(src.BitLen()), 0, 0, 0, 0, 0)
 		out = binary.NativeEndian.AppendUint32(out, flags)
 		return putAddr(putAddr(out, unix.RTA_DST, dst), unix.RTA_SRC, src)
 	})
-	err := b.exchange(func(m message) {
+	err := b.sock.Exchange(func(m nlmsg.Message) {
 		switch {
-		case m.seq != b.seq:
-		case m.final():
-			refused = m.err()
+		case m.Seq != b.sock.Seq:
+		case m.Final():
+			refused = m.Err()
 		default:
-			r.decode(m.data)
+			r.decode(m.Data)
 		}
 	})
 	// These are the results of a missing route, and of the types unreachable, prohibit, blackhole and throw.
@@ -114,10 +116,10 @@ func (r *Route) encode(b []byte, op Op) []byte {
 	b = putInt(b, unix.RTA_OIF, r.Link)
 	b = putInt(b, unix.RTA_PRIORITY, r.Metric)
 	if r.MTU != 0 {
-		b = put(b, unix.RTA_METRICS, putInt(putInt(nil, unix.RTAX_LOCK, 1<<unix.RTAX_MTU), unix.RTAX_MTU, r.MTU))
+		b = nlmsg.Put(b, unix.RTA_METRICS, putInt(putInt(nil, unix.RTAX_LOCK, 1<<unix.RTAX_MTU), unix.RTAX_MTU, r.MTU))
 	}
 	if r.Dst.Addr().Is4() && r.Gateway.Is6() {
-		return put(b, unix.RTA_VIA, append(binary.NativeEndian.AppendUint16(nil, unix.AF_INET6), r.Gateway.AsSlice()...))
+		return nlmsg.Put(b, unix.RTA_VIA, append(binary.NativeEndian.AppendUint16(nil, unix.AF_INET6), r.Gateway.AsSlice()...))
 	}
 	return putAddr(b, unix.RTA_GATEWAY, r.Gateway)
 }
@@ -132,7 +134,7 @@ func (r *Route) decode(m []byte) bool {
 		dst = netip.IPv4Unspecified()
 	}
 	*r = Route{TOS: int(m[3]), Table: int(m[4]), Protocol: int(m[5]), Type: int(m[7]), OnLink: flags&unix.RTNH_F_ONLINK != 0}
-	for kind, value := range attributes(m[unix.SizeofRtMsg:]) {
+	for kind, value := range nlmsg.Attrs(m[unix.SizeofRtMsg:]).All() {
 		switch kind {
 		case unix.RTA_DST:
 			dst, _ = netip.AddrFromSlice(value)
@@ -153,7 +155,7 @@ func (r *Route) decode(m []byte) bool {
 		case unix.RTA_METRICS:
 			r.decodeMetrics(value)
 		case unix.RTA_MULTIPATH:
-			for _, hop := range attributes(value) { // struct rtnexthop begins with its length, as an attribute does
+			for _, hop := range nlmsg.Attrs(value).All() { // struct rtnexthop begins with its length, as an attribute does
 				r.Paths = append(r.Paths, int32At(hop, 0))
 			}
 		}
@@ -164,7 +166,7 @@ func (r *Route) decode(m []byte) bool {
 
 func (r *Route) decodeMetrics(metrics []byte) {
 	locked := false
-	for kind, value := range attributes(metrics) {
+	for kind, value := range nlmsg.Attrs(metrics).All() {
 		switch kind {
 		case unix.RTAX_MTU:
 			r.MTU = int32At(value, 0)
@@ -230,10 +232,10 @@ func (n *Neighbor) encode(b []byte) []byte {
 	}
 	b = binary.NativeEndian.AppendUint32(append(b, family, 0, 0, 0), uint32(n.Link))
 	b = append(binary.NativeEndian.AppendUint16(b, n.State), flags, 0)
-	b = put(b, unix.NDA_LLADDR, n.MAC[:])
+	b = nlmsg.Put(b, unix.NDA_LLADDR, n.MAC[:])
 	b = putAddr(b, unix.NDA_DST, n.IP)
 	if n.Port != 0 {
-		b = put(b, unix.NDA_PORT, []byte{byte(n.Port >> 8), byte(n.Port)})
+		b = nlmsg.Put(b, unix.NDA_PORT, []byte{byte(n.Port >> 8), byte(n.Port)})
 	}
 	return putInt(b, unix.NDA_VNI, n.VNI)
 }
@@ -244,7 +246,7 @@ func (n *Neighbor) decode(m []byte) bool {
 		return false
 	}
 	*n = Neighbor{Link: int32At(m, 4), State: binary.NativeEndian.Uint16(m[8:]), Forwarding: m[0] == unix.AF_BRIDGE}
-	for kind, value := range attributes(m[unix.SizeofNdMsg:]) {
+	for kind, value := range nlmsg.Attrs(m[unix.SizeofNdMsg:]).All() {
 		switch {
 		case kind == unix.NDA_DST:
 			n.IP, _ = netip.AddrFromSlice(value)
@@ -266,21 +268,14 @@ func addressFamily(a netip.Addr) byte {
 	return unix.AF_INET6
 }
 
-// put appends an attribute. putInt and putAddr omit a zero value.
-func put(b []byte, kind uint16, value []byte) []byte {
-	var padding [3]byte
-	b = binary.NativeEndian.AppendUint16(b, uint16(unix.SizeofRtAttr+len(value)))
-	b = append(binary.NativeEndian.AppendUint16(b, kind), value...)
-	return append(b, padding[:aligned(len(value))-len(value)]...)
-}
-
+// putInt appends an attribute. It omits a zero value, as putAddr does.
 func putInt(b []byte, kind uint16, n int) []byte {
 	if n == 0 {
 		return b
 	}
 	var value [4]byte
 	binary.NativeEndian.PutUint32(value[:], uint32(n))
-	return put(b, kind, value[:])
+	return nlmsg.Put(b, kind, value[:])
 }
 
 func putAddr(b []byte, kind uint16, a netip.Addr) []byte {
@@ -288,5 +283,5 @@ func putAddr(b []byte, kind uint16, a netip.Addr) []byte {
 		return b
 	}
 	value := a.As16()
-	return put(b, kind, value[16-a.BitLen()/8:])
+	return nlmsg.Put(b, kind, value[16-a.BitLen()/8:])
 }

@@ -24,7 +24,7 @@ func BeginUnsendable() error {
 	if err := s.open(); err != nil {
 		return err
 	}
-	_ = unix.SetsockoptInt(s.fd, unix.SOL_SOCKET, unix.SO_SNDBUF, 0) // the kernel's minimum
+	_ = unix.SetsockoptInt(s.sock.FD, unix.SOL_SOCKET, unix.SO_SNDBUF, 0) // the kernel's minimum
 	req := nlsys.NewNetlinkRequest(unix.NLMSG_NOOP, unix.NLM_F_ACK)
 	req.AddRawData(make([]byte, 1<<20))
 	end, err := s.begin(req)

@@ -8,6 +8,8 @@ import (
 	"github.com/vishvananda/netlink"
 	nlsys "github.com/vishvananda/netlink/nl"
 	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/internal/nlmsg"
 )
 
 // Link returns the link with this name, or an error that matches [ErrNotFound]. Its Statistics may be missing.
@@ -85,7 +87,7 @@ func briefLink(message []byte) (netlink.Link, error) {
 	header := nlsys.DeserializeIfInfomsg(message)
 	attrs := netlink.LinkAttrs{Index: int(header.Index), RawFlags: header.Flags}
 	var info []byte
-	for kind, value := range attributes(message[unix.SizeofIfInfomsg:]) {
+	for kind, value := range nlmsg.Attrs(message[unix.SizeofIfInfomsg:]).All() {
 		switch kind {
 		case unix.IFLA_IFNAME:
 			attrs.Name = unix.ByteSliceToString(value)
@@ -93,7 +95,7 @@ func briefLink(message []byte) (netlink.Link, error) {
 			attrs.Alias = unix.ByteSliceToString(value)
 		case unix.IFLA_ADDRESS:
 			if slices.ContainsFunc(value, func(b byte) bool { return b != 0 }) { // a bridge has zero after its last port
-				attrs.HardwareAddr = value
+				attrs.HardwareAddr = []byte(value)
 			}
 		case unix.IFLA_MTU:
 			attrs.MTU = int32At(value, 0)
@@ -154,7 +156,7 @@ func (c *Conn) getLink(index int, attrs ...*nlsys.RtAttr) (answers [][]byte, err
 // attribute returns the value at a path of nested attributes, or nil.
 func attribute(data []byte, path ...uint16) []byte {
 	for _, kind := range path {
-		data = attr(data, 0, kind)
+		data = nlmsg.Attrs(data).Get(kind)
 	}
 	return data
 }

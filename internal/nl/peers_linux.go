@@ -90,7 +90,7 @@ func (c *Conn) PortIndexes(bridge string) ([]int, error) {
 	err := c.exchange(func() error {
 		c.raw.mu.Lock()
 		defer c.raw.mu.Unlock()
-		if _, _, errno := unix.Syscall(unix.SYS_IOCTL, uintptr(c.raw.fd), unix.SIOCDEVPRIVATE, uintptr(unsafe.Pointer(&request))); errno != 0 {
+		if _, _, errno := unix.Syscall(unix.SYS_IOCTL, uintptr(c.raw.sock.FD), unix.SIOCDEVPRIVATE, uintptr(unsafe.Pointer(&request))); errno != 0 {
 			return errno
 		}
 		return nil

@@ -8,12 +8,12 @@ import (
 	"os"
 	"sync"
 	"sync/atomic"
-	"syscall"
 	"time"
 
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/internal/netns"
+	"github.com/cnikit/cnikit/internal/nlmsg"
 )
 
 const (
@@ -209,12 +209,8 @@ func (s *Subscription) datagram(fd int) ([]Event, error) {
 	if flags&unix.MSG_TRUNC != 0 {
 		return []Event{{Kind: Overflow}}, nil
 	}
-	messages, err := syscall.ParseNetlinkMessage(s.buf[:n])
-	if err != nil {
-		return []Event{{Kind: Overflow}}, nil
-	}
 	var events []Event
-	for _, m := range messages {
+	for m := range nlmsg.Messages(s.buf[:n]) {
 		if event, ok := parseEvent(m); ok && !s.echoes.own(m) {
 			events = append(events, event)
 		}
@@ -223,25 +219,25 @@ func (s *Subscription) datagram(fd int) ([]Event, error) {
 }
 
 // parseEvent decodes the parts of a notification that an Event contains.
-func parseEvent(m syscall.NetlinkMessage) (Event, bool) {
-	switch m.Header.Type {
+func parseEvent(m nlmsg.Message) (Event, bool) {
+	switch m.Kind {
 	case unix.RTM_NEWLINK, unix.RTM_DELLINK: // struct ifinfomsg
-		return Event{Kind: LinkEvent, Link: int32At(m.Data, 4), Gone: m.Header.Type == unix.RTM_DELLINK}, true
+		return Event{Kind: LinkEvent, Link: int32At(m.Data, 4), Gone: m.Kind == unix.RTM_DELLINK}, true
 	case unix.RTM_NEWADDR, unix.RTM_DELADDR: // struct ifaddrmsg
-		return Event{Kind: AddrEvent, Link: int32At(m.Data, 4), Gone: m.Header.Type == unix.RTM_DELADDR}, true
+		return Event{Kind: AddrEvent, Link: int32At(m.Data, 4), Gone: m.Kind == unix.RTM_DELADDR}, true
 	case unix.RTM_NEWNEIGH, unix.RTM_DELNEIGH: // struct ndmsg
-		return Event{Kind: NeighEvent, Link: int32At(m.Data, 4), Gone: m.Header.Type == unix.RTM_DELNEIGH}, true
+		return Event{Kind: NeighEvent, Link: int32At(m.Data, 4), Gone: m.Kind == unix.RTM_DELNEIGH}, true
 	case unix.RTM_NEWROUTE, unix.RTM_DELROUTE:
 		var r Route
 		r.decode(m.Data)
 		return Event{
-			Kind: RouteEvent, Link: r.Link, Dst: r.Dst, Protocol: r.Protocol, OtherTable: r.Table != unix.RT_TABLE_MAIN, Gone: m.Header.Type == unix.RTM_DELROUTE,
+			Kind: RouteEvent, Link: r.Link, Dst: r.Dst, Protocol: r.Protocol, OtherTable: r.Table != unix.RT_TABLE_MAIN, Gone: m.Kind == unix.RTM_DELROUTE,
 		}, true
 	case unix.RTM_NEWRULE, unix.RTM_DELRULE:
-		return Event{Kind: RuleEvent, Gone: m.Header.Type == unix.RTM_DELRULE}, true
+		return Event{Kind: RuleEvent, Gone: m.Kind == unix.RTM_DELRULE}, true
 	case unix.RTM_NEWNETCONF, unix.RTM_DELNETCONF: // struct netconfmsg: one byte, padded
 		link := attrInt32(m.Data, unix.NLMSG_ALIGNTO, netconfIfindex)
-		return Event{Kind: NetconfEvent, Link: link, Gone: m.Header.Type == unix.RTM_DELNETCONF}, true
+		return Event{Kind: NetconfEvent, Link: link, Gone: m.Kind == unix.RTM_DELNETCONF}, true
 	}
 	return Event{}, false
 }
@@ -261,10 +257,5 @@ func attrInt32(data []byte, header int, kind uint16) int {
 
 // attr returns an attribute after a header, or nil.
 func attr(data []byte, header int, kind uint16) []byte {
-	for k, value := range attributes(data[min(header, len(data)):]) {
-		if k == kind {
-			return value
-		}
-	}
-	return nil
+	return nlmsg.Attrs(data[min(header, len(data)):]).Get(kind)
 }

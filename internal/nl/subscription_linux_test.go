@@ -7,7 +7,6 @@ import (
 	"net/netip"
 	"os"
 	"slices"
-	"syscall"
 	"testing"
 	"time"
 
@@ -16,6 +15,7 @@ import (
 	"github.com/vishvananda/netlink"
 
 	"github.com/cnikit/cnikit/internal/nl"
+	"github.com/cnikit/cnikit/internal/nlmsg"
 	"github.com/cnikit/cnikit/internal/testenv"
 )
 
@@ -266,7 +266,7 @@ func TestParseEventToleratesGarbage(t *testing.T) {
 			for i := range data {
 				data[i] = 0xff
 			}
-			m := syscall.NetlinkMessage{Header: syscall.NlMsghdr{Type: kind}, Data: data}
+			m := nlmsg.Message{Kind: kind, Data: data}
 			assert.NotPanics(t, func() { nl.ParseEvent(m) }, fmt.Sprint(kind, size))
 		}
 	}

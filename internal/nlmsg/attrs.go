@@ -1,0 +1,84 @@
+// Package nlmsg frames the messages and attributes of netlink, and exchanges them with the kernel. Packages nl, nft and
+// conntrack give them their meaning.
+//
+// The sockets of netlink libraries allocate a buffer for each answer and wake the thread of Go's poller, which together
+// cost more than most requests. A [Socket] blocks, and answers are decoded in its one buffer.
+package nlmsg
+
+import (
+	"bytes"
+	"encoding/binary"
+	"iter"
+	"slices"
+)
+
+// These are constants of linux/netlink.h.
+const (
+	attrHeader   = 4
+	nested       = 1 << 15
+	netByteOrder = 1 << 14
+)
+
+// Attrs is a list of attributes, or the value of one.
+type Attrs []byte
+
+// All yields the kinds and values of the attributes, up to a malformed one.
+func (a Attrs) All() iter.Seq2[uint16, Attrs] {
+	return func(yield func(uint16, Attrs) bool) {
+		for b := a; len(b) >= attrHeader; {
+			length := int(binary.NativeEndian.Uint16(b))
+			if length < attrHeader || length > len(b) {
+				return
+			}
+			if !yield(binary.NativeEndian.Uint16(b[2:])&^(nested|netByteOrder), b[attrHeader:length:length]) {
+				return
+			}
+			b = b[min(aligned(length), len(b)):]
+		}
+	}
+}
+
+// Get returns the value of the first attribute of a kind, or nil.
+func (a Attrs) Get(kind uint16) Attrs {
+	for k, value := range a.All() {
+		if k == kind {
+			return value
+		}
+	}
+	return nil
+}
+
+// Text returns a value as a string, without the zeros at its end.
+func (a Attrs) Text() string { return string(bytes.TrimRight(a, "\x00")) }
+
+// Number returns a value of four bytes in network byte order, as netfilter has them; 0 for another length.
+func (a Attrs) Number() uint32 {
+	if len(a) != 4 {
+		return 0
+	}
+	return binary.BigEndian.Uint32(a)
+}
+
+// Put appends an attribute, whose value has less than 64 kB.
+func Put(b []byte, kind uint16, value []byte) []byte {
+	var padding [3]byte
+	b = slices.Grow(b, attrHeader+aligned(len(value)))
+	b = binary.NativeEndian.AppendUint16(b, uint16(attrHeader+len(value)))
+	b = binary.NativeEndian.AppendUint16(b, kind)
+	b = append(b, value...)
+	return append(b, padding[:aligned(len(value))-len(value)]...)
+}
+
+// Bytes returns an attribute.
+func Bytes(kind uint16, value []byte) []byte { return Put(nil, kind, value) }
+
+// Text returns an attribute for [Attrs.Text].
+func Text(kind uint16, value string) []byte { return Bytes(kind, append([]byte(value), 0)) }
+
+// Number returns an attribute for [Attrs.Number].
+func Number(kind uint16, n uint32) []byte { return Bytes(kind, binary.BigEndian.AppendUint32(nil, n)) }
+
+// Nest returns an attribute that contains others.
+func Nest(kind uint16, attrs ...[]byte) []byte { return Bytes(kind|nested, slices.Concat(attrs...)) }
+
+func aligned(n int) int { return (n + 3) &^ 3 }
