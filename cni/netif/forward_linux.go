@@ -8,7 +8,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/cnikit/cnikit/internal/nft"
+	"github.com/cnikit/cnikit/internal/firewall"
 	"github.com/cnikit/cnikit/internal/nl"
 )
 
@@ -139,5 +139,5 @@ func (n *Namespace) exits() ([]string, error) {
 // iptables-legacy from the kernel, without running a program. A rule that it cannot evaluate is
 // assumed to let the packet pass, and so is a table of iptables-legacy above 8 MB.
 func (n *Namespace) DroppedBy(f Flow) (string, error) {
-	return nft.Drops(n.ns, nft.Packet{In: f.In, Out: f.Out, Src: f.Src, Dst: f.Dst})
+	return firewall.Drops(n.ns, firewall.Packet{In: f.In, Out: f.Out, Src: f.Src, Dst: f.Dst})
 }

@@ -55,7 +55,7 @@ func (n *node) rules(t *testing.T) int {
 		}))
 	}
 	for _, o := range objects {
-		if o.Kind == nft.Element || strings.HasPrefix(o.Name, "CNI-DN-") || o.Kind == nft.Rule && o.Table != "cnikit_hostports" && (o.Name == "hostports" || o.Name == "CNI-HOSTPORT-DNAT") {
+		if o.Kind == nft.KindElement || strings.HasPrefix(o.Name, "CNI-DN-") || o.Kind == nft.KindRule && o.Table != "cnikit_hostports" && (o.Name == "hostports" || o.Name == "CNI-HOSTPORT-DNAT") {
 			count++
 		}
 	}

@@ -12,6 +12,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/internal/conntrack"
 	"github.com/cnikit/cnikit/internal/nft"
 )
 
@@ -68,7 +69,7 @@ func TestPortLeadsToTheInterfaceWithTheDefaultRoute(t *testing.T) {
 			}
 			_, err = n.world.ask("tcp", "192.0.2.1:8080")
 			require.NoError(t, err)
-			flows := n.flows(t, func(f nft.Flow) bool { return f.Orig.Dst.Port() == 8080 })
+			flows := n.flows(t, func(f conntrack.Flow) bool { return f.Orig.Dst.Port() == 8080 })
 			require.Len(t, flows, 1)
 			require.Equal(t, "10.1.0.5:80", flows[0].To.String())
 			n.must(t, cni.CommandCheck, &second, mapped("8080:80"), map[string]any{"name": "eth1"})
@@ -76,9 +77,9 @@ func TestPortLeadsToTheInterfaceWithTheDefaultRoute(t *testing.T) {
 	}
 }
 
-func (n *node) flows(t *testing.T, wanted func(nft.Flow) bool) (found []nft.Flow) {
+func (n *node) flows(t *testing.T, wanted func(conntrack.Flow) bool) (found []conntrack.Flow) {
 	t.Helper()
-	require.NoError(t, nft.Forget(n.ns, func(f nft.Flow) bool {
+	require.NoError(t, conntrack.Forget(n.ns, func(f conntrack.Flow) bool {
 		if wanted(f) {
 			found = append(found, f)
 		}
@@ -115,7 +116,7 @@ func TestFlowsThatAreOlderThanTheMapping(t *testing.T) {
 	}))
 	n.must(t, cni.CommandAdd, a, mapped("5060:80/udp", "5060:80"))
 	var left []string
-	for _, f := range n.flows(t, func(f nft.Flow) bool { return f.Orig.Dst.Port() == 5060 }) {
+	for _, f := range n.flows(t, func(f conntrack.Flow) bool { return f.Orig.Dst.Port() == 5060 }) {
 		if f.Protocol == unix.IPPROTO_TCP {
 			left = append(left, "tcp")
 		} else {
@@ -156,7 +157,7 @@ func TestLoopbackIsOpenOnlyWithItsGuard(t *testing.T) {
 	step(cni.CommandDel, a, "1") // the note is lost, so the setting may be another program's
 	objects, err := nft.Objects(n.ns)
 	require.NoError(t, err)
-	require.Contains(t, objects, nft.Object{Kind: nft.Chain, Family: "inet", Table: "cnikit_hostports", Name: "input"})
+	require.Contains(t, objects, nft.Object{Kind: nft.KindChain, Family: "inet", Table: "cnikit_hostports", Name: "input"})
 	step(cni.CommandAdd, a, "1")
 	step(cni.CommandDel, a, "1")
 }

@@ -24,8 +24,8 @@ import (
 	"github.com/cnikit/cnikit/cni/portmap"
 	"github.com/cnikit/cnikit/cni/ptp"
 	"github.com/cnikit/cnikit/cni/rules"
+	"github.com/cnikit/cnikit/internal/conntrack"
 	"github.com/cnikit/cnikit/internal/netns"
-	"github.com/cnikit/cnikit/internal/nft"
 	"github.com/cnikit/cnikit/internal/testenv"
 	"github.com/cnikit/cnikit/ipam/plugin"
 	"github.com/cnikit/cnikit/reconcile"
@@ -230,7 +230,7 @@ func (s *space) answers(want string, from int, to string) {
 // tracked returns the number of connections from and to the first container.
 func (n *node) tracked() (count int) {
 	first := netip.MustParseAddr("10.1.0.2")
-	require.NoError(n.t, nft.Forget(n.NS, func(f nft.Flow) bool {
+	require.NoError(n.t, conntrack.Forget(n.NS, func(f conntrack.Flow) bool {
 		if f.From == first || f.To.Addr() == first {
 			count++
 		}

@@ -123,7 +123,7 @@ func (p *PortMap) mappings(claims []element) (all []element) {
 		}
 		for _, part := range parts {
 			key, end := part.keys()
-			all = append(all, element{set: sets.ranges, Member: nft.Member{
+			all = append(all, element{set: sets.ranges, Element: nft.Element{
 				Key: append(key, service...), End: append(end, service...), Data: m.Data, Comment: m.Comment,
 			}})
 		}

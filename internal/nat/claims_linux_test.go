@@ -7,13 +7,12 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/google/nftables"
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 )
 
 func unopenedPortMap() *PortMap {
-	p := &PortMap{table: &table{Table: &nftables.Table{}}}
+	p := &PortMap{table: newTable()}
 	p.layOut()
 	return p
 }

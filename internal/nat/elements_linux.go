@@ -2,27 +2,20 @@ package nat
 
 import (
 	"bytes"
-	"errors"
 	"fmt"
 	"slices"
 	"strings"
 
-	"github.com/google/nftables"
-
 	"github.com/cnikit/cnikit/internal/nft"
 )
 
-// most is the maximum number of elements in a transaction, and in one of its messages: a socket takes 200 kB, an attribute 64
-// kB.
-const (
-	most    = 500
-	message = 100
-)
+// most is the maximum number of elements in a transaction: in a user namespace a socket takes only some 400 kB.
+const most = 500
 
 // An element belongs to an attachment. It replaces elements of others that match the same packets.
 type element struct {
 	set *set
-	nft.Member
+	nft.Element
 
 	// probe is a key that all of these elements match, if it exists. The cost of finding them then does not depend on the size
 	// of the set.
@@ -52,7 +45,8 @@ func (e element) slot() slot { return slot{e.set, string(e.Key[e.set.ranged:])} 
 // overlaps reports whether a packet could match both elements of a set.
 func (e element) overlaps(o element) bool {
 	at := 0
-	for _, size := range e.set.parts {
+	for _, f := range e.set.fields {
+		size := f.Size()
 		if bytes.Compare(e.Key[at:at+size], o.End[at:at+size]) > 0 || bytes.Compare(o.Key[at:at+size], e.End[at:at+size]) > 0 {
 			return false
 		}
@@ -145,11 +139,11 @@ func (t *table) compare(elements []element) (missing, inTheWay []element, err er
 	listed := map[*set]bool{}
 	var there []element
 	for _, e := range elements {
-		var members []nft.Member
+		var members []nft.Element
 		if e.probe != nil {
-			members, err = t.reader.Find(e.set.Name, e.probe)
+			members, err = t.conn.Find(e.set.Name, e.probe)
 		} else if !listed[e.set] {
-			members, err = t.reader.Members(e.set.Name)
+			members, err = t.conn.Elements(e.set.Name)
 			listed[e.set] = true
 		}
 		if err != nil {
@@ -171,7 +165,7 @@ func anySet(*set) bool { return true }
 func (t *table) list(wanted func(*set) bool) (all []element, err error) {
 	for _, s := range t.sets {
 		if wanted(s) {
-			members, err := t.reader.Members(s.Name)
+			members, err := t.conn.Elements(s.Name)
 			if err != nil {
 				return nil, err
 			}
@@ -181,11 +175,11 @@ func (t *table) list(wanted func(*set) bool) (all []element, err error) {
 	return all, nil
 }
 
-func of(s *set, members []nft.Member) []element {
+func of(s *set, members []nft.Element) []element {
 	elements := make([]element, len(members))
 	for i, m := range members {
 		m.Comment = quotable(m.Comment) // earlier releases kept quotes
-		elements[i] = element{set: s, Member: m}
+		elements[i] = element{set: s, Element: m}
 	}
 	return elements
 }
@@ -208,21 +202,22 @@ func (t *table) check(elements []element) error {
 		return err
 	}
 	return fmt.Errorf("nftables: table %s has lost %d elements of %s, the first in set %s; restart the container to get them back",
-		t.Name, len(missing), missing[0].Comment, missing[0].set.Name)
+		t.conn.Name, len(missing), missing[0].Comment, missing[0].set.Name)
 }
 
 // converge calls plan, which reads the table, then deletes and adds the elements that it returns. It repeats both if another process
 // has changed one of them first.
 func (t *table) converge(plan func() (out, in []element, err error)) error {
-	return t.retry(func() error {
+	return retry(func() error {
 		out, in, err := plan()
 		t.removed = append(t.removed, out...)
 		for err == nil && len(out)+len(in) > 0 {
 			outs := min(len(out), most)
 			ins := min(len(in), most-outs) // the others may conflict with the next deletions
-			if err = errors.Join(each(out[:outs], t.conn.SetDeleteElements), each(in[:ins], t.conn.SetAddElements)); err == nil {
-				err = t.flush()
-			}
+			b := t.conn.Batch()
+			each(out[:outs], b.DeleteElements)
+			each(in[:ins], b.AddElements)
+			err = b.Commit()
 			out, in = out[outs:], in[ins:]
 		}
 		return err
@@ -230,21 +225,15 @@ func (t *table) converge(plan func() (out, in []element, err error)) error {
 }
 
 // each queues a change of elements.
-func each(elements []element, queue func(*nftables.Set, []nftables.SetElement) error) error {
-	bySet := map[*set][]nftables.SetElement{}
+func each(elements []element, queue func(set string, _ ...nft.Element)) {
+	bySet := map[string][]nft.Element{}
 	for _, e := range elements {
-		next := nftables.SetElement{Key: e.Key, Val: e.Data, Comment: e.Comment}
-		if e.set.Interval {
-			next.KeyEnd = e.End
+		if !e.set.Type.Ranges {
+			e.End = nil
 		}
-		bySet[e.set] = append(bySet[e.set], next)
+		bySet[e.set.Name] = append(bySet[e.set.Name], e.Element)
 	}
-	for s, all := range bySet {
-		for part := range slices.Chunk(all, message) {
-			if err := queue(s.Set, part); err != nil {
-				return err
-			}
-		}
+	for name, all := range bySet {
+		queue(name, all...)
 	}
-	return nil
 }

@@ -9,12 +9,12 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/cnikit/cnikit/internal/nft"
+	"github.com/cnikit/cnikit/internal/conntrack"
 )
 
-// forget is [nft.Forget], but a kernel without ctnetlink is not an error: its entries time out.
-func forget(unwanted func(nft.Flow) bool) error {
-	if err := nft.Forget(nil, unwanted); !errors.Is(err, errors.ErrUnsupported) {
+// forget is [conntrack.Forget], but a kernel without ctnetlink is not an error: its entries time out.
+func forget(unwanted func(conntrack.Flow) bool) error {
+	if err := conntrack.Forget(nil, unwanted); !errors.Is(err, errors.ErrUnsupported) {
 		return err
 	}
 	return nil
@@ -26,7 +26,7 @@ func ForgetContainer(addrs ...netip.Addr) error {
 	if len(addrs) == 0 {
 		return nil
 	}
-	return forget(func(f nft.Flow) bool {
+	return forget(func(f conntrack.Flow) bool {
 		return slices.Contains(addrs, f.Orig.Src.Addr()) || slices.Contains(addrs, f.Reply.Src.Addr())
 	})
 }
@@ -118,7 +118,7 @@ func (p *PortMap) forgetMoved() error {
 			return (end.Addr().IsLoopback() || local[end.Addr()]) && m.at.contains(end.Addr()) && concerns(m)
 		})
 	}
-	return forget(func(f nft.Flow) bool {
+	return forget(func(f conntrack.Flow) bool {
 		udp := f.Protocol == unix.IPPROTO_UDP
 		// A working connection of TCP or SCTP stays with its server as long as that has the mapping.
 		arriving := func(m move) bool { return udp || !f.Replied || m.removed && f.Reply.Src.Addr() == m.container }

@@ -5,18 +5,13 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/google/nftables"
-	"golang.org/x/sys/unix"
+	"github.com/cnikit/cnikit/internal/nft"
 )
 
 // A port answers at 127.0.0.1 only if the interface to its container has route_localnet switched on. The rules of [PortMap] then keep
 // others away from the node's loopback addresses. The set "opened" notes the interfaces on which this module has switched it on.
 
-func interfaceKey(name string) []byte {
-	key := make([]byte, unix.IFNAMSIZ)
-	copy(key, name)
-	return key
-}
+const openedSet = "opened"
 
 // Guard writes missing rules, unless the reference plugin is responsible for route_localnet.
 func (p *PortMap) Guard() error {
@@ -28,25 +23,27 @@ func (p *PortMap) Guard() error {
 
 // NoteOpened notes an interface before its route_localnet is switched on. The table must exist.
 func (p *PortMap) NoteOpened(link string) error {
-	return p.change(func(c *nftables.Conn) error {
-		return c.SetAddElements(p.opened, []nftables.SetElement{{Key: interfaceKey(link)}})
+	return p.change(func(b *nft.Batch) error {
+		b.AddElements(openedSet, nft.Element{Key: nft.LinkName(link)})
+		return nil
 	})
 }
 
 // NoteClosed is the reverse of NoteOpened.
 func (p *PortMap) NoteClosed(link string) error {
-	return p.change(func(c *nftables.Conn) error {
-		there, err := p.reader.Find(p.opened.Name, interfaceKey(link))
+	return p.change(func(b *nft.Batch) error {
+		there, err := p.conn.Find(openedSet, nft.LinkName(link))
 		if len(there) == 0 {
 			return err
 		}
-		return c.SetDeleteElements(p.opened, []nftables.SetElement{{Key: interfaceKey(link)}})
+		b.DeleteElements(openedSet, nft.Element{Key: nft.LinkName(link)})
+		return nil
 	})
 }
 
 // Opened returns the noted interfaces, and whether any mapping is for 127.0.0.1.
 func (p *PortMap) Opened() (links []string, needed bool, err error) {
-	members, err := p.reader.Members(p.opened.Name)
+	members, err := p.conn.Elements(openedSet)
 	if len(members) == 0 {
 		return nil, false, err
 	}

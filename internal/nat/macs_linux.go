@@ -7,9 +7,6 @@ import (
 	"net"
 	"slices"
 
-	"github.com/google/nftables"
-	"github.com/google/nftables/binaryutil"
-	"github.com/google/nftables/expr"
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/internal/nft"
@@ -20,22 +17,14 @@ type SourceMACs struct{ *table }
 
 // OpenSourceMACs opens the nftables table, "cnikit_macs" of the family bridge.
 func OpenSourceMACs() (*SourceMACs, error) {
-	t, err := open(nftables.TableFamilyBridge, MACsTable)
+	t, err := open(unix.NFPROTO_BRIDGE, MACsTable)
 	if err != nil {
 		return nil, err
 	}
 	t.needs = "the family bridge of nf_tables"
-	ports := t.set("ports", false, nftables.TypeIFName)
-	ports.KeyByteOrder = binaryutil.NativeEndian // else nft(8) prints empty names, and refuses to read them
-	sources := t.set("sources", false, nftables.TypeIFName, nftables.TypeEtherAddr)
-	port := field{unix.IFNAMSIZ, func(register uint32) expr.Any { return &expr.Meta{Key: expr.MetaKeyIIFNAME, Register: register} }}
-	source := field{6, func(register uint32) expr.Any {
-		return &expr.Payload{DestRegister: register, Base: expr.PayloadBaseLLHeader, Offset: 6, Len: 6}
-	}}
-	foreign := in(sources.Set, port, source)
-	foreign[len(foreign)-1].(*expr.Lookup).Invert = true
-	t.hook("prerouting", nftables.ChainTypeFilter, nftables.ChainHookPrerouting, nftables.ChainPriorityRaw).
-		rule("drop foreign sources", in(ports.Set, port), foreign, decide(expr.VerdictDrop))
+	ports, sources := t.set("ports", false, nft.InLink), t.set("sources", false, nft.InLink, nft.SourceMAC)
+	t.chain("prerouting", nft.Filter(nft.Prerouting, priorityRaw)).rule("drop foreign sources",
+		nft.In(ports.Name, nft.InLink), nft.NotIn(sources.Name, nft.InLink, nft.SourceMAC), nft.Drop())
 	return &SourceMACs{t}, nil
 }
 
@@ -43,7 +32,7 @@ func OpenSourceMACs() (*SourceMACs, error) {
 func (m *SourceMACs) Add(o Owner, port string, mac [6]byte) error {
 	m.added = m.elements(o, port, mac)
 	name, source := m.added[0], m.added[1]
-	earlier, err := m.reader.Find(name.set.Name, name.Key)
+	earlier, err := m.conn.Find(name.set.Name, name.Key)
 	if err == nil && len(earlier) > 0 {
 		err = m.remove(func(e element) bool {
 			return e.set == source.set && bytes.HasPrefix(e.Key, name.Key) && !e.equal(source)
@@ -66,7 +55,7 @@ func (m *SourceMACs) Check(o Owner, port string, mac [6]byte) error {
 	source := wanted[1]
 	all, _ := m.list(func(s *set) bool { return s == source.set }) // only improves the error
 	if at := slices.IndexFunc(all, o.owns); at >= 0 && !slices.ContainsFunc(all, source.equal) {
-		return fmt.Errorf("nftables: table %s: %w, %s", m.Name, ErrOtherMAC, net.HardwareAddr(all[at].Key[unix.IFNAMSIZ:][:len(mac)]))
+		return fmt.Errorf("nftables: table %s: %w, %s", m.conn.Name, ErrOtherMAC, net.HardwareAddr(all[at].Key[unix.IFNAMSIZ:][:len(mac)]))
 	}
 	return err
 }
@@ -78,10 +67,10 @@ func (m *SourceMACs) Delete(o Owner) error { return errors.Join(m.table.Delete(o
 func (m *SourceMACs) DeleteOwn(o Owner) error { return m.table.Delete(o) }
 
 func (m *SourceMACs) elements(o Owner, port string, mac [6]byte) []element {
-	name := interfaceKey(port)
+	name := nft.LinkName(port)
 	elements := make([]element, len(m.sets))
 	for i, key := range [][]byte{name, slices.Concat(name, mac[:], []byte{0, 0})} { // padded to registers
-		elements[i] = element{set: m.sets[i], Member: nft.Member{Key: key, End: key, Comment: o.comment()}, probe: key}
+		elements[i] = element{set: m.sets[i], Element: nft.Element{Key: key, End: key, Comment: o.comment()}, probe: key}
 	}
 	return elements
 }

@@ -5,10 +5,9 @@ import (
 	"net/netip"
 	"slices"
 
-	"github.com/google/nftables"
-	"github.com/google/nftables/expr"
 	"golang.org/x/sys/unix"
 
+	"github.com/cnikit/cnikit/internal/conntrack"
 	"github.com/cnikit/cnikit/internal/nft"
 )
 
@@ -20,7 +19,7 @@ type Masquerade struct{ *table }
 // opening them.
 func Missing(tables ...string) map[string]bool {
 	missing := map[string]bool{}
-	r, err := nft.ReadTable(nil, unix.NFPROTO_INET, "")
+	r, err := nft.Open(nil, unix.NFPROTO_INET, "")
 	if err != nil {
 		return missing
 	}
@@ -48,7 +47,7 @@ func OpenMasquerade(name string) (*Masquerade, error) {
 	if name == "" {
 		name = MasqueradeTable
 	}
-	t, err := open(nftables.TableFamilyINet, name)
+	t, err := open(unix.NFPROTO_INET, name)
 	if err != nil {
 		return nil, err
 	}
@@ -96,7 +95,7 @@ func (m *Masquerade) Change(lock func() (unlock func(), err error), changes func
 	for _, e := range m.added {
 		added[e.source()] = true
 	}
-	return forget(func(f nft.Flow) bool { return !f.Replied && added[f.From] && f.Reply.Dst == f.Orig.Src })
+	return forget(func(f conntrack.Flow) bool { return !f.Replied && added[f.From] && f.Reply.Dst == f.Orig.Src })
 }
 
 // Check returns an error when a part of the result of [Masquerade.Add] is missing.
@@ -115,23 +114,19 @@ func (m *Masquerade) DeleteOwn(o Owner) error { return m.table.Delete(o) }
 
 // masquerade adds the sets and rules.
 func (t *table) masquerade() {
-	post := t.hook("postrouting", nftables.ChainTypeNAT, nftables.ChainHookPostrouting, nftables.ChainPriorityNATSource)
+	post := t.chain("postrouting", nft.NAT(nft.Postrouting, prioritySNAT))
 	for _, f := range families() {
-		exempt := &nftables.Set{Table: t.Table, Name: "exempt" + f.name, KeyType: f.address, Interval: true}
+		exempt, multicast := "exempt"+f.name, nft.Set{Type: nft.SetType{Ranges: true}.Of(f.dest)}
+		for _, e := range (Member{Exempt, RangeOf(f.multicast)}).elements() {
+			multicast.Keys = append(multicast.Keys, nft.Key{Bytes: string(e.Key), Behind: e.Behind})
+		}
+		t.common[exempt] = multicast
 		// An element has an address and its network. The network contains the address, so that one set serves both look-ups.
-		sources := t.set("sources"+f.name, true, f.address, f.address)
-		t.common = append(t.common, fixed{exempt, f.intervals(f.multicast)})
-		post.rule("keep it within a network", f.only(), in(sources.Set, f.source, f.dest), decide(expr.VerdictReturn))
-		post.masquerade(f, in(sources.Set, f.source, f.source), exempt)
+		sources := t.set("sources"+f.name, true, f.source, f.dest).Name
+		post.rule("keep it within a network", f.only(), nft.In(sources, f.source, f.dest), nft.Return())
+		post.rule("keep the source of packets to set "+exempt, f.only(), nft.In(exempt, f.dest), nft.Return())
+		post.rule("masquerade the rest", f.only(), nft.In(sources, f.source, f.source), nft.Masquerade())
 	}
-}
-
-// masquerade adds rules for packets from some sources, except to destinations in some sets.
-func (c *chain) masquerade(f family, sources []expr.Any, exempt ...*nftables.Set) {
-	for _, set := range exempt {
-		c.rule("keep the source of packets to set "+set.Name, f.only(), in(set, f.dest), decide(expr.VerdictReturn))
-	}
-	c.rule("masquerade the rest", f.only(), sources, &expr.Masq{})
 }
 
 // sources returns the elements of an attachment.
@@ -141,9 +136,9 @@ func (t *table) sources(o Owner, addresses []netip.Prefix) []element {
 		address := a.Addr().AsSlice()
 		first, last := bounds(a)
 		elements = append(elements, element{
-			set:    t.sets[familyOf(a.Addr())],
-			Member: nft.Member{Key: slices.Concat(address, first), End: slices.Concat(address, last), Comment: o.comment()},
-			probe:  slices.Concat(address, address),
+			set:     t.sets[familyOf(a.Addr())],
+			Element: nft.Element{Key: slices.Concat(address, first), End: slices.Concat(address, last), Comment: o.comment()},
+			probe:   slices.Concat(address, address),
 		})
 	}
 	return elements

@@ -16,7 +16,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/google/nftables"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	"github.com/vishvananda/netlink"
@@ -233,12 +232,12 @@ func TestMasqueradeKeepsMulticast(t *testing.T) {
 // elements returns the elements of the node's sets, by attachment.
 func (s site) elements(t *testing.T) map[string]int {
 	t.Helper()
-	r, err := nft.ReadTable(s.node.NS, unix.NFPROTO_INET, "cnikit_masquerade")
+	r, err := nft.Open(s.node.NS, unix.NFPROTO_INET, "cnikit_masquerade")
 	require.NoError(t, err)
 	defer r.Close()
 	all := map[string]int{}
 	for _, set := range []string{"sources4", "sources6"} {
-		members, err := r.Members(set)
+		members, err := r.Elements(set)
 		require.NoError(t, err)
 		for _, m := range members {
 			all[m.Comment]++
@@ -289,20 +288,14 @@ func TestMasqueradeByOwner(t *testing.T) {
 
 func TestMasqueradeIsChecked(t *testing.T) {
 	testenv.NetAdmin(t)
-	for name, damage := range map[string]func(c *nftables.Conn, table *nftables.Table){
-		"table": func(c *nftables.Conn, table *nftables.Table) { c.DelTable(table) },
-		"chain": func(c *nftables.Conn, table *nftables.Table) {
-			c.DelChain(&nftables.Chain{Table: table, Name: "postrouting"})
-		},
-		"rules": func(c *nftables.Conn, table *nftables.Table) { c.FlushTable(table) },
-		"rule": func(c *nftables.Conn, table *nftables.Table) {
-			rules, err := c.GetRules(table, &nftables.Chain{Table: table, Name: "postrouting"})
-			require.NoError(t, err)
-			require.NoError(t, c.DelRule(rules[2]))
-		},
-		"elements": func(c *nftables.Conn, table *nftables.Table) {
-			c.FlushSet(&nftables.Set{Table: table, Name: "sources6"})
-		},
+	const table = " inet cnikit_masquerade "
+	for name, damage := range map[string]string{
+		"table":    "delete table" + table,
+		"chain":    "delete chain" + table + "postrouting",
+		"rules":    "flush table" + table,
+		"rule":     "delete rule" + table + "postrouting handle RULE",
+		"verdict":  "replace rule" + table + `postrouting handle RULE accept comment "masquerade the rest"`,
+		"elements": "flush set" + table + "sources6",
 	} {
 		t.Run(name, func(t *testing.T) {
 			s := site{node: newSpace(t)}
@@ -312,10 +305,13 @@ func TestMasqueradeIsChecked(t *testing.T) {
 			require.Error(t, check())
 			s.masquerade(t, func(m *nat.Masquerade) error { return m.Add(owner, addresses...) })
 			s.masquerade(t, func(m *nat.Masquerade) error { return m.Check(owner, addresses...) })
-			c, err := nftables.New(nftables.WithNetNSFd(s.node.Fd()))
+			c, err := nft.Open(s.node.NS, unix.NFPROTO_INET, "cnikit_masquerade")
 			require.NoError(t, err)
-			damage(c, &nftables.Table{Name: "cnikit_masquerade", Family: nftables.TableFamilyINet})
-			require.NoError(t, c.Flush())
+			defer c.Close()
+			rules, err := c.Rules("postrouting")
+			require.NoError(t, err)
+			command := strings.ReplaceAll(damage, "RULE", fmt.Sprint(rules[2].Handle))
+			require.NoError(t, s.node.Do(exec.CommandContext(t.Context(), testenv.Tool(t, "nft"), command).Run))
 			require.ErrorContains(t, check(), "table cnikit_masquerade")
 			s.masquerade(t, func(m *nat.Masquerade) error { return m.Add(owner, addresses...) })
 			s.masquerade(t, func(m *nat.Masquerade) error { return m.Check(owner, addresses...) })
@@ -390,7 +386,7 @@ func TestMasqueradeOfReference(t *testing.T) {
 				objects, err := nft.Objects(s.node.NS)
 				require.NoError(t, err)
 				for _, o := range objects {
-					if o.Name == "POSTROUTING" && o.Kind == nft.Rule || strings.HasPrefix(o.Name, "CNI-") || o.Name == "masq_checks" && o.Kind == nft.Rule {
+					if o.Name == "POSTROUTING" && o.Kind == nft.KindRule || strings.HasPrefix(o.Name, "CNI-") || o.Name == "masq_checks" && o.Kind == nft.KindRule {
 						count++
 					}
 				}

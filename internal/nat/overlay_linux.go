@@ -3,13 +3,9 @@ package nat
 import (
 	"bytes"
 	"cmp"
-	"errors"
-	"fmt"
 	"net/netip"
 	"slices"
 
-	"github.com/google/nftables"
-	"github.com/google/nftables/binaryutil"
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/internal/nft"
@@ -21,16 +17,18 @@ type Overlay struct {
 	config OverlayConfig
 	groups map[Group][2]*set // by family
 
-	strangers [2]*nftables.Set // the sources of dropped packets, which the kernel adds
-
-	// Tunnel packets pass only from these links. The kernel fills learned, for links that are newer than uplinks.
-	uplinks *set
-	learned *nftables.Set
 }
+
+// These are the sets besides the groups. Tunnel packets pass only from the links of the first two.
+const (
+	uplinksSet   = "uplinks"
+	learnedSet   = "learned_uplinks" // the kernel adds the links that are newer than uplinksSet
+	strangersSet = "strangers"       // with a family; the kernel adds the sources of dropped packets
+)
 
 // OpenOverlay opens the table. It does not create it.
 func OpenOverlay(c OverlayConfig) (*Overlay, error) {
-	t, err := open(nftables.TableFamilyINet, c.Table())
+	t, err := open(unix.NFPROTO_INET, c.Table())
 	if err != nil {
 		return nil, err
 	}
@@ -39,24 +37,15 @@ func OpenOverlay(c OverlayConfig) (*Overlay, error) {
 	for _, g := range []Group{Blocks, Pods, Nodes, Exempt} {
 		var sets [2]*set
 		for i, f := range families() {
-			sets[i] = t.set(string(g)+f.name, false, f.address)
-			sets[i].Interval = g.hasRanges()
+			sets[i] = t.set(string(g)+f.name, g.hasRanges(), f.source)
 		}
 		o.groups[g] = sets
 	}
-	for i, f := range families() {
-		o.strangers[i] = &nftables.Set{
-			Table: t.Table, Name: "strangers" + f.name, KeyType: f.address, Dynamic: true, HasTimeout: true, Timeout: strangerTime, Size: mostStrangers,
-		}
-		t.common = append(t.common, fixed{Set: o.strangers[i]})
+	for _, f := range families() {
+		t.common[strangersSet+f.name] = nft.Set{Type: nft.SetType{Timeout: strangerTime, Size: mostStrangers}.Of(f.source)}
 	}
-	o.uplinks = t.set("uplinks", false, nftables.TypeIFName)
-	o.uplinks.KeyByteOrder = binaryutil.NativeEndian // else nft(8) prints empty names
-	o.learned = &nftables.Set{
-		Table: t.Table, Name: "learned_uplinks", KeyType: nftables.TypeIFName, KeyByteOrder: binaryutil.NativeEndian,
-		Dynamic: true, HasTimeout: true, Timeout: learnedTime, Size: mostLearned,
-	}
-	t.common = append(t.common, fixed{Set: o.learned})
+	t.set(uplinksSet, false, nft.InLink)
+	t.common[learnedSet] = nft.Set{Type: nft.SetType{Timeout: learnedTime, Size: mostLearned}.Of(nft.InLink)}
 	o.layOut()
 	return o, nil
 }
@@ -66,11 +55,11 @@ func (o *Overlay) Members() (map[Member]struct{}, error) {
 	found, count := map[Group][][]Range{}, 0
 	for g, sets := range o.groups {
 		for _, s := range sets {
-			elements, err := o.table.reader.Members(s.Name)
+			elements, err := o.table.conn.Elements(s.Name)
 			if err != nil {
 				return nil, err
 			}
-			found[g], count = append(found[g], ranges(elements, s.Interval)), count+len(elements)
+			found[g], count = append(found[g], ranges(elements, s.Type.Ranges)), count+len(elements)
 		}
 	}
 	all := make(map[Member]struct{}, count) // a growing map would cost more than the dumps
@@ -86,13 +75,13 @@ func (o *Overlay) Members() (map[Member]struct{}, error) {
 
 // HasMembers reports whether a group has a member for IPv4.
 func (o *Overlay) HasMembers(g Group) (bool, error) {
-	elements, err := o.table.reader.Members(o.groups[g][0].Name)
+	elements, err := o.table.conn.Elements(o.groups[g][0].Name)
 	return len(elements) > 0, err
 }
 
 // ranges joins the ends of ranges: each range has an element for its first address, and one after its last, except for the
 // last address of the family. Without intervals each element is one address.
-func ranges(elements []nft.Member, intervals bool) (all []Range) {
+func ranges(elements []nft.Element, intervals bool) (all []Range) {
 	all = slices.Grow(all, len(elements))
 	if !intervals {
 		for _, e := range elements {
@@ -101,7 +90,7 @@ func ranges(elements []nft.Member, intervals bool) (all []Range) {
 		}
 		return all
 	}
-	slices.SortFunc(elements, func(a, b nft.Member) int {
+	slices.SortFunc(elements, func(a, b nft.Element) int {
 		if order := bytes.Compare(a.Key, b.Key); order != 0 || !a.Behind {
 			return cmp.Or(order, 1)
 		}
@@ -127,7 +116,7 @@ func (o *Overlay) Change(members []Member, remove bool) error {
 	var there map[Member]struct{}
 	for part := range slices.Chunk(members, most/2) {
 		stale := there == nil
-		err := o.table.change(func(c *nftables.Conn) (err error) {
+		err := o.table.change(func(b *nft.Batch) (err error) {
 			if stale {
 				if there, err = o.Members(); err != nil {
 					return err
@@ -135,8 +124,10 @@ func (o *Overlay) Change(members []Member, remove bool) error {
 			}
 			stale = true // if the transaction fails
 			in, out := difference(there, part, remove)
-			o.table.addSets(c)
-			return errors.Join(o.each(out, c.SetDeleteElements), o.each(in, c.SetAddElements))
+			b.Declare(o.table.allSets())
+			eachMember(out, b.DeleteElements)
+			eachMember(in, b.AddElements)
+			return nil
 		})
 		if err != nil {
 			return err
@@ -164,35 +155,28 @@ func difference(there map[Member]struct{}, members []Member, remove bool) (in, o
 }
 
 // elements returns the ends of the member's range.
-func (m Member) elements() []nft.Member {
+func (m Member) elements() []nft.Element {
 	if behind := m.Last.Next(); behind.IsValid() && m.Group.hasRanges() {
-		return []nft.Member{{Key: m.First.AsSlice()}, {Key: behind.AsSlice(), Behind: true}}
+		return []nft.Element{{Key: m.First.AsSlice()}, {Key: behind.AsSlice(), Behind: true}}
 	}
-	return []nft.Member{{Key: m.First.AsSlice()}}
+	return []nft.Element{{Key: m.First.AsSlice()}}
 }
 
-// each queues a change of members.
-func (o *Overlay) each(members []Member, queue func(*nftables.Set, []nftables.SetElement) error) error {
-	elements := map[*set][]nftables.SetElement{}
+// eachMember queues a change of members.
+func eachMember(members []Member, queue func(set string, _ ...nft.Element)) {
+	sets, all := map[string][]nft.Element{}, families()
 	for _, m := range members {
-		s := o.groups[m.Group][familyOf(m.First)]
-		for _, e := range m.elements() {
-			elements[s] = append(elements[s], nftables.SetElement{Key: e.Key, IntervalEnd: e.Behind})
-		}
+		name := string(m.Group) + all[familyOf(m.First)].name
+		sets[name] = append(sets[name], m.elements()...)
 	}
-	for s, all := range elements {
-		for part := range slices.Chunk(all, message) {
-			if err := queue(s.Set, part); err != nil {
-				return err
-			}
-		}
+	for name, elements := range sets {
+		queue(name, elements...)
 	}
-	return nil
 }
 
 // Uplinks returns the names of the links from which tunnel packets pass, sorted.
 func (o *Overlay) Uplinks() (names []string, err error) {
-	elements, err := o.table.reader.Members(o.uplinks.Name)
+	elements, err := o.table.conn.Elements(uplinksSet)
 	for _, e := range elements {
 		names = append(names, unix.ByteSliceToString(e.Key))
 	}
@@ -202,18 +186,14 @@ func (o *Overlay) Uplinks() (names []string, err error) {
 
 // SetUplinks replaces these names, in one transaction.
 func (o *Overlay) SetUplinks(names []string) error {
-	var elements []nftables.SetElement
+	var elements []nft.Element
 	for _, name := range names {
-		elements = append(elements, nftables.SetElement{Key: interfaceKey(name)})
+		elements = append(elements, nft.Element{Key: nft.LinkName(name)})
 	}
-	return o.table.change(func(c *nftables.Conn) error {
-		o.table.addSets(c)
-		c.FlushSet(o.uplinks.Set)
-		for part := range slices.Chunk(elements, message) {
-			if err := c.SetAddElements(o.uplinks.Set, part); err != nil {
-				return err
-			}
-		}
+	return o.table.change(func(b *nft.Batch) error {
+		b.Declare(o.table.allSets())
+		b.FlushSet(uplinksSet)
+		b.AddElements(uplinksSet, elements...)
 		return nil
 	})
 }
@@ -224,56 +204,34 @@ func (o *Overlay) HasRules() (bool, error) {
 }
 
 // WriteRules writes the rules, in one transaction.
-func (o *Overlay) WriteRules() error {
-	conn, err := nftables.New(nftables.AsLasting(), nftables.WithSockOptions(enlarge))
-	if err != nil {
-		return fmt.Errorf("open nftables table %s: %w", o.table.Name, err)
-	}
-	o.table.reset()
-	o.table.conn = conn
-	return o.table.rewrite()
-}
-
-// enlarge makes room for the kernel's answers to each rule of the largest table. The type belongs to a package which only the library
-// imports.
-func enlarge[Socket interface{ SetReadBuffer(int) error }](s Socket) error {
-	return s.SetReadBuffer(2 << 20)
-}
+func (o *Overlay) WriteRules() error { return o.table.rewrite() }
 
 // Try is [table.Try].
 func (o *Overlay) Try() error { return o.table.Try() }
 
 // Remove deletes the table. A missing table is not an error.
-func (o *Overlay) Remove() error {
-	return o.table.change(func(c *nftables.Conn) error {
-		c.AddTable(o.table.Table) // so that the table exists for the deletion
-		c.DelTable(o.table.Table)
-		return nil
-	})
-}
+func (o *Overlay) Remove() error { return o.table.conn.Remove() }
 
 // Close closes the handle. The table stays.
 func (o *Overlay) Close() { o.table.Close() }
 
 // An OverlayWriter changes members without reading the table.
-type OverlayWriter struct{ *nft.Writer }
+type OverlayWriter struct{ *nft.Conn }
 
 // OpenOverlayWriter opens the table. It does not create it.
 func OpenOverlayWriter(c OverlayConfig) (*OverlayWriter, error) {
-	w, err := nft.WriteTable(unix.NFPROTO_INET, c.Table())
-	return &OverlayWriter{w}, err
+	conn, err := nft.Open(nil, unix.NFPROTO_INET, c.Table())
+	return &OverlayWriter{conn}, err
 }
 
 // Change adds or removes up to 2,000 members in one transaction. It fails without an effect if a new member overlaps an existing
 // one, or if a set or a removed member is missing.
 func (w *OverlayWriter) Change(members []Member, remove bool) error {
-	sets, all := map[string][]nft.Member{}, families()
-	for _, m := range members {
-		name := string(m.Group) + all[familyOf(m.First)].name
-		sets[name] = append(sets[name], m.elements()...)
-	}
+	b := w.Batch()
 	if remove {
-		return w.Delete(sets)
+		eachMember(members, b.DeleteElements)
+	} else {
+		eachMember(members, b.CreateElements)
 	}
-	return w.Add(sets)
+	return b.Commit()
 }

@@ -3,12 +3,9 @@ package nat
 import (
 	"encoding/binary"
 	"fmt"
-	"net"
 	"net/netip"
 	"slices"
 
-	"github.com/google/nftables"
-	"github.com/google/nftables/expr"
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/internal/nft"
@@ -18,17 +15,14 @@ const dropStrangers = "drop tunnel packets of unknown nodes"
 
 // layOut adds the chains. Earlier releases rewrite only these chains, so another chain at a hook would stay in force after a rollback.
 func (o *Overlay) layOut() {
-	filter := func(name string, hook *nftables.ChainHook, priority *nftables.ChainPriority) *chain {
-		return o.table.hook(name, nftables.ChainTypeFilter, hook, priority)
-	}
-	arriving := filter("prerouting", nftables.ChainHookPrerouting, nftables.ChainPriorityRaw)
-	leaving := filter("output", nftables.ChainHookOutput, nftables.ChainPriorityRaw)
-	local := filter("input", nftables.ChainHookInput, nftables.ChainPriorityFilter)
-	forward := filter("forward", nftables.ChainHookForward, nftables.ChainPriorityFilter)
-	post := o.table.hook("postrouting", nftables.ChainTypeNAT, nftables.ChainHookPostrouting, nftables.ChainPriorityNATSource)
+	arriving := o.table.chain("prerouting", nft.Filter(nft.Prerouting, priorityRaw))
+	leaving := o.table.chain("output", nft.Filter(nft.Output, priorityRaw))
+	local := o.table.chain("input", nft.Filter(nft.Input, priorityFilter))
+	forward := o.table.chain("forward", nft.Filter(nft.Forward, priorityFilter))
+	post := o.table.chain("postrouting", nft.NAT(nft.Postrouting, prioritySNAT))
 
 	// These chains receive the packets to any of the tunnels.
-	toNode, through := o.table.hook("tunnel_input", "", nil, nil), o.table.hook("tunnel_forward", "", nil, nil)
+	toNode, through := o.table.chain("tunnel_input", nft.Hook{}), o.table.chain("tunnel_forward", nft.Hook{})
 
 	if o.config.Tunnel != (Tunnel{}) {
 		o.skipTracking(arriving, leaving)
@@ -56,18 +50,18 @@ func (t Tunnel) comment(what string) string {
 }
 
 // skipTracking exempts the packets between this node and the other nodes, but not packets that the host forwards.
-func (o *Overlay) skipTracking(arriving, leaving *chain) {
+func (o *Overlay) skipTracking(arriving, leaving chain) {
 	own := o.config.Address
 	for _, t := range o.tunnels() {
 		comment := t.comment("do not track tunnel packets")
 		for i, f := range families() {
 			nodes := o.groups[Nodes][i]
 			if !o.config.TrackArriving && own.IsValid() && familyOf(own) == i {
-				toNode := append(o.member(f, nodes, f.source), f.dest.load(1), equal(own.AsSlice()...))
-				arriving.rule(comment, t.packets(), toNode, &expr.Notrack{})
+				toNode := slices.Concat(f.member(nodes, f.source), nft.Is(f.dest, own.AsSlice()...))
+				arriving.rule(comment, t.packets(), toNode, nft.NoTrack())
 			}
 			if !o.config.TrackLeaving {
-				leaving.rule(comment, t.packets(), o.member(f, nodes, f.dest), &expr.Notrack{})
+				leaving.rule(comment, t.packets(), f.member(nodes, f.dest), nft.NoTrack())
 			}
 		}
 	}
@@ -75,7 +69,7 @@ func (o *Overlay) skipTracking(arriving, leaving *chain) {
 
 // learnUplinks records a link that is not in the set of uplinks if it delivers a datagram of a node, and the route to
 // that node leads through it. A pod cannot cause that. Before Linux 5.19 only this hook can look up the route.
-func (o *Overlay) learnUplinks(arriving *chain) {
+func (o *Overlay) learnUplinks(arriving chain) {
 	ports := slices.Clone(o.config.PeerPorts)
 	for _, t := range o.tunnels() {
 		ports = append(ports, t.Port)
@@ -85,67 +79,58 @@ func (o *Overlay) learnUplinks(arriving *chain) {
 	f := families()[i]
 	for _, port := range slices.Compact(ports) {
 		t := Tunnel{Port: port}
-		ofNode := slices.Concat(not(in(o.uplinks.Set, inputLink())), o.member(f, o.groups[Nodes][i], f.source))
+		ofNode := slices.Concat(nft.NotIn(uplinksSet, nft.InLink), f.member(o.groups[Nodes][i], f.source))
 		arriving.rule(t.comment("learn new uplinks"), t.toPort(), ofNode,
-			&expr.Fib{Register: 1, FlagSADDR: true, FlagIIF: true, ResultOIF: true},
-			&expr.Cmp{Op: expr.CmpOpNeq, Register: 1, Data: make([]byte, 4)},
-			inputLink().load(1),
-			&expr.Dynset{SrcRegKey: 1, SetName: o.learned.Name, Operation: unix.NFT_DYNSET_OP_UPDATE})
+			nft.IsNot(nft.ReverseLink, 0, 0, 0, 0), nft.Remember(learnedSet, nft.InLink))
 	}
 }
 
-func inputLink() field {
-	return field{unix.IFNAMSIZ, func(register uint32) expr.Any {
-		return &expr.Meta{Key: expr.MetaKeyIIFNAME, Register: register}
-	}}
-}
-
 // selectPeerPorts passes on only the datagrams to nodes. Otherwise a node that advertises port 53 would block DNS.
-func (o *Overlay) selectPeerPorts(from, to *chain) {
-	check := &expr.Verdict{Kind: expr.VerdictGoto, Chain: to.Name}
+func (o *Overlay) selectPeerPorts(from, to chain) {
+	check := nft.Goto(to.name)
 	for _, port := range o.config.PeerPorts {
 		t := Tunnel{Port: port}
 		for i, f := range families() {
-			from.rule(t.comment("check packets to nodes"), t.toPort(), o.member(f, o.groups[Nodes][i], f.dest), check)
+			from.rule(t.comment("check packets to nodes"), t.toPort(), f.member(o.groups[Nodes][i], f.dest), check)
 		}
 	}
 }
 
 // selectTunnels passes the packets of the tunnels to another chain. Without connection tracking, fragments are not joined before
 // the hooks, so it also passes on a first fragment that ends before the VNI.
-func (o *Overlay) selectTunnels(from, to *chain) {
-	check := &expr.Verdict{Kind: expr.VerdictGoto, Chain: to.Name}
+func (o *Overlay) selectTunnels(from, to chain) {
+	check := nft.Goto(to.name)
 	for _, t := range o.tunnels() {
-		from.rule(t.comment("check tunnel packets"), t.packets(), nil, check)
+		from.rule(t.comment("check tunnel packets"), t.packets(), check)
 	}
 	var ports []int
 	for _, t := range o.tunnels() {
 		if t.VNI != 0 && !slices.Contains(ports, t.Port) {
 			ports = append(ports, t.Port)
-			from.rule("pass other packets to the port", t.withVNI(expr.CmpOpNeq), nil, decide(expr.VerdictAccept))
-			from.rule("check fragments that hide the VNI", t.longEnough(), nil, check)
+			from.rule("pass other packets to the port", t.toPort(), nft.IsNot(nft.VNI, t.vni()...), nft.Accept())
+			from.rule("check fragments that hide the VNI", t.longEnough(), check)
 		}
 	}
 }
 
 // excludePods drops the packets of pods to this node, and through it to any destination but pods. Every link that
 // is not an uplink counts as the link of a pod, so the rules do not change for a new pod.
-func (o *Overlay) excludePods(toNode, through *chain) {
-	drop := []expr.Any{&expr.Counter{}, decide(expr.VerdictDrop)}
+func (o *Overlay) excludePods(toNode, through chain) {
+	drop := slices.Concat(nft.Counter(), nft.Drop())
 	for i, f := range families() {
 		for _, to := range o.pods(i, f.dest) {
-			through.rule("pass packets to "+to.comment, f.only(), to.exprs, decide(expr.VerdictReturn))
+			through.rule("pass packets to "+to.comment, f.only(), to.matches(), nft.Return())
 		}
 	}
-	for _, c := range []*chain{toNode, through} {
+	for _, c := range []chain{toNode, through} {
 		for _, link := range o.config.Inside {
-			c.rule("drop tunnel packets from "+link, onLink(expr.MetaKeyIIFNAME, link), nil, drop...)
+			c.rule("drop tunnel packets from "+link, nft.Is(nft.InLink, nft.LinkName(link)...), drop)
 		}
-		unknown := slices.Concat(not(in(o.uplinks.Set, inputLink())), not(in(o.learned, inputLink())))
-		c.rule("drop tunnel packets from links that are not uplinks", unknown, nil, drop...)
+		unknown := slices.Concat(nft.NotIn(uplinksSet, nft.InLink), nft.NotIn(learnedSet, nft.InLink))
+		c.rule("drop tunnel packets from links that are not uplinks", unknown, drop)
 		for i, f := range families() {
 			for _, of := range o.pods(i, f.source) {
-				c.rule("drop tunnel packets of "+of.comment, f.only(), of.exprs, drop...)
+				c.rule("drop tunnel packets of "+of.comment, f.only(), of.matches(), drop)
 			}
 		}
 	}
@@ -153,133 +138,113 @@ func (o *Overlay) excludePods(toNode, through *chain) {
 	for i, f := range families() {
 		only := f.only()
 		if own := o.config.Address; own.IsValid() && familyOf(own) == i { // saves the look-ups for real packets
-			only = append(only, f.dest.load(1), &expr.Cmp{Op: expr.CmpOpNeq, Register: 1, Data: own.AsSlice()})
+			only = append(only, nft.IsNot(f.dest, own.AsSlice()...)...)
 		}
 		for _, to := range o.pods(i, f.dest) {
-			toNode.rule("drop tunnel packets to the gateway of "+to.comment, only, to.exprs, drop...)
+			toNode.rule("drop tunnel packets to the gateway of "+to.comment, only, to.matches(), drop)
 		}
 	}
 }
 
 // excludeStrangers records the source in a rule of its own, because a rule ends if the set is full.
-func (o *Overlay) excludeStrangers(toNode *chain) {
+func (o *Overlay) excludeStrangers(toNode chain) {
 	for i, f := range families() {
-		stranger := o.stranger(f, o.groups[Nodes][i], f.source)
-		record := &expr.Dynset{SrcRegKey: 1, SetName: o.strangers[i].Name, Operation: unix.NFT_DYNSET_OP_UPDATE}
-		toNode.rule("record unknown nodes", stranger, nil, f.source.load(1), record)
-		toNode.rule(dropStrangers, stranger, nil, &expr.Counter{}, decide(expr.VerdictDrop))
+		stranger := slices.Concat(f.only(), nft.NotIn(o.groups[Nodes][i].Name, f.source))
+		toNode.rule("record unknown nodes", stranger, nft.Remember(strangersSet+f.name, f.source))
+		toNode.rule(dropStrangers, stranger, nft.Counter(), nft.Drop())
 	}
 }
 
-func (o *Overlay) masquerade(post *chain) {
+func (o *Overlay) masquerade(post chain) {
 	for i, f := range families() {
 		for _, to := range o.pods(i, f.dest) {
-			post.rule("keep the source of packets to "+to.comment, f.only(), to.exprs, decide(expr.VerdictReturn))
+			post.rule("keep the source of packets to "+to.comment, f.only(), to.matches(), nft.Return())
 		}
 		exempt := o.groups[Exempt][i]
-		post.rule("keep the source of packets to set "+exempt.Name, o.member(f, exempt, f.dest), nil, decide(expr.VerdictReturn))
+		post.rule("keep the source of packets to set "+exempt.Name, f.member(exempt, f.dest), nft.Return())
 		o.followRoutes(post, i)
 		for _, of := range o.pods(i, f.source) {
-			post.masquerade(f, of.exprs)
+			post.rule("masquerade the rest", f.only(), of.matches(), nft.Masquerade())
 		}
 	}
 }
 
 // followRoutes adds the rules for the Sources of a family. Masquerading ignores the source address of a route.
-func (o *Overlay) followRoutes(post *chain, family int) {
+func (o *Overlay) followRoutes(post chain, family int) {
 	f := families()[family]
 	routes := slices.DeleteFunc(slices.Clone(o.config.Sources), func(r SourceRoute) bool { return familyOf(r.To.Addr()) != family })
 	if len(routes) == 0 {
 		return
 	}
-	var others []expr.Any
+	var others nft.Expr
 	for _, of := range o.pods(family, f.source) {
-		others = append(others, not(of.exprs)...)
+		others = append(others, nft.NotIn(of.set, of.key)...)
 	}
-	post.rule("keep the source of packets that are not of pods", f.only(), others, decide(expr.VerdictReturn))
+	post.rule("keep the source of packets that are not of pods", f.only(), others, nft.Return())
 	for _, r := range routes {
 		to := f.only()
 		if r.To.Bits() > 0 {
-			to = f.to(r.To.String())
+			to = append(to, nft.Within(f.dest, r.To)...)
 		}
-		post.rule("use the source of the route to "+r.To.String(), to, onLink(expr.MetaKeyOIFNAME, r.Link), f.translateSource(r.Source)...)
+		post.rule("use the source of the route to "+r.To.String(),
+			to, nft.Is(nft.OutLink, nft.LinkName(r.Link)...), f.translateSource(r.Source))
 	}
 }
 
-func (f family) translateSource(to netip.Addr) []expr.Any {
+func (f family) translateSource(to netip.Addr) nft.Expr {
 	if !to.IsValid() {
-		return []expr.Any{&expr.Masq{}}
+		return nft.Masquerade()
 	}
-	return []expr.Any{&expr.Immediate{Register: 1, Data: to.AsSlice()}, &expr.NAT{Type: expr.NATTypeSourceNAT, Family: uint32(f.proto), RegAddrMin: 1}}
+	return nft.SNAT(f.proto, to)
 }
 
-// pods returns conditions, of which one matches if the address belongs to a pod.
-func (o *Overlay) pods(family int, address field) []rule {
-	all := []rule{{"pods", in(o.groups[Pods][family].Set, address)}}
+// A podLookup searches an address in one of the sets of pods.
+type podLookup struct {
+	comment, set string
+	key          nft.Field
+}
+
+func (l podLookup) matches() nft.Expr { return nft.In(l.set, l.key) }
+
+// pods returns look-ups, of which one matches if the address belongs to a pod.
+func (o *Overlay) pods(family int, address nft.Field) []podLookup {
+	all := []podLookup{{"pods", o.groups[Pods][family].Name, address}}
 	if bits := o.config.BlockBits[family]; bits != 0 {
-		all = append(all, rule{fmt.Sprintf("pods in blocks of /%d", bits), []expr.Any{
-			address.load(1),
-			&expr.Bitwise{SourceRegister: 1, DestRegister: 1, Len: address.size, Mask: net.CIDRMask(bits, 8*int(address.size)), Xor: make([]byte, address.size)},
-			&expr.Lookup{SourceRegister: 1, SetName: o.groups[Blocks][family].Name},
-		}})
+		comment := fmt.Sprintf("pods in blocks of /%d", bits)
+		all = append(all, podLookup{comment, o.groups[Blocks][family].Name, address.Prefix(bits)})
 	}
 	return all
 }
 
-// member matches packets whose address is in a set; stranger matches the other packets of the family.
-func (o *Overlay) member(f family, s *set, address field) []expr.Any {
-	return append(f.only(), in(s.Set, address)...)
-}
-
-func (o *Overlay) stranger(f family, s *set, address field) []expr.Any {
-	return not(o.member(f, s, address))
-}
-
-// not inverts the look-up at the end of a condition.
-func not(exprs []expr.Any) []expr.Any {
-	exprs[len(exprs)-1].(*expr.Lookup).Invert = true
-	return exprs
-}
-
-// onLink matches packets by the name of their input or output interface.
-func onLink(which expr.MetaKey, link string) []expr.Any {
-	name := make([]byte, unix.IFNAMSIZ)
-	copy(name, link)
-	return []expr.Any{&expr.Meta{Key: which, Register: 1}, equal(name...)}
+// member matches packets of the family whose address is in a set.
+func (f family) member(s *set, address nft.Field) nft.Expr {
+	return slices.Concat(f.only(), nft.In(s.Name, address))
 }
 
 // toPort matches packets to the port of the tunnel.
-func (t Tunnel) toPort() []expr.Any {
-	return []expr.Any{
-		&expr.Meta{Key: expr.MetaKeyL4PROTO, Register: 1}, equal(unix.IPPROTO_UDP),
-		&expr.Payload{DestRegister: 1, Base: expr.PayloadBaseTransportHeader, Offset: 2, Len: 2}, equal(binary.BigEndian.AppendUint16(nil, uint16(t.Port))...),
-	}
+func (t Tunnel) toPort() nft.Expr {
+	port := binary.BigEndian.AppendUint16(nil, uint16(t.Port))
+	return slices.Concat(nft.Is(nft.Protocol, unix.IPPROTO_UDP), nft.Is(nft.Port, port...))
 }
 
 // packets matches packets of the tunnel. Other networks may use the port of a VXLAN network.
-func (t Tunnel) packets() []expr.Any {
+func (t Tunnel) packets() nft.Expr {
 	if t.VNI == 0 {
 		return t.toPort()
 	}
-	return t.withVNI(expr.CmpOpEq)
+	return slices.Concat(t.toPort(), nft.Is(nft.VNI, t.vni()...))
 }
 
-// withVNI compares the VNI of packets to the port. It never matches a packet that ends before the VNI.
-func (t Tunnel) withVNI(op expr.CmpOp) []expr.Any {
-	vni := binary.BigEndian.AppendUint32(nil, uint32(t.VNI))[1:]
-	return append(t.toPort(),
-		&expr.Payload{DestRegister: 1, Base: expr.PayloadBaseTransportHeader, Offset: 12, Len: 3}, &expr.Cmp{Op: op, Register: 1, Data: vni})
-}
+func (t Tunnel) vni() []byte { return binary.BigEndian.AppendUint32(nil, uint32(t.VNI))[1:] }
 
 // longEnough matches datagrams to the port that have room for a header of VXLAN.
-func (t Tunnel) longEnough() []expr.Any {
-	return append(t.toPort(),
-		&expr.Payload{DestRegister: 1, Base: expr.PayloadBaseTransportHeader, Offset: 4, Len: 2}, &expr.Cmp{Op: expr.CmpOpGte, Register: 1, Data: []byte{0, 16}})
+func (t Tunnel) longEnough() nft.Expr {
+	return slices.Concat(t.toPort(), nft.AtLeast(nft.UDPLength, 0, 16))
 }
 
 // Drops reads the counters. A missing table has not dropped packets.
 func (o *Overlay) Drops() (d OverlayDrops, err error) {
-	rules, err := o.table.reader.Rules("")
+	rules, err := o.table.conn.Rules("")
 	if err != nil {
 		return d, err
 	}
@@ -290,8 +255,8 @@ func (o *Overlay) Drops() (d OverlayDrops, err error) {
 			d.OfPods += r.Packets()
 		}
 	}
-	for _, s := range o.strangers {
-		members, err := o.table.reader.Members(s.Name)
+	for _, f := range families() {
+		members, err := o.table.conn.Elements(strangersSet + f.name)
 		if err != nil {
 			return d, err
 		}
@@ -304,7 +269,7 @@ func (o *Overlay) Drops() (d OverlayDrops, err error) {
 
 // HasHostPorts reports whether a plugin has mapped ports with nftables or iptables-nft in the namespace of the calling thread.
 func HasHostPorts() bool {
-	own, err := nft.ReadTable(nil, unix.NFPROTO_INET, PortsTable)
+	own, err := nft.Open(nil, unix.NFPROTO_INET, PortsTable)
 	if err != nil {
 		return false
 	}

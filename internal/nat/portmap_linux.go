@@ -1,16 +1,12 @@
 package nat
 
 import (
-	"encoding/binary"
 	"errors"
 	"fmt"
 	"net/netip"
 	"slices"
 	"strings"
 
-	"github.com/google/nftables"
-	"github.com/google/nftables/binaryutil"
-	"github.com/google/nftables/expr"
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/internal/nft"
@@ -21,13 +17,12 @@ import (
 type PortMap struct {
 	*table
 	families [2]portSets
-	opened   *nftables.Set
 	traces   map[trace]bool // for finish
 }
 
 // OpenPortMap opens the nftables table cnikit_hostports. The first change creates the missing parts of the table.
 func OpenPortMap() (*PortMap, error) {
-	t, err := open(nftables.TableFamilyINet, PortsTable)
+	t, err := open(unix.NFPROTO_INET, PortsTable)
 	if err != nil {
 		return nil, err
 	}
@@ -167,7 +162,7 @@ func (p *PortMap) Check(o Owner, targets ...Target) error {
 	}
 	over, missing, err := p.unsettled()
 	if err == nil && len(over)+len(missing) > 0 {
-		err = fmt.Errorf("nftables: %d ports in table %s lead to the wrong container, or to none; the next ADD on the node repairs it", len(over)+len(missing), p.Name)
+		err = fmt.Errorf("nftables: %d ports in table %s lead to the wrong container, or to none; the next ADD on the node repairs it", len(over)+len(missing), p.conn.Name)
 	}
 	return err
 }
@@ -217,7 +212,7 @@ func (p *PortMap) Faults(h Host) (string, error) {
 
 // Repair is [table.Repair]. It also restores the rules without any mapping, if they guard an open interface.
 func (p *PortMap) Repair(h Host) error {
-	noted, err := p.reader.HasSet(p.opened.Name)
+	noted, err := p.conn.HasSet(openedSet)
 	if err != nil {
 		return err
 	}
@@ -226,9 +221,6 @@ func (p *PortMap) Repair(h Host) error {
 	}
 	return p.NoteOpened(h.Open) // the note was lost with the table, or an earlier release did not make it
 }
-
-// afterOthers is the priority of the chains that change destinations: kube-proxy and the reference plugin run first.
-const afterOthers = -99
 
 // portSets are the sets of a family. All keys except the keys of clients end with a protocol and a port of the node.
 type portSets struct {
@@ -239,97 +231,11 @@ type portSets struct {
 	clients   *set // the clients that are masqueraded towards a container
 }
 
-func (p *PortMap) layOut() {
-	pre := p.hook("prerouting", nftables.ChainTypeNAT, nftables.ChainHookPrerouting, nftables.ChainPriorityRef(afterOthers))
-	out := p.hook("output", nftables.ChainTypeNAT, nftables.ChainHookOutput, nftables.ChainPriorityRef(afterOthers))
-	post := p.hook("postrouting", nftables.ChainTypeNAT, nftables.ChainHookPostrouting, nftables.ChainPriorityNATSource)
-	input := p.hook("input", nftables.ChainTypeFilter, nftables.ChainHookInput, nftables.ChainPriorityFilter)
-	hostPorts := p.hook("hostports", "", nil, nil)
-	p.opened = &nftables.Set{Table: p.Table, Name: "opened", KeyType: nftables.TypeIFName, KeyByteOrder: binaryutil.NativeEndian}
-	p.common = append(p.common, fixed{Set: p.opened})
-
-	// The kernel drops packets to 127.0.0.1 from outside, until route_localnet is enabled. It always drops answers to ::1.
-	const comment = "loopback addresses are for the node alone"
-	ipv4, ipv6 := families()[0], families()[1]
-	fromOutside := append(ipv4.to("127.0.0.0/8"), &expr.Meta{Key: expr.MetaKeyIIFNAME, Register: 1},
-		&expr.Cmp{Op: expr.CmpOpNeq, Register: 1, Data: append([]byte("lo"), make([]byte, 14)...)})
-	pre.rule(comment, fromOutside, nil, decide(expr.VerdictReturn))
-	input.rule(comment, fromOutside, slices.Concat(first(), translated(expr.CmpOpEq)), decide(expr.VerdictDrop))
-	out.rule(comment, ipv6.to("::1/128"), nil, decide(expr.VerdictReturn))
-
-	toNode := []expr.Any{&expr.Fib{Register: 1, FlagDADDR: true, ResultADDRTYPE: true}, equal(binary.NativeEndian.AppendUint32(nil, unix.RTN_LOCAL)...)}
-	for _, c := range []*chain{pre, out} {
-		c.rule("packets to the node", toNode, nil, hostPorts.jump())
-	}
-	for i, f := range families() {
-		p.layOutFamily(f, &p.families[i], hostPorts, post)
-	}
-}
-
-func (p *PortMap) layOutFamily(f family, sets *portSets, hostPorts, post *chain) {
-	p.addPortSets(f, sets)
-	protocol := field{4, func(register uint32) expr.Any { return &expr.Meta{Key: expr.MetaKeyL4PROTO, Register: register} }}
-	port := field{4, func(register uint32) expr.Any {
-		return &expr.Payload{DestRegister: register, Base: expr.PayloadBaseTransportHeader, Offset: 2, Len: 2}
-	}}
-	tracked := func(key expr.CtKey) field {
-		return field{4, func(register uint32) expr.Any { return &expr.Ct{Key: key, Register: register} }}
-	}
-	translate := &expr.NAT{
-		Type: expr.NATTypeDestNAT, Family: uint32(f.proto), RegAddrMin: unix.NFT_REG32_00, RegProtoMin: unix.NFT_REG32_00 + f.address.Bytes/4,
-	}
-	some, answers := p.hook("some"+f.name, "", nil, nil), p.hook("answers"+f.name, "", nil, nil)
-	hostPorts.rule("one address", f.only(), in(sets.addresses.Set, f.dest, protocol, port), translate)
-	hostPorts.rule("all addresses", f.only(), in(sets.ports.Set, protocol, port), translate)
-	hostPorts.rule("some", f.only(), nil, some.jump())
-	post.rule("answers have to come through the node", append(f.only(), translated(expr.CmpOpNeq)...), in(sets.clients.Set, f.source, f.dest), answers.jump())
-
-	// nft 1.0.6 reads these rules back only if they name one protocol, and without "meta l4proto" in a key with ranges.
-	for _, number := range []byte{unix.IPPROTO_TCP, unix.IPPROTO_UDP, unix.IPPROTO_SCTP} {
-		only := append(f.only(), protocol.load(1), equal(number))
-		some.rule("some sources or addresses", only, in(sets.ranges.Set, f.source, f.dest, tracked(expr.CtKeyPROTOCOL), port), translate)
-		answers.rule("clients of a mapping", only, in(sets.mapped.Set, f.dest, protocol, tracked(expr.CtKeyPROTODST)), &expr.Masq{})
-	}
-}
-
-func (p *PortMap) addPortSets(f family, sets *portSets) {
-	service := []nftables.SetDatatype{nftables.TypeInetProto, nftables.TypeInetService}
-	one, two := []nftables.SetDatatype{f.address}, []nftables.SetDatatype{f.address, f.address}
-	sets.ports = p.set("ports"+f.name, false, service...)
-	sets.addresses = p.set("addresses"+f.name, false, slices.Concat(one, service)...)
-	sets.ranges = p.set("ranges"+f.name, true, slices.Concat(two, service)...)
-	sets.mapped = p.set("mapped"+f.name, false, slices.Concat(one, service)...)
-	sets.clients = p.set("clients"+f.name, true, two...)
-	sets.ranges.ranged, sets.clients.ranged = 2*int(f.address.Bytes), int(f.address.Bytes)
-	for _, s := range []*set{sets.ports, sets.addresses, sets.ranges} {
-		s.claims = p.set("claims_"+s.Name, s.Interval, append(nftables.ConcatSetTypeElements(s.KeyType), nftables.TypeMark)...)
-		s.claims.claimed, s.claims.ranged = s, s.ranged
-		for _, m := range []*set{s, s.claims} {
-			m.IsMap, m.DataType = true, nftables.MustConcatSetType(f.address, nftables.TypeInetService)
-		}
-	}
-}
-
-func (c *chain) jump() expr.Any { return &expr.Verdict{Kind: expr.VerdictJump, Chain: c.Name} }
-
-// translated compares the status bit for a changed destination of the connection with "no".
-func translated(op expr.CmpOp) []expr.Any {
-	const dstNAT = 1 << 5 // IPS_DST_NAT of linux/netfilter/nf_conntrack_common.h
-	return []expr.Any{
-		&expr.Ct{Key: expr.CtKeySTATUS, Register: 1},
-		&expr.Bitwise{SourceRegister: 1, DestRegister: 1, Len: 4, Mask: binary.NativeEndian.AppendUint32(nil, dstNAT), Xor: make([]byte, 4)},
-		&expr.Cmp{Op: op, Register: 1, Data: make([]byte, 4)},
-	}
-}
-
-// first matches packets that are not answers.
-func first() []expr.Any { return []expr.Any{&expr.Ct{Key: expr.CtKeyDIRECTION, Register: 1}, equal(0)} }
-
 // elements returns the elements for one address of an attachment, with mappings in place of its claims.
 func (p *PortMap) elements(o Owner, t Target) (all []element) {
 	sets, addr, comment := p.families[familyOf(t.Addr)], t.Addr.AsSlice(), o.comment()
 	add := func(s *set, key, end, data []byte) {
-		all = append(all, element{set: s, Member: nft.Member{Key: key, End: end, Data: data, Comment: comment}})
+		all = append(all, element{set: s, Element: nft.Element{Key: key, End: end, Data: data, Comment: comment}})
 	}
 	for _, client := range t.Masquerade {
 		add(sets.clients, slices.Concat(client.First.AsSlice(), addr), slices.Concat(client.Last.AsSlice(), addr), nil)

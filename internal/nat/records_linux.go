@@ -36,7 +36,7 @@ type recordElement struct {
 func (t *table) KeepRecords(dir string) { t.records = dir }
 
 func (t *table) recordPath(comment string) string {
-	return filepath.Join(t.records, t.Name+"@"+comment)
+	return filepath.Join(t.records, t.conn.Name+"@"+comment)
 }
 
 // Record stores the elements that this handle has added for an attachment.
@@ -58,7 +58,7 @@ func (t *table) writeRecord(comment string, link Link, elements []element) error
 		err = disk.Replace(t.recordPath(comment), ".new-*", content, 0o600)
 	}
 	if err != nil {
-		return fmt.Errorf("record the elements of nftables table %s: %w", t.Name, err)
+		return fmt.Errorf("record the elements of nftables table %s: %w", t.conn.Name, err)
 	}
 	return nil
 }
@@ -75,13 +75,14 @@ func (t *table) readRecord(comment string) (link Link, elements []element, ok bo
 		if at < 0 {
 			return Link{}, nil, false
 		}
-		elements = append(elements, element{set: t.sets[at], Member: nft.Member{Key: e.Key, End: e.End, Data: e.Data, Comment: comment}})
+		elements = append(elements, element{set: t.sets[at], Element: nft.Element{Key: e.Key, End: e.End, Data: e.Data, Comment: comment}})
 	}
 	return r.Link, elements, true
 }
 
 func (s *set) fits(e recordElement) bool {
-	return len(e.Key) == int(s.KeyType.Bytes) && len(e.End) == len(e.Key) && len(e.Data) == int(s.DataType.Bytes)
+	key, data := s.Type.Sizes()
+	return len(e.Key) == key && len(e.End) == key && len(e.Data) == data
 }
 
 // recorded returns the comments of the attachments with a record.
@@ -94,7 +95,7 @@ func (t *table) recorded() (comments []string, err error) {
 		return nil, nil
 	}
 	for _, e := range entries {
-		if comment, ok := strings.CutPrefix(e.Name(), t.Name+"@"); ok {
+		if comment, ok := strings.CutPrefix(e.Name(), t.conn.Name+"@"); ok {
 			comments = append(comments, comment)
 		}
 	}

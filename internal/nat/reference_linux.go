@@ -9,7 +9,6 @@ import (
 	"os/exec"
 	"strings"
 
-	"github.com/google/nftables"
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/internal/nft"
@@ -29,8 +28,8 @@ func digest(text string, length int) string {
 
 // referencePorts removes the rules of the plugin portmap for a container.
 func (t *table) referencePorts(o Owner) error {
-	for _, family := range []nftables.TableFamily{nftables.TableFamilyIPv4, nftables.TableFamilyIPv6} {
-		own := func(e nft.Entry) bool { return e.Comment == o.ContainerID }
+	for _, family := range []byte{unix.NFPROTO_IPV4, unix.NFPROTO_IPV6} {
+		own := func(r nft.Rule) bool { return r.Comment == o.ContainerID }
 		if err := t.foreign(family, "cni_hostport", "", own); err != nil {
 			return err
 		}
@@ -41,8 +40,8 @@ func (t *table) referencePorts(o Owner) error {
 // referenceMasquerade removes the rules of the plugins bridge and ptp for a container.
 func (t *table) referenceMasquerade(o Owner) error {
 	mark := digest(o.Network, 16) + "-" + digest(o.IfName+":"+o.ContainerID, 16)
-	own := func(e nft.Entry) bool { return strings.HasPrefix(e.Comment, mark) }
-	if err := t.foreign(nftables.TableFamilyINet, "cni_plugins_masquerade", "masq_checks", own); err != nil {
+	own := func(r nft.Rule) bool { return strings.HasPrefix(r.Comment, mark) }
+	if err := t.foreign(unix.NFPROTO_INET, "cni_plugins_masquerade", "masq_checks", own); err != nil {
 		return err
 	}
 	return t.iptables("POSTROUTING", "CNI-"+digest(o.Network+o.ContainerID, 24))
@@ -54,16 +53,16 @@ func (t *table) referenceMACs(o Owner) error {
 	if len(chain+"-mac") >= unix.NFT_CHAIN_MAXNAMELEN { // cannot exist, and the kernel refuses to look for it
 		return nil
 	}
-	return t.foreign(nftables.TableFamilyBridge, "nat", "PREROUTING", func(e nft.Entry) bool { return e.Jump == chain }, chain, chain+"-mac")
+	return t.foreign(unix.NFPROTO_BRIDGE, "nat", "PREROUTING", func(r nft.Rule) bool { return r.JumpsTo(chain) }, chain, chain+"-mac")
 }
 
 // iptables removes a chain, and the rules of another chain that jump to it.
 func (t *table) iptables(from, chain string) error {
-	own := func(e nft.Entry) bool { return e.Jump == chain }
+	own := func(r nft.Rule) bool { return r.JumpsTo(chain) }
 	for _, f := range families() {
-		there, err := t.reader.Beside(f.proto, "nat").HasChain(chain)
+		there, err := t.conn.Beside(f.proto, "nat").HasChain(chain)
 		if err == nil && there {
-			err = t.foreign(nftables.TableFamily(f.proto), "nat", from, own, chain)
+			err = t.foreign(f.proto, "nat", from, own, chain)
 		}
 		if err == nil {
 			err = legacy(f.iptables, chain)
@@ -120,34 +119,32 @@ func legacyRules(tool, chain string) (_, rules string, _ error) {
 
 // BesideReference reports whether the reference plugin may have IPv4 mappings, which need route_localnet, too.
 func (p *PortMap) BesideReference() bool {
-	byNftables, tableErr := p.reader.Beside(unix.NFPROTO_IPV4, "cni_hostport").Exists()
-	byIptables, chainErr := p.reader.Beside(unix.NFPROTO_IPV4, "nat").HasChain(referencePortsChain)
+	byNftables, tableErr := p.conn.Beside(unix.NFPROTO_IPV4, "cni_hostport").Exists()
+	byIptables, chainErr := p.conn.Beside(unix.NFPROTO_IPV4, "nat").HasChain(referencePortsChain)
 	_, byLegacy, legacyErr := legacyRules(families()[0].iptables, referencePortsChain)
 	return byNftables || byIptables || byLegacy != "" || errors.Join(tableErr, chainErr, legacyErr) != nil
 }
 
 // foreign removes rules of one chain or of all chains, and then whole chains.
-func (t *table) foreign(family nftables.TableFamily, name, chain string, own func(nft.Entry) bool, chains ...string) error {
-	table := &nftables.Table{Family: family, Name: name}
-	reader := t.reader.Beside(byte(family), name)
-	return t.change(func(c *nftables.Conn) error {
-		rules, err := reader.Rules(chain)
+func (t *table) foreign(family byte, name, chain string, own func(nft.Rule) bool, chains ...string) error {
+	other := t.conn.Beside(family, name)
+	return change(other, func(b *nft.Batch) error {
+		rules, err := other.Rules(chain)
 		if err != nil {
 			return err
 		}
-		for _, e := range rules {
-			if own(e) {
-				_ = c.DelRule(&nftables.Rule{Table: table, Chain: &nftables.Chain{Name: e.Chain}, Handle: e.Handle}) // fails only without a handle
+		for _, r := range rules {
+			if own(r) {
+				b.DeleteRule(r)
 			}
 		}
 		for _, name := range chains {
-			there, err := reader.HasChain(name) // a parallel DEL may have removed it
+			there, err := other.HasChain(name) // a parallel DEL may have removed it
 			if err != nil {
 				return err
 			}
 			if there {
-				c.FlushChain(&nftables.Chain{Table: table, Name: name})
-				c.DelChain(&nftables.Chain{Table: table, Name: name})
+				b.DeleteChain(name)
 			}
 		}
 		return nil

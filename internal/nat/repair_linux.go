@@ -69,7 +69,7 @@ func (t *table) repair(h Host, needed bool) error {
 
 // survey compares the table with the host. A missing table is a fault only if it is needed, or has lost elements.
 func (t *table) survey(h Host, needed bool) (r repair, err error) {
-	exists, err := t.reader.Exists()
+	exists, err := t.conn.Exists()
 	if err != nil {
 		return r, err
 	}

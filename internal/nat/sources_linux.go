@@ -6,15 +6,12 @@ import (
 	"net/netip"
 	"slices"
 
-	"github.com/google/nftables"
-	"github.com/google/nftables/binaryutil"
-	"github.com/google/nftables/expr"
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/internal/nft"
 )
 
-// These are types of ICMPv6, and the place of the target in a neighbour advertisement.
+// These are types of ICMPv6.
 const (
 	listenerReport         = 131
 	routerAdvertisement    = 134
@@ -22,8 +19,6 @@ const (
 	neighbourAdvertisement = 136
 	redirect               = 137
 	listenerReport2        = 143
-
-	targetOffset = 8
 )
 
 // Sources drops the packets of an interface whose source is not one of its addresses.
@@ -37,84 +32,69 @@ type Sources struct {
 
 // OpenSources opens the nftables table of that name: of the family bridge for the ports of bridges, otherwise of the family inet.
 func OpenSources(name string, bridged bool) (*Sources, error) {
-	kind := nftables.TableFamilyINet
+	kind := byte(unix.NFPROTO_INET)
 	if bridged {
-		kind = nftables.TableFamilyBridge
+		kind = unix.NFPROTO_BRIDGE
 	}
 	t, err := open(kind, name)
 	if err != nil {
 		return nil, err
 	}
-	s := &Sources{t: t, ports: t.set("ports", false, nftables.TypeIFName)}
-	s.ports.KeyByteOrder = binaryutil.NativeEndian // else nft(8) prints empty names
+	s := &Sources{t: t, ports: t.set("ports", false, nft.InLink)}
 	for _, f := range families() {
-		s.own = append(s.own, t.set("sources"+f.name, false, nftables.TypeIFName, f.address))
+		s.own = append(s.own, t.set("sources"+f.name, false, nft.InLink, f.source))
 	}
 	if bridged {
-		raw := nftables.TypeInteger
-		raw.Bytes = 16
-		s.targets = t.set("targets6", false, nftables.TypeIFName, raw)
+		s.targets = t.set("targets6", false, nft.InLink, nft.Target6)
 		t.needs = "the family bridge of nf_tables, and the module nft_meta_bridge"
 	}
 	s.addRules()
 	return s, nil
 }
 
-func (f field) is(value ...byte) []expr.Any { return []expr.Any{f.load(1), equal(value...)} }
-
-func (f field) between(first, last []byte) []expr.Any {
-	return []expr.Any{f.load(1), &expr.Cmp{Op: expr.CmpOpGte, Register: 1, Data: first}, &expr.Cmp{Op: expr.CmpOpLte, Register: 1, Data: last}}
-}
-
-func notIn(s *set, fields ...field) []expr.Any {
-	lookup := in(s.Set, fields...)
-	lookup[len(lookup)-1].(*expr.Lookup).Invert = true
-	return lookup
-}
-
 func (s *Sources) addRules() {
-	port := field{unix.IFNAMSIZ, func(register uint32) expr.Any { return &expr.Meta{Key: expr.MetaKeyIIFNAME, Register: register} }}
-	etherType, icmpType := payload(expr.PayloadBaseLLHeader, 12, 2), payload(expr.PayloadBaseTransportHeader, 0, 1)
-	pass, refuse := decide(expr.VerdictAccept), decide(expr.VerdictDrop)
-	v4, v6 := families()[0], families()[1]
-	only4, only6 := v4.only(), v6.only()
+	const port = nft.InLink
+	pass, refuse := nft.Accept(), nft.Drop()
+	only4, only6 := families()[0].only(), families()[1].only()
 	if s.targets != nil {
-		only4, only6 = etherType.is(0x08, 0x00), etherType.is(0x86, 0xdd)
+		only4, only6 = nft.Is(nft.FrameType, 0x08, 0x00), nft.Is(nft.FrameType, 0x86, 0xdd)
 	}
-	icmp := slices.Concat(only6, []expr.Any{&expr.Meta{Key: expr.MetaKeyL4PROTO, Register: 1}, equal(unix.IPPROTO_ICMPV6)})
+	icmp := slices.Concat(only6, nft.Is(nft.Protocol, unix.IPPROTO_ICMPV6))
 	first, last := bounds(netip.MustParsePrefix("fe80::/64"))
 
-	c := s.t.hook("prerouting", nftables.ChainTypeFilter, nftables.ChainHookPrerouting, nftables.ChainPriorityRaw)
-	c.rule("other interfaces", nil, notIn(s.ports, port), pass)
+	c := s.t.chain("prerouting", nft.Filter(nft.Prerouting, priorityRaw))
+	c.rule("other interfaces", nft.NotIn(s.ports.Name, port), pass)
 	if s.targets != nil {
 		// The last rule is not enough: after nft(8) has read the rules back, they match the packet behind a tag.
-		c.rule("VLAN tags", nil, etherType.is(0x81, 0x00), refuse)
-		c.rule("service VLAN tags", nil, etherType.is(0x88, 0xa8), refuse)
+		c.rule("VLAN tags", nft.Is(nft.FrameType, 0x81, 0x00), refuse)
+		c.rule("service VLAN tags", nft.Is(nft.FrameType, 0x88, 0xa8), refuse)
 	}
-	c.rule("own IPv4 addresses", only4, in(s.own[0].Set, port, v4.source), pass)
+	c.rule("own IPv4 addresses", only4, nft.In(s.own[0].Name, port, nft.Source4), pass)
 	if s.targets != nil {
-		arp, sender := etherType.is(0x08, 0x06), header(14, 4)
-		c.rule("ARP for own addresses", arp, in(s.own[0].Set, port, sender), pass)
-		c.rule("ARP probes", arp, sender.is(0, 0, 0, 0), pass)
-		advert := slices.Concat(icmp, icmpType.is(neighbourAdvertisement))
-		global := []expr.Any{payload(expr.PayloadBaseTransportHeader, targetOffset, 2).load(1), &expr.Cmp{Op: expr.CmpOpNeq, Register: 1, Data: first[:2]}}
-		c.rule("advertisements of other addresses", slices.Concat(advert, global), notIn(s.targets, port, payload(expr.PayloadBaseTransportHeader, targetOffset, 16)), refuse)
-		c.rule("router advertisements", icmp, icmpType.is(routerAdvertisement), refuse)
-		c.rule("redirects", icmp, icmpType.is(redirect), refuse)
+		arp := nft.Is(nft.FrameType, 0x08, 0x06)
+		c.rule("ARP for own addresses", arp, nft.In(s.own[0].Name, port, nft.ARPSender), pass)
+		c.rule("ARP probes", arp, nft.Is(nft.ARPSender, 0, 0, 0, 0), pass)
+		c.rule("advertisements of other addresses", icmp, nft.Is(nft.ICMPType, neighbourAdvertisement),
+			nft.IsNot(nft.Target6Prefix, first[:2]...), nft.NotIn(s.targets.Name, port, nft.Target6), refuse)
+		c.rule("router advertisements", icmp, nft.Is(nft.ICMPType, routerAdvertisement), refuse)
+		c.rule("redirects", icmp, nft.Is(nft.ICMPType, redirect), refuse)
 	}
-	c.rule("own IPv6 addresses", only6, in(s.own[1].Set, port, v6.source), pass)
-	c.rule("link-local addresses", only6, v6.source.between(first, last), pass)
-	unspecified := slices.Concat(icmp, v6.source.is(make([]byte, 16)...))
-	c.rule("DAD and MLD", unspecified, icmpType.between([]byte{listenerReport}, []byte{neighbourSolicitation}), pass)
-	c.rule("MLDv2", unspecified, icmpType.is(listenerReport2), pass)
-	c.rule("other sources", nil, nil, refuse)
+	c.rule("own IPv6 addresses", only6, nft.In(s.own[1].Name, port, nft.Source6), pass)
+	c.rule("link-local addresses", only6, nft.Between(nft.Source6, first, last), pass)
+	unspecified := slices.Concat(icmp, nft.Is(nft.Source6, make([]byte, 16)...))
+	c.rule("DAD and MLD", unspecified,
+		nft.Between(nft.ICMPType, []byte{listenerReport}, []byte{neighbourSolicitation}), pass)
+	c.rule("MLDv2", unspecified, nft.Is(nft.ICMPType, listenerReport2), pass)
+	c.rule("other sources", refuse)
 }
 
 // Close closes the handle. The table stays.
 func (s *Sources) Close() { s.t.Close() }
 
 // Watch opens a watcher of the table, in the namespace of the calling thread.
-func (s *Sources) Watch() (*nft.Watcher, error) { return nft.WatchTable(byte(s.t.Family), s.t.Name) }
+func (s *Sources) Watch() (*nft.Watcher, error) {
+	return nft.WatchTable(s.t.conn.Family, s.t.conn.Name)
+}
 
 // Wrote reports whether Keep may have changed the table.
 func (s *Sources) Wrote() bool { return s.wrote }
@@ -127,7 +107,7 @@ func (s *Sources) Restrict(port string, addrs []netip.Addr) error {
 	wanted := s.elements(port, addrs)
 	return s.t.converge(func() (out, in []element, err error) {
 		all, err := s.t.list(anySet)
-		all = slices.DeleteFunc(all, func(e element) bool { return !bytes.HasPrefix(e.Key, interfaceKey(port)) })
+		all = slices.DeleteFunc(all, func(e element) bool { return !bytes.HasPrefix(e.Key, nft.LinkName(port)) })
 		return except(all, wanted), except(wanted, all), err
 	})
 }
@@ -154,15 +134,7 @@ func (s *Sources) Keep(want func() map[string][]netip.Addr) error {
 }
 
 // Remove deletes the table. A missing table is not an error.
-func (s *Sources) Remove() error {
-	return s.t.change(func(c *nftables.Conn) error {
-		exists, err := s.t.reader.Exists()
-		if exists {
-			c.DelTable(s.t.Table)
-		}
-		return err
-	})
-}
+func (s *Sources) Remove() error { return s.t.conn.Remove() }
 
 func (s *Sources) ensure() error {
 	if inForce, err := s.t.inForce(); inForce || err != nil {
@@ -172,30 +144,14 @@ func (s *Sources) ensure() error {
 		return err
 	}
 	s.wrote = true
-	if err := s.declareTargets(); err != nil {
-		return err
-	}
 	return s.t.rewrite()
-}
-
-// declareTargets precedes the library, which cannot note the expressions of a key.
-func (s *Sources) declareTargets() error {
-	if s.targets == nil {
-		return nil
-	}
-	w, err := nft.WriteTable(byte(s.t.Family), s.t.Name)
-	if err != nil {
-		return err
-	}
-	defer w.Close()
-	return w.DeclareRaw(s.targets.Name, targetOffset, 16)
 }
 
 // elements returns the interface last, so that it is never restricted without its addresses.
 func (s *Sources) elements(port string, addrs []netip.Addr) (all []element) {
 	add := func(to *set, rest []byte) {
-		key := append(interfaceKey(port), rest...)
-		all = append(all, element{set: to, Member: nft.Member{Key: key, End: key}})
+		key := append(nft.LinkName(port), rest...)
+		all = append(all, element{set: to, Element: nft.Element{Key: key, End: key}})
 	}
 	for _, a := range addrs {
 		add(s.own[familyOf(a)], a.AsSlice())

@@ -2,14 +2,16 @@ package nat
 
 import (
 	"errors"
+	"net/netip"
+	"slices"
 	"testing"
 
-	"github.com/google/nftables"
-	"github.com/google/nftables/expr"
 	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/internal/netns"
 	"github.com/cnikit/cnikit/internal/nft"
+	"github.com/cnikit/cnikit/internal/nlmsg"
 	"github.com/cnikit/cnikit/internal/testenv"
 )
 
@@ -39,20 +41,46 @@ func TestTablesFindTheirRules(t *testing.T) {
 		require.NoError(t, table.ensure())
 		inForce, err := table.inForce()
 		require.NoError(t, err)
-		require.True(t, inForce, table.Name)
+		require.True(t, inForce, table.conn.Name)
 	})
 }
 
 func TestTry(t *testing.T) {
 	onNewNode(t, func(table *table) {
 		require.NoError(t, table.Try())
-		table.hook("unknown", "", nil, nil).rule("like an expression of a later kernel", nil, nil, &expr.Meta{Key: 250, Register: 1})
+		later := nlmsg.Nest(unix.NFTA_LIST_ELEM, nlmsg.Text(unix.NFTA_EXPR_NAME, "of a later kernel"))
+		table.chain("unknown", nft.Hook{}).rule("", later)
 		require.ErrorIs(t, table.Try(), errors.ErrUnsupported)
-		table.chains = table.chains[:len(table.chains)-1]
-		table.set("unknown", true, nftables.TypeIPAddr).KeyType.Bytes = 200
+		delete(table.chains, "unknown")
+		table.set("unknown", true, slices.Repeat([]nft.Field{nft.Dest6}, 5)...) // longer than the kernel's keys
 		require.ErrorIs(t, table.Try(), errors.ErrUnsupported)
 		objects, err := nft.Objects(nil)
 		require.NoError(t, err)
 		require.Empty(t, objects)
 	})
+}
+
+// A container of the first release passes CHECK before an ADD or an agent has replaced the rules, and keeps its ports.
+func TestReleasedRulesAreAcceptedAndReplaced(t *testing.T) {
+	testenv.NetAdmin(t)
+	ns, err := netns.New()
+	require.NoError(t, err)
+	defer ns.Close()
+	var p *PortMap
+	require.NoError(t, ns.Do(func() (err error) {
+		p, err = OpenPortMap()
+		return err
+	}))
+	defer p.Close()
+	owner, all := Owner{"net", "old", "eth0"}, []Range{RangeOf(netip.MustParsePrefix("0.0.0.0/0"))}
+	target := Target{Addr: host(1), Ports: []PortMapping{{unix.IPPROTO_TCP, 8080, 80, all, all}}}
+	require.NoError(t, p.Add(owner, target))
+	require.NoError(t, p.declare(nft.Table{Chains: p.releasedChains()}))
+	for _, current := range []bool{false, true} {
+		require.NoError(t, p.Check(owner, target))
+		inForce, err := p.inForce()
+		require.NoError(t, err)
+		require.Equal(t, current, inForce)
+		require.NoError(t, p.ensure())
+	}
 }

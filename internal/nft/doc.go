@@ -1,15 +1,20 @@
-// Package nft reads the firewall of a network namespace from the kernel, without a library or a
-// binary of nftables.
+// Package nft reads and writes the nftables tables of this module. It has the words of nft(8): a [Table] has chains and
+// sets, a [Chain] has rules, a [Rule] consists of expressions, and a [Set] has elements.
 //
-// [Drops] finds the rule that drops a forwarded packet, in nftables and in the older iptables.
-// [ReadTable] reads rules and set elements of one table, and [WriteTable] changes elements, or a
-// whole [Ruleset]. [WatchTable] notices changes by other programs.
+// [Open] returns a [Conn] for one table. [Conn.Read] and [Conn.Update] handle a table as one value; a [Batch] changes
+// single objects of a table that several programs share. [Rule.Equal] is the only comparison of rules. A [Watcher]
+// notices changes by other programs. [Objects] and [Flush] list and remove all tables, for tests.
 //
-// [Objects] lists every table, chain, rule, set, set element, stateful object and flow table of
-// all families, including the rules of iptables-nft and expressions that the package cannot
-// decode. It reads identities, not contents: it returns the names of a rule's expressions
-// without decoding them, and omits counters, so that two lists of an unchanged rule set are
-// equal whatever traffic has passed.
+// # Why not a library
 //
-// [Flush] removes all objects, for tests. [Forget] removes flows from connection tracking.
+// The package talks to the kernel itself. github.com/google/nftables (v0.3.0) is the candidate, and does not fit:
+//
+//   - It notices changes only through notifications, which make the kernel keep 8 kB for each object that any program
+//     changes. It lists chains only for a whole family, where kube-proxy may have 50,000.
+//   - It does not look up a single element, and does not notice a dump that a resized hash table has garbled.
+//   - It asks for an answer to each request, which overflows the socket in a large transaction.
+//   - Plugins and kits would link it, and four modules with it.
+//
+// So reading needs own code in any case, and the library would only replace the encoders of a dozen expressions.
+// Libraries that run nft(8) need that program on each node, and a process for each ADD.
 package nft

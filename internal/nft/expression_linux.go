@@ -3,286 +3,237 @@ package nft
 import (
 	"bytes"
 	"encoding/binary"
+	"net"
+	"net/netip"
+	"slices"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/internal/nlmsg"
 )
 
-// These are verdicts of linux/netfilter/nf_tables.h, in addition to the verdicts of netfilter.
+// register is the first of the registers. Each condition loads its fields there.
+const register = unix.NFT_REG32_00
+
+// Is matches a field with a value.
+func Is(f Field, value ...byte) Expr { return append(load(f), compare(unix.NFT_CMP_EQ, value)...) }
+
+// IsNot matches a field with another value. Like each condition, it does not match a packet that ends before the field.
+func IsNot(f Field, value ...byte) Expr { return append(load(f), compare(unix.NFT_CMP_NEQ, value)...) }
+
+// AtLeast matches a field with a value from first on.
+func AtLeast(f Field, first ...byte) Expr {
+	return append(load(f), compare(unix.NFT_CMP_GTE, first)...)
+}
+
+// Between matches a field with a value from first to last.
+func Between(f Field, first, last []byte) Expr {
+	if bytes.Equal(first, last) {
+		return Is(f, first...)
+	}
+	return append(AtLeast(f, first...), compare(unix.NFT_CMP_LTE, last)...)
+}
+
+// Within matches an address in a prefix, with a mask: the form that all versions of iptables-nft write and read.
+func Within(address Field, p netip.Prefix) Expr {
+	return Is(address.Prefix(p.Bits()), p.Masked().Addr().AsSlice()...)
+}
+
+// Begins matches an address with its first bytes: the form in which nft(8) writes a prefix of whole bytes.
+func Begins(address Field, start ...byte) Expr {
+	from := address.origin()
+	from.size = uint32(len(start))
+	return append(from.load(register), compare(unix.NFT_CMP_EQ, start)...)
+}
+
+// Has matches a [State] or [Status] with any of the bits.
+func Has(f Field, bits uint32) Expr { return test(f, bits, unix.NFT_CMP_NEQ) }
+
+// Lacks is the opposite of [Has].
+func Lacks(f Field, bits uint32) Expr { return test(f, bits, unix.NFT_CMP_EQ) }
+
+func test(f Field, bits, op uint32) Expr {
+	return slices.Concat(load(f), mask(register, binary.NativeEndian.AppendUint32(nil, bits)), compare(op, make([]byte, 4)))
+}
+
+// In matches if the fields are a key of the set.
+func In(set string, fields ...Field) Expr { return lookup(set, fields, nil) }
+
+// NotIn is the opposite of [In].
+func NotIn(set string, fields ...Field) Expr {
+	return lookup(set, fields, nlmsg.Number(unix.NFTA_LOOKUP_FLAGS, unix.NFT_LOOKUP_F_INV))
+}
+
+// VerdictMap jumps to the chain that a map has for the fields, if any.
+func VerdictMap(set string, fields ...Field) Expr {
+	return lookup(set, fields, nlmsg.Number(unix.NFTA_LOOKUP_DREG, unix.NFT_REG_VERDICT))
+}
+
+// DNAT translates the destination to the address and the port that a map has for the fields, if any.
+func DNAT(family byte, set string, fields ...Field) Expr {
+	port := uint32(register + net.IPv6len/4)
+	if family == unix.NFPROTO_IPV4 {
+		port = register + net.IPv4len/4
+	}
+	return append(lookup(set, fields, nlmsg.Number(unix.NFTA_LOOKUP_DREG, register)),
+		translate(unix.NFT_NAT_DNAT, family, nlmsg.Number(unix.NFTA_NAT_REG_PROTO_MIN, port))...)
+}
+
+// SNAT translates the source to an address of the family.
+func SNAT(family byte, to netip.Addr) Expr {
+	address := immediate(register, nlmsg.Bytes(unix.NFTA_DATA_VALUE, to.AsSlice()))
+	return append(address, translate(unix.NFT_NAT_SNAT, family, nil)...)
+}
+
+// Masquerade translates the source to an address of the output interface.
+func Masquerade() Expr { return expr("masq") }
+
+// Counter counts packets for [Rule.Packets].
+func Counter() Expr { return expr("counter") }
+
+// NoTrack exempts the packet from connection tracking.
+func NoTrack() Expr { return expr("notrack") }
+
+// Remember adds a field to a set with a timeout, or renews its element. The rule ends here if the set is full.
+func Remember(set string, f Field) Expr {
+	return append(load(f), expr("dynset", nlmsg.Text(unix.NFTA_DYNSET_SET_NAME, set),
+		nlmsg.Number(unix.NFTA_DYNSET_SREG_KEY, register), nlmsg.Number(unix.NFTA_DYNSET_OP, unix.NFT_DYNSET_OP_UPDATE))...)
+}
+
+// These are the verdicts of linux/netfilter.h. nftables adds negative ones.
 const (
-	nftContinue = -1
-	nftJump     = -3
-	nftGoto     = -4
-	nftReturn   = -5
+	VerdictDrop   = 0
+	VerdictAccept = 1
 )
 
-// An expression is a part of a rule.
-type expression struct {
-	name  []byte
-	attrs [12][]byte // by their type
+// Accept ends the base chain.
+func Accept() Expr { return immediate(unix.NFT_REG_VERDICT, verdict(VerdictAccept, "")) }
+
+// Drop drops the packet without an answer.
+func Drop() Expr { return immediate(unix.NFT_REG_VERDICT, verdict(VerdictDrop, "")) }
+
+// Return continues in the calling chain, or applies the policy.
+func Return() Expr { return immediate(unix.NFT_REG_VERDICT, verdict(unix.NFT_RETURN, "")) }
+
+// Jump continues in another chain, and returns.
+func Jump(chain string) Expr { return immediate(unix.NFT_REG_VERDICT, verdict(unix.NFT_JUMP, chain)) }
+
+// Goto continues in another chain, and does not return.
+func Goto(chain string) Expr { return immediate(unix.NFT_REG_VERDICT, verdict(unix.NFT_GOTO, chain)) }
+
+func expr(name string, attrs ...[]byte) Expr {
+	return nlmsg.Nest(unix.NFTA_LIST_ELEM, nlmsg.Text(unix.NFTA_EXPR_NAME, name), nlmsg.Nest(unix.NFTA_EXPR_DATA, attrs...))
 }
 
-// decodeExpressions appends the expressions of a rule.
-func decodeExpressions(all []expression, list []byte) []expression {
-	eachAttr(list, func(_ uint16, element []byte) {
-		x := expression{name: bytes.TrimRight(find(element, unix.NFTA_EXPR_NAME), "\x00")}
-		eachAttr(find(element, unix.NFTA_EXPR_DATA), func(kind uint16, value []byte) {
-			if int(kind) < len(x.attrs) {
-				x.attrs[kind] = value
-			}
-		})
-		all = append(all, x)
-	})
-	return all
+func constant(kind uint16, value []byte) []byte {
+	return nlmsg.Nest(kind, nlmsg.Bytes(unix.NFTA_DATA_VALUE, value))
 }
 
-func (x *expression) number(kind int) uint32 { return number(x.attrs[kind]) }
-
-// number reads an integer in the format of nftables.
-func number(b []byte) uint32 {
-	if len(b) != 4 {
-		return 0
+func verdict(code int32, chain string) []byte {
+	attrs := nlmsg.Number(unix.NFTA_VERDICT_CODE, uint32(code))
+	if chain != "" {
+		attrs = append(attrs, nlmsg.Text(unix.NFTA_VERDICT_CHAIN, chain)...)
 	}
-	return binary.BigEndian.Uint32(b)
+	return nlmsg.Nest(unix.NFTA_DATA_VERDICT, attrs)
 }
 
-// data returns the value in a nested attribute.
-func data(nested []byte) []byte { return find(nested, unix.NFTA_DATA_VALUE) }
-
-// verdictOf returns the verdict at the end of a rule, if it is a constant.
-func verdictOf(list []byte) (s step) {
-	var last []byte
-	eachAttr(list, func(_ uint16, element []byte) { last = element })
-	if text(find(last, unix.NFTA_EXPR_NAME)) == "immediate" {
-		s.decide(find(find(last, unix.NFTA_EXPR_DATA), unix.NFTA_IMMEDIATE_DATA))
-	}
-	return s
+func immediate(to uint32, data []byte) Expr {
+	return expr("immediate", nlmsg.Number(unix.NFTA_IMMEDIATE_DREG, to), nlmsg.Nest(unix.NFTA_IMMEDIATE_DATA, data))
 }
 
-// Packets returns the number of packets that the rule has counted.
-func (e Entry) Packets() (n uint64) {
-	for _, x := range decodeExpressions(nil, e.expressions) {
-		if packets := x.attrs[unix.NFTA_COUNTER_PACKETS]; string(x.name) == "counter" && len(packets) == 8 {
-			n += binary.BigEndian.Uint64(packets)
+func compare(op uint32, with []byte) Expr {
+	return expr("cmp",
+		nlmsg.Number(unix.NFTA_CMP_SREG, register), nlmsg.Number(unix.NFTA_CMP_OP, op), constant(unix.NFTA_CMP_DATA, with))
+}
+
+func mask(at uint32, bits []byte) Expr {
+	return expr("bitwise", nlmsg.Number(unix.NFTA_BITWISE_SREG, at), nlmsg.Number(unix.NFTA_BITWISE_DREG, at),
+		nlmsg.Number(unix.NFTA_BITWISE_LEN, uint32(len(bits))),
+		constant(unix.NFTA_BITWISE_MASK, bits), constant(unix.NFTA_BITWISE_XOR, make([]byte, len(bits))))
+}
+
+func lookup(set string, fields []Field, more []byte) Expr {
+	return append(load(fields...),
+		expr("lookup", nlmsg.Text(unix.NFTA_LOOKUP_SET, set), nlmsg.Number(unix.NFTA_LOOKUP_SREG, register), more)...)
+}
+
+func translate(kind uint32, family byte, more []byte) Expr {
+	return expr("nat", nlmsg.Number(unix.NFTA_NAT_TYPE, kind), nlmsg.Number(unix.NFTA_NAT_FAMILY, uint32(family)),
+		nlmsg.Number(unix.NFTA_NAT_REG_ADDR_MIN, register), more)
+}
+
+// load copies fields into adjacent registers.
+func load(fields ...Field) (list Expr) {
+	at := uint32(register)
+	for _, f := range fields {
+		from := f.origin()
+		list = append(list, from.load(at)...)
+		if bits := int(f>>fieldBits) - 1; bits >= 0 {
+			list = append(list, mask(at, net.CIDRMask(bits, 8*int(from.size)))...)
 		}
+		at += uint32(f.Size() / 4)
 	}
-	return n
+	return list
 }
 
-// sets answers the look-ups of rules.
-type sets interface {
-	// keySize returns the bytes of a key, or 0 if the content of the set is unknown.
-	keySize(set string) int
-	// element returns the nested data of the element that matches a key.
-	element(set string, key []byte) (value []byte, found match)
+// An origin is the expression that reads a field.
+type origin struct {
+	name              string
+	key, offset, size uint32
 }
 
-// An evaluation runs the expressions of a rule for a packet, as the kernel does: they load values into registers and compare
-// them.
-type evaluation struct {
-	step
-	packet    *probe
-	sets      sets
-	registers [4 * words]byte
-	known     [words]bool
+func (f Field) origin() origin {
+	const (
+		frame     = unix.NFT_PAYLOAD_LL_HEADER
+		network   = unix.NFT_PAYLOAD_NETWORK_HEADER
+		transport = unix.NFT_PAYLOAD_TRANSPORT_HEADER
+	)
+	return [...]origin{
+		Family:          {name: "meta", key: unix.NFT_META_NFPROTO},
+		Protocol:        {name: "meta", key: unix.NFT_META_L4PROTO},
+		PacketType:      {name: "meta", key: unix.NFT_META_PKTTYPE},
+		InLink:          {name: "meta", key: unix.NFT_META_IIFNAME},
+		OutLink:         {name: "meta", key: unix.NFT_META_OIFNAME},
+		InLinkType:      {name: "meta", key: unix.NFT_META_IIFTYPE},
+		EtherType:       {name: "meta", key: unix.NFT_META_PROTOCOL},
+		Mark:            {name: "meta", key: unix.NFT_META_MARK},
+		DestType:        {name: "fib", key: unix.NFT_FIB_RESULT_ADDRTYPE},
+		ReverseLink:     {name: "fib", key: unix.NFT_FIB_RESULT_OIF},
+		State:           {name: "ct", key: unix.NFT_CT_STATE},
+		Status:          {name: "ct", key: unix.NFT_CT_STATUS},
+		Direction:       {name: "ct", key: unix.NFT_CT_DIRECTION},
+		TrackedProtocol: {name: "ct", key: unix.NFT_CT_PROTOCOL},
+		OriginalPort:    {name: "ct", key: unix.NFT_CT_PROTO_DST},
+		SourceMAC:       {"payload", frame, 6, 6},
+		FrameType:       {"payload", frame, 12, 2},
+		ARPSender:       {"payload", network, 14, 4},
+		Source4:         {"payload", network, 12, 4},
+		Dest4:           {"payload", network, 16, 4},
+		Source6:         {"payload", network, 8, 16},
+		Dest6:           {"payload", network, 24, 16},
+		HopLimit:        {"payload", network, 7, 1},
+		SourcePort:      {"payload", transport, 0, 2},
+		Port:            {"payload", transport, 2, 2},
+		UDPLength:       {"payload", transport, 4, 2},
+		VNI:             {"payload", transport, 12, 3},
+		ICMPType:        {"payload", transport, 0, 1},
+		Target6:         {"payload", transport, 8, 16},
+		Target6Prefix:   {"payload", transport, 8, 2},
+	}[f&(1<<fieldBits-1)]
 }
 
-const words = 20 // registers of four bytes
-
-func evaluate(all []expression, p *probe, s sets) step {
-	e := evaluation{packet: p, sets: s, step: step{match: always}}
-	for i := 0; i < len(all) && e.match != never; i++ {
-		e.run(&all[i])
-	}
-	return e.step
-}
-
-func (e *evaluation) require(m match) { e.match = both(e.match, m) }
-
-// run runs one expression. An unknown expression may have any result.
-func (e *evaluation) run(x *expression) {
-	switch string(x.name) {
-	case "meta":
-		e.marks = e.marks || x.attrs[unix.NFTA_META_SREG] != nil && x.number(unix.NFTA_META_KEY) == unix.NFT_META_MARK
-		e.load(x.attrs[unix.NFTA_META_DREG], e.packet.meta(x.number(unix.NFTA_META_KEY)))
-	case "ct":
-		e.connection(x)
-	case "payload":
-		e.load(x.attrs[unix.NFTA_PAYLOAD_DREG], e.payload(x))
-	case "fib":
-		e.load(x.attrs[unix.NFTA_FIB_DREG], e.route(x))
-	case "bitwise":
-		e.bitwise(x)
-	case "cmp":
-		e.require(e.compare(x.attrs[unix.NFTA_CMP_SREG], x.number(unix.NFTA_CMP_OP), x.attrs[unix.NFTA_CMP_DATA]))
-	case "range":
-		from := e.compare(x.attrs[unix.NFTA_RANGE_SREG], unix.NFT_CMP_GTE, x.attrs[unix.NFTA_RANGE_FROM_DATA])
-		to := e.compare(x.attrs[unix.NFTA_RANGE_SREG], unix.NFT_CMP_LTE, x.attrs[unix.NFTA_RANGE_TO_DATA])
-		e.require(both(from, to).unless(x.number(unix.NFTA_RANGE_OP) == unix.NFT_RANGE_NEQ))
-	case "lookup":
-		e.lookup(x)
-	case "match":
-		name := bytes.TrimRight(x.attrs[unix.NFTA_MATCH_NAME], "\x00")
-		e.require(e.packet.extension(name, x.number(unix.NFTA_MATCH_REV), x.attrs[unix.NFTA_MATCH_INFO]))
-	case "immediate":
-		e.store(x.attrs[unix.NFTA_IMMEDIATE_DREG], x.attrs[unix.NFTA_IMMEDIATE_DATA])
-	case "target":
-		e.target(text(x.attrs[unix.NFTA_TARGET_NAME]))
-	case "reject":
-		e.verdict = drop
-	case "nat", "masq", "redir":
-		e.verdict = translate
-	case "queue":
-		e.target("NFQUEUE")
-	case "counter", "log", "notrack", "last", "flow_offload":
-	default:
-		e.require(perhaps)
-		clear(e.known[:])
-	}
-}
-
-func (e *evaluation) connection(x *expression) {
-	key := x.number(unix.NFTA_CT_KEY)
-	if x.attrs[unix.NFTA_CT_SREG] != nil {
-		e.marks = e.marks || key == unix.NFT_CT_MARK
-		return
-	}
-	e.require(matches(!e.packet.Untracked || key == unix.NFT_CT_STATE))
-	e.load(x.attrs[unix.NFTA_CT_DREG], e.packet.connection(key))
-}
-
-func (e *evaluation) payload(x *expression) []byte {
-	from := int(x.number(unix.NFTA_PAYLOAD_OFFSET))
-	to := from + int(x.number(unix.NFTA_PAYLOAD_LEN))
-	switch x.number(unix.NFTA_PAYLOAD_BASE) {
-	case unix.NFT_PAYLOAD_NETWORK_HEADER:
-		return e.packet.network(from, to)
-	case unix.NFT_PAYLOAD_TRANSPORT_HEADER:
-		return e.packet.transport(from, to)
-	}
-	return nil
-}
-
-// route returns the result of a look-up in the routes, if that is the type of an address.
-func (e *evaluation) route(x *expression) []byte {
-	if x.number(unix.NFTA_FIB_RESULT) != unix.NFT_FIB_RESULT_ADDRTYPE {
-		return nil
-	}
-	switch x.number(unix.NFTA_FIB_FLAGS) {
-	case unix.NFTA_FIB_F_SADDR:
-		return native(e.packet.addressType(source))
-	case unix.NFTA_FIB_F_DADDR:
-		return native(e.packet.addressType(destination))
-	}
-	return nil
-}
-
-// word returns the index of the first word of a register: four registers of 16 bytes, and each word, have numbers.
-func word(register []byte) int {
-	n := int(number(register))
-	if n > 4 {
-		return n - 4
-	}
-	return 4 * n
-}
-
-// load sets a register; an unknown value is nil.
-func (e *evaluation) load(register, value []byte) {
-	at := word(register)
-	if at == 0 || at >= words {
-		return // the expression sets a value of the packet, and does not read one
-	}
-	if value == nil {
-		clear(e.known[at:min(at+4, words)])
-	}
-	for ; len(value) > 0 && at < words; at++ {
-		var part [4]byte
-		value = value[copy(part[:], value):]
-		copy(e.registers[4*at:], part[:])
-		e.known[at] = true
-	}
-}
-
-// read returns length bytes from a register, nil if one of them is unknown.
-func (e *evaluation) read(register []byte, length int) []byte {
-	first := word(register)
-	for at := first; 4*at < 4*first+length; at++ {
-		if at >= words || !e.known[at] {
-			return nil
-		}
-	}
-	if length == 0 {
-		return nil
-	}
-	return e.registers[4*first:][:length]
-}
-
-// bitwiseOp is NFTA_BITWISE_OP, which x/sys lacks; its value 0 is "mask, then xor".
-const bitwiseOp = 6
-
-func (e *evaluation) bitwise(x *expression) {
-	value := bytes.Clone(e.read(x.attrs[unix.NFTA_BITWISE_SREG], int(x.number(unix.NFTA_BITWISE_LEN))))
-	mask, xor := data(x.attrs[unix.NFTA_BITWISE_MASK]), data(x.attrs[unix.NFTA_BITWISE_XOR])
-	if x.number(bitwiseOp) != 0 || len(mask) != len(value) || len(xor) != len(value) {
-		value = nil
-	}
-	for i := range value {
-		value[i] = value[i]&mask[i] ^ xor[i]
-	}
-	e.load(x.attrs[unix.NFTA_BITWISE_DREG], value)
-}
-
-func (e *evaluation) compare(register []byte, op uint32, nested []byte) match {
-	with := data(nested)
-	value := e.read(register, len(with))
-	if value == nil {
-		return perhaps
-	}
-	order := bytes.Compare(value, with)
-	return matches([]bool{order == 0, order != 0, order < 0, order <= 0, order > 0, order >= 0}[op%6])
-}
-
-// lookup searches a set, or a map to values or verdicts.
-func (e *evaluation) lookup(x *expression) {
-	set := text(x.attrs[unix.NFTA_LOOKUP_SET])
-	var value []byte
-	found := perhaps
-	if key := e.read(x.attrs[unix.NFTA_LOOKUP_SREG], e.sets.keySize(set)); key != nil {
-		value, found = e.sets.element(set, bytes.Clone(key))
-	}
-	e.require(found.unless(x.number(unix.NFTA_LOOKUP_FLAGS)&unix.NFT_LOOKUP_F_INV != 0))
-	if result := x.attrs[unix.NFTA_LOOKUP_DREG]; result != nil {
-		e.store(result, value)
-	}
-}
-
-// store puts a nested value or verdict into a register.
-func (e *evaluation) store(register, nested []byte) {
+func (o origin) load(to uint32) Expr {
+	var more []byte
 	switch {
-	case number(register) != unix.NFT_REG_VERDICT:
-		e.load(register, data(nested))
-	case nested == nil:
-		e.verdict = accept // of an unknown element
-	default:
-		e.decide(nested)
+	case o.name == "payload":
+		more = append(nlmsg.Number(unix.NFTA_PAYLOAD_OFFSET, o.offset), nlmsg.Number(unix.NFTA_PAYLOAD_LEN, o.size)...)
+	case o.name == "fib" && o.key == unix.NFT_FIB_RESULT_OIF:
+		more = nlmsg.Number(unix.NFTA_FIB_FLAGS, unix.NFTA_FIB_F_SADDR|unix.NFTA_FIB_F_IIF)
+	case o.name == "fib":
+		more = nlmsg.Number(unix.NFTA_FIB_FLAGS, unix.NFTA_FIB_F_DADDR)
+	case o.name == "ct" && o.key == unix.NFT_CT_PROTO_DST:
+		more = nlmsg.Bytes(unix.NFTA_CT_DIRECTION, []byte{0}) // original
 	}
-}
-
-func (s *step) decide(nested []byte) {
-	decided := find(nested, unix.NFTA_DATA_VERDICT)
-	if decided == nil {
-		return
-	}
-	switch code := int32(number(find(decided, unix.NFTA_VERDICT_CODE))); code {
-	case nftContinue:
-	case nfDrop:
-		s.verdict = drop
-	case nftReturn:
-		s.verdict = back
-	case nftJump, nftGoto:
-		s.verdict, s.last, s.chain = jump, code == nftGoto, text(find(decided, unix.NFTA_VERDICT_CHAIN))
-	case nfAccept:
-		s.verdict = accept
-	default:
-		s.target("NFQUEUE")
-	}
+	// The other three expressions number their first two attributes like meta.
+	return expr(o.name, nlmsg.Number(unix.NFTA_META_DREG, to), nlmsg.Number(unix.NFTA_META_KEY, o.key), more)
 }

@@ -10,13 +10,13 @@ type Kind string
 
 // These are the kinds, in the order in which [Objects] lists them.
 const (
-	Table     Kind = "table"
-	Chain     Kind = "chain"
-	Rule      Kind = "rule"
-	Set       Kind = "set"
-	Element   Kind = "element"
-	Stateful  Kind = "object"
-	FlowTable Kind = "flowtable"
+	KindTable     Kind = "table"
+	KindChain     Kind = "chain"
+	KindRule      Kind = "rule"
+	KindSet       Kind = "set"
+	KindElement   Kind = "element"
+	KindStateful  Kind = "object"
+	KindFlowTable Kind = "flowtable"
 )
 
 // Object is one nftables object. Its fields identify it: the kernel gives a replaced
@@ -33,7 +33,7 @@ type Object struct {
 // String returns the object on one line, in the syntax of nft(8).
 func (o Object) String() string {
 	words := []string{string(o.Kind), o.Family, o.Table}
-	if o.Kind != Table {
+	if o.Kind != KindTable {
 		words = append(words, o.Name)
 	}
 	if o.Handle != 0 {

@@ -1,10 +1,9 @@
 package nft_test
 
 import (
+	"os/exec"
 	"testing"
 
-	"github.com/google/nftables"
-	"github.com/google/nftables/expr"
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/internal/netns"
@@ -12,21 +11,17 @@ import (
 	"github.com/cnikit/cnikit/internal/testenv"
 )
 
-// TestObjects writes with google/nftables and reads with this package, so that the two
-// check each other.
+// TestObjects writes with nft(8) and reads with this package, so that the two check each other.
 func TestObjects(t *testing.T) {
 	testenv.NetAdmin(t)
 	ns := newNS(t)
 
 	require.Empty(t, list(t, ns), "a new namespace has no nftables objects")
 
-	conn, err := nftables.New(nftables.WithNetNSFd(ns.Fd()))
-	require.NoError(t, err)
-	table := conn.AddTable(&nftables.Table{Name: "left", Family: nftables.TableFamilyINet})
-	require.NoError(t, conn.Flush())
+	run(t, ns, "add table inet left")
 	require.Equal(t, []string{"table inet left"}, list(t, ns))
 
-	write(t, conn, table)
+	write(t, ns, "inet")
 	require.ElementsMatch(t, []string{ // a set has no order
 		"table inet left",
 		"chain inet left forward",
@@ -38,8 +33,7 @@ func TestObjects(t *testing.T) {
 		"object inet left hits",
 	}, list(t, ns))
 
-	conn.DelTable(table)
-	require.NoError(t, conn.Flush())
+	run(t, ns, "delete table inet left")
 	require.Empty(t, list(t, ns))
 }
 
@@ -47,29 +41,26 @@ func TestFlush(t *testing.T) {
 	testenv.NetAdmin(t)
 	ns := newNS(t)
 	require.NoError(t, nft.Flush(ns), "an empty ruleset is not an error")
-	conn, err := nftables.New(nftables.WithNetNSFd(ns.Fd()))
-	require.NoError(t, err)
-	for _, family := range []nftables.TableFamily{nftables.TableFamilyINet, nftables.TableFamilyIPv4} {
-		write(t, conn, conn.AddTable(&nftables.Table{Name: "left", Family: family}))
-	}
+	write(t, ns, "inet")
+	write(t, ns, "ip")
 	require.NotEmpty(t, list(t, ns))
 	require.NoError(t, nft.Flush(ns))
 	require.Empty(t, list(t, ns))
 }
 
-func write(t *testing.T, conn *nftables.Conn, table *nftables.Table) {
+func write(t *testing.T, ns *netns.NS, family string) {
 	t.Helper()
-	chain := conn.AddChain(&nftables.Chain{
-		Name: "forward", Table: table, Type: nftables.ChainTypeFilter,
-		Hooknum: nftables.ChainHookForward, Priority: nftables.ChainPriorityFilter,
-	})
-	members := &nftables.Set{Table: table, Name: "members", KeyType: nftables.TypeIPAddr}
-	require.NoError(t, conn.AddSet(members, []nftables.SetElement{{Key: []byte{10, 0, 0, 2}}, {Key: []byte{10, 0, 0, 1}}}))
-	learned := &nftables.Set{Table: table, Name: "learned", KeyType: nftables.TypeIPAddr, HasTimeout: true, Dynamic: true}
-	require.NoError(t, conn.AddSet(learned, []nftables.SetElement{{Key: []byte{10, 0, 0, 3}}}))
-	conn.AddObj(&nftables.CounterObj{Table: table, Name: "hits"})
-	conn.AddRule(&nftables.Rule{Table: table, Chain: chain, Exprs: []expr.Any{&expr.Counter{}}})
-	require.NoError(t, conn.Flush())
+	run(t, ns, "table "+family+` left {
+		set members { type ipv4_addr; elements = { 10.0.0.2, 10.0.0.1 }; }
+		set learned { type ipv4_addr; flags dynamic, timeout; elements = { 10.0.0.3 }; }
+		counter hits { }
+		chain forward { type filter hook forward priority 0; counter; }
+	}`)
+}
+
+func run(t *testing.T, ns *netns.NS, commands string) {
+	t.Helper()
+	require.NoError(t, ns.Do(exec.CommandContext(t.Context(), testenv.Tool(t, "nft"), commands).Run), commands)
 }
 
 func list(t *testing.T, ns *netns.NS) []string {

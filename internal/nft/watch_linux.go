@@ -10,6 +10,8 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/internal/nlmsg"
 )
 
 const (
@@ -28,8 +30,8 @@ const (
 // It polls, because a listener harms the host: while any socket is in the group NFNLGRP_NFTABLES, the kernel keeps 8 kB for each
 // changed object of any table until the end of the commit.
 type Watcher struct {
-	reader *Reader
-	seed   maphash.Seed
+	conn *Conn
+	seed maphash.Seed
 
 	mu      sync.Mutex
 	known   uint32 // the last generation that needs no further look
@@ -44,23 +46,23 @@ type Watcher struct {
 
 // WatchTable opens a watcher in the namespace of the calling thread.
 func WatchTable(family byte, table string) (*Watcher, error) {
-	r, err := ReadTable(nil, family, table)
+	c, err := Open(nil, family, table)
 	if err != nil {
 		return nil, err
 	}
-	return &Watcher{reader: r, seed: maphash.MakeSeed()}, nil
+	return &Watcher{conn: c, seed: maphash.MakeSeed()}, nil
 }
 
-// Watcher opens a watcher that ignores the commits of w, in the namespace of the calling thread. Call it before the first write.
-func (w *Writer) Watcher() (_ *Watcher, err error) {
-	w.watcher, err = WatchTable(w.family, w.table)
-	return w.watcher, err
+// Watcher opens a watcher that ignores the commits of c, in the namespace of the calling thread. Call it before the first write.
+func (c *Conn) Watcher() (_ *Watcher, err error) {
+	c.watcher, err = WatchTable(c.Family, c.Name)
+	return c.watcher, err
 }
 
 // Close closes the watcher, after Run has returned.
-func (w *Watcher) Close() { w.reader.Close() }
+func (w *Watcher) Close() { w.conn.Close() }
 
-// Wrote notes that the table was changed without the Writer; call it after the change. Otherwise the watcher would miss a change that
+// Wrote notes that the table was changed without its Conn; call it after the change. Otherwise the watcher would miss a change that
 // restores the content of its last read, such as the second removal of the table.
 func (w *Watcher) Wrote() {
 	w.mu.Lock()
@@ -68,16 +70,16 @@ func (w *Watcher) Wrote() {
 	w.written, w.known = true, 0 // the watcher may have seen that change already; the kernel skips generation 0
 }
 
-// commit runs a transaction of the Writer, and skips its generation unless another commit came between.
-func (w *Watcher) commit(c *conn, requests []byte) error {
+// commit runs a transaction of the Conn, and skips its generation unless another commit came between.
+func (w *Watcher) commit(c *Conn, datagram []byte) error {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.written = true
-	before, _ := c.generation() // after an error the commit counts as foreign
-	if err := c.transact(requests); err != nil {
+	before, _ := c.Generation() // after an error the commit counts as foreign
+	if err := c.socket.Send(datagram); err != nil {
 		return err
 	}
-	if after, _ := c.generation(); before == w.known && after == before+1 {
+	if after, _ := c.Generation(); before == w.known && after == before+1 {
 		w.known = after
 	}
 	return nil
@@ -105,7 +107,7 @@ func (w *Watcher) Run(ctx context.Context, changed func()) {
 // poll reports whether the table may have changed.
 func (w *Watcher) poll() bool {
 	w.mu.Lock()
-	now, err := w.reader.conn.generation()
+	now, err := w.conn.Generation()
 	known := w.known
 	w.mu.Unlock()
 	if err != nil || now == known {
@@ -118,72 +120,76 @@ func (w *Watcher) poll() bool {
 	written := w.written
 	w.known, w.written = now, false
 	w.mu.Unlock()
-	before, start := w.content, w.reader.conn.received
+	before, start := w.content, w.conn.socket.Received
 	if w.content, err = w.readContent(); err != nil {
 		w.mu.Lock()
 		w.written = true
 		w.mu.Unlock()
 	}
-	w.rested = time.Now().Add(min(time.Duration(w.reader.conn.received-start)*pausePerByte, longestPause))
+	w.rested = time.Now().Add(min(time.Duration(w.conn.socket.Received-start)*pausePerByte, longestPause))
 	return written || err != nil || w.content != before
 }
 
 // readOutline returns a digest that changes when the table is removed, replaced, flushed or switched off.
 func (w *Watcher) readOutline() uint64 {
-	table, _ := w.reader.header() // the whole read reports errors
-	var rules []Entry
+	table, _ := w.conn.Header() // the whole read reports errors
+	var rules []Rule
 	if w.sentinel != "" {
-		rules, _ = w.reader.Rules(w.sentinel)
+		rules, _ = w.conn.Rules(w.sentinel)
 	}
-	return w.sum(table.handle, table.dormant, len(rules))
+	return w.sum(table.Handle, table.Dormant, len(rules))
 }
 
 // readContent returns a digest of the whole table, and renews the outline. The order of elements varies, so it adds up digests.
 func (w *Watcher) readContent() (digest uint64, err error) {
-	table, err := w.reader.header()
-	w.sentinel, w.outline = "", w.sum(table.handle, table.dormant, 0)
-	if !table.exists {
+	table, err := w.conn.Header()
+	w.sentinel, w.outline = "", w.sum(table.Handle, table.Dormant, 0)
+	if !table.Exists {
 		return w.outline, err
 	}
-	sets, err := w.reader.setHeaders()
+	sets, err := w.conn.List(unix.NFT_MSG_GETSET)
 	if err != nil {
 		return 0, err
 	}
 	var targets []string
 	for _, s := range sets {
-		if number(s.attrs[unix.NFTA_SET_FLAGS])&(unix.NFT_SET_EVAL|unix.NFT_SET_TIMEOUT) != 0 {
+		if IsDynamic(s.Attrs) {
 			continue // packets fill it
 		}
-		name := s.text(unix.NFTA_SET_NAME)
-		lists, err := w.reader.ask(unix.NFT_MSG_GETSETELEM, unix.NLM_F_DUMP, w.reader.inSet(name))
+		name := s.Get(unix.NFTA_SET_NAME).Text()
+		lists, err := w.conn.List(unix.NFT_MSG_GETSETELEM, setName(name))
 		if err != nil {
 			return 0, err
 		}
 		digest += w.sum(name, w.sumElements(lists))
-		if number(s.attrs[unix.NFTA_SET_DATA_TYPE]) == unix.NFT_DATA_VERDICT {
-			eachElement(lists, func(element []byte) { targets = append(targets, decodeMember(element).Jump) })
+		if decodeSetType(s.Attrs).Jumps {
+			for element := range eachElement(lists) {
+				targets = append(targets, decodeElement(element).Jump)
+			}
 		}
 	}
-	chains, err := w.reader.chains(slices.Concat(targets, w.chains)...)
+	chains, err := w.conn.readChains(slices.Concat(targets, w.chains)...)
 	if len(chains) > 0 {
 		w.chains = slices.Collect(maps.Keys(chains))
 	}
 	for name, c := range chains {
-		digest += w.sum(name, c.Hook, c.drops)
-		for i, l := range c.Lines {
-			digest += w.sum(name, i, l.comment) ^ maphash.Bytes(w.seed, l.digest[:])
+		digest += w.sum(name, c.Hook, c.Drops)
+		for i, r := range c.Rules {
+			digest += w.sum(name, i, r.Comment) ^ maphash.Bytes(w.seed, r.digest[:])
 		}
-		if c.Hook != NoHook && len(c.Lines) > len(chains[w.sentinel].Lines) {
+		if c.Hook != (Hook{}) && len(c.Rules) > len(chains[w.sentinel].Rules) {
 			w.sentinel = name
 		}
 	}
-	w.outline = w.sum(table.handle, table.dormant, len(chains[w.sentinel].Lines))
-	return digest + w.sum(table.handle, table.dormant), err
+	w.outline = w.sum(table.Handle, table.Dormant, len(chains[w.sentinel].Rules))
+	return digest + w.sum(table.Handle, table.Dormant), err
 }
 
 func (w *Watcher) sum(values ...any) uint64 { return maphash.String(w.seed, fmt.Sprintln(values...)) }
 
-func (w *Watcher) sumElements(lists []message) (digest uint64) {
-	eachElement(lists, func(element []byte) { digest += maphash.Bytes(w.seed, element) })
+func (w *Watcher) sumElements(lists []nlmsg.Object) (digest uint64) {
+	for element := range eachElement(lists) {
+		digest += maphash.Bytes(w.seed, element)
+	}
 	return digest
 }

@@ -22,30 +22,38 @@ type watched struct {
 	*Watcher
 	t            *testing.T
 	ns           *netns.NS
-	own, foreign *Writer
-	content      Ruleset
+	own, foreign *Conn
+	content      Table
 }
 
-func addresses(count int) Keys {
-	keys := Keys{Type: SetType{}.Of(Dest4)}
+func addresses(count int) Set {
+	keys := Set{Type: SetType{}.Of(Dest4)}
 	for i := range uint32(count) {
-		keys.Items = append(keys.Items, Item{Key: string(binary.BigEndian.AppendUint32(nil, i))})
+		keys.Keys = append(keys.Keys, Key{Bytes: string(binary.BigEndian.AppendUint32(nil, i))})
 	}
 	return keys
+}
+
+func add(c *Conn, key []byte) error {
+	b := c.Batch()
+	b.CreateElements("s", Element{Key: key})
+	return b.Commit()
 }
 
 func newWatched(t *testing.T, elements int) *watched {
 	testenv.NetAdmin(t)
 	ns, err := netns.New()
 	require.NoError(t, err)
-	w := &watched{t: t, ns: ns, content: Ruleset{Active: true, Sets: map[string]Keys{"s": addresses(elements)}, Chains: map[string]Rules{
-		"base": {Hook: Forward, Lines: []Line{NewLine("drop", Drop, Is(Family, unix.NFPROTO_IPV4), In("s", Dest4))}},
+	w := &watched{t: t, ns: ns, content: Table{Active: true, Sets: map[string]Set{"s": addresses(elements)}, Chains: map[string]Chain{
+		"base": {Hook: Filter(Forward, 0), Rules: []Rule{
+			NewRule("drop", Is(Family, unix.NFPROTO_IPV4), In("s", Dest4), Drop()),
+		}},
 	}}}
 	require.NoError(t, ns.Do(func() (err error) {
-		if w.foreign, err = WriteTable(unix.NFPROTO_INET, "foreign"); err != nil {
+		if w.foreign, err = Open(nil, unix.NFPROTO_INET, "foreign"); err != nil {
 			return err
 		}
-		if w.own, err = WriteTable(unix.NFPROTO_INET, "own"); err != nil {
+		if w.own, err = Open(nil, unix.NFPROTO_INET, "own"); err != nil {
 			return err
 		}
 		w.Watcher, err = w.own.Watcher()
@@ -63,7 +71,7 @@ func newWatched(t *testing.T, elements int) *watched {
 
 // restore writes the table, and lets the watcher read it.
 func (w *watched) restore() {
-	require.NoError(w.t, w.own.Update(Ruleset{}, w.content))
+	require.NoError(w.t, w.own.Update(Table{}, w.content))
 	w.commitElsewhere()
 	require.True(w.t, w.pollRested())
 }
@@ -71,10 +79,10 @@ func (w *watched) restore() {
 // The writer reports its write only after the watcher has seen the next removal.
 func TestWatcherLooksAgainAfterALateReport(t *testing.T) {
 	w := newWatched(t, 1)
-	other := &Writer{conn: w.foreign.conn, family: unix.NFPROTO_INET, table: "own"}
+	other := w.foreign.Beside(unix.NFPROTO_INET, "own")
 	require.NoError(t, other.Remove())
 	require.True(t, w.pollRested())
-	require.NoError(t, other.Update(Ruleset{}, w.content))
+	require.NoError(t, other.Update(Table{}, w.content))
 	require.NoError(t, other.Remove())
 	require.False(t, w.pollRested())
 	w.Wrote()
@@ -83,7 +91,7 @@ func TestWatcherLooksAgainAfterALateReport(t *testing.T) {
 }
 
 func (w *watched) commitElsewhere() {
-	require.NoError(w.t, w.foreign.Update(Ruleset{}, Ruleset{Active: true}))
+	require.NoError(w.t, w.foreign.Update(Table{}, Table{Active: true}))
 }
 
 func (w *watched) pollRested() bool {
@@ -119,7 +127,7 @@ func TestWatcherIgnoresOtherTablesAndItsWriter(t *testing.T) {
 	w := newWatched(t, 3)
 	w.commitElsewhere()
 	require.False(t, w.pollRested(), "another table")
-	require.NoError(t, w.own.Add(map[string][]Member{"s": {{Key: []byte{10, 0, 0, 1}}}}))
+	require.NoError(t, add(w.own, []byte{10, 0, 0, 1}))
 	require.False(t, w.pollRested(), "the own writer")
 	w.nft("delete element inet own s { 10.0.0.1 }")
 	require.True(t, w.pollRested(), "the content of the last read is not the last content")
@@ -132,19 +140,19 @@ func TestWatcherIgnoresOtherTablesAndItsWriter(t *testing.T) {
 func TestCostDoesNotGrowWithOtherTables(t *testing.T) {
 	w := newWatched(t, 100)
 	cost := func() int {
-		before := w.reader.conn.received + w.own.conn.received
+		before := w.conn.socket.Received + w.own.socket.Received
 		require.False(t, w.pollRested())
 		_, err := w.own.Read()
 		require.NoError(t, err)
-		return w.reader.conn.received + w.own.conn.received - before
+		return w.conn.socket.Received + w.own.socket.Received - before
 	}
 	w.commitElsewhere()
 	alone := cost()
-	large := Ruleset{Active: true, Chains: map[string]Rules{}, Sets: map[string]Keys{"s": addresses(1000)}}
+	large := Table{Active: true, Chains: map[string]Chain{}, Sets: map[string]Set{"s": addresses(1000)}}
 	for i := range 300 {
-		large.Chains[fmt.Sprint("chain", i)] = Rules{Lines: []Line{NewLine("", Accept)}}
+		large.Chains[fmt.Sprint("chain", i)] = Chain{Rules: []Rule{NewRule("", Accept())}}
 	}
-	require.NoError(t, w.foreign.Update(Ruleset{}, large))
+	require.NoError(t, w.foreign.Update(Table{}, large))
 	require.Equal(t, alone, cost(), "bytes from the kernel")
 }
 
@@ -155,14 +163,14 @@ func TestLargeSetIsReadBesideCommits(t *testing.T) {
 	defer busy.Wait()
 	done := make(chan struct{})
 	defer close(done)
-	require.NoError(t, w.foreign.Update(Ruleset{}, Ruleset{Active: true, Sets: map[string]Keys{"s": addresses(0)}}))
+	require.NoError(t, w.foreign.Update(Table{}, Table{Active: true, Sets: map[string]Set{"s": addresses(0)}}))
 	busy.Go(func() {
 		for i := range uint32(1 << 20) {
 			select {
 			case <-done:
 				return
 			default:
-				_ = w.foreign.Add(map[string][]Member{"s": {{Key: binary.BigEndian.AppendUint32(nil, i)}}})
+				_ = add(w.foreign, binary.BigEndian.AppendUint32(nil, i))
 			}
 		}
 	})

@@ -12,6 +12,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/cnikit/cnikit/internal/firewall"
 	"github.com/cnikit/cnikit/internal/names"
 	"github.com/cnikit/cnikit/internal/nat"
 	"github.com/cnikit/cnikit/internal/netns"
@@ -113,7 +114,7 @@ type Backend struct {
 	tracking  Tracking
 	accepts   bool
 	cluster   cluster
-	firewall  nft.Firewall
+	firewall  firewall.Firewall
 	host      hostWatch
 	admitted  admissions
 	inspector inspector

@@ -18,7 +18,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/cni/cnitest"
-	"github.com/cnikit/cnikit/internal/nft"
+	"github.com/cnikit/cnikit/internal/conntrack"
 	"github.com/cnikit/cnikit/internal/testenv"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/filter"
@@ -354,7 +354,7 @@ func TestPodsDoNotSendTunnelPacketsOutside(t *testing.T) {
 func (n *node) tracked() (count int) {
 	n.t.Helper()
 	require.NoError(n.t, n.ns.Do(func() error {
-		return nft.Forget(nil, func(f nft.Flow) (forget bool) {
+		return conntrack.Forget(nil, func(f conntrack.Flow) (forget bool) {
 			if f.Orig.Dst.Port() == 4789 {
 				count++
 			}

@@ -8,8 +8,8 @@ import (
 	"sync"
 	"time"
 
+	"github.com/cnikit/cnikit/internal/conntrack"
 	"github.com/cnikit/cnikit/internal/nat"
-	"github.com/cnikit/cnikit/internal/nft"
 )
 
 // flows schedules the removal of connection tracking entries that contradict the rules. The kernel decides on the translation of a
@@ -127,7 +127,7 @@ func (f *Backend) forget(joined map[netip.Addr]bool, former []nat.SourceRoute) (
 				j.lost = append(j.lost, route.Source)
 			}
 		}
-		return nft.Forget(nil, func(flow nft.Flow) bool {
+		return conntrack.Forget(nil, func(flow conntrack.Flow) bool {
 			count++
 			return j.outdated(flow)
 		})
@@ -146,7 +146,7 @@ type flowJudge struct {
 
 // outdated reports whether the rules would give the flow of a pod another source. A connection that has worked stays, because it would
 // not survive that.
-func (j flowJudge) outdated(flow nft.Flow) bool {
+func (j flowJudge) outdated(flow conntrack.Flow) bool {
 	const tcp, sctp = 6, 132
 	from, seenAs, to := flow.Orig.Src.Addr(), flow.Reply.Dst.Addr(), flow.Reply.Src.Addr()
 	switch {

@@ -9,7 +9,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/cnikit/cnikit/internal/nft"
+	"github.com/cnikit/cnikit/internal/firewall"
 )
 
 // forward is the store of the rules of [Config].AcceptForward, which are one key.
@@ -48,7 +48,7 @@ func (f *Backend) admission() admission {
 // admissions has the last observation.
 type admissions struct {
 	mu      sync.Mutex
-	inquiry nft.Inquiry
+	inquiry firewall.Inquiry
 	right   bool
 	due     time.Time // of the next look between rounds
 }

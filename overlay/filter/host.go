@@ -10,8 +10,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/cnikit/cnikit/internal/firewall"
 	"github.com/cnikit/cnikit/internal/nat"
-	"github.com/cnikit/cnikit/internal/nft"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
@@ -28,7 +28,7 @@ type hostWatch struct {
 	current atomic.Pointer[hostFacts] // nil before the first look
 
 	mu                          sync.Mutex // orders the looks, and guards the rest
-	inquiry                     nft.Inquiry
+	inquiry                     firewall.Inquiry
 	exits                       [2]exit // to the internet, at the last look at the routes
 	due, firewallDue, routesDue time.Time
 }
@@ -133,28 +133,28 @@ func internet(ipv4 bool) netip.Addr {
 const clientPort = 40000
 
 // tunnelPackets returns the tracked packets of the tunnel from and to all peers.
-func (f *Backend) tunnelPackets(n *nodes, r *routes) (arriving, leaving nft.Packet) {
+func (f *Backend) tunnelPackets(n *nodes, r *routes) (arriving, leaving firewall.Packet) {
 	t, link := f.config.Tunnel, r.linkTo(n.samples[0])
 	header := binary.BigEndian.AppendUint32([]byte{8, 0, 0, 0}, uint32(t.VNI)<<8)
-	arriving = nft.Packet{Peers: n.tunneled, UDP: true, SrcPort: clientPort, DstPort: uint16(t.Port), Data: header}
+	arriving = firewall.Packet{Peers: n.tunneled, UDP: true, SrcPort: clientPort, DstPort: uint16(t.Port), Data: header}
 	leaving = arriving
-	arriving.Way, arriving.In, arriving.Dst = nft.Arriving, link, n.self.Underlay
-	leaving.Way, leaving.Out, leaving.Src, leaving.FollowNAT = nft.Leaving, link, n.self.Underlay, true
+	arriving.Way, arriving.In, arriving.Dst = firewall.Arriving, link, n.self.Underlay
+	leaving.Way, leaving.Out, leaving.Src, leaving.FollowNAT = firewall.Leaving, link, n.self.Underlay, true
 	return arriving, leaving
 }
 
-func untracked(p nft.Packet) nft.Packet {
+func untracked(p firewall.Packet) firewall.Packet {
 	p.Untracked, p.FollowNAT = true, false
 	return p
 }
 
 // needsTracking returns for each direction why the packets of the tunnel must be tracked, or "".
-func (f *Backend) needsTracking(q *nft.Inquiry, n *nodes, r *routes) (arriving, leaving string, err error) {
+func (f *Backend) needsTracking(q *firewall.Inquiry, n *nodes, r *routes) (arriving, leaving string, err error) {
 	if len(n.tunneled) == 0 {
 		return "", "", nil
 	}
 	in, out := f.tunnelPackets(n, r)
-	fates, err := f.firewall.Judge(q, []nft.Packet{in, untracked(in), out, untracked(out)})
+	fates, err := f.firewall.Judge(q, []firewall.Packet{in, untracked(in), out, untracked(out)})
 	if err != nil {
 		return "", "", err
 	}
@@ -162,7 +162,7 @@ func (f *Backend) needsTracking(q *nft.Inquiry, n *nodes, r *routes) (arriving, 
 }
 
 // stateful returns the reason why a tracked packet passes more likely than an untracked one, or "".
-func stateful(tracked, untracked nft.Fate) string {
+func stateful(tracked, untracked firewall.Fate) string {
 	switch {
 	case !tracked.Safer(untracked):
 		return ""
@@ -174,7 +174,7 @@ func stateful(tracked, untracked nft.Fate) string {
 
 // translated names the chain whose translation the packets to the peers need, or returns "". A general rule that masquerades must not
 // apply if the node's address is valid on the link: the source filter of the peers would drop packets from another address.
-func (f *Backend) translated(fate nft.Fate, n *nodes, r *routes, link string) string {
+func (f *Backend) translated(fate firewall.Fate, n *nodes, r *routes, link string) string {
 	switch {
 	case fate.DNAT != "":
 		return fate.DNAT + " translates the destination"

@@ -14,7 +14,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni/cnitest"
-	"github.com/cnikit/cnikit/internal/nft"
+	"github.com/cnikit/cnikit/internal/conntrack"
 	"github.com/cnikit/cnikit/internal/testenv"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/filter"
@@ -309,10 +309,10 @@ func TestAcceptForward(t *testing.T) {
 }
 
 // flows returns the tracked flows of UDP from a port.
-func (n *node) flows(port uint16) (found []nft.Flow) {
+func (n *node) flows(port uint16) (found []conntrack.Flow) {
 	n.t.Helper()
 	require.NoError(n.t, n.ns.Do(func() error {
-		return nft.Forget(nil, func(f nft.Flow) bool {
+		return conntrack.Forget(nil, func(f conntrack.Flow) bool {
 			if f.Orig.Src.Port() == port {
 				found = append(found, f)
 			}

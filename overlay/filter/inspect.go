@@ -10,8 +10,8 @@ import (
 	"sync"
 	"time"
 
+	"github.com/cnikit/cnikit/internal/firewall"
 	"github.com/cnikit/cnikit/internal/nat"
-	"github.com/cnikit/cnikit/internal/nft"
 	"github.com/cnikit/cnikit/overlay"
 )
 
@@ -59,7 +59,7 @@ type Obstacle struct {
 // inspector has the last result of [Backend.Obstacles].
 type inspector struct {
 	mu      sync.Mutex
-	inquiry nft.Inquiry
+	inquiry firewall.Inquiry
 	due     time.Time
 	found   []Obstacle
 }
@@ -95,7 +95,7 @@ func (f *Backend) Obstacles(podLink, tunnelLink string) ([]Obstacle, error) {
 	return slices.Clone(i.found), err
 }
 
-func (f *Backend) obstacles(q *nft.Inquiry, all *paths) ([]Obstacle, error) {
+func (f *Backend) obstacles(q *firewall.Inquiry, all *paths) ([]Obstacle, error) {
 	pods := len(all.packets)
 	if len(all.tunneled) > 0 {
 		in, out := f.tunnelPackets(all.nodes, all.routes)
@@ -117,7 +117,7 @@ func (f *Backend) obstacles(q *nft.Inquiry, all *paths) ([]Obstacle, error) {
 }
 
 // tunnelObstacles returns the chains that drop the packets from or to the peers.
-func (f *Backend) tunnelObstacles(direction string, tracked, untracked nft.Fate) (found []Obstacle) {
+func (f *Backend) tunnelObstacles(direction string, tracked, untracked firewall.Fate) (found []Obstacle) {
 	blocks := tracked.Blocks
 	if f.tracking == TrackNever || f.tracking == TrackWhenNeeded && !tracked.Safer(untracked) {
 		blocks = untracked.Blocks
@@ -125,7 +125,7 @@ func (f *Backend) tunnelObstacles(direction string, tracked, untracked nft.Fate)
 	for _, b := range blocks {
 		o := Obstacle{Message: fmt.Sprintf("%s: drops packets of the tunnel %s other nodes, such as %v; accept UDP port %d %[2]s the addresses of all nodes",
 			b.By, direction, b.Peer, f.config.Tunnel.Port)}
-		if !slices.ContainsFunc(tracked.Blocks, func(other nft.Block) bool { return other.By == b.By }) {
+		if !slices.ContainsFunc(tracked.Blocks, func(other firewall.Block) bool { return other.By == b.By }) {
 			o.Message, o.Option = o.Message+", also for untracked packets", "Tracking"
 		}
 		found = append(found, o)
@@ -135,9 +135,9 @@ func (f *Backend) tunnelObstacles(direction string, tracked, untracked nft.Fate)
 
 // podObstacles returns one obstacle for each chain, with all paths that it cuts. While the rules of AcceptForward are pending, it omits
 // the chains that are about to get them.
-func (f *Backend) podObstacles(all *paths, fates []nft.Fate, pending bool) (found []Obstacle) {
+func (f *Backend) podObstacles(all *paths, fates []firewall.Fate, pending bool) (found []Obstacle) {
 	type cause struct {
-		nft.Block
+		firewall.Block
 		forwarded bool
 	}
 	var causes []cause
@@ -145,7 +145,7 @@ func (f *Backend) podObstacles(all *paths, fates []nft.Fate, pending bool) (foun
 	for i, fate := range fates {
 		for _, b := range fate.Blocks {
 			b.Peer = netip.Addr{}
-			c := cause{b, all.packets[i].Way == nft.Forwarded}
+			c := cause{b, all.packets[i].Way == firewall.Forwarded}
 			if cut[c] == nil {
 				causes = append(causes, c)
 			}
@@ -187,19 +187,19 @@ type paths struct {
 	pods, tunnel          string // interfaces
 	masquerade, hostPorts bool
 
-	packets []nft.Packet
+	packets []firewall.Packet
 	names   []string // of the path of each packet
 }
 
 // add adds the first packet of a connection and its answer. If its port is unknown, a firewall that passes some ports is not an
 // obstacle.
-func (p *paths) add(name string, first nft.Packet) {
+func (p *paths) add(name string, first firewall.Packet) {
 	first.SrcPort = clientPort
 	p.packets, p.names = append(p.packets, first, first.Answer()), append(p.names, name, name)
 }
 
 // addBetweenPods adds a connection to a port that firewalls do not name, because pods need all ports.
-func (p *paths) addBetweenPods(name string, first nft.Packet) {
+func (p *paths) addBetweenPods(name string, first firewall.Packet) {
 	first.DstPort = clientPort + 1
 	p.add(name, first)
 }
@@ -214,15 +214,15 @@ func (p *paths) addFamily(own netip.Prefix) {
 	p.addPeers(own, p.tunnel, p.samples[0])
 	p.addPeers(own, p.routes.linkTo(p.samples[1]), p.samples[1])
 	if p.routes.filtersBridges(pod.Is4()) {
-		p.addBetweenPods("between the pods of this node", nft.Packet{In: p.pods, Out: p.pods, Src: pod, Dst: pod.Next(), Bridged: true})
+		p.addBetweenPods("between the pods of this node", firewall.Packet{In: p.pods, Out: p.pods, Src: pod, Dst: pod.Next(), Bridged: true})
 	}
 	if outside, link := p.outside(pod); link != "" {
-		p.add("from pods to addresses outside of the cluster", nft.Packet{In: p.pods, Out: link, Src: pod, Dst: outside, SNAT: p.masquerade})
+		p.add("from pods to addresses outside of the cluster", firewall.Packet{In: p.pods, Out: link, Src: pod, Dst: outside, SNAT: p.masquerade})
 		if p.hostPorts {
-			p.add("to host ports", nft.Packet{In: link, Out: p.pods, Src: outside, Dst: pod, DNAT: true})
+			p.add("to host ports", firewall.Packet{In: link, Out: p.pods, Src: outside, Dst: pod, DNAT: true})
 		}
 	}
-	p.add("from this node to its pods", nft.Packet{Way: nft.Leaving, Out: p.pods, Src: own.Addr().Next(), Dst: pod})
+	p.add("from this node to its pods", firewall.Packet{Way: firewall.Leaving, Out: p.pods, Src: own.Addr().Next(), Dst: pod})
 }
 
 // addPeers adds the packets from and to peers behind one interface.
@@ -243,15 +243,15 @@ func (p *paths) addPeers(own netip.Prefix, link string, peers []overlay.Peer) {
 		return
 	}
 	const between = "between the pods of this node and of other nodes"
-	p.addBetweenPods(between, nft.Packet{In: p.pods, Out: link, Src: pod, Peers: pods})
-	p.addBetweenPods(between, nft.Packet{In: link, Out: p.pods, Peers: pods, Dst: pod})
+	p.addBetweenPods(between, firewall.Packet{In: p.pods, Out: link, Src: pod, Peers: pods})
+	p.addBetweenPods(between, firewall.Packet{In: link, Out: p.pods, Peers: pods, Dst: pod})
 	if len(hosts) == 0 {
 		return
 	}
-	p.add("from the addresses of other nodes to pods", nft.Packet{In: link, Out: p.pods, Peers: hosts, Dst: pod})
+	p.add("from the addresses of other nodes to pods", firewall.Packet{In: link, Out: p.pods, Peers: hosts, Dst: pod})
 	for _, source := range []netip.Addr{p.routes.to(pods[0]).source, p.self.Address(pod)} {
 		if source.IsValid() {
-			p.add("from this node to the pods of other nodes", nft.Packet{Way: nft.Leaving, Out: link, Src: source, Peers: pods})
+			p.add("from this node to the pods of other nodes", firewall.Packet{Way: firewall.Leaving, Out: link, Src: source, Peers: pods})
 		}
 	}
 }

@@ -211,9 +211,9 @@ func TestWholeBridgeCanBeClosed(t *testing.T) {
 	r := newRig(t).wire(TCP, UDP)
 	r.enforce(shop())
 	r.stop()
-	r.must(r.kernel.open(func(w *nft.Writer) error {
-		r.must(r.kernel.openPorts((*nft.Writer).Remove))
-		return w.Update(nft.Ruleset{}, withSets(r.want.Ruleset, r.kernel.withoutPorts(r.kernel.doors).sets()))
+	r.must(r.kernel.open(func(w *nft.Conn) error {
+		r.must(r.kernel.openPorts((*nft.Conn).Remove))
+		return w.Update(nft.Table{}, withSets(r.want.Table, r.kernel.withoutPorts(r.kernel.doors).sets()))
 	}))
 	r.anonymous(other, db, false)
 	r.reach(true, addressesOf(web), addressesOf(db), dbPort)
@@ -280,7 +280,7 @@ func TestSavedRulesMeanTheSame(t *testing.T) {
 			r.run("nft", "-f", file)
 			require.Equal(t, saved, r.run("nft", "list ruleset"))
 			for name, keys := range r.read().Sets {
-				require.True(t, keys.Type.Ranges || slices.Equal(keys.Items, before.Sets[name].Items), name)
+				require.True(t, keys.Type.Ranges || slices.Equal(keys.Keys, before.Sets[name].Keys), name)
 			}
 			if r.config.Bridge != "" {
 				r.require(connections(TCP, UDP), m.allows)

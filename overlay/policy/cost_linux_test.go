@@ -52,17 +52,19 @@ func compare(b *testing.B, operations float64, all ...contender) {
 func BenchmarkEvent(b *testing.B) {
 	r, c := newRig(b), large(5000)
 	r.enforce(c)
-	var bare *nft.Writer
+	var bare *nft.Conn
 	r.must(r.namespace().Do(func() (err error) {
-		bare, err = nft.WriteTable(familyINet, "bare")
+		bare, err = nft.Open(nil, familyINet, "bare")
 		return err
 	}))
 	defer bare.Close()
-	r.must(bare.Update(nft.Ruleset{}, nft.Ruleset{Sets: map[string]nft.Keys{"set": {Type: nft.SetType{}.Of(nft.Dest4)}}}))
-	element, sink := map[string][]nft.Member{"set": {{Key: []byte{10, 0, 0, 1}}}}, r.Sink()
+	r.must(bare.Update(nft.Table{}, nft.Table{Sets: map[string]nft.Set{"set": {Type: nft.SetType{}.Of(nft.Dest4)}}}))
+	element, sink := nft.Element{Key: []byte{10, 0, 0, 1}}, r.Sink()
 	compare(b, 1,
 		contender{"limit", func(round int) {
-			r.must([]func(map[string][]nft.Member) error{bare.Add, bare.Delete}[round%2](element))
+			batch := bare.Batch()
+			[]func(string, ...nft.Element){batch.CreateElements, batch.DeleteElements}[round%2]("set", element)
+			r.must(batch.Commit())
 		}},
 		contender{"status", func(int) { sink.Pods.Set(c.Pods[2]) }},
 		contender{"remote", toggle(r, sink.Pods, c.Pods[1])},

@@ -27,19 +27,19 @@ const (
 	egressMACs    = "egress_macs"
 )
 
-func (d doors) sets() map[string]nft.Keys {
-	return map[string]nft.Keys{closedBridges: linkSet(d.bridges...), egressLinks: linkSet(d.links...), egressMACs: setOf(nft.SourceMAC, d.macs)}
+func (d doors) sets() map[string]nft.Set {
+	return map[string]nft.Set{closedBridges: linkSet(d.bridges...), egressLinks: linkSet(d.links...), egressMACs: setOf(nft.SourceMAC, d.macs)}
 }
 
-func setOf(field nft.Field, keys []string) nft.Keys {
-	set := nft.Keys{Type: nft.SetType{}.Of(field)}
+func setOf(field nft.Field, keys []string) nft.Set {
+	set := nft.Set{Type: nft.SetType{}.Of(field)}
 	for _, key := range slices.Compact(slices.Sorted(slices.Values(keys))) {
-		set.Items = append(set.Items, nft.Item{Key: key})
+		set.Keys = append(set.Keys, nft.Key{Bytes: key})
 	}
 	return set
 }
 
-func linkSet(names ...string) nft.Keys {
+func linkSet(names ...string) nft.Set {
 	var keys []string
 	for _, name := range names {
 		var padded [16]byte
@@ -50,25 +50,25 @@ func linkSet(names ...string) nft.Keys {
 }
 
 // portTable returns the table of the family bridge, the only one that sees ports. It exists only while a port is closed.
-func (d doors) portTable() nft.Ruleset {
+func (d doors) portTable() nft.Table {
 	if len(d.ports[ingress])+len(d.ports[egress]) == 0 {
-		return nft.Ruleset{}
+		return nft.Table{}
 	}
 	ipv4, ipv6 := nft.Is(nft.EtherType, 0x08, 0x00), nft.Is(nft.EtherType, 0x86, 0xdd)
-	return nft.Ruleset{
+	return nft.Table{
 		Active: true,
-		Sets:   map[string]nft.Keys{"ingress_ports": linkSet(d.ports[ingress]...), "egress_ports": linkSet(d.ports[egress]...)},
-		Chains: map[string]nft.Rules{
-			"ports": {Hook: nft.Bridged, Lines: []nft.Line{
-				nft.NewGoto("from isolated pods", "isolated", nft.In("egress_ports", nft.InLink)),
-				nft.NewGoto("to isolated pods", "isolated", nft.In("ingress_ports", nft.OutLink)),
+		Sets:   map[string]nft.Set{"ingress_ports": linkSet(d.ports[ingress]...), "egress_ports": linkSet(d.ports[egress]...)},
+		Chains: map[string]nft.Chain{
+			"ports": {Hook: nft.Filter(nft.Forward, beforeBrNetfilter), Rules: []nft.Rule{
+				rule("from isolated pods", nft.Goto("isolated"), nft.In("egress_ports", nft.InLink)),
+				rule("to isolated pods", nft.Goto("isolated"), nft.In("ingress_ports", nft.OutLink)),
 			}},
-			"isolated": {Lines: []nft.Line{
+			"isolated": {Rules: []nft.Rule{
 				discovery(ipv6, neighbourSolicitation),
-				line("broadcast and multicast", nft.Drop, ipv4, isMulticast()),
-				line("broadcast and multicast", nft.Drop, ipv6, isMulticast()),
-				line("from link-local addresses", nft.Drop, ipv6, isLinkLocal(nft.Source6)),
-				line("to link-local addresses", nft.Drop, ipv6, isLinkLocal(nft.Dest6)),
+				rule("broadcast and multicast", nft.Drop(), ipv4, isMulticast()),
+				rule("broadcast and multicast", nft.Drop(), ipv6, isMulticast()),
+				rule("from link-local addresses", nft.Drop(), ipv6, isLinkLocal(nft.Source6)),
+				rule("to link-local addresses", nft.Drop(), ipv6, isLinkLocal(nft.Dest6)),
 			}},
 		},
 	}
@@ -141,7 +141,7 @@ func (k *kernel) closeDoors(r *Rules) error {
 	if r.isolatesAny() {
 		k.setBridgeOptions(true)
 	}
-	err = k.openPorts(func(w *nft.Writer) error {
+	err = k.openPorts(func(w *nft.Conn) error {
 		have, err := w.Read()
 		switch want := found.portTable(); {
 		case err == nil && samePorts(have, want):
@@ -161,13 +161,13 @@ func (k *kernel) closeDoors(r *Rules) error {
 	return nil
 }
 
-func samePorts(have, want nft.Ruleset) bool {
+func samePorts(have, want nft.Table) bool {
 	return have.Equal(want) && (have.Chains == nil) == (want.Chains == nil) // a dormant table exists, too
 }
 
 // observeDoors reports whether the kernel has the doors that the rules need. It moves them out of the sets that were read.
-func (k *kernel) observeDoors(sets map[string]nft.Keys, r *Rules) bool {
-	k.doorSets = map[string]nft.Keys{}
+func (k *kernel) observeDoors(sets map[string]nft.Set, r *Rules) bool {
+	k.doorSets = map[string]nft.Set{}
 	for name, empty := range (doors{}).sets() {
 		if keys, exists := sets[name]; exists {
 			k.doorSets[name], sets[name] = keys, empty
@@ -180,7 +180,7 @@ func (k *kernel) observeDoors(sets map[string]nft.Keys, r *Rules) bool {
 	if k.portless {
 		want = k.withoutPorts(want)
 	}
-	if err != nil || !(nft.Ruleset{Sets: k.doorSets}).Equal(nft.Ruleset{Sets: want.sets()}) || !k.portsAreClosed(want) {
+	if err != nil || !(nft.Table{Sets: k.doorSets}).Equal(nft.Table{Sets: want.sets()}) || !k.portsAreClosed(want) {
 		k.located = nil
 		return false
 	}
@@ -190,8 +190,8 @@ func (k *kernel) observeDoors(sets map[string]nft.Keys, r *Rules) bool {
 
 // portsAreClosed reports whether the table of the family bridge is as the doors need it.
 func (k *kernel) portsAreClosed(d doors) bool {
-	var have nft.Ruleset
-	err := k.openPorts(func(w *nft.Writer) (err error) {
+	var have nft.Table
+	err := k.openPorts(func(w *nft.Conn) (err error) {
 		have, err = w.Read()
 		return err
 	})
@@ -200,8 +200,8 @@ func (k *kernel) portsAreClosed(d doors) bool {
 }
 
 // openPorts runs a function with the table of the family bridge. Call it in the network namespace.
-func (k *kernel) openPorts(do func(*nft.Writer) error) error {
-	w, err := nft.WriteTable(familyBridge, k.table())
+func (k *kernel) openPorts(do func(*nft.Conn) error) error {
+	w, err := nft.Open(nil, familyBridge, k.table())
 	if err != nil {
 		return err
 	}

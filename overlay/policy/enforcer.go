@@ -79,7 +79,7 @@ func New(c Config) (*Enforcer, error) {
 		Equal: layout.equal, Format: func(table string, l layout) string {
 			elements := 0
 			for _, s := range l.Sets {
-				elements += len(s.Items)
+				elements += len(s.Keys)
 			}
 			return fmt.Sprintf("%s with %d chains, %d sets, %d elements", table, len(l.Chains), len(l.Sets), elements)
 		},
@@ -289,7 +289,7 @@ func (e *Enforcer) undelivered(a Attachment) error {
 }
 
 func (e *Enforcer) unwritten(a Attachment, revision uint64) error {
-	written := e.have.revision >= revision || e.have.epoch == e.want.epoch && !e.have.astray && e.have.Equal(e.want.Ruleset)
+	written := e.have.revision >= revision || e.have.epoch == e.want.epoch && !e.have.astray && e.have.Equal(e.want.Table)
 	if !written || e.have.bypassed && slices.ContainsFunc(plain(a.Addresses), e.want.rules.isolates) {
 		return cmp.Or(e.failure, errors.New("the engine has not written the rules yet"))
 	}

@@ -10,6 +10,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/cnikit/cnikit/internal/conntrack"
 	"github.com/cnikit/cnikit/internal/netns"
 	"github.com/cnikit/cnikit/internal/nft"
 	"github.com/cnikit/cnikit/internal/nl"
@@ -32,14 +33,14 @@ type kernel struct {
 	report  func(layout, error) // after each read, and around each write
 
 	mu      sync.Mutex
-	writer  *nft.Writer // watch ignores its commits; nil unless watch runs
-	epoch   uint64      // of the last write
-	guarded bool        // the last read or write left the bridge with its sysctls
+	writer  *nft.Conn // watch ignores its commits; nil unless watch runs
+	epoch   uint64    // of the last write
+	guarded bool      // the last read or write left the bridge with its sysctls
 
 	doors    doors // of the pods in located
 	located  *Rules
-	doorSets map[string]nft.Keys // last read or written
-	portless bool                // the kernel refuses the table of the family bridge
+	doorSets map[string]nft.Set // last read or written
+	portless bool               // the kernel refuses the table of the family bridge
 }
 
 var _ reconcile.Store[string, layout] = (*kernel)(nil)
@@ -48,8 +49,8 @@ var _ reconcile.Store[string, layout] = (*kernel)(nil)
 func (k *kernel) Observe(context.Context) (map[string]layout, error) {
 	var have layout
 	rules := k.desired()
-	err := k.open(func(w *nft.Writer) (err error) {
-		have.Ruleset, err = w.Read()
+	err := k.open(func(w *nft.Conn) (err error) {
+		have.Table, err = w.Read()
 		have.epoch = k.epoch
 		have.bypassed = have.filtersBridge() && !bridgesCallRules()
 		have.astray = !k.observeDoors(have.Sets, rules)
@@ -70,19 +71,19 @@ func (k *kernel) Apply(_ context.Context, _ string, want layout, observed *layou
 		have = *observed
 	}
 	k.report(layout{revision: have.revision, bypassed: have.bypassed}, nil) // the content is unknown during the write
-	err := k.open(func(w *nft.Writer) error {
+	err := k.open(func(w *nft.Conn) error {
 		var unlocated, bypassed error
 		if observed == nil || have.astray || want.epoch != k.epoch || !sameIsolation(k.located, want.rules) {
 			unlocated = k.closeDoors(want.rules) // first, because the table of an older version closes the whole bridge until the update
 		}
 		sets := k.doors.sets()
-		if err := update(w, withSets(have.Ruleset, k.doorSets), withSets(want.Ruleset, sets)); err != nil {
+		if err := update(w, withSets(have.Table, k.doorSets), withSets(want.Table, sets)); err != nil {
 			return err
 		}
 		if want.filtersBridge() && (have.bypassed || !have.filtersBridge()) {
 			bypassed = k.makeBridgesCallRules(have.filtersBridge())
 		}
-		if err := k.disinherit(w, want.heirs); err != nil {
+		if err := k.disinherit(want.heirs); err != nil {
 			k.Log.Warn("a pod may receive replies for the previous owner of its address", "error", err)
 		}
 		have = want
@@ -99,7 +100,7 @@ func sameIsolation(a, b *Rules) bool {
 }
 
 // withSets returns a copy of a table with another content in some of its sets.
-func withSets(r nft.Ruleset, sets map[string]nft.Keys) nft.Ruleset {
+func withSets(r nft.Table, sets map[string]nft.Set) nft.Table {
 	r.Sets = maps.Clone(r.Sets)
 	for name, keys := range sets {
 		if _, exists := r.Sets[name]; exists {
@@ -111,19 +112,19 @@ func withSets(r nft.Ruleset, sets map[string]nft.Keys) nft.Ruleset {
 
 // Delete implements [reconcile.Store].
 func (k *kernel) Delete(context.Context, string, layout) error {
-	return k.open(func(w *nft.Writer) error {
+	return k.open(func(w *nft.Conn) error {
 		if have, _ := w.Read(); have.Active { // otherwise the options are not ours
 			k.setBridgeOptions(false)
 		}
 		if err := w.Remove(); err != nil {
 			return err
 		}
-		return k.openPorts((*nft.Writer).Remove)
+		return k.openPorts((*nft.Conn).Remove)
 	})
 }
 
 // update writes the difference. After a change by another program it reads the table again, and as the last resort replaces it.
-func update(w *nft.Writer, have, want nft.Ruleset) error {
+func update(w *nft.Conn, have, want nft.Table) error {
 	if w.Update(have, want) == nil {
 		return nil
 	}
@@ -131,12 +132,12 @@ func update(w *nft.Writer, have, want nft.Ruleset) error {
 	if err != nil || w.Update(have, want) == nil {
 		return err
 	}
-	return w.Update(nft.Ruleset{}, want)
+	return w.Update(nft.Table{}, want)
 }
 
 // disinherit forgets the connections that the previous owners of addresses have opened. Their replies would pass as long as the new
 // owner may connect to the server itself. The rules judge all other packets without this.
-func (k *kernel) disinherit(w *nft.Writer, heirs []heir) error {
+func (k *kernel) disinherit(heirs []heir) error {
 	addresses := map[netip.Addr]bool{}
 	for _, h := range heirs {
 		if h.epoch > k.epoch {
@@ -146,7 +147,7 @@ func (k *kernel) disinherit(w *nft.Writer, heirs []heir) error {
 	if len(addresses) == 0 {
 		return nil
 	}
-	return w.Forget(func(f nft.Flow) bool { return addresses[f.From] })
+	return conntrack.Forget(nil, func(f conntrack.Flow) bool { return addresses[f.From] })
 }
 
 // CheckKernel returns an error if the kernel refuses the rules of a sample cluster. It does not change anything, but the kernel may
@@ -159,7 +160,7 @@ func CheckKernel() error {
 	}}
 	rules := Compile(pod.Node, Cluster{Pods: []Pod{pod}, Policies: []Policy{{Ingress: allow, Egress: allow}}})
 	k := kernel{Config: Config{Network: "_trial", Bridge: "sample", OwnNode: true}}
-	if err := k.open(func(w *nft.Writer) error { return w.Try(layout{}.next(rules, k.Config).Ruleset) }); err != nil {
+	if err := k.open(func(w *nft.Conn) error { return w.Try(layout{}.next(rules, k.Config).Table) }); err != nil {
 		return fmt.Errorf("the kernel refuses the rules for NetworkPolicies: %w; they need Linux 6.1 with nf_tables and nft_ct", err)
 	}
 	return nil
@@ -237,7 +238,7 @@ func (k *kernel) patrol(ctx context.Context, changed func()) {
 		case <-time.After(time.Until(time.Now().Truncate(patrolInterval).Add(patrolInterval))): // together with the watcher
 		}
 		intact := true
-		_ = k.open(func(*nft.Writer) error { // the next observation reports the error
+		_ = k.open(func(*nft.Conn) error { // the next observation reports the error
 			intact = !k.guarded || bridgesCallRules() && k.portsAreClosed(k.doors)
 			return nil
 		})
@@ -249,10 +250,10 @@ func (k *kernel) patrol(ctx context.Context, changed func()) {
 
 // watch calls changed at its start, and after each change of the tables or sysctls by another program, until ctx ends.
 func (k *kernel) watch(ctx context.Context, changed func()) error {
-	var w *nft.Writer
+	var w *nft.Conn
 	var watcher *nft.Watcher
 	err := k.inside(func() (err error) {
-		if w, err = nft.WriteTable(familyINet, k.table()); err != nil {
+		if w, err = nft.Open(nil, familyINet, k.table()); err != nil {
 			return err
 		}
 		if watcher, err = w.Watcher(); err != nil {
@@ -274,21 +275,21 @@ func (k *kernel) watch(ctx context.Context, changed func()) error {
 	return nil
 }
 
-func (k *kernel) use(w *nft.Writer) {
+func (k *kernel) use(w *nft.Conn) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	k.writer = w
 }
 
 // open runs a function with the table, in its network namespace.
-func (k *kernel) open(do func(*nft.Writer) error) error {
+func (k *kernel) open(do func(*nft.Conn) error) error {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	return k.inside(func() error {
 		if k.writer != nil {
 			return do(k.writer)
 		}
-		w, err := nft.WriteTable(familyINet, k.table())
+		w, err := nft.Open(nil, familyINet, k.table())
 		if err != nil {
 			return err
 		}

@@ -25,7 +25,7 @@ func tableFor(c Cluster) layout { return layout{}.next(Compile("here", c), Confi
 func (r *rig) skeleton() []nft.Object {
 	all, err := nft.Objects(r.node)
 	r.must(err)
-	return slices.DeleteFunc(all, func(o nft.Object) bool { return o.Kind == nft.Element })
+	return slices.DeleteFunc(all, func(o nft.Object) bool { return o.Kind == nft.KindElement })
 }
 
 func TestCheckKernelLeavesNothing(t *testing.T) {
@@ -38,10 +38,10 @@ func TestCheckKernelLeavesNothing(t *testing.T) {
 
 func TestTryReportsARefusedRule(t *testing.T) {
 	r := newRig(t)
-	content := tableFor(changedShop()).Ruleset
+	content := tableFor(changedShop()).Table
 	content.Sets = nil // which its rules need
 	k := kernel{Config: Config{Network: "other", NetNS: r.node.Path()}}
-	require.ErrorIs(t, k.open(func(w *nft.Writer) error { return w.Try(content) }), unix.ENOENT)
+	require.ErrorIs(t, k.open(func(w *nft.Conn) error { return w.Try(content) }), unix.ENOENT)
 }
 
 // The enforcer would hide a refused difference by replacing the table.
@@ -49,14 +49,14 @@ func TestUpdatesDoNotReplaceTheTable(t *testing.T) {
 	r := newRig(t)
 	r.stop()
 	m := newModel(0, r.Sink())
-	r.must(r.kernel.open(func(w *nft.Writer) (err error) {
-		var have nft.Ruleset
+	r.must(r.kernel.open(func(w *nft.Conn) (err error) {
+		var have nft.Table
 		for range rounds(t, 20, 100) {
 			m.step(r.Sink())
-			r.must(w.Update(have, r.want.Ruleset))
+			r.must(w.Update(have, r.want.Table))
 			have, err = w.Read()
 			r.must(err)
-			require.True(t, have.Equal(r.want.Ruleset))
+			require.True(t, have.Equal(r.want.Table))
 		}
 		return nil
 	}))
@@ -68,7 +68,7 @@ func TestPodsChangeOnlyElements(t *testing.T) {
 	before := r.skeleton()
 	c.Pods = []Pod{podAt(other, "db"), podAt(web, "db"), podAt(outside, "web")}
 	r.enforce(c)
-	require.True(t, r.read().Equal(tableFor(c).Ruleset))
+	require.True(t, r.read().Equal(tableFor(c).Table))
 	require.Equal(t, before, r.skeleton())
 }
 
@@ -76,7 +76,7 @@ func TestLargeTransaction(t *testing.T) {
 	testenv.BPF(t) // outside of user namespaces, where net.core.wmem_max does not limit a transaction
 	r, c := newRig(t), large(min(rounds(t, 200, 10000), 50000))
 	r.enforce(c)
-	require.True(t, r.read().Equal(tableFor(c).Ruleset))
+	require.True(t, r.read().Equal(tableFor(c).Table))
 }
 
 func TestRestartTakesTheRulesOver(t *testing.T) {
@@ -124,7 +124,7 @@ func TestDriftIsRepaired(t *testing.T) {
 		"flush ruleset\n" + saved, // administrators save and load rulesets
 	} {
 		r.run("nft", damage)
-		require.Eventually(t, func() bool { return r.read().Equal(want.Ruleset) }, patience, 5*time.Millisecond, damage)
+		require.Eventually(t, func() bool { return r.read().Equal(want.Table) }, patience, 5*time.Millisecond, damage)
 		require.Len(t, r.run("nft", "list ruleset"), len(saved), damage) // the order of objects varies
 	}
 }
@@ -213,9 +213,9 @@ func TestKillAtEveryStep(t *testing.T) {
 		r.must(r.kernel.Apply(t.Context(), "", before, nil))
 		killed = r.killAt(n)
 		have := r.read()
-		require.True(t, have.Equal(before.Ruleset) || have.Equal(after.Ruleset), "step %d", n)
+		require.True(t, have.Equal(before.Table) || have.Equal(after.Table), "step %d", n)
 		if killed {
-			outcomes[have.Equal(after.Ruleset)]++
+			outcomes[have.Equal(after.Table)]++
 		}
 	}
 	require.Len(t, outcomes, 2)

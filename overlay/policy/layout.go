@@ -33,7 +33,7 @@ const (
 type family struct {
 	suffix       string // of the names of sets
 	bits         int
-	only         nft.Condition
+	only         nft.Expr
 	source, dest nft.Field
 }
 
@@ -90,9 +90,9 @@ const bridges = "bridges"
 
 // A layout is a desired or observed state of the kernel.
 type layout struct {
-	nft.Ruleset      // the sets of [doors] are empty
-	bypassed    bool // packets between the ports of the bridge skip the rules
-	astray      bool // the kernel has other doors than the pods need
+	nft.Table      // the sets of [doors] are empty
+	bypassed  bool // packets between the ports of the bridge skip the rules
+	astray    bool // the kernel has other doors than the pods need
 
 	// epoch counts the changes of isolated pods. They may have other links, although their rules are the same.
 	epoch uint64
@@ -123,28 +123,28 @@ func (l *layout) follow(touched map[netip.Addr]bool, written uint64) {
 }
 
 func (l layout) equal(o layout) bool {
-	return l.bypassed == o.bypassed && l.astray == o.astray && l.epoch == o.epoch && l.Equal(o.Ruleset)
+	return l.bypassed == o.bypassed && l.astray == o.astray && l.epoch == o.epoch && l.Equal(o.Table)
 }
 
 // next returns the table for other rules. It shares unchanged chains and groups with l.
 func (l layout) next(r *Rules, c Config) layout {
-	n := layout{rules: r, revision: l.revision + 1, epoch: l.epoch, heirs: l.heirs, Ruleset: nft.Ruleset{
-		Active: true, Chains: make(map[string]nft.Rules, len(l.Chains)), Sets: make(map[string]nft.Keys, len(l.Sets)),
+	n := layout{rules: r, revision: l.revision + 1, epoch: l.epoch, heirs: l.heirs, Table: nft.Table{
+		Active: true, Chains: make(map[string]nft.Chain, len(l.Chains)), Sets: make(map[string]nft.Set, len(l.Sets)),
 	}}
-	add := func(name string, build func() nft.Rules) {
+	add := func(name string, build func() nft.Chain) {
 		if _, done := n.Chains[name]; done {
 			return
 		}
-		lines, known := l.Chains[name]
+		rules, known := l.Chains[name]
 		if !known {
-			lines = build()
+			rules = build()
 		}
-		n.Chains[name] = lines
+		n.Chains[name] = rules
 	}
 	for _, w := range ways() {
 		add(w.String(), w.fixedChain)
 		for _, pod := range r.isolated[w.direction] {
-			add(w.name(pod.name), func() nft.Rules { return r.podChain(w, pod) })
+			add(w.name(pod.name), func() nft.Chain { return r.podChain(w, pod) })
 		}
 	}
 	add(anonymous, anonymousChain)
@@ -167,112 +167,118 @@ func (l layout) next(r *Rules, c Config) layout {
 	return n
 }
 
-func line(comment string, then nft.Action, conditions ...nft.Condition) nft.Line {
-	return nft.NewLine(comment, then, conditions...)
+// These are priorities of chains.
+const (
+	afterIPVS         = 99   // which has then taken its packets, and before the translation of sources
+	beforeBrNetfilter = -200 // in the family bridge; br_netfilter skips the other chains of priority 0
+)
+
+func rule(comment string, then nft.Expr, conditions ...nft.Expr) nft.Rule {
+	return nft.NewRule(comment, slices.Concat(conditions...), then)
 }
 
-func isReply() nft.Condition { return nft.Is(nft.Direction, 1) }
+func isReply() nft.Expr { return nft.Is(nft.Direction, 1) }
 
-func isIPv6() nft.Condition { return nft.Is(nft.Family, familyIPv6) }
+func isIPv6() nft.Expr { return nft.Is(nft.Family, familyIPv6) }
 
-func isMulticast() nft.Condition {
+func isMulticast() nft.Expr {
 	return nft.Between(nft.PacketType, []byte{packetBroadcast}, []byte{packetMulticast})
 }
 
-func isLinkLocal(address nft.Field) nft.Condition {
+func isLinkLocal(address nft.Field) nft.Expr {
 	linkLocal := spanOf(netip.MustParsePrefix("fe80::/10"))
 	return nft.Between(address, linkLocal.first.AsSlice(), linkLocal.last.AsSlice())
 }
 
 // discovery accepts neighbour discovery, from the type first on.
-func discovery(ipv6 nft.Condition, first byte) nft.Line {
-	return line("neighbour discovery", nft.Accept, ipv6, nft.Is(nft.Protocol, icmpv6),
+func discovery(ipv6 nft.Expr, first byte) nft.Rule {
+	return rule("neighbour discovery", nft.Accept(), ipv6, nft.Is(nft.Protocol, icmpv6),
 		nft.Between(nft.ICMPType, []byte{first}, []byte{neighbourAdvertisement}), nft.Is(nft.HopLimit, 255))
 }
 
 // related accepts ICMP errors, and the connections that a helper such as the one for FTP has announced.
-func related() []nft.Line {
-	return []nft.Line{
-		line("related packets", nft.Accept, nft.Has(nft.State, stateRelated)),
-		line("related connections", nft.Accept, nft.Has(nft.Status, statusExpected)),
+func related() []nft.Rule {
+	return []nft.Rule{
+		rule("related packets", nft.Accept(), nft.Has(nft.State, stateRelated)),
+		rule("related connections", nft.Accept(), nft.Has(nft.Status, statusExpected)),
 	}
 }
 
 // fixedChain returns the chain that each forwarded packet of the way passes. A packet must pass the chains of both directions.
-func (w way) fixedChain() nft.Rules {
+func (w way) fixedChain() nft.Chain {
 	if w.replies {
-		return nft.Rules{Lines: w.verdicts()}
+		return nft.Chain{Rules: w.verdicts()}
 	}
-	lines := []nft.Line{nft.NewGoto("replies", way{w.direction, true}.String(), isReply())}
+	rules := []nft.Rule{rule("replies", nft.Goto(way{w.direction, true}.String()), isReply())}
 	if w.direction == ingress {
-		lines = append(lines,
-			line("routed broadcast and multicast", nft.Drop, isMulticast(), nft.In(bridges, nft.OutLink), nft.NotIn(bridges, nft.InLink)),
-			nft.NewGoto("bridges without known ports", anonymous, nft.In(closedBridges, nft.OutLink)))
+		rules = append(rules,
+			rule("routed broadcast and multicast", nft.Drop(), isMulticast(), nft.In(bridges, nft.OutLink), nft.NotIn(bridges, nft.InLink)),
+			rule("bridges without known ports", nft.Goto(anonymous), nft.In(closedBridges, nft.OutLink)))
 	}
-	return nft.Rules{Hook: nft.Forward, Lines: append(lines, w.verdicts()...)}
+	return nft.Chain{Hook: nft.Filter(nft.Forward, 0), Rules: append(rules, w.verdicts()...)}
 }
 
 // verdicts returns the rules that decide by the address of the pod. The frequent outcomes come first.
 //
 // The drop is here, with a set of its own, and not at the end of a pod's chain: a packet that is in the hook during a commit may miss
 // a replaced element of the map, or find the new chain still empty.
-func (w way) verdicts() (lines []nft.Line) {
+func (w way) verdicts() (rules []nft.Rule) {
 	for _, f := range families() {
 		pod, _ := w.ends(f)
-		lines = append(lines,
-			line("not isolated", nft.Accept, f.only, nft.NotIn(f.isolated(w.direction), pod)),
-			line("exceptions of the pod", nft.Dispatch, f.only, nft.In(f.chains(w), pod)))
+		rules = append(rules,
+			rule("not isolated", nft.Accept(), f.only, nft.NotIn(f.isolated(w.direction), pod)),
+			rule("exceptions of the pod", nft.VerdictMap(f.chains(w), pod), f.only))
 	}
-	lines = append(lines, discovery(isIPv6(), neighbourSolicitation))
-	lines = append(lines, related()...)
+	rules = append(rules, discovery(isIPv6(), neighbourSolicitation))
+	rules = append(rules, related()...)
 	for _, f := range families() {
 		pod, _ := w.ends(f)
-		lines = append(lines,
-			line("a pod to itself", nft.Accept, f.only, nft.Has(nft.Status, statusDNAT), nft.In(f.hairpins(), f.source, f.dest)),
-			line("isolated pods", nft.Drop, f.only, nft.In(f.isolated(w.direction), pod)))
+		rules = append(rules,
+			rule("a pod to itself", nft.Accept(), f.only, nft.Has(nft.Status, statusDNAT), nft.In(f.hairpins(), f.source, f.dest)),
+			rule("isolated pods", nft.Drop(), f.only, nft.In(f.isolated(w.direction), pod)))
 	}
-	return lines
+	return rules
 }
 
 // anonymous is the name of anonymousChain.
 const anonymous = "anonymous"
 
 // anonymousChain drops the packets whose addresses do not identify the pods, on a bridge whose ports cannot be checked.
-func anonymousChain() nft.Rules {
-	return nft.Rules{Lines: slices.Concat(
-		[]nft.Line{discovery(isIPv6(), neighbourSolicitation)},
+func anonymousChain() nft.Chain {
+	return nft.Chain{Rules: slices.Concat(
+		[]nft.Rule{discovery(isIPv6(), neighbourSolicitation)},
 		related(),
-		[]nft.Line{
-			line("broadcast and multicast", nft.Drop, isMulticast()),
-			line("from link-local addresses", nft.Drop, isIPv6(), isLinkLocal(nft.Source6)),
-			line("to link-local addresses", nft.Drop, isIPv6(), isLinkLocal(nft.Dest6)),
+		[]nft.Rule{
+			rule("broadcast and multicast", nft.Drop(), isMulticast()),
+			rule("from link-local addresses", nft.Drop(), isIPv6(), isLinkLocal(nft.Source6)),
+			rule("to link-local addresses", nft.Drop(), isIPv6(), isLinkLocal(nft.Dest6)),
 		},
 		way{ingress, false}.verdicts())}
 }
 
 // inputChain applies the policies for egress to the packets for the node itself.
-func inputChain() nft.Rules {
+func inputChain() nft.Chain {
 	const comment = "link-local addresses of isolated pods"
 	ethernet := nft.Is(nft.InLinkType, binary.NativeEndian.AppendUint16(nil, 1)...)
-	lines := slices.Concat(
-		[]nft.Line{line("connections of the node", nft.Accept, isReply()), discovery(isIPv6(), routerSolicitation)},
+	rules := slices.Concat(
+		[]nft.Rule{rule("connections of the node", nft.Accept(), isReply()), discovery(isIPv6(), routerSolicitation)},
 		related(),
-		[]nft.Line{
-			line(comment, nft.Drop, isIPv6(), isLinkLocal(nft.Source6), nft.In(egressLinks, nft.InLink)),
-			line(comment, nft.Drop, isIPv6(), isLinkLocal(nft.Source6), nft.In(bridges, nft.InLink), ethernet, nft.In(egressMACs, nft.SourceMAC)),
+		[]nft.Rule{
+			rule(comment, nft.Drop(), isIPv6(), isLinkLocal(nft.Source6), nft.In(egressLinks, nft.InLink)),
+			rule(comment, nft.Drop(), isIPv6(), isLinkLocal(nft.Source6), nft.In(bridges, nft.InLink), ethernet, nft.In(egressMACs, nft.SourceMAC)),
 		},
 		way{egress, false}.verdicts())
-	return nft.Rules{Hook: nft.Input, Lines: lines}
+	return nft.Chain{Hook: nft.Filter(nft.Input, afterIPVS), Rules: rules}
 }
 
 // outputChain stops the answers of the node on a connection that is no longer allowed.
-func outputChain() nft.Rules {
-	return nft.Rules{Hook: nft.Output, Lines: []nft.Line{nft.NewGoto("replies", way{egress, true}.String(), isReply())}}
+func outputChain() nft.Chain {
+	return nft.Chain{Hook: nft.Filter(nft.Output, 0), Rules: []nft.Rule{rule("replies", nft.Goto(way{egress, true}.String()), isReply())}}
 }
 
-func (r *Rules) podChain(w way, c *chain) (rules nft.Rules) {
+func (r *Rules) podChain(w way, c *chain) (content nft.Chain) {
 	for _, g := range c.grants {
-		var ports []nft.Condition
+		var ports []nft.Expr
 		if g.protocol != 0 {
 			ports = append(ports, nft.Is(nft.Protocol, byte(g.protocol)))
 		}
@@ -280,7 +286,7 @@ func (r *Rules) podChain(w way, c *chain) (rules nft.Rules) {
 			ports = append(ports, nft.Between(w.port(), binary.BigEndian.AppendUint16(nil, g.first), binary.BigEndian.AppendUint16(nil, g.last)))
 		}
 		if g.group == "" {
-			rules.Lines = append(rules.Lines, line(g.String(), nft.Accept, ports...))
+			content.Rules = append(content.Rules, rule(g.String(), nft.Accept(), ports...))
 			continue
 		}
 		peers := r.groups[g.group]
@@ -290,30 +296,30 @@ func (r *Rules) podChain(w way, c *chain) (rules nft.Rules) {
 			}
 			_, peer := w.ends(f)
 			member := nft.In(g.group+f.suffix, peers.fields(peer, w.port())...)
-			rules.Lines = append(rules.Lines, line(g.String()+f.suffix, nft.Accept, slices.Concat(ports, []nft.Condition{f.only, member})...))
+			content.Rules = append(content.Rules, rule(g.String()+f.suffix, nft.Accept(), slices.Concat(ports, []nft.Expr{f.only, member})...))
 		}
 	}
-	return rules
+	return content
 }
 
 // addPods adds the sets with the isolated addresses of a family.
 func (l layout) addPods(f family) {
-	var hairpins []nft.Item
+	var hairpins []nft.Key
 	for _, w := range ways() {
-		var jumps, isolated []nft.Item
+		var jumps, isolated []nft.Key
 		chains := l.rules.isolated[w.direction]
 		for _, a := range slices.SortedFunc(maps.Keys(chains), netip.Addr.Compare) {
 			if key := string(a.AsSlice()); a.BitLen() == f.bits {
-				jumps = append(jumps, nft.Item{Key: key, Jump: w.name(chains[a].name)})
-				isolated = append(isolated, nft.Item{Key: key})
-				hairpins = append(hairpins, nft.Item{Key: key + key})
+				jumps = append(jumps, nft.Key{Bytes: key, Jump: w.name(chains[a].name)})
+				isolated = append(isolated, nft.Key{Bytes: key})
+				hairpins = append(hairpins, nft.Key{Bytes: key + key})
 			}
 		}
-		l.Sets[f.chains(w)] = nft.Keys{Type: nft.SetType{Jumps: true}.Of(f.dest), Items: jumps}
-		l.Sets[f.isolated(w.direction)] = nft.Keys{Type: nft.SetType{}.Of(f.dest), Items: isolated}
+		l.Sets[f.chains(w)] = nft.Set{Type: nft.SetType{Jumps: true}.Of(f.dest), Keys: jumps}
+		l.Sets[f.isolated(w.direction)] = nft.Set{Type: nft.SetType{}.Of(f.dest), Keys: isolated}
 	}
-	slices.SortFunc(hairpins, nft.Item.Compare)
-	l.Sets[f.hairpins()] = nft.Keys{Type: nft.SetType{}.Of(f.source, f.dest), Items: slices.Compact(hairpins)}
+	slices.SortFunc(hairpins, nft.Key.Compare)
+	l.Sets[f.hairpins()] = nft.Set{Type: nft.SetType{}.Of(f.source, f.dest), Keys: slices.Compact(hairpins)}
 }
 
 func (l layout) addBridge(name string) {
@@ -323,7 +329,7 @@ func (l layout) addBridge(name string) {
 	}
 }
 
-func (l layout) filtersBridge() bool { return len(l.Sets[bridges].Items) > 0 }
+func (l layout) filtersBridge() bool { return len(l.Sets[bridges].Keys) > 0 }
 
 // fields returns the parts of a key of the group.
 func (g *group) fields(address, port nft.Field) []nft.Field {
@@ -339,22 +345,22 @@ func (g *group) lacks(f family) bool {
 }
 
 // keys returns the set for one family of the group.
-func (g *group) keys(f family) nft.Keys {
-	keys := nft.Keys{Type: nft.SetType{Ranges: g.query == nil}.Of(g.fields(f.dest, nft.Port)...), Items: g.memberItems(f)}
+func (g *group) keys(f family) nft.Set {
+	keys := nft.Set{Type: nft.SetType{Ranges: g.query == nil}.Of(g.fields(f.dest, nft.Port)...), Keys: g.memberItems(f)}
 	for _, s := range g.spans {
 		if s.first.BitLen() != f.bits {
 			continue
 		}
-		keys.Items = append(keys.Items, nft.Item{Key: string(s.first.AsSlice())})
+		keys.Keys = append(keys.Keys, nft.Key{Bytes: string(s.first.AsSlice())})
 		if behind := s.last.Next(); behind.IsValid() {
-			keys.Items = append(keys.Items, nft.Item{Key: string(behind.AsSlice()), Behind: true})
+			keys.Keys = append(keys.Keys, nft.Key{Bytes: string(behind.AsSlice()), Behind: true})
 		}
 	}
 	return keys
 }
 
 // memberItems cuts all keys from one string, because a group may have every pod of the cluster.
-func (g *group) memberItems(f family) []nft.Item {
+func (g *group) memberItems(f family) []nft.Key {
 	split, _ := slices.BinarySearchFunc(g.members, netip.AddrPortFrom(netip.IPv6Unspecified(), 0), netip.AddrPort.Compare)
 	members, size := g.members[:split], f.bits/8
 	if f.bits == 128 {
@@ -369,9 +375,9 @@ func (g *group) memberItems(f family) []nft.Item {
 			packed = append(binary.BigEndian.AppendUint16(packed, m.Port()), 0, 0)
 		}
 	}
-	items, all := make([]nft.Item, len(members)), string(packed)
+	items, all := make([]nft.Key, len(members)), string(packed)
 	for i := range items {
-		items[i].Key = all[i*size:][:size]
+		items[i].Bytes = all[i*size:][:size]
 	}
 	return items
 }

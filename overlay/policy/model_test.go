@@ -254,7 +254,7 @@ func TestRulesEqualTheNaiveEvaluator(t *testing.T) {
 			m.step(e.Sink())
 			rules := Compile("here", m.cluster())
 			require.Equal(t, rules.String(), e.Rules().String(), "seed %d", seed)
-			require.True(t, layout{}.next(rules, Config{}).Equal(e.want.Ruleset), "seed %d", seed)
+			require.True(t, layout{}.next(rules, Config{}).Equal(e.want.Table), "seed %d", seed)
 			for _, c := range all {
 				want := m.allows(c)
 				if rules.Allows(c.protocol, c.from, c.to) != want {

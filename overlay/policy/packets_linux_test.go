@@ -230,7 +230,7 @@ func TestBridgeSettingsAreRepaired(t *testing.T) {
 	r.reach(false, addressesOf(other), addressesOf(db), dbPort) // by the options of the bridge
 
 	r.must(Cleanup(t.Context(), r.config))
-	r.must(r.kernel.open(func(w *nft.Writer) error { return w.Update(nft.Ruleset{}, tableFor(shop()).Ruleset) }))
+	r.must(r.kernel.open(func(w *nft.Conn) error { return w.Update(nft.Table{}, tableFor(shop()).Table) }))
 	r.reach(true, addressesOf(other), addressesOf(db), dbPort) // Cleanup has reset them
 }
 

@@ -108,8 +108,8 @@ func (r *rig) enforce(c Cluster) {
 	r.settle()
 }
 
-func (r *rig) read() (have nft.Ruleset) {
-	r.must(r.kernel.open(func(w *nft.Writer) (err error) {
+func (r *rig) read() (have nft.Table) {
+	r.must(r.kernel.open(func(w *nft.Conn) (err error) {
 		have, err = w.Read()
 		return err
 	}))

@@ -1,31 +1,29 @@
 package main
 
 import (
-	"github.com/google/nftables"
-	"github.com/google/nftables/expr"
+	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/internal/nft"
 )
 
 // masquerade creates a table with a rule that masquerades all packets.
 func masquerade(name string) error {
-	conn, err := nftables.New()
+	conn, err := nft.Open(nil, unix.NFPROTO_IPV4, name)
 	if err != nil {
 		return err
 	}
-	table := conn.AddTable(&nftables.Table{Name: name, Family: nftables.TableFamilyIPv4})
-	chain := conn.AddChain(&nftables.Chain{
-		Name: "postrouting", Table: table, Type: nftables.ChainTypeNAT,
-		Hooknum: nftables.ChainHookPostrouting, Priority: nftables.ChainPriorityNATSource,
-	})
-	conn.AddRule(&nftables.Rule{Table: table, Chain: chain, Exprs: []expr.Any{&expr.Masq{}}})
-	return conn.Flush()
+	defer conn.Close()
+	return conn.Update(nft.Table{}, nft.Table{Chains: map[string]nft.Chain{
+		"postrouting": {Hook: nft.NAT(nft.Postrouting, 100), Rules: []nft.Rule{nft.NewRule("all", nft.Masquerade())}},
+	}})
 }
 
 // unmasquerade deletes the table.
 func unmasquerade(name string) error {
-	conn, err := nftables.New()
+	conn, err := nft.Open(nil, unix.NFPROTO_IPV4, name)
 	if err != nil {
 		return err
 	}
-	conn.DelTable(&nftables.Table{Name: name, Family: nftables.TableFamilyIPv4})
-	return conn.Flush()
+	defer conn.Close()
+	return conn.Remove()
 }

@@ -1,6 +1,6 @@
 //go:build !linux
 
-package nft
+package firewall
 
 import (
 	"errors"

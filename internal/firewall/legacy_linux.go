@@ -1,4 +1,4 @@
-package nft
+package firewall
 
 import (
 	"bytes"
@@ -10,6 +10,8 @@ import (
 	"unsafe"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/internal/nft"
 )
 
 // These are options of the older iptables (linux/netfilter_ipv4/ip_tables.h; ip6_tables.h has the same
@@ -167,9 +169,9 @@ func (l legacy) target(s *step, t []byte, next int) {
 		return
 	}
 	switch code := int32(binary.NativeEndian.Uint32(t[32:])); {
-	case code == -nfDrop-1:
+	case code == -nft.VerdictDrop-1:
 		s.verdict = drop
-	case code == -nfAccept-1:
+	case code == -nft.VerdictAccept-1:
 		s.verdict = accept
 	case code == -5: // XT_RETURN
 		s.verdict = back

@@ -1,10 +1,12 @@
-package nft
+package firewall
 
 import (
 	"encoding/binary"
 	"net/netip"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/internal/nft"
 )
 
 // These are the states and the status bits of connections (linux/netfilter/nf_conntrack_common.h).
@@ -42,9 +44,7 @@ func newLink(name string, index uint32) link {
 	if name == "" {
 		return link{}
 	}
-	l := link{name: make([]byte, unix.IFNAMSIZ), index: native(index)}
-	copy(l.name, name)
-	return l
+	return link{name: nft.LinkName(name), index: native(index)}
 }
 
 func newProbe(p Packet, indexOf func(link string) uint32) *probe {
@@ -159,7 +159,7 @@ func (p *probe) links() (in, out link) {
 	if p.Way == Leaving {
 		in = link{name: make([]byte, unix.IFNAMSIZ), index: native(0)}
 	}
-	if p.hook == hookPrerouting || p.hook == hookInput {
+	if p.hook == nft.Prerouting || p.hook == nft.Input {
 		out = link{name: make([]byte, unix.IFNAMSIZ), index: native(0)}
 	}
 	return in, out

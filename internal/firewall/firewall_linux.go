@@ -1,4 +1,4 @@
-package nft
+package firewall
 
 import (
 	"cmp"
@@ -14,6 +14,8 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/internal/netns"
+	"github.com/cnikit/cnikit/internal/nft"
+	"github.com/cnikit/cnikit/internal/nlmsg"
 )
 
 // Drops describes the firewall that drops the first packet of a forwarded TCP connection; "" if the packet passes. The ports do not
@@ -47,11 +49,7 @@ type chainName struct {
 }
 
 func (c chainName) String() string {
-	return fmt.Sprintf("chain %s in the nftables table %s %s", c.name, family(c.family), c.table)
-}
-
-func (c chainName) request() *message {
-	return &message{family: c.family, payload: append(attr(unix.NFTA_CHAIN_TABLE, c.table), attr(unix.NFTA_CHAIN_NAME, c.name)...)}
+	return fmt.Sprintf("chain %s in the nftables table %s %s", c.name, nft.FamilyName(c.family), c.table)
 }
 
 // A listing describes the last dump of all chains.
@@ -64,7 +62,7 @@ type listing struct {
 
 // A survey is one visit of the kernel.
 type survey struct {
-	conn, lookups *conn // look-ups happen during a dump
+	conn, lookups *nft.Conn // look-ups happen during a dump
 	generation    uint32
 	work          int       // objects that were read
 	expires       time.Time // the list of base chains is older than the generation, and is renewed then; zero: it is current
@@ -72,10 +70,10 @@ type survey struct {
 
 func newSurvey() (s *survey, err error) {
 	s = &survey{}
-	if s.conn, err = dial(nil); err != nil {
+	if s.conn, err = nft.Open(nil, unix.NFPROTO_UNSPEC, ""); err != nil {
 		return nil, err
 	}
-	if s.generation, err = s.conn.generation(); err != nil {
+	if s.generation, err = s.conn.Generation(); err != nil {
 		s.close()
 		return nil, err
 	}
@@ -83,9 +81,9 @@ func newSurvey() (s *survey, err error) {
 }
 
 func (s *survey) close() {
-	s.conn.close()
+	s.conn.Close()
 	if s.lookups != nil {
-		s.lookups.close()
+		s.lookups.Close()
 	}
 }
 
@@ -214,12 +212,13 @@ func (f *Firewall) list(s *survey) (hooked []chainName, err error) {
 	}
 	count := 0
 	for _, family := range []byte{unix.NFPROTO_IPV4, unix.NFPROTO_IPV6, unix.NFPROTO_INET} {
-		err := s.scan(unix.NFT_MSG_GETCHAIN, &message{family: family}, func(attrs []byte) {
-			if count++; find(attrs, unix.NFTA_CHAIN_HOOK) != nil {
-				hooked = append(hooked, chainName{family, text(find(attrs, unix.NFTA_CHAIN_TABLE)), text(find(attrs, unix.NFTA_CHAIN_NAME))})
+		err := s.conn.Beside(family, "").Scan(unix.NFT_MSG_GETCHAIN, func(c nlmsg.Object) {
+			if count++; c.Get(unix.NFTA_CHAIN_HOOK) != nil {
+				table, name := c.Get(unix.NFTA_CHAIN_TABLE), c.Get(unix.NFTA_CHAIN_NAME)
+				hooked = append(hooked, chainName{family, table.Text(), name.Text()})
 			}
 		})
-		if errors.Is(err, errChanged) { // the dump may have skipped chains
+		if errors.Is(err, nlmsg.ErrChanged) { // the dump may have skipped chains
 			hooked = append(hooked, f.hooked...)
 		} else if err != nil {
 			return nil, err
@@ -237,53 +236,41 @@ func (f *Firewall) list(s *survey) (hooked []chainName, err error) {
 // mostEarly limits the dumps for changes of small tables during a rest. The reload of a firewall causes a few.
 const mostEarly = 5
 
-// scan dumps objects without keeping them.
-func (s *survey) scan(kind uint16, request *message, fn func(attrs []byte)) error {
-	return s.conn.eachRaw(kind, unix.NLM_F_DUMP, request, func(data []byte) { fn(data[min(4, len(data)):]) })
-}
-
 // largeTable is the number of chains and sets from which on a table probably belongs to a program that changes them constantly.
 const largeTable = 500
 
 // tables returns the tables that are in force, and a text that changes with them and with the number of chains in small ones.
 func (s *survey) tables(skip string) (active map[chainName]bool, summary string, err error) {
-	const tableHandle = 4 // NFTA_TABLE_HANDLE, which x/sys lacks
-	tables, err := s.conn.dump(unix.NFT_MSG_GETTABLE, nil)
+	tables, err := s.conn.List(unix.NFT_MSG_GETTABLE)
 	active = map[chainName]bool{}
 	var all strings.Builder
 	for _, m := range tables {
-		name := m.text(unix.NFTA_TABLE_NAME)
-		if skip != "" && strings.HasPrefix(name, skip) || number(m.attrs[unix.NFTA_TABLE_FLAGS])&unix.NFT_TABLE_F_DORMANT != 0 {
+		name, header := m.Get(unix.NFTA_TABLE_NAME).Text(), nft.DecodeHeader(m.Attrs)
+		if skip != "" && strings.HasPrefix(name, skip) || header.Dormant {
 			continue
 		}
-		active[chainName{family: m.family, table: name}] = true
-		fmt.Fprintf(&all, "%d %q %x %d\n", m.family, name, m.attrs[tableHandle], min(number(m.attrs[unix.NFTA_TABLE_USE]), largeTable))
+		active[chainName{family: m.Family, table: name}] = true
+		fmt.Fprintf(&all, "%d %q %x %d\n", m.Family, name, header.Handle, min(header.Objects, largeTable))
 	}
 	return active, all.String(), err
 }
 
 // base reads a chain by its name. ok is false if it is missing, or not a base chain.
 func (s *survey) base(c chainName) (b base, ok bool, err error) {
-	got, err := s.conn.ask(unix.NFT_MSG_GETCHAIN, unix.NLM_F_ACK, c.request())
-	if errors.Is(err, unix.ENOENT) {
-		return base{}, false, nil
-	}
-	if err != nil || len(got) == 0 || got[0].attrs[unix.NFTA_CHAIN_HOOK] == nil {
+	header, _, err := s.conn.Beside(c.family, c.table).Chain(c.name)
+	if header.Hook == (nft.Hook{}) {
 		return base{}, false, err
 	}
-	policy := got[0].attrs[unix.NFTA_CHAIN_POLICY]
 	sets := &tableSets{survey: s, table: c, sizes: map[string]int{}}
 	return base{
 		family: c.family, title: c.String(), start: c.name,
-		hook:  int(number(find(got[0].attrs[unix.NFTA_CHAIN_HOOK], unix.NFTA_HOOK_HOOKNUM))),
-		nat:   got[0].text(unix.NFTA_CHAIN_TYPE) == "nat",
-		drops: policy != nil && number(policy) == nfDrop,
+		hook: header.Hook.At, nat: header.Hook.Type == "nat", drops: header.Drops,
 		rules: func(chain string, yield func(rule) bool) error {
 			var all []expression
 			more, current := true, func(p *probe) step { return evaluate(all, p, sets) }
-			return s.eachRule(chainName{c.family, c.table, chain}, func(attrs []byte) {
+			return s.eachRule(chainName{c.family, c.table, chain}, func(rule nlmsg.Object) {
 				if more {
-					all = decodeExpressions(all[:0], find(attrs, unix.NFTA_RULE_EXPRESSIONS))
+					all = decodeExpressions(all[:0], rule.Attrs)
 					more = yield(current)
 				} else {
 					s.work++
@@ -295,10 +282,9 @@ func (s *survey) base(c chainName) (b base, ok bool, err error) {
 
 // eachRule reads the rules of a chain. It ignores changes during the dump: they are usually in other chains, and the next survey
 // sees another generation.
-func (s *survey) eachRule(c chainName, fn func(attrs []byte)) error {
-	request := append(attr(unix.NFTA_RULE_TABLE, c.table), attr(unix.NFTA_RULE_CHAIN, c.name)...)
-	err := s.scan(unix.NFT_MSG_GETRULE, &message{family: c.family, payload: request}, fn)
-	if errors.Is(err, errChanged) || errors.Is(err, unix.ENOENT) {
+func (s *survey) eachRule(c chainName, take func(nlmsg.Object)) error {
+	err := s.conn.Beside(c.family, c.table).Scan(unix.NFT_MSG_GETRULE, take, nlmsg.Text(unix.NFTA_RULE_CHAIN, c.name))
+	if errors.Is(err, nlmsg.ErrChanged) {
 		return nil
 	}
 	return err
@@ -311,18 +297,17 @@ type tableSets struct {
 	sizes map[string]int
 }
 
-func (t *tableSets) ask(kind uint16, set string, more []byte) ([]message, error) {
+func (t *tableSets) get(kind uint16, set string, more []byte) (nlmsg.Attrs, error) {
 	if t.lookups == nil {
-		c, err := dial(nil)
+		c, err := nft.Open(nil, unix.NFPROTO_UNSPEC, "")
 		if err != nil {
 			return nil, err
 		}
 		t.lookups = c
 	}
 	t.work++
-	// Requests for sets and for elements have the same numbers for both attributes.
-	payload := slices.Concat(attr(unix.NFTA_SET_TABLE, t.table.table), attr(unix.NFTA_SET_NAME, set), more)
-	return t.lookups.ask(kind, unix.NLM_F_ACK, &message{family: t.table.family, payload: payload})
+	// Requests for sets and for elements have the same number for the name.
+	return t.lookups.Beside(t.table.family, t.table.table).Get(kind, nlmsg.Text(unix.NFTA_SET_NAME, set), more)
 }
 
 func (t *tableSets) keySize(set string) int {
@@ -333,28 +318,27 @@ func (t *tableSets) keySize(set string) int {
 		clear(t.sizes)
 	}
 	t.sizes[set] = 0
-	got, err := t.ask(unix.NFT_MSG_GETSET, set, nil)
-	// Packets and timeouts change a set without a new generation.
-	if err == nil && len(got) > 0 && number(got[0].attrs[unix.NFTA_SET_FLAGS])&(unix.NFT_SET_EVAL|unix.NFT_SET_TIMEOUT) == 0 {
-		t.sizes[set] = int(number(got[0].attrs[unix.NFTA_SET_KEY_LEN]))
+	if got, _ := t.get(unix.NFT_MSG_GETSET, set, nil); !nft.IsDynamic(got) { // after an error the content is unknown
+		t.sizes[set] = int(got.Get(unix.NFTA_SET_KEY_LEN).Number())
 	}
 	return t.sizes[set]
 }
 
 func (t *tableSets) element(set string, key []byte) (value []byte, found match) {
 	const catchAll = 2 // NFT_SET_ELEM_CATCHALL, since Linux 5.13
-	get := func(element []byte) ([]message, error) {
-		return t.ask(unix.NFT_MSG_GETSETELEM, set, nest(unix.NFTA_SET_ELEM_LIST_ELEMENTS, nest(unix.NFTA_LIST_ELEM, element)))
+	get := func(element []byte) (nlmsg.Attrs, error) {
+		list := nlmsg.Nest(unix.NFTA_SET_ELEM_LIST_ELEMENTS, nlmsg.Nest(unix.NFTA_LIST_ELEM, element))
+		return t.get(unix.NFT_MSG_GETSETELEM, set, list)
 	}
-	got, err := get(constant(unix.NFTA_SET_ELEM_KEY, key))
-	if errors.Is(err, unix.ENOENT) {
-		if got, err = get(integer(unix.NFTA_SET_ELEM_FLAGS, catchAll)); err != nil {
-			return nil, never
-		}
-	}
+	got, err := get(nlmsg.Nest(unix.NFTA_SET_ELEM_KEY, nlmsg.Bytes(unix.NFTA_DATA_VALUE, key)))
 	if err != nil {
 		return nil, perhaps
 	}
-	eachElement(got, func(element []byte) { value = find(element, unix.NFTA_SET_ELEM_DATA) })
-	return value, always
+	if got == nil {
+		got, _ = get(nlmsg.Number(unix.NFTA_SET_ELEM_FLAGS, catchAll)) // older kernels refuse the request
+	}
+	if got == nil {
+		return nil, never
+	}
+	return got.Get(unix.NFTA_SET_ELEM_LIST_ELEMENTS).Get(unix.NFTA_LIST_ELEM).Get(unix.NFTA_SET_ELEM_DATA), always
 }

@@ -1,4 +1,4 @@
-package nft
+package firewall
 
 import (
 	"bytes"

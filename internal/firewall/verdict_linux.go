@@ -1,4 +1,4 @@
-package nft
+package firewall
 
 import (
 	"cmp"
@@ -7,18 +7,8 @@ import (
 	"slices"
 
 	"golang.org/x/sys/unix"
-)
 
-// These are constants of linux/netfilter.h.
-const (
-	hookPrerouting = iota
-	hookInput
-	hookForward
-	hookOutput
-	hookPostrouting
-
-	nfDrop   = 0
-	nfAccept = 1
+	"github.com/cnikit/cnikit/internal/nft"
 )
 
 // These limit the memory and the time of one [Firewall.Judge]. Beyond them, rules count as unknown.
@@ -48,9 +38,9 @@ type base struct {
 // sees reports whether a packet passes the chain.
 func (b base) sees(p *probe) bool {
 	hooks := [...][]int{
-		Forwarded: {hookPrerouting, hookForward, hookPostrouting},
-		Arriving:  {hookPrerouting, hookInput},
-		Leaving:   {hookOutput, hookPostrouting},
+		Forwarded: {nft.Prerouting, nft.Forward, nft.Postrouting},
+		Arriving:  {nft.Prerouting, nft.Input},
+		Leaving:   {nft.Output, nft.Postrouting},
 	}[p.Way]
 	return (b.family == p.family() || b.family == unix.NFPROTO_INET) && slices.Contains(hooks, b.hook) && (!b.nat || p.FollowNAT)
 }
@@ -102,12 +92,12 @@ func (b base) judge(p *probe, steps func(chain string) []step) {
 			possible = w.through(b.start)
 		}
 		p.getsMark = p.getsMark || w.marked
-		if possible&translate != 0 && b.hook == hookPostrouting {
+		if possible&translate != 0 && b.hook == nft.Postrouting {
 			p.fate.SNAT = b.title
 		} else if possible&translate != 0 {
 			p.fate.DNAT = b.title
 		}
-		if (p.DNAT || p.SNAT) && b.hook != hookForward {
+		if (p.DNAT || p.SNAT) && b.hook != nft.Forward {
 			continue // the packet has other addresses at this hook
 		}
 		final := possible
@@ -124,7 +114,7 @@ func (b base) judge(p *probe, steps func(chain string) []step) {
 }
 
 func (b base) block(p *probe, peer int, policy bool) Block {
-	found := Block{By: b.title, Amendable: policy && !b.legacy && b.hook == hookForward}
+	found := Block{By: b.title, Amendable: policy && !b.legacy && b.hook == nft.Forward}
 	if len(p.Peers) > 0 {
 		found.Peer = p.Peers[peer]
 	}

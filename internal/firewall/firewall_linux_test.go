@@ -1,4 +1,4 @@
-package nft_test
+package firewall_test
 
 import (
 	"net/netip"
@@ -6,17 +6,15 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/google/nftables"
-	"github.com/google/nftables/expr"
 	"github.com/stretchr/testify/require"
 
+	"github.com/cnikit/cnikit/internal/firewall"
 	"github.com/cnikit/cnikit/internal/netns"
-	"github.com/cnikit/cnikit/internal/nft"
 	"github.com/cnikit/cnikit/internal/testenv"
 )
 
-func packets() map[string]nft.Packet {
-	return map[string]nft.Packet{
+func packets() map[string]firewall.Packet {
+	return map[string]firewall.Packet{
 		"iptables":  {In: "cni0", Out: "tunnel", Src: netip.MustParseAddr("10.1.0.2"), Dst: netip.MustParseAddr("10.2.0.2")},
 		"ip6tables": {In: "cni0", Out: "tunnel", Src: netip.MustParseAddr("fd00:1::2"), Dst: netip.MustParseAddr("fd00:2::2")},
 	}
@@ -72,12 +70,12 @@ func TestDrops(t *testing.T) {
 				ns, err := netns.New()
 				require.NoError(t, err)
 				run(t, ns, tool+generation, rules)
-				by, err := nft.Drops(ns, packet)
+				by, err := firewall.Drops(ns, packet)
 				require.NoError(t, err)
 				require.Equal(t, dropped, by != "", "%s%s %s: %q", tool, generation, rules, by)
 				for other, packet := range packets() {
 					if other != tool {
-						by, err := nft.Drops(ns, packet)
+						by, err := firewall.Drops(ns, packet)
 						require.NoError(t, err)
 						require.Empty(t, by, "of the other family")
 					}
@@ -91,41 +89,20 @@ func TestDrops(t *testing.T) {
 // TestDropsByNftables uses features of nft(8) that iptables does not use: the family inet, and sets.
 func TestDropsByNftables(t *testing.T) {
 	testenv.NetAdmin(t)
-	ns, err := netns.New()
-	require.NoError(t, err)
-	defer func() { require.NoError(t, ns.Close()) }()
-	c, err := nftables.New(nftables.WithNetNSFd(ns.Fd()))
-	require.NoError(t, err)
-	policy := nftables.ChainPolicyDrop
-	table := c.AddTable(&nftables.Table{Name: "t", Family: nftables.TableFamilyINet})
-	chain := c.AddChain(&nftables.Chain{
-		Name: "f", Table: table, Type: nftables.ChainTypeFilter, Hooknum: nftables.ChainHookForward, Priority: nftables.ChainPriorityFilter, Policy: &policy,
-	})
-	require.NoError(t, c.Flush())
+	ns := load(t, "nft -f -", "table inet t { chain f { type filter hook forward priority 0; policy drop; }; }")
 	requireDropped := func(v4, v6 bool) {
 		t.Helper()
 		for tool, want := range map[string]bool{"iptables": v4, "ip6tables": v6} {
-			by, err := nft.Drops(ns, packets()[tool])
+			by, err := firewall.Drops(ns, packets()[tool])
 			require.NoError(t, err)
 			require.Equal(t, want, by != "", "%s: %s", tool, by)
 		}
 	}
 	requireDropped(true, true)
 
-	set := &nftables.Set{Table: table, Name: "pods", KeyType: nftables.TypeIPAddr, Interval: true}
-	require.NoError(t, c.AddSet(set, []nftables.SetElement{
-		{Key: []byte{10, 1, 0, 0}}, {Key: []byte{10, 2, 0, 0}, IntervalEnd: true},
-	}))
-	source := []expr.Any{
-		&expr.Meta{Key: expr.MetaKeyNFPROTO, Register: 1}, &expr.Cmp{Op: expr.CmpOpEq, Register: 1, Data: []byte{2}},
-		&expr.Payload{DestRegister: 1, Base: expr.PayloadBaseNetworkHeader, Offset: 12, Len: 4},
-		&expr.Lookup{SourceRegister: 1, SetName: "pods", SetID: set.ID}, &expr.Verdict{Kind: expr.VerdictAccept},
-	}
-	c.AddRule(&nftables.Rule{Table: table, Chain: chain, Exprs: source})
-	require.NoError(t, c.Flush())
+	feed(t, ns, "nft -f -", `add set inet t pods { type ipv4_addr; flags interval; elements = { 10.1.0.0/16 }; }
+		add rule inet t f ip saddr @pods accept`)
 	requireDropped(false, true)
-	require.NoError(t, c.SetDeleteElements(set, []nftables.SetElement{{Key: []byte{10, 1, 0, 0}}, {Key: []byte{10, 2, 0, 0}, IntervalEnd: true}}))
-	require.NoError(t, c.SetAddElements(set, []nftables.SetElement{{Key: []byte{10, 2, 0, 0}}, {Key: []byte{10, 3, 0, 0}, IntervalEnd: true}}))
-	require.NoError(t, c.Flush())
+	feed(t, ns, "nft -f -", "flush set inet t pods; add element inet t pods { 10.2.0.0/16 }")
 	requireDropped(true, true)
 }

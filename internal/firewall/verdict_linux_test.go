@@ -1,4 +1,4 @@
-package nft_test
+package firewall_test
 
 import (
 	"fmt"
@@ -11,8 +11,8 @@ import (
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/cnikit/cnikit/internal/firewall"
 	"github.com/cnikit/cnikit/internal/netns"
-	"github.com/cnikit/cnikit/internal/nft"
 	"github.com/cnikit/cnikit/internal/testenv"
 )
 
@@ -38,7 +38,7 @@ func feed(t *testing.T, ns *netns.NS, tool, rules string) {
 	}), "%s", &out)
 }
 
-func judge(t *testing.T, ns *netns.NS, f *nft.Firewall, q *nft.Inquiry, packets ...nft.Packet) (fates []nft.Fate) {
+func judge(t *testing.T, ns *netns.NS, f *firewall.Firewall, q *firewall.Inquiry, packets ...firewall.Packet) (fates []firewall.Fate) {
 	t.Helper()
 	require.NoError(t, ns.Do(func() (err error) {
 		fates, err = f.Judge(q, packets)
@@ -52,14 +52,14 @@ func summary(t *testing.T, ns *netns.NS) string {
 	t.Helper()
 	addr := netip.MustParseAddr
 	peers := []netip.Addr{addr("192.0.2.2"), addr("192.0.2.3"), addr("192.0.2.200")}
-	in := nft.Packet{Way: nft.Arriving, In: "eth0", Peers: peers, Dst: addr("192.0.2.1"), UDP: true, SrcPort: 40000, DstPort: 4789}
-	out := nft.Packet{Way: nft.Leaving, Out: "eth0", Src: addr("192.0.2.1"), Peers: peers, UDP: true, SrcPort: 40000, DstPort: 4789, FollowNAT: true}
+	in := firewall.Packet{Way: firewall.Arriving, In: "eth0", Peers: peers, Dst: addr("192.0.2.1"), UDP: true, SrcPort: 40000, DstPort: 4789}
+	out := firewall.Packet{Way: firewall.Leaving, Out: "eth0", Src: addr("192.0.2.1"), Peers: peers, UDP: true, SrcPort: 40000, DstPort: 4789, FollowNAT: true}
 	untracked := in
 	untracked.Untracked = true
-	egress := nft.Packet{In: "cni0", Out: "eth0", Src: addr("10.1.0.2"), Dst: addr("198.51.100.1"), SNAT: true}
-	fates := judge(t, ns, new(nft.Firewall), new(nft.Inquiry), in, out, egress, egress.Answer(),
-		nft.Packet{In: "cni0", Out: "tunnel", Src: addr("10.1.0.2"), Dst: addr("10.2.0.2"), SrcPort: 40000, DstPort: 40001},
-		nft.Packet{In: "eth0", Out: "cni0", Src: addr("198.51.100.1"), Dst: addr("10.1.0.2"), DNAT: true}, untracked)
+	egress := firewall.Packet{In: "cni0", Out: "eth0", Src: addr("10.1.0.2"), Dst: addr("198.51.100.1"), SNAT: true}
+	fates := judge(t, ns, new(firewall.Firewall), new(firewall.Inquiry), in, out, egress, egress.Answer(),
+		firewall.Packet{In: "cni0", Out: "tunnel", Src: addr("10.1.0.2"), Dst: addr("10.2.0.2"), SrcPort: 40000, DstPort: 40001},
+		firewall.Packet{In: "eth0", Out: "cni0", Src: addr("198.51.100.1"), Dst: addr("10.1.0.2"), DNAT: true}, untracked)
 	var words []string
 	for i, name := range []string{"in", "out", "egress", "answer", "pods", "port"} {
 		if len(fates[i].Blocks) > 0 {
@@ -223,7 +223,7 @@ func TestJudgeDoesNotGrowWithOtherObjects(t *testing.T) {
 	for i := range count {
 		fmt.Fprintf(&rules, "add chain ip t c%d\nadd element ip t block { 10.1.%d.%d }\n", i, i>>8, i&255)
 	}
-	ns, f, q := load(t, "nft -f -", rules.String()), new(nft.Firewall), new(nft.Inquiry)
+	ns, f, q := load(t, "nft -f -", rules.String()), new(firewall.Firewall), new(firewall.Inquiry)
 	packet := packets()["iptables"]
 	allocated := func(blocks int) uint64 {
 		var before, after runtime.MemStats
@@ -234,13 +234,15 @@ func TestJudgeDoesNotGrowWithOtherObjects(t *testing.T) {
 	}
 	first := allocated(1)
 	require.Less(t, q.Rest, time.Second, "the set is not read")
-	unchanged := allocated(1)
+	require.Less(t, first, uint64(count*32), "the chains are not kept")
+	listed, unchanged := f.ListedAt(), allocated(1)
 	require.Zero(t, q.Rest, "nothing is read")
 	feed(t, ns, "nft -f -", "add chain ip t more; delete element ip t block { 10.1.0.2 }")
 	changed := allocated(0)
 	t.Logf("bytes allocated: %d at first, %d without a change, %d after a change", first, unchanged, changed)
-	require.Less(t, changed, first/2, "the chains are not listed again")
+	require.Equal(t, listed, f.ListedAt(), "the chains are not listed again")
 
 	feed(t, ns, "nft -f -", "table inet new { chain c { type filter hook forward priority 0; policy drop; }; }")
 	allocated(1)
+	require.NotEqual(t, listed, f.ListedAt())
 }

@@ -1,4 +1,5 @@
-package nft
+// Package conntrack reads and deletes the entries of the kernel's connection tracking. Start with [Forget].
+package conntrack
 
 import "net/netip"
 

@@ -1,0 +1,88 @@
+//go:build !linux
+
+package nft
+
+import (
+	"context"
+	"errors"
+	"fmt"
+
+	"github.com/cnikit/cnikit/internal/netns"
+)
+
+var errNoTables = fmt.Errorf("nftables needs Linux: %w", errors.ErrUnsupported)
+
+// Objects is not supported on this platform.
+func Objects(*netns.NS) ([]Object, error) { return nil, errNoTables }
+
+// Flush is not supported on this platform.
+func Flush(*netns.NS) error { return errNoTables }
+
+// HasRules is not supported on this platform.
+func HasRules(byte, string, ...string) (bool, error) { return false, errNoTables }
+
+// Conn cannot exist on this platform; see the Linux documentation.
+type Conn struct{}
+
+// Open is not supported on this platform.
+func Open(*netns.NS, byte, string) (*Conn, error) { return nil, errNoTables }
+
+// Close does nothing on this platform.
+func (c *Conn) Close() {}
+
+// Read is not supported on this platform.
+func (c *Conn) Read() (Table, error) { return Table{}, errNoTables }
+
+// Update is not supported on this platform.
+func (c *Conn) Update(_, _ Table) error { return errNoTables }
+
+// Try is not supported on this platform.
+func (c *Conn) Try(Table) error { return errNoTables }
+
+// Remove is not supported on this platform.
+func (c *Conn) Remove() error { return errNoTables }
+
+// Watcher cannot exist on this platform; see the Linux documentation.
+type Watcher struct{}
+
+// Watcher is not supported on this platform.
+func (c *Conn) Watcher() (*Watcher, error) { return nil, errNoTables }
+
+// Close does nothing on this platform.
+func (w *Watcher) Close() {}
+
+// Wrote does nothing on this platform.
+func (w *Watcher) Wrote() {}
+
+// Run does nothing on this platform.
+func (w *Watcher) Run(context.Context, func()) {}
+
+// NewRule returns a rule without expressions on this platform.
+func NewRule(comment string, _ ...Expr) Rule { return Rule{Comment: comment} }
+
+// Is is empty on this platform.
+func Is(Field, ...byte) Expr { return nil }
+
+// Between is empty on this platform.
+func Between(_ Field, _, _ []byte) Expr { return nil }
+
+// Has is empty on this platform.
+func Has(Field, uint32) Expr { return nil }
+
+// In is empty on this platform.
+func In(string, ...Field) Expr { return nil }
+
+// NotIn is empty on this platform.
+func NotIn(string, ...Field) Expr { return nil }
+
+// VerdictMap is empty on this platform.
+func VerdictMap(string, ...Field) Expr { return nil }
+
+// Accept is empty on this platform.
+func Accept() Expr { return nil }
+
+// Drop is empty on this platform.
+func Drop() Expr { return nil }
+
+// Goto is empty on this platform.
+func Goto(string) Expr { return nil }

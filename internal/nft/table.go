@@ -1,0 +1,266 @@
+package nft
+
+import (
+	"cmp"
+	"crypto/sha256"
+	"maps"
+	"slices"
+	"time"
+)
+
+// A Table is the whole content of a table.
+type Table struct {
+	Active bool // the table exists and is not dormant
+	Chains map[string]Chain
+	Sets   map[string]Set
+}
+
+// Equal reports whether an update from one table to the other would be empty.
+func (t Table) Equal(o Table) bool {
+	return t.Active == o.Active &&
+		maps.EqualFunc(t.Chains, o.Chains, Chain.equal) && maps.EqualFunc(t.Sets, o.Sets, Set.equal)
+}
+
+// A Chain is a list of rules.
+type Chain struct {
+	Hook  Hook // zero: other chains jump to the chain
+	Rules []Rule
+	Drops bool // by its policy; only read, because a written chain has the policy accept
+}
+
+func (c Chain) equal(o Chain) bool {
+	return c.Hook == o.Hook && c.Drops == o.Drops && slices.EqualFunc(c.Rules, o.Rules, Rule.Equal)
+}
+
+// A Hook is the place of a base chain in the path of packets.
+type Hook struct {
+	Type     string
+	At       int
+	Priority int32
+}
+
+// These are the values of Hook.At (linux/netfilter.h).
+const (
+	Prerouting = iota
+	Input
+	Forward
+	Output
+	Postrouting
+)
+
+// Filter returns a hook of the type filter.
+func Filter(at int, priority int32) Hook { return Hook{"filter", at, priority} }
+
+// NAT returns a hook of the type nat.
+func NAT(at int, priority int32) Hook { return Hook{"nat", at, priority} }
+
+// A Rule is a list of expressions with a comment.
+type Rule struct {
+	Comment string
+	Chain   string // only read
+	Handle  uint64 // only read
+
+	expressions Expr // a rule from [Conn.Read] lacks them, and cannot be written
+	digest      [sha256.Size]byte
+}
+
+// Equal reports whether two rules have the same comment and the same expressions. A rule equals the kernel's dump of
+// it.
+func (r Rule) Equal(o Rule) bool { return r.Comment == o.Comment && r.digest == o.digest }
+
+// An Expr is a part of a rule: one or more expressions in the kernel's format. Its concatenation with another one is an
+// Expr, too.
+type Expr []byte
+
+// A Field is a value of a packet.
+type Field int
+
+// These are the fields. A rule must check Family or EtherType before an address, Protocol before a part of the
+// transport header, and InLinkType before SourceMAC outside of the family bridge.
+const (
+	Family Field = iota
+	Protocol
+	PacketType
+	InLink     // the name, see [LinkName]
+	OutLink    // likewise
+	InLinkType // two bytes in the order of the host
+	EtherType
+	Mark
+	DestType    // of the route to the destination: four bytes in the order of the host
+	ReverseLink // the index of the input interface if the route to the source leads through it, otherwise 0
+
+	State     // of connection tracking
+	Status    // likewise
+	Direction // likewise: 1 for a reply
+	TrackedProtocol
+	OriginalPort // of the destination, before its translation
+
+	SourceMAC
+	FrameType // in the header of the frame; unlike EtherType, it does not skip VLAN tags
+	ARPSender
+	Source4
+	Dest4
+	Source6
+	Dest6
+	HopLimit
+
+	SourcePort
+	Port // of the destination
+	UDPLength
+	VNI // of VXLAN, three bytes
+	ICMPType
+	Target6       // of a neighbour advertisement
+	Target6Prefix // its first two bytes
+)
+
+// The bits of a Field above these have the length of a prefix, plus one.
+const fieldBits = 8
+
+// Prefix returns an address of which only the first bits are kept.
+func (f Field) Prefix(bits int) Field { return f | Field(bits+1)<<fieldBits }
+
+// LinkName returns the name of an interface as a value of [InLink] and [OutLink].
+func LinkName(name string) []byte {
+	padded := make([]byte, typeSize(typeLink))
+	copy(padded, name)
+	return padded
+}
+
+// A Set is a set or a map of verdicts, with all its elements.
+type Set struct {
+	Type SetType
+	Keys []Key // in the order of [Key.Compare], without duplicates
+}
+
+func (s Set) equal(o Set) bool {
+	shared := len(s.Keys) > 0 && len(s.Keys) == len(o.Keys) && &s.Keys[0] == &o.Keys[0]
+	return s.Type == o.Type && (shared || slices.Equal(s.Keys, o.Keys))
+}
+
+// A SetType is the declaration of a set.
+type SetType struct {
+	// Ranges is the flag interval. A range of one field is two elements, its start and the key behind its end; a range
+	// of several fields is one element with an End.
+	Ranges bool
+	Jumps  bool // a map from keys to chains
+
+	// With a Timeout, packets add up to Size elements. [Conn.Read] does not return these two.
+	Timeout time.Duration
+	Size    uint32
+
+	key, data datatype
+}
+
+// Of returns the type with keys that consist of these fields, five at most.
+func (t SetType) Of(fields ...Field) SetType {
+	t.key = concatenate(fields)
+	return t
+}
+
+// To returns the type of a map with values that consist of these fields.
+func (t SetType) To(fields ...Field) SetType {
+	t.data = concatenate(fields)
+	return t
+}
+
+// Sizes returns the bytes of a key, and of the value of a map.
+func (t SetType) Sizes() (key, data int) { return int(t.key.size), int(t.data.size) }
+
+// A datatype has the number by which nft(8) prints a value, and its size.
+type datatype struct{ number, size uint32 }
+
+// These are the numbers of types in nft(8).
+const (
+	typeInteger  = 4
+	typeIPv4     = 7
+	typeIPv6     = 8
+	typeMAC      = 9
+	typeProtocol = 12
+	typePort     = 13
+	typeMark     = 19
+	typeLink     = 41
+	typeBits     = 6 // of each part of a concatenation
+)
+
+func (f Field) typeNumber() uint32 {
+	switch f & (1<<fieldBits - 1) {
+	case Source4, Dest4, ARPSender:
+		return typeIPv4
+	case Source6, Dest6:
+		return typeIPv6
+	case SourceMAC:
+		return typeMAC
+	case Protocol, TrackedProtocol:
+		return typeProtocol
+	case Port, SourcePort, OriginalPort:
+		return typePort
+	case Mark:
+		return typeMark
+	case InLink, OutLink:
+		return typeLink
+	case Target6:
+		return typeInteger
+	}
+	return 0 // cannot be a part of a key
+}
+
+func typeSize(number uint32) uint32 {
+	return [1 << typeBits]uint32{
+		typeInteger: 16, typeIPv4: 4, typeIPv6: 16, typeMAC: 6, typeProtocol: 1, typePort: 2, typeMark: 4, typeLink: 16,
+	}[number]
+}
+
+// Size returns the bytes of the field in a key of several fields, where it is padded to a multiple of four.
+func (f Field) Size() int { return int(typeSize(f.typeNumber())+3) &^ 3 }
+
+func concatenate(fields []Field) (d datatype) {
+	for _, f := range fields {
+		d = datatype{d.number<<typeBits | f.typeNumber(), d.size + uint32(f.Size())}
+	}
+	if len(fields) == 1 {
+		d.size = typeSize(d.number)
+	}
+	return d
+}
+
+// parts returns the types of the fields.
+func (d datatype) parts() (numbers []uint32) {
+	for n := d.number; n != 0; n >>= typeBits {
+		numbers = slices.Insert(numbers, 0, n%(1<<typeBits))
+	}
+	return numbers
+}
+
+// An Element is an element of a set or map with all its stored data.
+type Element struct {
+	Key, End []byte // the first and the last key of a range of several fields; otherwise End is nil, and read as Key
+	Behind   bool   // the first key after a range of one field
+	Data     []byte // of a map
+	Jump     string // the chain, in a map of verdicts
+	Comment  string
+}
+
+// A Key is an [Element] of a [Set]. It is comparable, and a third of the size.
+type Key struct {
+	Bytes  string
+	Behind bool
+	Jump   string
+}
+
+// Compare orders keys by their bytes.
+func (k Key) Compare(o Key) int { return cmp.Compare(k.Bytes, o.Bytes) }
+
+// difference returns the keys that only from has, and the keys that only to has.
+func difference(from, to []Key) (removed, added []Key) {
+	for len(from) > 0 && len(to) > 0 {
+		switch {
+		case from[0] == to[0]:
+			from, to = from[1:], to[1:]
+		case from[0].Bytes <= to[0].Bytes:
+			removed, from = append(removed, from[0]), from[1:]
+		default:
+			added, to = append(added, to[0]), to[1:]
+		}
+	}
+	return append(removed, from...), append(added, to...)
+}

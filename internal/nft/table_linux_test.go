@@ -1,0 +1,51 @@
+package nft
+
+import (
+	"encoding/binary"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/internal/netns"
+	"github.com/cnikit/cnikit/internal/nlmsg"
+	"github.com/cnikit/cnikit/internal/testenv"
+)
+
+func TestRepeats(t *testing.T) {
+	part := func(e Element) nlmsg.Object {
+		list, _ := encodeElements([]Element{e})
+		return nlmsg.Object{Attrs: list}
+	}
+	start, end := part(Element{Key: []byte{1}}), part(Element{Key: []byte{1}, Behind: true})
+	require.False(t, repeats([]nlmsg.Object{start, end}), "adjacent ranges")
+	require.True(t, repeats([]nlmsg.Object{start, end, start}))
+}
+
+// The kernel may still resize the hash table while the test reads it.
+func TestGrowingSetIsReadWhole(t *testing.T) {
+	testenv.NetAdmin(t)
+	ns, err := netns.New()
+	require.NoError(t, err)
+	defer ns.Close()
+	var w *Conn
+	require.NoError(t, ns.Do(func() (err error) {
+		w, err = Open(nil, unix.NFPROTO_INET, "growing")
+		return err
+	}))
+	defer w.Close()
+	keys := Set{Type: SetType{}.Of(Dest4)}
+	for i := range uint32(6146) { // just above three quarters of 8,192 buckets
+		keys.Keys = append(keys.Keys, Key{Bytes: string(binary.BigEndian.AppendUint32(nil, i))})
+	}
+	want, rounds := Table{Active: true, Sets: map[string]Set{"set": keys}}, 1
+	if testenv.Everything(t) {
+		rounds = testenv.Scale(t, 5)
+	}
+	for round := range rounds {
+		require.NoError(t, w.Update(Table{}, want))
+		have, err := w.Read()
+		require.NoError(t, err)
+		require.True(t, have.Equal(want), "round %d: %d keys", round, len(have.Sets["set"].Keys))
+	}
+}
