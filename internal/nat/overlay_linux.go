@@ -42,7 +42,8 @@ func OpenOverlay(c OverlayConfig) (*Overlay, error) {
 		o.groups[g] = sets
 	}
 	for _, f := range families() {
-		t.common[strangersSet+f.name] = nft.Set{Type: nft.SetType{Timeout: strangerTime, Size: mostStrangers}.Of(f.source)}
+		recent := nft.SetType{Timeout: strangerTime, Size: mostStrangers}
+		t.common[strangersSet+f.name] = nft.Set{Type: recent.Of(f.source)}
 	}
 	t.set(uplinksSet, false, nft.InLink)
 	t.common[learnedSet] = nft.Set{Type: nft.SetType{Timeout: learnedTime, Size: mostLearned}.Of(nft.InLink)}

@@ -27,10 +27,11 @@ func (p *PortMap) layOut() {
 		sets := p.families[i]
 		some, answers := p.chain("some"+f.name, nft.Hook{}), p.chain("answers"+f.name, nft.Hook{})
 		sets.translate(hostPorts, f, nft.Jump(some.name))
-		post.rule(answersComment,
-			f.only(), nft.Has(nft.Status, translated), nft.In(sets.clients.Name, f.source, f.dest), nft.Jump(answers.name))
+		post.rule(answersComment, f.only(), nft.Has(nft.Status, translated),
+			nft.In(sets.clients.Name, f.source, f.dest), nft.Jump(answers.name))
 
-		// nft 1.0.6 reads these rules back only if they name one protocol, and without "meta l4proto" in a key with ranges.
+		// nft 1.0.6 reads these rules back only if they name one protocol, and without "meta l4proto" in a key
+		// with ranges.
 		for _, number := range []byte{unix.IPPROTO_TCP, unix.IPPROTO_UDP, unix.IPPROTO_SCTP} {
 			protocol := nft.Is(nft.Protocol, number)
 			some.rule("some sources or addresses", f.only(), protocol,
@@ -45,7 +46,8 @@ func (p *PortMap) layOut() {
 func (p *PortMap) releasedChains() map[string]nft.Chain {
 	old := newTable()
 	hostPorts, post := old.commonChains(
-		nft.Within(nft.Dest4, netip.MustParsePrefix("127.0.0.0/8")), nft.Within(nft.Dest6, netip.MustParsePrefix("::1/128")))
+		nft.Within(nft.Dest4, netip.MustParsePrefix("127.0.0.0/8")),
+		nft.Within(nft.Dest6, netip.MustParsePrefix("::1/128")))
 	for i, f := range families() {
 		sets := p.families[i]
 		sets.translate(hostPorts, f, nft.DNAT(f.proto, sets.ranges.Name, f.source, f.dest, nft.Protocol, nft.Port))
@@ -64,7 +66,8 @@ func (t *table) commonChains(loopback4, loopback6 nft.Expr) (hostPorts, post cha
 	input := t.chain("input", nft.Filter(nft.Input, priorityFilter))
 	hostPorts, post = t.chain("hostports", nft.Hook{}), t.chain("postrouting", nft.NAT(nft.Postrouting, prioritySNAT))
 
-	// The kernel drops packets to 127.0.0.1 from outside, until route_localnet is enabled. It always drops answers to ::1.
+	// The kernel drops packets to 127.0.0.1 from outside, until route_localnet is enabled. It always drops answers
+	// to ::1.
 	const comment = "loopback addresses are for the node alone"
 	fromOutside := slices.Concat(families()[0].only(), loopback4, nft.IsNot(nft.InLink, nft.LinkName("lo")...))
 	pre.rule(comment, fromOutside, nft.Return())

@@ -76,7 +76,8 @@ func (b *Batch) addChain(flags uint16, name string, h Hook) {
 			nlmsg.Text(unix.NFTA_CHAIN_TYPE, h.Type),
 			nlmsg.Number(unix.NFTA_CHAIN_POLICY, VerdictAccept), // without it, a repair would keep a changed policy
 			nlmsg.Nest(unix.NFTA_CHAIN_HOOK,
-				nlmsg.Number(unix.NFTA_HOOK_HOOKNUM, uint32(h.At)), nlmsg.Number(unix.NFTA_HOOK_PRIORITY, uint32(h.Priority))))
+				nlmsg.Number(unix.NFTA_HOOK_HOOKNUM, uint32(h.At)),
+				nlmsg.Number(unix.NFTA_HOOK_PRIORITY, uint32(h.Priority))))
 	}
 	b.add(unix.NFT_MSG_NEWCHAIN, unix.NLM_F_CREATE|flags, nlmsg.Text(unix.NFTA_CHAIN_NAME, name), base)
 }
@@ -96,7 +97,8 @@ func (b *Batch) setRules(chain string, rules []Rule) {
 func (b *Batch) AddRules(chain string, rules ...Rule) {
 	for _, r := range rules {
 		b.add(unix.NFT_MSG_NEWRULE, unix.NLM_F_CREATE|unix.NLM_F_APPEND, nlmsg.Text(unix.NFTA_RULE_CHAIN, chain),
-			nlmsg.Nest(unix.NFTA_RULE_EXPRESSIONS, r.expressions), nlmsg.Bytes(unix.NFTA_RULE_USERDATA, comment(r.Comment)))
+			nlmsg.Nest(unix.NFTA_RULE_EXPRESSIONS, r.expressions),
+			nlmsg.Bytes(unix.NFTA_RULE_USERDATA, comment(r.Comment)))
 	}
 }
 
@@ -108,7 +110,8 @@ func (b *Batch) DeleteRule(r Rule) {
 
 func (b *Batch) addSet(flags uint16, name string, t SetType) {
 	b.sets++
-	b.add(unix.NFT_MSG_NEWSET, unix.NLM_F_CREATE|flags, setName(name), nlmsg.Number(unix.NFTA_SET_ID, b.sets), t.encode())
+	id := nlmsg.Number(unix.NFTA_SET_ID, b.sets)
+	b.add(unix.NFT_MSG_NEWSET, unix.NLM_F_CREATE|flags, setName(name), id, t.encode())
 }
 
 // AddElements adds elements to a set. An existing one stays, with its comment.

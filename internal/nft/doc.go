@@ -10,10 +10,10 @@
 // The package talks to the kernel itself. github.com/google/nftables (v0.3.0) is the candidate, and does not fit:
 //
 //   - It notices changes only through notifications, which make the kernel keep 8 kB for each object that any program
-//     changes. It lists chains only for a whole family, where kube-proxy may have 50,000.
+//     changes. It cannot ask for the generation of the ruleset instead.
 //   - It does not look up a single element, and does not notice a dump that a resized hash table has garbled.
 //   - It asks for an answer to each request, which overflows the socket in a large transaction.
-//   - Plugins and kits would link it, and four modules with it.
+//   - Plugins and kits would link it, and its netlink modules with it.
 //
 // So reading needs own code in any case, and the library would only replace the encoders of a dozen expressions.
 // Libraries that run nft(8) need that program on each node, and a process for each ADD.

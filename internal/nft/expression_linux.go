@@ -53,7 +53,8 @@ func Has(f Field, bits uint32) Expr { return test(f, bits, unix.NFT_CMP_NEQ) }
 func Lacks(f Field, bits uint32) Expr { return test(f, bits, unix.NFT_CMP_EQ) }
 
 func test(f Field, bits, op uint32) Expr {
-	return slices.Concat(load(f), mask(register, binary.NativeEndian.AppendUint32(nil, bits)), compare(op, make([]byte, 4)))
+	kept := binary.NativeEndian.AppendUint32(nil, bits)
+	return slices.Concat(load(f), mask(register, kept), compare(op, make([]byte, 4)))
 }
 
 // In matches if the fields are a key of the set.
@@ -97,7 +98,8 @@ func NoTrack() Expr { return expr("notrack") }
 // Remember adds a field to a set with a timeout, or renews its element. The rule ends here if the set is full.
 func Remember(set string, f Field) Expr {
 	return append(load(f), expr("dynset", nlmsg.Text(unix.NFTA_DYNSET_SET_NAME, set),
-		nlmsg.Number(unix.NFTA_DYNSET_SREG_KEY, register), nlmsg.Number(unix.NFTA_DYNSET_OP, unix.NFT_DYNSET_OP_UPDATE))...)
+		nlmsg.Number(unix.NFTA_DYNSET_SREG_KEY, register),
+		nlmsg.Number(unix.NFTA_DYNSET_OP, unix.NFT_DYNSET_OP_UPDATE))...)
 }
 
 // These are the verdicts of linux/netfilter.h. nftables adds negative ones.
@@ -122,7 +124,8 @@ func Jump(chain string) Expr { return immediate(unix.NFT_REG_VERDICT, verdict(un
 func Goto(chain string) Expr { return immediate(unix.NFT_REG_VERDICT, verdict(unix.NFT_GOTO, chain)) }
 
 func expr(name string, attrs ...[]byte) Expr {
-	return nlmsg.Nest(unix.NFTA_LIST_ELEM, nlmsg.Text(unix.NFTA_EXPR_NAME, name), nlmsg.Nest(unix.NFTA_EXPR_DATA, attrs...))
+	return nlmsg.Nest(unix.NFTA_LIST_ELEM,
+		nlmsg.Text(unix.NFTA_EXPR_NAME, name), nlmsg.Nest(unix.NFTA_EXPR_DATA, attrs...))
 }
 
 func constant(kind uint16, value []byte) []byte {
@@ -142,8 +145,8 @@ func immediate(to uint32, data []byte) Expr {
 }
 
 func compare(op uint32, with []byte) Expr {
-	return expr("cmp",
-		nlmsg.Number(unix.NFTA_CMP_SREG, register), nlmsg.Number(unix.NFTA_CMP_OP, op), constant(unix.NFTA_CMP_DATA, with))
+	return expr("cmp", nlmsg.Number(unix.NFTA_CMP_SREG, register),
+		nlmsg.Number(unix.NFTA_CMP_OP, op), constant(unix.NFTA_CMP_DATA, with))
 }
 
 func mask(at uint32, bits []byte) Expr {

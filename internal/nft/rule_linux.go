@@ -150,8 +150,8 @@ func attributesOf(expression string) (a attributes) {
 		a.registers, a.numbers = []uint16{unix.NFTA_CMP_SREG}, []uint16{unix.NFTA_CMP_OP}
 		a.constants = []uint16{unix.NFTA_CMP_DATA}
 	case "lookup":
-		a.registers, a.numbers = []uint16{unix.NFTA_LOOKUP_SREG, unix.NFTA_LOOKUP_DREG}, []uint16{unix.NFTA_LOOKUP_FLAGS}
-		a.plain = []uint16{unix.NFTA_LOOKUP_SET}
+		a.registers = []uint16{unix.NFTA_LOOKUP_SREG, unix.NFTA_LOOKUP_DREG}
+		a.numbers, a.plain = []uint16{unix.NFTA_LOOKUP_FLAGS}, []uint16{unix.NFTA_LOOKUP_SET}
 	case "masq":
 		a.registers = []uint16{unix.NFTA_MASQ_REG_PROTO_MIN, unix.NFTA_MASQ_REG_PROTO_MAX}
 		a.numbers = []uint16{unix.NFTA_MASQ_FLAGS}

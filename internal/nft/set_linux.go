@@ -137,7 +137,8 @@ func (t SetType) encode() []byte {
 	}
 	if t.Timeout != 0 {
 		flags |= unix.NFT_SET_TIMEOUT | unix.NFT_SET_EVAL
-		more = nlmsg.Put(more, unix.NFTA_SET_TIMEOUT, binary.BigEndian.AppendUint64(nil, uint64(t.Timeout.Milliseconds())))
+		timeout := binary.BigEndian.AppendUint64(nil, uint64(t.Timeout.Milliseconds()))
+		more = nlmsg.Put(more, unix.NFTA_SET_TIMEOUT, timeout)
 		description = append(description, nlmsg.Number(unix.NFTA_SET_DESC_SIZE, t.Size)...)
 	}
 	if description != nil {
@@ -163,7 +164,9 @@ func (t SetType) notes() []byte {
 		transportHeader                   = 3
 	)
 	value := func(kind byte, n uint32) []byte { return note(kind, binary.NativeEndian.AppendUint32(nil, n)) }
-	expression := func(at byte, kind uint32, data ...[]byte) []byte { return note(at, value(0, kind), note(1, data...)) }
+	expression := func(at byte, kind uint32, data ...[]byte) []byte {
+		return note(at, value(0, kind), note(1, data...))
+	}
 	switch {
 	case t.key.number == typeLink:
 		return value(keyByteOrder, hostOrder)

@@ -1,4 +1,3 @@
-// Package conntrack reads and deletes the entries of the kernel's connection tracking. Start with [Forget].
 package conntrack
 
 import "net/netip"
