@@ -82,14 +82,14 @@ func (t *table) commonChains(loopback4, loopback6 nft.Expr) (hostPorts, post cha
 }
 
 // translate adds the rules that look for a mapping. some handles the mappings with ranges.
-func (s portSets) translate(hostPorts chain, f family, some nft.Expr) {
-	hostPorts.rule("one address", f.only(), nft.DNAT(f.proto, s.addresses.Name, f.dest, nft.Protocol, nft.Port))
-	hostPorts.rule("all addresses", f.only(), nft.DNAT(f.proto, s.ports.Name, nft.Protocol, nft.Port))
+func (p portSets) translate(hostPorts chain, f family, some nft.Expr) {
+	hostPorts.rule("one address", f.only(), nft.DNAT(f.proto, p.addresses.Name, f.dest, nft.Protocol, nft.Port))
+	hostPorts.rule("all addresses", f.only(), nft.DNAT(f.proto, p.ports.Name, nft.Protocol, nft.Port))
 	hostPorts.rule("some", f.only(), some)
 }
 
-func (s portSets) isMapped(f family) nft.Expr {
-	return nft.In(s.mapped.Name, f.dest, nft.Protocol, nft.OriginalPort)
+func (p portSets) isMapped(f family) nft.Expr {
+	return nft.In(p.mapped.Name, f.dest, nft.Protocol, nft.OriginalPort)
 }
 
 func (p *PortMap) addPortSets(f family) portSets {

@@ -2,6 +2,7 @@ package nft_test
 
 import (
 	"os/exec"
+	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -22,10 +23,12 @@ func TestObjects(t *testing.T) {
 	require.Equal(t, []string{"table inet left"}, list(t, ns))
 
 	write(t, ns, "inet")
+	// The kernel skips a handle when it repeats a transaction after loading a module.
+	_, handle, _ := strings.Cut(run(t, ns, "--handle", "list chain inet left forward"), "bytes 0 # handle ")
 	require.ElementsMatch(t, []string{ // a set has no order
 		"table inet left",
 		"chain inet left forward",
-		"rule inet left forward handle 5 counter",
+		"rule inet left forward handle " + strings.Fields(handle)[0] + " counter",
 		"set inet left members",
 		"element inet left members 0a000001",
 		"element inet left members 0a000002",
@@ -58,9 +61,15 @@ func write(t *testing.T, ns *netns.NS, family string) {
 	}`)
 }
 
-func run(t *testing.T, ns *netns.NS, commands string) {
+func run(t *testing.T, ns *netns.NS, args ...string) string {
 	t.Helper()
-	require.NoError(t, ns.Do(exec.CommandContext(t.Context(), testenv.Tool(t, "nft"), commands).Run), commands)
+	command := exec.CommandContext(t.Context(), testenv.Tool(t, "nft"), args...)
+	var out []byte
+	require.NoError(t, ns.Do(func() (err error) {
+		out, err = command.CombinedOutput()
+		return err
+	}), "%s", &out)
+	return string(out)
 }
 
 func list(t *testing.T, ns *netns.NS) []string {

@@ -155,7 +155,7 @@ func (r *Route) decode(m []byte) bool {
 		case unix.RTA_METRICS:
 			r.decodeMetrics(value)
 		case unix.RTA_MULTIPATH:
-			for _, hop := range nlmsg.Attrs(value).All() { // struct rtnexthop begins with its length, as an attribute does
+			for _, hop := range value.All() { // struct rtnexthop begins with its length, as an attribute does
 				r.Paths = append(r.Paths, int32At(hop, 0))
 			}
 		}
