@@ -34,27 +34,19 @@ func (x *expression) number(kind int) uint32 { return x.attrs[kind].Number() }
 // data returns the value in a nested attribute.
 func data(nested nlmsg.Attrs) []byte { return nested.Get(unix.NFTA_DATA_VALUE) }
 
-// sets answers the look-ups of rules.
-type sets interface {
-	// keySize returns the bytes of a key, or 0 if the content of the set is unknown.
-	keySize(set string) int
-	// element returns the nested data of the element that matches a key.
-	element(set string, key []byte) (value []byte, found match)
-}
-
 // An evaluation runs the expressions of a rule for a packet, as the kernel does: they load values into registers and compare
 // them.
 type evaluation struct {
 	step
 	packet    *probe
-	sets      sets
+	sets      *tableSets
 	registers [4 * words]byte
 	known     [words]bool
 }
 
 const words = 20 // registers of four bytes
 
-func evaluate(all []expression, p *probe, s sets) step {
+func evaluate(all []expression, p *probe, s *tableSets) step {
 	e := evaluation{packet: p, sets: s, step: step{match: always}}
 	for i := 0; i < len(all) && e.match != never; i++ {
 		e.run(&all[i])

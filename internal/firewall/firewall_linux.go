@@ -310,6 +310,7 @@ func (t *tableSets) get(kind uint16, set string, more []byte) (nlmsg.Attrs, erro
 	return t.lookups.Beside(t.table.family, t.table.table).Get(kind, nlmsg.Text(unix.NFTA_SET_NAME, set), more)
 }
 
+// keySize returns the bytes of a key, or 0 if the content of the set is unknown.
 func (t *tableSets) keySize(set string) int {
 	if size, ok := t.sizes[set]; ok {
 		return size
@@ -324,6 +325,7 @@ func (t *tableSets) keySize(set string) int {
 	return t.sizes[set]
 }
 
+// element returns the nested data of the element that matches a key.
 func (t *tableSets) element(set string, key []byte) (value []byte, found match) {
 	const catchAll = 2 // NFT_SET_ELEM_CATCHALL, since Linux 5.13
 	get := func(element []byte) (nlmsg.Attrs, error) {
@@ -340,5 +342,5 @@ func (t *tableSets) element(set string, key []byte) (value []byte, found match) 
 	if got == nil {
 		return nil, never
 	}
-	return got.Get(unix.NFTA_SET_ELEM_LIST_ELEMENTS).Get(unix.NFTA_LIST_ELEM).Get(unix.NFTA_SET_ELEM_DATA), always
+	return got.Get(unix.NFTA_SET_ELEM_LIST_ELEMENTS, unix.NFTA_LIST_ELEM, unix.NFTA_SET_ELEM_DATA), always
 }

@@ -2,7 +2,6 @@ package firewall_test
 
 import (
 	"net/netip"
-	"os/exec"
 	"strings"
 	"testing"
 
@@ -20,8 +19,7 @@ func packets() map[string]firewall.Packet {
 	}
 }
 
-// run executes commands in a namespace; IP in them stands for the tool, and NET for the network of the
-// source.
+// run executes commands in a namespace; NET in them stands for the network of the source.
 func run(t *testing.T, ns *netns.NS, tool, commands string) {
 	t.Helper()
 	network := "10.1.0.0/16"
@@ -29,12 +27,7 @@ func run(t *testing.T, ns *netns.NS, tool, commands string) {
 		network = "fd00:1::/32"
 	}
 	for command := range strings.SplitSeq(commands, ";") {
-		words := strings.Fields(strings.ReplaceAll(command, "NET", network))
-		require.NoError(t, ns.Do(func() error {
-			out, err := exec.Command(testenv.Tool(t, tool), words...).CombinedOutput()
-			require.NoError(t, err, "%s %s: %s", tool, command, out)
-			return nil
-		}))
+		feed(t, ns, tool+" "+strings.ReplaceAll(command, "NET", network), "")
 	}
 }
 

@@ -23,15 +23,14 @@ func (p *PortMap) Guard() error {
 
 // NoteOpened notes an interface before its route_localnet is switched on. The table must exist.
 func (p *PortMap) NoteOpened(link string) error {
-	return p.change(func(b *nft.Batch) error {
-		b.AddElements(openedSet, nft.Element{Key: nft.LinkName(link)})
-		return nil
-	})
+	b := p.conn.Batch()
+	b.AddElements(openedSet, nft.Element{Key: nft.LinkName(link)})
+	return b.Commit()
 }
 
 // NoteClosed is the reverse of NoteOpened.
 func (p *PortMap) NoteClosed(link string) error {
-	return p.change(func(b *nft.Batch) error {
+	return change(p.conn, func(b *nft.Batch) error {
 		there, err := p.conn.Find(openedSet, nft.LinkName(link))
 		if len(there) == 0 {
 			return err

@@ -117,7 +117,7 @@ func (o *Overlay) Change(members []Member, remove bool) error {
 	var there map[Member]struct{}
 	for part := range slices.Chunk(members, most/2) {
 		stale := there == nil
-		err := o.table.change(func(b *nft.Batch) (err error) {
+		err := change(o.table.conn, func(b *nft.Batch) (err error) {
 			if stale {
 				if there, err = o.Members(); err != nil {
 					return err
@@ -125,7 +125,7 @@ func (o *Overlay) Change(members []Member, remove bool) error {
 			}
 			stale = true // if the transaction fails
 			in, out := difference(there, part, remove)
-			b.Declare(o.table.allSets())
+			b.Declare(o.table.content(nil))
 			eachMember(out, b.DeleteElements)
 			eachMember(in, b.AddElements)
 			return nil
@@ -187,16 +187,13 @@ func (o *Overlay) Uplinks() (names []string, err error) {
 
 // SetUplinks replaces these names, in one transaction.
 func (o *Overlay) SetUplinks(names []string) error {
-	var elements []nft.Element
+	b := o.table.conn.Batch()
+	b.Declare(o.table.content(nil))
+	b.FlushSet(uplinksSet)
 	for _, name := range names {
-		elements = append(elements, nft.Element{Key: nft.LinkName(name)})
+		b.AddElements(uplinksSet, nft.Element{Key: nft.LinkName(name)})
 	}
-	return o.table.change(func(b *nft.Batch) error {
-		b.Declare(o.table.allSets())
-		b.FlushSet(uplinksSet)
-		b.AddElements(uplinksSet, elements...)
-		return nil
-	})
+	return b.Commit()
 }
 
 // HasRules reports whether the rules exist as configured, and are in force.

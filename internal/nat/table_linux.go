@@ -105,7 +105,7 @@ func (t *table) Change(lock func() (unlock func(), err error), changes func() er
 // Retire removes the whole table. If an attachment has elements in it, the error matches [ErrInUse]. A missing table is not an
 // error.
 func (t *table) Retire() error {
-	return t.change(func(b *nft.Batch) error {
+	return change(t.conn, func(b *nft.Batch) error {
 		left, err := t.list(anySet)
 		if err != nil {
 			return err
@@ -134,8 +134,6 @@ func (t *table) Created() bool { return t.created }
 
 // change calls prepare, which reads the table and fills a transaction. It repeats both if the transaction fails because
 // another process has created or deleted one of the objects first.
-func (t *table) change(prepare func(*nft.Batch) error) error { return change(t.conn, prepare) }
-
 func change(c *nft.Conn, prepare func(*nft.Batch) error) error {
 	return retry(func() error {
 		b := c.Batch()
@@ -156,20 +154,13 @@ func retry(attempt func() error) (err error) {
 	return err
 }
 
-// content returns the table without the elements of attachments.
-func (t *table) content() nft.Table {
-	content := t.allSets()
-	content.Chains = t.chains
-	return content
-}
-
-// allSets is content without the chains.
-func (t *table) allSets() nft.Table {
+// content returns the sets, without the elements of attachments, and these chains.
+func (t *table) content(chains map[string]nft.Chain) nft.Table {
 	sets := maps.Clone(t.common)
 	for _, s := range t.sets {
 		sets[s.Name] = nft.Set{Type: s.Type}
 	}
-	return nft.Table{Sets: sets}
+	return nft.Table{Sets: sets, Chains: chains}
 }
 
 // differing returns the name of the first chain whose rules are not among the rules of a table, or "".
@@ -231,11 +222,11 @@ func (t *table) rewrite() error {
 	if err != nil {
 		return err
 	}
-	return t.declare(t.content())
+	return t.declare(t.content(t.chains))
 }
 
 func (t *table) declare(content nft.Table) error {
-	return t.change(func(b *nft.Batch) error {
+	return change(t.conn, func(b *nft.Batch) error {
 		b.Declare(content)
 		return nil
 	})
@@ -246,7 +237,7 @@ func (t *table) Try() error {
 	if err := t.complete(); !errors.Is(err, errRules) {
 		return err
 	}
-	err := t.conn.Try(t.content())
+	err := t.conn.Try(t.content(t.chains))
 	if errors.Is(err, errors.ErrUnsupported) {
 		return fmt.Errorf("the kernel refuses the nftables table %s: %w; it needs %s", t.conn.Name, err, t.needs)
 	}

@@ -15,23 +15,26 @@ import (
 	"github.com/cnikit/cnikit/internal/testenv"
 )
 
-func onNewNode(t *testing.T, test func(*table)) {
+func openOnNewNode[T any](t *testing.T, open func() (T, error)) (handle T) {
 	testenv.NetAdmin(t)
-	for name, open := range map[string]func() (*table, error){
-		"ports":      func() (*table, error) { p, err := OpenPortMap(); return p.table, err },
-		"masquerade": func() (*table, error) { m, err := OpenMasquerade(""); return m.table, err },
-		"macs":       func() (*table, error) { m, err := OpenSourceMACs(); return m.table, err },
+	ns, err := netns.New()
+	require.NoError(t, err)
+	defer ns.Close() // the socket of the handle keeps it alive
+	require.NoError(t, ns.Do(func() (err error) {
+		handle, err = open()
+		return err
+	}))
+	return handle
+}
+
+func onNewNode(t *testing.T, test func(*table)) {
+	for _, table := range []*table{
+		openOnNewNode(t, OpenPortMap).table,
+		openOnNewNode(t, func() (*Masquerade, error) { return OpenMasquerade("") }).table,
+		openOnNewNode(t, OpenSourceMACs).table,
 	} {
-		ns, err := netns.New()
-		require.NoError(t, err)
-		defer ns.Close()
-		require.NoError(t, ns.Do(func() error {
-			table, err := open()
-			require.NoError(t, err, name)
-			defer table.Close()
-			test(table)
-			return nil
-		}))
+		defer table.Close()
+		test(table)
 	}
 }
 
@@ -54,7 +57,7 @@ func TestTry(t *testing.T) {
 		delete(table.chains, "unknown")
 		table.set("unknown", true, slices.Repeat([]nft.Field{nft.Dest6}, 5)...) // longer than the kernel's keys
 		require.ErrorIs(t, table.Try(), errors.ErrUnsupported)
-		objects, err := nft.Objects(nil)
+		objects, err := table.conn.Beside(unix.NFPROTO_UNSPEC, "").List(unix.NFT_MSG_GETTABLE)
 		require.NoError(t, err)
 		require.Empty(t, objects)
 	})
@@ -62,15 +65,7 @@ func TestTry(t *testing.T) {
 
 // A container of the first release passes CHECK before an ADD or an agent has replaced the rules, and keeps its ports.
 func TestReleasedRulesAreAcceptedAndReplaced(t *testing.T) {
-	testenv.NetAdmin(t)
-	ns, err := netns.New()
-	require.NoError(t, err)
-	defer ns.Close()
-	var p *PortMap
-	require.NoError(t, ns.Do(func() (err error) {
-		p, err = OpenPortMap()
-		return err
-	}))
+	p := openOnNewNode(t, OpenPortMap)
 	defer p.Close()
 	owner, all := Owner{"net", "old", "eth0"}, []Range{RangeOf(netip.MustParsePrefix("0.0.0.0/0"))}
 	target := Target{Addr: host(1), Ports: []PortMapping{{unix.IPPROTO_TCP, 8080, 80, all, all}}}

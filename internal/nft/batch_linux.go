@@ -59,7 +59,7 @@ func (b *Batch) Declare(t Table) {
 	}
 	for _, name := range slices.Sorted(maps.Keys(t.Sets)) {
 		b.addSet(0, name, t.Sets[name].Type)
-		b.addKeys(name, t.Sets[name].Keys)
+		b.AddElements(name, elementsOf(t.Sets[name].Keys)...)
 	}
 	for _, name := range chains {
 		b.setRules(name, t.Chains[name].Rules)
@@ -140,12 +140,12 @@ func (b *Batch) elements(kind, flags uint16, set string, elements []Element) {
 	}
 }
 
-func (b *Batch) addKeys(set string, keys []Key) {
+func elementsOf(keys []Key) []Element {
 	elements := make([]Element, len(keys))
 	for i, k := range keys {
 		elements[i] = Element{Key: []byte(k.Bytes), Behind: k.Behind, Jump: k.Jump}
 	}
-	b.AddElements(set, elements...)
+	return elements
 }
 
 // Remove deletes the table. A missing table is not an error.

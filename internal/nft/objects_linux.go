@@ -57,28 +57,26 @@ func Flush(ns *netns.NS) error {
 	return all.Remove()
 }
 
-// dump describes one listing: the request, and the attributes that identify an object in
-// the answers.
+// A dump has the request for a kind of objects, and the attribute with their names.
 type dump struct {
-	kind        Kind
-	message     uint16
-	table, name uint16 // attribute types
+	kind          Kind
+	message, name uint16
 }
 
 func dumps() []dump {
 	return []dump{
-		{kind: KindTable, message: unix.NFT_MSG_GETTABLE, table: unix.NFTA_TABLE_NAME, name: unix.NFTA_TABLE_NAME},
-		{kind: KindChain, message: unix.NFT_MSG_GETCHAIN, table: unix.NFTA_CHAIN_TABLE, name: unix.NFTA_CHAIN_NAME},
-		{kind: KindRule, message: unix.NFT_MSG_GETRULE, table: unix.NFTA_RULE_TABLE, name: unix.NFTA_RULE_CHAIN},
-		{kind: KindSet, message: unix.NFT_MSG_GETSET, table: unix.NFTA_SET_TABLE, name: unix.NFTA_SET_NAME},
-		{kind: KindStateful, message: unix.NFT_MSG_GETOBJ, table: unix.NFTA_OBJ_TABLE, name: unix.NFTA_OBJ_NAME},
-		// linux/netfilter/nf_tables.h: NFTA_FLOWTABLE_TABLE and _NAME, which x/sys lacks.
-		{kind: KindFlowTable, message: unix.NFT_MSG_GETFLOWTABLE, table: 1, name: 2},
+		{KindTable, unix.NFT_MSG_GETTABLE, unix.NFTA_TABLE_NAME},
+		{KindChain, unix.NFT_MSG_GETCHAIN, unix.NFTA_CHAIN_NAME},
+		{KindRule, unix.NFT_MSG_GETRULE, unix.NFTA_RULE_CHAIN},
+		{KindSet, unix.NFT_MSG_GETSET, unix.NFTA_SET_NAME},
+		{KindStateful, unix.NFT_MSG_GETOBJ, unix.NFTA_OBJ_NAME},
+		{KindFlowTable, unix.NFT_MSG_GETFLOWTABLE, 2}, // NFTA_FLOWTABLE_NAME, which x/sys lacks
 	}
 }
 
 func (d dump) object(m nlmsg.Object) Object {
-	o := Object{Kind: d.kind, Family: FamilyName(m.Family), Table: m.Get(d.table).Text(), Name: m.Get(d.name).Text()}
+	o := Object{Kind: d.kind, Family: FamilyName(m.Family), Name: m.Get(d.name).Text()}
+	o.Table = m.Get(unix.NFTA_TABLE_NAME).Text()
 	if d.kind == KindRule {
 		var names []string
 		for _, x := range m.Get(unix.NFTA_RULE_EXPRESSIONS).All() {
@@ -100,19 +98,9 @@ func (e Element) detail() string {
 
 // FamilyName returns the name of a family in nft(8).
 func FamilyName(proto byte) string {
-	switch proto {
-	case unix.NFPROTO_INET:
-		return "inet"
-	case unix.NFPROTO_IPV4:
-		return "ip"
-	case unix.NFPROTO_ARP:
-		return "arp"
-	case unix.NFPROTO_NETDEV:
-		return "netdev"
-	case unix.NFPROTO_BRIDGE:
-		return "bridge"
-	case unix.NFPROTO_IPV6:
-		return "ip6"
+	names := map[byte]string{
+		unix.NFPROTO_INET: "inet", unix.NFPROTO_IPV4: "ip", unix.NFPROTO_IPV6: "ip6",
+		unix.NFPROTO_ARP: "arp", unix.NFPROTO_NETDEV: "netdev", unix.NFPROTO_BRIDGE: "bridge",
 	}
-	return fmt.Sprintf("family-%d", proto)
+	return cmp.Or(names[proto], fmt.Sprintf("family-%d", proto))
 }

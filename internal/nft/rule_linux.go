@@ -38,7 +38,7 @@ func (r Rule) Verdict() (code int32, chain string) {
 	if last.Get(unix.NFTA_EXPR_NAME).Text() != "immediate" {
 		return unix.NFT_CONTINUE, ""
 	}
-	return DecodeVerdict(last.Get(unix.NFTA_EXPR_DATA).Get(unix.NFTA_IMMEDIATE_DATA))
+	return DecodeVerdict(last.Get(unix.NFTA_EXPR_DATA, unix.NFTA_IMMEDIATE_DATA))
 }
 
 // JumpsTo reports whether the rule ends with a jump or a goto to the chain.
@@ -60,7 +60,7 @@ func DecodeVerdict(data nlmsg.Attrs) (code int32, chain string) {
 func (r Rule) Packets() (n uint64) {
 	for _, x := range nlmsg.Attrs(r.expressions).All() {
 		if x.Get(unix.NFTA_EXPR_NAME).Text() == "counter" {
-			n += number64(x.Get(unix.NFTA_EXPR_DATA).Get(unix.NFTA_COUNTER_PACKETS))
+			n += number64(x.Get(unix.NFTA_EXPR_DATA, unix.NFTA_COUNTER_PACKETS))
 		}
 	}
 	return n
@@ -114,8 +114,8 @@ func appendEffect(b []byte, name string, attrs nlmsg.Attrs) []byte {
 		add(attrs.Get(kind))
 	}
 	for _, kind := range known.constants {
-		decided := attrs.Get(kind).Get(unix.NFTA_DATA_VERDICT)
-		add(attrs.Get(kind).Get(unix.NFTA_DATA_VALUE))
+		decided := attrs.Get(kind, unix.NFTA_DATA_VERDICT)
+		add(attrs.Get(kind, unix.NFTA_DATA_VALUE))
 		add(decided.Get(unix.NFTA_VERDICT_CODE))
 		add(decided.Get(unix.NFTA_VERDICT_CHAIN))
 	}

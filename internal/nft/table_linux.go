@@ -62,13 +62,14 @@ func (c *Conn) readSets() (map[string]Set, error) {
 			continue
 		}
 		name := s.Get(unix.NFTA_SET_NAME).Text()
-		elements, err := c.Elements(name)
+		lists, err := c.List(unix.NFT_MSG_GETSETELEM, setName(name))
 		if err != nil {
 			return nil, err
 		}
-		keys := make([]Key, len(elements))
-		for i, e := range elements {
-			keys[i] = Key{string(e.Key), e.Behind, e.Jump}
+		keys := make([]Key, 0, countElements(lists))
+		for element := range eachElement(lists) {
+			e := decodeElement(element)
+			keys = append(keys, Key{string(e.Key), e.Behind, e.Jump})
 		}
 		slices.SortFunc(keys, Key.Compare)
 		sets[name] = Set{Type: decodeSetType(s.Attrs), Keys: keys}
@@ -133,12 +134,8 @@ func (b *Batch) fill(from, to Table) {
 			have.Keys = nil
 		}
 		removed, added := difference(have.Keys, want.Keys)
-		out := make([]Element, len(removed))
-		for i, k := range removed {
-			out[i].Key = []byte(k.Bytes)
-		}
-		b.DeleteElements(name, out...)
-		b.addKeys(name, added)
+		b.DeleteElements(name, elementsOf(removed)...)
+		b.AddElements(name, elementsOf(added)...)
 	}
 	for name, want := range to.Chains {
 		if !from.Chains[name].equal(want) {

@@ -1,13 +1,10 @@
 package nft
 
 import (
-	"encoding/binary"
 	"testing"
 
 	"github.com/stretchr/testify/require"
-	"golang.org/x/sys/unix"
 
-	"github.com/cnikit/cnikit/internal/netns"
 	"github.com/cnikit/cnikit/internal/nlmsg"
 	"github.com/cnikit/cnikit/internal/testenv"
 )
@@ -24,21 +21,9 @@ func TestRepeats(t *testing.T) {
 
 // The kernel may still resize the hash table while the test reads it.
 func TestGrowingSetIsReadWhole(t *testing.T) {
-	testenv.NetAdmin(t)
-	ns, err := netns.New()
-	require.NoError(t, err)
-	defer ns.Close()
-	var w *Conn
-	require.NoError(t, ns.Do(func() (err error) {
-		w, err = Open(nil, unix.NFPROTO_INET, "growing")
-		return err
-	}))
-	defer w.Close()
-	keys := Set{Type: SetType{}.Of(Dest4)}
-	for i := range uint32(6146) { // just above three quarters of 8,192 buckets
-		keys.Keys = append(keys.Keys, Key{Bytes: string(binary.BigEndian.AppendUint32(nil, i))})
-	}
-	want, rounds := Table{Active: true, Sets: map[string]Set{"set": keys}}, 1
+	w := newWatched(t, 0).own
+	const count = 6146 // just above three quarters of 8,192 buckets
+	want, rounds := Table{Active: true, Sets: map[string]Set{"set": addresses(count)}}, 1
 	if testenv.Everything(t) {
 		rounds = testenv.Scale(t, 5)
 	}

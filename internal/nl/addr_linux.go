@@ -10,6 +10,8 @@ import (
 	"github.com/vishvananda/netlink"
 	nlsys "github.com/vishvananda/netlink/nl"
 	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/internal/nlmsg"
 )
 
 // Addrs returns the addresses of a link, or of all links when link is nil, in one
@@ -48,9 +50,9 @@ func (c *Conn) LinkAddrs(l netlink.Link, family int) ([]LinkAddr, error) {
 		}
 		for _, answer := range answers {
 			msg, attrs := nlsys.DeserializeIfAddrmsg(answer), answer[unix.SizeofIfAddrmsg:]
-			addr, _ := netip.AddrFromSlice(attribute(attrs, unix.IFA_ADDRESS))
+			addr, _ := netip.AddrFromSlice(nlmsg.Attrs(attrs).Get(unix.IFA_ADDRESS))
 			prefix := netip.PrefixFrom(addr, int(msg.Prefixlen))
-			if local, ok := netip.AddrFromSlice(attribute(attrs, unix.IFA_LOCAL)); ok && local != addr {
+			if local, ok := netip.AddrFromSlice(nlmsg.Attrs(attrs).Get(unix.IFA_LOCAL)); ok && local != addr {
 				prefix = netip.PrefixFrom(local, local.BitLen())
 			}
 			if prefix.IsValid() && msg.Index == wanted.Index { // kernels before 4.20 do not select

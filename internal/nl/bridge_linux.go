@@ -6,6 +6,8 @@ import (
 	"github.com/vishvananda/netlink"
 	nlsys "github.com/vishvananda/netlink/nl"
 	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/internal/nlmsg"
 )
 
 // PortForwarding is the state of a bridge port that passes frames (BR_STATE_FORWARDING of
@@ -64,11 +66,11 @@ func (c *Conn) BridgePort(l netlink.Link) (BridgePort, error) {
 	if err != nil {
 		return BridgePort{}, err
 	}
-	if string(attribute(info, nlsys.IFLA_INFO_SLAVE_KIND)) != "bridge\x00" {
+	if string(nlmsg.Attrs(info).Get(nlsys.IFLA_INFO_SLAVE_KIND)) != "bridge\x00" {
 		return BridgePort{}, &Error{Op: op, Object: describe(l), Err: unix.ENODEV}
 	}
 	number := func(kind uint16) (n int) {
-		for _, b := range attribute(info, nlsys.IFLA_INFO_SLAVE_DATA, kind) {
+		for _, b := range nlmsg.Attrs(info).Get(nlsys.IFLA_INFO_SLAVE_DATA, kind) {
 			n = int(b)
 		}
 		return n

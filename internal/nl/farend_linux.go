@@ -1,6 +1,7 @@
 package nl
 
 import (
+	"bytes"
 	"errors"
 	"math"
 	"slices"
@@ -8,6 +9,8 @@ import (
 	"github.com/vishvananda/netlink"
 	nlsys "github.com/vishvananda/netlink/nl"
 	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/internal/nlmsg"
 )
 
 // FarEnds describes the ports of a bridge, which need not exist, and the pairs without a master that lead to other namespaces. See
@@ -37,7 +40,7 @@ func (c *Conn) FarEnds(bridge string) (ends []FarEnd, _ error) {
 		if paired && end.Port {
 			answers, _ := c.getLink(attrs.ParentIndex, nlsys.NewRtAttr(unix.IFLA_TARGET_NETNSID, nlsys.Uint32Attr(uint32(attrs.NetNsID))))
 			for _, answer := range answers { // none if the pair has ended
-				end.MAC = slices.Clone(attribute(answer[unix.SizeofIfInfomsg:], unix.IFLA_ADDRESS))
+				end.MAC = bytes.Clone(nlmsg.Attrs(answer[unix.SizeofIfInfomsg:]).Get(unix.IFLA_ADDRESS))
 			}
 		}
 		ends = append(ends, end)

@@ -7,6 +7,8 @@ import (
 	"github.com/vishvananda/netlink"
 	nlsys "github.com/vishvananda/netlink/nl"
 	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/internal/nlmsg"
 )
 
 // AddClsact adds the qdisc clsact, which contains filters for both directions, to a link that lacks it. If the qdisc ingress
@@ -69,7 +71,7 @@ func (c *Conn) XDP(l netlink.Link) (id, mode uint32, err error) {
 	}
 	for _, answer := range answers {
 		for kind, mode := range map[uint16]uint32{unix.IFLA_XDP_DRV_PROG_ID: unix.XDP_FLAGS_DRV_MODE, unix.IFLA_XDP_SKB_PROG_ID: unix.XDP_FLAGS_SKB_MODE} {
-			if value := attribute(answer[unix.SizeofIfInfomsg:], unix.IFLA_XDP, kind); len(value) == 4 {
+			if value := nlmsg.Attrs(answer[unix.SizeofIfInfomsg:]).Get(unix.IFLA_XDP, kind); len(value) == 4 {
 				return nlsys.NativeEndian().Uint32(value), mode, nil
 			}
 		}

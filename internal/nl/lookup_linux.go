@@ -107,11 +107,11 @@ func briefLink(message []byte) (netlink.Link, error) {
 			info = value
 		}
 	}
-	switch unix.ByteSliceToString(attribute(info, unix.IFLA_INFO_KIND)) {
+	switch unix.ByteSliceToString(nlmsg.Attrs(info).Get(unix.IFLA_INFO_KIND)) {
 	case "veth":
 		return &netlink.Veth{LinkAttrs: attrs}, nil
 	case "bridge":
-		filters := slices.Equal(attribute(info, unix.IFLA_INFO_DATA, unix.IFLA_BR_VLAN_FILTERING), []byte{1})
+		filters := slices.Equal(nlmsg.Attrs(info).Get(unix.IFLA_INFO_DATA, unix.IFLA_BR_VLAN_FILTERING), []byte{1})
 		return &netlink.Bridge{LinkAttrs: attrs, VlanFiltering: &filters}, nil
 	}
 	return wholeLink(message)
@@ -129,7 +129,7 @@ func (c *Conn) linkInfo(op string, link netlink.Link, path ...uint16) ([]byte, e
 		return nil, &Error{Op: op, Object: describe(link), Err: err}
 	}
 	for _, answer := range answers {
-		if value := attribute(answer[unix.SizeofIfInfomsg:], append([]uint16{unix.IFLA_LINKINFO}, path...)...); value != nil {
+		if value := nlmsg.Attrs(answer[unix.SizeofIfInfomsg:]).Get(append([]uint16{unix.IFLA_LINKINFO}, path...)...); value != nil {
 			return value, nil
 		}
 	}
@@ -151,12 +151,4 @@ func (c *Conn) getLink(index int, attrs ...*nlsys.RtAttr) (answers [][]byte, err
 		return err
 	})
 	return answers, err
-}
-
-// attribute returns the value at a path of nested attributes, or nil.
-func attribute(data []byte, path ...uint16) []byte {
-	for _, kind := range path {
-		data = nlmsg.Attrs(data).Get(kind)
-	}
-	return data
 }

@@ -12,6 +12,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/internal/netns"
+	"github.com/cnikit/cnikit/internal/nlmsg"
 )
 
 // Netkit describes a netkit pair in L2 mode for [Conn.AddLink], with the fields of a veth pair. Both ends pass all packets
@@ -87,7 +88,7 @@ func (c *Conn) HadCarrier(l netlink.Link) (bool, error) {
 		return false, &Error{Op: "get link", Object: describe(l), Err: err}
 	}
 	return !slices.ContainsFunc(answers, func(answer []byte) bool { // a kernel before 4.16 lacks the count
-		return bytes.Equal(attribute(answer[unix.SizeofIfInfomsg:], unix.IFLA_CARRIER_UP_COUNT), make([]byte, 4))
+		return bytes.Equal(nlmsg.Attrs(answer[unix.SizeofIfInfomsg:]).Get(unix.IFLA_CARRIER_UP_COUNT), make([]byte, 4))
 	}), nil
 }
 

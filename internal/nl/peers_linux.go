@@ -12,6 +12,8 @@ import (
 	"github.com/vishvananda/netlink"
 	nlsys "github.com/vishvananda/netlink/nl"
 	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/internal/nlmsg"
 )
 
 // PeerAddrs returns the addresses of global scope in the namespace with the other end of a pair, which [Conn.Link] or
@@ -33,12 +35,12 @@ func (c *Conn) PeerAddrs(end netlink.Link) ([]netip.Addr, error) {
 			}
 			for _, answer := range answers {
 				attrs := answer[unix.SizeofIfAddrmsg:]
-				if attribute(attrs, unix.IFA_TARGET_NETNSID) == nil { // the answer is about this namespace
+				if nlmsg.Attrs(attrs).Get(unix.IFA_TARGET_NETNSID) == nil { // the answer is about this namespace
 					return nil, errors.ErrUnsupported
 				}
-				addr, ok := netip.AddrFromSlice(attribute(attrs, unix.IFA_LOCAL))
+				addr, ok := netip.AddrFromSlice(nlmsg.Attrs(attrs).Get(unix.IFA_LOCAL))
 				if !ok {
-					addr, ok = netip.AddrFromSlice(attribute(attrs, unix.IFA_ADDRESS))
+					addr, ok = netip.AddrFromSlice(nlmsg.Attrs(attrs).Get(unix.IFA_ADDRESS))
 				}
 				if ok && nlsys.DeserializeIfAddrmsg(answer).Scope == unix.RT_SCOPE_UNIVERSE {
 					addrs = append(addrs, addr)

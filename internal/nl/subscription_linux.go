@@ -252,10 +252,5 @@ func int32At(data []byte, at int) int {
 
 // attrInt32 returns a 32-bit attribute after a header, or 0.
 func attrInt32(data []byte, header int, kind uint16) int {
-	return int32At(attr(data, header, kind), 0)
-}
-
-// attr returns an attribute after a header, or nil.
-func attr(data []byte, header int, kind uint16) []byte {
-	return nlmsg.Attrs(data[min(header, len(data)):]).Get(kind)
+	return int32At(nlmsg.Attrs(data[min(header, len(data)):]).Get(kind), 0)
 }

@@ -33,11 +33,14 @@ func (a Attrs) All() iter.Seq2[uint16, Attrs] {
 	}
 }
 
-// Get returns the value of the first attribute of a kind, or nil.
-func (a Attrs) Get(kind uint16) Attrs {
-	for k, value := range a.All() {
-		if k == kind {
-			return value
+// Get returns the value of the first attribute of a kind, or of one that is nested in it along a path; nil if absent.
+func (a Attrs) Get(path ...uint16) Attrs {
+	if len(path) == 0 {
+		return a
+	}
+	for kind, value := range a.All() {
+		if kind == path[0] {
+			return value.Get(path[1:]...)
 		}
 	}
 	return nil
