@@ -2,34 +2,39 @@ package nat
 
 import (
 	"errors"
+	"net/netip"
+	"slices"
 	"testing"
 
-	"github.com/google/nftables"
-	"github.com/google/nftables/expr"
 	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/internal/netns"
 	"github.com/cnikit/cnikit/internal/nft"
+	"github.com/cnikit/cnikit/internal/nlmsg"
 	"github.com/cnikit/cnikit/internal/testenv"
 )
 
-func onNewNode(t *testing.T, test func(*table)) {
+func openOnNewNode[T any](t *testing.T, open func() (T, error)) (handle T) {
 	testenv.NetAdmin(t)
-	for name, open := range map[string]func() (*table, error){
-		"ports":      func() (*table, error) { p, err := OpenPortMap(); return p.table, err },
-		"masquerade": func() (*table, error) { m, err := OpenMasquerade(""); return m.table, err },
-		"macs":       func() (*table, error) { m, err := OpenSourceMACs(); return m.table, err },
+	ns, err := netns.New()
+	require.NoError(t, err)
+	defer ns.Close() // the socket of the handle keeps it alive
+	require.NoError(t, ns.Do(func() (err error) {
+		handle, err = open()
+		return err
+	}))
+	return handle
+}
+
+func onNewNode(t *testing.T, test func(*table)) {
+	for _, table := range []*table{
+		openOnNewNode(t, OpenPortMap).table,
+		openOnNewNode(t, func() (*Masquerade, error) { return OpenMasquerade("") }).table,
+		openOnNewNode(t, OpenSourceMACs).table,
 	} {
-		ns, err := netns.New()
-		require.NoError(t, err)
-		defer ns.Close()
-		require.NoError(t, ns.Do(func() error {
-			table, err := open()
-			require.NoError(t, err, name)
-			defer table.Close()
-			test(table)
-			return nil
-		}))
+		defer table.Close()
+		test(table)
 	}
 }
 
@@ -39,20 +44,38 @@ func TestTablesFindTheirRules(t *testing.T) {
 		require.NoError(t, table.ensure())
 		inForce, err := table.inForce()
 		require.NoError(t, err)
-		require.True(t, inForce, table.Name)
+		require.True(t, inForce, table.conn.Name)
 	})
 }
 
 func TestTry(t *testing.T) {
 	onNewNode(t, func(table *table) {
 		require.NoError(t, table.Try())
-		table.hook("unknown", "", nil, nil).rule("like an expression of a later kernel", nil, nil, &expr.Meta{Key: 250, Register: 1})
+		later := nlmsg.Nest(unix.NFTA_LIST_ELEM, nlmsg.Text(unix.NFTA_EXPR_NAME, "of a later kernel"))
+		table.chain("unknown", nft.Hook{}).rule("", later)
 		require.ErrorIs(t, table.Try(), errors.ErrUnsupported)
-		table.chains = table.chains[:len(table.chains)-1]
-		table.set("unknown", true, nftables.TypeIPAddr).KeyType.Bytes = 200
+		delete(table.chains, "unknown")
+		table.set("unknown", true, slices.Repeat([]nft.Field{nft.Dest6}, 5)...) // longer than the kernel's keys
 		require.ErrorIs(t, table.Try(), errors.ErrUnsupported)
-		objects, err := nft.Objects(nil)
+		objects, err := table.conn.Beside(unix.NFPROTO_UNSPEC, "").List(unix.NFT_MSG_GETTABLE)
 		require.NoError(t, err)
 		require.Empty(t, objects)
 	})
+}
+
+// A container of the first release passes CHECK before an ADD or an agent has replaced the rules, and keeps its ports.
+func TestReleasedRulesAreAcceptedAndReplaced(t *testing.T) {
+	p := openOnNewNode(t, OpenPortMap)
+	defer p.Close()
+	owner, all := Owner{"net", "old", "eth0"}, []Range{RangeOf(netip.MustParsePrefix("0.0.0.0/0"))}
+	target := Target{Addr: host(1), Ports: []PortMapping{{unix.IPPROTO_TCP, 8080, 80, all, all}}}
+	require.NoError(t, p.Add(owner, target))
+	require.NoError(t, p.declare(nft.Table{Chains: p.releasedChains()}))
+	for _, current := range []bool{false, true} {
+		require.NoError(t, p.Check(owner, target))
+		inForce, err := p.inForce()
+		require.NoError(t, err)
+		require.Equal(t, current, inForce)
+		require.NoError(t, p.ensure())
+	}
 }

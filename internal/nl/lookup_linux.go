@@ -8,6 +8,8 @@ import (
 	"github.com/vishvananda/netlink"
 	nlsys "github.com/vishvananda/netlink/nl"
 	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/internal/nlmsg"
 )
 
 // Link returns the link with this name, or an error that matches [ErrNotFound]. Its Statistics may be missing.
@@ -85,7 +87,7 @@ func briefLink(message []byte) (netlink.Link, error) {
 	header := nlsys.DeserializeIfInfomsg(message)
 	attrs := netlink.LinkAttrs{Index: int(header.Index), RawFlags: header.Flags}
 	var info []byte
-	for kind, value := range attributes(message[unix.SizeofIfInfomsg:]) {
+	for kind, value := range nlmsg.Attrs(message[unix.SizeofIfInfomsg:]).All() {
 		switch kind {
 		case unix.IFLA_IFNAME:
 			attrs.Name = unix.ByteSliceToString(value)
@@ -93,7 +95,7 @@ func briefLink(message []byte) (netlink.Link, error) {
 			attrs.Alias = unix.ByteSliceToString(value)
 		case unix.IFLA_ADDRESS:
 			if slices.ContainsFunc(value, func(b byte) bool { return b != 0 }) { // a bridge has zero after its last port
-				attrs.HardwareAddr = value
+				attrs.HardwareAddr = []byte(value)
 			}
 		case unix.IFLA_MTU:
 			attrs.MTU = int32At(value, 0)
@@ -105,11 +107,11 @@ func briefLink(message []byte) (netlink.Link, error) {
 			info = value
 		}
 	}
-	switch unix.ByteSliceToString(attribute(info, unix.IFLA_INFO_KIND)) {
+	switch unix.ByteSliceToString(nlmsg.Attrs(info).Get(unix.IFLA_INFO_KIND)) {
 	case "veth":
 		return &netlink.Veth{LinkAttrs: attrs}, nil
 	case "bridge":
-		filters := slices.Equal(attribute(info, unix.IFLA_INFO_DATA, unix.IFLA_BR_VLAN_FILTERING), []byte{1})
+		filters := slices.Equal(nlmsg.Attrs(info).Get(unix.IFLA_INFO_DATA, unix.IFLA_BR_VLAN_FILTERING), []byte{1})
 		return &netlink.Bridge{LinkAttrs: attrs, VlanFiltering: &filters}, nil
 	}
 	return wholeLink(message)
@@ -127,7 +129,7 @@ func (c *Conn) linkInfo(op string, link netlink.Link, path ...uint16) ([]byte, e
 		return nil, &Error{Op: op, Object: describe(link), Err: err}
 	}
 	for _, answer := range answers {
-		if value := attribute(answer[unix.SizeofIfInfomsg:], append([]uint16{unix.IFLA_LINKINFO}, path...)...); value != nil {
+		if value := nlmsg.Attrs(answer[unix.SizeofIfInfomsg:]).Get(append([]uint16{unix.IFLA_LINKINFO}, path...)...); value != nil {
 			return value, nil
 		}
 	}
@@ -149,12 +151,4 @@ func (c *Conn) getLink(index int, attrs ...*nlsys.RtAttr) (answers [][]byte, err
 		return err
 	})
 	return answers, err
-}
-
-// attribute returns the value at a path of nested attributes, or nil.
-func attribute(data []byte, path ...uint16) []byte {
-	for _, kind := range path {
-		data = attr(data, 0, kind)
-	}
-	return data
 }

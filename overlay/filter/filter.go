@@ -13,6 +13,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/cnikit/cnikit/internal/firewall"
 	"github.com/cnikit/cnikit/internal/names"
 	"github.com/cnikit/cnikit/internal/nat"
 	"github.com/cnikit/cnikit/internal/netns"
@@ -115,7 +116,7 @@ type Backend struct {
 	trackedBy string // the reason for TrackAlways
 	accepts   bool
 	cluster   cluster
-	firewall  nft.Firewall
+	firewall  firewall.Firewall
 	host      hostWatch
 	uplinks   uplinks
 	admitted  admissions

@@ -1,4 +1,4 @@
-package nft
+package conntrack
 
 import "net/netip"
 
