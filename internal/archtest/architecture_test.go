@@ -101,7 +101,7 @@ func TestTableForPeopleShowsTheExisting(t *testing.T) {
 		"cni/netif/a.go": "package netif", "ipam/ipamtest/a.go": "package ipamtest", "examples/x/main.go": "package main",
 	})
 	got := markdown(existing(src, table))
-	assert.Contains(t, got, "| `cni/netif` | `internal/netns`, `internal/nft`, `internal/nl` | `vishvananda/netlink` | ")
+	assert.Contains(t, got, "| `cni/netif` | `internal/firewall`, `internal/netns`, `internal/nl` | `vishvananda/netlink` | ")
 	assert.Contains(t, got, "| `examples/...` | every public package |  | ")
 	assert.Contains(t, got, "| `ipam/ipamtest` | `ipam`, the fixtures in `internal` | ")
 	assert.NotContains(t, got, "`cni/bridge`")

@@ -22,7 +22,6 @@ var lowest = map[string]struct{ version, reason string }{
 	"github.com/containernetworking/cni":  {"v1.2.2", "results of version 1.1.0"},
 	"github.com/fsnotify/fsnotify":        {"v1.6.0", "Event.Has"},
 	"github.com/go-logr/logr":             {"v1.4.2", "client-go"},
-	"github.com/google/nftables":          {"v0.3.0", "SetElement.Comment"},
 	"github.com/prometheus/client_golang": {"v1.19.0", "the first that does not link golang_protobuf_extensions"},
 	"github.com/stretchr/testify":         {"v1.10.0", "client-go"},
 	"github.com/vishvananda/netlink":      {"v1.3.0", "RouteListFilteredIter"},

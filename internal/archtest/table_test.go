@@ -20,7 +20,6 @@ const (
 	netlink    = "github.com/vishvananda/netlink"
 	netlinkAll = netlink + "/..."
 	netnsLib   = "github.com/vishvananda/netns"
-	nftables   = "github.com/google/nftables/..."
 	fsnotify   = "github.com/fsnotify/fsnotify"
 	ebpf       = "github.com/cilium/ebpf/..."
 	grpc       = "google.golang.org/grpc/..."
@@ -29,12 +28,13 @@ const (
 	clientGo   = "k8s.io/client-go/..."
 	apiMachine = "k8s.io/apimachinery/..."
 	kubeAPI    = "k8s.io/api/..."
+	criAPI     = "k8s.io/cri-api/..."
 	logr       = "github.com/go-logr/logr"
 	toml       = "github.com/BurntSushi/toml"
 )
 
 // fixtures are the internal packages that tests and kits use.
-var fixtures = []string{"datapath/internal/crash", "datapath/internal/random", "internal/guest", "internal/netns", "internal/nft", "internal/nl", "internal/testenv"}
+var fixtures = []string{"datapath/internal/crash", "datapath/internal/random", "internal/conntrack", "internal/guest", "internal/netns", "internal/nft", "internal/nl", "internal/testenv"}
 
 // remoteTests are the packages from which tests assemble plugins and agents.
 var remoteTests = []string{"cni/bridge", "cni/chain", "cni/netif", "cni/ptp", "cni/remote/...", "ipam", "ipam/plugin"}
@@ -43,9 +43,12 @@ var remoteTests = []string{"cni/bridge", "cni/chain", "cni/netif", "cni/ptp", "c
 var table = []row{
 	{path: "internal/archtest", why: "it judges the tree and must not depend on it"},
 	{path: "internal/netns", why: "namespaces alone: the lowest layer, without links"},
-	{path: "internal/nl", own: []string{"internal/netns"}, third: []string{netlinkAll}, why: "one place to count, name and test requests to the kernel"},
-	{path: "internal/nft", own: []string{"internal/netns"}, why: "reads the nftables ruleset itself, so that the kits that use it do not link an nftables library"},
-	{path: "internal/nat", own: []string{"internal/disk", "internal/nft"}, third: []string{nftables}, why: "plugins and the overlay translate addresses in one way, by attachment"},
+	{path: "internal/nlmsg", own: []string{"internal/netns"}, why: "one framing of netlink for routes, nftables and connection tracking"},
+	{path: "internal/nl", own: []string{"internal/netns", "internal/nlmsg"}, third: []string{netlinkAll}, why: "one place to count, name and test requests to the kernel"},
+	{path: "internal/nft", own: []string{"internal/netns", "internal/nlmsg"}, why: "all our nftables tables are read, compared and written in one way; its package comment says why without a library"},
+	{path: "internal/firewall", own: []string{"internal/netns", "internal/nft", "internal/nlmsg"}, why: "interprets the rules of other programs, which our own tables do not need"},
+	{path: "internal/conntrack", own: []string{"internal/netns", "internal/nlmsg"}, why: "tracked connections outlast the rules of every table"},
+	{path: "internal/nat", own: []string{"internal/conntrack", "internal/disk", "internal/nft"}, tests: []string{"internal/nlmsg"}, why: "plugins and the overlay translate addresses in one way, by attachment"},
 	{path: "internal/testenv", own: []string{"internal/netns", "internal/nl"}, third: []string{netlink}, why: "probes the requirements of a test by trying them"},
 	{path: "internal/names", tests: []string{"public"}, pure: true, open: true, why: "open to every package: a name is accepted or refused everywhere alike"},
 	{path: "internal/ordered", pure: true, open: true, why: "open to every package: configurations and results are handed on without loss everywhere"},
@@ -61,7 +64,7 @@ var table = []row{
 	{path: "internal/guest/init", own: []string{"internal/guest/wire"}, why: "the first process of a guest: small, it is loaded with each"},
 
 	{path: "cni", third: []string{cniTypes, cni100, cniVersion}, pure: true, why: "a plugin is executed for each pod: it must start fast, and its author must not inherit our dependencies"},
-	{path: "cni/netif", own: []string{"internal/netns", "internal/nft", "internal/nl"}, third: []string{netlink}, why: "interfaces are useful to programs that are not CNI plugins, so not even `cni`"},
+	{path: "cni/netif", own: []string{"internal/firewall", "internal/netns", "internal/nl"}, third: []string{netlink}, why: "interfaces are useful to programs that are not CNI plugins, so not even `cni`"},
 	{path: "cni/internal/pair", own: []string{"cni", "cni/ifconfig", "cni/netif", "internal/nat"}, tests: []string{"cni/bridge", "cni/portmap", "cni/ptp", "ipam/plugin"}, why: "the common parts of bridge and ptp"},
 	{path: "cni/bridge", own: []string{"cni", "cni/internal/pair", "cni/netif"}, why: "a plugin is composition; its kernel operations are in `netif` and `nat`"},
 	{path: "cni/ptp", own: []string{"cni", "cni/internal/pair", "cni/netif"}, tests: []string{"cni/bridge", "ipam/plugin"}, why: "a plugin is composition; its kernel operations are in `netif` and `nat`"},
@@ -79,7 +82,7 @@ var table = []row{
 	{path: "cni/fromskel", own: []string{"cni"}, third: []string{"github.com/containernetworking/cni/pkg/skel", cniTypes, cniVersion, netnsLib}, why: "the only user of skel, which brings a library for namespaces"},
 	{path: "cni/cnitest", own: append([]string{"cni", "cni/chain"}, fixtures...), third: []string{netlinkAll}, why: "a kit is imported by tests of other modules: it brings no assertion library"},
 	{path: "cni/cnitest/cnisanity", own: append([]string{"cni", "cni/cnitest", "ipam/plugin"}, fixtures...), why: "the kit as a command; it includes an IPAM plugin for plugins that come without one"},
-	{path: "cni/cnitest/internal/broken", own: []string{"cni", "cni/bridge", "internal/netns", "internal/nl", "ipam/plugin"}, third: []string{netlink, nftables}, why: "sound plugins with one fault each, to test the kit with"},
+	{path: "cni/cnitest/internal/broken", own: []string{"cni", "cni/bridge", "internal/netns", "internal/nft", "internal/nl", "ipam/plugin"}, third: []string{netlink}, why: "sound plugins with one fault each, to test the kit with"},
 
 	{path: "ipam", pure: true, why: "address arithmetic must be usable, and testable, without a kernel"},
 	{path: "ipam/hostlocal/internal/index", pure: true, why: "a file format and its questions: no lease depends on it"},
@@ -94,14 +97,30 @@ var table = []row{
 	{path: "overlay", own: []string{"internal/disk", "reconcile"}, tests: []string{"overlay/file"}, pure: true, why: "a backend contributes targets; the model itself needs neither kernel nor Kubernetes"},
 	{path: "overlay/internal/tunnels", own: []string{"overlay"}, why: "the backend and its filter must agree on the ports in use"},
 	{path: "overlay/vxlan", own: []string{"internal/netns", "internal/nft", "internal/nl", "overlay", "overlay/internal/tunnels", "reconcile"}, third: []string{netlink}, tests: []string{"overlay/filter"}, why: "a backend per package: programs link only the backend that they use"},
-	{path: "overlay/filter", own: []string{"cni/netif", "internal/nat", "internal/netns", "internal/nft", "internal/nl", "overlay", "overlay/internal/tunnels", "reconcile"}, third: []string{netlink}, tests: []string{"overlay/vxlan"}, why: "a table of its own, for any backend without a tunnel or with one over UDP; `netif` has the marks of links"},
+	{path: "overlay/filter", own: []string{"cni/netif", "internal/conntrack", "internal/firewall", "internal/nat", "internal/netns", "internal/nft", "internal/nl", "overlay", "overlay/internal/tunnels", "reconcile"}, third: []string{netlink}, tests: []string{"overlay/vxlan"}, why: "a table of its own, for any backend without a tunnel or with one over UDP; `netif` has the marks of links"},
 	{path: "overlay/file", own: []string{"internal/disk", "internal/watch", "overlay"}, why: "a source per package: programs link only the source that they use"},
 	{path: "overlay/kube", own: []string{"internal/follow", "overlay"}, third: []string{clientGo, apiMachine, kubeAPI}, tests: []string{"reconcile"}, why: "programs with another source do not link Kubernetes' libraries"},
-	{path: "overlay/policy", own: []string{"internal/netns", "internal/nft", "internal/nl", "reconcile"}, why: "a table of its own, usable with any backend; the compiler needs neither kernel nor Kubernetes"},
+	{path: "overlay/policy", own: []string{"internal/conntrack", "internal/netns", "internal/nft", "internal/nl", "reconcile"}, why: "a table of its own, usable with any backend; the compiler needs neither kernel nor Kubernetes"},
 	{path: "overlay/policy/guard", own: []string{"internal/nat", "internal/nft"}, why: "apart from `overlay/policy`, because a plugin uses it and does not link the engine"},
 	{path: "overlay/policy/kube", own: []string{"internal/follow", "overlay/policy"}, third: []string{clientGo, apiMachine, kubeAPI}, why: "programs with another source of policies do not link Kubernetes' libraries"},
 	{path: "overlay/metrics", own: []string{"overlay", "reconcile"}, third: []string{prometheus}, why: "programs without Prometheus do not link it"},
 	{path: "overlay/overlaytest", own: append([]string{"cni/cnitest", "overlay", "reconcile"}, fixtures...), third: []string{netlink}, tests: []string{"overlay/file", "overlay/vxlan"}, why: "a kit is imported by tests of other modules: it brings no assertion library"},
+	{path: "overlay/agent", own: []string{"cni", "cni/bridge", "cni/install", "cni/netif", "cni/portmap", "cni/remote/server", "cni/repair", "cni/rules", "ipam/hostlocal", "ipam/plugin", "overlay", "overlay/agent/internal/...", "overlay/file", "overlay/filter", "reconcile"}, tests: []string{"overlay/vxlan"}, why: "the whole agent; Kubernetes, eBPF, gRPC and Prometheus enter only through the features below it"},
+	{path: "overlay/agent/cri", own: []string{"overlay/agent", "overlay/agent/internal/..."}, third: []string{criAPI, grpc}, why: "programs that do not ask the runtime do not link gRPC"},
+	{path: "overlay/agent/extensions", own: []string{"cni", "cni/netif", "cni/remote/server", "datapath", "datapath/attach", "datapath/extension", "overlay", "overlay/agent", "overlay/agent/internal/..."}, third: []string{ebpf}, why: "programs without extensions do not link eBPF; the assembly adds Kubernetes and Prometheus"},
+	{path: "overlay/agent/kube", own: []string{"cni", "overlay", "overlay/agent", "overlay/agent/internal/...", "overlay/kube"}, why: "programs with another source do not link Kubernetes' libraries"},
+	{path: "overlay/agent/policies", own: []string{"cni", "cni/netif", "cni/remote", "cni/remote/server", "overlay", "overlay/agent", "overlay/agent/internal/...", "overlay/agent/kube", "overlay/kube", "overlay/policy", "overlay/policy/guard", "overlay/policy/kube"}, why: "programs without policies do not link their compiler"},
+	{path: "overlay/agent/prometheus", own: []string{"overlay", "overlay/agent", "overlay/metrics"}, why: "programs without Prometheus do not link it"},
+	{path: "overlay/agent/internal/cli", own: []string{"cni", "overlay/agent/internal/text"}, why: "commands, flags and help do not know the agent"},
+	{path: "overlay/agent/internal/conflist", own: []string{"cni", "cni/chain", "cni/install", "cni/loopback", "cni/portmap", "ipam", "ipam/plugin", "overlay/agent/internal/cli", "overlay/agent/internal/host", "overlay/agent/internal/text", "reconcile"}, why: "conflist and executables, for the agent and for the command install"},
+	{path: "overlay/agent/internal/doctor", own: []string{"cni/netif", "overlay", "overlay/agent/internal/conflist", "overlay/agent/internal/host", "overlay/agent/internal/probe", "overlay/agent/internal/text", "reconcile"}, why: "the checks of a host that do not need an engine"},
+	{path: "overlay/agent/internal/gc", own: []string{"cni", "cni/chain", "cni/netif", "ipam", "ipam/hostlocal", "ipam/orphan", "ipam/plugin", "overlay/agent/internal/cli", "overlay/agent/internal/conflist", "overlay/agent/internal/host", "overlay/agent/internal/text"}, why: "forgotten attachments, for the agent and for the command gc"},
+	{path: "overlay/agent/internal/host", own: []string{"cni/install", "cni/netif"}, third: []string{toml}, tests: []string{"overlay/agent/internal/text"}, why: "reads the node; only the agent links a parser for the configuration of runtimes"},
+	{path: "overlay/agent/internal/probe", own: []string{"overlay"}, why: "pings, for the agent and for the command check"},
+	{path: "overlay/agent/internal/status", own: []string{"cni/install", "overlay", "overlay/agent/internal/host", "overlay/agent/internal/text", "overlay/agent/internal/web", "overlay/file", "reconcile"}, why: "readiness is decided from facts, in one place"},
+	{path: "overlay/agent/internal/text", why: "every line is escaped in one way"},
+	{path: "overlay/agent/internal/underlay", own: []string{"cni", "cni/install", "cni/netif", "overlay", "overlay/agent/internal/cli"}, why: "the host's networks, for the planner"},
+	{path: "overlay/agent/internal/web", own: []string{"overlay/agent/internal/host"}, why: "listening, without the pages"},
 
 	{path: "datapath", third: []string{ebpf}, why: "plans programs; text in, text out"},
 	{path: "datapath/attach", own: []string{"datapath", "internal/netns", "internal/nl"}, third: []string{ebpf, netlink}, why: "the part that touches the kernel"},
@@ -124,7 +143,8 @@ var table = []row{
 	{path: "examples/datapath-extension", own: []string{"public"}, third: []string{ebpf}, why: "like order-hooks"},
 	{path: "examples/internal/wire", own: []string{"public"}, third: []string{ebpf}, why: "the veth pairs of these three examples"},
 	{path: "examples/custom-backend/...", own: []string{"public", "examples/custom-backend/gateways"}, third: []string{netlink}, why: "a reader's backend configures the kernel with a library of its choice"},
-	{path: "examples/bridge-vxlan/nodeagent", own: []string{"public", "examples/bridge-vxlan/..."}, third: []string{ebpf, toml}, why: "the agent reads the configuration of runtimes; the plugins do not link a parser for it"},
+	{path: "examples/custom-agent", own: []string{"public", "examples/custom-backend/gateways"}, why: "it reuses the backend of the other example"},
+	{path: "examples/bridge-vxlan/nodeagent", own: []string{"public"}, third: []string{ebpf, grpc, criAPI}, why: "an assembly of `overlay/agent`; its tests play the runtime"},
 	{path: "examples/bridge-vxlan/...", own: []string{"public", "examples/bridge-vxlan/..."}, third: []string{ebpf}, why: "its programs share packages, which others may import, too"},
 }
 
@@ -137,7 +157,6 @@ var forTests = row{
 		"github.com/stretchr/testify/...",
 		"github.com/containernetworking/cni/...", // the peers: skel, libcni, invoke
 		netlink,                                  // types and constants; calls are internal/nl's
-		nftables,                                 // the objects of other programs in a namespace
 		fsnotify,                                 // the library with which containerd watches its files
 	},
 }
@@ -152,10 +171,6 @@ var brings = map[string][]string{
 	"github.com/go-logr/logr":            nil,
 	"github.com/BurntSushi/toml":         nil,
 	"github.com/cilium/ebpf":             {"golang.org/x/sys"},
-	"github.com/google/nftables": {
-		"github.com/mdlayher/netlink", "github.com/mdlayher/socket",
-		"golang.org/x/net", "golang.org/x/sync", "golang.org/x/sys",
-	},
 	"github.com/prometheus/client_golang": {
 		"github.com/beorn7/perks", "github.com/cespare/xxhash/v2", "github.com/munnerz/goautoneg",
 		"github.com/prometheus/client_model", "github.com/prometheus/common", "github.com/prometheus/procfs",
@@ -171,6 +186,7 @@ var brings = map[string][]string{
 	// it may link them.
 	"k8s.io/client-go":    {anyModule},
 	"k8s.io/apimachinery": {anyModule},
+	"k8s.io/cri-api":      {"github.com/gogo/protobuf"},
 	"k8s.io/api":          {anyModule},
 }
 

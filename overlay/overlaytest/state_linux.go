@@ -105,18 +105,18 @@ func (w *network) addForeignState(n *node) {
 		w.must(n.conn.AddRoute(&netlink.Route{Dst: ipNet(f.podCIDR(spare)), Gw: peer}), step)
 		w.must(n.conn.AddRoute(&netlink.Route{Dst: ipNet(f.podCIDR(2)), Gw: router, Table: spare}), step)
 	}
-	if err := n.ns.Do(addForeignTable); !errors.Is(err, errors.ErrUnsupported) {
+	if err := addForeignTable(n); !errors.Is(err, errors.ErrUnsupported) {
 		w.must(err, step)
 	}
 }
 
-func addForeignTable() error {
-	table, err := nft.WriteTable(unix.NFPROTO_INET, "other")
+func addForeignTable(n *node) error {
+	table, err := nft.Open(n.conn.NS(), unix.NFPROTO_INET, "other")
 	if err != nil {
 		return err
 	}
 	defer table.Close()
-	return table.Update(nft.Ruleset{}, nft.Ruleset{Active: true})
+	return table.Update(nft.Table{}, nft.Table{Active: true})
 }
 
 // installed returns a node whose agent has converged and halted, and the state of the node before.
