@@ -125,6 +125,11 @@ func modulesOf(rows []row, pkgPath string) map[string]bool {
 				may[anyModule] = true // the rows of its imports determine this
 			}
 			visit(own)
+			for _, below := range rows {
+				if matches(own, below.path) {
+					visit(below.path)
+				}
+			}
 		}
 	}
 	visit(pkgPath)

@@ -16,7 +16,7 @@ func TestPackagesExplainThemselves(t *testing.T) {
 	report(t, checkDocs(source(t)))
 }
 
-// checkDocs finds packages without a package comment in doc.go, and public packages
+// checkDocs finds packages without a package comment in doc.go or in the file with their name, and public packages
 // without an example whose output is checked. Programs may have their comment in any
 // file.
 func checkDocs(src *tree) []string {
@@ -46,7 +46,8 @@ func in(where string) string {
 
 func documented(p *pkg, want, where string) bool {
 	for _, f := range p.files {
-		if f.test || where != "" && path.Base(f.name) != where {
+		name := path.Base(f.name)
+		if f.test || where != "" && name != where && name != path.Base(p.path)+".go" {
 			continue
 		}
 		if strings.HasPrefix(f.ast.Doc.Text(), want) {
@@ -99,6 +100,8 @@ func TestDocsCheckFindsFaults(t *testing.T) {
 		{"example without output", with("ipam/example_test.go", strings.Replace(example, "// Output: 1", "", 1)), "no Example"},
 		{"internal without comment", with("internal/nl/nl.go", "package nl"), "internal/nl: no comment"},
 		{"internal needs no example", with("internal/nl/doc.go", "// Package nl talks.\npackage nl"), ""},
+		{"file with the name", with("internal/nl/nl.go", "// Package nl talks.\npackage nl"), ""},
+		{"another file", with("internal/nl/link.go", "// Package nl talks.\npackage nl"), "internal/nl: no comment"},
 		{"program", with("examples/lab/main.go", "// Command lab runs.\npackage main"), ""},
 		{"program without comment", with("examples/lab/main.go", "package main"), "examples/lab: no comment"},
 	}

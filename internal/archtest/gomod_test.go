@@ -30,6 +30,7 @@ var lowest = map[string]struct{ version, reason string }{
 	"google.golang.org/protobuf":          {"v1.36.5", "client-go"},
 	"k8s.io/api":                          {"v0.33.0", "client-go"},
 	"k8s.io/apimachinery":                 {"v0.33.0", "client-go"},
+	"k8s.io/cri-api":                      {"v0.30.0", "the last that does not raise grpc; ListPodSandbox is the same in all"},
 	"k8s.io/client-go":                    {"v0.33.0", "ListWatch.ListWithContextFunc"},
 }
 

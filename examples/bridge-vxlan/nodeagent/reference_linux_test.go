@@ -38,7 +38,7 @@ func TestReference(t *testing.T) {
 		}
 	}
 	page += "\n## Exit codes\n" + markdownTable("code | meaning",
-		sourceRows(t, sdk+"agent/internal/cli/program.go", `Exit\w+ += (\d+) // (.*)`, "$1 | $2"))
+		sourceRows(t, sdk+"agent/internal/cli/cli.go", `Exit\w+ += (\d+) // (.*)`, "$1 | $2"))
 	page += "\n## Metrics\n\nNames that end in `_total` are counters. An optional feature has metrics only while it is on. The agent also exports\nthe usual `go_*` and `process_*`.\n"
 	page += markdownTable("name | labels | meaning", metricRows(t))
 	page += "\n## Kinds of problems\n" + markdownTable("kind | meaning", slices.Concat(
