@@ -48,13 +48,15 @@ func TestDecodeArgs(t *testing.T) {
 		"a tag, in an embedded struct": {"K8S_POD_NAME=web-0", testArgs{podArgs: pod}},
 		"a trailing separator":         {"K8S_POD_NAME=web-0;", testArgs{podArgs: pod}},
 		"'=' in a value":               {"K8S_POD_UID=a=b==", testArgs{podArgs: podArgs{UID: "a=b=="}}},
-		"any order":                    {"MTU=1400;K8S_POD_NAME=web-0;IP=10.0.0.5", testArgs{podArgs: pod, IP: netip.MustParseAddr("10.0.0.5"), MTU: 1400}},
-		"numbers and booleans":         {"Weight=-5;Share=0.5;Keep=TRUE", testArgs{Weight: -5, Share: 0.5, Keep: true}},
-		"pointers":                     {"Retries=3;SUBNET=10.0.0.0/8", testArgs{Retries: &retries, Subnet: &subnet}},
-		"the first of two counts":      {"MTU=1400;MTU=junk", testArgs{MTU: 1400}},
-		"unknown, and allowed before":  {"IgnoreUnknown=1;X=1;MTU=9", testArgs{MTU: 9}},
-		"unknown, and allowed after":   {"X=1;MTU=9;IgnoreUnknown=True", testArgs{MTU: 9}},
-		"nothing unknown":              {"IgnoreUnknown=false;MTU=9", testArgs{MTU: 9}},
+		"any order": {
+			"MTU=1400;K8S_POD_NAME=web-0;IP=10.0.0.5", testArgs{podArgs: pod, IP: netip.MustParseAddr("10.0.0.5"), MTU: 1400},
+		},
+		"numbers and booleans":        {"Weight=-5;Share=0.5;Keep=TRUE", testArgs{Weight: -5, Share: 0.5, Keep: true}},
+		"pointers":                    {"Retries=3;SUBNET=10.0.0.0/8", testArgs{Retries: &retries, Subnet: &subnet}},
+		"the first of two counts":     {"MTU=1400;MTU=junk", testArgs{MTU: 1400}},
+		"unknown, and allowed before": {"IgnoreUnknown=1;X=1;MTU=9", testArgs{MTU: 9}},
+		"unknown, and allowed after":  {"X=1;MTU=9;IgnoreUnknown=True", testArgs{MTU: 9}},
+		"nothing unknown":             {"IgnoreUnknown=false;MTU=9", testArgs{MTU: 9}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			got, err := decodeArgs(t, c.s)
@@ -116,7 +118,8 @@ func TestDecodeArgsRefuses(t *testing.T) {
 // Arbitrary arguments return a value, or an error that names CNI_ARGS.
 func FuzzDecodeArgs(f *testing.F) {
 	for _, s := range []string{
-		"K8S_POD_NAME=a=b;IgnoreUnknown=1;", ";;MTU=1400;IP=::1", "IgnoreUnknown=;X=", "Retries=-1;SUBNET=10.0.0.0/33", "=;=", "Share=NaN;Weight=1e3",
+		"K8S_POD_NAME=a=b;IgnoreUnknown=1;", ";;MTU=1400;IP=::1", "IgnoreUnknown=;X=", "Retries=-1;SUBNET=10.0.0.0/33",
+		"=;=", "Share=NaN;Weight=1e3",
 	} {
 		f.Add(s)
 	}

@@ -52,7 +52,9 @@ func TestArgsGet(t *testing.T) {
 
 func TestArgsValidate(t *testing.T) {
 	assert.NoError(t, Args{{"A", "b=c"}}.Validate())
-	for _, args := range []Args{{{"", "1"}}, {{"A=", "1"}}, {{"A;B", "1"}}, {{"A", "1;K8S_POD_NAME=other"}}, {{"A", "1\x00"}}} {
+	for _, args := range []Args{
+		{{"", "1"}}, {{"A=", "1"}}, {{"A;B", "1"}}, {{"A", "1;K8S_POD_NAME=other"}}, {{"A", "1\x00"}},
+	} {
 		assert.Error(t, args.Validate(), "%q", args)
 	}
 }

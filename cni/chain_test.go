@@ -132,7 +132,9 @@ func TestChainFailures(t *testing.T) {
 	}{
 		"ADD is undone, the last first": {map[string]error{"ADD b": later}, "ADD",
 			record{"ADD a none", "ADD b [10.0.0.1/8]", "DEL a [10.0.0.1/8]"}, cni.Error{Code: 11, Msg: "later"}},
-		"ADD that the first refuses, of an attachment that is there": {map[string]error{"ADD a": later}, "ADD", record{"ADD a none"}, cni.Error{Code: 11, Msg: "later"}},
+		"ADD that the first refuses, of an attachment that is there": {
+			map[string]error{"ADD a": later}, "ADD", record{"ADD a none"}, cni.Error{Code: 11, Msg: "later"},
+		},
 		"ADD reports the leftovers": {map[string]error{"ADD c": later, "DEL b": errors.New("stuck")}, "ADD",
 			record{"ADD a none", "ADD b [10.0.0.1/8]", "ADD c [10.0.0.1/8 10.0.0.2/8]",
 				"DEL b [10.0.0.1/8 10.0.0.2/8]", "DEL a [10.0.0.1/8 10.0.0.2/8]"},
@@ -219,10 +221,16 @@ func TestChainVersion(t *testing.T) {
 			`{"cniVersion":"0.3.1","supportedVersions":["0.4.0","1.0.0"]}`},
 		"of a chain in a chain": {cni.Chain(cni.Chain(some("1.0.0", "1.1.0")), some("1.0.0")),
 			`{"cniVersion":"0.3.1","supportedVersions":["1.0.0"]}`},
-		"a list":           {cni.Chain(some(), answerWith(`[]`)), "plugin 2 of 2 of the chain: read the answer to VERSION: the document: is [], want an object"},
-		"an error":         {cni.Chain(some(), handlerFunc(failWith(cni.Errorf(cni.CodeIO, "no disk")))), "no disk"},
-		"empty":            {cni.Chain(some("0.4.0"), some("1.0.0")), "no version of the specification in common"},
-		"junk":             {cni.Chain(some(), answerWith(`{"supportedVersions":1}`)), "plugin 2 of 2 of the chain: read the answer to VERSION: supportedVersions: is 1"},
+		"a list": {
+			cni.Chain(some(), answerWith(`[]`)),
+			"plugin 2 of 2 of the chain: read the answer to VERSION: the document: is [], want an object",
+		},
+		"an error": {cni.Chain(some(), handlerFunc(failWith(cni.Errorf(cni.CodeIO, "no disk")))), "no disk"},
+		"empty":    {cni.Chain(some("0.4.0"), some("1.0.0")), "no version of the specification in common"},
+		"junk": {
+			cni.Chain(some(), answerWith(`{"supportedVersions":1}`)),
+			"plugin 2 of 2 of the chain: read the answer to VERSION: supportedVersions: is 1",
+		},
 		"none":             {cni.Chain(some(), answerWith(`{}`)), "no version of the specification in common"},
 		"no document":      {cni.Chain(answerWith(``)), "answered VERSION with 0 bytes"},
 		"no handlers":      {cni.Chain(), "the chain has no handlers"},
@@ -257,12 +265,16 @@ func TestChainResults(t *testing.T) {
 			`{"x":9007199254740993,"cniVersion":"1.1.0","ips":[]}`, network("1.1.0", `"big":1.00`),
 			`{"x":9007199254740993,"cniVersion":"1.1.0","ips":[]}`, "",
 		},
-		"without a version it has the request's version": {`{"x":1.00}`, network("1.0.0"), `{"x":1.00,"cniVersion":"1.0.0"}`, ""},
+		"without a version it has the request's version": {
+			`{"x":1.00}`, network("1.0.0"), `{"x":1.00,"cniVersion":"1.0.0"}`, "",
+		},
 		"another version is converted": {
 			`{"cniVersion":"0.2.0","ip4":{"ip":"10.0.0.1/8"},"x":1.00}`, network("1.0.0"),
 			`{"cniVersion":"1.0.0","ips":[{"address":"10.0.0.1/8"}],"x":1.00}`, "",
 		},
-		"no result":             {`{"ips":[null]}`, network("1.0.0"), "", "read the result of an ADD: parse result: ips[0]: is null"},
+		"no result": {
+			`{"ips":[null]}`, network("1.0.0"), "", "read the result of an ADD: parse result: ips[0]: is null",
+		},
 		"two documents":         {`{}{}`, network("1.0.0"), "", "answered ADD with not JSON"},
 		"nothing":               {``, network("1.0.0"), "", "answered ADD with 0 bytes"},
 		"a prevResult misspelt": {`{"x":1}`, network("1.0.0", `"PREVRESULT":{"y":1}`), `{"x":1,"cniVersion":"1.0.0"}`, ""},
@@ -333,12 +345,15 @@ func TestChainAsADelegate(t *testing.T) {
 	assert.Contains(t, e.Details, "stuck")
 
 	t.Run("a missing delegate does not count as a missing chain", func(t *testing.T) {
-		_, err := cni.Executors{cni.Builtin{"pool": cni.Chain(missing{})}, cni.Builtin{"pool": h}}.Execute(t.Context(), "pool", cni.Invocation{
+		_, err := cni.Executors{
+			cni.Builtin{"pool": cni.Chain(missing{})}, cni.Builtin{"pool": h},
+		}.Execute(t.Context(), "pool", cni.Invocation{
 			Command: cni.CommandStatus, Config: []byte(network("1.1.0")),
 		})
 		require.ErrorContains(t, err, "plugin not found")
 		assert.NotErrorIs(t, err, cni.ErrPluginNotFound)
-		_, err = cni.Chain(missing{}).Handle(t.Context(), cni.Invocation{Command: cni.CommandStatus, Config: []byte(network("1.1.0"))})
+		_, err = cni.Chain(missing{}).Handle(t.Context(),
+			cni.Invocation{Command: cni.CommandStatus, Config: []byte(network("1.1.0"))})
 		require.ErrorContains(t, err, "plugin not found")
 		assert.NotErrorIs(t, err, cni.ErrPluginNotFound)
 	})
@@ -357,13 +372,16 @@ func TestChainRefuses(t *testing.T) {
 			assert.Equal(t, cni.CodeDecode, runHandler(t.Context(), h, environment(command), stdin).failed(t).Code)
 		}
 		e := runHandler(t.Context(), h, environment(command), `{"cni.dev/attachments":[]}`).failed(t)
-		assert.Equal(t, cni.Error{CNIVersion: "1.1.0", Code: cni.CodeInvalidConfig, Msg: `invalid configuration: name="": is missing`}, e, "reported once, and nothing is undone")
+		assert.Equal(t, cni.Error{
+			CNIVersion: "1.1.0", Code: cni.CodeInvalidConfig, Msg: `invalid configuration: name="": is missing`,
+		}, e, "reported once, and nothing is undone")
 	}
 	for _, command := range []string{"CHECK", "STATUS", "GC"} {
 		e := runHandler(t.Context(), h, environment(command), network("0.3.1")).failed(t)
 		assert.Equal(t, "config version does not allow "+command, e.Error())
 	}
-	assert.Equal(t, cni.CodeIncompatibleVersion, runHandler(t.Context(), h, environment("ADD"), network("9.9.9")).failed(t).Code)
+	assert.Equal(t, cni.CodeIncompatibleVersion,
+		runHandler(t.Context(), h, environment("ADD"), network("9.9.9")).failed(t).Code)
 	assert.Empty(t, *calls)
 
 	called := handlerFunc(func(_ context.Context, inv cni.Invocation) ([]byte, error) {

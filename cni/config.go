@@ -143,7 +143,8 @@ func readEnvelope(inv Invocation) (envelope, error) {
 		return envelope{}, Errorf(CodeInvalidConfig, "invalid configuration: %w", f.err)
 	}
 	if fault := names.Identifier(e.network); fault != "" {
-		return envelope{}, Errorf(CodeInvalidConfig, "invalid configuration: %w", &FieldError{Key: "name", Value: e.network, Reason: fault})
+		return envelope{}, Errorf(CodeInvalidConfig, "invalid configuration: %w",
+			&FieldError{Key: "name", Value: e.network, Reason: fault})
 	}
 	return e, nil
 }
@@ -167,7 +168,8 @@ func (f *fields) attachments() (all []Attachment, listed bool) {
 		}
 	}
 	if !named {
-		f.fail("cni.dev/valid-attachments", "is missing, and without a list every attachment would be stale; list the valid attachments, [] for an empty list")
+		f.fail("cni.dev/valid-attachments",
+			"is missing, and without a list every attachment would be stale; list the valid attachments, [] for an empty list")
 	}
 	return all, listed
 }
@@ -312,7 +314,9 @@ func emptied(value json.RawMessage) []byte {
 // eachPart calls fn for the members of an object and the elements of a list, until fn
 // returns false. fn gets the path step of the part, and a function that builds the
 // value from that part alone.
-func eachPart(value json.RawMessage, fn func(step string, part json.RawMessage, alone func(json.RawMessage) []byte) bool) {
+func eachPart(value json.RawMessage,
+	fn func(step string, part json.RawMessage, alone func(json.RawMessage) []byte) bool,
+) {
 	eachMember(value, func(key string, part, _ json.RawMessage) bool {
 		return fn("."+key, part, func(part json.RawMessage) []byte { return memberOf(key, part) })
 	})

@@ -114,7 +114,9 @@ type tree struct {
 }
 
 func TestConfigFaultsAtAnyDepth(t *testing.T) {
-	for depth, want := range map[int]string{2: `next[0].next[0].n="x": has the wrong type`, 1000: `].next=[{"next":[{"next":[`} {
+	for depth, want := range map[int]string{
+		2: `next[0].next[0].n="x": has the wrong type`, 1000: `].next=[{"next":[{"next":[`,
+	} {
 		deep := strings.Repeat(`"next":[{`, depth) + `"n":"x"` + strings.Repeat(`}]`, depth)
 		var got tree
 		e := runHandler(t.Context(), handling(&got), environment("ADD"), network("1.0.0", deep)).failed(t)

@@ -133,7 +133,8 @@ func (d *Delegate) fault() error {
 		return fmt.Errorf("delegate to plugin %q: %w", d.plugin, d.err)
 	}
 	if d.plugin == "" {
-		return Errorf(CodeInvalidConfig, `type of a delegate: "" is missing; name the plugin in the configuration, an IPAM plugin in ipam.type`)
+		return Errorf(CodeInvalidConfig,
+			`type of a delegate: "" is missing; name the plugin in the configuration, an IPAM plugin in ipam.type`)
 	}
 	if fault := names.Plugin(d.plugin); fault != "" {
 		return Errorf(CodeInvalidConfig, "type of a delegate: %q %s", d.plugin, fault)
@@ -169,7 +170,8 @@ func (d *Delegate) negotiate(ctx context.Context, command Command, refusal error
 	inv.Config = ordered.Object{{Key: "cniVersion", Value: ordered.Quote(d.version)}}.Encode()
 	out, err := d.executor.Execute(ctx, d.plugin, inv)
 	if err != nil {
-		log.Warn("the delegate refuses the version of its configuration and does not answer VERSION", "version", d.version, "error", err)
+		log.Warn("the delegate refuses the version of its configuration and does not answer VERSION",
+			"version", d.version, "error", err)
 		return false
 	}
 	theirs, err := readVersions(out)

@@ -86,8 +86,10 @@ func TestDelegateAdd(t *testing.T) {
 		code   cni.Code
 		want   string
 	}{
-		"success":                       {success, nil, []string{"ADD pool"}, 0, ""},
-		"undone when the handler fails": {success, failing, []string{"ADD pool", "DEL pool"}, cni.CodeInternal, failing.Error()},
+		"success": {success, nil, []string{"ADD pool"}, 0, ""},
+		"undone when the handler fails": {
+			success, failing, []string{"ADD pool", "DEL pool"}, cni.CodeInternal, failing.Error(),
+		},
 		"failure is followed by DEL": {func(c cni.Command) ([]byte, error) {
 			return nil, cni.Errorf(cni.CodeNotAvailable, "empty pool")
 		}, nil, []string{"ADD pool", "DEL pool"}, cni.CodeNotAvailable, "empty pool"},
@@ -303,17 +305,37 @@ func TestDelegateOfAnotherVersion(t *testing.T) {
 		stdout   string
 	}{
 		"ADD, and its result is converted": {[]string{"0.2.0", "0.3.1", "0.4.0"}, "ADD", network("1.1.0"),
-			[]string{"ADD eth0", "VERSION eth0", "ADD eth0"}, network("0.4.0"), `{"cniVersion":"1.1.0","ips":[{"address":"10.0.0.5/24"}]}`},
+			[]string{"ADD eth0", "VERSION eth0", "ADD eth0"}, network("0.4.0"),
+			`{"cniVersion":"1.1.0","ips":[{"address":"10.0.0.5/24"}]}`},
 		"of the first form": {[]string{"0.1.0", "0.2.0"}, "ADD", network("1.1.0", prev),
-			[]string{"ADD eth0", "VERSION eth0", "ADD eth0"}, network("0.2.0"), `{"cniVersion":"1.1.0","ips":[{"address":"10.0.0.5/24"}]}`},
-		"prevResult is converted, too": {[]string{"0.4.0"}, "CHECK", network("1.1.0", prev), []string{"CHECK eth0", "VERSION eth0", "CHECK eth0"},
-			network("0.4.0", `"prevResult":{"cniVersion":"0.4.0","interfaces":[{"name":"a"}],"ips":[{"version":"4","address":"10.0.0.5/24"}]}`), ""},
-		"a delegate without CHECK":                     {[]string{"0.3.1"}, "CHECK", network("1.1.0"), []string{"CHECK eth0", "VERSION eth0"}, `{"cniVersion":"1.1.0"}`, ""},
-		"a delegate without STATUS":                    {[]string{"1.0.0"}, "STATUS", network("1.1.0"), []string{"STATUS eth0", "VERSION eth0"}, `{"cniVersion":"1.1.0"}`, ""},
-		"a delegate without GC":                        {[]string{"1.0.0"}, "GC", network("1.1.0"), []string{"GC eth0", "VERSION eth0"}, `{"cniVersion":"1.1.0"}`, ""},
-		"the nearest below":                            {[]string{"0.3.0", "0.3.1", "1.1.0"}, "ADD", network("1.0.0"), []string{"ADD eth0", "VERSION eth0", "ADD eth0"}, network("0.3.1"), `{"cniVersion":"1.0.0","ips":[{"address":"10.0.0.5/24"}]}`},
-		"DEL of a version that is no longer supported": {[]string{"0.4.0", "1.0.0"}, "DEL", network("0.3.1"), []string{"DEL eth0", "VERSION eth0", "DEL eth0"}, network("0.4.0"), ""},
-		"DEL of an unknown version":                    {[]string{"0.4.0", "1.0.0"}, "DEL", network("9.9.9"), []string{"DEL eth0", "VERSION eth0", "DEL eth0"}, network("1.0.0"), ""},
+			[]string{"ADD eth0", "VERSION eth0", "ADD eth0"}, network("0.2.0"),
+			`{"cniVersion":"1.1.0","ips":[{"address":"10.0.0.5/24"}]}`},
+		"prevResult is converted, too": {[]string{"0.4.0"}, "CHECK", network("1.1.0", prev),
+			[]string{"CHECK eth0", "VERSION eth0", "CHECK eth0"},
+			network("0.4.0",
+				`"prevResult":{"cniVersion":"0.4.0","interfaces":[{"name":"a"}],"ips":[{"version":"4","address":"10.0.0.5/24"}]}`),
+			""},
+		"a delegate without CHECK": {
+			[]string{"0.3.1"}, "CHECK", network("1.1.0"), []string{"CHECK eth0", "VERSION eth0"}, `{"cniVersion":"1.1.0"}`, "",
+		},
+		"a delegate without STATUS": {
+			[]string{"1.0.0"}, "STATUS", network("1.1.0"), []string{"STATUS eth0", "VERSION eth0"}, `{"cniVersion":"1.1.0"}`, "",
+		},
+		"a delegate without GC": {
+			[]string{"1.0.0"}, "GC", network("1.1.0"), []string{"GC eth0", "VERSION eth0"}, `{"cniVersion":"1.1.0"}`, "",
+		},
+		"the nearest below": {
+			[]string{"0.3.0", "0.3.1", "1.1.0"}, "ADD", network("1.0.0"), []string{"ADD eth0", "VERSION eth0", "ADD eth0"},
+			network("0.3.1"), `{"cniVersion":"1.0.0","ips":[{"address":"10.0.0.5/24"}]}`,
+		},
+		"DEL of a version that is no longer supported": {
+			[]string{"0.4.0", "1.0.0"}, "DEL", network("0.3.1"),
+			[]string{"DEL eth0", "VERSION eth0", "DEL eth0"}, network("0.4.0"), "",
+		},
+		"DEL of an unknown version": {
+			[]string{"0.4.0", "1.0.0"}, "DEL", network("9.9.9"),
+			[]string{"DEL eth0", "VERSION eth0", "DEL eth0"}, network("1.0.0"), "",
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			x := &recorder{answer: aged(c.versions...)}
@@ -368,7 +390,9 @@ func TestDelegateOfAnotherVersion(t *testing.T) {
 				return nil, cni.Errorf(cni.CodeIncompatibleVersion, "no")
 			},
 		} {
-			p := delegating(&recorder{answer: answer}, func(r *request) cni.Delegates { return cni.Delegates{r.Delegate("pool")} })
+			p := delegating(&recorder{answer: answer}, func(r *request) cni.Delegates {
+				return cni.Delegates{r.Delegate("pool")}
+			})
 			a := run(p, environment("DEL"), network("1.1.0"))
 			assert.Contains(t, a.stderr, want)
 			assert.Contains(t, a.stderr, "delegate=pool")
@@ -391,9 +415,13 @@ func TestDelegateOfAnotherVersion(t *testing.T) {
 		"VERSION fails, too": func(string, cni.Invocation) ([]byte, error) {
 			return nil, cni.Errorf(cni.CodeIncompatibleVersion, "no")
 		},
-		"VERSION answers junk":              func(_ string, inv cni.Invocation) ([]byte, error) { return []byte(`[]`), refuse(inv, nil) },
-		"another code is another problem":   func(string, cni.Invocation) ([]byte, error) { return nil, cni.Errorf(cni.CodeIO, "no") },
-		"the variables really are at fault": func(string, cni.Invocation) ([]byte, error) { return nil, cni.Errorf(cni.CodeInvalidEnvironment, "no") },
+		"VERSION answers junk": func(_ string, inv cni.Invocation) ([]byte, error) { return []byte(`[]`), refuse(inv, nil) },
+		"another code is another problem": func(string, cni.Invocation) ([]byte, error) {
+			return nil, cni.Errorf(cni.CodeIO, "no")
+		},
+		"the variables really are at fault": func(string, cni.Invocation) ([]byte, error) {
+			return nil, cni.Errorf(cni.CodeInvalidEnvironment, "no")
+		},
 	} {
 		for _, command := range []string{"CHECK", "DEL"} {
 			t.Run("the first refusal is reported/"+name+"/"+command, func(t *testing.T) {

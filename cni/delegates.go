@@ -46,7 +46,8 @@ func (ds Delegates) IfNames() []string {
 func (ds Delegates) Add(ctx context.Context) (*Result, error) {
 	for i, d := range ds {
 		if slices.ContainsFunc(ds[:i], func(other *Delegate) bool { return other.ifName == d.ifName }) {
-			return nil, Errorf(CodeInvalidConfig, "delegate to plugin %q: the interface name %q belongs to another network of the container; give each network its own", d.plugin, d.ifName)
+			return nil, Errorf(CodeInvalidConfig, "delegate to plugin %q: "+
+				"the interface name %q belongs to another network of the container; give each network its own", d.plugin, d.ifName)
 		}
 	}
 	var results []*Result

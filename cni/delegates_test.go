@@ -64,10 +64,15 @@ const (
 func TestDelegateWithConfig(t *testing.T) {
 	const derived = `"type":"macvlan","big":9007199254740993,"Mixed":1.00,"name":"lan"`
 	for command, c := range map[string]struct{ members, want string }{
-		"ADD": {runtimeGave + `,"prevResult":{}`, `{` + derived + `,"runtimeConfig":{"mac":"02:00:00:00:00:09"},"cniVersion":"1.1.0"}`},
-		"DEL": {prevOfTwo, `{` + derived + `,"cniVersion":"1.1.0","prevResult":{"cniVersion":"1.1.0","interfaces":[{"name":"net1","sandbox":"/n"}],` +
+		"ADD": {
+			runtimeGave + `,"prevResult":{}`,
+			`{` + derived + `,"runtimeConfig":{"mac":"02:00:00:00:00:09"},"cniVersion":"1.1.0"}`,
+		},
+		"DEL": {prevOfTwo, `{` + derived +
+			`,"cniVersion":"1.1.0","prevResult":{"cniVersion":"1.1.0","interfaces":[{"name":"net1","sandbox":"/n"}],` +
 			`"ips":[{"interface":0,"address":"10.1.0.5/24"}],"x":1.00}}`},
-		"CHECK": {prevOfTwo, `{` + derived + `,"cniVersion":"1.1.0","prevResult":{"cniVersion":"1.1.0","interfaces":[{"name":"net1","sandbox":"/n"}],` +
+		"CHECK": {prevOfTwo, `{` + derived +
+			`,"cniVersion":"1.1.0","prevResult":{"cniVersion":"1.1.0","interfaces":[{"name":"net1","sandbox":"/n"}],` +
 			`"ips":[{"interface":0,"address":"10.1.0.5/24"}],"x":1.00}}`},
 		"STATUS": {`"x":1`, `{` + derived + `,"cniVersion":"1.1.0"}`},
 		"GC": {`"cni.dev/attachments":[{"containerID":"c1","ifname":"eth0"}]`, `{` + derived + `,"cniVersion":"1.1.0",` +
@@ -76,7 +81,8 @@ func TestDelegateWithConfig(t *testing.T) {
 		t.Run(command, func(t *testing.T) {
 			x := &recorder{}
 			p := delegating(x, one(cni.DelegateOptions{
-				Config: json.RawMessage(ownConfig), IfName: "net1", Args: cni.Args{{Key: "A", Value: "1=2"}}, Env: []string{"OTHER=2", "MORE=3"},
+				Config: json.RawMessage(ownConfig), IfName: "net1", Args: cni.Args{{Key: "A", Value: "1=2"}},
+				Env: []string{"OTHER=2", "MORE=3"},
 			}))
 			a := run(p, environment(command, "CNI_ARGS=B=1"), network("1.1.0", c.members))
 			assert.Zero(t, a.code, a.stdout)
@@ -99,23 +105,67 @@ func TestDelegateWithOneOption(t *testing.T) {
 		config  string // of the request
 		want    string // the request of the delegate; "": the unchanged text of the request
 	}{
-		"none":                              {cni.DelegateOptions{}, "DEL", network("1.1.0", prevOfTwo), ""},
-		"environment":                       {cni.DelegateOptions{Env: []string{"A=1"}}, "GC", network("1.1.0"), ""},
-		"arguments, to none":                {cni.DelegateOptions{Args: cni.Args{}}, "ADD", network("1.1.0", prevOfTwo), ""},
-		"interface/DEL":                     {cni.DelegateOptions{IfName: "net1"}, "DEL", `{"cniVersion":"1.1.0","name":"n",` + prevOfTwo + `}`, `{"cniVersion":"1.1.0","name":"n","prevResult":{"cniVersion":"1.1.0","interfaces":[{"name":"net1","sandbox":"/n"}],"ips":[{"interface":0,"address":"10.1.0.5/24"}],"x":1.00}}`},
-		"interface/ADD":                     {cni.DelegateOptions{IfName: "net1"}, "ADD", `{"cniVersion":"1.1.0","name":"n","prevResult":{"x":1.00}}`, `{"cniVersion":"1.1.0","name":"n","prevResult":{"cniVersion":"1.1.0","x":1.00}}`},
-		"prevResult/ADD":                    {cni.DelegateOptions{PrevResult: result}, "ADD", `{"cniVersion":"1.0.0","name":"n"}`, `{"cniVersion":"1.0.0","name":"n","prevResult":{"cniVersion":"1.0.0","ips":[{"address":"10.5.0.5/24"}]}}`},
-		"prevResult/CHECK":                  {cni.DelegateOptions{PrevResult: result}, "CHECK", `{"cniVersion":"1.0.0","name":"n",` + prevOfTwo + `}`, `{"cniVersion":"1.0.0","name":"n","prevResult":{"cniVersion":"1.0.0","ips":[{"address":"10.5.0.5/24"}]}}`},
-		"prevResult, interface":             {cni.DelegateOptions{PrevResult: result, IfName: "net1"}, "CHECK", `{"cniVersion":"1.0.0","name":"n",` + prevOfTwo + `}`, `{"cniVersion":"1.0.0","name":"n","prevResult":{"cniVersion":"1.0.0","ips":[{"address":"10.5.0.5/24"}]}}`},
-		"interface/STATUS":                  {cni.DelegateOptions{IfName: "net1"}, "STATUS", `{"cniVersion":"1.1.0","name":"n",` + prevOfTwo + `}`, `{"cniVersion":"1.1.0","name":"n"}`},
-		"no capability given":               {cni.DelegateOptions{Config: []byte(`{"type":"x","capabilities":{"bandwidth":true}}`)}, "ADD", network("1.1.0", runtimeGave), `{"type":"x","name":"lan","cniVersion":"1.1.0"}`},
-		"valid":                             {cni.DelegateOptions{Valid: []cni.Attachment{{ContainerID: "a", IfName: "b"}}}, "GC", `{"cniVersion":"1.1.0","name":"n","cni.dev/attachments":[]}`, `{"cniVersion":"1.1.0","name":"n","cni.dev/attachments":[{"containerID":"a","ifname":"b"}],"cni.dev/valid-attachments":[{"containerID":"a","ifname":"b"}]}`},
-		"valid, none":                       {cni.DelegateOptions{Valid: []cni.Attachment{}}, "GC", `{"cniVersion":"1.1.0","name":"n","cni.dev/attachments":[{"containerID":"a","ifname":"b"}]}`, `{"cniVersion":"1.1.0","name":"n","cni.dev/attachments":[],"cni.dev/valid-attachments":[]}`},
-		"a name of its own":                 {cni.DelegateOptions{Config: []byte(`{"type":"x","name":"other"}`)}, "STATUS", network("1.1.0"), `{"type":"x","name":"other","cniVersion":"1.1.0"}`},
-		"versions of its own":               {cni.DelegateOptions{Config: []byte(`{"type":"x","cniVersion":"0.4.0","cniVersions":["1.0.0","9.9.9"]}`)}, "ADD", network("1.1.0"), `{"type":"x","cniVersion":"1.0.0","cniVersions":["1.0.0","9.9.9"],"name":"lan"}`},
-		"its own capabilities":              {cni.DelegateOptions{Config: []byte(`{"type":"x","name":"n","capabilities":{"mac":true},"runtimeConfig":{"ips":[1]}}`)}, "ADD", network("1.1.0", runtimeGave), `{"type":"x","name":"n","runtimeConfig":{"ips":[1]},"cniVersion":"1.1.0"}`},
-		"a DEL of any version":              {cni.DelegateOptions{Config: []byte(`{"type":"x","name":"n"}`)}, "DEL", network("9.9.9", prevOfTwo), `{"type":"x","name":"n","cniVersion":"9.9.9","prevResult":{"cniVersion":"1.1.0","interfaces":[{"name":"veth1"},{"name":"eth0","sandbox":"/n"},{"name":"net1","sandbox":"/n"}],"ips":[{"interface":1,"address":"10.0.0.5/24"},{"interface":2,"address":"10.1.0.5/24"}],"x":1.00}}`},
-		"alone, without foreign interfaces": {cni.DelegateOptions{IfName: "eth0"}, "CHECK", `{"cniVersion":"1.1.0","name":"n",` + prevOfTwo + `}`, `{"cniVersion":"1.1.0","name":"n","prevResult":{"cniVersion":"1.1.0","interfaces":[{"name":"veth1"},{"name":"eth0","sandbox":"/n"}],"ips":[{"interface":1,"address":"10.0.0.5/24"}],"x":1.00}}`},
+		"none":               {cni.DelegateOptions{}, "DEL", network("1.1.0", prevOfTwo), ""},
+		"environment":        {cni.DelegateOptions{Env: []string{"A=1"}}, "GC", network("1.1.0"), ""},
+		"arguments, to none": {cni.DelegateOptions{Args: cni.Args{}}, "ADD", network("1.1.0", prevOfTwo), ""},
+		"interface/DEL": {
+			cni.DelegateOptions{IfName: "net1"}, "DEL", `{"cniVersion":"1.1.0","name":"n",` + prevOfTwo + `}`,
+			`{"cniVersion":"1.1.0","name":"n","prevResult":{"cniVersion":"1.1.0","interfaces":[{"name":"net1","sandbox":"/n"}],"ips":[{"interface":0,"address":"10.1.0.5/24"}],"x":1.00}}`,
+		},
+		"interface/ADD": {
+			cni.DelegateOptions{IfName: "net1"}, "ADD", `{"cniVersion":"1.1.0","name":"n","prevResult":{"x":1.00}}`,
+			`{"cniVersion":"1.1.0","name":"n","prevResult":{"cniVersion":"1.1.0","x":1.00}}`,
+		},
+		"prevResult/ADD": {
+			cni.DelegateOptions{PrevResult: result}, "ADD", `{"cniVersion":"1.0.0","name":"n"}`,
+			`{"cniVersion":"1.0.0","name":"n","prevResult":{"cniVersion":"1.0.0","ips":[{"address":"10.5.0.5/24"}]}}`,
+		},
+		"prevResult/CHECK": {
+			cni.DelegateOptions{PrevResult: result}, "CHECK", `{"cniVersion":"1.0.0","name":"n",` + prevOfTwo + `}`,
+			`{"cniVersion":"1.0.0","name":"n","prevResult":{"cniVersion":"1.0.0","ips":[{"address":"10.5.0.5/24"}]}}`,
+		},
+		"prevResult, interface": {
+			cni.DelegateOptions{PrevResult: result, IfName: "net1"}, "CHECK",
+			`{"cniVersion":"1.0.0","name":"n",` + prevOfTwo + `}`,
+			`{"cniVersion":"1.0.0","name":"n","prevResult":{"cniVersion":"1.0.0","ips":[{"address":"10.5.0.5/24"}]}}`,
+		},
+		"interface/STATUS": {
+			cni.DelegateOptions{IfName: "net1"}, "STATUS", `{"cniVersion":"1.1.0","name":"n",` + prevOfTwo + `}`,
+			`{"cniVersion":"1.1.0","name":"n"}`,
+		},
+		"no capability given": {
+			cni.DelegateOptions{Config: []byte(`{"type":"x","capabilities":{"bandwidth":true}}`)},
+			"ADD", network("1.1.0", runtimeGave), `{"type":"x","name":"lan","cniVersion":"1.1.0"}`,
+		},
+		"valid": {
+			cni.DelegateOptions{Valid: []cni.Attachment{{ContainerID: "a", IfName: "b"}}}, "GC",
+			`{"cniVersion":"1.1.0","name":"n","cni.dev/attachments":[]}`,
+			`{"cniVersion":"1.1.0","name":"n","cni.dev/attachments":[{"containerID":"a","ifname":"b"}],"cni.dev/valid-attachments":[{"containerID":"a","ifname":"b"}]}`,
+		},
+		"valid, none": {
+			cni.DelegateOptions{Valid: []cni.Attachment{}}, "GC",
+			`{"cniVersion":"1.1.0","name":"n","cni.dev/attachments":[{"containerID":"a","ifname":"b"}]}`,
+			`{"cniVersion":"1.1.0","name":"n","cni.dev/attachments":[],"cni.dev/valid-attachments":[]}`,
+		},
+		"a name of its own": {
+			cni.DelegateOptions{Config: []byte(`{"type":"x","name":"other"}`)}, "STATUS", network("1.1.0"),
+			`{"type":"x","name":"other","cniVersion":"1.1.0"}`,
+		},
+		"versions of its own": {
+			cni.DelegateOptions{Config: []byte(`{"type":"x","cniVersion":"0.4.0","cniVersions":["1.0.0","9.9.9"]}`)},
+			"ADD", network("1.1.0"), `{"type":"x","cniVersion":"1.0.0","cniVersions":["1.0.0","9.9.9"],"name":"lan"}`,
+		},
+		"its own capabilities": {cni.DelegateOptions{
+			Config: []byte(`{"type":"x","name":"n","capabilities":{"mac":true},"runtimeConfig":{"ips":[1]}}`),
+		}, "ADD", network("1.1.0", runtimeGave), `{"type":"x","name":"n","runtimeConfig":{"ips":[1]},"cniVersion":"1.1.0"}`},
+		"a DEL of any version": {
+			cni.DelegateOptions{Config: []byte(`{"type":"x","name":"n"}`)}, "DEL", network("9.9.9", prevOfTwo),
+			`{"type":"x","name":"n","cniVersion":"9.9.9","prevResult":{"cniVersion":"1.1.0","interfaces":[{"name":"veth1"},{"name":"eth0","sandbox":"/n"},{"name":"net1","sandbox":"/n"}],"ips":[{"interface":1,"address":"10.0.0.5/24"},{"interface":2,"address":"10.1.0.5/24"}],"x":1.00}}`,
+		},
+		"alone, without foreign interfaces": {
+			cni.DelegateOptions{IfName: "eth0"}, "CHECK", `{"cniVersion":"1.1.0","name":"n",` + prevOfTwo + `}`,
+			`{"cniVersion":"1.1.0","name":"n","prevResult":{"cniVersion":"1.1.0","interfaces":[{"name":"veth1"},{"name":"eth0","sandbox":"/n"}],"ips":[{"interface":1,"address":"10.0.0.5/24"}],"x":1.00}}`,
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			x := &recorder{}
@@ -167,7 +217,10 @@ func TestDelegateWithName(t *testing.T) {
 	}}
 	p := delegating(x, func(r *request) cni.Delegates {
 		config := json.RawMessage(`{"type":"configured"}`)
-		return cni.Delegates{r.DelegateWith("named", cni.DelegateOptions{Config: config}), r.DelegateWith("", cni.DelegateOptions{Config: config})}
+		return cni.Delegates{
+			r.DelegateWith("named", cni.DelegateOptions{Config: config}),
+			r.DelegateWith("", cni.DelegateOptions{Config: config}),
+		}
 	})
 	assert.Zero(t, run(p, environment("CHECK"), network("1.1.0")).code)
 	assert.Equal(t, []string{"named", "configured"}, asked)
@@ -176,7 +229,8 @@ func TestDelegateWithName(t *testing.T) {
 // An invalid request is an error before any delegate runs.
 func TestDelegateWithoutRequest(t *testing.T) {
 	x := &recorder{}
-	p := delegating(x, one(cni.DelegateOptions{Config: []byte(`{"type":"x"}`), PrevResult: &cni.Result{IPs: []cni.IP{{}}}}))
+	p := delegating(x,
+		one(cni.DelegateOptions{Config: []byte(`{"type":"x"}`), PrevResult: &cni.Result{IPs: []cni.IP{{}}}}))
 	e := run(p, environment("CHECK"), network("1.1.0")).failed(t)
 	assert.Contains(t, e.Msg, `plugin "x" CHECK: convert prevResult: encode result: ips[0].address: is missing`)
 	assert.Empty(t, x.calls)
@@ -202,7 +256,8 @@ func TestDelegatesDelAfterAdd(t *testing.T) {
 	assert.Zero(t, run(p, environment("ADD"), network("1.1.0")).code)
 	assert.Equal(t, []string{"ADD eth0", "ADD net1", "ADD net2", "DEL net2", "DEL net1", "DEL eth0"}, x.commands())
 	for _, inv := range x.calls[3:] {
-		assert.Contains(t, string(inv.Config), `"prevResult":{"cniVersion":"1.1.0","interfaces":[{"name":"`+inv.IfName+`"`, "each gets its own result")
+		assert.Contains(t, string(inv.Config), `"prevResult":{"cniVersion":"1.1.0","interfaces":[{"name":"`+inv.IfName+`"`,
+			"each gets its own result")
 	}
 }
 
@@ -233,7 +288,8 @@ func TestDelegatesAdd(t *testing.T) {
 	t.Run("behind another plugin", func(t *testing.T) {
 		const prev = `"prevResult":{"cniVersion":"1.1.0","interfaces":[{"name":"lo","sandbox":"/n"}],"x":1.00}`
 		x := &recorder{answer: answer}
-		run(delegating(x, one(cni.DelegateOptions{Config: []byte(`{"type":"x"}`)})), environment("ADD"), network("1.1.0", prev)).
+		run(delegating(x, one(cni.DelegateOptions{Config: []byte(`{"type":"x"}`)})),
+			environment("ADD"), network("1.1.0", prev)).
 			succeeded(t, `{"cniVersion":"1.1.0","interfaces":[{"name":"lo","sandbox":"/n"},{"name":"host-eth0"},{"name":"eth0","sandbox":"/n"}],`+
 				`"ips":[{"interface":2,"address":"10.0.0.5/24"}],"x":1.00}`)
 		assert.NotContains(t, string(x.calls[0].Config), "prevResult")
@@ -254,7 +310,8 @@ func TestDelegatesAdd(t *testing.T) {
 		assert.Equal(t, cni.CodeTryAgain, e.Code)
 		assert.Equal(t, []string{"ADD eth0", "ADD net1", "ADD net2", "DEL net2", "DEL net1", "DEL eth0"}, x.commands())
 		assert.NotContains(t, string(x.calls[3].Config), "prevResult", "it does not have a result")
-		assert.Contains(t, string(x.calls[4].Config), `"prevResult":{"cniVersion":"1.1.0","interfaces":[{"name":"host-net1"},{"name":"net1","sandbox":"/n"}]`)
+		assert.Contains(t, string(x.calls[4].Config),
+			`"prevResult":{"cniVersion":"1.1.0","interfaces":[{"name":"host-net1"},{"name":"net1","sandbox":"/n"}]`)
 		assert.Contains(t, string(x.calls[5].Config), `{"name":"eth0","sandbox":"/n"}`)
 	})
 	t.Run("one name twice", func(t *testing.T) {
@@ -265,7 +322,8 @@ func TestDelegatesAdd(t *testing.T) {
 		assert.Empty(t, x.calls)
 	})
 	t.Run("no networks", func(t *testing.T) {
-		run(delegating(&recorder{}, func(*request) cni.Delegates { return nil }), environment("ADD"), network("1.1.0")).succeeded(t, `{"cniVersion":"1.1.0"}`)
+		run(delegating(&recorder{}, func(*request) cni.Delegates { return nil }), environment("ADD"),
+			network("1.1.0")).succeeded(t, `{"cniVersion":"1.1.0"}`)
 	})
 }
 
@@ -322,7 +380,9 @@ func TestDelegateStatus(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			x := &recorder{answer: func(string, cni.Invocation) ([]byte, error) { return nil, c.err }}
-			for _, ds := range []func(*request) cni.Delegates{three, func(r *request) cni.Delegates { return cni.Delegates{r.Delegate("pool")} }} {
+			for _, ds := range []func(*request) cni.Delegates{
+				three, func(r *request) cni.Delegates { return cni.Delegates{r.Delegate("pool")} },
+			} {
 				assert.Equal(t, c.code, run(delegating(x, ds), environment("STATUS"), network("1.1.0")).failed(t).Code)
 			}
 		})
@@ -352,7 +412,8 @@ func TestDelegatesGC(t *testing.T) {
 	t.Run("shared entries are listed once", func(t *testing.T) {
 		x := &recorder{}
 		p := delegating(x, func(r *request) cni.Delegates { return cni.Delegates{r.Delegate("a"), r.Delegate("b")} })
-		run(p, environment("GC"), network("1.1.0", `"cni.dev/attachments":[{"containerID":"a","ifname":"eth0"}]`)).succeeded(t, "")
+		run(p, environment("GC"),
+			network("1.1.0", `"cni.dev/attachments":[{"containerID":"a","ifname":"eth0"}]`)).succeeded(t, "")
 		assert.Contains(t, string(x.calls[1].Config), `"cni.dev/valid-attachments":[{"containerID":"a","ifname":"eth0"}]`)
 	})
 	t.Run("nothing is valid", func(t *testing.T) {

@@ -47,7 +47,8 @@ func (e *Error) Error() string {
 	return e.Msg + "; " + e.Details
 }
 
-// Unwrap returns the wrapped error. An error that was received wraps only the exit status of its process, if it had one.
+// Unwrap returns the wrapped error. An error that was received wraps only the exit status of its process,
+// if it had one.
 func (e *Error) Unwrap() error { return e.err }
 
 type errorDocument struct {

@@ -64,13 +64,17 @@ func TestAsError(t *testing.T) {
 		"deadline":                 {context.DeadlineExceeded, CodeTryAgain},
 		"passing, in a path error": {&fs.PathError{Op: "open", Path: "/", Err: syscall.EMFILE}, CodeTryAgain},
 		"busy":                     {syscall.EBUSY, CodeTryAgain},
-		"connection refused":       {&net.OpError{Op: "dial", Err: os.NewSyscallError("connect", syscall.ECONNREFUSED)}, CodeTryAgain},
-		"a deadline of a socket":   {&net.OpError{Op: "read", Err: os.ErrDeadlineExceeded}, CodeTryAgain},
-		"no deadline":              {patient{}, CodeInternal},
-		"no such socket":           {&net.OpError{Op: "dial", Err: os.NewSyscallError("connect", syscall.ENOENT)}, CodeInternal},
-		"disk full":                {syscall.ENOSPC, CodeIO},
-		"another errno":            {syscall.EINVAL, CodeInternal},
-		"anything":                 {errors.New("x"), CodeInternal},
+		"connection refused": {
+			&net.OpError{Op: "dial", Err: os.NewSyscallError("connect", syscall.ECONNREFUSED)}, CodeTryAgain,
+		},
+		"a deadline of a socket": {&net.OpError{Op: "read", Err: os.ErrDeadlineExceeded}, CodeTryAgain},
+		"no deadline":            {patient{}, CodeInternal},
+		"no such socket": {
+			&net.OpError{Op: "dial", Err: os.NewSyscallError("connect", syscall.ENOENT)}, CodeInternal,
+		},
+		"disk full":     {syscall.ENOSPC, CodeIO},
+		"another errno": {syscall.EINVAL, CodeInternal},
+		"anything":      {errors.New("x"), CodeInternal},
 	} {
 		t.Run(name, func(t *testing.T) {
 			e := AsError(c.err)
@@ -108,12 +112,14 @@ func TestErrorReport(t *testing.T) {
 
 func TestFieldError(t *testing.T) {
 	for want, e := range map[string]FieldError{
-		`bridge="a/b": contains a slash; use letters`: {Key: "bridge", Value: "a/b", Reason: "contains a slash", Fix: "use letters"},
-		`alias="<a> & b": is taken`:                   {Key: "alias", Value: "<a> & b", Reason: "is taken"},
-		`mtu=9000: is too large`:                      {Key: "mtu", Value: 9000, Reason: "is too large"},
-		`subnet="10.0.0.0/8": is taken`:               {Key: "subnet", Value: netip.MustParsePrefix("10.0.0.0/8"), Reason: "is taken"},
-		`x={"a":[1]}: is wrong`:                       {Key: "x", Value: json.RawMessage(`{"a":[1]}`), Reason: "is wrong"},
-		`f=(1+2i): is wrong`:                          {Key: "f", Value: 1 + 2i, Reason: "is wrong"},
+		`bridge="a/b": contains a slash; use letters`: {
+			Key: "bridge", Value: "a/b", Reason: "contains a slash", Fix: "use letters",
+		},
+		`alias="<a> & b": is taken`:     {Key: "alias", Value: "<a> & b", Reason: "is taken"},
+		`mtu=9000: is too large`:        {Key: "mtu", Value: 9000, Reason: "is too large"},
+		`subnet="10.0.0.0/8": is taken`: {Key: "subnet", Value: netip.MustParsePrefix("10.0.0.0/8"), Reason: "is taken"},
+		`x={"a":[1]}: is wrong`:         {Key: "x", Value: json.RawMessage(`{"a":[1]}`), Reason: "is wrong"},
+		`f=(1+2i): is wrong`:            {Key: "f", Value: 1 + 2i, Reason: "is wrong"},
 	} {
 		assert.Equal(t, want, e.Error())
 	}

@@ -19,7 +19,9 @@ type config struct {
 // Validate runs before ADD, CHECK and STATUS.
 func (c config) Validate() error {
 	if !c.Address.Addr().Is4() {
-		return &cni.FieldError{Key: "address", Value: c.Address, Reason: "is not an IPv4 address", Fix: "use one such as 10.1.2.3/24"}
+		return &cni.FieldError{
+			Key: "address", Value: c.Address, Reason: "is not an IPv4 address", Fix: "use one such as 10.1.2.3/24",
+		}
 	}
 	return nil
 }
@@ -29,7 +31,8 @@ func add(_ context.Context, r *cni.Request[config]) (*cni.Result, error) {
 	return &cni.Result{IPs: []cni.IP{{Address: r.Config.Address}}}, nil
 }
 
-// A plugin is a value. Its program is one line, cni.Main(plugin.Handler()). Here a Process replaces the container runtime.
+// A plugin is a value. Its program is one line, cni.Main(plugin.Handler()). Here a Process replaces the
+// container runtime.
 func Example() {
 	plugin := cni.Plugin[config]{
 		Type:           "fixed",
@@ -68,7 +71,8 @@ func Example() {
 	// exit code 1
 }
 
-// Two plugins become one, which is executed as one: the second gets the result of the first, and if the second fails, the first is undone.
+// Two plugins become one, which is executed as one: the second gets the result of the first, and if the second fails,
+// the first is undone.
 func ExampleChain() {
 	type resolver struct {
 		DNS cni.DNS `json:"dns"`
@@ -97,8 +101,8 @@ func ExampleChain() {
 	// Output: {"cniVersion":"1.1.0","ips":[{"address":"10.1.2.3/24"}],"dns":{"nameservers":["10.1.2.1"]}}
 }
 
-// A plugin that creates an interface gets the addresses from another plugin. The type in the configuration is the name of an executable in
-// CNI_PATH, or, as here, of a built-in plugin.
+// A plugin that creates an interface gets the addresses from another plugin. The type in the configuration is the name
+// of an executable in CNI_PATH, or, as here, of a built-in plugin.
 func ExampleRequest_Delegate() {
 	type delegating struct {
 		IPAM struct {

@@ -82,9 +82,10 @@ type Exec struct {
 
 var _ Executor = Exec{}
 
-// Execute runs the plugin and returns its output for ADD, where it must be a JSON object, and
-// for VERSION. Other commands have no result: their output is logged. The error of a plugin that printed an error document is that [*Error].
-// If the plugin was started, errors.As also finds an [*exec.ExitError] with its exit status and the last 2 KiB of its standard error.
+// Execute runs the plugin and returns its output for ADD, where it must be a JSON object, and for VERSION.
+// Other commands have no result: their output is logged. The error of a plugin that printed an error document is that
+// [*Error]. If the plugin was started, errors.As also finds an [*exec.ExitError] with its exit status and the last 2
+// KiB of its standard error.
 func (x Exec) Execute(ctx context.Context, plugin string, inv Invocation) ([]byte, error) {
 	path, err := FindPlugin(plugin, inv.Path)
 	if err != nil {
@@ -259,7 +260,8 @@ func FindPlugin(plugin string, dirs []string) (string, error) {
 	if len(dirs) == 0 {
 		return "", fmt.Errorf("execute plugin %q: %w: CNI_PATH is empty", plugin, ErrPluginNotFound)
 	}
-	return "", fmt.Errorf("execute plugin %q: %w: it is not in CNI_PATH (%s)", plugin, ErrPluginNotFound, strings.Join(dirs, ", "))
+	return "", fmt.Errorf("execute plugin %q: %w: it is not in CNI_PATH (%s)",
+		plugin, ErrPluginNotFound, strings.Join(dirs, ", "))
 }
 
 // verdict returns the result or the error of a process that ended with err. A process
@@ -267,7 +269,8 @@ func FindPlugin(plugin string, dirs []string) (string, error) {
 func (r *run) verdict(ctx context.Context, err error, inv Invocation) ([]byte, error) {
 	plugin := filepath.Base(r.cmd.Path)
 	if r.stdout.tooLong {
-		return nil, Errorf(CodeInternal, "execute plugin %q: it was ended, because it printed more than %d bytes to standard output", plugin, maxOutput)
+		return nil, Errorf(CodeInternal,
+			"execute plugin %q: it was ended, because it printed more than %d bytes to standard output", plugin, maxOutput)
 	}
 	out := bytes.TrimSpace(r.stdout.kept.Bytes())
 	reported := errorIn(out)

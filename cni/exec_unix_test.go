@@ -46,7 +46,8 @@ func invocation(command cni.Command, dirs ...string) cni.Invocation {
 func TestExecPassesTheRequestAndNothingElse(t *testing.T) {
 	t.Setenv("SECRET", "1")
 	ctx, search := context.Background(), "PATH="+os.Getenv("PATH")
-	dir := script(t, "p", `printf '{"env":"%s","stdin":%s}' "$(env | grep -v -e ^PWD= -e ^_= -e ^SHLVL= | sort | tr '\n' ' ')" "$(cat)"`)
+	dir := script(t, "p",
+		`printf '{"env":"%s","stdin":%s}' "$(env | grep -v -e ^PWD= -e ^_= -e ^SHLVL= | sort | tr '\n' ' ')" "$(cat)"`)
 	inv := invocation(cni.CommandAdd, dir)
 	inv.Args = "A=1"
 	inv.Env = append(inv.Env, "OTHER=1", "CNI_NETNS=/wrong", "CNI_FUTURE=2")
@@ -122,21 +123,38 @@ func TestExecVerdict(t *testing.T) {
 		want    []string // parts of an error that Exec creates
 		log     string
 	}{
-		"add/result":                     {command: "ADD", body: `echo ' {"a":1} '`, out: `{"a":1}`},
-		"add/stdin need not be read":     {command: "ADD", body: `exec <&-; echo '{}'`, out: `{}`},
-		"add/null":                       {command: "ADD", body: `echo null`, code: cni.CodeDecode, want: []string{`plugin "p": read its result: the document: is null`}},
-		"add/nothing":                    {command: "ADD", body: `:`, code: cni.CodeDecode, want: []string{"is empty, want an object"}},
-		"add/noise before the result":    {command: "ADD", body: `echo hello; echo '{}'`, code: cni.CodeDecode, want: []string{"is not JSON"}},
-		"add/result and error":           {command: "ADD", body: `echo '{}'; echo '` + document + `'`, code: cni.CodeDecode, want: []string{"is not JSON"}},
+		"add/result":                 {command: "ADD", body: `echo ' {"a":1} '`, out: `{"a":1}`},
+		"add/stdin need not be read": {command: "ADD", body: `exec <&-; echo '{}'`, out: `{}`},
+		"add/null": {
+			command: "ADD", body: `echo null`, code: cni.CodeDecode,
+			want: []string{`plugin "p": read its result: the document: is null`},
+		},
+		"add/nothing": {command: "ADD", body: `:`, code: cni.CodeDecode, want: []string{"is empty, want an object"}},
+		"add/noise before the result": {
+			command: "ADD", body: `echo hello; echo '{}'`, code: cni.CodeDecode, want: []string{"is not JSON"},
+		},
+		"add/result and error": {
+			command: "ADD", body: `echo '{}'; echo '` + document + `'`, code: cni.CodeDecode, want: []string{"is not JSON"},
+		},
 		"add/error document":             {command: "ADD", body: `echo '` + document + `'; exit 1`, err: received},
 		"add/error document, but exit 0": {command: "ADD", body: `echo '` + document + `'`, err: received},
 		"add/a result may have a msg":    {command: "ADD", body: `echo '{"msg":"x"}'`, out: `{"msg":"x"}`},
 		"add/nor is a code an error":     {command: "ADD", body: `echo '{"code":5}'`, out: `{"code":5}`},
 		"add/message without a code":     {command: "ADD", body: `echo '{"msg":"no"}'; exit 1`, err: &cni.Error{Msg: "no"}},
-		"add/exit code, result":          {command: "ADD", body: `echo '{"ips":[]}'; exit 3`, code: cni.CodeInternal, want: []string{"exit status 3 without an error document", `standard output: {"ips":[]}`}},
-		"add/exit code, silent":          {command: "ADD", body: `exit 3`, code: cni.CodeInternal, want: []string{`execute plugin "p": exit status 3`}},
-		"add/crash":                      {command: "ADD", body: `echo 'panic: boom' >&2; exit 2`, code: cni.CodeInternal, want: []string{"exit status 2", "standard error: panic: boom"}},
-		"add/killed by a signal":         {command: "ADD", body: `kill -9 $$`, code: cni.CodeInternal, want: []string{"signal: killed"}},
+		"add/exit code, result": {
+			command: "ADD", body: `echo '{"ips":[]}'; exit 3`, code: cni.CodeInternal,
+			want: []string{"exit status 3 without an error document", `standard output: {"ips":[]}`},
+		},
+		"add/exit code, silent": {
+			command: "ADD", body: `exit 3`, code: cni.CodeInternal, want: []string{`execute plugin "p": exit status 3`},
+		},
+		"add/crash": {
+			command: "ADD", body: `echo 'panic: boom' >&2; exit 2`, code: cni.CodeInternal,
+			want: []string{"exit status 2", "standard error: panic: boom"},
+		},
+		"add/killed by a signal": {
+			command: "ADD", body: `kill -9 $$`, code: cni.CodeInternal, want: []string{"signal: killed"},
+		},
 		"version/result":                 {command: "VERSION", body: `echo '{"a":1}'`, out: `{"a":1}`},
 		"del/silence":                    {command: "DEL", body: `:`},
 		"del/noise is logged":            {command: "DEL", body: `echo hello`, log: "output=hello"},
@@ -192,7 +210,8 @@ func TestExecStderr(t *testing.T) {
 		var stderr bytes.Buffer
 		dir := script(t, "p", `i=0; while [ $i -lt 300 ]; do echo "line $i of many" >&2; i=$((i+1)); done; exit 1`)
 		start := time.Now()
-		_, err := cni.Exec{Stderr: &stderr, Grace: 2 * patience}.Execute(context.Background(), "p", invocation(cni.CommandDel, dir))
+		_, err := cni.Exec{Stderr: &stderr, Grace: 2 * patience}.Execute(context.Background(),
+			"p", invocation(cni.CommandDel, dir))
 		assert.Less(t, time.Since(start), patience, "nothing is waited for when all is written")
 		assert.Equal(t, 300, strings.Count(stderr.String(), "\n"))
 		var e *cni.Error
@@ -257,10 +276,12 @@ func TestExecContext(t *testing.T) {
 			`trap '' TERM; echo $$ >>$PIDS; ` + wait, short, "signal: killed",
 		},
 		"the whole group is ended": {
-			`(trap '' TERM; while :; do sleep 0.05; done) & echo $! >>$PIDS; echo $$ >>$PIDS; ` + wait, short, "signal: terminated",
+			`(trap '' TERM; while :; do sleep 0.05; done) & echo $! >>$PIDS; echo $$ >>$PIDS; ` + wait, short,
+			"signal: terminated",
 		},
 		"a grandchild that left the group and holds stdout does not keep Execute": {
-			`setsid sh -c 'echo $$ >$AWAY; exec sleep 1000' & while [ ! -s $AWAY ]; do :; done; echo $$ >>$PIDS; ` + wait, short, "signal: terminated",
+			`setsid sh -c 'echo $$ >$AWAY; exec sleep 1000' & while [ ! -s $AWAY ]; do :; done; echo $$ >>$PIDS; ` + wait, short,
+			"signal: terminated",
 		},
 	} {
 		t.Run(name, func(t *testing.T) {

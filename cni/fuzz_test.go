@@ -26,11 +26,13 @@ func FuzzProcess(f *testing.F) {
 		}
 	}
 	f.Add(env("ADD", "CNI_ARGS=A=b=c;IgnoreUnknown=1;"), network("1.1.0", `"prevResult":{"ips":[null]}`))
-	f.Add(env("ADD", "CNI_CONTAINERID=../x", "CNI_IFNAME=a b"), network("0.2.0", `"prevResult":{"ip4":{"ip":"10.0.0.1/8"}}`))
+	f.Add(env("ADD", "CNI_CONTAINERID=../x", "CNI_IFNAME=a b"),
+		network("0.2.0", `"prevResult":{"ip4":{"ip":"10.0.0.1/8"}}`))
 	f.Add(env("DEL", "CNI_NETNS", "CNI_ARGS=;;="), network("9.9.9", `"mtu":"x"`, prevOfTwo))
 	f.Add(env("CHECK", "CNI_NETNS=/proc/self/ns/mnt"), network("1.0.0", prevOfTwo, runtimeGave))
 	f.Add(env("GC"), network("1.1.0", `"cni.dev/attachments":[null]`))
-	f.Add(env("GC"), network("1.1.0", `"cni.dev/valid-attachments":[{"containerID":"c","ifname":"e"}],"CNI.DEV/attachments":7`))
+	f.Add(env("GC"),
+		network("1.1.0", `"cni.dev/valid-attachments":[{"containerID":"c","ifname":"e"}],"CNI.DEV/attachments":7`))
 	f.Add("CNI_COMMAND=VERSION", `{"cniVersion":null}`)
 	f.Add("CNI_COMMAND=ADD\n=\nCNI_IFNAME\nCNI_IFNAME=\x00", "\xff{}")
 	f.Add("", "")
@@ -67,7 +69,9 @@ func everything() cni.Handler {
 		}
 		return cni.MergeResults(prev.Split(r.IfName, "net1")...), nil
 	}
-	last.Check = cni.CheckWith[testConfig](func(context.Context, string, string, []netip.Prefix, []netip.Prefix) error { return nil })
+	last.Check = cni.CheckWith[testConfig](func(context.Context, string, string, []netip.Prefix, []netip.Prefix) error {
+		return nil
+	})
 	return cni.Chain(testPlugin().Handler(), cni.Chain(outer.Handler()), last.Handler())
 }
 
@@ -106,7 +110,8 @@ func FuzzConfig(f *testing.F) {
 		keep := func(_ context.Context, r *cni.Request[kindsConfig]) error { got = r; return nil }
 		h := cni.Plugin[kindsConfig]{
 			Add: func(ctx context.Context, r *cni.Request[kindsConfig]) (*cni.Result, error) {
-				return &cni.Result{IPs: []cni.IP{{Address: netip.MustParsePrefix("10.0.0.5/24")}}}, keep(ctx, r) // which every version can represent
+				// which every version can represent
+				return &cni.Result{IPs: []cni.IP{{Address: netip.MustParsePrefix("10.0.0.5/24")}}}, keep(ctx, r)
 			},
 			Del: keep, Check: keep, Status: keep, GC: keep, AllowHostNetNS: true,
 		}.Handler()
@@ -135,8 +140,10 @@ func FuzzConfig(f *testing.F) {
 // A prevResult of any form is split and merged without changing its content, and can be
 // written in every version.
 func FuzzMergeSplit(f *testing.F) {
-	for _, doc := range []string{partEth0, partNet1, partNet2, `{}`, `{"interfaces":[{"name":"a"},{"name":"a","sandbox":"/n"},{"name":"a","sandbox":"/m"}]}`,
-		`{"cniVersion":"0.2.0","ip4":{"ip":"10.0.0.1/8","routes":[{"dst":"::/0"}]}}`, `{"routes":[{"dst":"::/0"},{"dst":"0.0.0.0/0","gw":"::1"}]}`} {
+	for _, doc := range []string{partEth0, partNet1, partNet2, `{}`,
+		`{"interfaces":[{"name":"a"},{"name":"a","sandbox":"/n"},{"name":"a","sandbox":"/m"}]}`,
+		`{"cniVersion":"0.2.0","ip4":{"ip":"10.0.0.1/8","routes":[{"dst":"::/0"}]}}`,
+		`{"routes":[{"dst":"::/0"},{"dst":"0.0.0.0/0","gw":"::1"}]}`} {
 		f.Add([]byte(doc), "eth0", "net1")
 		f.Add([]byte(doc), "a", "a")
 	}
@@ -156,7 +163,8 @@ func FuzzMergeSplit(f *testing.F) {
 		require.LessOrEqual(t, len(merged.Interfaces), len(r.Interfaces))
 		require.LessOrEqual(t, len(merged.IPs), len(r.IPs))
 		require.LessOrEqual(t, len(merged.Routes), len(r.Routes))
-		if i := slices.IndexFunc(r.Interfaces, func(i cni.Interface) bool { return i.Sandbox != "" }); i >= 0 && r.Interfaces[i].Name == one {
+		if i := slices.IndexFunc(r.Interfaces, func(i cni.Interface) bool { return i.Sandbox != "" }); i >= 0 &&
+			r.Interfaces[i].Name == one {
 			require.Len(t, merged.Interfaces, len(r.Interfaces), "every interface after the first named interface has an owner")
 			require.Len(t, merged.Routes, len(r.Routes))
 		}

@@ -59,7 +59,8 @@ func (h handler[C]) serve(ctx context.Context, inv Invocation) ([]byte, error) {
 
 // about prints an explanation for a user who runs the executable by hand.
 func (h handler[C]) about() error {
-	err := Errorf(CodeInvalidEnvironment, "CNI_COMMAND is missing; this is a CNI plugin, which a container runtime executes")
+	err := Errorf(CodeInvalidEnvironment,
+		"CNI_COMMAND is missing; this is a CNI plugin, which a container runtime executes")
 	lines := []string{h.p.About, "CNI protocol versions supported: " + strings.Join(h.p.Versions, ", ")}
 	if h.p.About == "" {
 		lines[0] = "CNI plugin " + h.p.Type

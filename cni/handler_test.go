@@ -65,7 +65,8 @@ func TestHandlerConfigurationVersion(t *testing.T) {
 				}
 				assert.Equal(t, "config version does not allow "+command, e.Error(), "the words of skel, to the letter")
 				assert.Contains(t, a.stderr, "command="+command)
-				assert.Contains(t, a.stderr, fmt.Sprintf("cniVersion=%s needed=%q", version, strings.Fields(versions)[0]+" or later"))
+				assert.Contains(t, a.stderr, fmt.Sprintf("cniVersion=%s needed=%q",
+					version, strings.Fields(versions)[0]+" or later"))
 			})
 		}
 	}
@@ -81,24 +82,51 @@ func TestHandlerRefusesConfiguration(t *testing.T) {
 		code  cni.Code
 		want  string
 	}{
-		"empty":                   {``, cni.CodeDecode, "standard input: the text is empty"},
-		"malformed":               {`{"name":`, cni.CodeDecode, "standard input: line 1, column 8: unexpected end of JSON input"},
-		"a comma too many":        {"{\n  \"name\": \"lan\",\n}", cni.CodeDecode, "line 3, column 1: invalid character '}' looking for beginning of object key string; remove the comma before it"},
-		"a key twice":             {network("1.0.0", `"ipam":{"type":"a","type":"b"}`), cni.CodeInvalidConfig, `ipam.type="b": the key is given twice; keep one of the two`},
-		"two documents":           {network("1.0.0") + network("1.0.0"), cni.CodeDecode, "invalid character '{' after top-level value"},
-		"no object":               {`[]`, cni.CodeDecode, "is [], want an object"},
-		"version no string":       {`{"cniVersion":1.0}`, cni.CodeInvalidConfig, "cniVersion: is 1.0, want a string"},
-		"name missing":            {`{"cniVersion":"1.0.0"}`, cni.CodeInvalidConfig, `name="": is missing`},
-		"name a path":             {`{"cniVersion":"1.0.0","name":"../lan"}`, cni.CodeInvalidConfig, `name="../lan": must start`},
-		"name with a slash":       {`{"cniVersion":"1.0.0","name":"a/b"}`, cni.CodeInvalidConfig, `name="a/b": contains '/'`},
-		"wrong type":              {network("1.0.0", `"bridge":1`), cni.CodeInvalidConfig, "bridge=1: has the wrong type: want a string, not number"},
-		"wrong type, nested":      {network("1.0.0", `"ipam":{"ranges":"x"}`), cni.CodeInvalidConfig, `ipam.ranges="x": has the wrong type: want a list, not string`},
-		"fraction for an integer": {network("1.0.0", `"mtu":1.5`), cni.CodeInvalidConfig, "mtu=1.5: has the wrong type: want a whole number (int), not number 1.5"},
-		"string for an object":    {network("1.0.0", `"ipam":"x"`), cni.CodeInvalidConfig, `ipam="x": has the wrong type: want an object, not string`},
-		"string for a boolean":    {network("1.0.0", `"ipam":{"used":"x"}`), cni.CodeInvalidConfig, `ipam.used="x": has the wrong type: want true or false, not string`},
-		"Validate fails":          {network("1.0.0", `"bridge":"a/b"`), cni.CodeInvalidConfig, `bridge="a/b": contains a slash`},
-		"prevResult malformed":    {network("1.0.0", `"prevResult":{"ips":[null]}`), cni.CodeDecode, "read prevResult: parse result: ips[0]: is null, want an object"},
-		"prevResult no object":    {network("1.0.0", `"prevResult":"x"`), cni.CodeDecode, `read prevResult: parse result: the document: is "x", want an object`},
+		"empty":     {``, cni.CodeDecode, "standard input: the text is empty"},
+		"malformed": {`{"name":`, cni.CodeDecode, "standard input: line 1, column 8: unexpected end of JSON input"},
+		"a comma too many": {
+			"{\n  \"name\": \"lan\",\n}", cni.CodeDecode,
+			"line 3, column 1: invalid character '}' looking for beginning of object key string; remove the comma before it",
+		},
+		"a key twice": {
+			network("1.0.0", `"ipam":{"type":"a","type":"b"}`), cni.CodeInvalidConfig,
+			`ipam.type="b": the key is given twice; keep one of the two`,
+		},
+		"two documents": {
+			network("1.0.0") + network("1.0.0"), cni.CodeDecode, "invalid character '{' after top-level value",
+		},
+		"no object":         {`[]`, cni.CodeDecode, "is [], want an object"},
+		"version no string": {`{"cniVersion":1.0}`, cni.CodeInvalidConfig, "cniVersion: is 1.0, want a string"},
+		"name missing":      {`{"cniVersion":"1.0.0"}`, cni.CodeInvalidConfig, `name="": is missing`},
+		"name a path":       {`{"cniVersion":"1.0.0","name":"../lan"}`, cni.CodeInvalidConfig, `name="../lan": must start`},
+		"name with a slash": {`{"cniVersion":"1.0.0","name":"a/b"}`, cni.CodeInvalidConfig, `name="a/b": contains '/'`},
+		"wrong type": {
+			network("1.0.0", `"bridge":1`), cni.CodeInvalidConfig, "bridge=1: has the wrong type: want a string, not number",
+		},
+		"wrong type, nested": {
+			network("1.0.0", `"ipam":{"ranges":"x"}`), cni.CodeInvalidConfig,
+			`ipam.ranges="x": has the wrong type: want a list, not string`,
+		},
+		"fraction for an integer": {
+			network("1.0.0", `"mtu":1.5`), cni.CodeInvalidConfig,
+			"mtu=1.5: has the wrong type: want a whole number (int), not number 1.5",
+		},
+		"string for an object": {
+			network("1.0.0", `"ipam":"x"`), cni.CodeInvalidConfig, `ipam="x": has the wrong type: want an object, not string`,
+		},
+		"string for a boolean": {
+			network("1.0.0", `"ipam":{"used":"x"}`), cni.CodeInvalidConfig,
+			`ipam.used="x": has the wrong type: want true or false, not string`,
+		},
+		"Validate fails": {network("1.0.0", `"bridge":"a/b"`), cni.CodeInvalidConfig, `bridge="a/b": contains a slash`},
+		"prevResult malformed": {
+			network("1.0.0", `"prevResult":{"ips":[null]}`), cni.CodeDecode,
+			"read prevResult: parse result: ips[0]: is null, want an object",
+		},
+		"prevResult no object": {
+			network("1.0.0", `"prevResult":"x"`), cni.CodeDecode,
+			`read prevResult: parse result: the document: is "x", want an object`,
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			for _, command := range []string{"ADD", "CHECK"} {
@@ -180,7 +208,9 @@ func TestHandlerValidate(t *testing.T) {
 		"": 0, "plain": cni.CodeInvalidConfig, "several": cni.CodeInvalidConfig,
 		"unsupported": cni.CodeUnsupportedField, "code": cni.CodeTryAgain,
 	} {
-		for _, command := range []cni.Command{cni.CommandAdd, cni.CommandCheck, cni.CommandStatus, cni.CommandDel, cni.CommandGC} {
+		for _, command := range []cni.Command{
+			cni.CommandAdd, cni.CommandCheck, cni.CommandStatus, cni.CommandDel, cni.CommandGC,
+		} {
 			t.Run(fault+"/"+string(command), func(t *testing.T) {
 				_, err := h.Handle(context.Background(), cni.Invocation{
 					Command: command, ContainerID: "c1", IfName: "eth0", NetNS: ownNetNS,
@@ -212,7 +242,8 @@ func TestHandlerRequest(t *testing.T) {
 	a.succeeded(t, `{"cniVersion":"1.0.0","ips":[{"address":"10.0.0.5/24","lease":12345678901234567890}]}`)
 
 	assert.Equal(t, cni.CommandAdd, got.Command)
-	assert.Equal(t, "c1 eth0 1.0.0 lan test", strings.Join([]string{got.ContainerID, got.IfName, got.CNIVersion, got.Network, got.Type}, " "))
+	assert.Equal(t, "c1 eth0 1.0.0 lan test",
+		strings.Join([]string{got.ContainerID, got.IfName, got.CNIVersion, got.Network, got.Type}, " "))
 	assert.Equal(t, cni.NetNS{Path: ownNetNS}, got.NetNS)
 	assert.Equal(t, cni.Args{{Key: "A", Value: "1"}, {Key: "B", Value: "2"}}, got.Args)
 	assert.Equal(t, []string{"/nowhere"}, got.Path)
@@ -254,23 +285,38 @@ func TestHandlerPrevResult(t *testing.T) {
 
 func TestHandlerGC(t *testing.T) {
 	const a, b = `{"containerID":"a","ifname":"eth0"}`, `{"containerID":"b","ifname":"eth0"}`
-	attachmentA, attachmentB := cni.Attachment{ContainerID: "a", IfName: "eth0"}, cni.Attachment{ContainerID: "b", IfName: "eth0"}
+	attachmentA, attachmentB :=
+		cni.Attachment{ContainerID: "a", IfName: "eth0"}, cni.Attachment{ContainerID: "b", IfName: "eth0"}
 	for name, c := range map[string]struct {
 		members string
 		want    []cni.Attachment
 		refused string
 	}{
-		"the key of the specification":        {`"cni.dev/valid-attachments":[` + a + `,` + b + `]`, []cni.Attachment{attachmentA, attachmentB}, ""},
-		"the key of 1.1.0":                    {`"cni.dev/attachments":[` + a + `]`, []cni.Attachment{attachmentA}, ""},
-		"both, joined":                        {`"cni.dev/attachments":[` + a + `],"cni.dev/valid-attachments":[` + b + `,` + a + `]`, []cni.Attachment{attachmentB, attachmentA}, ""},
-		"empty: everything is stale":          {`"cni.dev/valid-attachments":[]`, nil, ""},
-		"null beside a list":                  {`"cni.dev/valid-attachments":null,"cni.dev/attachments":[` + a + `]`, []cni.Attachment{attachmentA}, ""},
-		"null beside an empty list":           {`"cni.dev/valid-attachments":[],"cni.dev/attachments":null`, nil, ""},
-		"a missing list is not an empty list": {`"x":1`, nil, "cni.dev/valid-attachments: is missing, and without a list every attachment would be stale; list the valid attachments, [] for an empty list"},
-		"no list type":                        {`"cni.dev/valid-attachments":{}`, nil, "cni.dev/valid-attachments: is {}, want a list"},
-		"an entry without container":          {`"cni.dev/attachments":[{"ifname":"eth0"}]`, nil, "cni.dev/attachments[0].containerID: is missing"},
-		"an entry without interface":          {`"cni.dev/attachments":[{"containerID":"a"}]`, nil, "cni.dev/attachments[0].ifname: is missing"},
-		"a null entry":                        {`"cni.dev/attachments":[null]`, nil, "cni.dev/attachments[0]: is null"},
+		"the key of the specification": {
+			`"cni.dev/valid-attachments":[` + a + `,` + b + `]`, []cni.Attachment{attachmentA, attachmentB}, "",
+		},
+		"the key of 1.1.0": {`"cni.dev/attachments":[` + a + `]`, []cni.Attachment{attachmentA}, ""},
+		"both, joined": {
+			`"cni.dev/attachments":[` + a + `],"cni.dev/valid-attachments":[` + b + `,` + a + `]`,
+			[]cni.Attachment{attachmentB, attachmentA}, "",
+		},
+		"empty: everything is stale": {`"cni.dev/valid-attachments":[]`, nil, ""},
+		"null beside a list": {
+			`"cni.dev/valid-attachments":null,"cni.dev/attachments":[` + a + `]`, []cni.Attachment{attachmentA}, "",
+		},
+		"null beside an empty list": {`"cni.dev/valid-attachments":[],"cni.dev/attachments":null`, nil, ""},
+		"a missing list is not an empty list": {
+			`"x":1`, nil, "cni.dev/valid-attachments: is missing, and without a list every attachment would be stale; " +
+				"list the valid attachments, [] for an empty list",
+		},
+		"no list type": {`"cni.dev/valid-attachments":{}`, nil, "cni.dev/valid-attachments: is {}, want a list"},
+		"an entry without container": {
+			`"cni.dev/attachments":[{"ifname":"eth0"}]`, nil, "cni.dev/attachments[0].containerID: is missing",
+		},
+		"an entry without interface": {
+			`"cni.dev/attachments":[{"containerID":"a"}]`, nil, "cni.dev/attachments[0].ifname: is missing",
+		},
+		"a null entry": {`"cni.dev/attachments":[null]`, nil, "cni.dev/attachments[0]: is null"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			ran := false
@@ -346,7 +392,8 @@ func TestHandlerRefusesIncompletePlugin(t *testing.T) {
 		}
 	}
 	t.Run("DEL runs whatever the versions are", func(t *testing.T) {
-		run(plugin{Del: cni.NoState[testConfig], Versions: []string{"1.2.0"}}, environment("DEL"), network("1.1.0")).succeeded(t, "")
+		run(plugin{Del: cni.NoState[testConfig], Versions: []string{"1.2.0"}}, environment("DEL"),
+			network("1.1.0")).succeeded(t, "")
 	})
 	t.Run("all at once, and versions", func(t *testing.T) {
 		e := run(plugin{Versions: []string{"1.0.0", "1.2.0"}}, environment("VERSION"), "").failed(t)
@@ -415,7 +462,8 @@ func TestHandlerIsSafeForConcurrentUse(t *testing.T) {
 		t.Run(fmt.Sprint(i), func(t *testing.T) {
 			t.Parallel()
 			version := "1.1.0"
-			_, err := h.Handle(context.Background(), cni.Invocation{Command: cni.CommandStatus, Config: []byte(network(version))})
+			_, err := h.Handle(context.Background(),
+				cni.Invocation{Command: cni.CommandStatus, Config: []byte(network(version))})
 			var e *cni.Error
 			require.ErrorAs(t, err, &e)
 			assert.Equal(t, version, e.CNIVersion)

@@ -41,7 +41,9 @@ func logged(fail error) cni.Plugin[loggedConfig] {
 }
 
 // runLogged runs a command with a log file; level is JSON.
-func runLogged(t *testing.T, p cni.Plugin[loggedConfig], command, file, level string, members ...string) (answer, string) {
+func runLogged(t *testing.T, p cni.Plugin[loggedConfig],
+	command, file, level string, members ...string,
+) (answer, string) {
 	t.Helper()
 	stdin := network("1.1.0", append(members, `"log":{"file":"`+file+`","level":`+level+`}`)...)
 	a := runHandler(t.Context(), p.Handler(), environment(command), stdin)
@@ -89,7 +91,9 @@ func TestLogFile(t *testing.T) {
 		assert.Equal(t, 5, strings.Count(log, "request failed"))
 	})
 	t.Run("gets refusals from before the handler ran", func(t *testing.T) {
-		for want, members := range map[string]string{"mtu=": `"mtu":"x"`, "read prevResult": `"prevResult":1`, "invalid configuration: type": `"type":7`} {
+		for want, members := range map[string]string{
+			"mtu=": `"mtu":"x"`, "read prevResult": `"prevResult":1`, "invalid configuration: type": `"type":7`,
+		} {
 			_, log := runLogged(t, logged(nil), "ADD", filepath.Join(t.TempDir(), "log"), `"info"`, members)
 			assert.Contains(t, log, "request failed")
 			assert.Contains(t, log, want)
@@ -180,7 +184,8 @@ func TestLogOfADelegate(t *testing.T) {
 func TestLogOfTheInvocation(t *testing.T) {
 	var log bytes.Buffer
 	_, err := logged(nil).Handler().Handle(t.Context(), cni.Invocation{
-		Command: cni.CommandStatus, Config: []byte(network("1.1.0")), Log: slog.New(slog.NewTextHandler(&log, nil)).With("agent", 7),
+		Command: cni.CommandStatus, Config: []byte(network("1.1.0")),
+		Log: slog.New(slog.NewTextHandler(&log, nil)).With("agent", 7),
 	})
 	require.NoError(t, err)
 	assert.Contains(t, log.String(), "msg=found agent=7 plugin=logged command=STATUS network=lan g.a=1")

@@ -87,17 +87,22 @@ func (p Plugin[C]) validate(command Command) error {
 	}{
 		{"Add", p.Add == nil, "return r.PrevResult if the plugin changes nothing"},
 		{"Del", p.Del == nil, "cni.NoState if ADD leaves nothing behind"},
-		{"Check", p.Check == nil, "cni.CheckWith(netif.Verify) to compare interfaces with prevResult, or cni.NoState if there is nothing to compare"},
+		{
+			"Check", p.Check == nil,
+			"cni.CheckWith(netif.Verify) to compare interfaces with prevResult, or cni.NoState if there is nothing to compare",
+		},
 		{"Status", p.Status == nil, "cni.Ready if an ADD can always be served"},
 		{"GC", p.GC == nil, "cni.NoState if ADD leaves nothing behind outside the container's namespace"},
 	} {
 		if field.isNil && (!command.cleans() || strings.EqualFold(field.name, string(command))) {
-			faults = append(faults, fmt.Errorf("plugin %q has no function %s: write one; or %s", p.Type, field.name, field.remedy))
+			faults = append(faults, fmt.Errorf("plugin %q has no function %s: write one; or %s",
+				p.Type, field.name, field.remedy))
 		}
 	}
 	for _, version := range p.Versions {
 		if !slices.Contains(SupportedVersions(), version) && !command.cleans() {
-			faults = append(faults, fmt.Errorf("plugin %q lists version %q: use versions out of %v", p.Type, version, SupportedVersions()))
+			faults = append(faults, fmt.Errorf("plugin %q lists version %q: use versions out of %v",
+				p.Type, version, SupportedVersions()))
 		}
 	}
 	if len(faults) > 0 {
@@ -178,9 +183,11 @@ func (r *Request[C]) RequirePrevResult() (*Result, error) {
 		return r.PrevResult, nil
 	case r.Command == CommandAdd:
 		return nil, Errorf(CodeInvalidConfig,
-			"prevResult is missing; put the plugin %q behind one that makes an interface, it cannot be the first of a list", r.Type)
+			"prevResult is missing; put the plugin %q behind one that makes an interface, it cannot be the first of a list",
+			r.Type)
 	}
-	return nil, Errorf(CodeInvalidConfig, "prevResult is missing; %s needs the result of the ADD, give it with the request", r.Command)
+	return nil, Errorf(CodeInvalidConfig,
+		"prevResult is missing; %s needs the result of the ADD, give it with the request", r.Command)
 }
 
 // VerifyFunc compares one interface in a network namespace with its expected addresses

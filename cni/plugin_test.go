@@ -32,14 +32,22 @@ func TestCheckWith(t *testing.T) {
 				"routes":[{"dst":"0.0.0.0/0"},{"dst":"10.9.0.0/16"}]}`,
 			want: []string{"eth0 [10.0.0.5/24 fd00::5/64] [0.0.0.0/0 10.9.0.0/16]"},
 		},
-		"no prevResult":      {prev: `null`, err: "prevResult is missing", code: cni.CodeInvalidConfig},
-		"without CNI_IFNAME": {prev: `{"interfaces":[` + host + `,` + eth1 + `,` + other + `]}`, err: `no interface CNI_IFNAME="eth0" with sandbox CNI_NETNS="/proc/self/ns/net"`, code: cni.CodeInvalidConfig},
-		"a fault":            {prev: `{"interfaces":[` + eth0 + `,` + eth1 + `]}`, fail: "eth0", want: []string{"eth0 [] []"}, err: "check interface eth0: down", code: cni.CodeInternal},
+		"no prevResult": {prev: `null`, err: "prevResult is missing", code: cni.CodeInvalidConfig},
+		"without CNI_IFNAME": {
+			prev: `{"interfaces":[` + host + `,` + eth1 + `,` + other + `]}`,
+			err:  `no interface CNI_IFNAME="eth0" with sandbox CNI_NETNS="/proc/self/ns/net"`, code: cni.CodeInvalidConfig,
+		},
+		"a fault": {
+			prev: `{"interfaces":[` + eth0 + `,` + eth1 + `]}`, fail: "eth0", want: []string{"eth0 [] []"},
+			err: "check interface eth0: down", code: cni.CodeInternal,
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			var calls []string
 			p := testPlugin()
-			p.Check = cni.CheckWith[testConfig](func(_ context.Context, netns, ifName string, addrs, routes []netip.Prefix) error {
+			p.Check = cni.CheckWith[testConfig](func(_ context.Context, netns, ifName string,
+				addrs, routes []netip.Prefix,
+			) error {
 				assert.Equal(t, ownNetNS, netns)
 				calls = append(calls, fmt.Sprint(ifName, " ", addrs, " ", routes))
 				if ifName == c.fail {

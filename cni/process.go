@@ -31,19 +31,23 @@ import (
 // the executable.
 func Main(h Handler) {
 	growStack(-1)
-	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM, os.Interrupt) //nolint:forbidigo // a process starts here
+	//nolint:forbidigo // a process starts here
+	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM, os.Interrupt)
 	context.AfterFunc(ctx, stop)
 	ignoreBrokenPipes()
 	stdout, err := guardStdout()
 	if err != nil {
 		stdout = os.Stdout // nothing is lost but the guard
 	}
-	code := Process{Env: withPath(os.Environ(), os.Args[0]), Stdin: os.Stdin, Stdout: stdout, Stderr: os.Stderr}.Run(ctx, persistent{h})
+	code := Process{
+		Env: withPath(os.Environ(), os.Args[0]), Stdin: os.Stdin, Stdout: stdout, Stderr: os.Stderr,
+	}.Run(ctx, persistent{h})
 	os.Exit(code)
 }
 
-// growStack makes the runtime grow the stack at once to the size that a request needs. Otherwise it grows in several steps
-// deep inside the request, and each step reads the frame tables of all callers from pages of the executable that are not mapped yet.
+// growStack makes the runtime grow the stack at once to the size that a request needs. Otherwise it grows in several
+// steps deep inside the request, and each step reads the frame tables of all callers from pages of the executable that
+// are not mapped yet.
 //
 //go:noinline
 func growStack(at int) byte {
@@ -78,7 +82,8 @@ type misnamed struct {
 }
 
 func (m misnamed) Handle(context.Context, Invocation) ([]byte, error) {
-	return nil, Errorf(CodeInvalidEnvironment, "the executable is called %q; call it, or a link to it, by the name of one of its plugins: %s",
+	return nil, Errorf(CodeInvalidEnvironment,
+		"the executable is called %q; call it, or a link to it, by the name of one of its plugins: %s",
 		m.name, strings.Join(m.plugins, ", "))
 }
 
@@ -186,7 +191,9 @@ func (p Process) serve(ctx context.Context, h Handler, inv *Invocation) (doc []b
 func checkDocument(doc []byte, command Command) error {
 	hasResult := command == CommandAdd || command == CommandVersion
 	if hasResult != (len(doc) > 0) {
-		return Errorf(CodeInternal, "the handler answered %s with %d bytes; ADD and VERSION have a document, other commands have none", command, len(doc))
+		return Errorf(CodeInternal,
+			"the handler answered %s with %d bytes; ADD and VERSION have a document, other commands have none",
+			command, len(doc))
 	}
 	if hasResult && !json.Valid(doc) {
 		return Errorf(CodeInternal, "the handler answered %s with %s", command, describeJSON(doc))
@@ -215,7 +222,8 @@ func runRead(ctx context.Context, from io.Reader) ([]byte, error) {
 			return nil, Errorf(CodeIO, "read standard input: %w", read.err)
 		}
 		if len(read.data) > maxInput {
-			return nil, Errorf(CodeDecode, "read standard input: is larger than %d MiB, the limit for a configuration", maxInput>>20)
+			return nil, Errorf(CodeDecode,
+				"read standard input: is larger than %d MiB, the limit for a configuration", maxInput>>20)
 		}
 		return read.data, nil
 	case <-ctx.Done():

@@ -40,17 +40,25 @@ func TestDelIsTriedAgain(t *testing.T) {
 		took     time.Duration
 		want     error
 	}{
-		"success":                        {CommandDel, failing{errs: []error{nil}}, 0, 1, 0, nil},
-		"passes":                         {CommandDel, failing{errs: []error{busy, broken, busy, nil}}, 0, 4, 700 * time.Millisecond, nil},
-		"stays busy":                     {CommandDel, failing{errs: []error{busy}}, 0, 13, 9500 * time.Millisecond, busy},
-		"stays broken":                   {CommandDel, failing{errs: []error{broken}}, 0, 4, 700 * time.Millisecond, broken},
-		"a disk that is full":            {CommandDel, failing{errs: []error{syscall.ENOSPC}}, 0, 4, 700 * time.Millisecond, syscall.ENOSPC},
-		"a configuration that is wrong":  {CommandDel, failing{errs: []error{&FieldError{}}}, 0, 1, 0, &FieldError{}},
-		"a delegate being replaced":      {CommandDel, failing{errs: []error{missing, nil}}, 0, 2, 100 * time.Millisecond, nil},
-		"the caller's time":              {CommandDel, failing{errs: []error{busy}}, time.Second, 4, 700 * time.Millisecond, busy},
-		"slow, as one that tries itself": {CommandDel, failing{errs: []error{busy}, takes: 6 * time.Second}, 0, 1, 6 * time.Second, busy},
-		"slow, and worth another":        {CommandDel, failing{errs: []error{busy, nil}, takes: 2 * time.Second}, 0, 2, 6 * time.Second, nil},
-		"ADD":                            {CommandAdd, failing{errs: []error{busy}}, 0, 1, 0, busy},
+		"success":      {CommandDel, failing{errs: []error{nil}}, 0, 1, 0, nil},
+		"passes":       {CommandDel, failing{errs: []error{busy, broken, busy, nil}}, 0, 4, 700 * time.Millisecond, nil},
+		"stays busy":   {CommandDel, failing{errs: []error{busy}}, 0, 13, 9500 * time.Millisecond, busy},
+		"stays broken": {CommandDel, failing{errs: []error{broken}}, 0, 4, 700 * time.Millisecond, broken},
+		"a disk that is full": {
+			CommandDel, failing{errs: []error{syscall.ENOSPC}}, 0, 4, 700 * time.Millisecond, syscall.ENOSPC,
+		},
+		"a configuration that is wrong": {CommandDel, failing{errs: []error{&FieldError{}}}, 0, 1, 0, &FieldError{}},
+		"a delegate being replaced": {
+			CommandDel, failing{errs: []error{missing, nil}}, 0, 2, 100 * time.Millisecond, nil,
+		},
+		"the caller's time": {CommandDel, failing{errs: []error{busy}}, time.Second, 4, 700 * time.Millisecond, busy},
+		"slow, as one that tries itself": {
+			CommandDel, failing{errs: []error{busy}, takes: 6 * time.Second}, 0, 1, 6 * time.Second, busy,
+		},
+		"slow, and worth another": {
+			CommandDel, failing{errs: []error{busy, nil}, takes: 2 * time.Second}, 0, 2, 6 * time.Second, nil,
+		},
+		"ADD": {CommandAdd, failing{errs: []error{busy}}, 0, 1, 0, busy},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {

@@ -22,12 +22,18 @@ func TestProcessEnvironment(t *testing.T) {
 		"add/path and args are optional": {environment("ADD", "CNI_PATH", "CNI_ARGS"), nil},
 		"add/all that is missing is named": {environment("ADD", "CNI_CONTAINERID", "CNI_NETNS", "CNI_IFNAME"),
 			[]string{`CNI_CONTAINERID="" is missing`, `CNI_NETNS="" is missing`, `CNI_IFNAME="" is missing`}},
-		"add/all that is bad is named": {environment("ADD", "CNI_CONTAINERID=-a", "CNI_NETNS=", "CNI_IFNAME=..", "CNI_ARGS=x"),
-			[]string{"CNI_CONTAINERID=\"-a\" must start", "CNI_NETNS", "CNI_IFNAME=\"..\" is not an interface name", "CNI_ARGS=\"x\" does not parse"}},
-		"check/needs a namespace":             {environment("CHECK", "CNI_NETNS"), []string{"CNI_NETNS"}},
-		"del/does not need one":               {environment("DEL", "CNI_NETNS", "CNI_PATH", "CNI_ARGS"), nil},
-		"del/bad arguments do not stop it":    {environment("DEL", "CNI_ARGS=x"), nil},
-		"del/needs container and name":        {environment("DEL", "CNI_CONTAINERID", "CNI_IFNAME"), []string{"CNI_CONTAINERID", "CNI_IFNAME"}},
+		"add/all that is bad is named": {environment("ADD", "CNI_CONTAINERID=-a", "CNI_NETNS=",
+			"CNI_IFNAME=..", "CNI_ARGS=x"),
+			[]string{
+				"CNI_CONTAINERID=\"-a\" must start", "CNI_NETNS", "CNI_IFNAME=\"..\" is not an interface name",
+				"CNI_ARGS=\"x\" does not parse",
+			}},
+		"check/needs a namespace":          {environment("CHECK", "CNI_NETNS"), []string{"CNI_NETNS"}},
+		"del/does not need one":            {environment("DEL", "CNI_NETNS", "CNI_PATH", "CNI_ARGS"), nil},
+		"del/bad arguments do not stop it": {environment("DEL", "CNI_ARGS=x"), nil},
+		"del/needs container and name": {
+			environment("DEL", "CNI_CONTAINERID", "CNI_IFNAME"), []string{"CNI_CONTAINERID", "CNI_IFNAME"},
+		},
 		"status/needs nothing":                {[]string{"CNI_COMMAND=STATUS"}, nil},
 		"gc/needs nothing":                    {[]string{"CNI_COMMAND=GC"}, nil},
 		"version/needs nothing":               {[]string{"CNI_COMMAND=VERSION"}, nil},
@@ -35,22 +41,28 @@ func TestProcessEnvironment(t *testing.T) {
 		"command/unknown":                     {environment("UPDATE"), []string{`CNI_COMMAND="UPDATE" is not one of`}},
 		"command/case matters":                {environment("add"), []string{`CNI_COMMAND="add"`}},
 		"command/the first entry counts":      {append(environment("DEL"), "CNI_COMMAND=X"), nil},
-		"id/slash":                            {environment("ADD", "CNI_CONTAINERID=a/b"), []string{`CNI_CONTAINERID="a/b" contains '/'`}},
-		"id/all allowed characters":           {environment("ADD", "CNI_CONTAINERID=0aZ_.-"), nil},
-		"id/not ASCII":                        {environment("ADD", "CNI_CONTAINERID=aü"), []string{"CNI_CONTAINERID"}},
-		"ifname/15 bytes":                     {environment("ADD", "CNI_IFNAME=abcdefghijklmno"), nil},
-		"ifname/16 bytes":                     {environment("ADD", "CNI_IFNAME=abcdefghijklmnop"), []string{"CNI_IFNAME", "16 bytes"}},
-		"ifname/15 runes, 16 bytes":           {environment("ADD", "CNI_IFNAME=abcdefghijklmnü"), []string{"16 bytes"}},
-		"ifname/slash":                        {environment("ADD", "CNI_IFNAME=a/b"), []string{`contains '/'`}},
-		"ifname/colon":                        {environment("ADD", "CNI_IFNAME=a:1"), []string{`contains ':'`}},
-		"ifname/white space":                  {environment("ADD", "CNI_IFNAME=a\u00a0b"), []string{"CNI_IFNAME"}},
-		"ifname/dot":                          {environment("ADD", "CNI_IFNAME=."), []string{"CNI_IFNAME"}},
-		"ifname/template":                     {environment("ADD", "CNI_IFNAME=eth%d"), []string{"CNI_IFNAME=\"eth%d\" contains '%'"}},
-		"ifname/all":                          {environment("ADD", "CNI_IFNAME=all"), []string{"CNI_IFNAME=\"all\" stands for"}},
-		"ifname/default":                      {environment("ADD", "CNI_IFNAME=default"), []string{"CNI_IFNAME=\"default\" stands for"}},
-		"ifname/all0":                         {environment("ADD", "CNI_IFNAME=all0"), nil},
-		"del/tolerates a template":            {environment("DEL", "CNI_IFNAME=eth%d"), nil},
-		"del/tolerates the name all":          {environment("DEL", "CNI_IFNAME=all"), nil},
+		"id/slash": {
+			environment("ADD", "CNI_CONTAINERID=a/b"), []string{`CNI_CONTAINERID="a/b" contains '/'`},
+		},
+		"id/all allowed characters": {environment("ADD", "CNI_CONTAINERID=0aZ_.-"), nil},
+		"id/not ASCII":              {environment("ADD", "CNI_CONTAINERID=aü"), []string{"CNI_CONTAINERID"}},
+		"ifname/15 bytes":           {environment("ADD", "CNI_IFNAME=abcdefghijklmno"), nil},
+		"ifname/16 bytes": {
+			environment("ADD", "CNI_IFNAME=abcdefghijklmnop"), []string{"CNI_IFNAME", "16 bytes"},
+		},
+		"ifname/15 runes, 16 bytes": {environment("ADD", "CNI_IFNAME=abcdefghijklmnü"), []string{"16 bytes"}},
+		"ifname/slash":              {environment("ADD", "CNI_IFNAME=a/b"), []string{`contains '/'`}},
+		"ifname/colon":              {environment("ADD", "CNI_IFNAME=a:1"), []string{`contains ':'`}},
+		"ifname/white space":        {environment("ADD", "CNI_IFNAME=a\u00a0b"), []string{"CNI_IFNAME"}},
+		"ifname/dot":                {environment("ADD", "CNI_IFNAME=."), []string{"CNI_IFNAME"}},
+		"ifname/template":           {environment("ADD", "CNI_IFNAME=eth%d"), []string{"CNI_IFNAME=\"eth%d\" contains '%'"}},
+		"ifname/all":                {environment("ADD", "CNI_IFNAME=all"), []string{"CNI_IFNAME=\"all\" stands for"}},
+		"ifname/default": {
+			environment("ADD", "CNI_IFNAME=default"), []string{"CNI_IFNAME=\"default\" stands for"},
+		},
+		"ifname/all0":                {environment("ADD", "CNI_IFNAME=all0"), nil},
+		"del/tolerates a template":   {environment("DEL", "CNI_IFNAME=eth%d"), nil},
+		"del/tolerates the name all": {environment("DEL", "CNI_IFNAME=all"), nil},
 	} {
 		t.Run(name, func(t *testing.T) {
 			a := run(testPlugin(), c.env, network("1.1.0"))
@@ -84,7 +96,8 @@ func TestProcessWithoutCommand(t *testing.T) {
 
 func TestProcessInput(t *testing.T) {
 	t.Run("an error while reading", func(t *testing.T) {
-		e := runContext(context.Background(), testPlugin(), environment("ADD"), iotest.ErrReader(io.ErrUnexpectedEOF)).failed(t)
+		e := runContext(context.Background(), testPlugin(), environment("ADD"),
+			iotest.ErrReader(io.ErrUnexpectedEOF)).failed(t)
 		assert.Equal(t, cni.CodeIO, e.Code)
 		assert.Contains(t, e.Msg, "read standard input: unexpected EOF")
 	})
@@ -121,7 +134,9 @@ func TestProcessRefusesBeforeTheHandler(t *testing.T) {
 		assert.Fail(t, "the handler is called", "%s", inv.Command)
 		return nil, nil
 	})
-	process := cni.Process{Env: environment("DEL", "CNI_IFNAME=a/b"), Stdin: strings.NewReader(network("1.0.0")), Stderr: &stderr}
+	process := cni.Process{
+		Env: environment("DEL", "CNI_IFNAME=a/b"), Stdin: strings.NewReader(network("1.0.0")), Stderr: &stderr,
+	}
 	assert.Equal(t, 1, process.Run(t.Context(), called))
 	assert.Empty(t, stderr.String(), "the error is on standard output")
 }
@@ -172,7 +187,9 @@ func TestProcessOutput(t *testing.T) {
 	})
 	t.Run("the result is not read", func(t *testing.T) {
 		var stderr strings.Builder
-		process := cni.Process{Env: environment("ADD"), Stdin: strings.NewReader(network("1.0.0")), Stdout: brokenWriter{}, Stderr: &stderr}
+		process := cni.Process{
+			Env: environment("ADD"), Stdin: strings.NewReader(network("1.0.0")), Stdout: brokenWriter{}, Stderr: &stderr,
+		}
 		assert.NotZero(t, process.Run(context.Background(), testPlugin().Handler()))
 		assert.Contains(t, stderr.String(), "write result: io: read/write on closed pipe")
 	})

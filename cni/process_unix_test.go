@@ -31,7 +31,9 @@ type executable struct {
 func buildProgram(t *testing.T) executable {
 	t.Helper()
 	dir := t.TempDir()
-	x := executable{path: filepath.Join(dir, "program"), dir: dir, ready: filepath.Join(dir, "ready"), undo: filepath.Join(dir, "undo")}
+	x := executable{
+		path: filepath.Join(dir, "program"), dir: dir, ready: filepath.Join(dir, "ready"), undo: filepath.Join(dir, "undo"),
+	}
 	require.NoError(t, syscall.Mkfifo(x.ready, 0o600))
 	built, err := os.ReadFile(testenv.Build(t, "./testdata/program"))
 	require.NoError(t, err)
@@ -91,7 +93,8 @@ func TestMainProgram(t *testing.T) {
 		x.waitReady(t)
 		require.NoError(t, cmd.Process.Signal(syscall.SIGTERM))
 		x.waitReady(t)
-		kill := time.NewTicker(20 * time.Millisecond) // the signal handler may be removed a moment after the end of the context
+		// the signal handler may be removed a moment after the end of the context
+		kill := time.NewTicker(20 * time.Millisecond)
 		defer kill.Stop()
 		giveUp := time.AfterFunc(patience, func() { _ = cmd.Process.Kill() })
 		defer giveUp.Stop()
@@ -135,7 +138,8 @@ func TestMainProgram(t *testing.T) {
 	})
 	t.Run("without CNI_PATH a delegate is found beside the program", func(t *testing.T) {
 		pool := filepath.Join(x.dir, "pool")
-		require.NoError(t, os.WriteFile(pool, []byte("#!/bin/sh\necho words of the pool >&2\necho \"{\\\"path\\\":\\\"$CNI_PATH\\\"}\"\n"), 0o700))
+		require.NoError(t, os.WriteFile(pool,
+			[]byte("#!/bin/sh\necho words of the pool >&2\necho \"{\\\"path\\\":\\\"$CNI_PATH\\\"}\"\n"), 0o700))
 		for _, change := range []string{"CNI_PATH", "CNI_PATH="} {
 			cmd, stdout, stderr := x.add("delegate")
 			cmd.Env = environment("ADD", change)
@@ -209,7 +213,8 @@ func (x executable) waitReady(t *testing.T) {
 // An importer of this package must not depend on the rest of the module.
 func TestImporterDependencies(t *testing.T) {
 	const source = "testdata/program/main.go"
-	list := exec.Command(testenv.Tool(t, "go"), "list", "-deps", "-f", "{{if not .Standard}}{{.ImportPath}}{{end}}", source)
+	list := exec.Command(testenv.Tool(t, "go"), "list", "-deps", "-f",
+		"{{if not .Standard}}{{.ImportPath}}{{end}}", source)
 	list.Env = append(os.Environ(), "CGO_ENABLED=0")
 	out, err := list.Output()
 	require.NoError(t, err)
@@ -217,7 +222,9 @@ func TestImporterDependencies(t *testing.T) {
 	t.Logf("a program that imports cni is made of %d packages outside the standard library:\n%s", len(packages), out)
 	for _, name := range packages {
 		name = strings.TrimPrefix(name, "github.com/cnikit/cnikit/")
-		assert.Truef(t, slices.Contains([]string{"command-line-arguments", "cni", "internal/document", "internal/names", "internal/ordered"}, name) ||
+		assert.Truef(t, slices.Contains([]string{
+			"command-line-arguments", "cni", "internal/document", "internal/names", "internal/ordered",
+		}, name) ||
 			strings.HasPrefix(name, "github.com/containernetworking/cni/pkg/"), "%s", name)
 	}
 	assert.Contains(t, packages, "github.com/cnikit/cnikit/cni")
@@ -233,7 +240,8 @@ func mistaken(text string) bool {
 
 // A failed DEL is never treated as successful, whatever the origin of the error text.
 func TestDelErrorIsNotTakenForSuccess(t *testing.T) {
-	reports := script(t, "p", `echo '{"code":999,"msg":"Link not found","details":"open /x: no such file or directory"}'; exit 1`)
+	reports := script(t, "p",
+		`echo '{"code":999,"msg":"Link not found","details":"open /x: no such file or directory"}'; exit 1`)
 	dies := script(t, "p", `echo 'iptables: No such file or directory, command not found' >&2; exit 127`)
 	delegate := func(ctx context.Context, r *request) error { return r.Delegate("p").Del(ctx) }
 	for name, c := range map[string]struct {
@@ -242,12 +250,23 @@ func TestDelErrorIsNotTakenForSuccess(t *testing.T) {
 		stdin   string
 		want    string
 	}{
-		"the plugin":               {del: func(context.Context, *request) error { return errors.New("link eth0 not found") }, want: "link eth0 missing"},
-		"the kernel":               {del: func(context.Context, *request) error { _, err := os.Open("/nonexistent/x"); return err }, want: "open /nonexistent/x: the path does not exist"},
-		"the standard library":     {del: func(context.Context, *request) error { return exec.Command("nonexistent").Run() }, want: "executable file missing"},
-		"details":                  {del: func(context.Context, *request) error { return &cni.Error{Code: 100, Msg: "x", Details: "y not found"} }, want: "y missing"},
-		"a panic":                  {del: func(context.Context, *request) error { panic("not found") }, want: "panic: missing"},
-		"the log":                  {del: func(_ context.Context, r *request) error { r.Log.Error("x not found"); return errors.New("y") }, want: "y"},
+		"the plugin": {
+			del: func(context.Context, *request) error { return errors.New("link eth0 not found") }, want: "link eth0 missing",
+		},
+		"the kernel": {del: func(context.Context, *request) error {
+			_, err := os.Open("/nonexistent/x")
+			return err
+		}, want: "open /nonexistent/x: the path does not exist"},
+		"the standard library": {del: func(context.Context, *request) error {
+			return exec.Command("nonexistent").Run()
+		}, want: "executable file missing"},
+		"details": {del: func(context.Context, *request) error {
+			return &cni.Error{Code: 100, Msg: "x", Details: "y not found"}
+		}, want: "y missing"},
+		"a panic": {del: func(context.Context, *request) error { panic("not found") }, want: "panic: missing"},
+		"the log": {
+			del: func(_ context.Context, r *request) error { r.Log.Error("x not found"); return errors.New("y") }, want: "y",
+		},
 		"a delegate that is away":  {del: delegate, want: "plugin missing"},
 		"a delegate that reports":  {del: delegate, changes: []string{"CNI_PATH=" + reports}, want: "Link missing"},
 		"a delegate that dies":     {del: delegate, changes: []string{"CNI_PATH=" + dies}, want: "command missing"},

@@ -19,7 +19,8 @@ import (
 // SupportedVersions, and for a result that ParseResult would refuse.
 func (r *Result) Encode(version string) ([]byte, error) {
 	if !slices.Contains(SupportedVersions(), version) {
-		return nil, Errorf(CodeIncompatibleVersion, "encode result: cniVersion %q is not supported, use one of %v", version, SupportedVersions())
+		return nil, Errorf(CodeIncompatibleVersion, "encode result: cniVersion %q is not supported, use one of %v",
+			version, SupportedVersions())
 	}
 	r = r.unmapped()
 	if err := r.validate(); err != nil {

@@ -88,11 +88,13 @@ func TestMergeKeepsRoutesOnLink(t *testing.T) {
 		"routes":[{"dst":"10.0.0.1/32"},{"dst":"0.0.0.0/0","gw":"10.0.0.1"}]}`
 	second := `{"cniVersion":"1.1.0","interfaces":[{"name":"b","sandbox":"/n"}],"ips":[{"interface":0,"address":"11.0.0.9/32","gateway":"11.0.0.1"}],
 		"routes":[{"dst":"11.0.0.1/32"},{"dst":"11.0.0.1/32","scope":253},{"dst":"11.0.0.0/8","gw":"11.0.0.1"},{"dst":"10.0.0.1/32","gw":"11.0.0.1"}]}`
-	merged := cni.MergeResults(parse(t, first), parse(t, second), parse(t, `{"ips":[{"address":"12.0.0.9/8","gateway":"12.0.0.1"}],"routes":[{"dst":"169.254.0.0/16","scope":253}]}`))
+	merged := cni.MergeResults(parse(t, first), parse(t, second),
+		parse(t, `{"ips":[{"address":"12.0.0.9/8","gateway":"12.0.0.1"}],"routes":[{"dst":"169.254.0.0/16","scope":253}]}`))
 	for _, i := range []int{0, 2, 3, 6} {
 		assert.False(t, merged.Routes[i].GW.IsValid(), "%v", merged.Routes[i])
 	}
-	others := cni.MergeResults(parse(t, `{"ips":[{"address":"12.0.0.9/8","gateway":"12.0.0.1"}],"routes":[{"dst":"13.0.0.0/8","scope":0},{"dst":"12.0.0.1/16"}]}`))
+	others := cni.MergeResults(parse(t,
+		`{"ips":[{"address":"12.0.0.9/8","gateway":"12.0.0.1"}],"routes":[{"dst":"13.0.0.0/8","scope":0},{"dst":"12.0.0.1/16"}]}`))
 	for _, route := range others.Routes {
 		assert.True(t, route.GW.IsValid(), "%v", route)
 	}
@@ -113,22 +115,37 @@ func TestResultSplitOddities(t *testing.T) {
 		"without interfaces": {`{"ips":[{"address":"10.0.0.1/8"}],"routes":[{"dst":"::/0"}]}`, []string{"a", "b"},
 			[]string{`{"ips":[{"address":"10.0.0.1/8"}],"routes":[{"dst":"::/0"}]}`, `{}`}},
 		"of others, before": {`{"interfaces":[{"name":"h"},{"name":"x","sandbox":"/n"},{"name":"b","sandbox":"/n"}],
-			"ips":[{"interface":1,"address":"10.0.0.1/8"},{"interface":2,"address":"11.0.0.1/8"}],"routes":[{"dst":"12.0.0.0/8","gw":"10.0.0.9"},{"dst":"13.0.0.0/8","gw":"11.0.0.9"}]}`, []string{"a", "b"},
+			"ips":[{"interface":1,"address":"10.0.0.1/8"},{"interface":2,"address":"11.0.0.1/8"}],"routes":[{"dst":"12.0.0.0/8","gw":"10.0.0.9"},{"dst":"13.0.0.0/8","gw":"11.0.0.9"}]}`,
+			[]string{"a", "b"},
 			[]string{`{}`, `{"interfaces":[{"name":"b","sandbox":"/n"}],"ips":[{"interface":0,"address":"11.0.0.1/8"}],"routes":[{"dst":"13.0.0.0/8","gw":"11.0.0.9"}]}`}},
-		"of others alone": {`{"interfaces":[{"name":"h"},{"name":"x","sandbox":"/n"}]}`, []string{"a", "b"}, []string{`{}`, `{}`}},
-		"of the host, behind the last": {`{"interfaces":[{"name":"a","sandbox":"/n"},{"name":"b","sandbox":"/n"},{"name":"h"}]}`, []string{"a", "b"},
-			[]string{`{"interfaces":[{"name":"a","sandbox":"/n"}]}`, `{"interfaces":[{"name":"b","sandbox":"/n"},{"name":"h"}]}`}},
-		"the host has the name, too": {`{"interfaces":[{"name":"b"},{"name":"a","sandbox":"/n"},{"name":"b","sandbox":"/n"}]}`, []string{"a", "b"},
-			[]string{`{"interfaces":[{"name":"b"},{"name":"a","sandbox":"/n"}]}`, `{"interfaces":[{"name":"b","sandbox":"/n"}]}`}},
+		"of others alone": {
+			`{"interfaces":[{"name":"h"},{"name":"x","sandbox":"/n"}]}`, []string{"a", "b"}, []string{`{}`, `{}`},
+		},
+		"of the host, behind the last": {
+			`{"interfaces":[{"name":"a","sandbox":"/n"},{"name":"b","sandbox":"/n"},{"name":"h"}]}`, []string{"a", "b"},
+			[]string{
+				`{"interfaces":[{"name":"a","sandbox":"/n"}]}`, `{"interfaces":[{"name":"b","sandbox":"/n"},{"name":"h"}]}`,
+			},
+		},
+		"the host has the name, too": {
+			`{"interfaces":[{"name":"b"},{"name":"a","sandbox":"/n"},{"name":"b","sandbox":"/n"}]}`, []string{"a", "b"},
+			[]string{
+				`{"interfaces":[{"name":"b"},{"name":"a","sandbox":"/n"}]}`, `{"interfaces":[{"name":"b","sandbox":"/n"}]}`,
+			},
+		},
 		"a gateway in no subnet": {`{"interfaces":[{"name":"a","sandbox":"/n"},{"name":"b","sandbox":"/n"}],
-			"ips":[{"interface":0,"address":"10.0.0.1/8"},{"interface":1,"address":"11.0.0.1/32","gateway":"169.254.1.1"}],"routes":[{"dst":"0.0.0.0/0","gw":"169.254.1.1"}]}`, []string{"a", "b"},
+			"ips":[{"interface":0,"address":"10.0.0.1/8"},{"interface":1,"address":"11.0.0.1/32","gateway":"169.254.1.1"}],"routes":[{"dst":"0.0.0.0/0","gw":"169.254.1.1"}]}`,
+			[]string{"a", "b"},
 			[]string{`{"interfaces":[{"name":"a","sandbox":"/n"}],"ips":[{"interface":0,"address":"10.0.0.1/8"}]}`,
 				`{"interfaces":[{"name":"b","sandbox":"/n"}],"ips":[{"interface":0,"address":"11.0.0.1/32","gateway":"169.254.1.1"}],"routes":[{"dst":"0.0.0.0/0","gw":"169.254.1.1"}]}`}},
 		"of the host alone": {`{"interfaces":[{"name":"h"}]}`, []string{"a"}, []string{`{}`}},
-		"a route of a family that the first has not": {`{"interfaces":[{"name":"a","sandbox":"/n"},{"name":"b","sandbox":"/n"}],
-			"ips":[{"interface":0,"address":"10.0.0.1/8"},{"interface":1,"address":"fd00::1/64"}],"routes":[{"dst":"fd99::/64"}]}`, []string{"a", "b"},
+		"a route of a family that the first has not": {
+			`{"interfaces":[{"name":"a","sandbox":"/n"},{"name":"b","sandbox":"/n"}],
+			"ips":[{"interface":0,"address":"10.0.0.1/8"},{"interface":1,"address":"fd00::1/64"}],"routes":[{"dst":"fd99::/64"}]}`,
+			[]string{"a", "b"},
 			[]string{`{"interfaces":[{"name":"a","sandbox":"/n"}],"ips":[{"interface":0,"address":"10.0.0.1/8"}]}`,
-				`{"interfaces":[{"name":"b","sandbox":"/n"}],"ips":[{"interface":0,"address":"fd00::1/64"}],"routes":[{"dst":"fd99::/64"}]}`}},
+				`{"interfaces":[{"name":"b","sandbox":"/n"}],"ips":[{"interface":0,"address":"fd00::1/64"}],"routes":[{"dst":"fd99::/64"}]}`},
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			parts := parse(t, c.doc).Split(c.names...)
@@ -145,8 +162,13 @@ func TestResultSplitOddities(t *testing.T) {
 }
 
 func TestDNSJoin(t *testing.T) {
-	own := cni.DNS{Nameservers: []string{"a", "b"}[:1], Search: []string{"s"}, Extra: map[string]json.RawMessage{"x": []byte("1")}}
-	other := cni.DNS{Nameservers: []string{"c", "a"}, Domain: "d", Options: []string{"o"}, Extra: map[string]json.RawMessage{"x": []byte("2"), "y": []byte("3")}}
+	own := cni.DNS{
+		Nameservers: []string{"a", "b"}[:1], Search: []string{"s"}, Extra: map[string]json.RawMessage{"x": []byte("1")},
+	}
+	other := cni.DNS{
+		Nameservers: []string{"c", "a"}, Domain: "d", Options: []string{"o"},
+		Extra: map[string]json.RawMessage{"x": []byte("2"), "y": []byte("3")},
+	}
 	joined := own.Join(other)
 	assert.Equal(t, cni.DNS{
 		Nameservers: []string{"a", "c"}, Domain: "d", Search: []string{"s"}, Options: []string{"o"},

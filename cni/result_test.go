@@ -79,18 +79,36 @@ func TestResultEncodeRefuses(t *testing.T) {
 		version string
 		want    string
 	}{
-		"unknown version":               {Result{}, "1.0.5", `cniVersion "1.0.5" is not supported`},
-		"no address before 0.3.0":       {Result{Interfaces: []Interface{{Name: "eth0"}}}, "0.2.0", "version 0.2.0 needs an IP address"},
-		"index out of range":            {Result{IPs: []IP{{Address: address, Interface: &one}}}, "1.0.0", "ips[0].interface: 1 is out of range, the result has 0 interfaces"},
-		"no address":                    {Result{IPs: []IP{{}}}, "1.0.0", "ips[0].address: is missing or invalid"},
-		"a gateway with a zone":         {Result{IPs: []IP{{Address: address, Gateway: zoned}}}, "1.1.0", "ips[0].gateway: fe80::1%eth0 has a zone, use fe80::1"},
-		"a route with a zone":           {Result{Routes: []Route{{Dst: address, GW: zoned}}}, "1.1.0", "routes[0].gw: fe80::1%eth0 has a zone"},
-		"mapped, too short":             {Result{IPs: []IP{{Address: netip.MustParsePrefix("::ffff:10.0.0.1/64")}}}, "1.0.0", "ips[0].address: is missing or invalid"},
-		"no destination":                {Result{Routes: []Route{{}}}, "1.0.0", "routes[0].dst: is missing or invalid"},
-		"negative number":               {Result{Interfaces: []Interface{{MTU: -1}}}, "1.1.0", "interfaces[0].mtu: -1 is negative"},
-		"junk in Extra of the document": {Result{Extra: map[string]json.RawMessage{"x": []byte("{")}}, "1.1.0", `x: is not JSON ("{"), want JSON`},
-		"junk in Extra of an entry":     {Result{Interfaces: []Interface{{Extra: map[string]json.RawMessage{"x": nil}}}}, "1.1.0", "interfaces[0].x: is empty, want JSON"},
-		"junk in Extra of dns":          {Result{DNS: DNS{Extra: map[string]json.RawMessage{"x": nil}}}, "1.1.0", "dns.x: is empty"},
+		"unknown version": {Result{}, "1.0.5", `cniVersion "1.0.5" is not supported`},
+		"no address before 0.3.0": {
+			Result{Interfaces: []Interface{{Name: "eth0"}}}, "0.2.0", "version 0.2.0 needs an IP address",
+		},
+		"index out of range": {
+			Result{IPs: []IP{{Address: address, Interface: &one}}}, "1.0.0",
+			"ips[0].interface: 1 is out of range, the result has 0 interfaces",
+		},
+		"no address": {Result{IPs: []IP{{}}}, "1.0.0", "ips[0].address: is missing or invalid"},
+		"a gateway with a zone": {
+			Result{IPs: []IP{{Address: address, Gateway: zoned}}}, "1.1.0",
+			"ips[0].gateway: fe80::1%eth0 has a zone, use fe80::1",
+		},
+		"a route with a zone": {
+			Result{Routes: []Route{{Dst: address, GW: zoned}}}, "1.1.0", "routes[0].gw: fe80::1%eth0 has a zone",
+		},
+		"mapped, too short": {
+			Result{IPs: []IP{{Address: netip.MustParsePrefix("::ffff:10.0.0.1/64")}}}, "1.0.0",
+			"ips[0].address: is missing or invalid",
+		},
+		"no destination":  {Result{Routes: []Route{{}}}, "1.0.0", "routes[0].dst: is missing or invalid"},
+		"negative number": {Result{Interfaces: []Interface{{MTU: -1}}}, "1.1.0", "interfaces[0].mtu: -1 is negative"},
+		"junk in Extra of the document": {
+			Result{Extra: map[string]json.RawMessage{"x": []byte("{")}}, "1.1.0", `x: is not JSON ("{"), want JSON`,
+		},
+		"junk in Extra of an entry": {
+			Result{Interfaces: []Interface{{Extra: map[string]json.RawMessage{"x": nil}}}}, "1.1.0",
+			"interfaces[0].x: is empty, want JSON",
+		},
+		"junk in Extra of dns": {Result{DNS: DNS{Extra: map[string]json.RawMessage{"x": nil}}}, "1.1.0", "dns.x: is empty"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			_, err := c.r.Encode(c.version)
@@ -109,7 +127,9 @@ func TestResultEncodeExtraNeverReplaces(t *testing.T) {
 	assert.Equal(t, `{"cniVersion":"1.0.0","interfaces":[{"name":"a<b"}],"ip4":7}`, string(out))
 
 	r.IPs = []IP{{Address: netip.MustParsePrefix("10.0.0.1/8")}}
-	r.Extra = map[string]json.RawMessage{"cniVersion": []byte("9"), "ip4": []byte("7"), "ip6": []byte("8"), "dns": []byte("9"), "ips": []byte("[]")}
+	r.Extra = map[string]json.RawMessage{
+		"cniVersion": []byte("9"), "ip4": []byte("7"), "ip6": []byte("8"), "dns": []byte("9"), "ips": []byte("[]"),
+	}
 	out, err = r.Encode("0.2.0")
 	require.NoError(t, err)
 	assert.Equal(t, `{"cniVersion":"0.2.0","ip4":{"ip":"10.0.0.1/8"},"ips":[]}`, string(out))
@@ -117,38 +137,61 @@ func TestResultEncodeExtraNeverReplaces(t *testing.T) {
 
 func TestParseResultRefuses(t *testing.T) {
 	for name, c := range map[string]struct{ doc, want string }{
-		"null":                  {`null`, "the document: is null, want an object"},
-		"nothing":               {``, "the document: is empty, want an object"},
-		"two documents":         {`{}{}`, `the document: is not JSON ("{}{}"), want an object`},
-		"a list":                {`[]`, "the document: is [], want an object"},
-		"version no string":     {`{"cniVersion":1}`, "cniVersion: is 1, want a string"},
-		"null address":          {`{"ips":[null]}`, "ips[0]: is null, want an object"},
-		"null interface":        {`{"interfaces":[{"name":"a"},null]}`, "interfaces[1]: is null, want an object"},
-		"null route":            {`{"routes":[null]}`, "routes[0]: is null, want an object"},
-		"ips no list":           {`{"ips":{}}`, "ips: is {}, want a list of objects"},
-		"address missing":       {`{"ips":[{}]}`, `ips[0].address: "" is not an IP address with a prefix length`},
-		"address without mask":  {`{"ips":[{"address":"10.0.0.1"}]}`, `ips[0].address: "10.0.0.1" is not an IP address with`},
-		"address with zone":     {`{"ips":[{"address":"fe80::1%a/64"}]}`, `ips[0].address: "fe80::1%a/64" is not`},
-		"mapped, too short":     {`{"ips":[{"address":"::ffff:10.0.0.1/64"}]}`, `ips[0].address: is missing or invalid`},
-		"gateway":               {`{"ips":[{"address":"10.0.0.1/8","gateway":"x"}]}`, `ips[0].gateway: "x" is not an IP address`},
-		"gateway with zone":     {`{"ips":[{"address":"fd::1/8","gateway":"fe80::1%a"}]}`, `ips[0].gateway: "fe80::1%a" is not an IP address`},
-		"index out of range":    {`{"interfaces":[{"name":"a"}],"ips":[{"address":"10.0.0.1/8","interface":1}]}`, "ips[0].interface: 1 is out of range, the result has 1 interfaces"},
-		"index negative":        {`{"interfaces":[{"name":"a"}],"ips":[{"address":"10.0.0.1/8","interface":-1}]}`, "ips[0].interface: -1 is out of range"},
-		"index fraction":        {`{"ips":[{"address":"10.0.0.1/8","interface":0.5}]}`, "ips[0].interface: is 0.5, want a whole number"},
-		"dst":                   {`{"routes":[{"dst":"default"}]}`, `routes[0].dst: "default" is not`},
-		"priority negative":     {`{"routes":[{"dst":"::/0","priority":-1}]}`, "routes[0].priority: -1 is negative"},
-		"table no number":       {`{"routes":[{"dst":"::/0","table":"main"}]}`, `routes[0].table: is "main", want a whole number`},
-		"mtu too large":         {`{"interfaces":[{"mtu":123456789012345678901234567890}]}`, "interfaces[0].mtu: is 123456789012345678901234567890, want a whole number"},
-		"dns":                   {`{"dns":[]}`, "dns: is [], want an object"},
-		"nameservers":           {`{"dns":{"nameservers":"a"}}`, `dns.nameservers: is "a", want a list of strings`},
-		"0.2.0: ip":             {`{"cniVersion":"0.2.0","ip4":{}}`, `ip4.ip: "" is not`},
-		"0.2.0: other family":   {`{"cniVersion":"0.2.0","ip6":{"ip":"10.0.0.1/8"}}`, `ip6.ip: 10.0.0.1/8 is of the other family`},
-		"0.2.0: null route":     {`{"cniVersion":"0.2.0","ip4":{"ip":"10.0.0.1/8","routes":[null]}}`, `ip4.routes[0]: is null`},
-		"0.2.0: ip4 no object":  {`{"cniVersion":"0.2.0","ip4":"10.0.0.1/8"}`, `ip4: is "10.0.0.1/8", want an object`},
-		"then a good object":    {`{"cniVersion":1,"dns":{}}`, "cniVersion: is 1"},
-		"then a bad object":     {`{"cniVersion":1,"dns":[]}`, "cniVersion: is 1"},
-		"the first of two":      {`{"interfaces":[{"name":1,"mac":2}],"ips":[null]}`, "interfaces[0].name: is 1"},
-		"a long value is short": {`{"ips":"aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa"}`, "aaa…, want a list"},
+		"null":                 {`null`, "the document: is null, want an object"},
+		"nothing":              {``, "the document: is empty, want an object"},
+		"two documents":        {`{}{}`, `the document: is not JSON ("{}{}"), want an object`},
+		"a list":               {`[]`, "the document: is [], want an object"},
+		"version no string":    {`{"cniVersion":1}`, "cniVersion: is 1, want a string"},
+		"null address":         {`{"ips":[null]}`, "ips[0]: is null, want an object"},
+		"null interface":       {`{"interfaces":[{"name":"a"},null]}`, "interfaces[1]: is null, want an object"},
+		"null route":           {`{"routes":[null]}`, "routes[0]: is null, want an object"},
+		"ips no list":          {`{"ips":{}}`, "ips: is {}, want a list of objects"},
+		"address missing":      {`{"ips":[{}]}`, `ips[0].address: "" is not an IP address with a prefix length`},
+		"address without mask": {`{"ips":[{"address":"10.0.0.1"}]}`, `ips[0].address: "10.0.0.1" is not an IP address with`},
+		"address with zone":    {`{"ips":[{"address":"fe80::1%a/64"}]}`, `ips[0].address: "fe80::1%a/64" is not`},
+		"mapped, too short":    {`{"ips":[{"address":"::ffff:10.0.0.1/64"}]}`, `ips[0].address: is missing or invalid`},
+		"gateway": {
+			`{"ips":[{"address":"10.0.0.1/8","gateway":"x"}]}`, `ips[0].gateway: "x" is not an IP address`,
+		},
+		"gateway with zone": {
+			`{"ips":[{"address":"fd::1/8","gateway":"fe80::1%a"}]}`, `ips[0].gateway: "fe80::1%a" is not an IP address`,
+		},
+		"index out of range": {
+			`{"interfaces":[{"name":"a"}],"ips":[{"address":"10.0.0.1/8","interface":1}]}`,
+			"ips[0].interface: 1 is out of range, the result has 1 interfaces",
+		},
+		"index negative": {
+			`{"interfaces":[{"name":"a"}],"ips":[{"address":"10.0.0.1/8","interface":-1}]}`,
+			"ips[0].interface: -1 is out of range",
+		},
+		"index fraction": {
+			`{"ips":[{"address":"10.0.0.1/8","interface":0.5}]}`, "ips[0].interface: is 0.5, want a whole number",
+		},
+		"dst":               {`{"routes":[{"dst":"default"}]}`, `routes[0].dst: "default" is not`},
+		"priority negative": {`{"routes":[{"dst":"::/0","priority":-1}]}`, "routes[0].priority: -1 is negative"},
+		"table no number": {
+			`{"routes":[{"dst":"::/0","table":"main"}]}`, `routes[0].table: is "main", want a whole number`,
+		},
+		"mtu too large": {
+			`{"interfaces":[{"mtu":123456789012345678901234567890}]}`,
+			"interfaces[0].mtu: is 123456789012345678901234567890, want a whole number",
+		},
+		"dns":         {`{"dns":[]}`, "dns: is [], want an object"},
+		"nameservers": {`{"dns":{"nameservers":"a"}}`, `dns.nameservers: is "a", want a list of strings`},
+		"0.2.0: ip":   {`{"cniVersion":"0.2.0","ip4":{}}`, `ip4.ip: "" is not`},
+		"0.2.0: other family": {
+			`{"cniVersion":"0.2.0","ip6":{"ip":"10.0.0.1/8"}}`, `ip6.ip: 10.0.0.1/8 is of the other family`,
+		},
+		"0.2.0: null route": {
+			`{"cniVersion":"0.2.0","ip4":{"ip":"10.0.0.1/8","routes":[null]}}`, `ip4.routes[0]: is null`,
+		},
+		"0.2.0: ip4 no object": {`{"cniVersion":"0.2.0","ip4":"10.0.0.1/8"}`, `ip4: is "10.0.0.1/8", want an object`},
+		"then a good object":   {`{"cniVersion":1,"dns":{}}`, "cniVersion: is 1"},
+		"then a bad object":    {`{"cniVersion":1,"dns":[]}`, "cniVersion: is 1"},
+		"the first of two":     {`{"interfaces":[{"name":1,"mac":2}],"ips":[null]}`, "interfaces[0].name: is 1"},
+		"a long value is short": {
+			`{"ips":"aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa"}`, "aaa…, want a list",
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			_, err := ParseResult([]byte(c.doc), "1.1.0")
@@ -189,7 +232,9 @@ func TestParseResultMapped(t *testing.T) {
 // Keys are accepted in any letter case, as in the reference plugins; the correct
 // spelling takes precedence.
 func TestParseResultLetters(t *testing.T) {
-	r, err := ParseResult([]byte(`{"IPs":[{"Address":"10.0.0.1/8"}],"routes":[{"Dst":"10.9.0.0/16","GW":"10.0.0.2","gw":"10.0.0.3"}]}`), "1.0.0")
+	r, err := ParseResult(
+		[]byte(`{"IPs":[{"Address":"10.0.0.1/8"}],"routes":[{"Dst":"10.9.0.0/16","GW":"10.0.0.2","gw":"10.0.0.3"}]}`),
+		"1.0.0")
 	require.NoError(t, err)
 	assert.Equal(t, netip.MustParsePrefix("10.0.0.1/8"), r.IPs[0].Address)
 	assert.Equal(t, netip.MustParsePrefix("10.9.0.0/16"), r.Routes[0].Dst)
@@ -198,7 +243,9 @@ func TestParseResultLetters(t *testing.T) {
 
 func TestResultEncodeMapped(t *testing.T) {
 	r := Result{
-		IPs:    []IP{{Address: netip.MustParsePrefix("::ffff:10.0.0.1/120"), Gateway: netip.MustParseAddr("::ffff:10.0.0.2")}},
+		IPs: []IP{{
+			Address: netip.MustParsePrefix("::ffff:10.0.0.1/120"), Gateway: netip.MustParseAddr("::ffff:10.0.0.2"),
+		}},
 		Routes: []Route{{Dst: netip.MustParsePrefix("::ffff:10.9.0.0/112"), GW: netip.MustParseAddr("::ffff:10.0.0.2")}},
 	}
 	for version, want := range map[string]string{

@@ -22,7 +22,8 @@ func TestResultTypes(t *testing.T) {
 		back, err := FromTypes(theirs)
 		require.NoError(t, err)
 		want := r.Clone()
-		want.Extra, want.DNS.Extra, want.Interfaces[0].Extra, want.IPs[0].Extra, want.Routes[0].Extra = nil, nil, nil, nil, nil
+		want.Extra, want.DNS.Extra, want.Interfaces[0].Extra, want.IPs[0].Extra, want.Routes[0].Extra =
+			nil, nil, nil, nil, nil
 		assert.Equal(t, want, back)
 	})
 	t.Run("their encoder prints the same", func(t *testing.T) {
@@ -54,18 +55,36 @@ func TestFromTypes(t *testing.T) {
 		r    types100.Result
 		want string // error, or Encode's addresses
 	}{
-		"16 byte IPv4":      {types100.Result{IPs: []*types100.IPConfig{{Address: ipNet(v4, 24, 32), Gateway: v4}}}, `"address":"10.0.0.1/24","gateway":"10.0.0.1"`},
-		"16 byte mask":      {types100.Result{IPs: []*types100.IPConfig{{Address: ipNet(v4, 120, 128)}}}, `"address":"10.0.0.1/24"`},
-		"nil interface":     {types100.Result{Interfaces: []*types100.Interface{nil}}, "interfaces[0] is nil"},
-		"nil address":       {types100.Result{IPs: []*types100.IPConfig{nil}}, "ips[0] is nil"},
-		"nil route":         {types100.Result{Routes: []*types.Route{nil}}, "routes[0] is nil"},
-		"no address":        {types100.Result{IPs: []*types100.IPConfig{{}}}, "ips[0].address: "},
-		"holes in the mask": {types100.Result{IPs: []*types100.IPConfig{{Address: net.IPNet{IP: v4, Mask: net.IPMask{255, 0, 255, 0}}}}}, "ips[0].address: "},
-		"mask too long":     {types100.Result{IPs: []*types100.IPConfig{{Address: ipNet(v4.To4(), 64, 128)}}}, "ips[0].address: "},
-		"gateway":           {types100.Result{IPs: []*types100.IPConfig{{Address: ipNet(v4, 24, 32), Gateway: net.IP{1}}}}, "ips[0].gateway: 1 bytes are not an address"},
-		"route gateway":     {types100.Result{Routes: []*types.Route{{Dst: ipNet(v4, 24, 32), GW: net.IP{1}}}}, "routes[0].gw: 1 bytes"},
+		"16 byte IPv4": {
+			types100.Result{IPs: []*types100.IPConfig{{Address: ipNet(v4, 24, 32), Gateway: v4}}},
+			`"address":"10.0.0.1/24","gateway":"10.0.0.1"`,
+		},
+		"16 byte mask": {
+			types100.Result{IPs: []*types100.IPConfig{{Address: ipNet(v4, 120, 128)}}}, `"address":"10.0.0.1/24"`,
+		},
+		"nil interface": {types100.Result{Interfaces: []*types100.Interface{nil}}, "interfaces[0] is nil"},
+		"nil address":   {types100.Result{IPs: []*types100.IPConfig{nil}}, "ips[0] is nil"},
+		"nil route":     {types100.Result{Routes: []*types.Route{nil}}, "routes[0] is nil"},
+		"no address":    {types100.Result{IPs: []*types100.IPConfig{{}}}, "ips[0].address: "},
+		"holes in the mask": {
+			types100.Result{IPs: []*types100.IPConfig{{Address: net.IPNet{IP: v4, Mask: net.IPMask{255, 0, 255, 0}}}}},
+			"ips[0].address: ",
+		},
+		"mask too long": {
+			types100.Result{IPs: []*types100.IPConfig{{Address: ipNet(v4.To4(), 64, 128)}}}, "ips[0].address: ",
+		},
+		"gateway": {
+			types100.Result{IPs: []*types100.IPConfig{{Address: ipNet(v4, 24, 32), Gateway: net.IP{1}}}},
+			"ips[0].gateway: 1 bytes are not an address",
+		},
+		"route gateway": {
+			types100.Result{Routes: []*types.Route{{Dst: ipNet(v4, 24, 32), GW: net.IP{1}}}}, "routes[0].gw: 1 bytes",
+		},
 		"route destination": {types100.Result{Routes: []*types.Route{{}}}, "routes[0].dst: "},
-		"index":             {types100.Result{IPs: []*types100.IPConfig{{Address: ipNet(v4, 24, 32), Interface: types100.Int(0)}}}, "ips[0].interface: 0 is out of range"},
+		"index": {
+			types100.Result{IPs: []*types100.IPConfig{{Address: ipNet(v4, 24, 32), Interface: types100.Int(0)}}},
+			"ips[0].interface: 0 is out of range",
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			r, err := FromTypes(&c.r)
@@ -101,7 +120,10 @@ func TestResultEncodeAgainstTypes(t *testing.T) {
 	differ := []struct{ document, to, why string }{
 		{"1.1.0 interface", "1.0.0", "they leave mtu, socketPath and pciID in a document whose version does not define them"},
 		{"1.1.0 unknown keys", "1.1.0 1.0.0 0.4.0 0.3.1 0.3.0 0.2.0 0.1.0", "they lose unknown keys"},
-		{"0.2.0 no address", "0.2.0 0.1.0", "they print a document without any address, which no runtime of the version can use"},
+		{
+			"0.2.0 no address", "0.2.0 0.1.0",
+			"they print a document without any address, which no runtime of the version can use",
+		},
 	}
 	for name, document := range documents {
 		for _, version := range SupportedVersions() {

@@ -40,16 +40,18 @@ func TestNetNSGuard(t *testing.T) {
 	require.NoError(t, os.WriteFile(file, nil, 0o600))
 	require.NoError(t, syscall.Mkfifo(fifo, 0o600))
 	for name, c := range map[string]struct{ path, want string }{
-		"the host's own":                    {"/proc/self/ns/net", "is the network namespace that the plugin itself runs in"},
-		"the host's own under another name": {"/proc/thread-self/ns/net", "is the network namespace that the plugin itself runs in"},
-		"a namespace of another kind":       {"/proc/self/ns/mnt", "is not a network namespace; pass the path of one"},
-		"a plain file":                      {file, "is not a network namespace; pass the path of one"},
-		"a FIFO":                            {fifo, "is not a network namespace"},
-		"a directory":                       {dir, "is not a network namespace"},
-		"a missing path":                    {filepath.Join(dir, "gone"), "does not exist; create the namespace before the ADD"},
-		"a missing process":                 {"/proc/4194305/ns/net", "does not exist"},
-		"below a file":                      {filepath.Join(file, "x"), "does not exist"},
-		"a name that is too long":           {"/" + strings.Repeat("x", 300), "does not exist"},
+		"the host's own": {"/proc/self/ns/net", "is the network namespace that the plugin itself runs in"},
+		"the host's own under another name": {
+			"/proc/thread-self/ns/net", "is the network namespace that the plugin itself runs in",
+		},
+		"a namespace of another kind": {"/proc/self/ns/mnt", "is not a network namespace; pass the path of one"},
+		"a plain file":                {file, "is not a network namespace; pass the path of one"},
+		"a FIFO":                      {fifo, "is not a network namespace"},
+		"a directory":                 {dir, "is not a network namespace"},
+		"a missing path":              {filepath.Join(dir, "gone"), "does not exist; create the namespace before the ADD"},
+		"a missing process":           {"/proc/4194305/ns/net", "does not exist"},
+		"below a file":                {filepath.Join(file, "x"), "does not exist"},
+		"a name that is too long":     {"/" + strings.Repeat("x", 300), "does not exist"},
 	} {
 		for _, command := range []string{"ADD", "CHECK"} {
 			t.Run(name+"/"+command+" is refused before the handler runs", func(t *testing.T) {

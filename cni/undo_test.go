@@ -28,11 +28,13 @@ func TestUndoTime(t *testing.T) {
 			[]string{"", slow}, []time.Duration{10 * time.Second, 10 * time.Second}, 10 * time.Second,
 		},
 		"quick steps cost nothing": {
-			[]string{slow, "", "", ""}, []time.Duration{10 * time.Second, 10 * time.Second, 10 * time.Second, 10 * time.Second}, 10 * time.Second,
+			[]string{slow, "", "", ""},
+			[]time.Duration{10 * time.Second, 10 * time.Second, 10 * time.Second, 10 * time.Second}, 10 * time.Second,
 		},
 		"there is an end, and the last steps have time before it": {
 			[]string{slow, slow, slow, slow, slow},
-			[]time.Duration{10 * time.Second, 10 * time.Second, 6 * time.Second, 2 * time.Second, 2 * time.Second}, 30 * time.Second,
+			[]time.Duration{10 * time.Second, 10 * time.Second, 6 * time.Second, 2 * time.Second, 2 * time.Second},
+			30 * time.Second,
 		},
 		"many steps share": {
 			[]string{
@@ -117,22 +119,28 @@ func TestHandlerUndo(t *testing.T) {
 		"error": {func(context.Context, context.CancelFunc, *request) (*cni.Result, error) {
 			return nil, cni.Errorf(cni.CodeIO, "x")
 		}, true, cni.CodeIO},
-		"panic": {func(context.Context, context.CancelFunc, *request) (*cni.Result, error) { panic("x") }, true, cni.CodeInternal},
+		"panic": {
+			func(context.Context, context.CancelFunc, *request) (*cni.Result, error) { panic("x") }, true, cni.CodeInternal,
+		},
 		"no result": {func(context.Context, context.CancelFunc, *request) (*cni.Result, error) {
 			return nil, nil
 		}, true, cni.CodeInternal},
 		"a result that the version cannot carry": {func(context.Context, context.CancelFunc, *request) (*cni.Result, error) {
 			return &cni.Result{}, nil
 		}, true, cni.CodeInternal},
-		"cancelled, and it failed of that": {func(ctx context.Context, cancel context.CancelFunc, _ *request) (*cni.Result, error) {
-			cancel()
-			<-ctx.Done()
-			return nil, errors.New("signal: killed")
-		}, true, cni.CodeTryAgain},
-		"cancelled, and it failed of something else": {func(_ context.Context, cancel context.CancelFunc, _ *request) (*cni.Result, error) {
-			cancel()
-			return nil, fmt.Errorf("write lease: %w", syscall.ENOSPC)
-		}, true, cni.CodeIO},
+		"cancelled, and it failed of that": {
+			func(ctx context.Context, cancel context.CancelFunc, _ *request) (*cni.Result, error) {
+				cancel()
+				<-ctx.Done()
+				return nil, errors.New("signal: killed")
+			}, true, cni.CodeTryAgain,
+		},
+		"cancelled, and it failed of something else": {
+			func(_ context.Context, cancel context.CancelFunc, _ *request) (*cni.Result, error) {
+				cancel()
+				return nil, fmt.Errorf("write lease: %w", syscall.ENOSPC)
+			}, true, cni.CodeIO,
+		},
 		"cancelled, and it went on": {func(_ context.Context, cancel context.CancelFunc, _ *request) (*cni.Result, error) {
 			cancel()
 			return &cni.Result{IPs: []cni.IP{{Address: address}}}, nil

@@ -54,8 +54,10 @@ func checkVersion(command Command, version string, versions []string, log *slog.
 		return nil
 	}
 	if !hasCommand(version, command) {
-		log.Error("cniVersion is too low for the command", "cniVersion", version, "needed", firstVersionOf(command)+" or later")
-		return Errorf(CodeIncompatibleVersion, "config version does not allow %s", command) // the text of skel, which callers compare
+		log.Error("cniVersion is too low for the command", "cniVersion", version, "needed",
+			firstVersionOf(command)+" or later")
+		// the text of skel, which callers compare
+		return Errorf(CodeIncompatibleVersion, "config version does not allow %s", command)
 	}
 	if !slices.Contains(versions, version) {
 		return Errorf(CodeIncompatibleVersion, "cniVersion=%q is not supported; use one of %v", version, versions)

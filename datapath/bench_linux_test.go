@@ -23,8 +23,9 @@ import (
 // hookCounts are the numbers of hooks in the benchmarks.
 var hookCounts = []int{1, 4, 10, 32}
 
-// BenchmarkDispatcher compares dispatchers of hooks that count packets with handwritten programs for the same work: one without calls, and one
-// that calls a function for each hook. The programs run in turns, and the shortest time of each counts.
+// BenchmarkDispatcher compares dispatchers of hooks that count packets with handwritten programs for the same work:
+// one without calls, and one that calls a function for each hook. The programs run in turns, and the shortest time
+// of each counts.
 func BenchmarkDispatcher(b *testing.B) {
 	testenv.BPF(b)
 	for _, k := range runnable() {
@@ -48,8 +49,8 @@ func (r *race) add(b *testing.B, name string, spec *ebpf.CollectionSpec) {
 	r.least[name] = math.Inf(1)
 }
 
-// lap times each program once with the kernel's clock, because the kernel patches code for milliseconds around a test run of an XDP program.
-// The result is in whole nanoseconds.
+// lap times each program once with the kernel's clock, because the kernel patches code for milliseconds around a test
+// run of an XDP program. The result is in whole nanoseconds.
 func (r *race) lap(b *testing.B, packet []byte) {
 	const runs = 20_000 // few, so that some laps are not interrupted
 	for _, name := range slices.Sorted(maps.Keys(r.programs)) {
@@ -147,9 +148,11 @@ func (k kind) counting() *ebpf.CollectionSpec {
 }
 
 // dispatcher returns a builder of dispatchers with pre hooks that count.
-func (k kind) dispatcher(composition datapath.Composition, o datapath.Options) func(b *testing.B, hooks int) *ebpf.CollectionSpec {
+func (k kind) dispatcher(composition datapath.Composition, o datapath.Options) func(b *testing.B,
+	hooks int) *ebpf.CollectionSpec {
 	return func(b *testing.B, hooks int) *ebpf.CollectionSpec {
-		plan, err := datapath.NewPlan(k.spec(asm.Instructions{asm.Mov.Imm(asm.R0, k.pass), asm.Return()}), k.countingHooks(hooks, composition), o)
+		plan, err := datapath.NewPlan(k.spec(asm.Instructions{asm.Mov.Imm(asm.R0, k.pass), asm.Return()}),
+			k.countingHooks(hooks, composition), o)
 		require.NoError(b, err)
 		return plan.Build()
 	}
@@ -159,7 +162,8 @@ func (k kind) countingHooks(n int, composition datapath.Composition) []datapath.
 	var hooks []datapath.Hook
 	for i := range n {
 		hooks = append(hooks, datapath.Hook{
-			Owner: "bench", Name: fmt.Sprint(i), Entrypoint: "entry", Kind: datapath.Pre, Collection: k.counting(), Program: "entry", Composition: composition,
+			Owner: "bench", Name: fmt.Sprint(i), Entrypoint: "entry", Kind: datapath.Pre, Collection: k.counting(),
+			Program: "entry", Composition: composition,
 		})
 	}
 	return hooks
@@ -187,10 +191,12 @@ func (k kind) straight(hooks int) *ebpf.CollectionSpec {
 // function adds the BTF type that compilers generate for a function.
 func (k kind) function(first asm.Instruction, name string) asm.Instruction {
 	context := map[ebpf.ProgramType]string{ebpf.XDP: "xdp_md", ebpf.SchedCLS: "__sk_buff"}[k.program]
-	return btf.WithFuncMetadata(first.WithSymbol(name), &btf.Func{Name: name, Linkage: btf.GlobalFunc, Type: &btf.FuncProto{
-		Return: &btf.Int{Name: "int", Size: 4, Encoding: btf.Signed},
-		Params: []btf.FuncParam{{Name: "ctx", Type: &btf.Pointer{Target: &btf.Struct{Name: context}}}},
-	}})
+	return btf.WithFuncMetadata(first.WithSymbol(name), &btf.Func{
+		Name: name, Linkage: btf.GlobalFunc, Type: &btf.FuncProto{
+			Return: &btf.Int{Name: "int", Size: 4, Encoding: btf.Signed},
+			Params: []btf.FuncParam{{Name: "ctx", Type: &btf.Pointer{Target: &btf.Struct{Name: context}}}},
+		},
+	})
 }
 
 // calls is a program that calls a global function for each hook, and checks its return value.
@@ -211,8 +217,8 @@ func (k kind) calls(hooks int) *ebpf.CollectionSpec {
 	return spec
 }
 
-// BenchmarkBuild compares planning, building and loading ten linked hooks with loading a handwritten program for the same work with the same
-// maps.
+// BenchmarkBuild compares planning, building and loading ten linked hooks with loading a handwritten program for the
+// same work with the same maps.
 func BenchmarkBuild(b *testing.B) {
 	testenv.BPF(b)
 	const hooks = 10

@@ -48,7 +48,8 @@ func lanes(b *testing.B, hooks int) []lane {
 	list := lane{name: "list", index: 200}
 	for range hooks {
 		loaded := datapathtest.Load(b, k.counting())
-		list.programs, list.counts = append(list.programs, loaded.Programs["entry"]), append(list.counts, loaded.Maps["count"])
+		list.programs, list.counts =
+			append(list.programs, loaded.Programs["entry"]), append(list.counts, loaded.Maps["count"])
 	}
 	list.programs = append(list.programs, drop)
 	built := func(name string, index int, composition datapath.Composition, o datapath.Options) lane {
@@ -75,8 +76,8 @@ func lanes(b *testing.B, hooks int) []lane {
 	}
 }
 
-// BenchmarkLivePath compares dispatchers with a TCX list of the same hooks, on frames that cross a veth pair. The time of a frame includes the
-// sender's system call. The lanes take turns, and the shortest time of each counts.
+// BenchmarkLivePath compares dispatchers with a TCX list of the same hooks, on frames that cross a veth pair.
+// The time of a frame includes the sender's system call. The lanes take turns, and the shortest time of each counts.
 func BenchmarkLivePath(b *testing.B) {
 	const frames, laps = 200, 1000
 	for _, hooks := range []int{10, 32} {
@@ -110,7 +111,8 @@ func BenchmarkLivePath(b *testing.B) {
 	}
 }
 
-// receive sends frames to the device, and returns the nanoseconds for one. The kernel runs the list before the system call returns.
+// receive sends frames to the device, and returns the nanoseconds for one. The kernel runs the list before the
+// system call returns.
 func (l lane) receive(b *testing.B, sender, frames int) float64 {
 	frame, to := somePacket(), &unix.SockaddrLinklayer{Ifindex: l.peer}
 	return float64(timed(func() {
@@ -124,9 +126,9 @@ func (l lane) receive(b *testing.B, sender, frames int) float64 {
 
 const endpoints, endpointHooks = 1000, 8
 
-// BenchmarkEndpoints measures the processor time and kernel memory for the programs of 1,000 endpoints with 8 hooks, up to attaching, which is the
-// same for all ways. The endpoints share the maps of the hooks. Run it with -benchtime 1x: everything stays loaded, because the kernel frees memory
-// late.
+// BenchmarkEndpoints measures the processor time and kernel memory for the programs of 1,000 endpoints with 8 hooks, up
+// to attaching, which is the same for all ways. The endpoints share the maps of the hooks. Run it with -benchtime 1x:
+// everything stays loaded, because the kernel frees memory late.
 func BenchmarkEndpoints(b *testing.B) {
 	testenv.BPF(b)
 	measure := func(way string, load func(*testing.B)) {
@@ -147,7 +149,8 @@ func BenchmarkEndpoints(b *testing.B) {
 	b.ReportMetric(0, "ns/op")
 }
 
-// BenchmarkEndpointsInGuest runs BenchmarkEndpoints on a kernel with program extensions. The machine is emulated: only ratios of times count.
+// BenchmarkEndpointsInGuest runs BenchmarkEndpoints on a kernel with program extensions. The machine is emulated:
+// only ratios of times count.
 func BenchmarkEndpointsInGuest(b *testing.B) {
 	testenv.Guest(b)
 	for b.Loop() {
@@ -163,7 +166,8 @@ func BenchmarkEndpointsInGuest(b *testing.B) {
 
 func sharedEndpoints(b *testing.B) {
 	k := tcKind()
-	plan, loaded := planAndLoad(b, k.spec(returning(0)), k.countingHooks(endpointHooks, datapath.Auto), datapath.Options{Shared: "entry"})
+	plan, loaded := planAndLoad(b, k.spec(returning(0)), k.countingHooks(endpointHooks, datapath.Auto),
+		datapath.Options{Shared: "entry"})
 	masks := masksOf(b, plan, loaded)
 	for i := range endpoints {
 		require.NoError(b, masks.Set(1+i, "bench"))
@@ -211,15 +215,16 @@ func kernelMemory(b *testing.B) (sum int) {
 	for line := range strings.Lines(string(info)) {
 		var name string
 		var size int
-		if _, err := fmt.Sscan(line, &name, &size); err == nil && slices.Contains([]string{"SUnreclaim:", "VmallocUsed:", "Percpu:"}, name) {
+		if _, err := fmt.Sscan(line, &name, &size); err == nil &&
+			slices.Contains([]string{"SUnreclaim:", "VmallocUsed:", "Percpu:"}, name) {
 			sum += size
 		}
 	}
 	return sum
 }
 
-// BenchmarkObjects compares planning, building and loading Cilium's objects, with ten hooks at each program, with loading them alone.
-// CNIKIT_OBJECTS names a directory with other objects.
+// BenchmarkObjects compares planning, building and loading Cilium's objects, with ten hooks at each program,
+// with loading them alone. CNIKIT_OBJECTS names a directory with other objects.
 func BenchmarkObjects(b *testing.B) {
 	testenv.BPF(b)
 	objects := cilium

@@ -19,8 +19,8 @@ type span struct {
 }
 
 // Blame returns the hook, pasted or called, whose code the kernel's verifier refused, or which brought the refused
-// program for its tail calls. The argument is the error from loading the collection that [Plan.Build] returned. Owner and
-// Hook are empty if the verifier refused the original.
+// program for its tail calls. The argument is the error from loading the collection that [Plan.Build] returned.
+// Owner and Hook are empty if the verifier refused the original.
 //
 // Blame returns nil for any other error, such as the refusal of a program without hooks, or of the code that the plan
 // generates. It also returns nil if several entrypoints have hooks and err does not name the program; errors of
@@ -42,7 +42,10 @@ func (p *Plan) Blame(err error) *HookError {
 			at = e.refused(p.linked.Programs[e.key], log)
 		}
 		if at != nil {
-			blamed := &HookError{Entrypoint: e.name, Reason: "is refused by the verifier (" + log[len(log)-1] + ")", Fix: "correct its code, or leave it out"}
+			blamed := &HookError{
+				Entrypoint: e.name, Reason: "is refused by the verifier (" + log[len(log)-1] + ")",
+				Fix: "correct its code, or leave it out",
+			}
 			if at.hook != nil {
 				blamed.Owner, blamed.Hook = at.hook.Owner, at.hook.Name
 			}
@@ -71,7 +74,8 @@ func (e *entrypoint) bringer(built *ebpf.CollectionSpec, matches func(program st
 // withoutStatistics returns a log whose last line is the reason of the refusal.
 func withoutStatistics(log []string) []string {
 	return slices.DeleteFunc(slices.Clone(log), func(line string) bool {
-		return line == "" || strings.HasPrefix(line, "processed ") || strings.HasPrefix(line, "verification time ") || strings.HasPrefix(line, "stack depth ")
+		return line == "" || strings.HasPrefix(line, "processed ") || strings.HasPrefix(line, "verification time ") ||
+			strings.HasPrefix(line, "stack depth ")
 	})
 }
 
@@ -151,13 +155,16 @@ func refusedHooks(err error, hooks []Hook) []*HookError {
 			}
 		}
 		if at >= 0 {
-			return []*HookError{{Entrypoint: e.Entrypoint, Owner: hooks[at].Owner, Hook: hooks[at].Name, Reason: e.Reason, Fix: e.Fix}}
+			return []*HookError{{
+				Entrypoint: e.Entrypoint, Owner: hooks[at].Owner, Hook: hooks[at].Name, Reason: e.Reason, Fix: e.Fix,
+			}}
 		}
 	case *CycleError:
 		var refused []*HookError
 		for i := range hooks {
 			if h := &hooks[i]; h.Entrypoint == e.Entrypoint && h.Kind == e.Kind && slices.Contains(e.Hooks, h.ID()) {
-				refused = append(refused, &HookError{Entrypoint: e.Entrypoint, Owner: h.Owner, Hook: h.Name, Reason: "cannot be ordered", Fix: e.Error()})
+				refused = append(refused,
+					&HookError{Entrypoint: e.Entrypoint, Owner: h.Owner, Hook: h.Name, Reason: "cannot be ordered", Fix: e.Error()})
 			}
 		}
 		return refused

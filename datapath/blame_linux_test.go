@@ -32,7 +32,8 @@ func TestBlame(t *testing.T) {
 				t.Run(fmt.Sprintf("%s/%s/%d", fault, composition, at), func(t *testing.T) {
 					var hooks []datapath.Hook
 					for i := range 6 {
-						h := hook([]datapath.Kind{datapath.Pre, datapath.Post, datapath.Observer}[i/2], fmt.Sprint(i), k.spec(returning(-1)))
+						h := hook([]datapath.Kind{datapath.Pre, datapath.Post, datapath.Observer}[i/2],
+							fmt.Sprint(i), k.spec(returning(-1)))
 						h.Composition = composition
 						if i == at {
 							h.Collection = k.spec(code)
@@ -47,7 +48,9 @@ func TestBlame(t *testing.T) {
 		}
 		for _, called := range []bool{false, true} {
 			t.Run(fmt.Sprintf("%s/original called %v", fault, called), func(t *testing.T) {
-				blamed := blame(t, k.spec(code), []datapath.Hook{hook(datapath.Pre, "a", k.spec(returning(-1))), hook(datapath.Post, "b", k.spec(returning(-1)))}, datapath.Options{CallOriginal: called})
+				blamed := blame(t, k.spec(code),
+					[]datapath.Hook{hook(datapath.Pre, "a", k.spec(returning(-1))), hook(datapath.Post, "b", k.spec(returning(-1)))},
+					datapath.Options{CallOriginal: called})
 				require.NotNil(t, blamed)
 				assert.Equal(t, datapath.HookError{Entrypoint: "entry", Reason: blamed.Reason, Fix: blamed.Fix}, *blamed)
 			})
@@ -71,7 +74,8 @@ func TestBlameInOneOfSeveralPrograms(t *testing.T) {
 	k := runnable()[2]
 	spec := k.spec(returning(0))
 	spec.Programs["other"] = spec.Programs["entry"].Copy()
-	fine, bad := hook(datapath.Pre, "fine", k.spec(returning(-1))), hook(datapath.Pre, "bad", k.spec(asm.Instructions{asm.Return()}))
+	fine, bad := hook(datapath.Pre, "fine", k.spec(returning(-1))),
+		hook(datapath.Pre, "bad", k.spec(asm.Instructions{asm.Return()}))
 	bad.Entrypoint = "other"
 	plan, err := datapath.NewPlan(spec, []datapath.Hook{fine, bad}, datapath.Options{})
 	require.NoError(t, err)

@@ -31,13 +31,23 @@ func plainCode() []asm.Instructions {
 	length := asm.LoadMem(asm.R2, asm.R1, 0, asm.Word)
 	return []asm.Instructions{
 		returning(-1),
-		{length, asm.Mov.Imm(asm.R0, -1), asm.JNE.Imm(asm.R2, 0, "end"), asm.Mov.Imm(asm.R0, 2), asm.Return().WithSymbol("end")},
-		{length, asm.Mov.Imm(asm.R0, -1), asm.JNE.Imm(asm.R2, 0, "end"), asm.LoadMem(asm.R0, asm.R1, 8, asm.Word), asm.Return().WithSymbol("end")},
+		{
+			length, asm.Mov.Imm(asm.R0, -1), asm.JNE.Imm(asm.R2, 0, "end"), asm.Mov.Imm(asm.R0, 2),
+			asm.Return().WithSymbol("end"),
+		},
+		{
+			length, asm.Mov.Imm(asm.R0, -1), asm.JNE.Imm(asm.R2, 0, "end"), asm.LoadMem(asm.R0, asm.R1, 8, asm.Word),
+			asm.Return().WithSymbol("end"),
+		},
 		slices.Concat(spend(), returning(-1)),
-		slices.Concat(asm.Instructions{asm.StoreMem(asm.RFP, -8, asm.R1, asm.DWord), asm.StoreMem(asm.RFP, -16, asm.R1, asm.DWord)}, returning(-1)),
-		slices.Concat(asm.Instructions{asm.StoreImm(asm.RFP, -4, 1, asm.Word), asm.StoreImm(asm.RFP, -9, 1, asm.Byte)}, returning(-1)),
 		slices.Concat(asm.Instructions{
-			asm.Mov.Imm(asm.R2, 0), asm.Mov.Reg(asm.R3, asm.RFP), asm.Add.Imm(asm.R3, -16), asm.Mov.Imm(asm.R4, 12), asm.FnSkbLoadBytes.Call(),
+			asm.StoreMem(asm.RFP, -8, asm.R1, asm.DWord), asm.StoreMem(asm.RFP, -16, asm.R1, asm.DWord),
+		}, returning(-1)),
+		slices.Concat(asm.Instructions{asm.StoreImm(asm.RFP, -4, 1, asm.Word), asm.StoreImm(asm.RFP, -9, 1, asm.Byte)},
+			returning(-1)),
+		slices.Concat(asm.Instructions{
+			asm.Mov.Imm(asm.R2, 0), asm.Mov.Reg(asm.R3, asm.RFP), asm.Add.Imm(asm.R3, -16),
+			asm.Mov.Imm(asm.R4, 12), asm.FnSkbLoadBytes.Call(),
 		}, returning(-1)),
 	}
 }
@@ -56,7 +66,8 @@ func TestWithoutPerfmon(t *testing.T) {
 		some := func() *ebpf.CollectionSpec { return k.spec(codes[rng.IntN(len(codes))]) }
 		var hooks []datapath.Hook
 		for i := range 1 + rng.IntN(4) {
-			h := hook([]datapath.Kind{datapath.Pre, datapath.Pre, datapath.Post, datapath.Observer}[rng.IntN(4)], fmt.Sprint(i), some())
+			h := hook([]datapath.Kind{datapath.Pre, datapath.Pre, datapath.Post, datapath.Observer}[rng.IntN(4)],
+				fmt.Sprint(i), some())
 			h.Composition = []datapath.Composition{datapath.Pasted, datapath.Pasted, datapath.Called}[rng.IntN(3)]
 			h.AfterTermination = h.Kind == datapath.Post && rng.IntN(2) == 0
 			hooks = append(hooks, h)
@@ -104,7 +115,9 @@ func TestTypesWithoutPerfmon(t *testing.T) {
 func TestBlameSparesHooksForGeneratedCode(t *testing.T) {
 	testenv.BPF(t)
 	k := tcKind()
-	hooks := []datapath.Hook{hook(datapath.Pre, "a", k.spec(returning(-1))), hook(datapath.Post, "b", k.spec(returning(-1)))}
+	hooks := []datapath.Hook{
+		hook(datapath.Pre, "a", k.spec(returning(-1))), hook(datapath.Post, "b", k.spec(returning(-1))),
+	}
 	plan, err := datapath.NewPlan(k.spec(returning(0)), hooks, datapath.Options{ExitHandlers: "entry"})
 	require.NoError(t, err)
 	datapathtest.Load(t, plan.Build())
@@ -121,9 +134,12 @@ func TestBlameForALeakedReference(t *testing.T) {
 	k := tcKind()
 	leaking := slices.Concat(asm.Instructions{
 		asm.Mov.Imm(asm.R4, 0), asm.StoreMem(asm.RFP, -8, asm.R4, asm.DWord), asm.StoreMem(asm.RFP, -16, asm.R4, asm.DWord),
-		asm.Mov.Reg(asm.R2, asm.RFP), asm.Add.Imm(asm.R2, -16), asm.Mov.Imm(asm.R3, 12), asm.Mov.Imm(asm.R5, 0), asm.FnSkLookupTcp.Call(),
+		asm.Mov.Reg(asm.R2, asm.RFP), asm.Add.Imm(asm.R2, -16), asm.Mov.Imm(asm.R3, 12),
+		asm.Mov.Imm(asm.R5, 0), asm.FnSkLookupTcp.Call(),
 	}, returning(-1))
-	hooks := []datapath.Hook{hook(datapath.Pre, "leaking", k.spec(leaking)), hook(datapath.Post, "sound", k.spec(returning(-1)))}
+	hooks := []datapath.Hook{
+		hook(datapath.Pre, "leaking", k.spec(leaking)), hook(datapath.Post, "sound", k.spec(returning(-1))),
+	}
 	blamed := blame(t, k.spec(returning(0)), hooks, datapath.Options{})
 	require.NotNil(t, blamed)
 	assert.Equal(t, "leaking", blamed.Hook)

@@ -27,7 +27,8 @@ func checkListed(spec *ebpf.CollectionSpec, option, names string, types ...ebpf.
 		case program == nil:
 			return fmt.Errorf("the collection has no program %q, which is in %s: name %s", name, option, oneOf(spec))
 		case len(types) > 0 && !slices.Contains(types, program.Type):
-			return fmt.Errorf("program %q is of type %s, and %s is for the types %v: leave it out there", name, program.Type, option, types)
+			return fmt.Errorf("program %q is of type %s, and %s is for the types %v: leave it out there",
+				name, program.Type, option, types)
 		}
 	}
 	return nil
@@ -40,7 +41,9 @@ func check(spec *ebpf.CollectionSpec, h *Hook) error {
 	case h.Owner == "" || h.Name == "":
 		return &refusal{"lacks an owner or a name", "set Owner and Name"}
 	case strings.Contains(h.Owner, "/"):
-		return &refusal{"has an owner with a slash, which separates owner and name in constraints", "name the owner without one"}
+		return &refusal{
+			"has an owner with a slash, which separates owner and name in constraints", "name the owner without one",
+		}
 	case program == nil:
 		return &refusal{"is for an entrypoint that the collection does not have", "set Entrypoint to " + oneOf(spec)}
 	case h.Kind < Pre || h.Kind > Observer:
@@ -48,17 +51,27 @@ func check(spec *ebpf.CollectionSpec, h *Hook) error {
 	case h.Composition < Auto || h.Composition > Slot:
 		return &refusal{"has an unknown composition", "set Composition to Auto, Pasted, Called or Slot"}
 	case h.Collection != nil && nilEntry(h.Collection) != "":
-		return &refusal{"has a collection whose " + nilEntry(h.Collection) + " is nil", "set it, or delete it from the collection"}
+		return &refusal{
+			"has a collection whose " + nilEntry(h.Collection) + " is nil", "set it, or delete it from the collection",
+		}
 	case h.Collection == nil && (h.Composition == Pasted || h.Composition == Called):
-		return &refusal{"is to be " + h.Composition.String() + ", but brings no collection", "set Collection, or ask for a Slot"}
+		return &refusal{
+			"is to be " + h.Composition.String() + ", but brings no collection", "set Collection, or ask for a Slot",
+		}
 	case h.Kind == Observer && len(h.Proceed) > 0:
-		return &refusal{"is an observer, whose verdict is ignored, and has a Proceed", "leave Proceed out, or make it a Post hook"}
+		return &refusal{
+			"is an observer, whose verdict is ignored, and has a Proceed", "leave Proceed out, or make it a Post hook",
+		}
 	case h.Kind != Post && h.AfterTermination:
-		return &refusal{"has AfterTermination, which is for post hooks", "leave it out: pre hooks never run then, observers always do"}
+		return &refusal{
+			"has AfterTermination, which is for post hooks", "leave it out: pre hooks never run then, observers always do",
+		}
 	}
 	for _, name := range h.SharedMaps {
 		if h.Collection == nil || h.Collection.Maps[name] == nil {
-			return &refusal{fmt.Sprintf("shares the map %q, which its collection does not have", name), "declare it there as the original does"}
+			return &refusal{
+				fmt.Sprintf("shares the map %q, which its collection does not have", name), "declare it there as the original does",
+			}
 		}
 	}
 	for _, target := range slices.Concat(h.Before, h.After) {
@@ -68,7 +81,8 @@ func check(spec *ebpf.CollectionSpec, h *Hook) error {
 	}
 	if _, ok := typeOf(program); !ok {
 		return &refusal{
-			fmt.Sprintf("is for a program of type %s and attach type %s, which dispatchers do not support", program.Type, program.AttachType),
+			fmt.Sprintf("is for a program of type %s and attach type %s, which dispatchers do not support",
+				program.Type, program.AttachType),
 			"hook an XDP, TC, cgroup_skb, cgroup sock or sock_addr, sock_ops or sk_lookup program",
 		}
 	}
@@ -79,33 +93,44 @@ func check(spec *ebpf.CollectionSpec, h *Hook) error {
 func (e *entrypoint) checkCode(h *plannedHook) error {
 	program := h.Collection.Programs[h.Program]
 	if program == nil {
-		return &refusal{fmt.Sprintf("has a collection without the program %q", h.Program), "set Program to " + oneOf(h.Collection)}
+		return &refusal{
+			fmt.Sprintf("has a collection without the program %q", h.Program), "set Program to " + oneOf(h.Collection),
+		}
 	}
 	switch {
 	case program.Type == ebpf.Extension || program.Type == ebpf.UnspecifiedProgram:
 		return e.checkProto(h.Kind, program)
 	case !sameType(program, e.program):
-		return &refusal{fmt.Sprintf("has a program of type %s, and the entrypoint is of type %s", program.Type, e.program.Type), "write the hook for the entrypoint's type, or as an Extension"}
+		return &refusal{
+			fmt.Sprintf("has a program of type %s, and the entrypoint is of type %s", program.Type, e.program.Type),
+			"write the hook for the entrypoint's type, or as an Extension",
+		}
 	case e.typ.exact && program.AttachType != ebpf.AttachNone && program.AttachType != e.program.AttachType:
 		return &refusal{
-			fmt.Sprintf("has a program for attach type %s, and the entrypoint is for %s, whose context has other fields", program.AttachType, e.program.AttachType),
+			fmt.Sprintf("has a program for attach type %s, and the entrypoint is for %s, whose context has other fields",
+				program.AttachType, e.program.AttachType),
 			"write the hook for the entrypoint's attach type",
 		}
 	case program.AttachType == ebpf.AttachXDPDevMap && e.program.AttachType != ebpf.AttachXDPDevMap:
 		// Only these programs can read the outgoing interface from the context (xdp_is_valid_access in
 		// net/core/filter.c).
 		return &refusal{
-			fmt.Sprintf("has a program for attach type %s, and the entrypoint is for %s, whose context has fewer fields", program.AttachType, e.program.AttachType),
+			fmt.Sprintf("has a program for attach type %s, and the entrypoint is for %s, whose context has fewer fields",
+				program.AttachType, e.program.AttachType),
 			"write the hook for the entrypoint's attach type",
 		}
 	case program.Ifindex != 0 && program.Ifindex != e.program.Ifindex:
-		return &refusal{fmt.Sprintf("has a program for interface %d alone, and the entrypoint is for interface %d", program.Ifindex, e.program.Ifindex), "leave Ifindex out"}
+		return &refusal{
+			fmt.Sprintf("has a program for interface %d alone, and the entrypoint is for interface %d",
+				program.Ifindex, e.program.Ifindex),
+			"leave Ifindex out",
+		}
 	}
 	return e.checkProto(h.Kind, program)
 }
 
-// checkProto compares the arguments in the hook's BTF, if it has any, with the arguments that it gets. A missing argument
-// would contain data of earlier code, and the verifier does not report this.
+// checkProto compares the arguments in the hook's BTF, if it has any, with the arguments that it gets.
+// A missing argument would contain data of earlier code, and the verifier does not report this.
 func (e *entrypoint) checkProto(kind Kind, program *ebpf.ProgramSpec) error {
 	want := len(e.proto(kind).Params)
 	if len(program.Instructions) == 0 {
@@ -127,7 +152,10 @@ func (e *entrypoint) checkProto(kind Kind, program *ebpf.ProgramSpec) error {
 		return &refusal{fmt.Sprintf("takes %d arguments, and %s hooks get %d", have, kind, want), fix}
 	}
 	if context := contextOf(proto); context != "" && context != e.typ.context && program.Type == ebpf.Extension {
-		return &refusal{fmt.Sprintf("takes a %s, and the entrypoint's context is a %s", context, e.typ.context), "write the hook for the entrypoint's type"}
+		return &refusal{
+			fmt.Sprintf("takes a %s, and the entrypoint's context is a %s", context, e.typ.context),
+			"write the hook for the entrypoint's type",
+		}
 	}
 	return nil
 }

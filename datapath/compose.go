@@ -104,7 +104,8 @@ func (h *plannedHook) propose(limit int) error {
 	case h.fragment.vague:
 		h.composition, h.why = Called, vagueStack
 	case h.fragment.entrySize > limit:
-		h.composition, h.large, h.why = Called, true, fmt.Sprintf("%d instructions are more than the %d that are pasted", h.fragment.entrySize, limit)
+		h.composition, h.large, h.why = Called, true, fmt.Sprintf("%d instructions are more than the %d that are pasted",
+			h.fragment.entrySize, limit)
 	default:
 		h.composition, h.why = Pasted, smallEnough(h.fragment.entrySize, limit)
 	}
@@ -123,19 +124,22 @@ func (e *entrypoint) proposeOriginal(o Options) {
 	case o.CallOriginal:
 		original.composition, original.fixed, original.why = Called, true, "as asked"
 	case onlyPre && !original.fragment.unwritten:
-		original.composition, original.follows, original.why = Pasted, true, "the last to run: post hooks and observers are absent"
+		original.composition, original.follows, original.why = Pasted, true,
+			"the last to run: post hooks and observers are absent"
 	case original.fragment.unpastable != "":
 		original.composition, original.why = Called, original.fragment.unpastable
 	case original.fragment.vague:
 		original.composition, original.why = Called, vagueStack
 	case original.fragment.entrySize > maxPasted/2:
-		original.composition, original.large, original.why = Called, true, fmt.Sprintf("%d instructions are too many to paste", original.fragment.entrySize)
+		original.composition, original.large, original.why =
+			Called, true, fmt.Sprintf("%d instructions are too many to paste", original.fragment.entrySize)
 	default:
 		original.composition, original.why = Pasted, smallEnough(original.fragment.entrySize, maxPasted/2)
 	}
 }
 
-// limitSize calls hooks instead of pasting them, beginning with the last, until jumps over pasted code are short enough.
+// limitSize calls hooks instead of pasting them, beginning with the last, until jumps over pasted code
+// are short enough.
 func (e *entrypoint) limitSize() {
 	total := 0
 	for _, p := range e.parts() {
@@ -153,16 +157,17 @@ func (e *entrypoint) limitSize() {
 
 // limitFunctions checks the number of functions.
 func (e *entrypoint) limitFunctions() error {
-	return e.limit("functions", maxFunctions, 1, "inline functions, or have fewer hooks that are called or slots", func(p *part) int {
-		switch p.composition {
-		case Slot:
-			return 1
-		case Called:
-			return len(p.fragment.functions)
-		default:
-			return len(p.fragment.functions) - 1
-		}
-	})
+	return e.limit("functions", maxFunctions, 1,
+		"inline functions, or have fewer hooks that are called or slots", func(p *part) int {
+			switch p.composition {
+			case Slot:
+				return 1
+			case Called:
+				return len(p.fragment.functions)
+			default:
+				return len(p.fragment.functions) - 1
+			}
+		})
 }
 
 // limitMaps checks the number of maps. A map of several parts counts for the first part.
@@ -178,17 +183,18 @@ func (e *entrypoint) limitMaps() error {
 		own += 2
 	}
 	seen := map[any]bool{}
-	return e.limit("maps", maxMaps, own, "have hooks share maps (one *CollectionSpec for several), or have fewer hooks", func(p *part) int {
-		before := len(seen)
-		if p.fragment != nil {
-			p.fragment.collectMaps(seen)
-		}
-		return len(seen) - before
-	})
+	return e.limit("maps", maxMaps, own,
+		"have hooks share maps (one *CollectionSpec for several), or have fewer hooks", func(p *part) int {
+			before := len(seen)
+			if p.fragment != nil {
+				p.fragment.collectMaps(seen)
+			}
+			return len(seen) - before
+		})
 }
 
-// limit adds up the numbers for main (own) and for all parts (brings). If the sum exceeds the limit, the error names the part
-// with the largest number, or the entrypoint if no part has more than one.
+// limit adds up the numbers for main (own) and for all parts (brings). If the sum exceeds the limit, the error names
+// the part with the largest number, or the entrypoint if no part has more than one.
 func (e *entrypoint) limit(what string, limit, own int, fix string, brings func(p *part) int) error {
 	total, most, of := own, 1, &e.original
 	for _, p := range e.parts() {

@@ -5,10 +5,10 @@ import (
 	"fmt"
 )
 
-// limitStack changes compositions until the estimated stack suffices. If a part that is called only because of its size is too
-// deep, limitStack pastes it, which saves a function. Otherwise it calls the pasted part with the largest frame. If no
-// further change is possible, it returns an error only if the stack is certainly too small, and otherwise leaves the decision
-// to the verifier.
+// limitStack changes compositions until the estimated stack suffices. If a part that is called only because of its size
+// is too deep, limitStack pastes it, which saves a function. Otherwise it calls the pasted part with the largest frame.
+// If no further change is possible, it returns an error only if the stack is certainly too small, and otherwise leaves
+// the decision to the verifier.
 func (e *entrypoint) limitStack(small bool) error {
 	for {
 		e.layOut()
@@ -41,7 +41,8 @@ func (e *entrypoint) largestPasted(only func(p *part) bool) *part {
 	return largest
 }
 
-// layOut computes main's stack: its own values, the registers that are saved around pasted code, and then the stack of that code.
+// layOut computes main's stack: its own values, the registers that are saved around pasted code, and then the
+// stack of that code.
 func (e *entrypoint) layOut() {
 	e.shift = e.kept()
 	for _, p := range e.parts() {
@@ -88,16 +89,19 @@ func (e *entrypoint) tight(m measure) (*part, error) {
 		case bytes > maxStack:
 			return p, e.stackError(p, above, bytes, m)
 		case frames+callers > maxDepth:
-			return p, e.partError(p, fmt.Sprintf("makes %d functions active at once, of which the kernel takes %d", frames+callers, maxDepth), "inline functions of it")
+			return p, e.partError(p, fmt.Sprintf("makes %d functions active at once, of which the kernel takes %d",
+				frames+callers, maxDepth), "inline functions of it")
 		case room >= 0 && above > room:
-			return p, e.partError(p, fmt.Sprintf("makes tail calls, and %d bytes of stack would lie above it, of which %d are allowed", above, room),
+			return p, e.partError(p,
+				fmt.Sprintf("makes tail calls, and %d bytes of stack would lie above it, of which %d are allowed", above, room),
 				"have the pasted code called instead")
 		}
 	}
 	return nil, nil
 }
 
-// stackError returns an error about the part that uses too much stack: the given part, or a pasted part above it that uses more.
+// stackError returns an error about the part that uses too much stack: the given part, or a pasted part above it
+// that uses more.
 func (e *entrypoint) stackError(p *part, above, bytes int, m measure) error {
 	own, beside, steps := 0, "", "in steps of 32, as before Linux 6.9"
 	if p.fragment != nil {
@@ -106,13 +110,15 @@ func (e *entrypoint) stackError(p *part, above, bytes int, m measure) error {
 	if above > 0 {
 		beside = "with the frames above it "
 	}
-	if q := e.largestPasted(func(q *part) bool { return q != p }); q != nil && m.frame(&q.fragment.facts, 0) > bytes-above {
+	if q := e.largestPasted(func(q *part) bool { return q != p }); q != nil &&
+		m.frame(&q.fragment.facts, 0) > bytes-above {
 		p, own, beside = q, m.main(&q.fragment.facts), "with the frames below it "
 	}
 	if m.small {
 		steps = "in steps of 16"
 	}
-	return e.partError(p, fmt.Sprintf("uses %d bytes of stack, which %scount as %d of %d (%s)", own, beside, bytes, maxStack, steps),
+	return e.partError(p, fmt.Sprintf("uses %d bytes of stack, which %scount as %d of %d (%s)",
+		own, beside, bytes, maxStack, steps),
 		fmt.Sprintf("use %d less, or keep the data in a map", bytes-maxStack))
 }
 
@@ -144,8 +150,8 @@ type measure struct {
 	sure  bool // only stack that the kernel certainly counts, without estimates
 }
 
-// round rounds a frame up as the kernel does: to a multiple of 32 bytes, at least 32; with small frames, to a multiple of 16
-// bytes (round_up_stack_depth).
+// round rounds a frame up as the kernel does: to a multiple of 32 bytes, at least 32; with small frames, to a multiple
+// of 16 bytes (round_up_stack_depth).
 func (m measure) round(frame int) int {
 	if m.small {
 		return (frame + 15) &^ 15
@@ -161,8 +167,8 @@ func (m measure) main(f *facts) int {
 	return f.frame
 }
 
-// frame returns the rounded stack of a function. Functions other than the main one may count less, because the kernel may find
-// that they are never called.
+// frame returns the rounded stack of a function. Functions other than the main one may count less, because the kernel
+// may find that they are never called.
 func (m measure) frame(f *facts, n int) int {
 	switch {
 	case n == 0:
@@ -193,8 +199,8 @@ func (f *facts) depth(m measure) (bytes, frames int) {
 	return w[0], w[1]
 }
 
-// tailRoom returns the largest stack, in bytes, that callers of the main function may use so that the kernel accepts its tail
-// calls. It returns -1 if the program makes no tail calls.
+// tailRoom returns the largest stack, in bytes, that callers of the main function may use so that the kernel accepts
+// its tail calls. It returns -1 if the program makes no tail calls.
 func (f *facts) tailRoom(m measure) int {
 	const none, unknown = -1, -2
 	known := make([]int, len(f.graph)) // by function: the most stack above a function with tail calls, from this one on

@@ -46,26 +46,87 @@ func TestChoiceOfComposition(t *testing.T) {
 		options datapath.Options
 		want    string
 	}{
-		{"small code is pasted", code(), []datapath.Hook{hook(pre, "a", code()), hook(post, "b", code())}, small, "a=pasted original=pasted b=pasted"},
+		{
+			"small code is pasted", code(), []datapath.Hook{hook(pre, "a", code()), hook(post, "b", code())}, small,
+			"a=pasted original=pasted b=pasted",
+		},
 		{"nothing waits for the original", code(), []datapath.Hook{hook(pre, "a", code())}, small, "a=pasted original=in"},
-		{"not even for one that tail-calls", tailCall(xdp, 0, 2), []datapath.Hook{hook(pre, "a", code())}, small, "a=pasted original=in"},
-		{"an original that tail-calls comes back", tailCall(xdp, 0, 2), []datapath.Hook{hook(post, "b", code())}, small, "original=called b=pasted"},
-		{"a hook that tail-calls comes back", code(), []datapath.Hook{hook(pre, "a", tailCall(xdp, 0, -1)), hook(pre, "b", code())}, small, "a=called b=pasted original=in"},
-		{"512 instructions", code(), []datapath.Hook{hook(pre, "a", code(long(510)...)), hook(pre, "b", code(long(511)...))}, small, "a=pasted b=called original=in"},
-		{"another limit", code(), []datapath.Hook{hook(pre, "a", code(long(8)...)), hook(pre, "b", code(long(9)...))}, datapath.Options{PasteLimit: 10}, "a=pasted b=called original=in"},
-		{"a large original", code(long(5000)...), []datapath.Hook{hook(post, "b", code())}, small, "original=called b=pasted"},
-		{"as asked", code(), []datapath.Hook{forced(hook(pre, "a", code(long(600)...)), datapath.Pasted), forced(hook(post, "b", code()), datapath.Called)}, datapath.Options{CallOriginal: true}, "a=pasted original=called b=called"},
-		{"a full frame is pasted when it is alone", code(), []datapath.Hook{hook(pre, "a", code(using(512)))}, small, "a=pasted original=in"},
-		{"a full frame above a called function", code(), []datapath.Hook{hook(pre, "a", code(using(512))), forced(hook(pre, "b", code(using(16))), datapath.Called)}, small, "a=called b=called original=in"},
-		{"240 bytes above a tail call", tailCall(xdp, 0, 2), []datapath.Hook{hook(pre, "a", code(using(240))), hook(post, "b", code())}, small, "a=pasted original=called b=pasted"},
-		{"248 bytes above a tail call", tailCall(xdp, 0, 2), []datapath.Hook{hook(pre, "a", code(using(248))), hook(post, "b", code())}, small, "a=called original=called b=pasted"},
-		{"224 bytes above a tail call, before 6.9", tailCall(xdp, 0, 2), []datapath.Hook{hook(pre, "a", code(using(224))), hook(post, "b", code())}, datapath.Options{}, "a=pasted original=called b=pasted"},
-		{"240 bytes above a tail call, before 6.9", tailCall(xdp, 0, 2), []datapath.Hook{hook(pre, "a", code(using(240))), hook(post, "b", code())}, datapath.Options{}, "a=called original=called b=pasted"},
-		{"the original's frame above a tail call", code(using(300)), []datapath.Hook{hook(pre, "a", tailCall(xdp, 0, -1))}, small, "a=called original=called"},
-		{"a large original with a full frame is too deep as a function, before 6.9", code(append(long(5000), using(512))...), []datapath.Hook{hook(post, "b", code())}, datapath.Options{}, "original=pasted b=pasted"},
-		{"480 bytes above a slot, before 6.9", code(), []datapath.Hook{hook(pre, "a", code(using(480))), hook(pre, "b", nil)}, datapath.Options{Features: datapath.Features{Freplace: true}}, "a=pasted b=slot original=in"},
-		{"a full frame above a slot, since", code(), []datapath.Hook{hook(pre, "a", code(using(512))), hook(pre, "b", nil)}, datapath.Options{Features: datapath.Features{Freplace: true, SmallFrames: true}}, "a=pasted b=slot original=in"},
-		{"and is one since", code(append(long(5000), using(512))...), []datapath.Hook{hook(post, "b", code())}, small, "original=called b=pasted"},
+		{
+			"not even for one that tail-calls", tailCall(xdp, 0, 2), []datapath.Hook{hook(pre, "a", code())}, small,
+			"a=pasted original=in",
+		},
+		{
+			"an original that tail-calls comes back", tailCall(xdp, 0, 2), []datapath.Hook{hook(post, "b", code())}, small,
+			"original=called b=pasted",
+		},
+		{
+			"a hook that tail-calls comes back", code(),
+			[]datapath.Hook{hook(pre, "a", tailCall(xdp, 0, -1)), hook(pre, "b", code())}, small,
+			"a=called b=pasted original=in",
+		},
+		{
+			"512 instructions", code(), []datapath.Hook{hook(pre, "a", code(long(510)...)), hook(pre, "b", code(long(511)...))},
+			small, "a=pasted b=called original=in",
+		},
+		{
+			"another limit", code(), []datapath.Hook{hook(pre, "a", code(long(8)...)), hook(pre, "b", code(long(9)...))},
+			datapath.Options{PasteLimit: 10}, "a=pasted b=called original=in",
+		},
+		{
+			"a large original", code(long(5000)...), []datapath.Hook{hook(post, "b", code())}, small, "original=called b=pasted",
+		},
+		{"as asked", code(), []datapath.Hook{
+			forced(hook(pre, "a", code(long(600)...)), datapath.Pasted), forced(hook(post, "b", code()), datapath.Called),
+		}, datapath.Options{CallOriginal: true}, "a=pasted original=called b=called"},
+		{
+			"a full frame is pasted when it is alone", code(), []datapath.Hook{hook(pre, "a", code(using(512)))}, small,
+			"a=pasted original=in",
+		},
+		{
+			"a full frame above a called function", code(),
+			[]datapath.Hook{hook(pre, "a", code(using(512))), forced(hook(pre, "b", code(using(16))), datapath.Called)}, small,
+			"a=called b=called original=in",
+		},
+		{
+			"240 bytes above a tail call", tailCall(xdp, 0, 2),
+			[]datapath.Hook{hook(pre, "a", code(using(240))), hook(post, "b", code())}, small,
+			"a=pasted original=called b=pasted",
+		},
+		{
+			"248 bytes above a tail call", tailCall(xdp, 0, 2),
+			[]datapath.Hook{hook(pre, "a", code(using(248))), hook(post, "b", code())}, small,
+			"a=called original=called b=pasted",
+		},
+		{
+			"224 bytes above a tail call, before 6.9", tailCall(xdp, 0, 2),
+			[]datapath.Hook{hook(pre, "a", code(using(224))), hook(post, "b", code())}, datapath.Options{},
+			"a=pasted original=called b=pasted",
+		},
+		{
+			"240 bytes above a tail call, before 6.9", tailCall(xdp, 0, 2),
+			[]datapath.Hook{hook(pre, "a", code(using(240))), hook(post, "b", code())}, datapath.Options{},
+			"a=called original=called b=pasted",
+		},
+		{
+			"the original's frame above a tail call", code(using(300)), []datapath.Hook{hook(pre, "a", tailCall(xdp, 0, -1))},
+			small, "a=called original=called",
+		},
+		{
+			"a large original with a full frame is too deep as a function, before 6.9", code(append(long(5000), using(512))...),
+			[]datapath.Hook{hook(post, "b", code())}, datapath.Options{}, "original=pasted b=pasted",
+		},
+		{
+			"480 bytes above a slot, before 6.9", code(), []datapath.Hook{hook(pre, "a", code(using(480))), hook(pre, "b", nil)},
+			datapath.Options{Features: datapath.Features{Freplace: true}}, "a=pasted b=slot original=in",
+		},
+		{
+			"a full frame above a slot, since", code(), []datapath.Hook{hook(pre, "a", code(using(512))), hook(pre, "b", nil)},
+			datapath.Options{Features: datapath.Features{Freplace: true, SmallFrames: true}}, "a=pasted b=slot original=in",
+		},
+		{
+			"and is one since", code(append(long(5000), using(512))...), []datapath.Hook{hook(post, "b", code())}, small,
+			"original=called b=pasted",
+		},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
 			assert.Equal(t, tc.want, compositions(t, tc.spec, tc.hooks, tc.options))
@@ -92,14 +153,16 @@ func TestTooManyFunctions(t *testing.T) {
 		hooks = append(hooks, h)
 	}
 	calling := program(ebpf.XDP, 0, -1, asm.Call.Label("a"))
-	calling.Programs["entry"].Instructions = append(calling.Programs["entry"].Instructions, asm.Mov.Imm(asm.R0, 0).WithSymbol("a"), asm.Return())
+	calling.Programs["entry"].Instructions = append(calling.Programs["entry"].Instructions,
+		asm.Mov.Imm(asm.R0, 0).WithSymbol("a"), asm.Return())
 	hooks = append(hooks, hook(datapath.Pre, "last", calling))
 	_, err := datapath.NewPlan(program(ebpf.XDP, 0, 2), hooks, datapath.Options{})
 	require.NoError(t, err, "254 hooks, a function of the last one, and main")
 
 	hooks[254].Composition = datapath.Called
 	_, err = datapath.NewPlan(program(ebpf.XDP, 0, 2), hooks, datapath.Options{})
-	require.ErrorContains(t, err, `hook "acme/last" at entrypoint "entry": brings 2 of 257 functions, of which the kernel takes 256: inline functions`)
+	require.ErrorContains(t, err,
+		`hook "acme/last" at entrypoint "entry": brings 2 of 257 functions, of which the kernel takes 256: inline functions`)
 
 	for i := range hooks { // each hook brings one function, so the error names the entrypoint
 		hooks[i] = hook(datapath.Pre, hooks[i].Name, nil)
@@ -108,7 +171,8 @@ func TestTooManyFunctions(t *testing.T) {
 	_, err = datapath.NewPlan(program(ebpf.XDP, 0, 2), hooks, slots)
 	require.NoError(t, err)
 	_, err = datapath.NewPlan(program(ebpf.XDP, 0, 2), append(hooks, hook(datapath.Post, "a", nil)), slots)
-	require.ErrorContains(t, err, `entrypoint "entry": would have 257 functions, of which the kernel takes 256: inline functions, or have fewer hooks that are called or slots`)
+	require.ErrorContains(t, err,
+		`entrypoint "entry": would have 257 functions, of which the kernel takes 256: inline functions, or have fewer hooks that are called or slots`)
 }
 
 // withMaps returns a program that uses its own arrays.
@@ -126,14 +190,17 @@ func withMaps(n int) *ebpf.CollectionSpec {
 
 func TestTooManyMaps(t *testing.T) {
 	shared := withMaps(2)
-	hooks := []datapath.Hook{hook(datapath.Pre, "a", withMaps(30)), hook(datapath.Pre, "b", shared), hook(datapath.Post, "c", shared)}
+	hooks := []datapath.Hook{
+		hook(datapath.Pre, "a", withMaps(30)), hook(datapath.Pre, "b", shared), hook(datapath.Post, "c", shared),
+	}
 	plan := func(original int, o datapath.Options) error {
 		_, err := datapath.NewPlan(withMaps(original), hooks, o)
 		return err
 	}
 	require.NoError(t, plan(32, datapath.Options{}), "30, 2 that are shared, and 32")
 	require.NoError(t, plan(31, datapath.Options{Counters: true}), "and the counters'")
-	require.ErrorContains(t, plan(33, datapath.Options{}), `entrypoint "entry": brings 33 of 65 maps, of which the kernel takes 64: have hooks share maps`)
+	require.ErrorContains(t, plan(33, datapath.Options{}),
+		`entrypoint "entry": brings 33 of 65 maps, of which the kernel takes 64: have hooks share maps`)
 	require.ErrorContains(t, plan(32, datapath.Options{Counters: true}), "65 maps")
 	hooks = append(hooks, hook(datapath.Pre, "d", withMaps(35)))
 	require.ErrorContains(t, plan(0, datapath.Options{}), `hook "acme/d" at entrypoint "entry": brings 35 of 67 maps`)
@@ -142,7 +209,8 @@ func TestTooManyMaps(t *testing.T) {
 	for i := range 65 {
 		hooks = append(hooks, hook(datapath.Pre, fmt.Sprint(i), withMaps(1)))
 	}
-	require.ErrorContains(t, plan(0, datapath.Options{}), `entrypoint "entry": would have 65 maps, of which the kernel takes 64`)
+	require.ErrorContains(t, plan(0, datapath.Options{}),
+		`entrypoint "entry": would have 65 maps, of which the kernel takes 64`)
 }
 
 // Loaded maps count too, each once.
@@ -188,14 +256,19 @@ func TestDepthOfCalls(t *testing.T) {
 	}
 	require.NoError(t, plan(8, datapath.Pasted))
 	require.NoError(t, plan(7, datapath.Called))
-	require.ErrorContains(t, plan(9, datapath.Pasted), `hook "acme/a" at entrypoint "entry": makes 9 functions active at once, of which the kernel takes 8`)
-	require.ErrorContains(t, plan(8, datapath.Called), "makes 9 functions active at once, of which the kernel takes 8: inline functions of it")
+	require.ErrorContains(t, plan(9, datapath.Pasted),
+		`hook "acme/a" at entrypoint "entry": makes 9 functions active at once, of which the kernel takes 8`)
+	require.ErrorContains(t, plan(8, datapath.Called),
+		"makes 9 functions active at once, of which the kernel takes 8: inline functions of it")
 }
 
 // Only programs that can be interrupted on their processor count atomically.
 func TestCountersLockWhereTheyMust(t *testing.T) {
-	for typ, locked := range map[ebpf.ProgramType]bool{ebpf.XDP: false, ebpf.SchedCLS: false, ebpf.CGroupSKB: true, ebpf.SkLookup: true} {
-		plan, err := datapath.NewPlan(program(typ, 0, 1), []datapath.Hook{hook(datapath.Pre, "a", program(typ, 0, 1))}, datapath.Options{Counters: true})
+	for typ, locked := range map[ebpf.ProgramType]bool{
+		ebpf.XDP: false, ebpf.SchedCLS: false, ebpf.CGroupSKB: true, ebpf.SkLookup: true,
+	} {
+		plan, err := datapath.NewPlan(program(typ, 0, 1), []datapath.Hook{hook(datapath.Pre, "a", program(typ, 0, 1))},
+			datapath.Options{Counters: true})
 		require.NoError(t, err)
 		atomic := 0
 		for _, ins := range plan.Build().Programs["entry"].Instructions {
@@ -218,12 +291,15 @@ func describe(h *datapath.Hook, context string, numbers ...string) {
 	}
 	p := h.Collection.Programs[h.Program]
 	p.Type = ebpf.Extension
-	p.Instructions[0] = btf.WithFuncMetadata(p.Instructions[0].WithSymbol("f"), &btf.Func{Name: "f", Type: proto, Linkage: btf.GlobalFunc})
+	p.Instructions[0] = btf.WithFuncMetadata(p.Instructions[0].WithSymbol("f"),
+		&btf.Func{Name: "f", Type: proto, Linkage: btf.GlobalFunc})
 }
 
 // A hook is accepted if its BTF fits.
 func TestHooksWithBTF(t *testing.T) {
-	for kind, numbers := range map[datapath.Kind][]string{datapath.Pre: nil, datapath.Post: {"unsigned int"}, datapath.Observer: {"int"}} {
+	for kind, numbers := range map[datapath.Kind][]string{
+		datapath.Pre: nil, datapath.Post: {"unsigned int"}, datapath.Observer: {"int"},
+	} {
 		h := hook(kind, "a", program(ebpf.XDP, 0, -1))
 		describe(&h, "xdp_md", numbers...)
 		_, err := datapath.NewPlan(program(ebpf.XDP, 0, 2), []datapath.Hook{h}, datapath.Options{})
@@ -238,7 +314,8 @@ func TestHooksWithBTF(t *testing.T) {
 // Both types of TC programs have the same context and the same verdicts, so hooks of one fit the other.
 func TestHooksOfEitherTCType(t *testing.T) {
 	for _, types := range [][2]ebpf.ProgramType{{ebpf.SchedCLS, ebpf.SchedACT}, {ebpf.SchedACT, ebpf.SchedCLS}} {
-		plan, err := datapath.NewPlan(program(types[0], 0, 0), []datapath.Hook{hook(datapath.Pre, "a", program(types[1], 0, -1))}, datapath.Options{})
+		plan, err := datapath.NewPlan(program(types[0], 0, 0),
+			[]datapath.Hook{hook(datapath.Pre, "a", program(types[1], 0, -1))}, datapath.Options{})
 		require.NoError(t, err)
 		assert.Equal(t, types[0], plan.Build().Programs["entry"].Type)
 	}
@@ -263,47 +340,107 @@ func TestErrorsNameTheWayOut(t *testing.T) {
 	}{
 		{"no name", nil, with(func(h *datapath.Hook) { h.Name = "" }), ext, "lacks an owner or a name", "set Owner and Name"},
 		{"slash", nil, with(func(h *datapath.Hook) { h.Owner = "a/b" }), ext, "owner with a slash", "without one"},
-		{"no entrypoint", nil, with(func(h *datapath.Hook) { h.Entrypoint = "x" }), ext, "that the collection does not have", "set Entrypoint to entry"},
-		{"no entrypoint of several", two, with(func(h *datapath.Hook) { h.Entrypoint = "x" }), ext, "that the collection does not have", "set Entrypoint to one of \"\\n\", entry"},
+		{
+			"no entrypoint", nil, with(func(h *datapath.Hook) { h.Entrypoint = "x" }), ext,
+			"that the collection does not have", "set Entrypoint to entry",
+		},
+		{
+			"no entrypoint of several", two, with(func(h *datapath.Hook) { h.Entrypoint = "x" }), ext,
+			"that the collection does not have", "set Entrypoint to one of \"\\n\", entry",
+		},
 		{"no kind", nil, with(func(h *datapath.Hook) { h.Kind = 0 }), ext, "has no kind", "set Kind"},
 		{"unknown composition", nil, with(func(h *datapath.Hook) { h.Composition = 9 }), ext, "unknown composition", "Auto"},
-		{"constraint", nil, with(func(h *datapath.Hook) { h.After = []string{"x/"} }), ext, `has the constraint "x/", which names no hook`, "owner/name"},
-		{"no code to paste", nil, with(func(h *datapath.Hook) { h.Collection, h.Composition = nil, datapath.Pasted }), ext, "brings no collection", "ask for a Slot"},
-		{"observer with a mask", nil, with(func(h *datapath.Hook) { h.Kind, h.Proceed = datapath.Observer, []int32{1} }), ext, "is an observer", "make it a Post hook"},
-		{"pre hook after the end", nil, with(func(h *datapath.Hook) { h.AfterTermination = true }), ext, "AfterTermination, which is for post hooks", "leave it out"},
+		{
+			"constraint", nil, with(func(h *datapath.Hook) { h.After = []string{"x/"} }), ext,
+			`has the constraint "x/", which names no hook`, "owner/name",
+		},
+		{
+			"no code to paste", nil, with(func(h *datapath.Hook) { h.Collection, h.Composition = nil, datapath.Pasted }), ext,
+			"brings no collection", "ask for a Slot",
+		},
+		{
+			"observer with a mask", nil, with(func(h *datapath.Hook) { h.Kind, h.Proceed = datapath.Observer, []int32{1} }), ext,
+			"is an observer", "make it a Post hook",
+		},
+		{
+			"pre hook after the end", nil, with(func(h *datapath.Hook) { h.AfterTermination = true }), ext,
+			"AfterTermination, which is for post hooks", "leave it out",
+		},
 		{"no program", nil, with(func(h *datapath.Hook) { h.Program = "x" }), ext, `without the program "x"`, "entry"},
-		{"no program at all", nil, with(func(h *datapath.Hook) { h.Collection = &ebpf.CollectionSpec{} }), ext, `without the program "entry"`, "the collection has none"},
-		{"nil map", nil, with(func(h *datapath.Hook) { h.Collection.Maps = map[string]*ebpf.MapSpec{"m": nil} }), ext, `collection whose map "m" is nil`, "delete it"},
-		{"egress of a device map", nil, with(func(h *datapath.Hook) { h.Collection = program(xdp, ebpf.AttachXDPDevMap, -1) }), ext, "attach type XDPDevMap, and the entrypoint is for None", "entrypoint's attach type"},
-		{"post hook's code as a pre hook", nil, with(func(h *datapath.Hook) { describe(h, "xdp_md", "unsigned int") }), ext, "takes 2 arguments, and pre hooks get 1", "or make it a Post hook"},
-		{"too many arguments", nil, with(func(h *datapath.Hook) { h.Kind = datapath.Post; describe(h, "xdp_md", "int", "int") }), ext, "takes 3 arguments, and post hooks get 2", "declare no more"},
-		{"context of an Extension", nil, with(func(h *datapath.Hook) { describe(h, "__sk_buff") }), ext, "takes a __sk_buff, and the entrypoint's context is a xdp_md", "for the entrypoint's type"},
-		{"interface of the hook", nil, with(func(h *datapath.Hook) { h.Collection.Programs["entry"].Ifindex = 7 }), ext, "for interface 7 alone, and the entrypoint is for interface 0", "leave Ifindex out"},
-		{"type of the entrypoint", program(ebpf.Kprobe, 0, 0), with(func(*datapath.Hook) {}), ext, "is for a program of type Kprobe", "hook an XDP"},
-		{"type of the hook", nil, with(func(h *datapath.Hook) { h.Collection = program(ebpf.SchedCLS, 0, -1) }), ext, "type SchedCLS, and the entrypoint is of type XDP", "as an Extension"},
+		{
+			"no program at all", nil, with(func(h *datapath.Hook) { h.Collection = &ebpf.CollectionSpec{} }), ext,
+			`without the program "entry"`, "the collection has none",
+		},
+		{
+			"nil map", nil, with(func(h *datapath.Hook) { h.Collection.Maps = map[string]*ebpf.MapSpec{"m": nil} }), ext,
+			`collection whose map "m" is nil`, "delete it",
+		},
+		{"egress of a device map", nil, with(func(h *datapath.Hook) {
+			h.Collection = program(xdp, ebpf.AttachXDPDevMap, -1)
+		}), ext, "attach type XDPDevMap, and the entrypoint is for None", "entrypoint's attach type"},
+		{
+			"post hook's code as a pre hook", nil, with(func(h *datapath.Hook) { describe(h, "xdp_md", "unsigned int") }), ext,
+			"takes 2 arguments, and pre hooks get 1", "or make it a Post hook",
+		},
+		{"too many arguments", nil, with(func(h *datapath.Hook) {
+			h.Kind = datapath.Post
+			describe(h, "xdp_md", "int", "int")
+		}), ext, "takes 3 arguments, and post hooks get 2", "declare no more"},
+		{
+			"context of an Extension", nil, with(func(h *datapath.Hook) { describe(h, "__sk_buff") }), ext,
+			"takes a __sk_buff, and the entrypoint's context is a xdp_md", "for the entrypoint's type",
+		},
+		{
+			"interface of the hook", nil, with(func(h *datapath.Hook) { h.Collection.Programs["entry"].Ifindex = 7 }), ext,
+			"for interface 7 alone, and the entrypoint is for interface 0", "leave Ifindex out",
+		},
+		{
+			"type of the entrypoint", program(ebpf.Kprobe, 0, 0), with(func(*datapath.Hook) {}), ext,
+			"is for a program of type Kprobe", "hook an XDP",
+		},
+		{
+			"type of the hook", nil, with(func(h *datapath.Hook) { h.Collection = program(ebpf.SchedCLS, 0, -1) }), ext,
+			"type SchedCLS, and the entrypoint is of type XDP", "as an Extension",
+		},
 		{
 			"attach type of the hook", program(ebpf.CGroupSockAddr, ebpf.AttachCGroupInet4Connect, 1),
 			with(func(h *datapath.Hook) {
 				h.Collection = program(ebpf.CGroupSockAddr, ebpf.AttachCGroupInet6Connect, 1)
 			}), ext, "attach type CGroupInet6Connect", "entrypoint's attach type",
 		},
-		{"no extensions", nil, with(func(h *datapath.Hook) { h.Collection = nil }), datapath.Options{}, "no program extensions", "set Features.Freplace if it has, or bring the hook's collection"},
-		{"no extensions for a forced slot", nil, with(func(h *datapath.Hook) { h.Composition = datapath.Slot }), datapath.Options{}, "no program extensions", "set Features.Freplace if it has, or leave Composition at Auto"},
 		{
-			"a verdict that no extension returns", program(ebpf.CGroupSKB, ebpf.AttachCGroupInetIngress, 1),
-			with(func(h *datapath.Hook) { h.Collection, h.Proceed = nil, []int32{-1} }), ext, "proceeds with PROCEED(-1), which no program extension", "take it from Proceed",
+			"no extensions", nil, with(func(h *datapath.Hook) { h.Collection = nil }), datapath.Options{},
+			"no program extensions", "set Features.Freplace if it has, or bring the hook's collection",
 		},
 		{
-			"much stack in a function, before 6.9", nil, with(func(h *datapath.Hook) { h.Composition, h.Collection = datapath.Called, program(xdp, 0, -1, using(496)) }), ext,
+			"no extensions for a forced slot", nil, with(func(h *datapath.Hook) { h.Composition = datapath.Slot }),
+			datapath.Options{}, "no program extensions", "set Features.Freplace if it has, or leave Composition at Auto",
+		},
+		{
+			"a verdict that no extension returns", program(ebpf.CGroupSKB, ebpf.AttachCGroupInetIngress, 1),
+			with(func(h *datapath.Hook) { h.Collection, h.Proceed = nil, []int32{-1} }), ext,
+			"proceeds with PROCEED(-1), which no program extension", "take it from Proceed",
+		},
+		{
+			"much stack in a function, before 6.9", nil,
+			with(func(h *datapath.Hook) { h.Composition, h.Collection = datapath.Called, program(xdp, 0, -1, using(496)) }), ext,
 			"uses 496 bytes of stack, which with the frames above it count as 544 of 512 (in steps of 32, as before Linux 6.9)",
 			"use 32 less, or keep the data in a map; or, if the kernel is 6.9 or newer, set Options.Features by KernelFeatures",
 		},
 		{
-			"much stack above a function, before 6.9", nil, with(func(h *datapath.Hook) { h.Composition, h.Collection = datapath.Pasted, program(xdp, 0, -1, using(496)) }), datapath.Options{CallOriginal: true},
-			"uses 496 bytes of stack, which with the frames below it count as 544 of 512 (in steps of 32, as before Linux 6.9)", "by KernelFeatures",
+			"much stack above a function, before 6.9", nil,
+			with(func(h *datapath.Hook) { h.Composition, h.Collection = datapath.Pasted, program(xdp, 0, -1, using(496)) }),
+			datapath.Options{CallOriginal: true},
+			"uses 496 bytes of stack, which with the frames below it count as 544 of 512 (in steps of 32, as before Linux 6.9)",
+			"by KernelFeatures",
 		},
-		{"an empty slot that cannot deny", nil, with(func(h *datapath.Hook) { h.Collection, h.Proceed = nil, []int32{1} }), ext, "proceeds with XDP_DROP(1), which a slot returns", "SlotsFailOpen"},
-		{"pasted tail call", nil, with(func(h *datapath.Hook) { h.Collection, h.Composition = tailCall(xdp, 0, -1), datapath.Pasted }), ext, "cannot be pasted", "ask for Called"},
+		{
+			"an empty slot that cannot deny", nil, with(func(h *datapath.Hook) { h.Collection, h.Proceed = nil, []int32{1} }),
+			ext, "proceeds with XDP_DROP(1), which a slot returns", "SlotsFailOpen",
+		},
+		{"pasted tail call", nil, with(func(h *datapath.Hook) {
+			h.Collection, h.Composition = tailCall(xdp, 0, -1), datapath.Pasted
+		}), ext, "cannot be pasted", "ask for Called"},
 		{
 			"pasted frame above a tail call", tailCall(xdp, 0, 2),
 			with(func(h *datapath.Hook) {
@@ -314,7 +451,8 @@ func TestErrorsNameTheWayOut(t *testing.T) {
 			"pasted frame above a tail call, before 6.9", tailCall(xdp, 0, 2),
 			with(func(h *datapath.Hook) {
 				h.Kind, h.Composition, h.Collection = datapath.Post, datapath.Pasted, program(xdp, 0, -1, using(240))
-			}), ext, "256 bytes of stack would lie above", "called instead; or, if the kernel is 6.9 or newer, set Options.Features by KernelFeatures",
+			}), ext, "256 bytes of stack would lie above",
+			"called instead; or, if the kernel is 6.9 or newer, set Options.Features by KernelFeatures",
 		},
 	} {
 		t.Run(tc.name, func(t *testing.T) {
@@ -332,7 +470,8 @@ func TestErrorsNameTheWayOut(t *testing.T) {
 	}
 }
 
-// The error names the part that uses the most stack, with its own bytes and the rounded sum. It recommends a newer kernel only if that helps.
+// The error names the part that uses the most stack, with its own bytes and the rounded sum.
+// It recommends a newer kernel only if that helps.
 func TestTooMuchStack(t *testing.T) {
 	code := func(bytes int16) *ebpf.CollectionSpec { return program(ebpf.XDP, 0, -1, using(bytes)) }
 	forced := func(name string, composition datapath.Composition, bytes int16) datapath.Hook {
@@ -362,7 +501,8 @@ func TestTooMuchStack(t *testing.T) {
 			`hook "acme/a" at entrypoint "entry": uses 520 bytes of stack, which count as 528 of 512 (in steps of 16): use 16 less, or keep the data in a map`,
 		},
 	} {
-		_, err := datapath.NewPlan(program(ebpf.XDP, 0, 2), tc.hooks, datapath.Options{Features: datapath.Features{SmallFrames: tc.small}})
+		_, err := datapath.NewPlan(program(ebpf.XDP, 0, 2), tc.hooks,
+			datapath.Options{Features: datapath.Features{SmallFrames: tc.small}})
 		require.EqualError(t, err, "plan hooks: "+tc.want)
 	}
 	features, err := datapath.KernelFeatures("6.18.44")
@@ -376,7 +516,9 @@ func TestTooMuchStack(t *testing.T) {
 
 // If a type cannot deny, an empty slot proceeds: the original and the other hooks run.
 func TestEmptySlotsOfTypesThatCannotDeny(t *testing.T) {
-	for attach, verdict := range map[ebpf.AttachType]int32{ebpf.AttachCGroupUDP4Recvmsg: 1, ebpf.AttachCGroupUDP4Sendmsg: 0} {
+	for attach, verdict := range map[ebpf.AttachType]int32{
+		ebpf.AttachCGroupUDP4Recvmsg: 1, ebpf.AttachCGroupUDP4Sendmsg: 0,
+	} {
 		plan, err := datapath.NewPlan(program(ebpf.CGroupSockAddr, attach, 1), []datapath.Hook{hook(datapath.Pre, "a", nil)},
 			datapath.Options{Features: datapath.Features{Freplace: true}})
 		require.NoError(t, err)
@@ -417,8 +559,10 @@ func TestDeviceBoundPrograms(t *testing.T) {
 func TestSlotsOfAProgramInAnArray(t *testing.T) {
 	spec := tailCall(ebpf.XDP, 0, 2)
 	spec.Maps["progs"].Contents = []ebpf.MapKV{{Key: uint32(0), Value: "entry"}}
-	_, err := datapath.NewPlan(spec, []datapath.Hook{hook(datapath.Pre, "a", nil)}, datapath.Options{Features: datapath.Features{Freplace: true}})
-	require.ErrorContains(t, err, `hook "acme/a" at entrypoint "entry": is a slot of a program that the map "progs" holds for tail calls`)
+	_, err := datapath.NewPlan(spec, []datapath.Hook{hook(datapath.Pre, "a", nil)},
+		datapath.Options{Features: datapath.Features{Freplace: true}})
+	require.ErrorContains(t, err,
+		`hook "acme/a" at entrypoint "entry": is a slot of a program that the map "progs" holds for tail calls`)
 	require.ErrorContains(t, err, "bring the hook's collection")
 	forced := hook(datapath.Pre, "a", program(ebpf.XDP, 0, -1))
 	forced.Composition = datapath.Slot
@@ -432,8 +576,10 @@ func TestSlotsOfAProgramInAnArray(t *testing.T) {
 func TestSlotsOfAProgramForAnArray(t *testing.T) {
 	o := datapath.Options{Features: datapath.Features{Freplace: true}, TailCalled: "entry"}
 	_, err := datapath.NewPlan(program(ebpf.XDP, 0, 2), []datapath.Hook{hook(datapath.Pre, "a", nil)}, o)
-	assert.ErrorContains(t, err, "the kernel replaces no functions of programs in a PROG_ARRAY: bring the hook's collection")
-	_, err = datapath.NewPlan(program(ebpf.XDP, 0, 2), []datapath.Hook{hook(datapath.Pre, "a", program(ebpf.XDP, 0, -1))}, o)
+	assert.ErrorContains(t, err,
+		"the kernel replaces no functions of programs in a PROG_ARRAY: bring the hook's collection")
+	_, err = datapath.NewPlan(program(ebpf.XDP, 0, 2),
+		[]datapath.Hook{hook(datapath.Pre, "a", program(ebpf.XDP, 0, -1))}, o)
 	require.NoError(t, err)
 	o.TailCalled = "gone"
 	_, err = datapath.NewPlan(program(ebpf.XDP, 0, 2), nil, o)
@@ -472,19 +618,24 @@ func TestErrorsAreJoined(t *testing.T) {
 
 func TestAnInstrumentedEntrypointIsRefused(t *testing.T) {
 	plan, err := datapath.NewPlan(program(ebpf.XDP, 0, 2), []datapath.Hook{{
-		Owner: "acme", Name: "a", Entrypoint: "entry", Kind: datapath.Pre, Collection: program(ebpf.XDP, 0, -1), Program: "entry", Composition: datapath.Called,
+		Owner: "acme", Name: "a", Entrypoint: "entry", Kind: datapath.Pre, Collection: program(ebpf.XDP, 0, -1),
+		Program: "entry", Composition: datapath.Called,
 	}}, datapath.Options{})
 	require.NoError(t, err)
 	built := plan.Build()
-	_, err = datapath.NewPlan(built, []datapath.Hook{hook(datapath.Pre, "b", program(ebpf.XDP, 0, -1))}, datapath.Options{})
+	_, err = datapath.NewPlan(built,
+		[]datapath.Hook{hook(datapath.Pre, "b", program(ebpf.XDP, 0, -1))}, datapath.Options{})
 	require.ErrorContains(t, err, `has the function "dp_pre_0", whose name is reserved`)
 }
 
-// Other libraries can read a built program like a program from an object file: its jumps have distances, and only functions have names.
+// Other libraries can read a built program like a program from an object file: its jumps have distances, and only
+// functions have names.
 func TestJumpsHaveDistances(t *testing.T) {
 	called := hook(datapath.Post, "b", program(ebpf.XDP, 0, -1))
 	called.Composition = datapath.Called
-	hooks := []datapath.Hook{hook(datapath.Pre, "a", program(ebpf.XDP, 0, -1)), called, hook(datapath.Observer, "c", program(ebpf.XDP, 0, 0))}
+	hooks := []datapath.Hook{
+		hook(datapath.Pre, "a", program(ebpf.XDP, 0, -1)), called, hook(datapath.Observer, "c", program(ebpf.XDP, 0, 0)),
+	}
 	plan, err := datapath.NewPlan(program(ebpf.XDP, 0, 2), hooks, datapath.Options{Counters: true})
 	require.NoError(t, err)
 	for _, ins := range plan.Build().Programs["entry"].Instructions {

@@ -98,11 +98,13 @@ func (m *mainCode) increment(base asm.Register, offset int) {
 // with the same numbers of entrypoints and hooks is not detected.
 func (p *Plan) ReadCounters(m *ebpf.Map) ([]HookCounters, error) {
 	if m == nil {
-		return nil, errors.New("read counters: no map: build the plan with Options.Counters, and take the map from the loaded collection")
+		return nil, errors.New("read counters: no map: build the plan with Options.Counters, " +
+			"and take the map from the loaded collection")
 	}
 	want := p.countersSpec()
 	if m.Type() != want.Type || m.ValueSize() != want.ValueSize || m.MaxEntries() != want.MaxEntries {
-		return nil, fmt.Errorf("read counters: the map is a %s of %d values of %d bytes, and the map of this plan is a %s of %d values of %d bytes: take the map of the collection that this plan built",
+		return nil, fmt.Errorf("read counters: the map is a %s of %d values of %d bytes, "+
+			"and the map of this plan is a %s of %d values of %d bytes: take the map of the collection that this plan built",
 			m.Type(), m.MaxEntries(), m.ValueSize(), want.Type, want.MaxEntries, want.ValueSize)
 	}
 	return ReadCounters(m, p.Hooks())
@@ -111,7 +113,8 @@ func (p *Plan) ReadCounters(m *ebpf.Map) ([]HookCounters, error) {
 // ReadCounters is [Plan.ReadCounters] for a process that does not have the plan, only the result of [Plan.Hooks].
 func ReadCounters(m *ebpf.Map, hooks []HookInfo) ([]HookCounters, error) {
 	if m == nil || m.Type() != ebpf.PerCPUArray {
-		return nil, fmt.Errorf("read counters: the map is not a per-CPU array: pass the map %q of the loaded collection", CountersMap)
+		return nil, fmt.Errorf("read counters: the map is not a per-CPU array: pass the map %q of the loaded collection",
+			CountersMap)
 	}
 	var counters []HookCounters
 	var perCPU [][]byte
@@ -124,7 +127,8 @@ func ReadCounters(m *ebpf.Map, hooks []HookInfo) ([]HookCounters, error) {
 			}
 		}
 		if index >= int(m.ValueSize())/countersBlock {
-			return nil, fmt.Errorf("read counters of %q: the map is too small for hook %q: pass map and hooks of the same plan", h.Entrypoint, h.Owner+"/"+h.Name)
+			return nil, fmt.Errorf("read counters of %q: the map is too small for hook %q: pass map and hooks of the same plan",
+				h.Entrypoint, h.Owner+"/"+h.Name)
 		}
 		counters = append(counters, h.counters(perCPU, index))
 	}

@@ -7,7 +7,9 @@ import (
 
 // cycles returns an error for each strongly connected component of the graph (Tarjan's algorithm).
 func (g *orderGraph) cycles(ranked []Hook) []error {
-	t := tarjan{graph: g, index: make([]int, len(g.next)), low: make([]int, len(g.next)), component: make([]int, len(g.next))}
+	t := tarjan{
+		graph: g, index: make([]int, len(g.next)), low: make([]int, len(g.next)), component: make([]int, len(g.next)),
+	}
 	for node := range g.next {
 		if t.index[node] == 0 {
 			t.visit(node)

@@ -34,7 +34,8 @@ func (e *entrypoint) instrument() (*ebpf.ProgramSpec, error) {
 	return &program, m.err
 }
 
-// proto returns the prototype of a function that main calls. It takes the context and, after the original, the verdict so far.
+// proto returns the prototype of a function that main calls. It takes the context and, after the original,
+// the verdict so far.
 func (e *entrypoint) proto(kind Kind) *btf.FuncProto {
 	proto := &btf.FuncProto{
 		Return: &btf.Int{Name: "int", Size: 4, Encoding: btf.Signed},
@@ -111,7 +112,8 @@ func (m *mainCode) lookUp(name string) {
 	)
 }
 
-// findElement sets r0 to an element of an array. The lookup cannot fail, but the verifier requires a branch for a failure.
+// findElement sets r0 to an element of an array. The lookup cannot fail, but the verifier requires a branch
+// for a failure.
 func (m *mainCode) findElement(array string, index int) {
 	m.emit(asm.StoreImm(asm.RFP, stackKey, int64(index), asm.Word))
 	m.lookUp(array)
@@ -164,7 +166,8 @@ func (m *mainCode) emit(insns ...asm.Instruction) {
 	}
 }
 
-// resolve replaces the labels in main's jumps by distances, as in object files, because other libraries read only distances.
+// resolve replaces the labels in main's jumps by distances, as in object files, because other libraries read
+// only distances.
 func (m *mainCode) resolve() {
 	offsets := make([]int, len(m.code)+1)
 	for i := range m.code {
@@ -177,7 +180,8 @@ func (m *mainCode) resolve() {
 		}
 		distance := offsets[m.labels[ins.Reference()]] - offsets[i+1]
 		if distance > math.MaxInt16 {
-			m.add(nil, &refusal{fmt.Sprintf("jumps over %d instructions, more than a jump can", distance), "have large hooks called"})
+			m.add(nil,
+				&refusal{fmt.Sprintf("jumps over %d instructions, more than a jump can", distance), "have large hooks called"})
 		}
 		*ins = ins.WithReference("")
 		ins.Offset = int16(distance)
@@ -257,8 +261,8 @@ func (m *mainCode) run(p *part) {
 	}
 }
 
-// reuseStack prepares the stack for pasted code that uses it shift bytes lower. Without CAP_PERFMON, the verifier refuses
-// a short write to a word with a register ("attempt to corrupt spilled pointer"), so such words become zero.
+// reuseStack prepares the stack for pasted code that uses it shift bytes lower. Without CAP_PERFMON, the verifier
+// refuses a short write to a word with a register ("attempt to corrupt spilled pointer"), so such words become zero.
 func (m *mainCode) reuseStack(f *fragment, shift int16) {
 	stale := m.spilled & (f.partial << (shift / 8))
 	m.spilled |= f.spilled << (shift / 8)
@@ -289,8 +293,8 @@ func (m *mainCode) decide(i int, h *plannedHook, leave string) {
 	}
 }
 
-// runOriginal runs the original between the hooks. If no post hook or observer follows, the original is the rest of main,
-// after the code for runs that a pre hook ended.
+// runOriginal runs the original between the hooks. If no post hook or observer follows, the original is the rest of
+// main, after the code for runs that a pre hook ended.
 func (m *mainCode) runOriginal(i int) {
 	if m.role == takesVerdict {
 		return
@@ -349,16 +353,16 @@ func (m *mainCode) overridden() {
 	m.emit(asm.Ja.Label(labelStep(next)))
 }
 
-// setVerdict moves r0 into a register and limits it to the range that the verifier accepts. The verifier derives the range
-// from an unsigned comparison, if the upper half of the register is zero.
+// setVerdict moves r0 into a register and limits it to the range that the verifier accepts.
+// The verifier derives the range from an unsigned comparison, if the upper half of the register is zero.
 func (m *mainCode) setVerdict(r asm.Register) {
 	m.emit(asm.Mov.Reg32(r, asm.R0))
 	m.clampVerdict(r)
 }
 
-// clampVerdict limits a verdict to the accepted range. Main does this again at its end: the verifier links the verdict with
-// the argument of post hooks and observers, and on paths that cannot run it loses the range of both (sync_linked_regs of
-// 6.18; TestVerdictInRangeWhateverHooksCompare).
+// clampVerdict limits a verdict to the accepted range. Main does this again at its end: the verifier links the
+// verdict with the argument of post hooks and observers, and on paths that cannot run it loses the range of both
+// (sync_linked_regs of 6.18; TestVerdictInRangeWhateverHooksCompare).
 func (m *mainCode) clampVerdict(r asm.Register) {
 	switch c := m.typ.clamp; {
 	case c == nil:

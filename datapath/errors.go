@@ -50,5 +50,6 @@ func (e *CycleError) Error() string {
 	case len(hooks) == 1:
 		what = "cannot come before itself"
 	}
-	return fmt.Sprintf("order %s hooks of entrypoint %q: %s %s: %s %s", e.Kind, e.Entrypoint, strings.Join(hooks, ", "), what, drop, strings.Join(constraints, ", "))
+	return fmt.Sprintf("order %s hooks of entrypoint %q: %s %s: %s %s",
+		e.Kind, e.Entrypoint, strings.Join(hooks, ", "), what, drop, strings.Join(constraints, ", "))
 }

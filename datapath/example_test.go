@@ -19,7 +19,10 @@ func Example() {
 		}}}
 	}
 	plan, err := datapath.NewPlan(returns(2), []datapath.Hook{
-		{Owner: "acme", Name: "filter", Entrypoint: "xdp", Kind: datapath.Pre, Collection: returns(1), Program: "xdp", After: []string{"zeta"}},
+		{
+			Owner: "acme", Name: "filter", Entrypoint: "xdp", Kind: datapath.Pre, Collection: returns(1),
+			Program: "xdp", After: []string{"zeta"},
+		},
 		{Owner: "zeta", Name: "count", Entrypoint: "xdp", Kind: datapath.Pre, Collection: returns(-1), Program: "xdp"},
 		{Owner: "zeta", Name: "trace", Entrypoint: "xdp", Kind: datapath.Observer, Collection: returns(0), Program: "xdp"},
 	}, datapath.Options{})
@@ -43,9 +46,12 @@ func ExampleCycleError() {
 		Instructions: asm.Instructions{asm.Mov.Imm(asm.R0, -1), asm.Return()},
 	}}}
 	hook := func(owner string, after ...string) datapath.Hook {
-		return datapath.Hook{Owner: owner, Name: "a", Entrypoint: "xdp", Kind: datapath.Pre, Collection: code, Program: "xdp", After: after}
+		return datapath.Hook{
+			Owner: owner, Name: "a", Entrypoint: "xdp", Kind: datapath.Pre, Collection: code, Program: "xdp", After: after,
+		}
 	}
-	_, err := datapath.NewPlan(code, []datapath.Hook{hook("acme", "zeta"), hook("mid", "acme"), hook("zeta", "acme")}, datapath.Options{})
+	_, err := datapath.NewPlan(code,
+		[]datapath.Hook{hook("acme", "zeta"), hook("mid", "acme"), hook("zeta", "acme")}, datapath.Options{})
 	var cycle *datapath.CycleError
 	if errors.As(err, &cycle) {
 		fmt.Println(cycle.Hooks, cycle.Constraints)

@@ -11,12 +11,13 @@ import (
 
 // ExitHandler is the second program of an entrypoint in [Options.ExitHandlers].
 //
-// The entrypoint runs its pre hooks and the original, stores the verdict, and returns TCX_NEXT. Later programs of the
-// same list can read and change the stored verdict. The handler takes it, runs the post hooks and observers, and returns
-// the result.
+// The entrypoint runs its pre hooks and the original, stores the verdict, and returns TCX_NEXT.
+// Later programs of the same list can read and change the stored verdict. The handler takes it, runs the post hooks and
+// observers, and returns the result.
 //
-// The verdicts of the entrypoint have no effect without the handler. So attach the handler first, at a later place in the
-// list, and detach it last. Keep the map when you replace the programs: a packet can meet one old and one new program.
+// The verdicts of the entrypoint have no effect without the handler. So attach the handler first, at a later
+// place in the list, and detach it last. Keep the map when you replace the programs: a packet can meet one old and
+// one new program.
 type ExitHandler struct {
 	Entrypoint string
 	Program    string // key of the handler in the built collection
@@ -43,9 +44,9 @@ const (
 	takesVerdict              // post hooks and observers
 )
 
-// The map has a stack of records for each processor, because runs nest: a program between entrypoint and handler can send
-// a copy of its packet through both. Such a program can also end the list, and so abandon a record. Therefore each record
-// has the address of its packet, and the stack is a ring in which new records overwrite abandoned ones.
+// The map has a stack of records for each processor, because runs nest: a program between entrypoint and handler can
+// send a copy of its packet through both. Such a program can also end the list, and so abandon a record. Therefore each
+// record has the address of its packet, and the stack is a ring in which new records overwrite abandoned ones.
 //
 // Programs of other projects and of earlier versions read this layout.
 const (
@@ -88,8 +89,8 @@ func (p *Plan) addExitHandler(e *entrypoint, o Options) error {
 	return p.addMap(e.exitMap(), e.exitSpec(), "ExitHandlers")
 }
 
-// checkCallers refuses entrypoints that need the verdict of a program with an exit handler: a tail call of such a program
-// returns TCX_NEXT.
+// checkCallers refuses entrypoints that need the verdict of a program with an exit handler: a tail call of such a
+// program returns TCX_NEXT.
 func (p *Plan) checkCallers(spec *ebpf.CollectionSpec) error {
 	var errs []error
 	for _, handler := range p.ExitHandlers() {

@@ -30,8 +30,8 @@ const (
 
 func tcKind() kind { return runnable()[2] }
 
-// egressList is the list of TC programs for the frames that a loopback interface sends. The programs run during the sender's system call, which
-// fails if they drop the frame.
+// egressList is the list of TC programs for the frames that a loopback interface sends. The programs run during the
+// sender's system call, which fails if they drop the frame.
 type egressList struct {
 	ns     *netns.NS
 	socket int
@@ -96,7 +96,9 @@ func setFilter(priority uint16, p *ebpf.Program) error {
 	if err != nil {
 		return err
 	}
-	attrs := netlink.FilterAttrs{LinkIndex: loopbackIndex, Parent: netlink.HANDLE_MIN_EGRESS, Handle: 1, Priority: priority, Protocol: unix.ETH_P_ALL}
+	attrs := netlink.FilterAttrs{
+		LinkIndex: loopbackIndex, Parent: netlink.HANDLE_MIN_EGRESS, Handle: 1, Priority: priority, Protocol: unix.ETH_P_ALL,
+	}
 	if err := conn.AddClsact(lo); err != nil {
 		return err
 	}
@@ -121,7 +123,9 @@ func tcProgram(t testing.TB, code ...asm.Instructions) *ebpf.Program {
 }
 
 // planAndLoad returns a plan and its loaded collection.
-func planAndLoad(t testing.TB, spec *ebpf.CollectionSpec, hooks []datapath.Hook, o datapath.Options) (*datapath.Plan, *ebpf.Collection) {
+func planAndLoad(t testing.TB, spec *ebpf.CollectionSpec,
+	hooks []datapath.Hook, o datapath.Options,
+) (*datapath.Plan, *ebpf.Collection) {
 	t.Helper()
 	plan, err := datapath.NewPlan(spec, hooks, o)
 	require.NoError(t, err)
@@ -152,7 +156,10 @@ func TestExitHandlersKeepTheRules(t *testing.T) {
 		for seed := range rounds(t, 6, 18) {
 			rng := rand.New(rand.NewPCG(uint64(seed), 9))
 			c := chain{kind: k, original: []int32{tcPass, tcDrop, tcNext}[seed%3], links: randomLinks(rng, k)}
-			o := datapath.Options{ExitHandlers: "entry", Shared: []string{"", "entry"}[seed%2], Counters: rng.IntN(2) == 0, CallOriginal: rng.IntN(2) == 0}
+			o := datapath.Options{
+				ExitHandlers: "entry", Shared: []string{"", "entry"}[seed%2], Counters: rng.IntN(2) == 0,
+				CallOriginal: rng.IntN(2) == 0,
+			}
 			plan, loaded := planAndLoad(t, c.entry(trace), greedy(rng, c.hooks(trace, datapath.Composition(rng.IntN(3)))), o)
 			want, verdict := c.expect()
 			if o.Shared != "" {
@@ -192,7 +199,9 @@ func (c chain) requireCounted(t *testing.T, plan *datapath.Plan, loaded *ebpf.Co
 
 func TestExitsOfTailCalledPrograms(t *testing.T) {
 	onLists(t, func(t *testing.T, l *egressList) {
-		for way, verdict := range map[string]int32{"once": tcDrop, "twice": tcDrop, "from a function": tcDrop, "to nothing": tcPass, "without end": tcPass} {
+		for way, verdict := range map[string]int32{
+			"once": tcDrop, "twice": tcDrop, "from a function": tcDrop, "to nothing": tcPass, "without end": tcPass,
+		} {
 			loaded, trace := observed(t, tailCalling(tcKind(), way, tcPass, tcDrop))
 			l.set(t, loaded.Programs["entry"], loaded.Programs[exitProgram])
 			assert.Equal(t, verdict == tcPass, l.passes(t, 0), way)
@@ -212,7 +221,8 @@ func inArray(code ...asm.Instructions) *ebpf.CollectionSpec {
 	spec.Maps["progs"].Contents = []ebpf.MapKV{{Key: uint32(0), Value: "entry"}}
 	spec.Programs = tcKind().spec(slices.Concat(code...)).Programs
 	spec.Programs["root"] = tcKind().spec(append(asm.Instructions{
-		asm.LoadMem(asm.R3, asm.R1, skbMark, asm.Word), asm.LoadMapPtr(asm.R2, 0).WithReference("progs"), asm.FnTailCall.Call(),
+		asm.LoadMem(asm.R3, asm.R1, skbMark, asm.Word),
+		asm.LoadMapPtr(asm.R2, 0).WithReference("progs"), asm.FnTailCall.Call(),
 	}, returning(tcNext)...)).Programs["entry"]
 	return spec
 }
@@ -250,7 +260,8 @@ func TestGuestExitHandlerHasSlots(t *testing.T) {
 
 const copyMark = 77
 
-// cloning returns a program that sends copies of each packet through the same list. The copies have copyMark, and it returns ofCopies for them.
+// cloning returns a program that sends copies of each packet through the same list. The copies have copyMark,
+// and it returns ofCopies for them.
 func cloning(t *testing.T, copies int, ofCopies int32) *ebpf.Program {
 	return tcProgram(t, asm.Instructions{
 		asm.Mov.Reg(asm.R6, asm.R1), asm.Mov.Imm(asm.R0, ofCopies),
@@ -310,11 +321,13 @@ func TestExitHandlerAfterAbandonedRecords(t *testing.T) {
 // The program in the document reads and changes the stored verdict.
 func TestDocumentedProgramBeforeAnExitHandler(t *testing.T) {
 	testenv.BPF(t)
-	spec, err := ebpf.LoadCollectionSpec(compileLikeDocument(t, shownIn(t, "\n## Exit handlers\n", "\n## Many interfaces\n", "c")))
+	spec, err := ebpf.LoadCollectionSpec(compileLikeDocument(t, shownIn(t, "\n## Exit handlers\n",
+		"\n## Many interfaces\n", "c")))
 	require.NoError(t, err)
 	onLists(t, func(t *testing.T, l *egressList) {
 		loaded, trace := observed(t, tcKind().spec(returning(tcDrop)))
-		foreign, err := ebpf.NewCollectionWithOptions(spec, ebpf.CollectionOptions{MapReplacements: map[string]*ebpf.Map{"verdicts": loaded.Maps[exitMap]}})
+		foreign, err := ebpf.NewCollectionWithOptions(spec,
+			ebpf.CollectionOptions{MapReplacements: map[string]*ebpf.Map{"verdicts": loaded.Maps[exitMap]}})
 		require.NoError(t, err)
 		defer foreign.Close()
 		l.set(t, loaded.Programs["entry"], foreign.Programs["pardon"], loaded.Programs[exitProgram])
@@ -327,7 +340,8 @@ func TestDocumentedProgramBeforeAnExitHandler(t *testing.T) {
 func TestBlameInAnExitHandler(t *testing.T) {
 	testenv.BPF(t)
 	bad := tcKind().spec(append(asm.Instructions{asm.Mov.Imm(asm.R1, 20)}, returningMark()...))
-	blamed := blame(t, tcKind().spec(returning(0)), []datapath.Hook{hook(datapath.Post, "bad", bad)}, datapath.Options{ExitHandlers: "entry"})
+	blamed := blame(t, tcKind().spec(returning(0)), []datapath.Hook{hook(datapath.Post, "bad", bad)},
+		datapath.Options{ExitHandlers: "entry"})
 	require.NotNil(t, blamed)
 	assert.Equal(t, "entry bad", blamed.Entrypoint+" "+blamed.Hook)
 }
@@ -345,10 +359,16 @@ func TestRefusedExitHandlers(t *testing.T) {
 		hooks       []datapath.Hook
 		names, want string
 	}{
-		{program(ebpf.XDP, 0, 2), nil, "entry", `program "entry" is of type XDP, and ExitHandlers is for the types [SchedCLS]`},
+		{
+			program(ebpf.XDP, 0, 2), nil, "entry",
+			`program "entry" is of type XDP, and ExitHandlers is for the types [SchedCLS]`,
+		},
 		{inArray(returning(0)), nil, "absent", `no program "absent", which is in ExitHandlers`},
 		{inArray(returning(0)), nil, "root entry", `entrypoint "root": needs the verdict of its tail call of "entry"`},
-		{inArray(returning(0)), ofRoot(datapath.Observer), "entry", `entrypoint "root": needs the verdict of its tail call of "entry"`},
+		{
+			inArray(returning(0)), ofRoot(datapath.Observer), "entry",
+			`entrypoint "root": needs the verdict of its tail call of "entry"`,
+		},
 		{plan.Build(), nil, "entry", `has a program "dp_exit_entry"`},
 	} {
 		_, err := datapath.NewPlan(c.spec, c.hooks, datapath.Options{ExitHandlers: c.names})

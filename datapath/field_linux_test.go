@@ -22,9 +22,9 @@ import (
 	"github.com/cnikit/cnikit/internal/testenv"
 )
 
-// Programs of other projects return the same with ten hooks each as alone. The repository does not contain their code: the objects of cilium/ebpf
-// are in its module. With a scale above 1, the test unpacks Debian's xdp-tools and compiles Cilium's programs with all features.
-// CNIKIT_OBJECTS names a directory with more objects.
+// Programs of other projects return the same with ten hooks each as alone. The repository does not contain their code:
+// the objects of cilium/ebpf are in its module. With a scale above 1, the test unpacks Debian's xdp-tools and compiles
+// Cilium's programs with all features. CNIKIT_OBJECTS names a directory with more objects.
 func TestProgramsOfOthers(t *testing.T) {
 	testenv.BPF(t)
 	compare := func(project string, least int, objects func(testing.TB) []string) {
@@ -52,8 +52,8 @@ func TestProgramsOfOthers(t *testing.T) {
 	}
 }
 
-// loadable returns the programs of an object that can be entrypoints and that this kernel loads without hooks, or nil if there are none. The
-// maps are small and not pinned.
+// loadable returns the programs of an object that can be entrypoints and that this kernel loads without hooks,
+// or nil if there are none. The maps are small and not pinned.
 func loadable(object string) *ebpf.CollectionSpec {
 	spec, err := ebpf.LoadCollectionSpec(object)
 	if err != nil {
@@ -68,7 +68,10 @@ func loadable(object string) *ebpf.CollectionSpec {
 			m.Contents = nil
 		}
 	}
-	kept := &ebpf.CollectionSpec{Programs: map[string]*ebpf.ProgramSpec{}, Maps: map[string]*ebpf.MapSpec{}, Types: spec.Types, ByteOrder: spec.ByteOrder}
+	kept := &ebpf.CollectionSpec{
+		Programs: map[string]*ebpf.ProgramSpec{}, Maps: map[string]*ebpf.MapSpec{},
+		Types: spec.Types, ByteOrder: spec.ByteOrder,
+	}
 	for name, p := range spec.Programs {
 		if _, ok := programTypes()[p.Type]; !ok {
 			continue
@@ -114,7 +117,8 @@ func tenHooksEach(spec *ebpf.CollectionSpec) (hooks []datapath.Hook) {
 	return hooks
 }
 
-// compareWithHooks returns the number of programs whose results it compared. Programs without test runs are only loaded.
+// compareWithHooks returns the number of programs whose results it compared. Programs without test runs
+// are only loaded.
 func compareWithHooks(t *testing.T, spec *ebpf.CollectionSpec) int {
 	t.Helper()
 	hooks := tenHooksEach(spec)
@@ -212,7 +216,8 @@ func objectsIn(t testing.TB, dir string) (objects []string) {
 
 func xdpTools(t testing.TB) []string {
 	dir := t.TempDir()
-	unpack := exec.CommandContext(t.Context(), "sh", "-c", "apt-get download xdp-tools libxdp1 && for p in *.deb; do dpkg-deb -x $p .; done")
+	unpack := exec.CommandContext(t.Context(), "sh", "-c",
+		"apt-get download xdp-tools libxdp1 && for p in *.deb; do dpkg-deb -x $p .; done")
 	unpack.Dir = dir
 	if out, err := unpack.CombinedOutput(); err != nil {
 		testenv.Need(t, "Debian's package xdp-tools", fmt.Errorf("%w: %s", err, out))
@@ -229,7 +234,8 @@ func cilium(t testing.TB) (objects []string) {
 	dir := t.TempDir()
 	for _, name := range []string{"host", "lxc", "overlay", "sock", "wireguard", "xdp"} {
 		objects = append(objects, filepath.Join(dir, name+".o"))
-		args := append(strings.Fields(string(options)), "-I.", "-Iinclude", "-O2", "-g", "--target=bpf", "-std=gnu99", "-nostdinc", "-mcpu=v3", "-Wno-everything",
+		args := append(strings.Fields(string(options)), "-I.", "-Iinclude", "-O2", "-g", "--target=bpf", "-std=gnu99",
+			"-nostdinc", "-mcpu=v3", "-Wno-everything",
 			"-ftrap-function=__undefined_trap", "-c", "bpf_"+name+".c", "-o", objects[len(objects)-1])
 		clang := exec.CommandContext(t.Context(), testenv.Tool(t, "clang"), args...)
 		clang.Dir = source

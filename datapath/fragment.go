@@ -12,8 +12,8 @@ import (
 	"github.com/cilium/ebpf/btf"
 )
 
-// fragment is a program that is ready to become part of another program: its maps are merged, and its functions have unique
-// names. It shares only type information with its source, and does not change it.
+// fragment is a program that is ready to become part of another program: its maps are merged, and its functions have
+// unique names. It shares only type information with its source, and does not change it.
 type fragment struct {
 	facts
 	functions []*function
@@ -45,10 +45,10 @@ func newFragment(program asm.Instructions, prefix string) (*fragment, error) {
 	return f, nil
 }
 
-// called returns the main function as a separate function named symbol. The function is global, so the kernel verifies it
-// separately and assumes nothing about its return value. This is necessary if it makes tail calls. A global function must
-// return a number, but XDP and TC programs may return anything (check_return_code in kernel/bpf/verifier.c), so called
-// converts the return value.
+// called returns the main function as a separate function named symbol. The function is global, so the kernel
+// verifies it separately and assumes nothing about its return value. This is necessary if it makes tail calls.
+// A global function must return a number, but XDP and TC programs may return anything (check_return_code in
+// kernel/bpf/verifier.c), so called converts the return value.
 func (f *fragment) called(symbol string, proto *btf.FuncProto) (asm.Instructions, error) {
 	fn := f.functions[0]
 	code, err := f.emit(0, symbol, func(b *body, i int) {
@@ -63,11 +63,12 @@ func (f *fragment) called(symbol string, proto *btf.FuncProto) (asm.Instructions
 	return code, nil
 }
 
-// following returns the main function as the end of another function. It keeps its exits and its stack, which must be free
-// at that point.
+// following returns the main function as the end of another function. It keeps its exits and its stack, which must be
+// free at that point.
 func (f *fragment) following() (asm.Instructions, error) { return f.emit(0, "", nil) }
 
-// emit copies function n. The name may be empty. beforeExit, if set, can emit instructions before the exit with index i.
+// emit copies function n. The name may be empty. beforeExit, if set, can emit instructions before the
+// exit with index i.
 func (f *fragment) emit(n int, name string, beforeExit func(b *body, i int)) (asm.Instructions, error) {
 	fn := f.functions[n]
 	b := newBody(len(fn.code))
@@ -114,13 +115,15 @@ func (f *fragment) mapLoads() iter.Seq[*asm.Instruction] {
 	}
 }
 
-// describe adds type information and a source line to the first instruction of a function. The kernel requires each of them
-// for all functions if one function has it (check_btf_func, check_btf_line). A function without types gets the type of a
-// static function that returns an int, as tail calls and callbacks require. The kernel does not check the arguments of a
-// static function.
+// describe adds type information and a source line to the first instruction of a function.
+// The kernel requires each of them for all functions if one function has it (check_btf_func, check_btf_line).
+// A function without types gets the type of a static function that returns an int, as tail calls and callbacks require.
+// The kernel does not check the arguments of a static function.
 func describe(first asm.Instruction, name string, fn *btf.Func) asm.Instruction {
 	if fn == nil {
-		fn = &btf.Func{Type: &btf.FuncProto{Return: &btf.Int{Name: "int", Size: 4, Encoding: btf.Signed}}, Linkage: btf.StaticFunc}
+		fn = &btf.Func{
+			Type: &btf.FuncProto{Return: &btf.Int{Name: "int", Size: 4, Encoding: btf.Signed}}, Linkage: btf.StaticFunc,
+		}
 	}
 	named := *fn
 	named.Name = name
@@ -131,8 +134,8 @@ func describe(first asm.Instruction, name string, fn *btf.Func) asm.Instruction 
 	return first
 }
 
-// withoutNames returns a copy without the metadata that is valid only in the old program: symbol, function, and metadata of
-// other libraries.
+// withoutNames returns a copy without the metadata that is valid only in the old program: symbol, function,
+// and metadata of other libraries.
 func withoutNames(old *asm.Instruction) asm.Instruction {
 	ins := *old
 	if ins.Metadata == (asm.Metadata{}) {
@@ -154,7 +157,8 @@ func withoutNames(old *asm.Instruction) asm.Instruction {
 // analysis, which would be wrong in another program. The library does not list the keys, so this function reads an
 // unexported field. If that field changes, the metadata stays.
 func foreignNotes(ins *asm.Instruction) (keys []any) {
-	const headField, nextField, keyField = 0, 0, 1 // by number, because a search by name costs more than the rest of the copy
+	// by number, because a search by name costs more than the rest of the copy
+	const headField, nextField, keyField = 0, 0, 1
 	note := field(reflect.ValueOf(&ins.Metadata), headField)
 	for note.Kind() == reflect.Pointer && !note.IsNil() {
 		key := field(note, keyField)
@@ -221,8 +225,8 @@ func identifier(name string) string {
 	}, name)
 }
 
-// body collects the rewritten instructions of a function. Jumps get their offsets at the end, so that instructions can be
-// added and omitted before.
+// body collects the rewritten instructions of a function. Jumps get their offsets at the end, so that instructions can
+// be added and omitted before.
 type body struct {
 	out   asm.Instructions
 	at    []int // new index by old index, also for omitted instructions and for the end of the function
@@ -262,7 +266,10 @@ func (b *body) finish() (asm.Instructions, error) {
 			continue
 		}
 		if distance < math.MinInt16 || distance > math.MaxInt16 {
-			return nil, &refusal{fmt.Sprintf("jumps over %d instructions, more than a jump can", distance), "call functions of it instead of inlining them"}
+			return nil, &refusal{
+				fmt.Sprintf("jumps over %d instructions, more than a jump can", distance),
+				"call functions of it instead of inlining them",
+			}
 		}
 		ins.Offset = int16(distance)
 	}

@@ -16,15 +16,17 @@ import (
 	"github.com/cnikit/cnikit/datapath/internal/random"
 )
 
-// FuzzFragment makes fragments of arbitrary programs: a program is refused, or its fragment is valid. The fuzzer supplies triples of bytes,
-// each of which changes one byte of a random program. With whole programs as input, the fuzzer would spend its time on making them shorter.
+// FuzzFragment makes fragments of arbitrary programs: a program is refused, or its fragment is valid.
+// The fuzzer supplies triples of bytes, each of which changes one byte of a random program. With whole programs as
+// input, the fuzzer would spend its time on making them shorter.
 func FuzzFragment(f *testing.F) {
 	f.Add(uint64(0), []byte{}, int16(0))
 	f.Add(uint64(1), []byte{0, 1, 0xff, 0, 8, 0x85}, int16(16))
 	f.Fuzz(func(t *testing.T, seed uint64, changes []byte, shift int16) {
 		code := encoded(t, sample())
 		if seed%8 > 0 {
-			code = encoded(t, random.Collection(rand.New(rand.NewPCG(seed, 0)), hosts()[seed%2].random).Programs[random.Program].Instructions)
+			code = encoded(t, random.Collection(rand.New(rand.NewPCG(seed, 0)),
+				hosts()[seed%2].random).Programs[random.Program].Instructions)
 		}
 		for change := range slices.Chunk(changes, 3) {
 			if len(change) == 3 {

@@ -7,14 +7,15 @@ import (
 	"github.com/cilium/ebpf/asm"
 )
 
-// refusal is the reason why code cannot become part of another program, with a way out. hookError turns it into a [HookError].
+// refusal is the reason why code cannot become part of another program, with a way out.
+// hookError turns it into a [HookError].
 type refusal struct{ reason, fix string }
 
 func (r *refusal) Error() string { return r.reason + ": " + r.fix }
 
-// function is a function of a program, as the kernel defines it: it begins at the first instruction or at the target of a
-// call or function pointer, and ends at the next function (kernel/bpf/verifier.c, add_subprog_and_kfunc). Jumps and calls,
-// by label or by offset, are resolved to indexes.
+// function is a function of a program, as the kernel defines it: it begins at the first instruction or at the target
+// of a call or function pointer, and ends at the next function (kernel/bpf/verifier.c, add_subprog_and_kfunc).
+// Jumps and calls, by label or by offset, are resolved to indexes.
 type function struct {
 	name     string           // its symbol, empty if it has none
 	code     asm.Instructions // shared with the program: read only
@@ -86,8 +87,8 @@ func newLayout(program asm.Instructions) (*layout, error) {
 	return l, nil
 }
 
-// callee returns the target of a call or of a load of a function pointer. As in [asm.Instructions.Marshal], the target is the
-// reference if the constant is -1; otherwise the constant is a distance.
+// callee returns the target of a call or of a load of a function pointer. As in [asm.Instructions.Marshal],
+// the target is the reference if the constant is -1; otherwise the constant is a distance.
 func (l *layout) callee(i int) (int, error) {
 	ins := &l.program[i]
 	if ins.Reference() != "" && ins.Constant == -1 {
@@ -100,32 +101,46 @@ func (l *layout) callee(i int) (int, error) {
 	if start, ok := slices.BinarySearch(l.offsets, l.offsets[i]+1+int(int32(ins.Constant))); ok {
 		return start, nil
 	}
-	return 0, &refusal{fmt.Sprintf("calls something outside of its instructions at instruction %d", i), "correct the call's distance"}
+	return 0, &refusal{
+		fmt.Sprintf("calls something outside of its instructions at instruction %d", i), "correct the call's distance",
+	}
 }
 
 // function resolves the jumps from start to end. A jump out of this range is an error.
 func (l *layout) function(start, end int) (*function, error) {
 	size := end - start
-	f := &function{name: l.program[start].Symbol(), code: l.program[start:end:end], targets: make([]int, size), targeted: make([]bool, size), calls: make([]int, size)}
+	f := &function{
+		name: l.program[start].Symbol(), code: l.program[start:end:end], targets: make([]int, size),
+		targeted: make([]bool, size), calls: make([]int, size),
+	}
 	for i := range f.code {
 		f.targets[i], f.calls[i] = -1, -1
 		if slices.ContainsFunc(registers(&f.code[i]), func(r asm.Register) bool { return r > asm.RFP }) {
-			return nil, &refusal{fmt.Sprintf("uses a register after r10 at instruction %d", start+i), "such a register does not exist: correct the instruction"}
+			return nil, &refusal{
+				fmt.Sprintf("uses a register after r10 at instruction %d", start+i),
+				"such a register does not exist: correct the instruction",
+			}
 		}
 		if !isJump(&f.code[i]) {
 			continue
 		}
 		if f.code[i].OpCode.JumpOp() == asm.Ja && f.code[i].OpCode.Source() == asm.RegSource {
-			return nil, &refusal{fmt.Sprintf("jumps through a table at instruction %d", start+i), "compile it with -fno-jump-tables"}
+			return nil,
+				&refusal{fmt.Sprintf("jumps through a table at instruction %d", start+i), "compile it with -fno-jump-tables"}
 		}
 		target, ok := l.target(start + i)
 		if !ok || target < start || target >= end {
-			return nil, &refusal{fmt.Sprintf("jumps out of the function %q at instruction %d", f.name, start+i), "correct the jump's label or offset"}
+			return nil, &refusal{
+				fmt.Sprintf("jumps out of the function %q at instruction %d", f.name, start+i),
+				"correct the jump's label or offset",
+			}
 		}
 		f.targets[i], f.targeted[target-start] = target-start, true
 	}
 	if !endsFlow(&f.code[len(f.code)-1]) {
-		return nil, &refusal{fmt.Sprintf("runs over the end of the function %q", f.name), "end each function with an exit or a jump back"}
+		return nil, &refusal{
+			fmt.Sprintf("runs over the end of the function %q", f.name), "end each function with an exit or a jump back",
+		}
 	}
 	return f, nil
 }

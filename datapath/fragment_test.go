@@ -62,17 +62,29 @@ func TestSplitRefuses(t *testing.T) {
 	exit := asm.Return()
 	table := asm.Instruction{OpCode: asm.OpCode(asm.JumpClass) | asm.OpCode(asm.RegSource)}
 	for reason, code := range map[string]asm.Instructions{
-		"uses a register after r10 at instruction 1":          {asm.Mov.Imm(asm.R0, 0), asm.Mov.Imm(11, 0), exit},
-		"has no instructions":                                 {},
-		`has the symbol "twice" twice`:                        {asm.Mov.Imm(asm.R0, 0).WithSymbol("twice"), exit.WithSymbol("twice")},
+		"uses a register after r10 at instruction 1": {asm.Mov.Imm(asm.R0, 0), asm.Mov.Imm(11, 0), exit},
+		"has no instructions":                        {},
+		`has the symbol "twice" twice`: {
+			asm.Mov.Imm(asm.R0, 0).WithSymbol("twice"), exit.WithSymbol("twice"),
+		},
 		`calls "gone", which its instructions do not contain`: {asm.Call.Label("gone"), exit},
-		"calls something outside of its instructions":         {{OpCode: asm.Call.Label("").OpCode, Src: asm.PseudoCall, Constant: 7}, exit},
-		`jumps out of the function "main" at instruction 0`:   {asm.Ja.Label("sub").WithSymbol("main"), asm.Call.Label("sub"), exit, exit.WithSymbol("sub")},
-		`jumps out of the function "" at instruction 0`:       {{OpCode: asm.Ja.Op(asm.ImmSource), Offset: 1}, asm.LoadImm(asm.R0, 1<<40, asm.DWord), exit},
-		"jumps through a table at instruction 0":              {table, exit},
-		`runs over the end of the function "main"`:            {asm.Call.Label("sub").WithSymbol("main"), exit.WithSymbol("sub")},
-		`calls itself through the function "main"`:            {asm.Call.Label("sub").WithSymbol("main"), exit, asm.Call.Label("main").WithSymbol("sub"), exit},
-		`calls itself through the function "a"`:               {exit, asm.Call.Label("b").WithSymbol("a"), exit, asm.Call.Label("a").WithSymbol("b"), exit},
+		"calls something outside of its instructions": {
+			{OpCode: asm.Call.Label("").OpCode, Src: asm.PseudoCall, Constant: 7}, exit,
+		},
+		`jumps out of the function "main" at instruction 0`: {
+			asm.Ja.Label("sub").WithSymbol("main"), asm.Call.Label("sub"), exit, exit.WithSymbol("sub"),
+		},
+		`jumps out of the function "" at instruction 0`: {
+			{OpCode: asm.Ja.Op(asm.ImmSource), Offset: 1}, asm.LoadImm(asm.R0, 1<<40, asm.DWord), exit,
+		},
+		"jumps through a table at instruction 0":   {table, exit},
+		`runs over the end of the function "main"`: {asm.Call.Label("sub").WithSymbol("main"), exit.WithSymbol("sub")},
+		`calls itself through the function "main"`: {
+			asm.Call.Label("sub").WithSymbol("main"), exit, asm.Call.Label("main").WithSymbol("sub"), exit,
+		},
+		`calls itself through the function "a"`: {
+			exit, asm.Call.Label("b").WithSymbol("a"), exit, asm.Call.Label("a").WithSymbol("b"), exit,
+		},
 		"jumps over 40000 instructions, more than a jump can": longJump(),
 	} {
 		_, err := newFragment(code, "")
@@ -99,7 +111,9 @@ func longJump() asm.Instructions {
 
 // A call of bpf_throw ends a function like an exit.
 func TestThrowEndsAFunction(t *testing.T) {
-	throw := asm.Instruction{OpCode: asm.OpCode(asm.JumpClass).SetJumpOp(asm.Call), Src: asm.PseudoKfuncCall}.WithReference("bpf_throw")
+	throw := asm.Instruction{
+		OpCode: asm.OpCode(asm.JumpClass).SetJumpOp(asm.Call), Src: asm.PseudoKfuncCall,
+	}.WithReference("bpf_throw")
 	f, err := newFragment(asm.Instructions{throw}, "")
 	require.NoError(t, err)
 	assert.True(t, f.throws)
@@ -133,7 +147,8 @@ func TestCalledDescribesEveryFunction(t *testing.T) {
 	assert.Equal(t, "first", own.Name, "the caller's type was changed")
 	want := slices.Insert(sample(), 8, asm.Mov.Reg32(asm.R0, asm.R0).WithSymbol("far"))
 	want[9] = asm.Return()
-	assert.Equal(t, decoded(t, want), decoded(t, append(entry, f.subs...)), "more was changed than that a number is returned")
+	assert.Equal(t, decoded(t, want), decoded(t, append(entry, f.subs...)),
+		"more was changed than that a number is returned")
 
 	again, err := f.called("dp_h1", proto)
 	require.NoError(t, err)

@@ -15,7 +15,8 @@ import (
 	"github.com/cnikit/cnikit/internal/testenv"
 )
 
-// stackRule is a rule about stack. For each size, it compares the builder's decision with the kernel's decision about a handwritten program.
+// stackRule is a rule about stack. For each size, it compares the builder's decision with the kernel's decision about a
+// handwritten program.
 type stackRule struct {
 	name    string
 	spec    func(size int16) *ebpf.CollectionSpec // the original
@@ -24,8 +25,8 @@ type stackRule struct {
 	largest map[bool]int16 // by whether the kernel has small frames (6.9 and newer)
 }
 
-// At every size up to the whole stack, the builder refuses exactly the programs that the kernel refuses, by the rules of the kernel's version.
-// All other programs load.
+// At every size up to the whole stack, the builder refuses exactly the programs that the kernel refuses, by the rules
+// of the kernel's version. All other programs load.
 func TestGuestStackRules(t *testing.T) {
 	testenv.InGuest(t)
 	features, err := datapath.KernelFeatures(os.Getenv("CNIKIT_GUEST"))
@@ -34,13 +35,16 @@ func TestGuestStackRules(t *testing.T) {
 		t.Run(rule.name, func(t *testing.T) {
 			largest := int16(0)
 			for size := int16(8); size <= 512; size += 8 {
-				plan, err := datapath.NewPlan(rule.spec(size), rule.hooks(size), datapath.Options{Features: features, CallOriginal: true})
+				plan, err := datapath.NewPlan(rule.spec(size), rule.hooks(size),
+					datapath.Options{Features: features, CallOriginal: true})
 				kernel := loadsAtAll(t, rule.byHand(size))
-				if !assert.Equal(t, kernel, err == nil, "%d bytes: the kernel loads it: %v; the builder: %v", size, kernel, err) || err != nil {
+				if !assert.Equal(t, kernel, err == nil, "%d bytes: the kernel loads it: %v; the builder: %v", size, kernel, err) ||
+					err != nil {
 					continue
 				}
 				largest = size
-				assert.True(t, loadsAtAll(t, plan.Build()), "%d bytes: the builder accepts the program and the kernel refuses it", size)
+				assert.True(t, loadsAtAll(t, plan.Build()),
+					"%d bytes: the builder accepts the program and the kernel refuses it", size)
 			}
 			assert.Equal(t, rule.largest[features.SmallFrames], largest, "the largest size")
 		})

@@ -21,9 +21,11 @@ import (
 	"github.com/cnikit/cnikit/internal/testenv"
 )
 
-// These tests run on older and newer kernels: the tests for guests, and the tests of dispatchers again. docs/datapath.md has the results.
+// These tests run on older and newer kernels: the tests for guests, and the tests of dispatchers again.
+// docs/datapath.md has the results.
 func TestInGuests(t *testing.T) {
-	o := guest.Options{Env: []string{"CNIKIT_SCALE=1"}, Modules: []string{"sch_ingress", "cls_bpf"}} // more seeds and rounds run only outside of guests
+	// more seeds and rounds run only outside of guests
+	o := guest.Options{Env: []string{"CNIKIT_SCALE=1"}, Modules: []string{"sch_ingress", "cls_bpf"}}
 	tests := `^(TestGuest.*|TestCountersAddUp|TestExit.*|TestMasks.*|Test.*WithoutPerfmon|TestBlame.*|TestVerdictInRange.*)$`
 	if testenv.Scale(t, 1) > 1 {
 		o.Timeout = 20 * time.Minute
@@ -93,14 +95,16 @@ func TestLockdown(t *testing.T) {
 	require.NoError(t, ebpffeatures.HaveProgramType(ebpf.Extension))
 }
 
-// egress is the kind whose programs decide about each datagram of this process. The process gets an error for denied datagrams.
+// egress is the kind whose programs decide about each datagram of this process. The process gets an error for
+// denied datagrams.
 func egress() kind {
 	return kind{program: ebpf.CGroupSKB, attach: ebpf.AttachCGroupInetEgress, pass: 1, proceed: []int32{1}}
 }
 
 func egressDispatcher(t *testing.T) *dispatcher {
 	t.Helper()
-	return loadDispatcher(t, egress().spec(returning(1)), []datapath.Hook{hook(datapath.Pre, "a", nil)}, datapath.Options{})
+	return loadDispatcher(t, egress().spec(returning(1)),
+		[]datapath.Hook{hook(datapath.Pre, "a", nil)}, datapath.Options{})
 }
 
 // sender is a socket that sends to another socket on loopback. It belongs to the cgroup of the process at its creation.
@@ -133,8 +137,8 @@ func (s *sender) send() error {
 	}
 }
 
-// Slots have to change in this order: load the new dispatcher, attach all extensions, replace the old dispatcher, wait until it does not run
-// any more, and close its extensions. With any other order, an empty slot denies.
+// Slots have to change in this order: load the new dispatcher, attach all extensions, replace the old dispatcher,
+// wait until it does not run any more, and close its extensions. With any other order, an empty slot denies.
 func TestGuestOrderOfAChange(t *testing.T) {
 	testenv.InGuest(t)
 	proceed := func(datapath.SlotInfo) asm.Instructions { return returning(1) }
@@ -166,7 +170,8 @@ func TestGuestGenerations(t *testing.T) {
 	defer counter.Close()
 	load := asm.LoadMapValue(asm.R1, 0, 0)
 	require.NoError(t, load.AssociateMap(counter))
-	count := append(asm.Instructions{load, asm.Mov.Imm(asm.R2, 1), asm.StoreXAdd(asm.R1, asm.R2, asm.DWord)}, returning(1)...)
+	count := append(asm.Instructions{load, asm.Mov.Imm(asm.R2, 1), asm.StoreXAdd(asm.R1, asm.R2, asm.DWord)},
+		returning(1)...)
 	counting := func(datapath.SlotInfo) asm.Instructions { return slices.Clone(count) }
 
 	current := egressDispatcher(t)

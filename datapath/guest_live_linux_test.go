@@ -24,8 +24,8 @@ import (
 	"github.com/cnikit/cnikit/internal/testenv"
 )
 
-// inCgroup makes a cgroup, moves this process into it until the end of the test, and attaches the program to it. Only processes of a guest may
-// be moved in this way.
+// inCgroup makes a cgroup, moves this process into it until the end of the test, and attaches the program to it.
+// Only processes of a guest may be moved in this way.
 func inCgroup(t *testing.T, attach ebpf.AttachType, program *ebpf.Program) ebpflink.Link {
 	t.Helper()
 	const root = "/sys/fs/cgroup"
@@ -45,11 +45,12 @@ func inCgroup(t *testing.T, attach ebpf.AttachType, program *ebpf.Program) ebpfl
 	return l
 }
 
-// useSockets triggers each kind of cgroup program on loopback: it binds, connects, sends, receives, reads names and closes, with IPv4, IPv6
-// and Unix sockets.
+// useSockets triggers each kind of cgroup program on loopback: it binds, connects, sends, receives, reads names and
+// closes, with IPv4, IPv6 and Unix sockets.
 func useSockets() error {
 	for _, where := range []unix.Sockaddr{
-		&unix.SockaddrInet4{Addr: [4]byte{127, 0, 0, 1}}, &unix.SockaddrInet6{Addr: [16]byte{15: 1}}, &unix.SockaddrUnix{Name: "@cnikit-test"},
+		&unix.SockaddrInet4{Addr: [4]byte{127, 0, 0, 1}}, &unix.SockaddrInet6{Addr: [16]byte{15: 1}},
+		&unix.SockaddrUnix{Name: "@cnikit-test"},
 	} {
 		if err := useStream(where); err != nil {
 			return fmt.Errorf("stream to %T: %w", where, err)
@@ -123,7 +124,8 @@ func useDatagrams(where unix.Sockaddr) error {
 	return errors.Join(err, receiveErr, unix.Close(client), unix.Close(server))
 }
 
-// Dispatchers run on live netkit devices, at both ends, and the kernel obeys each verdict: a packet that a pre hook drops does not arrive.
+// Dispatchers run on live netkit devices, at both ends, and the kernel obeys each verdict: a packet that a pre hook
+// drops does not arrive.
 func TestGuestNetkit(t *testing.T) {
 	testenv.InGuest(t)
 	if testenv.Before(6, 7) {
@@ -134,13 +136,18 @@ func TestGuestNetkit(t *testing.T) {
 	defer conn.Close()
 	attrs := netlink.NewLinkAttrs()
 	attrs.Name = "primary"
-	pair := &netlink.Netkit{LinkAttrs: attrs, Mode: netlink.NETKIT_MODE_L2, Policy: netlink.NETKIT_POLICY_FORWARD, PeerPolicy: netlink.NETKIT_POLICY_FORWARD}
+	pair := &netlink.Netkit{
+		LinkAttrs: attrs, Mode: netlink.NETKIT_MODE_L2, Policy: netlink.NETKIT_POLICY_FORWARD,
+		PeerPolicy: netlink.NETKIT_POLICY_FORWARD,
+	}
 	peer := netlink.NewLinkAttrs()
 	peer.Name = "peer"
 	pair.SetPeerAttrs(&peer)
 	require.NoError(t, conn.AddLink(pair))
 	ends := map[ebpf.AttachType]netlink.Link{}
-	for attach, name := range map[ebpf.AttachType]string{ebpf.AttachNetkitPrimary: "primary", ebpf.AttachNetkitPeer: "peer"} {
+	for attach, name := range map[ebpf.AttachType]string{
+		ebpf.AttachNetkitPrimary: "primary", ebpf.AttachNetkitPeer: "peer",
+	} {
 		ends[attach], err = conn.Link(name)
 		require.NoError(t, err)
 		require.NoError(t, conn.SetUp(ends[attach]))
@@ -148,7 +155,9 @@ func TestGuestNetkit(t *testing.T) {
 	defer func() { require.NoError(t, conn.DelLink(ends[ebpf.AttachNetkitPrimary])) }()
 	// Both programs of the pair are attached to the primary end. Each runs on packets that its own end sends.
 	primary := ends[ebpf.AttachNetkitPrimary].Attrs().Index
-	other := map[ebpf.AttachType]ebpf.AttachType{ebpf.AttachNetkitPrimary: ebpf.AttachNetkitPeer, ebpf.AttachNetkitPeer: ebpf.AttachNetkitPrimary}
+	other := map[ebpf.AttachType]ebpf.AttachType{
+		ebpf.AttachNetkitPrimary: ebpf.AttachNetkitPeer, ebpf.AttachNetkitPeer: ebpf.AttachNetkitPrimary,
+	}
 	for attach := range ends {
 		for _, verdict := range []int32{-1, 2} {
 			from, to := ends[attach].Attrs().Index, ends[other[attach]].Attrs().Index
@@ -158,15 +167,18 @@ func TestGuestNetkit(t *testing.T) {
 	}
 }
 
-// checkSharedNetkit sends a frame through a shared entrypoint and its exit handler. The mask of the receiving end excludes a hook that passes all
-// frames.
+// checkSharedNetkit sends a frame through a shared entrypoint and its exit handler. The mask of the receiving end
+// excludes a hook that passes all frames.
 func checkSharedNetkit(t *testing.T, attach ebpf.AttachType, primary, from, to int, verdict int32) {
 	t.Helper()
 	hooks := []datapath.Hook{hook(datapath.Post, "pass", tcKind().spec(returning(tcPass)))}
-	plan, loaded := planAndLoad(t, tcKind().spec(returning(verdict)), hooks, datapath.Options{Shared: "entry", ExitHandlers: "entry"})
+	plan, loaded := planAndLoad(t, tcKind().spec(returning(verdict)), hooks,
+		datapath.Options{Shared: "entry", ExitHandlers: "entry"})
 	require.NoError(t, masksOf(t, plan, loaded).Set(to))
 	for _, name := range []string{exitProgram, "entry"} {
-		l, err := ebpflink.AttachNetkit(ebpflink.NetkitOptions{Interface: primary, Program: loaded.Programs[name], Attach: attach, Anchor: ebpflink.Head()})
+		l, err := ebpflink.AttachNetkit(ebpflink.NetkitOptions{
+			Interface: primary, Program: loaded.Programs[name], Attach: attach, Anchor: ebpflink.Head(),
+		})
 		require.NoError(t, err)
 		defer l.Close()
 	}
@@ -174,7 +186,8 @@ func checkSharedNetkit(t *testing.T, attach ebpf.AttachType, primary, from, to i
 	assert.Equal(t, map[int32]error{tcDrop: unix.ENOBUFS}[verdict], err)
 }
 
-// checkNetkit sends a frame from one end to the other through a dispatcher whose pre hook, in a slot, returns a verdict.
+// checkNetkit sends a frame from one end to the other through a dispatcher whose pre hook, in a slot,
+// returns a verdict.
 func checkNetkit(t *testing.T, attach ebpf.AttachType, primary, from, to int, verdict int32) {
 	t.Helper()
 	trace := datapathtest.NewTrace(t)
@@ -217,8 +230,8 @@ func packetSocket(t *testing.T, ifindex int) int {
 	return fd
 }
 
-// receives reports whether a frame arrives. A netkit device usually delivers before the sender's call returns, but the frame may wait for the
-// receiving processor, so receives waits briefly for a frame that is not expected.
+// receives reports whether a frame arrives. A netkit device usually delivers before the sender's call returns,
+// but the frame may wait for the receiving processor, so receives waits briefly for a frame that is not expected.
 func receives(fd int, frame []byte, expected bool) bool {
 	patience := 200 * time.Millisecond
 	if expected {
@@ -238,9 +251,9 @@ func receives(fd int, frame []byte, expected bool) bool {
 	return false
 }
 
-// This is the reason why code with tail calls is a global function. For a static function, 6.1 and 6.12 consider only the verdict without the
-// tail call, and drop the caller's code for other verdicts (6.1.176 and 6.12.117 returned the wrong verdict for each type below; 6.18.44 the
-// right one). The test has a handwritten program and a built one.
+// This is the reason why code with tail calls is a global function. For a static function, 6.1 and 6.12 consider only
+// the verdict without the tail call, and drop the caller's code for other verdicts (6.1.176 and 6.12.117 returned the
+// wrong verdict for each type below; 6.18.44 the right one). The test has a handwritten program and a built one.
 func TestGuestTailCallsComeBack(t *testing.T) {
 	testenv.InGuest(t)
 	for _, k := range runnable() {
@@ -256,17 +269,21 @@ func TestGuestTailCallsComeBack(t *testing.T) {
 			override := link{name: "a", kind: datapath.Post, returns: k.pass, proceed: []int32{-1}}
 			trace := datapathtest.NewTrace(t)
 			plan, err := datapath.NewPlan(tailCalling(k, "twice", k.pass, k.stop), []datapath.Hook{
-				{Owner: "o", Name: "a", Entrypoint: "entry", Kind: datapath.Post, Collection: k.spec(override.code(trace, 1)), Program: "entry", Proceed: []int32{-1}},
+				{
+					Owner: "o", Name: "a", Entrypoint: "entry", Kind: datapath.Post, Collection: k.spec(override.code(trace, 1)),
+					Program: "entry", Proceed: []int32{-1},
+				},
 			}, datapath.Options{})
 			require.NoError(t, err)
 			assert.Equal(t, k.pass, k.run(t, datapathtest.Load(t, plan.Build()).Programs["entry"]))
-			assert.Equal(t, []int32{1, k.stop}, trace.Take(t), "the post hook saw the verdict of the program that was tail-called")
+			assert.Equal(t, []int32{1, k.stop}, trace.Take(t),
+				"the post hook saw the verdict of the program that was tail-called")
 		})
 	}
 }
 
-// callingTailCaller calls a function that tail-calls a program. The program returns stop, the function itself would return pass, and the
-// caller returns the opposite of the verdict that it gets.
+// callingTailCaller calls a function that tail-calls a program. The program returns stop, the function itself would
+// return pass, and the caller returns the opposite of the verdict that it gets.
 func callingTailCaller(k kind, linkage btf.FuncLinkage) *ebpf.CollectionSpec {
 	spec := tailCalling(k, "once", k.pass, k.stop)
 	entry := spec.Programs["entry"]

@@ -33,7 +33,8 @@ func everyKind() []kind {
 		for attach, pass := range attachTypes {
 			k := kind{name: typ.String(), program: typ, attach: attach, pass: pass, proceed: []int32{1}}
 			switch {
-			case typ == ebpf.CGroupSKB && attach == ebpf.AttachCGroupInetIngress: // its number is zero, like an unset attach type
+			case typ == ebpf.CGroupSKB && attach == ebpf.AttachCGroupInetIngress:
+				// its number is zero, like an unset attach type
 				k.name += " CGroupInetIngress"
 			case attach != ebpf.AttachNone:
 				k.name += " " + attach.String()
@@ -75,8 +76,9 @@ func TestGuestEveryType(t *testing.T) {
 	require.NoError(t, os.WriteFile(filepath.Join(os.Getenv("CNIKIT_GUEST_OUT"), matrixFile), content, 0o600))
 }
 
-// A post hook that returns the verdict from its argument does not change the verdict, even if other paths return other values. The verifier of
-// 6.1 considers comparisons with impossible values of a register, and derives wrong ranges for registers with the same value.
+// A post hook that returns the verdict from its argument does not change the verdict, even if other paths return other
+// values. The verifier of 6.1 considers comparisons with impossible values of a register, and derives wrong ranges for
+// registers with the same value.
 func TestGuestPostHookThatKeepsTheVerdict(t *testing.T) {
 	testenv.InGuest(t)
 	for _, k := range runnable() {
@@ -89,7 +91,8 @@ func TestGuestPostHookThatKeepsTheVerdict(t *testing.T) {
 	}
 }
 
-// loads reports whether the kernel supports the type. The kernel does not check the attach type of TC programs at load time.
+// loads reports whether the kernel supports the type. The kernel does not check the attach type of TC programs
+// at load time.
 func (k kind) loads(t *testing.T) bool {
 	t.Helper()
 	switch k.attach {
@@ -110,12 +113,14 @@ func (k kind) loads(t *testing.T) bool {
 	return p.Close() == nil
 }
 
-// checkAround runs an original with a pre hook, a post hook and an observer, and checks the order of the parts and the arguments of the hooks.
+// checkAround runs an original with a pre hook, a post hook and an observer, and checks the order of the parts and the
+// arguments of the hooks.
 func (k kind) checkAround(t *testing.T, composition datapath.Composition) {
 	t.Helper()
 	trace := datapathtest.NewTrace(t)
 	c := chain{kind: k, original: k.pass, links: []link{
-		preLink("pre", k.proceed[0]), postLink("post", k.proceed[0]), {name: "observer", kind: datapath.Observer, returns: k.pass},
+		preLink("pre", k.proceed[0]), postLink("post", k.proceed[0]),
+		{name: "observer", kind: datapath.Observer, returns: k.pass},
 	}}
 	var program *ebpf.Program
 	if composition == datapath.Slot {
@@ -138,8 +143,9 @@ func (k kind) checkAround(t *testing.T, composition datapath.Composition) {
 
 const (
 	matrixDocument = "../docs/datapath.md"
-	matrixBegin    = "<!-- support matrix: begin (written by CNIKIT_SCALE=2 go test ./datapath -run TestInGuests -update) -->\n"
-	matrixEnd      = "<!-- support matrix: end -->"
+	matrixBegin    = "<!-- support matrix: " +
+		"begin (written by CNIKIT_SCALE=2 go test ./datapath -run TestInGuests -update) -->\n"
+	matrixEnd = "<!-- support matrix: end -->"
 )
 
 // matrix has the support of each kernel (its version without the last numbers) for each type.
@@ -157,7 +163,8 @@ func (m matrix) add(t *testing.T, release string, report []byte) {
 // table returns the matrix as in the document: a row for each type, a column for each kernel.
 func (m matrix) table(kernels []string) string {
 	var b strings.Builder
-	b.WriteString("| program | " + strings.Join(kernels, " | ") + " |\n|---" + strings.Repeat("|---", len(kernels)) + "|\n")
+	b.WriteString("| program | " + strings.Join(kernels, " | ") +
+		" |\n|---" + strings.Repeat("|---", len(kernels)) + "|\n")
 	for _, k := range everyKind() {
 		b.WriteString("| " + k.name)
 		for _, kernel := range kernels {
@@ -179,7 +186,8 @@ func (s support) String() string {
 	}
 }
 
-// check compares docs/datapath.md with the results of the kernels that ran, and ignores all other columns. -update writes all columns again.
+// check compares docs/datapath.md with the results of the kernels that ran, and ignores all other columns.
+// -update writes all columns again.
 func (m matrix) check(t *testing.T, kernels []string) {
 	t.Helper()
 	shown, replace := testenv.Section(t, matrixDocument, matrixBegin, matrixEnd)
@@ -191,7 +199,8 @@ func (m matrix) check(t *testing.T, kernels []string) {
 	columns := strings.Split(strings.Trim(header, "| "), " | ")[1:]
 	kernels = slices.DeleteFunc(kernels, func(kernel string) bool { return !slices.Contains(columns, kernel) })
 	require.NotEmpty(t, kernels, "%s shows none of the kernels that were run: add -update", matrixDocument)
-	assert.Equal(t, m.table(kernels), selectColumns(shown, columns, kernels), "add -update to write %s anew", matrixDocument)
+	assert.Equal(t, m.table(kernels), selectColumns(shown, columns, kernels),
+		"add -update to write %s anew", matrixDocument)
 }
 
 // selectColumns returns the first column of a table and the columns of some kernels.
@@ -216,7 +225,8 @@ func selectColumns(table string, columns, kernels []string) string {
 
 func TestMatrixOfSomeKernels(t *testing.T) {
 	m := matrix{}
-	m.add(t, "6.1.0-50-amd64", []byte(`{"XDP": {"Ran": ["pasted", "called", "slot"]}, "SockOps CGroupSockOps": {"Ran": ["called"]}}`))
+	m.add(t, "6.1.0-50-amd64",
+		[]byte(`{"XDP": {"Ran": ["pasted", "called", "slot"]}, "SockOps CGroupSockOps": {"Ran": ["called"]}}`))
 	m.add(t, "7.3.4+deb13-amd64", []byte(`{"XDP": {"Ran": ["called", "slot"]}}`))
 	all := m.table([]string{"6.1", "7.3"})
 	assert.Contains(t, all, "| program | 6.1 | 7.3 |\n|---|---|---|\n")

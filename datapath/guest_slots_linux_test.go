@@ -22,7 +22,8 @@ import (
 	"github.com/cnikit/cnikit/internal/testenv"
 )
 
-// inSlots limits a kind to the verdicts that extensions of its type can return, because the verifier limits them to the range of the type.
+// inSlots limits a kind to the verdicts that extensions of its type can return, because the verifier limits them to the
+// range of the type.
 func (k kind) inSlots() kind {
 	k.proceed = k.proceed[:1]
 	return k
@@ -35,12 +36,20 @@ func TestGuestSlots(t *testing.T) {
 		k := k.inSlots()
 		observer := link{name: "o", kind: datapath.Observer, returns: k.pass}
 		cases := map[string][]link{
-			"all proceed":              {preLink("a", k.proceed[0]), preLink("b", k.proceed[0]), postLink("c", k.proceed[0]), postLink("d", k.proceed[0]), observer},
-			"the first pre hook ends":  {preLink("a", k.stop), preLink("b", k.proceed[0]), postLink("c", k.stop), observer},
-			"a post hook overrides":    {preLink("a", k.proceed[0]), postLink("c", k.stop), postLink("d", k.other), observer},
-			"a post hook of the ended": {preLink("a", k.stop), {name: "c", kind: datapath.Post, returns: k.pass, after: true, proceed: []int32{k.stop}}, observer},
-			"only observers":           {observer},
-			"a mask of several":        {{name: "a", kind: datapath.Pre, returns: k.pass, proceed: []int32{k.proceed[0], k.pass}}, postLink("c", k.proceed[0])},
+			"all proceed": {
+				preLink("a", k.proceed[0]), preLink("b", k.proceed[0]), postLink("c", k.proceed[0]),
+				postLink("d", k.proceed[0]), observer,
+			},
+			"the first pre hook ends": {preLink("a", k.stop), preLink("b", k.proceed[0]), postLink("c", k.stop), observer},
+			"a post hook overrides":   {preLink("a", k.proceed[0]), postLink("c", k.stop), postLink("d", k.other), observer},
+			"a post hook of the ended": {
+				preLink("a", k.stop),
+				{name: "c", kind: datapath.Post, returns: k.pass, after: true, proceed: []int32{k.stop}}, observer,
+			},
+			"only observers": {observer},
+			"a mask of several": {{
+				name: "a", kind: datapath.Pre, returns: k.pass, proceed: []int32{k.proceed[0], k.pass},
+			}, postLink("c", k.proceed[0])},
 		}
 		t.Run(k.name, func(t *testing.T) {
 			for name, links := range cases {
@@ -55,17 +64,19 @@ func TestGuestSlots(t *testing.T) {
 	}
 }
 
-// The verifier removes functions that are never called, and then confuses its data on the functions behind them. A slot there could not be
-// replaced if its neighbour takes pointers to the packet.
+// The verifier removes functions that are never called, and then confuses its data on the functions behind them.
+// A slot there could not be replaced if its neighbour takes pointers to the packet.
 func TestGuestSlotNextToAnUnusedFunction(t *testing.T) {
 	testenv.InGuest(t)
 	k := runnable()[2]
 	bytes := btf.FuncParam{Name: "bytes", Type: &btf.Pointer{Target: &btf.Void{}}}
-	first := &btf.Func{Name: "first", Type: &btf.FuncProto{Return: &btf.Int{Name: "int", Size: 4}, Params: []btf.FuncParam{bytes, bytes}}}
+	first := &btf.Func{
+		Name: "first", Type: &btf.FuncProto{Return: &btf.Int{Name: "int", Size: 4}, Params: []btf.FuncParam{bytes, bytes}},
+	}
 	original := asm.Instructions{
 		asm.Mov.Imm(asm.R0, 0), asm.JNE.Imm(asm.R0, 0, "never"),
-		asm.LoadMem(asm.R2, asm.R1, 80, asm.Word), asm.LoadMem(asm.R1, asm.R1, 76, asm.Word), asm.Call.Label("first"), asm.Return(),
-		asm.Call.Label("unused").WithSymbol("never"), asm.Return(),
+		asm.LoadMem(asm.R2, asm.R1, 80, asm.Word), asm.LoadMem(asm.R1, asm.R1, 76, asm.Word),
+		asm.Call.Label("first"), asm.Return(), asm.Call.Label("unused").WithSymbol("never"), asm.Return(),
 		asm.Mov.Imm(asm.R0, 0).WithSymbol("unused"), asm.Return(),
 		btf.WithFuncMetadata(asm.Mov.Imm(asm.R0, k.pass).WithSymbol("first"), first), asm.Return(),
 	}
@@ -81,8 +92,8 @@ const (
 	fillPin       = "CNIKIT_TEST_FILL_PIN"
 )
 
-// TestGuestFiller is not a test, but the other process of a test. It gets the ID of a program, the name of a function in it, and the path at
-// which to pin its extension, like a plugin of Cilium.
+// TestGuestFiller is not a test, but the other process of a test. It gets the ID of a program, the name of a function
+// in it, and the path at which to pin its extension, like a plugin of Cilium.
 func TestGuestFiller(t *testing.T) {
 	testenv.InGuest(t)
 	if os.Getenv(fillPin) == "" {
@@ -92,7 +103,8 @@ func TestGuestFiller(t *testing.T) {
 	require.NoError(t, err)
 	target, err := ebpf.NewProgramFromID(ebpf.ProgramID(id))
 	require.NoError(t, err)
-	plan, err := datapath.NewPlan(program(ebpf.SchedCLS, 0, 0), []datapath.Hook{hook(datapath.Pre, "a", nil)}, datapath.Options{Features: datapath.Features{Freplace: true}})
+	plan, err := datapath.NewPlan(program(ebpf.SchedCLS, 0, 0), []datapath.Hook{hook(datapath.Pre, "a", nil)},
+		datapath.Options{Features: datapath.Features{Freplace: true}})
 	require.NoError(t, err)
 	s := plan.Slots()[0] // only for the prototype
 	s.Function = os.Getenv(fillFunction)
@@ -101,8 +113,8 @@ func TestGuestFiller(t *testing.T) {
 	require.NoError(t, ext.Pin(os.Getenv(fillPin)))
 }
 
-// Another process fills the slot in the order of Cilium's protocol: it pins an extension, the owner of the dispatcher removes the pin,
-// attaches the extension and pins the link. The hook outlives the handles of both processes.
+// Another process fills the slot in the order of Cilium's protocol: it pins an extension, the owner of the dispatcher
+// removes the pin, attaches the extension and pins the link. The hook outlives the handles of both processes.
 func TestGuestSlotOfAnotherProcess(t *testing.T) {
 	testenv.InGuest(t)
 	d := loadDispatcher(t, program(ebpf.SchedCLS, 0, 0), []datapath.Hook{hook(datapath.Pre, "a", nil)}, datapath.Options{})
@@ -149,8 +161,8 @@ func TestGuestSlotIsReplacedOnce(t *testing.T) {
 	require.Error(t, l.Update(second))
 }
 
-// Slots accept hooks that change packets or make tail calls, because they contain a call with the same properties. A plain function does not
-// accept them on kernels that check this (6.12; not 6.1).
+// Slots accept hooks that change packets or make tail calls, because they contain a call with the same properties.
+// A plain function does not accept them on kernels that check this (6.12; not 6.1).
 func TestGuestSlotsTakeHooksThatChangePackets(t *testing.T) {
 	testenv.InGuest(t)
 	for _, k := range runnable() {
@@ -168,7 +180,8 @@ func TestGuestSlotsTakeHooksThatChangePackets(t *testing.T) {
 func TestGuestCgroupSlotsTakeHooksWithTailCalls(t *testing.T) {
 	testenv.InGuest(t)
 	for _, k := range everyKind() {
-		if !slices.Contains([]ebpf.ProgramType{ebpf.CGroupSKB, ebpf.CGroupSock, ebpf.CGroupSockAddr, ebpf.SockOps}, k.program) || !k.loads(t) {
+		if !slices.Contains([]ebpf.ProgramType{ebpf.CGroupSKB, ebpf.CGroupSock, ebpf.CGroupSockAddr, ebpf.SockOps},
+			k.program) || !k.loads(t) {
 			continue
 		}
 		t.Run(k.name, func(t *testing.T) {
@@ -199,15 +212,18 @@ func packetChangers(t *testing.T, k kind) map[string]asm.Instructions {
 
 func checkPacketChanger(t *testing.T, k kind, code asm.Instructions) {
 	t.Helper()
-	d := loadDispatcher(t, k.spec(returning(k.pass)), []datapath.Hook{hook(datapath.Pre, "a", nil), hook(datapath.Pre, "b", nil)}, datapath.Options{})
+	d := loadDispatcher(t, k.spec(returning(k.pass)),
+		[]datapath.Hook{hook(datapath.Pre, "a", nil), hook(datapath.Pre, "b", nil)}, datapath.Options{})
 	d.fill(t, func(datapath.SlotInfo) asm.Instructions { return slices.Clone(code) })
 	assert.Equal(t, k.pass, k.run(t, d.program))
 
 	s := d.plan.Slots()[0]
 	plain := k.spec(asm.Instructions{
-		btf.WithFuncMetadata(asm.Call.Label(s.Function).WithSymbol("main"), &btf.Func{Name: "main", Linkage: btf.GlobalFunc, Type: s.Proto}),
+		btf.WithFuncMetadata(asm.Call.Label(s.Function).WithSymbol("main"),
+			&btf.Func{Name: "main", Linkage: btf.GlobalFunc, Type: s.Proto}),
 		asm.Return(),
-		btf.WithFuncMetadata(asm.Mov.Imm(asm.R0, -1).WithSymbol(s.Function), &btf.Func{Name: s.Function, Linkage: btf.GlobalFunc, Type: s.Proto}),
+		btf.WithFuncMetadata(asm.Mov.Imm(asm.R0, -1).WithSymbol(s.Function),
+			&btf.Func{Name: s.Function, Linkage: btf.GlobalFunc, Type: s.Proto}),
 		asm.Return(),
 	})
 	ext, err := ebpf.NewProgram(extension(datapathtest.Load(t, plain).Programs["entry"], s, slices.Clone(code)))
@@ -219,8 +235,8 @@ func checkPacketChanger(t *testing.T, k kind, code asm.Instructions) {
 	require.NoError(t, ext.Close())
 }
 
-// A program in a PROG_ARRAY cannot have filled slots, so the builder refuses slots in such programs. Kernels report this from 6.12 on
-// (d6083f040d5d in 6.13, and 6.12.y); 6.1.176 does not.
+// A program in a PROG_ARRAY cannot have filled slots, so the builder refuses slots in such programs.
+// Kernels report this from 6.12 on (d6083f040d5d in 6.13, and 6.12.y); 6.1.176 does not.
 func TestGuestSlotsAndProgArrays(t *testing.T) {
 	testenv.InGuest(t)
 	hooks := []datapath.Hook{hook(datapath.Pre, "a", nil)}

@@ -102,7 +102,8 @@ func (h *Hook) ID() string { return h.Owner + "/" + h.Name }
 // clone returns a copy that does not share slices with the caller.
 func (h *Hook) clone() Hook {
 	c := *h
-	c.Before, c.After, c.Proceed, c.SharedMaps = slices.Clone(h.Before), slices.Clone(h.After), slices.Clone(h.Proceed), slices.Clone(h.SharedMaps)
+	c.Before, c.After, c.Proceed, c.SharedMaps =
+		slices.Clone(h.Before), slices.Clone(h.After), slices.Clone(h.Proceed), slices.Clone(h.SharedMaps)
 	return c
 }
 
@@ -119,7 +120,9 @@ func (p *Plan) Hooks() []HookInfo {
 	var hooks []HookInfo
 	for _, e := range p.entrypoints {
 		for _, h := range e.hooks {
-			hooks = append(hooks, HookInfo{Entrypoint: h.Entrypoint, Owner: h.Owner, Name: h.Name, Kind: h.Kind, Composition: h.composition, Element: e.index})
+			hooks = append(hooks, HookInfo{
+				Entrypoint: h.Entrypoint, Owner: h.Owner, Name: h.Name, Kind: h.Kind, Composition: h.composition, Element: e.index,
+			})
 		}
 	}
 	return hooks

@@ -74,9 +74,11 @@ func inspectFunctions(functions []*function) (facts, error) {
 	case f.tailCalls:
 		f.unpastable = "a program that it tail-calls would end the whole run"
 	case f.packetLoads:
-		f.unpastable = "the verifier loses track of the results of functions with loads of the kind LD_ABS" // Linux 6.18: EFAULT when it backtracks through such a function
+		// Linux 6.18: EFAULT when it backtracks through such a function
+		f.unpastable = "the verifier loses track of the results of functions with loads of the kind LD_ABS"
 	case f.dynptrs:
-		f.unpastable = "its dynptrs would stay on the stack, where the verifier lets no helper write over them" // check_stack_range_initialized
+		// check_stack_range_initialized
+		f.unpastable = "its dynptrs would stay on the stack, where the verifier lets no helper write over them"
 	}
 	return f, checkGraph(f.graph)
 }
@@ -94,7 +96,8 @@ func (f *facts) look(n int, fn *function, i int) {
 		f.lookHelper(n, asm.BuiltinFunc(ins.Constant))
 	case ins.IsKfuncCall():
 		f.throws = f.throws || isThrow(ins)
-		f.dynptrs = f.dynptrs || strings.HasPrefix(ins.Reference(), "bpf_dynptr_from_") || ins.Reference() == "bpf_dynptr_clone"
+		f.dynptrs = f.dynptrs || strings.HasPrefix(ins.Reference(), "bpf_dynptr_from_") ||
+			ins.Reference() == "bpf_dynptr_clone"
 		f.gplOnly = cmp.Or(f.gplOnly, ins.Reference()) // all kernel functions are only for GPL-compatible programs
 	case ins.IsLoadFromMap():
 		f.kconfig = f.kconfig || isKconfig(ins)
@@ -115,14 +118,14 @@ func (f *facts) lookHelper(n int, helper asm.BuiltinFunc) {
 // sizeOf returns the size of a function in units of 8 bytes.
 func sizeOf(fn *function) int { return int(fn.code.Size() / asm.InstructionSize) }
 
-// isKconfig reports whether the instruction loads a kconfig variable. The ELF loader does not set a reference for it, because
-// the map does not exist before the program is loaded.
+// isKconfig reports whether the instruction loads a kconfig variable. The ELF loader does not set a reference for it,
+// because the map does not exist before the program is loaded.
 func isKconfig(ins *asm.Instruction) bool {
 	return ins.Src == asm.PseudoMapValue && ins.Reference() == "" && ins.Map() == nil && int32(ins.Constant) == 0
 }
 
-// callsBackLater reports whether the function pointer is passed to a function that calls it after the program has ended. Such
-// a callback has its own stack (kernel/bpf/verifier.c, is_async_cb).
+// callsBackLater reports whether the function pointer is passed to a function that calls it after the program has
+// ended. Such a callback has its own stack (kernel/bpf/verifier.c, is_async_cb).
 func callsBackLater(fn *function, i int) bool {
 	if !fn.code[i].IsLoadOfFunctionPointer() {
 		return false
@@ -177,7 +180,9 @@ func checkGraph(graph []node) error {
 		for _, callee := range graph[n].calls {
 			switch state[callee] {
 			case open:
-				return &refusal{fmt.Sprintf("calls itself through the function %q", graph[callee].name), "replace the recursion by a loop"}
+				return &refusal{
+					fmt.Sprintf("calls itself through the function %q", graph[callee].name), "replace the recursion by a loop",
+				}
 			case unseen:
 				if err := visit(callee); err != nil {
 					return err
@@ -211,8 +216,8 @@ func savedRegisters(code asm.Instructions) []asm.Register {
 	return used
 }
 
-// registers returns the register fields of the instruction that name a register. In some instructions, a field is unused or
-// marks the kind of constant or call.
+// registers returns the register fields of the instruction that name a register. In some instructions, a field is
+// unused or marks the kind of constant or call.
 func registers(ins *asm.Instruction) []asm.Register {
 	return []asm.Register{ins.Dst, ins.Src}[:registerFields(ins)] // inlined, so that the slice stays on the stack
 }
@@ -244,8 +249,8 @@ func registerFields(ins *asm.Instruction) int {
 func gplOnlyHelper(helper asm.BuiltinFunc) bool {
 	switch helper {
 	case asm.FnCheckMtu, asm.FnFibLookup, asm.FnTcpCheckSyncookie, asm.FnTcpGenSyncookie,
-		asm.FnTcpRawCheckSyncookieIpv4, asm.FnTcpRawCheckSyncookieIpv6, asm.FnTcpRawGenSyncookieIpv4, asm.FnTcpRawGenSyncookieIpv6,
-		asm.FnPerfEventOutput, asm.FnPerfEventRead, asm.FnPerfEventReadValue,
+		asm.FnTcpRawCheckSyncookieIpv4, asm.FnTcpRawCheckSyncookieIpv6, asm.FnTcpRawGenSyncookieIpv4,
+		asm.FnTcpRawGenSyncookieIpv6, asm.FnPerfEventOutput, asm.FnPerfEventRead, asm.FnPerfEventReadValue,
 		asm.FnProbeReadKernel, asm.FnProbeReadKernelStr, asm.FnProbeReadUser, asm.FnProbeReadUserStr, asm.FnCopyFromUserTask,
 		asm.FnGetBranchSnapshot, asm.FnGetCurrentTask, asm.FnGetCurrentTaskBtf, asm.FnTaskPtRegs,
 		asm.FnSnprintf, asm.FnTracePrintk, asm.FnTraceVprintk,

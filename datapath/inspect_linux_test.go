@@ -21,12 +21,14 @@ import (
 // kernelFrames loads the program and returns the stack sizes of its functions from the verifier's log.
 func kernelFrames(t *testing.T, c *ebpf.CollectionSpec, program string) []int {
 	t.Helper()
-	collection, err := ebpf.NewCollectionWithOptions(c, ebpf.CollectionOptions{Programs: ebpf.ProgramOptions{LogLevel: ebpf.LogLevelStats}})
+	collection, err := ebpf.NewCollectionWithOptions(c,
+		ebpf.CollectionOptions{Programs: ebpf.ProgramOptions{LogLevel: ebpf.LogLevelStats}})
 	require.NoError(t, err)
 	t.Cleanup(collection.Close)
 	log := collection.Programs[program].VerifierLog
 	var texts []string
-	for _, match := range regexp.MustCompile(`(?m)^subprog .* stack ([0-9]+)$`).FindAllStringSubmatch(log, -1) { // since Linux 7.3 or a little earlier
+	// since Linux 7.3 or a little earlier
+	for _, match := range regexp.MustCompile(`(?m)^subprog .* stack ([0-9]+)$`).FindAllStringSubmatch(log, -1) {
 		texts = append(texts, match[1])
 	}
 	if texts == nil {
@@ -132,7 +134,8 @@ func TestGPLOnlyHelpersMatchTheKernel(t *testing.T) {
 	found := 0
 	for _, h := range []ebpf.ProgramSpec{
 		{Type: ebpf.XDP}, {Type: ebpf.SchedCLS}, {Type: ebpf.CGroupSKB, AttachType: ebpf.AttachCGroupInetIngress},
-		{Type: ebpf.CGroupSockAddr, AttachType: ebpf.AttachCGroupUDP4Sendmsg}, {Type: ebpf.CGroupSock, AttachType: ebpf.AttachCGroupInetSockCreate},
+		{Type: ebpf.CGroupSockAddr, AttachType: ebpf.AttachCGroupUDP4Sendmsg},
+		{Type: ebpf.CGroupSock, AttachType: ebpf.AttachCGroupInetSockCreate},
 		{Type: ebpf.SockOps, AttachType: ebpf.AttachCGroupSockOps}, {Type: ebpf.SkLookup, AttachType: ebpf.AttachSkLookup},
 	} {
 		if h.Type != ebpf.SchedCLS && h.Type != ebpf.XDP && !testenv.Everything(t) {
@@ -148,7 +151,8 @@ func TestGPLOnlyHelpersMatchTheKernel(t *testing.T) {
 			if refused {
 				found++
 			}
-			if known := !strings.Contains(fmt.Sprintf("%+v", err), "unknown func") && !strings.Contains(fmt.Sprintf("%+v", err), "cannot use helper"); known || refused {
+			if known := !strings.Contains(fmt.Sprintf("%+v", err), "unknown func") &&
+				!strings.Contains(fmt.Sprintf("%+v", err), "cannot use helper"); known || refused {
 				assert.Equal(t, refused, gplOnlyHelper(id), "%s in %s", helperName(id), h.Type)
 			}
 		}

@@ -19,8 +19,8 @@ type stackUse struct {
 	partial uint64 // its first write may be shorter than the word
 }
 
-// value describes a register or a word of the stack. It is a pointer into the function's stack, with its lowest distance from
-// the frame pointer (never positive), or a number of at most width bits, which may be a constant.
+// value describes a register or a word of the stack. It is a pointer into the function's stack, with its lowest
+// distance from the frame pointer (never positive), or a number of at most width bits, which may be a constant.
 type value struct {
 	frame  bool
 	vague  bool // of a pointer: its offset may be lower
@@ -101,9 +101,9 @@ type joinedState struct {
 	joins int // number of states that were merged into the first
 }
 
-// stackMeter finds the lowest stack address that a function uses. It follows the frame pointer through registers and the
-// stack until the states do not change. The kernel does this with exact ranges for each path; stackMeter has one state before
-// each jump target for all paths.
+// stackMeter finds the lowest stack address that a function uses. It follows the frame pointer through
+// registers and the stack until the states do not change. The kernel does this with exact ranges for each path;
+// stackMeter has one state before each jump target for all paths.
 type stackMeter struct {
 	fn      *function
 	states  []*joinedState // before jump targets, and the first instruction
@@ -181,16 +181,16 @@ func (m *stackMeter) reach(i int, state *stackState) {
 	}
 }
 
-// schedule adds a jump target to the pending ones. They are visited in the order of the code, so that most have the states
-// of all their paths at the first visit.
+// schedule adds a jump target to the pending ones. They are visited in the order of the code, so that most have the
+// states of all their paths at the first visit.
 func (m *stackMeter) schedule(i int) {
 	if at, found := slices.BinarySearch(m.pending, i); !found {
 		m.pending = slices.Insert(m.pending, at, i)
 	}
 }
 
-// join merges v into known, a value before instruction i, and reports whether known changed. A pointer that moves down in
-// each round of a loop becomes vague.
+// join merges v into known, a value before instruction i, and reports whether known changed.
+// A pointer that moves down in each round of a loop becomes vague.
 func (m *stackMeter) join(i int, known *value, v value) bool {
 	const rounds = 16
 	joined := known.join(v)
@@ -228,8 +228,8 @@ func (m *stackMeter) step(ins *asm.Instruction, state *stackState) {
 	}
 }
 
-// touch records an access, which counts in words of 8 bytes (grow_stack_state). Passing a pointer to a function counts as an
-// access, too.
+// touch records an access, which counts in words of 8 bytes (grow_stack_state). Passing a pointer to a function counts
+// as an access, too.
 func (m *stackMeter) touch(v value, offset int) {
 	if !v.frame {
 		return
@@ -312,17 +312,20 @@ func (m *stackMeter) store(ins *asm.Instruction, state *stackState) {
 const fetch = asm.FetchAdd ^ asm.AddAtomic
 
 func isLoadAcquire(ins *asm.Instruction) bool {
-	return ins.OpCode.AtomicOp() != asm.InvalidAtomic && ins.OpCode.AtomicOp() == asm.LoadAcquire(0, 0, asm.DWord, 0).OpCode.AtomicOp()
+	return ins.OpCode.AtomicOp() != asm.InvalidAtomic &&
+		ins.OpCode.AtomicOp() == asm.LoadAcquire(0, 0, asm.DWord, 0).OpCode.AtomicOp()
 }
 
 func isStoreRelease(ins *asm.Instruction) bool {
-	return ins.OpCode.AtomicOp() != asm.InvalidAtomic && ins.OpCode.AtomicOp() == asm.StoreRelease(0, 0, asm.DWord, 0).OpCode.AtomicOp()
+	return ins.OpCode.AtomicOp() != asm.InvalidAtomic &&
+		ins.OpCode.AtomicOp() == asm.StoreRelease(0, 0, asm.DWord, 0).OpCode.AtomicOp()
 }
 
 // compute returns the destination after an arithmetic instruction.
 func (m *stackMeter) compute(ins *asm.Instruction, s *[asm.RFP + 1]value) value {
 	dst, op := s[ins.Dst], ins.OpCode.ALUOp()
-	src := value{width: uint8(bits.Len64(uint64(ins.Constant))), exact: true, number: int32(ins.Constant)} // 64 bits for a negative constant
+	// 64 bits for a negative constant
+	src := value{width: uint8(bits.Len64(uint64(ins.Constant))), exact: true, number: int32(ins.Constant)}
 	if ins.OpCode.Source() != asm.ImmSource {
 		src = anyNumber()
 		if len(registers(ins)) > 1 {
@@ -346,7 +349,8 @@ func (m *stackMeter) compute(ins *asm.Instruction, s *[asm.RFP + 1]value) value 
 	return value{width: width(op, dst, src, ins)}
 }
 
-// index adds a number to a pointer. A number of less than 64 bits is not negative, so the lowest address does not change.
+// index adds a number to a pointer. A number of less than 64 bits is not negative, so the lowest address
+// does not change.
 func index(a, b value) value {
 	if b.frame {
 		a, b = b, a

@@ -40,10 +40,15 @@ func stackCases() []stackCase {
 		{"none", nil, 0, false, true},
 		{"direct", asm.Instructions{store(asm.RFP, -8), store(asm.RFP, -21)}, 24, false, true},
 		{"copied", join(copyTo(asm.R2, -40), asm.Instructions{store(asm.R2, 8)}), 32, false, true},
-		{"added to a number", asm.Instructions{asm.Mov.Imm(asm.R2, -48), asm.Add.Reg(asm.R2, asm.RFP), store(asm.R2, 0)}, 48, false, true},
+		{
+			"added to a number", asm.Instructions{asm.Mov.Imm(asm.R2, -48), asm.Add.Reg(asm.R2, asm.RFP), store(asm.R2, 0)},
+			48, false, true,
+		},
 		{"not reached", join(copyTo(asm.R2, -400), copyTo(asm.R3, -16), asm.Instructions{store(asm.R3, 0)}), 16, false, true},
 		{"back up", join(copyTo(asm.R2, -400), asm.Instructions{asm.Add.Imm(asm.R2, 392), store(asm.R2, 0)}), 8, false, true},
-		{"masked index", join(index(15), copyTo(asm.R2, -64), asm.Instructions{asm.Add.Reg(asm.R2, asm.R0), store(asm.R2, 0)}), 64, false, true},
+		{"masked index", join(index(15), copyTo(asm.R2, -64), asm.Instructions{
+			asm.Add.Reg(asm.R2, asm.R0), store(asm.R2, 0),
+		}), 64, false, true},
 		{"index first", join(index(15), asm.Instructions{asm.Add.Reg(asm.R0, asm.RFP), store(asm.R0, -32)}), 32, false, true},
 		{"index of 32 bits", join(index(7), asm.Instructions{
 			asm.LSh.Imm32(asm.R0, 3), asm.Mov.Reg(asm.R1, asm.RFP), asm.Add.Reg(asm.R1, asm.R0), store(asm.R1, -64),
@@ -55,7 +60,8 @@ func stackCases() []stackCase {
 			asm.StoreMem(asm.RFP, -8, asm.R2, asm.DWord), asm.LoadMem(asm.R3, asm.RFP, -8, asm.DWord), store(asm.R3, -16),
 		}), 56, false, true},
 		{"spilled itself", asm.Instructions{
-			asm.StoreMem(asm.RFP, -8, asm.RFP, asm.DWord), asm.LoadMem(asm.R3, asm.RFP, -8, asm.DWord), asm.Add.Imm(asm.R3, -72), store(asm.R3, 0),
+			asm.StoreMem(asm.RFP, -8, asm.RFP, asm.DWord), asm.LoadMem(asm.R3, asm.RFP, -8, asm.DWord),
+			asm.Add.Imm(asm.R3, -72), store(asm.R3, 0),
 		}, 72, false, true},
 		{"spilled beside a counter", join(index(15), copyTo(asm.R2, -40), asm.Instructions{
 			asm.StoreMem(asm.RFP, -8, asm.R2, asm.DWord), asm.StoreMem(asm.RFP, -16, asm.R0, asm.DWord),
@@ -67,17 +73,20 @@ func stackCases() []stackCase {
 			asm.LoadMem(asm.R3, asm.RFP, -16, asm.DWord).WithSymbol("here"), store(asm.R3, -72),
 		}), 72, false, false},
 		{"either", join(asm.Instructions{asm.LoadMem(asm.R3, asm.R1, 16, asm.Word)}, copyTo(asm.R2, -8), asm.Instructions{
-			asm.JEq.Imm(asm.R3, 1, "here"), asm.Mov.Reg(asm.R2, asm.RFP), asm.Add.Imm(asm.R2, -104), store(asm.R2, 0).WithSymbol("here"),
+			asm.JEq.Imm(asm.R3, 1, "here"), asm.Mov.Reg(asm.R2, asm.RFP), asm.Add.Imm(asm.R2, -104),
+			store(asm.R2, 0).WithSymbol("here"),
 		}), 104, false, true},
 		{"downwards", join(copyTo(asm.R2, 0), asm.Instructions{
 			asm.Mov.Imm(asm.R3, 4),
-			asm.Add.Imm(asm.R2, -8).WithSymbol("again"), store(asm.R2, 0), asm.Sub.Imm(asm.R3, 1), asm.JNE.Imm(asm.R3, 0, "again"),
+			asm.Add.Imm(asm.R2, -8).WithSymbol("again"), store(asm.R2, 0), asm.Sub.Imm(asm.R3, 1),
+			asm.JNE.Imm(asm.R3, 0, "again"),
 		}), 136, true, false},
 		{"handed to a helper", join(copyTo(asm.R3, -80), asm.Instructions{
 			asm.Mov.Imm(asm.R2, 0), asm.Mov.Imm(asm.R4, 16), asm.FnXdpLoadBytes.Call(),
 		}), 80, false, true},
 		{"atomic", asm.Instructions{
-			asm.Mov.Imm(asm.R2, 1), asm.StoreMem(asm.RFP, -16, asm.R2, asm.DWord), asm.AddAtomic.Mem(asm.RFP, asm.R2, asm.DWord, -16),
+			asm.Mov.Imm(asm.R2, 1), asm.StoreMem(asm.RFP, -16, asm.R2, asm.DWord),
+			asm.AddAtomic.Mem(asm.RFP, asm.R2, asm.DWord, -16),
 		}, 16, false, true},
 		{"handed to a function", join(copyTo(asm.R1, -88), asm.Instructions{
 			asm.StoreMem(asm.RFP, -88, asm.R1, asm.DWord), asm.Call.Label("sub"), asm.Mov.Imm(asm.R0, 0), asm.Return(),
@@ -88,7 +97,9 @@ func stackCases() []stackCase {
 
 func (c stackCase) program() *ebpf.ProgramSpec {
 	code := append(asm.Instructions{}, c.code...)
-	return &ebpf.ProgramSpec{Name: "stack", Type: ebpf.XDP, License: "MIT", Instructions: append(code, asm.Mov.Imm(asm.R0, 0), asm.Return())}
+	return &ebpf.ProgramSpec{
+		Name: "stack", Type: ebpf.XDP, License: "MIT", Instructions: append(code, asm.Mov.Imm(asm.R0, 0), asm.Return()),
+	}
 }
 
 func TestFrameOf(t *testing.T) {
@@ -115,7 +126,8 @@ func TestFacts(t *testing.T) {
 		return p
 	}
 	f, err := inspect(program(
-		sub("main", asm.Mov.Reg(asm.R8, asm.R1), asm.LoadImm(asm.R7, 1<<40, asm.DWord), asm.StoreMem(asm.RFP, -40, asm.R7, asm.DWord), asm.Call.Label("one")),
+		sub("main", asm.Mov.Reg(asm.R8, asm.R1), asm.LoadImm(asm.R7, 1<<40, asm.DWord),
+			asm.StoreMem(asm.RFP, -40, asm.R7, asm.DWord), asm.Call.Label("one")),
 		sub("one", asm.StoreImm(asm.RFP, -200, 0, asm.Byte), asm.FnSkbPullData.Call(), asm.Call.Label("two")),
 		sub("two", asm.StoreImm(asm.RFP, -8, 0, asm.Byte), asm.FnTailCall.Call(), asm.FnFibLookup.Call()),
 	))
@@ -150,19 +162,27 @@ func TestFacts(t *testing.T) {
 
 func TestUnpastable(t *testing.T) {
 	for reason, code := range map[string]asm.Instructions{
-		"its loads of the kind LD_ABS would end the whole run when they fail":                    {asm.Mov.Reg(asm.R6, asm.R1), asm.LoadAbs(0, asm.Byte)},
-		"its may_goto would count against a budget that belongs to a function":                   {{OpCode: asm.OpCode(asm.JumpClass) | asm.OpCode(jcond), Offset: 0}},
-		"it uses the frame pointer other than to reach its stack":                                {asm.JEq.Reg(asm.R1, asm.RFP, "end")},
-		"its 8193 instructions are too many for jumps over them":                                 make(asm.Instructions, 8193-2),
-		"a program that it tail-calls would end the whole run":                                   {asm.FnTailCall.Call()},
-		"its dynptrs would stay on the stack, where the verifier lets no helper write over them": {asm.FnDynptrFromMem.Call()},
+		"its loads of the kind LD_ABS would end the whole run when they fail": {
+			asm.Mov.Reg(asm.R6, asm.R1), asm.LoadAbs(0, asm.Byte),
+		},
+		"its may_goto would count against a budget that belongs to a function": {{
+			OpCode: asm.OpCode(asm.JumpClass) | asm.OpCode(jcond), Offset: 0,
+		}},
+		"it uses the frame pointer other than to reach its stack": {asm.JEq.Reg(asm.R1, asm.RFP, "end")},
+		"its 8193 instructions are too many for jumps over them":  make(asm.Instructions, 8193-2),
+		"a program that it tail-calls would end the whole run":    {asm.FnTailCall.Call()},
+		"its dynptrs would stay on the stack, where the verifier lets no helper write over them": {
+			asm.FnDynptrFromMem.Call(),
+		},
 	} {
 		for i := range code {
 			if code[i].OpCode == 0 {
 				code[i] = asm.Mov.Imm(asm.R1, 0)
 			}
 		}
-		f, err := inspect(&ebpf.ProgramSpec{Instructions: append(code, asm.Mov.Imm(asm.R0, 0).WithSymbol("end"), asm.Return())})
+		f, err := inspect(&ebpf.ProgramSpec{
+			Instructions: append(code, asm.Mov.Imm(asm.R0, 0).WithSymbol("end"), asm.Return()),
+		})
 		require.NoError(t, err)
 		assert.Equal(t, reason, f.unpastable)
 	}
@@ -170,7 +190,9 @@ func TestUnpastable(t *testing.T) {
 
 // kfunc calls a function of the kernel.
 func kfunc(name string) asm.Instruction {
-	return asm.Instruction{OpCode: asm.OpCode(asm.JumpClass).SetJumpOp(asm.Call), Src: asm.PseudoKfuncCall, Constant: -1}.WithReference(name)
+	return asm.Instruction{
+		OpCode: asm.OpCode(asm.JumpClass).SetJumpOp(asm.Call), Src: asm.PseudoKfuncCall, Constant: -1,
+	}.WithReference(name)
 }
 
 // Facts of functions other than the main one count if the kernel checks them there.
@@ -196,7 +218,9 @@ func TestUnpastableFunctionBelow(t *testing.T) {
 
 // A callback of a timer or a work queue has its own stack; a callback that runs at once does not.
 func TestCallbacksAndTheStack(t *testing.T) {
-	pointer := asm.Instruction{OpCode: asm.LoadImmOp(asm.DWord), Dst: asm.R2, Src: asm.PseudoFunc, Constant: -1}.WithReference("callback")
+	pointer := asm.Instruction{
+		OpCode: asm.LoadImmOp(asm.DWord), Dst: asm.R2, Src: asm.PseudoFunc, Constant: -1,
+	}.WithReference("callback")
 	for _, c := range []struct {
 		call asm.Instruction
 		want int
@@ -205,7 +229,8 @@ func TestCallbacksAndTheStack(t *testing.T) {
 		{kfunc("bpf_rbtree_add_impl"), 64 + 32}, {kfunc("bpf_wq_set_callback_impl"), 32}, {kfunc("bpf_wq_set_callback"), 32},
 	} {
 		f, err := inspect(&ebpf.ProgramSpec{Instructions: asm.Instructions{
-			pointer, c.call, asm.Return(), asm.StoreImm(asm.RFP, -64, 0, asm.Byte).WithSymbol("callback"), asm.Mov.Imm(asm.R0, 0), asm.Return(),
+			pointer, c.call, asm.Return(), asm.StoreImm(asm.RFP, -64, 0, asm.Byte).WithSymbol("callback"),
+			asm.Mov.Imm(asm.R0, 0), asm.Return(),
 		}})
 		require.NoError(t, err)
 		bytes, _ := f.depth(measure{})
@@ -215,8 +240,8 @@ func TestCallbacksAndTheStack(t *testing.T) {
 
 func TestHelperNames(t *testing.T) {
 	for helper, name := range map[asm.BuiltinFunc]string{
-		asm.FnSkbPullData: "bpf_skb_pull_data", asm.FnL3CsumReplace: "bpf_l3_csum_replace", asm.FnGetPrandomU32: "bpf_get_prandom_u32",
-		asm.FnTcpRawGenSyncookieIpv4: "bpf_tcp_raw_gen_syncookie_ipv4",
+		asm.FnSkbPullData: "bpf_skb_pull_data", asm.FnL3CsumReplace: "bpf_l3_csum_replace",
+		asm.FnGetPrandomU32: "bpf_get_prandom_u32", asm.FnTcpRawGenSyncookieIpv4: "bpf_tcp_raw_gen_syncookie_ipv4",
 	} {
 		assert.Equal(t, name, helperName(helper))
 	}
@@ -237,24 +262,31 @@ func TestUnwrittenStack(t *testing.T) {
 		unwritten bool
 		program   *ebpf.ProgramSpec
 	}{
-		"written before":          {false, join(store(-8, asm.DWord), load(-8, asm.DWord))},
-		"written in part":         {false, join(store(-8, asm.Byte), load(-8, asm.DWord))},
-		"the word below":          {true, join(store(-8, asm.DWord), load(-16, asm.DWord))},
-		"the word above":          {true, join(store(-16, asm.DWord), load(-8, asm.Byte))},
-		"the last word":           {true, join(load(-512, asm.DWord))},
-		"half of two words":       {true, join(store(-8, asm.Word), load(-12, asm.DWord))},
-		"two words":               {false, join(store(-4, asm.Word), store(-16, asm.Byte), load(-12, asm.DWord))},
-		"on one way":              {true, join(asm.JEq.Imm(asm.R1, 0, "on"), store(-8, asm.DWord), load(-8, asm.DWord).WithSymbol("on"))},
-		"on both ways":            {false, join(asm.JEq.Imm(asm.R1, 0, "else"), store(-8, asm.DWord), asm.Ja.Label("on"), store(-8, asm.Byte).WithSymbol("else"), load(-8, asm.DWord).WithSymbol("on"))},
+		"written before":    {false, join(store(-8, asm.DWord), load(-8, asm.DWord))},
+		"written in part":   {false, join(store(-8, asm.Byte), load(-8, asm.DWord))},
+		"the word below":    {true, join(store(-8, asm.DWord), load(-16, asm.DWord))},
+		"the word above":    {true, join(store(-16, asm.DWord), load(-8, asm.Byte))},
+		"the last word":     {true, join(load(-512, asm.DWord))},
+		"half of two words": {true, join(store(-8, asm.Word), load(-12, asm.DWord))},
+		"two words":         {false, join(store(-4, asm.Word), store(-16, asm.Byte), load(-12, asm.DWord))},
+		"on one way": {
+			true, join(asm.JEq.Imm(asm.R1, 0, "on"), store(-8, asm.DWord), load(-8, asm.DWord).WithSymbol("on")),
+		},
+		"on both ways": {
+			false, join(asm.JEq.Imm(asm.R1, 0, "else"), store(-8, asm.DWord), asm.Ja.Label("on"),
+				store(-8, asm.Byte).WithSymbol("else"), load(-8, asm.DWord).WithSymbol("on")),
+		},
 		"not reached":             {false, join(asm.Ja.Label("out"), load(-8, asm.DWord))},
 		"by a helper":             {false, join(at[0], at[1], asm.FnXdpLoadBytes.Call(), load(-16, asm.DWord))},
 		"below a helper's buffer": {true, join(at[0], at[1], asm.FnXdpLoadBytes.Call(), load(-32, asm.DWord))},
 		"through a pointer":       {false, join(at[0], at[1], asm.StoreImm(asm.R2, 0, 0, asm.Byte), load(-24, asm.DWord))},
 		"read through a pointer":  {true, join(at[0], at[1], asm.LoadMem(asm.R3, asm.R2, 8, asm.DWord))},
 		"added to":                {true, join(asm.AddAtomic.Mem(asm.RFP, asm.R1, asm.DWord, -8))},
-		"released and acquired":   {false, join(asm.StoreRelease(asm.RFP, asm.R1, asm.DWord, -8), asm.LoadAcquire(asm.R3, asm.RFP, asm.DWord, -8))},
-		"acquired":                {true, join(asm.LoadAcquire(asm.R3, asm.RFP, asm.DWord, -8))},
-		"not the stack":           {false, join(asm.StoreImm(asm.RFP, -8, 0, asm.Byte), asm.LoadMem(asm.R3, asm.R1, 0, asm.DWord))},
+		"released and acquired": {
+			false, join(asm.StoreRelease(asm.RFP, asm.R1, asm.DWord, -8), asm.LoadAcquire(asm.R3, asm.RFP, asm.DWord, -8)),
+		},
+		"acquired":      {true, join(asm.LoadAcquire(asm.R3, asm.RFP, asm.DWord, -8))},
+		"not the stack": {false, join(asm.StoreImm(asm.RFP, -8, 0, asm.Byte), asm.LoadMem(asm.R3, asm.R1, 0, asm.DWord))},
 	} {
 		f, err := inspect(c.program)
 		require.NoError(t, err)

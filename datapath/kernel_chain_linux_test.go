@@ -46,8 +46,14 @@ const anything = 1<<31 - 1 // the upper limit for types without a range
 
 // runnable returns the kinds that have test runs.
 func runnable() []kind {
-	xdp := kind{name: "XDP", program: ebpf.XDP, proceed: []int32{-1}, low: -anything - 1, high: anything, pass: 2, stop: 1, other: 3, run: onPacket}
-	tc := kind{name: "TC", program: ebpf.SchedCLS, proceed: []int32{-1}, low: -anything - 1, high: anything, pass: 0, stop: 2, other: 7, run: onPacket}
+	xdp := kind{
+		name: "XDP", program: ebpf.XDP, proceed: []int32{-1}, low: -anything - 1, high: anything, pass: 2,
+		stop: 1, other: 3, run: onPacket,
+	}
+	tc := kind{
+		name: "TC", program: ebpf.SchedCLS, proceed: []int32{-1}, low: -anything - 1, high: anything, pass: 0,
+		stop: 2, other: 7, run: onPacket,
+	}
 	yesno := kind{proceed: []int32{1, -1}, low: 0, high: 1, pass: 1, stop: 0, other: 0}
 	with := func(k kind, name string, program ebpf.ProgramType, attach ebpf.AttachType, run runner) kind {
 		k.name, k.program, k.attach, k.run = name, program, attach, run
@@ -58,14 +64,17 @@ func runnable() []kind {
 	return []kind{
 		xdp, with(xdp, "XDP with attach type", ebpf.XDP, ebpf.AttachXDP, onPacket),
 		tc, with(tc, "TC action", ebpf.SchedACT, 0, onPacket),
-		with(tc, "TCX ingress", ebpf.SchedCLS, ebpf.AttachTCXIngress, onPacket), with(tc, "TCX egress", ebpf.SchedCLS, ebpf.AttachTCXEgress, onPacket),
+		with(tc, "TCX ingress", ebpf.SchedCLS, ebpf.AttachTCXIngress, onPacket),
+		with(tc, "TCX egress", ebpf.SchedCLS, ebpf.AttachTCXEgress, onPacket),
 		with(yesno, "cgroup_skb ingress", ebpf.CGroupSKB, ebpf.AttachCGroupInetIngress, onPacket), egress,
 		with(yesno, "sk_lookup", ebpf.SkLookup, ebpf.AttachSkLookup, onLookup),
 	}
 }
 
 func somePacket() []byte {
-	return datapathtest.Packet(datapathtest.Ethernet{}, datapathtest.IPv4{Src: netip.MustParseAddr("192.0.2.1"), Dst: netip.MustParseAddr("192.0.2.2")}, datapathtest.UDP{Src: 1000, Dst: 53}, datapathtest.Payload("some forty bytes that nobody will look at"))
+	return datapathtest.Packet(datapathtest.Ethernet{}, datapathtest.IPv4{
+		Src: netip.MustParseAddr("192.0.2.1"), Dst: netip.MustParseAddr("192.0.2.2"),
+	}, datapathtest.UDP{Src: 1000, Dst: 53}, datapathtest.Payload("some forty bytes that nobody will look at"))
 }
 
 // spec returns a collection with one program, named "entry".
@@ -103,7 +112,8 @@ func postLink(name string, returns int32) link {
 }
 func observerLink(name string) link { return link{name: name, kind: datapath.Observer, returns: 77} }
 
-// originalID is the number that the original records. A hook records its place in the chain, and then its verdict argument.
+// originalID is the number that the original records. A hook records its place in the chain, and then its
+// verdict argument.
 const originalID = 1000
 
 // code returns instructions that record and return.
@@ -131,10 +141,13 @@ func (c chain) hooks(trace *datapathtest.Trace, composition datapath.Composition
 	for i, l := range c.links {
 		hooks = append(hooks, datapath.Hook{
 			Owner: "test", Name: l.name, Entrypoint: "entry", Kind: l.kind, Priority: l.priority, Before: l.before,
-			Collection: c.kind.spec(l.code(trace, int32(i))), Program: "entry", Composition: composition, Proceed: l.proceed, AfterTermination: l.after,
+			Collection: c.kind.spec(l.code(trace, int32(i))), Program: "entry", Composition: composition,
+			Proceed: l.proceed, AfterTermination: l.after,
 		})
 	}
-	rand.New(rand.NewPCG(1, uint64(len(hooks)))).Shuffle(len(hooks), func(i, j int) { hooks[i], hooks[j] = hooks[j], hooks[i] })
+	rand.New(rand.NewPCG(1, uint64(len(hooks)))).Shuffle(len(hooks), func(i, j int) {
+		hooks[i], hooks[j] = hooks[j], hooks[i]
+	})
 	return hooks
 }
 
@@ -172,7 +185,8 @@ type rule struct {
 	run     func(verdict int32) int32
 }
 
-// outcome returns the verdict of hooks and an original by the rules of the package. The hooks are in the order in which they run.
+// outcome returns the verdict of hooks and an original by the rules of the package. The hooks are in the order in
+// which they run.
 func (k kind) outcome(original func() int32, rules []rule) int32 {
 	var verdict int32
 	ended, overridden := false, false
@@ -221,7 +235,9 @@ func (c chain) entry(trace *datapathtest.Trace) *ebpf.CollectionSpec {
 }
 
 // load builds and loads the chain, and returns its entrypoint.
-func (c chain) load(t *testing.T, trace *datapathtest.Trace, composition datapath.Composition, o datapath.Options) *ebpf.Program {
+func (c chain) load(t *testing.T, trace *datapathtest.Trace,
+	composition datapath.Composition, o datapath.Options,
+) *ebpf.Program {
 	t.Helper()
 	plan, err := datapath.NewPlan(c.entry(trace), c.hooks(trace, composition), o)
 	require.NoError(t, err)

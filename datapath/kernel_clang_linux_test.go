@@ -46,7 +46,9 @@ func TestCompiledSocketPrograms(t *testing.T) {
 }
 
 // load makes a dispatcher with the program as original and as hook, and returns the new names of the hook's variables.
-func (c *compiledSockets) load(t *testing.T, program string, composition datapath.Composition) (*ebpf.Collection, map[string]string) {
+func (c *compiledSockets) load(t *testing.T, program string,
+	composition datapath.Composition,
+) (*ebpf.Collection, map[string]string) {
 	t.Helper()
 	original, hook := only(c.spec, program), only(c.spec, program)
 	if v := hook.Variables["from"]; v != nil {
@@ -59,8 +61,12 @@ func (c *compiledSockets) load(t *testing.T, program string, composition datapat
 		require.NoError(t, v.Set(port(portFrom)))
 		require.NoError(t, hook.Variables["to"].Set(port(portTo)))
 	}
-	h := datapath.Hook{Owner: "c", Name: "hook", Entrypoint: "entry", Kind: datapath.Pre, Collection: hook, Program: "entry", Composition: composition}
-	plan, err := datapath.NewPlan(original, []datapath.Hook{h}, datapath.Options{Features: hostFeatures(t), CallOriginal: composition == datapath.Called})
+	h := datapath.Hook{
+		Owner: "c", Name: "hook", Entrypoint: "entry", Kind: datapath.Pre, Collection: hook,
+		Program: "entry", Composition: composition,
+	}
+	plan, err := datapath.NewPlan(original, []datapath.Hook{h},
+		datapath.Options{Features: hostFeatures(t), CallOriginal: composition == datapath.Called})
 	require.NoError(t, err)
 	together := datapathtest.Load(t, plan.Build())
 	if m := together.Maps[plan.Maps("entry", "c", "hook")["listener"]]; m != nil {
@@ -106,7 +112,8 @@ func (c *compiledSockets) looksUp(t *testing.T, together *ebpf.Collection, varia
 	c.requireChanged(t, together, variables)
 }
 
-// requireChanged checks that the hook has changed the port once, and that the original has not changed it, because it has its own constants.
+// requireChanged checks that the hook has changed the port once, and that the original has not changed it, because it
+// has its own constants.
 func (c *compiledSockets) requireChanged(t *testing.T, together *ebpf.Collection, variables map[string]string) {
 	t.Helper()
 	assert.Equal(t, uint64(1), read[uint64](t, together, variables["changed"]), "by the hook")

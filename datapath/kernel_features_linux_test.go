@@ -29,7 +29,8 @@ func features() map[string]bool {
 	}
 }
 
-// Kernel features beyond maps and helpers work in an original and in hooks around it as in separate programs, in every combination.
+// Kernel features beyond maps and helpers work in an original and in hooks around it as in separate programs,
+// in every combination.
 func TestFeaturesNextToEachOther(t *testing.T) {
 	testenv.BPF(t)
 	from := datapathtest.Compile(t, filepath.Join("testdata", "features.c"))
@@ -63,7 +64,9 @@ func TestCompiledPrograms(t *testing.T) {
 		for suffix, k := range map[string]kind{"_xdp": runnable()[0], "_tc": runnable()[2]} {
 			for program, pastable := range map[string]bool{"all": true, "kernel": true, "tail": false} {
 				runSome(t, 3, version+"/"+program+suffix, func(t *testing.T) {
-					f := featured{kind: k, original: ofType(from, "all", suffix), hook: ofType(from, program, suffix), pastable: pastable}
+					f := featured{
+						kind: k, original: ofType(from, "all", suffix), hook: ofType(from, program, suffix), pastable: pastable,
+					}
 					if program == "kernel" {
 						f.kinds = []datapath.Kind{datapath.Post} // only one part can read the kernel's configuration
 					}
@@ -102,7 +105,8 @@ func TestRareInstructions(t *testing.T) {
 		return append(code, asm.And.Imm(asm.R0, 3), asm.Return())
 	}
 	number := &btf.FuncProto{Return: &btf.Int{Name: "int", Size: 4, Encoding: btf.Signed}}
-	typed := func(name string, ins asm.Instruction) asm.Instruction { // the kernel refuses loads from the packet in functions without types
+	// the kernel refuses loads from the packet in functions without types
+	typed := func(name string, ins asm.Instruction) asm.Instruction {
 		return btf.WithFuncMetadata(ins.WithSymbol(name), &btf.Func{Name: name, Type: number})
 	}
 	mayGoto := asm.Instruction{OpCode: asm.OpCode(asm.JumpClass) | 0xe0, Offset: -1}
@@ -116,22 +120,31 @@ func TestRareInstructions(t *testing.T) {
 		pasted bool
 		code   asm.Instructions
 	}{
-		{"load from the packet, which may be too short", false, verdict(asm.Mov.Reg(asm.R6, asm.R1), asm.LoadAbs(90, asm.Byte))},
-		{"load from the packet by index", false, verdict(asm.Mov.Reg(asm.R6, asm.R1), asm.Mov.Imm(asm.R7, 30), asm.LoadInd(asm.R0, asm.R7, 7, asm.Byte))},
-		{"load from the packet in a function", false, append(verdict(typed("entry", asm.Call.Label("load")), asm.Add.Imm(asm.R0, 1)),
-			verdict(typed("load", asm.Mov.Reg(asm.R6, asm.R1)), asm.LoadAbs(37, asm.Byte))...)},
+		{
+			"load from the packet, which may be too short", false,
+			verdict(asm.Mov.Reg(asm.R6, asm.R1), asm.LoadAbs(90, asm.Byte)),
+		},
+		{
+			"load from the packet by index", false,
+			verdict(asm.Mov.Reg(asm.R6, asm.R1), asm.Mov.Imm(asm.R7, 30), asm.LoadInd(asm.R0, asm.R7, 7, asm.Byte)),
+		},
+		{"load from the packet in a function", false,
+			append(verdict(typed("entry", asm.Call.Label("load")), asm.Add.Imm(asm.R0, 1)),
+				verdict(typed("load", asm.Mov.Reg(asm.R6, asm.R1)), asm.LoadAbs(37, asm.Byte))...)},
 		{"may_goto", false, verdict(
 			asm.Mov.Imm(asm.R0, 0),
-			mayGoto.WithReference("out").WithSymbol("again"), asm.Add.Imm(asm.R0, 3), asm.JGT.Imm(asm.R0, 100, "out"), asm.Ja.Label("again"),
-			asm.Add.Imm(asm.R0, 1).WithSymbol("out"),
+			mayGoto.WithReference("out").WithSymbol("again"), asm.Add.Imm(asm.R0, 3),
+			asm.JGT.Imm(asm.R0, 100, "out"), asm.Ja.Label("again"), asm.Add.Imm(asm.R0, 1).WithSymbol("out"),
 		)},
 		{"long jump", true, verdict(
 			asm.LoadMem(asm.R0, asm.R1, 0, asm.Word), asm.JGT.Imm(asm.R0, 60, "long"), asm.LongJump("out"),
 			asm.Add.Imm(asm.R0, 1).WithSymbol("long"), asm.LongJump("out"), asm.Mov.Imm(asm.R0, 0).WithSymbol("out"),
 		)},
 		{"fourth instruction set", true, verdict(
-			asm.LoadMem(asm.R7, asm.R1, 0, asm.Word), asm.MovSX8.Reg(asm.R6, asm.R7), asm.BSwap(asm.R6, asm.DWord), asm.SDiv.Imm(asm.R6, -7),
-			asm.StoreMem(asm.RFP, -8, asm.R6, asm.DWord), asm.LoadMemSX(asm.R8, asm.RFP, -8, asm.Half), asm.SMod.Reg32(asm.R8, asm.R7), asm.Mov.Reg(asm.R0, asm.R8),
+			asm.LoadMem(asm.R7, asm.R1, 0, asm.Word), asm.MovSX8.Reg(asm.R6, asm.R7),
+			asm.BSwap(asm.R6, asm.DWord), asm.SDiv.Imm(asm.R6, -7),
+			asm.StoreMem(asm.RFP, -8, asm.R6, asm.DWord), asm.LoadMemSX(asm.R8, asm.RFP, -8, asm.Half),
+			asm.SMod.Reg32(asm.R8, asm.R7), asm.Mov.Reg(asm.R0, asm.R8),
 		)},
 		{"a pointer for a verdict, on a way that no packet takes", true, asm.Instructions{
 			asm.LoadMem(asm.R2, asm.R1, 0, asm.Word), asm.Mov.Reg(asm.R0, asm.R1), asm.JEq.Imm(asm.R2, 1<<30, "out"),
@@ -142,7 +155,8 @@ func TestRareInstructions(t *testing.T) {
 			asm.Mov.Reg(asm.R0, asm.R1), asm.Return(), asm.Return().WithSymbol("out"),
 		}},
 		{"ordered loads and stores", true, verdict(
-			asm.LoadMem(asm.R7, asm.R1, 0, asm.Word), ordered(asm.StoreRelease(asm.RFP, asm.R7, asm.DWord, -8)), ordered(asm.LoadAcquire(asm.R0, asm.RFP, asm.DWord, -8)),
+			asm.LoadMem(asm.R7, asm.R1, 0, asm.Word), ordered(asm.StoreRelease(asm.RFP, asm.R7, asm.DWord, -8)),
+			ordered(asm.LoadAcquire(asm.R0, asm.RFP, asm.DWord, -8)),
 		)},
 	} {
 		t.Run(c.name, func(t *testing.T) {
@@ -180,7 +194,10 @@ func (f featured) compare(t *testing.T, composition datapath.Composition, o data
 	t.Helper()
 	o.Features = hostFeatures(t)
 	hook := func(name string, kind datapath.Kind, composition datapath.Composition) datapath.Hook {
-		return datapath.Hook{Owner: "c", Name: name, Entrypoint: "entry", Kind: kind, Collection: f.hook.Copy(), Program: "entry", Composition: composition}
+		return datapath.Hook{
+			Owner: "c", Name: name, Entrypoint: "entry", Kind: kind, Collection: f.hook.Copy(),
+			Program: "entry", Composition: composition,
+		}
 	}
 	_, err := datapath.NewPlan(f.original, []datapath.Hook{hook("pre", datapath.Pre, datapath.Pasted)}, o)
 	if !f.pastable {
@@ -225,12 +242,14 @@ func (f featured) compare(t *testing.T, composition datapath.Composition, o data
 	}
 	for _, h := range hooks {
 		for name, merged := range plan.Maps("entry", h.Owner, h.Name) {
-			assert.Equal(t, contents(t, alone[h.Name].Maps[name]), contents(t, together.Maps[merged]), "the %s hook's map %s", h.Name, name)
+			assert.Equal(t, contents(t, alone[h.Name].Maps[name]), contents(t, together.Maps[merged]),
+				"the %s hook's map %s", h.Name, name)
 		}
 	}
 }
 
-// contents returns the contents of a map, for a per-CPU map the sum over all processors. It returns nothing for maps that cannot be compared.
+// contents returns the contents of a map, for a per-CPU map the sum over all processors. It returns nothing for maps
+// that cannot be compared.
 func contents(t *testing.T, m *ebpf.Map) map[string]string {
 	t.Helper()
 	require.NotNil(t, m)
@@ -272,8 +291,8 @@ func shownIn(t *testing.T, begin, end, language string) string {
 	return block
 }
 
-// compileLikeDocument compiles a source with the document's command. The directory with a stand-in for libbpf's header is searched
-// last.
+// compileLikeDocument compiles a source with the document's command. The directory with a stand-in for libbpf's header
+// is searched last.
 func compileLikeDocument(t *testing.T, source string) (object string) {
 	t.Helper()
 	testenv.Tool(t, "clang")
@@ -281,14 +300,16 @@ func compileLikeDocument(t *testing.T, source string) (object string) {
 	require.NoError(t, err)
 	dir := t.TempDir()
 	require.NoError(t, os.WriteFile(filepath.Join(dir, "hooks.c"), []byte(source), 0o644))
-	command := exec.CommandContext(t.Context(), "sh", "-c", strings.TrimSpace(shownInC(t, "sh"))+` "$@"`, "sh", "-Werror", "-idirafter", headers)
+	command := exec.CommandContext(t.Context(), "sh", "-c",
+		strings.TrimSpace(shownInC(t, "sh"))+` "$@"`, "sh", "-Werror", "-idirafter", headers)
 	command.Dir = dir
 	out, err := command.CombinedOutput()
 	require.NoError(t, err, string(out))
 	return filepath.Join(dir, "hooks.o")
 }
 
-// The hooks in the document compile with its command and behave as described, and their maps have the names that the plan returns.
+// The hooks in the document compile with its command and behave as described, and their maps have the names that
+// the plan returns.
 func TestDocumentedHooks(t *testing.T) {
 	testenv.BPF(t)
 	spec := program(ebpf.XDP, 0, 2)
@@ -297,7 +318,8 @@ func TestDocumentedHooks(t *testing.T) {
 	require.NoError(t, err)
 	loaded := datapathtest.Load(t, plan.Build())
 	for length, verdict := range map[int]int32{60: 3, 100: 3, 101: 1} {
-		assert.Equal(t, verdict, datapathtest.Run(t, loaded.Programs["xdp"], make([]byte, length)).Verdict, "%d bytes", length)
+		assert.Equal(t, verdict, datapathtest.Run(t, loaded.Programs["xdp"], make([]byte, length)).Verdict,
+			"%d bytes", length)
 	}
 	count := func(hook, name string, key uint32) (n uint64) {
 		require.NoError(t, loaded.Maps[plan.Maps("xdp", "acme", hook)[name]].Lookup(key, &n))

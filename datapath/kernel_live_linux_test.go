@@ -51,7 +51,8 @@ func (l *lab) do(t *testing.T, f func()) {
 	}))
 }
 
-// enterCgroup mounts the cgroup hierarchy at a temporary path, makes a cgroup below the cgroup of the process and moves the process there.
+// enterCgroup mounts the cgroup hierarchy at a temporary path, makes a cgroup below the cgroup of the process and moves
+// the process there.
 func enterCgroup(t *testing.T) string {
 	t.Helper()
 	root := t.TempDir()
@@ -86,9 +87,10 @@ func loopbackUp(t *testing.T) {
 type occasion struct {
 	kind
 	attachTo func(t *testing.T, p *ebpf.Program)
-	provoke  func(t *testing.T) error // runs in the namespace; returns the error of the call that the programs allow or deny
-	deny     int32                    // the verdict that denies
-	denied   error                    // error of provoke after a denial; nil if the call does not fail
+	// runs in the namespace; returns the error of the call that the programs allow or deny
+	provoke func(t *testing.T) error
+	deny    int32 // the verdict that denies
+	denied  error // error of provoke after a denial; nil if the call does not fail
 }
 
 // chains returns the chains to run at each occasion. The observer and the caller of the system call check the verdicts.
@@ -98,11 +100,14 @@ func (o *occasion) chains() map[string]chain {
 	}
 	proceed := o.proceed[0]
 	return map[string]chain{
-		"all proceed":          with(o.pass, preLink("a", proceed), postLink("b", proceed), observerLink("c")),
-		"a pre hook ends":      with(o.pass, preLink("a", proceed), preLink("b", o.deny), postLink("c", proceed), observerLink("d")),
-		"a post hook denies":   with(o.pass, preLink("a", -1), postLink("b", o.deny), postLink("c", proceed), observerLink("d")),
+		"all proceed": with(o.pass, preLink("a", proceed), postLink("b", proceed), observerLink("c")),
+		"a pre hook ends": with(o.pass, preLink("a", proceed), preLink("b", o.deny),
+			postLink("c", proceed), observerLink("d")),
+		"a post hook denies": with(o.pass, preLink("a", -1), postLink("b", o.deny),
+			postLink("c", proceed), observerLink("d")),
 		"the original decides": with(o.stop, preLink("a", proceed), postLink("b", -1), observerLink("c")),
-		"a post hook passes":   with(o.stop, link{name: "a", kind: datapath.Post, returns: o.pass, proceed: []int32{-1}}, observerLink("b")),
+		"a post hook passes": with(o.stop,
+			link{name: "a", kind: datapath.Post, returns: o.pass, proceed: []int32{-1}}, observerLink("b")),
 	}
 }
 
@@ -157,8 +162,8 @@ func (l *lab) inCgroup(attach ebpf.AttachType) func(t *testing.T, p *ebpf.Progra
 	}
 }
 
-// detachAtEnd detaches a link at the end of the test. After Close alone, the program stays while a process that lists the kernel's links has it
-// open.
+// detachAtEnd detaches a link at the end of the test. After Close alone, the program stays while a process that lists
+// the kernel's links has it open.
 func detachAtEnd(t *testing.T, l ebpflink.Link) {
 	t.Cleanup(func() { require.NoError(t, errors.Join(l.Detach(), l.Close())) })
 }
@@ -208,8 +213,8 @@ func (l *lab) exchange(t *testing.T, family int) error {
 	}
 }
 
-// connect makes a TCP connection to a port on which a new socket listens, and ends it from both sides. After a side has seen the end of the
-// other side, no programs or packets of the connection remain.
+// connect makes a TCP connection to a port on which a new socket listens, and ends it from both sides.
+// After a side has seen the end of the other side, no programs or packets of the connection remain.
 func connect(t *testing.T, family int) error {
 	t.Helper()
 	listener, client := socket(t, family, unix.SOCK_STREAM), socket(t, family, unix.SOCK_STREAM)

@@ -15,8 +15,8 @@ import (
 	"github.com/cnikit/cnikit/internal/testenv"
 )
 
-// Hooks run by priority, then by name, also if there are more hooks than other dispatchers support. The program does not depend on the order
-// in which the hooks are listed.
+// Hooks run by priority, then by name, also if there are more hooks than other dispatchers support.
+// The program does not depend on the order in which the hooks are listed.
 func TestOrderOfExecution(t *testing.T) {
 	testenv.BPF(t)
 	k := runnable()[0]
@@ -52,7 +52,8 @@ func TestProgramsDoNotDependOnTheListing(t *testing.T) {
 	k := runnable()[0]
 	trace := datapathtest.NewTrace(t)
 	c := chain{kind: k, original: k.pass, links: []link{
-		preLink("a", -1), preLink("b", -1), preLink("c", -1), postLink("d", -1), postLink("e", -1), observerLink("f"), observerLink("g"),
+		preLink("a", -1), preLink("b", -1), preLink("c", -1), postLink("d", -1), postLink("e", -1),
+		observerLink("f"), observerLink("g"),
 	}}
 	hooks := c.hooks(trace, datapath.Auto)
 	entry := c.entry(trace)
@@ -70,20 +71,25 @@ func TestProgramsDoNotDependOnTheListing(t *testing.T) {
 	}
 }
 
-// Owners and hooks can have any name. The names do not become names in the kernel, which accepts only letters, digits and underscores.
+// Owners and hooks can have any name. The names do not become names in the kernel, which accepts only letters,
+// digits and underscores.
 func TestNamesAreAnyText(t *testing.T) {
 	testenv.BPF(t)
 	k := runnable()[0]
 	code := k.spec(asm.Instructions{asm.Mov.Imm(asm.R0, -1), asm.Return()})
 	var hooks []datapath.Hook
-	for _, name := range []string{"cilium-agent", "dots.in.it", "dp_pre_0", "entry", "a b", "äöü", "日本", "'\"\\%s\n", "0", fmt.Sprintf("%300d", 1)} {
+	for _, name := range []string{
+		"cilium-agent", "dots.in.it", "dp_pre_0", "entry", "a b", "äöü", "日本", "'\"\\%s\n", "0", fmt.Sprintf("%300d", 1),
+	} {
 		for _, composition := range []datapath.Composition{datapath.Pasted, datapath.Called} {
 			hooks = append(hooks, datapath.Hook{
-				Owner: name, Name: name + composition.String(), Entrypoint: "entry", Kind: datapath.Pre, Collection: code.Copy(), Program: "entry", Composition: composition,
+				Owner: name, Name: name + composition.String(), Entrypoint: "entry", Kind: datapath.Pre, Collection: code.Copy(),
+				Program: "entry", Composition: composition,
 			})
 		}
 	}
-	plan, err := datapath.NewPlan(k.spec(asm.Instructions{asm.Mov.Imm(asm.R0, 2), asm.Return()}), hooks, datapath.Options{})
+	plan, err := datapath.NewPlan(k.spec(asm.Instructions{asm.Mov.Imm(asm.R0, 2), asm.Return()}),
+		hooks, datapath.Options{})
 	require.NoError(t, err)
 	collection := datapathtest.Load(t, plan.Build())
 	assert.Equal(t, int32(2), k.run(t, collection.Programs["entry"]))
@@ -93,7 +99,8 @@ func TestNamesAreAnyText(t *testing.T) {
 // hasFrags is BPF_F_XDP_HAS_FRAGS.
 const hasFrags = 1 << 5
 
-// An entrypoint for packets in several fragments accepts only hooks for such packets, and runs them. Other entrypoints accept all hooks.
+// An entrypoint for packets in several fragments accepts only hooks for such packets, and runs them.
+// Other entrypoints accept all hooks.
 func TestFrags(t *testing.T) {
 	testenv.BPF(t)
 	k := runnable()[0]
@@ -106,7 +113,10 @@ func TestFrags(t *testing.T) {
 	for _, composition := range []datapath.Composition{datapath.Pasted, datapath.Called} {
 		build := func(entry, hook uint32) (*datapath.Plan, error) {
 			return datapath.NewPlan(program(entry, 2), []datapath.Hook{
-				{Owner: "o", Name: "frags", Entrypoint: "entry", Kind: datapath.Post, Collection: program(hook, 3), Program: "entry", Composition: composition},
+				{
+					Owner: "o", Name: "frags", Entrypoint: "entry", Kind: datapath.Post, Collection: program(hook, 3),
+					Program: "entry", Composition: composition,
+				},
 			}, datapath.Options{})
 		}
 		t.Run(composition.String(), func(t *testing.T) {
@@ -129,7 +139,8 @@ func TestFrags(t *testing.T) {
 	}
 }
 
-// The kernel does not extend a program that is the target of tail calls, but such a program can have linked hooks, and so can its caller.
+// The kernel does not extend a program that is the target of tail calls, but such a program can have linked hooks,
+// and so can its caller.
 func TestHooksOfTailCalledPrograms(t *testing.T) {
 	testenv.BPF(t)
 	for _, k := range runnable() {
@@ -137,17 +148,19 @@ func TestHooksOfTailCalledPrograms(t *testing.T) {
 			ways(t, func(t *testing.T, composition datapath.Composition, o datapath.Options) {
 				trace := datapathtest.NewTrace(t)
 				spec := k.spec(append(append(asm.Instructions{asm.Mov.Reg(asm.R6, asm.R1)}, trace.Record(100)...),
-					asm.Mov.Reg(asm.R1, asm.R6), asm.LoadMapPtr(asm.R2, 0).WithReference("jump"), asm.Mov.Imm(asm.R3, 1), asm.FnTailCall.Call(),
-					asm.Mov.Imm(asm.R0, k.stop), asm.Return()))
+					asm.Mov.Reg(asm.R1, asm.R6), asm.LoadMapPtr(asm.R2, 0).WithReference("jump"),
+					asm.Mov.Imm(asm.R3, 1), asm.FnTailCall.Call(), asm.Mov.Imm(asm.R0, k.stop), asm.Return()))
 				leaf := spec.Programs["entry"].Copy()
 				leaf.Name, leaf.Instructions = "leaf", append(trace.Record(200), asm.Mov.Imm(asm.R0, k.pass), asm.Return())
 				spec.Programs["leaf"] = leaf
 				spec.Maps = map[string]*ebpf.MapSpec{"jump": {
-					Name: "jump", Type: ebpf.ProgramArray, KeySize: 4, ValueSize: 4, MaxEntries: 2, Contents: []ebpf.MapKV{{Key: uint32(1), Value: "leaf"}},
+					Name: "jump", Type: ebpf.ProgramArray, KeySize: 4, ValueSize: 4, MaxEntries: 2,
+					Contents: []ebpf.MapKV{{Key: uint32(1), Value: "leaf"}},
 				}}
 				hook := func(entry string, id int32, l link) datapath.Hook {
 					return datapath.Hook{
-						Owner: "o", Name: l.name, Entrypoint: entry, Kind: l.kind, Collection: k.spec(l.code(trace, id)), Program: "entry", Composition: composition,
+						Owner: "o", Name: l.name, Entrypoint: entry, Kind: l.kind, Collection: k.spec(l.code(trace, id)),
+						Program: "entry", Composition: composition,
 					}
 				}
 				plan, err := datapath.NewPlan(spec, []datapath.Hook{

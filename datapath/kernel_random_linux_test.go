@@ -19,9 +19,9 @@ import (
 	"github.com/cnikit/cnikit/internal/testenv"
 )
 
-// TestRandomPrograms compares dispatchers of random programs with the same programs, which are loaded separately and run one after the other
-// by the rules. Verdicts, packets and maps must be equal after every run, in every composition. The builder must refuse all programs that the
-// verifier would refuse.
+// TestRandomPrograms compares dispatchers of random programs with the same programs, which are loaded separately and
+// run one after the other by the rules. Verdicts, packets and maps must be equal after every run, in every composition.
+// The builder must refuse all programs that the verifier would refuse.
 func TestRandomPrograms(t *testing.T) {
 	testenv.BPF(t)
 	for _, k := range runnable() {
@@ -102,7 +102,8 @@ type randomPart struct {
 
 func randomParts(t *testing.T, rng *rand.Rand, k kind) []randomPart {
 	o := random.Options{
-		Type: k.program, AttachType: k.attach, Statements: 1 + rng.IntN(16), TailCalls: rng.IntN(3) == 0, Writes: rng.IntN(2) == 0,
+		Type: k.program, AttachType: k.attach, Statements: 1 + rng.IntN(16),
+		TailCalls: rng.IntN(3) == 0, Writes: rng.IntN(2) == 0,
 		Verdicts: append([]int32{k.pass, k.stop, k.other, k.proceed[0]}, k.proceed[0], k.proceed[0], k.proceed[0]),
 	}
 	kinds := []datapath.Kind{0}
@@ -124,7 +125,8 @@ func randomParts(t *testing.T, rng *rand.Rand, k kind) []randomPart {
 	return parts
 }
 
-// planParts makes the dispatcher, or returns nil. The builder must return a HookError for code that cannot be pasted and for too much stack.
+// planParts makes the dispatcher, or returns nil. The builder must return a HookError for code that cannot be pasted
+// and for too much stack.
 func planParts(t *testing.T, rng *rand.Rand, parts []randomPart) *datapath.Plan {
 	entry := parts[0].spec.Copy()
 	entry.Programs["entry"] = entry.Programs[random.Program]
@@ -250,8 +252,8 @@ func (c *chosen) Uint64() uint64 {
 	return n
 }
 
-// FuzzMutants changes random programs at random. If the verifier still accepts the programs alone, it also accepts their dispatcher, or the
-// builder has refused them.
+// FuzzMutants changes random programs at random. If the verifier still accepts the programs alone, it also accepts
+// their dispatcher, or the builder has refused them.
 func FuzzMutants(f *testing.F) {
 	testenv.BPF(f)
 	for seed := range uint64(10) {
@@ -292,7 +294,8 @@ func loadMutant(t *testing.T, program, changes uint64) bool {
 			h.Entrypoint, h.Program, h.Composition = random.Program, random.Program, composition
 			hooks = append(hooks, h)
 		}
-		plan, err := datapath.NewPlan(spec, hooks, datapath.Options{CallOriginal: composition == datapath.Called, Features: hostFeatures(t)})
+		plan, err := datapath.NewPlan(spec, hooks,
+			datapath.Options{CallOriginal: composition == datapath.Called, Features: hostFeatures(t)})
 		if err != nil {
 			requireHookErrors(t, err)
 			continue

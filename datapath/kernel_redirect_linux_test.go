@@ -17,8 +17,8 @@ import (
 	"github.com/cnikit/cnikit/internal/testenv"
 )
 
-// wires are two pairs of veth devices. A frame from the near end of the first pair arrives at its far end, where XDP in the driver passes it
-// to a map that redirects it.
+// wires are two pairs of veth devices. A frame from the near end of the first pair arrives at its far end, where XDP in
+// the driver passes it to a map that redirects it.
 type wires struct {
 	sender, in, out, receiver int // indexes of the devices
 	to                        *ebpf.Map
@@ -88,7 +88,9 @@ func (w *wires) attach(t *testing.T, device int, code asm.Instructions) {
 	t.Helper()
 	program, err := ebpf.NewProgram(&ebpf.ProgramSpec{Type: ebpf.XDP, License: "MIT", Instructions: code})
 	require.NoError(t, err)
-	attached, err := ebpflink.AttachXDP(ebpflink.XDPOptions{Interface: device, Program: program, Flags: ebpflink.XDPDriverMode})
+	attached, err := ebpflink.AttachXDP(ebpflink.XDPOptions{
+		Interface: device, Program: program, Flags: ebpflink.XDPDriverMode,
+	})
 	require.NoError(t, err)
 	t.Cleanup(func() {
 		require.NoError(t, attached.Close())
@@ -110,7 +112,8 @@ func (w *wires) exchange(t *testing.T, at int, arrives bool) error {
 	return nil
 }
 
-// TestRedirectPrograms runs the XDP programs of maps for devices and processors, on frames that XDP in a driver redirects there.
+// TestRedirectPrograms runs the XDP programs of maps for devices and processors, on frames that XDP in a driver
+// redirects there.
 func TestRedirectPrograms(t *testing.T) {
 	for _, c := range []struct {
 		name    string
@@ -119,7 +122,9 @@ func TestRedirectPrograms(t *testing.T) {
 		number  func(w *wires) int // in the map
 		arrives func(w *wires) int // the device
 	}{
-		{"device map", ebpf.AttachXDPDevMap, ebpf.DevMap, func(w *wires) int { return w.out }, func(w *wires) int { return w.receiver }},
+		{"device map", ebpf.AttachXDPDevMap, ebpf.DevMap, func(w *wires) int { return w.out }, func(w *wires) int {
+			return w.receiver
+		}},
 		{"CPU map", ebpf.AttachXDPCPUMap, ebpf.CPUMap, func(*wires) int { return 16 }, func(w *wires) int { return w.in }},
 	} {
 		t.Run(c.name, func(t *testing.T) {
@@ -139,7 +144,8 @@ func TestRedirectPrograms(t *testing.T) {
 	}
 }
 
-// A program that is bound to an interface can have hooks, but no hooks with tail calls: most kernels refuse PROG_ARRAYs in such programs.
+// A program that is bound to an interface can have hooks, but no hooks with tail calls: most kernels refuse PROG_ARRAYs
+// in such programs.
 func TestBoundPrograms(t *testing.T) {
 	testenv.Since(t, 6, 3, "BPF_F_XDP_DEV_BOUND_ONLY")
 	l := newLab(t)
@@ -152,7 +158,8 @@ func TestBoundPrograms(t *testing.T) {
 		}, returning(2)...))
 		calling.Maps = map[string]*ebpf.MapSpec{"calls": {Type: ebpf.ProgramArray, KeySize: 4, ValueSize: 4, MaxEntries: 1}}
 
-		plan, err := datapath.NewPlan(bound, []datapath.Hook{hook(datapath.Pre, "plain", runnable()[0].spec(returning(-1)))}, datapath.Options{})
+		plan, err := datapath.NewPlan(bound,
+			[]datapath.Hook{hook(datapath.Pre, "plain", runnable()[0].spec(returning(-1)))}, datapath.Options{})
 		require.NoError(t, err)
 		datapathtest.Load(t, plan.Build())
 

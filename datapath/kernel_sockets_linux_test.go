@@ -22,7 +22,9 @@ func (l *lab) socketOccasions(t *testing.T) []occasion {
 		return kind{name: name, program: program, attach: attach, proceed: []int32{1, -1}, low: 0, high: 1, pass: 1, stop: 0}
 	}
 	sock := func(name string, attach ebpf.AttachType, denied error, provoke func(t *testing.T) error) occasion {
-		return occasion{kind: yesno(name, ebpf.CGroupSock, attach), attachTo: l.inCgroup(attach), provoke: provoke, denied: denied}
+		return occasion{
+			kind: yesno(name, ebpf.CGroupSock, attach), attachTo: l.inCgroup(attach), provoke: provoke, denied: denied,
+		}
 	}
 	ops := occasion{
 		kind: yesno("sock_ops", ebpf.SockOps, ebpf.AttachCGroupSockOps), attachTo: l.inCgroup(ebpf.AttachCGroupSockOps),
@@ -43,8 +45,12 @@ func (l *lab) socketOccasions(t *testing.T) []occasion {
 	return []occasion{
 		sock("sock_create", ebpf.AttachCGroupInetSockCreate, unix.EPERM, openOnce),
 		sock("sock_release", ebpf.AttachCgroupInetSockRelease, nil, openOnce),
-		sock("post_bind4", ebpf.AttachCGroupInet4PostBind, unix.EPERM, func(t *testing.T) error { return bindOnce(t, unix.AF_INET) }),
-		sock("post_bind6", ebpf.AttachCGroupInet6PostBind, unix.EPERM, func(t *testing.T) error { return bindOnce(t, unix.AF_INET6) }),
+		sock("post_bind4", ebpf.AttachCGroupInet4PostBind, unix.EPERM, func(t *testing.T) error {
+			return bindOnce(t, unix.AF_INET)
+		}),
+		sock("post_bind6", ebpf.AttachCGroupInet6PostBind, unix.EPERM, func(t *testing.T) error {
+			return bindOnce(t, unix.AF_INET6)
+		}),
 		ops, lookup, egress, packets("cgroup_skb ingress", ebpf.AttachCGroupInetIngress, unix.EAGAIN),
 	}
 }
@@ -168,7 +174,8 @@ func nameOnce(t *testing.T, family int) error {
 	return err
 }
 
-// unixListener returns a bound Unix socket and its address, which is in the network namespace because a path would be too long (unix(7)).
+// unixListener returns a bound Unix socket and its address, which is in the network namespace because a path would be
+// too long (unix(7)).
 func unixListener(t *testing.T, kind int) (int, unix.Sockaddr) {
 	t.Helper()
 	at := &unix.SockaddrUnix{Name: "@listener"}

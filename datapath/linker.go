@@ -11,8 +11,8 @@ import (
 	"github.com/cilium/ebpf"
 )
 
-// linker adds programs of other collections to one collection, with their maps, global variables and targets of tail calls.
-// It does not change the other collections.
+// linker adds programs of other collections to one collection, with their maps, global variables and targets of tail
+// calls. It does not change the other collections.
 type linker struct {
 	out    *ebpf.CollectionSpec
 	merged map[*ebpf.CollectionSpec]*merger
@@ -32,11 +32,12 @@ type singleMap struct {
 	of    ebpf.MapType
 }
 
-// newLinker returns a linker that adds to out, a copy of the collection of. Hooks that are programs of this collection share
-// the maps of its entrypoints.
+// newLinker returns a linker that adds to out, a copy of the collection of. Hooks that are programs of this collection
+// share the maps of its entrypoints.
 func newLinker(out, of *ebpf.CollectionSpec) *linker {
 	l := &linker{
-		out: out, merged: map[*ebpf.CollectionSpec]*merger{}, owners: map[*ebpf.CollectionSpec]string{}, names: map[string]bool{},
+		out: out, merged: map[*ebpf.CollectionSpec]*merger{}, owners: map[*ebpf.CollectionSpec]string{},
+		names:   map[string]bool{},
 		shared:  map[*ebpf.CollectionSpec]map[string]bool{},
 		kconfig: map[*ebpf.ProgramSpec]*ebpf.CollectionSpec{}, single: map[singleMap]string{},
 	}
@@ -57,7 +58,8 @@ func newLinker(out, of *ebpf.CollectionSpec) *linker {
 	return l
 }
 
-// original returns the fragment of an original. Its functions keep their names, because other programs may attach to them.
+// original returns the fragment of an original. Its functions keep their names, because other programs may
+// attach to them.
 func (l *linker) original(entry *ebpf.ProgramSpec) (*fragment, error) {
 	f, err := newFragment(entry.Instructions, "")
 	if err != nil {
@@ -72,9 +74,9 @@ func (l *linker) original(entry *ebpf.ProgramSpec) (*fragment, error) {
 	return f, l.takeSingle(entry, f)
 }
 
-// assign names the maps of collections after their hooks. A name must not depend on other hooks: otherwise an agent that
-// keeps maps for the next plan could pass the data of one owner to another. If several hooks share a collection, the first
-// by name counts.
+// assign names the maps of collections after their hooks. A name must not depend on other hooks: otherwise an agent
+// that keeps maps for the next plan could pass the data of one owner to another. If several hooks share a collection,
+// the first by name counts.
 func (l *linker) assign(hooks []Hook) {
 	for i := range hooks {
 		h := &hooks[i]
@@ -107,11 +109,13 @@ func digest(name string) string {
 	return fmt.Sprintf("%06s", strconv.FormatUint(h.Sum64()%(36*36*36*36*36*36), 36))
 }
 
-// hook returns the fragment of a collection's program, for an entrypoint. It merges the maps, variables and programs that the
-// program uses into the linker's collection, once for each collection, so that hooks with the same collection share them. The
-// names of functions begin with prefix, an identifier. hook also returns the new names of the program's maps, by their names
-// in its collection.
-func (l *linker) hook(entry *ebpf.ProgramSpec, c *ebpf.CollectionSpec, program, prefix string) (*fragment, map[string]string, error) {
+// hook returns the fragment of a collection's program, for an entrypoint. It merges the maps, variables and programs
+// that the program uses into the linker's collection, once for each collection, so that hooks with the same collection
+// share them. The names of functions begin with prefix, an identifier. hook also returns the new names of the program's
+// maps, by their names in its collection.
+func (l *linker) hook(entry *ebpf.ProgramSpec,
+	c *ebpf.CollectionSpec, program, prefix string,
+) (*fragment, map[string]string, error) {
 	p := c.Programs[program]
 	if p == nil {
 		return nil, nil, &refusal{fmt.Sprintf("its collection has no program %q", program), "name one of the collection's"}
@@ -133,7 +137,8 @@ func (l *linker) hook(entry *ebpf.ProgramSpec, c *ebpf.CollectionSpec, program, 
 	case f.throws:
 		return nil, nil, refuseThrow()
 	case f.gplOnly != "" && !gplCompatible(entry.License):
-		return nil, nil, &refusal{fmt.Sprintf("calls %s, which only GPL-compatible programs may, and the entrypoint's licence is %q", f.gplOnly, entry.License),
+		return nil, nil, &refusal{fmt.Sprintf("calls %s, which only GPL-compatible programs may, "+
+			"and the entrypoint's licence is %q", f.gplOnly, entry.License),
 			"do without it, or hook a program with a GPL-compatible licence"}
 	case f.kconfig:
 		if err := l.takeKconfig(entry, c); err != nil {
@@ -157,7 +162,9 @@ func (l *linker) compatible(entry, p *ebpf.ProgramSpec) error {
 		return &refusal{"handles no packets in several fragments (BPF_F_XDP_HAS_FRAGS), but the entrypoint does",
 			`see to it that it reads packets with bpf_xdp_load_bytes, and put it into the section "xdp.frags"`}
 	case !sameOrder(entry.ByteOrder, p.ByteOrder):
-		return &refusal{fmt.Sprintf("is %s, but the entrypoint is %s", p.ByteOrder, entry.ByteOrder), "compile it for the same byte order"}
+		return &refusal{
+			fmt.Sprintf("is %s, but the entrypoint is %s", p.ByteOrder, entry.ByteOrder), "compile it for the same byte order",
+		}
 	}
 	return nil
 }
@@ -167,11 +174,12 @@ func sameOrder(a, b binary.ByteOrder) bool {
 	return a == nil || b == nil || a.Uint16([]byte{1, 0}) == b.Uint16([]byte{1, 0})
 }
 
-// takeKconfig refuses a second collection with __kconfig variables: the ELF loader makes one map for each collection, and a
-// program can have only one such map.
+// takeKconfig refuses a second collection with __kconfig variables: the ELF loader makes one map for each collection,
+// and a program can have only one such map.
 func (l *linker) takeKconfig(entry *ebpf.ProgramSpec, c *ebpf.CollectionSpec) error {
 	if other, ok := l.kconfig[entry]; ok && other != c {
-		return &refusal{"reads the kernel's configuration (__kconfig), as another part of the entrypoint does; a program can have one such map",
+		return &refusal{"reads the kernel's configuration (__kconfig), as another part of the entrypoint does; " +
+			"a program can have one such map",
 			"pass its input in a global variable"}
 	}
 	l.kconfig[entry] = c
@@ -189,7 +197,8 @@ func (l *linker) takeSingle(entry *ebpf.ProgramSpec, f *fragment) error {
 		}
 		key := singleMap{entry, m.Type}
 		if other, ok := l.single[key]; ok && other != name {
-			return &refusal{fmt.Sprintf("brings a second map of type %s (%q beside %q), of which a program can have one", m.Type, name, other),
+			return &refusal{fmt.Sprintf("brings a second map of type %s (%q beside %q), of which a program can have one",
+				m.Type, name, other),
 				"share one (one *CollectionSpec for several hooks), or use a map of another type"}
 		}
 		l.single[key] = name

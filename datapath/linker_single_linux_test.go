@@ -39,8 +39,14 @@ func TestSingleMaps(t *testing.T) {
 	ingress := runnable()[6]
 	storage := &ebpf.MapSpec{Name: "storage", Type: ebpf.CGroupStorage, KeySize: 8, ValueSize: 8}
 	perCPU := &ebpf.MapSpec{Name: "storage", Type: ebpf.PerCPUCGroupStorage, KeySize: 8, ValueSize: 8}
-	singleMaps{ingress, storage, perCPU, `brings a second map of type PerCPUCGroupStorage ("dp_entry__acme__b__one" beside "dp_entry__acme__a__one")`}.test(t)
-	singleMaps{ingress, perCPU, storage, `brings a second map of type CGroupStorage ("dp_entry__acme__b__one" beside "dp_entry__acme__a__one")`}.test(t)
+	singleMaps{
+		ingress, storage, perCPU,
+		`brings a second map of type PerCPUCGroupStorage ("dp_entry__acme__b__one" beside "dp_entry__acme__a__one")`,
+	}.test(t)
+	singleMaps{
+		ingress, perCPU, storage,
+		`brings a second map of type CGroupStorage ("dp_entry__acme__b__one" beside "dp_entry__acme__a__one")`,
+	}.test(t)
 }
 
 // Some hosts refuse arenas. The kernel has them since 6.9.
@@ -50,8 +56,12 @@ func TestGuestArenas(t *testing.T) {
 		require.Error(t, ebpffeatures.HaveMapType(ebpf.Arena))
 		return
 	}
-	arena := &ebpf.MapSpec{Name: "arena", Type: ebpf.Arena, MaxEntries: 1, Flags: 1 << 10 /* BPF_F_MMAPABLE */, MapExtra: 1 << 44}
-	singleMaps{runnable()[0], arena, nil, `brings a second map of type Arena ("dp_entry__acme__b__one" beside "one")`}.test(t)
+	arena := &ebpf.MapSpec{
+		Name: "arena", Type: ebpf.Arena, MaxEntries: 1, Flags: 1 << 10 /* BPF_F_MMAPABLE */, MapExtra: 1 << 44,
+	}
+	singleMaps{
+		runnable()[0], arena, nil, `brings a second map of type Arena ("dp_entry__acme__b__one" beside "one")`,
+	}.test(t)
 }
 
 func (c singleMaps) test(t *testing.T) {
@@ -88,15 +98,17 @@ func TestMapsThatAreAssociated(t *testing.T) {
 	defer m.Close()
 	load := asm.LoadMapPtr(asm.R1, 0)
 	require.NoError(t, load.AssociateMap(m))
-	hooks := []datapath.Hook{hook(datapath.Pre, "a", program(ebpf.XDP, 0, -1, load)), hook(datapath.Pre, "b", program(ebpf.XDP, 0, -1, load))}
+	hooks := []datapath.Hook{
+		hook(datapath.Pre, "a", program(ebpf.XDP, 0, -1, load)), hook(datapath.Pre, "b", program(ebpf.XDP, 0, -1, load)),
+	}
 	_, err = datapath.NewPlan(withMaps(63), hooks, datapath.Options{})
 	require.NoError(t, err)
 	_, err = datapath.NewPlan(withMaps(64), hooks, datapath.Options{})
 	require.ErrorContains(t, err, "65 maps")
 }
 
-// A program of the collection with tail calls shares its PROG_ARRAY with the loaded collection, so it can only be a hook of programs of the
-// same kind.
+// A program of the collection with tail calls shares its PROG_ARRAY with the loaded collection, so it can only be a
+// hook of programs of the same kind.
 func TestHookOfTheCollectionItselfTailCalls(t *testing.T) {
 	testenv.BPF(t)
 	for _, c := range []struct {
@@ -111,20 +123,27 @@ func TestHookOfTheCollectionItselfTailCalls(t *testing.T) {
 	} {
 		spec := &ebpf.CollectionSpec{
 			Maps: map[string]*ebpf.MapSpec{"tails": {
-				Name: "tails", Type: ebpf.ProgramArray, KeySize: 4, ValueSize: 4, MaxEntries: 1, Contents: []ebpf.MapKV{{Key: uint32(0), Value: "tail"}},
+				Name: "tails", Type: ebpf.ProgramArray, KeySize: 4, ValueSize: 4, MaxEntries: 1,
+				Contents: []ebpf.MapKV{{Key: uint32(0), Value: "tail"}},
 			}},
 			Programs: map[string]*ebpf.ProgramSpec{
-				"entry": {Type: ebpf.SchedCLS, AttachType: c.attach, License: "MIT", Instructions: asm.Instructions{asm.Mov.Imm(asm.R0, 0), asm.Return()}},
-				"tail":  {Type: ebpf.SchedCLS, License: "MIT", Instructions: asm.Instructions{asm.Mov.Imm(asm.R0, 7), asm.Return()}},
+				"entry": {
+					Type: ebpf.SchedCLS, AttachType: c.attach, License: "MIT",
+					Instructions: asm.Instructions{asm.Mov.Imm(asm.R0, 0), asm.Return()},
+				},
+				"tail": {Type: ebpf.SchedCLS, License: "MIT", Instructions: asm.Instructions{asm.Mov.Imm(asm.R0, 7), asm.Return()}},
 				"hook": {Type: c.hook, License: "MIT", Instructions: asm.Instructions{
-					asm.LoadMapPtr(asm.R2, 0).WithReference("tails"), asm.Mov.Imm(asm.R3, 0), asm.FnTailCall.Call(), asm.Mov.Imm(asm.R0, -1), asm.Return(),
+					asm.LoadMapPtr(asm.R2, 0).WithReference("tails"), asm.Mov.Imm(asm.R3, 0), asm.FnTailCall.Call(),
+					asm.Mov.Imm(asm.R0, -1), asm.Return(),
 				}},
 			},
 		}
 		if c.hook != ebpf.Extension {
 			datapathtest.Load(t, spec)
 		}
-		hook := datapath.Hook{Owner: "acme", Name: "jump", Entrypoint: "entry", Kind: datapath.Pre, Collection: spec, Program: "hook"}
+		hook := datapath.Hook{
+			Owner: "acme", Name: "jump", Entrypoint: "entry", Kind: datapath.Pre, Collection: spec, Program: "hook",
+		}
 		plan, err := datapath.NewPlan(spec, []datapath.Hook{hook}, datapath.Options{Features: hostFeatures(t)})
 		if c.refused != "" {
 			requireHookErrors(t, err)

@@ -38,7 +38,10 @@ func TestHookBringsItsDependencies(t *testing.T) {
 	c := &ebpf.CollectionSpec{
 		Maps: map[string]*ebpf.MapSpec{
 			"counts": array("counts"), "unused": array("unused"), "inner": inner, "deep": array("deep"),
-			"outer": {Name: "outer", Type: ebpf.ArrayOfMaps, KeySize: 4, MaxEntries: 2, InnerMap: inner, Contents: []ebpf.MapKV{{Key: uint32(1), Value: "inner"}}},
+			"outer": {
+				Name: "outer", Type: ebpf.ArrayOfMaps, KeySize: 4, MaxEntries: 2, InnerMap: inner,
+				Contents: []ebpf.MapKV{{Key: uint32(1), Value: "inner"}},
+			},
 			"tails": tails("tails"),
 			".rodata.x": {
 				Name: ".rodata.x", Type: ebpf.Array, KeySize: 4, ValueSize: 8, MaxEntries: 1,
@@ -46,7 +49,8 @@ func TestHookBringsItsDependencies(t *testing.T) {
 			},
 		},
 		Programs: map[string]*ebpf.ProgramSpec{
-			"hook": using("counts", "outer", "tails", ".rodata.x"), "tail": using("deep", "tails", "counts"), "idle": using("unused"),
+			"hook": using("counts", "outer", "tails", ".rodata.x"),
+			"tail": using("deep", "tails", "counts"), "idle": using("unused"),
 		},
 		Variables: map[string]*ebpf.VariableSpec{
 			"limit": {Name: "limit", SectionName: ".rodata.x", Offset: 4, Value: []byte{5, 6, 7, 8}},
@@ -60,7 +64,8 @@ func TestHookBringsItsDependencies(t *testing.T) {
 	require.NoError(t, err)
 
 	assert.Equal(t, map[string]string{
-		"counts": "dp_h0_counts", "outer": "dp_h0_outer", "inner": "dp_h0_inner", "tails": "dp_h0_tails", "deep": "dp_h0_deep", ".rodata.x": ".rodata.x.dp_h0",
+		"counts": "dp_h0_counts", "outer": "dp_h0_outer", "inner": "dp_h0_inner", "tails": "dp_h0_tails",
+		"deep": "dp_h0_deep", ".rodata.x": ".rodata.x.dp_h0",
 	}, names)
 	assert.Len(t, l.out.Maps, len(names))
 	assert.Equal(t, []ebpf.MapKV{{Key: uint32(1), Value: "dp_h0_inner"}}, l.out.Maps["dp_h0_outer"].Contents)
@@ -106,7 +111,10 @@ func TestCollectionsAreMergedOnce(t *testing.T) {
 
 // tails returns a PROG_ARRAY that initially contains the program "tail".
 func tails(name string) *ebpf.MapSpec {
-	return &ebpf.MapSpec{Name: name, Type: ebpf.ProgramArray, KeySize: 4, ValueSize: 4, MaxEntries: 2, Contents: []ebpf.MapKV{{Key: uint32(0), Value: "tail"}}}
+	return &ebpf.MapSpec{
+		Name: name, Type: ebpf.ProgramArray, KeySize: 4, ValueSize: 4, MaxEntries: 2,
+		Contents: []ebpf.MapKV{{Key: uint32(0), Value: "tail"}},
+	}
 }
 
 // A program that two hooks tail-call is merged once, and both hooks get its maps.
@@ -149,10 +157,14 @@ func TestHookOfTheCollectionItself(t *testing.T) {
 // Maps in the kernel have unique names, which depend only on their keys.
 func TestKernelNamesOfMaps(t *testing.T) {
 	c := &ebpf.CollectionSpec{
-		Maps:     map[string]*ebpf.MapSpec{"counts": array("counts"), "long": array("a_very_long_name"), "nameless": array(""), ".bss": array(".bss")},
+		Maps: map[string]*ebpf.MapSpec{
+			"counts": array("counts"), "long": array("a_very_long_name"), "nameless": array(""), ".bss": array(".bss"),
+		},
 		Programs: map[string]*ebpf.ProgramSpec{"hook": using("counts", "long", "nameless", ".bss")},
 	}
-	l, entry := target(map[string]*ebpf.MapSpec{"counts": array("counts"), ".bss": array(".bss"), "taken": array("counts_" + digest("dp_h1_counts"))})
+	l, entry := target(map[string]*ebpf.MapSpec{
+		"counts": array("counts"), ".bss": array(".bss"), "taken": array("counts_" + digest("dp_h1_counts")),
+	})
 	for _, prefix := range []string{"dp_h0_", "dp_h1_"} {
 		_, _, err := l.hook(entry, c.Copy(), "hook", prefix)
 		require.NoError(t, err)
@@ -174,7 +186,9 @@ func TestPinnedMaps(t *testing.T) {
 		if change != nil {
 			change(m)
 		}
-		return &ebpf.CollectionSpec{Maps: map[string]*ebpf.MapSpec{"mine": m}, Programs: map[string]*ebpf.ProgramSpec{"hook": using("mine")}}
+		return &ebpf.CollectionSpec{
+			Maps: map[string]*ebpf.MapSpec{"mine": m}, Programs: map[string]*ebpf.ProgramSpec{"hook": using("mine")},
+		}
 	}
 	l, entry := target(map[string]*ebpf.MapSpec{"mine": array("another")})
 	_, names, err := l.hook(entry, pinned(nil), "hook", "dp_h0_")
@@ -199,7 +213,8 @@ func TestPinnedMaps(t *testing.T) {
 		"inner map":         func(m *ebpf.MapSpec) { m.InnerMap = array("inner") },
 	} {
 		_, _, err := l.hook(entry, pinned(change), "hook", "dp_h2_")
-		require.ErrorContains(t, err, `its map "shared" is pinned under the same name as another one, but the `+difference+" differs")
+		require.ErrorContains(t, err,
+			`its map "shared" is pinned under the same name as another one, but the `+difference+" differs")
 	}
 }
 
@@ -250,7 +265,9 @@ func TestHookRefuses(t *testing.T) {
 	only := func(p *ebpf.ProgramSpec) *ebpf.CollectionSpec {
 		return &ebpf.CollectionSpec{Programs: map[string]*ebpf.ProgramSpec{"hook": p}}
 	}
-	throw := asm.Instruction{OpCode: asm.OpCode(asm.JumpClass).SetJumpOp(asm.Call), Src: asm.PseudoKfuncCall}.WithReference("bpf_throw")
+	throw := asm.Instruction{
+		OpCode: asm.OpCode(asm.JumpClass).SetJumpOp(asm.Call), Src: asm.PseudoKfuncCall,
+	}.WithReference("bpf_throw")
 	call := func(ins asm.Instruction) func(p *ebpf.ProgramSpec) {
 		return func(p *ebpf.ProgramSpec) { p.Instructions = append(asm.Instructions{ins}, p.Instructions...) }
 	}
@@ -267,13 +284,25 @@ func TestHookRefuses(t *testing.T) {
 		{"handles no packets in several fragments", frags, only(using())},
 		{"is BigEndian, but the entrypoint is LittleEndian", func(p *ebpf.ProgramSpec) { p.ByteOrder = binary.LittleEndian },
 			only(with(func(p *ebpf.ProgramSpec) { p.ByteOrder = binary.BigEndian }))},
-		{"calls bpf_fib_lookup, which only GPL-compatible programs may, and the entrypoint's licence is \"Proprietary\"", proprietary, only(with(call(asm.FnFibLookup.Call())))},
+		{
+			"calls bpf_fib_lookup, which only GPL-compatible programs may, and the entrypoint's licence is \"Proprietary\"",
+			proprietary, only(with(call(asm.FnFibLookup.Call()))),
+		},
 		{"calls bpf_throw", plain, only(with(call(throw)))},
 		{`tail-calls the program "tail", which its collection does not have`, plain, calling(nil)},
-		{`tail-calls the program "tail", which is SchedCLS, but the entrypoint is XDP`, plain, calling(with(func(p *ebpf.ProgramSpec) { p.Type = ebpf.SchedCLS }))},
+		{
+			`tail-calls the program "tail", which is SchedCLS, but the entrypoint is XDP`, plain,
+			calling(with(func(p *ebpf.ProgramSpec) { p.Type = ebpf.SchedCLS })),
+		},
 		{`tail-calls the program "tail", which handles no packets in several fragments`, frags, calling(using())},
-		{`tail-calls the program "tail", which calls bpf_fib_lookup without`, plain, calling(with(func(p *ebpf.ProgramSpec) { call(asm.FnFibLookup.Call())(p); p.License = "MIT" }))},
-		{`has a PROG_ARRAY "tails", and the entrypoint is bound to an interface`, func(p *ebpf.ProgramSpec) { p.Ifindex = 7 }, calling(using())},
+		{`tail-calls the program "tail", which calls bpf_fib_lookup without`, plain, calling(with(func(p *ebpf.ProgramSpec) {
+			call(asm.FnFibLookup.Call())(p)
+			p.License = "MIT"
+		}))},
+		{
+			`has a PROG_ARRAY "tails", and the entrypoint is bound to an interface`,
+			func(p *ebpf.ProgramSpec) { p.Ifindex = 7 }, calling(using()),
+		},
 		{`tail-calls the program "tail", which calls "nothing"`, plain, calling(with(call(asm.Call.Label("nothing"))))},
 	} {
 		l, entry := target(nil)
@@ -312,7 +341,9 @@ func TestMembersFollowTheEntrypoint(t *testing.T) {
 // A PROG_ARRAY belongs to programs of one type and attach type.
 func TestProgramArrayServesOneKind(t *testing.T) {
 	c := &ebpf.CollectionSpec{
-		Maps:     map[string]*ebpf.MapSpec{"tails": {Name: "tails", Type: ebpf.ProgramArray, KeySize: 4, ValueSize: 4, MaxEntries: 2}},
+		Maps: map[string]*ebpf.MapSpec{"tails": {
+			Name: "tails", Type: ebpf.ProgramArray, KeySize: 4, ValueSize: 4, MaxEntries: 2,
+		}},
 		Programs: map[string]*ebpf.ProgramSpec{"hook": using("tails")},
 	}
 	l, entry := target(nil)
@@ -336,7 +367,8 @@ func TestHookLeavesOtherReferences(t *testing.T) {
 	number := asm.LoadMapPtr(asm.R2, 17)
 	p.Instructions = append(asm.Instructions{symbol, number}, p.Instructions...)
 	l, entry := target(nil)
-	f, names, err := l.hook(entry, &ebpf.CollectionSpec{Programs: map[string]*ebpf.ProgramSpec{"hook": p}}, "hook", "dp_h0_")
+	f, names, err := l.hook(entry,
+		&ebpf.CollectionSpec{Programs: map[string]*ebpf.ProgramSpec{"hook": p}}, "hook", "dp_h0_")
 	require.NoError(t, err)
 	assert.Empty(t, names)
 	body, err := f.pasted(0)

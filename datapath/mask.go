@@ -32,8 +32,8 @@ const (
 // Masks returns the masks of an entrypoint in [Options.Shared]. The maps come from a loaded collection that was built
 // from the plan ([ebpf.Collection.Maps]).
 //
-// The names of the maps with the masks depend on the set of hooks. So masks that are kept by name keep their meaning, and
-// a plan with other hooks begins without masks: set them before you attach its programs.
+// The names of the maps with the masks depend on the set of hooks. So masks that are kept by name keep their meaning,
+// and a plan with other hooks begins without masks: set them before you attach its programs.
 func (p *Plan) Masks(program string, loaded map[string]*ebpf.Map) (*Masks, error) {
 	at := slices.IndexFunc(p.entrypoints, func(e *entrypoint) bool { return e.name == program })
 	if at < 0 || p.entrypoints[at].mask == nil {
@@ -42,7 +42,8 @@ func (p *Plan) Masks(program string, loaded map[string]*ebpf.Map) (*Masks, error
 	layout := p.entrypoints[at].mask
 	for _, name := range []string{layout.low, layout.high} {
 		if loaded[name] == nil {
-			return nil, fmt.Errorf("find masks: the map %q is missing: pass the maps of the collection that this plan built", name)
+			return nil, fmt.Errorf("find masks: the map %q is missing: pass the maps of the collection that this plan built",
+				name)
 		}
 	}
 	return &Masks{hooks: layout.hooks, low: loaded[layout.low], high: loaded[layout.high]}, nil
@@ -55,7 +56,8 @@ func (m *Masks) Set(ifindex int, hooks ...string) error {
 	for _, name := range hooks {
 		bits := m.bits(name)
 		if bits == 0 {
-			return fmt.Errorf("set mask of interface %d: the entrypoint does not have the hook %q: choose from %q", ifindex, name, m.hooks)
+			return fmt.Errorf("set mask of interface %d: the entrypoint does not have the hook %q: choose from %q",
+				ifindex, name, m.hooks)
 		}
 		runs |= bits
 	}
@@ -75,7 +77,9 @@ func (m *Masks) bits(name string) (bits uint64) {
 // Hooks returns the hooks that an interface runs, as "owner/name", sorted.
 func (m *Masks) Hooks(ifindex int) ([]string, error) {
 	var mask uint64
-	if err := m.access("read", ifindex, func(in *ebpf.Map, key uint32) error { return in.Lookup(key, &mask) }); err != nil {
+	if err := m.access("read", ifindex, func(in *ebpf.Map, key uint32) error {
+		return in.Lookup(key, &mask)
+	}); err != nil {
 		return nil, err
 	}
 	var hooks []string
@@ -122,7 +126,10 @@ type maskLayout struct {
 // addMasks gives each hook of an entrypoint a bit, and adds the maps.
 func (p *Plan) addMasks(e *entrypoint) error {
 	if len(e.hooks) > maskBits {
-		return e.error(&refusal{fmt.Sprintf("has %d hooks, more than the %d of a mask", len(e.hooks), maskBits), "take it from Options.Shared, or have fewer hooks"})
+		return e.error(&refusal{
+			fmt.Sprintf("has %d hooks, more than the %d of a mask", len(e.hooks), maskBits),
+			"take it from Options.Shared, or have fewer hooks",
+		})
 	}
 	var hooks []string
 	for _, h := range e.hooks {
@@ -132,8 +139,12 @@ func (p *Plan) addMasks(e *entrypoint) error {
 	id := digest(fmt.Sprintf("%q %q", e.name, hooks))
 	key := reserved + "masks_" + unambiguous(e.name) + "__" + id
 	e.mask = &maskLayout{hooks: hooks, low: key, high: key + "_high"}
-	low := &ebpf.MapSpec{Name: reserved + "mask_" + id, Type: ebpf.Array, KeySize: 4, ValueSize: 8, MaxEntries: maskEntries}
-	high := &ebpf.MapSpec{Name: reserved + "maskh_" + id, Type: ebpf.Hash, KeySize: 4, ValueSize: 8, MaxEntries: maskEntries, Flags: noPrealloc}
+	low := &ebpf.MapSpec{
+		Name: reserved + "mask_" + id, Type: ebpf.Array, KeySize: 4, ValueSize: 8, MaxEntries: maskEntries,
+	}
+	high := &ebpf.MapSpec{
+		Name: reserved + "maskh_" + id, Type: ebpf.Hash, KeySize: 4, ValueSize: 8, MaxEntries: maskEntries, Flags: noPrealloc,
+	}
 	return cmp.Or(p.addMap(e.mask.low, low, "Shared"), p.addMap(e.mask.high, high, "Shared"))
 }
 

@@ -38,7 +38,8 @@ func greedy(rng *rand.Rand, hooks []datapath.Hook) []datapath.Hook {
 	return hooks
 }
 
-// withRandomMask sets a mask for the loopback interface, on which test runs take place, and returns the chain that results.
+// withRandomMask sets a mask for the loopback interface, on which test runs take place, and returns the
+// chain that results.
 func (c chain) withRandomMask(t *testing.T, rng *rand.Rand, plan *datapath.Plan, loaded *ebpf.Collection) chain {
 	t.Helper()
 	c.links = slices.Clone(c.links)
@@ -90,7 +91,8 @@ func numbered(k kind, trace *datapathtest.Trace, n int) (hooks []datapath.Hook) 
 func TestMasksHave64Hooks(t *testing.T) {
 	testenv.BPF(t)
 	trace := datapathtest.NewTrace(t)
-	plan, loaded := planAndLoad(t, tcKind().spec(returning(0)), numbered(tcKind(), trace, 65), datapath.Options{Shared: "entry", WithoutRefused: true})
+	plan, loaded := planAndLoad(t, tcKind().spec(returning(0)), numbered(tcKind(), trace, 65),
+		datapath.Options{Shared: "entry", WithoutRefused: true})
 	require.Len(t, plan.Refused(), 1)
 	require.ErrorContains(t, plan.Refused()[0], "has 65 hooks, more than the 64 of a mask")
 	for i := range 64 {
@@ -124,7 +126,8 @@ func vethAt(t testing.TB, conn *nl.Conn, index int) (peer int) {
 	t.Helper()
 	attrs := netlink.NewLinkAttrs()
 	attrs.Name, attrs.Index, attrs.Flags = "v"+strconv.Itoa(index), index, net.FlagUp
-	require.NoError(t, conn.AddLink(&netlink.GenericLink{LinkAttrs: attrs, LinkType: "veth"})) // a netlink.Veth would get any index
+	// a netlink.Veth would get any index
+	require.NoError(t, conn.AddLink(&netlink.GenericLink{LinkAttrs: attrs, LinkType: "veth"}))
 	end, err := conn.Link(attrs.Name)
 	require.NoError(t, err)
 	other, err := conn.LinkByIndex(end.Attrs().ParentIndex)
@@ -153,7 +156,8 @@ func TestSharedDispatcherOnInterfaces(t *testing.T) {
 		inQuietNamespace(t, func(conn *nl.Conn) {
 			indexes := []int{16383, 16384, 1 << 30}
 			trace, sender := datapathtest.NewTrace(t), socket(t, unix.AF_PACKET, unix.SOCK_RAW)
-			plan, loaded := planAndLoad(t, k.spec(returning(k.stop)), numbered(k, trace, len(indexes)), datapath.Options{Shared: "entry"})
+			plan, loaded := planAndLoad(t, k.spec(returning(k.stop)), numbered(k, trace, len(indexes)),
+				datapath.Options{Shared: "entry"})
 			masks := masksOf(t, plan, loaded)
 			for i, index := range indexes {
 				require.NoError(t, masks.Set(index, "acme/"+strconv.Itoa(i)))

@@ -29,15 +29,19 @@ func (l *linker) merger(c *ebpf.CollectionSpec, prefix string) *merger {
 	if !ok {
 		m = &merger{
 			linker: l, from: c, prefix: prefix,
-			maps: map[string]string{}, programs: map[string]string{}, variables: map[string]string{}, owners: map[string]arrayOwner{},
+			maps: map[string]string{}, programs: map[string]string{}, variables: map[string]string{},
+			owners: map[string]arrayOwner{},
 		}
 		l.merged[c] = m
 	}
 	return m
 }
 
-// instructions returns a copy that refers to the merged maps. Loads of kernel symbols and of maps in the kernel do not change.
-func (m *merger) instructions(entry *ebpf.ProgramSpec, from asm.Instructions, names map[string]string) (asm.Instructions, error) {
+// instructions returns a copy that refers to the merged maps. Loads of kernel symbols and of maps in the kernel
+// do not change.
+func (m *merger) instructions(entry *ebpf.ProgramSpec,
+	from asm.Instructions, names map[string]string,
+) (asm.Instructions, error) {
 	to := make(asm.Instructions, len(from))
 	copy(to, from)
 	for i := range to {
@@ -60,7 +64,9 @@ func (m *merger) mapNamed(entry *ebpf.ProgramSpec, name string, names map[string
 	}
 	spec := m.from.Maps[name]
 	if spec == nil {
-		return &refusal{fmt.Sprintf("uses the map %q, which its collection does not have", name), "add the map to the collection"}
+		return &refusal{
+			fmt.Sprintf("uses the map %q, which its collection does not have", name), "add the map to the collection",
+		}
 	}
 	if m.shared[m.from][name] {
 		names[name] = name
@@ -80,7 +86,8 @@ func (m *merger) mapNamed(entry *ebpf.ProgramSpec, name string, names map[string
 	return m.contents(entry, name, spec, names)
 }
 
-// share checks that the linker's map of the same name can replace a map. The numbers of entries and the pinning may differ.
+// share checks that the linker's map of the same name can replace a map. The numbers of entries and the
+// pinning may differ.
 func (m *merger) share(name string, spec *ebpf.MapSpec) error {
 	own := m.out.Maps[name]
 	const fix = "declare it as the original does, or take it from SharedMaps"
@@ -182,15 +189,16 @@ func (m *merger) contents(entry *ebpf.ProgramSpec, name string, spec *ebpf.MapSp
 	return nil
 }
 
-// pinned returns the key of a map that is pinned by name, and the existing map with the same name, if any. In the kernel
-// these two are one map, so their definitions must be equal.
+// pinned returns the key of a map that is pinned by name, and the existing map with the same name, if any.
+// In the kernel these two are one map, so their definitions must be equal.
 func (m *merger) pinned(name string, spec *ebpf.MapSpec) (key string, shared *ebpf.MapSpec, err error) {
 	for key, other := range m.out.Maps {
 		if other.Pinning == ebpf.PinNone || other.Name != spec.Name {
 			continue
 		}
 		if difference := mapDifference(spec, other); difference != "" {
-			return "", nil, &refusal{fmt.Sprintf("its map %q is pinned under the same name as another one, but the %s differs", spec.Name, difference),
+			return "", nil, &refusal{fmt.Sprintf("its map %q is pinned under the same name as another one, but the %s differs",
+				spec.Name, difference),
 				"give one of them another name"}
 		}
 		return key, other, nil
@@ -226,8 +234,8 @@ func mapDifference(a, b *ebpf.MapSpec) string {
 	return ""
 }
 
-// freeKey returns a new name in the linker's collection. The name of a data section keeps its beginning, by which the loader
-// recognizes it.
+// freeKey returns a new name in the linker's collection. The name of a data section keeps its beginning, by which the
+// loader recognizes it.
 func (m *merger) freeKey(name string) string {
 	key := m.prefix + name
 	if strings.HasPrefix(name, ".") {
@@ -236,8 +244,8 @@ func (m *merger) freeKey(name string) string {
 	return free(key, func(key string) bool { return m.out.Maps[key] != nil })
 }
 
-// kernelNameOf returns the name of a map in the kernel, which has at most 15 characters. It is unique and depends only on the
-// map's key, so that the map can be identified after a restart.
+// kernelNameOf returns the name of a map in the kernel, which has at most 15 characters. It is unique and depends only
+// on the map's key, so that the map can be identified after a restart.
 func (m *merger) kernelNameOf(key, name string) string {
 	if name == "" {
 		return ""
@@ -268,8 +276,8 @@ func free(name string, taken func(string) bool) string {
 	}
 }
 
-// arrayOwner has the properties that must be equal for all programs that use a PROG_ARRAY or are in it (kernel/bpf/core.c,
-// bpf_prog_map_compatible).
+// arrayOwner has the properties that must be equal for all programs that use a PROG_ARRAY or are in it
+// (kernel/bpf/core.c, bpf_prog_map_compatible).
 type arrayOwner struct {
 	programType ebpf.ProgramType
 	attachType  ebpf.AttachType
@@ -280,8 +288,8 @@ func ownerOf(p *ebpf.ProgramSpec) arrayOwner {
 	return arrayOwner{p.Type, p.AttachType, handlesFrags(p)}
 }
 
-// claim records the types and attach types of the collection's own programs and of the PROG_ARRAYs that they use. These do
-// not change, so a hook from the same collection cannot use them for another kind of entrypoint.
+// claim records the types and attach types of the collection's own programs and of the PROG_ARRAYs that they use.
+// These do not change, so a hook from the same collection cannot use them for another kind of entrypoint.
 func (m *merger) claim() {
 	for _, name := range slices.Sorted(maps.Keys(m.from.Programs)) {
 		p := m.from.Programs[name]
@@ -306,21 +314,25 @@ func whatProgram(name string) string { return fmt.Sprintf("program %q", name) }
 
 // own checks that a PROG_ARRAY, or a program in it, is used only for entrypoints of one kind.
 func (m *merger) own(entry *ebpf.ProgramSpec, what string) error {
-	if entry.Ifindex != 0 { // bpf_prog_map_compatible in kernel/bpf/core.c; 6.18 takes the array, though not bound programs in it
-		return &refusal{fmt.Sprintf("has a %s, and the entrypoint is bound to an interface (Ifindex), where kernels allow no tail calls", what),
+	// bpf_prog_map_compatible in kernel/bpf/core.c; 6.18 takes the array, though not bound programs in it
+	if entry.Ifindex != 0 {
+		return &refusal{fmt.Sprintf("has a %s, and the entrypoint is bound to an interface (Ifindex), "+
+			"where kernels allow no tail calls", what),
 			"do without tail calls, or hook an entrypoint that is not bound"}
 	}
 	owner := ownerOf(entry)
 	if other, ok := m.owners[what]; ok && other != owner {
-		return &refusal{fmt.Sprintf("its %s would be shared by programs of different types or attach types, which the kernel refuses", what),
-			"give each of these hooks its own copy of the collection (CollectionSpec.Copy)"}
+		return &refusal{
+			fmt.Sprintf("its %s would be shared by programs of different types or attach types, which the kernel refuses", what),
+			"give each of these hooks its own copy of the collection (CollectionSpec.Copy)",
+		}
 	}
 	m.owners[what] = owner
 	return nil
 }
 
-// program merges a program of a PROG_ARRAY. It gets the type and attach type of the entrypoint, which must be equal in the
-// whole array.
+// program merges a program of a PROG_ARRAY. It gets the type and attach type of the entrypoint, which must be equal in
+// the whole array.
 func (m *merger) program(entry *ebpf.ProgramSpec, name string, names map[string]string) error {
 	if err := m.own(entry, whatProgram(name)); err != nil {
 		return err
@@ -330,7 +342,10 @@ func (m *merger) program(entry *ebpf.ProgramSpec, name string, names map[string]
 	}
 	p := m.from.Programs[name]
 	if p == nil {
-		return &refusal{fmt.Sprintf("tail-calls the program %q, which its collection does not have", name), "add the program to the collection"}
+		return &refusal{
+			fmt.Sprintf("tail-calls the program %q, which its collection does not have", name),
+			"add the program to the collection",
+		}
 	}
 	if err := m.memberOf(entry, p, name); err != nil {
 		return err
@@ -370,7 +385,9 @@ func (m *merger) memberOf(entry, p *ebpf.ProgramSpec, name string) error {
 		err = m.compatible(entry, p)
 	}
 	if err == nil && f.gplOnly != "" && !gplCompatible(p.License) {
-		err = &refusal{fmt.Sprintf("calls %s without a GPL-compatible licence", f.gplOnly), "license it under the GPL, or do without"}
+		err = &refusal{
+			fmt.Sprintf("calls %s without a GPL-compatible licence", f.gplOnly), "license it under the GPL, or do without",
+		}
 	}
 	var r *refusal
 	if errors.As(err, &r) {

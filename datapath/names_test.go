@@ -14,7 +14,8 @@ import (
 
 func TestKernelFeatures(t *testing.T) {
 	for version, small := range map[string]bool{
-		"6.1.0-44-amd64": false, "6.8.12": false, "6.9.0-rc1": true, "6.12.117+deb12-amd64": true, "6.18": true, "7.0.1": true, "5.15.0": false,
+		"6.1.0-44-amd64": false, "6.8.12": false, "6.9.0-rc1": true, "6.12.117+deb12-amd64": true, "6.18": true,
+		"7.0.1": true, "5.15.0": false,
 	} {
 		features, err := datapath.KernelFeatures(version)
 		require.NoError(t, err, version)
@@ -28,7 +29,8 @@ func TestKernelFeatures(t *testing.T) {
 
 // counting returns a collection with a map and a global variable.
 func counting() *ebpf.CollectionSpec {
-	spec := program(ebpf.XDP, 0, -1, asm.LoadMapPtr(asm.R1, 0).WithReference("counts"), asm.LoadMapValue(asm.R1, 0, 0).WithReference(".data"))
+	spec := program(ebpf.XDP, 0, -1, asm.LoadMapPtr(asm.R1, 0).WithReference("counts"),
+		asm.LoadMapValue(asm.R1, 0, 0).WithReference(".data"))
 	spec.Maps = map[string]*ebpf.MapSpec{
 		"counts": {Name: "counts", Type: ebpf.Array, KeySize: 4, ValueSize: 8, MaxEntries: 1},
 		".data":  {Name: ".data", Type: ebpf.Array, KeySize: 4, ValueSize: 4, MaxEntries: 1},
@@ -86,11 +88,12 @@ func TestNamesOfMapsAndVariables(t *testing.T) {
 	}
 }
 
-// The names of a hook's maps do not depend on other hooks: otherwise a map that is kept by name could pass the data of one owner to another.
+// The names of a hook's maps do not depend on other hooks: otherwise a map that is kept by name could pass the data of
+// one owner to another.
 func TestNamesStayWhenHooksCome(t *testing.T) {
 	ids := [][3]string{
-		{"entry", "a", "b_c"}, {"entry", "a_b", "c"}, {"entry", "a", "b__c"}, {"entry", "a__b", "c"}, {"entry", "a-b", "c"}, {"entry", "a.b", "c"}, {"entry", "_a", "b_"},
-		{"second", "a", "b_c"}, {"second", "é", "ü"}, {"second", "ü", "é"},
+		{"entry", "a", "b_c"}, {"entry", "a_b", "c"}, {"entry", "a", "b__c"}, {"entry", "a__b", "c"}, {"entry", "a-b", "c"},
+		{"entry", "a.b", "c"}, {"entry", "_a", "b_"}, {"second", "a", "b_c"}, {"second", "é", "ü"}, {"second", "ü", "é"},
 	}
 	all := map[string][3]string{}
 	names := map[[3]string]map[string]string{}
@@ -142,7 +145,8 @@ func TestSharedMaps(t *testing.T) {
 		"which its collection does not have":        func() { delete(code.Maps, "other") },
 	} {
 		original, code = counting(), counting()
-		code.Programs["entry"].Instructions = append(asm.Instructions{asm.LoadMapPtr(asm.R1, 0).WithReference("other")}, code.Programs["entry"].Instructions...)
+		code.Programs["entry"].Instructions = append(asm.Instructions{asm.LoadMapPtr(asm.R1, 0).WithReference("other")},
+			code.Programs["entry"].Instructions...)
 		change()
 		h.Collection, h.SharedMaps = code, []string{"other"}
 		_, err = datapath.NewPlan(original, []datapath.Hook{h}, datapath.Options{})

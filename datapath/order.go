@@ -31,9 +31,10 @@ func (c Constraint) side() string {
 // ofItself reports whether the hook names itself.
 func (c Constraint) ofItself() bool { return c.Target == c.Owner+"/"+c.Hook }
 
-// order sorts hooks of one entrypoint and kind. Of all orders that keep the constraints, it returns the first in a
-// comparison hook by hook by priority, owner and name. It also returns the constraints that have no effect because
-// they name absent hooks, or one CycleError for each group of hooks that cannot be ordered. It takes O(n log n + e) for n hooks and e constraints.
+// order sorts hooks of one entrypoint and kind. Of all orders that keep the constraints, it returns the first
+// in a comparison hook by hook by priority, owner and name. It also returns the constraints that have no
+// effect because they name absent hooks, or one CycleError for each group of hooks that cannot be ordered.
+// It takes O(n log n + e) for n hooks and e constraints.
 func order(hooks []Hook) (sorted []Hook, ignored []Constraint, cycles []error) {
 	ranked := slices.Clone(hooks)
 	slices.SortStableFunc(ranked, func(a, b Hook) int {
@@ -79,7 +80,9 @@ type edge struct {
 }
 
 func newOrderGraph(ranked []Hook) *orderGraph {
-	g := &orderGraph{hooks: len(ranked), next: make([][]edge, len(ranked)), ids: map[string]int{}, owners: map[string]*orderOwner{}}
+	g := &orderGraph{
+		hooks: len(ranked), next: make([][]edge, len(ranked)), ids: map[string]int{}, owners: map[string]*orderOwner{},
+	}
 	for rank := range ranked {
 		g.join(rank, ranked[rank].ID(), ranked[rank].Owner)
 	}
@@ -160,9 +163,9 @@ func (g *orderGraph) constrain(h *Hook, rank int, target string, after bool) {
 	g.addConstraint(rank, o.begin, o.end, c)
 }
 
-// constrainOthers applies constraints of hooks that name their own owner. The hooks in asking run before, or after, all
-// other members of the owner. A new node stands for the members without such a constraint, because the owner's begin and
-// end would include the hook itself. Several hooks in asking contradict each other, so they become a cycle.
+// constrainOthers applies constraints of hooks that name their own owner. The hooks in asking run before, or after,
+// all other members of the owner. A new node stands for the members without such a constraint, because the owner's
+// begin and end would include the hook itself. Several hooks in asking contradict each other, so they become a cycle.
 func (g *orderGraph) constrainOthers(o *orderOwner, asking []ownOwner) {
 	if len(asking) == 0 {
 		return
@@ -254,7 +257,8 @@ func (g *orderGraph) ignored() []Constraint {
 	var ignored []Constraint
 	for from, edges := range g.next {
 		for _, e := range edges {
-			if c := e.constraint; c != nil && (c.After && from >= g.hooks && !earlier[from] || !c.After && e.to >= g.hooks && !later[e.to]) {
+			if c := e.constraint; c != nil &&
+				(c.After && from >= g.hooks && !earlier[from] || !c.After && e.to >= g.hooks && !later[e.to]) {
 				ignored = append(ignored, *c)
 			}
 		}

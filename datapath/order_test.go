@@ -111,7 +111,10 @@ func TestCyclesAreNamedExactly(t *testing.T) {
 			"through an absent owner", []string{"a/x <gone >b", "b/x >gone"},
 			[]string{`a/x, b/x | a/x after b, a/x before gone, b/x after gone`},
 		},
-		{"before and after the same, though absent", []string{"a/x <gone >gone"}, []string{`a/x | a/x after gone, a/x before gone`}},
+		{
+			"before and after the same, though absent", []string{"a/x <gone >gone"},
+			[]string{`a/x | a/x after gone, a/x before gone`},
+		},
 		{"each before its owner's others", []string{"a/x <a", "a/y <a"}, []string{`a/x, a/y | a/x before a, a/y before a`}},
 		{
 			"some before their owner's others, and one of those before them", []string{"a/w", "a/x <a", "a/y <a <a", "a/z <a/x"},
@@ -142,19 +145,26 @@ func cycleTexts(t *testing.T, errs []error) []string {
 
 func TestCycleErrorNamesTheWayOut(t *testing.T) {
 	_, _, errs := order(parseHooks("a/x >b", "b/x >a"))
-	require.EqualError(t, errors.Join(errs...), `order pre hooks of entrypoint "entry": a/x, b/x cannot come before one another: drop at least one of "a/x after b", "b/x after a"`)
+	require.EqualError(t, errors.Join(errs...),
+		`order pre hooks of entrypoint "entry": a/x, b/x cannot come before one another: drop at least one of "a/x after b", "b/x after a"`)
 
 	_, _, errs = order(parseHooks("a/x >a/x", "b/y >a/x"))
-	require.EqualError(t, errors.Join(errs...), `order pre hooks of entrypoint "entry": a/x is constrained to run after itself: drop "a/x after a/x"`)
+	require.EqualError(t, errors.Join(errs...),
+		`order pre hooks of entrypoint "entry": a/x is constrained to run after itself: drop "a/x after a/x"`)
 
 	_, _, errs = order(parseHooks("a/x >a/x <a/x"))
-	require.EqualError(t, errors.Join(errs...), `order pre hooks of entrypoint "entry": a/x is constrained to run after and before itself: drop "a/x after a/x", "a/x before a/x"`)
+	require.EqualError(t, errors.Join(errs...),
+		`order pre hooks of entrypoint "entry": a/x is constrained to run after and before itself: drop "a/x after a/x", "a/x before a/x"`)
 
 	_, _, errs = order(parseHooks("a/x >gone <gone"))
-	require.EqualError(t, errors.Join(errs...), `order pre hooks of entrypoint "entry": a/x cannot come before itself: drop at least one of "a/x after gone", "a/x before gone"`)
+	require.EqualError(t, errors.Join(errs...),
+		`order pre hooks of entrypoint "entry": a/x cannot come before itself: drop at least one of "a/x after gone", "a/x before gone"`)
 
-	_, _, errs = order([]Hook{{Entrypoint: "entry", Kind: Pre, Owner: "\x1b[2J", Name: "x", Before: []string{"\x1b[2J/x"}}})
-	require.EqualError(t, errors.Join(errs...), `order pre hooks of entrypoint "entry": "\x1b[2J/x" is constrained to run before itself: drop "\x1b[2J/x before \x1b[2J/x"`)
+	_, _, errs = order([]Hook{{
+		Entrypoint: "entry", Kind: Pre, Owner: "\x1b[2J", Name: "x", Before: []string{"\x1b[2J/x"},
+	}})
+	require.EqualError(t, errors.Join(errs...),
+		`order pre hooks of entrypoint "entry": "\x1b[2J/x" is constrained to run before itself: drop "\x1b[2J/x before \x1b[2J/x"`)
 }
 
 // A ladder has 2^n paths from its top to its foot, so a search that follows each path would not end.
@@ -184,8 +194,10 @@ func TestOrderOfALongLadderWithACycle(t *testing.T) {
 func TestOrderIsLinear(t *testing.T) {
 	const n = 1000
 	for name, line := range map[string]string{
-		"all before one owner": "o#/x <all", "all after their owner's others": "all/h# >all", "all before and after them": "all/h# <all >all",
-		"in a row": "o#/x >o+/x", "through absent hooks": "o#/x <gone >gone/h", "one owner's hooks in a row": "all/h# >all/h+",
+		"all before one owner": "o#/x <all", "all after their owner's others": "all/h# >all",
+		"all before and after them": "all/h# <all >all",
+		"in a row":                  "o#/x >o+/x", "through absent hooks": "o#/x <gone >gone/h",
+		"one owner's hooks in a row": "all/h# >all/h+",
 	} {
 		t.Run(name, func(t *testing.T) {
 			var lines []string
@@ -280,7 +292,8 @@ func bruteForce(hooks []Hook) bruteResult {
 	return bruteResult{sorted: firstPermutation(hooks, edges), ignored: bruteIgnored(hooks, edges)}
 }
 
-// pairEdges derives the relation between hooks from single constraints, and from pairs of constraints that meet at an absent hook.
+// pairEdges derives the relation between hooks from single constraints, and from pairs of constraints that meet at
+// an absent hook.
 func pairEdges(hooks []Hook) []pairEdge {
 	var edges []pairEdge
 	for p := range hooks {
@@ -291,7 +304,8 @@ func pairEdges(hooks []Hook) []pairEdge {
 				}
 				for _, other := range hooks[q].After {
 					if target != hooks[p].Owner && other != hooks[q].Owner && meet(target, other, hooks) {
-						edges = append(edges, pairEdge{p, q, []string{hooks[p].ID() + " before " + target, hooks[q].ID() + " after " + other}})
+						edges = append(edges,
+							pairEdge{p, q, []string{hooks[p].ID() + " before " + target, hooks[q].ID() + " after " + other}})
 					}
 				}
 			}
@@ -310,7 +324,8 @@ func names(target string, p, q int, hooks []Hook) bool {
 	return target == hooks[q].ID() || target == hooks[q].Owner && p != q
 }
 
-// meet reports whether hooks before the first target run before hooks after the second target, although one of the targets is absent.
+// meet reports whether hooks before the first target run before hooks after the second target, although one of the
+// targets is absent.
 func meet(before, after string, hooks []Hook) bool {
 	absent := func(target string) bool {
 		return !slices.ContainsFunc(hooks, func(h Hook) bool { return h.Owner == target || h.ID() == target })

@@ -6,17 +6,21 @@ import (
 	"github.com/cilium/ebpf/asm"
 )
 
-// pasted returns the main function as instructions for the middle of another function. They expect the context in r1 and,
-// for a post hook or observer, the verdict in r2. The new verdict is in r0 at their end. Exits become jumps to the end.
+// pasted returns the main function as instructions for the middle of another function. They expect the
+// context in r1 and, for a post hook or observer, the verdict in r2. The new verdict is in r0 at their end.
+// Exits become jumps to the end.
 //
-// The stack moves down by shift bytes, a multiple of 8, so that the surrounding function can use the top. The code does not
-// change the registers in keep, which are from r6 to r9; enough of the rest must be free (facts.savedRegisters). It changes
-// r0 to r5.
+// The stack moves down by shift bytes, a multiple of 8, so that the surrounding function can use the top. The code does
+// not change the registers in keep, which are from r6 to r9; enough of the rest must be free (facts.savedRegisters).
+// It changes r0 to r5.
 //
 // The fragment must not be unpastable.
 func (f *fragment) pasted(shift int16, keep ...asm.Register) (asm.Instructions, error) {
 	fn := f.functions[0]
-	p := paster{fn: fn, callees: f.names, shift: shift, names: renameRegisters(savedRegisters(fn.code), keep), body: newBody(len(fn.code))}
+	p := paster{
+		fn: fn, callees: f.names, shift: shift, names: renameRegisters(savedRegisters(fn.code), keep),
+		body: newBody(len(fn.code)),
+	}
 	for i := range fn.code {
 		p.body.at[i] = len(p.body.out)
 		p.instruction(i)
@@ -72,8 +76,8 @@ func (p *paster) instruction(i int) {
 	}
 }
 
-// exit replaces an exit by a jump to the end. The last exit needs no jump. An exit that only jumps reach is omitted, because
-// thread sends these jumps to the end.
+// exit replaces an exit by a jump to the end. The last exit needs no jump. An exit that only jumps reach is omitted,
+// because thread sends these jumps to the end.
 func (p *paster) exit(i int, ins *asm.Instruction) {
 	end := len(p.fn.code)
 	if i == end-1 || i > 0 && endsFlow(&p.fn.code[i-1]) {
@@ -149,8 +153,8 @@ func (p *paster) emitShifted(i int, ins asm.Instruction) {
 	}
 }
 
-// addsNext reports whether the next instruction adds a constant to the copy of the frame pointer from instruction i, and is
-// not the target of a jump. It can then add the shift, too.
+// addsNext reports whether the next instruction adds a constant to the copy of the frame pointer from instruction i,
+// and is not the target of a jump. It can then add the shift, too.
 func (p *paster) addsNext(i int) bool {
 	if i+1 >= len(p.fn.code) || p.fn.targeted[i+1] {
 		return false

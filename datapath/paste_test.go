@@ -35,7 +35,9 @@ func TestPasted(t *testing.T) {
 			asm.Instructions{asm.Mov.Imm(asm.R0, 1), exit},
 			asm.Instructions{asm.Mov.Imm(asm.R0, 1)}},
 		{"exit in the middle jumps", 0, nil,
-			asm.Instructions{asm.Mov.Imm(asm.R0, 1), asm.JEq.Imm(asm.R1, 0, "more"), exit, asm.Mov.Imm(asm.R0, 2).WithSymbol("more"), exit},
+			asm.Instructions{
+				asm.Mov.Imm(asm.R0, 1), asm.JEq.Imm(asm.R1, 0, "more"), exit, asm.Mov.Imm(asm.R0, 2).WithSymbol("more"), exit,
+			},
 			asm.Instructions{asm.Mov.Imm(asm.R0, 1), at(asm.JEq.Imm(asm.R1, 0, ""), 1), ja(1), asm.Mov.Imm(asm.R0, 2)}},
 		{"jumps to exits go to the end", 0, nil,
 			asm.Instructions{
@@ -44,28 +46,40 @@ func TestPasted(t *testing.T) {
 			},
 			asm.Instructions{asm.Mov.Imm(asm.R0, 1), at(asm.JEq.Imm(asm.R1, 0, ""), 2), asm.Mov.Imm(asm.R0, 2), ja(0)}},
 		{"ends with a jump back", 0, nil,
-			asm.Instructions{asm.Ja.Label("work"), exit.WithSymbol("out"), asm.Mov.Imm(asm.R0, 0).WithSymbol("work"), asm.Ja.Label("out")},
+			asm.Instructions{
+				asm.Ja.Label("work"), exit.WithSymbol("out"), asm.Mov.Imm(asm.R0, 0).WithSymbol("work"), asm.Ja.Label("out"),
+			},
 			asm.Instructions{ja(0), asm.Mov.Imm(asm.R0, 0), ja(0)}},
 		{"long jumps", 0, nil,
-			asm.Instructions{asm.Mov.Imm(asm.R0, 0), asm.LongJump("out"), asm.LoadImm(asm.R0, 1<<40, asm.DWord), exit.WithSymbol("out")},
-			asm.Instructions{asm.Mov.Imm(asm.R0, 0), {OpCode: asm.LongJump("").OpCode, Constant: 2}, asm.LoadImm(asm.R0, 1<<40, asm.DWord)}},
+			asm.Instructions{
+				asm.Mov.Imm(asm.R0, 0), asm.LongJump("out"), asm.LoadImm(asm.R0, 1<<40, asm.DWord), exit.WithSymbol("out"),
+			},
+			asm.Instructions{
+				asm.Mov.Imm(asm.R0, 0), {OpCode: asm.LongJump("").OpCode, Constant: 2}, asm.LoadImm(asm.R0, 1<<40, asm.DWord),
+			}},
 		{"registers give way", 0, []asm.Register{asm.R6, asm.R7},
 			asm.Instructions{
-				asm.Mov.Reg(asm.R6, asm.R1), asm.LoadMem(asm.R8, asm.R6, 4, asm.Word), asm.StoreMem(asm.R8, 0, asm.R6, asm.Word), asm.LoadImm(asm.R6, 0, asm.DWord),
+				asm.Mov.Reg(asm.R6, asm.R1), asm.LoadMem(asm.R8, asm.R6, 4, asm.Word), asm.StoreMem(asm.R8, 0, asm.R6, asm.Word),
+				asm.LoadImm(asm.R6, 0, asm.DWord),
 				asm.LoadMapPtr(asm.R6, 7), asm.JEq.Reg(asm.R8, asm.R6, "end"), asm.Neg.Imm(asm.R6, 0), exit.WithSymbol("end"),
 			},
 			asm.Instructions{
-				asm.Mov.Reg(asm.R9, asm.R1), asm.LoadMem(asm.R8, asm.R9, 4, asm.Word), asm.StoreMem(asm.R8, 0, asm.R9, asm.Word), asm.LoadImm(asm.R9, 0, asm.DWord),
+				asm.Mov.Reg(asm.R9, asm.R1), asm.LoadMem(asm.R8, asm.R9, 4, asm.Word), asm.StoreMem(asm.R8, 0, asm.R9, asm.Word),
+				asm.LoadImm(asm.R9, 0, asm.DWord),
 				asm.LoadMapPtr(asm.R9, 7), at(asm.JEq.Reg(asm.R8, asm.R9, ""), 1), asm.Neg.Imm(asm.R9, 0),
 			}},
 		{"the stack moves", 16, nil,
 			asm.Instructions{
-				asm.StoreImm(asm.RFP, -8, 1, asm.Byte), asm.StoreMem(asm.RFP, -16, asm.R1, asm.DWord), asm.LoadMem(asm.R2, asm.RFP, -16, asm.DWord),
-				fetchAdd(asm.RFP, asm.R2, -16), asm.LoadAcquire(asm.R2, asm.RFP, asm.DWord, -16), asm.StoreMem(asm.R2, -16, asm.R1, asm.DWord), exit,
+				asm.StoreImm(asm.RFP, -8, 1, asm.Byte), asm.StoreMem(asm.RFP, -16, asm.R1, asm.DWord),
+				asm.LoadMem(asm.R2, asm.RFP, -16, asm.DWord),
+				fetchAdd(asm.RFP, asm.R2, -16), asm.LoadAcquire(asm.R2, asm.RFP, asm.DWord, -16),
+				asm.StoreMem(asm.R2, -16, asm.R1, asm.DWord), exit,
 			},
 			asm.Instructions{
-				asm.StoreImm(asm.RFP, -24, 1, asm.Byte), asm.StoreMem(asm.RFP, -32, asm.R1, asm.DWord), asm.LoadMem(asm.R2, asm.RFP, -32, asm.DWord),
-				fetchAdd(asm.RFP, asm.R2, -32), asm.LoadAcquire(asm.R2, asm.RFP, asm.DWord, -32), asm.StoreMem(asm.R2, -16, asm.R1, asm.DWord),
+				asm.StoreImm(asm.RFP, -24, 1, asm.Byte), asm.StoreMem(asm.RFP, -32, asm.R1, asm.DWord),
+				asm.LoadMem(asm.R2, asm.RFP, -32, asm.DWord),
+				fetchAdd(asm.RFP, asm.R2, -32), asm.LoadAcquire(asm.R2, asm.RFP, asm.DWord, -32),
+				asm.StoreMem(asm.R2, -16, asm.R1, asm.DWord),
 			}},
 		{"a copy of the frame pointer moves, without more instructions", 16, nil,
 			asm.Instructions{asm.Mov.Reg(asm.R2, asm.RFP), asm.Add.Imm(asm.R2, -4), asm.Add.Imm(asm.R2, -4), exit},
@@ -100,13 +114,14 @@ func TestPasted(t *testing.T) {
 	}
 }
 
-// Source lines and relocations stay on their instructions. Metadata about the old program, from the function or from other libraries, is
-// removed.
+// Source lines and relocations stay on their instructions. Metadata about the old program, from the function or from
+// other libraries, is removed.
 func TestPastedKeepsMetadata(t *testing.T) {
 	type block struct{}
 	code := asm.Instructions{
 		describe(asm.Mov.Imm(asm.R0, 0).WithSymbol("main"), "main", nil),
-		btf.WithCORERelocationMetadata(asm.LoadMapPtr(asm.R2, 0).WithReference("counts").WithSource(asm.Comment("load it")), &btf.CORERelocation{}),
+		btf.WithCORERelocationMetadata(asm.LoadMapPtr(asm.R2, 0).WithReference("counts").WithSource(asm.Comment("load it")),
+			&btf.CORERelocation{}),
 		asm.Return(),
 	}
 	code[0].Metadata.Set("text", 1)

@@ -20,8 +20,8 @@ type Plan struct {
 	refused     []*HookError
 }
 
-// entrypoint is a program with its hooks in the order in which they run. An exit handler is a second entrypoint with the
-// same name.
+// entrypoint is a program with its hooks in the order in which they run. An exit handler is a second entrypoint
+// with the same name.
 type entrypoint struct {
 	name     string // as in Hook.Entrypoint
 	key      string // of the program in the built collection
@@ -32,7 +32,8 @@ type entrypoint struct {
 	original part
 	main     *btf.Func // the kernel's name and type of the program
 	counters bool
-	skips    bool // after a pre hook ended the run, main skips some post hooks and runs others, so it has to remember the end
+	// after a pre hook ended the run, main skips some post hooks and runs others, so it has to remember the end
+	skips bool
 
 	mask     *maskLayout // nil unless the entrypoint is shared
 	role     role
@@ -137,7 +138,9 @@ func sortOut(spec *ebpf.CollectionSpec, hooks []Hook) (map[string][]Hook, []erro
 
 // addEntrypoint builds a program with its hooks, and its exit handler if it has one.
 func (p *Plan) addEntrypoint(l *linker, name string, hooks []Hook, o Options) error {
-	e := &entrypoint{name: name, key: name, index: len(p.entrypoints), program: p.linked.Programs[name], counters: o.Counters}
+	e := &entrypoint{
+		name: name, key: name, index: len(p.entrypoints), program: p.linked.Programs[name], counters: o.Counters,
+	}
 	e.typ, _ = typeOf(e.program)
 	p.entrypoints = append(p.entrypoints, e)
 	ignored, err := e.order(hooks)
@@ -196,7 +199,10 @@ const reserved = "dp_"
 // build links the code of the entrypoint, chooses the compositions and adds the program to the collection.
 func (e *entrypoint) build(l *linker, o Options) error {
 	if e.counters && len(e.hooks) > countersMaxHooks {
-		return e.error(&refusal{fmt.Sprintf("has %d hooks, more than the %d that can be counted", len(e.hooks), countersMaxHooks), "leave Options.Counters out"})
+		return e.error(&refusal{
+			fmt.Sprintf("has %d hooks, more than the %d that can be counted", len(e.hooks), countersMaxHooks),
+			"leave Options.Counters out",
+		})
 	}
 	if err := e.linkOriginal(l); err != nil {
 		return e.error(err)
@@ -228,7 +234,10 @@ func (e *entrypoint) linkOriginal(l *linker) error {
 	}
 	for _, name := range f.names {
 		if strings.HasPrefix(name, reserved) {
-			return &refusal{fmt.Sprintf("has the function %q, whose name is reserved for generated ones", name), "instrument the collection from which it was built, or rename the function"}
+			return &refusal{
+				fmt.Sprintf("has the function %q, whose name is reserved for generated ones", name),
+				"instrument the collection from which it was built, or rename the function",
+			}
 		}
 	}
 	e.original = part{fragment: f, symbol: reserved + "original"}
@@ -253,7 +262,8 @@ func (e *entrypoint) link(l *linker, h *plannedHook, o Options) error {
 		return err
 	}
 	var err error
-	h.fragment, h.maps, err = l.hook(e.program, h.Collection, h.Program, fmt.Sprintf("%s%d_%s_", reserved, e.index, strings.TrimPrefix(h.symbol, reserved)))
+	h.fragment, h.maps, err = l.hook(e.program, h.Collection, h.Program, fmt.Sprintf("%s%d_%s_",
+		reserved, e.index, strings.TrimPrefix(h.symbol, reserved)))
 	if err == nil {
 		h.variables = l.variablesOf(h.Collection, h.maps)
 	}
@@ -321,8 +331,8 @@ func onlyHook(program *ebpf.ProgramSpec) bool {
 }
 
 // Build returns the instrumented collection. Each call returns a new copy, which the caller may change and load.
-// Programs without hooks, masks or an exit handler are unchanged. Programs of the original collection that are hooks and
-// cannot be loaded alone are omitted: Extensions without a target, and functions that take a verdict.
+// Programs without hooks, masks or an exit handler are unchanged. Programs of the original collection that are hooks
+// and cannot be loaded alone are omitted: Extensions without a target, and functions that take a verdict.
 func (p *Plan) Build() *ebpf.CollectionSpec { return clone(p.linked) }
 
 // clone copies a collection with the initial contents of its maps, which copies by the library share.

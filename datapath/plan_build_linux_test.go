@@ -39,11 +39,13 @@ func TestLoadedHooks(t *testing.T) {
 		var want []datapath.LoadedHook
 		for i, id := range []string{"acme/count", "b c/\"d/e\"", "acme/\x01\n", "é/dp_pre_0 is \"x/y\"", "acme/last"} {
 			owner, name, _ := strings.Cut(id, "/")
-			h := hook([]datapath.Kind{datapath.Pre, datapath.Pre, datapath.Post, datapath.Post, datapath.Observer}[i], name, using(-1))
+			h := hook([]datapath.Kind{datapath.Pre, datapath.Pre, datapath.Post, datapath.Post, datapath.Observer}[i],
+				name, using(-1))
 			h.Owner, h.Composition, h.Priority = owner, composition, i
 			hooks = append(hooks, h)
 		}
-		plan, err := datapath.NewPlan(using(2), hooks, datapath.Options{Counters: true, CallOriginal: composition == datapath.Called})
+		plan, err := datapath.NewPlan(using(2), hooks,
+			datapath.Options{Counters: true, CallOriginal: composition == datapath.Called})
 		require.NoError(t, err)
 		loaded := datapathtest.Load(t, plan.Build())
 		for _, h := range hooks {
@@ -66,7 +68,8 @@ func TestLoadedHooks(t *testing.T) {
 	assert.Empty(t, datapath.LoadedHooks(returning(0)))
 }
 
-// Hooks can be programs of the collection itself. Programs that can only be hooks are not loaded; all other programs are.
+// Hooks can be programs of the collection itself. Programs that can only be hooks are not loaded;
+// all other programs are.
 func TestHooksOfTheCollectionItselfLoad(t *testing.T) {
 	testenv.BPF(t)
 	for _, tc := range []struct {
@@ -142,8 +145,12 @@ func TestMapsOutliveAChangeOfHooks(t *testing.T) {
 	testenv.BPF(t)
 	counting := func(verdict int32) *ebpf.CollectionSpec {
 		spec := program(ebpf.XDP, 0, verdict,
-			asm.LoadMapValue(asm.R1, 0, 0).WithReference(".bss"), asm.LoadMem(asm.R2, asm.R1, 0, asm.DWord), asm.Add.Imm(asm.R2, 1), asm.StoreMem(asm.R1, 0, asm.R2, asm.DWord))
-		spec.Maps = map[string]*ebpf.MapSpec{".bss": {Name: ".bss", Type: ebpf.Array, KeySize: 4, ValueSize: 8, MaxEntries: 1, Contents: []ebpf.MapKV{{Key: uint32(0), Value: make([]byte, 8)}}}}
+			asm.LoadMapValue(asm.R1, 0, 0).WithReference(".bss"), asm.LoadMem(asm.R2, asm.R1, 0, asm.DWord),
+			asm.Add.Imm(asm.R2, 1), asm.StoreMem(asm.R1, 0, asm.R2, asm.DWord))
+		spec.Maps = map[string]*ebpf.MapSpec{".bss": {
+			Name: ".bss", Type: ebpf.Array, KeySize: 4, ValueSize: 8, MaxEntries: 1,
+			Contents: []ebpf.MapKV{{Key: uint32(0), Value: make([]byte, 8)}},
+		}}
 		spec.Variables = map[string]*ebpf.VariableSpec{"runs": {Name: "runs", SectionName: ".bss", Value: make([]byte, 8)}}
 		return spec
 	}
@@ -178,7 +185,8 @@ func TestMapsOutliveAChangeOfHooks(t *testing.T) {
 	assert.Equal(t, uint64(1), runs(second, next.Variables("entry", "acme", "new")["runs"]), "the new hook")
 }
 
-// A program's name may be invalid in BTF, which accepts only letters, digits and underscores, and no digit at the start.
+// A program's name may be invalid in BTF, which accepts only letters, digits and underscores, and no digit
+// at the start.
 func TestEntrypointsOfAnyNameLoad(t *testing.T) {
 	testenv.BPF(t)
 	for _, name := range []string{"", "0day", "a-b.c", "日本", "dp_pre_0"} {
@@ -220,7 +228,8 @@ func TestPlansDoNotChange(t *testing.T) {
 func TestLargeOriginalInPlace(t *testing.T) {
 	testenv.BPF(t)
 	for _, counters := range []bool{false, true} {
-		plan, err := datapath.NewPlan(program(ebpf.XDP, 0, 2, long(40000)...), []datapath.Hook{hook(datapath.Pre, "a", program(ebpf.XDP, 0, -1))}, datapath.Options{Counters: counters})
+		plan, err := datapath.NewPlan(program(ebpf.XDP, 0, 2, long(40000)...),
+			[]datapath.Hook{hook(datapath.Pre, "a", program(ebpf.XDP, 0, -1))}, datapath.Options{Counters: counters})
 		require.NoError(t, err)
 		assert.Equal(t, int32(2), onPacket(t, datapathtest.Load(t, plan.Build()).Programs["entry"]))
 	}
@@ -265,15 +274,16 @@ func byFilter(t *testing.T) attachment {
 		if err := p.Pin(pin); err != nil {
 			return err
 		}
-		err := tc("filter", "replace", "dev", "lo", "ingress", "prio", "1", "handle", "1", "bpf", "direct-action", "object-pinned", pin)
+		err := tc("filter", "replace", "dev", "lo", "ingress", "prio", "1", "handle", "1", "bpf",
+			"direct-action", "object-pinned", pin)
 		return errors.Join(err, p.Unpin())
 	}
 }
 
 const loopback = 1 // the index of the loopback interface in each namespace
 
-// Generations of linked hooks, with different hooks and compositions, replace each other while packets pass. Every packet passes the hook that
-// all generations have, and no packet is lost. At the end, the program is detached.
+// Generations of linked hooks, with different hooks and compositions, replace each other while packets pass.
+// Every packet passes the hook that all generations have, and no packet is lost. At the end, the program is detached.
 func TestGenerationsUnderTraffic(t *testing.T) {
 	l := newLab(t)
 	for name, tc := range map[string]struct {
@@ -316,7 +326,8 @@ func checkGenerations(t *testing.T, k kind, attach attachment) {
 	defer counter.Close()
 	load := asm.LoadMapValue(asm.R1, 0, 0)
 	require.NoError(t, load.AssociateMap(counter))
-	counting := k.spec(append(asm.Instructions{load, asm.Mov.Imm(asm.R2, 1), asm.StoreXAdd(asm.R1, asm.R2, asm.DWord)}, returning(k.proceed[0])...))
+	counting := k.spec(append(asm.Instructions{load, asm.Mov.Imm(asm.R2, 1), asm.StoreXAdd(asm.R1, asm.R2, asm.DWord)},
+		returning(k.proceed[0])...))
 
 	generation := func(seed uint64) *ebpf.Collection {
 		rng := rand.New(rand.NewPCG(seed, 7))
@@ -363,7 +374,8 @@ func checkGenerations(t *testing.T, k kind, attach attachment) {
 	assert.Equal(t, seen, now, "packets that the hook saw when it was gone")
 }
 
-// traffic sends datagrams over loopback, each after the arrival of the previous one, until it is stopped. A lost datagram fails the test.
+// traffic sends datagrams over loopback, each after the arrival of the previous one, until it is stopped.
+// A lost datagram fails the test.
 func traffic(t *testing.T) (sent *uint64, stop func()) {
 	t.Helper()
 	s := newSender(t)

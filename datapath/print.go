@@ -27,7 +27,8 @@ func (p *Plan) String() string {
 		e.printRules(&b)
 	}
 	for _, c := range p.ignored {
-		fmt.Fprintf(&b, "\nignored at %s: %s: no %s hook of that name is there", printable(c.Entrypoint), printable(c.String()), c.Kind)
+		fmt.Fprintf(&b, "\nignored at %s: %s: no %s hook of that name is there",
+			printable(c.Entrypoint), printable(c.String()), c.Kind)
 	}
 	if len(p.ignored) > 0 {
 		b.WriteByte('\n')

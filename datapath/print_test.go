@@ -23,15 +23,34 @@ func TestNamesOfVerdicts(t *testing.T) {
 		rule    string // the names of the verdicts -1 to 3 and 7
 	}{
 		{ebpf.XDP, 0, "XDP", "PROCEED(-1) or XDP_ABORTED(0) or XDP_DROP(1) or XDP_PASS(2) or XDP_TX(3) or 7"},
-		{ebpf.SchedCLS, 0, "TC", "TC_ACT_UNSPEC(-1) or TC_ACT_OK(0) or TC_ACT_RECLASSIFY(1) or TC_ACT_SHOT(2) or TC_ACT_PIPE(3) or TC_ACT_REDIRECT(7)"},
-		{ebpf.SchedACT, 0, "TC", "TC_ACT_UNSPEC(-1) or TC_ACT_OK(0) or TC_ACT_RECLASSIFY(1) or TC_ACT_SHOT(2) or TC_ACT_PIPE(3) or TC_ACT_REDIRECT(7)"},
+		{
+			ebpf.SchedCLS, 0, "TC",
+			"TC_ACT_UNSPEC(-1) or TC_ACT_OK(0) or TC_ACT_RECLASSIFY(1) or TC_ACT_SHOT(2) or " +
+				"TC_ACT_PIPE(3) or TC_ACT_REDIRECT(7)",
+		},
+		{
+			ebpf.SchedACT, 0, "TC",
+			"TC_ACT_UNSPEC(-1) or TC_ACT_OK(0) or TC_ACT_RECLASSIFY(1) or TC_ACT_SHOT(2) or " +
+				"TC_ACT_PIPE(3) or TC_ACT_REDIRECT(7)",
+		},
 		{ebpf.SchedCLS, ebpf.AttachTCXEgress, "TCX", "NEXT(-1) or PASS(0) or 1 or DROP(2) or 3 or REDIRECT(7)"},
 		{ebpf.SchedCLS, ebpf.AttachNetkitPeer, "netkit", "NEXT(-1) or PASS(0) or 1 or DROP(2) or 3 or REDIRECT(7)"},
 		{ebpf.CGroupSKB, ebpf.AttachCGroupInetIngress, "cgroup_skb", "PROCEED(-1) or DENY(0) or ALLOW(1) or 2 or 3 or 7"},
-		{ebpf.CGroupSKB, ebpf.AttachCGroupInetEgress, "cgroup_skb", "PROCEED(-1) or DENY(0) or ALLOW(1) or DENY_CN(2) or ALLOW_CN(3) or 7"},
-		{ebpf.CGroupSockAddr, ebpf.AttachCGroupInet6Bind, "cgroup sock_addr", "PROCEED(-1) or DENY(0) or ALLOW(1) or DENY(2) or ALLOW_ANY_PORT(3) or 7"},
-		{ebpf.CGroupSockAddr, ebpf.AttachCGroupInet4Connect, "cgroup sock_addr", "PROCEED(-1) or DENY(0) or ALLOW(1) or 2 or 3 or 7"},
-		{ebpf.CGroupSock, ebpf.AttachCGroupInetSockCreate, "cgroup sock", "PROCEED(-1) or DENY(0) or ALLOW(1) or 2 or 3 or 7"},
+		{
+			ebpf.CGroupSKB, ebpf.AttachCGroupInetEgress, "cgroup_skb",
+			"PROCEED(-1) or DENY(0) or ALLOW(1) or DENY_CN(2) or ALLOW_CN(3) or 7",
+		},
+		{
+			ebpf.CGroupSockAddr, ebpf.AttachCGroupInet6Bind, "cgroup sock_addr",
+			"PROCEED(-1) or DENY(0) or ALLOW(1) or DENY(2) or ALLOW_ANY_PORT(3) or 7",
+		},
+		{
+			ebpf.CGroupSockAddr, ebpf.AttachCGroupInet4Connect, "cgroup sock_addr",
+			"PROCEED(-1) or DENY(0) or ALLOW(1) or 2 or 3 or 7",
+		},
+		{
+			ebpf.CGroupSock, ebpf.AttachCGroupInetSockCreate, "cgroup sock", "PROCEED(-1) or DENY(0) or ALLOW(1) or 2 or 3 or 7",
+		},
 		{ebpf.SockOps, ebpf.AttachCGroupSockOps, "sock_ops", "PROCEED(-1) or NO_REPLY(0) or REPLY(1) or 2 or 3 or 7"},
 		{ebpf.SkLookup, ebpf.AttachSkLookup, "sk_lookup", "PROCEED(-1) or SK_DROP(0) or SK_PASS(1) or 2 or 3 or 7"},
 	} {
@@ -51,13 +70,15 @@ func TestPlanShowsItsStack(t *testing.T) {
 		greedy = append(greedy, asm.Mov.Imm(r, 0))
 	}
 	stack := func(before ...asm.Instruction) string {
-		plan, err := datapath.NewPlan(program(ebpf.XDP, 0, 2), []datapath.Hook{hook(datapath.Post, "a", program(ebpf.XDP, 0, -1, before...))}, datapath.Options{})
+		plan, err := datapath.NewPlan(program(ebpf.XDP, 0, 2),
+			[]datapath.Hook{hook(datapath.Post, "a", program(ebpf.XDP, 0, -1, before...))}, datapath.Options{})
 		require.NoError(t, err)
 		return plan.String()
 	}
 	assert.NotContains(t, stack(), "stack:")
 	assert.Contains(t, stack(using(24)), "  stack: 24 bytes\n")
-	assert.Contains(t, stack(append(greedy, using(24))...), "  stack: 40 bytes, 16 of them to save registers around pasted code\n")
+	assert.Contains(t, stack(append(greedy, using(24))...),
+		"  stack: 40 bytes, 16 of them to save registers around pasted code\n")
 }
 
 var update = flag.Bool("update", false, "write golden files")
@@ -76,7 +97,9 @@ func golden(t *testing.T, name, got string) {
 }
 
 // program returns a collection with one program, "entry", that runs other instructions and returns a verdict.
-func program(typ ebpf.ProgramType, attach ebpf.AttachType, verdict int32, before ...asm.Instruction) *ebpf.CollectionSpec {
+func program(typ ebpf.ProgramType, attach ebpf.AttachType,
+	verdict int32, before ...asm.Instruction,
+) *ebpf.CollectionSpec {
 	return &ebpf.CollectionSpec{Programs: map[string]*ebpf.ProgramSpec{"entry": {
 		Name: "entry", Type: typ, AttachType: attach, License: "MIT",
 		Instructions: append(asm.Instructions(before), asm.Mov.Imm(asm.R0, verdict), asm.Return()),
@@ -88,8 +111,11 @@ func using(bytes int16) asm.Instruction { return asm.StoreImm(asm.RFP, -bytes, 0
 
 // tailCall returns a program that tail-calls through a map.
 func tailCall(typ ebpf.ProgramType, attach ebpf.AttachType, verdict int32) *ebpf.CollectionSpec {
-	spec := program(typ, attach, verdict, asm.LoadMapPtr(asm.R2, 0).WithReference("progs"), asm.Mov.Imm(asm.R3, 0), asm.FnTailCall.Call())
-	spec.Maps = map[string]*ebpf.MapSpec{"progs": {Name: "progs", Type: ebpf.ProgramArray, KeySize: 4, ValueSize: 4, MaxEntries: 1}}
+	spec := program(typ, attach, verdict, asm.LoadMapPtr(asm.R2, 0).WithReference("progs"),
+		asm.Mov.Imm(asm.R3, 0), asm.FnTailCall.Call())
+	spec.Maps = map[string]*ebpf.MapSpec{"progs": {
+		Name: "progs", Type: ebpf.ProgramArray, KeySize: 4, ValueSize: 4, MaxEntries: 1,
+	}}
 	return spec
 }
 
@@ -127,14 +153,20 @@ func TestPlanPrintsItself(t *testing.T) {
 				hook(pre, "tail", tailCall(xdp, 0, -1)),
 				hook(pre, "slot", nil),
 				hook(post, "stack", program(xdp, 0, -1, using(480))),
-				{Owner: "acme", Name: "mask", Entrypoint: "entry", Kind: post, Collection: proceed(0), Program: "entry", Proceed: []int32{2, 3}, AfterTermination: true, Composition: datapath.Called},
+				{
+					Owner: "acme", Name: "mask", Entrypoint: "entry", Kind: post, Collection: proceed(0), Program: "entry",
+					Proceed: []int32{2, 3}, AfterTermination: true, Composition: datapath.Called,
+				},
 				{Owner: "zeta", Name: "watch", Entrypoint: "entry", Kind: observer, After: []string{"gone", "acme/slot"}},
 			},
 			options: datapath.Options{Counters: true, Features: datapath.Features{Freplace: true}},
 		},
 		{
 			name: "bind", spec: program(cgroup, ebpf.AttachCGroupInet4Bind, 1),
-			hooks:   []datapath.Hook{hook(pre, "a", program(cgroup, ebpf.AttachCGroupInet4Bind, 1)), hook(pre, "slot", nil), hook(observer, "watch", program(ebpf.Extension, 0, 0))},
+			hooks: []datapath.Hook{
+				hook(pre, "a", program(cgroup, ebpf.AttachCGroupInet4Bind, 1)), hook(pre, "slot", nil),
+				hook(observer, "watch", program(ebpf.Extension, 0, 0)),
+			},
 			options: datapath.Options{SlotsFailOpen: true, Features: datapath.Features{Freplace: true}},
 		},
 	} {
@@ -149,7 +181,8 @@ func TestPlanPrintsItself(t *testing.T) {
 func TestIgnored(t *testing.T) {
 	h := hook(datapath.Post, "a", program(ebpf.XDP, 0, -1))
 	h.Before, h.After = []string{"acme", "gone/x"}, []string{"other"}
-	plan, err := datapath.NewPlan(program(ebpf.XDP, 0, 2), []datapath.Hook{hook(datapath.Post, "b", program(ebpf.XDP, 0, -1)), h}, datapath.Options{})
+	plan, err := datapath.NewPlan(program(ebpf.XDP, 0, 2),
+		[]datapath.Hook{hook(datapath.Post, "b", program(ebpf.XDP, 0, -1)), h}, datapath.Options{})
 	require.NoError(t, err)
 	of := datapath.Constraint{Entrypoint: "entry", Kind: datapath.Post, Owner: "acme", Hook: "a"}
 	before, after := of, of

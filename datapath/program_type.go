@@ -31,7 +31,8 @@ type programType struct {
 	interruptible bool
 }
 
-// clamp is the range of verdicts that the verifier accepts (check_return_code). Other verdicts are replaced by otherwise.
+// clamp is the range of verdicts that the verifier accepts (check_return_code). Other verdicts are replaced
+// by otherwise.
 type clamp struct{ low, high, otherwise int32 }
 
 func (c *clamp) String() string {
@@ -86,7 +87,9 @@ func typeOf(p *ebpf.ProgramSpec) (programType, bool) {
 func xdpType() programType {
 	return programType{
 		name: "XDP", context: "xdp_md", ifindex: 12, proceed: -1, deny: 1, changer: asm.FnXdpAdjustHead,
-		names: map[int32]string{-1: "PROCEED", 0: "XDP_ABORTED", 1: "XDP_DROP", 2: "XDP_PASS", 3: "XDP_TX", 4: "XDP_REDIRECT"},
+		names: map[int32]string{
+			-1: "PROCEED", 0: "XDP_ABORTED", 1: "XDP_DROP", 2: "XDP_PASS", 3: "XDP_TX", 4: "XDP_REDIRECT",
+		},
 	}
 }
 

@@ -19,7 +19,8 @@ type SlotInfo struct {
 	AttachType ebpf.AttachType
 	Proto      *btf.FuncProto // the prototype that the replacing function must have
 	Verdict    int32          // the return value of the empty slot
-	Frags      bool           // the entrypoint handles XDP frags, so the replacing function must, too; the kernel does not check this
+	// the entrypoint handles XDP frags, so the replacing function must, too; the kernel does not check this
+	Frags bool
 }
 
 // Slots returns the slots of all entrypoints, in the order in which they run.
@@ -42,21 +43,34 @@ func (p *Plan) Slots() []SlotInfo {
 // checkSlot checks that the entrypoint can have the slot, and sets the return value of the empty slot.
 func (e *entrypoint) checkSlot(spec *ebpf.CollectionSpec, h *plannedHook, o Options) error {
 	if !o.Features.Freplace {
-		return &refusal{"is a slot, and the kernel has no program extensions", "set Features.Freplace if it has, or " + h.toLink()}
+		return &refusal{
+			"is a slot, and the kernel has no program extensions", "set Features.Freplace if it has, or " + h.toLink(),
+		}
 	}
 	if array := arrayWith(spec, e.key); array != "" {
-		return &refusal{fmt.Sprintf("is a slot of a program that the map %q holds for tail calls, and the kernel replaces no functions of such programs", array), h.toLink()}
+		return &refusal{
+			fmt.Sprintf("is a slot of a program that the map %q holds for tail calls, "+
+				"and the kernel replaces no functions of such programs", array), h.toLink(),
+		}
 	}
 	if listed(o.TailCalled, e.key) {
-		return &refusal{"is a slot of a program in TailCalled, and the kernel replaces no functions of programs in a PROG_ARRAY", h.toLink()}
+		return &refusal{
+			"is a slot of a program in TailCalled, and the kernel replaces no functions of programs in a PROG_ARRAY", h.toLink(),
+		}
 	}
 	for _, verdict := range h.Proceed {
 		if e.typ.clamp.apply(verdict) != verdict {
-			return &refusal{"proceeds with " + e.typ.verdict(verdict) + ", which no program extension of this type can return", "take it from Proceed"}
+			return &refusal{
+				"proceeds with " + e.typ.verdict(verdict) + ", which no program extension of this type can return",
+				"take it from Proceed",
+			}
 		}
 	}
 	if h.Kind != Observer && !o.SlotsFailOpen && e.typ.deny != e.typ.proceed && slices.Contains(h.Proceed, e.typ.deny) {
-		return &refusal{"proceeds with " + e.typ.verdict(e.typ.deny) + ", which a slot returns to end the run while it is empty", "take it from Proceed, or set Options.SlotsFailOpen"}
+		return &refusal{
+			"proceeds with " + e.typ.verdict(e.typ.deny) + ", which a slot returns to end the run while it is empty",
+			"take it from Proceed, or set Options.SlotsFailOpen",
+		}
 	}
 	h.empty = e.typ.deny
 	if h.Kind == Observer || o.SlotsFailOpen || e.typ.deny == e.typ.proceed {
@@ -78,7 +92,8 @@ func (h *plannedHook) toLink() string {
 func arrayWith(spec *ebpf.CollectionSpec, program string) string {
 	for _, name := range slices.Sorted(maps.Keys(spec.Maps)) {
 		m := spec.Maps[name]
-		if m.Type == ebpf.ProgramArray && slices.ContainsFunc(m.Contents, func(kv ebpf.MapKV) bool { return kv.Value == program }) {
+		if m.Type == ebpf.ProgramArray &&
+			slices.ContainsFunc(m.Contents, func(kv ebpf.MapKV) bool { return kv.Value == program }) {
 			return name
 		}
 	}

@@ -54,7 +54,8 @@ func needAttachType(t *testing.T, attach ebpf.AttachType) {
 	switch attach {
 	case ebpf.AttachTCXIngress, ebpf.AttachTCXEgress:
 		testenv.Since(t, 6, 6, "TCX")
-	case ebpf.AttachCgroupUnixConnect, ebpf.AttachCgroupUnixSendmsg, ebpf.AttachCgroupUnixRecvmsg, ebpf.AttachCgroupUnixGetpeername, ebpf.AttachCgroupUnixGetsockname:
+	case ebpf.AttachCgroupUnixConnect, ebpf.AttachCgroupUnixSendmsg, ebpf.AttachCgroupUnixRecvmsg,
+		ebpf.AttachCgroupUnixGetpeername, ebpf.AttachCgroupUnixGetsockname:
 		testenv.Since(t, 6, 7, "a program for Unix sockets")
 	}
 }
@@ -119,7 +120,9 @@ func TestSlotsAreDescribed(t *testing.T) {
 	spec := program(ebpf.XDP, ebpf.AttachXDP, 2)
 	spec.Programs["entry"].Flags = hasFrags
 	linked := hook(datapath.Pre, "linked", spec)
-	plan, err := datapath.NewPlan(spec, []datapath.Hook{hook(datapath.Pre, "a", nil), linked, hook(datapath.Post, "b", nil)}, datapath.Options{Features: datapath.Features{Freplace: true}})
+	plan, err := datapath.NewPlan(spec,
+		[]datapath.Hook{hook(datapath.Pre, "a", nil), linked, hook(datapath.Post, "b", nil)},
+		datapath.Options{Features: datapath.Features{Freplace: true}})
 	require.NoError(t, err)
 	slots := plan.Slots()
 	require.Len(t, slots, 2)
@@ -144,7 +147,8 @@ func TestSlotsAndEntrypointsHaveAnyNames(t *testing.T) {
 	spec.Programs[name] = spec.Programs["entry"]
 	delete(spec.Programs, "entry")
 	slot := datapath.Hook{Owner: name, Name: name, Entrypoint: name, Kind: datapath.Pre}
-	plan, err := datapath.NewPlan(spec, []datapath.Hook{slot}, datapath.Options{Features: datapath.Features{Freplace: true}})
+	plan, err := datapath.NewPlan(spec, []datapath.Hook{slot},
+		datapath.Options{Features: datapath.Features{Freplace: true}})
 	require.NoError(t, err)
 	datapathtest.Load(t, plan.Build())
 	assert.Contains(t, plan.String(), `"a\x00\n\t\xffé" (XDP)`)
@@ -157,7 +161,9 @@ func TestBuildLeavesOthersAlone(t *testing.T) {
 	spec.Programs["other"] = program(ebpf.XDP, 0, 2, using(8)).Programs["entry"]
 	spec.Programs["entry"].SectionName, spec.Programs["entry"].License = "tcx/ingress", "GPL"
 	code := program(ebpf.SchedCLS, 0, -1, asm.LoadMapPtr(asm.R1, 0).WithReference("progs"))
-	code.Maps = map[string]*ebpf.MapSpec{"progs": {Name: "progs", Type: ebpf.Array, KeySize: 4, ValueSize: 4, MaxEntries: 1}}
+	code.Maps = map[string]*ebpf.MapSpec{"progs": {
+		Name: "progs", Type: ebpf.Array, KeySize: 4, ValueSize: 4, MaxEntries: 1,
+	}}
 	before, codeBefore := spec.Copy(), code.Copy()
 
 	plan, err := datapath.NewPlan(spec, []datapath.Hook{hook(datapath.Pre, "a", code)}, datapath.Options{})
@@ -191,7 +197,8 @@ func TestBuildLeavesOthersAlone(t *testing.T) {
 func TestBuildCopiesMapContents(t *testing.T) {
 	spec := program(ebpf.XDP, 0, 2)
 	spec.Maps = map[string]*ebpf.MapSpec{".data": {
-		Name: ".data", Type: ebpf.Array, KeySize: 4, ValueSize: 1, MaxEntries: 1, Contents: []ebpf.MapKV{{Key: uint32(0), Value: []byte{1}}},
+		Name: ".data", Type: ebpf.Array, KeySize: 4, ValueSize: 1, MaxEntries: 1,
+		Contents: []ebpf.MapKV{{Key: uint32(0), Value: []byte{1}}},
 	}}
 	plan, err := datapath.NewPlan(spec, nil, datapath.Options{})
 	require.NoError(t, err)
@@ -243,7 +250,8 @@ func extension(target *ebpf.Program, s datapath.SlotInfo, code asm.Instructions)
 	function := &btf.Func{Name: "anything", Linkage: btf.GlobalFunc, Type: s.Proto}
 	code = append(asm.Instructions{btf.WithFuncMetadata(code[0].WithSymbol(function.Name), function)}, code[1:]...)
 	return &ebpf.ProgramSpec{
-		Name: "extension", Type: ebpf.Extension, AttachTarget: target, AttachTo: s.Function, License: "MIT", Instructions: code,
+		Name: "extension", Type: ebpf.Extension, AttachTarget: target, AttachTo: s.Function,
+		License: "MIT", Instructions: code,
 	}
 }
 

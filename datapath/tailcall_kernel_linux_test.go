@@ -17,19 +17,24 @@ import (
 // tailCallTo returns instructions that tail-call the program at an index of "progs", with the context in r6.
 func tailCallTo(index int32) asm.Instructions {
 	return asm.Instructions{
-		asm.Mov.Reg(asm.R1, asm.R6), asm.LoadMapPtr(asm.R2, 0).WithReference("progs"), asm.Mov.Imm(asm.R3, index), asm.FnTailCall.Call(),
+		asm.Mov.Reg(asm.R1, asm.R6), asm.LoadMapPtr(asm.R2, 0).WithReference("progs"),
+		asm.Mov.Imm(asm.R3, index), asm.FnTailCall.Call(),
 	}
 }
 
-// tailCalling returns a collection in which "entry" makes a tail call in the given way. The program at index 0 returns last, the program at
-// index 1 tail-calls the first, and the program at index 2 calls itself up to the kernel's limit.
+// tailCalling returns a collection in which "entry" makes a tail call in the given way. The program at index 0 returns
+// last, the program at index 1 tail-calls the first, and the program at index 2 calls itself up to the kernel's limit.
 func tailCalling(k kind, way string, falls, last int32) *ebpf.CollectionSpec {
 	spec := &ebpf.CollectionSpec{Programs: map[string]*ebpf.ProgramSpec{}, Maps: map[string]*ebpf.MapSpec{"progs": {
 		Name: "progs", Type: ebpf.ProgramArray, KeySize: 4, ValueSize: 4, MaxEntries: 4,
-		Contents: []ebpf.MapKV{{Key: uint32(0), Value: "last"}, {Key: uint32(1), Value: "between"}, {Key: uint32(2), Value: "again"}},
+		Contents: []ebpf.MapKV{
+			{Key: uint32(0), Value: "last"}, {Key: uint32(1), Value: "between"}, {Key: uint32(2), Value: "again"},
+		},
 	}}}
 	add := func(name string, parts ...asm.Instructions) {
-		spec.Programs[name] = &ebpf.ProgramSpec{Name: name, Type: k.program, AttachType: k.attach, License: "MIT", Instructions: slices.Concat(parts...)}
+		spec.Programs[name] = &ebpf.ProgramSpec{
+			Name: name, Type: k.program, AttachType: k.attach, License: "MIT", Instructions: slices.Concat(parts...),
+		}
 	}
 	keep := asm.Instructions{asm.Mov.Reg(asm.R6, asm.R1)}
 	returns := func(verdict int32) asm.Instructions {
@@ -59,7 +64,9 @@ func tailCalling(k kind, way string, falls, last int32) *ebpf.CollectionSpec {
 func TestTailCallsComeBack(t *testing.T) {
 	testenv.BPF(t)
 	for _, k := range runnable() {
-		for way, comesBack := range map[string]bool{"once": true, "twice": true, "from a function": true, "to nothing": false, "without end": false} {
+		for way, comesBack := range map[string]bool{
+			"once": true, "twice": true, "from a function": true, "to nothing": false, "without end": false,
+		} {
 			runSome(t, 5, k.name+"/original "+way, func(t *testing.T) {
 				trace := datapathtest.NewTrace(t)
 				plan, err := datapath.NewPlan(tailCalling(k, way, k.pass, k.stop), []datapath.Hook{
@@ -90,7 +97,8 @@ func TestTailCallsComeBack(t *testing.T) {
 	}
 }
 
-// If an entrypoint has only pre hooks, an original with tail calls is the end of main, and the called program ends the run.
+// If an entrypoint has only pre hooks, an original with tail calls is the end of main, and the called program
+// ends the run.
 func TestTailCallsOfAnOriginalInPlace(t *testing.T) {
 	testenv.BPF(t)
 	for _, k := range runnable() {

@@ -16,8 +16,8 @@ import (
 	"github.com/cnikit/cnikit/internal/testenv"
 )
 
-// verdictCase is a chain around an original. In a trace, "a" means that hook a ran, "a(2)" that it got the verdict 2, and "*" that the
-// original ran.
+// verdictCase is a chain around an original. In a trace, "a" means that hook a ran, "a(2)" that it got the verdict 2,
+// and "*" that the original ran.
 type verdictCase struct {
 	name     string
 	original int32
@@ -29,18 +29,42 @@ type verdictCase struct {
 // openCases are cases for types with any verdict, which proceed with -1.
 func openCases() []verdictCase {
 	return []verdictCase{
-		{"no hook ends the run", 2, []link{preLink("a", -1), preLink("b", -1), postLink("c", -1), postLink("d", -1)}, 2, "a b * c(2) d(2)"},
+		{
+			"no hook ends the run", 2, []link{preLink("a", -1), preLink("b", -1), postLink("c", -1), postLink("d", -1)}, 2,
+			"a b * c(2) d(2)",
+		},
 		{"a pre hook ends the run", 2, []link{preLink("a", -1), preLink("b", 1), preLink("c", -1)}, 1, "a b"},
 		{"and post hooks do not run", 2, []link{preLink("a", 1), postLink("b", 0)}, 1, "a"},
-		{"but observers do, and see its verdict", 2, []link{preLink("a", 1), postLink("b", 0), observerLink("c")}, 1, "a c(1)"},
-		{"and post hooks that ask for it", 2, []link{preLink("a", 1), {name: "b", kind: datapath.Post, returns: 4, after: true}, observerLink("c")}, 4, "a b(1) c(4)"},
-		{"of them only those", 2, []link{preLink("a", 1), {name: "b", kind: datapath.Post, returns: -1, after: true}, postLink("c", 4), {name: "d", kind: datapath.Post, returns: -1, after: true}}, 1, "a b(1) d(1)"},
-		{"all of them otherwise", 2, []link{preLink("a", -1), {name: "b", kind: datapath.Post, returns: -1, after: true}, postLink("c", -1), {name: "d", kind: datapath.Post, returns: 3, after: true}}, 3, "a * b(2) c(2) d(2)"},
+		{
+			"but observers do, and see its verdict", 2,
+			[]link{preLink("a", 1), postLink("b", 0), observerLink("c")}, 1, "a c(1)",
+		},
+		{"and post hooks that ask for it", 2, []link{
+			preLink("a", 1), {name: "b", kind: datapath.Post, returns: 4, after: true}, observerLink("c"),
+		}, 4, "a b(1) c(4)"},
+		{"of them only those", 2, []link{
+			preLink("a", 1), {name: "b", kind: datapath.Post, returns: -1, after: true}, postLink("c", 4),
+			{name: "d", kind: datapath.Post, returns: -1, after: true},
+		}, 1, "a b(1) d(1)"},
+		{"all of them otherwise", 2, []link{
+			preLink("a", -1), {name: "b", kind: datapath.Post, returns: -1, after: true}, postLink("c", -1),
+			{name: "d", kind: datapath.Post, returns: 3, after: true},
+		}, 3, "a * b(2) c(2) d(2)"},
 		{"a post hook overrides and later ones do not run", 2, []link{postLink("b", 4), postLink("c", 3)}, 4, "* b(2)"},
-		{"observers see its verdict", 2, []link{postLink("b", 4), postLink("c", 3), observerLink("d"), observerLink("e")}, 4, "* b(2) d(4) e(4)"},
+		{
+			"observers see its verdict", 2, []link{postLink("b", 4), postLink("c", 3), observerLink("d"), observerLink("e")}, 4,
+			"* b(2) d(4) e(4)",
+		},
 		{"observers change nothing", 2, []link{observerLink("d")}, 2, "* d(2)"},
-		{"a mask of one", 2, []link{{name: "a", kind: datapath.Pre, returns: 2, proceed: []int32{2}}, {name: "b", kind: datapath.Pre, returns: -1, proceed: []int32{2}}}, -1, "a b"},
-		{"a mask of several", 2, []link{{name: "a", kind: datapath.Pre, returns: 3, proceed: []int32{-1, 2, 3}}, {name: "b", kind: datapath.Pre, returns: -1, proceed: []int32{3, -1}}, {name: "c", kind: datapath.Post, returns: 0, proceed: []int32{0, 1}}, {name: "d", kind: datapath.Post, returns: 2, proceed: []int32{0, 1}}, postLink("e", 1)}, 2, "a b * c(2) d(2)"},
+		{"a mask of one", 2, []link{{name: "a", kind: datapath.Pre, returns: 2, proceed: []int32{2}}, {
+			name: "b", kind: datapath.Pre, returns: -1, proceed: []int32{2},
+		}}, -1, "a b"},
+		{"a mask of several", 2, []link{
+			{name: "a", kind: datapath.Pre, returns: 3, proceed: []int32{-1, 2, 3}},
+			{name: "b", kind: datapath.Pre, returns: -1, proceed: []int32{3, -1}},
+			{name: "c", kind: datapath.Post, returns: 0, proceed: []int32{0, 1}},
+			{name: "d", kind: datapath.Post, returns: 2, proceed: []int32{0, 1}}, postLink("e", 1),
+		}, 2, "a b * c(2) d(2)"},
 		{"the original's own -1", -1, []link{preLink("a", -1), postLink("c", -1), observerLink("d")}, -1, "a * c(-1) d(-1)"},
 		{"an unknown verdict", 77, []link{postLink("a", -1), observerLink("b")}, 77, "* a(77) b(77)"},
 	}
@@ -49,17 +73,27 @@ func openCases() []verdictCase {
 // rangedCases are cases for types that return 0 or 1. They proceed with 1 and, in linked hooks, with -1.
 func rangedCases() []verdictCase {
 	return []verdictCase{
-		{"no hook ends the run", 1, []link{preLink("a", 1), preLink("b", -1), postLink("c", 1), postLink("d", -1)}, 1, "a b * c(1) d(1)"},
+		{
+			"no hook ends the run", 1, []link{preLink("a", 1), preLink("b", -1), postLink("c", 1), postLink("d", -1)}, 1,
+			"a b * c(1) d(1)",
+		},
 		{"a denial stands", 0, []link{preLink("a", 1), postLink("c", 1), postLink("d", -1)}, 0, "a * c(0) d(0)"},
 		{"a pre hook denies", 1, []link{preLink("a", 0), postLink("b", 1), observerLink("c")}, 0, "a c(0)"},
-		{"a pre hook allows and ends the run", 0, []link{{name: "a", kind: datapath.Pre, returns: 1, proceed: []int32{-1}}, postLink("b", 1), observerLink("c")}, 1, "a c(1)"},
+		{"a pre hook allows and ends the run", 0, []link{
+			{name: "a", kind: datapath.Pre, returns: 1, proceed: []int32{-1}}, postLink("b", 1), observerLink("c"),
+		}, 1, "a c(1)"},
 		{"a post hook denies", 1, []link{postLink("b", 0), postLink("c", 1), observerLink("d")}, 0, "* b(1) d(0)"},
-		{"a post hook overrides a denial", 0, []link{{name: "b", kind: datapath.Post, returns: 1, proceed: []int32{-1}}, observerLink("d")}, 1, "* b(0) d(1)"},
+		{
+			"a post hook overrides a denial", 0,
+			[]link{{name: "b", kind: datapath.Post, returns: 1, proceed: []int32{-1}}, observerLink("d")}, 1, "* b(0) d(1)",
+		},
 		{"a verdict out of range denies", 1, []link{preLink("a", 77), observerLink("d")}, 0, "a d(0)"},
 		{"in the middle too", 1, []link{postLink("a", -77), observerLink("d")}, 0, "* a(1) d(0)"},
 		{"observers may return any value", 1, []link{observerLink("d")}, 1, "* d(1)"},
 		{"only pre hooks", 1, []link{preLink("a", 1), preLink("b", 99)}, 0, "a b"},
-		{"after the end", 1, []link{preLink("a", 0), {name: "b", kind: datapath.Post, returns: -1, after: true}, {name: "c", kind: datapath.Post, returns: 1, proceed: []int32{-1}}, {name: "d", kind: datapath.Post, returns: 1, proceed: []int32{-1}, after: true}}, 1, "a b(0) d(0)"},
+		{"after the end", 1, []link{preLink("a", 0), {name: "b", kind: datapath.Post, returns: -1, after: true}, {
+			name: "c", kind: datapath.Post, returns: 1, proceed: []int32{-1},
+		}, {name: "d", kind: datapath.Post, returns: 1, proceed: []int32{-1}, after: true}}, 1, "a b(0) d(0)"},
 	}
 }
 
@@ -73,9 +107,12 @@ func TestVerdicts(t *testing.T) {
 		for _, tc := range cases {
 			t.Run(k.name+"/"+tc.name, func(t *testing.T) {
 				for _, composition := range []datapath.Composition{datapath.Pasted, datapath.Called} {
-					for _, o := range []datapath.Options{{}, {CallOriginal: true}, {Counters: true}, {Counters: true, CallOriginal: true}} {
+					for _, o := range []datapath.Options{
+						{}, {CallOriginal: true}, {Counters: true}, {Counters: true, CallOriginal: true},
+					} {
 						for _, greedy := range []bool{false, true} {
-							name := fmt.Sprintf("%v counted %v original called %v greedy %v", composition, o.Counters, o.CallOriginal, greedy)
+							name := fmt.Sprintf("%v counted %v original called %v greedy %v",
+								composition, o.Counters, o.CallOriginal, greedy)
 							runSome(t, 13, name, func(t *testing.T) { tc.run(t, k, composition, o, greedy) })
 						}
 					}
@@ -136,7 +173,8 @@ func (tc *verdictCase) read(ids []int32) string {
 	return strings.Join(steps, " ")
 }
 
-// checkCounters derives the expected counters from the trace: each hook that ran and did not return a Proceed value has ended something.
+// checkCounters derives the expected counters from the trace: each hook that ran and did not return a Proceed value has
+// ended something.
 func (tc *verdictCase) checkCounters(t *testing.T, plan *datapath.Plan, collection *ebpf.Collection, proceed []int32) {
 	counters, err := plan.ReadCounters(collection.Maps[datapath.CountersMap])
 	require.NoError(t, err)
@@ -188,10 +226,14 @@ func TestCountersAddUp(t *testing.T) {
 	counters, err := plan.ReadCounters(collection.Maps[datapath.CountersMap])
 	require.NoError(t, err)
 	count := func(entrypoint, hook string, runs, ends uint64, verdict int32) datapath.HookCounters {
-		return datapath.HookCounters{Entrypoint: entrypoint, Owner: "acme", Hook: hook, Runs: runs, Terminations: ends, Verdicts: map[int32]uint64{verdict: runs}}
+		return datapath.HookCounters{
+			Entrypoint: entrypoint, Owner: "acme", Hook: hook, Runs: runs, Terminations: ends,
+			Verdicts: map[int32]uint64{verdict: runs},
+		}
 	}
 	assert.Equal(t, []datapath.HookCounters{
-		count("entry", "a", 3, 0, -1), count("entry", "b", 3, 3, 1), count("second", "a", 1, 0, -1), count("second", "b", 1, 1, 1),
+		count("entry", "a", 3, 0, -1), count("entry", "b", 3, 3, 1), count("second", "a", 1, 0, -1),
+		count("second", "b", 1, 1, 1),
 	}, counters)
 }
 
@@ -220,13 +262,15 @@ func TestReadCountersOfAnotherMap(t *testing.T) {
 	}
 
 	taken := program(ebpf.XDP, 0, 2)
-	taken.Maps = map[string]*ebpf.MapSpec{datapath.CountersMap: {Type: ebpf.Array, KeySize: 4, ValueSize: 4, MaxEntries: 1}}
+	taken.Maps = map[string]*ebpf.MapSpec{datapath.CountersMap: {
+		Type: ebpf.Array, KeySize: 4, ValueSize: 4, MaxEntries: 1,
+	}}
 	_, err = datapath.NewPlan(taken, hooks, datapath.Options{Counters: true})
 	require.ErrorContains(t, err, "rename it")
 }
 
-// On a path that cannot run, the verifier may derive a wrong range for a number, and for all numbers that are equal or differ by a constant,
-// such as the verdict. The verdict of a dispatcher is in range in spite of this.
+// On a path that cannot run, the verifier may derive a wrong range for a number, and for all numbers that are equal or
+// differ by a constant, such as the verdict. The verdict of a dispatcher is in range in spite of this.
 func TestVerdictInRangeWhateverHooksCompare(t *testing.T) {
 	testenv.BPF(t)
 	for _, k := range runnable() {
@@ -237,8 +281,11 @@ func TestVerdictInRangeWhateverHooksCompare(t *testing.T) {
 		})
 		for _, kind := range []datapath.Kind{datapath.Post, datapath.Observer} {
 			for _, counters := range []bool{false, true} {
-				hooks := []datapath.Hook{hook(datapath.Pre, "pre", k.spec(returning(k.proceed[0]))), hook(kind, "comparing", comparing)}
-				plan, err := datapath.NewPlan(k.spec(returning(k.pass)), hooks, datapath.Options{Features: hostFeatures(t), Counters: counters, CallOriginal: true})
+				hooks := []datapath.Hook{
+					hook(datapath.Pre, "pre", k.spec(returning(k.proceed[0]))), hook(kind, "comparing", comparing),
+				}
+				plan, err := datapath.NewPlan(k.spec(returning(k.pass)), hooks,
+					datapath.Options{Features: hostFeatures(t), Counters: counters, CallOriginal: true})
 				require.NoError(t, err)
 				assert.Equal(t, k.pass, k.run(t, datapathtest.Load(t, plan.Build()).Programs["entry"]), k.name)
 			}
@@ -246,8 +293,8 @@ func TestVerdictInRangeWhateverHooksCompare(t *testing.T) {
 	}
 }
 
-// Programs may read stack before writing it (since Linux 6.3, with CAP_PERFMON). In a dispatcher this stack could contain pointers of other
-// code, with which the program must not compute.
+// Programs may read stack before writing it (since Linux 6.3, with CAP_PERFMON). In a dispatcher this stack could
+// contain pointers of other code, with which the program must not compute.
 func TestUnwrittenStack(t *testing.T) {
 	testenv.BPF(t)
 	testenv.Since(t, 6, 3, "a read of unwritten stack")
@@ -262,7 +309,8 @@ func TestUnwrittenStack(t *testing.T) {
 			}
 			reading := func(verdict int32) *ebpf.CollectionSpec {
 				return k.spec(asm.Instructions{
-					asm.LoadMem(asm.R0, asm.RFP, -32, asm.DWord), asm.And.Imm(asm.R0, 0), asm.Add.Imm(asm.R0, verdict), asm.And.Imm(asm.R0, 3), asm.Return(),
+					asm.LoadMem(asm.R0, asm.RFP, -32, asm.DWord), asm.And.Imm(asm.R0, 0), asm.Add.Imm(asm.R0, verdict),
+					asm.And.Imm(asm.R0, 3), asm.Return(),
 				})
 			}
 			leaver := k.spec(append(leaving, returning(k.proceed[0])...))
@@ -289,7 +337,8 @@ func TestUnwrittenStack(t *testing.T) {
 
 func TestReadCountersOfOtherHooks(t *testing.T) {
 	testenv.BPF(t)
-	plan, loaded := planAndLoad(t, tcKind().spec(returning(0)), tcKind().countingHooks(1, datapath.Auto), datapath.Options{Counters: true})
+	plan, loaded := planAndLoad(t, tcKind().spec(returning(0)), tcKind().countingHooks(1, datapath.Auto),
+		datapath.Options{Counters: true})
 	m := loaded.Maps[datapath.CountersMap]
 	_, err := datapath.ReadCounters(nil, plan.Hooks())
 	assert.ErrorContains(t, err, "not a per-CPU array")

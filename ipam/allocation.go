@@ -110,11 +110,13 @@ func (a *allocation) held(held []Reservation, s RangeSet, wanted netip.Addr) (Le
 	r := held[i]
 	switch {
 	case r.Owner != a.owner:
-		return Lease{}, fmt.Errorf("%w: %s is recorded for container %s without an interface name; delete its attachment first",
+		return Lease{}, fmt.Errorf("%w: %s is recorded for container %s without an interface name; "+
+			"delete its attachment first",
 			ErrHeld, r.Address, r.Owner.ContainerID)
 	case wanted.IsValid() && r.Address != wanted:
-		return Lease{}, fmt.Errorf("%w: %s has %s and requests %s; delete its attachment first or request its current address",
-			ErrHeld, a.owner, r.Address, wanted)
+		return Lease{},
+			fmt.Errorf("%w: %s has %s and requests %s; delete its attachment first or request its current address",
+				ErrHeld, a.owner, r.Address, wanted)
 	}
 	return s.lease(a.owner, r.Address), nil
 }
@@ -151,8 +153,9 @@ func (a *allocation) reserveWanted(s RangeSet, wanted netip.Addr) (Lease, error)
 	}
 	if !ok {
 		holder, _, err := a.tx.Get(wanted)
-		return Lease{}, errors.Join(fmt.Errorf("%w: requested %s belongs to %s; request another address or delete that attachment",
-			ErrTaken, wanted, holder), err)
+		return Lease{},
+			errors.Join(fmt.Errorf("%w: requested %s belongs to %s; request another address or delete that attachment",
+				ErrTaken, wanted, holder), err)
 	}
 	return s.lease(a.owner, wanted), nil
 }

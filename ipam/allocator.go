@@ -78,7 +78,8 @@ func validateName(key, value string, bad func(rune) bool) error {
 		return fmt.Errorf("%w: %s is empty; name the attachment", ErrInvalidOwner, key)
 	}
 	if strings.ContainsFunc(value, bad) {
-		return fmt.Errorf("%w: %s=%q contains white space or control characters; use a name without them", ErrInvalidOwner, key, value)
+		return fmt.Errorf("%w: %s=%q contains white space or control characters; use a name without them",
+			ErrInvalidOwner, key, value)
 	}
 	return nil
 }

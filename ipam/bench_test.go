@@ -72,8 +72,8 @@ func BenchmarkFloorMap(b *testing.B) {
 // pool.
 func benchPool(b *testing.B, leases int, sparse bool) *ipam.Pool {
 	b.Helper()
-	p, err := ipam.NewPool(ipam.NewMemory(ipam.MemoryOptions{Rest: time.Nanosecond}), ipam.PoolOptions{Quarantine: time.Nanosecond},
-		ipam.RangeSet{{Subnet: netip.MustParsePrefix("10.1.0.0/16")}})
+	p, err := ipam.NewPool(ipam.NewMemory(ipam.MemoryOptions{Rest: time.Nanosecond}),
+		ipam.PoolOptions{Quarantine: time.Nanosecond}, ipam.RangeSet{{Subnet: netip.MustParsePrefix("10.1.0.0/16")}})
 	if err != nil {
 		b.Fatal(err)
 	}

@@ -57,7 +57,8 @@ func ExampleParseRange() {
 // Status reports an exhausted range set before an Allocate fails.
 func ExamplePool_Status() {
 	ctx := context.Background()
-	pool, _ := ipam.NewPool(ipam.NewMemory(ipam.MemoryOptions{}), ipam.PoolOptions{}, ipam.RangeSet{{Subnet: netip.MustParsePrefix("10.1.0.0/30")}})
+	pool, _ := ipam.NewPool(ipam.NewMemory(ipam.MemoryOptions{}), ipam.PoolOptions{},
+		ipam.RangeSet{{Subnet: netip.MustParsePrefix("10.1.0.0/30")}})
 	fmt.Println(pool.Status(ctx))
 	_, _ = pool.Allocate(ctx, ipam.Owner{ContainerID: "web", IfName: "eth0"}, ipam.Options{})
 	err := pool.Status(ctx)
@@ -70,7 +71,8 @@ func ExamplePool_Status() {
 // An owner can request an address; it gets that address or an error.
 func ExampleOptions() {
 	ctx := context.Background()
-	pool, _ := ipam.NewPool(ipam.NewMemory(ipam.MemoryOptions{}), ipam.PoolOptions{}, ipam.RangeSet{{Subnet: netip.MustParsePrefix("10.1.0.0/24")}})
+	pool, _ := ipam.NewPool(ipam.NewMemory(ipam.MemoryOptions{}), ipam.PoolOptions{},
+		ipam.RangeSet{{Subnet: netip.MustParsePrefix("10.1.0.0/24")}})
 	want := ipam.Options{Requested: []netip.Addr{netip.MustParseAddr("10.1.0.50")}}
 	for _, id := range []string{"web", "db"} {
 		leases, err := pool.Allocate(ctx, ipam.Owner{ContainerID: id, IfName: "eth0"}, want)
@@ -81,7 +83,8 @@ func ExampleOptions() {
 	// [] true
 }
 
-// Parts of a subnet can be excluded, addresses can rest after their release, and an owner that asks twice can be refused.
+// Parts of a subnet can be excluded, addresses can rest after their release, and an owner that asks twice
+// can be refused.
 func ExamplePoolOptions() {
 	ctx := context.Background()
 	routers, _ := ipam.ParseExclude("10.1.0.4/30")
@@ -117,7 +120,10 @@ func ExamplePool_Usage() {
 		_, _ = before.Allocate(ctx, ipam.Owner{ContainerID: id, IfName: "eth0"}, ipam.Options{})
 	}
 	after, _ := ipam.NewPool(store, ipam.PoolOptions{}, ipam.RangeSet{
-		{Subnet: netip.MustParsePrefix("10.1.0.0/24"), Start: netip.MustParseAddr("10.1.0.4"), End: netip.MustParseAddr("10.1.0.9")},
+		{
+			Subnet: netip.MustParsePrefix("10.1.0.0/24"), Start: netip.MustParseAddr("10.1.0.4"),
+			End: netip.MustParseAddr("10.1.0.9"),
+		},
 		{Subnet: netip.MustParsePrefix("10.2.0.0/16")},
 	})
 	usage, err := after.Usage(ctx)

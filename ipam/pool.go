@@ -96,7 +96,8 @@ func (p *Pool) assign(requested []netip.Addr) ([]netip.Addr, error) {
 			return nil, fmt.Errorf("%w: %s is not in any range; request an address of %s", ErrNotAllocatable, addr, p.ranges())
 		}
 		if wanted[set].IsValid() && wanted[set] != addr {
-			return nil, fmt.Errorf("%w: %s and %s are both requested of range set %d, which gives one address; request one of them",
+			return nil, fmt.Errorf("%w: %s and %s are both requested of range set %d, which gives one address; "+
+				"request one of them",
 				ErrNotAllocatable, wanted[set], addr, set)
 		}
 		wanted[set] = addr
@@ -131,7 +132,8 @@ func (p *Pool) refuse(s space, addr netip.Addr) error {
 			return fmt.Errorf("%w: %s is excluded from %s by %s; request another address", ErrNotAllocatable, addr, r.Subnet, x)
 		}
 	}
-	return fmt.Errorf("%w: %s is the network or broadcast address of %s; request another address", ErrNotAllocatable, addr, r.Subnet)
+	return fmt.Errorf("%w: %s is the network or broadcast address of %s; request another address",
+		ErrNotAllocatable, addr, r.Subnet)
 }
 
 // Undo implements [Allocator]. It does not write without fresh leases.

@@ -133,8 +133,8 @@ func TestPoolRequested(t *testing.T) {
 	} {
 		t.Run("requested/refused/"+name, func(t *testing.T) {
 			m := NewMemory(MemoryOptions{})
-			p, err := NewPool(m, PoolOptions{}, RangeSet{{Subnet: pfx("10.1.0.0/24")}}, RangeSet{{Subnet: pfx("10.2.0.0/24"), Start: addr("10.2.0.0")}},
-				RangeSet{{Subnet: pfx("fe80::/64")}})
+			p, err := NewPool(m, PoolOptions{}, RangeSet{{Subnet: pfx("10.1.0.0/24")}},
+				RangeSet{{Subnet: pfx("10.2.0.0/24"), Start: addr("10.2.0.0")}}, RangeSet{{Subnet: pfx("fe80::/64")}})
 			require.NoError(t, err)
 			_, err = request(p, "other", "10.1.0.9", "10.2.0.9")
 			require.NoError(t, err)
@@ -176,7 +176,8 @@ func TestPoolRollBack(t *testing.T) {
 		one, err := NewPool(m, PoolOptions{}, RangeSet{{Subnet: pfx("10.1.0.0/24")}})
 		require.NoError(t, err)
 		allocate(t, one, "a")
-		two, err := NewPool(m, PoolOptions{}, RangeSet{{Subnet: pfx("10.1.0.0/24")}}, RangeSet{{Subnet: pfx("10.2.0.0/24")}}, RangeSet{{Subnet: pfx("10.3.0.0/30")}})
+		two, err := NewPool(m, PoolOptions{}, RangeSet{{Subnet: pfx("10.1.0.0/24")}}, RangeSet{{Subnet: pfx("10.2.0.0/24")}},
+			RangeSet{{Subnet: pfx("10.3.0.0/30")}})
 		require.NoError(t, err)
 		reserve(t, m, "10.3.0.2", owner("b"))
 		_, err = two.Allocate(ctx, owner("a"), Options{})
@@ -186,10 +187,12 @@ func TestPoolRollBack(t *testing.T) {
 	t.Run("rollback/store fails", func(t *testing.T) {
 		m := NewMemory(MemoryOptions{})
 		for name, f := range map[string]faults{
-			"reserve": {reserve: 2, err: boom}, "last": {setLast: 1, err: boom}, "read last": {last: 2, err: boom}, "owned": {owned: 1, err: boom},
+			"reserve": {reserve: 2, err: boom}, "last": {setLast: 1, err: boom}, "read last": {last: 2, err: boom},
+			"owned": {owned: 1, err: boom},
 		} {
 			t.Run(name, func(t *testing.T) {
-				p, err := NewPool(&faulty{Memory: m, f: f}, PoolOptions{}, RangeSet{{Subnet: pfx("10.1.0.0/24")}}, RangeSet{{Subnet: pfx("10.2.0.0/24")}})
+				p, err := NewPool(&faulty{Memory: m, f: f}, PoolOptions{}, RangeSet{{Subnet: pfx("10.1.0.0/24")}},
+					RangeSet{{Subnet: pfx("10.2.0.0/24")}})
 				require.NoError(t, err)
 				_, err = p.Allocate(ctx, owner("a"), Options{})
 				require.ErrorIs(t, err, boom)
@@ -218,7 +221,8 @@ func TestPoolRelease(t *testing.T) {
 		require.NoError(t, p.Release(ctx, owner("never seen")))
 	})
 	t.Run("del/unknown writes nothing", func(t *testing.T) {
-		p, err := NewPool(&faulty{Memory: NewMemory(MemoryOptions{}), f: faults{update: 1, err: errors.New("written")}}, PoolOptions{})
+		p, err := NewPool(&faulty{Memory: NewMemory(MemoryOptions{}), f: faults{update: 1, err: errors.New("written")}},
+			PoolOptions{})
 		require.NoError(t, err)
 		require.NoError(t, p.Release(ctx, owner("a")))
 		require.NoError(t, p.Retain(ctx, nil))
@@ -337,7 +341,8 @@ func TestPoolStatus(t *testing.T) {
 	var full *ExhaustedError
 	require.ErrorAs(t, err, &full)
 	assert.Equal(t, []any{1, uint64(5)}, []any{full.Set, full.Size})
-	assert.ErrorContains(t, err, "range set 1 (10.1.0.1-10.1.0.6): no free address: all 5 that may be handed out are taken (1 kept back as gateway, excluded, network or broadcast address); release")
+	assert.ErrorContains(t, err, "range set 1 (10.1.0.1-10.1.0.6): no free address: "+
+		"all 5 that may be handed out are taken (1 kept back as gateway, excluded, network or broadcast address); release")
 
 	_, err = p.Allocate(ctx, owner("f"), Options{})
 	require.ErrorIs(t, err, ErrExhausted)

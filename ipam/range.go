@@ -14,10 +14,12 @@ import (
 
 // Range is a contiguous run of addresses inside one subnet.
 type Range struct {
-	Subnet  netip.Prefix // the subnet, by its network address
-	Start   netip.Addr   // first address, inclusive; default: first usable address of the subnet
-	End     netip.Addr   // last address, inclusive; default: last usable address of the subnet
-	Gateway netip.Addr   // in the subnet, or IPv6 link-local; never assigned by any range of the pool; default: first usable address of the subnet
+	Subnet netip.Prefix // the subnet, by its network address
+	Start  netip.Addr   // first address, inclusive; default: first usable address of the subnet
+	End    netip.Addr   // last address, inclusive; default: last usable address of the subnet
+	// in the subnet, or IPv6 link-local; never assigned by any range of the pool; default: first usable address
+	// of the subnet
+	Gateway netip.Addr
 	// Exclude are parts of the subnet that are never assigned, see [ParseExclude].
 	Exclude []netip.Prefix
 }
@@ -62,7 +64,8 @@ func ParseExclude(text string) (netip.Prefix, error) {
 	}
 	p, err := netip.ParsePrefix(text)
 	if err != nil {
-		return netip.Prefix{}, refuse("is neither an address nor a subnet in CIDR form", "write one such as 10.1.0.10 or 10.1.0.16/28")
+		return netip.Prefix{}, refuse("is neither an address nor a subnet in CIDR form",
+			"write one such as 10.1.0.10 or 10.1.0.16/28")
 	}
 	return p, nil
 }
@@ -139,11 +142,15 @@ func (r Range) checkAddrs() error {
 		{"gateway", r.Gateway, "name an address of the subnet or leave it out for the default"},
 	} {
 		if f.addr.Zone() != "" {
-			return &RangeError{Key: f.key, Value: f.addr.String(), Reason: "has a zone", Fix: "write it without %" + f.addr.Zone()}
+			return &RangeError{
+				Key: f.key, Value: f.addr.String(), Reason: "has a zone", Fix: "write it without %" + f.addr.Zone(),
+			}
 		}
 		onEveryLink := f.key == "gateway" && r.Subnet.Addr().Is6() && f.addr.Is6() && f.addr.IsLinkLocalUnicast()
 		if f.addr.IsValid() && !r.Subnet.Contains(f.addr) && !onEveryLink {
-			return &RangeError{Key: f.key, Value: f.addr.String(), Reason: "is outside the subnet " + r.Subnet.String(), Fix: f.fix}
+			return &RangeError{
+				Key: f.key, Value: f.addr.String(), Reason: "is outside the subnet " + r.Subnet.String(), Fix: f.fix,
+			}
 		}
 	}
 	if r.End.Less(r.Start) {
@@ -252,7 +259,9 @@ func checkRoom(sets []RangeSet) error {
 
 func (s RangeSet) normalize(set int) (RangeSet, error) {
 	if len(s) == 0 {
-		return nil, &RangeError{Set: set, Reason: "range set is empty", Fix: "give it at least one range with a subnet, or remove it"}
+		return nil, &RangeError{
+			Set: set, Reason: "range set is empty", Fix: "give it at least one range with a subnet, or remove it",
+		}
 	}
 	out := make(RangeSet, 0, len(s))
 	for i, r := range s {

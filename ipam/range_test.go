@@ -22,18 +22,40 @@ func TestParseRangeDefaults(t *testing.T) {
 		wantStart, wantEnd, wantGateway string
 		size                            uint64
 	}{
-		"v4/leaves out network and broadcast": {subnet: "10.1.2.0/24", wantStart: "10.1.2.1", wantEnd: "10.1.2.254", wantGateway: "10.1.2.1", size: 253},
-		"v4/30":                               {subnet: "10.1.2.4/30", wantStart: "10.1.2.5", wantEnd: "10.1.2.6", wantGateway: "10.1.2.5", size: 1},
-		"v4/31 uses both":                     {subnet: "10.1.2.4/31", wantStart: "10.1.2.4", wantEnd: "10.1.2.5", wantGateway: "10.1.2.4", size: 1},
-		"v4/32 has no gateway":                {subnet: "10.1.2.4/32", wantStart: "10.1.2.4", wantEnd: "10.1.2.4", size: 1},
-		"v4/0":                                {subnet: "0.0.0.0/0", wantStart: "0.0.0.1", wantEnd: "255.255.255.254", wantGateway: "0.0.0.1", size: 1<<32 - 3},
-		"v4/top of the family":                {subnet: "255.255.255.252/30", wantStart: "255.255.255.253", wantEnd: "255.255.255.254", wantGateway: "255.255.255.253", size: 1},
-		"v6/has no broadcast":                 {subnet: "fd00:1::/120", wantStart: "fd00:1::1", wantEnd: "fd00:1::ff", wantGateway: "fd00:1::1", size: 254},
-		"v6/127 uses both":                    {subnet: "fd00:1::2/127", wantStart: "fd00:1::2", wantEnd: "fd00:1::3", wantGateway: "fd00:1::2", size: 1},
-		"v6/128 has no gateway":               {subnet: "fd00:1::2/128", wantStart: "fd00:1::2", wantEnd: "fd00:1::2", size: 1},
-		"v6/64 is huge":                       {subnet: "fd00:1::/64", wantStart: "fd00:1::1", wantEnd: "fd00:1::ffff:ffff:ffff:ffff", wantGateway: "fd00:1::1", size: math.MaxUint64 - 1},
-		"v6/0":                                {subnet: "::/0", wantStart: "::1", wantEnd: "ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff", wantGateway: "::1", size: math.MaxUint64},
-		"v6/link-local gateway":               {subnet: "fd00:1::/120", gateway: "fe80::1", wantStart: "fd00:1::1", wantEnd: "fd00:1::ff", wantGateway: "fe80::1", size: 255},
+		"v4/leaves out network and broadcast": {
+			subnet: "10.1.2.0/24", wantStart: "10.1.2.1", wantEnd: "10.1.2.254", wantGateway: "10.1.2.1", size: 253,
+		},
+		"v4/30": {subnet: "10.1.2.4/30", wantStart: "10.1.2.5", wantEnd: "10.1.2.6", wantGateway: "10.1.2.5", size: 1},
+		"v4/31 uses both": {
+			subnet: "10.1.2.4/31", wantStart: "10.1.2.4", wantEnd: "10.1.2.5", wantGateway: "10.1.2.4", size: 1,
+		},
+		"v4/32 has no gateway": {subnet: "10.1.2.4/32", wantStart: "10.1.2.4", wantEnd: "10.1.2.4", size: 1},
+		"v4/0": {
+			subnet: "0.0.0.0/0", wantStart: "0.0.0.1", wantEnd: "255.255.255.254", wantGateway: "0.0.0.1", size: 1<<32 - 3,
+		},
+		"v4/top of the family": {
+			subnet: "255.255.255.252/30", wantStart: "255.255.255.253", wantEnd: "255.255.255.254",
+			wantGateway: "255.255.255.253", size: 1,
+		},
+		"v6/has no broadcast": {
+			subnet: "fd00:1::/120", wantStart: "fd00:1::1", wantEnd: "fd00:1::ff", wantGateway: "fd00:1::1", size: 254,
+		},
+		"v6/127 uses both": {
+			subnet: "fd00:1::2/127", wantStart: "fd00:1::2", wantEnd: "fd00:1::3", wantGateway: "fd00:1::2", size: 1,
+		},
+		"v6/128 has no gateway": {subnet: "fd00:1::2/128", wantStart: "fd00:1::2", wantEnd: "fd00:1::2", size: 1},
+		"v6/64 is huge": {
+			subnet: "fd00:1::/64", wantStart: "fd00:1::1", wantEnd: "fd00:1::ffff:ffff:ffff:ffff",
+			wantGateway: "fd00:1::1", size: math.MaxUint64 - 1,
+		},
+		"v6/0": {
+			subnet: "::/0", wantStart: "::1", wantEnd: "ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff",
+			wantGateway: "::1", size: math.MaxUint64,
+		},
+		"v6/link-local gateway": {
+			subnet: "fd00:1::/120", gateway: "fe80::1", wantStart: "fd00:1::1", wantEnd: "fd00:1::ff",
+			wantGateway: "fe80::1", size: 255,
+		},
 		"given/all": {subnet: "10.1.2.0/24", start: "10.1.2.10", end: "10.1.2.20", gateway: "10.1.2.15",
 			wantStart: "10.1.2.10", wantEnd: "10.1.2.20", wantGateway: "10.1.2.15", size: 10},
 		"given/gateway outside the run": {subnet: "10.1.2.0/24", start: "10.1.2.10", end: "10.1.2.20", gateway: "10.1.2.254",
@@ -42,8 +64,10 @@ func TestParseRangeDefaults(t *testing.T) {
 			wantStart: "10.1.2.10", wantEnd: "10.1.2.10", wantGateway: "10.1.2.1", size: 1},
 		"given/network and broadcast stay out of circulation": {subnet: "10.1.2.0/24", start: "10.1.2.0", end: "10.1.2.255",
 			wantStart: "10.1.2.0", wantEnd: "10.1.2.255", wantGateway: "10.1.2.1", size: 253},
-		"given/mapped addresses are IPv4": {subnet: "10.1.2.0/24", start: "::ffff:10.1.2.10", end: "::ffff:10.1.2.20", gateway: "::ffff:10.1.2.2",
-			wantStart: "10.1.2.10", wantEnd: "10.1.2.20", wantGateway: "10.1.2.2", size: 11},
+		"given/mapped addresses are IPv4": {
+			subnet: "10.1.2.0/24", start: "::ffff:10.1.2.10", end: "::ffff:10.1.2.20", gateway: "::ffff:10.1.2.2",
+			wantStart: "10.1.2.10", wantEnd: "10.1.2.20", wantGateway: "10.1.2.2", size: 11,
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			r, err := ParseRange(c.subnet, c.start, c.end, c.gateway)
@@ -61,20 +85,39 @@ func TestParseRangeRefuses(t *testing.T) {
 		subnet, start, end, gateway string
 		key, want                   string
 	}{
-		"subnet/missing":        {key: "subnet", want: "is missing"},
-		"subnet/garbage":        {subnet: "10.1.2.0", key: "subnet", want: `subnet="10.1.2.0": is not a subnet in CIDR form; write an address with a prefix length`},
-		"subnet/host bits":      {subnet: "10.1.2.3/24", key: "subnet", want: `subnet="10.1.2.3/24": has host bits set; write 10.1.2.0/24`},
-		"subnet/mapped":         {subnet: "::ffff:10.1.2.0/120", key: "subnet", want: "is an IPv4 subnet in IPv6 notation; write it as IPv4"},
-		"subnet/gateway only":   {subnet: "10.1.2.4/32", gateway: "10.1.2.4", key: "subnet", want: "leaves no address"},
-		"subnet/broadcast only": {subnet: "10.1.2.0/24", start: "10.1.2.255", end: "10.1.2.255", key: "subnet", want: "leaves no address"},
-		"gateway/outside":       {subnet: "10.1.2.0/24", gateway: "10.1.3.1", key: "gateway", want: `gateway="10.1.3.1": is outside the subnet 10.1.2.0/24; name an address of the subnet or leave it out`},
-		"gateway/link-local":    {subnet: "10.1.2.0/24", gateway: "fe80::1", key: "gateway", want: "is outside the subnet"},
-		"gateway/other family":  {subnet: "10.1.2.0/24", gateway: "fd00::1", key: "gateway", want: "is outside the subnet"},
-		"gateway/garbage":       {subnet: "10.1.2.0/24", gateway: "10.1.2", key: "gateway", want: `gateway="10.1.2": is not an IP address`},
-		"gateway/zone":          {subnet: "fe80::/64", gateway: "fe80::1%eth0", key: "gateway", want: `has a zone; write it without %eth0`},
-		"start/outside":         {subnet: "10.1.2.0/24", start: "10.1.3.0", key: "rangeStart", want: "is outside the subnet"},
-		"end/outside":           {subnet: "10.1.2.0/24", end: "10.1.3.0", key: "rangeEnd", want: "is outside the subnet"},
-		"start/after end":       {subnet: "10.1.2.0/24", start: "10.1.2.20", end: "10.1.2.10", key: "rangeStart", want: `rangeStart="10.1.2.20": lies after rangeEnd 10.1.2.10`},
+		"subnet/missing": {key: "subnet", want: "is missing"},
+		"subnet/garbage": {
+			subnet: "10.1.2.0", key: "subnet",
+			want: `subnet="10.1.2.0": is not a subnet in CIDR form; write an address with a prefix length`,
+		},
+		"subnet/host bits": {
+			subnet: "10.1.2.3/24", key: "subnet", want: `subnet="10.1.2.3/24": has host bits set; write 10.1.2.0/24`,
+		},
+		"subnet/mapped": {
+			subnet: "::ffff:10.1.2.0/120", key: "subnet", want: "is an IPv4 subnet in IPv6 notation; write it as IPv4",
+		},
+		"subnet/gateway only": {subnet: "10.1.2.4/32", gateway: "10.1.2.4", key: "subnet", want: "leaves no address"},
+		"subnet/broadcast only": {
+			subnet: "10.1.2.0/24", start: "10.1.2.255", end: "10.1.2.255", key: "subnet", want: "leaves no address",
+		},
+		"gateway/outside": {
+			subnet: "10.1.2.0/24", gateway: "10.1.3.1", key: "gateway",
+			want: `gateway="10.1.3.1": is outside the subnet 10.1.2.0/24; name an address of the subnet or leave it out`,
+		},
+		"gateway/link-local":   {subnet: "10.1.2.0/24", gateway: "fe80::1", key: "gateway", want: "is outside the subnet"},
+		"gateway/other family": {subnet: "10.1.2.0/24", gateway: "fd00::1", key: "gateway", want: "is outside the subnet"},
+		"gateway/garbage": {
+			subnet: "10.1.2.0/24", gateway: "10.1.2", key: "gateway", want: `gateway="10.1.2": is not an IP address`,
+		},
+		"gateway/zone": {
+			subnet: "fe80::/64", gateway: "fe80::1%eth0", key: "gateway", want: `has a zone; write it without %eth0`,
+		},
+		"start/outside": {subnet: "10.1.2.0/24", start: "10.1.3.0", key: "rangeStart", want: "is outside the subnet"},
+		"end/outside":   {subnet: "10.1.2.0/24", end: "10.1.3.0", key: "rangeEnd", want: "is outside the subnet"},
+		"start/after end": {
+			subnet: "10.1.2.0/24", start: "10.1.2.20", end: "10.1.2.10", key: "rangeStart",
+			want: `rangeStart="10.1.2.20": lies after rangeEnd 10.1.2.10`,
+		},
 		"start/after default end": {subnet: "255.255.255.252/30", start: "255.255.255.255", gateway: "255.255.255.255",
 			key: "rangeStart", want: "lies after rangeEnd 255.255.255.254"},
 	} {
@@ -95,12 +138,20 @@ func TestNormalizeSetsRefuses(t *testing.T) {
 		set, index int
 		want       string
 	}{
-		"empty set":                {sets: [][]string{{"10.1.0.0/24"}, {}}, set: 1, want: "range set is empty"},
-		"mixed families":           {sets: [][]string{{"10.1.0.0/24", "fd00::/64"}}, index: 1, want: "is of another address family than 10.1.0.0/24"},
-		"overlap/inside a set":     {sets: [][]string{{"10.1.0.0/22", "10.1.2.0/24"}}, index: 1, want: "10.1.2.1-10.1.2.254 overlaps 10.1.0.1-10.1.3.254"},
-		"overlap/contained":        {sets: [][]string{{"10.1.2.0/24", "10.1.0.0/22"}}, index: 1, want: "overlaps"},
-		"overlap/between sets":     {sets: [][]string{{"10.1.0.0/24"}, {"fd00::/64"}, {"10.9.0.0/24", "10.1.0.0/16"}}, set: 2, index: 1, want: "overlaps"},
-		"bad range, with position": {sets: [][]string{{"10.1.0.0/24"}, {"10.2.0.0/24", "10.3.0.1/24"}}, set: 1, index: 1, want: "host bits"},
+		"empty set": {sets: [][]string{{"10.1.0.0/24"}, {}}, set: 1, want: "range set is empty"},
+		"mixed families": {
+			sets: [][]string{{"10.1.0.0/24", "fd00::/64"}}, index: 1, want: "is of another address family than 10.1.0.0/24",
+		},
+		"overlap/inside a set": {
+			sets: [][]string{{"10.1.0.0/22", "10.1.2.0/24"}}, index: 1, want: "10.1.2.1-10.1.2.254 overlaps 10.1.0.1-10.1.3.254",
+		},
+		"overlap/contained": {sets: [][]string{{"10.1.2.0/24", "10.1.0.0/22"}}, index: 1, want: "overlaps"},
+		"overlap/between sets": {
+			sets: [][]string{{"10.1.0.0/24"}, {"fd00::/64"}, {"10.9.0.0/24", "10.1.0.0/16"}}, set: 2, index: 1, want: "overlaps",
+		},
+		"bad range, with position": {
+			sets: [][]string{{"10.1.0.0/24"}, {"10.2.0.0/24", "10.3.0.1/24"}}, set: 1, index: 1, want: "host bits",
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			_, err := NormalizeSets(rangeSets(c.sets))
@@ -152,7 +203,9 @@ func TestRangeSetOrder(t *testing.T) {
 }
 
 func FuzzParseRange(f *testing.F) {
-	for _, s := range []string{"10.1.2.0/24", "10.1.2.0/31", "1.2.3.4/32", "fd00::/64", "::/0", "0.0.0.0/0", "::ffff:1.2.3.0/120", "10.1.2.3/8", ""} {
+	for _, s := range []string{
+		"10.1.2.0/24", "10.1.2.0/31", "1.2.3.4/32", "fd00::/64", "::/0", "0.0.0.0/0", "::ffff:1.2.3.0/120", "10.1.2.3/8", "",
+	} {
 		f.Add(s, "", "", "", "")
 		f.Add(s, "10.1.2.3", "10.1.2.250", "10.1.2.254", "10.1.2.128/25")
 		f.Add(s, "fd00::", "fd00::ffff", "fe80::1%lo", "fd00::7")
@@ -220,7 +273,8 @@ func rangeSets(sets [][]string) []RangeSet {
 
 func TestParseExclude(t *testing.T) {
 	for text, want := range map[string]string{
-		"10.1.0.7": "10.1.0.7/32", "::ffff:10.1.0.7": "10.1.0.7/32", "10.1.0.16/28": "10.1.0.16/28", "fd00::7": "fd00::7/128", "fd00::/80": "fd00::/80",
+		"10.1.0.7": "10.1.0.7/32", "::ffff:10.1.0.7": "10.1.0.7/32", "10.1.0.16/28": "10.1.0.16/28",
+		"fd00::7": "fd00::7/128", "fd00::/80": "fd00::/80",
 	} {
 		p, err := ParseExclude(text)
 		require.NoError(t, err, text)
@@ -246,12 +300,22 @@ func TestExclude(t *testing.T) {
 		want string // segments
 		size uint64
 	}{
-		"in the middle":          {Range{Subnet: pfx("10.1.0.0/27"), Exclude: pfxs("10.1.0.8/30")}, "[10.1.0.2-10.1.0.7 10.1.0.12-10.1.0.30]", 25},
-		"beside the gateway":     {Range{Subnet: pfx("10.1.0.0/29"), Exclude: pfxs("10.1.0.2/32")}, "[10.1.0.3-10.1.0.6]", 4},
-		"the end":                {Range{Subnet: pfx("10.1.0.0/29"), Exclude: pfxs("10.1.0.4/30")}, "[10.1.0.2-10.1.0.3]", 2},
-		"outside the run":        {Range{Subnet: pfx("10.1.0.0/24"), End: addr("10.1.0.9"), Exclude: pfxs("10.1.0.64/26")}, "[10.1.0.2-10.1.0.9]", 8},
-		"overlapping, unordered": {Range{Subnet: pfx("10.1.0.0/28"), Exclude: pfxs("10.1.0.10/32", "10.1.0.8/29", "10.1.0.4/32")}, "[10.1.0.2-10.1.0.3 10.1.0.5-10.1.0.7]", 5},
-		"end of the family":      {Range{Subnet: pfx("255.255.255.248/29"), End: addr("255.255.255.255"), Exclude: pfxs("255.255.255.252/30")}, "[255.255.255.250-255.255.255.251]", 2},
+		"in the middle": {
+			Range{Subnet: pfx("10.1.0.0/27"), Exclude: pfxs("10.1.0.8/30")}, "[10.1.0.2-10.1.0.7 10.1.0.12-10.1.0.30]", 25,
+		},
+		"beside the gateway": {Range{Subnet: pfx("10.1.0.0/29"), Exclude: pfxs("10.1.0.2/32")}, "[10.1.0.3-10.1.0.6]", 4},
+		"the end":            {Range{Subnet: pfx("10.1.0.0/29"), Exclude: pfxs("10.1.0.4/30")}, "[10.1.0.2-10.1.0.3]", 2},
+		"outside the run": {
+			Range{Subnet: pfx("10.1.0.0/24"), End: addr("10.1.0.9"), Exclude: pfxs("10.1.0.64/26")}, "[10.1.0.2-10.1.0.9]", 8,
+		},
+		"overlapping, unordered": {
+			Range{Subnet: pfx("10.1.0.0/28"), Exclude: pfxs("10.1.0.10/32", "10.1.0.8/29", "10.1.0.4/32")},
+			"[10.1.0.2-10.1.0.3 10.1.0.5-10.1.0.7]", 5,
+		},
+		"end of the family": {
+			Range{Subnet: pfx("255.255.255.248/29"), End: addr("255.255.255.255"), Exclude: pfxs("255.255.255.252/30")},
+			"[255.255.255.250-255.255.255.251]", 2,
+		},
 		"half of a huge one": {Range{Subnet: pfx("fd00::/64"), Exclude: pfxs("fd00::/65")},
 			"[fd00::8000:0:0:0-fd00::ffff:ffff:ffff:ffff]", 1 << 63},
 		"IPv4 in IPv6 notation": {Range{Subnet: pfx("::/64"), Start: addr("::fffe:ffff:fffe"), End: addr("::1:0:0:1")},
@@ -280,10 +344,20 @@ func TestExcludeRefuses(t *testing.T) {
 	}{
 		"outside": {[]RangeSet{{{Subnet: pfx("10.1.0.0/24"), Exclude: pfxs("10.2.0.0/28")}}},
 			`exclude="10.2.0.0/28": is not inside the subnet 10.1.0.0/24; exclude a part`, []int{0, 0}},
-		"more than the subnet": {[]RangeSet{{{Subnet: pfx("10.1.0.0/24"), Exclude: pfxs("10.0.0.0/8")}}}, "is not inside", []int{0, 0}},
-		"other family":         {[]RangeSet{{{Subnet: pfx("10.1.0.0/24"), Exclude: pfxs("fd00::/80")}}}, "is not inside", []int{0, 0}},
-		"host bits":            {[]RangeSet{{{Subnet: pfx("10.1.0.0/24"), Exclude: pfxs("10.1.0.7/28")}}}, "has host bits set; write 10.1.0.0/28", []int{0, 0}},
-		"nothing":              {[]RangeSet{{{Subnet: pfx("10.1.0.0/24"), Exclude: make([]netip.Prefix, 1)}}}, "is not an address or subnet", []int{0, 0}},
+		"more than the subnet": {
+			[]RangeSet{{{Subnet: pfx("10.1.0.0/24"), Exclude: pfxs("10.0.0.0/8")}}}, "is not inside", []int{0, 0},
+		},
+		"other family": {
+			[]RangeSet{{{Subnet: pfx("10.1.0.0/24"), Exclude: pfxs("fd00::/80")}}}, "is not inside", []int{0, 0},
+		},
+		"host bits": {
+			[]RangeSet{{{Subnet: pfx("10.1.0.0/24"), Exclude: pfxs("10.1.0.7/28")}}},
+			"has host bits set; write 10.1.0.0/28", []int{0, 0},
+		},
+		"nothing": {
+			[]RangeSet{{{Subnet: pfx("10.1.0.0/24"), Exclude: make([]netip.Prefix, 1)}}},
+			"is not an address or subnet", []int{0, 0},
+		},
 		"everything": {[]RangeSet{{{Subnet: pfx("10.1.0.0/24"), Exclude: pfxs("10.1.0.0/25", "10.1.0.128/25")}}},
 			"leaves no address to hand out between 10.1.0.1 and 10.1.0.254", []int{0, 0}},
 		"all that other gateways leave": {[]RangeSet{

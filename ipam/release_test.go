@@ -70,13 +70,17 @@ func TestQuarantine(t *testing.T) {
 		var full *ExhaustedError
 		require.ErrorAs(t, err, &full)
 		assert.Equal(t, []any{uint64(5), uint64(2), first.Add(time.Minute)}, []any{full.Size, full.Resting, full.Next})
-		assert.ErrorContains(t, err, "of 5 that may be handed out (1 kept back as gateway, excluded, network or broadcast address), 3 are taken and 2 rest in quarantine, the first until "+first.Add(time.Minute).Format(time.RFC3339)+";")
+		assert.ErrorContains(t, err,
+			"of 5 that may be handed out (1 kept back as gateway, excluded, network or broadcast address), "+
+				"3 are taken and 2 rest in quarantine, the first until "+first.Add(time.Minute).Format(time.RFC3339)+";")
 		require.ErrorAs(t, p.Status(t.Context()), &full)
 		assert.Equal(t, first.Add(time.Minute), full.Next)
 	})
 	inBubble(t, "quarantine/the first of all segments determines when it ends", func(t *testing.T, _ *Pool, m *Memory) {
-		p, err := NewPool(m, PoolOptions{Quarantine: time.Minute}, RangeSet{{Subnet: pfx("10.1.0.0/28"), End: addr("10.1.0.8"),
-			Exclude: []netip.Prefix{pfx("10.1.0.4/32"), pfx("10.1.0.7/32")}}})
+		p, err := NewPool(m, PoolOptions{Quarantine: time.Minute}, RangeSet{{
+			Subnet: pfx("10.1.0.0/28"), End: addr("10.1.0.8"),
+			Exclude: []netip.Prefix{pfx("10.1.0.4/32"), pfx("10.1.0.7/32")},
+		}})
 		require.NoError(t, err)
 		for _, id := range []string{"2", "3", "5", "6", "8"} {
 			allocate(t, p, id)
@@ -97,7 +101,8 @@ func TestQuarantine(t *testing.T) {
 		assert.Equal(t, pfx("10.1.0.2/29"), leases[0].Address)
 	})
 	inBubble(t, "quarantine/an undone reservation does not rest", func(t *testing.T, _ *Pool, m *Memory) {
-		p, err := NewPool(m, PoolOptions{Quarantine: time.Minute}, RangeSet{{Subnet: pfx("10.1.0.0/30")}}, RangeSet{{Subnet: pfx("10.2.0.0/30")}})
+		p, err := NewPool(m, PoolOptions{Quarantine: time.Minute}, RangeSet{{Subnet: pfx("10.1.0.0/30")}},
+			RangeSet{{Subnet: pfx("10.2.0.0/30")}})
 		require.NoError(t, err)
 		reserve(t, m, "10.2.0.2", owner("other"))
 		_, err = p.Allocate(t.Context(), owner("a"), Options{})
@@ -145,7 +150,10 @@ func TestQuarantineNeedsRest(t *testing.T) {
 		rest, quarantine time.Duration
 		want             string
 	}{
-		{0, time.Minute, "quarantine 1m0s: the store keeps times of release for 0s only; set Rest in its options (hostlocal.Options, ipam.MemoryOptions) to at least 1m0s"},
+		{
+			0, time.Minute, "quarantine 1m0s: the store keeps times of release for 0s only; " +
+				"set Rest in its options (hostlocal.Options, ipam.MemoryOptions) to at least 1m0s",
+		},
 		{30 * time.Second, time.Minute, "quarantine 1m0s: the store keeps times of release for 30s only"},
 		{time.Minute, time.Minute, ""},
 		{time.Hour, time.Minute, ""},
@@ -170,7 +178,8 @@ func TestRefuseHeld(t *testing.T) {
 	p, err := NewPool(m, PoolOptions{RefuseHeld: true}, sets...)
 	require.NoError(t, err)
 	reserve(t, m, "fd00::9", owner("a"))
-	assert.Equal(t, []string{"10.1.0.2/24", "fd00::9/64"}, allocate(t, p, "a"), "an allocation that a crash interrupted is completed")
+	assert.Equal(t, []string{"10.1.0.2/24", "fd00::9/64"}, allocate(t, p, "a"),
+		"an allocation that a crash interrupted is completed")
 
 	_, err = p.Allocate(t.Context(), owner("a"), Options{})
 	require.ErrorIs(t, err, ErrHeld)
@@ -188,7 +197,8 @@ func TestPoolUndo(t *testing.T) {
 	reserve(t, m, "10.9.0.9", owner("a")) // of a range that is gone
 	reserve(t, m, "10.1.0.9", owner("a"))
 	store := &faulty{Memory: m}
-	p, err := NewPool(store, PoolOptions{}, RangeSet{{Subnet: pfx("10.1.0.0/24")}}, RangeSet{{Subnet: pfx("10.2.0.0/24")}}, RangeSet{{Subnet: pfx("10.3.0.0/24")}})
+	p, err := NewPool(store, PoolOptions{}, RangeSet{{Subnet: pfx("10.1.0.0/24")}}, RangeSet{{Subnet: pfx("10.2.0.0/24")}},
+		RangeSet{{Subnet: pfx("10.3.0.0/24")}})
 	require.NoError(t, err)
 	leases, err := p.Allocate(ctx, owner("a"), Options{})
 	require.NoError(t, err)
@@ -210,5 +220,6 @@ func TestPoolUndo(t *testing.T) {
 	require.NoError(t, p.Undo(ctx, leases))
 	assert.Equal(t, map[netip.Addr]Owner{addr("10.2.0.2"): owner("b")}, m.state.owners, "another has it by now")
 	store.f = faults{update: 1, err: boom}
-	require.NoError(t, p.Undo(ctx, []Lease{{Owner: owner("a"), Address: pfx("10.1.0.9/24")}}), "nothing is written when nothing is fresh")
+	require.NoError(t, p.Undo(ctx, []Lease{{Owner: owner("a"), Address: pfx("10.1.0.9/24")}}),
+		"nothing is written when nothing is fresh")
 }

@@ -38,7 +38,9 @@ func TestTreeAgainstMap(t *testing.T) {
 
 // edges returns runs of addresses, including the ends of the families.
 func edges() (addrs []netip.Addr) {
-	for _, first := range []string{"0.0.0.0", "10.1.0.0", "255.255.255.248", "::", "fd00::", "ffff:ffff:ffff:ffff:ffff:ffff:ffff:fff8"} {
+	for _, first := range []string{
+		"0.0.0.0", "10.1.0.0", "255.255.255.248", "::", "fd00::", "ffff:ffff:ffff:ffff:ffff:ffff:ffff:fff8",
+	} {
 		for a, n := addr(first), 0; n < 8; a, n = a.Next(), n+1 {
 			addrs = append(addrs, a)
 		}

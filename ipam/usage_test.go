@@ -18,7 +18,9 @@ func TestUsage(t *testing.T) {
 	ctx := t.Context()
 	m := NewMemory(MemoryOptions{Rest: time.Hour})
 	p, err := NewPool(m, PoolOptions{Quarantine: time.Hour},
-		RangeSet{{Subnet: pfx("10.1.0.0/29"), Exclude: pfxs("10.1.0.4/32")}, {Subnet: pfx("10.2.0.0/28"), Exclude: pfxs("10.2.0.8/29")}}, RangeSet{{Subnet: pfx("fd00::/64")}})
+		RangeSet{{Subnet: pfx("10.1.0.0/29"), Exclude: pfxs("10.1.0.4/32")}, {
+			Subnet: pfx("10.2.0.0/28"), Exclude: pfxs("10.2.0.8/29"),
+		}}, RangeSet{{Subnet: pfx("fd00::/64")}})
 	require.NoError(t, err)
 	for _, id := range []string{"a", "b", "c", "d", "e", "f"} {
 		allocate(t, p, id)
@@ -56,14 +58,29 @@ func TestReconfiguration(t *testing.T) {
 		after   []RangeSet
 		outside string
 	}{
-		"shrunk":              {[]RangeSet{{{Subnet: pfx("10.1.0.0/24"), Start: addr("10.1.0.4")}}}, "outside: 10.1.0.2/32 a/eth0\noutside: 10.1.0.3/32 b/eth0\n"},
-		"moved":               {[]RangeSet{{{Subnet: pfx("10.9.0.0/24")}}}, "outside: 10.1.0.2/32 a/eth0\noutside: 10.1.0.3/32 b/eth0\noutside: 10.1.0.4/32 c/eth0\n"},
-		"excluded":            {[]RangeSet{{{Subnet: pfx("10.1.0.0/24"), Exclude: pfxs("10.1.0.3/32")}}}, "outside: 10.1.0.3/24 b/eth0\n"},
-		"gateway moved":       {[]RangeSet{{{Subnet: pfx("10.1.0.0/24"), Gateway: addr("10.1.0.4")}}}, "outside: 10.1.0.4/24 c/eth0\n"},
-		"gateway of a new":    {[]RangeSet{{{Subnet: pfx("10.1.0.0/28")}}, {{Subnet: pfx("10.1.0.0/24"), Start: addr("10.1.0.64"), Gateway: addr("10.1.0.2")}}}, "outside: 10.1.0.2/28 a/eth0\n"},
-		"widened, overlaps":   {[]RangeSet{{{Subnet: pfx("10.1.0.0/16")}}}, ""},
-		"divided in two sets": {[]RangeSet{{{Subnet: pfx("10.1.0.0/29"), End: addr("10.1.0.3")}, {Subnet: pfx("10.8.0.0/24")}}, {{Subnet: pfx("10.1.0.0/29"), Start: addr("10.1.0.4")}}}, ""},
-		"no ranges at all":    {nil, "outside: 10.1.0.2/32 a/eth0\noutside: 10.1.0.3/32 b/eth0\noutside: 10.1.0.4/32 c/eth0\n"},
+		"shrunk": {
+			[]RangeSet{{{Subnet: pfx("10.1.0.0/24"), Start: addr("10.1.0.4")}}},
+			"outside: 10.1.0.2/32 a/eth0\noutside: 10.1.0.3/32 b/eth0\n",
+		},
+		"moved": {
+			[]RangeSet{{{Subnet: pfx("10.9.0.0/24")}}},
+			"outside: 10.1.0.2/32 a/eth0\noutside: 10.1.0.3/32 b/eth0\noutside: 10.1.0.4/32 c/eth0\n",
+		},
+		"excluded": {
+			[]RangeSet{{{Subnet: pfx("10.1.0.0/24"), Exclude: pfxs("10.1.0.3/32")}}}, "outside: 10.1.0.3/24 b/eth0\n",
+		},
+		"gateway moved": {
+			[]RangeSet{{{Subnet: pfx("10.1.0.0/24"), Gateway: addr("10.1.0.4")}}}, "outside: 10.1.0.4/24 c/eth0\n",
+		},
+		"gateway of a new": {[]RangeSet{
+			{{Subnet: pfx("10.1.0.0/28")}}, {{Subnet: pfx("10.1.0.0/24"), Start: addr("10.1.0.64"), Gateway: addr("10.1.0.2")}},
+		}, "outside: 10.1.0.2/28 a/eth0\n"},
+		"widened, overlaps": {[]RangeSet{{{Subnet: pfx("10.1.0.0/16")}}}, ""},
+		"divided in two sets": {[]RangeSet{
+			{{Subnet: pfx("10.1.0.0/29"), End: addr("10.1.0.3")}, {Subnet: pfx("10.8.0.0/24")}},
+			{{Subnet: pfx("10.1.0.0/29"), Start: addr("10.1.0.4")}},
+		}, ""},
+		"no ranges at all": {nil, "outside: 10.1.0.2/32 a/eth0\noutside: 10.1.0.3/32 b/eth0\noutside: 10.1.0.4/32 c/eth0\n"},
 	} {
 		t.Run("reconfigure/"+name, func(t *testing.T) {
 			m := NewMemory(MemoryOptions{})
@@ -111,8 +128,12 @@ func TestReconfiguration(t *testing.T) {
 
 func TestRequestedWhereNothingIsHandedOut(t *testing.T) {
 	m := NewMemory(MemoryOptions{})
-	p, err := NewPool(m, PoolOptions{}, RangeSet{{Subnet: pfx("10.1.0.0/24"), Start: addr("10.1.0.0"), End: addr("10.1.0.255"), Exclude: pfxs("10.1.0.8/29")}},
-		RangeSet{{Subnet: pfx("fd00::/64")}, {Subnet: pfx("fd00:1::/64"), Gateway: addr("fd00:1::50")}, {Subnet: pfx("fd00:1::/48"), Start: addr("fd00:1:0:1::"), Gateway: addr("fd00:1::60")}})
+	p, err := NewPool(m, PoolOptions{}, RangeSet{{
+		Subnet: pfx("10.1.0.0/24"), Start: addr("10.1.0.0"), End: addr("10.1.0.255"), Exclude: pfxs("10.1.0.8/29"),
+	}},
+		RangeSet{{Subnet: pfx("fd00::/64")}, {Subnet: pfx("fd00:1::/64"), Gateway: addr("fd00:1::50")}, {
+			Subnet: pfx("fd00:1::/48"), Start: addr("fd00:1:0:1::"), Gateway: addr("fd00:1::60"),
+		}})
 	require.NoError(t, err)
 	for a, want := range map[string]string{
 		"10.1.0.9":   "10.1.0.9 is excluded from 10.1.0.0/24 by 10.1.0.8/29; request another",
@@ -136,7 +157,8 @@ func TestUsageOfDamagedStore(t *testing.T) {
 	m := NewMemory(MemoryOptions{Rest: time.Hour})
 	reserve(t, m, "10.1.0.5", Owner{})
 	reserve(t, m, "10.9.0.5", Owner{})
-	p, err := NewPool(&faulty{Memory: m, f: faults{all: true, err: boom}}, PoolOptions{}, RangeSet{{Subnet: pfx("10.1.0.0/24")}})
+	p, err := NewPool(&faulty{Memory: m, f: faults{all: true, err: boom}}, PoolOptions{},
+		RangeSet{{Subnet: pfx("10.1.0.0/24")}})
 	require.NoError(t, err)
 	u, err := p.Usage(t.Context())
 	require.ErrorIs(t, err, boom)
@@ -246,10 +268,14 @@ func TestExhaustedKeepsBack(t *testing.T) {
 	wide := Range{Subnet: pfx("fd00::/32")}
 	for want, s := range map[string]RangeSet{
 		"all 2 are taken;": {{Subnet: pfx("10.1.0.0/24"), Start: addr("10.1.0.5"), End: addr("10.1.0.6")}},
-		"all 2 that may be handed out are taken (4 kept back as": {{Subnet: pfx("10.1.0.0/29"), Exclude: pfxs("10.1.0.4/31", "10.1.0.6/32")}},
-		"all 2 that may be handed out are taken (2 kept back as": {{Subnet: pfx("10.1.0.0/30")}, {Subnet: pfx("10.2.0.0/30"), Exclude: pfxs("10.2.0.0/32"), Gateway: addr("10.2.0.2")}},
-		"all 18446744073709551615 are taken;":                    {wide},
-		"all 9223372036854775808 are taken;":                     {{Subnet: pfx("fd00::/63"), Exclude: pfxs("fd00::/64", "fd00:0:0:1::/65")}},
+		"all 2 that may be handed out are taken (4 kept back as": {{
+			Subnet: pfx("10.1.0.0/29"), Exclude: pfxs("10.1.0.4/31", "10.1.0.6/32"),
+		}},
+		"all 2 that may be handed out are taken (2 kept back as": {
+			{Subnet: pfx("10.1.0.0/30")}, {Subnet: pfx("10.2.0.0/30"), Exclude: pfxs("10.2.0.0/32"), Gateway: addr("10.2.0.2")},
+		},
+		"all 18446744073709551615 are taken;": {wide},
+		"all 9223372036854775808 are taken;":  {{Subnet: pfx("fd00::/63"), Exclude: pfxs("fd00::/64", "fd00:0:0:1::/65")}},
 	} {
 		m := NewMemory(MemoryOptions{})
 		p, err := NewPool(m, PoolOptions{}, s)

@@ -7,8 +7,8 @@ import (
 	"strings"
 )
 
-// Policy chooses the addresses of nodes and the paths between them. It must be the same on all nodes. The zero value tunnels to
-// the first IPv4 address of every peer, or to the first IPv6 address in a network without IPv4.
+// Policy chooses the addresses of nodes and the paths between them. It must be the same on all nodes. The zero value
+// tunnels to the first IPv4 address of every peer, or to the first IPv6 address in a network without IPv4.
 type Policy struct {
 	// DirectOnLink sends packets for peers in a subnet of Local.Underlay or Local.OnLink without encapsulation.
 	DirectOnLink bool
@@ -25,7 +25,8 @@ type AddressPolicy struct {
 	Within []netip.Prefix
 }
 
-// Family chooses the family of the tunnel for a dual-stack node. Two nodes are peers only if the result is the same for both.
+// Family chooses the family of the tunnel for a dual-stack node. Two nodes are peers only if the result is the
+// same for both.
 type Family int
 
 // The choices of a family.
@@ -93,7 +94,8 @@ func (p AddressPolicy) rank(a netip.Addr) int {
 	return slices.IndexFunc(p.Within, func(within netip.Prefix) bool { return within.Contains(a) })
 }
 
-// noAddress returns the problem of a node without a usable address. An address written as a prefix is most likely a mistake.
+// noAddress returns the problem of a node without a usable address. An address written as a prefix is most
+// likely a mistake.
 func (p AddressPolicy) noAddress(n Node) Problem {
 	for _, s := range n.Addresses {
 		bare, _, found := strings.Cut(s, "/")

@@ -28,26 +28,33 @@ func TestAddressPolicy(t *testing.T) {
 		self := overlay.Plan([]overlay.Node{n}, onA, overlay.Policy{Address: &policy}).Self
 		require.Equal(t, want, fmt.Sprint(self.Underlay, self.Alternate))
 	}
-	got := overlay.Plan([]overlay.Node{n}, onA, overlay.Policy{Address: &overlay.AddressPolicy{Family: overlay.OnlyIPv4, Within: prefixes("fd00::/8")}})
+	got := overlay.Plan([]overlay.Node{n}, onA,
+		overlay.Policy{Address: &overlay.AddressPolicy{Family: overlay.OnlyIPv4, Within: prefixes("fd00::/8")}})
 	require.Nil(t, got.Self)
 	require.Contains(t, got.String(), "do not contain an IPv4 unicast address in [fd00::/8]")
 }
 
 func TestNodesOfDifferentFamilies(t *testing.T) {
 	nodes := []overlay.Node{at(good()[0], "192.0.2.1", "2001:db8::1"), at(good()[1], "2001:db8::2")}
-	for name, reason := range map[string]string{"a": "prefer a family that they all have", "b": "let all nodes prefer IPv6"} {
+	for name, reason := range map[string]string{
+		"a": "prefer a family that they all have", "b": "let all nodes prefer IPv6",
+	} {
 		got := overlay.Plan(nodes, overlay.Local{NodeName: name}, overlay.Policy{})
 		require.Empty(t, got.Peers)
 		require.Contains(t, got.String(), reason)
-		got = overlay.Plan(nodes, overlay.Local{NodeName: name}, overlay.Policy{Address: &overlay.AddressPolicy{Family: overlay.PreferIPv6}})
+		got = overlay.Plan(nodes, overlay.Local{NodeName: name},
+			overlay.Policy{Address: &overlay.AddressPolicy{Family: overlay.PreferIPv6}})
 		require.Len(t, got.Peers, 1)
 		require.Empty(t, got.Problems)
 	}
 }
 
 func TestABadAlternateAddressDoesNotCostTheNode(t *testing.T) {
-	for address, want := range map[string][]string{"2001:db8::1": {overlay.DuplicateAddress}, "fd00:1:1::7": {overlay.AddressInPods}, "fd00:1:2::7": nil} {
-		got := overlay.Plan([]overlay.Node{at(good()[0], "192.0.2.1", "2001:db8::1"), at(good()[1], "192.0.2.2", address)}, onA, overlay.Policy{})
+	for address, want := range map[string][]string{
+		"2001:db8::1": {overlay.DuplicateAddress}, "fd00:1:1::7": {overlay.AddressInPods}, "fd00:1:2::7": nil,
+	} {
+		got := overlay.Plan([]overlay.Node{at(good()[0], "192.0.2.1", "2001:db8::1"), at(good()[1], "192.0.2.2", address)},
+			onA, overlay.Policy{})
 		require.Equal(t, overlay.Plan(good()[:2], onA, overlay.Policy{}).Peers, got.Peers)
 		require.Equal(t, want, kinds(got))
 	}
@@ -55,7 +62,9 @@ func TestABadAlternateAddressDoesNotCostTheNode(t *testing.T) {
 
 func TestPathPolicy(t *testing.T) {
 	local := overlay.Local{NodeName: "a", OnLink: prefixes("192.0.2.2/32")}
-	for want, policy := range map[string]overlay.Policy{"tunnel tunnel": {}, "direct tunnel": {DirectOnLink: true}, "direct direct": {AlwaysDirect: true}} {
+	for want, policy := range map[string]overlay.Policy{
+		"tunnel tunnel": {}, "direct tunnel": {DirectOnLink: true}, "direct direct": {AlwaysDirect: true},
+	} {
 		peers := overlay.Plan(good(), local, policy).Peers
 		require.Equal(t, want, fmt.Sprint(peers[0].Path, peers[1].Path))
 	}

@@ -7,7 +7,8 @@ import (
 	"slices"
 )
 
-// A verdict is a node as a peer, with the reasons for its omitted parts. Copies share their slices, which are never changed.
+// A verdict is a node as a peer, with the reasons for its omitted parts. Copies share their slices, which are
+// never changed.
 type verdict struct {
 	Peer
 	problems []Problem
@@ -31,8 +32,8 @@ type candidate struct {
 	serial  uint64 // orders equal nodes
 }
 
-// byAge orders by creation time, then UID, then name. A node without a creation time counts as the youngest. The remaining
-// fields are compared so that the order of the input never matters.
+// byAge orders by creation time, then UID, then name. A node without a creation time counts as the youngest.
+// The remaining fields are compared so that the order of the input never matters.
 func byAge(a, b *candidate) int {
 	x, y := &a.node, &b.node
 	switch {
@@ -46,12 +47,13 @@ func byAge(a, b *candidate) int {
 	if order := cmp.Or(x.Created.Compare(y.Created), cmp.Compare(x.UID, y.UID)); order != 0 {
 		return order
 	}
-	return cmp.Or(cmp.Compare(x.Name, y.Name), slices.Compare(x.Addresses, y.Addresses), slices.Compare(x.PodCIDRs, y.PodCIDRs),
+	return cmp.Or(cmp.Compare(x.Name, y.Name), slices.Compare(x.Addresses, y.Addresses),
+		slices.Compare(x.PodCIDRs, y.PodCIDRs),
 		cmp.Compare(x.Tunnel, y.Tunnel), compareData(x.Data, y.Data), cmp.Compare(a.serial, b.serial))
 }
 
-// judge decides on a candidate after all older ones, so that in a conflict the older node wins on every node of the network and
-// a new node never replaces it. A rejected candidate does not conflict with others.
+// judge decides on a candidate after all older ones, so that in a conflict the older node wins on every node of the
+// network and a new node never replaces it. A rejected candidate does not conflict with others.
 func (s *claims) judge(c *candidate) {
 	c.verdict = c.parsed
 	s.identity(c)
@@ -74,7 +76,8 @@ func (s *claims) identity(c *candidate) {
 		return
 	}
 	if other, ok := s.winner(c, func(o *candidate) bool { return o.UID == c.UID }, s.macs[c.MAC]); ok {
-		c.reject(problem(c.Name, BadUID, "UID", c.UID, "the older node %q has the same; recreate one of them", other).with(other))
+		c.reject(problem(c.Name, BadUID, "UID", c.UID, "the older node %q has the same; recreate one of them",
+			other).with(other))
 	} else if other, ok := s.winner(c, always, s.macs[c.MAC]); ok {
 		c.reject(problem(c.Name, MACCollision, "UID", c.UID,
 			"gives the tunnel address %s, which the older node %q has; recreate one of them", c.MAC, other).with(other))
@@ -141,13 +144,15 @@ func (s *claims) holder(c *candidate, p netip.Prefix) (other, kind string) {
 	if other, ok := s.winner(c, func(o *candidate) bool { return overlapsOne(o.PodCIDRs, p) }, lists...); ok {
 		return other, PodCIDROverlap
 	}
-	if other, ok := s.winner(c, func(o *candidate) bool { return p.Contains(o.Underlay) || p.Contains(o.Alternate) }, lists...); ok {
+	if other, ok := s.winner(c,
+		func(o *candidate) bool { return p.Contains(o.Underlay) || p.Contains(o.Alternate) }, lists...); ok {
 		return other, PodCIDROnNode
 	}
 	return "", ""
 }
 
-// overlapsOne reports whether p overlaps one of the Pod CIDRs of an admitted node, which are in order and do not overlap each other.
+// overlapsOne reports whether p overlaps one of the Pod CIDRs of an admitted node, which are in order and do not
+// overlap each other.
 func overlapsOne(cidrs []netip.Prefix, p netip.Prefix) bool {
 	i, _ := slices.BinarySearchFunc(cidrs, p, comparePrefix)
 	return slices.ContainsFunc(cidrs[max(i-1, 0):min(i+1, len(cidrs))], p.Overlaps)

@@ -15,12 +15,13 @@ import (
 
 // CacheOptions configure the copy of the nodes that an agent keeps on disk.
 //
-// An agent that starts without its source programs the stored nodes. Until the source delivers a list with the own node, the
-// topology has a [Problem] of kind [Stale], and the engine holds all deletes back. A file that is damaged, too old, of an
-// unknown version or of another node is reported and ignored, and replaced when the source delivers.
+// An agent that starts without its source programs the stored nodes. Until the source delivers a list with the own
+// node, the topology has a [Problem] of kind [Stale], and the engine holds all deletes back. A file that is damaged,
+// too old, of an unknown version or of another node is reported and ignored, and replaced when the source delivers.
 //
-// The data path may be newer than the file, for example after a kill or on a full disk. The agent omits the stored nodes that a
-// [ComparingBackend] contradicts, so that their state stays as it is. If the own node is among them, it ignores the file.
+// The data path may be newer than the file, for example after a kill or on a full disk.
+// The agent omits the stored nodes that a [ComparingBackend] contradicts, so that their state stays as it is.
+// If the own node is among them, it ignores the file.
 type CacheOptions struct {
 	Path   string        // of the file, which gets mode 0600; missing directories are created
 	MaxAge time.Duration // of usable nodes, from the last time that an agent had its source; 0: any age
@@ -32,8 +33,8 @@ type CacheOptions struct {
 	// continues. It may be nil.
 	OnError func(error)
 
-	// Tunnel has the port and the VNI of the backend. If they differ from the last run, nodes that do not advertise parameters
-	// count as unchanged until Grace after that run. Self keeps the former values twice as long, so that the
+	// Tunnel has the port and the VNI of the backend. If they differ from the last run, nodes that do not advertise
+	// parameters count as unchanged until Grace after that run. Self keeps the former values twice as long, so that the
 	// backend still receives from nodes that changed later. Such a network can change node by node within Grace.
 	//
 	// [NewAgent] takes a field of 0 from the [Description] of the backend, and refuses a value that contradicts it.
@@ -134,9 +135,11 @@ func (c *cache) load() (map[string][]Node, error) {
 	return nodes, nil
 }
 
-// uncontradicted removes the nodes that would change the data path. It repeats, because a removal may admit the loser of a
-// conflict.
-func uncontradicted(ctx context.Context, b ComparingBackend, view viewpoint, nodes map[string][]Node) (map[string][]Node, error) {
+// uncontradicted removes the nodes that would change the data path. It repeats, because a removal may admit the
+// loser of a conflict.
+func uncontradicted(ctx context.Context, b ComparingBackend,
+	view viewpoint, nodes map[string][]Node,
+) (map[string][]Node, error) {
 	trial := NewTracker(nil, TrackerOptions{})
 	trial.view = view
 	for before := -1; len(nodes) != before; {
@@ -169,7 +172,8 @@ func (c *cache) nextRoll(last page) roll {
 	return r
 }
 
-// restore fills the roster, so that the stored nodes also close gaps in the first list. It is called with the tracker locked.
+// restore fills the roster, so that the stored nodes also close gaps in the first list. It is called with the
+// tracker locked.
 func (c *cache) restore(nodes map[string][]Node) {
 	for name, twins := range nodes {
 		c.tracker.roster.set(name, record{said: twins, full: twins[0]})
@@ -217,7 +221,8 @@ func (c *cache) run(ctx context.Context) {
 		case <-beat:
 			c.save()
 		case <-changed:
-			if wait := time.Until(next); wait > 0 { // only now: the timer would wake the process a second time for a single change
+			// only now: the timer would wake the process a second time for a single change
+			if wait := time.Until(next); wait > 0 {
 				changed, paused = nil, time.After(wait)
 			} else {
 				next = c.saveChanges()
@@ -263,7 +268,8 @@ func (c *cache) save() {
 		return
 	}
 	if err != nil {
-		c.room, err = 0, fmt.Errorf("store topology in %s: %w; a start without the source will lack the latest nodes", c.Path, cause(err))
+		c.room, err = 0, fmt.Errorf("store topology in %s: %w; a start without the source will lack the latest nodes",
+			c.Path, cause(err))
 	}
 	c.report(err)
 }
@@ -277,8 +283,8 @@ func cause(err error) error {
 	return err
 }
 
-// take returns all nodes or the unsaved ones, and whether the last list of the source is in use. It returns nil before the
-// source has delivered.
+// take returns all nodes or the unsaved ones, and whether the last list of the source is in use.
+// It returns nil before the source has delivered.
 func (c *cache) take(all bool) (nodes map[string][]Node, believed bool) {
 	t := c.tracker
 	t.mu.Lock()

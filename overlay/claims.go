@@ -26,8 +26,8 @@ func (s shelf[K]) set(key K, c *candidate, present bool) {
 // A listID identifies a list of a shelf until the shelf changes.
 type listID **candidate
 
-// claims finds the candidates that may conflict with a given one. It needs a map look-up for each length of Pod CIDRs; a
-// network has only a few lengths.
+// claims finds the candidates that may conflict with a given one. It needs a map look-up for each length of Pod CIDRs;
+// a network has only a few lengths.
 type claims struct {
 	names   shelf[string]
 	macs    shelf[MAC]          // equal UIDs have equal MACs, too
@@ -35,14 +35,15 @@ type claims struct {
 	inside  shelf[netip.Prefix] // the same, under each shorter prefix of a known length
 	lengths map[bool][]int      // by "is IPv4"
 
-	// losers has the number of rejected candidates at the start of a list, during one pass in order of age; nil: not counted.
-	// Without it, many nodes with the same faulty value would take quadratic time.
+	// losers has the number of rejected candidates at the start of a list, during one pass in order of age; nil:
+	// not counted. Without it, many nodes with the same faulty value would take quadratic time.
 	losers map[listID]int
 }
 
 func newClaims() *claims {
 	return &claims{
-		names: shelf[string]{}, macs: shelf[MAC]{}, at: shelf[netip.Prefix]{}, inside: shelf[netip.Prefix]{}, lengths: map[bool][]int{},
+		names: shelf[string]{}, macs: shelf[MAC]{}, at: shelf[netip.Prefix]{}, inside: shelf[netip.Prefix]{},
+		lengths: map[bool][]int{},
 	}
 }
 
@@ -97,8 +98,8 @@ func (s *claims) overlapping(p netip.Prefix) [][]*candidate {
 	return lists
 }
 
-// younger returns the candidates whose verdict may depend on c, some of them several times. It omits the lists in seen, and
-// adds the others: in calls in order of age, a list cannot yield anything new.
+// younger returns the candidates whose verdict may depend on c, some of them several times. It omits the lists in seen,
+// and adds the others: in calls in order of age, a list cannot yield anything new.
 func (s *claims) younger(c *candidate, seen map[listID]bool) (found []*candidate) {
 	lists := [][]*candidate{s.names[c.parsed.Name], s.macs[c.parsed.MAC]}
 	for _, p := range c.prefixes() {
@@ -121,7 +122,9 @@ func (s *claims) younger(c *candidate, seen map[listID]bool) (found []*candidate
 }
 
 // winner returns the name of the oldest admitted candidate of the lists that is older than c and conflicts with it.
-func (s *claims) winner(c *candidate, conflicts func(*candidate) bool, lists ...[]*candidate) (name string, found bool) {
+func (s *claims) winner(c *candidate,
+	conflicts func(*candidate) bool, lists ...[]*candidate,
+) (name string, found bool) {
 	oldest := c
 	for _, list := range lists {
 		older, _ := slices.BinarySearchFunc(list, oldest, byAge)

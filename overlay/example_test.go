@@ -49,7 +49,8 @@ func (h hosts) Watch(ctx context.Context, _ func(...reconcile.Target)) error {
 
 func (h hosts) Cleanup(context.Context) error { return nil }
 
-// A node agent consists of a source, a backend and Run. Package vxlan has a backend for the kernel; this one writes to memory.
+// A node agent consists of a source, a backend and Run. Package vxlan has a backend for the kernel;
+// this one writes to memory.
 func ExampleRun() {
 	source := inventory{
 		{Name: "node-a", UID: "a1", Addresses: []string{"192.0.2.1"}, PodCIDRs: []string{"10.1.1.0/24"}},
@@ -107,7 +108,10 @@ func ExamplePlan() {
 	at := func(day int) time.Time { return time.Date(2025, 3, day, 0, 0, 0, 0, time.UTC) }
 	topology := overlay.Plan([]overlay.Node{
 		{Name: "node-a", UID: "a1", Created: at(1), Addresses: []string{"192.0.2.1"}, PodCIDRs: []string{"10.1.1.0/24"}},
-		{Name: "node-b", UID: "b1", Created: at(2), Addresses: []string{"192.0.2.2"}, PodCIDRs: []string{"10.1.2.0/24", "fd00:2::/64"}},
+		{
+			Name: "node-b", UID: "b1", Created: at(2), Addresses: []string{"192.0.2.2"},
+			PodCIDRs: []string{"10.1.2.0/24", "fd00:2::/64"},
+		},
 		{Name: "node-c", UID: "c1", Created: at(3), Addresses: []string{"192.0.2.3"}, PodCIDRs: []string{"10.1.2.0/25"}},
 		{Name: "node-d", UID: "d1", Created: at(4), Addresses: []string{"192.0.2.4"}, PodCIDRs: []string{"10.1.4.1/24"}},
 	}, overlay.Local{NodeName: "node-a"}, overlay.Policy{})
@@ -119,7 +123,8 @@ func ExamplePlan() {
 	// problem: node "node-d": pod CIDR "10.1.4.1/24": has host bits set; write 10.1.4.0/24 if that is meant
 }
 
-// A Tracker stores the nodes of a source and plans again after each change. This one has no backend and prints the problems.
+// A Tracker stores the nodes of a source and plans again after each change. This one has no backend and prints
+// the problems.
 func ExampleTracker() {
 	tracker := overlay.NewTracker(nil, overlay.TrackerOptions{
 		Local:      overlay.Local{NodeName: "node-a"},

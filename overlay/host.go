@@ -16,8 +16,9 @@ type viewpoint struct {
 // hostSide applies the facts of this host to the verdicts, which are the same on all hosts.
 type hostSide struct {
 	viewpoint
-	self  Peer                  // the own node; zero: not admitted
-	taken []netip.Prefix        // destinations that the host reaches by other routes, and that the overlay must not redirect
+	self Peer // the own node; zero: not admitted
+	// destinations that the host reaches by other routes, and that the overlay must not redirect
+	taken []netip.Prefix
 	inUse map[netip.Prefix]bool // Pod CIDRs that stay in use despite such a destination
 }
 
@@ -35,7 +36,9 @@ func newHostSide(v viewpoint, cs []*candidate, inUse map[netip.Prefix]bool) *hos
 		}
 	}
 	for _, p := range v.local.HostRoutes {
-		if p = p.Masked(); !slices.ContainsFunc(h.self.PodCIDRs, func(own netip.Prefix) bool { return p.Overlaps(own) && p != own }) {
+		if p = p.Masked(); !slices.ContainsFunc(h.self.PodCIDRs, func(own netip.Prefix) bool {
+			return p.Overlaps(own) && p != own
+		}) {
 			h.taken = append(h.taken, p)
 		}
 	}
@@ -67,7 +70,8 @@ func (h *hostSide) see(c *candidate) verdict {
 func (h *hostSide) ownAddress(v *verdict) {
 	has := h.local.Underlay
 	if len(has) > 0 && !slices.ContainsFunc(has, func(p netip.Prefix) bool { return p.Addr() == v.Underlay }) {
-		v.reject(problem(v.Name, NotHere, "address", v.Underlay.String(), "is not on this host, which has %v; correct the node's addresses", has))
+		v.reject(problem(v.Name, NotHere, "address", v.Underlay.String(),
+			"is not on this host, which has %v; correct the node's addresses", has))
 	}
 }
 
@@ -78,9 +82,11 @@ func (h *hostSide) family(v *verdict, n Node) {
 	case !own.IsValid() || own.Is4() == v.Underlay.Is4():
 	case v.Alternate.IsValid():
 		v.reject(problem(v.Name, NoAddress, "address", v.Underlay.String(),
-			"is its end of the tunnel, but this node lacks an %s address; give it one, or let all nodes prefer %s", familyOf(v.Underlay), familyOf(own)))
+			"is its end of the tunnel, but this node lacks an %s address; give it one, or let all nodes prefer %s",
+			familyOf(v.Underlay), familyOf(own)))
 	default:
-		v.reject(h.policy.addresses().lacks(n, familyOf(own), "give the node one, or let all nodes prefer a family that they all have"))
+		v.reject(h.policy.addresses().lacks(n, familyOf(own),
+			"give the node one, or let all nodes prefer a family that they all have"))
 	}
 }
 

@@ -15,9 +15,9 @@ import (
 	"github.com/cnikit/cnikit/internal/disk"
 )
 
-// The file of the cache is a journal, so that a changed node costs one line. Each line has the CRC-32 of its JSON text in eight
-// hexadecimal digits, a space, and a page as JSON. The first page has all nodes, each further page has the changed ones.
-// Readers ignore unknown keys, so a new key does not need a new version, which a rollback could not read.
+// The file of the cache is a journal, so that a changed node costs one line. Each line has the CRC-32 of its JSON text
+// in eight hexadecimal digits, a space, and a page as JSON. The first page has all nodes, each further page has the
+// changed ones. Readers ignore unknown keys, so a new key does not need a new version, which a rollback could not read.
 
 const journalVersion = 1
 
@@ -58,8 +58,8 @@ func (p page) line(nodes map[string][]Node) ([]byte, error) {
 	return fmt.Appendf(nil, "%08x %s\n", crc32.ChecksumIEEE(text), text), err
 }
 
-// readJournal returns the last page and the sum of the nodes. It ignores a damaged last line after the first: a crash has
-// interrupted its write.
+// readJournal returns the last page and the sum of the nodes. It ignores a damaged last line after the first:
+// a crash has interrupted its write.
 func readJournal(path string) (last page, nodes map[string][]Node, err error) {
 	if info, err := os.Stat(path); err == nil && !info.Mode().IsRegular() { // a pipe would block
 		return page{}, nil, errors.New("it is not a regular file")
@@ -126,8 +126,8 @@ func appendJournal(path string, line []byte) error {
 	return errors.Join(err, f.Close())
 }
 
-// RemoveCache removes the file of [CacheOptions].Path, and its remains after a crash. It returns nil if there is nothing to
-// remove.
+// RemoveCache removes the file of [CacheOptions].Path, and its remains after a crash. It returns nil if there is
+// nothing to remove.
 func RemoveCache(path string) error {
 	if info, err := os.Stat(path); err == nil && info.Mode().IsRegular() {
 		if err := os.Remove(path); err != nil {

@@ -7,11 +7,11 @@ import (
 	"time"
 )
 
-// Load gives the backend one topology, so that [reconcile.Engine.Plan] shows the changes that [Agent.Run] would make. It
-// writes neither to the data path nor to the cache. The agent must not be run afterwards.
+// Load gives the backend one topology, so that [reconcile.Engine.Plan] shows the changes that [Agent.Run] would make.
+// It writes neither to the data path nor to the cache. The agent must not be run afterwards.
 //
-// If the source fails, is down ([CacheOptions].SourceDown) or does not deliver before ctx ends, Load uses the stored nodes,
-// with a problem of kind [Stale]. Without them it fails.
+// If the source fails, is down ([CacheOptions].SourceDown) or does not deliver before ctx ends, Load uses the stored
+// nodes, with a problem of kind [Stale]. Without them it fails.
 func (a *Agent) Load(ctx context.Context) error {
 	t := a.Tracker
 	if a.cache.Path != "" {

@@ -9,8 +9,8 @@ import (
 	"time"
 )
 
-// A Node is a member of the network as described by its source. Its strings are not parsed, so that an invalid string does
-// not affect other nodes; [Plan] parses them and reports problems.
+// A Node is a member of the network as described by its source. Its strings are not parsed, so that an invalid string
+// does not affect other nodes; [Plan] parses them and reports problems.
 type Node struct {
 	Name      string    // unique in the network
 	UID       string    // identity: a node that is deleted and created again gets a new UID
@@ -45,10 +45,11 @@ func (m MAC) String() string { return m.HardwareAddr().String() }
 // HardwareAddr returns a copy in the type of package net.
 func (m MAC) HardwareAddr() net.HardwareAddr { return net.HardwareAddr(m[:]) }
 
-// TunnelMAC derives the address of a node's tunnel interface from the node's UID: the first six bytes of the SHA-256 of
-// "cnikit tunnel mac\x00" and the UID, with the bit for "locally administered" set and the bit for "group" cleared. Every
-// node computes the same address for a peer, the address survives a reboot, and a recreated node gets a new address. Of the
-// 48 bits, 46 are variable: among 10,000 nodes two share an address with a probability of 7e-7, and [Plan] reports it.
+// TunnelMAC derives the address of a node's tunnel interface from the node's UID: the first six bytes of the SHA-256
+// of "cnikit tunnel mac\x00" and the UID, with the bit for "locally administered" set and the bit for "group" cleared.
+// Every node computes the same address for a peer, the address survives a reboot, and a recreated node gets a new
+// address. Of the 48 bits, 46 are variable: among 10,000 nodes two share an address with a probability of 7e-7,
+// and [Plan] reports it.
 func TunnelMAC(uid string) MAC {
 	sum := sha256.Sum256([]byte("cnikit tunnel mac\x00" + uid))
 	m := MAC(sum[:6])
@@ -56,8 +57,8 @@ func TunnelMAC(uid string) MAC {
 	return m
 }
 
-// special returns the ranges that a Pod CIDR must not overlap. They also exclude absurdly large prefixes: any IPv4 prefix
-// shorter than /4 covers one of them.
+// special returns the ranges that a Pod CIDR must not overlap. They also exclude absurdly large prefixes:
+// any IPv4 prefix shorter than /4 covers one of them.
 func special() []netip.Prefix {
 	var ps []netip.Prefix
 	for _, s := range []string{
@@ -109,7 +110,8 @@ func (r *parser) check(n Node, policy AddressPolicy) verdict {
 		c.reject(problem("", BadName, "UID", n.UID, "has no name; give every node one"))
 	}
 	if n.UID == "" {
-		c.reject(problem(n.Name, BadUID, "UID", "", "is missing; give every node an identity that changes when it is recreated"))
+		c.reject(problem(n.Name, BadUID, "UID", "",
+			"is missing; give every node an identity that changes when it is recreated"))
 	} else {
 		c.MAC = r.mac(n.UID)
 	}
@@ -127,7 +129,8 @@ func (r *parser) check(n Node, policy AddressPolicy) verdict {
 			continue
 		}
 		c.PodCIDRs = append(c.PodCIDRs, p)
-		if p.Contains(c.Alternate) { // some clouds route one prefix to a node and its pods; such an address cannot be a gateway
+		// some clouds route one prefix to a node and its pods; such an address cannot be a gateway
+		if p.Contains(c.Alternate) {
 			c.Alternate = netip.Addr{}
 		}
 	}

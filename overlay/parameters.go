@@ -9,8 +9,8 @@ import (
 	"time"
 )
 
-// Parameters are the settings with which a node receives packets of the tunnel. A field of 0 is unknown: a backend uses its own
-// setting instead.
+// Parameters are the settings with which a node receives packets of the tunnel. A field of 0 is unknown:
+// a backend uses its own setting instead.
 type Parameters struct {
 	Port int `json:"port,omitempty"` // UDP port
 	VNI  int `json:"vni,omitempty"`  // network identifier
@@ -44,8 +44,8 @@ func (p Parameters) or(o Parameters) Parameters {
 	return Parameters{Port: cmp.Or(p.Port, o.Port), VNI: cmp.Or(p.VNI, o.VNI), MTU: cmp.Or(p.MTU, o.MTU)}
 }
 
-// parseParameters is the reverse of String. It returns the valid fields, and the reason for the first invalid one: a later
-// release may advertise more keys.
+// parseParameters is the reverse of String. It returns the valid fields, and the reason for the first invalid one:
+// a later release may advertise more keys.
 func parseParameters(s string) (p Parameters, reason string) {
 	fields := p.fields()
 	for part := range strings.SplitSeq(s, ",") {
@@ -59,7 +59,8 @@ func parseParameters(s string) (p Parameters, reason string) {
 		}
 		switch n, err := strconv.Atoi(text); {
 		case err != nil || n < fields[i].least || n > fields[i].most:
-			reason = cmp.Or(reason, fmt.Sprintf("%s is not valid; write a number from %d to %d", key, fields[i].least, fields[i].most))
+			reason = cmp.Or(reason, fmt.Sprintf("%s is not valid; write a number from %d to %d",
+				key, fields[i].least, fields[i].most))
 		case *fields[i].value != 0:
 			reason = cmp.Or(reason, key+" is given twice; keep one of the two")
 		default:
@@ -69,14 +70,15 @@ func parseParameters(s string) (p Parameters, reason string) {
 	return p, reason
 }
 
-// A roll is a change of the own parameters that the other nodes may not have made yet. The zero value is the absence of one.
+// A roll is a change of the own parameters that the other nodes may not have made yet. The zero value is the
+// absence of one.
 type roll struct {
 	From  Parameters `json:"from"`
 	Since time.Time  `json:"since"`
 }
 
-// assume returns the parameters of a node that does not advertise them. A node that was created during the roll has never
-// had the former parameters.
+// assume returns the parameters of a node that does not advertise them. A node that was created during the roll has
+// never had the former parameters.
 func (r roll) assume(n Node) Parameters {
 	if n.Created.After(r.Since) {
 		return Parameters{}

@@ -7,8 +7,8 @@ import (
 	"strings"
 )
 
-// A planner has the result of [Plan] for a changing set of nodes. A verdict depends only on older nodes with the same values,
-// so a change affects the node itself, and then the younger rivals of each node whose verdict has changed.
+// A planner has the result of [Plan] for a changing set of nodes. A verdict depends only on older nodes with the same
+// values, so a change affects the node itself, and then the younger rivals of each node whose verdict has changed.
 type planner struct {
 	parser  parser
 	claims  *claims
@@ -84,8 +84,8 @@ func (p *planner) settle() {
 	p.waiting, p.claims.losers = nil, nil
 }
 
-// results returns the results that may have changed since the last call, sorted by name. If the view has changed, the caller
-// must have set p.host to nil.
+// results returns the results that may have changed since the last call, sorted by name. If the view has changed,
+// the caller must have set p.host to nil.
 func (p *planner) results(v viewpoint, inUse map[netip.Prefix]bool) []result {
 	own := v.local.NodeName
 	if _, touched := p.touched[own]; touched || p.host == nil {

@@ -66,9 +66,13 @@ func anyStep(r *rand.Rand, tr *Tracker) {
 		if now, _ := tr.Topology(); len(now.Peers) > 0 && r.IntN(4) > 0 {
 			n.Name = now.Peers[0].Name
 		}
-		tr.SetLocal(Local{NodeName: n.Name, HostRoutes: prefix("10.%d.0.0/16", "fd00:%d::/64"), OnLink: prefix("192.0.%d.0/24")})
+		tr.SetLocal(Local{
+			NodeName: n.Name, HostRoutes: prefix("10.%d.0.0/16", "fd00:%d::/64"), OnLink: prefix("192.0.%d.0/24"),
+		})
 	case 2:
-		tr.SetPolicy(Policy{DirectOnLink: true, Address: &AddressPolicy{Family: Family(r.IntN(4)), Within: prefix("192.0.0.0/16")[:r.IntN(5)/4]}})
+		tr.SetPolicy(Policy{
+			DirectOnLink: true, Address: &AddressPolicy{Family: Family(r.IntN(4)), Within: prefix("192.0.0.0/16")[:r.IntN(5)/4]},
+		})
 	case 3, 4:
 		tr.Amend(anyNodes(r, 4), []string{n.Name})
 	case 5, 6, 7:

@@ -27,8 +27,8 @@ func anyNode(r *rand.Rand) Node {
 		n.UID = ""
 	}
 	for range r.IntN(4) {
-		n.PodCIDRs = append(n.PodCIDRs, pick(r, "", "10.1.0.0/15", "10.%d.0.0/16", "10.%d.64.0/18", "10.%d.1.3/24", "fd00:%d::/64",
-			"fd00::%d:0/112", "192.0.%d.0/24"))
+		n.PodCIDRs = append(n.PodCIDRs, pick(r, "", "10.1.0.0/15", "10.%d.0.0/16", "10.%d.64.0/18",
+			"10.%d.1.3/24", "fd00:%d::/64", "fd00::%d:0/112", "192.0.%d.0/24"))
 	}
 	for range r.IntN(4) {
 		n.Addresses = append(n.Addresses, pick(r, "", "192.0.%d.1", "192.0.2.%d", "10.%d.1.1", "fd00::%d", "fd00:%d::1"))
@@ -108,7 +108,9 @@ func requireSound(t *testing.T, top Topology, local Local) {
 		for _, c := range p.PodCIDRs {
 			require.Equal(t, c.Masked(), c)
 			require.False(t, slices.ContainsFunc(pods, c.Overlaps), "%v overlaps: %v", c, top)
-			require.False(t, slices.ContainsFunc(local.HostRoutes, func(r netip.Prefix) bool { return c.Overlaps(r) && !harmless(top.Self, r) }))
+			require.False(t, slices.ContainsFunc(local.HostRoutes, func(r netip.Prefix) bool {
+				return c.Overlaps(r) && !harmless(top.Self, r)
+			}))
 			pods = append(pods, c)
 		}
 	}
@@ -125,7 +127,8 @@ func requireSound(t *testing.T, top Topology, local Local) {
 
 // harmless reports whether a route of the host is wider than a Pod CIDR of the own node, or is inside one.
 func harmless(self *Peer, r netip.Prefix) bool {
-	return self != nil && slices.ContainsFunc(self.PodCIDRs, func(own netip.Prefix) bool { return own.Overlaps(r) && own != r })
+	return self != nil &&
+		slices.ContainsFunc(self.PodCIDRs, func(own netip.Prefix) bool { return own.Overlaps(r) && own != r })
 }
 
 // requireNoTrace checks that an omitted node does not affect the others: without it the peers are the same.
@@ -150,7 +153,9 @@ func requireAgreement(t *testing.T, nodes []Node, mac func(string) MAC) {
 	for _, p := range all {
 		got := plan(nodes, Local{NodeName: p.Name}, Policy{}, mac, nil)
 		require.Equal(t, p, *got.Self)
-		others := slices.DeleteFunc(slices.Clone(all), func(o Peer) bool { return o.Name == p.Name || o.Underlay.Is4() != p.Underlay.Is4() })
+		others := slices.DeleteFunc(slices.Clone(all), func(o Peer) bool {
+			return o.Name == p.Name || o.Underlay.Is4() != p.Underlay.Is4()
+		})
 		require.Equal(t, others, append([]Peer{}, got.Peers...))
 	}
 }
@@ -158,8 +163,13 @@ func requireAgreement(t *testing.T, nodes []Node, mac func(string) MAC) {
 func TestPlanMACCollision(t *testing.T) {
 	same := func(string) MAC { return MAC{2, 1, 1, 1, 1, 1} }
 	nodes := []Node{
-		{Name: "young", UID: "1", Created: time.Unix(2, 0), PodCIDRs: []string{"10.1.1.0/24"}, Addresses: []string{"192.0.2.1"}},
-		{Name: "old", UID: "2", Created: time.Unix(1, 0), PodCIDRs: []string{"10.1.2.0/24"}, Addresses: []string{"192.0.2.2"}},
+		{
+			Name: "young", UID: "1", Created: time.Unix(2, 0), PodCIDRs: []string{"10.1.1.0/24"},
+			Addresses: []string{"192.0.2.1"},
+		},
+		{
+			Name: "old", UID: "2", Created: time.Unix(1, 0), PodCIDRs: []string{"10.1.2.0/24"}, Addresses: []string{"192.0.2.2"},
+		},
 	}
 	got := plan(nodes, Local{NodeName: "young"}, Policy{}, same, nil)
 	require.Nil(t, got.Self)
@@ -171,13 +181,21 @@ func TestPlanMACCollision(t *testing.T) {
 }
 
 func FuzzPlan(f *testing.F) {
-	for _, s := range []string{"10.1.2.0/24", "fd00::/64", "::ffff:10.0.0.0/104", "0.0.0.0/0", "10.1.2.3", "fe80::1%eth0", "1.2.3.4/", "010.1.1.1"} {
+	for _, s := range []string{
+		"10.1.2.0/24", "fd00::/64", "::ffff:10.0.0.0/104", "0.0.0.0/0", "10.1.2.3", "fe80::1%eth0", "1.2.3.4/", "010.1.1.1",
+	} {
 		f.Add(s, s, "name", "uid")
 	}
 	f.Fuzz(func(t *testing.T, cidr, address, name, uid string) {
 		local := Local{NodeName: "good"}
-		good := Node{Name: "good", UID: "good-uid", Created: time.Unix(1, 0), PodCIDRs: []string{"10.9.1.0/24"}, Addresses: []string{"192.0.2.1"}}
-		bad := Node{Name: name, UID: uid, Created: time.Unix(2, 0), PodCIDRs: []string{cidr, "10.9.2.0/24"}, Addresses: []string{address, "192.0.2.2"}}
+		good := Node{
+			Name: "good", UID: "good-uid", Created: time.Unix(1, 0), PodCIDRs: []string{"10.9.1.0/24"},
+			Addresses: []string{"192.0.2.1"},
+		}
+		bad := Node{
+			Name: name, UID: uid, Created: time.Unix(2, 0), PodCIDRs: []string{cidr, "10.9.2.0/24"},
+			Addresses: []string{address, "192.0.2.2"},
+		}
 		got := Plan([]Node{bad, good}, local, Policy{})
 		requireSound(t, got, local)
 		require.NotNil(t, got.Self, "a younger node cannot displace it")
@@ -208,7 +226,8 @@ func BenchmarkPlan(b *testing.B) {
 	}
 }
 
-// BenchmarkPlanOfEqualPodCIDRs plans two nodes with the same Pod CIDRs. The time for each Pod CIDR must not grow with their number.
+// BenchmarkPlanOfEqualPodCIDRs plans two nodes with the same Pod CIDRs. The time for each Pod CIDR must not grow
+// with their number.
 func BenchmarkPlanOfEqualPodCIDRs(b *testing.B) {
 	for _, n := range []int{200, 20_000} {
 		var cidrs []string

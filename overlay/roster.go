@@ -16,7 +16,10 @@ type roster struct {
 }
 
 func newRoster() *roster {
-	return &roster{records: map[string]record{}, taken: map[string]int{}, keepers: map[string]map[string]bool{}, changed: map[string]struct{}{}}
+	return &roster{
+		records: map[string]record{}, taken: map[string]int{}, keepers: map[string]map[string]bool{},
+		changed: map[string]struct{}{},
+	}
 }
 
 // set replaces the record of a name. The zero record deletes it.
@@ -74,8 +77,9 @@ func (s *roster) count(name string, r record, by int) {
 	}
 }
 
-// endMoves ends the gaps of nodes that have moved to the other family. The own node has moved if the host has the address that the
-// source delivers, and lacks the earlier one. The earlier addresses of peers are useless when the own tunnel has left their family.
+// endMoves ends the gaps of nodes that have moved to the other family. The own node has moved if the host has the
+// address that the source delivers, and lacks the earlier one. The earlier addresses of peers are useless when the own
+// tunnel has left their family.
 func (s *roster) endMoves(local Local, policy AddressPolicy, hostChanged bool) {
 	_, ownChanged := s.changed[local.NodeName]
 	if ownChanged || hostChanged {
@@ -107,8 +111,8 @@ func (s *roster) endMove(name string, policy AddressPolicy, moved func(last, now
 	}
 }
 
-// cede forgets the earlier values of a node that have caused a conflict with the present value of another one, and reports whether
-// there were any. Equal values do not get that far, see [roster.nodes].
+// cede forgets the earlier values of a node that have caused a conflict with the present value of another one,
+// and reports whether there were any. Equal values do not get that far, see [roster.nodes].
 func (s *roster) cede(conflict Problem) bool {
 	r := s.records[conflict.Other]
 	if !r.lacks() || conflict.Node == conflict.Other || s.records[conflict.Node].lacks() {
@@ -149,8 +153,8 @@ func (s *roster) take(policy AddressPolicy) map[string][]Node {
 	return nodes
 }
 
-// nodes returns the nodes of a name for planning, and a problem for each gap that is filled from earlier data. Addresses and
-// Pod CIDRs that now belong to another node are not kept: they are reused after a node is really gone.
+// nodes returns the nodes of a name for planning, and a problem for each gap that is filled from earlier data.
+// Addresses and Pod CIDRs that now belong to another node are not kept: they are reused after a node is really gone.
 func (s *roster) nodes(name string, policy AddressPolicy) (nodes []Node, gaps []Problem) {
 	r := s.records[name]
 	if !r.lacks() {
@@ -160,8 +164,8 @@ func (s *roster) nodes(name string, policy AddressPolicy) (nodes []Node, gaps []
 	return []Node{n}, gaps
 }
 
-// A record holds the nodes of one name. If a source reports no address of a node for a moment, it has lost data: the node did
-// not move. The last data therefore stay in use until the source has new data.
+// A record holds the nodes of one name. If a source reports no address of a node for a moment, it has lost data:
+// the node did not move. The last data therefore stay in use until the source has new data.
 type record struct {
 	said []Node // as last delivered; several if the source has duplicates
 	full Node   // the last node, with missing fields filled from earlier ones
@@ -201,8 +205,8 @@ func (r record) complete(n Node, policy AddressPolicy) Node {
 	return n
 }
 
-// completePodCIDRs returns the Pod CIDRs of now, and the earlier Pod CIDRs of a family that is missing in now. It adds earlier
-// ones only if now is empty or has an invalid entry: a list of valid Pod CIDRs is complete.
+// completePodCIDRs returns the Pod CIDRs of now, and the earlier Pod CIDRs of a family that is missing in now.
+// It adds earlier ones only if now is empty or has an invalid entry: a list of valid Pod CIDRs is complete.
 func completePodCIDRs(now, before []string) []string {
 	var usable, kept []string
 	has := map[bool]bool{}
@@ -243,7 +247,8 @@ func (r record) fill(taken map[string]int, policy AddressPolicy) (n Node, gaps [
 			return taken[s] > 0 && !isOwn
 		})
 	}
-	if a, _ := policy.choose(r.full.Addresses); !slices.Equal(n.Addresses, r.full.Addresses) && free(n.Addresses, r.full.Addresses) {
+	if a, _ := policy.choose(r.full.Addresses); !slices.Equal(n.Addresses, r.full.Addresses) &&
+		free(n.Addresses, r.full.Addresses) {
 		gaps = append(gaps, policy.lacks(n, familyOf(a), fmt.Sprintf("the last known, %v, %s", a, holds)))
 		n.Addresses = r.full.Addresses
 	}
@@ -261,9 +266,11 @@ func (r record) fill(taken map[string]int, policy AddressPolicy) (n Node, gaps [
 
 const holds = "holds until the source has one again, or the node is deleted"
 
-// lostSelf returns the problem of a list with the given number of nodes that lacks the own node, which an earlier list had.
+// lostSelf returns the problem of a list with the given number of nodes that lacks the own node, which an
+// earlier list had.
 func lostSelf(own string, listed int) Problem {
 	return Problem{Node: own, Kind: NotHere, Value: own, Message: fmt.Sprintf(
-		"node %q: is not among the nodes any more, which are %d now; the nodes that were known before stay until a list has it again; "+
+		"node %q: is not among the nodes any more, which are %d now; "+
+			"the nodes that were known before stay until a list has it again; "+
 			"check that the source is complete", own, listed)}
 }

@@ -33,7 +33,8 @@ func TestRunEndsWithItsParts(t *testing.T) {
 	require.ErrorContains(t, err, "source: ")
 
 	backend := newHosts()
-	err = overlay.Run(t.Context(), inventory{}, backend, overlay.RunOptions{Engine: reconcile.Options{Targets: backend.Targets()}})
+	err = overlay.Run(t.Context(), inventory{}, backend,
+		overlay.RunOptions{Engine: reconcile.Options{Targets: backend.Targets()}})
 	require.ErrorContains(t, err, "routes", "a target given twice")
 
 	ctx, cancel := context.WithCancelCause(t.Context())

@@ -14,26 +14,28 @@ import (
 type Local struct {
 	// NodeName is the name of the own node in the source.
 	NodeName string
-	// Underlay has the own addresses with their subnets, such as 192.0.2.7/24. It is optional. If it is set, it must contain the
-	// own node's address, Pod CIDRs must not overlap the subnets, and a peer in one of the subnets is on link.
+	// Underlay has the own addresses with their subnets, such as 192.0.2.7/24. It is optional. If it is set, it must
+	// contain the own node's address, Pod CIDRs must not overlap the subnets, and a peer in one of the subnets is on link.
 	Underlay []netip.Prefix
-	// HostRoutes are other destinations that the host must continue to reach by its own routes, such as its connected subnets.
-	// Pod CIDRs must not overlap them. The kernel uses the longest prefix, so a route that contains the own Pod CIDR, such as a
-	// route to 10.0.0.0/8, does not conflict, nor does a route inside it. Omit the routes of the overlay and the plugins.
+	// HostRoutes are other destinations that the host must continue to reach by its own routes, such as its
+	// connected subnets. Pod CIDRs must not overlap them. The kernel uses the longest prefix, so a route that
+	// contains the own Pod CIDR, such as a route to 10.0.0.0/8, does not conflict, nor does a route inside it.
+	// Omit the routes of the overlay and the plugins.
 	HostRoutes []netip.Prefix
 	// OnLink has further subnets whose peers are on link. Unlike Underlay it only affects the path.
 	OnLink []netip.Prefix
-	// Addresses are the addresses of all links of the host. They are optional. Without them or Underlay, a [Tracker] cannot tell
-	// a source that has lost the own node's address from a node that has moved to the other family.
+	// Addresses are the addresses of all links of the host. They are optional. Without them or Underlay, a [Tracker]
+	// cannot tell a source that has lost the own node's address from a node that has moved to the other family.
 	Addresses []netip.Addr
-	// OffLink has the own addresses on links that do not lead to other nodes, such as the loopback. A node with such an address
-	// tunnels to all peers, whatever the policy.
+	// OffLink has the own addresses on links that do not lead to other nodes, such as the loopback.
+	// A node with such an address tunnels to all peers, whatever the policy.
 	OffLink []netip.Addr
 }
 
 // has reports whether the host is known to have an address.
 func (l Local) has(a netip.Addr) bool {
-	return slices.Contains(l.Addresses, a) || slices.ContainsFunc(l.Underlay, func(p netip.Prefix) bool { return p.Addr() == a })
+	return slices.Contains(l.Addresses, a) ||
+		slices.ContainsFunc(l.Underlay, func(p netip.Prefix) bool { return p.Addr() == a })
 }
 
 // A Topology is the network from the point of view of one node.
@@ -45,7 +47,8 @@ type Topology struct {
 
 // Equal reports whether t and o are equal in every field.
 func (t Topology) Equal(o Topology) bool {
-	return samePeer(t.Self, o.Self) && slices.EqualFunc(t.Peers, o.Peers, Peer.Equal) && slices.Equal(t.Problems, o.Problems)
+	return samePeer(t.Self, o.Self) && slices.EqualFunc(t.Peers, o.Peers, Peer.Equal) &&
+		slices.Equal(t.Problems, o.Problems)
 }
 
 // String prints the own node, each peer and each problem on a line of its own.
@@ -65,16 +68,18 @@ func (t Topology) String() string {
 
 // Plan turns nodes into a topology. It is pure, and the order of the nodes does not affect the result.
 //
-// Conflicts between nodes are decided in the same way on every node of the network, independently of local facts: the node that
-// was created first wins, then the node with the lower UID; nodes without a creation time come last. If two nodes have the same
-// address, name, UID or tunnel address, the loser is omitted. If Pod CIDRs overlap, only the losing Pod CIDR is dropped: the
-// families are independent, and a node with a remaining Pod CIDR is a peer. An omitted node does not conflict with others.
+// Conflicts between nodes are decided in the same way on every node of the network, independently of local facts:
+// the node that was created first wins, then the node with the lower UID; nodes without a creation time come last.
+// If two nodes have the same address, name, UID or tunnel address, the loser is omitted. If Pod CIDRs overlap,
+// only the losing Pod CIDR is dropped: the families are independent, and a node with a remaining Pod CIDR is a peer.
+// An omitted node does not conflict with others.
 //
-// Local facts are applied afterwards and concern this host only: a Pod CIDR that overlaps one of the host's own destinations is
-// dropped on this host, and is not given to the loser of a conflict instead. A [Tracker] keeps a Pod CIDR that is in use.
+// Local facts are applied afterwards and concern this host only: a Pod CIDR that overlaps one of the
+// host's own destinations is dropped on this host, and is not given to the loser of a conflict instead.
+// A [Tracker] keeps a Pod CIDR that is in use.
 //
-// The policy chooses the addresses of a node. A node whose tunnel has another family than the own tunnel is not a peer. A
-// conflict of an Alternate address only costs the loser that address.
+// The policy chooses the addresses of a node. A node whose tunnel has another family than the own tunnel is not a peer.
+// A conflict of an Alternate address only costs the loser that address.
 func Plan(nodes []Node, local Local, policy Policy) Topology {
 	return plan(nodes, local, policy, TunnelMAC, nil)
 }
@@ -181,8 +186,8 @@ type Peer struct {
 	Data map[string]string
 }
 
-// Address returns the address of the node, Underlay or Alternate, in the family of like. It is invalid if the node lacks that
-// family.
+// Address returns the address of the node, Underlay or Alternate, in the family of like. It is invalid if the node
+// lacks that family.
 func (p Peer) Address(like netip.Addr) netip.Addr {
 	if p.Underlay.Is4() == like.Is4() {
 		return p.Underlay
@@ -247,8 +252,8 @@ func (p Problem) with(other string) Problem {
 	return p
 }
 
-// mostListed limits the Pod CIDRs of a node that get a problem of their own in one check, and the values in a problem. Each problem
-// repeats the name of its node, so it may be a thousand times larger than its cause.
+// mostListed limits the Pod CIDRs of a node that get a problem of their own in one check, and the values in a problem.
+// Each problem repeats the name of its node, so it may be a thousand times larger than its cause.
 const mostListed = 3
 
 // A tally collects the problems with the Pod CIDRs of one node.

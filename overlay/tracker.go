@@ -7,8 +7,8 @@ import (
 	"sync"
 )
 
-// TrackerOptions configure a [Tracker]. The callbacks may be nil. They are called on the goroutine that caused the change, one
-// at a time and in order. Topology and Summary are the only methods of the tracker that they may call.
+// TrackerOptions configure a [Tracker]. The callbacks may be nil. They are called on the goroutine that caused the
+// change, one at a time and in order. Topology and Summary are the only methods of the tracker that they may call.
 type TrackerOptions struct {
 	Local  Local
 	Policy Policy
@@ -23,22 +23,22 @@ type TrackerOptions struct {
 	OnError func(error)
 }
 
-// A Tracker stores the nodes that a source delivers and passes a new topology to the backend, if any, after each change. It is a
-// [Sink], safe for concurrent use. It does not plan before the first Replace, because a part of the network is not a topology.
+// A Tracker stores the nodes that a source delivers and passes a new topology to the backend, if any, after each
+// change. It is a [Sink], safe for concurrent use. It does not plan before the first Replace, because a part of the
+// network is not a topology.
 //
 // Doubtful data does not replace working state, but becomes a [Problem] of the topology:
 //
-//   - If addresses, Pod CIDRs or the UID of a node are missing or invalid, the node keeps its last valid values until it has new ones,
-//     another node has them, or the node is deleted.
-//     An address also ends when the source only has one of the other family, and this host has moved to that family, see
-//     [Local].Addresses.
-//   - A list without the own node, which an earlier list had, may be empty or belong to another network. It takes effect
-//     when the own node is listed again. Until then Upsert and Delete still take effect.
+//   - If addresses, Pod CIDRs or the UID of a node are missing or invalid, the node keeps its last valid values until
+//     it has new ones, another node has them, or the node is deleted. An address also ends when the source only has one
+//     of the other family, and this host has moved to that family, see [Local].Addresses.
+//   - A list without the own node, which an earlier list had, may be empty or belong to another network.
+//     It takes effect when the own node is listed again. Until then Upsert and Delete still take effect.
 //   - A Pod CIDR in use stays in use when the host gets a route that overlaps it.
 //
-// Otherwise its topology equals the result of [Plan]. The cost of Upsert and Delete depends on the number of affected nodes, not
-// on the size of the network, if the backend is an [IncrementalBackend] and OnTopology is nil. A change of the own node, of the
-// local facts or of the policy affects all nodes.
+// Otherwise its topology equals the result of [Plan]. The cost of Upsert and Delete depends on the number of
+// affected nodes, not on the size of the network, if the backend is an [IncrementalBackend] and OnTopology is nil.
+// A change of the own node, of the local facts or of the policy affects all nodes.
 type Tracker struct {
 	backend Backend // nil: none
 	opts    TrackerOptions
@@ -142,9 +142,10 @@ func (t *Tracker) Delete(name string) {
 	t.update()
 }
 
-// Flush is for sources: it marks the changes so far as complete, so that an idle [Agent] programs them without waiting for more, see
-// [reconcile.Engine.Flush]. That round may also include a part of the next changes: replace a node by Upsert alone, or several by
-// Amend, not by Delete and Upsert. Sources call the function [Flush], which works for any sink.
+// Flush is for sources: it marks the changes so far as complete, so that an idle [Agent] programs them without
+// waiting for more, see [reconcile.Engine.Flush]. That round may also include a part of the next changes:
+// replace a node by Upsert alone, or several by Amend, not by Delete and Upsert. Sources call the function [Flush],
+// which works for any sink.
 func (t *Tracker) Flush() {
 	if t.flush != nil {
 		t.flush()
@@ -166,8 +167,8 @@ func (t *Tracker) SetPolicy(p Policy) {
 	})
 }
 
-// Topology returns the current topology, and false before the first one. It never waits for the backend or a callback. The
-// topology is shared and must not be changed. The first call after a change of a peer sorts all peers.
+// Topology returns the current topology, and false before the first one. It never waits for the backend or a callback.
+// The topology is shared and must not be changed. The first call after a change of a peer sorts all peers.
 func (t *Tracker) Topology() (Topology, bool) { return t.current.get(true) }
 
 // Summary is like Topology, but omits Peers and their cost.

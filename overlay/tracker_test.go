@@ -183,7 +183,8 @@ func peersOf(top overlay.Topology) string {
 	return b.String()
 }
 
-// Each case makes the source deliver less data than before. Working state stays, and the gap is reported until it is closed.
+// Each case makes the source deliver less data than before. Working state stays, and the gap is reported
+// until it is closed.
 func TestMissingDataChangesNothing(t *testing.T) {
 	const holds = "holds until the source has one again, or the node is deleted"
 	without := func(name string, change func(*overlay.Node)) func(*overlay.Tracker) {
@@ -205,18 +206,47 @@ func TestMissingDataChangesNothing(t *testing.T) {
 		kind   string
 		phrase string
 	}{
-		{"address of a peer", without("b", func(n *overlay.Node) { n.Addresses = nil }), overlay.NoAddress, "the last known, 192.0.2.2, " + holds},
+		{
+			"address of a peer", without("b", func(n *overlay.Node) { n.Addresses = nil }), overlay.NoAddress,
+			"the last known, 192.0.2.2, " + holds,
+		},
 		{"address of the own node", without("a", func(n *overlay.Node) { n.Addresses = nil }), overlay.NoAddress, `node "a"`},
-		{"address of one family", without("b", func(n *overlay.Node) { n.Addresses = []string{"fd00::2"} }), overlay.NoAddress, `"fd00::2"`},
-		{"address in a list", list(func(ns []overlay.Node) []overlay.Node { ns[1].Addresses = nil; return ns }), overlay.NoAddress, "192.0.2.2"},
-		{"pod cidrs", without("b", func(n *overlay.Node) { n.PodCIDRs = nil }), overlay.NoPodCIDR, "10.1.2.0/24, fd00:1:2::/64, " + holds},
-		{"pod cidrs of the own node", without("a", func(n *overlay.Node) { n.PodCIDRs = nil }), overlay.NoPodCIDR, "10.1.1.0/24"},
-		{"pod cidr of one family", without("b", func(n *overlay.Node) { n.PodCIDRs = []string{"10.1.2.0/24", "fd00:1:2::/640"} }), overlay.BadPodCIDR, "fd00:1:2::/64, " + holds},
+		{
+			"address of one family", without("b", func(n *overlay.Node) { n.Addresses = []string{"fd00::2"} }),
+			overlay.NoAddress, `"fd00::2"`,
+		},
+		{
+			"address in a list", list(func(ns []overlay.Node) []overlay.Node { ns[1].Addresses = nil; return ns }),
+			overlay.NoAddress, "192.0.2.2",
+		},
+		{
+			"pod cidrs", without("b", func(n *overlay.Node) { n.PodCIDRs = nil }), overlay.NoPodCIDR,
+			"10.1.2.0/24, fd00:1:2::/64, " + holds,
+		},
+		{
+			"pod cidrs of the own node", without("a", func(n *overlay.Node) { n.PodCIDRs = nil }),
+			overlay.NoPodCIDR, "10.1.1.0/24",
+		},
+		{"pod cidr of one family", without("b", func(n *overlay.Node) {
+			n.PodCIDRs = []string{"10.1.2.0/24", "fd00:1:2::/640"}
+		}), overlay.BadPodCIDR, "fd00:1:2::/64, " + holds},
 		{"uid", without("b", func(n *overlay.Node) { n.UID = "" }), overlay.BadUID, `"uid-b", ` + holds},
-		{"everything but the name", without("b", func(n *overlay.Node) { *n = overlay.Node{Name: "b"} }), overlay.NoAddress, holds},
-		{"all nodes", list(func([]overlay.Node) []overlay.Node { return nil }), overlay.NotHere, "is not among the nodes any more, which are 0 now; the nodes that were known before stay"},
-		{"the own node", list(func(ns []overlay.Node) []overlay.Node { return ns[1:] }), overlay.NotHere, "is not among the nodes any more, which are 2 now"},
-		{"the own node and others", list(func(ns []overlay.Node) []overlay.Node { return ns[2:] }), overlay.NotHere, "which are 1 now"},
+		{
+			"everything but the name", without("b", func(n *overlay.Node) { *n = overlay.Node{Name: "b"} }),
+			overlay.NoAddress, holds,
+		},
+		{
+			"all nodes", list(func([]overlay.Node) []overlay.Node { return nil }), overlay.NotHere,
+			"is not among the nodes any more, which are 0 now; the nodes that were known before stay",
+		},
+		{
+			"the own node", list(func(ns []overlay.Node) []overlay.Node { return ns[1:] }), overlay.NotHere,
+			"is not among the nodes any more, which are 2 now",
+		},
+		{
+			"the own node and others", list(func(ns []overlay.Node) []overlay.Node { return ns[2:] }), overlay.NotHere,
+			"which are 1 now",
+		},
 		{"all nodes, for the nodes of another network", list(func([]overlay.Node) []overlay.Node {
 			return []overlay.Node{node("x", 0, "192.0.2.2", "10.1.1.0/24"), node("y", 0, "192.0.2.9", "10.1.2.0/24")}
 		}), overlay.NotHere, "which are 2 now"},
@@ -261,7 +291,8 @@ func TestEndsOfAGap(t *testing.T) {
 		tr, b := fresh()
 		tr.Upsert(homeless)
 		tr.Upsert(node("b", 2, "192.0.2.22", "10.1.2.0/24"))
-		require.Contains(t, peersOf(b.last()), "b at 192.0.2.22 by tunnel, MAC "+overlay.TunnelMAC("uid-b").String()+", pods [10.1.2.0/24]\n",
+		require.Contains(t, peersOf(b.last()),
+			"b at 192.0.2.22 by tunnel, MAC "+overlay.TunnelMAC("uid-b").String()+", pods [10.1.2.0/24]\n",
 			"a list with one good Pod CIDR is complete")
 		require.Empty(t, b.last().Problems)
 	})
@@ -348,8 +379,8 @@ func names(top overlay.Topology) string {
 	return strings.Join(names, " ")
 }
 
-// The kernel prefers the longest prefix, so a wider route redirects nothing; and working state is not removed because of a
-// narrower route.
+// The kernel prefers the longest prefix, so a wider route redirects nothing; and working state is not removed because
+// of a narrower route.
 func TestHostRoutesTakeNothingAway(t *testing.T) {
 	for _, tc := range []struct {
 		rule, route string
@@ -376,7 +407,8 @@ func TestHostRoutesTakeNothingAway(t *testing.T) {
 			require.Equal(t, before, peersOf(b.last()), "nor by a later change")
 			if tc.overlaps {
 				require.Equal(t, []string{overlay.HostOverlap}, kinds(b.last()))
-				require.Contains(t, b.last().String(), "overlaps "+tc.route+", which this host reaches otherwise; it stays in use; remove")
+				require.Contains(t, b.last().String(),
+					"overlaps "+tc.route+", which this host reaches otherwise; it stays in use; remove")
 			} else {
 				require.Empty(t, b.last().Problems)
 				plan := overlay.Plan(good(), overlay.Local{NodeName: "a", HostRoutes: prefixes(tc.route)}, overlay.Policy{})
@@ -397,7 +429,8 @@ func TestNodesMoveToTheOtherFamily(t *testing.T) {
 		old := func(n int) string { return fmt.Sprintf(format[0], n) }
 		next := func(n int) string { return fmt.Sprintf(format[1], n) }
 		b := &backend{}
-		tr := overlay.NewTracker(b, overlay.TrackerOptions{Local: onA, Policy: overlay.Policy{Address: &overlay.AddressPolicy{Family: family}}})
+		tr := overlay.NewTracker(b,
+			overlay.TrackerOptions{Local: onA, Policy: overlay.Policy{Address: &overlay.AddressPolicy{Family: family}}})
 		host := func(addresses ...string) {
 			local := onA
 			for _, a := range addresses {

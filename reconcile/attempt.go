@@ -9,9 +9,9 @@ import (
 	"time"
 )
 
-// An attempt records the last operation on a key, if it failed or repaired drift. Recorded repairs prevent a busy loop
-// between two parties that undo each other's work, or with a store that reports other values than it is given: each write
-// causes an event that triggers an observation, which causes the next write.
+// An attempt records the last operation on a key, if it failed or repaired drift. Recorded repairs prevent a busy
+// loop between two parties that undo each other's work, or with a store that reports other values than it is given:
+// each write causes an event that triggers an observation, which causes the next write.
 type attempt struct {
 	name     string // the key as text; set when the key is reported
 	deleting bool
@@ -59,8 +59,8 @@ func (t *Table[K, V]) record(ctx context.Context, r *round, c Write[K, V], looke
 	return err == nil
 }
 
-// resting reports whether a key has to wait for the end of its back-off. A key is contested if it differs although its last
-// operation succeeded recently.
+// resting reports whether a key has to wait for the end of its back-off. A key is contested if it differs although its
+// last operation succeeded recently.
 func (t *Table[K, V]) resting(r *round, c change[K, V]) bool {
 	a := t.work.attempts[c.key]
 	if a == nil || !time.Now().Before(a.due) {
@@ -73,8 +73,8 @@ func (t *Table[K, V]) resting(r *round, c change[K, V]) bool {
 	return true
 }
 
-// settle drops, after a full observation, the attempts of keys that have their desired value: failures at once, successes
-// after a while.
+// settle drops, after a full observation, the attempts of keys that have their desired value: failures at once,
+// successes after a while.
 func (t *Table[K, V]) settle(r *round, now time.Time) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -99,8 +99,8 @@ func (t *Table[K, V]) settle(r *round, now time.Time) {
 	}
 }
 
-// hurry brings forward, after a trigger, the retries of errors, whose cause may be gone. Even frequent triggers cause at
-// most one attempt in ten times BackoffMin.
+// hurry brings forward, after a trigger, the retries of errors, whose cause may be gone. Even frequent triggers cause
+// at most one attempt in ten times BackoffMin.
 func (t *Table[K, V]) hurry(r *round) {
 	w := &t.work
 	for _, a := range w.failing {
@@ -148,8 +148,8 @@ type logRecord struct {
 	wait time.Duration // until the next log entry
 }
 
-// due reports whether to log a failure: a new or changed failure at once, a lasting failure at growing intervals. A result
-// of true counts as logged.
+// due reports whether to log a failure: a new or changed failure at once, a lasting failure at growing intervals.
+// A result of true counts as logged.
 func (m *logRecord) due(text string, now time.Time) bool {
 	switch {
 	case m.at.IsZero() || m.text != text:

@@ -141,7 +141,10 @@ func TestFailuresInTheLog(t *testing.T) {
 			f.Before(func(context.Context, call) error { return errBad })
 			tbl.Set("a", 1)
 			pass(2 * time.Second)
-			require.Equal(t, []string{`msg="cannot apply" target=one key=a error="bad key" tries=1`, `msg="cannot look" target=one error="bad key" tries=1`}, j.lines())
+			require.Equal(t, []string{
+				`msg="cannot apply" target=one key=a error="bad key" tries=1`,
+				`msg="cannot look" target=one error="bad key" tries=1`,
+			}, j.lines())
 			pass(5 * time.Second)
 			require.Empty(t, j.lines())
 			f.Before(nil)

@@ -11,9 +11,9 @@ import (
 	"github.com/cnikit/cnikit/reconcile/reconciletest"
 )
 
-// BenchmarkEngine compares the cost of one changed key with the cost of a full observation without differences, by number
-// of keys. The store is a map in memory, so that the result is the cost of the engine, except for the copy of the map in
-// an observation.
+// BenchmarkEngine compares the cost of one changed key with the cost of a full observation without differences,
+// by number of keys. The store is a map in memory, so that the result is the cost of the engine, except for the copy of
+// the map in an observation.
 func BenchmarkEngine(b *testing.B) {
 	for _, n := range []int{100, 1_000, 10_000} {
 		f := reconciletest.NewFake(many(n, 1))

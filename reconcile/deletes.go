@@ -5,9 +5,9 @@ import (
 	"time"
 )
 
-// guard returns the deletes that may be carried out. If their number is surprising, see [Options].MaxDeleteShare, they are
-// held until a full observation, HoldFor or more after the first, confirms them: this gives a source that lost its data time
-// to recover. A delete that has passed the guard does not have to pass it again after it waited for its turn.
+// guard returns the deletes that may be carried out. If their number is surprising, see [Options].MaxDeleteShare, they
+// are held until a full observation, HoldFor or more after the first, confirms them: this gives a source that lost its
+// data time to recover. A delete that has passed the guard does not have to pass it again after it waited for its turn.
 func (t *Table[K, V]) guard(r *round, deletes []change[K, V], looked bool) []change[K, V] {
 	w, now := &t.work, time.Now()
 	before, passed := w.held, w.passed
@@ -54,15 +54,16 @@ func (t *Table[K, V]) secondLookDue(r *round, now time.Time) bool {
 
 // surprising reports whether the number of deletes, compared with the observed keys, is probably an accident.
 func (t *Table[K, V]) surprising(o Options, deletes, observed int) bool {
-	return deletes > max(orDefault(t.opts.DeleteFloor, o.DeleteFloor), 0) && float64(deletes) > o.MaxDeleteShare*float64(observed)
+	return deletes > max(orDefault(t.opts.DeleteFloor, o.DeleteFloor), 0) &&
+		float64(deletes) > o.MaxDeleteShare*float64(observed)
 }
 
-// grace is the number of consecutive failures for which lower phases wait for a delete, about a second and a half with the
-// default back-off. A delete that always fails must not block all lower phases for ever.
+// grace is the number of consecutive failures for which lower phases wait for a delete, about a second and a half with
+// the default back-off. A delete that always fails must not block all lower phases for ever.
 const grace = 5
 
-// bar makes the deletes of lower phases wait, because keys of this phase still need the objects of those phases. It is called
-// in descending order of phases, so the first call counts.
+// bar makes the deletes of lower phases wait, because keys of this phase still need the objects of those phases.
+// It is called in descending order of phases, so the first call counts.
 func (r *round) bar(phase int) {
 	if r.lowest == nil {
 		r.lowest = &phase
@@ -71,8 +72,8 @@ func (r *round) bar(phase int) {
 
 func (r *round) barred(phase int) bool { return r.lowest != nil && phase < *r.lowest }
 
-// pause postpones the deletes of this round. The target for which they wait causes the next round by its retry or second
-// observation.
+// pause postpones the deletes of this round. The target for which they wait causes the next round by its retry or
+// second observation.
 func (t *Table[K, V]) pause(r *round) {
 	w := &t.work
 	before := len(w.passed)

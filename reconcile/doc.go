@@ -1,7 +1,8 @@
-// Package reconcile keeps state outside the program (kernel objects, files) equal to the state that the program desires.
+// Package reconcile keeps state outside the program (kernel objects, files) equal to the state that the
+// program desires.
 //
-// A [Store] reads the present state and changes one key at a time. A [Table] holds the desired state; callers change it with Set,
-// Unset and Replace, from any goroutine. An [Engine] compares the two and applies the differences:
+// A [Store] reads the present state and changes one key at a time. A [Table] holds the desired state; callers change it
+// with Set, Unset and Replace, from any goroutine. An [Engine] compares the two and applies the differences:
 //
 //	routes := reconcile.NewTable("routes", store, reconcile.TableOptions[netip.Prefix, Route]{Phase: 1, After: []reconcile.Target{device}})
 //	engine, err := reconcile.New(reconcile.Options{Targets: []reconcile.Target{device, routes}})
@@ -9,20 +10,20 @@
 //	go engine.Run(ctx)
 //	routes.Set(prefix, route)
 //
-// The engine is level-triggered. It uses only the desired and the observed state, never the history of events, so a lost or
-// duplicate event does no harm. A change of a table reconciles only the changed keys, by comparison with the remembered
-// observation. [Engine.Trigger] and the periodic resync cause a full observation: the store is observed again and every key is
-// compared.
+// The engine is level-triggered. It uses only the desired and the observed state, never the history of events,
+// so a lost or duplicate event does no harm. A change of a table reconciles only the changed keys,
+// by comparison with the remembered observation. [Engine.Trigger] and the periodic resync cause a full observation:
+// the store is observed again and every key is compared.
 //
 // # Order
 //
-// A round applies (creates and changes) in ascending phase and then deletes in descending phase, so that a dependency is created
-// first and deleted last. A target with After waits until the named targets have converged. It observes its store again after
-// writes to these targets, because such a write may have changed it.
+// A round applies (creates and changes) in ascending phase and then deletes in descending phase, so that a
+// dependency is created first and deleted last. A target with After waits until the named targets have converged.
+// It observes its store again after writes to these targets, because such a write may have changed it.
 //
-// While a target holds deletes back, deletes of lower phases wait too, because the held keys still need those objects. They also
-// wait for a failed delete, until a retry succeeds or the delete has failed five times in a row: a key that always fails must not
-// block all lower phases. Creates and changes never wait for deletes.
+// While a target holds deletes back, deletes of lower phases wait too, because the held keys still need those objects.
+// They also wait for a failed delete, until a retry succeeds or the delete has failed five times in a row:
+// a key that always fails must not block all lower phases. Creates and changes never wait for deletes.
 //
 // # Guarantees
 //
@@ -34,6 +35,6 @@
 //   - A key that fails, or that another party keeps changing back, does not block other keys; it is retried with a
 //     back-off of its own. A panic in a store counts as such a failure.
 //
-// The package uses neither the kernel nor netlink, starts no goroutine, and imports only the standard library. It is not a workflow
-// engine: operations on different keys must not depend on each other except through phases and After.
+// The package uses neither the kernel nor netlink, starts no goroutine, and imports only the standard library. It is
+// not a workflow engine: operations on different keys must not depend on each other except through phases and After.
 package reconcile

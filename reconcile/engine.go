@@ -14,8 +14,8 @@ import (
 	"time"
 )
 
-// An Engine keeps the state behind its targets equal to the desired state while Run runs. Its methods are safe for concurrent
-// use.
+// An Engine keeps the state behind its targets equal to the desired state while Run runs.
+// Its methods are safe for concurrent use.
 type Engine struct {
 	opts    Options
 	targets []Target      // in the order in which they are applied
@@ -43,7 +43,8 @@ func New(o Options) (*Engine, error) {
 		return nil, fmt.Errorf("reconcile: %w", err)
 	}
 	e := &Engine{
-		opts: o, woken: make(chan struct{}, 1), flushed: make(chan struct{}, 1), turn: make(chan struct{}, 1), ended: make(chan struct{}),
+		opts: o, woken: make(chan struct{}, 1), flushed: make(chan struct{}, 1), turn: make(chan struct{}, 1),
+		ended: make(chan struct{}),
 	}
 	for i, t := range o.Targets {
 		if err := t.join(e); err != nil {
@@ -61,9 +62,9 @@ func New(o Options) (*Engine, error) {
 	return e, nil
 }
 
-// Run reconciles until ctx ends, and then returns nil. The running operation gets the same context; the remaining operations
-// wait for the next Run. Run works on the calling goroutine and does not start others. It may be called again after it has
-// returned, but not concurrently.
+// Run reconciles until ctx ends, and then returns nil. The running operation gets the same context;
+// the remaining operations wait for the next Run. Run works on the calling goroutine and does not start others.
+// It may be called again after it has returned, but not concurrently.
 func (e *Engine) Run(ctx context.Context) error {
 	if !e.running.CompareAndSwap(false, true) {
 		return errors.New("reconcile: the engine is running already")
@@ -136,9 +137,9 @@ func (e *Engine) round(ctx context.Context, resync bool) {
 	e.ended = make(chan struct{})
 }
 
-// Wait blocks until the state equals the desired state at the time of the call or later: the engine runs, every target has
-// converged, and no delete is held back. If ctx ends first, the error has the first reason why not. Wait may be called before
-// Run.
+// Wait blocks until the state equals the desired state at the time of the call or later: the engine runs,
+// every target has converged, and no delete is held back. If ctx ends first, the error has the first reason why not.
+// Wait may be called before Run.
 func (e *Engine) Wait(ctx context.Context) error {
 	for {
 		e.mu.Lock()
@@ -191,9 +192,9 @@ func (e *Engine) finish(r *round) {
 	}
 }
 
-// Trigger requests a full observation of the targets soon; without arguments, of all targets. Call it when the outside state
-// may have changed; calls are cheap and coalesce. It also brings forward the retries of keys after an error, to ten times
-// BackoffMin after their last attempt.
+// Trigger requests a full observation of the targets soon; without arguments, of all targets.
+// Call it when the outside state may have changed; calls are cheap and coalesce. It also brings forward the retries of
+// keys after an error, to ten times BackoffMin after their last attempt.
 func (e *Engine) Trigger(targets ...Target) {
 	if len(targets) == 0 {
 		targets = e.targets
@@ -203,16 +204,17 @@ func (e *Engine) Trigger(targets ...Target) {
 	}
 }
 
-// HoldDeletes holds all deletes back until it is called with false. Use it while the desired state may be out of date. Creates
-// and changes continue.
+// HoldDeletes holds all deletes back until it is called with false. Use it while the desired state may be out of date.
+// Creates and changes continue.
 func (e *Engine) HoldDeletes(hold bool) {
 	if e.holding.Swap(hold) && !hold {
 		e.wake()
 	}
 }
 
-// Flush marks the changes so far as complete, so that their round starts without the delay of [Options].Coalesce. It does not wait
-// for the round. Changes that begin within Coalesce after a round keep the delay, so a series of changes still shares its rounds.
+// Flush marks the changes so far as complete, so that their round starts without the delay of [Options].Coalesce.
+// It does not wait for the round. Changes that begin within Coalesce after a round keep the delay, so a series of
+// changes still shares its rounds.
 func (e *Engine) Flush() {
 	if e.pending.Load() {
 		notify(e.flushed)
@@ -266,8 +268,8 @@ type Options struct {
 	DeleteFloor    int           // number of deletes that are always allowed; default 10, negative: 0
 	HoldFor        time.Duration // from holding deletes back to the second observation that may release them; default 10 s
 
-	// Log gets a warning for each failing key: at the first failure, when the error changes, and at intervals that grow from a
-	// minute to an hour. Nil discards.
+	// Log gets a warning for each failing key: at the first failure, when the error changes, and at intervals that grow
+	// from a minute to an hour. Nil discards.
 	Log     *slog.Logger
 	OnRound func(Round) // called after each round, on the goroutine of Run; may call the engine, must not block
 }
@@ -330,8 +332,8 @@ func checkTargets(targets []Target) error {
 	return nil
 }
 
-// soon is the minimum time between two attempts on a failing key, however often they are triggered, and the time for which a
-// repair must last to be forgotten.
+// soon is the minimum time between two attempts on a failing key, however often they are triggered, and the time for
+// which a repair must last to be forgotten.
 func (o Options) soon() time.Duration { return 10 * o.BackoffMin }
 
 func orDefault[T comparable](v, otherwise T) T {

@@ -158,7 +158,9 @@ func TestChanges(t *testing.T) {
 		{"flush/does not affect later changes", func(t *testing.T) {
 			f, tbl := one(vals{"a": 1})
 			r := start(t, quiet, tbl)
-			for _, before := range []func(){func() {}, func() { tbl.Set("b", 1) }, func() { tbl.Set("b", 2); r.Flush(); pass(0); tbl.Set("b", 3) }} {
+			for _, before := range []func(){
+				func() {}, func() { tbl.Set("b", 1) }, func() { tbl.Set("b", 2); r.Flush(); pass(0); tbl.Set("b", 3) },
+			} {
 				pass(time.Second)
 				before()
 				r.Flush()
@@ -343,7 +345,8 @@ func TestOrder(t *testing.T) {
 			g := reconciletest.NewFake(vals{"stray": 1})
 			routes := reconcile.NewTable("routes", g, opts{Phase: 1, After: []reconcile.Target{device}})
 			routes.Replace(vals{"r": 1})
-			last := reconcile.NewTable("last", reconciletest.NewFake[string, int](nil), opts{After: []reconcile.Target{routes}, Phase: 1})
+			last := reconcile.NewTable("last", reconciletest.NewFake[string, int](nil),
+				opts{After: []reconcile.Target{routes}, Phase: 1})
 			last.Replace(nil)
 			r := start(t, quiet, last, routes, device)
 			pass(time.Minute)

@@ -107,7 +107,10 @@ func TestModel(t *testing.T) {
 	foreign := vals{"foreign1": 1, "foreign2": 2}
 	for seed := range uint64(200) {
 		synctest.Test(t, func(t *testing.T) {
-			w := &world{Rand: rand.New(rand.NewPCG(seed, 0)), faults: rand.New(rand.NewPCG(seed, 1)), fake: reconciletest.NewFake(foreign), want: vals{}}
+			w := &world{
+				Rand: rand.New(rand.NewPCG(seed, 0)), faults: rand.New(rand.NewPCG(seed, 1)),
+				fake: reconciletest.NewFake(foreign), want: vals{},
+			}
 			w.tbl = reconcile.NewTable("model", owned{w.fake}, opts{})
 			w.tbl.Replace(nil)
 			w.Before(w.fault)

@@ -93,8 +93,9 @@ func (c Change) String() string {
 	return fmt.Sprintf("%c %s", c.Op, c.Text)
 }
 
-// Plan observes every target and returns the changes that a round would make, regardless of back-offs. It does not write and
-// does not affect later rounds. It waits for the end of a running round, and fails only when ctx ends. Run need not run.
+// Plan observes every target and returns the changes that a round would make, regardless of back-offs.
+// It does not write and does not affect later rounds. It waits for the end of a running round, and fails only when ctx
+// ends. Run need not run.
 func (e *Engine) Plan(ctx context.Context) (Plan, error) {
 	if err := e.lock(ctx); err != nil {
 		return Plan{}, fmt.Errorf("plan: %w", err)

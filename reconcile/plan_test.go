@@ -70,8 +70,10 @@ emptied (phase 2), after routes:
 		}},
 		{"shows dependencies", func(t *testing.T) {
 			first := reconcile.NewTable("first", reconciletest.NewFake[string, int](nil), opts{})
-			second := reconcile.NewTable("second", reconciletest.NewFake[string, int](nil), opts{After: []reconcile.Target{first}})
-			third := reconcile.NewTable("third", reconciletest.NewFake[string, int](nil), opts{After: []reconcile.Target{second}})
+			second := reconcile.NewTable("second", reconciletest.NewFake[string, int](nil),
+				opts{After: []reconcile.Target{first}})
+			third := reconcile.NewTable("third", reconciletest.NewFake[string, int](nil),
+				opts{After: []reconcile.Target{second}})
 			e, err := reconcile.New(reconcile.Options{Targets: []reconcile.Target{first, second, third}})
 			require.NoError(t, err)
 			second.Replace(nil)
@@ -199,7 +201,8 @@ func TestStatus(t *testing.T) {
 		{"an error in json is its text", func(t *testing.T) {
 			data, err := json.Marshal(reconcile.KeyError{Target: "one", Key: "k", Tries: 2, Err: errBad})
 			require.NoError(t, err)
-			require.JSONEq(t, `{"target":"one","key":"k","tries":2,"retry":"0001-01-01T00:00:00Z","error":"bad key"}`, string(data))
+			require.JSONEq(t,
+				`{"target":"one","key":"k","tries":2,"retry":"0001-01-01T00:00:00Z","error":"bad key"}`, string(data))
 		}},
 	})
 }
@@ -220,9 +223,15 @@ func TestNew(t *testing.T) {
 		{"no name", reconcile.Options{Targets: []reconcile.Target{mk("", 0)}}, "a target has no name; give NewTable one"},
 		{"no store", reconcile.Options{Targets: []reconcile.Target{reconcile.NewTable[string, int]("x", nil, opts{})}},
 			`target "x": has no store; give NewTable one`},
-		{"after nil", reconcile.Options{Targets: []reconcile.Target{mk("x", 0, nil)}}, `target "x": waits for a target that is nil`},
+		{
+			"after nil", reconcile.Options{Targets: []reconcile.Target{mk("x", 0, nil)}},
+			`target "x": waits for a target that is nil`,
+		},
 		{"two of a name", reconcile.Options{Targets: []reconcile.Target{mk("x", 0), mk("x", 1)}}, `"x": the name is taken`},
-		{"after one that is missing", reconcile.Options{Targets: []reconcile.Target{mk("b", 1, a)}}, `waits for "a", which is not`},
+		{
+			"after one that is missing", reconcile.Options{Targets: []reconcile.Target{mk("b", 1, a)}},
+			`waits for "a", which is not`,
+		},
 		{"after a later phase", reconcile.Options{Targets: []reconcile.Target{mk("b", 0, a), a}}, `use at least that phase`},
 		{"share", reconcile.Options{Targets: []reconcile.Target{a}, MaxDeleteShare: 1.5}, "1.5: not between 0 and 1"},
 		{"back-off", reconcile.Options{Targets: []reconcile.Target{a}, BackoffMin: time.Hour}, "from 1h0m0s to 30s"},

@@ -16,8 +16,8 @@ type Status struct {
 	Round   Round          `json:"round"`   // the last round with any effect; Number 0: none yet
 	Targets []TargetStatus `json:"targets"` // in the order in which they are applied
 
-	// BusySince is the start of the running round, which includes OnRound; zero between rounds. An old time shows a store or
-	// a callback that hangs.
+	// BusySince is the start of the running round, which includes OnRound; zero between rounds.
+	// An old time shows a store or a callback that hangs.
 	BusySince time.Time `json:"busySince,omitzero"`
 }
 
@@ -26,8 +26,9 @@ type TargetStatus struct {
 	Name  string `json:"name"`
 	Phase int    `json:"phase"`
 
-	Synced    bool     `json:"synced"`            // the table has had its first Replace
-	Converged bool     `json:"converged"`         // synced, and every desired key has its value; deletes may be outstanding
+	Synced bool `json:"synced"` // the table has had its first Replace
+	// synced, and every desired key has its value; deletes may be outstanding
+	Converged bool     `json:"converged"`
 	Waiting   []string `json:"waiting,omitempty"` // targets named in After that have not converged
 	Desired   int      `json:"desired"`           // number of desired keys
 	Observed  int      `json:"observed"`          // keys in the remembered observation
@@ -45,8 +46,8 @@ type TargetStatus struct {
 // Ready returns nil if the engine runs and every target has converged, else the first reason why not. Failing and held
 // deletes do not count: they leave extra keys, but no key is missing.
 //
-// With a positive maxAge every target must also have been observed within that time, which a stuck store prevents. maxAge
-// requires a resync, and should be several times its interval.
+// With a positive maxAge every target must also have been observed within that time, which a stuck store prevents.
+// maxAge requires a resync, and should be several times its interval.
 func (s Status) Ready(maxAge time.Duration) error {
 	if !s.Running {
 		return fmt.Errorf("the engine is not running")
@@ -139,13 +140,14 @@ func (t *Table[K, V]) publish() {
 type Round struct {
 	Number  uint64        `json:"number"` // from 1
 	Started time.Time     `json:"started"`
-	Took    time.Duration `json:"took"`             // nanoseconds in JSON
-	Full    bool          `json:"full"`             // every target was observed
-	Looks   int           `json:"looks"`            // number of observed targets
-	Applied int           `json:"applied"`          // keys created or changed
-	Deleted int           `json:"deleted"`          // keys deleted
-	Held    int           `json:"held"`             // deletes held back, by the guard or by the order, at the end of the round
-	Failed  []KeyError    `json:"failed,omitempty"` // failures of this round
+	Took    time.Duration `json:"took"`    // nanoseconds in JSON
+	Full    bool          `json:"full"`    // every target was observed
+	Looks   int           `json:"looks"`   // number of observed targets
+	Applied int           `json:"applied"` // keys created or changed
+	Deleted int           `json:"deleted"` // keys deleted
+	// deletes held back, by the guard or by the order, at the end of the round
+	Held   int        `json:"held"`
+	Failed []KeyError `json:"failed,omitempty"` // failures of this round
 
 	Repaired []string `json:"repaired,omitempty"` // names of the targets in which the round undid drift
 }
@@ -184,7 +186,8 @@ type round struct {
 	Round
 	opts   Options
 	resync bool
-	jitter float64        // of this round's back-offs: keys that failed together are retried together, after one observation
+	// of this round's back-offs: keys that failed together are retried together, after one observation
+	jitter float64
 	active bool           // a store was called, or deletes were held
 	warned map[string]int // failures to log, by target
 	lowest *int           // deletes of lower phases have to wait; nil: none

@@ -42,7 +42,9 @@ func TestBusySinceShowsAHungRound(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		_, table := one(nil)
 		release := make(chan struct{})
-		e, err := reconcile.New(reconcile.Options{Targets: []reconcile.Target{table}, OnRound: func(reconcile.Round) { <-release }})
+		e, err := reconcile.New(reconcile.Options{
+			Targets: []reconcile.Target{table}, OnRound: func(reconcile.Round) { <-release },
+		})
 		require.NoError(t, err)
 		go func() { _ = e.Run(t.Context()) }()
 		pass(time.Hour)

@@ -19,18 +19,18 @@ var (
 
 // A Store is the outside state of one kind of object. It reads the whole state and changes single keys.
 //
-// The engine calls the methods of one store one at a time, never concurrently, and gives each call a context that ends after
-// [Options].Timeout or with Run. A panic counts as an error of the call.
+// The engine calls the methods of one store one at a time, never concurrently, and gives each call a context that ends
+// after [Options].Timeout or with Run. A panic counts as an error of the call.
 type Store[K comparable, V any] interface {
 	// Observe returns exactly the present keys that the table manages: the engine deletes each returned key that the table
 	// does not want. The engine keeps the map; Observe must not change it afterwards.
 	//
-	// With an error that matches [ErrPartial] the map is used for additions only, and the store is observed again soon. After
-	// any other error the target is not changed until an observation, retried with back-off, succeeds.
+	// With an error that matches [ErrPartial] the map is used for additions only, and the store is observed again soon.
+	// After any other error the target is not changed until an observation, retried with back-off, succeeds.
 	Observe(ctx context.Context) (map[K]V, error)
 
-	// Apply sets key to the desired value. observed is the last observed value, nil for an absent key; it may be out of date,
-	// so Apply must also change a key that it is asked to create.
+	// Apply sets key to the desired value. observed is the last observed value, nil for an absent key; it may be out of
+	// date, so Apply must also change a key that it is asked to create.
 	Apply(ctx context.Context, key K, desired V, observed *V) error
 
 	// Delete removes key. It returns nil if key does not exist.
@@ -71,8 +71,8 @@ type view[K comparable, V any] struct {
 	synced  bool // the desired state was complete when the observation began
 }
 
-// partialRetry is the longest wait after a partial observation, unless observing takes longer: until a complete observation,
-// keys are neither changed nor deleted.
+// partialRetry is the longest wait after a partial observation, unless observing takes longer: until a complete
+// observation, keys are neither changed nor deleted.
 const partialRetry = time.Second
 
 // look observes the store and reports whether the result can be compared.

@@ -42,28 +42,29 @@ type TableOptions[K comparable, V any] struct {
 	// Phase orders targets: applied in ascending, deleted in descending phase. Deletes wait for held or failed deletes of
 	// higher phases, but not of their own phase.
 	Phase int
-	// After names the targets that must converge first; until then this target waits completely, including its deletes. Their
-	// phase must not be higher. A single failing key keeps its target from converging, so name only true dependencies, such as
-	// a device, and not a target with a key per peer.
+	// After names the targets that must converge first; until then this target waits completely, including its deletes.
+	// Their phase must not be higher. A single failing key keeps its target from converging, so name only true
+	// dependencies, such as a device, and not a target with a key per peer.
 	After []Target
-	// Unaffected means that writes of the targets in After cannot change this store, so that they do not cause an observation.
+	// Unaffected means that writes of the targets in After cannot change this store, so that they do not cause
+	// an observation.
 	Unaffected bool
-	// DeleteFloor replaces [Options].DeleteFloor for this table; 0 keeps it. Use a negative value if each key matters, as for
-	// routes to other nodes.
+	// DeleteFloor replaces [Options].DeleteFloor for this table; 0 keeps it. Use a negative value if each key matters,
+	// as for routes to other nodes.
 	DeleteFloor int
 	// Equal reports whether observed needs no change; default reflect.DeepEqual. It must be pure, and is called with the
 	// table locked.
 	Equal func(desired, observed V) bool
 	// Format prints a key and its value in plans; default "key: value" by fmt.
 	Format func(K, V) string
-	// Batch replaces Apply and Delete of the store, for stores that write many keys faster at once. It receives up to 1024
-	// writes in no order, either deletes or other writes, and sets Err of each failed write. Its own error, or a panic, fails
-	// all writes. It must not keep or reorder the slice.
+	// Batch replaces Apply and Delete of the store, for stores that write many keys faster at once.
+	// It receives up to 1024 writes in no order, either deletes or other writes, and sets Err of each failed write.
+	// Its own error, or a panic, fails all writes. It must not keep or reorder the slice.
 	Batch func(ctx context.Context, writes []Write[K, V]) error
 }
 
-// A Table holds the desired state of one [Store]. All methods are safe for concurrent use, return at once and wake the engine.
-// Keys and values are stored, not copied: do not change data behind their pointers afterwards.
+// A Table holds the desired state of one [Store]. All methods are safe for concurrent use, return at once and wake the
+// engine. Keys and values are stored, not copied: do not change data behind their pointers afterwards.
 type Table[K comparable, V any] struct {
 	name  string
 	store Store[K, V]
@@ -81,8 +82,8 @@ type Table[K comparable, V any] struct {
 	work work[K, V] // guarded by the engine's turn
 }
 
-// NewTable returns an empty table, which does not delete keys before its first Replace. The name must not be empty and the
-// store not nil; [New] checks both.
+// NewTable returns an empty table, which does not delete keys before its first Replace. The name must not be empty and
+// the store not nil; [New] checks both.
 func NewTable[K comparable, V any](name string, s Store[K, V], o TableOptions[K, V]) *Table[K, V] {
 	if o.Equal == nil {
 		o.Equal = func(a, b V) bool { return reflect.DeepEqual(a, b) }
@@ -102,8 +103,8 @@ func NewTable[K comparable, V any](name string, s Store[K, V], o TableOptions[K,
 // Name returns the name given to NewTable.
 func (t *Table[K, V]) Name() string { return t.name }
 
-// Set makes v the desired value of key. An equal value has no effect; a different value makes the engine retry a failing key
-// at once.
+// Set makes v the desired value of key. An equal value has no effect; a different value makes the engine retry a
+// failing key at once.
 func (t *Table[K, V]) Set(key K, v V) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -151,9 +152,9 @@ func (t *Table[K, V]) Amend(changed map[K]V, missing []K) {
 	}
 }
 
-// Replace sets the whole desired state; the engine deletes keys that desired lacks. The map is copied. The first Replace marks
-// the table as synced and is compared with an observation that begins after it, so a store may use data that its owner
-// received together with the first desired state. Later calls reconcile only the changed keys.
+// Replace sets the whole desired state; the engine deletes keys that desired lacks. The map is copied.
+// The first Replace marks the table as synced and is compared with an observation that begins after it, so a store may
+// use data that its owner received together with the first desired state. Later calls reconcile only the changed keys.
 func (t *Table[K, V]) Replace(desired map[K]V) {
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -30,7 +30,8 @@ type work[K comparable, V any] struct {
 	doomed   []change[K, V]   // to delete at the end of the round
 	waiting  []string         // targets to wait for
 	writes   uint64           // applies and deletes that succeeded
-	trusted  uint64           // the writes of the targets in After when the last observation began; seen may miss later writes
+	// the writes of the targets in After when the last observation began; seen may miss later writes
+	trusted uint64
 
 	drifted  map[K]bool // keys that another party has changed, until their repair
 	repaired uint64
@@ -41,11 +42,15 @@ type work[K comparable, V any] struct {
 }
 
 func newWork[K comparable, V any]() work[K, V] {
-	return work[K, V]{lookWanted: true, attempts: map[K]*attempt{}, failing: map[K]*attempt{}, warned: map[K]*logRecord{}, held: map[K]time.Time{}}
+	return work[K, V]{
+		lookWanted: true, attempts: map[K]*attempt{}, failing: map[K]*attempt{},
+		warned: map[K]*logRecord{}, held: map[K]time.Time{},
+	}
 }
 
-// applies is the table's part in the first half of a round: it observes if necessary, compares, creates and changes. Deletes
-// follow in the second half. If the observation has to wait, changed keys are compared with the remembered observation.
+// applies is the table's part in the first half of a round: it observes if necessary, compares, creates and changes.
+// Deletes follow in the second half. If the observation has to wait, changed keys are compared with the
+// remembered observation.
 func (t *Table[K, V]) applies(ctx context.Context, r *round) {
 	w := &t.work
 	w.doomed, w.waiting = nil, t.unconverged()
@@ -136,11 +141,12 @@ func (t *Table[K, V]) unconverged() []string {
 	return names
 }
 
-// judge determines, after the creates and changes of a round, whether the table has converged, and publishes its status. An
-// observation from before the first Replace does not count.
+// judge determines, after the creates and changes of a round, whether the table has converged, and publishes its
+// status. An observation from before the first Replace does not count.
 func (t *Table[K, V]) judge(r *round) {
 	w := &t.work
-	converged := len(w.waiting) == 0 && len(w.changed) == 0 && !w.interrupted && w.seen.known && !w.seen.partial && w.seen.synced
+	converged := len(w.waiting) == 0 && len(w.changed) == 0 && !w.interrupted && w.seen.known &&
+		!w.seen.partial && w.seen.synced
 	for _, a := range w.failing {
 		converged = converged && a.deleting
 	}
@@ -158,8 +164,8 @@ func (t *Table[K, V]) converged() bool { return t.work.converged }
 
 func (t *Table[K, V]) writes() uint64 { return t.work.writes }
 
-// writesBefore returns the number of writes of the targets in After. Each write may have outdated the observation of this target:
-// the kernel deletes the routes and neighbours of a device together with the device.
+// writesBefore returns the number of writes of the targets in After. Each write may have outdated the observation of
+// this target: the kernel deletes the routes and neighbours of a device together with the device.
 func (t *Table[K, V]) writesBefore() uint64 {
 	if t.opts.Unaffected {
 		return 0
@@ -208,8 +214,8 @@ type change[K comparable, V any] struct {
 	looked   bool   // found by a full observation, not by a change of the table
 }
 
-// compare returns the changes that the remembered observation requires: for all keys, or only for changed or held keys. It
-// ignores an observation from before the first Replace, which requests a new one.
+// compare returns the changes that the remembered observation requires: for all keys, or only for changed or held keys.
+// It ignores an observation from before the first Replace, which requests a new one.
 func (t *Table[K, V]) compare(all bool) (applies, deletes []change[K, V]) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -298,7 +304,8 @@ func (t *Table[K, V]) diffKey(seen view[K, V], key K, applies, deletes []change[
 // clone copies v to the heap for a change; keys without a change cost no allocation.
 func clone[V any](v V) *V { return &v }
 
-// prepare marks the changes of a round and sorts them. It does not sort batches: the text of a key costs as much as its write.
+// prepare marks the changes of a round and sorts them. It does not sort batches: the text of a key costs as
+// much as its write.
 func (t *Table[K, V]) prepare(cs []change[K, V], looked bool) []change[K, V] {
 	for i := range cs {
 		cs[i].looked = looked

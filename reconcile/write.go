@@ -47,7 +47,8 @@ func (t *Table[K, V]) write(ctx context.Context, r *round, changes []change[K, V
 	return true
 }
 
-// outstanding appends the changes that are still wanted and do not wait for a back-off, with their current desired values.
+// outstanding appends the changes that are still wanted and do not wait for a back-off, with their current
+// desired values.
 func (t *Table[K, V]) outstanding(r *round, changes []change[K, V], writes []Write[K, V]) []Write[K, V] {
 	for _, c := range changes {
 		if want, wanted := t.want(c.key); wanted == (c.op != Remove) && !t.resting(r, c) {

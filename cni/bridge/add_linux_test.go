@@ -30,7 +30,8 @@ func TestAdd(t *testing.T) {
 			sandbox string
 		}{{n.space, "cni0", ""}, {n.space, netif.HostName("c1", "eth0"), ""}, {pod, "eth0", pod.Path()}} {
 			link := want.at.link(t, want.name).Attrs()
-			require.Equal(t, cni.Interface{Name: want.name, MAC: link.HardwareAddr.String(), MTU: 1400, Sandbox: want.sandbox}, r.Interfaces[i])
+			require.Equal(t, cni.Interface{Name: want.name, MAC: link.HardwareAddr.String(), MTU: 1400, Sandbox: want.sandbox},
+				r.Interfaces[i])
 			require.Equal(t, 1400, link.MTU)
 		}
 	})
@@ -151,20 +152,23 @@ func TestAddVariants(t *testing.T) {
 	})
 	t.Run("routes that are there already", func(t *testing.T) {
 		n, pod := newNode(t), newSpace(t, "c1")
-		answerRoutes("192.0.2.0/24", "10.1.0.1", "192.0.2.0/24", "", "10.1.0.0/24", "", "fd00:1::/64", "", "0.0.0.0/0", "10.1.0.1")(t, n, pod)
+		answerRoutes("192.0.2.0/24", "10.1.0.1", "192.0.2.0/24", "", "10.1.0.0/24", "", "fd00:1::/64", "",
+			"0.0.0.0/0", "10.1.0.1")(t, n, pod)
 		n.mustAdd(t, pod, "eth0", config())
 		requireReach(t, pod, netip.MustParseAddr("10.1.0.1"), 10)
 		requireReach(t, pod, netip.MustParseAddr("fd00:1::1"), 10)
 	})
 	for rule, before := range map[string]func(*testing.T, *node, *space){
-		"default route of another interface":        func(t *testing.T, _ *node, pod *space) { occupyDefault(t, pod) },
-		"two gateways for one route":                answerRoutes("192.0.2.0/24", "10.1.0.8", "192.0.2.0/24", "10.1.0.1", "0.0.0.0/0", "10.1.0.1"),
+		"default route of another interface": func(t *testing.T, _ *node, pod *space) { occupyDefault(t, pod) },
+		"two gateways for one route": answerRoutes("192.0.2.0/24", "10.1.0.8", "192.0.2.0/24",
+			"10.1.0.1", "0.0.0.0/0", "10.1.0.1"),
 		"the subnet of the container via a gateway": answerRoutes("10.1.0.0/24", "10.1.0.1", "fd00:1::/64", "fd00:1::1"),
 	} {
 		t.Run("conflict/"+rule, func(t *testing.T) {
 			n, outside, pod := newNode(t), newSpace(t, "outside"), newSpace(t, "c1")
 			n.connect(t, outside, "192.0.2.1/24", "192.0.2.2/24")
-			require.NoError(t, outside.nl.AddRoute(&netlink.Route{Dst: ipNet("10.1.0.0/24"), Gw: netip.MustParseAddr("192.0.2.1").AsSlice()}))
+			require.NoError(t,
+				outside.nl.AddRoute(&netlink.Route{Dst: ipNet("10.1.0.0/24"), Gw: netip.MustParseAddr("192.0.2.1").AsSlice()}))
 			before(t, n, pod)
 			n.mustAdd(t, pod, "eth0", config())
 			requireReach(t, pod, netip.MustParseAddr("192.0.2.2"), 10)
@@ -207,7 +211,8 @@ func TestAddVariants(t *testing.T) {
 		n, pod := newNode(t), newSpace(t, "c1")
 		n.ipam.answer = func(r *cni.Result) { r.DNS = cni.DNS{Nameservers: []string{"192.0.2.1"}} }
 		require.Equal(t, []string{"192.0.2.1"}, n.mustAdd(t, pod, "eth0", config()).DNS.Nameservers)
-		r := n.mustAdd(t, pod, "net1", config("name", "second", "isDefaultGateway", nil, "dns", map[string]any{"domain": "example.org"}))
+		r := n.mustAdd(t, pod,
+			"net1", config("name", "second", "isDefaultGateway", nil, "dns", map[string]any{"domain": "example.org"}))
 		require.Equal(t, cni.DNS{Domain: "example.org"}, r.DNS)
 	})
 	t.Run("behind another plugin", func(t *testing.T) {

@@ -92,8 +92,8 @@ func (a *attachment) setPort(hairpin bool) error {
 	return a.Host.SetPort(a.bridge, netif.PortOptions{Hairpin: hairpin, Isolated: a.c.PortIsolation})
 }
 
-// lateHairpin reports whether hairpin mode waits for the announcement of the addresses. The port would return the announcement
-// of an IPv6 address to the container, whose kernel logs that as an address conflict.
+// lateHairpin reports whether hairpin mode waits for the announcement of the addresses. The port would return the
+// announcement of an IPv6 address to the container, whose kernel logs that as an address conflict.
 func (a *attachment) lateHairpin() bool {
 	ipv6 := slices.ContainsFunc(a.Layout.IPs, func(ip cni.IP) bool { return ip.Address.Addr().Is6() })
 	return a.c.HairpinMode && (ipv6 || a.c.IPAM.needsLink())
@@ -139,7 +139,8 @@ func (a *attachment) ensureBridge() (netif.Link, error) {
 			return netif.Link{}, errors.Join(err, a.bridge.Delete())
 		}
 		if value, err := a.bridge.Setting("ipv6/conf/accept_ra"); err == nil && value != "0" {
-			a.Log.Warn("containers can give the node IPv6 routes by router advertisements: the setting is read-only", "interface", bridge.Name, "accept_ra", value)
+			a.Log.Warn("containers can give the node IPv6 routes by router advertisements: the setting is read-only",
+				"interface", bridge.Name, "accept_ra", value)
 		}
 	}
 	if a.firstOnBridge = created || bridge.Alias == newBridgeAlias; a.firstOnBridge {
@@ -251,7 +252,9 @@ func (a *attachment) joinVLAN(bridge netif.Link) (netif.Interface, error) {
 		port.SetUp,
 		end.SetUp,
 		func() error {
-			return a.undoUnlessJoined("remove "+name, func(node *netif.Namespace, _ netif.Interface) error { return node.DeleteLink(name) })
+			return a.undoUnlessJoined("remove "+name, func(node *netif.Namespace, _ netif.Interface) error {
+				return node.DeleteLink(name)
+			})
 		},
 	} {
 		if err := step(); err != nil {
@@ -308,8 +311,9 @@ func explainAddress(c Config, err error) error {
 		return err
 	}
 	return &cni.FieldError{Key: "bridge", Value: c.bridge(),
-		Reason: fmt.Sprintf("%s has the address %s, beside which it cannot be the gateway %s", c.gatewayName(), conflict.Has, conflict.Wanted),
-		Fix:    "remove that address, name another bridge, or set forceAddress to true to have it replaced"}
+		Reason: fmt.Sprintf("%s has the address %s, beside which it cannot be the gateway %s",
+			c.gatewayName(), conflict.Has, conflict.Wanted),
+		Fix: "remove that address, name another bridge, or set forceAddress to true to have it replaced"}
 }
 
 // keepBridge marks the bridge as permanent at the end of a successful ADD.
@@ -371,11 +375,13 @@ func (a *attachment) linkMTU(bridge netif.Link) (int, error) {
 		return 0, err
 	}
 	if !ownBridge(bridge) && wanted > bridge.MTU && !followsPorts(bridge, ports) {
-		return 0, mtuError(wanted, fmt.Sprintf("the bridge %s, which something else created, has only %d bytes", bridge.Name, bridge.MTU), bridge.MTU)
+		return 0, mtuError(wanted,
+			fmt.Sprintf("the bridge %s, which something else created, has only %d bytes", bridge.Name, bridge.MTU), bridge.MTU)
 	}
 	for _, port := range ports {
 		if !port.Paired() && wanted > port.MTU {
-			return 0, mtuError(wanted, fmt.Sprintf("%s, a port of the bridge %s, has only %d bytes", port.Name, bridge.Name, port.MTU), port.MTU)
+			return 0, mtuError(wanted,
+				fmt.Sprintf("%s, a port of the bridge %s, has only %d bytes", port.Name, bridge.Name, port.MTU), port.MTU)
 		}
 	}
 	return wanted, nil
@@ -396,8 +402,9 @@ func (a *attachment) inheritable(bridge netif.Link) error {
 	for _, ip := range a.Layout.IPs {
 		if ip.Address.Addr().Is6() && bridge.MTU < pair.MinIPv6MTU {
 			return &cni.FieldError{Key: "bridge", Value: bridge.Name,
-				Reason: fmt.Sprintf("it has an MTU of %d bytes, and the IPv6 address %s needs %d", bridge.MTU, ip.Address, pair.MinIPv6MTU),
-				Fix:    "raise it, or use a range without IPv6"}
+				Reason: fmt.Sprintf("it has an MTU of %d bytes, and the IPv6 address %s needs %d",
+					bridge.MTU, ip.Address, pair.MinIPv6MTU),
+				Fix: "raise it, or use a range without IPv6"}
 		}
 	}
 	return nil

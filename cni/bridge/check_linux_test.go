@@ -101,7 +101,8 @@ func TestCheck(t *testing.T) {
 	t.Run("tolerates the additions of a later plugin to the result", func(t *testing.T) {
 		n, pod := newNode(t), newSpace(t, "c1")
 		result := n.mustAdd(t, pod, "eth0", config())
-		result.Interfaces = append(result.Interfaces, cni.Interface{Name: "later0", Sandbox: result.Interfaces[len(result.Interfaces)-1].Sandbox})
+		result.Interfaces = append(result.Interfaces,
+			cni.Interface{Name: "later0", Sandbox: result.Interfaces[len(result.Interfaces)-1].Sandbox})
 		require.NoError(t, n.check(pod, "eth0", config(), result))
 	})
 	t.Run("without IPAM", func(t *testing.T) {

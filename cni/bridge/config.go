@@ -91,8 +91,8 @@ type Config struct {
 	// object, the link has no addresses; an object that lacks only the type is refused.
 	IPAM IPAM `json:"ipam"`
 
-	// RulesDir is a directory below /run in which the plugin records the rules of ipMasq and macspoofchk, so that a node agent can
-	// restore them; see package cni/rules. Default: none.
+	// RulesDir is a directory below /run in which the plugin records the rules of ipMasq and macspoofchk, so that a node
+	// agent can restore them; see package cni/rules. Default: none.
 	RulesDir string `json:"rulesDir"`
 
 	// Notify is the type of a chained plugin that gets the ADD before the link passes packets, and
@@ -141,9 +141,15 @@ func (c Config) Validate() error {
 func (c Config) validateModes() error {
 	switch {
 	case c.PromiscMode && c.HairpinMode:
-		return &cni.FieldError{Key: "promiscMode", Value: true, Reason: "excludes hairpinMode: containers would get frames twice", Fix: "set one of them to false"}
+		return &cni.FieldError{
+			Key: "promiscMode", Value: true, Reason: "excludes hairpinMode: containers would get frames twice",
+			Fix: "set one of them to false",
+		}
 	case c.DisableContainerInterface && c.IPAM.Type != "":
-		return &cni.FieldError{Key: "disableContainerInterface", Value: true, Reason: `excludes "ipam": an interface that is off has no use for addresses`, Fix: "leave one of them out"}
+		return &cni.FieldError{
+			Key: "disableContainerInterface", Value: true,
+			Reason: `excludes "ipam": an interface that is off has no use for addresses`, Fix: "leave one of them out",
+		}
 	}
 	return nil
 }
@@ -151,9 +157,10 @@ func (c Config) validateModes() error {
 // shared returns the configuration that other plugins have, too.
 func (c Config) shared() pair.Config {
 	return pair.Config{
-		Mark: pair.Bridge, IPAM: c.IPAM.Type, Notify: c.Notify, DNS: c.DNS, MTU: c.MTU, Masquerade: c.IPMasq && c.IPAM.Type != "", CheckSource: c.MACSpoofCheck, Probe: c.EnableDAD,
-		Gateway: c.gateway(), DefaultRoute: c.IsDefaultGateway, Link: c.Link, Bridge: c.bridge(), VLAN: c.VLAN, RulesDir: c.RulesDir,
-		ReadyFile: c.ReadyFile, TunnelDevice: c.TunnelDevice,
+		Mark: pair.Bridge, IPAM: c.IPAM.Type, Notify: c.Notify, DNS: c.DNS, MTU: c.MTU,
+		Masquerade: c.IPMasq && c.IPAM.Type != "", CheckSource: c.MACSpoofCheck, Probe: c.EnableDAD,
+		Gateway: c.gateway(), DefaultRoute: c.IsDefaultGateway, Link: c.Link, Bridge: c.bridge(),
+		VLAN: c.VLAN, RulesDir: c.RulesDir, ReadyFile: c.ReadyFile, TunnelDevice: c.TunnelDevice,
 	}
 }
 

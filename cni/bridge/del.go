@@ -62,7 +62,8 @@ func Cleanup(ctx context.Context, name string) error {
 	case err != nil:
 		return err
 	case link.Kind != "bridge":
-		return fmt.Errorf("remove bridge %q: left alone, it is not a bridge but a %s: %w", name, link.Kind, netif.ErrWrongKind)
+		return fmt.Errorf("remove bridge %q: left alone, it is not a bridge but a %s: %w",
+			name, link.Kind, netif.ErrWrongKind)
 	case !ownBridge(link):
 		return fmt.Errorf("remove bridge %q: left alone, it is not marked as created by this plugin", name)
 	}

@@ -214,7 +214,9 @@ func TestDelForeign(t *testing.T) {
 func TestSecondInterface(t *testing.T) {
 	first := config("name", "first")
 	second := config("name", "second", "bridge", "cni1", "isDefaultGateway", nil, "isGateway", true)
-	for name, order := range map[string][]string{"net1 before eth0": {"net1", "eth0"}, "net1 after eth0": {"eth0", "net1"}} {
+	for name, order := range map[string][]string{
+		"net1 before eth0": {"net1", "eth0"}, "net1 after eth0": {"eth0", "net1"},
+	} {
 		t.Run(name, func(t *testing.T) {
 			n, pod := newNode(t), newSpace(t, "c1")
 			inPod := pod.state(t)
@@ -263,7 +265,8 @@ func (n *node) predecessor(t *testing.T, pod *space, host string) map[string]any
 		{Name: "eth0", Sandbox: pod.Path(), MAC: pod.link(t, "eth0").Attrs().HardwareAddr.String()},
 	}}
 	for _, ip := range lease.IPs {
-		require.NoError(t, pod.nl.ReplaceAddr(pod.link(t, "eth0"), &netlink.Addr{IPNet: ipNet(ip.Address.String()), Flags: 2}))
+		require.NoError(t, pod.nl.ReplaceAddr(pod.link(t, "eth0"),
+			&netlink.Addr{IPNet: ipNet(ip.Address.String()), Flags: 2}))
 		inPod := 2
 		prev.IPs = append(prev.IPs, cni.IP{Address: ip.Address, Interface: &inPod})
 	}
@@ -279,7 +282,8 @@ func TestTakeover(t *testing.T) {
 			require.NoError(t, err)
 			config["prevResult"] = json.RawMessage(doc)
 		}
-		_, err := n.call(t.Context(), cni.Invocation{Command: command, ContainerID: pod.id, IfName: "eth0", NetNS: netns}, config)
+		_, err := n.call(t.Context(),
+			cni.Invocation{Command: command, ContainerID: pod.id, IfName: "eth0", NetNS: netns}, config)
 		return err
 	}
 	edited := func(c map[string]any, edit func(interfaces []cni.Interface) []cni.Interface) map[string]any {
@@ -306,7 +310,8 @@ func TestTakeover(t *testing.T) {
 		},
 		"with interfaces of other plugins": func(n *node, c map[string]any) map[string]any {
 			return edited(c, func(all []cni.Interface) []cni.Interface {
-				all = append(all, cni.Interface{Name: "uplink"}, cni.Interface{Name: "vethother"}, cni.Interface{Name: "net1", Sandbox: all[2].Sandbox})
+				all = append(all, cni.Interface{Name: "uplink"}, cni.Interface{Name: "vethother"},
+					cni.Interface{Name: "net1", Sandbox: all[2].Sandbox})
 				return all
 			})
 		},
@@ -401,7 +406,8 @@ func TestGC(t *testing.T) {
 	}
 	t.Run("gc/keeps the valid", func(t *testing.T) {
 		n, valid, stale, foreign := setUp(t)
-		require.NoError(t, n.gc(t, config(), cni.Attachment{ContainerID: "valid", IfName: "eth0"}, cni.Attachment{ContainerID: "valid", IfName: "net1"}))
+		require.NoError(t, n.gc(t, config(), cni.Attachment{ContainerID: "valid", IfName: "eth0"},
+			cni.Attachment{ContainerID: "valid", IfName: "net1"}))
 		require.NotNil(t, valid.link(t, "eth0"))
 		require.NotNil(t, valid.link(t, "net1"))
 		require.Nil(t, stale.link(t, "eth0"))
@@ -413,7 +419,8 @@ func TestGC(t *testing.T) {
 	})
 	t.Run("gc/an attachment is container and interface", func(t *testing.T) {
 		n, valid, stale, _ := setUp(t)
-		require.NoError(t, n.gc(t, config(), cni.Attachment{ContainerID: "valid", IfName: "eth0"}, cni.Attachment{ContainerID: "stale", IfName: "net1"}))
+		require.NoError(t, n.gc(t, config(), cni.Attachment{ContainerID: "valid", IfName: "eth0"},
+			cni.Attachment{ContainerID: "stale", IfName: "net1"}))
 		require.NotNil(t, valid.link(t, "eth0"))
 		require.Nil(t, valid.link(t, "net1"))
 		require.Nil(t, stale.link(t, "eth0"))

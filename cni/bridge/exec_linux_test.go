@@ -134,7 +134,8 @@ func TestExecutedParallel(t *testing.T) {
 	}
 	require.Len(t, e.held(t), 2*count)
 
-	_, err := e.run(t, cni.Invocation{Command: cni.CommandGC}, e.config("cni.dev/valid-attachments", []cni.Attachment{{ContainerID: "c0", IfName: "eth0"}}))
+	_, err := e.run(t, cni.Invocation{Command: cni.CommandGC},
+		e.config("cni.dev/valid-attachments", []cni.Attachment{{ContainerID: "c0", IfName: "eth0"}}))
 	require.NoError(t, err)
 	require.Len(t, e.held(t), 2)
 	require.NotNil(t, pods[0].link(t, "eth0"))

@@ -34,18 +34,23 @@ func TestFailedAdd(t *testing.T) {
 		{rule: "addresses exhausted", before: func(_ *testing.T, n *node, _ *space) {
 			n.ipam.full = cni.Errorf(cni.CodeTryAgain, "no address left in 10.1.0.0/24")
 		}, config: config(), code: cni.CodeTryAgain, words: []string{"no address left"}},
-		{rule: "IPAM plugin missing", config: config("ipam", map[string]any{"type": "none"}), code: cni.CodeInvalidConfig, words: []string{"none"}},
+		{
+			rule: "IPAM plugin missing", config: config("ipam", map[string]any{"type": "none"}),
+			code: cni.CodeInvalidConfig, words: []string{"none"},
+		},
 		{rule: "IPAM plugin gives no address", before: func(_ *testing.T, n *node, _ *space) { n.ipam.subnets = nil },
 			config: config(), code: cni.CodeInvalidConfig, words: []string{"ipam.type", "no address"}},
 		{rule: "gateway outside the subnet", before: func(_ *testing.T, n *node, _ *space) {
 			n.ipam.answer = func(r *cni.Result) { r.IPs[0].Gateway = netip.MustParseAddr("192.0.2.1") }
-		}, config: config(), code: cni.CodeInvalidConfig, words: []string{"192.0.2.1", "outside the subnet", "isDefaultGateway"}},
+		}, config: config(), code: cni.CodeInvalidConfig,
+			words: []string{"192.0.2.1", "outside the subnet", "isDefaultGateway"}},
 		{rule: "gateway is the container's", before: func(_ *testing.T, n *node, _ *space) {
 			n.ipam.answer = func(r *cni.Result) { r.IPs[1].Gateway = r.IPs[1].Address.Addr() }
 		}, config: config(), code: cni.CodeInvalidConfig, words: []string{"own address"}},
 		{rule: "gateway conflicts with an address of the bridge", before: func(t *testing.T, n *node, _ *space) {
 			n.addBridge(t, "cni0", "10.77.0.1/16")
-		}, config: config(), code: cni.CodeInvalidConfig, words: []string{`bridge="cni0"`, "10.77.0.1/16", "10.1.0.1/24", "forceAddress"}},
+		}, config: config(), code: cni.CodeInvalidConfig,
+			words: []string{`bridge="cni0"`, "10.77.0.1/16", "10.1.0.1/24", "forceAddress"}},
 		{rule: "conflict in the second family", before: func(t *testing.T, n *node, _ *space) {
 			n.addBridge(t, "cni0", "fd00:1::99/48")
 		}, config: config(), code: cni.CodeInvalidConfig, words: []string{"fd00:1::99/48"}},
@@ -57,11 +62,23 @@ func TestFailedAdd(t *testing.T) {
 			config: config(), code: cni.CodeInvalidEnvironment, words: []string{"CNI_IFNAME=eth0"}},
 		{rule: "the interface is not a bridge", before: func(t *testing.T, n *node, _ *space) { n.addLink(t, "cni0") },
 			config: config(), code: cni.CodeInvalidConfig, words: []string{`bridge="cni0"`, "veth"}},
-		{rule: "bridge name", config: config("bridge", "a/b"), code: cni.CodeInvalidConfig, words: []string{`bridge="a/b"`, "'/'", "use up to 15"}},
-		{rule: "bridge name is a template", config: config("bridge", "br%d"), code: cni.CodeInvalidConfig, words: []string{"'%'"}},
+		{
+			rule: "bridge name", config: config("bridge", "a/b"), code: cni.CodeInvalidConfig,
+			words: []string{`bridge="a/b"`, "'/'", "use up to 15"},
+		},
+		{
+			rule: "bridge name is a template", config: config("bridge", "br%d"),
+			code: cni.CodeInvalidConfig, words: []string{"'%'"},
+		},
 		{rule: "mtu too small", config: config("mtu", 67), code: cni.CodeInvalidConfig, words: []string{"mtu=67", "68"}},
-		{rule: "mtu too large", config: config("mtu", 65536), code: cni.CodeInvalidConfig, words: []string{"mtu=65536", "65535"}},
-		{rule: "mtu too small for IPv6", config: config("mtu", 1279), code: cni.CodeInvalidConfig, words: []string{"mtu=1279", "1280", "fd00:1::2"}},
+		{
+			rule: "mtu too large", config: config("mtu", 65536), code: cni.CodeInvalidConfig,
+			words: []string{"mtu=65536", "65535"},
+		},
+		{
+			rule: "mtu too small for IPv6", config: config("mtu", 1279), code: cni.CodeInvalidConfig,
+			words: []string{"mtu=1279", "1280", "fd00:1::2"},
+		},
 		{rule: "mtu beyond the bridge", before: func(t *testing.T, n *node, _ *space) {
 			require.NoError(t, n.nl.SetMTU(n.addBridge(t, "cni0"), 1400))
 		}, config: config("mtu", 1401), code: cni.CodeInvalidConfig, words: []string{"mtu=1401", "cni0", "at most 1400"}},
@@ -81,7 +98,9 @@ func TestFailedAdd(t *testing.T) {
 		{rule: "route that the kernel refuses", before: func(_ *testing.T, n *node, _ *space) {
 			scope := 254 // host: a gateway cannot have this scope
 			n.ipam.answer = func(r *cni.Result) {
-				r.Routes = []cni.Route{{Dst: netip.MustParsePrefix("192.0.2.0/24"), GW: netip.MustParseAddr("10.1.0.1"), Scope: &scope}}
+				r.Routes = []cni.Route{{
+					Dst: netip.MustParsePrefix("192.0.2.0/24"), GW: netip.MustParseAddr("10.1.0.1"), Scope: &scope,
+				}}
 			}
 		}, config: config(), code: cni.CodeInternal, words: []string{"192.0.2.0/24"}},
 		{rule: "bridge is switched off, as is its IPv6", before: func(t *testing.T, n *node, pod *space) {
@@ -94,8 +113,10 @@ func TestFailedAdd(t *testing.T) {
 			n.addBridge(t, "cni0")
 			answerRoutes("192.0.2.7/24", "")(t, n, pod)
 		}, config: config("promiscMode", true), code: cni.CodeInvalidConfig, words: []string{"has host bits set"}},
-		{rule: "VLAN on a bridge that does not filter them", before: func(t *testing.T, n *node, _ *space) { n.addBridge(t, "cni0") },
-			config: config("vlan", 100), code: cni.CodeInvalidConfig, words: []string{"vlan=100", "ip link set cni0 type bridge vlan_filtering 1"}},
+		{rule: "VLAN on a bridge that does not filter them",
+			before: func(t *testing.T, n *node, _ *space) { n.addBridge(t, "cni0") },
+			config: config("vlan", 100), code: cni.CodeInvalidConfig,
+			words: []string{"vlan=100", "ip link set cni0 type bridge vlan_filtering 1"}},
 		{rule: "name of the node's end is taken", before: func(t *testing.T, n *node, _ *space) {
 			n.addBridge(t, netif.HostName("c1", "eth0"))
 		}, config: config(), code: cni.CodeInvalidEnvironment, words: []string{"bridge", "rename or remove it"}},
@@ -141,7 +162,8 @@ func answerRoutes(list ...string) func(*testing.T, *node, *space) {
 func occupyDefault(t *testing.T, pod *space) {
 	t.Helper()
 	other := pod.addLink(t, "other")
-	require.NoError(t, pod.nl.AddRoute(&netlink.Route{Dst: ipNet("0.0.0.0/0"), LinkIndex: other.Attrs().Index, Scope: netlink.SCOPE_LINK}))
+	require.NoError(t,
+		pod.nl.AddRoute(&netlink.Route{Dst: ipNet("0.0.0.0/0"), LinkIndex: other.Attrs().Index, Scope: netlink.SCOPE_LINK}))
 }
 
 func TestCancelledAdd(t *testing.T) {
@@ -178,7 +200,8 @@ func TestAddEnds(t *testing.T) {
 	unlock, err := handle.Lock(t.Context())
 	require.NoError(t, err)
 	defer unlock()
-	synctest.Test(t, func(*testing.T) { _, err = n.add(pod, "eth0", config()) }) // time passes only in the wait for the lock
+	// time passes only in the wait for the lock
+	synctest.Test(t, func(*testing.T) { _, err = n.add(pod, "eth0", config()) })
 	requireCode(t, err, cni.CodeTryAgain, "lock network namespace")
 	require.Zero(t, n.ipam.held())
 }

@@ -114,7 +114,8 @@ func (s *space) state(t *testing.T) []string {
 	for _, link := range links {
 		a := link.Attrs()
 		noIPv6, _ := s.nl.Sysctl("net/ipv6/conf/" + a.Name + "/disable_ipv6") // absent where the MTU is too small for IPv6
-		lines = append(lines, fmt.Sprintf("link %s %s %q %s mtu %d master %d up %t promiscuous %t without IPv6 %s", a.Name, link.Type(), a.Alias, a.HardwareAddr, a.MTU,
+		lines = append(lines, fmt.Sprintf("link %s %s %q %s mtu %d master %d up %t promiscuous %t without IPv6 %s",
+			a.Name, link.Type(), a.Alias, a.HardwareAddr, a.MTU,
 			a.MasterIndex, a.RawFlags&unix.IFF_UP != 0, a.RawFlags&unix.IFF_PROMISC != 0, noIPv6))
 	}
 	addrs, err := s.nl.Addrs(nil, unix.AF_UNSPEC)
@@ -129,7 +130,8 @@ func (s *space) state(t *testing.T) []string {
 	for _, r := range routes {
 		derived := r.Table == unix.RT_TABLE_LOCAL || r.Dst != nil && (r.Dst.IP.IsLinkLocalUnicast() || r.Dst.IP.IsMulticast())
 		if !derived {
-			lines = append(lines, fmt.Sprintf("route %s via %s dev %d table %d type %d", r.Dst, r.Gw, r.LinkIndex, r.Table, r.Type))
+			lines = append(lines, fmt.Sprintf("route %s via %s dev %d table %d type %d",
+				r.Dst, r.Gw, r.LinkIndex, r.Table, r.Type))
 		}
 	}
 	slices.Sort(lines)

@@ -33,7 +33,9 @@ func newFakeIPAM() *fakeIPAM {
 type fakeRequest = cni.Request[map[string]json.RawMessage]
 
 func (f *fakeIPAM) plugin() cni.Plugin[map[string]json.RawMessage] {
-	return cni.Plugin[map[string]json.RawMessage]{Type: "fake", Add: f.add, Del: f.del, Check: f.check, Status: f.status, GC: f.gc}
+	return cni.Plugin[map[string]json.RawMessage]{
+		Type: "fake", Add: f.add, Del: f.del, Check: f.check, Status: f.status, GC: f.gc,
+	}
 }
 
 func owner(r *fakeRequest) cni.Attachment {

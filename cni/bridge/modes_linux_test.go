@@ -113,7 +113,8 @@ func TestMACSpoofCheckAfterChange(t *testing.T) {
 	checked := config("macspoofchk", true, "runtimeConfig", map[string]any{"mac": "02:00:00:00:00:05"})
 	r := n.mustAdd(t, pod, "eth0", checked)
 	require.NoError(t, pod.nl.SetMAC(pod.link(t, "eth0"), []byte{2, 0, 0, 0, 0, 6}))
-	require.Regexp(t, `changed to 02:00:00:00:00:06.*02:00:00:00:00:05.*capability "mac"`, n.check(pod, "eth0", checked, r))
+	require.Regexp(t, `changed to 02:00:00:00:00:06.*02:00:00:00:00:05.*capability "mac"`,
+		n.check(pod, "eth0", checked, r))
 	require.NoError(t, pod.nl.SetMAC(pod.link(t, "eth0"), []byte{2, 0, 0, 0, 0, 5}))
 	require.NoError(t, n.check(pod, "eth0", checked, r))
 	requireReach(t, pod, netip.MustParseAddr("10.1.0.1"), 10)
@@ -159,7 +160,8 @@ func TestDuplicateAddresses(t *testing.T) {
 	}
 	n.ipam.answer = func(given *cni.Result) { given.IPs[0].Address = r.IPs[0].Address }
 	_, err = n.add(second, "eth0", probe)
-	requireCode(t, err, cni.CodeInternal, "another host on the link of eth0 has the address "+r.IPs[0].Address.Addr().String())
+	requireCode(t, err, cni.CodeInternal,
+		"another host on the link of eth0 has the address "+r.IPs[0].Address.Addr().String())
 	require.Nil(t, second.link(t, "eth0"))
 }
 
@@ -235,7 +237,8 @@ func TestGuestVLAN(t *testing.T) {
 	require.NoError(t, n.check(a, "eth0", inVLAN, r))
 	require.ErrorContains(t, n.check(a, "eth0", config("vlan", 101, "isDefaultGateway", nil), r), "VLAN 101")
 
-	l2 := config("isDefaultGateway", nil, "ipam", nil, "vlanTrunk", []any{map[string]any{"id": 7}, map[string]any{"minID": 99, "maxID": 101}})
+	l2 := config("isDefaultGateway", nil, "ipam", nil,
+		"vlanTrunk", []any{map[string]any{"id": 7}, map[string]any{"minID": 99, "maxID": 101}})
 	r = n.mustAdd(t, trunk, "eth0", l2)
 	require.NoError(t, n.check(trunk, "eth0", l2, r))
 	tagged := packetSocket(t, trunk, "eth0")

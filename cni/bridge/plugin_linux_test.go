@@ -44,24 +44,46 @@ func TestStatusOfReport(t *testing.T) {
 		write func(t *testing.T, file string) // nil: the file is missing
 		words []string                        // of the message; nil: no error
 	}{
-		{rule: "missing", words: []string{"the node agent has not reported yet", "does not exist", "see whether the agent runs"}},
+		{
+			rule:  "missing",
+			words: []string{"the node agent has not reported yet", "does not exist", "see whether the agent runs"},
+		},
 		{rule: "ready", write: writes(`{"node":"a","ready":true,"problems":[{"ready":false}],"targets":{}}`)},
 		{rule: "ready, whatever the reason", write: writes(`{"ready":true,"reason":"none"}` + "\n")},
-		{rule: "not ready", write: writes(string(encoded)), words: []string{"the node agent is not ready: " + verbatim + " (from "}},
-		{rule: "not ready, no reason", write: writes(`{"ready":false}`), words: []string{"is not ready and gives no reason", "see its log"}},
+		{
+			rule: "not ready", write: writes(string(encoded)),
+			words: []string{"the node agent is not ready: " + verbatim + " (from "},
+		},
+		{
+			rule: "not ready, no reason", write: writes(`{"ready":false}`),
+			words: []string{"is not ready and gives no reason", "see its log"},
+		},
 		{rule: "directory", write: func(t *testing.T, file string) { require.NoError(t, os.Mkdir(file, 0o700)) },
 			words: []string{"cannot be read", "is not a regular file", "see whether the agent writes to that path"}},
 		{rule: "named pipe", write: func(t *testing.T, file string) { require.NoError(t, unix.Mkfifo(file, 0o600)) },
 			words: []string{"is not a regular file"}},
-		{rule: "unreadable, also for root", write: func(t *testing.T, file string) { require.NoError(t, os.Symlink(file, file)) },
+		{rule: "unreadable, also for root",
+			write: func(t *testing.T, file string) { require.NoError(t, os.Symlink(file, file)) },
 			words: []string{"cannot be read", "too many levels of symbolic links", "see whether the agent writes to that path"}},
-		{rule: "empty", write: writes(""), words: []string{`is not a JSON object with "ready" and "reason"`, "unexpected end of JSON input", "see whether"}},
-		{rule: "torn", write: writes(`{"ready":true,"node":"a`), words: []string{"is not a JSON object", "unexpected end of JSON input"}},
-		{rule: "more than one object", write: writes(`{"ready":true}{`), words: []string{"is not a JSON object", "after top-level value"}},
+		{
+			rule: "empty", write: writes(""),
+			words: []string{`is not a JSON object with "ready" and "reason"`, "unexpected end of JSON input", "see whether"},
+		},
+		{
+			rule: "torn", write: writes(`{"ready":true,"node":"a`),
+			words: []string{"is not a JSON object", "unexpected end of JSON input"},
+		},
+		{
+			rule: "more than one object", write: writes(`{"ready":true}{`),
+			words: []string{"is not a JSON object", "after top-level value"},
+		},
 		{rule: "no object", write: writes(`[true]`), words: []string{"is not a JSON object"}},
 		{rule: "null", write: writes(`null`), words: []string{"is not a JSON object", `it has no "ready"`}},
 		{rule: "no ready", write: writes(`{"reason":"x"}`), words: []string{"is not a JSON object", `it has no "ready"`}},
-		{rule: "ready is not a boolean", write: writes(`{"ready":"true"}`), words: []string{"is not a JSON object", "ready of type bool"}},
+		{
+			rule: "ready is not a boolean", write: writes(`{"ready":"true"}`),
+			words: []string{"is not a JSON object", "ready of type bool"},
+		},
 		{rule: "large", write: func(t *testing.T, file string) {
 			writes(`{"ready":true}`)(t, file)
 			require.NoError(t, os.Truncate(file, 1<<40))

@@ -28,8 +28,8 @@ func (a *attachment) addGateways(bridge netif.Link) (netif.AddressChange, error)
 	return change, err
 }
 
-// subnetRoutes returns the node's routes to the subnets with a link-local gateway. The kernel derives the routes to the other
-// subnets from their gateway addresses.
+// subnetRoutes returns the node's routes to the subnets with a link-local gateway. The kernel derives the routes to the
+// other subnets from their gateway addresses.
 func subnetRoutes(l pair.Layout) (routes []netif.Route) {
 	for _, ip := range l.IPs {
 		if pair.LinkLocal(ip.Gateway) {
@@ -70,8 +70,8 @@ func hostRoute(addr netip.Addr) netif.Route {
 	return netif.Route{Dst: netip.PrefixFrom(addr, addr.BitLen())}
 }
 
-// routeShadowed gives the node a route to each address that it would send to another bridge. The bridge of a former network keeps
-// its route to the subnet, which its remaining containers need.
+// routeShadowed gives the node a route to each address that it would send to another bridge.
+// The bridge of a former network keeps its route to the subnet, which its remaining containers need.
 func (a *attachment) routeShadowed() error {
 	for _, addr := range pair.Hosts(a.Layout.Addresses()) {
 		other, err := a.Node.LinkTo(addr)
@@ -89,7 +89,8 @@ func (a *attachment) routeShadowed() error {
 		if err != nil || own.Master != other.Master { // a VRF has its own routes
 			return err
 		}
-		a.Log.Warn("another bridge has the subnet, and its containers do not reach this one; delete it when they are gone", "bridge", other.Name, "address", addr)
+		a.Log.Warn("another bridge has the subnet, and its containers do not reach this one; delete it when they are gone",
+			"bridge", other.Name, "address", addr)
 		a.Undo("remove the route to the container", func(_ context.Context, node *netif.Namespace) error {
 			return node.DeleteRoutes(a.c.gatewayName(), hostRoute(addr))
 		})
@@ -100,7 +101,8 @@ func (a *attachment) routeShadowed() error {
 	return nil
 }
 
-// unroute deletes the routes of routeShadowed. Without a previous result they stay, and lead to the bridge like the subnet's.
+// unroute deletes the routes of routeShadowed. Without a previous result they stay, and lead to the bridge
+// like the subnet's.
 func unroute(a *pair.Attachment, c Config) error {
 	if !c.gateway() {
 		return nil

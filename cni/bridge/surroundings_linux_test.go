@@ -76,8 +76,10 @@ func TestForwardingOffByDefault(t *testing.T) {
 	_, err := n.nl.SetSysctl("net/ipv4/conf/default/forwarding", "0") // the other key sets it
 	require.NoError(t, err)
 	n.connect(t, outside, "192.0.2.1/24", "192.0.2.2/24")
-	require.NoError(t, n.nl.AddRoute(&netlink.Route{Dst: ipNet("0.0.0.0/0"), Gw: netip.MustParseAddr("192.0.2.2").AsSlice()}))
-	require.NoError(t, outside.nl.AddRoute(&netlink.Route{Dst: ipNet("10.1.0.0/24"), Gw: netip.MustParseAddr("192.0.2.1").AsSlice()}))
+	require.NoError(t,
+		n.nl.AddRoute(&netlink.Route{Dst: ipNet("0.0.0.0/0"), Gw: netip.MustParseAddr("192.0.2.2").AsSlice()}))
+	require.NoError(t,
+		outside.nl.AddRoute(&netlink.Route{Dst: ipNet("10.1.0.0/24"), Gw: netip.MustParseAddr("192.0.2.1").AsSlice()}))
 	n.mustAdd(t, pod, "eth0", config())
 	requireReach(t, pod, netip.MustParseAddr("192.0.2.2"), 10)
 }
@@ -128,7 +130,8 @@ func TestRestartAfterDeath(t *testing.T) {
 		_, err := n.add(again, "eth0", config())
 		require.NoError(t, err, "round %d", round)
 		require.NoError(t, n.del(again, "eth0", config()))
-		require.Eventually(t, func() bool { return n.link(t, "other0") == nil && n.link(t, "other29") == nil }, time.Minute, 10*time.Millisecond)
+		require.Eventually(t, func() bool { return n.link(t, "other0") == nil && n.link(t, "other29") == nil },
+			time.Minute, 10*time.Millisecond)
 	}
 }
 

@@ -35,7 +35,8 @@ func ping(t *testing.T, from *space, addr netip.Addr, size int) error {
 	if addr.Is6() {
 		headers = 48
 	}
-	_, err := from.Ping(t.Context(), cnitest.Ping{To: addr, Size: size + headers, DontFragment: true, Timeout: trafficTimeout})
+	_, err := from.Ping(t.Context(),
+		cnitest.Ping{To: addr, Size: size + headers, DontFragment: true, Timeout: trafficTimeout})
 	return err
 }
 
@@ -84,7 +85,8 @@ func broadcast(t *testing.T, fd int) {
 
 func broadcastFrom(t *testing.T, fd int, mac net.HardwareAddr) {
 	t.Helper()
-	frame := slices.Concat([]byte{0xff, 0xff, 0xff, 0xff, 0xff, 0xff}, mac, []byte{testEtherType >> 8, testEtherType & 0xff}, make([]byte, 46))
+	frame := slices.Concat([]byte{0xff, 0xff, 0xff, 0xff, 0xff, 0xff}, mac,
+		[]byte{testEtherType >> 8, testEtherType & 0xff}, make([]byte, 46))
 	_, err := unix.Write(fd, frame)
 	require.NoError(t, err)
 }
@@ -103,7 +105,8 @@ func (s *space) requireAnswers(t *testing.T, name string, addr netip.Addr) {
 	require.NoError(t, err)
 	linkLocal := 0
 	for _, addr := range addrs {
-		require.Zero(t, addr.Flags&unix.IFA_F_TENTATIVE, "without a valid link-local address nothing is solicited for others: %s", addr)
+		require.Zero(t, addr.Flags&unix.IFA_F_TENTATIVE,
+			"without a valid link-local address nothing is solicited for others: %s", addr)
 		if addr.Scope == unix.RT_SCOPE_LINK {
 			linkLocal++
 		}
@@ -151,7 +154,8 @@ func TestFirstPacket(t *testing.T) {
 	requireOneWithin(t, repeated, func(int) time.Duration {
 		n, outside, pod := newNode(t), newSpace(t, "outside"), newSpace(t, "c1")
 		n.connect(t, outside, "2001:db8::1/64", "2001:db8::2/64")
-		require.NoError(t, outside.nl.AddRoute(&netlink.Route{Dst: ipNet("fd00:1::/64"), Gw: netip.MustParseAddr("2001:db8::1").AsSlice()}))
+		require.NoError(t,
+			outside.nl.AddRoute(&netlink.Route{Dst: ipNet("fd00:1::/64"), Gw: netip.MustParseAddr("2001:db8::1").AsSlice()}))
 		requireReach(t, outside, netip.MustParseAddr("2001:db8::1"), 10)
 		r := n.mustAdd(t, pod, "eth0", config())
 		start := time.Now()

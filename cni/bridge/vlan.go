@@ -41,7 +41,8 @@ func (c Config) validateVLANs() error {
 		return c.vlanError(fmt.Sprintf("is not within 0 to %d", maxVLAN), "leave it out for no VLAN")
 	}
 	if c.VLAN != 0 && c.gateway() && netif.CheckName(c.gatewayName()) != nil {
-		return c.vlanError(fmt.Sprintf("the gateway needs the interface %s, whose name is too long", c.gatewayName()), "use a shorter name for the bridge")
+		return c.vlanError(fmt.Sprintf("the gateway needs the interface %s, whose name is too long", c.gatewayName()),
+			"use a shorter name for the bridge")
 	}
 	_, err := c.trunk()
 	return err
@@ -57,7 +58,8 @@ func (c Config) vlanError(reason, fix string) error {
 // explainFiltering names the key that needs VLAN filtering, if the kernel lacks it.
 func (c Config) explainFiltering(err error) error {
 	if errors.Is(err, errors.ErrUnsupported) {
-		return c.vlanError("the kernel has no VLAN filtering (CONFIG_BRIDGE_VLAN_FILTERING)", "leave it out, or use another kernel")
+		return c.vlanError("the kernel has no VLAN filtering (CONFIG_BRIDGE_VLAN_FILTERING)",
+			"leave it out, or use another kernel")
 	}
 	return err
 }
@@ -67,7 +69,9 @@ func (c Config) trunk() ([]netif.VLAN, error) {
 	var vlans []netif.VLAN
 	for i, raw := range c.VLANTrunk {
 		var entry struct{ ID, MinID, MaxID *int }
-		bad := &cni.FieldError{Key: fmt.Sprintf("vlanTrunk[%d]", i), Value: string(raw), Fix: `write {"id": 5} or {"minID": 5, "maxID": 9}`}
+		bad := &cni.FieldError{
+			Key: fmt.Sprintf("vlanTrunk[%d]", i), Value: string(raw), Fix: `write {"id": 5} or {"minID": 5, "maxID": 9}`,
+		}
 		if err := json.Unmarshal(raw, &entry); err != nil {
 			bad.Reason = "is not an object with VLAN numbers"
 			return nil, bad
@@ -109,7 +113,8 @@ func (c Config) checkVLANs(port netif.Interface) error {
 	}
 	for _, v := range wanted {
 		if !slices.Contains(has, v) {
-			return fmt.Errorf("the port %q has lost the VLAN %d, or frames of it have a tag that they should not have", port.Name(), v.ID)
+			return fmt.Errorf("the port %q has lost the VLAN %d, or frames of it have a tag that they should not have",
+				port.Name(), v.ID)
 		}
 	}
 	for _, v := range has {

@@ -13,19 +13,21 @@ import (
 	"github.com/cnikit/cnikit/internal/ordered"
 )
 
-// Add attaches a container to the network: it runs every plugin in order, each with the result of the previous plugin. The last result is
-// stored for CHECK and DEL, on disk before Add returns, and is returned in the version that [Runner.Negotiate] selects.
+// Add attaches a container to the network: it runs every plugin in order, each with the result of the previous plugin.
+// The last result is stored for CHECK and DEL, on disk before Add returns, and is returned in the version that
+// [Runner.Negotiate] selects.
 //
-// When a plugin fails, or the result cannot be stored, Add undoes the attachment with DELs from the failed plugin back to the first, on a
-// context that outlives ctx; a [RollbackError] names the plugins that could not be undone. The specification still requires a DEL after a
-// failed ADD: run one.
+// When a plugin fails, or the result cannot be stored, Add undoes the attachment with DELs from the failed plugin
+// back to the first, on a context that outlives ctx; a [RollbackError] names the plugins that could not be undone.
+// The specification still requires a DEL after a failed ADD: run one.
 //
-// The parameters are on disk before the first plugin runs. If the process is killed or the rollback fails, the attachment stays in the cache
-// with [ErrIncomplete], until DEL, GC or the next Add removes its remains.
+// The parameters are on disk before the first plugin runs. If the process is killed or the rollback fails,
+// the attachment stays in the cache with [ErrIncomplete], until DEL, GC or the next Add removes its remains.
 //
-// An interface that is already in the cache, for any network, is refused with [ErrAttached]: a second ADD that fails would remove the first
-// attachment, and so would a DEL after this error. But if the network namespace of the cached attachment has ended, as after a reboot, Add
-// first deletes that attachment with the parameters of its ADD. The new namespace may have the same path.
+// An interface that is already in the cache, for any network, is refused with [ErrAttached]: a second ADD that
+// fails would remove the first attachment, and so would a DEL after this error. But if the network namespace of the
+// cached attachment has ended, as after a reboot, Add first deletes that attachment with the parameters of its ADD.
+// The new namespace may have the same path.
 func (r Runner) Add(ctx context.Context, l *List, a Attachment) (*cni.Result, error) {
 	c, err := newCall(l, a)
 	if err == nil {
@@ -104,7 +106,8 @@ func attachedElsewhere(k key) error {
 	return fmt.Errorf("%s: %w; DEL it first, or choose another interface name", k, ErrAttached)
 }
 
-// attach runs the attempts of an ADD. It repeats only an attempt that was undone: a plugin must get a DEL between two ADDs.
+// attach runs the attempts of an ADD. It repeats only an attempt that was undone: a plugin must get a DEL
+// between two ADDs.
 func (x run) attach(ctx context.Context) (result *cni.Result, err error) {
 	if x.list, err = x.negotiate(ctx); err != nil {
 		return nil, err
@@ -188,8 +191,8 @@ func (x run) rollback(ctx context.Context, ran int, previous json.RawMessage, ca
 	return cause
 }
 
-// normalise checks the result of an ADD and returns it as a document of the given version. The text is unchanged if it already has that
-// version, so that unknown keys and the spelling of numbers are kept.
+// normalise checks the result of an ADD and returns it as a document of the given version.
+// The text is unchanged if it already has that version, so that unknown keys and the spelling of numbers are kept.
 func normalise(out []byte, version string) (json.RawMessage, error) {
 	result, err := cni.ParseResult(out, version)
 	if err != nil {

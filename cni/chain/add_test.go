@@ -44,16 +44,23 @@ func testAdd(t *testing.T, executed bool) {
 	assert.Equal(t, `{"mac":"02:00:00:00:00:01"}`, calls[2].key(t, "runtimeConfig"))
 	assert.Empty(t, calls[0].key(t, "prevResult"))
 	const first = `"cniVersion":"1.1.0","ips":[{"address":"10.0.0.2/24"}],"x-a":12345678901234567890.0`
-	assert.Equal(t, `{`+first+`}`, calls[1].key(t, "prevResult"), "the output of the previous plugin, unknown keys included")
+	assert.Equal(t, `{`+first+`}`, calls[1].key(t, "prevResult"),
+		"the output of the previous plugin, unknown keys included")
 	assert.Equal(t, `{`+first+`,"x-b":12345678901234567890.0}`, calls[2].key(t, "prevResult"))
 	assert.Equal(t, "12345678901234567890.0", string(result.Extra["x-c"]))
 }
 
 func TestAddResultVersions(t *testing.T) {
 	for name, test := range map[string]struct{ printed, want string }{
-		"older is converted":    {`{"cniVersion":"0.3.1","ips":[{"version":"4","address":"10.0.0.2/24"}],"x":1.50}`, `{"cniVersion":"1.1.0","ips":[{"address":"10.0.0.2/24"}],"x":1.50}`},
-		"none is filled in":     {`{ "ips": [] , "x": 1.50 }`, `{"ips":[],"x":1.50,"cniVersion":"1.1.0"}`},
-		"the same is untouched": {`{"x":1.50,"cniVersion":"1.1.0","dns":{},"ips":[{"address":"10.0.0.2/24","x":1}]}`, `{"x":1.50,"cniVersion":"1.1.0","dns":{},"ips":[{"address":"10.0.0.2/24","x":1}]}`},
+		"older is converted": {
+			`{"cniVersion":"0.3.1","ips":[{"version":"4","address":"10.0.0.2/24"}],"x":1.50}`,
+			`{"cniVersion":"1.1.0","ips":[{"address":"10.0.0.2/24"}],"x":1.50}`,
+		},
+		"none is filled in": {`{ "ips": [] , "x": 1.50 }`, `{"ips":[],"x":1.50,"cniVersion":"1.1.0"}`},
+		"the same is untouched": {
+			`{"x":1.50,"cniVersion":"1.1.0","dns":{},"ips":[{"address":"10.0.0.2/24","x":1}]}`,
+			`{"x":1.50,"cniVersion":"1.1.0","dns":{},"ips":[{"address":"10.0.0.2/24","x":1}]}`,
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			k := newKit(t, false, map[string]script{"a": {cni.CommandAdd: {Print: test.printed}}, "b": nil})
@@ -105,7 +112,8 @@ func testAddFails(t *testing.T, executed bool) {
 		}
 	})
 	t.Run("rollback/continues and reports the leftovers", func(t *testing.T) {
-		k := newKit(t, executed, map[string]script{"a": nil, "b": {cni.CommandAdd: failing, cni.CommandDel: {Code: 5, Msg: "stuck"}}, "c": nil})
+		k := newKit(t, executed,
+			map[string]script{"a": nil, "b": {cni.CommandAdd: failing, cni.CommandDel: {Code: 5, Msg: "stuck"}}, "c": nil})
 		_, err := k.Add(t.Context(), l, pod())
 		check(t, k, err)
 		require.Equal(t, []string{"ADD a", "ADD b", "DEL b", "DEL a"}, k.order())
@@ -113,13 +121,17 @@ func testAddFails(t *testing.T, executed bool) {
 		require.ErrorAs(t, err, &rollback)
 		require.Len(t, rollback.Remain, 1)
 		assert.Equal(t, "scripted-b", rollback.Remain[0].Plugin)
-		require.ErrorContains(t, err, "no addresses; the rollback could not undo scripted-b (plugins[1]: stuck); their resources may remain until a DEL")
+		require.ErrorContains(t, err,
+			"no addresses; the rollback could not undo scripted-b (plugins[1]: stuck); their resources may remain until a DEL")
 		var theirs *cni.Error
 		require.ErrorAs(t, err, &theirs)
 		assert.Equal(t, "no addresses", theirs.Msg, "the first error is the cause")
 	})
 	t.Run("result/unusable", func(t *testing.T) {
-		for _, printed := range []string{"garbage", `{"ips":[null]}`, `null`, `{"cniVersion":"1.1.0"} {}`, ` `, `{"ips":[{"address":"10.0.0.1/24","interface":3}]}`} {
+		for _, printed := range []string{
+			"garbage", `{"ips":[null]}`, `null`, `{"cniVersion":"1.1.0"} {}`,
+			` `, `{"ips":[{"address":"10.0.0.1/24","interface":3}]}`,
+		} {
 			k := newKit(t, executed, map[string]script{"a": nil, "b": {cni.CommandAdd: {Print: printed}}, "c": nil})
 			_, err := k.Add(t.Context(), l, pod())
 			check(t, k, err)
@@ -137,7 +149,8 @@ func testAddFails(t *testing.T, executed bool) {
 	})
 	t.Run("plugin/misses its delegate", func(t *testing.T) {
 		missing := reply{Code: cni.CodeInvalidConfig, Msg: cni.ErrPluginNotFound.Error(), Err: cni.ErrPluginNotFound}
-		k := newKit(t, executed, map[string]script{"a": nil, "b": {cni.CommandAdd: missing, cni.CommandDel: missing}, "c": nil})
+		k := newKit(t, executed,
+			map[string]script{"a": nil, "b": {cni.CommandAdd: missing, cni.CommandDel: missing}, "c": nil})
 		_, err := k.Add(t.Context(), l, pod())
 		check(t, k, err)
 		var rollback *RollbackError

@@ -16,8 +16,9 @@ import (
 
 // Attachment names a container's interface in a network, and the parameters of its ADD.
 //
-// An ADD needs ContainerID, NetNS and IfName. The other commands need ContainerID and IfName; they take NetNS, Args and Capabilities from
-// the cached ADD if these are zero (nil; an empty map or slice means none). CHECK always has the Args and Capabilities of the ADD.
+// An ADD needs ContainerID, NetNS and IfName. The other commands need ContainerID and IfName; they take NetNS,
+// Args and Capabilities from the cached ADD if these are zero (nil; an empty map or slice means none).
+// CHECK always has the Args and Capabilities of the ADD.
 type Attachment struct {
 	// ContainerID is unique on the host and follows the specification's character rule.
 	ContainerID string
@@ -27,7 +28,8 @@ type Attachment struct {
 	IfName string
 	// Args become CNI_ARGS. Neither keys nor values may contain ';', which the protocol does not support.
 	Args cni.Args
-	// Capabilities are the capability arguments by name, as JSON-encodable values. Each plugin gets the capabilities that it declares.
+	// Capabilities are the capability arguments by name, as JSON-encodable values. Each plugin gets the capabilities
+	// that it declares.
 	Capabilities map[string]any
 }
 
@@ -141,7 +143,9 @@ func (l *List) call() call { return call{key: key{network: l.Name}} }
 // complete checks the additional requirements of ADD and CHECK.
 func (c call) complete() error {
 	if c.netns == "" {
-		return &cni.FieldError{Key: "netNS", Value: "", Reason: "is empty", Fix: "give the path of the container's network namespace"}
+		return &cni.FieldError{
+			Key: "netNS", Value: "", Reason: "is empty", Fix: "give the path of the container's network namespace",
+		}
 	}
 	return checkNewIfName(c.key.ifName)
 }
@@ -171,13 +175,14 @@ func (c call) recall(r *record) call {
 	return c
 }
 
-// recycled reports whether path may now lead to another namespace, because process numbers are reused. A deletion there could affect
-// another container, and a plugin's DEL has to work without a namespace.
+// recycled reports whether path may now lead to another namespace, because process numbers are reused.
+// A deletion there could affect another container, and a plugin's DEL has to work without a namespace.
 func recycled(path string) bool { return strings.HasPrefix(path, "/proc/") }
 
 // LogValue makes the call readable in logs.
 func (c call) LogValue() slog.Value {
-	return slog.GroupValue(slog.String("network", c.key.network), slog.String("containerID", c.key.containerID), slog.String("ifName", c.key.ifName))
+	return slog.GroupValue(slog.String("network", c.key.network), slog.String("containerID", c.key.containerID),
+		slog.String("ifName", c.key.ifName))
 }
 
 // checkIdentifier applies the specification's rule for network names and container IDs.
@@ -194,9 +199,11 @@ func checkNewIfName(value string) error {
 	return checkName("ifName", value, names.NewInterface, `use a short name such as "eth0"`)
 }
 
-// checkPluginType refuses types that are not a plain file name: they would run a program outside the plugin directories.
+// checkPluginType refuses types that are not a plain file name: they would run a program outside the
+// plugin directories.
 func checkPluginType(key, value string) error {
-	return checkName(key, value, names.Plugin, "name the executable without its directory, and add the directory to the plugin path")
+	return checkName(key, value, names.Plugin,
+		"name the executable without its directory, and add the directory to the plugin path")
 }
 
 func checkName(key, value string, rule func(string) string, fix string) error {
@@ -209,7 +216,9 @@ func checkName(key, value string, rule func(string) string, fix string) error {
 // checkNetNS refuses paths that an environment variable or the cache cannot contain.
 func checkNetNS(value string) error {
 	if !utf8.ValidString(value) || strings.ContainsRune(value, 0) {
-		return &cni.FieldError{Key: "netNS", Value: value, Reason: "has a zero byte or is not UTF-8", Fix: "give the path of a namespace"}
+		return &cni.FieldError{
+			Key: "netNS", Value: value, Reason: "has a zero byte or is not UTF-8", Fix: "give the path of a namespace",
+		}
 	}
 	return nil
 }

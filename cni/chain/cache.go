@@ -19,19 +19,21 @@ const recordVersion = 1
 
 // record is the content of one cache file: an ADD.
 type record struct {
-	Version      int                        `json:"version"`
-	Network      string                     `json:"network"`
-	ContainerID  string                     `json:"containerID"`
-	IfName       string                     `json:"ifName"`
-	NetNS        string                     `json:"netns"`
-	Identity     *identity                  `json:"netnsIdentity,omitempty"` // absent in old files, and if NetNS is not a namespace
+	Version     int    `json:"version"`
+	Network     string `json:"network"`
+	ContainerID string `json:"containerID"`
+	IfName      string `json:"ifName"`
+	NetNS       string `json:"netns"`
+	// absent in old files, and if NetNS is not a namespace
+	Identity     *identity                  `json:"netnsIdentity,omitempty"`
 	Args         string                     `json:"args,omitempty"`
 	Capabilities map[string]json.RawMessage `json:"capabilities,omitempty"`
 	CNIVersion   string                     `json:"cniVersion"`           // of the result
 	Config       json.RawMessage            `json:"config"`               // the list at the time of the ADD
 	Result       json.RawMessage            `json:"result"`               // of the last plugin
 	Incomplete   bool                       `json:"incomplete,omitempty"` // the ADD has begun, and Result is null
-	Nonce        string                     `json:"nonce,omitempty"`      // distinguishes ADDs of one attachment; times and inode numbers of files repeat
+	// distinguishes ADDs of one attachment; times and inode numbers of files repeat
+	Nonce string `json:"nonce,omitempty"`
 
 	args         cni.Args
 	lacksDropIns bool // Config has only the inlined plugins
@@ -177,7 +179,8 @@ func (c cache) listOf(containerID string) ([]entry, error) {
 		entries = append(entries, more...)
 	}
 	slices.SortStableFunc(entries, func(a, b entry) int {
-		return cmp.Or(cmp.Compare(a.key.network, b.key.network), cmp.Compare(a.key.containerID, b.key.containerID), cmp.Compare(a.key.ifName, b.key.ifName))
+		return cmp.Or(cmp.Compare(a.key.network, b.key.network), cmp.Compare(a.key.containerID, b.key.containerID),
+			cmp.Compare(a.key.ifName, b.key.ifName))
 	})
 	return slices.CompactFunc(entries, func(a, b entry) bool { return a.key == b.key && a.key != key{} }), nil
 }
@@ -228,15 +231,15 @@ type Cached struct {
 	Config json.RawMessage
 	// Result is the result of the ADD.
 	Result *cni.Result
-	// Err is the reason why the rest could not be read; it matches [ErrDamaged] if the file is damaged, and [ErrIncomplete] if only
-	// the result is missing. A DEL still works.
+	// Err is the reason why the rest could not be read; it matches [ErrDamaged] if the file is damaged,
+	// and [ErrIncomplete] if only the result is missing. A DEL still works.
 	Err error
 	// File is the path of the record. Its modification time is the time of the ADD.
 	File string
 }
 
-// Cached returns the attachments of the network that were added and not yet deleted, by network, container and interface. If l is nil, it
-// returns the attachments of all networks. A missing cache directory is an empty cache.
+// Cached returns the attachments of the network that were added and not yet deleted, by network, container and
+// interface. If l is nil, it returns the attachments of all networks. A missing cache directory is an empty cache.
 func (r Runner) Cached(l *List) ([]Cached, error) {
 	entries, err := r.cache().list()
 	if err != nil {
@@ -252,7 +255,10 @@ func (r Runner) Cached(l *List) ([]Cached, error) {
 }
 
 func (e entry) cached() Cached {
-	c := Cached{Network: e.key.network, Attachment: Attachment{ContainerID: e.key.containerID, IfName: e.key.ifName}, Err: e.err, File: e.file}
+	c := Cached{
+		Network: e.key.network, Attachment: Attachment{ContainerID: e.key.containerID, IfName: e.key.ifName},
+		Err: e.err, File: e.file,
+	}
 	if e.record == nil {
 		return c
 	}

@@ -11,16 +11,18 @@ import (
 	"github.com/cnikit/cnikit/cni"
 )
 
-// Del detaches a container from the network: it runs every plugin in reverse order, each with the result of the ADD. It stops at the first
-// error, or continues if BestEffortDel is set; then it returns all errors. The cached result is removed after success and kept after
-// failure, for the next attempt. Deleting an unknown attachment runs the plugins and succeeds.
+// Del detaches a container from the network: it runs every plugin in reverse order, each with the result of the ADD.
+// It stops at the first error, or continues if BestEffortDel is set; then it returns all errors.
+// The cached result is removed after success and kept after failure, for the next attempt. Deleting an unknown
+// attachment runs the plugins and succeeds.
 //
-// The plugins, their configuration and the version come from the ADD, even if l has changed since. If one of these plugins is no longer
-// installed or refuses the old configuration, Del runs the other plugins, and then the changed l. An incomplete attachment is always deleted on a
-// best-effort basis.
+// The plugins, their configuration and the version come from the ADD, even if l has changed since. If one of these
+// plugins is no longer installed or refuses the old configuration, Del runs the other plugins, and then the changed l.
+// An incomplete attachment is always deleted on a best-effort basis.
 //
-// A missing or damaged cache file is not an error; the plugins of l then get no result. Omitted parameters come from the cache, except a
-// NetNS whose path may now name another namespace: below /proc, or if another cached container has the same path.
+// A missing or damaged cache file is not an error; the plugins of l then get no result.
+// Omitted parameters come from the cache, except a NetNS whose path may now name another namespace: below /proc,
+// or if another cached container has the same path.
 func (r Runner) Del(ctx context.Context, l *List, a Attachment) error {
 	c, err := newCall(l, a)
 	if err != nil {
@@ -37,7 +39,8 @@ func (r Runner) Del(ctx context.Context, l *List, a Attachment) error {
 	})
 }
 
-// doubtful reports whether the cached path may now lead to the namespace of another container. It returns true if the cache cannot be read.
+// doubtful reports whether the cached path may now lead to the namespace of another container.
+// It returns true if the cache cannot be read.
 func (x run) doubtful() bool {
 	if x.call.netns == "" {
 		return false
@@ -61,7 +64,8 @@ func (x run) del(ctx context.Context, cached *record) error {
 	return nil
 }
 
-// detach runs DEL with the list of the ADD. It uses the current list if the cache lacks the old one, or if the old one would fail for ever.
+// detach runs DEL with the list of the ADD. It uses the current list if the cache lacks the old one, or if the old one
+// would fail for ever.
 func (x run) detach(ctx context.Context, cached *record) []*PluginError {
 	all := func(x run) []*PluginError { return x.backward(ctx, len(x.list.Plugins), x.previous(cached)) }
 	x.BestEffortDel = x.BestEffortDel || cached != nil && cached.Incomplete
@@ -73,16 +77,19 @@ func (x run) detach(ctx context.Context, cached *record) []*PluginError {
 	if len(failed) == 0 || slices.ContainsFunc(failed, cached.curable) {
 		return failed
 	}
-	if x = x.forCleanup(ctx); x.list.Version() == old.list.Version() && bytes.Equal(x.list.source.Encode(), old.list.source.Encode()) {
+	if x = x.forCleanup(ctx); x.list.Version() == old.list.Version() &&
+		bytes.Equal(x.list.source.Encode(), old.list.source.Encode()) {
 		return failed
 	}
 	if !old.BestEffortDel {
 		old.BestEffortDel = true
-		if failed = append(failed, old.backward(ctx, failed[0].Index, old.previous(cached))...); slices.ContainsFunc(failed, cached.curable) {
+		if failed = append(failed,
+			old.backward(ctx, failed[0].Index, old.previous(cached))...); slices.ContainsFunc(failed, cached.curable) {
 			return failed
 		}
 	}
-	x.Log.Warn("the configuration of the ADD no longer works, deleting with the current one", "attachment", x.call, "error", joined(failed))
+	x.Log.Warn("the configuration of the ADD no longer works, deleting with the current one",
+		"attachment", x.call, "error", joined(failed))
 	return all(x)
 }
 

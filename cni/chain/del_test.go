@@ -34,7 +34,9 @@ func TestDel(t *testing.T) { both(t, testDel) }
 
 func testDel(t *testing.T, executed bool) {
 	fine := map[string]script{"a": nil, "b": nil, "c": nil}
-	failing := map[string]script{"a": {cni.CommandDel: {Code: 5, Msg: "a is stuck"}}, "b": {cni.CommandDel: {Code: 5, Msg: "b is stuck"}}, "c": nil}
+	failing := map[string]script{
+		"a": {cni.CommandDel: {Code: 5, Msg: "a is stuck"}}, "b": {cni.CommandDel: {Code: 5, Msg: "b is stuck"}}, "c": nil,
+	}
 
 	t.Run("order/backward with the final result", func(t *testing.T) {
 		l := abc(t, "1.1.0")
@@ -114,7 +116,8 @@ func testDel(t *testing.T, executed bool) {
 		}
 	})
 	t.Run("version/result converted when only the changed list works", func(t *testing.T) {
-		k := added(t, executed, abc(t, "0.4.0"), map[string]script{"a": nil, "b": {cni.CommandDel: {Code: cni.CodeIncompatibleVersion, Msg: "too old"}}, "c": nil})
+		k := added(t, executed, abc(t, "0.4.0"),
+			map[string]script{"a": nil, "b": {cni.CommandDel: {Code: cni.CodeIncompatibleVersion, Msg: "too old"}}, "c": nil})
 		require.NoError(t, k.Del(t.Context(), conflist(t, "1.1.0", "a"), pod()))
 		assert.JSONEq(t, `{"cniVersion":"1.1.0","ips":[{"address":"10.0.0.2/24"}],"x-a":12345678901234567890.0,"x-b":12345678901234567890.0,"x-c":12345678901234567890.0}`,
 			k.seen()[3].key(t, "prevResult"))
@@ -180,9 +183,12 @@ func TestDamagedCache(t *testing.T) {
 	whole, err := os.ReadFile(path)
 	require.NoError(t, err)
 	broken := map[string][]byte{
-		"zeroes": make([]byte, 4096), "null": []byte("null"), "array": []byte("[]"), "empty object": []byte("{}"), "whole and more": slices.Concat(whole, whole),
-		"another's":      []byte(`{"version":1,"network":"net","containerID":"c2","ifName":"eth0","cniVersion":"1.1.0","config":{},"result":{}}`),
-		"no result":      []byte(`{"version":1,"network":"net","containerID":"c1","ifName":"eth0","cniVersion":"1.1.0","config":{}}`),
+		"zeroes": make([]byte, 4096), "null": []byte("null"), "array": []byte("[]"), "empty object": []byte("{}"),
+		"whole and more": slices.Concat(whole, whole),
+		"another's": []byte(
+			`{"version":1,"network":"net","containerID":"c2","ifName":"eth0","cniVersion":"1.1.0","config":{},"result":{}}`),
+		"no result": []byte(
+			`{"version":1,"network":"net","containerID":"c1","ifName":"eth0","cniVersion":"1.1.0","config":{}}`),
 		"a bad result":   []byte(`{"version":1,"network":"net","containerID":"c1","ifName":"eth0","cniVersion":"1.1.0","config":{},"result":{"ips":[null]}}`),
 		"a newer format": bytes.Replace(whole, []byte(`{"version":1,`), []byte(`{"version":2,`), 1),
 	}

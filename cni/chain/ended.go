@@ -48,15 +48,16 @@ func (r *record) footprint() footprint {
 // lingering is the time for which the kernel may keep the pair of a namespace that has ended.
 const lingering = 2 * time.Second
 
-// ended reports whether the namespace of a cached attachment is gone, and the namespace at the path next is another one. It returns false
-// on any doubt.
+// ended reports whether the namespace of a cached attachment is gone, and the namespace at the path next is another
+// one. It returns false on any doubt.
 func (f footprint) ended(ctx context.Context, next string) bool {
 	if f.netns == "" || !f.namespaceEnded(next) {
 		return false
 	}
 	ctx, cancel := context.WithTimeout(ctx, lingering)
 	defer cancel()
-	for f.hostEnd != "" && paired(f.hostEnd) { // a namespace without a path or a visible process may still have the other end
+	// a namespace without a path or a visible process may still have the other end
+	for f.hostEnd != "" && paired(f.hostEnd) {
 		select {
 		case <-ctx.Done():
 			return false
@@ -66,7 +67,8 @@ func (f footprint) ended(ctx context.Context, next string) bool {
 	return true
 }
 
-// replace deletes a cached attachment whose namespace has ended, so that its addresses and ports are free. It refuses any other.
+// replace deletes a cached attachment whose namespace has ended, so that its addresses and ports are free.
+// It refuses any other.
 func (x run) replace(ctx context.Context, cached *record) error {
 	k := cached.key()
 	if !cached.footprint().ended(ctx, x.call.netns) {

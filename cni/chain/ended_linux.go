@@ -84,7 +84,8 @@ const (
 	byMAC                  // any other path
 )
 
-// at reports whether the namespace at a path is the attachment's: by its identity if that is certain, otherwise by its interfaces.
+// at reports whether the namespace at a path is the attachment's: by its identity if that is certain, otherwise by
+// its interfaces.
 func (f footprint) at(path string, least match) (found bool, err error) {
 	ns, err := netns.Open(path)
 	if err != nil {
@@ -136,7 +137,8 @@ func paired(name string) bool {
 		}
 		return err
 	})
-	if errors.Is(err, unix.ENODEV) || errors.Is(err, unix.EOPNOTSUPP) || errors.Is(err, unix.EINVAL) { // EINVAL: not the name of an interface
+	// EINVAL: not the name of an interface
+	if errors.Is(err, unix.ENODEV) || errors.Is(err, unix.EOPNOTSUPP) || errors.Is(err, unix.EINVAL) {
 		return false
 	}
 	return err != nil || driver == "veth" || driver == "netkit"

@@ -17,12 +17,13 @@ var (
 	ErrAttached = errors.New("already attached")
 	// ErrDamaged reports a cache file that cannot be used; DEL works without it and removes it.
 	ErrDamaged = errors.New("cached attachment damaged")
-	// ErrIncomplete reports an attachment whose ADD is running, was killed, or could not be undone. DEL, GC and the next ADD remove its remains.
+	// ErrIncomplete reports an attachment whose ADD is running, was killed, or could not be undone.
+	// DEL, GC and the next ADD remove its remains.
 	ErrIncomplete = errors.New("the ADD has not finished")
 )
 
-// PluginError names the plugin of a network that failed, and its command. errors.As finds the plugin's own [cni.Error] in it; errors.Is
-// finds [cni.ErrPluginNotFound].
+// PluginError names the plugin of a network that failed, and its command. errors.As finds the plugin's own [cni.Error]
+// in it; errors.Is finds [cni.ErrPluginNotFound].
 type PluginError struct {
 	Command cni.Command
 	Network string
@@ -32,7 +33,8 @@ type PluginError struct {
 
 	// Code is the code that the plugin reported, or else the code that [cni.AsError] gives to Err.
 	Code cni.Code
-	// ExitStatus is the status of the process that failed: -1 if a signal ended it, 0 if the failure does not come from a process.
+	// ExitStatus is the status of the process that failed: -1 if a signal ended it, 0 if the failure does not come
+	// from a process.
 	ExitStatus int
 	// Stderr has the last 2 KiB of the standard error of that process.
 	Stderr string
@@ -40,7 +42,9 @@ type PluginError struct {
 
 // failure describes an error of the i-th plugin.
 func (l *List) failure(command cni.Command, i int, err error) *PluginError {
-	e := &PluginError{Command: command, Network: l.Name, Plugin: l.Plugins[i].Type, Index: i, Err: err, Code: cni.AsError(err).Code}
+	e := &PluginError{
+		Command: command, Network: l.Name, Plugin: l.Plugins[i].Type, Index: i, Err: err, Code: cni.AsError(err).Code,
+	}
 	if exit := (*exec.ExitError)(nil); errors.As(err, &exit) {
 		e.ExitStatus, e.Stderr = exit.ExitCode(), string(exit.Stderr)
 	}
@@ -53,8 +57,8 @@ func (e *PluginError) Error() string {
 
 func (e *PluginError) Unwrap() error { return e.Err }
 
-// RollbackError reports an ADD that failed and could not be undone completely: resources may remain until a DEL of the attachment succeeds.
-// If the rollback succeeds, the ADD returns only its first error.
+// RollbackError reports an ADD that failed and could not be undone completely: resources may remain until a DEL of the
+// attachment succeeds. If the rollback succeeds, the ADD returns only its first error.
 type RollbackError struct {
 	Err    error          // the failure of the ADD
 	Remain []*PluginError // the plugins whose DEL failed, in the order they were tried
@@ -85,7 +89,8 @@ func (e *RollbackError) Unwrap() []error {
 // errNoAnswer is in the error of a call that reached Runner.Timeout.
 var errNoAnswer = errors.New("no answer")
 
-// temporary reports whether a plugin asked for another attempt. A plugin that was ended at its deadline may report the same code.
+// temporary reports whether a plugin asked for another attempt. A plugin that was ended at its deadline may report
+// the same code.
 func temporary(err error) bool {
 	var reported *cni.Error
 	return errors.As(err, &reported) && reported.Code == cni.CodeTryAgain && !errors.Is(err, errNoAnswer)
@@ -97,7 +102,8 @@ func busy(err error) bool {
 	return errors.Is(err, syscall.ETXTBSY) && !errors.As(err, &reported)
 }
 
-// unstarted reports whether a plugin could not be executed. The error of a plugin that ran but could not execute its delegate does not match.
+// unstarted reports whether a plugin could not be executed. The error of a plugin that ran but could not execute its
+// delegate does not match.
 func unstarted(err error) bool { return errors.Is(err, cni.ErrPluginNotFound) || busy(err) }
 
 func joined(failed []*PluginError) error {

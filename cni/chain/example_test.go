@@ -32,8 +32,8 @@ func plugin(name string, add func(*cni.Request[config]) (*cni.Result, error)) cn
 	}.Handler()
 }
 
-// A runner attaches containers to a network. The plugins of this one are part of the program; without an Executor they are executables in
-// Path.
+// A runner attaches containers to a network. The plugins of this one are part of the program; without an Executor they
+// are executables in Path.
 func Example() {
 	list, err := chain.Parse([]byte(`{
 		"cniVersion": "1.1.0",

@@ -29,8 +29,8 @@ func shell(t *testing.T, dir, name, text string) {
 	require.NoError(t, os.Rename(path+".new", path))
 }
 
-// patient hides the deadline from the working plugins, and from the ADD of scripted-b until the file exists. So the speed of the machine
-// does not matter.
+// patient hides the deadline from the working plugins, and from the ADD of scripted-b until the file exists.
+// So the speed of the machine does not matter.
 type patient struct {
 	cni.Executor
 	file string
@@ -202,7 +202,8 @@ func TestPluginErrorOfAProcess(t *testing.T) {
 		shell(t, k.dir, "scripted-a", "echo last words >&2; "+text)
 		var got *PluginError
 		require.ErrorAs(t, k.attach(t.Context(), conflist(t, "1.1.0", "a"), "c1"), &got)
-		want.Command, want.Network, want.Plugin, want.Stderr, want.Err = cni.CommandAdd, "net", "scripted-a", "last words", got.Err
+		want.Command, want.Network, want.Plugin, want.Stderr, want.Err = cni.CommandAdd, "net", "scripted-a",
+			"last words", got.Err
 		assert.Equal(t, want, *got, text)
 	}
 }
@@ -237,16 +238,20 @@ func TestRetryWhileThePluginIsWritten(t *testing.T) {
 func TestVersionsAreRemembered(t *testing.T) {
 	k, l := newKit(t, true, nil), parsed(t, negotiable)
 	install := func(version string) {
-		shell(t, k.dir, "scripted-a", `[ $CNI_COMMAND = VERSION ] && echo '{"supportedVersions":["`+version+`"]}' || echo '{"code":1,"msg":"no"}'`)
+		shell(t, k.dir, "scripted-a",
+			`[ $CNI_COMMAND = VERSION ] && echo '{"supportedVersions":["`+version+`"]}' || echo '{"code":1,"msg":"no"}'`)
 		require.NoError(t, os.Chtimes(filepath.Join(k.dir, "scripted-a"), time.Unix(1, 0), time.Unix(1, 0)))
 	}
 	expect := func(version string, asked bool, why string) {
 		t.Helper()
 		called := false
-		fresh := Runner{Executor: k.Executor, Path: k.Path, CacheDir: k.CacheDir, Observer: func(_ context.Context, s Step) (context.Context, func(error)) {
-			called = called || s.Plugin == "scripted-a"
-			return nil, nil
-		}}
+		fresh := Runner{
+			Executor: k.Executor, Path: k.Path, CacheDir: k.CacheDir,
+			Observer: func(_ context.Context, s Step) (context.Context, func(error)) {
+				called = called || s.Plugin == "scripted-a"
+				return nil, nil
+			},
+		}
 		got, err := fresh.Negotiate(t.Context(), l)
 		require.NoError(t, err)
 		assert.Equal(t, []any{version, asked}, []any{got, called}, why)

@@ -26,8 +26,8 @@ const (
 
 func (k key) String() string { return k.network + "/" + k.containerID + "/" + k.ifName }
 
-// fileName maps keys to file names without collisions: the parts, joined by a character that cannot occur in them, or a hash of that text
-// if it is long. A readable name shows the owner of a damaged file to users and to DEL.
+// fileName maps keys to file names without collisions: the parts, joined by a character that cannot occur in them,
+// or a hash of that text if it is long. A readable name shows the owner of a damaged file to users and to DEL.
 func (k key) fileName() string {
 	return shortName(strings.Join([]string{k.network, k.containerID, url.QueryEscape(k.ifName)}, "@")) + suffix
 }
@@ -41,7 +41,8 @@ func shortName(text string) string {
 	return hex.EncodeToString(sum[:])
 }
 
-// parseFileName is the reverse of fileName. ours is true without a key for a hashed name, and false for names of other files.
+// parseFileName is the reverse of fileName. ours is true without a key for a hashed name, and false for names
+// of other files.
 func parseFileName(name string) (k key, ours bool) {
 	stem, ok := strings.CutSuffix(name, suffix)
 	if !ok {
@@ -75,7 +76,8 @@ func (k key) check() error {
 	return nil
 }
 
-// temporaryPattern matches the files that writeFile has not renamed yet. They are hidden, and cache file names never begin with a dot.
+// temporaryPattern matches the files that writeFile has not renamed yet. They are hidden, and cache file names never
+// begin with a dot.
 const temporaryPattern = ".*.tmp"
 
 // writeFile replaces path atomically by a file of mode 0600 and returns when both file and name are on disk.

@@ -14,19 +14,22 @@ import (
 	"github.com/cnikit/cnikit/cni"
 )
 
-// GC removes all resources that do not belong to an attachment in valid. valid must list every attachment of the network that is in use, on
-// this host and by any runtime: an empty or nil list means that no attachment is in use.
+// GC removes all resources that do not belong to an attachment in valid. valid must list every attachment of the
+// network that is in use, on this host and by any runtime: an empty or nil list means that no attachment is in use.
 //
-// First, GC deletes the cached attachments that are not valid, each with the configuration of its ADD and on a best-effort basis. Then,
-// from version 1.1.0 on, every plugin gets GC. GC continues after errors and returns all of them.
+// First, GC deletes the cached attachments that are not valid, each with the configuration of its ADD and
+// on a best-effort basis. Then, from version 1.1.0 on, every plugin gets GC. GC continues after errors and
+// returns all of them.
 //
-// If disableGC is set, GC does nothing and returns nil. A configuration that two runtimes use needs disableGC, for instance a configuration
-// of CRI-O that Multus also passes to plugins: neither runtime lists the attachments of the other.
+// If disableGC is set, GC does nothing and returns nil. A configuration that two runtimes use needs disableGC,
+// for instance a configuration of CRI-O that Multus also passes to plugins: neither runtime lists the attachments
+// of the other.
 //
-// The deletions omit the namespace if its path may now name another one: below /proc, or if another cached container has the same path.
+// The deletions omit the namespace if its path may now name another one: below /proc, or if another cached container
+// has the same path.
 //
-// GC waits for running operations and delays new ones. An attachment whose ADD ends during the wait counts as valid. If an ADD can end between
-// the listing of valid and the call of GC, use [Runner.GCFunc].
+// GC waits for running operations and delays new ones. An attachment whose ADD ends during the wait counts as valid.
+// If an ADD can end between the listing of valid and the call of GC, use [Runner.GCFunc].
 func (r Runner) GC(ctx context.Context, l *List, valid []cni.Attachment) error {
 	if _, err := encodeValid(valid); err != nil {
 		return fmt.Errorf("collect garbage: %w", err)
@@ -34,8 +37,9 @@ func (r Runner) GC(ctx context.Context, l *List, valid []cni.Attachment) error {
 	return r.GCFunc(ctx, l, func(context.Context) ([]cni.Attachment, error) { return valid, nil })
 }
 
-// GCFunc is [Runner.GC] with a function that lists the valid attachments. It calls the function while other operations are excluded, so that
-// the list cannot become outdated, and removes nothing if the function fails. The function may call [Runner.Cached].
+// GCFunc is [Runner.GC] with a function that lists the valid attachments. It calls the function while other
+// operations are excluded, so that the list cannot become outdated, and removes nothing if the function fails.
+// The function may call [Runner.Cached].
 func (r Runner) GCFunc(ctx context.Context, l *List, valid func(context.Context) ([]cni.Attachment, error)) error {
 	if err := checkList(l); err != nil {
 		return fmt.Errorf("collect garbage: %w", err)
@@ -71,7 +75,8 @@ func (x run) gc(ctx context.Context, valid []cni.Attachment, before []entry) err
 	return errors.Join(listErr, x.deleteStale(ctx, entries, valid), x.collect(ctx, encoded), x.sweep())
 }
 
-// withNew adds the attachments whose ADD ended between two listings of the cache, also after a DEL of the same attachment.
+// withNew adds the attachments whose ADD ended between two listings of the cache, also after a DEL of the
+// same attachment.
 func (x run) withNew(valid []cni.Attachment, before, after []entry) []cni.Attachment {
 	type add struct {
 		key   key
@@ -140,8 +145,8 @@ func (x run) collect(ctx context.Context, valid json.RawMessage) error {
 	return errors.Join(errs...)
 }
 
-// sweep removes the lock files and temporary files of killed processes. Temporary files stay for an hour, longer than any writer needs:
-// Status, for example, writes without a lock.
+// sweep removes the lock files and temporary files of killed processes. Temporary files stay for an hour, longer than
+// any writer needs: Status, for example, writes without a lock.
 func (x run) sweep() error {
 	x.sweepLocks()
 	var errs []error

@@ -68,12 +68,16 @@ func testGC(t *testing.T, executed bool) {
 	})
 	t.Run("errors are joined and stop nothing", func(t *testing.T) {
 		k := newKit(t, executed, map[string]script{
-			"a": {cni.CommandGC: {Code: 5, Msg: "gc a"}}, "b": {cni.CommandDel: {Code: 5, Msg: "del b"}, cni.CommandGC: {Code: 5, Msg: "gc b"}},
+			"a": {cni.CommandGC: {Code: 5, Msg: "gc a"}},
+			"b": {cni.CommandDel: {Code: 5, Msg: "del b"}, cni.CommandGC: {Code: 5, Msg: "gc b"}},
 		})
 		l := conflist(t, "1.1.0", "a", "b")
 		attach(t, k, l, "c1", "c2")
 		err := k.GC(t.Context(), l, nil)
-		for _, want := range []string{"delete stale net/c1/eth0: DEL network net: plugin scripted-b (plugins[1]): del b", "delete stale net/c2/eth0", "gc a", "gc b"} {
+		for _, want := range []string{
+			"delete stale net/c1/eth0: DEL network net: plugin scripted-b (plugins[1]): del b",
+			"delete stale net/c2/eth0", "gc a", "gc b",
+		} {
 			require.ErrorContains(t, err, want)
 		}
 		require.Equal(t, []string{"DEL b c1", "DEL a c1", "DEL b c2", "DEL a c2", "GC a", "GC b"}, ids(k.seen()))
@@ -140,7 +144,10 @@ func TestGCOfTheCacheItself(t *testing.T) {
 	dir := k.cache().dir
 	require.NoError(t, os.MkdirAll(dir, 0o700))
 	hashed := strings.Repeat("ab", 32) + ".json"
-	for name, age := range map[string]time.Duration{".old.tmp": 2 * time.Hour, ".young.tmp": time.Minute, "foreign": 2 * time.Hour, "foreign.json": 2 * time.Hour, hashed: time.Hour} {
+	for name, age := range map[string]time.Duration{
+		".old.tmp": 2 * time.Hour, ".young.tmp": time.Minute, "foreign": 2 * time.Hour,
+		"foreign.json": 2 * time.Hour, hashed: time.Hour,
+	} {
 		require.NoError(t, os.WriteFile(filepath.Join(dir, name), nil, 0o600))
 		then := time.Now().Add(-age)
 		require.NoError(t, os.Chtimes(filepath.Join(dir, name), then, then))
@@ -184,8 +191,11 @@ func TestGCKeepsAttachmentThatIsAddedAgain(t *testing.T) {
 func TestGCWithoutAList(t *testing.T) {
 	l := conflist(t, "1.1.0", "a")
 	k := added(t, false, l, map[string]script{"a": nil})
-	require.ErrorIs(t, k.GCFunc(t.Context(), l, func(context.Context) ([]cni.Attachment, error) { return nil, io.EOF }), io.EOF)
-	require.ErrorContains(t, k.GCFunc(t.Context(), l, func(context.Context) ([]cni.Attachment, error) { return []cni.Attachment{{}}, nil }), "valid[0]")
+	require.ErrorIs(t, k.GCFunc(t.Context(), l, func(context.Context) ([]cni.Attachment, error) { return nil, io.EOF }),
+		io.EOF)
+	require.ErrorContains(t, k.GCFunc(t.Context(), l, func(context.Context) ([]cni.Attachment, error) {
+		return []cni.Attachment{{}}, nil
+	}), "valid[0]")
 	require.ErrorContains(t, k.GCFunc(t.Context(), l, nil), "valid is nil")
 	assert.Empty(t, k.order())
 }

@@ -15,7 +15,8 @@ import (
 	"github.com/cnikit/cnikit/internal/ordered"
 )
 
-// inherited is the cache of a program that attached containers before this one. Its methods work like the methods of cache.
+// inherited is the cache of a program that attached containers before this one. Its methods work like the
+// methods of cache.
 type inherited interface {
 	load(key) (*record, error)
 	listOf(containerID string) ([]entry, error)
@@ -56,7 +57,8 @@ func (c libcniCache) listOf(containerID string) ([]entry, error) {
 		case err != nil:
 			entries = append(entries, entry{file: path, err: err})
 		case r.key().check() != nil || c.path(r.key()) != path:
-			entries = append(entries, entry{file: path, err: fmt.Errorf("%w: %s does not name its attachment", ErrDamaged, path)})
+			entries = append(entries,
+				entry{file: path, err: fmt.Errorf("%w: %s does not name its attachment", ErrDamaged, path)})
 		default:
 			entries = append(entries, entry{key: r.key(), file: path, record: r})
 		}
@@ -107,8 +109,8 @@ func readLibcni(path string) (*record, error) {
 	return r, nil
 }
 
-// multusCache is the directory in which Multus stores the networks of each container before it attaches them through libcni. These files
-// matter for the attachments whose file of libcni is missing or torn.
+// multusCache is the directory in which Multus stores the networks of each container before it attaches them through
+// libcni. These files matter for the attachments whose file of libcni is missing or torn.
 type multusCache string
 
 // delegate is one network in a file of Multus.
@@ -117,7 +119,8 @@ type delegate struct {
 	source ordered.Object
 }
 
-// read returns the networks of a container. It ignores files of other formats, because the directory may have other uses.
+// read returns the networks of a container. It ignores files of other formats, because the directory may
+// have other uses.
 func (c multusCache) read(containerID string) ([]delegate, error) {
 	path := filepath.Join(string(c), containerID)
 	if info, err := os.Stat(path); err != nil || !info.Mode().IsRegular() || info.Size() > maxAttachments {
@@ -154,7 +157,9 @@ func parseDelegate(containerID string, i int, item json.RawMessage) delegate {
 		Network: network, ContainerID: containerID, IfName: cmp.Or(o.Text("ifnameRequest"), ifName),
 		Config: config, Incomplete: true, Capabilities: map[string]json.RawMessage{},
 	}
-	for capability, stored := range map[string]string{"mac": "macRequest", "ips": "ipRequest", "infinibandGUID": "infinibandGUIDRequest", "deviceID": "deviceID"} {
+	for capability, stored := range map[string]string{
+		"mac": "macRequest", "ips": "ipRequest", "infinibandGUID": "infinibandGUIDRequest", "deviceID": "deviceID",
+	} {
 		if value := o.Get(stored); value != nil {
 			r.Capabilities[capability] = value
 		}
@@ -191,7 +196,8 @@ func (c multusCache) listOf(containerID string) ([]entry, error) {
 	return entries, err
 }
 
-// remove rewrites the file without k. The other networks get explicit interface names, because the default depends on the position.
+// remove rewrites the file without k. The other networks get explicit interface names, because the default depends
+// on the position.
 func (c multusCache) remove(k key) error {
 	delegates, err := c.read(k.containerID)
 	var rest []json.RawMessage

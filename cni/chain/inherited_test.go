@@ -25,7 +25,8 @@ func inheriting(t *testing.T, files map[string]string) *kit {
 
 // storedConfig returns a configuration as both programs store it, in base64.
 func storedConfig(network string) string {
-	text, _ := json.Marshal([]byte(`{"cniVersion":"0.4.0","name":"` + network + `","type":"scripted-a","capabilities":{"mac":true}}`))
+	text, _ := json.Marshal([]byte(`{"cniVersion":"0.4.0","name":"` + network +
+		`","type":"scripted-a","capabilities":{"mac":true}}`))
 	return string(text)
 }
 
@@ -55,7 +56,8 @@ func TestFilesOfLibcni(t *testing.T) {
 			require.NoError(t, k.Del(t.Context(), l, a))
 			assert.Equal(t, test.check == nil, strings.Contains(k.seen()[0].key(t, "prevResult"), "10.0.0.9"))
 			assert.Equal(t, []string{test.del}, k.order())
-			assert.Equal(t, errors.Is(test.check, ErrNotAttached), len(k.keys()) == 1, "only the file of another attachment stays")
+			assert.Equal(t, errors.Is(test.check, ErrNotAttached), len(k.keys()) == 1,
+				"only the file of another attachment stays")
 			require.NoError(t, k.attach(t.Context(), l, strings.Repeat("c", 300)), "too long for a file of libcni")
 		})
 	}

@@ -11,8 +11,8 @@ import (
 	"github.com/cnikit/cnikit/internal/ordered"
 )
 
-// parseDocument reads data as exactly one JSON object. A duplicate key is refused at any depth, because readers use different ones of its
-// values.
+// parseDocument reads data as exactly one JSON object. A duplicate key is refused at any depth, because readers use
+// different ones of its values.
 func parseDocument(data []byte) (ordered.Object, error) {
 	text, err := document.Parse(data)
 	if err != nil {
@@ -65,8 +65,8 @@ func arrayKey(o ordered.Object, key string) (items []json.RawMessage, err error)
 	return items, err
 }
 
-// boolKey returns the boolean at key, false when it is absent. Like libcni, it accepts the strings "true" and "false", in upper or lower
-// case.
+// boolKey returns the boolean at key, false when it is absent. Like libcni, it accepts the strings "true" and "false",
+// in upper or lower case.
 func boolKey(o ordered.Object, key string) (bool, error) {
 	raw := o.Get(key)
 	switch strings.ToLower(string(raw)) {

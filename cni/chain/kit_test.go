@@ -63,8 +63,8 @@ const (
 	promptExit = "GORACE=atexit_sleep_ms=0"
 )
 
-// script has the answers of a test plugin, by command. Without an entry the command succeeds: an ADD prints prevResult with a mark of
-// its own.
+// script has the answers of a test plugin, by command. Without an entry the command succeeds: an ADD prints prevResult
+// with a mark of its own.
 type script map[cni.Command]reply
 
 type reply struct {
@@ -112,7 +112,9 @@ func (s script) answer(c seen) (string, *cni.Error) {
 	if err != nil {
 		return "", cni.Errorf(cni.CodeDecode, "%w", err)
 	}
-	result := ordered.Object{{Key: "cniVersion", Value: config.Get("cniVersion")}, {Key: "ips", Value: json.RawMessage(`[{"address":"10.0.0.2/24"}]`)}}
+	result := ordered.Object{{Key: "cniVersion", Value: config.Get("cniVersion")}, {
+		Key: "ips", Value: json.RawMessage(`[{"address":"10.0.0.2/24"}]`),
+	}}
 	if previous := config.Get("prevResult"); previous != nil {
 		if result, err = parseDocument(previous); err != nil {
 			return "", cni.Errorf(cni.CodeDecode, "%w", err)

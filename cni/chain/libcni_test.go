@@ -20,13 +20,15 @@ import (
 	"github.com/cnikit/cnikit/internal/testenv"
 )
 
-// reasons explain why this package differs from libcni; numbers in parentheses are versions of the specification, if relevant.
+// reasons explain why this package differs from libcni; numbers in parentheses are versions of the specification,
+// if relevant.
 const (
-	noCapabilities    = "the request must not carry capabilities (section 3, Deriving request configuration)"
-	alwaysRuntime     = "runtimeConfig is always inserted (the same section)"
-	reservedIsOurs    = "a stored runtimeConfig, prevResult or cni.dev/ key would speak for the runtime"
-	exactNumbers      = "unknown fields pass unchanged (section 1); libcni takes numbers through float64"
-	losslessResults   = "a later plugin gets the whole result of an earlier plugin; libcni drops keys that its types do not have"
+	noCapabilities  = "the request must not carry capabilities (section 3, Deriving request configuration)"
+	alwaysRuntime   = "runtimeConfig is always inserted (the same section)"
+	reservedIsOurs  = "a stored runtimeConfig, prevResult or cni.dev/ key would speak for the runtime"
+	exactNumbers    = "unknown fields pass unchanged (section 1); libcni takes numbers through float64"
+	losslessResults = "a later plugin gets the whole result of an earlier plugin; " +
+		"libcni drops keys that its types do not have"
 	sameVersion       = "prevResult has the version of the request; libcni passes it on as printed"
 	rollsBack         = "a failed ADD is undone; libcni leaves that to its callers"
 	needsResult       = "CHECK needs the result of an ADD (section 2); libcni runs it without"
@@ -37,9 +39,9 @@ const (
 	refusesSecondADD  = "a second ADD is refused; libcni runs it"
 )
 
-// TestLikeLibcni runs the same commands with the same plugins through libcni and this package and compares the invocations of the
-// plugins. Every difference is listed with its reason; an unlisted difference fails, and so does a listed difference that does not
-// occur.
+// TestLikeLibcni runs the same commands with the same plugins through libcni and this package and compares the
+// invocations of the plugins. Every difference is listed with its reason; an unlisted difference fails, and so does a
+// listed difference that does not occur.
 func TestLikeLibcni(t *testing.T) {
 	t.Parallel()
 	peer := buildLibcni(t)
@@ -59,8 +61,11 @@ func compareCommands(t *testing.T, peer libcni) {
 		want     map[string]string // difference: reason
 	}{
 		"chain of three": {
-			list:     `{` + both + `,"plugins":[{"type":"scripted-a","capabilities":{"mac":true}},{"type":"scripted-b","capabilities":{"ips":true,"mac":false}}]}`,
-			plugins:  map[string]script{"a": {cni.CommandAdd: {Print: `{"cniVersion":"1.1.0","ips":[{"address":"10.0.0.2/24"}]}`}}, "b": {cni.CommandAdd: {Print: `{"cniVersion":"1.1.0","dns":{"domain":"x"}}`}}},
+			list: `{` + both + `,"plugins":[{"type":"scripted-a","capabilities":{"mac":true}},{"type":"scripted-b","capabilities":{"ips":true,"mac":false}}]}`,
+			plugins: map[string]script{
+				"a": {cni.CommandAdd: {Print: `{"cniVersion":"1.1.0","ips":[{"address":"10.0.0.2/24"}]}`}},
+				"b": {cni.CommandAdd: {Print: `{"cniVersion":"1.1.0","dns":{"domain":"x"}}`}},
+			},
 			commands: []command{"add", "check", "del"},
 			want: map[string]string{
 				`ADD a: capabilities: libcni {"mac":true}, chain nothing`:               noCapabilities,
@@ -91,10 +96,12 @@ func compareCommands(t *testing.T, peer libcni) {
 			},
 		},
 		"results": {
-			list: `{` + both + `,"plugins":[{"type":"scripted-a","capabilities":{}},{"type":"scripted-b"},{"type":"scripted-c"}]}`,
+			list: `{` + both +
+				`,"plugins":[{"type":"scripted-a","capabilities":{}},{"type":"scripted-b"},{"type":"scripted-c"}]}`,
 			plugins: map[string]script{
 				"a": {cni.CommandAdd: {Print: `{"cniVersion":"1.1.0","ips":[{"address":"10.0.0.2/24"}],"x":1}`}},
-				"b": {cni.CommandAdd: {Print: `{"cniVersion":"0.4.0","ips":[{"version":"4","address":"10.0.0.2/24"}]}`}}, "c": {cni.CommandAdd: {Print: `{"cniVersion":"1.1.0"}`}},
+				"b": {cni.CommandAdd: {Print: `{"cniVersion":"0.4.0","ips":[{"version":"4","address":"10.0.0.2/24"}]}`}},
+				"c": {cni.CommandAdd: {Print: `{"cniVersion":"1.1.0"}`}},
 			},
 			commands: []command{"add"},
 			want: map[string]string{
@@ -107,8 +114,10 @@ func compareCommands(t *testing.T, peer libcni) {
 			},
 		},
 		"failed add": {
-			list:     `{` + both + `,"plugins":[{"type":"scripted-a","runtimeConfig":{}},{"type":"scripted-b","runtimeConfig":{}},{"type":"scripted-c"}]}`,
-			plugins:  map[string]script{"a": {cni.CommandAdd: {Print: `{"cniVersion":"1.1.0"}`}}, "b": {cni.CommandAdd: {Code: 100, Msg: "no"}}, "c": nil},
+			list: `{` + both + `,"plugins":[{"type":"scripted-a","runtimeConfig":{}},{"type":"scripted-b","runtimeConfig":{}},{"type":"scripted-c"}]}`,
+			plugins: map[string]script{
+				"a": {cni.CommandAdd: {Print: `{"cniVersion":"1.1.0"}`}}, "b": {cni.CommandAdd: {Code: 100, Msg: "no"}}, "c": nil,
+			},
 			commands: []command{"add"},
 			want: map[string]string{
 				`order: libcni [ADD a, ADD b], chain [ADD a, ADD b, DEL b, DEL a]`: rollsBack,
@@ -177,8 +186,11 @@ func compareCommands(t *testing.T, peer libcni) {
 			commands: []command{"status", "gc"},
 		},
 		"gc": {
-			list:     `{` + both + `,"plugins":[{"type":"scripted-a","runtimeConfig":{}},{"type":"scripted-b","runtimeConfig":{}}]}`,
-			plugins:  map[string]script{"a": {cni.CommandAdd: {Print: `{"cniVersion":"1.1.0"}`}}, "b": {cni.CommandAdd: {Print: `{"cniVersion":"1.1.0"}`}, cni.CommandGC: {Code: 5, Msg: "no"}}},
+			list: `{` + both + `,"plugins":[{"type":"scripted-a","runtimeConfig":{}},{"type":"scripted-b","runtimeConfig":{}}]}`,
+			plugins: map[string]script{
+				"a": {cni.CommandAdd: {Print: `{"cniVersion":"1.1.0"}`}},
+				"b": {cni.CommandAdd: {Print: `{"cniVersion":"1.1.0"}`}, cni.CommandGC: {Code: 5, Msg: "no"}},
+			},
 			commands: []command{"add", "gc c1", "gc"},
 			want: map[string]string{
 				`GC a: runtimeConfig: libcni {}, chain nothing`: reservedIsOurs,
@@ -186,8 +198,11 @@ func compareCommands(t *testing.T, peer libcni) {
 			},
 		},
 		"gc of an attachment that cannot be deleted": {
-			list:     `{"cniVersion":"1.0.0","name":"net","plugins":[{"type":"scripted-a","runtimeConfig":{}},{"type":"scripted-b","runtimeConfig":{}}]}`,
-			plugins:  map[string]script{"a": {cni.CommandAdd: {Print: `{"cniVersion":"1.0.0"}`}}, "b": {cni.CommandAdd: {Print: `{"cniVersion":"1.0.0"}`}, cni.CommandDel: {Code: 5, Msg: "no"}}},
+			list: `{"cniVersion":"1.0.0","name":"net","plugins":[{"type":"scripted-a","runtimeConfig":{}},{"type":"scripted-b","runtimeConfig":{}}]}`,
+			plugins: map[string]script{
+				"a": {cni.CommandAdd: {Print: `{"cniVersion":"1.0.0"}`}},
+				"b": {cni.CommandAdd: {Print: `{"cniVersion":"1.0.0"}`}, cni.CommandDel: {Code: 5, Msg: "no"}},
+			},
 			commands: []command{"add", "gc"},
 			want:     map[string]string{`order: libcni [ADD a, ADD b, DEL b], chain [ADD a, ADD b, DEL b, DEL a]`: bestEffortGC},
 		},
@@ -240,25 +255,56 @@ func compareCommands(t *testing.T, peer libcni) {
 func compareParse(t *testing.T, peer libcni) {
 	const plugins = `"plugins":[{"type":"p"}]`
 	for name, test := range map[string]struct{ text, libcni, chain, reason string }{
-		"one version":          {`{"cniVersion":"1.0.0","name":"n",` + plugins + `}`, "n|1.0.0|p", "n|1.0.0|p", ""},
-		"several versions":     {`{"cniVersion":"0.4.0","cniVersions":["1.1.0","1.0.0"],"name":"n",` + plugins + `}`, "n|1.1.0|p", "n|1.1.0|p", ""},
-		"a newer one listed":   {`{"cniVersion":"0.4.0","cniVersions":["1.2.0","1.0.0"],"name":"n",` + plugins + `}`, "n|1.0.0|p", "n|1.0.0|p", ""},
-		"switches as strings":  {`{"cniVersion":"1.0.0","name":"n","disableCheck":"TRUE",` + plugins + `}`, "n|1.0.0|p", "n|1.0.0|p", ""},
-		"switches as nonsense": {`{"cniVersion":"1.0.0","name":"n","disableCheck":"yes",` + plugins + `}`, "refused", "refused", ""},
-		"no name":              {`{` + plugins + `}`, "refused", "refused", ""},
-		"no plugins in list":   {`{"name":"n","plugins":[]}`, "refused", "refused", ""},
-		"no type":              {`{"name":"n","plugins":[{}]}`, "refused", "refused", ""},
-		"no version":           {`{"name":"n",` + plugins + `}`, "n||p", "n|0.1.0|p", "the specification's default, applied early"},
-		"only a newer version": {`{"cniVersion":"9.9.0","name":"n",` + plugins + `}`, "n|9.9.0|p", "refused", "no plugin supports the version"},
-		"all versions newer":   {`{"cniVersion":"9.9.0","cniVersions":["9.8.0"],"name":"n",` + plugins + `}`, "n|9.9.0|p", "refused", "the same"},
-		"a version between":    {`{"cniVersion":"0.4.0","cniVersions":["1.0.5"],"name":"n",` + plugins + `}`, "n|1.0.5|p", "n|0.4.0|p", "1.0.5 does not exist"},
-		"a pre-release":        {`{"cniVersion":"1.0.0","cniVersions":["1.2.0-rc.1"],"name":"n",` + plugins + `}`, "refused", "n|1.0.0|p", "semver allows it, and it is not selected"},
-		"an empty name":        {`{"cniVersion":"1.0.0","name":"",` + plugins + `}`, "|1.0.0|p", "refused", "names a cache file"},
-		"a name that is path":  {`{"cniVersion":"1.0.0","name":"../x",` + plugins + `}`, "../x|1.0.0|p", "refused", "names a cache file and a folder of plugins"},
-		"a type that is path":  {`{"cniVersion":"1.0.0","name":"n","plugins":[{"type":"../x"}]}`, "n|1.0.0|../x", "refused", "names an executable"},
-		"a key twice":          {`{"cniVersion":"1.0.0","name":"n","name":"m",` + plugins + `}`, "m|1.0.0|p", "refused", "readers disagree about which counts"},
-		"a misspelled type":    {`{"cniVersion":"1.0.0","name":"n","plugins":[{"TYPE":"p"}]}`, "n|1.0.0|p", "n|1.0.0|p", ""},
-		"a misspelled switch":  {`{"cniVersion":"1.0.0","name":"n","DisableGC":true,` + plugins + `}`, "n|1.0.0|p", "refused", "libcni ignores it, and frees the resources of other runtimes"},
+		"one version": {`{"cniVersion":"1.0.0","name":"n",` + plugins + `}`, "n|1.0.0|p", "n|1.0.0|p", ""},
+		"several versions": {
+			`{"cniVersion":"0.4.0","cniVersions":["1.1.0","1.0.0"],"name":"n",` + plugins + `}`, "n|1.1.0|p", "n|1.1.0|p", "",
+		},
+		"a newer one listed": {
+			`{"cniVersion":"0.4.0","cniVersions":["1.2.0","1.0.0"],"name":"n",` + plugins + `}`, "n|1.0.0|p", "n|1.0.0|p", "",
+		},
+		"switches as strings": {
+			`{"cniVersion":"1.0.0","name":"n","disableCheck":"TRUE",` + plugins + `}`, "n|1.0.0|p", "n|1.0.0|p", "",
+		},
+		"switches as nonsense": {
+			`{"cniVersion":"1.0.0","name":"n","disableCheck":"yes",` + plugins + `}`, "refused", "refused", "",
+		},
+		"no name":            {`{` + plugins + `}`, "refused", "refused", ""},
+		"no plugins in list": {`{"name":"n","plugins":[]}`, "refused", "refused", ""},
+		"no type":            {`{"name":"n","plugins":[{}]}`, "refused", "refused", ""},
+		"no version": {
+			`{"name":"n",` + plugins + `}`, "n||p", "n|0.1.0|p", "the specification's default, applied early",
+		},
+		"only a newer version": {
+			`{"cniVersion":"9.9.0","name":"n",` + plugins + `}`, "n|9.9.0|p", "refused", "no plugin supports the version",
+		},
+		"all versions newer": {
+			`{"cniVersion":"9.9.0","cniVersions":["9.8.0"],"name":"n",` + plugins + `}`, "n|9.9.0|p", "refused", "the same",
+		},
+		"a version between": {
+			`{"cniVersion":"0.4.0","cniVersions":["1.0.5"],"name":"n",` + plugins + `}`, "n|1.0.5|p", "n|0.4.0|p",
+			"1.0.5 does not exist",
+		},
+		"a pre-release": {
+			`{"cniVersion":"1.0.0","cniVersions":["1.2.0-rc.1"],"name":"n",` + plugins + `}`, "refused", "n|1.0.0|p",
+			"semver allows it, and it is not selected",
+		},
+		"an empty name": {`{"cniVersion":"1.0.0","name":"",` + plugins + `}`, "|1.0.0|p", "refused", "names a cache file"},
+		"a name that is path": {
+			`{"cniVersion":"1.0.0","name":"../x",` + plugins + `}`, "../x|1.0.0|p", "refused",
+			"names a cache file and a folder of plugins",
+		},
+		"a type that is path": {
+			`{"cniVersion":"1.0.0","name":"n","plugins":[{"type":"../x"}]}`, "n|1.0.0|../x", "refused", "names an executable",
+		},
+		"a key twice": {
+			`{"cniVersion":"1.0.0","name":"n","name":"m",` + plugins + `}`, "m|1.0.0|p", "refused",
+			"readers disagree about which counts",
+		},
+		"a misspelled type": {`{"cniVersion":"1.0.0","name":"n","plugins":[{"TYPE":"p"}]}`, "n|1.0.0|p", "n|1.0.0|p", ""},
+		"a misspelled switch": {
+			`{"cniVersion":"1.0.0","name":"n","DisableGC":true,` + plugins + `}`, "n|1.0.0|p", "refused",
+			"libcni ignores it, and frees the resources of other runtimes",
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			got, err := peer.run(t, map[string]any{"Command": "parse", "List": test.text})
@@ -329,7 +375,8 @@ func buildLibcni(t *testing.T) libcni {
 	source, err := filepath.Abs("testdata/libcni/main.go")
 	require.NoError(t, err)
 	program := filepath.Join(t.TempDir(), "libcni")
-	build := exec.Command(testenv.Tool(t, "go"), "build", "-C", "../../internal/peers", "-ldflags=-w", "-o", program, source)
+	build := exec.Command(testenv.Tool(t, "go"), "build", "-C", "../../internal/peers",
+		"-ldflags=-w", "-o", program, source)
 	build.Env = append(os.Environ(), "CGO_ENABLED=0", "GOTOOLCHAIN=auto")
 	out, err := build.CombinedOutput()
 	require.NoError(t, err, "%s", out)

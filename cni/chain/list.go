@@ -8,17 +8,18 @@ import (
 	"github.com/cnikit/cnikit/internal/ordered"
 )
 
-// List is a network configuration: a name and the plugins that make one attachment to the network. [Parse], [Load] and [LoadNetwork] return
-// a List. Do not change it; it is safe for concurrent use.
+// List is a network configuration: a name and the plugins that make one attachment to the network.
+// [Parse], [Load] and [LoadNetwork] return a List. Do not change it; it is safe for concurrent use.
 type List struct {
 	// Name is the network's name, valid by the specification's rule.
 	Name string
-	// CNIVersions are the versions that both the configuration (cniVersion and cniVersions) and package cni support, the highest first. A
-	// configuration without a version means 0.1.0. The list is never empty.
+	// CNIVersions are the versions that both the configuration (cniVersion and cniVersions) and package cni support,
+	// the highest first. A configuration without a version means 0.1.0. The list is never empty.
 	CNIVersions []string
 	// DisableCheck makes CHECK succeed without running plugins.
 	DisableCheck bool
-	// DisableGC makes GC succeed without running plugins. It is for configurations that several runtimes use; see [Runner.GC].
+	// DisableGC makes GC succeed without running plugins. It is for configurations that several runtimes use;
+	// see [Runner.GC].
 	DisableGC bool
 	// LoadOnlyInlinedPlugins prevents [Load] from adding the plugins in the folder named after the network.
 	LoadOnlyInlinedPlugins bool
@@ -39,11 +40,12 @@ type Plugin struct {
 	config ordered.Object // the entry with its original text
 }
 
-// Version returns the highest of CNIVersions. Requests have this version unless a plugin lacks it: see [Runner.Negotiate].
+// Version returns the highest of CNIVersions. Requests have this version unless a plugin lacks it:
+// see [Runner.Negotiate].
 func (l *List) Version() string { return l.CNIVersions[0] }
 
-// PluginTypes returns the types of all executables that the network needs, in alphabetical order: its plugins, and their "ipam" and
-// "delegate" plugins.
+// PluginTypes returns the types of all executables that the network needs, in alphabetical order: its plugins,
+// and their "ipam" and "delegate" plugins.
 func (l *List) PluginTypes() []string {
 	var types []string
 	for _, p := range l.Plugins {
@@ -55,7 +57,9 @@ func (l *List) PluginTypes() []string {
 
 // delegates returns the valid types of the plugin's "ipam" and "delegate" plugins.
 func (p Plugin) delegates() []string {
-	return slices.DeleteFunc(typesIn(p.config), func(name string) bool { return name == p.Type || names.Plugin(name) != "" })
+	return slices.DeleteFunc(typesIn(p.config), func(name string) bool {
+		return name == p.Type || names.Plugin(name) != ""
+	})
 }
 
 func typesIn(config ordered.Object) (types []string) {
@@ -71,8 +75,8 @@ func typesIn(config ordered.Object) (types []string) {
 	return types
 }
 
-// MarshalJSON returns the configuration, including the plugins that [Load] added from other files. Unknown keys and numbers keep their
-// original text; parsing the result again returns the same list.
+// MarshalJSON returns the configuration, including the plugins that [Load] added from other files.
+// Unknown keys and numbers keep their original text; parsing the result again returns the same list.
 func (l *List) MarshalJSON() ([]byte, error) { return l.source.Encode(), nil }
 
 // MarshalJSON returns the entry with its original text.

@@ -19,10 +19,10 @@ const maxConfig = 1 << 20
 // ErrNetworkNotFound reports that the files of a directory do not contain a network.
 var ErrNetworkNotFound = errors.New("network not found")
 
-// Load reads the network configuration in the file at path. Unless loadOnlyInlinedPlugins is set, it appends the plugins in the *.conf
-// files of the folder beside the file that has the network's name, in the order of the file names; each plugin is validated, and an invalid
-// plugin is an error. Hidden files are ignored, symbolic links followed; a file with the network's name is ignored. A single plugin is not
-// extended.
+// Load reads the network configuration in the file at path. Unless loadOnlyInlinedPlugins is set, it appends the
+// plugins in the *.conf files of the folder beside the file that has the network's name, in the order of the file
+// names; each plugin is validated, and an invalid plugin is an error. Hidden files are ignored, symbolic links
+// followed; a file with the network's name is ignored. A single plugin is not extended.
 func Load(path string) (*List, error) {
 	data, err := document.ReadFile(path, maxConfig)
 	if err != nil {
@@ -74,9 +74,10 @@ func (l *List) addDropIns(path string) error {
 	return nil
 }
 
-// LoadNetwork finds the network called name in dir. It returns the first file that contains the network, in the order of the file names,
-// *.conflist before *.conf and *.json. Other files are ignored, even invalid ones: an invalid file is an error only if it contains the
-// network. If the network is not found, the error matches [ErrNetworkNotFound] and names the files that cannot be read.
+// LoadNetwork finds the network called name in dir. It returns the first file that contains the network,
+// in the order of the file names, *.conflist before *.conf and *.json. Other files are ignored, even invalid ones:
+// an invalid file is an error only if it contains the network. If the network is not found, the error matches
+// [ErrNetworkNotFound] and names the files that cannot be read.
 func LoadNetwork(dir, name string) (*List, error) {
 	if err := checkIdentifier("name", name); err != nil {
 		return nil, fmt.Errorf("load network: %w", err)
@@ -115,7 +116,8 @@ func notFound(dir, name string, unclear []error) error {
 	return fmt.Errorf("%w; these files cannot be read: %s", err, errors.Join(unclear...).Error())
 }
 
-// networkName returns the name of a network from a document that may be invalid. If the name cannot be read, it returns the reason.
+// networkName returns the name of a network from a document that may be invalid. If the name cannot be read,
+// it returns the reason.
 func networkName(data []byte) (string, error) {
 	text, err := document.Parse(data)
 	if err == nil {
@@ -125,7 +127,8 @@ func networkName(data []byte) (string, error) {
 	return o.Text("name"), err
 }
 
-// configFiles lists the regular files in dir that have one of the extensions, by name. The list of a missing directory is empty.
+// configFiles lists the regular files in dir that have one of the extensions, by name. The list of a missing
+// directory is empty.
 func configFiles(dir string, extensions ...string) ([]string, error) {
 	entries, err := os.ReadDir(dir)
 	if errors.Is(err, fs.ErrNotExist) {

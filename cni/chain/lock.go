@@ -22,8 +22,8 @@ const (
 	containerPrefix = "container-"
 )
 
-// operate runs an operation when its turn has come. DEL and CHECK also run if the lock files cannot be made: a full or read-only disk must not
-// keep containers attached.
+// operate runs an operation when its turn has come. DEL and CHECK also run if the lock files cannot be made:
+// a full or read-only disk must not keep containers attached.
 func (x run) operate(ctx context.Context, command cni.Command, operation func(context.Context) error) error {
 	return x.observe(ctx, command, "", func(ctx context.Context) error {
 		held := locks{dir: x.dir(locksDir)}
@@ -42,13 +42,14 @@ func (x run) operate(ctx context.Context, command cni.Command, operation func(co
 // lockedKey marks the context of an operation that holds locks in a directory.
 type lockedKey struct{ dir string }
 
-// nested reports whether the Runner works inside a plugin, built in or executed, whose caller may hold the locks of the same directory.
+// nested reports whether the Runner works inside a plugin, built in or executed, whose caller may hold the locks of the
+// same directory.
 func (r Runner) nested(ctx context.Context) bool {
 	return ctx.Value(lockedKey{r.dir(locksDir)}) != nil || os.Getenv("CNI_COMMAND") != ""
 }
 
-// lock takes the locks of a command. A runtime uses the scope of all networks. A nested Runner would wait there for its own caller, so it
-// uses the scope of its network. The GC of a runtime excludes both.
+// lock takes the locks of a command. A runtime uses the scope of all networks. A nested Runner would wait there for its
+// own caller, so it uses the scope of its network. The GC of a runtime excludes both.
 func (x run) lock(ctx context.Context, command cni.Command, held *locks) error {
 	if !flock.Supported {
 		return nil
@@ -73,8 +74,8 @@ func (x run) lock(ctx context.Context, command cni.Command, held *locks) error {
 
 // locks are the file locks of one operation. The kernel releases them when the process ends.
 //
-// A scope has two files. Operations on containers share SCOPE.work, and GC holds it alone. flock(2) does not prefer a waiting writer, so GC
-// first locks SCOPE.gate, which the other callers hold only on their way in.
+// A scope has two files. Operations on containers share SCOPE.work, and GC holds it alone. flock(2) does not prefer a
+// waiting writer, so GC first locks SCOPE.gate, which the other callers hold only on their way in.
 type locks struct {
 	dir       string
 	files     []*os.File
@@ -83,7 +84,8 @@ type locks struct {
 
 // share waits for the other operations on a container, and for GC.
 func (l *locks) share(ctx context.Context, scope, containerID string) (err error) {
-	if l.container, err = flock.Lock(ctx, lockPause, l.opener(containerPrefix+shortName(containerID+"@"+scope))); err != nil {
+	if l.container, err = flock.Lock(ctx, lockPause,
+		l.opener(containerPrefix+shortName(containerID+"@"+scope))); err != nil {
 		return fmt.Errorf("exclude other operations on container %s: %w", containerID, err)
 	}
 	gate, err := flock.RLock(ctx, lockPause, l.opener(scope+".gate"))

@@ -75,7 +75,8 @@ func TestGCRunsAlone(t *testing.T) {
 		settle()
 		calls := k.seen()
 		require.Equal(t, []string{"ADD a", "STATUS a", "GC a", "ADD a"}, k.order())
-		assert.JSONEq(t, `[{"containerID":"c1","ifname":"eth0"}]`, calls[2].key(t, "cni.dev/valid-attachments"), "its ADD ended during the wait")
+		assert.JSONEq(t, `[{"containerID":"c1","ifname":"eth0"}]`, calls[2].key(t, "cni.dev/valid-attachments"),
+			"its ADD ended during the wait")
 	})
 }
 

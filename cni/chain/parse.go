@@ -13,12 +13,12 @@ import (
 	"github.com/cnikit/cnikit/internal/ordered"
 )
 
-// Parse reads a network configuration, a conflist. It validates the keys that the runtime itself uses (an error is a [cni.FieldError]) and
-// passes on all other keys unread. As in libcni, the keys of a plugin are read in upper and lower case; for the other keys of the
-// specification, which libcni would ignore, another case is an error.
+// Parse reads a network configuration, a conflist. It validates the keys that the runtime itself uses (an error is a
+// [cni.FieldError]) and passes on all other keys unread. As in libcni, the keys of a plugin are read in upper and lower
+// case; for the other keys of the specification, which libcni would ignore, another case is an error.
 //
-// A configuration without "plugins" but with a "type" is a single plugin and becomes a list of one, in every version: the specification has
-// dropped that format with 1.0.0, but runtimes read it, and distributions ship it.
+// A configuration without "plugins" but with a "type" is a single plugin and becomes a list of one, in every version:
+// the specification has dropped that format with 1.0.0, but runtimes read it, and distributions ship it.
 func Parse(data []byte) (*List, error) {
 	l, err := parse(data)
 	if err == nil {
@@ -115,17 +115,23 @@ func (p parser) list(o ordered.Object) *List {
 	return l
 }
 
-// spelling refuses keys of the specification in other upper and lower case, which would have no effect. It returns the corrected object.
+// spelling refuses keys of the specification in other upper and lower case, which would have no effect.
+// It returns the corrected object.
 func (p parser) spelling(o ordered.Object, single bool) ordered.Object {
 	const reason = "is not a key of a network configuration"
-	known := []string{"name", "cniVersion", "cniVersions", "disableCheck", "disableGC", "loadOnlyInlinedPlugins", "plugins"}
+	known := []string{
+		"name", "cniVersion", "cniVersions", "disableCheck", "disableGC", "loadOnlyInlinedPlugins", "plugins",
+	}
 	folded := o.Fold(known...)
 	for i, m := range o {
 		switch key := folded[i].Key; {
 		case key != m.Key:
 			p.check(&cni.FieldError{Key: m.Key, Value: m.Value, Reason: reason, Fix: "spell it " + key}, m.Key)
 		case !single && !slices.Contains(known, key):
-			p.warn(&cni.FieldError{Key: document.Short(key), Value: m.Value, Reason: reason + " and is ignored", Fix: "correct it, or move it into a plugin"}, key)
+			p.warn(&cni.FieldError{
+				Key: document.Short(key), Value: m.Value, Reason: reason + " and is ignored",
+				Fix: "correct it, or move it into a plugin",
+			}, key)
 		}
 	}
 	return folded
@@ -149,8 +155,9 @@ func (p parser) flag(o ordered.Object, key string) bool {
 	return value
 }
 
-// versions returns the union of cniVersion and cniVersions as far as package cni supports them, the highest first. Unknown versions are
-// omitted, because a configuration may serve newer runtimes too; it is a fault if no version remains.
+// versions returns the union of cniVersion and cniVersions as far as package cni supports them, the highest first.
+// Unknown versions are omitted, because a configuration may serve newer runtimes too; it is a fault if no
+// version remains.
 func (p parser) versions(o ordered.Object) (usable []string) {
 	before := len(*p.faults)
 	declared := p.declared(o)
@@ -197,7 +204,9 @@ func checkSemver(key, value string) error {
 	if semver.MatchString(value) {
 		return nil
 	}
-	return &cni.FieldError{Key: key, Value: value, Reason: "is not a semantic version", Fix: `write three numbers, as in "1.0.0"`}
+	return &cni.FieldError{
+		Key: key, Value: value, Reason: "is not a semantic version", Fix: `write three numbers, as in "1.0.0"`,
+	}
 }
 
 // plugins returns one plugin for each entry, even for an invalid one.
@@ -207,7 +216,9 @@ func (p parser) plugins(o ordered.Object) []Plugin {
 		return nil
 	}
 	if len(entries) == 0 {
-		p.check(&cni.FieldError{Key: "plugins", Value: []string{}, Reason: "is empty", Fix: "list at least one plugin, or leave the key out"}, "plugins")
+		p.check(&cni.FieldError{
+			Key: "plugins", Value: []string{}, Reason: "is empty", Fix: "list at least one plugin, or leave the key out",
+		}, "plugins")
 	}
 	plugins := make([]Plugin, len(entries))
 	for i, raw := range entries {
@@ -225,7 +236,10 @@ func (p parser) plugin(config ordered.Object) Plugin {
 	for i, m := range o {
 		written := config[i].Key
 		if m.Key == "runtimeConfig" || m.Key == "prevResult" || strings.HasPrefix(strings.ToLower(m.Key), reservedPrefix) {
-			p.warn(&cni.FieldError{Key: document.Short(written), Value: m.Value, Reason: "belongs to the runtime and does not reach the plugin", Fix: "remove it"}, written)
+			p.warn(&cni.FieldError{
+				Key: document.Short(written), Value: m.Value,
+				Reason: "belongs to the runtime and does not reach the plugin", Fix: "remove it",
+			}, written)
 		} else if earlier, ok := spelled[m.Key]; ok && earlier != written { // equal spellings are faults of the document
 			p.check(givenTwice(m.Key, m.Value), written)
 		}

@@ -56,42 +56,73 @@ func TestParseVersions(t *testing.T) {
 func TestParseRefuses(t *testing.T) {
 	const plugins = `"plugins":[{"type":"p"}]`
 	for name, test := range map[string]struct{ text, want string }{
-		"empty":                     {``, "the text is empty"},
-		"half a document":           {"{\n \"name\": \"n\",\n \"plu", "line 3, column"},
-		"a syntax error":            {"{\n \"name\": \"n\"\n \"plugins\": []}", "line 3, column 2: invalid character '\"'"},
-		"two documents":             {`{"name":"n",` + plugins + `} {}`, "invalid character '{' after top-level value"},
-		"no object":                 {`["x"]`, `found ["x"], want an object`},
-		"not UTF-8":                 {"{\"name\":\"\xff\"}", "not UTF-8"},
-		"a key twice":               {`{"name":"n","name":"m",` + plugins + `}`, `name="m": the key is given twice; keep one`},
-		"a plugin's key twice":      {`{"name":"n","plugins":[{"type":"p","a":1,"a":2}]}`, `plugins[0].a=2: the key is given twice`},
-		"a key twice at any depth":  {`{"name":"n","plugins":[{"type":"p","ipam":{"ranges":[[{"subnet":"a","subnet":"b"}]]}}]}`, `plugins[0].ipam.ranges[0][0].subnet="b": the key is given twice`},
-		"a type twice":              {`{"name":"n","plugins":[{"type":"p","Type":"q"}]}`, `plugins[0]: type="q": the key is given twice`},
-		"a switch in another case":  {`{"name":"n","disablegc":true,` + plugins + `}`, `disablegc=true: is not a key of a network configuration; spell it disableGC`},
-		"UTF-16":                    {"\xff\xfe{\x00", "the text is UTF-16; save it as UTF-8"},
-		"a comma too many":          {"{\n  \"name\": \"n\",\n}", "line 3, column 1: invalid character '}' looking for beginning of object key string; remove the comma before it"},
-		"no name":                   {`{` + plugins + `}`, `name="": is missing; name the network`},
-		"a misspelled name":         {`{"Name":"n",` + plugins + `}`, `Name="n": is not a key of a network configuration; spell it name`},
-		"a number as name":          {`{"name":5,` + plugins + `}`, `name=5: is a number; write a string`},
-		"a name that is a path":     {`{"name":"../etc",` + plugins + `}`, `name="../etc": must start with a letter or digit`},
-		"a name with a slash":       {`{"name":"a/b",` + plugins + `}`, `name="a/b": contains '/'`},
-		"a name with a line break":  {`{"name":"a\n",` + plugins + `}`, `contains '\n'`},
-		"an invalid version":        {`{"cniVersion":"1.0","name":"n",` + plugins + `}`, `cniVersion="1.0": is not a semantic version; write three numbers`},
-		"a version list of numbers": {`{"cniVersions":[1],"name":"n",` + plugins + `}`, `cniVersions[0]=1: is a number; write a string`},
-		"a null version":            {`{"cniVersions":[null],"name":"n",` + plugins + `}`, `cniVersions[0]=null: is null`},
+		"empty":           {``, "the text is empty"},
+		"half a document": {"{\n \"name\": \"n\",\n \"plu", "line 3, column"},
+		"a syntax error":  {"{\n \"name\": \"n\"\n \"plugins\": []}", "line 3, column 2: invalid character '\"'"},
+		"two documents":   {`{"name":"n",` + plugins + `} {}`, "invalid character '{' after top-level value"},
+		"no object":       {`["x"]`, `found ["x"], want an object`},
+		"not UTF-8":       {"{\"name\":\"\xff\"}", "not UTF-8"},
+		"a key twice":     {`{"name":"n","name":"m",` + plugins + `}`, `name="m": the key is given twice; keep one`},
+		"a plugin's key twice": {
+			`{"name":"n","plugins":[{"type":"p","a":1,"a":2}]}`, `plugins[0].a=2: the key is given twice`,
+		},
+		"a key twice at any depth": {
+			`{"name":"n","plugins":[{"type":"p","ipam":{"ranges":[[{"subnet":"a","subnet":"b"}]]}}]}`,
+			`plugins[0].ipam.ranges[0][0].subnet="b": the key is given twice`,
+		},
+		"a type twice": {`{"name":"n","plugins":[{"type":"p","Type":"q"}]}`, `plugins[0]: type="q": the key is given twice`},
+		"a switch in another case": {
+			`{"name":"n","disablegc":true,` + plugins + `}`,
+			`disablegc=true: is not a key of a network configuration; spell it disableGC`,
+		},
+		"UTF-16": {"\xff\xfe{\x00", "the text is UTF-16; save it as UTF-8"},
+		"a comma too many": {
+			"{\n  \"name\": \"n\",\n}",
+			"line 3, column 1: invalid character '}' looking for beginning of object key string; remove the comma before it",
+		},
+		"no name": {`{` + plugins + `}`, `name="": is missing; name the network`},
+		"a misspelled name": {
+			`{"Name":"n",` + plugins + `}`, `Name="n": is not a key of a network configuration; spell it name`,
+		},
+		"a number as name":         {`{"name":5,` + plugins + `}`, `name=5: is a number; write a string`},
+		"a name that is a path":    {`{"name":"../etc",` + plugins + `}`, `name="../etc": must start with a letter or digit`},
+		"a name with a slash":      {`{"name":"a/b",` + plugins + `}`, `name="a/b": contains '/'`},
+		"a name with a line break": {`{"name":"a\n",` + plugins + `}`, `contains '\n'`},
+		"an invalid version": {
+			`{"cniVersion":"1.0","name":"n",` + plugins + `}`,
+			`cniVersion="1.0": is not a semantic version; write three numbers`,
+		},
+		"a version list of numbers": {
+			`{"cniVersions":[1],"name":"n",` + plugins + `}`, `cniVersions[0]=1: is a number; write a string`,
+		},
+		"a null version": {`{"cniVersions":[null],"name":"n",` + plugins + `}`, `cniVersions[0]=null: is null`},
 		"a string as version list": {`{"cniVersions":"1.0.0","name":"n",` + plugins + `}`,
 			`cniVersions="1.0.0": is a string; write a list […]`},
 		"only unknown versions": {`{"cniVersion":"2.0.0","cniVersions":["3.0.0"],"name":"n",` + plugins + `}`,
 			`cniVersion=["3.0.0","2.0.0"]: is not a supported version of the CNI specification; add one of 0.1.0, `},
-		"a string as switch":      {`{"name":"n","disableGC":"on",` + plugins + `}`, `disableGC="on": is a string; write true or false`},
-		"a switch as number":      {`{"name":"n","disableCheck":1,` + plugins + `}`, `disableCheck=1: is a number; write true or false`},
-		"no plugins":              {`{"name":"n"}`, `plugins="": is missing; list the plugins`},
-		"misspelled plugins":      {`{"name":"n","Plugins":[]}`, `Plugins=[]: is not a key of a network configuration; spell it plugins`},
-		"inlined only of nothing": {`{"name":"n","loadOnlyInlinedPlugins":true}`, `loadOnlyInlinedPlugins=true: requires the key "plugins"`},
-		"an empty list":           {`{"name":"n","plugins":[]}`, `plugins=[]: is empty; list at least one plugin`},
-		"an object as list":       {`{"name":"n","plugins":{"type":"p"}}`, `plugins={"type":"p"}: is an object; write a list`},
-		"a plugin that is null":   {`{"name":"n","plugins":[null]}`, `plugins[0]: decode JSON: found null`},
-		"no type":                 {`{"name":"n","plugins":[{"type":"p"},{"x":1}]}`, `plugins[1]: type="": is missing; name the plugin's executable`},
-		"a type with a path":      {`{"name":"n","plugins":[{"type":"../../bin/sh"}]}`, `plugins[0]: type="../../bin/sh": is not the name of an executable; path characters are not allowed; name the`},
+		"a string as switch": {
+			`{"name":"n","disableGC":"on",` + plugins + `}`, `disableGC="on": is a string; write true or false`,
+		},
+		"a switch as number": {
+			`{"name":"n","disableCheck":1,` + plugins + `}`, `disableCheck=1: is a number; write true or false`,
+		},
+		"no plugins": {`{"name":"n"}`, `plugins="": is missing; list the plugins`},
+		"misspelled plugins": {
+			`{"name":"n","Plugins":[]}`, `Plugins=[]: is not a key of a network configuration; spell it plugins`,
+		},
+		"inlined only of nothing": {
+			`{"name":"n","loadOnlyInlinedPlugins":true}`, `loadOnlyInlinedPlugins=true: requires the key "plugins"`,
+		},
+		"an empty list":         {`{"name":"n","plugins":[]}`, `plugins=[]: is empty; list at least one plugin`},
+		"an object as list":     {`{"name":"n","plugins":{"type":"p"}}`, `plugins={"type":"p"}: is an object; write a list`},
+		"a plugin that is null": {`{"name":"n","plugins":[null]}`, `plugins[0]: decode JSON: found null`},
+		"no type": {
+			`{"name":"n","plugins":[{"type":"p"},{"x":1}]}`, `plugins[1]: type="": is missing; name the plugin's executable`,
+		},
+		"a type with a path": {
+			`{"name":"n","plugins":[{"type":"../../bin/sh"}]}`,
+			`plugins[0]: type="../../bin/sh": is not the name of an executable; path characters are not allowed; name the`,
+		},
 		"a type with a backslash": {`{"name":"n","plugins":[{"type":"a\\b"}]}`, `path characters are not allowed`},
 		"a type of dots":          {`{"name":"n","plugins":[{"type":".."}]}`, `path characters are not allowed`},
 		"an ipam type with a path": {`{"name":"n","plugins":[{"type":"p","ipam":{"type":"/x"}}]}`,
@@ -125,7 +156,8 @@ func TestParseErrorsAreFieldErrors(t *testing.T) {
 func TestParseSinglePlugin(t *testing.T) {
 	for _, version := range cni.SupportedVersions() {
 		t.Run(version, func(t *testing.T) {
-			l := parsed(t, `{"cniVersion":"`+version+`","name":"old","type":"bridge","bridge":"cni0","capabilities":{"mac":true}}`)
+			l := parsed(t,
+				`{"cniVersion":"`+version+`","name":"old","type":"bridge","bridge":"cni0","capabilities":{"mac":true}}`)
 			require.Len(t, l.Plugins, 1)
 			assert.Equal(t, "bridge", l.Plugins[0].Type)
 			assert.Equal(t, map[string]bool{"mac": true}, l.Plugins[0].Capabilities)
@@ -136,11 +168,16 @@ func TestParseSinglePlugin(t *testing.T) {
 
 // libcni decodes the keys of a plugin in any letter case.
 func TestParsePluginInOtherCase(t *testing.T) {
-	l := parsed(t, "\ufeff"+`{"name":"n","plugins":[{"Type":"p","Capabilities":{"portMappings":true},"IPAM":{"TYPE":"i"}}]}`)
+	l := parsed(t,
+		"\ufeff"+`{"name":"n","plugins":[{"Type":"p","Capabilities":{"portMappings":true},"IPAM":{"TYPE":"i"}}]}`)
 	assert.Equal(t, []string{"i", "p"}, l.PluginTypes())
-	request, err := l.request(l.Plugins[0], parameters{command: cni.CommandAdd, capabilities: map[string]json.RawMessage{"portMappings": json.RawMessage(`[80]`)}})
+	request, err := l.request(l.Plugins[0], parameters{
+		command: cni.CommandAdd, capabilities: map[string]json.RawMessage{"portMappings": json.RawMessage(`[80]`)},
+	})
 	require.NoError(t, err)
-	assert.JSONEq(t, `{"Type":"p","IPAM":{"TYPE":"i"},"name":"n","cniVersion":"0.1.0","runtimeConfig":{"portMappings":[80]}}`, string(request))
+	assert.JSONEq(t,
+		`{"Type":"p","IPAM":{"TYPE":"i"},"name":"n","cniVersion":"0.1.0","runtimeConfig":{"portMappings":[80]}}`,
+		string(request))
 	_, err = Parse([]byte(`{"name":"n","plugins":[{"TYPE":"p","Ipam":{"Type":"/x"}}]}`))
 	require.ErrorContains(t, err, `ipam.type="/x": is not the name of an executable`)
 }
@@ -232,8 +269,9 @@ func TestLoad(t *testing.T) {
 	t.Run("network/found among broken files", func(t *testing.T) {
 		dir := writeFiles(t, map[string]string{
 			"00.conflist": ``, "01.conflist": `{"name":"other","plugins":[{"type":"x/y"}]}`, "02.conflist": `{"plugins":[`,
-			"03.conflist": `{"name":"other","plu`, "04.conflist": `{"name":17}`, ".b.conflist": list("b", "hidden"), "b.conflist.tmp": list("b", "tmp"),
-			"50.conflist": list("b", "right"), "60.conflist": list("b", "late"), "00.conf": `{"name":"b","type":"single"}`,
+			"03.conflist": `{"name":"other","plu`, "04.conflist": `{"name":17}`, ".b.conflist": list("b", "hidden"),
+			"b.conflist.tmp": list("b", "tmp"),
+			"50.conflist":    list("b", "right"), "60.conflist": list("b", "late"), "00.conf": `{"name":"b","type":"single"}`,
 		})
 		require.NoError(t, os.Mkdir(filepath.Join(dir, "05.conflist"), 0o755))
 		require.NoError(t, os.Symlink(filepath.Join(dir, "nowhere"), filepath.Join(dir, "06.conflist")))
@@ -242,13 +280,17 @@ func TestLoad(t *testing.T) {
 		assert.Equal(t, []string{"right"}, types(l))
 	})
 	t.Run("network/its own broken file is reported", func(t *testing.T) {
-		dir := writeFiles(t, map[string]string{"10.conflist": `{"cniVersion":"1.0.0","name":"b","plugins":[{`, "20.conflist": list("b", "late")})
+		dir := writeFiles(t,
+			map[string]string{"10.conflist": `{"cniVersion":"1.0.0","name":"b","plugins":[{`, "20.conflist": list("b", "late")})
 		_, err := LoadNetwork(dir, "b")
 		require.ErrorContains(t, err, "10.conflist: decode JSON: line 1")
 		require.NotErrorIs(t, err, ErrNetworkNotFound)
 	})
 	t.Run("file/saved otherwise", func(t *testing.T) {
-		dir := writeFiles(t, map[string]string{"10.conflist": strings.Repeat(" ", maxConfig) + list("big", "p"), "20.conflist": "\xff\xfe{\x00", "30.conflist": "\ufeff" + list("b", "p")})
+		dir := writeFiles(t, map[string]string{
+			"10.conflist": strings.Repeat(" ", maxConfig) + list("big", "p"), "20.conflist": "\xff\xfe{\x00",
+			"30.conflist": "\ufeff" + list("b", "p"),
+		})
 		l, err := LoadNetwork(dir, "b")
 		require.NoError(t, err)
 		assert.Equal(t, []string{"p"}, types(l))
@@ -263,7 +305,8 @@ func TestLoad(t *testing.T) {
 		assert.Equal(t, []string{"single"}, types(l))
 	})
 	t.Run("folder/not for a single plugin", func(t *testing.T) {
-		dir := writeFiles(t, map[string]string{"10.conf": `{"cniVersion":"1.0.0","name":"a","type":"p"}`, "a/1.conf": `{"type":"q"}`})
+		dir := writeFiles(t,
+			map[string]string{"10.conf": `{"cniVersion":"1.0.0","name":"a","type":"p"}`, "a/1.conf": `{"type":"q"}`})
 		l, err := Load(filepath.Join(dir, "10.conf"))
 		require.NoError(t, err)
 		assert.Equal(t, []string{"p"}, types(l))
@@ -289,7 +332,8 @@ func FuzzParse(f *testing.F) {
 	for _, seed := range []string{
 		`{"cniVersion":"1.0.0","name":"n","plugins":[{"type":"p","capabilities":{"mac":true},"n":1e400}]}`,
 		`{"cniVersions":["1.1.0","0.4.0"],"name":"n","disableCheck":"TRUE","plugins":[{"type":"p","ipam":{"type":"i"}}]}`,
-		`{"name":"old","type":"p"}`, "{ \"name\" : \"n\",\n\t\"plugins\": [ { \"type\": \"p\", \"x\": [ 1, {} ] } ] }", `{"name":"n","plugins":[null]}`, `{"name":"../x"}`, "{\"name\":\"\\ud800\"", `{`, ``,
+		`{"name":"old","type":"p"}`, "{ \"name\" : \"n\",\n\t\"plugins\": [ { \"type\": \"p\", \"x\": [ 1, {} ] } ] }",
+		`{"name":"n","plugins":[null]}`, `{"name":"../x"}`, "{\"name\":\"\\ud800\"", `{`, ``,
 	} {
 		f.Add([]byte(seed))
 	}
@@ -297,7 +341,8 @@ func FuzzParse(f *testing.F) {
 		l, err := Parse(data)
 		problems := Runner{}.Validate(t.Context(), filepath.Join(writeFiles(t, map[string]string{"_": string(data)}), "_"))
 		if err != nil || len(l.Name) < 256 && len(data) <= maxConfig { // the limits of files
-			require.Equal(t, err != nil, slices.ContainsFunc(problems, func(p Problem) bool { return !p.Warning }), "%v, but %v", err, problems)
+			require.Equal(t, err != nil, slices.ContainsFunc(problems, func(p Problem) bool { return !p.Warning }),
+				"%v, but %v", err, problems)
 		}
 		if err != nil {
 			require.Nil(t, l)
@@ -338,7 +383,9 @@ func TestLoadAttachments(t *testing.T) {
 	}
 	for text, want := range map[string][]cni.Attachment{
 		"[]": {},
-		"\ufeff[{\"containerID\":\"a\",\"ifname\":\"eth0\"},\r\n{\"ifname\":\"é\",\"containerID\":\"b\"}]": {{ContainerID: "a", IfName: "eth0"}, {ContainerID: "b", IfName: "é"}},
+		"\ufeff[{\"containerID\":\"a\",\"ifname\":\"eth0\"},\r\n{\"ifname\":\"é\",\"containerID\":\"b\"}]": {
+			{ContainerID: "a", IfName: "eth0"}, {ContainerID: "b", IfName: "é"},
+		},
 	} {
 		got, err := read(text)
 		require.NoError(t, err)
@@ -358,7 +405,8 @@ func TestLoadAttachments(t *testing.T) {
 		`null`:                                `found null, want a list` + fix,
 		`{"containerID":"a","ifname":"eth0"}`: `want a list` + fix,
 		``:                                    "the text is empty",
-		"[{\"containerID\":\"a\",\"ifname\":\"eth0\"},\n]": "line 2, column 1: invalid character ']' looking for beginning of value; remove the comma before it",
+		"[{\"containerID\":\"a\",\"ifname\":\"eth0\"},\n]": "line 2, column 1: " +
+			"invalid character ']' looking for beginning of value; remove the comma before it",
 	} {
 		_, err := read(text)
 		require.ErrorContains(t, err, want, text)

@@ -26,10 +26,12 @@ func (p parameters) attached() bool {
 	return slices.Contains([]cni.Command{cni.CommandAdd, cni.CommandDel, cni.CommandCheck}, p.command)
 }
 
-// request derives the standard input of the plugin (specification, "Deriving request configuration from plugin configuration").
+// request derives the standard input of the plugin (specification, "Deriving request configuration from plugin
+// configuration").
 func (l *List) request(plugin Plugin, p parameters) ([]byte, error) {
 	o := slices.DeleteFunc(slices.Clone(plugin.config), func(m ordered.Member) bool { return p.replaces(m.Key) })
-	o = append(o, ordered.Member{Key: "cniVersion", Value: ordered.Quote(l.Version())}, ordered.Member{Key: "name", Value: ordered.Quote(l.Name)})
+	o = append(o, ordered.Member{Key: "cniVersion", Value: ordered.Quote(l.Version())},
+		ordered.Member{Key: "name", Value: ordered.Quote(l.Name)})
 	if p.attached() {
 		raw, err := ordered.Marshal(plugin.runtimeConfig(p.capabilities))
 		if err != nil {
@@ -42,19 +44,22 @@ func (l *List) request(plugin Plugin, p parameters) ([]byte, error) {
 	}
 	if p.command == cni.CommandGC {
 		// The specification's tag 1.1.0 has the second spelling, its main branch and libcni the first.
-		o = append(o, ordered.Member{Key: "cni.dev/valid-attachments", Value: p.valid}, ordered.Member{Key: "cni.dev/attachments", Value: p.valid})
+		o = append(o, ordered.Member{Key: "cni.dev/valid-attachments", Value: p.valid},
+			ordered.Member{Key: "cni.dev/attachments", Value: p.valid})
 	}
 	return o.Encode(), nil
 }
 
-// replaces reports whether the runtime's value replaces a stored key, in any letter case: Go's decoder, for example, would read a stored
-// "PrevResult" as prevResult. A stored "args" is kept: by convention the author of the configuration passes arguments in it.
+// replaces reports whether the runtime's value replaces a stored key, in any letter case: Go's decoder, for example,
+// would read a stored "PrevResult" as prevResult. A stored "args" is kept: by convention the author of the
+// configuration passes arguments in it.
 func (p parameters) replaces(key string) bool {
 	if len(key) >= len(reservedPrefix) && strings.EqualFold(key[:len(reservedPrefix)], reservedPrefix) {
 		return true
 	}
 	is := func(reserved string) bool { return strings.EqualFold(key, reserved) }
-	return slices.ContainsFunc([]string{"cniVersion", "name", "prevResult", "runtimeConfig"}, is) || p.attached() && is("capabilities")
+	return slices.ContainsFunc([]string{"cniVersion", "name", "prevResult", "runtimeConfig"}, is) ||
+		p.attached() && is("capabilities")
 }
 
 // runtimeConfig returns the capabilities that the plugin declares and the runtime provides.
@@ -68,7 +73,8 @@ func (p Plugin) runtimeConfig(provided map[string]json.RawMessage) map[string]js
 	return config
 }
 
-// encodeCapabilities encodes the runtime's arguments as JSON once, so that every plugin and the cache get the same text.
+// encodeCapabilities encodes the runtime's arguments as JSON once, so that every plugin and the cache get
+// the same text.
 func encodeCapabilities(capabilities map[string]any) (map[string]json.RawMessage, error) {
 	if capabilities == nil {
 		return nil, nil
@@ -78,7 +84,8 @@ func encodeCapabilities(capabilities map[string]any) (map[string]json.RawMessage
 		raw, err := ordered.Marshal(value)
 		if err != nil {
 			return nil, &cni.FieldError{
-				Key: "capabilities." + name, Value: fmt.Sprintf("%T", value), Reason: "cannot be encoded: " + err.Error(), Fix: "give a value that JSON can hold",
+				Key: "capabilities." + name, Value: fmt.Sprintf("%T", value), Reason: "cannot be encoded: " + err.Error(),
+				Fix: "give a value that JSON can hold",
 			}
 		}
 		encoded[name] = raw
@@ -86,7 +93,8 @@ func encodeCapabilities(capabilities map[string]any) (map[string]json.RawMessage
 	return encoded, nil
 }
 
-// encodeValid renders the attachments for GC. An empty list is [], never null, which plugins may treat as a missing list.
+// encodeValid renders the attachments for GC. An empty list is [], never null, which plugins may treat as
+// a missing list.
 func encodeValid(valid []cni.Attachment) (json.RawMessage, error) {
 	for i, a := range valid {
 		if err := checkIdentifier(fmt.Sprintf("valid[%d].containerID", i), a.ContainerID); err != nil {

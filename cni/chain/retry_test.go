@@ -26,9 +26,15 @@ func TestRetries(t *testing.T) {
 		limit   time.Duration // of the operation
 		want    string
 	}{
-		"ADD is undone first":    {command: add, b: script{add: later}, heals: true, want: "ADD a,ADD b,DEL b,DEL a,ADD a,ADD b"},
-		"ADD that is not undone": {command: add, b: script{add: later, del: {Code: 5, Msg: "no"}}, want: "ADD a,ADD b,DEL b,DEL a"},
-		"ADD gives up":           {command: add, b: script{add: later}, want: strings.Repeat(",ADD a,ADD b,DEL b,DEL a", 3)[1:]},
+		"ADD is undone first": {
+			command: add, b: script{add: later}, heals: true, want: "ADD a,ADD b,DEL b,DEL a,ADD a,ADD b",
+		},
+		"ADD that is not undone": {
+			command: add, b: script{add: later, del: {Code: 5, Msg: "no"}}, want: "ADD a,ADD b,DEL b,DEL a",
+		},
+		"ADD gives up": {
+			command: add, b: script{add: later}, want: strings.Repeat(",ADD a,ADD b,DEL b,DEL a", 3)[1:],
+		},
 		"DEL repeats the plugin": {command: del, b: script{del: later}, heals: true, want: "DEL b,DEL b,DEL a"},
 		"DEL gives up":           {command: del, b: script{del: later}, want: "DEL b,DEL b,DEL b"},
 		"another code":           {command: del, b: script{del: {Code: 5, Msg: "no"}}, want: "DEL b"},
@@ -69,11 +75,16 @@ func TestObserver(t *testing.T) {
 		name := fmt.Sprint(parent, "/", s.Command, ":", s.Plugin)
 		assert.Equal(t, key{"net", "c1", "eth0"}, key{s.Network, s.ContainerID, s.IfName})
 		assert.Equal(t, s.Command == cni.CommandDel, s.Rollback)
-		return context.WithValue(ctx, span{}, name), func(err error) { ended = append(ended, fmt.Sprint(name, " ", err == nil)) }
+		return context.WithValue(ctx, span{}, name), func(err error) {
+			ended = append(ended, fmt.Sprint(name, " ", err == nil))
+		}
 	}
-	k.Executor = hook{k.Executor, func(ctx context.Context, _ cni.Invocation) { assert.Contains(t, ctx.Value(span{}), scriptedPrefix) }}
+	k.Executor = hook{
+		k.Executor, func(ctx context.Context, _ cni.Invocation) { assert.Contains(t, ctx.Value(span{}), scriptedPrefix) },
+	}
 	require.Error(t, k.attach(t.Context(), conflist(t, "1.1.0", "a", "b"), "c1"))
 	assert.Equal(t, []string{
-		"/ADD:/ADD:scripted-a true", "/ADD:/ADD:scripted-b false", "/ADD:/DEL:scripted-b true", "/ADD:/DEL:scripted-a true", "/ADD: false",
+		"/ADD:/ADD:scripted-a true", "/ADD:/ADD:scripted-b false", "/ADD:/DEL:scripted-b true",
+		"/ADD:/DEL:scripted-a true", "/ADD: false",
 	}, ended)
 }

@@ -22,38 +22,41 @@ const (
 	DefaultTimeout = 2 * time.Minute
 )
 
-// Runner runs the plugins of networks as the specification requires of a container runtime (section 3). The zero value runs executables but
-// does not find any; set Path. A Runner has no state but the cache directory, may be copied, and is safe for concurrent use if its Executor
-// is.
+// Runner runs the plugins of networks as the specification requires of a container runtime (section 3).
+// The zero value runs executables but does not find any; set Path. A Runner has no state but the cache directory,
+// may be copied, and is safe for concurrent use if its Executor is.
 //
-// Runners with the same CacheDir exclude each other, in one process or several: operations on one container run one after the other, and GC
-// runs alone. An operation waits for its turn until its context ends.
+// Runners with the same CacheDir exclude each other, in one process or several: operations on one container run one
+// after the other, and GC runs alone. An operation waits for its turn until its context ends.
 //
-// Plugins are started by the calling goroutine: inside a function that keeps its thread in a network namespace they run in that namespace,
-// and treat it as the host's.
+// Plugins are started by the calling goroutine: inside a function that keeps its thread in a network namespace they run
+// in that namespace, and treat it as the host's.
 type Runner struct {
 	// Executor runs plugins; nil means cni.Exec{}, executables.
 	Executor cni.Executor
 	// Path lists the directories with plugins (CNI_PATH).
 	Path []string
-	// CacheDir stores results from ADD to DEL; empty means DefaultCacheDir. Files are in the subdirectory attachments, mode 0600, the
-	// directory 0700. Runners that share it must not use one network name for two networks. A daemon that runs networks for a plugin
-	// needs another directory than the runtime, which holds the lock of the container.
+	// CacheDir stores results from ADD to DEL; empty means DefaultCacheDir. Files are in the subdirectory attachments,
+	// mode 0600, the directory 0700. Runners that share it must not use one network name for two networks. A daemon that
+	// runs networks for a plugin needs another directory than the runtime, which holds the lock of the container.
 	CacheDir string
-	// LibcniDirs lists cache directories of libcni and Multus, usually /var/lib/cni and /var/lib/cni/multus, for a runtime that replaces them
-	// while containers run. Their attachments count as cached: Check, Del, GC and Cached use them, and a successful DEL removes them there.
+	// LibcniDirs lists cache directories of libcni and Multus, usually /var/lib/cni and /var/lib/cni/multus, for a runtime
+	// that replaces them while containers run. Their attachments count as cached: Check, Del, GC and Cached use them,
+	// and a successful DEL removes them there.
 	LibcniDirs []string
-	// Retries is the number of further attempts after code 11 (cni.CodeTryAgain), or after "text file busy" for longer than the second that
-	// cni.Exec waits. The pauses begin at about 100 ms and double up to 3.2 s. An ADD is undone and begins again with the first plugin; DEL,
-	// CHECK and GC repeat the failed plugin. Answers to STATUS, and calls that reached Timeout, are final.
+	// Retries is the number of further attempts after code 11 (cni.CodeTryAgain), or after "text file busy"
+	// for longer than the second that cni.Exec waits. The pauses begin at about 100 ms and double up to 3.2 s.
+	// An ADD is undone and begins again with the first plugin; DEL, CHECK and GC repeat the failed plugin.
+	// Answers to STATUS, and calls that reached Timeout, are final.
 	Retries int
-	// Timeout limits each call of a plugin, including rollback; 0 means DefaultTimeout, a negative value means unlimited. The error after a
-	// timeout matches context.DeadlineExceeded or has code 11 (cni.CodeTryAgain).
+	// Timeout limits each call of a plugin, including rollback; 0 means DefaultTimeout, a negative value means unlimited.
+	// The error after a timeout matches context.DeadlineExceeded or has code 11 (cni.CodeTryAgain).
 	Timeout time.Duration
-	// BestEffortDel makes DEL continue with the plugins before a failed plugin and return all errors. The specification stops at the first
-	// error, so that a broken last plugin prevents the first from releasing addresses.
+	// BestEffortDel makes DEL continue with the plugins before a failed plugin and return all errors. The specification
+	// stops at the first error, so that a broken last plugin prevents the first from releasing addresses.
 	BestEffortDel bool
-	// Env is the environment of plugins besides the CNI_ variables, as "KEY=value"; nil means only the PATH of this process.
+	// Env is the environment of plugins besides the CNI_ variables, as "KEY=value"; nil means only the PATH
+	// of this process.
 	Env []string
 	// Log gets a record per plugin at debug level and tolerated faults at warn level; nil discards.
 	Log *slog.Logger
@@ -61,11 +64,13 @@ type Runner struct {
 	Observer Observer
 }
 
-// Observer is called at the start of a step, for metrics and tracing. The step runs with the returned context, which must derive from ctx, and
-// then calls end with its outcome. Both results may be nil. An Observer must be safe for concurrent use and must not call the Runner.
+// Observer is called at the start of a step, for metrics and tracing. The step runs with the returned context,
+// which must derive from ctx, and then calls end with its outcome. Both results may be nil. An Observer must be safe
+// for concurrent use and must not call the Runner.
 type Observer func(ctx context.Context, s Step) (inner context.Context, end func(error))
 
-// Step is an operation of a [Runner], including its wait for other operations, or one call of a plugin within an operation.
+// Step is an operation of a [Runner], including its wait for other operations, or one call of a plugin within
+// an operation.
 type Step struct {
 	Command     cni.Command
 	Network     string
@@ -189,7 +194,8 @@ func (x run) execute(ctx context.Context, plugin string, command cni.Command, co
 	defer cancel()
 	started := time.Now()
 	out, err := x.Executor.Execute(limited, plugin, x.invocation(command, config))
-	x.Log.Debug("ran plugin", "command", string(command), "plugin", plugin, "attachment", x.call, "took", time.Since(started), "error", err)
+	x.Log.Debug("ran plugin", "command", string(command), "plugin", plugin, "attachment", x.call,
+		"took", time.Since(started), "error", err)
 	if err != nil && ctx.Err() == nil && errors.Is(limited.Err(), context.DeadlineExceeded) {
 		err = fmt.Errorf("%w within %s: %w", errNoAnswer, x.Timeout, err)
 	}
@@ -227,12 +233,12 @@ func (x run) forward(ctx context.Context, p parameters) error {
 	return nil
 }
 
-// Check calls every plugin in order to verify that the attachment still matches its ADD, and stops at the first error. Configuration, version,
-// Args and Capabilities come from the ADD, and so does an omitted NetNS. If disableCheck is set, in l or at the time of the ADD, Check does
-// nothing and returns nil.
+// Check calls every plugin in order to verify that the attachment still matches its ADD, and stops at the first error.
+// Configuration, version, Args and Capabilities come from the ADD, and so does an omitted NetNS.
+// If disableCheck is set, in l or at the time of the ADD, Check does nothing and returns nil.
 //
-// If the cached ADD is missing or incomplete, the error matches [ErrNotAttached], if it is damaged, [ErrDamaged]. Versions before 0.4.0 do not
-// have CHECK: the error matches errors.ErrUnsupported.
+// If the cached ADD is missing or incomplete, the error matches [ErrNotAttached], if it is damaged, [ErrDamaged].
+// Versions before 0.4.0 do not have CHECK: the error matches errors.ErrUnsupported.
 func (r Runner) Check(ctx context.Context, l *List, a Attachment) error {
 	c, err := newCall(l, a)
 	if err != nil {
@@ -255,7 +261,8 @@ func (x run) check(ctx context.Context) error {
 	case x.list.DisableCheck:
 		return nil
 	case !atLeast(version, chainedDEL):
-		return fmt.Errorf("check attachment: network %s: version %s has no CHECK, it came with %s: %w", x.list.Name, version, chainedDEL, errors.ErrUnsupported)
+		return fmt.Errorf("check attachment: network %s: version %s has no CHECK, it came with %s: %w",
+			x.list.Name, version, chainedDEL, errors.ErrUnsupported)
 	case err != nil:
 		return fmt.Errorf("check attachment: %w", err)
 	case cached.Incomplete:
@@ -271,9 +278,9 @@ func (x run) check(ctx context.Context) error {
 	return x.forward(ctx, parameters{command: cni.CommandCheck, capabilities: x.call.capabilities, previous: previous})
 }
 
-// Status asks the plugins in order whether they can serve an ADD and returns the first error; the code of its [cni.Error] has the severity.
-// Versions before 1.1.0 do not have STATUS: Status then fails only if [Runner.Negotiate] does. Status does not wait for other operations, and
-// an ADD may still be run after it has failed.
+// Status asks the plugins in order whether they can serve an ADD and returns the first error; the code of its
+// [cni.Error] has the severity. Versions before 1.1.0 do not have STATUS: Status then fails only if [Runner.Negotiate]
+// does. Status does not wait for other operations, and an ADD may still be run after it has failed.
 func (r Runner) Status(ctx context.Context, l *List) error {
 	if err := checkList(l); err != nil {
 		return fmt.Errorf("ask for status: %w", err)

@@ -34,7 +34,10 @@ const everything = `{
 
 // TestRequests compares the derived requests with testdata/requests; -update rewrites the files.
 func TestRequests(t *testing.T) {
-	provided := map[string]any{"portMappings": []any{map[string]any{"hostPort": 8080, "note": "<&>"}}, "mac": "02:00:00:00:00:01", "ips": []string{"10.0.0.2/24"}, "bandwidth": map[string]int{"ingressRate": 1}}
+	provided := map[string]any{
+		"portMappings": []any{map[string]any{"hostPort": 8080, "note": "<&>"}}, "mac": "02:00:00:00:00:01",
+		"ips": []string{"10.0.0.2/24"}, "bandwidth": map[string]int{"ingressRate": 1},
+	}
 	capabilities, err := encodeCapabilities(provided)
 	require.NoError(t, err)
 	previous := json.RawMessage(`{"cniVersion":"1.1.0","ips":[{"address":"10.0.0.2/24"}],"unknown":9007199254740993}`)
@@ -46,8 +49,10 @@ func TestRequests(t *testing.T) {
 		"del without result":       {command: cni.CommandDel, capabilities: capabilities},
 		"check":                    {command: cni.CommandCheck, capabilities: capabilities, previous: previous},
 		"status":                   {command: cni.CommandStatus},
-		"gc":                       {command: cni.CommandGC, valid: valid(t, cni.Attachment{ContainerID: "c1", IfName: "eth0"})},
-		"gc of all":                {command: cni.CommandGC, valid: valid(t)},
+		"gc": {
+			command: cni.CommandGC, valid: valid(t, cni.Attachment{ContainerID: "c1", IfName: "eth0"}),
+		},
+		"gc of all": {command: cni.CommandGC, valid: valid(t)},
 	} {
 		t.Run(name, func(t *testing.T) {
 			l := parsed(t, everything)
@@ -118,23 +123,31 @@ func TestNames(t *testing.T) {
 		change func(*Attachment)
 		want   string
 	}{
-		"container/empty":       {func(a *Attachment) { a.ContainerID = "" }, `containerID="": is missing`},
-		"container/path":        {func(a *Attachment) { a.ContainerID = "../../victim" }, `containerID="../../victim": must start with a letter or digit`},
-		"container/dots":        {func(a *Attachment) { a.ContainerID = ".." }, `containerID="..": must start`},
-		"container/line break":  {func(a *Attachment) { a.ContainerID = "a\n" }, `contains '\n'`},
-		"interface/empty":       {func(a *Attachment) { a.IfName = "" }, `ifName="": is missing`},
-		"interface/path":        {func(a *Attachment) { a.IfName = "a/b" }, `ifName="a/b": contains '/'`},
-		"interface/dots":        {func(a *Attachment) { a.IfName = ".." }, `ifName="..": is not an interface name`},
-		"interface/dot":         {func(a *Attachment) { a.IfName = "." }, `ifName=".": is not an interface name`},
-		"interface/colon":       {func(a *Attachment) { a.IfName = "a:1" }, `ifName="a:1": contains ':'`},
-		"interface/long":        {func(a *Attachment) { a.IfName = "sixteen-bytes-xx" }, "has 16 bytes"},
-		"interface/no UTF-8":    {func(a *Attachment) { a.IfName = "\xff" }, "is not UTF-8"},
-		"namespace/no UTF-8":    {func(a *Attachment) { a.NetNS = "/run/\xff" }, "is not UTF-8"},
-		"args/no UTF-8":         {func(a *Attachment) { a.Args = cni.Args{{Key: "K", Value: "\xff"}} }, "args: an argument is not UTF-8"},
-		"namespace/zero byte":   {func(a *Attachment) { a.NetNS = "/run/\x00" }, "has a zero byte"},
-		"args/semicolon":        {func(a *Attachment) { a.Args = cni.Args{{Key: "K", Value: "a;IP=1.2.3.4"}} }, "hand such a value over as a capability"},
-		"args/key":              {func(a *Attachment) { a.Args = cni.Args{{Key: "K=", Value: "a"}} }, "args: "},
-		"capabilities/encoding": {func(a *Attachment) { a.Capabilities = map[string]any{"x": func() {}} }, `capabilities.x="func()": cannot be encoded`},
+		"container/empty": {func(a *Attachment) { a.ContainerID = "" }, `containerID="": is missing`},
+		"container/path": {func(a *Attachment) {
+			a.ContainerID = "../../victim"
+		}, `containerID="../../victim": must start with a letter or digit`},
+		"container/dots":       {func(a *Attachment) { a.ContainerID = ".." }, `containerID="..": must start`},
+		"container/line break": {func(a *Attachment) { a.ContainerID = "a\n" }, `contains '\n'`},
+		"interface/empty":      {func(a *Attachment) { a.IfName = "" }, `ifName="": is missing`},
+		"interface/path":       {func(a *Attachment) { a.IfName = "a/b" }, `ifName="a/b": contains '/'`},
+		"interface/dots":       {func(a *Attachment) { a.IfName = ".." }, `ifName="..": is not an interface name`},
+		"interface/dot":        {func(a *Attachment) { a.IfName = "." }, `ifName=".": is not an interface name`},
+		"interface/colon":      {func(a *Attachment) { a.IfName = "a:1" }, `ifName="a:1": contains ':'`},
+		"interface/long":       {func(a *Attachment) { a.IfName = "sixteen-bytes-xx" }, "has 16 bytes"},
+		"interface/no UTF-8":   {func(a *Attachment) { a.IfName = "\xff" }, "is not UTF-8"},
+		"namespace/no UTF-8":   {func(a *Attachment) { a.NetNS = "/run/\xff" }, "is not UTF-8"},
+		"args/no UTF-8": {
+			func(a *Attachment) { a.Args = cni.Args{{Key: "K", Value: "\xff"}} }, "args: an argument is not UTF-8",
+		},
+		"namespace/zero byte": {func(a *Attachment) { a.NetNS = "/run/\x00" }, "has a zero byte"},
+		"args/semicolon": {func(a *Attachment) {
+			a.Args = cni.Args{{Key: "K", Value: "a;IP=1.2.3.4"}}
+		}, "hand such a value over as a capability"},
+		"args/key": {func(a *Attachment) { a.Args = cni.Args{{Key: "K=", Value: "a"}} }, "args: "},
+		"capabilities/encoding": {func(a *Attachment) {
+			a.Capabilities = map[string]any{"x": func() {}}
+		}, `capabilities.x="func()": cannot be encoded`},
 	} {
 		t.Run(name, func(t *testing.T) {
 			k := newKit(t, false, map[string]script{"a": nil})
@@ -148,7 +161,9 @@ func TestNames(t *testing.T) {
 			assert.NoDirExists(t, k.CacheDir, "no path may be made")
 		})
 	}
-	for name, want := range map[string]string{"eth%d": "contains '%'", "all": "stands for many interfaces", "default": "stands for many interfaces"} {
+	for name, want := range map[string]string{
+		"eth%d": "contains '%'", "all": "stands for many interfaces", "default": "stands for many interfaces",
+	} {
 		t.Run("add/cannot make "+name, func(t *testing.T) {
 			k := newKit(t, false, map[string]script{"a": nil})
 			a := pod()
@@ -167,8 +182,10 @@ func TestNames(t *testing.T) {
 	})
 	t.Run("gc/valid attachments", func(t *testing.T) {
 		k := newKit(t, false, map[string]script{"a": nil})
-		require.ErrorContains(t, k.GC(t.Context(), l, []cni.Attachment{{ContainerID: "", IfName: "eth0"}}), `valid[0].containerID="": is missing`)
-		require.ErrorContains(t, k.GC(t.Context(), l, []cni.Attachment{{ContainerID: "c", IfName: ""}}), `valid[0]: ifName="": is missing`)
+		require.ErrorContains(t, k.GC(t.Context(), l, []cni.Attachment{{ContainerID: "", IfName: "eth0"}}),
+			`valid[0].containerID="": is missing`)
+		require.ErrorContains(t, k.GC(t.Context(), l, []cni.Attachment{{ContainerID: "c", IfName: ""}}),
+			`valid[0]: ifName="": is missing`)
 		assert.Empty(t, k.seen())
 	})
 	t.Run("list/changed or made by hand", func(t *testing.T) {
@@ -255,7 +272,9 @@ func testStatus(t *testing.T, executed bool) {
 		assert.NoDirExists(t, k.CacheDir)
 	})
 	t.Run("error/stops and keeps the code", func(t *testing.T) {
-		k := newKit(t, executed, map[string]script{"a": {cni.CommandStatus: {Code: cni.CodeLimitedConnectivity, Msg: "agent is away"}}, "b": nil, "c": nil})
+		k := newKit(t, executed, map[string]script{
+			"a": {cni.CommandStatus: {Code: cni.CodeLimitedConnectivity, Msg: "agent is away"}}, "b": nil, "c": nil,
+		})
 		err := k.Status(t.Context(), abc(t, "1.1.0"))
 		var theirs *cni.Error
 		require.ErrorAs(t, err, &theirs)
@@ -271,8 +290,10 @@ func testStatus(t *testing.T, executed bool) {
 func TestKeyFileNames(t *testing.T) {
 	long := strings.Repeat("x", 300)
 	keys := []key{
-		{"a-b", "c", "eth0"}, {"a", "b-c", "eth0"}, {"a", "b", "c-eth0"}, {"a", "b", "@"}, {"a", "b", "%40"}, {"a", "b", "é"}, {"a", "b", "+"}, {"a", "b", "x@y@z"},
-		{"a", "b", ".json"}, {long, "c", "eth0"}, {long + "-c", "d", "eth0"}, {long, "c-d", "eth0"}, {long, "c", "eth1"}, {"a", long, "eth0"},
+		{"a-b", "c", "eth0"}, {"a", "b-c", "eth0"}, {"a", "b", "c-eth0"}, {"a", "b", "@"}, {"a", "b", "%40"}, {"a", "b", "é"},
+		{"a", "b", "+"}, {"a", "b", "x@y@z"},
+		{"a", "b", ".json"}, {long, "c", "eth0"}, {long + "-c", "d", "eth0"}, {long, "c-d", "eth0"},
+		{long, "c", "eth1"}, {"a", long, "eth0"},
 	}
 	found := map[string]key{}
 	for _, k := range keys {
@@ -290,7 +311,10 @@ func TestKeyFileNames(t *testing.T) {
 			assert.Zero(t, back)
 		}
 	}
-	for _, name := range []string{"", ".json", "a.json", "a@b.json", "a@b@c", "a@b@c@d.json", "@b@c.json", "a@..@c.json", "a@b@%zz.json", "a@b@%65th0.json", "net-c1-eth0", ".a@b@c.json"} {
+	for _, name := range []string{
+		"", ".json", "a.json", "a@b.json", "a@b@c", "a@b@c@d.json", "@b@c.json", "a@..@c.json", "a@b@%zz.json",
+		"a@b@%65th0.json", "net-c1-eth0", ".a@b@c.json",
+	} {
 		_, ours := parseFileName(name)
 		assert.False(t, ours, name)
 	}
@@ -357,7 +381,8 @@ func TestCacheSurvivesKill(t *testing.T) {
 		c, k := cache{dir: dir}, key{"net", "c1", "eth0"}
 		for i := 0; ; i++ {
 			result := fmt.Sprintf(`{"cniVersion":"1.1.0","n":%d,"pad":%q}`, i, strings.Repeat("x", i%20000))
-			if err := c.save(k, record{CNIVersion: "1.1.0", Config: json.RawMessage("{}"), Result: json.RawMessage(result)}); err != nil {
+			if err := c.save(k,
+				record{CNIVersion: "1.1.0", Config: json.RawMessage("{}"), Result: json.RawMessage(result)}); err != nil {
 				t.Fatal(err)
 			}
 			if i == 0 {
@@ -387,7 +412,8 @@ func TestCacheSurvivesKill(t *testing.T) {
 	}
 }
 
-// TestManualHasEveryRule compares the table in docs/runtime.md with the rules of the specification and with the tests of this package.
+// TestManualHasEveryRule compares the table in docs/runtime.md with the rules of the specification and with the tests
+// of this package.
 func TestManualHasEveryRule(t *testing.T) {
 	table, _ := testenv.Section(t, "../../docs/runtime.md", "<!-- rules: begin -->", "<!-- rules: end -->")
 	listed := map[string]bool{}

@@ -33,12 +33,12 @@ func (p Problem) String() string {
 	return fmt.Sprintf("%s:%d:%d: %s: %v", p.File, p.Line, p.Column, severity, p.Err)
 }
 
-// Validate returns the problems of the configuration file at path and of its drop-ins, by file and place: every fault for which [Load] would
-// refuse it, and warnings about keys without effect and about another file with the same network name. The report for a file ends at a syntax
-// error, or after 1000 problems.
+// Validate returns the problems of the configuration file at path and of its drop-ins, by file and place:
+// every fault for which [Load] would refuse it, and warnings about keys without effect and about another file with the
+// same network name. The report for a file ends at a syntax error, or after 1000 problems.
 //
-// If the Runner has a Path or an Executor, Validate also sends VERSION to the plugins and reports those that are missing or lack a common
-// version. It does not write files, and does not check the keys that only plugins read.
+// If the Runner has a Path or an Executor, Validate also sends VERSION to the plugins and reports those that are
+// missing or lack a common version. It does not write files, and does not check the keys that only plugins read.
 func (r Runner) Validate(ctx context.Context, path string) []Problem {
 	file := openSource(path)
 	if file.object == nil {
@@ -98,7 +98,8 @@ func (x run) checkInstalled(ctx context.Context, entries []parser) {
 				_, err = narrow(left, versions)
 			}
 			if err != nil {
-				entries[i].warn(fmt.Errorf("delegate %s is unusable unless %s has it built in: %w", name, plugin.Type, err), "ipam", "type")
+				entries[i].warn(fmt.Errorf("delegate %s is unusable unless %s has it built in: %w", name, plugin.Type, err),
+					"ipam", "type")
 			}
 		}
 	}
@@ -136,7 +137,9 @@ func (s source) neighbours(l *List) (dropIns []source) {
 	for _, other := range others {
 		data, _ := document.ReadFile(other, maxConfig)
 		if name, _ := networkName(data); name == l.Name && other != filepath.Clean(s.file) {
-			s.warn(&cni.FieldError{Key: "name", Value: name, Reason: "is also the name in " + other, Fix: "give each network its own name"}, "name")
+			s.warn(&cni.FieldError{
+				Key: "name", Value: name, Reason: "is also the name in " + other, Fix: "give each network its own name",
+			}, "name")
 		}
 	}
 	files, err := l.dropInFiles(s.file)

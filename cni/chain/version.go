@@ -40,13 +40,13 @@ func common(a, b []string) []string {
 	return slices.DeleteFunc(slices.Clone(a), func(v string) bool { return !slices.Contains(b, v) })
 }
 
-// Negotiate returns the version that an ADD would use: the highest of l.CNIVersions that all plugins list in their answers to VERSION. If no
-// version remains, the error is a [PluginError] with cni.CodeIncompatibleVersion. The "ipam" and "delegate" plugins lower the version but
-// never cause that error, because their caller may have them built in. A plugin that does not answer is ignored, and plugins are not asked if
-// the list has only one version.
+// Negotiate returns the version that an ADD would use: the highest of l.CNIVersions that all plugins list in their
+// answers to VERSION. If no version remains, the error is a [PluginError] with cni.CodeIncompatibleVersion. The "ipam"
+// and "delegate" plugins lower the version but never cause that error, because their caller may have them built in.
+// A plugin that does not answer is ignored, and plugins are not asked if the list has only one version.
 //
-// On Linux, answers stay in the cache directory until the plugin's file in Path changes or the plugin refuses a version. Built-in plugins, and
-// plugins without such a file, are asked every time.
+// On Linux, answers stay in the cache directory until the plugin's file in Path changes or the plugin refuses a
+// version. Built-in plugins, and plugins without such a file, are asked every time.
 func (r Runner) Negotiate(ctx context.Context, l *List) (string, error) {
 	if err := checkList(l); err != nil {
 		return "", fmt.Errorf("negotiate version: %w", err)
@@ -96,7 +96,8 @@ func narrow(left, supported []string) ([]string, error) {
 		return both, nil
 	}
 	return left, cni.Errorf(cni.CodeIncompatibleVersion,
-		"supports CNI %s, but the configuration and the plugins before it need one of %s; update the plugin, or add a common version to cniVersions",
+		"supports CNI %s, but the configuration and the plugins before it need one of %s; "+
+			"update the plugin, or add a common version to cniVersions",
 		document.Short(strings.Join(supported, ", ")), strings.Join(left, ", "))
 }
 
@@ -130,7 +131,8 @@ func (x run) versions(ctx context.Context, plugin string) ([]string, error) {
 	}
 	var stored answer
 	path := x.answerFile(plugin)
-	if data, err := os.ReadFile(path); err == nil && json.Unmarshal(data, &stored) == nil && stored.Executable == id && len(stored.Versions) > 0 {
+	if data, err := os.ReadFile(path); err == nil && json.Unmarshal(data, &stored) == nil && stored.Executable == id &&
+		len(stored.Versions) > 0 {
 		return stored.Versions, nil
 	}
 	versions, err := x.askVersions(ctx, plugin)
@@ -147,7 +149,8 @@ func (x run) versions(ctx context.Context, plugin string) ([]string, error) {
 	return versions, nil
 }
 
-// forgetVersions removes the stored answers of plugins and their delegates. The versions of a script or a shim can change without its file.
+// forgetVersions removes the stored answers of plugins and their delegates. The versions of a script or a shim can
+// change without its file.
 func (r Runner) forgetVersions(plugins ...Plugin) {
 	for _, plugin := range plugins {
 		for _, name := range typesIn(plugin.config) {

@@ -24,8 +24,10 @@ func TestNegotiate(t *testing.T) {
 		plugins map[string]script
 		want    string
 	}{
-		"the highest":                 {map[string]script{"a": all, "b": all, "i": all}, "1.1.0"},
-		"the intersection":            {map[string]script{"a": supports("0.4.0", "1.1.0"), "b": supports("0.4.0", "1.0.0")}, "0.4.0"},
+		"the highest": {map[string]script{"a": all, "b": all, "i": all}, "1.1.0"},
+		"the intersection": {
+			map[string]script{"a": supports("0.4.0", "1.1.0"), "b": supports("0.4.0", "1.0.0")}, "0.4.0",
+		},
 		"an older delegate":           {map[string]script{"a": all, "b": all, "i": supports("1.0.0")}, "1.0.0"},
 		"a delegate may be built in":  {map[string]script{"a": all, "b": all, "i": supports("0.1.0")}, "1.1.0"},
 		"a missing answer is ignored": {map[string]script{"a": nil, "b": supports("1.0.0")}, "1.0.0"},
@@ -53,11 +55,13 @@ func TestNegotiate(t *testing.T) {
 }
 
 func TestNoCommonVersion(t *testing.T) {
-	k, l := newKit(t, false, map[string]script{"a": supports("1.1.0"), "b": supports("0.3.1", "1.0.0")}), parsed(t, negotiable)
+	k, l := newKit(t, false, map[string]script{"a": supports("1.1.0"), "b": supports("0.3.1", "1.0.0")}),
+		parsed(t, negotiable)
 	var e *PluginError
 	require.ErrorAs(t, k.attach(t.Context(), l, "c1"), &e)
 	assert.Equal(t, cni.CodeIncompatibleVersion, e.Code)
-	require.ErrorContains(t, e, "plugin scripted-b (plugins[1]): supports CNI 0.3.1, 1.0.0, but the configuration and the plugins before it need one of 1.1.0; update")
+	require.ErrorContains(t, e, "plugin scripted-b (plugins[1]): supports CNI 0.3.1, 1.0.0, "+
+		"but the configuration and the plugins before it need one of 1.1.0; update")
 	assert.Equal(t, []string{"VERSION a", "VERSION b"}, k.order())
 	assert.Empty(t, k.keys())
 	require.EqualError(t, k.Status(t.Context(), l), e.Error())

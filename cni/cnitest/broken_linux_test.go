@@ -31,7 +31,8 @@ func brokenTarget(t *testing.T, kind, fault string) cnitest.Target {
 	config, profile := "", cnitest.Profile("")
 	switch kind {
 	case "bridge":
-		config, profile = `{"type": "broken-bridge", "bridge": "broken0", "isGateway": true, `+ipam+`}`, cnitest.ProfileInterface
+		config, profile = `{"type": "broken-bridge", "bridge": "broken0", "isGateway": true, `+ipam+`}`,
+			cnitest.ProfileInterface
 	case "ipam":
 		config, profile = `{"type": "broken-ipam", `+ipam+`}`, cnitest.ProfileIPAM
 	case "chained":
@@ -47,10 +48,12 @@ func TestSoundPlugins(t *testing.T) {
 	for _, kind := range []string{"bridge", "ipam", "chained"} {
 		t.Run(kind, func(t *testing.T) {
 			t.Parallel()
-			r, err := cnitest.Examine(t.Context(), brokenTarget(t, kind, ""), cnitest.Options{Seed: 1, Parallel: true, Timeout: time.Minute})
+			r, err := cnitest.Examine(t.Context(), brokenTarget(t, kind, ""),
+				cnitest.Options{Seed: 1, Parallel: true, Timeout: time.Minute})
 			require.NoError(t, err)
 			for _, o := range r.Outcomes {
-				assert.Contains(t, []cnitest.Verdict{cnitest.Kept, cnitest.Skipped}, o.Verdict, "%s: %s%s", o.ID(), o.Seen, o.Reason)
+				assert.Contains(t, []cnitest.Verdict{cnitest.Kept, cnitest.Skipped}, o.Verdict, "%s: %s%s",
+					o.ID(), o.Seen, o.Reason)
 				if o.Verdict == cnitest.Skipped {
 					t.Logf("%s skipped: %s", o.ID(), o.Reason)
 				}
@@ -74,7 +77,8 @@ func TestAnotherPluginOfAKnownType(t *testing.T) {
 	r, err := cnitest.Examine(t.Context(), target, cnitest.Options{Run: "^(protocol/result|del/succeeds)$"})
 	require.NoError(t, err)
 	require.Len(t, verdicts(r, cnitest.Kept), 2, "%+v", r.Outcomes)
-	require.Contains(t, r.Notes, "the plugin refuses the key ipMasq, which the configuration has by default: it is examined without")
+	require.Contains(t, r.Notes,
+		"the plugin refuses the key ipMasq, which the configuration has by default: it is examined without")
 }
 
 // TestBrokenPlugins checks that each fault is found by its own cases and not by other
@@ -218,9 +222,11 @@ func brokenPlugins() []brokenPlugin {
 		b("ipam", "ipam-lists-interfaces", "results/abbreviated"),
 		b("chained", "nameservers-turned-round", "results/dns"),
 
-		b("bridge", "no-interface", "add/creates-interface").so("results/interfaces", "results/sandbox", "results/addresses", "results/routes", "check/after-add"),
+		b("bridge", "no-interface", "add/creates-interface").so("results/interfaces", "results/sandbox", "results/addresses",
+			"results/routes", "check/after-add"),
 		b("bridge", "host-interface-taken", "add/interface-up"),
-		b("bridge", "interface-stays-down", "add/interface-up", "add/reachable", "results/routes", "check/after-add").so("check/without-addresses", "delegation/check"),
+		b("bridge", "interface-stays-down", "add/interface-up", "add/reachable", "results/routes",
+			"check/after-add").so("check/without-addresses", "delegation/check"),
 		b("bridge", "no-neighbours", "add/reachable"),
 		b("bridge", "existing-interface-replaced", "add/existing-interface"),
 		b("bridge", "second-add-takes-the-first", "add/repeated"),
@@ -232,7 +238,8 @@ func brokenPlugins() []brokenPlugin {
 
 		b("chained", "del-prints", "del/succeeds"),
 		b("chained", "del-in-namespace-leaves-file", "del/leaves-nothing").so("faults/state-read-only"),
-		b("chained", "second-del-fails", "del/repeated").so("faults/state-read-only", "faults/killed-add", "faults/killed-del"),
+		b("chained", "second-del-fails", "del/repeated").so("faults/state-read-only",
+			"faults/killed-add", "faults/killed-del"),
 		b("chained", "unknown-del-fails", "del/never-added"),
 		b("chained", "del-takes-all-of-the-container", "del/one-of-two"),
 		b("chained", "del-needs-namespace", "del/no-namespace"),
@@ -286,17 +293,20 @@ func brokenPlugins() []brokenPlugin {
 		b("bridge", "second-family-dropped", "delegation/both-families"),
 		b("bridge", "standard-error-dropped", "delegation/standard-error"),
 		b("bridge", "type-with-path-mended", "delegation/type"),
-		b("bridge", "del-not-forwarded", "delegation/del", "del/leaves-nothing").so("status/not-binding", "faults/state-read-only"),
+		b("bridge", "del-not-forwarded", "delegation/del", "del/leaves-nothing").so("status/not-binding",
+			"faults/state-read-only"),
 		b("bridge", "check-not-forwarded", "delegation/check"),
 		b("bridge", "gc-not-forwarded", "delegation/gc", "gc/frees-addresses", "gc/removes-stale"),
-		b("bridge", "status-not-forwarded", "delegation/status", "status/delegate-missing").so("faults/state-read-only-status"),
+		b("bridge", "status-not-forwarded", "delegation/status",
+			"status/delegate-missing").so("faults/state-read-only-status"),
 		b("bridge", "del-without-namespace-not-forwarded", "delegation/del-no-namespace", "del/no-namespace-leaves-nothing"),
 		b("bridge", "delegate-add-forgiven", "delegation/add-error"),
 		b("bridge", "delegate-del-forgiven", "delegation/del-error"),
 		b("bridge", "delegate-check-forgiven", "delegation/check-error"),
 		b("bridge", "delegate-gc-forgiven", "delegation/gc-error"),
 		b("bridge", "delegate-status-forgiven", "delegation/status-error"),
-		b("bridge", "no-del-after-failed-delegate", "delegation/add-error-del", "faults/delegate-fails-late", "faults/delegate-killed"),
+		b("bridge", "no-del-after-failed-delegate", "delegation/add-error-del", "faults/delegate-fails-late",
+			"faults/delegate-killed"),
 		b("bridge", "no-del-after-delegate", "delegation/undo"),
 
 		b("ipam", "address-out-of-range", "ipam/distinct"),
@@ -317,7 +327,8 @@ func brokenPlugins() []brokenPlugin {
 		b("bridge", "host-refused-late", "faults/host-namespace"),
 		b("bridge", "host-interface-deleted", "faults/host-namespace-del"),
 		b("bridge", "any-interface-deleted", "faults/recycled-namespace"),
-		b("bridge", "missing-interface-fails", "faults/interface-removed").so("concurrency/del-of-one", "faults/host-interfaces-removed", "faults/state-read-only", "faults/killed-del"),
+		b("bridge", "missing-interface-fails", "faults/interface-removed").so("concurrency/del-of-one",
+			"faults/host-interfaces-removed", "faults/state-read-only", "faults/killed-del"),
 		b("bridge", "missing-interface-is-all", "faults/interface-renamed"),
 		b("bridge", "missing-bridge-fails", "faults/host-interfaces-removed"),
 		b("chained", "empty-previous-fails", "faults/previous-empty"),

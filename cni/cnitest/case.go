@@ -211,7 +211,9 @@ func caseActions() map[string]func(*probe) {
 		"faults/killed-add":                  killEach(cni.CommandAdd),
 		"faults/killed-del":                  killEach(cni.CommandDel),
 	}
-	for _, command := range []cni.Command{cni.CommandAdd, cni.CommandDel, cni.CommandCheck, cni.CommandGC, cni.CommandStatus} {
+	for _, command := range []cni.Command{
+		cni.CommandAdd, cni.CommandDel, cni.CommandCheck, cni.CommandGC, cni.CommandStatus,
+	} {
 		id := "delegation/" + strings.ToLower(string(command))
 		actions[id+"-error"] = delegationFails(command)
 		if command != cni.CommandAdd { // delegation/result tests it
@@ -246,10 +248,13 @@ func (x *exam) unmet(need string) string {
 		}
 	case "files":
 		if len(x.target.Dirs) == 0 && !strings.Contains(string(x.target.Config), Placeholder) {
-			return "the directories with the plugin's state are not declared, and the configuration does not contain " + Placeholder
+			return "the directories with the plugin's state are not declared, and the configuration does not contain " +
+				Placeholder
 		}
 	default:
-		feature := map[string]string{"0.3.0": "lists in a result are", "0.4.0": "CHECK is", "1.1.0": "STATUS and GC are"}[need]
+		feature := map[string]string{
+			"0.3.0": "lists in a result are", "0.4.0": "CHECK is", "1.1.0": "STATUS and GC are",
+		}[need]
 		switch {
 		case x.version >= need:
 		case newest(x.versions) < need:

@@ -53,7 +53,8 @@ func addReachable(p *probe) {
 	})
 	var other *attachment
 	for _, addr := range addrs {
-		if p.reaches(p.node, Ping{To: addr, Timeout: time.Second}) == nil { // a short timeout, because the plugin may isolate the node
+		// a short timeout, because the plugin may isolate the node
+		if p.reaches(p.node, Ping{To: addr, Timeout: time.Second}) == nil {
 			continue
 		}
 		if other == nil {
@@ -64,7 +65,8 @@ func addReachable(p *probe) {
 			continue
 		}
 		if fromNode := p.reaches(p.node, Ping{To: addr}); fromNode != nil {
-			p.fault("no packet reaches %s of the container, neither from the node (%v) nor from another container (%v)", addr, fromNode, err)
+			p.fault("no packet reaches %s of the container, neither from the node (%v) nor from another container (%v)",
+				addr, fromNode, err)
 		}
 	}
 }

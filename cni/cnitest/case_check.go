@@ -93,7 +93,8 @@ func checkChangedByOthers(p *probe) {
 			iface["mac"] = mac.String()
 		}
 	}
-	p.serves(fmt.Sprintf("CHECK with another MAC address on %s and in prevResult", a.ifname), p.request(cni.CommandCheck, a))
+	p.serves(fmt.Sprintf("CHECK with another MAC address on %s and in prevResult", a.ifname),
+		p.request(cni.CommandCheck, a))
 }
 
 // laterInterface creates an interface in the container, as a later plugin does, and adds it to the
@@ -161,7 +162,8 @@ func (a *attachment) made() *cni.Result {
 		before = previous
 	}
 	own.IPs = slices.DeleteFunc(own.IPs, func(ip cni.IP) bool {
-		return !a.inContainer(ip) || slices.ContainsFunc(before.IPs, func(old cni.IP) bool { return old.Address == ip.Address })
+		return !a.inContainer(ip) ||
+			slices.ContainsFunc(before.IPs, func(old cni.IP) bool { return old.Address == ip.Address })
 	})
 	own.Routes = slices.DeleteFunc(own.Routes, func(r cni.Route) bool {
 		return slices.ContainsFunc(before.Routes, func(old cni.Route) bool { return old.Dst == r.Dst })
@@ -229,7 +231,8 @@ func checkExpectation(p *probe) {
 			ip["address"] = "203.0.113.7/24"
 		}
 	}
-	p.refuses(fmt.Sprintf("prevResult lists for %s the address 203.0.113.7/24, which it does not have, and CHECK", a.ifname), r)
+	p.refuses(fmt.Sprintf("prevResult lists for %s the address 203.0.113.7/24, which it does not have, and CHECK",
+		a.ifname), r)
 }
 
 func checkRulesGone(p *probe) {

@@ -57,7 +57,8 @@ func concurrencyAdd(p *probe) {
 	p.allSucceeded("ADDs", replies, func() {
 		p.onAnother("single", func(q *probe) {
 			if q.attached(); !q.add(q.container()).succeeded() {
-				p.note("the ADD of a second container fails; if the network has room for only one, examine it with -single (Target.Single)")
+				p.note("the ADD of a second container fails; if the network has room for only one, " +
+					"examine it with -single (Target.Single)")
 			}
 		})
 	})
@@ -164,6 +165,7 @@ func concurrencyDelOfOne(p *probe) {
 	p.prepare(a)
 	before := p.look(bystander)
 	p.needAdd(a)
-	p.allSucceeded("DELs of one attachment", p.runAtOnce(p.each(cni.CommandDel, []*attachment{a, a, a, a})), p.needRepeatedDEL)
+	p.allSucceeded("DELs of one attachment",
+		p.runAtOnce(p.each(cni.CommandDel, []*attachment{a, a, a, a})), p.needRepeatedDEL)
 	p.nothingLeftByDEL("after DELs of one attachment at once", before, a, bystander)
 }

@@ -20,7 +20,8 @@ func delegationPath(p *probe) {
 	}
 	slices.Reverse(p.path[:2])
 	if first := p.add(p.container()); len(p.calls(s, cni.CommandAdd)) == 0 {
-		p.skip("needs a plugin that calls the delegate that the configuration names; ADD with a delegate of type %s does not call it, whichever directory of CNI_PATH has it: %s", delegateType, first)
+		p.skip("needs a plugin that calls the delegate that the configuration names; "+
+			"ADD with a delegate of type %s does not call it, whichever directory of CNI_PATH has it: %s", delegateType, first)
 	}
 	p.broken("the second directory of CNI_PATH has the delegate %s, and ADD does not call it: %s", delegateType, got)
 }
@@ -106,7 +107,8 @@ func delegationStderr(p *probe) {
 	} {
 		p.script(map[cni.Command]Reply{cni.CommandAdd: c.reply})
 		if got := p.add(p.container()); !strings.Contains(string(got.stderr), strings.TrimSpace(delegateWords)) {
-			p.fault("the delegate %s and writes %q to standard error, and the plugin %q", c.ends, delegateWords, shortened(string(got.stderr)))
+			p.fault("the delegate %s and writes %q to standard error, and the plugin %q",
+				c.ends, delegateWords, shortened(string(got.stderr)))
 		}
 	}
 }
@@ -190,7 +192,9 @@ func (p *probe) scriptLateFailure() *Scripted {
 	route := func(dst, gw string) cni.Route {
 		return cni.Route{Dst: netip.MustParsePrefix(dst), GW: netip.MustParseAddr(gw)}
 	}
-	routes := []cni.Route{route("203.0.113.0/24", "192.0.2.99"), route("203.0.113.0/24", "192.0.2.98"), route("203.0.113.7/24", "198.18.0.1")}
+	routes := []cni.Route{
+		route("203.0.113.0/24", "192.0.2.99"), route("203.0.113.0/24", "192.0.2.98"), route("203.0.113.7/24", "198.18.0.1"),
+	}
 	return p.script(answer(delegateResult(p.version, routes, "198.18.0.6/24")))
 }
 
@@ -232,7 +236,8 @@ func (p *probe) delegated(replies map[cni.Command]Reply) *Scripted {
 	s := p.script(answer(delegateResult(p.version, nil, trialAddress)))
 	trial := p.container()
 	if got := p.add(trial); len(p.calls(s, cni.CommandAdd)) == 0 {
-		p.skip("needs a plugin that calls the delegate that the configuration names; ADD with a delegate of type %s, which CNI_PATH has, does not call it: %s", delegateType, got)
+		p.skip("needs a plugin that calls the delegate that the configuration names; "+
+			"ADD with a delegate of type %s, which CNI_PATH has, does not call it: %s", delegateType, got)
 	}
 	if p.target.Single {
 		p.needed(p.del(trial))

@@ -83,7 +83,8 @@ func hostNamespace(p *probe) {
 	bystander, a := p.attached(), p.container()
 	a.ifname = "pod0" // the host does not have this name
 	before := p.look(bystander)
-	p.refuses("CNI_NETNS is the host's own namespace, and ADD", p.request(cni.CommandAdd, a).with("CNI_NETNS="+p.node.Path()))
+	p.refuses("CNI_NETNS is the host's own namespace, and ADD",
+		p.request(cni.CommandAdd, a).with("CNI_NETNS="+p.node.Path()))
 	p.nothingLeft("ADD with the host's own namespace", before, a, bystander)
 }
 
@@ -104,7 +105,8 @@ func recycledNamespace(p *probe) {
 	p.can(os.Symlink(other.ns.Path(), a.netns))
 	got := p.do(r)
 	if changed := p.changed(before, other.ns.name+":", other); changed != "" {
-		p.broken("CNI_NETNS leads to the namespace of another container by now; DEL (%s) changes it:\n%s", got, excerpt(changed))
+		p.broken("CNI_NETNS leads to the namespace of another container by now; DEL (%s) changes it:\n%s",
+			got, excerpt(changed))
 	}
 }
 
@@ -158,7 +160,8 @@ func hostInterfacesRemoved(p *probe) {
 		p.skip("ADD makes no interface on the host")
 	}
 	for _, name := range removed {
-		p.can(p.node.withConn(func(c *nl.Conn) error { return c.DelLink(veth(name, "")) })) // unless it was deleted with another one
+		// unless it was deleted with another one
+		p.can(p.node.withConn(func(c *nl.Conn) error { return c.DelLink(veth(name, "")) }))
 	}
 	names := strings.Join(removed, ", ")
 	p.serves(names+" was removed from the host, and DEL", p.request(cni.CommandDel, a))
@@ -222,7 +225,8 @@ func previousForeign(p *probe) {
 		p.fault("prevResult has the additions of later plugins, and DEL: %s", got)
 	}
 	if gone := linesWith(p.gone(before, a), "foreign0", true); gone != "" {
-		p.fault("prevResult has an interface that a plugin after this one made; DEL (%s) takes it away:\n%s", got, excerpt(gone))
+		p.fault("prevResult has an interface that a plugin after this one made; DEL (%s) takes it away:\n%s",
+			got, excerpt(gone))
 	}
 }
 

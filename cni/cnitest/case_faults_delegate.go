@@ -74,7 +74,9 @@ func delegateMissing(p *probe) {
 
 func delegateSlow(p *probe) {
 	p.delegated(nil)
-	p.script(map[cni.Command]Reply{cni.CommandAdd: {Stdout: delegateResult(p.version, nil, delegateAddress), Delay: 2 * time.Second}})
+	p.script(map[cni.Command]Reply{cni.CommandAdd: {
+		Stdout: delegateResult(p.version, nil, delegateAddress), Delay: 2 * time.Second,
+	}})
 	got := p.add(p.container())
 	shows := p.target.Profile != ProfileChained // a chained plugin may use it in any way
 	if !got.succeeded() || shows && !strings.Contains(string(got.stdout), strings.SplitN(delegateAddress, "/", 2)[0]) {

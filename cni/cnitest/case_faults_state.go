@@ -64,7 +64,8 @@ func (p *probe) callsReadOnly(old, a *attachment) bool {
 		return false
 	}
 	if diff := p.settled(before, old, a); diff != "" {
-		p.fault("its directories are read-only; ADD fails (%s), and the state differs (+ left behind, - removed):\n%s", got, excerpt(diff))
+		p.fault("its directories are read-only; ADD fails (%s), and the state differs (+ left behind, - removed):\n%s",
+			got, excerpt(diff))
 	}
 	got = p.del(old)
 	if wrong := unclear(got); wrong != "" {
@@ -145,7 +146,8 @@ func (p *probe) addWhenFull(dirs []string, a *attachment) {
 	}
 	diff := p.await(func() string { return linesWith(unchanged.Diff(p.look(a)), "file", false) })
 	if diff != "" {
-		p.fault("the file system is full; ADD fails (%s), and the state differs (+ left behind, - removed):\n%s", got, excerpt(diff))
+		p.fault("the file system is full; ADD fails (%s), and the state differs (+ left behind, - removed):\n%s",
+			got, excerpt(diff))
 	}
 	deleted := "DEL succeeded"
 	if got := p.del(a); !got.succeeded() {

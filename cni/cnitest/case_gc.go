@@ -27,7 +27,8 @@ func gcKeepsValid(p *probe) {
 	}
 	p.needed(p.gc(b)) // a is stale, b must not be affected
 	gone := p.await(func() string {
-		return common(p.gone(before, a, b), strings.ReplaceAll(alone.Diff(before), "+ ", "- ")) // the objects that came with b
+		// the objects that came with b
+		return common(p.gone(before, a, b), strings.ReplaceAll(alone.Diff(before), "+ ", "- "))
 	})
 	if gone != "" {
 		p.broken("GC with one of two attachments in the list takes from the listed one:\n%s", excerpt(gone))
@@ -36,7 +37,8 @@ func gcKeepsValid(p *probe) {
 		p.broken("after GC with one of two attachments in the list, CHECK of the listed one: %s", got)
 	}
 	if p.inventory(a.ns).links[a.ifname] == nil {
-		p.note("GC deletes the interface of a container that is not in the list, and whose namespace exists. The specification permits it; a runtime that leaves a running container out of the list disconnects it.")
+		p.note("GC deletes the interface of a container that is not in the list, and whose namespace exists. " +
+			"The specification permits it; a runtime that leaves a running container out of the list disconnects it.")
 	}
 }
 
@@ -48,7 +50,8 @@ func gcOtherNetwork(p *probe) {
 	r.config["name"] = "another-" + p.net.name
 	p.needed(p.do(r))
 	if gone := p.await(func() string { return p.gone(before, a) }); gone != "" {
-		p.broken("GC of the network %v, whose list is empty, takes from an attachment of the network %s:\n%s", r.config["name"], p.net.name, excerpt(gone))
+		p.broken("GC of the network %v, whose list is empty, takes from an attachment of the network %s:\n%s",
+			r.config["name"], p.net.name, excerpt(gone))
 	}
 }
 
@@ -84,7 +87,8 @@ func (p *probe) collected(valid ...*attachment) reply {
 
 func gcFreesAddresses(p *probe) {
 	if got := p.collected(p.container()); !got.succeeded() { // the list contains another container
-		p.broken("an attachment had the only address of %s; its namespace is gone, GC does not list it and succeeds; the next ADD: %s", smallSubnet, got)
+		p.broken("an attachment had the only address of %s; its namespace is gone, GC does not list it and succeeds; "+
+			"the next ADD: %s", smallSubnet, got)
 	}
 }
 

@@ -48,8 +48,11 @@ func ciDocument(t *testing.T) string {
 // configuration must not use.
 func TestDocumentNamesNetworks(t *testing.T) {
 	document := ciDocument(t)
-	delegated, delegated6 := netip.MustParsePrefix(delegateAddress).Masked(), netip.MustParsePrefix(delegateAddress6).Masked()
-	for _, network := range []netip.Prefix{forerunNetwork, otherNetwork, delegated, delegated6, uplinkAddress, uplinkAddress.Masked()} {
+	delegated, delegated6 := netip.MustParsePrefix(delegateAddress).Masked(),
+		netip.MustParsePrefix(delegateAddress6).Masked()
+	for _, network := range []netip.Prefix{
+		forerunNetwork, otherNetwork, delegated, delegated6, uplinkAddress, uplinkAddress.Masked(),
+	} {
 		require.Contains(t, document, network.String())
 	}
 	for _, network := range []netip.Prefix{forerunNetwork, uplinkAddress.Masked()} {

@@ -64,7 +64,8 @@ func ipamSecondAdd(p *probe) {
 		ask.change(r, address)
 		got := p.do(r)
 		if given := p.givenAway(has); given != "" {
-			p.broken("after a second ADD of the attachment (with %s%s: %s), %s is given to another container while the first one has it", ask.how, address, got, given)
+			p.broken("after a second ADD of the attachment (with %s%s: %s), "+
+				"%s is given to another container while the first one has it", ask.how, address, got, given)
 		}
 	}
 }
@@ -79,12 +80,14 @@ func ipamFailureLeavesNothing(p *probe) {
 		p.skip("needs an ADD that fails because one of two ranges is full: %s", got)
 	}
 	if left := p.mentions(a); len(left) > 0 {
-		p.broken("all addresses of %s are taken, and ADD fails; files still name the container: %s", smallSubnet, strings.Join(left, ", "))
+		p.broken("all addresses of %s are taken, and ADD fails; files still name the container: %s",
+			smallSubnet, strings.Join(left, ", "))
 	}
 	p.ranges(firstRange)
 	for given := range 5 { // .2 to .6
 		if got := p.add(p.container()); !got.succeeded() {
-			p.broken("all addresses of %s are taken, and ADD fails; then %s, which has 5 addresses, gives %d: %s", smallSubnet, firstRange, given, got)
+			p.broken("all addresses of %s are taken, and ADD fails; then %s, which has 5 addresses, gives %d: %s",
+				smallSubnet, firstRange, given, got)
 		}
 	}
 }

@@ -55,21 +55,55 @@ func TestEachCheckOfACase(t *testing.T) {
 		h       cni.Handler
 		seen    string
 	}{
-		{"results/interfaces", "", answering(cni.CommandAdd, fmt.Sprintf(add, "ghost", "")), "the result lists ghost, which is not on the host"},
-		{"results/interfaces", "", answering(cni.CommandAdd, fmt.Sprintf(add, "ghost", "NETNS")), "the result lists ghost, which is not in the container"},
-		{"results/sandbox", "", answering(cni.CommandAdd, fmt.Sprintf(add, "eth0", "")), "eth0 is in the container, and its sandbox is empty"},
-		{"results/sandbox", "", answering(cni.CommandAdd, fmt.Sprintf(add, "eth0", "NETNS")), "eth0 is on the host, and its sandbox is"},
+		{
+			"results/interfaces", "", answering(cni.CommandAdd, fmt.Sprintf(add, "ghost", "")),
+			"the result lists ghost, which is not on the host",
+		},
+		{
+			"results/interfaces", "", answering(cni.CommandAdd, fmt.Sprintf(add, "ghost", "NETNS")),
+			"the result lists ghost, which is not in the container",
+		},
+		{
+			"results/sandbox", "", answering(cni.CommandAdd, fmt.Sprintf(add, "eth0", "")),
+			"eth0 is in the container, and its sandbox is empty",
+		},
+		{
+			"results/sandbox", "", answering(cni.CommandAdd, fmt.Sprintf(add, "eth0", "NETNS")),
+			"eth0 is on the host, and its sandbox is",
+		},
 		{"results/0.4.0", "", failing(cni.CommandAdd, `"0.4.0"`), "ADD in version 0.4.0: exit status"},
 		{"results/0.4.0", "", handler{failing(cni.CommandDel, `"0.4.0"`), anyVersion}, "DEL in version 0.4.0: exit status"},
-		{"results/abbreviated", cnitest.ProfileIPAM, answering(cni.CommandAdd, `{"cniVersion": "1.1.0"}`), "the result has no address"},
-		{"results/abbreviated", cnitest.ProfileIPAM, answering(cni.CommandAdd, fmt.Sprintf(add, "eth0", "")), "ips[0].interface is 0"},
-		{"chaining/behind-another", "", failing(cni.CommandAdd, "prevResult"), "ADD with the prevResult of a plugin that made net0: exit status"},
-		{"version/answer", "", answering(cni.CommandVersion, `{"cniVersion": "1.1.0"}`), "the answer has no supportedVersions"},
-		{"version/answer", "", answering(cni.CommandVersion, `{"supportedVersions": ["1.1.0"]}`), "the answer has no cniVersion"},
-		{"version/known", "", answering(cni.CommandVersion, `{"cniVersion": "1.1.0", "supportedVersions": ["1.1.0", "1.1.0"]}`), `supportedVersions has "1.1.0" twice`},
+		{
+			"results/abbreviated", cnitest.ProfileIPAM, answering(cni.CommandAdd, `{"cniVersion": "1.1.0"}`),
+			"the result has no address",
+		},
+		{
+			"results/abbreviated", cnitest.ProfileIPAM, answering(cni.CommandAdd, fmt.Sprintf(add, "eth0", "")),
+			"ips[0].interface is 0",
+		},
+		{
+			"chaining/behind-another", "", failing(cni.CommandAdd, "prevResult"),
+			"ADD with the prevResult of a plugin that made net0: exit status",
+		},
+		{
+			"version/answer", "", answering(cni.CommandVersion, `{"cniVersion": "1.1.0"}`),
+			"the answer has no supportedVersions",
+		},
+		{
+			"version/answer", "", answering(cni.CommandVersion, `{"supportedVersions": ["1.1.0"]}`),
+			"the answer has no cniVersion",
+		},
+		{
+			"version/known",
+			"", answering(cni.CommandVersion, `{"cniVersion": "1.1.0", "supportedVersions": ["1.1.0", "1.1.0"]}`),
+			`supportedVersions has "1.1.0" twice`,
+		},
 		{"version/unsupported", "", failing(cni.CommandAdd, `.9.9"`), `ADD with cniVersion "9.9.9" fails without code 1`},
 		{"gc/succeeds", "", failing(cni.CommandGC, `containerID`), "GC with the only attachment in the list: exit status"},
-		{"ipam/distinct", cnitest.ProfileIPAM, answering(cni.CommandAdd, `{"cniVersion": "1.1.0", "ips": [{"address": "10.89.1.2/29"}]}`), "10.89.1.2 was given to"},
+		{
+			"ipam/distinct", cnitest.ProfileIPAM,
+			answering(cni.CommandAdd, `{"cniVersion": "1.1.0", "ips": [{"address": "10.89.1.2/29"}]}`), "10.89.1.2 was given to",
+		},
 	} {
 		t.Run(c.id+"/"+c.seen, func(t *testing.T) {
 			t.Parallel()
@@ -90,7 +124,8 @@ func TestEachCheckOfACase(t *testing.T) {
 func TestOneAddressForAll(t *testing.T) {
 	testenv.NetAdmin(t)
 	examine := func(config string) *cnitest.Report {
-		r, err := cnitest.Examine(t.Context(), cnitest.Target{Config: []byte(config), Handler: attaching(), Profile: cnitest.ProfileIPAM},
+		r, err := cnitest.Examine(t.Context(),
+			cnitest.Target{Config: []byte(config), Handler: attaching(), Profile: cnitest.ProfileIPAM},
 			cnitest.Options{Run: "^concurrency/add$"})
 		require.NoError(t, err)
 		return r
@@ -112,13 +147,16 @@ func TestNotLookedAtIsNotKept(t *testing.T) {
 		cases []string
 	}{
 		"refuses all": {&cnitest.Scripted{}, []string{
-			"protocol/container-id", "protocol/network-name", "protocol/interface-name", "faults/no-namespace", "faults/no-namespace-leaves-nothing",
+			"protocol/container-id", "protocol/network-name", "protocol/interface-name", "faults/no-namespace",
+			"faults/no-namespace-leaves-nothing",
 		}},
 		"does nothing": {attaching(), []string{
 			"del/no-namespace-leaves-nothing", "gc/removes-stale", "add/reachable",
 			"check/address-gone", "check/route-gone", "delegation/type", "results/interfaces",
 		}},
-		"has no address": {answering(cni.CommandAdd, `{"cniVersion": "1.1.0"}`), []string{"results/addresses", "add/reachable"}},
+		"has no address": {
+			answering(cni.CommandAdd, `{"cniVersion": "1.1.0"}`), []string{"results/addresses", "add/reachable"},
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			r := examineAttaching(t, c.h, "^("+strings.Join(c.cases, "|")+")$")
@@ -154,7 +192,8 @@ func TestPluginsThatAcceptOnlyASubnet(t *testing.T) {
 // values from its result.
 func TestSlowDelegateOfAChainedPlugin(t *testing.T) {
 	target := chainedWithDelegate(t)
-	r, err := cnitest.Examine(t.Context(), target, cnitest.Options{Run: "^faults/delegate-slow$", Seed: 1, Timeout: time.Minute})
+	r, err := cnitest.Examine(t.Context(), target,
+		cnitest.Options{Run: "^faults/delegate-slow$", Seed: 1, Timeout: time.Minute})
 	require.NoError(t, err)
 	assert.Equal(t, []string{"faults/delegate-slow"}, verdicts(r, cnitest.Kept), "%v", r.Outcomes)
 }
@@ -178,7 +217,8 @@ esac
 `
 	require.NoError(t, os.WriteFile(filepath.Join(dir, "keeping"), []byte(script), 0o755))
 	return cnitest.Target{
-		Config: []byte(`{"type": "keeping", "ipam": {"type": "some-ipam"}}`), Path: []string{dir}, Profile: cnitest.ProfileChained,
+		Config: []byte(`{"type": "keeping", "ipam": {"type": "some-ipam"}}`), Path: []string{dir},
+		Profile: cnitest.ProfileChained,
 	}
 }
 
@@ -233,9 +273,12 @@ func TestRecycledNamespaceChanged(t *testing.T) {
 	testenv.Kernel(t, testenv.Veth)
 	r := examine(t, aliasing(), cnitest.Options{Run: "^faults/recycled-namespace$"})
 	require.Equal(t, cnitest.Warned, r.Outcomes[0].Verdict)
-	assert.Regexp(t, `DEL \(.*\) changes it:\n  - container-1: link eth0 .*alias "hello".*\n  \+ container-1: link eth0 [^"]*$`, r.Outcomes[0].Seen)
-	assert.Equal(t, "note the interface's MAC address (or index) at ADD, and compare it in DEL before anything is changed or deleted; "+
-		"use the address of prevResult only if it has one", r.Outcomes[0].Fix)
+	assert.Regexp(t,
+		`DEL \(.*\) changes it:\n  - container-1: link eth0 .*alias "hello".*\n  \+ container-1: link eth0 [^"]*$`,
+		r.Outcomes[0].Seen)
+	assert.Equal(t,
+		"note the interface's MAC address (or index) at ADD, and compare it in DEL before anything is changed or deleted; "+
+			"use the address of prevResult only if it has one", r.Outcomes[0].Fix)
 }
 
 // needsRoom leaves an empty file on a full file system, and needs space in DEL.
@@ -263,7 +306,8 @@ func TestFullAndDELFails(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, cnitest.Warned, r.Outcomes[0].Verdict, r.Outcomes[0].Reason)
 	assert.Contains(t, r.Outcomes[0].Seen, "ADD failed, and DEL: exit status 1")
-	assert.Contains(t, r.Outcomes[0].Seen, "ADD failed, DEL failed, too, and the state differs (+ left behind, - removed):\n  + ")
+	assert.Contains(t, r.Outcomes[0].Seen,
+		"ADD failed, DEL failed, too, and the state differs (+ left behind, - removed):\n  + ")
 	assert.NotContains(t, r.Outcomes[0].Seen, "DEL succeeded")
 }
 
@@ -286,7 +330,9 @@ func TestMissingVariableIsFoundOnce(t *testing.T) {
 	testenv.Tool(t, "sh")
 	for without, want := range map[string][]string{
 		":": {"protocol/missing-variables"},
-		`{ echo '{"cniVersion": "1.0.0", "code": 4, "msg": "no CNI_CONTAINERID"}'; exit 0; }`: {"protocol/exit-status", "protocol/missing-variables"},
+		`{ echo '{"cniVersion": "1.0.0", "code": 4, "msg": "no CNI_CONTAINERID"}'; exit 0; }`: {
+			"protocol/exit-status", "protocol/missing-variables",
+		},
 	} {
 		dir := t.TempDir()
 		script := strings.Replace(trusting, "WITHOUT", without, 1)
@@ -314,17 +360,22 @@ func TestPrefixesComeFromThePlugin(t *testing.T) {
 				if err != nil {
 					return err
 				}
-				return c.AddRoute(&netlink.Route{LinkIndex: link.Attrs().Index, Dst: to, Gw: net.IPv4(10, 1, 0, 1), Flags: unix.RTNH_F_ONLINK})
+				return c.AddRoute(&netlink.Route{
+					LinkIndex: link.Attrs().Index, Dst: to, Gw: net.IPv4(10, 1, 0, 1), Flags: unix.RTNH_F_ONLINK,
+				})
 			})
 		}}, cnitest.Options{Run: "^check/changed-by-others$"})
 	}
-	for _, dst := range []string{"192.0.2.0/24", "198.51.100.0/24", "203.0.113.0/24", "10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16"} {
+	for _, dst := range []string{
+		"192.0.2.0/24", "198.51.100.0/24", "203.0.113.0/24", "10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16",
+	} {
 		assert.Equal(t, cnitest.Kept, examine(dst).Verdict(), dst)
 	}
 
 	r := examine("198.18.2.0/24")
 	require.Equal(t, cnitest.FailedToRun, r.Verdict())
-	assert.Contains(t, r.Outcomes[0].Reason, "the kit adds a route to 198.18.2.0/24 in place of a later plugin, and ADD has added one, too: use another prefix in the plugin's configuration")
+	assert.Contains(t, r.Outcomes[0].Reason, "the kit adds a route to 198.18.2.0/24 in place of a later plugin, "+
+		"and ADD has added one, too: use another prefix in the plugin's configuration")
 }
 
 // jealous is a bridge that refuses an address of another container, like plugins that set a
@@ -376,7 +427,8 @@ func TestGCOfARunningContainerIsNoted(t *testing.T) {
 	testenv.Kernel(t, testenv.Bridge, testenv.Veth)
 	const note = "GC deletes the interface of a container that is not in the list"
 	for kind, deletes := range map[string]bool{"bridge": true, "chained": false} {
-		r, err := cnitest.Examine(t.Context(), brokenTarget(t, kind, ""), cnitest.Options{Run: "^gc/keeps-valid$", Seed: 1, Timeout: time.Minute})
+		r, err := cnitest.Examine(t.Context(), brokenTarget(t, kind, ""),
+			cnitest.Options{Run: "^gc/keeps-valid$", Seed: 1, Timeout: time.Minute})
 		require.NoError(t, err)
 		assert.Equal(t, cnitest.Kept, r.Verdict(), kind)
 		assert.Equal(t, deletes, strings.Contains(strings.Join(r.Notes, "\n"), note), "%s: %v", kind, r.Notes)

@@ -34,8 +34,10 @@ func (p *probe) withoutUplink() {
 		return c.SetName(link, "uplink0")
 	}))
 	if p.add(p.container()).succeeded() {
-		p.note("ADD fails because the node has an interface %[1]s, too: make the container's in the container, or under another name first. "+
-			"To examine the rest, rename the node's: -setup 'ip link set %[1]s down; ip link set %[1]s name uplink0' (Target.Setup)", uplink)
+		p.note("ADD fails because the node has an interface %[1]s, too: make the container's in the container, "+
+			"or under another name first. "+
+			"To examine the rest, rename the node's: -setup 'ip link set %[1]s down; "+
+			"ip link set %[1]s name uplink0' (Target.Setup)", uplink)
 	}
 }
 
@@ -77,7 +79,8 @@ func protocolExit(p *probe) {
 		switch {
 		case m.got.exit != 0,
 			i == 2 && !reported, // missing-variables tests whether it is refused
-			i == 3 && (p.target.Profile == ProfileIPAM || p.target.Profile == ProfileChained): // some plugins do not use the namespace
+			// some plugins do not use the namespace
+			i == 3 && (p.target.Profile == ProfileIPAM || p.target.Profile == ProfileChained):
 		default:
 			p.fault("%s: %s", m.what, m.got)
 		}
@@ -194,7 +197,8 @@ func protocolOptional(p *probe) {
 func protocolUnknownKeys(p *probe) {
 	p.attached()
 	for _, added := range []string{
-		`"cni.dev/cnitest": {"a": []}`, `"runtimeConfig": {"cnitest.example/capability": true}`, `"args": {"cnitest.example": {"a": "b"}}`,
+		`"cni.dev/cnitest": {"a": []}`, `"runtimeConfig": {"cnitest.example/capability": true}`,
+		`"args": {"cnitest.example": {"a": "b"}}`,
 	} {
 		r := p.fresh()
 		more, err := parseDocument([]byte("{" + added + "}"))

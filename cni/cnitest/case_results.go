@@ -92,7 +92,8 @@ func resultsInterfaces(p *probe) {
 			case !ok:
 				p.fault("ADD makes %s (%s) %s, which the result does not list: %s", name, attrs.HardwareAddr, place.what, a.parsed)
 			case iface.MAC != "" && !strings.EqualFold(iface.MAC, attrs.HardwareAddr.String()):
-				p.fault("the result lists %s %s with MAC address %s, but it has %s", name, place.what, iface.MAC, attrs.HardwareAddr)
+				p.fault("the result lists %s %s with MAC address %s, but it has %s",
+					name, place.what, iface.MAC, attrs.HardwareAddr)
 			case iface.MAC == "" && len(attrs.HardwareAddr) > 0:
 				p.fault("the result lists %s %s without its MAC address %s", name, place.what, attrs.HardwareAddr)
 			case iface.MTU != 0 && iface.MTU != attrs.MTU:

@@ -22,8 +22,9 @@ type Rule struct {
 	Actors   []string `json:"actors"`   // who must follow it: "runtime", "plugin", "delegating plugin", "IPAM plugin"
 	Strength string   `json:"strength"` // "must", "should", "may", "must not", "should not"; "is": a definition
 	Section  string   `json:"section"`  // see [SectionTitle]
-	Source   string   `json:"source"`   // "text"; "main branch": not in version 1.1.0; "implied": the text does not allow another interpretation
-	Text     string   `json:"text"`
+	// "text"; "main branch": not in version 1.1.0; "implied": the text does not allow another interpretation
+	Source string `json:"source"`
+	Text   string `json:"text"`
 }
 
 // Rules returns all rules in order.

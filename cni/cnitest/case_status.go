@@ -23,7 +23,8 @@ func statusEnvironment(p *probe) {
 func statusDelegateMissing(p *probe) {
 	p.needed(p.status())
 	p.nowhere()
-	p.refuses(fmt.Sprintf("CNI_PATH has no plugin %q, so that ADD fails, and STATUS", p.delegates()[0]), p.request(cni.CommandStatus, nil))
+	p.refuses(fmt.Sprintf("CNI_PATH has no plugin %q, so that ADD fails, and STATUS", p.delegates()[0]),
+		p.request(cni.CommandStatus, nil))
 }
 
 // statusExhausted accepts both answers: the specification recommends an error, but
@@ -32,10 +33,13 @@ func statusExhausted(p *probe) {
 	a := p.exhaust()
 	got := p.answered(p.status())
 	if got.exit == 0 {
-		p.note("STATUS succeeds while no address is left. The specification recommends an error; under Kubernetes success is better, because the pods of a node whose STATUS fails are not restarted, and evicted after five minutes.")
+		p.note("STATUS succeeds while no address is left. The specification recommends an error; under Kubernetes success " +
+			"is better, because the pods of a node whose STATUS fails are not restarted, and evicted after five minutes.")
 		p.skip("STATUS does not fail when the range is full")
 	}
-	p.note("STATUS fails while no address is left, as the specification recommends. Under Kubernetes the node is not ready then: no pod is restarted there, and after five minutes all are evicted. An option that has STATUS succeed, and a warning in the log, avoid that.")
+	p.note("STATUS fails while no address is left, as the specification recommends. " +
+		"Under Kubernetes the node is not ready then: no pod is restarted there, and after five minutes all are evicted. " +
+		"An option that has STATUS succeed, and a warning in the log, avoid that.")
 	p.needed(p.del(a))
 	b := p.container()
 	p.needAdd(b) // or addresses rest for a while

@@ -83,12 +83,16 @@ func peerDirs(t *testing.T, list ...peer) []string {
 func (p peer) target(t *testing.T, path []string) cnitest.Target {
 	t.Helper()
 	if p.name == "host-device" { // it does not have a default: the operator names the device
-		return cnitest.Target{Path: path, Setup: testenv.Tool(t, "ip") + " link add device0 type veth peer name device1", Config: []byte(
-			`{"type": "host-device", "device": "device0", "ipam": {"type": "host-local", "subnet": "10.88.0.0/24", "dataDir": "{{dir}}"}}`)}
+		return cnitest.Target{
+			Path: path, Setup: testenv.Tool(t, "ip") + " link add device0 type veth peer name device1", Config: []byte(
+				`{"type": "host-device", "device": "device0", "ipam": {"type": "host-local", "subnet": "10.88.0.0/24", "dataDir": "{{dir}}"}}`),
+		}
 	}
 	if p.name == "dhcp" { // it sends its requests from the container's interface
-		return cnitest.Target{Path: path, Setup: "testdata/dhcp.sh " + filepath.Join(path[0], "dhcp") + " {{dir}}", Config: []byte(
-			`{"type": "bridge", "bridge": "br0", "ipam": {"type": "dhcp", "daemonSocketPath": "{{dir}}/s"}}`)}
+		return cnitest.Target{
+			Path: path, Setup: "testdata/dhcp.sh " + filepath.Join(path[0], "dhcp") + " {{dir}}", Config: []byte(
+				`{"type": "bridge", "bridge": "br0", "ipam": {"type": "dhcp", "daemonSocketPath": "{{dir}}/s"}}`),
+		}
 	}
 	ipam := "host-local"
 	if p.pkg == "" {
@@ -186,7 +190,8 @@ func (p peer) examine(t *testing.T, path []string) *cnitest.Report {
 }
 
 func (p peer) examineHere(t *testing.T, path []string, cases string) (*cnitest.Report, error) {
-	return cnitest.Examine(t.Context(), p.target(t, path), cnitest.Options{Run: cases, Seed: 1, Timeout: time.Minute}) // the machine may be busy
+	// the machine may be busy
+	return cnitest.Examine(t.Context(), p.target(t, path), cnitest.Options{Run: cases, Seed: 1, Timeout: time.Minute})
 }
 
 // examineInGuest runs cnisanity on a kernel that has the module of the plugin.
@@ -203,9 +208,12 @@ func (p peer) examineInGuest(t *testing.T, path []string, cases string) (*cnites
 		}
 	}
 	result, err := guest.Run(t, guest.Options{
-		Kernel: "6.12", Modules: []string{p.module, "veth", "crc32c_generic", "nf_tables"}, Files: files, Memory: 1024, Timeout: 45 * time.Minute,
+		Kernel: "6.12", Modules: []string{p.module, "veth", "crc32c_generic", "nf_tables"}, Files: files,
+		Memory: 1024, Timeout: 45 * time.Minute,
 		Program: testenv.Build(t, "./cnisanity"),
-		Args:    []string{"-plugin", "/plugins/" + p.name, "-run", cases, "-seed", "1", "-timeout", "5m", "-json", "/out/report.json"},
+		Args: []string{
+			"-plugin", "/plugins/" + p.name, "-run", cases, "-seed", "1", "-timeout", "5m", "-json", "/out/report.json",
+		},
 	})
 	if err != nil {
 		return nil, err
@@ -260,10 +268,22 @@ func knownFaults() []knownFault {
 		{"so GC frees no address", "ptp", "gc/frees-addresses", "no IP addresses available"},
 		{"masquerade rules are left by a DEL without namespace", "bridge", "del/masquerade", "CNI-"},
 		{"CHECK fails for networks without addresses", "bridge", "check/without-addresses", "Mac doesn't match"},
-		{"VERSION does not echo the version that was asked with", "loopback", "version/echo", `VERSION with cniVersion "1.0.0" answers cniVersion "1.1.0"`},
-		{"DEL is refused without CNI_PATH", "host-local", "del/optional-variables", "required env variables [CNI_PATH] missing"},
-		{"a second ADD that fails frees the addresses of the first", "host-local", "ipam/second-add", "is given to another container while the first one has it"},
-		{"the host's namespace is refused too late", "bridge", "faults/host-namespace", "+ node: file {{dir}}/cnitest/10.88.0."},
+		{
+			"VERSION does not echo the version that was asked with", "loopback", "version/echo",
+			`VERSION with cniVersion "1.0.0" answers cniVersion "1.1.0"`,
+		},
+		{
+			"DEL is refused without CNI_PATH", "host-local", "del/optional-variables",
+			"required env variables [CNI_PATH] missing",
+		},
+		{
+			"a second ADD that fails frees the addresses of the first", "host-local", "ipam/second-add",
+			"is given to another container while the first one has it",
+		},
+		{
+			"the host's namespace is refused too late", "bridge", "faults/host-namespace",
+			"+ node: file {{dir}}/cnitest/10.88.0.",
+		},
 		{"an ADD that fails leaves an address up", "bridge", "add/failure-leaves-nothing", ": addr 198.18.0."},
 	}
 }
@@ -305,7 +325,8 @@ func TestNetworkForOneContainer(t *testing.T) {
 		"protocol/arguments": cnitest.Skipped, "delegation/del": cnitest.Kept, "del/repeated": cnitest.Broken,
 	}
 	p := named(t, "host-device")
-	report, err := p.examineHere(t, peerDirs(t, p, named(t, "host-local")), "^("+strings.Join(slices.Collect(maps.Keys(want)), "|")+")$")
+	report, err := p.examineHere(t, peerDirs(t, p, named(t, "host-local")),
+		"^("+strings.Join(slices.Collect(maps.Keys(want)), "|")+")$")
 	require.NoError(t, err)
 	require.Len(t, report.Outcomes, len(want))
 	for _, o := range report.Outcomes {

@@ -127,7 +127,8 @@ func TestConformanceRecord(t *testing.T) {
 	r := readRecord(t)
 	document, err := os.ReadFile(documentFile)
 	require.NoError(t, err)
-	require.Equal(t, r.document(), string(document), "docs/conformance.md does not match testdata/conformance.json: make conformance CASES='^$'")
+	require.Equal(t, r.document(), string(document),
+		"docs/conformance.md does not match testdata/conformance.json: make conformance CASES='^$'")
 	var missing []string
 	for _, p := range r.Peers {
 		missing = append(missing, p.missing()...)
@@ -139,7 +140,8 @@ func TestConformanceRecord(t *testing.T) {
 	}
 	slices.Sort(missing)
 	if missing = slices.Compact(missing); len(missing) > 0 {
-		t.Errorf("the kit has other cases than testdata/conformance.json: make conformance CASES='^(%s)$'", strings.Join(missing, "|"))
+		t.Errorf("the kit has other cases than testdata/conformance.json: make conformance CASES='^(%s)$'",
+			strings.Join(missing, "|"))
 	}
 }
 
@@ -213,7 +215,8 @@ func (r *conformance) document() string {
 
 func (r *conformance) table(s *strings.Builder) {
 	groups := caseGroups()
-	fmt.Fprintf(s, "\n| plugin | profile | %s |\n|---|---|%s\n", strings.Join(groups, " | "), strings.Repeat("---|", len(groups)))
+	fmt.Fprintf(s, "\n| plugin | profile | %s |\n|---|---|%s\n",
+		strings.Join(groups, " | "), strings.Repeat("---|", len(groups)))
 	for _, p := range r.Peers {
 		if p.Unable != "" {
 			continue

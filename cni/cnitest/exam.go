@@ -31,7 +31,8 @@ type Options struct {
 	Budget    time.Duration // cases do not start after it; 0: no limit
 	Progress  io.Writer     // gets a line before each case; nil: none
 	Strict    bool          // a broken "should" rule is [Broken], not [Warned]
-	Keep      string        // directory for the files and calls of each case whose verdict is not [Kept]; "": they are removed
+	// directory for the files and calls of each case whose verdict is not [Kept]; "": they are removed
+	Keep string
 
 	// Kills limits the moments at which ADD and DEL are killed, chosen by the seed; 0: all.
 	// After ten seconds for each command the remaining moments are omitted, with a note.
@@ -82,7 +83,10 @@ func examineWith(ctx context.Context, target Target, o Options, within timer) (*
 		return nil, err
 	}
 	defer x.close()
-	r := &Report{Plugin: x.target.Plugin, Profile: x.target.Profile, Versions: strings.Fields(printable(strings.Join(x.versions, " "))), Seed: x.seed}
+	r := &Report{
+		Plugin: x.target.Plugin, Profile: x.target.Profile,
+		Versions: strings.Fields(printable(strings.Join(x.versions, " "))), Seed: x.seed,
+	}
 	r.Outcomes = x.runAll(ctx)
 	r.Notes = x.notes
 	r.Took = time.Since(began)
@@ -160,10 +164,14 @@ func newExam(ctx context.Context, target Target, o Options, within timer) (*exam
 		o.Timeout = DefaultTimeout
 	}
 	if o.Parallel && len(t.Dirs) > 0 {
-		return nil, fmt.Errorf("examine plugin: option Parallel: cases share the directories %s; leave one of the two out, or have the configuration name %s",
+		return nil, fmt.Errorf("examine plugin: option Parallel: cases share the directories %s; "+
+			"leave one of the two out, or have the configuration name %s",
 			strings.Join(t.Dirs, ", "), Placeholder)
 	}
-	x := &exam{target: t, net: net, o: o, within: within, seed: o.Seed, killing: defaultKilling, answers: answerLog{answered: map[string]bool{}, late: map[string]int{}}}
+	x := &exam{
+		target: t, net: net, o: o, within: within, seed: o.Seed, killing: defaultKilling,
+		answers: answerLog{answered: map[string]bool{}, late: map[string]int{}},
+	}
 	if x.seed == 0 {
 		x.seed = rand.Uint64()
 	}

@@ -196,7 +196,8 @@ func (p *probe) call(r *request) (reply, error) {
 	got.took = time.Since(began)
 	p.log(r, got)
 	if got.late && p.ctx.Err() == nil {
-		p.note("%s gave no answer within %s; if the plugin is slow, and does not hang, give it more time, with -timeout or Options.Timeout", got.what(), got.limit)
+		p.note("%s gave no answer within %s; if the plugin is slow, and does not hang, give it more time, "+
+			"with -timeout or Options.Timeout", got.what(), got.limit)
 	}
 	return got, cmp.Or(err, leave(got))
 }
@@ -377,13 +378,17 @@ func whyNotExecuted(head string, err error) string {
 	interpreter, _, _ := strings.Cut(strings.Trim(strings.TrimPrefix(head, "#!"), " \t\n"), " ")
 	switch {
 	case script && strings.HasSuffix(head, "\r\n"):
-		return fmt.Sprintf("its lines end with CR LF, so that the interpreter of its first line is %q; write the file with LF alone", interpreter)
+		return fmt.Sprintf("its lines end with CR LF, so that the interpreter of its first line is %q; "+
+			"write the file with LF alone", interpreter)
 	case errors.Is(err, fs.ErrNotExist) && script:
-		return fmt.Sprintf("the interpreter %s, which its first line names, does not exist; install it, or name another", interpreter)
+		return fmt.Sprintf("the interpreter %s, which its first line names, does not exist; install it, or name another",
+			interpreter)
 	case errors.Is(err, fs.ErrNotExist):
-		return "the loader that it was linked for is missing; link it statically (in Go with CGO_ENABLED=0), or install the loader"
+		return "the loader that it was linked for is missing; " +
+			"link it statically (in Go with CGO_ENABLED=0), or install the loader"
 	case errors.Is(err, fs.ErrPermission):
-		return "this user has no right to execute it, or its interpreter; see both, their directories, and whether a mount is noexec"
+		return "this user has no right to execute it, or its interpreter; " +
+			"see both, their directories, and whether a mount is noexec"
 	case errors.Is(err, syscall.ENOEXEC) && strings.HasPrefix(head, "\x7fELF"):
 		return "it is an executable for another machine; build it for GOARCH=" + runtime.GOARCH
 	case errors.Is(err, syscall.ENOEXEC):

@@ -29,7 +29,8 @@ func linked(t *testing.T, machine elf.Machine) string {
 	const loader = "/nowhere/ld.so\x00"
 	header := elf.Header64{
 		Ident: [elf.EI_NIDENT]byte{0x7f, 'E', 'L', 'F', byte(elf.ELFCLASS64), byte(elf.ELFDATA2LSB), byte(elf.EV_CURRENT)},
-		Type:  uint16(elf.ET_EXEC), Machine: uint16(machine), Version: uint32(elf.EV_CURRENT), Phoff: 64, Ehsize: 64, Phentsize: 56, Phnum: 1,
+		Type:  uint16(elf.ET_EXEC), Machine: uint16(machine), Version: uint32(elf.EV_CURRENT), Phoff: 64,
+		Ehsize: 64, Phentsize: 56, Phnum: 1,
 	}
 	program := elf.Prog64{Type: uint32(elf.PT_INTERP), Off: 64 + 56, Filesz: uint64(len(loader))}
 	var file bytes.Buffer
@@ -44,12 +45,24 @@ func TestPluginThatCannotBeExecuted(t *testing.T) {
 	testenv.NetAdmin(t)
 	machine := map[string]elf.Machine{"amd64": elf.EM_X86_64, "arm64": elf.EM_AARCH64}[runtime.GOARCH]
 	for name, c := range map[string]struct{ content, want string }{
-		"no interpreter":  {"#!/nowhere/python -u\n", "the interpreter /nowhere/python, which its first line names, does not exist; install it, or name another"},
+		"no interpreter": {
+			"#!/nowhere/python -u\n",
+			"the interpreter /nowhere/python, which its first line names, does not exist; install it, or name another",
+		},
 		"bad interpreter": {"#!/etc/passwd\n", "this user has no right to execute it, or its interpreter; see both"},
-		"CR LF":           {"#!/bin/sh\r\nexit 0\r\n", `its lines end with CR LF, so that the interpreter of its first line is "/bin/sh\r"; write the file with LF alone`},
-		"no first line":   {"echo {}\n", "it is not an executable file and does not name an interpreter; begin it with #!/bin/sh, or the like"},
-		"another machine": {linked(t, elf.EM_68K), "it is an executable for another machine; build it for GOARCH=" + runtime.GOARCH},
-		"no loader":       {linked(t, machine), "the loader that it was linked for is missing; link it statically (in Go with CGO_ENABLED=0)"},
+		"CR LF": {
+			"#!/bin/sh\r\nexit 0\r\n",
+			`its lines end with CR LF, so that the interpreter of its first line is "/bin/sh\r"; write the file with LF alone`,
+		},
+		"no first line": {
+			"echo {}\n", "it is not an executable file and does not name an interpreter; begin it with #!/bin/sh, or the like",
+		},
+		"another machine": {
+			linked(t, elf.EM_68K), "it is an executable for another machine; build it for GOARCH=" + runtime.GOARCH,
+		},
+		"no loader": {
+			linked(t, machine), "the loader that it was linked for is missing; link it statically (in Go with CGO_ENABLED=0)",
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			dir, tmp := t.TempDir(), t.TempDir()
@@ -85,7 +98,8 @@ func TestLinkToUnusableFile(t *testing.T) {
 	for _, to := range []string{file, relative} {
 		link := filepath.Join(links, "mine")
 		require.NoError(t, os.Symlink(to, link))
-		_, err := cnitest.Examine(t.Context(), cnitest.Target{Config: []byte(`{"type": "mine"}`), Path: []string{links}}, cnitest.Options{})
+		_, err := cnitest.Examine(t.Context(),
+			cnitest.Target{Config: []byte(`{"type": "mine"}`), Path: []string{links}}, cnitest.Options{})
 		require.ErrorContains(t, err, file+" cannot be executed", to)
 		require.NoError(t, os.Remove(link))
 	}
@@ -97,7 +111,8 @@ func TestPluginThatStopsBeingExecutable(t *testing.T) {
 	testenv.NetAdmin(t)
 	testenv.Tool(t, "sh")
 	for first, want := range map[string]string{
-		`printf '#!/nowhere/sh\n' >'DIR/new'; chmod +x 'DIR/new'; mv 'DIR/new' 'DIR/spoiled'`: "DIR/spoiled cannot be executed: the interpreter /nowhere/sh, which its first line names, does not exist; " +
+		`printf '#!/nowhere/sh\n' >'DIR/new'; chmod +x 'DIR/new'; mv 'DIR/new' 'DIR/spoiled'`: "DIR/spoiled cannot be " +
+			"executed: the interpreter /nowhere/sh, which its first line names, does not exist; " +
 			"install it, or name another: fork/exec DIR/spoiled: no such file or directory",
 		`rm 'DIR/spoiled'`: `no executable "spoiled" in DIR`, // which CNI_PATH and the target have, and which is named once
 	} {
@@ -193,7 +208,8 @@ func TestPluginThatPrintsForEver(t *testing.T) {
 	for _, to := range []string{"1", "2"} {
 		target := scriptTarget(t, "chatty", `[ $CNI_COMMAND = VERSION ] || exec yes '{"cniVersion": "1.0.0"}' >&`+to+`
 			echo '{"cniVersion": "1.0.0", "supportedVersions": ["1.0.0"]}'`)
-		report, err := cnitest.Examine(t.Context(), target, cnitest.Options{Run: "^(protocol/result|del/succeeds|faults/killed-add)$", Timeout: 10 * time.Minute})
+		report, err := cnitest.Examine(t.Context(), target,
+			cnitest.Options{Run: "^(protocol/result|del/succeeds|faults/killed-add)$", Timeout: 10 * time.Minute})
 		require.NoError(t, err)
 		require.Less(t, report.Took, 5*time.Minute)
 		require.Equal(t, []string{"protocol/result"}, verdicts(report, cnitest.Broken))
@@ -263,7 +279,8 @@ func TestKeep(t *testing.T) {
 		ADD) touch "$dir/$CNI_CONTAINERID"; echo '{"cniVersion": "1.0.0", "ips": [{"address": "10.1.2.3/24"}]}' ;;
 		esac`)
 	kept := t.TempDir()
-	report, err := cnitest.Examine(t.Context(), target, cnitest.Options{Run: "^del/(succeeds|leaves-nothing)$", Keep: kept})
+	report, err := cnitest.Examine(t.Context(), target,
+		cnitest.Options{Run: "^del/(succeeds|leaves-nothing)$", Keep: kept})
 	require.NoError(t, err)
 	require.Equal(t, []string{"del/leaves-nothing"}, verdicts(report, cnitest.Warned))
 	dirs, err := filepath.Glob(filepath.Join(kept, "*"))
@@ -287,14 +304,16 @@ func TestSpecialFilesOfAPlugin(t *testing.T) {
 	listener, err := net.Listen("unix", filepath.Join(state, "socket"))
 	require.NoError(t, err)
 	defer listener.Close()
-	const plain = "#!/bin/sh\n" + `[ $CNI_COMMAND = DEL ] || echo '{"cniVersion": "1.0.0", "supportedVersions": ["1.0.0"], "ips": []}'` + "\n"
+	const plain = "#!/bin/sh\n" +
+		`[ $CNI_COMMAND = DEL ] || echo '{"cniVersion": "1.0.0", "supportedVersions": ["1.0.0"], "ips": []}'` + "\n"
 	require.NoError(t, os.WriteFile(filepath.Join(dir, "plain"), []byte(plain), 0o755))
 	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
 	defer cancel()
 	done := make(chan *cnitest.Report, 1)
 	go func() {
 		report, _ := cnitest.Examine(ctx, cnitest.Target{
-			Config: []byte(`{"name": "net", "type": "plain"}`), Path: []string{dir}, Profile: cnitest.ProfileIPAM, Dirs: []string{state},
+			Config: []byte(`{"name": "net", "type": "plain"}`), Path: []string{dir},
+			Profile: cnitest.ProfileIPAM, Dirs: []string{state},
 		}, cnitest.Options{Run: "^del/succeeds$|^faults/state-torn$|^del/leaves"})
 		done <- report
 	}()

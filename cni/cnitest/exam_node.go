@@ -53,7 +53,9 @@ func connect(c *nl.Conn, name string, addr netip.Prefix, defaultRoute bool) erro
 		return err
 	}
 	gateway := addr.Masked().Addr().Next().AsSlice()
-	return c.AddRoute(&netlink.Route{LinkIndex: link.Attrs().Index, Gw: gateway, Dst: ipNet(netip.MustParsePrefix("0.0.0.0/0"))})
+	return c.AddRoute(&netlink.Route{
+		LinkIndex: link.Attrs().Index, Gw: gateway, Dst: ipNet(netip.MustParsePrefix("0.0.0.0/0")),
+	})
 }
 
 const firstIfName = "eth0"
@@ -225,8 +227,9 @@ func (p *probe) look(containers ...*attachment) (all State) {
 
 // ofTheKernel matches objects that depend on others, or appear with the first "up", and the tables that
 // iptables creates on every query, and never removes.
-var ofTheKernel = regexp.MustCompile(`^addr (127\.0\.0\.1/8|::1/128) dev lo scope 254$|^addr fe80:|^route ipv6 (fe80|ff00):| table 255|` +
-	`^nft table ip6? (filter|nat|mangle|raw|security)$`)
+var ofTheKernel = regexp.MustCompile(
+	`^addr (127\.0\.0\.1/8|::1/128) dev lo scope 254$|^addr fe80:|^route ipv6 (fe80|ff00):| table 255|` +
+		`^nft table ip6? (filter|nat|mangle|raw|security)$`)
 
 // changing matches parts that may differ without a relevant change: the content of a file, MTU and MAC
 // address of a bridge, which follow its ports, and the numbers of rules.

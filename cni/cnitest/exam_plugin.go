@@ -35,7 +35,8 @@ func (p *probe) chooseVersion() {
 			x.note("the requests have version %s%s", x.version, x.because)
 		}
 	case !slices.Contains(x.versions, x.version):
-		x.note("the configuration has cniVersion %s, which the requests have too, and VERSION lists %v only: one of the two is wrong", x.version, x.versions)
+		x.note("the configuration has cniVersion %s, which the requests have too, and VERSION lists %v only: "+
+			"one of the two is wrong", x.version, x.versions)
 	case x.version < newest(x.versions):
 		x.because = ", as configured; leave its cniVersion out for the newest that the plugin speaks"
 	}
@@ -49,7 +50,9 @@ func (p *probe) limit() (l limit) {
 		}
 		r := p.versionRequest("1.1.0")
 		r.plugin = delegate
-		version := newest(slices.DeleteFunc(p.do(r).versions(), func(v string) bool { return !slices.Contains(p.versions, v) }))
+		version := newest(slices.DeleteFunc(p.do(r).versions(), func(v string) bool {
+			return !slices.Contains(p.versions, v)
+		}))
 		if version != "" && (l.version == "" || version < l.version) {
 			l = limit{delegate, version}
 		}
@@ -197,7 +200,8 @@ func (p *probe) wanting(got reply) {
 		return
 	}
 	output := strings.ToLower(string(got.stdout) + string(got.stderr))
-	if strings.Contains(output, "prevresult") || strings.Contains(output, "chained plugin") { // the reference plugins use the latter
+	// the reference plugins use the latter
+	if strings.Contains(output, "prevresult") || strings.Contains(output, "chained plugin") {
 		p.advice = wantsPrevious
 		p.note("%s", wantsPrevious)
 	}

@@ -57,7 +57,8 @@ func switchedOff() cni.Handler {
 func examineAttaching(t *testing.T, h cni.Handler, run string) *cnitest.Report {
 	t.Helper()
 	testenv.Kernel(t, testenv.Veth)
-	r, err := cnitest.Examine(t.Context(), cnitest.Target{Config: []byte(`{"type": "attaching"}`), Handler: h}, cnitest.Options{Run: run, Seed: 1})
+	r, err := cnitest.Examine(t.Context(), cnitest.Target{Config: []byte(`{"type": "attaching"}`), Handler: h},
+		cnitest.Options{Run: run, Seed: 1})
 	require.NoError(t, err)
 	return r
 }
@@ -113,7 +114,8 @@ func TestBlamesAResultThatCannotBeRead(t *testing.T) {
 	h := &cnitest.Scripted{Replies: map[cni.Command]cnitest.Reply{cni.CommandAdd: {Stdout: result}}}
 	r := examineAttaching(t, h, "^(del/repeated|add/creates-interface)$")
 	for _, id := range []string{"del/repeated", "add/creates-interface"} {
-		assert.Regexp(t, "needs an ADD with a result that can be read; see protocol/result and results: .*ips", skipped(r, id))
+		assert.Regexp(t,
+			"needs an ADD with a result that can be read; see protocol/result and results: .*ips", skipped(r, id))
 	}
 }
 
@@ -127,8 +129,10 @@ func TestBlamesDEL(t *testing.T) {
 		about   string
 		skipped []string
 	}{
-		"second-del-fails":             {"del/repeated", []string{"concurrency/del-of-one", "faults/previous-nonsense"}},
-		"del-in-namespace-leaves-file": {"del/leaves-nothing", []string{"concurrency/del", "concurrency/storm", "concurrency/del-of-one"}},
+		"second-del-fails": {"del/repeated", []string{"concurrency/del-of-one", "faults/previous-nonsense"}},
+		"del-in-namespace-leaves-file": {
+			"del/leaves-nothing", []string{"concurrency/del", "concurrency/storm", "concurrency/del-of-one"},
+		},
 	} {
 		t.Run(fault, func(t *testing.T) {
 			run := "^(" + strings.Join(append(c.skipped, c.about), "|") + ")$"
@@ -168,10 +172,12 @@ func TestLateAnswerIsNotAFailure(t *testing.T) {
 	require.NoError(t, attaching().Install(dir, "pool"))
 	sign := filepath.Join(t.TempDir(), "hangs")
 	r, err := cnitest.ExamineHanging(t.Context(), cnitest.Target{
-		Config: []byte(`{"type": "attaching", "ipam": {"type": "pool"}}`), Path: []string{dir}, Handler: patient{attaching(), sign},
+		Config: []byte(`{"type": "attaching", "ipam": {"type": "pool"}}`), Path: []string{dir},
+		Handler: patient{attaching(), sign},
 	}, cnitest.Options{Run: "^(protocol/result|status/delegate-missing)$", Seed: 1}, sign)
 	require.NoError(t, err)
-	assert.Contains(t, skipped(r, "status/delegate-missing"), "needs attaching ADD to work, and it failed: no answer within")
+	assert.Contains(t, skipped(r, "status/delegate-missing"),
+		"needs attaching ADD to work, and it failed: no answer within")
 }
 
 // mute is a plugin that answers VERSION, and by default ADD; it does not answer COMMANDS.
@@ -216,8 +222,10 @@ func TestHangingADD(t *testing.T) {
 			assert.Contains(t, o.Seen, "ADD: no answer within")
 		}
 	}
-	assert.Contains(t, r.Notes, "mute ADD gave no answer within 30s; if the plugin is slow, and does not hang, give it more time, with -timeout or Options.Timeout")
-	assert.Contains(t, skipped(r, "add/repeated"), "needs mute ADD to work, and it hangs: no answer within 30s; see protocol/result")
+	assert.Contains(t, r.Notes, "mute ADD gave no answer within 30s; "+
+		"if the plugin is slow, and does not hang, give it more time, with -timeout or Options.Timeout")
+	assert.Contains(t, skipped(r, "add/repeated"),
+		"needs mute ADD to work, and it hangs: no answer within 30s; see protocol/result")
 	assert.Contains(t, skipped(r, "faults/killed-add"), "it hangs")
 	assert.Contains(t, skipped(r, "concurrency/storm"), "it hangs")
 	assert.Empty(t, verdicts(r, cnitest.FailedToRun))
@@ -267,14 +275,18 @@ func TestHangsAllOfASudden(t *testing.T) {
 	r, calls := examineMute(t, afterOne, cnitest.Options{Run: "^(protocol/result|del/)"})
 	assert.Contains(t, verdicts(r, cnitest.Kept), "protocol/result")
 	assert.Equal(t, 1, r.Count(cnitest.FailedToRun))
-	assert.Equal(t, []string{"ADD", "ADD", "ADD", "ADD"}, slices.DeleteFunc(calls, func(c string) bool { return c != "ADD" }))
+	assert.Equal(t, []string{"ADD", "ADD", "ADD", "ADD"},
+		slices.DeleteFunc(calls, func(c string) bool { return c != "ADD" }))
 }
 
 // TestConfigurationsOfOlderVersions checks that the cases for later versions are skipped,
 // and that a plugin of the version passes the others.
 func TestConfigurationsOfOlderVersions(t *testing.T) {
 	testenv.Kernel(t, testenv.Bridge, testenv.Veth)
-	o := cnitest.Options{Run: "^(results|status|gc)/|^check/silent$|^delegation/(gc|status|result)|^faults/(delegate-slow|state-read-only-status)$", Seed: 1, Parallel: true, Timeout: time.Minute}
+	o := cnitest.Options{
+		Run:  "^(results|status|gc)/|^check/silent$|^delegation/(gc|status|result)|^faults/(delegate-slow|state-read-only-status)$",
+		Seed: 1, Parallel: true, Timeout: time.Minute,
+	}
 	if testenv.Scale(t, 1) > 1 {
 		o.Run = ""
 	}
@@ -290,7 +302,8 @@ func TestConfigurationsOfOlderVersions(t *testing.T) {
 			r, err := cnitest.Examine(t.Context(), target, o)
 			require.NoError(t, err)
 			for _, o := range r.Outcomes {
-				assert.Contains(t, []cnitest.Verdict{cnitest.Kept, cnitest.Skipped}, o.Verdict, "%s: %s%s", o.ID(), o.Seen, o.Reason)
+				assert.Contains(t, []cnitest.Verdict{cnitest.Kept, cnitest.Skipped}, o.Verdict, "%s: %s%s",
+					o.ID(), o.Seen, o.Reason)
 			}
 			for _, id := range skips {
 				assert.Contains(t, skipped(r, id), "the requests have "+version+", as configured; leave its cniVersion out", id)
@@ -323,7 +336,8 @@ func TestDelegateOfOlderVersions(t *testing.T) {
 	assert.Equal(t, []string{"the requests have version 1.0.0: " + why}, r.Notes)
 	assert.Equal(t, []string{"results/1.0.0"}, verdicts(r, cnitest.Kept))
 	assert.Equal(t, why, skipped(r, "results/1.1.0"))
-	assert.Equal(t, "STATUS and GC are there since version 1.1.0, and the requests have 1.0.0: "+why, skipped(r, "status/ready"))
+	assert.Equal(t, "STATUS and GC are there since version 1.1.0, and the requests have 1.0.0: "+why,
+		skipped(r, "status/ready"))
 
 	r = examine(`"cniVersion": "1.1.0", `)
 	assert.Empty(t, r.Notes)
@@ -339,14 +353,16 @@ func TestConfigurationOfAVersionThatIsNotSpoken(t *testing.T) {
 	}, cnitest.Options{Run: "^version/known$", Seed: 1})
 	require.NoError(t, err)
 	require.Len(t, r.Notes, 1)
-	assert.Contains(t, r.Notes[0], "the configuration has cniVersion 0.5.0, which the requests have too, and VERSION lists [0.1.0 ")
+	assert.Contains(t, r.Notes[0],
+		"the configuration has cniVersion 0.5.0, which the requests have too, and VERSION lists [0.1.0 ")
 }
 
 // TestChainedPluginExaminedAsAnother checks that the report explains how to examine the
 // plugin.
 func TestChainedPluginExaminedAsAnother(t *testing.T) {
 	testenv.NetAdmin(t)
-	const hint = "The plugin requires a prevResult: if it is chained, examine it with -profile chained (Target.Profile: cnitest.ProfileChained), or put the plugin before it in a list"
+	const hint = "The plugin requires a prevResult: if it is chained, examine it with -profile chained " +
+		"(Target.Profile: cnitest.ProfileChained), or put the plugin before it in a list"
 	examine := func(msg, run string, profile cnitest.Profile) *cnitest.Report {
 		plugin := &cnitest.Scripted{Replies: map[cni.Command]cnitest.Reply{
 			cni.CommandAdd: {Stdout: `{"cniVersion": "1.0.0", "code": 7, "msg": "` + msg + `"}`, Exit: 1},

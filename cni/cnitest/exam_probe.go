@@ -261,13 +261,16 @@ func (p *probe) vanish(a *attachment) {
 	}))
 }
 
-// heldBy returns the error for a namespace that stays open. A daemon on the node may keep it until DEL, as dhcp does to renew
-// the lease; the case is then skipped.
+// heldBy returns the error for a namespace that stays open. A daemon on the node may keep it until DEL, as dhcp does to
+// renew the lease; the case is then skipped.
 func (p *probe) heldBy(held []string) error {
 	daemons, _ := p.node.Processes()
 	for _, d := range daemons {
-		if p.target.Setup != "" && !slices.ContainsFunc(held, func(h string) bool { return !strings.HasSuffix(h, d.String()) }) {
-			return ending{Skipped, "the namespace of the container cannot end before DEL: the daemon " + d.Command + " keeps it open"}
+		if p.target.Setup != "" &&
+			!slices.ContainsFunc(held, func(h string) bool { return !strings.HasSuffix(h, d.String()) }) {
+			return ending{
+				Skipped, "the namespace of the container cannot end before DEL: the daemon " + d.Command + " keeps it open",
+			}
 		}
 	}
 	return fmt.Errorf("the namespace of a container stays as long as it is open: close %s", strings.Join(held, " and "))

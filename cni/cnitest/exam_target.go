@@ -73,7 +73,8 @@ func knownProfile(plugin string) Profile {
 	switch plugin {
 	case "host-local", "static", "dhcp", "whereabouts", "cnikit-ipam":
 		return ProfileIPAM
-	case "loopback", "portmap", "cnikit-portmap", "tuning", "firewall", "bandwidth", "sbr", "vrf", "route-override", "istio-cni", "linkerd-cni", "egress-cni":
+	case "loopback", "portmap", "cnikit-portmap", "tuning", "firewall", "bandwidth", "sbr", "vrf", "route-override",
+		"istio-cni", "linkerd-cni", "egress-cni":
 		return ProfileChained
 	case "multus", "multus-shim", "flannel":
 		return ProfileMeta

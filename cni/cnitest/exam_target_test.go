@@ -44,7 +44,9 @@ func TestKnownTargetOfOtherTypes(t *testing.T) {
 	require.ErrorIs(t, err, cnitest.ErrNoDefault)
 	require.ErrorContains(t, err, `"mine"`)
 
-	for plugin, why := range map[string]string{"whereabouts": "Kubernetes API", "ovs": "Open vSwitch", "bond": "other plugins"} {
+	for plugin, why := range map[string]string{
+		"whereabouts": "Kubernetes API", "ovs": "Open vSwitch", "bond": "other plugins",
+	} {
 		_, err := cnitest.KnownTarget(plugin, "host-local")
 		require.ErrorIs(t, err, errors.ErrUnsupported)
 		require.ErrorContains(t, err, why)

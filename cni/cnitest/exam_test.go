@@ -92,7 +92,8 @@ func TestExamineFindsASingleFault(t *testing.T) {
 
 func TestOptionsChooseCases(t *testing.T) {
 	r := examine(t, passing(), cnitest.Options{Run: "^version/", Skip: "echo$"})
-	require.Equal(t, []string{"version/answer", "version/environment", "version/unsupported", "version/known"}, verdicts(r, cnitest.Kept))
+	require.Equal(t, []string{"version/answer", "version/environment", "version/unsupported", "version/known"},
+		verdicts(r, cnitest.Kept))
 	require.Equal(t, cni.SupportedVersions(), r.Versions)
 }
 
@@ -130,7 +131,8 @@ func TestParallelCasesMeet(t *testing.T) {
 			return nil, errors.New("no other case came")
 		}
 	}}
-	r := examine(t, waiting, cnitest.Options{Run: "^(protocol/result|del/succeeds)$", Timeout: time.Minute, Parallel: true})
+	r := examine(t, waiting,
+		cnitest.Options{Run: "^(protocol/result|del/succeeds)$", Timeout: time.Minute, Parallel: true})
 	require.Equal(t, []string{"protocol/result", "del/succeeds"}, verdicts(r, cnitest.Kept))
 }
 
@@ -141,7 +143,8 @@ func TestBudget(t *testing.T) {
 		require.Equal(t, cnitest.Skipped, o.Verdict)
 		require.Equal(t, "the budget of 1ns is used up", o.Reason)
 	}
-	require.Empty(t, verdicts(examine(t, passing(), cnitest.Options{Run: "^version/", Budget: time.Hour}), cnitest.Skipped))
+	require.Empty(t,
+		verdicts(examine(t, passing(), cnitest.Options{Run: "^version/", Budget: time.Hour}), cnitest.Skipped))
 }
 
 func TestExamineRefusesUnusableTargets(t *testing.T) {
@@ -152,11 +155,20 @@ func TestExamineRefusesUnusableTargets(t *testing.T) {
 	}{
 		"no configuration": {cnitest.Target{Handler: passing()}, cnitest.Options{}, "configuration"},
 		"no type":          {cnitest.Target{Handler: passing(), Config: []byte(`{}`)}, cnitest.Options{}, "type"},
-		"not in the list":  {cnitest.Target{Plugin: "b", Handler: passing(), Config: []byte(`{"plugins": [{"type": "a"}]}`)}, cnitest.Options{}, `"b"`},
-		"no profile":       {cnitest.Target{Handler: passing(), Config: []byte(`{"type": "a"}`), Profile: "other"}, cnitest.Options{}, "other"},
-		"no plugin":        {cnitest.Target{Config: []byte(`{"type": "a"}`)}, cnitest.Options{}, "Path"},
-		"shared state":     {cnitest.Target{Handler: passing(), Config: []byte(`{"type": "a"}`), Dirs: []string{"x"}}, cnitest.Options{Parallel: true}, "option Parallel"},
-		"bad expression":   {cnitest.Target{Handler: passing(), Config: []byte(`{"type": "a"}`)}, cnitest.Options{Run: "("}, "option Run"},
+		"not in the list": {cnitest.Target{
+			Plugin: "b", Handler: passing(), Config: []byte(`{"plugins": [{"type": "a"}]}`),
+		}, cnitest.Options{}, `"b"`},
+		"no profile": {
+			cnitest.Target{Handler: passing(), Config: []byte(`{"type": "a"}`), Profile: "other"}, cnitest.Options{}, "other",
+		},
+		"no plugin": {cnitest.Target{Config: []byte(`{"type": "a"}`)}, cnitest.Options{}, "Path"},
+		"shared state": {
+			cnitest.Target{Handler: passing(), Config: []byte(`{"type": "a"}`), Dirs: []string{"x"}},
+			cnitest.Options{Parallel: true}, "option Parallel",
+		},
+		"bad expression": {
+			cnitest.Target{Handler: passing(), Config: []byte(`{"type": "a"}`)}, cnitest.Options{Run: "("}, "option Run",
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			_, err := cnitest.Examine(t.Context(), c.target, c.o)
@@ -178,11 +190,13 @@ func TestPluginsBeforeAreNotBlamedOnThePluginUnderTest(t *testing.T) {
 	require.NoError(t, before.Install(dir, "before"))
 	r, err := cnitest.Examine(t.Context(), cnitest.Target{
 		Plugin: "passing", Handler: passing(), Path: []string{dir}, Profile: cnitest.ProfileChained,
-		Config: []byte(`{"cniVersion": "1.0.0", "name": "net", "plugins": [{"type": "before", "state": "{{dir}}"}, {"type": "passing"}]}`),
+		Config: []byte(
+			`{"cniVersion": "1.0.0", "name": "net", "plugins": [{"type": "before", "state": "{{dir}}"}, {"type": "passing"}]}`),
 	}, cnitest.Options{Run: "^del/"})
 	require.NoError(t, err)
 	require.Empty(t, caught(r), "%+v", r.Outcomes)
-	require.Equal(t, []string{"del/no-namespace-leaves-nothing"}, verdicts(r, cnitest.Skipped), "the plugin under test does not create anything")
+	require.Equal(t, []string{"del/no-namespace-leaves-nothing"}, verdicts(r, cnitest.Skipped),
+		"the plugin under test does not create anything")
 	calls, err := before.Calls()
 	require.NoError(t, err)
 	require.NotEmpty(t, calls)
@@ -196,14 +210,16 @@ func TestVersionWithoutAnswer(t *testing.T) {
 	dir := t.TempDir()
 	s := &cnitest.Scripted{Replies: map[cni.Command]cnitest.Reply{cni.CommandVersion: {Delay: time.Hour}}}
 	require.NoError(t, s.Install(dir, "silent"))
-	_, err := cnitest.Examine(t.Context(), cnitest.Target{Config: []byte(`{"type": "silent"}`), Path: []string{dir}}, cnitest.Options{Timeout: time.Second})
+	_, err := cnitest.Examine(t.Context(), cnitest.Target{Config: []byte(`{"type": "silent"}`), Path: []string{dir}},
+		cnitest.Options{Timeout: time.Second})
 	require.ErrorContains(t, err, "VERSION got no answer within 1s")
 }
 
 // TestDependencies checks that the test of a plugin that imports the kit links only these
 // modules. The module for system calls is also a requirement of netlink.
 func TestDependencies(t *testing.T) {
-	out, err := exec.CommandContext(t.Context(), testenv.Tool(t, "go"), "list", "-deps", "-f", "{{with .Module}}{{.Path}}{{end}}", ".").Output()
+	out, err := exec.CommandContext(t.Context(), testenv.Tool(t, "go"), "list", "-deps", "-f",
+		"{{with .Module}}{{.Path}}{{end}}", ".").Output()
 	require.NoError(t, err)
 	modules := strings.Fields(string(out))
 	slices.Sort(modules)

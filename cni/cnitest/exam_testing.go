@@ -88,7 +88,8 @@ func (o Options) seeded() (Options, error) {
 	if text := os.Getenv(seedVariable); text != "" && o.Seed == 0 {
 		seed, err := strconv.ParseUint(text, 10, 64)
 		if err != nil {
-			return o, fmt.Errorf("variable %s=%s: is not a number; set it to the seed that a failure prints: %w", seedVariable, text, err)
+			return o, fmt.Errorf("variable %s=%s: is not a number; set it to the seed that a failure prints: %w",
+				seedVariable, text, err)
 		}
 		o.Seed = seed
 	}
@@ -100,7 +101,8 @@ func (o Outcome) report(t *testing.T, seed uint64) {
 	t.Helper()
 	switch o.Verdict {
 	case Broken:
-		t.Errorf("%s %s be kept: %s\nseen: %s\nfix: %s\n%s", rulesText(o.Rows), o.Strength, o.About, o.Seen, o.Fix, o.raced(again(t.Name(), seed)))
+		t.Errorf("%s %s be kept: %s\nseen: %s\nfix: %s\n%s",
+			rulesText(o.Rows), o.Strength, o.About, o.Seen, o.Fix, o.raced(again(t.Name(), seed)))
 	case Warned:
 		t.Logf("warning: %s %s be kept: %s\nseen: %s\nfix: %s", rulesText(o.Rows), o.Strength, o.About, o.Seen, o.Fix)
 	case FailedToRun:
@@ -298,7 +300,8 @@ func Golden(t testing.TB, file string, r *cni.Result) {
 		t.Fatalf("%v; run the test with %s=1 to write it", err, GoldenUpdate)
 	}
 	if !bytes.Equal(want, got) {
-		t.Errorf("the result differs from %s; run the test with %s=1 if it is right\nhave: %s\nwant: %s", file, GoldenUpdate, got, want)
+		t.Errorf("the result differs from %s; run the test with %s=1 if it is right\nhave: %s\nwant: %s",
+			file, GoldenUpdate, got, want)
 	}
 }
 

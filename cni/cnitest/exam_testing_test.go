@@ -114,7 +114,9 @@ func requireHarmless(t *testing.T, text string) {
 // cnisanity prints this error, and Run logs it.
 func TestErrorEscapesUnknownVersions(t *testing.T) {
 	testenv.NetAdmin(t)
-	_, err := cnitest.Examine(t.Context(), cnitest.Target{Config: []byte(`{"type": "passing"}`), Handler: listing(escapes)}, cnitest.Options{Run: "^version/known$"})
+	_, err := cnitest.Examine(t.Context(), cnitest.Target{
+		Config: []byte(`{"type": "passing"}`), Handler: listing(escapes),
+	}, cnitest.Options{Run: "^version/known$"})
 	require.ErrorContains(t, err, "error::x")
 	requireHarmless(t, err.Error())
 }

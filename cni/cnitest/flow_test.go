@@ -16,7 +16,8 @@ import (
 const flowInterval = 2 * time.Millisecond
 
 // opener is OpenUDP or OpenTCP.
-type opener func(context.Context, *cnitest.Namespace, *cnitest.Namespace, netip.Addr, time.Duration) (*cnitest.Flow, error)
+type opener func(context.Context, *cnitest.Namespace, *cnitest.Namespace, netip.Addr,
+	time.Duration) (*cnitest.Flow, error)
 
 // running is a flow in the background.
 type running struct {

@@ -68,7 +68,8 @@ func killEach(command cni.Command) func(*probe) {
 			})
 		}
 		if tried < len(chosen) {
-			p.note("%s was killed at %d of %d moments, chosen by the seed: the time for it was over", command, tried, len(plan.moments))
+			p.note("%s was killed at %d of %d moments, chosen by the seed: the time for it was over",
+				command, tried, len(plan.moments))
 		}
 		p.report(wrong, tried)
 	}
@@ -76,7 +77,8 @@ func killEach(command cni.Command) func(*probe) {
 
 // rehearse makes the call without killing it.
 func (p *probe) rehearse(command cni.Command) (plan killPlan) {
-	p.onAnother("usual", func(q *probe) { q.needed(q.del(q.attached())) }) // ptrace does not stop a plugin that prints for ever
+	// ptrace does not stop a plugin that prints for ever
+	p.onAnother("usual", func(q *probe) { q.needed(q.del(q.attached())) })
 	p.onAnother("rehearsal", func(q *probe) {
 		a := q.container()
 		q.prepare(a)
@@ -87,7 +89,8 @@ func (p *probe) rehearse(command cni.Command) (plan killPlan) {
 		done, err := q.trace(q.request(command, a), moment{})
 		switch {
 		case errors.Is(err, errors.ErrUnsupported):
-			p.note("ptrace is refused here (%v): plugins were killed at times chosen by the seed, not at each change that they make", err)
+			p.note("ptrace is refused here (%v): plugins were killed at times chosen by the seed, "+
+				"not at each change that they make", err)
 			took := q.do(q.request(command, a)).took
 			for range timedKills {
 				plan.moments = append(plan.moments, moment{delay: 1 + time.Duration(p.random.Int64N(int64(took)+1))})
@@ -97,7 +100,8 @@ func (p *probe) rehearse(command cni.Command) (plan killPlan) {
 		case err != nil:
 			p.can(err)
 		case done.exit != 0:
-			p.skip("needs %s to work under ptrace, and it failed: exit status %d, stdout %s", command, done.exit, shortened(string(done.stdout)))
+			p.skip("needs %s to work under ptrace, and it failed: exit status %d, stdout %s",
+				command, done.exit, shortened(string(done.stdout)))
 		case len(done.changes) == 0:
 			p.skip("%s makes no change to kill it at", command)
 		default:
@@ -188,7 +192,9 @@ func (p *probe) cleansUp(a *attachment, before State, plan killPlan) string {
 	a.result, a.parsed = nil, nil
 	left := func() string {
 		lines := strings.Split(before.Diff(p.look(a)), "\n")
-		return strings.Join(slices.DeleteFunc(lines, func(line string) bool { return line == "" || plan.remains[p.objectKey(line)] }), "\n")
+		return strings.Join(slices.DeleteFunc(lines, func(line string) bool {
+			return line == "" || plan.remains[p.objectKey(line)]
+		}), "\n")
 	}
 	by, rest := "DEL", p.await(left)
 	if rest != "" && p.version >= "1.1.0" {

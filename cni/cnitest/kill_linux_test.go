@@ -67,7 +67,8 @@ func TestKilledADD(t *testing.T) {
 	o = outcome(t, filing(t, add, "rm -f DIR/ID"), killsADD)
 	require.Equal(t, Warned, o.Verdict)
 	require.Contains(t, o.Seen, ": write ", "killed between the creation of the file and the write to it")
-	require.Contains(t, o.Seen, "(change 2 of 3), and likewise at 1 more moment: after DEL there is left", "and before it is renamed")
+	require.Contains(t, o.Seen, "(change 2 of 3), and likewise at 1 more moment: after DEL there is left",
+		"and before it is renamed")
 	require.Contains(t, o.Seen, "/new-")
 
 	o = outcome(t, filing(t, "set -C; echo ID >DIR/new-ID || exit 1; mv DIR/new-ID DIR/ID", "rm -f DIR/ID"), killsADD)
@@ -114,7 +115,8 @@ func TestKilledDEL(t *testing.T) {
 // TestKilledWithoutTracing covers systems that refuse ptrace.
 func TestKilledWithoutTracing(t *testing.T) {
 	t.Parallel()
-	x, err := newExam(t.Context(), filing(t, "touch DIR/ID; sleep 1000", "rm -f DIR/ID"), Options{Seed: 1}, context.WithTimeout)
+	x, err := newExam(t.Context(), filing(t, "touch DIR/ID; sleep 1000", "rm -f DIR/ID"),
+		Options{Seed: 1}, context.WithTimeout)
 	require.NoError(t, err)
 	defer x.close()
 	p, err := x.probe(t.Context(), "timed")
@@ -122,7 +124,8 @@ func TestKilledWithoutTracing(t *testing.T) {
 	defer p.close()
 	a := p.container()
 	before := p.look(a)
-	require.Equal(t, "killed 3s after its start", p.kill(p.request(cni.CommandAdd, a), moment{delay: 3 * time.Second}, 0), "it has begun by then")
+	require.Equal(t, "killed 3s after its start", p.kill(p.request(cni.CommandAdd, a), moment{delay: 3 * time.Second}, 0),
+		"it has begun by then")
 	require.NotEmpty(t, before.Diff(p.look(a)))
 	left, err := p.node.Processes()
 	require.NoError(t, err)

@@ -37,7 +37,8 @@ func netlinkChange(protocol int, m syscall.NetlinkMessage) string {
 		return announced(m)
 	case protocol == unix.NETLINK_NETFILTER:
 		return netfilterChange(kind>>8, int(kind&0xff))
-	case protocol == unix.NETLINK_XFRM && !strings.Contains(" 12 15 1d 1f 22 24 ", fmt.Sprintf(" %x ", kind)): // XFRM_MSG_GET…
+	case protocol == unix.NETLINK_XFRM && !strings.Contains(" 12 15 1d 1f 22 24 ", fmt.Sprintf(" %x ", kind)):
+		// XFRM_MSG_GET…
 		return fmt.Sprintf("XFRM message %#x", kind)
 	case protocol == unix.NETLINK_GENERIC && kind != unix.GENL_ID_CTRL: // which queries families
 		return fmt.Sprintf("generic netlink message %#x", kind)
@@ -83,7 +84,8 @@ func netfilterChange(subsystem uint16, kind int) string {
 			31: "DESTROYOBJ", 32: "DESTROYFLOWTABLE",
 		}
 	case unix.NFNL_SUBSYS_IPSET:
-		names, prefix = []string{2: "CREATE", 3: "DESTROY", 4: "FLUSH", 5: "RENAME", 6: "SWAP", 9: "ADD", 10: "DEL"}, "IPSET_CMD_"
+		names, prefix =
+			[]string{2: "CREATE", 3: "DESTROY", 4: "FLUSH", 5: "RENAME", 6: "SWAP", 9: "ADD", 10: "DEL"}, "IPSET_CMD_"
 	case unix.NFNL_SUBSYS_CTNETLINK, unix.NFNL_SUBSYS_CTNETLINK_EXP:
 		names, prefix = []string{0: "NEW", 2: "DELETE"}, "IPCTNL_MSG_CT_"
 	case unix.NFNL_SUBSYS_ACCT:

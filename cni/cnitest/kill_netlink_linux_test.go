@@ -34,7 +34,10 @@ func TestNetlinkChanges(t *testing.T) {
 		{routeNetlink, netlinkRequest(24, 0x605, 2, 24, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0), []string{"new route"}},
 		{routeNetlink, netlinkRequest(105, 5, make([]byte, 8)...), []string{"delete next hop"}},
 		{routeNetlink, netlinkRequest(2, 0), nil},
-		{unix.NETLINK_NETFILTER, append(netlinkRequest(0x10, 1, 0, 0, 0, 10), netlinkRequest(10<<8, 1, 2, 0, 0, 0)...), []string{"NFT_MSG_NEWTABLE"}},
+		{
+			unix.NETLINK_NETFILTER, append(netlinkRequest(0x10, 1, 0, 0, 0, 10), netlinkRequest(10<<8, 1, 2, 0, 0, 0)...),
+			[]string{"NFT_MSG_NEWTABLE"},
+		},
 		{unix.NETLINK_NETFILTER, netlinkRequest(10<<8|7, 0x301, 2, 0, 0, 0), nil},
 		{unix.NETLINK_NETFILTER, netlinkRequest(6<<8|9, 1, 2, 0, 0, 0), []string{"IPSET_CMD_ADD"}},
 		{unix.NETLINK_NETFILTER, netlinkRequest(1<<8|2, 1, 2, 0, 0, 0), []string{"IPCTNL_MSG_CT_DELETE"}},

@@ -85,9 +85,13 @@ func (n *remoteNode) request(verb, pod string) command {
 	}
 	return command{
 		path: n.plugin,
-		env:  []string{"CNI_COMMAND=" + verb, "CNI_CONTAINERID=pod-" + pod, "CNI_IFNAME=eth0", "CNI_NETNS=" + n.pods[pod].Path()},
-		stdin: fmt.Appendf(nil, `{"cniVersion":"1.1.0","name":"pods","isGateway":true,"notify":%q,"agent":{"socket":%q,"wait":%q},
-			"ipam":{"type":"cnikit-ipam","remote":true,"subnet":"10.1.0.0/24","dataDir":%q}%s}`, n.notify, n.socket(), wait, n.dir, more),
+		env: []string{
+			"CNI_COMMAND=" + verb, "CNI_CONTAINERID=pod-" + pod, "CNI_IFNAME=eth0", "CNI_NETNS=" + n.pods[pod].Path(),
+		},
+		stdin: fmt.Appendf(nil,
+			`{"cniVersion":"1.1.0","name":"pods","isGateway":true,"notify":%q,"agent":{"socket":%q,"wait":%q},
+			"ipam":{"type":"cnikit-ipam","remote":true,"subnet":"10.1.0.0/24","dataDir":%q}%s}`,
+			n.notify, n.socket(), wait, n.dir, more),
 	}
 }
 
@@ -116,7 +120,8 @@ func (n *remoteNode) killAgent(at int) int {
 	defer end()
 	ended := make(chan *traced, 1)
 	go func() {
-		done, _ := traceOn(ctx, n.ns.Do, command{path: "/bin/sh", stdin: fmt.Appendf(nil, "exec %q %q %q", n.agent, n.socket(), n.dir)}, moment{number: at})
+		done, _ := traceOn(ctx, n.ns.Do,
+			command{path: "/bin/sh", stdin: fmt.Appendf(nil, "exec %q %q %q", n.agent, n.socket(), n.dir)}, moment{number: at})
 		ended <- done
 	}()
 	n.await(func() bool { return len(ended) > 0 || n.listens() })
@@ -179,7 +184,9 @@ func (n *remoteNode) killPluginLater(at int) int {
 func (n *remoteNode) holdings() []string {
 	state, err := n.ns.State()
 	require.NoError(n.t, err)
-	all := slices.DeleteFunc(state, func(line string) bool { return !strings.HasPrefix(line, "link ") || !strings.Contains(line, "veth") })
+	all := slices.DeleteFunc(state, func(line string) bool {
+		return !strings.HasPrefix(line, "link ") || !strings.Contains(line, "veth")
+	})
 	for _, pattern := range []string{"pods/10.*", "attachments/*", "hooks/*"} {
 		files, _ := filepath.Glob(filepath.Join(n.dir, pattern))
 		for _, file := range files {
@@ -223,14 +230,18 @@ func TestRemoteSurvivesKills(t *testing.T) {
 	t.Logf("CNITEST_SEED=%d", seed)
 	agent := testenv.Build(t, "../remote/internal/testagent")
 	thick := remoteNode{agent: agent, plugin: testenv.Build(t, "../../examples/thick-plugin")}
-	thin := remoteNode{agent: agent, plugin: testenv.Build(t, "../../examples/bridge-vxlan/cnikit-bridge"), notify: "cnikit-notices"}
+	thin := remoteNode{
+		agent: agent, plugin: testenv.Build(t, "../../examples/bridge-vxlan/cnikit-bridge"), notify: "cnikit-notices",
+	}
 	tests, kills := []struct {
 		name string
 		node remoteNode
 		kill func(*remoteNode, int) int
 	}{
-		{"thin/agent", thin, (*remoteNode).killAgent}, {"thin/plugin", thin, (*remoteNode).killPlugin}, {"thin/timed", thin, (*remoteNode).killPluginLater},
-		{"thick/agent", thick, (*remoteNode).killAgent}, {"thick/plugin", thick, (*remoteNode).killPlugin}, {"thick/timed", thick, (*remoteNode).killPluginLater},
+		{"thin/agent", thin, (*remoteNode).killAgent}, {"thin/plugin", thin, (*remoteNode).killPlugin},
+		{"thin/timed", thin, (*remoteNode).killPluginLater},
+		{"thick/agent", thick, (*remoteNode).killAgent}, {"thick/plugin", thick, (*remoteNode).killPlugin},
+		{"thick/timed", thick, (*remoteNode).killPluginLater},
 	}, testenv.Scale(t, 6)
 	for _, test := range tests {
 		t.Run(test.name, func(t *testing.T) {

@@ -24,7 +24,8 @@ import (
 
 // The tests in this file are about package chain. They are here because they need the tracer.
 
-// runtimeNode is a node with a real network, a container that must stay attached, and a container for the killed commands.
+// runtimeNode is a node with a real network, a container that must stay attached, and a container for the
+// killed commands.
 type runtimeNode struct {
 	t          *testing.T
 	node, pod  *Namespace
@@ -50,11 +51,17 @@ func newRuntimeNode(t *testing.T, version string) *runtimeNode {
 		{"type": "cnikit-bridge", "isGateway": true, "ipam": {"type": "cnikit-ipam", "dataDir": %q, "subnet": "10.1.0.0/24"}},
 		{"type": "cnikit-portmap", "capabilities": {"portMappings": true}}]}`, version, n.dir+"/leases")
 	valid, err := json.Marshal(bystander)
-	require.NoError(t, errors.Join(err, os.WriteFile(n.dir+"/valid", valid, 0o600), os.WriteFile(n.dir+"/pods.conflist", config, 0o600)))
+	require.NoError(t, errors.Join(err, os.WriteFile(n.dir+"/valid", valid, 0o600),
+		os.WriteFile(n.dir+"/pods.conflist", config, 0o600)))
 	n.list, err = chain.Parse(config)
 	require.NoError(t, err)
-	n.runner = chain.Runner{Executor: n.node.Executor(cni.Exec{Stderr: io.Discard}), Path: []string{n.dir}, CacheDir: n.dir + "/cache"}
-	n.attachment = chain.Attachment{ContainerID: "victim", IfName: "eth0", NetNS: n.pod.Path(), Capabilities: map[string]any{"portMappings": json.RawMessage(victimPorts)}}
+	n.runner = chain.Runner{
+		Executor: n.node.Executor(cni.Exec{Stderr: io.Discard}), Path: []string{n.dir}, CacheDir: n.dir + "/cache",
+	}
+	n.attachment = chain.Attachment{
+		ContainerID: "victim", IfName: "eth0", NetNS: n.pod.Path(),
+		Capabilities: map[string]any{"portMappings": json.RawMessage(victimPorts)},
+	}
 	_, err = n.runner.Add(t.Context(), n.list, chain.Attachment{
 		ContainerID: "bystander", IfName: "eth0", NetNS: tracing(t).Path(),
 		Capabilities: map[string]any{"portMappings": json.RawMessage(strings.Replace(victimPorts, "8080", "9090", 1))},
@@ -64,7 +71,8 @@ func newRuntimeNode(t *testing.T, version string) *runtimeNode {
 	return n
 }
 
-// state returns the objects of node and container, the leases, and the cache. It omits link-local addresses, which the kernel adds later.
+// state returns the objects of node and container, the leases, and the cache. It omits link-local addresses,
+// which the kernel adds later.
 func (n *runtimeNode) state() State {
 	node, err := n.node.State()
 	require.NoError(n.t, err)
@@ -93,8 +101,11 @@ func (n *runtimeNode) do(r chain.Runner, verb string) (err error) {
 
 // killRuntime runs examples/run-network and kills it, with its plugins, before a change by any of them.
 func (n *runtimeNode) killRuntime(verb string, at int) *traced {
-	operands := map[string]string{"add": "victim " + n.pod.Path() + " -cap 'portMappings=" + victimPorts + "'", "del": "victim", "gc": n.dir + "/valid"}
-	line := fmt.Sprintf("exec %s -conf %s -path %[2]s -cache %[2]s/cache %s pods %s\n", n.tool, n.dir, verb, operands[verb])
+	operands := map[string]string{
+		"add": "victim " + n.pod.Path() + " -cap 'portMappings=" + victimPorts + "'", "del": "victim", "gc": n.dir + "/valid",
+	}
+	line := fmt.Sprintf("exec %s -conf %s -path %[2]s -cache %[2]s/cache %s pods %s\n",
+		n.tool, n.dir, verb, operands[verb])
 	done, err := n.node.trace(n.t.Context(), command{path: "/bin/sh", stdin: []byte(line)}, moment{number: at})
 	require.NoError(n.t, err)
 	require.True(n.t, done.killed || done.exit == 0, "%s", done.stderr)
@@ -124,8 +135,12 @@ func (x *killingExecutor) Execute(ctx context.Context, plugin string, inv cni.In
 	if x.all.killed || inv.Command == cni.CommandVersion {
 		return x.runner.Executor.Execute(ctx, plugin, inv)
 	}
-	env := []string{"CNI_COMMAND=" + string(inv.Command), "CNI_CONTAINERID=" + inv.ContainerID, "CNI_NETNS=" + inv.NetNS, "CNI_IFNAME=" + inv.IfName, "CNI_PATH=" + x.dir}
-	done, err := x.node.trace(ctx, command{path: filepath.Join(x.dir, plugin), env: env, stdin: inv.Config}, moment{number: x.at - len(x.all.changes)})
+	env := []string{
+		"CNI_COMMAND=" + string(inv.Command), "CNI_CONTAINERID=" + inv.ContainerID, "CNI_NETNS=" + inv.NetNS,
+		"CNI_IFNAME=" + inv.IfName, "CNI_PATH=" + x.dir,
+	}
+	done, err := x.node.trace(ctx, command{path: filepath.Join(x.dir, plugin), env: env, stdin: inv.Config},
+		moment{number: x.at - len(x.all.changes)})
 	require.NoError(x.t, err)
 	x.all.changes, x.all.killed = append(x.all.changes, done.changes...), done.killed
 	if done.exit != 0 {
@@ -134,7 +149,8 @@ func (x *killingExecutor) Execute(ctx context.Context, plugin string, inv cni.In
 	return done.stdout, nil
 }
 
-// recoverBy detaches the victim with "del" or "gc". With "add" it first repeats the ADD, which must give a working attachment.
+// recoverBy detaches the victim with "del" or "gc". With "add" it first repeats the ADD, which must give a
+// working attachment.
 func (n *runtimeNode) recoverBy(verb string, done *traced) {
 	when := fmt.Sprintf("%s after %v", verb, done.changes)
 	if verb == "add" {
@@ -148,14 +164,18 @@ func (n *runtimeNode) recoverBy(verb string, done *traced) {
 	require.Empty(n.t, n.detached.Diff(n.state()), when)
 }
 
-// TestRuntimeSurvivesKills kills the runtime, or a plugin, before each change that ADD, DEL and GC make to a file or to the network. A seeded
-// choice of commands then recovers. ADD and DEL use a version without the GC command, so that only the cache can lead GC to the remains.
+// TestRuntimeSurvivesKills kills the runtime, or a plugin, before each change that ADD, DEL and GC make to a file
+// or to the network. A seeded choice of commands then recovers. ADD and DEL use a version without the GC command,
+// so that only the cache can lead GC to the remains.
 func TestRuntimeSurvivesKills(t *testing.T) {
 	testenv.Long(t)
 	for _, test := range []struct {
 		verb, version string
 		recoveries    []string
-	}{{"add", "1.0.0", []string{"del", "gc", "add"}}, {"del", "1.0.0", []string{"del", "gc"}}, {"gc", "1.1.0", []string{"del", "gc"}}} {
+	}{
+		{"add", "1.0.0", []string{"del", "gc", "add"}}, {"del", "1.0.0", []string{"del", "gc"}},
+		{"gc", "1.1.0", []string{"del", "gc"}},
+	} {
 		n := newRuntimeNode(t, test.version)
 		for victim, kill := range map[string]func(string, int) *traced{"runtime": n.killRuntime, "plugin": n.killPlugin} {
 			kills := 0

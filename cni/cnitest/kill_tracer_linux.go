@@ -320,7 +320,8 @@ func (t *tracer) call(tid int) error {
 		return nil
 	}
 	if info.arch != nativeArch {
-		return fmt.Errorf("%w: %s is not a %d-bit program", errors.ErrUnsupported, programName(tid), unsafe.Sizeof(uintptr(0))*8)
+		return fmt.Errorf("%w: %s is not a %d-bit program",
+			errors.ErrUnsupported, programName(tid), unsafe.Sizeof(uintptr(0))*8)
 	}
 	made := call{tid: tid, process: thread.process, nr: int(info.nr), args: info.args}
 	if thread.again && made == thread.call {

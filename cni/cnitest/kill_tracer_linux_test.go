@@ -300,7 +300,8 @@ func TestTraceFollowsGoPrograms(t *testing.T) {
 func TestTraceCountsARestartOnce(t *testing.T) {
 	n := tracing(t)
 	for range 3 {
-		busy := tracing(t).Command(t.Context(), "sh", "-c", "while :; do ip link add a0 type veth peer name a1; ip link del a0; done")
+		busy := tracing(t).Command(t.Context(), "sh", "-c",
+			"while :; do ip link add a0 type veth peer name a1; ip link del a0; done")
 		busy.Cancel = func() error { return unix.Kill(-busy.Process.Pid, unix.SIGKILL) }
 		busy.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
 		require.NoError(t, busy.Start())

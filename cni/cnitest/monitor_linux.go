@@ -150,7 +150,9 @@ func layouts() map[uint16]announcement {
 		unix.RTM_NEWROUTE: {"route", unix.SizeofRtMsg, []shownAttr{
 			{unix.RTA_DST, "", addrText}, {unix.RTA_GATEWAY, "via ", addrText}, {unix.RTA_OIF, "dev ", numberText},
 		}},
-		unix.RTM_NEWNEIGH:   {"neighbour", unix.SizeofNdMsg, []shownAttr{{unix.NDA_DST, "", addrText}, {unix.NDA_LLADDR, "mac ", macText}}},
+		unix.RTM_NEWNEIGH: {
+			"neighbour", unix.SizeofNdMsg, []shownAttr{{unix.NDA_DST, "", addrText}, {unix.NDA_LLADDR, "mac ", macText}},
+		},
 		unix.RTM_NEWRULE:    {"rule", unix.SizeofRtMsg, []shownAttr{{unix.FRA_PRIORITY, "priority ", numberText}}},
 		unix.RTM_NEWNETCONF: {"setting", netconfHeader, []shownAttr{{netconfIfindex, "dev ", numberText}}},
 		unix.RTM_NEWNEXTHOP: {object: "next hop"},

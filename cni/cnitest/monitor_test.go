@@ -26,13 +26,25 @@ func TestMonitor(t *testing.T) {
 		{"link/gone", "ip link add d1 type bridge; ip link del d1", "delete link d1"},
 		{"address", "ip addr add 10.0.0.9/32 dev d0", "new addr ipv4 10.0.0.9"},
 		{"route", "ip route add 10.9.0.0/16 via 10.0.0.2", "new route ipv4 10.9.0.0 via 10.0.0.2 dev 2"},
-		{"route/the same again", "ip -6 route add fd09::/64 dev d0; ip -6 route replace fd09::/64 dev d0", "new route ipv6 fd09:: dev 2"},
+		{
+			"route/the same again", "ip -6 route add fd09::/64 dev d0; ip -6 route replace fd09::/64 dev d0",
+			"new route ipv6 fd09:: dev 2",
+		},
 		{"route/gone", "ip route del 10.9.0.0/16", "delete route ipv4 10.9.0.0 via 10.0.0.2 dev 2"},
 		{"rule", "ip -6 rule add priority 77 table 7", "new rule ipv6 priority 77"},
-		{"neighbour", "ip neigh add 10.0.0.7 lladdr 02:00:00:00:00:07 dev d0", "new neighbour ipv4 10.0.0.7 mac 02:00:00:00:00:07"},
+		{
+			"neighbour", "ip neigh add 10.0.0.7 lladdr 02:00:00:00:00:07 dev d0",
+			"new neighbour ipv4 10.0.0.7 mac 02:00:00:00:00:07",
+		},
 		{"neighbour/gone", "ip neigh del 10.0.0.7 dev d0", "new neighbour ipv4 10.0.0.7 failed"},
-		{"fdb", "bridge fdb add 02:00:00:00:00:07 dev vx0 dst 10.0.0.7", "new neighbour bridge 10.0.0.7 mac 02:00:00:00:00:07"},
-		{"fdb/gone", "bridge fdb del 02:00:00:00:00:07 dev vx0 dst 10.0.0.7", "delete neighbour bridge 10.0.0.7 mac 02:00:00:00:00:07"},
+		{
+			"fdb", "bridge fdb add 02:00:00:00:00:07 dev vx0 dst 10.0.0.7",
+			"new neighbour bridge 10.0.0.7 mac 02:00:00:00:00:07",
+		},
+		{
+			"fdb/gone", "bridge fdb del 02:00:00:00:00:07 dev vx0 dst 10.0.0.7",
+			"delete neighbour bridge 10.0.0.7 mac 02:00:00:00:00:07",
+		},
 		{"nftables", "nft add table ip left", "nftables message 0"},
 		{"setting", "echo 1 >/proc/sys/net/ipv4/conf/d0/forwarding", "new setting ipv4 dev 2"},
 	} {

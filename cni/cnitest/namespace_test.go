@@ -66,7 +66,8 @@ func newPair(t *testing.T, mtu int) (a, b *cnitest.Namespace) {
 func awaitAddress(t *testing.T, n *cnitest.Namespace, addr netip.Addr, dev string) {
 	t.Helper()
 	route := fmt.Sprintf("route ipv6 %s/128 dev %s type 2", addr, dev)
-	require.Eventually(t, func() bool { return strings.Contains(look(t, n).String(), route) }, time.Minute, time.Millisecond)
+	require.Eventually(t, func() bool { return strings.Contains(look(t, n).String(), route) },
+		time.Minute, time.Millisecond)
 }
 
 // bothFamilies runs a test for each address of the second member.
@@ -95,7 +96,8 @@ func TestNamespace(t *testing.T) {
 	})
 	t.Run("anonymous: other processes can open its path", func(t *testing.T) {
 		n := newNamespace(t)
-		out, err := newNamespace(t).Command(t.Context(), testenv.Tool(t, "nsenter"), "--net="+n.Path(), "readlink", "/proc/self/ns/net").CombinedOutput()
+		out, err := newNamespace(t).Command(t.Context(), testenv.Tool(t, "nsenter"), "--net="+n.Path(), "readlink",
+			"/proc/self/ns/net").CombinedOutput()
 		require.NoError(t, err, "%s", out)
 		inside, err := n.Command(t.Context(), "readlink", "/proc/self/ns/net").Output()
 		require.NoError(t, err)

@@ -19,8 +19,10 @@ func TestIsReply(t *testing.T) {
 		change func(packet []byte) []byte
 		want   bool
 	}{
-		"ipv4/reply":            {true, func(p []byte) []byte { return p }, true},
-		"ipv4/options":          {true, func(p []byte) []byte { p[0] = 0x46; return append(append(p[:20:20], 0, 0, 0, 0), p[20:]...) }, true},
+		"ipv4/reply": {true, func(p []byte) []byte { return p }, true},
+		"ipv4/options": {
+			true, func(p []byte) []byte { p[0] = 0x46; return append(append(p[:20:20], 0, 0, 0, 0), p[20:]...) }, true,
+		},
 		"ipv4/a request":        {true, func(p []byte) []byte { p[20] = echo4; return p }, false},
 		"ipv4/other identifier": {true, func(p []byte) []byte { p[24]++; return p }, false},
 		"ipv4/other sequence":   {true, func(p []byte) []byte { p[27]++; return p }, false},

@@ -54,13 +54,17 @@ func brokenReport() *cnitest.Report {
 		"  + node: nft rule ip nat CNI-8c6ce10d93eab21f2ac587cb payload bitwise cmp match counter target and so on\n" +
 		"  - node: route main 10.88.0.0/24 dev cnitest0"
 	repeated := outcome("del", "repeated", cnitest.Broken)
-	repeated.Seen = "the second DEL: exit status 1, stdout {\"code\": 999, \"msg\": \"Link <eth0> not found & \x1b[31mred\x07\"}"
+	repeated.Seen = "the second DEL: exit status 1, stdout {\"code\": 999, \"msg\": " +
+		"\"Link <eth0> not found & \x1b[31mred\x07\"}"
 	ill := outcome("faults", "killed-add", cnitest.FailedToRun)
 	ill.Reason = "no space left on device"
 	r := &cnitest.Report{
-		Plugin: "sample", Profile: cnitest.ProfileInterface, Versions: []string{"0.4.0", "1.0.0"}, Seed: 42, Took: 3210 * time.Millisecond,
-		Outcomes: []cnitest.Outcome{outcome("protocol", "result", cnitest.Kept), outcome("del", "succeeds", cnitest.Kept), left, repeated, ill},
-		Notes:    []string{"ptrace is refused here: the plugin was killed at times that follow from the seed"},
+		Plugin: "sample", Profile: cnitest.ProfileInterface, Versions: []string{"0.4.0", "1.0.0"}, Seed: 42,
+		Took: 3210 * time.Millisecond,
+		Outcomes: []cnitest.Outcome{
+			outcome("protocol", "result", cnitest.Kept), outcome("del", "succeeds", cnitest.Kept), left, repeated, ill,
+		},
+		Notes: []string{"ptrace is refused here: the plugin was killed at times that follow from the seed"},
 	}
 	for _, name := range []string{"silent", "error", "exhausted", "environment", "code", "delegate", "binding"} {
 		skipped := outcome("status", name, cnitest.Skipped)
@@ -153,7 +157,9 @@ func TestReportAsJSON(t *testing.T) {
 	require.NoError(t, json.Unmarshal(out.Bytes(), &back))
 	require.Equal(t, *brokenReport(), back.Report)
 	require.Equal(t, cnitest.Broken, back.Verdict)
-	require.Equal(t, map[cnitest.Verdict]int{cnitest.Kept: 2, cnitest.Broken: 1, cnitest.Warned: 1, cnitest.FailedToRun: 1, cnitest.Skipped: 8}, back.Counts)
+	require.Equal(t, map[cnitest.Verdict]int{
+		cnitest.Kept: 2, cnitest.Broken: 1, cnitest.Warned: 1, cnitest.FailedToRun: 1, cnitest.Skipped: 8,
+	}, back.Counts)
 }
 
 func TestReportAsJUnit(t *testing.T) {
@@ -264,7 +270,8 @@ func TestRaceAgain(t *testing.T) {
 		}
 	}
 	require.NoError(t, r.WriteText(&out, cnitest.TextOptions{Command: "cnisanity -plugin ./sample"}))
-	require.Contains(t, out.String(), "one case again: cnisanity -plugin ./sample -run '^concurrency/storm$' -seed 42\n"+hint)
+	require.Contains(t, out.String(),
+		"one case again: cnisanity -plugin ./sample -run '^concurrency/storm$' -seed 42\n"+hint)
 }
 
 // TestReportShortensDocuments checks that long JSON documents, which cannot be broken at

@@ -14,9 +14,10 @@ import (
 
 // TextOptions are options for [Report.WriteText]. The zero value suits a file or a log.
 type TextOptions struct {
-	Color   bool   // highlight important parts, for a terminal
-	Verbose bool   // print all cases, including skipped ones, and do not shorten lines
-	Command string // the command line for repeating a case, to which -run and -seed are added; "": Options are named instead
+	Color   bool // highlight important parts, for a terminal
+	Verbose bool // print all cases, including skipped ones, and do not shorten lines
+	// the command line for repeating a case, to which -run and -seed are added; "": Options are named instead
+	Command string
 }
 
 // WriteText writes the report for users: a line for each group, the notes, the findings with

@@ -188,7 +188,8 @@ func (s *Scripted) install(dir, name string) error {
 	s.mu.Lock()
 	s.home = home
 	s.mu.Unlock()
-	return os.WriteFile(filepath.Join(dir, name), []byte(strings.Replace(script, "HOME", home, 1)), 0o755) //nolint:gosec // an executable
+	//nolint:gosec // an executable
+	return os.WriteFile(filepath.Join(dir, name), []byte(strings.Replace(script, "HOME", home, 1)), 0o755)
 }
 
 // write writes a reply to files that the script reads.

@@ -16,8 +16,10 @@ import (
 func TestScriptedExecutable(t *testing.T) {
 	testenv.Tool(t, "sh")
 	s := &cnitest.Scripted{Replies: map[cni.Command]cnitest.Reply{
-		cni.CommandAdd:   {Stdout: `{"cniVersion": "1.0.0", "ips": []}`, Stderr: "words\n", First: `echo first >&2`},
-		cni.CommandCheck: {Stdout: `{"cniVersion": "1.0.0", "code": 123, "msg": "it's broken"}`, Exit: 3, Delay: 10 * time.Millisecond},
+		cni.CommandAdd: {Stdout: `{"cniVersion": "1.0.0", "ips": []}`, Stderr: "words\n", First: `echo first >&2`},
+		cni.CommandCheck: {
+			Stdout: `{"cniVersion": "1.0.0", "code": 123, "msg": "it's broken"}`, Exit: 3, Delay: 10 * time.Millisecond,
+		},
 	}}
 	dir := t.TempDir()
 	require.NoError(t, s.Install(dir, "fake"))
@@ -41,7 +43,8 @@ func TestScriptedExecutable(t *testing.T) {
 	calls, err := s.Calls()
 	require.NoError(t, err)
 	require.Len(t, calls, 3)
-	require.Equal(t, []cni.Command{cni.CommandAdd, cni.CommandCheck, cni.CommandDel}, []cni.Command{calls[0].Command, calls[1].Command, calls[2].Command})
+	require.Equal(t, []cni.Command{cni.CommandAdd, cni.CommandCheck, cni.CommandDel},
+		[]cni.Command{calls[0].Command, calls[1].Command, calls[2].Command})
 	require.JSONEq(t, `{"name": "net"}`, string(calls[0].Stdin))
 	for key, want := range map[string]string{"CNI_CONTAINERID": "c1", "CNI_PATH": dir, "A.B": "it has = and spaces"} {
 		value, ok := calls[0].Getenv(key)

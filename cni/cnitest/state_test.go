@@ -65,22 +65,64 @@ func TestStateSees(t *testing.T) {
 			"link", "ip link add d1 type bridge", "ip link del d1",
 			`^\+ link d1 bridge mtu 1500 mac \S+$`,
 		},
-		{"link/mtu", "ip link set d0 mtu 1400", "ip link set d0 mtu 1500", `^\+ link d0 bridge mtu 1400 .*\n- link d0 bridge mtu 1500 .*up$`},
+		{
+			"link/mtu", "ip link set d0 mtu 1400", "ip link set d0 mtu 1500",
+			`^\+ link d0 bridge mtu 1400 .*\n- link d0 bridge mtu 1500 .*up$`,
+		},
 		{"link/alias", "ip link set d0 alias left", "ip link set d0 alias ''", `\+ link d0 .* alias "left"`},
 		{"address", "ip addr add 10.0.0.9/32 dev d0", "ip addr del 10.0.0.9/32 dev d0", `\+ addr 10.0.0.9/32 dev d0 scope 0`},
-		{"address/label", "ip addr add 10.0.0.9/32 dev d0 label d0:left", "ip addr del 10.0.0.9/32 dev d0", `\+ addr 10.0.0.9/32 dev d0 scope 0 label d0:left`},
-		{"route/ipv4", "ip route add 10.9.0.0/16 via 10.0.0.2 metric 9", "ip route del 10.9.0.0/16 via 10.0.0.2 metric 9", `^\+ route ipv4 10.9.0.0/16 via 10.0.0.2 dev d0 metric 9 proto 3$`},
-		{"route/scope", "ip route add 10.9.0.0/16 dev d0 scope host", "ip route del 10.9.0.0/16 dev d0 scope host", `^\+ route ipv4 10.9.0.0/16 dev d0 scope 254 proto 3$`},
-		{"route/ipv6", "ip route add fd09::/64 via fd00::2", "ip route del fd09::/64 via fd00::2", `^\+ route ipv6 fd09::/64 via fd00::2 dev d0 metric 1024 proto 3$`},
-		{"route/other table", "ip route add blackhole 10.9.0.0/16 table 77", "ip route del blackhole 10.9.0.0/16 table 77", `^\+ route ipv4 10.9.0.0/16 type 6 table 77 proto 3$`},
-		{"rule/ipv4", "ip rule add fwmark 5 table 77", "ip rule del fwmark 5 table 77", `^\+ rule ipv4 32765 fwmark 5 table 77`},
-		{"rule/ipv6", "ip -6 rule add from fd00::/64 table 77", "ip -6 rule del from fd00::/64 table 77", `^\+ rule ipv6 32765 from fd00::/64 table 77`},
-		{"neighbour/ipv4", "ip neigh add 10.0.0.7 lladdr 02:00:00:00:00:07 dev d0", "ip neigh del 10.0.0.7 dev d0", `^\+ neighbour 10.0.0.7 dev d0 mac 02:00:00:00:00:07$`},
-		{"neighbour/ipv6", "ip neigh add fd00::7 lladdr 02:00:00:00:00:07 dev d0", "ip neigh del fd00::7 dev d0", `^\+ neighbour fd00::7 dev d0 mac 02:00:00:00:00:07$`},
-		{"neighbour/noarp", "ip neigh add 10.0.0.7 lladdr 02:00:00:00:00:07 dev d0 nud noarp", "ip neigh del 10.0.0.7 dev d0", `^\+ neighbour 10.0.0.7 dev d0 mac 02:00:00:00:00:07 noarp$`},
-		{"fdb", "bridge fdb add 02:00:00:00:00:07 dev vx0 dst 10.0.0.7", "bridge fdb del 02:00:00:00:00:07 dev vx0 dst 10.0.0.7", `^\+ fdb 02:00:00:00:00:07 dev vx0 dst 10.0.0.7$`},
-		{"nftables", "nft 'add table ip left; add chain ip left forward'", "nft delete table ip left", `^\+ nft chain ip left forward\n\+ nft table ip left$`},
-		{"vxlan/local", "ip link set vx0 type vxlan local 10.0.0.2", "ip link set vx0 type vxlan local 10.0.0.1", `\+ link vx0 vxlan .* local 10.0.0.2`},
+		{
+			"address/label", "ip addr add 10.0.0.9/32 dev d0 label d0:left", "ip addr del 10.0.0.9/32 dev d0",
+			`\+ addr 10.0.0.9/32 dev d0 scope 0 label d0:left`,
+		},
+		{
+			"route/ipv4", "ip route add 10.9.0.0/16 via 10.0.0.2 metric 9", "ip route del 10.9.0.0/16 via 10.0.0.2 metric 9",
+			`^\+ route ipv4 10.9.0.0/16 via 10.0.0.2 dev d0 metric 9 proto 3$`,
+		},
+		{
+			"route/scope", "ip route add 10.9.0.0/16 dev d0 scope host", "ip route del 10.9.0.0/16 dev d0 scope host",
+			`^\+ route ipv4 10.9.0.0/16 dev d0 scope 254 proto 3$`,
+		},
+		{
+			"route/ipv6", "ip route add fd09::/64 via fd00::2", "ip route del fd09::/64 via fd00::2",
+			`^\+ route ipv6 fd09::/64 via fd00::2 dev d0 metric 1024 proto 3$`,
+		},
+		{
+			"route/other table", "ip route add blackhole 10.9.0.0/16 table 77", "ip route del blackhole 10.9.0.0/16 table 77",
+			`^\+ route ipv4 10.9.0.0/16 type 6 table 77 proto 3$`,
+		},
+		{
+			"rule/ipv4", "ip rule add fwmark 5 table 77", "ip rule del fwmark 5 table 77",
+			`^\+ rule ipv4 32765 fwmark 5 table 77`,
+		},
+		{
+			"rule/ipv6", "ip -6 rule add from fd00::/64 table 77", "ip -6 rule del from fd00::/64 table 77",
+			`^\+ rule ipv6 32765 from fd00::/64 table 77`,
+		},
+		{
+			"neighbour/ipv4", "ip neigh add 10.0.0.7 lladdr 02:00:00:00:00:07 dev d0", "ip neigh del 10.0.0.7 dev d0",
+			`^\+ neighbour 10.0.0.7 dev d0 mac 02:00:00:00:00:07$`,
+		},
+		{
+			"neighbour/ipv6", "ip neigh add fd00::7 lladdr 02:00:00:00:00:07 dev d0", "ip neigh del fd00::7 dev d0",
+			`^\+ neighbour fd00::7 dev d0 mac 02:00:00:00:00:07$`,
+		},
+		{
+			"neighbour/noarp", "ip neigh add 10.0.0.7 lladdr 02:00:00:00:00:07 dev d0 nud noarp", "ip neigh del 10.0.0.7 dev d0",
+			`^\+ neighbour 10.0.0.7 dev d0 mac 02:00:00:00:00:07 noarp$`,
+		},
+		{
+			"fdb", "bridge fdb add 02:00:00:00:00:07 dev vx0 dst 10.0.0.7",
+			"bridge fdb del 02:00:00:00:00:07 dev vx0 dst 10.0.0.7", `^\+ fdb 02:00:00:00:00:07 dev vx0 dst 10.0.0.7$`,
+		},
+		{
+			"nftables", "nft 'add table ip left; add chain ip left forward'", "nft delete table ip left",
+			`^\+ nft chain ip left forward\n\+ nft table ip left$`,
+		},
+		{
+			"vxlan/local", "ip link set vx0 type vxlan local 10.0.0.2", "ip link set vx0 type vxlan local 10.0.0.1",
+			`\+ link vx0 vxlan .* local 10.0.0.2`,
+		},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			before := look(t, n)

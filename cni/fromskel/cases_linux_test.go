@@ -74,10 +74,12 @@ func (w world) variables() map[string]map[string]string {
 	return map[string]map[string]string{
 		containerID: {"": "c1", "empty": "", "invalid": "a/b"},
 		ifName:      {"": "eth0", "empty": "", "invalid": "a/b", "reserved": "all"},
-		netNS:       {"": w.namespace, "empty": "", "missing": "/nowhere", "a file": w.file, "the host's": "/proc/self/ns/net"},
-		searchPath:  {"": "/nowhere", "empty": ""},
-		arguments:   {"": "A=1;B=2", "unparsable": "A", "with a trailing semicolon": "A=1;", "with = in a value": "A=1=2"},
-		override:    {"set": "1"},
+		netNS: {
+			"": w.namespace, "empty": "", "missing": "/nowhere", "a file": w.file, "the host's": "/proc/self/ns/net",
+		},
+		searchPath: {"": "/nowhere", "empty": ""},
+		arguments:  {"": "A=1;B=2", "unparsable": "A", "with a trailing semicolon": "A=1;", "with = in a value": "A=1=2"},
+		override:   {"set": "1"},
 	}
 }
 
@@ -189,9 +191,11 @@ func (w world) allCases() []testCase {
 			all = append(all, cross(command, full)...)
 		}
 		for variable, choices := range environment {
-			all = append(all, cross(command, map[string][]string{variable: choices, override: environment[override], netNS: environment[netNS]})...)
+			all = append(all, cross(command,
+				map[string][]string{variable: choices, override: environment[override], netNS: environment[netNS]})...)
 		}
-		all = append(all, cross(command, map[string][]string{"version": versions, "stdin": stdins, "do": {"", "parse prevResult"}})...)
+		all = append(all,
+			cross(command, map[string][]string{"version": versions, "stdin": stdins, "do": {"", "parse prevResult"}})...)
 		all = append(all, cross(command, map[string][]string{"version": cni.SupportedVersions()[:6], "do": behaviours()})...)
 		all = append(all, cross(command, map[string][]string{"do": behaviours()})...)
 		all = append(all, cross(command, map[string][]string{"do": {"load arguments"}, arguments: environment[arguments]})...)
@@ -254,12 +258,14 @@ func classes() []class {
 func commandClasses() []class {
 	return []class{{
 		"No command",
-		"It is an error (code 4), so that a script or runtime that forgot CNI_COMMAND does not take silence for success. Both print the about text on " +
+		"It is an error (code 4), so that a script or runtime that forgot CNI_COMMAND does not take silence for success. " +
+			"Both print the about text on " +
 			"standard error.",
 		func(c testCase, _, _ outcome) bool { return c.command == "" || c.command == "(empty)" },
 	}, {
 		"VERSION reads its request",
-		"The answer to VERSION has the cniVersion of the request (specification, 5). skel does not read the request and always answers 1.1.0. " +
+		"The answer to VERSION has the cniVersion of the request (specification, 5). " +
+			"skel does not read the request and always answers 1.1.0. " +
 			"A request is an error if it cannot be read, is not a JSON object, or has a cniVersion that is not a string.",
 		func(c testCase, _, _ outcome) bool { return c.command == "VERSION" },
 	}, {
@@ -272,19 +278,23 @@ func commandClasses() []class {
 func environmentClasses() []class {
 	return []class{{
 		"CNI_PATH is optional",
-		"The specification lets a runtime leave it out. A plugin without delegates has no use for it, and a DEL without it must clean up.",
+		"The specification lets a runtime leave it out. " +
+			"A plugin without delegates has no use for it, and a DEL without it must clean up.",
 		func(c testCase, skel, ours outcome) bool {
 			return c.is(searchPath, "absent", "empty") && skel.code == "4" && ours.code != "4"
 		},
 	}, {
 		"The plugin's own namespace",
-		"skel compares the namespaces when the callback has done its work: an ADD has put an interface into the host and prints two documents, a DEL has " +
-			"removed one from the host; the code, 8, is not defined. Here an ADD and a CHECK are refused before, and on a DEL the namespace is " +
+		"skel compares the namespaces when the callback has done its work: " +
+			"an ADD has put an interface into the host and prints two documents, a DEL has " +
+			"removed one from the host; the code, 8, is not defined. " +
+			"Here an ADD and a CHECK are refused before, and on a DEL the namespace is " +
 			"gone: Netns is empty. CNI_NETNS_OVERRIDE switches this off, as it does for skel.",
 		func(c testCase, _, _ outcome) bool { return c.is(netNS, "the host's") && !c.is(override, "set") },
 	}, {
 		"A path that is not a namespace",
-		"For skel a path that cannot be opened is a namespace other than the host's, and each callback deals with it. Here it is an error (code 4) of " +
+		"For skel a path that cannot be opened is a namespace other than the host's, and each callback deals with it. " +
+			"Here it is an error (code 4) of " +
 			"ADD and CHECK before the callback runs; on a DEL Netns is empty.",
 		when(netNS, "missing", "a file"),
 	}, {
@@ -293,7 +303,8 @@ func environmentClasses() []class {
 		func(c testCase, _, _ outcome) bool { return c.command == "ADD" && c.is(ifName, "reserved") },
 	}, {
 		"CNI_ARGS that do not parse",
-		"They are an error that names the variable (code 4), but for a DEL, which goes on without them. skel leaves them to the callback.",
+		"They are an error that names the variable (code 4), but for a DEL, which goes on without them. " +
+			"skel leaves them to the callback.",
 		when(arguments, "unparsable"),
 	}, {
 		"CNI_ARGS with empty pieces",
@@ -309,14 +320,18 @@ func environmentClasses() []class {
 func configurationClasses() []class {
 	return []class{{
 		"Members of the wrong type",
-		"A name, type, cniVersion or list of attachments of the wrong type makes the configuration invalid (7), which is more specific than a failure to decode " +
+		"A name, type, cniVersion or list of attachments of the wrong type makes the configuration invalid (7), " +
+			"which is more specific than a failure to decode " +
 			"it (6); it is noticed before the version is.",
 		func(c testCase, _, ours outcome) bool {
-			return ours.code == "7" && (c.is("version", "a number") || c.is("stdin", "with a number for a name", "with a number for a type", "with bad attachments"))
+			return ours.code == "7" &&
+				(c.is("version", "a number") ||
+					c.is("stdin", "with a number for a name", "with a number for a type", "with bad attachments"))
 		},
 	}, {
 		"A DEL of any version",
-		"An attachment must not outlive the version that it was made with: a DEL is served whatever the cniVersion of its configuration. A callback " +
+		"An attachment must not outlive the version that it was made with: " +
+			"a DEL is served whatever the cniVersion of its configuration. A callback " +
 			"gets the configuration in the newest version that it speaks.",
 		func(c testCase, skel, _ outcome) bool {
 			return c.command == "DEL" && c.is("version", "1.0.5", "9.9.9", "not semver") && !skel.ran
@@ -332,37 +347,45 @@ func configurationClasses() []class {
 	}, {
 		"GC without a list of valid attachments",
 		"Every attachment would be stale, even in running containers, so it is refused (7); null, which libcni sends for " +
-			"networks that the runtime attached nothing to, is answered with success, and nothing is removed. skel hands both to the callback.",
+			"networks that the runtime attached nothing to, is answered with success, and nothing is removed. " +
+			"skel hands both to the callback.",
 		func(c testCase, _, _ outcome) bool {
 			return c.command == "GC" && c.is("stdin", "without attachments", "with null for attachments", "with two nulls")
 		},
 	}, {
 		"A prevResult that cannot be read",
-		"It is an error of ADD and CHECK (6), because it cannot be handed on or compared with, even if the callback does not look at it. The other " +
+		"It is an error of ADD and CHECK (6), because it cannot be handed on or compared with, " +
+			"even if the callback does not look at it. The other " +
 			"commands go on without it, also in a callback, where version.ParsePrevResult fails.",
 		when("stdin", "with a bad prevResult", "with a list for prevResult"),
 	}, {
 		"A result without an address, before 0.3.0",
 		"These versions cannot express it, so it is an error (999).",
 		func(c testCase, skel, ours outcome) bool {
-			return c.command == "ADD" && skel.result != "" && ours.code == "999" && c.is("version", "0.1.0", "0.2.0", "absent", "empty") &&
+			return c.command == "ADD" && skel.result != "" && ours.code == "999" &&
+				c.is("version", "0.1.0", "0.2.0", "absent", "empty") &&
 				c.is("do", "parse prevResult", "print an empty object")
 		},
 	}, {
 		"A prevResult of another version",
-		"It is read whatever its version. version.ParsePrevResult wants the version of the configuration, so a callback gets it converted.",
+		"It is read whatever its version. version.ParsePrevResult wants the version of the configuration, " +
+			"so a callback gets it converted.",
 		func(c testCase, _, _ outcome) bool {
-			return c.is("do", "parse prevResult") && c.is("stdin", "with a 0.2.0 prevResult", "with a 1.0.0 prevResult", "with a prevResult of 9.9.9", "with a prevResult without it", "with an empty prevResult")
+			return c.is("do", "parse prevResult") &&
+				c.is("stdin", "with a 0.2.0 prevResult", "with a 1.0.0 prevResult", "with a prevResult of 9.9.9",
+					"with a prevResult without it", "with an empty prevResult")
 		},
 	}, {
 		"Cleaning up with a configuration that does not decode",
-		"DEL and GC of a cni.Plugin get the configuration without the members that do not decode; the callback of this test refuses it, as most do.",
+		"DEL and GC of a cni.Plugin get the configuration without the members that do not decode; " +
+			"the callback of this test refuses it, as most do.",
 		func(c testCase, _, ours outcome) bool {
 			return (c.command == "DEL" || c.command == "GC") && c.is("stdin", "with a list for do")
 		},
 	}, {
 		"A configuration that does not decode into the plugin's type",
-		"It is invalid (7), and the function does not run. The list of attachments is looked at for GC alone. The callback of this test decodes the configuration itself, and fails with 6.",
+		"It is invalid (7), and the function does not run. The list of attachments is looked at for GC alone. " +
+			"The callback of this test decodes the configuration itself, and fails with 6.",
 		when("stdin", "with a list for do", "with bad attachments", "with a number for a type"),
 	}}
 }
@@ -374,23 +397,29 @@ func answerClasses() []class {
 		when("do", "panic"),
 	}, {
 		"Text on standard output",
-		"Standard output is for a single document. Other text that a callback, a library or a child process prints there goes to standard error. skel " +
-			"leaves it where it is, and the runtime cannot read the result. That an ADD printed a result is seen among other text, log lines in JSON included.",
+		"Standard output is for a single document. Other text that a callback, " +
+			"a library or a child process prints there goes to standard error. skel " +
+			"leaves it where it is, and the runtime cannot read the result. " +
+			"That an ADD printed a result is seen among other text, log lines in JSON included.",
 		func(c testCase, _, ours outcome) bool {
-			return c.is("do", "print before", "print after", "log JSON") || c.command != "ADD" && ours.exit == 0 && isAboutPrinting(c)
+			return c.is("do", "print before", "print after", "log JSON") ||
+				c.command != "ADD" && ours.exit == 0 && isAboutPrinting(c)
 		},
 	}, {
 		"Two documents",
-		"One is printed. If the callback failed, it is the error, and a result that was printed before goes to standard error. Two results are an error " +
+		"One is printed. If the callback failed, it is the error, " +
+			"and a result that was printed before goes to standard error. Two results are an error " +
 			"(999), and the callback of DEL takes back the ADD.",
 		when("do", "print the result twice", "print the result and fail", "print an error and fail"),
 	}, {
 		"An error that is printed and not returned",
-		"An ADD that printed an error document and no result failed with that error. Here the exit status reports the failure too.",
+		"An ADD that printed an error document and no result failed with that error. " +
+			"Here the exit status reports the failure too.",
 		when("do", "print an error"),
 	}, {
 		"An ADD without a result",
-		"It is an error (999), and the callback of DEL takes back the ADD. With skel it succeeds and prints nothing, which a runtime cannot read. " +
+		"It is an error (999), and the callback of DEL takes back the ADD. " +
+			"With skel it succeeds and prints nothing, which a runtime cannot read. " +
 			"An empty object is a result, and gets its version.",
 		when("do", "no result", "print only text", "print an empty object"),
 	}, {
@@ -407,11 +436,13 @@ func answerClasses() []class {
 		when("do", exits()...),
 	}, {
 		"Codes that are not defined",
-		"Codes below 100 belong to the specification. One that it does not define is reported as 999, with the original code in the details.",
+		"Codes below 100 belong to the specification. One that it does not define is reported as 999, " +
+			"with the original code in the details.",
 		when("do", "fail with code 0", "fail with code 8", "fail with code 9"),
 	}, {
 		"Errors of the system",
-		"A passing condition (EBUSY, EAGAIN, ENOBUFS and the like) is 11, which a runtime may try again; a failure of storage (ENOSPC, EROFS and " +
+		"A passing condition (EBUSY, EAGAIN, ENOBUFS and the like) is 11, which a runtime may try again; " +
+			"a failure of storage (ENOSPC, EROFS and " +
 			"the like) is 5. skel reports every error but a types.Error as 999.",
 		when("do", "fail with EBUSY", "fail with ENOSPC"),
 	}, {

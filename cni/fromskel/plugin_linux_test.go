@@ -69,7 +69,8 @@ func TestDescriptor(t *testing.T) {
 // the name of the executable.
 func stages() map[string]func() {
 	return map[string]func(){
-		"search-skel": mainWithSkel, "search-callbacks": mainWithCallbacks, "search-half-way": mainHalfWay, "search-typed": mainTyped,
+		"search-skel": mainWithSkel, "search-callbacks": mainWithCallbacks, "search-half-way": mainHalfWay,
+		"search-typed": mainTyped,
 	}
 }
 

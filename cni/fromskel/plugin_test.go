@@ -108,7 +108,8 @@ func TestCallbackArguments(t *testing.T) {
 	require.Nil(t, err)
 	path := "/a" + string(os.PathListSeparator) + "/b"
 	assert.Equal(t, skel.CmdArgs{
-		ContainerID: "c1", Netns: "/proc/self/ns/net", IfName: "eth0", Args: "A=1;B=2", Path: path, StdinData: []byte(plainConfig),
+		ContainerID: "c1", Netns: "/proc/self/ns/net", IfName: "eth0", Args: "A=1;B=2", Path: path,
+		StdinData: []byte(plainConfig),
 	}, got)
 	assert.Equal(t, []string{"CHECK", "c1", "eth0", "/proc/self/ns/net", path, "A=1;B=2", ""}, environment)
 	assert.Equal(t, "before", os.Getenv("CNI_PATH"))
@@ -128,12 +129,17 @@ func TestStdinOfCallback(t *testing.T) {
 		{"a prevResult without a version", "ADD", head + `, "prevResult":{` + ip + `}` + tail, ""},
 		{"null", "ADD", head + `, "prevResult":null` + tail, ""},
 		{
-			"a prevResult of another version", "CHECK", head + `,"prevResult":{"cniVersion":"0.2.0","ip4":{"ip":"10.0.0.5/24"}}` + tail,
+			"a prevResult of another version", "CHECK",
+			head + `,"prevResult":{"cniVersion":"0.2.0","ip4":{"ip":"10.0.0.5/24"}}` + tail,
 			`{"cniVersion":"1.0.0","name":"lan","prevResult":{"cniVersion":"1.0.0",` + ip + `},"type":"t","x":9007199254740993}`,
 		},
-		{"a prevResult that cannot be read", "DEL", head + `,"prevResult":{"ips":7}` + tail, `{"cniVersion":"1.0.0","name":"lan","type":"t","x":9007199254740993}`},
 		{
-			"a version that the callback does not speak", "DEL", `{"cniVersion":"9.9.9","name":"lan","type":"t","prevResult":{"cniVersion":"9.9.9",` + ip + `}}`,
+			"a prevResult that cannot be read", "DEL", head + `,"prevResult":{"ips":7}` + tail,
+			`{"cniVersion":"1.0.0","name":"lan","type":"t","x":9007199254740993}`,
+		},
+		{
+			"a version that the callback does not speak", "DEL",
+			`{"cniVersion":"9.9.9","name":"lan","type":"t","prevResult":{"cniVersion":"9.9.9",` + ip + `}}`,
 			`{"cniVersion":"1.1.0","name":"lan","prevResult":{"cniVersion":"1.1.0",` + ip + `},"type":"t"}`,
 		},
 	} {
@@ -172,15 +178,24 @@ func TestResultAmongText(t *testing.T) {
 		{"between text", "a {b} {\n" + plainResult + "\n} c", plainResult, "a {b} {\n} c\n", 0},
 		{"among a log in JSON", log + "\n" + plainResult + "\n" + log, plainResult, log + "\n" + log + "\n", 0},
 		{"behind a brace", "{" + plainResult, plainResult, "{\n", 0},
-		{"among a log that could be a result", `{"msg":"attached","ips":[]}` + plainResult, plainResult, `{"msg":"attached","ips":[]}` + "\n", 0},
+		{
+			"among a log that could be a result", `{"msg":"attached","ips":[]}` + plainResult, plainResult,
+			`{"msg":"attached","ips":[]}` + "\n", 0,
+		},
 		{"without a version", `{"ips":[{"address":"10.0.0.5/24"}]}`, plainResult, "", 0},
 		{"without a version, among a log in JSON", log + `{"ips":[{"address":"10.0.0.5/24"}]}`, plainResult, log + "\n", 0},
 		{"of another version", `{"cniVersion":"0.2.0","ip4":{"ip":"10.0.0.5/24"}}`, plainResult, "", 0},
-		{"with unknown members", `{"cniVersion":"1.1.0","x":9007199254740993}`, `{"cniVersion":"1.1.0","x":9007199254740993}`, "", 0},
+		{
+			"with unknown members", `{"cniVersion":"1.1.0","x":9007199254740993}`,
+			`{"cniVersion":"1.1.0","x":9007199254740993}`, "", 0,
+		},
 		{"none", "text", "", "text\n", cni.CodeInternal},
 		{"nothing", "", "", "", cni.CodeInternal},
 		{"two", plainResult + plainResult, "", plainResult + plainResult + "\n", cni.CodeInternal},
-		{"a result and an error", plainResult + `{"code":7,"msg":"m"}`, "", plainResult + `{"code":7,"msg":"m"}` + "\n", cni.CodeInternal},
+		{
+			"a result and an error", plainResult + `{"code":7,"msg":"m"}`, "",
+			plainResult + `{"code":7,"msg":"m"}` + "\n", cni.CodeInternal,
+		},
 		{"an error", `{"code":7,"msg":"m","details":"d"}`, "", "", cni.CodeInvalidConfig},
 		{"an error among text", "text\n" + `{"code":11,"msg":"m"}`, "", "text\n", cni.CodeTryAgain},
 		{"malformed", `{"cniVersion":"1.1.0","ips":[{"address":"x"}]}`, "", "", cni.CodeInternal},
@@ -214,7 +229,9 @@ func TestErrorsKeepTheirText(t *testing.T) {
 		want *cni.Error
 	}{
 		{"an error", types.NewError(7, "m", "d"), &cni.Error{CNIVersion: "1.1.0", Code: 7, Msg: "m", Details: "d"}},
-		{"a wrapped one", fmt.Errorf("w: %w", types.NewError(11, "m", "d")), &cni.Error{CNIVersion: "1.1.0", Code: 11, Msg: "w: m; d"}},
+		{"a wrapped one", fmt.Errorf("w: %w", types.NewError(11, "m", "d")), &cni.Error{
+			CNIVersion: "1.1.0", Code: 11, Msg: "w: m; d",
+		}},
 		{"one that is nil", none, nil},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
@@ -227,7 +244,8 @@ func TestErrorsKeepTheirText(t *testing.T) {
 			}
 			require.NotNil(t, err)
 			got := *err
-			assert.Equal(t, []any{tt.want.CNIVersion, tt.want.Code, tt.want.Msg, tt.want.Details}, []any{got.CNIVersion, got.Code, got.Msg, got.Details})
+			assert.Equal(t, []any{tt.want.CNIVersion, tt.want.Code, tt.want.Msg, tt.want.Details},
+				[]any{got.CNIVersion, got.Code, got.Msg, got.Details})
 			var theirs *types.Error
 			assert.ErrorAs(t, err, &theirs)
 		})
@@ -300,11 +318,13 @@ func TestVersions(t *testing.T) {
 		{version.All, `{"cniVersion":"1.1.0","supportedVersions":["0.1.0","0.2.0","0.3.0","0.3.1","0.4.0","1.0.0","1.1.0"]}`},
 		{nil, `{"cniVersion":"1.1.0","supportedVersions":["0.1.0","0.2.0","0.3.0","0.3.1","0.4.0","1.0.0","1.1.0"]}`},
 	} {
-		out, err := fromskel.Plugin[struct{}](funcs(), tt.info, "").Handler().Handle(context.Background(), cni.Invocation{Command: "VERSION"})
+		out, err := fromskel.Plugin[struct{}](funcs(), tt.info, "").Handler().Handle(context.Background(),
+			cni.Invocation{Command: "VERSION"})
 		require.NoError(t, err)
 		assert.JSONEq(t, tt.want, string(out))
 	}
-	_, err := fromskel.Plugin[struct{}](funcs(), version.PluginSupports("7.0.0"), "").Handler().Handle(context.Background(), cni.Invocation{Command: "VERSION"})
+	_, err := fromskel.Plugin[struct{}](funcs(), version.PluginSupports("7.0.0"),
+		"").Handler().Handle(context.Background(), cni.Invocation{Command: "VERSION"})
 	assert.ErrorContains(t, err, `"7.0.0"`)
 }
 

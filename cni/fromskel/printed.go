@@ -40,9 +40,11 @@ func findResult(printed []byte) (result, rest []byte, err error) {
 	found := protocolDocuments(printed)
 	switch {
 	case len(found) == 0:
-		return nil, bytes.TrimSpace(printed), cni.Errorf(cni.CodeInternal, "the Add callback printed no result; types.PrintResult prints one")
+		return nil, bytes.TrimSpace(printed),
+			cni.Errorf(cni.CodeInternal, "the Add callback printed no result; types.PrintResult prints one")
 	case len(found) > 1:
-		return nil, bytes.TrimSpace(printed), cni.Errorf(cni.CodeInternal, "the Add callback printed %d results or errors; it may print one", len(found))
+		return nil, bytes.TrimSpace(printed),
+			cni.Errorf(cni.CodeInternal, "the Add callback printed %d results or errors; it may print one", len(found))
 	}
 	d := found[0]
 	result = printed[d.from:d.to]

@@ -25,8 +25,10 @@ func TestEndlessNest(t *testing.T) {
 // result is part of the output.
 func FuzzFindResult(f *testing.F) {
 	for _, seed := range []string{
-		``, `{}`, `{"cniVersion":"1.0.0"}`, `a {b} {"cniVersion":"1.0.0"} c`, `0 {"cniVersion":""}c`, `{"code":7,"msg":"m"}`, `{"code":"x","msg":{}}`,
-		`{"ips":[]}{"ips":[]}`, `{"level":"info","msg":"m","code":200}{"dns":{}}`, `{{"ip4":{}}`, `{"cniVersion":"1.0.0"`, "\x00{\"\xff\":1}",
+		``, `{}`, `{"cniVersion":"1.0.0"}`, `a {b} {"cniVersion":"1.0.0"} c`,
+		`0 {"cniVersion":""}c`, `{"code":7,"msg":"m"}`, `{"code":"x","msg":{}}`,
+		`{"ips":[]}{"ips":[]}`, `{"level":"info","msg":"m","code":200}{"dns":{}}`, `{{"ip4":{}}`,
+		`{"cniVersion":"1.0.0"`, "\x00{\"\xff\":1}",
 	} {
 		f.Add([]byte(seed))
 	}

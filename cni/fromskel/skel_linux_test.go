@@ -89,11 +89,14 @@ type difference struct {
 }
 
 func (d difference) String() string {
-	return fmt.Sprintf("%s, %s: skel %s | fromskel %s | cni.Plugin %s", d.class, cmp.Or(d.command, "no command"), d.skel, d.adapted, d.typed)
+	return fmt.Sprintf("%s, %s: skel %s | fromskel %s | cni.Plugin %s",
+		d.class, cmp.Or(d.command, "no command"), d.skel, d.adapted, d.typed)
 }
 
 func sorted(found map[difference]testCase) []difference {
-	return slices.SortedFunc(maps.Keys(found), func(a, b difference) int { return strings.Compare(a.String(), b.String()) })
+	return slices.SortedFunc(maps.Keys(found), func(a, b difference) int {
+		return strings.Compare(a.String(), b.String())
+	})
 }
 
 // compare calls every case on all sides and returns the simplest case of each difference.
@@ -118,7 +121,8 @@ func (w world) compare(t *testing.T, cases []testCase) map[difference]testCase {
 			if fault := ours.fault(x.stdin); fault != "" && !c.exits() {
 				t.Errorf("%s: %s", c, fault)
 			}
-			if exists := slices.Contains(cni.SupportedVersions(), configured(x.stdin, "0.1.0")); exists && skel.code == ours.code && skel.words != ours.words {
+			if exists := slices.Contains(cni.SupportedVersions(), configured(x.stdin, "0.1.0")); exists &&
+				skel.code == ours.code && skel.words != ours.words {
 				t.Errorf("%s: the words are %q, skel's are %q", c, ours.words, skel.words)
 			}
 		}
@@ -127,7 +131,8 @@ func (w world) compare(t *testing.T, cases []testCase) map[difference]testCase {
 		}
 		k, ok := explain(c, skel, adapted, typed)
 		if !ok {
-			t.Errorf("a difference of no class: %s\n%s %+v\n%s %+v\n%s %+v", c, sideSkel, skel, sideAdapted, adapted, sideTyped, typed)
+			t.Errorf("a difference of no class: %s\n%s %+v\n%s %+v\n%s %+v",
+				c, sideSkel, skel, sideAdapted, adapted, sideTyped, typed)
 			continue
 		}
 		d := difference{k.title, c.command, skel.text(x.stdin), adapted.text(x.stdin), typed.text(x.stdin)}

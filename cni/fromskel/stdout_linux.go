@@ -9,9 +9,9 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// redirect redirects the descriptor of standard output to memory, for this process and its children, until restore
-// returns the text. It does not change os.Stdout, which other goroutines may read. A pipe would not work: a process that
-// outlives the callback would hold it open.
+// redirect redirects the descriptor of standard output to memory, for this process and its children,
+// until restore returns the text. It does not change os.Stdout, which other goroutines may read. A pipe would not work:
+// a process that outlives the callback would hold it open.
 func redirect() (restore func() []byte, err error) {
 	stdout := int(os.Stdout.Fd())
 	fd, err := unix.MemfdCreate("stdout", unix.MFD_CLOEXEC) // since Linux 3.17

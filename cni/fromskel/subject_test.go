@@ -30,14 +30,16 @@ type subject struct {
 // behaviours returns the values of "do". The values that are not in typedBehaviours are
 // about the output of a callback, which a function of cni.Plugin does not have.
 func behaviours() []string {
-	return append(typedBehaviours(), "print the result twice", "print only text", "print an error", "print the result and fail",
+	return append(typedBehaviours(), "print the result twice", "print only text", "print an error",
+		"print the result and fail",
 		"print an error and fail", "print a bad result", "print an empty object", "print another version", "log JSON")
 }
 
 func typedBehaviours() []string {
 	list := []string{
 		"fail", "fail with a nil *types.Error", "fail with EBUSY", "fail with ENOSPC",
-		"fail with a wrapped code 11", "panic", "print before", "print after", "no result", "parse prevResult", "load arguments",
+		"fail with a wrapped code 11", "panic", "print before", "print after", "no result",
+		"parse prevResult", "load arguments",
 	}
 	for _, code := range []int{0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 11, 50, 51, 100, 999} {
 		list = append(list, "fail with code "+strconv.Itoa(code))

@@ -78,7 +78,9 @@ func DeleteStalePairs[C any](r *cni.Request[C], plugin string) error {
 		valid[a] = true
 	}
 	return deleteLinks(func(node *netif.Namespace) ([]netif.Link, error) {
-		return node.Stale(owner(r, plugin), func(o netif.Owner) bool { return valid[cni.Attachment{ContainerID: o.ContainerID, IfName: o.IfName}] })
+		return node.Stale(owner(r, plugin), func(o netif.Owner) bool {
+			return valid[cni.Attachment{ContainerID: o.ContainerID, IfName: o.IfName}]
+		})
 	})
 }
 

@@ -26,7 +26,10 @@ func TestRoutesGetTheGatewayThatTheyLeaveOut(t *testing.T) {
 	}{
 		{cni.Route{Dst: netip.MustParsePrefix("192.0.2.0/24")}, ips, "192.0.2.0/24 via 10.1.0.1"},
 		{cni.Route{Dst: netip.MustParsePrefix("2001:db8::/32")}, ips, "2001:db8::/32 via fd00::1"},
-		{cni.Route{Dst: netip.MustParsePrefix("192.0.2.0/24"), GW: netip.MustParseAddr("10.2.0.9"), MTU: 1400, Priority: 7}, ips, "192.0.2.0/24 via 10.2.0.9 mtu 1400 metric 7"},
+		{
+			cni.Route{Dst: netip.MustParsePrefix("192.0.2.0/24"), GW: netip.MustParseAddr("10.2.0.9"), MTU: 1400, Priority: 7},
+			ips, "192.0.2.0/24 via 10.2.0.9 mtu 1400 metric 7",
+		},
 		{cni.Route{Dst: netip.MustParsePrefix("192.0.2.0/24"), Scope: &link}, ips, "192.0.2.0/24"},
 		{cni.Route{Dst: netip.MustParsePrefix("10.2.0.0/24")}, ips, "10.2.0.0/24"}, // the subnet of an address
 		{cni.Route{Dst: netip.MustParsePrefix("10.2.0.0/16")}, ips, "10.2.0.0/16 via 10.1.0.1"},
@@ -47,7 +50,9 @@ func TestApply(t *testing.T) {
 	pod, err := netif.Open(ns.Path())
 	require.NoError(t, err)
 	defer pod.Close()
-	result := &cni.Result{IPs: []cni.IP{ip("10.1.0.5/24", "10.1.0.1")}, Routes: []cni.Route{{Dst: netip.MustParsePrefix("0.0.0.0/0")}}}
+	result := &cni.Result{
+		IPs: []cni.IP{ip("10.1.0.5/24", "10.1.0.1")}, Routes: []cni.Route{{Dst: netip.MustParsePrefix("0.0.0.0/0")}},
+	}
 	for _, name := range []string{"eth0", "eth1"} { // the second has a default route, too
 		link, _, err := pod.CreateVeth(netif.Veth{Name: name, Peer: name + "x"}, pod)
 		require.NoError(t, err)

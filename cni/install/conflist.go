@@ -23,8 +23,8 @@ type Network struct {
 	Subnets []Subnet // the node's Pod CIDRs; a pod gets one address of each family
 	DataDir string   // the directory of the IPAM plugin for its leases; empty: the default of the plugin
 
-	// ReadyFile is the file in which an agent reports whether pods can be attached, for the plugin's STATUS. The path is absolute
-	// and below /run, which a reboot empties. Empty: none.
+	// ReadyFile is the file in which an agent reports whether pods can be attached, for the plugin's STATUS.
+	// The path is absolute and below /run, which a reboot empties. Empty: none.
 	ReadyFile string
 	// TunnelDevice is an interface without which STATUS fails. Empty: none.
 	TunnelDevice string
@@ -36,12 +36,13 @@ type Network struct {
 	NoHairpin        bool // pods cannot reach themselves through a service address
 	ForceAddress     bool // the bridge's address may be changed to the gateway's address
 
-	// DisableGC prevents runtimes from sending GC. It is for a conflist that two runtimes of a node share, such as the kubelet's
-	// runtime and Podman: each would free the resources of the other's containers. Every template gets the key from it.
+	// DisableGC prevents runtimes from sending GC. It is for a conflist that two runtimes of a node share,
+	// such as the kubelet's runtime and Podman: each would free the resources of the other's containers.
+	// Every template gets the key from it.
 	DisableGC bool
 
-	// Chained are the configurations of further plugins, each an object with a "type". They run after the bridge plugin, in
-	// this order.
+	// Chained are the configurations of further plugins, each an object with a "type". They run after the bridge plugin,
+	// in this order.
 	Chained []json.RawMessage
 }
 
@@ -65,7 +66,8 @@ type Subnet struct {
 	Gateway netip.Addr   // the address of the bridge; zero: the IPAM plugin uses the first address
 }
 
-// FirstGateway returns the gateway, or the default of an IPAM plugin: the first address after the address of the network.
+// FirstGateway returns the gateway, or the default of an IPAM plugin: the first address after the address
+// of the network.
 func (s Subnet) FirstGateway() netip.Addr {
 	if s.Gateway.IsValid() {
 		return s.Gateway
@@ -83,8 +85,8 @@ func (s Subnet) Family() int {
 
 // Conflist renders the network configuration list of a network. The output is deterministic.
 //
-// It has cniVersion 1.0.0 and cniVersions 1.0.0 and 1.1.0: an old runtime uses cniVersion, a newer runtime the highest version that
-// it supports.
+// It has cniVersion 1.0.0 and cniVersions 1.0.0 and 1.1.0: an old runtime uses cniVersion, a newer runtime the highest
+// version that it supports.
 //
 // An invalid value is a [*cni.FieldError] that names the key of the conflist.
 //
@@ -118,13 +120,24 @@ func (n Network) validate(needsBridge bool) error {
 		reason     string // "" for a valid value
 		fix        string
 	}{
-		{"name", n.Name, names.Identifier(n.Name), "begin with a letter or digit, then use letters, digits, '_', '.' and '-'"},
+		{
+			"name", n.Name, names.Identifier(n.Name), "begin with a letter or digit, then use letters, digits, '_', '.' and '-'",
+		},
 		{"bridge", n.Bridge, badBridge, "use up to 15 letters, digits, dots, dashes and underscores, such as cni0"},
-		{"readyFile", n.ReadyFile, unless(n.ReadyFile == "" || isVolatile(n.ReadyFile), "is not a path below /run"), "use a file there, such as /run/cnikit/status.json: its content must not survive a reboot"},
-		{"tunnelDevice", n.TunnelDevice, optional(n.TunnelDevice, names.NewInterface), "use the name of the tunnel's device, up to 15 characters"},
+		{
+			"readyFile", n.ReadyFile, unless(n.ReadyFile == "" || isVolatile(n.ReadyFile), "is not a path below /run"),
+			"use a file there, such as /run/cnikit/status.json: its content must not survive a reboot",
+		},
+		{
+			"tunnelDevice", n.TunnelDevice, optional(n.TunnelDevice, names.NewInterface),
+			"use the name of the tunnel's device, up to 15 characters",
+		},
 		{"type", n.BridgeType, names.Plugin(n.BridgeType), "give its name without a path"},
 		{"ipam.type", n.IPAMType, names.Plugin(n.IPAMType), "give its name without a path"},
-		{"ipam.dataDir", n.DataDir, unless(n.DataDir == "" || filepath.IsAbs(n.DataDir), "is not an absolute path"), "start it with a slash"},
+		{
+			"ipam.dataDir", n.DataDir, unless(n.DataDir == "" || filepath.IsAbs(n.DataDir), "is not an absolute path"),
+			"start it with a slash",
+		},
 	} {
 		if c.reason != "" {
 			return &cni.FieldError{Key: c.key, Value: c.value, Reason: c.reason, Fix: c.fix}
@@ -170,7 +183,9 @@ func (n Network) validateMTU() error {
 
 func (n Network) validateSubnets() error {
 	if len(n.Subnets) == 0 {
-		return &cni.FieldError{Key: "ipam.ranges", Value: []string{}, Reason: "is empty", Fix: "give a subnet of at least one family"}
+		return &cni.FieldError{
+			Key: "ipam.ranges", Value: []string{}, Reason: "is empty", Fix: "give a subnet of at least one family",
+		}
 	}
 	order := make([]int, len(n.Subnets)) // by address
 	for i, s := range n.Subnets {
@@ -186,7 +201,10 @@ func (n Network) validateSubnets() error {
 	for i := 1; i < len(order); i++ { // of prefixes that overlap, two are neighbours
 		earlier, later := min(order[i-1], order[i]), max(order[i-1], order[i])
 		if a, b := n.Subnets[earlier].Prefix, n.Subnets[later].Prefix; a.Overlaps(b) {
-			return &cni.FieldError{Key: fmt.Sprintf("ipam.ranges[%d].subnet", later), Value: b, Reason: "overlaps " + a.String(), Fix: "use separate subnets"}
+			return &cni.FieldError{
+				Key: fmt.Sprintf("ipam.ranges[%d].subnet", later), Value: b, Reason: "overlaps " + a.String(),
+				Fix: "use separate subnets",
+			}
 		}
 	}
 	return nil
@@ -216,7 +234,8 @@ func (s Subnet) validateGateway(key string) error {
 			Fix: "use an address of it that pods could have, such as " + s.Prefix.Addr().Next().String()}
 	}
 	switch {
-	case s.Gateway == netip.Addr{}, s.Prefix.Addr().Is6() && s.Gateway.Unmap().Is6() && s.Gateway.Zone() == "" && s.Gateway.IsLinkLocalUnicast():
+	case s.Gateway == netip.Addr{}, s.Prefix.Addr().Is6() && s.Gateway.Unmap().Is6() && s.Gateway.Zone() == "" &&
+		s.Gateway.IsLinkLocalUnicast():
 		return nil
 	case !s.Prefix.Contains(s.Gateway):
 		return fault("is not in the subnet " + s.Prefix.String())
@@ -232,8 +251,10 @@ func (n Network) validateChained() error {
 	for i, raw := range n.Chained {
 		conf, err := ordered.Parse(raw)
 		if err != nil || names.Plugin(conf.Text("type")) != "" {
-			return &cni.FieldError{Key: fmt.Sprintf("plugins[%d]", i+1), Value: string(raw), Reason: "is not the configuration of a plugin",
-				Fix: `give an object with a "type" that names an executable`}
+			return &cni.FieldError{
+				Key: fmt.Sprintf("plugins[%d]", i+1), Value: string(raw), Reason: "is not the configuration of a plugin",
+				Fix: `give an object with a "type" that names an executable`,
+			}
 		}
 	}
 	return nil

@@ -19,7 +19,9 @@ func sample() Network {
 			{Prefix: netip.MustParsePrefix("10.1.2.0/24"), Gateway: netip.MustParseAddr("10.1.2.1")},
 			{Prefix: netip.MustParsePrefix("fd00:1:2::/64")},
 		},
-		Chained: []json.RawMessage{[]byte(`{"type":"portmap","capabilities":{"portMappings":true},"big":12345678901234567890}`)},
+		Chained: []json.RawMessage{
+			[]byte(`{"type":"portmap","capabilities":{"portMappings":true},"big":12345678901234567890}`),
+		},
 	}
 }
 
@@ -105,9 +107,11 @@ func TestConflist(t *testing.T) {
 		var doc struct{ Plugins []map[string]any }
 		require.NoError(t, json.Unmarshal(got, &doc))
 		require.Equal(t, map[string]any{
-			"type": "my-bridge", "bridge": "cni0", "isGateway": true, "isDefaultGateway": false, "forceAddress": true, "hairpinMode": false,
+			"type": "my-bridge", "bridge": "cni0", "isGateway": true, "isDefaultGateway": false,
+			"forceAddress": true, "hairpinMode": false,
 			"ipam": map[string]any{"type": "my-ipam", "ranges": []any{
-				[]any{map[string]any{"subnet": "10.1.2.0/24", "gateway": "10.1.2.1"}}, []any{map[string]any{"subnet": "fd00:1:2::/64"}},
+				[]any{map[string]any{"subnet": "10.1.2.0/24", "gateway": "10.1.2.1"}},
+				[]any{map[string]any{"subnet": "fd00:1:2::/64"}},
 			}},
 		}, doc.Plugins[0])
 	})
@@ -143,7 +147,10 @@ func TestConflistRefuses(t *testing.T) {
 		{"mtu/too large", func(n *Network) { n.MTU = 65536 }, `mtu=65536`},
 		{"subnets/none", func(n *Network) { n.Subnets = nil }, `ipam.ranges=[]: is empty; give`},
 		{"subnets/zero", func(n *Network) { n.Subnets[1] = Subnet{} }, `ipam.ranges[1].subnet="": is not a prefix`},
-		{"subnets/host bits", subnet("10.1.2.3/24", ""), `ipam.ranges[0].subnet="10.1.2.3/24": has host bits set; use 10.1.2.0/24`},
+		{
+			"subnets/host bits", subnet("10.1.2.3/24", ""),
+			`ipam.ranges[0].subnet="10.1.2.3/24": has host bits set; use 10.1.2.0/24`,
+		},
 		{"subnets/no room", subnet("10.1.2.0/31", ""), `has no room`},
 		{"subnets/ipv4 in ipv6", subnet("::ffff:10.0.0.0/104", ""), `as IPv4`},
 		{"subnets/overlap", func(n *Network) { n.Subnets[1].Prefix = netip.MustParsePrefix("10.1.0.0/16") },
@@ -154,14 +161,20 @@ func TestConflistRefuses(t *testing.T) {
 		{"gateway/network address", subnet("10.1.2.0/24", "10.1.2.0"), `is the network address`},
 		{"gateway/broadcast address", subnet("10.1.2.0/24", "10.1.2.255"), `is the broadcast address`},
 		{"data dir/relative", func(n *Network) { n.DataDir = "var" }, `ipam.dataDir="var": is not an absolute path`},
-		{"ready file/relative", func(n *Network) { n.ReadyFile = "ready" }, `readyFile="ready": is not a path below /run; use a file there`},
+		{
+			"ready file/relative", func(n *Network) { n.ReadyFile = "ready" },
+			`readyFile="ready": is not a path below /run; use a file there`,
+		},
 		{"ready file/survives a reboot", func(n *Network) { n.ReadyFile = "/var/lib/ready" }, `readyFile="/var/lib/ready"`},
 		{"ready file/leads out", func(n *Network) { n.ReadyFile = "/run/../etc/ready" }, `readyFile="/run/../etc/ready"`},
 		{"ready file/the directory itself", func(n *Network) { n.ReadyFile = "/run/" }, `readyFile="/run/"`},
 		{"tunnel device/slash", func(n *Network) { n.TunnelDevice = "a/b" }, `tunnelDevice="a/b": contains '/'`},
 		{"types/a path", func(n *Network) { n.BridgeType = "/opt/x" }, `type="/opt/x": is not the name of an executable`},
 		{"types/a path for ipam", func(n *Network) { n.IPAMType = "../x" }, `ipam.type="../x"`},
-		{"chained/no object", func(n *Network) { n.Chained[0] = []byte(`[]`) }, `plugins[1]="[]": is not the configuration of a plugin`},
+		{
+			"chained/no object", func(n *Network) { n.Chained[0] = []byte(`[]`) },
+			`plugins[1]="[]": is not the configuration of a plugin`,
+		},
 		{"chained/no json", func(n *Network) { n.Chained[0] = []byte(`{`) }, `plugins[1]="{"`},
 		{"chained/no type", func(n *Network) { n.Chained[0] = []byte(`{"type":7}`) }, `plugins[1]=`},
 	} {

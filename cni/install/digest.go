@@ -18,12 +18,12 @@ import (
 	"github.com/cnikit/cnikit/internal/disk"
 )
 
-// settling is the time within which two changes of a file may leave the same times: file times advance with the kernel's
-// tick, on some file systems in steps of a second.
+// settling is the time within which two changes of a file may leave the same times: file times advance with the
+// kernel's tick, on some file systems in steps of a second.
 const settling = 2 * time.Second
 
-// A digester returns digests of files, and caches them while inode, size and times stay the same. It is safe for concurrent
-// use.
+// A digester returns digests of files, and caches them while inode, size and times stay the same.
+// It is safe for concurrent use.
 type digester struct {
 	now func() time.Time // time.Now but in tests
 
@@ -95,7 +95,8 @@ func versionOf(r io.ReaderAt) string {
 	return describe(info)
 }
 
-// describe returns, for instance, "v1.2.3", "devel 0123456789ab+dirty", or a pseudo-version, which contains the revision.
+// describe returns, for instance, "v1.2.3", "devel 0123456789ab+dirty", or a pseudo-version, which contains
+// the revision.
 func describe(info *debug.BuildInfo) string {
 	version := strings.Trim(info.Main.Version, "()")
 	set := map[string]string{}

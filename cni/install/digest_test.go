@@ -55,7 +55,8 @@ func TestDigester(t *testing.T) {
 		d := later()
 		require.NotEqual(t, hello, read(t, d).digest)
 		before, _ := disk.Identify(info)
-		for after := before; after == before && runtime.GOOS == "linux"; after, _ = disk.Identify(info) { // until the kernel's clock ticks
+		// until the kernel's clock ticks
+		for after := before; after == before && runtime.GOOS == "linux"; after, _ = disk.Identify(info) {
 			put(t, path, "hello", 0o640)
 			require.NoError(t, os.Chtimes(path, info.ModTime(), info.ModTime()))
 			info, err = os.Stat(path)
@@ -63,16 +64,17 @@ func TestDigester(t *testing.T) {
 		}
 		require.Equal(t, hello, read(t, d).digest)
 	})
-	t.Run("a file that changed just now is not remembered: it might change again within the same tick", func(t *testing.T) {
-		put(t, path, "hello", 0o640)
-		info, err := os.Stat(path)
-		require.NoError(t, err)
-		d := newDigester()
-		id, _ := disk.Identify(info)
-		d.now = func() time.Time { return id.Changed().Add(settling) }
-		read(t, d)
-		require.Empty(t, d.known)
-	})
+	t.Run("a file that changed just now is not remembered: it might change again within the same tick",
+		func(t *testing.T) {
+			put(t, path, "hello", 0o640)
+			info, err := os.Stat(path)
+			require.NoError(t, err)
+			d := newDigester()
+			id, _ := disk.Identify(info)
+			d.now = func() time.Time { return id.Changed().Add(settling) }
+			read(t, d)
+			require.Empty(t, d.known)
+		})
 	t.Run("ends with its context", func(t *testing.T) {
 		info, err := os.Lstat(path)
 		require.NoError(t, err)
@@ -97,7 +99,9 @@ func TestVersion(t *testing.T) {
 	} {
 		info := &debug.BuildInfo{Main: debug.Module{Version: tc.version}}
 		if tc.revision != "" {
-			info.Settings = []debug.BuildSetting{{Key: "vcs.revision", Value: tc.revision}, {Key: "vcs.modified", Value: tc.modified}}
+			info.Settings = []debug.BuildSetting{
+				{Key: "vcs.revision", Value: tc.revision}, {Key: "vcs.modified", Value: tc.modified},
+			}
 		}
 		require.Equal(t, want, describe(info))
 	}

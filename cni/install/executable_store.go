@@ -18,8 +18,8 @@ import (
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-// programs are executables in a directory, copied from another directory. Every writer holds the lock of the directory, so a
-// temporary file that is seen under the lock is left over.
+// programs are executables in a directory, copied from another directory. Every writer holds the lock of the directory,
+// so a temporary file that is seen under the lock is left over.
 type programs struct {
 	folder
 	from    string
@@ -187,15 +187,16 @@ func (s *programs) refuse(name string, p program, r record) error {
 	return err
 }
 
-// ask returns an error if one of these sources is a plugin that does not answer VERSION. It does not ask the staged copy, which
-// has the same digest, because a plugin may depend on its name.
+// ask returns an error if one of these sources is a plugin that does not answer VERSION. It does not ask the staged
+// copy, which has the same digest, because a plugin may depend on its name.
 func (s *programs) ask(ctx context.Context, names []string) error {
 	if !s.plugins {
 		return nil
 	}
 	for _, name := range names {
 		if _, err := askVersions(ctx, s.from, filepath.Base(s.sourcePath(name))); err != nil {
-			return fmt.Errorf("install into %s: %s does not answer VERSION: %w; the installed programs stay; use a release that runs on this host",
+			return fmt.Errorf("install into %s: %s does not answer VERSION: %w; the installed programs stay; "+
+				"use a release that runs on this host",
 				s.dir, s.sourcePath(name), err)
 		}
 	}
@@ -231,8 +232,8 @@ func (s *programs) put(ctx context.Context, name string, want program, old *prog
 	return s.finish(name, r)
 }
 
-// commit gives a staged program its name. Other installers do not take the lock, so a fallback yields to a file that has come
-// during the copy; that file differs from the record, and is foreign.
+// commit gives a staged program its name. Other installers do not take the lock, so a fallback yields to a file that
+// has come during the copy; that file differs from the record, and is foreign.
 func (s *programs) commit(ctx context.Context, staged, name string, r record) error {
 	if !s.fallback {
 		return disk.Commit(staged, s.path(name))
@@ -250,8 +251,8 @@ func (s *programs) commit(ctx context.Context, staged, name string, r record) er
 	return disk.Commit(staged, s.path(name))
 }
 
-// stage copies the source into a temporary file beside its destination: containerd does not notice a file that is moved in from
-// another directory, and a rename does not cross file systems.
+// stage copies the source into a temporary file beside its destination: containerd does not notice a file that is moved
+// in from another directory, and a rename does not cross file systems.
 func (s *programs) stage(ctx context.Context, name string, want program) (string, error) {
 	if err := s.step("stage"); err != nil {
 		return "", err
@@ -373,8 +374,8 @@ func (s *programs) uninstall(ctx context.Context, r record, names []string) erro
 	return errors.Join(errs...)
 }
 
-// retire records that a program is about to be removed, and reports whether it may be removed. It drops the entry of a name whose
-// program this package did not install.
+// retire records that a program is about to be removed, and reports whether it may be removed.
+// It drops the entry of a name whose program this package did not install.
 func (s *programs) retire(ctx context.Context, r record, name string) (bool, error) {
 	p, err := s.look(ctx, name, r)
 	switch {
@@ -407,16 +408,17 @@ func (s *programs) uninstallUnknown(r record) error {
 	if len(names) == 0 || s.fallback {
 		return s.removeFile(s.recordName())
 	}
-	return fmt.Errorf("uninstall %s from %s: the list of installed files is lost with the %w; remove them by hand if they are this program's, and the record",
+	return fmt.Errorf("uninstall %s from %s: the list of installed files is lost with the %w; "+
+		"remove them by hand if they are this program's, and the record",
 		strings.Join(names, ", "), s.dir, r.damage)
 }
 
-// lockTimeout is the longest wait for a lock, which is held while an executable is copied. Every process that can read the
-// directory can lock it, so a process may never release the lock.
+// lockTimeout is the longest wait for a lock, which is held while an executable is copied.
+// Every process that can read the directory can lock it, so a process may never release the lock.
 const lockTimeout = time.Minute
 
-// lockDir locks the directory itself, without a lock file. With create, it creates a missing directory, even if the directory
-// disappears during the wait. On systems without locks, runtimes do not share the directory.
+// lockDir locks the directory itself, without a lock file. With create, it creates a missing directory, even if the
+// directory disappears during the wait. On systems without locks, runtimes do not share the directory.
 func lockDir(ctx context.Context, dir string, create bool) (*os.File, error) {
 	open := func() (*os.File, error) {
 		if create {

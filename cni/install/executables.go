@@ -18,18 +18,20 @@ type ExecutablesOptions struct {
 	From    string   // the directory of the programs to install; an absolute path
 	Names   []string // of the programs, the same in both directories
 	Replace bool     // replace files that this program did not install
-	Owner   string   // names the record; programs that share a directory need different ones. Default: the name of the target
+	// names the record; programs that share a directory need different ones. Default: the name of the target
+	Owner string
 
-	// Plugins means that the programs are CNI plugins. A source is installed only if it answers VERSION, and replaces a program
-	// only if all sources answer, so that a broken release leaves the previous one whole.
+	// Plugins means that the programs are CNI plugins. A source is installed only if it answers VERSION, and replaces a
+	// program only if all sources answer, so that a broken release leaves the previous one whole.
 	Plugins bool
 
 	// Sources has the file name in From of each program that is installed under another name.
 	Sources map[string]string
 
-	// Fallback means that the programs are wanted only where no other program has their names. Every file that is not exactly
-	// the installed program is foreign then, even if it has replaced that program. It is accepted and never changed, also
-	// not by Replace or Cleanup. Use an Owner of its own: an installer without Fallback would repair such a file.
+	// Fallback means that the programs are wanted only where no other program has their names.
+	// Every file that is not exactly the installed program is foreign then, even if it has replaced that program.
+	// It is accepted and never changed, also not by Replace or Cleanup. Use an Owner of its own: an installer without
+	// Fallback would repair such a file.
 	Fallback bool
 
 	// Yielding has the names for which a foreign file is not an error: it stays in place of the program, unless Replace
@@ -40,23 +42,25 @@ type ExecutablesOptions struct {
 	After []reconcile.Target // likewise
 }
 
-// Executables are programs, such as CNI plugins, that are copied into a directory of the host, as a target of an engine. A
-// program is installed if it is missing, differs from its source or has another mode than 0755. A missing directory is created.
+// Executables are programs, such as CNI plugins, that are copied into a directory of the host, as a target of
+// an engine. A program is installed if it is missing, differs from its source or has another mode than 0755.
+// A missing directory is created.
 //
-// A program that differs is installed by rename, so that a runtime executes the old or the new program, and running processes
-// continue with the old one. The source is always wanted, also after a rollback to an older version. The engine reads the sources
-// on every observation, and follows symbolic links there.
+// A program that differs is installed by rename, so that a runtime executes the old or the new program, and running
+// processes continue with the old one. The source is always wanted, also after a rollback to an older version.
+// The engine reads the sources on every observation, and follows symbolic links there.
 //
-// The file ".OWNER.cnikit-installed" in the directory records the installed programs and their versions. If a recorded program
-// was changed, the engine repairs it and Cleanup removes it. Another file of the name, and every symbolic link, is an error that
-// matches [ErrForeign] and stays, unless Options.Replace is set. A foreign file that equals its source is accepted and stays
-// foreign. Without the record all files are foreign. A record of an unknown version is an error, and nothing is changed.
+// The file ".OWNER.cnikit-installed" in the directory records the installed programs and their versions.
+// If a recorded program was changed, the engine repairs it and Cleanup removes it. Another file of the name,
+// and every symbolic link, is an error that matches [ErrForeign] and stays, unless Options.Replace is set.
+// A foreign file that equals its source is accepted and stays foreign. Without the record all files are foreign.
+// A record of an unknown version is an error, and nothing is changed.
 //
-// Programs that are no longer listed, as after an upgrade, stay: the runtime needs them to delete pods that they attached.
-// Cleanup removes them too.
+// Programs that are no longer listed, as after an upgrade, stay: the runtime needs them to delete pods that they
+// attached. Cleanup removes them too.
 //
-// Any number of installers may work in one directory at the same time; they lock it (flock(2)), and wait for each other for up
-// to a minute. All methods are safe for concurrent use.
+// Any number of installers may work in one directory at the same time; they lock it (flock(2)), and wait for each other
+// for up to a minute. All methods are safe for concurrent use.
 type Executables struct {
 	reconcile.Target
 	store *programs
@@ -64,7 +68,8 @@ type Executables struct {
 
 var _ reconcile.Target = (*Executables)(nil)
 
-// NewExecutables returns the target of that name for programs in a directory. It does no I/O. The error is a [*cni.FieldError].
+// NewExecutables returns the target of that name for programs in a directory. It does no I/O.
+// The error is a [*cni.FieldError].
 func NewExecutables(name, dir string, o ExecutablesOptions) (*Executables, error) {
 	where, err := newFolder(dir, o.Names)
 	if err != nil {
@@ -98,15 +103,15 @@ func NewExecutables(name, dir string, o ExecutablesOptions) (*Executables, error
 	return &Executables{Target: table, store: s}, nil
 }
 
-// Watch calls trigger with the target after each event for one of the programs in the directory or for the directory itself, as
-// [Files.Watch] does. Sources are not watched.
+// Watch calls trigger with the target after each event for one of the programs in the directory or for the directory
+// itself, as [Files.Watch] does. Sources are not watched.
 func (e *Executables) Watch(ctx context.Context, trigger func(...reconcile.Target)) error {
 	return e.store.watchFor(ctx, e, trigger)
 }
 
-// Install installs the programs without an engine, for use in a command. It does not write equal files, so it works in a
-// read-only directory. If a source is unusable or a file is foreign, it changes nothing; after another error some programs may
-// be installed, each of them complete.
+// Install installs the programs without an engine, for use in a command. It does not write equal files,
+// so it works in a read-only directory. If a source is unusable or a file is foreign, it changes nothing;
+// after another error some programs may be installed, each of them complete.
 func (e *Executables) Install(ctx context.Context) error {
 	s := e.store
 	wanted := s.sources(ctx)
@@ -151,15 +156,15 @@ func (e *Executables) install(ctx context.Context, wanted, seen map[string]progr
 	return errors.Join(errs...)
 }
 
-// Cleanup removes the recorded programs, whether listed or not, temporary files and the record. A program that was changed
-// stays, also in the record, with an error that matches [ErrChanged]. The directory stays, and may be absent. Run Cleanup only
-// while the engine does not run: the engine would install the programs again.
+// Cleanup removes the recorded programs, whether listed or not, temporary files and the record. A program that was
+// changed stays, also in the record, with an error that matches [ErrChanged]. The directory stays, and may be absent.
+// Run Cleanup only while the engine does not run: the engine would install the programs again.
 func (e *Executables) Cleanup(ctx context.Context) error {
 	return e.store.change(ctx, func(r record) error { return e.store.uninstallAll(ctx, r) })
 }
 
-// Disown is Cleanup for programs that others have come to need: it removes the record and temporary files, and leaves the
-// programs. They are foreign afterwards.
+// Disown is Cleanup for programs that others have come to need: it removes the record and temporary files, and leaves
+// the programs. They are foreign afterwards.
 func (e *Executables) Disown(ctx context.Context) error {
 	s := e.store
 	return s.change(ctx, func(record) error { return errors.Join(s.sweep(), s.removeFile(s.recordName())) })
@@ -189,8 +194,8 @@ const (
 	preferred                 // foreign, in place of a program that yields
 )
 
-// equal reports whether observed needs no change. A foreign file with the same content is accepted, whatever mode its package
-// sets.
+// equal reports whether observed needs no change. A foreign file with the same content is accepted, whatever mode
+// its package sets.
 func (p program) equal(observed program) bool {
 	if p.standing == preferred || observed.standing == preferred {
 		return true
@@ -228,7 +233,8 @@ func usable(info fs.FileInfo) error {
 	case !info.Mode().IsRegular():
 		return errors.New("is not a regular file; give the directory of the executables")
 	case info.Mode()&0o111 == 0:
-		return fmt.Errorf("has mode %v and is not executable; give it mode %v, or the directory of the executables", info.Mode(), executable)
+		return fmt.Errorf("has mode %v and is not executable; give it mode %v, or the directory of the executables",
+			info.Mode(), executable)
 	}
 	return nil
 }

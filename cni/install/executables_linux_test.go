@@ -27,7 +27,8 @@ import (
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-// TestMain lets the test binary be a child process of a test: $CNIKIT_INSTALL has the action, followed by its arguments.
+// TestMain lets the test binary be a child process of a test: $CNIKIT_INSTALL has the action, followed by
+// its arguments.
 func TestMain(m *testing.M) {
 	words := strings.Fields(os.Getenv("CNIKIT_INSTALL"))
 	if len(words) == 0 {
@@ -46,7 +47,8 @@ func child(what string, args []string) error {
 		_, err := io.Copy(io.Discard, os.Stdin)
 		return err
 	}
-	e, err := NewExecutables("executables", args[0], ExecutablesOptions{From: args[1], Names: []string{plugin, other}, Owner: "test"})
+	e, err := NewExecutables("executables", args[0],
+		ExecutablesOptions{From: args[1], Names: []string{plugin, other}, Owner: "test"})
 	if err != nil {
 		return err
 	}
@@ -445,7 +447,8 @@ func TestPluginsStayUntilAllNewOnesAnswer(t *testing.T) {
 		put(t, filepath.Join(s.from, other), broken, 0o755)
 		e := open()
 		require.ErrorContains(t, e.Install(t.Context()), other+" does not answer VERSION")
-		require.ErrorContains(t, e.store.Apply(t.Context(), plugin, e.store.sources(t.Context())[plugin], nil), other+" does not answer VERSION")
+		require.ErrorContains(t, e.store.Apply(t.Context(), plugin, e.store.sources(t.Context())[plugin], nil),
+			other+" does not answer VERSION")
 		require.Equal(t, before, s.state(t))
 	}
 	s.source(t, answer+" # new")

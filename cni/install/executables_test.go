@@ -145,7 +145,9 @@ func TestInstall(t *testing.T) {
 	t.Run("only the leftovers of a crash are removed", func(t *testing.T) {
 		s := newSite(t)
 		s.install(t)
-		for _, n := range []string{"." + plugin + tempMark + "1", "." + recordFile + tempMark + "2", "." + "foreign" + tempMark + "3", ".hidden"} {
+		for _, n := range []string{
+			"." + plugin + tempMark + "1", "." + recordFile + tempMark + "2", "." + "foreign" + tempMark + "3", ".hidden",
+		} {
 			put(t, filepath.Join(s.dir, n), "", 0o600)
 		}
 		s.install(t)
@@ -160,7 +162,9 @@ func TestInstallRefusesSources(t *testing.T) {
 	}{
 		"missing":       {func(string) error { return nil }, "source of b-plugin: stat "},
 		"dangling link": {func(path string) error { return os.Symlink("nothing", path) }, "source of b-plugin: stat "},
-		"a directory":   {func(path string) error { return os.Mkdir(path, 0o755) }, "is not a regular file; give the directory of the executables"},
+		"a directory": {func(path string) error {
+			return os.Mkdir(path, 0o755)
+		}, "is not a regular file; give the directory of the executables"},
 		"not executable": {func(path string) error {
 			if err := os.WriteFile(path, nil, 0o644); err != nil {
 				return err
@@ -286,7 +290,8 @@ func TestInstallWithALostRecord(t *testing.T) {
 			s.install(t) // all is as it should be
 
 			err := s.open(t).Cleanup(t.Context())
-			require.ErrorContains(t, err, "uninstall a-plugin, b-plugin from "+s.dir+": the list of installed files is lost with the record ")
+			require.ErrorContains(t, err,
+				"uninstall a-plugin, b-plugin from "+s.dir+": the list of installed files is lost with the record ")
 			s.has(t, plugin, script("one"))
 
 			s.source(t, "two")
@@ -427,10 +432,11 @@ func (s sourced) Apply(ctx context.Context, name string, want program, seen *pro
 
 func TestProgramsKeepTheContract(t *testing.T) {
 	s := newSite(t)
-	require.NoError(t, reconciletest.CheckStore(t.Context(), sourced{s.open(t).store}, reconciletest.Sample[string, program]{
-		Key: plugin, First: program{version: "1", size: 1}, Second: program{version: "two", size: 3},
-		Equal: func(want, seen program) bool { return want.size == seen.size && seen.standing == ours },
-	}))
+	require.NoError(t, reconciletest.CheckStore(t.Context(), sourced{s.open(t).store},
+		reconciletest.Sample[string, program]{
+			Key: plugin, First: program{version: "1", size: 1}, Second: program{version: "two", size: 3},
+			Equal: func(want, seen program) bool { return want.size == seen.size && seen.standing == ours },
+		}))
 }
 
 func TestNewExecutablesRefuses(t *testing.T) {
@@ -445,10 +451,20 @@ func TestNewExecutablesRefuses(t *testing.T) {
 	}{
 		"relative directory": {"bin", func(*ExecutablesOptions) {}, `dir="bin": is not an absolute path`},
 		"no names":           {root + "/bin", func(o *ExecutablesOptions) { o.Names = nil }, `names=null: is empty`},
-		"path as a name":     {root + "/bin", func(o *ExecutablesOptions) { o.Names = []string{"../x"} }, `names="../x": is not a plain file name`},
-		"relative source":    {root + "/bin", func(o *ExecutablesOptions) { o.From = "from" }, `from="from": is not the absolute path of another directory`},
-		"source as target":   {root + "/bin", func(o *ExecutablesOptions) { o.From = root + "/bin/" }, `/bin/": is not the absolute path of another`},
-		"owner with a slash": {root + "/bin", func(o *ExecutablesOptions) { o.Owner = "a/b" }, `owner="a/b": cannot be part of a file name`},
+		"path as a name": {
+			root + "/bin", func(o *ExecutablesOptions) { o.Names = []string{"../x"} }, `names="../x": is not a plain file name`,
+		},
+		"relative source": {
+			root + "/bin", func(o *ExecutablesOptions) { o.From = "from" },
+			`from="from": is not the absolute path of another directory`,
+		},
+		"source as target": {
+			root + "/bin", func(o *ExecutablesOptions) { o.From = root + "/bin/" },
+			`/bin/": is not the absolute path of another`,
+		},
+		"owner with a slash": {
+			root + "/bin", func(o *ExecutablesOptions) { o.Owner = "a/b" }, `owner="a/b": cannot be part of a file name`,
+		},
 	} {
 		t.Run(rule, func(t *testing.T) {
 			o := ExecutablesOptions{From: root + "/from", Names: []string{plugin}}

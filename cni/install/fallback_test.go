@@ -69,7 +69,8 @@ func TestFallbackYields(t *testing.T) {
 }
 
 func TestSourcesArePlainNames(t *testing.T) {
-	_, err := NewExecutables("test", t.TempDir(), ExecutablesOptions{From: t.TempDir(), Names: []string{plugin}, Sources: map[string]string{plugin: "../x"}})
+	_, err := NewExecutables("test", t.TempDir(),
+		ExecutablesOptions{From: t.TempDir(), Names: []string{plugin}, Sources: map[string]string{plugin: "../x"}})
 	require.ErrorContains(t, err, `sources="../x": is not a plain file name`)
 }
 

@@ -20,8 +20,8 @@ import (
 
 // Options configure [Files].
 type Options struct {
-	// Names are the managed files. Files never writes or deletes other files. A managed file that is not wanted is deleted,
-	// also after a restart of the program; include the names that earlier releases used.
+	// Names are the managed files. Files never writes or deletes other files. A managed file that is not wanted is
+	// deleted, also after a restart of the program; include the names that earlier releases used.
 	Names   []string
 	MakeDir bool // create the directory, with parents, before the first write; mode 0755
 
@@ -29,8 +29,8 @@ type Options struct {
 	After []reconcile.Target // likewise
 }
 
-// Files are named files in a directory, as a target of an engine. The embedded table has the wanted files by name; its methods
-// are safe for concurrent use. A wanted name that is not in Options.Names is an error of that key.
+// Files are named files in a directory, as a target of an engine. The embedded table has the wanted files by name;
+// its methods are safe for concurrent use. A wanted name that is not in Options.Names is an error of that key.
 //
 // Temporary files of the same names that remain after a crash are deleted.
 type Files struct {
@@ -40,7 +40,8 @@ type Files struct {
 
 var _ reconcile.Target = (*Files)(nil)
 
-// NewFiles returns the target of that name for the files of a directory. It does no I/O. The error is a [*cni.FieldError].
+// NewFiles returns the target of that name for the files of a directory. It does no I/O.
+// The error is a [*cni.FieldError].
 func NewFiles(name, dir string, o Options) (*Files, error) {
 	where, err := newFolder(dir, o.Names)
 	if err != nil {
@@ -53,18 +54,19 @@ func NewFiles(name, dir string, o Options) (*Files, error) {
 	return &Files{Table: table, store: s}, nil
 }
 
-// Watch calls trigger with the target after each event for one of its files or for the directory, which may be missing, be
-// removed and be created again. It returns nil when ctx ends. It uses an instance of inotify; for several targets,
+// Watch calls trigger with the target after each event for one of its files or for the directory, which may be missing,
+// be removed and be created again. It returns nil when ctx ends. It uses an instance of inotify; for several targets,
 // [WatchFiles] needs only one.
 func (f *Files) Watch(ctx context.Context, trigger func(...reconcile.Target)) error {
 	return f.store.watchFor(ctx, f, trigger)
 }
 
-// WatchFiles calls the function of a file at the start, and after each event for the file or its path. The keys are absolute
-// paths; neither the files nor their directories have to exist. It returns nil when ctx ends.
+// WatchFiles calls the function of a file at the start, and after each event for the file or its path.
+// The keys are absolute paths; neither the files nor their directories have to exist. It returns nil when ctx ends.
 //
-// All files share one instance of inotify; the kernel allows 128 instances per user by default, for all processes of the user.
-// Without an instance, WatchFiles calls the functions every five seconds and logs a warning; nil discards the log.
+// All files share one instance of inotify; the kernel allows 128 instances per user by default, for all processes
+// of the user. Without an instance, WatchFiles calls the functions every five seconds and logs a warning;
+// nil discards the log.
 //
 // The functions are called one after the other, and may be called without a change. They must not block.
 func WatchFiles(ctx context.Context, log *slog.Logger, files map[string]func()) error {
@@ -81,8 +83,8 @@ func (f folder) watchFor(ctx context.Context, t reconcile.Target, trigger func(.
 	return WatchFiles(ctx, nil, files)
 }
 
-// Cleanup deletes the managed files, whether wanted or not, and their temporary files. The directory stays, and may be absent.
-// Run Cleanup only while the engine does not run: the engine would write the files again.
+// Cleanup deletes the managed files, whether wanted or not, and their temporary files. The directory stays,
+// and may be absent. Run Cleanup only while the engine does not run: the engine would write the files again.
 func (f *Files) Cleanup(ctx context.Context) error {
 	seen, err := f.store.Observe(ctx)
 	if err != nil {
@@ -95,8 +97,8 @@ func (f *Files) Cleanup(ctx context.Context) error {
 	return errors.Join(errs...)
 }
 
-// store is the managed part of a directory. Left-over temporary files are observed under their own names, so that they are
-// deleted like any file that is not wanted.
+// store is the managed part of a directory. Left-over temporary files are observed under their own names, so that they
+// are deleted like any file that is not wanted.
 type store struct {
 	folder
 	makeDir bool
@@ -182,8 +184,8 @@ func (f File) mode() fs.FileMode {
 	return f.Mode
 }
 
-// tempMark is in the name of every temporary file, after a dot and the name of the final file. Runtimes read names that end in
-// .conf, .conflist or .json; a temporary name ends in digits.
+// tempMark is in the name of every temporary file, after a dot and the name of the final file.
+// Runtimes read names that end in .conf, .conflist or .json; a temporary name ends in digits.
 const tempMark = ".cnikit-tmp-"
 
 // tempOf returns the final name of a temporary file, and false for any other name.
@@ -192,9 +194,9 @@ func tempOf(name string) (string, bool) {
 	return before, found && strings.HasPrefix(name, ".")
 }
 
-// WriteFile replaces the file at path atomically. It writes and syncs a temporary file in the same directory, which must
-// exist, sets its mode independently of the umask, renames it and syncs the directory. Readers see the old or the new file. A
-// symbolic link at path is replaced, not followed. After an error the old file is still there.
+// WriteFile replaces the file at path atomically. It writes and syncs a temporary file in the same directory,
+// which must exist, sets its mode independently of the umask, renames it and syncs the directory. Readers see the old
+// or the new file. A symbolic link at path is replaced, not followed. After an error the old file is still there.
 func WriteFile(path string, f File) error {
 	if err := disk.Replace(path, "."+filepath.Base(path)+tempMark+"*", f.Content, f.mode()); err != nil {
 		return fmt.Errorf("write %s: %w", path, err)
@@ -210,7 +212,8 @@ type folder struct {
 
 func newFolder(dir string, names []string) (folder, error) {
 	if !filepath.IsAbs(dir) {
-		return folder{}, &cni.FieldError{Key: "dir", Value: dir, Reason: "is not an absolute path", Fix: "start it with a slash"}
+		return folder{},
+			&cni.FieldError{Key: "dir", Value: dir, Reason: "is not an absolute path", Fix: "start it with a slash"}
 	}
 	if len(names) == 0 {
 		return folder{}, &cni.FieldError{Key: "names", Value: names, Reason: "is empty", Fix: "name every file to manage"}

@@ -116,7 +116,9 @@ func TestFiles(t *testing.T) {
 	})
 	t.Run("unwanted/deleted with the leftovers of a crash, and nothing else", func(t *testing.T) {
 		dir := t.TempDir()
-		foreign := []string{".10-net.conflist.swp", ".hidden", ".other.conflist" + tempMark + "7", "10-net.conf", "99-other.conflist"}
+		foreign := []string{
+			".10-net.conflist.swp", ".hidden", ".other.conflist" + tempMark + "7", "10-net.conf", "99-other.conflist",
+		}
 		ours := []string{name, "old.conflist", "." + name + tempMark + "123"}
 		for _, n := range append(append([]string{}, foreign...), ours...) {
 			require.NoError(t, os.WriteFile(filepath.Join(dir, n), nil, 0o644))

@@ -15,8 +15,8 @@ const recordMark = ".cnikit-installed"
 // recordVersion changes only if an earlier release would misread the record; new keys do not change it.
 const recordVersion = 1
 
-// A record lists the programs that an owner installed into a directory. It is stored in the directory and is written before
-// the program appears, so it has every program that this package installed:
+// A record lists the programs that an owner installed into a directory. It is stored in the directory and is written
+// before the program appears, so it has every program that this package installed:
 //
 //	absent         nothing, or {installing: B} of an installation that was cut off
 //	A in place     {installed: A}
@@ -61,7 +61,8 @@ func readRecord(path, owner string) (record, error) {
 	r := record{Version: recordVersion}
 	err = json.Unmarshal(text, &r)
 	if r.Version != recordVersion {
-		return empty, fmt.Errorf("read record %s: version %d is not known, only %d; use the release that wrote it, or remove it and let the programs be replaced",
+		return empty, fmt.Errorf("read record %s: version %d is not known, only %d; "+
+			"use the release that wrote it, or remove it and let the programs be replaced",
 			path, r.Version, recordVersion)
 	}
 	if err == nil && r.Owner != owner {

@@ -114,9 +114,9 @@ type Template struct {
 	usesBridge bool
 }
 
-// ParseTemplate reads a template in the syntax of [text/template]. Its data is the [Network], with BridgeType and IPAMType
-// filled in; {{json X}} writes any value of it as JSON, strings quoted. The conflist of other plugins can thus use the values of
-// the network, for instance
+// ParseTemplate reads a template in the syntax of [text/template]. Its data is the [Network], with BridgeType and
+// IPAMType filled in; {{json X}} writes any value of it as JSON, strings quoted. The conflist of other plugins can thus
+// use the values of the network, for instance
 //
 //	"ranges": [{{range $i, $set := .RangeSets}}{{if $i}},{{end}}
 //	  [{{range $j, $s := $set}}{{if $j}},{{end}}
@@ -147,9 +147,9 @@ func LoadTemplate(path string) (*Template, error) {
 
 // Render returns the conflist of a network, indented. The output is deterministic.
 //
-// The network is validated first, whatever the template uses: an invalid value is a [*cni.FieldError] that names the key as in
-// [DefaultTemplate]. Then [chain.Parse] validates the result, because a runtime reports an invalid conflist only in its log.
-// These errors name the line of the template, the line of its result or the key.
+// The network is validated first, whatever the template uses: an invalid value is a [*cni.FieldError] that names the
+// key as in [DefaultTemplate]. Then [chain.Parse] validates the result, because a runtime reports an invalid conflist
+// only in its log. These errors name the line of the template, the line of its result or the key.
 func (t *Template) Render(n Network) ([]byte, error) {
 	n.BridgeType, n.IPAMType = orDefault(n.BridgeType, "cnikit-bridge"), orDefault(n.IPAMType, "cnikit-ipam")
 	if err := n.validate(t.usesBridge); err != nil {
@@ -157,7 +157,8 @@ func (t *Template) Render(n Network) ([]byte, error) {
 	}
 	var text bytes.Buffer
 	if err := t.parsed.Execute(&text, n); err != nil {
-		return nil, fmt.Errorf("execute template: %w; use the fields of Network and Subnet in package install", withoutPrefix(err))
+		return nil, fmt.Errorf("execute template: %w; use the fields of Network and Subnet in package install",
+			withoutPrefix(err))
 	}
 	conflist, err := parseConflist(text.Bytes(), n.Name)
 	if err != nil {
@@ -191,8 +192,8 @@ func (e *templateError) Error() string {
 	return "line " + text
 }
 
-// parseConflist returns the first fault in a rendered conflist that would prevent a runtime from using it for the network of
-// that name.
+// parseConflist returns the first fault in a rendered conflist that would prevent a runtime from using it for the
+// network of that name.
 func parseConflist(text []byte, network string) (ordered.Object, error) {
 	list, err := chain.Parse(text)
 	var syntax *json.SyntaxError
@@ -204,8 +205,10 @@ func parseConflist(text []byte, network string) (ordered.Object, error) {
 		return nil, err
 	}
 	if list.Name != network {
-		return nil, &cni.FieldError{Key: "name", Value: list.Name, Reason: fmt.Sprintf("is not the name of the network, %q", network),
-			Fix: "write {{json .Name}}"}
+		return nil, &cni.FieldError{
+			Key: "name", Value: list.Name, Reason: fmt.Sprintf("is not the name of the network, %q", network),
+			Fix: "write {{json .Name}}",
+		}
 	}
 	conflist, err := readObject(list)
 	for _, key := range []string{"cniVersion", "plugins"} {

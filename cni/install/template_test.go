@@ -95,13 +95,16 @@ func TestTemplate(t *testing.T) {
 	t.Run("every field and method", func(t *testing.T) {
 		n := sample()
 		n.ReadyFile, n.TunnelDevice = "/run/ready", "tun0"
-		got, err := render(t, `{"cniVersion": "1.1.0", "cniVersions": ["1.0.0"], "name": "pods", "plugins": [{"type": "script.sh",
+		got, err := render(t,
+			`{"cniVersion": "1.1.0", "cniVersions": ["1.0.0"], "name": "pods", "plugins": [{"type": "script.sh",
 			"all": [{{json .Bridge}}, {{json .ReadyFile}}, {{json .TunnelDevice}}, {{json .BridgeType}}, {{json .IPAMType}}, {{.ForceAddress}},
 				{{(index .Subnets 0).Family}}, {{(index .Subnets 1).Family}}, {{json (index .Subnets 0).FirstGateway}}, {{json "<&>"}}]}]}`, n)
 		require.NoError(t, err)
 		var doc struct{ Plugins []struct{ All []any } }
 		require.NoError(t, json.Unmarshal(got, &doc))
-		require.Equal(t, []any{"cni0", "/run/ready", "tun0", "cnikit-bridge", "cnikit-ipam", false, 4., 6., "10.1.2.1", "<&>"}, doc.Plugins[0].All)
+		require.Equal(t, []any{
+			"cni0", "/run/ready", "tun0", "cnikit-bridge", "cnikit-ipam", false, 4., 6., "10.1.2.1", "<&>",
+		}, doc.Plugins[0].All)
 		require.Contains(t, string(got), `"<&>"`)
 	})
 	t.Run("the default template matches Conflist", func(t *testing.T) {
@@ -148,7 +151,10 @@ func TestTemplateRefuses(t *testing.T) {
 	for _, tc := range []struct{ rule, old, new, want string }{
 		{"template/unknown field", `"bridge"`, `{{json .Bridgee}}`, `execute template: line 1:`},
 		{"template/unknown field, by name", `"bridge"`, "\n\n{{json .Bridgee}}", `line 3:`},
-		{"template/unknown field, way out", `"bridge"`, `{{.X}}`, `can't evaluate field X in type install.Network; use the fields of Network`},
+		{
+			"template/unknown field, way out", `"bridge"`, `{{.X}}`,
+			`can't evaluate field X in type install.Network; use the fields of Network`,
+		},
 		{"json/comma", `}]`, "},\n]", `result of template: parse network configuration: decode JSON: line 2, column 1: invalid character ']' looking for beginning of value; remove the comma before it; the line is "]}"; write values with {{json X}}`},
 		{"json/no quotes", `"pods"`, "\n{{.Name}}", `the line is "pods, `},
 		{"json/cut", `}]}`, "}]\n", `unexpected end of JSON input; the line is "{`},

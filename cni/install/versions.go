@@ -24,14 +24,14 @@ const (
 	versionRetry   = 10 * time.Minute // pause before the next attempt after a failure, while the file does not change
 )
 
-// unasked returns the assumed versions of a plugin that does not answer VERSION: all before 1.1.0, whose commands STATUS and GC
-// older plugins refuse.
+// unasked returns the assumed versions of a plugin that does not answer VERSION: all before 1.1.0, whose commands
+// STATUS and GC older plugins refuse.
 func unasked() []string {
 	return slices.DeleteFunc(cni.SupportedVersions(), func(v string) bool { return v == "1.1.0" })
 }
 
-// Versions determines which versions of the CNI specification the plugins of a conflist support, by executing them with the
-// command VERSION. An answer is cached while the file does not change. It is safe for concurrent use.
+// Versions determines which versions of the CNI specification the plugins of a conflist support, by executing them with
+// the command VERSION. An answer is cached while the file does not change. It is safe for concurrent use.
 type Versions struct {
 	dir func(plugin string) string
 	now func() time.Time // time.Now but in tests
@@ -48,16 +48,16 @@ type spoken struct {
 	err      error
 }
 
-// NewVersions returns a Versions that searches the executable of a plugin in the directory that dir returns; "" means that the
-// directory is unknown.
+// NewVersions returns a Versions that searches the executable of a plugin in the directory that dir returns;
+// "" means that the directory is unknown.
 func NewVersions(dir func(plugin string) string) *Versions {
 	return &Versions{dir: dir, now: time.Now, known: map[string]spoken{}}
 }
 
-// Agree returns the conflist with only the versions that all its plugins support, including "ipam" and "delegate". A runtime
-// uses the highest version, and some runtimes drop the whole file when one plugin refuses it. If no version remains, Agree uses
-// the highest version that all plugins support. A plugin that is missing or does not answer counts as supporting 1.0.0 and
-// older; the errors name these plugins, and the plugins that do not support a version.
+// Agree returns the conflist with only the versions that all its plugins support, including "ipam" and "delegate".
+// A runtime uses the highest version, and some runtimes drop the whole file when one plugin refuses it. If no version
+// remains, Agree uses the highest version that all plugins support. A plugin that is missing or does not answer counts
+// as supporting 1.0.0 and older; the errors name these plugins, and the plugins that do not support a version.
 func (v *Versions) Agree(ctx context.Context, conflist []byte) ([]byte, []error) {
 	list, err := chain.Parse(conflist)
 	if err != nil {

@@ -32,18 +32,28 @@ func TestVersionsThatAllPluginsSpeak(t *testing.T) {
 	const both = `"cniVersion":"1.0.0","cniVersions":["1.0.0","1.1.0"]`
 	for _, c := range []struct{ head, plugins, want, reason string }{
 		{both, `{"type":"new","ipam":{"type":"new"}},{"type":"new"}`, both, ""},
-		{both, `{"type":"new"},{"type":"old"}`, `"cniVersion":"1.0.0","cniVersions":["1.0.0"]`, `plugin "old" speaks no CNI 1.1.0`},
+		{
+			both, `{"type":"new"},{"type":"old"}`, `"cniVersion":"1.0.0","cniVersions":["1.0.0"]`,
+			`plugin "old" speaks no CNI 1.1.0`,
+		},
 		{both, `{"type":"new","ipam":{"type":"old"}}`, `"cniVersion":"1.0.0","cniVersions":["1.0.0"]`, "old"},
-		{both, `{"type":"new","delegate":{"type":"new","ipam":{"type":"old"}}}`, `"cniVersion":"1.0.0","cniVersions":["1.0.0"]`, "old"},
+		{
+			both, `{"type":"new","delegate":{"type":"new","ipam":{"type":"old"}}}`,
+			`"cniVersion":"1.0.0","cniVersions":["1.0.0"]`, "old",
+		},
 		{both, `{"type":"new"},{"type":"missing"}`, `"cniVersion":"1.0.0","cniVersions":["1.0.0"]`, "no such file"},
 		{both, `{"type":"new"},{"type":"mute"}`, `"cniVersion":"1.0.0","cniVersions":["1.0.0"]`, "does not answer VERSION"},
 		{both, `{"type":"new"},{"type":"ancient"}`, `"cniVersion":"0.4.0","cniVersions":["0.4.0"]`, "ancient"},
 		{`"cniVersion":"1.1.0"`, `{"type":"old"}`, `"cniVersion":"1.0.0"`, "old"},
 		{`"cniVersion":"1.0.0"`, `{"type":"old"}`, `"cniVersion":"1.0.0"`, ""},
-		{`"cniVersion":"1.1.0","cniVersions":["0.4.0","1.1.0"]`, `{"type":"old"}`, `"cniVersion":"0.4.0","cniVersions":["0.4.0"]`, "old"},
+		{
+			`"cniVersion":"1.1.0","cniVersions":["0.4.0","1.1.0"]`, `{"type":"old"}`,
+			`"cniVersion":"0.4.0","cniVersions":["0.4.0"]`, "old",
+		},
 	} {
 		versions := NewVersions(func(string) string { return dir })
-		got, errs := versions.Agree(t.Context(), []byte(`{"name":"n",`+c.head+`,"big":12345678901234567890,"plugins":[`+c.plugins+`]}`))
+		got, errs := versions.Agree(t.Context(),
+			[]byte(`{"name":"n",`+c.head+`,"big":12345678901234567890,"plugins":[`+c.plugins+`]}`))
 		require.JSONEq(t, `{"name":"n",`+c.want+`,"big":12345678901234567890,"plugins":[`+c.plugins+`]}`, string(got))
 		require.Contains(t, string(got), "12345678901234567890")
 		require.Contains(t, fmt.Sprint(errs), c.reason)
@@ -59,7 +69,8 @@ func TestPluginsAreAskedOnceForEachFile(t *testing.T) {
 	}
 	versions := NewVersions(func(string) string { return dir })
 	agree := func() string {
-		got, _ := versions.Agree(t.Context(), []byte(`{"cniVersion":"1.0.0","cniVersions":["1.0.0","1.1.0"],"name":"n","plugins":[{"type":"p"}]}`))
+		got, _ := versions.Agree(t.Context(),
+			[]byte(`{"cniVersion":"1.0.0","cniVersions":["1.0.0","1.1.0"],"name":"n","plugins":[{"type":"p"}]}`))
 		return string(got)
 	}
 	speaker(t, dir, "p", `"1.0.0"`)

@@ -68,8 +68,8 @@ func (h *host) requireRepair(t *testing.T) {
 	}
 }
 
-// quiet waits for the end of the observations that the engine's own writes trigger, so that they do not repair the drift
-// instead of an event.
+// quiet waits for the end of the observations that the engine's own writes trigger, so that they do not repair the
+// drift instead of an event.
 func (h *host) quiet() {
 	for {
 		select {

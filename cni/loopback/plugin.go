@@ -109,7 +109,8 @@ func needed(r *request) bool {
 	}
 	links, err := pod.Links()
 	return err != nil || slices.ContainsFunc(links, func(l netif.Link) bool {
-		ours := l.Name == r.IfName && (own.MAC == "" || strings.EqualFold(own.MAC, l.MAC.String())) // the path may be in use again
+		// the path may be in use again
+		ours := l.Name == r.IfName && (own.MAC == "" || strings.EqualFold(own.MAC, l.MAC.String()))
 		return l.Up && l.Name != lo && !ours
 	})
 }

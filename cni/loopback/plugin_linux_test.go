@@ -72,7 +72,9 @@ func TestResultInEachVersion(t *testing.T) {
 func TestResultHasOnlyLoopbackAddresses(t *testing.T) {
 	c := newContainer(t)
 	require.NoError(t, c.links.AddAddresses("lo", netip.MustParsePrefix("192.0.2.1/32")))
-	require.NoError(t, c.Do(func() error { return os.WriteFile("/proc/sys/net/ipv6/conf/lo/disable_ipv6", []byte("1"), 0) }))
+	require.NoError(t, c.Do(func() error {
+		return os.WriteFile("/proc/sys/net/ipv6/conf/lo/disable_ipv6", []byte("1"), 0)
+	}))
 	out, err := c.call(t, cni.CommandAdd, "1.0.0", "eth0", "")
 	require.NoError(t, err)
 	require.JSONEq(t, `{"cniVersion": "1.0.0", `+interfaces+`, "ips": [{"interface": 0, "address": "127.0.0.1/8"}]}`, out)
@@ -109,7 +111,8 @@ func TestConformance(t *testing.T) {
 		cases = ""
 	}
 	dir := t.TempDir()
-	require.NoError(t, os.Symlink(testenv.Build(t, "github.com/cnikit/cnikit/examples/bridge-vxlan/cnikit-loopback"), filepath.Join(dir, "loopback")))
+	require.NoError(t, os.Symlink(testenv.Build(t, "github.com/cnikit/cnikit/examples/bridge-vxlan/cnikit-loopback"),
+		filepath.Join(dir, "loopback")))
 	target, err := cnitest.KnownTarget("loopback", "")
 	require.NoError(t, err)
 	target.Path = []string{dir}

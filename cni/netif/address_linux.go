@@ -120,7 +120,8 @@ func (n *Namespace) LinkLocal(name string) (netip.Addr, error) {
 	return netip.Addr{}, err
 }
 
-// LinkLocals returns all IPv6 link-local addresses of the interface, which [Interface.Addresses] omits. A gateway may be one of them.
+// LinkLocals returns all IPv6 link-local addresses of the interface, which [Interface.Addresses] omits.
+// A gateway may be one of them.
 func (i Interface) LinkLocals() ([]netip.Addr, error) {
 	link, err := i.in.find(i.Name())
 	if err != nil {
@@ -199,7 +200,9 @@ func (n *Namespace) gateways(link netlink.Link, wanted []netip.Prefix) ([]netip.
 	for _, addr := range addrs {
 		if addr.Scope == unix.RT_SCOPE_UNIVERSE {
 			has = append(has, addr.Prefix)
-		} else if i := slices.IndexFunc(wanted, func(p netip.Prefix) bool { return p.Addr() == addr.Prefix.Addr() }); i >= 0 && wanted[i].Addr().Is6() {
+		} else if i := slices.IndexFunc(wanted, func(p netip.Prefix) bool {
+			return p.Addr() == addr.Prefix.Addr()
+		}); i >= 0 && wanted[i].Addr().Is6() {
 			has = append(has, wanted[i])
 		}
 	}
@@ -294,7 +297,8 @@ func (n *Namespace) IgnoreAdvertisements(name string) error {
 		return err
 	}
 	for _, setting := range []string{"accept_ra", "autoconf"} {
-		if _, err := n.conn.SetSysctl(ipv6Key(link.Attrs().Name, setting), "0"); err != nil && !errors.Is(err, nl.ErrNotFound) {
+		if _, err := n.conn.SetSysctl(ipv6Key(link.Attrs().Name, setting), "0"); err != nil &&
+			!errors.Is(err, nl.ErrNotFound) {
 			return err
 		}
 	}

@@ -26,15 +26,35 @@ func TestPlanGateways(t *testing.T) {
 		{rule: "nothing there", wanted: []string{"10.1.0.1/24", "fd00::1/64"}, added: []string{"10.1.0.1/24", "fd00::1/64"}},
 		{rule: "all there", has: []string{"10.1.0.1/24"}, wanted: []string{"10.1.0.1/24"}},
 		{rule: "named twice", wanted: []string{"10.1.0.1/24", "10.1.0.1/24"}, added: []string{"10.1.0.1/24"}},
-		{rule: "two ranges of one family", has: []string{"10.1.0.1/24"}, wanted: []string{"10.1.0.1/24", "10.2.0.1/24"}, added: []string{"10.2.0.1/24"}},
-		{rule: "other IPv4 subnet conflicts", has: []string{"10.9.0.1/24"}, wanted: []string{"10.1.0.1/24"}, conflict: "10.9.0.1/24"},
-		{rule: "other length conflicts", has: []string{"10.1.0.1/16"}, wanted: []string{"10.1.0.1/24"}, conflict: "10.1.0.1/16"},
-		{rule: "other IPv6 subnet may stay", has: []string{"fd09::1/64"}, wanted: []string{"fd00::1/64"}, added: []string{"fd00::1/64"}},
-		{rule: "overlapping IPv6 subnet conflicts", has: []string{"fd00::2/48"}, wanted: []string{"fd00::1/64"}, conflict: "fd00::2/48"},
-		{rule: "families do not conflict", has: []string{"10.9.0.1/24"}, wanted: []string{"fd00::1/64"}, added: []string{"fd00::1/64"}},
-		{rule: "force removes conflicting addresses", has: []string{"10.9.0.1/24", "10.1.0.7/24", "fd09::1/64"}, wanted: []string{"10.1.0.1/24", "fd00::1/64"}, force: true,
+		{
+			rule: "two ranges of one family", has: []string{"10.1.0.1/24"}, wanted: []string{"10.1.0.1/24", "10.2.0.1/24"},
+			added: []string{"10.2.0.1/24"},
+		},
+		{
+			rule: "other IPv4 subnet conflicts", has: []string{"10.9.0.1/24"},
+			wanted: []string{"10.1.0.1/24"}, conflict: "10.9.0.1/24",
+		},
+		{
+			rule: "other length conflicts", has: []string{"10.1.0.1/16"},
+			wanted: []string{"10.1.0.1/24"}, conflict: "10.1.0.1/16",
+		},
+		{
+			rule: "other IPv6 subnet may stay", has: []string{"fd09::1/64"}, wanted: []string{"fd00::1/64"},
+			added: []string{"fd00::1/64"},
+		},
+		{
+			rule: "overlapping IPv6 subnet conflicts", has: []string{"fd00::2/48"},
+			wanted: []string{"fd00::1/64"}, conflict: "fd00::2/48",
+		},
+		{
+			rule: "families do not conflict", has: []string{"10.9.0.1/24"}, wanted: []string{"fd00::1/64"},
+			added: []string{"fd00::1/64"},
+		},
+		{rule: "force removes conflicting addresses", has: []string{"10.9.0.1/24", "10.1.0.7/24", "fd09::1/64"},
+			wanted: []string{"10.1.0.1/24", "fd00::1/64"}, force: true,
 			added: []string{"10.1.0.1/24", "fd00::1/64"}, removed: []string{"10.9.0.1/24", "10.1.0.7/24"}},
-		{rule: "force removes an address once", has: []string{"10.9.0.1/24"}, wanted: []string{"10.1.0.1/24", "10.2.0.1/24"}, force: true,
+		{rule: "force removes an address once", has: []string{"10.9.0.1/24"},
+			wanted: []string{"10.1.0.1/24", "10.2.0.1/24"}, force: true,
 			added: []string{"10.1.0.1/24", "10.2.0.1/24"}, removed: []string{"10.9.0.1/24"}},
 	} {
 		t.Run(test.rule, func(t *testing.T) {

@@ -23,11 +23,12 @@ const bridgeAttempts = 5
 // it at the same moment. An interface of another kind is not changed, and is an error that matches
 // [ErrWrongKind].
 //
-// The MAC address is fixed: a bridge without a fixed address takes the lowest of its ports, so that the address changes with the containers
-// and neighbours lose the bridge. Promiscuous mode is not changed. A new bridge ignores router advertisements, and its link-local address
-// is not checked for duplicates: during the check the kernel does not forward packets whose next hop it has to solicit. Where /proc/sys is
-// read-only the bridge has the node's defaults. When EnsureBridge fails, it deletes a bridge that it created. It refuses the names that
-// [CheckName] refuses: the kernel would expand a template and create a bridge with another name.
+// The MAC address is fixed: a bridge without a fixed address takes the lowest of its ports, so that the address changes
+// with the containers and neighbours lose the bridge. Promiscuous mode is not changed. A new bridge ignores router
+// advertisements, and its link-local address is not checked for duplicates: during the check the kernel does not
+// forward packets whose next hop it has to solicit. Where /proc/sys is read-only the bridge has the node's defaults.
+// When EnsureBridge fails, it deletes a bridge that it created. It refuses the names that [CheckName] refuses:
+// the kernel would expand a template and create a bridge with another name.
 func (n *Namespace) EnsureBridge(b Bridge) (link Link, created bool, err error) {
 	if err := n.check(); err != nil {
 		return Link{}, false, err
@@ -329,7 +330,8 @@ func (n *Namespace) WaitForwarding(ctx context.Context, port string) error {
 		return info.State == nl.PortForwarding, err
 	}
 	if err := n.await(ctx, forwardingTimeout, nl.LinkEvent, forwards); err != nil {
-		return fmt.Errorf("wait for the bridge to forward from its port %q, which a spanning tree protocol can delay or prevent: %w", port, err)
+		return fmt.Errorf("wait for the bridge to forward from its port %q, "+
+			"which a spanning tree protocol can delay or prevent: %w", port, err)
 	}
 	return nil
 }

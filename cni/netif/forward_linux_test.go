@@ -43,7 +43,8 @@ func (s space) uplink(t *testing.T, name string) {
 
 func (s space) eventually(t *testing.T, uplink string) {
 	t.Helper()
-	require.Eventually(t, func() bool { return s.advertised(t)[uplink] }, 20*time.Second, 50*time.Millisecond, "no default route through %s", uplink)
+	require.Eventually(t, func() bool { return s.advertised(t)[uplink] }, 20*time.Second, 50*time.Millisecond,
+		"no default route through %s", uplink)
 }
 
 // TestForwardingKeepsAdvertisedRoutes has a link that depends on advertisements, two links

@@ -11,10 +11,10 @@ import (
 	"github.com/cnikit/cnikit/internal/nl"
 )
 
-// PeerAddresses returns the addresses of global scope in the namespace that has the other end of a pair. It does not need a
-// path of that namespace, so it also works in a container without the host's processes and mounts. The list is empty for
-// another kind of interface, if both ends are in this namespace, and if the other namespace has ended. It needs CAP_NET_ADMIN
-// there; before Linux 4.20 the error matches [errors.ErrUnsupported].
+// PeerAddresses returns the addresses of global scope in the namespace that has the other end of a pair.
+// It does not need a path of that namespace, so it also works in a container without the host's processes and mounts.
+// The list is empty for another kind of interface, if both ends are in this namespace, and if the other namespace has
+// ended. It needs CAP_NET_ADMIN there; before Linux 4.20 the error matches [errors.ErrUnsupported].
 func (n *Namespace) PeerAddresses(name string) ([]netip.Addr, error) {
 	link, err := n.conn.Link(name)
 	if err != nil || !facts(link).Paired() {
@@ -23,16 +23,16 @@ func (n *Namespace) PeerAddresses(name string) ([]netip.Addr, error) {
 	return n.conn.PeerAddrs(link)
 }
 
-// Holders returns a function that finds the present user of an address, whichever plugin gave it out. The function returns the
-// interface of this namespace that leads to the user, lo for an address of the namespace itself, and the zero Link if the address
-// is free. It serves one ADD, and is not safe for concurrent use.
+// Holders returns a function that finds the present user of an address, whichever plugin gave it out.
+// The function returns the interface of this namespace that leads to the user, lo for an address of the namespace
+// itself, and the zero Link if the address is free. It serves one ADD, and is not safe for concurrent use.
 //
-// It finds the containers on the bridge. With [Reach].Routed it also finds those to which the namespace has a route, and those on
-// other bridges that have the subnet. It asks the kernel and sends no packet, so it misses hosts behind an uplink, and the
-// containers for which [Namespace.PeerAddresses] lacks the kernel or the rights.
+// It finds the containers on the bridge. With [Reach].Routed it also finds those to which the namespace has a route,
+// and those on other bridges that have the subnet. It asks the kernel and sends no packet, so it misses hosts behind an
+// uplink, and the containers for which [Namespace.PeerAddresses] lacks the kernel or the rights.
 //
-// The addresses behind ports with the mark of an [Owner] are cached in /run/cnikit, so that the number of requests depends only on
-// the ports without a mark.
+// The addresses behind ports with the mark of an [Owner] are cached in /run/cnikit, so that the number of requests
+// depends only on the ports without a mark.
 func (n *Namespace) Holders(r Reach) (func(netip.Addr) (Link, error), error) {
 	if err := n.check(); err != nil {
 		return nil, err

@@ -143,7 +143,8 @@ func TestOwner(t *testing.T) {
 		require.Equal(t, "renamed0", found.Name)
 		_, err = node.Find(netif.Owner{Plugin: "my-ptp", Network: "pods", ContainerID: "none", IfName: "eth0"})
 		require.ErrorIs(t, err, netif.ErrNotFound)
-		stale, err := node.Stale(netif.Owner{Plugin: "my-ptp", Network: "pods"}, func(o netif.Owner) bool { return o == valid })
+		stale, err := node.Stale(netif.Owner{Plugin: "my-ptp", Network: "pods"},
+			func(o netif.Owner) bool { return o == valid })
 		require.NoError(t, err)
 		require.Len(t, stale, 2)
 		require.ElementsMatch(t, []string{"stale0", "stale1"}, []string{stale[0].Name, stale[1].Name})

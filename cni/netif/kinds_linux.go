@@ -9,8 +9,8 @@ import (
 	"github.com/cnikit/cnikit/internal/nl"
 )
 
-// CheckKind returns an error if the kernel cannot create interfaces of a kind: "bridge", "veth" or "vxlan". It creates one
-// in a temporary network namespace, which may load a module.
+// CheckKind returns an error if the kernel cannot create interfaces of a kind: "bridge", "veth" or "vxlan".
+// It creates one in a temporary network namespace, which may load a module.
 func CheckKind(kind string) error {
 	attrs := netlink.NewLinkAttrs()
 	attrs.Name = "probe"

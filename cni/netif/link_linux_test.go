@@ -27,7 +27,9 @@ func TestCreateVeth(t *testing.T) {
 		require.NoError(t, node.DeleteLink("veth1"))
 		require.NotContains(t, pod.names(t), "eth0")
 	})
-	for rule, veth := range map[string]netif.Veth{"here": {Name: "v%d", Peer: "eth0"}, "there": {Name: "veth1", Peer: "eth%d"}} {
+	for rule, veth := range map[string]netif.Veth{
+		"here": {Name: "v%d", Peer: "eth0"}, "there": {Name: "veth1", Peer: "eth%d"},
+	} {
 		t.Run("name that is a template/"+rule, func(t *testing.T) {
 			node, pod := newSpace(t), newSpace(t)
 			_, _, err := node.CreateVeth(veth, pod.Namespace)

@@ -24,19 +24,20 @@ const lockDir = "/run/cnikit"
 // wait, and each attempt costs the holder.
 const lockPause = 32 * time.Millisecond
 
-// Lock waits until no other handle, in this process or another, holds the lock of the namespace, or ctx ends. Plugins hold it
-// while they change shared resources, such as a bridge and its addresses. The lock ends with unlock or the process.
+// Lock waits until no other handle, in this process or another, holds the lock of the namespace, or ctx ends.
+// Plugins hold it while they change shared resources, such as a bridge and its addresses. The lock ends with unlock
+// or the process.
 //
-// It is a flock(2) on a file in /run/cnikit that only root can open and that unlock removes: any process may open, and so lock,
-// its own namespace. Processes exclude each other when they see the same /run; a container has to mount the node's /run/cnikit.
-// Without write permission there, as in a user namespace, the lock is on the network namespace itself, and every process in it can
-// withhold the lock until ctx ends.
+// It is a flock(2) on a file in /run/cnikit that only root can open and that unlock removes: any process may open,
+// and so lock, its own namespace. Processes exclude each other when they see the same /run; a container has to mount
+// the node's /run/cnikit. Without write permission there, as in a user namespace, the lock is on the network namespace
+// itself, and every process in it can withhold the lock until ctx ends.
 func (n *Namespace) Lock(ctx context.Context) (unlock func(), err error) {
 	return n.lock(ctx, lockDir, flock.Lock)
 }
 
-// RLock takes the lock of [Namespace.Lock] in shared mode, together with other callers of RLock: plugins hold it while they use
-// shared resources, such as a bridge, without changing them.
+// RLock takes the lock of [Namespace.Lock] in shared mode, together with other callers of RLock: plugins hold it while
+// they use shared resources, such as a bridge, without changing them.
 func (n *Namespace) RLock(ctx context.Context) (unlock func(), err error) {
 	return n.lock(ctx, lockDir, flock.RLock)
 }
@@ -77,12 +78,12 @@ func unlockFile(file *os.File, path string) {
 	flock.Unlock(file)
 }
 
-// TryLock takes a named lock of the namespace, which is independent of [Namespace.Lock]. It is for programs that run once on a
-// node, such as a node agent. It does not wait: it returns a [*LockedError] if another handle, in this process or another, holds
-// the lock. The lock ends with unlock or the process.
+// TryLock takes a named lock of the namespace, which is independent of [Namespace.Lock]. It is for programs that
+// run once on a node, such as a node agent. It does not wait: it returns a [*LockedError] if another handle,
+// in this process or another, holds the lock. The lock ends with unlock or the process.
 //
-// The lock file is the same kind of file as for [Namespace.Lock]. Without write permission, the lock is a name among the abstract
-// sockets of the namespace, which any process in it can take.
+// The lock file is the same kind of file as for [Namespace.Lock]. Without write permission, the lock is a name among
+// the abstract sockets of the namespace, which any process in it can take.
 func (n *Namespace) TryLock(name string) (unlock func(), err error) {
 	return n.tryNamed(lockDir, name)
 }
@@ -137,8 +138,8 @@ func (n *Namespace) tryLockSocket(name string) (unlock func(), err error) {
 	return func() { _ = taken.Close() }, nil
 }
 
-// holder returns the process that holds the lock on a file. It returns 0 for a process in another PID namespace, which /proc/locks
-// omits (proc_locks(5)).
+// holder returns the process that holds the lock on a file. It returns 0 for a process in another PID namespace,
+// which /proc/locks omits (proc_locks(5)).
 func holder(path string) int {
 	var file unix.Stat_t
 	if err := unix.Lstat(path, &file); err != nil {
@@ -159,8 +160,8 @@ func holder(path string) int {
 	return 0
 }
 
-// openLockFile creates the directory and the file if they are missing, and refuses a directory or file that another user could
-// have created.
+// openLockFile creates the directory and the file if they are missing, and refuses a directory or file that another
+// user could have created.
 func openLockFile(path string) (*os.File, error) {
 	dir := filepath.Dir(path)
 	if err := os.Mkdir(dir, 0o700); err != nil && !errors.Is(err, os.ErrExist) {

@@ -24,9 +24,10 @@ func TestClosedHandle(t *testing.T) {
 	require.NoError(t, node.ns.Do(func() error {
 		pod.Close()
 		testenv.Closed(t, pod.Namespace, []string{"Close", "On"}, "eth0", 1, true, other.Namespace,
-			netif.Veth{Name: "new0", Peer: "new1"}, netif.Bridge{Name: "br0"}, netif.AddressChange{Added: []netip.Prefix{netip.MustParsePrefix("10.1.0.1/24")}},
-			[]netip.Prefix{netip.MustParsePrefix("10.1.0.1/24")}, netip.MustParsePrefix("10.1.0.1/24"), netip.MustParseAddr("fd00::1"),
-			netif.Route{Dst: netip.MustParsePrefix("10.2.0.0/16")})
+			netif.Veth{Name: "new0", Peer: "new1"}, netif.Bridge{Name: "br0"},
+			netif.AddressChange{Added: []netip.Prefix{netip.MustParsePrefix("10.1.0.1/24")}},
+			[]netip.Prefix{netip.MustParsePrefix("10.1.0.1/24")}, netip.MustParsePrefix("10.1.0.1/24"),
+			netip.MustParseAddr("fd00::1"), netif.Route{Dst: netip.MustParsePrefix("10.2.0.0/16")})
 		_, _, err := other.CreateVeth(netif.Veth{Name: "new0", Peer: "new1"}, pod.Namespace)
 		require.ErrorIs(t, err, fs.ErrClosed)
 		pod.Close()
@@ -66,7 +67,9 @@ func TestWatch(t *testing.T) {
 		change func() error
 	}{
 		{"address added", func() error { return node.AddAddresses("br0", gateway) }},
-		{"address removed", func() error { return node.RevertAddresses("br0", netif.AddressChange{Added: []netip.Prefix{gateway}}) }},
+		{"address removed", func() error {
+			return node.RevertAddresses("br0", netif.AddressChange{Added: []netip.Prefix{gateway}})
+		}},
 		{"setting", func() error {
 			_, err := node.SetSetting("br0", "ipv4/conf/forwarding", "1")
 			return err

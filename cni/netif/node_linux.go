@@ -12,10 +12,11 @@ import (
 	"github.com/cnikit/cnikit/internal/nl"
 )
 
-// StableAddresses is like [Namespace.Addresses], but omits addresses that other hosts should not rely on: secondary IPv4
-// addresses, and temporary, deprecated or duplicate ones.
+// StableAddresses is like [Namespace.Addresses], but omits addresses that other hosts should not rely on:
+// secondary IPv4 addresses, and temporary, deprecated or duplicate ones.
 func (n *Namespace) StableAddresses(name string) (stable []netip.Prefix, err error) {
-	const unstable = unix.IFA_F_TEMPORARY | unix.IFA_F_DEPRECATED | unix.IFA_F_DADFAILED // the first is also IFA_F_SECONDARY
+	// the first is also IFA_F_SECONDARY
+	const unstable = unix.IFA_F_TEMPORARY | unix.IFA_F_DEPRECATED | unix.IFA_F_DADFAILED
 	link, err := n.find(name)
 	if err != nil {
 		return nil, err
@@ -29,12 +30,12 @@ func (n *Namespace) StableAddresses(name string) (stable []netip.Prefix, err err
 	return stable, err
 }
 
-// ResizePairs sets the MTU of both ends of veth or netkit pairs, given the names of their ends in this namespace. If the other end has an
-// MTU of its own that is small enough, it keeps that MTU. Missing interfaces are ignored.
+// ResizePairs sets the MTU of both ends of veth or netkit pairs, given the names of their ends in this namespace.
+// If the other end has an MTU of its own that is small enough, it keeps that MTU. Missing interfaces are ignored.
 //
-// The kernel does not change an interface from outside its namespace, so paths lists the namespaces that may have the other
-// ends, such as the files in /run/netns. ResizePairs enters only the right ones. It returns the names of the pairs whose
-// namespace is not in the list; they stay unchanged.
+// The kernel does not change an interface from outside its namespace, so paths lists the namespaces that may have the
+// other ends, such as the files in /run/netns. ResizePairs enters only the right ones. It returns the names of the
+// pairs whose namespace is not in the list; they stay unchanged.
 func (n *Namespace) ResizePairs(mtu int, names, paths []string) (unreached []string, err error) {
 	if _, err := n.conn.LinkByIndex(1); err != nil { // a closed handle must not look like missing namespaces
 		return nil, err

@@ -32,7 +32,8 @@ func (o Owner) Validate() error {
 		}
 	}
 	if n := len(o.Alias()); n > maxAlias {
-		return fmt.Errorf("network name %q and container ID %q have %d bytes too many together to mark the interface with them",
+		return fmt.Errorf("network name %q and container ID %q have %d bytes too many together to "+
+			"mark the interface with them",
 			o.Network, o.ContainerID, n-maxAlias)
 	}
 	return nil

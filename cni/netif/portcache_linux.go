@@ -9,8 +9,8 @@ import (
 	"slices"
 )
 
-// portAddress is an address behind the port of a bridge. A file caches them. The kernel does not reuse the indexes of ports, so
-// every version of the file is correct, and writers need no lock. A torn or lost file only costs requests.
+// portAddress is an address behind the port of a bridge. A file caches them. The kernel does not reuse the indexes of
+// ports, so every version of the file is correct, and writers need no lock. A torn or lost file only costs requests.
 type portAddress struct {
 	index int
 	addr  [16]byte
@@ -22,7 +22,8 @@ const (
 	entrySize = 4 + 16 // index and address
 )
 
-// worthSaving is the number of new ports for which the file is written, so that a bridge with few ports does not have one.
+// worthSaving is the number of new ports for which the file is written, so that a bridge with few ports
+// does not have one.
 const worthSaving = 4
 
 func (n *Namespace) portsFile(bridge Link) string {

@@ -148,7 +148,8 @@ func (r Route) checkDst() *InvalidRoute {
 	bad := &InvalidRoute{Field: "Dst", Value: r.Dst}
 	switch {
 	case !r.Dst.IsValid():
-		bad.Reason, bad.Fix = "is not an address with a prefix length", "write one such as 10.5.0.0/16, or 0.0.0.0/0 for a default route"
+		bad.Reason, bad.Fix = "is not an address with a prefix length",
+			"write one such as 10.5.0.0/16, or 0.0.0.0/0 for a default route"
 	case r.Dst.Addr().Is4In6():
 		bad.Reason, bad.Fix = "is an IPv4 address written as IPv6", "write the IPv4 address and its own prefix length"
 	case r.Dst != r.Dst.Masked():
@@ -165,7 +166,8 @@ func (r Route) checkVia() *InvalidRoute {
 	case !r.Via.IsValid():
 		return nil
 	case r.Via.Zone() != "":
-		bad.Reason, bad.Fix = "names an interface", "write "+r.Via.WithZone("").String()+": the route has an interface of its own"
+		bad.Reason, bad.Fix = "names an interface",
+			"write "+r.Via.WithZone("").String()+": the route has an interface of its own"
 	case r.Via.Is4() != r.Dst.Addr().Is4():
 		bad.Reason, bad.Fix = fmt.Sprintf("is not of the address family of %s", r.Dst), "use a gateway of the same family"
 	case r.Via.IsUnspecified(), r.Via.IsMulticast():

@@ -187,7 +187,8 @@ func (n *Namespace) routes(family int) ([]netlink.Route, error) {
 	return n.conn.Routes(&netlink.Route{Table: unix.RT_TABLE_UNSPEC}, netlink.RT_FILTER_TABLE, family)
 }
 
-// routesThrough returns the routes of all tables through an interface. The kernel selects them: a node has a route to each other node.
+// routesThrough returns the routes of all tables through an interface. The kernel selects them: a node has a route to
+// each other node.
 func (n *Namespace) routesThrough(link netlink.Link) ([]netlink.Route, error) {
 	filter := &netlink.Route{Table: unix.RT_TABLE_UNSPEC, LinkIndex: link.Attrs().Index}
 	routes, err := n.conn.Routes(filter, netlink.RT_FILTER_TABLE|netlink.RT_FILTER_OIF, unix.AF_UNSPEC)
@@ -304,7 +305,8 @@ func inTheWay(h, r *netlink.Route, route Route) bool {
 // prefers to the new route because of its priority of 256. The kernel's IPv4 routes have
 // priority 0 and exclude others. Every interface has the link-local subnet.
 func hides(h, r *netlink.Route, route Route) bool {
-	if route.Dst.Addr().Is4() || h.Protocol != unix.RTPROT_KERNEL || route.Priority != 0 || route.Dst.Addr().IsLinkLocalUnicast() {
+	if route.Dst.Addr().Is4() || h.Protocol != unix.RTPROT_KERNEL || route.Priority != 0 ||
+		route.Dst.Addr().IsLinkLocalUnicast() {
 		return false
 	}
 	return h.LinkIndex != r.LinkIndex || r.Gw != nil

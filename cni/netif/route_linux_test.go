@@ -16,7 +16,9 @@ import (
 func routed(t *testing.T) space {
 	t.Helper()
 	pod := newSpace(t)
-	for name, addrs := range map[string][]string{"eth0": {"10.1.0.2/24", "fd00::2/64"}, "net1": {"10.2.0.2/24", "fd02::2/64", "fe80::2/64"}} {
+	for name, addrs := range map[string][]string{
+		"eth0": {"10.1.0.2/24", "fd00::2/64"}, "net1": {"10.2.0.2/24", "fd02::2/64", "fe80::2/64"},
+	} {
 		pod.addLink(t, name)
 		require.NoError(t, pod.AddAddresses(name, parse(addrs...)...))
 		require.NoError(t, pod.SetUp(name))
@@ -66,8 +68,8 @@ func TestAddRoutes(t *testing.T) {
 	})
 	t.Run("gateway outside the subnets", func(t *testing.T) {
 		pod := routed(t)
-		require.NoError(t, pod.AddRoutes("eth0", route("0.0.0.0/0", "172.16.0.1"), route("::/0", "fd99::1"), route("fd06::/32", "fe80::1"),
-			route("10.6.0.0/16", "169.254.1.1")))
+		require.NoError(t, pod.AddRoutes("eth0", route("0.0.0.0/0", "172.16.0.1"), route("::/0", "fd99::1"),
+			route("fd06::/32", "fe80::1"), route("10.6.0.0/16", "169.254.1.1")))
 		require.NotZero(t, via(t, pod, "0.0.0.0/0", unix.RT_TABLE_MAIN).Flags&unix.RTNH_F_ONLINK)
 		require.Equal(t, "fd99::1", via(t, pod, "::/0", unix.RT_TABLE_MAIN).Gw.String())
 	})
@@ -114,29 +116,68 @@ func TestAddRoutesConflict(t *testing.T) {
 	}{
 		{rule: "equal", has: there, add: there},
 		{rule: "equal IPv6", has: there6, add: there6},
-		{rule: "equal with defaults written down", has: there6, add: with(there6, func(r *netif.Route) { r.Priority, r.Table = 1024, new(int) })},
-		{rule: "equal with attributes", has: with(there, func(r *netif.Route) { r.MTU, r.AdvMSS, r.Priority, r.Table = 65520, 65495, 7, &table }),
+		{rule: "equal with defaults written down", has: there6, add: with(there6, func(r *netif.Route) {
+			r.Priority, r.Table = 1024, new(int)
+		})},
+		{rule: "equal with attributes",
+			has: with(there, func(r *netif.Route) { r.MTU, r.AdvMSS, r.Priority, r.Table = 65520, 65495, 7, &table }),
 			add: with(there, func(r *netif.Route) { r.MTU, r.AdvMSS, r.Priority, r.Table = 65520, 65495, 7, &table })},
 		{rule: "connected subnet on the link", add: route("10.1.0.0/24", "")},
 		{rule: "connected IPv6 subnet on the link", add: route("fd00::/64", "")},
 		{rule: "link-local subnet", add: route("fe80::/64", "fe80::1")},
-		{rule: "other priority", has: there, add: with(route("10.5.0.0/16", "10.1.0.8"), func(r *netif.Route) { r.Priority = 7 })},
-		{rule: "other table", has: there, add: with(route("10.5.0.0/16", "10.1.0.8"), func(r *netif.Route) { r.Table = &table })},
-		{rule: "hidden IPv6 route on request", add: with(route("fd00::/64", "fd00::9"), func(r *netif.Route) { r.Priority = 300 })},
+		{
+			rule: "other priority", has: there,
+			add: with(route("10.5.0.0/16", "10.1.0.8"), func(r *netif.Route) { r.Priority = 7 }),
+		},
+		{
+			rule: "other table", has: there,
+			add: with(route("10.5.0.0/16", "10.1.0.8"), func(r *netif.Route) { r.Table = &table }),
+		},
+		{
+			rule: "hidden IPv6 route on request",
+			add:  with(route("fd00::/64", "fd00::9"), func(r *netif.Route) { r.Priority = 300 }),
+		},
 
-		{rule: "other gateway", has: there, add: route("10.5.0.0/16", "10.1.0.8"), words: []string{"10.5.0.0/16 via 10.1.0.8 ", "via 10.1.0.9 through eth0"}},
-		{rule: "other IPv6 gateway", has: there6, add: route("fd05::/32", "fd00::8"), words: []string{"via fd00::8", "via fd00::9 through eth0"}},
+		{
+			rule: "other gateway", has: there, add: route("10.5.0.0/16", "10.1.0.8"),
+			words: []string{"10.5.0.0/16 via 10.1.0.8 ", "via 10.1.0.9 through eth0"},
+		},
+		{
+			rule: "other IPv6 gateway", has: there6, add: route("fd05::/32", "fd00::8"),
+			words: []string{"via fd00::8", "via fd00::9 through eth0"},
+		},
 		{rule: "no gateway", has: there, add: route("10.5.0.0/16", ""), words: []string{"via 10.1.0.9"}},
 		{rule: "no IPv6 gateway", has: there6, add: route("fd05::/32", ""), words: []string{"via fd00::9"}},
 		{rule: "gateway for a route without one", has: route("10.5.0.0/16", ""), add: there, words: []string{"via 10.1.0.9"}},
 		{rule: "other MTU", has: there, add: with(there, func(r *netif.Route) { r.MTU = 1400 }), words: []string{"mtu 1400"}},
-		{rule: "other IPv6 MTU", has: there6, add: with(there6, func(r *netif.Route) { r.MTU = 1400 }), words: []string{"mtu 1400"}},
-		{rule: "no MTU", has: with(there, func(r *netif.Route) { r.MTU = 1400 }), add: there, words: []string{"mtu 1400 through eth0"}},
-		{rule: "other AdvMSS", has: there, add: with(there, func(r *netif.Route) { r.AdvMSS = 1200 }), words: []string{"advmss 1200"}},
-		{rule: "other scope", has: route("10.5.0.0/16", ""), add: with(route("10.5.0.0/16", ""), func(r *netif.Route) { r.Scope = new(int) }), words: []string{"scope 0"}},
-		{rule: "scope written down", has: route("10.5.0.0/16", ""), add: with(route("10.5.0.0/16", ""), func(r *netif.Route) { r.Scope = &scope })},
-		{rule: "connected subnet through a gateway", add: route("10.1.0.0/24", "10.1.0.9"), words: []string{"10.1.0.0/24 via 10.1.0.9", "10.1.0.0/24 through eth0"}},
-		{rule: "connected IPv6 subnet through a gateway", add: route("fd00::/64", "fd00::9"), words: []string{"via fd00::9", "fd00::/64 metric 256 through eth0"}},
+		{
+			rule: "other IPv6 MTU", has: there6, add: with(there6, func(r *netif.Route) { r.MTU = 1400 }),
+			words: []string{"mtu 1400"},
+		},
+		{
+			rule: "no MTU", has: with(there, func(r *netif.Route) { r.MTU = 1400 }), add: there,
+			words: []string{"mtu 1400 through eth0"},
+		},
+		{
+			rule: "other AdvMSS", has: there, add: with(there, func(r *netif.Route) { r.AdvMSS = 1200 }),
+			words: []string{"advmss 1200"},
+		},
+		{
+			rule: "other scope", has: route("10.5.0.0/16", ""),
+			add: with(route("10.5.0.0/16", ""), func(r *netif.Route) { r.Scope = new(int) }), words: []string{"scope 0"},
+		},
+		{
+			rule: "scope written down", has: route("10.5.0.0/16", ""),
+			add: with(route("10.5.0.0/16", ""), func(r *netif.Route) { r.Scope = &scope }),
+		},
+		{
+			rule: "connected subnet through a gateway", add: route("10.1.0.0/24", "10.1.0.9"),
+			words: []string{"10.1.0.0/24 via 10.1.0.9", "10.1.0.0/24 through eth0"},
+		},
+		{
+			rule: "connected IPv6 subnet through a gateway", add: route("fd00::/64", "fd00::9"),
+			words: []string{"via fd00::9", "fd00::/64 metric 256 through eth0"},
+		},
 		{rule: "connected subnet of another interface", add: route("10.2.0.0/24", ""), words: []string{"through net1"}},
 		{rule: "connected IPv6 subnet of another interface", add: route("fd02::/64", ""), words: []string{"through net1"}},
 	} {
@@ -166,12 +207,15 @@ func TestAddRoutesConflict(t *testing.T) {
 			require.Equal(t, before, after)
 		})
 	}
-	for dst, gateways := range map[string][]string{"10.5.0.0/16": {"10.1.0.8", "10.1.0.9"}, "fd05::/32": {"fd00::8", "fd00::9"}} {
+	for dst, gateways := range map[string][]string{
+		"10.5.0.0/16": {"10.1.0.8", "10.1.0.9"}, "fd05::/32": {"fd00::8", "fd00::9"},
+	} {
 		t.Run("multipath "+dst, func(t *testing.T) {
 			pod := routed(t)
 			r := &netlink.Route{Dst: ipNet(dst)}
 			for _, gateway := range gateways {
-				r.MultiPath = append(r.MultiPath, &netlink.NexthopInfo{LinkIndex: pod.link(t, "eth0").Attrs().Index, Gw: netip.MustParseAddr(gateway).AsSlice()})
+				r.MultiPath = append(r.MultiPath,
+					&netlink.NexthopInfo{LinkIndex: pod.link(t, "eth0").Attrs().Index, Gw: netip.MustParseAddr(gateway).AsSlice()})
 			}
 			require.NoError(t, pod.nl.AddRoute(r))
 			require.ErrorContains(t, pod.AddRoutes("eth0", route(dst, gateways[0])), "multipath "+dst)
@@ -186,7 +230,9 @@ func TestAddRoutesConflict(t *testing.T) {
 	}
 	t.Run("other type of service", func(t *testing.T) {
 		pod := routed(t)
-		r := &netlink.Route{Dst: ipNet("10.5.0.0/16"), LinkIndex: pod.link(t, "eth0").Attrs().Index, Scope: netlink.SCOPE_LINK, Tos: 0x10}
+		r := &netlink.Route{
+			Dst: ipNet("10.5.0.0/16"), LinkIndex: pod.link(t, "eth0").Attrs().Index, Scope: netlink.SCOPE_LINK, Tos: 0x10,
+		}
 		require.NoError(t, pod.nl.AddRoute(r))
 		mine := route("10.5.0.0/16", "")
 		before, err := pod.Routes("eth0")
@@ -199,7 +245,8 @@ func TestAddRoutesConflict(t *testing.T) {
 	t.Run("gateway of the other family", func(t *testing.T) {
 		pod := routed(t)
 		other := &netlink.Via{AddrFamily: unix.AF_INET6, Addr: netip.MustParseAddr("fd00::9").AsSlice()}
-		require.NoError(t, pod.nl.AddRoute(&netlink.Route{Dst: ipNet("10.5.0.0/16"), Via: other, LinkIndex: pod.link(t, "eth0").Attrs().Index}))
+		require.NoError(t,
+			pod.nl.AddRoute(&netlink.Route{Dst: ipNet("10.5.0.0/16"), Via: other, LinkIndex: pod.link(t, "eth0").Attrs().Index}))
 		require.ErrorContains(t, pod.AddRoutes("eth0", route("10.5.0.0/16", "")), "via fd00::9 through eth0")
 	})
 }
@@ -216,7 +263,8 @@ func TestAddRoutesError(t *testing.T) {
 	require.ErrorAs(t, pod.AddRoutes("eth0", netif.Route{}), &invalid)
 
 	scope := unix.RT_SCOPE_HOST // a gateway cannot have this scope
-	err = pod.AddRoutes("eth0", route("10.6.0.0/16", "10.1.0.1"), with(route("10.5.0.0/16", "10.1.0.1"), func(r *netif.Route) { r.Scope = &scope }))
+	err = pod.AddRoutes("eth0", route("10.6.0.0/16", "10.1.0.1"),
+		with(route("10.5.0.0/16", "10.1.0.1"), func(r *netif.Route) { r.Scope = &scope }))
 	require.EqualError(t, err, "add route 10.5.0.0/16 via 10.1.0.1 scope 254 dev eth0: invalid argument")
 	after, err := pod.Routes("eth0")
 	require.NoError(t, err)
@@ -230,12 +278,20 @@ func TestRoutes(t *testing.T) {
 	mine := []netif.Route{
 		route("0.0.0.0/0", "10.1.0.1"), route("::/0", "fd00::1"), route("10.5.0.0/16", ""), route("fd05::/32", ""),
 		route("10.6.0.0/16", "172.16.0.1"), route("fd06::/32", "fe80::1"),
-		{Dst: netip.MustParsePrefix("10.7.0.0/16"), Via: netip.MustParseAddr("10.1.0.9"), MTU: 1300, AdvMSS: 1260, Priority: 77, Table: &table},
-		{Dst: netip.MustParsePrefix("fd07::/32"), Via: netip.MustParseAddr("fd00::9"), MTU: 1300, AdvMSS: 1240, Priority: 77, Table: &table},
+		{
+			Dst: netip.MustParsePrefix("10.7.0.0/16"), Via: netip.MustParseAddr("10.1.0.9"), MTU: 1300, AdvMSS: 1260,
+			Priority: 77, Table: &table,
+		},
+		{
+			Dst: netip.MustParsePrefix("fd07::/32"), Via: netip.MustParseAddr("fd00::9"), MTU: 1300, AdvMSS: 1240,
+			Priority: 77, Table: &table,
+		},
 	}
 	t.Run("added routes and kernel routes", func(t *testing.T) {
 		pod := routed(t)
-		made := []netif.Route{route("10.1.0.0/24", ""), with(route("fd00::/64", ""), func(r *netif.Route) { r.Priority = 256 })}
+		made := []netif.Route{
+			route("10.1.0.0/24", ""), with(route("fd00::/64", ""), func(r *netif.Route) { r.Priority = 256 }),
+		}
 		require.NoError(t, pod.AddRoutes("eth0", mine...))
 		got, err := pod.Routes("eth0")
 		require.NoError(t, err)
@@ -272,16 +328,20 @@ func TestRoutes(t *testing.T) {
 	})
 	t.Run("del/of any origin", func(t *testing.T) {
 		pod := routed(t)
-		require.NoError(t, pod.nl.AddRoute(&netlink.Route{Dst: ipNet("10.5.0.0/16"), LinkIndex: pod.link(t, "eth0").Attrs().Index,
-			Scope: netlink.SCOPE_LINK, Protocol: unix.RTPROT_STATIC}))
-		require.NoError(t, pod.DeleteRoutes("eth0", with(route("10.5.0.0/16", ""), func(r *netif.Route) { r.Scope = &scope })))
+		require.NoError(t, pod.nl.AddRoute(&netlink.Route{
+			Dst: ipNet("10.5.0.0/16"), LinkIndex: pod.link(t, "eth0").Attrs().Index,
+			Scope: netlink.SCOPE_LINK, Protocol: unix.RTPROT_STATIC,
+		}))
+		require.NoError(t, pod.DeleteRoutes("eth0",
+			with(route("10.5.0.0/16", ""), func(r *netif.Route) { r.Scope = &scope })))
 		require.Nil(t, via(t, pod, "10.5.0.0/16", unix.RT_TABLE_MAIN))
 	})
 	t.Run("del/a different route stays", func(t *testing.T) {
 		pod := routed(t)
 		r := with(route("10.5.0.0/16", "10.1.0.9"), func(r *netif.Route) { r.MTU = 1300 })
 		require.NoError(t, pod.AddRoutes("eth0", r, route("fd05::/32", "fd00::9")))
-		require.NoError(t, pod.DeleteRoutes("eth0", route("10.5.0.0/16", "10.1.0.9"), route("10.5.0.0/16", ""), route("fd05::/32", "fd00::8"),
+		require.NoError(t, pod.DeleteRoutes("eth0", route("10.5.0.0/16", "10.1.0.9"), route("10.5.0.0/16", ""),
+			route("fd05::/32", "fd00::8"),
 			with(r, func(r *netif.Route) { r.Priority = 5 }), with(r, func(r *netif.Route) { r.Table = &table })))
 		require.NoError(t, pod.DeleteRoutes("net1", r, route("fd05::/32", "fd00::9")))
 		require.NotNil(t, via(t, pod, "10.5.0.0/16", unix.RT_TABLE_MAIN))
@@ -332,7 +392,9 @@ func TestRoutesBeside(t *testing.T) {
 			require.ErrorAs(t, pod.AddRoutes("net1", second), &conflict)
 
 			scope := 254 // host: a gateway cannot have this scope
-			impossible := netif.Route{Dst: netip.MustParsePrefix("192.0.2.0/24"), Via: netip.MustParseAddr("10.9.0.1"), Scope: &scope}
+			impossible := netif.Route{
+				Dst: netip.MustParsePrefix("192.0.2.0/24"), Via: netip.MustParseAddr("10.9.0.1"), Scope: &scope,
+			}
 			require.Error(t, pod.AddRoutesBeside("net1", second, impossible))
 			require.Equal(t, []string{c.via1}, pod.defaultGateways(t), "the failed change is undone")
 			for range 2 {

@@ -22,15 +22,40 @@ func TestRouteValidate(t *testing.T) {
 		{"least", netif.Route{Dst: v4}, ""},
 		{"default", netif.Route{Dst: netip.MustParsePrefix("0.0.0.0/0"), Via: addr("10.1.0.1")}, ""},
 		{"IPv6", netif.Route{Dst: v6, Via: addr("fe80::1"), MTU: 65520, AdvMSS: 65495}, ""},
-		{"zero", netif.Route{}, "dst=invalid Prefix: is not an address with a prefix length; write one such as 10.5.0.0/16, or 0.0.0.0/0 for a default route"},
-		{"length too large", netif.Route{Dst: netip.PrefixFrom(addr("10.5.0.0"), 33)}, "is not an address with a prefix length"},
-		{"host bits", netif.Route{Dst: netip.MustParsePrefix("10.5.0.1/16")}, "dst=10.5.0.1/16: has host bits set; write 10.5.0.0/16"},
-		{"IPv6 host bits", netif.Route{Dst: netip.MustParsePrefix("fd05::1/32")}, "dst=fd05::1/32: has host bits set; write fd05::/32"},
-		{"IPv4 in IPv6", netif.Route{Dst: netip.PrefixFrom(addr("::ffff:10.5.0.0"), 112)}, "is an IPv4 address written as IPv6"},
-		{"gateway of the other family", netif.Route{Dst: v4, Via: addr("fd00::1")}, "gw=fd00::1: is not of the address family of 10.5.0.0/16; use a gateway"},
-		{"gateway of the other family, IPv6", netif.Route{Dst: v6, Via: addr("10.1.0.1")}, "gw=10.1.0.1: is not of the address family of fd05::/32"},
+		{
+			"zero", netif.Route{},
+			"dst=invalid Prefix: is not an address with a prefix length; " +
+				"write one such as 10.5.0.0/16, or 0.0.0.0/0 for a default route",
+		},
+		{
+			"length too large", netif.Route{Dst: netip.PrefixFrom(addr("10.5.0.0"), 33)},
+			"is not an address with a prefix length",
+		},
+		{
+			"host bits", netif.Route{Dst: netip.MustParsePrefix("10.5.0.1/16")},
+			"dst=10.5.0.1/16: has host bits set; write 10.5.0.0/16",
+		},
+		{
+			"IPv6 host bits", netif.Route{Dst: netip.MustParsePrefix("fd05::1/32")},
+			"dst=fd05::1/32: has host bits set; write fd05::/32",
+		},
+		{
+			"IPv4 in IPv6", netif.Route{Dst: netip.PrefixFrom(addr("::ffff:10.5.0.0"), 112)},
+			"is an IPv4 address written as IPv6",
+		},
+		{
+			"gateway of the other family", netif.Route{Dst: v4, Via: addr("fd00::1")},
+			"gw=fd00::1: is not of the address family of 10.5.0.0/16; use a gateway",
+		},
+		{
+			"gateway of the other family, IPv6", netif.Route{Dst: v6, Via: addr("10.1.0.1")},
+			"gw=10.1.0.1: is not of the address family of fd05::/32",
+		},
 		{"gateway IPv4 in IPv6", netif.Route{Dst: v4, Via: addr("::ffff:10.1.0.1")}, "is not of the address family"},
-		{"gateway with a zone", netif.Route{Dst: v6, Via: addr("fe80::1%eth0")}, "gw=fe80::1%eth0: names an interface; write fe80::1:"},
+		{
+			"gateway with a zone", netif.Route{Dst: v6, Via: addr("fe80::1%eth0")},
+			"gw=fe80::1%eth0: names an interface; write fe80::1:",
+		},
 		{"gateway unspecified", netif.Route{Dst: v4, Via: addr("0.0.0.0")}, "gw=0.0.0.0: is not the address of a gateway"},
 		{"gateway multicast", netif.Route{Dst: v6, Via: addr("ff02::1")}, "gw=ff02::1: is not the address of a gateway"},
 		{"MTU", netif.Route{Dst: v4, MTU: 65521}, "mtu=65521: is not within 0 to 65520; leave it out"},
@@ -87,7 +112,9 @@ func TestRouteEqual(t *testing.T) {
 // A configuration has routes in the format of a CNI result.
 func TestRouteFromJSON(t *testing.T) {
 	scope := 253
-	via := netif.Route{Dst: netip.MustParsePrefix("10.5.0.0/16"), Via: netip.MustParseAddr("10.1.0.1"), Priority: 5, Scope: &scope}
+	via := netif.Route{
+		Dst: netip.MustParsePrefix("10.5.0.0/16"), Via: netip.MustParseAddr("10.1.0.1"), Priority: 5, Scope: &scope,
+	}
 	for text, want := range map[string]netif.Route{
 		`{"dst":"10.5.0.0/16","gw":"10.1.0.1","priority":5,"scope":253}`:                  via,
 		`{"dst":"10.5.0.0/16","via":"10.1.0.1","priority":5,"scope":253}`:                 via,
@@ -103,5 +130,6 @@ func TestRouteFromJSON(t *testing.T) {
 	var back netif.Route
 	require.NoError(t, json.Unmarshal(written, &back))
 	require.Equal(t, via, back)
-	require.ErrorContains(t, json.Unmarshal([]byte(`{"via":"10.1.0.1","gw":"10.1.0.2"}`), &back), "gw and via name two gateways")
+	require.ErrorContains(t, json.Unmarshal([]byte(`{"via":"10.1.0.1","gw":"10.1.0.2"}`), &back),
+		"gw and via name two gateways")
 }

@@ -144,7 +144,9 @@ func (n *Namespace) joined(name string, addr netip.Addr) (bool, error) {
 }
 
 // await waits for the condition, which is checked again after each event of the kind.
-func (n *Namespace) await(ctx context.Context, limit time.Duration, kind nl.EventKind, condition func() (bool, error)) error {
+func (n *Namespace) await(ctx context.Context, limit time.Duration, kind nl.EventKind,
+	condition func() (bool, error),
+) error {
 	if ok, err := condition(); ok || err != nil {
 		return err
 	}

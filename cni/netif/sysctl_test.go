@@ -13,7 +13,9 @@ func TestCheckSettingNamesTheCharacter(t *testing.T) {
 }
 
 func TestCheckSetting(t *testing.T) {
-	for _, setting := range []string{"ipv4/conf/rp_filter", "ipv6/conf/accept_ra", "ipv4/neigh/gc_stale_time", "ipv6/conf/a2"} {
+	for _, setting := range []string{
+		"ipv4/conf/rp_filter", "ipv6/conf/accept_ra", "ipv4/neigh/gc_stale_time", "ipv6/conf/a2",
+	} {
 		assert.NoError(t, netif.CheckSetting(setting))
 	}
 	for setting, want := range map[string]string{

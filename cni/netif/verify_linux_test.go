@@ -35,11 +35,13 @@ func TestVerify(t *testing.T) {
 			old := via(t, pod, "0.0.0.0/0", unix.RT_TABLE_MAIN)
 			require.NoError(t, pod.nl.DelRoute(old))
 			table := 100
-			require.NoError(t, pod.AddRoutes("eth0", netif.Route{Dst: routes[0], Via: netip.MustParseAddr("10.1.0.9"), Table: &table, Priority: 5}))
+			require.NoError(t, pod.AddRoutes("eth0",
+				netif.Route{Dst: routes[0], Via: netip.MustParseAddr("10.1.0.9"), Table: &table, Priority: 5}))
 		}},
 		{rule: "interface gone", act: func(t *testing.T, _, pod space) { require.NoError(t, pod.DeleteLink("eth0")) },
 			wrong: []string{"eth0", "no such interface"}},
-		{rule: "switched off", act: func(t *testing.T, _, pod space) { require.NoError(t, pod.nl.SetDown(pod.link(t, "eth0"))) },
+		{rule: "switched off",
+			act:   func(t *testing.T, _, pod space) { require.NoError(t, pod.nl.SetDown(pod.link(t, "eth0"))) },
 			wrong: []string{`"eth0" is switched off`}},
 		{rule: "other end switched off", act: func(t *testing.T, node, _ space) {
 			require.NoError(t, node.nl.SetDown(node.link(t, "veth1")))
@@ -86,7 +88,8 @@ func TestVerify(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
 		link := pod.link(t, "eth0")
-		require.NoError(t, pod.nl.ReplaceAddr(link, &netlink.Addr{IPNet: &net.IPNet{IP: addrs[1].Addr().AsSlice(), Mask: net.CIDRMask(64, 128)}}))
+		require.NoError(t, pod.nl.ReplaceAddr(link,
+			&netlink.Addr{IPNet: &net.IPNet{IP: addrs[1].Addr().AsSlice(), Mask: net.CIDRMask(64, 128)}}))
 		for netif.Verify(ctx, pod.ns.Path(), "eth0", addrs[1:], nil) == nil {
 			_, err := events.Receive(ctx)
 			require.NoError(t, err, "the kernel has not found the duplicate")

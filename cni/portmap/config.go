@@ -13,8 +13,9 @@ import (
 
 // Config is the configuration of a network, with the keys of the reference plugin.
 type Config struct {
-	// SNAT gives connections whose answers would not come back through the node an address of the node: those that the
-	// container, its neighbours or the node itself at 127.0.0.1 make. The node cannot reach containers at ::1. Default: true.
+	// SNAT gives connections whose answers would not come back through the node an address of the node: those that
+	// the container, its neighbours or the node itself at 127.0.0.1 make. The node cannot reach containers at ::1.
+	// Default: true.
 	SNAT *bool `json:"snat"`
 
 	// MasqAll does the same for all connections, for containers whose default route does not
@@ -34,8 +35,8 @@ type Config struct {
 	MarkMasqBit          *int    `json:"markMasqBit"`
 	ExternalSetMarkChain *string `json:"externalSetMarkChain"`
 
-	// RulesDir is a directory below /run in which the plugin records the mappings of each container, so that a node agent can restore
-	// them; see package cni/rules. Default: none.
+	// RulesDir is a directory below /run in which the plugin records the mappings of each container, so that a node agent
+	// can restore them; see package cni/rules. Default: none.
 	RulesDir string `json:"rulesDir"`
 
 	RuntimeConfig struct {
@@ -54,10 +55,15 @@ type PortMapping struct {
 // Validate reports the first value that cannot work, as a [*cni.FieldError].
 func (c Config) Validate() error {
 	if !slices.Contains([]string{"", "iptables", "nftables"}, c.Backend) {
-		return &cni.FieldError{Key: "backend", Value: c.Backend, Reason: "is not known", Fix: "leave it out, the plugin uses nftables"}
+		return &cni.FieldError{
+			Key: "backend", Value: c.Backend, Reason: "is not known", Fix: "leave it out, the plugin uses nftables",
+		}
 	}
 	if c.RulesDir != "" && !path.IsAbs(c.RulesDir) {
-		return &cni.FieldError{Key: "rulesDir", Value: c.RulesDir, Reason: "is not an absolute path", Fix: "use one such as /run/cnikit/rules, or leave it out"}
+		return &cni.FieldError{
+			Key: "rulesDir", Value: c.RulesDir, Reason: "is not an absolute path",
+			Fix: "use one such as /run/cnikit/rules, or leave it out",
+		}
 	}
 	for _, f := range families() {
 		if _, _, err := f.conditions(c); err != nil {
@@ -78,14 +84,21 @@ func (m PortMapping) validate(at string) error {
 		value int
 	}{{"hostPort", m.HostPort}, {"containerPort", m.ContainerPort}} {
 		if port.value < 1 || port.value > 65535 {
-			return &cni.FieldError{Key: at + port.key, Value: port.value, Reason: "is not a port", Fix: "use a number from 1 to 65535"}
+			return &cni.FieldError{
+				Key: at + port.key, Value: port.value, Reason: "is not a port", Fix: "use a number from 1 to 65535",
+			}
 		}
 	}
 	if m.protocol() == 0 {
-		return &cni.FieldError{Key: at + "protocol", Value: m.Protocol, Reason: "has no ports that can be mapped", Fix: "use tcp, udp or sctp"}
+		return &cni.FieldError{
+			Key: at + "protocol", Value: m.Protocol, Reason: "has no ports that can be mapped", Fix: "use tcp, udp or sctp",
+		}
 	}
 	if _, err := m.address(); err != nil {
-		return &cni.FieldError{Key: at + "hostIP", Value: m.HostIP, Reason: "is not an IP address", Fix: "use an address of the node, or leave it out for all"}
+		return &cni.FieldError{
+			Key: at + "hostIP", Value: m.HostIP, Reason: "is not an IP address",
+			Fix: "use an address of the node, or leave it out for all",
+		}
 	}
 	return nil
 }
@@ -155,8 +168,8 @@ func (c Config) target(container netip.Prefix) (nat.Target, error) {
 	return t, nil
 }
 
-// mappings returns the mappings for packets from some sources to some addresses of the node. Of entries for the same port and
-// address, the first one counts.
+// mappings returns the mappings for packets from some sources to some addresses of the node.
+// Of entries for the same port and address, the first one counts.
 func (c Config) mappings(from, at region) (all []nat.PortMapping) {
 	type place struct {
 		service
@@ -177,7 +190,8 @@ func (c Config) mappings(from, at region) (all []nat.PortMapping) {
 		}
 		taken[place{s, addr}], earlier[s] = true, append(earlier[s], here...)
 		if len(here) > 0 {
-			all = append(all, nat.PortMapping{Protocol: s.protocol, Port: s.port, To: uint16(m.ContainerPort), From: from, At: here})
+			all = append(all,
+				nat.PortMapping{Protocol: s.protocol, Port: s.port, To: uint16(m.ContainerPort), From: from, At: here})
 		}
 	}
 	return all

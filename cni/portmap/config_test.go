@@ -23,7 +23,8 @@ func TestInvalidValues(t *testing.T) {
 		`"runtimeConfig": {"portMappings": [{"hostPort": 1, "containerPort": 1, "hostIP": "1.2.3"}]}`:  `runtimeConfig.portMappings[0].hostIP="1.2.3": is not an IP address; use an address of the node, or leave it out for all`,
 	} {
 		_, err := portmap.Plugin().Handler().Handle(context.Background(), cni.Invocation{
-			Command: cni.CommandStatus, Config: []byte(`{"cniVersion": "1.1.0", "name": "pods", "type": "cnikit-portmap", ` + members + `}`),
+			Command: cni.CommandStatus,
+			Config:  []byte(`{"cniVersion": "1.1.0", "name": "pods", "type": "cnikit-portmap", ` + members + `}`),
 		})
 		var field *cni.FieldError
 		require.True(t, errors.As(err, &field), "%s: %v", members, err)

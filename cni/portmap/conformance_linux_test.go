@@ -19,7 +19,8 @@ func TestConformance(t *testing.T) {
 		cases = ""
 	}
 	dir := t.TempDir()
-	require.NoError(t, os.Symlink(testenv.Build(t, "github.com/cnikit/cnikit/examples/bridge-vxlan/cnikit-portmap"), filepath.Join(dir, "cnikit-portmap")))
+	require.NoError(t, os.Symlink(testenv.Build(t, "github.com/cnikit/cnikit/examples/bridge-vxlan/cnikit-portmap"),
+		filepath.Join(dir, "cnikit-portmap")))
 	target, err := cnitest.KnownTarget("portmap", "")
 	require.NoError(t, err)
 	target.Plugin, target.Path = "cnikit-portmap", []string{dir}

@@ -7,23 +7,24 @@
 // [Plugin] is the finished plugin; a program passes it to cni.Main. [Config] is its configuration, with the keys of the
 // reference plugin "portmap". Conditions are refused unless they are for addresses.
 //
-// A port answers at all addresses of the node, or at hostIP: from other machines, other containers, the container itself, and
-// the node, there also at 127.0.0.1, but not at ::1. For 127.0.0.1 the plugin switches route_localnet on for the interface to the
-// containers, until the last such port is deleted; a rule drops packets to 127.0.0.1 from elsewhere. Behind a bridge whose packets pass
-// netfilter (bridge-nf-call-iptables), a container reaches itself when its port is in hairpin mode.
+// A port answers at all addresses of the node, or at hostIP: from other machines, other containers, the container
+// itself, and the node, there also at 127.0.0.1, but not at ::1. For 127.0.0.1 the plugin switches route_localnet on
+// for the interface to the containers, until the last such port is deleted; a rule drops packets to 127.0.0.1 from
+// elsewhere. Behind a bridge whose packets pass netfilter (bridge-nf-call-iptables), a container reaches itself when
+// its port is in hairpin mode.
 //
 // # Claims
 //
-// The mappings are elements of sets in the nftables table "inet cnikit_hostports", with the attachment as comment; `nft
-// list table inet cnikit_hostports` shows them. If several containers claim a port at the same address, the newest container gets
-// it, so that a container that died without a DEL does not block the port. An older container keeps the port at its other addresses,
-// and gets all of it again when the newer one is deleted. A container in several networks has its ports in the first one, or in a
-// later one that has its default route.
+// The mappings are elements of sets in the nftables table "inet cnikit_hostports", with the attachment as comment;
+// `nft list table inet cnikit_hostports` shows them. If several containers claim a port at the same address,
+// the newest container gets it, so that a container that died without a DEL does not block the port.
+// An older container keeps the port at its other addresses, and gets all of it again when the newer one is deleted.
+// A container in several networks has its ports in the first one, or in a later one that has its default route.
 //
-// When a port changes its container, the flows that would bypass the new mapping are removed from the connection tracking: flows of
-// UDP to and from the port, and connections without an answer. When a container gets the address of a dead container of its network,
-// ADD removes the old mappings, even if the new container does not have ports. Such a container does not need nftables. The plugins
-// bridge and ptp do the same, for a conflist that has lost this plugin.
+// When a port changes its container, the flows that would bypass the new mapping are removed from the connection
+// tracking: flows of UDP to and from the port, and connections without an answer. When a container gets the address of
+// a dead container of its network, ADD removes the old mappings, even if the new container does not have ports. Such a
+// container does not need nftables. The plugins bridge and ptp do the same, for a conflist that has lost this plugin.
 //
 // DEL needs neither runtimeConfig nor the previous result. If it fails or is killed before the UDP clients are removed,
 // the next DEL or GC removes them. DEL also removes the mappings that the reference plugin created for the container,
@@ -33,9 +34,9 @@
 //
 // # Reloads of the firewall
 //
-// "nft flush ruleset" removes the mappings, and the rule that keeps containers away from the node's 127.0.0.1. A node agent with
-// package cni/rules restores both. Without one CHECK fails, and the containers must be restarted; the rule returns with the next ADD or
-// DEL of a container with ports. The output of "nft list ruleset" can be loaded again.
+// "nft flush ruleset" removes the mappings, and the rule that keeps containers away from the node's 127.0.0.1. A node
+// agent with package cni/rules restores both. Without one CHECK fails, and the containers must be restarted; the rule
+// returns with the next ADD or DEL of a container with ports. The output of "nft list ruleset" can be loaded again.
 //
 // STATUS fails if the kernel refuses the table, which needs Linux 5.6.
 package portmap

@@ -11,17 +11,18 @@ import (
 	"github.com/cnikit/cnikit/internal/nat"
 )
 
-// routeLocalnet lets packets from 127.0.0.1 leave the node through an interface, once they are masqueraded. It also lets packets to
-// 127.0.0.1 in, so it is on only while the table has the rule that drops these.
+// routeLocalnet lets packets from 127.0.0.1 leave the node through an interface, once they are masqueraded.
+// It also lets packets to 127.0.0.1 in, so it is on only while the table has the rule that drops these.
 const routeLocalnet = "ipv4/conf/route_localnet"
 
-// loopbackLink returns the node's interface to a container that must be reachable from 127.0.0.1. It returns "" if no container
-// must be, or if the node does not have a route to it.
+// loopbackLink returns the node's interface to a container that must be reachable from 127.0.0.1.
+// It returns "" if no container must be, or if the node does not have a route to it.
 func (n node) loopbackLink(targets []nat.Target) (string, error) {
 	loopback := netip.MustParseAddr("127.0.0.1")
 	here := func(r region) bool { return len(r.within(nat.Range{First: loopback, Last: loopback})) > 0 }
 	for _, t := range targets {
-		if !t.Addr.Is4() || !here(t.Masquerade) || !slices.ContainsFunc(t.Ports, func(p nat.PortMapping) bool { return here(p.At) }) {
+		if !t.Addr.Is4() || !here(t.Masquerade) ||
+			!slices.ContainsFunc(t.Ports, func(p nat.PortMapping) bool { return here(p.At) }) {
 			continue
 		}
 		link, err := n.LinkTo(t.Addr)
@@ -33,12 +34,13 @@ func (n node) loopbackLink(targets []nat.Target) (string, error) {
 	return "", nil
 }
 
-// isUnreachable reports whether the error of a route lookup stands for no route, or one of the types unreachable, prohibit and
-// blackhole.
+// isUnreachable reports whether the error of a route lookup stands for no route, or one of the types unreachable,
+// prohibit and blackhole.
 func isUnreachable(err error) bool {
-	return slices.ContainsFunc([]error{syscall.ENETUNREACH, syscall.EHOSTUNREACH, syscall.EACCES, syscall.EINVAL}, func(errno error) bool {
-		return errors.Is(err, errno)
-	})
+	return slices.ContainsFunc([]error{syscall.ENETUNREACH, syscall.EHOSTUNREACH, syscall.EACCES, syscall.EINVAL},
+		func(errno error) bool {
+			return errors.Is(err, errno)
+		})
 }
 
 // openLoopback switches route_localnet on, and notes that for closeLoopback. The table must exist.
@@ -57,8 +59,8 @@ func (n node) openLoopback(targets []nat.Target) error {
 	return err
 }
 
-// closeLoopback switches route_localnet off again after the last mapping, unless the reference plugin needs it. It forgets
-// interfaces that are gone.
+// closeLoopback switches route_localnet off again after the last mapping, unless the reference plugin needs it.
+// It forgets interfaces that are gone.
 func (n node) closeLoopback() error {
 	links, needed, err := n.ports.Opened()
 	if len(links) == 0 {
@@ -81,7 +83,8 @@ func (n node) closeLoopback() error {
 	return err
 }
 
-// guardLoopback restores the rules if route_localnet has outlasted them. After the DEL of the last container no CHECK would report it.
+// guardLoopback restores the rules if route_localnet has outlasted them. After the DEL of the last container no CHECK
+// would report it.
 func (n node) guardLoopback(targets []nat.Target) error {
 	link, _ := n.loopbackLink(targets) // a DEL does not fail for a network that is gone
 	if link == "" {

@@ -15,7 +15,8 @@ import (
 // ErrInUse means that [Cleanup] has kept the table, because containers have mappings.
 var ErrInUse = nat.ErrInUse
 
-// Plugin returns the plugin, of type "cnikit-portmap". It works on the network namespace of the calling thread as the node's.
+// Plugin returns the plugin, of type "cnikit-portmap". It works on the network namespace of the calling thread
+// as the node's.
 func Plugin() cni.Plugin[Config] {
 	return cni.Plugin[Config]{
 		Type:   "cnikit-portmap",
@@ -79,12 +80,13 @@ func add(ctx context.Context, r *request) (*cni.Result, error) {
 	return prev, open(r.Config.RulesDir, func(n node) error { return n.publish(ctx, r, targets) })
 }
 
-// vacate removes the mappings of dead containers to the addresses that do not get a mapping; publish does so for the others.
-// Usually it only reads, without the lock. A container without ports also starts if the table cannot be read.
+// vacate removes the mappings of dead containers to the addresses that do not get a mapping; publish does so for the
+// others. Usually it only reads, without the lock. A container without ports also starts if the table cannot be read.
 func vacate(ctx context.Context, r *request, targets []nat.Target) error {
 	var addrs []netip.Addr
 	for _, ip := range r.PrevResult.IPs {
-		if addr := ip.Address.Addr(); inContainer(r, ip) && !slices.ContainsFunc(targets, func(t nat.Target) bool { return t.Addr == addr }) {
+		if addr := ip.Address.Addr(); inContainer(r, ip) &&
+			!slices.ContainsFunc(targets, func(t nat.Target) bool { return t.Addr == addr }) {
 			addrs = append(addrs, addr)
 		}
 	}
@@ -105,8 +107,8 @@ func vacate(ctx context.Context, r *request, targets []nat.Target) error {
 	return err
 }
 
-// markSecondary marks the addresses whose interface does not have the container's default route. The answers for their ports would
-// leave through another network, where a reverse path filter drops them.
+// markSecondary marks the addresses whose interface does not have the container's default route.
+// The answers for their ports would leave through another network, where a reverse path filter drops them.
 func markSecondary(r *request, targets []nat.Target) {
 	container, err := netif.Open(r.NetNS.Path)
 	if err != nil {
@@ -173,7 +175,8 @@ func warnUnmapped(r *request, targets []nat.Target) {
 	}
 	for _, m := range r.Config.RuntimeConfig.PortMappings {
 		if !mapped[m.service()] {
-			r.Log.Warn("port is not mapped: there is nothing at hostIP that can lead to an address of the container", "hostPort", m.HostPort, "hostIP", m.HostIP)
+			r.Log.Warn("port is not mapped: there is nothing at hostIP that can lead to an address of the container",
+				"hostPort", m.HostPort, "hostIP", m.HostIP)
 		}
 	}
 }
@@ -225,8 +228,8 @@ func gc(ctx context.Context, r *request) error {
 // Cleanup removes the plugin's nftables table when a node is retired. While containers have mappings, it keeps the
 // table and returns [ErrInUse]. It works on the network namespace of the calling thread.
 //
-// It switches route_localnet off where the plugin has switched it on. Earlier releases did not note that, so remove the bridge first,
-// or set its route_localnet to 0: without the table, its ports reach 127.0.0.1 of the node.
+// It switches route_localnet off where the plugin has switched it on. Earlier releases did not note that, so remove the
+// bridge first, or set its route_localnet to 0: without the table, its ports reach 127.0.0.1 of the node.
 func Cleanup() error {
 	return orWithout(open("", func(n node) error {
 		if err := n.closeLoopback(); err != nil {

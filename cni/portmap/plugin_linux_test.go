@@ -29,21 +29,52 @@ func TestWhere(t *testing.T) {
 		open, closed []string          // to the world, at port 8080; "127.0.0.1" is for the node itself
 		client       map[string]string // that the container sees, by address
 	}{
-		"everywhere":             {ports: []string{"8080:80"}, open: []string{first, second, ipv6, loopback}, client: map[string]string{first: "192.0.2.9", loopback: "10.1.0.1"}},
-		"any IPv4 address":       {ports: []string{"0.0.0.0:8080:80"}, open: []string{first, second, loopback}, closed: []string{ipv6}},
-		"any IPv6 address":       {ports: []string{":::8080:80"}, open: []string{ipv6}, closed: []string{first, loopback}},
-		"one address":            {ports: []string{"192.0.2.2:8080:80"}, open: []string{second}, closed: []string{first, ipv6, loopback}},
-		"one IPv6 address":       {ports: []string{"2001:db8::1:8080:80"}, open: []string{ipv6}, closed: []string{first, loopback}},
-		"loopback":               {ports: []string{"127.0.0.1:8080:80"}, open: []string{loopback}, closed: []string{first, ipv6}},
-		"two entries":            {ports: []string{"192.0.2.2:8080:80", "8080:81"}, open: []string{second}, closed: []string{first, ipv6}},
-		"the first entry wins":   {ports: []string{"8080:80", "192.0.2.2:8080:81"}, open: []string{first, second, ipv6, loopback}},
-		"iptables destination":   {config: map[string]any{"conditionsV4": []string{"!", "-d", "192.0.2.2/32"}}, ports: []string{"8080:80"}, open: []string{first, ipv6}, closed: []string{second}},
-		"nftables destination":   {config: map[string]any{"conditionsV4": []string{"ip daddr != { 192.0.2.2, 198.51.100.0/24 }"}}, ports: []string{"8080:80"}, open: []string{first, ipv6}, closed: []string{second}},
-		"source and IPv6":        {config: map[string]any{"conditionsV4": []string{"-s", "10.0.0.0/8"}, "conditionsV6": []string{"!", "-d", "2001:db8::/32"}}, ports: []string{"8080:80"}, closed: []string{first, ipv6}},
-		"overlapping prefixes":   {config: map[string]any{"conditionsV4": []string{"-s", "192.0.2.8/29,192.0.2.0/24,192.0.2.9"}}, ports: []string{"8080:80"}, open: []string{first, ipv6}, closed: []string{loopback}},
-		"masquerade all":         {config: map[string]any{"masqAll": true}, ports: []string{"8080:80"}, open: []string{first, ipv6}, client: map[string]string{first: "10.1.0.1", ipv6: "fd01::1"}},
-		"masquerade nothing":     {config: map[string]any{"snat": false}, ports: []string{"8080:80"}, open: []string{first, ipv6}, client: map[string]string{first: "192.0.2.9"}},
-		"keys without an effect": {config: map[string]any{"backend": "iptables", "markMasqBit": 5, "externalSetMarkChain": "KUBE-MARK-MASQ"}, ports: []string{"8080:80"}, open: []string{first, ipv6, loopback}},
+		"everywhere": {
+			ports: []string{"8080:80"}, open: []string{first, second, ipv6, loopback},
+			client: map[string]string{first: "192.0.2.9", loopback: "10.1.0.1"},
+		},
+		"any IPv4 address": {
+			ports: []string{"0.0.0.0:8080:80"}, open: []string{first, second, loopback}, closed: []string{ipv6},
+		},
+		"any IPv6 address": {ports: []string{":::8080:80"}, open: []string{ipv6}, closed: []string{first, loopback}},
+		"one address": {
+			ports: []string{"192.0.2.2:8080:80"}, open: []string{second}, closed: []string{first, ipv6, loopback},
+		},
+		"one IPv6 address": {ports: []string{"2001:db8::1:8080:80"}, open: []string{ipv6}, closed: []string{first, loopback}},
+		"loopback":         {ports: []string{"127.0.0.1:8080:80"}, open: []string{loopback}, closed: []string{first, ipv6}},
+		"two entries": {
+			ports: []string{"192.0.2.2:8080:80", "8080:81"}, open: []string{second}, closed: []string{first, ipv6},
+		},
+		"the first entry wins": {
+			ports: []string{"8080:80", "192.0.2.2:8080:81"}, open: []string{first, second, ipv6, loopback},
+		},
+		"iptables destination": {
+			config: map[string]any{"conditionsV4": []string{"!", "-d", "192.0.2.2/32"}}, ports: []string{"8080:80"},
+			open: []string{first, ipv6}, closed: []string{second},
+		},
+		"nftables destination": {
+			config: map[string]any{"conditionsV4": []string{"ip daddr != { 192.0.2.2, 198.51.100.0/24 }"}},
+			ports:  []string{"8080:80"}, open: []string{first, ipv6}, closed: []string{second},
+		},
+		"source and IPv6": {config: map[string]any{
+			"conditionsV4": []string{"-s", "10.0.0.0/8"}, "conditionsV6": []string{"!", "-d", "2001:db8::/32"},
+		}, ports: []string{"8080:80"}, closed: []string{first, ipv6}},
+		"overlapping prefixes": {
+			config: map[string]any{"conditionsV4": []string{"-s", "192.0.2.8/29,192.0.2.0/24,192.0.2.9"}},
+			ports:  []string{"8080:80"}, open: []string{first, ipv6}, closed: []string{loopback},
+		},
+		"masquerade all": {
+			config: map[string]any{"masqAll": true}, ports: []string{"8080:80"}, open: []string{first, ipv6},
+			client: map[string]string{first: "10.1.0.1", ipv6: "fd01::1"},
+		},
+		"masquerade nothing": {
+			config: map[string]any{"snat": false}, ports: []string{"8080:80"}, open: []string{first, ipv6},
+			client: map[string]string{first: "192.0.2.9"},
+		},
+		"keys without an effect": {
+			config: map[string]any{"backend": "iptables", "markMasqBit": 5, "externalSetMarkChain": "KUBE-MARK-MASQ"},
+			ports:  []string{"8080:80"}, open: []string{first, ipv6, loopback},
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -146,7 +177,8 @@ func TestUDPFollowsTheMapping(t *testing.T) {
 func TestNewestHasThePort(t *testing.T) {
 	t.Parallel()
 	for name, ports := range map[string][2]string{
-		"to all": {"192.0.2.1:8080:80", "8080:80"}, "to one": {"8080:80", "192.0.2.1:8080:80"}, "alike": {"8080:80", "8080:80"},
+		"to all": {"192.0.2.1:8080:80", "8080:80"}, "to one": {"8080:80", "192.0.2.1:8080:80"},
+		"alike": {"8080:80", "8080:80"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			n := newNode(t)

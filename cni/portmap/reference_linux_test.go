@@ -20,7 +20,9 @@ import (
 )
 
 // reference runs the reference plugin on the node, with either kind of iptables.
-func (n *node) reference(t *testing.T, program, tools string, command cni.Command, c *space, configs ...map[string]any) {
+func (n *node) reference(t *testing.T, program, tools string, command cni.Command,
+	c *space, configs ...map[string]any,
+) {
 	t.Helper()
 	config := map[string]any{"cniVersion": "1.0.0", "name": "pods", "type": "portmap"}
 	prev, err := c.result.Encode("1.0.0")
@@ -34,7 +36,8 @@ func (n *node) reference(t *testing.T, program, tools string, command cni.Comman
 	require.NoError(t, n.ns.Do(func() error {
 		run := exec.CommandContext(t.Context(), program)
 		run.Stdin = bytes.NewReader(input)
-		run.Env = append(os.Environ(), "CNI_COMMAND="+string(command), "CNI_CONTAINERID="+c.id, "CNI_IFNAME=eth0", "CNI_NETNS="+c.ns.Path(), "CNI_PATH=/", "PATH="+tools+":"+os.Getenv("PATH"))
+		run.Env = append(os.Environ(), "CNI_COMMAND="+string(command), "CNI_CONTAINERID="+c.id, "CNI_IFNAME=eth0",
+			"CNI_NETNS="+c.ns.Path(), "CNI_PATH=/", "PATH="+tools+":"+os.Getenv("PATH"))
 		out, err := run.CombinedOutput()
 		require.NoError(t, err, "%s", out)
 		return nil
@@ -55,7 +58,8 @@ func (n *node) rules(t *testing.T) int {
 		}))
 	}
 	for _, o := range objects {
-		if o.Kind == nft.KindElement || strings.HasPrefix(o.Name, "CNI-DN-") || o.Kind == nft.KindRule && o.Table != "cnikit_hostports" && (o.Name == "hostports" || o.Name == "CNI-HOSTPORT-DNAT") {
+		if o.Kind == nft.KindElement || strings.HasPrefix(o.Name, "CNI-DN-") ||
+			o.Kind == nft.KindRule && o.Table != "cnikit_hostports" && (o.Name == "hostports" || o.Name == "CNI-HOSTPORT-DNAT") {
 			count++
 		}
 	}
@@ -124,7 +128,8 @@ func TestChange(t *testing.T) {
 	}
 }
 
-// Other programs hold the lock of the older kind of iptables for seconds. A DEL needs it only for rules of the reference plugin.
+// Other programs hold the lock of the older kind of iptables for seconds. A DEL needs it only for rules of the
+// reference plugin.
 func TestDelWhileIptablesIsLocked(t *testing.T) {
 	lock, err := os.Create(filepath.Join(t.TempDir(), "xtables.lock"))
 	require.NoError(t, err)
@@ -132,7 +137,8 @@ func TestDelWhileIptablesIsLocked(t *testing.T) {
 	t.Setenv("XTABLES_LOCKFILE", lock.Name())
 	n := newNode(t)
 	a := n.container(t, "a", "10.1.0.5/24")
-	testenv.Need(t, "the table nat of iptables-legacy", n.ns.Do(exec.CommandContext(t.Context(), testenv.Tool(t, "iptables-legacy"), "-t", "nat", "-N", "OTHER").Run))
+	testenv.Need(t, "the table nat of iptables-legacy",
+		n.ns.Do(exec.CommandContext(t.Context(), testenv.Tool(t, "iptables-legacy"), "-t", "nat", "-N", "OTHER").Run))
 	n.must(t, cni.CommandAdd, a, mapped("8080:80"))
 	require.NoError(t, unix.Flock(int(lock.Fd()), unix.LOCK_EX))
 	release := time.AfterFunc(patience, func() { _ = lock.Close() })

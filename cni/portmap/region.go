@@ -83,7 +83,8 @@ func (f family) conditions(c Config) (from, at region, err error) {
 		var next condition
 		if next, words, err = f.condition(words); err != nil {
 			return nil, nil, &cni.FieldError{Key: f.key, Value: strings.Join(list, " "), Unsupported: true, Reason: err.Error(),
-				Fix: "use source and destination addresses alone, such as [\"!\", \"-d\", \"192.0.2.0/24\"], or the reference plugin for this network"}
+				Fix: "use source and destination addresses alone, such as [\"!\", \"-d\", \"192.0.2.0/24\"], " +
+					"or the reference plugin for this network"}
 		}
 		side := &at
 		if next.source {

@@ -60,12 +60,14 @@ func TestPortLeadsToTheInterfaceWithTheDefaultRoute(t *testing.T) {
 			first.serve(t, 80)
 			_, _, err := n.CreateVeth(netif.Veth{Name: "second", Peer: "eth1"}, first.Namespace)
 			require.NoError(t, err)
-			require.NoError(t, errors.Join(n.AddAddresses("second", prefixes("10.2.0.1/24")...), first.AddAddresses("eth1", prefixes("10.2.0.5/24")...)))
+			require.NoError(t, errors.Join(n.AddAddresses("second", prefixes("10.2.0.1/24")...),
+				first.AddAddresses("eth1", prefixes("10.2.0.5/24")...)))
 			require.NoError(t, errors.Join(n.SetUp("second"), first.SetUp("eth1")))
 			second := *first
 			second.ifName, second.result = "eth1", &cni.Result{IPs: []cni.IP{{Address: netip.MustParsePrefix("10.2.0.5/24")}}}
 			for _, ifName := range order {
-				n.must(t, cni.CommandAdd, map[string]*space{"eth0": first, "eth1": &second}[ifName], mapped("8080:80"), map[string]any{"name": ifName})
+				n.must(t, cni.CommandAdd, map[string]*space{"eth0": first, "eth1": &second}[ifName], mapped("8080:80"),
+					map[string]any{"name": ifName})
 			}
 			_, err = n.world.ask("tcp", "192.0.2.1:8080")
 			require.NoError(t, err)
@@ -88,7 +90,8 @@ func (n *node) flows(t *testing.T, wanted func(conntrack.Flow) bool) (found []co
 	return found
 }
 
-// A program of the node had the port before. Its UDP flow would take the peer's packets; its TCP connection still works.
+// A program of the node had the port before. Its UDP flow would take the peer's packets; its TCP connection
+// still works.
 func TestFlowsThatAreOlderThanTheMapping(t *testing.T) {
 	t.Parallel()
 	n := newNode(t)

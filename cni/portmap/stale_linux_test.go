@@ -39,7 +39,9 @@ func (n *node) tracks(t *testing.T) (found bool) {
 // The next container with the address of a dead one does not get its packets, even without a mapping for that address.
 func TestAddressWithoutPortsEndsStaleMappings(t *testing.T) {
 	t.Parallel()
-	for name, config := range map[string]map[string]any{"no ports": nil, "ports of the other family": mapped(":::7070:80")} {
+	for name, config := range map[string]map[string]any{
+		"no ports": nil, "ports of the other family": mapped(":::7070:80"),
+	} {
 		t.Run(name, func(t *testing.T) {
 			n := newNode(t)
 			a, other := n.container(t, "a", "10.1.0.5/24", "fd01::5/64"), n.container(t, "other", "10.1.0.6/24")
@@ -123,7 +125,9 @@ func TestDelSparesFlowsOfOthers(t *testing.T) {
 }
 
 // callWithoutNetfilter is call on a thread on which socket(2) fails for netfilter.
-func (n *node) callWithoutNetfilter(t *testing.T, errno unix.Errno, command cni.Command, c *space, configs ...map[string]any) error {
+func (n *node) callWithoutNetfilter(t *testing.T, errno unix.Errno, command cni.Command,
+	c *space, configs ...map[string]any,
+) error {
 	t.Helper()
 	const load, equal = unix.BPF_LD | unix.BPF_W | unix.BPF_ABS, unix.BPF_JMP | unix.BPF_JEQ
 	filter := []unix.SockFilter{ // number, domain and protocol in a little-endian seccomp_data
@@ -138,7 +142,8 @@ func (n *node) callWithoutNetfilter(t *testing.T, errno unix.Errno, command cni.
 	faulty.prepare = func() error {
 		runtime.LockOSThread() // and never unlocked: the thread ends, with its filter
 		program := unix.SockFprog{Len: uint16(len(filter)), Filter: &filter[0]}
-		if _, _, errno := unix.Syscall(unix.SYS_SECCOMP, unix.SECCOMP_SET_MODE_FILTER, 0, uintptr(unsafe.Pointer(&program))); errno != 0 {
+		if _, _, errno := unix.Syscall(unix.SYS_SECCOMP, unix.SECCOMP_SET_MODE_FILTER, 0,
+			uintptr(unsafe.Pointer(&program))); errno != 0 {
 			refused = errno
 		}
 		return refused

@@ -57,8 +57,10 @@ type Config struct {
 // Validate reports the first value that the plugin refuses, as a [*cni.FieldError].
 func (c Config) Validate() error {
 	if c.IPAM.Type == "" {
-		return &cni.FieldError{Key: "ipam.type", Value: "", Reason: "is missing: a container needs an address to be routed to",
-			Fix: "name the IPAM plugin, such as cnikit-ipam"}
+		return &cni.FieldError{
+			Key: "ipam.type", Value: "", Reason: "is missing: a container needs an address to be routed to",
+			Fix: "name the IPAM plugin, such as cnikit-ipam",
+		}
 	}
 	if err := pair.CheckMTU(c.MTU, "leave it out for 1500"); err != nil {
 		return err
@@ -77,7 +79,8 @@ func (c Config) Validate() error {
 
 func (c Config) shared() pair.Config {
 	return pair.Config{
-		Mark: pair.PTP, IPAM: c.IPAM.Type, Notify: c.Notify, DNS: c.DNS, MTU: c.MTU, Link: c.Link, Gateway: true, OffLink: true,
+		Mark: pair.PTP, IPAM: c.IPAM.Type, Notify: c.Notify, DNS: c.DNS, MTU: c.MTU, Link: c.Link,
+		Gateway: true, OffLink: true,
 		Masquerade: c.IPMasq, RulesDir: c.RulesDir, ReadyFile: c.ReadyFile, TunnelDevice: c.TunnelDevice,
 	}
 }
@@ -125,7 +128,9 @@ func isRouted(host netif.Link) bool { return host.Master == 0 }
 func add(ctx context.Context, r *request) (result *cni.Result, err error) {
 	pair.WarnTypos[Config](r.Log, r.RawConfig)
 	err = with(func(ctx context.Context, a *pair.Attachment, _ *request) error {
-		for _, step := range []func(context.Context) error{a.Enter, a.Allocate, func(ctx context.Context) error { return connect(ctx, a) }} {
+		for _, step := range []func(context.Context) error{
+			a.Enter, a.Allocate, func(ctx context.Context) error { return connect(ctx, a) },
+		} {
 			if err := step(ctx); err != nil {
 				return err
 			}

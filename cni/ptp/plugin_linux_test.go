@@ -51,12 +51,17 @@ func newLab(t *testing.T) *lab {
 }
 
 // call runs a command for the container with the ID; edits are keys and values of the configuration.
-func (l *lab) call(t *testing.T, command cni.Command, id string, pod *cnitest.Namespace, edits ...any) (*cni.Result, error) {
+func (l *lab) call(t *testing.T, command cni.Command, id string,
+	pod *cnitest.Namespace, edits ...any,
+) (*cni.Result, error) {
 	t.Helper()
-	config := map[string]any{"cniVersion": "1.1.0", "name": "pods", "type": "cnikit-ptp", "ipMasq": true, "ipam": map[string]any{
-		"type": "cnikit-ipam", "dataDir": l.leases, "routes": []any{map[string]any{"dst": "0.0.0.0/0"}, map[string]any{"dst": "::/0"}},
-		"ranges": []any{[]any{map[string]any{"subnet": "10.1.0.0/24"}}, []any{map[string]any{"subnet": "fd00:1::/64"}}},
-	}}
+	config := map[string]any{
+		"cniVersion": "1.1.0", "name": "pods", "type": "cnikit-ptp", "ipMasq": true, "ipam": map[string]any{
+			"type": "cnikit-ipam", "dataDir": l.leases,
+			"routes": []any{map[string]any{"dst": "0.0.0.0/0"}, map[string]any{"dst": "::/0"}},
+			"ranges": []any{[]any{map[string]any{"subnet": "10.1.0.0/24"}}, []any{map[string]any{"subnet": "fd00:1::/64"}}},
+		},
+	}
 	for i := 0; i < len(edits); i += 2 {
 		config[edits[i].(string)] = edits[i+1]
 	}
@@ -103,7 +108,8 @@ func TestPTP(t *testing.T) {
 
 	t.Run("result", func(t *testing.T) {
 		require.Len(t, first.Interfaces, 2)
-		require.Equal(t, []string{netif.HostName("a", "eth0"), "eth0"}, []string{first.Interfaces[0].Name, first.Interfaces[1].Name})
+		require.Equal(t, []string{netif.HostName("a", "eth0"), "eth0"},
+			[]string{first.Interfaces[0].Name, first.Interfaces[1].Name})
 		require.Equal(t, []string{"", a.Path()}, []string{first.Interfaces[0].Sandbox, first.Interfaces[1].Sandbox})
 		require.Equal(t, 1400, first.Interfaces[1].MTU)
 		require.Len(t, first.IPs, 2)
@@ -236,7 +242,8 @@ func TestNothingIsLeft(t *testing.T) {
 		l.add(t, "a", a)
 		c := newNamespace(t)
 		kept := l.add(t, "c", c)
-		_, err := l.call(t, cni.CommandGC, "", nil, "cni.dev/valid-attachments", []any{map[string]any{"containerID": "c", "ifname": "eth0"}})
+		_, err := l.call(t, cni.CommandGC, "", nil,
+			"cni.dev/valid-attachments", []any{map[string]any{"containerID": "c", "ifname": "eth0"}})
 		require.NoError(t, err)
 		require.NoError(t, l.check(t, "c", c, kept))
 		reach(t, c, world)
@@ -277,7 +284,8 @@ func TestConformance(t *testing.T) {
 		cases = ""
 	}
 	dir := t.TempDir()
-	require.NoError(t, os.Symlink(testenv.Build(t, "github.com/cnikit/cnikit/examples/bridge-vxlan/cnikit-ptp"), filepath.Join(dir, "cnikit-ptp")))
+	require.NoError(t, os.Symlink(testenv.Build(t, "github.com/cnikit/cnikit/examples/bridge-vxlan/cnikit-ptp"),
+		filepath.Join(dir, "cnikit-ptp")))
 	target, err := cnitest.KnownTarget("cnikit-ptp", "cnikit-ipam")
 	require.NoError(t, err)
 	target.Path = []string{dir}

@@ -37,11 +37,16 @@ func BenchmarkAdd(b *testing.B) {
 	uses := []struct {
 		name, plugin, notify string
 		remote               bool
-	}{{"standalone", "cnikit-bridge", "", false}, {"everything", "thick-plugin", "", false}, {"ipam", "cnikit-bridge", "", true}, {"notices", "cnikit-bridge", "cnikit-notices", true}}
+	}{
+		{"standalone", "cnikit-bridge", "", false}, {"everything", "thick-plugin", "", false},
+		{"ipam", "cnikit-bridge", "", true}, {"notices", "cnikit-bridge", "cnikit-notices", true},
+	}
 	run := func(use int, command cni.Command, pod *cnitest.Namespace) (took time.Duration) {
 		u := uses[use]
 		cmd := exec.Command(filepath.Join(bin, u.plugin))
-		cmd.Env = []string{"CNI_COMMAND=" + string(command), "CNI_CONTAINERID=" + pod.Name(), "CNI_IFNAME=eth0", "CNI_NETNS=" + pod.Path()}
+		cmd.Env = []string{
+			"CNI_COMMAND=" + string(command), "CNI_CONTAINERID=" + pod.Name(), "CNI_IFNAME=eth0", "CNI_NETNS=" + pod.Path(),
+		}
 		cmd.Stdin = bytes.NewReader(invocation(command, "", fmt.Sprintf(
 			`"isDefaultGateway":true,"mtu":1450,"notify":%q,"agent":{"socket":%q},"ipam":{"type":"cnikit-ipam","remote":%t,"subnet":"10.1.0.0/16","dataDir":%q}`,
 			u.notify, socket, u.remote, dir)).Config)

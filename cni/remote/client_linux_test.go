@@ -73,7 +73,8 @@ func TestAgentAway(t *testing.T) {
 		require.NoError(t, call(t, c.Handler(), del, "a"))
 		require.Len(t, queued(c), 1)
 	}
-	out, err := remote.Client{Versions: []string{"1.0.0"}}.Handler().Handle(t.Context(), invocation(cni.CommandVersion, ""))
+	out, err := remote.Client{Versions: []string{"1.0.0"}}.Handler().Handle(t.Context(),
+		invocation(cni.CommandVersion, ""))
 	require.NoError(t, err)
 	require.JSONEq(t, `{"cniVersion":"1.1.0","supportedVersions":["1.0.0"]}`, string(out))
 }
@@ -110,11 +111,13 @@ func TestEarliestDeadlineIsCarried(t *testing.T) {
 	for _, hours := range [][3]time.Duration{{1, 2, 2}, {2, 1, 2}, {2, 2, 1}} {
 		c, deadline := newClient(t), make(chan time.Time, 1)
 		c.Timeout = hours[0] * time.Hour
-		start(t, c, server.Server{Timeout: hours[1] * time.Hour, Plugin: &recorder{then: func(ctx context.Context, _ cni.Invocation) error {
-			d, _ := ctx.Deadline()
-			deadline <- d
-			return nil
-		}}})
+		start(t, c, server.Server{
+			Timeout: hours[1] * time.Hour, Plugin: &recorder{then: func(ctx context.Context, _ cni.Invocation) error {
+				d, _ := ctx.Deadline()
+				deadline <- d
+				return nil
+			}},
+		})
 		ctx, cancel := context.WithTimeout(t.Context(), hours[2]*time.Hour)
 		_, err := c.Handler().Handle(ctx, invocation(add, "a"))
 		cancel()
@@ -228,13 +231,15 @@ func TestOtherUser(t *testing.T) {
 		start(t, c, server.Server{Plugin: r})
 		var conn net.Conn
 		require.NoError(t, asOtherUser(func() (err error) { conn, err = net.Dial("unix", c.Socket); return err }))
-		require.Regexp(t, "(?s)403 Forbidden.*user 65534", send(t, conn, "POST /v1/plugin?CNI_COMMAND=STATUS HTTP/1.0\r\nContent-Length: 0\r\n\r\n"))
+		require.Regexp(t, "(?s)403 Forbidden.*user 65534",
+			send(t, conn, "POST /v1/plugin?CNI_COMMAND=STATUS HTTP/1.0\r\nContent-Length: 0\r\n\r\n"))
 		require.Empty(t, r.calls())
 	})
 }
 
 func TestPluginsDoNotLinkHTTP(t *testing.T) {
-	out, err := exec.CommandContext(t.Context(), "go", "list", "-deps", "../../examples/thick-plugin", "../../examples/bridge-vxlan/cnikit-bridge").Output()
+	out, err := exec.CommandContext(t.Context(), "go", "list", "-deps", "../../examples/thick-plugin",
+		"../../examples/bridge-vxlan/cnikit-bridge").Output()
 	require.NoError(t, err)
 	require.Contains(t, strings.Fields(string(out)), "github.com/cnikit/cnikit/cni/remote")
 	require.NotContains(t, strings.Fields(string(out)), "net/http")

@@ -28,7 +28,9 @@ func (c Client) configured(object json.RawMessage, cleanup bool) (Client, error)
 	c.QueueLimit = cmp.Or(max(c.QueueLimit, 0), defaultQueueLimit)
 	members, err := ordered.Parse(object)
 	if err != nil && object != nil {
-		return c, &cni.FieldError{Key: agentKey, Value: object, Reason: "is not an object", Fix: `write {"socket": "/path/of/the/socket"}`}
+		return c, &cni.FieldError{
+			Key: agentKey, Value: object, Reason: "is not an object", Fix: `write {"socket": "/path/of/the/socket"}`,
+		}
 	}
 	for _, m := range members {
 		changed := c
@@ -36,11 +38,16 @@ func (c Client) configured(object json.RawMessage, cleanup bool) (Client, error)
 		case ok:
 			c = changed
 		case !cleanup || m.Key == "socket":
-			return c, &cni.FieldError{Key: agentKey + "." + m.Key, Value: m.Value, Reason: "is not " + want, Fix: "correct it, or leave it out"}
+			return c, &cni.FieldError{
+				Key: agentKey + "." + m.Key, Value: m.Value, Reason: "is not " + want, Fix: "correct it, or leave it out",
+			}
 		}
 	}
 	if !filepath.IsAbs(c.Socket) {
-		return c, &cni.FieldError{Key: agentKey + ".socket", Value: c.Socket, Reason: "is not an absolute path", Fix: "name the socket of the node agent"}
+		return c, &cni.FieldError{
+			Key: agentKey + ".socket", Value: c.Socket, Reason: "is not an absolute path",
+			Fix: "name the socket of the node agent",
+		}
 	}
 	return c, nil
 }

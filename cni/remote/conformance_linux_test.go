@@ -18,7 +18,8 @@ func programs(t testing.TB) string {
 	dir, plugins := t.TempDir(), testenv.Build(t, "../../examples/bridge-vxlan/cnikit-bridge")
 	for name, program := range map[string]string{
 		"cnikit-bridge": plugins, "cnikit-ipam": plugins,
-		"thick-plugin": testenv.Build(t, "../../examples/thick-plugin"), "testagent": testenv.Build(t, "./internal/testagent"),
+		"thick-plugin": testenv.Build(t, "../../examples/thick-plugin"),
+		"testagent":    testenv.Build(t, "./internal/testagent"),
 	} {
 		require.NoError(t, os.Symlink(program, filepath.Join(dir, name)))
 	}
@@ -40,11 +41,21 @@ func TestConformance(t *testing.T) {
 		options.Run = "^del/leaves-nothing$"
 	}
 	for name, target := range map[string]cnitest.Target{
-		"everything": {Profile: cnitest.ProfileInterface, Config: []byte(`{"type":"thick-plugin","isDefaultGateway":true,` + agent + `,"ipam":{` + ranges + `}}`)},
-		"ipam":       {Profile: cnitest.ProfileIPAM, Config: []byte(`{"type":"cnikit-ipam",` + agent + `,"ipam":{"remote":true,` + ranges + `}}`)},
-		"notices":    {Profile: cnitest.ProfileChained, Config: []byte(`{"type":"notices",` + agent + `}`), Handler: remote.Client{}.Notices()},
+		"everything": {
+			Profile: cnitest.ProfileInterface,
+			Config:  []byte(`{"type":"thick-plugin","isDefaultGateway":true,` + agent + `,"ipam":{` + ranges + `}}`),
+		},
+		"ipam": {
+			Profile: cnitest.ProfileIPAM,
+			Config:  []byte(`{"type":"cnikit-ipam",` + agent + `,"ipam":{"remote":true,` + ranges + `}}`),
+		},
+		"notices": {
+			Profile: cnitest.ProfileChained, Config: []byte(`{"type":"notices",` + agent + `}`),
+			Handler: remote.Client{}.Notices(),
+		},
 		"bridge": {Profile: cnitest.ProfileInterface,
-			Config: []byte(`{"type":"cnikit-bridge","isDefaultGateway":true,"notify":"cnikit-notices",` + agent + `,"ipam":{"remote":true,` + ranges + `}}`)},
+			Config: []byte(`{"type":"cnikit-bridge","isDefaultGateway":true,"notify":"cnikit-notices",` + agent +
+				`,"ipam":{"remote":true,` + ranges + `}}`)},
 	} {
 		t.Run(name, func(t *testing.T) {
 			target.Path = []string{dir}
@@ -54,7 +65,8 @@ func TestConformance(t *testing.T) {
 			} else { // the other uses do not need capabilities
 				program = testenv.Tool(t, "setpriv") + " --inh-caps=-all --bounding-set=-all " + program
 			}
-			target.Setup = fmt.Sprintf("%s %s {{dir}} >/dev/null 2>&1 & until [ -S %[2]s ]; do kill -0 $! || exit; sleep 0.01; done", program, socket)
+			target.Setup = fmt.Sprintf("%s %s {{dir}} >/dev/null 2>&1 & until [ -S %[2]s ]; "+
+				"do kill -0 $! || exit; sleep 0.01; done", program, socket)
 			cnitest.Run(t, target, options)
 		})
 	}

@@ -51,9 +51,11 @@ func ReadGate(socket string) (Gate, error) {
 	return f.Gate, nil
 }
 
-// Write returns when the gate is on disk; an equal file stays. After an error, as on a full disk, it removes the outdated file.
+// Write returns when the gate is on disk; an equal file stays. After an error, as on a full disk, it removes
+// the outdated file.
 func (g Gate) Write(socket string) error {
-	if old, err := ReadGate(socket); err == nil && slices.Equal(old.Closed, g.Closed) && slices.Equal(old.Trusted, g.Trusted) {
+	if old, err := ReadGate(socket); err == nil && slices.Equal(old.Closed, g.Closed) &&
+		slices.Equal(old.Trusted, g.Trusted) {
 		return nil
 	}
 	g.Closed = append([]string{}, g.Closed...)           // not null
@@ -77,13 +79,13 @@ type Passage struct {
 	Addresses []netip.Addr
 }
 
-// GatedNotices is [Client.Notices], unless the configuration has "agent": {"gate": true}. Then only the ADD of a pod in a closed
-// namespace depends on the agent, and any ADD while the [Gate] cannot be read or the record cannot be written.
+// GatedNotices is [Client.Notices], unless the configuration has "agent": {"gate": true}. Then only the ADD of a pod in
+// a closed namespace depends on the agent, and any ADD while the [Gate] cannot be read or the record cannot be written.
 //
-// The plugin writes and removes the records itself, in the directory "attachments" beside the socket; use it as Dir of
-// server.Notices. The agent still gets ADD, DEL and GC if it answers within a second. If it does not accept the ADD of another pod,
-// the plugin calls alone instead, which may be nil. So the agent must read the records when an interface changes, and after it has
-// closed a namespace. CHECK and STATUS succeed, and a DEL is not queued.
+// The plugin writes and removes the records itself, in the directory "attachments" beside the socket;
+// use it as Dir of server.Notices. The agent still gets ADD, DEL and GC if it answers within a second. If it does not
+// accept the ADD of another pod, the plugin calls alone instead, which may be nil. So the agent must read the records
+// when an interface changes, and after it has closed a namespace. CHECK and STATUS succeed, and a DEL is not queued.
 func (c Client) GatedNotices(alone func(context.Context, Passage) error) cni.Handler {
 	return gated{c, alone}
 }
@@ -100,7 +102,10 @@ func (g gated) Handle(ctx context.Context, inv cni.Invocation) ([]byte, error) {
 	if string(agent.Get("gate")) != "true" || err != nil || inv.Command == "" || inv.Command == cni.CommandVersion {
 		return g.client.Notices().Handle(ctx, inv) // reports the error
 	}
-	n := notice{gated{c, g.alone}, wire.Request{Service: wire.Notices, Invocation: inv}, wire.Records(filepath.Join(filepath.Dir(c.Socket), "attachments"))}
+	n := notice{
+		gated{c, g.alone}, wire.Request{Service: wire.Notices, Invocation: inv},
+		wire.Records(filepath.Join(filepath.Dir(c.Socket), "attachments")),
+	}
 	n.request.Env = c.allowed(inv.Env)
 	return cni.Plugin[struct{}]{
 		Type: "notices", AllowHostNetNS: true, Add: n.add, Check: cni.NoState[struct{}], Status: cni.Ready[struct{}],
@@ -119,8 +124,8 @@ type notice struct {
 	records wire.Records
 }
 
-// add writes the record before it reads the gate, and the agent reads the records after it has written the gate. So a pod that
-// starts together with the first policy of its namespace either waits, or the agent has it.
+// add writes the record before it reads the gate, and the agent reads the records after it has written the gate.
+// So a pod that starts together with the first policy of its namespace either waits, or the agent has it.
 func (n notice) add(ctx context.Context, r *cni.Request[struct{}]) (*cni.Result, error) {
 	if _, err := r.RequirePrevResult(); err != nil {
 		return nil, err
@@ -170,7 +175,8 @@ func (n notice) passage(r wire.Record) (Passage, error) {
 
 func (n notice) wait(ctx context.Context, why error) error {
 	if _, err := n.client.insist(ctx, n.request); err != nil {
-		return cni.Errorf(cni.CodeTryAgain, "the pod waits for the node agent (%v): %v", why, n.client.explain(cni.CommandAdd, err))
+		return cni.Errorf(cni.CodeTryAgain, "the pod waits for the node agent (%v): %v",
+			why, n.client.explain(cni.CommandAdd, err))
 	}
 	return nil
 }

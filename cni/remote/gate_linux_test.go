@@ -62,7 +62,8 @@ func TestOpenNamespaceDoesNotNeedTheAgent(t *testing.T) {
 	require.NoError(t, r.call(add, withResult))
 	r.requireRecords(podA())
 	require.Equal(t, []remote.Passage{{
-		Gate: remote.Gate{Closed: []string{"bank"}}, Network: "pods", Namespace: "shop", Link: "veth0", Addresses: []netip.Addr{podA().Addresses[0].Addr()},
+		Gate: remote.Gate{Closed: []string{"bank"}}, Network: "pods", Namespace: "shop", Link: "veth0",
+		Addresses: []netip.Addr{podA().Addresses[0].Addr()},
 	}}, r.passed)
 	require.NoError(t, r.call(gc, `"cni.dev/valid-attachments":[{"containerID":"a","ifname":"eth0"}]`))
 	r.requireRecords(podA())

@@ -29,7 +29,8 @@ const podArgs = "K8S_POD_NAMESPACE=shop;K8S_POD_NAME=web;K8S_POD_UID=17"
 // podA is the record for podArgs and result.
 func podA() server.Attachment {
 	return server.Attachment{
-		Network: "pods", ContainerID: "a", IfName: "eth0", NetNS: "/absent/netns", PodNamespace: "shop", PodName: "web", PodUID: "17",
+		Network: "pods", ContainerID: "a", IfName: "eth0", NetNS: "/absent/netns", PodNamespace: "shop",
+		PodName: "web", PodUID: "17",
 		Link: "veth0", MAC: "02:00:00:00:00:01", Addresses: []netip.Prefix{netip.MustParsePrefix("10.1.0.2/24")},
 	}
 }
@@ -79,7 +80,8 @@ func TestNoticeIsRecorded(t *testing.T) {
 	require.NoError(t, call(t, j.plugin, check, "a"))
 	require.NoError(t, call(t, j.plugin, del, "a"))
 	require.NoError(t, call(t, j.plugin, del, "a"))
-	require.Equal(t, []string{"added a veth0", "removed a veth0", "added a veth1", "checked a veth1", "removed a veth1"}, j.take())
+	require.Equal(t, []string{"added a veth0", "removed a veth0", "added a veth1", "checked a veth1", "removed a veth1"},
+		j.take())
 	require.Empty(t, files(j.Dir))
 	requireCode(t, call(t, j.plugin, check, "a"), server.CodeNotRecorded, "a/eth0")
 	requireCode(t, call(t, j.plugin, add, "a"), 7, "prevResult is missing")
@@ -112,7 +114,8 @@ func TestNoticesWithoutDirectory(t *testing.T) {
 
 func TestRestoreAndCollectRecords(t *testing.T) {
 	j := newJournal(t)
-	require.NoError(t, errors.Join(call(t, j.plugin, add, "torn", withResult), call(t, j.plugin, add, "torn-stale", withResult)))
+	require.NoError(t, errors.Join(call(t, j.plugin, add, "torn", withResult),
+		call(t, j.plugin, add, "torn-stale", withResult)))
 	for _, file := range files(j.Dir) {
 		require.NoError(t, os.Truncate(file, 9))
 	}
@@ -121,7 +124,8 @@ func TestRestoreAndCollectRecords(t *testing.T) {
 	}
 	j.take()
 
-	require.ErrorContains(t, j.Restore(t.Context(), func(a server.Attachment) bool { return a.ContainerID == "gone" }), "is damaged")
+	require.ErrorContains(t, j.Restore(t.Context(), func(a server.Attachment) bool { return a.ContainerID == "gone" }),
+		"is damaged")
 	require.ElementsMatch(t, []string{"removed gone veth0", "added stale veth0", "added valid veth0"}, j.take())
 	all, err := j.Attachments()
 	require.ErrorContains(t, err, "is damaged")
@@ -152,19 +156,24 @@ func TestNoticePrecedesFirstPacket(t *testing.T) {
 		{"bridge", "1.1.0", "cnikit-ipam", "a", []string{added, removed}},
 		{"ptp", "1.1.0", "cnikit-ipam", "a", []string{added, removed}},
 		{"bridge", "0.2.0", "cnikit-ipam", "a", []string{added, removed}},
-		{"bridge", "1.1.0", "dhcp", "a", []string{"added up=false mtu=1410 addresses=0", "added up=true mtu=1410 addresses=1", removed}},
+		{"bridge", "1.1.0", "dhcp", "a", []string{
+			"added up=false mtu=1410 addresses=0", "added up=true mtu=1410 addresses=1", removed,
+		}},
 		{"bridge", "1.1.0", "cnikit-ipam", "refused", []string{added, "removed link=true leases=1"}},
 	} {
 		t.Run(fmt.Sprint(test.plugin, "/", test.version, "/", test.ipam, "/", test.container), func(t *testing.T) {
 			c, node, pod, pool := newClient(t), newNamespace(t), newNamespace(t), newPool(t, "10.1.0.0/24")
 			j := watchLinks(t, node, pool)
-			start(t, c, server.Server{IPAM: plugin.New("agent", pool).Handler(), Notices: &j.Notices, MTU: func() int { return 1410 }})
+			start(t, c, server.Server{
+				IPAM: plugin.New("agent", pool).Handler(), Notices: &j.Notices, MTU: func() int { return 1410 },
+			})
 			b, p := bridge.Plugin(), ptp.Plugin()
 			b.Delegates = cni.Builtin{test.ipam: c.IPAM(), "notices": c.Notices()}
 			p.Delegates = b.Delegates
 			plugins := node.Executor(cni.Builtin{"bridge": c.WithMTU(b.Handler()), "ptp": c.WithMTU(p.Handler())})
 			inv := cni.Invocation{Command: add, ContainerID: test.container, IfName: "eth0", NetNS: pod.Path(),
-				Config: fmt.Appendf(nil, `{"cniVersion":%q,"name":"pods","isGateway":true,"ipam":{"type":%q},"notify":"notices"}`, test.version, test.ipam)}
+				Config: fmt.Appendf(nil, `{"cniVersion":%q,"name":"pods","isGateway":true,"ipam":{"type":%q},"notify":"notices"}`,
+					test.version, test.ipam)}
 
 			if _, err := plugins.Execute(t.Context(), test.plugin, inv); test.container == "refused" {
 				require.ErrorContains(t, err, "no hooks")

@@ -21,7 +21,9 @@ import (
 
 func TestQueuedDELsRunOnceInOrderBeforeADD(t *testing.T) {
 	c, r := newClient(t), &recorder{}
-	for _, members := range [][]string{{`"n":3`}, {`"n":2`, withResult}, {`"n":1`}, {`"n":3`, withResult}, {`"n":2`}, {`"n":1`}} {
+	for _, members := range [][]string{
+		{`"n":3`}, {`"n":2`, withResult}, {`"n":1`}, {`"n":3`, withResult}, {`"n":2`}, {`"n":1`},
+	} {
 		require.NoError(t, call(t, c.Handler(), del, "a", members...))
 	}
 	require.Len(t, queued(c), 3, "one for each plugin of the list")

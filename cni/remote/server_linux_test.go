@@ -111,7 +111,9 @@ func TestSuccessorWaitsForRunningRequests(t *testing.T) {
 		}
 
 		ctx, stop = context.WithTimeout(t.Context(), brief)
-		require.NoError(t, server.Server{Socket: c.Socket, Plugin: r, Start: func(context.Context) error { return errors.New("too early") }}.Run(ctx))
+		require.NoError(t, server.Server{
+			Socket: c.Socket, Plugin: r, Start: func(context.Context) error { return errors.New("too early") },
+		}.Run(ctx))
 		stop()
 		release()
 		if grace == patience {
@@ -138,7 +140,9 @@ func TestRunFails(t *testing.T) {
 		"does not have a service": {Socket: c.Socket},
 		"Notices.Dir is empty":    {Socket: c.Socket, Notices: &server.Notices{}},
 		"Grace=-1ns":              {Socket: c.Socket, Plugin: r, Grace: -1},
-		"no state":                {Socket: c.Socket, Plugin: r, Start: func(context.Context) error { return errors.New("no state") }},
+		"no state": {
+			Socket: c.Socket, Plugin: r, Start: func(context.Context) error { return errors.New("no state") },
+		},
 	} {
 		require.ErrorContains(t, s.Run(t.Context()), text)
 	}

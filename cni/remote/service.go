@@ -73,7 +73,8 @@ func readConfig(inv cni.Invocation) (ordered.Object, error) {
 		return nil, err
 	}
 	if len(inv.Config) > wire.MaxBody {
-		return nil, cni.Errorf(cni.CodeInvalidConfig, "the configuration has %d bytes; the node agent accepts %d", len(inv.Config), wire.MaxBody)
+		return nil, cni.Errorf(cni.CodeInvalidConfig, "the configuration has %d bytes; the node agent accepts %d",
+			len(inv.Config), wire.MaxBody)
 	}
 	config, err := ordered.Parse(inv.Config)
 	if err != nil {

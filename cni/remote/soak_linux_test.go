@@ -48,14 +48,19 @@ type soak struct {
 func newSoak(t *testing.T) *soak {
 	seed := rand.Uint64()
 	t.Log("seed", seed)
-	s := &soak{t: t, client: newClient(t), node: newNamespace(t), leases: t.TempDir(), random: rand.New(rand.NewPCG(seed, 0)), faults: map[string]int{}}
+	s := &soak{
+		t: t, client: newClient(t), node: newNamespace(t), leases: t.TempDir(),
+		random: rand.New(rand.NewPCG(seed, 0)), faults: map[string]int{},
+	}
 	for i := range s.pods {
 		s.pods[i] = newNamespace(t)
 	}
 	inAgent, inPlugin := bridge.Plugin(), bridge.Plugin()
 	inAgent.Delegates = cni.Builtin{plugin.Type: plugin.Plugin().Handler()}
 	inPlugin.Delegates = cni.Builtin{plugin.Type: s.client.IPAM(), "notices": s.client.Notices()}
-	s.uses = s.node.Executor(cni.Builtin{"in-agent": inAgent.Handler(), "thick": s.client.Handler(), "thin": inPlugin.Handler()})
+	s.uses = s.node.Executor(cni.Builtin{
+		"in-agent": inAgent.Handler(), "thick": s.client.Handler(), "thin": inPlugin.Handler(),
+	})
 	s.agent = server.Server{
 		Plugin: s.faulty(func(ctx context.Context, inv cni.Invocation) ([]byte, error) {
 			return s.uses.Execute(ctx, "in-agent", inv)
@@ -112,7 +117,8 @@ func (s *soak) execute(command cni.Command, n int64, pod *cnitest.Namespace) (ou
 	if n%2 == 0 {
 		use, notify = "thin", "notices"
 	}
-	inv := invocation(command, fmt.Sprint("c", n), fmt.Sprintf(`"notify":%q,"ipam":{"type":"cnikit-ipam","subnet":"10.1.0.0/20","dataDir":%q}`, notify, s.leases))
+	inv := invocation(command, fmt.Sprint("c", n),
+		fmt.Sprintf(`"notify":%q,"ipam":{"type":"cnikit-ipam","subnet":"10.1.0.0/20","dataDir":%q}`, notify, s.leases))
 	inv.NetNS, inv.IfName = pod.Path(), fmt.Sprint("eth", n) // the DEL of the last interface may still be queued
 	ctx, cut := s.t.Context(), s.happens("plugin ends", 25)
 	if cut {
@@ -198,7 +204,8 @@ func TestSoak(t *testing.T) {
 		return
 	}
 	first, last := s.phase(testenv.Scale(t, 200)), s.phase(testenv.Scale(t, 800))
-	t.Logf("%d of %d ADDs succeeded, faults %v; after a fifth %+v, at the end %+v", s.added.Load(), s.started.Load(), s.faults, first, last)
+	t.Logf("%d of %d ADDs succeeded, faults %v; after a fifth %+v, at the end %+v",
+		s.added.Load(), s.started.Load(), s.faults, first, last)
 	require.Greater(t, s.added.Load(), s.started.Load()/2)
 	require.Less(t, last.heap, first.heap+512<<10)
 	require.Less(t, last.descriptors, first.descriptors+inFlight/2) // the agent may be looking at its queue

@@ -93,7 +93,8 @@ func startPartner(t *testing.T, records string) (answer func(request string) str
 		return nil
 	}}
 	start(t, c, server.Server{
-		Plugin: r, IPAM: plugin.New("agent", newPool(t, "10.1.0.0/24")).Handler(), Notices: &server.Notices{Dir: records}, MTU: func() int { return 1450 },
+		Plugin: r, IPAM: plugin.New("agent", newPool(t, "10.1.0.0/24")).Handler(), Notices: &server.Notices{Dir: records},
+		MTU: func() int { return 1450 },
 	})
 	return func(request string) string {
 		conn, err := wire.Dial(c.Socket)
@@ -148,7 +149,8 @@ func recordVersion(t *testing.T, dir string) {
 	}
 	text, err := json.MarshalIndent(wires, "", " ")
 	require.NoError(t, err)
-	require.NoError(t, os.WriteFile(filepath.Join(dir, "wires.json"), append(bytes.ReplaceAll(text, []byte(`\u0026`), []byte("&")), '\n'), 0o644))
+	require.NoError(t, os.WriteFile(filepath.Join(dir, "wires.json"),
+		append(bytes.ReplaceAll(text, []byte(`\u0026`), []byte("&")), '\n'), 0o644))
 	c := newClient(t)
 	require.NoError(t, call(t, c.Notices(), del, "a", withResult))
 	require.NoError(t, os.CopyFS(filepath.Join(dir, "agent.sock.queue"), os.DirFS(c.Socket+".queue")))
@@ -186,7 +188,8 @@ func TestVersionSkew(t *testing.T) {
 			require.NoError(t, call(t, c.Notices(), del, "a"))
 			require.Len(t, queued(c), 1, "the same DEL has the same file")
 			start(t, c, server.Server{Notices: &server.Notices{
-				Dir: filepath.Join(filepath.Dir(c.Socket), "attachments"), Removed: func(_ context.Context, a server.Attachment) error { removed <- a; return nil },
+				Dir:     filepath.Join(filepath.Dir(c.Socket), "attachments"),
+				Removed: func(_ context.Context, a server.Attachment) error { removed <- a; return nil },
 			}})
 			await(t, func() bool { return queued(c) == nil })
 			require.Len(t, removed, 1)
@@ -197,7 +200,10 @@ func TestVersionSkew(t *testing.T) {
 
 func TestBrokenAnswerIsNeverSuccess(t *testing.T) {
 	const whole = "HTTP/1.0 200 OK\r\nContent-Length: 2\r\n\r\n{}"
-	answers := []string{"hello\n", "HTTP/1.0 200 OK\r\n\r\n{}", strings.Replace(whole, "200", "500", 1), strings.Replace(whole, ": 2", ": -2", 1), strings.Replace(whole, ": 2", ": 99999999999", 1)}
+	answers := []string{
+		"hello\n", "HTTP/1.0 200 OK\r\n\r\n{}", strings.Replace(whole, "200", "500", 1),
+		strings.Replace(whole, ": 2", ": -2", 1), strings.Replace(whole, ": 2", ": 99999999999", 1),
+	}
 	for i := range whole {
 		answers = append(answers, whole[:i])
 	}

@@ -49,7 +49,8 @@ func newBridge(name, network string) *reconcile.Table[string, bridgeState] {
 // good reports whether the observed bridge has everything desired. It may have more.
 func (s bridgeState) good(observed bridgeState) bool {
 	if observed.wanted {
-		return s.forwards == observed.forwards && slices.Equal(s.gateways, observed.gateways) && slices.Equal(s.subnets, observed.subnets)
+		return s.forwards == observed.forwards && slices.Equal(s.gateways, observed.gateways) &&
+			slices.Equal(s.subnets, observed.subnets)
 	}
 	switch {
 	case observed.foreign:
@@ -62,11 +63,14 @@ func (s bridgeState) good(observed bridgeState) bool {
 
 // passes reports whether the observed bridge itself passes the packets of its ports.
 func (s bridgeState) passes(observed bridgeState) bool {
-	return observed.up && observed.linkLocal && (observed.forwards || !s.forwards) && len(s.missing(observed))+len(without(s.subnets, observed.subnets)) == 0
+	return observed.up && observed.linkLocal && (observed.forwards || !s.forwards) &&
+		len(s.missing(observed))+len(without(s.subnets, observed.subnets)) == 0
 }
 
 func (s bridgeState) missing(observed bridgeState) []netip.Prefix {
-	return slices.DeleteFunc(without(s.gateways, observed.gateways), func(p netip.Prefix) bool { return slices.Contains(observed.locals, p.Addr()) })
+	return slices.DeleteFunc(without(s.gateways, observed.gateways), func(p netip.Prefix) bool {
+		return slices.Contains(observed.locals, p.Addr())
+	})
 }
 
 // bridgeStore reads and changes the bridge in the kernel.
@@ -144,8 +148,8 @@ func (s bridgeStore) lookLink(host *netif.Namespace) (locals []netip.Addr, subne
 	return locals, subnets, err
 }
 
-// isCutOff reports whether the port of an attached pod is off or lacks its bridge. A port that has never been on belongs to an
-// unfinished ADD, which does not hold the lock while it waits for rules and hooks.
+// isCutOff reports whether the port of an attached pod is off or lacks its bridge. A port that has never been on
+// belongs to an unfinished ADD, which does not hold the lock while it waits for rules and hooks.
 func isCutOff(host *netif.Namespace, port string) (bool, error) {
 	attached, err := host.HadCarrier(port)
 	if err != nil {
@@ -215,7 +219,9 @@ func restoreLinkLocal(host *netif.Namespace, name string, gateways []netip.Prefi
 		return err
 	}
 	mac := link.MAC // RFC 4291, appendix A
-	addr := netip.AddrFrom16([16]byte{0: 0xfe, 1: 0x80, 8: mac[0] ^ 2, 9: mac[1], 10: mac[2], 11: 0xff, 12: 0xfe, 13: mac[3], 14: mac[4], 15: mac[5]})
+	addr := netip.AddrFrom16([16]byte{
+		0: 0xfe, 1: 0x80, 8: mac[0] ^ 2, 9: mac[1], 10: mac[2], 11: 0xff, 12: 0xfe, 13: mac[3], 14: mac[4], 15: mac[5],
+	})
 	return host.AddAddresses(name, netip.PrefixFrom(addr, 64))
 }
 
@@ -278,7 +284,10 @@ func (s bridgeStore) warnings(host *netif.Namespace, want bridgeState) []string 
 	if len(lacks) == 0 {
 		return nil
 	}
-	return []string{fmt.Sprintf("%s: %s, so that pods are cut off; it was made by another plugin, so mend it by ip(8) and sysctl(8), or attach a pod", s.name, strings.Join(lacks, " and "))}
+	return []string{
+		fmt.Sprintf("%s: %s, so that pods are cut off; it was made by another plugin, "+
+			"so mend it by ip(8) and sysctl(8), or attach a pod", s.name, strings.Join(lacks, " and ")),
+	}
 }
 
 // lostRoutes returns the subnets without a route, unless the state of the bridge or of their gateway is the reason.

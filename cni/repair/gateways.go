@@ -80,7 +80,8 @@ func (s gatewayStore) look(host *netif.Namespace) ([]netip.Prefix, error) {
 		return nil, nil
 	}
 	link, err := host.Link(s.bridge)
-	if errors.Is(err, netif.ErrNotFound) || err == nil && (link.Kind != "bridge" || !strings.HasPrefix(link.Alias, bridgeMark)) {
+	if errors.Is(err, netif.ErrNotFound) ||
+		err == nil && (link.Kind != "bridge" || !strings.HasPrefix(link.Alias, bridgeMark)) {
 		return nil, nil
 	}
 	if err != nil {

@@ -45,7 +45,9 @@ func NewKeeper(c Config) (*Keeper, error) {
 	case c.Network == "":
 		return nil, &cni.FieldError{Key: "network", Value: c.Network, Reason: "is empty", Fix: "use the name in the conflist"}
 	case !path.IsAbs(c.Dir):
-		return nil, &cni.FieldError{Key: "dir", Value: c.Dir, Reason: "is not an absolute path", Fix: `use the key "rulesDir" of the plugins`}
+		return nil, &cni.FieldError{
+			Key: "dir", Value: c.Dir, Reason: "is not an absolute path", Fix: `use the key "rulesDir" of the plugins`,
+		}
 	}
 	k := &Keeper{config: c}
 	k.target = reconcile.NewTable("rules of plugins", store{k}, reconcile.TableOptions[string, faults]{
@@ -59,8 +61,8 @@ func NewKeeper(c Config) (*Keeper, error) {
 	return k, nil
 }
 
-// Target returns the target for the engine. It has a key for each table. Trigger it also when an interface disappears, so that the
-// ports of a dead container become free before the next resync.
+// Target returns the target for the engine. It has a key for each table. Trigger it also when an interface disappears,
+// so that the ports of a dead container become free before the next resync.
 func (k *Keeper) Target() reconcile.Target { return k.target }
 
 // Watch calls trigger, usually [reconcile.Engine.Trigger], when a table changes. It returns nil when ctx ends.
@@ -97,8 +99,8 @@ func (k *Keeper) Watch(ctx context.Context, trigger func(...reconcile.Target)) e
 // recordInterval is the time between two looks at the directory of the records.
 const recordInterval = 200 * time.Millisecond
 
-// watchRecords tells the watchers of the plugins' writes, until ctx ends. They would miss a table that a plugin creates, and a flush
-// removes, between two looks.
+// watchRecords tells the watchers of the plugins' writes, until ctx ends. They would miss a table that a plugin
+// creates, and a flush removes, between two looks.
 func (k *Keeper) watchRecords(ctx context.Context) {
 	var last time.Time
 	for {
@@ -116,9 +118,9 @@ func (k *Keeper) watchRecords(ctx context.Context) {
 	}
 }
 
-// Cleanup removes the rules and the records of the network, whether its containers still run or not. It also removes the tables that
-// are empty then, except the table of host ports, which portmap.Cleanup removes after the bridge. Missing rules are not an error.
-// The engine must not run.
+// Cleanup removes the rules and the records of the network, whether its containers still run or not.
+// It also removes the tables that are empty then, except the table of host ports, which portmap.Cleanup removes after
+// the bridge. Missing rules are not an error. The engine must not run.
 func (k *Keeper) Cleanup(ctx context.Context) error {
 	var errs []error
 	for _, table := range tables() {
@@ -129,7 +131,8 @@ func (k *Keeper) Cleanup(ctx context.Context) error {
 			return t.RetireUnused()
 		}))
 	}
-	if err := os.Remove(k.config.Dir); err != nil && !errors.Is(err, fs.ErrNotExist) && !errors.Is(err, fs.ErrExist) { // other networks may use it
+	// other networks may use it
+	if err := os.Remove(k.config.Dir); err != nil && !errors.Is(err, fs.ErrNotExist) && !errors.Is(err, fs.ErrExist) {
 		errs = append(errs, err)
 	}
 	if err := errors.Join(errs...); err != nil {
@@ -138,8 +141,8 @@ func (k *Keeper) Cleanup(ctx context.Context) error {
 	return nil
 }
 
-// CheckKernel returns an error for each table of the plugins that the kernel refuses, joined. It does not change the namespace of the
-// calling thread, but the kernel may load modules.
+// CheckKernel returns an error for each table of the plugins that the kernel refuses, joined.
+// It does not change the namespace of the calling thread, but the kernel may load modules.
 func CheckKernel() (err error) {
 	uses := map[string]string{nat.PortsTable: "hostPort", nat.MasqueradeTable: "ipMasq", nat.MACsTable: "macspoofchk"}
 	for _, table := range tables() {
@@ -153,7 +156,8 @@ func CheckKernel() (err error) {
 // store reads and changes the tables.
 type store struct{ k *Keeper }
 
-// Observe implements [reconcile.Store]. It confirms a fault under the lock of the node, because a plugin may be at work.
+// Observe implements [reconcile.Store]. It confirms a fault under the lock of the node, because a plugin
+// may be at work.
 func (s store) Observe(ctx context.Context) (map[string]faults, error) {
 	found := map[string]faults{}
 	err := s.k.onNode(func(n node) error {

@@ -114,7 +114,9 @@ func TestRulesOfOthersStay(t *testing.T) {
 		unmarked := n.attach("unmarked", 8080)
 		require.NoError(t, n.links.SetAlias(netif.HostName("unmarked", "eth0"), "")) // as after a reference plugin
 		n.keys["name"], n.keys["bridge"] = "other", "cni0"
-		n.keys["ipam"] = map[string]any{"type": "cnikit-ipam", "dataDir": t.TempDir(), "subnet": "10.1.0.0/24", "rangeStart": "10.1.0.9"}
+		n.keys["ipam"] = map[string]any{
+			"type": "cnikit-ipam", "dataDir": t.TempDir(), "subnet": "10.1.0.0/24", "rangeStart": "10.1.0.9",
+		}
 		n.kill(n.attach("elsewhere", 8081))
 		before := n.content()
 		n.keep()()
@@ -130,7 +132,9 @@ func TestRulesOfOthersStay(t *testing.T) {
 func TestDamagedRecordIsReplaced(t *testing.T) {
 	n := newNode(t, "bridge")
 	p := n.attach("a", 8080)
-	for _, content := range []string{"", `{"version": 1, "elements": [{"set": "claims_ports4", "key": "AA==", "end": "AA=="}]}`} {
+	for _, content := range []string{
+		"", `{"version": 1, "elements": [{"set": "claims_ports4", "key": "AA==", "end": "AA=="}]}`,
+	} {
 		require.NoError(t, os.WriteFile(n.config.Dir+"/cnikit_hostports@pods:a:eth0", []byte(content), 0o600))
 		n.keep()()
 		n.load("")
@@ -143,7 +147,9 @@ func TestCleanup(t *testing.T) {
 	forEachKind(t, func(t *testing.T, n *node) {
 		n.kill(n.attach("a", 8080))
 		n.keys["name"], n.keys["rulesDir"] = "other", ""
-		n.keys["ipam"] = map[string]any{"type": "cnikit-ipam", "dataDir": t.TempDir(), "subnet": "10.1.0.0/24", "rangeStart": "10.1.0.9"}
+		n.keys["ipam"] = map[string]any{
+			"type": "cnikit-ipam", "dataDir": t.TempDir(), "subnet": "10.1.0.0/24", "rangeStart": "10.1.0.9",
+		}
 		other := n.attach("b", 8081)
 		keeper, _ := n.newEngine()
 		for range 2 {

@@ -12,7 +12,8 @@ import (
 func TestSavedRulesetMeansTheSame(t *testing.T) {
 	forEachKind(t, func(t *testing.T, n *node) {
 		wide := n.attach("wide", 8080)
-		n.keys["conditionsV4"], n.keys["conditionsV6"], n.keys["masqAll"] = []string{"-s", "192.0.2.8/29"}, []string{"!", "-d", "2001:db8::/32"}, true
+		n.keys["conditionsV4"], n.keys["conditionsV6"], n.keys["masqAll"] =
+			[]string{"-s", "192.0.2.8/29"}, []string{"!", "-d", "2001:db8::/32"}, true
 		narrow := n.attach("narrow", 8080, 8081)
 		wide.serve(80)
 		narrow.serve(80)

@@ -125,7 +125,8 @@ func (n node) evidence() (nat.Host, error) {
 	return h, nil
 }
 
-// leadsToUnmarked reports whether the node's route to an address may end at a container of a plugin that does not mark its interfaces.
+// leadsToUnmarked reports whether the node's route to an address may end at a container of a plugin that does not mark
+// its interfaces.
 func (n node) leadsToUnmarked(addr netip.Addr, links []netif.Link) bool {
 	unmarked := func(l netif.Link) bool {
 		_, marked := netif.ParseOwner(l.Alias)

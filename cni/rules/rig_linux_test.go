@@ -70,7 +70,10 @@ func newNode(t *testing.T, kind string) *node {
 	t.Helper()
 	n := &node{space: newSpace(t), world: newSpace(t), kind: kind}
 	n.config = rules.Config{Network: "pods", Bridge: "cni0", Dir: t.TempDir() + "/rules", NetNS: n.Path()}
-	n.keys = map[string]any{"cniVersion": "1.1.0", "name": "pods", "rulesDir": n.config.Dir, "isGateway": true, "ipMasq": true, "macspoofchk": true}
+	n.keys = map[string]any{
+		"cniVersion": "1.1.0", "name": "pods", "rulesDir": n.config.Dir, "isGateway": true,
+		"ipMasq": true, "macspoofchk": true,
+	}
 	n.newLeases()
 	_, _, err := n.links.CreateVeth(netif.Veth{Name: "uplink", Peer: "uplink"}, n.world.links)
 	require.NoError(t, err)
@@ -78,13 +81,15 @@ func newNode(t *testing.T, kind string) *node {
 		require.NoError(t, s.links.AddAddresses("uplink", netip.MustParsePrefix(addr)))
 		require.NoError(t, s.links.SetUp("uplink"))
 	}
-	require.NoError(t, n.links.AddRoutes("uplink", netif.Route{Dst: netip.MustParsePrefix("0.0.0.0/0"), Via: netip.MustParseAddr("192.0.2.9")}))
+	require.NoError(t, n.links.AddRoutes("uplink",
+		netif.Route{Dst: netip.MustParsePrefix("0.0.0.0/0"), Via: netip.MustParseAddr("192.0.2.9")}))
 	return n
 }
 
 // newLeases makes the next container get the first addresses.
 func (n *node) newLeases() {
-	n.keys["ipam"] = json.RawMessage(fmt.Sprintf(`{"type": "cnikit-ipam", "dataDir": %q, "routes": [{"dst": "0.0.0.0/0"}, {"dst": "::/0"}],
+	n.keys["ipam"] = json.RawMessage(
+		fmt.Sprintf(`{"type": "cnikit-ipam", "dataDir": %q, "routes": [{"dst": "0.0.0.0/0"}, {"dst": "::/0"}],
 		"ranges": [[{"subnet": "10.1.0.0/24"}], [{"subnet": "fd00:1::/64"}]]}`, n.t.TempDir()))
 }
 
@@ -101,7 +106,8 @@ func (n *node) attach(id string, ports ...int) *pod {
 	n.t.Helper()
 	var mappings []portmap.PortMapping
 	for _, port := range ports {
-		mappings = append(mappings, portmap.PortMapping{HostPort: port, ContainerPort: 80}, portmap.PortMapping{HostPort: port, ContainerPort: 80, Protocol: "udp"})
+		mappings = append(mappings, portmap.PortMapping{HostPort: port, ContainerPort: 80},
+			portmap.PortMapping{HostPort: port, ContainerPort: 80, Protocol: "udp"})
 	}
 	p := &pod{space: newSpace(n.t), id: id, keys: maps.Clone(n.keys)}
 	p.netns = p.Path()
@@ -125,7 +131,8 @@ func (n *node) call(name string, command cni.Command, p *pod) error {
 	require.NoError(n.t, err)
 	return n.Do(func() error {
 		handler := cni.Builtin{"bridge": b.Handler(), "ptp": r.Handler(), "portmap": portmap.Plugin().Handler()}[name]
-		out, err := handler.Handle(context.Background(), cni.Invocation{Command: command, ContainerID: p.id, IfName: "eth0", NetNS: p.netns, Config: config})
+		out, err := handler.Handle(context.Background(),
+			cni.Invocation{Command: command, ContainerID: p.id, IfName: "eth0", NetNS: p.netns, Config: config})
 		if len(out) > 0 {
 			p.result = out
 		}
@@ -228,7 +235,8 @@ func (s *space) ask(from int, to string) string {
 // answers repeats ask until the answer comes.
 func (s *space) answers(want string, from int, to string) {
 	s.t.Helper()
-	require.Eventually(s.t, func() bool { return s.ask(from, to) == want }, patience, 10*time.Millisecond, "%s does not answer %q", to, want)
+	require.Eventually(s.t, func() bool { return s.ask(from, to) == want }, patience, 10*time.Millisecond,
+		"%s does not answer %q", to, want)
 }
 
 // tracked returns the number of connections from and to the first container.

@@ -29,21 +29,24 @@ type Attachment struct {
 	last        int           // the highest number
 }
 
-// Open opens the attachment with a name in the directory root of a bpffs, and creates both if they are missing. While the
-// attachment is open elsewhere, in this process or another, Open waits until ctx ends.
+// Open opens the attachment with a name in the directory root of a bpffs, and creates both if they are missing.
+// While the attachment is open elsewhere, in this process or another, Open waits until ctx ends.
 //
-// Open finishes an activation that a crash interrupted, or undoes it if it cannot succeed. Then it removes the generations
-// that are neither active nor attached. If other users have access to the directory, the error matches [fs.ErrPermission].
+// Open finishes an activation that a crash interrupted, or undoes it if it cannot succeed.
+// Then it removes the generations that are neither active nor attached. If other users have access to the directory,
+// the error matches [fs.ErrPermission].
 func Open(ctx context.Context, root, name string) (*Attachment, error) {
-	a, err := open(root, name, func(dir func() (*os.File, error)) (*os.File, error) { return flock.Lock(ctx, 50*time.Millisecond, dir) })
+	a, err := open(root, name, func(dir func() (*os.File, error)) (*os.File, error) {
+		return flock.Lock(ctx, 50*time.Millisecond, dir)
+	})
 	if err != nil {
 		return nil, fmt.Errorf("open attachment %q: %w", name, err)
 	}
 	return a, nil
 }
 
-// OpenTemporary returns an attachment for tools and tests, which does not need a mounted bpffs. Its programs are detached
-// by Close. If the process ends without Close, only programs without a link stay: at [Clsact], [TailCall] and
+// OpenTemporary returns an attachment for tools and tests, which does not need a mounted bpffs. Its programs are
+// detached by Close. If the process ends without Close, only programs without a link stay: at [Clsact], [TailCall] and
 // takeovers. Keep a reference to the attachment, because the garbage collector has the same effect.
 func OpenTemporary() (*Attachment, error) {
 	mount, err := mountPrivate()
@@ -96,9 +99,9 @@ func (a *Attachment) do(verb string, fn func() error) error {
 	return nil
 }
 
-// Apply loads a plan, activates it and retires the previous generation; see [Attachment.Load], [Generation.Activate] and
-// [Retire]. It returns the generation if it is active, with an error if the previous one could not be removed. Otherwise
-// the hook points have their earlier programs.
+// Apply loads a plan, activates it and retires the previous generation; see [Attachment.Load], [Generation.Activate]
+// and [Retire]. It returns the generation if it is active, with an error if the previous one could not be removed.
+// Otherwise the hook points have their earlier programs.
 func (a *Attachment) Apply(plan *datapath.Plan, points Points) (active *Generation, err error) {
 	err = a.do("apply plan to", func() error {
 		g, err := a.load(plan, LoadOptions{})
@@ -135,7 +138,9 @@ func (a *Attachment) Add(point Point, program string) error {
 		}
 		known := g.records[r.key]
 		if known != nil && known.program != program {
-			return &PointError{point, fmt.Errorf("it has the program %q: remove it first, or activate a new generation", known.program)}
+			return &PointError{
+				point, fmt.Errorf("it has the program %q: remove it first, or activate a new generation", known.program),
+			}
 		}
 		if err := g.check(r, g.records); err != nil {
 			return err
@@ -219,8 +224,8 @@ func (a *Attachment) detach() error {
 	return a.collect()
 }
 
-// Close releases the attachment for the next [Open]. The active generation stays attached, and the other generations are removed. An
-// empty directory is removed, too.
+// Close releases the attachment for the next [Open]. The active generation stays attached, and the other generations
+// are removed. An empty directory is removed, too.
 func (a *Attachment) Close() error {
 	return a.do("close", func() error {
 		defer a.unlock()

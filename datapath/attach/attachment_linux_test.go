@@ -220,7 +220,9 @@ func TestWithoutSysAdmin(t *testing.T) {
 	require.NoError(t, errors.Join(os.Chmod(filepath.Dir(filepath.Dir(w.Root)), 0o755), os.Chmod(w.Cgroup, 0o755)))
 	for range 2 {
 		cmd := child(string(must(json.Marshal(newAgent(w, "upgrade", design{Kinds: kinds, TailCalls: true})))(t)))
-		cmd.SysProcAttr = &syscall.SysProcAttr{Credential: &syscall.Credential{Uid: nobody, Gid: nobody}, AmbientCaps: []uintptr{unix.CAP_BPF, unix.CAP_NET_ADMIN}}
+		cmd.SysProcAttr = &syscall.SysProcAttr{
+			Credential: &syscall.Credential{Uid: nobody, Gid: nobody}, AmbientCaps: []uintptr{unix.CAP_BPF, unix.CAP_NET_ADMIN},
+		}
 		cmd.Stderr = t.Output()
 		require.NoError(t, w.near.Do(cmd.Run))
 	}
@@ -232,8 +234,12 @@ func TestWithoutSysAdmin(t *testing.T) {
 func TestExitHandlersNamePerfmon(t *testing.T) {
 	t.Parallel()
 	a := newWire(t).open(t, "a")
-	hook := datapath.Hook{Owner: "acme.io", Name: "sound", Entrypoint: "entry", Kind: datapath.Post, Collection: single(ebpf.SchedCLS, "hook", exit(-1)), Program: "hook"}
-	plan := must(datapath.NewPlan(single(ebpf.SchedCLS, "entry", exit(0)), []datapath.Hook{hook}, datapath.Options{ExitHandlers: "entry"}))(t)
+	hook := datapath.Hook{
+		Owner: "acme.io", Name: "sound", Entrypoint: "entry", Kind: datapath.Post,
+		Collection: single(ebpf.SchedCLS, "hook", exit(-1)), Program: "hook",
+	}
+	plan := must(datapath.NewPlan(single(ebpf.SchedCLS, "entry", exit(0)), []datapath.Hook{hook},
+		datapath.Options{ExitHandlers: "entry"}))(t)
 	var err error
 	testenv.WithoutPerfmon(t, func() { _, err = a.Load(plan, attach.LoadOptions{}) })
 	assert.ErrorContains(t, err, "lacks CAP_PERFMON")

@@ -70,7 +70,9 @@ func (s cgroupSite) replace(old *ebpf.Program, next labelled) error {
 	err := replaceAttached(s.fd, s.attachType, unix.BPF_F_ALLOW_MULTI, old, next.Program)
 	for _, mode := range []uint32{0, unix.BPF_F_ALLOW_OVERRIDE} {
 		if errors.Is(err, unix.EPERM) {
-			err = link.RawAttachProgram(link.RawAttachProgramOptions{Target: s.fd, Attach: s.attachType, Program: next.Program, Flags: mode})
+			err = link.RawAttachProgram(link.RawAttachProgramOptions{
+				Target: s.fd, Attach: s.attachType, Program: next.Program, Flags: mode,
+			})
 		}
 	}
 	return err

@@ -29,13 +29,16 @@ func (s filterSite) attrs() netlink.FilterAttrs {
 		parent = netlink.HANDLE_MIN_EGRESS
 	}
 	return netlink.FilterAttrs{
-		LinkIndex: s.device.index, Parent: parent, Priority: max(s.point.Priority, 1), Handle: max(s.point.Handle, 1), Protocol: unix.ETH_P_ALL,
+		LinkIndex: s.device.index, Parent: parent, Priority: max(s.point.Priority, 1),
+		Handle: max(s.point.Handle, 1), Protocol: unix.ETH_P_ALL,
 	}
 }
 
 func (s filterSite) filter(p labelled) *netlink.BpfFilter {
 	const maxLabel = 255 // CLS_BPF_NAME_LEN without the final zero
-	return &netlink.BpfFilter{FilterAttrs: s.attrs(), Fd: p.FD(), Name: p.label[:min(len(p.label), maxLabel)], DirectAction: true}
+	return &netlink.BpfFilter{
+		FilterAttrs: s.attrs(), Fd: p.FD(), Name: p.label[:min(len(p.label), maxLabel)], DirectAction: true,
+	}
 }
 
 func (s filterSite) key() string {

@@ -105,8 +105,8 @@ func runAgent(text string) error {
 	return errors.Join(err, attach.Retire(a), a.Close())
 }
 
-// interrupt runs the agent, and calls fn while the agent is stopped before a change. It reports whether the agent has that many
-// steps, and returns its error message. The caller's goroutine is locked to its thread.
+// interrupt runs the agent, and calls fn while the agent is stopped before a change. It reports whether the agent has
+// that many steps, and returns its error message. The caller's goroutine is locked to its thread.
 func (ag agent) interrupt(t *testing.T, step int, fn func(*os.Process)) (reached bool, message string) {
 	ag.Traced = true
 	var stderr strings.Builder
@@ -213,7 +213,8 @@ func (ag agent) reset(t *testing.T, w *wire) int {
 	return a.Active().Number
 }
 
-// recovered opens the attachment, checks that it has one whole generation and nothing else, and returns its number or 0.
+// recovered opens the attachment, checks that it has one whole generation and nothing else, and returns
+// its number or 0.
 func (ag agent) recovered(t *testing.T, w *wire, old int) int {
 	a := w.open(t, "agent")
 	defer a.Close()
@@ -244,14 +245,16 @@ func (ag agent) overtake(t *testing.T) io.Closer {
 	return other
 }
 
-// killUnderTraffic kills an agent before each change that it makes. The guards hold before, during and after the recovery.
+// killUnderTraffic kills an agent before each change that it makes. The guards hold before, during and after
+// the recovery.
 func killUnderTraffic(t *testing.T, job string, d design, stride int) {
 	w := newWire(t, d.Kinds...)
 	ag, seen := newAgent(w, job, d), objects{}
 	if job == "fail" {
 		filter := ag.filter(2)
 		filter.NetNS = w.NetNS
-		g := must(temporary(t).Apply(bare(t, single(ebpf.SchedCLS, "foreign", exit(-1))), attach.Points{filter: "foreign"}))(t)
+		g := must(temporary(t).Apply(bare(t, single(ebpf.SchedCLS, "foreign", exit(-1))),
+			attach.Points{filter: "foreign"}))(t)
 		ag.Takeover = idOf(t, g.Collection.Programs["foreign"])
 	}
 	traffic := sync.OnceValue(func() *flood { return w.trickle(t, d.Kinds...) })
@@ -262,7 +265,9 @@ func killUnderTraffic(t *testing.T, job string, d design, stride int) {
 		require.Empty(t, message)
 		f.check(t)
 		seen.addPinned(t, w.Root)
-		newRuns := slices.ContainsFunc(must(attach.List(w.Root))(t)[0].Points, func(p attach.PointStatus) bool { return p.Generation > old })
+		newRuns := slices.ContainsFunc(must(attach.List(w.Root))(t)[0].Points, func(p attach.PointStatus) bool {
+			return p.Generation > old
+		})
 		if step%3 == 0 { // the recovery is killed, too
 			_, message = newAgent(w, "recover", d).interrupt(t, step%23, kill)
 			require.Empty(t, message)
@@ -360,8 +365,8 @@ func TestInterfaceDeletedAtEveryStep(t *testing.T) {
 	})
 }
 
-// At any step, a second process is locked out of the attachment, can read it, and can use another attachment of the same root.
-// If it takes the place of a new filter first, it keeps the place.
+// At any step, a second process is locked out of the attachment, can read it, and can use another attachment of the
+// same root. If it takes the place of a new filter first, it keeps the place.
 func TestOtherProcessAtEveryStep(t *testing.T) {
 	needTCX(t)
 	t.Parallel()

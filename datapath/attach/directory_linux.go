@@ -70,7 +70,8 @@ func makeRoot(root string) error {
 		return &fs.PathError{Op: "stat", Path: root, Err: err}
 	}
 	if dir.Uid != 0 && int(dir.Uid) != os.Geteuid() || dir.Mode&0o022 != 0 && dir.Mode&unix.S_ISVTX == 0 {
-		return fmt.Errorf("%w: other users can change %s (owner %d, mode %04o): choose another root", fs.ErrPermission, root, dir.Uid, dir.Mode&0o7777)
+		return fmt.Errorf("%w: other users can change %s (owner %d, mode %04o): choose another root",
+			fs.ErrPermission, root, dir.Uid, dir.Mode&0o7777)
 	}
 	return nil
 }
@@ -82,7 +83,8 @@ func checkPrivate(path string) error {
 		return &fs.PathError{Op: "lstat", Path: path, Err: err}
 	}
 	if dir.Mode&unix.S_IFMT != unix.S_IFDIR || int(dir.Uid) != os.Geteuid() || dir.Mode&0o077 != 0 {
-		return fmt.Errorf("%w: %s (owner %d, mode %04o) is not a directory of user %d with mode 0700: correct it, or choose another name",
+		return fmt.Errorf("%w: %s (owner %d, mode %04o) is not a directory of user %d with mode 0700: "+
+			"correct it, or choose another name",
 			fs.ErrPermission, path, dir.Uid, dir.Mode&0o7777, os.Geteuid())
 	}
 	return nil

@@ -35,9 +35,12 @@ func Example() {
 	_ = apply
 }
 
-// An agent fills slots with the programs of other processes, and keeps the previous generation until a check has passed.
+// An agent fills slots with the programs of other processes, and keeps the previous generation until a
+// check has passed.
 func ExampleGeneration() {
-	upgrade := func(a *attach.Attachment, plan *datapath.Plan, extensions map[string]*ebpf.Program, check func() error) error {
+	upgrade := func(a *attach.Attachment, plan *datapath.Plan,
+		extensions map[string]*ebpf.Program, check func() error,
+	) error {
 		g, err := a.Load(plan, attach.LoadOptions{})
 		if err != nil {
 			return err

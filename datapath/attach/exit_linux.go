@@ -17,7 +17,8 @@ func (g *Generation) checkHandler(r *record, others records) error {
 			return nil
 		}
 	}
-	return fmt.Errorf("program %q needs its exit handler %q later in the same list: attach the handler with After or without a position, and the program with Before (Clsact: with a lower Priority)", r.program, handler)
+	return fmt.Errorf("program %q needs its exit handler %q later in the same list: attach the handler with After or "+
+		"without a position, and the program with Before (Clsact: with a lower Priority)", r.program, handler)
 }
 
 // precedes reports whether the positions of two points make the program of r run first.
@@ -38,8 +39,8 @@ func (r *record) precedes(other *record) bool {
 	return before == "*" || before != "" && before == otherAfter || last && (before != "" || after != "" && after != "*")
 }
 
-// checkRole refuses an exit handler in the place of another program, and the reverse. The handler is switched before its
-// entrypoint, so the list would lack one of the two for a moment.
+// checkRole refuses an exit handler in the place of another program, and the reverse. The handler is switched before
+// its entrypoint, so the list would lack one of the two for a moment.
 func (g *Generation) checkRole(r *record) error {
 	active := g.a.find(Active)
 	if !active.has(r.key) {
@@ -47,7 +48,9 @@ func (g *Generation) checkRole(r *record) error {
 	}
 	old := active.records[r.key].program
 	if old != r.program && (g.manifest.Programs[r.program].IsHandler || active.manifest.Programs[old].IsHandler) {
-		return fmt.Errorf(`program %q cannot replace %q without a gap, because of the exit handler: use another position, such as After "*"`, r.program, old)
+		return fmt.Errorf(
+			`program %q cannot replace %q without a gap, because of the exit handler: use another position, such as After "*"`,
+			r.program, old)
 	}
 	return nil
 }
@@ -66,7 +69,9 @@ func (g *Generation) checkAnchor(r *record, l list, entries []entry) error {
 	}
 	sameSide, err := l.inOrder(entries, id)
 	if err == nil && sameSide == (l.before != "") {
-		err = fmt.Errorf(`the anchor of %q is missing or behind its exit handler: attach the anchor first, and the handler with After "*"`, r.program)
+		err = fmt.Errorf(
+			`the anchor of %q is missing or behind its exit handler: attach the anchor first, and the handler with After "*"`,
+			r.program)
 	}
 	return err
 }

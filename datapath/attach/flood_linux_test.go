@@ -37,7 +37,8 @@ func (f *flood) burst(rounds int64) {
 	var buffer [16 << 10]byte
 	for range rounds {
 		for _, k := range f.kinds {
-			_, _ = f.w.sender.Write(buffer[:100*int64(k)*max(f.copies, 1)]) // fails if a program of the sender's side drops the packet
+			// fails if a program of the sender's side drops the packet
+			_, _ = f.w.sender.Write(buffer[:100*int64(k)*max(f.copies, 1)])
 		}
 		_, _ = f.w.sender.Write(buffer[:100*allowed])
 	}
@@ -82,8 +83,8 @@ func (f *flood) start(t testing.TB) *flood {
 	return f
 }
 
-// multiply raises the rate of a flood of one kind: the far interface cuts each write for the guard into several packets. Programs
-// of cgroups run before that step.
+// multiply raises the rate of a flood of one kind: the far interface cuts each write for the guard into several
+// packets. Programs of cgroups run before that step.
 func (f *flood) multiply(t testing.TB) *flood {
 	size := 100 * int(f.kinds[0])
 	if f.copies = 15; f.kinds[0] == cgroup {
@@ -159,7 +160,8 @@ func swapUnderFlood(t *testing.T, w *wire, d design, swaps int) {
 	f.stop()
 	counters := must(a.Status())(t).Counters
 	require.Len(t, counters, d.Hooks)
-	assert.EqualValues(t, f.copies*f.rounds.Load(), counters[d.Hooks-1].Terminations, "the guard dropped each of its packets, and no count was lost")
+	assert.EqualValues(t, f.copies*f.rounds.Load(), counters[d.Hooks-1].Terminations,
+		"the guard dropped each of its packets, and no count was lost")
 	assert.GreaterOrEqual(t, counters[0].Runs, uint64((f.copies+1)*f.rounds.Load()))
 	assert.Len(t, files(t, w.Root+"/flood"), 2, "the links and one generation")
 	require.NoError(t, a.Detach())
@@ -179,7 +181,8 @@ func TestSwapUnderFlood(t *testing.T) {
 		}
 	})
 	t.Run("exit handler", func(t *testing.T) {
-		swapUnderFlood(t, newWire(t, tcx), design{Kinds: []kind{tcx}, Hooks: 1, Options: datapath.Options{ExitHandlers: "tcx"}}, swaps)
+		swapUnderFlood(t, newWire(t, tcx),
+			design{Kinds: []kind{tcx}, Hooks: 1, Options: datapath.Options{ExitHandlers: "tcx"}}, swaps)
 	})
 }
 
@@ -191,8 +194,8 @@ func untilFault(t *testing.T, faults *atomic.Int64, swap func()) {
 	}
 }
 
-// findsFaults is the negative control: the flood detects a gap between two programs, and a generation that is dismantled
-// before the swap.
+// findsFaults is the negative control: the flood detects a gap between two programs, and a generation that is
+// dismantled before the swap.
 func findsFaults(t *testing.T, w *wire, k kind) {
 	a, plan := w.open(t, "control"), must(design{Kinds: []kind{k}, TailCalls: true}.plan())(t)
 	must(a.Apply(plan, w.points(k)))(t)

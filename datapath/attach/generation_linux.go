@@ -34,8 +34,8 @@ func (g *Generation) do(verb string, fn func() error) error {
 // Fill puts a program extension into an empty slot, which is one of [datapath.Plan.Slots]. The extension may come from
 // another process, and may fill slots of several generations. The caller can close it afterwards.
 //
-// The maps in keep are pinned with the slot. Pass the extension's PROG_ARRAYs: the kernel empties an array when its last
-// pin and descriptor go.
+// The maps in keep are pinned with the slot. Pass the extension's PROG_ARRAYs: the kernel empties an array when its
+// last pin and descriptor go.
 func (g *Generation) Fill(slot datapath.SlotInfo, extension *ebpf.Program, keep ...*ebpf.Map) error {
 	s := storeSlot(slot)
 	return g.do(fmt.Sprintf("fill slot %q in", slot.Hook.ID()), func() error {
@@ -86,9 +86,9 @@ func (g *Generation) filled(s storedSlot) bool {
 	return err == nil
 }
 
-// Activate makes the generation the active one. It attaches or replaces the program of each point in one step, and then
-// detaches the points that only the previous generation has. Without points, it uses the points of the previous generation
-// that are not gone. It refuses an empty slot that would deny traffic.
+// Activate makes the generation the active one. It attaches or replaces the program of each point in one step,
+// and then detaches the points that only the previous generation has. Without points, it uses the points of the
+// previous generation that are not gone. It refuses an empty slot that would deny traffic.
 //
 // If a point fails, all points return to their earlier programs, and the error contains a [*PointError]. Call Activate
 // again, or [Generation.Discard]. After a success, call [Retire] or [Attachment.Rollback].
@@ -102,7 +102,8 @@ func (g *Generation) activate(points Points) error {
 	}
 	for _, s := range g.manifest.Slots {
 		if s.Denies && !g.filled(s) {
-			return fmt.Errorf("the slot %q of %q is empty and would deny all traffic: call Fill first, or plan with SlotsFailOpen", s.Hook, s.Entrypoint)
+			return fmt.Errorf("the slot %q of %q is empty and would deny all traffic: "+
+				"call Fill first, or plan with SlotsFailOpen", s.Hook, s.Entrypoint)
 		}
 	}
 	wanted, err := resolveAll(points)
@@ -141,8 +142,8 @@ func (g *Generation) assign(wanted records) error {
 	return nil
 }
 
-// Discard removes a generation that was loaded but not activated. For any other generation it does nothing, so it can be
-// deferred.
+// Discard removes a generation that was loaded but not activated. For any other generation it does nothing,
+// so it can be deferred.
 func (g *Generation) Discard() error { return g.do("discard", g.discard) }
 
 func (g *Generation) discard() error {

@@ -73,7 +73,8 @@ func TestFillDrainRefill(t *testing.T) {
 					Collection: single(v.typ, "hook", code), Program: "hook", Proceed: []int32{-1, v.drop},
 				})
 			}
-			must(a.Apply(must(datapath.NewPlan(single(v.typ, k.String(), exit(v.pass)), hooks, datapath.Options{}))(t), w.points(k)))(t)
+			must(a.Apply(must(datapath.NewPlan(single(v.typ, k.String(), exit(v.pass)), hooks, datapath.Options{}))(t),
+				w.points(k)))(t)
 			assert.False(t, w.guards(t, k))
 			assert.Equal(t, fmt.Sprint(slices.Sorted(slices.Values(ids))), fmt.Sprint(trace.Take(t)))
 			assert.Len(t, must(a.Status())(t).Hooks, len(ids))
@@ -90,8 +91,12 @@ func TestMapsAreCarriedOver(t *testing.T) {
 	w := &wire{paths: paths{Root: bpffs(t)}}
 	spec, one := single(ebpf.SchedCLS, "p", exit(-1)), ebpf.MapKV{Key: uint32(0), Value: []byte{1, 0, 0, 0}}
 	spec.Maps = map[string]*ebpf.MapSpec{
-		"state": cell("state"), "config": cell("config", one), ".data": cell(".data", one), ".rodata": cell(".rodata", one), "calls": arrayOf("p"),
-		"outer": {Type: ebpf.ArrayOfMaps, KeySize: 4, ValueSize: 4, MaxEntries: 1, InnerMap: cell(""), Contents: []ebpf.MapKV{{Key: uint32(0), Value: "config"}}},
+		"state": cell("state"), "config": cell("config", one), ".data": cell(".data", one),
+		".rodata": cell(".rodata", one), "calls": arrayOf("p"),
+		"outer": {
+			Type: ebpf.ArrayOfMaps, KeySize: 4, ValueSize: 4, MaxEntries: 1, InnerMap: cell(""),
+			Contents: []ebpf.MapKV{{Key: uint32(0), Value: "config"}},
+		},
 	}
 	spec.Variables = map[string]*ebpf.VariableSpec{"v": {Name: "v", SectionName: ".data", Value: []byte{1, 0, 0, 0}}}
 	ids := map[string]ebpf.MapID{}
@@ -121,7 +126,8 @@ func TestMapsAreCarriedOver(t *testing.T) {
 	assert.ErrorIs(t, failure(a.Apply(bare(t, spec), nil)), ebpf.ErrMapIncompatible)
 	assert.ErrorContains(t, failure(a.Load(bare(t, spec), attach.LoadOptions{Fresh: []string{"slate"}})), `no map "slate"`)
 	shared := ebpf.CollectionOptions{MapReplacements: map[string]*ebpf.Map{"calls": a.Active().Collection.Maps["calls"]}}
-	assert.ErrorContains(t, failure(a.Load(bare(t, spec), attach.LoadOptions{Collection: shared})), "would run before the activation")
+	assert.ErrorContains(t, failure(a.Load(bare(t, spec), attach.LoadOptions{Collection: shared})),
+		"would run before the activation")
 	require.NoError(t, a.Close())
 	assert.Equal(t, []string{".data", "config", "outer"}, kept(attach.LoadOptions{FreshIfIncompatible: true}))
 }
@@ -157,7 +163,9 @@ func TestOwnLoader(t *testing.T) {
 func TestLoadNamesRefusedHook(t *testing.T) {
 	a := temporary(t)
 	bad := single(ebpf.SchedCLS, "bad", asm.Instructions{asm.LoadMem(asm.R0, asm.R1, 4000, asm.Word), asm.Return()})
-	hooks := []datapath.Hook{{Owner: "acme", Name: "bad", Entrypoint: "p", Kind: datapath.Pre, Collection: bad, Program: "bad"}}
+	hooks := []datapath.Hook{{
+		Owner: "acme", Name: "bad", Entrypoint: "p", Kind: datapath.Pre, Collection: bad, Program: "bad",
+	}}
 	_, err := a.Apply(must(datapath.NewPlan(single(ebpf.SchedCLS, "p", exit(-1)), hooks, datapath.Options{}))(t), nil)
 	var blamed *datapath.HookError
 	require.ErrorAs(t, err, &blamed)
@@ -170,14 +178,17 @@ func TestLoadNamesRefusedHook(t *testing.T) {
 // slow returns a program that sets the map "started", stays busy for about 100 ms, and returns 7 by a tail call.
 func slow() *ebpf.CollectionSpec {
 	function := func(name string, code asm.Instructions) asm.Instructions {
-		code[0] = btf.WithFuncMetadata(code[0].WithSymbol(name), &btf.Func{Name: name, Type: &btf.FuncProto{Return: &btf.Int{Name: "int", Size: 4}}})
+		code[0] = btf.WithFuncMetadata(code[0].WithSymbol(name),
+			&btf.Func{Name: name, Type: &btf.FuncProto{Return: &btf.Int{Name: "int", Size: 4}}})
 		return code
 	}
 	spec := single(ebpf.SchedCLS, "slow", slices.Concat(function("slow", asm.Instructions{
 		asm.Mov.Reg(asm.R6, asm.R1),
 		asm.LoadMapValue(asm.R1, 0, 0).WithReference("started"), asm.StoreImm(asm.R1, 0, 1, asm.Word),
 		asm.Mov.Imm(asm.R1, 1<<21),
-		asm.Instruction{OpCode: asm.LoadImmOp(asm.DWord), Dst: asm.R2, Src: asm.PseudoFunc, Constant: -1}.WithReference("busy"),
+		asm.Instruction{
+			OpCode: asm.LoadImmOp(asm.DWord), Dst: asm.R2, Src: asm.PseudoFunc, Constant: -1,
+		}.WithReference("busy"),
 		asm.Mov.Imm(asm.R3, 0), asm.Mov.Imm(asm.R4, 0), asm.FnLoop.Call(),
 		asm.Mov.Reg(asm.R1, asm.R6),
 	}), jump("calls"), exit(2), function("busy", append(asm.Instructions{asm.FnKtimeGetNs.Call()}, exit(0)...))))
@@ -217,7 +228,9 @@ func TestExitHandlerStaysBehindEntrypoint(t *testing.T) {
 	handler, first, last := plan.ExitHandlers()[0].Program, w.place(tcx, "*", ""), w.place(tcx, "", "*")
 	must(a.Apply(guarded(t, tcx), w.points(tcx)))(t)
 	f := (&flood{w: w, kinds: []kind{tcx}, patience: 10 * time.Millisecond, pause: time.Millisecond}).start(t)
-	for _, points := range []attach.Points{{first: "tcx"}, {first: handler, last: "tcx"}, {first: "tcx", w.point(clsact): handler}} {
+	for _, points := range []attach.Points{
+		{first: "tcx"}, {first: handler, last: "tcx"}, {first: "tcx", w.point(clsact): handler},
+	} {
 		assert.ErrorContains(t, failure(a.Apply(plan, points)), "needs its exit handler")
 	}
 	assert.ErrorContains(t, failure(a.Apply(plan, attach.Points{first: "tcx", w.point(tcx): handler})), "another position")
@@ -227,9 +240,11 @@ func TestExitHandlerStaysBehindEntrypoint(t *testing.T) {
 	require.NoError(t, a.Rollback())
 	must(a.Apply(plan, attach.Points{first: "tcx", w.point(tcx): handler}))(t)
 	neighbour(t, last, "late")
-	assert.ErrorContains(t, failure(a.Apply(plan, attach.Points{w.place(tcx, "late", ""): "tcx", w.point(tcx): handler})), "behind its exit handler")
+	assert.ErrorContains(t, failure(a.Apply(plan, attach.Points{w.place(tcx, "late", ""): "tcx", w.point(tcx): handler})),
+		"behind its exit handler")
 	assert.Equal(t, "tcx "+handler+" late", names(t, first))
-	must(a.Apply(plan, attach.Points{w.point(clsact): "tcx", attach.Clsact{Interface: w.Index, NetNS: w.NetNS, Priority: 2}: handler}))(t)
+	must(a.Apply(plan,
+		attach.Points{w.point(clsact): "tcx", attach.Clsact{Interface: w.Index, NetNS: w.NetNS, Priority: 2}: handler}))(t)
 	arrived := func() int64 { return f.rounds.Load() - f.lost.Load() } // on a busy machine, late packets count as lost
 	before := arrived()
 	require.Eventually(t, func() bool { return arrived() > before+2 }, time.Minute, time.Millisecond)

@@ -86,7 +86,9 @@ func TestGuestNetkit(t *testing.T) {
 	primary := attach.Netkit{Interface: w.Index, NetNS: w.NetNS}
 	neighbour(t, primary, "primary")
 	assert.Equal(t, "primary", names(t, primary)+names(t, w.point(netkit)))
-	checkGone(t, w, func() { configure(t, w.near, func(c *nl.Conn) error { return c.DelLink(must(c.Link("eth0"))(t)) }) }, netkit)
+	checkGone(t, w, func() {
+		configure(t, w.near, func(c *nl.Conn) error { return c.DelLink(must(c.Link("eth0"))(t)) })
+	}, netkit)
 }
 
 func TestGuestSlotsUnderFlood(t *testing.T) {
@@ -95,7 +97,8 @@ func TestGuestSlotsUnderFlood(t *testing.T) {
 	swapInGuest(t, w, design{Kinds: []kind{k}, Slots: true})
 
 	// The negative control fills the slots after the activation.
-	a, l := w.open(t, "control"), must(design{Kinds: []kind{k}, Slots: true, Options: datapath.Options{SlotsFailOpen: true}}.loader())(t)
+	a, l := w.open(t, "control"),
+		must(design{Kinds: []kind{k}, Slots: true, Options: datapath.Options{SlotsFailOpen: true}}.loader())(t)
 	defer l.extensions.Close()
 	require.NoError(t, l.activate(a, w.points(k)))
 	f := (&flood{w: w, kinds: []kind{k}, patience: time.Minute}).multiply(t).start(t)
@@ -117,7 +120,8 @@ func TestGuestFill(t *testing.T) {
 	if k == tcx { // extensions can use a PROG_ARRAY from 6.2 on
 		spec = extension(g, slot, append(jump("calls"), exit(-1)...))
 	}
-	spec.Programs["guard"], spec.Maps = program(ebpf.SchedCLS, "guard", k.guard(-1)), map[string]*ebpf.MapSpec{"calls": arrayOf("guard")}
+	spec.Programs["guard"], spec.Maps =
+		program(ebpf.SchedCLS, "guard", k.guard(-1)), map[string]*ebpf.MapSpec{"calls": arrayOf("guard")}
 	c := must(ebpf.NewCollection(spec))(t)
 	assert.ErrorContains(t, g.Fill(slot, c.Programs["guard"]), "not an Extension")
 	assert.ErrorContains(t, g.Fill(datapath.SlotInfo{}, c.Programs["hook"]), "pass a slot of its plan")

@@ -15,12 +15,12 @@ import (
 	"github.com/cnikit/cnikit/datapath"
 )
 
-// Load loads a plan as a new generation and pins it. Hook points do not change. If the verifier refuses a hook, the error
-// contains a [*datapath.HookError].
+// Load loads a plan as a new generation and pins it. Hook points do not change. If the verifier refuses a hook,
+// the error contains a [*datapath.HookError].
 //
-// The generation uses the maps of the active generation that have the same names, with their data. These maps are new:
-// PROG_ARRAYs, constants, maps and sections of variables whose initial contents or layout have changed, and the counters
-// if the hooks have changed. Maps that are pinned by name are left to the loader.
+// The generation uses the maps of the active generation that have the same names, with their data.
+// These maps are new: PROG_ARRAYs, constants, maps and sections of variables whose initial contents or layout have
+// changed, and the counters if the hooks have changed. Maps that are pinned by name are left to the loader.
 func (a *Attachment) Load(plan *datapath.Plan, o LoadOptions) (g *Generation, err error) {
 	err = a.do("load generation of", func() error {
 		g, err = a.load(plan, o)
@@ -90,12 +90,15 @@ func lacksPerfmon() bool {
 func (o LoadOptions) check(spec *ebpf.CollectionSpec) error {
 	for _, name := range o.Fresh {
 		if spec.Maps[name] == nil {
-			return fmt.Errorf("the collection has no map %q, which is in Fresh: name one of %v", name, slices.Sorted(maps.Keys(spec.Maps)))
+			return fmt.Errorf("the collection has no map %q, which is in Fresh: name one of %v",
+				name, slices.Sorted(maps.Keys(spec.Maps)))
 		}
 	}
 	for name, m := range spec.Maps {
-		if m.Type == ebpf.ProgramArray && len(m.Contents) > 0 && (m.Pinning == ebpf.PinByName || o.Collection.MapReplacements[name] != nil) {
-			return fmt.Errorf("the PROG_ARRAY %q is shared, so its initial programs would run before the activation: attach them to TailCall points, or do not share the array", name)
+		if m.Type == ebpf.ProgramArray && len(m.Contents) > 0 &&
+			(m.Pinning == ebpf.PinByName || o.Collection.MapReplacements[name] != nil) {
+			return fmt.Errorf("the PROG_ARRAY %q is shared, so its initial programs would run before the activation: "+
+				"attach them to TailCall points, or do not share the array", name)
 		}
 	}
 	return nil
@@ -116,14 +119,17 @@ func (o LoadOptions) load(spec *ebpf.CollectionSpec, carried map[string]*ebpf.Ma
 }
 
 // carry opens the maps that the next generation keeps.
-func (g *Generation) carry(carried map[string]*ebpf.Map, spec *ebpf.CollectionSpec, contents map[string]string, o LoadOptions) error {
+func (g *Generation) carry(carried map[string]*ebpf.Map, spec *ebpf.CollectionSpec,
+	contents map[string]string, o LoadOptions,
+) error {
 	if g == nil {
 		return nil
 	}
 	var errs []error
 	for _, name := range slices.Sorted(maps.Keys(spec.Maps)) {
 		stored, ok := g.manifest.Maps[name]
-		if !ok || stored.Contents != contents[name] || !holdsState(spec.Maps[name]) || slices.Contains(o.Fresh, name) || o.Collection.MapReplacements[name] != nil {
+		if !ok || stored.Contents != contents[name] || !holdsState(spec.Maps[name]) || slices.Contains(o.Fresh, name) ||
+			o.Collection.MapReplacements[name] != nil {
 			continue
 		}
 		m, err := g.openMap(name)
@@ -163,7 +169,8 @@ func keepInnerMaps(outer *ebpf.MapSpec, name string, carried map[string]*ebpf.Ma
 
 // holdsState reports whether a map has data that outlives a version of the code.
 func holdsState(m *ebpf.MapSpec) bool {
-	return m.Type != ebpf.ProgramArray && m.Pinning == ebpf.PinNone && !strings.HasPrefix(m.Name, ".rodata") && !strings.HasPrefix(m.Name, ".kconfig")
+	return m.Type != ebpf.ProgramArray && m.Pinning == ebpf.PinNone && !strings.HasPrefix(m.Name, ".rodata") &&
+		!strings.HasPrefix(m.Name, ".kconfig")
 }
 
 func compatible(spec *ebpf.MapSpec, m *ebpf.Map) error {
@@ -178,7 +185,8 @@ func compatible(spec *ebpf.MapSpec, m *ebpf.Map) error {
 func initialContents(spec *ebpf.CollectionSpec, hooks []datapath.HookInfo) map[string]string {
 	texts := map[string][]byte{}
 	for _, h := range hooks {
-		texts[datapath.CountersMap] = fmt.Appendf(texts[datapath.CountersMap], "%d %q %q %q\n", h.Element, h.Entrypoint, h.Owner, h.Name)
+		texts[datapath.CountersMap] = fmt.Appendf(texts[datapath.CountersMap], "%d %q %q %q\n",
+			h.Element, h.Entrypoint, h.Owner, h.Name)
 	}
 	for name, m := range spec.Maps {
 		if strings.HasPrefix(m.Name, ".") || name == datapath.CountersMap {
@@ -200,8 +208,12 @@ func initialContents(spec *ebpf.CollectionSpec, hooks []datapath.HookInfo) map[s
 }
 
 // describe returns the manifest of a loaded collection. The loader may have added or omitted programs and maps.
-func describe(plan *datapath.Plan, spec *ebpf.CollectionSpec, c *ebpf.Collection, contents map[string]string) (manifest, error) {
-	m := manifest{Version: manifestVersion, Programs: map[string]storedProgram{}, Maps: map[string]storedMap{}, Hooks: plan.Hooks()}
+func describe(plan *datapath.Plan, spec *ebpf.CollectionSpec,
+	c *ebpf.Collection, contents map[string]string,
+) (manifest, error) {
+	m := manifest{
+		Version: manifestVersion, Programs: map[string]storedProgram{}, Maps: map[string]storedMap{}, Hooks: plan.Hooks(),
+	}
 	for name, p := range c.Programs {
 		info, err := p.Info()
 		if err != nil {
@@ -234,6 +246,7 @@ func describe(plan *datapath.Plan, spec *ebpf.CollectionSpec, c *ebpf.Collection
 func storeSlot(s datapath.SlotInfo) storedSlot {
 	h := s.Hook
 	return storedSlot{
-		Entrypoint: h.Entrypoint, Hook: h.ID(), Program: s.Entrypoint, Function: s.Function, Denies: !slices.Contains(h.Proceed, s.Verdict),
+		Entrypoint: h.Entrypoint, Hook: h.ID(), Program: s.Entrypoint, Function: s.Function,
+		Denies: !slices.Contains(h.Proceed, s.Verdict),
 	}
 }

@@ -13,8 +13,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// place is an attachment's place at a hook point, as the kernel reported it. A place with a pinned link is changed through
-// the link, without the point's paths. Other places are changed through their site.
+// place is an attachment's place at a hook point, as the kernel reported it. A place with a pinned link is changed
+// through the link, without the point's paths. Other places are changed through their site.
 type place struct {
 	*record
 	a       *Attachment
@@ -65,7 +65,8 @@ func (p *place) read() (err error) {
 	return except(p.visit(p.readSite), ErrGone, ErrTaken)
 }
 
-// readSite finds the program of a place without a link. In a list or a cgroup, foreign programs have places of their own.
+// readSite finds the program of a place without a link. In a list or a cgroup, foreign programs have places
+// of their own.
 func (p *place) readSite(s site) error {
 	entries, err := s.entries()
 	switch s.(type) {
@@ -111,7 +112,8 @@ func (p *place) swap(g *Generation) error {
 	})
 }
 
-// claim is swap for a place that may be empty, or in the wrong position, or have the foreign program that Takeover names.
+// claim is swap for a place that may be empty, or in the wrong position, or have the foreign program that
+// Takeover names.
 func (p *place) claim(g *Generation) error {
 	return p.visit(func(s site) error {
 		entries, err := s.entries()
@@ -232,14 +234,16 @@ func (p *place) explain(err error) error {
 	}
 	switch p.point.(type) {
 	case XDP:
-		return fmt.Errorf("%w: check that the program handles frags if the MTU is large, is not bound to another device, and keeps the attach type of its predecessor", err)
+		return fmt.Errorf("%w: check that the program handles frags if the MTU is large, is not bound to another device, "+
+			"and keeps the attach type of its predecessor", err)
 	case TailCall:
 		return fmt.Errorf("%w: check that the program has the type and attach type of the array's other users", err)
 	}
 	return err
 }
 
-// handOver replaces the program of g by its predecessor: a program from an unfinished takeover, or the active generation's.
+// handOver replaces the program of g by its predecessor: a program from an unfinished takeover, or the active
+// generation's.
 func (p *place) handOver(g, active *Generation) error {
 	if p.owner() != g {
 		return nil

@@ -22,7 +22,8 @@ type Point interface {
 // Points has the program for each hook point, by its name in the collection.
 type Points map[Point]string
 
-// ErrGone means that an interface, namespace, cgroup or array does not exist, or that another tool detached the program.
+// ErrGone means that an interface, namespace, cgroup or array does not exist, or that another tool detached
+// the program.
 var ErrGone = errors.New("the hook point is gone")
 
 // ErrTaken means that a foreign program has the place.
@@ -55,11 +56,12 @@ type TCX struct {
 }
 
 func (t TCX) String() string {
-	return fmt.Sprintf("TCX %s of %s%s", direction(t.Egress), deviceName(t.Interface, t.NetNS), position(t.Before, t.After))
+	return fmt.Sprintf("TCX %s of %s%s",
+		direction(t.Egress), deviceName(t.Interface, t.NetNS), position(t.Before, t.After))
 }
 
-// Netkit is a place in the list of programs of a netkit device (Linux 6.7). The programs get the packets that one end of
-// the pair sends. Verdicts and order are as in [TCX].
+// Netkit is a place in the list of programs of a netkit device (Linux 6.7). The programs get the packets that one end
+// of the pair sends. Verdicts and order are as in [TCX].
 type Netkit struct {
 	Interface     int    // index of the primary end
 	NetNS         string // path of its network namespace; default: the calling thread's
@@ -84,16 +86,18 @@ func (n Netkit) end() string {
 //
 // The qdisc clsact is added if it is missing, and never removed, because other tools may add filters at any time.
 type Clsact struct {
-	Interface int            // its index
-	NetNS     string         // path of its network namespace, which must last as long as the namespace; default: the calling thread's
-	Egress    bool           // packets that leave by the interface; default: packets that it receives
-	Priority  uint16         // lower runs first; default: 1
-	Handle    uint32         // identifies the filter within its priority; default: 1
-	Takeover  ebpf.ProgramID // see [Point]
+	Interface int // its index
+	// path of its network namespace, which must last as long as the namespace; default: the calling thread's
+	NetNS    string
+	Egress   bool           // packets that leave by the interface; default: packets that it receives
+	Priority uint16         // lower runs first; default: 1
+	Handle   uint32         // identifies the filter within its priority; default: 1
+	Takeover ebpf.ProgramID // see [Point]
 }
 
 func (c Clsact) String() string {
-	return fmt.Sprintf("clsact %s of %s, priority %d handle %d", direction(c.Egress), deviceName(c.Interface, c.NetNS), max(c.Priority, 1), max(c.Handle, 1))
+	return fmt.Sprintf("clsact %s of %s, priority %d handle %d",
+		direction(c.Egress), deviceName(c.Interface, c.NetNS), max(c.Priority, 1), max(c.Handle, 1))
 }
 
 // XDP is the place for the single XDP program of an interface.

@@ -56,11 +56,13 @@ func checkAnchors(t *testing.T, w *wire, k kind) {
 
 	neighbour(t, w.place(k, "*", ""), long)
 	requireRuns(t, a, must(a.Apply(plan, points))(t), points)
-	assert.Equal(t, ours+" cil_from_netdev first extra cil_from_netdev after last", names(t, w.point(k)), "the program overtakes a new anchor")
+	assert.Equal(t, ours+" cil_from_netdev first extra cil_from_netdev after last", names(t, w.point(k)),
+		"the program overtakes a new anchor")
 
 	must(a.Apply(plan, attach.Points{w.place(k, "", "*"): ours}))(t)
 	assert.ErrorContains(t, a.Add(w.point(k), ours), "already at another place of the list")
-	assert.ErrorContains(t, a.Add(w.place(k, "gone", ""), "extra"), `cannot find the program "gone" to run next to: attach it first, or name one of [cil_from_netdev first `)
+	assert.ErrorContains(t, a.Add(w.place(k, "gone", ""), "extra"),
+		`cannot find the program "gone" to run next to: attach it first, or name one of [cil_from_netdev first `)
 	assert.Equal(t, "cil_from_netdev first cil_from_netdev after last "+ours, names(t, w.point(k)))
 	assert.Len(t, must(a.Status())(t).Points, 1)
 	f.check(t)
@@ -134,7 +136,9 @@ func takeOverAttachment(t *testing.T, w *wire, k kind) {
 	other := temporary(t)
 	points := attach.Points{w.point(k): "foreign"}
 	g := must(other.Apply(bare(t, foreignGuard(k)), points))(t)
-	checkTakeover(t, w, k, g.Collection.Programs["foreign"], k != tcx && k != netkit && k != cgroup, func() { requireRuns(t, other, g, points) })
+	checkTakeover(t, w, k, g.Collection.Programs["foreign"], k != tcx && k != netkit && k != cgroup, func() {
+		requireRuns(t, other, g, points)
+	})
 }
 
 func TestTakeover(t *testing.T) { t.Parallel(); eachKind(t, someKinds(t), takeOverAttachment) }
@@ -147,15 +151,21 @@ func TestTakeoverWithoutLink(t *testing.T) {
 		switch k {
 		case tcx:
 			require.NoError(t, w.near.Do(func() error {
-				return link.RawAttachProgram(link.RawAttachProgramOptions{Target: w.Index, Program: foreign, Attach: ebpf.AttachTCXIngress})
+				return link.RawAttachProgram(link.RawAttachProgramOptions{
+					Target: w.Index, Program: foreign, Attach: ebpf.AttachTCXIngress,
+				})
 			}))
 			checkTakeover(t, w, k, foreign, false, func() {})
 		case cgroup:
 			dir := must(os.Open(w.Cgroup))(t)
 			defer dir.Close()
 			for _, mode := range []uint32{0, unix.BPF_F_ALLOW_OVERRIDE, unix.BPF_F_ALLOW_MULTI} {
-				require.NoError(t, link.RawAttachProgram(link.RawAttachProgramOptions{Target: int(dir.Fd()), Program: foreign, Attach: ebpf.AttachCGroupInetEgress, Flags: mode}))
-				t.Run(fmt.Sprint(mode), func(t *testing.T) { checkTakeover(t, w, k, foreign, mode != unix.BPF_F_ALLOW_MULTI, func() {}) })
+				require.NoError(t, link.RawAttachProgram(link.RawAttachProgramOptions{
+					Target: int(dir.Fd()), Program: foreign, Attach: ebpf.AttachCGroupInetEgress, Flags: mode,
+				}))
+				t.Run(fmt.Sprint(mode), func(t *testing.T) {
+					checkTakeover(t, w, k, foreign, mode != unix.BPF_F_ALLOW_MULTI, func() {})
+				})
 			}
 		default:
 			command, show := "ip link set eth0 xdp", "ip link show eth0"
@@ -163,7 +173,8 @@ func TestTakeoverWithoutLink(t *testing.T) {
 				command += "generic"
 			}
 			if k == clsact {
-				command, show = "tc qdisc add dev eth0 clsact; tc filter add dev eth0 ingress prio 1 handle 1 bpf da", "tc filter show dev eth0 ingress"
+				command, show = "tc qdisc add dev eth0 clsact; tc filter add dev eth0 ingress prio 1 handle 1 bpf da",
+					"tc filter show dev eth0 ingress"
 			}
 			before := run(t, w.near, command+" pinned "+pin+"; "+show)
 			checkTakeover(t, w, k, foreign, true, func() { assert.Equal(t, before, run(t, w.near, show)) })
@@ -270,8 +281,8 @@ func TestCgroupSocketPrograms(t *testing.T) {
 	for typ, attachTypes := range map[ebpf.ProgramType][]ebpf.AttachType{
 		ebpf.CGroupSockAddr: {
 			ebpf.AttachCGroupInet4Bind, ebpf.AttachCGroupInet6Bind, ebpf.AttachCGroupInet4Connect, ebpf.AttachCGroupInet6Connect,
-			ebpf.AttachCGroupUDP4Sendmsg, ebpf.AttachCGroupUDP6Sendmsg, ebpf.AttachCGroupUDP4Recvmsg, ebpf.AttachCGroupUDP6Recvmsg,
-			ebpf.AttachCgroupInet4GetPeername, ebpf.AttachCgroupInet6GetPeername,
+			ebpf.AttachCGroupUDP4Sendmsg, ebpf.AttachCGroupUDP6Sendmsg, ebpf.AttachCGroupUDP4Recvmsg,
+			ebpf.AttachCGroupUDP6Recvmsg, ebpf.AttachCgroupInet4GetPeername, ebpf.AttachCgroupInet6GetPeername,
 		},
 		ebpf.CGroupSock: {ebpf.AttachCGroupInet4PostBind, ebpf.AttachCGroupInet6PostBind, ebpf.AttachCgroupInetSockRelease},
 		ebpf.SockOps:    {ebpf.AttachCGroupSockOps},
@@ -289,7 +300,10 @@ func TestCgroupSocketPrograms(t *testing.T) {
 		return err
 	}
 	connect4 := points[attach.Cgroup{Path: w.Cgroup, Type: ebpf.AttachCGroupInet4Connect}]
-	deny := datapath.Hook{Owner: "o", Name: "deny", Entrypoint: connect4, Kind: datapath.Pre, Collection: single(0, "deny", exit(0)), Program: "deny"}
+	deny := datapath.Hook{
+		Owner: "o", Name: "deny", Entrypoint: connect4, Kind: datapath.Pre,
+		Collection: single(0, "deny", exit(0)), Program: "deny",
+	}
 	must(a.Apply(must(datapath.NewPlan(spec, []datapath.Hook{deny}, datapath.Options{}))(t), points))(t)
 	require.ErrorIs(t, connect(), unix.EPERM)
 	requireRuns(t, a, must(a.Apply(bare(t, spec), nil))(t), points)

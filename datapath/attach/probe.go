@@ -12,8 +12,9 @@ import (
 type Support struct {
 	TCX, Netkit, XDP, Cgroup error // hook points
 
-	Freplace  error // program extensions, for slots
-	TailCalls error // tail calls in called functions, for hooks with tail calls and for hooks after an original with tail calls
+	Freplace error // program extensions, for slots
+	// tail calls in called functions, for hooks with tail calls and for hooks after an original with tail calls
+	TailCalls error
 
 	// Features is the value for [datapath.Options].
 	Features datapath.Features

@@ -16,15 +16,18 @@ import (
 // programs and does not attach them. It fails if the process cannot load TC programs at all.
 func Probe() (Support, error) {
 	if err := features.HaveProgramType(ebpf.SchedCLS); err != nil {
-		return Support{}, fmt.Errorf("probe kernel: load a TC program, which needs CAP_BPF and CAP_NET_ADMIN: %w", errnoOf(err))
+		return Support{}, fmt.Errorf("probe kernel: load a TC program, which needs CAP_BPF and CAP_NET_ADMIN: %w",
+			errnoOf(err))
 	}
 	s := Support{
-		TCX:       unsupported(probeList(ebpf.AttachTCXIngress), "TCX needs Linux 6.6: use Clsact"),
-		Netkit:    unsupported(probeList(ebpf.AttachNetkitPrimary), "netkit needs Linux 6.7 with CONFIG_NETKIT: use veth"),
-		XDP:       unsupported(features.HaveProgramType(ebpf.XDP), "the kernel does not load XDP programs: use TC"),
-		Cgroup:    unsupported(features.HaveProgramType(ebpf.CGroupSKB), "cgroup programs need CONFIG_CGROUP_BPF"),
-		Freplace:  unsupported(features.HaveProgramType(ebpf.Extension), "extensions need the JIT, CAP_PERFMON and a kernel whose policy allows them: link the hooks"),
-		TailCalls: unsupported(probeTailCalls(), "tail calls in functions need a JIT that has them: see net.core.bpf_jit_enable"),
+		TCX:    unsupported(probeList(ebpf.AttachTCXIngress), "TCX needs Linux 6.6: use Clsact"),
+		Netkit: unsupported(probeList(ebpf.AttachNetkitPrimary), "netkit needs Linux 6.7 with CONFIG_NETKIT: use veth"),
+		XDP:    unsupported(features.HaveProgramType(ebpf.XDP), "the kernel does not load XDP programs: use TC"),
+		Cgroup: unsupported(features.HaveProgramType(ebpf.CGroupSKB), "cgroup programs need CONFIG_CGROUP_BPF"),
+		Freplace: unsupported(features.HaveProgramType(ebpf.Extension),
+			"extensions need the JIT, CAP_PERFMON and a kernel whose policy allows them: link the hooks"),
+		TailCalls: unsupported(probeTailCalls(),
+			"tail calls in functions need a JIT that has them: see net.core.bpf_jit_enable"),
 	}
 	s.Features = datapath.Features{Freplace: s.Freplace == nil, SmallFrames: probeSmallFrames() == nil}
 	return s, nil
@@ -47,7 +50,8 @@ func errnoOf(err error) error {
 	return err
 }
 
-// probeList queries an interface that cannot exist. A kernel without the attach type fails before it looks for the interface.
+// probeList queries an interface that cannot exist. A kernel without the attach type fails before it looks for
+// the interface.
 func probeList(attachType ebpf.AttachType) error {
 	_, _, err := query(0, attachType)
 	return except(err, unix.ENODEV)
@@ -69,8 +73,12 @@ func probeCalled(maps map[string]*ebpf.MapSpec, code ...asm.Instruction) error {
 	spec := &ebpf.CollectionSpec{Maps: maps, Programs: map[string]*ebpf.ProgramSpec{name: {
 		Name: name, Type: ebpf.SchedCLS, License: "MIT", Instructions: append(code, asm.Mov.Imm(asm.R0, 0), asm.Return()),
 	}}}
-	hook := datapath.Hook{Owner: name, Name: name, Entrypoint: name, Kind: datapath.Post, Collection: spec, Program: name, Composition: datapath.Called}
-	plan, err := datapath.NewPlan(spec, []datapath.Hook{hook}, datapath.Options{CallOriginal: true, Features: datapath.Features{SmallFrames: true}})
+	hook := datapath.Hook{
+		Owner: name, Name: name, Entrypoint: name, Kind: datapath.Post, Collection: spec, Program: name,
+		Composition: datapath.Called,
+	}
+	plan, err := datapath.NewPlan(spec, []datapath.Hook{hook},
+		datapath.Options{CallOriginal: true, Features: datapath.Features{SmallFrames: true}})
 	if err != nil {
 		return err
 	}

@@ -126,7 +126,10 @@ func single(typ ebpf.ProgramType, name string, code asm.Instructions) *ebpf.Coll
 }
 
 func arrayOf(program string) *ebpf.MapSpec {
-	return &ebpf.MapSpec{Type: ebpf.ProgramArray, KeySize: 4, ValueSize: 4, MaxEntries: 1, Contents: []ebpf.MapKV{{Key: uint32(0), Value: program}}}
+	return &ebpf.MapSpec{
+		Type: ebpf.ProgramArray, KeySize: 4, ValueSize: 4, MaxEntries: 1,
+		Contents: []ebpf.MapKV{{Key: uint32(0), Value: program}},
+	}
 }
 
 // bare returns a plan without hooks.
@@ -184,7 +187,8 @@ func (d design) code(h datapath.Hook) asm.Instructions {
 }
 
 func extension(g *attach.Generation, s datapath.SlotInfo, code asm.Instructions) *ebpf.CollectionSpec {
-	code[0] = btf.WithFuncMetadata(code[0].WithSymbol("hook"), &btf.Func{Name: "hook", Linkage: btf.GlobalFunc, Type: s.Proto})
+	code[0] = btf.WithFuncMetadata(code[0].WithSymbol("hook"),
+		&btf.Func{Name: "hook", Linkage: btf.GlobalFunc, Type: s.Proto})
 	spec := single(ebpf.Extension, "hook", code)
 	spec.Programs["hook"].AttachTarget, spec.Programs["hook"].AttachTo = g.Collection.Programs[s.Entrypoint], s.Function
 	return spec

@@ -12,8 +12,8 @@ import (
 	"github.com/cilium/ebpf"
 )
 
-// record assigns a program of a generation to a hook point. It is stored before the point changes, and removed after the
-// point was released, so that recovery finds every point that may have a program.
+// record assigns a program of a generation to a hook point. It is stored before the point changes, and removed after
+// the point was released, so that recovery finds every point that may have a program.
 type record struct {
 	key     string // of the point's site
 	point   Point
@@ -38,7 +38,8 @@ func (r *record) UnmarshalJSON(data []byte) (err error) {
 		return err
 	}
 	decode := map[string]func([]byte) (Point, error){
-		"TCX": decodeAs[TCX], "Netkit": decodeAs[Netkit], "Clsact": decodeAs[Clsact], "XDP": decodeAs[XDP], "Cgroup": decodeAs[Cgroup], "TailCall": decodeAs[TailCall],
+		"TCX": decodeAs[TCX], "Netkit": decodeAs[Netkit], "Clsact": decodeAs[Clsact], "XDP": decodeAs[XDP],
+		"Cgroup": decodeAs[Cgroup], "TailCall": decodeAs[TailCall],
 	}[stored.Kind]
 	if decode == nil {
 		return fmt.Errorf("unknown kind of hook point %q: use the version that attached it", stored.Kind)
@@ -118,14 +119,16 @@ func (g *Generation) check(r *record, others records) error {
 func (g *Generation) checkProgram(r *record) error {
 	p, ok := g.manifest.Programs[r.program]
 	if !ok {
-		return fmt.Errorf("the collection has no program %q: name one of %v", r.program, slices.Sorted(maps.Keys(g.manifest.Programs)))
+		return fmt.Errorf("the collection has no program %q: name one of %v",
+			r.program, slices.Sorted(maps.Keys(g.manifest.Programs)))
 	}
 	suits := p.Type == ebpf.SchedCLS
 	switch point := r.point.(type) {
 	case XDP:
 		suits = p.Type == ebpf.XDP
 	case Cgroup: // the kernel compares attach types for a new link, but not for a replacement
-		suits = p.Type != ebpf.SchedCLS && p.Type != ebpf.XDP && (p.AttachType == point.Type || p.AttachType == ebpf.AttachNone || p.Type == ebpf.CGroupSKB)
+		suits = p.Type != ebpf.SchedCLS && p.Type != ebpf.XDP &&
+			(p.AttachType == point.Type || p.AttachType == ebpf.AttachNone || p.Type == ebpf.CGroupSKB)
 	case TailCall:
 		if slices.ContainsFunc(g.manifest.Slots, func(s storedSlot) bool { return s.Program == r.program }) {
 			return fmt.Errorf("program %q has slots, which the kernel does not allow in a PROG_ARRAY: link its hooks", r.program)
@@ -133,7 +136,8 @@ func (g *Generation) checkProgram(r *record) error {
 		suits = true
 	}
 	if !suits {
-		return fmt.Errorf("program %q has the type %v and the attach type %v: use a hook point for these", r.program, p.Type, p.AttachType)
+		return fmt.Errorf("program %q has the type %v and the attach type %v: use a hook point for these",
+			r.program, p.Type, p.AttachType)
 	}
 	return nil
 }

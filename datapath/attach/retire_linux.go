@@ -9,9 +9,9 @@ import (
 	"github.com/cilium/ebpf"
 )
 
-// Retire removes the replaced generations of attachments. It first waits until packets have left them, once for all
-// attachments, which takes some milliseconds; generations without slots and PROG_ARRAYs do not need the wait. A generation
-// that may still be attached stays, and the error names the point.
+// Retire removes the replaced generations of attachments. It first waits until packets have left them, once for
+// all attachments, which takes some milliseconds; generations without slots and PROG_ARRAYs do not need the wait.
+// A generation that may still be attached stays, and the error names the point.
 func Retire(attachments ...*Attachment) error {
 	const verb = "retire generations of"
 	var unused []*Generation
@@ -93,8 +93,8 @@ func drain(generations []*Generation) error {
 	return nil
 }
 
-// needsPins reports whether running code depends on the pins. The kernel keeps a program and its maps for the packets in
-// it, but empties slots and PROG_ARRAYs without waiting.
+// needsPins reports whether running code depends on the pins. The kernel keeps a program and its maps for the packets
+// in it, but empties slots and PROG_ARRAYs without waiting.
 func (g *Generation) needsPins() bool {
 	for _, m := range g.manifest.Maps {
 		if m.Type == ebpf.ProgramArray {
@@ -104,11 +104,15 @@ func (g *Generation) needsPins() bool {
 	return len(g.manifest.Slots) > 0
 }
 
-// gracePeriod returns when all programs that were running have ended. The kernel waits for that after an update of a map of
-// maps (maybe_wait_bpf_programs). membarrier(2) would fail with nohz_full, and would not wait on a single processor.
+// gracePeriod returns when all programs that were running have ended. The kernel waits for that after an update
+// of a map of maps (maybe_wait_bpf_programs). membarrier(2) would fail with nohz_full, and would not wait on a
+// single processor.
 func gracePeriod() error {
 	inner := &ebpf.MapSpec{Type: ebpf.Array, KeySize: 4, ValueSize: 4, MaxEntries: 1}
-	outer := &ebpf.MapSpec{Type: ebpf.ArrayOfMaps, KeySize: 4, ValueSize: 4, MaxEntries: 1, InnerMap: inner, Contents: []ebpf.MapKV{{Key: uint32(0), Value: "inner"}}}
+	outer := &ebpf.MapSpec{
+		Type: ebpf.ArrayOfMaps, KeySize: 4, ValueSize: 4, MaxEntries: 1, InnerMap: inner,
+		Contents: []ebpf.MapKV{{Key: uint32(0), Value: "inner"}},
+	}
 	c, err := ebpf.NewCollection(&ebpf.CollectionSpec{Maps: map[string]*ebpf.MapSpec{"inner": inner, "outer": outer}})
 	if err != nil {
 		return fmt.Errorf("wait for running programs: %w", err)

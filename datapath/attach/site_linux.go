@@ -163,7 +163,8 @@ func programsAt(s site) ([]Program, error) {
 			return nil, err
 		}
 		programs, err := withNames(entries)
-		if err != nil || len(programs) == len(entries) || slices.Equal(entries, before) { // a classic filter does not have an ID
+		// a classic filter does not have an ID
+		if err != nil || len(programs) == len(entries) || slices.Equal(entries, before) {
 			return programs, err
 		}
 		before = entries
@@ -226,7 +227,8 @@ func findLink(program ebpf.ProgramID, matches func(*link.Info) bool) (link.Link,
 	case all.Err() != nil || len(found) == 0:
 		return nil, all.Err()
 	case len(found) > 1:
-		return nil, fmt.Errorf("%w: its links %v cannot be distinguished: detach it with the tool that attached it", ErrTaken, found)
+		return nil, fmt.Errorf("%w: its links %v cannot be distinguished: detach it with the tool that attached it",
+			ErrTaken, found)
 	}
 	return link.NewFromID(found[0])
 }

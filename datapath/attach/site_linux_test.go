@@ -30,7 +30,9 @@ func TestProgramsWhileOneIsReplaced(t *testing.T) {
 	testenv.BPF(t)
 	testenv.Root(t)
 	const unloaded = math.MaxInt32 // the kernel assigns only lower IDs
-	p, err := ebpf.NewProgram(&ebpf.ProgramSpec{Name: "next", Type: ebpf.SchedCLS, Instructions: asm.Instructions{asm.Mov.Imm(asm.R0, 0), asm.Return()}})
+	p, err := ebpf.NewProgram(&ebpf.ProgramSpec{
+		Name: "next", Type: ebpf.SchedCLS, Instructions: asm.Instructions{asm.Mov.Imm(asm.R0, 0), asm.Return()},
+	})
 	require.NoError(t, err)
 	defer p.Close()
 	info, err := p.Info()

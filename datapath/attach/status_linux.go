@@ -37,7 +37,9 @@ func List(root string) ([]Status, error) {
 		if err != nil || checkPrivate(dir) != nil {
 			continue
 		}
-		if s, err := snapshot(dir, func(files []fs.DirEntry) (Status, error) { return readStatus(name, dir, files) }); err != nil {
+		if s, err := snapshot(dir, func(files []fs.DirEntry) (Status, error) {
+			return readStatus(name, dir, files)
+		}); err != nil {
 			errs = append(errs, fmt.Errorf("read attachment %q: %w", name, err))
 		} else if len(s.Generations) > 0 {
 			all = append(all, s)
@@ -46,8 +48,8 @@ func List(root string) ([]Status, error) {
 	return all, errors.Join(errs...)
 }
 
-// snapshot reads an attachment again until its generations have kept their states during the read. An activation that is
-// undone during a read leaves the states as they were, so a fault counts only if two reads in a row have it.
+// snapshot reads an attachment again until its generations have kept their states during the read. An activation that
+// is undone during a read leaves the states as they were, so a fault counts only if two reads in a row have it.
 func snapshot(dir string, read func([]fs.DirEntry) (Status, error)) (Status, error) {
 	const attempts = 1000
 	var suspected string
@@ -59,7 +61,8 @@ func snapshot(dir string, read func([]fs.DirEntry) (Status, error)) (Status, err
 		s, err := read(before)
 		after, _ := os.ReadDir(dir)
 		found := faults(s, err)
-		if slices.EqualFunc(before, after, func(x, y fs.DirEntry) bool { return x.Name() == y.Name() }) && (found == "" || found == suspected) {
+		if slices.EqualFunc(before, after, func(x, y fs.DirEntry) bool { return x.Name() == y.Name() }) &&
+			(found == "" || found == suspected) {
 			return s, err
 		}
 		suspected = found

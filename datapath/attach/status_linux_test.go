@@ -25,8 +25,11 @@ func TestListWhileAnActivationIsUndone(t *testing.T) {
 	defer array.Close()
 	point := TailCall{Array: a.mount.Name() + "/array"}
 	require.NoError(t, array.Pin(point.Array))
-	program := &ebpf.ProgramSpec{Name: "p", Type: ebpf.SchedCLS, Instructions: asm.Instructions{asm.Mov.Imm(asm.R0, 0), asm.Return()}}
-	plan, err := datapath.NewPlan(&ebpf.CollectionSpec{Programs: map[string]*ebpf.ProgramSpec{"p": program}}, nil, datapath.Options{})
+	program := &ebpf.ProgramSpec{
+		Name: "p", Type: ebpf.SchedCLS, Instructions: asm.Instructions{asm.Mov.Imm(asm.R0, 0), asm.Return()},
+	}
+	plan, err := datapath.NewPlan(&ebpf.CollectionSpec{Programs: map[string]*ebpf.ProgramSpec{"p": program}},
+		nil, datapath.Options{})
 	require.NoError(t, err)
 	_, err = a.Apply(plan, Points{point: "p"})
 	require.NoError(t, err)

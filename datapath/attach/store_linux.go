@@ -69,7 +69,8 @@ func (g *Generation) enter(state State) error {
 	return nil
 }
 
-// write pins the collection, and last the manifest. It pins clones, because Pin moves an earlier pin of the same handle.
+// write pins the collection, and last the manifest. It pins clones, because Pin moves an earlier pin of
+// the same handle.
 func (g *Generation) write() error {
 	for _, dir := range []string{programsDir, mapsDir, pointsDir} {
 		if err := makeDir(g.path(dir)); err != nil {
@@ -91,7 +92,8 @@ func (g *Generation) write() error {
 		return err
 	}
 	m, err := ebpf.NewMap(&ebpf.MapSpec{
-		Name: "dp_manifest", Type: ebpf.Array, KeySize: 4, ValueSize: uint32(len(text)), MaxEntries: 1, Contents: []ebpf.MapKV{{Key: uint32(0), Value: text}},
+		Name: "dp_manifest", Type: ebpf.Array, KeySize: 4, ValueSize: uint32(len(text)), MaxEntries: 1,
+		Contents: []ebpf.MapKV{{Key: uint32(0), Value: text}},
 	})
 	if err != nil {
 		return err
@@ -129,7 +131,8 @@ func (a *Attachment) readListed(files []fs.DirEntry) error {
 		digits, state, _ := strings.Cut(file.Name(), "-")
 		number, err := strconv.Atoi(digits)
 		g := &Generation{Number: number, a: a, state: State(state), records: records{}}
-		if err != nil || digits != strconv.Itoa(number) || !slices.Contains([]State{Loaded, Activating, Active, Replaced, Retired}, g.state) {
+		if err != nil || digits != strconv.Itoa(number) ||
+			!slices.Contains([]State{Loaded, Activating, Active, Replaced, Retired}, g.state) {
 			continue
 		}
 		a.last = max(a.last, number)
@@ -164,7 +167,8 @@ func (g *Generation) readManifest() error {
 		err = json.Unmarshal(text, &g.manifest)
 	}
 	if err == nil && g.manifest.Version != manifestVersion {
-		err = fmt.Errorf("the manifest has format %d, not %d: use the version that wrote it", g.manifest.Version, manifestVersion)
+		err = fmt.Errorf("the manifest has format %d, not %d: use the version that wrote it",
+			g.manifest.Version, manifestVersion)
 	}
 	return err
 }
@@ -242,7 +246,8 @@ func (g *Generation) id(key string) ebpf.ProgramID {
 	return 0
 }
 
-// with calls fn with the generation's program for a point. It opens the pin, because the caller may have closed the collection.
+// with calls fn with the generation's program for a point. It opens the pin, because the caller may have closed
+// the collection.
 func (g *Generation) with(key string, fn func(labelled) error) error {
 	name := g.records[key].program
 	p, err := g.openProgram(name)

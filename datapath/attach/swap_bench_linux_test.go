@@ -31,8 +31,9 @@ func (s stopwatch) micros(name string, percent int) float64 {
 	return s[name][len(s[name])*percent/100].Seconds() * 1e6
 }
 
-// BenchmarkSwap replaces a program with 10 hooks, in turns by a generation and by hand with cilium/ebpf, without pins, checks
-// or records. The bare system call of the second way ("kernel") is the limit for Activate. The figures are medians.
+// BenchmarkSwap replaces a program with 10 hooks, in turns by a generation and by hand with cilium/ebpf,
+// without pins, checks or records. The bare system call of the second way ("kernel") is the limit for Activate.
+// The figures are medians.
 func BenchmarkSwap(b *testing.B) {
 	for _, k := range hostKinds {
 		b.Run(k.String(), func(b *testing.B) {
@@ -57,7 +58,8 @@ func BenchmarkSwap(b *testing.B) {
 				b.ReportMetric(s.micros(name, 50), name+"-µs")
 			}
 			b.ReportMetric(0, "ns/op")
-			b.ReportMetric((s.micros("load", 50)+s.micros("activate", 50)+s.micros("retire", 50))/(s.micros("bare-load", 50)+s.micros("kernel", 50)), "x-by-hand")
+			b.ReportMetric((s.micros("load", 50)+s.micros("activate", 50)+s.micros("retire", 50))/(s.micros("bare-load", 50)+
+				s.micros("kernel", 50)), "x-by-hand")
 		})
 	}
 }
@@ -75,14 +77,21 @@ func byHand(b *testing.B, w *wire, k kind, first *ebpf.Program) func(*ebpf.Progr
 		b.Cleanup(conn.Close)
 		device := must(conn.Link("eth0"))(b)
 		require.NoError(b, conn.AddClsact(device))
-		attrs := netlink.FilterAttrs{LinkIndex: w.Index, Parent: netlink.HANDLE_MIN_INGRESS, Priority: 1, Handle: 1, Protocol: unix.ETH_P_ALL}
+		attrs := netlink.FilterAttrs{
+			LinkIndex: w.Index, Parent: netlink.HANDLE_MIN_INGRESS, Priority: 1, Handle: 1, Protocol: unix.ETH_P_ALL,
+		}
 		return func(p *ebpf.Program) error {
 			return conn.ReplaceFilter(device, &netlink.BpfFilter{FilterAttrs: attrs, Fd: p.FD(), DirectAction: true})
 		}
 	case cgroup:
-		l = must(link.AttachCgroup(link.CgroupOptions{Path: w.Cgroup, Attach: ebpf.AttachCGroupInetEgress, Program: first}))(b)
+		l = must(link.AttachCgroup(link.CgroupOptions{
+			Path: w.Cgroup, Attach: ebpf.AttachCGroupInetEgress, Program: first,
+		}))(b)
 	default:
-		o := map[kind]link.RawLinkOptions{tcx: {Attach: ebpf.AttachTCXIngress}, xdp: {Attach: ebpf.AttachXDP}, genericXDP: {Attach: ebpf.AttachXDP, Flags: unix.XDP_FLAGS_SKB_MODE}}[k]
+		o := map[kind]link.RawLinkOptions{
+			tcx: {Attach: ebpf.AttachTCXIngress}, xdp: {Attach: ebpf.AttachXDP},
+			genericXDP: {Attach: ebpf.AttachXDP, Flags: unix.XDP_FLAGS_SKB_MODE},
+		}[k]
 		o.Target, o.Program = w.Index, first
 		require.NoError(b, w.near.Do(func() (err error) {
 			l, err = link.AttachRawLink(o)

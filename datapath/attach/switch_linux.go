@@ -6,11 +6,11 @@ import (
 	"slices"
 )
 
-// switchOn moves all points to the generation, or leaves them with the active one. From the state Activating on, recovery
-// goes forward, so that a hook that has run is not removed again by a crash.
+// switchOn moves all points to the generation, or leaves them with the active one. From the state Activating on,
+// recovery goes forward, so that a hook that has run is not removed again by a crash.
 //
-// With named, the caller has just named the points, and each must work. Otherwise they come from records: points that are
-// gone are skipped, and not attached again, because their index may now belong to another interface.
+// With named, the caller has just named the points, and each must work. Otherwise they come from records:
+// points that are gone are skipped, and not attached again, because their index may now belong to another interface.
 func (g *Generation) switchOn(named bool) error {
 	before, previous := g.state, g.a.find(Active)
 	if before == Activating {
@@ -145,8 +145,8 @@ func (a *Attachment) Rollback() error {
 	})
 }
 
-// recover finishes the work of a process that has ended. Errors of single points do not fail it, because the caller needs
-// the attachment to correct them. Their generations stay, and Status and Retire report them.
+// recover finishes the work of a process that has ended. Errors of single points do not fail it, because the caller
+// needs the attachment to correct them. Their generations stay, and Status and Retire report them.
 func (a *Attachment) recover() error {
 	if err := a.dropSpare(); err != nil {
 		return err

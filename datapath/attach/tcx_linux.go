@@ -87,7 +87,8 @@ func (l list) attach(next labelled) (attached link.Link, err error) {
 	case errors.Is(err, unix.ESTALE), errors.Is(err, fs.ErrNotExist) && options.ExpectedRevision != 0:
 		return l.attach(next) // the list changed after it was read
 	case errors.Is(err, unix.EEXIST):
-		err = fmt.Errorf("the program is already at another place of the list: remove it there, or load a new generation: %w", err)
+		err = fmt.Errorf("the program is already at another place of the list: remove it there, or load a new generation: %w",
+			err)
 	case errors.Is(err, unix.ERANGE):
 		err = fmt.Errorf("the list is full: join programs as hooks of one entrypoint: %w", err)
 	}

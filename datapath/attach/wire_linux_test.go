@@ -170,7 +170,8 @@ func newCgroup(t testing.TB) string {
 func (w *wire) addCaller(t testing.TB) {
 	spec := single(ebpf.SchedCLS, "caller", append(jump("array"), exit(-1)...))
 	spec.Maps = map[string]*ebpf.MapSpec{"array": {Type: ebpf.ProgramArray, KeySize: 4, ValueSize: 4, MaxEntries: 2}}
-	g := must(temporary(t).Apply(bare(t, spec), attach.Points{attach.Clsact{Interface: w.Index, NetNS: w.NetNS, Priority: 99}: "caller"}))(t)
+	g := must(temporary(t).Apply(bare(t, spec),
+		attach.Points{attach.Clsact{Interface: w.Index, NetNS: w.NetNS, Priority: 99}: "caller"}))(t)
 	w.Array = filepath.Dir(w.Root) + "/array"
 	require.NoError(t, g.Collection.Maps["array"].Pin(w.Array))
 }
@@ -203,7 +204,8 @@ func (w *wire) connect(t testing.TB) {
 	}, time.Minute, time.Millisecond)
 }
 
-// socketIn returns a socket of a cgroup. A socket stays in the cgroup of its creator, so the test process does not move.
+// socketIn returns a socket of a cgroup. A socket stays in the cgroup of its creator, so the test process
+// does not move.
 func socketIn(t testing.TB, cgroup string) net.Conn {
 	dir := must(os.Open(cgroup))(t)
 	defer dir.Close()
@@ -235,8 +237,8 @@ func sendSocket() error {
 	return unix.Sendmsg(3, []byte{0}, unix.UnixRights(int(file.Fd())), nil, 0)
 }
 
-// run runs commands, separated by "; ", and returns the standard output of the last one. On standard error, "ip link show"
-// reports the files in /run/netns that other processes are creating or removing.
+// run runs commands, separated by "; ", and returns the standard output of the last one. On standard error,
+// "ip link show" reports the files in /run/netns that other processes are creating or removing.
 func run(t testing.TB, ns *netns.NS, lines string) string {
 	t.Helper()
 	var out []byte
@@ -292,7 +294,8 @@ func idOf(t testing.TB, p *ebpf.Program) ebpf.ProgramID {
 	return id
 }
 
-// requireRuns checks that exactly these points run the programs of the generation, by the status and by the kernel's lists.
+// requireRuns checks that exactly these points run the programs of the generation, by the status and by the
+// kernel's lists.
 func requireRuns(t testing.TB, a *attach.Attachment, g *attach.Generation, points attach.Points) {
 	t.Helper()
 	var want []attach.PointStatus

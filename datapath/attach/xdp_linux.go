@@ -45,7 +45,9 @@ func (s xdpSite) linkOf(e entry) (link.Link, error) {
 	if err := s.set(p, p.FD()); !errors.Is(err, unix.EBUSY) {
 		return nil, err
 	}
-	return findLink(e.program, func(info *link.Info) bool { return info.XDP() != nil && int(info.XDP().Ifindex) == s.device.index })
+	return findLink(e.program, func(info *link.Info) bool {
+		return info.XDP() != nil && int(info.XDP().Ifindex) == s.device.index
+	})
 }
 
 func (s xdpSite) attach(next labelled) (link.Link, error) {

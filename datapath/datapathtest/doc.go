@@ -1,5 +1,5 @@
-// Package datapathtest helps to test eBPF programs, alone or as hooks: it builds packets, runs programs on them, records
-// the order in which programs ran, and compiles C.
+// Package datapathtest helps to test eBPF programs, alone or as hooks: it builds packets, runs programs on them,
+// records the order in which programs ran, and compiles C.
 //
 //	frame := datapathtest.Packet(
 //		datapathtest.Ethernet{},
@@ -10,7 +10,7 @@
 //	collection := datapathtest.Load(t, spec)
 //	result := datapathtest.Run(t, collection.Programs["entry"], frame)
 //
-// Each function ends the test if it fails; [Load] also prints the verifier's log. The package does not attach programs
-// and does not need an interface. It uses the kernel's test run (BPF_PROG_TEST_RUN), which works for XDP, TC, cgroup_skb
-// and sk_lookup programs. Other programs of sockets run only in a cgroup.
+// Each function ends the test if it fails; [Load] also prints the verifier's log. The package does not attach
+// programs and does not need an interface. It uses the kernel's test run (BPF_PROG_TEST_RUN), which works for XDP, TC,
+// cgroup_skb and sk_lookup programs. Other programs of sockets run only in a cgroup.
 package datapathtest

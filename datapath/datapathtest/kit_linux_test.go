@@ -20,7 +20,9 @@ func returnSecond() asm.Instructions {
 }
 
 func xdp(insns ...asm.Instruction) *ebpf.CollectionSpec {
-	return &ebpf.CollectionSpec{Programs: map[string]*ebpf.ProgramSpec{"entry": {Name: "entry", Type: ebpf.XDP, License: "MIT", Instructions: insns}}}
+	return &ebpf.CollectionSpec{Programs: map[string]*ebpf.ProgramSpec{"entry": {
+		Name: "entry", Type: ebpf.XDP, License: "MIT", Instructions: insns,
+	}}}
 }
 
 // A trace has the recorded numbers in order, across programs and runs. Recording does not change the arguments.
@@ -48,7 +50,8 @@ func TestTraceShowsTheOrder(t *testing.T) {
 func TestRunReturnsThePacket(t *testing.T) {
 	testenv.BPF(t)
 	collection := datapathtest.Load(t, xdp(
-		asm.Mov.Reg(asm.R6, asm.R1), asm.Mov.Imm(asm.R2, -10), asm.FnXdpAdjustTail.Call(), asm.Mov.Imm(asm.R0, 3), asm.Return(),
+		asm.Mov.Reg(asm.R6, asm.R1), asm.Mov.Imm(asm.R2, -10), asm.FnXdpAdjustTail.Call(),
+		asm.Mov.Imm(asm.R0, 3), asm.Return(),
 	))
 	packet := datapathtest.Packet(datapathtest.Ethernet{}, datapathtest.Payload("0123456789abcdef"))
 	result := datapathtest.Run(t, collection.Programs["entry"], packet)
@@ -59,18 +62,22 @@ func TestRunReturnsThePacket(t *testing.T) {
 // A program without a packet runs on a context.
 func TestRunContext(t *testing.T) {
 	testenv.BPF(t)
-	spec := xdp(asm.LoadMem(asm.R1, asm.R1, 12, asm.Word), asm.Mov.Imm(asm.R0, 0), asm.JNE.Imm(asm.R1, 17, "out"), asm.Mov.Imm(asm.R0, 1), asm.Return().WithSymbol("out"))
+	spec := xdp(asm.LoadMem(asm.R1, asm.R1, 12, asm.Word), asm.Mov.Imm(asm.R0, 0), asm.JNE.Imm(asm.R1, 17, "out"),
+		asm.Mov.Imm(asm.R0, 1), asm.Return().WithSymbol("out"))
 	spec.Programs["entry"].Type, spec.Programs["entry"].AttachType = ebpf.SkLookup, ebpf.AttachSkLookup
 	program := datapathtest.Load(t, spec).Programs["entry"]
-	assert.Equal(t, int32(1), datapathtest.RunContext(t, program, datapathtest.LookupContext{Family: 2, Protocol: 17}).Verdict)
-	assert.Equal(t, int32(0), datapathtest.RunContext(t, program, datapathtest.LookupContext{Family: 2, Protocol: 6}).Verdict)
+	assert.Equal(t, int32(1),
+		datapathtest.RunContext(t, program, datapathtest.LookupContext{Family: 2, Protocol: 17}).Verdict)
+	assert.Equal(t, int32(0),
+		datapathtest.RunContext(t, program, datapathtest.LookupContext{Family: 2, Protocol: 6}).Verdict)
 }
 
 // Wait also returns numbers that are recorded later.
 func TestTraceWaits(t *testing.T) {
 	testenv.BPF(t)
 	trace := datapathtest.NewTrace(t)
-	program := datapathtest.Load(t, xdp(append(trace.Record(7), asm.Mov.Imm(asm.R0, 2), asm.Return())...)).Programs["entry"]
+	program := datapathtest.Load(t,
+		xdp(append(trace.Record(7), asm.Mov.Imm(asm.R0, 2), asm.Return())...)).Programs["entry"]
 	var later sync.WaitGroup
 	later.Go(func() {
 		for range 3 {

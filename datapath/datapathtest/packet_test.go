@@ -30,22 +30,31 @@ func TestPackets(t *testing.T) {
 		},
 		{
 			"arp reply in a VLAN",
-			[]datapathtest.Layer{datapathtest.Ethernet{}, datapathtest.VLAN{ID: 7}, datapathtest.ARP{Reply: true, Sender: v4src, Target: v4dst}},
+			[]datapathtest.Layer{
+				datapathtest.Ethernet{}, datapathtest.VLAN{ID: 7}, datapathtest.ARP{Reply: true, Sender: v4src, Target: v4dst},
+			},
 			"020000000002 020000000001 8100 0007 0806 0001 0800 06 04 0002 020000000001 c0000201 020000000002 c0000202",
 		},
 		{
 			"echo request",
-			[]datapathtest.Layer{datapathtest.IPv4{Src: v4src, Dst: v4dst}, datapathtest.ICMP{Type: 8, ID: 1, Seq: 2}, datapathtest.Payload("abc")},
+			[]datapathtest.Layer{
+				datapathtest.IPv4{Src: v4src, Dst: v4dst}, datapathtest.ICMP{Type: 8, ID: 1, Seq: 2}, datapathtest.Payload("abc"),
+			},
 			"4500 001f 0000 4000 4001 b6da c0000201 c0000202 0800 339a 0001 0002 616263",
 		},
 		{
 			"udp",
-			[]datapathtest.Layer{datapathtest.Ethernet{}, datapathtest.IPv4{Src: v4src, Dst: v4dst}, datapathtest.UDP{Src: 1000, Dst: 53}, datapathtest.Payload("abc")},
+			[]datapathtest.Layer{
+				datapathtest.Ethernet{}, datapathtest.IPv4{Src: v4src, Dst: v4dst}, datapathtest.UDP{Src: 1000, Dst: 53},
+				datapathtest.Payload("abc"),
+			},
 			"020000000002 020000000001 0800 4500 001f 0000 4000 4011 b6ca c0000201 c0000202 03e8 0035 000b b354 616263",
 		},
 		{
 			"tcp over IPv6",
-			[]datapathtest.Layer{datapathtest.IPv6{Src: v6src, Dst: v6dst}, datapathtest.TCP{Src: 1000, Dst: 80, Seq: 1, Flags: datapathtest.SYN}},
+			[]datapathtest.Layer{
+				datapathtest.IPv6{Src: v6src, Dst: v6dst}, datapathtest.TCP{Src: 1000, Dst: 80, Seq: 1, Flags: datapathtest.SYN},
+			},
 			"60000000 0014 06 40 20010db8000000000000000000000001 20010db8000000000000000000000002" +
 				"03e8 0050 00000001 00000000 50 02 ffff 5035 0000",
 		},
@@ -60,8 +69,9 @@ func TestPackets(t *testing.T) {
 // The sum over all data that a checksum covers, with the checksum, has only ones.
 func TestChecksumsAddUp(t *testing.T) {
 	transports := map[byte]datapathtest.Layer{
-		6: datapathtest.TCP{Src: 1, Dst: 2, Seq: 0x01020304, Ack: 5, Flags: datapathtest.PSH | datapathtest.ACK}, 17: datapathtest.UDP{Src: 1, Dst: 2},
-		1: datapathtest.ICMP{Type: 8, ID: 3, Seq: 4}, 58: datapathtest.ICMP{Type: 128, ID: 3, Seq: 4},
+		6:  datapathtest.TCP{Src: 1, Dst: 2, Seq: 0x01020304, Ack: 5, Flags: datapathtest.PSH | datapathtest.ACK},
+		17: datapathtest.UDP{Src: 1, Dst: 2},
+		1:  datapathtest.ICMP{Type: 8, ID: 3, Seq: 4}, 58: datapathtest.ICMP{Type: 128, ID: 3, Seq: 4},
 	}
 	for protocol, transport := range transports {
 		for size := range 5 {

@@ -12,8 +12,8 @@ import (
 	"github.com/cnikit/cnikit/internal/testenv"
 )
 
-// Load loads a collection and closes it at the end of the test. If the verifier refuses a program, the test fails with the
-// whole log.
+// Load loads a collection and closes it at the end of the test. If the verifier refuses a program, the test fails
+// with the whole log.
 func Load(t testing.TB, spec *ebpf.CollectionSpec) *ebpf.Collection {
 	t.Helper()
 	collection, err := ebpf.NewCollection(spec)
@@ -44,7 +44,8 @@ func Run(t testing.TB, program *ebpf.Program, packet []byte) Result {
 	return Result{Verdict: int32(verdict), Packet: out}
 }
 
-// RunContext runs a program without a packet, such as sk_lookup, once. The context is a struct of fixed size or its bytes.
+// RunContext runs a program without a packet, such as sk_lookup, once. The context is a struct of fixed
+// size or its bytes.
 func RunContext(t testing.TB, program *ebpf.Program, context any) Result {
 	t.Helper()
 	verdict, err := program.Run(&ebpf.RunOptions{Context: context, Repeat: 1})
@@ -54,8 +55,8 @@ func RunContext(t testing.TB, program *ebpf.Program, context any) Result {
 	return Result{Verdict: int32(verdict)}
 }
 
-// Time runs a program many times on a packet and returns the time of one run in whole nanoseconds. If a signal interrupts
-// the runs, they start again.
+// Time runs a program many times on a packet and returns the time of one run in whole nanoseconds.
+// If a signal interrupts the runs, they start again.
 func Time(t testing.TB, program *ebpf.Program, packet []byte, runs int) time.Duration {
 	t.Helper()
 	_, took, err := program.Benchmark(packet, runs, nil)
@@ -65,7 +66,8 @@ func Time(t testing.TB, program *ebpf.Program, packet []byte, runs int) time.Dur
 	return took
 }
 
-// LookupContext is the context of an sk_lookup program (struct bpf_sk_lookup in include/uapi/linux/bpf.h), for [RunContext].
+// LookupContext is the context of an sk_lookup program (struct bpf_sk_lookup in include/uapi/linux/bpf.h),
+// for [RunContext].
 type LookupContext struct {
 	Cookie     uint64 // output: the cookie of the socket that the program selected
 	Family     uint32
@@ -81,12 +83,13 @@ type LookupContext struct {
 	_          [4]byte
 }
 
-// Compile compiles a C file with clang, with BTF, and reads the object. The flags are added to clang's arguments. If clang
-// is not installed, the test is skipped.
+// Compile compiles a C file with clang, with BTF, and reads the object. The flags are added to clang's arguments.
+// If clang is not installed, the test is skipped.
 func Compile(t testing.TB, source string, flags ...string) *ebpf.CollectionSpec {
 	t.Helper()
 	object := filepath.Join(t.TempDir(), filepath.Base(source)+".o")
-	args := append([]string{"-target", "bpf", "-mcpu=v3", "-O2", "-g", "-Wall", "-Werror", "-c", source, "-o", object}, flags...)
+	args := append([]string{"-target", "bpf", "-mcpu=v3", "-O2", "-g", "-Wall", "-Werror", "-c", source, "-o", object},
+		flags...)
 	if out, err := exec.CommandContext(t.Context(), testenv.Tool(t, "clang"), args...).CombinedOutput(); err != nil {
 		t.Fatalf("compile %s: %v\n%s", source, err, out)
 	}

@@ -33,8 +33,8 @@ func NewTrace(t testing.TB) *Trace {
 	return &Trace{m: m}
 }
 
-// Record returns instructions that write id into the trace. They change the registers R3 to R5 and do not use the stack, so
-// the arguments of a hook stay in R1 and R2.
+// Record returns instructions that write id into the trace. They change the registers R3 to R5 and do not use the
+// stack, so the arguments of a hook stay in R1 and R2.
 func (tr *Trace) Record(id int32) asm.Instructions {
 	return append(tr.reserve(), asm.StoreImm(asm.R3, 4, int64(id), asm.Word))
 }
@@ -70,8 +70,8 @@ func (tr *Trace) Take(t testing.TB) []int32 {
 	return ids
 }
 
-// Wait is [Trace.Take] for programs that run asynchronously, such as programs for packets, which may arrive after the sender
-// has finished. It waits, for at most a minute, until the trace has at least n entries and stops growing.
+// Wait is [Trace.Take] for programs that run asynchronously, such as programs for packets, which may arrive after the
+// sender has finished. It waits, for at most a minute, until the trace has at least n entries and stops growing.
 func (tr *Trace) Wait(t testing.TB, n int) []int32 {
 	t.Helper()
 	for deadline, last := time.Now().Add(time.Minute), -1; time.Now().Before(deadline); time.Sleep(time.Millisecond) {

@@ -17,8 +17,8 @@ import (
 	"github.com/cnikit/cnikit/datapath/attach"
 )
 
-// Attachment is a collection of the host with its hook points. The host loads it again whenever its hooks change, so the values
-// that it points to must neither change nor be closed.
+// Attachment is a collection of the host with its hook points. The host loads it again whenever its hooks change,
+// so the values that it points to must neither change nor be closed.
 type Attachment struct {
 	Name    string // identifies it, also after a restart; detach it before you use the name for another place
 	Context Context
@@ -31,12 +31,13 @@ type Attachment struct {
 	Load attach.LoadOptions // Fresh applies only to the first load
 }
 
-// Attach loads a collection with the hooks of all extensions, and attaches it in place of the earlier one with the same name.
+// Attach loads a collection with the hooks of all extensions, and attaches it in place of the earlier one with
+// the same name.
 //
-// If the load fails, the earlier programs stay, and the attachment is [Waiting]: the host tries again until [Host.Detach]. The
-// error contains an [*Error] for each extension with the policy [Always] that has failed. Failures of other extensions appear
-// only in [Host.Status]. If ctx ends, a load that has begun continues. The host does not keep an attachment that
-// is invalid, or whose directory it cannot open.
+// If the load fails, the earlier programs stay, and the attachment is [Waiting]: the host tries again until
+// [Host.Detach]. The error contains an [*Error] for each extension with the policy [Always] that has failed.
+// Failures of other extensions appear only in [Host.Status]. If ctx ends, a load that has begun continues.
+// The host does not keep an attachment that is invalid, or whose directory it cannot open.
 func (h *Host) Attach(ctx context.Context, want Attachment) error {
 	want.Points, want.Plan.WithoutRefused = maps.Clone(want.Points), false
 	if want.Context.encode() == nil {
@@ -96,8 +97,9 @@ func (h *Host) Detach(ctx context.Context, name string) error {
 	})
 }
 
-// Collection returns clones of the programs and maps that run, which the caller closes. A map keeps its data when hooks change,
-// by the rules of [attach.Attachment.Load]. If the attachment does not have programs, the error matches [fs.ErrNotExist].
+// Collection returns clones of the programs and maps that run, which the caller closes. A map keeps its data when
+// hooks change, by the rules of [attach.Attachment.Load]. If the attachment does not have programs, the error matches
+// [fs.ErrNotExist].
 func (h *Host) Collection(ctx context.Context, name string) (*ebpf.Collection, error) {
 	c := &ebpf.Collection{}
 	err := h.do(ctx, "read", name, func(_ context.Context, a *attachment) (err error) {
@@ -248,7 +250,8 @@ func (a *attachment) run(ctx context.Context) {
 	}
 }
 
-// updateInTurn returns the turn after an interval at the latest, so that a slow extension does not hold up the other attachments.
+// updateInTurn returns the turn after an interval at the latest, so that a slow extension does not hold up the
+// other attachments.
 func (a *attachment) updateInTurn(ctx context.Context) {
 	turn, end := context.WithTimeout(ctx, a.host.opts.Interval)
 	defer end()

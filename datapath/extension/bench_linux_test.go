@@ -14,9 +14,9 @@ import (
 	"github.com/cnikit/cnikit/internal/testenv"
 )
 
-// BenchmarkRegenerate loads 200 attachments with 3 extensions again, one after the other. The peer is "plain", in which each
-// extension loads its program for each attachment, as with Cilium. The limit is "none", without extensions. Times include the
-// work of the extensions and the removal of the old generations.
+// BenchmarkRegenerate loads 200 attachments with 3 extensions again, one after the other. The peer is "plain", in
+// which each extension loads its program for each attachment, as with Cilium. The limit is "none", without extensions.
+// Times include the work of the extensions and the removal of the old generations.
 func BenchmarkRegenerate(b *testing.B) {
 	testenv.BPF(b)
 	modes := []string{"none", "linked"}
@@ -60,7 +60,9 @@ func (r *rig) costs() map[string]float64 {
 	var usage syscall.Rusage
 	require.NoError(r.t, syscall.Getrusage(syscall.RUSAGE_SELF, &usage))
 	s := r.Status()
-	costs := map[string]float64{"cpu-ms": float64(usage.Utime.Nano()+usage.Stime.Nano()) / 1e6, "passes": float64(s.Loads), "calls": 0}
+	costs := map[string]float64{
+		"cpu-ms": float64(usage.Utime.Nano()+usage.Stime.Nano()) / 1e6, "passes": float64(s.Loads), "calls": 0,
+	}
 	for _, e := range s.Extensions {
 		if costs["calls"] += float64(e.Prepare.Count + e.Instrument.Count); !r.link {
 			costs["passes"] += float64(e.Instrument.Count)
@@ -69,11 +71,14 @@ func (r *rig) costs() map[string]float64 {
 	return costs
 }
 
-// BenchmarkInGuest runs BenchmarkRegenerate on a kernel with slots. The machine is emulated, so only ratios count, and it has
-// 20 attachments for each unit of CNIKIT_SCALE, up to 200.
+// BenchmarkInGuest runs BenchmarkRegenerate on a kernel with slots. The machine is emulated, so only ratios count,
+// and it has 20 attachments for each unit of CNIKIT_SCALE, up to 200.
 func BenchmarkInGuest(b *testing.B) {
 	testenv.Guest(b)
-	o := guest.Options{Kernel: "6.12", Program: testenv.BuildTest(b), Args: []string{"-test.run=^$", "-test.bench=Regenerate", "-test.benchtime=1x"}}
+	o := guest.Options{
+		Kernel: "6.12", Program: testenv.BuildTest(b),
+		Args: []string{"-test.run=^$", "-test.bench=Regenerate", "-test.benchtime=1x"},
+	}
 	o.Env, o.Timeout = []string{fmt.Sprint("CNIKIT_SCALE=", testenv.Scale(b, 1))}, 30*time.Minute
 	for b.Loop() {
 		result := must(guest.Run(b, o))(b)

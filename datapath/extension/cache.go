@@ -33,7 +33,8 @@ const (
 	pinsDir    = "pins"
 )
 
-// entry is an offer with its kernel objects, in a directory of the cache: the programs for slots, or the maps of an object.
+// entry is an offer with its kernel objects, in a directory of the cache: the programs for slots, or the
+// maps of an object.
 type entry struct {
 	Offer    *offer
 	Number   int                   // higher for later entries
@@ -65,8 +66,8 @@ func (e *entry) lacks(s datapath.SlotInfo) bool {
 
 func (e *entry) mapPin(digest string) string { return filepath.Join(e.dir, "map-"+digest) }
 
-// cache has the entries that attachments and loads use, and for each extension and shape the last uniform entry that was
-// attached. Methods that return an entry count the caller as a user, until release.
+// cache has the entries that attachments and loads use, and for each extension and shape the last uniform entry that
+// was attached. Methods that return an entry count the caller as a user, until release.
 type cache struct {
 	dir string
 
@@ -78,7 +79,8 @@ type cache struct {
 	creating sync.Mutex // two loads must not create the same map
 }
 
-// read reads the entries of an earlier process. An entry without a record was incomplete. An unreadable one stays unused.
+// read reads the entries of an earlier process. An entry without a record was incomplete.
+// An unreadable one stays unused.
 func (c *cache) read(l Limits) error {
 	files, err := os.ReadDir(c.dir)
 	for _, file := range files {
@@ -166,7 +168,8 @@ func (c *cache) findUniform(owner, shape string) *entry {
 	return c.find(func(e *entry) bool { return e.Offer.Shape == shape && e == c.uniform[[2]string{owner, shape}] })
 }
 
-// ensure returns the entry of an offer without slots. A new entry shares equal maps with the other entries of its owner.
+// ensure returns the entry of an offer without slots. A new entry shares equal maps with the other entries
+// of its owner.
 func (c *cache) ensure(o *offer) (*entry, error) {
 	c.creating.Lock()
 	defer c.creating.Unlock()
@@ -225,7 +228,8 @@ func (e *entry) openMaps(opened map[string]*ebpf.Map) error {
 	return nil
 }
 
-// use adds an attachment as a user. An answer that is current, or recovered and newer, replaces the uniform entry of its shape.
+// use adds an attachment as a user. An answer that is current, or recovered and newer, replaces the uniform
+// entry of its shape.
 func (c *cache) use(e *entry, current, recovered bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -306,7 +310,8 @@ func newRecord(value any) (*ebpf.Map, error) {
 		return nil, err
 	}
 	return ebpf.NewMap(&ebpf.MapSpec{
-		Name: "dp_record", Type: ebpf.Array, KeySize: 4, ValueSize: uint32(len(text)), MaxEntries: 1, Contents: []ebpf.MapKV{{Key: uint32(0), Value: text}},
+		Name: "dp_record", Type: ebpf.Array, KeySize: 4, ValueSize: uint32(len(text)), MaxEntries: 1,
+		Contents: []ebpf.MapKV{{Key: uint32(0), Value: text}},
 	})
 }
 

@@ -73,10 +73,14 @@ func (c child) main() error {
 	case "host":
 		return c.host(ctx)
 	case "guard":
-		return (&script{Deny: true, Version: fmt.Sprint(time.Now().UnixNano()), Step: func(context.Context, string) { step() }}).Serve(ctx, c.Socket)
+		return (&script{
+			Deny: true, Version: fmt.Sprint(time.Now().UnixNano()), Step: func(context.Context, string) { step() },
+		}).Serve(ctx, c.Socket)
 	case "object":
 		s := server(c.Object, c.Program)
-		s.Socket, s.Configure = c.Socket, func(_ context.Context, maps map[string]*ebpf.Map) error { return maps["own"].Put(uint32(0), int32(77)) }
+		s.Socket, s.Configure = c.Socket, func(_ context.Context, maps map[string]*ebpf.Map) error {
+			return maps["own"].Put(uint32(0), int32(77))
+		}
 		return extension.Serve(ctx, s)
 	case "liar":
 		return serveLie(ctx, c.Socket, lies[c.Lie])
@@ -94,7 +98,9 @@ func (c child) main() error {
 
 // host replaces the generation, and returns when the entry of the old hooks is removed.
 func (c child) host(ctx context.Context) error {
-	h, err := extension.NewHost(extension.Options{Root: c.Root, Sources: []extension.Source{c.List}, Timeout: time.Minute, Interval: 50 * time.Millisecond})
+	h, err := extension.NewHost(extension.Options{
+		Root: c.Root, Sources: []extension.Source{c.List}, Timeout: time.Minute, Interval: 50 * time.Millisecond,
+	})
 	if err != nil {
 		return err
 	}

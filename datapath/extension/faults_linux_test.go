@@ -151,7 +151,10 @@ func TestRefusedObjects(t *testing.T) {
 		ownsShared              bool
 	}{
 		{message: "is refused by the verifier", program: "unsafe"},
-		{message: "pinned by name.*instructions, and the limit is 9.*4 maps, and the limit is 1", limits: extension.Limits{Instructions: 9, Maps: 1}, ownsShared: true},
+		{
+			message: "pinned by name.*instructions, and the limit is 9.*4 maps, and the limit is 1",
+			limits:  extension.Limits{Instructions: 9, Maps: 1}, ownsShared: true,
+		},
 		{message: "has a program of type XDP", program: "without_frags"},
 		{message: "file descriptor.*bytes in maps", flags: "-DDESCRIPTOR -DENTRIES=100000000"},
 	}
@@ -197,8 +200,8 @@ func TestVerifierDeadline(t *testing.T) {
 	require.Equal(t, pass, r.verdict("a"))
 }
 
-// Each extension fits alone, and two of them exceed the 64 hooks of a shared program. The small one is the last by name, and
-// fits beside either.
+// Each extension fits alone, and two of them exceed the 64 hooks of a shared program. The small one is the last by
+// name, and fits beside either.
 func TestOptionalExtensionYields(t *testing.T) {
 	t.Parallel()
 	r, a := newRig(t, extension.Options{}), pod("a")

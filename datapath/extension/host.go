@@ -34,8 +34,9 @@ type Options struct {
 	Log     *slog.Logger // nil discards
 }
 
-// Host attaches collections with the hooks of extensions, and keeps the hooks up to date. It is safe for concurrent use. It
-// needs CAP_BPF, CAP_NET_ADMIN and CAP_SYS_ADMIN, and for extensions of other users CAP_CHOWN and CAP_DAC_OVERRIDE.
+// Host attaches collections with the hooks of extensions, and keeps the hooks up to date.
+// It is safe for concurrent use. It needs CAP_BPF, CAP_NET_ADMIN and CAP_SYS_ADMIN, and for extensions of other users
+// CAP_CHOWN and CAP_DAC_OVERRIDE.
 type Host struct {
 	opts     Options
 	cache    *cache
@@ -74,15 +75,19 @@ func NewHost(o Options) (*Host, error) {
 		return nil, fmt.Errorf("make host of extensions: %w", err)
 	}
 	o.Sources, o.Version, o.Limits = slices.Clone(o.Sources), cmp.Or(o.Version, "cnikit"), o.Limits.withDefaults()
-	o.Timeout, o.Interval, o.Pause = cmp.Or(o.Timeout, 10*time.Second), cmp.Or(o.Interval, 500*time.Millisecond), cmp.Or(o.Pause, 15*time.Second)
+	o.Timeout, o.Interval, o.Pause = cmp.Or(o.Timeout, 10*time.Second), cmp.Or(o.Interval, 500*time.Millisecond),
+		cmp.Or(o.Pause, 15*time.Second)
 	o.Log = cmp.Or(o.Log, slog.New(slog.DiscardHandler))
 	if len(o.Sources) == 0 {
 		o.Sources = []Source{Static{}}
 	}
 	return &Host{
-		opts: o, cache: &cache{dir: filepath.Join(o.Root, cacheDir), entries: map[string]*entry{}, uniform: map[[2]string]*entry{}},
-		lookups: make(chan lookup), ended: make(chan struct{}), listed: make(chan struct{}), turns: make(chan struct{}, parallelLoads),
-		lists: map[int][]Extension{}, sourceErrs: make([]error, len(o.Sources)), attachments: map[string]*attachment{}, changed: make(chan struct{}),
+		opts:    o,
+		cache:   &cache{dir: filepath.Join(o.Root, cacheDir), entries: map[string]*entry{}, uniform: map[[2]string]*entry{}},
+		lookups: make(chan lookup), ended: make(chan struct{}), listed: make(chan struct{}),
+		turns: make(chan struct{}, parallelLoads),
+		lists: map[int][]Extension{}, sourceErrs: make([]error, len(o.Sources)), attachments: map[string]*attachment{},
+		changed: make(chan struct{}),
 	}, nil
 }
 
@@ -92,7 +97,8 @@ func (o Options) check() error {
 		return fmt.Errorf("field Root is %q: set it to an absolute path in a bpf file system", o.Root)
 	case slices.Contains(o.Sources, nil):
 		return errors.New("a source is nil: leave it out")
-	case min(o.Timeout, o.Interval, o.Pause, l.Verifier) < 0 || min(l.Hooks, l.AnswerBytes, l.Instructions, l.Maps, l.MapBytes) < 0:
+	case min(o.Timeout, o.Interval, o.Pause, l.Verifier) < 0 ||
+		min(l.Hooks, l.AnswerBytes, l.Instructions, l.Maps, l.MapBytes) < 0:
 		return errors.New("a duration or a limit is negative: use 0 for the default")
 	case slices.ContainsFunc([]byte(o.Version), func(b byte) bool { return b < ' ' || b > '~' }):
 		return fmt.Errorf("field Version is %q: use printable ASCII, as gRPC requires", o.Version)
@@ -247,7 +253,10 @@ func (h *Host) register(ctx context.Context, source int, list []Extension) (gone
 	}
 	for _, e := range wanted {
 		ctx, stop := context.WithCancel(ctx)
-		m := &member{Extension: e, host: h, stop: stop, checks: make(chan chan struct{}), gone: make(chan struct{}), health: Health{Err: errUnchecked}}
+		m := &member{
+			Extension: e, host: h, stop: stop, checks: make(chan chan struct{}), gone: make(chan struct{}),
+			health: Health{Err: errUnchecked},
+		}
 		h.running.Go(func() { m.watch(ctx) })
 		members = append(members, m)
 	}
@@ -302,8 +311,8 @@ func (h *Host) wake() {
 	}
 }
 
-// Remove detaches all programs of the host with this root, and removes its pins. It waits while the host runs. A missing root
-// is not an error.
+// Remove detaches all programs of the host with this root, and removes its pins. It waits while the host runs.
+// A missing root is not an error.
 func Remove(ctx context.Context, root string) error {
 	if _, err := os.Stat(root); errors.Is(err, fs.ErrNotExist) {
 		return nil

@@ -51,7 +51,8 @@ func TestPolicies(t *testing.T) {
 func TestBothRequiredIsDown(t *testing.T) {
 	t.Parallel()
 	r := newRig(t, extension.Options{})
-	stopUniform, stopSingle := r.add("uniform", extension.Always, &script{Uniform: true, Deny: true}), r.add("single", extension.Always, &script{Plain: inGuest()})
+	stopUniform, stopSingle := r.add("uniform", extension.Always, &script{Uniform: true, Deny: true}),
+		r.add("single", extension.Always, &script{Plain: inGuest()})
 	require.NoError(t, r.attach("old"))
 	stopUniform()
 	require.NoError(t, r.attach("cached"))
@@ -76,11 +77,15 @@ func TestBothUpgrade(t *testing.T) {
 	t.Parallel()
 	r := newRig(t, extension.Options{})
 	version := func(v string) *script {
-		return &script{Version: v, Uniform: true, Deny: v == "2", PinDir: r.options.Root + "-meter", Hooks: []extension.Hook{{Entrypoint: entry, Kind: datapath.Pre}}}
+		return &script{
+			Version: v, Uniform: true, Deny: v == "2", PinDir: r.options.Root + "-meter",
+			Hooks: []extension.Hook{{Entrypoint: entry, Kind: datapath.Pre}},
+		}
 	}
 	stop := r.add("meter", extension.Always, version("1"))
 	r.add("other", extension.Always, &script{Plain: inGuest()})
-	require.NoError(t, errors.Join(r.attach("a"), r.attach("b"), r.Attach(t.Context(), extensiontest.Datapath(extension.XDP))))
+	require.NoError(t, errors.Join(r.attach("a"), r.attach("b"),
+		r.Attach(t.Context(), extensiontest.Datapath(extension.XDP))))
 	require.Equal(t, pass, r.verdict("a"))
 	require.EqualValues(t, 2, r.health("meter").Prepare.Count, "once for each shape")
 	require.EqualValues(t, 1, r.health("meter").Instrument.Count)
@@ -137,7 +142,9 @@ func TestFailedUpgradeDoesNotDisplaceOthers(t *testing.T) {
 	r.add("required", extension.Always, &script{})
 	require.NoError(t, r.attach("a"))
 	s.Prepare = func(context.Context, *extension.Request) (extension.Answer, error) {
-		return extension.Answer{Hooks: []extension.Hook{{Entrypoint: entry, Kind: datapath.Pre, Program: "unsafe", Before: []string{"optional"}}}}, nil
+		return extension.Answer{Hooks: []extension.Hook{{
+			Entrypoint: entry, Kind: datapath.Pre, Program: "unsafe", Before: []string{"optional"},
+		}}}, nil
 	}
 	r.serveOwn("required", s)
 	require.NoError(t, r.attach("a"))
@@ -157,7 +164,8 @@ func TestCacheAfterARestartWithoutAttachments(t *testing.T) {
 	require.NoError(t, r.attach("pod"))
 	require.Equal(t, "guard/pre", r.hooks("pod"))
 	require.ErrorContains(t, r.Status().Err, "damaged")
-	require.ErrorIs(t, r.Attach(t.Context(), extensiontest.Datapath(extension.Pod)), extension.ErrUnavailable, "the guard has not seen the second program")
+	require.ErrorIs(t, r.Attach(t.Context(), extensiontest.Datapath(extension.Pod)), extension.ErrUnavailable,
+		"the guard has not seen the second program")
 }
 
 func TestBothAdditions(t *testing.T) {
@@ -182,7 +190,8 @@ func TestBothProceedAndCounters(t *testing.T) {
 	t.Parallel()
 	r, a := newRig(t, extension.Options{}), pod("a")
 	a.Plan.Counters, a.Plan.SlotsFailOpen = true, true // an empty slot would return drop, too
-	r.add("lenient", extension.Always, &script{Deny: true, Hooks: []extension.Hook{{Kind: datapath.Pre, Proceed: []int32{-1, drop}}}})
+	r.add("lenient", extension.Always,
+		&script{Deny: true, Hooks: []extension.Hook{{Kind: datapath.Pre, Proceed: []int32{-1, drop}}}})
 	require.NoError(t, r.Attach(t.Context(), a))
 	require.Equal(t, pass, r.verdict("a"))
 	require.Regexp(t, `pre lenient/pre, \w+, runs 1, terminations 0`, must(r.List())(t)[0].String())
@@ -212,7 +221,10 @@ func TestBothDirectoryWithKubernetesNames(t *testing.T) {
 	r.await(name, "ready")
 	require.Equal(t, pass, r.verdict(name))
 	require.NoError(t, r.Detach(t.Context(), name))
-	for _, e := range []extension.Event{{Reason: "up", Extension: name}, {Reason: extension.Changed, State: extension.Ready, Attachment: name}, {Reason: "unregistered", Extension: name}, {Reason: "detached", Attachment: name}} {
+	for _, e := range []extension.Event{
+		{Reason: "up", Extension: name}, {Reason: extension.Changed, State: extension.Ready, Attachment: name},
+		{Reason: "unregistered", Extension: name}, {Reason: "detached", Attachment: name},
+	} {
 		r.eventually(func() bool { _, ok := events.Load(e); return ok })
 	}
 }
@@ -227,12 +239,13 @@ func TestHooksStayWhileASourceFails(t *testing.T) {
 
 	var works atomic.Bool
 	list, broken := r.options.Sources[0], errors.New("broken")
-	r.options.Timeout, r.options.Sources = time.Millisecond, []extension.Source{extension.Static{}, sourceFunc(func(ctx context.Context, deliver func([]extension.Extension)) error {
-		if !works.Load() {
-			return broken
-		}
-		return list.Run(ctx, deliver)
-	})}
+	r.options.Timeout, r.options.Sources = time.Millisecond, []extension.Source{extension.Static{},
+		sourceFunc(func(ctx context.Context, deliver func([]extension.Extension)) error {
+			if !works.Load() {
+				return broken
+			}
+			return list.Run(ctx, deliver)
+		})}
 	r.start()
 	require.ErrorIs(t, r.attach("a"), extension.ErrUnavailable)
 	r.eventually(func() bool { return errors.Is(r.Status().Err, broken) })
@@ -267,7 +280,8 @@ func TestMisuse(t *testing.T) {
 	require.ErrorIs(t, r.Wait(t.Context(), "unknown"), fs.ErrNotExist)
 	require.Empty(t, r.Status().Attachments)
 	require.ErrorContains(t, r.Run(t.Context()), "has run before")
-	require.ErrorContains(t, must(extension.NewHost(extension.Options{Root: t.TempDir()}))(t).Run(t.Context()), "not in a bpf file system")
+	require.ErrorContains(t, must(extension.NewHost(extension.Options{Root: t.TempDir()}))(t).Run(t.Context()),
+		"not in a bpf file system")
 
 	r.register(extension.Extension{Name: "typo", Policy: "always"})
 	require.ErrorContains(t, r.attach("a"), `the policy is "always"`)

@@ -96,7 +96,9 @@ func TestBothXDPAndCgroup(t *testing.T) {
 	ns, cgroup := newNamespace(t), newCgroup(t)
 	xdp, socket := extensiontest.Datapath(extension.XDP), extensiontest.Datapath(extension.Socket)
 	xdp.Points = attach.Points{attach.XDP{NetNS: ns.Path(), Interface: loopback}: "cil_xdp_entry"}
-	socket.Points = attach.Points{attach.Cgroup{Path: cgroup.Name(), Type: ebpf.AttachCGroupInet4Connect}: "cil_sock4_connect"}
+	socket.Points = attach.Points{attach.Cgroup{
+		Path: cgroup.Name(), Type: ebpf.AttachCGroupInet4Connect,
+	}: "cil_sock4_connect"}
 	connect := func() error {
 		return ns.Do(func() error {
 			return child{Role: "connect"}.run(t.Context(), &syscall.SysProcAttr{UseCgroupFD: true, CgroupFD: int(cgroup.Fd())})
@@ -170,8 +172,8 @@ func (r *crashRig) check(step int) {
 	})
 }
 
-// finish requires that the host frees all objects while the bpffs is still mounted. In a guest, no other test runs, so every new
-// ID of the kernel counts.
+// finish requires that the host frees all objects while the bpffs is still mounted. In a guest, no other test runs,
+// so every new ID of the kernel counts.
 func (r *crashRig) finish() {
 	if inGuest() {
 		defer debug.SetGCPercent(debug.SetGCPercent(-1)) // a finalizer would hide a leak
@@ -198,7 +200,8 @@ func kernelIDs() map[any]bool {
 	}
 	var links link.Iterator
 	defer links.Close()
-	for inGuest() && links.Next() { // the iterator opens links, which would disturb other tests; a link also holds its program
+	// the iterator opens links, which would disturb other tests; a link also holds its program
+	for inGuest() && links.Next() {
 		ids[links.ID] = true
 	}
 	return ids

@@ -252,9 +252,12 @@ func replaceMaps(options *attach.LoadOptions, plan *datapath.Plan, o *offer, ope
 	}
 }
 
-// verify loads a collection. A load with linked code has a deadline. The verifier cannot be stopped, so a late load continues
-// with clones of the maps until the kernel's limit of instructions ends it. Until then, the same linked code is not loaded again.
-func (l *load) verify(ctx context.Context, spec *ebpf.CollectionSpec, o ebpf.CollectionOptions, linked string) (_ *ebpf.Collection, err error) {
+// verify loads a collection. A load with linked code has a deadline. The verifier cannot be stopped,
+// so a late load continues with clones of the maps until the kernel's limit of instructions ends it.
+// Until then, the same linked code is not loaded again.
+func (l *load) verify(ctx context.Context, spec *ebpf.CollectionSpec,
+	o ebpf.CollectionOptions, linked string,
+) (_ *ebpf.Collection, err error) {
 	host, loader := l.a.host, l.a.want.Load.Loader
 	timeout := fmt.Errorf("%w after %v in the verifier", errTimeout, host.opts.Limits.Verifier)
 	if _, running := host.overdue.Load(linked); running {
@@ -297,7 +300,9 @@ func (l *load) verify(ctx context.Context, spec *ebpf.CollectionSpec, o ebpf.Col
 }
 
 // loadCollection adds the binding to the result of a loader, and closes the replacements that the loader does not keep.
-func loadCollection(loader func(*ebpf.CollectionSpec, ebpf.CollectionOptions) (*ebpf.Collection, error), spec *ebpf.CollectionSpec, o ebpf.CollectionOptions) (c *ebpf.Collection, err error) {
+func loadCollection(loader func(*ebpf.CollectionSpec, ebpf.CollectionOptions) (*ebpf.Collection, error),
+	spec *ebpf.CollectionSpec, o ebpf.CollectionOptions,
+) (c *ebpf.Collection, err error) {
 	defer catch(&err)
 	clones := maps.Clone(o.MapReplacements)
 	defer closeAll(clones)
@@ -317,12 +322,15 @@ func loadCollection(loader func(*ebpf.CollectionSpec, ebpf.CollectionOptions) (*
 	return c, err
 }
 
-// bindingMap has the IDs of a generation's entries as its keys. It is pinned with the generation, so both change in one step.
+// bindingMap has the IDs of a generation's entries as its keys. It is pinned with the generation, so both
+// change in one step.
 const bindingMap = "dp_extensions"
 
 func newBinding() (*ebpf.Map, error) {
 	const uuidSize, noPrealloc = 36, 1
-	return ebpf.NewMap(&ebpf.MapSpec{Name: bindingMap, Type: ebpf.Hash, KeySize: uuidSize, ValueSize: 1, MaxEntries: 512, Flags: noPrealloc})
+	return ebpf.NewMap(&ebpf.MapSpec{
+		Name: bindingMap, Type: ebpf.Hash, KeySize: uuidSize, ValueSize: 1, MaxEntries: 512, Flags: noPrealloc,
+	})
 }
 
 func boundEntries(g *attach.Generation) (ids []string, err error) {
@@ -356,7 +364,9 @@ func (l *load) blame(ctx context.Context, hooked []*party, err error) error {
 	var cycle *datapath.CycleError
 	if errors.As(err, &cycle) {
 		weakest(l.where(func(p *party) bool {
-			return slices.ContainsFunc(p.offer().hooks(), func(h datapath.Hook) bool { return slices.Contains(cycle.Hooks, h.ID()) })
+			return slices.ContainsFunc(p.offer().hooks(), func(h datapath.Hook) bool {
+				return slices.Contains(cycle.Hooks, h.ID())
+			})
 		})).yield(cycle)
 		return errAgain
 	}
@@ -386,8 +396,8 @@ func (l *load) blame(ctx context.Context, hooked []*party, err error) error {
 	return errAgain
 }
 
-// surplus returns the strongest suspect that does not load together with the stronger parties, and the reason. The weakest
-// suspect may not be a part of the conflict.
+// surplus returns the strongest suspect that does not load together with the stronger parties, and the reason.
+// The weakest suspect may not be a part of the conflict.
 func (l *load) surplus(ctx context.Context, hooked, suspects []*party, err error) (*party, error) {
 	found := weakest(suspects)
 	for len(suspects) > 1 && len(hooked) > 2 { // each suspect loads alone
@@ -413,8 +423,8 @@ func (l *load) try(ctx context.Context, parties ...*party) error {
 	return g.Discard()
 }
 
-// weakest returns the party that yields in a conflict: an optional one before a required one, then one whose hooks do not run
-// yet, then the last by name.
+// weakest returns the party that yields in a conflict: an optional one before a required one, then one whose hooks do
+// not run yet, then the last by name.
 func weakest(parties []*party) *party {
 	for _, weak := range []func(*party) bool{
 		func(p *party) bool { return !p.required() && p.changed() },

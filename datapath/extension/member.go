@@ -133,7 +133,8 @@ func (m *member) connect(ctx context.Context) (*session, error) {
 	}
 	if s.uid, err = checkPeer(s.socket.(*net.UnixConn), m.UID); err == nil {
 		s.conn, err = grpc.NewClient("passthrough:///localhost",
-			grpc.WithContextDialer(dial), grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithMaxHeaderListSize(1<<16), grpc.WithIdleTimeout(0),
+			grpc.WithContextDialer(dial), grpc.WithTransportCredentials(insecure.NewCredentials()),
+			grpc.WithMaxHeaderListSize(1<<16), grpc.WithIdleTimeout(0),
 			grpc.WithDefaultCallOptions(grpc.ForceCodec(wire.Codec{}), grpc.MaxCallRecvMsgSize(m.host.opts.Limits.AnswerBytes)))
 	}
 	if err != nil {
@@ -183,7 +184,8 @@ var errTimeout = fmt.Errorf("%w: timeout", ErrUnavailable)
 
 func (m *member) invoke(ctx context.Context, s *session, method string, request, response any) error {
 	deadline := time.Now().Add(m.Timeout)
-	ctx, cancel := context.WithDeadline(metadata.NewOutgoingContext(ctx, metadata.Pairs(wire.VersionKey, m.host.opts.Version)), deadline)
+	ctx, cancel := context.WithDeadline(metadata.NewOutgoingContext(ctx,
+		metadata.Pairs(wire.VersionKey, m.host.opts.Version)), deadline)
 	defer cancel()
 	switch reply := status.Convert(s.conn.Invoke(ctx, method, request, response)); {
 	case reply.Code() == codes.OK:
@@ -216,8 +218,8 @@ func (m *member) call(ctx context.Context, s *session, method string, request, r
 	return nil
 }
 
-// record notes the result of a load. Only timeouts open the circuit breaker: other failures do not delay the host, and may
-// concern a single pod.
+// record notes the result of a load. Only timeouts open the circuit breaker: other failures do not delay the host,
+// and may concern a single pod.
 func (m *member) record(s *session, err error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()

@@ -55,7 +55,8 @@ func catch(err *error) {
 func checkSections(object []byte, limit uint64) error {
 	var header elf.Header64
 	_, err := binary.Decode(object, binary.NativeEndian, &header)
-	if err != nil || elf.Machine(header.Machine) != elf.EM_BPF || elf.Class(header.Ident[elf.EI_CLASS]) != elf.ELFCLASS64 ||
+	if err != nil || elf.Machine(header.Machine) != elf.EM_BPF ||
+		elf.Class(header.Ident[elf.EI_CLASS]) != elf.ELFCLASS64 ||
 		header.Shnum == 0 || header.Shoff > uint64(len(object)) || int(header.Shentsize) != binary.Size(elf.Section64{}) {
 		return errors.New(`it is not an ELF file for eBPF in the host's byte order: compile it with "clang -target bpf"`)
 	}
@@ -125,11 +126,13 @@ func (l Limits) checkObject(spec *ebpf.CollectionSpec, hostMaps []string) error 
 		if m := spec.Maps[name]; !slices.Contains(hostMaps, name) {
 			own, memory = own+1, memory+mapBytes(m)
 			if m.Pinning != ebpf.PinNone {
-				errs = append(errs, fmt.Errorf("map %q is pinned by name: remove the attribute, because the host keeps the map anyway", name))
+				errs = append(errs,
+					fmt.Errorf("map %q is pinned by name: remove the attribute, because the host keeps the map anyway", name))
 			}
 		}
 	}
-	return errors.Join(append(errs, exceeds("instructions", instructions, l.Instructions), exceeds("maps", own, l.Maps), exceeds("bytes in maps", memory, l.MapBytes))...)
+	return errors.Join(append(errs, exceeds("instructions", instructions, l.Instructions), exceeds("maps", own, l.Maps),
+		exceeds("bytes in maps", memory, l.MapBytes))...)
 }
 
 func exceeds[N int | float64](what string, n N, limit int) error {
@@ -172,8 +175,8 @@ func setConstants[V any](spec *ebpf.CollectionSpec, constants map[string]V) erro
 	return errors.Join(errs...)
 }
 
-// withoutVariables returns a copy that has the values of the variables in its maps. cilium/ebpf maps the sections of variables
-// into memory, so they would stay in the kernel until a garbage collection.
+// withoutVariables returns a copy that has the values of the variables in its maps. cilium/ebpf maps the sections of
+// variables into memory, so they would stay in the kernel until a garbage collection.
 func withoutVariables(spec *ebpf.CollectionSpec) *ebpf.CollectionSpec {
 	c := *spec
 	c.Maps, c.Variables = maps.Clone(spec.Maps), nil
@@ -203,17 +206,19 @@ func sectionData(m *ebpf.MapSpec) []byte {
 	return data
 }
 
-// stateMaps returns the maps that all hooks of an extension share, each with a digest of its definition. The next version of
-// the object keeps the maps whose digests stay.
+// stateMaps returns the maps that all hooks of an extension share, each with a digest of its definition.
+// The next version of the object keeps the maps whose digests stay.
 func stateMaps(spec *ebpf.CollectionSpec, hostMaps []string) map[string]string {
 	digests := map[string]string{}
 	for name, m := range spec.Maps {
-		partOfCode := m.Type == ebpf.ProgramArray || m.InnerMap != nil && len(m.Contents) > 0 || strings.HasPrefix(name, ".rodata") || name == ".kconfig"
+		partOfCode := m.Type == ebpf.ProgramArray || m.InnerMap != nil && len(m.Contents) > 0 ||
+			strings.HasPrefix(name, ".rodata") || name == ".kconfig"
 		if partOfCode || slices.Contains(hostMaps, name) {
 			continue
 		}
 		for ; m != nil; m = m.InnerMap {
-			digests[name] = digest(digests[name], name, uint32(m.Type), m.KeySize, m.ValueSize, m.MaxEntries, m.Flags, m.MapExtra, m.Contents)
+			digests[name] = digest(digests[name], name, uint32(m.Type), m.KeySize, m.ValueSize, m.MaxEntries,
+				m.Flags, m.MapExtra, m.Contents)
 		}
 	}
 	for _, name := range sortedKeys(spec.Variables) {
@@ -228,7 +233,9 @@ func stateMaps(spec *ebpf.CollectionSpec, hostMaps []string) map[string]string {
 func newMap(spec *ebpf.CollectionSpec, name string) (*ebpf.Map, error) {
 	m := spec.Maps[name].Copy()
 	m.Pinning = ebpf.PinNone
-	c, err := ebpf.NewCollection(&ebpf.CollectionSpec{Maps: map[string]*ebpf.MapSpec{name: m}, Types: spec.Types, ByteOrder: spec.ByteOrder})
+	c, err := ebpf.NewCollection(&ebpf.CollectionSpec{
+		Maps: map[string]*ebpf.MapSpec{name: m}, Types: spec.Types, ByteOrder: spec.ByteOrder,
+	})
 	if err != nil {
 		return nil, err
 	}

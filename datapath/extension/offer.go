@@ -79,7 +79,8 @@ func (o *offer) effect() string {
 // maxList limits the lists in an answer that do not have a field in Limits.
 const maxList = 256
 
-// check returns all faults of the offer as an answer to a request, with one constraint for each hook at most. Package datapath checks the code.
+// check returns all faults of the offer as an answer to a request, with one constraint for each hook at most.
+// Package datapath checks the code.
 func (o *offer) check(request *wire.PrepareRequest, l Limits) error {
 	r := o.response
 	err := errors.Join(
@@ -92,7 +93,8 @@ func (o *offer) check(request *wire.PrepareRequest, l Limits) error {
 	errs := []error{o.checkCode(request.Features)}
 	for _, name := range r.HostMaps {
 		if m := request.Collection.Maps[name]; m == nil && strings.HasPrefix(name, "dp_") {
-			errs = append(errs, fmt.Errorf("the name %.253q is reserved for the maps of dispatchers and other extensions: use a map of the request", name))
+			errs = append(errs, fmt.Errorf("the name %.253q is reserved for the maps of dispatchers and other extensions: "+
+				"use a map of the request", name))
 		} else if m.GetWithheld() {
 			errs = append(errs, errWithheld(name))
 		}
@@ -114,7 +116,8 @@ func errWithheld(name string) error {
 func (o *offer) checkCode(f *wire.Features) (err error) {
 	switch {
 	case o.hasSlots() && !f.Slots:
-		return fmt.Errorf("%w: it needs slots, and the host cannot load program extensions: hand over an object, and allow Link in the registration", errors.ErrUnsupported)
+		return fmt.Errorf("%w: it needs slots, and the host cannot load program extensions: "+
+			"hand over an object, and allow Link in the registration", errors.ErrUnsupported)
 	case o.linked() && !f.Objects:
 		return errors.New("it has an object: allow Link in the registration")
 	case o.linked():
@@ -130,7 +133,8 @@ func checkHook(h *wire.HookSpec, programs map[string]*wire.ProgramSpec) []error 
 	}
 	switch target := programs[h.Target]; {
 	case target == nil:
-		errs = append(errs, fmt.Errorf("the collection has no program %.253q: name one of %v", h.Target, sortedKeys(programs)))
+		errs = append(errs, fmt.Errorf("the collection has no program %.253q: name one of %v",
+			h.Target, sortedKeys(programs)))
 	case ebpf.ProgramType(target.Type) == ebpf.XDP && target.Flags&flagFrags != 0 && !h.Frags:
 		errs = append(errs, fmt.Errorf(`%q handles XDP frags, and the hook does not: use the section "xdp.frags"`, h.Target))
 	}
@@ -138,8 +142,10 @@ func checkHook(h *wire.HookSpec, programs map[string]*wire.ProgramSpec) []error 
 		errs = append(errs, fmt.Errorf("the type is %v: use PRE, or POST for post hooks and observers", h.Type))
 	}
 	for _, c := range h.Constraints[:min(len(h.Constraints), maxList)] {
-		if c.Order != wire.Order_BEFORE && c.Order != wire.Order_AFTER || c.Plugin == "" || max(len(c.Plugin), len(c.Hook)) > maxName {
-			errs = append(errs, fmt.Errorf("a constraint is %v %.253q: use BEFORE or AFTER with the name of an extension", c.Order, c.Plugin))
+		if c.Order != wire.Order_BEFORE && c.Order != wire.Order_AFTER || c.Plugin == "" ||
+			max(len(c.Plugin), len(c.Hook)) > maxName {
+			errs = append(errs, fmt.Errorf("a constraint is %v %.253q: use BEFORE or AFTER with the name of an extension",
+				c.Order, c.Plugin))
 			break // each attachment keeps the error
 		}
 	}
@@ -157,7 +163,8 @@ func (o *offer) hooks() (hooks []datapath.Hook) {
 			return other.Entrypoint == h.Entrypoint && other.Name == h.Name && other.Program == h.Program
 		})
 		if same >= 0 && w.Name == "" {
-			hooks[same].Before, hooks[same].After = append(hooks[same].Before, h.Before...), append(hooks[same].After, h.After...)
+			hooks[same].Before, hooks[same].After =
+				append(hooks[same].Before, h.Before...), append(hooks[same].After, h.After...)
 			continue
 		}
 		hook := datapath.Hook{

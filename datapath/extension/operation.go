@@ -36,7 +36,9 @@ const hooksDir = "hooks"
 // operate calls fn with a new operation. The extension can write only to its subdirectories, and cannot replace them.
 func (p *party) operate(fn func(*operation) error) error {
 	op := &operation{party: p, dir: p.host.path(operationsDir, newUUID())}
-	op.message = &wire.InstrumentRequest{AttachmentContext: p.request.AttachmentContext, Config: p.request.Config, Cookie: p.offer().response.Cookie}
+	op.message = &wire.InstrumentRequest{
+		AttachmentContext: p.request.AttachmentContext, Config: p.request.Config, Cookie: p.offer().response.Cookie,
+	}
 	if err := makeDir(op.dir, 0o711); err != nil {
 		return err
 	}
@@ -86,7 +88,9 @@ func (op *operation) introduce(ctx context.Context) error {
 	return op.call(ctx, op.session, wire.Instrument, op.message, &wire.InstrumentResponse{})
 }
 
-func (op *operation) describeMaps(all map[string]*ebpf.Map, granted func(string) bool) (map[string]*wire.Object, error) {
+func (op *operation) describeMaps(all map[string]*ebpf.Map,
+	granted func(string) bool,
+) (map[string]*wire.Object, error) {
 	objects := map[string]*wire.Object{}
 	ids, err := mapIDs(all)
 	for name, id := range ids {
@@ -98,7 +102,9 @@ func (op *operation) describeMaps(all map[string]*ebpf.Map, granted func(string)
 }
 
 // instrument has the extension load the programs for its slots, and moves them to an entry.
-func (op *operation) instrument(ctx context.Context, c *ebpf.Collection, slots []datapath.SlotInfo, e *entry) (map[string]ebpf.MapID, error) {
+func (op *operation) instrument(ctx context.Context, c *ebpf.Collection,
+	slots []datapath.SlotInfo, e *entry,
+) (map[string]ebpf.MapID, error) {
 	dir, err := os.Open(filepath.Join(op.dir, hooksDir))
 	if err != nil {
 		return nil, err
@@ -146,7 +152,8 @@ func (op *operation) describe(c *ebpf.Collection, slots []datapath.SlotInfo) err
 		programs[name] = &wire.Object{Id: uint32(id)}
 		types[name], _ = info.BTFID()
 	}
-	op.message.Collection, op.message.Pins = &wire.Collection{Programs: programs, Maps: maps}, filepath.Join(op.dir, pinsDir)
+	op.message.Collection, op.message.Pins =
+		&wire.Collection{Programs: programs, Maps: maps}, filepath.Join(op.dir, pinsDir)
 	for i, s := range slots {
 		f, err := findFunction(types[s.Entrypoint], s.Function)
 		if err != nil {
@@ -158,7 +165,8 @@ func (op *operation) describe(c *ebpf.Collection, slots []datapath.SlotInfo) err
 		}
 		op.functions = append(op.functions, f)
 		op.message.Hooks = append(op.message.Hooks, &wire.Slot{
-			Type: encodeKind(s.Hook.Kind), Target: s.Hook.Entrypoint, Name: s.Hook.Name, AttachTarget: target, PinPath: filepath.Join(op.dir, hooksDir, strconv.Itoa(i)),
+			Type: encodeKind(s.Hook.Kind), Target: s.Hook.Entrypoint, Name: s.Hook.Name, AttachTarget: target,
+			PinPath: filepath.Join(op.dir, hooksDir, strconv.Itoa(i)),
 		})
 	}
 	return nil
@@ -210,7 +218,8 @@ func (in *inspection) check(slot int, program *ebpf.Program) error {
 	}
 	if len(in.receipts) > 0 {
 		const format = "%.15q with tag %.16q"
-		if got, want := fmt.Sprintf(format, info.Name, info.Tag), fmt.Sprintf(format, in.receipts[slot].Name, in.receipts[slot].Tag); got != want {
+		if got, want := fmt.Sprintf(format, info.Name, info.Tag),
+			fmt.Sprintf(format, in.receipts[slot].Name, in.receipts[slot].Tag); got != want {
 			errs = append(errs, fmt.Errorf("the program is %s, and the receipt is for %s", got, want))
 		}
 	}

@@ -13,8 +13,8 @@ import (
 	"github.com/cnikit/cnikit/datapath/extension/internal/wire"
 )
 
-// party is an extension in one load. Each failure moves it one step down: from its new answer to a cached one, and from there
-// to none.
+// party is an extension in one load. Each failure moves it one step down: from its new answer to a cached one,
+// and from there to none.
 type party struct {
 	*member
 	request *wire.PrepareRequest
@@ -34,9 +34,12 @@ type party struct {
 }
 
 func newParty(m *member, want *Attachment, before use) *party {
-	p := &party{member: m, before: before, session: before.session, cached: before.entry, entry: before.entry, fault: before.fault}
+	p := &party{
+		member: m, before: before, session: before.session, cached: before.entry, entry: before.entry, fault: before.fault,
+	}
 	p.request = &wire.PrepareRequest{
-		Collection: encodeSpec(want.Spec, m.Extension), Config: want.Config, Features: &wire.Features{Slots: m.host.features.Freplace, Objects: m.Link},
+		Collection: encodeSpec(want.Spec, m.Extension), Config: want.Config,
+		Features: &wire.Features{Slots: m.host.features.Freplace, Objects: m.Link},
 	}
 	nameless, _ := wire.Codec{}.Marshal(p.request) // the call reports an error
 	p.shape, p.request.AttachmentContext = digest(want.Context.Kind, nameless), want.Context.encode()
@@ -125,8 +128,8 @@ func (p *party) prepare(ctx context.Context) (*offer, error) {
 	return o, nil
 }
 
-// admit checks the offer, also a cached one, because collection and registration may have changed. For a linked object it is
-// also the second phase.
+// admit checks the offer, also a cached one, because collection and registration may have changed.
+// For a linked object it is also the second phase.
 func (p *party) admit(ctx context.Context) error {
 	o := p.offer()
 	if err := o.check(p.request, p.host.opts.Limits); err != nil {
@@ -206,7 +209,8 @@ func (p *party) findPrograms(ctx context.Context, c *ebpf.Collection, slots []da
 		return nil
 	}
 	if p.answer == nil {
-		return errors.New("its cached programs do not fill all slots of this collection, or use maps of the host that it does not have")
+		return errors.New("its cached programs do not fill all slots of this collection, " +
+			"or use maps of the host that it does not have")
 	}
 	e, err := p.host.cache.add(p.answer, func(e *entry) (hostMaps map[string]ebpf.MapID, err error) {
 		if len(slots) == 0 {

@@ -113,7 +113,9 @@ func decodeContext(c *wire.Context) Context {
 	if c.GetSocket() != nil {
 		return Context{Kind: Socket}
 	}
-	for kind, device := range map[Kind]*wire.Device{Device: c.GetHost(), Overlay: c.GetOverlay(), WireGuard: c.GetWireguard(), XDP: c.GetXdp()} {
+	for kind, device := range map[Kind]*wire.Device{
+		Device: c.GetHost(), Overlay: c.GetOverlay(), WireGuard: c.GetWireguard(), XDP: c.GetXdp(),
+	} {
 		if device != nil {
 			return Context{Kind: kind, Interface: device.GetIface().GetName()}
 		}
@@ -124,11 +126,15 @@ func decodeContext(c *wire.Context) Context {
 func encodeSpec(spec *ebpf.CollectionSpec, to Extension) *wire.CollectionSpec {
 	c := &wire.CollectionSpec{Programs: map[string]*wire.ProgramSpec{}, Maps: map[string]*wire.MapSpec{}}
 	for name, p := range spec.Programs {
-		c.Programs[name] = &wire.ProgramSpec{Type: uint32(p.Type), AttachType: uint32(p.AttachType), SectionName: p.SectionName, License: p.License, Flags: p.Flags}
+		c.Programs[name] = &wire.ProgramSpec{
+			Type: uint32(p.Type), AttachType: uint32(p.AttachType), SectionName: p.SectionName,
+			License: p.License, Flags: p.Flags,
+		}
 	}
 	for name, m := range spec.Maps {
 		c.Maps[name] = &wire.MapSpec{
-			Type: uint32(m.Type), KeySize: m.KeySize, ValueSize: m.ValueSize, MaxEntries: m.MaxEntries, Flags: m.Flags, PinType: uint32(m.Pinning), Withheld: !to.granted(name),
+			Type: uint32(m.Type), KeySize: m.KeySize, ValueSize: m.ValueSize, MaxEntries: m.MaxEntries, Flags: m.Flags,
+			PinType: uint32(m.Pinning), Withheld: !to.granted(name),
 		}
 	}
 	return c
@@ -141,13 +147,15 @@ func decodeRequest(w *wire.PrepareRequest) *Request {
 	}
 	for name, p := range w.Collection.GetPrograms() {
 		r.Programs[name] = &ebpf.ProgramSpec{
-			Name: name, Type: ebpf.ProgramType(p.Type), AttachType: ebpf.AttachType(p.AttachType), SectionName: p.SectionName, License: p.License, Flags: p.Flags,
+			Name: name, Type: ebpf.ProgramType(p.Type), AttachType: ebpf.AttachType(p.AttachType), SectionName: p.SectionName,
+			License: p.License, Flags: p.Flags,
 		}
 	}
 	for name, m := range w.Collection.GetMaps() {
 		if !m.Withheld {
 			r.Maps[name] = &ebpf.MapSpec{
-				Name: name, Type: ebpf.MapType(m.Type), KeySize: m.KeySize, ValueSize: m.ValueSize, MaxEntries: m.MaxEntries, Flags: m.Flags, Pinning: ebpf.PinType(m.PinType),
+				Name: name, Type: ebpf.MapType(m.Type), KeySize: m.KeySize, ValueSize: m.ValueSize, MaxEntries: m.MaxEntries,
+				Flags: m.Flags, Pinning: ebpf.PinType(m.PinType),
 			}
 		}
 	}
@@ -166,7 +174,8 @@ func encodeKind(k datapath.Kind) wire.HookType {
 
 func (h Hook) encode() *wire.HookSpec {
 	w := &wire.HookSpec{
-		Type: encodeKind(h.Kind), Observer: h.Kind == datapath.Observer, Target: h.Entrypoint, Name: cmp.Or(h.Name, h.Kind.String()), Program: h.Program,
+		Type: encodeKind(h.Kind), Observer: h.Kind == datapath.Observer, Target: h.Entrypoint,
+		Name: cmp.Or(h.Name, h.Kind.String()), Program: h.Program,
 		Priority: int64(h.Priority), Proceed: h.Proceed, AfterTermination: h.AfterTermination, Frags: h.Frags,
 	}
 	constrain := func(order wire.Order, targets []string) {
@@ -181,7 +190,10 @@ func (h Hook) encode() *wire.HookSpec {
 }
 
 func decodeHook(w *wire.HookSpec) Hook {
-	h := Hook{Entrypoint: w.Target, Program: w.Program, Priority: int(w.Priority), Proceed: w.Proceed, AfterTermination: w.AfterTermination, Frags: w.Frags}
+	h := Hook{
+		Entrypoint: w.Target, Program: w.Program, Priority: int(w.Priority), Proceed: w.Proceed,
+		AfterTermination: w.AfterTermination, Frags: w.Frags,
+	}
 	switch {
 	case w.Type == wire.HookType_PRE && !w.Observer:
 		h.Kind = datapath.Pre

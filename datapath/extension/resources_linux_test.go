@@ -24,8 +24,8 @@ import (
 	"github.com/cnikit/cnikit/internal/testenv"
 )
 
-// A load stops at each of its steps, until the host has made another load and removed its entry from the cache. A lock between
-// loads and the removal of entries would stop all three.
+// A load stops at each of its steps, until the host has made another load and removed its entry from the cache.
+// A lock between loads and the removal of entries would stop all three.
 func TestBothLoadsAndRemovalsDoNotWaitForEachOther(t *testing.T) {
 	t.Parallel()
 	r, a := newRig(t, extension.Options{Timeout: time.Hour, Limits: extension.Limits{Verifier: time.Hour}}), pod("held")
@@ -113,16 +113,20 @@ func TestGoroutinesEnd(t *testing.T) {
 	abandon := func(name string) {
 		impatient, giveUp := context.WithCancel(t.Context())
 		defer giveUp()
-		add(extension.Extension{Name: name}, &script{Fault: extensiontest.HangsInPrepare, Step: func(context.Context, string) { giveUp() }})
+		add(extension.Extension{Name: name},
+			&script{Fault: extensiontest.HangsInPrepare, Step: func(context.Context, string) { giveUp() }})
 		require.ErrorIs(t, r.Attach(impatient, pod("a")), context.Canceled)
 	}
 
 	add(extension.Extension{Name: "good"}, &script{})
-	for _, fault := range []extensiontest.Fault{extensiontest.FailsInPrepare, extensiontest.InvalidHooks, extensiontest.FailsInInstrument} {
+	for _, fault := range []extensiontest.Fault{
+		extensiontest.FailsInPrepare, extensiontest.InvalidHooks, extensiontest.FailsInInstrument,
+	} {
 		add(extension.Extension{Name: "bad", Policy: extension.Always}, &script{Fault: fault})
 		require.ErrorContains(t, r.attach("a"), `extension "bad"`)
 	}
-	add(extension.Extension{Name: "bad", Policy: extension.Always, Timeout: 50 * time.Millisecond}, &script{Fault: extensiontest.HangsInInstrument})
+	add(extension.Extension{Name: "bad", Policy: extension.Always, Timeout: 50 * time.Millisecond},
+		&script{Fault: extensiontest.HangsInInstrument})
 	require.ErrorIs(t, r.attach("a"), extension.ErrUnavailable)
 	r.unregister("bad")
 	refused := pod("a")
@@ -161,16 +165,22 @@ func repeated(n int, h *wire.HookSpec) func() *wire.PrepareResponse {
 }
 
 var lies = map[string]lie{
-	"128 MiB":      {"larger than max", func() *wire.PrepareResponse { return &wire.PrepareResponse{Cookie: strings.Repeat("x", 128<<20)} }},
+	"128 MiB": {"larger than max", func() *wire.PrepareResponse {
+		return &wire.PrepareResponse{Cookie: strings.Repeat("x", 128<<20)}
+	}},
 	"empty hooks":  {"fields, and the limit", repeated(1_000_000, &wire.HookSpec{})},
 	"10,000 hooks": {"hooks, and the limit", repeated(10_000, &wire.HookSpec{Type: wire.HookType_PRE, Target: entry})},
-	"constraints":  {"a constraint is", repeated(64, &wire.HookSpec{Constraints: slices.Repeat([]*wire.Constraint{{Plugin: strings.Repeat("x", 240)}}, 256)})},
+	"constraints": {"a constraint is", repeated(64, &wire.HookSpec{
+		Constraints: slices.Repeat([]*wire.Constraint{{Plugin: strings.Repeat("x", 240)}}, 256),
+	})},
 }
 
 func serveLie(ctx context.Context, socket string, l lie) error {
 	s := server(nil, "")
 	s.Socket, s.HostMaps, s.Instrument = socket, nil, func(context.Context, *extension.Loaded) error { return nil }
-	s.GRPC = append(s.GRPC, grpc.ChainUnaryInterceptor(func(ctx context.Context, request any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
+	s.GRPC = append(s.GRPC, grpc.ChainUnaryInterceptor(func(ctx context.Context, request any,
+		info *grpc.UnaryServerInfo, next grpc.UnaryHandler,
+	) (any, error) {
 		if info.FullMethod == wire.Prepare {
 			return l.answer(), nil
 		}
@@ -179,8 +189,8 @@ func serveLie(ctx context.Context, socket string, l lie) error {
 	return extension.Serve(ctx, s)
 }
 
-// The extension is another process, and the test is not parallel, so the allocations are the host's. Their sum does not depend
-// on the garbage collector, and limits the peak.
+// The extension is another process, and the test is not parallel, so the allocations are the host's.
+// Their sum does not depend on the garbage collector, and limits the peak.
 func TestLiesNeedBoundedMemory(t *testing.T) {
 	testenv.Long(t)
 	for name, l := range lies {

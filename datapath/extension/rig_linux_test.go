@@ -30,7 +30,8 @@ func TestInGuests(t *testing.T) {
 	for _, kernel := range guest.Kernels(t) {
 		t.Run(kernel, func(t *testing.T) {
 			t.Parallel()
-			pattern, o := "^Test(Both|Guest)", guest.Options{Kernel: kernel, Files: map[string][]byte{guestObject: object(t)}, Timeout: 20 * time.Minute}
+			pattern, o := "^Test(Both|Guest)",
+				guest.Options{Kernel: kernel, Files: map[string][]byte{guestObject: object(t)}, Timeout: 20 * time.Minute}
 			switch scale := testenv.Scale(t, 1); {
 			case kernel == "6.1": // it does not have TCX
 				pattern = "^Test(Guest(Lying|Own)|Both(FewCapabilities|RequiredIsDown|XDPAndCgroup))"
@@ -70,7 +71,8 @@ func object(t testing.TB, flags ...string) []byte {
 	if inGuest() {
 		return must(os.ReadFile(guestObject))(t)
 	}
-	cmd := exec.Command(testenv.Tool(t, "clang"), append(flags, "-target", "bpf", "-O2", "-g", "-c", "testdata/object.c", "-o", "-")...)
+	cmd := exec.Command(testenv.Tool(t, "clang"),
+		append(flags, "-target", "bpf", "-O2", "-g", "-c", "testdata/object.c", "-o", "-")...)
 	cmd.Stderr = os.Stderr
 	compile, _ := compiled.LoadOrStore(fmt.Sprint(flags), sync.OnceValues(cmd.Output))
 	return must(compile.(func() ([]byte, error))())(t)
@@ -143,9 +145,14 @@ func (r *rig) add(name string, policy extension.Policy, s *script) (stop func())
 
 // server returns an extension with one program of testdata/object.c before the entrypoint.
 func server(object []byte, program string) extension.Server {
-	return extension.Server{Object: object, HostMaps: []string{"shared"}, Prepare: func(context.Context, *extension.Request) (extension.Answer, error) {
-		return extension.Answer{Uniform: true, Hooks: []extension.Hook{{Entrypoint: entry, Kind: datapath.Pre, Program: program}}}, nil
-	}}
+	return extension.Server{
+		Object: object, HostMaps: []string{"shared"},
+		Prepare: func(context.Context, *extension.Request) (extension.Answer, error) {
+			return extension.Answer{
+				Uniform: true, Hooks: []extension.Hook{{Entrypoint: entry, Kind: datapath.Pre, Program: program}},
+			}, nil
+		},
+	}
 }
 
 func (r *rig) serveOwn(name string, s extension.Server) (stop func()) {

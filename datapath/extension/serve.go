@@ -21,8 +21,8 @@ import (
 	"github.com/cnikit/cnikit/datapath/extension/internal/wire"
 )
 
-// Server is an extension. It needs Socket, Prepare, and either Object or Instrument. Its functions may run concurrently; an
-// error or a panic fails only the call of the host.
+// Server is an extension. It needs Socket, Prepare, and either Object or Instrument. Its functions may run
+// concurrently; an error or a panic fails only the call of the host.
 type Server struct {
 	Socket  string // its path: the host's directory of sockets, the name of the extension, and [SocketName]
 	Version string // for the host's status
@@ -41,11 +41,12 @@ type Server struct {
 	// have the data of an earlier process, and stay open until the next call has succeeded or Serve returns.
 	Configure func(context.Context, map[string]*ebpf.Map) error
 
-	// PinDir is a directory in bpffs that keeps the maps of slots for the next process. Without it, each process starts with
-	// new maps. The maps of a linked object are kept by the host, while hooks are attached or the answer is uniform.
+	// PinDir is a directory in bpffs that keeps the maps of slots for the next process. Without it, each process starts
+	// with new maps. The maps of a linked object are kept by the host, while hooks are attached or the answer is uniform.
 	PinDir string
 
-	// Instrument replaces Object for extensions that load their programs themselves. The host calls it for each collection.
+	// Instrument replaces Object for extensions that load their programs themselves. The host calls it for
+	// each collection.
 	Instrument func(context.Context, *Loaded) error
 
 	HostUID int                 // a user that may connect, besides root and the server's user
@@ -58,8 +59,8 @@ var ErrReplaced = errors.New("another process serves the socket")
 
 // Serve serves an extension until ctx ends, and then returns nil. The hooks stay.
 //
-// Serve takes the socket over from a running process in one step. That process finishes its calls and gets [ErrReplaced]. If
-// the socket or its directory is removed, Serve creates it again.
+// Serve takes the socket over from a running process in one step. That process finishes its calls and gets
+// [ErrReplaced]. If the socket or its directory is removed, Serve creates it again.
 func Serve(ctx context.Context, s Server) error {
 	svc, err := newService(s)
 	if err == nil {
@@ -78,7 +79,10 @@ func newService(s Server) (svc *service, err error) {
 	case (len(s.Object) == 0) == (s.Instrument == nil):
 		return nil, errors.New("the programs need one origin: set either Object or Instrument")
 	}
-	svc = &service{server: s, log: cmp.Or(s.Log, slog.New(slog.DiscardHandler)), spec: &ebpf.CollectionSpec{}, code: digest(s.Version, s.Object)}
+	svc = &service{
+		server: s, log: cmp.Or(s.Log, slog.New(slog.DiscardHandler)), spec: &ebpf.CollectionSpec{},
+		code: digest(s.Version, s.Object),
+	}
 	if s.Instrument == nil {
 		if svc.spec, err = ebpf.LoadCollectionSpecFromReader(bytes.NewReader(s.Object)); err != nil {
 			return nil, fmt.Errorf("read Object: %w", err)
@@ -93,7 +97,8 @@ func newService(s Server) (svc *service, err error) {
 }
 
 func (s *service) run(ctx context.Context) error {
-	server := grpc.NewServer(append([]grpc.ServerOption{grpc.ChainUnaryInterceptor(s.guard), grpc.WaitForHandlers(true)}, s.server.GRPC...)...)
+	server := grpc.NewServer(append([]grpc.ServerOption{grpc.ChainUnaryInterceptor(s.guard), grpc.WaitForHandlers(true)},
+		s.server.GRPC...)...)
 	wire.Register(server, s)
 	var running sync.WaitGroup
 	defer func() {
@@ -121,7 +126,9 @@ func (s *service) run(ctx context.Context) error {
 	return nil
 }
 
-func (s *service) guard(ctx context.Context, request any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler) (_ any, err error) {
+func (s *service) guard(ctx context.Context, request any,
+	info *grpc.UnaryServerInfo, next grpc.UnaryHandler,
+) (_ any, err error) {
 	defer func() {
 		if err != nil {
 			s.log.Warn("call failed", "method", info.FullMethod, "error", err)
@@ -200,7 +207,8 @@ func (l checkedListener) Accept() (net.Conn, error) {
 func checkPeer(conn *net.UnixConn, allowed int) (int, error) {
 	uid, err := peerUID(conn)
 	if err == nil && uid != 0 && uid != os.Geteuid() && uid != allowed {
-		err = fmt.Errorf("%w: the process at the socket runs as user %d: allow this UID, or change its user", fs.ErrPermission, uid)
+		err = fmt.Errorf("%w: the process at the socket runs as user %d: allow this UID, or change its user",
+			fs.ErrPermission, uid)
 	}
 	return uid, err
 }

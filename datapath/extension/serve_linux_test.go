@@ -66,11 +66,16 @@ func TestBothRequestAndConstants(t *testing.T) {
 	r, s, requests := newRig(t, extension.Options{Version: "7"}), server(object(t), ""), make(chan *extension.Request, 2)
 	s.Prepare = func(_ context.Context, request *extension.Request) (extension.Answer, error) {
 		if request.Context.Kind == extension.XDP {
-			return extension.Answer{Hooks: []extension.Hook{{Entrypoint: "cil_xdp_entry", Kind: datapath.Pre, Program: "without_frags"}}}, nil
+			return extension.Answer{Hooks: []extension.Hook{{
+				Entrypoint: "cil_xdp_entry", Kind: datapath.Pre, Program: "without_frags",
+			}}}, nil
 		}
 		length := int32(len(request.Context.PodName[1:])) // it panics without a name
 		requests <- request
-		return extension.Answer{Hooks: []extension.Hook{{Entrypoint: entry, Kind: datapath.Pre, Program: "from_constant"}}, Constants: map[string]any{"constant": length}}, nil
+		return extension.Answer{
+			Hooks:     []extension.Hook{{Entrypoint: entry, Kind: datapath.Pre, Program: "from_constant"}},
+			Constants: map[string]any{"constant": length},
+		}, nil
 	}
 	r.serveOwn("e", s)
 	r.register(extension.Extension{Name: "e", Policy: extension.Always})
@@ -80,7 +85,8 @@ func TestBothRequestAndConstants(t *testing.T) {
 	require.NoError(t, errors.Join(r.Attach(t.Context(), a), r.attach("longer")))
 	require.Equal(t, []int{3, 5}, []int{r.verdict("four"), r.verdict("longer")})
 	got := <-requests
-	require.Equal(t, []any{a.Context, "7", "example.com/config", 0}, []any{got.Context, got.HostVersion, got.Config.TypeUrl, len(got.Maps)})
+	require.Equal(t, []any{a.Context, "7", "example.com/config", 0},
+		[]any{got.Context, got.HostVersion, got.Config.TypeUrl, len(got.Maps)})
 
 	require.ErrorContains(t, r.Attach(t.Context(), extensiontest.Datapath(extension.Device)), "panic: runtime error")
 	frags := extensiontest.Datapath(extension.XDP)
@@ -118,7 +124,9 @@ func TestBothFewCapabilities(t *testing.T) {
 	const user = 61234
 	r := newRig(t, extension.Options{})
 	require.NoError(t, errors.Join(os.Chmod(filepath.Dir(r.dir), 0o755), os.Chown(r.dir, user, user)))
-	attr := &syscall.SysProcAttr{Credential: &syscall.Credential{Uid: user, Gid: user}, AmbientCaps: []uintptr{unix.CAP_BPF}}
+	attr := &syscall.SysProcAttr{
+		Credential: &syscall.Credential{Uid: user, Gid: user}, AmbientCaps: []uintptr{unix.CAP_BPF},
+	}
 	programs := map[string]int{"from_own": 77}
 	if inGuest() {
 		attr.AmbientCaps, programs["relocated"] = append(attr.AmbientCaps, unix.CAP_NET_ADMIN, unix.CAP_PERFMON), 16

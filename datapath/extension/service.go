@@ -81,7 +81,9 @@ func (a Answer) checkPlain() error {
 		if h.Kind == datapath.Observer || len(h.Proceed) > 0 || h.AfterTermination {
 			return fmt.Errorf("a hook at %q is an observer or has Proceed or AfterTermination, and %s", h.Entrypoint, fix)
 		}
-		if slices.ContainsFunc(a.Hooks[:i], func(other Hook) bool { return other.Entrypoint == h.Entrypoint && other.Kind == h.Kind }) {
+		if slices.ContainsFunc(a.Hooks[:i], func(other Hook) bool {
+			return other.Entrypoint == h.Entrypoint && other.Kind == h.Kind
+		}) {
 			return fmt.Errorf("%q has two %v hooks, and %s", h.Entrypoint, h.Kind, fix)
 		}
 	}
@@ -97,7 +99,9 @@ func (s *service) encode(a Answer) (*wire.PrepareResponse, error) {
 	for name := range a.Constants {
 		c.Constants[name] = spec.Variables[name].Value
 	}
-	response := &wire.PrepareResponse{Uniform: a.Uniform, Requires: a.Requires, HostMaps: s.server.HostMaps, Constants: c.Constants}
+	response := &wire.PrepareResponse{
+		Uniform: a.Uniform, Requires: a.Requires, HostMaps: s.server.HostMaps, Constants: c.Constants,
+	}
 	for _, h := range a.Hooks {
 		if program := s.spec.Programs[h.Program]; program != nil {
 			h.Frags = program.Flags&flagFrags != 0

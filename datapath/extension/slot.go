@@ -13,8 +13,8 @@ import (
 	"github.com/cnikit/cnikit/datapath/extension/internal/wire"
 )
 
-// Loaded is a collection that a host has loaded with empty slots. It is valid during the call of Server.Instrument, which has
-// to fill all slots: with [Loaded.Load], or one by one with [Slot.Fill].
+// Loaded is a collection that a host has loaded with empty slots. It is valid during the call of Server.Instrument,
+// which has to fill all slots: with [Loaded.Load], or one by one with [Slot.Fill].
 type Loaded struct {
 	Context Context
 	Config  *anypb.Any
@@ -94,8 +94,8 @@ func openMap(o *wire.Object) (m *ebpf.Map, err error) {
 	return m, advise(err, o.PinPath)
 }
 
-// Load fills each slot with the program of spec that its hook names. It creates the maps that are not in replacements, and
-// pins PROG_ARRAYs, which the kernel would empty otherwise.
+// Load fills each slot with the program of spec that its hook names. It creates the maps that are not in replacements,
+// and pins PROG_ARRAYs, which the kernel would empty otherwise.
 func (l *Loaded) Load(spec *ebpf.CollectionSpec, replacements map[string]*ebpf.Map) error {
 	rest := withoutVariables(spec)
 	rest.Programs = tailCalled(spec)

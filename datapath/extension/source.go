@@ -17,9 +17,11 @@ type Policy string
 
 // The policies.
 const (
-	Always     Policy = "Always"     // the collection is not attached, and the earlier programs stay, until the extension works
+	// the collection is not attached, and the earlier programs stay, until the extension works
+	Always     Policy = "Always"
 	Eventually Policy = "Eventually" // the collection is attached without the extension, and with it as soon as it works
-	BestEffort Policy = "BestEffort" // the collection is attached without the extension, until it is loaded for another reason
+	// the collection is attached without the extension, until it is loaded for another reason
+	BestEffort Policy = "BestEffort"
 )
 
 // SocketName is the name of the socket in the directory of an extension.
@@ -82,15 +84,16 @@ func (s Static) Run(ctx context.Context, deliver func([]Extension)) error {
 	return nil
 }
 
-// Directory is a source with an extension for each subdirectory, whose socket is Path/name/plugin.sock. An extension without
-// a socket is down; remove its directory to remove its hooks. A missing Path is empty, except with the policy
-// Always: then it is an error, so that attachments wait after a reboot or without the mount.
+// Directory is a source with an extension for each subdirectory, whose socket is Path/name/plugin.sock.
+// An extension without a socket is down; remove its directory to remove its hooks. A missing Path is empty,
+// except with the policy Always: then it is an error, so that attachments wait after a reboot or without the mount.
 type Directory struct {
 	Path string
 	Each Extension // the fields of all extensions, except Name and Socket
 }
 
-// pollInterval is the time between two reads of a directory of sockets. Polling saves the few inotify instances of a node.
+// pollInterval is the time between two reads of a directory of sockets. Polling saves the few inotify
+// instances of a node.
 const pollInterval = 250 * time.Millisecond
 
 // Run implements [Source].

@@ -11,7 +11,8 @@ import (
 	"github.com/cnikit/cnikit/datapath/attach"
 )
 
-// ErrUnavailable means that an extension is down or does not answer in time, or that a source has not delivered its list yet.
+// ErrUnavailable means that an extension is down or does not answer in time, or that a source has not delivered
+// its list yet.
 var ErrUnavailable = errors.New("unavailable")
 
 // Error is the failure of an extension in one collection.
@@ -31,8 +32,9 @@ type State string
 
 // The states of attachments.
 const (
-	Ready     State = "ready"     // it runs with the current hooks of all extensions
-	Degraded  State = "degraded"  // it runs, and some extensions are cached or omitted, or a load has omitted a point that was gone
+	Ready State = "ready" // it runs with the current hooks of all extensions
+	// it runs, and some extensions are cached or omitted, or a load has omitted a point that was gone
+	Degraded  State = "degraded"
 	Waiting   State = "waiting"   // it is not loaded as requested; earlier programs stay, and the host tries again
 	Recovered State = "recovered" // it runs as an earlier process left it, until Attach or Detach
 )
@@ -102,8 +104,8 @@ const (
 	SourceFailed Reason = "source failed"
 )
 
-// Event is a change of the health of an extension, or of the state or generation of an attachment. A failure of a source has
-// neither name.
+// Event is a change of the health of an extension, or of the state or generation of an attachment.
+// A failure of a source has neither name.
 type Event struct {
 	Reason                Reason
 	State                 State // with Changed

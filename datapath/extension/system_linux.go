@@ -26,7 +26,9 @@ func peerUID(conn *net.UnixConn) (int, error) {
 		return 0, err
 	}
 	var peer *unix.Ucred
-	closed := raw.Control(func(fd uintptr) { peer, err = unix.GetsockoptUcred(int(fd), unix.SOL_SOCKET, unix.SO_PEERCRED) })
+	closed := raw.Control(func(fd uintptr) {
+		peer, err = unix.GetsockoptUcred(int(fd), unix.SOL_SOCKET, unix.SO_PEERCRED)
+	})
 	if err := cmp.Or(closed, err); err != nil {
 		return 0, err
 	}
@@ -46,7 +48,8 @@ func withShortPath(path string, fn func(string) error) error {
 	return fn(fmt.Sprintf("/proc/self/fd/%d/%s", dir.Fd(), filepath.Base(path)))
 }
 
-// openPin opens a program in a directory that another process can change. The checks and the result are about the same inode.
+// openPin opens a program in a directory that another process can change. The checks and the result are about
+// the same inode.
 func openPin(dir *os.File, name string, uid int) (*ebpf.Program, error) {
 	fd, err := unix.Openat(int(dir.Fd()), name, unix.O_PATH|unix.O_NOFOLLOW|unix.O_CLOEXEC, 0)
 	if err != nil {
@@ -166,7 +169,8 @@ func loadForFunction(spec *ebpf.ProgramSpec, function uint32) (*ebpf.Program, er
 	copy(attr.name[:len(attr.name)-1], spec.Name)
 	fd, err := bpf(unix.BPF_PROG_LOAD, &attr)
 	if err != nil {
-		return nil, fmt.Errorf("%w: %s", err, cmp.Or(strings.TrimSpace(unix.ByteSliceToString(log)), "slots need CAP_BPF, CAP_NET_ADMIN and CAP_PERFMON"))
+		return nil, fmt.Errorf("%w: %s",
+			err, cmp.Or(strings.TrimSpace(unix.ByteSliceToString(log)), "slots need CAP_BPF, CAP_NET_ADMIN and CAP_PERFMON"))
 	}
 	return ebpf.NewProgramFromFD(fd)
 }
@@ -180,7 +184,8 @@ func assemble(instructions asm.Instructions, types *btf.Builder) ([]byte, error)
 	var relocated []*asm.Instruction
 	for i := range instructions {
 		ins := &instructions[i]
-		if ins.IsKfuncCall() || ins.OpCode.IsDWordLoad() && ins.Reference() != "" && ins.Map() == nil && !ins.IsFunctionReference() {
+		if ins.IsKfuncCall() ||
+			ins.OpCode.IsDWordLoad() && ins.Reference() != "" && ins.Map() == nil && !ins.IsFunctionReference() {
 			return nil, fmt.Errorf("symbol %q is not resolved: kfuncs, __ksym and __kconfig need CAP_SYS_ADMIN", ins.Reference())
 		}
 		if btf.CORERelocationMetadata(ins) != nil {

@@ -24,7 +24,8 @@ func NewCollector(read func() ([]attach.Status, error)) prometheus.Collector {
 	c.info = c.define("hook_info", ofHook+" kind composition", "A hook of the active generation.")
 	c.empty = c.define("slot_empty", ofHook, "Whether a slot is not filled.")
 	c.runs = c.define("hook_runs_total", ofHook, "Runs of a hook.")
-	c.terminations = c.define("hook_terminations_total", ofHook, "Runs that a pre hook ended, or verdicts that a post hook replaced.")
+	c.terminations = c.define("hook_terminations_total", ofHook,
+		"Runs that a pre hook ended, or verdicts that a post hook replaced.")
 	c.verdicts = c.define("hook_verdicts_total", ofHook+" verdict", "Runs of a hook by its verdict.")
 	return c
 }

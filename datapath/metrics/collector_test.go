@@ -40,9 +40,18 @@ func TestEveryMetric(t *testing.T) {
 		return []attach.Status{{Name: "\xff"}, {
 			Name: "a", Generation: 7,
 			Generations: []attach.GenerationStatus{{State: attach.Retired}, {State: attach.Retired}, {State: attach.Active}},
-			Points:      []attach.PointStatus{{Program: "e"}, {Program: "e"}, {Program: "e", Err: attach.ErrGone}, {Program: "f", Err: attach.ErrTaken}, {Program: "g", Err: broken}},
-			Hooks:       []attach.HookStatus{{HookInfo: datapath.HookInfo{Entrypoint: "e", Owner: "o", Name: "h", Kind: datapath.Pre, Composition: datapath.Slot}, Empty: true}},
-			Counters:    []datapath.HookCounters{{Entrypoint: "e", Owner: "o", Hook: "h", Runs: 9, Terminations: 4, Verdicts: map[int32]uint64{-1: 5, 2: 3}, Others: 1}},
+			Points: []attach.PointStatus{
+				{Program: "e"}, {Program: "e"}, {Program: "e", Err: attach.ErrGone}, {Program: "f", Err: attach.ErrTaken},
+				{Program: "g", Err: broken},
+			},
+			Hooks: []attach.HookStatus{{
+				HookInfo: datapath.HookInfo{Entrypoint: "e", Owner: "o", Name: "h", Kind: datapath.Pre, Composition: datapath.Slot},
+				Empty:    true,
+			}},
+			Counters: []datapath.HookCounters{{
+				Entrypoint: "e", Owner: "o", Hook: "h", Runs: 9, Terminations: 4,
+				Verdicts: map[int32]uint64{-1: 5, 2: 3}, Others: 1,
+			}},
 		}}, broken
 	})
 	assert.Equal(t, `# TYPE generation gauge
@@ -83,7 +92,9 @@ func TestPacketsAreCounted(t *testing.T) {
 	spec := &ebpf.CollectionSpec{Programs: map[string]*ebpf.ProgramSpec{"e": {
 		Type: ebpf.SchedCLS, License: "MIT", Instructions: asm.Instructions{asm.Mov.Imm(asm.R0, -1), asm.Return()},
 	}}}
-	plan, err := datapath.NewPlan(spec, []datapath.Hook{{Owner: "o", Name: "h", Entrypoint: "e", Kind: datapath.Pre, Collection: spec, Program: "e"}}, datapath.Options{Counters: true})
+	plan, err := datapath.NewPlan(spec, []datapath.Hook{{
+		Owner: "o", Name: "h", Entrypoint: "e", Kind: datapath.Pre, Collection: spec, Program: "e",
+	}}, datapath.Options{Counters: true})
 	require.NoError(t, err)
 	a, err := attach.OpenTemporary()
 	require.NoError(t, err)

@@ -7,6 +7,8 @@ import (
 )
 
 func TestConformance(t *testing.T) {
-	target := cnitest.Target{Handler: plugin().Handler(), Config: []byte(`{"name": "net", "type": "announce"}`), Profile: cnitest.ProfileChained}
+	target := cnitest.Target{
+		Handler: plugin().Handler(), Config: []byte(`{"name": "net", "type": "announce"}`), Profile: cnitest.ProfileChained,
+	}
 	cnitest.Run(t, target, cnitest.Options{})
 }

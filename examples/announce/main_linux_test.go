@@ -21,7 +21,8 @@ func TestNeighboursForget(t *testing.T) {
 	pod, inPod := open(t)
 	_, end, err := onNode.CreateVeth(netif.Veth{Name: "pod0", Peer: "eth0"}, inPod)
 	require.NoError(t, err)
-	require.NoError(t, inPod.AddAddresses("eth0", netip.MustParsePrefix("10.1.0.2/24"), netip.MustParsePrefix("fd00::2/64")))
+	require.NoError(t, inPod.AddAddresses("eth0", netip.MustParsePrefix("10.1.0.2/24"),
+		netip.MustParsePrefix("fd00::2/64")))
 	require.NoError(t, inPod.SetUp("eth0"))
 	require.NoError(t, onNode.SetUp("pod0"))
 	require.NoError(t, onNode.WaitRunning(t.Context(), "pod0"))
@@ -31,7 +32,9 @@ func TestNeighboursForget(t *testing.T) {
 		require.NoError(t, err, "%s", out)
 		return string(out)
 	}
-	for config, announced := range map[string][]string{`"ipv4Only": true`: {"10.1.0.2"}, `"ipv4Only": false`: {"10.1.0.2", "fd00::2"}} {
+	for config, announced := range map[string][]string{
+		`"ipv4Only": true`: {"10.1.0.2"}, `"ipv4Only": false`: {"10.1.0.2", "fd00::2"},
+	} {
 		for _, address := range []string{"10.1.0.2", "fd00::2"} {
 			ip("neigh", "replace", address, "lladdr", "02:00:00:00:00:99", "dev", "pod0", "nud", "stale")
 		}

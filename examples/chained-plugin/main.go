@@ -40,7 +40,9 @@ type config struct {
 // Validate runs before ADD, CHECK and STATUS.
 func (c config) Validate() error {
 	if len(c.Settings) == 0 {
-		return &cni.FieldError{Key: "settings", Value: c.Settings, Reason: "is empty", Fix: "name a setting, or leave the plugin out"}
+		return &cni.FieldError{
+			Key: "settings", Value: c.Settings, Reason: "is empty", Fix: "name a setting, or leave the plugin out",
+		}
 	}
 	for _, setting := range slices.Sorted(maps.Keys(c.Settings)) {
 		if err := netif.CheckSetting(setting); err != nil {
@@ -48,7 +50,9 @@ func (c config) Validate() error {
 		}
 	}
 	if c.StateDir != "" && !filepath.IsAbs(c.StateDir) {
-		return &cni.FieldError{Key: "stateDir", Value: c.StateDir, Reason: "is not absolute", Fix: "leave it out, or name a directory under /run"}
+		return &cni.FieldError{
+			Key: "stateDir", Value: c.StateDir, Reason: "is not absolute", Fix: "leave it out, or name a directory under /run",
+		}
 	}
 	return nil
 }

@@ -105,11 +105,15 @@ func (l *lab) set(t *testing.T, value string) {
 // call runs only this plugin, in the test's own process.
 func (l *lab) call(ctx context.Context, t *testing.T, command cni.Command, members map[string]any) error {
 	t.Helper()
-	document := map[string]any{"cniVersion": "1.1.0", "name": "pods", "type": "chained-plugin", "stateDir": l.state, "settings": map[string]string{setting: "2"}}
+	document := map[string]any{
+		"cniVersion": "1.1.0", "name": "pods", "type": "chained-plugin", "stateDir": l.state,
+		"settings": map[string]string{setting: "2"},
+	}
 	maps.Copy(document, members)
 	config, err := json.Marshal(document)
 	require.NoError(t, err)
-	_, err = plugin().Handler().Handle(ctx, cni.Invocation{Command: command, ContainerID: "c1", NetNS: l.pod.Path(), IfName: "eth0", Config: config})
+	_, err = plugin().Handler().Handle(ctx,
+		cni.Invocation{Command: command, ContainerID: "c1", NetNS: l.pod.Path(), IfName: "eth0", Config: config})
 	return err
 }
 
@@ -214,10 +218,13 @@ func TestUndo(t *testing.T) {
 
 func TestGC(t *testing.T) {
 	l := newLab(t)
-	for _, name := range []string{"pods@c1@eth0", "pods@c2@eth0", ".pods@c3@eth0.cnikit-tmp-1", "other@c1@eth0", "unrelated"} {
+	for _, name := range []string{
+		"pods@c1@eth0", "pods@c2@eth0", ".pods@c3@eth0.cnikit-tmp-1", "other@c1@eth0", "unrelated",
+	} {
 		require.NoError(t, os.WriteFile(filepath.Join(l.state, name), nil, 0o600))
 	}
-	require.NoError(t, l.call(t.Context(), t, cni.CommandGC, map[string]any{"cni.dev/valid-attachments": []cni.Attachment{{ContainerID: "c2", IfName: "eth0"}}}))
+	require.NoError(t, l.call(t.Context(), t, cni.CommandGC,
+		map[string]any{"cni.dev/valid-attachments": []cni.Attachment{{ContainerID: "c2", IfName: "eth0"}}}))
 	require.Equal(t, []string{"other@c1@eth0", "pods@c2@eth0", "unrelated"}, l.files(t))
 }
 
@@ -237,13 +244,25 @@ func TestRefused(t *testing.T) {
 		members map[string]any
 		err     string
 	}{
-		"no settings":          {map[string]any{"settings": nil, "prevResult": something["prevResult"]}, "settings=null: is empty"},
-		"no setting":           {map[string]any{"settings": map[string]string{"kernel/panic": "1"}}, `settings="kernel/panic": is not a setting of an interface`},
-		"relative":             {map[string]any{"stateDir": "x"}, `stateDir="x": is not absolute`},
-		"first of a list":      {nil, `put the plugin "chained-plugin" behind one that makes an interface`},
-		"unknown":              {map[string]any{"settings": map[string]string{"ipv4/conf/nothing": "1"}, "prevResult": something["prevResult"]}, `settings="ipv4/conf/nothing": cannot be read`},
-		"not a value":          {map[string]any{"settings": map[string]string{setting: "x"}, "prevResult": something["prevResult"]}, `settings.ipv4/conf/rp_filter="x": cannot be set`},
-		"not as kernel has it": {map[string]any{"settings": map[string]string{setting: "02"}, "prevResult": something["prevResult"]}, `is "2", not "02"`},
+		"no settings": {map[string]any{"settings": nil, "prevResult": something["prevResult"]}, "settings=null: is empty"},
+		"no setting": {
+			map[string]any{"settings": map[string]string{"kernel/panic": "1"}},
+			`settings="kernel/panic": is not a setting of an interface`,
+		},
+		"relative":        {map[string]any{"stateDir": "x"}, `stateDir="x": is not absolute`},
+		"first of a list": {nil, `put the plugin "chained-plugin" behind one that makes an interface`},
+		"unknown": {
+			map[string]any{"settings": map[string]string{"ipv4/conf/nothing": "1"}, "prevResult": something["prevResult"]},
+			`settings="ipv4/conf/nothing": cannot be read`,
+		},
+		"not a value": {
+			map[string]any{"settings": map[string]string{setting: "x"}, "prevResult": something["prevResult"]},
+			`settings.ipv4/conf/rp_filter="x": cannot be set`,
+		},
+		"not as kernel has it": {
+			map[string]any{"settings": map[string]string{setting: "02"}, "prevResult": something["prevResult"]},
+			`is "2", not "02"`,
+		},
 	} {
 		t.Run(rule, func(t *testing.T) {
 			require.ErrorContains(t, l.call(t.Context(), t, cni.CommandAdd, test.members), test.err)

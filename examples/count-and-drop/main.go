@@ -35,8 +35,14 @@ func run(ctx context.Context, out io.Writer) error {
 	defer w.Close()
 
 	plan, err := datapath.NewPlan(wire.Datapath(), []datapath.Hook{
-		{Owner: "firewall", Name: "tftp", Entrypoint: "to_pod", Kind: datapath.Pre, Collection: wire.DropPort(wire.TFTP), Program: "hook"},
-		{Owner: "meter", Name: "udp", Entrypoint: "to_pod", Kind: datapath.Pre, Collection: count(), Program: "hook", Before: []string{"firewall"}},
+		{
+			Owner: "firewall", Name: "tftp", Entrypoint: "to_pod", Kind: datapath.Pre,
+			Collection: wire.DropPort(wire.TFTP), Program: "hook",
+		},
+		{
+			Owner: "meter", Name: "udp", Entrypoint: "to_pod", Kind: datapath.Pre, Collection: count(), Program: "hook",
+			Before: []string{"firewall"},
+		},
 	}, datapath.Options{})
 	if err != nil {
 		return err
@@ -55,7 +61,8 @@ func run(ctx context.Context, out io.Writer) error {
 		return err
 	}
 	var datagrams uint64
-	if err := g.Collection.Maps[plan.Maps("to_pod", "meter", "udp")["datagrams"]].Lookup(uint32(0), &datagrams); err != nil {
+	if err := g.Collection.Maps[plan.Maps("to_pod", "meter", "udp")["datagrams"]].Lookup(uint32(0),
+		&datagrams); err != nil {
 		return err
 	}
 	fmt.Fprintf(out, "the meter counted %d datagrams\n", datagrams)

@@ -41,7 +41,9 @@ var cluster = map[string][]string{
 // serveAPI answers lists, and watches that stay empty.
 func serveAPI(w http.ResponseWriter, r *http.Request) {
 	dir, resource := path.Split(r.URL.Path)
-	kinds := map[string]string{"nodes": "Node", "pods": "Pod", "namespaces": "Namespace", "networkpolicies": "NetworkPolicy"}
+	kinds := map[string]string{
+		"nodes": "Node", "pods": "Pod", "namespaces": "Namespace", "networkpolicies": "NetworkPolicy",
+	}
 	w.Header().Set("Content-Type", "application/json")
 	switch query, kind := r.URL.Query(), kinds[resource]; {
 	case query.Has("sendInitialEvents"):
@@ -75,7 +77,8 @@ func startNode(t *testing.T, underlay *cnitest.Underlay, number int) *node {
 	require.NoError(t, err)
 	t.Cleanup(func() { _ = os.RemoveAll(run) })
 	n := &node{Namespace: newNamespace(t), dir: t.TempDir(), statusFile: run + "/status.json"}
-	require.NoError(t, underlay.Join(t.Context(), n.Namespace, "eth0", netip.MustParsePrefix(fmt.Sprintf("192.0.2.%d/24", number))))
+	require.NoError(t, underlay.Join(t.Context(), n.Namespace,
+		"eth0", netip.MustParsePrefix(fmt.Sprintf("192.0.2.%d/24", number))))
 
 	var listener net.Listener
 	require.NoError(t, n.Do(func() (err error) { listener, err = net.Listen("tcp", "127.0.0.1:0"); return err }))
@@ -99,7 +102,10 @@ func startNode(t *testing.T, underlay *cnitest.Underlay, number int) *node {
 }
 
 func (n *node) paths() []string {
-	return []string{"-conf-dir", n.dir + "/conf", "-bin-dir", n.dir + "/bin", "-data-dir", filepath.Dir(n.statusFile) + "/data", "-status-file", n.statusFile}
+	return []string{
+		"-conf-dir", n.dir + "/conf", "-bin-dir", n.dir + "/bin", "-data-dir", filepath.Dir(n.statusFile) + "/data",
+		"-status-file", n.statusFile,
+	}
 }
 
 func (n *node) command(t *testing.T, args ...string) (string, error) {

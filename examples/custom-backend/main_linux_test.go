@@ -29,7 +29,8 @@ func TestRoutesFollowTheFileAndAreRepaired(t *testing.T) {
 	cnitest.Need(t, "veth", "bridge")
 	program, path := cnitest.Build(t, "."), filepath.Join(t.TempDir(), "nodes")
 	ip := func(ns *cnitest.Namespace, format string, args ...any) string {
-		out, err := ns.Command(t.Context(), cnitest.Tool(t, "ip"), strings.Fields(fmt.Sprintf(format, args...))...).CombinedOutput()
+		out, err := ns.Command(t.Context(), cnitest.Tool(t, "ip"),
+			strings.Fields(fmt.Sprintf(format, args...))...).CombinedOutput()
 		require.NoError(t, err, "%s", out)
 		return string(out)
 	}
@@ -42,7 +43,8 @@ func TestRoutesFollowTheFileAndAreRepaired(t *testing.T) {
 		require.NoError(t, underlay.Join(t.Context(), ns, "eth0", netip.MustParsePrefix("192.0.2."+n+"/24")))
 		ip(ns, "addr add 2001:db8::%s/64 dev eth0 nodad", n)
 		nodes = append(nodes, overlay.Node{
-			Name: n, UID: n, Addresses: []string{"192.0.2." + n, "2001:db8::" + n}, PodCIDRs: []string{"10.1." + n + ".0/24", "fd00:" + n + "::/64"},
+			Name: n, UID: n, Addresses: []string{"192.0.2." + n, "2001:db8::" + n},
+			PodCIDRs: []string{"10.1." + n + ".0/24", "fd00:" + n + "::/64"},
 		})
 	}
 	ip(a, "route add 198.51.100.0/24 via 192.0.2.2")

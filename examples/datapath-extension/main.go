@@ -39,7 +39,8 @@ func main() {
 	s := f.server()
 	flag.StringVar(&s.Socket, "socket", "/run/cnikit/extensions/ports/plugin.sock", "`path` of the socket")
 	flag.StringVar(&s.Version, "version", "1", "`text` that identifies this version")
-	flag.StringVar(&s.PinDir, "pin-dir", "", "`directory` in bpffs that keeps the counts if the host does not link the object")
+	flag.StringVar(&s.PinDir, "pin-dir", "",
+		"`directory` in bpffs that keeps the counts if the host does not link the object")
 	flag.Func("count", "count the packets for this `port`; may be repeated", addTo(&f.count))
 	flag.Func("drop", "count and drop the packets for this `port`; may be repeated", addTo(&f.drop))
 	if flag.Parse(); flag.NArg() > 0 {
@@ -101,7 +102,8 @@ func (f *filter) configure(_ context.Context, maps map[string]*ebpf.Map) (err er
 	return setPorts(maps["dropped"], f.drop)
 }
 
-// setPorts sets the keys of a map. The hooks of an earlier version may use it, so the entries of remaining ports do not change.
+// setPorts sets the keys of a map. The hooks of an earlier version may use it, so the entries of remaining ports
+// do not change.
 func setPorts(m *ebpf.Map, ports []uint16) error {
 	value := make([]byte, m.ValueSize())
 	for _, port := range ports {

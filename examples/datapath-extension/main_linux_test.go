@@ -20,7 +20,9 @@ func requireFilters(t *testing.T, f *filter, program *ebpf.Program) {
 	v4, v6 := netip.MustParseAddr("192.0.2.1"), netip.MustParseAddr("2001:db8::1")
 	for _, ip := range []datapathtest.Layer{datapathtest.IPv4{Src: v4, Dst: v4}, datapathtest.IPv6{Src: v6, Dst: v6}} {
 		for _, port := range []uint16{53, 69, 80} {
-			for _, transport := range []datapathtest.Layer{datapathtest.UDP{Src: 69, Dst: port}, datapathtest.TCP{Src: 69, Dst: port}} {
+			for _, transport := range []datapathtest.Layer{
+				datapathtest.UDP{Src: 69, Dst: port}, datapathtest.TCP{Src: 69, Dst: port},
+			} {
 				result := datapathtest.Run(t, program, datapathtest.Packet(datapathtest.Ethernet{}, ip, transport))
 				require.Equal(t, port == 69, result.Verdict == drop, "%T %+v", ip, transport)
 			}

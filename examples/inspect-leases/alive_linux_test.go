@@ -60,7 +60,8 @@ func TestContainerWithoutCache(t *testing.T) {
 			out, err := n.inspect(t, "-grace", "0", "-delete")
 			require.NoError(t, err, out)
 			assert.Contains(t, out, " 10.1.0.2 a/eth0 of no attachment, but an interface in ")
-			assert.Contains(t, out, "\n2 leases of no attachment belong to a container that has an interface and were left alone;")
+			assert.Contains(t, out,
+				"\n2 leases of no attachment belong to a container that has an interface and were left alone;")
 			assert.Contains(t, out, "\n2 orphans released\n", "of b")
 			assert.Equal(t, "10.1.0.2 fd00::2", n.leases(t), "of %s", all)
 
@@ -85,7 +86,8 @@ func TestCaches(t *testing.T) {
 	runner := chain.Runner{CacheDir: n.path("chain"), Path: []string{n.path("bin")}}
 	list, err := chain.Load(n.path("pods.conflist"))
 	require.NoError(t, err)
-	_, err = runner.Add(t.Context(), list, chain.Attachment{ContainerID: n.id("a"), IfName: "eth0", NetNS: "/proc/self/ns/net"})
+	_, err = runner.Add(t.Context(), list,
+		chain.Attachment{ContainerID: n.id("a"), IfName: "eth0", NetNS: "/proc/self/ns/net"})
 	require.NoError(t, err)
 	n.cache(t, "node/multus", "pods-a-eth0", string(entry))
 	n.cache(t, "empty", "others", strings.Replace(string(entry), `"pods"`, `"others"`, 1))
@@ -161,7 +163,8 @@ func TestHiddenContainer(t *testing.T) {
 	}
 	out, err := run()
 	require.Error(t, err, out)
-	assert.Contains(t, out, "veth0 leads to a container that cannot be seen from here; run this as root in the host's PID namespace")
+	assert.Contains(t, out,
+		"veth0 leads to a container that cannot be seen from here; run this as root in the host's PID namespace")
 	assert.Equal(t, all, n.leases(t))
 
 	// In a container that runs a node, the other end of the interface to the host is not visible

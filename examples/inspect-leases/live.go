@@ -67,7 +67,8 @@ func (a attached) readChain(dir, network string) error {
 	}
 	for _, c := range cached {
 		if c.Network == "" {
-			return fmt.Errorf("%s: an attachment cannot be read: %w; remove its file if its container is gone, or give a list by -attachments", dir, c.Err)
+			return fmt.Errorf("%s: an attachment cannot be read: %w; "+
+				"remove its file if its container is gone, or give a list by -attachments", dir, c.Err)
 		}
 		if c.Network == network {
 			a.add(c.ContainerID, c.IfName)
@@ -93,7 +94,8 @@ func (a attached) readCache(dir, network string) error {
 		}
 		var c struct{ Kind, NetworkName, ContainerID, IfName string }
 		if err := json.Unmarshal(data, &c); err != nil || c.Kind != "cniCacheV1" {
-			return fmt.Errorf("%s is not an attachment of libcni; remove it if its container is gone, or give a list by -attachments", path)
+			return fmt.Errorf("%s is not an attachment of libcni; "+
+				"remove it if its container is gone, or give a list by -attachments", path)
 		}
 		if c.NetworkName == network {
 			a.add(c.ContainerID, c.IfName)

@@ -89,7 +89,8 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) error {
 	if err != nil {
 		return err
 	}
-	if err := s.judge(ctx, orphan.Network{Name: n.name, Plugin: n.plugin, Subnets: n.subnets, Grace: o.grace}, live); err != nil {
+	if err := s.judge(ctx, orphan.Network{Name: n.name, Plugin: n.plugin, Subnets: n.subnets, Grace: o.grace},
+		live); err != nil {
 		return err
 	}
 	if err := s.print(stdout); err != nil {
@@ -106,7 +107,8 @@ func (o options) settle(ctx context.Context, n *network, s *survey, stdout io.Wr
 			count(young, "lease"), choose(young, "is", "are"), o.grace, choose(young, "was", "were"))
 	}
 	if used := len(s.pick(orphan.InUse)); used > 0 {
-		text += fmt.Sprintf("\n%s of no attachment %s to a container that has an interface and %s left alone; name its runtime's cache by -cache, or remove its network namespace if it is gone\n",
+		text += fmt.Sprintf("\n%s of no attachment %s to a container that has an interface and %s left alone; "+
+			"name its runtime's cache by -cache, or remove its network namespace if it is gone\n",
 			count(used, "lease"), choose(used, "belongs", "belong"), choose(used, "was", "were"))
 	}
 	orphans := s.pick(orphan.Orphan)
@@ -118,7 +120,8 @@ func (o options) settle(ctx context.Context, n *network, s *survey, stdout io.Wr
 		}
 		text += fmt.Sprintf("\n%s released\n", count(number, "orphan"))
 	default:
-		text += fmt.Sprintf("\n%s %s; -delete releases %s\n", count(number, "lease"), choose(number, "is an orphan", "are orphans"), choose(number, "it", "them"))
+		text += fmt.Sprintf("\n%s %s; -delete releases %s\n",
+			count(number, "lease"), choose(number, "is an orphan", "are orphans"), choose(number, "it", "them"))
 	}
 	_, err := io.WriteString(stdout, text)
 	return err
@@ -138,9 +141,12 @@ func parse(args []string, stderr io.Writer) (options, error) {
 	f := flag.NewFlagSet("inspect-leases", flag.ContinueOnError)
 	f.SetOutput(stderr)
 	f.StringVar(&o.conf, "conf", "", "`file` with the network's configuration")
-	f.Var(&o.cache, "cache", "cache `directory` of libcni, Multus or cni/chain; separate several with colons, or repeat the flag (default /var/lib/cni)")
-	f.StringVar(&o.attachments, "attachments", "", "`file` with all attachments, instead of the cache: [{\"containerID\": \"…\", \"ifname\": \"eth0\"}]")
-	f.DurationVar(&o.grace, "grace", 10*time.Minute, "minimum age of an orphan: a younger lease may belong to an ADD under way")
+	f.Var(&o.cache, "cache", "cache `directory` of libcni, Multus or cni/chain; "+
+		"separate several with colons, or repeat the flag (default /var/lib/cni)")
+	f.StringVar(&o.attachments, "attachments", "",
+		"`file` with all attachments, instead of the cache: [{\"containerID\": \"…\", \"ifname\": \"eth0\"}]")
+	f.DurationVar(&o.grace, "grace", 10*time.Minute,
+		"minimum age of an orphan: a younger lease may belong to an ADD under way")
 	f.BoolVar(&o.anyType, "any-type", false, "accept any ipam.type; its leases must be in a directory of host-local")
 	f.BoolVar(&o.remove, "delete", false, "release the orphans; without it, nothing is changed")
 	if err := f.Parse(args); err != nil {

@@ -42,7 +42,8 @@ func newNode(t *testing.T) *node {
 	}
 	require.NoError(t, os.Mkdir(n.path("bin"), 0o755))
 	require.NoError(t, os.Mkdir(n.path("cache"), 0o755))
-	require.NoError(t, os.Symlink(cnitest.Build(t, "github.com/cnikit/cnikit/examples/bridge-vxlan/cnikit-ipam"), n.path("bin/cnikit-ipam")))
+	require.NoError(t, os.Symlink(cnitest.Build(t, "github.com/cnikit/cnikit/examples/bridge-vxlan/cnikit-ipam"),
+		n.path("bin/cnikit-ipam")))
 	n.configure(t, "pods", `{"type": "cnikit-ipam", "ipam": {"type": "cnikit-ipam", "dataDir": "`+n.path("networks")+`",
 		"ranges": [[{"subnet": "10.1.0.0/24"}], [{"subnet": "fd00::/64", "rangeStart": "fd00::2", "rangeEnd": "fd00::5"}]]}}`)
 	return n
@@ -131,7 +132,8 @@ func TestInspect(t *testing.T) {
 	}
 	n.forget(t, "lost")
 	n.forget(t, "young")
-	n.cache(t, "cache", "other-lost-eth0", `{"kind":"cniCacheV1","networkName":"other","containerId":"`+n.id("lost")+`","ifName":"eth0"}`)
+	n.cache(t, "cache", "other-lost-eth0",
+		`{"kind":"cniCacheV1","networkName":"other","containerId":"`+n.id("lost")+`","ifName":"eth0"}`)
 	hourAgo := time.Now().Add(-time.Hour)
 	for _, addr := range []string{"10.1.0.2", "fd00::2", "10.1.0.3", "fd00::3"} {
 		n.age(t, addr, hourAgo)
@@ -142,7 +144,8 @@ func TestInspect(t *testing.T) {
 	n.write(t, "10.231.0.9", n.id("kept")+"\r\neth0", before)
 	n.write(t, "10.1.0.22", "? ? ?", before)
 	require.NoError(t, os.Mkdir(n.path("networks/pods/"+rare.Replace("10.1.0.23")), 0o755))
-	require.NoError(t, os.Symlink("/gone", n.path("cache/results/pods-detached-eth0"))) // as if the file were removed before it is read
+	// as if the file were removed before it is read
+	require.NoError(t, os.Symlink("/gone", n.path("cache/results/pods-detached-eth0")))
 	all := n.leases(t)
 
 	report := `network pods, DIR/networks/pods: 9 leases
@@ -205,7 +208,9 @@ func TestSeveralCaches(t *testing.T) {
 	n := newNode(t)
 	n.add(t, "a")
 	require.NoError(t, os.MkdirAll(n.path("other/results"), 0o700))
-	for _, args := range [][]string{{"-cache", n.path("cache"), "-cache", n.path("other")}, {"-cache", n.path("cache") + ":" + n.path("other")}} {
+	for _, args := range [][]string{
+		{"-cache", n.path("cache"), "-cache", n.path("other")}, {"-cache", n.path("cache") + ":" + n.path("other")},
+	} {
 		out, err := n.inspect(t, append(args, "-grace", "0", "-delete")...)
 		require.NoError(t, err, out)
 		assert.Equal(t, "10.1.0.2 fd00::2", n.leases(t), "the first one counts, too")
@@ -216,7 +221,8 @@ func TestAttachmentsFromAList(t *testing.T) {
 	n := newNode(t)
 	n.add(t, "a")
 	n.add(t, "b")
-	list := n.list(t, fmt.Sprintf(`[{"containerID":%q,"ifname":"eth0"},{"containerID":%q,"ifname":"net1"}]`, n.id("a"), n.id("b")))
+	list := n.list(t, fmt.Sprintf(`[{"containerID":%q,"ifname":"eth0"},{"containerID":%q,"ifname":"net1"}]`,
+		n.id("a"), n.id("b")))
 	out, err := n.inspect(t, "-attachments", list, "-grace", "0", "-delete")
 	require.NoError(t, err, out)
 	assert.Equal(t, "10.1.0.2 fd00::2", n.leases(t))
@@ -232,8 +238,10 @@ func TestUnknownAttachments(t *testing.T) {
 	n.cache(t, "cache", "pods-b-eth0", `{"kind":"cniCa`)
 	n.cache(t, "foreign", "pods-c-eth0", `{"kind":"x"}`)
 	n.configure(t, "plain", `{"type": "x"}`)
-	n.configure(t, "dhcp", `{"type": "x", "ipam": {"type": "dhcp", "dataDir": "`+n.path("networks")+`", "subnet": "10.1.0.0/24"}}`)
-	n.configure(t, "away", `{"type": "x", "ipam": {"type": "host-local", "dataDir": "`+n.path("netwroks")+`", "subnet": "10.1.0.0/24"}}`)
+	n.configure(t, "dhcp",
+		`{"type": "x", "ipam": {"type": "dhcp", "dataDir": "`+n.path("networks")+`", "subnet": "10.1.0.0/24"}}`)
+	n.configure(t, "away",
+		`{"type": "x", "ipam": {"type": "host-local", "dataDir": "`+n.path("netwroks")+`", "subnet": "10.1.0.0/24"}}`)
 	n.configure(t, "broken", `{"type": "x", "ipam": {"type": "host-local", "subnet": "10.1.0.0/24", "quarantine": "x"}}`)
 	for want, args := range map[string][]string{
 		"no such file":                    {"-cache", n.path("elsewhere")},
@@ -244,8 +252,12 @@ func TestUnknownAttachments(t *testing.T) {
 		"there are only flags":            {"extra"},
 		"no plugin has the key ipam.type": {"-conf", n.path("plain.conflist")},
 		`ipam.quarantine="x": is not`:     {"-conf", n.path("broken.conflist")},
-		`ipam.type "dhcp" does not keep its leases in a directory of host-local; known are cnikit-ipam, host-local; -any-type`: {"-conf", n.path("dhcp.conflist")},
-		"DIR/netwroks/pods does not exist: nothing was ever attached, or name or dataDir differ":                               {"-conf", n.path("away.conflist"), "-attachments", none},
+		`ipam.type "dhcp" does not keep its leases in a directory of host-local; known are cnikit-ipam, host-local; -any-type`: {
+			"-conf", n.path("dhcp.conflist"),
+		},
+		"DIR/netwroks/pods does not exist: nothing was ever attached, or name or dataDir differ": {
+			"-conf", n.path("away.conflist"), "-attachments", none,
+		},
 	} {
 		t.Run(want, func(t *testing.T) {
 			out, err := n.inspect(t, append([]string{"-grace", "0", "-delete"}, args...)...)
@@ -263,10 +275,11 @@ func TestInvalidAttachments(t *testing.T) {
 	all := n.leases(t)
 	const fix = `; write {"containerID": "web", "ifname": "eth0"}`
 	for content, want := range map[string]string{
-		`[{"containerID": "a"}]`:                                `[0].ifname="": is missing` + fix,
-		`[{"containerID": "a", "ifname": "eth0"}, null]`:        `[1]=null: is null` + fix,
-		`[{"containerId": "a", "ifname": "eth0"}]`:              `[0].containerId="a": is not a key of an attachment` + fix,
-		`{"containerID": "a", "ifname": "eth0"}`:                `found {"containerID": "a", "ifname": "eth0"}, want a list` + fix,
+		`[{"containerID": "a"}]`:                         `[0].ifname="": is missing` + fix,
+		`[{"containerID": "a", "ifname": "eth0"}, null]`: `[1]=null: is null` + fix,
+		`[{"containerId": "a", "ifname": "eth0"}]`:       `[0].containerId="a": is not a key of an attachment` + fix,
+		`{"containerID": "a", "ifname": "eth0"}`: `found {"containerID": "a", "ifname": "eth0"}, want a list` +
+			fix,
 		"[\n{\"containerID\": \"a\", \"ifname\": \"eth0\"},\n]": `line 3, column 1: invalid character ']' looking for beginning of value; remove the comma before it`,
 		``: `the text is empty`,
 	} {
@@ -284,7 +297,9 @@ func TestSinglePlugin(t *testing.T) {
 	n := newNode(t)
 	n.add(t, "a")
 	for _, version := range cni.SupportedVersions() {
-		config := `{"cniVersion": "` + version + `", "name": "pods", "type": "x", "ipam": {"type": "cnikit-ipam", "dataDir": "` + n.path("networks") + `", "subnet": "10.1.0.0/24"}}`
+		config := `{"cniVersion": "` + version +
+			`", "name": "pods", "type": "x", "ipam": {"type": "cnikit-ipam", "dataDir": "` + n.path("networks") +
+			`", "subnet": "10.1.0.0/24"}}`
 		require.NoError(t, os.WriteFile(n.path("single.conf"), []byte(rare.Replace(config)), 0o600))
 		out, err := n.inspect(t, "-conf", n.path("single.conf"))
 		require.NoError(t, err, out)
@@ -296,7 +311,8 @@ func TestSinglePlugin(t *testing.T) {
 func TestOtherType(t *testing.T) {
 	n := newNode(t)
 	n.add(t, "a")
-	n.configure(t, "pods", `{"type": "x", "ipam": {"type": "my-ipam", "dataDir": "`+n.path("networks")+`", "subnet": "10.1.0.0/24"}}`)
+	n.configure(t, "pods",
+		`{"type": "x", "ipam": {"type": "my-ipam", "dataDir": "`+n.path("networks")+`", "subnet": "10.1.0.0/24"}}`)
 	n.forget(t, "a")
 	out, err := n.inspect(t, "-any-type", "-grace", "0")
 	require.NoError(t, err, out)

@@ -54,7 +54,8 @@ func open(path string, anyType bool) (*network, error) {
 		case anyType || slices.Contains(types(), c.IPAM.Type):
 			return openConfig(list.Name, p.Type, c)
 		default:
-			return nil, fmt.Errorf("%s: ipam.type %q does not keep its leases in a directory of host-local; known are %s; -any-type insists that it does",
+			return nil, fmt.Errorf("%s: ipam.type %q does not keep its leases in a directory of host-local; known are %s; "+
+				"-any-type insists that it does",
 				path, c.IPAM.Type, strings.Join(types(), ", "))
 		}
 	}
@@ -78,7 +79,10 @@ func openConfig(name, pluginType string, c plugin.Config) (*network, error) {
 	if err != nil {
 		return nil, err
 	}
-	n := &network{name: name, plugin: pluginType, dir: filepath.Join(cmp.Or(c.IPAM.DataDir, hostlocal.DefaultDataDir), name), store: store, pool: pool}
+	n := &network{
+		name: name, plugin: pluginType, dir: filepath.Join(cmp.Or(c.IPAM.DataDir, hostlocal.DefaultDataDir), name),
+		store: store, pool: pool,
+	}
 	for _, r := range slices.Concat(sets...) {
 		n.subnets = append(n.subnets, r.Subnet)
 	}

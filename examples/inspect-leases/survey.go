@@ -37,12 +37,15 @@ type lease struct {
 func (s *survey) judge(ctx context.Context, n orphan.Network, live attached) error {
 	attachments := make([]orphan.Attachment, len(s.leases))
 	for i, l := range s.leases {
-		attachments[i] = orphan.Attachment{Owner: l.Owner, Addresses: []netip.Addr{l.Address}, Written: l.written, Listed: live[l.Owner]}
+		attachments[i] = orphan.Attachment{
+			Owner: l.Owner, Addresses: []netip.Addr{l.Address}, Written: l.written, Listed: live[l.Owner],
+		}
 	}
 	verdicts, err := orphan.Judge(ctx, n, attachments)
 	for i, v := range verdicts {
 		if v.State == orphan.Unknown {
-			return fmt.Errorf("look at the interfaces of containers: %s; run this as root in the host's PID namespace (hostPID in Kubernetes)", v.Reason)
+			return fmt.Errorf("look at the interfaces of containers: %s; "+
+				"run this as root in the host's PID namespace (hostPID in Kubernetes)", v.Reason)
 		}
 		s.leases[i].verdict = v
 	}
@@ -58,7 +61,8 @@ func (s *survey) print(out io.Writer) error {
 	w := tabwriter.NewWriter(out, 0, 0, 2, ' ', 0)
 	_, _ = fmt.Fprintf(w, "network %s, %s: %s\n", s.network, plain(s.dir), count(len(s.leases), "lease"))
 	for _, l := range s.leases {
-		_, _ = fmt.Fprintln(w, strings.TrimRight(fmt.Sprintf("  %s\t%s\t%s", l.Address, plain(l.Owner.String()), plain(l.remarks())), "\t"))
+		_, _ = fmt.Fprintln(w,
+			strings.TrimRight(fmt.Sprintf("  %s\t%s\t%s", l.Address, plain(l.Owner.String()), plain(l.remarks())), "\t"))
 	}
 	for i, set := range s.usage.Sets {
 		for _, r := range set.Ranges {

@@ -66,7 +66,9 @@ func newLab(t *testing.T) *lab {
 	t.Helper()
 	cnitest.Need(t, "bridge", "veth")
 	l := &lab{node: newNamespace(t), state: t.TempDir()}
-	l.runner = chain.Runner{Path: []string{plugins(t)}, CacheDir: t.TempDir(), Executor: l.node.Executor(cni.Exec{Stderr: t.Output()})}
+	l.runner = chain.Runner{
+		Path: []string{plugins(t)}, CacheDir: t.TempDir(), Executor: l.node.Executor(cni.Exec{Stderr: t.Output()}),
+	}
 	var err error
 	l.list, err = chain.Parse([]byte(`{"cniVersion": "1.1.0", "name": "pods", "plugins": [{` + entry(l.state) + `}]}`))
 	require.NoError(t, err)
@@ -87,7 +89,9 @@ func (l *lab) look(t *testing.T) cnitest.State {
 	t.Helper()
 	state, err := l.node.State()
 	require.NoError(t, err)
-	state = slices.DeleteFunc(state, func(line string) bool { return strings.Contains(line, "fe80::") || strings.Contains(line, "ff00::") })
+	state = slices.DeleteFunc(state, func(line string) bool {
+		return strings.Contains(line, "fe80::") || strings.Contains(line, "ff00::")
+	})
 	return append(state, l.leases(t)...)
 }
 
@@ -169,7 +173,8 @@ func TestFailedAdd(t *testing.T) {
 	_, err := l.runner.Add(t.Context(), l.list, pod("other", newNamespace(t)))
 	require.NoError(t, err)
 	before := l.look(t)
-	broken := strings.Replace(entry(l.state), `"bridge": "br-back", "ipam": {"type": "cnikit-ipam"`, `"bridge": "br-back", "ipam": {"type": "absent"`, 1)
+	broken := strings.Replace(entry(l.state), `"bridge": "br-back", "ipam": {"type": "cnikit-ipam"`,
+		`"bridge": "br-back", "ipam": {"type": "absent"`, 1)
 	list, err := chain.Parse([]byte(`{"cniVersion": "1.1.0", "name": "pods", "plugins": [{` + broken + `}]}`))
 	require.NoError(t, err)
 	_, err = l.runner.Add(t.Context(), list, pod("one", newNamespace(t)))
@@ -207,7 +212,8 @@ func TestRefused(t *testing.T) {
 		`plugin not found`:                           `"networks": [{"type": "absent"}]`,
 		`Config="x": is not a JSON object`:           `"networks": ["x"]`,
 	} {
-		list, err := chain.Parse([]byte(`{"cniVersion": "1.1.0", "name": "pods", "plugins": [{"type": "meta-plugin", ` + entry + `}]}`))
+		list, err := chain.Parse([]byte(`{"cniVersion": "1.1.0", "name": "pods", "plugins": [{"type": "meta-plugin", ` +
+			entry + `}]}`))
 		require.NoError(t, err)
 		_, err = l.runner.Add(t.Context(), list, pod("one", newNamespace(t)))
 		require.ErrorContains(t, err, want)

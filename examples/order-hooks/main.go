@@ -25,12 +25,16 @@ func run(out io.Writer) error {
 	if err != nil {
 		return err
 	}
-	features, err := datapath.KernelFeatures(string(release)) // more hooks fit on newer kernels; without Features, the plan suits 6.1 and newer
+	// more hooks fit on newer kernels; without Features, the plan suits 6.1 and newer
+	features, err := datapath.KernelFeatures(string(release))
 	if err != nil {
 		return err
 	}
 	plan, err := datapath.NewPlan(returns(2), []datapath.Hook{ // the original returns XDP_PASS
-		{Owner: "firewall", Name: "jumbo", Entrypoint: "xdp", Kind: datapath.Pre, Collection: dropLong(), Program: "xdp", After: []string{"meter"}},
+		{
+			Owner: "firewall", Name: "jumbo", Entrypoint: "xdp", Kind: datapath.Pre, Collection: dropLong(),
+			Program: "xdp", After: []string{"meter"},
+		},
 		{Owner: "meter", Name: "admit", Entrypoint: "xdp", Kind: datapath.Pre, Collection: returns(-1), Program: "xdp"},
 		{Owner: "firewall", Name: "reflect", Entrypoint: "xdp", Kind: datapath.Post, Collection: returns(3), Program: "xdp"},
 		{Owner: "meter", Name: "account", Entrypoint: "xdp", Kind: datapath.Observer, Collection: returns(0), Program: "xdp"},
@@ -69,5 +73,7 @@ func dropLong() *ebpf.CollectionSpec {
 }
 
 func program(code ...asm.Instruction) *ebpf.CollectionSpec {
-	return &ebpf.CollectionSpec{Programs: map[string]*ebpf.ProgramSpec{"xdp": {Name: "xdp", Type: ebpf.XDP, License: "MIT", Instructions: code}}}
+	return &ebpf.CollectionSpec{Programs: map[string]*ebpf.ProgramSpec{"xdp": {
+		Name: "xdp", Type: ebpf.XDP, License: "MIT", Instructions: code,
+	}}}
 }

@@ -11,8 +11,8 @@ import (
 	"github.com/cnikit/cnikit/cni/cnitest"
 )
 
-// The plan shows the order, with the firewall's pre hook after the meter's. The original passes the short packet and a post hook
-// reflects it; a pre hook drops the long packet.
+// The plan shows the order, with the firewall's pre hook after the meter's. The original passes the short packet and a
+// post hook reflects it; a pre hook drops the long packet.
 func TestRun(t *testing.T) {
 	cnitest.NeedRoot(t)
 	var out strings.Builder
@@ -21,6 +21,8 @@ func TestRun(t *testing.T) {
 	for i, line := range order {
 		order[i] = strings.Join(strings.Fields(line), " ")
 	}
-	assert.Equal(t, []string{"pre meter/admit", "pre firewall/jumbo", "original xdp", "post firewall/reflect", "observer meter/account"}, order)
+	assert.Equal(t, []string{
+		"pre meter/admit", "pre firewall/jumbo", "original xdp", "post firewall/reflect", "observer meter/account",
+	}, order)
 	assert.True(t, strings.HasSuffix(out.String(), "\n64 bytes: verdict 3\n1500 bytes: verdict 1\n"), out.String())
 }

@@ -34,9 +34,13 @@ func run(ctx context.Context, out io.Writer) error {
 	}
 	defer w.Close()
 
-	firewall := datapath.Hook{Owner: "firewall", Name: "tftp", Entrypoint: "to_pod", Kind: datapath.Pre, Collection: wire.DropPort(wire.TFTP), Program: "hook"}
+	firewall := datapath.Hook{
+		Owner: "firewall", Name: "tftp", Entrypoint: "to_pod", Kind: datapath.Pre,
+		Collection: wire.DropPort(wire.TFTP), Program: "hook",
+	}
 	honeypot := datapath.Hook{
-		Owner: "security", Name: "honeypot", Entrypoint: "to_pod", Kind: datapath.Post, Collection: redirectDrops(w.Honeypot), Program: "hook",
+		Owner: "security", Name: "honeypot", Entrypoint: "to_pod", Kind: datapath.Post,
+		Collection: redirectDrops(w.Honeypot), Program: "hook",
 		AfterTermination: true, // also after the firewall has ended the run
 	}
 	a, err := attach.OpenTemporary() // with attach.Open, the programs outlive the process

@@ -50,10 +50,17 @@ func commands() []command {
 		{"add", "NETWORK CONTAINER NETNS", "attach a network namespace and print the result", 3, 3, (*tool).add},
 		{"check", "NETWORK CONTAINER [NETNS]", "verify an attachment", 2, 3, (*tool).check},
 		{"del", "NETWORK CONTAINER [NETNS]", "detach a container", 2, 3, (*tool).del},
-		{"gc", "NETWORK FILE", `remove all but the attachments in FILE: [{"containerID": "web", "ifname": "eth0"}]`, 2, 2, (*tool).gc},
+		{
+			"gc", "NETWORK FILE",
+			`remove all but the attachments in FILE: [{"containerID": "web", "ifname": "eth0"}]`, 2, 2, (*tool).gc,
+		},
 		{"status", "NETWORK", "report whether an ADD would work, and its version", 1, 1, (*tool).status},
 		{"list", "[NETWORK]", "print the attachments", 0, 1, (*tool).list},
-		{"validate", "FILE...", "print problems with line and column, except in a plugin's own keys; -path= omits the check of the plugins", 1, math.MaxInt, (*tool).validate},
+		{
+			"validate", "FILE...",
+			"print problems with line and column, except in a plugin's own keys; -path= omits the check of the plugins",
+			1, math.MaxInt, (*tool).validate,
+		},
 	}
 }
 
@@ -118,10 +125,13 @@ func (t *tool) flags() *flag.FlagSet {
 	}
 	f := flag.NewFlagSet("run-network", flag.ContinueOnError)
 	f.SetOutput(io.Discard)
-	f.StringVar(&t.confDir, "conf", cmp.Or(os.Getenv("NETCONFPATH"), "/etc/cni/net.d"), "`directory` with network configurations; $NETCONFPATH sets the default")
-	f.Func("path", "`directories` with plugins, separated by colons (default $CNI_PATH, or /opt/cni/bin)", directories(&t.runner.Path))
+	f.StringVar(&t.confDir, "conf", cmp.Or(os.Getenv("NETCONFPATH"), "/etc/cni/net.d"),
+		"`directory` with network configurations; $NETCONFPATH sets the default")
+	f.Func("path", "`directories` with plugins, separated by colons (default $CNI_PATH, or /opt/cni/bin)",
+		directories(&t.runner.Path))
 	f.StringVar(&t.runner.CacheDir, "cache", chain.DefaultCacheDir, "`directory` for attachments and locks")
-	f.Func("libcni", "cache `directories` of libcni and Multus to take over, such as /var/lib/cni:/var/lib/cni/multus", directories(&t.runner.LibcniDirs))
+	f.Func("libcni", "cache `directories` of libcni and Multus to take over, such as /var/lib/cni:/var/lib/cni/multus",
+		directories(&t.runner.LibcniDirs))
 	f.DurationVar(&t.runner.Timeout, "timeout", chain.DefaultTimeout, "time limit for each call of a plugin")
 	f.IntVar(&t.runner.Retries, "retries", 3, "further attempts after code 11 (try again later)")
 	f.BoolVar(&t.runner.BestEffortDel, "best-effort", false, "continue a DEL after a plugin has failed")

@@ -63,8 +63,10 @@ func TestLifeOfTwoContainers(t *testing.T) {
 	assert.Equal(t, "pods is ready, with CNI 1.1.0\n", onNode(0, "status", conflist))
 	old := h.write("old", `{"cniVersion": "1.0.0", "name": "old", "plugins": [{"type": "cnikit-bridge"}]}`)
 	assert.Contains(t, onNode(0, "status", old), "lacks STATUS")
-	assert.Contains(t, onNode(0, "add", "pods", "web", web.Path(), "-cap", `ips=["10.1.0.7/24"]`), `"address":"10.1.0.7/24"`)
-	assert.Contains(t, onNode(0, "add", "-v", "-ifname", "net1", "-args", "IP=10.1.0.8", "pods", "db", db.Path()), "ADD cnikit-bridge: ok, ")
+	assert.Contains(t, onNode(0, "add", "pods", "web", web.Path(), "-cap", `ips=["10.1.0.7/24"]`),
+		`"address":"10.1.0.7/24"`)
+	assert.Contains(t, onNode(0, "add", "-v", "-ifname", "net1", "-args", "IP=10.1.0.8", "pods", "db", db.Path()),
+		"ADD cnikit-bridge: ok, ")
 	again := onNode(1, "add", "pods", "web", web.Path(), "-cap", `IPs=[]`, "-cap", `ips=[]`)
 	assert.Contains(t, again, "already attached")
 	assert.Contains(t, again, "warning: -cap IPs does not have an effect")
@@ -72,7 +74,8 @@ func TestLifeOfTwoContainers(t *testing.T) {
 	assert.Contains(t, onNode(1, "gc", "pods", h.write("valid", "")), "the text is empty")
 	_, err = web.Ping(t.Context(), cnitest.Ping{To: netip.MustParseAddr("10.1.0.8"), Timeout: time.Minute})
 	require.NoError(t, err)
-	assert.Regexp(t, `^NETWORK .*\npods +db +net1 +\S+ +10.1.0.8/24\npods +web +eth0 +\S+ +10.1.0.7/24\n$`, onNode(0, "list"))
+	assert.Regexp(t,
+		`^NETWORK .*\npods +db +net1 +\S+ +10.1.0.8/24\npods +web +eth0 +\S+ +10.1.0.7/24\n$`, onNode(0, "list"))
 
 	onNode(0, "gc", "pods", h.write("valid", `[{"containerID": "web", "ifname": "eth0"}]`))
 	assert.Contains(t, onNode(1, "check", "pods", "db", "-ifname", "net1"), "no such attachment")
@@ -97,7 +100,8 @@ func TestValidate(t *testing.T) {
   "name": "pods",
   "plugins": [{"typ": "bridge"}]
 }`)
-	assert.Equal(t, `DIR/bad.conflist:2:3: error: cniVersion="1.0": is not a semantic version; write three numbers, as in "1.0.0"
+	assert.Equal(t,
+		`DIR/bad.conflist:2:3: error: cniVersion="1.0": is not a semantic version; write three numbers, as in "1.0.0"
 DIR/bad.conflist:4:15: error: plugins[0]: type="": is missing; name the plugin's executable
 DIR/good.conf:1:1: warning: cniVersion="": is missing; it defaults to 0.1.0; write "cniVersion": "1.0.0"
 run-network: DIR/bad.conflist is not valid

@@ -51,7 +51,10 @@ func (m *machine) newNamespace() (old *cnitest.Namespace) {
 func (m *machine) add(status int, network string, port int) (out string) {
 	m.t.Helper()
 	ports := fmt.Sprintf(`portMappings=[{"hostPort": %d, "containerPort": 80, "protocol": "tcp"}]`, port)
-	require.NoError(m.t, m.node.Do(func() error { out = m.run(status, "add", network, "web", m.path("web"), "-cap", ports); return nil }))
+	require.NoError(m.t, m.node.Do(func() error {
+		out = m.run(status, "add", network, "web", m.path("web"), "-cap", ports)
+		return nil
+	}))
 	return out
 }
 
@@ -134,7 +137,8 @@ func TestAddRefusesALiveAttachment(t *testing.T) {
 			m.edit(change)
 			assert.Contains(t, m.add(1, "one", 9090), "already attached")
 			assert.Contains(t, m.add(1, "two", 9090), "already attached")
-			require.NoError(t, m.web.Command(t.Context(), cnitest.Tool(t, "ip"), "link", "set", "eth0", "down", "name", "renamed").Run())
+			require.NoError(t, m.web.Command(t.Context(), cnitest.Tool(t, "ip"), "link", "set", "eth0",
+				"down", "name", "renamed").Run())
 			assert.Contains(t, m.add(1, "one", 9090), "already attached")
 			m.newNamespace() // the old one has lost only its path
 			assert.Contains(t, m.add(1, "one", 9090), "already attached")

@@ -17,8 +17,9 @@ import (
 	"github.com/cnikit/cnikit/cni/cnitest"
 )
 
-// strictPlugin owns one file for each container and reports each broken rule of runtimes. Like the reference portmap it frees its resource only
-// with the capabilities of the ADD, and its GC frees nothing. An empty file in the runtime's directory orders a kill: ADD.a.before.runtime.
+// strictPlugin owns one file for each container and reports each broken rule of runtimes.
+// Like the reference portmap it frees its resource only with the capabilities of the ADD, and its GC frees nothing.
+// An empty file in the runtime's directory orders a kill: ADD.a.before.runtime.
 const strictPlugin = `#!/bin/sh
 me=${0##*/}; owned=DIR/$CNI_CONTAINERID.$me.owned
 read -r request
@@ -39,8 +40,8 @@ step after
 exit 0
 `
 
-// TestSchedules runs seeded commands for three containers in three processes at a time, and kills runtimes and plugins. Container "kept" is
-// never deleted. Afterwards it must still work, and one GC must remove everything else.
+// TestSchedules runs seeded commands for three containers in three processes at a time, and kills runtimes and plugins.
+// Container "kept" is never deleted. Afterwards it must still work, and one GC must remove everything else.
 func TestSchedules(t *testing.T) {
 	cnitest.Tool(t, "flock")
 	program := cnitest.Build(t, ".")

@@ -33,7 +33,9 @@ func (t *tool) add(ctx context.Context, operands []string) error {
 	}
 	for _, name := range slices.Sorted(maps.Keys(t.pod.Capabilities)) {
 		if !slices.ContainsFunc(list.Plugins, func(p chain.Plugin) bool { return p.Capabilities[name] }) {
-			fmt.Fprintf(t.stderr, "warning: -cap %s does not have an effect: correct the name, or add it to the \"capabilities\" of a plugin of %s\n", plain(name), list.Name)
+			fmt.Fprintf(t.stderr,
+				"warning: -cap %s does not have an effect: correct the name, or add it to the \"capabilities\" of a plugin of %s\n",
+				plain(name), list.Name)
 		}
 	}
 	result, err := t.runner.Add(ctx, list, t.pod)
@@ -68,7 +70,9 @@ func (t *tool) gc(ctx context.Context, operands []string) error {
 	if err != nil {
 		return err
 	}
-	return t.runner.GCFunc(ctx, list, func(context.Context) ([]cni.Attachment, error) { return chain.LoadAttachments(operands[1]) })
+	return t.runner.GCFunc(ctx, list, func(context.Context) ([]cni.Attachment, error) {
+		return chain.LoadAttachments(operands[1])
+	})
 }
 
 func (t *tool) status(ctx context.Context, operands []string) error {
@@ -88,7 +92,8 @@ func (t *tool) status(ctx context.Context, operands []string) error {
 	switch {
 	case err != nil:
 	case version < "1.1.0":
-		_, err = fmt.Fprintf(t.stdout, "%s uses CNI %s, which lacks STATUS; its plugins are installed, but were not asked\n", list.Name, version)
+		_, err = fmt.Fprintf(t.stdout, "%s uses CNI %s, which lacks STATUS; its plugins are installed, but were not asked\n",
+			list.Name, version)
 	default:
 		_, err = fmt.Fprintf(t.stdout, "%s is ready, with CNI %s\n", list.Name, version)
 	}
@@ -109,7 +114,8 @@ func (t *tool) list(_ context.Context, operands []string) (err error) {
 	table := tabwriter.NewWriter(t.stdout, 0, 0, 2, ' ', 0)
 	fmt.Fprintln(table, "NETWORK\tCONTAINER\tINTERFACE\tNETNS\tADDRESSES")
 	for _, c := range cached {
-		fmt.Fprintf(table, "%s\t%s\t%s\t%s\t%s\n", c.Network, c.ContainerID, plain(c.IfName), plain(c.NetNS), plain(addresses(c)))
+		fmt.Fprintf(table, "%s\t%s\t%s\t%s\t%s\n",
+			c.Network, c.ContainerID, plain(c.IfName), plain(c.NetNS), plain(addresses(c)))
 	}
 	return table.Flush()
 }
@@ -181,6 +187,7 @@ func (t *tool) trace(ctx context.Context, s chain.Step) (context.Context, func(e
 		if err != nil {
 			outcome = fmt.Sprint("code ", cni.AsError(err).Code)
 		}
-		fmt.Fprintf(t.stderr, "%s %s: %s, %s\n", s.Command, cmp.Or(plain(s.Plugin), "network "+s.Network), outcome, time.Since(started).Round(10*time.Microsecond))
+		fmt.Fprintf(t.stderr, "%s %s: %s, %s\n",
+			s.Command, cmp.Or(plain(s.Plugin), "network "+s.Network), outcome, time.Since(started).Round(10*time.Microsecond))
 	}
 }

@@ -34,7 +34,9 @@ type config struct {
 // Validate runs before ADD, CHECK and STATUS; its errors reach the runtime with code 7.
 func (c config) Validate() error {
 	if len(c.Routes) == 0 {
-		return &cni.FieldError{Key: "routes", Value: c.Routes, Reason: "is empty", Fix: "name a route, or leave the plugin out"}
+		return &cni.FieldError{
+			Key: "routes", Value: c.Routes, Reason: "is empty", Fix: "name a route, or leave the plugin out",
+		}
 	}
 	for i, route := range c.Routes {
 		var invalid *netif.InvalidRoute

@@ -98,7 +98,9 @@ func (l *lab) del(t *testing.T, list *chain.List) error {
 // call runs only this plugin, as the last of the chain, in the test's own process.
 func (l *lab) call(ctx context.Context, t *testing.T, command cni.Command, prev *cni.Result) error {
 	t.Helper()
-	document := map[string]json.RawMessage{"cniVersion": []byte(`"1.1.0"`), "name": []byte(`"pods"`), "type": []byte(`"static-route"`), "routes": []byte(usual)}
+	document := map[string]json.RawMessage{
+		"cniVersion": []byte(`"1.1.0"`), "name": []byte(`"pods"`), "type": []byte(`"static-route"`), "routes": []byte(usual),
+	}
 	if prev != nil {
 		encoded, err := prev.Encode("1.1.0")
 		require.NoError(t, err)
@@ -106,7 +108,8 @@ func (l *lab) call(ctx context.Context, t *testing.T, command cni.Command, prev 
 	}
 	config, err := json.Marshal(document)
 	require.NoError(t, err)
-	_, err = plugin().Handler().Handle(ctx, cni.Invocation{Command: command, ContainerID: "c1", NetNS: l.pod.Path(), IfName: "eth0", Config: config})
+	_, err = plugin().Handler().Handle(ctx,
+		cni.Invocation{Command: command, ContainerID: "c1", NetNS: l.pod.Path(), IfName: "eth0", Config: config})
 	return err
 }
 
@@ -183,11 +186,21 @@ func TestRefused(t *testing.T) {
 		routes, err string
 		code        cni.Code
 	}{
-		"no routes":           {`[]`, `routes=[]: is empty`, cni.CodeInvalidConfig},
-		"host bits":           {`[{"dst": "198.51.100.7/24"}]`, `routes[0].dst="198.51.100.7/24": has host bits set; write 198.51.100.0/24`, cni.CodeInvalidConfig},
-		"no destination":      {`[{"dst": "0.0.0.0/0"}, {"gw": "10.1.0.1"}]`, `routes[1].dst=""`, cni.CodeInvalidConfig},
-		"other family":        {`[{"dst": "198.51.100.0/24", "gw": "fd00::1"}]`, `routes[0].gw="fd00::1": is not of the address family`, cni.CodeInvalidConfig},
-		"conflict in a chain": {`[{"dst": "10.1.0.0/24", "gw": "10.1.0.9"}]`, `routes[0].dst="10.1.0.0/24": the route 10.1.0.0/24 via 10.1.0.9 conflicts with one that is there: 10.1.0.0/24 through eth0; leave`, cni.CodeInvalidConfig},
+		"no routes": {`[]`, `routes=[]: is empty`, cni.CodeInvalidConfig},
+		"host bits": {
+			`[{"dst": "198.51.100.7/24"}]`,
+			`routes[0].dst="198.51.100.7/24": has host bits set; write 198.51.100.0/24`, cni.CodeInvalidConfig,
+		},
+		"no destination": {`[{"dst": "0.0.0.0/0"}, {"gw": "10.1.0.1"}]`, `routes[1].dst=""`, cni.CodeInvalidConfig},
+		"other family": {
+			`[{"dst": "198.51.100.0/24", "gw": "fd00::1"}]`,
+			`routes[0].gw="fd00::1": is not of the address family`, cni.CodeInvalidConfig,
+		},
+		"conflict in a chain": {
+			`[{"dst": "10.1.0.0/24", "gw": "10.1.0.9"}]`,
+			`routes[0].dst="10.1.0.0/24": the route 10.1.0.0/24 via 10.1.0.9 conflicts with one that is there: 10.1.0.0/24 through eth0; leave`,
+			cni.CodeInvalidConfig,
+		},
 	} {
 		t.Run(rule, func(t *testing.T) {
 			_, err := l.add(t, l.list(t, test.routes))
@@ -207,7 +220,9 @@ func TestRefused(t *testing.T) {
 // The program answers VERSION without a runtime.
 func TestByHand(t *testing.T) {
 	var out bytes.Buffer
-	code := cni.Process{Env: []string{"CNI_COMMAND=VERSION"}, Stdin: bytes.NewBufferString(`{"cniVersion": "1.1.0"}`), Stdout: &out}.Run(t.Context(), plugin().Handler())
+	code := cni.Process{
+		Env: []string{"CNI_COMMAND=VERSION"}, Stdin: bytes.NewBufferString(`{"cniVersion": "1.1.0"}`), Stdout: &out,
+	}.Run(t.Context(), plugin().Handler())
 	require.Zero(t, code)
 	require.Contains(t, out.String(), `"supportedVersions"`)
 }

@@ -88,7 +88,8 @@ func (n node) without(t *testing.T, right string) error {
 		return ns
 	}
 	n.ns = kept(cnitest.NewNamespace())
-	require.NoError(t, n.ns.Command(t.Context(), "/bin/sh", "-c", "echo 0 >/proc/sys/net/ipv4/ip_forward").Run()) // it may be inherited
+	// it may be inherited
+	require.NoError(t, n.ns.Command(t.Context(), "/bin/sh", "-c", "echo 0 >/proc/sys/net/ipv4/ip_forward").Run())
 	if err := n.start(t, right); err != nil {
 		return err
 	}
@@ -108,7 +109,8 @@ func (n node) start(t *testing.T, lost string) error {
 		}
 	}
 	var log strings.Builder
-	agent := n.ns.Command(t.Context(), cnitest.Tool(t, "unshare"), "--mount", "--propagation=slave", "/bin/sh", "-ec", losses[lost].command+"\n"+`exec "$@"`, "sh",
+	agent := n.ns.Command(t.Context(), cnitest.Tool(t, "unshare"), "--mount", "--propagation=slave", "/bin/sh", "-ec",
+		losses[lost].command+"\n"+`exec "$@"`, "sh",
 		cnitest.Tool(t, "setpriv"), "--inh-caps=-all", "--bounding-set="+capabilities, n.agent)
 	agent.Stderr = &log
 	require.NoError(t, agent.Start())
@@ -126,7 +128,9 @@ func (n node) start(t *testing.T, lost string) error {
 }
 
 func (n node) attach(t *testing.T, pod *cnitest.Namespace) error {
-	runner := chain.Runner{Path: []string{filepath.Dir(n.plugin)}, CacheDir: t.TempDir(), Executor: n.ns.Executor(cni.Exec{})}
+	runner := chain.Runner{
+		Path: []string{filepath.Dir(n.plugin)}, CacheDir: t.TempDir(), Executor: n.ns.Executor(cni.Exec{}),
+	}
 	a := chain.Attachment{ContainerID: pod.Name(), NetNS: pod.Path(), IfName: "eth0"}
 	result, err := runner.Add(t.Context(), n.list, a)
 	if err != nil {

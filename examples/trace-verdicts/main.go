@@ -37,8 +37,14 @@ func run(ctx context.Context, out io.Writer) error {
 	defer w.Close()
 
 	plan, err := datapath.NewPlan(wire.Datapath(), []datapath.Hook{
-		{Owner: "firewall", Name: "tftp", Entrypoint: "to_pod", Kind: datapath.Pre, Collection: wire.DropPort(wire.TFTP), Program: "hook"},
-		{Owner: "firewall", Name: "snmp", Entrypoint: "to_pod", Kind: datapath.Post, Collection: wire.DropPort(wire.SNMP), Program: "hook"},
+		{
+			Owner: "firewall", Name: "tftp", Entrypoint: "to_pod", Kind: datapath.Pre,
+			Collection: wire.DropPort(wire.TFTP), Program: "hook",
+		},
+		{
+			Owner: "firewall", Name: "snmp", Entrypoint: "to_pod", Kind: datapath.Post,
+			Collection: wire.DropPort(wire.SNMP), Program: "hook",
+		},
 		{Owner: "tracer", Name: "drops", Entrypoint: "to_pod", Kind: datapath.Observer, Collection: trace(), Program: "hook"},
 	}, datapath.Options{})
 	if err != nil {

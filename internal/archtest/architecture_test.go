@@ -47,7 +47,8 @@ func replaceTable(document, table string) (string, error) {
 	before, rest, ok := strings.Cut(document, tableBegin)
 	_, after, ok2 := strings.Cut(rest, tableEnd)
 	if !ok || !ok2 {
-		return "", fmt.Errorf("docs/architecture.md has no place for the import table: add the lines\n%s\n%s", tableBegin, tableEnd)
+		return "", fmt.Errorf("docs/architecture.md has no place for the import table: add the lines\n%s\n%s",
+			tableBegin, tableEnd)
 	}
 	return before + tableBegin + "\n" + table + tableEnd + after, nil
 }
@@ -101,7 +102,8 @@ func TestTableForPeopleShowsTheExisting(t *testing.T) {
 		"cni/netif/a.go": "package netif", "ipam/ipamtest/a.go": "package ipamtest", "examples/x/main.go": "package main",
 	})
 	got := markdown(existing(src, table))
-	assert.Contains(t, got, "| `cni/netif` | `internal/firewall`, `internal/netns`, `internal/nl` | `vishvananda/netlink` | ")
+	assert.Contains(t, got,
+		"| `cni/netif` | `internal/firewall`, `internal/netns`, `internal/nl` | `vishvananda/netlink` | ")
 	assert.Contains(t, got, "| `examples/...` | every public package |  | ")
 	assert.Contains(t, got, "| `ipam/ipamtest` | `ipam`, the fixtures in `internal` | ")
 	assert.NotContains(t, got, "`cni/bridge`")

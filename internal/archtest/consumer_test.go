@@ -54,7 +54,8 @@ func TestGetLeavesImportersVersions(t *testing.T) {
 	readme, err := os.ReadFile(filepath.Join(root(t), "README.md"))
 	require.NoError(t, err)
 	for _, module := range lifted {
-		assert.True(t, strings.Contains(string(readme), "`"+module+"`"), "%s is lifted, and README.md gives no reason", module)
+		assert.True(t, strings.Contains(string(readme), "`"+module+"`"),
+			"%s is lifted, and README.md gives no reason", module)
 	}
 	assert.LessOrEqual(t, len(lifted), 7, "%v", lifted)
 }
@@ -68,7 +69,8 @@ func buildImporter(t *testing.T, importPath string) string {
 	}
 	sums, err := os.ReadFile(filepath.Join(root(t), "go.sum"))
 	require.NoError(t, err)
-	write("go.mod", "module importer.example\n\ngo "+goLine+"\n\nrequire "+modulePath+" v0.0.0\n\nreplace "+modulePath+" => "+root(t)+"\n")
+	write("go.mod", "module importer.example\n\ngo "+goLine+
+		"\n\nrequire "+modulePath+" v0.0.0\n\nreplace "+modulePath+" => "+root(t)+"\n")
 	write("go.sum", string(sums))
 	write("main.go", "package main\n\nimport _ \""+importPath+"\"\n\nfunc main() {}\n")
 	build := exec.Command("go", "build", "-mod=mod", "-buildvcs=false", "-ldflags=-w", "-o", "importer")

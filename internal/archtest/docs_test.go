@@ -31,7 +31,8 @@ func checkDocs(src *tree) []string {
 				"describe its purpose, its limits, and where to start", p.path, want, in(where)))
 		}
 		if p.public() && !exemplary(p) {
-			findings = append(findings, fmt.Sprintf("%s: no Example with an // Output comment: show the shortest useful program that needs no root", p.path))
+			findings = append(findings, fmt.Sprintf("%s: no Example with an // Output comment: "+
+				"show the shortest useful program that needs no root", p.path))
 		}
 	}
 	return findings
@@ -97,7 +98,10 @@ func TestDocsCheckFindsFaults(t *testing.T) {
 		{"comment of another", with("ipam/doc.go", "// Package ipal is.\npackage ipam"), "no comment"},
 		{"comment elsewhere", with("ipam/doc.go", "package ipam\n// Package ipam is.\n"), "no comment"},
 		{"no example", with("ipam/example_test.go", "package ipam_test"), "no Example"},
-		{"example without output", with("ipam/example_test.go", strings.Replace(example, "// Output: 1", "", 1)), "no Example"},
+		{
+			"example without output", with("ipam/example_test.go", strings.Replace(example, "// Output: 1", "", 1)),
+			"no Example",
+		},
 		{"internal without comment", with("internal/nl/nl.go", "package nl"), "internal/nl: no comment"},
 		{"internal needs no example", with("internal/nl/doc.go", "// Package nl talks.\npackage nl"), ""},
 		{"file with the name", with("internal/nl/nl.go", "// Package nl talks.\npackage nl"), ""},

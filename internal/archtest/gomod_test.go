@@ -30,8 +30,10 @@ var lowest = map[string]struct{ version, reason string }{
 	"google.golang.org/protobuf":          {"v1.36.5", "client-go"},
 	"k8s.io/api":                          {"v0.33.0", "client-go"},
 	"k8s.io/apimachinery":                 {"v0.33.0", "client-go"},
-	"k8s.io/cri-api":                      {"v0.30.0", "the last that does not raise grpc; ListPodSandbox is the same in all"},
-	"k8s.io/client-go":                    {"v0.33.0", "ListWatch.ListWithContextFunc"},
+	"k8s.io/cri-api": {
+		"v0.30.0", "the last that does not raise grpc; ListPodSandbox is the same in all",
+	},
+	"k8s.io/client-go": {"v0.33.0", "ListWatch.ListWithContextFunc"},
 }
 
 // goMod is the output of "go mod edit -json".
@@ -70,7 +72,8 @@ func checkGoMod(mod goMod) []string {
 		findings = append(findings, "go.mod: "+fmt.Sprintf(format, args...))
 	}
 	if mod.Go != goLine {
-		bad("says go %s; every importer inherits it, so it stays go %s (a go get lifted it: find the requirement and lower it)", mod.Go, goLine)
+		bad("says go %s; every importer inherits it, so it stays go %s "+
+			"(a go get lifted it: find the requirement and lower it)", mod.Go, goLine)
 	}
 	if mod.Toolchain != "" {
 		bad("has a toolchain line (%s); remove it", mod.Toolchain)
@@ -83,7 +86,8 @@ func checkGoMod(mod goMod) []string {
 	}
 	for _, required := range mod.Require {
 		if want := lowest[required.Path].version; !required.Indirect && required.Version != want {
-			bad("requires %s %s, and the lowest version that works is %q: lower it, or change internal/archtest/gomod_test.go with the reason",
+			bad("requires %s %s, and the lowest version that works is %q: "+
+				"lower it, or change internal/archtest/gomod_test.go with the reason",
 				required.Path, required.Version, want)
 		}
 	}

@@ -75,7 +75,8 @@ func allowed(r row, pkgPath, imp string, test bool) bool {
 		if strings.HasPrefix(pkgPath, "examples/") { // readers copy the tests, too
 			return allowedOwn(r, own)
 		}
-		return allowedOwn(r, own) || test && (own == pkgPath || kit(own) || allowedOwn(forTests, own) || allowedOwn(row{own: r.tests}, own))
+		return allowedOwn(r, own) ||
+			test && (own == pkgPath || kit(own) || allowedOwn(forTests, own) || allowedOwn(row{own: r.tests}, own))
 	}
 	if matches(xsys+"/...", imp) {
 		return !r.pure || test
@@ -108,18 +109,32 @@ func TestImportCheckFindsFaults(t *testing.T) {
 		{"testify in a kit", "ipam/ipamtest/a.go", imports("ipamtest", "github.com/stretchr/testify/require"), "testify"},
 		{"a kit outside tests", "ipam/a.go", imports("ipam", self+"ipam/ipamtest"), "ipam/ipamtest"},
 		{"internal in an example", "examples/lab/main.go", imports("main", self+"internal/nl"), "internal/nl"},
-		{"internal in the test of an example", "examples/x/a_test.go", imports("main", self+"internal/testenv"), "internal/testenv"},
-		{"open to every package but examples", "examples/x/main.go", imports("main", self+"internal/names"), "internal/names"},
+		{
+			"internal in the test of an example",
+			"examples/x/a_test.go", imports("main", self+"internal/testenv"), "internal/testenv",
+		},
+		{
+			"open to every package but examples", "examples/x/main.go", imports("main", self+"internal/names"), "internal/names",
+		},
 		{"cgo", "internal/nl/a.go", imports("nl", "C"), "may not import C"},
-		{"a test of a pure package needs no client-go", "ipam/a_test.go", imports("ipam", "k8s.io/client-go/rest"), "client-go"},
+		{
+			"a test of a pure package needs no client-go",
+			"ipam/a_test.go", imports("ipam", "k8s.io/client-go/rest"), "client-go",
+		},
 		{"kept", "cni/a.go", imports("cni", "context", cniTypes, cni100), ""},
 		{"kept by a test", "ipam/a_test.go", imports("ipam_test", "github.com/stretchr/testify/require", self+"ipam",
 			self+"ipam/ipamtest", self+"internal/testenv", xsys+"/unix"), ""},
 		{"kept: open to every package", "ipam/a.go", imports("ipam", self+"internal/names"), ""},
-		{"an import that is for tests only", "internal/names/a.go", imports("names", self+"cni"), "internal/names may not import"},
+		{
+			"an import that is for tests only", "internal/names/a.go", imports("names", self+"cni"),
+			"internal/names may not import",
+		},
 		{"kept by such a test", "internal/names/a_test.go", imports("names", self+"cni"), ""},
 		{"kept by an example", "examples/x/y/main.go", imports("main", self+"cni/bridge"), ""},
-		{"kept by the test of an example", "examples/x/a_test.go", imports("main", self+"cni/cnitest", "github.com/stretchr/testify/require"), ""},
+		{
+			"kept by the test of an example",
+			"examples/x/a_test.go", imports("main", self+"cni/cnitest", "github.com/stretchr/testify/require"), "",
+		},
 	}
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {

@@ -20,7 +20,8 @@ var harmless = []string{"NewLinkAttrs", "NewIPNet", "ParseAddr", "ParseIPNet", "
 // kernelExceptions are the files that may access the kernel like internal/nl, each with
 // its reason.
 var kernelExceptions = map[string]string{
-	"cni/cnitest/monitor_linux.go":                      "an independent witness: it joins the kernel's notifications and sends nothing",
+	"cni/cnitest/monitor_linux.go": "an independent witness: " +
+		"it joins the kernel's notifications and sends nothing",
 	"examples/custom-backend/gateways/backend_linux.go": "a reader cannot import internal/nl",
 	"overlay/vxlan/cost_linux_test.go":                  "the bare library is the peer of the benchmarks",
 }
@@ -64,7 +65,8 @@ func checkKernel(src *tree, funcs map[string]bool, exceptions map[string]string)
 		lib, low := f.imported(netlink), f.imported(netlink+"/nl")
 		ast.Inspect(f.ast, func(n ast.Node) bool {
 			if what := kernelUse(n, lib, low, funcs, f.test); what != "" {
-				findings = append(findings, src.at(n.Pos(), what+": only internal/nl does that; call it, or add the missing request there"))
+				findings = append(findings,
+					src.at(n.Pos(), what+": only internal/nl does that; call it, or add the missing request there"))
 			}
 			return true
 		})
@@ -98,7 +100,8 @@ func kernelUse(n ast.Node, lib, low string, funcs map[string]bool, test bool) st
 }
 
 func TestKernelCheckFindsFaults(t *testing.T) {
-	const head = "package x\nimport \"github.com/vishvananda/netlink\"\nimport low \"github.com/vishvananda/netlink/nl\"\n" +
+	const head = "package x\nimport \"github.com/vishvananda/netlink\"\n" +
+		"import low \"github.com/vishvananda/netlink/nl\"\n" +
 		"import \"golang.org/x/sys/unix\"\nvar _ = low.X\nvar _ unix.X\n"
 	tests := []struct {
 		name, file, body, want string
@@ -110,7 +113,10 @@ func TestKernelCheckFindsFaults(t *testing.T) {
 		{"lower layer", "cni/netif/a.go", `func f() { low.NewNetlinkRequest(0, 0) }`, "NewNetlinkRequest"},
 		{"socket", "overlay/vxlan/a.go", `var p = unix.NETLINK_ROUTE`, "route netlink socket"},
 		{"sysctl", "cni/netif/a.go", `const p = "/proc/sys/net/ipv4/ip_forward"`, "network sysctl"},
-		{"types and constructors", "cni/netif/a.go", `var a = netlink.NewLinkAttrs(); var s = netlink.Scope(0); var l netlink.Link`, ""},
+		{
+			"types and constructors", "cni/netif/a.go",
+			`var a = netlink.NewLinkAttrs(); var s = netlink.Scope(0); var l netlink.Link`, "",
+		},
 		{"internal/nl itself", "internal/nl/a.go", `func f() { netlink.LinkAdd(nil) }`, ""},
 		{"an exception", "cni/cnitest/monitor.go", `var p = unix.NETLINK_ROUTE`, ""},
 	}

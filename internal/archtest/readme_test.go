@@ -22,7 +22,8 @@ func TestDocumentsShowCompiledCode(t *testing.T) {
 			text, err := os.ReadFile(file)
 			require.NoError(t, err)
 			for _, passage := range uncompiled(string(text), code) {
-				t.Errorf("%s shows code that stands in no example or test: copy it from one, or make it one:\n%s", filepath.Base(file), passage)
+				t.Errorf("%s shows code that stands in no example or test: copy it from one, or make it one:\n%s",
+					filepath.Base(file), passage)
 			}
 		}
 	}
@@ -54,7 +55,8 @@ func TestDocumentsLinkExistingFiles(t *testing.T) {
 }
 
 func TestLinks(t *testing.T) {
-	assert.Equal(t, []string{"b.go", "e"}, links("[a](b.go#c) [`d`](e) [f](#g) [h](https://i) `j[k](l)`\n```\nm[n](o)\n```\n"))
+	assert.Equal(t, []string{"b.go", "e"},
+		links("[a](b.go#c) [`d`](e) [f](#g) [h](https://i) `j[k](l)`\n```\nm[n](o)\n```\n"))
 }
 
 var (
@@ -113,7 +115,9 @@ func codeOfExamples(t *testing.T, module string) string {
 			return err
 		}
 		rel, err := filepath.Rel(module, path)
-		if err != nil || !strings.HasPrefix(filepath.Base(path), "example") && !strings.HasPrefix(rel, "examples"+string(filepath.Separator)) {
+		if err != nil ||
+			!strings.HasPrefix(filepath.Base(path), "example") &&
+				!strings.HasPrefix(rel, "examples"+string(filepath.Separator)) {
 			return err
 		}
 		text, err := os.ReadFile(path)

@@ -34,7 +34,10 @@ const (
 )
 
 // fixtures are the internal packages that tests and kits use.
-var fixtures = []string{"datapath/internal/crash", "datapath/internal/random", "internal/conntrack", "internal/guest", "internal/netns", "internal/nft", "internal/nl", "internal/testenv"}
+var fixtures = []string{
+	"datapath/internal/crash", "datapath/internal/random", "internal/conntrack", "internal/guest", "internal/netns",
+	"internal/nft", "internal/nl", "internal/testenv",
+}
 
 // remoteTests are the packages from which tests assemble plugins and agents.
 var remoteTests = []string{"cni/bridge", "cni/chain", "cni/netif", "cni/ptp", "cni/remote/...", "ipam", "ipam/plugin"}
@@ -43,109 +46,385 @@ var remoteTests = []string{"cni/bridge", "cni/chain", "cni/netif", "cni/ptp", "c
 var table = []row{
 	{path: "internal/archtest", why: "it judges the tree and must not depend on it"},
 	{path: "internal/netns", why: "namespaces alone: the lowest layer, without links"},
-	{path: "internal/nlmsg", own: []string{"internal/netns"}, why: "one framing of netlink for routes, nftables and connection tracking"},
-	{path: "internal/nl", own: []string{"internal/netns", "internal/nlmsg"}, third: []string{netlinkAll}, why: "one place to count, name and test requests to the kernel"},
-	{path: "internal/nft", own: []string{"internal/netns", "internal/nlmsg"}, why: "all our nftables tables are read, compared and written in one way; its package comment says why without a library"},
-	{path: "internal/firewall", own: []string{"internal/netns", "internal/nft", "internal/nlmsg"}, why: "interprets the rules of other programs, which our own tables do not need"},
-	{path: "internal/conntrack", own: []string{"internal/netns", "internal/nlmsg"}, why: "tracked connections outlast the rules of every table"},
-	{path: "internal/nat", own: []string{"internal/conntrack", "internal/disk", "internal/nft"}, tests: []string{"internal/nlmsg"}, why: "plugins and the overlay translate addresses in one way, by attachment"},
-	{path: "internal/testenv", own: []string{"internal/netns", "internal/nl"}, third: []string{netlink}, why: "probes the requirements of a test by trying them"},
-	{path: "internal/names", tests: []string{"public"}, pure: true, open: true, why: "open to every package: a name is accepted or refused everywhere alike"},
-	{path: "internal/ordered", pure: true, open: true, why: "open to every package: configurations and results are handed on without loss everywhere"},
-	{path: "internal/document", pure: true, open: true, why: "open to every package: a file is accepted, or its slip named, everywhere alike"},
+	{
+		path: "internal/nlmsg", own: []string{"internal/netns"},
+		why: "one framing of netlink for routes, nftables and connection tracking",
+	},
+	{
+		path: "internal/nl", own: []string{"internal/netns", "internal/nlmsg"}, third: []string{netlinkAll},
+		why: "one place to count, name and test requests to the kernel",
+	},
+	{
+		path: "internal/nft", own: []string{"internal/netns", "internal/nlmsg"},
+		why: "all our nftables tables are read, compared and written in one way; " +
+			"its package comment says why without a library",
+	},
+	{
+		path: "internal/firewall", own: []string{"internal/netns", "internal/nft", "internal/nlmsg"},
+		why: "interprets the rules of other programs, which our own tables do not need",
+	},
+	{
+		path: "internal/conntrack", own: []string{"internal/netns", "internal/nlmsg"},
+		why: "tracked connections outlast the rules of every table",
+	},
+	{
+		path: "internal/nat", own: []string{"internal/conntrack", "internal/disk", "internal/nft"},
+		tests: []string{"internal/nlmsg"}, why: "plugins and the overlay translate addresses in one way, by attachment",
+	},
+	{
+		path: "internal/testenv", own: []string{"internal/netns", "internal/nl"}, third: []string{netlink},
+		why: "probes the requirements of a test by trying them",
+	},
+	{
+		path: "internal/names", tests: []string{"public"}, pure: true, open: true,
+		why: "open to every package: a name is accepted or refused everywhere alike",
+	},
+	{
+		path: "internal/ordered", pure: true, open: true,
+		why: "open to every package: configurations and results are handed on without loss everywhere",
+	},
+	{
+		path: "internal/document", pure: true, open: true,
+		why: "open to every package: a file is accepted, or its slip named, everywhere alike",
+	},
 	{path: "internal/flock", pure: true, open: true, why: "open to every package: one way to lock a file"},
-	{path: "internal/watch", third: []string{fsnotify}, why: "directories move, and watches run out, alike for every file"},
+	{
+		path: "internal/watch", third: []string{fsnotify}, why: "directories move, and watches run out, alike for every file",
+	},
 	{path: "internal/disk", why: "the promise that no crash leaves half a file is made, and tested, once"},
-	{path: "internal/follow", third: []string{clientGo, apiMachine, kubeAPI, logr}, why: "all sources for Kubernetes list, watch, resume and back off in one way; logr leads client-go's log into ours"},
-	{path: "internal/guest", own: []string{"internal/guest/kernels", "internal/guest/wire", "internal/testenv"}, why: "boots other kernels for tests"},
+	{
+		path: "internal/follow", third: []string{clientGo, apiMachine, kubeAPI, logr},
+		why: "all sources for Kubernetes list, watch, resume and back off in one way; logr leads client-go's log into ours",
+	},
+	{
+		path: "internal/guest", own: []string{"internal/guest/kernels", "internal/guest/wire", "internal/testenv"},
+		why: "boots other kernels for tests",
+	},
 	{path: "internal/guest/kernels", why: "reads the kernels that scripts/kernels.sh fetched"},
-	{path: "internal/guest/kerneltier", own: []string{"internal/guest", "internal/testenv"}, why: "runs the ordinary tests of a package on another kernel"},
+	{
+		path: "internal/guest/kerneltier", own: []string{"internal/guest", "internal/testenv"},
+		why: "runs the ordinary tests of a package on another kernel",
+	},
 	{path: "internal/guest/wire", why: "the protocol between host and guest"},
-	{path: "internal/guest/init", own: []string{"internal/guest/wire"}, why: "the first process of a guest: small, it is loaded with each"},
+	{
+		path: "internal/guest/init", own: []string{"internal/guest/wire"},
+		why: "the first process of a guest: small, it is loaded with each",
+	},
 
-	{path: "cni", third: []string{cniTypes, cni100, cniVersion}, pure: true, why: "a plugin is executed for each pod: it must start fast, and its author must not inherit our dependencies"},
-	{path: "cni/netif", own: []string{"internal/firewall", "internal/netns", "internal/nl"}, third: []string{netlink}, why: "interfaces are useful to programs that are not CNI plugins, so not even `cni`"},
-	{path: "cni/internal/pair", own: []string{"cni", "cni/ifconfig", "cni/netif", "internal/nat"}, tests: []string{"cni/bridge", "cni/portmap", "cni/ptp", "ipam/plugin"}, why: "the common parts of bridge and ptp"},
-	{path: "cni/bridge", own: []string{"cni", "cni/internal/pair", "cni/netif"}, why: "a plugin is composition; its kernel operations are in `netif` and `nat`"},
-	{path: "cni/ptp", own: []string{"cni", "cni/internal/pair", "cni/netif"}, tests: []string{"cni/bridge", "ipam/plugin"}, why: "a plugin is composition; its kernel operations are in `netif` and `nat`"},
-	{path: "cni/portmap", own: []string{"cni", "cni/netif", "internal/nat"}, why: "a plugin is composition; its kernel operations are in `nat`"},
-	{path: "cni/rules", own: []string{"cni", "cni/netif", "internal/nat", "internal/netns", "internal/nft", "reconcile"}, tests: []string{"cni/bridge", "cni/portmap", "cni/ptp", "cni/cnitest", "ipam/plugin"}, why: "the agent's side of the plugins' tables, apart because plugins do not link the engine"},
-	{path: "cni/repair", own: []string{"cni", "cni/bridge", "cni/install", "cni/internal/pair", "cni/netif", "internal/nl", "ipam", "ipam/plugin", "reconcile"}, tests: []string{"cni/chain", "cni/cnitest", "cni/ptp"}, why: "the agent's side of the plugins' interfaces, apart because plugins do not link the engine"},
-	{path: "cni/loopback", own: []string{"cni", "cni/netif", "internal/netns"}, why: "a plugin is composition; its kernel operations are in `netif`"},
-	{path: "cni/ifconfig", own: []string{"cni", "cni/netif"}, why: "the only place that turns results into interfaces, also for third-party plugins"},
-	{path: "cni/chain", own: []string{"cni", "internal/disk", "internal/netns"}, why: "a runtime only looks whether a namespace has ended, and links no netlink library"},
-	{path: "cni/remote", own: []string{"cni", "cni/remote/internal/wire", "internal/disk"}, tests: remoteTests, why: "a plugin is executed for each pod, so it does not link net/http"},
-	{path: "cni/remote/internal/wire", own: []string{"cni", "internal/disk"}, why: "the requests, the directory and the queue that both sides share"},
-	{path: "cni/remote/server", own: []string{"cni", "cni/remote/internal/wire", "internal/disk"}, tests: remoteTests, why: "the agent's side, apart because it links net/http"},
-	{path: "cni/remote/internal/testagent", own: []string{"cni", "cni/bridge", "cni/netif", "cni/remote/server", "ipam/plugin"}, why: "an agent for the tests that kill it"},
-	{path: "cni/install", own: []string{"cni", "cni/chain", "internal/disk", "internal/watch", "reconcile"}, why: "files on a host drift like routes do, so they are a target of the engine"},
-	{path: "cni/fromskel", own: []string{"cni"}, third: []string{"github.com/containernetworking/cni/pkg/skel", cniTypes, cniVersion, netnsLib}, why: "the only user of skel, which brings a library for namespaces"},
-	{path: "cni/cnitest", own: append([]string{"cni", "cni/chain"}, fixtures...), third: []string{netlinkAll}, why: "a kit is imported by tests of other modules: it brings no assertion library"},
-	{path: "cni/cnitest/cnisanity", own: append([]string{"cni", "cni/cnitest", "ipam/plugin"}, fixtures...), why: "the kit as a command; it includes an IPAM plugin for plugins that come without one"},
-	{path: "cni/cnitest/internal/broken", own: []string{"cni", "cni/bridge", "internal/netns", "internal/nft", "internal/nl", "ipam/plugin"}, third: []string{netlink}, why: "sound plugins with one fault each, to test the kit with"},
+	{
+		path: "cni", third: []string{cniTypes, cni100, cniVersion}, pure: true,
+		why: "a plugin is executed for each pod: it must start fast, and its author must not inherit our dependencies",
+	},
+	{
+		path: "cni/netif", own: []string{"internal/firewall", "internal/netns", "internal/nl"}, third: []string{netlink},
+		why: "interfaces are useful to programs that are not CNI plugins, so not even `cni`",
+	},
+	{
+		path: "cni/internal/pair", own: []string{"cni", "cni/ifconfig", "cni/netif", "internal/nat"},
+		tests: []string{"cni/bridge", "cni/portmap", "cni/ptp", "ipam/plugin"}, why: "the common parts of bridge and ptp",
+	},
+	{
+		path: "cni/bridge", own: []string{"cni", "cni/internal/pair", "cni/netif"},
+		why: "a plugin is composition; its kernel operations are in `netif` and `nat`",
+	},
+	{
+		path: "cni/ptp", own: []string{"cni", "cni/internal/pair", "cni/netif"}, tests: []string{"cni/bridge", "ipam/plugin"},
+		why: "a plugin is composition; its kernel operations are in `netif` and `nat`",
+	},
+	{
+		path: "cni/portmap", own: []string{"cni", "cni/netif", "internal/nat"},
+		why: "a plugin is composition; its kernel operations are in `nat`",
+	},
+	{
+		path: "cni/rules", own: []string{"cni", "cni/netif", "internal/nat", "internal/netns", "internal/nft", "reconcile"},
+		tests: []string{"cni/bridge", "cni/portmap", "cni/ptp", "cni/cnitest", "ipam/plugin"},
+		why:   "the agent's side of the plugins' tables, apart because plugins do not link the engine",
+	},
+	{path: "cni/repair", own: []string{
+		"cni", "cni/bridge", "cni/install", "cni/internal/pair", "cni/netif", "internal/nl",
+		"ipam", "ipam/plugin", "reconcile",
+	}, tests: []string{"cni/chain", "cni/cnitest", "cni/ptp"},
+		why: "the agent's side of the plugins' interfaces, apart because plugins do not link the engine"},
+	{
+		path: "cni/loopback", own: []string{"cni", "cni/netif", "internal/netns"},
+		why: "a plugin is composition; its kernel operations are in `netif`",
+	},
+	{
+		path: "cni/ifconfig", own: []string{"cni", "cni/netif"},
+		why: "the only place that turns results into interfaces, also for third-party plugins",
+	},
+	{
+		path: "cni/chain", own: []string{"cni", "internal/disk", "internal/netns"},
+		why: "a runtime only looks whether a namespace has ended, and links no netlink library",
+	},
+	{
+		path: "cni/remote", own: []string{"cni", "cni/remote/internal/wire", "internal/disk"}, tests: remoteTests,
+		why: "a plugin is executed for each pod, so it does not link net/http",
+	},
+	{
+		path: "cni/remote/internal/wire", own: []string{"cni", "internal/disk"},
+		why: "the requests, the directory and the queue that both sides share",
+	},
+	{
+		path: "cni/remote/server", own: []string{"cni", "cni/remote/internal/wire", "internal/disk"}, tests: remoteTests,
+		why: "the agent's side, apart because it links net/http",
+	},
+	{
+		path: "cni/remote/internal/testagent",
+		own:  []string{"cni", "cni/bridge", "cni/netif", "cni/remote/server", "ipam/plugin"},
+		why:  "an agent for the tests that kill it",
+	},
+	{
+		path: "cni/install", own: []string{"cni", "cni/chain", "internal/disk", "internal/watch", "reconcile"},
+		why: "files on a host drift like routes do, so they are a target of the engine",
+	},
+	{
+		path: "cni/fromskel", own: []string{"cni"},
+		third: []string{"github.com/containernetworking/cni/pkg/skel", cniTypes, cniVersion, netnsLib},
+		why:   "the only user of skel, which brings a library for namespaces",
+	},
+	{
+		path: "cni/cnitest", own: append([]string{"cni", "cni/chain"}, fixtures...), third: []string{netlinkAll},
+		why: "a kit is imported by tests of other modules: it brings no assertion library",
+	},
+	{
+		path: "cni/cnitest/cnisanity", own: append([]string{"cni", "cni/cnitest", "ipam/plugin"}, fixtures...),
+		why: "the kit as a command; it includes an IPAM plugin for plugins that come without one",
+	},
+	{
+		path:  "cni/cnitest/internal/broken",
+		own:   []string{"cni", "cni/bridge", "internal/netns", "internal/nft", "internal/nl", "ipam/plugin"},
+		third: []string{netlink}, why: "sound plugins with one fault each, to test the kit with",
+	},
 
 	{path: "ipam", pure: true, why: "address arithmetic must be usable, and testable, without a kernel"},
 	{path: "ipam/hostlocal/internal/index", pure: true, why: "a file format and its questions: no lease depends on it"},
-	{path: "ipam/hostlocal", own: []string{"internal/disk", "ipam", "ipam/hostlocal/internal/index"}, why: "the store is replaceable; its format belongs to the reference plugin"},
-	{path: "ipam/plugin", own: []string{"cni", "ipam", "ipam/hostlocal"}, why: "the only place where allocation meets the protocol"},
-	{path: "ipam/orphan", own: []string{"cni/netif", "ipam"}, why: "one rule for all programs that free leases without a DEL; it reads the kernel, which `ipam` must not"},
-	{path: "ipam/ipamtest", own: append([]string{"ipam"}, fixtures...), third: []string{netlink}, why: "a kit is imported by tests of other modules: it brings no assertion library"},
+	{
+		path: "ipam/hostlocal", own: []string{"internal/disk", "ipam", "ipam/hostlocal/internal/index"},
+		why: "the store is replaceable; its format belongs to the reference plugin",
+	},
+	{
+		path: "ipam/plugin", own: []string{"cni", "ipam", "ipam/hostlocal"},
+		why: "the only place where allocation meets the protocol",
+	},
+	{
+		path: "ipam/orphan", own: []string{"cni/netif", "ipam"},
+		why: "one rule for all programs that free leases without a DEL; it reads the kernel, which `ipam` must not",
+	},
+	{
+		path: "ipam/ipamtest", own: append([]string{"ipam"}, fixtures...), third: []string{netlink},
+		why: "a kit is imported by tests of other modules: it brings no assertion library",
+	},
 
 	{path: "reconcile", pure: true, why: "reconciliation must be usable, and testable, without a kernel"},
-	{path: "reconcile/reconciletest", own: append([]string{"reconcile"}, fixtures...), third: []string{netlink}, why: "a kit is imported by tests of other modules: it brings no assertion library"},
+	{
+		path: "reconcile/reconciletest", own: append([]string{"reconcile"}, fixtures...), third: []string{netlink},
+		why: "a kit is imported by tests of other modules: it brings no assertion library",
+	},
 
-	{path: "overlay", own: []string{"internal/disk", "reconcile"}, tests: []string{"overlay/file"}, pure: true, why: "a backend contributes targets; the model itself needs neither kernel nor Kubernetes"},
-	{path: "overlay/internal/tunnels", own: []string{"overlay"}, why: "the backend and its filter must agree on the ports in use"},
-	{path: "overlay/vxlan", own: []string{"internal/netns", "internal/nft", "internal/nl", "overlay", "overlay/internal/tunnels", "reconcile"}, third: []string{netlink}, tests: []string{"overlay/filter"}, why: "a backend per package: programs link only the backend that they use"},
-	{path: "overlay/filter", own: []string{"cni/netif", "internal/conntrack", "internal/firewall", "internal/nat", "internal/netns", "internal/nft", "internal/nl", "overlay", "overlay/internal/tunnels", "reconcile"}, third: []string{netlink}, tests: []string{"overlay/vxlan"}, why: "a table of its own, for any backend without a tunnel or with one over UDP; `netif` has the marks of links"},
-	{path: "overlay/file", own: []string{"internal/disk", "internal/watch", "overlay"}, why: "a source per package: programs link only the source that they use"},
-	{path: "overlay/kube", own: []string{"internal/follow", "overlay"}, third: []string{clientGo, apiMachine, kubeAPI}, tests: []string{"reconcile"}, why: "programs with another source do not link Kubernetes' libraries"},
-	{path: "overlay/policy", own: []string{"internal/conntrack", "internal/netns", "internal/nft", "internal/nl", "reconcile"}, why: "a table of its own, usable with any backend; the compiler needs neither kernel nor Kubernetes"},
-	{path: "overlay/policy/guard", own: []string{"internal/nat", "internal/nft"}, why: "apart from `overlay/policy`, because a plugin uses it and does not link the engine"},
-	{path: "overlay/policy/kube", own: []string{"internal/follow", "overlay/policy"}, third: []string{clientGo, apiMachine, kubeAPI}, why: "programs with another source of policies do not link Kubernetes' libraries"},
-	{path: "overlay/metrics", own: []string{"overlay", "reconcile"}, third: []string{prometheus}, why: "programs without Prometheus do not link it"},
-	{path: "overlay/overlaytest", own: append([]string{"cni/cnitest", "overlay", "reconcile"}, fixtures...), third: []string{netlink}, tests: []string{"overlay/file", "overlay/vxlan"}, why: "a kit is imported by tests of other modules: it brings no assertion library"},
-	{path: "overlay/agent", own: []string{"cni", "cni/bridge", "cni/install", "cni/netif", "cni/portmap", "cni/remote/server", "cni/repair", "cni/rules", "ipam/hostlocal", "ipam/plugin", "overlay", "overlay/agent/internal/...", "overlay/file", "overlay/filter", "reconcile"}, tests: []string{"overlay/vxlan"}, why: "the whole agent; Kubernetes, eBPF, gRPC and Prometheus enter only through the features below it"},
-	{path: "overlay/agent/cri", own: []string{"overlay/agent", "overlay/agent/internal/..."}, third: []string{criAPI, grpc}, why: "programs that do not ask the runtime do not link gRPC"},
-	{path: "overlay/agent/extensions", own: []string{"cni", "cni/netif", "cni/remote/server", "datapath", "datapath/attach", "datapath/extension", "overlay", "overlay/agent", "overlay/agent/internal/..."}, third: []string{ebpf}, why: "programs without extensions do not link eBPF; the assembly adds Kubernetes and Prometheus"},
-	{path: "overlay/agent/kube", own: []string{"cni", "overlay", "overlay/agent", "overlay/agent/internal/...", "overlay/kube"}, why: "programs with another source do not link Kubernetes' libraries"},
-	{path: "overlay/agent/policies", own: []string{"cni", "cni/netif", "cni/remote", "cni/remote/server", "overlay", "overlay/agent", "overlay/agent/internal/...", "overlay/agent/kube", "overlay/kube", "overlay/policy", "overlay/policy/guard", "overlay/policy/kube"}, why: "programs without policies do not link their compiler"},
-	{path: "overlay/agent/prometheus", own: []string{"overlay", "overlay/agent", "overlay/metrics"}, why: "programs without Prometheus do not link it"},
-	{path: "overlay/agent/internal/cli", own: []string{"cni", "overlay/agent/internal/text"}, why: "commands, flags and help do not know the agent"},
-	{path: "overlay/agent/internal/conflist", own: []string{"cni", "cni/chain", "cni/install", "cni/loopback", "cni/portmap", "ipam", "ipam/plugin", "overlay/agent/internal/cli", "overlay/agent/internal/host", "overlay/agent/internal/text", "reconcile"}, why: "conflist and executables, for the agent and for the command install"},
-	{path: "overlay/agent/internal/doctor", own: []string{"cni/netif", "overlay", "overlay/agent/internal/conflist", "overlay/agent/internal/host", "overlay/agent/internal/probe", "overlay/agent/internal/text", "reconcile"}, why: "the checks of a host that do not need an engine"},
-	{path: "overlay/agent/internal/gc", own: []string{"cni", "cni/chain", "cni/netif", "ipam", "ipam/hostlocal", "ipam/orphan", "ipam/plugin", "overlay/agent/internal/cli", "overlay/agent/internal/conflist", "overlay/agent/internal/host", "overlay/agent/internal/text"}, why: "forgotten attachments, for the agent and for the command gc"},
-	{path: "overlay/agent/internal/host", own: []string{"cni/install", "cni/netif"}, third: []string{toml}, tests: []string{"overlay/agent/internal/text"}, why: "reads the node; only the agent links a parser for the configuration of runtimes"},
-	{path: "overlay/agent/internal/probe", own: []string{"overlay"}, why: "pings, for the agent and for the command check"},
-	{path: "overlay/agent/internal/status", own: []string{"cni/install", "overlay", "overlay/agent/internal/host", "overlay/agent/internal/text", "overlay/agent/internal/web", "overlay/file", "reconcile"}, why: "readiness is decided from facts, in one place"},
+	{
+		path: "overlay", own: []string{"internal/disk", "reconcile"}, tests: []string{"overlay/file"}, pure: true,
+		why: "a backend contributes targets; the model itself needs neither kernel nor Kubernetes",
+	},
+	{
+		path: "overlay/internal/tunnels", own: []string{"overlay"},
+		why: "the backend and its filter must agree on the ports in use",
+	},
+	{
+		path:  "overlay/vxlan",
+		own:   []string{"internal/netns", "internal/nft", "internal/nl", "overlay", "overlay/internal/tunnels", "reconcile"},
+		third: []string{netlink}, tests: []string{"overlay/filter"},
+		why: "a backend per package: programs link only the backend that they use",
+	},
+	{path: "overlay/filter", own: []string{
+		"cni/netif", "internal/conntrack", "internal/firewall", "internal/nat", "internal/netns", "internal/nft",
+		"internal/nl", "overlay", "overlay/internal/tunnels", "reconcile",
+	}, third: []string{netlink}, tests: []string{"overlay/vxlan"},
+		why: "a table of its own, for any backend without a tunnel or with one over UDP; `netif` has the marks of links"},
+	{
+		path: "overlay/file", own: []string{"internal/disk", "internal/watch", "overlay"},
+		why: "a source per package: programs link only the source that they use",
+	},
+	{
+		path: "overlay/kube", own: []string{"internal/follow", "overlay"}, third: []string{clientGo, apiMachine, kubeAPI},
+		tests: []string{"reconcile"}, why: "programs with another source do not link Kubernetes' libraries",
+	},
+	{
+		path: "overlay/policy",
+		own:  []string{"internal/conntrack", "internal/netns", "internal/nft", "internal/nl", "reconcile"},
+		why:  "a table of its own, usable with any backend; the compiler needs neither kernel nor Kubernetes",
+	},
+	{
+		path: "overlay/policy/guard", own: []string{"internal/nat", "internal/nft"},
+		why: "apart from `overlay/policy`, because a plugin uses it and does not link the engine",
+	},
+	{
+		path: "overlay/policy/kube", own: []string{"internal/follow", "overlay/policy"},
+		third: []string{clientGo, apiMachine, kubeAPI},
+		why:   "programs with another source of policies do not link Kubernetes' libraries",
+	},
+	{
+		path: "overlay/metrics", own: []string{"overlay", "reconcile"}, third: []string{prometheus},
+		why: "programs without Prometheus do not link it",
+	},
+	{
+		path: "overlay/overlaytest", own: append([]string{"cni/cnitest", "overlay", "reconcile"}, fixtures...),
+		third: []string{netlink}, tests: []string{"overlay/file", "overlay/vxlan"},
+		why: "a kit is imported by tests of other modules: it brings no assertion library",
+	},
+	{path: "overlay/agent", own: []string{
+		"cni", "cni/bridge", "cni/install", "cni/netif", "cni/portmap", "cni/remote/server", "cni/repair", "cni/rules",
+		"ipam/hostlocal", "ipam/plugin",
+		"overlay", "overlay/agent/internal/...", "overlay/file", "overlay/filter", "reconcile",
+	}, tests: []string{"overlay/vxlan"},
+		why: "the whole agent; Kubernetes, eBPF, gRPC and Prometheus enter only through the features below it"},
+	{
+		path: "overlay/agent/cri", own: []string{"overlay/agent", "overlay/agent/internal/..."},
+		third: []string{criAPI, grpc}, why: "programs that do not ask the runtime do not link gRPC",
+	},
+	{path: "overlay/agent/extensions", own: []string{
+		"cni", "cni/netif", "cni/remote/server", "datapath", "datapath/attach", "datapath/extension", "overlay",
+		"overlay/agent", "overlay/agent/internal/...",
+	}, third: []string{ebpf},
+		why: "programs without extensions do not link eBPF; the assembly adds Kubernetes and Prometheus"},
+	{
+		path: "overlay/agent/kube",
+		own:  []string{"cni", "overlay", "overlay/agent", "overlay/agent/internal/...", "overlay/kube"},
+		why:  "programs with another source do not link Kubernetes' libraries",
+	},
+	{path: "overlay/agent/policies", own: []string{
+		"cni", "cni/netif", "cni/remote", "cni/remote/server", "overlay", "overlay/agent", "overlay/agent/internal/...",
+		"overlay/agent/kube", "overlay/kube", "overlay/policy", "overlay/policy/guard", "overlay/policy/kube",
+	}, why: "programs without policies do not link their compiler"},
+	{
+		path: "overlay/agent/prometheus", own: []string{"overlay", "overlay/agent", "overlay/metrics"},
+		why: "programs without Prometheus do not link it",
+	},
+	{
+		path: "overlay/agent/internal/cli", own: []string{"cni", "overlay/agent/internal/text"},
+		why: "commands, flags and help do not know the agent",
+	},
+	{path: "overlay/agent/internal/conflist", own: []string{
+		"cni", "cni/chain", "cni/install", "cni/loopback", "cni/portmap", "ipam", "ipam/plugin", "overlay/agent/internal/cli",
+		"overlay/agent/internal/host", "overlay/agent/internal/text", "reconcile",
+	}, why: "conflist and executables, for the agent and for the command install"},
+	{path: "overlay/agent/internal/doctor", own: []string{
+		"cni/netif", "overlay", "overlay/agent/internal/conflist", "overlay/agent/internal/host",
+		"overlay/agent/internal/probe", "overlay/agent/internal/text", "reconcile",
+	}, why: "the checks of a host that do not need an engine"},
+	{path: "overlay/agent/internal/gc", own: []string{
+		"cni", "cni/chain", "cni/netif", "ipam", "ipam/hostlocal", "ipam/orphan", "ipam/plugin", "overlay/agent/internal/cli",
+		"overlay/agent/internal/conflist", "overlay/agent/internal/host", "overlay/agent/internal/text",
+	}, why: "forgotten attachments, for the agent and for the command gc"},
+	{
+		path: "overlay/agent/internal/host", own: []string{"cni/install", "cni/netif"}, third: []string{toml},
+		tests: []string{"overlay/agent/internal/text"},
+		why:   "reads the node; only the agent links a parser for the configuration of runtimes",
+	},
+	{
+		path: "overlay/agent/internal/probe", own: []string{"overlay"}, why: "pings, for the agent and for the command check",
+	},
+	{path: "overlay/agent/internal/status", own: []string{
+		"cni/install", "overlay", "overlay/agent/internal/host", "overlay/agent/internal/text", "overlay/agent/internal/web",
+		"overlay/file", "reconcile",
+	}, why: "readiness is decided from facts, in one place"},
 	{path: "overlay/agent/internal/text", why: "every line is escaped in one way"},
-	{path: "overlay/agent/internal/underlay", own: []string{"cni", "cni/install", "cni/netif", "overlay", "overlay/agent/internal/cli"}, why: "the host's networks, for the planner"},
-	{path: "overlay/agent/internal/web", own: []string{"overlay/agent/internal/host"}, why: "listening, without the pages"},
+	{
+		path: "overlay/agent/internal/underlay",
+		own:  []string{"cni", "cni/install", "cni/netif", "overlay", "overlay/agent/internal/cli"},
+		why:  "the host's networks, for the planner",
+	},
+	{
+		path: "overlay/agent/internal/web", own: []string{"overlay/agent/internal/host"}, why: "listening, without the pages",
+	},
 
 	{path: "datapath", third: []string{ebpf}, why: "plans programs; text in, text out"},
-	{path: "datapath/attach", own: []string{"datapath", "internal/netns", "internal/nl"}, third: []string{ebpf, netlink}, why: "the part that touches the kernel"},
-	{path: "datapath/extension", own: []string{"datapath", "datapath/attach", "datapath/extension/internal/wire"}, third: []string{ebpf, grpc, protobuf}, why: "programs without third-party extensions do not link gRPC"},
-	{path: "datapath/extension/internal/wire", third: []string{grpc, protobuf}, why: "the messages are a contract with Cilium, not an API"},
-	{path: "datapath/extension/extensiontest", own: append([]string{"datapath", "datapath/attach", "datapath/extension", "datapath/extension/internal/wire"}, fixtures...), third: []string{ebpf, grpc, protobuf}, why: "a kit is imported by tests of other modules: it brings no assertion library"},
-	{path: "datapath/extension/metrics", own: []string{"datapath/extension", "datapath/metrics"}, third: []string{prometheus}, why: "programs without Prometheus do not link it"},
-	{path: "datapath/extension/kube", own: []string{"datapath/extension", "internal/follow"}, third: []string{clientGo, apiMachine, kubeAPI}, why: "extensions named by a CRD"},
-	{path: "datapath/metrics", own: []string{"datapath", "datapath/attach"}, third: []string{ebpf, prometheus}, why: "programs without Prometheus do not link it"},
-	{path: "datapath/internal/crash", why: "the tests of attachments and extensions interrupt a process at the same system calls"},
-	{path: "datapath/internal/random", third: []string{ebpf}, why: "programs for the dispatcher's own tests, and for users who took them from datapathtest"},
-	{path: "datapath/datapathtest", own: append([]string{"datapath"}, fixtures...), third: []string{netlink, ebpf}, why: "a kit is imported by tests of other modules: it brings no assertion library"},
+	{
+		path: "datapath/attach", own: []string{"datapath", "internal/netns", "internal/nl"}, third: []string{ebpf, netlink},
+		why: "the part that touches the kernel",
+	},
+	{
+		path: "datapath/extension", own: []string{"datapath", "datapath/attach", "datapath/extension/internal/wire"},
+		third: []string{ebpf, grpc, protobuf}, why: "programs without third-party extensions do not link gRPC",
+	},
+	{
+		path: "datapath/extension/internal/wire", third: []string{grpc, protobuf},
+		why: "the messages are a contract with Cilium, not an API",
+	},
+	{
+		path: "datapath/extension/extensiontest",
+		own: append([]string{"datapath", "datapath/attach", "datapath/extension", "datapath/extension/internal/wire"},
+			fixtures...),
+		third: []string{ebpf, grpc, protobuf},
+		why:   "a kit is imported by tests of other modules: it brings no assertion library",
+	},
+	{
+		path: "datapath/extension/metrics", own: []string{"datapath/extension", "datapath/metrics"},
+		third: []string{prometheus}, why: "programs without Prometheus do not link it",
+	},
+	{
+		path: "datapath/extension/kube", own: []string{"datapath/extension", "internal/follow"},
+		third: []string{clientGo, apiMachine, kubeAPI}, why: "extensions named by a CRD",
+	},
+	{
+		path: "datapath/metrics", own: []string{"datapath", "datapath/attach"}, third: []string{ebpf, prometheus},
+		why: "programs without Prometheus do not link it",
+	},
+	{
+		path: "datapath/internal/crash",
+		why:  "the tests of attachments and extensions interrupt a process at the same system calls",
+	},
+	{
+		path: "datapath/internal/random", third: []string{ebpf},
+		why: "programs for the dispatcher's own tests, and for users who took them from datapathtest",
+	},
+	{
+		path: "datapath/datapathtest", own: append([]string{"datapath"}, fixtures...), third: []string{netlink, ebpf},
+		why: "a kit is imported by tests of other modules: it brings no assertion library",
+	},
 
 	{path: "examples/lab", own: []string{"examples/bridge-vxlan/lab"}, why: "the former import path of cnikit-lab"},
-	{path: "examples/...", own: []string{"public"}, why: "an example that needs an internal package shows a gap in the API, and so does its test"},
-	{path: "examples/order-hooks", own: []string{"public"}, third: []string{ebpf}, why: "hooks are values of the library that loads them"},
-	{path: "examples/count-and-drop", own: []string{"public", "examples/internal/wire"}, third: []string{ebpf}, why: "like order-hooks"},
-	{path: "examples/trace-verdicts", own: []string{"public", "examples/internal/wire"}, third: []string{ebpf}, why: "like order-hooks"},
-	{path: "examples/redirect-packets", own: []string{"public", "examples/internal/wire"}, third: []string{ebpf}, why: "like order-hooks"},
+	{
+		path: "examples/...", own: []string{"public"},
+		why: "an example that needs an internal package shows a gap in the API, and so does its test",
+	},
+	{
+		path: "examples/order-hooks", own: []string{"public"}, third: []string{ebpf},
+		why: "hooks are values of the library that loads them",
+	},
+	{
+		path: "examples/count-and-drop", own: []string{"public", "examples/internal/wire"},
+		third: []string{ebpf}, why: "like order-hooks",
+	},
+	{
+		path: "examples/trace-verdicts", own: []string{"public", "examples/internal/wire"},
+		third: []string{ebpf}, why: "like order-hooks",
+	},
+	{
+		path: "examples/redirect-packets", own: []string{"public", "examples/internal/wire"},
+		third: []string{ebpf}, why: "like order-hooks",
+	},
 	{path: "examples/datapath-extension", own: []string{"public"}, third: []string{ebpf}, why: "like order-hooks"},
-	{path: "examples/internal/wire", own: []string{"public"}, third: []string{ebpf}, why: "the veth pairs of these three examples"},
-	{path: "examples/custom-backend/...", own: []string{"public", "examples/custom-backend/gateways"}, third: []string{netlink}, why: "a reader's backend configures the kernel with a library of its choice"},
-	{path: "examples/custom-agent", own: []string{"public", "examples/custom-backend/gateways"}, why: "it reuses the backend of the other example"},
-	{path: "examples/bridge-vxlan/nodeagent", own: []string{"public"}, third: []string{ebpf, grpc, criAPI}, why: "an assembly of `overlay/agent`; its tests play the runtime"},
-	{path: "examples/bridge-vxlan/...", own: []string{"public", "examples/bridge-vxlan/..."}, third: []string{ebpf}, why: "its programs share packages, which others may import, too"},
+	{
+		path: "examples/internal/wire", own: []string{"public"}, third: []string{ebpf},
+		why: "the veth pairs of these three examples",
+	},
+	{
+		path: "examples/custom-backend/...", own: []string{"public", "examples/custom-backend/gateways"},
+		third: []string{netlink}, why: "a reader's backend configures the kernel with a library of its choice",
+	},
+	{
+		path: "examples/custom-agent", own: []string{"public", "examples/custom-backend/gateways"},
+		why: "it reuses the backend of the other example",
+	},
+	{
+		path: "examples/bridge-vxlan/nodeagent", own: []string{"public"}, third: []string{ebpf, grpc, criAPI},
+		why: "an assembly of `overlay/agent`; its tests play the runtime",
+	},
+	{
+		path: "examples/bridge-vxlan/...", own: []string{"public", "examples/bridge-vxlan/..."}, third: []string{ebpf},
+		why: "its programs share packages, which others may import, too",
+	},
 }
 
 // forTests has the imports that _test.go files may use in addition to the row of their

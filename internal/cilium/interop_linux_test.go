@@ -47,7 +47,10 @@ func must[T any](value T, err error) func(*testing.T) T {
 }
 
 func TestFieldsAreEqual(t *testing.T) {
-	for _, theirs := range []proto.Message{&api.PrepareCollectionRequest{}, &api.PrepareCollectionResponse{}, &api.InstrumentCollectionRequest{}, &api.InstrumentCollectionResponse{}} {
+	for _, theirs := range []proto.Message{
+		&api.PrepareCollectionRequest{}, &api.PrepareCollectionResponse{}, &api.InstrumentCollectionRequest{},
+		&api.InstrumentCollectionResponse{},
+	} {
 		d := theirs.ProtoReflect().Descriptor()
 		name := protoreflect.FullName("cnikit.extension.v1." + strings.Replace(string(d.Name()), "Collection", "", 1))
 		ours := must(protoregistry.GlobalTypes.FindMessageByName(name))(t)
@@ -77,7 +80,9 @@ func fields(path string, m protoreflect.MessageDescriptor, below protoreflect.Fi
 func contexts() map[extension.Context]string {
 	const iface = `"iface": {"name": "eth0"}`
 	return map[extension.Context]string{
-		{Kind: extension.Pod, Interface: "eth0", PodNamespace: "a", PodName: "b", Container: "c"}: `{"lxc": {` + iface + `, "podInfo": {"namespace": "a", "name": "b", "containerName": "c"}}}`,
+		{
+			Kind: extension.Pod, Interface: "eth0", PodNamespace: "a", PodName: "b", Container: "c",
+		}: `{"lxc": {` + iface + `, "podInfo": {"namespace": "a", "name": "b", "containerName": "c"}}}`,
 
 		{Kind: extension.Device, Interface: "eth0"}:    `{"host": {` + iface + `}}`,
 		{Kind: extension.Overlay, Interface: "eth0"}:   `{"overlay": {` + iface + `}}`,
@@ -102,17 +107,21 @@ func TestTheirClientSendsContexts(t *testing.T) {
 			Socket: socket, Instrument: func(context.Context, *extension.Loaded) error { return nil },
 			Prepare: func(_ context.Context, r *extension.Request) (extension.Answer, error) {
 				requests <- r
-				return extension.Answer{Hooks: []extension.Hook{{Entrypoint: "e", Kind: datapath.Post, Before: []string{"a/hook"}, After: []string{"b"}}}}, nil
+				return extension.Answer{Hooks: []extension.Hook{{
+					Entrypoint: "e", Kind: datapath.Post, Before: []string{"a/hook"}, After: []string{"b"},
+				}}}, nil
 			},
 		})
 	})
 	for want, text := range contexts() {
 		request := &api.PrepareCollectionRequest{AttachmentContext: &api.AttachmentContext{}}
 		require.NoError(t, protojson.Unmarshal([]byte(text), request.AttachmentContext))
-		response := must(client.PrepareCollection(metadata.AppendToOutgoingContext(t.Context(), "cilium_version", "1.20.2"), request))(t)
+		response := must(client.PrepareCollection(metadata.AppendToOutgoingContext(t.Context(), "cilium_version", "1.20.2"),
+			request))(t)
 		got := <-requests
 		require.Equal(t, []any{want, "1.20.2", true}, []any{got.Context, got.HostVersion, got.Plain})
-		require.JSONEq(t, `{"type": "POST", "target": "e", "constraints": [{"order": "BEFORE", "plugin": "a"}, {"order": "AFTER", "plugin": "b"}]}`, protojson.Format(response.Hooks[0]))
+		require.JSONEq(t, `{"type": "POST", "target": "e", "constraints": [{"order": "BEFORE", "plugin": "a"}, {"order": "AFTER", "plugin": "b"}]}`,
+			protojson.Format(response.Hooks[0]))
 	}
 }
 
@@ -120,24 +129,31 @@ func TestGuestTheirClientDrivesOurExtension(t *testing.T) {
 	testenv.InGuest(t)
 	ours := &extensiontest.Extension{Deny: true, Hooks: []extension.Hook{{Kind: datapath.Post}}}
 	client, dir := theirClient(t, ours.Serve), extensiontest.BPFFS(t)
-	prepared := must(client.PrepareCollection(t.Context(), &api.PrepareCollectionRequest{Collection: &api.PrepareCollectionRequest_CollectionSpec{
-		Programs: map[string]*api.PrepareCollectionRequest_CollectionSpec_ProgramSpec{entry: {Type: uint32(ebpf.SchedCLS)}},
-	}}))(t)
+	prepared := must(client.PrepareCollection(t.Context(), &api.PrepareCollectionRequest{
+		Collection: &api.PrepareCollectionRequest_CollectionSpec{
+			Programs: map[string]*api.PrepareCollectionRequest_CollectionSpec_ProgramSpec{entry: {Type: uint32(ebpf.SchedCLS)}},
+		},
+	}))(t)
 	require.Len(t, prepared.Hooks, 1)
 
 	hooks := []datapath.Hook{{Owner: "ours", Name: "post", Entrypoint: prepared.Hooks[0].Target, Kind: datapath.Post}}
-	plan := must(datapath.NewPlan(extensiontest.Datapath(extension.Pod).Spec, hooks, datapath.Options{Features: datapath.Features{Freplace: true}, SlotsFailOpen: true}))(t)
+	plan := must(datapath.NewPlan(extensiontest.Datapath(extension.Pod).Spec, hooks,
+		datapath.Options{Features: datapath.Features{Freplace: true}, SlotsFailOpen: true}))(t)
 	target, function := datapathtest.Load(t, plan.Build()).Programs[entry], plan.Slots()[0].Function
 	id, _ := must(target.Info())(t).ID()
-	must(client.InstrumentCollection(t.Context(), &api.InstrumentCollectionRequest{Cookie: prepared.Cookie, Pins: dir, Hooks: []*api.InstrumentCollectionRequest_Hook{{
-		Type: prepared.Hooks[0].Type, Target: entry, PinPath: dir + "/hook", AttachTarget: &api.InstrumentCollectionRequest_Hook_AttachTarget{ProgramId: uint32(id), SubprogName: function},
-	}}}))(t)
+	must(client.InstrumentCollection(t.Context(), &api.InstrumentCollectionRequest{
+		Cookie: prepared.Cookie, Pins: dir, Hooks: []*api.InstrumentCollectionRequest_Hook{{
+			Type: prepared.Hooks[0].Type, Target: entry, PinPath: dir + "/hook",
+			AttachTarget: &api.InstrumentCollectionRequest_Hook_AttachTarget{ProgramId: uint32(id), SubprogName: function},
+		}},
+	}))(t)
 	defer must(link.AttachFreplace(target, function, must(ebpf.LoadPinnedProgram(dir+"/hook", nil))(t)))(t).Close()
 	require.EqualValues(t, 2, datapathtest.Run(t, target, make([]byte, 64)).Verdict)
 	require.EqualValues(t, 1, ours.Runs())
 }
 
-// plugin uses only Cilium's API and cilium/ebpf. Its post hook adds the value of the host's map "addend" to the verdict.
+// plugin uses only Cilium's API and cilium/ebpf. Its post hook adds the value of the host's map "addend"
+// to the verdict.
 type plugin struct {
 	api.UnimplementedDatapathPluginServer
 	contexts chan *api.AttachmentContext
@@ -157,7 +173,9 @@ func (p *plugin) serve(ctx context.Context, socket string) error {
 	return server.Serve(l)
 }
 
-func (p *plugin) PrepareCollection(ctx context.Context, r *api.PrepareCollectionRequest) (*api.PrepareCollectionResponse, error) {
+func (p *plugin) PrepareCollection(ctx context.Context,
+	r *api.PrepareCollectionRequest,
+) (*api.PrepareCollectionResponse, error) {
 	if len(metadata.ValueFromIncomingContext(ctx, "cilium_version")) != 1 {
 		return nil, errors.New("the version is missing")
 	}
@@ -165,10 +183,14 @@ func (p *plugin) PrepareCollection(ctx context.Context, r *api.PrepareCollection
 		p.contexts <- r.AttachmentContext
 		return &api.PrepareCollectionResponse{}, nil
 	}
-	return &api.PrepareCollectionResponse{Cookie: "addend", Hooks: []*api.PrepareCollectionResponse_HookSpec{{Type: api.HookType_POST, Target: entry}}}, nil
+	return &api.PrepareCollectionResponse{
+		Cookie: "addend", Hooks: []*api.PrepareCollectionResponse_HookSpec{{Type: api.HookType_POST, Target: entry}},
+	}, nil
 }
 
-func (p *plugin) InstrumentCollection(_ context.Context, r *api.InstrumentCollectionRequest) (*api.InstrumentCollectionResponse, error) {
+func (p *plugin) InstrumentCollection(_ context.Context,
+	r *api.InstrumentCollectionRequest,
+) (*api.InstrumentCollectionResponse, error) {
 	hook := r.Hooks[0]
 	target, targetErr := ebpf.NewProgramFromID(ebpf.ProgramID(hook.AttachTarget.ProgramId))
 	addend, mapErr := ebpf.NewMapFromID(ebpf.MapID(r.Collection.Maps[r.Cookie].GetId()))
@@ -179,11 +201,17 @@ func (p *plugin) InstrumentCollection(_ context.Context, r *api.InstrumentCollec
 	defer addend.Close()
 	number := &btf.Int{Name: "int", Size: 4, Encoding: btf.Signed}
 	function := &btf.Func{Name: "add", Linkage: btf.GlobalFunc, Type: &btf.FuncProto{
-		Return: number, Params: []btf.FuncParam{{Name: "ctx", Type: &btf.Pointer{Target: &btf.Struct{Name: "__sk_buff"}}}, {Name: "ret", Type: number}},
+		Return: number, Params: []btf.FuncParam{
+			{Name: "ctx", Type: &btf.Pointer{Target: &btf.Struct{Name: "__sk_buff"}}}, {Name: "ret", Type: number},
+		},
 	}}
-	program, err := ebpf.NewProgram(&ebpf.ProgramSpec{Type: ebpf.Extension, AttachTarget: target, AttachTo: hook.AttachTarget.SubprogName, License: "MIT", Instructions: asm.Instructions{
-		btf.WithFuncMetadata(asm.LoadMapValue(asm.R1, addend.FD(), 0), function), asm.LoadMem(asm.R0, asm.R1, 0, asm.Word), asm.Add.Reg32(asm.R0, asm.R2), asm.Return(),
-	}})
+	program, err := ebpf.NewProgram(&ebpf.ProgramSpec{
+		Type: ebpf.Extension, AttachTarget: target, AttachTo: hook.AttachTarget.SubprogName, License: "MIT",
+		Instructions: asm.Instructions{
+			btf.WithFuncMetadata(asm.LoadMapValue(asm.R1, addend.FD(), 0), function), asm.LoadMem(asm.R0, asm.R1, 0, asm.Word),
+			asm.Add.Reg32(asm.R0, asm.R2), asm.Return(),
+		},
+	})
 	if err != nil {
 		return nil, err
 	}
@@ -192,7 +220,10 @@ func (p *plugin) InstrumentCollection(_ context.Context, r *api.InstrumentCollec
 }
 
 func ourHost(t *testing.T, p *plugin) (h *extension.Host, stopPlugin func()) {
-	e := extension.Extension{Name: "their-plugin.example.com", Socket: t.TempDir() + "/s", Policy: extension.Always, Maps: []string{"*"}, Link: true}
+	e := extension.Extension{
+		Name: "their-plugin.example.com", Socket: t.TempDir() + "/s", Policy: extension.Always,
+		Maps: []string{"*"}, Link: true,
+	}
 	stopPlugin = extensiontest.Start(t, e.Socket, p.serve)
 	h, _ = extensiontest.StartHost(t, extension.Options{Sources: []extension.Source{extension.Static{e}}})
 	return h, stopPlugin
@@ -215,7 +246,10 @@ func TestGuestOurHostDrivesTheirServer(t *testing.T) {
 	for original := range int32(2) { // the second program gets the hook from the cache
 		a := extensiontest.Datapath(extension.Pod)
 		a.Spec.Programs[entry].Instructions[0].Constant = int64(original)
-		a.Spec.Maps["addend"] = &ebpf.MapSpec{Type: ebpf.Array, KeySize: 4, ValueSize: 4, MaxEntries: 1, Contents: []ebpf.MapKV{{Key: uint32(0), Value: uint32(40)}}}
+		a.Spec.Maps["addend"] = &ebpf.MapSpec{
+			Type: ebpf.Array, KeySize: 4, ValueSize: 4, MaxEntries: 1,
+			Contents: []ebpf.MapKV{{Key: uint32(0), Value: uint32(40)}},
+		}
 		require.NoError(t, h.Attach(t.Context(), a))
 		stop()
 		c := must(h.Collection(t.Context(), a.Name))(t)

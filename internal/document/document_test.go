@@ -20,17 +20,21 @@ func TestParse(t *testing.T) {
 		require.Equal(t, want, string(value))
 	}
 	for text, want := range map[string]string{
-		"":                              "the text is empty",
-		"\ufeff\n":                      "the text is empty",
-		"\xff\xfe{\x00}\x00":            "the text is UTF-16; save it as UTF-8",
-		"\xfe\xff\x00{\x00}":            "the text is UTF-16; save it as UTF-8",
-		"{\x00}\x00":                    "the text is UTF-16; save it as UTF-8",
-		"{\n\"gr\xf6\xdfe\": 1}":        "line 2, column 4: the text is not UTF-8; save it as UTF-8",
-		"{\n  \"größe\": 1,\r\n}":       "line 3, column 1: invalid character '}' looking for beginning of object key string; remove the comma before it",
-		"\ufeff[1, 2, ]":                "line 1, column 8: invalid character ']' looking for beginning of value; remove the comma before it",
-		"{\"größe\": x}":                "line 1, column 11: invalid character 'x' looking for beginning of value",
-		"{ // the pods\n}":              "line 1, column 3: invalid character '/' looking for beginning of object key string; JSON has no comments",
-		"# pods\n{}":                    "line 1, column 1: invalid character '#' looking for beginning of value; JSON has no comments",
+		"":                       "the text is empty",
+		"\ufeff\n":               "the text is empty",
+		"\xff\xfe{\x00}\x00":     "the text is UTF-16; save it as UTF-8",
+		"\xfe\xff\x00{\x00}":     "the text is UTF-16; save it as UTF-8",
+		"{\x00}\x00":             "the text is UTF-16; save it as UTF-8",
+		"{\n\"gr\xf6\xdfe\": 1}": "line 2, column 4: the text is not UTF-8; save it as UTF-8",
+		"{\n  \"größe\": 1,\r\n}": "line 3, column 1: invalid character '}' looking for beginning of object key string; " +
+			"remove the comma before it",
+		"\ufeff[1, 2, ]": "line 1, column 8: invalid character ']' looking for beginning of value; " +
+			"remove the comma before it",
+		"{\"größe\": x}": "line 1, column 11: invalid character 'x' looking for beginning of value",
+		"{ // the pods\n}": "line 1, column 3: invalid character '/' looking for beginning of object key string; " +
+			"JSON has no comments",
+		"# pods\n{}": "line 1, column 1: invalid character '#' looking for beginning of value; " +
+			"JSON has no comments",
 		`{“a”: 1}`:                      `line 1, column 2: … looking for beginning of object key string; write " for the quote “`,
 		`{'a': 1}`:                      `line 1, column 2: invalid character '\'' looking for beginning of object key string; write " for the quote '`,
 		"{\"a\": 1\n\"b\": 2}":          "line 2, column 1: invalid character '\"' after object key:value pair",
@@ -70,7 +74,8 @@ func TestRepeated(t *testing.T) {
 
 func TestKind(t *testing.T) {
 	for text, want := range map[string]string{
-		``: "nothing", `"a"`: "a string", `{}`: Object, `[1]`: List, `true`: "a boolean", `false`: "a boolean", `null`: "null", `-1`: "a number",
+		``: "nothing", `"a"`: "a string", `{}`: Object, `[1]`: List, `true`: "a boolean", `false`: "a boolean",
+		`null`: "null", `-1`: "a number",
 	} {
 		require.Equal(t, want, Kind([]byte(text)))
 	}

@@ -9,8 +9,8 @@ import (
 	"unicode/utf8"
 )
 
-// Unmarshal is [json.Unmarshal] with an error that names an invalid character. Package json prints its first byte as a letter
-// of Latin-1.
+// Unmarshal is [json.Unmarshal] with an error that names an invalid character. Package json prints its first byte as a
+// letter of Latin-1.
 func Unmarshal(text []byte, into any) error {
 	err := json.Unmarshal(text, into)
 	var syntax *json.SyntaxError
@@ -28,7 +28,8 @@ func Unmarshal(text []byte, into any) error {
 	}
 	return reworded{err, strings.NewReplacer(
 		strconv.QuoteRune(rune(text[at])), name,
-		strconv.Quote(`\`+string(text[at:at+1])), strconv.Quote(`\`+string(text[at:at+size])), // an escape sequence, in Go 1.27
+		// an escape sequence, in Go 1.27
+		strconv.Quote(`\`+string(text[at:at+1])), strconv.Quote(`\`+string(text[at:at+size])),
 	).Replace(err.Error())}
 }
 

@@ -9,7 +9,8 @@ import (
 
 func TestErrorNamesTheCharacter(t *testing.T) {
 	for text, want := range map[string]string{
-		`{“a”: 1}`: `'“'`, `{"a": ü}`: `'ü'`, `"\ü"`: `ü`, "[1,\u00a02]": `'\u00a0'`, "{}😀": `'😀'`, "[\xfc]": `'\xfc'`, `["ü`: "unexpected end", "[x]": `'x'`,
+		`{“a”: 1}`: `'“'`, `{"a": ü}`: `'ü'`, `"\ü"`: `ü`, "[1,\u00a02]": `'\u00a0'`, "{}😀": `'😀'`, "[\xfc]": `'\xfc'`,
+		`["ü`: "unexpected end", "[x]": `'x'`,
 	} {
 		err := Unmarshal([]byte(text), new(any))
 		require.ErrorContains(t, err, want)

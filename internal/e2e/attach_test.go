@@ -29,7 +29,8 @@ func (s *suite) testPairs(t *testing.T) {
 		adds := s.calls(t, p.node, bridgePlugin, "ADD")
 		require.NotEmpty(t, adds, p.node.Name())
 		want := map[string]string{cluster.Containerd16: "1.0.0", cluster.Containerd24: "1.1.0"}[p.node.Containerd()]
-		assert.Equal(t, want, config(t, adds[len(adds)-1])["cniVersion"], "the newest version that the runtime of %s supports", p.node.Name())
+		assert.Equal(t, want, config(t, adds[len(adds)-1])["cniVersion"],
+			"the newest version that the runtime of %s supports", p.node.Name())
 	}
 }
 

@@ -40,7 +40,9 @@ func TestConformance(t *testing.T) {
 	})
 	s.apply(t, manifest(t, "cnikit.yaml")...)
 	late := s.nodes[2]
-	await(t, "the agent runs before kube-proxy", func() string { return shellOn(t, late, "test -e "+readyFile+" || echo it does not") })
+	await(t, "the agent runs before kube-proxy", func() string {
+		return shellOn(t, late, "test -e "+readyFile+" || echo it does not")
+	})
 	require.NoError(t, late.StartProxy(t.Context()))
 	s.settled(t)
 	await(t, "the DNS is ready", func() string {
@@ -108,7 +110,8 @@ func (s *suite) requireFailure(t *testing.T) {
 	t.Helper()
 	for _, n := range s.nodes {
 		out, err := n.Namespace().Command(t.Context(), "nft",
-			"add table inet blocked; add chain inet blocked in { type filter hook input priority -300; }; add rule inet blocked in udp dport 4789 drop",
+			"add table inet blocked; add chain inet blocked in { type filter hook input priority -300; }; "+
+				"add rule inet blocked in udp dport 4789 drop",
 		).CombinedOutput()
 		require.NoError(t, err, "%s", out)
 	}

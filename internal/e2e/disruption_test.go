@@ -237,7 +237,8 @@ func (s *suite) testNodeDeleted(t *testing.T) {
 			return ""
 		})
 		// The controller does not count again when a Node returns to its pod, but when the DaemonSet changes.
-		out, err := s.cluster.Kubectl(t.Context(), "-n", namespace, "annotate", "--overwrite", "daemonset", daemonSet, "replaced="+string(before.UID)).CombinedOutput()
+		out, err := s.cluster.Kubectl(t.Context(), "-n", namespace, "annotate", "--overwrite", "daemonset", daemonSet,
+			"replaced="+string(before.UID)).CombinedOutput()
 		require.NoError(t, err, "%s", out)
 		s.settled(t)
 		requireAllPairs(t, append(s.runPods(t, "again", gone), pods...)...)

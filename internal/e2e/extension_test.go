@@ -22,7 +22,8 @@ import (
 
 // TestExtensions registers examples/datapath-extension by its resource, with the rights of the component.
 func TestExtensions(t *testing.T) {
-	require.Equal(t, manifest(t, "../../../datapath/extension/kube/manifests.yaml"), manifest(t, "components/extensions/manifests.yaml"))
+	require.Equal(t, manifest(t, "../../../datapath/extension/kube/manifests.yaml"),
+		manifest(t, "components/extensions/manifests.yaml"))
 	requireMachine(t)
 	program := buildExtension(t)
 	s := start(t, cluster.Options{Nodes: nodes()[1:2], NodeGrace: time.Minute})
@@ -35,8 +36,9 @@ func TestExtensions(t *testing.T) {
 	s.restartAgents(t)
 
 	resource := &unstructured.Unstructured{Object: map[string]any{
-		"apiVersion": "cnikit.io/v1alpha1", "kind": "DatapathExtension", "metadata": map[string]any{"name": "ports.example.com"},
-		"spec": map[string]any{"attachmentPolicy": "Always", "link": true, "timeoutSeconds": 60},
+		"apiVersion": "cnikit.io/v1alpha1", "kind": "DatapathExtension",
+		"metadata": map[string]any{"name": "ports.example.com"},
+		"spec":     map[string]any{"attachmentPolicy": "Always", "link": true, "timeoutSeconds": 60},
 	}}
 	s.apply(t, resource)
 	require.NoError(t, os.WriteFile(n.Path("/opt/cni/bin/extension"), program, 0o700))
@@ -54,7 +56,8 @@ func TestExtensions(t *testing.T) {
 	await(t, "the status has the node", func() string {
 		o, err := s.resource(resource).Get(t.Context(), resource.GetName(), metav1.GetOptions{})
 		require.NoError(t, err)
-		return strings.TrimPrefix(fmt.Sprint(o.Object["status"]), "map[nodes:map["+n.Name()+":map[message: ready:true serving:7]]]")
+		return strings.TrimPrefix(fmt.Sprint(o.Object["status"]),
+			"map[nodes:map["+n.Name()+":map[message: ready:true serving:7]]]")
 	})
 	s.remove(t, resource)
 	awaitPort(t, web, true)
@@ -73,7 +76,8 @@ func TestExtensions(t *testing.T) {
 
 func buildExtension(t *testing.T) []byte {
 	path := t.TempDir() + "/extension"
-	build := exec.CommandContext(t.Context(), testenv.Tool(t, "go"), "build", "-C", root, "-o", path, "./examples/datapath-extension")
+	build := exec.CommandContext(t.Context(), testenv.Tool(t, "go"), "build", "-C", root, "-o", path,
+		"./examples/datapath-extension")
 	build.Env = append(os.Environ(), "CGO_ENABLED=0")
 	out, err := build.CombinedOutput()
 	require.NoError(t, err, "%s", out)

@@ -94,7 +94,8 @@ func (s *suite) restartAgents(t *testing.T) {
 		"annotations": map[string]string{"cnikit.invalid/restarted": time.Now().Format(time.RFC3339Nano)},
 	}}}})
 	require.NoError(t, err)
-	_, err = s.apps.DaemonSets(namespace).Patch(t.Context(), daemonSet, types.StrategicMergePatchType, patch, metav1.PatchOptions{})
+	_, err = s.apps.DaemonSets(namespace).Patch(t.Context(), daemonSet, types.StrategicMergePatchType,
+		patch, metav1.PatchOptions{})
 	require.NoError(t, err)
 	s.settled(t)
 }

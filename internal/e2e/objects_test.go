@@ -144,7 +144,8 @@ func (s *suite) settled(t *testing.T) {
 			return err.Error()
 		}
 		st := ds.Status
-		if st.ObservedGeneration == ds.Generation && st.UpdatedNumberScheduled == int32(len(s.nodes)) && st.NumberReady == int32(len(s.nodes)) {
+		if st.ObservedGeneration == ds.Generation && st.UpdatedNumberScheduled == int32(len(s.nodes)) &&
+			st.NumberReady == int32(len(s.nodes)) {
 			return ""
 		}
 		return fmt.Sprintf("%d of %d ready, %d up to date", st.NumberReady, len(s.nodes), st.UpdatedNumberScheduled)

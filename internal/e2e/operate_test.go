@@ -21,7 +21,8 @@ import (
 func TestOperations(t *testing.T) {
 	requireMachine(t)
 	s := start(t, cluster.Options{Nodes: nodes()[:2]})
-	s.kustomize(t, "advertise", "events", "node-condition", "monitoring", "gc", "gc-containerd", "namespaces", "policy-publish")
+	s.kustomize(t, "advertise", "events", "node-condition", "monitoring", "gc", "gc-containerd",
+		"namespaces", "policy-publish")
 	pods := s.runPods(t, "steady", s.nodes...)
 	for i, p := range pods {
 		n, other := p.node, pods[1-i].node
@@ -38,7 +39,9 @@ func TestOperations(t *testing.T) {
 			shellOn(t, n, "ip link set eth0 mtu 1500")
 			awaitMTU(t, p, podMTU)
 			awaitLimitedRoutes(t, other, 0)
-			await(t, "forwarding is on", func() string { return strings.TrimPrefix(shellOn(t, n, "cat /proc/sys/net/ipv4/ip_forward"), "1\n") })
+			await(t, "forwarding is on", func() string {
+				return strings.TrimPrefix(shellOn(t, n, "cat /proc/sys/net/ipv4/ip_forward"), "1\n")
+			})
 		})
 		t.Run("multi-platform image/"+n.Name(), func(t *testing.T) { s.testPlatforms(t, n) })
 	}
@@ -49,7 +52,8 @@ func TestOperations(t *testing.T) {
 func awaitLimitedRoutes(t *testing.T, n *cluster.Node, want int) {
 	t.Helper()
 	await(t, fmt.Sprint(want, " routes have a lower MTU"), func() string {
-		if routes := shellOn(t, n, "ip route show proto 155; ip -6 route show proto 155"); strings.Count(routes, " mtu ") != want {
+		if routes := shellOn(t, n,
+			"ip route show proto 155; ip -6 route show proto 155"); strings.Count(routes, " mtu ") != want {
 			return "routes: " + routes
 		}
 		return ""
@@ -84,7 +88,9 @@ func (s *suite) inAgent(t *testing.T, n *cluster.Node, args ...string) string {
 	require.Len(t, agents.Items, 1)
 	var out []byte
 	await(t, args[0]+" succeeds", func() string {
-		out, err = s.cluster.Kubectl(t.Context(), append([]string{"-n", namespace, "exec", agents.Items[0].Name, "-c", "agent", "--", "cnikit-agent"}, args...)...).CombinedOutput()
+		out, err = s.cluster.Kubectl(t.Context(),
+			append([]string{"-n", namespace, "exec", agents.Items[0].Name, "-c", "agent", "--", "cnikit-agent"},
+				args...)...).CombinedOutput()
 		if err != nil {
 			return fmt.Sprintf("%v: %s", err, out)
 		}
@@ -118,7 +124,9 @@ func (s *suite) testSweep(t *testing.T, p *pod) {
 func (s *suite) testPlatforms(t *testing.T, n *cluster.Node) {
 	var images []image.Image
 	for _, arch := range []string{"mips", runtime.GOARCH, "mips64"} {
-		images = append(images, image.Image{Ref: "localhost/multi:1", Architecture: arch, Files: []image.File{{Path: "/arch", Content: []byte(arch)}}})
+		images = append(images, image.Image{
+			Ref: "localhost/multi:1", Architecture: arch, Files: []image.File{{Path: "/arch", Content: []byte(arch)}},
+		})
 	}
 	var file bytes.Buffer
 	require.NoError(t, image.WriteAll(&file, images...))

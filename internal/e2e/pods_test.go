@@ -182,7 +182,8 @@ func openFlows(t *testing.T, from, to *pod) *flows {
 		tcp, err := cnitest.OpenTCP(t.Context(), from.ns, to.ns, at, interval)
 		require.NoError(t, err)
 		f.all = append(f.all, udp, tcp)
-		f.names = append(f.names, fmt.Sprintf("UDP %s to %s at %s", from.name, to.name, at), fmt.Sprintf("TCP %s to %s at %s", from.name, to.name, at))
+		f.names = append(f.names, fmt.Sprintf("UDP %s to %s at %s", from.name, to.name, at),
+			fmt.Sprintf("TCP %s to %s at %s", from.name, to.name, at))
 	}
 	return f
 }

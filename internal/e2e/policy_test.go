@@ -88,7 +88,8 @@ func TestPolicies(t *testing.T) {
 	}
 }
 
-// testPoliciesThroughUpgrade replaces the agents of a release while an isolated pod talks to the peer that its policy allows.
+// testPoliciesThroughUpgrade replaces the agents of a release while an isolated pod talks to the peer that its
+// policy allows.
 func (s *suite) testPoliciesThroughUpgrade(t *testing.T, released string) {
 	text, err := os.ReadFile(filepath.Join(released, "examples/bridge-vxlan/deploy/cnikit.yaml"))
 	require.NoError(t, err)
@@ -100,7 +101,8 @@ func (s *suite) testPoliciesThroughUpgrade(t *testing.T, released string) {
 	pods, strangers := s.runPods(t, "friend", s.nodes...), s.runPods(t, "stranger", s.nodes...)
 	out, err = s.cluster.Kubectl(t.Context(), "label", "pod", pods[0].name, pods[1].name, "friend=yes").CombinedOutput()
 	require.NoError(t, err, "%s", out)
-	policy := object(t, `{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: friends, namespace: default},
+	policy := object(t,
+		`{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: friends, namespace: default},
   spec: {podSelector: {matchLabels: {friend: "yes"}}, ingress: [{from: [{podSelector: {matchLabels: {friend: "yes"}}}]}]}}`)
 	s.apply(t, policy)
 	defer s.remove(t, policy)
@@ -180,7 +182,8 @@ func (k *knocks) testReboot(t *testing.T) {
 	for _, space := range []string{closed, open} {
 		spec := k.spec(space, n)
 		spec.Containers[0].Env = []core.EnvVar{{Name: "STAY", Value: "yes"}}
-		_, err := k.core.Pods(space).Create(t.Context(), &core.Pod{ObjectMeta: metav1.ObjectMeta{Name: "lasting"}, Spec: spec}, metav1.CreateOptions{})
+		_, err := k.core.Pods(space).Create(t.Context(),
+			&core.Pod{ObjectMeta: metav1.ObjectMeta{Name: "lasting"}, Spec: spec}, metav1.CreateOptions{})
 		require.NoError(t, err)
 	}
 	k.awaitRuns(t, 0)
@@ -234,7 +237,8 @@ func (k *knocks) requireOpenPodStarts(t *testing.T, name string, n *cluster.Node
 	before := k.count(open)
 	spec := k.spec(open, n)
 	spec.Containers[0].Env = []core.EnvVar{{Name: "STAY", Value: "yes"}}
-	_, err := k.core.Pods(open).Create(t.Context(), &core.Pod{ObjectMeta: metav1.ObjectMeta{Name: name + "-" + n.Name()}, Spec: spec}, metav1.CreateOptions{})
+	_, err := k.core.Pods(open).Create(t.Context(),
+		&core.Pod{ObjectMeta: metav1.ObjectMeta{Name: name + "-" + n.Name()}, Spec: spec}, metav1.CreateOptions{})
 	require.NoError(t, err)
 	k.awaitRequests(t, before+requestsPerPod)
 	require.NoError(t, k.core.Pods(open).Delete(t.Context(), name+"-"+n.Name(), metav1.DeleteOptions{}))
@@ -345,7 +349,8 @@ func object(t *testing.T, text string) *unstructured.Unstructured {
 func checkOut(t *testing.T, commit string) string {
 	t.Helper()
 	dir := t.TempDir()
-	out, err := exec.CommandContext(t.Context(), "sh", "-ec", `git -C "$1" archive "$2" | tar -xC "$0"`, dir, root, commit).CombinedOutput()
+	out, err := exec.CommandContext(t.Context(), "sh", "-ec",
+		`git -C "$1" archive "$2" | tar -xC "$0"`, dir, root, commit).CombinedOutput()
 	require.NoError(t, err, "the test needs a clone with the whole history (git fetch --unshallow)\n%s", out)
 	return dir
 }
@@ -360,7 +365,8 @@ func buildKnock(t *testing.T) string {
 	require.NoError(t, err, "%s", out)
 	f, err := os.Create(program + ".tar")
 	require.NoError(t, err)
-	require.NoError(t, image.Write(f, image.Image{Ref: knockImage, Entrypoint: []string{"/knock"}, Files: []image.File{{Path: "/knock", From: program}}}))
+	require.NoError(t, image.Write(f,
+		image.Image{Ref: knockImage, Entrypoint: []string{"/knock"}, Files: []image.File{{Path: "/knock", From: program}}}))
 	require.NoError(t, f.Close())
 	return f.Name()
 }

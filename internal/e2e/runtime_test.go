@@ -27,7 +27,8 @@ func (s *suite) testCalls(t *testing.T) {
 			}
 		}
 		assert.Greater(t, len(orders(t, calls)), 1, "%s: CNI_ARGS came in one order only", n.Name())
-		assert.NotZero(t, parallel(s.calls(t, n, "loopback", "ADD"), calls), "%s: no loopback ADD beside one of ours", n.Name())
+		assert.NotZero(t, parallel(s.calls(t, n, "loopback", "ADD"), calls),
+			"%s: no loopback ADD beside one of ours", n.Name())
 	}
 }
 
@@ -57,7 +58,8 @@ func orders(t *testing.T, calls []cluster.Call) map[string]bool {
 			key, _, _ := strings.Cut(pair, "=")
 			keys = append(keys, key)
 		}
-		require.ElementsMatch(t, []string{"IgnoreUnknown", "K8S_POD_NAMESPACE", "K8S_POD_NAME", "K8S_POD_INFRA_CONTAINER_ID", "K8S_POD_UID"}, keys)
+		require.ElementsMatch(t,
+			[]string{"IgnoreUnknown", "K8S_POD_NAMESPACE", "K8S_POD_NAME", "K8S_POD_INFRA_CONTAINER_ID", "K8S_POD_UID"}, keys)
 		seen[strings.Join(keys, ";")] = true
 	}
 	return seen

@@ -99,7 +99,8 @@ func imageOf(t *testing.T, tree string, flags ...string) string {
 	t.Helper()
 	file, err := filepath.Abs(filepath.Join(t.TempDir(), "cnikit.tar"))
 	require.NoError(t, err)
-	build := exec.CommandContext(t.Context(), "go", append([]string{"run", "-C", tree, "./examples/bridge-vxlan/deploy/mkimage", "-o", file}, flags...)...)
+	build := exec.CommandContext(t.Context(),
+		"go", append([]string{"run", "-C", tree, "./examples/bridge-vxlan/deploy/mkimage", "-o", file}, flags...)...)
 	out, err := build.CombinedOutput()
 	require.NoError(t, err, "%s", out)
 	return file

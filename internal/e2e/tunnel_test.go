@@ -33,8 +33,8 @@ func (s *suite) testTunnelChanged(t *testing.T) {
 	s.remove(t, rights...)
 }
 
-// requireNamespaceEnds checks that the agent's mount of /run/netns, which does not receive the runtime's unmount, does not keep
-// the namespace of an older pod.
+// requireNamespaceEnds checks that the agent's mount of /run/netns, which does not receive the runtime's unmount,
+// does not keep the namespace of an older pod.
 func (s *suite) requireNamespaceEnds(t *testing.T, p *pod) {
 	t.Helper()
 	require.Regexp(t, `note +mounts +/var/run/netns is not on a shared mount`, s.inAgent(t, p.node, "check"))

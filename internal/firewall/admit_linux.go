@@ -35,9 +35,10 @@ func (f *Firewall) Admits(q *Inquiry, owner string, prefixes []netip.Prefix) (bo
 	return q.admitted, nil
 }
 
-// Admit keeps rules that accept packets from and to the prefixes in each chain of nftables at the forward hook whose policy is drop.
-// They follow all rules that may drop a packet, so they only replace the policy. Their comments begin with owner, which has at most
-// 70 bytes; other rules of the owner are removed. iptables-nft can list, save and restore the rules.
+// Admit keeps rules that accept packets from and to the prefixes in each chain of nftables at the forward
+// hook whose policy is drop. They follow all rules that may drop a packet, so they only replace the policy.
+// Their comments begin with owner, which has at most 70 bytes; other rules of the owner are removed.
+// iptables-nft can list, save and restore the rules.
 func (f *Firewall) Admit(owner string, prefixes []netip.Prefix) error {
 	s, err := newSurvey()
 	if err != nil {
@@ -57,7 +58,9 @@ func (f *Firewall) Admit(owner string, prefixes []netip.Prefix) error {
 }
 
 // admissions returns a transaction for each chain that needs one.
-func (f *Firewall) admissions(s *survey, owner string, prefixes []netip.Prefix) (changes map[chainName]*nft.Batch, err error) {
+func (f *Firewall) admissions(s *survey,
+	owner string, prefixes []netip.Prefix,
+) (changes map[chainName]*nft.Batch, err error) {
 	hooked, err := f.list(s)
 	if err != nil {
 		return nil, err

@@ -34,8 +34,8 @@ func (x *expression) number(kind int) uint32 { return x.attrs[kind].Number() }
 // data returns the value in a nested attribute.
 func data(nested nlmsg.Attrs) []byte { return nested.Get(unix.NFTA_DATA_VALUE) }
 
-// An evaluation runs the expressions of a rule for a packet, as the kernel does: they load values into registers and compare
-// them.
+// An evaluation runs the expressions of a rule for a packet, as the kernel does: they load values into registers
+// and compare them.
 type evaluation struct {
 	step
 	packet    *probe

@@ -18,8 +18,8 @@ import (
 	"github.com/cnikit/cnikit/internal/nlmsg"
 )
 
-// Drops describes the firewall that drops the first packet of a forwarded TCP connection; "" if the packet passes. The ports do not
-// belong to a service.
+// Drops describes the firewall that drops the first packet of a forwarded TCP connection; "" if the packet passes.
+// The ports do not belong to a service.
 func Drops(ns *netns.NS, p Packet) (by string, err error) {
 	p.SrcPort, p.DstPort = 40000, 40001
 	err = ns.Do(func() error {
@@ -32,9 +32,9 @@ func Drops(ns *netns.NS, p Packet) (by string, err error) {
 	return by, err
 }
 
-// A Firewall reads the rules of nftables, which iptables-nft also uses, and of iptables-legacy. Its memory does not grow with the
-// chains, rules and set elements of nftables. Its methods use the namespace of the calling thread, which must always be the same,
-// and are safe for concurrent use.
+// A Firewall reads the rules of nftables, which iptables-nft also uses, and of iptables-legacy.
+// Its memory does not grow with the chains, rules and set elements of nftables. Its methods use the namespace of the
+// calling thread, which must always be the same, and are safe for concurrent use.
 type Firewall struct {
 	Skip string // the beginning of the names of tables to ignore; "": none
 
@@ -64,8 +64,9 @@ type listing struct {
 type survey struct {
 	conn, lookups *nft.Conn // look-ups happen during a dump
 	generation    uint32
-	work          int       // objects that were read
-	expires       time.Time // the list of base chains is older than the generation, and is renewed then; zero: it is current
+	work          int // objects that were read
+	// the list of base chains is older than the generation, and is renewed then; zero: it is current
+	expires time.Time
 }
 
 func newSurvey() (s *survey, err error) {
@@ -87,8 +88,8 @@ func (s *survey) close() {
 	}
 }
 
-// Judge returns the fates of packets. A rule that cannot be decoded is assumed to let a packet pass if it could. The rules of
-// nftables are not read again while they and the packets are the same as in the last call with this inquiry.
+// Judge returns the fates of packets. A rule that cannot be decoded is assumed to let a packet pass if it could. The
+// rules of nftables are not read again while they and the packets are the same as in the last call with this inquiry.
 func (f *Firewall) Judge(q *Inquiry, packets []Packet) ([]Fate, error) {
 	fates, err := f.judge(q, packets)
 	if err != nil {
@@ -191,8 +192,9 @@ func (f *Firewall) bases(s *survey) (bases []base, err error) {
 	return bases, nil
 }
 
-// list returns the names of the base chains. The kernel can only dump all chains of a family, and kube-proxy has one for each
-// endpoint. So changes that are limited to large tables and to rules cause a dump only after a rest that grows with the chains.
+// list returns the names of the base chains. The kernel can only dump all chains of a family, and kube-proxy has one
+// for each endpoint. So changes that are limited to large tables and to rules cause a dump only after a rest that grows
+// with the chains.
 func (f *Firewall) list(s *survey) (hooked []chainName, err error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -224,7 +226,9 @@ func (f *Firewall) list(s *survey) (hooked []chainName, err error) {
 			return nil, err
 		}
 	}
-	hooked = slices.DeleteFunc(hooked, func(c chainName) bool { return !active[chainName{family: c.family, table: c.table}] })
+	hooked = slices.DeleteFunc(hooked, func(c chainName) bool {
+		return !active[chainName{family: c.family, table: c.table}]
+	})
 	slices.SortFunc(hooked, func(a, b chainName) int { return cmp.Compare(a.String(), b.String()) })
 	f.hooked, f.listed = slices.Compact(hooked), listing{generation: s.generation, tables: summary, early: early}
 	if count > largeTable {
@@ -236,10 +240,12 @@ func (f *Firewall) list(s *survey) (hooked []chainName, err error) {
 // mostEarly limits the dumps for changes of small tables during a rest. The reload of a firewall causes a few.
 const mostEarly = 5
 
-// largeTable is the number of chains and sets from which on a table probably belongs to a program that changes them constantly.
+// largeTable is the number of chains and sets from which on a table probably belongs to a program that changes
+// them constantly.
 const largeTable = 500
 
-// tables returns the tables that are in force, and a text that changes with them and with the number of chains in small ones.
+// tables returns the tables that are in force, and a text that changes with them and with the number of chains
+// in small ones.
 func (s *survey) tables(skip string) (active map[chainName]bool, summary string, err error) {
 	tables, err := s.conn.List(unix.NFT_MSG_GETTABLE)
 	active = map[chainName]bool{}
@@ -280,8 +286,8 @@ func (s *survey) base(c chainName) (b base, ok bool, err error) {
 	}, true, nil
 }
 
-// eachRule reads the rules of a chain. It ignores changes during the dump: they are usually in other chains, and the next survey
-// sees another generation.
+// eachRule reads the rules of a chain. It ignores changes during the dump: they are usually in other chains,
+// and the next survey sees another generation.
 func (s *survey) eachRule(c chainName, take func(nlmsg.Object)) error {
 	err := s.conn.Beside(c.family, c.table).Scan(unix.NFT_MSG_GETRULE, take, nlmsg.Text(unix.NFTA_RULE_CHAIN, c.name))
 	if errors.Is(err, nlmsg.ErrChanged) {

@@ -14,8 +14,10 @@ import (
 
 func packets() map[string]firewall.Packet {
 	return map[string]firewall.Packet{
-		"iptables":  {In: "cni0", Out: "tunnel", Src: netip.MustParseAddr("10.1.0.2"), Dst: netip.MustParseAddr("10.2.0.2")},
-		"ip6tables": {In: "cni0", Out: "tunnel", Src: netip.MustParseAddr("fd00:1::2"), Dst: netip.MustParseAddr("fd00:2::2")},
+		"iptables": {In: "cni0", Out: "tunnel", Src: netip.MustParseAddr("10.1.0.2"), Dst: netip.MustParseAddr("10.2.0.2")},
+		"ip6tables": {
+			In: "cni0", Out: "tunnel", Src: netip.MustParseAddr("fd00:1::2"), Dst: netip.MustParseAddr("fd00:2::2"),
+		},
 	}
 }
 
@@ -50,12 +52,14 @@ func TestDrops(t *testing.T) {
 		"-P FORWARD ACCEPT; -A FORWARD -j REJECT":                                true,
 		"-P FORWARD ACCEPT; -A FORWARD -s NET -j DROP":                           true,
 		"-P FORWARD ACCEPT; -A FORWARD -m conntrack --ctstate INVALID -j DROP":   false,
-		"-P FORWARD DROP; -A FORWARD -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT; -A FORWARD -m mark --mark 0x4000/0x4000 -j ACCEPT":                               true,
-		"-P FORWARD DROP; -N DOCKER-USER; -N DOCKER; -A FORWARD -j DOCKER-USER; -A DOCKER-USER -j RETURN; -A FORWARD -o docker0 -j DOCKER; -A FORWARD -i docker0 -j ACCEPT": true,
-		"-P FORWARD DROP; -N PODS; -A FORWARD -j PODS; -A PODS -s NET -j ACCEPT":                                                                                            false,
-		"-P FORWARD DROP; -N PODS; -A FORWARD -g PODS; -A FORWARD -j ACCEPT; -A PODS -i lo":                                                                                 true,
-		"-P FORWARD DROP; -N PODS; -A FORWARD -m conntrack --ctstate NEW -j PODS; -A PODS -j ACCEPT":                                                                        false,
-		"-P FORWARD DROP; -A FORWARD -m statistic --mode random --probability 0.5 -j ACCEPT":                                                                                false,
+		"-P FORWARD DROP; -A FORWARD -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT; " +
+			"-A FORWARD -m mark --mark 0x4000/0x4000 -j ACCEPT": true,
+		"-P FORWARD DROP; -N DOCKER-USER; -N DOCKER; -A FORWARD -j DOCKER-USER; -A DOCKER-USER -j RETURN; " +
+			"-A FORWARD -o docker0 -j DOCKER; -A FORWARD -i docker0 -j ACCEPT": true,
+		"-P FORWARD DROP; -N PODS; -A FORWARD -j PODS; -A PODS -s NET -j ACCEPT":                     false,
+		"-P FORWARD DROP; -N PODS; -A FORWARD -g PODS; -A FORWARD -j ACCEPT; -A PODS -i lo":          true,
+		"-P FORWARD DROP; -N PODS; -A FORWARD -m conntrack --ctstate NEW -j PODS; -A PODS -j ACCEPT": false,
+		"-P FORWARD DROP; -A FORWARD -m statistic --mode random --probability 0.5 -j ACCEPT":         false,
 		"-P INPUT DROP": false,
 	} {
 		for tool, packet := range packets() {

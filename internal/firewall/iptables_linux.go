@@ -121,7 +121,8 @@ func (p *probe) conntrack(info []byte) match {
 		byState, alias        = 1, 1 << 13 // flags; the alias is "-m state"
 		snat, dnat, untracked = 1 << 6, 1 << 7, 1 << 8
 	)
-	flags, inverted, states := short(info[conntrackFlags:])&^alias, short(info[conntrackFlags+2:]), short(info[conntrackFlags+4:])
+	flags, inverted, states := short(info[conntrackFlags:])&^alias, short(info[conntrackFlags+2:]),
+		short(info[conntrackFlags+4:])
 	m := always
 	if flags != byState {
 		m = perhaps

@@ -36,16 +36,22 @@ type legacy struct {
 
 func legacies() []legacy {
 	return []legacy{
-		{names: "ip_tables_names", family: unix.AF_INET, level: unix.SOL_IP, tool: "iptables-legacy", addr: 4, proto: 80, invert: 83, offsets: 88, matches: 112, goTo: 2},
-		{names: "ip6_tables_names", family: unix.AF_INET6, level: unix.SOL_IPV6, tool: "ip6tables-legacy", addr: 16, proto: 128, invert: 132, offsets: 140, matches: 168, goTo: 4},
+		{
+			names: "ip_tables_names", family: unix.AF_INET, level: unix.SOL_IP, tool: "iptables-legacy", addr: 4, proto: 80,
+			invert: 83, offsets: 88, matches: 112, goTo: 2,
+		},
+		{
+			names: "ip6_tables_names", family: unix.AF_INET6, level: unix.SOL_IPV6, tool: "ip6tables-legacy", addr: 16,
+			proto: 128, invert: 132, offsets: 140, matches: 168, goTo: 4,
+		},
 	}
 }
 
 // largestLegacy limits the bytes of a table, about 25,000 rules: the kernel returns only whole tables.
 const largestLegacy = 8 << 20
 
-// legacyBases returns the built-in chains in the namespace of the calling thread. It reads the rules of a table when they are
-// first needed, and keeps only one table. Without CAP_NET_RAW it returns an error.
+// legacyBases returns the built-in chains in the namespace of the calling thread. It reads the rules of a table when
+// they are first needed, and keeps only one table. Without CAP_NET_RAW it returns an error.
 func legacyBases(work *int) (bases []base, err error) {
 	loaded := &legacyRules{work: work}
 	for _, l := range legacies() {
@@ -133,8 +139,8 @@ func getsockopt(fd, level, option int, buf []byte) error {
 	return nil
 }
 
-// chain yields the rules of a chain, whose name is its offset. The built-in chain has the name "": it jumps to its rules, so that
-// a return leads to the policy, which is a rule, too.
+// chain yields the rules of a chain, whose name is its offset. The built-in chain has the name "": it jumps to its
+// rules, so that a return leads to the policy, which is a rule, too.
 func (l legacy) chain(entries []byte, name string, first, policy int, yield func(rule) bool) {
 	at, _ := strconv.Atoi(name)
 	if name == "" {

@@ -56,7 +56,8 @@ type Fate struct {
 	risks []int // for each peer; 0: the packet certainly passes
 }
 
-// Safer reports whether the packet is more likely to pass than another packet with the same peers, for at least one peer.
+// Safer reports whether the packet is more likely to pass than another packet with the same peers, for at
+// least one peer.
 func (f Fate) Safer(other Fate) bool {
 	for i, risk := range f.risks {
 		if risk < other.risks[i] {
@@ -175,8 +176,8 @@ func (w *walk) through(chain string) (possible verdict) {
 // certain is the risk of a packet that a chain certainly drops.
 const certain = 1 << 20
 
-// risk rates the possible verdicts of a base chain after its policy. Of two packets in doubt, the one with more rules that may
-// accept it is safer.
+// risk rates the possible verdicts of a base chain after its policy. Of two packets in doubt, the one with more rules
+// that may accept it is safer.
 func (w *walk) risk(possible verdict) int {
 	switch {
 	case possible == drop:
@@ -189,7 +190,8 @@ func (w *walk) risk(possible verdict) int {
 
 // An Inquiry connects repeated calls of a [Firewall] for one purpose. It is not safe for concurrent use.
 type Inquiry struct {
-	// Rest is the time to wait after the last call. It grows with the rules that were read, so that the share of CPU time does not.
+	// Rest is the time to wait after the last call. It grows with the rules that were read, so that the share of
+	// CPU time does not.
 	Rest time.Duration
 
 	generation uint32    // of nftables, which never is 0

@@ -31,7 +31,8 @@ type base struct {
 	title  string
 	start  string // the argument of rules for this chain
 
-	// rules calls yield for the rules of a chain of the same table, until it returns false. A rule is valid only during the call.
+	// rules calls yield for the rules of a chain of the same table, until it returns false.
+	// A rule is valid only during the call.
 	rules func(chain string, yield func(rule) bool) error
 }
 
@@ -42,17 +43,20 @@ func (b base) sees(p *probe) bool {
 		Arriving:  {nft.Prerouting, nft.Input},
 		Leaving:   {nft.Output, nft.Postrouting},
 	}[p.Way]
-	return (b.family == p.family() || b.family == unix.NFPROTO_INET) && slices.Contains(hooks, b.hook) && (!b.nat || p.FollowNAT)
+	return (b.family == p.family() || b.family == unix.NFPROTO_INET) &&
+		slices.Contains(hooks, b.hook) && (!b.nat || p.FollowNAT)
 }
 
-// A trial evaluates chains for packets. It reads each chain once for all packets, and keeps only the rules that may match.
+// A trial evaluates chains for packets. It reads each chain once for all packets, and keeps only the rules
+// that may match.
 type trial struct {
 	chains, steps, trials int // so far
 	rules                 int
 	err                   error
 }
 
-// run returns the fates of packets. Marks are 0 at first; a packet that may get a mark is evaluated again with an unknown one.
+// run returns the fates of packets. Marks are 0 at first; a packet that may get a mark is evaluated again with
+// an unknown one.
 func (t *trial) run(bases []base, probes []*probe) []Fate {
 	t.pass(bases, probes)
 	t.pass(bases, slices.DeleteFunc(slices.Clone(probes), func(p *probe) bool { return !p.getsMark }))

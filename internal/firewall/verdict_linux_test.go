@@ -38,7 +38,9 @@ func feed(t *testing.T, ns *netns.NS, tool, rules string) {
 	}), "%s", &out)
 }
 
-func judge(t *testing.T, ns *netns.NS, f *firewall.Firewall, q *firewall.Inquiry, packets ...firewall.Packet) (fates []firewall.Fate) {
+func judge(t *testing.T, ns *netns.NS, f *firewall.Firewall,
+	q *firewall.Inquiry, packets ...firewall.Packet,
+) (fates []firewall.Fate) {
 	t.Helper()
 	require.NoError(t, ns.Do(func() (err error) {
 		fates, err = f.Judge(q, packets)
@@ -52,13 +54,20 @@ func summary(t *testing.T, ns *netns.NS) string {
 	t.Helper()
 	addr := netip.MustParseAddr
 	peers := []netip.Addr{addr("192.0.2.2"), addr("192.0.2.3"), addr("192.0.2.200")}
-	in := firewall.Packet{Way: firewall.Arriving, In: "eth0", Peers: peers, Dst: addr("192.0.2.1"), UDP: true, SrcPort: 40000, DstPort: 4789}
-	out := firewall.Packet{Way: firewall.Leaving, Out: "eth0", Src: addr("192.0.2.1"), Peers: peers, UDP: true, SrcPort: 40000, DstPort: 4789, FollowNAT: true}
+	in := firewall.Packet{
+		Way: firewall.Arriving, In: "eth0", Peers: peers, Dst: addr("192.0.2.1"), UDP: true, SrcPort: 40000, DstPort: 4789,
+	}
+	out := firewall.Packet{
+		Way: firewall.Leaving, Out: "eth0", Src: addr("192.0.2.1"), Peers: peers, UDP: true, SrcPort: 40000,
+		DstPort: 4789, FollowNAT: true,
+	}
 	untracked := in
 	untracked.Untracked = true
 	egress := firewall.Packet{In: "cni0", Out: "eth0", Src: addr("10.1.0.2"), Dst: addr("198.51.100.1"), SNAT: true}
 	fates := judge(t, ns, new(firewall.Firewall), new(firewall.Inquiry), in, out, egress, egress.Answer(),
-		firewall.Packet{In: "cni0", Out: "tunnel", Src: addr("10.1.0.2"), Dst: addr("10.2.0.2"), SrcPort: 40000, DstPort: 40001},
+		firewall.Packet{
+			In: "cni0", Out: "tunnel", Src: addr("10.1.0.2"), Dst: addr("10.2.0.2"), SrcPort: 40000, DstPort: 40001,
+		},
 		firewall.Packet{In: "eth0", Out: "cni0", Src: addr("198.51.100.1"), Dst: addr("10.1.0.2"), DNAT: true}, untracked)
 	var words []string
 	for i, name := range []string{"in", "out", "egress", "answer", "pods", "port"} {
@@ -140,13 +149,29 @@ func TestJudgeIptables(t *testing.T) {
 		{ufw + open + "-A user-forward -s 10.1.0.0/16 -p tcp --dport 443 -j ACCEPT", "pods port"},
 		{ufw + "-A user-input -p udp -m multiport --dports 22,4000:5000 -j ACCEPT", "egress pods port"},
 		{ufw + "-A user-input -s 192.0.2.0/25 -j ACCEPT", "in egress pods port"},
-		{ufw + "-A user-input -s 192.0.2.0/25 -j ACCEPT\n-A user-input -m iprange --src-range 192.0.2.199-192.0.2.201 -j ACCEPT", "egress pods port"},
-		{ufw + "-A user-input -s 192.0.2.0/25 -j ACCEPT\n-A user-input -s 192.0.2.200 -m state --state NEW -j ACCEPT", "egress pods port stateful"},
-		{ufw + "-A user-input -m recent --rcheck -j ACCEPT\n-A user-input -m limit -m state --state NEW -j ACCEPT", "egress pods port stateful"},
+		{
+			ufw + "-A user-input -s 192.0.2.0/25 -j ACCEPT\n" +
+				"-A user-input -m iprange --src-range 192.0.2.199-192.0.2.201 -j ACCEPT",
+			"egress pods port",
+		},
+		{
+			ufw + "-A user-input -s 192.0.2.0/25 -j ACCEPT\n-A user-input -s 192.0.2.200 -m state --state NEW -j ACCEPT",
+			"egress pods port stateful",
+		},
+		{
+			ufw + "-A user-input -m recent --rcheck -j ACCEPT\n-A user-input -m limit -m state --state NEW -j ACCEPT",
+			"egress pods port stateful",
+		},
 		{"*filter\n:FORWARD DROP\n-A FORWARD -s 10.1.0.0/16 -j ACCEPT", "answer port"},
 		{"*filter\n:FORWARD DROP\n-A FORWARD -j RETURN\n-A FORWARD -j ACCEPT", "egress answer pods port"},
-		{"*filter\n-A FORWARD -p tcp ! --syn -m state --state NEW -j DROP\n-A FORWARD -f -j DROP\n-A INPUT -p udp ! --dport 4789 -j DROP", ""},
-		{"*filter\n-A FORWARD -m mark ! --mark 1 -j DROP\nCOMMIT\n*mangle\n-A PREROUTING -i cni0 -j MARK --set-mark 1", "answer port"},
+		{
+			"*filter\n-A FORWARD -p tcp ! --syn -m state --state NEW -j DROP\n-A FORWARD -f -j DROP\n" +
+				"-A INPUT -p udp ! --dport 4789 -j DROP", "",
+		},
+		{
+			"*filter\n-A FORWARD -m mark ! --mark 1 -j DROP\nCOMMIT\n*mangle\n-A PREROUTING -i cni0 -j MARK --set-mark 1",
+			"answer port",
+		},
 		{proxy, ""},
 		{proxy + "-A OUTPUT -d 192.0.2.4 -j DNAT --to 192.0.2.5", ""},
 		{proxy + "-A OUTPUT -d 192.0.2.200 -j DNAT --to 192.0.2.5", "dnat"},
@@ -186,7 +211,10 @@ func TestJudgeNftables(t *testing.T) {
 	const output = "table ip t { chain c { type nat hook output priority -100; %s; }; }"
 	for _, test := range []struct{ rules, want string }{
 		{firewalld, "in egress pods"},
-		{firewalld + allow + "udp dport 4789 ct state { new, untracked } accept\n" + zones + `iifname "cni*" goto trusted`, ""},
+		{
+			firewalld + allow + "udp dport 4789 ct state { new, untracked } accept\n" + zones + `iifname "cni*" goto trusted`,
+			"",
+		},
 		{firewalld + allow + "udp dport 4000-5000 ct state new accept", "egress pods stateful"},
 		{firewalld + allow + "udp dport != 4000-5000 accept", "in egress pods"},
 		{firewalld + allow + "ip saddr { 192.0.2.0/30, 192.0.2.200 } accept", "egress pods"},
@@ -219,7 +247,8 @@ func TestJudgeDoesNotGrowWithOtherObjects(t *testing.T) {
 	testenv.NetAdmin(t)
 	const count = 10_000
 	var rules strings.Builder
-	rules.WriteString("table ip t { set block { type ipv4_addr; }; chain c { type filter hook forward priority 0; ip saddr @block drop; }; }\n")
+	rules.WriteString("table ip t { set block { type ipv4_addr; }; chain c { type filter hook forward priority 0; " +
+		"ip saddr @block drop; }; }\n")
 	for i := range count {
 		fmt.Fprintf(&rules, "add chain ip t c%d\nadd element ip t block { 10.1.%d.%d }\n", i, i>>8, i&255)
 	}

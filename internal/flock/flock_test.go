@@ -35,7 +35,8 @@ func TestLock(t *testing.T) {
 			require.NoError(t, err)
 			_, err = TryLock(open)
 			require.ErrorIs(t, err, ErrHeld)
-			for _, take := range []func(context.Context, time.Duration, func() (*os.File, error)) (*os.File, error){Lock, RLock} {
+			for _, take := range []func(context.Context, time.Duration,
+				func() (*os.File, error)) (*os.File, error){Lock, RLock} {
 				ctx, cancel := context.WithTimeout(t.Context(), 10*pause)
 				_, err = take(ctx, pause, open)
 				cancel()

@@ -22,7 +22,8 @@ import (
 	"k8s.io/client-go/rest"
 )
 
-// A client is a REST client with a scheme for one kind. client-go shares the connections of clients with equal credentials.
+// A client is a REST client with a scheme for one kind. client-go shares the connections of clients with
+// equal credentials.
 type client struct {
 	config *rest.Config
 	params runtime.ParameterCodec
@@ -95,8 +96,8 @@ func (c *client) close() {
 
 func closeIdle(c *rest.RESTClient) { utilnet.CloseIdleConnectionsFor(c.Client.Transport) }
 
-// loadCA returns a copy of config with the current content of CAFile in CAData, unless CAData is set. Some versions of client-go
-// cache the file by its name. An empty file is an error, because client-go would trust the CAs of the system.
+// loadCA returns a copy of config with the current content of CAFile in CAData, unless CAData is set. Some versions of
+// client-go cache the file by its name. An empty file is an error, because client-go would trust the CAs of the system.
 func loadCA(config *rest.Config) (*rest.Config, error) {
 	config = rest.CopyConfig(config)
 	if config.CAFile == "" || len(config.CAData) > 0 {
@@ -148,8 +149,8 @@ func retryAfter(value string) time.Duration {
 	return time.Duration(seconds) * time.Second
 }
 
-// clientLogger returns a logger for client-go that writes to log at debug level. client-go logs errors on each attempt, and
-// Run reports them once.
+// clientLogger returns a logger for client-go that writes to log at debug level. client-go logs errors on each attempt,
+// and Run reports them once.
 func clientLogger(log *slog.Logger) logr.Logger {
 	return logr.FromSlogHandler(debugging{log.Handler()}).WithName("client-go")
 }
@@ -162,7 +163,8 @@ func (d debugging) Enabled(ctx context.Context, level slog.Level) bool {
 	return level >= slog.LevelDebug && d.Handler.Enabled(ctx, slog.LevelDebug)
 }
 
-// Handle implements [slog.Handler]. It checks the level again, because logr does not call Enabled before it logs an error.
+// Handle implements [slog.Handler]. It checks the level again, because logr does not call Enabled before it
+// logs an error.
 func (d debugging) Handle(ctx context.Context, r slog.Record) error {
 	if !d.Handler.Enabled(ctx, slog.LevelDebug) {
 		return nil

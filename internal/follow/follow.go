@@ -42,8 +42,8 @@ type Pointer[O any] interface {
 	Object
 }
 
-// A Store receives converted objects, from one goroutine. Replace is called first, and only with a complete list. Set and Delete
-// report whether there is a change to deliver. The watch waits for each call.
+// A Store receives converted objects, from one goroutine. Replace is called first, and only with a complete list.
+// Set and Delete report whether there is a change to deliver. The watch waits for each call.
 type Store[T any] interface {
 	Replace(all []T, version string)
 	Set(T) bool
@@ -56,9 +56,11 @@ type Follower[T any] struct {
 	log      *slog.Logger
 }
 
-// New returns a follower. It reads the files that config names, and does not open connections. An object for which convert returns
-// false counts as deleted.
-func New[O any, P Pointer[O], T any](config *rest.Config, r Resource, convert func(P) (T, bool), log *slog.Logger) (*Follower[T], error) {
+// New returns a follower. It reads the files that config names, and does not open connections.
+// An object for which convert returns false counts as deleted.
+func New[O any, P Pointer[O], T any](config *rest.Config, r Resource,
+	convert func(P) (T, bool), log *slog.Logger,
+) (*Follower[T], error) {
 	c, err := newClient(config, r, P(new(O)), log)
 	if err != nil {
 		return nil, err
@@ -76,11 +78,13 @@ func New[O any, P Pointer[O], T any](config *rest.Config, r Resource, convert fu
 // Client returns the client for the next request of the caller, such as a write.
 func (f *Follower[T]) Client() *rest.RESTClient { return f.requests.client.get() }
 
-// Pause returns when the last Retry-After has passed, or ctx has ended. Call it before you replace a follower that has failed.
+// Pause returns when the last Retry-After has passed, or ctx has ended. Call it before you replace a follower
+// that has failed.
 func (f *Follower[T]) Pause(ctx context.Context) { _ = f.requests.health.pause(ctx) }
 
-// Run fills the store until ctx ends. After changes of the store or of the failure, it calls deliver on the calling goroutine; the
-// watch does not wait for that. The store is at least as new as the failure, which is zero while the objects are watched.
+// Run fills the store until ctx ends. After changes of the store or of the failure, it calls deliver on the calling
+// goroutine; the watch does not wait for that. The store is at least as new as the failure, which is zero while the
+// objects are watched.
 func (f *Follower[T]) Run(ctx context.Context, store Store[T], deliver func(Failure)) {
 	r := f.requests
 	defer r.client.close()
@@ -88,7 +92,8 @@ func (f *Follower[T]) Run(ctx context.Context, store Store[T], deliver func(Fail
 	source := &cache.ListWatch{ListWithContextFunc: r.list, WatchFuncWithContext: r.watch}
 	reflector := cache.NewReflectorWithOptions(source, nil, filled, cache.ReflectorOptions{
 		Name: r.Reader, TypeDescription: r.Name,
-		ResyncPeriod: 24 * time.Hour, // without effect; with 0, client-go v0.33 waits on a global channel, which stops the clock of synctest
+		// without effect; with 0, client-go v0.33 waits on a global channel, which stops the clock of synctest
+		ResyncPeriod: 24 * time.Hour,
 	})
 
 	ctx, cancel := context.WithCancel(logr.NewContext(ctx, clientLogger(f.log)))

@@ -23,8 +23,10 @@ import (
 func TestListsConvertsAndResumes(t *testing.T) {
 	eachWay(t, "", func(t *testing.T, s *server) {
 		s.start(t)
-		require.Equal(t, map[bool][]string{true: {"STREAM"}, false: {"LIST", "WATCH 7"}}[s.streams], s.requests, "the first list is the newest")
-		fmt.Fprint(s.watch, event("ADDED", pod("b", 8)), event("MODIFIED", pod("unwanted", 9)), event("DELETED", pod("a", 10)), event("BOOKMARK", pod("", 11)))
+		require.Equal(t, map[bool][]string{true: {"STREAM"}, false: {"LIST", "WATCH 7"}}[s.streams], s.requests,
+			"the first list is the newest")
+		fmt.Fprint(s.watch, event("ADDED", pod("b", 8)), event("MODIFIED", pod("unwanted", 9)),
+			event("DELETED", pod("a", 10)), event("BOOKMARK", pod("", 11)))
 		s.wait(2 * listTimeout)
 		require.Equal(t, 1, s.lists(), "a quiet watch continues")
 		s.version = 11
@@ -38,8 +40,9 @@ func TestListsConvertsAndResumes(t *testing.T) {
 
 func TestOnlyALongOutageCausesAList(t *testing.T) {
 	for name, a := range map[string]*answer{
-		"refused": {err: syscall.ECONNREFUSED}, "reset": {err: syscall.ECONNRESET}, "closed": {err: io.EOF}, "timeout": {err: os.ErrDeadlineExceeded},
-		"proxy": {code: http.StatusBadGateway}, "unavailable": refusal(http.StatusServiceUnavailable, "ServiceUnavailable"),
+		"refused": {err: syscall.ECONNREFUSED}, "reset": {err: syscall.ECONNRESET}, "closed": {err: io.EOF},
+		"timeout": {err: os.ErrDeadlineExceeded},
+		"proxy":   {code: http.StatusBadGateway}, "unavailable": refusal(http.StatusServiceUnavailable, "ServiceUnavailable"),
 	} {
 		for _, prefix := range []string{"", "WATCH"} {
 			eachWay(t, name+prefix, func(t *testing.T, s *server) {
@@ -89,7 +92,8 @@ func TestRetryAfter(t *testing.T) {
 		require.Equal(t, []string{"replace a"}, s.stored)
 	})
 	eachWay(t, "a wrong header", func(t *testing.T, s *server) {
-		s.answer = during(time.Second, "", &answer{code: http.StatusServiceUnavailable, retryAfter: time.Now().AddDate(1, 0, 0).UTC().Format(http.TimeFormat)})
+		s.answer = during(time.Second, "",
+			&answer{code: http.StatusServiceUnavailable, retryAfter: time.Now().AddDate(1, 0, 0).UTC().Format(http.TimeFormat)})
 		s.start(t).wait(maxRetryAfter / 2)
 		require.Len(t, s.requests, 1)
 		s.wait(maxRetryAfter)
@@ -98,7 +102,9 @@ func TestRetryAfter(t *testing.T) {
 }
 
 func TestBrokenWatchesAreOneFailure(t *testing.T) {
-	for name, a := range map[string]*answer{"ends at once": {}, "only a bookmark": {body: event("BOOKMARK", pod("", 7))}, "garbage": {body: "<html>"}} {
+	for name, a := range map[string]*answer{
+		"ends at once": {}, "only a bookmark": {body: event("BOOKMARK", pod("", 7))}, "garbage": {body: "<html>"},
+	} {
 		synctest.Test(t, func(t *testing.T) {
 			s := (&server{answer: during(10*time.Minute, "WATCH", a)}).start(t)
 			require.Len(t, s.failures, 1, name)
@@ -137,7 +143,9 @@ func TestRestoredStore(t *testing.T) {
 		require.Equal(t, []string{"VERSION namespaces", "VERSION pods"}, s.requests[:2])
 		require.Equal(t, []string{"replace a", "replace a"}, s.stored)
 	})
-	for name, a := range map[string]*answer{"another etcd": {body: list("Namespace", 3, "")}, "forbidden": refusal(http.StatusForbidden, "Forbidden")} {
+	for name, a := range map[string]*answer{
+		"another etcd": {body: list("Namespace", 3, "")}, "forbidden": refusal(http.StatusForbidden, "Forbidden"),
+	} {
 		eachWay(t, "Namespaces/"+name, func(t *testing.T, s *server) {
 			s.start(t).interrupt(nil, during(time.Hour, "VERSION namespaces", a))
 			s.wait(time.Minute)
@@ -155,7 +163,8 @@ func TestPages(t *testing.T) {
 	}
 	synctest.Test(t, func(t *testing.T) {
 		s := paged(refusal(http.StatusGone, "Expired")).start(t)
-		require.Equal(t, []string{"LIST", "PAGE more", "WHOLE", "WATCH 7"}, s.requests, "after an expired token the list is taken whole")
+		require.Equal(t, []string{"LIST", "PAGE more", "WHOLE", "WATCH 7"}, s.requests,
+			"after an expired token the list is taken whole")
 		require.Equal(t, []string{"replace a"}, s.stored)
 		require.Empty(t, s.failures)
 	})
@@ -164,7 +173,8 @@ func TestPages(t *testing.T) {
 		require.Equal(t, []string{"replace first a"}, s.stored)
 		s.interrupt(nil, during(time.Second/2, "WATCH", refusal(http.StatusGone, "Expired")))
 		s.wait(time.Minute)
-		require.Equal(t, []string{"VERSION namespaces", "WATCH 7", "WHOLE 7", "WATCH 7"}, s.requests, "a later list comes from the cache")
+		require.Equal(t, []string{"VERSION namespaces", "WATCH 7", "WHOLE 7", "WATCH 7"}, s.requests,
+			"a later list comes from the cache")
 	})
 }
 
@@ -193,7 +203,9 @@ func TestARefusedWatchIsNotAnInterruption(t *testing.T) {
 
 // The reflector repeats such a streamed list without a pause.
 func TestAStreamedListThatAlwaysExpires(t *testing.T) {
-	for _, a := range []*answer{refusal(http.StatusGone, "Expired"), {body: event("ERROR", status(http.StatusGone, "Expired"))}} {
+	for _, a := range []*answer{
+		refusal(http.StatusGone, "Expired"), {body: event("ERROR", status(http.StatusGone, "Expired"))},
+	} {
 		synctest.Test(t, func(t *testing.T) {
 			s := (&server{streams: true, answer: during(time.Hour, "STREAM", a)}).start(t)
 			require.Equal(t, []string{"STREAM", "LIST", "WATCH 7"}, s.requests)
@@ -206,7 +218,8 @@ func TestACanceledRequestIsNotAFailure(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
 	var err error
-	r.client, err = newClient(&rest.Config{Host: "http://127.0.0.1", Transport: &server{}}, r.Resource, &corev1.Pod{}, slog.New(slog.DiscardHandler))
+	r.client, err = newClient(&rest.Config{Host: "http://127.0.0.1", Transport: &server{}}, r.Resource, &corev1.Pod{},
+		slog.New(slog.DiscardHandler))
 	require.NoError(t, err)
 	_, err = r.list(ctx, metav1.ListOptions{})
 	require.ErrorIs(t, err, context.Canceled)

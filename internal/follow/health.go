@@ -65,8 +65,8 @@ func (h *health) good() {
 	}
 }
 
-// hold delays the next request by the longer one of a header's time and the time in the status of err. It adds up to a quarter, so
-// that the nodes do not return together.
+// hold delays the next request by the longer one of a header's time and the time in the status of err.
+// It adds up to a quarter, so that the nodes do not return together.
 func (h *health) hold(header time.Duration, err error) {
 	seconds, _ := apierrors.SuggestsClientDelay(err)
 	delay := min(max(header, time.Duration(seconds)*time.Second), maxRetryAfter)
@@ -127,11 +127,14 @@ func (r *requests) classify(err error) (cause, fix string) {
 	case apierrors.IsForbidden(err):
 		return "forbidden", r.Forbidden
 	case apierrors.IsUnauthorized(err):
-		return "unauthorized", "the API server rejects these credentials: check that the token or certificate belongs to this cluster and has not expired; a replaced kubeconfig is read at the next start"
+		return "unauthorized", "the API server rejects these credentials: check that the token or certificate belongs to " +
+			"this cluster and has not expired; a replaced kubeconfig is read at the next start"
 	case apierrors.IsNotFound(err):
 		return "not found", cmp.Or(r.NotFound, "this server is not a Kubernetes API server: check address and path")
 	case badCertificate(err):
-		return "certificate", "check that the CA belongs to this cluster, that the certificate of the server names the address, and that the clock is right; a replaced file of the CA is read with the next request, a replaced kubeconfig at the next start"
+		return "certificate",
+			"check that the CA belongs to this cluster, that the certificate of the server names the address, and that the " +
+				"clock is right; a replaced file of the CA is read with the next request, a replaced kubeconfig at the next start"
 	case plain(r.client.config.Host, err):
 		return "no TLS", "one side speaks TLS and the other does not: check https:// or http:// and the port"
 	case errors.As(err, new(unanswered)):

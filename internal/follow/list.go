@@ -39,8 +39,8 @@ var (
 // message is an object with a generated decoder for protobuf.
 type message interface{ Unmarshal([]byte) error }
 
-// A listReader reads a plain list object by object. client-go would hold the whole answer three times, and the cache of the API
-// server ignores the size of a page.
+// A listReader reads a plain list object by object. client-go would hold the whole answer three times, and the cache of
+// the API server ignores the size of a page.
 type listReader struct {
 	kind  string        // of the objects
 	blank func() Object // nil skips the objects

@@ -19,7 +19,8 @@ func encodings(t testing.TB, o runtime.Object) (all [][]byte) {
 	codecs := serializer.NewCodecFactory(scheme).WithoutConversion()
 	for _, mime := range []string{runtime.ContentTypeProtobuf, runtime.ContentTypeJSON} {
 		info, _ := runtime.SerializerInfoForMediaType(codecs.SupportedMediaTypes(), mime)
-		all = append(all, []byte(runtime.EncodeOrDie(codecs.EncoderForVersion(info.Serializer, corev1.SchemeGroupVersion), o)))
+		all = append(all,
+			[]byte(runtime.EncodeOrDie(codecs.EncoderForVersion(info.Serializer, corev1.SchemeGroupVersion), o)))
 	}
 	return all
 }
@@ -60,7 +61,9 @@ func TestOtherAnswersAreErrors(t *testing.T) {
 		_, err := readPods(data)
 		require.ErrorContains(t, err, `has the kind "NodeList"`)
 	}
-	for _, text := range []string{"", "<html>", "[]", "{}", `{"kind":"PodList","items":{}}`, `{"kind":"PodList","items":[{"spec":7}]}`} {
+	for _, text := range []string{
+		"", "<html>", "[]", "{}", `{"kind":"PodList","items":{}}`, `{"kind":"PodList","items":[{"spec":7}]}`,
+	} {
 		_, err := readPods([]byte(text))
 		require.Error(t, err, text)
 	}
@@ -101,7 +104,9 @@ func FuzzReadList(f *testing.F) {
 	f.Add([]byte("\x0a\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01"))
 	f.Fuzz(func(t *testing.T, data []byte) {
 		read := func(list []byte) (*corev1.PodList, error) {
-			envelope, err := (&runtime.Unknown{TypeMeta: runtime.TypeMeta{Kind: "PodList"}, Raw: append([]byte{}, list...)}).Marshal()
+			envelope, err := (&runtime.Unknown{
+				TypeMeta: runtime.TypeMeta{Kind: "PodList"}, Raw: append([]byte{}, list...),
+			}).Marshal()
 			require.NoError(t, err)
 			return readPods(append([]byte(magic), envelope...))
 		}

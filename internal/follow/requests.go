@@ -22,8 +22,8 @@ const (
 	watchGrace  = 30 * time.Second // after the end time that a watch requests from the API server
 )
 
-// requests sends the requests of the reflector, and records failures. The kind of a returned error selects the next step of the
-// reflector.
+// requests sends the requests of the reflector, and records failures. The kind of a returned error selects the next
+// step of the reflector.
 type requests struct {
 	Resource
 	client  *client
@@ -123,9 +123,9 @@ func (r *requests) watch(ctx context.Context, o metav1.ListOptions) (watch.Inter
 	return s, nil
 }
 
-// errCut makes the reflector continue with a plain list. It would otherwise repeat an interrupted streamed list at once and
-// without end: ten thousand requests per second, from each node, to an API server that has just been too busy to complete the
-// list.
+// errCut makes the reflector continue with a plain list. It would otherwise repeat an interrupted streamed list at once
+// and without end: ten thousand requests per second, from each node, to an API server that has just been too busy to
+// complete the list.
 var errCut = errors.New("the streamed list ended before it was complete")
 
 // streamList starts a streamed list. If it fails, the reflector sends a plain list request.
@@ -154,8 +154,9 @@ func (r *requests) streamList(ctx context.Context, o metav1.ListOptions) (watch.
 	}
 }
 
-// interrupted records the failure of a watch, and returns the error for the reflector. After a long outage the watch is not resumed:
-// a restored API server may already have passed the version by other events. An overloaded one is spared the lists of all nodes.
+// interrupted records the failure of a watch, and returns the error for the reflector. After a long outage
+// the watch is not resumed: a restored API server may already have passed the version by other events.
+// An overloaded one is spared the lists of all nodes.
 func (r *requests) interrupted(ctx context.Context, err error) error {
 	if expired(err) || ctx.Err() != nil {
 		return err
@@ -178,7 +179,8 @@ func listAgain(err error) error { return apierrors.NewInternalError(err) }
 // temporary reports false if the API server has refused the request itself.
 func temporary(err error) bool {
 	var status apierrors.APIStatus
-	return !errors.As(err, &status) || status.Status().Code >= http.StatusInternalServerError || apierrors.IsTooManyRequests(err)
+	return !errors.As(err, &status) || status.Status().Code >= http.StatusInternalServerError ||
+		apierrors.IsTooManyRequests(err)
 }
 
 // expired reports whether the resource version is too old or too new for the API server; the reflector then sends a new
@@ -188,11 +190,11 @@ func expired(err error) bool {
 		apierrors.HasStatusCause(err, metav1.CauseTypeResourceVersionTooLarge)
 }
 
-// checkVersion returns an error if a watch from this version could miss events. An API server whose store was restored accepts a
-// version of its future, and is silent until it gets there.
+// checkVersion returns an error if a watch from this version could miss events. An API server whose store was restored
+// accepts a version of its future, and is silent until it gets there.
 //
-// The resources of one etcd share their versions. A namespaced resource therefore asks for Namespaces, which are few, and reads
-// its own version only if that does not settle the question, as with an etcd of its own.
+// The resources of one etcd share their versions. A namespaced resource therefore asks for Namespaces, which are few,
+// and reads its own version only if that does not settle the question, as with an etcd of its own.
 func (r *requests) checkVersion(ctx context.Context, from string) error {
 	own := r.client.get().Get().Resource(r.Name)
 	if r.Namespaced {

@@ -25,7 +25,8 @@ func TestMain(m *testing.M) {
 	if err := os.Setenv("KUBE_FEATURE_WatchListClient", "true"); err != nil {
 		panic(err)
 	}
-	// The second handler pauses until a millisecond after the process's last error, which is decades ahead of synctest's clock.
+	// The second handler pauses until a millisecond after the process's last error, which is decades ahead of
+	// synctest's clock.
 	utilruntime.ErrorHandlers = utilruntime.ErrorHandlers[:1]
 	os.Exit(m.Run())
 }
@@ -57,13 +58,16 @@ func pod(name string, version int) string {
 }
 
 func list(kind string, version int, next string, items ...string) string {
-	return fmt.Sprintf(`{"apiVersion":"v1","kind":"%sList","metadata":{"resourceVersion":"%d","continue":%q},"items":[%s]}`, kind, version, next, strings.Join(items, ","))
+	return fmt.Sprintf(
+		`{"apiVersion":"v1","kind":"%sList","metadata":{"resourceVersion":"%d","continue":%q},"items":[%s]}`,
+		kind, version, next, strings.Join(items, ","))
 }
 
 func event(kind, object string) string { return fmt.Sprintf(`{"type":%q,"object":%s}`, kind, object) }
 
 func status(code int, reason string) string {
-	return fmt.Sprintf(`{"apiVersion":"v1","kind":"Status","status":"Failure","code":%d,"reason":%q,"message":%[2]q}`, code, reason)
+	return fmt.Sprintf(`{"apiVersion":"v1","kind":"Status","status":"Failure","code":%d,"reason":%q,"message":%[2]q}`,
+		code, reason)
 }
 
 func refusal(code int, reason string) *answer { return &answer{code: code, body: status(code, reason)} }
@@ -81,7 +85,8 @@ func (s *server) describe(r *http.Request) (string, *answer) {
 		return "", refusal(http.StatusUnprocessableEntity, "Invalid")
 	case query.Has("sendInitialEvents"):
 		end := strings.Replace(pod("", s.version), `"name":""`, `"annotations":{"k8s.io/initial-events-end":"true"}`, 1)
-		return "STREAM " + version, &answer{body: event("ADDED", pod("a", 1)) + event("ADDED", pod("unwanted", 1)) + event("BOOKMARK", end), open: true}
+		return "STREAM " + version,
+			&answer{body: event("ADDED", pod("a", 1)) + event("ADDED", pod("unwanted", 1)) + event("BOOKMARK", end), open: true}
 	case query.Has("watch"):
 		return "WATCH " + version, &answer{open: true}
 	}

@@ -12,11 +12,12 @@ import (
 	"k8s.io/apimachinery/pkg/watch"
 )
 
-// settle is the time after which a watch counts as working. The API server accepts a watch before it checks the version, and then
-// sends the missed events.
+// settle is the time after which a watch counts as working. The API server accepts a watch before it checks the
+// version, and then sends the missed events.
 const settle = time.Second
 
-var errShort = errors.New("the watch has ended at once, as behind a proxy that buffers answers or at the end of a server")
+var errShort = errors.New("the watch has ended at once, " +
+	"as behind a proxy that buffers answers or at the end of a server")
 
 // A stream converts the events of a watch for the reflector, and decides how the reflector continues after them.
 type stream struct {
@@ -37,7 +38,10 @@ func (r *requests) open(ctx context.Context, o metav1.ListOptions) (*stream, err
 		limit = time.Duration(*o.TimeoutSeconds) * time.Second
 	}
 	o.Watch = true
-	s := &stream{requests: r, events: make(chan watch.Event), heard: make(chan struct{}, 1), source: watch.NewEmptyWatch(), end: func() {}}
+	s := &stream{
+		requests: r, events: make(chan watch.Event), heard: make(chan struct{}, 1),
+		source: watch.NewEmptyWatch(), end: func() {},
+	}
 	s.ctx, s.stop = context.WithCancel(ctx)
 	err := r.send(s.ctx, func(ctx context.Context) error {
 		ctx, s.end = context.WithTimeout(ctx, limit+watchGrace)
@@ -151,7 +155,8 @@ func (s *stream) relayList() {
 // relayWatch passes the events of a watch, and handles its end.
 func (s *stream) relayWatch(from string, resumed bool) {
 	close(s.heard)
-	// The reflector takes this bookmark after it has stored the list. Without an event, it would list again after a short watch.
+	// The reflector takes this bookmark after it has stored the list. Without an event, it would list again after
+	// a short watch.
 	bookmark := s.blank()
 	bookmark.SetResourceVersion(from)
 	if !s.pass(watch.Event{Type: watch.Bookmark, Object: bookmark}) {

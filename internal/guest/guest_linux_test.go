@@ -46,7 +46,8 @@ func TestKernelsRunPrograms(t *testing.T) {
 			if kernel != "newest" {
 				assert.True(t, strings.HasPrefix(result.Release, kernel+"."), result.Release)
 			}
-			assert.Regexp(t, `^\[an argument \] an environment true `+regexp.QuoteMeta(result.Release)+` ([2-9]|\d{2,})\n$`, string(result.Output))
+			assert.Regexp(t, `^\[an argument \] an environment true `+regexp.QuoteMeta(result.Release)+` ([2-9]|\d{2,})\n$`,
+				string(result.Output))
 			assert.Equal(t, given, result.Files["sub/copy"])
 			assert.Contains(t, result.Files, "empty")
 			for _, module := range []string{"wireguard", "udp_tunnel", "8021q", "veth"} {
@@ -82,7 +83,9 @@ func TestGuestsThatDoNotReport(t *testing.T) {
 		timeout time.Duration
 		want    []string
 	}{
-		{name: "panic", want: []string{"the machine ended before", "sysrq triggered crash", "Kernel panic", "about to crash"}},
+		{
+			name: "panic", want: []string{"the machine ended before", "sysrq triggered crash", "Kernel panic", "about to crash"},
+		},
 		{name: "hang", timeout: 10 * time.Second, want: []string{"did not end within 10s"}},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
@@ -215,7 +218,9 @@ func processWith(text string) string {
 
 func TestErrorIsOneOfItsReason(t *testing.T) {
 	reason := errors.New("no power")
-	err := error(&guest.Error{Release: "6.1.0", Err: reason, Console: []byte(strings.Repeat("early\r\n", 100) + "late\r\n")})
+	err := error(&guest.Error{
+		Release: "6.1.0", Err: reason, Console: []byte(strings.Repeat("early\r\n", 100) + "late\r\n"),
+	})
 	require.ErrorIs(t, err, reason)
 	assert.Contains(t, err.Error(), "\tlate\nthe program's last lines:\n\t(none)")
 	assert.Equal(t, 79, strings.Count(err.Error(), "\tearly\n"))
@@ -223,7 +228,10 @@ func TestErrorIsOneOfItsReason(t *testing.T) {
 
 // For a program with endless output, or without line breaks, the error must stay readable.
 func TestErrorIsShort(t *testing.T) {
-	err := &guest.Error{Err: errors.New("no power"), Output: []byte(strings.Repeat("é", 1<<22) + "end"), Console: []byte(strings.Repeat("long ", 1<<20) + "\r\nlate")}
+	err := &guest.Error{
+		Err: errors.New("no power"), Output: []byte(strings.Repeat("é", 1<<22) + "end"),
+		Console: []byte(strings.Repeat("long ", 1<<20) + "\r\nlate"),
+	}
 	text := err.Error()
 	assert.Less(t, len(text), 64<<10)
 	assert.True(t, strings.HasSuffix(text, "ééend"))

@@ -91,7 +91,8 @@ func Test(t *testing.T, pattern string, o Options) *Result {
 		t.Fatal(err)
 	}
 	if result.Status != 0 {
-		t.Fatalf("exit status %d on kernel %s\n%s\nthe console's last lines:\n%s", result.Status, result.Release, result.Output, lastLines(result.Console))
+		t.Fatalf("exit status %d on kernel %s\n%s\nthe console's last lines:\n%s",
+			result.Status, result.Release, result.Output, lastLines(result.Console))
 	}
 	if bytes.Contains(result.Output, []byte("testing: warning: no tests to run\nPASS\n")) {
 		t.Fatalf("no test of %s matches %q", filepath.Base(o.Program), pattern)
@@ -110,7 +111,8 @@ type Options struct {
 	Modules []string          // kernel modules; their dependencies are loaded with them
 	Memory  int               // MiB; 0 is 512
 	CPUs    int               // 0 is 1, which is the fastest
-	Timeout time.Duration     // from the start of the machine to its end; 0 is 8 minutes, as busy machines take ten times as long
+	// from the start of the machine to its end; 0 is 8 minutes, as busy machines take ten times as long
+	Timeout time.Duration
 
 	// Host gives the guest the files of this machine, with its programs, and this process's working directory. Changes
 	// stay in the guest's memory. The kernel loads modules on demand. The guest's clock counts instructions while it

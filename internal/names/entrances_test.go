@@ -30,11 +30,13 @@ const (
 )
 
 var interfaceNames = map[string]verdict{
-	"eth0": created, "br-12.34_5": created, "-a": created, "...": created, `a\b`: created, strings.Repeat("x", 15): created,
-	"ü0": created, "größerbrücke": created, "a\x01": created, "a\x7f": created, "a\u0085b": created, "\u2003a\u3000": created,
-	"a%d": removed, "a%": removed, "all": removed, "default": removed,
+	"eth0": created, "br-12.34_5": created, "-a": created, "...": created, `a\b`: created,
+	strings.Repeat("x", 15): created,
+	"ü0":                    created, "größerbrücke": created, "a\x01": created, "a\x7f": created,
+	"a\u0085b": created, "\u2003a\u3000": created, "a%d": removed, "a%": removed, "all": removed, "default": removed,
 	"": refused, ".": refused, "..": refused, strings.Repeat("x", 16): refused, "größererbrücke": refused,
-	"a/b": refused, "a:b": refused, "a b": refused, "a\t": refused, "a\v": refused, "a\n": refused, "a\r": refused, "a\x00b": refused,
+	"a/b": refused, "a:b": refused, "a b": refused, "a\t": refused, "a\v": refused, "a\n": refused,
+	"a\r": refused, "a\x00b": refused,
 	"à0": refused, "a\u00a0b": refused, "ࠀ": refused, // one of their bytes is 0xa0
 }
 
@@ -48,18 +50,30 @@ type way struct {
 // All ways use the same rule for the names of interfaces.
 func TestInterfaceNames(t *testing.T) {
 	for title, w := range map[string]way{
-		"cni.Invocation ADD":           {created, false, invocation(cni.CommandAdd)},
-		"cni.Invocation CHECK":         {removed, false, invocation(cni.CommandCheck)},
-		"cni.Invocation DEL":           {removed, false, invocation(cni.CommandDel)},
-		"cni.DelegateOptions":          {removed, true, delegate},
-		"chain.Runner ADD":             {created, false, func(name string) error { return runner(t, true, chain.Attachment{ContainerID: "a", IfName: name}) }},
-		"chain.Runner DEL":             {removed, false, func(name string) error { return runner(t, false, chain.Attachment{ContainerID: "a", IfName: name}) }},
-		"netif.CheckName":              {created, false, netif.CheckName},
-		"bridge.Config bridge":         {created, true, func(name string) error { return bridge.Config{Bridge: name}.Validate() }},
-		"bridge.Config tunnelDevice":   {created, true, func(name string) error { return bridge.Config{TunnelDevice: name}.Validate() }},
-		"install.Network bridge":       {created, false, func(name string) error { return render(func(n *install.Network) { n.Bridge = name }) }},
-		"install.Network tunnelDevice": {created, true, func(name string) error { return render(func(n *install.Network) { n.TunnelDevice = name }) }},
-		"vxlan.Config":                 {created, true, func(name string) error { return vxlan.Config{Device: name, Network: "n"}.Validate() }},
+		"cni.Invocation ADD":   {created, false, invocation(cni.CommandAdd)},
+		"cni.Invocation CHECK": {removed, false, invocation(cni.CommandCheck)},
+		"cni.Invocation DEL":   {removed, false, invocation(cni.CommandDel)},
+		"cni.DelegateOptions":  {removed, true, delegate},
+		"chain.Runner ADD": {
+			created, false, func(name string) error { return runner(t, true, chain.Attachment{ContainerID: "a", IfName: name}) },
+		},
+		"chain.Runner DEL": {removed, false, func(name string) error {
+			return runner(t, false, chain.Attachment{ContainerID: "a", IfName: name})
+		}},
+		"netif.CheckName":      {created, false, netif.CheckName},
+		"bridge.Config bridge": {created, true, func(name string) error { return bridge.Config{Bridge: name}.Validate() }},
+		"bridge.Config tunnelDevice": {
+			created, true, func(name string) error { return bridge.Config{TunnelDevice: name}.Validate() },
+		},
+		"install.Network bridge": {
+			created, false, func(name string) error { return render(func(n *install.Network) { n.Bridge = name }) },
+		},
+		"install.Network tunnelDevice": {
+			created, true, func(name string) error { return render(func(n *install.Network) { n.TunnelDevice = name }) },
+		},
+		"vxlan.Config": {
+			created, true, func(name string) error { return vxlan.Config{Device: name, Network: "n"}.Validate() },
+		},
 	} {
 		t.Run(title, func(t *testing.T) {
 			for name, verdict := range interfaceNames {
@@ -82,27 +96,41 @@ func TestInterfaceNames(t *testing.T) {
 // plugins.
 func TestOtherNames(t *testing.T) {
 	identifiers := map[string]bool{
-		"pods": true, "0": true, "a_b.c-d": true, ".a": false, "..": false, "-a": false, "a/b": false, "a b": false, "ü0": false, "a\n": false,
+		"pods": true, "0": true, "a_b.c-d": true, ".a": false, "..": false, "-a": false, "a/b": false,
+		"a b": false, "ü0": false, "a\n": false,
 	}
 	plugins := map[string]bool{
-		"bridge": true, "host-local": true, "größe": true, "a b": true, ".": false, "..": false, "/bin/sh": false, `a\b`: false, "a\x00": false,
+		"bridge": true, "host-local": true, "größe": true, "a b": true, ".": false, "..": false, "/bin/sh": false,
+		`a\b`: false, "a\x00": false,
 	}
 	for title, w := range map[string]struct {
 		names map[string]bool
 		try   func(name string) error
 	}{
-		"network/cni":               {identifiers, network},
-		"network/chain.Parse":       {identifiers, func(name string) error { return parse(name, "x") }},
-		"network/chain.LoadNetwork": {identifiers, func(name string) error { _, err := chain.LoadNetwork("/nonexistent", name); return fault(err) }},
-		"network/install.Network":   {identifiers, func(name string) error { return render(func(n *install.Network) { n.Name = name }) }},
-		"network/hostlocal.New":     {identifiers, func(name string) error { _, err := hostlocal.New("/x", name, hostlocal.Options{}); return err }},
+		"network/cni":         {identifiers, network},
+		"network/chain.Parse": {identifiers, func(name string) error { return parse(name, "x") }},
+		"network/chain.LoadNetwork": {
+			identifiers, func(name string) error { _, err := chain.LoadNetwork("/nonexistent", name); return fault(err) },
+		},
+		"network/install.Network": {
+			identifiers, func(name string) error { return render(func(n *install.Network) { n.Name = name }) },
+		},
+		"network/hostlocal.New": {
+			identifiers, func(name string) error { _, err := hostlocal.New("/x", name, hostlocal.Options{}); return err },
+		},
 		"container/cni.Invocation": {identifiers, func(name string) error {
 			return cni.Invocation{Command: cni.CommandDel, ContainerID: name, IfName: "eth0"}.Validate()
 		}},
-		"container/chain.Runner":        {identifiers, func(name string) error { return runner(t, false, chain.Attachment{ContainerID: name, IfName: "eth0"}) }},
-		"plugin/chain.Parse":            {plugins, func(name string) error { return parse("n", name) }},
-		"plugin/install.Network bridge": {plugins, func(name string) error { return render(func(n *install.Network) { n.BridgeType = name }) }},
-		"plugin/install.Network ipam":   {plugins, func(name string) error { return render(func(n *install.Network) { n.IPAMType = name }) }},
+		"container/chain.Runner": {identifiers, func(name string) error {
+			return runner(t, false, chain.Attachment{ContainerID: name, IfName: "eth0"})
+		}},
+		"plugin/chain.Parse": {plugins, func(name string) error { return parse("n", name) }},
+		"plugin/install.Network bridge": {
+			plugins, func(name string) error { return render(func(n *install.Network) { n.BridgeType = name }) },
+		},
+		"plugin/install.Network ipam": {
+			plugins, func(name string) error { return render(func(n *install.Network) { n.IPAMType = name }) },
+		},
 		"plugin/install.Network chained": {plugins, func(name string) error {
 			return render(func(n *install.Network) { n.Chained = []json.RawMessage{document("type", name)} })
 		}},
@@ -129,7 +157,8 @@ func serve(network string, status func(context.Context, *cni.Request[struct{}]) 
 		Type: "x", Del: nothing, Check: nothing, GC: nothing, Status: status, Delegates: cni.Builtin{},
 		Add: func(_ context.Context, r *cni.Request[struct{}]) (*cni.Result, error) { return r.PrevResult, nil },
 	}.Handler()
-	_, err := h.Handle(context.Background(), cni.Invocation{Command: cni.CommandStatus, Config: document("cniVersion", "1.1.0", "name", network)})
+	_, err := h.Handle(context.Background(),
+		cni.Invocation{Command: cni.CommandStatus, Config: document("cniVersion", "1.1.0", "name", network)})
 	return err
 }
 
@@ -166,12 +195,15 @@ func runner(t *testing.T, add bool, a chain.Attachment) error {
 }
 
 func parse(network, plugin string) error {
-	_, err := chain.Parse(document("cniVersion", "1.1.0", "name", network, "plugins", []any{map[string]any{"type": plugin}}))
+	_, err := chain.Parse(document("cniVersion", "1.1.0", "name", network,
+		"plugins", []any{map[string]any{"type": plugin}}))
 	return err
 }
 
 func render(change func(*install.Network)) error {
-	n := install.Network{Name: "n", Bridge: "cni0", Subnets: []install.Subnet{{Prefix: netip.MustParsePrefix("10.1.0.0/24")}}}
+	n := install.Network{
+		Name: "n", Bridge: "cni0", Subnets: []install.Subnet{{Prefix: netip.MustParsePrefix("10.1.0.0/24")}},
+	}
 	change(&n)
 	_, err := install.Conflist(n)
 	return err

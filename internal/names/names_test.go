@@ -33,7 +33,9 @@ func TestPlugin(t *testing.T) {
 }
 
 func TestIdentifierNamesTheCharacter(t *testing.T) {
-	for name, want := range map[string]string{"büro": "contains 'ü'; ASCII", "Übung": "contains 'Ü'", "a网": "contains '网'", "b\xfcro": "is not UTF-8"} {
+	for name, want := range map[string]string{
+		"büro": "contains 'ü'; ASCII", "Übung": "contains 'Ü'", "a网": "contains '网'", "b\xfcro": "is not UTF-8",
+	} {
 		assert.Contains(t, Identifier(name), want)
 	}
 }

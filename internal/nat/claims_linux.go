@@ -11,8 +11,8 @@ import (
 	"github.com/cnikit/cnikit/internal/nft"
 )
 
-// A claim is an element of a set that packets do not use: a mapping with its order of arrival after the key. Each packet belongs to the
-// claim with the highest order that matches it, and settle writes the mappings for that.
+// A claim is an element of a set that packets do not use: a mapping with its order of arrival after the key.
+// Each packet belongs to the claim with the highest order that matches it, and settle writes the mappings for that.
 
 const (
 	serviceSize = 8 // bytes of protocol and port in a key
@@ -44,7 +44,8 @@ func claim(elements, claims []element, order uint32) []element {
 		if c, ok := existing[e.identity()]; ok {
 			elements[i] = c
 		} else if isMapping(e.set) {
-			e.Key, e.End = binary.BigEndian.AppendUint32(slices.Clip(e.Key), order), binary.BigEndian.AppendUint32(slices.Clip(e.End), order)
+			e.Key, e.End = binary.BigEndian.AppendUint32(slices.Clip(e.Key), order),
+				binary.BigEndian.AppendUint32(slices.Clip(e.End), order)
 			e.set = e.set.claims
 			elements[i] = e
 		}
@@ -52,8 +53,8 @@ func claim(elements, claims []element, order uint32) []element {
 	return elements
 }
 
-// orderOf returns the order for new claims of an attachment: above all others, or if they are to stay behind, just below the
-// claims of the container's other attachments.
+// orderOf returns the order for new claims of an attachment: above all others, or if they are to stay behind,
+// just below the claims of the container's other attachments.
 func orderOf(o Owner, behind bool, claims []element) uint32 {
 	var highest uint32
 	var siblings []uint32
@@ -96,8 +97,8 @@ func (p *PortMap) unsettled() (over, missing []element, err error) {
 	return except(there, wanted), except(wanted, there), nil
 }
 
-// mappings returns the parts of the claims that newer claims leave. A mapping for one address does not take anything from a wider
-// one, because the rules look for it first.
+// mappings returns the parts of the claims that newer claims leave. A mapping for one address does not take anything
+// from a wider one, because the rules look for it first.
 func (p *PortMap) mappings(claims []element) (all []element) {
 	slices.SortFunc(claims, func(a, b element) int {
 		return cmp.Or(cmp.Compare(b.order(), a.order()), strings.Compare(a.set.Name, b.set.Name), bytes.Compare(a.Key, b.Key))
@@ -151,7 +152,8 @@ func (e element) area() area {
 }
 
 func (a area) keys() (key, end []byte) {
-	return slices.Concat(a.from.First.AsSlice(), a.at.First.AsSlice()), slices.Concat(a.from.Last.AsSlice(), a.at.Last.AsSlice())
+	return slices.Concat(a.from.First.AsSlice(), a.at.First.AsSlice()),
+		slices.Concat(a.from.Last.AsSlice(), a.at.Last.AsSlice())
 }
 
 // without returns the parts of the area outside all others.

@@ -27,13 +27,17 @@ func TestEachPacketGoesToTheNewestClaim(t *testing.T) {
 	p, random := unopenedPortMap(), rand.New(rand.NewPCG(1, 2))
 	someRange := func() Range {
 		first := random.IntN(hosts)
-		return []Range{RangeOf(netip.MustParsePrefix("0.0.0.0/0")), {host(first), host(first)}, {host(first), host(first + random.IntN(hosts))}}[random.IntN(3)]
+		return []Range{RangeOf(netip.MustParsePrefix("0.0.0.0/0")), {host(first), host(first)}, {
+			host(first), host(first + random.IntN(hosts)),
+		}}[random.IntN(3)]
 	}
 	for round := range 500 {
 		var claims []element
 		for i := range 1 + random.IntN(5) {
 			o := Owner{"net", fmt.Sprint(i), "eth0"}
-			target := Target{Addr: host(100 + i), Ports: []PortMapping{{unix.IPPROTO_TCP, 80, 80, []Range{someRange()}, []Range{someRange()}}}}
+			target := Target{
+				Addr: host(100 + i), Ports: []PortMapping{{unix.IPPROTO_TCP, 80, 80, []Range{someRange()}, []Range{someRange()}}},
+			}
 			claims = append(claims, claim(p.elements(o, target), claims, orderOf(o, false, claims))...)
 		}
 		mappings := p.mappings(slices.Clone(claims))
@@ -46,7 +50,8 @@ func TestEachPacketGoesToTheNewestClaim(t *testing.T) {
 					want = c.Comment
 				}
 			}
-			for _, s := range []*set{p.families[0].ranges, p.families[0].ports, p.families[0].addresses} { // the rules have the reverse order
+			// the rules have the reverse order
+			for _, s := range []*set{p.families[0].ranges, p.families[0].ports, p.families[0].addresses} {
 				found := slices.DeleteFunc(slices.Clone(mappings), func(e element) bool { return e.set != s || !matches(e) })
 				require.LessOrEqual(t, len(found), 1, "round %d: the kernel refuses elements that overlap", round)
 				if len(found) == 1 {

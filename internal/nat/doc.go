@@ -1,9 +1,9 @@
-// Package nat translates and filters packets of containers, in nftables tables of its own. [Overlay] has the table of a node
-// in an overlay, [Sources] has the addresses that each link admits, and the other tables are for attachments.
+// Package nat translates and filters packets of containers, in nftables tables of its own. [Overlay] has the table of a
+// node in an overlay, [Sources] has the addresses that each link admits, and the other tables are for attachments.
 //
-// A table has a few rules that never change. The data of an attachment are elements of sets, with the attachment in their
-// comments: the cost of an ADD does not depend on the number of containers, and a DEL needs neither result nor namespace.
-// The tables are in the network namespace of the calling thread.
+// A table has a few rules that never change. The data of an attachment are elements of sets, with the attachment in
+// their comments: the cost of an ADD does not depend on the number of containers, and a DEL needs neither result nor
+// namespace. The tables are in the network namespace of the calling thread.
 //
 // A plugin masquerades like this:
 //
@@ -17,5 +17,6 @@
 //	err = m.Delete(owner)              // DEL: before the addresses are given back
 //	err = m.GC(r.Network, valid...)    // GC: deletes the elements of invalid owners
 //
-// With KeepRecords and Record, a plugin also stores the elements in a file, from which Repair restores them for a node agent.
+// With KeepRecords and Record, a plugin also stores the elements in a file, from which Repair restores them
+// for a node agent.
 package nat

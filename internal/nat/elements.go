@@ -87,8 +87,8 @@ type Target struct {
 	// answers would otherwise bypass the node: neighbours of the container, and the node itself at 127.0.0.1.
 	Masquerade []Range
 
-	// Behind leaves the ports that other attachments of the container have to these. It is for an interface through which the
-	// container does not answer.
+	// Behind leaves the ports that other attachments of the container have to these. It is for an interface through which
+	// the container does not answer.
 	Behind bool
 }
 

@@ -17,8 +17,8 @@ type element struct {
 	set *set
 	nft.Element
 
-	// probe is a key that all of these elements match, if it exists. The cost of finding them then does not depend on the size
-	// of the set.
+	// probe is a key that all of these elements match, if it exists. The cost of finding them then does not depend on the
+	// size of the set.
 	probe []byte
 }
 
@@ -47,7 +47,8 @@ func (e element) overlaps(o element) bool {
 	at := 0
 	for _, f := range e.set.fields {
 		size := f.Size()
-		if bytes.Compare(e.Key[at:at+size], o.End[at:at+size]) > 0 || bytes.Compare(o.Key[at:at+size], e.End[at:at+size]) > 0 {
+		if bytes.Compare(e.Key[at:at+size], o.End[at:at+size]) > 0 ||
+			bytes.Compare(o.Key[at:at+size], e.End[at:at+size]) > 0 {
 			return false
 		}
 		at += size
@@ -122,8 +123,8 @@ func stale(network string, valid []Owner) owners {
 	return func(comment string) bool { return strings.HasPrefix(comment, prefix) && !keep[comment] }
 }
 
-// put adds elements, for an ordinary container in one transaction. If the table is missing, damaged or of an earlier release, put
-// writes it first.
+// put adds elements, for an ordinary container in one transaction. If the table is missing, damaged or of an earlier
+// release, put writes it first.
 func (t *table) put(elements []element) error {
 	if err := t.ensure(); err != nil {
 		return err
@@ -201,12 +202,13 @@ func (t *table) check(elements []element) error {
 	if err != nil || len(missing) == 0 {
 		return err
 	}
-	return fmt.Errorf("nftables: table %s has lost %d elements of %s, the first in set %s; restart the container to get them back",
+	return fmt.Errorf("nftables: table %s has lost %d elements of %s, the first in set %s; "+
+		"restart the container to get them back",
 		t.conn.Name, len(missing), missing[0].Comment, missing[0].set.Name)
 }
 
-// converge calls plan, which reads the table, then deletes and adds the elements that it returns. It repeats both if another process
-// has changed one of them first.
+// converge calls plan, which reads the table, then deletes and adds the elements that it returns.
+// It repeats both if another process has changed one of them first.
 func (t *table) converge(plan func() (out, in []element, err error)) error {
 	return retry(func() error {
 		out, in, err := plan()

@@ -20,8 +20,9 @@ func forget(unwanted func(conntrack.Flow) bool) error {
 	return nil
 }
 
-// ForgetContainer removes the connections from and to the addresses of a deleted container from the connection tracking. They
-// would keep ports of the node, and lead the packets of their peers to the next container with the address.
+// ForgetContainer removes the connections from and to the addresses of a deleted container from the connection
+// tracking. They would keep ports of the node, and lead the packets of their peers to the next container
+// with the address.
 func ForgetContainer(addrs ...netip.Addr) error {
 	if len(addrs) == 0 {
 		return nil
@@ -91,7 +92,8 @@ func (p *PortMap) moves() map[service][]move {
 	for i, e := range slices.Concat(p.removed, p.added) {
 		if isClaim(e.set) {
 			t, _ := e.trace()
-			all[t.service], claimed[t] = append(all[t.service], move{e.mapping().area().at, t.container, i < len(p.removed)}), true
+			all[t.service], claimed[t] =
+				append(all[t.service], move{e.mapping().area().at, t.container, i < len(p.removed)}), true
 		}
 	}
 	for t := range p.traces {
@@ -102,8 +104,8 @@ func (p *PortMap) moves() map[service][]move {
 	return all
 }
 
-// forgetMoved makes the next packets to the changed ports follow the current rules. It reads all connections of the node, which takes
-// long; other handles may change the table meanwhile.
+// forgetMoved makes the next packets to the changed ports follow the current rules. It reads all connections of the
+// node, which takes long; other handles may change the table meanwhile.
 func (p *PortMap) forgetMoved() error {
 	moves := p.moves()
 	if len(moves) == 0 {

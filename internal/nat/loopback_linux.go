@@ -8,8 +8,9 @@ import (
 	"github.com/cnikit/cnikit/internal/nft"
 )
 
-// A port answers at 127.0.0.1 only if the interface to its container has route_localnet switched on. The rules of [PortMap] then keep
-// others away from the node's loopback addresses. The set "opened" notes the interfaces on which this module has switched it on.
+// A port answers at 127.0.0.1 only if the interface to its container has route_localnet switched on.
+// The rules of [PortMap] then keep others away from the node's loopback addresses. The set "opened" notes the
+// interfaces on which this module has switched it on.
 
 const openedSet = "opened"
 
@@ -51,5 +52,7 @@ func (p *PortMap) Opened() (links []string, needed bool, err error) {
 	}
 	claims, err := p.list(isClaim)
 	loopback := netip.AddrFrom4([4]byte{127, 0, 0, 1})
-	return links, slices.ContainsFunc(claims, func(c element) bool { return c.mapping().area().at.contains(loopback) }), err
+	return links, slices.ContainsFunc(claims, func(c element) bool {
+		return c.mapping().area().at.contains(loopback)
+	}), err
 }

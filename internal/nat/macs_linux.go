@@ -28,7 +28,8 @@ func OpenSourceMACs() (*SourceMACs, error) {
 	return &SourceMACs{t}, nil
 }
 
-// Add restricts the port to the address, in place of the address of an earlier port of that name. An existing entry is not an error.
+// Add restricts the port to the address, in place of the address of an earlier port of that name.
+// An existing entry is not an error.
 func (m *SourceMACs) Add(o Owner, port string, mac [6]byte) error {
 	m.added = m.elements(o, port, mac)
 	name, source := m.added[0], m.added[1]
@@ -55,12 +56,14 @@ func (m *SourceMACs) Check(o Owner, port string, mac [6]byte) error {
 	source := wanted[1]
 	all, _ := m.list(func(s *set) bool { return s == source.set }) // only improves the error
 	if at := slices.IndexFunc(all, o.owns); at >= 0 && !slices.ContainsFunc(all, source.equal) {
-		return fmt.Errorf("nftables: table %s: %w, %s", m.conn.Name, ErrOtherMAC, net.HardwareAddr(all[at].Key[unix.IFNAMSIZ:][:len(mac)]))
+		return fmt.Errorf("nftables: table %s: %w, %s",
+			m.conn.Name, ErrOtherMAC, net.HardwareAddr(all[at].Key[unix.IFNAMSIZ:][:len(mac)]))
 	}
 	return err
 }
 
-// Delete ends the restriction of an attachment, even if the reference plugin attached it. An unknown attachment is not an error.
+// Delete ends the restriction of an attachment, even if the reference plugin attached it.
+// An unknown attachment is not an error.
 func (m *SourceMACs) Delete(o Owner) error { return errors.Join(m.table.Delete(o), m.referenceMACs(o)) }
 
 // DeleteOwn is Delete for an attachment that the reference plugin did not create.

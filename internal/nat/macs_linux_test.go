@@ -15,7 +15,8 @@ func TestSourceMACs(t *testing.T) {
 		m, err := nat.OpenSourceMACs()
 		require.NoError(t, err)
 		defer m.Close()
-		a, b := nat.Owner{Network: "pods", ContainerID: "a", IfName: "eth0"}, nat.Owner{Network: "pods", ContainerID: "b", IfName: "eth0"}
+		a, b := nat.Owner{Network: "pods", ContainerID: "a", IfName: "eth0"},
+			nat.Owner{Network: "pods", ContainerID: "b", IfName: "eth0"}
 		mac, other := [6]byte{2, 0, 0, 0, 0, 1}, [6]byte{2, 0, 0, 0, 0, 2}
 		require.Error(t, m.Check(a, "veth0", mac))
 		for range 2 {

@@ -11,12 +11,12 @@ import (
 	"github.com/cnikit/cnikit/internal/nft"
 )
 
-// Masquerade replaces the source address of packets that leave a network by the address of the interface through which they
-// leave the node. Packets to the network itself and to multicast groups are not changed.
+// Masquerade replaces the source address of packets that leave a network by the address of the interface through which
+// they leave the node. Packets to the network itself and to multicast groups are not changed.
 type Masquerade struct{ *table }
 
-// Missing returns the tables of attachments that the namespace of the calling thread certainly does not have. It is cheaper than
-// opening them.
+// Missing returns the tables of attachments that the namespace of the calling thread certainly does not have.
+// It is cheaper than opening them.
 func Missing(tables ...string) map[string]bool {
 	missing := map[string]bool{}
 	r, err := nft.Open(nil, unix.NFPROTO_INET, "")
@@ -56,8 +56,8 @@ func OpenMasquerade(name string) (*Masquerade, error) {
 	return &Masquerade{t}, nil
 }
 
-// Add masquerades the addresses of an attachment. Their prefix lengths determine its network. Existing addresses are not an
-// error.
+// Add masquerades the addresses of an attachment. Their prefix lengths determine its network.
+// Existing addresses are not an error.
 func (m *Masquerade) Add(o Owner, addresses ...netip.Prefix) error {
 	m.added = m.sources(o, addresses)
 	return m.put(m.added)
@@ -85,8 +85,8 @@ func (e element) source() netip.Addr {
 	return addr
 }
 
-// Change is [table.Change]. Then it removes the flows without an answer that left with an address of a container before its element
-// was added: they would never be masqueraded.
+// Change is [table.Change]. Then it removes the flows without an answer that left with an address of a container before
+// its element was added: they would never be masqueraded.
 func (m *Masquerade) Change(lock func() (unlock func(), err error), changes func() error) error {
 	if err := m.table.Change(lock, changes); err != nil || len(m.added) == 0 {
 		return err

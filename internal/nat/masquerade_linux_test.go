@@ -44,7 +44,8 @@ func newSpace(t *testing.T) space {
 	t.Cleanup(func() { conn.Close(); _ = ns.Close() })
 	s := space{ns, conn}
 	for key, value := range map[string]string{
-		"ipv4/ip_forward": "1", "ipv6/conf/all/forwarding": "1", "ipv6/conf/all/accept_dad": "0", "ipv6/conf/default/accept_dad": "0",
+		"ipv4/ip_forward": "1", "ipv6/conf/all/forwarding": "1", "ipv6/conf/all/accept_dad": "0",
+		"ipv6/conf/default/accept_dad": "0",
 	} {
 		_, err = conn.SetSysctl("net/"+key, value)
 		require.NoError(t, err)
@@ -82,15 +83,18 @@ func connect(t *testing.T, a, b space, nameInA, nameInB string, ofA, ofB []strin
 	b.awaitLinkLocal(t, nameInB)
 }
 
-// awaitLinkLocal waits for a valid link-local address. Without it a router does not solicit neighbours, and drops the packet
-// after three seconds.
+// awaitLinkLocal waits for a valid link-local address. Without it a router does not solicit neighbours, and drops the
+// packet after three seconds.
 func (s space) awaitLinkLocal(t *testing.T, name string) {
 	t.Helper()
 	link, err := s.nl.Link(name)
 	require.NoError(t, err)
 	require.Eventually(t, func() bool {
 		addrs, err := s.nl.Addrs(link, unix.AF_INET6)
-		return err == nil && slices.ContainsFunc(addrs, func(a netlink.Addr) bool { return a.IP.IsLinkLocalUnicast() && a.Flags&unix.IFA_F_TENTATIVE == 0 })
+		return err == nil &&
+			slices.ContainsFunc(addrs, func(a netlink.Addr) bool {
+				return a.IP.IsLinkLocalUnicast() && a.Flags&unix.IFA_F_TENTATIVE == 0
+			})
 	}, patience, 5*time.Millisecond)
 }
 
@@ -131,8 +135,10 @@ type site struct{ node, pod, other, world space }
 
 func newSite(t *testing.T) site {
 	s := site{newSpace(t), newSpace(t), newSpace(t), newSpace(t)}
-	connect(t, s.node, s.pod, "pod", "eth0", []string{"10.1.0.1/25", "fd01::1/112"}, []string{"10.1.0.5/25", "fd01::5/112"})
-	connect(t, s.node, s.other, "other", "eth0", []string{"10.1.0.129/25", "fd01::1:1/112"}, []string{"10.1.0.133/25", "fd01::1:5/112"})
+	connect(t, s.node, s.pod, "pod", "eth0", []string{"10.1.0.1/25", "fd01::1/112"},
+		[]string{"10.1.0.5/25", "fd01::5/112"})
+	connect(t, s.node, s.other, "other", "eth0", []string{"10.1.0.129/25", "fd01::1:1/112"},
+		[]string{"10.1.0.133/25", "fd01::1:5/112"})
 	connect(t, s.node, s.world, "world", "eth0", []string{"192.0.2.1/24", "2001:db8::1/64"},
 		[]string{"192.0.2.9/24", "2001:db8::9/64", "198.51.100.9/32", "2001:db8:1::9/128"})
 	s.pod.route(t, "10.1.0.1", "fd01::1")
@@ -190,7 +196,8 @@ func TestMasquerade(t *testing.T) {
 		require.Equal(t, step.world, seen(s.world, "192.0.2.9", "2001:db8::9"), step.name)
 		require.Equal(t, step.world, seen(s.world, "198.51.100.9", "2001:db8:1::9"), step.name)
 		require.Equal(t, direct, seen(s.other, "10.1.0.133", "fd01::1:5"), step.name)
-		require.Equal(t, []string{"10.1.0.133", "fd01::1:5"}, []string{source(t, s.other, s.world, "192.0.2.9"), source(t, s.other, s.world, "2001:db8::9")},
+		require.Equal(t, []string{"10.1.0.133", "fd01::1:5"},
+			[]string{source(t, s.other, s.world, "192.0.2.9"), source(t, s.other, s.world, "2001:db8::9")},
 			"%s: a container without", step.name)
 	}
 }
@@ -211,9 +218,11 @@ func TestMasqueradeKeepsMulticast(t *testing.T) {
 			return err
 		}))
 		t.Cleanup(func() { _ = receiver.Close() })
-		uplink := net.Dialer{LocalAddr: &net.UDPAddr{IP: net.ParseIP(from)}, Control: func(_, _ string, c syscall.RawConn) (err error) {
-			return errors.Join(c.Control(func(fd uintptr) { err = unix.BindToDevice(int(fd), "world") }), err)
-		}}
+		uplink := net.Dialer{
+			LocalAddr: &net.UDPAddr{IP: net.ParseIP(from)}, Control: func(_, _ string, c syscall.RawConn) (err error) {
+				return errors.Join(c.Control(func(fd uintptr) { err = unix.BindToDevice(int(fd), "world") }), err)
+			},
+		}
 		port := receiver.LocalAddr().(*net.UDPAddr).Port
 		require.NoError(t, s.node.Do(func() (err error) {
 			sender, err = uplink.DialContext(t.Context(), "udp", net.JoinHostPort(group, strconv.Itoa(port)))
@@ -300,7 +309,9 @@ func TestMasqueradeIsChecked(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			s := site{node: newSpace(t)}
 			check := func() error {
-				return s.node.Do(func() error { return masquerade(func(m *nat.Masquerade) error { return m.Check(owner, addresses...) }) })
+				return s.node.Do(func() error {
+					return masquerade(func(m *nat.Masquerade) error { return m.Check(owner, addresses...) })
+				})
 			}
 			require.Error(t, check())
 			s.masquerade(t, func(m *nat.Masquerade) error { return m.Add(owner, addresses...) })
@@ -324,14 +335,17 @@ func TestMasqueradeAtOnce(t *testing.T) {
 	testenv.NetAdmin(t)
 	s := site{node: newSpace(t)}
 	at := func(i int) (nat.Owner, []netip.Prefix) {
-		return nat.Owner{Network: "pods", ContainerID: fmt.Sprint(i), IfName: "eth0"}, prefixes(fmt.Sprintf("10.1.0.%d/24", i), fmt.Sprintf("fd01::%x/64", i))
+		return nat.Owner{Network: "pods", ContainerID: fmt.Sprint(i), IfName: "eth0"},
+			prefixes(fmt.Sprintf("10.1.0.%d/24", i), fmt.Sprintf("fd01::%x/64", i))
 	}
 	inParallel := func(do func(m *nat.Masquerade, o nat.Owner, addresses []netip.Prefix) error) {
 		var all sync.WaitGroup
 		for i := range 64 {
 			o, addresses := at(i)
 			all.Go(func() {
-				assert.NoError(t, s.node.Do(func() error { return masquerade(func(m *nat.Masquerade) error { return do(m, o, addresses) }) }))
+				assert.NoError(t, s.node.Do(func() error {
+					return masquerade(func(m *nat.Masquerade) error { return do(m, o, addresses) })
+				}))
 			})
 		}
 		all.Wait()
@@ -386,7 +400,8 @@ func TestMasqueradeOfReference(t *testing.T) {
 				objects, err := nft.Objects(s.node.NS)
 				require.NoError(t, err)
 				for _, o := range objects {
-					if o.Name == "POSTROUTING" && o.Kind == nft.KindRule || strings.HasPrefix(o.Name, "CNI-") || o.Name == "masq_checks" && o.Kind == nft.KindRule {
+					if o.Name == "POSTROUTING" && o.Kind == nft.KindRule || strings.HasPrefix(o.Name, "CNI-") ||
+						o.Name == "masq_checks" && o.Kind == nft.KindRule {
 						count++
 					}
 				}
@@ -394,9 +409,11 @@ func TestMasqueradeOfReference(t *testing.T) {
 			}
 			require.NoError(t, s.node.Do(func() error {
 				add := exec.CommandContext(t.Context(), filepath.Join(dir, "ptp"))
-				add.Stdin = strings.NewReader(`{"cniVersion": "1.0.0", "name": "pods", "type": "ptp", "ipMasq": true, "ipMasqBackend": "` + backend + `",
+				add.Stdin = strings.NewReader(
+					`{"cniVersion": "1.0.0", "name": "pods", "type": "ptp", "ipMasq": true, "ipMasqBackend": "` + backend + `",
 					"ipam": {"type": "static", "addresses": [{"address": "10.1.0.5/24", "gateway": "10.1.0.1"}, {"address": "fd01::5/64", "gateway": "fd01::1"}]}}`)
-				add.Env = append(os.Environ(), "CNI_COMMAND=ADD", "CNI_CONTAINERID=a", "CNI_IFNAME=eth0", "CNI_NETNS="+pod.Path(), "CNI_PATH="+dir)
+				add.Env = append(os.Environ(), "CNI_COMMAND=ADD", "CNI_CONTAINERID=a", "CNI_IFNAME=eth0",
+					"CNI_NETNS="+pod.Path(), "CNI_PATH="+dir)
 				out, err := add.CombinedOutput()
 				require.NoError(t, err, "%s", out)
 				return nil

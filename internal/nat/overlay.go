@@ -60,8 +60,8 @@ func (c OverlayConfig) Table() string { return "cnikit_overlay_" + c.Network }
 // Group is a kind of addresses in an overlay.
 type Group string
 
-// The groups. Blocks and Nodes have single addresses, in hash tables: the kernel rebuilds a set of ranges with each change, which
-// takes milliseconds for 10,000 members.
+// The groups. Blocks and Nodes have single addresses, in hash tables: the kernel rebuilds a set of ranges with each
+// change, which takes milliseconds for 10,000 members.
 const (
 	Blocks Group = "blocks" // the first addresses of the Pod CIDRs of the usual length
 	Pods   Group = "pods"   // the other Pod CIDRs
@@ -87,5 +87,6 @@ func (m Member) String() string {
 
 // Overlaps reports whether two members of a group share addresses.
 func (m Member) Overlaps(o Member) bool {
-	return m.Group == o.Group && m.First.Is4() == o.First.Is4() && m.First.Compare(o.Last) <= 0 && o.First.Compare(m.Last) <= 0
+	return m.Group == o.Group && m.First.Is4() == o.First.Is4() && m.First.Compare(o.Last) <= 0 &&
+		o.First.Compare(m.Last) <= 0
 }

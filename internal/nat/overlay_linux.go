@@ -80,8 +80,8 @@ func (o *Overlay) HasMembers(g Group) (bool, error) {
 	return len(elements) > 0, err
 }
 
-// ranges joins the ends of ranges: each range has an element for its first address, and one after its last, except for the
-// last address of the family. Without intervals each element is one address.
+// ranges joins the ends of ranges: each range has an element for its first address, and one after its last,
+// except for the last address of the family. Without intervals each element is one address.
 func ranges(elements []nft.Element, intervals bool) (all []Range) {
 	all = slices.Grow(all, len(elements))
 	if !intervals {
@@ -111,8 +111,8 @@ func ranges(elements []nft.Element, intervals bool) (all []Range) {
 	return all
 }
 
-// Change adds or removes members, a few hundred in one transaction. Existing and missing members are not an error. Other
-// members that overlap new members are removed.
+// Change adds or removes members, a few hundred in one transaction. Existing and missing members are not an error.
+// Other members that overlap new members are removed.
 func (o *Overlay) Change(members []Member, remove bool) error {
 	var there map[Member]struct{}
 	for part := range slices.Chunk(members, most/2) {
@@ -222,8 +222,8 @@ func OpenOverlayWriter(c OverlayConfig) (*OverlayWriter, error) {
 	return &OverlayWriter{conn}, err
 }
 
-// Change adds or removes up to 2,000 members in one transaction. It fails without an effect if a new member overlaps an existing
-// one, or if a set or a removed member is missing.
+// Change adds or removes up to 2,000 members in one transaction. It fails without an effect if a new member overlaps an
+// existing one, or if a set or a removed member is missing.
 func (w *OverlayWriter) Change(members []Member, remove bool) error {
 	b := w.Batch()
 	if remove {

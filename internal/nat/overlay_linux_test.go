@@ -23,10 +23,12 @@ func TestOverlayFindsItsRules(t *testing.T) {
 		},
 	}
 	for i := range 4 { // up to the most rules that package filter asks for, which must fit into one transaction
-		c.Others, c.Inside = append(c.Others, nat.Tunnel{Port: 9000 + i, VNI: 1}), append(c.Inside, fmt.Sprint("a", i), fmt.Sprint("b", i))
+		c.Others, c.Inside = append(c.Others, nat.Tunnel{Port: 9000 + i, VNI: 1}),
+			append(c.Inside, fmt.Sprint("a", i), fmt.Sprint("b", i))
 	}
 	for i := range 29 {
-		c.Sources = append(c.Sources, nat.SourceRoute{Link: fmt.Sprint("eth", i), To: c.Sources[2].To, Source: c.Sources[2].Source})
+		c.Sources = append(c.Sources,
+			nat.SourceRoute{Link: fmt.Sprint("eth", i), To: c.Sources[2].To, Source: c.Sources[2].Source})
 	}
 	var before, after bool
 	var uplinks []string

@@ -13,7 +13,8 @@ import (
 
 const dropStrangers = "drop tunnel packets of unknown nodes"
 
-// layOut adds the chains. Earlier releases rewrite only these chains, so another chain at a hook would stay in force after a rollback.
+// layOut adds the chains. Earlier releases rewrite only these chains, so another chain at a hook would stay in force
+// after a rollback.
 func (o *Overlay) layOut() {
 	arriving := o.table.chain("prerouting", nft.Filter(nft.Prerouting, priorityRaw))
 	leaving := o.table.chain("output", nft.Filter(nft.Output, priorityRaw))
@@ -96,8 +97,8 @@ func (o *Overlay) selectPeerPorts(from, to chain) {
 	}
 }
 
-// selectTunnels passes the packets of the tunnels to another chain. Without connection tracking, fragments are not joined before
-// the hooks, so it also passes on a first fragment that ends before the VNI.
+// selectTunnels passes the packets of the tunnels to another chain. Without connection tracking, fragments are not
+// joined before the hooks, so it also passes on a first fragment that ends before the VNI.
 func (o *Overlay) selectTunnels(from, to chain) {
 	check := nft.Goto(to.name)
 	for _, t := range o.tunnels() {
@@ -172,7 +173,9 @@ func (o *Overlay) masquerade(post chain) {
 // followRoutes adds the rules for the Sources of a family. Masquerading ignores the source address of a route.
 func (o *Overlay) followRoutes(post chain, family int) {
 	f := families()[family]
-	routes := slices.DeleteFunc(slices.Clone(o.config.Sources), func(r SourceRoute) bool { return familyOf(r.To.Addr()) != family })
+	routes := slices.DeleteFunc(slices.Clone(o.config.Sources), func(r SourceRoute) bool {
+		return familyOf(r.To.Addr()) != family
+	})
 	if len(routes) == 0 {
 		return
 	}
@@ -267,7 +270,8 @@ func (o *Overlay) Drops() (d OverlayDrops, err error) {
 	return d, nil
 }
 
-// HasHostPorts reports whether a plugin has mapped ports with nftables or iptables-nft in the namespace of the calling thread.
+// HasHostPorts reports whether a plugin has mapped ports with nftables or iptables-nft in the namespace of the
+// calling thread.
 func HasHostPorts() bool {
 	own, err := nft.Open(nil, unix.NFPROTO_INET, PortsTable)
 	if err != nil {

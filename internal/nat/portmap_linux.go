@@ -12,8 +12,9 @@ import (
 	"github.com/cnikit/cnikit/internal/nft"
 )
 
-// PortMap forwards packets from ports of the node to containers. If several containers claim a port at the same address, the newest
-// one gets it. When that is deleted, the previous one gets the port again. Make changes inside [PortMap.Change].
+// PortMap forwards packets from ports of the node to containers. If several containers claim a port at
+// the same address, the newest one gets it. When that is deleted, the previous one gets the port again.
+// Make changes inside [PortMap.Change].
 type PortMap struct {
 	*table
 	families [2]portSets
@@ -32,8 +33,8 @@ func OpenPortMap() (*PortMap, error) {
 	return p, nil
 }
 
-// Change runs changes under a lock that excludes other handles: a port that one container loses may be about to move to the next. Then
-// it updates the connection tracking, without the lock.
+// Change runs changes under a lock that excludes other handles: a port that one container loses may be about to move to
+// the next. Then it updates the connection tracking, without the lock.
 func (p *PortMap) Change(lock func() (unlock func(), err error), changes func() error) error {
 	err := p.table.Change(lock, changes)
 	forgetErr := p.forgetMoved()
@@ -43,8 +44,8 @@ func (p *PortMap) Change(lock func() (unlock func(), err error), changes func() 
 	return errors.Join(err, forgetErr)
 }
 
-// Add sets the mappings of an attachment and removes its earlier ones. It also removes the mappings of other attachments with
-// the same container address: their containers died without a DEL.
+// Add sets the mappings of an attachment and removes its earlier ones. It also removes the mappings of other
+// attachments with the same container address: their containers died without a DEL.
 func (p *PortMap) Add(o Owner, targets ...Target) error {
 	claims, err := p.list(isClaim)
 	if err != nil {
@@ -77,8 +78,8 @@ func (p *PortMap) Occupied(o Owner, gone func(Owner) bool, addrs ...netip.Addr) 
 	return len(left) > 0, err
 }
 
-// Vacate removes the mappings of the attachments that had one of these addresses before o. Other networks may be isolated, and have
-// the same addresses, so their attachments count only if gone returns true. gone may be nil.
+// Vacate removes the mappings of the attachments that had one of these addresses before o. Other networks may be
+// isolated, and have the same addresses, so their attachments count only if gone returns true. gone may be nil.
 func (p *PortMap) Vacate(o Owner, gone func(Owner) bool, addrs ...netip.Addr) error {
 	left, err := p.leftAt(predecessors(o, gone), addrs)
 	if err != nil {
@@ -96,7 +97,8 @@ func predecessors(o Owner, gone func(Owner) bool) owners {
 	ofOurs, own := stale(o.Network, []Owner{o}), o.comment()
 	return func(comment string) bool {
 		parts := strings.SplitN(comment, ":", 3)
-		return ofOurs(comment) || comment != own && gone != nil && len(parts) == 3 && gone(Owner{parts[0], parts[1], parts[2]})
+		return ofOurs(comment) ||
+			comment != own && gone != nil && len(parts) == 3 && gone(Owner{parts[0], parts[1], parts[2]})
 	}
 }
 
@@ -162,7 +164,8 @@ func (p *PortMap) Check(o Owner, targets ...Target) error {
 	}
 	over, missing, err := p.unsettled()
 	if err == nil && len(over)+len(missing) > 0 {
-		err = fmt.Errorf("nftables: %d ports in table %s lead to the wrong container, or to none; the next ADD on the node repairs it", len(over)+len(missing), p.conn.Name)
+		err = fmt.Errorf("nftables: %d ports in table %s lead to the wrong container, or to none; "+
+			"the next ADD on the node repairs it", len(over)+len(missing), p.conn.Name)
 	}
 	return err
 }
@@ -173,8 +176,8 @@ func (p *PortMap) Has(o Owner) (bool, error) {
 	return slices.ContainsFunc(all, o.owns), err
 }
 
-// Delete removes the mappings of an attachment, even if the reference plugin created them. An unknown attachment is not an
-// error.
+// Delete removes the mappings of an attachment, even if the reference plugin created them.
+// An unknown attachment is not an error.
 func (p *PortMap) Delete(o Owner) error { return errors.Join(p.DeleteOwn(o), p.referencePorts(o)) }
 
 // DeleteOwn is Delete without the mappings of the reference plugin.

@@ -16,8 +16,8 @@ import (
 
 const recordVersion = 1
 
-// A record is a copy of the elements of one attachment, which outlasts "nft flush ruleset". Its file is named after table and
-// attachment.
+// A record is a copy of the elements of one attachment, which outlasts "nft flush ruleset".
+// Its file is named after table and attachment.
 type record struct {
 	Version  int             `json:"version"`
 	Link     Link            `json:"link"`
@@ -31,8 +31,8 @@ type recordElement struct {
 	Data []byte `json:"data,omitempty"`
 }
 
-// KeepRecords makes the handle remove the records of deleted attachments from a directory, and [table.Record] write them there.
-// The default, "", keeps none.
+// KeepRecords makes the handle remove the records of deleted attachments from a directory, and [table.Record] write
+// them there. The default, "", keeps none.
 func (t *table) KeepRecords(dir string) { t.records = dir }
 
 func (t *table) recordPath(comment string) string {
@@ -75,7 +75,8 @@ func (t *table) readRecord(comment string) (link Link, elements []element, ok bo
 		if at < 0 {
 			return Link{}, nil, false
 		}
-		elements = append(elements, element{set: t.sets[at], Element: nft.Element{Key: e.Key, End: e.End, Data: e.Data, Comment: comment}})
+		elements = append(elements,
+			element{set: t.sets[at], Element: nft.Element{Key: e.Key, End: e.End, Data: e.Data, Comment: comment}})
 	}
 	return r.Link, elements, true
 }

@@ -14,9 +14,9 @@ import (
 	"github.com/cnikit/cnikit/internal/nft"
 )
 
-// The reference plugins also translate addresses, with nftables or iptables. After a change of plugins, the plugins of this
-// module delete the containers that the reference plugins attached. The remaining rules of such a container would redirect
-// packets of the next container with its address or port.
+// The reference plugins also translate addresses, with nftables or iptables. After a change of plugins, the plugins of
+// this module delete the containers that the reference plugins attached. The remaining rules of such a container would
+// redirect packets of the next container with its address or port.
 
 const referencePortsChain = "CNI-HOSTPORT-DNAT"
 
@@ -53,7 +53,8 @@ func (t *table) referenceMACs(o Owner) error {
 	if len(chain+"-mac") >= unix.NFT_CHAIN_MAXNAMELEN { // cannot exist, and the kernel refuses to look for it
 		return nil
 	}
-	return t.foreign(unix.NFPROTO_BRIDGE, "nat", "PREROUTING", func(r nft.Rule) bool { return r.JumpsTo(chain) }, chain, chain+"-mac")
+	return t.foreign(unix.NFPROTO_BRIDGE, "nat",
+		"PREROUTING", func(r nft.Rule) bool { return r.JumpsTo(chain) }, chain, chain+"-mac")
 }
 
 // iptables removes a chain, and the rules of another chain that jump to it.
@@ -74,11 +75,12 @@ func (t *table) iptables(from, chain string) error {
 	return nil
 }
 
-// legacyWait is the time limit for the lock of iptables, in seconds. The caller may hold the node's lock, which every ADD needs.
+// legacyWait is the time limit for the lock of iptables, in seconds. The caller may hold the node's lock,
+// which every ADD needs.
 const legacyWait = "30"
 
-// legacy does the same for the older kind of iptables, before nftables. It runs the tools of iptables, because only they implement
-// the format of the kernel's tables.
+// legacy does the same for the older kind of iptables, before nftables. It runs the tools of iptables, because only
+// they implement the format of the kernel's tables.
 func legacy(tool, chain string) error {
 	tool, rules, err := legacyRules(tool, chain)
 	if err != nil || rules == "" {

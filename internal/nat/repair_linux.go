@@ -35,15 +35,15 @@ func (r repair) String() string {
 	return strings.Join(faults, ", ")
 }
 
-// Faults describes the changes that Repair would make; it is empty if there are none. Without the lock of the node it may report
-// the state in the middle of an ADD or DEL.
+// Faults describes the changes that Repair would make; it is empty if there are none. Without the lock of the node it
+// may report the state in the middle of an ADD or DEL.
 func (t *table) Faults(h Host) (string, error) {
 	r, err := t.survey(h, false)
 	return r.String(), err
 }
 
-// Repair restores the rules and the recorded elements of running attachments, removes the elements of dead ones, and records the
-// attachments of earlier releases. The caller holds the lock of the node.
+// Repair restores the rules and the recorded elements of running attachments, removes the elements of dead ones,
+// and records the attachments of earlier releases. The caller holds the lock of the node.
 func (t *table) Repair(h Host) error { return t.repair(h, false) }
 
 func (t *table) repair(h Host, needed bool) error {

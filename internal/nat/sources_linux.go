@@ -30,7 +30,8 @@ type Sources struct {
 	wrote   bool
 }
 
-// OpenSources opens the nftables table of that name: of the family bridge for the ports of bridges, otherwise of the family inet.
+// OpenSources opens the nftables table of that name: of the family bridge for the ports of bridges, otherwise of
+// the family inet.
 func OpenSources(name string, bridged bool) (*Sources, error) {
 	kind := byte(unix.NFPROTO_INET)
 	if bridged {
@@ -112,8 +113,8 @@ func (s *Sources) Restrict(port string, addrs []netip.Addr) error {
 	})
 }
 
-// Keep sets the addresses of all interfaces. It calls want after it has read the table,
-// so it does not undo a concurrent Restrict whose interface want returns by then. An empty result does not create the table.
+// Keep sets the addresses of all interfaces. It calls want after it has read the table, so it does not undo a
+// concurrent Restrict whose interface want returns by then. An empty result does not create the table.
 func (s *Sources) Keep(want func() map[string][]netip.Addr) error {
 	return s.t.converge(func() (out, in []element, err error) {
 		all, err := s.t.list(anySet)

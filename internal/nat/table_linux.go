@@ -102,8 +102,8 @@ func (t *table) Change(lock func() (unlock func(), err error), changes func() er
 	return changes()
 }
 
-// Retire removes the whole table. If an attachment has elements in it, the error matches [ErrInUse]. A missing table is not an
-// error.
+// Retire removes the whole table. If an attachment has elements in it, the error matches [ErrInUse].
+// A missing table is not an error.
 func (t *table) Retire() error {
 	return change(t.conn, func(b *nft.Batch) error {
 		left, err := t.list(anySet)

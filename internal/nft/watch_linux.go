@@ -18,17 +18,17 @@ const (
 	// pollInterval is the time between two requests for the generation of the ruleset.
 	pollInterval = 200 * time.Millisecond
 
-	// After it has read a whole table, a Watcher pauses for pausePerByte of its size, which is some hundred times the time of the
-	// read, but for longestPause at most.
+	// After it has read a whole table, a Watcher pauses for pausePerByte of its size, which is some hundred times the time
+	// of the read, but for longestPause at most.
 	pausePerByte = 4 * time.Microsecond
 	longestPause = 10 * time.Second
 )
 
-// A Watcher notices changes of one table by other programs. It reads only this table, and only after a commit of another program:
-// its outline five times a second at most, and all of it as often as its size allows.
+// A Watcher notices changes of one table by other programs. It reads only this table, and only after a commit of
+// another program: its outline five times a second at most, and all of it as often as its size allows.
 //
-// It polls, because a listener harms the host: while any socket is in the group NFNLGRP_NFTABLES, the kernel keeps 8 kB for each
-// changed object of any table until the end of the commit.
+// It polls, because a listener harms the host: while any socket is in the group NFNLGRP_NFTABLES, the kernel keeps 8 kB
+// for each changed object of any table until the end of the commit.
 type Watcher struct {
 	conn *Conn
 	seed maphash.Seed
@@ -53,7 +53,8 @@ func WatchTable(family byte, table string) (*Watcher, error) {
 	return &Watcher{conn: c, seed: maphash.MakeSeed()}, nil
 }
 
-// Watcher opens a watcher that ignores the commits of c, in the namespace of the calling thread. Call it before the first write.
+// Watcher opens a watcher that ignores the commits of c, in the namespace of the calling thread.
+// Call it before the first write.
 func (c *Conn) Watcher() (_ *Watcher, err error) {
 	c.watcher, err = WatchTable(c.Family, c.Name)
 	return c.watcher, err
@@ -62,8 +63,8 @@ func (c *Conn) Watcher() (_ *Watcher, err error) {
 // Close closes the watcher, after Run has returned.
 func (w *Watcher) Close() { w.conn.Close() }
 
-// Wrote notes that the table was changed without its Conn; call it after the change. Otherwise the watcher would miss a change that
-// restores the content of its last read, such as the second removal of the table.
+// Wrote notes that the table was changed without its Conn; call it after the change. Otherwise the watcher would miss a
+// change that restores the content of its last read, such as the second removal of the table.
 func (w *Watcher) Wrote() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -85,8 +86,8 @@ func (w *Watcher) commit(c *Conn, datagram []byte) error {
 	return nil
 }
 
-// Run calls changed at its start, and when another program may have changed the table, until ctx ends. It does not return errors:
-// the observation that changed causes reports them.
+// Run calls changed at its start, and when another program may have changed the table, until ctx ends.
+// It does not return errors: the observation that changed causes reports them.
 func (w *Watcher) Run(ctx context.Context, changed func()) {
 	w.Wrote()
 	w.poll()
@@ -140,7 +141,8 @@ func (w *Watcher) readOutline() uint64 {
 	return w.sum(table.Handle, table.Dormant, len(rules))
 }
 
-// readContent returns a digest of the whole table, and renews the outline. The order of elements varies, so it adds up digests.
+// readContent returns a digest of the whole table, and renews the outline. The order of elements varies,
+// so it adds up digests.
 func (w *Watcher) readContent() (digest uint64, err error) {
 	table, err := w.conn.Header()
 	w.sentinel, w.outline = "", w.sum(table.Handle, table.Dormant, 0)

@@ -44,11 +44,13 @@ func newWatched(t *testing.T, elements int) *watched {
 	testenv.NetAdmin(t)
 	ns, err := netns.New()
 	require.NoError(t, err)
-	w := &watched{t: t, ns: ns, content: Table{Active: true, Sets: map[string]Set{"s": addresses(elements)}, Chains: map[string]Chain{
-		"base": {Hook: Filter(Forward, 0), Rules: []Rule{
-			NewRule("drop", Is(Family, unix.NFPROTO_IPV4), In("s", Dest4), Drop()),
+	w := &watched{
+		t: t, ns: ns, content: Table{Active: true, Sets: map[string]Set{"s": addresses(elements)}, Chains: map[string]Chain{
+			"base": {Hook: Filter(Forward, 0), Rules: []Rule{
+				NewRule("drop", Is(Family, unix.NFPROTO_IPV4), In("s", Dest4), Drop()),
+			}},
 		}},
-	}}}
+	}
 	require.NoError(t, ns.Do(func() (err error) {
 		if w.foreign, err = Open(nil, unix.NFPROTO_INET, "foreign"); err != nil {
 			return err

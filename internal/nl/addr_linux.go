@@ -36,8 +36,8 @@ type LinkAddr struct {
 	Flags  uint8        // IFA_F_*, up to IFA_F_PERMANENT
 }
 
-// LinkAddrs returns the addresses of the link with the index in l; see [ErrPartial]. Unlike [Conn.Addrs], it lets the kernel
-// select them, so that its cost does not depend on the number of links. The list is empty for an absent link.
+// LinkAddrs returns the addresses of the link with the index in l; see [ErrPartial]. Unlike [Conn.Addrs], it lets the
+// kernel select them, so that its cost does not depend on the number of links. The list is empty for an absent link.
 func (c *Conn) LinkAddrs(l netlink.Link, family int) ([]LinkAddr, error) {
 	return dump(c, "list", "addresses of "+describe(l), func() (addrs []LinkAddr, err error) {
 		req := nlsys.NewNetlinkRequest(unix.RTM_GETADDR, unix.NLM_F_DUMP)
@@ -108,14 +108,18 @@ func (c *Conn) changeAddr(kind, flags int, l netlink.Link, addr *netlink.Addr) e
 		if broadcast := addr.Broadcast.To4(); broadcast != nil {
 			req.AddData(nlsys.NewRtAttr(unix.IFA_BROADCAST, broadcast))
 		} else if bits < 31 && local != nil { // RFC 3021
-			req.AddData(nlsys.NewRtAttr(unix.IFA_BROADCAST, binary.BigEndian.AppendUint32(nil, binary.BigEndian.Uint32(local)|math.MaxUint32>>bits)))
+			req.AddData(nlsys.NewRtAttr(unix.IFA_BROADCAST,
+				binary.BigEndian.AppendUint32(nil, binary.BigEndian.Uint32(local)|math.MaxUint32>>bits)))
 		}
 		if addr.Label != "" {
 			req.AddData(nlsys.NewRtAttr(unix.IFA_LABEL, nlsys.ZeroTerminated(addr.Label)))
 		}
 	}
 	if addr.ValidLft > 0 || addr.PreferedLft > 0 { // otherwise for ever
-		times := nlsys.IfaCacheInfo{IfaCacheinfo: unix.IfaCacheinfo{Valid: uint32(addr.ValidLft), Prefered: uint32(addr.PreferedLft)}} //nolint:misspell // the name of the field
+		//nolint:misspell // the name of the field
+		times := nlsys.IfaCacheInfo{IfaCacheinfo: unix.IfaCacheinfo{
+			Valid: uint32(addr.ValidLft), Prefered: uint32(addr.PreferedLft),
+		}}
 		req.AddData(nlsys.NewRtAttr(unix.IFA_CACHEINFO, times.Serialize()))
 	}
 	_, err := c.raw.ask(req)

@@ -23,7 +23,9 @@ func TestAddressesAreWrittenAsByTheLibrary(t *testing.T) {
 		"peer":               {IPNet: cidr("10.1.0.1/32"), Peer: cidr("10.2.0.1/32")},
 		"high flag":          {IPNet: cidr("10.1.0.1/24"), Flags: unix.IFA_F_NOPREFIXROUTE},
 		"IPv6":               {IPNet: cidr("fd00::1/64"), Flags: unix.IFA_F_NODAD},
-		"IPv6 with times":    {IPNet: cidr("fd00::1/64"), Flags: unix.IFA_F_NODAD | unix.IFA_F_NOPREFIXROUTE, ValidLft: 25_000, PreferedLft: 15_000},
+		"IPv6 with times": {
+			IPNet: cidr("fd00::1/64"), Flags: unix.IFA_F_NODAD | unix.IFA_F_NOPREFIXROUTE, ValidLft: 25_000, PreferedLft: 15_000,
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			c := open(t)

@@ -24,8 +24,8 @@ const (
 	Delete Op = "delete" // an absent object is not an error
 )
 
-// Bulk reads and writes large numbers of routes, neighbours and forwarding entries without an allocation per entry. It is safe for
-// concurrent use, but a function that it calls must not use it.
+// Bulk reads and writes large numbers of routes, neighbours and forwarding entries without an allocation per entry.
+// It is safe for concurrent use, but a function that it calls must not use it.
 type Bulk struct {
 	*socket
 	writes atomic.Uint64
@@ -57,8 +57,8 @@ func (b *Bulk) dump(object string, kind uint16, request []byte, take func([]byte
 	return nil
 }
 
-// write sends n requests and returns the kernel's answer to each. kind is the RTM_NEW constant. Only the last request of a datagram
-// asks for an acknowledgement: the kernel works in order and always reports errors.
+// write sends n requests and returns the kernel's answer to each. kind is the RTM_NEW constant.
+// Only the last request of a datagram asks for an acknowledgement: the kernel works in order and always reports errors.
 func (b *Bulk) write(op Op, kind uint16, n int, encode func(out []byte, i int) []byte) []error {
 	var flags uint16
 	switch op {

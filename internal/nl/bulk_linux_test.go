@@ -31,7 +31,10 @@ func TestBulkReportsEachResult(t *testing.T) {
 	var all, accepted, read []nl.Route
 	for i := range 1000 {
 		at := netip.AddrFrom4([4]byte{10, byte(i >> 8), byte(i), 0})
-		r := nl.Route{Dst: netip.PrefixFrom(at, 24), Gateway: at, Link: link, OnLink: i%7 != 0, Metric: i, MTU: i % 2 * 1300, Protocol: 9, Table: 254, Type: 1}
+		r := nl.Route{
+			Dst: netip.PrefixFrom(at, 24), Gateway: at, Link: link, OnLink: i%7 != 0, Metric: i, MTU: i % 2 * 1300,
+			Protocol: 9, Table: 254, Type: 1,
+		}
 		if all = append(all, r); r.OnLink {
 			accepted = append(accepted, r)
 		}
@@ -67,7 +70,10 @@ func TestBulkHidesOnlyItsOwnEvents(t *testing.T) {
 	var all []nl.Neighbor
 	for i := range 2200 {
 		hi, lo := byte(i>>8), byte(i)
-		all = append(all, nl.Neighbor{Link: link, IP: netip.AddrFrom4([4]byte{10, 0, hi, lo}), MAC: [6]byte{2, hi, lo}, State: unix.NUD_PERMANENT, Forwarding: i%2 == 0})
+		all = append(all, nl.Neighbor{
+			Link: link, IP: netip.AddrFrom4([4]byte{10, 0, hi, lo}), MAC: [6]byte{2, hi, lo},
+			State: unix.NUD_PERMANENT, Forwarding: i%2 == 0,
+		})
 	}
 	foreign := &netlink.Neigh{LinkIndex: link, IP: all[0].IP.AsSlice(), HardwareAddr: all[0].MAC[:]}
 	for _, op := range []nl.Op{nl.Set, nl.Delete} {

@@ -71,8 +71,8 @@ func (c *Conn) open() (err error) {
 	return c.raw.open()
 }
 
-// filtering returns the handle for route dumps that the kernel filters; most plugins never need it. If it cannot be opened, or the
-// kernel is older than 4.20, only the library filters. It is called inside an exchange.
+// filtering returns the handle for route dumps that the kernel filters; most plugins never need it.
+// If it cannot be opened, or the kernel is older than 4.20, only the library filters. It is called inside an exchange.
 func (c *Conn) filtering() *netlink.Handle {
 	c.opening.Lock()
 	defer c.opening.Unlock()

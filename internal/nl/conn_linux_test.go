@@ -113,7 +113,8 @@ func TestWritesAreCountedAndHaveEffect(t *testing.T) {
 			func(t *testing.T) { link(t, "peer") }},
 		{"SetMaster", func() error { return c.SetMaster(byName("peer"), byName("br")) },
 			func(t *testing.T) { assert.Equal(t, link(t, "br").Index, link(t, "peer").MasterIndex) }},
-		{"SetBridgePort", func() error { return c.SetBridgePort(byName("peer"), nl.BridgePort{Hairpin: true, Isolated: true}) },
+		{"SetBridgePort",
+			func() error { return c.SetBridgePort(byName("peer"), nl.BridgePort{Hairpin: true, Isolated: true}) },
 			func(t *testing.T) {
 				port, err := c.BridgePort(byName("peer"))
 				require.NoError(t, err)
@@ -177,7 +178,9 @@ func TestWritesAreCountedAndHaveEffect(t *testing.T) {
 			return c.SetFDB(&swapped)
 		}, func(t *testing.T) { assert.Equal(t, []string{"02:00:00:00:00:09 192.0.2.10"}, fdbOf(t, c, "vx")) }},
 		{"DelFDB", func() error {
-			return c.DelFDB(&netlink.Neigh{LinkIndex: fdb.LinkIndex, IP: net.ParseIP("192.0.2.10"), HardwareAddr: fdb.HardwareAddr})
+			return c.DelFDB(&netlink.Neigh{
+				LinkIndex: fdb.LinkIndex, IP: net.ParseIP("192.0.2.10"), HardwareAddr: fdb.HardwareAddr,
+			})
 		}, func(t *testing.T) { assert.Empty(t, fdbOf(t, c, "vx")) }},
 		{"DelAddr", func() error { return c.DelAddr(byName("v"), addr) },
 			func(t *testing.T) {
@@ -241,16 +244,18 @@ func TestDeletingTheAbsentIsNil(t *testing.T) {
 	gone := &netlink.Device{LinkAttrs: netlink.LinkAttrs{Name: "gone", Index: 4711}}
 	mac := net.HardwareAddr{2, 0, 0, 0, 0, 9}
 	for name, del := range map[string]func() error{
-		"link by name":          func() error { return c.DelLink(byName("none")) },
-		"link by index":         func() error { return c.DelLink(gone) },
-		"address":               func() error { return c.DelAddr(veth, &netlink.Addr{IPNet: cidr("10.3.0.1/24")}) },
-		"ipv6 address":          func() error { return c.DelAddr(veth, &netlink.Addr{IPNet: cidr("fd00::1/64")}) },
-		"address of no link":    func() error { return c.DelAddr(gone, &netlink.Addr{IPNet: cidr("10.3.0.1/24")}) },
-		"address of no name":    func() error { return c.DelAddr(byName("none"), &netlink.Addr{IPNet: cidr("10.3.0.1/24")}) },
-		"route":                 func() error { return c.DelRoute(&netlink.Route{Dst: cidr("10.4.0.0/24")}) },
-		"ipv6 route":            func() error { return c.DelRoute(&netlink.Route{Dst: cidr("fd00:4::/64")}) },
-		"route of no link":      func() error { return c.DelRoute(&netlink.Route{Dst: cidr("10.4.0.0/24"), LinkIndex: 4711}) },
-		"ipv6 route of no link": func() error { return c.DelRoute(&netlink.Route{Dst: cidr("fd00:4::/64"), LinkIndex: 4711}) },
+		"link by name":       func() error { return c.DelLink(byName("none")) },
+		"link by index":      func() error { return c.DelLink(gone) },
+		"address":            func() error { return c.DelAddr(veth, &netlink.Addr{IPNet: cidr("10.3.0.1/24")}) },
+		"ipv6 address":       func() error { return c.DelAddr(veth, &netlink.Addr{IPNet: cidr("fd00::1/64")}) },
+		"address of no link": func() error { return c.DelAddr(gone, &netlink.Addr{IPNet: cidr("10.3.0.1/24")}) },
+		"address of no name": func() error { return c.DelAddr(byName("none"), &netlink.Addr{IPNet: cidr("10.3.0.1/24")}) },
+		"route":              func() error { return c.DelRoute(&netlink.Route{Dst: cidr("10.4.0.0/24")}) },
+		"ipv6 route":         func() error { return c.DelRoute(&netlink.Route{Dst: cidr("fd00:4::/64")}) },
+		"route of no link":   func() error { return c.DelRoute(&netlink.Route{Dst: cidr("10.4.0.0/24"), LinkIndex: 4711}) },
+		"ipv6 route of no link": func() error {
+			return c.DelRoute(&netlink.Route{Dst: cidr("fd00:4::/64"), LinkIndex: 4711})
+		},
 		"neighbour": func() error {
 			return c.DelNeighbor(&netlink.Neigh{LinkIndex: veth.Attrs().Index, IP: net.ParseIP("10.3.0.9")})
 		},
@@ -277,12 +282,14 @@ func TestDelLinkThen(t *testing.T) {
 	for _, state := range []string{"present", "absent"} {
 		var seen []netlink.Link
 		require.NoError(t, c.DelLinkThen(link, func() { seen, _ = c.Links() }), state)
-		assert.False(t, slices.ContainsFunc(seen, func(l netlink.Link) bool { return l.Type() == "veth" }), "%s: both ends are gone before next", state)
+		assert.False(t, slices.ContainsFunc(seen, func(l netlink.Link) bool { return l.Type() == "veth" }),
+			"%s: both ends are gone before next", state)
 		assert.NotEmpty(t, seen, "%s: next was called", state)
 	}
 	never := func() { t.Error("next was called after an error") }
 	require.ErrorIs(t, c.DelLinkThen(byName("lo"), never), unix.EOPNOTSUPP)
-	require.ErrorIs(t, nl.BeginUnsendable(), unix.EMSGSIZE, "a request that was not sent does not have an answer to wait for")
+	require.ErrorIs(t, nl.BeginUnsendable(), unix.EMSGSIZE,
+		"a request that was not sent does not have an answer to wait for")
 	c.Close()
 	require.ErrorIs(t, c.DelLinkThen(link, never), fs.ErrClosed)
 }
@@ -327,19 +334,24 @@ func TestErrorsNameOperationAndObject(t *testing.T) {
 		want  error
 		words string
 	}{
-		"no such link":       {errOf(c.Link("none")), nl.ErrNotFound, "get link none"},
-		"no such index":      {errOf(c.LinkByIndex(4711)), nl.ErrNotFound, "4711"},
-		"set up none":        {c.SetUp(byName("none")), nl.ErrNotFound, "set up link none"},
-		"mtu of none":        {c.SetMTU(byName("none"), 1400), nl.ErrNotFound, "MTU 1400"},
-		"master none":        {c.SetMaster(veth, byName("none")), nl.ErrNotFound, "set master of link v"},
-		"no port":            {errOf(c.BridgePort(veth)), nl.ErrNotFound, "get bridge port v"},
-		"link twice":         {c.AddLink(&netlink.Veth{LinkAttrs: attrs("v"), PeerName: "x"}), nl.ErrExists, "add veth link v"},
-		"vxlan twice":        {vxlan("other"), nl.ErrExists, "add vxlan link other"},
-		"route twice":        {c.AddRoute(route), nl.ErrExists, "add route 10.9.0.0/24 via 10.1.0.9 metric 7"},
-		"unreachable":        {c.AddRoute(&netlink.Route{Dst: cidr("10.8.0.0/24"), Gw: net.ParseIP("172.16.0.1")}), syscall.ENETUNREACH, "10.8.0.0/24"},
-		"mtu too large":      {c.SetMTU(veth, 1<<20), syscall.EINVAL, "link v"},
-		"addresses of none":  {errOf(c.Addrs(byName("none"), netlink.FAMILY_ALL)), nl.ErrNotFound, "none"},
-		"neighbour, no link": {c.SetNeighbor(&netlink.Neigh{LinkIndex: 4711, IP: net.ParseIP("10.1.0.9")}), nl.ErrNotFound, "10.1.0.9 dev #4711"},
+		"no such link":  {errOf(c.Link("none")), nl.ErrNotFound, "get link none"},
+		"no such index": {errOf(c.LinkByIndex(4711)), nl.ErrNotFound, "4711"},
+		"set up none":   {c.SetUp(byName("none")), nl.ErrNotFound, "set up link none"},
+		"mtu of none":   {c.SetMTU(byName("none"), 1400), nl.ErrNotFound, "MTU 1400"},
+		"master none":   {c.SetMaster(veth, byName("none")), nl.ErrNotFound, "set master of link v"},
+		"no port":       {errOf(c.BridgePort(veth)), nl.ErrNotFound, "get bridge port v"},
+		"link twice":    {c.AddLink(&netlink.Veth{LinkAttrs: attrs("v"), PeerName: "x"}), nl.ErrExists, "add veth link v"},
+		"vxlan twice":   {vxlan("other"), nl.ErrExists, "add vxlan link other"},
+		"route twice":   {c.AddRoute(route), nl.ErrExists, "add route 10.9.0.0/24 via 10.1.0.9 metric 7"},
+		"unreachable": {
+			c.AddRoute(&netlink.Route{Dst: cidr("10.8.0.0/24"), Gw: net.ParseIP("172.16.0.1")}),
+			syscall.ENETUNREACH, "10.8.0.0/24",
+		},
+		"mtu too large":     {c.SetMTU(veth, 1<<20), syscall.EINVAL, "link v"},
+		"addresses of none": {errOf(c.Addrs(byName("none"), netlink.FAMILY_ALL)), nl.ErrNotFound, "none"},
+		"neighbour, no link": {
+			c.SetNeighbor(&netlink.Neigh{LinkIndex: 4711, IP: net.ParseIP("10.1.0.9")}), nl.ErrNotFound, "10.1.0.9 dev #4711",
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			require.ErrorIs(t, k.err, k.want)
@@ -428,9 +440,10 @@ func TestClosedConn(t *testing.T) {
 		there.Close()
 		there.Close()
 		subnet := &net.IPNet{IP: net.IP{10, 1, 0, 1}, Mask: net.CIDRMask(24, 32)}
-		testenv.Closed(t, there, []string{"Close", "NS", "Writes"}, link, "net/ipv4/ip_forward", link.Attrs().Index, 1500, true,
-			&netlink.Addr{IPNet: subnet}, &netlink.Route{LinkIndex: link.Attrs().Index}, &netlink.Neigh{LinkIndex: link.Attrs().Index, IP: subnet.IP},
-			net.HardwareAddr{2, 0, 0, 0, 0, 1})
+		testenv.Closed(t, there, []string{"Close", "NS", "Writes"}, link,
+			"net/ipv4/ip_forward", link.Attrs().Index, 1500, true,
+			&netlink.Addr{IPNet: subnet}, &netlink.Route{LinkIndex: link.Attrs().Index},
+			&netlink.Neigh{LinkIndex: link.Attrs().Index, IP: subnet.IP}, net.HardwareAddr{2, 0, 0, 0, 0, 1})
 		return nil
 	}))
 	after, err := here.Links()

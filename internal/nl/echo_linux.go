@@ -13,8 +13,8 @@ import (
 	"github.com/cnikit/cnikit/internal/nlmsg"
 )
 
-// Subscribe is the function [Subscribe] without the events of b's own writes, which would make the writer read all entries again.
-// ns is the namespace of b. In case of doubt an event is delivered.
+// Subscribe is the function [Subscribe] without the events of b's own writes, which would make the writer read all
+// entries again. ns is the namespace of b. In case of doubt an event is delivered.
 func (b *Bulk) Subscribe(ns *netns.NS, kinds ...EventKind) (*Subscription, error) {
 	s, err := SubscribeOthers(ns, b.port, kinds...)
 	if err != nil {
@@ -25,8 +25,8 @@ func (b *Bulk) Subscribe(ns *netns.NS, kinds ...EventKind) (*Subscription, error
 	return s, nil
 }
 
-// SubscribeOthers is [Subscribe] without the events that the kernel attributes to the netlink socket with this port. The kernel drops
-// them before they are queued.
+// SubscribeOthers is [Subscribe] without the events that the kernel attributes to the netlink socket with this port.
+// The kernel drops them before they are queued.
 func SubscribeOthers(ns *netns.NS, port uint32, kinds ...EventKind) (*Subscription, error) {
 	s, err := Subscribe(ns, kinds...)
 	if err != nil {
@@ -42,7 +42,10 @@ func SubscribeOthers(ns *netns.NS, port uint32, kinds ...EventKind) (*Subscripti
 func (s *Subscription) ignore(port uint32) error {
 	filter := []unix.SockFilter{
 		{Code: unix.BPF_LD | unix.BPF_W | unix.BPF_ABS, K: 12}, // nlmsg_pid, loaded in network byte order
-		{Code: unix.BPF_JMP | unix.BPF_JEQ | unix.BPF_K, K: binary.BigEndian.Uint32(binary.NativeEndian.AppendUint32(nil, port)), Jf: 1},
+		{
+			Code: unix.BPF_JMP | unix.BPF_JEQ | unix.BPF_K,
+			K:    binary.BigEndian.Uint32(binary.NativeEndian.AppendUint32(nil, port)), Jf: 1,
+		},
 		{Code: unix.BPF_RET | unix.BPF_K},
 		{Code: unix.BPF_RET | unix.BPF_K, K: 1<<32 - 1},
 	}
@@ -52,13 +55,14 @@ func (s *Subscription) ignore(port uint32) error {
 	}
 	var refused error
 	err = conn.Control(func(fd uintptr) {
-		refused = unix.SetsockoptSockFprog(int(fd), unix.SOL_SOCKET, unix.SO_ATTACH_FILTER, &unix.SockFprog{Len: uint16(len(filter)), Filter: &filter[0]})
+		refused = unix.SetsockoptSockFprog(int(fd), unix.SOL_SOCKET, unix.SO_ATTACH_FILTER,
+			&unix.SockFprog{Len: uint16(len(filter)), Filter: &filter[0]})
 	})
 	return errors.Join(err, refused)
 }
 
-// echoes recognizes by their content the events of own writes for which the kernel does not name a socket: the events of forwarding entries
-// and of deleted neighbours.
+// echoes recognizes by their content the events of own writes for which the kernel does not name a socket:
+// the events of forwarding entries and of deleted neighbours.
 type echoes struct {
 	mu       sync.Mutex
 	readers  int
@@ -124,8 +128,8 @@ func (e *echoes) take(n Neighbor, gone bool) bool {
 	return ok && want == value
 }
 
-// repeatSize is the size of an event with only a MAC address. Before Linux 6.13 the kernel sends one after each event of a tunnel's
-// forwarding entry.
+// repeatSize is the size of an event with only a MAC address. Before Linux 6.13 the kernel sends one after each event
+// of a tunnel's forwarding entry.
 const repeatSize = unix.SizeofNdMsg + unix.SizeofRtAttr + 8
 
 // own reports whether a message is the echo of an own write, or repeats another event.

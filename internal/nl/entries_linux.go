@@ -13,7 +13,8 @@ import (
 	"github.com/cnikit/cnikit/internal/nlmsg"
 )
 
-// A Route is a route of a [Bulk]. Writes create unicast routes in the main table. A deletion matches the fields that are not zero.
+// A Route is a route of a [Bulk]. Writes create unicast routes in the main table. A deletion matches the fields
+// that are not zero.
 type Route struct {
 	Dst                   netip.Prefix
 	Gateway               netip.Addr // an IPv4 route may have an IPv6 gateway
@@ -41,8 +42,8 @@ func (r Route) String() string {
 	return fmt.Sprintf("%s metric %d", s, r.Metric)
 }
 
-// EachRoute calls take for each route of a family (AF_INET or AF_INET6) in a table; see [ErrPartial]. The route is overwritten after
-// the call.
+// EachRoute calls take for each route of a family (AF_INET or AF_INET6) in a table; see [ErrPartial].
+// The route is overwritten after the call.
 func (b *Bulk) EachRoute(family, table int, take func(*Route)) error {
 	request := make([]byte, unix.SizeofRtMsg)
 	request[0] = byte(family)
@@ -54,8 +55,8 @@ func (b *Bulk) EachRoute(family, table int, take func(*Route)) error {
 	})
 }
 
-// RouteFor returns the entry of the routing tables that the host's own packets from src to dst match, with all its next hops and
-// without a learned MTU. If they cannot be sent, the error matches [ErrNotFound].
+// RouteFor returns the entry of the routing tables that the host's own packets from src to dst match, with all its next
+// hops and without a learned MTU. If they cannot be sent, the error matches [ErrNotFound].
 func (b *Bulk) RouteFor(dst, src netip.Addr) (Route, error) {
 	r, err := b.getRoute(dst, src, unix.RTM_F_FIB_MATCH)
 	if err == nil && r.Link == 0 && len(r.Paths) == 0 { // a next hop object, with nexthop_compat_mode=0
@@ -97,7 +98,9 @@ func (b *Bulk) getRoute(dst, src netip.Addr, flags uint32) (r Route, refused err
 
 // WriteRoutes returns one result for each route. A refused route does not affect the other writes.
 func (b *Bulk) WriteRoutes(op Op, routes []Route) []error {
-	return named(op, routes, b.write(op, unix.RTM_NEWROUTE, len(routes), func(out []byte, i int) []byte { return routes[i].encode(out, op) }))
+	return named(op, routes, b.write(op, unix.RTM_NEWROUTE, len(routes), func(out []byte, i int) []byte {
+		return routes[i].encode(out, op)
+	}))
 }
 
 // encode appends a struct rtmsg and its attributes.
@@ -109,7 +112,8 @@ func (r *Route) encode(b []byte, op Op) []byte {
 	if r.OnLink {
 		flags = unix.RTNH_F_ONLINK
 	}
-	b = append(b, addressFamily(r.Dst.Addr()), byte(r.Dst.Bits()), 0, byte(r.TOS), unix.RT_TABLE_MAIN, byte(r.Protocol), scope, kind)
+	b = append(b, addressFamily(r.Dst.Addr()), byte(r.Dst.Bits()), 0, byte(r.TOS), unix.RT_TABLE_MAIN,
+		byte(r.Protocol), scope, kind)
 	b = binary.NativeEndian.AppendUint32(b, flags)
 	b = putAddr(b, unix.RTA_DST, r.Dst.Addr())
 	b = putAddr(b, unix.RTA_PREFSRC, r.Src)
@@ -119,7 +123,8 @@ func (r *Route) encode(b []byte, op Op) []byte {
 		b = nlmsg.Put(b, unix.RTA_METRICS, putInt(putInt(nil, unix.RTAX_LOCK, 1<<unix.RTAX_MTU), unix.RTAX_MTU, r.MTU))
 	}
 	if r.Dst.Addr().Is4() && r.Gateway.Is6() {
-		return nlmsg.Put(b, unix.RTA_VIA, append(binary.NativeEndian.AppendUint16(nil, unix.AF_INET6), r.Gateway.AsSlice()...))
+		return nlmsg.Put(b, unix.RTA_VIA,
+			append(binary.NativeEndian.AppendUint16(nil, unix.AF_INET6), r.Gateway.AsSlice()...))
 	}
 	return putAddr(b, unix.RTA_GATEWAY, r.Gateway)
 }
@@ -133,7 +138,9 @@ func (r *Route) decode(m []byte) bool {
 	if m[0] == unix.AF_INET {
 		dst = netip.IPv4Unspecified()
 	}
-	*r = Route{TOS: int(m[3]), Table: int(m[4]), Protocol: int(m[5]), Type: int(m[7]), OnLink: flags&unix.RTNH_F_ONLINK != 0}
+	*r = Route{
+		TOS: int(m[3]), Table: int(m[4]), Protocol: int(m[5]), Type: int(m[7]), OnLink: flags&unix.RTNH_F_ONLINK != 0,
+	}
 	for kind, value := range nlmsg.Attrs(m[unix.SizeofRtMsg:]).All() {
 		switch kind {
 		case unix.RTA_DST:
@@ -186,7 +193,8 @@ type Neighbor struct {
 	MAC   [6]byte
 	State uint16 // NUD_ constants
 
-	// Forwarding marks a forwarding entry of a VXLAN device. Its deletion without an IP deletes all destinations of the MAC address.
+	// Forwarding marks a forwarding entry of a VXLAN device. Its deletion without an IP deletes all destinations of
+	// the MAC address.
 	Forwarding bool
 	Port, VNI  int // of a forwarding entry; 0: as the device
 }
@@ -199,17 +207,18 @@ func (n Neighbor) String() string {
 	return fmt.Sprintf("%s %v %v dev #%d", kind, net.HardwareAddr(n.MAC[:]), n.IP, n.Link)
 }
 
-// EachNeighbor calls take for each neighbour of a link (family AF_UNSPEC) or for each of its forwarding entries (AF_BRIDGE); see
-// [ErrPartial] and [Conn.FDB]. The entry is overwritten after the call.
+// EachNeighbor calls take for each neighbour of a link (family AF_UNSPEC) or for each of its forwarding entries
+// (AF_BRIDGE); see [ErrPartial] and [Conn.FDB]. The entry is overwritten after the call.
 func (b *Bulk) EachNeighbor(family, link int, take func(*Neighbor)) error {
 	request := make([]byte, unix.SizeofNdMsg)
 	request[0] = byte(family)
 	var n Neighbor
-	return b.dump(fmt.Sprintf("entries of link %d", link), unix.RTM_GETNEIGH, putInt(request, unix.NDA_IFINDEX, link), func(m []byte) {
-		if n.decode(m) && n.Link == link {
-			take(&n)
-		}
-	})
+	return b.dump(fmt.Sprintf("entries of link %d", link), unix.RTM_GETNEIGH,
+		putInt(request, unix.NDA_IFINDEX, link), func(m []byte) {
+			if n.decode(m) && n.Link == link {
+				take(&n)
+			}
+		})
 }
 
 // WriteNeighbors returns one result for each entry. A refused entry does not affect the other writes.

@@ -58,5 +58,6 @@ func absent(err error) bool {
 }
 
 func noLink(err error) bool {
-	return errors.Is(err, syscall.ENODEV) || errors.Is(err, errLinkNotFound) || errors.As(err, new(netlink.LinkNotFoundError))
+	return errors.Is(err, syscall.ENODEV) || errors.Is(err, errLinkNotFound) ||
+		errors.As(err, new(netlink.LinkNotFoundError))
 }

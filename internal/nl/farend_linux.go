@@ -13,8 +13,8 @@ import (
 	"github.com/cnikit/cnikit/internal/nlmsg"
 )
 
-// FarEnds describes the ports of a bridge, which need not exist, and the pairs without a master that lead to other namespaces. See
-// [ErrPartial].
+// FarEnds describes the ports of a bridge, which need not exist, and the pairs without a master that lead to other
+// namespaces. See [ErrPartial].
 func (c *Conn) FarEnds(bridge string) (ends []FarEnd, _ error) {
 	links, err := c.Links()
 	if err != nil {
@@ -38,7 +38,8 @@ func (c *Conn) FarEnds(bridge string) (ends []FarEnd, _ error) {
 			end.Opaque = err != nil
 		}
 		if paired && end.Port {
-			answers, _ := c.getLink(attrs.ParentIndex, nlsys.NewRtAttr(unix.IFLA_TARGET_NETNSID, nlsys.Uint32Attr(uint32(attrs.NetNsID))))
+			answers, _ := c.getLink(attrs.ParentIndex,
+				nlsys.NewRtAttr(unix.IFLA_TARGET_NETNSID, nlsys.Uint32Attr(uint32(attrs.NetNsID))))
 			for _, answer := range answers { // none if the pair has ended
 				end.MAC = bytes.Clone(nlmsg.Attrs(answer[unix.SizeofIfInfomsg:]).Get(unix.IFLA_ADDRESS))
 			}
@@ -48,8 +49,8 @@ func (c *Conn) FarEnds(bridge string) (ends []FarEnd, _ error) {
 	return ends, nil
 }
 
-// SetBridgeNetfilter sets the options nf_call_iptables and nf_call_ip6tables of a bridge. With them, br_netfilter passes its packets
-// to the hooks of IP even if the sysctls of the same names are 0.
+// SetBridgeNetfilter sets the options nf_call_iptables and nf_call_ip6tables of a bridge.
+// With them, br_netfilter passes its packets to the hooks of IP even if the sysctls of the same names are 0.
 func (c *Conn) SetBridgeNetfilter(bridge string, on bool) error {
 	link, err := c.BriefLink(bridge)
 	if err != nil {

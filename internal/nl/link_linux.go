@@ -11,8 +11,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// AddLink creates a link, sets its index in l, and puts it under its master if l has one (a separate write). If the link
-// exists, the error matches [ErrExists]. If a later step fails, the link is deleted again.
+// AddLink creates a link, sets its index in l, and puts it under its master if l has one (a separate write).
+// If the link exists, the error matches [ErrExists]. If a later step fails, the link is deleted again.
 func (c *Conn) AddLink(l netlink.Link) error {
 	attrs := l.Attrs()
 	master := attrs.MasterIndex
@@ -39,7 +39,8 @@ func (c *Conn) AddLink(l netlink.Link) error {
 	return err
 }
 
-// learnIndex ensures that the index of a new link is known. The library looks it up once, and leaves zero if that fails.
+// learnIndex ensures that the index of a new link is known. The library looks it up once, and leaves zero
+// if that fails.
 func (c *Conn) learnIndex(attrs *netlink.LinkAttrs) error {
 	if attrs.Index != 0 {
 		return nil
@@ -54,15 +55,18 @@ func (c *Conn) learnIndex(attrs *netlink.LinkAttrs) error {
 
 // DelLink deletes a link. An absent link is not an error.
 func (c *Conn) DelLink(l netlink.Link) error {
-	err := c.onLink("delete link", l, func(l netlink.Link) error { return c.changeLink(unix.RTM_DELLINK, unix.AF_UNSPEC, l) })
+	err := c.onLink("delete link", l, func(l netlink.Link) error {
+		return c.changeLink(unix.RTM_DELLINK, unix.AF_UNSPEC, l)
+	})
 	if absent(err) {
 		return nil
 	}
 	return err
 }
 
-// DelLinkThen is [Conn.DelLink] that calls next as soon as the link is gone, and not after an error. It returns when next has
-// returned and the kernel has freed the link, which takes some 30 ms more. Before Linux 6.2, next is called after that wait.
+// DelLinkThen is [Conn.DelLink] that calls next as soon as the link is gone, and not after an error.
+// It returns when next has returned and the kernel has freed the link, which takes some 30 ms more.
+// Before Linux 6.2, next is called after that wait.
 func (c *Conn) DelLinkThen(l netlink.Link, next func()) error {
 	freed := func() {}
 	err := c.onLink("delete link", l, func(l netlink.Link) (err error) {
@@ -84,8 +88,8 @@ func (c *Conn) DelLinkThen(l netlink.Link, next func()) error {
 	return nil
 }
 
-// VXLANChange has the values that [Conn.ChangeVXLAN] can change while the device works; zero values are not changed. The
-// kernel refuses any other change of a VXLAN device.
+// VXLANChange has the values that [Conn.ChangeVXLAN] can change while the device works; zero values are not changed.
+// The kernel refuses any other change of a VXLAN device.
 type VXLANChange struct {
 	Local       netip.Addr // source address of outgoing packets, of the same family as before
 	Device      int        // index of the underlay link
@@ -122,8 +126,8 @@ func (c *Conn) newLink(kind string, attrs []*nlsys.RtAttr, encode func(data *nls
 	return err
 }
 
-// probe requests a link with an impossible name and an invalid attribute. It returns [errors.ErrUnsupported] if the kernel
-// refuses with the error of a kernel without code for the attribute.
+// probe requests a link with an impossible name and an invalid attribute. It returns [errors.ErrUnsupported] if the
+// kernel refuses with the error of a kernel without code for the attribute.
 func (c *Conn) probe(kind string, attr int, invalid []byte, without unix.Errno) error {
 	return c.exchange(func() error {
 		err := c.newLink(kind, linkAttrs("/", 0, nil), func(data *nlsys.RtAttr) { data.AddRtAttr(attr, invalid) })
@@ -174,7 +178,9 @@ func (c *Conn) SetDown(l netlink.Link) error {
 func (c *Conn) switchLink(op string, l netlink.Link, up uint32) error {
 	return c.onLink(op, l, func(l netlink.Link) error {
 		req := nlsys.NewNetlinkRequest(unix.RTM_NEWLINK, unix.NLM_F_ACK)
-		req.AddData(&nlsys.IfInfomsg{IfInfomsg: unix.IfInfomsg{Index: int32(l.Attrs().Index), Flags: up, Change: unix.IFF_UP}})
+		req.AddData(&nlsys.IfInfomsg{IfInfomsg: unix.IfInfomsg{
+			Index: int32(l.Attrs().Index), Flags: up, Change: unix.IFF_UP,
+		}})
 		_, err := c.raw.ask(req)
 		return err
 	})

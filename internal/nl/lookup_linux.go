@@ -15,8 +15,8 @@ import (
 // Link returns the link with this name, or an error that matches [ErrNotFound]. Its Statistics may be missing.
 func (c *Conn) Link(name string) (netlink.Link, error) { return c.named(name, wholeLink) }
 
-// BriefLink is [Conn.Link] for a fraction of the memory. The link may have only its type, index, name, alias, MAC address, MTU,
-// RawFlags, master, parent and VlanFiltering.
+// BriefLink is [Conn.Link] for a fraction of the memory. The link may have only its type, index, name, alias,
+// MAC address, MTU, RawFlags, master, parent and VlanFiltering.
 func (c *Conn) BriefLink(name string) (netlink.Link, error) { return c.named(name, briefLink) }
 
 func (c *Conn) named(name string, decode linkDecoder) (netlink.Link, error) {
@@ -46,8 +46,8 @@ func (c *Conn) Links() ([]netlink.Link, error) {
 	return dump(c, "list", "links", c.plain.LinkList)
 }
 
-// resolve ensures that the link has an index. The library looks up names too, but continues with index 0 if the name does not
-// exist.
+// resolve ensures that the link has an index. The library looks up names too, but continues with index 0 if the name
+// does not exist.
 func (c *Conn) resolve(l netlink.Link) (netlink.Link, error) {
 	if l.Attrs().Index != 0 {
 		return l, nil
@@ -117,8 +117,8 @@ func briefLink(message []byte) (netlink.Link, error) {
 	return wholeLink(message)
 }
 
-// linkInfo returns the attributes of a link that depend on its kind, or the attribute at the path below them; nil if the
-// kernel does not return it.
+// linkInfo returns the attributes of a link that depend on its kind, or the attribute at the path below them;
+// nil if the kernel does not return it.
 func (c *Conn) linkInfo(op string, link netlink.Link, path ...uint16) ([]byte, error) {
 	found, err := c.resolve(link)
 	if err != nil {
@@ -129,7 +129,8 @@ func (c *Conn) linkInfo(op string, link netlink.Link, path ...uint16) ([]byte, e
 		return nil, &Error{Op: op, Object: describe(link), Err: err}
 	}
 	for _, answer := range answers {
-		if value := nlmsg.Attrs(answer[unix.SizeofIfInfomsg:]).Get(append([]uint16{unix.IFLA_LINKINFO}, path...)...); value != nil {
+		if value := nlmsg.Attrs(answer[unix.SizeofIfInfomsg:]).Get(append([]uint16{unix.IFLA_LINKINFO},
+			path...)...); value != nil {
 			return value, nil
 		}
 	}
@@ -141,7 +142,8 @@ func (c *Conn) getLink(index int, attrs ...*nlsys.RtAttr) (answers [][]byte, err
 	msg := nlsys.NewIfInfomsg(unix.AF_UNSPEC)
 	msg.Index = int32(index)
 	req.AddData(msg)
-	const skipCounters = 1 << 3 // RTEXT_FILTER_SKIP_STATS of linux/rtnetlink.h: the kernel would add up the counters of all CPUs
+	// RTEXT_FILTER_SKIP_STATS of linux/rtnetlink.h: the kernel would add up the counters of all CPUs
+	const skipCounters = 1 << 3
 	req.AddData(nlsys.NewRtAttr(unix.IFLA_EXT_MASK, nlsys.Uint32Attr(skipCounters)))
 	for _, attr := range attrs {
 		req.AddData(attr)

@@ -15,8 +15,8 @@ import (
 	"github.com/cnikit/cnikit/internal/nlmsg"
 )
 
-// Netkit describes a netkit pair in L2 mode for [Conn.AddLink], with the fields of a veth pair. Both ends pass all packets
-// until they have programs. The library's type does not accept MAC addresses.
+// Netkit describes a netkit pair in L2 mode for [Conn.AddLink], with the fields of a veth pair.
+// Both ends pass all packets until they have programs. The library's type does not accept MAC addresses.
 type Netkit struct{ *netlink.Veth }
 
 // Type implements [netlink.Link].
@@ -27,7 +27,8 @@ func (c *Conn) ProbeNetkit() error {
 	return c.probe("netkit", nlsys.IFLA_NETKIT_MODE, nlsys.Uint32Attr(math.MaxUint32), unix.EOPNOTSUPP)
 }
 
-// addVeth builds the request itself: the way to omit the queue length of the peer depends on the version of the library.
+// addVeth builds the request itself: the way to omit the queue length of the peer depends on the version
+// of the library.
 func (c *Conn) addVeth(v *netlink.Veth) error {
 	return c.newLink(v.Type(), linkAttrs(v.Name, v.MTU, v.HardwareAddr), func(data *nlsys.RtAttr) {
 		encodePeer(data.AddRtAttr(nlsys.VETH_INFO_PEER, nil), v)
@@ -92,7 +93,8 @@ func (c *Conn) HadCarrier(l netlink.Link) (bool, error) {
 	}), nil
 }
 
-// NamespaceID returns the number by which links of this namespace refer to another namespace, or -1 if it does not have one.
+// NamespaceID returns the number by which links of this namespace refer to another namespace, or -1 if it
+// does not have one.
 func (c *Conn) NamespaceID(other *netns.NS) (id int, err error) {
 	c.requests.RLock()
 	defer c.requests.RUnlock()

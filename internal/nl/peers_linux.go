@@ -17,8 +17,8 @@ import (
 )
 
 // PeerAddrs returns the addresses of global scope in the namespace with the other end of a pair, which [Conn.Link] or
-// [Conn.LinkByIndex] has returned. It needs no access to a file of that namespace. The list is empty if both ends are in this
-// namespace, or the other namespace has ended. Before Linux 4.20 the error matches [errors.ErrUnsupported].
+// [Conn.LinkByIndex] has returned. It needs no access to a file of that namespace. The list is empty if both ends are
+// in this namespace, or the other namespace has ended. Before Linux 4.20 the error matches [errors.ErrUnsupported].
 func (c *Conn) PeerAddrs(end netlink.Link) ([]netip.Addr, error) {
 	id := uint32(end.Attrs().NetNsID)
 	return dump(c, "list", "addresses behind "+describe(end), func() (addrs []netip.Addr, _ error) {
@@ -64,7 +64,8 @@ func (c *Conn) Bridges() ([]netlink.Link, error) {
 		req.AddData(info)
 		answers, err := c.raw.ask(req)
 		for _, answer := range answers {
-			if link, err := briefLink(answer); err == nil && link.Type() == "bridge" { // a kernel without bridges does not select
+			// a kernel without bridges does not select
+			if link, err := briefLink(answer); err == nil && link.Type() == "bridge" {
 				bridges = append(bridges, link)
 			}
 		}
@@ -72,8 +73,9 @@ func (c *Conn) Bridges() ([]netlink.Link, error) {
 	})
 }
 
-// PortIndexes returns the indexes of the ports of a bridge, which must be a bridge: other drivers give the request another
-// meaning. It is the old ioctl of brctl(8), which takes microseconds where a dump of the ports takes milliseconds.
+// PortIndexes returns the indexes of the ports of a bridge, which must be a bridge: other drivers give the
+// request another meaning. It is the old ioctl of brctl(8), which takes microseconds where a dump of the ports
+// takes milliseconds.
 func (c *Conn) PortIndexes(bridge string) ([]int, error) {
 	const getPortList, maxPorts = 7, 1024 // BRCTL_GET_PORT_LIST, BR_MAX_PORTS
 	var pinner runtime.Pinner             // the kernel follows two pointers
@@ -92,7 +94,8 @@ func (c *Conn) PortIndexes(bridge string) ([]int, error) {
 	err := c.exchange(func() error {
 		c.raw.mu.Lock()
 		defer c.raw.mu.Unlock()
-		if _, _, errno := unix.Syscall(unix.SYS_IOCTL, uintptr(c.raw.sock.FD), unix.SIOCDEVPRIVATE, uintptr(unsafe.Pointer(&request))); errno != 0 {
+		if _, _, errno := unix.Syscall(unix.SYS_IOCTL, uintptr(c.raw.sock.FD), unix.SIOCDEVPRIVATE,
+			uintptr(unsafe.Pointer(&request))); errno != 0 {
 			return errno
 		}
 		return nil

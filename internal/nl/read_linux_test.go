@@ -31,7 +31,8 @@ func TestRoutesFilters(t *testing.T) {
 	} {
 		require.NoError(t, c.AddRoute(r))
 	}
-	const protocol, oif, table, dst = netlink.RT_FILTER_PROTOCOL, netlink.RT_FILTER_OIF, netlink.RT_FILTER_TABLE, netlink.RT_FILTER_DST
+	const protocol, oif, table, dst = netlink.RT_FILTER_PROTOCOL, netlink.RT_FILTER_OIF,
+		netlink.RT_FILTER_TABLE, netlink.RT_FILTER_DST
 	onA := a.Attrs().Index
 	for name, k := range map[string]struct {
 		filter netlink.Route
@@ -39,15 +40,26 @@ func TestRoutesFilters(t *testing.T) {
 		family int
 		want   []string
 	}{
-		"protocol":             {netlink.Route{Protocol: 155}, protocol, netlink.FAMILY_V4, []string{"10.9.1.0/24", "10.9.2.0/24"}},
-		"protocol and link":    {netlink.Route{Protocol: 155, LinkIndex: onA}, protocol | oif, netlink.FAMILY_V4, []string{"10.9.1.0/24"}},
-		"both families":        {netlink.Route{Protocol: 155, LinkIndex: onA}, protocol | oif, netlink.FAMILY_ALL, []string{"10.9.1.0/24", "fd09::/64"}},
-		"other table":          {netlink.Route{Table: 1000}, table, netlink.FAMILY_V4, []string{"10.9.4.0/24"}},
-		"all tables":           {netlink.Route{Protocol: 155}, protocol | table, netlink.FAMILY_V4, []string{"10.9.1.0/24", "10.9.2.0/24", "10.9.4.0/24"}},
-		"absent table":         {netlink.Route{Table: 4000}, table, netlink.FAMILY_ALL, nil},
-		"destination":          {netlink.Route{Dst: cidr("10.9.3.0/24")}, dst, netlink.FAMILY_V4, []string{"10.9.3.0/24"}},
-		"fields without masks": {netlink.Route{Protocol: 155, Table: 9, Priority: 3, Dst: cidr("1.0.0.0/8")}, protocol, netlink.FAMILY_V6, []string{"fd09::/64"}},
-		"none":                 {netlink.Route{}, 0, netlink.FAMILY_V4, []string{"10.1.0.0/24", "10.2.0.0/24", "10.9.1.0/24", "10.9.2.0/24", "10.9.3.0/24"}},
+		"protocol": {netlink.Route{Protocol: 155}, protocol, netlink.FAMILY_V4, []string{"10.9.1.0/24", "10.9.2.0/24"}},
+		"protocol and link": {
+			netlink.Route{Protocol: 155, LinkIndex: onA}, protocol | oif, netlink.FAMILY_V4, []string{"10.9.1.0/24"},
+		},
+		"both families": {
+			netlink.Route{Protocol: 155, LinkIndex: onA}, protocol | oif, netlink.FAMILY_ALL,
+			[]string{"10.9.1.0/24", "fd09::/64"},
+		},
+		"other table": {netlink.Route{Table: 1000}, table, netlink.FAMILY_V4, []string{"10.9.4.0/24"}},
+		"all tables": {netlink.Route{Protocol: 155}, protocol | table, netlink.FAMILY_V4, []string{
+			"10.9.1.0/24", "10.9.2.0/24", "10.9.4.0/24",
+		}},
+		"absent table": {netlink.Route{Table: 4000}, table, netlink.FAMILY_ALL, nil},
+		"destination":  {netlink.Route{Dst: cidr("10.9.3.0/24")}, dst, netlink.FAMILY_V4, []string{"10.9.3.0/24"}},
+		"fields without masks": {netlink.Route{
+			Protocol: 155, Table: 9, Priority: 3, Dst: cidr("1.0.0.0/8"),
+		}, protocol, netlink.FAMILY_V6, []string{"fd09::/64"}},
+		"none": {netlink.Route{}, 0, netlink.FAMILY_V4, []string{
+			"10.1.0.0/24", "10.2.0.0/24", "10.9.1.0/24", "10.9.2.0/24", "10.9.3.0/24",
+		}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			routes, err := c.Routes(&k.filter, k.mask, k.family)
@@ -113,7 +125,9 @@ func TestNeighborsAndFDBOfOneLink(t *testing.T) {
 }
 
 func TestParseNeighborToleratesGarbage(t *testing.T) {
-	for _, m := range [][]byte{nil, {1}, make([]byte, 11), append(make([]byte, 12), 2, 0, 1, 0), append(make([]byte, 12), 0xff, 0xff, 1, 0)} {
+	for _, m := range [][]byte{
+		nil, {1}, make([]byte, 11), append(make([]byte, 12), 2, 0, 1, 0), append(make([]byte, 12), 0xff, 0xff, 1, 0),
+	} {
 		_, ok := nl.ParseNeighbor(m)
 		assert.False(t, ok, "%v", m)
 	}
@@ -210,13 +224,16 @@ func TestBriefLinksAgreeWithWholeOnes(t *testing.T) {
 	}
 	require.NoError(t, c.AddLink(&netlink.Veth{LinkAttrs: attrs("port"), PeerName: "end"}))
 	port := byName("port")
-	require.NoError(t, errors.Join(c.SetMaster(port, byName("left")), c.SetMaster(port, byName("used")), c.SetAlias(port, "an alias"), c.SetMTU(port, 1400)))
+	require.NoError(t, errors.Join(c.SetMaster(port, byName("left")), c.SetMaster(port, byName("used")),
+		c.SetAlias(port, "an alias"), c.SetMTU(port, 1400)))
 	brief := func(l netlink.Link, err error) []any {
 		require.NoError(t, err)
 		a := l.Attrs()
 		bridge, _ := l.(*netlink.Bridge)
 		filters := bridge != nil && bridge.VlanFiltering != nil && *bridge.VlanFiltering
-		return []any{l.Type(), a.Index, a.Name, a.Alias, a.HardwareAddr, a.MTU, a.RawFlags, a.MasterIndex, a.ParentIndex, filters}
+		return []any{
+			l.Type(), a.Index, a.Name, a.Alias, a.HardwareAddr, a.MTU, a.RawFlags, a.MasterIndex, a.ParentIndex, filters,
+		}
 	}
 	links, err := c.Links()
 	require.NoError(t, err)

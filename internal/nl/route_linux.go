@@ -25,7 +25,9 @@ func (c *Conn) Routes(filter *netlink.Route, mask uint64, family int) ([]netlink
 
 // RoutesWhere is like Routes, but returns only the routes for which keep returns true. It
 // does not store the other routes in memory: a host may have a million routes.
-func (c *Conn) RoutesWhere(filter *netlink.Route, mask uint64, family int, keep func(netlink.Route) bool) ([]netlink.Route, error) {
+func (c *Conn) RoutesWhere(filter *netlink.Route, mask uint64, family int,
+	keep func(netlink.Route) bool,
+) ([]netlink.Route, error) {
 	if family == netlink.FAMILY_ALL {
 		v4, err4 := c.RoutesWhere(filter, mask, netlink.FAMILY_V4, keep)
 		v6, err6 := c.RoutesWhere(filter, mask, netlink.FAMILY_V6, keep)
@@ -79,7 +81,9 @@ func strictFilter(filter *netlink.Route, mask uint64) netlink.Route {
 
 // RouteTo returns the route that packets to an address take.
 func (c *Conn) RouteTo(addr netip.Addr) ([]netlink.Route, error) {
-	return dump(c, "look up", "route to "+addr.String(), func() ([]netlink.Route, error) { return c.plain.RouteGet(addr.AsSlice()) })
+	return dump(c, "look up", "route to "+addr.String(), func() ([]netlink.Route, error) {
+		return c.plain.RouteGet(addr.AsSlice())
+	})
 }
 
 // AddRoute adds a route. If a route with the same destination, table, type of service and

@@ -231,7 +231,8 @@ func parseEvent(m nlmsg.Message) (Event, bool) {
 		var r Route
 		r.decode(m.Data)
 		return Event{
-			Kind: RouteEvent, Link: r.Link, Dst: r.Dst, Protocol: r.Protocol, OtherTable: r.Table != unix.RT_TABLE_MAIN, Gone: m.Kind == unix.RTM_DELROUTE,
+			Kind: RouteEvent, Link: r.Link, Dst: r.Dst, Protocol: r.Protocol, OtherTable: r.Table != unix.RT_TABLE_MAIN,
+			Gone: m.Kind == unix.RTM_DELROUTE,
 		}, true
 	case unix.RTM_NEWRULE, unix.RTM_DELRULE:
 		return Event{Kind: RuleEvent, Gone: m.Kind == unix.RTM_DELRULE}, true

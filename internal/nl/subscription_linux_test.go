@@ -52,8 +52,8 @@ func await(t *testing.T, s *nl.Subscription, want nl.Event) (before []nl.Event) 
 	}
 }
 
-// still is open for tests that check each event: only the test changes this namespace. With IPv6 a link that goes up gets an
-// address, which is announced again a second or two later.
+// still is open for tests that check each event: only the test changes this namespace. With IPv6 a link that goes up
+// gets an address, which is announced again a second or two later.
 func still(t *testing.T) *nl.Conn {
 	t.Helper()
 	c := open(t)
@@ -102,14 +102,26 @@ func TestEveryKindOfEventIsSeen(t *testing.T) {
 		{"link changed", func() error { return c.SetMTU(a, 1400) }, nl.Event{Kind: nl.LinkEvent, Link: index}},
 		{"address", func() error { return c.ReplaceAddr(a, addr4) }, nl.Event{Kind: nl.AddrEvent, Link: index}},
 		{"ipv6 address", func() error { return c.ReplaceAddr(a, addr6) }, nl.Event{Kind: nl.AddrEvent, Link: index}},
-		{"route", func() error { return c.AddRoute(route4) }, nl.Event{Kind: nl.RouteEvent, Link: index, Protocol: 3, Dst: netip.MustParsePrefix("10.9.0.0/24")}},
-		{"ipv6 route", func() error { return c.AddRoute(route6) }, nl.Event{Kind: nl.RouteEvent, Link: index, Protocol: 3, Dst: netip.MustParsePrefix("fd09::/64")}},
-		{"route gone", func() error { return c.DelRoute(route4) }, nl.Event{Kind: nl.RouteEvent, Link: index, Protocol: 3, Dst: netip.MustParsePrefix("10.9.0.0/24"), Gone: true}},
-		{"ipv6 route gone", func() error { return c.DelRoute(route6) }, nl.Event{Kind: nl.RouteEvent, Link: index, Protocol: 3, Dst: netip.MustParsePrefix("fd09::/64"), Gone: true}},
+		{"route", func() error { return c.AddRoute(route4) }, nl.Event{
+			Kind: nl.RouteEvent, Link: index, Protocol: 3, Dst: netip.MustParsePrefix("10.9.0.0/24"),
+		}},
+		{"ipv6 route", func() error { return c.AddRoute(route6) }, nl.Event{
+			Kind: nl.RouteEvent, Link: index, Protocol: 3, Dst: netip.MustParsePrefix("fd09::/64"),
+		}},
+		{"route gone", func() error { return c.DelRoute(route4) }, nl.Event{
+			Kind: nl.RouteEvent, Link: index, Protocol: 3, Dst: netip.MustParsePrefix("10.9.0.0/24"), Gone: true,
+		}},
+		{"ipv6 route gone", func() error { return c.DelRoute(route6) }, nl.Event{
+			Kind: nl.RouteEvent, Link: index, Protocol: 3, Dst: netip.MustParsePrefix("fd09::/64"), Gone: true,
+		}},
 		{"neighbour", func() error { return c.SetNeighbor(neigh) }, nl.Event{Kind: nl.NeighEvent, Link: index}},
-		{"neighbour gone", func() error { return c.DelNeighbor(neigh) }, nl.Event{Kind: nl.NeighEvent, Link: index, Gone: true}},
+		{"neighbour gone", func() error { return c.DelNeighbor(neigh) }, nl.Event{
+			Kind: nl.NeighEvent, Link: index, Gone: true,
+		}},
 		{"forwarding entry", func() error { return c.SetFDB(fdb) }, nl.Event{Kind: nl.NeighEvent, Link: fdb.LinkIndex}},
-		{"forwarding entry gone", func() error { return c.DelFDB(fdb) }, nl.Event{Kind: nl.NeighEvent, Link: fdb.LinkIndex, Gone: true}},
+		{"forwarding entry gone", func() error { return c.DelFDB(fdb) }, nl.Event{
+			Kind: nl.NeighEvent, Link: fdb.LinkIndex, Gone: true,
+		}},
 		{"rule", rule("rule", "add", "pref", "99", "table", "7"), nl.Event{Kind: nl.RuleEvent}},
 		{"rule gone", rule("rule", "del", "pref", "99"), nl.Event{Kind: nl.RuleEvent, Gone: true}},
 		{"ipv6 rule", rule("-6", "rule", "add", "pref", "99", "table", "7"), nl.Event{Kind: nl.RuleEvent}},
@@ -172,7 +184,10 @@ func TestOverflow(t *testing.T) {
 	require.NoError(t, err)
 	defer s.Close()
 	neighbour := func(i int) *netlink.Neigh {
-		return &netlink.Neigh{LinkIndex: a.Attrs().Index, IP: net.IPv4(10, 1, byte(i>>8), byte(i)), HardwareAddr: net.HardwareAddr{2, 0, 0, 0, 0, 9}}
+		return &netlink.Neigh{
+			LinkIndex: a.Attrs().Index, IP: net.IPv4(10, 1, byte(i>>8), byte(i)),
+			HardwareAddr: net.HardwareAddr{2, 0, 0, 0, 0, 9},
+		}
 	}
 	for i := range 500 {
 		require.NoError(t, c.SetNeighbor(neighbour(i)))

@@ -114,7 +114,9 @@ func (c *Conn) Forwards(family, index int) (bool, error) {
 	if err != nil {
 		return false, &Error{Op: "get forwarding of link", Object: fmt.Sprintf("with index %d", index), Err: err}
 	}
-	return slices.ContainsFunc(answers, func(answer []byte) bool { return attrInt32(answer, 4, netconfForwarding) != 0 }), nil
+	return slices.ContainsFunc(answers, func(answer []byte) bool {
+		return attrInt32(answer, 4, netconfForwarding) != 0
+	}), nil
 }
 
 // SetARPNotify sets arp_notify of a link to 1, even if /proc/sys is read-only.
@@ -144,8 +146,10 @@ func (c *Conn) KeepAdvertisements() error {
 	}
 	for _, name := range names {
 		if _, err := c.SetSysctl(acceptRA(name), "2"); err != nil && !errors.Is(err, ErrNotFound) {
-			return fmt.Errorf("%s takes its IPv6 routes from router advertisements, which IPv6 forwarding ends unless its accept_ra is 2: %w; "+
-				"set it where the node's settings are kept (/etc/sysctl.d), or give the node static IPv6 routes and set it to 0", name, err)
+			return fmt.Errorf("%s takes its IPv6 routes from router advertisements, "+
+				"which IPv6 forwarding ends unless its accept_ra is 2: %w; "+
+				"set it where the node's settings are kept (/etc/sysctl.d), or give the node static IPv6 routes and set it to 0",
+				name, err)
 		}
 	}
 	return nil
@@ -160,7 +164,9 @@ func (c *Conn) advertised() ([]string, error) {
 	if err != nil {
 		return nil, err
 	}
-	routes, err := c.RoutesWhere(nil, 0, netlink.FAMILY_V6, func(r netlink.Route) bool { return r.Protocol == unix.RTPROT_RA })
+	routes, err := c.RoutesWhere(nil, 0, netlink.FAMILY_V6, func(r netlink.Route) bool {
+		return r.Protocol == unix.RTPROT_RA
+	})
 	if err != nil {
 		return nil, err
 	}
@@ -174,7 +180,8 @@ func (c *Conn) advertised() ([]string, error) {
 	var names []string
 	for _, link := range links {
 		name := link.Attrs().Name
-		if link.Attrs().Flags&net.FlagLoopback != 0 || c.value(acceptRA(name)) != "1" || c.value("net/ipv6/conf/"+name+"/forwarding") != "0" {
+		if link.Attrs().Flags&net.FlagLoopback != 0 || c.value(acceptRA(name)) != "1" ||
+			c.value("net/ipv6/conf/"+name+"/forwarding") != "0" {
 			continue
 		}
 		if link.Type() == "device" || lives[link.Attrs().Index] || c.hasDynamicAddr(link) {

@@ -78,7 +78,9 @@ func TestSysctlErrors(t *testing.T) {
 	_, err = c.SetSysctl(forward, "many")
 	require.ErrorIs(t, err, syscall.EINVAL)
 	assert.ErrorContains(t, err, forward+"=many")
-	for _, key := range []string{"", "kernel/hostname", "net/../kernel/hostname", "/net/ipv4/ip_forward", "net", "net//ipv4", "../net/x"} {
+	for _, key := range []string{
+		"", "kernel/hostname", "net/../kernel/hostname", "/net/ipv4/ip_forward", "net", "net//ipv4", "../net/x",
+	} {
 		_, err := c.Sysctl(key)
 		require.ErrorContains(t, err, "not a network setting", key)
 		_, err = c.SetSysctl(key, "1")

@@ -20,7 +20,9 @@ func buildOurs(t testing.TB) string {
 	dir := cacheDir(t, "ours")
 	root, err := filepath.Abs("../..")
 	require.NoError(t, err)
-	for name, pkg := range map[string]string{"host-local": "ipam", "bridge": "bridge", "ptp": "ptp", "portmap": "portmap"} {
+	for name, pkg := range map[string]string{
+		"host-local": "ipam", "bridge": "bridge", "ptp": "ptp", "portmap": "portmap",
+	} {
 		command(t, "go", "build", "-C", root, "-o", filepath.Join(dir, name), "./examples/bridge-vxlan/cnikit-"+pkg)
 	}
 	return dir

@@ -108,7 +108,9 @@ func (a *attachment) answers(t *testing.T, address string, want bool) {
 		}
 	}()
 	err := a.node.Do(func() error {
-		conn, err := (&net.Dialer{Timeout: map[bool]time.Duration{true: time.Minute, false: time.Second}[want]}).DialContext(t.Context(), "tcp", address)
+		conn, err := (&net.Dialer{
+			Timeout: map[bool]time.Duration{true: time.Minute, false: time.Second}[want],
+		}).DialContext(t.Context(), "tcp", address)
 		if err != nil {
 			return err
 		}

@@ -179,12 +179,16 @@ func (a *attachment) check(t *testing.T, c configuration) {
 	if version, _ := c["cniVersion"].(string); version < "0.4.0" {
 		return // it was introduced with that version
 	}
-	require.NoError(t, a.node.Do(func() error { return a.runtime.CheckNetworkList(t.Context(), c.list(t), &a.RuntimeConf) }), "CHECK")
+	require.NoError(t, a.node.Do(func() error {
+		return a.runtime.CheckNetworkList(t.Context(), c.list(t), &a.RuntimeConf)
+	}), "CHECK")
 }
 
 func (a *attachment) del(t *testing.T, c configuration) {
 	t.Helper()
-	require.NoError(t, a.node.Do(func() error { return a.runtime.DelNetworkList(t.Context(), c.list(t), &a.RuntimeConf) }), "DEL")
+	require.NoError(t, a.node.Do(func() error {
+		return a.runtime.DelNetworkList(t.Context(), c.list(t), &a.RuntimeConf)
+	}), "DEL")
 }
 
 // effects returns the result of ADD, and the state of the node and the container afterwards

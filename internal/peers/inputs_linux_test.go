@@ -30,9 +30,11 @@ var inputs = map[string]input{
 	"bridge":           {config: `{"bridge": "br1"}`},
 	"isGateway":        {config: `{"isGateway": false}`},
 	"isDefaultGateway": {config: `{"isDefaultGateway": true}`},
-	"forceAddress":     {config: `{"forceAddress": true}`, node: "ip link add br0 type bridge && ip addr add 10.9.0.250/24 dev br0"},
-	"mtu":              {config: `{"mtu": 1400}`},
-	"hairpinMode":      {config: `{"hairpinMode": true}`},
+	"forceAddress": {
+		config: `{"forceAddress": true}`, node: "ip link add br0 type bridge && ip addr add 10.9.0.250/24 dev br0",
+	},
+	"mtu":         {config: `{"mtu": 1400}`},
+	"hairpinMode": {config: `{"hairpinMode": true}`},
 
 	"ipMasq":                    {config: `{"ipMasq": true}`},
 	"promiscMode":               {config: `{"promiscMode": true}`},
@@ -53,36 +55,58 @@ var inputs = map[string]input{
 	"dns.search":      {config: `{"dns": {"search": ["example.org"]}}`},
 	"dns.options":     {config: `{"dns": {"options": ["ndots:2"]}}`},
 
-	"ipam.subnet":            {config: `{"ipam": {"subnet": "10.9.0.0/25"}}`},
-	"ipam.rangeStart":        {config: `{"ipam": {"rangeStart": "10.9.0.50"}}`},
-	"ipam.rangeEnd":          {config: `{"ipam": {"rangeEnd": "10.9.0.1"}}`}, // full: it has the gateway alone
-	"ipam.gateway":           {config: `{"ipam": {"gateway": "10.9.0.254"}}`},
-	"ipam.ranges.subnet":     {config: `{"ipam": {"subnet": null, "ranges": [[{"subnet": "10.9.7.0/24"}]]}}`},
-	"ipam.ranges.rangeStart": {config: `{"ipam": {"subnet": null, "ranges": [[{"subnet": "10.9.0.0/24", "rangeStart": "10.9.0.50"}]]}}`},
-	"ipam.ranges.rangeEnd":   {config: `{"ipam": {"subnet": null, "ranges": [[{"subnet": "10.9.0.0/24", "rangeEnd": "10.9.0.1"}]]}}`},
-	"ipam.ranges.gateway":    {config: `{"ipam": {"subnet": null, "ranges": [[{"subnet": "10.9.0.0/24", "gateway": "10.9.0.254"}]]}}`},
-	"ipam.resolvConf":        {config: `{"ipam": {"resolvConf": "/run/resolv.conf"}}`, node: "echo nameserver 192.0.2.53 >/run/resolv.conf"},
-	"ipam.dataDir":           {config: `{"ipam": {"dataDir": "/run/cni"}}`},
-	"ipam.routes.dst":        {config: `{"ipam": {"routes": [{"Dst": "10.30.0.0/16"}]}}`}, // any letter case is accepted
-	"ipam.routes.gw":         {config: `{"ipam": {"routes": [{"dst": "10.30.0.0/16", "gw": "10.9.0.3"}]}}`},
-	"ipam.routes.mtu":        {config: `{"ipam": {"routes": [{"dst": "10.30.0.0/16", "mtu": 1300}]}}`, more: " mtu 1300"},
-	"ipam.routes.advmss":     {config: `{"ipam": {"routes": [{"dst": "10.30.0.0/16", "advmss": 1200}]}}`, more: " advmss 1200"},
-	"ipam.routes.priority":   {config: `{"ipam": {"routes": [{"dst": "10.30.0.0/16", "priority": 50}]}}`},
-	"ipam.routes.table":      {config: `{"ipam": {"routes": [{"dst": "10.30.0.0/16", "table": 100}]}}`},
-	"ipam.routes.scope":      {config: `{"ipam": {"routes": [{"dst": "10.30.0.0/16", "scope": 200}]}}`},
+	"ipam.subnet":        {config: `{"ipam": {"subnet": "10.9.0.0/25"}}`},
+	"ipam.rangeStart":    {config: `{"ipam": {"rangeStart": "10.9.0.50"}}`},
+	"ipam.rangeEnd":      {config: `{"ipam": {"rangeEnd": "10.9.0.1"}}`}, // full: it has the gateway alone
+	"ipam.gateway":       {config: `{"ipam": {"gateway": "10.9.0.254"}}`},
+	"ipam.ranges.subnet": {config: `{"ipam": {"subnet": null, "ranges": [[{"subnet": "10.9.7.0/24"}]]}}`},
+	"ipam.ranges.rangeStart": {
+		config: `{"ipam": {"subnet": null, "ranges": [[{"subnet": "10.9.0.0/24", "rangeStart": "10.9.0.50"}]]}}`,
+	},
+	"ipam.ranges.rangeEnd": {
+		config: `{"ipam": {"subnet": null, "ranges": [[{"subnet": "10.9.0.0/24", "rangeEnd": "10.9.0.1"}]]}}`,
+	},
+	"ipam.ranges.gateway": {
+		config: `{"ipam": {"subnet": null, "ranges": [[{"subnet": "10.9.0.0/24", "gateway": "10.9.0.254"}]]}}`,
+	},
+	"ipam.resolvConf": {
+		config: `{"ipam": {"resolvConf": "/run/resolv.conf"}}`, node: "echo nameserver 192.0.2.53 >/run/resolv.conf",
+	},
+	"ipam.dataDir":    {config: `{"ipam": {"dataDir": "/run/cni"}}`},
+	"ipam.routes.dst": {config: `{"ipam": {"routes": [{"Dst": "10.30.0.0/16"}]}}`}, // any letter case is accepted
+	"ipam.routes.gw":  {config: `{"ipam": {"routes": [{"dst": "10.30.0.0/16", "gw": "10.9.0.3"}]}}`},
+	"ipam.routes.mtu": {config: `{"ipam": {"routes": [{"dst": "10.30.0.0/16", "mtu": 1300}]}}`, more: " mtu 1300"},
+	"ipam.routes.advmss": {
+		config: `{"ipam": {"routes": [{"dst": "10.30.0.0/16", "advmss": 1200}]}}`, more: " advmss 1200",
+	},
+	"ipam.routes.priority": {config: `{"ipam": {"routes": [{"dst": "10.30.0.0/16", "priority": 50}]}}`},
+	"ipam.routes.table":    {config: `{"ipam": {"routes": [{"dst": "10.30.0.0/16", "table": 100}]}}`},
+	"ipam.routes.scope":    {config: `{"ipam": {"routes": [{"dst": "10.30.0.0/16", "scope": 200}]}}`},
 
-	"args.cni.ips":                      {config: `{"args": {"cni": {"ips": ["10.9.0.77"]}}}`},
-	"CNI_ARGS.IP":                       {args: map[string]string{"IP": "10.9.0.77"}},
-	"runtimeConfig.ips":                 {capability: `{"ips": ["10.9.0.77/24"]}`},
-	"runtimeConfig.ipRanges.subnet":     {config: `{"ipam": {"subnet": null}}`, capability: `{"ipRanges": [[{"subnet": "10.9.7.0/24"}]]}`},
-	"runtimeConfig.ipRanges.rangeStart": {config: `{"ipam": {"subnet": null}}`, capability: `{"ipRanges": [[{"subnet": "10.9.7.0/24", "rangeStart": "10.9.7.50"}]]}`},
-	"runtimeConfig.ipRanges.rangeEnd":   {config: `{"ipam": {"subnet": null}}`, capability: `{"ipRanges": [[{"subnet": "10.9.7.0/24", "rangeEnd": "10.9.7.1"}]]}`},
-	"runtimeConfig.ipRanges.gateway":    {config: `{"ipam": {"subnet": null}}`, capability: `{"ipRanges": [[{"subnet": "10.9.7.0/24", "gateway": "10.9.7.254"}]]}`},
+	"args.cni.ips":      {config: `{"args": {"cni": {"ips": ["10.9.0.77"]}}}`},
+	"CNI_ARGS.IP":       {args: map[string]string{"IP": "10.9.0.77"}},
+	"runtimeConfig.ips": {capability: `{"ips": ["10.9.0.77/24"]}`},
+	"runtimeConfig.ipRanges.subnet": {
+		config: `{"ipam": {"subnet": null}}`, capability: `{"ipRanges": [[{"subnet": "10.9.7.0/24"}]]}`,
+	},
+	"runtimeConfig.ipRanges.rangeStart": {
+		config:     `{"ipam": {"subnet": null}}`,
+		capability: `{"ipRanges": [[{"subnet": "10.9.7.0/24", "rangeStart": "10.9.7.50"}]]}`,
+	},
+	"runtimeConfig.ipRanges.rangeEnd": {
+		config:     `{"ipam": {"subnet": null}}`,
+		capability: `{"ipRanges": [[{"subnet": "10.9.7.0/24", "rangeEnd": "10.9.7.1"}]]}`,
+	},
+	"runtimeConfig.ipRanges.gateway": {
+		config:     `{"ipam": {"subnet": null}}`,
+		capability: `{"ipRanges": [[{"subnet": "10.9.7.0/24", "gateway": "10.9.7.254"}]]}`,
+	},
 }
 
 // otherInputs have no effect of their own on ADD.
 var otherInputs = map[string]string{
-	"cniVersion": "each case has it", "name": "each case has it", "type": "each case has it", "ipam.type": "each case has it",
+	"cniVersion": "each case has it", "name": "each case has it", "type": "each case has it",
+	"ipam.type":              "each case has it",
 	"capabilities":           "the cases of runtimeConfig have it",
 	"CNI_ARGS.IgnoreUnknown": "each case has it, and unknown keys",
 	"prevResult":             "Nomad's configuration has one",
@@ -142,7 +166,9 @@ func TestInputs(t *testing.T) {
 func (in input) try(t *testing.T, a *attachment, version string) (string, error) {
 	t.Helper()
 	bridge := map[string]any{"type": "bridge", "bridge": "br0", "isGateway": true,
-		"ipam": map[string]any{"type": "host-local", "subnet": "10.9.0.0/24", "routes": []any{map[string]any{"dst": "10.20.0.0/16"}}}}
+		"ipam": map[string]any{
+			"type": "host-local", "subnet": "10.9.0.0/24", "routes": []any{map[string]any{"dst": "10.20.0.0/16"}},
+		}}
 	if in.config != "" {
 		merge(bridge, decode(t, in.config))
 	}

@@ -29,7 +29,9 @@ func referenceInputs(t *testing.T) []string {
 	s["types"]["Route"] = s["types"]["route"]
 
 	found := map[string]bool{}
-	for pkg, names := range map[string][2]string{"bridge": {"NetConf", "MacEnvArgs"}, "host-local": {"Net", "IPAMEnvArgs"}} {
+	for pkg, names := range map[string][2]string{
+		"bridge": {"NetConf", "MacEnvArgs"}, "host-local": {"Net", "IPAMEnvArgs"},
+	} {
 		for _, key := range s.keys(pkg, s.of(t, pkg, names[0]), "", jsonName) {
 			found[key] = true
 		}

@@ -21,9 +21,9 @@ import (
 	"github.com/cnikit/cnikit/cni/chain"
 )
 
-// BenchmarkBesideLibcni runs ADD and DEL of three plugins that do nothing, in random order through libcni, through cni/chain, and without a
-// library, which is the limit. It reports the medians in milliseconds and their ratios. On a disk it also reports the time to make one
-// file durable: cni/chain syncs its cache and libcni does not.
+// BenchmarkBesideLibcni runs ADD and DEL of three plugins that do nothing, in random order through libcni, through
+// cni/chain, and without a library, which is the limit. It reports the medians in milliseconds and their ratios.
+// On a disk it also reports the time to make one file durable: cni/chain syncs its cache and libcni does not.
 func BenchmarkBesideLibcni(b *testing.B) {
 	plugins := dataDir(b, parentOn(b, "tmpfs"))
 	command(b, "go", "build", "-o", filepath.Join(plugins, "a"), "./testdata/noop")
@@ -33,7 +33,10 @@ func BenchmarkBesideLibcni(b *testing.B) {
 	for _, setting := range []struct {
 		name, fs, versions string
 		others             int
-	}{{"tmpfs", "tmpfs", "", 0}, {"tmpfs,negotiated,110pods", "tmpfs", `"cniVersions":["1.0.0"],`, 110}, {"disk", "disk", "", 0}} {
+	}{
+		{"tmpfs", "tmpfs", "", 0}, {"tmpfs,negotiated,110pods", "tmpfs", `"cniVersions":["1.0.0"],`, 110},
+		{"disk", "disk", "", 0},
+	} {
 		parent := parentOn(b, setting.fs)
 		if parent == "" {
 			b.Logf("no directory is on %s", setting.fs)
@@ -41,7 +44,8 @@ func BenchmarkBesideLibcni(b *testing.B) {
 		}
 		b.Run(setting.name, func(b *testing.B) {
 			dir := dataDir(b, parent)
-			config := `{"cniVersion":"1.1.0",` + setting.versions + `"name":"pods","plugins":[{"type":"a"},{"type":"b"},{"type":"c"}]}`
+			config := `{"cniVersion":"1.1.0",` +
+				setting.versions + `"name":"pods","plugins":[{"type":"a"},{"type":"b"},{"type":"c"}]}`
 			runs := addAndDel(b, plugins, dir, []byte(config), setting.others)
 			if setting.fs == "disk" {
 				runs["fsync"] = func() { makeDurable(b, dir) }
@@ -65,12 +69,14 @@ func BenchmarkBesideLibcni(b *testing.B) {
 
 // addAndDel returns the contenders, with other attachments in their caches. All plugins get the same environment.
 func addAndDel(b *testing.B, plugins, cache string, config []byte, others int) map[string]func() {
-	theirs, ours := libcni.NewCNIConfigWithCacheDir([]string{plugins}, cache, nil), chain.Runner{Path: []string{plugins}, CacheDir: cache, Env: os.Environ()}
+	theirs, ours := libcni.NewCNIConfigWithCacheDir([]string{plugins}, cache, nil),
+		chain.Runner{Path: []string{plugins}, CacheDir: cache, Env: os.Environ()}
 	theirList, err := libcni.NetworkConfFromBytes(config)
 	require.NoError(b, err)
 	ourList, err := chain.Parse(config)
 	require.NoError(b, err)
-	theirPod, ourPod := &libcni.RuntimeConf{NetNS: "/run/netns/c", IfName: "eth0"}, chain.Attachment{NetNS: "/run/netns/c", IfName: "eth0"}
+	theirPod, ourPod := &libcni.RuntimeConf{NetNS: "/run/netns/c", IfName: "eth0"},
+		chain.Attachment{NetNS: "/run/netns/c", IfName: "eth0"}
 	for i := 0; ; i++ {
 		id := fmt.Sprintf("%x", sha256.Sum256([]byte{byte(i)}))
 		if theirPod.ContainerID, ourPod.ContainerID = id, id; i == others {

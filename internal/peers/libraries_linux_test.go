@@ -19,7 +19,8 @@ import (
 	"github.com/cnikit/cnikit/internal/testenv"
 )
 
-// library is a runtime's library after its start. Its functions work on container c1 in network "net"; gc treats every attachment as stale.
+// library is a runtime's library after its start. Its functions work on container c1 in network "net";
+// gc treats every attachment as stale.
 type library map[string]func(context.Context) error
 
 // stage has the configurations, plugins and container for one library.
@@ -38,7 +39,8 @@ func openGoCNI(s *stage) (library, error) {
 	require.NoError(s.t, err)
 	return library{
 		"add": func(ctx context.Context) error {
-			_, err := c.Setup(ctx, "c1", s.netns, labels("c1"), gocni.WithCapabilityPortMap([]gocni.PortMapping{{HostPort: 8080, ContainerPort: 80, Protocol: "tcp"}}))
+			_, err := c.Setup(ctx, "c1", s.netns, labels("c1"),
+				gocni.WithCapabilityPortMap([]gocni.PortMapping{{HostPort: 8080, ContainerPort: 80, Protocol: "tcp"}}))
 			return err
 		},
 		"check":  func(ctx context.Context) error { return c.Check(ctx, "c1", s.netns) },
@@ -53,7 +55,9 @@ func openOCICNI(s *stage) (library, error) {
 	return library{
 		"add": func(ctx context.Context) error {
 			pod := pod
-			pod.RuntimeConfig = map[string]ocicni.RuntimeConfig{"net": {PortMappings: []ocicni.PortMapping{{HostPort: 8080, ContainerPort: 80, Protocol: "tcp"}}}}
+			pod.RuntimeConfig = map[string]ocicni.RuntimeConfig{"net": {PortMappings: []ocicni.PortMapping{{
+				HostPort: 8080, ContainerPort: 80, Protocol: "tcp",
+			}}}}
 			_, err := c.SetUpPodWithContext(ctx, pod)
 			return err
 		},
@@ -65,7 +69,10 @@ func openOCICNI(s *stage) (library, error) {
 }
 
 func (s *stage) runner() chain.Runner {
-	return chain.Runner{Path: []string{s.dir}, CacheDir: s.dir + "/cache", LibcniDirs: []string{libcniCache, libcniCache + "/multus"}, Retries: 1}
+	return chain.Runner{
+		Path: []string{s.dir}, CacheDir: s.dir + "/cache",
+		LibcniDirs: []string{libcniCache, libcniCache + "/multus"}, Retries: 1,
+	}
 }
 
 func openChain(s *stage) (library, error) {
@@ -74,7 +81,9 @@ func openChain(s *stage) (library, error) {
 	return library{
 		"add": func(ctx context.Context) error {
 			pod := pod
-			pod.Capabilities = map[string]any{"portMappings": json.RawMessage(`[{"hostPort":8080,"containerPort":80,"protocol":"tcp"}]`)}
+			pod.Capabilities = map[string]any{
+				"portMappings": json.RawMessage(`[{"hostPort":8080,"containerPort":80,"protocol":"tcp"}]`),
+			}
 			_, err := r.Add(ctx, l, pod)
 			return err
 		},
@@ -141,8 +150,8 @@ func (s *stage) call(ctx context.Context, verb string) {
 	}
 }
 
-// TestLibraries plays each scene with the three libraries and compares the transcripts with the table in docs/runtime.md. A scene has a reason
-// exactly if its transcripts differ. CNIKIT_LIBRARIES=write rewrites the table.
+// TestLibraries plays each scene with the three libraries and compares the transcripts with the table in
+// docs/runtime.md. A scene has a reason exactly if its transcripts differ. CNIKIT_LIBRARIES=write rewrites the table.
 func TestLibraries(t *testing.T) {
 	if !onNode(t) {
 		return
@@ -168,7 +177,8 @@ func TestLibraries(t *testing.T) {
 		}
 	}
 	table += "\n| case | all three |\n|---|---|\n" + strings.Join(alike, "")
-	documented, replace := testenv.Section(t, "../../docs/runtime.md", "<!-- libraries: begin -->\n", "<!-- libraries: end -->")
+	documented, replace := testenv.Section(t, "../../docs/runtime.md", "<!-- libraries: begin -->\n",
+		"<!-- libraries: end -->")
 	if os.Getenv("CNIKIT_LIBRARIES") == "write" {
 		replace(table)
 	} else {
@@ -176,8 +186,8 @@ func TestLibraries(t *testing.T) {
 	}
 }
 
-// TestTakeOver attaches a container through each library with the reference plugins, and continues with cni/chain. Their portmap, a drop-in
-// here, removes its rules only if it gets the capabilities of the ADD.
+// TestTakeOver attaches a container through each library with the reference plugins, and continues with cni/chain.
+// Their portmap, a drop-in here, removes its rules only if it gets the capabilities of the ADD.
 func TestTakeOver(t *testing.T) {
 	if !onNode(t) {
 		return

@@ -31,7 +31,10 @@ ip link set lo up
 mkdir -p /etc/cni
 for dir in /run /etc/cni /var/lib; do mount -t tmpfs tmpfs "$dir"; done
 exec "$@"`
-	args := []string{"-mn", "--propagation", "private", "sh", "-c", prepare, "sh", os.Args[0], "-test.v", "-test.parallel=8", "-test.run=^" + t.Name() + "$" + subtests()}
+	args := []string{
+		"-mn", "--propagation", "private", "sh", "-c", prepare, "sh", os.Args[0], "-test.v", "-test.parallel=8",
+		"-test.run=^" + t.Name() + "$" + subtests(),
+	}
 	node := exec.CommandContext(t.Context(), testenv.Tool(t, "unshare"), args...)
 	node.Env = append(os.Environ(), nodeOf+"="+t.Name())
 	out, err := node.CombinedOutput()

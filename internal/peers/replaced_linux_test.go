@@ -31,8 +31,8 @@ var replaced = []struct {
 // needsVLANs matches the specs that fail on a kernel without VLAN filtering, with any plugin.
 var needsVLANs = regexp.MustCompile(`(?i)vlan`)
 
-// TestReplacedPlugins runs the reference repository's suites of plugins with the executables of this project: the functions
-// that a suite calls execute them.
+// TestReplacedPlugins runs the reference repository's suites of plugins with the executables of this project:
+// the functions that a suite calls execute them.
 func TestReplacedPlugins(t *testing.T) {
 	testenv.Root(t)
 	testenv.Tool(t, "ping")
@@ -66,9 +66,9 @@ func TestReplacedPlugins(t *testing.T) {
 	}
 }
 
-// TestReplacedPortmap runs the specs that execute portmap, only with the executables of this project. The other specs call
-// functions of the reference plugin. The search for a chain of iptables is removed from the specs, because this project's
-// plugin does not have one.
+// TestReplacedPortmap runs the specs that execute portmap, only with the executables of this project.
+// The other specs call functions of the reference plugin. The search for a chain of iptables is removed from the specs,
+// because this project's plugin does not have one.
 func TestReplacedPortmap(t *testing.T) {
 	testenv.Root(t)
 	testenv.Tool(t, "iptables") // the specs set a policy with it
@@ -86,8 +86,11 @@ func TestReplacedPortmap(t *testing.T) {
 
 	var names []string
 	for _, version := range []string{"0.3.0", "0.3.1", "0.4.0", "1.0.0"} {
-		for _, spec := range []string{"TCP port on ipv4", "UDP port on ipv4 and keep working after creating a second container with the same HostPort"} {
-			names = append(names, "portmap integration tests Creating an interface in a namespace with the ptp plugin ["+version+"] forwards a "+spec)
+		for _, spec := range []string{
+			"TCP port on ipv4", "UDP port on ipv4 and keep working after creating a second container with the same HostPort",
+		} {
+			names = append(names,
+				"portmap integration tests Creating an interface in a namespace with the ptp plugin ["+version+"] forwards a "+spec)
 		}
 	}
 	report := b.run(t, "ours", suite{pkg: "plugins/meta/portmap"}, names)
@@ -121,7 +124,8 @@ func newReplaced(t *testing.T) bench {
 		text = regexp.MustCompile(`(?m)^func cmd(\w+)\(args `).ReplaceAll(text, []byte("func reference$1(args "))
 		require.NoError(t, os.Remove(program)) // it is read-only
 		require.NoError(t, os.WriteFile(program, text, 0o600))
-		require.NoError(t, os.WriteFile(filepath.Join(dir, "replacement.go"), bytes.ReplaceAll(replacement, []byte("PLUGIN"), []byte(filepath.Base(r.pkg))), 0o600))
+		require.NoError(t, os.WriteFile(filepath.Join(dir, "replacement.go"),
+			bytes.ReplaceAll(replacement, []byte("PLUGIN"), []byte(filepath.Base(r.pkg))), 0o600))
 		tests = append(tests, "./"+r.pkg)
 	}
 	command(t, "go", tests...)

@@ -30,7 +30,8 @@ type containerd struct{ gocni.CNI }
 
 func startContainerd(t *testing.T, plugins string, _ []string) containerRuntime {
 	t.Helper()
-	c, err := gocni.New(gocni.WithMinNetworkCount(2), gocni.WithPluginConfDir(confDir), gocni.WithPluginMaxConfNum(1), gocni.WithPluginDir([]string{plugins}))
+	c, err := gocni.New(gocni.WithMinNetworkCount(2), gocni.WithPluginConfDir(confDir), gocni.WithPluginMaxConfNum(1),
+		gocni.WithPluginDir([]string{plugins}))
 	require.NoError(t, err)
 	require.NoError(t, c.Load(gocni.WithLoNetwork, gocni.WithDefaultConf))
 	return containerd{c}
@@ -38,7 +39,8 @@ func startContainerd(t *testing.T, plugins string, _ []string) containerRuntime 
 
 func labels(id string) gocni.NamespaceOpts {
 	return gocni.WithLabels(map[string]string{
-		"K8S_POD_NAMESPACE": "shop", "K8S_POD_NAME": id, "K8S_POD_INFRA_CONTAINER_ID": id, "K8S_POD_UID": id, "IgnoreUnknown": "1",
+		"K8S_POD_NAMESPACE": "shop", "K8S_POD_NAME": id, "K8S_POD_INFRA_CONTAINER_ID": id,
+		"K8S_POD_UID": id, "IgnoreUnknown": "1",
 	})
 }
 
@@ -106,7 +108,8 @@ func onRuntimes(t *testing.T, subnet string, test func(t *testing.T, c *cluster)
 	t.Helper()
 	_, ours := executables(t)
 	command(t, "go", "build", "-o", filepath.Join(ours, "multus"), "./testdata/multus")
-	for name, start := range map[string]func(*testing.T, string, []string) containerRuntime{"CRI-O": startCRIO, "containerd": startContainerd} {
+	for name, start := range map[string]func(*testing.T, string,
+		[]string) containerRuntime{"CRI-O": startCRIO, "containerd": startContainerd} {
 		for _, multus := range []bool{false, true} {
 			if multus {
 				name += " with Multus"
@@ -123,7 +126,8 @@ func onRuntimes(t *testing.T, subnet string, test func(t *testing.T, c *cluster)
 				require.NoError(t, os.WriteFile(file, []byte(`{"cniVersion": "1.1.0", "name": "pods", "plugins": [
 					{"type": "bridge", "isDefaultGateway": true, "ipam": {"type": "host-local", "subnet": "`+subnet+`"}}]}`), 0o600))
 				if multus {
-					require.NoError(t, os.WriteFile(filepath.Join(confDir, "00-multus.conflist"), []byte(`{"cniVersion": "1.1.0", "name": "multus-cni-network", "plugins": [
+					require.NoError(t, os.WriteFile(filepath.Join(confDir, "00-multus.conflist"),
+						[]byte(`{"cniVersion": "1.1.0", "name": "multus-cni-network", "plugins": [
 						{"type": "multus", "clusterNetwork": "`+file+`"}]}`), 0o600))
 				}
 				c := &cluster{plugins: ours, start: start, pods: map[string]*cnitest.Namespace{}}

@@ -30,13 +30,13 @@ type scenario struct {
 	pods       int // that are attached already
 }
 
-// BenchmarkBesideBridge attaches and deletes containers in four ways, in random turns, on one bridge: with the
-// reference plugins bridge and host-local, with this project's plugin, whose IPAM plugin is built in, and with the bare netlink
-// requests, from a running process and from a minimal executable.
+// BenchmarkBesideBridge attaches and deletes containers in four ways, in random turns, on one bridge:
+// with the reference plugins bridge and host-local, with this project's plugin, whose IPAM plugin is built in,
+// and with the bare netlink requests, from a running process and from a minimal executable.
 //
-// It reports medians in milliseconds, and the ratios of this project's plugin to the reference. CPU is the time of the
-// processes of an ADD and its DEL; start is the time in which this project's plugin answers VERSION, and announce the time in which the
-// kernel floods one gratuitous ARP.
+// It reports medians in milliseconds, and the ratios of this project's plugin to the reference.
+// CPU is the time of the processes of an ADD and its DEL; start is the time in which this project's plugin answers
+// VERSION, and announce the time in which the kernel floods one gratuitous ARP.
 func BenchmarkBesideBridge(b *testing.B) {
 	paths, minimal := bridgePaths(b), cacheDir(b, "minimal")
 	command(b, "go", "build", "-o", filepath.Join(minimal, "bridge"), "./testdata/minimal")
@@ -52,7 +52,10 @@ func BenchmarkBesideBridge(b *testing.B) {
 			ours.fill(b, s.pods)
 			reference.ns = ours.ns
 			require.NoError(b, os.CopyFS(reference.leases, os.DirFS(ours.leases)))
-			ways := map[string]attacher{"reference": reference, "ours": ours, "netlink": newBareNode(b, ours.ns), "minimal": pluginNode{ns: ours.ns, path: minimal}}
+			ways := map[string]attacher{
+				"reference": reference, "ours": ours, "netlink": newBareNode(b, ours.ns),
+				"minimal": pluginNode{ns: ours.ns, path: minimal},
+			}
 			times := samples{}
 			for b.Loop() {
 				for range 6 * rounds {
@@ -107,7 +110,8 @@ type samples map[string][]time.Duration
 func (s samples) add(name string, d time.Duration) { s[name] = append(s[name], d) }
 
 func (s samples) round(b *testing.B, ways map[string]attacher) {
-	// The kernel's waits end at a tick of its clock. Without a random pause, each command would start at the same distance from one.
+	// The kernel's waits end at a tick of its clock. Without a random pause, each command would start at the same
+	// distance from one.
 	pause := func() { time.Sleep(rand.N(10 * time.Millisecond)) }
 	for name, way := range ways {
 		pod := &timedPod{ns: newNS(b)}
@@ -187,8 +191,11 @@ func (s scenario) node(b *testing.B, paths map[string]string, name string) plugi
 	require.NotEmpty(b, parent, "no directory is on %s", s.fs)
 	ipam := map[string]string{"reference": "host-local", "ours": "cnikit-ipam"}[name]
 	leases := dataDir(b, parent)
-	return pluginNode{ns: newNS(b), path: paths[name], leases: leases, keys: fmt.Sprintf(`"cniVersion":"1.0.0","name":"pods","type":"bridge","isGateway":true,"ipMasq":%t,
-		"ipam":{"type":%q,"dataDir":%q,"subnet":"10.1.0.0/16"}`, s.masquerade, ipam, leases)}
+	return pluginNode{
+		ns: newNS(b), path: paths[name], leases: leases,
+		keys: fmt.Sprintf(`"cniVersion":"1.0.0","name":"pods","type":"bridge","isGateway":true,"ipMasq":%t,
+		"ipam":{"type":%q,"dataDir":%q,"subnet":"10.1.0.0/16"}`, s.masquerade, ipam, leases),
+	}
 }
 
 // fill creates the bridge, and attaches containers that stay.
@@ -219,8 +226,8 @@ func (n pluginNode) del(pod *timedPod) (cost, error) {
 
 func (n pluginNode) exec(command string, pod *timedPod) (out []byte, c cost, err error) {
 	cmd := exec.Command(filepath.Join(n.path, "bridge"))
-	cmd.Env = []string{"CNI_COMMAND=" + command, fmt.Sprint("CNI_CONTAINERID=c", pod.number), "CNI_IFNAME=eth0", "CNI_NETNS=" + pod.ns.Path(),
-		"CNI_PATH=" + n.path, "PATH=" + os.Getenv("PATH")}
+	cmd.Env = []string{"CNI_COMMAND=" + command, fmt.Sprint("CNI_CONTAINERID=c", pod.number), "CNI_IFNAME=eth0",
+		"CNI_NETNS=" + pod.ns.Path(), "CNI_PATH=" + n.path, "PATH=" + os.Getenv("PATH")}
 	cmd.Stdin = strings.NewReader("{" + n.keys + "}")
 	err = n.ns.Do(func() (err error) {
 		c.wall = took(func() { out, err = cmd.Output() })

@@ -19,15 +19,16 @@ import (
 	"github.com/cnikit/cnikit/internal/testenv"
 )
 
-// BenchmarkBesideHostLocal executes host-local and this project's IPAM plugin alternately, each in a directory of its own
-// with the same number of leases. It reports the medians in milliseconds, their ratio, and the additional time of this
-// project's plugin compared with the fewest leases. Separately it reports the costs that do not depend on the plugin's
-// work: the start of the process (this project's, answering VERSION), and making one file durable on the file system,
-// which this project's plugin does in ADD and host-local does not.
+// BenchmarkBesideHostLocal executes host-local and this project's IPAM plugin alternately, each in a directory of its
+// own with the same number of leases. It reports the medians in milliseconds, their ratio, and the additional time
+// of this project's plugin compared with the fewest leases. Separately it reports the costs that do not depend on the
+// plugin's work: the start of the process (this project's, answering VERSION), and making one file durable on the file
+// system, which this project's plugin does in ADD and host-local does not.
 func BenchmarkBesideHostLocal(b *testing.B) {
 	testenv.NetAdmin(b)
 	ours := filepath.Join(buildOurs(b), "host-local")
-	theirs := filepath.Join(testenv.Peers(b, "github.com/containernetworking/plugins/plugins/ipam/host-local"), "host-local")
+	theirs := filepath.Join(testenv.Peers(b, "github.com/containernetworking/plugins/plugins/ipam/host-local"),
+		"host-local")
 	ns, err := netns.New()
 	require.NoError(b, err)
 	defer func() { _ = ns.Close() }()
@@ -72,8 +73,8 @@ var operations = []operation{
 	{name: "DEL-unknown", command: "DEL"},
 }
 
-// In each round this project's plugin is executed several times for each run of host-local: a second of host-local leaves
-// cold caches to the next program.
+// In each round this project's plugin is executed several times for each run of host-local: a second of host-local
+// leaves cold caches to the next program.
 const (
 	rounds = 7
 	turns  = 3
@@ -119,7 +120,9 @@ func (c contender) measure(b *testing.B, op operation) time.Duration {
 
 func (c contender) exec(b *testing.B, command, id string) {
 	cmd := exec.Command(c.program)
-	cmd.Env = []string{"CNI_COMMAND=" + command, "CNI_CONTAINERID=" + id, "CNI_IFNAME=eth0", "CNI_NETNS=" + c.netns, "CNI_PATH=/nowhere"}
+	cmd.Env = []string{
+		"CNI_COMMAND=" + command, "CNI_CONTAINERID=" + id, "CNI_IFNAME=eth0", "CNI_NETNS=" + c.netns, "CNI_PATH=/nowhere",
+	}
 	cmd.Stdin = bytes.NewBufferString(fmt.Sprintf(
 		`{"cniVersion":"1.0.0","name":"net","type":"bridge","ipam":{"type":"host-local","dataDir":%q,"subnet":"10.0.0.0/15"}}`, c.dataDir))
 	out, err := cmd.Output()

@@ -19,8 +19,9 @@ import (
 
 // suite is a package of the reference repository whose tests execute host-local.
 type suite struct {
-	pkg    string
-	passed int    // minimum number of specs that pass with this project's executable; some need features that a kernel may lack
+	pkg string
+	// minimum number of specs that pass with this project's executable; some need features that a kernel may lack
+	passed int
 	slow   string // regular expression for slow specs, which a short run omits
 }
 
@@ -90,7 +91,9 @@ func newBench(t *testing.T) bench {
 // pluginPackages are the programs that the suites execute.
 func pluginPackages() []string {
 	pkgs := []string{"github.com/containernetworking/cni/cnitool"}
-	for _, p := range []string{"ipam/host-local", "main/bridge", "main/macvlan", "main/ptp", "meta/bandwidth", "meta/firewall", "meta/portmap"} {
+	for _, p := range []string{
+		"ipam/host-local", "main/bridge", "main/macvlan", "main/ptp", "meta/bandwidth", "meta/firewall", "meta/portmap",
+	} {
 		pkgs = append(pkgs, "github.com/containernetworking/plugins/plugins/"+p)
 	}
 	return pkgs
@@ -207,7 +210,8 @@ exec "$@"`
 	name := filepath.Base(s.pkg)
 	out := fmt.Sprintf("%s-%s.json", name, kind)
 	args := []string{"-mn", "--propagation", "private", "sh", "-c", prepare, "sh", b.dir, kind, s.pkg,
-		filepath.Join(b.binaries, name+".test"), "-ginkgo.no-color", "-ginkgo.silence-skips", "-ginkgo.json-report=/run/suite/" + out}
+		filepath.Join(b.binaries, name+".test"), "-ginkgo.no-color", "-ginkgo.silence-skips",
+		"-ginkgo.json-report=/run/suite/" + out}
 	args = append(args, selection(t, s, only)...)
 	run := exec.CommandContext(t.Context(), testenv.Tool(t, "unshare"), args...)
 	run.Env = append(os.Environ(), "ACK_GINKGO_DEPRECATIONS=2.34.0", "GOFLAGS=-trimpath", "GOTOOLCHAIN=auto")

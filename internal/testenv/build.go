@@ -56,7 +56,8 @@ func buildOnce(t testing.TB, dir, from string, env []string, pkgs ...string) {
 	if present, _ := os.ReadDir(dir); built && len(present) == len(pkgs) {
 		return
 	}
-	build := exec.Command(Tool(t, "go"), append([]string{"build", "-C", from, "-ldflags=-w", "-o", dir + string(filepath.Separator)}, pkgs...)...)
+	build := exec.Command(Tool(t, "go"),
+		append([]string{"build", "-C", from, "-ldflags=-w", "-o", dir + string(filepath.Separator)}, pkgs...)...)
 	build.Env = append(append(os.Environ(), "CGO_ENABLED=0"), env...)
 	if out, err := build.CombinedOutput(); err != nil {
 		t.Fatalf("build %s: %v\n%s", strings.Join(pkgs, " "), err, out)

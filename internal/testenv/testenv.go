@@ -141,7 +141,8 @@ func Closed(t testing.TB, handle any, exempt []string, args ...any) {
 			}
 			err, _ := reflect.TypeAssert[error](results[len(results)-1])
 			if !errors.Is(err, fs.ErrClosed) {
-				t.Errorf("%s of a closed handle, called with %v, returned %v, which does not match fs.ErrClosed", method, given, err)
+				t.Errorf("%s of a closed handle, called with %v, returned %v, which does not match fs.ErrClosed",
+					method, given, err)
 			}
 		}
 	}

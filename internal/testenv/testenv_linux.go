@@ -24,8 +24,8 @@ import (
 	"github.com/cnikit/cnikit/internal/nl"
 )
 
-// Root declares that the test creates network namespaces that are mounted at paths, and configures them. It needs root, or a user
-// namespace with a mount namespace of its own.
+// Root declares that the test creates network namespaces that are mounted at paths, and configures them.
+// It needs root, or a user namespace with a mount namespace of its own.
 func Root(t testing.TB) {
 	t.Helper()
 	kernelTier(t)
@@ -50,8 +50,8 @@ func Root(t testing.TB) {
 	}
 }
 
-// NetAdmin declares that the test creates anonymous network namespaces and configures them. It needs root, or a user namespace ("unshare
-// -rn go test").
+// NetAdmin declares that the test creates anonymous network namespaces and configures them.
+// It needs root, or a user namespace ("unshare -rn go test").
 func NetAdmin(t testing.TB) {
 	t.Helper()
 	kernelTier(t)
@@ -72,8 +72,8 @@ func BPF(t testing.TB) {
 	}
 }
 
-// WithoutPerfmon calls f on a thread that has only CAP_BPF and CAP_NET_ADMIN. The verifier then guards against leaks of pointers and
-// against speculative execution.
+// WithoutPerfmon calls f on a thread that has only CAP_BPF and CAP_NET_ADMIN. The verifier then guards against leaks of
+// pointers and against speculative execution.
 func WithoutPerfmon(t testing.TB, f func()) {
 	t.Helper()
 	runtime.LockOSThread() // after a failure the thread ends with the test
@@ -94,8 +94,8 @@ func WithoutPerfmon(t testing.TB, f func()) {
 	runtime.UnlockOSThread()
 }
 
-// loadProgram loads the shortest XDP program and closes it. The kernel identifies the attributes by position (union bpf_attr,
-// BPF_PROG_LOAD).
+// loadProgram loads the shortest XDP program and closes it. The kernel identifies the attributes by position (union
+// bpf_attr, BPF_PROG_LOAD).
 func loadProgram() error {
 	const instructions = "\xb7\x00\x00\x00\x00\x00\x00\x00" + "\x95\x00\x00\x00\x00\x00\x00\x00" // r0 = 0; exit
 	code, license := []byte(instructions), []byte("MIT\x00")
@@ -112,8 +112,8 @@ func loadProgram() error {
 	return unix.Close(int(fd))
 }
 
-// Kernel declares that the test needs these features of the kernel. Each is tested in a temporary network namespace, which needs rights:
-// Kernel implies [NetAdmin].
+// Kernel declares that the test needs these features of the kernel. Each is tested in a temporary network namespace,
+// which needs rights: Kernel implies [NetAdmin].
 func Kernel(t testing.TB, features ...Feature) {
 	t.Helper()
 	NetAdmin(t)
@@ -195,9 +195,9 @@ func (f Feature) link(parent int) (netlink.Link, error) {
 // ownProcess is the environment variable with the name of the test that runs in a process of its own.
 const ownProcess = "CNIKIT_TEST_OWN_PROCESS"
 
-// OwnUser runs the test again, in a process with its own user, network and mount namespaces, and returns true there. The test can set
-// limits of the kernel there that affect only itself. In the first process OwnUser returns false after the second has passed, and the
-// test must return at once:
+// OwnUser runs the test again, in a process with its own user, network and mount namespaces, and returns true there.
+// The test can set limits of the kernel there that affect only itself. In the first process OwnUser returns false after
+// the second has passed, and the test must return at once:
 //
 //	if !testenv.OwnUser(t) {
 //		return
@@ -224,7 +224,8 @@ func own(t testing.TB, needs func(testing.TB), attr *syscall.SysProcAttr) bool {
 	}
 	needs(t)
 	levels := strings.Split(regexp.QuoteMeta(t.Name()), "/")
-	cmd := exec.CommandContext(t.Context(), "/proc/self/exe", "-test.v", "-test.run=^"+strings.Join(levels, "$/^")+"$") //nolint:gosec // this program
+	//nolint:gosec // this program
+	cmd := exec.CommandContext(t.Context(), "/proc/self/exe", "-test.v", "-test.run=^"+strings.Join(levels, "$/^")+"$")
 	cmd.Env = append(os.Environ(), ownProcess+"="+t.Name())
 	cmd.SysProcAttr = attr
 	out, err := cmd.CombinedOutput()
@@ -252,9 +253,9 @@ func ReadOnly(t testing.TB, ns *netns.NS, path string) {
 	}
 }
 
-// Router sends router advertisements (RFC 4861, section 4.2) from a link of the namespace, ten per second, until the test ends: for a
-// default route, and for addresses in the prefix if that is valid. The first advertisement is sent when the link has its link-local
-// address.
+// Router sends router advertisements (RFC 4861, section 4.2) from a link of the namespace, ten per second,
+// until the test ends: for a default route, and for addresses in the prefix if that is valid. The first advertisement
+// is sent when the link has its link-local address.
 func Router(t testing.TB, ns *netns.NS, link string, prefix netip.Prefix) {
 	t.Helper()
 	var fd int

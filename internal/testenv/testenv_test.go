@@ -93,7 +93,10 @@ func TestUnmetNeeds(t *testing.T) {
 // Without rights the kernel tier is skipped, or fails in CI; -short always skips it.
 func TestRights(t *testing.T) {
 	testenv.Root(t)
-	nobody := []string{testenv.Tool(t, "setpriv"), "--reuid=65534", "--regid=65534", "--clear-groups", "--bounding-set=-all", "--no-new-privs"}
+	nobody := []string{
+		testenv.Tool(t, "setpriv"), "--reuid=65534", "--regid=65534", "--clear-groups",
+		"--bounding-set=-all", "--no-new-privs",
+	}
 	for _, name := range []string{"netadmin", "root", "bpf"} {
 		t.Run(name+"/met", func(t *testing.T) {
 			assert.Contains(t, run(t, "true", name), "went on")

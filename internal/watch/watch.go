@@ -18,9 +18,9 @@ const (
 	pollUnwatched = 5 * time.Second  // while the system does not allow a watch
 )
 
-// Files calls the function of a file at the start, and after each event for the file or its path, until ctx ends. The keys are
-// absolute paths; neither the files nor their directories have to exist. The functions are called one after the other, and may
-// be called without a change. They must not block.
+// Files calls the function of a file at the start, and after each event for the file or its path, until ctx ends.
+// The keys are absolute paths; neither the files nor their directories have to exist. The functions are called one
+// after the other, and may be called without a change. They must not block.
 func Files(ctx context.Context, log *slog.Logger, files map[string]func()) {
 	if log == nil {
 		log = slog.New(slog.DiscardHandler)
@@ -100,8 +100,8 @@ func (w *watcher) forget() {
 	}
 }
 
-// armPath watches the directories above a path; file is nil for a directory. It starts at the root: a directory that appears
-// meanwhile causes an event only if its parent is already watched.
+// armPath watches the directories above a path; file is nil for a directory. It starts at the root: a directory that
+// appears meanwhile causes an event only if its parent is already watched.
 func (w *watcher) armPath(path string, file *watchedFile) error {
 	dir := filepath.Dir(path)
 	if dir == path {
@@ -122,8 +122,9 @@ func (w *watcher) armPath(path string, file *watchedFile) error {
 	return above
 }
 
-// armDir returns the path under which events name the directory, "" when it is not watched. The kernel has one watch for a
-// directory, whatever paths lead to it. A missing directory is not an error: its parent directory reports its creation.
+// armDir returns the path under which events name the directory, "" when it is not watched.
+// The kernel has one watch for a directory, whatever paths lead to it. A missing directory is not an error:
+// its parent directory reports its creation.
 func (w *watcher) armDir(path string) (string, error) {
 	info, err := os.Stat(path)
 	if err != nil || !info.IsDir() {
@@ -136,7 +137,8 @@ func (w *watcher) armDir(path string) (string, error) {
 	}
 	err = w.events.Add(path)
 	switch {
-	case errors.Is(err, fs.ErrNotExist), errors.Is(err, fs.ErrPermission): // the directory may be searchable, but not readable
+	case errors.Is(err, fs.ErrNotExist), errors.Is(err, fs.ErrPermission):
+		// the directory may be searchable, but not readable
 		return "", nil
 	case err != nil:
 		return "", err
@@ -154,7 +156,8 @@ func (w *watcher) report(err error) {
 	}
 	switch {
 	case text != "" && w.denied == "":
-		w.log.Warn("the system grants no watch for files, so they are looked at every few seconds; raise fs.inotify.max_user_instances or max_user_watches", "error", err)
+		w.log.Warn("the system grants no watch for files, so they are looked at every few seconds; "+
+			"raise fs.inotify.max_user_instances or max_user_watches", "error", err)
 	case text == "" && w.denied != "":
 		w.log.Info("files are watched again")
 	}
@@ -178,8 +181,8 @@ func (w *watcher) doubt() {
 	}
 }
 
-// wait calls the functions of files that events name. It returns true when the directories have to be checked again, and false
-// when ctx has ended.
+// wait calls the functions of files that events name. It returns true when the directories have to be checked again,
+// and false when ctx has ended.
 func (w *watcher) wait(ctx context.Context, interval time.Duration) bool {
 	var events chan fsnotify.Event
 	var errs chan error
@@ -205,8 +208,8 @@ func (w *watcher) wait(ctx context.Context, interval time.Duration) bool {
 	}
 }
 
-// judge calls the functions of files that an event of that name may affect, and reports whether it affects a directory on the
-// path to a file.
+// judge calls the functions of files that an event of that name may affect, and reports whether it affects a directory
+// on the path to a file.
 func (w *watcher) judge(name string) (moved bool) {
 	f, known := w.names[name]
 	switch {

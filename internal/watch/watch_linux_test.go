@@ -35,7 +35,10 @@ func start(t *testing.T, log *slog.Logger, files map[string]func()) (stop func()
 func TestComeAndGone(t *testing.T) {
 	above := filepath.Join(t.TempDir(), "cni")
 	calls := 0
-	w := &watcher{log: slog.New(slog.DiscardHandler), files: []*watchedFile{{path: filepath.Join(above, "net.d", name), changed: func() { calls++ }}}}
+	w := &watcher{
+		log:   slog.New(slog.DiscardHandler),
+		files: []*watchedFile{{path: filepath.Join(above, "net.d", name), changed: func() { calls++ }}},
+	}
 	defer w.close()
 	w.arm()
 	w.compare()

@@ -42,7 +42,8 @@ func TestPoolConforms(t *testing.T) {
 // Each call opens the directory again, like a plugin process.
 func TestStoreAgainstOracle(t *testing.T) {
 	for seed := range uint64(testenv.Scale(t, amount(t, 1, 2))) {
-		ipamtest.Oracle(t, newStore(t, Options{NoSync: true}), ipamtest.OracleOptions{Seed: seed, Steps: amount(t, 150, 1200)})
+		ipamtest.Oracle(t, newStore(t, Options{NoSync: true}),
+			ipamtest.OracleOptions{Seed: seed, Steps: amount(t, 150, 1200)})
 	}
 	s := newStore(t, Options{NoSync: true})
 	s.boot = noBoot

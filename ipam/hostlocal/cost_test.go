@@ -43,7 +43,9 @@ func operations(t testing.TB) []operation {
 		}},
 		{"status", func(p *ipam.Pool, _ int) error { return p.Status(ctx) }},
 		{"del", func(p *ipam.Pool, n int) error { return p.Release(ctx, owner(fmt.Sprint("new", n))) }},
-		{"del of an unknown owner", func(p *ipam.Pool, n int) error { return p.Release(ctx, owner(fmt.Sprint("unknown", n))) }},
+		{"del of an unknown owner", func(p *ipam.Pool, n int) error {
+			return p.Release(ctx, owner(fmt.Sprint("unknown", n)))
+		}},
 	}
 }
 

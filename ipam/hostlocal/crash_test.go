@@ -23,7 +23,8 @@ type crash struct {
 	call    func(ctx context.Context, s *Store, p *ipam.Pool) error
 	done    func(leases map[netip.Addr]ipam.Owner) bool // after success
 	own     []string                                    // containers whose leases the operation may reserve or release
-	bare    bool                                        // the file system does not support links: a crash leaves an empty file
+	// the file system does not support links: a crash leaves an empty file
+	bare bool
 }
 
 func crashes() map[string]crash {
@@ -78,9 +79,13 @@ func crashes() map[string]crash {
 			},
 			call: add, done: added, own: []string{"new"},
 		},
-		"add without links":      {before: two, call: add, done: added, own: []string{"new"}, bare: true},
-		"late/add":               {options: Options{LateSync: true}, subnet6: "fd00::/125", before: two, call: add, done: added, own: []string{"new"}},
-		"late/add without links": {options: Options{LateSync: true}, before: two, call: add, done: added, own: []string{"new"}, bare: true},
+		"add without links": {before: two, call: add, done: added, own: []string{"new"}, bare: true},
+		"late/add": {
+			options: Options{LateSync: true}, subnet6: "fd00::/125", before: two, call: add, done: added, own: []string{"new"},
+		},
+		"late/add without links": {
+			options: Options{LateSync: true}, before: two, call: add, done: added, own: []string{"new"}, bare: true,
+		},
 	}
 }
 

@@ -83,7 +83,8 @@ func TestDirectoryMoves(t *testing.T) {
 		require.Empty(t, leases)
 		require.Zero(t, eyes.calls["list"])
 		require.NoError(t, p.Release(t.Context(), owner("one")))
-		assert.Equal(t, []string{"10.1.0.3", "fd00::3", "last_reserved_ip.0", "last_reserved_ip.1", "lock"}, names(t, elsewhere))
+		assert.Equal(t, []string{"10.1.0.3", "fd00::3", "last_reserved_ip.0", "last_reserved_ip.1", "lock"},
+			names(t, elsewhere))
 		assert.Equal(t, []string{"index"}, names(t, s.scratch))
 	})
 	t.Run("with the longest name", func(t *testing.T) {
@@ -99,7 +100,8 @@ func TestDirectoryMoves(t *testing.T) {
 // The names of files are the same as in the reference plugin, which uses net.IP.
 func TestFileNames(t *testing.T) {
 	for _, text := range []string{
-		"10.1.0.2", "::", "::1", "fd00::", "fd00::1:0:0:1", "fd00:0:0:1::1", "2001:db8:0:0:1:0:0:1", "1:2:3:4:5:6:7:8", "fe80::", "::1.2.3.4",
+		"10.1.0.2", "::", "::1", "fd00::", "fd00::1:0:0:1", "fd00:0:0:1::1", "2001:db8:0:0:1:0:0:1",
+		"1:2:3:4:5:6:7:8", "fe80::", "::1.2.3.4",
 	} {
 		addr := netip.MustParseAddr(text)
 		assert.Equal(t, net.ParseIP(text).String(), addr.String())
@@ -149,7 +151,8 @@ func TestStale(t *testing.T) {
 	assert.Empty(t, stale())
 	put(t, s, "10.1.0.9", "other\r\neth0") // a minute ago
 	s.boot = bootedAt("another", time.Now().Add(5*time.Second))
-	assert.Equal(t, []string{"10.1.0.2 one/eth0", "10.1.0.3 two/eth0", "10.1.0.4 three/eth0", "10.1.0.9 other/eth0"}, stale())
+	assert.Equal(t, []string{"10.1.0.2 one/eth0", "10.1.0.3 two/eth0", "10.1.0.4 three/eth0", "10.1.0.9 other/eth0"},
+		stale())
 
 	// From here on the start of the boot is in the future, as after the clock was set
 	// forward: reservations of this package still belong to this boot.

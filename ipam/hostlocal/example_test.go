@@ -27,7 +27,8 @@ func ExampleOptions() {
 			fmt.Println(err)
 			return
 		}
-		_, err = ipam.NewPool(store, ipam.PoolOptions{Quarantine: time.Minute}, ipam.RangeSet{{Subnet: netip.MustParsePrefix("10.1.0.0/24")}})
+		_, err = ipam.NewPool(store, ipam.PoolOptions{Quarantine: time.Minute},
+			ipam.RangeSet{{Subnet: netip.MustParsePrefix("10.1.0.0/24")}})
 		fmt.Println(err)
 	}
 	// Output:
@@ -44,7 +45,8 @@ func Example() {
 	}
 	defer func() { _ = os.RemoveAll(dataDir) }()
 
-	pool, err := hostlocal.NewPool(dataDir, "mynet", ipam.PoolOptions{Quarantine: time.Minute}, ipam.RangeSet{{Subnet: netip.MustParsePrefix("10.1.0.0/24")}})
+	pool, err := hostlocal.NewPool(dataDir, "mynet", ipam.PoolOptions{Quarantine: time.Minute},
+		ipam.RangeSet{{Subnet: netip.MustParsePrefix("10.1.0.0/24")}})
 	if err != nil {
 		fmt.Println(err)
 		return

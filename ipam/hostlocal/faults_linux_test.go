@@ -144,7 +144,9 @@ func TestNoFiles(t *testing.T) {
 			require.NoError(t, s.makeDir())
 			require.NoError(t, makers[name](s.lockPath()))
 			_, err := p.Allocate(t.Context(), owner("a"), ipam.Options{})
-			for _, err := range []error{err, p.Release(t.Context(), owner("a")), p.Status(t.Context()), p.Retain(t.Context(), nil)} {
+			for _, err := range []error{
+				err, p.Release(t.Context(), owner("a")), p.Status(t.Context()), p.Retain(t.Context(), nil),
+			} {
 				require.ErrorContains(t, err, s.lockPath()+" is not a regular file; remove it")
 			}
 		})

@@ -30,7 +30,8 @@ func TestMixedProcesses(t *testing.T) {
 	s, p, err := workerPool(dataDir)
 	require.NoError(t, err)
 	ref := &reference{
-		exe:    filepath.Join(testenv.Peers(t, "github.com/containernetworking/plugins/plugins/ipam/host-local"), "host-local"),
+		exe: filepath.Join(testenv.Peers(t, "github.com/containernetworking/plugins/plugins/ipam/host-local"),
+			"host-local"),
 		config: referenceConfig(dataDir), claims: claims, done: make(chan struct{}),
 	}
 	ours := []*worker{startWorker(t, dataDir, claims, "w0", inFlight), startWorker(t, dataDir, claims, "w1", inFlight)}

@@ -153,7 +153,8 @@ func startWorker(t *testing.T, dataDir, claims, name string, inFlight int) *work
 	exe, err := os.Executable()
 	require.NoError(t, err)
 	w := &worker{name: name, cmd: exec.Command(exe)}
-	w.cmd.Env = append(os.Environ(), workerEnv+"="+strings.Join([]string{dataDir, claims, name, strconv.Itoa(inFlight)}, "|"))
+	w.cmd.Env = append(os.Environ(),
+		workerEnv+"="+strings.Join([]string{dataDir, claims, name, strconv.Itoa(inFlight)}, "|"))
 	w.cmd.Env = append(w.cmd.Env, "GORACE=atexit_sleep_ms=0") // by default a second
 	w.cmd.Stderr = os.Stderr
 	w.stdin, err = w.cmd.StdinPipe()

@@ -62,7 +62,8 @@ func New(dataDir, network string, o Options) (*Store, error) {
 		return nil, fmt.Errorf("dataDir=%q: is not an absolute path; write one such as %s", dataDir, DefaultDataDir)
 	}
 	if naming.Identifier(network) != "" || len(network) > maxName {
-		return nil, fmt.Errorf("name=%q: is not a network name; write a letter or digit, and at most 254 more of these, underscores, dots and hyphens", network)
+		return nil, fmt.Errorf("name=%q: is not a network name; "+
+			"write a letter or digit, and at most 254 more of these, underscores, dots and hyphens", network)
 	}
 	return &Store{
 		dir:     filepath.Join(dataDir, network),

@@ -45,7 +45,8 @@ func TestFormat(t *testing.T) {
 
 	require.NoError(t, p.Release(t.Context(), owner("a")))
 	require.NoError(t, p.Release(t.Context(), owner("b")))
-	assert.Equal(t, map[string]string{"last_reserved_ip.0": "10.1.0.3", "last_reserved_ip.1": "fd00:1::3", "lock": ""}, snapshot(t, s.dir))
+	assert.Equal(t, map[string]string{"last_reserved_ip.0": "10.1.0.3", "last_reserved_ip.1": "fd00:1::3", "lock": ""},
+		snapshot(t, s.dir))
 }
 
 func TestNewRefuses(t *testing.T) {
@@ -244,7 +245,8 @@ func TestBlind(t *testing.T) {
 	require.ErrorIs(t, p.Status(ctx), syscall.EIO)
 	require.ErrorIs(t, p.Release(ctx, owner("a")), syscall.EIO)
 	s.sys = host{}
-	assert.Equal(t, map[string]string{"fd00::2": "a\r\neth0", "last_reserved_ip.0": "fd00::2", "lock": ""}, snapshot(t, s.dir))
+	assert.Equal(t, map[string]string{"fd00::2": "a\r\neth0", "last_reserved_ip.0": "fd00::2", "lock": ""},
+		snapshot(t, s.dir))
 }
 
 // blind is a system that cannot read the information of address files.

@@ -283,7 +283,8 @@ func TestClockSetBack(t *testing.T) {
 	}))
 	requireKept(t, p, eyes)
 	require.NoError(t, s.View(t.Context(), func(tx ipam.ReadTx) error {
-		next, err := tx.NextFree(netip.MustParseAddr("10.1.0.2"), netip.MustParseAddr("10.1.0.14"), time.Now().Add(-time.Minute))
+		next, err := tx.NextFree(netip.MustParseAddr("10.1.0.2"), netip.MustParseAddr("10.1.0.14"),
+			time.Now().Add(-time.Minute))
 		require.NoError(t, err)
 		assert.Equal(t, "10.1.0.5", next.String(), "10.1.0.2 rests; an address released in the future does not")
 		return nil
@@ -322,7 +323,8 @@ func TestYoungEmptyFile(t *testing.T) {
 		assert.Equal(t, "10.1.0.6", next())
 		require.NoError(t, os.WriteFile(path, []byte("late\r\neth0"), 0o600), "the writer is done")
 		require.NoError(t, p.Retain(t.Context(), []ipam.Owner{owner("late")}))
-		assert.Equal(t, map[string]string{"10.1.0.5": "late\r\neth0", "last_reserved_ip.0": "10.1.0.4", "lock": ""}, snapshot(t, s.dir))
+		assert.Equal(t, map[string]string{"10.1.0.5": "late\r\neth0", "last_reserved_ip.0": "10.1.0.4", "lock": ""},
+			snapshot(t, s.dir))
 	})
 }
 
@@ -341,7 +343,8 @@ func TestRestsSurvive(t *testing.T) {
 	require.NoError(t, p.Release(t.Context(), owner("one")))
 	resting := func() (n uint64) {
 		require.NoError(t, s.View(t.Context(), func(tx ipam.ReadTx) (err error) {
-			n, _, err = tx.Resting(netip.MustParseAddr("10.1.0.0"), netip.MustParseAddr("10.1.0.15"), time.Now().Add(-time.Minute))
+			n, _, err = tx.Resting(netip.MustParseAddr("10.1.0.0"), netip.MustParseAddr("10.1.0.15"),
+				time.Now().Add(-time.Minute))
 			return err
 		}))
 		return n
@@ -382,7 +385,9 @@ func TestRestEndsOnAnyReservation(t *testing.T) {
 // A writer that ignores the lock is detected even if it writes during a call of this
 // package, before a change or after the last one.
 func TestOthersAreNoticedDuringACall(t *testing.T) {
-	for name, order := range map[string]string{"before": "other, ours", "after": "ours, other", "between": "ours, other, ours"} {
+	for name, order := range map[string]string{
+		"before": "other, ours", "after": "ours, other", "between": "ours, other, ours",
+	} {
 		t.Run(name, func(t *testing.T) {
 			s, p, eyes := watched(t, Options{})
 			n := 10

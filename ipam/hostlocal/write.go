@@ -18,7 +18,8 @@ import (
 func (t *tx) Reserve(addr netip.Addr, o ipam.Owner) (bool, error) {
 	content := encodeRecord(o)
 	if len(content) > maxRecord {
-		return false, fmt.Errorf("%w: a record has room for %d bytes, not for %d; use shorter names", ipam.ErrInvalidOwner, maxRecord, len(content))
+		return false, fmt.Errorf("%w: a record has room for %d bytes, not for %d; use shorter names",
+			ipam.ErrInvalidOwner, maxRecord, len(content))
 	}
 	t.maintain()
 	name := addr.String()

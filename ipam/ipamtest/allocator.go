@@ -102,9 +102,12 @@ func checkAdd(ctx context.Context, a ipam.Allocator) error {
 	}
 	v4, v6 := leases[0], leases[1]
 	return errors.Join(
-		expect(v4.Address.Masked() == netip.MustParsePrefix("10.1.0.0/28"), "first address: got %s, want one of 10.1.0.0/28 with its prefix length", v4.Address),
-		expect(v6.Address.Masked() == netip.MustParsePrefix("fd00::/64"), "second address: got %s, want one of fd00::/64 with its prefix length", v6.Address),
-		expect(v4.Gateway == addr("10.1.0.1") && v6.Gateway == addr("fd00::1"), "gateways: got %s and %s, want 10.1.0.1 and fd00::1", v4.Gateway, v6.Gateway),
+		expect(v4.Address.Masked() == netip.MustParsePrefix("10.1.0.0/28"),
+			"first address: got %s, want one of 10.1.0.0/28 with its prefix length", v4.Address),
+		expect(v6.Address.Masked() == netip.MustParsePrefix("fd00::/64"),
+			"second address: got %s, want one of fd00::/64 with its prefix length", v6.Address),
+		expect(v4.Gateway == addr("10.1.0.1") && v6.Gateway == addr("fd00::1"),
+			"gateways: got %s and %s, want 10.1.0.1 and fd00::1", v4.Gateway, v6.Gateway),
 		expect(v4.Owner == owner("a") && v6.Owner == owner("a"), "owners: got %s and %s, want a/eth0", v4.Owner, v6.Owner))
 }
 
@@ -157,7 +160,9 @@ func checkAddInterfaces(ctx context.Context, a ipam.Allocator) error {
 
 func checkAddInvalid(ctx context.Context, a ipam.Allocator) error {
 	var errs []error
-	for _, o := range []ipam.Owner{{}, {ContainerID: "a"}, {IfName: "eth0"}, {ContainerID: "a\nb", IfName: "eth0"}, {ContainerID: "a", IfName: "eth 0"}} {
+	for _, o := range []ipam.Owner{
+		{}, {ContainerID: "a"}, {IfName: "eth0"}, {ContainerID: "a\nb", IfName: "eth0"}, {ContainerID: "a", IfName: "eth 0"},
+	} {
 		_, err := a.Allocate(ctx, o, ipam.Options{})
 		errs = append(errs, failsWith(fmt.Sprintf("Allocate for %q/%q", o.ContainerID, o.IfName), err, ipam.ErrInvalidOwner))
 	}
@@ -168,10 +173,16 @@ func checkAddInvalid(ctx context.Context, a ipam.Allocator) error {
 // addresses, in which only the gateway is unassignable.
 func everyKind() []ipam.RangeSet {
 	return []ipam.RangeSet{{
-		{Subnet: netip.MustParsePrefix("10.1.0.0/29"), Start: addr("10.1.0.0"), End: addr("10.1.0.7"), Exclude: []netip.Prefix{netip.MustParsePrefix("10.1.0.4/31")}},
+		{
+			Subnet: netip.MustParsePrefix("10.1.0.0/29"), Start: addr("10.1.0.0"), End: addr("10.1.0.7"),
+			Exclude: []netip.Prefix{netip.MustParsePrefix("10.1.0.4/31")},
+		},
 		{Subnet: netip.MustParsePrefix("10.1.0.8/31")},
 		{Subnet: netip.MustParsePrefix("10.1.0.16/32")},
-		{Subnet: netip.MustParsePrefix("10.1.0.0/24"), Start: addr("10.1.0.32"), End: addr("10.1.0.34"), Gateway: addr("10.1.0.2")},
+		{
+			Subnet: netip.MustParsePrefix("10.1.0.0/24"), Start: addr("10.1.0.32"),
+			End: addr("10.1.0.34"), Gateway: addr("10.1.0.2"),
+		},
 	}}
 }
 
@@ -214,7 +225,8 @@ func checkAddExhausted(ctx context.Context, a ipam.Allocator) error {
 		return err
 	}
 	var full *ipam.ExhaustedError
-	return expect(errors.As(err, &full) && full.Set == 1 && full.Size == 3, "the error is %v, want the figures of set 1, which has 3 addresses", err)
+	return expect(errors.As(err, &full) && full.Set == 1 && full.Size == 3,
+		"the error is %v, want the figures of set 1, which has 3 addresses", err)
 }
 
 func checkAddGivesBack(ctx context.Context, a ipam.Allocator) error {
@@ -240,7 +252,8 @@ func checkAddCancelled(ctx context.Context, a ipam.Allocator) error {
 	done, cancel := context.WithCancel(ctx)
 	cancel()
 	leases, err := a.Allocate(done, owner("a"), ipam.Options{})
-	return errors.Join(expect(err == nil || len(leases) == 0, "got an error and leases: %v", leases), has(ctx, a, owner("a"), addressesOf(leases)...))
+	return errors.Join(expect(err == nil || len(leases) == 0, "got an error and leases: %v", leases),
+		has(ctx, a, owner("a"), addressesOf(leases)...))
 }
 
 // checkAddAtOnce makes concurrent calls for more owners than there are addresses.
@@ -256,7 +269,8 @@ func checkAddAtOnce(ctx context.Context, a ipam.Allocator) error {
 	})
 	all := slices.Concat(got...)
 	slices.SortFunc(all, netip.Addr.Compare)
-	return errors.Join(err, expect(len(slices.Compact(slices.Clone(all))) == len(all), "addresses were given twice: %v", all),
+	return errors.Join(err, expect(len(slices.Compact(slices.Clone(all))) == len(all),
+		"addresses were given twice: %v", all),
 		expect(len(all) == 6, "%d addresses were given, want 3 of each set", len(all)))
 }
 

@@ -35,7 +35,8 @@ func newBroken(t *testing.T, sets []ipam.RangeSet) *brokenAllocator {
 	pool, err := ipam.NewPool(store, ipam.PoolOptions{}, sets...)
 	require.NoError(t, err)
 	return &brokenAllocator{Pool: pool, store: store,
-		allocate: pool.Allocate, undo: pool.Undo, release: pool.Release, leases: pool.Leases, retain: pool.Retain, status: pool.Status, usage: pool.Usage}
+		allocate: pool.Allocate, undo: pool.Undo, release: pool.Release, leases: pool.Leases, retain: pool.Retain,
+		status: pool.Status, usage: pool.Usage}
 }
 
 func (a *brokenAllocator) Allocate(ctx context.Context, o ipam.Owner, opts ipam.Options) ([]ipam.Lease, error) {
@@ -129,15 +130,19 @@ func TestAllocatorCatchesEachFault(t *testing.T) {
 		},
 		"add/interfaces of a container are owners of their own": func(a *brokenAllocator) { // DEL frees the container
 			a.release = func(ctx context.Context, o ipam.Owner) error {
-				return errors.Join(a.Pool.Release(ctx, o), a.Pool.Release(ctx, ipam.Owner{ContainerID: o.ContainerID, IfName: "net1"}))
+				return errors.Join(a.Pool.Release(ctx, o),
+					a.Pool.Release(ctx, ipam.Owner{ContainerID: o.ContainerID, IfName: "net1"}))
 			}
 		},
-		"add/an owner that cannot be recorded is refused": func(a *brokenAllocator) { a.translate(ipam.ErrInvalidOwner, boom) },
+		"add/an owner that cannot be recorded is refused": func(a *brokenAllocator) {
+			a.translate(ipam.ErrInvalidOwner, boom)
+		},
 		"add/every address of the ranges, and no other": func(a *brokenAllocator) { // one is lost
 			a.put("10.1.0.16", owner("nobody"))
 			a.usage = func(context.Context) (ipam.Usage, error) {
 				return ipam.Usage{Sets: []ipam.SetUsage{{Figures: ipam.Figures{Size: 7, Used: 2}, Ranges: []ipam.RangeUsage{
-					{Figures: ipam.Figures{Size: 2, Used: 1}}, {Figures: ipam.Figures{Size: 1}}, {Figures: ipam.Figures{Size: 1}}, {Figures: ipam.Figures{Size: 3, Used: 1}},
+					{Figures: ipam.Figures{Size: 2, Used: 1}}, {Figures: ipam.Figures{Size: 1}}, {Figures: ipam.Figures{Size: 1}},
+					{Figures: ipam.Figures{Size: 3, Used: 1}},
 				}}}}, nil
 			}
 		},
@@ -257,7 +262,8 @@ func TestAllocatorCatchesEachFault(t *testing.T) {
 				return a.Pool.Allocate(ctx, o, opts)
 			}
 		},
-		"requested/another one than the owner has is refused, and costs nothing": func(a *brokenAllocator) { // frees the owner's earlier leases
+		// frees the owner's earlier leases
+		"requested/another one than the owner has is refused, and costs nothing": func(a *brokenAllocator) {
 			a.allocate = func(ctx context.Context, o ipam.Owner, opts ipam.Options) ([]ipam.Lease, error) {
 				leases, err := a.Pool.Allocate(ctx, o, opts)
 				if errors.Is(err, ipam.ErrHeld) {
@@ -337,7 +343,9 @@ func TestAllocatorCatchesEachFault(t *testing.T) {
 				return errors.Join(err, a.Pool.Status(ctx))
 			}
 		},
-		"status/exhausted before an ADD fails": func(a *brokenAllocator) { a.status = func(context.Context) error { return nil } },
+		"status/exhausted before an ADD fails": func(a *brokenAllocator) {
+			a.status = func(context.Context) error { return nil }
+		},
 		"usage/counts by set and range": func(a *brokenAllocator) { // the last range in the first
 			a.usage = func(ctx context.Context) (ipam.Usage, error) {
 				u, err := a.Pool.Usage(ctx)

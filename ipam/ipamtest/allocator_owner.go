@@ -15,7 +15,9 @@ func ownerRules() []allocatorRule {
 		{"del/of an owner without leases is nil", dual(), checkDelUnknown},
 		{"del/keeps the leases of other owners", dual(), checkDelOthers},
 		{"leases/by ascending address, with their subnets", dual(), checkLeases},
-		{"leases/of an owner without any is not an error", dual(), func(ctx context.Context, a ipam.Allocator) error { return has(ctx, a, owner("a")) }},
+		{"leases/of an owner without any is not an error", dual(), func(ctx context.Context, a ipam.Allocator) error {
+			return has(ctx, a, owner("a"))
+		}},
 		{"gc/keeps valid leases and frees the rest", dual(), checkRetain},
 		{"gc/an empty list frees everything", dual(), checkRetainNone},
 	}
@@ -136,7 +138,8 @@ func checkUsage(ctx context.Context, a ipam.Allocator) error {
 	_, err := allocate(ctx, a, owner("a"), "10.1.0.6")
 	_, errB := allocate(ctx, a, owner("b"), "10.1.0.33")
 	u, errUsage := a.Usage(ctx)
-	if err := errors.Join(err, errB, errUsage, expect(len(u.Sets) == 1, "Usage has %d sets, want 1", len(u.Sets))); err != nil {
+	if err := errors.Join(err, errB, errUsage, expect(len(u.Sets) == 1, "Usage has %d sets, want 1",
+		len(u.Sets))); err != nil {
 		return err
 	}
 	var got []ipam.Figures
@@ -145,7 +148,8 @@ func checkUsage(ctx context.Context, a ipam.Allocator) error {
 	}
 	want := []ipam.Figures{{Size: 2, Used: 1}, {Size: 1}, {Size: 1}, {Size: 3, Used: 1}}
 	return errors.Join(same("Usage of the ranges", got, want),
-		expect(u.Sets[0].Figures == ipam.Figures{Size: 7, Used: 2}, "Usage of the set: got %s, want 2 of 7 used", u.Sets[0].Figures),
+		expect(u.Sets[0].Figures == ipam.Figures{Size: 7, Used: 2},
+			"Usage of the set: got %s, want 2 of 7 used", u.Sets[0].Figures),
 		expect(len(u.Outside) == 0, "Usage has leases outside the ranges: %v", u.Outside))
 }
 

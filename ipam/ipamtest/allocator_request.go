@@ -76,19 +76,22 @@ func checkRequestedNever(ctx context.Context, a ipam.Allocator) error {
 	var errs []error
 	for _, text := range []string{"10.1.0.0", "10.1.0.255", "10.1.0.1", "10.1.0.8", "10.1.0.15", "10.2.0.5", "fd00::5"} {
 		_, err := a.Allocate(ctx, owner("a"), ipam.Options{Requested: []netip.Addr{addr(text)}})
-		errs = append(errs, failsWith("Allocate with a request for "+text, err, ipam.ErrNotAllocatable), has(ctx, a, owner("a")))
+		errs = append(errs, failsWith("Allocate with a request for "+text, err, ipam.ErrNotAllocatable),
+			has(ctx, a, owner("a")))
 	}
 	return errors.Join(errs...)
 }
 
 func checkRequestedZone(ctx context.Context, a ipam.Allocator) error {
 	_, err := a.Allocate(ctx, owner("a"), ipam.Options{Requested: []netip.Addr{addr("fd00::9%eth0")}})
-	return errors.Join(failsWith("Allocate with a request for fd00::9%eth0", err, ipam.ErrNotAllocatable), has(ctx, a, owner("a")))
+	return errors.Join(failsWith("Allocate with a request for fd00::9%eth0", err, ipam.ErrNotAllocatable),
+		has(ctx, a, owner("a")))
 }
 
 func checkRequestedTwo(ctx context.Context, a ipam.Allocator) error {
 	_, err := a.Allocate(ctx, owner("a"), ipam.Options{Requested: []netip.Addr{addr("10.1.0.8"), addr("10.1.0.9")}})
-	return errors.Join(failsWith("Allocate with two requests for one set", err, ipam.ErrNotAllocatable), has(ctx, a, owner("a")))
+	return errors.Join(failsWith("Allocate with two requests for one set", err, ipam.ErrNotAllocatable),
+		has(ctx, a, owner("a")))
 }
 
 func checkRequestedOther(ctx context.Context, a ipam.Allocator) error {
@@ -97,5 +100,6 @@ func checkRequestedOther(ctx context.Context, a ipam.Allocator) error {
 		return err
 	}
 	_, err = a.Allocate(ctx, owner("a"), ipam.Options{Requested: []netip.Addr{addr("fd00::10")}})
-	return errors.Join(failsWith("Allocate with a request for another address", err, ipam.ErrHeld), has(ctx, a, owner("a"), held...))
+	return errors.Join(failsWith("Allocate with a request for another address", err, ipam.ErrHeld),
+		has(ctx, a, owner("a"), held...))
 }

@@ -63,10 +63,16 @@ func layouts() []sets {
 			{{Subnet: v6}},
 		},
 		{
-			{{Subnet: v4, Start: addr("10.1.0.9"), End: addr("10.1.0.15"), Gateway: addr("10.1.0.4")}, {Subnet: v4, End: addr("10.1.0.6"), Gateway: addr("10.1.0.11")}},
-			{{Subnet: netip.MustParsePrefix("fd00::/127")}, {Subnet: netip.MustParsePrefix("fd00::2/128")}, {Subnet: v6, Start: addr("fd00::5"), Gateway: addr("fd00::6")}},
+			{{Subnet: v4, Start: addr("10.1.0.9"), End: addr("10.1.0.15"), Gateway: addr("10.1.0.4")}, {
+				Subnet: v4, End: addr("10.1.0.6"), Gateway: addr("10.1.0.11"),
+			}},
+			{{Subnet: netip.MustParsePrefix("fd00::/127")}, {Subnet: netip.MustParsePrefix("fd00::2/128")}, {
+				Subnet: v6, Start: addr("fd00::5"), Gateway: addr("fd00::6"),
+			}},
 		},
-		{{{Subnet: netip.MustParsePrefix("10.1.0.2/31"), Gateway: addr("10.1.0.3")}, {Subnet: netip.MustParsePrefix("10.1.0.8/29")}}},
+		{{{Subnet: netip.MustParsePrefix("10.1.0.2/31"), Gateway: addr("10.1.0.3")}, {
+			Subnet: netip.MustParsePrefix("10.1.0.8/29"),
+		}}},
 	}
 	for i := range out {
 		out[i], _ = ipam.NormalizeSets(out[i])
@@ -229,7 +235,10 @@ func (w *walk) usage() error {
 	w.note("usage")
 	u, err := w.pools[w.current].Usage(w.ctx)
 	figures, outside := w.model.usage(w.layouts[w.current])
-	errs := []error{err, same("Usage outside", addressesOf(u.Outside), outside), expect(len(u.Sets) == len(figures), "Usage has %d sets", len(u.Sets))}
+	errs := []error{
+		err, same("Usage outside", addressesOf(u.Outside), outside),
+		expect(len(u.Sets) == len(figures), "Usage has %d sets", len(u.Sets)),
+	}
 	for i, set := range u.Sets {
 		var got []ipam.Figures
 		var sum ipam.Figures
@@ -237,7 +246,8 @@ func (w *walk) usage() error {
 			got = append(got, r.Figures)
 			sum = ipam.Figures{Size: sum.Size + r.Size, Used: sum.Used + r.Used, Resting: sum.Resting + r.Resting}
 		}
-		errs = append(errs, same("Usage of a set's ranges", got, figures[i]), expect(set.Figures == sum, "Usage of a set: got %s, want %s", set.Figures, sum))
+		errs = append(errs, same("Usage of a set's ranges", got, figures[i]),
+			expect(set.Figures == sum, "Usage of a set: got %s, want %s", set.Figures, sum))
 	}
 	return errors.Join(errs...)
 }
@@ -263,13 +273,15 @@ func (w *walk) compareStore(o ipam.Owner, all bool) error {
 		next, errNext := tx.NextFree(a, b, since)
 		wantCount, wantNext := w.model.look(a, b, !since.IsZero())
 		errs := []error{errGet, errCount, errNext,
-			expect(holder == w.model.held[a] && taken == w.model.taken(a), "%s is held by %s, want %s", a, holder, w.model.held[a]),
+			expect(holder == w.model.held[a] && taken == w.model.taken(a), "%s is held by %s, want %s",
+				a, holder, w.model.held[a]),
 			expect(count == wantCount, "Count from %s to %s: got %d, want %d", a, b, count, wantCount),
 			expect(next == wantNext, "NextFree from %s to %s: got %s, want %s", a, b, next, wantNext)}
 		if all {
 			got, errAll := collect(tx)
 			owned, errOwned := tx.Owned(o)
-			errs = append(errs, errAll, errOwned, same("All", got, w.model.records()), same("Owned", owned, w.model.recordsOf(o)))
+			errs = append(errs, errAll, errOwned, same("All", got, w.model.records()),
+				same("Owned", owned, w.model.recordsOf(o)))
 		}
 		return errors.Join(errs...)
 	})

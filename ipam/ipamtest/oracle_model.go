@@ -19,7 +19,10 @@ type model struct {
 }
 
 func newModel(quarantine time.Duration) *model {
-	return &model{quarantine: quarantine, held: map[netip.Addr]ipam.Owner{}, released: map[netip.Addr]time.Time{}, last: map[int]netip.Addr{}}
+	return &model{
+		quarantine: quarantine, held: map[netip.Addr]ipam.Owner{}, released: map[netip.Addr]time.Time{},
+		last: map[int]netip.Addr{},
+	}
 }
 
 // sets are the ranges of a pool, normalized.

@@ -28,7 +28,8 @@ func TestRestingMemoryAgainstOracle(t *testing.T) {
 	for seed := range uint64(testenv.Scale(t, 10)) {
 		synctest.Test(t, func(t *testing.T) {
 			const rest = time.Minute
-			ipamtest.Oracle(t, ipam.NewMemory(ipam.MemoryOptions{Rest: rest}), ipamtest.OracleOptions{Seed: seed, Steps: 5000, Quarantine: rest})
+			ipamtest.Oracle(t, ipam.NewMemory(ipam.MemoryOptions{Rest: rest}),
+				ipamtest.OracleOptions{Seed: seed, Steps: 5000, Quarantine: rest})
 		})
 	}
 }
@@ -58,7 +59,8 @@ func TestMemoryIsAStore(t *testing.T) {
 func TestFakeFails(t *testing.T) {
 	ctx := t.Context()
 	web := ipam.Owner{ContainerID: "web", IfName: "eth0"}
-	f, err := ipamtest.NewFake(ipam.PoolOptions{Quarantine: time.Hour}, ipam.RangeSet{{Subnet: netip.MustParsePrefix("10.1.0.0/30")}})
+	f, err := ipamtest.NewFake(ipam.PoolOptions{Quarantine: time.Hour},
+		ipam.RangeSet{{Subnet: netip.MustParsePrefix("10.1.0.0/30")}})
 	require.NoError(t, err)
 	boom, bang := errors.New("boom"), errors.New("bang")
 	f.Fail(ipamtest.Allocate, boom, nil)

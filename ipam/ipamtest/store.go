@@ -48,7 +48,9 @@ func reservationRules() []storeRule {
 		{name: "reserve/refuses a taken address", check: checkReserveTaken},
 		{name: "release/frees the owner's address", check: checkRelease},
 		{name: "release/keeps another owner's address", check: checkReleaseOther},
-		{name: "release/absent is nil", check: update(func(tx ipam.Tx) error { return tx.Release(addr("10.1.0.5"), owner("a")) })},
+		{name: "release/absent is nil", check: update(func(tx ipam.Tx) error {
+			return tx.Release(addr("10.1.0.5"), owner("a"))
+		})},
 		{name: "last/returns the recorded address of each set", check: checkLast},
 		{name: "empty/reads as empty", check: checkEmpty},
 	}
@@ -201,11 +203,13 @@ func lookupRules() []storeRule {
 func checkOwned(ctx context.Context, s ipam.Store) error {
 	net1 := ipam.Owner{ContainerID: "a", IfName: "net1"}
 	err := errors.Join(
-		reserve(ctx, s, "fd00::1", owner("a")), reserve(ctx, s, "10.1.0.10", owner("a")), reserve(ctx, s, "10.1.0.9", owner("a")),
+		reserve(ctx, s, "fd00::1", owner("a")), reserve(ctx, s, "10.1.0.10", owner("a")),
+		reserve(ctx, s, "10.1.0.9", owner("a")),
 		reserve(ctx, s, "10.1.0.11", net1), reserve(ctx, s, "10.1.0.12", owner("b")))
 	return errors.Join(err, s.View(ctx, func(tx ipam.ReadTx) error {
 		return errors.Join(
-			ownedIs(tx, owner("a"), record("10.1.0.9", owner("a")), record("10.1.0.10", owner("a")), record("fd00::1", owner("a"))),
+			ownedIs(tx, owner("a"), record("10.1.0.9", owner("a")), record("10.1.0.10", owner("a")),
+				record("fd00::1", owner("a"))),
 			ownedIs(tx, net1, record("10.1.0.11", net1)),
 			ownedIs(tx, owner("unknown")))
 	}))
@@ -232,7 +236,9 @@ func ownedIs(tx ipam.ReadTx, o ipam.Owner, want ...ipam.Reservation) error {
 }
 
 func checkAll(ctx context.Context, s ipam.Store) error {
-	want := []ipam.Reservation{record("10.1.0.9", owner("a")), record("10.1.0.10", owner("b")), record("fd00::1", owner("a"))}
+	want := []ipam.Reservation{
+		record("10.1.0.9", owner("a")), record("10.1.0.10", owner("b")), record("fd00::1", owner("a")),
+	}
 	var errs []error
 	for _, r := range want {
 		errs = append(errs, reserve(ctx, s, r.Address.String(), r.Owner))
@@ -257,7 +263,9 @@ func checkAllEnds(ctx context.Context, s ipam.Store) error {
 func scattered(ctx context.Context, s ipam.Store) error {
 	return s.Update(ctx, func(tx ipam.Tx) error {
 		var errs []error
-		for _, text := range []string{"10.1.0.2", "10.1.0.3", "10.1.0.5", "10.1.15.255", "10.1.16.0", "10.200.0.1", "fd00::2", "fd00::ffff:0:0:2"} {
+		for _, text := range []string{
+			"10.1.0.2", "10.1.0.3", "10.1.0.5", "10.1.15.255", "10.1.16.0", "10.200.0.1", "fd00::2", "fd00::ffff:0:0:2",
+		} {
 			errs = append(errs, reserveIn(tx, text, owner(text)))
 		}
 		return errors.Join(errs...)
@@ -270,8 +278,10 @@ func checkCount(ctx context.Context, s ipam.Store) error {
 	}
 	return s.View(ctx, func(tx ipam.ReadTx) error {
 		return errors.Join(
-			countIs(tx, "10.1.0.2", "10.1.0.5", 3), countIs(tx, "10.1.0.3", "10.1.0.4", 1), countIs(tx, "10.1.0.4", "10.1.0.4", 0),
-			countIs(tx, "10.1.0.5", "10.1.0.2", 0), countIs(tx, "10.1.0.0", "10.1.16.0", 5), countIs(tx, "10.1.16.0", "10.255.255.255", 2),
+			countIs(tx, "10.1.0.2", "10.1.0.5", 3), countIs(tx, "10.1.0.3", "10.1.0.4", 1),
+			countIs(tx, "10.1.0.4", "10.1.0.4", 0),
+			countIs(tx, "10.1.0.5", "10.1.0.2", 0), countIs(tx, "10.1.0.0", "10.1.16.0", 5),
+			countIs(tx, "10.1.16.0", "10.255.255.255", 2),
 			countIs(tx, "0.0.0.0", "255.255.255.255", 6), countIs(tx, "fd00::", "fd00::ffff:ffff:ffff:ffff", 2),
 			countIs(tx, "::", "ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff", 2), countIs(tx, "fd00::3", "fd00::ffff:0:0:1", 0))
 	})
@@ -300,15 +310,18 @@ func checkNextNone(ctx context.Context, s ipam.Store) error {
 	}
 	return s.View(ctx, func(tx ipam.ReadTx) error {
 		return errors.Join(nextIs(tx, "10.1.0.2", "10.1.0.3", ""), nextIs(tx, "10.1.0.5", "10.1.0.5", ""),
-			nextIs(tx, "10.1.15.255", "10.1.16.0", ""), nextIs(tx, "fd00::2", "fd00::2", ""), nextIs(tx, "10.1.0.9", "10.1.0.8", ""))
+			nextIs(tx, "10.1.15.255", "10.1.16.0", ""), nextIs(tx, "fd00::2", "fd00::2", ""),
+			nextIs(tx, "10.1.0.9", "10.1.0.8", ""))
 	})
 }
 
 func checkNextEnds(ctx context.Context, s ipam.Store) error {
 	const last4, last6 = "255.255.255.255", "ffff:ffff:ffff:ffff:ffff:ffff:ffff:ffff"
-	err := errors.Join(reserve(ctx, s, last4, owner("a")), reserve(ctx, s, last6, owner("a")), reserve(ctx, s, "0.0.0.0", owner("a")))
+	err := errors.Join(reserve(ctx, s, last4, owner("a")), reserve(ctx, s, last6, owner("a")),
+		reserve(ctx, s, "0.0.0.0", owner("a")))
 	return errors.Join(err, s.View(ctx, func(tx ipam.ReadTx) error {
-		return errors.Join(nextIs(tx, last4, last4, ""), nextIs(tx, last6, last6, ""), nextIs(tx, "0.0.0.0", last4, "0.0.0.1"),
+		return errors.Join(nextIs(tx, last4, last4, ""), nextIs(tx, last6, last6, ""),
+			nextIs(tx, "0.0.0.0", last4, "0.0.0.1"),
 			nextIs(tx, "255.255.255.254", last4, "255.255.255.254"), countIs(tx, last4, last4, 1), countIs(tx, "::", last6, 1))
 	}))
 }
@@ -351,7 +364,8 @@ func nextSince(tx ipam.ReadTx, first, last string, rested time.Time, want string
 		wanted = addr(want)
 	}
 	got, err := tx.NextFree(addr(first), addr(last), rested)
-	return errors.Join(err, expect(got == wanted, "next free address from %s to %s: got %s, want %s", first, last, got, wanted))
+	return errors.Join(err, expect(got == wanted, "next free address from %s to %s: got %s, want %s",
+		first, last, got, wanted))
 }
 
 func lockRules() []storeRule {
@@ -422,7 +436,9 @@ const wait = 20 * time.Millisecond
 
 // during makes a call during an update. It returns whether the call got the lock, and its error
 // after its context has ended.
-func during(ctx context.Context, s ipam.Store, call func(ctx context.Context, in func()) error) (letIn bool, err error) {
+func during(ctx context.Context, s ipam.Store,
+	call func(ctx context.Context, in func()) error,
+) (letIn bool, err error) {
 	entered, leave := make(chan struct{}), make(chan struct{})
 	errUpdate := runAtOnce(2, func(i int) error {
 		if i == 0 {

@@ -36,7 +36,8 @@ type brokenStore struct {
 func newBrokenStore(rest time.Duration) *brokenStore {
 	m := ipam.NewMemory(ipam.MemoryOptions{Rest: rest})
 	s := &brokenStore{
-		Memory: m, reserve: ipam.Tx.Reserve, release: ipam.Tx.Release, setLast: ipam.Tx.SetLast, get: ipam.Tx.Get, owned: ipam.Tx.Owned,
+		Memory: m, reserve: ipam.Tx.Reserve, release: ipam.Tx.Release, setLast: ipam.Tx.SetLast,
+		get: ipam.Tx.Get, owned: ipam.Tx.Owned,
 		all: ipam.Tx.All, count: ipam.Tx.Count, next: ipam.Tx.NextFree, resting: ipam.Tx.Resting, rest: m.Rest,
 	}
 	s.view = func(ctx context.Context, fn func(ipam.ReadTx) error) error {
@@ -385,8 +386,10 @@ func TestStoreCatchesEachFault(t *testing.T) {
 				return n, at, err
 			}
 		},
-		"rest/reports that times are kept":             func(s *brokenStore) { s.rest = func() time.Duration { return 0 } },
-		"rest/does not report times that are not kept": func(s *brokenStore) { s.rest = func() time.Duration { return time.Hour } },
+		"rest/reports that times are kept": func(s *brokenStore) { s.rest = func() time.Duration { return 0 } },
+		"rest/does not report times that are not kept": func(s *brokenStore) {
+			s.rest = func() time.Duration { return time.Hour }
+		},
 		"rest/lasts from the last release": func(s *brokenStore) {
 			var first time.Time
 			s.resting = func(tx ipam.Tx, from, to netip.Addr, rested time.Time) (uint64, time.Time, error) {

@@ -40,7 +40,8 @@ func used(ctx context.Context, s ipam.Store, texts ...string) error {
 }
 
 func checkRestReported(_ context.Context, s ipam.Store) error {
-	return expect(s.Rest() >= time.Hour, "a store that is configured to keep times of release for 1h0m0s reports that it keeps them for %s", s.Rest())
+	return expect(s.Rest() >= time.Hour,
+		"a store that is configured to keep times of release for 1h0m0s reports that it keeps them for %s", s.Rest())
 }
 
 // checkRestTrue gets a store that may, but need not, keep times of release.
@@ -53,7 +54,8 @@ func checkRestTrue(ctx context.Context, s ipam.Store) error {
 	}
 	return s.View(ctx, func(tx ipam.ReadTx) error {
 		n, _, err := tx.Resting(addr("10.1.0.2"), addr("10.1.0.9"), longAgo())
-		return errors.Join(err, expect(n == 1, "Rest reports that times of release are kept for %s, but the latest release is missing", s.Rest()))
+		return errors.Join(err, expect(n == 1,
+			"Rest reports that times of release are kept for %s, but the latest release is missing", s.Rest()))
 	})
 }
 
@@ -70,7 +72,8 @@ func checkRestNext(ctx context.Context, s ipam.Store) error {
 		return err
 	}
 	return s.View(ctx, func(tx ipam.ReadTx) error {
-		return errors.Join(nextSince(tx, "10.1.0.2", "10.1.0.9", longAgo(), "10.1.0.5"), nextSince(tx, "10.1.0.2", "10.1.0.3", longAgo(), ""))
+		return errors.Join(nextSince(tx, "10.1.0.2", "10.1.0.9", longAgo(), "10.1.0.5"),
+			nextSince(tx, "10.1.0.2", "10.1.0.3", longAgo(), ""))
 	})
 }
 
@@ -146,9 +149,11 @@ func checkResting(ctx context.Context, s ipam.Store) error {
 		part, _, errPart := tx.Resting(addr("10.1.0.3"), addr("10.1.0.9"), longAgo())
 		const slack = time.Second // of stores with a coarser resolution
 		return errors.Join(err, errNone, errPart,
-			expect(n == 3 && part == 1 && none == 0, "resting addresses: got %d, %d in a part and %d after their rest, want 3, 1 and 0", n, part, none),
+			expect(n == 3 && part == 1 && none == 0,
+				"resting addresses: got %d, %d in a part and %d after their rest, want 3, 1 and 0", n, part, none),
 			expect(zero.IsZero(), "time of the first release where nothing rests: got %s, want the zero time", zero),
-			expect(!oldest.Before(before.Add(-slack)) && !oldest.After(after.Add(slack)), "time of the first release: got %s, want one from %s to %s", oldest, before, after))
+			expect(!oldest.Before(before.Add(-slack)) && !oldest.After(after.Add(slack)),
+				"time of the first release: got %s, want one from %s to %s", oldest, before, after))
 	}))
 }
 
@@ -168,5 +173,6 @@ func checkRestAgain(ctx context.Context, s ipam.Store) error {
 		err = errors.Join(err, used(ctx, s, "10.1.0.2"))
 	}
 	err = errors.Join(err, s.View(ctx, func(tx ipam.ReadTx) (err error) { twice, err = first(tx); return err }))
-	return errors.Join(err, expect(twice.After(once), "the first release noted is %s, and after another one it is %s", once, twice))
+	return errors.Join(err, expect(twice.After(once),
+		"the first release noted is %s, and after another one it is %s", once, twice))
 }

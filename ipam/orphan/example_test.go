@@ -14,8 +14,14 @@ import (
 func Example() {
 	network := orphan.Network{Name: "pods", Plugin: "bridge", Grace: 10 * time.Minute}
 	attachments := []orphan.Attachment{
-		{Owner: ipam.Owner{ContainerID: "web", IfName: "eth0"}, Addresses: []netip.Addr{netip.MustParseAddr("10.1.0.2")}, Listed: true},
-		{Owner: ipam.Owner{ContainerID: "db", IfName: "eth0"}, Addresses: []netip.Addr{netip.MustParseAddr("10.1.0.3")}, Written: time.Now()},
+		{
+			Owner:     ipam.Owner{ContainerID: "web", IfName: "eth0"},
+			Addresses: []netip.Addr{netip.MustParseAddr("10.1.0.2")}, Listed: true,
+		},
+		{
+			Owner:     ipam.Owner{ContainerID: "db", IfName: "eth0"},
+			Addresses: []netip.Addr{netip.MustParseAddr("10.1.0.3")}, Written: time.Now(),
+		},
 	}
 	verdicts, err := orphan.Judge(context.Background(), network, attachments)
 	if err != nil {

@@ -17,8 +17,8 @@ type Network struct {
 	Name   string
 	Plugin string // type of the plugin that creates the interfaces; empty: unknown
 
-	// Subnets are the subnets of its ranges. A pair whose end on the host has only other addresses is the uplink of a host that is
-	// itself a container, and does not count as a hidden container. Without subnets, every pair counts.
+	// Subnets are the subnets of its ranges. A pair whose end on the host has only other addresses is the uplink of a host
+	// that is itself a container, and does not count as a hidden container. Without subnets, every pair counts.
 	Subnets []netip.Prefix
 
 	// Grace is the least age of an orphan; 0: none.
@@ -52,9 +52,10 @@ type Verdict struct {
 	Reason string // a clause such as "its interface veth1 exists"; empty for an orphan
 }
 
-// Judge returns a verdict for each attachment, in their order. Pass all attachments of the network: an address of one keeps the others
-// of its container. Judge waits up to five seconds for the kernel to remove the pairs of ended containers. It fails if it cannot read the
-// host, and on other platforms than Linux with an error that matches [errors.ErrUnsupported].
+// Judge returns a verdict for each attachment, in their order. Pass all attachments of the network:
+// an address of one keeps the others of its container. Judge waits up to five seconds for the kernel to remove the
+// pairs of ended containers. It fails if it cannot read the host, and on other platforms than Linux with an error that
+// matches [errors.ErrUnsupported].
 func Judge(ctx context.Context, n Network, attachments []Attachment) ([]Verdict, error) {
 	verdicts := make([]Verdict, len(attachments))
 	for i, a := range attachments {
@@ -70,7 +71,8 @@ func Judge(ctx context.Context, n Network, attachments []Attachment) ([]Verdict,
 	for deadline := time.Now().Add(settling); slices.ContainsFunc(verdicts, open); {
 		seen, err := look(n)
 		if err != nil {
-			return nil, fmt.Errorf("look at the interfaces of containers: %w; run this as root in the host's PID and network namespaces", err)
+			return nil, fmt.Errorf("look at the interfaces of containers: %w; "+
+				"run this as root in the host's PID and network namespaces", err)
 		}
 		seen.judge(attachments, verdicts)
 		if !slices.ContainsFunc(verdicts, open) || time.Now().After(deadline) {
@@ -93,8 +95,9 @@ func (n Network) paired() bool {
 // sight is the result of one look at the host.
 type sight struct {
 	addresses map[netip.Addr]string // the namespace with each address
-	marks     map[ipam.Owner]string // the host's interface of each attachment of the network, also under its container alone
-	hidden    string                // an interface of the host whose other end was not found
+	// the host's interface of each attachment of the network, also under its container alone
+	marks  map[ipam.Owner]string
+	hidden string // an interface of the host whose other end was not found
 }
 
 // judge sets the verdicts that are still unknown.

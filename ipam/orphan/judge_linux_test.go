@@ -48,14 +48,16 @@ func TestEvidence(t *testing.T) {
 	t.Parallel()
 	host, node := open(t)
 	pod, inside := open(t)
-	listed, young, byAddress, byPath := attachment("listed", "eth0"), attachment("young", "eth0"), attachment("a", "eth0"), attachment("b", "eth0")
+	listed, young, byAddress, byPath :=
+		attachment("listed", "eth0"), attachment("young", "eth0"), attachment("a", "eth0"), attachment("b", "eth0")
 	listed.Listed, young.Written, byPath.NetNS = true, time.Now(), pod.Path()
 	require.NoError(t, inside.AddAddresses("lo", netip.PrefixFrom(byAddress.Addresses[0], 128)))
 	_, _, err := node.CreateVeth(netif.Veth{Name: "veth0", Peer: "eth0", Alias: "any:pods:marked:eth0"}, inside)
 	require.NoError(t, err)
 
 	n := Network{Name: "pods", Grace: time.Hour}
-	require.Equal(t, []State{Listed, Young, InUse, InUse, InUse, InUse, InUse, Orphan, Orphan}, states(t, host, n, listed, young,
+	require.Equal(t, []State{Listed, Young, InUse, InUse, InUse, InUse, InUse, Orphan, Orphan}, states(t,
+		host, n, listed, young,
 		byAddress, attachment("a", "net1"), byPath, attachment("marked", "eth0"), attachment("marked", ""),
 		attachment("marked", "net1"), attachment("gone", "eth0")))
 	require.Equal(t, []State{Orphan}, states(t, host, Network{Name: "other"}, attachment("marked", "eth0")))

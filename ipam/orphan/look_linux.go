@@ -26,7 +26,10 @@ func look(n Network) (sight, error) {
 	if err != nil {
 		return sight{}, err
 	}
-	s := search{namespaces: map[string]bool{here: true}, mounts: map[string]bool{}, found: map[netip.Addr]string{}, reached: map[int]bool{}}
+	s := search{
+		namespaces: map[string]bool{here: true}, mounts: map[string]bool{},
+		found: map[netip.Addr]string{}, reached: map[int]bool{},
+	}
 	if s.host, err = netif.Current(); err != nil {
 		return sight{}, err
 	}

@@ -22,7 +22,8 @@ func TestAddResult(t *testing.T) {
 	n := newNetwork(t)
 	resolv := filepath.Join(t.TempDir(), "resolv.conf")
 	require.NoError(t, os.WriteFile(resolv, []byte("nameserver 10.0.0.53\nsearch a.example b.example\n"), 0o600))
-	config := n.config(dualStack + `,"resolvConf":"` + resolv + `","routes":[{"dst":"0.0.0.0/0"},{"dst":"fd00::/8","gw":"fd00:1::1","mtu":1400,"x":1}]`)
+	config := n.config(dualStack +
+		`,"resolvConf":"` + resolv + `","routes":[{"dst":"0.0.0.0/0"},{"dst":"fd00::/8","gw":"fd00:1::1","mtu":1400,"x":1}]`)
 	want := `{"cniVersion":"1.1.0",` +
 		`"dns":{"nameservers":["10.0.0.53"],"search":["a.example","b.example"]},` +
 		`"ips":[{"address":"10.1.0.2/24","gateway":"10.1.0.1"},{"address":"fd00:1::2/64","gateway":"fd00:1::1"}],` +
@@ -53,14 +54,22 @@ func TestAddRanges(t *testing.T) {
 		ipam, other string
 		want        []string
 	}{
-		"single":            {`"subnet":"10.1.0.0/24"`, "", []string{"10.1.0.2/24"}},
-		"single with all":   {`"subnet":"10.1.0.0/24","rangeStart":"10.1.0.9","rangeEnd":"10.1.0.20","gateway":"10.1.0.9"`, "", []string{"10.1.0.10/24"}},
-		"single before set": {`"ranges":[[{"subnet":"10.2.0.0/24"}]],"subnet":"10.1.0.0/24"`, "", []string{"10.1.0.2/24", "10.2.0.2/24"}},
-		"runtime first": {`"subnet":"10.1.0.0/24"`, `"runtimeConfig":{"ipRanges":[[{"subnet":"10.3.0.0/24","rangeStart":"10.3.0.7"}]]}`,
+		"single": {`"subnet":"10.1.0.0/24"`, "", []string{"10.1.0.2/24"}},
+		"single with all": {
+			`"subnet":"10.1.0.0/24","rangeStart":"10.1.0.9","rangeEnd":"10.1.0.20","gateway":"10.1.0.9"`,
+			"", []string{"10.1.0.10/24"},
+		},
+		"single before set": {
+			`"ranges":[[{"subnet":"10.2.0.0/24"}]],"subnet":"10.1.0.0/24"`, "", []string{"10.1.0.2/24", "10.2.0.2/24"},
+		},
+		"runtime first": {`"subnet":"10.1.0.0/24"`,
+			`"runtimeConfig":{"ipRanges":[[{"subnet":"10.3.0.0/24","rangeStart":"10.3.0.7"}]]}`,
 			[]string{"10.3.0.7/24", "10.1.0.2/24"}},
-		"runtime only":           {``, `"runtimeConfig":{"ipRanges":[[{"subnet":"fd00::/64"}]]}`, []string{"fd00::2/64"}},
-		"stray single keys":      {`"gateway":"10.9.9.9","ranges":[[{"subnet":"10.2.0.0/24"}]]`, "", []string{"10.2.0.2/24"}},
-		"next range of the set":  {`"ranges":[[{"subnet":"10.1.0.0/30"},{"subnet":"10.2.0.0/24"}]]`, "", []string{"10.1.0.2/30"}},
+		"runtime only":      {``, `"runtimeConfig":{"ipRanges":[[{"subnet":"fd00::/64"}]]}`, []string{"fd00::2/64"}},
+		"stray single keys": {`"gateway":"10.9.9.9","ranges":[[{"subnet":"10.2.0.0/24"}]]`, "", []string{"10.2.0.2/24"}},
+		"next range of the set": {
+			`"ranges":[[{"subnet":"10.1.0.0/30"},{"subnet":"10.2.0.0/24"}]]`, "", []string{"10.1.0.2/30"},
+		},
 		"point to point":         {`"subnet":"10.1.0.0/31"`, "", []string{"10.1.0.1/31"}},
 		"one address, no router": {`"subnet":"10.1.0.7/32"`, "", []string{"10.1.0.7/32"}},
 		"unknown keys":           {`"subnet":"10.1.0.0/24","x":{}`, `"y":[1]`, []string{"10.1.0.2/24"}},
@@ -81,7 +90,8 @@ func TestAddRequested(t *testing.T) {
 	config := n.config(`"ranges":[[{"subnet":"10.1.0.0/24"}],[{"subnet":"10.2.0.0/24"}],[{"subnet":"fd00:1::/64"}]]`,
 		`"args":{"cni":{"ips":["10.2.0.20"]}}`, `"runtimeConfig":{"ips":["fd00:1::30/64","10.1.0.10"]}`)
 	assert.Equal(t, []string{"10.1.0.10/24", "10.2.0.20/24", "fd00:1::30/64"},
-		n.add(t, "a", config, "IgnoreUnknown=1", "IP=10.1.0.10", "K8S_POD_NAME=x"), "all three together; the same one twice is one")
+		n.add(t, "a", config, "IgnoreUnknown=1", "IP=10.1.0.10", "K8S_POD_NAME=x"),
+		"all three together; the same one twice is one")
 
 	one := n.config(`"subnet":"10.1.0.0/24"`)
 	assert.Equal(t, []string{"10.1.0.11/24"}, n.add(t, "b", one, "IP="), "an empty IP requests nothing")
@@ -93,15 +103,27 @@ func TestAddRequested(t *testing.T) {
 		code         cni.Code
 		want         string
 	}{
-		"taken":         {one, "IP=10.1.0.40", cni.CodeTryAgain, "10.1.0.40 belongs to c/eth0"},
-		"gateway":       {one, "IP=10.1.0.1", cni.CodeInvalidConfig, "10.1.0.1 is the gateway"},
-		"in no range":   {one, "IP=10.9.0.1", cni.CodeInvalidConfig, "10.9.0.1 is not in any range"},
-		"two of a set":  {n.config(`"subnet":"10.1.0.0/24"`, `"runtimeConfig":{"ips":["10.1.0.51"]}`), "IP=10.1.0.50", cni.CodeInvalidConfig, "both requested"},
-		"garbage":       {one, "IP=10.1.0", cni.CodeInvalidEnvironment, `CNI_ARGS: IP="10.1.0" is not an IP address`},
-		"zone":          {one, "IP=fe80::2%eth0", cni.CodeInvalidEnvironment, `CNI_ARGS: IP="fe80::2%eth0" is not an IP address`},
-		"zone in args":  {n.config(`"subnet":"10.1.0.0/24"`, `"runtimeConfig":{"ips":["fe80::2%eth0/64"]}`), "", cni.CodeInvalidConfig, `runtimeConfig.ips[0]="fe80::2%eth0/64": is not an IP address`},
-		"garbage args":  {n.config(`"subnet":"10.1.0.0/24"`, `"args":{"cni":{"ips":["x"]}}`), "", cni.CodeInvalidConfig, `args.cni.ips[0]="x": is not an IP address`},
-		"garbage empty": {n.config(`"subnet":"10.1.0.0/24"`, `"runtimeConfig":{"ips":["10.1.0.9",""]}`), "", cni.CodeInvalidConfig, `runtimeConfig.ips[1]="": is not an IP address`},
+		"taken":       {one, "IP=10.1.0.40", cni.CodeTryAgain, "10.1.0.40 belongs to c/eth0"},
+		"gateway":     {one, "IP=10.1.0.1", cni.CodeInvalidConfig, "10.1.0.1 is the gateway"},
+		"in no range": {one, "IP=10.9.0.1", cni.CodeInvalidConfig, "10.9.0.1 is not in any range"},
+		"two of a set": {
+			n.config(`"subnet":"10.1.0.0/24"`, `"runtimeConfig":{"ips":["10.1.0.51"]}`), "IP=10.1.0.50", cni.CodeInvalidConfig,
+			"both requested",
+		},
+		"garbage": {one, "IP=10.1.0", cni.CodeInvalidEnvironment, `CNI_ARGS: IP="10.1.0" is not an IP address`},
+		"zone":    {one, "IP=fe80::2%eth0", cni.CodeInvalidEnvironment, `CNI_ARGS: IP="fe80::2%eth0" is not an IP address`},
+		"zone in args": {
+			n.config(`"subnet":"10.1.0.0/24"`, `"runtimeConfig":{"ips":["fe80::2%eth0/64"]}`), "", cni.CodeInvalidConfig,
+			`runtimeConfig.ips[0]="fe80::2%eth0/64": is not an IP address`,
+		},
+		"garbage args": {
+			n.config(`"subnet":"10.1.0.0/24"`, `"args":{"cni":{"ips":["x"]}}`), "", cni.CodeInvalidConfig,
+			`args.cni.ips[0]="x": is not an IP address`,
+		},
+		"garbage empty": {
+			n.config(`"subnet":"10.1.0.0/24"`, `"runtimeConfig":{"ips":["10.1.0.9",""]}`), "", cni.CodeInvalidConfig,
+			`runtimeConfig.ips[1]="": is not an IP address`,
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			_, err := n.call(t, cni.CommandAdd, "d", c.config, c.args)
@@ -121,23 +143,47 @@ func TestAddRequested(t *testing.T) {
 // command except the cleaning ones, and leaves no files.
 func TestConfigRefused(t *testing.T) {
 	for want, c := range map[string]struct{ ipam, other string }{
-		`ipam.subnet="10.1.0.5/24": has host bits set; write 10.1.0.0/24`:                                {`"subnet":"10.1.0.5/24"`, ""},
-		`ipam.gateway="10.2.0.1": is outside the subnet 10.1.0.0/24; name an address of the subnet`:      {`"subnet":"10.1.0.0/24","gateway":"10.2.0.1"`, ""},
-		`ipam.ranges[1][0].rangeEnd="10.3.0.1": is outside the subnet`:                                   {`"ranges":[[{"subnet":"10.1.0.0/24"}],[{"subnet":"10.2.0.0/24","rangeEnd":"10.3.0.1"}]]`, ""},
-		`ipam.ranges[0][1].subnet="": is missing; name the subnet`:                                       {`"ranges":[[{"subnet":"10.1.0.0/24"},{}]]`, ""},
-		`ipam.ranges[0][1].subnet="fd00::/64": is of another address family`:                             {`"ranges":[[{"subnet":"10.1.0.0/24"},{"subnet":"fd00::/64"}]]`, ""},
-		`ipam.ranges[0][0].subnet="10.1.0.0/25": 10.1.0.1-10.1.0.126 overlaps 10.1.0.1-10.1.0.254`:       {`"subnet":"10.1.0.0/24","ranges":[[{"subnet":"10.1.0.0/25"}]]`, ""},
-		`ipam.ranges[1]=[]: range set is empty; give it at least one range`:                              {`"ranges":[[{"subnet":"10.1.0.0/24"}],[]]`, ""},
-		`runtimeConfig.ipRanges[0][0].subnet="x": is not a subnet in CIDR form`:                          {`"subnet":"10.1.0.0/24"`, `"runtimeConfig":{"ipRanges":[[{"subnet":"x"}]]}`},
-		`ipam.routes=[{"dst":"default"}]: routes[0].dst: "default" is not an IP address with a prefix`:   {`"subnet":"10.1.0.0/24","routes":[{"dst":"default"}]`, ""},
-		`ipam.routes={}: routes: is {}, want a list of objects; write routes such as`:                    {`"subnet":"10.1.0.0/24","routes":{}`, ""},
-		`ipam.exclude="10.2.0.0/30": is not inside the subnet 10.1.0.0/24; exclude a part of the subnet`: {`"subnet":"10.1.0.0/24","exclude":["10.1.0.4","10.2.0.0/30"]`, ""},
-		`ipam.ranges[0][0].exclude="x": is neither an address nor a subnet`:                              {`"ranges":[[{"subnet":"10.1.0.0/24","exclude":["x"]}]]`, ""},
-		`ipam.quarantine="5": is not a duration; write a number and its unit, such as "30s"`:             {`"subnet":"10.1.0.0/24","quarantine":"5"`, ""},
-		`ipam.quarantine="-5s": is not a duration`:                                                       {`"subnet":"10.1.0.0/24","quarantine":"-5s"`, ""},
-		`ipam.rangeStart=7: has the wrong type: want a string, not number`:                               {`"subnet":"10.1.0.0/24","rangeStart":7`, ""},
-		`ipam.ranges[0][0].subnet=7: has the wrong type: want a string, not number`:                      {`"ranges":[[{"subnet":7}]]`, ""},
-		`ipam.dataDir="networks": is not an absolute path; write one such as /var/lib/cni/networks`:      {`"subnet":"10.1.0.0/24"`, ""},
+		`ipam.subnet="10.1.0.5/24": has host bits set; write 10.1.0.0/24`: {`"subnet":"10.1.0.5/24"`, ""},
+		`ipam.gateway="10.2.0.1": is outside the subnet 10.1.0.0/24; name an address of the subnet`: {
+			`"subnet":"10.1.0.0/24","gateway":"10.2.0.1"`, "",
+		},
+		`ipam.ranges[1][0].rangeEnd="10.3.0.1": is outside the subnet`: {
+			`"ranges":[[{"subnet":"10.1.0.0/24"}],[{"subnet":"10.2.0.0/24","rangeEnd":"10.3.0.1"}]]`, "",
+		},
+		`ipam.ranges[0][1].subnet="": is missing; name the subnet`: {`"ranges":[[{"subnet":"10.1.0.0/24"},{}]]`, ""},
+		`ipam.ranges[0][1].subnet="fd00::/64": is of another address family`: {
+			`"ranges":[[{"subnet":"10.1.0.0/24"},{"subnet":"fd00::/64"}]]`, "",
+		},
+		`ipam.ranges[0][0].subnet="10.1.0.0/25": 10.1.0.1-10.1.0.126 overlaps 10.1.0.1-10.1.0.254`: {
+			`"subnet":"10.1.0.0/24","ranges":[[{"subnet":"10.1.0.0/25"}]]`, "",
+		},
+		`ipam.ranges[1]=[]: range set is empty; give it at least one range`: {`"ranges":[[{"subnet":"10.1.0.0/24"}],[]]`, ""},
+		`runtimeConfig.ipRanges[0][0].subnet="x": is not a subnet in CIDR form`: {
+			`"subnet":"10.1.0.0/24"`, `"runtimeConfig":{"ipRanges":[[{"subnet":"x"}]]}`,
+		},
+		`ipam.routes=[{"dst":"default"}]: routes[0].dst: "default" is not an IP address with a prefix`: {
+			`"subnet":"10.1.0.0/24","routes":[{"dst":"default"}]`, "",
+		},
+		`ipam.routes={}: routes: is {}, want a list of objects; write routes such as`: {
+			`"subnet":"10.1.0.0/24","routes":{}`, "",
+		},
+		`ipam.exclude="10.2.0.0/30": is not inside the subnet 10.1.0.0/24; exclude a part of the subnet`: {
+			`"subnet":"10.1.0.0/24","exclude":["10.1.0.4","10.2.0.0/30"]`, "",
+		},
+		`ipam.ranges[0][0].exclude="x": is neither an address nor a subnet`: {
+			`"ranges":[[{"subnet":"10.1.0.0/24","exclude":["x"]}]]`, "",
+		},
+		`ipam.quarantine="5": is not a duration; write a number and its unit, such as "30s"`: {
+			`"subnet":"10.1.0.0/24","quarantine":"5"`, "",
+		},
+		`ipam.quarantine="-5s": is not a duration`: {`"subnet":"10.1.0.0/24","quarantine":"-5s"`, ""},
+		`ipam.rangeStart=7: has the wrong type: want a string, not number`: {
+			`"subnet":"10.1.0.0/24","rangeStart":7`, "",
+		},
+		`ipam.ranges[0][0].subnet=7: has the wrong type: want a string, not number`: {`"ranges":[[{"subnet":7}]]`, ""},
+		`ipam.dataDir="networks": is not an absolute path; write one such as /var/lib/cni/networks`: {
+			`"subnet":"10.1.0.0/24"`, "",
+		},
 	} {
 		t.Run(want, func(t *testing.T) {
 			n := newNetwork(t)
@@ -183,10 +229,14 @@ func TestExcludeBesideRanges(t *testing.T) {
 		ipam, other string
 		want        []string
 	}{
-		"ranges":             {`"exclude":["10.1.0.2","fd00::/120"],` + ranges, `"x":1`, []string{"10.1.0.4/24", "fd00::100/64"}},
-		"ranges and subnet":  {`"subnet":"10.3.0.0/24","exclude":["10.3.0.2","10.1.0.2"],` + ranges, `"x":1`, []string{"10.3.0.3/24", "10.1.0.4/24", "fd00::2/64"}},
-		"ranges of runtime":  {`"exclude":["10.2.0.0/25"]`, ofRuntime, []string{"10.2.0.128/24"}},
-		"subnet and runtime": {`"subnet":"10.3.0.0/24","exclude":["10.2.0.2","10.3.0.0/30"]`, ofRuntime, []string{"10.2.0.3/24", "10.3.0.4/24"}},
+		"ranges": {`"exclude":["10.1.0.2","fd00::/120"],` + ranges, `"x":1`, []string{"10.1.0.4/24", "fd00::100/64"}},
+		"ranges and subnet": {`"subnet":"10.3.0.0/24","exclude":["10.3.0.2","10.1.0.2"],` + ranges, `"x":1`, []string{
+			"10.3.0.3/24", "10.1.0.4/24", "fd00::2/64",
+		}},
+		"ranges of runtime": {`"exclude":["10.2.0.0/25"]`, ofRuntime, []string{"10.2.0.128/24"}},
+		"subnet and runtime": {
+			`"subnet":"10.3.0.0/24","exclude":["10.2.0.2","10.3.0.0/30"]`, ofRuntime, []string{"10.2.0.3/24", "10.3.0.4/24"},
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			n := newNetwork(t)
@@ -206,7 +256,8 @@ func TestExcludeBesideRanges(t *testing.T) {
 		assert.NoDirExists(t, n.dataDir)
 	}
 	n := newNetwork(t)
-	require.NoError(t, n.do(t, cni.CommandStatus, "", n.config(`"exclude":["10.2.0.5"],`+ranges)), "the range may come with the ADD")
+	require.NoError(t, n.do(t, cni.CommandStatus, "", n.config(`"exclude":["10.2.0.5"],`+ranges)),
+		"the range may come with the ADD")
 }
 
 func TestQuarantine(t *testing.T) {
@@ -219,7 +270,8 @@ func TestQuarantine(t *testing.T) {
 	assert.Empty(t, n.leases(t))
 	assert.Equal(t, []string{"10.1.0.2/30"}, n.add(t, "c", config, "IP=10.1.0.2"), "an explicit request gets it")
 	require.NoError(t, n.do(t, cni.CommandDel, "c", config))
-	assert.Equal(t, []string{"10.1.0.2/30"}, n.add(t, "d", n.config(`"subnet":"10.1.0.0/30"`)), "without the key nothing rests")
+	assert.Equal(t, []string{"10.1.0.2/30"}, n.add(t, "d", n.config(`"subnet":"10.1.0.0/30"`)),
+		"without the key nothing rests")
 }
 
 func TestRefuseDuplicate(t *testing.T) {
@@ -240,11 +292,13 @@ func TestAddRefused(t *testing.T) {
 	t.Run("no range", func(t *testing.T) {
 		_, err := n.call(t, cni.CommandAdd, "a", n.config(""))
 		requireCode(t, cni.CodeInvalidConfig, err)
-		assert.ErrorContains(t, err, `ipam.ranges=null: does not have a range to take an address from; add "subnet" or "ranges"`)
+		assert.ErrorContains(t, err,
+			`ipam.ranges=null: does not have a range to take an address from; add "subnet" or "ranges"`)
 	})
 	t.Run("too many for an old version", func(t *testing.T) {
 		old := &network{n.handler, n.dataDir, "0.2.0"}
-		_, err := old.call(t, cni.CommandAdd, "a", old.config(`"ranges":[[{"subnet":"10.1.0.0/24"}],[{"subnet":"10.2.0.0/24"}]]`))
+		_, err := old.call(t, cni.CommandAdd,
+			"a", old.config(`"ranges":[[{"subnet":"10.1.0.0/24"}],[{"subnet":"10.2.0.0/24"}]]`))
 		requireCode(t, cni.CodeInvalidConfig, err)
 		assert.EqualError(t, err, "CNI version 0.2.0 does not support more than 1 address per family")
 	})
@@ -260,7 +314,8 @@ func TestAddRefused(t *testing.T) {
 		n.add(t, "a", config)
 		_, err := n.call(t, cni.CommandAdd, "b", config)
 		requireCode(t, cni.CodeNotAvailable, err)
-		assert.ErrorContains(t, err, "range set 1 (10.1.0.1-10.1.0.2): no free address: all 1 that may be handed out are taken (1 kept back as gateway, excluded, network or broadcast address);")
+		assert.ErrorContains(t, err, "range set 1 (10.1.0.1-10.1.0.2): no free address: "+
+			"all 1 that may be handed out are taken (1 kept back as gateway, excluded, network or broadcast address);")
 		assert.Equal(t, []string{"10.1.0.2", "fd00::2"}, n.leases(t))
 	})
 }
@@ -290,7 +345,8 @@ func TestAddUndo(t *testing.T) {
 			_, err := n.handler.Handle(ctx, cni.Invocation{Command: cni.CommandAdd, ContainerID: "a", IfName: "eth0",
 				NetNS: "/proc/self/ns/net", Config: []byte(n.config(dualStack))})
 			requireCode(t, cni.CodeTryAgain, err)
-			pool, err := ipam.NewPool(store, ipam.PoolOptions{}, ipam.RangeSet{{Subnet: netip.MustParsePrefix("10.1.0.0/24")}}, ipam.RangeSet{{Subnet: netip.MustParsePrefix("fd00:1::/64")}})
+			pool, err := ipam.NewPool(store, ipam.PoolOptions{}, ipam.RangeSet{{Subnet: netip.MustParsePrefix("10.1.0.0/24")}},
+				ipam.RangeSet{{Subnet: netip.MustParsePrefix("fd00:1::/64")}})
 			require.NoError(t, err)
 			leases, err := pool.Leases(t.Context(), ipam.Owner{ContainerID: "a", IfName: "eth0"})
 			require.NoError(t, err)
@@ -322,8 +378,8 @@ func TestAsksTheStoreOnce(t *testing.T) {
 		id      string
 		want    string
 	}{
-		{cni.CommandAdd, "a", "update"}, {cni.CommandAdd, "a", "update"}, {cni.CommandCheck, "a", "view"}, {cni.CommandStatus, "", "view"},
-		{cni.CommandDel, "a", "view update"}, {cni.CommandDel, "a", "view"},
+		{cni.CommandAdd, "a", "update"}, {cni.CommandAdd, "a", "update"}, {cni.CommandCheck, "a", "view"},
+		{cni.CommandStatus, "", "view"}, {cni.CommandDel, "a", "view update"}, {cni.CommandDel, "a", "view"},
 	} {
 		_, err := n.call(t, c.command, c.id, config)
 		require.NoError(t, err)
@@ -349,10 +405,13 @@ func (w *watched) Update(ctx context.Context, fn func(ipam.Tx) error) error {
 
 // A call that loses against another call of its owner keeps the addresses of that call.
 func TestAddLoses(t *testing.T) {
-	pool, err := ipam.NewPool(ipam.NewMemory(ipam.MemoryOptions{}), ipam.PoolOptions{RefuseHeld: true}, ipam.RangeSet{{Subnet: netip.MustParsePrefix("10.1.0.0/24")}})
+	pool, err := ipam.NewPool(ipam.NewMemory(ipam.MemoryOptions{}), ipam.PoolOptions{RefuseHeld: true},
+		ipam.RangeSet{{Subnet: netip.MustParsePrefix("10.1.0.0/24")}})
 	require.NoError(t, err)
 	n := newNetwork(t)
-	n.handler = Over("test", func(*cni.Request[Config], []ipam.RangeSet) (ipam.Allocator, error) { return outrun{pool}, nil }).Handler()
+	n.handler = Over("test", func(*cni.Request[Config], []ipam.RangeSet) (ipam.Allocator, error) {
+		return outrun{pool}, nil
+	}).Handler()
 	_, err = n.call(t, cni.CommandAdd, "a", n.config(`"subnet":"10.1.0.0/24"`))
 	requireCode(t, cni.CodeInvalidConfig, err)
 	leases, err := pool.Leases(t.Context(), ipam.Owner{ContainerID: "a", IfName: "eth0"})
@@ -384,9 +443,12 @@ func (c cancelling) Allocate(ctx context.Context, o ipam.Owner, opts ipam.Option
 func TestOpenFails(t *testing.T) {
 	boom := errors.New("boom")
 	n := newNetwork(t)
-	n.handler = Over("test", func(*cni.Request[Config], []ipam.RangeSet) (ipam.Allocator, error) { return nil, boom }).Handler()
+	n.handler = Over("test",
+		func(*cni.Request[Config], []ipam.RangeSet) (ipam.Allocator, error) { return nil, boom }).Handler()
 	config := n.config(`"subnet":"10.1.0.0/24"`, `"cni.dev/valid-attachments":[]`)
-	for _, command := range []cni.Command{cni.CommandAdd, cni.CommandDel, cni.CommandCheck, cni.CommandStatus, cni.CommandGC} {
+	for _, command := range []cni.Command{
+		cni.CommandAdd, cni.CommandDel, cni.CommandCheck, cni.CommandStatus, cni.CommandGC,
+	} {
 		require.ErrorIs(t, n.do(t, command, "a", config), boom, command)
 	}
 }

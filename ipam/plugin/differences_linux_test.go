@@ -57,7 +57,8 @@ func TestDifferences(t *testing.T) {
 				}
 				d := classify(o)
 				if d == nil {
-					t.Errorf("%s: unknown difference\ntheirs: %v (%s)\nours:   %v (%s)", o.where(), o.theirs, o.theirs.detail, o.ours, o.ours.detail)
+					t.Errorf("%s: unknown difference\ntheirs: %v (%s)\nours:   %v (%s)",
+						o.where(), o.theirs, o.theirs.detail, o.ours, o.ours.detail)
 					return
 				}
 				mu.Lock()
@@ -83,7 +84,8 @@ type setup struct {
 
 // held is the usual state of the directory: container a has an address of each family.
 var held = map[string]string{
-	"10.1.0.2": "a\r\neth0", "fd00::2": "a\r\neth0", "last_reserved_ip.0": "10.1.0.2", "last_reserved_ip.1": "fd00::2", "lock": "",
+	"10.1.0.2": "a\r\neth0", "fd00::2": "a\r\neth0", "last_reserved_ip.0": "10.1.0.2",
+	"last_reserved_ip.1": "fd00::2", "lock": "",
 }
 
 // call is one command.
@@ -136,7 +138,8 @@ func (s setup) run(t *testing.T, e executable, c call) outcome {
 	assert.NoError(t, err)
 	members := []string{
 		fmt.Sprintf(`"cniVersion":%q,"name":"net","type":"bridge"`, cmp.Or(s.version, "1.1.0")),
-		fmt.Sprintf(`"ipam":{"type":"host-local","dataDir":%q%s}`, e.dataDir, prefixed(strings.ReplaceAll(s.ipam, "{{cwd}}", cwd))),
+		fmt.Sprintf(`"ipam":{"type":"host-local","dataDir":%q%s}`,
+			e.dataDir, prefixed(strings.ReplaceAll(s.ipam, "{{cwd}}", cwd))),
 	}
 	for _, more := range []string{s.more, c.more} {
 		if more != "" {
@@ -144,8 +147,8 @@ func (s setup) run(t *testing.T, e executable, c call) outcome {
 		}
 	}
 	out, err := cni.Exec{}.Execute(t.Context(), e.name, cni.Invocation{
-		Command: c.command, ContainerID: c.id, NetNS: cmp.Or(c.netns, e.netns), IfName: "eth0", Args: c.args, Path: []string{e.path},
-		Config: []byte("{" + strings.Join(members, ",") + "}"),
+		Command: c.command, ContainerID: c.id, NetNS: cmp.Or(c.netns, e.netns), IfName: "eth0",
+		Args: c.args, Path: []string{e.path}, Config: []byte("{" + strings.Join(members, ",") + "}"),
 	})
 	o := outcome{answer: "ok", files: changes(t, dir, files)}
 	var failure *cni.Error
@@ -247,9 +250,13 @@ type difference struct {
 	is          func(observed) bool
 }
 
-func (o observed) add() bool    { return o.command == cni.CommandAdd }
-func (o observed) within() bool { return o.theirs.answer == "error" && o.ours.answer != "error" } // only this plugin succeeds
-func (o observed) beyond() bool { return o.theirs.answer != "error" && o.ours.answer == "error" } // only host-local succeeds
+func (o observed) add() bool { return o.command == cni.CommandAdd }
+
+// only this plugin succeeds
+func (o observed) within() bool { return o.theirs.answer == "error" && o.ours.answer != "error" }
+
+// only host-local succeeds
+func (o observed) beyond() bool { return o.theirs.answer != "error" && o.ours.answer == "error" }
 
 // adding matches ADD in the given setups.
 func adding(setups ...string) func(observed) bool {
@@ -265,7 +272,8 @@ var differences = []difference{
 	},
 	{
 		"GC without a list frees nothing",
-		"cnikit-ipam refuses GC without the list of valid attachments and frees nothing for null; host-local takes both for an empty list and frees the addresses of all running containers.",
+		"cnikit-ipam refuses GC without the list of valid attachments and frees nothing for null; " +
+			"host-local takes both for an empty list and frees the addresses of all running containers.",
 		func(o observed) bool {
 			calls := []string{"GC without a list", "GC with null for a list", "GC with null under both names"}
 			return slices.Contains(calls, o.call.name) && !o.within()
@@ -283,19 +291,22 @@ var differences = []difference{
 	},
 	{
 		"A failed ADD frees only its own reservations",
-		"host-local also frees the addresses from an earlier ADD of the same attachment, which are in use, and gives them to the next container.",
+		"host-local also frees the addresses from an earlier ADD of the same attachment, which are in use, " +
+			"and gives them to the next container.",
 		func(o observed) bool { return o.add() && strings.Contains(o.theirs.files, "removes ") },
 	},
 	{
 		"A failed ADD does not move the round robin",
 		"host-local notes the reserved address in `last_reserved_ip.N` and keeps the note when it gives the address back.",
 		func(o observed) bool {
-			return o.add() && o.theirs.answer == "error" && o.ours.answer == "error" && strings.Contains(o.theirs.files, "notes ")
+			return o.add() && o.theirs.answer == "error" && o.ours.answer == "error" &&
+				strings.Contains(o.theirs.files, "notes ")
 		},
 	},
 	{
 		"Subnets of one and of two addresses",
-		"cnikit-ipam gives out both addresses of a /31 (RFC 3021) and the address of a /32; host-local refuses such subnets as too small.",
+		"cnikit-ipam gives out both addresses of a /31 (RFC 3021) and the address of a /32; " +
+			"host-local refuses such subnets as too small.",
 		adding("a /31", "a /32"),
 	},
 	{
@@ -312,12 +323,14 @@ var differences = []difference{
 	},
 	{
 		"An empty file is free again",
-		"cnikit-ipam reuses an address whose file is empty, as a crash of host-local leaves it, after ten seconds; host-local never frees it.",
+		"cnikit-ipam reuses an address whose file is empty, as a crash of host-local leaves it, after ten seconds; " +
+			"host-local never frees it.",
 		adding("an empty file that is old"),
 	},
 	{
 		"The line end of a record",
-		"cnikit-ipam also reads records with LF instead of CR and LF; host-local does not find their owner, so GC frees a live address and DEL does not free it.",
+		"cnikit-ipam also reads records with LF instead of CR and LF; " +
+			"host-local does not find their owner, so GC frees a live address and DEL does not free it.",
 		func(o observed) bool {
 			return o.setup.name == "a record with a line feed alone" && o.theirs.answer != "error"
 		},
@@ -329,14 +342,16 @@ var differences = []difference{
 	},
 	{
 		"Gateways are never given out",
-		"host-local leaves out the gateway of the range that it searches, but not the gateways of other ranges of the subnet.",
+		"host-local leaves out the gateway of the range that it searches, " +
+			"but not the gateways of other ranges of the subnet.",
 		func(o observed) bool {
 			return o.add() && o.id == "new" && o.setup.name == "the gateway of one range inside another"
 		},
 	},
 	{
 		"Keys that host-local does not have",
-		"host-local ignores `exclude` and `quarantine`: while it works in a directory, it gives out excluded addresses, and released ones at once.",
+		"host-local ignores `exclude` and `quarantine`: while it works in a directory, it gives out excluded addresses, " +
+			"and released ones at once.",
 		adding("the keys exclude and quarantine"),
 	},
 	{
@@ -351,17 +366,20 @@ var differences = []difference{
 	},
 	{
 		"One address of each set per attachment",
-		"cnikit-ipam refuses a request for another address until the attachment is deleted; host-local reserves a second one and reports it alone.",
+		"cnikit-ipam refuses a request for another address until the attachment is deleted; " +
+			"host-local reserves a second one and reports it alone.",
 		func(o observed) bool { return o.add() && o.id == "a" && o.beyond() },
 	},
 	{
 		"STATUS reports errors",
-		"cnikit-ipam fails when the directory cannot be used (code 50) or the configuration is invalid (code 7); host-local always succeeds.",
+		"cnikit-ipam fails when the directory cannot be used (code 50) or the configuration is invalid (code 7); " +
+			"host-local always succeeds.",
 		func(o observed) bool { return o.command == cni.CommandStatus },
 	},
 	{
 		"CHECK compares addresses",
-		"cnikit-ipam fails with code 100 when the attachment lost an address of the previous result; host-local accepts any address.",
+		"cnikit-ipam fails with code 100 when the attachment lost an address of the previous result; " +
+			"host-local accepts any address.",
 		func(o observed) bool { return o.command == cni.CommandCheck && o.beyond() },
 	},
 	{
@@ -371,33 +389,38 @@ var differences = []difference{
 	},
 	{
 		"DEL and GC do not depend on the ranges",
-		"cnikit-ipam frees addresses with a configuration that ADD refuses; host-local fails, and the addresses stay reserved.",
+		"cnikit-ipam frees addresses with a configuration that ADD refuses; " +
+			"host-local fails, and the addresses stay reserved.",
 		func(o observed) bool {
 			return (o.command == cni.CommandDel || o.command == cni.CommandGC) && o.within()
 		},
 	},
 	{
 		"A refused DEL frees the addresses",
-		"With more range sets than a result before CNI 0.3.0 has places for, DEL fails in both, but cnikit-ipam frees the addresses first.",
+		"With more range sets than a result before CNI 0.3.0 has places for, DEL fails in both, " +
+			"but cnikit-ipam frees the addresses first.",
 		func(o observed) bool {
 			return o.command == cni.CommandDel && o.theirs.answer == "error" && o.ours.answer == "error"
 		},
 	},
 	{
 		"GC removes leases alone",
-		"cnikit-ipam removes files that are named after an address; host-local removes every regular file but its own notes and lock.",
+		"cnikit-ipam removes files that are named after an address; " +
+			"host-local removes every regular file but its own notes and lock.",
 		func(o observed) bool {
 			return o.command == cni.CommandGC && o.setup.name == "a file that is not a lease"
 		},
 	},
 	{
 		"GC reports entries that it cannot remove",
-		"cnikit-ipam fails at the end with the path of a directory, dangling link or large file in the place of a lease; host-local ignores it.",
+		"cnikit-ipam fails at the end with the path of a directory, dangling link or large file in the place of a lease; " +
+			"host-local ignores it.",
 		func(o observed) bool { return o.command == cni.CommandGC && o.beyond() },
 	},
 	{
 		"Reading does not create files",
-		"DEL, CHECK, GC and STATUS of cnikit-ipam do not create the directory or its lock, so they work on a read-only file system; host-local creates both.",
+		"DEL, CHECK, GC and STATUS of cnikit-ipam do not create the directory or its lock, " +
+			"so they work on a read-only file system; host-local creates both.",
 		func(o observed) bool {
 			return o.setup.name == "nothing there" && o.theirs.answer == o.ours.answer && o.ours.files == ""
 		},
@@ -425,5 +448,6 @@ func TestDocumentListsDifferences(t *testing.T) {
 		replace(text.String())
 		return
 	}
-	assert.Equal(t, text.String(), was, "%s is out of date; run: go test ./ipam/plugin -run TestDocumentListsDifferences -update", document)
+	assert.Equal(t, text.String(), was,
+		"%s is out of date; run: go test ./ipam/plugin -run TestDocumentListsDifferences -update", document)
 }

@@ -67,7 +67,8 @@ func ExampleOver() {
 
 // A node agent already has the addresses of its node, so the configuration does not need ranges.
 func ExampleNew() {
-	pool, err := ipam.NewPool(ipam.NewMemory(ipam.MemoryOptions{}), ipam.PoolOptions{}, ipam.RangeSet{{Subnet: netip.MustParsePrefix("10.1.0.0/24")}})
+	pool, err := ipam.NewPool(ipam.NewMemory(ipam.MemoryOptions{}), ipam.PoolOptions{},
+		ipam.RangeSet{{Subnet: netip.MustParsePrefix("10.1.0.0/24")}})
 	if err != nil {
 		fmt.Println(err)
 		return

@@ -38,6 +38,7 @@ func TestCoverAgainstEachPrefix(t *testing.T) {
 	for range 2000 {
 		x, prefixes := pick(), []netip.Prefix{pick(), pick(), pick(), pick(), pick()}
 		rest := newCover(prefixes).from(x.Addr())
-		require.Equal(t, slices.ContainsFunc(prefixes, x.Overlaps), len(rest) > 0 && rest[0].Overlaps(x), "%s in %s", x, prefixes)
+		require.Equal(t, slices.ContainsFunc(prefixes, x.Overlaps), len(rest) > 0 && rest[0].Overlaps(x),
+			"%s in %s", x, prefixes)
 	}
 }

@@ -64,7 +64,9 @@ func (e executable) in(o executable) executable {
 
 // exec runs one command. ipam are members of the ipam object, more members of the
 // document.
-func (e executable) exec(t *testing.T, command cni.Command, id, ipam, args string, more ...string) (*cni.Result, error) {
+func (e executable) exec(t *testing.T, command cni.Command,
+	id, ipam, args string, more ...string,
+) (*cni.Result, error) {
 	t.Helper()
 	members := append([]string{
 		`"cniVersion":"1.1.0","name":"net","type":"bridge"`,
@@ -99,7 +101,9 @@ func (e executable) listing(t *testing.T) map[string]string {
 func (e executable) leases(t *testing.T) map[string]string {
 	t.Helper()
 	files := e.listing(t)
-	maps.DeleteFunc(files, func(name, _ string) bool { return name == "lock" || strings.HasPrefix(name, "last_reserved_ip.") })
+	maps.DeleteFunc(files, func(name, _ string) bool {
+		return name == "lock" || strings.HasPrefix(name, "last_reserved_ip.")
+	})
 	return files
 }
 
@@ -134,7 +138,10 @@ func TestSameAsHostLocal(t *testing.T) {
 		{command: cni.CommandAdd, id: "full"},
 		{command: cni.CommandDel, id: "c"},
 		{command: cni.CommandAdd, id: "g", more: `"runtimeConfig":{"ips":["fd00:1::4/125"]}`},
-		{command: cni.CommandGC, more: fmt.Sprintf(valid, `[{"containerID":"g","ifname":"eth0"},{"containerID":"b","ifname":"net1"}]`)},
+		{
+			command: cni.CommandGC,
+			more:    fmt.Sprintf(valid, `[{"containerID":"g","ifname":"eth0"},{"containerID":"b","ifname":"net1"}]`),
+		},
 		{command: cni.CommandAdd, id: "h", more: `"runtimeConfig":{"ipRanges":[[{"subnet":"10.7.0.0/24"}]]}`},
 		{command: cni.CommandGC, more: fmt.Sprintf(valid, `[]`)},
 		{command: cni.CommandAdd, id: "i"},
@@ -319,9 +326,12 @@ func TestKilledBesideHostLocal(t *testing.T) {
 // kill starts an ADD and kills it after a while, unless it has finished.
 func (e executable) kill(t *testing.T, id string, after time.Duration) (killed bool) {
 	cmd := exec.Command(filepath.Join(e.path, e.name))
-	cmd.Env = []string{"CNI_COMMAND=ADD", "CNI_CONTAINERID=" + id, "CNI_IFNAME=eth0", "CNI_NETNS=" + e.netns, "CNI_PATH=" + e.path}
+	cmd.Env = []string{
+		"CNI_COMMAND=ADD", "CNI_CONTAINERID=" + id, "CNI_IFNAME=eth0", "CNI_NETNS=" + e.netns, "CNI_PATH=" + e.path,
+	}
 	cmd.Stdin = bytes.NewBufferString(fmt.Sprintf(
-		`{"cniVersion":"1.1.0","name":"net","type":"bridge","ipam":{"type":"host-local","dataDir":%q,%s}}`, e.dataDir, shared))
+		`{"cniVersion":"1.1.0","name":"net","type":"bridge","ipam":{"type":"host-local","dataDir":%q,%s}}`,
+		e.dataDir, shared))
 	if !assert.NoError(t, cmd.Start()) {
 		return false
 	}

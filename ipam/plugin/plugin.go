@@ -40,7 +40,10 @@ func New(typ string, a ipam.Allocator) cni.Plugin[Config] {
 	open := func(*cni.Request[Config], []ipam.RangeSet) (ipam.Allocator, error) { return a, nil }
 	return server{open, func(ctx context.Context, c Config) ([]ipam.RangeSet, error) {
 		if sets, err := c.RangeSets(); err != nil || len(sets) > 0 {
-			return nil, cmp.Or(err, error(&cni.FieldError{Key: "ipam.ranges", Value: sets, Reason: "cannot be used: plugin " + typ + " has ranges of its own", Fix: "leave out all ranges"}))
+			return nil, cmp.Or(err, error(&cni.FieldError{
+				Key: "ipam.ranges", Value: sets, Reason: "cannot be used: plugin " + typ + " has ranges of its own",
+				Fix: "leave out all ranges",
+			}))
 		}
 		usage, err := a.Usage(ctx)
 		sets := make([]ipam.RangeSet, len(usage.Sets))
@@ -153,7 +156,8 @@ func (s server) check(ctx context.Context, r *cni.Request[Config]) error {
 		return err
 	}
 	if len(leases) == 0 {
-		return cni.Errorf(CodeLeaseLost, "%s does not hold an address of network %q any more; attach it again", owner(r), r.Network)
+		return cni.Errorf(CodeLeaseLost, "%s does not hold an address of network %q any more; attach it again",
+			owner(r), r.Network)
 	}
 	if r.PrevResult == nil {
 		return nil
@@ -194,7 +198,8 @@ func (s server) add(ctx context.Context, r *cni.Request[Config]) (*cni.Result, e
 		return nil, err
 	}
 	if i := r.Config.IPAM; i.Subnet == "" && i.RangeStart+i.RangeEnd+i.Gateway != "" {
-		r.Log.Warn("rangeStart, rangeEnd and gateway beside ipam.ranges have no effect, as with host-local; write them into a range")
+		r.Log.Warn("rangeStart, rangeEnd and gateway beside ipam.ranges have no effect, as with host-local; " +
+			"write them into a range")
 	}
 	opts, err := options(r)
 	if err != nil {
@@ -222,7 +227,8 @@ func options(r *cni.Request[Config]) (ipam.Options, error) {
 	if text := requestedByArgs(r.Args); text != "" {
 		addr, err := parseAddr(text)
 		if err != nil {
-			return opts, cni.Errorf(cni.CodeInvalidEnvironment, "CNI_ARGS: IP=%q is not an IP address; request one such as 10.1.0.5", text)
+			return opts, cni.Errorf(cni.CodeInvalidEnvironment,
+				"CNI_ARGS: IP=%q is not an IP address; request one such as 10.1.0.5", text)
 		}
 		opts.Requested = []netip.Addr{addr}
 	}
@@ -271,7 +277,8 @@ func (s server) status(ctx context.Context, r *cni.Request[Config]) error {
 	case err == nil || ctx.Err() != nil:
 		return err
 	case errors.Is(err, ipam.ErrExhausted) && !r.Config.IPAM.NotReadyWhenFull:
-		r.Log.Warn("the next ADD fails; STATUS succeeds all the same, because Kubernetes evicts the pods of a node that is not ready", "reason", err)
+		r.Log.Warn("the next ADD fails; STATUS succeeds all the same, "+
+			"because Kubernetes evicts the pods of a node that is not ready", "reason", err)
 		return nil
 	}
 	return cni.Errorf(cni.CodeNotAvailable, "%w", err)
@@ -337,6 +344,8 @@ func checkFamilies(r *cni.Request[Config], sets []ipam.RangeSet) error {
 	if four <= 1 && len(sets)-four <= 1 {
 		return nil
 	}
-	r.Log.Warn("a result of this version has room for one address of each family; use cniVersion 0.3.0 or later, or one range set for each family")
-	return cni.Errorf(cni.CodeInvalidConfig, "CNI version %s does not support more than 1 address per family", r.CNIVersion)
+	r.Log.Warn("a result of this version has room for one address of each family; " +
+		"use cniVersion 0.3.0 or later, or one range set for each family")
+	return cni.Errorf(cni.CodeInvalidConfig,
+		"CNI version %s does not support more than 1 address per family", r.CNIVersion)
 }

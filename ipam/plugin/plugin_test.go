@@ -20,14 +20,16 @@ import (
 // An allocator with ranges of its own does not need ranges in the configuration.
 func TestNew(t *testing.T) {
 	pool, err := ipam.NewPool(ipam.NewMemory(ipam.MemoryOptions{}), ipam.PoolOptions{},
-		ipam.RangeSet{{Subnet: netip.MustParsePrefix("10.1.0.0/24")}}, ipam.RangeSet{{Subnet: netip.MustParsePrefix("fd00:1::/64")}})
+		ipam.RangeSet{{Subnet: netip.MustParsePrefix("10.1.0.0/24")}},
+		ipam.RangeSet{{Subnet: netip.MustParsePrefix("fd00:1::/64")}})
 	require.NoError(t, err)
 	n := &network{New("agent", pool).Handler(), "/networks", "1.1.0"}
 	config := n.config("")
 	require.Equal(t, []string{"10.1.0.2/24", "fd00:1::2/64"}, n.add(t, "a", config))
 	require.NoError(t, n.do(t, cni.CommandStatus, "", config))
 	check := func(addr string) error {
-		return n.do(t, cni.CommandCheck, "a", n.config("", `"prevResult":{"cniVersion":"1.1.0","ips":[{"address":"192.0.2.1/24"},{"address":"`+addr+`"}]}`))
+		return n.do(t, cni.CommandCheck,
+			"a", n.config("", `"prevResult":{"cniVersion":"1.1.0","ips":[{"address":"192.0.2.1/24"},{"address":"`+addr+`"}]}`))
 	}
 	require.NoError(t, check("fd00:1::2/64"))
 	requireCode(t, CodeLeaseLost, check("fd00:1::3/64"))
@@ -44,7 +46,8 @@ func TestDel(t *testing.T) {
 	n.add(t, "a", config)
 	n.add(t, "b", config)
 	bare := func(id, netns, config string) error {
-		_, err := n.handler.Handle(t.Context(), cni.Invocation{Command: cni.CommandDel, ContainerID: id, IfName: "eth0", NetNS: netns, Config: []byte(config)})
+		_, err := n.handler.Handle(t.Context(),
+			cni.Invocation{Command: cni.CommandDel, ContainerID: id, IfName: "eth0", NetNS: netns, Config: []byte(config)})
 		return err
 	}
 
@@ -89,13 +92,15 @@ func TestDelOfDamagedRequests(t *testing.T) {
 		"addresses of others":              {other: `"prevResult":{"cniVersion":"1.1.0","ips":[{"address":"192.0.2.9/24"}]}`},
 		"other ranges":                     {ipam: `"ranges":[[{"subnet":"10.9.0.0/24"}]]`},
 		"ranges that overlap":              {ipam: `"subnet":"10.9.0.0/24","ranges":[[{"subnet":"10.9.0.0/24"}]]`},
-		"values of the wrong type":         {ipam: `"subnet":7,"exclude":"x","quarantine":5,"refuseDuplicate":"yes","notReadyWhenFull":1,"routes":0,"resolvConf":[]`},
-		"an ipam.type of the wrong type":   {ipam: `"type":[]`},
-		"args and capabilities":            {other: `"args":"x","runtimeConfig":[],"capabilities":7`},
-		"CNI_ARGS":                         {args: "=;x;IP=y"},
-		"an unknown version":               {version: "9.9.9"},
-		"an invalid version":               {version: "latest"},
-		"no version":                       {version: ""},
+		"values of the wrong type": {
+			ipam: `"subnet":7,"exclude":"x","quarantine":5,"refuseDuplicate":"yes","notReadyWhenFull":1,"routes":0,"resolvConf":[]`,
+		},
+		"an ipam.type of the wrong type": {ipam: `"type":[]`},
+		"args and capabilities":          {other: `"args":"x","runtimeConfig":[],"capabilities":7`},
+		"CNI_ARGS":                       {args: "=;x;IP=y"},
+		"an unknown version":             {version: "9.9.9"},
+		"an invalid version":             {version: "latest"},
+		"no version":                     {version: ""},
 	} {
 		t.Run(name, func(t *testing.T) {
 			n := newNetwork(t)
@@ -123,8 +128,10 @@ func TestTooManyForOldVersions(t *testing.T) {
 			ipam, other string
 			more        bool
 		}{
-			"two of IPv4":        {`"ranges":[[{"subnet":"10.1.0.0/24"}],[{"subnet":"10.2.0.0/24"}]]`, `"x":1`, true},
-			"two of IPv6":        {`"ranges":[[{"subnet":"10.1.0.0/24"}],[{"subnet":"fd00::/64"}],[{"subnet":"fd01::/64"}]]`, `"x":1`, true},
+			"two of IPv4": {`"ranges":[[{"subnet":"10.1.0.0/24"}],[{"subnet":"10.2.0.0/24"}]]`, `"x":1`, true},
+			"two of IPv6": {
+				`"ranges":[[{"subnet":"10.1.0.0/24"}],[{"subnet":"fd00::/64"}],[{"subnet":"fd01::/64"}]]`, `"x":1`, true,
+			},
 			"one of the runtime": {`"subnet":"10.1.0.0/24"`, `"runtimeConfig":{"ipRanges":[[{"subnet":"10.2.0.0/24"}]]}`, true},
 			"one of each":        {dualStack, `"x":1`, false},
 			"two ranges of one":  {`"ranges":[[{"subnet":"10.1.0.0/24"},{"subnet":"10.2.0.0/24"}]]`, `"x":1`, false},
@@ -163,7 +170,8 @@ func TestCheck(t *testing.T) {
 	}
 
 	t.Run("check/in order", func(t *testing.T) {
-		require.NoError(t, n.do(t, cni.CommandCheck, "a", n.config(dualStack, prev)), "addresses outside the ranges are not ours")
+		require.NoError(t, n.do(t, cni.CommandCheck, "a", n.config(dualStack, prev)),
+			"addresses outside the ranges are not ours")
 		require.NoError(t, n.do(t, cni.CommandCheck, "a", n.config(dualStack)), "without prevResult")
 		require.NoError(t, n.do(t, cni.CommandCheck, "a", n.config("", prev)), "without ranges")
 	})
@@ -237,7 +245,8 @@ func (w waiting) Status(ctx context.Context) error {
 }
 
 func TestVersion(t *testing.T) {
-	out, err := Plugin().Handler().Handle(t.Context(), cni.Invocation{Command: cni.CommandVersion, Config: []byte(`{"cniVersion":"1.0.0"}`)})
+	out, err := Plugin().Handler().Handle(t.Context(),
+		cni.Invocation{Command: cni.CommandVersion, Config: []byte(`{"cniVersion":"1.0.0"}`)})
 	require.NoError(t, err)
 	assert.Contains(t, compact(t, out), strings.Join(cni.SupportedVersions(), `","`))
 }
@@ -254,7 +263,8 @@ func fullNetworks() map[string]string {
 func (n *network) status(t *testing.T, config string) (logged string, err error) {
 	t.Helper()
 	var log strings.Builder
-	out, err := n.handler.Handle(t.Context(), cni.Invocation{Command: cni.CommandStatus, Config: []byte(config), Log: slog.New(slog.NewTextHandler(&log, nil))})
+	out, err := n.handler.Handle(t.Context(),
+		cni.Invocation{Command: cni.CommandStatus, Config: []byte(config), Log: slog.New(slog.NewTextHandler(&log, nil))})
 	assert.Empty(t, out)
 	return log.String(), err
 }
@@ -287,7 +297,8 @@ func TestStatusOfFullRange(t *testing.T) {
 				strings.Replace(config, "cnikit-ipam", "host-local", 1)} {
 				require.ErrorIs(t, CheckFree(t.Context(), []byte(text)), ipam.ErrExhausted, text)
 			}
-			require.NoError(t, CheckFree(t.Context(), []byte(strings.Replace(config, "cnikit-ipam", "dhcp", 1))), "its addresses are elsewhere")
+			require.NoError(t, CheckFree(t.Context(), []byte(strings.Replace(config, "cnikit-ipam", "dhcp", 1))),
+				"its addresses are elsewhere")
 		})
 	}
 }
@@ -321,7 +332,9 @@ func TestConfigurationOfTheManual(t *testing.T) {
 	n := newNetwork(t)
 	ipam := list.Plugins[0].IPAM
 	ipam["dataDir"] = n.dataDir
-	config, err := json.Marshal(map[string]any{"cniVersion": n.version, "name": "net", "type": "cnikit-bridge", "ipam": ipam})
+	config, err := json.Marshal(map[string]any{
+		"cniVersion": n.version, "name": "net", "type": "cnikit-bridge", "ipam": ipam,
+	})
 	require.NoError(t, err)
 	require.Equal(t, []string{"10.244.1.2/24", "fd00:244:1::2/64"}, n.add(t, "a", string(config)))
 }

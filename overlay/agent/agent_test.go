@@ -22,19 +22,28 @@ func TestOnlyRoundsThatChangedSomethingAreLogged(t *testing.T) {
 		round reconcile.Round
 		want  string
 	}{
-		"a failure, which the engine logs": {reconcile.Round{Failed: []reconcile.KeyError{{Target: "t", Key: "k", Err: errors.New("no")}}}, ""},
-		"drift":                            {reconcile.Round{Repaired: []string{"a", "b"}}, `level=INFO msg="changes of another program are repaired" targets="a, b"` + "\n"},
-		"nothing":                          {reconcile.Round{Looks: 3}, ""},
-		"something":                        {reconcile.Round{Number: 2, Applied: 1}, "level=INFO msg=round number=2 took=0s applied=1 deleted=0 held=0\n"},
+		"a failure, which the engine logs": {
+			reconcile.Round{Failed: []reconcile.KeyError{{Target: "t", Key: "k", Err: errors.New("no")}}}, "",
+		},
+		"drift": {
+			reconcile.Round{Repaired: []string{"a", "b"}},
+			`level=INFO msg="changes of another program are repaired" targets="a, b"` + "\n",
+		},
+		"nothing": {reconcile.Round{Looks: 3}, ""},
+		"something": {
+			reconcile.Round{Number: 2, Applied: 1}, "level=INFO msg=round number=2 took=0s applied=1 deleted=0 held=0\n",
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			var out bytes.Buffer
-			logRound(slog.New(slog.NewTextHandler(&out, &slog.HandlerOptions{ReplaceAttr: func(_ []string, a slog.Attr) slog.Attr {
-				if a.Key == slog.TimeKey {
-					return slog.Attr{}
-				}
-				return a
-			}})), c.round)
+			logRound(slog.New(slog.NewTextHandler(&out, &slog.HandlerOptions{
+				ReplaceAttr: func(_ []string, a slog.Attr) slog.Attr {
+					if a.Key == slog.TimeKey {
+						return slog.Attr{}
+					}
+					return a
+				},
+			})), c.round)
 			assert.Equal(t, c.want, out.String())
 		})
 	}

@@ -38,7 +38,8 @@ kernel may load modules. Paste the whole output into a bug report.`,
 				return err
 			}
 			defer o.closeBackend()
-			fmt.Fprintf(o.stdout, "%s, kernel %s\nflags: %s\n\n", o.build, host.Setting("kernel/osrelease"), text.OneLine(f.String()))
+			fmt.Fprintf(o.stdout, "%s, kernel %s\nflags: %s\n\n",
+				o.build, host.Setting("kernel/osrelease"), text.OneLine(f.String()))
 			d.Files = o.files
 			if o.examine(ctx, d); d.Faults > 0 {
 				return cli.Findings(fmt.Sprintf("faults: %d", d.Faults))
@@ -46,7 +47,8 @@ kernel may load modules. Paste the whole output into a bug report.`,
 			return nil
 		},
 	}, func(f *flag.FlagSet) {
-		f.StringVar(&d.HostRoot, "host-root", "/", "`directory` with the root of the host, for the configuration of the runtime")
+		f.StringVar(&d.HostRoot, "host-root", "/",
+			"`directory` with the root of the host, for the configuration of the runtime")
 	})
 }
 
@@ -70,7 +72,8 @@ func (o *options) examine(ctx context.Context, d *doctor.Doctor) {
 	if facts.TunnelAddresses {
 		pinged = d.Peers(ctx, topology, facts.Packets.Port, err == nil && v.Ready)
 	} else if len(topology.Peers) > 0 {
-		d.Note("peers", "are not pinged, because the backend %s does not give nodes addresses on the path of pods", o.Backend.Name())
+		d.Note("peers", "are not pinged, because the backend %s does not give nodes addresses on the path of pods",
+			o.Backend.Name())
 	}
 	if err != nil {
 		d.Note("agent", "does not answer, which is normal before the installation; otherwise see its log")
@@ -79,7 +82,8 @@ func (o *options) examine(ctx context.Context, d *doctor.Doctor) {
 	}
 	faults := append(v.Faults(), v.Reason)
 	for _, p := range v.Problems {
-		if p.Kind == probe.Unreachable && !slices.ContainsFunc(pinged, func(peer overlay.Peer) bool { return peer.Name == p.Node }) {
+		if p.Kind == probe.Unreachable &&
+			!slices.ContainsFunc(pinged, func(peer overlay.Peer) bool { return peer.Name == p.Node }) {
 			faults = append(faults, p.Message)
 		}
 	}
@@ -160,7 +164,8 @@ func (a *agent) examineFirewall(d *doctor.Doctor) {
 	if drops.OfUnknownSources+drops.OfPods > 0 {
 		level = "note"
 	}
-	d.Say(level, "filter", fmt.Sprintf("dropped packets to the tunnel: %d by the source filter, %d of pods", drops.OfUnknownSources, drops.OfPods))
+	d.Say(level, "filter", fmt.Sprintf("dropped packets to the tunnel: %d by the source filter, %d of pods",
+		drops.OfUnknownSources, drops.OfPods))
 }
 
 // examinePlugin notes the limits of a plugin that is not known to mark its links.

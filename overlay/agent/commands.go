@@ -91,7 +91,8 @@ func (o *options) agentFlags(ctx context.Context, given map[string]string) []str
 		return nil
 	}
 	if v.Pod != "" && v.Pod != os.Getenv("POD_NAME") {
-		fmt.Fprintf(o.stderr, "%s: the agent's flags have the paths of its pod %s; run this there, or give -kubeconfig, and -conf-dir, -bin-dir and -conflist-template where the host's differ\n", o.Program, text.Word(v.Pod))
+		fmt.Fprintf(o.stderr, "%s: the agent's flags have the paths of its pod %s; run this there, or give -kubeconfig, "+
+			"and -conf-dir, -bin-dir and -conflist-template where the host's differ\n", o.Program, text.Word(v.Pod))
 	}
 	return append([]string{"-node=" + v.Node}, v.Flags...)
 }
@@ -112,13 +113,15 @@ replaced only if it is a conflist of the same network; otherwise nothing is inst
 		Flags: func(f *cli.Flags) {
 			e := &o.Executables
 			f.Group(pluginsTitle, o.executablesFlag, func(f *flag.FlagSet) {
-				f.StringVar(&e.Dir, "bin-dir", cmp.Or(e.Dir, host.DefaultBinDir), "`directory` from which the runtime executes plugins")
+				f.StringVar(&e.Dir, "bin-dir", cmp.Or(e.Dir, host.DefaultBinDir),
+					"`directory` from which the runtime executes plugins")
 				f.BoolVar(&o.files.Replace, "replace", false, "replace files of other programs, except loopback")
 			})
 			f.Group(podsTitle, o.nameFlags, o.contentFlags, func(f *flag.FlagSet) {
 				f.Var(&podCIDRs, "pod-cidrs", "write a conflist with these `prefixes` for pods, such as 10.1.2.0/24,fd00:1:2::/64")
 				f.Var((*cli.Number)(&o.MTU), "mtu", "MTU of pods in `bytes` (default: the plugin's)")
-				f.StringVar(&o.StatusFile, "status-file", "", "`file` below /run that STATUS reads, and that an agent has to keep (default: none)")
+				f.StringVar(&o.StatusFile, "status-file", "",
+					"`file` below /run that STATUS reads, and that an agent has to keep (default: none)")
 				f.StringVar(&o.files.Device, "device", "", "`name` of a device without which STATUS fails (default: none)")
 			})
 		},
@@ -144,7 +147,9 @@ func (o *options) validateInstall(podCIDRs []netip.Prefix) error {
 	if err := cli.Absolute("-bin-dir", o.Executables.Dir); err != nil {
 		return err
 	}
-	for _, name := range []string{"network", "bridge", "conf-dir", "conflist", "data-dir", "disable-gc", "mtu", "status-file", "device"} {
+	for _, name := range []string{
+		"network", "bridge", "conf-dir", "conflist", "data-dir", "disable-gc", "mtu", "status-file", "device",
+	} {
 		if len(podCIDRs) == 0 && o.given(name) {
 			return fmt.Errorf("-%s: is for a conflist, and none is written; give -pod-cidrs as well, or leave it out", name)
 		}
@@ -238,7 +243,9 @@ it exits with 1 and prints the reason. It is for probes in an image without a sh
 		Flags: func(f *cli.Flags) { f.Group(ownTitle, o.statusFlag) },
 		Run: func(context.Context, *cli.Flags) error {
 			if o.StatusFile == "" {
-				return &cni.FieldError{Key: "-status-file", Value: "", Reason: "is empty", Fix: "name the file that the agent keeps"}
+				return &cni.FieldError{
+					Key: "-status-file", Value: "", Reason: "is empty", Fix: "name the file that the agent keeps",
+				}
 			}
 			if err := o.validateStatus(); err != nil {
 				return err

@@ -87,7 +87,8 @@ func (a *agent) startProbes(n *Node) (Hooks, error) {
 	}
 	return Hooks{Run: run, Problems: p.Problems, Metrics: []Metric{
 		{
-			Name: "cnikit_probe_pings_total", Help: "Pings to other nodes by result: answered or lost.", Labels: []string{"result"},
+			Name: "cnikit_probe_pings_total", Help: "Pings to other nodes by result: answered or lost.",
+			Labels: []string{"result"},
 			Read: func(add func(float64, ...string)) {
 				counts := p.Counts()
 				add(float64(counts.Answered), "answered")
@@ -130,8 +131,8 @@ func (a *agent) sweepWith(s *gc.Sweeper) func(*Node) (Hooks, error) {
 	}
 }
 
-// firewallInterval is the time between two looks at the firewall and at the counters. A look reads the rules of nftables only after
-// a change.
+// firewallInterval is the time between two looks at the firewall and at the counters. A look reads the rules of
+// nftables only after a change.
 const firewallInterval = 3 * time.Second
 
 // startFirewall reports the packets that the host's firewall or our own rules drop.
@@ -169,7 +170,9 @@ func (a *agent) startFirewall(n *Node) (Hooks, error) {
 func (a *agent) firewalls() (found []error, err error) {
 	const samplePod = "veth00000000"
 	obstacles, err := a.backend.Obstacles(cmp.Or(a.opts.files.UsedBridge(), samplePod), a.facts.Device)
-	flags := map[string]string{"AcceptForward": ", or run the agent with -accept-forward", "Tracking": ", or run the agent with -track-tunnel=auto"}
+	flags := map[string]string{
+		"AcceptForward": ", or run the agent with -accept-forward", "Tracking": ", or run the agent with -track-tunnel=auto",
+	}
 	for _, o := range obstacles {
 		if a.opts.Filter.AcceptForward && strings.Contains(o.Message, "tables-legacy:") {
 			o.Message += "; -accept-forward does not change the rules of iptables-legacy"
@@ -193,5 +196,6 @@ func strangers(drops filter.Drops) error {
 		senders = append(senders, "and more")
 	}
 	return fmt.Errorf("the source filter drops packets of the tunnel from addresses that do not belong to nodes: %s; "+
-		"if a router translates the address of a node, end that or run the agent with -source-filter=false", strings.Join(senders, ", "))
+		"if a router translates the address of a node, end that or run the agent with -source-filter=false",
+		strings.Join(senders, ", "))
 }

@@ -96,7 +96,9 @@ func (o *options) configure(ctx context.Context, f *cli.Flags, checks ...func() 
 	o.parsed(f)
 	tracking := slices.Index(trackings(), o.tracking)
 	if tracking < 0 {
-		return &cni.FieldError{Key: "-track-tunnel", Value: o.tracking, Reason: "is not known", Fix: "use auto, always or never"}
+		return &cni.FieldError{
+			Key: "-track-tunnel", Value: o.tracking, Reason: "is not known", Fix: "use auto, always or never",
+		}
 	}
 	o.Filter.Tracking = filter.Tracking(tracking)
 	o.Filter.SkipMasquerade, o.Filter.SkipSources = !o.masquerade, !o.sourceFilter
@@ -183,7 +185,8 @@ func (o *options) validateRun() error {
 func (o *options) validateSource() error {
 	if o.Node == "" {
 		return &cni.FieldError{Key: "-node", Value: o.Node, Reason: "is empty",
-			Fix: "give this node's name among the nodes, or set the environment variable NODE_NAME; see \"" + o.Program + " help run\""}
+			Fix: "give this node's name among the nodes, or set the environment variable NODE_NAME; see \"" + o.Program +
+				" help run\""}
 	}
 	return cli.Absolute("-topology", o.topology)
 }
@@ -191,15 +194,27 @@ func (o *options) validateSource() error {
 func (o *options) validateTimes() error {
 	switch {
 	case o.engine.Resync == 0:
-		return &cni.FieldError{Key: "-resync", Value: "0s", Reason: "is not an interval", Fix: "use one such as 1m, or a negative one for never"}
+		return &cni.FieldError{
+			Key: "-resync", Value: "0s", Reason: "is not an interval", Fix: "use one such as 1m, or a negative one for never",
+		}
 	case o.engine.HoldFor <= 0:
-		return &cni.FieldError{Key: "-hold-deletes", Value: o.engine.HoldFor.String(), Reason: "is not positive", Fix: "use one such as 10s"}
+		return &cni.FieldError{
+			Key: "-hold-deletes", Value: o.engine.HoldFor.String(), Reason: "is not positive", Fix: "use one such as 10s",
+		}
 	case o.lockTimeout < 0:
-		return &cni.FieldError{Key: "-lock-timeout", Value: o.lockTimeout.String(), Reason: "is negative", Fix: "use one such as 10s"}
+		return &cni.FieldError{
+			Key: "-lock-timeout", Value: o.lockTimeout.String(), Reason: "is negative", Fix: "use one such as 10s",
+		}
 	case o.cache.Grace < 0:
-		return &cni.FieldError{Key: "-tunnel-grace", Value: o.cache.Grace.String(), Reason: "is negative", Fix: "use the duration of a roll-out, or 0"}
+		return &cni.FieldError{
+			Key: "-tunnel-grace", Value: o.cache.Grace.String(), Reason: "is negative",
+			Fix: "use the duration of a roll-out, or 0",
+		}
 	case o.cache.MaxAge < 0:
-		return &cni.FieldError{Key: "-cache-max-age", Value: o.cache.MaxAge.String(), Reason: "is negative", Fix: "use one such as 24h, or 0 for any age"}
+		return &cni.FieldError{
+			Key: "-cache-max-age", Value: o.cache.MaxAge.String(), Reason: "is negative",
+			Fix: "use one such as 24h, or 0 for any age",
+		}
 	}
 	return nil
 }
@@ -210,10 +225,14 @@ func (o *options) validateStatus() error {
 	case file == "":
 		return nil
 	case path.Clean(file) != file || !strings.HasPrefix(file, "/run/"):
-		return &cni.FieldError{Key: "-status-file", Value: file, Reason: "is not a plain path of a file under /run, which a reboot empties",
-			Fix: "use one such as /run/" + o.Network + "/status.json"}
+		return &cni.FieldError{
+			Key: "-status-file", Value: file, Reason: "is not a plain path of a file under /run, which a reboot empties",
+			Fix: "use one such as /run/" + o.Network + "/status.json",
+		}
 	case !host.IsPlain(filepath.Base(file)):
-		return &cni.FieldError{Key: "-status-file", Value: file, Reason: "is hidden", Fix: "end it in a name that does not begin with a dot"}
+		return &cni.FieldError{
+			Key: "-status-file", Value: file, Reason: "is hidden", Fix: "end it in a name that does not begin with a dot",
+		}
 	}
 	return nil
 }
@@ -240,7 +259,9 @@ func (o *options) validateCache() error {
 	case o.cache.Path == "":
 		return nil
 	case slices.ContainsFunc(others, same):
-		return &cni.FieldError{Key: "-cache-file", Value: o.cache.Path, Reason: "is the file of another flag", Fix: "name a file of its own"}
+		return &cni.FieldError{
+			Key: "-cache-file", Value: o.cache.Path, Reason: "is the file of another flag", Fix: "name a file of its own",
+		}
 	}
 	return cli.Absolute("-cache-file", o.cache.Path)
 }
@@ -260,9 +281,13 @@ func (o *options) validateMonitoring() error {
 	case o.logFormat != "text" && o.logFormat != "json":
 		return &cni.FieldError{Key: "-log-format", Value: o.logFormat, Reason: "is not known", Fix: "use text or json"}
 	case o.probePeers < 1 || o.probePeers > probe.MostPeers:
-		return &cni.FieldError{Key: "-probe-peers", Value: o.probePeers, Reason: "is out of range", Fix: fmt.Sprintf("use 1 to %d", probe.MostPeers)}
+		return &cni.FieldError{
+			Key: "-probe-peers", Value: o.probePeers, Reason: "is out of range",
+			Fix: fmt.Sprintf("use 1 to %d", probe.MostPeers),
+		}
 	case o.probeEvery != 0 && !facts.TunnelAddresses:
-		return fmt.Errorf("-probe-interval: the backend %s does not give nodes addresses on the path of pods; leave the flag out", o.Backend.Name())
+		return fmt.Errorf("-probe-interval: the backend %s does not give nodes addresses on the path of pods; "+
+			"leave the flag out", o.Backend.Name())
 	}
 	return cli.Period("-probe-interval", o.probeEvery)
 }

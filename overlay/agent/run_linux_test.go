@@ -29,8 +29,8 @@ import (
 
 const patience, step = time.Minute, 10 * time.Millisecond
 
-// TestMain runs the agent of testConfig if the first argument is "agent", because an agent works in the namespace of its
-// process.
+// TestMain runs the agent of testConfig if the first argument is "agent", because an agent works in the namespace
+// of its process.
 func TestMain(m *testing.M) {
 	if len(os.Args) > 1 && os.Args[1] == "agent" {
 		os.Args = os.Args[1:]
@@ -91,7 +91,9 @@ func testConfig() Config {
 			f.BoolVar(&publish, "publish", false, "")
 		},
 		Configure: func(c *Config) error {
-			c.Backend = map[string]overlay.Backend{"": plain{}, "plain": plain{}, "ipip": plain{20}, "keyed": &keyed{plain: plain{60}}}[kind]
+			c.Backend = map[string]overlay.Backend{
+				"": plain{}, "plain": plain{}, "ipip": plain{20}, "keyed": &keyed{plain: plain{60}},
+			}[kind]
 			return nil
 		},
 		Start: func(n *Node) (Hooks, error) {

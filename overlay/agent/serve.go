@@ -70,7 +70,8 @@ func (a *agent) serveHTTP(ctx context.Context) error {
 }
 
 func (o *options) busyPort() string {
-	return "-http=" + o.httpAddress + ": another program has the port, and gets the probes and scrapes of this agent; use another port in the flag and in the probes"
+	return "-http=" + o.httpAddress + ": another program has the port, and gets the probes and scrapes of this agent; " +
+		"use another port in the flag and in the probes"
 }
 
 func (a *agent) serveControl(ctx context.Context) error {
@@ -108,9 +109,12 @@ func (a *agent) servePlugins(ctx context.Context) error {
 	if _, err := os.Stat(conflist.RemoteDir(o.DataDir, o.Network)); err != nil && idle {
 		return nil
 	}
-	notices := &server.Notices{Dir: conflist.RecordsDir(o.DataDir, o.Network), Added: a.podAdded, Removed: a.podRemoved, Check: a.podCheck}
+	notices := &server.Notices{
+		Dir: conflist.RecordsDir(o.DataDir, o.Network), Added: a.podAdded, Removed: a.podRemoved, Check: a.podCheck,
+	}
 	s := server.Server{
-		Socket: conflist.Socket(o.DataDir, o.Network), IPAM: plugin.Plugin().Handler(), Notices: notices, Ready: a.readyForPods, Log: a.log,
+		Socket: conflist.Socket(o.DataDir, o.Network), IPAM: plugin.Plugin().Handler(), Notices: notices,
+		Ready: a.readyForPods, Log: a.log,
 		MTU: func() int {
 			mtu, _ := a.podMTU() // the status has the error
 			return mtu
@@ -129,7 +133,9 @@ func (a *agent) servePlugins(ctx context.Context) error {
 		}
 		return nil
 	}
-	status.Retry(ctx, servePart, status.QuickRetry, func(err error) { a.warn(servePart, err) }, func(ctx context.Context) error {
+	status.Retry(ctx, servePart, status.QuickRetry, func(err error) {
+		a.warn(servePart, err)
+	}, func(ctx context.Context) error {
 		defer restored()
 		err := s.Run(ctx)
 		if err != nil && a.needsNotices() {
@@ -186,7 +192,8 @@ func (a *agent) podAdded(ctx context.Context, pod server.Attachment) (err error)
 		}
 	}
 	if err == nil {
-		a.log.Info("pod attached", "namespace", pod.PodNamespace, "pod", pod.PodName, "container", pod.ContainerID, "link", pod.Link, "addresses", pod.Addresses)
+		a.log.Info("pod attached", "namespace", pod.PodNamespace, "pod", pod.PodName, "container", pod.ContainerID,
+			"link", pod.Link, "addresses", pod.Addresses)
 	}
 	return err
 }
@@ -199,7 +206,8 @@ func (a *agent) podRemoved(ctx context.Context, pod server.Attachment) (err erro
 		}
 	}
 	if err == nil {
-		a.log.Info("pod detached", "namespace", pod.PodNamespace, "pod", pod.PodName, "container", pod.ContainerID, "link", pod.Link)
+		a.log.Info("pod detached", "namespace", pod.PodNamespace, "pod", pod.PodName,
+			"container", pod.ContainerID, "link", pod.Link)
 	}
 	return err
 }

@@ -60,7 +60,8 @@ the plugins go only when all the rest is gone.`,
 func (o *options) uninstallFlags(f *cli.Flags) {
 	f.Group(ownTitle, o.nameFlags, o.cacheFlag, o.socketFlag, func(f *flag.FlagSet) {
 		e := &o.Executables
-		f.StringVar(&e.Dir, "bin-dir", cmp.Or(e.Dir, host.DefaultBinDir), "`directory` with the installed plugins; empty: leave them there")
+		f.StringVar(&e.Dir, "bin-dir", cmp.Or(e.Dir, host.DefaultBinDir),
+			"`directory` with the installed plugins; empty: leave them there")
 		f.StringVar(&o.StatusFile, "status-file", o.StatusFile, "`file` that the agent kept; empty: none")
 		f.StringVar(&o.DataDir, "data-dir", o.DataDir, "`directory` of the address leases, which stay")
 		f.Lookup("bridge").Usage += "; empty: leave it, for one that another plugin made"
@@ -164,8 +165,8 @@ func (r removal) removeBridge(ctx context.Context) error {
 	return bridge.Cleanup(ctx, r.Conflist.Bridge)
 }
 
-// removeRules removes the rules of pods that have ended without a DEL, and the tables that no other network uses. The table of host
-// ports stays with the bridge, whose ports it keeps away from 127.0.0.1.
+// removeRules removes the rules of pods that have ended without a DEL, and the tables that no other network uses.
+// The table of host ports stays with the bridge, whose ports it keeps away from 127.0.0.1.
 func (r removal) removeRules(ctx context.Context, bridgeGone bool) error {
 	if !host.IsPlain(r.Network) { // no plugin accepts the name, and the path would be another directory
 		return nil
@@ -183,7 +184,8 @@ func (r removal) removeRules(ctx context.Context, bridgeGone bool) error {
 	return nil
 }
 
-// removeRemoteDir removes socket, lock, queue and records. The link to pins that have stayed remains for the next attempt.
+// removeRemoteDir removes socket, lock, queue and records. The link to pins that have stayed remains for
+// the next attempt.
 func (r removal) removeRemoteDir() error {
 	if !host.IsPlain(r.Network) { // the path would be another directory
 		return nil
@@ -282,7 +284,8 @@ func (r removal) foreignBridge(links []netif.Link) error {
 		case link.Kind != "bridge":
 			return fmt.Errorf("%s is a %s, not a bridge; -bridge= leaves it alone", link.Name, link.Kind)
 		case !strings.HasPrefix(link.Alias, bridge.Mark):
-			return fmt.Errorf("the bridge %s was made by something else; -bridge= leaves it alone, and ip link delete %s removes it", link.Name, link.Name)
+			return fmt.Errorf("the bridge %s was made by something else; "+
+				"-bridge= leaves it alone, and ip link delete %s removes it", link.Name, link.Name)
 		}
 	}
 	return nil

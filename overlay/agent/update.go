@@ -103,8 +103,8 @@ func (a *agent) converged(targets ...reconcile.Target) bool {
 // the bridge has the gateways of other Pod CIDRs, or if it cannot make a new one.
 //
 // A "bridge" of another kind delays only the first conflist. Later, pods may be attached, and a runtime without a
-// conflist cannot delete them; STATUS reports the fault. Runtimes without STATUS (CNI 1.0) still schedule pods here, and
-// their ADD fails with the plugin's error.
+// conflist cannot delete them; STATUS reports the fault. Runtimes without STATUS (CNI 1.0) still schedule pods here,
+// and their ADD fails with the plugin's error.
 func (a *agent) wantConflist(ctx context.Context) {
 	self := a.summary().Self
 	mtu, err := a.podMTU()
@@ -150,11 +150,14 @@ func (a *agent) podMTU() (int, error) {
 	case self != nil:
 		link := host.LinkWith(self.Underlay)
 		if link.MTU == 0 {
-			return 0, fmt.Errorf("this host does not have the node's address %v; add it to an interface, or correct the node", self.Underlay)
+			return 0, fmt.Errorf("this host does not have the node's address %v; add it to an interface, or correct the node",
+				self.Underlay)
 		}
 		most = link.MTU - a.backend.Overhead()
 		if limit > most {
-			return 0, &cni.FieldError{Key: "-mtu", Value: limit, Reason: "is too large for " + link.Name, Fix: fmt.Sprintf("use %d or less", most)}
+			return 0, &cni.FieldError{
+				Key: "-mtu", Value: limit, Reason: "is too large for " + link.Name, Fix: fmt.Sprintf("use %d or less", most),
+			}
 		}
 	}
 	return min(most, cmp.Or(limit, most)), nil
@@ -176,7 +179,8 @@ func (a *agent) tooNarrow(podCIDRs []netip.Prefix, mtu int) string {
 		return ""
 	}
 	overhead := a.backend.Overhead()
-	return fmt.Sprintf("the underlay's MTU of %d less %d for the tunnel is %d, and pods with IPv6 need %d; raise it to %d or more, or give the nodes Pod CIDRs of IPv4 alone",
+	return fmt.Sprintf("the underlay's MTU of %d less %d for the tunnel is %d, and pods with IPv6 need %d; "+
+		"raise it to %d or more, or give the nodes Pod CIDRs of IPv4 alone",
 		mtu+overhead, overhead, mtu, least, least+overhead)
 }
 
@@ -224,7 +228,8 @@ func (a *agent) backendWarnings() []string {
 		found = append(found, a.facts.Warnings()...)
 	}
 	self := a.summary().Self
-	if own, _ := overlay.Describe(a.opts.Backend); own.Warnings != nil || self == nil || !a.converged(a.backend.Targets()...) {
+	if own, _ := overlay.Describe(a.opts.Backend); own.Warnings != nil || self == nil ||
+		!a.converged(a.backend.Targets()...) {
 		return found
 	}
 	link := host.LinkWith(self.Underlay).Name
@@ -274,14 +279,20 @@ func (a *agent) pluginWarnings() []string {
 	links, _ := host.Links() // the targets report the error
 	for _, link := range links {
 		if owner, ours := host.Owner(a.opts.Network, link); ours && owner.Plugin == "ptp" && first.Bridge != "" {
-			return []string{fmt.Sprintf("pods of cnikit-ptp, such as the pod at %s, do not reach the pods on %s; create them again", link.Name, first.Bridge)}
+			return []string{
+				fmt.Sprintf("pods of cnikit-ptp, such as the pod at %s, do not reach the pods on %s; create them again",
+					link.Name, first.Bridge),
+			}
 		}
 	}
 	if first.Ours() {
 		return nil
 	}
 	if link := host.UnmarkedPod(links, self.PodCIDRs); link != "" {
-		return []string{fmt.Sprintf("the plugin %s does not mark the links of its pods, so %s; use a plugin that marks them, such as cnikit-ptp", first.Type, unmarked)}
+		return []string{
+			fmt.Sprintf("the plugin %s does not mark the links of its pods, so %s; "+
+				"use a plugin that marks them, such as cnikit-ptp", first.Type, unmarked),
+		}
 	}
 	return nil
 }

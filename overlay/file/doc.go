@@ -1,5 +1,5 @@
-// Package file is a source of nodes for package overlay that does not need an API server: a JSON file, read at the start and
-// after each change.
+// Package file is a source of nodes for package overlay that does not need an API server: a JSON file, read at the
+// start and after each change.
 //
 //	{
 //	  "version": 1,
@@ -16,10 +16,12 @@
 //	  ]
 //	}
 //
-// The fields of a node have the same meaning as the fields of [overlay.Node]. [overlay.Plan] checks prefixes and addresses,
-// and reports an invalid value under the name of its node. Keys are case-sensitive; unknown and misspelt keys are reported.
+// The fields of a node have the same meaning as the fields of [overlay.Node]. [overlay.Plan] checks prefixes and
+// addresses, and reports an invalid value under the name of its node. Keys are case-sensitive; unknown and misspelt
+// keys are reported.
 //
-// Entries of under 64 bytes cannot describe a node. After 10,000 of them, one error reports the number of the further ones.
+// Entries of under 64 bytes cannot describe a node. After 10,000 of them, one error reports the number of
+// the further ones.
 //
 // The keys "created", "tunnel" and "data" are optional. The source never writes the file: change "tunnel" after the
 // node has got its new parameters.
@@ -27,6 +29,6 @@
 // The values of "data" are strings for the backend, within the limits of [overlay.ValidData]. Any other value is
 // reported, and the node is used without it. Releases that do not read "data" report the key and use the node.
 //
-// Replace the file as a whole, as [Write] does: if a program writes into it in place, the source may read an incomplete file.
-// The source ignores a file that is not complete and valid.
+// Replace the file as a whole, as [Write] does: if a program writes into it in place, the source may read an incomplete
+// file. The source ignores a file that is not complete and valid.
 package file

@@ -16,9 +16,9 @@ import (
 	"github.com/cnikit/cnikit/overlay"
 )
 
-// Write replaces the file at path by a file with these nodes. Readers see the old or the new file, never a part, also after a
-// power loss: Write creates a temporary file beside it, syncs it, renames it and syncs the directory, which must exist. All
-// users can read the file. After an error the old file is still there.
+// Write replaces the file at path by a file with these nodes. Readers see the old or the new file, never a part,
+// also after a power loss: Write creates a temporary file beside it, syncs it, renames it and syncs the directory,
+// which must exist. All users can read the file. After an error the old file is still there.
 func Write(path string, nodes []overlay.Node) error {
 	data, err := encode(nodes)
 	if err != nil {
@@ -49,8 +49,8 @@ type entry struct {
 	Data map[string]string `json:"data,omitempty"`
 }
 
-// parse decodes a file. The error concerns the whole file; errors of single entries are returned separately, so that the other
-// entries are used. last has the nodes of the file before.
+// parse decodes a file. The error concerns the whole file; errors of single entries are returned separately,
+// so that the other entries are used. last has the nodes of the file before.
 func parse(data []byte, last ...overlay.Node) ([]overlay.Node, []*EntryError, error) {
 	list, err := split(data)
 	if err != nil {
@@ -67,7 +67,8 @@ const (
 	mostStubs = 10_000
 )
 
-// parseEntries only counts the stubs beyond the limit, unless they name one of the last nodes, which must keep its state.
+// parseEntries only counts the stubs beyond the limit, unless they name one of the last nodes, which must
+// keep its state.
 func parseEntries(list json.RawMessage, last []overlay.Node) (nodes []overlay.Node, bad []*EntryError) {
 	var known map[string]overlay.Node
 	stubs, skipped, first := 0, 0, 0

@@ -14,8 +14,8 @@ import (
 
 func sample() []overlay.Node {
 	return []overlay.Node{
-		{Name: "a", UID: "ua", Created: time.Date(2025, 3, 1, 12, 0, 0, 5, time.UTC), PodCIDRs: []string{"10.1.1.0/24", "fd00::/64"},
-			Addresses: []string{"192.0.2.1"}},
+		{Name: "a", UID: "ua", Created: time.Date(2025, 3, 1, 12, 0, 0, 5, time.UTC),
+			PodCIDRs: []string{"10.1.1.0/24", "fd00::/64"}, Addresses: []string{"192.0.2.1"}},
 		{Name: "b", UID: "ub", PodCIDRs: []string{"any text"}, Data: map[string]string{"key": "<\"{é\n", "empty": ""}},
 	}
 }
@@ -46,15 +46,20 @@ func TestDocument(t *testing.T) {
 		}
 	})
 	for name, tc := range map[string]struct{ data, want string }{
-		"another version is refused":         {`{"version":2,"nodes":[]}`, "version: 2 is not known; write 1, or use a release that reads it"},
-		"version of another type":            {`{"version":"1","nodes":[]}`, "version: want a number, not a string"},
-		"version that is not an integer":     {`{"version":1.5,"nodes":[]}`, "version: 1.5 is not known; write 1"},
-		"no version is refused":              {`{"nodes":[]}`, `"version" is missing; write 1`},
-		"an empty object is refused":         {`{}`, `"version" is missing; write 1`},
-		"no nodes are refused":               {`{"version":1}`, `"nodes" is missing; list the nodes`},
-		"null nodes are refused":             {`{"version":1,"nodes":null}`, `"nodes" is missing`},
-		"nodes of another type":              {`{"version":1,"nodes":{}}`, "nodes: want a list of objects, not an object"},
-		"something behind the document":      {`{"version":1,"nodes":[]}{}`, "line 1, column 25: invalid character '{' after top-level value; replace the file as a whole, by rename"},
+		"another version is refused": {
+			`{"version":2,"nodes":[]}`, "version: 2 is not known; write 1, or use a release that reads it",
+		},
+		"version of another type":        {`{"version":"1","nodes":[]}`, "version: want a number, not a string"},
+		"version that is not an integer": {`{"version":1.5,"nodes":[]}`, "version: 1.5 is not known; write 1"},
+		"no version is refused":          {`{"nodes":[]}`, `"version" is missing; write 1`},
+		"an empty object is refused":     {`{}`, `"version" is missing; write 1`},
+		"no nodes are refused":           {`{"version":1}`, `"nodes" is missing; list the nodes`},
+		"null nodes are refused":         {`{"version":1,"nodes":null}`, `"nodes" is missing`},
+		"nodes of another type":          {`{"version":1,"nodes":{}}`, "nodes: want a list of objects, not an object"},
+		"something behind the document": {
+			`{"version":1,"nodes":[]}{}`,
+			"line 1, column 25: invalid character '{' after top-level value; replace the file as a whole, by rename",
+		},
 		"a key in another case":              {`{"version":1,"Nodes":[]}`, `key "Nodes" is not known; spell it nodes`},
 		"another document":                   {`[]`, `want an object with "version" and "nodes", not a list`},
 		"another document that is null":      {`null`, `want an object with "version" and "nodes", not null`},
@@ -62,7 +67,9 @@ func TestDocument(t *testing.T) {
 		"white space alone is empty":         {" \n\n", "the text is empty"},
 		"truncated": {"{\n  \"version\": 1,\n  \"nodes\": [\n    {\"name\"\n",
 			"line 4, column 12: unexpected end of JSON input; replace the file as a whole, by rename"},
-		"a key given twice":      {`{"version":1,"nodes":[],"nodes":[{}]}`, `key "nodes" is given twice; keep one of the two`},
+		"a key given twice": {
+			`{"version":1,"nodes":[],"nodes":[{}]}`, `key "nodes" is given twice; keep one of the two`,
+		},
 		"a comma too many":       {"{\n  \"version\": 1,\n}", "line 3, column 1: invalid character '}'"},
 		"a line end in a string": {"{\n  \"version\n", "line 2, column 11: invalid character '\\n' in string"},
 	} {
@@ -72,17 +79,28 @@ func TestDocument(t *testing.T) {
 		})
 	}
 	for name, tc := range map[string]struct{ entry, want string }{
-		"a string for a list":         {`{"name":"b","podCIDRs":"10.1.0.0/24"}`, `node "b" (entry 2): podCIDRs: want a list of strings, not a string`},
-		"a number in a list":          {`{"name":"b","addresses":["192.0.2.1",7]}`, `node "b" (entry 2): addresses[1]: want a string, not a number`},
+		"a string for a list": {
+			`{"name":"b","podCIDRs":"10.1.0.0/24"}`, `node "b" (entry 2): podCIDRs: want a list of strings, not a string`,
+		},
+		"a number in a list": {
+			`{"name":"b","addresses":["192.0.2.1",7]}`, `node "b" (entry 2): addresses[1]: want a string, not a number`,
+		},
 		"null in a list":              {`{"name":"b","addresses":[null]}`, `addresses[0]: want a string, not null`},
 		"an object for a list":        {`{"name":"b","addresses":{}}`, `addresses: want a list of strings, not an object`},
 		"a number for a string":       {`{"name":"b","uid":7}`, `uid: want a string, not a number`},
 		"a name that is not a string": {`{"name":true}`, `entry 2: name: want a string, not a boolean`},
-		"no time":                     {`{"name":"b","created":"today"}`, `created: write RFC 3339, such as 2025-03-01T12:00:00Z, not "today"`},
-		"a number for a time":         {`{"name":"b","created":1740830400}`, `created: write RFC 3339, such as 2025-03-01T12:00:00Z, not 1740830400`},
-		"no object":                   {`7`, `entry 2: want an object, not a number`},
-		"null":                        {`null`, `entry 2: want an object, not null`},
-		"all that is wrong":           {`{"name":"b","uid":7,"addresses":7}`, `uid: want a string, not a number; addresses: want a list of strings, not a number`},
+		"no time": {
+			`{"name":"b","created":"today"}`, `created: write RFC 3339, such as 2025-03-01T12:00:00Z, not "today"`,
+		},
+		"a number for a time": {
+			`{"name":"b","created":1740830400}`, `created: write RFC 3339, such as 2025-03-01T12:00:00Z, not 1740830400`,
+		},
+		"no object": {`7`, `entry 2: want an object, not a number`},
+		"null":      {`null`, `entry 2: want an object, not null`},
+		"all that is wrong": {
+			`{"name":"b","uid":7,"addresses":7}`,
+			`uid: want a string, not a number; addresses: want a list of strings, not a number`,
+		},
 	} {
 		t.Run("entry/"+name+" is named, the others are read", func(t *testing.T) {
 			nodes, bad, err := parse([]byte(`{"version":1,"nodes":[{"name":"a"},` + tc.entry + `,{"name":"d"}]}`))
@@ -93,7 +111,8 @@ func TestDocument(t *testing.T) {
 		})
 	}
 	t.Run("entry/unknown keys are named, the node is read", func(t *testing.T) {
-		nodes, bad, err := parse([]byte(`{"version":1,"nodes":[{"name":"a","uid":"u","adresses":["192.0.2.1"],"x":1,"podcidrs":[]}]}`))
+		nodes, bad, err := parse([]byte(
+			`{"version":1,"nodes":[{"name":"a","uid":"u","adresses":["192.0.2.1"],"x":1,"podcidrs":[]}]}`))
 		require.NoError(t, err)
 		require.Equal(t, []overlay.Node{{Name: "a", UID: "u"}}, nodes)
 		require.Len(t, bad, 1)
@@ -106,15 +125,19 @@ func TestDocument(t *testing.T) {
 		require.NoError(t, err)
 		require.Equal(t, []overlay.Node{{Name: "name", UID: "name"}}, nodes, "values are not keys")
 		require.Len(t, bad, 1)
-		require.EqualError(t, bad[0], `node "a" (entry 1): key "podCIDRs" is given twice; keep one of the two; the node is left out`)
+		require.EqualError(t, bad[0],
+			`node "a" (entry 1): key "podCIDRs" is given twice; keep one of the two; the node is left out`)
 	})
 	t.Run("a huge value is named in a line, and costs one node", func(t *testing.T) {
 		long := strings.Repeat("9", 1<<16)
 		for entry, want := range map[string]string{
-			`{"name":"a","uid":"` + long + `"}`:                   `node "a" (entry 1): uid: has 65538 bytes; write up to 1024; the node is left out`,
-			`{"name":"` + long + `"}`:                             `entry 1: name: has 65538 bytes; write up to 1024; the node is left out`,
-			`{"name":"a","podCIDRs":["","` + long + `"]}`:         `node "a" (entry 1): podCIDRs[1]: has 65538 bytes; write up to 1024; the node is left out`,
-			`{"name":"a","created":` + long + `}`:                 `such as 2025-03-01T12:00:00Z, not a number; the node is left out`,
+			`{"name":"a","uid":"` + long +
+				`"}`: `node "a" (entry 1): uid: has 65538 bytes; write up to 1024; the node is left out`,
+			`{"name":"` + long + `"}`: `entry 1: name: has 65538 bytes; write up to 1024; the node is left out`,
+			`{"name":"a","podCIDRs":["","` + long +
+				`"]}`: `node "a" (entry 1): podCIDRs[1]: has 65538 bytes; write up to 1024; the node is left out`,
+			`{"name":"a","created":` + long +
+				`}`: `such as 2025-03-01T12:00:00Z, not a number; the node is left out`,
 			`{"name":"a","` + long + `":1}`:                       `…" is not known; use name`,
 			`{"` + long + `":1,"` + long + `":1}`:                 `…" is given twice; keep one of the two`,
 			`{"name":"a"` + strings.Repeat(`,"x":1`, 1<<10) + `}`: ` and 1019 more; use name`,
@@ -135,7 +158,8 @@ func TestDocument(t *testing.T) {
 		require.Len(t, nodes, 1)
 	})
 	t.Run("null is as good as nothing", func(t *testing.T) {
-		nodes, bad, err := parse([]byte(`{"version":1,"nodes":[{"name":"a","uid":null,"created":null,"podCIDRs":null,"addresses":null}]}`))
+		nodes, bad, err := parse([]byte(
+			`{"version":1,"nodes":[{"name":"a","uid":null,"created":null,"podCIDRs":null,"addresses":null}]}`))
 		require.NoError(t, err)
 		require.Empty(t, bad)
 		require.Equal(t, []overlay.Node{{Name: "a"}}, nodes)

@@ -11,8 +11,8 @@ import (
 	"github.com/cnikit/cnikit/overlay"
 )
 
-// A layout locates the entries of a file without errors and without equal names, so that only the changed entries of the next
-// file need parsing: comparing bytes is much faster.
+// A layout locates the entries of a file without errors and without equal names, so that only the changed entries of
+// the next file need parsing: comparing bytes is much faster.
 type layout struct {
 	spans []span
 	names map[string]struct{}
@@ -62,8 +62,8 @@ type edit struct {
 	nodes      []overlay.Node
 }
 
-// follow returns the edit from the old file with its nodes to data, and becomes the layout of data. It reports false if text
-// outside of the entries has changed, or the new entries have a fault; the layout is then invalid.
+// follow returns the edit from the old file with its nodes to data, and becomes the layout of data. It reports false if
+// text outside of the entries has changed, or the new entries have a fault; the layout is then invalid.
 func (l *layout) follow(old, data []byte, nodes []overlay.Node) (e edit, ok bool) {
 	head := common(old, data, func(b []byte, from, to int) []byte { return b[from:to] })
 	tail := common(old[head:], data[head:], func(b []byte, from, to int) []byte { return b[len(b)-to : len(b)-from] })

@@ -17,7 +17,8 @@ import (
 func numbered(i int) overlay.Node {
 	return overlay.Node{
 		Name: fmt.Sprint("n", i), UID: fmt.Sprint(i), Tunnel: "port=8472",
-		PodCIDRs: []string{fmt.Sprintf("10.%d.%d.0/24", i>>8, i&255)}, Addresses: []string{fmt.Sprintf("172.16.%d.%d", i>>8, i&255)},
+		PodCIDRs:  []string{fmt.Sprintf("10.%d.%d.0/24", i>>8, i&255)},
+		Addresses: []string{fmt.Sprintf("172.16.%d.%d", i>>8, i&255)},
 	}
 }
 

@@ -65,11 +65,11 @@ func (s *Source) Look() {
 // Run implements [overlay.Source]. It delivers the whole file by Replace at the start and after each change of its
 // content. An [overlay.IncrementalSink] gets only the changed entries, with the same result.
 //
-// A file that is missing, truncated, invalid or of an unknown version is reported, and the delivered nodes stay. If the
-// file is missing at the start, Run delivers nodes as soon as it exists. An invalid entry is reported by its name, and its
-// node stays as it was last read; an entry with an unknown key, or with data that are not strings, is reported and used
-// without them. Run may start before the directory exists, and continues after the directory was removed, renamed or
-// replaced.
+// A file that is missing, truncated, invalid or of an unknown version is reported, and the delivered nodes stay.
+// If the file is missing at the start, Run delivers nodes as soon as it exists. An invalid entry is reported by its
+// name, and its node stays as it was last read; an entry with an unknown key, or with data that are not strings,
+// is reported and used without them. Run may start before the directory exists, and continues after the directory was
+// removed, renamed or replaced.
 //
 // Run detects a rename over the file, a removal followed by a creation, and a changed symbolic link, as in a mounted
 // ConfigMap. It detects other changes by a check every ten seconds. It returns nil when ctx ends.

@@ -34,7 +34,10 @@ type watched struct {
 
 func follow(t *testing.T, path string) *watched {
 	t.Helper()
-	w := &watched{t: t, path: path, nodes: make(chan []overlay.Node, 100), errors: make(chan error, 100), good: make(chan struct{}, 100)}
+	w := &watched{
+		t: t, path: path, nodes: make(chan []overlay.Node, 100), errors: make(chan error, 100),
+		good: make(chan struct{}, 100),
+	}
 	s := New(path, Options{OnError: func(err error) { w.errors <- err }, OnGood: func() { w.good <- struct{}{} }})
 	s.poll = time.Hour // so that only events are tested
 	ctx, cancel := context.WithCancel(t.Context())
@@ -115,7 +118,8 @@ func TestSource(t *testing.T) {
 		w.requireError("the text is empty")
 		_, err = f.Write(data[:20])
 		require.NoError(t, err)
-		w.requireError("line 3, column 2: unexpected end of JSON input; replace the file as a whole, by rename; the nodes read before stay")
+		w.requireError("line 3, column 2: unexpected end of JSON input; replace the file as a whole, by rename; " +
+			"the nodes read before stay")
 		_, err = f.Write(data[20:])
 		require.NoError(t, err)
 		require.NoError(t, f.Close())
@@ -195,11 +199,13 @@ func TestSource(t *testing.T) {
 	})
 	t.Run("bad entry/is named, keeps its last good state, and costs the others nothing", func(t *testing.T) {
 		w := start(t, "a", "b")
-		require.NoError(t, replace(w.path, []byte(`{"version":1,"nodes":[{"name":"a","uid":7},{"name":"b"},{"name":"c"},{"name":"d","uid":7}]}`)))
+		require.NoError(t, replace(w.path,
+			[]byte(`{"version":1,"nodes":[{"name":"a","uid":7},{"name":"b"},{"name":"c"},{"name":"d","uid":7}]}`)))
 		got := receive(t, w.nodes)
 		require.Equal(t, append([]overlay.Node{{Name: "b"}, {Name: "c"}}, nodes("a")...), got)
 		err := receive(t, w.errors)
-		require.ErrorContains(t, err, `node "a" (entry 1): uid: want a string, not a number; the node stays as it was last read`)
+		require.ErrorContains(t, err,
+			`node "a" (entry 1): uid: want a string, not a number; the node stays as it was last read`)
 		require.ErrorContains(t, err, `node "d" (entry 4): uid: want a string, not a number; the node is left out`)
 		var entry *EntryError
 		require.True(t, errors.As(err, &entry))
@@ -209,7 +215,9 @@ func TestSource(t *testing.T) {
 
 func TestReports(t *testing.T) {
 	var reports []string
-	s := New(filepath.Join(t.TempDir(), "topology.json"), Options{OnError: func(err error) { reports = append(reports, err.Error()) }})
+	s := New(filepath.Join(t.TempDir(), "topology.json"), Options{OnError: func(err error) {
+		reports = append(reports, err.Error())
+	}})
 	sink := recorder{make(chan []overlay.Node, 10)}
 	r := &run{Source: s, sink: sink}
 	look := r.look
@@ -242,7 +250,9 @@ func TestFaultsOfManyNodesAreJoinedOnce(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "topology.json")
 	require.NoError(t, replace(path, []byte(`{"version":1,"nodes":[`+b.String()[1:]+`]}`)))
 	var reports []error
-	s := New(path, Options{Log: slog.New(slog.NewTextHandler(&log, nil)), OnError: func(err error) { reports = append(reports, err) }})
+	s := New(path, Options{
+		Log: slog.New(slog.NewTextHandler(&log, nil)), OnError: func(err error) { reports = append(reports, err) },
+	})
 	sink := recorder{make(chan []overlay.Node, 10)}
 	r := &run{Source: s, sink: sink}
 	r.look()

@@ -83,7 +83,9 @@ func (c *cluster) nodes() *nodes {
 
 // podCIDR returns the Pod CIDR that contains an address.
 func (n *nodes) podCIDR(addr netip.Addr) (netip.Prefix, bool) {
-	at, found := slices.BinarySearchFunc(n.podCIDRs, addr, func(p netip.Prefix, a netip.Addr) int { return p.Addr().Compare(a) })
+	at, found := slices.BinarySearchFunc(n.podCIDRs, addr, func(p netip.Prefix, a netip.Addr) int {
+		return p.Addr().Compare(a)
+	})
 	if !found {
 		at--
 	}

@@ -38,8 +38,8 @@ type Config struct {
 	// links with the mark of Network, their bridges, and virtual links with an address in a Pod CIDR of the node.
 	Inside []string
 
-	// Linger is the Linger of the backend; default 30 s. The rules for a port or VNI that nodes no longer advertise stay twice as
-	// long, so that they outlast its devices.
+	// Linger is the Linger of the backend; default 30 s. The rules for a port or VNI that nodes no longer advertise stay
+	// twice as long, so that they outlast its devices.
 	Linger time.Duration
 
 	KeepSource     []netip.Prefix // destinations outside of the cluster that receive packets with the addresses of pods
@@ -48,13 +48,14 @@ type Config struct {
 
 	Tracking Tracking // of the packets of the tunnel; default [TrackWhenNeeded]
 
-	// AcceptForward keeps rules that accept packets from and to the Pod CIDRs of the node at the end of each forward chain of nftables
-	// or iptables-nft whose policy is drop. Without it, such rules of the network are removed. iptables-legacy is never changed.
+	// AcceptForward keeps rules that accept packets from and to the Pod CIDRs of the node at the end of each forward
+	// chain of nftables or iptables-nft whose policy is drop. Without it, such rules of the network are removed.
+	// iptables-legacy is never changed.
 	AcceptForward bool
 }
 
-// Tracking is the condition under which connection tracking sees the packets of the tunnel. Each flow of pods then takes two more
-// entries.
+// Tracking is the condition under which connection tracking sees the packets of the tunnel.
+// Each flow of pods then takes two more entries.
 type Tracking int
 
 // These are the conditions.
@@ -87,13 +88,15 @@ func (c Config) Validate() error {
 	refuse(c.VNI < 0 || c.VNI > 1<<24-1, "vni", c.VNI, "not a VXLAN network identifier; use 1 to 16777215")
 	refuse(len(c.Network) > 200, "network", c.Network, "too long for the name of a table; use up to 200 bytes")
 	refuse(c.Linger < 0, "linger", c.Linger, "negative; use the value of the backend")
-	refuse(c.Tracking < TrackWhenNeeded || c.Tracking > TrackNever, "tracking", c.Tracking, "not known; use TrackWhenNeeded, TrackAlways or TrackNever")
+	refuse(c.Tracking < TrackWhenNeeded || c.Tracking > TrackNever, "tracking", c.Tracking,
+		"not known; use TrackWhenNeeded, TrackAlways or TrackNever")
 	for _, name := range c.Inside {
 		reason := names.Interface(name)
 		refuse(reason != "", "inside", fmt.Sprintf("%q", name), reason+"; use the name of an interface")
 	}
 	for _, p := range c.KeepSource {
-		refuse(!p.IsValid() || p.Addr().Is4In6(), "keepSource", p, "not an IPv4 or IPv6 prefix; write one such as 192.0.2.0/24")
+		refuse(!p.IsValid() || p.Addr().Is4In6(), "keepSource", p,
+			"not an IPv4 or IPv6 prefix; write one such as 192.0.2.0/24")
 	}
 	return errors.Join(errs...)
 }
@@ -166,7 +169,8 @@ func New(b overlay.Backend, c Config) (*Backend, error) {
 		DeleteFloor: -1, Format: func(m nat.Member, _ struct{}) string { return m.String() },
 	})
 	f.rules = reconcile.NewTable("filter rules", rules{f}, reconcile.TableOptions[string, layout]{
-		After: []reconcile.Target{f.members}, Unaffected: true, Equal: layout.equal, Format: func(table string, l layout) string {
+		After: []reconcile.Target{f.members}, Unaffected: true, Equal: layout.equal,
+		Format: func(table string, l layout) string {
 			if l.damaged {
 				return table + " is damaged"
 			}
@@ -176,7 +180,8 @@ func New(b overlay.Backend, c Config) (*Backend, error) {
 			return table + " as configured, with the uplinks " + strings.Join(l.uplinks, ", ")
 		},
 	})
-	f.forward = reconcile.NewTable("filter forward", forward{f}, reconcile.TableOptions[string, admission]{Equal: admission.equal, Format: formatAdmission})
+	f.forward = reconcile.NewTable("filter forward", forward{f},
+		reconcile.TableOptions[string, admission]{Equal: admission.equal, Format: formatAdmission})
 	return f, nil
 }
 
@@ -207,7 +212,8 @@ func (f *Backend) SetTopology(t overlay.Topology) error {
 	return f.Backend.SetTopology(t)
 }
 
-// setNodes sets the desired members. Without the own node it uses the last one, because the wrapped backend still follows the peers.
+// setNodes sets the desired members. Without the own node it uses the last one, because the wrapped backend still
+// follows the peers.
 func (f *Backend) setNodes(t overlay.Topology) {
 	if t.Self != nil {
 		own := *t.Self
@@ -357,8 +363,8 @@ func (f *Backend) wrote() {
 	}
 }
 
-// Cleanup implements [overlay.Backend]: it removes the table with all its content, and the rules of [Config].AcceptForward.
-// If the wrapped backend fails, the rules stay, because its tunnel may still exist.
+// Cleanup implements [overlay.Backend]: it removes the table with all its content, and the rules of
+// [Config].AcceptForward. If the wrapped backend fails, the rules stay, because its tunnel may still exist.
 func (f *Backend) Cleanup(ctx context.Context) error {
 	if err := f.Backend.Cleanup(ctx); err != nil {
 		return err

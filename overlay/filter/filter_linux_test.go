@@ -25,7 +25,8 @@ import (
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-// site has two nodes with a pod each, and a host outside of the cluster, on one underlay. The host has routes to the pods.
+// site has two nodes with a pod each, and a host outside of the cluster, on one underlay.
+// The host has routes to the pods.
 type site struct {
 	t       *testing.T
 	a, b    *node
@@ -63,8 +64,10 @@ func newSite(t *testing.T, c filter.Config) *site {
 	wire, err := cnitest.NewUnderlay(newNamespace(t), 1500)
 	require.NoError(t, err)
 	join := func(ns *cnitest.Namespace, number int) {
-		require.NoError(t, wire.Join(t.Context(), ns, "eth0", netip.PrefixFrom(netip.AddrFrom4([4]byte{192, 0, 2, byte(number)}), 24)))
-		ip(t, ns, fmt.Sprintf("address add 2001:db8::%d/64 dev eth0 nodad", number), fmt.Sprintf("address add fe80::%d/64 dev eth0 nodad", number), "link set lo up")
+		require.NoError(t, wire.Join(t.Context(), ns,
+			"eth0", netip.PrefixFrom(netip.AddrFrom4([4]byte{192, 0, 2, byte(number)}), 24)))
+		ip(t, ns, fmt.Sprintf("address add 2001:db8::%d/64 dev eth0 nodad", number),
+			fmt.Sprintf("address add fe80::%d/64 dev eth0 nodad", number), "link set lo up")
 	}
 	s := &site{t: t, a: newNode(t, 1), b: newNode(t, 2), outside: newNamespace(t)}
 	join(s.outside, 9)
@@ -73,7 +76,8 @@ func newSite(t *testing.T, c filter.Config) *site {
 		join(n.ns, i+1)
 		n.addPod()
 		ip(t, n.ns, "route add default via "+outside4, "route add default via "+outside6)
-		ip(t, s.outside, fmt.Sprintf("route add 10.244.%d.0/24 via 192.0.2.%d", i+1, i+1), fmt.Sprintf("route add fd00:%d::/64 via 2001:db8::%d", i+1, i+1))
+		ip(t, s.outside, fmt.Sprintf("route add 10.244.%d.0/24 via 192.0.2.%d", i+1, i+1),
+			fmt.Sprintf("route add fd00:%d::/64 via 2001:db8::%d", i+1, i+1))
 		n.start(c)
 	}
 	s.setNodes(s.a, s.b)
@@ -87,8 +91,12 @@ func newNode(t *testing.T, number int) *node {
 func newPeer(number int) overlay.Peer {
 	uid := fmt.Sprint("uid-", number)
 	return overlay.Peer{
-		Name: fmt.Sprint("node", number), UID: uid, MAC: overlay.TunnelMAC(uid), Underlay: netip.AddrFrom4([4]byte{192, 0, 2, byte(number)}),
-		PodCIDRs: []netip.Prefix{netip.MustParsePrefix(fmt.Sprintf("10.244.%d.0/24", number)), netip.MustParsePrefix(fmt.Sprintf("fd00:%d::/64", number))},
+		Name: fmt.Sprint("node", number), UID: uid, MAC: overlay.TunnelMAC(uid),
+		Underlay: netip.AddrFrom4([4]byte{192, 0, 2, byte(number)}),
+		PodCIDRs: []netip.Prefix{
+			netip.MustParsePrefix(fmt.Sprintf("10.244.%d.0/24", number)),
+			netip.MustParsePrefix(fmt.Sprintf("fd00:%d::/64", number)),
+		},
 	}
 }
 
@@ -112,12 +120,14 @@ func (n *node) addr(family int) string { return n.peer.PodCIDRs[family].Addr().N
 
 func (n *node) addPod() {
 	n.t.Helper()
-	ip(n.t, n.ns, "link add pod type veth peer name eth0 netns "+n.pod.Path(), "link set pod addrgenmode none up", "address add fe80::1/64 dev pod nodad")
+	ip(n.t, n.ns, "link add pod type veth peer name eth0 netns "+n.pod.Path(), "link set pod addrgenmode none up",
+		"address add fe80::1/64 dev pod nodad")
 	ip(n.t, n.pod, "link set eth0 addrgenmode none up")
 	for i, cidr := range n.peer.PodCIDRs {
 		gateway, option := cidr.Addr().Next(), []string{"", " nodad"}[i]
 		ip(n.t, n.ns, fmt.Sprintf("address add %v/%d dev pod", gateway, cidr.Bits())+option)
-		ip(n.t, n.pod, fmt.Sprintf("address add %s/%d dev eth0", n.addr(i), cidr.Bits())+option, fmt.Sprintf("route add default via %v", gateway))
+		ip(n.t, n.pod, fmt.Sprintf("address add %s/%d dev eth0", n.addr(i), cidr.Bits())+option,
+			fmt.Sprintf("route add default via %v", gateway))
 	}
 }
 
@@ -137,7 +147,9 @@ func (n *node) run(b overlay.Backend, c filter.Config) {
 	var err error
 	n.backend, err = filter.New(b, c)
 	require.NoError(n.t, err)
-	n.engine, err = reconcile.New(reconcile.Options{Targets: n.backend.Targets(), Resync: -1, BackoffMin: 5 * time.Millisecond, HoldFor: n.holdFor})
+	n.engine, err = reconcile.New(reconcile.Options{
+		Targets: n.backend.Targets(), Resync: -1, BackoffMin: 5 * time.Millisecond, HoldFor: n.holdFor,
+	})
 	require.NoError(n.t, err)
 	ctx, cancel := context.WithCancel(context.Background())
 	var parts sync.WaitGroup
@@ -213,8 +225,8 @@ func source(t *testing.T, from, to *cnitest.Namespace, addr string) string {
 	return sender.Addr().Unmap().String()
 }
 
-// sources returns the source addresses of datagrams to the host outside, to its other addresses, and to the pod of the other
-// node.
+// sources returns the source addresses of datagrams to the host outside, to its other addresses, and to the pod of
+// the other node.
 func (s *site) sources() (seen []string) {
 	s.t.Helper()
 	for _, addr := range []string{outside4, outside6, beyond4, beyond6} {
@@ -225,7 +237,10 @@ func (s *site) sources() (seen []string) {
 
 func TestPodsLeaveTheClusterWithTheAddressOfTheNode(t *testing.T) {
 	testenv.NetAdmin(t)
-	beyond := []netip.Prefix{netip.MustParsePrefix("198.51.100.0/24"), netip.MustParsePrefix("198.51.100.0/25"), netip.MustParsePrefix("2001:db8:1::/48")}
+	beyond := []netip.Prefix{
+		netip.MustParsePrefix("198.51.100.0/24"), netip.MustParsePrefix("198.51.100.0/25"),
+		netip.MustParsePrefix("2001:db8:1::/48"),
+	}
 	const node4, node6, pod4, pod6 = "192.0.2.1", "2001:db8::1", "10.244.1.2", "fd00:1::2"
 	for name, test := range map[string]struct {
 		config filter.Config
@@ -272,8 +287,8 @@ func (s *site) passes(sender *cnitest.Namespace, to *node, at string) bool {
 	return err == nil && string(buf[:n]) == "forged"
 }
 
-// arrives reports whether a pod receives a frame that a sender puts on the wire. A later datagram from the pod through the
-// other node ends the wait.
+// arrives reports whether a pod receives a frame that a sender puts on the wire. A later datagram from the pod through
+// the other node ends the wait.
 func (s *site) arrives(sender *cnitest.Namespace, to *node, at string) bool {
 	s.t.Helper()
 	there, port := s.forge(sender, to, at)
@@ -295,7 +310,9 @@ func TestOnlyNodesReachTheTunnel(t *testing.T) {
 	require.True(t, s.passes(s.a.ns, s.b, "192.0.2.2"), "from a node")
 	open := newSite(t, filter.Config{SkipSources: true})
 	require.True(t, open.passes(open.outside, open.b, "192.0.2.2"), "from outside, without the filter")
-	for name, at := range map[string]string{"another node": "192.0.2.2", "its gateway": "10.244.2.1", "its tunnel address": "10.244.2.0"} {
+	for name, at := range map[string]string{
+		"another node": "192.0.2.2", "its gateway": "10.244.2.1", "its tunnel address": "10.244.2.0",
+	} {
 		require.False(t, s.arrives(s.a.pod, s.b, at), "from a pod to %s", name)
 		require.False(t, open.arrives(open.a.pod, open.b, at), "from a pod to %s, without the filter", name)
 	}
@@ -314,7 +331,8 @@ func TestThePortOfTheTunnelIsOpenToOthers(t *testing.T) {
 		_, err := pod.Read(make([]byte, 8))
 		require.NoError(t, err)
 	}
-	ip(t, s.b.ns, "link add other type vxlan id 42 dstport 4789 dev eth0", "link set other address "+s.b.peer.MAC.String()+" up")
+	ip(t, s.b.ns, "link add other type vxlan id 42 dstport 4789 dev eth0",
+		"link set other address "+s.b.peer.MAC.String()+" up")
 	there := listen(t, s.b.pod, "", 0)
 	send(t, s.outside, "192.0.2.2", 4789, frame(s.b, 42, there.LocalAddr().(*net.UDPAddr).Port, "x"))
 	_, err := there.Read(make([]byte, 8))
@@ -377,8 +395,8 @@ func TestRulesAreRepairedAndRemoved(t *testing.T) {
 	run(t, s.a.ns, foreign, "nft", "-f", "-")
 	for _, damage := range []string{
 		"flush table TABLE", "delete table TABLE", "flush set TABLE blocks4", "delete element TABLE peers4 { 192.0.2.2 }",
-		"add element TABLE peers4 { 192.0.2.9 }", "add element TABLE pods4 { 192.0.2.7-192.0.2.9, 255.0.0.0/8 }", "flush chain TABLE postrouting",
-		"insert rule TABLE input drop",
+		"add element TABLE peers4 { 192.0.2.9 }", "add element TABLE pods4 { 192.0.2.7-192.0.2.9, 255.0.0.0/8 }",
+		"flush chain TABLE postrouting", "insert rule TABLE input drop",
 	} {
 		run(t, s.a.ns, "", "nft", strings.ReplaceAll(damage, "TABLE", "inet cnikit_overlay_cnikit"))
 		s.a.eventually(damage, func() bool { return strings.Contains(s.a.ruleset(), want) })
@@ -444,7 +462,8 @@ func TestPodCIDRsChange(t *testing.T) {
 		s.setNodes(s.a, s.b)
 		require.Contains(t, s.a.ruleset(), strings.TrimSuffix(cidr, "/24"), "a block has the length of the own Pod CIDR")
 		if s.b.addr(0) == "10.244.2.2" {
-			require.Equal(t, []string{"192.0.2.1", "2001:db8::1", "192.0.2.1", "2001:db8::1", "10.244.1.2", "fd00:1::2"}, s.sources())
+			require.Equal(t, []string{"192.0.2.1", "2001:db8::1", "192.0.2.1", "2001:db8::1", "10.244.1.2", "fd00:1::2"},
+				s.sources())
 			require.Equal(t, "10.244.2.2", source(t, s.b.pod, s.a.pod, s.a.addr(0)))
 		}
 	}
@@ -454,7 +473,9 @@ func TestValidate(t *testing.T) {
 	_, err := filter.New(nil, filter.Config{
 		Port: 1 << 16, VNI: -1, Network: strings.Repeat("n", 201), Inside: []string{"a/b"}, KeepSource: []netip.Prefix{{}},
 	})
-	for _, key := range []string{"port=65536: ", "vni=-1: ", "network=nnn", `inside="a/b": `, "keepSource=invalid Prefix: "} {
+	for _, key := range []string{
+		"port=65536: ", "vni=-1: ", "network=nnn", `inside="a/b": `, "keepSource=invalid Prefix: ",
+	} {
 		require.ErrorContains(t, err, key)
 	}
 }

@@ -12,8 +12,8 @@ import (
 	"github.com/cnikit/cnikit/internal/nat"
 )
 
-// flows schedules the removal of connection tracking entries that contradict the rules. The kernel decides on the translation of a
-// flow at its first packet, and keeps the entry as long as packets follow.
+// flows schedules the removal of connection tracking entries that contradict the rules. The kernel decides on the
+// translation of a flow at its first packet, and keeps the entry as long as packets follow.
 type flows struct {
 	woken chan struct{}
 
@@ -24,11 +24,12 @@ type flows struct {
 	joined  map[netip.Addr]bool // the first addresses of the Pod CIDRs that were added since the last removal
 }
 
-// restPerFlow is about 200 times the time to read an entry. All entries have to be read, so a removal for new nodes waits for the
-// rest of the last one.
+// restPerFlow is about 200 times the time to read an entry. All entries have to be read, so a removal for new nodes
+// waits for the rest of the last one.
 const restPerFlow = 500 * time.Microsecond
 
-// afterLook covers an earlier process that ended between its write and its removal, and a table that was restored at boot.
+// afterLook covers an earlier process that ended between its write and its removal, and a table that was
+// restored at boot.
 func (s *flows) afterLook(right bool) {
 	s.mu.Lock()
 	first := right && !s.inForce
@@ -144,8 +145,8 @@ type flowJudge struct {
 	isLocal func(netip.Addr) bool
 }
 
-// outdated reports whether the rules would give the flow of a pod another source. A connection that has worked stays, because it would
-// not survive that.
+// outdated reports whether the rules would give the flow of a pod another source. A connection that has worked stays,
+// because it would not survive that.
 func (j flowJudge) outdated(flow conntrack.Flow) bool {
 	const tcp, sctp = 6, 132
 	from, seenAs, to := flow.Orig.Src.Addr(), flow.Reply.Dst.Addr(), flow.Reply.Src.Addr()

@@ -22,8 +22,8 @@ type hostFacts struct {
 	revision          int // counts the changes after the first look
 }
 
-// hostWatch finds the facts. Events cannot report their changes: iptables-legacy does not have any, and a listener makes the kernel
-// keep a message for each object in the transactions of other programs.
+// hostWatch finds the facts. Events cannot report their changes: iptables-legacy does not have any, and a listener
+// makes the kernel keep a message for each object in the transactions of other programs.
 type hostWatch struct {
 	current atomic.Pointer[hostFacts] // nil before the first look
 
@@ -98,7 +98,8 @@ func (f *Backend) lookAtHost() (changed bool) {
 		}
 		return nil
 	})
-	same := (found.arriving == "") == (before.arriving == "") && (found.leaving == "") == (before.leaving == "") && slices.Equal(found.sources, before.sources)
+	same := (found.arriving == "") == (before.arriving == "") && (found.leaving == "") == (before.leaving == "") &&
+		slices.Equal(found.sources, before.sources)
 	if changed = !same && h.current.Load() != nil; changed {
 		found.revision++
 	}
@@ -106,7 +107,8 @@ func (f *Backend) lookAtHost() (changed bool) {
 	return changed
 }
 
-// sources reads all routes after a rest that grows with their number, and at once after a change of the way to the internet.
+// sources reads all routes after a rest that grows with their number, and at once after a change of the way
+// to the internet.
 func (h *hostWatch) sources(n *nodes, r *routes, inside linkTest, before []nat.SourceRoute) []nat.SourceRoute {
 	exits := [2]exit{r.to(internet(true)), r.to(internet(false))}
 	if exits == h.exits && time.Now().Before(h.routesDue) {
@@ -120,8 +122,8 @@ func (h *hostWatch) sources(n *nodes, r *routes, inside linkTest, before []nat.S
 	return sourceRoutes(all)
 }
 
-// internet returns an address that stands for the destinations of the default route. Firewalls often drop the ranges for
-// documentation. Nothing is sent to it.
+// internet returns an address that stands for the destinations of the default route. Firewalls often drop the ranges
+// for documentation. Nothing is sent to it.
 func internet(ipv4 bool) netip.Addr {
 	if ipv4 {
 		return netip.AddrFrom4([4]byte{23, 45, 67, 89})
@@ -175,8 +177,9 @@ func stateful(tracked, untracked firewall.Fate) string {
 	return "the firewall may drop untracked packets"
 }
 
-// translated names the chain whose translation the packets to the peers need, or returns "". A general rule that masquerades must not
-// apply if the node's address is valid on the link: the source filter of the peers would drop packets from another address.
+// translated names the chain whose translation the packets to the peers need, or returns "".
+// A general rule that masquerades must not apply if the node's address is valid on the link: the source filter of the
+// peers would drop packets from another address.
 func (f *Backend) translated(fate firewall.Fate, n *nodes, r *routes, link string) string {
 	switch {
 	case fate.DNAT != "":

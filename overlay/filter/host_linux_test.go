@@ -117,7 +117,9 @@ func TestFragmentsDoNotHideTheVNI(t *testing.T) {
 		header := func(flags, offset byte) []byte {
 			return []byte{0x45, 0, 0, 0, 0, id, flags, offset, 64, 17, 0, 0, 10, 244, 1, 2, 192, 0, 2, 9}
 		}
-		for _, piece := range [][]byte{append(header(0x20, 0), datagram[:first]...), append(header(0, byte(first/8)), datagram[first:]...)} {
+		for _, piece := range [][]byte{
+			append(header(0x20, 0), datagram[:first]...), append(header(0, byte(first/8)), datagram[first:]...),
+		} {
 			_, err := raw.Write(piece)
 			require.NoError(t, err)
 		}
@@ -140,7 +142,9 @@ func TestDropsAreCountedAndAreNotDrift(t *testing.T) {
 	require.False(t, s.arrives(s.outside, s.b, "192.0.2.2"))
 	require.False(t, s.arrives(s.outside, s.b, "2001:db8::2"))
 	require.False(t, s.arrives(s.b.pod, s.b, "192.0.2.2"))
-	want := filter.Drops{OfUnknownSources: 2, OfPods: 1, Sources: []netip.Addr{netip.MustParseAddr(outside4), netip.MustParseAddr(outside6)}}
+	want := filter.Drops{
+		OfUnknownSources: 2, OfPods: 1, Sources: []netip.Addr{netip.MustParseAddr(outside4), netip.MustParseAddr(outside6)},
+	}
 	s.b.eventually("counters", func() bool { return s.b.drops().OfUnknownSources == 2 })
 	require.Equal(t, want, s.b.drops())
 	s.b.stop()
@@ -157,7 +161,8 @@ func TestDropsAreCountedAndAreNotDrift(t *testing.T) {
 	}
 	ip(t, s.outside, commands...)
 	for i := range 100 {
-		_, err := listen(t, s.outside, fmt.Sprint("192.0.2.", 100+i), 0).WriteTo(frame(s.b, 5000, 9, "x"), &net.UDPAddr{IP: net.ParseIP("192.0.2.2"), Port: 4789})
+		_, err := listen(t, s.outside, fmt.Sprint("192.0.2.", 100+i), 0).WriteTo(frame(s.b, 5000, 9, "x"),
+			&net.UDPAddr{IP: net.ParseIP("192.0.2.2"), Port: 4789})
 		require.NoError(t, err)
 	}
 	s.b.eventually("100 more drops", func() bool { return s.b.drops().OfUnknownSources == 102 })
@@ -167,9 +172,15 @@ func TestTheTunnelIsTrackedWhenTheHostNeedsIt(t *testing.T) {
 	testenv.NetAdmin(t)
 	t.Parallel()
 	for name, test := range map[string]struct{ rules, reason string }{
-		"INPUT":  {"TOOL -A INPUT -p udp --dport 4789 -m conntrack --ctstate NEW -j ACCEPT; TOOL -A INPUT -m state --state ESTABLISHED -j ACCEPT; TOOL -P INPUT DROP", "INPUT"},
+		"INPUT": {
+			"TOOL -A INPUT -p udp --dport 4789 -m conntrack --ctstate NEW -j ACCEPT; " +
+				"TOOL -A INPUT -m state --state ESTABLISHED -j ACCEPT; TOOL -P INPUT DROP", "INPUT",
+		},
 		"OUTPUT": {"TOOL -A OUTPUT -m state --state NEW,ESTABLISHED -j ACCEPT; TOOL -P OUTPUT DROP", "OUTPUT"},
-		"DNAT":   {"ip route add 192.0.2.2 via 192.0.2.77; TOOL -t nat -A OUTPUT -d 192.0.2.2 -j DNAT --to 192.0.2.22", "translates the destination"},
+		"DNAT": {
+			"ip route add 192.0.2.2 via 192.0.2.77; TOOL -t nat -A OUTPUT -d 192.0.2.2 -j DNAT --to 192.0.2.22",
+			"translates the destination",
+		},
 	} {
 		for _, tool := range []string{"iptables-nft", "iptables-legacy"} {
 			t.Run(name+"/"+tool, func(t *testing.T) {
@@ -202,7 +213,8 @@ func TestTheTunnelIsNotTrackedWithoutNeed(t *testing.T) {
 	s := newSite(t, filter.Config{})
 	s.a.do("iptables -A INPUT -p udp --dport 4789 -m conntrack --ctstate NEW -j ACCEPT; iptables -P INPUT DROP")
 	s.podsConnect("that are new")
-	s.a.do("iptables -t nat -A POSTROUTING -o eth0 -j MASQUERADE; iptables -t nat -A OUTPUT -d 192.0.2.7 -j DNAT --to 192.0.2.8")
+	s.a.do("iptables -t nat -A POSTROUTING -o eth0 -j MASQUERADE; " +
+		"iptables -t nat -A OUTPUT -d 192.0.2.7 -j DNAT --to 192.0.2.8")
 	s.a.do("iptables -A INPUT -s 192.0.2.0/24 -p udp --dport 4789 -j ACCEPT")
 	s.a.eventually("end of the tracking", func() bool { return s.a.backend.Tracked() == "" })
 
@@ -227,23 +239,33 @@ func TestObstaclesNameEachPath(t *testing.T) {
 	testenv.NetAdmin(t)
 	t.Parallel()
 	for rules, want := range map[string]string{
-		"iptables -P FORWARD DROP": "policy of chain FORWARD in the nftables table ip filter: drops packets between the pods of this node and of other nodes.* AcceptForward$",
-		"ip6tables-legacy -A FORWARD -s fd00::/16 -d fd00::/16 -j ACCEPT; ip6tables-legacy -P FORWARD DROP":    "ip6tables-legacy: drops packets from pods to addresses outside of the cluster; .*cluster $",
-		"iptables -A FORWARD -s 10.244.0.0/16 -j ACCEPT; iptables -A FORWARD -j REJECT":                        "a rule of .* from pods to addresses outside.*cluster $",
-		"iptables -A FORWARD -m conntrack --ctstate DNAT -j DROP; nft add table inet cnikit_hostports":         "drops packets to host ports;",
-		"iptables -A FORWARD -m conntrack --ctstate DNAT -j DROP":                                              "^$",
-		"iptables -A FORWARD -m physdev --physdev-is-bridged -j DROP":                                          "drops packets between the pods of this node;",
-		"iptables -A FORWARD -s 192.0.2.0/24 -j DROP":                                                          "drops packets from the addresses of other nodes to pods;",
-		"iptables -A OUTPUT -o cnikit.5000 -j DROP":                                                            "OUTPUT .* drops packets from this node to the pods of other nodes;",
-		"iptables -A INPUT -p udp -s 192.0.2.2 -j DROP":                                                        "INPUT .* tunnel from other nodes, such as 192.0.2.2; accept UDP port 4789",
-		"iptables-legacy -A OUTPUT -p udp --dport 4789 -j DROP":                                                "OUTPUT .* tunnel to other nodes",
-		"iptables -t raw -A PREROUTING -i eth0 -p udp -j DROP":                                                 "PREROUTING .* ip raw: drops packets of the tunnel from",
+		"iptables -P FORWARD DROP": "policy of chain FORWARD in the nftables table ip filter: " +
+			"drops packets between the pods of this node and of other nodes.* AcceptForward$",
+		"ip6tables-legacy -A FORWARD -s fd00::/16 -d fd00::/16 -j ACCEPT; ip6tables-legacy " +
+			"-P FORWARD DROP": "ip6tables-legacy: drops packets from pods to addresses outside of the cluster; .*cluster $",
+		"iptables -A FORWARD -s 10.244.0.0/16 -j ACCEPT; iptables -A FORWARD -j REJECT": "a rule of .* from pods to " +
+			"addresses outside.*cluster $",
+		"iptables -A FORWARD -m conntrack --ctstate DNAT -j DROP; nft add table inet cnikit_hostports": "drops packets " +
+			"to host ports;",
+		"iptables -A FORWARD -m conntrack --ctstate DNAT -j DROP":     "^$",
+		"iptables -A FORWARD -m physdev --physdev-is-bridged -j DROP": "drops packets between the pods of this node;",
+		"iptables -A FORWARD -s 192.0.2.0/24 -j DROP": "drops packets from the " +
+			"addresses of other nodes to pods;",
+		"iptables -A OUTPUT -o cnikit.5000 -j DROP": "OUTPUT .* drops packets from this node " +
+			"to the pods of other nodes;",
+		"iptables -A INPUT -p udp -s 192.0.2.2 -j DROP": "INPUT .* tunnel from other nodes, such as 192.0.2.2; " +
+			"accept UDP port 4789",
+		"iptables-legacy -A OUTPUT -p udp --dport 4789 -j DROP": "OUTPUT .* tunnel to other nodes",
+		"iptables -t raw -A PREROUTING -i eth0 -p udp -j DROP": "PREROUTING .* ip raw: " +
+			"drops packets of the tunnel from",
 		"iptables -A FORWARD -i pod -j ACCEPT; iptables -A FORWARD -o pod -j ACCEPT; iptables -P FORWARD DROP": "^$",
 	} {
 		t.Run(rules, func(t *testing.T) {
 			t.Parallel()
 			n := newSite(t, filter.Config{}).a
-			require.NoError(t, n.ns.Do(func() error { return os.WriteFile("/proc/sys/net/bridge/bridge-nf-call-iptables", []byte("1"), 0) }))
+			require.NoError(t, n.ns.Do(func() error {
+				return os.WriteFile("/proc/sys/net/bridge/bridge-nf-call-iptables", []byte("1"), 0)
+			}))
 			n.do(rules)
 			require.Regexp(t, want, strings.Join(n.obstacles(), "\n"))
 		})
@@ -276,12 +298,15 @@ func TestAcceptForward(t *testing.T) {
 		s.a.eventually(want, func() bool { return s.a.do("iptables -S FORWARD") == want })
 	}
 	s.a.do("iptables -P FORWARD DROP; ip6tables -P FORWARD DROP")
-	run(t, s.a.ns, "table inet host { chain forward { type filter hook forward priority 10; policy drop; }; }", "nft", "-f", "-")
+	run(t, s.a.ns, "table inet host { chain forward { type filter hook forward priority 10; policy drop; }; }",
+		"nft", "-f", "-")
 	s.podsConnect("with the option")
 	s.a.settled()
-	require.Equal(t, []string{"192.0.2.1", "2001:db8::1", "192.0.2.1", "2001:db8::1", "10.244.1.2", "fd00:1::2"}, s.sources())
+	require.Equal(t, []string{"192.0.2.1", "2001:db8::1", "192.0.2.1", "2001:db8::1", "10.244.1.2", "fd00:1::2"},
+		s.sources())
 	require.Empty(t, s.a.obstacles())
-	require.Contains(t, s.a.do("ip6tables-save"), `-A FORWARD -d fd00:1::/64 -m comment --comment "cnikit_overlay_cnikit to fd00:1::/64" -j ACCEPT`)
+	require.Contains(t, s.a.do("ip6tables-save"),
+		`-A FORWARD -d fd00:1::/64 -m comment --comment "cnikit_overlay_cnikit to fd00:1::/64" -j ACCEPT`)
 
 	const theirs = "-P FORWARD DROP\n-A FORWARD -d 192.0.2.7/32 -j DROP\n"
 	s.a.do("iptables -A FORWARD -d 192.0.2.7 -j DROP")
@@ -292,7 +317,8 @@ func TestAcceptForward(t *testing.T) {
 	run(t, s.a.ns, "*filter\n:FORWARD DROP [0:0]\n-A FORWARD -d 192.0.2.7 -j DROP\nCOMMIT", "iptables-restore")
 	has(theirs + ours)
 	s.a.do("iptables -I FORWARD -i pod -j RETURN")
-	require.Regexp(t, "^the policy of chain FORWARD .* cluster $", strings.Join(s.a.obstacles(), "\n"), "packets do not reach the rules")
+	require.Regexp(t, "^the policy of chain FORWARD .* cluster $", strings.Join(s.a.obstacles(), "\n"),
+		"packets do not reach the rules")
 	s.a.do("iptables -D FORWARD 1")
 
 	s.a.stop()
@@ -335,14 +361,17 @@ func TestFlowsFollowMasquerading(t *testing.T) {
 	t.Parallel()
 	keep := []netip.Prefix{netip.MustParsePrefix("198.51.100.0/24")}
 	s := newSite(t, filter.Config{SkipMasquerade: true})
-	s.a.do("iptables -t nat -A POSTROUTING -m mark --mark 1 -j MASQUERADE; ip6tables -t nat -A POSTROUTING -m mark --mark 1 -j MASQUERADE")
+	s.a.do("iptables -t nat -A POSTROUTING -m mark --mark 1 -j MASQUERADE; " +
+		"ip6tables -t nat -A POSTROUTING -m mark --mark 1 -j MASQUERADE")
 	pod := listen(t, s.a.pod, "", 123)
 	servers := []*net.UDPConn{listen(t, s.outside, outside4, 123), listen(t, s.outside, outside6, 123)}
 	for family, server := range servers {
 		s.a.eventuallyFrom(s.a.addr(family), pod, server)
 	}
 	others := listen(t, s.a.pod, "", 124)
-	for _, server := range []*net.UDPConn{listen(t, s.outside, beyond4, 0), listen(t, s.b.pod, s.b.addr(0), 0), listen(t, s.a.ns, "192.0.2.1", 0)} {
+	for _, server := range []*net.UDPConn{
+		listen(t, s.outside, beyond4, 0), listen(t, s.b.pod, s.b.addr(0), 0), listen(t, s.a.ns, "192.0.2.1", 0),
+	} {
 		s.a.eventuallyFrom(s.a.addr(0), others, server)
 	}
 	client, server := connect(t, s.a.pod, s.outside, outside4)
@@ -398,7 +427,8 @@ func TestPodsLeaveWithTheSourceOfTheRoute(t *testing.T) {
 	s := newSite(t, filter.Config{})
 	second := newNamespace(t)
 	ip(t, s.a.ns, "link add eth1 up type veth peer name eth0 netns "+second.Path(), "address add 203.0.113.1/24 dev eth1",
-		"address add 198.18.0.1/32 dev eth0", "address add 2001:db8:18::1/128 dev lo nodad", "address add 192.0.2.11/24 dev eth0",
+		"address add 198.18.0.1/32 dev eth0", "address add 2001:db8:18::1/128 dev lo nodad",
+		"address add 192.0.2.11/24 dev eth0",
 		"route replace default via "+outside4+" src 198.18.0.1", "route replace default via "+outside6+" src 2001:db8:18::1",
 		"route add 198.51.100.16/28 via "+outside4, "route add 198.51.100.20/30 via "+outside4+" src 192.0.2.11")
 	ip(t, second, "address add 203.0.113.9/24 dev eth0", "link set eth0 up")
@@ -414,7 +444,8 @@ func TestPodsLeaveWithTheSourceOfTheRoute(t *testing.T) {
 
 	pod, server := listen(t, s.a.pod, "", 0), listen(t, s.outside, beyond4, 0)
 	s.a.eventuallyFrom("198.18.0.1", pod, server)
-	ip(t, s.a.ns, "address add 198.18.0.2/32 dev eth0", "route replace default via "+outside4+" src 198.18.0.2", "address del 198.18.0.1/32 dev eth0")
+	ip(t, s.a.ns, "address add 198.18.0.2/32 dev eth0", "route replace default via "+outside4+" src 198.18.0.2",
+		"address del 198.18.0.1/32 dev eth0")
 	s.a.eventuallyFrom("198.18.0.2", pod, server)
 }
 
@@ -438,8 +469,10 @@ func TestRulesReadBack(t *testing.T) {
 	testenv.NetAdmin(t)
 	t.Parallel()
 	for name, c := range map[string]filter.Config{
-		"default": {Inside: inside(), AcceptForward: true, KeepSource: []netip.Prefix{netip.MustParsePrefix("203.0.113.0/24")}},
-		"open":    {SkipMasquerade: true, SkipSources: true, Tracking: filter.TrackAlways},
+		"default": {
+			Inside: inside(), AcceptForward: true, KeepSource: []netip.Prefix{netip.MustParsePrefix("203.0.113.0/24")},
+		},
+		"open": {SkipMasquerade: true, SkipSources: true, Tracking: filter.TrackAlways},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -460,7 +493,8 @@ func TestRulesReadBack(t *testing.T) {
 
 			stateless := func() []string {
 				// Linux 5.10 repeats the timeout of the set in an element that a packet has added.
-				return slices.Sorted(strings.Lines(strings.ReplaceAll(s.a.do("nft --stateless list ruleset"), " timeout 1m }", " }")))
+				return slices.Sorted(strings.Lines(strings.ReplaceAll(s.a.do("nft --stateless list ruleset"),
+					" timeout 1m }", " }")))
 			}
 			before := stateless()
 			run(t, s.a.ns, "flush ruleset\n"+s.a.ruleset(), "nft", "-f", "-")

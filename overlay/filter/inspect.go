@@ -15,13 +15,14 @@ import (
 	"github.com/cnikit/cnikit/overlay"
 )
 
-// Drops counts the packets to the tunnel that the rules have dropped. The numbers begin at 0 whenever the rules are written.
+// Drops counts the packets to the tunnel that the rules have dropped. The numbers begin at 0 whenever the
+// rules are written.
 type Drops struct {
 	OfUnknownSources uint64 // by the source filter
 	OfPods           uint64
 
-	// Sources has the senders that the source filter has dropped in the last minute and that are still not nodes: up to 64 of each
-	// family, sorted.
+	// Sources has the senders that the source filter has dropped in the last minute and that are still not nodes:
+	// up to 64 of each family, sorted.
 	Sources []netip.Addr
 }
 
@@ -34,14 +35,16 @@ func (f *Backend) Drops() (Drops, error) {
 	})
 	if len(d.Strangers) > 0 {
 		n := cmp.Or(f.cluster.nodes(), &nodes{})
-		d.Strangers = slices.DeleteFunc(d.Strangers, func(a netip.Addr) bool { return f.config.AdmitAll || slices.Contains(n.tunneled, a) })
+		d.Strangers = slices.DeleteFunc(d.Strangers, func(a netip.Addr) bool {
+			return f.config.AdmitAll || slices.Contains(n.tunneled, a)
+		})
 		slices.SortFunc(d.Strangers, netip.Addr.Compare)
 	}
 	return Drops{OfUnknownSources: d.OfStrangers, OfPods: d.OfPods, Sources: d.Strangers}, err
 }
 
-// CheckKernel returns the reason why the kernel refuses the rules, or nil. It does not change the namespace, but the kernel may load
-// modules.
+// CheckKernel returns the reason why the kernel refuses the rules, or nil. It does not change the namespace,
+// but the kernel may load modules.
 func (f *Backend) CheckKernel() error { return f.open(f.layout(), (*nat.Overlay).Try) }
 
 // Tracked returns the reason why connection tracking sees packets of the tunnel, or "" if it does not. See [Tracking].
@@ -64,14 +67,16 @@ type inspector struct {
 	found   []Obstacle
 }
 
-// Obstacles evaluates the rules of nftables, iptables-nft and iptables-legacy for packets of the tunnel, between pods, from pods to the
-// outside, to host ports if there are any, and from nodes to pods. podLink and tunnelLink name the interfaces that lead to the pods of
-// this node and of other nodes. A rule that cannot be evaluated is assumed to let packets pass.
+// Obstacles evaluates the rules of nftables, iptables-nft and iptables-legacy for packets of the tunnel,
+// between pods, from pods to the outside, to host ports if there are any, and from nodes to pods.
+// podLink and tunnelLink name the interfaces that lead to the pods of this node and of other nodes.
+// A rule that cannot be evaluated is assumed to let packets pass.
 //
 // An empty tunnelLink means the device in the description of the backend, and without a tunnel the link of the routes
 // to the other nodes. An empty podLink is unknown.
 //
-// The result is empty before the first topology. After many rules had to be read, it is repeated for a time that grows with their number.
+// The result is empty before the first topology. After many rules had to be read, it is repeated for a time that grows
+// with their number.
 func (f *Backend) Obstacles(podLink, tunnelLink string) ([]Obstacle, error) {
 	i := &f.inspector
 	i.mu.Lock()
@@ -81,7 +86,10 @@ func (f *Backend) Obstacles(podLink, tunnelLink string) ([]Obstacle, error) {
 		return slices.Clone(i.found), nil
 	}
 	err := f.withRoutes(func(r *routes) error {
-		all := paths{nodes: n, routes: r, pods: podLink, tunnel: tunnelLink, masquerade: !f.config.KeepSources, hostPorts: nat.HasHostPorts()}
+		all := paths{
+			nodes: n, routes: r, pods: podLink, tunnel: tunnelLink, masquerade: !f.config.KeepSources,
+			hostPorts: nat.HasHostPorts(),
+		}
 		all.tunnel = cmp.Or(all.tunnel, f.tunnel.device)
 		if all.tunnel == "" && !f.encapsulates() && f.Overhead() == 0 {
 			all.tunnel = r.linkTo(n.samples[0])
@@ -115,9 +123,14 @@ func (f *Backend) obstacles(q *firewall.Inquiry, all *paths) ([]Obstacle, error)
 	}
 	found := f.podObstacles(all, fates[:pods], pending || f.admissionPending())
 	if tunnel := fates[pods:]; len(tunnel) > 0 {
-		found = slices.Concat(found, f.tunnelObstacles("from", tunnel[0], tunnel[1]), f.tunnelObstacles("to", tunnel[2], tunnel[3]))
-		if reason := f.translated(tunnel[2], all.nodes, all.routes, all.packets[pods+2].Out); reason != "" && f.tracking == TrackNever {
-			found = append(found, Obstacle{reason + " of packets to other nodes, but not of the untracked packets of the tunnel; exempt them from the rule", "Tracking"})
+		found = slices.Concat(found, f.tunnelObstacles("from", tunnel[0], tunnel[1]),
+			f.tunnelObstacles("to", tunnel[2], tunnel[3]))
+		if reason := f.translated(tunnel[2], all.nodes, all.routes, all.packets[pods+2].Out); reason != "" &&
+			f.tracking == TrackNever {
+			found = append(found, Obstacle{
+				reason + " of packets to other nodes, but not of the untracked packets of the tunnel; exempt them from the rule",
+				"Tracking",
+			})
 		}
 	}
 	return found, nil
@@ -130,8 +143,11 @@ func (f *Backend) tunnelObstacles(direction string, tracked, untracked firewall.
 		blocks = untracked.Blocks
 	}
 	for _, b := range blocks {
-		o := Obstacle{Message: fmt.Sprintf("%s: drops packets of the tunnel %s other nodes, such as %v; accept UDP port %d %[2]s the addresses of all nodes",
-			b.By, direction, b.Peer, f.config.Tunnel.Port)}
+		o := Obstacle{
+			Message: fmt.Sprintf("%s: drops packets of the tunnel %s other nodes, such as %v; "+
+				"accept UDP port %d %[2]s the addresses of all nodes",
+				b.By, direction, b.Peer, f.config.Tunnel.Port),
+		}
 		if !slices.ContainsFunc(tracked.Blocks, func(other firewall.Block) bool { return other.By == b.By }) {
 			o.Message, o.Option = o.Message+", also for untracked packets", "Tracking"
 		}
@@ -140,8 +156,8 @@ func (f *Backend) tunnelObstacles(direction string, tracked, untracked firewall.
 	return found
 }
 
-// podObstacles returns one obstacle for each chain, with all paths that it cuts. While the rules of AcceptForward are pending, it omits
-// the chains that are about to get them.
+// podObstacles returns one obstacle for each chain, with all paths that it cuts. While the rules of AcceptForward are
+// pending, it omits the chains that are about to get them.
 func (f *Backend) podObstacles(all *paths, fates []firewall.Fate, pending bool) (found []Obstacle) {
 	type cause struct {
 		firewall.Block
@@ -198,8 +214,8 @@ type paths struct {
 	names   []string // of the path of each packet
 }
 
-// add adds the first packet of a connection and its answer. If its port is unknown, a firewall that passes some ports is not an
-// obstacle.
+// add adds the first packet of a connection and its answer. If its port is unknown, a firewall that passes some ports
+// is not an obstacle.
 func (p *paths) add(name string, first firewall.Packet) {
 	first.SrcPort = clientPort
 	p.packets, p.names = append(p.packets, first, first.Answer()), append(p.names, name, name)
@@ -221,15 +237,18 @@ func (p *paths) addFamily(own netip.Prefix) {
 	p.addPeers(own, p.tunnel, p.samples[0])
 	p.addPeers(own, p.routes.linkTo(p.samples[1]), p.samples[1])
 	if p.routes.filtersBridges(pod.Is4()) {
-		p.addBetweenPods("between the pods of this node", firewall.Packet{In: p.pods, Out: p.pods, Src: pod, Dst: pod.Next(), Bridged: true})
+		p.addBetweenPods("between the pods of this node",
+			firewall.Packet{In: p.pods, Out: p.pods, Src: pod, Dst: pod.Next(), Bridged: true})
 	}
 	if outside, link := p.outside(pod); link != "" {
-		p.add("from pods to addresses outside of the cluster", firewall.Packet{In: p.pods, Out: link, Src: pod, Dst: outside, SNAT: p.masquerade})
+		p.add("from pods to addresses outside of the cluster",
+			firewall.Packet{In: p.pods, Out: link, Src: pod, Dst: outside, SNAT: p.masquerade})
 		if p.hostPorts {
 			p.add("to host ports", firewall.Packet{In: link, Out: p.pods, Src: outside, Dst: pod, DNAT: true})
 		}
 	}
-	p.add("from this node to its pods", firewall.Packet{Way: firewall.Leaving, Out: p.pods, Src: own.Addr().Next(), Dst: pod})
+	p.add("from this node to its pods",
+		firewall.Packet{Way: firewall.Leaving, Out: p.pods, Src: own.Addr().Next(), Dst: pod})
 }
 
 // addPeers adds the packets from and to peers behind one interface.
@@ -258,13 +277,14 @@ func (p *paths) addPeers(own netip.Prefix, link string, peers []overlay.Peer) {
 	p.add("from the addresses of other nodes to pods", firewall.Packet{In: link, Out: p.pods, Peers: hosts, Dst: pod})
 	for _, source := range []netip.Addr{p.routes.to(pods[0]).source, p.self.Address(pod)} {
 		if source.IsValid() {
-			p.add("from this node to the pods of other nodes", firewall.Packet{Way: firewall.Leaving, Out: link, Src: source, Peers: pods})
+			p.add("from this node to the pods of other nodes",
+				firewall.Packet{Way: firewall.Leaving, Out: link, Src: source, Peers: pods})
 		}
 	}
 }
 
-// outside returns an address outside of the cluster in the family of a pod, and the interface to it: an address of the internet, or
-// without a route to that a neighbour of the node.
+// outside returns an address outside of the cluster in the family of a pod, and the interface to it:
+// an address of the internet, or without a route to that a neighbour of the node.
 func (p *paths) outside(pod netip.Addr) (netip.Addr, string) {
 	for _, addr := range []netip.Addr{internet(pod.Is4()), p.self.Address(pod).Next(), p.self.Address(pod).Prev()} {
 		if !addr.IsValid() {

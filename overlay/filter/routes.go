@@ -65,7 +65,8 @@ func sourceRoutes(all []route) (rules []nat.SourceRoute) {
 	return rules
 }
 
-// condense omits the routes of a link that have the source of the next wider one, and returns the others, the narrowest first.
+// condense omits the routes of a link that have the source of the next wider one, and returns the others,
+// the narrowest first.
 func condense(all []route, most int) (rules []nat.SourceRoute, ok bool) {
 	slices.SortStableFunc(all, func(a, b route) int {
 		return cmp.Or(a.To.Bits()-b.To.Bits(), a.To.Addr().Compare(b.To.Addr()), cmp.Compare(a.metric, b.metric))
@@ -85,8 +86,8 @@ func condense(all []route, most int) (rules []nat.SourceRoute, ok bool) {
 	return rules, true
 }
 
-// withUsualSource adds a default route with the most frequent source, for a link with many routes from a routing protocol. It does
-// not change a result, because each packet on the link has one of the other routes.
+// withUsualSource adds a default route with the most frequent source, for a link with many routes from a routing
+// protocol. It does not change a result, because each packet on the link has one of the other routes.
 func withUsualSource(all []route) []route {
 	counts, usual := map[netip.Addr]int{}, all[0]
 	for _, r := range all {

@@ -109,7 +109,8 @@ func (r *routes) isLocal(addr netip.Addr) bool {
 
 func (r *routes) linkHas(name string, addr netip.Addr) bool {
 	link, err := r.conn.BriefLink(name)
-	return err == nil && slices.ContainsFunc(r.addresses(link.Attrs().Index), func(a nl.LinkAddr) bool { return a.Prefix.Addr() == addr })
+	return err == nil &&
+		slices.ContainsFunc(r.addresses(link.Attrs().Index), func(a nl.LinkAddr) bool { return a.Prefix.Addr() == addr })
 }
 
 // outward returns the routes that lead out of the cluster, and the number of all routes.
@@ -124,11 +125,13 @@ func (r *routes) outward(n *nodes, inside linkTest) (all []route, count int, err
 	_, err = r.conn.RoutesWhere(nil, 0, netlink.FAMILY_ALL, func(k netlink.Route) bool {
 		to := destination(k)
 		cidr, toPods := n.podCIDR(to.Addr())
-		if count++; k.Type != unix.RTN_UNICAST || toPods && cidr.Bits() <= to.Bits() || to.Addr().IsLinkLocalUnicast() || len(hops) > mostRoutes {
+		if count++; k.Type != unix.RTN_UNICAST || toPods && cidr.Bits() <= to.Bits() ||
+			to.Addr().IsLinkLocalUnicast() || len(hops) > mostRoutes {
 			return false
 		}
 		for _, h := range append(k.MultiPath, &netlink.NexthopInfo{LinkIndex: k.LinkIndex, Gw: k.Gw}) {
-			hops = append(hops, hop{route{nat.SourceRoute{To: to, Source: addrOf(k.Src)}, k.Priority}, h.LinkIndex, addrOf(h.Gw)})
+			hops = append(hops,
+				hop{route{nat.SourceRoute{To: to, Source: addrOf(k.Src)}, k.Priority}, h.LinkIndex, addrOf(h.Gw)})
 			withSource[h.LinkIndex] = withSource[h.LinkIndex] || k.Src != nil
 		}
 		return false
@@ -170,8 +173,8 @@ func destination(r netlink.Route) netip.Prefix {
 	return netip.PrefixFrom(netip.IPv6Unspecified(), 0)
 }
 
-// masqueraded returns the address that the kernel selects on a link for a next hop, if that is certain. For IPv4 it is the
-// first one in the subnet of the next hop, or else the first one.
+// masqueraded returns the address that the kernel selects on a link for a next hop, if that is certain.
+// For IPv4 it is the first one in the subnet of the next hop, or else the first one.
 func masqueraded(addrs []nl.LinkAddr, via netip.Addr) netip.Addr {
 	addrs = slices.DeleteFunc(slices.Clone(addrs), func(a nl.LinkAddr) bool {
 		return a.Scope != unix.RT_SCOPE_UNIVERSE || a.Prefix.Addr().Is4() != via.Is4()

@@ -20,8 +20,8 @@ type members struct {
 	mu sync.Mutex
 	// quick writes without reading the sets, and Watch ignores its commits. It is nil unless Watch runs.
 	quick *nat.OverlayWriter
-	// displaced is true if a write since the last observation may have removed members that overlap new ones. A blind deletion of such
-	// a member could hit the ends of its successors.
+	// displaced is true if a write since the last observation may have removed members that overlap new ones.
+	// A blind deletion of such a member could hit the ends of its successors.
 	displaced bool
 }
 
@@ -35,7 +35,8 @@ func (s *members) Observe(context.Context) (seen map[nat.Member]struct{}, err er
 	return seen, err
 }
 
-// write makes one transaction of a batch. If that fails, each member gets its own, so that an invalid member does not block others.
+// write makes one transaction of a batch. If that fails, each member gets its own, so that an invalid member does
+// not block others.
 func (s *members) write(ctx context.Context, writes []reconcile.Write[nat.Member, struct{}]) error {
 	all, remove := make([]nat.Member, len(writes)), writes[0].Op == reconcile.Remove
 	for i, w := range writes {
@@ -105,7 +106,8 @@ func (l layout) equal(have layout) bool {
 }
 
 func (l layout) sameRules(o layout) bool {
-	return l.damaged == o.damaged && l.blocks == o.blocks && l.address == o.address && l.revision == o.revision && slices.Equal(l.others, o.others)
+	return l.damaged == o.damaged && l.blocks == o.blocks && l.address == o.address && l.revision == o.revision &&
+		slices.Equal(l.others, o.others)
 }
 
 // Observe implements [reconcile.Store].
@@ -125,8 +127,8 @@ func (s rules) Observe(context.Context) (map[string]layout, error) {
 	return map[string]layout{s.f.config.Table(): have}, err
 }
 
-// Apply implements [reconcile.Store]. Rules with empty sets would drop the packets of all nodes, so it fails if the table was
-// removed after the last observation of the addresses. Multicast is always exempt.
+// Apply implements [reconcile.Store]. Rules with empty sets would drop the packets of all nodes, so it fails if the
+// table was removed after the last observation of the addresses. Multicast is always exempt.
 func (s rules) Apply(_ context.Context, _ string, want layout, have *layout) error {
 	defer s.f.wrote()
 	return s.f.open(want, func(o *nat.Overlay) error {

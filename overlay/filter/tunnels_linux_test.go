@@ -77,7 +77,9 @@ func TestRangesAreSplitAndMerged(t *testing.T) {
 	testenv.NetAdmin(t)
 	s, p := newSite(t, filter.Config{}), newPeer(7)
 	var last []overlay.Peer
-	for _, cidrs := range []string{"10.8.0.0/21", "10.8.0.0/22, 10.8.4.0/22", "10.8.0.0/21", "10.8.2.0/23", "10.8.0.0/20"} {
+	for _, cidrs := range []string{
+		"10.8.0.0/21", "10.8.0.0/22, 10.8.4.0/22", "10.8.0.0/21", "10.8.2.0/23", "10.8.0.0/20",
+	} {
 		p.PodCIDRs = nil
 		for cidr := range strings.SplitSeq(cidrs, ", ") {
 			p.PodCIDRs = append(p.PodCIDRs, netip.MustParsePrefix(cidr))
@@ -110,12 +112,16 @@ func TestEditedRulesAreRepaired(t *testing.T) {
 	s := newSite(t, filter.Config{})
 	want := s.a.ruleset()
 	for _, edit := range []string{"accept", "meta nfproto ipv4 ip saddr @pods4 masquerade random"} {
-		handle := regexp.MustCompile(`"masquerade the rest" # handle (\d+)`).FindStringSubmatch(run(t, s.a.ns, "", "nft", "-a", "list chain"+chain))
+		handle := regexp.MustCompile(`"masquerade the rest" # handle (\d+)`).FindStringSubmatch(run(t, s.a.ns, "",
+			"nft", "-a", "list chain"+chain))
 		run(t, s.a.ns, "", "nft", "replace rule"+chain+"handle "+handle[1]+" "+edit+` comment "masquerade the rest"`)
 		s.a.eventually("repair of "+edit, func() bool { return s.a.ruleset() == want })
 		s.a.settled()
 	}
-	for _, edit := range []string{"add table inet cnikit_overlay_cnikit { flags dormant; }", "add chain inet cnikit_overlay_cnikit forward { policy drop; }"} {
+	for _, edit := range []string{
+		"add table inet cnikit_overlay_cnikit { flags dormant; }",
+		"add chain inet cnikit_overlay_cnikit forward { policy drop; }",
+	} {
 		run(t, s.a.ns, "", "nft", edit)
 		s.a.eventually("repair of "+edit, func() bool { return s.a.ruleset() == want })
 		s.a.settled()
@@ -130,7 +136,8 @@ func TestEditedRulesAreRepaired(t *testing.T) {
 	require.ElementsMatch(t, objects(want), objects(s.a.ruleset())) // nft lists the new chain last
 }
 
-// A flush may come between the observations of addresses and rules. Rules with empty sets would drop all packets of the tunnel.
+// A flush may come between the observations of addresses and rules. Rules with empty sets would drop all packets
+// of the tunnel.
 func TestRulesDoNotReturnBeforeTheirAddresses(t *testing.T) {
 	testenv.NetAdmin(t)
 	n := newSite(t, filter.Config{}).a
@@ -142,7 +149,9 @@ func TestRulesDoNotReturnBeforeTheirAddresses(t *testing.T) {
 	running.Go(func() { _ = n.engine.Run(ctx) }) // without Watch
 	n.stop = func() { cancel(); running.Wait() }
 	n.eventually("observation of each target", func() bool { // a target that pauses is observed in a later round
-		return !slices.ContainsFunc(n.engine.Status().Targets, func(s reconcile.TargetStatus) bool { return !s.LastLook.After(stopped) })
+		return !slices.ContainsFunc(n.engine.Status().Targets, func(s reconcile.TargetStatus) bool {
+			return !s.LastLook.After(stopped)
+		})
 	})
 
 	run(t, n.ns, "", "nft", "flush ruleset")

@@ -20,15 +20,16 @@ import (
 	"github.com/cnikit/cnikit/overlay"
 )
 
-// TunnelAnnotation is the annotation of a Node for the parameters with which it receives, such as "port=4789,vni=5000,mtu=1450";
-// each key is optional. An agent that advertises writes it, or else an operator.
+// TunnelAnnotation is the annotation of a Node for the parameters with which it receives, such as
+// "port=4789,vni=5000,mtu=1450"; each key is optional. An agent that advertises writes it, or else an operator.
 const TunnelAnnotation = "cnikit.io/tunnel"
 
 // DataAnnotationPrefix is the prefix of the annotations with values for the backends, one for each key, such as
 // "data.cnikit.io/publicKey". An agent that advertises data writes them, or else an operator.
 const DataAnnotationPrefix = "data.cnikit.io/"
 
-// An Advertisement has the values that a node publishes for the other nodes. An empty field leaves its annotation unchanged.
+// An Advertisement has the values that a node publishes for the other nodes. An empty field leaves its
+// annotation unchanged.
 type Advertisement struct {
 	Node      string
 	Tunnel    overlay.Parameters // for [TunnelAnnotation]
@@ -40,8 +41,9 @@ type Advertisement struct {
 	Data map[string]string
 }
 
-// Advertise makes [Source.Run] keep the annotations of a Node equal to a, which replaces the last advertisement. It returns at
-// once, and may be called at any time. Run writes only differences, at most once a second, and repeats a failed request.
+// Advertise makes [Source.Run] keep the annotations of a Node equal to a, which replaces the last advertisement.
+// It returns at once, and may be called at any time. Run writes only differences, at most once a second, and repeats a
+// failed request.
 //
 // The program needs the verb patch on nodes/status, which does not allow changes of a Node's spec.
 func (s *Source) Advertise(a Advertisement) {
@@ -177,7 +179,8 @@ type object = map[string]any
 func (n *nodes) patch(ctx context.Context, verb, name string, kind types.PatchType, patch object) error {
 	body, err := json.Marshal(patch)
 	if err == nil {
-		err = n.client().Patch(kind).Resource("nodes").Name(name).SubResource("status").Body(body).Timeout(writeTimeout).MaxRetries(0).Do(ctx).Error()
+		err = n.client().Patch(kind).Resource("nodes").Name(name).SubResource("status").Body(body).Timeout(writeTimeout).
+			MaxRetries(0).Do(ctx).Error()
 	}
 	if err != nil {
 		return n.refusal(verb, name, err, `a ClusterRole with the verb patch on "nodes/status"`)

@@ -39,8 +39,8 @@ type behavior struct {
 	status   map[string]int // verb (list, watch): return this status
 }
 
-// apiServer serves Nodes as a Kubernetes API server does: real encodings, resource versions, bookmarks, a history that is
-// compacted. It listens on a port that stays reserved while the server is away.
+// apiServer serves Nodes as a Kubernetes API server does: real encodings, resource versions, bookmarks, a history that
+// is compacted. It listens on a port that stays reserved while the server is away.
 type apiServer struct {
 	t       testing.TB
 	address string
@@ -85,8 +85,8 @@ func newAPIServer(t testing.TB, b behavior, nodes ...*corev1.Node) *apiServer {
 	return a
 }
 
-// goAway makes the server refuse connections, and closes existing ones. A client reconnects at once, and the request may not
-// end by itself.
+// goAway makes the server refuse connections, and closes existing ones. A client reconnects at once, and the request
+// may not end by itself.
 func (a *apiServer) goAway() {
 	_ = a.server.Listener.Close()
 	gone := make(chan struct{})
@@ -226,7 +226,9 @@ func refuse(w http.ResponseWriter, verb string, code int) {
 	nodes := schema.GroupResource{Resource: "nodes"}
 	err := apierrors.NewGenericServerResponse(code, verb, nodes, "", "", 0, true)
 	if code == http.StatusForbidden {
-		err = apierrors.NewForbidden(nodes, "", fmt.Errorf(`User "system:serviceaccount:kube-system:cnikit" cannot %s resource "nodes" in API group "" at the cluster scope`, verb))
+		err = apierrors.NewForbidden(nodes, "", fmt.Errorf(
+			`User "system:serviceaccount:kube-system:cnikit" cannot %s resource "nodes" in API group "" at the cluster scope`,
+			verb))
 	}
 	status := err.Status()
 	status.Kind, status.APIVersion = "Status", "v1"
@@ -291,7 +293,8 @@ func (a *apiServer) watch(w http.ResponseWriter, r *http.Request, b behavior, in
 	}
 	w.Header().Set("Content-Type", mime)
 	encoder := restwatch.NewEncoder(
-		streaming.NewEncoder(info.StreamSerializer.NewFrameWriter(w), a.codecs.EncoderForVersion(info.StreamSerializer.Serializer, corev1.SchemeGroupVersion)),
+		streaming.NewEncoder(info.StreamSerializer.NewFrameWriter(w),
+			a.codecs.EncoderForVersion(info.StreamSerializer.Serializer, corev1.SchemeGroupVersion)),
 		a.codecs.EncoderForVersion(info.Serializer, corev1.SchemeGroupVersion))
 	for {
 		for _, e := range send {

@@ -36,13 +36,15 @@ const (
 	changes      = 400
 )
 
-// BenchmarkCluster runs cnikit-agent and the source alone beside informers on whole Nodes, each in its own process, on a server with TLS, HTTP/2 and
-// protobuf. It takes two minutes. A latency lasts from the change in the server to the kernel's notice of the route.
+// BenchmarkCluster runs cnikit-agent and the source alone beside informers on whole Nodes, each in its own process,
+// on a server with TLS, HTTP/2 and protobuf. It takes two minutes. A latency lasts from the change in the server to the
+// kernel's notice of the route.
 func BenchmarkCluster(b *testing.B) {
 	c := newBigCluster(b, clusterSize, func(nodes http.Handler) http.Handler { return nodes })
 	agent := c.agent(b)().Process.Pid
 	processes := map[string]int{
-		"agent": agent, "source": c.startReader(b, "source", true), "informer": c.startReader(b, "informer", false), "streaming-informer": c.startReader(b, "informer", true),
+		"agent": agent, "source": c.startReader(b, "source", true), "informer": c.startReader(b, "informer", false),
+		"streaming-informer": c.startReader(b, "informer", true),
 	}
 	go c.beat(b.Context())
 	for b.Loop() {
@@ -80,13 +82,16 @@ func newBigCluster(b *testing.B, size int, wrap func(nodes http.Handler) http.Ha
 	ns, err := netns.New()
 	require.NoError(b, err)
 	b.Cleanup(func() { _ = ns.Close() })
-	c := &bigCluster{apiServer: newAPIServer(b, behavior{}), ns: ns, kubeconfig: filepath.Join(b.TempDir(), "kubeconfig"), next: size + 1}
+	c := &bigCluster{
+		apiServer: newAPIServer(b, behavior{}), ns: ns, kubeconfig: filepath.Join(b.TempDir(), "kubeconfig"), next: size + 1,
+	}
 	for i := range size {
 		c.put(realNode(i + 1))
 	}
 	c.compact()
 	require.NoError(b, ns.Do(exec.Command("sh", "-ec",
-		"ip link set lo up; ip link add eth0 up type veth peer name far; ip link set far up; ip addr add 192.0.0.1/16 dev eth0").Run))
+		"ip link set lo up; ip link add eth0 up type veth peer name far; ip link set far up; "+
+			"ip addr add 192.0.0.1/16 dev eth0").Run))
 	server := httptest.NewUnstartedServer(wrap(c.apiServer))
 	require.NoError(b, server.Listener.Close())
 	require.NoError(b, ns.Do(func() (err error) {

@@ -11,12 +11,13 @@ import (
 	"github.com/cnikit/cnikit/overlay"
 )
 
-// burst is the maximum number of changes that are delivered one by one. More changes are delivered by one call: a sink that
-// processes all nodes on each call would otherwise do so for each of thousands of nodes after an outage.
+// burst is the maximum number of changes that are delivered one by one. More changes are delivered by one call:
+// a sink that processes all nodes on each call would otherwise do so for each of thousands of nodes after an outage.
 const burst = 16
 
-// A mirror is a buffer between the follower, which fills it, and Run, which empties it. It stores the Nodes of the API server
-// and the names of undelivered Nodes, so that neither side waits for the other, and its size is limited by the number of Nodes.
+// A mirror is a buffer between the follower, which fills it, and Run, which empties it.
+// It stores the Nodes of the API server and the names of undelivered Nodes, so that neither side waits for the other,
+// and its size is limited by the number of Nodes.
 type mirror struct {
 	reader reader
 
@@ -88,8 +89,8 @@ func (m *mirror) sight(n *corev1.Node, exists bool) bool {
 	return true
 }
 
-// Replace is called with a complete list. A missing Node was deleted unobserved, unless the list is older than an earlier
-// answer: then the API server has lost the Node, as after a restore from a backup, and the mirror keeps it.
+// Replace is called with a complete list. A missing Node was deleted unobserved, unless the list is older than an
+// earlier answer: then the API server has lost the Node, as after a restore from a backup, and the mirror keeps it.
 func (m *mirror) Replace(list []*corev1.Node, listed string) {
 	m.mu.Lock()
 	defer m.mu.Unlock()

@@ -36,7 +36,8 @@ func TestADeliveryIsProgrammedAtOnceAndWhole(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		store := reconciletest.NewFake[string, string](nil)
 		backend := owners{table: reconcile.NewTable("owners", store, reconcile.TableOptions[string, string]{})}
-		a, err := overlay.NewAgent(nil, backend, overlay.RunOptions{Tracker: overlay.TrackerOptions{Local: overlay.Local{NodeName: "a"}}})
+		a, err := overlay.NewAgent(nil, backend,
+			overlay.RunOptions{Tracker: overlay.TrackerOptions{Local: overlay.Local{NodeName: "a"}}})
 		require.NoError(t, err)
 		ended := make(chan error)
 		go func() { ended <- a.Engine.Run(t.Context()) }()

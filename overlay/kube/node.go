@@ -17,8 +17,8 @@ type reader struct {
 	scratch    []string // for the addresses of one Node
 }
 
-// read returns n as a node of the overlay, and whether it equals old. It allocates only if they differ, so that a heartbeat
-// only costs a comparison.
+// read returns n as a node of the overlay, and whether it equals old. It allocates only if they differ, so that a
+// heartbeat only costs a comparison.
 func (r *reader) read(n *corev1.Node, old overlay.Node) (read overlay.Node, same bool) {
 	r.scratch = r.addresses(r.scratch[:0], n)
 	seen := overlay.Node{

@@ -12,8 +12,8 @@ import (
 	"github.com/cnikit/cnikit/overlay"
 )
 
-// The reflector tries to resume a watch that has lasted a second, as on a busy machine. With early410 that attempt does not cause
-// a call of OnGood, so the order of the calls does not depend on the time.
+// The reflector tries to resume a watch that has lasted a second, as on a busy machine. With early410 that attempt does
+// not cause a call of OnGood, so the order of the calls does not depend on the time.
 func TestRelist(t *testing.T) {
 	t.Parallel()
 	for name, b := range map[string]behavior{"streamed list": {early410: true}, "list": {noStream: true}} {
@@ -76,7 +76,8 @@ func TestRestoredAPIServer(t *testing.T) {
 		r.requireError("the nodes read before stay")
 		restore()
 		a.comeBack()
-		r.requireError("back at an older state", `lacks Node "b" and 1 more`, "restart the kubelet there", "the nodes read before stay")
+		r.requireError("back at an older state", `lacks Node "b" and 1 more`, "restart the kubelet there",
+			"the nodes read before stay")
 		return a, r
 	}
 	t.Run("Nodes that come back", func(t *testing.T) {
@@ -116,8 +117,12 @@ func TestRead(t *testing.T) {
 			},
 			func(n *overlay.Node) { n.Addresses = []string{"2001:db8::7", "198.51.100.7", "bad"} },
 		},
-		"annotation/an empty value is ignored": {func(n *corev1.Node) { n.Annotations = map[string]string{AddressAnnotation: " , "} }, nil},
-		"annotation/another is not ours":       {func(n *corev1.Node) { n.Annotations = map[string]string{"x": "198.51.100.7"} }, nil},
+		"annotation/an empty value is ignored": {
+			func(n *corev1.Node) { n.Annotations = map[string]string{AddressAnnotation: " , "} }, nil,
+		},
+		"annotation/another is not ours": {
+			func(n *corev1.Node) { n.Annotations = map[string]string{"x": "198.51.100.7"} }, nil,
+		},
 		"status/all InternalIPs, in their order": {
 			func(n *corev1.Node) {
 				n.Status.Addresses = []corev1.NodeAddress{
@@ -199,7 +204,9 @@ func TestHeartbeatAllocatesNothing(t *testing.T) {
 func TestReadAddressTypesAndTunnel(t *testing.T) {
 	n := apiNode("a", 1)
 	n.Annotations = map[string]string{TunnelAnnotation: "port=8472"}
-	n.Status.Addresses = []corev1.NodeAddress{{Type: corev1.NodeInternalIP, Address: "192.0.2.1"}, {Type: corev1.NodeExternalIP, Address: "2001:db8::1"}}
+	n.Status.Addresses = []corev1.NodeAddress{
+		{Type: corev1.NodeInternalIP, Address: "192.0.2.1"}, {Type: corev1.NodeExternalIP, Address: "2001:db8::1"},
+	}
 	r := reader{annotation: AddressAnnotation, types: []string{"ExternalIP", "InternalIP"}}
 	stripped, _ := r.strip(n)
 	got, _ := r.read(stripped, overlay.Node{})
@@ -209,7 +216,9 @@ func TestReadAddressTypesAndTunnel(t *testing.T) {
 
 func TestATrackerGetsABurstAsOneChange(t *testing.T) {
 	var changes []int
-	tracker := overlay.NewTracker(nil, overlay.TrackerOptions{OnChange: func(c overlay.Change) { changes = append(changes, len(c.Removed), len(c.Added)) }})
+	tracker := overlay.NewTracker(nil, overlay.TrackerOptions{OnChange: func(c overlay.Change) {
+		changes = append(changes, len(c.Removed), len(c.Added))
+	}})
 	m := newMirror(AddressAnnotation)
 	m.Replace([]*corev1.Node{apiNode("gone", 1)}, "1")
 	m.deliver(tracker)

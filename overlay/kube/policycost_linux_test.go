@@ -38,8 +38,8 @@ const (
 	podsPerNamespace = 100
 )
 
-// BenchmarkPolicies measures the agent with the deployment's flags for policies. The cluster has 100 Nodes and 3,000 Pods times
-// CNIKIT_SCALE, and a policy in each namespace.
+// BenchmarkPolicies measures the agent with the deployment's flags for policies. The cluster has 100 Nodes and 3,000
+// Pods times CNIKIT_SCALE, and a policy in each namespace.
 func BenchmarkPolicies(b *testing.B) {
 	for _, tc := range []struct {
 		name string
@@ -109,8 +109,8 @@ func measurePolicies(b *testing.B, s *podServer) {
 	}
 }
 
-// A podServer adds Pods, Namespaces and NetworkPolicies to a server of Nodes, and counts the requests and the bytes of the answers.
-// It generates the objects, and serves only streamed lists in protobuf.
+// A podServer adds Pods, Namespaces and NetworkPolicies to a server of Nodes, and counts the requests and the bytes of
+// the answers. It generates the objects, and serves only streamed lists in protobuf.
 type podServer struct {
 	other  http.Handler
 	codecs runtime.NegotiatedSerializer
@@ -131,7 +131,9 @@ func newPodServer(b *testing.B, nodes int, peer *networkingv1.NetworkPolicyPeer)
 	scheme := runtime.NewScheme()
 	require.NoError(b, corev1.AddToScheme(scheme))
 	require.NoError(b, networkingv1.AddToScheme(scheme))
-	s := &podServer{codecs: serializer.NewCodecFactory(scheme).WithoutConversion(), peer: peer, changed: make(chan struct{})}
+	s := &podServer{
+		codecs: serializer.NewCodecFactory(scheme).WithoutConversion(), peer: peer, changed: make(chan struct{}),
+	}
 	for i := range nodes {
 		s.nodes = append(s.nodes, apiNode("", i+1).Spec)
 	}
@@ -142,21 +144,30 @@ func newPodServer(b *testing.B, nodes int, peer *networkingv1.NetworkPolicyPeer)
 func (s *podServer) pod(i int) *corev1.Pod {
 	node, app := i%len(s.nodes), fmt.Sprint("app-", i/10)
 	p := &corev1.Pod{ObjectMeta: metav1.ObjectMeta{
-		Namespace: fmt.Sprint("team-", i/podsPerNamespace), Name: fmt.Sprintf("%s-7c9d8f6b5d-%06d", app, i), UID: types.UID(fmt.Sprintf("%036d", i)),
-		ResourceVersion: "1", CreationTimestamp: metav1.NewTime(created),
+		Namespace: fmt.Sprint("team-", i/podsPerNamespace), Name: fmt.Sprintf("%s-7c9d8f6b5d-%06d", app, i),
+		UID: types.UID(fmt.Sprintf("%036d", i)), ResourceVersion: "1", CreationTimestamp: metav1.NewTime(created),
 		Labels:      map[string]string{"app": app, "pod-template-hash": "7c9d8f6b5d", "tier": "backend"},
 		Annotations: map[string]string{"bulk": strings.Repeat("x", 3500)}, // for managedFields, volumes and probes
 	}}
 	p.Spec.NodeName = fmt.Sprintf("node-%05d.example", node+1)
-	container := corev1.Container{Name: "app", Image: "registry.example/team/" + app + ":v1.2.3", Ports: []corev1.ContainerPort{{Name: "http", ContainerPort: 8080}}}
-	container.Resources.Requests = corev1.ResourceList{"cpu": resource.MustParse("100m"), "memory": resource.MustParse("128Mi")}
+	container := corev1.Container{
+		Name: "app", Image: "registry.example/team/" + app + ":v1.2.3",
+		Ports: []corev1.ContainerPort{{Name: "http", ContainerPort: 8080}},
+	}
+	container.Resources.Requests = corev1.ResourceList{
+		"cpu": resource.MustParse("100m"), "memory": resource.MustParse("128Mi"),
+	}
 	for j := range 15 {
-		container.Env = append(container.Env, corev1.EnvVar{Name: "SETTING_" + strconv.Itoa(j), Value: "https://service.example/with/a/path"})
+		container.Env = append(container.Env,
+			corev1.EnvVar{Name: "SETTING_" + strconv.Itoa(j), Value: "https://service.example/with/a/path"})
 	}
 	p.Spec.Containers = []corev1.Container{container}
 	p.Status.Phase = corev1.PodRunning
-	for _, kind := range []corev1.PodConditionType{corev1.PodReadyToStartContainers, corev1.PodInitialized, corev1.PodReady, corev1.ContainersReady, corev1.PodScheduled} {
-		p.Status.Conditions = append(p.Status.Conditions, corev1.PodCondition{Type: kind, Status: corev1.ConditionTrue, LastTransitionTime: p.CreationTimestamp})
+	for _, kind := range []corev1.PodConditionType{
+		corev1.PodReadyToStartContainers, corev1.PodInitialized, corev1.PodReady, corev1.ContainersReady, corev1.PodScheduled,
+	} {
+		p.Status.Conditions = append(p.Status.Conditions,
+			corev1.PodCondition{Type: kind, Status: corev1.ConditionTrue, LastTransitionTime: p.CreationTimestamp})
 	}
 	for _, cidr := range s.nodes[node].PodCIDRs {
 		a := netip.MustParsePrefix(cidr).Addr().AsSlice()
@@ -207,7 +218,8 @@ func (s *podServer) restart(c *bigCluster, loseHistory bool) {
 	s.down.Store(false)
 }
 
-// awaitRest returns when all watches have sent everything, and the agent has neither run nor waited for a core during a second.
+// awaitRest returns when all watches have sent everything, and the agent has neither run nor waited for a core
+// during a second.
 func (s *podServer) awaitRest(b *testing.B, c *bigCluster, pid int) {
 	watches := int64(3)
 	if s.peer != nil && s.peer.IPBlock == nil {
@@ -219,7 +231,8 @@ func (s *podServer) awaitRest(b *testing.B, c *bigCluster, pid int) {
 		time.Sleep(time.Second)
 		c.mu.Lock()
 		defer c.mu.Unlock()
-		return c.watching == 1 && s.resting.Load() == watches && sent == s.bytes.Load() && busy()-before < float64(100*time.Millisecond)
+		return c.watching == 1 && s.resting.Load() == watches && sent == s.bytes.Load() &&
+			busy()-before < float64(100*time.Millisecond)
 	}, 15*time.Minute, time.Millisecond)
 }
 
@@ -250,7 +263,8 @@ func (s *podServer) ServeHTTP(plain http.ResponseWriter, r *http.Request) {
 		s.mu.Lock()
 		defer s.mu.Unlock()
 		w.Header().Set("Content-Type", runtime.ContentTypeJSON)
-		fmt.Fprintf(w, `{"apiVersion":"v1","kind":"NamespaceList","metadata":{"resourceVersion":"%d"},"items":[]}`, len(s.events)+1)
+		fmt.Fprintf(w, `{"apiVersion":"v1","kind":"NamespaceList","metadata":{"resourceVersion":"%d"},"items":[]}`,
+			len(s.events)+1)
 	default:
 		refuse(w, "list", http.StatusNotImplemented)
 	}
@@ -269,7 +283,9 @@ func (s *podServer) objects(name string) (object func(int) runtime.Object, count
 		}, count
 	}
 	object = func(i int) runtime.Object {
-		p := &networkingv1.NetworkPolicy{ObjectMeta: metav1.ObjectMeta{Namespace: fmt.Sprint("team-", i), Name: "ingress", ResourceVersion: "1"}}
+		p := &networkingv1.NetworkPolicy{ObjectMeta: metav1.ObjectMeta{
+			Namespace: fmt.Sprint("team-", i), Name: "ingress", ResourceVersion: "1",
+		}}
 		if s.peer != nil {
 			p.Spec.Ingress = []networkingv1.NetworkPolicyIngressRule{{From: []networkingv1.NetworkPolicyPeer{*s.peer}}}
 		}
@@ -287,7 +303,8 @@ func (s *podServer) watch(w countingWriter, r *http.Request, name string) {
 	info, _ := runtime.SerializerInfoForMediaType(s.codecs.SupportedMediaTypes(), runtime.ContentTypeProtobuf)
 	versions := schema.GroupVersions{corev1.SchemeGroupVersion, networkingv1.SchemeGroupVersion}
 	encoder := restwatch.NewEncoder(
-		streaming.NewEncoder(info.StreamSerializer.NewFrameWriter(w), s.codecs.EncoderForVersion(info.StreamSerializer.Serializer, versions)),
+		streaming.NewEncoder(info.StreamSerializer.NewFrameWriter(w),
+			s.codecs.EncoderForVersion(info.StreamSerializer.Serializer, versions)),
 		s.codecs.EncoderForVersion(info.Serializer, versions))
 	w.Header().Set("Content-Type", info.MediaType+";stream=watch")
 	send := func(kind watch.EventType, o runtime.Object) {

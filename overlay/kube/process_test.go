@@ -27,7 +27,8 @@ func TestMain(m *testing.M) {
 	if err := os.Setenv("KUBE_FEATURE_WatchListClient", "true"); err != nil {
 		panic(err)
 	}
-	// The second handler pauses until a millisecond after the process's last error, which is decades ahead of synctest's clock.
+	// The second handler pauses until a millisecond after the process's last error, which is decades ahead of
+	// synctest's clock.
 	utilruntime.ErrorHandlers = utilruntime.ErrorHandlers[:1]
 	os.Exit(m.Run())
 }
@@ -115,9 +116,11 @@ func TestLog(t *testing.T) {
 
 	log := &lines{}
 	a := newAPIServer(t, behavior{status: map[string]int{"list": 403, "watch": 403}}, apiNode("a", 1))
-	r := start(t, a.config(), Options{Log: slog.New(slog.NewTextHandler(log, &slog.HandlerOptions{Level: slog.LevelDebug}))})
+	r := start(t, a.config(),
+		Options{Log: slog.New(slog.NewTextHandler(log, &slog.HandlerOptions{Level: slog.LevelDebug}))})
 	r.requireError("forbidden")
-	require.Eventually(t, func() bool { return strings.Contains(log.String(), "Failed to watch") }, time.Minute, time.Millisecond)
+	require.Eventually(t, func() bool { return strings.Contains(log.String(), "Failed to watch") },
+		time.Minute, time.Millisecond)
 	a.behave(behavior{})
 	r.requireReplace(overlayNode("a", 1))
 	r.requireGood()
@@ -174,12 +177,16 @@ func TestTLS(t *testing.T) {
 		config *rest.Config
 		want   []string
 	}{
-		"CA is not the cluster's": {&rest.Config{Host: secure.URL}, []string{"x509:", "check that the CA belongs to this cluster"}},
+		"CA is not the cluster's": {
+			&rest.Config{Host: secure.URL}, []string{"x509:", "check that the CA belongs to this cluster"},
+		},
 		"address is not in the certificate": {&rest.Config{
 			Host: secure.URL, TLSClientConfig: rest.TLSClientConfig{CAData: ca, ServerName: "api.invalid"},
 		}, []string{"x509:", "api.invalid", "that the certificate of the server names the address"}},
 		"https to a plain port": {&rest.Config{Host: "https://" + a.address}, []string{"one side speaks TLS"}},
-		"http to a TLS port":    {&rest.Config{Host: "http://" + strings.TrimPrefix(secure.URL, "https://")}, []string{"one side speaks TLS"}},
+		"http to a TLS port": {
+			&rest.Config{Host: "http://" + strings.TrimPrefix(secure.URL, "https://")}, []string{"one side speaks TLS"},
+		},
 	}
 	for name, tt := range tests {
 		t.Run(name, func(t *testing.T) {

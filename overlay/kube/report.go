@@ -19,8 +19,8 @@ import (
 	"k8s.io/apimachinery/pkg/types"
 )
 
-// A Condition is the condition NetworkUnavailable of a Node. While it is true, Kubernetes taints the Node and does not schedule
-// pods there; running pods stay.
+// A Condition is the condition NetworkUnavailable of a Node. While it is true, Kubernetes taints the Node and does not
+// schedule pods there; running pods stay.
 type Condition struct {
 	Node        string
 	Unavailable bool
@@ -28,8 +28,8 @@ type Condition struct {
 	Message     string
 }
 
-// SetCondition makes [Source.Run] keep the condition of a Node equal to c, in the way of [Source.Advertise] and with the same
-// right. If the condition is false as wanted, it keeps the reason that another controller has given.
+// SetCondition makes [Source.Run] keep the condition of a Node equal to c, in the way of [Source.Advertise] and with
+// the same right. If the condition is false as wanted, it keeps the reason that another controller has given.
 func (s *Source) SetCondition(c Condition) {
 	c.Message = clip(c.Message)
 	if old := s.condition.Swap(&c); old == nil || *old != c {
@@ -52,13 +52,15 @@ func (s *Source) writeCondition(ctx context.Context, api *nodes, m *mirror) (sen
 		return false, nil
 	}
 	fields := object{
-		"type": corev1.NodeNetworkUnavailable, "status": want.status, "reason": want.reason, "message": want.message, "lastHeartbeatTime": metav1.Now(),
+		"type": corev1.NodeNetworkUnavailable, "status": want.status, "reason": want.reason, "message": want.message,
+		"lastHeartbeatTime": metav1.Now(),
 	}
 	if has.status != want.status {
 		fields["lastTransitionTime"] = metav1.Now()
 	}
 	// The strategic patch leaves the conditions of the kubelet unchanged.
-	return true, api.patch(ctx, "set the condition of", c.Node, types.StrategicMergePatchType, object{"status": object{"conditions": []object{fields}}})
+	return true, api.patch(ctx, "set the condition of", c.Node, types.StrategicMergePatchType,
+		object{"status": object{"conditions": []object{fields}}})
 }
 
 // An Event is a Kubernetes Event of a Node, which "kubectl describe node" shows.
@@ -76,11 +78,11 @@ const (
 	maxWaiting  = 32
 )
 
-// Record makes [Source.Run] create an Event in the namespace default, which needs the verb create on events there. It returns
-// at once, and may be called at any time.
+// Record makes [Source.Run] create an Event in the namespace default, which needs the verb create on events there.
+// It returns at once, and may be called at any time.
 //
-// Record accepts eight Events of a reason in ten minutes and drops further ones. Run sends one a second. During an outage the
-// newest 32 wait, and keep the time of their call.
+// Record accepts eight Events of a reason in ten minutes and drops further ones. Run sends one a second.
+// During an outage the newest 32 wait, and keep the time of their call.
 func (s *Source) Record(e Event) {
 	if s.events.add(e, time.Now()) {
 		notify(s.events.filled)
@@ -147,7 +149,8 @@ func (s *Source) writeEvent(ctx context.Context, api *nodes, m *mirror) (sent bo
 	n, _ := m.get(e.Node)
 	body, err := json.Marshal(e.object(cmp.Or(n.UID, e.Node))) // the kubelet uses the name, too
 	if err == nil {
-		err = api.client().Post().Namespace(metav1.NamespaceDefault).Resource("events").SetHeader("Content-Type", runtime.ContentTypeJSON).
+		err = api.client().Post().Namespace(metav1.NamespaceDefault).Resource("events").SetHeader("Content-Type",
+			runtime.ContentTypeJSON).
 			Body(body).Timeout(writeTimeout).MaxRetries(0).Do(ctx).Error()
 	}
 	switch {
@@ -155,7 +158,8 @@ func (s *Source) writeEvent(ctx context.Context, api *nodes, m *mirror) (sent bo
 	case apierrors.IsInvalid(err) || apierrors.IsBadRequest(err):
 		s.opts.Log.Warn("an Event is refused and dropped", "reason", e.Reason, "error", err)
 	default:
-		return true, api.refusal("record an Event of", e.Node, err, `a Role with the verb create on "events" in the namespace default`)
+		return true, api.refusal("record an Event of", e.Node, err,
+			`a Role with the verb create on "events" in the namespace default`)
 	}
 	s.events.remove(e)
 	return true, nil

@@ -8,9 +8,9 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// reserve returns an address on loopback with a port that no other program gets, with or without a listener. A socket
-// that does not listen reserves the port. It does not prevent a listener that requests exactly this port: both may share
-// it (SO_REUSEADDR in socket(7)), which net.Listen requests.
+// reserve returns an address on loopback with a port that no other program gets, with or without a listener.
+// A socket that does not listen reserves the port. It does not prevent a listener that requests exactly this port:
+// both may share it (SO_REUSEADDR in socket(7)), which net.Listen requests.
 func reserve(t testing.TB) string {
 	t.Helper()
 	fd, err := unix.Socket(unix.AF_INET, unix.SOCK_STREAM|unix.SOCK_CLOEXEC, 0)

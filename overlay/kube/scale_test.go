@@ -25,7 +25,8 @@ func realNode(i int) *corev1.Node {
 		"volumes.kubernetes.io/controller-managed-attach-detach": "true",
 	}
 	fields := &metav1.FieldsV1{} // their field has another name since Kubernetes 1.38
-	if err := fields.UnmarshalJSON([]byte(`{"f:status":{` + strings.Repeat(`"f:conditions":{},`, 100) + `"f:images":{}}}`)); err != nil {
+	if err := fields.UnmarshalJSON([]byte(`{"f:status":{` +
+		strings.Repeat(`"f:conditions":{},`, 100) + `"f:images":{}}}`)); err != nil {
 		panic(err)
 	}
 	n.ManagedFields = []metav1.ManagedFieldsEntry{{Manager: "kubelet", FieldsV1: fields}}
@@ -38,13 +39,17 @@ func realNode(i int) *corev1.Node {
 			SizeBytes: int64(i*100 + j),
 		})
 	}
-	for _, kind := range []corev1.NodeConditionType{corev1.NodeReady, corev1.NodeMemoryPressure, corev1.NodeDiskPressure, corev1.NodePIDPressure} {
+	for _, kind := range []corev1.NodeConditionType{
+		corev1.NodeReady, corev1.NodeMemoryPressure, corev1.NodeDiskPressure, corev1.NodePIDPressure,
+	} {
 		n.Status.Conditions = append(n.Status.Conditions, corev1.NodeCondition{
 			Type: kind, Status: corev1.ConditionFalse, Reason: "KubeletHasSufficient", Message: "kubelet has sufficient of it",
 			LastHeartbeatTime: metav1.NewTime(created), LastTransitionTime: metav1.NewTime(created),
 		})
 	}
-	n.Status.Capacity = corev1.ResourceList{"cpu": resource.MustParse("8"), "memory": resource.MustParse("32Gi"), "pods": resource.MustParse("110")}
+	n.Status.Capacity = corev1.ResourceList{
+		"cpu": resource.MustParse("8"), "memory": resource.MustParse("32Gi"), "pods": resource.MustParse("110"),
+	}
 	return n
 }
 

@@ -29,12 +29,15 @@ func (slowServer) CloseIdleConnections() {}
 
 func (s slowServer) RoundTrip(r *http.Request) (*http.Response, error) {
 	answer := func(body io.ReadCloser) (*http.Response, error) {
-		return &http.Response{StatusCode: http.StatusOK, Header: http.Header{"Content-Type": {"application/json"}}, Body: body}, nil
+		return &http.Response{
+			StatusCode: http.StatusOK, Header: http.Header{"Content-Type": {"application/json"}}, Body: body,
+		}, nil
 	}
 	ctx, events := r.Context(), s.events
 	switch query := r.URL.Query(); {
 	case !query.Has("watch"):
-		return answer(io.NopCloser(strings.NewReader(`{"kind":"NodeList","apiVersion":"v1","metadata":{"resourceVersion":"9"}}`)))
+		return answer(io.NopCloser(
+			strings.NewReader(`{"kind":"NodeList","apiVersion":"v1","metadata":{"resourceVersion":"9"}}`)))
 	case !query.Has("sendInitialEvents"):
 		events = nil
 	case s.hangs:

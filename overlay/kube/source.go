@@ -20,8 +20,8 @@ import (
 	"github.com/cnikit/cnikit/overlay"
 )
 
-// AddressAnnotation is the default annotation of a Node for its addresses, such as "192.0.2.1,2001:db8::1", which replace its
-// InternalIPs. An operator writes it, or an agent that advertises the addresses of an interface.
+// AddressAnnotation is the default annotation of a Node for its addresses, such as "192.0.2.1,2001:db8::1",
+// which replace its InternalIPs. An operator writes it, or an agent that advertises the addresses of an interface.
 const AddressAnnotation = "cnikit.io/underlay-address"
 
 // Options configure a [Source]. The zero value is usable. The callbacks may be nil; they are called from Run, on the
@@ -29,22 +29,23 @@ const AddressAnnotation = "cnikit.io/underlay-address"
 type Options struct {
 	Log *slog.Logger // nil discards
 
-	// OnError is called when the Nodes cannot be listed or watched, or the first list takes more than 30 seconds. It is called
-	// once while the cause stays the same, even if the request is repeated. Delivered Nodes stay. The error wraps the status
-	// error of the API server, if the server sent one.
+	// OnError is called when the Nodes cannot be listed or watched, or the first list takes more than 30 seconds.
+	// It is called once while the cause stays the same, even if the request is repeated. Delivered Nodes stay.
+	// The error wraps the status error of the API server, if the server sent one.
 	OnError func(error)
-	// OnGood is called when Nodes are watched again after an error. A list that preceded the watch has been delivered by then.
+	// OnGood is called when Nodes are watched again after an error. A list that preceded the watch has been
+	// delivered by then.
 	OnGood func()
 
-	// AddressAnnotation is the annotation of a Node with its addresses on the network between the nodes, separated by commas,
-	// the preferred one first; default [AddressAnnotation]. It replaces the InternalIPs of the Node's status, which are used
-	// for a Node whose annotation is missing or empty.
+	// AddressAnnotation is the annotation of a Node with its addresses on the network between the nodes, separated by
+	// commas, the preferred one first; default [AddressAnnotation]. It replaces the InternalIPs of the Node's status,
+	// which are used for a Node whose annotation is missing or empty.
 	AddressAnnotation string
 	// AddressTypes are the addresses of a Node's status that count, the preferred type first; default: only InternalIP.
 	AddressTypes []string
 
-	// OnAdvertiseError is called when [Source.Advertise] begins to fail, and with nil when the failure has ended. Unlike the
-	// other callbacks it is called on a goroutine of its own.
+	// OnAdvertiseError is called when [Source.Advertise] begins to fail, and with nil when the failure has ended.
+	// Unlike the other callbacks it is called on a goroutine of its own.
 	OnAdvertiseError func(error)
 	// OnConditionError and OnEventError are the same for [Source.SetCondition] and [Source.Record].
 	OnConditionError, OnEventError func(error)
@@ -65,14 +66,15 @@ type Source struct {
 
 var _ overlay.Source = (*Source)(nil)
 
-// New returns a source that reads from the API server of cfg; [Config] returns a cfg. New does no I/O. cfg is copied. Its
-// field Timeout is ignored, because it would interrupt a watch.
+// New returns a source that reads from the API server of cfg; [Config] returns a cfg. New does no I/O. cfg is copied.
+// Its field Timeout is ignored, because it would interrupt a watch.
 func New(cfg *rest.Config, o Options) (*Source, error) {
 	if cfg == nil {
 		return nil, errors.New("make a source of Kubernetes Nodes: the configuration of the API server is nil; use Config")
 	}
 	if _, _, err := rest.DefaultServerUrlFor(cfg); err != nil {
-		return nil, fmt.Errorf("make a source of Kubernetes Nodes: Host=%q: %w; write it like https://192.0.2.1:6443", cfg.Host, err)
+		return nil, fmt.Errorf("make a source of Kubernetes Nodes: Host=%q: %w; write it like https://192.0.2.1:6443",
+			cfg.Host, err)
 	}
 	if o.Log == nil {
 		o.Log = slog.New(slog.DiscardHandler)
@@ -83,34 +85,36 @@ func New(cfg *rest.Config, o Options) (*Source, error) {
 	o.AddressTypes = slices.Clone(o.AddressTypes)
 	for _, t := range o.AddressTypes {
 		if t != string(corev1.NodeInternalIP) && t != string(corev1.NodeExternalIP) {
-			return nil, fmt.Errorf("make a source of Kubernetes Nodes: address type %q: is not a type of IP addresses; use InternalIP or ExternalIP", t)
+			return nil, fmt.Errorf("make a source of Kubernetes Nodes: address type %q: is not a type of IP addresses; "+
+				"use InternalIP or ExternalIP", t)
 		}
 	}
 	return &Source{
 		config: rest.CopyConfig(cfg), opts: o,
-		compare: make(chan struct{}, 1), compareCondition: make(chan struct{}, 1), events: &eventQueue{filled: make(chan struct{}, 1)},
+		compare: make(chan struct{}, 1), compareCondition: make(chan struct{}, 1),
+		events: &eventQueue{filled: make(chan struct{}, 1)},
 	}, nil
 }
 
-// Run implements [overlay.Source]. It first delivers all Nodes by one Replace, as soon as it has the complete list. Then it
-// delivers each changed Node by Upsert or Delete, or by [overlay.Amend] if many change at once, as after an outage. A
-// change of a Node that does not affect a field of [overlay.Node] is not delivered. A Node that was deleted and recreated
-// under its name is delivered with its new UID, even if the deletion was not observed. An event that is older
-// than the last event of its Node is ignored.
+// Run implements [overlay.Source]. It first delivers all Nodes by one Replace, as soon as it has the complete list.
+// Then it delivers each changed Node by Upsert or Delete, or by [overlay.Amend] if many change at once,
+// as after an outage. A change of a Node that does not affect a field of [overlay.Node] is not delivered. A Node
+// that was deleted and recreated under its name is delivered with its new UID, even if the deletion was not observed.
+// An event that is older than the last event of its Node is ignored.
 //
-// A list that lacks Nodes is delivered by Replace, so that the sink can doubt it. If the API server has returned to an older
-// state, as after a restore from a backup, the lost Nodes stay, and Run calls [Options].OnError, until they exist again, are
-// deleted, or other Nodes have their addresses or Pod CIDRs.
+// A list that lacks Nodes is delivered by Replace, so that the sink can doubt it. If the API server has returned to an
+// older state, as after a restore from a backup, the lost Nodes stay, and Run calls [Options].OnError, until they exist
+// again, are deleted, or other Nodes have their addresses or Pod CIDRs.
 //
 // The sink may be slow: pending changes are limited to one per Node, and the API server does not wait.
 //
-// While the API server is unreachable or refuses requests, Run calls [Options].OnError and retries, at first after a second
-// and later after 30 to 60 seconds, but not before a Retry-After has passed; delivered nodes stay. It resumes its watch after an
-// outage of less than 30 seconds. HTTP/2 pings detect a dead connection within 45 seconds.
+// While the API server is unreachable or refuses requests, Run calls [Options].OnError and retries, at first after a
+// second and later after 30 to 60 seconds, but not before a Retry-After has passed; delivered nodes stay. It resumes
+// its watch after an outage of less than 30 seconds. HTTP/2 pings detect a dead connection within 45 seconds.
 //
-// Run returns nil when ctx ends, and an error only when cfg cannot be used, for instance because a certificate file is
-// missing. All its goroutines end with it, except the goroutines of client-go that watch each pair of files with a client
-// certificate: the next Run uses them again.
+// Run returns nil when ctx ends, and an error only when cfg cannot be used, for instance because a certificate file
+// is missing. All its goroutines end with it, except the goroutines of client-go that watch each pair of files with a
+// client certificate: the next Run uses them again.
 func (s *Source) Run(ctx context.Context, sink overlay.Sink) error {
 	mirror := newMirror(s.opts.AddressAnnotation)
 	mirror.reader.types = s.opts.AddressTypes
@@ -177,8 +181,12 @@ func restore(server string, lost []string) follow.Failure {
 	if len(lost) > 1 {
 		more = fmt.Sprintf(" and %d more", len(lost)-1)
 	}
-	return follow.Failure{Cause: "restored", Err: fmt.Errorf("list nodes at %s: the API server is back at an older state, which lacks Node %q%s; "+
-		"restart the kubelet there, so that it registers again, or restart this program when the node is gone", server, lost[0], more)}
+	return follow.Failure{
+		Cause: "restored",
+		Err: fmt.Errorf("list nodes at %s: the API server is back at an older state, which lacks Node %q%s; "+
+			"restart the kubelet there, so that it registers again, or restart this program when the node is gone",
+			server, lost[0], more),
+	}
 }
 
 func (r *run) reportError(err error) {
@@ -196,12 +204,12 @@ func (r *run) reportError(err error) {
 // serviceAccountCA is the path of the cluster's certificate in a pod.
 const serviceAccountCA = "/var/run/secrets/kubernetes.io/serviceaccount/ca.crt"
 
-// Config returns the configuration for the API server: from the current context of a kubeconfig file, or with "" from the
-// environment of a pod and the volume of its ServiceAccount. It reads files, and does not open connections.
+// Config returns the configuration for the API server: from the current context of a kubeconfig file, or with "" from
+// the environment of a pod and the volume of its ServiceAccount. It reads files, and does not open connections.
 //
-// The client reads the token of a ServiceAccount again before it expires, and also files with a token or a client certificate
-// that a kubeconfig names. A [Source] also follows the file of the CA. The kubeconfig itself is read once: restart the program
-// after you replace it.
+// The client reads the token of a ServiceAccount again before it expires, and also files with a token or a client
+// certificate that a kubeconfig names. A [Source] also follows the file of the CA. The kubeconfig itself is read once:
+// restart the program after you replace it.
 func Config(kubeconfig string) (*rest.Config, error) {
 	if kubeconfig == "" {
 		return inCluster()
@@ -213,7 +221,8 @@ func Config(kubeconfig string) (*rest.Config, error) {
 	case err != nil:
 		return nil, fmt.Errorf("read kubeconfig %s: %w", kubeconfig, err)
 	case file.CurrentContext == "":
-		return nil, fmt.Errorf("read kubeconfig %s: current-context is not set; choose one by kubectl config use-context", kubeconfig)
+		return nil, fmt.Errorf("read kubeconfig %s: current-context is not set; choose one by kubectl config use-context",
+			kubeconfig)
 	}
 	// Paths in the file are relative to the file.
 	if err := clientcmd.ResolveLocalPaths(file); err != nil {

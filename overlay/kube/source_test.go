@@ -55,7 +55,9 @@ func overlayNode(name string, i int) overlay.Node {
 // heartbeat returns n with another status, as a kubelet reports it.
 func heartbeat(n *corev1.Node, i int) *corev1.Node {
 	n = n.DeepCopy()
-	n.Status.Conditions = []corev1.NodeCondition{{Type: corev1.NodeReady, LastHeartbeatTime: metav1.NewTime(created.Add(time.Duration(i) * time.Second))}}
+	n.Status.Conditions = []corev1.NodeCondition{{
+		Type: corev1.NodeReady, LastHeartbeatTime: metav1.NewTime(created.Add(time.Duration(i) * time.Second)),
+	}}
 	return n
 }
 
@@ -243,7 +245,8 @@ func TestStreamedListCut(t *testing.T) {
 	r.requireUpsert(overlayNode("b", 2))
 	require.Len(t, a.seen(), 3, "a streamed list, a list, a watch")
 
-	a = newAPIServer(t, behavior{cuts: true, status: map[string]int{"list": http.StatusServiceUnavailable}}, apiNode("a", 1))
+	a = newAPIServer(t, behavior{cuts: true, status: map[string]int{"list": http.StatusServiceUnavailable}},
+		apiNode("a", 1))
 	r = start(t, a.config(), Options{})
 	r.requireError("list nodes at")
 	a.behave(behavior{})
@@ -257,7 +260,8 @@ func TestAwayAtTheStart(t *testing.T) {
 	a := newAPIServer(t, behavior{}, apiNode("a", 1))
 	a.goAway()
 	r := start(t, a.config(), Options{})
-	r.requireError(" nodes at "+a.config().Host+": dial tcp", "connection refused", "check that the API server runs", "no node is known so far")
+	r.requireError(" nodes at "+a.config().Host+": dial tcp", "connection refused", "check that the API server runs",
+		"no node is known so far")
 	a.comeBack()
 	r.requireReplace(overlayNode("a", 1))
 	r.requireGood()
@@ -275,12 +279,24 @@ func TestRefusals(t *testing.T) {
 			`let a ClusterRole with the verbs get, list and watch on "nodes"`, "no node is known so far",
 		}},
 		"watch alone is forbidden": {map[string]int{"watch": http.StatusForbidden}, true, []string{
-			`cannot watch resource "nodes"`, `let a ClusterRole with the verbs get, list and watch`, "the nodes read before stay",
+			`cannot watch resource "nodes"`, `let a ClusterRole with the verbs get, list and watch`,
+			"the nodes read before stay",
 		}},
-		"credentials":   {map[string]int{"list": http.StatusUnauthorized, "watch": http.StatusUnauthorized}, false, []string{"rejects these credentials"}},
-		"other service": {map[string]int{"list": http.StatusNotFound, "watch": http.StatusNotFound}, false, []string{"is not a Kubernetes API server"}},
-		"overload":      {map[string]int{"list": http.StatusTooManyRequests, "watch": http.StatusTooManyRequests}, false, []string{"the request is repeated"}},
-		"broken":        {map[string]int{"list": http.StatusInternalServerError, "watch": http.StatusInternalServerError}, false, []string{"the request is repeated"}},
+		"credentials": {
+			map[string]int{"list": http.StatusUnauthorized, "watch": http.StatusUnauthorized}, false,
+			[]string{"rejects these credentials"},
+		},
+		"other service": {map[string]int{
+			"list": http.StatusNotFound, "watch": http.StatusNotFound,
+		}, false, []string{"is not a Kubernetes API server"}},
+		"overload": {
+			map[string]int{"list": http.StatusTooManyRequests, "watch": http.StatusTooManyRequests}, false,
+			[]string{"the request is repeated"},
+		},
+		"broken": {
+			map[string]int{"list": http.StatusInternalServerError, "watch": http.StatusInternalServerError}, false,
+			[]string{"the request is repeated"},
+		},
 	}
 	for name, tt := range tests {
 		t.Run(name, func(t *testing.T) {

@@ -1,12 +1,12 @@
-// Package metrics exports the state of a node agent to Prometheus. It is a package of its own, so that other programs do not
-// link the client library.
+// Package metrics exports the state of a node agent to Prometheus. It is a package of its own, so that other programs
+// do not link the client library.
 //
-// [Engine] collects the metrics of a [reconcile.Engine], named cnikit_reconcile_*. [Topology] collects the metrics of an
-// [overlay.Tracker] and its source, named cnikit_overlay_*. Their methods On… fit the callbacks of these types. Register both
-// in your own registry, or pass them to [Handler]. [Func] defines further metrics.
+// [Engine] collects the metrics of a [reconcile.Engine], named cnikit_reconcile_*. [Topology] collects the metrics
+// of an [overlay.Tracker] and its source, named cnikit_overlay_*. Their methods On… fit the callbacks of these types.
+// Register both in your own registry, or pass them to [Handler]. [Func] defines further metrics.
 //
-// Labels never contain a node or a key, so the number of series does not grow with the network. A scrape does not wait for a
-// round and does not read the kernel.
+// Labels never contain a node or a key, so the number of series does not grow with the network.
+// A scrape does not wait for a round and does not read the kernel.
 //
 // examples/bridge-vxlan/deploy has the list of metrics, alerting rules and a dashboard.
 package metrics

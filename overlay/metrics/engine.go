@@ -23,7 +23,8 @@ func NewEngine(status func() reconcile.Status) *Engine {
 	const prefix = "cnikit_reconcile_"
 	e := &Engine{
 		took: prometheus.NewHistogram(prometheus.HistogramOpts{
-			Name: prefix + "round_duration_seconds", Help: "Histogram of the rounds by their duration.", Buckets: prometheus.ExponentialBuckets(0.001, 4, 8),
+			Name: prefix + "round_duration_seconds", Help: "Histogram of the rounds by their duration.",
+			Buckets: prometheus.ExponentialBuckets(0.001, 4, 8),
 		}),
 		applied:  counter(prefix+"applied_total", "Keys that were created or changed."),
 		deleted:  counter(prefix+"deleted_total", "Keys that were deleted."),

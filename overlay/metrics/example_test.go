@@ -12,7 +12,8 @@ import (
 func Example() {
 	var tracker *overlay.Tracker
 	collector := metrics.NewTopology(func() (overlay.Topology, bool) { return tracker.Topology() })
-	tracker = overlay.NewTracker(nil, overlay.TrackerOptions{Local: overlay.Local{NodeName: "a"}, OnChange: collector.OnChange})
+	tracker = overlay.NewTracker(nil,
+		overlay.TrackerOptions{Local: overlay.Local{NodeName: "a"}, OnChange: collector.OnChange})
 	handler, err := metrics.Handler(collector)
 	if err != nil {
 		panic(err)

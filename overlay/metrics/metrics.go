@@ -16,16 +16,19 @@ import (
 // A Collector is a source of metrics.
 type Collector = prometheus.Collector
 
-// Handler serves the metrics of the collectors, of the process and of the Go runtime. A metric that fails does not hide the
-// others. Handler fails if a name is invalid or taken.
+// Handler serves the metrics of the collectors, of the process and of the Go runtime. A metric that fails does not hide
+// the others. Handler fails if a name is invalid or taken.
 func Handler(all ...Collector) (http.Handler, error) {
 	registry := prometheus.NewRegistry()
-	for _, c := range append(group{collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{})}, all...) {
+	for _, c := range append(group{
+		collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}),
+	}, all...) {
 		if err := registry.Register(c); err != nil {
 			return nil, fmt.Errorf("register metrics: %w", err)
 		}
 	}
-	return promhttp.HandlerFor(registry, promhttp.HandlerOpts{ErrorHandling: promhttp.ContinueOnError, Registry: registry}), nil
+	return promhttp.HandlerFor(registry,
+		promhttp.HandlerOpts{ErrorHandling: promhttp.ContinueOnError, Registry: registry}), nil
 }
 
 // Add adds a sample to a scrape, with one value for each label of the metric.
@@ -47,8 +50,8 @@ func (add Add) Time(t time.Time, labels ...string) {
 	}
 }
 
-// Func returns a metric that calls read for each scrape, perhaps concurrently. It is a counter if the name ends in _total,
-// and otherwise a gauge.
+// Func returns a metric that calls read for each scrape, perhaps concurrently. It is a counter if the name ends in
+// _total, and otherwise a gauge.
 func Func(name, help string, read func(Add), labels ...string) Collector {
 	f := &family{desc: prometheus.NewDesc(name, help, labels, nil), kind: prometheus.GaugeValue, read: read}
 	if strings.HasSuffix(name, "_total") {

@@ -33,14 +33,19 @@ func TestEngine(t *testing.T) {
 	failed := []reconcile.KeyError{{Target: "a"}}
 	e := metrics.NewEngine(func() reconcile.Status {
 		return reconcile.Status{Targets: []reconcile.TargetStatus{
-			{Name: "a", Desired: 5, Observed: 6, Failing: failed, Held: []string{"x", "y"}, Repaired: 7, LastLook: time.Unix(90, 0)},
+			{
+				Name: "a", Desired: 5, Observed: 6, Failing: failed, Held: []string{"x", "y"},
+				Repaired: 7, LastLook: time.Unix(90, 0),
+			},
 			{Name: "b", Converged: true},
 		}}
 	})
 	e.OnRound(reconcile.Round{Took: time.Second, Applied: 4, Failed: failed})
 	e.OnRound(reconcile.Round{Took: 2 * time.Second, Deleted: 1, Failed: failed})
-	page := requireSamples(t, e, "cnikit_reconcile_", "round_duration_seconds_count 2", "round_duration_seconds_sum 3", "applied_total 4", "deleted_total 1",
-		`keys{state="desired",target="a"} 5`, `keys{state="observed",target="a"} 6`, `keys{state="failing",target="a"} 1`, `keys{state="held",target="a"} 2`,
+	page := requireSamples(t, e, "cnikit_reconcile_", "round_duration_seconds_count 2", "round_duration_seconds_sum 3",
+		"applied_total 4", "deleted_total 1",
+		`keys{state="desired",target="a"} 5`, `keys{state="observed",target="a"} 6`, `keys{state="failing",target="a"} 1`,
+		`keys{state="held",target="a"} 2`,
 		`failures_total{target="a"} 2`, `failures_total{target="b"} 0`, `converged{target="a"} 0`, `converged{target="b"} 1`,
 		`drift_repaired_total{target="a"} 7`, `last_look_timestamp_seconds{target="a"} 90`)
 	require.NotContains(t, page, `seconds{target="b"}`)
@@ -54,7 +59,8 @@ func TestTheTopologyAgesOnlyWithoutItsSource(t *testing.T) {
 		c := metrics.NewTopology(func() (overlay.Topology, bool) { return topology, known })
 		require.NotContains(t, requireSamples(t, c, prefix, "source_up 0"), "topology_age")
 
-		known, topology.Problems = true, []overlay.Problem{{Kind: overlay.Stale, Value: time.Now().Add(-time.Hour).Format(time.RFC3339)}}
+		known, topology.Problems =
+			true, []overlay.Problem{{Kind: overlay.Stale, Value: time.Now().Add(-time.Hour).Format(time.RFC3339)}}
 		requireSamples(t, c, prefix, "source_up 0", "topology_age_seconds 3600")
 
 		topology.Problems = nil

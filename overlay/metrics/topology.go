@@ -45,7 +45,8 @@ func NewTopology(read func() (overlay.Topology, bool)) *Topology {
 			since, known := t.outdated()
 			add.If(known && since.IsZero())
 		}),
-		Func(prefix+"topology_age_seconds", "Time since the topology was last known to be current; 0 while the source works.", t.addAge),
+		Func(prefix+"topology_age_seconds",
+			"Time since the topology was last known to be current; 0 while the source works.", t.addAge),
 	}
 	return t
 }

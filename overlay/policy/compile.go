@@ -16,8 +16,8 @@ type Cluster struct {
 	Policies   []Policy
 }
 
-// Compile returns the rules for the pods of one node. The order of the objects does not matter. [Policy.Validate] describes the
-// effect of an invalid policy.
+// Compile returns the rules for the pods of one node. The order of the objects does not matter.
+// [Policy.Validate] describes the effect of an invalid policy.
 func Compile(node string, c Cluster) *Rules {
 	x := newIndex(node)
 	x.replacePods(c.Pods)
@@ -29,8 +29,8 @@ func Compile(node string, c Cluster) *Rules {
 // fewAddresses is the number of changed addresses up to which a group is edited instead of selected again.
 const fewAddresses = 512
 
-// compile returns the current rules. They share unchanged parts with the previous rules, and are the same pointer after a change
-// that does not concern this node.
+// compile returns the current rules. They share unchanged parts with the previous rules, and are the same pointer after
+// a change that does not concern this node.
 func (x *index) compile() *Rules {
 	next := &Rules{isolated: x.rules.isolated, groups: maps.Clone(x.rules.groups), refused: x.rules.refused}
 	if x.stale {
@@ -73,7 +73,8 @@ type class struct {
 	addresses []netip.Addr
 }
 
-// classify finds the policies of each isolated address, and the number of exceptions that each policy adds to the chains.
+// classify finds the policies of each isolated address, and the number of exceptions that each policy adds
+// to the chains.
 func (x *index) classify() {
 	known, classes := x.drafts, map[string]*class{}
 	x.drafts = map[*Policy]*draft{}
@@ -110,7 +111,8 @@ func (x *index) classify() {
 	}
 }
 
-// selecting returns the policies with exceptions for a pod, by name. A nil pod has unknown labels, so each policy may select it.
+// selecting returns the policies with exceptions for a pod, by name. A nil pod has unknown labels, so each policy
+// may select it.
 func selecting(policies map[string]*Policy, pod *Pod, d direction) (found []*Policy, isolated bool) {
 	for _, p := range policies {
 		switch {
@@ -154,7 +156,8 @@ func (x *index) isolate(refused []refusal) *Rules {
 
 // chainOf returns the chain of a class, and adds the groups that it needs.
 //
-// Only this function decides how policies combine. A tier of policies for the whole cluster belongs before or after these grants.
+// Only this function decides how policies combine. A tier of policies for the whole cluster belongs before or
+// after these grants.
 func (r *Rules) chainOf(c *class) *chain {
 	var grants []grant
 	for _, d := range c.drafts {
@@ -173,7 +176,8 @@ func (r *Rules) chainOf(c *class) *chain {
 
 func sortGrants(grants []grant) []grant {
 	slices.SortFunc(grants, func(a, b grant) int {
-		return cmp.Or(cmp.Compare(a.group, b.group), cmp.Compare(a.protocol, b.protocol), cmp.Compare(a.first, b.first), cmp.Compare(a.last, b.last))
+		return cmp.Or(cmp.Compare(a.group, b.group), cmp.Compare(a.protocol, b.protocol), cmp.Compare(a.first, b.first),
+			cmp.Compare(a.last, b.last))
 	})
 	return slices.Compact(grants)
 }
@@ -213,7 +217,8 @@ func newQuery(namespace string, peers []Peer) query {
 	return q
 }
 
-// reaches reports whether a peer of a query matches a namespace. One that has not arrived yet matches only the empty selector.
+// reaches reports whether a peer of a query matches a namespace. One that has not arrived yet matches only the
+// empty selector.
 func (x *index) reaches(q *query, p Peer, namespace string) bool {
 	if p.Namespaces == nil {
 		return namespace == q.namespace
@@ -243,7 +248,8 @@ func (s search) isEmpty() bool { return !s.all && len(s.spans) == 0 && len(s.sel
 
 // appendMembers appends the members that the search has at an address of a pod.
 func (s search) appendMembers(members []netip.AddrPort, pod *Pod, a netip.Addr) []netip.AddrPort {
-	if !s.all && !covers(s.spans, a) && !slices.ContainsFunc(s.selectors, func(s Selector) bool { return s.matches(pod.Labels) }) {
+	if !s.all && !covers(s.spans, a) &&
+		!slices.ContainsFunc(s.selectors, func(s Selector) bool { return s.matches(pod.Labels) }) {
 		return members
 	}
 	if s.port.Name == "" {
@@ -274,7 +280,8 @@ func (x *index) fill(q *query) *group {
 		}
 		for _, pod := range pods {
 			for _, a := range pod.Addresses {
-				if more := s.appendMembers(members, pod, a); len(more) > len(members) && x.attached[a] == nil && x.claims[a][0] == pod {
+				if more := s.appendMembers(members, pod, a); len(more) > len(members) &&
+					x.attached[a] == nil && x.claims[a][0] == pod {
 					members = more
 				}
 			}

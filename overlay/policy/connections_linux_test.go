@@ -31,7 +31,8 @@ type talk struct {
 	mark  byte
 }
 
-// talk opens a connection to a server, through front if that differs. The server must not have another socket for the client.
+// talk opens a connection to a server, through front if that differs. The server must not have another socket
+// for the client.
 func (r *rig) talk(from netip.Addr, front, to netip.AddrPort) *talk {
 	r.Helper()
 	r.port++
@@ -94,7 +95,8 @@ func TestOpenConnectionsFollowTheRules(t *testing.T) {
 	r, c := newRig(t).wire(), shop()
 	c.Policies[0].Egress, c.Policies[0].Ingress.Allow[0].Ports = nil, []Port{{Protocol: UDP, Number: 300, End: 301}}
 	r.enforce(c)
-	talks := slices.Concat(r.talks(addressesOf(web), addressesOf(db), 300), r.talks(addressesOf(farWeb), addressesOf(db), 301))
+	talks := slices.Concat(r.talks(addressesOf(web), addressesOf(db), 300),
+		r.talks(addressesOf(farWeb), addressesOf(db), 301))
 	terminating := slices.Clone(c.Pods)
 	terminating[web].Terminating, terminating[farWeb].Terminating = true, true
 	r.Sink().Pods.Set(terminating...)
@@ -120,7 +122,8 @@ func TestDeniedConnectionsKeepTheirTranslation(t *testing.T) {
 	r.enforce(c)
 	var talks []*talk
 	for i, front := range []string{"10.96.0.1:80", "[fd00:96::1]:80"} {
-		talks = append(talks, r.talk(addressesOf(web)[i], netip.MustParseAddrPort(front), netip.AddrPortFrom(addressesOf(db)[i], dbPort)))
+		talks = append(talks,
+			r.talk(addressesOf(web)[i], netip.MustParseAddrPort(front), netip.AddrPortFrom(addressesOf(db)[i], dbPort)))
 	}
 	r.run("nft", "flush chain inet proxy pre")
 	r.Sink().Policies.Replace([]Policy{{Namespace: "x", Ingress: &Isolation{}}})
@@ -183,7 +186,9 @@ func TestPortsAreRepaired(t *testing.T) {
 	r.enforce(shop())
 	saved := r.run("nft", "list table bridge cnikit_policy_cnikit")
 	r.run("nft", "delete table bridge cnikit_policy_cnikit")
-	require.Eventually(t, func() bool { return strings.Contains(r.run("nft", "list tables"), "bridge") }, patience, silence)
+	require.Eventually(t, func() bool {
+		return strings.Contains(r.run("nft", "list tables"), "bridge")
+	}, patience, silence)
 	require.Len(t, r.run("nft", "list table bridge cnikit_policy_cnikit"), len(saved))
 
 	node := r.conn(r.node) // a new sandbox has another port, and the same rules
@@ -200,10 +205,15 @@ func TestPortsAreRepaired(t *testing.T) {
 
 func TestOpaquePortsCloseOnlyForALostAddress(t *testing.T) {
 	config, rules := Config{Bridge: "br0", OwnNode: true}, Compile("here", shop())
-	ends := []nl.FarEnd{{Name: "tap", Port: true, Opaque: true}, {Name: "web", Port: true, Addrs: addressesOf(web)}, {Name: "new", Port: true}}
-	require.Equal(t, doors{ports: [directions][]string{{"tap"}, {"tap"}}, links: []string{"br0"}}, config.doorsOf(rules, ends))
+	ends := []nl.FarEnd{
+		{Name: "tap", Port: true, Opaque: true}, {Name: "web", Port: true, Addrs: addressesOf(web)},
+		{Name: "new", Port: true},
+	}
+	require.Equal(t, doors{ports: [directions][]string{{"tap"}, {"tap"}}, links: []string{"br0"}},
+		config.doorsOf(rules, ends))
 	ends = append(ends, nl.FarEnd{Name: "db", Port: true, Addrs: addressesOf(db), MAC: []byte("abcdef")})
-	require.Equal(t, doors{ports: [directions][]string{{"db"}, {"db"}}, macs: []string{"abcdef"}}, config.doorsOf(rules, ends))
+	require.Equal(t, doors{ports: [directions][]string{{"db"}, {"db"}}, macs: []string{"abcdef"}},
+		config.doorsOf(rules, ends))
 }
 
 // These are the rules for a kernel without the family bridge.
@@ -257,7 +267,9 @@ func TestOwnNodeBehindAService(t *testing.T) {
 	}; }`)
 	front := []netip.Addr{netip.MustParseAddr("10.96.0.1"), netip.MustParseAddr("fd00:96::1")}
 	for port, allowed := range map[uint16]bool{80: false, dbPort: true} {
-		c.Policies[0].Egress = &Isolation{[]Rule{{Ports: []Port{{Protocol: TCP, Number: port}, {Protocol: UDP, Number: port}}}}}
+		c.Policies[0].Egress = &Isolation{[]Rule{{
+			Ports: []Port{{Protocol: TCP, Number: port}, {Protocol: UDP, Number: port}},
+		}}}
 		r.enforce(c)
 		r.reach(allowed, addressesOf(db), front, 80)
 	}

@@ -26,8 +26,8 @@ type contender struct {
 	run  func(round int)
 }
 
-// compare runs the contenders in turn. It reports the median time of each, its ratio to the first, and the mean CPU time of the
-// process, for one of the operations in a run.
+// compare runs the contenders in turn. It reports the median time of each, its ratio to the first, and the mean CPU
+// time of the process, for one of the operations in a run.
 func compare(b *testing.B, operations float64, all ...contender) {
 	times, cpu := make([][]time.Duration, len(all)), make([]time.Duration, len(all))
 	for round := 0; b.Loop(); round++ {
@@ -72,7 +72,8 @@ func BenchmarkEvent(b *testing.B) {
 		contender{"policy", toggle(r, sink.Policies, c.Policies[50])})
 }
 
-// BenchmarkTrackedFlows measures the attachment of an isolated pod to the address of another, on a node with 50,000 connections.
+// BenchmarkTrackedFlows measures the attachment of an isolated pod to the address of another, on a node with
+// 50,000 connections.
 func BenchmarkTrackedFlows(b *testing.B) {
 	r, c := newRig(b).wire(), shop()
 	r.enforce(c)
@@ -114,21 +115,26 @@ func BenchmarkStart(b *testing.B) {
 
 const burst = 10
 
-// BenchmarkPacket sends datagrams between two pods on a bridge. A flow without replies stays new, so that each packet needs a
-// verdict. All nodes track connections.
+// BenchmarkPacket sends datagrams between two pods on a bridge. A flow without replies stays new, so that each packet
+// needs a verdict. All nodes track connections.
 func BenchmarkPacket(b *testing.B) {
 	for _, state := range []string{"new", "established"} {
 		b.Run(state, func(b *testing.B) {
 			node := func(name string, prepare func(*rig)) contender {
 				r := newRig(b).wire()
-				r.run("nft", "add table ip other; add chain ip other in { type filter hook input priority 0; }; add rule ip other in ct state invalid drop")
+				r.run("nft", "add table ip other; add chain ip other in { type filter hook input priority 0; }; "+
+					"add rule ip other in ct state invalid drop")
 				prepare(r)
 				return contender{name, r.sender(state == "established")}
 			}
-			all := []contender{node("none", func(*rig) {}), node("queue", (*rig).queue), node("open", func(r *rig) { r.enforce(Cluster{}) })}
+			all := []contender{
+				node("none", func(*rig) {}), node("queue", (*rig).queue), node("open", func(r *rig) { r.enforce(Cluster{}) }),
+			}
 			for _, pods := range []int{100, 5000, 50000} {
-				c, anyPod := large(pods), &Isolation{[]Rule{{[]Peer{{Namespaces: &Selector{}}}, []Port{{Protocol: UDP, Number: dbPort}}}}}
-				c.Pods, c.Policies = append(c.Pods, shop().Pods...), append(c.Policies, Policy{Namespace: "x", Ingress: anyPod, Egress: anyPod})
+				c, anyPod := large(pods),
+					&Isolation{[]Rule{{[]Peer{{Namespaces: &Selector{}}}, []Port{{Protocol: UDP, Number: dbPort}}}}}
+				c.Pods, c.Policies = append(c.Pods, shop().Pods...),
+					append(c.Policies, Policy{Namespace: "x", Ingress: anyPod, Egress: anyPod})
 				all = append(all, node(fmt.Sprint("pods", pods), func(r *rig) { r.enforce(c) }))
 			}
 			compare(b, burst, all...)
@@ -165,8 +171,8 @@ func (r *rig) sender(reply bool) func(int) {
 	}
 }
 
-// queue passes new connections to user space, as kube-network-policies does, and accepts them without looking at them. The numbers
-// are from linux/netfilter/nfnetlink_queue.h.
+// queue passes new connections to user space, as kube-network-policies does, and accepts them without looking at them.
+// The numbers are from linux/netfilter/nfnetlink_queue.h.
 func (r *rig) queue() {
 	const verdict, config, packetHeader, verdictHeader, command, parameters = 1, 2, 1, 2, 1, 2
 	var fd int
@@ -188,7 +194,8 @@ func (r *rig) queue() {
 		_, err := socket.Write(request)
 		return err
 	}
-	r.must(send(config, command, 1, 0, 0, 0), send(config, parameters, 0, 0, 0, 128, 2)) // bind, and copy 128 bytes of each packet
+	// bind, and copy 128 bytes of each packet
+	r.must(send(config, command, 1, 0, 0, 0), send(config, parameters, 0, 0, 0, 128, 2))
 	go func() {
 		message := make([]byte, 4096)
 		for first := message[unix.SizeofNlMsghdr+4:]; ; {

@@ -1,8 +1,8 @@
-// Package policy enforces Kubernetes' NetworkPolicies for the pods of one node, in nftables tables of its own. It works with any
-// network whose node routes or bridges the packets of pods.
+// Package policy enforces Kubernetes' NetworkPolicies for the pods of one node, in nftables tables of its own.
+// It works with any network whose node routes or bridges the packets of pods.
 //
-// An [Enforcer] receives pods, namespaces and policies from a source, such as package overlay/policy/kube, and is a target of the
-// agent's engine:
+// An [Enforcer] receives pods, namespaces and policies from a source, such as package overlay/policy/kube,
+// and is a target of the agent's engine:
 //
 //	enforcer, err := policy.New(policy.Config{Node: "node1", Bridge: "cni0"})
 //	…
@@ -12,14 +12,16 @@
 //	go enforcer.Watch(ctx, engine.Trigger)
 //	err = engine.Run(ctx)
 //
-// A source of your own calls Replace on all three fields of the [Sink], also with an empty list. Until then the engine reports a
-// target without a desired state.
+// A source of your own calls Replace on all three fields of the [Sink], also with an empty list.
+// Until then the engine reports a target without a desired state.
 //
-// Each update of the verdicts is one transaction, and also holds for open connections.
-// The rules stay when the program ends, and the next enforcer does not change them before its source
-// has delivered all objects. With [Enforcer.Attach] and [Enforcer.Wait], the policies of a pod hold before its first packet.
+// Each update of the verdicts is one transaction, and also holds for open connections. The rules stay when
+// the program ends, and the next enforcer does not change them before its source has delivered all objects.
+// With [Enforcer.Attach] and [Enforcer.Wait], the policies of a pod hold before its first packet.
 //
-// [Compile] is the pure part. It needs neither kernel nor Kubernetes, and returns [Rules] that can be printed and queried.
+// [Compile] is the pure part. It needs neither kernel nor Kubernetes, and returns [Rules] that can be
+// printed and queried.
 //
-// The package identifies pods by their addresses, and does not detect forged ones. docs/policy.md has the semantics, limits and costs.
+// The package identifies pods by their addresses, and does not detect forged ones. docs/policy.md has the semantics,
+// limits and costs.
 package policy

@@ -10,13 +10,15 @@ import (
 	"github.com/cnikit/cnikit/internal/nl"
 )
 
-// doors are the links of the isolated pods. The rules need them for the packets whose addresses do not identify a pod: broadcast,
-// multicast and link-local ones. They come from the kernel, so they do not depend on a plugin or on attachments.
+// doors are the links of the isolated pods. The rules need them for the packets whose addresses do not identify a pod:
+// broadcast, multicast and link-local ones. They come from the kernel, so they do not depend on a plugin or
+// on attachments.
 type doors struct {
 	ports   [directions][]string // of the bridge
 	bridges []string             // closed as a whole, because their ports cannot be checked
 
-	// With OwnNode, these identify the pods that are isolated for egress. The input hook sees the bridge in place of its port.
+	// With OwnNode, these identify the pods that are isolated for egress. The input hook sees the bridge in
+	// place of its port.
 	links, macs []string
 }
 
@@ -28,7 +30,9 @@ const (
 )
 
 func (d doors) sets() map[string]nft.Set {
-	return map[string]nft.Set{closedBridges: linkSet(d.bridges...), egressLinks: linkSet(d.links...), egressMACs: setOf(nft.SourceMAC, d.macs)}
+	return map[string]nft.Set{
+		closedBridges: linkSet(d.bridges...), egressLinks: linkSet(d.links...), egressMACs: setOf(nft.SourceMAC, d.macs),
+	}
 }
 
 func setOf(field nft.Field, keys []string) nft.Set {
@@ -49,7 +53,8 @@ func linkSet(names ...string) nft.Set {
 	return setOf(nft.OutLink, keys)
 }
 
-// portTable returns the table of the family bridge, the only one that sees ports. It exists only while a port is closed.
+// portTable returns the table of the family bridge, the only one that sees ports. It exists only while a
+// port is closed.
 func (d doors) portTable() nft.Table {
 	if len(d.ports[ingress])+len(d.ports[egress]) == 0 {
 		return nft.Table{}
@@ -57,7 +62,9 @@ func (d doors) portTable() nft.Table {
 	ipv4, ipv6 := nft.Is(nft.EtherType, 0x08, 0x00), nft.Is(nft.EtherType, 0x86, 0xdd)
 	return nft.Table{
 		Active: true,
-		Sets:   map[string]nft.Set{"ingress_ports": linkSet(d.ports[ingress]...), "egress_ports": linkSet(d.ports[egress]...)},
+		Sets: map[string]nft.Set{
+			"ingress_ports": linkSet(d.ports[ingress]...), "egress_ports": linkSet(d.ports[egress]...),
+		},
 		Chains: map[string]nft.Chain{
 			"ports": {Hook: nft.Filter(nft.Forward, beforeBrNetfilter), Rules: []nft.Rule{
 				rule("from isolated pods", nft.Goto("isolated"), nft.In("egress_ports", nft.InLink)),
@@ -74,8 +81,8 @@ func (d doors) portTable() nft.Table {
 	}
 }
 
-// doorsOf returns the doors of the isolated pods. While an isolated address is not behind any known link, it may be behind each port
-// that the kernel cannot see through, so these ports are closed, too.
+// doorsOf returns the doors of the isolated pods. While an isolated address is not behind any known link, it may be
+// behind each port that the kernel cannot see through, so these ports are closed, too.
 func (c Config) doorsOf(r *Rules, ends []nl.FarEnd) (found doors) {
 	for d, chains := range r.isolated {
 		closed := func(a netip.Addr) bool { return chains[a] != nil && !chains[a].allowsAll() }
@@ -129,7 +136,8 @@ func (k *kernel) withoutPorts(d doors) doors {
 	return d
 }
 
-// closeDoors finds the doors of the pods, and writes the table of the family bridge. If it cannot find them, it closes the whole bridge.
+// closeDoors finds the doors of the pods, and writes the table of the family bridge. If it cannot find them,
+// it closes the whole bridge.
 func (k *kernel) closeDoors(r *Rules) error {
 	found, err := k.locate(r)
 	if err != nil {
@@ -155,7 +163,8 @@ func (k *kernel) closeDoors(r *Rules) error {
 		found = k.withoutPorts(found)
 	}
 	if len(found.bridges) > 0 && !k.portless {
-		k.Log.Warn("all pods of the bridge lose broadcast, multicast and link-local packets; use a kernel with CONFIG_NF_TABLES_BRIDGE, and load the module nft_meta_bridge", "error", err)
+		k.Log.Warn("all pods of the bridge lose broadcast, multicast and link-local packets; "+
+			"use a kernel with CONFIG_NF_TABLES_BRIDGE, and load the module nft_meta_bridge", "error", err)
 	}
 	k.doors, k.located, k.portless = found, r, len(found.bridges) > 0
 	return nil
@@ -165,7 +174,8 @@ func samePorts(have, want nft.Table) bool {
 	return have.Equal(want) && (have.Chains == nil) == (want.Chains == nil) // a dormant table exists, too
 }
 
-// observeDoors reports whether the kernel has the doors that the rules need. It moves them out of the sets that were read.
+// observeDoors reports whether the kernel has the doors that the rules need. It moves them out of the sets
+// that were read.
 func (k *kernel) observeDoors(sets map[string]nft.Set, r *Rules) bool {
 	k.doorSets = map[string]nft.Set{}
 	for name, empty := range (doors{}).sets() {

@@ -5,8 +5,8 @@ import (
 	"slices"
 )
 
-// A draft is a policy in the form of grants and groups, before it is admitted. Its size is linear in the size of the policy, because
-// the groups do not have their pods yet.
+// A draft is a policy in the form of grants and groups, before it is admitted. Its size is linear in the size of the
+// policy, because the groups do not have their pods yet.
 type draft struct {
 	policy *Policy
 	grants [directions][]grant
@@ -35,7 +35,8 @@ func newDraft(p *Policy) *draft {
 	return d
 }
 
-// fewRules is the number of rules with equal ports that stay apart, so that they share their groups with other policies.
+// fewRules is the number of rules with equal ports that stay apart, so that they share their groups with
+// other policies.
 const fewRules = 4
 
 // mergeRules returns the valid rules. A long list of rules with equal ports becomes one rule with all their peers.

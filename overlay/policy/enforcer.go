@@ -21,14 +21,14 @@ type Config struct {
 	Network string // part of the name of the table, after "cnikit_policy_"; default "cnikit"
 	NetNS   string // path of the network namespace of the rules; default: the namespace of the process
 
-	// Bridge names the bridge that joins the pods; leave it empty only if the node routes between them. While any pod is isolated,
-	// the enforcer keeps net.bridge.bridge-nf-call-iptables and -ip6tables at 1, which needs the module br_netfilter, and sets the
-	// same options of the bridge. It drops the broadcast, multicast and link-local packets between an isolated pod and other pods,
-	// except for ARP and neighbour discovery.
+	// Bridge names the bridge that joins the pods; leave it empty only if the node routes between them.
+	// While any pod is isolated, the enforcer keeps net.bridge.bridge-nf-call-iptables and -ip6tables at 1, which needs
+	// the module br_netfilter, and sets the same options of the bridge. It drops the broadcast, multicast and link-local
+	// packets between an isolated pod and other pods, except for ARP and neighbour discovery.
 	Bridge string
 
-	// OwnNode applies the policies for egress also to connections from a pod to this node, such as to the kubelet. Connections that
-	// the node opens always pass.
+	// OwnNode applies the policies for egress also to connections from a pod to this node, such as to the kubelet.
+	// Connections that the node opens always pass.
 	OwnNode bool
 
 	Log *slog.Logger // nil discards
@@ -72,7 +72,9 @@ func New(c Config) (*Enforcer, error) {
 		return nil, fmt.Errorf("configure policies: %w", err)
 	}
 	c.Log = cmp.Or(c.Log, slog.New(slog.DiscardHandler))
-	e := &Enforcer{config: c, index: newIndex(c.Node), missing: []string{"pods", "namespaces", "policies"}, changed: make(chan struct{})}
+	e := &Enforcer{
+		config: c, index: newIndex(c.Node), missing: []string{"pods", "namespaces", "policies"}, changed: make(chan struct{}),
+	}
 	e.news = make(chan struct{}, 1)
 	e.kernel = &kernel{Config: c, desired: e.Rules, report: e.record}
 	e.table = reconcile.NewTable("policy rules", e.kernel, reconcile.TableOptions[string, layout]{
@@ -90,8 +92,8 @@ func New(c Config) (*Enforcer, error) {
 // Targets returns the targets for the engine.
 func (e *Enforcer) Targets() []reconcile.Target { return []reconcile.Target{e.table} }
 
-// Watch calls trigger, usually [reconcile.Engine.Trigger], when another program changes the tables or the sysctls of br_netfilter. It
-// returns nil when ctx ends.
+// Watch calls trigger, usually [reconcile.Engine.Trigger], when another program changes the tables or the sysctls of
+// br_netfilter. It returns nil when ctx ends.
 func (e *Enforcer) Watch(ctx context.Context, trigger func(...reconcile.Target)) error {
 	err := e.kernel.watch(ctx, func() { trigger(e.table) })
 	if errors.Is(err, errors.ErrUnsupported) { // a kernel without nftables, which the engine reports
@@ -103,8 +105,8 @@ func (e *Enforcer) Watch(ctx context.Context, trigger func(...reconcile.Target))
 	return fmt.Errorf("watch nftables: %w", err)
 }
 
-// WatchProblems calls changed when the result of [Enforcer.Problems] has changed, until ctx ends. The function may use the enforcer.
-// Run at most one WatchProblems at a time.
+// WatchProblems calls changed when the result of [Enforcer.Problems] has changed, until ctx ends.
+// The function may use the enforcer. Run at most one WatchProblems at a time.
 func (e *Enforcer) WatchProblems(ctx context.Context, changed func()) {
 	for {
 		select {
@@ -123,8 +125,8 @@ func (e *Enforcer) Rules() *Rules {
 	return e.want.rules
 }
 
-// Problems returns the errors of [Policy.Validate] for all policies, and an error for each policy that has lost its exceptions
-// because it exceeds the limits of this node, sorted.
+// Problems returns the errors of [Policy.Validate] for all policies, and an error for each policy that has lost its
+// exceptions because it exceeds the limits of this node, sorted.
 func (e *Enforcer) Problems() (problems []error) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -160,8 +162,8 @@ type Sink struct {
 	Policies   Objects[Policy]
 }
 
-// Objects receives one kind of objects. Its methods are safe for concurrent use and do no I/O. They keep the slices and pointers in
-// an object, so do not change these afterwards.
+// Objects receives one kind of objects. Its methods are safe for concurrent use and do no I/O.
+// They keep the slices and pointers in an object, so do not change these afterwards.
 type Objects[T any] interface {
 	// Replace sets all objects of the kind. A source calls it first, and only with a complete list.
 	Replace(all []T)
@@ -247,16 +249,18 @@ type Attachment struct {
 	Addresses            []netip.Addr
 }
 
-// Attach assigns addresses to a pod before the source reports them, and overrides other pods that still list them. Until the source
-// has delivered the pod, each policy of its namespace isolates it without exceptions. After a restart, attach the running pods before
-// you start the source. Later, call it before the first packet of the pod: if the pod is isolated for ingress, the enforcer forgets
-// the connections that were opened from an address that had another owner, or none.
+// Attach assigns addresses to a pod before the source reports them, and overrides other pods that still list them.
+// Until the source has delivered the pod, each policy of its namespace isolates it without exceptions. After a restart,
+// attach the running pods before you start the source. Later, call it before the first packet of the pod:
+// if the pod is isolated for ingress, the enforcer forgets the connections that were opened from an address that had
+// another owner, or none.
 func (e *Enforcer) Attach(a Attachment) { e.change(func() { e.index.attach(a) }) }
 
 // Detach undoes Attach. An unknown ID has no effect.
 func (e *Enforcer) Detach(id string) { e.change(func() { e.index.detach(id) }) }
 
-// Wait returns nil when the kernel has the rules for a pod after [Enforcer.Attach]. If ctx ends first, the error has the reason.
+// Wait returns nil when the kernel has the rules for a pod after [Enforcer.Attach]. If ctx ends first, the error
+// has the reason.
 func (e *Enforcer) Wait(ctx context.Context, a Attachment) error {
 	var revision uint64 // the first with the pod; later changes must not prolong the wait
 	for {

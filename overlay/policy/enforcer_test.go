@@ -32,8 +32,8 @@ func shop() Cluster {
 	}
 }
 
-// large has 20 pods on each node, and a policy for each five pods. Each namespace has 100 pods, which may connect to each other.
-// Every fourth policy accepts all pods of the cluster, the others an application of their namespace.
+// large has 20 pods on each node, and a policy for each five pods. Each namespace has 100 pods, which may connect to
+// each other. Every fourth policy accepts all pods of the cluster, the others an application of their namespace.
 func large(pods int) (c Cluster) {
 	for i := range pods {
 		namespace, name, node := fmt.Sprint("namespace-", i/100), fmt.Sprint("app-", i/5), i%(pods/20)
@@ -41,9 +41,13 @@ func large(pods int) (c Cluster) {
 			c.Namespaces = append(c.Namespaces, Namespace{namespace, NewLabels(map[string]string{"name": namespace})})
 		}
 		c.Pods = append(c.Pods, Pod{
-			Namespace: namespace, Name: fmt.Sprintf("%s-5d4f8c7b9-%05d", name, i), UID: fmt.Sprintf("%036d", i), Node: fmt.Sprint("node-", node),
-			Labels: NewLabels(map[string]string{"app": name, "pod-template-hash": "5d4f8c7b9"}), Ports: []NamedPort{{"http", TCP, 8080}},
-			Addresses: []netip.Addr{netip.AddrFrom4([4]byte{10, 128, byte(i >> 8), byte(i)}), netip.MustParseAddr(fmt.Sprintf("fd01::%x", i))},
+			Namespace: namespace, Name: fmt.Sprintf("%s-5d4f8c7b9-%05d", name, i), UID: fmt.Sprintf("%036d", i),
+			Node:   fmt.Sprint("node-", node),
+			Labels: NewLabels(map[string]string{"app": name, "pod-template-hash": "5d4f8c7b9"}),
+			Ports:  []NamedPort{{"http", TCP, 8080}},
+			Addresses: []netip.Addr{
+				netip.AddrFrom4([4]byte{10, 128, byte(i >> 8), byte(i)}), netip.MustParseAddr(fmt.Sprintf("fd01::%x", i)),
+			},
 		})
 		if node == 0 {
 			c.Pods[i].Node = "here"
@@ -80,7 +84,8 @@ func enforcerOf(t testing.TB, c Cluster) *Enforcer {
 
 func TestInvalidConfig(t *testing.T) {
 	for want, c := range map[string]Config{
-		"node: is empty": {}, `bridge="a/b"`: {Node: "n", Bridge: "a/b"}, "too long": {Node: "n", Network: strings.Repeat("n", 201)},
+		"node: is empty": {}, `bridge="a/b"`: {Node: "n", Bridge: "a/b"},
+		"too long": {Node: "n", Network: strings.Repeat("n", 201)},
 	} {
 		_, err := New(c)
 		require.ErrorContains(t, err, want)

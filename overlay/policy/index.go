@@ -32,8 +32,8 @@ type index struct {
 func newIndex(node string) *index {
 	return &index{
 		node: node, pods: namespaced[Pod]{}, policies: namespaced[Policy]{}, namespaces: map[string]Labels{},
-		claims: map[netip.Addr][]*Pod{}, attached: map[netip.Addr]*Attachment{}, local: map[netip.Addr]bool{}, last: map[string]*Pod{}, rules: &Rules{},
-		invalid: map[[2]string]error{},
+		claims: map[netip.Addr][]*Pod{}, attached: map[netip.Addr]*Attachment{}, local: map[netip.Addr]bool{},
+		last: map[string]*Pod{}, rules: &Rules{}, invalid: map[[2]string]error{},
 	}
 }
 
@@ -53,7 +53,8 @@ func (n namespaced[T]) delete(namespace, name string) {
 	}
 }
 
-// owner returns the pod that has an address. For an attached pod that the source has not delivered, it returns only the namespace.
+// owner returns the pod that has an address. For an attached pod that the source has not delivered, it returns
+// only the namespace.
 func (x *index) owner(a netip.Addr) (namespace string, pod *Pod) {
 	if attachment := x.attached[a]; attachment != nil {
 		return attachment.Namespace, x.podOf(attachment)

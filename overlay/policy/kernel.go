@@ -17,8 +17,9 @@ import (
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-// Cleanup removes the tables of c.Network in c.NetNS, which ends all isolation, and with them the options nf_call_iptables and
-// nf_call_ip6tables of c.Bridge. A missing table is not an error. The sysctls of br_netfilter stay, because kube-proxy needs them, too.
+// Cleanup removes the tables of c.Network in c.NetNS, which ends all isolation, and with them the options
+// nf_call_iptables and nf_call_ip6tables of c.Bridge. A missing table is not an error. The sysctls of br_netfilter
+// stay, because kube-proxy needs them, too.
 func Cleanup(ctx context.Context, c Config) error {
 	if err := (&kernel{Config: c}).Delete(ctx, c.table(), layout{}); !errors.Is(err, errors.ErrUnsupported) {
 		return err
@@ -74,7 +75,8 @@ func (k *kernel) Apply(_ context.Context, _ string, want layout, observed *layou
 	err := k.open(func(w *nft.Conn) error {
 		var unlocated, bypassed error
 		if observed == nil || have.astray || want.epoch != k.epoch || !sameIsolation(k.located, want.rules) {
-			unlocated = k.closeDoors(want.rules) // first, because the table of an older version closes the whole bridge until the update
+			// first, because the table of an older version closes the whole bridge until the update
+			unlocated = k.closeDoors(want.rules)
 		}
 		sets := k.doors.sets()
 		if err := update(w, withSets(have.Table, k.doorSets), withSets(want.Table, sets)); err != nil {
@@ -96,7 +98,8 @@ func (k *kernel) Apply(_ context.Context, _ string, want layout, observed *layou
 }
 
 func sameIsolation(a, b *Rules) bool {
-	return a != nil && maps.Equal(a.isolated[ingress], b.isolated[ingress]) && maps.Equal(a.isolated[egress], b.isolated[egress])
+	return a != nil && maps.Equal(a.isolated[ingress], b.isolated[ingress]) &&
+		maps.Equal(a.isolated[egress], b.isolated[egress])
 }
 
 // withSets returns a copy of a table with another content in some of its sets.
@@ -123,7 +126,8 @@ func (k *kernel) Delete(context.Context, string, layout) error {
 	})
 }
 
-// update writes the difference. After a change by another program it reads the table again, and as the last resort replaces it.
+// update writes the difference. After a change by another program it reads the table again, and as the last
+// resort replaces it.
 func update(w *nft.Conn, have, want nft.Table) error {
 	if w.Update(have, want) == nil {
 		return nil
@@ -135,8 +139,8 @@ func update(w *nft.Conn, have, want nft.Table) error {
 	return w.Update(nft.Table{}, want)
 }
 
-// disinherit forgets the connections that the previous owners of addresses have opened. Their replies would pass as long as the new
-// owner may connect to the server itself. The rules judge all other packets without this.
+// disinherit forgets the connections that the previous owners of addresses have opened. Their replies would pass as
+// long as the new owner may connect to the server itself. The rules judge all other packets without this.
 func (k *kernel) disinherit(heirs []heir) error {
 	addresses := map[netip.Addr]bool{}
 	for _, h := range heirs {
@@ -150,10 +154,12 @@ func (k *kernel) disinherit(heirs []heir) error {
 	return conntrack.Forget(nil, func(f conntrack.Flow) bool { return addresses[f.From] })
 }
 
-// CheckKernel returns an error if the kernel refuses the rules of a sample cluster. It does not change anything, but the kernel may
-// load modules.
+// CheckKernel returns an error if the kernel refuses the rules of a sample cluster. It does not change anything,
+// but the kernel may load modules.
 func CheckKernel() error {
-	pod := Pod{Node: "sample", Addresses: []netip.Addr{netip.MustParseAddr("192.0.2.1"), netip.MustParseAddr("2001:db8::1")}}
+	pod := Pod{
+		Node: "sample", Addresses: []netip.Addr{netip.MustParseAddr("192.0.2.1"), netip.MustParseAddr("2001:db8::1")},
+	}
 	allow := &Isolation{Allow: []Rule{
 		{Peers: []Peer{{}}, Ports: []Port{{Protocol: TCP, Number: 80, End: 90}}},
 		{Peers: []Peer{{Block: &Block{Prefix: netip.MustParsePrefix("198.51.100.0/24")}}}},
@@ -161,12 +167,14 @@ func CheckKernel() error {
 	rules := Compile(pod.Node, Cluster{Pods: []Pod{pod}, Policies: []Policy{{Ingress: allow, Egress: allow}}})
 	k := kernel{Config: Config{Network: "_trial", Bridge: "sample", OwnNode: true}}
 	if err := k.open(func(w *nft.Conn) error { return w.Try(layout{}.next(rules, k.Config).Table) }); err != nil {
-		return fmt.Errorf("the kernel refuses the rules for NetworkPolicies: %w; they need Linux 6.1 with nf_tables and nft_ct", err)
+		return fmt.Errorf("the kernel refuses the rules for NetworkPolicies: %w; "+
+			"they need Linux 6.1 with nf_tables and nft_ct", err)
 	}
 	return nil
 }
 
-// CheckBridges returns an error if the kernel cannot pass the packets of a bridge to the rules. It does not change anything.
+// CheckBridges returns an error if the kernel cannot pass the packets of a bridge to the rules.
+// It does not change anything.
 func CheckBridges() error {
 	c, err := nl.Open()
 	if err != nil {
@@ -205,7 +213,8 @@ func (k *kernel) makeBridgesCallRules(again bool) error {
 	for _, key := range bridgeSettings() {
 		changed, err := c.SetSysctl(key, "1")
 		if err != nil {
-			return fmt.Errorf("policies do not hold between the pods of this node: %w; load the module br_netfilter, and set the value", err)
+			return fmt.Errorf("policies do not hold between the pods of this node: %w; "+
+				"load the module br_netfilter, and set the value", err)
 		}
 		if changed && again {
 			k.Log.Warn("another program has switched off a sysctl that policies need; it is 1 again", "sysctl", key)
@@ -214,7 +223,8 @@ func (k *kernel) makeBridgesCallRules(again bool) error {
 	return nil
 }
 
-// setBridgeOptions makes the bridge call the rules whatever the sysctls say, or ends this. The sysctls suffice if it fails.
+// setBridgeOptions makes the bridge call the rules whatever the sysctls say, or ends this.
+// The sysctls suffice if it fails.
 func (k *kernel) setBridgeOptions(on bool) {
 	c, err := nl.Open()
 	if err != nil {

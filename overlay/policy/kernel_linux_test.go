@@ -133,13 +133,15 @@ func TestDriftIsRepaired(t *testing.T) {
 func TestEditedRulesAreRepaired(t *testing.T) {
 	r := newRig(t)
 	r.enforce(shop())
-	lines := func() []string { return slices.Sorted(strings.Lines(r.run("nft", "list ruleset"))) } // the order of objects varies
+	// the order of objects varies
+	lines := func() []string { return slices.Sorted(strings.Lines(r.run("nft", "list ruleset"))) }
 	saved, want := r.run("nft", "list ruleset"), lines()
 	repaired := func(damage string) {
 		r.run("nft", damage)
 		require.Eventually(t, func() bool { return slices.Equal(want, lines()) }, patience, 5*time.Millisecond, damage)
 	}
-	handle := regexp.MustCompile(`"isolated pods" # handle (\d+)`).FindStringSubmatch(r.run("nft", "-a", "list chain inet cnikit_policy_cnikit ingress"))
+	handle := regexp.MustCompile(`"isolated pods" # handle (\d+)`).FindStringSubmatch(r.run("nft", "-a",
+		"list chain inet cnikit_policy_cnikit ingress"))
 	repaired("replace rule inet cnikit_policy_cnikit ingress handle " + handle[1] + ` accept comment "isolated pods"`)
 	for _, edit := range [][2]string{
 		{" drop comment", " accept comment"},

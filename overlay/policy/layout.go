@@ -44,9 +44,9 @@ func families() []family {
 	}
 }
 
-// A way is a part of the packets of the connections in one direction. Each packet needs a verdict, so a change of the rules holds for
-// open connections at once, and their entries in connection tracking stay. The hooks see both ways with the real address of the
-// client, and with the address and port behind a Service.
+// A way is a part of the packets of the connections in one direction. Each packet needs a verdict,
+// so a change of the rules holds for open connections at once, and their entries in connection tracking stay.
+// The hooks see both ways with the real address of the client, and with the address and port behind a Service.
 type way struct {
 	direction
 	replies bool // from the server to the client
@@ -108,7 +108,8 @@ type heir struct {
 	epoch   uint64
 }
 
-// follow begins a new epoch if one of the changed addresses is isolated. It drops the heirs up to the epoch that the kernel has.
+// follow begins a new epoch if one of the changed addresses is isolated. It drops the heirs up to the epoch that
+// the kernel has.
 func (l *layout) follow(touched map[netip.Addr]bool, written uint64) {
 	next := l.epoch + 1
 	l.heirs = slices.DeleteFunc(slices.Clone(l.heirs), func(h heir) bool { return h.epoch <= written })
@@ -204,7 +205,8 @@ func related() []nft.Rule {
 	}
 }
 
-// fixedChain returns the chain that each forwarded packet of the way passes. A packet must pass the chains of both directions.
+// fixedChain returns the chain that each forwarded packet of the way passes. A packet must pass the chains of
+// both directions.
 func (w way) fixedChain() nft.Chain {
 	if w.replies {
 		return nft.Chain{Rules: w.verdicts()}
@@ -212,7 +214,8 @@ func (w way) fixedChain() nft.Chain {
 	rules := []nft.Rule{rule("replies", nft.Goto(way{w.direction, true}.String()), isReply())}
 	if w.direction == ingress {
 		rules = append(rules,
-			rule("routed broadcast and multicast", nft.Drop(), isMulticast(), nft.In(bridges, nft.OutLink), nft.NotIn(bridges, nft.InLink)),
+			rule("routed broadcast and multicast", nft.Drop(), isMulticast(), nft.In(bridges, nft.OutLink),
+				nft.NotIn(bridges, nft.InLink)),
 			rule("bridges without known ports", nft.Goto(anonymous), nft.In(closedBridges, nft.OutLink)))
 	}
 	return nft.Chain{Hook: nft.Filter(nft.Forward, 0), Rules: append(rules, w.verdicts()...)}
@@ -220,8 +223,8 @@ func (w way) fixedChain() nft.Chain {
 
 // verdicts returns the rules that decide by the address of the pod. The frequent outcomes come first.
 //
-// The drop is here, with a set of its own, and not at the end of a pod's chain: a packet that is in the hook during a commit may miss
-// a replaced element of the map, or find the new chain still empty.
+// The drop is here, with a set of its own, and not at the end of a pod's chain: a packet that is in the hook during a
+// commit may miss a replaced element of the map, or find the new chain still empty.
 func (w way) verdicts() (rules []nft.Rule) {
 	for _, f := range families() {
 		pod, _ := w.ends(f)
@@ -234,7 +237,8 @@ func (w way) verdicts() (rules []nft.Rule) {
 	for _, f := range families() {
 		pod, _ := w.ends(f)
 		rules = append(rules,
-			rule("a pod to itself", nft.Accept(), f.only, nft.Has(nft.Status, statusDNAT), nft.In(f.hairpins(), f.source, f.dest)),
+			rule("a pod to itself", nft.Accept(), f.only, nft.Has(nft.Status, statusDNAT),
+				nft.In(f.hairpins(), f.source, f.dest)),
 			rule("isolated pods", nft.Drop(), f.only, nft.In(f.isolated(w.direction), pod)))
 	}
 	return rules
@@ -265,7 +269,8 @@ func inputChain() nft.Chain {
 		related(),
 		[]nft.Rule{
 			rule(comment, nft.Drop(), isIPv6(), isLinkLocal(nft.Source6), nft.In(egressLinks, nft.InLink)),
-			rule(comment, nft.Drop(), isIPv6(), isLinkLocal(nft.Source6), nft.In(bridges, nft.InLink), ethernet, nft.In(egressMACs, nft.SourceMAC)),
+			rule(comment, nft.Drop(), isIPv6(), isLinkLocal(nft.Source6), nft.In(bridges, nft.InLink), ethernet,
+				nft.In(egressMACs, nft.SourceMAC)),
 		},
 		way{egress, false}.verdicts())
 	return nft.Chain{Hook: nft.Filter(nft.Input, afterIPVS), Rules: rules}
@@ -273,7 +278,9 @@ func inputChain() nft.Chain {
 
 // outputChain stops the answers of the node on a connection that is no longer allowed.
 func outputChain() nft.Chain {
-	return nft.Chain{Hook: nft.Filter(nft.Output, 0), Rules: []nft.Rule{rule("replies", nft.Goto(way{egress, true}.String()), isReply())}}
+	return nft.Chain{
+		Hook: nft.Filter(nft.Output, 0), Rules: []nft.Rule{rule("replies", nft.Goto(way{egress, true}.String()), isReply())},
+	}
 }
 
 func (r *Rules) podChain(w way, c *chain) (content nft.Chain) {
@@ -283,7 +290,8 @@ func (r *Rules) podChain(w way, c *chain) (content nft.Chain) {
 			ports = append(ports, nft.Is(nft.Protocol, byte(g.protocol)))
 		}
 		if g.first != 0 {
-			ports = append(ports, nft.Between(w.port(), binary.BigEndian.AppendUint16(nil, g.first), binary.BigEndian.AppendUint16(nil, g.last)))
+			ports = append(ports,
+				nft.Between(w.port(), binary.BigEndian.AppendUint16(nil, g.first), binary.BigEndian.AppendUint16(nil, g.last)))
 		}
 		if g.group == "" {
 			content.Rules = append(content.Rules, rule(g.String(), nft.Accept(), ports...))
@@ -296,7 +304,8 @@ func (r *Rules) podChain(w way, c *chain) (content nft.Chain) {
 			}
 			_, peer := w.ends(f)
 			member := nft.In(g.group+f.suffix, peers.fields(peer, w.port())...)
-			content.Rules = append(content.Rules, rule(g.String()+f.suffix, nft.Accept(), slices.Concat(ports, []nft.Expr{f.only, member})...))
+			content.Rules = append(content.Rules,
+				rule(g.String()+f.suffix, nft.Accept(), slices.Concat(ports, []nft.Expr{f.only, member})...))
 		}
 	}
 	return content

@@ -8,8 +8,8 @@ import (
 	"slices"
 )
 
-// A resource is something that the rules of a node have a limit for. Without limits, the author of a policy could exhaust the memory
-// of the node, or delay the updates for all namespaces.
+// A resource is something that the rules of a node have a limit for. Without limits, the author of a policy could
+// exhaust the memory of the node, or delay the updates for all namespaces.
 type resource int
 
 const (
@@ -21,7 +21,10 @@ const (
 )
 
 func (r resource) String() string {
-	return [...]string{"exceptions (a list of peers with one port)", "different lists of peers", "addresses in lists of peers", "comparisons of labels"}[r]
+	return [...]string{
+		"exceptions (a list of peers with one port)", "different lists of peers",
+		"addresses in lists of peers", "comparisons of labels",
+	}[r]
 }
 
 // A cost has an amount of each resource.
@@ -50,7 +53,8 @@ func (x *index) limits() (namespace, node cost) {
 		exceptions: 5000, peerSets: 1000, elements: 100_000 + 4*x.addresses,
 		comparisons: 10_000_000 + 100*x.addresses + 1000*len(x.namespaces),
 	}
-	return namespace, cost{exceptions: 10_000, peerSets: 3000, elements: 3 * namespace[elements], comparisons: 3 * namespace[comparisons]}
+	return namespace,
+		cost{exceptions: 10_000, peerSets: 3000, elements: 3 * namespace[elements], comparisons: 3 * namespace[comparisons]}
 }
 
 // A refusal is a policy that isolates its pods without exceptions.
@@ -65,7 +69,8 @@ func (r refusal) problem() error {
 	if r.ofNode {
 		others = "of all namespaces"
 	}
-	return fmt.Errorf("policy %s/%s allows nothing on this node: with the smaller policies %s it exceeds the limit for %v; merge or remove rules, or select fewer peers",
+	return fmt.Errorf("policy %s/%s allows nothing on this node: "+
+		"with the smaller policies %s it exceeds the limit for %v; merge or remove rules, or select fewer peers",
 		r.namespace, r.name, others, r.lacking)
 }
 
@@ -176,8 +181,8 @@ func (x *index) retally(namespace string, change func()) {
 	}
 }
 
-// admit decides which policies keep their exceptions, and returns the others. The result depends only on the objects, not on the
-// order of their arrival.
+// admit decides which policies keep their exceptions, and returns the others. The result depends only on the objects,
+// not on the order of their arrival.
 func (x *index) admit() (refused []refusal) {
 	known, drafts := x.meters, slices.Collect(maps.Values(x.drafts))
 	x.meters = make(map[string]*meter, len(known))
@@ -231,7 +236,8 @@ func (x *index) costOf(m *meter, g *group, at depth) cost {
 	for m.depth < at {
 		x.deepen(m)
 	}
-	c[comparisons] = m.terms * (len(x.pods) + fewAddresses) // each namespace to fill it, and each changed address to edit it
+	// each namespace to fill it, and each changed address to edit it
+	c[comparisons] = m.terms * (len(x.pods) + fewAddresses)
 	if at >= ofNamespaces {
 		c[comparisons] += m.comparisons
 	}
@@ -241,8 +247,8 @@ func (x *index) costOf(m *meter, g *group, at depth) cost {
 	return c
 }
 
-// fit returns the policies within the limits. In a namespace the small policies come first. On the node, each namespace gets the
-// same share before another gets more.
+// fit returns the policies within the limits. In a namespace the small policies come first.
+// On the node, each namespace gets the same share before another gets more.
 func (x *index) fit(drafts []*draft, at depth) (kept []*draft, refused []refusal) {
 	namespaceLimit, nodeLimit := x.limits()
 	rank := make(map[*draft]float64, len(drafts))
@@ -251,7 +257,8 @@ func (x *index) fit(drafts []*draft, at depth) (kept []*draft, refused []refusal
 	}
 	for _, ofNode := range []bool{false, true} {
 		slices.SortFunc(drafts, func(a, b *draft) int {
-			return cmp.Or(cmp.Compare(rank[a], rank[b]), cmp.Compare(a.policy.Namespace, b.policy.Namespace), cmp.Compare(a.policy.Name, b.policy.Name))
+			return cmp.Or(cmp.Compare(rank[a], rank[b]), cmp.Compare(a.policy.Namespace, b.policy.Namespace),
+				cmp.Compare(a.policy.Name, b.policy.Name))
 		})
 		accounts := map[string]account{}
 		kept = nil

@@ -23,7 +23,9 @@ func tcp(port int) []Port { return []Port{{Protocol: TCP, Number: uint16(port)}}
 
 // nearlyAll has a list of all pods of its own.
 func nearlyAll(i int) Rule {
-	return Rule{[]Peer{{Namespaces: &Selector{}, Pods: Selector{{"app", NotIn, []string{fmt.Sprint(i)}}}}}, tcp(dbPort + i)}
+	return Rule{
+		[]Peer{{Namespaces: &Selector{}, Pods: Selector{{"app", NotIn, []string{fmt.Sprint(i)}}}}}, tcp(dbPort + i),
+	}
 }
 
 // crowd returns pods of other nodes.
@@ -104,9 +106,11 @@ func TestManyPoliciesShareALimit(t *testing.T) {
 		c := shop()
 		for n := range namespaces {
 			namespace := fmt.Sprint("tenant", n)
-			c.Pods = append(c.Pods, Pod{Namespace: namespace, Node: "here", Addresses: []netip.Addr{netip.AddrFrom4([4]byte{10, 9, 0, byte(n)})}})
+			c.Pods = append(c.Pods,
+				Pod{Namespace: namespace, Node: "here", Addresses: []netip.Addr{netip.AddrFrom4([4]byte{10, 9, 0, byte(n)})}})
 			for i := range 1100 {
-				c.Policies = append(c.Policies, Policy{namespace, fmt.Sprint(i), nil, &Isolation{[]Rule{{Peers: []Peer{{Pods: app(fmt.Sprint(i))}}}}}, nil})
+				c.Policies = append(c.Policies,
+					Policy{namespace, fmt.Sprint(i), nil, &Isolation{[]Rule{{Peers: []Peer{{Pods: app(fmt.Sprint(i))}}}}}, nil})
 			}
 		}
 		rules := Compile("here", c)

@@ -14,12 +14,16 @@ import (
 	"github.com/cnikit/cnikit/internal/testenv"
 )
 
-// Of the hosts of the tests, the first ones are pods on the bridge of the node "here". The others are behind a routed link.
+// Of the hosts of the tests, the first ones are pods on the bridge of the node "here". The others are behind
+// a routed link.
 const localHosts, hosts = 3, 5
 
 func addressesOf(host int) []netip.Addr {
 	subnet := 1 + host/localHosts
-	return []netip.Addr{netip.AddrFrom4([4]byte{10, 0, byte(subnet), byte(2 + host)}), netip.MustParseAddr(fmt.Sprintf("fd00:%d::%d", subnet, 2+host))}
+	return []netip.Addr{
+		netip.AddrFrom4([4]byte{10, 0, byte(subnet), byte(2 + host)}),
+		netip.MustParseAddr(fmt.Sprintf("fd00:%d::%d", subnet, 2+host)),
+	}
 }
 
 func podAt(host int, app string) Pod {
@@ -77,7 +81,10 @@ type model struct {
 }
 
 func newModel(seed int, sink Sink) *model {
-	m := &model{rand.New(rand.NewPCG(uint64(seed), 0)), map[string]Pod{}, map[string]Namespace{}, map[string]Policy{}, map[Labels]map[string]string{}, 0}
+	m := &model{
+		rand.New(rand.NewPCG(uint64(seed), 0)), map[string]Pod{}, map[string]Namespace{}, map[string]Policy{},
+		map[Labels]map[string]string{}, 0,
+	}
 	for range 20 {
 		m.step(sink)
 	}
@@ -95,7 +102,10 @@ func some[T any](m *model, most int, one func() T) (list []T) {
 }
 
 func (m *model) cluster() Cluster {
-	return Cluster{slices.Collect(maps.Values(m.pods)), slices.Collect(maps.Values(m.namespaces)), slices.Collect(maps.Values(m.policies))}
+	return Cluster{
+		slices.Collect(maps.Values(m.pods)), slices.Collect(maps.Values(m.namespaces)),
+		slices.Collect(maps.Values(m.policies)),
+	}
 }
 
 // step changes one object.
@@ -111,7 +121,9 @@ func (m *model) step(sink Sink) {
 		p := podAt(m.IntN(hosts), "")
 		p.Namespace, p.Name, p.Labels = namespace, pick(m, "a", "b", "c", "d"), m.someLabels()
 		p.Addresses, p.Since, p.Terminating = p.Addresses[:pick(m, 0, 1, 2, 2, 2, 2)], time.Unix(m.clock, 0), m.IntN(5) == 0
-		p.Ports = some(m, 4, func() NamedPort { return NamedPort{pick(m, "a", "b"), pick(m, TCP, UDP, SCTP), pick(m, ports...)} })
+		p.Ports = some(m, 4, func() NamedPort {
+			return NamedPort{pick(m, "a", "b"), pick(m, TCP, UDP, SCTP), pick(m, ports...)}
+		})
 		deliver(m, m.pods, namespace+p.Name, p, sink.Pods)
 	}
 }
@@ -154,7 +166,8 @@ func (m *model) prefix() netip.Prefix {
 func (m *model) isolation() *Isolation {
 	peer := func() Peer {
 		namespaces := m.selector()
-		return pick(m, Peer{Pods: m.selector()}, Peer{Pods: m.selector(), Namespaces: &namespaces}, Peer{Block: &Block{m.prefix(), some(m, 3, m.prefix)}})
+		return pick(m, Peer{Pods: m.selector()}, Peer{Pods: m.selector(), Namespaces: &namespaces},
+			Peer{Block: &Block{m.prefix(), some(m, 3, m.prefix)}})
 	}
 	port := func() Port {
 		n := pick(m, ports...)
@@ -190,7 +203,8 @@ func (m *model) matches(s Selector, l Labels) bool {
 	return !slices.ContainsFunc(s, func(r Requirement) bool {
 		value, has := m.labels[l][r.Key]
 		in := has && slices.Contains(r.Values, value)
-		return r.Operator == In && !in || r.Operator == NotIn && in || r.Operator == Exists && !has || r.Operator == DoesNotExist && has
+		return r.Operator == In && !in || r.Operator == NotIn && in || r.Operator == Exists && !has ||
+			r.Operator == DoesNotExist && has
 	})
 }
 
@@ -207,7 +221,8 @@ func (m *model) passes(c connection, pod Pod, peer netip.Addr, part func(Policy)
 		}
 		isolated = true
 		for _, r := range part(p).Allow {
-			if (len(r.Peers) == 0 || slices.ContainsFunc(r.Peers, func(q Peer) bool { return m.isPeer(q, p.Namespace, peer) })) &&
+			if (len(r.Peers) == 0 ||
+				slices.ContainsFunc(r.Peers, func(q Peer) bool { return m.isPeer(q, p.Namespace, peer) })) &&
 				(len(r.Ports) == 0 || slices.ContainsFunc(r.Ports, func(q Port) bool { return m.isPort(q, c) })) {
 				return true
 			}
@@ -218,7 +233,8 @@ func (m *model) passes(c connection, pod Pod, peer netip.Addr, part func(Policy)
 
 func (m *model) isPeer(p Peer, namespace string, a netip.Addr) bool {
 	if p.Block != nil {
-		return p.Block.Prefix.Contains(a) && !slices.ContainsFunc(p.Block.Except, func(e netip.Prefix) bool { return e.Contains(a) })
+		return p.Block.Prefix.Contains(a) &&
+			!slices.ContainsFunc(p.Block.Except, func(e netip.Prefix) bool { return e.Contains(a) })
 	}
 	pod := m.owner(a)
 	inside := pod.Namespace == namespace

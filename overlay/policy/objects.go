@@ -12,7 +12,8 @@ import (
 	"unique"
 )
 
-// A Pod is a running or starting pod of any node. Sources omit finished pods, and pods in the network namespace of their node.
+// A Pod is a running or starting pod of any node. Sources omit finished pods, and pods in the network namespace
+// of their node.
 type Pod struct {
 	Namespace, Name string
 	UID             string // as the runtime passes it to plugins; may be empty
@@ -189,8 +190,8 @@ func (p Protocol) String() string {
 	return strconv.Itoa(int(p))
 }
 
-// Validate returns the first fault of a policy. A fault never allows a connection: an invalid rule is omitted, and a policy with
-// invalid Pods isolates its whole namespace without exceptions.
+// Validate returns the first fault of a policy. A fault never allows a connection: an invalid rule is omitted,
+// and a policy with invalid Pods isolates its whole namespace without exceptions.
 func (p Policy) Validate() error {
 	if err := p.Pods.validate(); err != nil {
 		return fmt.Errorf("policy %s/%s isolates all pods of its namespace: %w", p.Namespace, p.Name, err)

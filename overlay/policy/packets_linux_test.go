@@ -57,7 +57,8 @@ func TestInGuests(t *testing.T) {
 			if kernel == "6.1" || kernel == "6.12" { // their nf_tables needs it, but modules.dep does not list it
 				modules = append([]string{"crc32c_generic"}, modules...)
 			}
-			guest.Test(t, "^(TestGuestSCTP|TestUpdatesDoNotReplaceTheTable|TestReusedAddress|TestOwnNode|TestOnlyIsolatedPodsLoseMulticast|TestOpenConnectionsFollowTheRules|TestBridgeSettingsAreRepaired)$", guest.Options{Kernel: kernel, Modules: append(modules, "br_netfilter", "nft_meta_bridge", "sctp")})
+			guest.Test(t, "^(TestGuestSCTP|TestUpdatesDoNotReplaceTheTable|TestReusedAddress|TestOwnNode|TestOnlyIsolatedPodsLoseMulticast|TestOpenConnectionsFollowTheRules|TestBridgeSettingsAreRepaired)$",
+				guest.Options{Kernel: kernel, Modules: append(modules, "br_netfilter", "nft_meta_bridge", "sctp")})
 			if i == 0 {
 				guest.Test(t, "^TestGuestWithoutBridgeNetfilter$", guest.Options{Kernel: kernel, Modules: modules})
 			}
@@ -108,7 +109,9 @@ func TestPoliciesApplyToTranslatedDestinations(t *testing.T) {
 		}
 	}`)
 	r.enforce(shop())
-	for _, front := range [][]netip.Addr{{netip.MustParseAddr("10.96.0.1"), netip.MustParseAddr("fd00:96::1")}, gatewaysOf(outside)} {
+	for _, front := range [][]netip.Addr{
+		{netip.MustParseAddr("10.96.0.1"), netip.MustParseAddr("fd00:96::1")}, gatewaysOf(outside),
+	} {
 		for host, allowed := range map[int]bool{db: true, web: true, farWeb: true, other: false, outside: false} {
 			r.reach(allowed, addressesOf(host), front, 80)
 		}
@@ -125,7 +128,8 @@ func TestOtherAddressesOnTheBridgeDoNotBypassPolicies(t *testing.T) {
 	for mark, c := range []Cluster{{}, shop()} {
 		r.enforce(c)
 		open := mark == 0
-		r.reach(open, []netip.Addr{linkLocalOf(other), addressesOf(other)[1]}, []netip.Addr{linkLocalOf(db), linkLocalOf(db)}, dbPort)
+		r.reach(open, []netip.Addr{linkLocalOf(other), addressesOf(other)[1]},
+			[]netip.Addr{linkLocalOf(db), linkLocalOf(db)}, dbPort)
 		r.reach(open, []netip.Addr{linkLocalOf(db)}, addressesOf(other)[1:], dbPort)
 		r.reach(true, addressesOf(web), addressesOf(other), dbPort)
 		for i, to := range []string{"10.0.1.255", "ff02::1", "224.0.0.1"} {

@@ -27,8 +27,8 @@ func (e *Enforcer) Standing(a netip.Addr) (s Standing, ok bool) {
 	return s, true
 }
 
-// Shut isolates addresses without exceptions, if the kernel has lost the rules and the source has not delivered the objects for new
-// ones. It reports whether it has done so. Call it repeatedly while [Enforcer.Rules] returns nil.
+// Shut isolates addresses without exceptions, if the kernel has lost the rules and the source has not delivered the
+// objects for new ones. It reports whether it has done so. Call it repeatedly while [Enforcer.Rules] returns nil.
 func (e *Enforcer) Shut(ctx context.Context, last map[netip.Addr]Standing) (bool, error) {
 	e.mu.Lock() // keeps the first rules of the source behind these
 	defer e.mu.Unlock()

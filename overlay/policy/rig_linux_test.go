@@ -82,7 +82,9 @@ func (r *rig) start() {
 	}
 	r.Enforcer, err = New(config)
 	r.must(err)
-	r.engine, err = reconcile.New(reconcile.Options{Targets: r.Targets(), Resync: -1, Coalesce: -1, BackoffMin: time.Millisecond, BackoffMax: 50 * time.Millisecond})
+	r.engine, err = reconcile.New(reconcile.Options{
+		Targets: r.Targets(), Resync: -1, Coalesce: -1, BackoffMin: time.Millisecond, BackoffMax: 50 * time.Millisecond,
+	})
 	r.must(err)
 	ctx, cancel := context.WithCancel(context.Background())
 	ended := make(chan error)
@@ -150,12 +152,16 @@ func (r *rig) wire(protocols ...Protocol) *rig {
 	for host := range hosts {
 		bridged := r.config.Bridge != "" || host >= localHosts
 		if host%localHosts == 0 && bridged {
-			bridge = &netlink.Bridge{LinkAttrs: netlink.LinkAttrs{Name: fmt.Sprint("br", host), HardwareAddr: net.HardwareAddr{2, 0, 0, 0, 0, byte(host)}}}
+			bridge = &netlink.Bridge{LinkAttrs: netlink.LinkAttrs{
+				Name: fmt.Sprint("br", host), HardwareAddr: net.HardwareAddr{2, 0, 0, 0, 0, byte(host)},
+			}}
 			r.must(node.AddLink(bridge))
 			r.configure(node, bridge, append(gatewaysOf(host), linkLocalOf(-1)))
 		}
 		pod, name := r.conn(r.namespace()), "port"+strconv.Itoa(host)
-		eth0 := &netlink.Veth{LinkAttrs: netlink.LinkAttrs{Name: "eth0"}, PeerName: name, PeerNamespace: netlink.NsFd(r.node.Fd())}
+		eth0 := &netlink.Veth{
+			LinkAttrs: netlink.LinkAttrs{Name: "eth0"}, PeerName: name, PeerNamespace: netlink.NsFd(r.node.Fd()),
+		}
 		r.must(pod.AddLink(eth0))
 		port, err := node.Link(name)
 		r.must(err)
@@ -181,7 +187,9 @@ func (r *rig) configure(c *nl.Conn, link netlink.Link, addresses []netip.Addr) {
 	r.must(c.SetNoLinkLocal(link), c.SetUp(link))
 	for _, a := range addresses {
 		r.at[a] = c.NS()
-		r.must(c.ReplaceAddr(link, &netlink.Addr{IPNet: &net.IPNet{IP: a.AsSlice(), Mask: net.CIDRMask(subnetOf(a).Bits(), a.BitLen())}, Flags: unix.IFA_F_NODAD}))
+		r.must(c.ReplaceAddr(link, &netlink.Addr{
+			IPNet: &net.IPNet{IP: a.AsSlice(), Mask: net.CIDRMask(subnetOf(a).Bits(), a.BitLen())}, Flags: unix.IFA_F_NODAD,
+		}))
 	}
 }
 
@@ -309,7 +317,8 @@ func (r *rig) reach(allowed bool, from, to []netip.Addr, port uint16) {
 	r.Helper()
 	var all []connection
 	for i, a := range to {
-		all = append(all, connection{TCP, from[i], netip.AddrPortFrom(a, port)}, connection{UDP, from[i], netip.AddrPortFrom(a, port)})
+		all = append(all, connection{TCP, from[i], netip.AddrPortFrom(a, port)},
+			connection{UDP, from[i], netip.AddrPortFrom(a, port)})
 	}
 	r.require(all, func(connection) bool { return allowed })
 }

@@ -26,13 +26,15 @@ const (
 
 func (d direction) String() string { return [...]string{"ingress", "egress"}[d] }
 
-// A chain has the exceptions of an isolated pod. Its name derives from its content, so pods share it, and it never changes.
+// A chain has the exceptions of an isolated pod. Its name derives from its content, so pods share it,
+// and it never changes.
 type chain struct {
 	name   string
 	grants []grant
 }
 
-// allowsAll reports whether the chain has an exception for all addresses and protocols. The order of grants puts it first.
+// allowsAll reports whether the chain has an exception for all addresses and protocols.
+// The order of grants puts it first.
 func (c *chain) allowsAll() bool { return len(c.grants) > 0 && c.grants[0] == grant{} }
 
 // A grant allows connections with the members of a group.
@@ -59,15 +61,16 @@ func (g grant) String() string {
 	return text + " with " + g.group
 }
 
-// nameFor returns the name of a chain or group. The digest is long enough that the author of a policy cannot produce the name of another.
+// nameFor returns the name of a chain or group. The digest is long enough that the author of a policy cannot produce
+// the name of another.
 func nameFor(kind, content string) string {
 	sum := sha256.Sum256([]byte(content))
 	return fmt.Sprintf("%s_%x", kind, sum[:12])
 }
 
-// Allows reports whether the policies of this node's pods allow a connection. A connection between two nodes must pass the
-// rules of both. Connections from a node to its pods are not subject to the rules, and those from a pod to its node only with
-// [Config].OwnNode.
+// Allows reports whether the policies of this node's pods allow a connection. A connection between two nodes must pass
+// the rules of both. Connections from a node to its pods are not subject to the rules, and those from a pod to its node
+// only with [Config].OwnNode.
 func (r *Rules) Allows(protocol Protocol, from netip.Addr, to netip.AddrPort) bool {
 	passes := func(c *chain, peer netip.Addr) bool {
 		return c == nil || slices.ContainsFunc(c.grants, func(g grant) bool {
@@ -85,7 +88,8 @@ func (r *Rules) isolates(a netip.Addr) bool {
 
 func (r *Rules) isolatesAny() bool { return len(r.isolated[ingress])+len(r.isolated[egress]) > 0 }
 
-// String lists the isolated addresses with their exceptions, and then the groups of peers. The names are the same in the kernel.
+// String lists the isolated addresses with their exceptions, and then the groups of peers.
+// The names are the same in the kernel.
 func (r *Rules) String() string {
 	var text strings.Builder
 	for _, chains := range r.isolated {

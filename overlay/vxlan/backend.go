@@ -58,9 +58,10 @@ func New(c Config) (*Backend, error) {
 		After: []reconcile.Target{b.devices}, Equal: equal[device], Format: format[string, device],
 	})
 	device := []reconcile.Target{b.devices}
-	b.addresses = reconcile.NewTable("vxlan addresses", addressStore(b.kernel), reconcile.TableOptions[netip.Prefix, address]{
-		Phase: 1, After: device, Equal: equal[address], Format: format[netip.Prefix, address],
-	})
+	b.addresses = reconcile.NewTable("vxlan addresses", addressStore(b.kernel),
+		reconcile.TableOptions[netip.Prefix, address]{
+			Phase: 1, After: device, Equal: equal[address], Format: format[netip.Prefix, address],
+		})
 	// A peer is built from its far end: a neighbour must not refer to a MAC address
 	// without a forwarding entry, nor a route to a missing neighbour.
 	b.fdb = fdbStore(b.kernel).table("vxlan forwarding entries", reconcile.TableOptions[fdbKey, fdbEntry]{
@@ -202,10 +203,15 @@ func update[K comparable, V any](table *reconcile.Table[K, V], want map[K]V, key
 
 func checkSelf(self overlay.Peer) error {
 	if !plain(self.Underlay) {
-		return &FieldError{Key: "underlay", Value: self.Underlay, Reason: "not a plain IPv4 or IPv6 address", Fix: "give the node an address without a zone or a mapping"}
+		return &FieldError{
+			Key: "underlay", Value: self.Underlay, Reason: "not a plain IPv4 or IPv6 address",
+			Fix: "give the node an address without a zone or a mapping",
+		}
 	}
 	if !unicast(self.MAC) {
-		return &FieldError{Key: "mac", Value: self.MAC, Reason: "not a unicast address", Fix: "derive it by overlay.TunnelMAC"}
+		return &FieldError{
+			Key: "mac", Value: self.MAC, Reason: "not a unicast address", Fix: "derive it by overlay.TunnelMAC",
+		}
 	}
 	return checkTunnel(self.Tunnel)
 }

@@ -121,7 +121,8 @@ func (b *Backend) concernedBy(e nl.Event, on links) []reconcile.Target {
 		}
 	case nl.RouteEvent:
 		away := onParent || e.Link == 0 // 0: over several links, or none
-		if onTunnel || e.Protocol == b.config.RouteProtocol || b.pods.contain(e.Dst) || away && (e.OtherTable || b.pods.atHome(e.Dst).IsValid()) {
+		if onTunnel || e.Protocol == b.config.RouteProtocol || b.pods.contain(e.Dst) ||
+			away && (e.OtherTable || b.pods.atHome(e.Dst).IsValid()) {
 			return []reconcile.Target{b.routes}
 		}
 	case nl.NeighEvent:
@@ -168,7 +169,8 @@ func (b *Backend) cleanLinks(ctx context.Context, conn netConn) error {
 		case ours:
 			errs = append(errs, conn.DelLink(l))
 		case v != nil && v.Name == b.config.Device && v.VxlanId == b.config.VNI && v.Alias == "":
-			errs = append(errs, fmt.Errorf("device %s: left alone, it has our name but not our mark; if it is a left-over, remove it by hand",
+			errs = append(errs, fmt.Errorf("device %s: left alone, it has our name but not our mark; "+
+				"if it is a left-over, remove it by hand",
 				b.config.Device))
 		}
 	}

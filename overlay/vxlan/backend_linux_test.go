@@ -44,7 +44,8 @@ ipv4/ip_forward 1
 ipv6/conf/all/forwarding 1
 ipv4/conf/cnikit.5000/forwarding 1
 nolearning
-`, strings.NewReplacer(a.peer.MAC.String(), "MAC1", f.nodes[1].peer.MAC.String(), "MAC2", f.nodes[2].peer.MAC.String(), "MAC3").Replace(a.state()))
+`, strings.NewReplacer(a.peer.MAC.String(), "MAC1", f.nodes[1].peer.MAC.String(), "MAC2", f.nodes[2].peer.MAC.String(),
+		"MAC3").Replace(a.state()))
 	assert.Equal(t, underlayMTU-50, a.backend.MTU())
 }
 
@@ -96,7 +97,9 @@ func TestRestartWritesNothing(t *testing.T) {
 
 // lookedSince reports whether each target has been observed after a time.
 func (n *node) lookedSince(since time.Time) bool {
-	return !slices.ContainsFunc(n.engine.Status().Targets, func(s reconcile.TargetStatus) bool { return !s.LastLook.After(since) && len(s.Waiting) == 0 })
+	return !slices.ContainsFunc(n.engine.Status().Targets, func(s reconcile.TargetStatus) bool {
+		return !s.LastLook.After(since) && len(s.Waiting) == 0
+	})
 }
 
 // An observation may miss an entry; creating the entry again must do no harm.
@@ -126,8 +129,10 @@ func TestPlan(t *testing.T) {
 	assert.Zero(t, n.backend.Writes(), "the failing resolution is the kernel's")
 	n.stop()
 
-	n.run("bridge fdb append 00:00:00:00:00:00 dev cnikit.5000 dst 192.0.2.77; bridge fdb append 00:00:00:00:00:00 dev cnikit.5000 dst 192.0.2.78; " +
-		"ip neighbour add 10.244.9.0 lladdr 02:00:00:00:00:99 dev cnikit.5000 nud reachable; ip link set cnikit.5000 mtu 1300; ip route del 10.244.2.0/24 proto 155")
+	n.run("bridge fdb append 00:00:00:00:00:00 dev cnikit.5000 dst 192.0.2.77; " +
+		"bridge fdb append 00:00:00:00:00:00 dev cnikit.5000 dst 192.0.2.78; " +
+		"ip neighbour add 10.244.9.0 lladdr 02:00:00:00:00:99 dev cnikit.5000 nud reachable; " +
+		"ip link set cnikit.5000 mtu 1300; ip route del 10.244.2.0/24 proto 155")
 	plan, err := n.engine.Plan(t.Context())
 	require.NoError(t, err)
 	assert.Equal(t, `vxlan device (phase 0):
@@ -257,10 +262,13 @@ func TestMalformedPeerDoesNotStopTheOthers(t *testing.T) {
 	require.ErrorContains(t, err, `peer "broken": tunnel MAC address 00:00:00:00:00:00`)
 	require.NoError(t, b.backend.SetTopology(topology(b, a)))
 	b.settled()
-	a.eventually("route of the good peer", func() bool { return strings.Contains(a.state(), "route ipv6 fd00:10:244:2::/64") })
+	a.eventually("route of the good peer", func() bool {
+		return strings.Contains(a.state(), "route ipv6 fd00:10:244:2::/64")
+	})
 	allReach(a, b)
 
-	a.eventually("error of the refused route", func() bool { return strings.Contains(a.failing(), "10.244.8.0/24") }) // it follows the writes
+	// it follows the writes
+	a.eventually("error of the refused route", func() bool { return strings.Contains(a.failing(), "10.244.8.0/24") })
 	for _, target := range a.engine.Status().Targets {
 		if target.Name != "vxlan routes" {
 			assert.True(t, target.Converged, target.Name)
@@ -279,7 +287,8 @@ func TestCleanup(t *testing.T) {
 	f := newFabric(t, 2)
 	n := f.nodes[0]
 	f.nodes[1].peer.Path = overlay.Direct
-	n.run("sysctl net/ipv6/conf/all/forwarding=1; ip route add 10.99.0.0/24 via 192.0.2.2 proto 155 metric 5") // of the backend's protocol, but foreign
+	// of the backend's protocol, but foreign
+	n.run("sysctl net/ipv6/conf/all/forwarding=1; ip route add 10.99.0.0/24 via 192.0.2.2 proto 155 metric 5")
 	before, err := n.ns.State()
 	require.NoError(t, err)
 	f.start(vxlan.Config{})
@@ -298,7 +307,8 @@ func TestCleanup(t *testing.T) {
 
 	t.Run("a device of our name without our mark is named, and stays", func(t *testing.T) {
 		n.run("ip link add cnikit.5000 type vxlan id 5000 dstport 4789")
-		require.ErrorContains(t, other.Cleanup(t.Context()), "device cnikit.5000: left alone, it has our name but not our mark")
+		require.ErrorContains(t, other.Cleanup(t.Context()),
+			"device cnikit.5000: left alone, it has our name but not our mark")
 		n.index()
 	})
 	t.Run("ended context", func(t *testing.T) {
@@ -327,7 +337,9 @@ func TestClosedBackend(t *testing.T) {
 		b, err := vxlan.New(vxlan.Config{})
 		require.NoError(t, err)
 		require.NoError(t, b.Close())
-		require.NoError(t, b.SetTopology(overlay.Topology{Self: &overlay.Peer{Name: "a", Underlay: netip.MustParseAddr("192.0.2.1"), MAC: overlay.MAC{2}}}))
+		require.NoError(t, b.SetTopology(overlay.Topology{Self: &overlay.Peer{
+			Name: "a", Underlay: netip.MustParseAddr("192.0.2.1"), MAC: overlay.MAC{2},
+		}}))
 		assert.ErrorIs(t, b.Cleanup(t.Context()), fs.ErrClosed)
 		assert.ErrorIs(t, b.Watch(t.Context(), nil), fs.ErrClosed)
 		assert.Zero(t, b.MTU())

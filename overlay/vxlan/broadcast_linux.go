@@ -15,9 +15,10 @@ func (s sockets) ReplaceAddr(link netlink.Link, addr *netlink.Addr) error {
 		return s.Conn.ReplaceAddr(link, addr)
 	}
 	filter := &netlink.Route{Table: unix.RT_TABLE_LOCAL, Type: unix.RTN_BROADCAST}
-	routes, err := s.RoutesWhere(filter, netlink.RT_FILTER_TABLE|netlink.RT_FILTER_TYPE, netlink.FAMILY_V4, func(r netlink.Route) bool {
-		return r.Dst != nil && r.Dst.IP.Equal(addr.IP)
-	})
+	routes, err := s.RoutesWhere(filter, netlink.RT_FILTER_TABLE|netlink.RT_FILTER_TYPE, netlink.FAMILY_V4,
+		func(r netlink.Route) bool {
+			return r.Dst != nil && r.Dst.IP.Equal(addr.IP)
+		})
 	if err != nil {
 		return err
 	}

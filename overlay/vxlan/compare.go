@@ -72,9 +72,11 @@ func (s present) contradictsSelf(want desired, name string) bool {
 
 // contradicts reports whether the entries of a peer would redirect packets.
 func (s present) contradicts(want desired, p overlay.Peer) bool {
-	return differs(want.fdb, s.fdb, fdbKey{MAC: p.MAC}, equal) || slices.ContainsFunc(p.PodCIDRs, func(cidr netip.Prefix) bool {
-		return differs(want.neighbors, s.neighbors, ipOf(cidr.Addr()), equal) || differs(want.routes, s.routes, keyFor(cidr), sameRoute) || s.covers(cidr)
-	})
+	return differs(want.fdb, s.fdb, fdbKey{MAC: p.MAC}, equal) ||
+		slices.ContainsFunc(p.PodCIDRs, func(cidr netip.Prefix) bool {
+			return differs(want.neighbors, s.neighbors, ipOf(cidr.Addr()), equal) ||
+				differs(want.routes, s.routes, keyFor(cidr), sameRoute) || s.covers(cidr)
+		})
 }
 
 // sameRoute accepts a lower MTU, which may come from the path to the peer.

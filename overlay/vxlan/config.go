@@ -111,16 +111,19 @@ func (c Config) Validate() error {
 	}
 	refuse(c.VNI < 1 || c.VNI > 1<<24-1, "vni", c.VNI, "not a VXLAN network identifier", "use 1 to 16777215")
 	refuse(c.Port < 1 || c.Port > 65535, "port", c.Port, "not a UDP port", "use 1 to 65535; 4789 is the registered one")
-	refuse(c.MTU != 0 && (c.MTU < minMTU || c.MTU > 65535-overhead), "mtu", c.MTU, "not an MTU that IPv6 and VXLAN can use",
+	refuse(c.MTU != 0 && (c.MTU < minMTU || c.MTU > 65535-overhead), "mtu", c.MTU,
+		"not an MTU that IPv6 and VXLAN can use",
 		fmt.Sprintf("use %d to %d, or 0 for the underlay's less %d", minMTU, 65535-overhead, overhead))
 	refuse(c.RouteProtocol < 5 || c.RouteProtocol > 255, "routeProtocol", c.RouteProtocol,
 		"not a protocol that can mark our routes", "use 5 to 255; the kernel and the administrator use the lower ones")
-	refuse(c.Linger < 0, "linger", c.Linger, "negative", "use a time in which all nodes learn of a change, or 0 for the default")
+	refuse(c.Linger < 0, "linger", c.Linger, "negative",
+		"use a time in which all nodes learn of a change, or 0 for the default")
 	if reason := names.NewInterface(c.Device); reason != "" {
-		refuse(true, "device", fmt.Sprintf("%q", c.Device), reason, "use up to 15 letters, digits, dots, dashes and underscores")
+		refuse(true, "device", fmt.Sprintf("%q", c.Device), reason,
+			"use up to 15 letters, digits, dots, dashes and underscores")
 	}
-	refuse(len(c.mark()) > 255 || strings.ContainsFunc(c.Network, unicode.IsControl), "network", fmt.Sprintf("%q", c.Network),
-		"does not fit into the alias of a link", "use up to 200 printable bytes")
+	refuse(len(c.mark()) > 255 || strings.ContainsFunc(c.Network, unicode.IsControl),
+		"network", fmt.Sprintf("%q", c.Network), "does not fit into the alias of a link", "use up to 200 printable bytes")
 	return errors.Join(errs...)
 }
 

@@ -15,14 +15,19 @@ func TestBadConfigurationNamesKeyValueReasonAndWayOut(t *testing.T) {
 		config vxlan.Config
 		want   string
 	}{
-		"vni too large":       {vxlan.Config{VNI: 1 << 24}, "vni=16777216: not a VXLAN network identifier; use 1 to 16777215"},
-		"vni negative":        {vxlan.Config{VNI: -1}, "vni=-1"},
-		"port too large":      {vxlan.Config{Port: 65536}, "port=65536: not a UDP port; use"},
-		"mtu too small":       {vxlan.Config{MTU: 1279}, "mtu=1279: not an MTU that IPv6 and VXLAN can use; use 1280 to 65485, or 0"},
-		"mtu too large":       {vxlan.Config{MTU: 65486}, "mtu=65486"},
-		"protocol static":     {vxlan.Config{RouteProtocol: 4}, "routeProtocol=4"},
-		"protocol too large":  {vxlan.Config{RouteProtocol: 256}, "routeProtocol=256: "},
-		"device too long":     {vxlan.Config{Device: "sixteen-bytes-ab"}, `device="sixteen-bytes-ab": has 16 bytes; an interface name has at most 15; use up to 15 letters`},
+		"vni too large":  {vxlan.Config{VNI: 1 << 24}, "vni=16777216: not a VXLAN network identifier; use 1 to 16777215"},
+		"vni negative":   {vxlan.Config{VNI: -1}, "vni=-1"},
+		"port too large": {vxlan.Config{Port: 65536}, "port=65536: not a UDP port; use"},
+		"mtu too small": {
+			vxlan.Config{MTU: 1279}, "mtu=1279: not an MTU that IPv6 and VXLAN can use; use 1280 to 65485, or 0",
+		},
+		"mtu too large":      {vxlan.Config{MTU: 65486}, "mtu=65486"},
+		"protocol static":    {vxlan.Config{RouteProtocol: 4}, "routeProtocol=4"},
+		"protocol too large": {vxlan.Config{RouteProtocol: 256}, "routeProtocol=256: "},
+		"device too long": {
+			vxlan.Config{Device: "sixteen-bytes-ab"},
+			`device="sixteen-bytes-ab": has 16 bytes; an interface name has at most 15; use up to 15 letters`,
+		},
 		"device with a slash": {vxlan.Config{Device: "a/b"}, `device="a/b": contains '/'`},
 		"device with a blank": {vxlan.Config{Device: "a b"}, "contains ' '"},
 		"device pattern":      {vxlan.Config{Device: "vx%d"}, "contains '%'"},

@@ -11,7 +11,8 @@ import (
 	"github.com/cnikit/cnikit/internal/nl"
 )
 
-// netConn has all requests of the backend to the kernel; see [nl.Conn] and [nl.Bulk]. Tests replace it by a kernel with faults.
+// netConn has all requests of the backend to the kernel; see [nl.Conn] and [nl.Bulk]. Tests replace it by a
+// kernel with faults.
 type netConn interface {
 	Link(name string) (netlink.Link, error)
 	LinkByIndex(index int) (netlink.Link, error)

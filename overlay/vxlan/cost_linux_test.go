@@ -25,7 +25,8 @@ import (
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-// The benchmarks report the CPU time of the process, including the kernel's part and the garbage collector. docs/vxlan.md has results.
+// The benchmarks report the CPU time of the process, including the kernel's part and the garbage collector.
+// docs/vxlan.md has results.
 
 const large = 10000
 
@@ -73,7 +74,8 @@ func (n *node) idle() {
 	}
 }
 
-// bare has the entries of peers ready for plain netlink calls: by vishvananda/netlink, and raw, which is the cost of the kernel.
+// bare has the entries of peers ready for plain netlink calls: by vishvananda/netlink, and raw, which is the cost
+// of the kernel.
 type bare struct {
 	t         testing.TB
 	link      int
@@ -92,10 +94,14 @@ func newBare(n *node, peers []overlay.Peer) *bare {
 	e.raw, err = nl.OpenBulk(ns)
 	require.NoError(n.t, err)
 	for _, p := range peers {
-		e.neighbors = append(e.neighbors, nl.Neighbor{Link: e.link, IP: p.Underlay, MAC: p.MAC, State: unix.NUD_PERMANENT, Forwarding: true})
+		e.neighbors = append(e.neighbors,
+			nl.Neighbor{Link: e.link, IP: p.Underlay, MAC: p.MAC, State: unix.NUD_PERMANENT, Forwarding: true})
 		for i, cidr := range p.PodCIDRs {
 			e.neighbors = append(e.neighbors, nl.Neighbor{Link: e.link, IP: cidr.Addr(), MAC: p.MAC, State: unix.NUD_PERMANENT})
-			e.routes = append(e.routes, nl.Route{Dst: cidr, Gateway: cidr.Addr(), Src: n.peer.PodCIDRs[i].Addr(), Link: e.link, OnLink: true, Metric: vxlan.Metric(cidr), Protocol: 155})
+			e.routes = append(e.routes, nl.Route{
+				Dst: cidr, Gateway: cidr.Addr(), Src: n.peer.PodCIDRs[i].Addr(), Link: e.link, OnLink: true,
+				Metric: vxlan.Metric(cidr), Protocol: 155,
+			})
 		}
 	}
 	n.t.Cleanup(func() { e.library.Close(); e.raw.Close() })
@@ -123,15 +129,18 @@ func (e *bare) writeByLibrary() {
 	}
 	for _, r := range e.routes {
 		e.must(e.library.RouteReplace(&netlink.Route{
-			Dst: &net.IPNet{IP: r.Dst.Addr().AsSlice(), Mask: net.CIDRMask(r.Dst.Bits(), r.Src.BitLen())}, Gw: r.Gateway.AsSlice(), Src: r.Src.AsSlice(),
+			Dst: &net.IPNet{IP: r.Dst.Addr().AsSlice(), Mask: net.CIDRMask(r.Dst.Bits(), r.Src.BitLen())},
+			Gw:  r.Gateway.AsSlice(), Src: r.Src.AsSlice(),
 			LinkIndex: r.Link, Flags: unix.RTNH_F_ONLINK, Priority: r.Metric, Protocol: 155,
 		}))
 	}
 }
 
 func (e *bare) dumpRaw() {
-	e.must(e.raw.EachNeighbor(unix.AF_UNSPEC, e.link, func(*nl.Neighbor) {}), e.raw.EachNeighbor(unix.AF_BRIDGE, e.link, func(*nl.Neighbor) {}),
-		e.raw.EachRoute(unix.AF_INET, unix.RT_TABLE_MAIN, func(*nl.Route) {}), e.raw.EachRoute(unix.AF_INET6, unix.RT_TABLE_MAIN, func(*nl.Route) {}))
+	e.must(e.raw.EachNeighbor(unix.AF_UNSPEC, e.link, func(*nl.Neighbor) {}),
+		e.raw.EachNeighbor(unix.AF_BRIDGE, e.link, func(*nl.Neighbor) {}),
+		e.raw.EachRoute(unix.AF_INET, unix.RT_TABLE_MAIN, func(*nl.Route) {}),
+		e.raw.EachRoute(unix.AF_INET6, unix.RT_TABLE_MAIN, func(*nl.Route) {}))
 }
 
 func (e *bare) dumpByLibrary() []netlink.Route {
@@ -194,7 +203,10 @@ func BenchmarkResync(b *testing.B) {
 		writes := n.backend.Writes()
 		resyncs[name] = func() {
 			looks := 0
-			await(func() { n.engine.Trigger() }, func(r reconcile.Round) bool { looks += r.Looks; return looks >= len(n.whole.Targets()) })
+			await(func() { n.engine.Trigger() }, func(r reconcile.Round) bool {
+				looks += r.Looks
+				return looks >= len(n.whole.Targets())
+			})
 			require.Equal(b, writes, n.backend.Writes())
 		}
 		if !n.filtered {
@@ -248,11 +260,16 @@ func oneNode(b *testing.B, options ...func(*node)) {
 	c.report(b, "add10000/add100", "change10000/change100", "remove10000/remove100")
 }
 
-// BenchmarkThroughput sends TCP between pods over the backend and over a tunnel made with ip(8). A second tunnel by hand shows the noise.
+// BenchmarkThroughput sends TCP between pods over the backend and over a tunnel made with ip(8).
+// A second tunnel by hand shows the noise.
 func BenchmarkThroughput(b *testing.B) {
-	fabrics := map[string]*fabric{"backend": newFabric(b, 2), "all": newFabric(b, 2, filtered), "hand": byHand(b), "hand2": byHand(b), "handNAT": byHand(b)}
+	fabrics := map[string]*fabric{
+		"backend": newFabric(b, 2), "all": newFabric(b, 2, filtered), "hand": byHand(b),
+		"hand2": byHand(b), "handNAT": byHand(b),
+	}
 	for _, n := range fabrics["handNAT"].nodes {
-		n.run("nft add table nat; nft add chain nat post { type nat hook postrouting priority 100;}; nft add rule nat post ip saddr 10.244.0.0/16 ip daddr != 10.244.0.0/16 masquerade")
+		n.run("nft add table nat; nft add chain nat post { type nat hook postrouting priority 100;}; " +
+			"nft add rule nat post ip saddr 10.244.0.0/16 ip daddr != 10.244.0.0/16 masquerade")
 	}
 	fabrics["backend"].start(vxlan.Config{})
 	fabrics["all"].start(vxlan.Config{})
@@ -275,8 +292,10 @@ func byHand(b *testing.B) *fabric {
 	f := newFabric(b, 2)
 	for i, n := range f.nodes {
 		own, other := i+1, 2-i
-		n.run(fmt.Sprintf("sysctl net/ipv4/ip_forward=1; ip link add vx up type vxlan id 5000 dstport 4789 dev eth0 local 192.0.2.%[1]d remote 192.0.2.%[2]d; "+
-			"ip address add 10.244.%[1]d.0/32 dev vx; ip route add 10.244.%[2]d.0/24 via 10.244.%[2]d.0 dev vx onlink", own, other))
+		n.run(fmt.Sprintf("sysctl net/ipv4/ip_forward=1; "+
+			"ip link add vx up type vxlan id 5000 dstport 4789 dev eth0 local 192.0.2.%[1]d remote 192.0.2.%[2]d; "+
+			"ip address add 10.244.%[1]d.0/32 dev vx; ip route add 10.244.%[2]d.0/24 via 10.244.%[2]d.0 dev vx onlink",
+			own, other))
 	}
 	return f
 }
@@ -285,9 +304,15 @@ func byHand(b *testing.B) *fabric {
 func (f *fabric) stream(size int) time.Duration {
 	var listener net.Listener
 	var client net.Conn
-	require.NoError(f.t, f.nodes[1].pod.Do(func() (err error) { listener, err = net.Listen("tcp", "10.244.2.2:0"); return err }))
+	require.NoError(f.t, f.nodes[1].pod.Do(func() (err error) {
+		listener, err = net.Listen("tcp", "10.244.2.2:0")
+		return err
+	}))
 	defer listener.Close()
-	require.NoError(f.t, f.nodes[0].pod.Do(func() (err error) { client, err = net.Dial("tcp", listener.Addr().String()); return err }))
+	require.NoError(f.t, f.nodes[0].pod.Do(func() (err error) {
+		client, err = net.Dial("tcp", listener.Addr().String())
+		return err
+	}))
 	server, err := listener.Accept()
 	require.NoError(f.t, err)
 	defer server.Close()
@@ -305,13 +330,16 @@ func (f *fabric) stream(size int) time.Duration {
 	return time.Since(started)
 }
 
-// BenchmarkDrift deletes routes at even intervals while the kernel announces 1,000 unrelated changes a second, and measures the time
-// until each route is back. Each poll runs for one real period.
+// BenchmarkDrift deletes routes at even intervals while the kernel announces 1,000 unrelated changes a second,
+// and measures the time until each route is back. Each poll runs for one real period.
 func BenchmarkDrift(b *testing.B) {
 	for name, k := range map[string]struct {
 		period time.Duration
 		poll   func(*bare)
-	}{"events": {30 * time.Second, nil}, "replace30s": {30 * time.Second, (*bare).writeByLibrary}, "diff90s": {90 * time.Second, (*bare).dumpAndDiff}} {
+	}{
+		"events": {30 * time.Second, nil}, "replace30s": {30 * time.Second, (*bare).writeByLibrary},
+		"diff90s": {90 * time.Second, (*bare).dumpAndDiff},
+	} {
 		b.Run(name, func(b *testing.B) {
 			n, peers := lonely(b), manyPeers(large)
 			e := newBare(n, peers)
@@ -342,7 +370,8 @@ func (e *bare) dumpAndDiff() {
 		gateway, _ := netip.AddrFromSlice(r.Gw)
 		there[gateway] = true
 	}
-	e.must(e.raw.WriteRoutes(nl.Add, slices.DeleteFunc(slices.Clone(e.routes), func(r nl.Route) bool { return there[r.Gateway] }))...)
+	e.must(e.raw.WriteRoutes(nl.Add,
+		slices.DeleteFunc(slices.Clone(e.routes), func(r nl.Route) bool { return there[r.Gateway] }))...)
 }
 
 // noise changes a route and a neighbour on the underlay, and returns the CPU share of the process in percent.
@@ -354,9 +383,12 @@ func noise(b *testing.B, n *node, period time.Duration) float64 {
 	for i := range period / time.Millisecond {
 		time.Sleep(time.Until(started.Add(i * time.Millisecond)))
 		if i%2 == 0 {
-			e.must(e.raw.WriteRoutes([]nl.Op{nl.Set, nl.Delete}[i/2%2], []nl.Route{{Dst: netip.MustParsePrefix("203.0.113.0/24"), Link: link, Protocol: 4}})...)
+			e.must(e.raw.WriteRoutes([]nl.Op{nl.Set, nl.Delete}[i/2%2],
+				[]nl.Route{{Dst: netip.MustParsePrefix("203.0.113.0/24"), Link: link, Protocol: 4}})...)
 		} else {
-			e.must(e.raw.WriteNeighbors(nl.Set, []nl.Neighbor{{IP: netip.MustParseAddr("192.0.2.99"), MAC: [6]byte{2, byte(i)}, Link: link, State: unix.NUD_PERMANENT}})...)
+			e.must(e.raw.WriteNeighbors(nl.Set, []nl.Neighbor{{
+				IP: netip.MustParseAddr("192.0.2.99"), MAC: [6]byte{2, byte(i)}, Link: link, State: unix.NUD_PERMANENT,
+			}})...)
 		}
 	}
 	return 100 * (cpuTime(b) - before).Seconds() / period.Seconds()

@@ -109,7 +109,9 @@ func (d *desired) peer(c Config, self, p overlay.Peer) error {
 			r.Via, r.Direct = ipOf(via), true
 		} else {
 			d.neighbors[r.Via] = neighbor{MAC: p.MAC}
-			d.fdb[fdbKey{MAC: p.MAC}] = fdbEntry{Dst: ipOf(p.Underlay), Port: unless(c.Port, p.Tunnel.Port), VNI: unless(c.VNI, p.Tunnel.VNI)}
+			d.fdb[fdbKey{MAC: p.MAC}] = fdbEntry{
+				Dst: ipOf(p.Underlay), Port: unless(c.Port, p.Tunnel.Port), VNI: unless(c.VNI, p.Tunnel.VNI),
+			}
 			d.users[p.MAC]++
 			if src.Is4() {
 				d.tunneled++
@@ -120,8 +122,8 @@ func (d *desired) peer(c Config, self, p overlay.Peer) error {
 	return errors.Join(errs...)
 }
 
-// gateway returns the next hop of direct routes in the family of like; it is invalid for the tunnel. Both nodes make the same choice.
-// The kernel accepts an IPv6 gateway for IPv4, but not the reverse.
+// gateway returns the next hop of direct routes in the family of like; it is invalid for the tunnel.
+// Both nodes make the same choice. The kernel accepts an IPv6 gateway for IPv4, but not the reverse.
 func gateway(self, p overlay.Peer, like netip.Addr) netip.Addr {
 	switch {
 	case p.Path != overlay.Direct:
@@ -177,7 +179,9 @@ func plain(a netip.Addr) bool { return a.IsValid() && !a.Is4In6() && a.Zone() ==
 // checkTunnel refuses values that the kernel would truncate.
 func checkTunnel(t overlay.Parameters) error {
 	if min(t.Port, t.VNI, t.MTU) < 0 || max(t.Port, t.MTU) > 65535 || t.VNI >= 1<<24 {
-		return &FieldError{Key: "tunnel", Value: t, Reason: "out of range", Fix: "use a port and an MTU up to 65535, and a VNI up to 16777215"}
+		return &FieldError{
+			Key: "tunnel", Value: t, Reason: "out of range", Fix: "use a port and an MTU up to 65535, and a VNI up to 16777215",
+		}
 	}
 	return nil
 }
@@ -188,7 +192,8 @@ func (d *desired) check(self, p overlay.Peer) error {
 	switch {
 	case !plain(p.Underlay) || p.Underlay.Is4() != self.Underlay.Is4():
 		family := map[bool]string{true: "IPv4", false: "IPv6"}[self.Underlay.Is4()]
-		return fmt.Errorf("underlay address %v: not %s, which this node uses; give all nodes an address of one family", p.Underlay, family)
+		return fmt.Errorf("underlay address %v: not %s, which this node uses; give all nodes an address of one family",
+			p.Underlay, family)
 	case p.Underlay == self.Underlay:
 		return fmt.Errorf("underlay address %v: it is our own; give each node its own", p.Underlay)
 	case !unicast(p.MAC):
@@ -197,7 +202,8 @@ func (d *desired) check(self, p overlay.Peer) error {
 		return fmt.Errorf("tunnel MAC address %v: it is our own; the nodes must have different UIDs", p.MAC)
 	}
 	if other, taken := d.fdb[fdbKey{MAC: p.MAC}]; taken && other.Dst.addr() != p.Underlay {
-		return fmt.Errorf("tunnel MAC address %v: the peer at %v has it; the nodes must have different UIDs", p.MAC, other.Dst)
+		return fmt.Errorf("tunnel MAC address %v: the peer at %v has it; the nodes must have different UIDs",
+			p.MAC, other.Dst)
 	}
 	for _, cidr := range p.PodCIDRs {
 		if !cidr.IsValid() || cidr != cidr.Masked() {

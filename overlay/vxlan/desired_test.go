@@ -36,7 +36,9 @@ func TestDesire(t *testing.T) {
 	require.NoError(t, err)
 	v4, v6 := netip.MustParsePrefix("10.244.2.0/24"), netip.MustParsePrefix("fd00:10:244:2::/64")
 	assert.Equal(t, desired{
-		devices: map[string]device{"cnikit.5000": {VNI: 5000, Port: 4789, Local: netip.MustParseAddr("192.0.2.1"), MAC: overlay.MAC{2, 0, 0, 0, 0, 1}}},
+		devices: map[string]device{"cnikit.5000": {
+			VNI: 5000, Port: 4789, Local: netip.MustParseAddr("192.0.2.1"), MAC: overlay.MAC{2, 0, 0, 0, 0, 1},
+		}},
 		addresses: map[netip.Prefix]address{
 			netip.MustParsePrefix("10.244.1.0/32"):       {},
 			netip.MustParsePrefix("fd00:10:244:1::/128"): {},
@@ -45,8 +47,10 @@ func TestDesire(t *testing.T) {
 			"net/ipv4/ip_forward": "1", "net/ipv6/conf/all/forwarding": "1",
 			"net/ipv4/conf/cnikit.5000/forwarding": "1", "net/ipv4/conf/cnikit.5000/rp_filter": "2",
 		},
-		neighbors: map[ip]neighbor{ipOf(v4.Addr()): {MAC: overlay.MAC{2, 0, 0, 0, 0, 2}}, ipOf(v6.Addr()): {MAC: overlay.MAC{2, 0, 0, 0, 0, 2}}},
-		fdb:       map[fdbKey]fdbEntry{{MAC: overlay.MAC{2, 0, 0, 0, 0, 2}}: {Dst: ipOf(netip.MustParseAddr("192.0.2.2"))}},
+		neighbors: map[ip]neighbor{
+			ipOf(v4.Addr()): {MAC: overlay.MAC{2, 0, 0, 0, 0, 2}}, ipOf(v6.Addr()): {MAC: overlay.MAC{2, 0, 0, 0, 0, 2}},
+		},
+		fdb: map[fdbKey]fdbEntry{{MAC: overlay.MAC{2, 0, 0, 0, 0, 2}}: {Dst: ipOf(netip.MustParseAddr("192.0.2.2"))}},
 		routes: map[routeKey]route{
 			newRouteKey(v4, Metric(v4), 0): {Via: ipOf(v4.Addr()), Src: ipOf(netip.MustParseAddr("10.244.1.0"))},
 			newRouteKey(v6, 1024, 0):       {Via: ipOf(v6.Addr()), Src: ipOf(netip.MustParseAddr("fd00:10:244:1::"))},
@@ -61,15 +65,19 @@ func TestDesireIsolatesBadPeers(t *testing.T) {
 		spoil func(p *overlay.Peer)
 		words string
 	}{
-		"no underlay":       {func(p *overlay.Peer) { p.Underlay = netip.Addr{} }, "underlay address invalid IP: not IPv4"},
-		"ipv6 underlay":     {func(p *overlay.Peer) { p.Underlay = netip.MustParseAddr("fd00::1") }, "not IPv4"},
-		"our underlay":      {func(p *overlay.Peer) { p.Underlay = netip.MustParseAddr("192.0.2.1") }, "it is our own; give each node its own"},
-		"port too large":    {func(p *overlay.Peer) { p.Tunnel.Port = 1 << 16 }, "tunnel=port=65536: out of range"},
-		"no MAC":            {func(p *overlay.Peer) { p.MAC = overlay.MAC{} }, "not a unicast address"},
-		"group MAC":         {func(p *overlay.Peer) { p.MAC[0] |= 1 }, "not a unicast address"},
-		"our MAC":           {func(p *overlay.Peer) { p.MAC = overlay.MAC{2, 0, 0, 0, 0, 1} }, "different UIDs"},
-		"another's MAC":     {func(p *overlay.Peer) { p.MAC = overlay.MAC{2, 0, 0, 0, 0, 2} }, "the peer at 192.0.2.2 has it"},
-		"our pod CIDR":      {func(p *overlay.Peer) { p.PodCIDRs = cidrs("10.244.1.0/24") }, "pod CIDR 10.244.1.0/24: another node has it"},
+		"no underlay":   {func(p *overlay.Peer) { p.Underlay = netip.Addr{} }, "underlay address invalid IP: not IPv4"},
+		"ipv6 underlay": {func(p *overlay.Peer) { p.Underlay = netip.MustParseAddr("fd00::1") }, "not IPv4"},
+		"our underlay": {
+			func(p *overlay.Peer) { p.Underlay = netip.MustParseAddr("192.0.2.1") }, "it is our own; give each node its own",
+		},
+		"port too large": {func(p *overlay.Peer) { p.Tunnel.Port = 1 << 16 }, "tunnel=port=65536: out of range"},
+		"no MAC":         {func(p *overlay.Peer) { p.MAC = overlay.MAC{} }, "not a unicast address"},
+		"group MAC":      {func(p *overlay.Peer) { p.MAC[0] |= 1 }, "not a unicast address"},
+		"our MAC":        {func(p *overlay.Peer) { p.MAC = overlay.MAC{2, 0, 0, 0, 0, 1} }, "different UIDs"},
+		"another's MAC":  {func(p *overlay.Peer) { p.MAC = overlay.MAC{2, 0, 0, 0, 0, 2} }, "the peer at 192.0.2.2 has it"},
+		"our pod CIDR": {
+			func(p *overlay.Peer) { p.PodCIDRs = cidrs("10.244.1.0/24") }, "pod CIDR 10.244.1.0/24: another node has it",
+		},
 		"another's CIDR":    {func(p *overlay.Peer) { p.PodCIDRs = cidrs("10.244.2.0/24") }, "another node has it"},
 		"another's gateway": {func(p *overlay.Peer) { p.PodCIDRs = cidrs("10.244.2.0/23") }, "another node has it"},
 		"host bits":         {func(p *overlay.Peer) { p.PodCIDRs = cidrs("10.244.9.1/24") }, "not a network"},
@@ -117,7 +125,8 @@ func TestDirectPeersNeedNoTunnelForIPv4(t *testing.T) {
 	assert.Empty(t, d.fdb)
 	assert.Equal(t, map[string]string{"net/ipv4/conf/cnikit.5000/rp_filter": "2"}, d.sysctls)
 	key := newRouteKey(p.PodCIDRs[0], Metric(p.PodCIDRs[0]), 0)
-	assert.Equal(t, route{Via: ipOf(p.Underlay), Src: ipOf(netip.MustParseAddr("10.244.1.0")), Direct: true}, d.routes[key])
+	assert.Equal(t, route{Via: ipOf(p.Underlay), Src: ipOf(netip.MustParseAddr("10.244.1.0")), Direct: true},
+		d.routes[key])
 }
 
 func TestSetTopologyRefusesABadSelf(t *testing.T) {
@@ -141,13 +150,16 @@ func TestSetTopologyRefusesABadSelf(t *testing.T) {
 func TestStateIsPrinted(t *testing.T) {
 	d := device{VNI: 5000, Port: 4789, Local: netip.MustParseAddr("192.0.2.1"), MAC: overlay.MAC{2, 0, 0, 0, 0, 1}}
 	assert.Equal(t, "vni 5000 port 4789 local 192.0.2.1 mac 02:00:00:00:00:01 mtu auto", d.String())
-	d.MTU, d.Underlay, d.Learning, d.Down, d.NoARP, d.Unmarked, d.LinkLocal, d.Odd = 1300, "eth1", true, true, true, true, true, "ttl"
-	assert.Equal(t, "vni 5000 port 4789 local 192.0.2.1 mac 02:00:00:00:00:01 mtu 1300 dev eth1 learning down noarp unmarked link-local ttl", d.String())
+	d.MTU, d.Underlay, d.Learning, d.Down, d.NoARP, d.Unmarked, d.LinkLocal, d.Odd =
+		1300, "eth1", true, true, true, true, true, "ttl"
+	assert.Equal(t, "vni 5000 port 4789 local 192.0.2.1 mac 02:00:00:00:00:01 mtu 1300 dev eth1 learning down noarp "+
+		"unmarked link-local ttl", d.String())
 	p := netip.MustParsePrefix("10.1.2.0/24")
 	assert.Equal(t, "10.1.2.0/24", newRouteKey(p, Metric(p), 0).String())
 	assert.Equal(t, "10.1.2.0/24 metric 5", newRouteKey(p, 5, 0).String())
 	assert.Equal(t, "10.1.2.0/24 metric 5 tos 8", newRouteKey(p, 5, 8).String())
-	assert.Equal(t, "tunnel via 10.1.2.0 src 10.1.1.0 twice", route{Via: ipOf(p.Addr()), Src: ipOf(netip.MustParseAddr("10.1.1.0")), Odd: twice}.String())
+	assert.Equal(t, "tunnel via 10.1.2.0 src 10.1.1.0 twice",
+		route{Via: ipOf(p.Addr()), Src: ipOf(netip.MustParseAddr("10.1.1.0")), Odd: twice}.String())
 	assert.Equal(t, "00:00:00:00:00:00 at 192.0.2.1", fdbKey{Group: ipOf(d.Local)}.String())
 	assert.Equal(t, "02:00:00:00:00:01", fdbKey{MAC: d.MAC}.String())
 	assert.Equal(t, "at 192.0.2.1 dynamic vni 7", fdbEntry{Dst: ipOf(d.Local), Dynamic: true, VNI: 7}.String())
@@ -166,7 +178,8 @@ func TestMetric(t *testing.T) {
 	} {
 		assert.Equal(t, want, Metric(netip.MustParsePrefix(prefix)), prefix)
 	}
-	assert.Equal(t, Metric(netip.MustParsePrefix("10.1.2.3/24")), Metric(netip.MustParsePrefix("10.1.2.0/24")), "host bits do not count")
+	assert.Equal(t, Metric(netip.MustParsePrefix("10.1.2.3/24")), Metric(netip.MustParsePrefix("10.1.2.0/24")),
+		"host bits do not count")
 	assert.NotEqual(t, Metric(netip.MustParsePrefix("10.1.2.0/24")), Metric(netip.MustParsePrefix("10.1.2.0/25")))
 }
 

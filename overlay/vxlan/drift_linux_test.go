@@ -29,23 +29,51 @@ func TestDriftIsRepairedByEvents(t *testing.T) {
 		{"route deleted", "ip route del 10.244.2.0/24 proto 155", unaffected},
 		{"ipv6 route deleted", "ip route del fd00:10:244:2::/64 proto 155", unaffected},
 		{"all routes flushed", "ip route flush proto 155", interrupted},
-		{"route via another node", "ip route replace 10.244.2.0/24 via 10.244.3.0 dev cnikit.5000 onlink proto 155 metric 28299876", unaffected},
-		{"second route beside ours", "ip route append 10.244.2.0/24 via 10.244.3.0 dev cnikit.5000 onlink proto 155 metric 28299876", unaffected},
-		{"second route before ours", "ip route prepend 10.244.2.0/24 via 10.244.3.0 dev cnikit.5000 onlink proto 155 metric 28299876", unaffected},
-		{"second ipv6 path", "ip route append fd00:10:244:2::/64 via fd00:10:244:3:: dev cnikit.5000 onlink proto 155", unaffected},
-		{"route with an MTU", "ip route replace 10.244.2.0/24 via 10.244.2.0 dev cnikit.5000 onlink src 10.244.1.0 proto 155 metric 28299876 mtu 1000", unaffected},
-		{"unknown route of ours", "ip route add 10.77.0.0/24 via 10.244.3.0 dev cnikit.5000 onlink proto 155 metric 9", unaffected},
+		{
+			"route via another node",
+			"ip route replace 10.244.2.0/24 via 10.244.3.0 dev cnikit.5000 onlink proto 155 metric 28299876", unaffected,
+		},
+		{
+			"second route beside ours",
+			"ip route append 10.244.2.0/24 via 10.244.3.0 dev cnikit.5000 onlink proto 155 metric 28299876", unaffected,
+		},
+		{
+			"second route before ours",
+			"ip route prepend 10.244.2.0/24 via 10.244.3.0 dev cnikit.5000 onlink proto 155 metric 28299876", unaffected,
+		},
+		{
+			"second ipv6 path",
+			"ip route append fd00:10:244:2::/64 via fd00:10:244:3:: dev cnikit.5000 onlink proto 155", unaffected,
+		},
+		{
+			"route with an MTU",
+			"ip route replace 10.244.2.0/24 via 10.244.2.0 dev cnikit.5000 onlink src 10.244.1.0 proto 155 " +
+				"metric 28299876 mtu 1000", unaffected,
+		},
+		{
+			"unknown route of ours",
+			"ip route add 10.77.0.0/24 via 10.244.3.0 dev cnikit.5000 onlink proto 155 metric 9", unaffected,
+		},
 		{"neighbour deleted", "ip neighbour del 10.244.2.0 dev cnikit.5000", unaffected},
-		{"neighbour with another MAC", "ip neighbour replace fd00:10:244:2:: lladdr 02:00:00:00:00:99 dev cnikit.5000", unaffected},
+		{
+			"neighbour with another MAC",
+			"ip neighbour replace fd00:10:244:2:: lladdr 02:00:00:00:00:99 dev cnikit.5000", unaffected,
+		},
 		{"unknown neighbour", "ip neighbour add 10.244.9.0 lladdr 02:00:00:00:00:99 dev cnikit.5000", unaffected},
 		{"neighbours flushed", "ip neighbour flush dev cnikit.5000 nud all", interrupted},
 		{"forwarding entry deleted", "bridge fdb del MAC2 dev cnikit.5000 dst 192.0.2.2", unaffected},
 		{"forwarding entry to elsewhere", "bridge fdb replace MAC2 dev cnikit.5000 dst 192.0.2.77", unaffected},
-		{"forwarding entry to another port", "bridge fdb replace MAC2 dev cnikit.5000 dst 192.0.2.2 port 9 vni 9", unaffected},
+		{
+			"forwarding entry to another port", "bridge fdb replace MAC2 dev cnikit.5000 dst 192.0.2.2 port 9 vni 9", unaffected,
+		},
 		{"second VXLAN on the port", "ip link add other up type vxlan id 7 dstport 4789 dev eth0", unaffected},
 		{"underlay MTU down and up", "ip link set eth0 mtu 1400; ip link set eth0 mtu 1500", unaffected},
 		{"unknown forwarding entry", "bridge fdb add 02:00:00:00:00:99 dev cnikit.5000 dst 192.0.2.77", unaffected},
-		{"flood entries", "bridge fdb append 00:00:00:00:00:00 dev cnikit.5000 dst 192.0.2.77; bridge fdb append 00:00:00:00:00:00 dev cnikit.5000 dst 192.0.2.78", unaffected},
+		{
+			"flood entries",
+			"bridge fdb append 00:00:00:00:00:00 dev cnikit.5000 dst 192.0.2.77; " +
+				"bridge fdb append 00:00:00:00:00:00 dev cnikit.5000 dst 192.0.2.78", unaffected,
+		},
 		{"device down", "ip link set cnikit.5000 down", interrupted},
 		{"device down and up", "ip link set cnikit.5000 down; ip link set cnikit.5000 up", interrupted},
 		{"device deleted", "ip link del cnikit.5000", recreated},
@@ -65,7 +93,10 @@ func TestDriftIsRepairedByEvents(t *testing.T) {
 		{"strict filter on the device", "sysctl net/ipv4/conf/cnikit.5000/rp_filter=1", unaffected},
 		{"underlay down and up", "ip link set eth0 down; ip link set eth0 up", interrupted},
 		{"underlay renamed", "ip link set eth0 name wan", unaffected},
-		{"underlay address away and back", "ip address del 192.0.2.1/24 dev eth0; ip address add 192.0.2.1/24 dev eth0", interrupted},
+		{
+			"underlay address away and back",
+			"ip address del 192.0.2.1/24 dev eth0; ip address add 192.0.2.1/24 dev eth0", interrupted,
+		},
 		{"underlay deleted and made again", "ip link del eth0", recreated},
 	} {
 		t.Run(k.name, func(t *testing.T) {
@@ -93,8 +124,10 @@ func TestDriftIsRepairedByEvents(t *testing.T) {
 func TestForeignStateIsLeftAlone(t *testing.T) {
 	f := newFabric(t, 2)
 	n := f.nodes[0]
-	n.run("ip route add 10.244.2.0/24 via 192.0.2.66 metric 1073741824 proto static; ip route add 10.98.0.0/24 via 192.0.2.66 proto 155; " +
-		"ip route add fd00:10:244:2::/64 dev lo metric 1024 proto static") // the last one is exactly at the place of the backend's route
+	n.run("ip route add 10.244.2.0/24 via 192.0.2.66 metric 1073741824 proto static; " +
+		"ip route add 10.98.0.0/24 via 192.0.2.66 proto 155; " +
+		// the last one is exactly at the place of the backend's route
+		"ip route add fd00:10:244:2::/64 dev lo metric 1024 proto static")
 	foreign := func() string {
 		return n.run("ip route show via 192.0.2.66; ip -6 route show fd00:10:244:2::/64 dev lo")
 	}
@@ -104,7 +137,9 @@ func TestForeignStateIsLeftAlone(t *testing.T) {
 	}
 	f.setNodes(f.nodes...)
 	f.nodes[1].settled()
-	n.eventually("ipv4 route", func() bool { return strings.Contains(n.state(), "route ipv4 10.244.2.0/24 via 10.244.2.0") })
+	n.eventually("ipv4 route", func() bool {
+		return strings.Contains(n.state(), "route ipv4 10.244.2.0/24 via 10.244.2.0")
+	})
 	n.eventually("error of the ipv6 route", func() bool { return strings.Contains(n.failing(), "fd00:10:244:2::/64") })
 	assert.Contains(t, n.failing(), "a route that is not ours has this destination and metric 1024")
 	assert.Equal(t, before, foreign())
@@ -180,7 +215,8 @@ func TestForeignChangesLoseNoPacketsOfOtherNodes(t *testing.T) {
 	n := f.nodes[0]
 	defer echo(n, f.nodes[2])()
 	rules := n.run("nft list ruleset")
-	n.run("nft flush ruleset; ip route add blackhole 10.244.2.0/24; ip route add blackhole fd00:10:244:2::/64 table 7; ip -6 rule add lookup 7 pref 7")
+	n.run("nft flush ruleset; ip route add blackhole 10.244.2.0/24; ip route add blackhole fd00:10:244:2::/64 table 7; " +
+		"ip -6 rule add lookup 7 pref 7")
 	n.settled()
 	assert.Equal(t, rules, n.run("nft list ruleset"))
 	assert.Len(t, n.backend.Warnings(), 2)
@@ -197,7 +233,9 @@ func TestPodCIDRsAreSwappedWhileDeletesAreHeld(t *testing.T) {
 	before := []overlay.Peer{b.peer, c.peer}
 	b.peer.PodCIDRs, c.peer.PodCIDRs = c.peer.PodCIDRs, b.peer.PodCIDRs
 	b.peer.MAC = overlay.TunnelMAC("recreated") // leaves an entry to hold
-	require.NoError(t, a.whole.(overlay.IncrementalBackend).ChangePeers(overlay.Change{Removed: before, Added: []overlay.Peer{b.peer, c.peer}}))
+	require.NoError(t, a.whole.(overlay.IncrementalBackend).ChangePeers(overlay.Change{
+		Removed: before, Added: []overlay.Peer{b.peer, c.peer},
+	}))
 	for _, n := range []*node{b, c} {
 		n.run("ip link del pod")
 		n.addPod()

@@ -15,7 +15,8 @@ import (
 
 // entryStore returns the store of one kind of entries on the backend's device. An absent device has no entries.
 func entryStore[K comparable, V any](k *kernel,
-	dump func(conn netConn, device int, seen map[K]V) error, write func(conn netConn, device int, writes []reconcile.Write[K, V]),
+	dump func(conn netConn, device int, seen map[K]V) error,
+	write func(conn netConn, device int, writes []reconcile.Write[K, V]),
 ) batched[K, V] {
 	size := 0 // of the last observation
 	return batched[K, V]{
@@ -45,7 +46,8 @@ func entryStore[K comparable, V any](k *kernel,
 	}
 }
 
-// addressStore has the addresses of the backend's device. The backend owns all of them except IPv6 link-local addresses.
+// addressStore has the addresses of the backend's device. The backend owns all of them except IPv6
+// link-local addresses.
 func addressStore(k *kernel) reconcile.Store[netip.Prefix, address] {
 	link := func(index int) netlink.Link {
 		return &netlink.Device{LinkAttrs: netlink.LinkAttrs{Index: index, Name: k.config.Device}}
@@ -72,8 +74,8 @@ func addressStore(k *kernel) reconcile.Store[netip.Prefix, address] {
 	})
 }
 
-// kernelAddr returns the address in the form for the kernel. Duplicate address detection would make an IPv6 address unusable for a second,
-// although no other node on the link could answer.
+// kernelAddr returns the address in the form for the kernel. Duplicate address detection would make an IPv6 address
+// unusable for a second, although no other node on the link could answer.
 func kernelAddr(prefix netip.Prefix) *netlink.Addr {
 	a := &netlink.Addr{IPNet: ipNet(prefix)}
 	if prefix.Addr().Is6() {
@@ -101,9 +103,9 @@ func neighborStore(k *kernel) batched[ip, neighbor] {
 	}))
 }
 
-// fdbStore has the forwarding entries of the backend's device. The backend owns all entries, even foreign ones, because the
-// kernel does not store a mark on them. A dump can miss entries during concurrent writes; setting an existing entry has no effect, so a
-// miss costs one request, and the next observation is correct.
+// fdbStore has the forwarding entries of the backend's device. The backend owns all entries, even foreign ones,
+// because the kernel does not store a mark on them. A dump can miss entries during concurrent writes;
+// setting an existing entry has no effect, so a miss costs one request, and the next observation is correct.
 func fdbStore(k *kernel) batched[fdbKey, fdbEntry] {
 	const permanent = unix.NUD_PERMANENT | unix.NUD_NOARP
 	return entryStore(k, func(conn netConn, device int, seen map[fdbKey]fdbEntry) error {
@@ -116,12 +118,15 @@ func fdbStore(k *kernel) batched[fdbKey, fdbEntry] {
 		})
 	}, writeNeighbors(func(w *reconcile.Write[fdbKey, fdbEntry]) nl.Neighbor {
 		e := w.Desired // zero for a deletion, which then matches all destinations
-		return nl.Neighbor{Forwarding: true, MAC: w.Key.MAC, IP: e.Dst.addr(), Port: int(e.Port), VNI: int(e.VNI), State: permanent}
+		return nl.Neighbor{
+			Forwarding: true, MAC: w.Key.MAC, IP: e.Dst.addr(), Port: int(e.Port), VNI: int(e.VNI), State: permanent,
+		}
 	}))
 }
 
 // writeNeighbors returns the function that sends a batch of neighbours or forwarding entries.
-func writeNeighbors[K comparable, V any](entry func(*reconcile.Write[K, V]) nl.Neighbor) func(netConn, int, []reconcile.Write[K, V]) {
+func writeNeighbors[K comparable, V any](entry func(*reconcile.Write[K, V]) nl.Neighbor) func(netConn,
+	int, []reconcile.Write[K, V]) {
 	var all []nl.Neighbor
 	return func(conn netConn, device int, writes []reconcile.Write[K, V]) {
 		op := nl.Set

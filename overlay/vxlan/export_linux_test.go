@@ -123,11 +123,20 @@ func TestEventsConcernTargets(t *testing.T) {
 		{"any address while the underlay is missing", nl.Event{Kind: nl.AddrEvent, Link: other}, tunnel, 0, "device routes"},
 		{"own route", nl.Event{Kind: nl.RouteEvent, Link: tunnel}, tunnel, parent, "routes"},
 		{"underlay route", nl.Event{Kind: nl.RouteEvent, Link: parent}, tunnel, parent, ""},
-		{"underlay route of another table", nl.Event{Kind: nl.RouteEvent, Link: parent, OtherTable: true}, tunnel, parent, "routes"},
+		{
+			"underlay route of another table", nl.Event{Kind: nl.RouteEvent, Link: parent, OtherTable: true},
+			tunnel, parent, "routes",
+		},
 		{"direct route", nl.Event{Kind: nl.RouteEvent, Link: parent, Protocol: 155}, tunnel, parent, "routes"},
 		{"pod's route", nl.Event{Kind: nl.RouteEvent, Link: other}, tunnel, parent, ""},
-		{"another's route to pods of a peer", nl.Event{Kind: nl.RouteEvent, Link: other, Dst: netip.MustParsePrefix("10.244.2.7/32")}, tunnel, parent, "routes"},
-		{"another's route elsewhere", nl.Event{Kind: nl.RouteEvent, Link: other, Dst: netip.MustParsePrefix("10.0.0.0/8")}, tunnel, parent, ""},
+		{
+			"another's route to pods of a peer",
+			nl.Event{Kind: nl.RouteEvent, Link: other, Dst: netip.MustParsePrefix("10.244.2.7/32")}, tunnel, parent, "routes",
+		},
+		{
+			"another's route elsewhere",
+			nl.Event{Kind: nl.RouteEvent, Link: other, Dst: netip.MustParsePrefix("10.0.0.0/8")}, tunnel, parent, "",
+		},
 		{"route over several links", nl.Event{Kind: nl.RouteEvent, Protocol: 155}, tunnel, parent, "routes"},
 		{"own neighbour", nl.Event{Kind: nl.NeighEvent, Link: tunnel}, tunnel, parent, "forwarding entries neighbours"},
 		{"underlay neighbour", nl.Event{Kind: nl.NeighEvent, Link: parent}, tunnel, parent, ""},

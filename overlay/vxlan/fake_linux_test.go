@@ -17,8 +17,8 @@ import (
 	"github.com/cnikit/cnikit/internal/nl"
 )
 
-// fakeKernel is a netConn with state and faults. As Linux does, it deletes routes and neighbours with their link or source address
-// without an event.
+// fakeKernel is a netConn with state and faults. As Linux does, it deletes routes and neighbours with their link or
+// source address without an event.
 type fakeKernel struct {
 	netConn // nil: other requests panic
 
@@ -216,7 +216,9 @@ func (k *fakeKernel) dropAddrs(v *netlink.Vxlan) {
 }
 
 func (k *fakeKernel) local(addr netip.Addr) bool {
-	return slices.ContainsFunc(slices.Collect(maps.Keys(k.addrs)), func(a fakeAddr) bool { return a.prefix.Addr() == addr })
+	return slices.ContainsFunc(slices.Collect(maps.Keys(k.addrs)), func(a fakeAddr) bool {
+		return a.prefix.Addr() == addr
+	})
 }
 
 func (k *fakeKernel) DelLink(l netlink.Link) error { return k.change(l, nl.LinkEvent, k.remove) }

@@ -115,7 +115,8 @@ func (k *kernel) ours(l netlink.Link) (*netlink.Vxlan, bool) {
 		return nil, false
 	}
 	mac := k.pods.own().MAC
-	fresh := v.Alias == "" && (v.Name == k.config.Device || v.Name == tunnelOf(v).Device()) && macOf(v.HardwareAddr) == mac && mac != overlay.MAC{}
+	fresh := v.Alias == "" && (v.Name == k.config.Device || v.Name == tunnelOf(v).Device()) &&
+		macOf(v.HardwareAddr) == mac && mac != overlay.MAC{}
 	return v, v.Alias == k.config.mark() || fresh
 }
 

@@ -87,7 +87,8 @@ func TestKillAtEveryOperation(t *testing.T) {
 
 func (n *node) runVictim(transition, step int) (killed bool) {
 	victim := exec.CommandContext(n.t.Context(), os.Args[0], "-test.run=^TestKillAtEveryOperation$", "-test.timeout=2m")
-	victim.Env = append(os.Environ(), fmt.Sprintf("%s=%d %d %s", victimVariable, transition, step, n.ns.Path()), "GORACE=atexit_sleep_ms=0")
+	victim.Env = append(os.Environ(), fmt.Sprintf("%s=%d %d %s", victimVariable, transition, step, n.ns.Path()),
+		"GORACE=atexit_sleep_ms=0")
 	out, err := victim.CombinedOutput()
 	if err != nil {
 		require.EqualError(n.t, err, "signal: killed", "%s", out)
@@ -95,7 +96,8 @@ func (n *node) runVictim(transition, step int) (killed bool) {
 	return err != nil
 }
 
-// beVictim counts each write of the backend as a step, and each target that converges, which separates the filter's transactions.
+// beVictim counts each write of the backend as a step, and each target that converges, which separates the
+// filter's transactions.
 func beVictim(t *testing.T, order string) {
 	var number, steps int
 	var path string

@@ -14,8 +14,8 @@ import (
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-// listeners is the store of the device that receives on the port and VNI that the own node advertises, if they differ from the
-// configured ones. The kernel cannot change either value of a device, and a device receives on only one pair.
+// listeners is the store of the device that receives on the port and VNI that the own node advertises, if they differ
+// from the configured ones. The kernel cannot change either value of a device, and a device receives on only one pair.
 type listeners struct{ devices }
 
 func listenerStore(k *kernel) reconcile.Store[string, device] { return listeners{devices{k}} }
@@ -44,8 +44,8 @@ func (s listeners) Observe(context.Context) (map[string]device, error) {
 	return map[string]device{name: *have}, partial(err)
 }
 
-// address returns the IPv4 tunnel address, nil without one. On a link without an address, even the loose reverse path filter drops
-// packets that another link would answer.
+// address returns the IPv4 tunnel address, nil without one. On a link without an address, even the loose reverse path
+// filter drops packets that another link would answer.
 func (s listeners) address() *netlink.Addr {
 	for _, cidr := range s.k.pods.own().PodCIDRs {
 		if cidr.Addr().Is4() {
@@ -67,7 +67,8 @@ func (s listeners) Apply(_ context.Context, name string, want device, _ *device)
 	return err
 }
 
-// Delete implements [reconcile.Store]. It keeps the device, which is a left-over for the store of devices when its tunnel has ended.
+// Delete implements [reconcile.Store]. It keeps the device, which is a left-over for the store of devices when its
+// tunnel has ended.
 func (s listeners) Delete(context.Context, string, device) error { return nil }
 
 func linkNamed(name string) netlink.Link {
@@ -85,14 +86,15 @@ func (k *kernel) listener() string {
 
 func tunnelOf(v *netlink.Vxlan) tunnels.ID { return tunnels.ID{Port: v.Port, VNI: v.VxlanId} }
 
-// spared reports whether a further device of the backend is not a left-over: it receives for a tunnel that is still in use, or it
-// waits for the name of the device.
+// spared reports whether a further device of the backend is not a left-over: it receives for a tunnel that is still in
+// use, or it waits for the name of the device.
 func (k *kernel) spared(name string, id tunnels.ID) bool {
 	return name != k.config.Device && (slices.Contains(k.tunnels.Others(), id) || name == k.config.tunnel().Device())
 }
 
-// handOver passes the name of the device from an earlier port or VNI to the wanted ones. The heir is brought up first, under the
-// name of a listener, so that a taken port does not affect the earlier device. That keeps its routes until they are replaced.
+// handOver passes the name of the device from an earlier port or VNI to the wanted ones.
+// The heir is brought up first, under the name of a listener, so that a taken port does not affect the earlier device.
+// That keeps its routes until they are replaced.
 func (s devices) handOver(conn netConn, want device) error {
 	all, err := conn.Links()
 	if err != nil {
@@ -141,8 +143,11 @@ func rename(conn netConn, l netlink.Link, name string) error {
 		}
 	}
 	if errors.Is(err, nl.ErrExists) {
-		return &FieldError{Key: "device", Value: name, Reason: "another link has the name, which " + l.Attrs().Name + " needs while port or VNI change",
-			Fix: "remove or rename that link"}
+		return &FieldError{
+			Key: "device", Value: name,
+			Reason: "another link has the name, which " + l.Attrs().Name + " needs while port or VNI change",
+			Fix:    "remove or rename that link",
+		}
 	}
 	return err
 }

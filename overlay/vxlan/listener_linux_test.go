@@ -90,7 +90,9 @@ func TestListenerIsCreatedAndRepaired(t *testing.T) {
 	a.start(vxlan.Config{Port: 8472})
 	b.start(vxlan.Config{})
 	f.setNodes(a, b)
-	for _, drift := range []string{"ip link", "ip link del v5000p4789", "ip link set v5000p4789 down", "ip address del 10.244.1.0/32 dev v5000p4789"} {
+	for _, drift := range []string{
+		"ip link", "ip link del v5000p4789", "ip link set v5000p4789 down", "ip address del 10.244.1.0/32 dev v5000p4789",
+	} {
 		a.run(drift)
 		f.settled()
 		allReach(a, b)
@@ -110,7 +112,9 @@ func TestOldPortWorksWhileTheNewOneIsTaken(t *testing.T) {
 		a.stop()
 		a.start(vxlan.Config{Network: "pods", Port: 8472, VNI: vni})
 		f.setNodes(a, b)
-		a.eventually("refusal", func() bool { return strings.Contains(a.failing(), "port=8472: UDP port taken by the device other") })
+		a.eventually("refusal", func() bool {
+			return strings.Contains(a.failing(), "port=8472: UDP port taken by the device other")
+		})
 		allReach(a, b)
 		assert.Equal(t, before, a.state())
 	}
@@ -138,9 +142,10 @@ func TestInGuests(t *testing.T) {
 			if kernel == "6.1" || kernel == "6.12" { // their nftables needs a checksum that it does not declare
 				modules = append([]string{"crc32c_generic"}, modules...)
 			}
-			guest.Test(t, "^Test(ParametersChange|PathChanges|NodesWithDifferent|OldPort|AddressOffThePath)/^(port|IPv6)$", guest.Options{
-				Kernel: kernel, Files: files, Modules: modules,
-			})
+			guest.Test(t,
+				"^Test(ParametersChange|PathChanges|NodesWithDifferent|OldPort|AddressOffThePath)/^(port|IPv6)$", guest.Options{
+					Kernel: kernel, Files: files, Modules: modules,
+				})
 		})
 	}
 }

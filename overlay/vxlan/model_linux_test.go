@@ -54,7 +54,9 @@ func TestModel(t *testing.T) {
 }
 
 func runModel(t *testing.T, seed uint64) {
-	m := &model{t: t, random: rand.New(rand.NewPCG(seed, 0)), self: testPeer(1), config: Config{Network: "pods"}.withDefaults()}
+	m := &model{
+		t: t, random: rand.New(rand.NewPCG(seed, 0)), self: testPeer(1), config: Config{Network: "pods"}.withDefaults(),
+	}
 	m.kernel = newFakeKernel(seed, m.self.Underlay)
 	k := m.kernel
 	k.lies, k.refused = seed%2 == 0, testPeer(refusedNode).PodCIDRs[0]
@@ -182,11 +184,14 @@ func (m *model) drift() {
 	case 5:
 		event.Kind = nl.RouteEvent
 		maps.DeleteFunc(k.routes, func(_ routeKey, r nl.Route) bool { return r.Link == v.Index && k.random.IntN(4) == 0 })
-		_ = k.writeRoute(nl.Set, nl.Route{Dst: cidr, Metric: Metric(cidr), Gateway: cidr.Addr().Next(), Link: v.Index, OnLink: true, Protocol: 155})
+		_ = k.writeRoute(nl.Set,
+			nl.Route{Dst: cidr, Metric: Metric(cidr), Gateway: cidr.Addr().Next(), Link: v.Index, OnLink: true, Protocol: 155})
 	case 6:
 		event.Kind = nl.NeighEvent
 		maps.DeleteFunc(k.neighbors, func(n, _ nl.Neighbor) bool { return n.Link == v.Index && k.random.IntN(4) == 0 })
-		n := nl.Neighbor{Link: v.Index, IP: cidr.Addr(), MAC: stranger.MAC, State: unix.NUD_PERMANENT, Forwarding: m.random.IntN(2) == 0}
+		n := nl.Neighbor{
+			Link: v.Index, IP: cidr.Addr(), MAC: stranger.MAC, State: unix.NUD_PERMANENT, Forwarding: m.random.IntN(2) == 0,
+		}
 		k.neighbors[fakeKey(n)] = n
 	}
 	k.announce(event)
@@ -196,14 +201,18 @@ const foreignLink = 3
 
 func (m *model) addForeign() {
 	k := m.kernel
-	k.devices[foreignLink] = &netlink.Vxlan{LinkAttrs: netlink.LinkAttrs{Name: "flannel.1", Index: foreignLink, Flags: net.FlagUp}, VxlanId: 1, Port: 4789}
+	k.devices[foreignLink] = &netlink.Vxlan{
+		LinkAttrs: netlink.LinkAttrs{Name: "flannel.1", Index: foreignLink, Flags: net.FlagUp}, VxlanId: 1, Port: 4789,
+	}
 	for _, r := range []nl.Route{
-		{Dst: testPeer(blockedNode).PodCIDRs[1], Metric: 1024}, {Dst: testPeer(2).PodCIDRs[0], Metric: 1 << 30}, {Dst: testPeer(99).PodCIDRs[0], Protocol: 155},
+		{Dst: testPeer(blockedNode).PodCIDRs[1], Metric: 1024}, {Dst: testPeer(2).PodCIDRs[0], Metric: 1 << 30},
+		{Dst: testPeer(99).PodCIDRs[0], Protocol: 155},
 	} {
 		r.Link = foreignLink
 		require.NoError(m.t, k.writeRoute(nl.Add, r))
 	}
-	k.WriteNeighbors(nl.Set, []nl.Neighbor{{Link: foreignLink, IP: testPeer(2).PodCIDRs[0].Addr()}, {Link: foreignLink, Forwarding: true}})
+	k.WriteNeighbors(nl.Set,
+		[]nl.Neighbor{{Link: foreignLink, IP: testPeer(2).PodCIDRs[0].Addr()}, {Link: foreignLink, Forwarding: true}})
 }
 
 func (m *model) foreign() (state []any) {
@@ -236,10 +245,12 @@ func (m *model) check() {
 			if p.Path == overlay.Tunnel || cidr.Addr().Is6() {
 				link, via = v.Index, cidr.Addr()
 				e := lookUp(nl.Neighbor{Link: link, Forwarding: true, MAC: lookUp(nl.Neighbor{Link: link, IP: via}).MAC})
-				require.Equal(t, []any{p.MAC, p.Underlay, cmp.Or(p.Tunnel.Port, v.Port), p.Tunnel.VNI}, []any{overlay.MAC(e.MAC), e.IP, cmp.Or(e.Port, v.Port), e.VNI})
+				require.Equal(t, []any{p.MAC, p.Underlay, cmp.Or(p.Tunnel.Port, v.Port), p.Tunnel.VNI},
+					[]any{overlay.MAC(e.MAC), e.IP, cmp.Or(e.Port, v.Port), e.VNI})
 			}
 			if r := routes[keyFor(cidr)]; cidr != k.refused && r.Link != foreignLink {
-				require.Equal(t, []any{link, via, min(cmp.Or(p.Tunnel.MTU, v.MTU), v.MTU)}, []any{r.Link, r.Gateway, cmp.Or(r.MTU, v.MTU)}, cidr.String())
+				require.Equal(t, []any{link, via, min(cmp.Or(p.Tunnel.MTU, v.MTU), v.MTU)},
+					[]any{r.Link, r.Gateway, cmp.Or(r.MTU, v.MTU)}, cidr.String())
 				delete(routes, keyFor(cidr))
 			}
 		}

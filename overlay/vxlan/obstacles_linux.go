@@ -9,8 +9,9 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Obstacles returns the reasons why the device cannot work on this host, each a [*FieldError], joined: its name, its VNI or its port
-// is taken, no link has the node's address, or the MTU is too large. The last two need a topology. It does not change the host.
+// Obstacles returns the reasons why the device cannot work on this host, each a [*FieldError], joined: its name,
+// its VNI or its port is taken, no link has the node's address, or the MTU is too large. The last two need a topology.
+// It does not change the host.
 func (b *Backend) Obstacles() error {
 	k := b.kernel
 	conn, err := k.connect()
@@ -64,15 +65,22 @@ func (k *kernel) tryPort() error {
 }
 
 func nameTaken(by netlink.Link) error {
-	return &FieldError{Key: "device", Value: by.Attrs().Name, Reason: fmt.Sprintf("a %s link that is not ours has the name", by.Type()),
-		Fix: "remove or rename it, or use another name"}
+	return &FieldError{
+		Key: "device", Value: by.Attrs().Name, Reason: fmt.Sprintf("a %s link that is not ours has the name", by.Type()),
+		Fix: "remove or rename it, or use another name",
+	}
 }
 
 func vniTaken(by *netlink.Vxlan) error {
-	return &FieldError{Key: "vni", Value: by.VxlanId, Reason: fmt.Sprintf("the device %s, which is not ours, has it on port %d", by.Name, by.Port),
-		Fix: "remove that device, or use another VNI or port on all nodes"}
+	return &FieldError{
+		Key: "vni", Value: by.VxlanId,
+		Reason: fmt.Sprintf("the device %s, which is not ours, has it on port %d", by.Name, by.Port),
+		Fix:    "remove that device, or use another VNI or port on all nodes",
+	}
 }
 
 func portTaken(port int, by string) error {
-	return &FieldError{Key: "port", Value: port, Reason: "UDP port taken by " + by, Fix: "stop it, or use another port on all nodes"}
+	return &FieldError{
+		Key: "port", Value: port, Reason: "UDP port taken by " + by, Fix: "stop it, or use another port on all nodes",
+	}
 }

@@ -14,8 +14,8 @@ import (
 	"github.com/cnikit/cnikit/overlay"
 )
 
-// paths has the routes of the host to the underlay addresses of the peers. The kernel routes the tunnel's packets like any
-// others: the link that has the node's address need not carry them.
+// paths has the routes of the host to the underlay addresses of the peers. The kernel routes the tunnel's packets like
+// any others: the link that has the node's address need not carry them.
 type paths struct {
 	wake chan struct{} // of capacity 1: Watch has to call measure
 
@@ -36,7 +36,8 @@ type paths struct {
 	changed bool            // since the last call of takeChange, in a way that concerns the targets
 }
 
-// A turn is a mutex that may be held during a slow request: waiting for a [sync.Mutex] stops the clock of testing/synctest.
+// A turn is a mutex that may be held during a slow request: waiting for a [sync.Mutex] stops the clock of
+// testing/synctest.
 type turn chan struct{}
 
 func (t turn) Lock()   { t <- struct{}{} }
@@ -46,8 +47,8 @@ func (t turn) Unlock() { <-t }
 type path struct {
 	to  netip.Addr
 	now *way
-	// usual is now, or the way before a fault, see [way.outlasts]. The MTU of the device depends on it, so that it does not follow
-	// each flap of a link or a routing daemon.
+	// usual is now, or the way before a fault, see [way.outlasts]. The MTU of the device depends on it, so that it does
+	// not follow each flap of a link or a routing daemon.
 	usual *way
 }
 
@@ -95,7 +96,8 @@ func (p *paths) replace(self overlay.Peer, peers []overlay.Peer) {
 	p.news.Lock()
 	defer p.news.Unlock()
 	before, moved := p.peers, p.own != self.Underlay
-	p.own, p.peers, p.names = self.Underlay, make(map[string]netip.Addr, len(peers)), make(map[netip.Addr]string, len(peers))
+	p.own, p.peers, p.names = self.Underlay, make(map[string]netip.Addr, len(peers)),
+		make(map[netip.Addr]string, len(peers))
 	for _, peer := range peers {
 		p.peers[peer.Name], p.names[peer.Underlay] = peer.Underlay, peer.Name
 		if moved || before[peer.Name] != peer.Underlay {
@@ -158,7 +160,8 @@ func (p *paths) doubtSome(n int) {
 	}
 }
 
-// takePending returns the own address, and the addresses of the pending peers. The address of a peer that has left is invalid.
+// takePending returns the own address, and the addresses of the pending peers. The address of a peer that has
+// left is invalid.
 func (p *paths) takePending() (own netip.Addr, peers map[string]netip.Addr) {
 	p.news.Lock()
 	defer p.news.Unlock()
@@ -181,7 +184,8 @@ func (p *paths) putBack(peers map[string]netip.Addr) {
 	}
 }
 
-// measure looks up the pending peers. It ignores routes over the links of the backend, whose MTU would depend on itself.
+// measure looks up the pending peers. It ignores routes over the links of the backend, whose MTU would
+// depend on itself.
 func (p *paths) measure(conn netConn, on links) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -318,8 +322,8 @@ func (p *paths) count(w *way, users, votes int) {
 	}
 }
 
-// readLinks reads the links of all ways again. If one has changed, all peers are pending, because the kernel changes and deletes
-// routes with their link without an event.
+// readLinks reads the links of all ways again. If one has changed, all peers are pending, because the kernel changes
+// and deletes routes with their link without an event.
 func (p *paths) readLinks(conn netConn) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -19,7 +19,9 @@ import (
 // follows waits until events alone have given the device this MTU.
 func (n *node) follows(mtu int) {
 	n.t.Helper()
-	n.eventually(fmt.Sprint("MTU ", mtu), func() bool { return strings.Contains(n.run("ip link show cnikit.5000"), fmt.Sprintf(" mtu %d ", mtu)) })
+	n.eventually(fmt.Sprint("MTU ", mtu), func() bool {
+		return strings.Contains(n.run("ip link show cnikit.5000"), fmt.Sprintf(" mtu %d ", mtu))
+	})
 	n.settled()
 	assert.Equal(n.t, mtu, n.backend.MTU())
 }
@@ -35,7 +37,9 @@ func (n *node) keeps(mtu int) {
 // warns waits for one warning with each text, and no others.
 func (n *node) warns(texts ...string) {
 	n.t.Helper()
-	n.eventually(fmt.Sprint("warnings ", texts), func() bool { return slices.EqualFunc(n.backend.Warnings(), texts, strings.Contains) })
+	n.eventually(fmt.Sprint("warnings ", texts), func() bool {
+		return slices.EqualFunc(n.backend.Warnings(), texts, strings.Contains)
+	})
 }
 
 func TestMTUFollowsThePath(t *testing.T) {
@@ -48,7 +52,10 @@ func TestMTUFollowsThePath(t *testing.T) {
 		{"IPv6", overIPv6, "sysctl net/ipv6/conf/eth0/mtu=1400", "sysctl net/ipv6/conf/eth0/mtu=1500", 70},
 		{"IPv6 route", overIPv6, "ip route add 2001:db8::2 dev eth0 mtu 1400", "ip route del 2001:db8::2", 70},
 		{"IPv4 route", dualStack, "ip route add 192.0.2.0/25 dev eth0 mtu lock 1400", "ip route del 192.0.2.0/25", 50},
-		{"rule", dualStack, "ip route add 192.0.2.0/24 dev eth0 mtu 1400 table 7; ip rule add from 192.0.2.1 lookup 7", "ip rule del lookup 7", 50},
+		{
+			"rule", dualStack, "ip route add 192.0.2.0/24 dev eth0 mtu 1400 table 7; ip rule add from 192.0.2.1 lookup 7",
+			"ip rule del lookup 7", 50,
+		},
 	} {
 		t.Run(k.name, func(t *testing.T) {
 			f := newFabric(t, 2, k.option)
@@ -100,14 +107,16 @@ func TestPathThatIsTooNarrowIsNamed(t *testing.T) {
 		a, b := f.nodes[0], f.nodes[1]
 		a.run("ip route add 192.0.2.2 dev eth0 mtu 1400")
 		f.start(vxlan.Config{MTU: 1450})
-		a.warns("mtu=1450: the route to other nodes over eth0 has an IPv4 MTU of 1400 and the tunnel adds 50, so larger packets are fragmented")
+		a.warns("mtu=1450: the route to other nodes over eth0 has an IPv4 MTU of 1400 and the tunnel adds 50, " +
+			"so larger packets are fragmented")
 		require.NoError(t, a.backend.Obstacles())
 		carries(a, b, 1450)
 
 		a.run("ip route change 192.0.2.2 dev eth0 mtu 1300")
 		a.restart(vxlan.Config{}, topology(a, b))
 		assert.Equal(t, 1280, a.backend.MTU(), "pods keep IPv6")
-		_, err := a.pod.Ping(t.Context(), cnitest.Ping{To: netip.MustParseAddr("fd00:10:244:2::2"), Size: 1280, DontFragment: true, Timeout: time.Minute})
+		_, err := a.pod.Ping(t.Context(),
+			cnitest.Ping{To: netip.MustParseAddr("fd00:10:244:2::2"), Size: 1280, DontFragment: true, Timeout: time.Minute})
 		require.NoError(t, err)
 	})
 	t.Run("IPv6", func(t *testing.T) {
@@ -126,8 +135,8 @@ func TestPathThatIsTooNarrowIsNamed(t *testing.T) {
 	})
 }
 
-// newRoutedPair returns two nodes with their addresses on a link that does not lead anywhere, and a command that adds the route of the
-// first to the second. The route uses eth0, and eth1 with an MTU of 1400.
+// newRoutedPair returns two nodes with their addresses on a link that does not lead anywhere, and a command that adds
+// the route of the first to the second. The route uses eth0, and eth1 with an MTU of 1400.
 func newRoutedPair(t *testing.T, ipv6 bool, link string) (f *fabric, route string) {
 	f = newFabric(t, 2, dualStack)
 	own, first, second, bits := "198.51.100.%d", "192.0.2.%d", "203.0.113.%d", "/24"
@@ -140,8 +149,10 @@ func newRoutedPair(t *testing.T, ipv6 bool, link string) (f *fabric, route strin
 			n.run("ip link add " + link + " type bridge")
 		}
 		n.peer.Underlay, n.peer.Alternate = netip.MustParseAddr(fmt.Sprintf(own, i+1)), netip.Addr{}
-		n.run(fmt.Sprintf("ip link set %s up; ip address add %v dev %[1]s %[3]s", link, n.peer.Underlay, noDAD(netip.PrefixFrom(n.peer.Underlay, 0))))
-		n.run(fmt.Sprintf("ip address add "+second+bits+" dev eth1; ip address add fe80::%[1]d/64 dev eth1 nodad; ip link set eth1 up", i+1))
+		n.run(fmt.Sprintf("ip link set %s up; ip address add %v dev %[1]s %[3]s",
+			link, n.peer.Underlay, noDAD(netip.PrefixFrom(n.peer.Underlay, 0))))
+		n.run(fmt.Sprintf("ip address add "+second+bits+" dev eth1; ip address add fe80::%[1]d/64 dev eth1 nodad; "+
+			"ip link set eth1 up", i+1))
 	}
 	format := "ip route replace " + own + " nexthop via " + first + " nexthop via " + second
 	f.nodes[1].run(fmt.Sprintf(format, 1, 1, 1))
@@ -171,7 +182,8 @@ func TestAddressOffThePath(t *testing.T) {
 			a.run("ip link set eth1 down; " + single)
 			a.warns("eth1: one of the links to the other nodes is down")
 			a.keeps(k.mtu)
-			a.run(fmt.Sprintf("ip route del %v; ip route add default via 192.0.2.9; ip route add default via 2001:db8::9", b.peer.Underlay))
+			a.run(fmt.Sprintf("ip route del %v; ip route add default via 192.0.2.9; ip route add default via 2001:db8::9",
+				b.peer.Underlay))
 			a.keeps(k.mtu)
 			a.run(single + "; ip link del eth1")
 			a.follows(k.mtu + 100)
@@ -219,7 +231,8 @@ func TestStrictFilterWithMasquerading(t *testing.T) {
 	a, b := f.nodes[0], f.nodes[1]
 	a.run("sysctl net/ipv4/conf/all/rp_filter=1")
 	f.start(vxlan.Config{Masqueraded: true})
-	a.warns("eth0: its reverse path filter is strict and drops the answers of pods of other nodes to connections from this node's address")
+	a.warns("eth0: its reverse path filter is strict and drops the answers of pods of other nodes to " +
+		"connections from this node's address")
 	require.NoError(t, a.backend.ChangePeers(overlay.Change{Removed: []overlay.Peer{b.peer}}))
 	assert.Empty(t, a.backend.Warnings(), "without peers")
 	b.peer.Path = overlay.Direct

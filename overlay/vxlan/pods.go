@@ -8,7 +8,8 @@ import (
 	"github.com/cnikit/cnikit/overlay"
 )
 
-// pods finds the Pod CIDR and the node of a destination. The zero value does not have pods. It is safe for concurrent use.
+// pods finds the Pod CIDR and the node of a destination. The zero value does not have pods.
+// It is safe for concurrent use.
 type pods struct {
 	mu      sync.RWMutex
 	self    overlay.Peer
@@ -75,7 +76,8 @@ func (p *pods) around(dst netip.Prefix) (cidr netip.Prefix, ok bool) {
 	return netip.Prefix{}, false
 }
 
-// contain reports whether a route to dst may redirect packets of pods. Plugins add many routes to single pods of this node.
+// contain reports whether a route to dst may redirect packets of pods. Plugins add many routes to single
+// pods of this node.
 func (p *pods) contain(dst netip.Prefix) bool {
 	if p.atHome(dst).IsValid() {
 		return !dst.IsSingleIP()
@@ -104,10 +106,12 @@ func (p *pods) owner(cidr netip.Prefix) string {
 	return p.owners[cidr]
 }
 
-// overlapping returns the lowest Pod CIDR that shares addresses with both dst and to, and is not inside a prefix of settled.
+// overlapping returns the lowest Pod CIDR that shares addresses with both dst and to, and is not inside a
+// prefix of settled.
 func (p *pods) overlapping(dst, to netip.Prefix, settled []netip.Prefix) (lowest netip.Prefix, found bool) {
 	open := func(cidr netip.Prefix) bool {
-		return cidr.Overlaps(to) && !slices.ContainsFunc(settled, func(s netip.Prefix) bool { return s.Bits() <= cidr.Bits() && s.Overlaps(cidr) })
+		return cidr.Overlaps(to) &&
+			!slices.ContainsFunc(settled, func(s netip.Prefix) bool { return s.Bits() <= cidr.Bits() && s.Overlaps(cidr) })
 	}
 	if cidr, ok := p.around(dst); ok || dst.Bits() >= p.longest(dst.Addr().Is4()) {
 		return cidr, ok && open(cidr)

@@ -26,8 +26,9 @@ import (
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-// A crowd is a node with a tracker, a filter, one real peer, and many peers that a single namespace impersonates. That responder
-// answers a datagram only if its outer address, its MAC address and its inner address belong to one peer, and its source is the pod.
+// A crowd is a node with a tracker, a filter, one real peer, and many peers that a single namespace impersonates.
+// That responder answers a datagram only if its outer address, its MAC address and its inner address belong to one
+// peer, and its source is the pod.
 type crowd struct {
 	*node
 	real    *node
@@ -70,7 +71,9 @@ func newCrowd(t *testing.T, size int) *crowd {
 	server := listenUDP(t, responder.ns, "udp4", 4789)
 	raw, err := server.SyscallConn()
 	require.NoError(t, err)
-	require.NoError(t, raw.Control(func(fd uintptr) { require.NoError(t, unix.SetsockoptInt(int(fd), unix.SOL_IP, unix.IP_PKTINFO, 1)) }))
+	require.NoError(t, raw.Control(func(fd uintptr) {
+		require.NoError(t, unix.SetsockoptInt(int(fd), unix.SOL_IP, unix.IP_PKTINFO, 1))
+	}))
 	go c.respond(server)
 	c.client = listenUDP(t, c.pod, "udp", 0)
 	for _, p := range c.peers {
@@ -101,7 +104,8 @@ func (c *crowd) respond(server *net.UDPConn) {
 		}
 		to := [4]byte(control[unix.CmsgLen(8):]) // ipi_addr
 		if p, ok := c.alive.Load(netip.AddrFrom4(to)); ok && c.reverse(packet[8:n], p.(overlay.Peer)) {
-			_, _, _ = server.WriteMsgUDPAddrPort(packet[:n], unix.PktInfo4(&unix.Inet4Pktinfo{Spec_dst: to}), netip.AddrPortFrom(from.Addr(), 4789))
+			_, _, _ = server.WriteMsgUDPAddrPort(packet[:n], unix.PktInfo4(&unix.Inet4Pktinfo{Spec_dst: to}),
+				netip.AddrPortFrom(from.Addr(), 4789))
 		}
 	}
 }
@@ -114,7 +118,8 @@ func (c *crowd) reverse(frame []byte, p overlay.Peer) bool {
 	}
 	src, _ := netip.AddrFromSlice(frame[at:][:size])
 	dst, _ := netip.AddrFromSlice(frame[at+size:][:size])
-	right := overlay.MAC(frame) == p.MAC && p.PodCIDRs[family].Contains(dst) && src == c.peer.PodCIDRs[family].Addr().Next().Next()
+	right := overlay.MAC(frame) == p.MAC && p.PodCIDRs[family].Contains(dst) &&
+		src == c.peer.PodCIDRs[family].Addr().Next().Next()
 	swap := func(b []byte, n int) { copy(b, slices.Concat(b[n:2*n], b[:n])) }
 	udp := frame[at+2*size:]
 	swap(frame, 6)
@@ -175,7 +180,8 @@ func (c *crowd) replace(i int, p overlay.Peer) {
 	c.tracker.Upsert(nodeOf(p))
 }
 
-// churn runs events, each of which changes some nodes and returns a peer that must answer afterwards. most limits the writes of one.
+// churn runs events, each of which changes some nodes and returns a peer that must answer afterwards.
+// most limits the writes of one.
 func (c *crowd) churn(name string, events, most int, event func(i int) overlay.Peer) {
 	var before, after runtime.MemStats
 	runtime.ReadMemStats(&before)
@@ -193,8 +199,10 @@ func (c *crowd) churn(name string, events, most int, event func(i int) overlay.P
 	assert.LessOrEqual(c.t, int(writes), events*most, name)
 	var usage unix.Rusage
 	require.NoError(c.t, unix.Getrusage(unix.RUSAGE_SELF, &usage))
-	c.t.Logf("%s: %d events, first echo p50 %v p99 %v, %d writes, %d deleted keys; whole test process: CPU %v, %d allocations, peak RSS %d MB",
-		name, events, percentile(delays, 50), percentile(delays, 99), writes, c.deletes.Load()-deletes, cpu, after.Mallocs-before.Mallocs, usage.Maxrss>>10)
+	c.t.Logf("%s: %d events, first echo p50 %v p99 %v, %d writes, %d deleted keys; "+
+		"whole test process: CPU %v, %d allocations, peak RSS %d MB",
+		name, events, percentile(delays, 50), percentile(delays, 99), writes, c.deletes.Load()-deletes, cpu,
+		after.Mallocs-before.Mallocs, usage.Maxrss>>10)
 	c.allAnswer()
 }
 

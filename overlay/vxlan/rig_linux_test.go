@@ -100,7 +100,8 @@ func newFabric(t testing.TB, nodes int, options ...func(*node)) *fabric {
 // join connects a node to the underlay.
 func (f *fabric) join(n *node) {
 	f.t.Helper()
-	require.NoError(f.t, f.wire.Join(f.t.Context(), n.ns, "eth0", netip.PrefixFrom(n.peer.Underlay, n.peer.Underlay.BitLen()-8)))
+	require.NoError(f.t,
+		f.wire.Join(f.t.Context(), n.ns, "eth0", netip.PrefixFrom(n.peer.Underlay, n.peer.Underlay.BitLen()-8)))
 	if n.peer.Alternate.IsValid() {
 		n.run(fmt.Sprintf("ip address add %v/64 dev eth0 nodad", n.peer.Alternate))
 	}
@@ -127,18 +128,21 @@ func peerNumber(n int) overlay.Peer {
 func (n *node) addPod() {
 	n.t.Helper()
 	node := []string{
-		"link add pod type veth peer name eth0 netns " + n.pod.Path(), "link set pod addrgenmode none up", "address add fe80::1/64 dev pod nodad",
+		"link add pod type veth peer name eth0 netns " + n.pod.Path(), "link set pod addrgenmode none up",
+		"address add fe80::1/64 dev pod nodad",
 	}
 	pod := []string{"link set eth0 addrgenmode none up"}
 	for _, cidr := range n.peer.PodCIDRs {
 		gateway := cidr.Addr().Next()
 		node = append(node, fmt.Sprintf("address add %v/%d dev pod %s", gateway, cidr.Bits(), noDAD(cidr)))
-		pod = append(pod, fmt.Sprintf("address add %v/%d dev eth0 %s", gateway.Next(), cidr.Bits(), noDAD(cidr)), fmt.Sprintf("route add default via %v", gateway))
+		pod = append(pod, fmt.Sprintf("address add %v/%d dev eth0 %s", gateway.Next(), cidr.Bits(), noDAD(cidr)),
+			fmt.Sprintf("route add default via %v", gateway))
 	}
 	batch(n.t, n.ns, node...)
 	batch(n.t, n.pod, pod...)
 	n.eventually("local routes", func() bool { // the kernel adds them in the background, and tests compare states
-		return strings.Count(n.run("ip -6 route show table local dev pod type local"), "\n") >= strings.Count(strings.Join(node, ""), "nodad")
+		return strings.Count(n.run("ip -6 route show table local dev pod type local"), "\n") >=
+			strings.Count(strings.Join(node, ""), "nodad")
 	})
 }
 
@@ -196,7 +200,8 @@ func (n *node) prepare(c vxlan.Config) {
 	n.t.Cleanup(func() { _ = backend.Close() })
 	n.backend, n.whole = backend, backend
 	if n.filtered {
-		n.whole, err = filter.New(backend, filter.Config{NetNS: c.NetNS, Port: c.Port, VNI: c.VNI, Linger: c.Linger, Inside: []string{"pod"}})
+		n.whole, err = filter.New(backend,
+			filter.Config{NetNS: c.NetNS, Port: c.Port, VNI: c.VNI, Linger: c.Linger, Inside: []string{"pod"}})
 		require.NoError(n.t, err)
 	}
 	n.options.Targets, n.options.Resync = n.whole.Targets(), -1
@@ -301,7 +306,8 @@ func (n *node) state() string {
 		return err.Error()
 	}
 	s = slices.DeleteFunc(s, func(line string) bool {
-		return !strings.Contains(line, "cnikit.5000") && !strings.Contains(line, "proto 155") || strings.HasSuffix(line, "proto 2")
+		return !strings.Contains(line, "cnikit.5000") && !strings.Contains(line, "proto 155") ||
+			strings.HasSuffix(line, "proto 2")
 	})
 	for _, key := range []string{"ipv4/ip_forward", "ipv6/conf/all/forwarding", "ipv4/conf/cnikit.5000/forwarding"} {
 		_ = n.ns.Do(func() error {
@@ -331,7 +337,8 @@ func reach(from, to *node, family int) {
 	from.t.Helper()
 	var err error
 	for range 20 { // a busy machine may lose some packets
-		if _, err = from.pod.Ping(from.t.Context(), cnitest.Ping{To: to.peer.PodCIDRs[family].Addr().Next().Next()}); err == nil {
+		if _, err = from.pod.Ping(from.t.Context(),
+			cnitest.Ping{To: to.peer.PodCIDRs[family].Addr().Next().Next()}); err == nil {
 			return
 		}
 	}
@@ -351,7 +358,8 @@ func allReach(nodes ...*node) {
 	}
 }
 
-// echo runs a UDP echo between two pods in both families. The returned function ends it, and fails the test if a datagram was lost.
+// echo runs a UDP echo between two pods in both families. The returned function ends it, and fails the test if a
+// datagram was lost.
 func echo(from, to *node) (lossless func()) {
 	t := from.t
 	t.Helper()

@@ -80,7 +80,9 @@ func addRival(rivals []rival, r nl.Route, taken netip.Prefix, fix string) []riva
 // describeForeign returns the route in the format of ip-route(8), without the link.
 func describeForeign(r nl.Route) string {
 	s := r.Dst.String()
-	if kind := map[int]string{unix.RTN_BLACKHOLE: "blackhole", unix.RTN_UNREACHABLE: "unreachable", unix.RTN_PROHIBIT: "prohibit"}[r.Type]; kind != "" {
+	if kind := map[int]string{
+		unix.RTN_BLACKHOLE: "blackhole", unix.RTN_UNREACHABLE: "unreachable", unix.RTN_PROHIBIT: "prohibit",
+	}[r.Type]; kind != "" {
 		s = kind + " " + s
 	}
 	return with(s, r.Gateway.IsValid(), fmt.Sprintf("via %v", r.Gateway))
@@ -138,7 +140,8 @@ func detours(conn netConn, pods *pods, family int) (rivals []rival) {
 
 // general reports whether a rule applies to packets of the node's pods with any content.
 func general(r netlink.Rule, pods *pods) bool {
-	if r.IifName != "" || r.OifName != "" || r.Dport != nil || r.Sport != nil || r.IPProto != 0 || r.UIDRange != nil || r.Tos != 0 || r.TunID != 0 {
+	if r.IifName != "" || r.OifName != "" || r.Dport != nil || r.Sport != nil || r.IPProto != 0 || r.UIDRange != nil ||
+		r.Tos != 0 || r.TunID != 0 {
 		return false
 	}
 	if r.Invert { // "not fwmark 1" applies to nearly all packets
@@ -162,7 +165,9 @@ func detour(conn netConn, pods *pods, rule netlink.Rule, to netip.Prefix, settle
 			return
 		}
 		if cidr, ok := pods.overlapping(r.Dst, to, settled); ok {
-			rivals = addRival(rivals, *r, cidr, fmt.Sprintf("have the main table asked first, as by \"ip rule add to %v lookup main priority %d\"", cidr, max(rule.Priority-1, 1)))
+			rivals = addRival(rivals, *r, cidr,
+				fmt.Sprintf("have the main table asked first, as by \"ip rule add to %v lookup main priority %d\"",
+					cidr, max(rule.Priority-1, 1)))
 		}
 	})
 	if err != nil {

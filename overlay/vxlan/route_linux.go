@@ -85,13 +85,15 @@ func (s *routes) scan(conn netConn, on links, own func(*nl.Route)) (foreign []nl
 	return foreign, err
 }
 
-// ours reports whether the backend owns a route. The route has the backend's protocol, and either leads to one of its devices or
-// has its metric, as direct routes do. The metric of IPv6 is common, so such a route must also have a gateway.
+// ours reports whether the backend owns a route. The route has the backend's protocol, and either leads to one
+// of its devices or has its metric, as direct routes do. The metric of IPv6 is common, so such a route must also
+// have a gateway.
 func (s *routes) ours(r *nl.Route, on links) bool {
 	if r.Protocol != s.k.config.RouteProtocol {
 		return false
 	}
-	return on.tunnel != 0 && (r.Link == on.tunnel || slices.Contains(r.Paths, on.tunnel)) || slices.Contains(on.others, r.Link) ||
+	return on.tunnel != 0 && (r.Link == on.tunnel || slices.Contains(r.Paths, on.tunnel)) ||
+		slices.Contains(on.others, r.Link) ||
 		r.Metric == Metric(r.Dst) && (r.Dst.Addr().Is4() || r.Gateway.IsValid())
 }
 
@@ -99,7 +101,10 @@ func keyOf(r *nl.Route) routeKey { return newRouteKey(r.Dst, r.Metric, r.TOS) }
 
 // describeRoute converts a kernel route to the form of a wanted route.
 func describeRoute(r *nl.Route, on links) route {
-	have := route{Via: ipOf(r.Gateway), Src: ipOf(r.Src), Direct: r.Link == on.parent && on.parent != 0, MTU: int32(r.MTU), DeviceMTU: int32(on.mtu)}
+	have := route{
+		Via: ipOf(r.Gateway), Src: ipOf(r.Src), Direct: r.Link == on.parent && on.parent != 0,
+		MTU: int32(r.MTU), DeviceMTU: int32(on.mtu),
+	}
 	odd := func(on bool, o routeFlaws) {
 		if on {
 			have.Odd |= o
@@ -130,7 +135,8 @@ func (s *routes) write(_ context.Context, writes []routeWrite) error {
 	for i := range writes {
 		switch w := &writes[i]; {
 		case w.Desired.Direct && on.deadEnd:
-			w.Err = fmt.Errorf("direct route to %v: the node's address is on the loopback or a dummy, which does not lead to the peer; use the tunnel",
+			w.Err = fmt.Errorf("direct route to %v: the node's address is on the loopback or a dummy, "+
+				"which does not lead to the peer; use the tunnel",
 				w.Key.prefix())
 		case w.Observed == nil:
 			added = append(added, w)
@@ -161,7 +167,8 @@ func (s *routes) makeRoom(conn netConn, on links, writes []*routeWrite) []*route
 		switch w.Err = err; {
 		case err != nil:
 		case s.taken[w.Key]:
-			w.Err = fmt.Errorf("route to %v: a route that is not ours has this destination and metric %d; remove it, or give it another metric",
+			w.Err = fmt.Errorf("route to %v: a route that is not ours has this destination and metric %d; "+
+				"remove it, or give it another metric",
 				w.Key.prefix(), w.Key.Metric)
 		case exists != nil && !own[w.Key]: // the dump may have missed a foreign route
 			w.Err = exists
@@ -172,11 +179,12 @@ func (s *routes) makeRoom(conn netConn, on links, writes []*routeWrite) []*route
 	})
 }
 
-// purge deletes one of the backend's routes with a key that may have several. The request is not part of a batch, so that Watch
-// receives its event and the next observation finds the other routes.
+// purge deletes one of the backend's routes with a key that may have several. The request is not part of a batch,
+// so that Watch receives its event and the next observation finds the other routes.
 func (s *routes) purge(conn netConn, key routeKey) error {
 	return conn.DelRoute(&netlink.Route{
-		Dst: ipNet(key.prefix()), Priority: int(key.Metric), Tos: int(key.TOS), Protocol: netlink.RouteProtocol(s.k.config.RouteProtocol), Scope: netlink.SCOPE_NOWHERE,
+		Dst: ipNet(key.prefix()), Priority: int(key.Metric), Tos: int(key.TOS),
+		Protocol: netlink.RouteProtocol(s.k.config.RouteProtocol), Scope: netlink.SCOPE_NOWHERE,
 	})
 }
 
@@ -219,15 +227,17 @@ func (s *routes) insist(conn netConn, op nl.Op, r nl.Route, err error) error {
 	return err
 }
 
-// endBroadcast reports whether the kernel accepts the tunnel address as its own now. Before Linux 5.14 the first address of a subnet
-// is a broadcast address, and hides the tunnel address if the bridge of the pods is older than the device.
+// endBroadcast reports whether the kernel accepts the tunnel address as its own now. Before Linux 5.14 the first
+// address of a subnet is a broadcast address, and hides the tunnel address if the bridge of the pods is older
+// than the device.
 func endBroadcast(conn netConn, addr netip.Addr) bool {
 	found, err := conn.RouteFor(addr, addr)
 	if err != nil || found.Type != unix.RTN_BROADCAST {
 		return err == nil && found.Type == unix.RTN_LOCAL // after an earlier route of the same batch
 	}
 	return conn.DelRoute(&netlink.Route{
-		Dst: ipNet(netip.PrefixFrom(addr, 32)), Table: unix.RT_TABLE_LOCAL, Type: unix.RTN_BROADCAST, Protocol: unix.RTPROT_KERNEL, Scope: netlink.SCOPE_NOWHERE,
+		Dst: ipNet(netip.PrefixFrom(addr, 32)), Table: unix.RT_TABLE_LOCAL, Type: unix.RTN_BROADCAST,
+		Protocol: unix.RTPROT_KERNEL, Scope: netlink.SCOPE_NOWHERE,
 	}) == nil
 }
 

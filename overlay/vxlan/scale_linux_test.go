@@ -63,7 +63,10 @@ func TestOperationsPerEvent(t *testing.T) {
 		})
 		last = to
 	}
-	row("resync, or the same topology again", func() { n.engine.Trigger(); require.NoError(t, n.whole.SetTopology(whole)) })
+	row("resync, or the same topology again", func() {
+		n.engine.Trigger()
+		require.NoError(t, n.whole.SetTopology(whole))
+	})
 	change("node added", p)
 	p.Underlay = spare.Underlay
 	change("its address changes", p)
@@ -125,13 +128,14 @@ func insert(b *testing.B, n int, metric func(netip.Prefix) int) time.Duration {
 	device := &netlink.Vxlan{LinkAttrs: attrs, VxlanId: 5000, Port: 4789}
 	require.NoError(b, conn.AddLink(device))
 	require.NoError(b, conn.SetUp(device))
-	require.NoError(b, conn.SetUp(&netlink.Device{LinkAttrs: netlink.LinkAttrs{Name: "lo"}})) // gateways need the local table
+	// gateways need the local table
+	require.NoError(b, conn.SetUp(&netlink.Device{LinkAttrs: netlink.LinkAttrs{Name: "lo"}}))
 	routes := make([]*netlink.Route, n)
 	for i := range routes {
 		prefix := netip.PrefixFrom(netip.AddrFrom4([4]byte{10, byte(i >> 8), byte(i), 0}), 24)
 		routes[i] = &netlink.Route{
-			Dst: &net.IPNet{IP: prefix.Addr().AsSlice(), Mask: net.CIDRMask(24, 32)}, Gw: prefix.Addr().AsSlice(), LinkIndex: device.Index, Flags: unix.RTNH_F_ONLINK,
-			Priority: metric(prefix), Protocol: 155,
+			Dst: &net.IPNet{IP: prefix.Addr().AsSlice(), Mask: net.CIDRMask(24, 32)}, Gw: prefix.Addr().AsSlice(),
+			LinkIndex: device.Index, Flags: unix.RTNH_F_ONLINK, Priority: metric(prefix), Protocol: 155,
 		}
 	}
 	before := cpuTime(b)

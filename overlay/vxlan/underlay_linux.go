@@ -61,8 +61,8 @@ func uplinkOf(conn netConn, l netlink.Link, family netip.Addr) (uplink, error) {
 	return u, nil
 }
 
-// underlay is the link that has the node's underlay address. The device is bound to it, which limits the device's MTU, but not
-// the links by which its packets leave.
+// underlay is the link that has the node's underlay address. The device is bound to it, which limits the device's MTU,
+// but not the links by which its packets leave.
 type underlay struct {
 	index, mtu int
 	name       string
@@ -199,8 +199,8 @@ func (k *kernel) fit(conn netConn, u underlay) (int, error) {
 	return p.mtu, nil
 }
 
-// guessMTU returns the MTU of the underlay for a node without a route to a peer: the MTU of the link with its address, or else
-// the least MTU of the links that look like network cards.
+// guessMTU returns the MTU of the underlay for a node without a route to a peer: the MTU of the link with its address,
+// or else the least MTU of the links that look like network cards.
 func guessMTU(conn netConn, u underlay, family netip.Addr) (mtu int, _ error) {
 	if !u.deadEnd {
 		l, err := readUplink(conn, u.index, family)
@@ -213,7 +213,8 @@ func guessMTU(conn netConn, u underlay, family netip.Addr) (mtu int, _ error) {
 	kinds := []string{"device", "bond", "team", "vlan", "macvlan", "ipvlan", "veth"}
 	for _, l := range all {
 		attrs := l.Attrs()
-		if attrs.RawFlags&(unix.IFF_UP|unix.IFF_LOOPBACK) != unix.IFF_UP || attrs.MasterIndex != 0 || !slices.Contains(kinds, l.Type()) {
+		if attrs.RawFlags&(unix.IFF_UP|unix.IFF_LOOPBACK) != unix.IFF_UP || attrs.MasterIndex != 0 ||
+			!slices.Contains(kinds, l.Type()) {
 			continue
 		}
 		card, err := uplinkOf(conn, l, family)
@@ -241,8 +242,8 @@ func (k *kernel) mtu() int {
 	return mtu
 }
 
-// ceiling returns the largest packet for a Pod CIDR that both the device and the path to its node carry; 0: unknown. With a
-// configured MTU an IPv4 path does not count, because the kernel fragments the tunnel's packets.
+// ceiling returns the largest packet for a Pod CIDR that both the device and the path to its node carry; 0: unknown.
+// With a configured MTU an IPv4 path does not count, because the kernel fragments the tunnel's packets.
 func (k *kernel) ceiling(cidr netip.Prefix, device int) int32 {
 	own := k.pods.own().Underlay
 	outer := k.paths.to(k.pods.owner(cidr))
@@ -256,8 +257,8 @@ func (k *kernel) ceiling(cidr netip.Prefix, device int) int32 {
 	return int32(min(device, max(outer-overheadOver(own), least)))
 }
 
-// uplinks returns the links that lead to the peers, and the link with the node's address unless it is known not to. With
-// doubtful, a default route is not proof of that: it takes over when that link is down.
+// uplinks returns the links that lead to the peers, and the link with the node's address unless it is known not to.
+// With doubtful, a default route is not proof of that: it takes over when that link is down.
 func (k *kernel) uplinks(conn netConn, u underlay, doubtful bool) (found []uplink) {
 	p := k.paths
 	_ = p.measure(conn, k.seen()) // the observation reports the error
@@ -289,16 +290,19 @@ func (k *kernel) underlayWarnings(conn netConn) (found []string) {
 	for _, l := range uplinks {
 		switch {
 		case l.flags&unix.IFF_UP == 0:
-			found = append(found, fmt.Sprintf("%s: %s to the other nodes is down; set it up, as by \"ip link set %[1]s up\"", l.name, which))
+			found = append(found, fmt.Sprintf("%s: %s to the other nodes is down; set it up, as by \"ip link set %[1]s up\"",
+				l.name, which))
 		case l.flags&unix.IFF_RUNNING == 0:
-			found = append(found, fmt.Sprintf("%s: %s to the other nodes has no carrier; check its cable, its switch, or its member links", l.name, which))
+			found = append(found, fmt.Sprintf("%s: %s to the other nodes has no carrier; "+
+				"check its cable, its switch, or its member links", l.name, which))
 		}
 	}
 	p := k.paths
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if len(found) == 0 && u.deadEnd && p.stranded() {
-		found = append(found, fmt.Sprintf("%v on %s: this host does not have a route to any other node; check its uplinks and its routing daemon", p.from, u.name))
+		found = append(found, fmt.Sprintf("%v on %s: this host does not have a route to any other node; "+
+			"check its uplinks and its routing daemon", p.from, u.name))
 	}
 	if text := k.tooNarrow(); text != "" {
 		found = append(found, text)
@@ -316,8 +320,8 @@ func (p *paths) stranded() bool {
 	return len(p.known) > 0 && p.last == ""
 }
 
-// tooNarrow returns a warning if the narrowest path does not carry the configured MTU, or the least MTU of IPv6 pods. It is called
-// with k.paths.mu held.
+// tooNarrow returns a warning if the narrowest path does not carry the configured MTU, or the least MTU of IPv6 pods.
+// It is called with k.paths.mu held.
 func (k *kernel) tooNarrow() string {
 	p, self := k.paths, k.pods.own()
 	outer, limit := 0, ""
@@ -338,15 +342,19 @@ func (k *kernel) tooNarrow() string {
 	if self.Underlay.Is6() {
 		family, effect = "IPv6", "are refused with an ICMP error"
 	}
-	cause, most := fmt.Sprintf("%s has an %s MTU of %d and the tunnel adds %d", limit, family, outer, overhead), outer-overhead
+	cause, most := fmt.Sprintf("%s has an %s MTU of %d and the tunnel adds %d", limit, family, outer, overhead),
+		outer-overhead
 	switch {
 	case outer == 0 || p.last != "":
 	case self.Underlay.Is6() && podsHaveIPv6 && most < minMTU:
-		return fmt.Sprintf("%s, so IPv6 packets of pods above %d bytes are lost; raise that MTU to %d", cause, most, minMTU+overhead)
+		return fmt.Sprintf("%s, so IPv6 packets of pods above %d bytes are lost; raise that MTU to %d",
+			cause, most, minMTU+overhead)
 	case k.config.MTU > most && most < minMTU:
-		return fmt.Sprintf("mtu=%d: %s, so packets above %d bytes %s; raise that MTU, or use 0 to follow the underlay", k.config.MTU, cause, most, effect)
+		return fmt.Sprintf("mtu=%d: %s, so packets above %d bytes %s; raise that MTU, or use 0 to follow the underlay",
+			k.config.MTU, cause, most, effect)
 	case k.config.MTU > most:
-		return fmt.Sprintf("mtu=%d: %s, so larger packets %s; use at most %d, or 0 to follow the underlay", k.config.MTU, cause, effect, most)
+		return fmt.Sprintf("mtu=%d: %s, so larger packets %s; use at most %d, or 0 to follow the underlay",
+			k.config.MTU, cause, effect, most)
 	}
 	return ""
 }

@@ -52,8 +52,8 @@ type address struct {
 
 func (a address) String() string { return with("present", a.Unusable, "but unusable") }
 
-// ip is a [netip.Addr] without a zone. Unlike netip.Addr it does not contain a pointer, so the garbage collector skips the tables of
-// peers, which are also half as large.
+// ip is a [netip.Addr] without a zone. Unlike netip.Addr it does not contain a pointer, so the garbage collector skips
+// the tables of peers, which are also half as large.
 type ip struct {
 	bytes [16]byte
 	bits  uint8 // 0: invalid
@@ -146,7 +146,8 @@ type route struct {
 	PathMTU   int32 // likewise: the largest packet of a pod that the underlay carries to the peer
 }
 
-// mtuOn returns the MTU that the route has in the kernel. It must not exceed the MTU of the device, which it would override.
+// mtuOn returns the MTU that the route has in the kernel. It must not exceed the MTU of the device, which it
+// would override.
 func (r route) mtuOn(device, path int32) int32 {
 	mtu := lesser(r.MTU, path)
 	if device != 0 && mtu >= device {
@@ -193,7 +194,9 @@ const (
 
 func (o routeFlaws) String() string {
 	var names []string
-	for i, name := range []string{"on another link", "not onlink", "not unicast", "multipath", "encapsulated", "with metrics", "twice"} {
+	for i, name := range []string{
+		"on another link", "not onlink", "not unicast", "multipath", "encapsulated", "with metrics", "twice",
+	} {
 		if o&(1<<i) != 0 {
 			names = append(names, name)
 		}

@@ -69,7 +69,8 @@ func (r rival) String() string {
 	if r.more > 0 {
 		s += fmt.Sprintf(" and %d more like it", r.more)
 	}
-	s += fmt.Sprintf(": not of this network, but preferred to %v, the pods of node %q; delete it if it is a left-over", r.taken, r.node)
+	s += fmt.Sprintf(": not of this network, but preferred to %v, the pods of node %q; delete it if it is a left-over",
+		r.taken, r.node)
 	if r.fix != "" {
 		return s + ", or " + r.fix
 	}

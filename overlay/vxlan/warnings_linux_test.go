@@ -22,7 +22,8 @@ func TestWarnings(t *testing.T) {
 		{"route of another overlay", "ip link add flannel.1 type vxlan id 1 dstport 8472 dev eth0; ip link set flannel.1 up",
 			"ip route add 10.244.2.0/24 dev flannel.1", "ip link del flannel.1",
 			[]string{"10.244.2.0/24 dev flannel.1", `"node2"`, "delete it"}},
-		{"ipv6 route of another overlay", "ip link add flannel.1 type vxlan id 1 dstport 8472 dev eth0; ip link set flannel.1 up",
+		{"ipv6 route of another overlay",
+			"ip link add flannel.1 type vxlan id 1 dstport 8472 dev eth0; ip link set flannel.1 up",
 			"ip -6 route add fd00:10:244:2::/64 dev flannel.1 metric 256", "ip link set flannel.1 down",
 			[]string{"fd00:10:244:2::/64 dev flannel.1", `"node2"`}},
 		{"address of a bridge", "ip link add docker0 type bridge; ip link set docker0 up",
@@ -30,18 +31,25 @@ func TestWarnings(t *testing.T) {
 			[]string{"10.244.2.0/24 dev docker0"}},
 		{"route to a few pods", "ip link", "ip route add blackhole 10.244.2.0/29", "ip route del blackhole 10.244.2.0/29",
 			[]string{"blackhole 10.244.2.0/29", `preferred to 10.244.2.0/24, the pods of node "node2"`}},
-		{"left-over block of the node's own pods", "ip link", "ip route add blackhole 10.244.1.0/26", "ip route del blackhole 10.244.1.0/26",
+		{"left-over block of the node's own pods", "ip link", "ip route add blackhole 10.244.1.0/26",
+			"ip route del blackhole 10.244.1.0/26",
 			[]string{"blackhole 10.244.1.0/26", `preferred to 10.244.1.0/24, the pods of node "node1"`}},
-		{"own pod behind the underlay", "ip link", "ip route add 10.244.1.7/32 dev eth0", "ip route del 10.244.1.7/32 dev eth0",
-			[]string{"10.244.1.7/32 dev eth0", `preferred to 10.244.1.0/24`}},
-		{"ipv6 block of the node's own pods", "ip link", "ip -6 route add blackhole fd00:10:244:1::/64 metric 10", "ip -6 route del blackhole fd00:10:244:1::/64 metric 10",
+		{"own pod behind the underlay", "ip link", "ip route add 10.244.1.7/32 dev eth0",
+			"ip route del 10.244.1.7/32 dev eth0", []string{"10.244.1.7/32 dev eth0", `preferred to 10.244.1.0/24`}},
+		{"ipv6 block of the node's own pods", "ip link", "ip -6 route add blackhole fd00:10:244:1::/64 metric 10",
+			"ip -6 route del blackhole fd00:10:244:1::/64 metric 10",
 			[]string{"blackhole fd00:10:244:1::/64", `the pods of node "node1"`}},
-		{"rule for another table", "ip route add 10.0.0.0/8 via 192.0.2.9 table 52", "ip rule add lookup 52 pref 5270", "ip rule del pref 5270",
+		{"rule for another table", "ip route add 10.0.0.0/8 via 192.0.2.9 table 52",
+			"ip rule add lookup 52 pref 5270", "ip rule del pref 5270",
 			[]string{"10.0.0.0/8 via 192.0.2.9 dev eth0 table 52", "lookup main priority 5269"}},
-		{"underlay down", "ip link", "ip link set eth0 down", "ip link set eth0 up", []string{"eth0: the link to the other nodes is down"}},
+		{
+			"underlay down", "ip link", "ip link set eth0 down",
+			"ip link set eth0 up", []string{"eth0: the link to the other nodes is down"},
+		},
 		{"underlay without its address", "ip link", "ip addr del 192.0.2.1/24 dev eth0", "ip addr add 192.0.2.1/24 dev eth0",
 			[]string{"192.0.2.1", "no link of this node has the address"}},
-		{"underlay filters strictly", "ip link", "sysctl net/ipv4/conf/eth0/rp_filter=1", "sysctl net/ipv4/conf/eth0/rp_filter=2",
+		{"underlay filters strictly", "ip link", "sysctl net/ipv4/conf/eth0/rp_filter=1",
+			"sysctl net/ipv4/conf/eth0/rp_filter=2",
 			[]string{"eth0: its reverse path filter is strict", "set sysctl net.ipv4.conf.eth0.rp_filter=2"}},
 	} {
 		t.Run(k.name, func(t *testing.T) {
@@ -71,7 +79,8 @@ func TestRoutesThatLoseDoNotWarn(t *testing.T) {
 	f.start(vxlan.Config{})
 	n := f.nodes[0]
 	for _, command := range []string{
-		"ip route add 10.0.0.0/8 via 192.0.2.9", "ip route add 0.0.0.0/1 via 192.0.2.9", "ip link add pod7 type veth peer name pod7x", "ip link set pod7 up", "ip route add 10.244.1.7/32 dev pod7",
+		"ip route add 10.0.0.0/8 via 192.0.2.9", "ip route add 0.0.0.0/1 via 192.0.2.9",
+		"ip link add pod7 type veth peer name pod7x", "ip link set pod7 up", "ip route add 10.244.1.7/32 dev pod7",
 		"ip route add 10.244.2.0/24 via 192.0.2.9 metric 4000000000",
 		"ip route add default via 192.0.2.9 table 51820", "ip rule add not fwmark 51820 lookup 51820 pref 32764",
 		"ip rule add lookup main suppress_prefixlength 0 pref 32763", // as WireGuard's own script does

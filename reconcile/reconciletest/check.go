@@ -16,8 +16,8 @@ type Sample[K comparable, V any] struct {
 	Equal         func(desired, observed V) bool // default reflect.DeepEqual
 }
 
-// CheckStore checks that a store meets the contract of [reconcile.Store] and returns all violations, each with the name of
-// its rule. It creates, changes and deletes only the sample's key.
+// CheckStore checks that a store meets the contract of [reconcile.Store] and returns all violations, each with the name
+// of its rule. It creates, changes and deletes only the sample's key.
 func CheckStore[K comparable, V any](ctx context.Context, s reconcile.Store[K, V], sample Sample[K, V]) error {
 	if sample.Equal == nil {
 		sample.Equal = func(a, b V) bool { return reflect.DeepEqual(a, b) }

@@ -43,7 +43,8 @@ func (keepsNothing) Delete(context.Context, string, int) error       { return ni
 
 // CheckStore names every rule that a store breaks.
 func ExampleCheckStore() {
-	err := reconciletest.CheckStore(context.Background(), keepsNothing{}, reconciletest.Sample[string, int]{Key: "a", First: 1, Second: 2})
+	err := reconciletest.CheckStore(context.Background(), keepsNothing{},
+		reconciletest.Sample[string, int]{Key: "a", First: 1, Second: 2})
 	fmt.Println(err)
 	// Output:
 	// apply/creates: a is not observed

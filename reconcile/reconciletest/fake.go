@@ -11,9 +11,9 @@ import (
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-// A Fake is a [reconcile.Store] in memory. It keeps real state, which tests may change without the engine (Put, Remove),
-// and fails on demand (Fail, Hide, Before). All methods are safe for concurrent use; overlapping calls by the engine,
-// which the contract forbids, panic.
+// A Fake is a [reconcile.Store] in memory. It keeps real state, which tests may change without the engine (Put,
+// Remove), and fails on demand (Fail, Hide, Before). All methods are safe for concurrent use; overlapping calls by the
+// engine, which the contract forbids, panic.
 type Fake[K comparable, V any] struct {
 	mu     sync.Mutex
 	before func(ctx context.Context, c Call[K]) error
@@ -137,8 +137,8 @@ func (f *Fake[K, V]) Fail(key K, err error) {
 	f.fails[key] = err
 }
 
-// Before makes fn run at the start of each call by the engine; nil removes fn. fn may return an error for the call, block
-// or panic, and may use the fake.
+// Before makes fn run at the start of each call by the engine; nil removes fn. fn may return an error for the call,
+// block or panic, and may use the fake.
 func (f *Fake[K, V]) Before(fn func(ctx context.Context, c Call[K]) error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()

@@ -32,7 +32,9 @@ func install(t *testing.T, scripts map[string]string) installed {
 	for _, d := range []string{dir, filepath.Dir(dir)} { // the second directory also belongs to the test
 		require.NoError(t, os.Chmod(d, 0o755))
 	}
-	for _, program := range []string{"cni/cnitest/cnisanity", "examples/bridge-vxlan/bridge", "examples/bridge-vxlan/ipam"} {
+	for _, program := range []string{
+		"cni/cnitest/cnisanity", "examples/bridge-vxlan/bridge", "examples/bridge-vxlan/ipam",
+	} {
 		name := map[string]string{"bridge": "cnikit-bridge", "ipam": "cnikit-ipam"}[filepath.Base(program)]
 		if name == "" {
 			name = filepath.Base(program)
@@ -171,13 +173,14 @@ func TestExaminesABrokenPlugin(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Cleanup(func() { require.NoError(t, os.RemoveAll(here.path("out/report.json"))) })
 			t.Cleanup(func() { require.NoError(t, os.RemoveAll(here.path("out/report.xml"))) })
-			got := here.run(t, change, "-plugin", "./noisy", "-conf", "noisy.conf", "-profile", "ipam", "-run", "^(protocol|version)/",
-				"-seed", "5", "-json", "out/report.json", "-junit", "out/report.xml")
+			got := here.run(t, change, "-plugin", "./noisy", "-conf", "noisy.conf", "-profile", "ipam",
+				"-run", "^(protocol|version)/", "-seed", "5", "-json", "out/report.json", "-junit", "out/report.xml")
 			require.Equal(t, broken, got.status)
 			require.Contains(t, got.stdout, "BROKEN protocol/result\n")
 			require.Contains(t, got.stdout, "stdout attaching it {", "the observation")
 			require.Contains(t, got.stdout, "  fix   ")
-			require.Contains(t, got.stdout, "one case again: cnisanity -plugin ./noisy -conf noisy.conf -profile ipam -run '^protocol/result$' -seed 5\n")
+			require.Contains(t, got.stdout,
+				"one case again: cnisanity -plugin ./noisy -conf noisy.conf -profile ipam -run '^protocol/result$' -seed 5\n")
 			require.NotContains(t, got.stdout, "\x1b", "no terminal is there")
 
 			var report cnitest.Report
@@ -205,7 +208,8 @@ func TestExaminesABrokenPlugin(t *testing.T) {
 // TestDevices checks that /sys shows the devices of the plugin's network. The machine's
 // /sys would allow changes to its devices from any network.
 func TestDevices(t *testing.T) {
-	here := install(t, map[string]string{"looking": "cat > /dev/null\nls /sys/class/net > \"$(dirname \"$0\")/out/devices\"\n"})
+	here := install(t,
+		map[string]string{"looking": "cat > /dev/null\nls /sys/class/net > \"$(dirname \"$0\")/out/devices\"\n"})
 	require.NoError(t, os.Mkdir(here.path("out"), 0o755))
 	require.NoError(t, os.Chmod(here.path("out"), 0o777))
 	for name, change := range map[string]func(*exec.Cmd){"root": nil, "without root": withoutRights(t)} {
@@ -227,7 +231,8 @@ func TestPluginInAHiddenDirectory(t *testing.T) {
 	plugin := strings.TrimSuffix(neighbour, ".neighbour") + ".plugin"
 	t.Cleanup(func() { _, _ = os.Remove(neighbour), os.Remove(plugin) })
 	require.NoError(t, os.WriteFile(neighbour, nil, 0o644))
-	script := "#!/bin/sh\n[ -e " + neighbour + ` ] || echo '{"cniVersion": "1.0.0", "supportedVersions": ["1.0.0"]}'` + "\n"
+	script := "#!/bin/sh\n[ -e " + neighbour +
+		` ] || echo '{"cniVersion": "1.0.0", "supportedVersions": ["1.0.0"]}'` + "\n"
 	require.NoError(t, os.WriteFile(plugin, []byte(script), 0o755))
 	conf := `{"type": "` + filepath.Base(plugin) + `"}`
 	got := here.run(t, func(cmd *exec.Cmd) { cmd.Stdin, cmd.Dir = strings.NewReader(conf), "/tmp" },
@@ -261,7 +266,8 @@ esac
 // directory is replaced by an empty one.
 func TestDirectoriesOfThePlugin(t *testing.T) {
 	here := install(t, nil)
-	require.NoError(t, os.WriteFile(here.path("needy"), []byte("#!/bin/sh\n"+strings.ReplaceAll(needy, "DIR", here.dir)), 0o755))
+	require.NoError(t, os.WriteFile(here.path("needy"),
+		[]byte("#!/bin/sh\n"+strings.ReplaceAll(needy, "DIR", here.dir)), 0o755))
 	require.NoError(t, os.WriteFile(here.path("needy.conf"), []byte(`{"name": "net", "type": "needy"}`), 0o644))
 	for _, file := range []string{"shared/socket", "state/old"} {
 		require.NoError(t, os.MkdirAll(filepath.Dir(here.path(file)), 0o755))
@@ -343,9 +349,11 @@ esac
 
 func TestReportsASuspectConfiguration(t *testing.T) {
 	here := install(t, map[string]string{"unwilling": unwilling})
-	got := here.run(t, nil, "-plugin", here.path("unwilling"), "-conf", here.path("unwilling.conf"), "-run", "^(protocol/result|del/)")
+	got := here.run(t, nil, "-plugin", here.path("unwilling"), "-conf", here.path("unwilling.conf"),
+		"-run", "^(protocol/result|del/)")
 	require.Equal(t, broken, got.status)
-	require.Regexp(t, `(?s)because ADD does not work\s+with this configuration.*BROKEN protocol/result`, got.stdout, "the cause comes before its consequences")
+	require.Regexp(t, `(?s)because ADD does not work\s+with this configuration.*BROKEN protocol/result`, got.stdout,
+		"the cause comes before its consequences")
 }
 
 func TestReportsThatNothingWasExamined(t *testing.T) {
@@ -393,7 +401,8 @@ esac
 // remains.
 func TestInterrupted(t *testing.T) {
 	here := install(t, map[string]string{"hanging": ""})
-	require.NoError(t, os.WriteFile(here.path("hanging"), []byte("#!/bin/sh\n"+strings.ReplaceAll(hanging, "DIR", here.dir)), 0o755))
+	require.NoError(t, os.WriteFile(here.path("hanging"),
+		[]byte("#!/bin/sh\n"+strings.ReplaceAll(hanging, "DIR", here.dir)), 0o755))
 	require.NoError(t, syscall.Mkfifo(here.path("pipe"), 0o666))
 	cmd := exec.Command(here.path("cnisanity"), "-plugin", "./hanging", "-conf", "hanging.conf", "-timeout", "5m")
 	var stdout, stderr bytes.Buffer

@@ -50,8 +50,9 @@ func (o *options) conclude(report *cnitest.Report, interrupted error, out *outpu
 		return unable, errors.New("-run and -skip exclude every case of this profile; see cnisanity -list")
 	}
 	if n := blocked(report); n > len(report.Outcomes)/3 {
-		report.Notes = append(report.Notes, fmt.Sprintf("%d cases were skipped, because ADD does not work with this configuration: "+
-			"repair that first, or give another configuration with -conf", n))
+		report.Notes = append(report.Notes,
+			fmt.Sprintf("%d cases were skipped, because ADD does not work with this configuration: "+
+				"repair that first, or give another configuration with -conf", n))
 	}
 	err := out.write(report, o)
 	switch {
@@ -84,7 +85,8 @@ func blocked(report *cnitest.Report) int {
 // announce prints the environment of the plugin.
 func (o *options) announce(t *target, stderr io.Writer) {
 	if unprivileged() {
-		fmt.Fprintln(stderr, "not root: the plugin is examined in a user namespace, in which it is root; cases that need more rights are skipped, with the reason")
+		fmt.Fprintln(stderr, "not root: the plugin is examined in a user namespace, in which it is root; "+
+			"cases that need more rights are skipped, with the reason")
 	}
 	if o.conf == "" && o.verbose {
 		fmt.Fprintf(stderr, "configuration: %s\n", t.Config)

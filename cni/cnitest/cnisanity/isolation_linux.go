@@ -166,11 +166,14 @@ func wayOut() string {
 		{"kernel/apparmor_restrict_unprivileged_userns", "1", "0"},
 	} {
 		value, err := os.ReadFile("/proc/sys/" + setting.name)
-		if name := strings.ReplaceAll(setting.name, "/", "."); err == nil && strings.TrimSpace(string(value)) == setting.refuses {
-			fmt.Fprintf(&b, "the kernel has %s=%s; allow namespaces with: sudo sysctl -w %s=%s\n", name, setting.refuses, name, setting.allow)
+		if name := strings.ReplaceAll(setting.name, "/", "."); err == nil &&
+			strings.TrimSpace(string(value)) == setting.refuses {
+			fmt.Fprintf(&b, "the kernel has %s=%s; allow namespaces with: sudo sysctl -w %s=%s\n",
+				name, setting.refuses, name, setting.allow)
 		}
 	}
-	b.WriteString("or run it as root, which needs no user namespace: sudo cnisanity …; in a container it takes --privileged")
+	b.WriteString("or run it as root, which needs no user namespace: sudo cnisanity …; " +
+		"in a container it takes --privileged")
 	return b.String()
 }
 

@@ -42,7 +42,8 @@ func escapes(t *testing.T) (here installed, mark string, victim *exec.Cmd) {
 	mark = fmt.Sprintf("%d.5", 1_000_000+os.Getpid())
 	script := strings.NewReplacer("MARK", mark, "VICTIM", fmt.Sprint(victim.Process.Pid), "OUT", out).Replace(escaping)
 	require.NoError(t, os.WriteFile(here.path("escaping"), []byte("#!/bin/sh\n"+script), 0o755))
-	require.NoError(t, os.WriteFile(here.path("escaping.conf"), []byte(`{"cniVersion": "1.0.0", "name": "net", "type": "escaping"}`), 0o644))
+	require.NoError(t, os.WriteFile(here.path("escaping.conf"),
+		[]byte(`{"cniVersion": "1.0.0", "name": "net", "type": "escaping"}`), 0o644))
 	return here, mark, victim
 }
 

@@ -80,30 +80,42 @@ func parseOptions(args []string, stderr io.Writer) (*options, error) {
 }
 
 func (o *options) register(flags *flag.FlagSet) {
-	flags.StringVar(&o.plugin, "plugin", "", "`path` of the executable; a name alone is looked for in -path, $CNI_PATH and /opt/cni/bin, not in the working directory")
-	flags.StringVar(&o.conf, "conf", "", "`file` with a plugin object, or a list in which the plugin is, - is standard input; not needed for well-known types")
+	flags.StringVar(&o.plugin, "plugin", "", "`path` of the executable; "+
+		"a name alone is looked for in -path, $CNI_PATH and /opt/cni/bin, not in the working directory")
+	flags.StringVar(&o.conf, "conf", "",
+		"`file` with a plugin object, or a list in which the plugin is, - is standard input; not needed for well-known types")
 	flags.StringVar(&o.typ, "type", "", "type of the plugin, if it is not the `name` of the executable")
-	flags.StringVar(&o.profile, "profile", "", "`kind` of plugin: interface, chained, ipam or meta; default: the kind of a well-known type, else interface")
+	flags.StringVar(&o.profile, "profile", "",
+		"`kind` of plugin: interface, chained, ipam or meta; default: the kind of a well-known type, else interface")
 	flags.Var(&o.path, "path", "further `directory` with plugins it delegates to; may be repeated")
 	flags.Var(&o.dirs, "dir", "`directory` in which the plugin keeps state, to be watched and misused; may be repeated")
-	flags.Var(&o.share, "share", "hidden `directory` that the plugin needs, for example for a daemon's socket; may be repeated")
-	flags.StringVar(&o.setup, "setup", "", "shell `command` that prepares each node, in its network; {{dir}} in it is the directory of the case")
-	flags.BoolVar(&o.single, "single", false, "the network has room for one attachment on a node: skip the cases that need a second; implied by the types host-device, sriov and vlan")
+	flags.Var(&o.share, "share",
+		"hidden `directory` that the plugin needs, for example for a daemon's socket; may be repeated")
+	flags.StringVar(&o.setup, "setup", "",
+		"shell `command` that prepares each node, in its network; {{dir}} in it is the directory of the case")
+	flags.BoolVar(&o.single, "single", false, "the network has room for one attachment on a node: "+
+		"skip the cases that need a second; implied by the types host-device, sriov and vlan")
 	flags.StringVar(&o.keep, "keep", "", "keep the files and calls of each case that finds something in this `directory`")
 	flags.StringVar(&o.args, "args", "", "CNI_ARGS of every attachment, as `K=V;K=V`")
-	flags.StringVar(&o.capabilities, "capabilities", "", "values that the runtime provides for the capabilities of the configuration, as a JSON `object`")
+	flags.StringVar(&o.capabilities, "capabilities", "",
+		"values that the runtime provides for the capabilities of the configuration, as a JSON `object`")
 	flags.StringVar(&o.runs, "run", "", "run only the cases whose group/name matches the regular `expression`")
 	flags.StringVar(&o.skips, "skip", "", "leave out the cases whose group/name matches the regular `expression`")
-	flags.BoolVar(&o.list, "list", false, "list the cases with the numbers of their rules, with -v also the rules, and exit; with -json as JSON")
+	flags.BoolVar(&o.list, "list", false,
+		"list the cases with the numbers of their rules, with -v also the rules, and exit; with -json as JSON")
 	flags.Uint64Var(&o.seed, "seed", 0, "seed `number` of the random choices; default: a new one each time")
 	flags.DurationVar(&o.timeout, "timeout", cnitest.DefaultTimeout, "time limit of one call of the plugin")
 	flags.DurationVar(&o.budget, "budget", 0, "do not start another case after this time; default: no limit")
-	flags.BoolVar(&o.parallel, "parallel", false, "examine several cases at once; for a plugin that keeps nothing outside its network namespaces and {{dir}}")
-	flags.StringVar(&o.json, "json", "", "write the report as JSON to the `file`; - is standard output, instead of the report for people")
-	flags.StringVar(&o.junit, "junit", "", "write the report for CI systems to the `file`; - is standard output, instead of the report for people")
+	flags.BoolVar(&o.parallel, "parallel", false,
+		"examine several cases at once; for a plugin that keeps nothing outside its network namespaces and {{dir}}")
+	flags.StringVar(&o.json, "json", "",
+		"write the report as JSON to the `file`; - is standard output, instead of the report for people")
+	flags.StringVar(&o.junit, "junit", "",
+		"write the report for CI systems to the `file`; - is standard output, instead of the report for people")
 	flags.BoolVar(&o.strict, "strict", false, "count a broken rule that should be kept like one that must be kept")
 	flags.BoolVar(&o.verbose, "v", false, "print every case, and long documents in full; with -list, print the rules")
-	flags.BoolVar(&o.plain, "no-color", false, "do not use colors, and print a line of progress every few seconds; the default without a terminal")
+	flags.BoolVar(&o.plain, "no-color", false,
+		"do not use colors, and print a line of progress every few seconds; the default without a terminal")
 }
 
 func (o *options) check() error {
@@ -113,7 +125,8 @@ func (o *options) check() error {
 	case o.json == "-" && o.junit == "-":
 		return errors.New("flags -json and -junit cannot both have standard output; give one a file")
 	case o.parallel && len(o.dirs) > 0:
-		return errors.New("flags -parallel and -dir: cases would share the directory; leave one of the two out, or have the configuration name {{dir}}")
+		return errors.New("flags -parallel and -dir: cases would share the directory; " +
+			"leave one of the two out, or have the configuration name {{dir}}")
 	case o.timeout <= 0:
 		return fmt.Errorf("flag -timeout: %s: must be positive", o.timeout)
 	}
@@ -135,6 +148,7 @@ func (o *options) check() error {
 // kit returns the options for the kit.
 func (o *options) kit(progress io.Writer) cnitest.Options {
 	return cnitest.Options{
-		Run: o.runs, Skip: o.skips, Seed: o.seed, Timeout: o.timeout, Budget: o.budget, Progress: progress, Strict: o.strict, Parallel: o.parallel, Keep: o.keep,
+		Run: o.runs, Skip: o.skips, Seed: o.seed, Timeout: o.timeout, Budget: o.budget, Progress: progress, Strict: o.strict,
+		Parallel: o.parallel, Keep: o.keep,
 	}
 }

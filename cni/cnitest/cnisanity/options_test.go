@@ -53,15 +53,21 @@ func TestRefusesUnusableInput(t *testing.T) {
 		"no configuration":         {[]string{"-plugin", plugin, "-conf", filepath.Join(dir, "absent")}, "flag -conf"},
 		"empty configuration":      {[]string{"-plugin", plugin, "-conf", data}, data + ": the text is empty"},
 		"configuration of a shell": {[]string{"-plugin", plugin, "-conf", plugin}, "line 1, column 1: "},
-		"not in the list":          {[]string{"-plugin", plugin, "-conf", list}, `no plugin of type "mine", only a, b; use -type`},
-		"no first plugin":          {[]string{"-plugin", bridge, "-conf", behind}, "plugin absent comes first, and is not in any of " + dir},
-		"profile":                  {[]string{"-plugin", bridge, "-profile", "router"}, `"router" is not interface, chained, ipam or meta`},
-		"capabilities":             {[]string{"-plugin", bridge, "-capabilities", "[]"}, "flag -capabilities"},
-		"arguments":                {[]string{"-plugin", bridge, "-args", "novalue"}, "flag -args"},
-		"two on stdout":            {[]string{"-plugin", bridge, "-json", "-", "-junit", "-"}, "cannot both"},
-		"no time":                  {[]string{"-plugin", bridge, "-timeout", "0s"}, "flag -timeout"},
-		"shared state":             {[]string{"-plugin", bridge, "-parallel", "-dir", dir}, "flags -parallel and -dir"},
-		"list of bad -run":         {[]string{"-list", "-run", "("}, "flag -run"},
+		"not in the list": {
+			[]string{"-plugin", plugin, "-conf", list}, `no plugin of type "mine", only a, b; use -type`,
+		},
+		"no first plugin": {
+			[]string{"-plugin", bridge, "-conf", behind}, "plugin absent comes first, and is not in any of " + dir,
+		},
+		"profile": {
+			[]string{"-plugin", bridge, "-profile", "router"}, `"router" is not interface, chained, ipam or meta`,
+		},
+		"capabilities":     {[]string{"-plugin", bridge, "-capabilities", "[]"}, "flag -capabilities"},
+		"arguments":        {[]string{"-plugin", bridge, "-args", "novalue"}, "flag -args"},
+		"two on stdout":    {[]string{"-plugin", bridge, "-json", "-", "-junit", "-"}, "cannot both"},
+		"no time":          {[]string{"-plugin", bridge, "-timeout", "0s"}, "flag -timeout"},
+		"shared state":     {[]string{"-plugin", bridge, "-parallel", "-dir", dir}, "flags -parallel and -dir"},
+		"list of bad -run": {[]string{"-list", "-run", "("}, "flag -run"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			status, stdout, stderr := runInProcess(t, c.args...)
@@ -91,7 +97,8 @@ func TestList(t *testing.T) {
 	require.Regexp(t, `(?m)^del/repeated +must +57 +A second DEL of an attachment succeeds\.$`, stdout)
 
 	_, stdout, _ = runInProcess(t, "-list", "-plugin", "/opt/cni/bin/portmap")
-	require.Equal(t, len(cnitest.Cases(cnitest.ProfileChained)), strings.Count(stdout, "\n"), "the profile follows from the type")
+	require.Equal(t, len(cnitest.Cases(cnitest.ProfileChained)), strings.Count(stdout, "\n"),
+		"the profile follows from the type")
 
 	_, stdout, _ = runInProcess(t, "-list", "-v", "-run", "^del/repeated$")
 	require.Regexp(t, `^del/repeated .*\n   57  plugin must: .*DEL.* \(section 2, DEL\)\n$`, stdout)
@@ -112,7 +119,8 @@ func TestCommandToRunAgain(t *testing.T) {
 		"-run", "^del/", "-skip", "x", "-seed", "7", "-json", "out.json", "-v", "-strict",
 	}, nil)
 	require.NoError(t, err)
-	require.Equal(t, `cnisanity -plugin './my plugin' -conf 'it'\''s.conf' -path /a:/b:/c -args 'K=V;L=W' -timeout 3s -strict`, o.again())
+	require.Equal(t,
+		`cnisanity -plugin './my plugin' -conf 'it'\''s.conf' -path /a:/b:/c -args 'K=V;L=W' -timeout 3s -strict`, o.again())
 	require.EqualValues(t, 7, o.seed)
 
 	o, err = parseOptions([]string{"-plugin", "bridge"}, nil)
@@ -122,7 +130,8 @@ func TestCommandToRunAgain(t *testing.T) {
 
 func TestOptionsOfTheKit(t *testing.T) {
 	o, err := parseOptions([]string{
-		"-plugin", "bridge", "-run", "^del/", "-skip", "x", "-seed", "7", "-timeout", "3s", "-budget", "1m", "-strict", "-parallel",
+		"-plugin", "bridge", "-run", "^del/", "-skip", "x", "-seed", "7", "-timeout", "3s",
+		"-budget", "1m", "-strict", "-parallel",
 	}, nil)
 	require.NoError(t, err)
 	require.Equal(t, cnitest.Options{

@@ -164,7 +164,8 @@ func typeIn(config []byte, name string) (string, error) {
 	case len(types) == 1:
 		return types[0], nil
 	}
-	return "", fmt.Errorf("has no plugin of type %q, only %s; use -type to name the executable's type", name, strings.Join(types, ", "))
+	return "", fmt.Errorf("has no plugin of type %q, only %s; use -type to name the executable's type",
+		name, strings.Join(types, ", "))
 }
 
 // typesIn returns the types in a list, or the type of a plugin object.

@@ -67,7 +67,8 @@ func TestStandInForHostLocal(t *testing.T) {
 	require.FileExists(t, filepath.Join(got.scratch, "host-local"))
 	require.NoFileExists(t, filepath.Join(got.scratch, "cnikit-ipam"))
 
-	got = targetOf(t, "-plugin", filepath.Join(dir, "mine"), "-conf", conf, "-path", programs(t, "host-local"), "-path", dir)
+	got = targetOf(t, "-plugin", filepath.Join(dir, "mine"), "-conf", conf,
+		"-path", programs(t, "host-local"), "-path", dir)
 	require.Empty(t, got.scratch)
 	require.Len(t, got.Path, 2, "each directory once")
 }
@@ -99,7 +100,8 @@ func TestConfigurationAsPeopleSaveIt(t *testing.T) {
 	require.Equal(t, `{"type": "a"}`, string(config))
 	require.NoError(t, os.WriteFile(path, []byte("{\"type\": \"a\",}"), 0o644))
 	_, err = o.readConf()
-	require.ErrorContains(t, err, path+": line 1, column 14: invalid character '}' looking for beginning of object key string; remove the comma before it")
+	require.ErrorContains(t, err, path+
+		": line 1, column 14: invalid character '}' looking for beginning of object key string; remove the comma before it")
 }
 
 func TestConfigurationOnStandardInputHasALimit(t *testing.T) {

@@ -44,7 +44,8 @@ func (a *Attachment) ignoreRouters() error {
 
 // IgnoreContainer prevents the container from giving the node IPv6 routes through its end.
 func (a *Attachment) IgnoreContainer() error {
-	return a.unlessReadOnly("the container can give the node IPv6 routes by router advertisements", a.Host.IgnoreAdvertisements())
+	return a.unlessReadOnly("the container can give the node IPv6 routes by router advertisements",
+		a.Host.IgnoreAdvertisements())
 }
 
 func (a *Attachment) unlessReadOnly(consequence string, err error) error {
@@ -102,7 +103,8 @@ func explainRoute(err error) error {
 		return err
 	}
 	return &cni.FieldError{Key: "ipam.routes", Value: invalid.Route.Dst,
-		Reason: fmt.Sprintf("the IPAM plugin gave a route whose %s %v %s", invalid.Key, invalid.Value, invalid.Reason), Fix: invalid.Fix}
+		Reason: fmt.Sprintf("the IPAM plugin gave a route whose %s %v %s", invalid.Key, invalid.Value, invalid.Reason),
+		Fix:    invalid.Fix}
 }
 
 // Forward enables forwarding for the container's packets and their answers. The packets arrive through the

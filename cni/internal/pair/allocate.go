@@ -9,8 +9,8 @@ import (
 )
 
 const (
-	// maxOffers is the number of times that the IPAM plugin may offer one address in use. With several range sets, the free
-	// address of one set may first come together with a used address of another.
+	// maxOffers is the number of times that the IPAM plugin may offer one address in use. With several range sets,
+	// the free address of one set may first come together with a used address of another.
 	maxOffers = 3
 
 	// maxAttempts ends the search in a large range that is in use as a whole. A bridge has at most 1024 ports.
@@ -19,8 +19,8 @@ const (
 
 // Allocate runs the IPAM plugin, if configured, and sets the layout.
 //
-// The leases do not list the containers of a former network, and may have been lost. So Allocate releases an address that is in
-// use and asks again: IPAM plugins that allocate round robin then continue behind it.
+// The leases do not list the containers of a former network, and may have been lost. So Allocate releases an address
+// that is in use and asks again: IPAM plugins that allocate round robin then continue behind it.
 func (a *Attachment) Allocate(ctx context.Context) (err error) {
 	if a.delegate == nil {
 		a.Layout, err = a.arrange(nil)
@@ -44,7 +44,8 @@ func (a *Attachment) Allocate(ctx context.Context) (err error) {
 			return err
 		}
 		if offers[addr]++; offers[addr] == maxOffers || attempt == maxAttempts {
-			return fmt.Errorf("%w, through the node's %s, and the IPAM plugin does not offer a free one; delete that container, or widen the range",
+			return fmt.Errorf("%w, through the node's %s, and the IPAM plugin does not offer a free one; "+
+				"delete that container, or widen the range",
 				&netif.AddressInUse{Link: a.Owner.IfName, Address: addr}, holder.Name)
 		}
 		a.Log.Warn("skipping an address that is in use without a lease", "address", addr, "interface", holder.Name)
@@ -54,7 +55,8 @@ func (a *Attachment) Allocate(ctx context.Context) (err error) {
 	}
 }
 
-// firstInUse returns an address of the layout that is in use, and the node's interface to its user; otherwise the zero Addr.
+// firstInUse returns an address of the layout that is in use, and the node's interface to its user;
+// otherwise the zero Addr.
 func (a *Attachment) firstInUse(holderOf func(netip.Addr) (netif.Link, error)) (netip.Addr, netif.Link, error) {
 	for _, addr := range Hosts(a.Layout.Addresses()) {
 		holder, err := holderOf(addr)

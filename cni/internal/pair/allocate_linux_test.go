@@ -48,7 +48,8 @@ func (w *network) call(command cni.Command, p *pod) error {
 		config += `, "prevResult": ` + string(p.result)
 	}
 	return w.node.Do(func() error {
-		out, err := handler.Handle(context.Background(), cni.Invocation{Command: command, ContainerID: p.id(), IfName: "eth0", NetNS: p.Path(), Config: []byte(config + "}")})
+		out, err := handler.Handle(context.Background(),
+			cni.Invocation{Command: command, ContainerID: p.id(), IfName: "eth0", NetNS: p.Path(), Config: []byte(config + "}")})
 		if err == nil && command == cni.CommandAdd {
 			p.result = out
 		}
@@ -74,7 +75,9 @@ func (n *node) unmark(t *testing.T, p *pod) {
 
 func TestAddressOfFormerNetwork(t *testing.T) {
 	t.Parallel()
-	for _, vias := range [][2]string{{"cni0", "cni0"}, {"old0", "cni0"}, {"ptp", "cni0"}, {"cni0", "ptp"}, {"ptp", "ptp"}} {
+	for _, vias := range [][2]string{
+		{"cni0", "cni0"}, {"old0", "cni0"}, {"ptp", "cni0"}, {"cni0", "ptp"}, {"ptp", "ptp"},
+	} {
 		for former, want := range map[string]string{four: "IPv4", six: "IPv6"} {
 			t.Run(fmt.Sprintf("%s of %s, then %s", want, vias[0], vias[1]), func(t *testing.T) {
 				t.Parallel()
@@ -92,7 +95,9 @@ func TestAddressOfFormerNetwork(t *testing.T) {
 				require.NoError(t, now.call(cni.CommandCheck, p))
 				p.serve(t)
 				old.serve(t)
-				for _, to := range []string{"10.1.0.4:80", "[fd00:1::4]:80", map[string]string{four: "10.1.0.2:80", six: "[fd00:1::2]:80"}[former]} {
+				for _, to := range []string{
+					"10.1.0.4:80", "[fd00:1::4]:80", map[string]string{four: "10.1.0.2:80", six: "[fd00:1::2]:80"}[former],
+				} {
 					_, err := n.ask("tcp", to)
 					require.NoError(t, err, to)
 				}
@@ -113,7 +118,8 @@ func TestAddressIsFreeWhenItsUserIsGone(t *testing.T) {
 		old, addr := before.start(t, 1)
 		p := newPod(t, 2)
 		state := n.state(t, p)
-		require.ErrorContains(t, now.call(cni.CommandAdd, p), "has the address 10.1.0.2, through the node's "+netif.HostName(old.id(), "eth0"))
+		require.ErrorContains(t, now.call(cni.CommandAdd, p),
+			"has the address 10.1.0.2, through the node's "+netif.HostName(old.id(), "eth0"))
 		require.Empty(t, state.Diff(n.state(t, p)))
 		require.NoFileExists(t, now.leases+"/now/10.1.0.2")
 
@@ -136,7 +142,8 @@ func TestAddressOnNewerBridge(t *testing.T) {
 
 func TestAddressOfTheNode(t *testing.T) {
 	eachKind(t, func(t *testing.T, n *node) {
-		require.NoError(t, n.links.AddAddresses("lo", netip.MustParsePrefix("10.1.0.2/32"), netip.MustParsePrefix("fd00:1::3/128")))
+		require.NoError(t, n.links.AddAddresses("lo", netip.MustParsePrefix("10.1.0.2/32"),
+			netip.MustParsePrefix("fd00:1::3/128")))
 		_, addrs := n.network(t, "now", strings.Replace(n.kind, "bridge", "cni0", 1), dualStack).start(t, 1)
 		require.Equal(t, "10.1.0.4/24 fd00:1::4/64", addrs)
 	})
@@ -197,7 +204,8 @@ func TestLinkLocalGateway(t *testing.T) {
 		require.Equal(t, "fd00:1::1/64", addr)
 		b, _ := w.start(t, 2)
 		if via == "ptp" { // it does not have isDefaultGateway
-			require.NoError(t, a.links.AddRoutes("eth0", netif.Route{Dst: netip.MustParsePrefix("::/0"), Via: netip.MustParseAddr("fe80::1")}))
+			require.NoError(t, a.links.AddRoutes("eth0",
+				netif.Route{Dst: netip.MustParsePrefix("::/0"), Via: netip.MustParseAddr("fe80::1")}))
 			via = netif.HostName(a.id(), "eth0")
 		}
 		a.serve(t)
@@ -205,7 +213,9 @@ func TestLinkLocalGateway(t *testing.T) {
 		for _, way := range []struct {
 			from       space
 			to, source string
-		}{{a.space, "[2001:db8::9]:80", "2001:db8::1"}, {b.space, "[fd00:1::1]:80", "fd00:1::2"}, {n.space, "[fd00:1::1]:80", "2001:db8::1"}} {
+		}{{a.space, "[2001:db8::9]:80", "2001:db8::1"}, {b.space, "[fd00:1::1]:80", "fd00:1::2"}, {
+			n.space, "[fd00:1::1]:80", "2001:db8::1",
+		}} {
 			source, err := way.from.ask("tcp", way.to)
 			require.NoError(t, err, way.to)
 			require.Equal(t, way.source, source)

@@ -23,7 +23,9 @@ const (
 // fix names.
 func CheckMTU(mtu int, fix string) error {
 	if mtu != 0 && (mtu < minMTU || mtu > maxMTU) {
-		return &cni.FieldError{Key: "mtu", Value: mtu, Reason: fmt.Sprintf("is not within %d to %d bytes", minMTU, maxMTU), Fix: fix}
+		return &cni.FieldError{
+			Key: "mtu", Value: mtu, Reason: fmt.Sprintf("is not within %d to %d bytes", minMTU, maxMTU), Fix: fix,
+		}
 	}
 	return nil
 }
@@ -41,7 +43,9 @@ func CheckLink(kind string) error {
 // explainLink names the key "link" if the kernel lacks its kind.
 func (c Config) explainLink(err error) error {
 	if c.Link == netkit && errors.Is(err, errors.ErrUnsupported) {
-		return &cni.FieldError{Key: "link", Value: c.Link, Reason: err.Error(), Fix: "leave it out for veth, or use another kernel"}
+		return &cni.FieldError{
+			Key: "link", Value: c.Link, Reason: err.Error(), Fix: "leave it out for veth, or use another kernel",
+		}
 	}
 	return err
 }
@@ -52,7 +56,10 @@ func CheckBackend(backend string) error {
 	if slices.Contains([]string{"", "iptables", "nftables"}, backend) {
 		return nil
 	}
-	return &cni.FieldError{Key: "ipMasqBackend", Value: backend, Reason: "is not a backend", Fix: "leave it out: the plugin always uses nftables"}
+	return &cni.FieldError{
+		Key: "ipMasqBackend", Value: backend, Reason: "is not a backend",
+		Fix: "leave it out: the plugin always uses nftables",
+	}
 }
 
 // WarnTypos logs unknown keys that are similar to a key of the configuration type C.

@@ -37,7 +37,8 @@ func (a *Attachment) markedEnd() (_ netif.Interface, ok bool) {
 	return a.Node.On(link), err == nil && marked && o == a.Owner && link.Paired()
 }
 
-// release removes the rules, the connections and the address of an attachment without a link. It continues after errors.
+// release removes the rules, the connections and the address of an attachment without a link.
+// It continues after errors.
 func (a *Attachment) release(ctx context.Context, addrs []netip.Addr) error {
 	err := errors.Join(a.deleteRules(ctx), a.notify.run(ctx, (*cni.Delegate).Del))
 	a.forgetFlows(addrs)
@@ -74,7 +75,8 @@ func (a *Attachment) deleteHostEnd() error {
 		return err
 	}
 	if o, _ := a.ownerOf(host); !host.Paired() || host.Alias != "" && o != a.Owner {
-		a.Log.Info("leaving an interface that belongs to something else", "interface", host.Name, "kind", host.Kind, "alias", host.Alias)
+		a.Log.Info("leaving an interface that belongs to something else", "interface", host.Name,
+			"kind", host.Kind, "alias", host.Alias)
 		return nil
 	}
 	return a.Node.DeleteLink(host.Name)
@@ -105,11 +107,13 @@ func (a *Attachment) deleteContainerEnd(served func(netif.Link) bool) error {
 		return err
 	}
 	if !a.attachedHere(link, host, served) {
-		a.Log.Info("leaving the container's interface, which belongs to something else", "interface", link.Name, "kind", link.Kind, "alias", host.Alias)
+		a.Log.Info("leaving the container's interface, which belongs to something else", "interface", link.Name,
+			"kind", link.Kind, "alias", host.Alias)
 		return nil
 	}
 	if !removable(link) {
-		return fmt.Errorf("the container's %s is a %s, which another plugin attached: DEL it with that plugin; its address stays reserved until then",
+		return fmt.Errorf("the container's %s is a %s, which another plugin attached: DEL it with that plugin; "+
+			"its address stays reserved until then",
 			link.Name, link.Kind)
 	}
 	return pod.DeleteLink(link.Name)
@@ -136,7 +140,9 @@ func (a *Attachment) attachedHere(link, host netif.Link, served func(netif.Link)
 		return o == a.Owner
 	}
 	if a.prev != nil && len(a.prev.Interfaces) > 0 {
-		return slices.ContainsFunc(a.prev.Interfaces, func(i cni.Interface) bool { return i.Name == link.Name && i.Sandbox != "" })
+		return slices.ContainsFunc(a.prev.Interfaces, func(i cni.Interface) bool {
+			return i.Name == link.Name && i.Sandbox != ""
+		})
 	}
 	return host.Index != 0 && served(host)
 }
@@ -203,7 +209,8 @@ func (a *Attachment) GC(ctx context.Context, valid []cni.Attachment) error {
 	errs := []error{err}
 	for _, link := range links {
 		o, marked := a.ownerOf(link)
-		if marked && link.Paired() && o.Network == a.Owner.Network && !keep[cni.Attachment{ContainerID: o.ContainerID, IfName: o.IfName}] {
+		if marked && link.Paired() && o.Network == a.Owner.Network &&
+			!keep[cni.Attachment{ContainerID: o.ContainerID, IfName: o.IfName}] {
 			a.Log.Info("deleting the interface of a stale attachment", "interface", link.Name, "alias", link.Alias)
 			errs = append(errs, a.Node.DeleteLink(link.Name))
 		}

@@ -15,8 +15,8 @@ import (
 	"github.com/cnikit/cnikit/internal/testenv"
 )
 
-// TestFaultInAdd fails each netlink request of an ADD in turn: routing, nftables and connection tracking. The ADD either
-// leaves node, container and leases as they were, or succeeds completely.
+// TestFaultInAdd fails each netlink request of an ADD in turn: routing, nftables and connection tracking.
+// The ADD either leaves node, container and leases as they were, or succeeds completely.
 func TestFaultInAdd(t *testing.T) {
 	t.Parallel()
 	for _, name := range []string{"bridge", "ptp", "portmap"} {
@@ -43,7 +43,8 @@ func TestFaultInAdd(t *testing.T) {
 	}
 }
 
-// TestFaultInDel does the same for DEL: the attachment is gone after the first DEL that succeeds, and another one is intact.
+// TestFaultInDel does the same for DEL: the attachment is gone after the first DEL that succeeds, and another
+// one is intact.
 func TestFaultInDel(t *testing.T) {
 	t.Parallel()
 	for _, name := range []string{"bridge", "ptp", "portmap"} {
@@ -66,7 +67,8 @@ func TestFaultInDel(t *testing.T) {
 	}
 }
 
-// eachRequest runs the test without a fault, and then with a fault at each of its requests. The short form takes two of them.
+// eachRequest runs the test without a fault, and then with a fault at each of its requests.
+// The short form takes two of them.
 func eachRequest(t *testing.T, test func(*testing.T, *fault)) {
 	var sound fault
 	test(t, &sound)
@@ -79,8 +81,8 @@ func eachRequest(t *testing.T, test func(*testing.T, *fault)) {
 	}
 }
 
-// A fault fails one message that a plugin sends, whichever library sends it: the plugin's thread stops before each sendto and
-// sendmsg (seccomp_unotify(2)).
+// A fault fails one message that a plugin sends, whichever library sends it: the plugin's thread stops before each
+// sendto and sendmsg (seccomp_unotify(2)).
 type fault struct {
 	at              int // counted from 1; 0: no message fails
 	sent, netfilter int
@@ -128,7 +130,8 @@ func stopAtSends() (listener int, err error) {
 		{Code: unix.BPF_RET, K: unix.SECCOMP_RET_USER_NOTIF},
 	}
 	program := unix.SockFprog{Len: uint16(len(filter)), Filter: &filter[0]}
-	const flags = unix.SECCOMP_FILTER_FLAG_NEW_LISTENER | unix.SECCOMP_FILTER_FLAG_WAIT_KILLABLE_RECV // a signal does not repeat a notification
+	// a signal does not repeat a notification
+	const flags = unix.SECCOMP_FILTER_FLAG_NEW_LISTENER | unix.SECCOMP_FILTER_FLAG_WAIT_KILLABLE_RECV
 	fd, _, errno := unix.Syscall(unix.SYS_SECCOMP, unix.SECCOMP_SET_MODE_FILTER, flags, uintptr(unsafe.Pointer(&program)))
 	if errno != 0 {
 		return 0, errno
@@ -148,7 +151,8 @@ func (f *fault) answer(listener int) error {
 	} else if err != nil {
 		return err
 	}
-	if protocol, _ := unix.GetsockoptInt(int(call.args[0]), unix.SOL_SOCKET, unix.SO_PROTOCOL); protocol == unix.NETLINK_NETFILTER {
+	if protocol, _ := unix.GetsockoptInt(int(call.args[0]), unix.SOL_SOCKET,
+		unix.SO_PROTOCOL); protocol == unix.NETLINK_NETFILTER {
 		f.netfilter++
 	}
 	answer := struct { // seccomp_notif_resp

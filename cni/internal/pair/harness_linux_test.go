@@ -25,7 +25,8 @@ import (
 	"github.com/cnikit/cnikit/ipam/plugin"
 )
 
-// kinds are the plugins that use this package. The tests run them as a node does: with the IPAM plugin, and before portmap.
+// kinds are the plugins that use this package. The tests run them as a node does: with the IPAM plugin,
+// and before portmap.
 var kinds = []string{"bridge", "ptp"}
 
 // space is a network namespace.
@@ -81,7 +82,8 @@ func (n *node) handle(name string, command cni.Command, p *pod) error {
 		config += `, "prevResult": ` + string(p.result)
 	}
 	all := cni.Builtin{"bridge": b.Handler(), "ptp": r.Handler(), "portmap": portmap.Plugin().Handler()}
-	out, err := all[name].Handle(context.Background(), cni.Invocation{Command: command, ContainerID: p.id(), IfName: "eth0", NetNS: p.Path(), Config: []byte(config + "}")})
+	out, err := all[name].Handle(context.Background(),
+		cni.Invocation{Command: command, ContainerID: p.id(), IfName: "eth0", NetNS: p.Path(), Config: []byte(config + "}")})
 	if len(out) > 0 {
 		p.result = out
 	}
@@ -105,8 +107,8 @@ func (n *node) run(command cni.Command, p *pod) error {
 	return n.call(second, command, p)
 }
 
-// state returns the content of node and containers, the leases, and a setting that portmap changes. It omits the link-local
-// addresses and the routes that the kernel adds in the background.
+// state returns the content of node and containers, the leases, and a setting that portmap changes.
+// It omits the link-local addresses and the routes that the kernel adds in the background.
 func (n *node) state(t *testing.T, pods ...*pod) cnitest.State {
 	t.Helper()
 	state, err := n.State()
@@ -127,10 +129,13 @@ func (n *node) state(t *testing.T, pods ...*pod) cnitest.State {
 	localnet, _ := n.links.Setting("cni0", "ipv4/conf/route_localnet")
 	state = append(state, "route_localnet "+localnet)
 	slices.Sort(state)
-	return slices.DeleteFunc(state, func(line string) bool { return strings.Contains(line, "fe80:") || strings.Contains(line, "ff00:") })
+	return slices.DeleteFunc(state, func(line string) bool {
+		return strings.Contains(line, "fe80:") || strings.Contains(line, "ff00:")
+	})
 }
 
-// uplink connects the node, 192.0.2.1 and 2001:db8::1, to a machine without routes to the containers, 192.0.2.9 and 2001:db8::9.
+// uplink connects the node, 192.0.2.1 and 2001:db8::1, to a machine without routes to the containers, 192.0.2.9
+// and 2001:db8::9.
 func (n *node) uplink(t *testing.T) space {
 	t.Helper()
 	world := newSpace(t)
@@ -138,7 +143,8 @@ func (n *node) uplink(t *testing.T) space {
 	require.NoError(t, err)
 	ends := map[string]space{"1": n.space, "9": world}
 	for last, s := range ends {
-		require.NoError(t, s.links.AddAddresses("uplink", netip.MustParsePrefix("192.0.2."+last+"/24"), netip.MustParsePrefix("2001:db8::"+last+"/64")))
+		require.NoError(t, s.links.AddAddresses("uplink", netip.MustParsePrefix("192.0.2."+last+"/24"),
+			netip.MustParsePrefix("2001:db8::"+last+"/64")))
 		require.NoError(t, s.links.SetUp("uplink"))
 	}
 	for last, s := range ends {
@@ -177,7 +183,10 @@ func (s space) serve(t *testing.T) {
 // ask returns the answer of a server.
 func (s space) ask(network, address string) (string, error) {
 	var conn net.Conn
-	if err := s.Do(func() (err error) { conn, err = net.DialTimeout(network, address, time.Minute); return err }); err != nil {
+	if err := s.Do(func() (err error) {
+		conn, err = net.DialTimeout(network, address, time.Minute)
+		return err
+	}); err != nil {
 		return "", err
 	}
 	defer conn.Close()

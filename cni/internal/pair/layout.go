@@ -134,8 +134,8 @@ func gatewaysOf(ips []cni.IP) []netip.Prefix {
 	return gateways
 }
 
-// GatewaysOf returns the addresses of an interface to compare with the wanted gateways: the global addresses, and the wanted
-// link-local ones that it has.
+// GatewaysOf returns the addresses of an interface to compare with the wanted gateways: the global addresses,
+// and the wanted link-local ones that it has.
 func GatewaysOf(i netif.Interface, wanted []netip.Prefix) ([]netip.Prefix, error) {
 	has, err := i.Addresses()
 	for _, gateway := range wanted {

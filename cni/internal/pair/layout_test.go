@@ -37,18 +37,34 @@ func TestArrange(t *testing.T) {
 		gateways []string    // wanted
 		routes   []cni.Route // wanted
 	}{
-		{rule: "gateway given", config: gateway, given: cni.Result{IPs: []cni.IP{ip("10.1.0.5/24", "10.1.0.254")}}, gateways: []string{"10.1.0.254/24"}},
-		{rule: "gateway computed", config: gateway, given: cni.Result{IPs: []cni.IP{ip("10.1.0.5/24", ""), ip("fd00::5/64", "")}},
+		{
+			rule: "gateway given", config: gateway, given: cni.Result{IPs: []cni.IP{ip("10.1.0.5/24", "10.1.0.254")}},
+			gateways: []string{"10.1.0.254/24"},
+		},
+		{rule: "gateway computed", config: gateway,
+			given:    cni.Result{IPs: []cni.IP{ip("10.1.0.5/24", ""), ip("fd00::5/64", "")}},
 			gateways: []string{"10.1.0.1/24", "fd00::1/64"}},
-		{rule: "gateway not computed unless it is the bridge", config: Config{IPAM: "x"}, given: cni.Result{IPs: []cni.IP{ip("10.1.0.5/24", "")}}},
-		{rule: "gateway outside, off link", config: offLink, given: cni.Result{IPs: []cni.IP{ip("10.1.0.5/32", "169.254.1.1")}}, gateways: []string{"169.254.1.1/32"}},
-		{rule: "default routes", config: defaults, given: cni.Result{IPs: []cni.IP{ip("10.1.0.5/24", ""), ip("fd00::5/64", "")}},
-			gateways: []string{"10.1.0.1/24", "fd00::1/64"}, routes: []cni.Route{route("0.0.0.0/0", "10.1.0.1"), route("::/0", "fd00::1")}},
-		{rule: "one default route per family", config: defaults, given: cni.Result{IPs: []cni.IP{ip("10.1.0.5/24", ""), ip("10.2.0.5/24", "")}},
+		{
+			rule: "gateway not computed unless it is the bridge", config: Config{IPAM: "x"},
+			given: cni.Result{IPs: []cni.IP{ip("10.1.0.5/24", "")}},
+		},
+		{
+			rule: "gateway outside, off link", config: offLink,
+			given: cni.Result{IPs: []cni.IP{ip("10.1.0.5/32", "169.254.1.1")}}, gateways: []string{"169.254.1.1/32"},
+		},
+		{rule: "default routes", config: defaults,
+			given:    cni.Result{IPs: []cni.IP{ip("10.1.0.5/24", ""), ip("fd00::5/64", "")}},
+			gateways: []string{"10.1.0.1/24", "fd00::1/64"},
+			routes:   []cni.Route{route("0.0.0.0/0", "10.1.0.1"), route("::/0", "fd00::1")}},
+		{rule: "one default route per family", config: defaults,
+			given:    cni.Result{IPs: []cni.IP{ip("10.1.0.5/24", ""), ip("10.2.0.5/24", "")}},
 			gateways: []string{"10.1.0.1/24", "10.2.0.1/24"}, routes: []cni.Route{route("0.0.0.0/0", "10.1.0.1")}},
 		{rule: "default route of the IPAM plugin stays alone", config: defaults,
-			given:    cni.Result{IPs: []cni.IP{ip("10.1.0.5/24", ""), ip("fd00::5/64", "")}, Routes: []cni.Route{route("0.0.0.0/0", "10.1.0.7")}},
-			gateways: []string{"10.1.0.1/24", "fd00::1/64"}, routes: []cni.Route{route("0.0.0.0/0", "10.1.0.7"), route("::/0", "fd00::1")}},
+			given: cni.Result{
+				IPs: []cni.IP{ip("10.1.0.5/24", ""), ip("fd00::5/64", "")}, Routes: []cni.Route{route("0.0.0.0/0", "10.1.0.7")},
+			},
+			gateways: []string{"10.1.0.1/24", "fd00::1/64"},
+			routes:   []cni.Route{route("0.0.0.0/0", "10.1.0.7"), route("::/0", "fd00::1")}},
 	} {
 		t.Run(test.rule, func(t *testing.T) {
 			l, err := test.config.arrange(&test.given)
@@ -86,7 +102,9 @@ func TestArrange(t *testing.T) {
 
 func TestDNS(t *testing.T) {
 	given := cni.Result{IPs: []cni.IP{ip("10.1.0.5/24", "")}, DNS: cni.DNS{Domain: "of.ipam"}}
-	for text, want := range map[string]string{`{}`: "of.ipam", `{"dns":{}}`: "of.ipam", `{"dns":{"domain":"own"}}`: "own", `{"dns":{"search":[]}}`: ""} {
+	for text, want := range map[string]string{
+		`{}`: "of.ipam", `{"dns":{}}`: "of.ipam", `{"dns":{"domain":"own"}}`: "own", `{"dns":{"search":[]}}`: "",
+	} {
 		var config Config
 		require.NoError(t, json.Unmarshal([]byte(text), &config))
 		l, err := config.arrange(&given)
@@ -117,12 +135,16 @@ func TestKernelRoutes(t *testing.T) {
 
 // The other hosts of a subnet are reached through the gateway, which is on the link.
 func TestSubnetRoutes(t *testing.T) {
-	l := Layout{IPs: []cni.IP{ip("10.1.0.5/24", "10.1.0.1"), ip("fd00::5/64", "fd00::1"), ip("192.0.2.7/32", "169.254.1.1")}, offLink: true}
+	l := Layout{
+		IPs:     []cni.IP{ip("10.1.0.5/24", "10.1.0.1"), ip("fd00::5/64", "fd00::1"), ip("192.0.2.7/32", "169.254.1.1")},
+		offLink: true,
+	}
 	var routes []string
 	for _, r := range l.subnetRoutes() {
 		routes = append(routes, r.String())
 	}
-	require.Equal(t, []string{"10.1.0.1/32", "10.1.0.0/24 via 10.1.0.1", "fd00::1/128", "fd00::/64 via fd00::1", "169.254.1.1/32"}, routes)
+	require.Equal(t,
+		[]string{"10.1.0.1/32", "10.1.0.0/24 via 10.1.0.1", "fd00::1/128", "fd00::/64 via fd00::1", "169.254.1.1/32"}, routes)
 	l.Routes = []cni.Route{route("10.1.0.0/24", "")}
 	require.Empty(t, l.kernelRoutes(), "the IPAM plugin may give the subnet, too")
 }

@@ -10,17 +10,19 @@ import (
 	"github.com/cnikit/cnikit/internal/nat"
 )
 
-// An address passes from one container to the next, and the host ports and connections of the first must not pass with it. The plugin
-// for ports cannot ensure that alone: it misses the DEL and the next ADD when it has left the configuration.
+// An address passes from one container to the next, and the host ports and connections of the first must not pass
+// with it. The plugin for ports cannot ensure that alone: it misses the DEL and the next ADD when it has left
+// the configuration.
 
-// vacate removes the host ports and the masquerading that earlier containers have left at the addresses. A container also starts if the
-// tables cannot be read.
+// vacate removes the host ports and the masquerading that earlier containers have left at the addresses.
+// A container also starts if the tables cannot be read.
 func (a *Attachment) vacate(ctx context.Context) error {
 	if len(a.Layout.IPs) == 0 {
 		return nil
 	}
 	missing := nat.Missing(nat.PortsTable, nat.MasqueradeTable)
-	if !missing[nat.MasqueradeTable] && !a.Masquerade && a.openRules() == nil { // otherwise the new element replaces the old one
+	// otherwise the new element replaces the old one
+	if !missing[nat.MasqueradeTable] && !a.Masquerade && a.openRules() == nil {
 		if err := orWithout(a.rules.Masquerade.Vacate(a.ruleOwner(), a.isGone, a.Layout.Addresses()...)); err != nil {
 			a.Log.Warn("the container may be masqueraded like a dead container with the same address", "error", err)
 		}
@@ -36,7 +38,9 @@ func (a *Attachment) vacate(ctx context.Context) error {
 		if found = own || others; !found {
 			return errors.Join(ownErr, otherErr)
 		}
-		return p.Change(a.locker(ctx), func() error { return errors.Join(p.DeleteOwn(owner), p.Vacate(owner, a.isGone, addrs...)) })
+		return p.Change(a.locker(ctx), func() error {
+			return errors.Join(p.DeleteOwn(owner), p.Vacate(owner, a.isGone, addrs...))
+		})
 	})
 	if err != nil && !found {
 		a.Log.Warn("the ports of a dead container with the same address may lead to this container", "error", err)
@@ -45,8 +49,8 @@ func (a *Attachment) vacate(ctx context.Context) error {
 	return err
 }
 
-// isGone reports whether an attachment of another network has lost its address to this one: the node routes the address here, and does
-// not have the pair of the other attachment.
+// isGone reports whether an attachment of another network has lost its address to this one: the node routes the address
+// here, and does not have the pair of the other attachment.
 func (a *Attachment) isGone(o nat.Owner) bool {
 	_, err := a.Node.Link(netif.HostName(o.ContainerID, o.IfName))
 	return a.Gateway && errors.Is(err, netif.ErrNotFound)
@@ -83,8 +87,8 @@ func (a *Attachment) locker(ctx context.Context) func() (func(), error) {
 	return func() (func(), error) { return a.Node.Lock(ctx) }
 }
 
-// addresses returns the addresses of the container of a DEL, as far as they are known and the node routes them. Call it while the pair
-// exists.
+// addresses returns the addresses of the container of a DEL, as far as they are known and the node routes them.
+// Call it while the pair exists.
 func (a *Attachment) addresses() (addrs []netip.Addr) {
 	if !a.Gateway && !a.Masquerade { // an isolated network may have the addresses of another one
 		return nil
@@ -126,7 +130,9 @@ func (a *Attachment) unused(addrs []netip.Addr) []netip.Addr {
 // forgetFlows removes the connections of some addresses, and of those that the command has stopped masquerading.
 func (a *Attachment) forgetFlows(addrs []netip.Addr) {
 	if a.rules != nil {
-		freed := slices.DeleteFunc(a.rules.Masquerade.Freed(), func(addr netip.Addr) bool { return slices.Contains(addrs, addr) })
+		freed := slices.DeleteFunc(a.rules.Masquerade.Freed(), func(addr netip.Addr) bool {
+			return slices.Contains(addrs, addr)
+		})
 		addrs = append(addrs, a.unused(freed)...)
 	}
 	if err := nat.ForgetContainer(addrs...); err != nil {

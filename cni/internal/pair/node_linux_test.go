@@ -97,8 +97,8 @@ func TestAtOnce(t *testing.T) {
 	})
 }
 
-// requireUnused removes the plugins' tables, which fails or keeps them while they have elements, and requires a node without
-// traces of containers.
+// requireUnused removes the plugins' tables, which fails or keeps them while they have elements, and requires a node
+// without traces of containers.
 func (n *node) requireUnused(t *testing.T) {
 	t.Helper()
 	require.NoError(t, n.Do(func() error { return errors.Join(portmap.Cleanup(), bridge.Cleanup(t.Context(), "cni0")) }))
@@ -119,7 +119,8 @@ func TestDelAfterReboot(t *testing.T) {
 func TestUnknownLink(t *testing.T) {
 	eachKind(t, func(t *testing.T, n *node) {
 		n.keys = `, "link": "tap"`
-		require.ErrorContains(t, n.run(cni.CommandAdd, newPod(t, 8080)), `link="tap": is not a kind of pair; use "veth" or "netkit"`)
+		require.ErrorContains(t, n.run(cni.CommandAdd, newPod(t, 8080)),
+			`link="tap": is not a kind of pair; use "veth" or "netkit"`)
 	})
 }
 
@@ -134,7 +135,9 @@ func TestNetkit(t *testing.T) {
 			require.Equal(t, strings.HasPrefix(release, "6.1."), status != nil, "%v", status)
 		}
 		if status != nil {
-			for code, err := range map[cni.Code]error{cni.CodeNotAvailable: status, cni.CodeInvalidConfig: n.run(cni.CommandAdd, a)} {
+			for code, err := range map[cni.Code]error{
+				cni.CodeNotAvailable: status, cni.CodeInvalidConfig: n.run(cni.CommandAdd, a),
+			} {
 				require.ErrorContains(t, err, `link="netkit": netkit needs Linux 6.7`)
 				require.Equal(t, code, cni.AsError(err).Code)
 			}
@@ -186,7 +189,10 @@ func TestHadCarrier(t *testing.T) {
 }
 
 func TestInGuests(t *testing.T) {
-	modules := []string{"bridge", "veth", "nf_tables", "nft_chain_nat", "nft_ct", "nft_fib_inet", "nft_masq", "nft_nat", "nft_meta_bridge", "nf_conntrack_netlink"}
+	modules := []string{
+		"bridge", "veth", "nf_tables", "nft_chain_nat", "nft_ct", "nft_fib_inet", "nft_masq", "nft_nat",
+		"nft_meta_bridge", "nf_conntrack_netlink",
+	}
 	for _, kernel := range guest.Kernels(t) {
 		t.Run(kernel, func(t *testing.T) {
 			t.Parallel()
@@ -194,7 +200,8 @@ func TestInGuests(t *testing.T) {
 			if kernel == "6.1" || kernel == "6.12" { // their nf_tables needs it, but modules.dep does not list it
 				modules = append([]string{"crc32c_generic"}, modules...)
 			}
-			guest.Test(t, "^Test(Netkit|HadCarrier|AddressOnNewerBridge|AnnouncementDoesNotReturn)$", guest.Options{Kernel: kernel, Modules: modules})
+			guest.Test(t, "^Test(Netkit|HadCarrier|AddressOnNewerBridge|AnnouncementDoesNotReturn)$",
+				guest.Options{Kernel: kernel, Modules: modules})
 		})
 	}
 }

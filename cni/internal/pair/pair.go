@@ -77,8 +77,9 @@ func For[C any](r *cni.Request[C], c Config) (*Attachment, error) {
 	}
 	c.raw = r.RawConfig
 	a := &Attachment{
-		Config: c, Node: node, netns: &r.NetNS, prev: r.PrevResult, Log: r.Log, undo: r.Undo, notify: newNotifier(r, c.Notify),
-		Owner: netif.Owner{Plugin: c.Mark, Network: r.Network, ContainerID: r.ContainerID, IfName: r.IfName},
+		Config: c, Node: node, netns: &r.NetNS, prev: r.PrevResult, Log: r.Log, undo: r.Undo,
+		notify: newNotifier(r, c.Notify),
+		Owner:  netif.Owner{Plugin: c.Mark, Network: r.Network, ContainerID: r.ContainerID, IfName: r.IfName},
 	}
 	if c.IPAM != "" {
 		a.delegate = r.Delegate(c.IPAM)
@@ -135,13 +136,15 @@ func (a *Attachment) Enter(ctx context.Context) (err error) {
 }
 
 func (a *Attachment) taken() error {
-	return cni.Errorf(cni.CodeInvalidEnvironment, "CNI_IFNAME=%s: the container has an interface of that name; choose another, or DEL first",
-		a.Owner.IfName)
+	return cni.Errorf(cni.CodeInvalidEnvironment,
+		"CNI_IFNAME=%s: the container has an interface of that name; choose another, or DEL first", a.Owner.IfName)
 }
 
 // Plug creates the pair, switched off. Its undo step deletes the pair with all its settings.
 func (a *Attachment) Plug(mtu int) error {
-	veth := netif.Veth{Name: a.HostName(), Alias: a.Owner.Alias(), Peer: a.Owner.IfName, PeerMAC: a.MAC, MTU: mtu, Netkit: a.Link == netkit}
+	veth := netif.Veth{
+		Name: a.HostName(), Alias: a.Owner.Alias(), Peer: a.Owner.IfName, PeerMAC: a.MAC, MTU: mtu, Netkit: a.Link == netkit,
+	}
 	host, container, err := a.Node.CreateVeth(veth, a.Pod)
 	if errors.Is(err, netif.ErrExists) {
 		if err := a.removeLeftover(); err != nil {
@@ -217,17 +220,22 @@ func (a *Attachment) checkHostEnd(ctx context.Context) error {
 func (a *Attachment) checkLeftover(old netif.Link) error {
 	switch other, parsed := a.ownerOf(old); {
 	case !old.Paired():
-		return a.inUse("the node has a %s named %s, which is the name for this attachment; rename or remove it", old.Kind, old.Name)
+		return a.inUse("the node has a %s named %s, which is the name for this attachment; rename or remove it",
+			old.Kind, old.Name)
 	case parsed && other != a.Owner:
-		return a.inUse("the network %q has this attachment, through the node's %s; DEL it there first", other.Network, old.Name)
+		return a.inUse("the network %q has this attachment, through the node's %s; DEL it there first",
+			other.Network, old.Name)
 	case old.Alias != "" && !parsed:
-		return a.inUse("the node's %s, which is the name for this attachment, belongs to something else: its alias is %q", old.Name, old.Alias)
+		return a.inUse("the node's %s, which is the name for this attachment, belongs to something else: its alias is %q",
+			old.Name, old.Alias)
 	case old.Up || old.Carrier:
 		orphaned, err := a.Node.Orphaned(old.Name)
 		if orphaned || errors.Is(err, netif.ErrNotFound) {
 			return nil
 		}
-		return errors.Join(err, a.inUse("this attachment %w through the node's %s, with another network namespace or interface name; DEL it first", errInUse, old.Name))
+		return errors.Join(err,
+			a.inUse("this attachment %w through the node's %s, with another network namespace or interface name; DEL it first",
+				errInUse, old.Name))
 	}
 	return nil
 }

@@ -34,8 +34,10 @@ type report struct {
 // ValidateReady refuses values that STATUS cannot use.
 func (c Config) ValidateReady() error {
 	if c.ReadyFile != "" && (path.Clean(c.ReadyFile) != c.ReadyFile || !strings.HasPrefix(c.ReadyFile, readyDir)) {
-		return &cni.FieldError{Key: "readyFile", Value: c.ReadyFile, Reason: "is not a plain path of a file under /run, which a reboot empties",
-			Fix: "use one such as /run/cnikit/status.json, or leave it out"}
+		return &cni.FieldError{
+			Key: "readyFile", Value: c.ReadyFile, Reason: "is not a plain path of a file under /run, which a reboot empties",
+			Fix: "use one such as /run/cnikit/status.json, or leave it out",
+		}
 	}
 	if c.TunnelDevice == "" {
 		return nil
@@ -45,8 +47,10 @@ func (c Config) ValidateReady() error {
 			Fix: "use the name of the interface to other nodes, or leave it out"}
 	}
 	if c.TunnelDevice == c.Bridge {
-		return &cni.FieldError{Key: "tunnelDevice", Value: c.TunnelDevice, Reason: "is the bridge, which is not there before the first container",
-			Fix: "use the name of the interface to other nodes, or leave it out"}
+		return &cni.FieldError{
+			Key: "tunnelDevice", Value: c.TunnelDevice, Reason: "is the bridge, which is not there before the first container",
+			Fix: "use the name of the interface to other nodes, or leave it out",
+		}
 	}
 	return nil
 }
@@ -68,7 +72,8 @@ func (a *Attachment) CheckReady() error {
 func checkReport(file string) error {
 	data, err := readReport(file)
 	if errors.Is(err, os.ErrNotExist) {
-		return fmt.Errorf("the node agent has not reported yet: %s does not exist; see whether the agent runs on this node, and its log", file)
+		return fmt.Errorf("the node agent has not reported yet: %s does not exist; "+
+			"see whether the agent runs on this node, and its log", file)
 	}
 	if err != nil {
 		return fmt.Errorf("the node agent's report cannot be read: %w; see whether the agent writes to that path", err)

@@ -56,8 +56,8 @@ func (a *Attachment) openRules() (err error) {
 	return err
 }
 
-// AddRules adds the configured rules: masquerading of the container's addresses, and a check
-// of the source MAC address at the node's end. First it removes the rules of earlier containers with the same addresses.
+// AddRules adds the configured rules: masquerading of the container's addresses, and a check of the source MAC address
+// at the node's end. First it removes the rules of earlier containers with the same addresses.
 func (a *Attachment) AddRules(ctx context.Context) error {
 	if err := a.vacate(ctx); err != nil {
 		return err
@@ -136,7 +136,10 @@ func CheckRulesDir(dir string) error {
 	if dir == "" || path.IsAbs(dir) {
 		return nil
 	}
-	return &cni.FieldError{Key: "rulesDir", Value: dir, Reason: "is not an absolute path", Fix: "use one such as /run/cnikit/rules, or leave it out"}
+	return &cni.FieldError{
+		Key: "rulesDir", Value: dir, Reason: "is not an absolute path",
+		Fix: "use one such as /run/cnikit/rules, or leave it out",
+	}
 }
 
 // checkRules verifies the rules of an attachment of this module.
@@ -169,7 +172,8 @@ func (a *Attachment) checkSource() error {
 	err = a.rules.SourceMACs.Check(a.ruleOwner(), a.HostName(), [6]byte(container.MAC))
 	if errors.Is(err, nat.ErrOtherMAC) {
 		return fmt.Errorf(`macspoofchk drops the frames of %s, whose MAC address changed to %s: %w; `+
-			`request the address from this plugin (capability "mac", args.cni.mac, or MAC in CNI_ARGS), not from a later one`, container.Name, container.MAC, err)
+			`request the address from this plugin (capability "mac", args.cni.mac, or MAC in CNI_ARGS), not from a later one`,
+			container.Name, container.MAC, err)
 	}
 	return err
 }
@@ -206,7 +210,8 @@ func (a *Attachment) collectRules(ctx context.Context, valid []cni.Attachment) e
 	for i, v := range valid {
 		owners[i] = nat.Owner{Network: a.Owner.Network, ContainerID: v.ContainerID, IfName: v.IfName}
 	}
-	err := errors.Join(a.rules.Masquerade.GC(a.Owner.Network, owners...), a.rules.SourceMACs.GC(a.Owner.Network, owners...), a.collectPorts(ctx, owners))
+	err := errors.Join(a.rules.Masquerade.GC(a.Owner.Network, owners...),
+		a.rules.SourceMACs.GC(a.Owner.Network, owners...), a.collectPorts(ctx, owners))
 	a.forgetFlows(nil)
 	return orWithout(err)
 }
@@ -222,7 +227,8 @@ func RetireRules() error {
 }
 
 func orWithout(err error) error {
-	if errors.Is(err, errors.ErrUnsupported) || errors.Is(err, syscall.EINVAL) { // returned for a message to an absent subsystem
+	// returned for a message to an absent subsystem
+	if errors.Is(err, errors.ErrUnsupported) || errors.Is(err, syscall.EINVAL) {
 		return nil
 	}
 	return err

@@ -118,7 +118,8 @@ func (n *Notices) forget(ctx context.Context, r record) error {
 func (n *Notices) check(ctx context.Context, r *request) error {
 	a, err := n.read(identify(r).key())
 	if err != nil {
-		return cni.Errorf(CodeNotRecorded, "the node agent does not have a record of %s/%s (%w); attach the container again", r.ContainerID, r.IfName, err)
+		return cni.Errorf(CodeNotRecorded, "the node agent does not have a record of %s/%s (%w); attach the container again",
+			r.ContainerID, r.IfName, err)
 	}
 	return notify(ctx, n.Check, a)
 }

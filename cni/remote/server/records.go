@@ -35,7 +35,8 @@ func (n *Notices) Attachments() ([]Attachment, error) {
 		}
 	}
 	slices.SortFunc(all, func(a, b Attachment) int {
-		return cmp.Or(cmp.Compare(a.Network, b.Network), cmp.Compare(a.ContainerID, b.ContainerID), cmp.Compare(a.IfName, b.IfName))
+		return cmp.Or(cmp.Compare(a.Network, b.Network), cmp.Compare(a.ContainerID, b.ContainerID),
+			cmp.Compare(a.IfName, b.IfName))
 	})
 	return all, err
 }

@@ -147,7 +147,8 @@ func (a *agent) runEntry(ctx context.Context, e wire.Entry) error {
 	if now, err := wire.ReadEntry(e.File); err == nil && !bytes.Equal(now.Config, e.Config) {
 		return a.runEntry(ctx, now)
 	}
-	a.Log.Info("a queued DEL is done", "service", e.Service, "container", e.ContainerID, "ifname", e.IfName, "queued", e.Queued)
+	a.Log.Info("a queued DEL is done", "service", e.Service, "container", e.ContainerID,
+		"ifname", e.IfName, "queued", e.Queued)
 	return disk.Remove(e.File)
 }
 

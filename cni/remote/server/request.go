@@ -58,7 +58,9 @@ func (a *agent) answer(w http.ResponseWriter, req *http.Request) (out []byte, er
 		return nil, refusal{wire.StatusForbidden, err}
 	}
 	if req.Method != http.MethodPost || a.service(req.URL.EscapedPath()) == nil {
-		return nil, refusal{wire.StatusUnknown, cni.Errorf(cni.CodeInvalidConfig, "the agent does not serve %s %s", req.Method, req.URL.Path)}
+		return nil, refusal{
+			wire.StatusUnknown, cni.Errorf(cni.CodeInvalidConfig, "the agent does not serve %s %s", req.Method, req.URL.Path),
+		}
 	}
 	config, err := io.ReadAll(http.MaxBytesReader(w, req.Body, wire.MaxBody))
 	if err != nil {

@@ -68,7 +68,8 @@ func Serve(ctx context.Context, socket string, h cni.Handler) error {
 // end. Run fails if the socket is removed, because plugins cannot reach the agent then, and if handlers
 // ignore the end of their contexts; the socket stays reserved until they return.
 func (s Server) Run(ctx context.Context) error {
-	s.Timeout, s.ReplayTime, s.Grace = cmp.Or(s.Timeout, 2*time.Minute), cmp.Or(s.ReplayTime, 5*time.Second), cmp.Or(s.Grace, 2*time.Second)
+	s.Timeout, s.ReplayTime, s.Grace = cmp.Or(s.Timeout, 2*time.Minute), cmp.Or(s.ReplayTime, 5*time.Second),
+		cmp.Or(s.Grace, 2*time.Second)
 	s.Log = cmp.Or(s.Log, slog.New(slog.DiscardHandler))
 	if err := s.run(ctx); err != nil && !errors.Is(err, ctx.Err()) {
 		return fmt.Errorf("serve plugins at %q: %w", s.Socket, err)
@@ -108,7 +109,8 @@ func (s Server) validate() error {
 	case s.Notices != nil && s.Notices.Dir == "":
 		return errors.New("Notices.Dir is empty; name a directory for the records")
 	case min(s.Timeout, s.ReplayTime, s.Grace) < 0:
-		return fmt.Errorf("one of Timeout=%v, ReplayTime=%v and Grace=%v is negative; use 0 for the default", s.Timeout, s.ReplayTime, s.Grace)
+		return fmt.Errorf("one of Timeout=%v, ReplayTime=%v and Grace=%v is negative; use 0 for the default",
+			s.Timeout, s.ReplayTime, s.Grace)
 	}
 	return nil
 }

@@ -37,7 +37,8 @@ func (t *turns) try(key wire.Key) <-chan struct{} {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for other, ended := range t.taken {
-		if other == key || other.Network == key.Network && (other.Attachment == wholeNetwork || key.Attachment == wholeNetwork) {
+		if other == key ||
+			other.Network == key.Network && (other.Attachment == wholeNetwork || key.Attachment == wholeNetwork) {
 			return ended
 		}
 	}

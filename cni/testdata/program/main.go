@@ -57,7 +57,8 @@ func add(ctx context.Context, r *cni.Request[config]) (*cni.Result, error) {
 		fmt.Println("from fmt.Println")
 		syscall.Write(1, []byte("from file descriptor 1\n"))
 		println("from println")
-		child := exec.Command("/bin/sh", "-c", "echo from a child; for fd in 3 4 5 6 7 8 9; do eval \"echo from a leaked descriptor >&$fd\"; done 2>/dev/null; true")
+		child := exec.Command("/bin/sh", "-c", "echo from a child; for fd in 3 4 5 6 7 8 9; "+
+			"do eval \"echo from a leaked descriptor >&$fd\"; done 2>/dev/null; true")
 		child.Stdout = os.Stdout
 		if err := child.Run(); err != nil {
 			return nil, err

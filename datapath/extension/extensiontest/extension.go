@@ -68,7 +68,8 @@ type Extension struct {
 	Plain    bool // it has only Cilium's protocol
 	Fault    Fault
 
-	// Step is called before and after each phase, with "prepare", "prepared", "instrument" or "instrumented". It may block.
+	// Step is called before and after each phase, with "prepare", "prepared", "instrument" or "instrumented".
+	// It may block.
 	Step func(ctx context.Context, step string)
 
 	mu   sync.Mutex
@@ -79,7 +80,8 @@ type Extension struct {
 func (e *Extension) Serve(ctx context.Context, socket string) error {
 	defer func() { _ = e.setRuns(nil) }()
 	return extension.Serve(ctx, extension.Server{
-		Socket: socket, Version: e.Version, PinDir: e.PinDir, Object: []byte(object), Prepare: e.prepare, GRPC: []grpc.ServerOption{grpc.ChainUnaryInterceptor(e.intercept)},
+		Socket: socket, Version: e.Version, PinDir: e.PinDir, Object: []byte(object), Prepare: e.prepare,
+		GRPC: []grpc.ServerOption{grpc.ChainUnaryInterceptor(e.intercept)},
 		Configure: func(_ context.Context, maps map[string]*ebpf.Map) error {
 			return e.setRuns(maps[".bss"])
 		},
@@ -106,7 +108,8 @@ func (e *Extension) Runs() (runs uint64) {
 
 func (e *Extension) prepare(_ context.Context, r *extension.Request) (extension.Answer, error) {
 	prefixes := map[ebpf.ProgramType]string{
-		ebpf.SchedCLS: "tc", ebpf.SchedACT: "tc", ebpf.XDP: "xdp", ebpf.CGroupSKB: "skb", ebpf.CGroupSock: "sock", ebpf.CGroupSockAddr: "addr", ebpf.SockOps: "ops", ebpf.SkLookup: "lookup",
+		ebpf.SchedCLS: "tc", ebpf.SchedACT: "tc", ebpf.XDP: "xdp", ebpf.CGroupSKB: "skb", ebpf.CGroupSock: "sock",
+		ebpf.CGroupSockAddr: "addr", ebpf.SockOps: "ops", ebpf.SkLookup: "lookup",
 	}
 	hooks := e.Hooks
 	if hooks == nil {
@@ -128,7 +131,9 @@ func (e *Extension) prepare(_ context.Context, r *extension.Request) (extension.
 	return answer, nil
 }
 
-func (e *Extension) intercept(ctx context.Context, request any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (response any, err error) {
+func (e *Extension) intercept(ctx context.Context, request any,
+	_ *grpc.UnaryServerInfo, next grpc.UnaryHandler,
+) (response any, err error) {
 	if e.Plain {
 		defer func() { strip(response) }()
 		strip(request)
@@ -175,7 +180,8 @@ func (f Fault) inPrepare(ctx context.Context, r *wire.PrepareResponse) error {
 	case HangsInPrepare:
 		return hang(ctx)
 	case InvalidHooks:
-		r.Hooks = append(r.Hooks, &wire.HookSpec{Target: "missing", Type: 7, Constraints: []*wire.Constraint{{Order: 9, Plugin: "other"}}})
+		r.Hooks = append(r.Hooks,
+			&wire.HookSpec{Target: "missing", Type: 7, Constraints: []*wire.Constraint{{Order: 9, Plugin: "other"}}})
 	case ManyHooks:
 		r.Hooks = slices.Repeat(r.Hooks[:min(1, len(r.Hooks))], 10_000)
 	case EmptyHooks:

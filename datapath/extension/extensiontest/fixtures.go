@@ -15,14 +15,15 @@ import (
 	"github.com/cnikit/cnikit/internal/testenv"
 )
 
-// Datapath returns an attachment without hook points. Its programs pass everything, and have the names and types of Cilium's
-// entrypoints for the kind.
+// Datapath returns an attachment without hook points. Its programs pass everything, and have the names and types of
+// Cilium's entrypoints for the kind.
 func Datapath(kind extension.Kind) extension.Attachment {
 	spec := &ebpf.CollectionSpec{Programs: map[string]*ebpf.ProgramSpec{}, Maps: map[string]*ebpf.MapSpec{}}
 	a := extension.Attachment{Name: string(kind), Context: extension.Context{Kind: kind, Interface: "eth0"}, Spec: spec}
 	add := func(name string, t ebpf.ProgramType, attachType ebpf.AttachType, pass int32) {
 		spec.Programs[name] = &ebpf.ProgramSpec{
-			Name: name, Type: t, AttachType: attachType, License: "Dual BSD/GPL", Instructions: asm.Instructions{asm.Mov.Imm(asm.R0, pass).WithSymbol(name), asm.Return()},
+			Name: name, Type: t, AttachType: attachType, License: "Dual BSD/GPL",
+			Instructions: asm.Instructions{asm.Mov.Imm(asm.R0, pass).WithSymbol(name), asm.Return()},
 		}
 	}
 	place := string(kind)
@@ -60,7 +61,8 @@ func BPFFS(t testing.TB) string {
 	return dir
 }
 
-// Start runs an extension until stop is called or the test ends. It returns when the extension has a new socket at the path.
+// Start runs an extension until stop is called or the test ends. It returns when the extension has a new
+// socket at the path.
 func Start(t testing.TB, socket string, serve func(ctx context.Context, socket string) error) (stop func()) {
 	t.Helper()
 	before, _ := os.Stat(socket)
@@ -79,8 +81,8 @@ func Start(t testing.TB, socket string, serve func(ctx context.Context, socket s
 	}
 }
 
-// StartHost runs a host until stop is called or the test ends. The default Root is a new bpffs, and the default times suit
-// tests on a busy machine.
+// StartHost runs a host until stop is called or the test ends. The default Root is a new bpffs, and the default times
+// suit tests on a busy machine.
 func StartHost(t testing.TB, o extension.Options) (h *extension.Host, stop func()) {
 	t.Helper()
 	if o.Root == "" {

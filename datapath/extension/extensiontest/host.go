@@ -42,11 +42,13 @@ type Subject struct {
 	SkipPlain  bool // the extension needs more than Cilium's protocol
 }
 
-// Run runs each case with a host that links objects, one that has slots, and one that has only Cilium's protocol. In each
-// case the extension must have hooks, and all attachments must become ready.
+// Run runs each case with a host that links objects, one that has slots, and one that has only Cilium's protocol.
+// In each case the extension must have hooks, and all attachments must become ready.
 func Run(t *testing.T, s Subject) {
 	if s.Attachments == nil {
-		for _, kind := range []extension.Kind{extension.Pod, extension.Device, extension.Overlay, extension.WireGuard, extension.XDP, extension.Socket} {
+		for _, kind := range []extension.Kind{
+			extension.Pod, extension.Device, extension.Overlay, extension.WireGuard, extension.XDP, extension.Socket,
+		} {
 			s.Attachments = append(s.Attachments, Datapath(kind))
 		}
 	}
@@ -100,7 +102,9 @@ func scripts() []script {
 			_ = r.call(ctx, wire.Prepare, request, &wire.PrepareResponse{})
 			return nil // the next call shows whether the extension has survived
 		}},
-		{name: "target is gone", instrument: damage(func(s *wire.Slot) { s.AttachTarget = &wire.AttachTarget{SubprogName: "gone"} })},
+		{name: "target is gone", instrument: damage(func(s *wire.Slot) {
+			s.AttachTarget = &wire.AttachTarget{SubprogName: "gone"}
+		})},
 		{name: "directory is gone", instrument: damage(func(s *wire.Slot) { s.PinPath += "/gone" })},
 	}
 }
@@ -138,7 +142,10 @@ func play(t *testing.T, s Subject, mode string, c script) error {
 	}
 	t.Cleanup(func() { _ = os.RemoveAll(dir) })
 	r := &relay{script: c, plain: mode == "plain", socket: filepath.Join(dir, extension.SocketName)}
-	registered := extension.Extension{Name: "subject", Socket: filepath.Join(dir, "relay"), Policy: extension.Always, Link: mode == "linked", Maps: []string{"*"}}
+	registered := extension.Extension{
+		Name: "subject", Socket: filepath.Join(dir, "relay"), Policy: extension.Always,
+		Link: mode == "linked", Maps: []string{"*"},
+	}
 	stop, stopRelay := Start(t, r.socket, s.Serve), Start(t, registered.Socket, r.serve)
 	h, _ := StartHost(t, extension.Options{Root: root, Sources: []extension.Source{extension.Static{registered}}})
 	if c.restart || c.instrument != nil {

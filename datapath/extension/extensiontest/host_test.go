@@ -43,7 +43,8 @@ func TestKitFindsFaults(t *testing.T) {
 		{"empty requests", "did not survive", diesInInstrument},
 	} {
 		script := scripts()[slices.IndexFunc(scripts(), func(s script) bool { return s.name == c.script })]
-		require.ErrorContains(t, play(t, Subject{Serve: c.serve, Attachments: []extension.Attachment{Datapath(extension.XDP)}}, "linked", script), c.finding)
+		require.ErrorContains(t, play(t,
+			Subject{Serve: c.serve, Attachments: []extension.Attachment{Datapath(extension.XDP)}}, "linked", script), c.finding)
 	}
 }
 
@@ -60,5 +61,6 @@ func TestStrip(t *testing.T) {
 func TestObjectHasTheProgramsOfItsSource(t *testing.T) {
 	embedded, err := ebpf.LoadCollectionSpecFromReader(strings.NewReader(object))
 	require.NoError(t, err)
-	require.Equal(t, slices.Sorted(maps.Keys(datapathtest.Compile(t, "testdata/hooks.c").Programs)), slices.Sorted(maps.Keys(embedded.Programs)), "run go generate")
+	require.Equal(t, slices.Sorted(maps.Keys(datapathtest.Compile(t, "testdata/hooks.c").Programs)),
+		slices.Sorted(maps.Keys(embedded.Programs)), "run go generate")
 }

@@ -1,5 +1,5 @@
-// Package kube registers extensions by the cluster-wide custom resource DatapathExtension, and reports their health in its
-// status.
+// Package kube registers extensions by the cluster-wide custom resource DatapathExtension, and reports their health
+// in its status.
 //
 //	apiVersion: cnikit.io/v1alpha1
 //	kind: DatapathExtension
@@ -9,6 +9,6 @@
 //	  attachmentPolicy: Eventually
 //	  version: "1"
 //
-// Apply manifests.yaml of this directory, bind its ClusterRole to the agent's ServiceAccount, and pass a [Source] to the host.
-// The package does not start extensions: each is a DaemonSet of its own.
+// Apply manifests.yaml of this directory, bind its ClusterRole to the agent's ServiceAccount, and pass a [Source] to
+// the host. The package does not start extensions: each is a DaemonSet of its own.
 package kube

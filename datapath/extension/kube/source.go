@@ -36,8 +36,8 @@ type Source struct {
 
 	Log *slog.Logger // nil discards
 
-	// OnError is called when the watch is interrupted and Run tries to resume it, and with nil when the watch works again or Run
-	// returns. It may be nil.
+	// OnError is called when the watch is interrupted and Run tries to resume it, and with nil when the watch works again
+	// or Run returns. It may be nil.
 	OnError func(error)
 }
 
@@ -87,12 +87,13 @@ const (
 	requestTimeout = 30 * time.Second
 )
 
-// Run implements [extension.Source]. It returns an error if a list fails, the first one takes more than 30 seconds, or the watch is
-// refused. A missing CRD is an error, not an empty list. Run resumes an interrupted watch after pauses that grow, and lists again
-// after an outage of 30 seconds.
+// Run implements [extension.Source]. It returns an error if a list fails, the first one takes more than 30 seconds,
+// or the watch is refused. A missing CRD is an error, not an empty list. Run resumes an interrupted watch after pauses
+// that grow, and lists again after an outage of 30 seconds.
 func (s Source) Run(ctx context.Context, deliver func([]extension.Extension)) error {
 	if s.Config == nil || s.Dir == "" || (s.Node == "") != (s.Status == nil) || s.Interval < 0 {
-		return errors.New("watch DatapathExtensions: set Config and Dir, both or neither of Node and Status, and an Interval of 0 or more")
+		return errors.New("watch DatapathExtensions: set Config and Dir, both or neither of Node and Status, " +
+			"and an Interval of 0 or more")
 	}
 	s.Interval, s.Log = cmp.Or(s.Interval, 10*time.Second), cmp.Or(s.Log, slog.New(slog.DiscardHandler))
 	follower, err := follow.New(s.Config, follow.Resource{
@@ -183,7 +184,8 @@ func (m *mirror) extensions() (list []extension.Extension) {
 	for _, name := range slices.Sorted(maps.Keys(m.resources)) {
 		spec := m.resources[name].Spec
 		list = append(list, extension.Extension{
-			Name: name, Socket: filepath.Join(m.Dir, name, extension.SocketName), Policy: spec.AttachmentPolicy, Version: spec.Version,
+			Name: name, Socket: filepath.Join(m.Dir, name, extension.SocketName),
+			Policy: spec.AttachmentPolicy, Version: spec.Version,
 			Timeout: time.Duration(spec.TimeoutSeconds) * time.Second, UID: spec.UID, Link: spec.Link, Maps: spec.Maps,
 		})
 	}
@@ -224,7 +226,8 @@ func (m *mirror) report(ctx context.Context) {
 			continue
 		}
 		patch, _ := json.Marshal(map[string]any{"status": map[string]any{"nodes": map[string]*health{m.Node: entry}}})
-		err := m.follower.Client().Patch(types.MergePatchType).Resource(plural).Name(e.Name).SubResource("status").Body(patch).Do(ctx).Error()
+		err := m.follower.Client().Patch(types.MergePatchType).Resource(plural).Name(e.Name).SubResource("status").
+			Body(patch).Do(ctx).Error()
 		if err != nil && !errors.Is(err, context.Canceled) {
 			m.Log.Warn("the status of a DatapathExtension is not written", "extension", e.Name, "error", err)
 		}
@@ -257,7 +260,8 @@ func healthOf(e extension.Health, attachments []extension.AttachmentStatus) heal
 		}
 	}
 	if err != nil {
-		return health{Serving: e.Serving, Message: fmt.Sprintf("%.300s", string([]rune(err.Error())))} // valid UTF-8, as the server returns it
+		// valid UTF-8, as the server returns it
+		return health{Serving: e.Serving, Message: fmt.Sprintf("%.300s", string([]rune(err.Error())))}
 	}
 	return health{Ready: true, Serving: e.Serving}
 }

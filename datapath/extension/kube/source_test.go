@@ -74,7 +74,8 @@ func TestAnInterruptedWatchIsReportedAndResumed(t *testing.T) {
 			if !query.Has("fieldSelector") {
 				lists.Add(1)
 			}
-			fmt.Fprint(w, `{"kind": "DatapathExtensionList", "metadata": {"resourceVersion": "7"}, "items": [{"metadata": {"name": "a"},
+			fmt.Fprint(w,
+				`{"kind": "DatapathExtensionList", "metadata": {"resourceVersion": "7"}, "items": [{"metadata": {"name": "a"},
 				"spec": {"attachmentPolicy": "Always", "version": "2", "timeoutSeconds": 3, "uid": 4, "link": true, "maps": ["*"]}}]}`)
 		case watches.Add(1) == 1:
 			w.WriteHeader(http.StatusServiceUnavailable)
@@ -96,7 +97,8 @@ func TestAnInterruptedWatchIsReportedAndResumed(t *testing.T) {
 	defer cancel()
 	go func() { ended <- source.Run(ctx, func(list []extension.Extension) { delivered <- list }) }()
 	require.Equal(t, []extension.Extension{{
-		Name: "a", Socket: filepath.Join("run", "a", extension.SocketName), Policy: extension.Always, Version: "2", Timeout: 3 * time.Second, UID: 4, Link: true, Maps: []string{"*"},
+		Name: "a", Socket: filepath.Join("run", "a", extension.SocketName), Policy: extension.Always, Version: "2",
+		Timeout: 3 * time.Second, UID: 4, Link: true, Maps: []string{"*"},
 	}}, <-delivered)
 	require.ErrorContains(t, <-errs, "watch datapathextensions at "+api.URL)
 	require.NoError(t, <-errs)
@@ -110,8 +112,11 @@ func TestEachRunReadsTheCA(t *testing.T) {
 	api := httptest.NewTLSServer(http.NotFoundHandler())
 	defer api.Close()
 	ca := filepath.Join(t.TempDir(), "ca.crt")
-	source := Source{Config: &rest.Config{Host: api.URL, TLSClientConfig: rest.TLSClientConfig{CAFile: ca}}, Dir: t.TempDir()}
-	require.NoError(t, os.WriteFile(ca, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: api.Certificate().Raw}), 0o600))
+	source := Source{
+		Config: &rest.Config{Host: api.URL, TLSClientConfig: rest.TLSClientConfig{CAFile: ca}}, Dir: t.TempDir(),
+	}
+	require.NoError(t, os.WriteFile(ca,
+		pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: api.Certificate().Raw}), 0o600))
 	require.ErrorContains(t, source.Run(t.Context(), nil), "manifests.yaml", "the server has answered")
 	require.NoError(t, os.WriteFile(ca, nil, 0o600))
 	require.ErrorContains(t, source.Run(t.Context(), nil), "the file is empty")
@@ -132,6 +137,7 @@ func TestStatusOfALargeClusterIsASample(t *testing.T) {
 		}
 		return writes
 	}
-	require.Equal(t, []int{50, 0, 100, 100, 0}, []int{report(nil), report(nil), report(errors.New("failed")), report(nil), report(nil)})
+	require.Equal(t, []int{50, 0, 100, 100, 0},
+		[]int{report(nil), report(nil), report(errors.New("failed")), report(nil), report(nil)})
 	require.Len(t, r.Status.Nodes, 50)
 }

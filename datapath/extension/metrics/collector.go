@@ -63,7 +63,8 @@ func (c *collector) Collect(to chan<- prometheus.Metric) {
 		to <- gauge(c.up, oneIf(e.Err == nil), label(e.Name), label(string(e.Policy)))
 		for phase, calls := range map[string]extension.Calls{"prepare": e.Prepare, "instrument": e.Instrument} {
 			to <- prometheus.MustNewConstSummary(c.seconds, calls.Count, calls.Total.Seconds(), nil, label(e.Name), phase)
-			to <- prometheus.MustNewConstMetric(c.failures, prometheus.CounterValue, float64(calls.Failures), label(e.Name), phase)
+			to <- prometheus.MustNewConstMetric(c.failures, prometheus.CounterValue,
+				float64(calls.Failures), label(e.Name), phase)
 		}
 	}
 }

@@ -18,7 +18,9 @@ func ExampleNewCollector() {
 				Extension: extension.Extension{Name: "ports", Policy: extension.Always}, Err: extension.ErrUnavailable,
 				Prepare: extension.Calls{Count: 2, Failures: 1, Total: 10 * time.Second},
 			}},
-			Attachments: []extension.AttachmentStatus{{State: extension.Degraded, Extensions: []extension.Use{{Name: "ports", State: extension.Cached}}}},
+			Attachments: []extension.AttachmentStatus{{
+				State: extension.Degraded, Extensions: []extension.Use{{Name: "ports", State: extension.Cached}},
+			}},
 		}
 	}
 	registry := prometheus.NewPedanticRegistry()

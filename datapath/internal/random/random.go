@@ -23,12 +23,12 @@ type Options struct {
 	Statements int     // approximate number; zero: 12
 }
 
-// Collection returns a random program that the verifier accepts, in a collection with the maps and programs that it uses.
-// A program with Post can be loaded after [datapathtest.Alone].
+// Collection returns a random program that the verifier accepts, in a collection with the maps and programs that it
+// uses. A program with Post can be loaded after [datapathtest.Alone].
 //
-// The program has loops, branches, several exits, and functions with and without BTF. It uses the stack directly and by
-// pointers, and maps by helper and by address. Its results depend only on its input and maps. The same state of rng makes
-// the same program.
+// The program has loops, branches, several exits, and functions with and without BTF. It uses the stack
+// directly and by pointers, and maps by helper and by address. Its results depend only on its input and maps.
+// The same state of rng makes the same program.
 func Collection(rng *rand.Rand, o Options) *ebpf.CollectionSpec {
 	if o.Statements == 0 {
 		o.Statements = 12
@@ -70,7 +70,9 @@ func (g *generator) program(name string, post bool) *ebpf.ProgramSpec {
 	for _, sub := range g.subs {
 		insns = append(insns, sub...)
 	}
-	return &ebpf.ProgramSpec{Name: name, Type: g.options.Type, AttachType: g.options.AttachType, License: "Dual MIT/GPL", Instructions: insns}
+	return &ebpf.ProgramSpec{
+		Name: name, Type: g.options.Type, AttachType: g.options.AttachType, License: "Dual MIT/GPL", Instructions: insns,
+	}
 }
 
 // addLeaves adds the targets of tail calls, in a map that also has empty entries.
@@ -131,9 +133,9 @@ func (f *function) exit(verdict int32) {
 	f.emit(asm.Return())
 }
 
-// function is a function that is being generated. It keeps its context, if any, in a register or at the top of its stack,
-// and numbers in other registers that survive calls. R0 to R5 are free between statements. The stack below the context, down
-// to -8-stack, is set at the start.
+// function is a function that is being generated. It keeps its context, if any, in a register or at the top
+// of its stack, and numbers in other registers that survive calls. R0 to R5 are free between statements.
+// The stack below the context, down to -8-stack, is set at the start.
 type function struct {
 	g       *generator
 	insns   asm.Instructions
@@ -223,7 +225,9 @@ func (g *generator) describe(insns asm.Instructions, name string, fn *btf.Func) 
 func (f *function) entryType(post bool) *btf.Func {
 	proto := &btf.FuncProto{
 		Return: integer(),
-		Params: []btf.FuncParam{{Name: "ctx", Type: &btf.Pointer{Target: &btf.Struct{Name: contexts[f.g.options.Type].name}}}},
+		Params: []btf.FuncParam{{
+			Name: "ctx", Type: &btf.Pointer{Target: &btf.Struct{Name: contexts[f.g.options.Type].name}},
+		}},
 	}
 	if post {
 		proto.Params = append(proto.Params, btf.FuncParam{Name: "verdict", Type: integer()})
@@ -242,8 +246,8 @@ func numberType(params int, linkage btf.FuncLinkage) *btf.Func {
 
 func integer() btf.Type { return &btf.Int{Name: "int", Size: 4, Encoding: btf.Signed} }
 
-// contexts are the kernel's names of the contexts (include/uapi/linux/bpf.h), and the offsets of 32-bit fields that every
-// program may read and that do not depend on earlier programs.
+// contexts are the kernel's names of the contexts (include/uapi/linux/bpf.h), and the offsets of 32-bit fields that
+// every program may read and that do not depend on earlier programs.
 var contexts = map[ebpf.ProgramType]struct {
 	name         string
 	fields       []int16

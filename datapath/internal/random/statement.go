@@ -8,7 +8,9 @@ import (
 
 // statements emits about n random statements.
 func (f *function) statements(n int) {
-	kinds := []func(){f.arithmetic, f.arithmetic, f.spill, f.pointer, f.atomic, f.branch, f.loop, f.mapHelper, f.mapAddress}
+	kinds := []func(){
+		f.arithmetic, f.arithmetic, f.spill, f.pointer, f.atomic, f.branch, f.loop, f.mapHelper, f.mapAddress,
+	}
 	if !f.leaf {
 		kinds = append(kinds, f.call, f.call, f.callback)
 	}
@@ -65,24 +67,28 @@ func (f *function) pointer() {
 	switch f.g.rng.IntN(ways) {
 	case 0:
 		f.emit(asm.Mov.Reg(asm.R2, asm.RFP), asm.Add.Imm(asm.R2, int32(at)))
-	case 3: // in a function that is verified within another, Linux 6.18 takes this for the caller's stack (adjust_ptr_min_max_vals keeps no frame number)
+	case 3:
+		// in a function that is verified within another, Linux 6.18 takes this for the caller's stack
+		// (adjust_ptr_min_max_vals keeps no frame number)
 		f.emit(asm.Mov.Imm(asm.R2, int32(at)), asm.Add.Reg(asm.R2, asm.RFP))
 	case 1: // through the stack
 		f.emit(
-			asm.Mov.Reg(asm.R1, asm.RFP), asm.Add.Imm(asm.R1, int32(at)), asm.StoreMem(asm.RFP, int16(f.slot(8)), asm.R1, asm.DWord),
-			asm.Mov.Reg(asm.R2, asm.R1),
+			asm.Mov.Reg(asm.R1, asm.RFP), asm.Add.Imm(asm.R1, int32(at)),
+			asm.StoreMem(asm.RFP, int16(f.slot(8)), asm.R1, asm.DWord), asm.Mov.Reg(asm.R2, asm.R1),
 		)
 		f.emit(asm.StoreMem(asm.R2, 0, f.scalar(), asm.DWord))
 		f.wipe()
 		return
 	case 2: // a pointer through the stack
 		where := int16(f.slot(8))
-		f.emit(asm.Mov.Reg(asm.R1, asm.RFP), asm.StoreMem(asm.RFP, where, asm.R1, asm.DWord), asm.LoadMem(asm.R2, asm.RFP, where, asm.DWord), asm.Add.Imm(asm.R2, int32(at)))
+		f.emit(asm.Mov.Reg(asm.R1, asm.RFP), asm.StoreMem(asm.RFP, where, asm.R1, asm.DWord),
+			asm.LoadMem(asm.R2, asm.RFP, where, asm.DWord), asm.Add.Imm(asm.R2, int32(at)))
 		f.emit(asm.StoreMem(asm.R2, 0, f.scalar(), asm.DWord))
 		f.wipe()
 		return
 	}
-	f.emit(asm.StoreMem(asm.R2, 0, f.scalar(), asm.DWord), asm.LoadMem(asm.R3, asm.R2, 0, asm.Word), asm.Add.Reg(f.scalar(), asm.R3))
+	f.emit(asm.StoreMem(asm.R2, 0, f.scalar(), asm.DWord), asm.LoadMem(asm.R3, asm.R2, 0, asm.Word),
+		asm.Add.Reg(f.scalar(), asm.R3))
 }
 
 // wipe overwrites pointers on the stack: an address in a result would change with each run.
@@ -94,7 +100,8 @@ func (f *function) wipe() {
 
 // atomic adds to a place on the stack.
 func (f *function) atomic() {
-	f.emit(asm.Mov.Reg(asm.R1, f.scalar()), FetchAdd(asm.RFP, asm.R1, asm.DWord, int16(f.slot(8))), asm.Xor.Reg(f.scalar(), asm.R1))
+	f.emit(asm.Mov.Reg(asm.R1, f.scalar()), FetchAdd(asm.RFP, asm.R1, asm.DWord, int16(f.slot(8))),
+		asm.Xor.Reg(f.scalar(), asm.R1))
 }
 
 // block emits a few statements inside another.
@@ -182,7 +189,8 @@ func (f *function) mapHelper() {
 	} else {
 		f.emit(asm.JEq.Imm(asm.R0, 0, done))
 	}
-	f.emit(asm.Mov.Reg(asm.R1, f.scalar()), asm.AddAtomic.Mem(asm.R0, asm.R1, asm.DWord, 0), asm.LoadMem(asm.R1, asm.R0, 0, asm.DWord), asm.Xor.Reg(f.scalar(), asm.R1))
+	f.emit(asm.Mov.Reg(asm.R1, f.scalar()), asm.AddAtomic.Mem(asm.R0, asm.R1, asm.DWord, 0),
+		asm.LoadMem(asm.R1, asm.R0, 0, asm.DWord), asm.Xor.Reg(f.scalar(), asm.R1))
 	f.label(done)
 }
 
@@ -202,8 +210,10 @@ func (f *function) mapAddress() {
 		}
 	}
 	f.emit(
-		asm.LoadMapValue(asm.R1, 0, uint32(4*f.g.rng.IntN(4))).WithReference(".rodata"), asm.LoadMem(asm.R2, asm.R1, 0, asm.Word),
-		asm.LoadMapValue(asm.R1, 0, uint32(8*f.g.rng.IntN(4))).WithReference(".bss"), asm.LoadMem(asm.R3, asm.R1, 0, asm.DWord),
+		asm.LoadMapValue(asm.R1, 0, uint32(4*f.g.rng.IntN(4))).WithReference(".rodata"),
+		asm.LoadMem(asm.R2, asm.R1, 0, asm.Word),
+		asm.LoadMapValue(asm.R1, 0, uint32(8*f.g.rng.IntN(4))).WithReference(".bss"),
+		asm.LoadMem(asm.R3, asm.R1, 0, asm.DWord),
 		asm.Add.Reg(asm.R3, asm.R2), asm.StoreMem(asm.R1, 0, asm.R3, asm.DWord), asm.Xor.Reg(f.scalar(), asm.R3),
 	)
 }
@@ -227,21 +237,24 @@ func (f *function) call() {
 	sub.emit(asm.Mov.Reg32(asm.R0, sub.scalar()), asm.Return())
 	f.g.describe(sub.insns, name, numberType(2, linkage))
 	f.g.subs[at] = sub.insns
-	f.emit(asm.Mov.Reg32(asm.R1, f.scalar()), asm.Mov.Reg32(asm.R2, f.scalar()), asm.Call.Label(name), asm.Add.Reg32(f.scalar(), asm.R0))
+	f.emit(asm.Mov.Reg32(asm.R1, f.scalar()), asm.Mov.Reg32(asm.R2, f.scalar()), asm.Call.Label(name),
+		asm.Add.Reg32(f.scalar(), asm.R0))
 }
 
-// callback makes the kernel call a new function several times (bpf_loop, Linux 5.17). It adds to a number on the caller's stack.
+// callback makes the kernel call a new function several times (bpf_loop, Linux 5.17). It adds to a number on the
+// caller's stack.
 func (f *function) callback() {
 	if f.depth > 0 || !f.g.btf || len(f.g.subs) > 4 {
 		return
 	}
 	name, at := f.g.name("each"), f.slot(8)
 	body := asm.Instructions{
-		asm.LoadMem(asm.R3, asm.R2, 0, asm.DWord), asm.Add.Reg(asm.R3, asm.R1), asm.Mul.Imm(asm.R3, 3), asm.StoreMem(asm.R2, 0, asm.R3, asm.DWord),
-		asm.Mov.Imm(asm.R0, 0), asm.Return(),
+		asm.LoadMem(asm.R3, asm.R2, 0, asm.DWord), asm.Add.Reg(asm.R3, asm.R1), asm.Mul.Imm(asm.R3, 3),
+		asm.StoreMem(asm.R2, 0, asm.R3, asm.DWord), asm.Mov.Imm(asm.R0, 0), asm.Return(),
 	}
 	f.g.describe(body, name, &btf.Func{Linkage: btf.StaticFunc, Type: &btf.FuncProto{
-		Return: integer(), Params: []btf.FuncParam{{Name: "i", Type: integer()}, {Name: "at", Type: &btf.Pointer{Target: &btf.Void{}}}},
+		Return: integer(),
+		Params: []btf.FuncParam{{Name: "i", Type: integer()}, {Name: "at", Type: &btf.Pointer{Target: &btf.Void{}}}},
 	}})
 	f.g.subs = append(f.g.subs, body)
 	reference := asm.Instruction{OpCode: asm.LoadImmOp(asm.DWord), Dst: asm.R2, Src: asm.PseudoFunc, Constant: -1}
@@ -252,8 +265,8 @@ func (f *function) callback() {
 	)
 }
 
-// FetchAdd adds src to memory and sets src to the old value. The library (v0.22) encodes an atomic operation by the constant
-// of the instruction, which its own constructor does not set.
+// FetchAdd adds src to memory and sets src to the old value. The library (v0.22) encodes an atomic operation by the
+// constant of the instruction, which its own constructor does not set.
 func FetchAdd(dst, src asm.Register, size asm.Size, offset int16) asm.Instruction {
 	add := asm.FetchAdd.Mem(dst, src, size, offset)
 	add.Constant = int64(asm.FetchAdd >> 8)
@@ -317,6 +330,7 @@ func (f *function) tailCall() {
 	skip := f.g.name("skip")
 	f.emit(asm.JSet.Imm(f.scalar(), 1, skip))
 	f.loadContext(asm.R1)
-	f.emit(asm.LoadMapPtr(asm.R2, 0).WithReference("leaves"), asm.Mov.Imm(asm.R3, int32(f.g.rng.IntN(4))), asm.FnTailCall.Call())
+	f.emit(asm.LoadMapPtr(asm.R2, 0).WithReference("leaves"),
+		asm.Mov.Imm(asm.R3, int32(f.g.rng.IntN(4))), asm.FnTailCall.Call())
 	f.label(skip)
 }

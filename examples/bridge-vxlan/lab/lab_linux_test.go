@@ -337,7 +337,8 @@ func buildAll(t *testing.T) string {
 	for _, name := range []string{"cnikit-agent", "cnikit-bridge", "cnikit-ipam", "cnikit-lab"} {
 		require.NoError(t, os.Symlink(cnitest.Build(t, "../"+name), filepath.Join(bin, name)))
 	}
-	require.NoError(t, os.Symlink(cnitest.Build(t, "github.com/containernetworking/cni/cnitool"), filepath.Join(bin, "cnitool")))
+	require.NoError(t, os.Symlink(cnitest.Build(t, "github.com/containernetworking/cni/cnitool"),
+		filepath.Join(bin, "cnitool")))
 	require.NoError(t, os.Symlink(cnitest.Build(t, "../../"+extensionProgram), filepath.Join(bin, extensionProgram)))
 	// Before the parallel tests, whose children would keep the file open for writing.
 	require.NoError(t, os.Mkdir(holdDir(bin), 0o755))

@@ -121,13 +121,15 @@ func parseOptions(args []string, stderr io.Writer) (options, error) {
 	var o options
 	f := flag.NewFlagSet("cnikit-lab", flag.ContinueOnError)
 	f.SetOutput(stderr)
-	f.StringVar(&o.name, "name", "lab", "`name` of the lab, 1 to 16 lower-case letters and digits; labs of different names can run side by side")
+	f.StringVar(&o.name, "name", "lab",
+		"`name` of the lab, 1 to 16 lower-case letters and digits; labs of different names can run side by side")
 	o.nodeCount, o.podCount = 3, 2
 	f.Var((*decimal)(&o.nodeCount), "nodes", fmt.Sprintf("`number` of nodes, 2 to %d", maxNodes))
 	f.Var((*decimal)(&o.podCount), "pods", fmt.Sprintf("`number` of pods on each node, 1 to %d", maxPods))
 	f.StringVar(&o.bin, "bin", "", "`directory` with the executables (default: the directory of this program)")
 	f.BoolVar(&o.keep, "keep", false, "leave the cluster up and print how to look around and how to take it down")
-	f.BoolVar(&o.down, "down", false, "take down a lab that was kept or killed; ends everything that runs in its namespaces")
+	f.BoolVar(&o.down, "down", false,
+		"take down a lab that was kept or killed; ends everything that runs in its namespaces")
 	if err := f.Parse(args); err != nil {
 		return o, err
 	}

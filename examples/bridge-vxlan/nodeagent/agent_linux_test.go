@@ -62,12 +62,14 @@ func TestTruncatedTopologyChangesNothing(t *testing.T) {
 	require.NoError(t, err)
 	defer monitor.Close()
 	require.NoError(t, os.WriteFile(h.path("topology.json"), []byte(`{"version":1,"nodes":[{"name":"a"`), 0o644))
-	require.Eventually(t, func() bool { return strings.Contains(h.log(), "topology cannot be used") }, patience, 5*time.Millisecond)
+	require.Eventually(t, func() bool { return strings.Contains(h.log(), "topology cannot be used") },
+		patience, 5*time.Millisecond)
 	changes, err := monitor.Changes()
 	require.NoError(t, err)
 	assert.Empty(t, changes)
 	h.publish(t, nodeA())
-	require.Eventually(t, func() bool { return len(before.Diff(h.state(t))) > 0 }, patience, 10*time.Millisecond, "the agent goes on with the next good file")
+	require.Eventually(t, func() bool { return len(before.Diff(h.state(t))) > 0 }, patience, 10*time.Millisecond,
+		"the agent goes on with the next good file")
 }
 
 // The status names each invalid node, and the other nodes work.
@@ -136,16 +138,19 @@ func TestOneAgentOfANetworkRunsOnAHost(t *testing.T) {
 
 	second := h.command(t, slices.Concat([]string{"run"}, h.flags, []string{"-topology", h.path("topology.json")})...)
 	require.Error(t, second.Run())
-	assert.Contains(t, h.log(), fmt.Sprintf("cnikit-agent: an agent of network \"cnikit\" runs on this host (pid %d): end it first\n", pid))
+	assert.Contains(t, h.log(),
+		fmt.Sprintf("cnikit-agent: an agent of network \"cnikit\" runs on this host (pid %d): end it first\n", pid))
 	assert.Equal(t, 1, strings.Count(h.log(), "waits until the other agent ends"), "logged once")
 
 	before := h.state(t)
 	out, err := h.uninstall(t)
 	require.Error(t, err)
-	assert.Equal(t, fmt.Sprintf("cnikit-agent: nothing is removed: an agent of network \"cnikit\" runs on this host (pid %d): end it first\n", pid), out)
+	assert.Equal(t, fmt.Sprintf("cnikit-agent: nothing is removed: an agent of network \"cnikit\" runs on this host "+
+		"(pid %d): end it first\n", pid), out)
 	assert.FileExists(t, h.conflist())
 	assert.Empty(t, before.Diff(h.state(t)))
-	out, err = h.uninstall(t, "-network", "other", "-vni", "7", "-conflist", "other.conflist", "-bridge", "br7", "-status-file=")
+	out, err = h.uninstall(t, "-network", "other", "-vni", "7", "-conflist", "other.conflist",
+		"-bridge", "br7", "-status-file=")
 	require.NoError(t, err, "of another network: %s", out)
 	h.end(t)
 	assert.Empty(t, h.locks(t))
@@ -234,7 +239,10 @@ func TestAgentWorksWithoutInotify(t *testing.T) {
 	h.publish(t, nodeA())
 	h.routes(t, nil, []string{"10.244.2.0/24"})
 	require.NoError(t, install.WriteFile(h.path("bin", "cnikit-ipam"), install.File{Mode: 0o755}))
-	require.Eventually(t, func() bool { info, err := os.Stat(h.path("bin", "cnikit-ipam")); return err == nil && info.Size() > 0 }, patience, step)
+	require.Eventually(t, func() bool {
+		info, err := os.Stat(h.path("bin", "cnikit-ipam"))
+		return err == nil && info.Size() > 0
+	}, patience, step)
 	h.end(t)
 }
 
@@ -253,14 +261,20 @@ func TestWorkingStateStays(t *testing.T) {
 		end     string // reverts run
 		want    string // part of a problem
 	}{
-		"a peer without an address":            {nodes: []overlay.Node{nodeA(), homeless}, want: "the last known, 192.0.2.2, holds"},
+		"a peer without an address": {
+			nodes: []overlay.Node{nodeA(), homeless}, want: "the last known, 192.0.2.2, holds",
+		},
 		"no nodes":                             {nodes: []overlay.Node{}, want: "is not among the nodes any more"},
 		"no nodes when the agent starts again": {restart: true, nodes: []overlay.Node{}, want: "is not among the nodes"},
 		"a route to a VPN":                     {run: []string{"ip route add 10.0.0.0/8 via 192.0.2.254"}},
 		"a route to a pod here":                {run: []string{"ip route add 10.244.1.77/32 dev eth0"}},
-		"a network with the own pods":          {run: []string{"ip link add docker0 type bridge", "ip link set docker0 up", "ip addr add 10.244.1.129/25 dev docker0"}},
+		"a network with the own pods": {run: []string{
+			"ip link add docker0 type bridge", "ip link set docker0 up", "ip addr add 10.244.1.129/25 dev docker0",
+		}},
 		"a network with all own pods, when the agent starts again": {restart: true,
-			run: []string{"ip link add docker0 type bridge", "ip link set docker0 up", "ip addr add 10.244.1.200/24 dev docker0 metric 9"},
+			run: []string{
+				"ip link add docker0 type bridge", "ip link set docker0 up", "ip addr add 10.244.1.200/24 dev docker0 metric 9",
+			},
 			end: "ip link del docker0", want: "overlaps 10.244.1.0/24"},
 	} {
 		t.Run(name, func(t *testing.T) {

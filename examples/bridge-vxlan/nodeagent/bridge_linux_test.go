@@ -29,7 +29,8 @@ func TestTheBridgeIsKept(t *testing.T) {
 	}
 	h := newHost(t)
 	h.publish(t, nodeA())
-	h.start(t, "-bin-dir", h.path("bin"), "-executables", imageDir(t)) // without a periodic look: only events start a repair
+	// without a periodic look: only events start a repair
+	h.start(t, "-bin-dir", h.path("bin"), "-executables", imageDir(t))
 	h.status(t, isReady)
 	p := h.newPod(t, "pod")
 	require.NoError(t, p.add(t))
@@ -52,8 +53,11 @@ func TestTheBridgeIsKept(t *testing.T) {
 		h.do(t, "ip link set "+port+" "+harm)
 		p.reach(t, outside)
 	}
-	h.locked(t, func() { h.do(t, "ip -6 addr flush dev cni0") }) // also its link-local address, which it needs to find pods
-	require.Eventually(t, func() bool { return strings.Contains(h.do(t, "ip -6 addr show dev cni0"), "inet6 fe80::") }, patience, step)
+	// also its link-local address, which it needs to find pods
+	h.locked(t, func() { h.do(t, "ip -6 addr flush dev cni0") })
+	require.Eventually(t, func() bool {
+		return strings.Contains(h.do(t, "ip -6 addr show dev cni0"), "inet6 fe80::")
+	}, patience, step)
 	h.unwarned(t)
 
 	h.do(t, "ip link set cni0 alias cnikit:bridge:new") // the mark of a bridge that an ADD is making

@@ -32,7 +32,8 @@ func TestPlan(t *testing.T) {
 	assert.Equal(t, "nothing to do\n", h.cli(t, exitOK, "plan"))
 	out = h.cli(t, exitFindings, "plan", "-mtu", "1400", "-disable-gc")
 	assert.Regexp(t, `~ cnikit.5000: .* => .*1400`, out)
-	assert.Contains(t, out, " bytes\n      .disableGC: absent => true\n      .plugins[0].mtu: 1450 => 1400\ncnikit-agent: ")
+	assert.Contains(t, out,
+		" bytes\n      .disableGC: absent => true\n      .plugins[0].mtu: 1450 => 1400\ncnikit-agent: ")
 	h.end(t)
 
 	conflist := h.do(t, "cat "+h.conflist())
@@ -62,8 +63,11 @@ func TestCheckPassesBeforeAndAfterTheInstallation(t *testing.T) {
 	h.publish(t, nodeA(), nodeB())
 	h.put(t, "etc/containerd/config.toml", `plugins.cri.cni.conf_dir = "/net.d"`)
 	before := h.state(t)
-	out := h.cli(t, exitOK, "check", slices.Concat(h.flags, []string{"-topology", h.path("topology.json"), "-host-root", h.dir})...)
-	for _, topic := range []string{"rights", "kernel", "nodes", "tunnel", "pods +MTU 1450", "sysctls", "routes", "firewall", "runtime", "other CNIs"} {
+	out := h.cli(t, exitOK,
+		"check", slices.Concat(h.flags, []string{"-topology", h.path("topology.json"), "-host-root", h.dir})...)
+	for _, topic := range []string{
+		"rights", "kernel", "nodes", "tunnel", "pods +MTU 1450", "sysctls", "routes", "firewall", "runtime", "other CNIs",
+	} {
 		assert.Regexp(t, "\nok +"+topic, out)
 	}
 	assert.Regexp(t, "\nnote +peers +.*UDP port 4789", out)
@@ -84,7 +88,8 @@ func TestCheckFindsABlockedTunnelPort(t *testing.T) {
 	c.hosts[1].do(t, "iptables -I INPUT -p udp --dport 4789 -j DROP")
 	a.do(t, "iptables -I OUTPUT -d 192.0.2.3 -j DROP")
 	out := a.cli(t, exitFindings, "check", "-host-root", a.dir)
-	assert.Regexp(t, `\nFAIL +peers +1 of 2 .* only on the underlay, such as "b".* UDP port 4789 between 192.0.2.1 and 192.0.2.2`, out)
+	assert.Regexp(t,
+		`\nFAIL +peers +1 of 2 .* only on the underlay, such as "b".* UDP port 4789 between 192.0.2.1 and 192.0.2.2`, out)
 	assert.Regexp(t, `\nnote +peers +1 of 2 .* do not answer .*"c".* the node is up`, out)
 	assert.Regexp(t, `\nFAIL +firewall +a rule of chain OUTPUT .* to other nodes, such as 192.0.2.3`, out)
 	assert.Contains(t, out, "faults: 2\n")
@@ -113,7 +118,10 @@ func TestCheckNamesEachCause(t *testing.T) {
 			require.NoError(t, h.ns.Do(func() (err error) { socket, err = net.ListenPacket("udp4", ":4789"); return err }))
 			t.Cleanup(func() { socket.Close() })
 		}},
-		{"tunnel .*taken by the device cilium_vxlan(?s:.*)note .*of Cilium", run("ip link add cilium_vxlan up type vxlan external dstport 4789")},
+		{
+			"tunnel .*taken by the device cilium_vxlan(?s:.*)note .*of Cilium",
+			run("ip link add cilium_vxlan up type vxlan external dstport 4789"),
+		},
 		{"tunnel .*the device other, which is not ours", run("ip link add other type vxlan id 5000 dstport 4789")},
 		{"tunnel .*a bridge link that is not ours", run("ip link add cnikit.5000 type bridge")},
 		{"tunnel .*no link of this node has the address", run("ip addr flush dev eth0")},
@@ -125,12 +133,17 @@ func TestCheckNamesEachCause(t *testing.T) {
 		}},
 		{"pods .*raise it to 1330", run("ip link set eth0 mtu 1300")},
 		{"firewall .*drops packets", run("iptables -P FORWARD DROP")},
-		{"bridge .*10.42.0.1/24 of another network", run("ip link add cni0 type bridge", "ip addr add 10.42.0.1/24 dev cni0")},
+		{
+			"bridge .*10.42.0.1/24 of another network", run("ip link add cni0 type bridge", "ip addr add 10.42.0.1/24 dev cni0"),
+		},
 		{"other CNIs .*05-other.conf: comes before", put("net.d/05-other.conf", "{}")},
 		{"rights .*-data-dir: cannot write", put("leases", "")},
 		{"nodes .*topology.json", put("topology.json", "{")},
 		{"nodes .*is not among the nodes", func(t *testing.T, h *host) { h.publish(t, nodeB()) }},
-		{"runtime .*uses /k3s/net.d", put("var/lib/rancher/k3s/agent/etc/containerd/config.toml", "plugins.cri.cni.conf_dir = '/k3s/net.d'")},
+		{
+			"runtime .*uses /k3s/net.d",
+			put("var/lib/rancher/k3s/agent/etc/containerd/config.toml", "plugins.cri.cni.conf_dir = '/k3s/net.d'"),
+		},
 		{"runtime .*lacks an executable plugin loopback", func(t *testing.T, h *host) {
 			h.put(t, "etc/containerd/config.toml", "plugins.cri.cni = {conf_dir = '/net.d', bin_dir = '/bin'}")
 			require.NoError(t, os.Symlink(imageDir(t), h.path("bin")))
@@ -139,7 +152,8 @@ func TestCheckNamesEachCause(t *testing.T) {
 		h := newHost(t)
 		h.publish(t, nodeA(), nodeB())
 		c.damage(t, h)
-		out := h.cli(t, exitFindings, "check", slices.Concat(h.flags, []string{"-topology", h.path("topology.json"), "-host-root", h.dir})...)
+		out := h.cli(t, exitFindings,
+			"check", slices.Concat(h.flags, []string{"-topology", h.path("topology.json"), "-host-root", h.dir})...)
 		assert.Regexp(t, "\nFAIL  "+c.want, out)
 		assert.Contains(t, out, "faults: 1\n")
 	}

@@ -19,7 +19,8 @@ import (
 
 // absentNode returns a Node without a host.
 func absentNode(i int) overlay.Node {
-	return member(fmt.Sprint("n", i), fmt.Sprintf("172.16.%d.%d", i>>8, i&255), fmt.Sprintf("10.%d.%d.0/24", i>>8, i&255), fmt.Sprintf("fd01:%x::/64", i))
+	return member(fmt.Sprint("n", i), fmt.Sprintf("172.16.%d.%d", i>>8, i&255), fmt.Sprintf("10.%d.%d.0/24", i>>8, i&255),
+		fmt.Sprintf("fd01:%x::/64", i))
 }
 
 func absentNodes(count int) (nodes []overlay.Node) {
@@ -105,8 +106,10 @@ func (c churn) measure(t *testing.T, name string, bursts, size int, change func(
 	changes := bursts * (size + 2)
 	slices.Sort(delays)
 	t.Logf("%-20s %5d changes, each %6v CPU, %.1f writes, %.1f deletes; first echo p50 %v, p99 %v; peak RSS %d MiB",
-		name, changes, time.Duration((cpu-cpu0)/changes).Round(10*time.Microsecond), float64(applied-applied0)/float64(changes),
-		float64(deleted-deleted0)/float64(changes), delays[bursts/2], delays[bursts*99/100], total(proc+"/status", `VmHWM:\s+(\d+)`)>>10)
+		name, changes, time.Duration((cpu-cpu0)/changes).Round(10*time.Microsecond),
+		float64(applied-applied0)/float64(changes),
+		float64(deleted-deleted0)/float64(changes), delays[bursts/2], delays[bursts*99/100],
+		total(proc+"/status", `VmHWM:\s+(\d+)`)>>10)
 	require.Greater(t, applied, applied0, name)
 	require.LessOrEqual(t, max(applied-applied0, deleted-deleted0), writesPerNode*changes, name)
 }

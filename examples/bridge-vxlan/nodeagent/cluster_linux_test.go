@@ -29,7 +29,8 @@ type cluster struct {
 func newCluster(t *testing.T, size int) *cluster {
 	c := &cluster{underlay: newUnderlay(t, 1500)}
 	for i := 1; i <= size; i++ {
-		n := member(string(rune('a'+i-1)), fmt.Sprint("192.0.2.", i), fmt.Sprintf("10.244.%d.0/24", i), fmt.Sprintf("fd00:%d::/64", i))
+		n := member(string(rune('a'+i-1)), fmt.Sprint("192.0.2.", i), fmt.Sprintf("10.244.%d.0/24", i),
+			fmt.Sprintf("fd00:%d::/64", i))
 		n.Addresses = append(n.Addresses, fmt.Sprint("2001:db8::", i))
 		h := joinHost(t, c.underlay, n.Name, n.Addresses[0]+"/24")
 		h.do(t, "ip addr add "+n.Addresses[1]+"/64 dev eth0 nodad")

@@ -26,19 +26,38 @@ func TestProgram(t *testing.T) {
 		code           int
 		stdout, stderr string
 	}{
-		"help is not a failure":                       {[]string{"-h"}, 0, "Usage: cnikit-agent [command] [flags]\n", ""},
-		"help/by name":                                {[]string{"help"}, 0, "  uninstall  undo run and install on this host\n", ""},
-		"help/of a command":                           {[]string{"help", "install"}, 0, "Usage: cnikit-agent install [flags]\n", ""},
-		"help/asked of the command":                   {[]string{"uninstall", "-help"}, 0, "Usage: cnikit-agent uninstall [flags]\n", ""},
-		"help/of run, which has a name":               {[]string{"run", "-h"}, 0, "  -topology file\n", ""},
-		"help/of one without flags":                   {[]string{"wait", "-h"}, 0, "Usage: cnikit-agent wait\n\n", ""},
-		"help/of help":                                {[]string{"help", "help"}, 0, "Commands:\n", ""},
-		"help/of nothing":                             {[]string{"help", "me"}, 1, "", "cnikit-agent: command \"me\": is not known; use run, install, uninstall, status, plan, check, gc, ready, wait, version or help\n"},
-		"help/of too much":                            {[]string{"help", "run", "install"}, 1, "", "cnikit-agent: argument \"install\": is one too many; name one command\n"},
-		"an unknown command is reported":              {[]string{"remove"}, 1, "", "cnikit-agent: command \"remove\": is not known; use run, install, uninstall, status, plan, check, gc, ready, wait, version or help\n"},
-		"run is the default":                          {nil, 1, "", "cnikit-agent: -node=\"\": is empty; give this node's name among the nodes, or set the environment variable NODE_NAME; see \"cnikit-agent help run\"\n"},
-		"a bad value is reported in one line":         {[]string{"-mtu", "many"}, 1, "", "cnikit-agent: invalid value \"many\" for flag -mtu: it is not a whole number; see \"cnikit-agent help run\"\n"},
-		"an impossible value is reported in one line": {[]string{"run", "-node", "a", "-vni", "0"}, 1, "", "cnikit-agent: -vni=0: not a VXLAN network identifier; use 1 to 16777215\n"},
+		"help is not a failure":         {[]string{"-h"}, 0, "Usage: cnikit-agent [command] [flags]\n", ""},
+		"help/by name":                  {[]string{"help"}, 0, "  uninstall  undo run and install on this host\n", ""},
+		"help/of a command":             {[]string{"help", "install"}, 0, "Usage: cnikit-agent install [flags]\n", ""},
+		"help/asked of the command":     {[]string{"uninstall", "-help"}, 0, "Usage: cnikit-agent uninstall [flags]\n", ""},
+		"help/of run, which has a name": {[]string{"run", "-h"}, 0, "  -topology file\n", ""},
+		"help/of one without flags":     {[]string{"wait", "-h"}, 0, "Usage: cnikit-agent wait\n\n", ""},
+		"help/of help":                  {[]string{"help", "help"}, 0, "Commands:\n", ""},
+		"help/of nothing": {
+			[]string{"help", "me"}, 1, "",
+			"cnikit-agent: command \"me\": is not known; use run, install, uninstall, status, plan, check, gc, " +
+				"ready, wait, version or help\n",
+		},
+		"help/of too much": {
+			[]string{"help", "run", "install"}, 1, "", "cnikit-agent: argument \"install\": is one too many; name one command\n",
+		},
+		"an unknown command is reported": {
+			[]string{"remove"}, 1, "",
+			"cnikit-agent: command \"remove\": is not known; " +
+				"use run, install, uninstall, status, plan, check, gc, ready, wait, version or help\n",
+		},
+		"run is the default": {
+			nil, 1, "", "cnikit-agent: -node=\"\": is empty; " +
+				"give this node's name among the nodes, or set the environment variable NODE_NAME; see \"cnikit-agent help run\"\n",
+		},
+		"a bad value is reported in one line": {
+			[]string{"-mtu", "many"}, 1, "",
+			"cnikit-agent: invalid value \"many\" for flag -mtu: it is not a whole number; see \"cnikit-agent help run\"\n",
+		},
+		"an impossible value is reported in one line": {
+			[]string{"run", "-node", "a", "-vni", "0"}, 1, "",
+			"cnikit-agent: -vni=0: not a VXLAN network identifier; use 1 to 16777215\n",
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			code, stdout, stderr := execute(t.Context(), c.args...)

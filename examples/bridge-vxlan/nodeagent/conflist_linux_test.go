@@ -78,7 +78,9 @@ func TestWithABadTemplateTheConflistThatIsThereStays(t *testing.T) {
 		assert.True(t, r.Ready)
 		assert.Contains(t, r.Warnings[0], want)
 	}
-	assert.Equal(t, 4, strings.Count(h.log(), `level=ERROR msg="cannot make a new conflist, so the existing file stays" error="-conflist-template=`), "logged once by each")
+	assert.Equal(t, 4, strings.Count(h.log(),
+		`level=ERROR msg="cannot make a new conflist, so the existing file stays" error="-conflist-template=`),
+		"logged once by each")
 	assert.NotContains(t, h.log(), "not ready")
 	after, err := os.Stat(h.conflist())
 	require.NoError(t, err)
@@ -154,7 +156,8 @@ func TestTheConflistListsVersionsThatAllPluginsSpeak(t *testing.T) {
 	}
 	h := newHost(t)
 	h.publish(t, nodeA())
-	chained := strings.Replace(install.DefaultTemplate, "{{- range .Chained}}", `, {"type":"portmap"}{{- range .Chained}}`, 1)
+	chained := strings.Replace(install.DefaultTemplate, "{{- range .Chained}}",
+		`, {"type":"portmap"}{{- range .Chained}}`, 1)
 	require.NoError(t, os.WriteFile(h.path("template"), []byte(chained), 0o600))
 	args := []string{"-bin-dir", h.path("bin"), "-executables", imageDir(t), "-conflist-template", h.path("template")}
 	h.putPlugin(t, "portmap", `"0.4.0","1.0.0"`)
@@ -187,7 +190,8 @@ func TestWithoutADirectoryOfPluginsOthersCountAsOld(t *testing.T) {
 	h.lists(t, "1.1.0", true)
 	h.lists(t, "1.0.0", true)
 	h.end(t)
-	chained := strings.Replace(install.DefaultTemplate, "{{- range .Chained}}", `, {"type":"portmap"}{{- range .Chained}}`, 1)
+	chained := strings.Replace(install.DefaultTemplate, "{{- range .Chained}}",
+		`, {"type":"portmap"}{{- range .Chained}}`, 1)
 	require.NoError(t, os.WriteFile(h.path("template"), []byte(chained), 0o600))
 	h.start(t, "-conflist-template", h.path("template"))
 	h.lists(t, "1.1.0", false)
@@ -195,7 +199,8 @@ func TestWithoutADirectoryOfPluginsOthersCountAsOld(t *testing.T) {
 
 func (h *host) installOnce(t *testing.T, flags ...string) {
 	t.Helper()
-	out, err := h.ns.Command(t.Context(), agentProgram(t), append([]string{"install", "-conf-dir", h.path("net.d")}, flags...)...).CombinedOutput()
+	out, err := h.ns.Command(t.Context(), agentProgram(t),
+		append([]string{"install", "-conf-dir", h.path("net.d")}, flags...)...).CombinedOutput()
 	require.NoError(t, err, "%s", out)
 }
 

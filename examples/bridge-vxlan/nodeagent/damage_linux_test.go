@@ -55,7 +55,8 @@ func TestDamageIsRepairedOrReported(t *testing.T) {
 			run(tc.damage)
 			require.NoError(t, a.agent.Process.Signal(syscall.SIGCONT))
 			began := time.Now()
-			require.Eventually(t, func() bool { return strings.Contains(a.log()[before:], tc.logged) }, patience, step, tc.damage)
+			require.Eventually(t, func() bool { return strings.Contains(a.log()[before:], tc.logged) },
+				patience, step, tc.damage)
 			t.Logf("%s: logged after %v", tc.damage, time.Since(began).Round(time.Millisecond))
 			if tc.undo == "join" {
 				require.NoError(t, c.underlay.Join(t.Context(), a.ns, "eth0", netip.MustParsePrefix("192.0.2.1/24")))

@@ -43,7 +43,9 @@ type hookedPlace struct {
 }
 
 // hooked waits until the places have the hooks of the extension "guard", in a state and at least a generation.
-func (h *host) hooked(t *testing.T, state extension.UseState, generation int, names ...string) (places map[string]hookedPlace) {
+func (h *host) hooked(t *testing.T, state extension.UseState,
+	generation int, names ...string,
+) (places map[string]hookedPlace) {
 	h.status(t, func(r report) bool {
 		text, _ := json.Marshal(r.Features["extensions"])
 		all := json.Unmarshal(text, &places) == nil && r.Ready
@@ -63,8 +65,8 @@ func TestHostsExtensions(t *testing.T) {
 	h.publish(t, nodeA())
 	plain := []string{"-bin-dir", h.path("bin"), "-executables", imageDir(t)}
 	flags := append([]string{
-		"-extensions=directory", "-extension-dir", h.path("x"), "-extension-policy=Always", "-extension-link", "-bpf-dir", root,
-		"-extension-points=pod,overlay,device,xdp", "-extension-cgroup", emptyCgroup(t),
+		"-extensions=directory", "-extension-dir", h.path("x"), "-extension-policy=Always",
+		"-extension-link", "-bpf-dir", root, "-extension-points=pod,overlay,device,xdp", "-extension-cgroup", emptyCgroup(t),
 	}, plain...)
 	socket := h.path("x", "guard", extension.SocketName)
 	meter := &extensiontest.Extension{}
@@ -76,7 +78,9 @@ func TestHostsExtensions(t *testing.T) {
 	web, client := h.newPod(t, "web"), h.newPod(t, "client")
 	require.NoError(t, errors.Join(web.add(t), web.check(t), h.runtime(t, func(r chain.Runner, l *chain.List) error {
 		named := client.attachment()
-		named.Args = cni.Args{{Key: "IgnoreUnknown", Value: "1"}, {Key: "K8S_POD_NAMESPACE", Value: "shop"}, {Key: "K8S_POD_NAME", Value: "client-0"}}
+		named.Args = cni.Args{{Key: "IgnoreUnknown", Value: "1"}, {Key: "K8S_POD_NAMESPACE", Value: "shop"}, {
+			Key: "K8S_POD_NAME", Value: "client-0",
+		}}
 		_, err := r.Add(t.Context(), l, named)
 		return err
 	})))
@@ -89,7 +93,8 @@ func TestHostsExtensions(t *testing.T) {
 	h.do(t, "ip link del cnikit.5000")
 	h.hooked(t, extension.Attached, 2, "overlay")
 
-	stop := extensiontest.Start(t, socket, (&extensiontest.Extension{Deny: true, Hooks: []extension.Hook{{Entrypoint: "to_pod", Kind: datapath.Pre}}}).Serve)
+	stop := extensiontest.Start(t, socket,
+		(&extensiontest.Extension{Deny: true, Hooks: []extension.Hook{{Entrypoint: "to_pod", Kind: datapath.Pre}}}).Serve)
 	h.hooked(t, extension.Attached, 2, "pod/web/eth0", "pod/client/eth0")
 	stop()
 	h.kill(t)

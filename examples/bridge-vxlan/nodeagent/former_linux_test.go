@@ -18,7 +18,8 @@ func TestPodsStartBesideAFormerBridge(t *testing.T) {
 	h.publish(t, nodeA())
 	h.start(t, "-bin-dir", h.path("bin"), "-executables", imageDir(t))
 	h.status(t, func(r report) bool {
-		return r.Ready && len(r.Problems) == 0 && slices.ContainsFunc(r.Warnings, func(w string) bool { return strings.HasSuffix(w, "ip link delete cbr0") })
+		return r.Ready && len(r.Problems) == 0 &&
+			slices.ContainsFunc(r.Warnings, func(w string) bool { return strings.HasSuffix(w, "ip link delete cbr0") })
 	})
 	p := h.newPod(t, "pod")
 	require.NoError(t, p.add(t))

@@ -19,8 +19,8 @@ import (
 	"github.com/cnikit/cnikit/cni/remote"
 )
 
-// gateRig is a node with -network-policy alone. In the namespace "shop", only web may reach db. The API server never has the addresses
-// of the pods.
+// gateRig is a node with -network-policy alone. In the namespace "shop", only web may reach db.
+// The API server never has the addresses of the pods.
 type gateRig struct {
 	*host
 	t     *testing.T
@@ -33,14 +33,16 @@ func newGateRig(t *testing.T) *gateRig {
 	items := map[string][]string{"networkpolicies": {`{"metadata":{"namespace":"shop","name":"db"},
 		"spec":{"podSelector":{"matchLabels":{"app":"db"}},"ingress":[{"from":[{"podSelector":{"matchLabels":{"app":"web"}}}]}]}}`}}
 	for _, name := range []string{"db", "web"} {
-		items["pods"] = append(items["pods"], fmt.Sprintf(`{"metadata":{"namespace":"shop","name":%q,"labels":{"app":%[1]q}},"spec":{"nodeName":"a"}}`, name))
+		items["pods"] = append(items["pods"],
+			fmt.Sprintf(`{"metadata":{"namespace":"shop","name":%q,"labels":{"app":%[1]q}},"spec":{"nodeName":"a"}}`, name))
 	}
 	h := newHost(t)
 	return &gateRig{host: h, t: t, api: newPolicyAPI(t, h, items), image: imageDir(t)}
 }
 
 func (r *gateRig) run(flags ...string) {
-	r.startOn(r.t, r.api.apiServer, slices.Concat(flags, r.extra, []string{"-bin-dir", r.path("bin"), "-executables", r.image})...)
+	r.startOn(r.t, r.api.apiServer,
+		slices.Concat(flags, r.extra, []string{"-bin-dir", r.path("bin"), "-executables", r.image})...)
 }
 
 func (r *gateRig) enforce() {
@@ -61,7 +63,9 @@ func (r *gateRig) try(name string) (*pod, error) {
 	p := r.newPod(r.t, name)
 	return p, r.runtime(r.t, func(runner chain.Runner, l *chain.List) error {
 		attachment := p.attachment()
-		attachment.Args = []cni.Arg{{Key: "IgnoreUnknown", Value: "1"}, {Key: "K8S_POD_NAMESPACE", Value: namespace}, {Key: "K8S_POD_NAME", Value: name}}
+		attachment.Args = []cni.Arg{
+			{Key: "IgnoreUnknown", Value: "1"}, {Key: "K8S_POD_NAMESPACE", Value: namespace}, {Key: "K8S_POD_NAME", Value: name},
+		}
 		result, err := runner.Add(r.t.Context(), l, attachment)
 		for i := 0; err == nil && i < len(result.IPs); i++ {
 			p.ips = append(p.ips, result.IPs[i].Address.Addr())
@@ -86,7 +90,8 @@ func (r *gateRig) requireWaits(name, reason string) {
 func (r *gateRig) restricts(pods ...*pod) {
 	r.t.Helper()
 	require.EventuallyWithT(r.t, func(t *assert.CollectT) {
-		table, _ := r.ns.Command(r.t.Context(), "sh", "-c", "nft list set bridge cnikit_sources_cnikit sources4; nft list set inet cnikit_sources_cnikit sources4").CombinedOutput()
+		table, _ := r.ns.Command(r.t.Context(), "sh", "-c", "nft list set bridge cnikit_sources_cnikit sources4; "+
+			"nft list set inet cnikit_sources_cnikit sources4").CombinedOutput()
 		require.Equal(t, len(pods), strings.Count(string(table), `" . `), string(table))
 		for _, p := range pods {
 			require.Regexp(t, fmt.Sprintf(`"%s" \. %s\b`, netif.HostName(p.name, "eth0"), p.ips[0]), string(table))

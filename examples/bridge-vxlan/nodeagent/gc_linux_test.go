@@ -24,7 +24,9 @@ type twoSandboxes struct {
 	criapi.UnimplementedRuntimeServiceServer
 }
 
-func (*twoSandboxes) ListPodSandbox(context.Context, *criapi.ListPodSandboxRequest) (*criapi.ListPodSandboxResponse, error) {
+func (*twoSandboxes) ListPodSandbox(context.Context,
+	*criapi.ListPodSandboxRequest,
+) (*criapi.ListPodSandboxResponse, error) {
 	return &criapi.ListPodSandboxResponse{Items: []*criapi.PodSandbox{
 		{Id: "live", State: criapi.PodSandboxState_SANDBOX_READY},
 		{Id: "stop", State: criapi.PodSandboxState_SANDBOX_NOTREADY},
@@ -78,11 +80,14 @@ func TestGCByTheListOfTheRuntime(t *testing.T) {
 	h.libcniPod(t, "cnikit", "podman")
 
 	assert.Equal(t, 2, strings.Count(h.cli(t, exitOK, "gc"), "younger than -gc-grace"))
-	assert.Contains(t, h.cli(t, exitFindings, "gc", "-gc-grace=0s", "-dry-run"), "network cnikit: stale: gone/eth0 with 10.207.13.4,fd00:207:13::4\n")
-	assert.Contains(t, h.cli(t, exitFailed, "gc", "-gc-grace=0s", "-cri-socket", h.path("absent")), "name the socket that the kubelet uses")
+	assert.Contains(t, h.cli(t, exitFindings, "gc", "-gc-grace=0s", "-dry-run"),
+		"network cnikit: stale: gone/eth0 with 10.207.13.4,fd00:207:13::4\n")
+	assert.Contains(t, h.cli(t, exitFailed, "gc", "-gc-grace=0s", "-cri-socket", h.path("absent")),
+		"name the socket that the kubelet uses")
 	require.Len(t, h.leases(t), 8)
 
-	assert.Regexp(t, "^.*deleted: gone/.*\n.*kept: podman/.*\n.*passed: live/.*\ncnikit-agent: ", h.cli(t, exitFindings, "gc", "-gc-grace=0s", "-check"))
+	assert.Regexp(t, "^.*deleted: gone/.*\n.*kept: podman/.*\n.*passed: live/.*\ncnikit-agent: ",
+		h.cli(t, exitFindings, "gc", "-gc-grace=0s", "-check"))
 	assert.Len(t, h.leases(t), 6)
 	assert.NoFileExists(t, h.path("libcni/results/cnikit-gone-eth0"))
 }
@@ -96,7 +101,8 @@ func TestGCByTheCacheOfPackageChain(t *testing.T) {
 	cache := "-result-cache=" + h.path("cache")
 	h.put(t, "second/attachments/other", "")
 	assert.Contains(t, h.cli(t, exitFailed, "gc", cache+","+h.path("second")), "has several caches")
-	assert.Regexp(t, "(?s)failed: lost/.* -bin-dir\n.*failed: live/.* -bin-dir\n", h.cli(t, exitFailed, "gc", cache, "-check", "-bin-dir", h.dir))
+	assert.Regexp(t, "(?s)failed: lost/.* -bin-dir\n.*failed: live/.* -bin-dir\n",
+		h.cli(t, exitFailed, "gc", cache, "-check", "-bin-dir", h.dir))
 	assert.Regexp(t, "^.*deleted: lost/.*\n.*passed: live/.*\n$", h.cli(t, exitOK, "gc", cache, "-check"))
 
 	gone := h.newPod(t, "gone")
@@ -107,7 +113,8 @@ func TestGCByTheCacheOfPackageChain(t *testing.T) {
 	}
 	socket := "-cri-socket=" + serveCRI(t)
 	assert.Contains(t, h.cli(t, exitOK, "gc", cache, socket, "-gc-grace=1h"), "gone/eth0: it is younger")
-	h.do(t, "find "+h.path("cache/attachments")+" -name *gone* -exec touch -d yesterday {} +") // other pods keep the directory young
+	// other pods keep the directory young
+	h.do(t, "find "+h.path("cache/attachments")+" -name *gone* -exec touch -d yesterday {} +")
 	assert.Contains(t, h.cli(t, exitOK, "gc", cache, socket, "-gc-grace=1h"), "deleted: gone/eth0")
 	assert.Equal(t, "nothing to do\n", h.cli(t, exitOK, "gc", cache, socket))
 	assert.Len(t, h.leases(t), 2)
@@ -127,11 +134,14 @@ func TestGCSparesUnmarkedPods(t *testing.T) {
 
 	require.NoError(t, os.RemoveAll(h.path("libcni")))
 	h.put(t, "leases/cnikit/10.207.13.8", "lost\r\neth0")
-	assert.Regexp(t, "kept: lost/.*the port "+port+".*\n.*kept: other/.* has its address.*\n.*GC is not sent", h.cli(t, exitFailed, "gc", "-exclusive"))
+	assert.Regexp(t, "kept: lost/.*the port "+port+".*\n.*kept: other/.* has its address.*\n.*GC is not sent",
+		h.cli(t, exitFailed, "gc", "-exclusive"))
 	require.NoError(t, os.Remove(h.path("leases/cnikit/10.207.13.8")))
-	h.put(t, "net.d/20.conf", `{"cniVersion":"1.1.0","name":"lan","type":"macvlan","ipam":{"type":"host-local","dataDir":"`+h.path("leases")+`"}}`)
+	h.put(t, "net.d/20.conf",
+		`{"cniVersion":"1.1.0","name":"lan","type":"macvlan","ipam":{"type":"host-local","dataDir":"`+h.path("leases")+`"}}`)
 	h.put(t, "leases/lan/10.207.15.9", "hidden")
-	assert.Regexp(t, "kept: hidden/.*does not list any pod.*\n.*GC is not sent", h.cli(t, exitFailed, "gc", "-exclusive", "-gc-networks=lan"))
+	assert.Regexp(t, "kept: hidden/.*does not list any pod.*\n.*GC is not sent",
+		h.cli(t, exitFailed, "gc", "-exclusive", "-gc-networks=lan"))
 
 	(&host{dir: "/run"}).put(t, "netns/other", "")
 	require.NoError(t, unix.Mount(p.ns.Path(), "/run/netns/other", "", unix.MS_BIND, ""))
@@ -146,7 +156,8 @@ func TestGCOfSeveralNetworksByTheResultCache(t *testing.T) {
 	h := gcHost(t, "-disable-gc", "-gc-grace=0s", "-gc-networks=cnikit,second")
 	h.put(t, "leases/cnikit/10.207.13.9", "lost\r\neth0")
 	h.put(t, "leases/second/10.207.14.9", "lost")
-	h.put(t, "net.d/20.conflist", `{"cniVersion":"1.1.0","name":"second","plugins":[{"type":"cnikit-bridge","bridge":"second0",
+	h.put(t, "net.d/20.conflist",
+		`{"cniVersion":"1.1.0","name":"second","plugins":[{"type":"cnikit-bridge","bridge":"second0",
 		"ipam":{"type":"cnikit-ipam","subnet":"10.207.14.0/24","dataDir":"`+h.path("leases")+`"}},{"type":"spy"}]}`)
 	require.NoError(t, os.WriteFile(h.path("bin/spy"), []byte(`#!/bin/sh
 cat >"$0.$CNI_COMMAND"; echo '{"cniVersion":"1.1.0","supportedVersions":["1.1.0"]}'`), 0o700))
@@ -157,7 +168,8 @@ cat >"$0.$CNI_COMMAND"; echo '{"cniVersion":"1.1.0","supportedVersions":["1.1.0"
 	require.NoError(t, os.Remove(h.path("libcni/results/second-torn-eth0")))
 	require.NoError(t, os.Remove(h.path("net.d/20.conflist"))) // as for a network of Multus
 
-	assert.Equal(t, "network cnikit: skipped: it has disableGC\nnetwork second: deleted: lost/eth0 with 10.207.14.9\n", h.cli(t, exitOK, "gc"))
+	assert.Equal(t, "network cnikit: skipped: it has disableGC\nnetwork second: deleted: lost/eth0 with 10.207.14.9\n",
+		h.cli(t, exitOK, "gc"))
 	assert.NoFileExists(t, h.path("leases/second/10.207.14.9"))
 	assert.NoFileExists(t, h.path("bin/spy.GC"))
 	h.cli(t, exitOK, "gc", "-exclusive")
@@ -179,6 +191,7 @@ func TestTheAgentCollectsAndChecks(t *testing.T) {
 	assert.Len(t, h.leases(t), 2)
 	(&host{ns: p.ns}).do(t, "ip -4 addr flush dev eth0")
 	h.status(t, func(r report) bool {
-		return r.Ready && len(r.Warnings) == 1 && strings.HasPrefix(r.Warnings[0], "CHECK of network cnikit: broken: live/eth0")
+		return r.Ready && len(r.Warnings) == 1 &&
+			strings.HasPrefix(r.Warnings[0], "CHECK of network cnikit: broken: live/eth0")
 	})
 }

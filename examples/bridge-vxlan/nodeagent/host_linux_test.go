@@ -185,7 +185,8 @@ func agentProgram(t *testing.T) string {
 // uninstall runs the command uninstall with the host's directories, and returns its output.
 func (h *host) uninstall(t *testing.T, flags ...string) (string, error) {
 	args := append([]string{
-		"uninstall", "-conf-dir", h.path("net.d"), "-status-file", h.statusFile(), "-bin-dir", h.path("bin"), "-data-dir", h.path("leases"),
+		"uninstall", "-conf-dir", h.path("net.d"), "-status-file", h.statusFile(), "-bin-dir", h.path("bin"),
+		"-data-dir", h.path("leases"),
 	}, flags...)
 	out, err := h.ns.Command(t.Context(), agentProgram(t), args...).CombinedOutput()
 	return string(out), err
@@ -254,7 +255,9 @@ func (h *host) state(t *testing.T) cnitest.State {
 	t.Helper()
 	state, err := h.ns.State()
 	require.NoError(t, err)
-	return slices.DeleteFunc(state, func(line string) bool { return strings.Contains(line, " fe80:") || strings.Contains(line, " ff00:") })
+	return slices.DeleteFunc(state, func(line string) bool {
+		return strings.Contains(line, " fe80:") || strings.Contains(line, " ff00:")
+	})
 }
 
 // status waits until the status file satisfies a condition.
@@ -331,7 +334,9 @@ func (h *host) runtime(t *testing.T, fn func(chain.Runner, *chain.List) error) e
 
 // runtimeStatus returns the error of STATUS.
 func (h *host) runtimeStatus(t *testing.T) error {
-	return h.runtime(t, func(r chain.Runner, l *chain.List) error { return r.Status(context.WithoutCancel(t.Context()), l) })
+	return h.runtime(t, func(r chain.Runner, l *chain.List) error {
+		return r.Status(context.WithoutCancel(t.Context()), l)
+	})
 }
 
 // pod is a container on a host.
@@ -352,7 +357,9 @@ func (h *host) newPod(t *testing.T, name string) *pod {
 }
 
 func (p *pod) attachment() chain.Attachment {
-	return chain.Attachment{ContainerID: p.name, NetNS: p.ns.Path(), IfName: "eth0", Capabilities: map[string]any{"portMappings": p.ports}}
+	return chain.Attachment{
+		ContainerID: p.name, NetNS: p.ns.Path(), IfName: "eth0", Capabilities: map[string]any{"portMappings": p.ports},
+	}
 }
 
 func (p *pod) add(t *testing.T) error {

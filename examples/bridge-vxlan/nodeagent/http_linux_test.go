@@ -30,10 +30,12 @@ func fetch(transport *http.Transport, path string) string {
 // serves waits until a page on the host's loopback contains all texts, and returns it.
 func (h *host) serves(t *testing.T, path string, texts ...string) (page string) {
 	t.Helper()
-	transport := &http.Transport{DisableKeepAlives: true, DialContext: func(_ context.Context, network, address string) (conn net.Conn, err error) {
-		err = h.ns.Do(func() (err error) { conn, err = net.Dial(network, address); return err })
-		return conn, err
-	}}
+	transport := &http.Transport{
+		DisableKeepAlives: true, DialContext: func(_ context.Context, network, address string) (conn net.Conn, err error) {
+			err = h.ns.Do(func() (err error) { conn, err = net.Dial(network, address); return err })
+			return conn, err
+		},
+	}
 	require.EventuallyWithT(t, func(c *assert.CollectT) {
 		page = fetch(transport, path)
 		for _, text := range texts {
@@ -120,12 +122,16 @@ func (h *host) socket() string { return h.statusFile() + ".sock" }
 
 // unixTransport sends all requests to a socket.
 func unixTransport(path string) *http.Transport {
-	return &http.Transport{DisableKeepAlives: true, Dial: func(string, string) (net.Conn, error) { return net.Dial("unix", path) }}
+	return &http.Transport{
+		DisableKeepAlives: true, Dial: func(string, string) (net.Conn, error) { return net.Dial("unix", path) },
+	}
 }
 
 func (h *host) awaitSocket(t *testing.T) {
 	t.Helper()
-	require.Eventually(t, func() bool { return strings.HasPrefix(fetch(unixTransport(h.socket()), "/healthz"), "200") }, patience, step)
+	require.Eventually(t, func() bool {
+		return strings.HasPrefix(fetch(unixTransport(h.socket()), "/healthz"), "200")
+	}, patience, step)
 }
 
 func TestProbeFindsAFirewallBetweenNodes(t *testing.T) {

@@ -55,7 +55,8 @@ func TestInstall(t *testing.T) {
 
 	out, err = h.install(t, "-executables", h.path("nowhere"))
 	require.Error(t, err)
-	assert.Equal(t, `cnikit-agent: -executables="`+h.path("nowhere")+`": lacks cnikit-bridge and cnikit-ipam; give the directory that has the plugins`+"\n", out)
+	assert.Equal(t, `cnikit-agent: -executables="`+h.path("nowhere")+
+		`": lacks cnikit-bridge and cnikit-ipam; give the directory that has the plugins`+"\n", out)
 }
 
 func TestRunNeedsThePluginsThatItIsToKeep(t *testing.T) {
@@ -65,7 +66,8 @@ func TestRunNeedsThePluginsThatItIsToKeep(t *testing.T) {
 	require.NoError(t, os.Remove(filepath.Join(image, "cnikit-ipam")))
 	cmd := h.command(t, "run", "-node", "a", "-bin-dir", h.path("bin"), "-executables", image)
 	require.Error(t, cmd.Run())
-	assert.Contains(t, h.log(), `cnikit-agent: -executables="`+image+`": lacks cnikit-ipam; give the directory that has the plugins`)
+	assert.Contains(t, h.log(),
+		`cnikit-agent: -executables="`+image+`": lacks cnikit-ipam; give the directory that has the plugins`)
 }
 
 // Without privileges, the program fails at once and names the missing ones.
@@ -78,7 +80,9 @@ func TestPrivilegesAreNeeded(t *testing.T) {
 	for want, args := range map[string][]string{
 		"run as root (CAP_NET_ADMIN and CAP_SYS_ADMIN; this process has 0x0000000000000000)": {"run", "-node", "a"},
 		"not permitted to configure the network: run as root ":                               {"uninstall"},
-		"permission denied; run as root, or as the owner of the directories":                 {"install", "-bin-dir", filepath.Join(dir, "bin"), "-executables", imageDir(t)},
+		"permission denied; run as root, or as the owner of the directories": {
+			"install", "-bin-dir", filepath.Join(dir, "bin"), "-executables", imageDir(t),
+		},
 	} {
 		args = append([]string{"--bounding-set=-all", "--inh-caps=-all", agentProgram(t)}, args...)
 		out, err := exec.CommandContext(t.Context(), setpriv, args...).CombinedOutput()

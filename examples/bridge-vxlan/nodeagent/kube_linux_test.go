@@ -138,7 +138,9 @@ type nodeEvent struct {
 type kubeObject = map[string]any
 
 func newAPIServer(t *testing.T, h *host, nodes ...overlay.Node) *apiServer {
-	s := &apiServer{host: h, address: "127.0.0.1:0", apiState: &apiState{nodes: map[string]overlay.Node{}, changed: make(chan struct{})}}
+	s := &apiServer{
+		host: h, address: "127.0.0.1:0", apiState: &apiState{nodes: map[string]overlay.Node{}, changed: make(chan struct{})},
+	}
 	for _, n := range nodes {
 		s.put(n)
 	}
@@ -169,7 +171,9 @@ func (s *apiServer) awaitNode(t *testing.T, name string, wanted func(overlay.Nod
 func (s *apiServer) start(t *testing.T) {
 	ended := make(chan struct{})
 	s.ended = ended
-	s.server = httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { s.serve(w, r, ended) }))
+	s.server = httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		s.serve(w, r, ended)
+	}))
 	require.NoError(t, s.server.Listener.Close())
 	require.NoError(t, s.host.ns.Do(func() (err error) {
 		s.server.Listener, err = net.Listen("tcp", s.address)
@@ -256,8 +260,8 @@ func object(n overlay.Node, version int) kubeObject {
 	return kubeObject{
 		"apiVersion": "v1", "kind": "Node",
 		"metadata": kubeObject{
-			"name": n.Name, "uid": n.UID, "creationTimestamp": n.Created.Format(time.RFC3339), "resourceVersion": strconv.Itoa(version),
-			"annotations": kubeObject{kube.TunnelAnnotation: n.Tunnel},
+			"name": n.Name, "uid": n.UID, "creationTimestamp": n.Created.Format(time.RFC3339),
+			"resourceVersion": strconv.Itoa(version), "annotations": kubeObject{kube.TunnelAnnotation: n.Tunnel},
 		},
 		"spec":   kubeObject{"podCIDR": n.PodCIDRs[0], "podCIDRs": n.PodCIDRs},
 		"status": kubeObject{"addresses": addresses},
@@ -318,7 +322,9 @@ func (s *apiServer) servePatch(w http.ResponseWriter, r *http.Request) {
 
 func refuse(w http.ResponseWriter, code int, reason string) {
 	w.WriteHeader(code)
-	_ = json.NewEncoder(w).Encode(kubeObject{"apiVersion": "v1", "kind": "Status", "status": "Failure", "code": code, "reason": reason})
+	_ = json.NewEncoder(w).Encode(kubeObject{
+		"apiVersion": "v1", "kind": "Status", "status": "Failure", "code": code, "reason": reason,
+	})
 }
 
 func (s *apiServer) serveList(w http.ResponseWriter) {
@@ -329,7 +335,8 @@ func (s *apiServer) serveList(w http.ResponseWriter) {
 		items = append(items, object(n, len(s.events)))
 	}
 	_ = json.NewEncoder(w).Encode(kubeObject{
-		"apiVersion": "v1", "kind": "NodeList", "metadata": kubeObject{"resourceVersion": strconv.Itoa(len(s.events))}, "items": items,
+		"apiVersion": "v1", "kind": "NodeList",
+		"metadata": kubeObject{"resourceVersion": strconv.Itoa(len(s.events))}, "items": items,
 	})
 }
 

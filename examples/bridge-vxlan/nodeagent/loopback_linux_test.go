@@ -46,7 +46,8 @@ func TestAgentKeepsLoopbackUntilAnotherComes(t *testing.T) {
 	h.start(t, "-bin-dir", h.path("bin"), "-executables", image)
 	require.Empty(t, h.status(t, isCalm).Warnings)
 	h.runsLoopback(t)
-	require.NotContains(t, readText(t, h.path("bin", ".cnikit-agent.cnikit-installed")), loopbackType, "earlier agents read this record")
+	require.NotContains(t, readText(t, h.path("bin", ".cnikit-agent.cnikit-installed")), loopbackType,
+		"earlier agents read this record")
 
 	require.NoError(t, install.WriteFile(path, install.File{Content: []byte(foreignScript)}))
 	h.awaitWarning(t, "lacks an executable plugin loopback", true)
@@ -83,7 +84,8 @@ func TestAnotherPluginIsNotInstalledAsLoopback(t *testing.T) {
 	t.Parallel()
 	h, image := newHost(t), t.TempDir()
 	for _, name := range plugins() {
-		require.NoError(t, os.WriteFile(filepath.Join(image, name), []byte(foreignScript+`echo '{"supportedVersions": ["1.0.0"]}'`), 0o755))
+		require.NoError(t, os.WriteFile(filepath.Join(image, name),
+			[]byte(foreignScript+`echo '{"supportedVersions": ["1.0.0"]}'`), 0o755))
 	}
 	out, err := h.install(t, "-executables", image)
 	require.NoError(t, err, out)
@@ -93,19 +95,22 @@ func TestAnotherPluginIsNotInstalledAsLoopback(t *testing.T) {
 
 // inMounts prepares the program in a mount namespace of its own, after a script.
 func (h *host) inMounts(t *testing.T, script string, args ...string) *cnitest.Cmd {
-	return h.logged(t, cnitest.Tool(t, "unshare"), append([]string{"--mount", "sh", "-ec", script + `; exec "$@"`, "sh", agentProgram(t)}, args...)...)
+	return h.logged(t, cnitest.Tool(t, "unshare"),
+		append([]string{"--mount", "sh", "-ec", script + `; exec "$@"`, "sh", agentProgram(t)}, args...)...)
 }
 
 // startInMounts is start in a mount namespace of its own.
 func (h *host) startInMounts(t *testing.T, script string, flags ...string) {
-	h.launch(t, h.inMounts(t, script, slices.Concat([]string{"run", "-topology", h.path("topology.json")}, h.flags, flags)...))
+	h.launch(t, h.inMounts(t, script,
+		slices.Concat([]string{"run", "-topology", h.path("topology.json")}, h.flags, flags)...))
 }
 
 func TestPluginsThatOtherMeansInstall(t *testing.T) {
 	t.Parallel()
 	h := newHost(t)
 	bin := h.path("opt", "cni", "bin")
-	mount := "mount --bind " + h.path("opt") + " /opt; for d in /etc/containerd /etc/crio; do [ ! -d $d ] || mount -t tmpfs none $d; done"
+	mount := "mount --bind " + h.path("opt") +
+		" /opt; for d in /etc/containerd /etc/crio; do [ ! -d $d ] || mount -t tmpfs none $d; done"
 	require.NoError(t, os.Mkdir(h.path("opt"), 0o755))
 	h.publish(t, nodeA())
 	h.startInMounts(t, mount)
@@ -119,7 +124,9 @@ func TestPluginsThatOtherMeansInstall(t *testing.T) {
 	require.NoError(t, err, out)
 	h.startInMounts(t, mount)
 	h.shows(t, "cat "+h.conflist(), portmapType, 1)
-	for name, warning := range map[string]string{portmapType: "hostPort of pods is ignored", loopbackType: "lacks an executable plugin loopback"} {
+	for name, warning := range map[string]string{
+		portmapType: "hostPort of pods is ignored", loopbackType: "lacks an executable plugin loopback",
+	} {
 		h.awaitWarning(t, warning, false)
 		require.NoError(t, os.Remove(filepath.Join(bin, name)))
 		h.awaitWarning(t, warning, true)
@@ -127,7 +134,10 @@ func TestPluginsThatOtherMeansInstall(t *testing.T) {
 	h.shows(t, "cat "+h.conflist(), portmapType, 0)
 	h.end(t)
 
-	require.Error(t, h.inMounts(t, mount, slices.Concat([]string{"check", "-topology", h.path("topology.json")}, h.flags)...).Run())
-	assert.Regexp(t, `\nFAIL +plugins +/opt/cni/bin lacks an executable plugin loopback.*\nFAIL +plugins +hostPort of pods is ignored`, h.log())
+	require.Error(t, h.inMounts(t, mount,
+		slices.Concat([]string{"check", "-topology", h.path("topology.json")}, h.flags)...).Run())
+	assert.Regexp(t,
+		`\nFAIL +plugins +/opt/cni/bin lacks an executable plugin loopback.*\nFAIL +plugins +hostPort of pods is ignored`,
+		h.log())
 	assert.Regexp(t, `\nnote +mounts +/var/run/netns is not on a shared mount`, h.log())
 }

@@ -25,14 +25,19 @@ func hourOf(page string) (series []promtoolKeys) {
 		if regexp.MustCompile(`_(total|bucket|count|sum)$`).MatchString(m[1]) {
 			growth = m[3]
 		}
-		series = append(series, promtoolKeys{"series": fmt.Sprintf(`%s{job="cnikit",instance="a",%s}`, m[1], m[2]), "values": m[3] + "+" + growth + "x60"})
+		series = append(series, promtoolKeys{
+			"series": fmt.Sprintf(`%s{job="cnikit",instance="a",%s}`, m[1], m[2]), "values": m[3] + "+" + growth + "x60",
+		})
 	}
 	return series
 }
 
 // hasResult is a test of promtool that a query returns a number.
 func hasResult(query string) promtoolKeys {
-	return promtoolKeys{"expr": "count((" + query + ") >= 0) > bool 0", "eval_time": "1h", "exp_samples": []promtoolKeys{{"labels": "{}", "value": 1}}}
+	return promtoolKeys{
+		"expr": "count((" + query + ") >= 0) > bool 0", "eval_time": "1h",
+		"exp_samples": []promtoolKeys{{"labels": "{}", "value": 1}},
+	}
 }
 
 // Prometheus evaluates rules and dashboard on scrapes of a real agent: all panels have data, a
@@ -55,7 +60,8 @@ func TestRulesAndDashboard(t *testing.T) {
 	require.NoError(t, json.Unmarshal([]byte(readText(t, "../deploy/monitoring/dashboard.json")), &dashboard))
 	for _, panel := range dashboard.Panels {
 		for _, target := range panel.Targets {
-			quiet = append(quiet, hasResult(strings.NewReplacer("$instance", ".*", "$__rate_interval", "5m").Replace(target.Expr)))
+			quiet = append(quiet,
+				hasResult(strings.NewReplacer("$instance", ".*", "$__rate_interval", "5m").Replace(target.Expr)))
 		}
 	}
 	require.Greater(t, min(len(quiet), len(firing)), 5)
@@ -79,7 +85,8 @@ func scrapeHealthyAndDamaged(t *testing.T) (healthy, damaged string) {
 	unsettled := regexp.MustCompile(`^$|"answered"\} 0|round_duration_seconds_count 0|state="failing".* [1-9]`)
 	for began := time.Now(); unsettled.MatchString(healthy); time.Sleep(10 * step) {
 		require.Less(t, time.Since(began), patience, healthy)
-		healthy = a.serves(t, "/metrics", "cnikit_agent_ready 1", "source_up 1", "cnikit_agent_warnings 0", "unreachable_peers 0")
+		healthy = a.serves(t, "/metrics", "cnikit_agent_ready 1", "source_up 1",
+			"cnikit_agent_warnings 0", "unreachable_peers 0")
 	}
 	b.do(t, "iptables -I INPUT -p udp -j DROP")
 	a.put(t, "net.d/00-other.conf", "{}")
@@ -88,5 +95,6 @@ func scrapeHealthyAndDamaged(t *testing.T) (healthy, damaged string) {
 	a.serves(t, "/metrics", "unreachable_peers 1", `{kind="duplicate-address"} 1`, "cnikit_agent_warnings 1")
 	a.raw(t, "{")
 	a.do(t, "ip link del eth0")
-	return healthy, a.serves(t, "/metrics", "cnikit_agent_ready 0", "source_up 0", `keys{state="failing",target="vxlan device"} 1`)
+	return healthy, a.serves(t, "/metrics", "cnikit_agent_ready 0", "source_up 0",
+		`keys{state="failing",target="vxlan device"} 1`)
 }

@@ -74,7 +74,8 @@ func tunnelFeature() agent.Feature {
 		UninstallFlags: deviceFlags,
 		Flags: func(f *flag.FlagSet) {
 			deviceFlags(f)
-			f.Var((*number)(&c.Port), "port", "`number` of the tunnel's UDP port; to change it, see -advertise and -tunnel-grace")
+			f.Var((*number)(&c.Port), "port",
+				"`number` of the tunnel's UDP port; to change it, see -advertise and -tunnel-grace")
 			f.BoolVar(&c.MinimumMTU, "minimum-mtu", false, "give pods the smallest MTU that any node advertises")
 		},
 		Configure: func(a *agent.Config) (err error) {

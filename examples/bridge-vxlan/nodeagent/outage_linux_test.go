@@ -130,7 +130,8 @@ func (h *host) requirePeers(t *testing.T, nodes []overlay.Node) {
 		}
 	}
 	for began := time.Now(); ; time.Sleep(10 * step) {
-		has := h.do(t, "bridge fdb show dev cnikit.5000") + h.do(t, "ip neigh show dev cnikit.5000 nud permanent") + h.do(t, "ip route show table all proto 155")
+		has := h.do(t, "bridge fdb show dev cnikit.5000") + h.do(t, "ip neigh show dev cnikit.5000 nud permanent") +
+			h.do(t, "ip route show table all proto 155")
 		missing := slices.DeleteFunc(slices.Clone(want), func(entry string) bool { return strings.Contains(has, entry) })
 		if len(missing) == 0 && strings.Count(has, "\n") == len(want) {
 			return

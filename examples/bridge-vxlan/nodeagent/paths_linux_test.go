@@ -73,7 +73,8 @@ func TestStrictFilterDropsAnswersToTheNodeAddress(t *testing.T) {
 			return conn.Close()
 		})
 	}
-	const warning = "eth0: its reverse path filter is strict and drops the answers of pods of other nodes to connections from this node's address"
+	const warning = "eth0: its reverse path filter is strict and drops the answers of pods of other nodes to " +
+		"connections from this node's address"
 	a.filter(t, "eth0", "2")
 	b.filter(t, "all", "0")
 	b.filter(t, "eth0", "1")

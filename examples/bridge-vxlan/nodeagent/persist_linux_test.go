@@ -33,7 +33,8 @@ func (h *host) guarded(t *testing.T, root string, more ...string) []string {
 
 // inAgent runs a script in the mount namespace of the agent.
 func (h *host) inAgent(t *testing.T, script string) {
-	out, err := h.ns.Command(t.Context(), cnitest.Tool(t, "nsenter"), "--mount", "--target", strconv.Itoa(h.agent.Process.Pid), "sh", "-ec", script).CombinedOutput()
+	out, err := h.ns.Command(t.Context(), cnitest.Tool(t, "nsenter"), "--mount",
+		"--target", strconv.Itoa(h.agent.Process.Pid), "sh", "-ec", script).CombinedOutput()
 	require.NoError(t, err, "%s", out)
 }
 
@@ -128,7 +129,8 @@ func TestPinsGoWithTheirFlag(t *testing.T) {
 		return fmt.Sprintf("mount -t tmpfs none /sys/fs; mkdir /sys/fs/bpf; mount --bind %q /sys/fs/bpf", bpffs)
 	}
 	uninstall := func(t *testing.T, h *host, script string) error {
-		return h.inMounts(t, script, "uninstall", "-conf-dir", h.path("net.d"), "-status-file", h.statusFile(), "-bin-dir=", "-data-dir", h.path("leases")).Run()
+		return h.inMounts(t, script, "uninstall", "-conf-dir", h.path("net.d"), "-status-file", h.statusFile(), "-bin-dir=",
+			"-data-dir", h.path("leases")).Run()
 	}
 	for name, remove := range map[string]func(t *testing.T, h *host, bpffs, link string){
 		"by an agent with another view": func(t *testing.T, h *host, bpffs, link string) {
@@ -194,7 +196,8 @@ func TestUninstallAfterOptionsWereOnAndOff(t *testing.T) {
 	root := extensiontest.BPFFS(t) + "/agent"
 	h := newHost(t)
 	before := h.state(t)
-	h.start(t, h.guarded(t, root, "-serve=ipam,notices", "-gc-interval=1s", "-check-interval=1s", "-probe-interval=1s", "-extension-points=pod,overlay,device,xdp")...)
+	h.start(t, h.guarded(t, root, "-serve=ipam,notices", "-gc-interval=1s", "-check-interval=1s", "-probe-interval=1s",
+		"-extension-points=pod,overlay,device,xdp")...)
 	h.awaitPlugins(t)
 	queued, lost := h.newPod(t, "queued"), h.newPod(t, "lost")
 	require.NoError(t, errors.Join(queued.add(t), lost.add(t)))
@@ -210,7 +213,8 @@ func TestUninstallAfterOptionsWereOnAndOff(t *testing.T) {
 	require.Empty(t, h.locks(t))
 	for _, dir := range []string{h.run, h.path("bin"), h.path("net.d"), h.path("leases")} {
 		require.NoError(t, filepath.WalkDir(dir, func(path string, entry fs.DirEntry, err error) error {
-			if err == nil && !entry.IsDir() && !strings.Contains(path, "/leases/cnikit/") && !strings.Contains(path, "/leases/.cnikit/") {
+			if err == nil && !entry.IsDir() && !strings.Contains(path, "/leases/cnikit/") &&
+				!strings.Contains(path, "/leases/.cnikit/") {
 				return fmt.Errorf("%s is left", path)
 			}
 			return err

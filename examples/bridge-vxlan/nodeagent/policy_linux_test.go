@@ -65,7 +65,8 @@ func (s *policyAPI) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 			items, next = items[:limit], strconv.Itoa(from+limit)
 		}
 		_, version, _ := strings.Cut(strings.Trim(dir, "/"), "/")
-		fmt.Fprintf(w, `{"apiVersion":%q,"kind":"%sList","metadata":{"resourceVersion":"1","continue":%q},"items":[%s]}`, version, kind, next, strings.Join(items, ","))
+		fmt.Fprintf(w, `{"apiVersion":%q,"kind":"%sList","metadata":{"resourceVersion":"1","continue":%q},"items":[%s]}`,
+			version, kind, next, strings.Join(items, ","))
 	}
 }
 
@@ -95,7 +96,8 @@ func TestPoliciesHoldFromTheFirstPacketAndThroughRestarts(t *testing.T) {
 	items := map[string][]string{"networkpolicies": {`{"metadata":{"namespace":"shop","name":"db"},
 		"spec":{"podSelector":{"matchLabels":{"app":"db"}},"ingress":[{"from":[{"podSelector":{"matchLabels":{"app":"web"}}}]}]}}`}}
 	for _, name := range []string{"db", "web", "other"} {
-		items["pods"] = append(items["pods"], fmt.Sprintf(`{"metadata":{"namespace":"shop","name":%q,"labels":{"app":%[1]q}},"spec":{"nodeName":"a"}}`, name))
+		items["pods"] = append(items["pods"],
+			fmt.Sprintf(`{"metadata":{"namespace":"shop","name":%q,"labels":{"app":%[1]q}},"spec":{"nodeName":"a"}}`, name))
 	}
 	api, image := newPolicyAPI(t, h, items), imageDir(t)
 	start := func(flags ...string) {
@@ -159,11 +161,16 @@ func TestPoliciesOfALargeClusterAndUninstall(t *testing.T) {
 	const pods = 5000
 	items := map[string][]string{}
 	for i := range pods {
-		meta := fmt.Sprintf(`"metadata":{"namespace":"n%d","name":"p%d","uid":"%036[2]d","labels":{"app":"a%d"},"annotations":{"bulk":"%04000d"}}`, i/100, i, i/5, 0)
-		items["pods"] = append(items["pods"], fmt.Sprintf(`{%s,"spec":{"nodeName":"%x"},"status":{"podIPs":[{"ip":"10.128.%d.%d"},{"ip":"fd01::%x"}]}}`, meta, i%250, i/256, i%256, i))
+		meta := fmt.Sprintf(`"metadata":{"namespace":"n%d","name":"p%d","uid":"%036[2]d","labels":{"app":"a%d"},"annotations":{"bulk":"%04000d"}}`,
+			i/100, i, i/5, 0)
+		items["pods"] = append(items["pods"],
+			fmt.Sprintf(`{%s,"spec":{"nodeName":"%x"},"status":{"podIPs":[{"ip":"10.128.%d.%d"},{"ip":"fd01::%x"}]}}`,
+				meta, i%250, i/256, i%256, i))
 		if i%5 == 0 {
-			items["networkpolicies"] = append(items["networkpolicies"], fmt.Sprintf(`{%s,"spec":{"podSelector":{"matchLabels":{"app":"a%d"}},
-				"ingress":[{"from":[{"namespaceSelector":{}}],"ports":[{"port":80}]}],"egress":[{"to":[{"podSelector":{}}]}]}}`, meta, i/5))
+			items["networkpolicies"] = append(items["networkpolicies"],
+				fmt.Sprintf(`{%s,"spec":{"podSelector":{"matchLabels":{"app":"a%d"}},
+				"ingress":[{"from":[{"namespaceSelector":{}}],"ports":[{"port":80}]}],"egress":[{"to":[{"podSelector":{}}]}]}}`,
+					meta, i/5))
 		}
 	}
 	h := newHost(t)
@@ -175,7 +182,8 @@ func TestPoliciesOfALargeClusterAndUninstall(t *testing.T) {
 		require.NoError(t, err)
 		h.end(t)
 		cpu := h.agent.ProcessState.UserTime() + h.agent.ProcessState.SystemTime()
-		t.Logf("%d pods, policies %v: %s, CPU %v", pods, on, regexp.MustCompile(`(VmHWM|RssAnon).*`).FindAll(status, -1), cpu.Round(time.Millisecond))
+		t.Logf("%d pods, policies %v: %s, CPU %v",
+			pods, on, regexp.MustCompile(`(VmHWM|RssAnon).*`).FindAll(status, -1), cpu.Round(time.Millisecond))
 	}
 	require.Contains(t, h.do(t, "nft list table inet cnikit_policy_cnikit"), fmt.Sprintf("fd01::%x", pods-1))
 	out, err := h.uninstall(t)

@@ -13,7 +13,8 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// laterPolicyAPI sends a policy with a selector when created is closed. It refuses the Pods of other nodes until allowed is set.
+// laterPolicyAPI sends a policy with a selector when created is closed. It refuses the Pods of other nodes until
+// allowed is set.
 type laterPolicyAPI struct {
 	*policyAPI
 	created chan struct{}
@@ -57,7 +58,8 @@ func TestALaterListOfPodsIsReportedAndDoesNotDelayNewPods(t *testing.T) {
 	front.Start()
 	t.Cleanup(front.Close)
 
-	h.startOn(t, api.apiServer, "-network-policy", "-bin-dir", h.path("bin"), "-executables", imageDir(t), "-serve=notices")
+	h.startOn(t, api.apiServer, "-network-policy", "-bin-dir", h.path("bin"),
+		"-executables", imageDir(t), "-serve=notices")
 	h.status(t, policiesHold)
 	h.serves(t, "/metrics", "cnikit_policy_listed 1")
 

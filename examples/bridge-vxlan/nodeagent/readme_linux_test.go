@@ -31,7 +31,8 @@ func TestRecipesOfTheDeployment(t *testing.T) {
 	cnitest.Tool(t, "iptables")
 	underlay := newUnderlay(t, 1500)
 	nodes := []overlay.Node{
-		member("a", "192.0.2.1", "10.244.1.0/24", "fd00:244:0:1::/64"), member("b", "192.0.2.2", "10.244.2.0/24", "fd00:244:0:2::/64"),
+		member("a", "192.0.2.1", "10.244.1.0/24", "fd00:244:0:1::/64"),
+		member("b", "192.0.2.2", "10.244.2.0/24", "fd00:244:0:2::/64"),
 	}
 	hosts := []*host{joinHost(t, underlay, "a", "192.0.2.1/24"), joinHost(t, underlay, "b", "192.0.2.2/24")}
 	var pods []*pod

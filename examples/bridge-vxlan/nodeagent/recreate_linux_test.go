@@ -93,7 +93,8 @@ func TestNodeIsRecreatedWithOtherPodCIDRs(t *testing.T) {
 				require.NoError(t, old.del(t))
 				require.NoError(t, kept.del(t))
 			}
-			assert.ElementsMatch(t, []string{young.ips[0].String(), young.ips[1].String(), second.ips[0].String(), second.ips[1].String()}, h.leases(t))
+			assert.ElementsMatch(t,
+				[]string{young.ips[0].String(), young.ips[1].String(), second.ips[0].String(), second.ips[1].String()}, h.leases(t))
 			require.NoError(t, young.check(t), "the remaining pod still works")
 
 			api.put(inherits())
@@ -115,8 +116,10 @@ func TestForeignAddressesOfTheBridgeStay(t *testing.T) {
 		alias      string
 		gone, stay []string
 	}{
-		"the plugin's bridge": {"cnikit:bridge", []string{"10.244.1.1/24", "fd00:1::1/64"}, []string{"10.244.7.1/24", "fd00:7::1/64", "fd00:77::53/128"}},
-		"another bridge":      {"docker", nil, []string{"10.244.1.1/24", "fd00:1::1/64", "fd00:77::53/128"}},
+		"the plugin's bridge": {"cnikit:bridge", []string{"10.244.1.1/24", "fd00:1::1/64"}, []string{
+			"10.244.7.1/24", "fd00:7::1/64", "fd00:77::53/128",
+		}},
+		"another bridge": {"docker", nil, []string{"10.244.1.1/24", "fd00:1::1/64", "fd00:77::53/128"}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			h := newHost(t)

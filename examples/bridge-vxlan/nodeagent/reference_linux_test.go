@@ -29,8 +29,10 @@ const sdk = "../../../overlay/"
 
 func TestReference(t *testing.T) {
 	cnitest.Need(t)
-	const file, update = "../deploy/reference.md", cnitest.GoldenUpdate + "=1 go test ./examples/bridge-vxlan/nodeagent -run TestReference"
-	page := "# Reference of cnikit-agent\n\nThis page is generated from the code by\n`" + update + "`.\n[operations.md](operations.md) is the manual.\n"
+	const file, update = "../deploy/reference.md",
+		cnitest.GoldenUpdate + "=1 go test ./examples/bridge-vxlan/nodeagent -run TestReference"
+	page := "# Reference of cnikit-agent\n\nThis page is generated from the code by\n`" + update +
+		"`.\n[operations.md](operations.md) is the manual.\n"
 	_, list, _ := execute(t.Context(), "help")
 	for _, command := range regexp.MustCompile(`(?m)^  (\w+) `).FindAllStringSubmatch(list, -1) {
 		if name := command[1]; name != "help" {
@@ -39,15 +41,18 @@ func TestReference(t *testing.T) {
 	}
 	page += "\n## Exit codes\n" + markdownTable("code | meaning",
 		sourceRows(t, sdk+"agent/internal/cli/cli.go", `Exit\w+ += (\d+) // (.*)`, "$1 | $2"))
-	page += "\n## Metrics\n\nNames that end in `_total` are counters. An optional feature has metrics only while it is on. The agent also exports\nthe usual `go_*` and `process_*`.\n"
+	page += "\n## Metrics\n\nNames that end in `_total` are counters. " +
+		"An optional feature has metrics only while it is on. The agent also exports\nthe usual `go_*` and `process_*`.\n"
 	page += markdownTable("name | labels | meaning", metricRows(t))
 	page += "\n## Kinds of problems\n" + markdownTable("kind | meaning", slices.Concat(
 		sourceRows(t, sdk+"topology.go", `\t\w+ += "([a-z-]+)" +// (.*)`, "`$1` | $2"),
 		sourceRows(t, sdk+"agent/internal/probe/probe.go", `a kind of problem: (.*)\.\nconst \w+ = "(\w+)"`, "`$2` | $1")))
 	events := sourceRows(t, sdk+"agent/kube/kube.go", `= "(PodNetwork\w+)" +// (\w+): (.*)`, "`$1` | $2 | $3")
 	page += "\n## Events\n\nWith `-events`, on the agent's Node.\n" + markdownTable("reason | type | meaning", events)
-	page += "\n## Annotations of Nodes\n\n[README.md](README.md#addresses-and-paths) explains their use.\n" + markdownTable("annotation | meaning",
-		sourceRows(t, sdk+"kube/*.go", `// \w+Annotation(?:Prefix)? is (.*(?:\n\s*//.*)*)\n\s*(?:const )?\w+Annotation(?:Prefix)? += "(.*)"`, "`$2` | $1"))
+	page += "\n## Annotations of Nodes\n\n[README.md](README.md#addresses-and-paths) explains their use.\n" +
+		markdownTable("annotation | meaning",
+			sourceRows(t, sdk+"kube/*.go",
+				`// \w+Annotation(?:Prefix)? is (.*(?:\n\s*//.*)*)\n\s*(?:const )?\w+Annotation(?:Prefix)? += "(.*)"`, "`$2` | $1"))
 	if os.Getenv(cnitest.GoldenUpdate) != "" {
 		require.NoError(t, os.WriteFile(file, []byte(page), 0o644))
 	}
@@ -64,7 +69,8 @@ func markdownTable(head string, rows []string) string {
 	if len(rows) == 0 {
 		return ""
 	}
-	return "\n| " + head + " |\n|" + strings.Repeat("---|", strings.Count(head, "|")+1) + "\n| " + strings.Join(rows, " |\n| ") + " |\n"
+	return "\n| " + head + " |\n|" + strings.Repeat("---|", strings.Count(head, "|")+1) +
+		"\n| " + strings.Join(rows, " |\n| ") + " |\n"
 }
 
 // commandSection turns the help of a command into text and tables.
@@ -105,7 +111,8 @@ func sourceRows(t *testing.T, files, pattern, row string) (rows []string) {
 
 func metricRows(t *testing.T) (rows []string) {
 	kubeconfig := filepath.Join(t.TempDir(), "kubeconfig")
-	require.NoError(t, os.WriteFile(kubeconfig, []byte(`{"current-context": "c", "contexts": [{"name": "c", "context": {"cluster": "c"}}],
+	require.NoError(t, os.WriteFile(kubeconfig,
+		[]byte(`{"current-context": "c", "contexts": [{"name": "c", "context": {"cluster": "c"}}],
 		"clusters": [{"name": "c", "cluster": {"server": "https://unused.invalid"}}]}`), 0o600))
 	c := config("")
 	c.Features = append(c.Features, agent.Feature{Start: func(n *agent.Node) (agent.Hooks, error) {
@@ -118,7 +125,8 @@ func metricRows(t *testing.T) (rows []string) {
 	require.ErrorIs(t, agent.Run(t.Context(), c, flags...), errors.ErrUnsupported)
 	description := regexp.MustCompile(`fqName: "(\w+)", help: "(.*?)", .*variableLabels: \{(.*)\}\}`)
 	for _, c := range []metrics.Collector{
-		metrics.NewEngine(nil), metrics.NewTopology(nil), extensionmetrics.NewCollector(nil), datapathmetrics.NewCollector(nil),
+		metrics.NewEngine(nil), metrics.NewTopology(nil), extensionmetrics.NewCollector(nil),
+		datapathmetrics.NewCollector(nil),
 	} {
 		for _, text := range descriptions(c.Describe) {
 			m := description.FindStringSubmatch(text)

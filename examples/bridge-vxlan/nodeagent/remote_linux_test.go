@@ -21,7 +21,8 @@ func TestServesAddressesAndNotices(t *testing.T) {
 		h.start(t, "-bin-dir", h.path("bin"), "-executables", image, "-serve", services)
 		require.Eventually(t, func() bool {
 			conflist, err := os.ReadFile(h.conflist())
-			return err == nil && strings.Contains(string(conflist), "agent.sock") == (services != "") && h.runtimeStatus(t) == nil
+			return err == nil && strings.Contains(string(conflist), "agent.sock") == (services != "") &&
+				h.runtimeStatus(t) == nil
 		}, patience, step)
 	}
 	recorded := func() (links []string) {

@@ -68,7 +68,8 @@ func TestASavedRulesetLosesThePortsOfDeletedPods(t *testing.T) {
 	require.NoError(t, p.del(t))
 
 	h.do(t, "nft -f "+h.path("saved.nft"))
-	require.Eventually(t, func() bool { return !strings.Contains(h.do(t, "nft list ruleset"), "8080") }, patience, 20*time.Millisecond)
+	require.Eventually(t, func() bool { return !strings.Contains(h.do(t, "nft list ruleset"), "8080") },
+		patience, 20*time.Millisecond)
 }
 
 func TestUninstallRemovesThePortsOfADeadPod(t *testing.T) {

@@ -33,13 +33,17 @@ func restoreHost(t *testing.T) savedHost {
 		require.NoError(t, unix.Mount("tmpfs", dir, "tmpfs", 0, ""))
 	}
 	for _, command := range []string{
-		"tar -C /var/tmp -xzf testdata/state-v1.tar.gz", "ip link set eth0 down", "ip link set eth0 name u0 up", "sh -e " + h.path("kernel.sh"),
-		"sysctl -w net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1", "install -D " + h.path("status.json") + " " + defaultStatus,
+		"tar -C /var/tmp -xzf testdata/state-v1.tar.gz", "ip link set eth0 down", "ip link set eth0 name u0 up",
+		"sh -e " + h.path("kernel.sh"),
+		"sysctl -w net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1",
+		"install -D " + h.path("status.json") + " " + defaultStatus,
 	} {
 		h.do(t, command)
 	}
 	h.flags = []string{"-node", "node-a", "-conf-dir", h.path("net.d"), "-data-dir", h.path("networks")}
-	h.runner = chain.Runner{Path: []string{imageDir(t)}, CacheDir: h.path("chain"), Executor: h.ns.Executor(cni.Exec{Stderr: t.Output()})}
+	h.runner = chain.Runner{
+		Path: []string{imageDir(t)}, CacheDir: h.path("chain"), Executor: h.ns.Executor(cni.Exec{Stderr: t.Output()}),
+	}
 	return h
 }
 
@@ -86,7 +90,8 @@ func (h savedHost) requireWhole(t *testing.T) {
 	var text strings.Builder
 	for _, c := range cached {
 		capabilities, _ := json.Marshal(c.Capabilities)
-		fmt.Fprintf(&text, "%s %s %s netns=%s args=%q caps=%s err=%v result=%v\n", c.Network, c.ContainerID, c.IfName, c.NetNS, c.Args.String(), capabilities, c.Err, c.Result)
+		fmt.Fprintf(&text, "%s %s %s netns=%s args=%q caps=%s err=%v result=%v\n",
+			c.Network, c.ContainerID, c.IfName, c.NetNS, c.Args.String(), capabilities, c.Err, c.Result)
 		list, err := chain.Parse(c.Config)
 		require.NoError(t, err)
 		require.NoError(t, h.runner.Check(t.Context(), list, c.Attachment))
@@ -123,7 +128,8 @@ func (h savedHost) deletePods(t *testing.T) {
 	del("pod-1", "eth0")
 	h.do(t, "ip netns del ns2")
 	del("pod-2", "eth0")
-	require.NoError(t, h.runner.GC(ctx, list, []cni.Attachment{{ContainerID: "pod-4", IfName: "net1@x+y"}, {ContainerID: "owner-01", IfName: "eth0"}}))
+	require.NoError(t, h.runner.GC(ctx, list,
+		[]cni.Attachment{{ContainerID: "pod-4", IfName: "net1@x+y"}, {ContainerID: "owner-01", IfName: "eth0"}}))
 	h.requireLeases(t, "(pod-4|owner-01)/")
 	h.shows(t, "ip link", "alias cnikit:cnikit:", 1)
 	del("pod-4", "net1@x+y")

@@ -26,9 +26,12 @@ func TestAgentReportsWhyItIsNotReady(t *testing.T) {
 			flags: []string{"-mtu", "1500"}, nodes: []overlay.Node{nodeA()},
 			reason: []string{"mtu=1500", "1500", "use at most 1450"},
 		},
-		"own node is not in the topology": {nodes: []overlay.Node{nodeB()}, reason: []string{`node "a": is not among the nodes, which are "b"`}},
+		"own node is not in the topology": {
+			nodes: []overlay.Node{nodeB()}, reason: []string{`node "a": is not among the nodes, which are "b"`},
+		},
 		"own node has no address": {
-			nodes: []overlay.Node{{Name: "a", UID: "uid-a", PodCIDRs: []string{"10.244.1.0/24"}}}, reason: []string{`"a"`, "address"},
+			nodes:  []overlay.Node{{Name: "a", UID: "uid-a", PodCIDRs: []string{"10.244.1.0/24"}}},
+			reason: []string{`"a"`, "address"},
 		},
 		"the address is another machine's": {
 			nodes: []overlay.Node{member("a", "192.0.2.77", "10.244.1.0/24", "fd00:1::/64")}, reason: []string{"192.0.2.77"},
@@ -56,18 +59,21 @@ func TestReadinessIsLogged(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			h := newHost(t)
 			h.publish(t, nodeA())
-			require.NoError(t, os.WriteFile(h.path("template"), []byte(`{"cniVersion":"1.0.0","name":{{json .Name}},"plugins":[{{range .Subnets}}{"type":"mine"}{{end}}]}`), 0o600))
+			require.NoError(t, os.WriteFile(h.path("template"),
+				[]byte(`{"cniVersion":"1.0.0","name":{{json .Name}},"plugins":[{{range .Subnets}}{"type":"mine"}{{end}}]}`), 0o600))
 			h.start(t, append([]string{"-resync", "20ms", "-conflist-template", h.path("template")}, flags...)...)
 			says := func(text string) {
 				require.Eventually(t, func() bool { return strings.Contains(h.log(), text) }, patience, 5*time.Millisecond, text)
 			}
-			says(`level=WARN msg="not ready" reason="-conflist-template=\"` + h.path("template") + `\": result of template: parse network configuration: decode JSON: line 1, `)
+			says(`level=WARN msg="not ready" reason="-conflist-template=\"` + h.path("template") +
+				`\": result of template: parse network configuration: decode JSON: line 1, `)
 			h.end(t)
 			h.start(t, append([]string{"-resync", "20ms"}, flags...)...)
 			says(`level=INFO msg="ready: pods can be attached"`)
 			before := h.log()
 			h.do(t, "ip link del cnikit.5000")
-			require.Eventually(t, func() bool { return strings.Count(h.log()[len(before):], "msg=round") > 0 }, patience, 5*time.Millisecond)
+			require.Eventually(t, func() bool { return strings.Count(h.log()[len(before):], "msg=round") > 0 },
+				patience, 5*time.Millisecond)
 			h.end(t)
 			assert.Equal(t, 1, strings.Count(h.log(), "not ready"), "an unchanged state is logged once")
 			assert.Equal(t, 1, strings.Count(h.log(), "ready: pods"))
@@ -80,7 +86,8 @@ func TestAgentRefusesAnUnderlayTooNarrowForIPv6(t *testing.T) {
 	h := newHostOn(t, 1300)
 	h.publish(t, nodeA())
 	h.start(t)
-	assert.Equal(t, "the underlay's MTU of 1300 less 50 for the tunnel is 1250, and pods with IPv6 need 1280; raise it to 1330 or more, or give the nodes Pod CIDRs of IPv4 alone",
+	assert.Equal(t, "the underlay's MTU of 1300 less 50 for the tunnel is 1250, and pods with IPv6 need 1280; "+
+		"raise it to 1330 or more, or give the nodes Pod CIDRs of IPv4 alone",
 		h.status(t, notReady).Reason)
 	assert.NoFileExists(t, h.conflist())
 }
@@ -97,23 +104,27 @@ func TestAgentReportsAMissingTopology(t *testing.T) {
 func TestTheStatusShowsFaultsOfTheTopologyFile(t *testing.T) {
 	t.Parallel()
 	h := newHost(t)
-	h.raw(t, `{"version":1,"nodes":[{"name":"a","uid":"u","podCIDRs":"10.244.1.0/24","addresses":["192.0.2.1"]},{"name":"b"}]}`)
+	h.raw(t,
+		`{"version":1,"nodes":[{"name":"a","uid":"u","podCIDRs":"10.244.1.0/24","addresses":["192.0.2.1"]},{"name":"b"}]}`)
 	h.start(t)
 	r := h.status(t, notReady)
 	const wrongType = `node "a" (entry 1): podCIDRs: want a list of strings, not a string; the node is left out`
 	assert.Equal(t, wrongType, r.Reason, "the own entry is the cause, not that the node is not there")
 	assert.Equal(t, []string{wrongType}, r.Source)
 
-	h.raw(t, `{"version":1,"nodes":[{"name":"a","uid":"u","podCIDRs":["10.244.1.0/24"],"adresses":["192.0.2.1"]},{"uid":7}]}`)
+	h.raw(t,
+		`{"version":1,"nodes":[{"name":"a","uid":"u","podCIDRs":["10.244.1.0/24"],"adresses":["192.0.2.1"]},{"uid":7}]}`)
 	r = h.status(t, func(r report) bool {
-		return strings.Contains(r.Reason, `key "adresses" is not known`) && strings.Contains(r.Reason, "do not contain an IPv4 or IPv6 unicast address")
+		return strings.Contains(r.Reason, `key "adresses" is not known`) &&
+			strings.Contains(r.Reason, "do not contain an IPv4 or IPv6 unicast address")
 	})
 	assert.NotContains(t, r.Reason, "entry 2", "another node's entry is not a reason")
 	assert.Len(t, r.Source, 2)
 
 	h.raw(t, `{"version":1,"nodes":[{"name":7}]}`)
 	h.status(t, func(r report) bool {
-		return strings.Contains(r.Reason, "entry 1: name: want") && strings.Contains(r.Reason, `node "a": is not among the nodes`)
+		return strings.Contains(r.Reason, "entry 1: name: want") &&
+			strings.Contains(r.Reason, `node "a": is not among the nodes`)
 	})
 
 	h.publish(t, nodeA())
@@ -174,7 +185,8 @@ func TestTheConflistStaysWhenTheBridgeBecomesSomethingElse(t *testing.T) {
 
 			require.NoError(t, os.Remove(h.conflist()))
 			if !whileDown {
-				require.Eventually(t, func() bool { _, err := os.Stat(h.conflist()); return err == nil }, patience, 5*time.Millisecond, "it is still wanted")
+				require.Eventually(t, func() bool { _, err := os.Stat(h.conflist()); return err == nil }, patience,
+					5*time.Millisecond, "it is still wanted")
 			}
 			h.do(t, "ip link del cni0")
 			h.status(t, isReady)
@@ -254,7 +266,8 @@ func TestTheStatusListsOnlySoManyProblems(t *testing.T) {
 	const listed = 100
 	nodes := []overlay.Node{nodeA()}
 	for i := range listed + 20 {
-		nodes = append(nodes, overlay.Node{Name: fmt.Sprintf("bad%d", i), UID: fmt.Sprint(i), PodCIDRs: []string{"10.9.0.0/24"}})
+		nodes = append(nodes,
+			overlay.Node{Name: fmt.Sprintf("bad%d", i), UID: fmt.Sprint(i), PodCIDRs: []string{"10.9.0.0/24"}})
 	}
 	h.publish(t, nodes...)
 	h.start(t)
@@ -277,8 +290,10 @@ func TestReady(t *testing.T) {
 	for content, want := range map[string]string{
 		`{"ready":true,"problems":[]}`:          "",
 		`{"ready":false,"reason":"no address"}`: "cnikit-agent: not ready: no address\n",
-		`{}`:                                    "cnikit-agent: not ready: the agent gives no reason in " + path + ", see its log\n",
-		`{"ready":`:                             "cnikit-agent: read status: " + path + ": unexpected end of JSON input; see whether an agent writes it\n",
+		`{}`: "cnikit-agent: not ready: the agent gives no reason in " +
+			path + ", see its log\n",
+		`{"ready":`: "cnikit-agent: read status: " + path +
+			": unexpected end of JSON input; see whether an agent writes it\n",
 	} {
 		require.NoError(t, os.WriteFile(path, []byte(content), 0o600))
 		code, said = ask()

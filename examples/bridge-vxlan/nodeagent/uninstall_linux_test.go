@@ -34,7 +34,8 @@ func TestUninstallRemovesEverything(t *testing.T) {
 	for _, thing := range []string{
 		"conflist " + h.conflist(), "interface cni0", "interface cnikit.5000", "status file " + h.statusFile(),
 		"stored topology " + h.path("leases", ".cnikit-topology-cnikit"),
-		"plugin " + h.path("bin", "cnikit-bridge"), "plugin " + h.path("bin", "cnikit-ipam"), "plugin " + h.path("bin", "cnikit-portmap"),
+		"plugin " + h.path("bin", "cnikit-bridge"), "plugin " + h.path("bin", "cnikit-ipam"),
+		"plugin " + h.path("bin", "cnikit-portmap"),
 	} {
 		removed += "removed " + thing + "\n"
 	}
@@ -129,7 +130,8 @@ func TestUninstallRemovesNothingBesideForeignObjects(t *testing.T) {
 	}{
 		"a bridge of another plugin": {
 			func(t *testing.T, h *host) { h.do(t, "ip link add cni0 type bridge") },
-			"the bridge cni0 was made by something else; -bridge= leaves it alone, and ip link delete cni0 removes it\n", "-bridge=", false,
+			"the bridge cni0 was made by something else; -bridge= leaves it alone, and ip link delete cni0 removes it\n",
+			"-bridge=", false,
 		},
 		"no bridge": {
 			func(t *testing.T, h *host) { h.do(t, "ip link add cni0 type veth peer name other") },
@@ -142,7 +144,9 @@ func TestUninstallRemovesNothingBesideForeignObjects(t *testing.T) {
 		},
 		"something else": {
 			func(t *testing.T, h *host) { h.putConflist(t, "mine") },
-			"10-cnikit.conflist: is not a conflist: parse network configuration: decode JSON: line 1, column 1: invalid character 'm'", "-conflist=", true,
+			"10-cnikit.conflist: is not a conflist: parse network configuration: decode JSON: " +
+				"line 1, column 1: invalid character 'm'",
+			"-conflist=", true,
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -180,7 +184,8 @@ func TestUninstallFromTheDirectoryOfThePlugins(t *testing.T) {
 	require.NoError(t, err)
 	require.NoError(t, os.Mkdir(h.path("bin"), 0o755))
 	require.NoError(t, os.WriteFile(h.path("bin", "cnikit-agent"), content, 0o755))
-	out, err := h.ns.Command(t.Context(), h.path("bin", "cnikit-agent"), "uninstall", "-cache-file=", "-bin-dir", h.path("bin"),
+	out, err := h.ns.Command(t.Context(), h.path("bin", "cnikit-agent"), "uninstall",
+		"-cache-file=", "-bin-dir", h.path("bin"),
 		"-conf-dir", h.path("net.d"), "-status-file", h.statusFile()).CombinedOutput()
 	require.NoError(t, err, "%s", out)
 	assert.FileExists(t, h.path("bin", "cnikit-agent"))
@@ -208,7 +213,8 @@ func TestUninstallGivesWayToAPodThatIsBeingAttached(t *testing.T) {
 	late := h.newPod(t, "late")
 	added := make(chan error, 1)
 	go func() { added <- late.add(t) }()
-	require.Eventually(t, func() bool { _, err := os.Stat(h.path("leases", "cnikit", "10.244.1.2")); return err == nil }, patience, 5*time.Millisecond)
+	require.Eventually(t, func() bool { _, err := os.Stat(h.path("leases", "cnikit", "10.244.1.2")); return err == nil },
+		patience, 5*time.Millisecond)
 	before := h.state(t)
 
 	type result struct {
@@ -298,7 +304,8 @@ func TestUninstallThatIsEndedWhileItWaitsPutsTheConflistBack(t *testing.T) {
 	unlock, err := ns.Lock(t.Context()) // the wait cannot end before the signal
 	require.NoError(t, err)
 	defer unlock()
-	cmd := h.command(t, "uninstall", "-cache-file=", "-conf-dir", h.path("net.d"), "-status-file", h.statusFile(), "-bin-dir=")
+	cmd := h.command(t, "uninstall", "-cache-file=", "-conf-dir", h.path("net.d"),
+		"-status-file", h.statusFile(), "-bin-dir=")
 	require.NoError(t, cmd.Start())
 	require.Eventually(t, func() bool { _, err := os.Stat(h.aside()); return err == nil }, patience, time.Millisecond)
 	require.NoError(t, cmd.Process.Signal(os.Interrupt))

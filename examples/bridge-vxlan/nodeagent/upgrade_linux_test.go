@@ -43,7 +43,8 @@ func released(t *testing.T, commit string, folders ...string) release {
 	dir := t.TempDir()
 	const script = `cd ../../..; git archive "$1" | tar -xC "$0"; cd "$0"; shift
 		for p; do CGO_ENABLED=0 go build -ldflags=-w -o cnikit-${p#cnikit-} ./examples/bridge-vxlan/$p; done`
-	out, err := exec.CommandContext(t.Context(), "sh", append([]string{"-ec", script, dir, commit}, folders...)...).CombinedOutput()
+	out, err := exec.CommandContext(t.Context(),
+		"sh", append([]string{"-ec", script, dir, commit}, folders...)...).CombinedOutput()
 	require.NoError(t, err, "the test needs a clone with the whole history (git fetch --unshallow)\n%s", out)
 	return release{filepath.Join(dir, "cnikit-agent"), dir}
 }
@@ -54,7 +55,8 @@ func (h *host) takeOver(t *testing.T, r release, last string) {
 		h.end(t)
 	}
 	logged := len(h.log())
-	agent := h.command(t, slices.Concat([]string{"run"}, h.flags, []string{"-topology", h.path("topology.json"), "-bin-dir", h.path("bin"), "-executables", r.plugins})...)
+	agent := h.command(t, slices.Concat([]string{"run"}, h.flags,
+		[]string{"-topology", h.path("topology.json"), "-bin-dir", h.path("bin"), "-executables", r.plugins})...)
 	agent.Path, h.agent = r.agent, agent
 	require.NoError(t, agent.Start())
 	t.Cleanup(func() {
@@ -96,8 +98,11 @@ func TestAnUpgradeWritesOnlyTheChangedPlugin(t *testing.T) {
 	})
 	changes, err := monitor.Changes()
 	require.NoError(t, err)
-	late := regexp.MustCompile(` fe80:| ff00:|^new link .*(veth|cni0|eth0)`) // the kernel announces these some time after an ADD
-	require.Empty(t, slices.DeleteFunc(changes, func(c cnitest.Change) bool { return c.Port == 0 && late.MatchString(c.What) }))
+	// the kernel announces these some time after an ADD
+	late := regexp.MustCompile(` fe80:| ff00:|^new link .*(veth|cni0|eth0)`)
+	require.Empty(t, slices.DeleteFunc(changes, func(c cnitest.Change) bool {
+		return c.Port == 0 && late.MatchString(c.What)
+	}))
 	require.Equal(t, before, h.stamps(t, others...))
 	require.NotEqual(t, installed, h.stamps(t, plugin))
 	require.NotContains(t, h.log(), "not ready")

@@ -65,7 +65,8 @@ func TestStrictReversePathFiltersAreReported(t *testing.T) {
 	other := netip.MustParseAddr("192.0.2.2")
 	p.reach(t, other)
 
-	const atB = "eth0: its reverse path filter is strict and drops packets of pods of other nodes to addresses of this node; set sysctl net.ipv4.conf.eth0.rp_filter=2"
+	const atB = "eth0: its reverse path filter is strict and drops packets of pods of other nodes to addresses of this " +
+		"node; set sysctl net.ipv4.conf.eth0.rp_filter=2"
 	b.filter(t, "eth0", "1")
 	assert.Equal(t, []string{atB}, b.warned(t, atB))
 	p.requireCutOff(t, other, "the filter is strict")
@@ -174,9 +175,11 @@ func TestPluginsThatATemplateNeedsAreReportedWhenTheyAreNotThere(t *testing.T) {
 		{"type":"bridge","ipam":{"type":"host-local"}},{"type":"cnikit-bridge"},{"type":"bridge"}]}`), 0o600))
 	require.NoError(t, os.MkdirAll(h.path("bin"), 0o755))
 	require.NoError(t, os.WriteFile(h.path("bin", "bridge"), nil, 0o644)) // not executable
-	h.start(t, "-bin-dir", h.path("bin"), "-executables", imageDir(t), "-conflist-template", h.path("template"), "-resync", "50ms")
+	h.start(t, "-bin-dir", h.path("bin"), "-executables", imageDir(t),
+		"-conflist-template", h.path("template"), "-resync", "50ms")
 	missing := func(names string) string {
-		return h.conflist() + ": needs " + names + ", not in " + h.path("bin") + ", so that no pod can be attached; put the missing plugins there"
+		return h.conflist() + ": needs " + names + ", not in " + h.path("bin") +
+			", so that no pod can be attached; put the missing plugins there"
 	}
 	assert.Equal(t, []string{missing("bridge, host-local")}, h.warned(t, missing("bridge, host-local")))
 	require.NoError(t, os.Chmod(h.path("bin", "bridge"), 0o755))
@@ -203,12 +206,15 @@ func TestAFirewallThatDropsPacketsOfPodsIsReported(t *testing.T) {
 	require.NoError(t, q.add(t))
 	p.reach(t, q.ips[0])
 	for tool, by := range map[string]string{
-		"iptables-legacy": "the chain FORWARD of iptables-legacy: drops", "iptables-nft": "the policy of chain FORWARD in the nftables table ip filter: drops",
+		"iptables-legacy": "the chain FORWARD of iptables-legacy: drops",
+		"iptables-nft":    "the policy of chain FORWARD in the nftables table ip filter: drops",
 	} {
 		a.do(t, tool+" -P FORWARD DROP")
 		a.warned(t, by)
 		p.requireCutOff(t, q.ips[0], "the policy is to drop")
-		for _, rule := range []string{"-N PODS", "-A PODS -s 10.244.0.0/16 -j ACCEPT", "-A PODS -d 10.244.0.0/16 -j ACCEPT", "-I FORWARD -j PODS"} {
+		for _, rule := range []string{
+			"-N PODS", "-A PODS -s 10.244.0.0/16 -j ACCEPT", "-A PODS -d 10.244.0.0/16 -j ACCEPT", "-I FORWARD -j PODS",
+		} {
 			a.do(t, tool+" "+rule) // the last one changes the warning
 		}
 		a.unwarned(t)
@@ -224,7 +230,9 @@ func TestAFullRangeIsReported(t *testing.T) {
 		return
 	}
 	h := newHost(t)
-	h.publish(t, overlay.Node{Name: "a", UID: "uid-a", Addresses: []string{"192.0.2.1"}, PodCIDRs: []string{"10.244.1.0/30"}})
+	h.publish(t, overlay.Node{
+		Name: "a", UID: "uid-a", Addresses: []string{"192.0.2.1"}, PodCIDRs: []string{"10.244.1.0/30"},
+	})
 	h.start(t, "-bin-dir", h.path("bin"), "-executables", imageDir(t), "-resync", "50ms")
 	h.status(t, isReady)
 	h.unwarned(t)
@@ -252,7 +260,8 @@ func TestAFailedUpdateLeavesTheNodeReady(t *testing.T) {
 	content, err := os.ReadFile(own)
 	require.NoError(t, err)
 	require.NoError(t, os.Remove(h.path("bin", ".cnikit-agent.cnikit-installed")))
-	require.NoError(t, install.WriteFile(own, install.File{Content: append(content, 0), Mode: 0o755})) // works, but is not recorded
+	// works, but is not recorded
+	require.NoError(t, install.WriteFile(own, install.File{Content: append(content, 0), Mode: 0o755}))
 	h.start(t, flags...)
 	h.warned(t, "executables is not as it should be")
 	require.NoError(t, h.newPod(t, "pod").add(t))

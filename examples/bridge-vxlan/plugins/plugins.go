@@ -71,7 +71,9 @@ func (a addresses) Handle(ctx context.Context, inv cni.Invocation) ([]byte, erro
 	case inAgent:
 		return a.remote.Handle(ctx, inv)
 	case !ok && config.IPAM.Remote != nil && inv.Command == cni.CommandAdd:
-		return nil, cni.AsError(&cni.FieldError{Key: "ipam.remote", Value: config.IPAM.Remote, Reason: "is not true or false", Fix: "correct it, or leave it out"})
+		return nil, cni.AsError(&cni.FieldError{
+			Key: "ipam.remote", Value: config.IPAM.Remote, Reason: "is not true or false", Fix: "correct it, or leave it out",
+		})
 	}
 	return a.local.Handle(ctx, inv)
 }
@@ -82,7 +84,8 @@ func Main() {
 	runtime.GOMAXPROCS(1) // the steps are sequential, and further threads only cost wake-ups
 	all := All()
 	for name, ours := range map[string]string{
-		"bridge": "cnikit-bridge", "ptp": "cnikit-ptp", "host-local": "cnikit-ipam", "portmap": "cnikit-portmap", "loopback": "cnikit-loopback",
+		"bridge": "cnikit-bridge", "ptp": "cnikit-ptp", "host-local": "cnikit-ipam", "portmap": "cnikit-portmap",
+		"loopback": "cnikit-loopback",
 	} {
 		all[name] = all[ours]
 	}

@@ -38,6 +38,9 @@ func TestProgramsOfPlugins(t *testing.T) {
 
 		out, err = exec.CommandContext(t.Context(), program).CombinedOutput() // as a person runs it
 		require.Error(t, err)
-		require.Contains(t, string(out), map[string]string{"cnikit-bridge": "bridge", "cnikit-ipam": "address", "cnikit-ptp": "routes", "cnikit-portmap": "ports", "cnikit-loopback": "interface lo"}[name])
+		require.Contains(t, string(out), map[string]string{
+			"cnikit-bridge": "bridge", "cnikit-ipam": "address", "cnikit-ptp": "routes", "cnikit-portmap": "ports",
+			"cnikit-loopback": "interface lo",
+		}[name])
 	}
 }

@@ -29,7 +29,8 @@ func OnUDP(code ...asm.Instruction) *ebpf.CollectionSpec {
 	return collection("hook", slices.Concat(asm.Instructions{
 		asm.LoadMem(asm.R3, asm.R1, data, asm.Word), asm.LoadMem(asm.R4, asm.R1, dataEnd, asm.Word),
 		asm.Mov.Reg(asm.R5, asm.R3), asm.Add.Imm(asm.R5, port+2), asm.JGT.Reg(asm.R5, asm.R4, "next"),
-		asm.LoadMem(asm.R5, asm.R3, etherType, asm.Half), asm.HostTo(asm.BE, asm.R5, asm.Half), asm.JNE.Imm(asm.R5, 0x0800, "next"),
+		asm.LoadMem(asm.R5, asm.R3, etherType, asm.Half), asm.HostTo(asm.BE, asm.R5, asm.Half),
+		asm.JNE.Imm(asm.R5, 0x0800, "next"),
 		asm.LoadMem(asm.R5, asm.R3, version, asm.Byte), asm.JNE.Imm(asm.R5, 0x45, "next"),
 		asm.LoadMem(asm.R5, asm.R3, protocol, asm.Byte), asm.JNE.Imm(asm.R5, 17, "next"),
 		asm.LoadMem(asm.R6, asm.R3, port, asm.Half), asm.HostTo(asm.BE, asm.R6, asm.Half),

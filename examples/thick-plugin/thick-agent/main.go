@@ -17,7 +17,8 @@ import (
 )
 
 func main() {
-	socket := flag.String("socket", "/var/lib/thick-plugin/agent/agent.sock", "`path` to serve at; another path needs agent.socket in the network configuration")
+	socket := flag.String("socket", "/var/lib/thick-plugin/agent/agent.sock",
+		"`path` to serve at; another path needs agent.socket in the network configuration")
 	flag.Parse()
 	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM, os.Interrupt)
 	defer stop()

@@ -68,7 +68,10 @@ func (h *host) boot() {
 	require.NoError(h, os.RemoveAll(h.run))
 	h.ns = h.namespace()
 	require.NoError(h, h.underlay.Join(h.Context(), h.ns, "eth0", netip.MustParsePrefix(of(h.number, address4)[0]+"/24")))
-	for _, command := range []string{"link set eth0 address 02:00:00:00:00:0N", "addr add " + address6 + "/64 dev eth0 nodad", "addr add fe80::N/64 dev eth0 nodad"} {
+	for _, command := range []string{
+		"link set eth0 address 02:00:00:00:00:0N", "addr add " + address6 + "/64 dev eth0 nodad",
+		"addr add fe80::N/64 dev eth0 nodad",
+	} {
 		h.do("ip " + of(h.number, command)[0])
 	}
 	config := h.cluster.Config()
@@ -158,7 +161,8 @@ func (h *host) awaitPeers(numbers ...int) {
 	}
 	h.await(func() (bool, any) {
 		has := h.do("ip route show table all proto 155") + h.do("bridge fdb show dev cnikit.5000")
-		return strings.Count(has, "\n") == len(want) && !slices.ContainsFunc(want, func(s string) bool { return !strings.Contains(has, s) }), has
+		return strings.Count(has, "\n") == len(want) &&
+			!slices.ContainsFunc(want, func(s string) bool { return !strings.Contains(has, s) }), has
 	})
 }
 
@@ -171,10 +175,13 @@ func (h *host) addPodWith(cniArgs string) {
 	require.NoError(h, err)
 	list, err := chain.LoadNetwork(h.path("net.d"), "cnikit")
 	require.NoError(h, err)
-	runner := chain.Runner{Path: []string{h.bin}, CacheDir: h.path("results"), Executor: h.ns.Executor(cni.Exec{Stderr: h.Output()})}
+	runner := chain.Runner{
+		Path: []string{h.bin}, CacheDir: h.path("results"), Executor: h.ns.Executor(cni.Exec{Stderr: h.Output()}),
+	}
 	require.NoError(h, runner.Status(h.Context(), list))
 	h.pod, h.ips = h.namespace(), nil
-	result, err := runner.Add(h.Context(), list, chain.Attachment{ContainerID: fmt.Sprint("pod", len(h.namespaces)), NetNS: h.pod.Path(), IfName: "eth0", Args: args})
+	result, err := runner.Add(h.Context(), list,
+		chain.Attachment{ContainerID: fmt.Sprint("pod", len(h.namespaces)), NetNS: h.pod.Path(), IfName: "eth0", Args: args})
 	require.NoError(h, err)
 	for _, ip := range result.IPs {
 		h.ips = append(h.ips, ip.Address.Addr())

@@ -78,7 +78,8 @@ func (s *scene) testReports() {
 	h.start("-events", "-node-condition")
 	h.awaitStatus(func(st status) bool {
 		text := fmt.Sprint(st.Warnings)
-		return strings.Contains(text, `the verb create on "events"`) && strings.Contains(text, `the verb patch on "nodes/status"`)
+		return strings.Contains(text, `the verb create on "events"`) &&
+			strings.Contains(text, `the verb patch on "nodes/status"`)
 	})
 	s.apply("advertise.yaml")
 	s.kubectl("create", "role", "events", "--verb=create", "--resource=events")
@@ -88,21 +89,24 @@ func (s *scene) testReports() {
 	s.awaitCondition("False PodNetworkReady")
 	want := []string{"Warning PodNetworkNotReady", "Warning PodNetworkNodeProblem", "Normal PodNetworkReady"}
 	s.awaitEvents(want)
-	require.Regexp(s, `Normal +PodNetworkReady .* cnikit-agent +pods can be attached`, s.kubectl("describe", "node", name(1)))
+	require.Regexp(s, `Normal +PodNetworkReady .* cnikit-agent +pods can be attached`,
+		s.kubectl("describe", "node", name(1)))
 	h.awaitStatus(func(st status) bool { return well(st) && len(st.Warnings) == 0 })
 
 	h.stop()
 	h.write("net.d/00-other.conflist", []byte(`{"cniVersion": "1.0.0", "name": "other", "plugins": [{"type": "other"}]}`))
 	h.start("-events", "-node-condition")
 	for range 2 { // at the start, and later
-		s.patch(`{"status": {"conditions": [{"type": "NetworkUnavailable", "status": "True", "reason": "NoRouteCreated"}]}}`, "status")
+		s.patch(`{"status": {"conditions": [{"type": "NetworkUnavailable", "status": "True", "reason": "NoRouteCreated"}]}}`,
+			"status")
 		s.awaitCondition("False PodNetworkReady")
 	}
 	s.awaitEvents(append(want, "Warning PodNetworkHostWarning")) // and not a second PodNetworkReady
 }
 
 func (s *scene) patch(patch string, subresource ...string) {
-	_, err := s.core.Nodes().Patch(s.Context(), name(1), types.StrategicMergePatchType, []byte(patch), metav1.PatchOptions{}, subresource...)
+	_, err := s.core.Nodes().Patch(s.Context(), name(1), types.StrategicMergePatchType, []byte(patch),
+		metav1.PatchOptions{}, subresource...)
 	require.NoError(s, err)
 }
 
@@ -122,7 +126,8 @@ func (s *scene) awaitCondition(want string) {
 func (s *scene) awaitEvents(want []string) {
 	s.Helper()
 	s.await(func() (bool, any) {
-		list, err := s.core.Events(metav1.NamespaceDefault).List(s.Context(), metav1.ListOptions{FieldSelector: "involvedObject.name=" + name(1)})
+		list, err := s.core.Events(metav1.NamespaceDefault).List(s.Context(),
+			metav1.ListOptions{FieldSelector: "involvedObject.name=" + name(1)})
 		require.NoError(s, err)
 		var got []string
 		for _, e := range list.Items {

@@ -75,7 +75,8 @@ func (s *scene) testStartDuringOutage() {
 	text := fmt.Sprint(changes)
 	require.Equal(s, 4, strings.Count(text, " via "), "two routes of each of the Nodes 3 and 4: %s", text)
 	for node, entries := range map[int]int{1: 0, 2: 0, 4: 3, 5: 0} {
-		require.Equal(s, entries, strings.Count(text, s.macs[node].String()), "neighbours and forwarding entry of Node %d: %s", node, text)
+		require.Equal(s, entries, strings.Count(text, s.macs[node].String()),
+			"neighbours and forwarding entry of Node %d: %s", node, text)
 	}
 }
 

@@ -29,11 +29,14 @@ import (
 
 const publishRights = "components/policy-publish/rights.yaml"
 
-// createNamespace also creates the ServiceAccount, because the cluster lacks controllers. Pods and policies end with the scenario.
+// createNamespace also creates the ServiceAccount, because the cluster lacks controllers.
+// Pods and policies end with the scenario.
 func (s *scene) createNamespace(namespace string) {
-	_, err := s.core.Namespaces().Create(s.Context(), &corev1.Namespace{ObjectMeta: metav1.ObjectMeta{Name: namespace}}, metav1.CreateOptions{})
+	_, err := s.core.Namespaces().Create(s.Context(), &corev1.Namespace{ObjectMeta: metav1.ObjectMeta{Name: namespace}},
+		metav1.CreateOptions{})
 	require.NoError(s, err)
-	_, err = s.core.ServiceAccounts(namespace).Create(s.Context(), &corev1.ServiceAccount{ObjectMeta: metav1.ObjectMeta{Name: "default"}}, metav1.CreateOptions{})
+	_, err = s.core.ServiceAccounts(namespace).Create(s.Context(),
+		&corev1.ServiceAccount{ObjectMeta: metav1.ObjectMeta{Name: "default"}}, metav1.CreateOptions{})
 	require.NoError(s, err)
 	s.Cleanup(func() {
 		ctx := context.WithoutCancel(s.Context())
@@ -50,7 +53,8 @@ func (s *scene) policies(namespace string) networking.NetworkPolicyInterface {
 func (s *scene) admit(namespace string, labels map[string]string) {
 	from := []networkingv1.NetworkPolicyPeer{{PodSelector: &metav1.LabelSelector{MatchLabels: labels}}}
 	_, err := s.policies(namespace).Create(s.Context(), &networkingv1.NetworkPolicy{
-		ObjectMeta: metav1.ObjectMeta{Name: "admit"}, Spec: networkingv1.NetworkPolicySpec{Ingress: []networkingv1.NetworkPolicyIngressRule{{From: from}}},
+		ObjectMeta: metav1.ObjectMeta{Name: "admit"},
+		Spec:       networkingv1.NetworkPolicySpec{Ingress: []networkingv1.NetworkPolicyIngressRule{{From: from}}},
 	}, metav1.CreateOptions{})
 	require.NoError(s, err)
 }
@@ -73,7 +77,8 @@ func (s *scene) podToken(node int) string {
 	p := newPod("agent", node)
 	p.Name, p.GenerateName, p.Spec.ServiceAccountName, p.Spec.HostNetwork = "", "cnikit-", "cnikit", true
 	p = s.createPod(metav1.NamespaceSystem, p)
-	return strings.TrimSpace(s.kubectl("create", "token", "cnikit", "--namespace=kube-system", "--bound-object-kind=Pod", "--bound-object-name="+p.Name))
+	return strings.TrimSpace(s.kubectl("create", "token", "cnikit", "--namespace=kube-system", "--bound-object-kind=Pod",
+		"--bound-object-name="+p.Name))
 }
 
 func (s *scene) testRightToPublish() {
@@ -95,7 +100,8 @@ func (s *scene) testRightToPublish() {
 		return typed.NewForConfigOrDie(config)
 	}
 	patch := func(client typed.CoreV1Interface, pod, text string) error {
-		_, err := client.Pods(namespace).Patch(s.Context(), pod, types.StrategicMergePatchType, []byte(text), metav1.PatchOptions{}, "status")
+		_, err := client.Pods(namespace).Patch(s.Context(), pod, types.StrategicMergePatchType, []byte(text),
+			metav1.PatchOptions{}, "status")
 		return err
 	}
 	agent := as(s.podToken(1))
@@ -128,7 +134,9 @@ func (s *scene) testRightToPublish() {
 	}
 
 	claim := newPod("claim", 1)
-	claim.Status.Conditions = []corev1.PodCondition{{Type: "cnikit.io/Addresses", Status: corev1.ConditionTrue, Message: "10.244.1.2"}}
+	claim.Status.Conditions = []corev1.PodCondition{{
+		Type: "cnikit.io/Addresses", Status: corev1.ConditionTrue, Message: "10.244.1.2",
+	}}
 	require.Empty(s, s.createPod(namespace, claim).Status.Conditions, "the author of a Pod cannot set the condition")
 }
 
@@ -163,7 +171,8 @@ func (s *scene) testPublishedAddresses() {
 	require.NotContains(s, a.log(), "publish the addresses")
 }
 
-// testCostOfPolicies prints the cost of an agent with streamed lists. The cluster has 10 Nodes and 300 Pods times CNIKIT_SCALE.
+// testCostOfPolicies prints the cost of an agent with streamed lists. The cluster has 10 Nodes and 300 Pods
+// times CNIKIT_SCALE.
 func (s *scene) testCostOfPolicies() {
 	const namespace, podsPerNode = "cost", 30
 	nodes := min(testenv.Scale(s, 10), 250)

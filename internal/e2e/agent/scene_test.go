@@ -69,7 +69,8 @@ func start(t *testing.T) *scene {
 	testenv.Root(t)
 	testenv.Kernel(t, testenv.Bridge, testenv.Veth, testenv.VXLAN)
 	s := &scene{T: t, bin: t.TempDir()}
-	build := exec.CommandContext(t.Context(), "go", "build", "-C", example, "-ldflags=-w", "-o", s.bin, "./cnikit-agent", "./cnikit-bridge")
+	build := exec.CommandContext(t.Context(), "go", "build", "-C", example, "-ldflags=-w", "-o", s.bin,
+		"./cnikit-agent", "./cnikit-bridge")
 	build.Env = append(os.Environ(), "CGO_ENABLED=0")
 	out, err := build.CombinedOutput()
 	require.NoError(t, err, "%s", out)
@@ -156,7 +157,9 @@ func of(number int, patterns ...string) (texts []string) {
 
 // register creates a Node.
 func (s *scene) register(number int, addresses, pods []string) {
-	n := &corev1.Node{ObjectMeta: metav1.ObjectMeta{Name: name(number)}, Spec: corev1.NodeSpec{PodCIDRs: of(number, pods...)}}
+	n := &corev1.Node{
+		ObjectMeta: metav1.ObjectMeta{Name: name(number)}, Spec: corev1.NodeSpec{PodCIDRs: of(number, pods...)},
+	}
 	n.Status.Conditions = []corev1.NodeCondition{{Type: corev1.NodeReady, Status: corev1.ConditionTrue}}
 	for _, a := range of(number, addresses...) {
 		n.Status.Addresses = append(n.Status.Addresses, corev1.NodeAddress{Type: corev1.NodeInternalIP, Address: a})

@@ -19,7 +19,9 @@ import (
 // Options configure [Ensure].
 type Options struct {
 	Log io.Writer // gets a line when a build or a wait begins, and when a build ends; nil discards
-	Dir string    // the cache; default $CNIKIT_E2E_CACHE, else cnikit/e2e in the user's cache directory, else .cache/e2e in the repository
+	// the cache; default $CNIKIT_E2E_CACHE, else cnikit/e2e in the user's cache directory, else .cache/e2e in
+	// the repository
+	Dir string
 }
 
 // Ensure returns the programs, and builds the programs that the cache lacks: a complete build
@@ -138,7 +140,8 @@ func findRepository() (string, error) {
 			return dir, nil
 		}
 		if dir == filepath.Dir(dir) {
-			return "", fmt.Errorf("find the repository: %s is not below a directory that has %s/go.mod; run it in a checkout", start, components)
+			return "", fmt.Errorf("find the repository: %s is not below a directory that has %s/go.mod; run it in a checkout",
+				start, components)
 		}
 	}
 }

@@ -78,7 +78,9 @@ func pluginsPart() part {
 	const plugins = "github.com/containernetworking/plugins/plugins/"
 	return part{
 		name: "cni", module: peers, inputs: []string{peers},
-		packages: []string{plugins + "main/bridge", plugins + "ipam/host-local", plugins + "main/loopback", plugins + "meta/portmap"},
+		packages: []string{
+			plugins + "main/bridge", plugins + "ipam/host-local", plugins + "main/loopback", plugins + "meta/portmap",
+		},
 	}
 }
 

@@ -32,7 +32,9 @@ func TestPartsAreStampedWithPinnedVersions(t *testing.T) {
 			assert.Contains(t, p.stamps[0], "github.com/containerd/containerd/v2/version.Version=v2.4.")
 		}
 	}
-	for _, name := range []string{"kube/kubelet", "containerd-1.6/ctr", "containerd-2.4/containerd-shim-runc-v2", "cni/host-local", "pause/pause"} {
+	for _, name := range []string{
+		"kube/kubelet", "containerd-1.6/ctr", "containerd-2.4/containerd-shim-runc-v2", "cni/host-local", "pause/pause",
+	} {
 		assert.True(t, programs[name], name)
 	}
 }

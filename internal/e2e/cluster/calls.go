@@ -19,7 +19,8 @@ func referencePlugins() []string { return []string{"bridge", "host-local", "loop
 // tracedPlugins returns the names whose calls are recorded. A plugin need not exist when the
 // node starts.
 func tracedPlugins() []string {
-	return append(referencePlugins(), "cnikit-bridge", "cnikit-ptp", "cnikit-ipam", "cnikit-portmap", "bandwidth", "firewall", "tuning")
+	return append(referencePlugins(), "cnikit-bridge", "cnikit-ptp", "cnikit-ipam", "cnikit-portmap",
+		"bandwidth", "firewall", "tuning")
 }
 
 // Call is a call of a CNI plugin by the runtime or by a delegating plugin. Its JSON form is

@@ -101,7 +101,8 @@ func (c *Cluster) boot(ctx context.Context) (err error) {
 	if c.group, err = c.groups.Create(control); err != nil {
 		return err
 	}
-	if c.control, err = newControlPlane(ctx, control, filepath.Join(c.home.Dir, "control"), c.group, c.options); err != nil {
+	if c.control, err = newControlPlane(ctx, control, filepath.Join(c.home.Dir, "control"),
+		c.group, c.options); err != nil {
 		return err
 	}
 	var steps []func(context.Context) error

@@ -44,8 +44,10 @@ func TestCluster(t *testing.T) {
 		name string
 		run  func(*testing.T)
 	}{
-		{"nodes", e.testNodes}, {"command", e.testCommand}, {"plugins", e.testPlugins}, {"dns", e.testDNS}, {"trace", e.testTrace},
-		{"services", e.testServices}, {"accounts", e.testAccounts}, {"api server", e.testAPIServer}, {"power", e.testPower}, {"logs", e.testLogs},
+		{"nodes", e.testNodes}, {"command", e.testCommand}, {"plugins", e.testPlugins},
+		{"dns", e.testDNS}, {"trace", e.testTrace},
+		{"services", e.testServices}, {"accounts", e.testAccounts}, {"api server", e.testAPIServer},
+		{"power", e.testPower}, {"logs", e.testLogs},
 	} {
 		if !t.Run(step.name, step.run) {
 			t.Fatal("the others build on it")
@@ -158,7 +160,8 @@ func (e *env) testPlugins(t *testing.T) {
 func (e *env) testDNS(t *testing.T) {
 	e.await(t, "the DNS answers", func() string {
 		for _, n := range e.Nodes() {
-			out, _ := n.Command(t.Context(), "dig", "+short", "+time=1", "+tries=1", "@10.96.0.10", "kubernetes.default.svc.cluster.local").Output()
+			out, _ := n.Command(t.Context(), "dig", "+short", "+time=1", "+tries=1", "@10.96.0.10",
+				"kubernetes.default.svc.cluster.local").Output()
 			if strings.TrimSpace(string(out)) == "10.96.0.1" {
 				return ""
 			}
@@ -167,7 +170,8 @@ func (e *env) testDNS(t *testing.T) {
 	})
 	for _, n := range e.Nodes() {
 		e.await(t, n.Name()+" reaches the API server as a Service", func() string {
-			out, err := n.Command(t.Context(), "curl", "--silent", "--insecure", "--max-time", "5", "https://10.96.0.1/livez").CombinedOutput()
+			out, err := n.Command(t.Context(), "curl", "--silent", "--insecure", "--max-time", "5",
+				"https://10.96.0.1/livez").CombinedOutput()
 			return unless(string(out) == "ok", fmt.Sprintf("%s %v", out, err))
 		})
 	}
@@ -240,7 +244,8 @@ func (e *env) testAccounts(t *testing.T) {
 		authority = o.Data["ca.crt"]
 		return ""
 	})
-	token, err := e.core.ServiceAccounts("kube-system").CreateToken(t.Context(), "default", &authentication.TokenRequest{}, metav1.CreateOptions{})
+	token, err := e.core.ServiceAccounts("kube-system").CreateToken(t.Context(),
+		"default", &authentication.TokenRequest{}, metav1.CreateOptions{})
 	require.NoError(t, err)
 	config := e.Config()
 	config.TLSClientConfig.CAData, config.BearerToken = []byte(authority), token.Status.Token
@@ -255,8 +260,10 @@ func (e *env) testLogs(t *testing.T) {
 	dir := t.TempDir()
 	require.NoError(t, e.CollectLogs(t.Context(), dir))
 	for file, want := range map[string]string{
-		"control/etcd.log": "etcd", "control/kube-apiserver.log": "Serving securely", "nodes.json": `"old"`, "pods.json": `"pod-new"`,
-		"new/kubelet.log": "kubelet", "new/containerd.log": "containerd", "new/network.txt": "cni0", "old/calls.json": "host-local",
+		"control/etcd.log": "etcd", "control/kube-apiserver.log": "Serving securely",
+		"nodes.json": `"old"`, "pods.json": `"pod-new"`,
+		"new/kubelet.log": "kubelet", "new/containerd.log": "containerd", "new/network.txt": "cni0",
+		"old/calls.json": "host-local",
 	} {
 		data, err := os.ReadFile(filepath.Join(dir, file))
 		require.NoError(t, err)

@@ -21,8 +21,8 @@ import (
 	"github.com/cnikit/cnikit/cni/cnitest"
 )
 
-// The underlay is 192.0.2.0/24 (RFC 5737), and for IPv6 a part of 2001:db8::/32 (RFC 3849): the control plane has the first address,
-// the nodes have the addresses from firstNode on.
+// The underlay is 192.0.2.0/24 (RFC 5737), and for IPv6 a part of 2001:db8::/32 (RFC 3849): the control plane has the
+// first address, the nodes have the addresses from firstNode on.
 const (
 	apiHost   = "192.0.2.1"
 	apiPort   = 6443
@@ -61,8 +61,8 @@ type controlPlane struct {
 // newControlPlane starts the machine and writes the files of the components.
 func newControlPlane(ctx context.Context, name, dir string, group *os.File, o Options) (_ *controlPlane, err error) {
 	p := &controlPlane{
-		dir: dir, logs: filepath.Join(dir, "logs"), binaries: o.Binaries, clusterCIDRs: o.ClusterCIDRs, nodeGrace: o.NodeGrace,
-		credentials: &credentials{dir: dir, token: rand.Text()},
+		dir: dir, logs: filepath.Join(dir, "logs"), binaries: o.Binaries,
+		clusterCIDRs: o.ClusterCIDRs, nodeGrace: o.NodeGrace, credentials: &credentials{dir: dir, token: rand.Text()},
 	}
 	if err := os.MkdirAll(p.logs, 0o755); err != nil {
 		return nil, fmt.Errorf("start control plane: %w", err)
@@ -161,8 +161,8 @@ func (p *controlPlane) component(name string, args ...string) (*component, error
 	return p.startComponent(p.logs, name, nil, p.binaries.Path("kube/"+name), args...)
 }
 
-// credentials are the files by which the components authenticate each other, in one directory: the API server's certificate and key,
-// which also signs the tokens of service accounts, and the token of an administrator.
+// credentials are the files by which the components authenticate each other, in one directory: the API server's
+// certificate and key, which also signs the tokens of service accounts, and the token of an administrator.
 type credentials struct {
 	dir   string
 	ca    []byte // PEM
@@ -188,8 +188,8 @@ func (c *credentials) write(addrs []net.IP, names []string) error {
 
 func (c *credentials) path(name string) string { return filepath.Join(c.dir, name) }
 
-// restConfig returns the configuration of a client in this process, as administrator. Its connections start in the namespace, even
-// if the caller is in another one.
+// restConfig returns the configuration of a client in this process, as administrator. Its connections start in the
+// namespace, even if the caller is in another one.
 func restConfig(inside *cnitest.Namespace, c *credentials) *rest.Config {
 	return &rest.Config{
 		Host:            apiURL(),
@@ -207,8 +207,8 @@ func restConfig(inside *cnitest.Namespace, c *credentials) *rest.Config {
 	}
 }
 
-// writeKubeconfig writes the same configuration for programs on the underlay. The file is JSON, which every reader of a kubeconfig
-// accepts.
+// writeKubeconfig writes the same configuration for programs on the underlay. The file is JSON, which every reader of a
+// kubeconfig accepts.
 func writeKubeconfig(file string, c *credentials) error {
 	const name = "cnikit-e2e"
 	type entry map[string]any

@@ -9,10 +9,9 @@
 // cnikit-e2e-ID-… and a directory [Options.Dir]/ID. [Cluster.Close] removes them; Options.Dir
 // stays, with a lock file.
 //
-// A cluster has no pod network: a Node stays NotReady until a network is installed. The
-// reference plugins bridge, host-local, loopback and portmap are in /opt/cni/bin of each
-// node (but see [NodeOptions].Minimal), and each call of a plugin is recorded; see [Node.Calls]. kube-proxy, DNS and IPv6 on
-// the underlay are optional, see [Options].
+// A cluster has no pod network: a Node stays NotReady until a network is installed. The reference plugins bridge,
+// host-local, loopback and portmap are in /opt/cni/bin of each node (but see [NodeOptions].Minimal), and each call of a
+// plugin is recorded; see [Node.Calls]. kube-proxy, DNS and IPv6 on the underlay are optional, see [Options].
 //
 // A cluster cannot outlive the process that started it: the init of each namespace ends
 // together with that process, and ends the other processes. A janitor, the only process

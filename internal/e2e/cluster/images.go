@@ -110,7 +110,8 @@ func (c *Cluster) suiteLayer(ctx context.Context) (image.Image, error) {
 		image.File{Path: "/etc/nsswitch.conf", Mode: 0o644, Content: []byte("hosts: files dns\n")},
 		image.File{Path: "/tmp/.keep", Content: []byte{}}, image.File{Path: "/uploads/.keep", Content: []byte{}},
 	)
-	tools, err := machinePrograms(ctx, "bash", "conntrack", "curl", "dig", "getent", "ip", "nc.openbsd", "socat", "ss", "wget")
+	tools, err := machinePrograms(ctx, "bash", "conntrack", "curl", "dig", "getent", "ip",
+		"nc.openbsd", "socat", "ss", "wget")
 	if err != nil {
 		return i, err
 	}

@@ -47,7 +47,10 @@ func (n *Node) setUp(plugins []string) (err error) {
 	if n.disk, err = newDisk(filepath.Join(n.dir, "disk")); err != nil {
 		return err
 	}
-	for _, dir := range []string{n.logs(), n.traceDir(), n.disk.path(pluginDir), n.disk.path("/etc/cni/net.d"), n.disk.path("/etc/kubernetes/manifests")} {
+	for _, dir := range []string{
+		n.logs(), n.traceDir(), n.disk.path(pluginDir), n.disk.path("/etc/cni/net.d"),
+		n.disk.path("/etc/kubernetes/manifests"),
+	} {
 		if err := os.MkdirAll(dir, 0o755); err != nil {
 			return fmt.Errorf("set up %s: %w", n.options.Name, err)
 		}

@@ -70,7 +70,8 @@ func (e *env) testPower(t *testing.T) {
 	e.awaitReady(t, old, core.ConditionTrue)
 	e.await(t, "the pod runs again", func() string {
 		o := e.running(t, "pod-old")
-		return unless(o.UID == was.UID && o.Status.ContainerStatuses[0].RestartCount > 0 && o.Status.PodIP != was.Status.PodIP,
+		return unless(o.UID == was.UID && o.Status.ContainerStatuses[0].RestartCount > 0 &&
+			o.Status.PodIP != was.Status.PodIP,
 			"not yet")
 	})
 }

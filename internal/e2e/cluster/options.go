@@ -100,7 +100,8 @@ func (o Options) complete() (Options, error) {
 		return o, errors.New("options of cluster: Binaries must specify where the components are, see package binaries")
 	}
 	if (len(o.Nodes) == 0) != o.APIOnly || len(o.Nodes) > maxNodes {
-		return o, fmt.Errorf("options of cluster: Nodes has %d entries, want 1 to %d, or 0 with APIOnly", len(o.Nodes), maxNodes)
+		return o, fmt.Errorf("options of cluster: Nodes has %d entries, want 1 to %d, or 0 with APIOnly",
+			len(o.Nodes), maxNodes)
 	}
 	if len(o.ClusterCIDRs) == 0 {
 		o.ClusterCIDRs = []string{"10.244.0.0/16", "fd00:10:244::/56"}

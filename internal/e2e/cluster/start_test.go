@@ -40,13 +40,19 @@ func TestStartNamesTheFault(t *testing.T) {
 		o    cluster.Options
 		want string
 	}{
-		"binaries":   {cluster.Options{Nodes: one()}, "Binaries must specify where"},
-		"nodes":      {cluster.Options{Binaries: set}, "Nodes has 0 entries"},
-		"name":       {cluster.Options{Binaries: set, Nodes: []cluster.NodeOptions{{Name: "a/b"}}}, `"a/b" is not a DNS label`},
-		"twice":      {cluster.Options{Binaries: set, Nodes: append(one(), one()...)}, `two nodes are called "node1"`},
-		"proxy":      {cluster.Options{Binaries: set, Nodes: one(), Proxy: "ipvs"}, `Proxy is "ipvs", want "nftables", "iptables" or nothing`},
-		"DNS":        {cluster.Options{Binaries: set, Nodes: one(), DNS: true}, "DNS needs kube-proxy"},
-		"containerd": {cluster.Options{Binaries: set, Nodes: []cluster.NodeOptions{{Name: "a", Containerd: "1.7"}}}, `wants containerd "1.7"`},
+		"binaries": {cluster.Options{Nodes: one()}, "Binaries must specify where"},
+		"nodes":    {cluster.Options{Binaries: set}, "Nodes has 0 entries"},
+		"name":     {cluster.Options{Binaries: set, Nodes: []cluster.NodeOptions{{Name: "a/b"}}}, `"a/b" is not a DNS label`},
+		"twice":    {cluster.Options{Binaries: set, Nodes: append(one(), one()...)}, `two nodes are called "node1"`},
+		"proxy": {
+			cluster.Options{Binaries: set, Nodes: one(), Proxy: "ipvs"},
+			`Proxy is "ipvs", want "nftables", "iptables" or nothing`,
+		},
+		"DNS": {cluster.Options{Binaries: set, Nodes: one(), DNS: true}, "DNS needs kube-proxy"},
+		"containerd": {
+			cluster.Options{Binaries: set, Nodes: []cluster.NodeOptions{{Name: "a", Containerd: "1.7"}}},
+			`wants containerd "1.7"`,
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			_, err := cluster.Start(t.Context(), c.o)
@@ -119,8 +125,8 @@ func TestKilledProcessLeavesNothing(t *testing.T) {
 
 	require.NoError(t, victim.Process.Kill())
 	assert.Error(t, victim.Wait())
-	require.Eventually(t, func() bool { return len(clusters(t, dir))+len(mentioned(t, dir)) == 0 }, limit, 10*time.Millisecond,
-		"the janitor removes it, and ends")
+	require.Eventually(t, func() bool { return len(clusters(t, dir))+len(mentioned(t, dir)) == 0 },
+		limit, 10*time.Millisecond, "the janitor removes it, and ends")
 	requireNothing(t, dir, ids, before)
 }
 

@@ -83,7 +83,11 @@ type Skip struct {
 func Skipped() []Skip {
 	return []Skip{
 		{`\[Feature:NetworkPolicy\]`, "the policy run has them"},
-		{`when ExternalTrafficPolicy changes`, "a node that asks its own node port is masqueraded, and by the address of the tunnel when the pod is elsewhere: so with every overlay whose tunnel has an address"},
+		{
+			`when ExternalTrafficPolicy changes`,
+			"a node that asks its own node port is masqueraded, and by the address of the tunnel when the pod is elsewhere: " +
+				"so with every overlay whose tunnel has an address",
+		},
 		{`\[Feature:SCTPConnectivity\]`, "the kernel has to have SCTP"},
 		{`\[Feature:Networking-`, "asks for the internet"},
 		{`\[Feature:LoadBalancer\]|LoadBalancers`, "asks for the load balancer of a cloud"},

@@ -51,7 +51,9 @@ const processes = 8
 
 // Run runs cases and returns their outcomes. The output of the suite is written to
 // dir/suite.log. A failed case is an outcome; an error means that there are no outcomes.
-func Run(ctx context.Context, c *cluster.Cluster, programs cluster.Binaries, cases Cases, dir string) ([]Outcome, error) {
+func Run(ctx context.Context, c *cluster.Cluster,
+	programs cluster.Binaries, cases Cases, dir string,
+) ([]Outcome, error) {
 	const report = "report.json"
 	log, err := os.Create(filepath.Join(dir, "suite.log"))
 	if err != nil {
@@ -74,7 +76,8 @@ func Run(ctx context.Context, c *cluster.Cluster, programs cluster.Binaries, cas
 	failure := suite.Run() // a failed case also returns an error
 	data, err := os.ReadFile(filepath.Join(dir, report))
 	if err != nil {
-		return nil, fmt.Errorf("run the end-to-end suite: %w; see %s", errors.Join(failure, context.Cause(ctx), err), log.Name())
+		return nil, fmt.Errorf("run the end-to-end suite: %w; see %s",
+			errors.Join(failure, context.Cause(ctx), err), log.Name())
 	}
 	return read(data)
 }

@@ -29,7 +29,8 @@ func TestPauseReapsOrphansAndEndsOnSignal(t *testing.T) {
 	require.NoError(t, pause.Start())
 	t.Cleanup(func() { _ = pause.Process.Kill() })
 
-	shell := exec.Command(nsenter, "--pid", "--target", strconv.Itoa(pause.Process.Pid), "sh", "-c", "sleep 1000 >/dev/null 2>&1 &")
+	shell := exec.Command(nsenter, "--pid", "--target", strconv.Itoa(pause.Process.Pid), "sh", "-c",
+		"sleep 1000 >/dev/null 2>&1 &")
 	out, err := shell.CombinedOutput()
 	require.NoError(t, err, "%s", out)
 	orphan := children(t, pause.Process.Pid)

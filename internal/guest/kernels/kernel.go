@@ -39,13 +39,15 @@ func Find(dir, line string) (*Kernel, error) {
 	modules := filepath.Join(dir, line, "lib", "modules")
 	releases, err := os.ReadDir(modules)
 	if errors.Is(err, fs.ErrNotExist) {
-		return nil, fmt.Errorf("find kernel %s in %s: %w; to fetch it: scripts/kernels.sh %s", line, dir, fs.ErrNotExist, line)
+		return nil, fmt.Errorf("find kernel %s in %s: %w; to fetch it: scripts/kernels.sh %s",
+			line, dir, fs.ErrNotExist, line)
 	}
 	if err != nil {
 		return nil, fmt.Errorf("find kernel %s: %w", line, err)
 	}
 	if len(releases) != 1 {
-		return nil, fmt.Errorf("find kernel %s: %s has %d kernels, not one: remove %s and fetch it again", line, modules, len(releases), filepath.Join(dir, line))
+		return nil, fmt.Errorf("find kernel %s: %s has %d kernels, not one: remove %s and fetch it again",
+			line, modules, len(releases), filepath.Join(dir, line))
 	}
 	release := releases[0].Name()
 	return &Kernel{Release: release, image: filepath.Join(dir, line, "image"), tree: filepath.Join(modules, release)}, nil

@@ -27,7 +27,8 @@ import (
 
 func main() {
 	// go test sends SIGQUIT at its time limit.
-	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM, syscall.SIGQUIT) //nolint:forbidigo // a command
+	//nolint:forbidigo // a command
+	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM, syscall.SIGQUIT)
 	err := run(ctx, os.Getenv(testenv.KernelVariable), os.Args[1:])
 	stop()
 	if err != nil {

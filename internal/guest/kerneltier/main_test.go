@@ -16,8 +16,8 @@ import (
 func goTest(t *testing.T, kernel, pkg string, tests ...string) (string, error) {
 	t.Helper()
 	testenv.Guest(t)
-	cmd := exec.CommandContext(t.Context(), testenv.Tool(t, "go"), "test", "-exec", testenv.Build(t, "."), "-vet=off", "-ldflags=-w", "-v",
-		"-run", "^("+strings.Join(tests, "|")+")$", "github.com/cnikit/cnikit/"+pkg)
+	cmd := exec.CommandContext(t.Context(), testenv.Tool(t, "go"), "test", "-exec", testenv.Build(t, "."),
+		"-vet=off", "-ldflags=-w", "-v", "-run", "^("+strings.Join(tests, "|")+")$", "github.com/cnikit/cnikit/"+pkg)
 	cmd.Env = append(cmd.Environ(), "CGO_ENABLED=0", "CNIKIT_SCALE=1", testenv.KernelVariable+"="+kernel)
 	out, err := cmd.CombinedOutput()
 	return string(out), err
@@ -28,10 +28,13 @@ func goTest(t *testing.T, kernel, pkg string, tests ...string) (string, error) {
 func TestOldestKernelInGuests(t *testing.T) {
 	for pkg, tests := range map[string][]string{
 		"examples/bridge-vxlan/nodeagent": {"TestPodsReachTheWorld", "TestHostPort"},
-		"overlay/filter":                  {"TestPodsLeaveTheClusterWithTheAddressOfTheNode", "TestOnlyNodesReachTheTunnel", "TestOnlyNodesReachTheTunnelOverIPv6"},
-		"cni/bridge":                      {"TestMasquerade"},
-		"cni/portmap":                     {"TestTraffic", "TestUDPFollowsTheMapping"},
-		"examples/thick-plugin":           {"TestRights"},
+		"overlay/filter": {
+			"TestPodsLeaveTheClusterWithTheAddressOfTheNode", "TestOnlyNodesReachTheTunnel",
+			"TestOnlyNodesReachTheTunnelOverIPv6",
+		},
+		"cni/bridge":            {"TestMasquerade"},
+		"cni/portmap":           {"TestTraffic", "TestUDPFollowsTheMapping"},
+		"examples/thick-plugin": {"TestRights"},
 	} {
 		t.Run(pkg, func(t *testing.T) {
 			out, err := goTest(t, guest.Oldest, pkg, tests...)
@@ -52,7 +55,8 @@ func TestAFailureInTheGuestFails(t *testing.T) {
 }
 
 func TestUnitTests(t *testing.T) {
-	unit, others := unitTests("--- PASS: TestA (0.00s)\n--- SKIP: TestB (0.00s)\n--- PASS: TestC (0.00s)\n    --- SKIP: TestC/x (0.00s)\nPASS\n")
+	unit, others := unitTests("--- PASS: TestA (0.00s)\n--- SKIP: TestB (0.00s)\n--- PASS: TestC (0.00s)\n" +
+		"    --- SKIP: TestC/x (0.00s)\nPASS\n")
 	assert.Equal(t, []string{"TestA"}, unit)
 	assert.True(t, others)
 	_, others = unitTests("--- PASS: TestA (0.00s)\nPASS\n")

@@ -17,11 +17,13 @@ func serveCRI(t *testing.T, status, body string) string {
 	require.NoError(t, err)
 	listener, err := net.Listen("unix", filepath.Join(dir, "sock"))
 	require.NoError(t, err)
-	server := &http.Server{Protocols: new(http.Protocols), Handler: http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
-		w.Header().Set("Content-Type", "application/grpc")
-		w.Header().Set(http.TrailerPrefix+"Grpc-Status", status)
-		_, _ = w.Write([]byte(body))
-	})}
+	server := &http.Server{
+		Protocols: new(http.Protocols), Handler: http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+			w.Header().Set("Content-Type", "application/grpc")
+			w.Header().Set(http.TrailerPrefix+"Grpc-Status", status)
+			_, _ = w.Write([]byte(body))
+		}),
+	}
 	server.Protocols.SetUnencryptedHTTP2(true)
 	go func() { _ = server.Serve(listener) }()
 	t.Cleanup(func() { server.Close(); os.RemoveAll(dir) })
@@ -36,7 +38,8 @@ func TestOnlyAWholeListOfSandboxesCounts(t *testing.T) {
 	require.NoError(t, err)
 	assert.Equal(t, map[string]bool{"live": true, "stop": false}, running)
 	for _, c := range [][2]string{
-		{"12", ""}, {"", twoSandboxes}, {"0", ""}, {"0", twoSandboxes[:13]}, {"0", "\x00\x00\x00\x00\x02\x0a\x7f"}, {"0", "\x00\x00\x00\x00\x02\x0a\x00"},
+		{"12", ""}, {"", twoSandboxes}, {"0", ""}, {"0", twoSandboxes[:13]}, {"0", "\x00\x00\x00\x00\x02\x0a\x7f"},
+		{"0", "\x00\x00\x00\x00\x02\x0a\x00"},
 	} {
 		_, err := listSandboxes(t.Context(), serveCRI(t, c[0], c[1]))
 		assert.Error(t, err, "%q", c)

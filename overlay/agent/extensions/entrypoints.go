@@ -31,7 +31,8 @@ func (x *Host) entrypoints(kind extension.Kind, link netif.Link) extension.Attac
 	const tcNext, xdpPass, allow = -1, 2, 1
 	a := extension.Attachment{
 		Name: string(kind), Context: extension.Context{Kind: kind, Interface: link.Name},
-		Spec: &ebpf.CollectionSpec{Programs: map[string]*ebpf.ProgramSpec{}}, Points: attach.Points{}, Plan: datapath.Options{Counters: true},
+		Spec: &ebpf.CollectionSpec{Programs: map[string]*ebpf.ProgramSpec{}}, Points: attach.Points{},
+		Plan: datapath.Options{Counters: true},
 	}
 	add := func(name string, at attach.Point, p ebpf.ProgramSpec, verdict int32) {
 		p.Name, p.License = name, "Dual BSD/GPL" // linked hooks can call the helpers that need the GPL
@@ -40,10 +41,14 @@ func (x *Host) entrypoints(kind extension.Kind, link netif.Link) extension.Attac
 	}
 	switch kind {
 	case extension.XDP:
-		add("xdp", attach.XDP{Interface: link.Index}, ebpf.ProgramSpec{Type: ebpf.XDP, AttachType: ebpf.AttachXDP, Flags: xdpFlags(link.MTU)}, xdpPass)
+		add("xdp", attach.XDP{Interface: link.Index},
+			ebpf.ProgramSpec{Type: ebpf.XDP, AttachType: ebpf.AttachXDP, Flags: xdpFlags(link.MTU)}, xdpPass)
 	case extension.Socket:
-		for name, t := range map[string]ebpf.AttachType{"connect4": ebpf.AttachCGroupInet4Connect, "connect6": ebpf.AttachCGroupInet6Connect} {
-			add(name, attach.Cgroup{Path: x.opts.Cgroup, Type: t}, ebpf.ProgramSpec{Type: ebpf.CGroupSockAddr, AttachType: t}, allow)
+		for name, t := range map[string]ebpf.AttachType{
+			"connect4": ebpf.AttachCGroupInet4Connect, "connect6": ebpf.AttachCGroupInet6Connect,
+		} {
+			add(name, attach.Cgroup{Path: x.opts.Cgroup, Type: t},
+				ebpf.ProgramSpec{Type: ebpf.CGroupSockAddr, AttachType: t}, allow)
 		}
 	default:
 		add("from_"+string(kind), x.tcPoint(link, false), ebpf.ProgramSpec{Type: ebpf.SchedCLS}, tcNext)
@@ -79,7 +84,8 @@ func (x *Host) awaitHost(ctx context.Context) (*extension.Host, error) {
 	}
 }
 
-// podAdded lets a pod start without its entrypoints, unless an extension is required. It gets them when that is possible.
+// podAdded lets a pod start without its entrypoints, unless an extension is required. It gets them when
+// that is possible.
 func (x *Host) podAdded(ctx context.Context, pod server.Attachment) error {
 	if !slices.Contains(x.kinds(), extension.Pod) {
 		return x.podRemoved(ctx, pod)
@@ -154,11 +160,12 @@ func podGone(ctx context.Context, host *extension.Host, name string) bool {
 		return false
 	}
 	s, err := host.Inspect(ctx, name)
-	return err == nil && !slices.ContainsFunc(s.Points, func(p attach.PointStatus) bool { return !errors.Is(p.Err, attach.ErrGone) })
+	return err == nil &&
+		!slices.ContainsFunc(s.Points, func(p attach.PointStatus) bool { return !errors.Is(p.Err, attach.ErrGone) })
 }
 
-// podCheck fails unless each entrypoint of the pod is attached. After another tool has detached one, the next generation does
-// not have its point. A pod that was allowed to start without entrypoints passes.
+// podCheck fails unless each entrypoint of the pod is attached. After another tool has detached one, the next
+// generation does not have its point. A pod that was allowed to start without entrypoints passes.
 func (x *Host) podCheck(ctx context.Context, pod server.Attachment) error {
 	if !slices.Contains(x.kinds(), extension.Pod) {
 		return nil
@@ -229,10 +236,12 @@ func (x *Host) followDevices(ctx context.Context, host *extension.Host) error {
 	}
 }
 
-// attach records a refusal if the host does not keep the attachment. Otherwise the host repeats a failed load by itself.
+// attach records a refusal if the host does not keep the attachment. Otherwise the host repeats a failed
+// load by itself.
 func (x *Host) attach(ctx context.Context, host *extension.Host, a extension.Attachment) error {
 	err := host.Attach(ctx, a)
-	kept := err == nil || slices.ContainsFunc(host.Status().Attachments, func(s extension.AttachmentStatus) bool { return s.Name == a.Name })
+	kept := err == nil ||
+		slices.ContainsFunc(host.Status().Attachments, func(s extension.AttachmentStatus) bool { return s.Name == a.Name })
 	var changed bool
 	if kept {
 		_, changed = x.refused.LoadAndDelete(a.Name)

@@ -31,8 +31,8 @@ const sourceDirectory = "directory"
 
 // Options are the defaults of the flags in the comments.
 type Options struct {
-	// Source is -extensions: "directory" for the sockets in Dir, or a key of Sources. With an empty one the feature is off,
-	// and removes the programs of an earlier agent.
+	// Source is -extensions: "directory" for the sockets in Dir, or a key of Sources. With an empty one the feature is
+	// off, and removes the programs of an earlier agent.
 	Source string
 	// Sources has the constructors of further sources by name, such as package datapath/extension/kube. dir is Dir.
 	Sources map[string]func(n *agent.Node, dir string) (extension.Source, error)
@@ -66,7 +66,10 @@ type Host struct {
 // New returns a host for [Host.Feature]. It does not do I/O.
 func New(o Options) *Host {
 	o.Dir = cmp.Or(o.Dir, "/run/cnikit/extensions")
-	x := &Host{opts: o, points: "pod,overlay,device", moved: make(chan struct{}, 1), changed: make(chan struct{}, 1), tried: make(chan struct{})}
+	x := &Host{
+		opts: o, points: "pod,overlay,device", moved: make(chan struct{}, 1), changed: make(chan struct{}, 1),
+		tried: make(chan struct{}),
+	}
 	if len(o.Points) > 0 {
 		x.points = text.Cell(o.Points)
 	}
@@ -104,21 +107,34 @@ func (x *Host) define(f *flag.FlagSet) {
 func (x *Host) configure(c *agent.Config) error {
 	switch {
 	case x.opts.Source != "" && !slices.Contains(x.sources(), x.opts.Source):
-		return &cni.FieldError{Key: "-extensions", Value: x.opts.Source, Reason: "is not a source", Fix: "use " + strings.Join(x.sources(), " or ")}
+		return &cni.FieldError{
+			Key: "-extensions", Value: x.opts.Source, Reason: "is not a source", Fix: "use " + strings.Join(x.sources(), " or "),
+		}
 	case x.opts.Source != sourceDirectory && (x.opts.Each.Policy != "" || x.opts.Each.Link):
-		return &cni.FieldError{Key: "-extensions", Value: x.opts.Source, Reason: "does not use -extension-policy and -extension-link", Fix: "use directory, or omit them"}
+		return &cni.FieldError{
+			Key: "-extensions", Value: x.opts.Source, Reason: "does not use -extension-policy and -extension-link",
+			Fix: "use directory, or omit them",
+		}
 	case x.opts.Source == "":
 		return nil
-	case !slices.Contains([]extension.Policy{"", extension.Always, extension.Eventually, extension.BestEffort}, x.opts.Each.Policy):
-		return &cni.FieldError{Key: "-extension-policy", Value: x.opts.Each.Policy, Reason: "is not a policy", Fix: "use Always, Eventually or BestEffort"}
+	case !slices.Contains([]extension.Policy{"", extension.Always, extension.Eventually, extension.BestEffort},
+		x.opts.Each.Policy):
+		return &cni.FieldError{
+			Key: "-extension-policy", Value: x.opts.Each.Policy, Reason: "is not a policy",
+			Fix: "use Always, Eventually or BestEffort",
+		}
 	}
 	for _, kind := range x.kinds() {
 		if !slices.Contains([]extension.Kind{extension.Pod, extension.Overlay, extension.Device, extension.XDP}, kind) {
-			return &cni.FieldError{Key: "-extension-points", Value: kind, Reason: "is not a place", Fix: "use pod, overlay, device or xdp"}
+			return &cni.FieldError{
+				Key: "-extension-points", Value: kind, Reason: "is not a place", Fix: "use pod, overlay, device or xdp",
+			}
 		}
 	}
 	x.opts.BPFDir = filepath.Clean(cmp.Or(x.opts.BPFDir, defaultBPFDir(c.Network)))
-	for name, path := range map[string]string{"-bpf-dir": x.opts.BPFDir, "-extension-dir": x.opts.Dir, "-extension-cgroup": cmp.Or(x.opts.Cgroup, "/")} {
+	for name, path := range map[string]string{
+		"-bpf-dir": x.opts.BPFDir, "-extension-dir": x.opts.Dir, "-extension-cgroup": cmp.Or(x.opts.Cgroup, "/"),
+	} {
 		if !filepath.IsAbs(path) {
 			return &cni.FieldError{Key: name, Value: path, Reason: "is not an absolute path", Fix: "begin it with a slash"}
 		}
@@ -144,10 +160,13 @@ func (x *Host) check(context.Context, agent.Config) error {
 	}
 	errs := []error{err}
 	if !inBPFFS(x.opts.BPFDir) {
-		errs = append(errs, fmt.Errorf("-bpf-dir: %s is not in a bpf file system; run mount -t bpf bpf /sys/fs/bpf on the node, and then restart an agent in a container", x.opts.BPFDir))
+		errs = append(errs, fmt.Errorf("-bpf-dir: %s is not in a bpf file system; "+
+			"run mount -t bpf bpf /sys/fs/bpf on the node, and then restart an agent in a container", x.opts.BPFDir))
 	}
-	if x.opts.Cgroup != "" && (!nodehost.HasFile(x.opts.Cgroup, ".") || nodehost.MountOf(x.opts.Cgroup).Kind != "cgroup2") {
-		errs = append(errs, fmt.Errorf("-extension-cgroup: %s is not a directory of cgroup2; create it, or name another one", x.opts.Cgroup))
+	if x.opts.Cgroup != "" &&
+		(!nodehost.HasFile(x.opts.Cgroup, ".") || nodehost.MountOf(x.opts.Cgroup).Kind != "cgroup2") {
+		errs = append(errs, fmt.Errorf("-extension-cgroup: %s is not a directory of cgroup2; create it, or name another one",
+			x.opts.Cgroup))
 	}
 	return errors.Join(errs...)
 }

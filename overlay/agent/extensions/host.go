@@ -54,7 +54,8 @@ func (x *Host) retry(ctx context.Context, part string, run func(context.Context)
 
 const extensionsPart = "-extensions" // its name in warnings
 
-// run starts hosts until one works. Meanwhile it runs the source itself, because its policies decide whether pods may start.
+// run starts hosts until one works. Meanwhile it runs the source itself, because its policies decide whether
+// pods may start.
 func (x *Host) run(ctx context.Context) error {
 	tried := sync.OnceFunc(func() { close(x.tried) })
 	var stopSource func()
@@ -101,7 +102,8 @@ func (x *Host) standBy(ctx context.Context) (stop func()) {
 // runHost runs a new host until ctx ends or a part fails. It calls started when the host takes attachments.
 func (x *Host) runHost(ctx context.Context, started func()) error {
 	host, err := extension.NewHost(extension.Options{
-		Root: x.opts.BPFDir, Sources: []extension.Source{x.list}, Log: x.config.Log, OnEvent: func(extension.Event) { nodehost.Nudge(x.changed) },
+		Root: x.opts.BPFDir, Sources: []extension.Source{x.list}, Log: x.config.Log,
+		OnEvent: func(extension.Event) { nodehost.Nudge(x.changed) },
 	})
 	if err != nil {
 		return err
@@ -114,7 +116,8 @@ func (x *Host) runHost(ctx context.Context, started func()) error {
 	var running sync.WaitGroup
 	start := func(run func(context.Context) error) { running.Go(func() { cancel(run(ctx)) }) }
 	start(host.Run)
-	if _, err := host.Inspect(ctx, string(extension.Pod)); errors.Is(err, fs.ErrNotExist) { // the answer of a host that runs
+	// the answer of a host that runs
+	if _, err := host.Inspect(ctx, string(extension.Pod)); errors.Is(err, fs.ErrNotExist) {
 		support, _ := attach.Probe() // it has worked for the host
 		x.lacksTCX.Store(support.TCX != nil)
 		x.host.Store(host)
@@ -201,7 +204,10 @@ type hookedPlace struct {
 func (x *Host) details() any {
 	places := map[string]hookedPlace{}
 	for _, a := range x.Status().Attachments {
-		places[a.Name] = hookedPlace{a.Context.Interface, strings.Trim(a.Context.PodNamespace+"/"+a.Context.PodName, "/"), a.State, a.Generation, map[string]extension.UseState{}}
+		places[a.Name] = hookedPlace{
+			a.Context.Interface, strings.Trim(a.Context.PodNamespace+"/"+a.Context.PodName, "/"), a.State, a.Generation,
+			map[string]extension.UseState{},
+		}
 		for _, u := range a.Extensions {
 			places[a.Name].Extensions[u.Name] = u.State
 		}

@@ -45,7 +45,8 @@ func visibleRoot(root string) string {
 	return paths[max(0, slices.IndexFunc(paths, func(path string) bool { return host.HasFile(path, ".") }))]
 }
 
-// pinsLink is a symbolic link to -bpf-dir, for uninstall and for an agent with other flags. It stays as long as pins may exist.
+// pinsLink is a symbolic link to -bpf-dir, for uninstall and for an agent with other flags.
+// It stays as long as pins may exist.
 func pinsLink(c agent.Config) string { return conflist.PinsLink(c.DataDir, c.Network) }
 
 // recordRoot makes the link lead to root, after it has removed the pins of another -bpf-dir.
@@ -92,7 +93,8 @@ func removePins(ctx context.Context, root string) error {
 	ctx, cancel := context.WithTimeout(ctx, host.AskTimeout)
 	defer cancel()
 	err := extension.Remove(ctx, root)
-	if err != nil && ctx.Err() == nil && onlyDirectories(root) { // a kernel that refuses bpf(2) has let the agent get that far
+	// a kernel that refuses bpf(2) has let the agent get that far
+	if err != nil && ctx.Err() == nil && onlyDirectories(root) {
 		return os.RemoveAll(root)
 	}
 	return err
@@ -109,7 +111,9 @@ func onlyDirectories(root string) bool {
 
 // entrypointsLoaded reports whether the kernel may have entrypoints of any agent. It does not after a reboot.
 func entrypointsLoaded() bool {
-	names := []string{"from_pod", "to_pod", "from_overlay", "to_overlay", "from_device", "to_device", "xdp", "connect4", "connect6"}
+	names := []string{
+		"from_pod", "to_pod", "from_overlay", "to_overlay", "from_device", "to_device", "xdp", "connect4", "connect6",
+	}
 	id, err := ebpf.ProgramGetNextID(0)
 	for ; err == nil; id, err = ebpf.ProgramGetNextID(id) {
 		if slices.Contains(names, programNameOf(id)) {
@@ -133,14 +137,16 @@ func programNameOf(id ebpf.ProgramID) string {
 	return info.Name
 }
 
-// uninstallEntrypoints also removes the usual directories, because earlier agents removed the link if they did not see the bpffs.
+// uninstallEntrypoints also removes the usual directories, because earlier agents removed the link if they did
+// not see the bpffs.
 func uninstallEntrypoints(ctx context.Context, c agent.Config) error {
 	err := removeEntrypoints(ctx, c)
 	usual := []string{defaultBPFDir(c.Network)}
 	if c.Network == "cnikit" {
 		usual = append(usual, "/host/bpf/cnikit") // of the component extensions
 	}
-	links, _ := filepath.Glob(filepath.Join(filepath.Dir(filepath.Dir(pinsLink(c))), "*", "bpf")) // an invalid pattern has no files
+	// an invalid pattern has no files
+	links, _ := filepath.Glob(filepath.Join(filepath.Dir(filepath.Dir(pinsLink(c))), "*", "bpf"))
 	for _, root := range usual {
 		root = visibleRoot(root)
 		recorded := slices.ContainsFunc(links, func(link string) bool {

@@ -97,7 +97,8 @@ func (k *feature) validate() error {
 	}
 	switch {
 	case k.Disabled && k.Advertise:
-		return errors.New(`-advertise: the agent does not write the file of -source file; set the key "tunnel" of the node there`)
+		return errors.New(
+			`-advertise: the agent does not write the file of -source file; set the key "tunnel" of the node there`)
 	case k.Disabled && (k.Events || k.Condition):
 		return errors.New("-events and -node-condition: write to Kubernetes; give -source kube as well, or leave them out")
 	case k.Kubeconfig != "":
@@ -138,7 +139,9 @@ func (k *feature) start(n *agent.Node) (h agent.Hooks, _ error) {
 	}
 	if k.Advertise {
 		h.Advertise = func(ad agent.Advertisement) {
-			k.source.Advertise(overlaykube.Advertisement{Node: k.name, Tunnel: ad.Tunnel, Data: ad.Data, Addresses: ad.Addresses})
+			k.source.Advertise(overlaykube.Advertisement{
+				Node: k.name, Tunnel: ad.Tunnel, Data: ad.Data, Addresses: ad.Addresses,
+			})
 		}
 	}
 	if k.Events || k.Condition {
@@ -164,7 +167,9 @@ const (
 func (k *feature) report(now agent.Status, before *agent.Status) {
 	events := k.eventsOf(now)
 	if k.Condition {
-		k.source.SetCondition(overlaykube.Condition{Node: k.name, Unavailable: !now.Ready, Reason: events[0].Reason, Message: events[0].Message})
+		k.source.SetCondition(overlaykube.Condition{
+			Node: k.name, Unavailable: !now.Ready, Reason: events[0].Reason, Message: events[0].Message,
+		})
 	}
 	var recorded []overlaykube.Event
 	if before != nil {
@@ -177,11 +182,12 @@ func (k *feature) report(now agent.Status, before *agent.Status) {
 	}
 }
 
-// eventsOf returns an Event for each statement of a status, the readiness first. It omits the problems of other nodes and
-// of the API server, which every agent of the cluster would record.
+// eventsOf returns an Event for each statement of a status, the readiness first. It omits the problems of other nodes
+// and of the API server, which every agent of the cluster would record.
 func (k *feature) eventsOf(s agent.Status) (events []overlaykube.Event) {
 	add := func(reason, message string) {
-		events = append(events, overlaykube.Event{Node: k.name, Warning: reason != reasonReady, Reason: reason, Message: message})
+		events = append(events,
+			overlaykube.Event{Node: k.name, Warning: reason != reasonReady, Reason: reason, Message: message})
 	}
 	if s.Ready {
 		add(reasonReady, "pods can be attached")

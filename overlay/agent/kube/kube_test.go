@@ -12,7 +12,8 @@ import (
 
 func TestEventsConcernOnlyTheOwnNode(t *testing.T) {
 	k := feature{name: "a", shown: []string{"a failed write"}}
-	require.Equal(t, []overlaykube.Event{{Node: "a", Reason: reasonReady, Message: "pods can be attached"}}, k.eventsOf(agent.Status{Ready: true}))
+	require.Equal(t, []overlaykube.Event{{Node: "a", Reason: reasonReady, Message: "pods can be attached"}},
+		k.eventsOf(agent.Status{Ready: true}))
 	require.Equal(t, []overlaykube.Event{
 		{Node: "a", Warning: true, Reason: reasonNotReady, Message: "reason"},
 		{Node: "a", Warning: true, Reason: reasonProblem, Message: "own"},

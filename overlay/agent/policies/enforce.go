@@ -47,7 +47,9 @@ type policies struct {
 
 func startEnforcing(n *agent.Node, kubeconfig string, o Options) (_ agent.Hooks, err error) {
 	c, p := n.Config(), &policies{node: n, kubeconfig: kubeconfig}
-	p.enforcer, err = policy.New(policy.Config{Node: c.Node, Network: c.Network, Bridge: c.Conflist.Bridge, OwnNode: o.OwnNode, Log: c.Log})
+	p.enforcer, err = policy.New(policy.Config{
+		Node: c.Node, Network: c.Network, Bridge: c.Conflist.Bridge, OwnNode: o.OwnNode, Log: c.Log,
+	})
 	if err != nil {
 		return agent.Hooks{}, err
 	}
@@ -113,15 +115,17 @@ func (p *policies) podCIDRsOf(node string) []netip.Prefix {
 	if t.Self != nil && t.Self.Name == node {
 		return t.Self.PodCIDRs
 	}
-	i, found := slices.BinarySearchFunc(t.Peers, node, func(p overlay.Peer, name string) int { return cmp.Compare(p.Name, name) })
+	i, found := slices.BinarySearchFunc(t.Peers, node, func(p overlay.Peer, name string) int {
+		return cmp.Compare(p.Name, name)
+	})
 	if !found {
 		return nil
 	}
 	return t.Peers[i].PodCIDRs
 }
 
-// run starts the source after the recorded pods are attached. Otherwise the first update could release a pod whose address
-// is not in the API yet.
+// run starts the source after the recorded pods are attached. Otherwise the first update could release a pod whose
+// address is not in the API yet.
 func (p *policies) run(ctx context.Context) error {
 	select {
 	case <-p.node.Restored():
@@ -188,7 +192,9 @@ func (p *policies) plan(ctx context.Context) error {
 }
 
 func attachmentOf(pod server.Attachment) policy.Attachment {
-	a := policy.Attachment{ID: pod.ContainerID + "/" + pod.IfName, Namespace: pod.PodNamespace, Name: pod.PodName, UID: pod.PodUID}
+	a := policy.Attachment{
+		ID: pod.ContainerID + "/" + pod.IfName, Namespace: pod.PodNamespace, Name: pod.PodName, UID: pod.PodUID,
+	}
 	for _, p := range pod.Addresses {
 		a.Addresses = append(a.Addresses, p.Addr())
 	}
@@ -256,7 +262,8 @@ func (p *policies) warnings() (found []string) {
 		found = append(found, "the rules for NetworkPolicies are not up to date: "+err.Error())
 	}
 	if _, err := net.InterfaceByName("kube-ipvs0"); err == nil {
-		found = append(found, "connections through Services bypass the NetworkPolicies of this node, because kube-proxy uses IPVS; use its mode nftables or iptables")
+		found = append(found, "connections through Services bypass the NetworkPolicies of this node, "+
+			"because kube-proxy uses IPVS; use its mode nftables or iptables")
 	}
 	return slices.Concat(found, p.gate.warnings(), text.Of(p.enforcer.Problems()))
 }

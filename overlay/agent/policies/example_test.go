@@ -12,7 +12,10 @@ import (
 // Policies come from the cluster of the nodes.
 func Example() {
 	cluster := &kube.Cluster{}
-	config := agent.Config{Features: []agent.Feature{cluster.Feature(), policies.Feature(cluster, policies.Options{OwnNode: true})}} // and a backend
+	// and a backend
+	config := agent.Config{
+		Features: []agent.Feature{cluster.Feature(), policies.Feature(cluster, policies.Options{OwnNode: true})},
+	}
 	fmt.Println(agent.Run(context.Background(), config, "-source=file"))
 	// Output: -network-policy: policies come from the Kubernetes API; use -source kube, or -network-policy=false
 }

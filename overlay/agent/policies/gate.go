@@ -29,8 +29,8 @@ const (
 	gateResync = time.Minute
 )
 
-// A gate keeps the state that policies need before the first packet of a pod: the file that tells the plugins which pods must wait,
-// the attachments of the enforcer, and the addresses that each link admits.
+// A gate keeps the state that policies need before the first packet of a pod: the file that tells the plugins which
+// pods must wait, the attachments of the enforcer, and the addresses that each link admits.
 type gate struct {
 	node     *agent.Node
 	config   agent.Config
@@ -260,7 +260,8 @@ func (g *gate) shut(ctx context.Context) error {
 	}
 	done, err := g.enforcer.Shut(ctx, last)
 	if done {
-		g.config.Log.Warn("the rules for NetworkPolicies are lost, so isolated pods are closed until the API server has answered")
+		g.config.Log.Warn("the rules for NetworkPolicies are lost, " +
+			"so isolated pods are closed until the API server has answered")
 	}
 	return err
 }
@@ -342,7 +343,8 @@ func (g *gate) add(some []policy.Policy) {
 	}
 }
 
-// change holds the lock until the enforcer has the policies, so that a pod that finds its namespace closed waits for these.
+// change holds the lock until the enforcer has the policies, so that a pod that finds its namespace closed
+// waits for these.
 func (g *gate) change(note, forward func()) {
 	g.mu.Lock()
 	defer g.mu.Unlock()

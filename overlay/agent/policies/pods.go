@@ -82,9 +82,11 @@ func (l *localPods) save() error {
 	return nil
 }
 
-// look finds the present pods. A record counts while its link exists, because a DEL may be missing. After an error the pods stay.
+// look finds the present pods. A record counts while its link exists, because a DEL may be missing.
+// After an error the pods stay.
 func (l *localPods) look(ctx context.Context) error {
-	records, _ := (&server.Notices{Dir: conflist.RecordsDir(l.config.DataDir, l.config.Network)}).Attachments() // a pod with a damaged record counts as one without
+	// a pod with a damaged record counts as one without
+	records, _ := (&server.Notices{Dir: conflist.RecordsDir(l.config.DataDir, l.config.Network)}).Attachments()
 	links, err := host.Links()
 	if err != nil {
 		return err
@@ -93,7 +95,8 @@ func (l *localPods) look(ctx context.Context) error {
 	for _, r := range records {
 		recorded[r.Link] = r
 	}
-	found, leases := map[string]*localPod{}, sync.OnceValue(func() map[cni.Attachment][]netip.Addr { return l.leases(ctx) })
+	found, leases := map[string]*localPod{},
+		sync.OnceValue(func() map[cni.Attachment][]netip.Addr { return l.leases(ctx) })
 	for _, link := range links {
 		pod := l.byLink[link.Name]
 		if pod == nil || pod.Index != link.Index {
@@ -102,7 +105,8 @@ func (l *localPods) look(ctx context.Context) error {
 		pod.Bridged = link.Master != 0
 		if r, ok := recorded[link.Name]; ok {
 			pod.Attachment = attachmentOf(r)
-		} else if owner, ok := host.Owner(l.config.Network, link); ok && link.Paired() && link.Carrier && len(pod.Addresses) == 0 {
+		} else if owner, ok := host.Owner(l.config.Network, link); ok && link.Paired() &&
+			link.Carrier && len(pod.Addresses) == 0 {
 			pod.Addresses = addressesBehind(link, leases()[cni.Attachment{ContainerID: owner.ContainerID, IfName: owner.IfName}])
 		}
 		if pod.ID != "" || len(pod.Addresses) > 0 {
@@ -144,7 +148,10 @@ func (l *localPods) judge(e *policy.Enforcer) (changed bool) {
 		for _, a := range pod.Addresses {
 			var s policy.Standing
 			s, known = e.Standing(a)
-			whole = policy.Standing{Namespace: cmp.Or(whole.Namespace, s.Namespace), Ingress: whole.Ingress || s.Ingress, Egress: whole.Egress || s.Egress}
+			whole = policy.Standing{
+				Namespace: cmp.Or(whole.Namespace, s.Namespace), Ingress: whole.Ingress || s.Ingress,
+				Egress: whole.Egress || s.Egress,
+			}
 		}
 		if known && (pod.Standing == nil || *pod.Standing != whole) {
 			pod.Standing, changed = &whole, true

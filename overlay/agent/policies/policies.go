@@ -67,9 +67,11 @@ func (s *settings) define(f *flag.FlagSet) {
 func (s *settings) configure(c *agent.Config) error {
 	switch {
 	case s.on && (s.cluster == nil || s.cluster.Disabled):
-		return errors.New("-network-policy: policies come from the Kubernetes API; use -source kube, or -network-policy=false")
+		return errors.New("-network-policy: policies come from the Kubernetes API; " +
+			"use -source kube, or -network-policy=false")
 	case s.Publish && !s.on:
-		return errors.New("-network-policy-publish: only policies need the addresses; give -network-policy as well, or leave it out")
+		return errors.New("-network-policy-publish: only policies need the addresses; " +
+			"give -network-policy as well, or leave it out")
 	}
 	c.Serve.Gate = c.Serve.Gate || s.on
 	return nil

@@ -6,8 +6,8 @@ import (
 	"sync"
 )
 
-// A Guard names the tables of one network. Its methods are safe for concurrent use, and work in the network namespace of the calling thread. If the kernel lacks a
-// part of nftables, their errors match [errors.ErrUnsupported].
+// A Guard names the tables of one network. Its methods are safe for concurrent use, and work in the network namespace
+// of the calling thread. If the kernel lacks a part of nftables, their errors match [errors.ErrUnsupported].
 type Guard struct {
 	Network string // as in policy.Config; default "cnikit"
 
@@ -21,5 +21,6 @@ type Link struct {
 	Addresses []netip.Addr // of the pod; a link without any is not restricted, because DHCP may still have to run
 }
 
-// Table returns the name of the tables with the addresses: one of the family bridge, and one of the family inet for routed links.
+// Table returns the name of the tables with the addresses: one of the family bridge, and one of the family inet
+// for routed links.
 func (g *Guard) Table() string { return "cnikit_sources_" + cmp.Or(g.Network, "cnikit") }

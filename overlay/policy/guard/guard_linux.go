@@ -22,8 +22,8 @@ func (g *Guard) Restrict(l Link) error {
 	return g.open(l.Bridged, func(s *nat.Sources) error { return s.Restrict(l.Name, l.Addresses) })
 }
 
-// Keep restricts exactly the links that list returns, and repairs the tables. It calls list after it has read a table, so it does
-// not undo the Restrict of a plugin that records its link first.
+// Keep restricts exactly the links that list returns, and repairs the tables. It calls list after it has read a table,
+// so it does not undo the Restrict of a plugin that records its link first.
 func (g *Guard) Keep(list func() []Link) error {
 	return g.each(func(s *nat.Sources, bridged bool) error {
 		wanted := map[string][]netip.Addr{}
@@ -51,8 +51,8 @@ func (g *Guard) Remove() error {
 	return orWithout(g.each(func(s *nat.Sources, _ bool) error { return orWithout(s.Remove()) }))
 }
 
-// Watch calls changed at its start, and within half a second after a change of the tables by any program. It returns nil when ctx
-// ends. Calls of changed may overlap.
+// Watch calls changed at its start, and within half a second after a change of the tables by any program.
+// It returns nil when ctx ends. Calls of changed may overlap.
 func (g *Guard) Watch(ctx context.Context, changed func()) error {
 	var watchers []*nft.Watcher
 	err := g.each(func(s *nat.Sources, bridged bool) error {
@@ -78,8 +78,9 @@ func (g *Guard) Watch(ctx context.Context, changed func()) error {
 	return nil
 }
 
-// Release takes addresses out of the table of a policy.Enforcer: they are no longer isolated, and no longer count as pods that a rule
-// allows. Call it only for a pod that no policy selects. A running enforcer undoes it, unless it has the pod by then.
+// Release takes addresses out of the table of a policy.Enforcer: they are no longer isolated, and no longer count as
+// pods that a rule allows. Call it only for a pod that no policy selects. A running enforcer undoes it, unless it has
+// the pod by then.
 func (g *Guard) Release(addrs ...netip.Addr) error {
 	w, err := nft.Open(nil, unix.NFPROTO_INET, "cnikit_policy_"+cmp.Or(g.Network, "cnikit"))
 	if err != nil {

@@ -51,7 +51,8 @@ func ipv4(source string) frame {
 }
 
 func ipv6(source string, protocol byte, body []byte) frame {
-	return slices.Concat(be(unix.ETH_P_IPV6), []byte{0x60, 0, 0, 0}, be(len(body)), []byte{protocol, 255}, ip(source), ip(node6), body)
+	return slices.Concat(be(unix.ETH_P_IPV6), []byte{0x60, 0, 0, 0}, be(len(body)), []byte{protocol, 255},
+		ip(source), ip(node6), body)
 }
 
 func data6(source string) frame { return ipv6(source, 253, []byte("data")) }
@@ -70,7 +71,8 @@ func withOptions(source string, kind byte, target string) frame {
 }
 
 func arp(sender string) frame {
-	return slices.Concat(be(unix.ETH_P_ARP), []byte{0, 1, 8, 0, 6, 4, 0, 2}, make([]byte, 6), ip(sender), make([]byte, 6), ip(other4))
+	return slices.Concat(be(unix.ETH_P_ARP), []byte{0, 1, 8, 0, 6, 4, 0, 2}, make([]byte, 6), ip(sender),
+		make([]byte, 6), ip(other4))
 }
 
 func tagged(kind int, f frame) frame { return slices.Concat(be(kind), be(0), f) }
@@ -114,17 +116,22 @@ func (r *rig) packetSocket(c *nl.Conn, name string) int {
 	link, err := c.Link(name)
 	r.must(err)
 	fd := r.socket(c.NS(), unix.AF_PACKET, 0)
-	r.must(unix.Bind(fd, &unix.SockaddrLinklayer{Ifindex: link.Attrs().Index, Protocol: binary.NativeEndian.Uint16(be(unix.ETH_P_ALL))}))
+	r.must(unix.Bind(fd,
+		&unix.SockaddrLinklayer{Ifindex: link.Attrs().Index, Protocol: binary.NativeEndian.Uint16(be(unix.ETH_P_ALL))}))
 	return fd
 }
 
 func newRig(t *testing.T, bridged bool) *rig {
 	testenv.NetAdmin(t)
 	testenv.Kernel(t, testenv.Bridge, testenv.Veth)
-	r := &rig{T: t, link: guard.Link{Name: "port", Bridged: bridged, Addresses: []netip.Addr{netip.MustParseAddr(own4), netip.MustParseAddr(own6)}}}
+	r := &rig{T: t, link: guard.Link{
+		Name: "port", Bridged: bridged, Addresses: []netip.Addr{netip.MustParseAddr(own4), netip.MustParseAddr(own6)},
+	}}
 	node, pod := r.namespace(), r.namespace()
 	r.node = node.NS()
-	eth0 := &netlink.Veth{LinkAttrs: netlink.LinkAttrs{Name: "eth0"}, PeerName: "port", PeerNamespace: netlink.NsFd(r.node.Fd())}
+	eth0 := &netlink.Veth{
+		LinkAttrs: netlink.LinkAttrs{Name: "eth0"}, PeerName: "port", PeerNamespace: netlink.NsFd(r.node.Fd()),
+	}
 	r.must(pod.AddLink(eth0))
 	port, err := node.Link("port")
 	r.must(err)
@@ -138,9 +145,12 @@ func newRig(t *testing.T, bridged bool) *rig {
 	} else {
 		for _, a := range []string{node4, node6} {
 			bits := 8 * len(ip(a))
-			r.must(node.ReplaceAddr(port, &netlink.Addr{IPNet: &net.IPNet{IP: ip(a), Mask: net.CIDRMask(bits-8, bits)}, Flags: unix.IFA_F_NODAD}))
+			r.must(node.ReplaceAddr(port,
+				&netlink.Addr{IPNet: &net.IPNet{IP: ip(a), Mask: net.CIDRMask(bits-8, bits)}, Flags: unix.IFA_F_NODAD}))
 		}
-		r.receivers = map[int]int{unix.ETH_P_IP: r.socket(r.node, unix.AF_INET, 253), unix.ETH_P_IPV6: r.socket(r.node, unix.AF_INET6, 253)}
+		r.receivers = map[int]int{
+			unix.ETH_P_IP: r.socket(r.node, unix.AF_INET, 253), unix.ETH_P_IPV6: r.socket(r.node, unix.AF_INET6, 253),
+		}
 	}
 	r.passes(true, ipv4(other4), "without a guard")
 	return r
@@ -191,10 +201,14 @@ func (r *rig) nft(input string, args ...string) string {
 
 func (r *rig) requireRestricted() {
 	r.Helper()
-	for what, f := range map[string]frame{"another IPv4 address": ipv4(other4), "another IPv6 address": data6(other6), "data from ::": data6("::")} {
+	for what, f := range map[string]frame{
+		"another IPv4 address": ipv4(other4), "another IPv6 address": data6(other6), "data from ::": data6("::"),
+	} {
 		r.passes(false, f, what)
 	}
-	for what, f := range map[string]frame{"its IPv4 address": ipv4(own4), "its IPv6 address": data6(own6), "link-local": data6(linkLocal)} {
+	for what, f := range map[string]frame{
+		"its IPv4 address": ipv4(own4), "its IPv6 address": data6(own6), "link-local": data6(linkLocal),
+	} {
 		r.passes(true, f, what)
 	}
 	if !r.link.Bridged {
@@ -203,15 +217,17 @@ func (r *rig) requireRestricted() {
 	for what, f := range map[string]frame{
 		"ARP for another address": arp(other4), "solicitation from another address": icmp(other6, 135, node6),
 		"advertisement of another address": icmp(own6, 136, other6), "the same from link-local": icmp(linkLocal, 136, other6),
-		"the same behind options": withOptions(own6, 136, other6), "router advertisement": icmp(linkLocal, 134, own6), "redirect": icmp(linkLocal, 137, own6),
-		"tag": tagged(unix.ETH_P_8021Q, ipv4(other4)), "tag with its address": tagged(unix.ETH_P_8021Q, ipv4(own4)),
+		"the same behind options": withOptions(own6, 136, other6), "router advertisement": icmp(linkLocal, 134, own6),
+		"redirect": icmp(linkLocal, 137, own6),
+		"tag":      tagged(unix.ETH_P_8021Q, ipv4(other4)), "tag with its address": tagged(unix.ETH_P_8021Q, ipv4(own4)),
 		"two tags": tagged(unix.ETH_P_8021AD, tagged(unix.ETH_P_8021Q, data6(other6))),
 	} {
 		r.passes(false, f, what)
 	}
 	for what, f := range map[string]frame{
 		"ARP": arp(own4), "ARP probe": arp("0.0.0.0"), "DAD": icmp("::", 135, own6), "advertisement": icmp(own6, 136, own6),
-		"link-local advertisement": icmp(linkLocal, 136, linkLocal), "MLD": withOptions("::", 131, "ff02::1:ff00:2"), "MLDv2": withOptions("::", 143, "::"),
+		"link-local advertisement": icmp(linkLocal, 136, linkLocal), "MLD": withOptions("::", 131, "ff02::1:ff00:2"),
+		"MLDv2": withOptions("::", 143, "::"),
 	} {
 		r.passes(true, f, what)
 	}
@@ -265,7 +281,9 @@ func TestTableIsReadableAndRepaired(t *testing.T) {
 		<-changed // one for each family
 		<-changed
 		table := strings.TrimSuffix(strings.SplitN(saved, "\n", 2)[0], " {")
-		for _, damage := range []string{"flush ruleset", "flush ruleset", "flush " + table, "add " + table + " { flags dormant; }"} {
+		for _, damage := range []string{
+			"flush ruleset", "flush ruleset", "flush " + table, "add " + table + " { flags dormant; }",
+		} {
 			r.nft(damage, "-f", "-")
 			<-changed
 			r.keep(r.link)
@@ -295,6 +313,7 @@ func TestReleaseTakesAddressesOutOfAllSets(t *testing.T) {
 }
 
 func TestInGuests(t *testing.T) {
-	modules := []string{"crc32c_generic", "veth", "bridge", "nf_tables", "nft_meta_bridge"} // nf_tables needs the first, but modules.dep omits it
+	// nf_tables needs the first, but modules.dep omits it
+	modules := []string{"crc32c_generic", "veth", "bridge", "nf_tables", "nft_meta_bridge"}
 	guest.Test(t, "^TestLinkAdmitsOnlyItsAddresses$", guest.Options{Kernel: guest.Oldest, Modules: modules})
 }

@@ -38,13 +38,15 @@ func podOf(p *corev1.Pod) (policy.Pod, bool) {
 			pod.Ports = appendNamed(pod.Ports, c.Ports)
 		}
 	}
-	return pod, pod.Node != "" && !p.Spec.HostNetwork && p.Status.Phase != corev1.PodSucceeded && p.Status.Phase != corev1.PodFailed
+	return pod, pod.Node != "" && !p.Spec.HostNetwork && p.Status.Phase != corev1.PodSucceeded &&
+		p.Status.Phase != corev1.PodFailed
 }
 
 func appendNamed(named []policy.NamedPort, ports []corev1.ContainerPort) []policy.NamedPort {
 	for _, p := range ports {
 		if p.Name != "" {
-			named = append(named, policy.NamedPort{Name: p.Name, Protocol: protocolOf(p.Protocol), Number: uint16(p.ContainerPort)})
+			named = append(named,
+				policy.NamedPort{Name: p.Name, Protocol: protocolOf(p.Protocol), Number: uint16(p.ContainerPort)})
 		}
 	}
 	return named
@@ -56,10 +58,11 @@ func namespaceOf(n *corev1.Namespace) (policy.Namespace, bool) {
 
 func policyOf(p *networkingv1.NetworkPolicy) (policy.Policy, bool) { return Convert(p), true }
 
-// Convert returns a NetworkPolicy in the form for [policy.Compile], with the defaults of the API server. Values that it cannot read
-// become invalid values, which [policy.Policy.Validate] reports.
+// Convert returns a NetworkPolicy in the form for [policy.Compile], with the defaults of the API server.
+// Values that it cannot read become invalid values, which [policy.Policy.Validate] reports.
 func Convert(p *networkingv1.NetworkPolicy) policy.Policy {
-	converted, types := policy.Policy{Namespace: p.Namespace, Name: p.Name, Pods: selectorOf(&p.Spec.PodSelector)}, p.Spec.PolicyTypes
+	converted, types := policy.Policy{Namespace: p.Namespace, Name: p.Name, Pods: selectorOf(&p.Spec.PodSelector)},
+		p.Spec.PolicyTypes
 	if len(types) == 0 || slices.Contains(types, networkingv1.PolicyTypeIngress) {
 		converted.Ingress = &policy.Isolation{}
 		for _, r := range p.Spec.Ingress {

@@ -27,8 +27,12 @@ func TestConvert(t *testing.T) {
 		Pods:    policy.Selector{{Key: "a", Operator: policy.In, Values: []string{"b"}}, {Key: "c", Operator: policy.Exists}},
 		Ingress: &policy.Isolation{},
 		Egress: &policy.Isolation{Allow: []policy.Rule{{
-			Peers: []policy.Peer{{}, {Namespaces: new(policy.Selector)}, {Block: &policy.Block{Prefix: prefixOf("::/0"), Except: []netip.Prefix{prefixOf("fd00::/8")}}}},
-			Ports: []policy.Port{{Protocol: policy.TCP, Name: "http"}, {Protocol: policy.UDP, Number: 1, End: 9}, {Protocol: policy.SCTP}},
+			Peers: []policy.Peer{{}, {Namespaces: new(policy.Selector)}, {Block: &policy.Block{
+				Prefix: prefixOf("::/0"), Except: []netip.Prefix{prefixOf("fd00::/8")},
+			}}},
+			Ports: []policy.Port{
+				{Protocol: policy.TCP, Name: "http"}, {Protocol: policy.UDP, Number: 1, End: 9}, {Protocol: policy.SCTP},
+			},
 		}}},
 	}, convert(`{"podSelector":{"matchLabels":{"a":"b"},"matchExpressions":[{"key":"c","operator":"Exists"}]},"egress":[{
 		"to":[{"podSelector":{}},{"namespaceSelector":{}},{"ipBlock":{"cidr":"::/0","except":["fd00::/8"]}}],
@@ -53,11 +57,16 @@ func TestPodOf(t *testing.T) {
 			"podIPs":[{"ip":"10.0.0.2"},{"ip":"fd00::2"}]}}`))
 	require.True(t, wanted)
 	require.Equal(t, policy.Pod{
-		Namespace: "x", Name: "a", UID: "static", Node: "n", Labels: policy.NewLabels(map[string]string{"a": "b"}), Terminating: true, Since: time.Unix(9, 0),
+		Namespace: "x", Name: "a", UID: "static", Node: "n", Labels: policy.NewLabels(map[string]string{"a": "b"}),
+		Terminating: true, Since: time.Unix(9, 0),
 		Addresses: []netip.Addr{netip.MustParseAddr("10.0.0.2"), netip.MustParseAddr("fd00::2")},
-		Ports:     []policy.NamedPort{{Name: "dns", Protocol: policy.UDP, Number: 53}, {Name: "proxy", Protocol: policy.TCP, Number: 3}},
+		Ports: []policy.NamedPort{
+			{Name: "dns", Protocol: policy.UDP, Number: 53}, {Name: "proxy", Protocol: policy.TCP, Number: 3},
+		},
 	}, pod)
-	for _, text := range []string{`{}`, `{"spec":{"nodeName":"n","hostNetwork":true}}`, `{"spec":{"nodeName":"n"},"status":{"phase":"Failed"}}`} {
+	for _, text := range []string{
+		`{}`, `{"spec":{"nodeName":"n","hostNetwork":true}}`, `{"spec":{"nodeName":"n"},"status":{"phase":"Failed"}}`,
+	} {
 		_, wanted := podOf(parse[corev1.Pod](t, text))
 		require.False(t, wanted, text)
 	}

@@ -1,4 +1,5 @@
-// Package kube is a source for package overlay/policy: the Pods, Namespaces and NetworkPolicies of a Kubernetes cluster.
+// Package kube is a source for package overlay/policy: the Pods, Namespaces and NetworkPolicies of a
+// Kubernetes cluster.
 //
 //	source, err := kube.New(config, kube.Options{Node: node, Log: log})
 //	…
@@ -10,10 +11,10 @@
 //	- {apiGroups: [""], resources: [pods, namespaces], verbs: [list, watch]}
 //	- {apiGroups: [networking.k8s.io], resources: [networkpolicies], verbs: [list, watch]}
 //
-// With [Options.Node], the source watches the Pods of other nodes only while a policy needs them. A [Publisher] announces the addresses
-// of starting pods before the kubelet does.
+// With [Options.Node], the source watches the Pods of other nodes only while a policy needs them.
+// A [Publisher] announces the addresses of starting pods before the kubelet does.
 //
-// The source does not store whole objects. It requests protobuf, and converts each object as soon as it is decoded, also within a list.
-// Streamed lists save memory in the API server. client-go before v0.35 requests them only with KUBE_FEATURE_WatchListClient=true in
-// the environment.
+// The source does not store whole objects. It requests protobuf, and converts each object as soon as it is decoded,
+// also within a list. Streamed lists save memory in the API server. client-go before v0.35 requests them only with
+// KUBE_FEATURE_WatchListClient=true in the environment.
 package kube

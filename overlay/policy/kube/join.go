@@ -16,13 +16,14 @@ import (
 )
 
 const (
-	linger      = 5 * time.Minute // of the watch of all Pods: a policy that is deleted and created again must not cost a list
+	// of the watch of all Pods: a policy that is deleted and created again must not cost a list
+	linger      = 5 * time.Minute
 	reviewPause = 2 * time.Second // between two checks of doubted addresses
 )
 
-// A join makes one stream of pods out of two watches. The first has the pods of this node, and the second, which runs on demand,
-// the pods of the other nodes. No pod is in both, so their order does not matter. A name can be in both while a StatefulSet moves its
-// pod; the pod of this node then wins, because it may need isolation.
+// A join makes one stream of pods out of two watches. The first has the pods of this node, and the second,
+// which runs on demand, the pods of the other nodes. No pod is in both, so their order does not matter. A name can be
+// in both while a StatefulSet moves its pod; the pod of this node then wins, because it may need isolation.
 type join struct {
 	run    *run
 	sink   policy.Sink
@@ -232,7 +233,8 @@ func (j *join) followPeers(ctx context.Context) {
 	for j.await(ctx, true) {
 		follower, err := newFollower(j.run.Source, podResource(), j.peerPod)
 		if err != nil { // a file of the configuration was readable at the start
-			j.deliverPeers(func() {}, follow.Failure{Err: fmt.Errorf("list pods: %w; %s", err, follow.Again), Cause: err.Error()})
+			j.deliverPeers(func() {},
+				follow.Failure{Err: fmt.Errorf("list pods: %w; %s", err, follow.Again), Cause: err.Error()})
 			sleep(ctx, follow.Late)
 			j.deliverPeers(func() {}, follow.Failure{})
 			continue

@@ -103,7 +103,9 @@ func TestLaterListDoesNotDelayIsolation(t *testing.T) {
 		c.do(func() { c.history = c.history[:len(c.history)-2] }) // the other watch never sees these changes
 		c.hold(allPods, false)
 		c.has("new@a", "web@b")
-		require.Equal(c, []string{"true <nil>", "true pods of other nodes: list pods at http://127.0.0.1: the first list is not comple", "false <nil>"}, told)
+		require.Equal(c, []string{
+			"true <nil>", "true pods of other nodes: list pods at http://127.0.0.1: the first list is not comple", "false <nil>",
+		}, told)
 	})
 }
 

@@ -21,9 +21,9 @@ import (
 	"github.com/cnikit/cnikit/overlay/policy"
 )
 
-// The message of the condition has the addresses of a pod. For a replaced sandbox, the addresses that the status still lists follow:
-// "10.244.1.7 fd00::7 instead of 10.244.1.5 fd00::5". So the kubelet's next report ends the effect of the condition without a write.
-// Unlike an annotation, a condition cannot be set by the author of a Pod.
+// The message of the condition has the addresses of a pod. For a replaced sandbox, the addresses that the status still
+// lists follow: "10.244.1.7 fd00::7 instead of 10.244.1.5 fd00::5". So the kubelet's next report ends the effect of the
+// condition without a write. Unlike an annotation, a condition cannot be set by the author of a Pod.
 const (
 	addressCondition = "cnikit.io/Addresses"
 	insteadOf        = " instead of "
@@ -81,12 +81,13 @@ func parseAddresses(text string) (addresses []netip.Addr) {
 	return addresses
 }
 
-// A Publisher writes the addresses of starting pods to the condition cnikit.io/Addresses of their Pods. The kubelet reports them
-// only after the postStart hooks, so a hook that waits for an isolated pod of another node would wait for ever.
+// A Publisher writes the addresses of starting pods to the condition cnikit.io/Addresses of their Pods.
+// The kubelet reports them only after the postStart hooks, so a hook that waits for an isolated pod of another node
+// would wait for ever.
 //
-// It writes once for each sandbox, and only if a policy may select the pod as a peer. It withdraws addresses whose sandbox has ended
-// before the kubelet's report. It needs the right patch on pods/status, and a running [Source] that has it in [Options.Publisher].
-// Its methods are safe for concurrent use.
+// It writes once for each sandbox, and only if a policy may select the pod as a peer. It withdraws addresses whose
+// sandbox has ended before the kubelet's report. It needs the right patch on pods/status, and a running [Source] that
+// has it in [Options.Publisher]. Its methods are safe for concurrent use.
 type Publisher struct {
 	source  *Source
 	changed chan struct{} // of capacity 1
@@ -106,7 +107,8 @@ func NewPublisher(cfg *rest.Config) (*Publisher, error) {
 	return &Publisher{source: source, changed: make(chan struct{}, 1)}, nil
 }
 
-// Attach records the addresses of a pod, and does not wait for the write. After a restart, attach the running pods before Run.
+// Attach records the addresses of a pod, and does not wait for the write. After a restart, attach the running
+// pods before Run.
 func (p *Publisher) Attach(a policy.Attachment) {
 	a.Addresses = slices.Clone(a.Addresses)
 	p.change(func() {
@@ -156,7 +158,8 @@ func (p *Publisher) due() (writes []write) {
 	return writes
 }
 
-// unreported returns the first address of each family in the latest attachment of a pod, unless the status has one of its addresses.
+// unreported returns the first address of each family in the latest attachment of a pod, unless the status has one
+// of its addresses.
 func (p *Publisher) unreported(e *entry) (addresses []netip.Addr) {
 	for _, a := range p.attachments {
 		if a.Namespace != e.Namespace || a.Name != e.Name || a.UID != "" && e.UID != "" && a.UID != e.UID {
@@ -175,9 +178,9 @@ func (p *Publisher) unreported(e *entry) (addresses []netip.Addr) {
 	return addresses
 }
 
-// Run writes until ctx ends, and then returns nil. After a failure it retries, at first after a second and later after 30 to 60
-// seconds, but not before a Retry-After has passed. It calls onError, unless that is nil, with each failure, and with nil when all is
-// written again. It returns an error only if the configuration cannot be used.
+// Run writes until ctx ends, and then returns nil. After a failure it retries, at first after a second and later after
+// 30 to 60 seconds, but not before a Retry-After has passed. It calls onError, unless that is nil, with each failure,
+// and with nil when all is written again. It returns an error only if the configuration cannot be used.
 func (p *Publisher) Run(ctx context.Context, onError func(error)) error {
 	follower, err := newFollower(p.source, podResource(), entryOf) // only for its client, which reads a replaced CA
 	if err != nil {
@@ -263,7 +266,8 @@ func (w *writer) patch(ctx context.Context, due write) error {
 		status, reason = corev1.ConditionFalse, "Detached"
 	}
 	condition := map[string]any{
-		"type": addressCondition, "status": status, "reason": reason, "message": due.message, "lastTransitionTime": metav1.Now(),
+		"type": addressCondition, "status": status, "reason": reason, "message": due.message,
+		"lastTransitionTime": metav1.Now(),
 	}
 	body, err := json.Marshal(map[string]any{
 		"metadata": map[string]any{"uid": due.pod.objectUID}, // the API server refuses it for another Pod of this name
@@ -274,6 +278,7 @@ func (w *writer) patch(ctx context.Context, due write) error {
 	}
 	ctx, cancel := context.WithTimeout(ctx, writeTimeout)
 	defer cancel()
-	request := w.client().Patch(types.StrategicMergePatchType).Namespace(due.pod.Namespace).Resource("pods").Name(due.pod.Name)
+	request := w.client().Patch(types.StrategicMergePatchType).Namespace(due.pod.Namespace).
+		Resource("pods").Name(due.pod.Name)
 	return request.SubResource("status").Body(body).MaxRetries(0).Do(ctx).Error()
 }

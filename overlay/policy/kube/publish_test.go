@@ -42,7 +42,9 @@ func (c *cluster) publish(running ...policy.Attachment) *publishing {
 }
 
 func attachment(name, addresses string) policy.Attachment {
-	return policy.Attachment{ID: name + addresses, Namespace: "shop", Name: name, UID: name + "@a", Addresses: parseAddresses(addresses)}
+	return policy.Attachment{
+		ID: name + addresses, Namespace: "shop", Name: name, UID: name + "@a", Addresses: parseAddresses(addresses),
+	}
 }
 
 // wrote requires the patches since the last call.
@@ -57,7 +59,8 @@ func TestPublishedAddressesFollowTheSandbox(t *testing.T) {
 	inCluster(t, func(c *cluster) {
 		c.put(apiPolicy("shop", fromPods))
 		p := c.publish()
-		first, second, third := attachment("web", "10.0.0.2 fd00::2"), attachment("web", "10.0.0.3"), attachment("web", "10.0.0.4")
+		first, second, third := attachment("web", "10.0.0.2 fd00::2"), attachment("web", "10.0.0.3"),
+			attachment("web", "10.0.0.4")
 		p.Attach(first)
 		c.wrote()
 		c.put(apiPod("web", "a")) // the notice has overtaken the watch

@@ -12,8 +12,8 @@ func podKey(p policy.Pod) key             { return key{p.Namespace, p.Name} }
 func namespaceKey(n policy.Namespace) key { return key{name: n.Name} }
 func policyKey(p policy.Policy) key       { return key{p.Namespace, p.Name} }
 
-// A queue has the undelivered list of a resource and the last undelivered change of each object, so that a busy cluster does not
-// outrun the sink.
+// A queue has the undelivered list of a resource and the last undelivered change of each object, so that a busy cluster
+// does not outrun the sink.
 type queue[T any] struct {
 	keyOf func(T) key
 

@@ -59,7 +59,10 @@ type event struct {
 
 func inCluster(t *testing.T, test func(*cluster)) {
 	synctest.Test(t, func(t *testing.T) {
-		c := &cluster{T: t, held: map[string]bool{}, lists: map[string]int{}, watches: map[string]int{}, refusal: func(string) int { return 0 }}
+		c := &cluster{
+			T: t, held: map[string]bool{}, lists: map[string]int{}, watches: map[string]int{},
+			refusal: func(string) int { return 0 },
+		}
 		c.changed = sync.NewCond(&c.mu)
 		test(c)
 	})
@@ -120,7 +123,8 @@ func (c *cluster) delete(o metav1.Object) { c.do(func() { c.record(o, true) }) }
 func apiPod(name, node string, addresses ...string) *corev1.Pod {
 	p := &corev1.Pod{
 		TypeMeta:   metav1.TypeMeta{APIVersion: "v1", Kind: "Pod"},
-		ObjectMeta: metav1.ObjectMeta{Namespace: "shop", Name: name, UID: types.UID(name + "@" + node)}, Spec: corev1.PodSpec{NodeName: node},
+		ObjectMeta: metav1.ObjectMeta{Namespace: "shop", Name: name, UID: types.UID(name + "@" + node)},
+		Spec:       corev1.PodSpec{NodeName: node},
 	}
 	for _, a := range addresses {
 		p.Status.PodIPs = append(p.Status.PodIPs, corev1.PodIP{IP: a})
@@ -168,7 +172,9 @@ func (*cluster) CloseIdleConnections() {}
 func (c *cluster) RoundTrip(r *http.Request) (*http.Response, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	response := &http.Response{StatusCode: http.StatusOK, Header: http.Header{"Content-Type": {"application/json"}}, Body: http.NoBody}
+	response := &http.Response{
+		StatusCode: http.StatusOK, Header: http.Header{"Content-Type": {"application/json"}}, Body: http.NoBody,
+	}
 	query, resource := r.URL.Query(), path.Base(r.URL.Path)
 	stream := resource
 	if strings.HasSuffix(query.Get("fieldSelector"), ",spec.nodeName=a") {
@@ -220,7 +226,9 @@ func (c *cluster) watch(ctx context.Context, w io.WriteCloser, stream string, ve
 		version++
 		if e.in(stream) {
 			c.mu.Unlock()
-			_ = json.NewEncoder(w).Encode(map[string]any{"type": map[bool]string{false: "MODIFIED", true: "DELETED"}[e.deleted], "object": e.object})
+			_ = json.NewEncoder(w).Encode(map[string]any{
+				"type": map[bool]string{false: "MODIFIED", true: "DELETED"}[e.deleted], "object": e.object,
+			})
 			c.mu.Lock()
 		}
 	}

@@ -25,7 +25,8 @@ import (
 )
 
 func TestMain(m *testing.M) {
-	// The second handler pauses until a millisecond after the process's last error, which is decades ahead of synctest's clock.
+	// The second handler pauses until a millisecond after the process's last error, which is decades ahead of
+	// synctest's clock.
 	utilruntime.ErrorHandlers = utilruntime.ErrorHandlers[:1]
 	os.Exit(m.Run())
 }
@@ -124,10 +125,13 @@ func TestListsWatchesAndRecovers(t *testing.T) {
 		return fmt.Sprintf(`{"apiVersion":"v1","kind":"Pod","metadata":{"name":"p%d","resourceVersion":"%[1]d"},"spec":{"nodeName":"n"},"status":{"phase":%q}}`, version, phase)
 	}
 	page := func(next string) string {
-		return fmt.Sprintf(`200 {"apiVersion":"v1","kind":"PodList","metadata":{"resourceVersion":"2","continue":%q},"items":[%s,%s]}`, next, pod(1, "Running"), pod(2, "Failed"))
+		return fmt.Sprintf(
+			`200 {"apiVersion":"v1","kind":"PodList","metadata":{"resourceVersion":"2","continue":%q},"items":[%s,%s]}`,
+			next, pod(1, "Running"), pod(2, "Failed"))
 	}
 	status := func(code int, reason string) string {
-		return fmt.Sprintf(`{"apiVersion":"v1","kind":"Status","status":"Failure","code":%d,"reason":%q,"message":%[2]q}`, code, reason)
+		return fmt.Sprintf(`{"apiVersion":"v1","kind":"Status","status":"Failure","code":%d,"reason":%q,"message":%[2]q}`,
+			code, reason)
 	}
 	event := func(kind, object string) string { return fmt.Sprintf(`{"type":%q,"object":%s}`, kind, object) }
 	synctest.Test(t, func(t *testing.T) {
@@ -135,23 +139,29 @@ func TestListsWatchesAndRecovers(t *testing.T) {
 		s := &script{end: cancel, answers: []string{
 			"403 " + status(403, "Forbidden"), "403 " + status(403, "Forbidden"),
 			page("more"), "410 " + status(410, "Expired"), page(""),
-			"200 |" + event("ADDED", pod(3, "Pending")) + "|" + event("MODIFIED", pod(4, "Succeeded")) + "|" + event("DELETED", pod(5, "Running")) + event("BOOKMARK", pod(6, "")),
+			"200 |" + event("ADDED", pod(3, "Pending")) + "|" + event("MODIFIED", pod(4, "Succeeded")) +
+				"|" + event("DELETED", pod(5, "Running")) + event("BOOKMARK", pod(6, "")),
 			"", "200 |",
 			"200 " + event("ERROR", status(410, "Expired")),
 			page(""), "200 ", "200 ",
 		}}
-		source, err := New(&rest.Config{Host: "http://127.0.0.1", Transport: s}, Options{OnError: func(err error) { s.note(strings.Split(fmt.Sprint(err), "; check")[0]) }})
+		source, err := New(&rest.Config{Host: "http://127.0.0.1", Transport: s}, Options{OnError: func(err error) {
+			s.note(strings.Split(fmt.Sprint(err), "; check")[0])
+		}})
 		require.NoError(t, err)
-		require.NoError(t, source.Run(ctx, policy.Sink{Pods: s, Namespaces: ignored[policy.Namespace]{}, Policies: ignored[policy.Policy]{}}))
+		require.NoError(t,
+			source.Run(ctx, policy.Sink{Pods: s, Namespaces: ignored[policy.Namespace]{}, Policies: ignored[policy.Policy]{}}))
 		time.Sleep(time.Minute) // until the answers for the other resources have ended
 		const failed = " pods at http://127.0.0.1: "
 		require.Equal(t, []string{
-			"LIST", "list" + failed + "Forbidden; add the verbs list and watch on this resource to the ClusterRole of this user", "LIST",
+			"LIST",
+			"list" + failed + "Forbidden; add the verbs list and watch on this resource to the ClusterRole of this user", "LIST",
 			"LIST", "LIST more", "LIST", "replace 1",
 			"WATCH 2", "<nil>", "set p3", "delete p4", "delete p5",
 			"WATCH 6", "watch" + failed + "EOF", "WATCH 6", "<nil>",
 			"WATCH 6",
-			"LIST 6", "replace 1", "WATCH 2", "WATCH 2", "watch" + failed + "the watch has ended at once, as behind a proxy that buffers answers or at the end of a server",
+			"LIST 6", "replace 1", "WATCH 2", "WATCH 2",
+			"watch" + failed + "the watch has ended at once, as behind a proxy that buffers answers or at the end of a server",
 		}, s.log)
 	})
 }
@@ -171,21 +181,26 @@ func TestLastUndeliveredChangeCounts(t *testing.T) {
 }
 
 func TestReplacedCA(t *testing.T) {
-	server := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { w.WriteHeader(http.StatusForbidden) }))
+	server := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		w.WriteHeader(http.StatusForbidden)
+	}))
 	defer server.Close()
 	ca := filepath.Join(t.TempDir(), "ca.crt")
 	former, _, err := cert.GenerateSelfSignedCertKey("former", nil, nil)
 	require.NoError(t, err)
 	require.NoError(t, os.WriteFile(ca, former, 0o600))
-	require.NoError(t, os.WriteFile(ca+".new", pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: server.Certificate().Raw}), 0o600))
+	require.NoError(t, os.WriteFile(ca+".new",
+		pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: server.Certificate().Raw}), 0o600))
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
-	source, err := New(&rest.Config{Host: server.URL, TLSClientConfig: rest.TLSClientConfig{CAFile: ca}}, Options{OnError: func(err error) {
-		_ = os.Rename(ca+".new", ca) // succeeds once
-		if strings.Contains(err.Error(), "add the verbs") {
-			cancel()
-		}
-	}})
+	source, err := New(&rest.Config{Host: server.URL, TLSClientConfig: rest.TLSClientConfig{CAFile: ca}}, Options{
+		OnError: func(err error) {
+			_ = os.Rename(ca+".new", ca) // succeeds once
+			if strings.Contains(err.Error(), "add the verbs") {
+				cancel()
+			}
+		},
+	})
 	require.NoError(t, err)
 	require.NoError(t, source.Run(ctx, policy.Sink{}))
 	require.Equal(t, context.Canceled, ctx.Err(), "the server has answered")
@@ -194,7 +209,9 @@ func TestReplacedCA(t *testing.T) {
 func TestUnusableConfig(t *testing.T) {
 	_, err := New(nil, Options{})
 	require.ErrorContains(t, err, "is nil")
-	source, err := New(&rest.Config{Host: "https://127.0.0.1", TLSClientConfig: rest.TLSClientConfig{CAFile: "no-such-file"}}, Options{})
+	source, err := New(&rest.Config{
+		Host: "https://127.0.0.1", TLSClientConfig: rest.TLSClientConfig{CAFile: "no-such-file"},
+	}, Options{})
 	require.NoError(t, err)
 	require.ErrorContains(t, source.Run(t.Context(), policy.Sink{}), "no-such-file")
 }

@@ -1,5 +1,5 @@
-// Command libcni runs one command of the runtime library libcni, for comparison. It reads a request in JSON and exits with 1 when libcni
-// fails. The module that pins libcni builds it.
+// Command libcni runs one command of the runtime library libcni, for comparison. It reads a request in JSON and exits
+// with 1 when libcni fails. The module that pins libcni builds it.
 //
 // The tests of package chain compare both runtimes, which must call plugins in the same way.
 package main

@@ -209,7 +209,9 @@ func delFaults() map[string]fault {
 				c.stdout = []byte("{}\n")
 			}
 		}),
-		"del-in-namespace-leaves-file":      delServed(func(inv cni.Invocation) bool { return inv.NetNS == "" || !exists(inv.NetNS) }),
+		"del-in-namespace-leaves-file": delServed(func(inv cni.Invocation) bool {
+			return inv.NetNS == "" || !exists(inv.NetNS)
+		}),
 		"del-without-namespace-leaves-file": delServed(func(inv cni.Invocation) bool { return inv.NetNS != "" }),
 		"second-del-fails": delChecked(func(inv cni.Invocation) bool {
 			return previous(inv) == nil || exists(recordOf(inv))
@@ -217,14 +219,15 @@ func delFaults() map[string]fault {
 		"unknown-del-fails": delChecked(func(inv cni.Invocation) bool {
 			return previous(inv) != nil || exists(recordOf(inv))
 		}, "unknown attachment"),
-		"del-takes-all-of-the-container": around("chained", cni.CommandDel, func(inv cni.Invocation, next serve) ([]byte, error) {
-			for _, path := range records(dataDir(inv)) {
-				if strings.HasPrefix(filepath.Base(path), inv.ContainerID) {
-					_ = remove(path)
+		"del-takes-all-of-the-container": around("chained", cni.CommandDel,
+			func(inv cni.Invocation, next serve) ([]byte, error) {
+				for _, path := range records(dataDir(inv)) {
+					if strings.HasPrefix(filepath.Base(path), inv.ContainerID) {
+						_ = remove(path)
+					}
 				}
-			}
-			return next(inv)
-		}),
+				return next(inv)
+			}),
 		"del-needs-namespace": delChecked(func(inv cni.Invocation) bool { return inv.NetNS != "" }, "CNI_NETNS is missing"),
 		"del-needs-previous-result": delChecked(func(inv cni.Invocation) bool {
 			return previous(inv) != nil || !exists(recordOf(inv))

@@ -52,13 +52,15 @@ func checkFaults() map[string]fault {
 			result.Routes = nil
 			return next(with(inv, "prevResult", result))
 		}),
-		"check-expects-current-state": around("bridge", cni.CommandCheck, func(inv cni.Invocation, next serve) ([]byte, error) {
-			result := previous(inv)
-			if _, addrs := inside(inv); len(addrs) == 1 && len(result.IPs) == 1 && result.IPs[0].Address.String() != addrs[0].IPNet.String() {
-				return nil, nil
-			}
-			return next(inv)
-		}),
+		"check-expects-current-state": around("bridge", cni.CommandCheck,
+			func(inv cni.Invocation, next serve) ([]byte, error) {
+				result := previous(inv)
+				if _, addrs := inside(inv); len(addrs) == 1 && len(result.IPs) == 1 &&
+					result.IPs[0].Address.String() != addrs[0].IPNet.String() {
+					return nil, nil
+				}
+				return next(inv)
+			}),
 		"check-misses-rules": {on: "chained", handle: masqueradeEach},
 		"check-misses-reservation": around("ipam", cni.CommandCheck, func(inv cni.Invocation, next serve) ([]byte, error) {
 			_, _ = next(inv)
@@ -98,7 +100,9 @@ func addRoute(ctx context.Context, inv cni.Invocation, next cni.Handler) ([]byte
 		var routes []any
 		decode(result["routes"], &routes)
 		result.set("routes", append(routes, map[string]any{"dst": dst.String()}))
-		return marshal(result), onInterface(inv, func(c *nl.Conn, link netlink.Link) error { return c.ReplaceRoute(route(link)) })
+		return marshal(result), onInterface(inv, func(c *nl.Conn, link netlink.Link) error {
+			return c.ReplaceRoute(route(link))
+		})
 	case inv.Command == cni.CommandDel && previous(inv) != nil:
 		_ = onInterface(inv, func(c *nl.Conn, link netlink.Link) error { return c.DelRoute(route(link)) })
 	}

@@ -89,10 +89,11 @@ func delegationFaults() map[string]fault {
 			}
 			return next(inv)
 		}),
-		"check-not-forwarded":          notForwarded(cni.CommandCheck),
-		"gc-not-forwarded":             notForwarded(cni.CommandGC),
-		"status-not-forwarded":         notForwarded(cni.CommandStatus),
-		"delegate-add-forgiven":        forgiven(cni.CommandAdd, `{"cniVersion": "1.1.0", "ips": [{"address": "198.18.0.9/24"}]}`),
+		"check-not-forwarded":  notForwarded(cni.CommandCheck),
+		"gc-not-forwarded":     notForwarded(cni.CommandGC),
+		"status-not-forwarded": notForwarded(cni.CommandStatus),
+		"delegate-add-forgiven": forgiven(cni.CommandAdd,
+			`{"cniVersion": "1.1.0", "ips": [{"address": "198.18.0.9/24"}]}`),
 		"delegate-del-forgiven":        forgiven(cni.CommandDel, ""),
 		"delegate-check-forgiven":      forgiven(cni.CommandCheck, ""),
 		"delegate-gc-forgiven":         forgiven(cni.CommandGC, ""),
@@ -114,9 +115,10 @@ func singleAddresses(c *nl.Conn, link netlink.Link) error {
 
 // delegating wraps the calls of the bridge's delegate.
 func delegating(wrap func(inv cni.Invocation, plugin string, next serve) ([]byte, error)) fault {
-	return fault{on: "bridge", delegate: func(ctx context.Context, plugin string, inv cni.Invocation, next cni.Executor) ([]byte, error) {
-		return wrap(inv, plugin, func(inv cni.Invocation) ([]byte, error) { return next.Execute(ctx, plugin, inv) })
-	}}
+	return fault{on: "bridge",
+		delegate: func(ctx context.Context, plugin string, inv cni.Invocation, next cni.Executor) ([]byte, error) {
+			return wrap(inv, plugin, func(inv cni.Invocation) ([]byte, error) { return next.Execute(ctx, plugin, inv) })
+		}}
 }
 
 // notForwarded is a command that is not passed to the delegate.
@@ -165,20 +167,22 @@ func ipamFaults() map[string]fault {
 		}),
 		"second-add-frees-the-first": {on: "ipam", handle: freeFirst},
 		"first-range-kept":           {on: "ipam", handle: keepFirstRange},
-		"del-without-namespace-frees-nothing": around("ipam", cni.CommandDel, func(inv cni.Invocation, next serve) ([]byte, error) {
-			if inv.NetNS == "" {
-				return nil, nil
-			}
-			return next(inv)
-		}),
-		"del-frees-all-of-the-container": around("ipam", cni.CommandDel, func(inv cni.Invocation, next serve) ([]byte, error) {
-			for _, inv.IfName = range []string{"eth0", "eth1"} {
-				if _, err := next(inv); err != nil {
-					return nil, err
+		"del-without-namespace-frees-nothing": around("ipam", cni.CommandDel,
+			func(inv cni.Invocation, next serve) ([]byte, error) {
+				if inv.NetNS == "" {
+					return nil, nil
 				}
-			}
-			return nil, nil
-		}),
+				return next(inv)
+			}),
+		"del-frees-all-of-the-container": around("ipam", cni.CommandDel,
+			func(inv cni.Invocation, next serve) ([]byte, error) {
+				for _, inv.IfName = range []string{"eth0", "eth1"} {
+					if _, err := next(inv); err != nil {
+						return nil, err
+					}
+				}
+				return nil, nil
+			}),
 		"ipam-touches-the-container": {on: "ipam", handle: touch},
 	}
 }

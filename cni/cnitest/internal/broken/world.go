@@ -100,7 +100,8 @@ func leave(inv cni.Invocation) { _ = os.WriteFile(hidden(inv, "left"), nil, 0o60
 func interfaceFaults() map[string]fault {
 	return map[string]fault{
 		"missing-interface-fails": around("bridge", cni.CommandDel, func(inv cni.Invocation, next serve) ([]byte, error) {
-			if link, _ := inside(inv); link == nil && isNamespace(inv) && reserved(inv) && previous(inv) != nil && !otherEnd(inv) {
+			if link, _ := inside(inv); link == nil && isNamespace(inv) && reserved(inv) &&
+				previous(inv) != nil && !otherEnd(inv) {
 				return nil, cni.Errorf(100, "%s is missing", inv.IfName)
 			}
 			return next(inv)
@@ -200,11 +201,12 @@ func delegateFaults() map[string]fault {
 			}
 			return out, err
 		}),
-		"impatient": {on: "bridge", delegate: func(ctx context.Context, plugin string, inv cni.Invocation, next cni.Executor) ([]byte, error) {
-			ctx, cancel := context.WithTimeout(ctx, 1900*time.Millisecond) // the slow one takes two seconds
-			defer cancel()
-			return next.Execute(ctx, plugin, inv)
-		}},
+		"impatient": {on: "bridge",
+			delegate: func(ctx context.Context, plugin string, inv cni.Invocation, next cni.Executor) ([]byte, error) {
+				ctx, cancel := context.WithTimeout(ctx, 1900*time.Millisecond) // the slow one takes two seconds
+				defer cancel()
+				return next.Execute(ctx, plugin, inv)
+			}},
 		"noise-passed-on": {on: "bridge", process: func(c *call, serve func()) {
 			serve()
 			if c.command(cni.CommandAdd) && c.exit != 0 && bytes.Contains(c.stdout, []byte("read its result")) {
@@ -236,7 +238,8 @@ func stateFaults() map[string]fault {
 			_, _ = next(inv)
 			return nil, nil
 		}),
-		"status-tries-nothing": around("chained", cni.CommandStatus, func(cni.Invocation, serve) ([]byte, error) { return nil, nil }),
+		"status-tries-nothing": around("chained", cni.CommandStatus,
+			func(cni.Invocation, serve) ([]byte, error) { return nil, nil }),
 		"file-left-when-full": around("ipam", cni.CommandAdd, func(inv cni.Invocation, next serve) ([]byte, error) {
 			out, err := next(inv)
 			if errors.Is(err, syscall.ENOSPC) {
@@ -332,18 +335,20 @@ func checkAlone(ctx context.Context, inv cni.Invocation, next cni.Handler) ([]by
 
 func killFaults() map[string]fault {
 	return map[string]fault{
-		"add-in-two-steps": {on: "chained", handle: func(ctx context.Context, inv cni.Invocation, next cni.Handler) ([]byte, error) {
-			if inv.Command != cni.CommandAdd {
-				return next.Handle(ctx, inv)
-			}
-			temporary := hidden(inv, "tmp")
-			if err := os.WriteFile(temporary, nil, 0o600); err != nil {
-				return nil, cni.AsError(err)
-			}
-			out, err := next.Handle(ctx, inv)
-			_ = os.Remove(temporary)
-			return out, err
-		}},
+		"add-in-two-steps": {
+			on: "chained", handle: func(ctx context.Context, inv cni.Invocation, next cni.Handler) ([]byte, error) {
+				if inv.Command != cni.CommandAdd {
+					return next.Handle(ctx, inv)
+				}
+				temporary := hidden(inv, "tmp")
+				if err := os.WriteFile(temporary, nil, 0o600); err != nil {
+					return nil, cni.AsError(err)
+				}
+				out, err := next.Handle(ctx, inv)
+				_ = os.Remove(temporary)
+				return out, err
+			},
+		},
 		"pairs-left":        {on: "chained", handle: leavePair},
 		"bridge-of-any-mac": {on: "chained", handle: bridgeOfAnyMAC},
 		"del-in-two-steps": around("chained", cni.CommandDel, func(inv cni.Invocation, next serve) ([]byte, error) {

@@ -65,7 +65,8 @@ func (q Queue) Put(ctx context.Context, r Request, limit int) error {
 	case err == nil:
 		queued = old.Queued
 	case length >= limit:
-		return cni.Errorf(cni.CodeTryAgain, "the queue %s is full with %d DELs; start the agent, or raise agent.queueLimit", q.Dir(), length)
+		return cni.Errorf(cni.CodeTryAgain,
+			"the queue %s is full with %d DELs; start the agent, or raise agent.queueLimit", q.Dir(), length)
 	}
 	content, err := ordered.Marshal(stored{r.Target(), string(r.Config), identity(r.NetNS), queued})
 	if err != nil {
@@ -111,7 +112,8 @@ func sweep(dir *os.File) (entries int, err error) {
 // file returns the same path for the repetitions of a DEL, and different paths for two plugins of a list.
 func (q Queue) file(r Request) string {
 	config, _ := ordered.Parse(r.Config)
-	return filepath.Join(q.Dir(), r.Key().String()+"."+digest(r.Service, string(config.Without("prevResult").Encode()))+entrySuffix)
+	return filepath.Join(q.Dir(),
+		r.Key().String()+"."+digest(r.Service, string(config.Without("prevResult").Encode()))+entrySuffix)
 }
 
 func hasResult(config []byte) bool {

@@ -71,7 +71,8 @@ func ParseRequest(target string, config []byte) (Request, error) {
 		return Request{}, cni.Errorf(cni.CodeInvalidEnvironment, "read the variables of the request: %w", err)
 	}
 	r := Request{service, cni.Invocation{
-		Command: cni.Command(query.Get("CNI_COMMAND")), ContainerID: query.Get("CNI_CONTAINERID"), NetNS: query.Get("CNI_NETNS"),
+		Command: cni.Command(query.Get("CNI_COMMAND")), ContainerID: query.Get("CNI_CONTAINERID"),
+		NetNS:  query.Get("CNI_NETNS"),
 		IfName: query.Get("CNI_IFNAME"), Args: query.Get("CNI_ARGS"), Path: filepath.SplitList(query.Get("CNI_PATH")),
 		Env: query["env"], Config: config,
 	}}
@@ -105,7 +106,8 @@ func FilesByKey(dir, suffix string) (map[Key][]string, error) {
 	files := map[Key][]string{}
 	for _, e := range entries {
 		parts := strings.SplitN(e.Name(), ".", 3)
-		if len(parts) == 3 && len(parts[0]) == digestLength && len(parts[1]) == digestLength && strings.HasSuffix(e.Name(), suffix) {
+		if len(parts) == 3 && len(parts[0]) == digestLength && len(parts[1]) == digestLength &&
+			strings.HasSuffix(e.Name(), suffix) {
 			key := Key{parts[0], parts[1]}
 			files[key] = append(files[key], filepath.Join(dir, e.Name()))
 		}

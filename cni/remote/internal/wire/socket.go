@@ -37,10 +37,12 @@ func checkDir(dir string) error {
 	case err != nil:
 		return err
 	case uid != os.Geteuid():
-		return cni.Errorf(cni.CodeInvalidConfig, "the directory %s %w: it belongs to user %d, and this is user %d; run plugin and agent as its owner",
+		return cni.Errorf(cni.CodeInvalidConfig,
+			"the directory %s %w: it belongs to user %d, and this is user %d; run plugin and agent as its owner",
 			dir, ErrUntrusted, uid, os.Geteuid())
 	case info.Mode().Perm()&0o077 != 0:
-		return cni.Errorf(cni.CodeInvalidConfig, "the directory %s %w: it has mode %04o; give the socket a directory of its own with mode 0700",
+		return cni.Errorf(cni.CodeInvalidConfig,
+			"the directory %s %w: it has mode %04o; give the socket a directory of its own with mode 0700",
 			dir, ErrUntrusted, uint32(info.Mode().Perm()))
 	}
 	return nil
@@ -53,7 +55,8 @@ func CheckPeer(conn *net.UnixConn) error {
 		return fmt.Errorf("read the credentials of the peer: %w", err)
 	}
 	if uid != os.Geteuid() {
-		return cni.Errorf(cni.CodeInvalidConfig, "a process of user %d %w by user %d; run plugin and agent as the same user", uid, ErrUntrusted, os.Geteuid())
+		return cni.Errorf(cni.CodeInvalidConfig, "a process of user %d %w by user %d; run plugin and agent as the same user",
+			uid, ErrUntrusted, os.Geteuid())
 	}
 	return nil
 }

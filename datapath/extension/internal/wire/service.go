@@ -46,7 +46,9 @@ func Register(r grpc.ServiceRegistrar, s Server) {
 
 func method[Request, Response any](name string, fn func(context.Context, *Request) (*Response, error)) grpc.MethodDesc {
 	call := func(ctx context.Context, request any) (any, error) { return fn(ctx, request.(*Request)) }
-	handler := func(server any, ctx context.Context, decode func(any) error, intercept grpc.UnaryServerInterceptor) (any, error) {
+	handler := func(server any, ctx context.Context, decode func(any) error,
+		intercept grpc.UnaryServerInterceptor,
+	) (any, error) {
 		request := new(Request)
 		if err := decode(request); err != nil {
 			return nil, err

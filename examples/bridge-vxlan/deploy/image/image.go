@@ -82,7 +82,8 @@ func WriteAll(w io.Writer, images ...Image) error {
 
 func (i Image) validate() error {
 	if len(i.Ref) > 255 || !ref.MatchString(i.Ref) {
-		return fmt.Errorf("image reference %q: is not the whole name of an image; write registry, path and tag, such as localhost/cnikit:dev", i.Ref)
+		return fmt.Errorf("image reference %q: is not the whole name of an image; "+
+			"write registry, path and tag, such as localhost/cnikit:dev", i.Ref)
 	}
 	for _, env := range i.Env {
 		if key, _, ok := strings.Cut(env, "="); !ok || key == "" || strings.ContainsRune(env, 0) {

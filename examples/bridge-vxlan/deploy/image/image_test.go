@@ -126,7 +126,9 @@ func TestLayout(t *testing.T) {
 
 	var saved []map[string]any
 	require.NoError(t, json.Unmarshal([]byte(l.files["manifest.json"]), &saved))
-	require.Equal(t, []map[string]any{{"Config": configName, "RepoTags": []any{"localhost/cnikit:dev"}, "Layers": []any{layerName}}}, saved)
+	require.Equal(t, []map[string]any{{
+		"Config": configName, "RepoTags": []any{"localhost/cnikit:dev"}, "Layers": []any{layerName},
+	}}, saved)
 	requireLayer(t, l.files[layerName])
 }
 
@@ -232,27 +234,35 @@ func TestRefusals(t *testing.T) {
 		"reference with capitals":        {ref("localhost/Cnikit:dev"), []string{"Cnikit"}},
 		"reference with a digest":        {ref("localhost/cnikit@sha256:00"), []string{"sha256"}},
 		"reference with a second line":   {ref("localhost/cnikit:dev\n"), []string{`dev\n`}},
-		"reference is long":              {ref("localhost/" + strings.Repeat("a", 250) + ":dev"), []string{"image reference"}},
-		"relative path":                  {at("bin/x"), []string{`file "bin/x"`, "such as /bin/program"}},
-		"path with dots":                 {at("/bin/../x"), []string{`file "/bin/../x"`, "without detours"}},
-		"path ends in a slash":           {at("/bin/"), []string{`file "/bin/"`}},
-		"path is the root":               {at("/"), []string{`file "/"`}},
-		"path is empty":                  {at(""), []string{`file ""`}},
-		"path twice":                     {at("/bin/program"), []string{`file "/bin/program"`, "twice"}},
-		"path of a directory":            {at("/etc/a"), []string{`file "/etc/a"`, "directory"}},
-		"below a file":                   {at("/bin/program/x"), []string{`"/bin/program/x"`, "/bin/program is not a directory"}},
-		"below a link":                   {link("/bin/other/x", "y"), []string{`link "/bin/other/x"`, "/bin/other is not a directory"}},
-		"link and file":                  {link("/bin/program", "x"), []string{`link "/bin/program"`, "twice"}},
-		"link to nothing":                {link("/bin/x", ""), []string{`link "/bin/x"`, `target ""`}},
-		"setuid":                         {add(image.File{Path: "/x", Mode: os.ModeSetuid | 0o755}), []string{`file "/x"`, "mode u"}},
-		"unix setuid":                    {add(image.File{Path: "/x", Mode: 0o4755}), []string{`file "/x"`, "permissions"}},
-		"content twice":                  {add(image.File{Path: "/x", From: "/dev/null", Content: []byte{}}), []string{"both", "/dev/null"}},
-		"no such file":                   {add(image.File{Path: "/x", From: "/nonexistent"}), []string{`file "/x"`, "/nonexistent"}},
-		"not a regular file":             {add(image.File{Path: "/x", From: os.TempDir()}), []string{os.TempDir(), "not a regular file"}},
-		"entrypoint missing":             {entrypoint("/bin/x"), []string{`entrypoint "/bin/x"`, "is not in the image"}},
-		"entrypoint is a directory":      {entrypoint("/bin"), []string{`entrypoint "/bin"`}},
-		"environment without a value":    {env("PATH"), []string{`environment "PATH"`, "KEY=value"}},
-		"environment without a key":      {env("=x"), []string{`environment "=x"`}},
+		"reference is long": {
+			ref("localhost/" + strings.Repeat("a", 250) + ":dev"), []string{"image reference"},
+		},
+		"relative path":        {at("bin/x"), []string{`file "bin/x"`, "such as /bin/program"}},
+		"path with dots":       {at("/bin/../x"), []string{`file "/bin/../x"`, "without detours"}},
+		"path ends in a slash": {at("/bin/"), []string{`file "/bin/"`}},
+		"path is the root":     {at("/"), []string{`file "/"`}},
+		"path is empty":        {at(""), []string{`file ""`}},
+		"path twice":           {at("/bin/program"), []string{`file "/bin/program"`, "twice"}},
+		"path of a directory":  {at("/etc/a"), []string{`file "/etc/a"`, "directory"}},
+		"below a file":         {at("/bin/program/x"), []string{`"/bin/program/x"`, "/bin/program is not a directory"}},
+		"below a link": {
+			link("/bin/other/x", "y"), []string{`link "/bin/other/x"`, "/bin/other is not a directory"},
+		},
+		"link and file":   {link("/bin/program", "x"), []string{`link "/bin/program"`, "twice"}},
+		"link to nothing": {link("/bin/x", ""), []string{`link "/bin/x"`, `target ""`}},
+		"setuid":          {add(image.File{Path: "/x", Mode: os.ModeSetuid | 0o755}), []string{`file "/x"`, "mode u"}},
+		"unix setuid":     {add(image.File{Path: "/x", Mode: 0o4755}), []string{`file "/x"`, "permissions"}},
+		"content twice": {
+			add(image.File{Path: "/x", From: "/dev/null", Content: []byte{}}), []string{"both", "/dev/null"},
+		},
+		"no such file": {add(image.File{Path: "/x", From: "/nonexistent"}), []string{`file "/x"`, "/nonexistent"}},
+		"not a regular file": {
+			add(image.File{Path: "/x", From: os.TempDir()}), []string{os.TempDir(), "not a regular file"},
+		},
+		"entrypoint missing":          {entrypoint("/bin/x"), []string{`entrypoint "/bin/x"`, "is not in the image"}},
+		"entrypoint is a directory":   {entrypoint("/bin"), []string{`entrypoint "/bin"`}},
+		"environment without a value": {env("PATH"), []string{`environment "PATH"`, "KEY=value"}},
+		"environment without a key":   {env("=x"), []string{`environment "=x"`}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			i := sample(t)

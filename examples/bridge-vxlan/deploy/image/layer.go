@@ -37,7 +37,8 @@ func (i Image) layer() (layer, error) {
 		if target == "" || strings.ContainsRune(target, 0) {
 			return nil, fmt.Errorf("link %q: target %q is not a path", name, target)
 		}
-		if err := l.add(name, entry{header: tar.Header{Typeflag: tar.TypeSymlink, Linkname: target, Mode: 0o777}}); err != nil {
+		if err := l.add(name,
+			entry{header: tar.Header{Typeflag: tar.TypeSymlink, Linkname: target, Mode: 0o777}}); err != nil {
 			return nil, fmt.Errorf("link %q: %w", name, err)
 		}
 	}

@@ -196,7 +196,9 @@ func encode(value any) []byte {
 }
 
 func writeFile(tw *tar.Writer, name string, content []byte) error {
-	if err := tw.WriteHeader(&tar.Header{Typeflag: tar.TypeReg, Name: name, Mode: 0o644, Size: int64(len(content))}); err != nil {
+	if err := tw.WriteHeader(&tar.Header{
+		Typeflag: tar.TypeReg, Name: name, Mode: 0o644, Size: int64(len(content)),
+	}); err != nil {
 		return err
 	}
 	_, err := tw.Write(content)
@@ -214,7 +216,9 @@ func measure(content layer) (descriptor, error) {
 
 // writeBlob writes the measured layer.
 func writeBlob(tw *tar.Writer, blob descriptor, content layer) error {
-	if err := tw.WriteHeader(&tar.Header{Typeflag: tar.TypeReg, Name: blob.path(), Mode: 0o644, Size: blob.Size}); err != nil {
+	if err := tw.WriteHeader(&tar.Header{
+		Typeflag: tar.TypeReg, Name: blob.path(), Mode: 0o644, Size: blob.Size,
+	}); err != nil {
 		return err
 	}
 	sum := sha256.New()

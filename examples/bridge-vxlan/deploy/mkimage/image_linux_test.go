@@ -102,8 +102,9 @@ func TestImage(t *testing.T) {
 		require.NotContains(t, out, "(devel)")
 	})
 	t.Run("agent installs the plugins", func(t *testing.T) {
-		require.NoError(t, os.MkdirAll(filepath.Join(string(r), "opt/cni/bin"), 0o755))       // a mount, in the cluster
-		out, err := r.run(t, "", nil, "/bin/cnikit-agent", "install", "-executables", "/bin") // the agent must find its own path through /proc
+		require.NoError(t, os.MkdirAll(filepath.Join(string(r), "opt/cni/bin"), 0o755)) // a mount, in the cluster
+		// the agent must find its own path through /proc
+		out, err := r.run(t, "", nil, "/bin/cnikit-agent", "install", "-executables", "/bin")
 		require.NoError(t, err, out)
 		for _, name := range []string{"cnikit-bridge", "cnikit-ipam"} {
 			want, err := os.ReadFile(filepath.Join(string(r), "bin", name))
@@ -135,7 +136,8 @@ func TestDynamicProgramIsRefused(t *testing.T) {
 		require.NoError(t, os.Symlink(dynamic, filepath.Join(dir, name)))
 	}
 	var stderr bytes.Buffer
-	require.Equal(t, 1, command(t.Context(), []string{"-bin", dir, "-o", filepath.Join(dir, "x.tar")}, io.Discard, &stderr))
+	require.Equal(t, 1,
+		command(t.Context(), []string{"-bin", dir, "-o", filepath.Join(dir, "x.tar")}, io.Discard, &stderr))
 	require.Contains(t, stderr.String(), "cnikit-agent: is linked dynamically")
 	require.Contains(t, stderr.String(), "CGO_ENABLED=0")
 }

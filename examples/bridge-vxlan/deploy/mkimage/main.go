@@ -101,8 +101,10 @@ func parse(args []string, help io.Writer) (options, error) {
 	f.StringVar(&o.out, "o", "cnikit.tar", "`file` to write; -: standard output")
 	f.StringVar(&o.ref, "ref", "localhost/cnikit:dev", "`name` of the image: registry, path and tag")
 	f.StringVar(&o.arch, "arch", runtime.GOARCH, "`architecture` of the nodes, as Go names it; several with commas")
-	f.StringVar(&o.bin, "bin", "", "`directory` with built programs, for several architectures in a subdirectory for each; empty: build them")
-	f.StringVar(&o.version, "version", "", "`text` that \"cnikit-agent version\" prints (default: the commit of the clone)")
+	f.StringVar(&o.bin, "bin", "",
+		"`directory` with built programs, for several architectures in a subdirectory for each; empty: build them")
+	f.StringVar(&o.version, "version", "",
+		"`text` that \"cnikit-agent version\" prints (default: the commit of the clone)")
 	f.BoolVar(&o.newest, "newest", false, "build with the newest dependencies, not with the lowest ones that go.mod names")
 	switch err := f.Parse(args); {
 	case errors.Is(err, flag.ErrHelp):

@@ -80,7 +80,8 @@ func TestInstructionsFitTheManifests(t *testing.T) {
 func anchors(t *testing.T, text string) (found []string) {
 	t.Helper()
 	for _, heading := range matches(t, text, `^#+ (.*)$`) {
-		found = append(found, strings.ReplaceAll(regexp.MustCompile(`[^a-z -]`).ReplaceAllString(strings.ToLower(heading), ""), " ", "-"))
+		found = append(found,
+			strings.ReplaceAll(regexp.MustCompile(`[^a-z -]`).ReplaceAllString(strings.ToLower(heading), ""), " ", "-"))
 	}
 	return found
 }
@@ -89,7 +90,8 @@ func anchors(t *testing.T, text string) (found []string) {
 func TestContainersLeaveTheirLastWords(t *testing.T) {
 	for _, name := range []string{"cnikit.yaml", "uninstall.yaml"} {
 		text := manifest(t, name)
-		require.Len(t, matches(t, text, `^ +terminationMessagePolicy: (FallbackToLogsOnError)$`), len(matches(t, text, `^ +image: (.*)$`)), name)
+		require.Len(t, matches(t, text, `^ +terminationMessagePolicy: (FallbackToLogsOnError)$`),
+			len(matches(t, text, `^ +image: (.*)$`)), name)
 	}
 }
 
@@ -123,7 +125,9 @@ func TestPortmap(t *testing.T) {
 	network := install.Network{
 		Name: "cnikit", Bridge: "cni0", MTU: 1450, DataDir: "/var/lib/cni/networks",
 		ReadyFile: "/run/cnikit/status.json", TunnelDevice: "cnikit.5000",
-		Subnets: []install.Subnet{{Prefix: netip.MustParsePrefix("10.244.1.0/24")}, {Prefix: netip.MustParsePrefix("fd00:244:0:1::/64")}},
+		Subnets: []install.Subnet{
+			{Prefix: netip.MustParsePrefix("10.244.1.0/24")}, {Prefix: netip.MustParsePrefix("fd00:244:0:1::/64")},
+		},
 	}
 	got, err := template(t, "portmap.yaml").Render(network)
 	require.NoError(t, err)
@@ -138,7 +142,9 @@ func TestReferenceBridge(t *testing.T) {
 	conflist, err := template.Render(install.Network{
 		Name: "cnikit", Bridge: "cni0", MTU: 1450, DataDir: "/var/lib/cni/networks",
 		ReadyFile: "/run/cnikit/status.json", TunnelDevice: "cnikit.5000",
-		Subnets: []install.Subnet{{Prefix: netip.MustParsePrefix("10.244.1.0/24")}, {Prefix: netip.MustParsePrefix("fd00:244:0:1::/64")}},
+		Subnets: []install.Subnet{
+			{Prefix: netip.MustParsePrefix("10.244.1.0/24")}, {Prefix: netip.MustParsePrefix("fd00:244:0:1::/64")},
+		},
 	})
 	require.NoError(t, err)
 	require.JSONEq(t, `{
@@ -151,12 +157,14 @@ func TestReferenceBridge(t *testing.T) {
 			]}
 		}]
 	}`, string(conflist))
-	_, err = template.Render(install.Network{Name: "cnikit", Bridge: "cni0", Subnets: []install.Subnet{{Prefix: netip.MustParsePrefix("10.244.1.0/24")}}})
+	_, err = template.Render(install.Network{
+		Name: "cnikit", Bridge: "cni0", Subnets: []install.Subnet{{Prefix: netip.MustParsePrefix("10.244.1.0/24")}},
+	})
 	require.NoError(t, err, "before the MTU is known")
 }
 
-// A runtime refuses a container with mount propagation unless the node's mount is shared, and cannot create a missing directory
-// in /sys or /proc. An upgrade would replace a working agent by a pod that does not start.
+// A runtime refuses a container with mount propagation unless the node's mount is shared, and cannot create a missing
+// directory in /sys or /proc. An upgrade would replace a working agent by a pod that does not start.
 func TestManifestsStartOnEveryNode(t *testing.T) {
 	base, err := filepath.Glob("../*.yaml")
 	require.NoError(t, err)
@@ -165,11 +173,13 @@ func TestManifestsStartOnEveryNode(t *testing.T) {
 	require.NotEmpty(t, components)
 	for _, path := range append(base, components...) {
 		name := filepath.ToSlash(path[len("../"):])
-		require.Equal(t, name == "components/namespaces/kustomization.yaml", strings.Contains(manifest(t, name), "mountPropagation"), name)
+		require.Equal(t, name == "components/namespaces/kustomization.yaml",
+			strings.Contains(manifest(t, name), "mountPropagation"), name)
 	}
 	for _, name := range []string{"cnikit.yaml", "uninstall.yaml"} {
 		for _, volume := range matches(t, manifest(t, name), `hostPath:\s+path: (.*\s+.*)$`) {
-			require.Regexp(t, `^(/(sys/fs|proc/sys/net)\s+type: Directory|/(opt|etc|run|var)/\S+\s+type: DirectoryOrCreate)$`, volume, name)
+			require.Regexp(t,
+				`^(/(sys/fs|proc/sys/net)\s+type: Directory|/(opt|etc|run|var)/\S+\s+type: DirectoryOrCreate)$`, volume, name)
 		}
 	}
 }

@@ -55,7 +55,8 @@ func TestFileStaysWhenWritingFails(t *testing.T) {
 	dir := t.TempDir()
 	out := filepath.Join(dir, "cnikit.tar")
 	require.NoError(t, os.WriteFile(out, []byte("before"), 0o600))
-	require.ErrorContains(t, writeFile(out, imageOf(options{ref: "localhost/cnikit:dev", bin: "/nonexistent"})), "/nonexistent/cnikit-agent")
+	require.ErrorContains(t, writeFile(out, imageOf(options{ref: "localhost/cnikit:dev", bin: "/nonexistent"})),
+		"/nonexistent/cnikit-agent")
 	entries, err := os.ReadDir(dir)
 	require.NoError(t, err)
 	require.Len(t, entries, 1)

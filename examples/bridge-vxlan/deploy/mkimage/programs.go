@@ -35,7 +35,9 @@ func links() []string {
 
 // build builds the programs into o.bin, without cgo and without paths of this machine.
 func build(ctx context.Context, o options, stderr io.Writer) error {
-	args := []string{"build", "-trimpath", "-buildvcs=false", "-ldflags=-s -w -X 'main.version=" + cmp.Or(o.version, commit(ctx)) + "'"}
+	args := []string{
+		"build", "-trimpath", "-buildvcs=false", "-ldflags=-s -w -X 'main.version=" + cmp.Or(o.version, commit(ctx)) + "'",
+	}
 	if o.newest {
 		if err := upgrade(ctx, o.bin, stderr); err != nil {
 			return fmt.Errorf("-newest: %w; if the messages above ask for a newer Go, install it or name it in GOTOOLCHAIN", err)
@@ -44,8 +46,10 @@ func build(ctx context.Context, o options, stderr io.Writer) error {
 	}
 	for _, one := range o.platforms() {
 		for _, name := range programs() {
-			if _, err := goTool(ctx, one.arch, stderr, append(args, "-o", filepath.Join(one.bin, name), source+name)...); err != nil {
-				return fmt.Errorf("build %s: %w; its messages are above, and -bin takes programs that were built elsewhere", name, err)
+			if _, err := goTool(ctx, one.arch, stderr,
+				append(args, "-o", filepath.Join(one.bin, name), source+name)...); err != nil {
+				return fmt.Errorf("build %s: %w; its messages are above, and -bin takes programs that were built elsewhere",
+					name, err)
 			}
 		}
 	}
@@ -65,7 +69,8 @@ func upgrade(ctx context.Context, dir string, stderr io.Writer) error {
 			return err
 		}
 	}
-	direct, err := goTool(ctx, "", stderr, "list", "-m", "-f", "{{if not (or .Main .Indirect)}}{{.Path}}@latest{{end}}", "all")
+	direct, err := goTool(ctx, "", stderr, "list", "-m", "-f",
+		"{{if not (or .Main .Indirect)}}{{.Path}}@latest{{end}}", "all")
 	if err != nil {
 		return err
 	}
@@ -73,7 +78,8 @@ func upgrade(ctx context.Context, dir string, stderr io.Writer) error {
 	if _, err := goTool(ctx, "", stderr, append([]string{"get", modfile}, strings.Fields(direct)...)...); err != nil {
 		return err
 	}
-	_, err = goTool(ctx, "", stderr, "list", "-m", modfile) // fails with too old a Go: -modfile does not select a toolchain
+	// fails with too old a Go: -modfile does not select a toolchain
+	_, err = goTool(ctx, "", stderr, "list", "-m", modfile)
 	return err
 }
 
@@ -116,7 +122,8 @@ func checkProgram(path, arch string) error {
 	defer f.Close() //nolint:errcheck // nothing was written
 	machines := map[string]elf.Machine{"amd64": elf.EM_X86_64, "arm64": elf.EM_AARCH64}
 	if want, known := machines[arch]; known && f.Machine != want {
-		return fmt.Errorf("is built for %v, not for %s; build it with GOARCH=%s, or name its architecture by -arch", f.Machine, arch, arch)
+		return fmt.Errorf("is built for %v, not for %s; build it with GOARCH=%s, or name its architecture by -arch",
+			f.Machine, arch, arch)
 	}
 	for _, p := range f.Progs {
 		if p.Type == elf.PT_INTERP {

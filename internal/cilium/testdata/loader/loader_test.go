@@ -34,12 +34,15 @@ func newRegistry(*slog.Logger, chan struct{}, struct{ dir string }) types.Regist
 func newLoader(enabled bool, operations string) unsafe.Pointer
 
 //go:linkname load github.com/cilium/cilium/pkg/datapath/loader.(*bpfCollectionLoader).Load
-func load(unsafe.Pointer, context.Context, *slog.Logger, *ebpf.CollectionSpec, *bpf.CollectionOptions, *config.Config, *api.AttachmentContext, string) (*ebpf.Collection, func() error, func(), error)
+func load(unsafe.Pointer, context.Context, *slog.Logger, *ebpf.CollectionSpec, *bpf.CollectionOptions, *config.Config,
+	*api.AttachmentContext, string) (*ebpf.Collection, func() error, func(), error)
 
 func TestLoader(t *testing.T) {
 	dir, bpffs, log := t.TempDir(), extensiontest.BPFFS(t), slog.Default()
 	registry, loader := newRegistry(log, nil, struct{ dir string }{dir}), newLoader(true, bpffs+"/operations")
-	meter := &extensiontest.Extension{Hooks: []extension.Hook{{Kind: datapath.Pre}, {Kind: datapath.Post, Before: []string{"guard"}}}}
+	meter := &extensiontest.Extension{
+		Hooks: []extension.Hook{{Kind: datapath.Pre}, {Kind: datapath.Post, Before: []string{"guard"}}},
+	}
 	guard := &extensiontest.Extension{Hooks: []extension.Hook{{Kind: datapath.Post}}, Deny: true}
 	for name, e := range map[string]*extensiontest.Extension{"meter": meter, "guard": guard} {
 		extensiontest.Start(t, filepath.Join(dir, name, extension.SocketName), e.Serve)
@@ -48,7 +51,8 @@ func TestLoader(t *testing.T) {
 		registry.Register(plugin)
 	}
 	instrument := func(kind extension.Kind, context string, at *api.AttachmentContext) map[string]*ebpf.Program {
-		c, commit, cleanup, err := load(loader, t.Context(), log, withBTF(kind, context), &bpf.CollectionOptions{}, &config.Config{Plugins: registry.Plugins()}, at, bpffs+"/"+string(kind))
+		c, commit, cleanup, err := load(loader, t.Context(), log, withBTF(kind, context), &bpf.CollectionOptions{},
+			&config.Config{Plugins: registry.Plugins()}, at, bpffs+"/"+string(kind))
 		require.NoError(t, err)
 		defer cleanup()
 		t.Cleanup(c.Close)
@@ -56,12 +60,15 @@ func TestLoader(t *testing.T) {
 		return c.Programs
 	}
 	for range 2 { // the second load is a regeneration
-		pod := instrument(extension.Pod, "__sk_buff", &api.AttachmentContext{Context: &api.AttachmentContext_Lxc{Lxc: &api.AttachmentContext_LXC{}}})
+		pod := instrument(extension.Pod,
+			"__sk_buff", &api.AttachmentContext{Context: &api.AttachmentContext_Lxc{Lxc: &api.AttachmentContext_LXC{}}})
 		require.EqualValues(t, 2, datapathtest.Run(t, pod["cil_to_container"], make([]byte, 64)).Verdict)
 	}
-	xdp := instrument(extension.XDP, "xdp_md", &api.AttachmentContext{Context: &api.AttachmentContext_Xdp{Xdp: &api.AttachmentContext_XDP{}}})
+	xdp := instrument(extension.XDP,
+		"xdp_md", &api.AttachmentContext{Context: &api.AttachmentContext_Xdp{Xdp: &api.AttachmentContext_XDP{}}})
 	require.EqualValues(t, 1, datapathtest.Run(t, xdp["cil_xdp_entry"], make([]byte, 64)).Verdict)
-	instrument(extension.Socket, "bpf_sock_addr", &api.AttachmentContext{Context: &api.AttachmentContext_Socket_{Socket: &api.AttachmentContext_Socket{}}})
+	instrument(extension.Socket, "bpf_sock_addr",
+		&api.AttachmentContext{Context: &api.AttachmentContext_Socket_{Socket: &api.AttachmentContext_Socket{}}})
 	require.Equal(t, []uint64{6, 3}, []uint64{meter.Runs(), guard.Runs()})
 }
 
@@ -69,8 +76,12 @@ func TestLoader(t *testing.T) {
 func withBTF(kind extension.Kind, context string) *ebpf.CollectionSpec {
 	spec := extensiontest.Datapath(kind).Spec
 	for name, p := range spec.Programs {
-		proto := &btf.FuncProto{Return: &btf.Int{Name: "int", Size: 4, Encoding: btf.Signed}, Params: []btf.FuncParam{{Name: "ctx", Type: &btf.Pointer{Target: &btf.Struct{Name: context}}}}}
-		p.Instructions[0] = btf.WithFuncMetadata(p.Instructions[0].WithSource(asm.Comment(name)), &btf.Func{Name: name, Type: proto, Linkage: btf.GlobalFunc})
+		proto := &btf.FuncProto{
+			Return: &btf.Int{Name: "int", Size: 4, Encoding: btf.Signed},
+			Params: []btf.FuncParam{{Name: "ctx", Type: &btf.Pointer{Target: &btf.Struct{Name: context}}}},
+		}
+		p.Instructions[0] = btf.WithFuncMetadata(p.Instructions[0].WithSource(asm.Comment(name)),
+			&btf.Func{Name: name, Type: proto, Linkage: btf.GlobalFunc})
 		p.SectionName = "test/entry"
 	}
 	return spec

@@ -17,7 +17,8 @@ import (
 	"github.com/cnikit/cnikit/datapath/datapathtest"
 )
 
-// Cilium's loader analyses and prunes a collection before it loads it. CNIKIT_OBJECTS names a directory with its compiled objects.
+// Cilium's loader analyses and prunes a collection before it loads it. CNIKIT_OBJECTS names a directory with its
+// compiled objects.
 func TestPlans(t *testing.T) {
 	loadWithHooks(t, returning(ebpf.SchedCLS, nil, 0))
 	dir := os.Getenv("CNIKIT_OBJECTS")
@@ -44,7 +45,9 @@ func TestPlans(t *testing.T) {
 func returning(kind ebpf.ProgramType, first asm.Instructions, verdict int32) *ebpf.CollectionSpec {
 	code := append(first, asm.Mov.Imm(asm.R0, verdict), asm.Return())
 	code[0] = code[0].WithSymbol("cil_entry")
-	return &ebpf.CollectionSpec{Programs: map[string]*ebpf.ProgramSpec{"cil_entry": {Name: "cil_entry", Type: kind, License: "GPL", Instructions: code}}}
+	return &ebpf.CollectionSpec{Programs: map[string]*ebpf.ProgramSpec{"cil_entry": {
+		Name: "cil_entry", Type: kind, License: "GPL", Instructions: code,
+	}}}
 }
 
 func loadWithHooks(t *testing.T, spec *ebpf.CollectionSpec) {

@@ -1,5 +1,5 @@
-// Command minimal is the limit for an executed bridge plugin in Go. It sends only the netlink requests of an ADD or a DEL, with a fixed
-// address. It does not read a configuration, allocate, check, undo or report.
+// Command minimal is the limit for an executed bridge plugin in Go. It sends only the netlink requests of an ADD or a
+// DEL, with a fixed address. It does not read a configuration, allocate, check, undo or report.
 package main
 
 import (
@@ -26,7 +26,8 @@ func main() {
 	end.MasterIndex, end.PeerNamespace = must(node.Link("cni0")).Attrs().Index, netlink.NsFd(ns.Fd())
 	check(node.AddLink(end))
 	eth0 := must(pod.Link("eth0"))
-	check(pod.AddAddr(eth0, &netlink.Addr{IPNet: &net.IPNet{IP: net.IP{10, 1, 255, 251}, Mask: net.CIDRMask(16, 32)}}), pod.SetUp(eth0), node.SetUp(end))
+	check(pod.AddAddr(eth0, &netlink.Addr{IPNet: &net.IPNet{IP: net.IP{10, 1, 255, 251}, Mask: net.CIDRMask(16, 32)}}),
+		pod.SetUp(eth0), node.SetUp(end))
 	for state := 0; state != nl.PortForwarding; {
 		state = must(node.BridgePort(end)).State
 	}

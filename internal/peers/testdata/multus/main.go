@@ -20,7 +20,8 @@ import (
 const stateDir = "/var/lib/cni/multus"
 
 func main() {
-	skel.PluginMainFuncs(skel.CNIFuncs{Add: add, Check: check, Del: del, GC: gc, Status: status}, version.All, "stand-in for multus")
+	skel.PluginMainFuncs(skel.CNIFuncs{Add: add, Check: check, Del: del, GC: gc, Status: status}, version.All,
+		"stand-in for multus")
 }
 
 // delegate is the network list of a configuration.

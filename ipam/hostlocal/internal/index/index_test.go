@@ -207,7 +207,8 @@ func TestIndexOfOneContainerWithManyLeases(t *testing.T) {
 	for _, a := range all[1400:] {
 		require.NoError(t, x.Release(a, "one", time.Time{}))
 	}
-	assert.Equal(t, imageOf(t, x), func() []byte { y := newIndex(3000, 100); y.header = x.header; return imageOf(t, y) }(), "nothing is left")
+	assert.Equal(t, imageOf(t, x), func() []byte { y := newIndex(3000, 100); y.header = x.header; return imageOf(t, y) }(),
+		"nothing is left")
 }
 
 // Full chunks are skipped at once: the search in a full /16 reads a few pages.
@@ -220,7 +221,8 @@ func TestIndexSkipsFullBlocks(t *testing.T) {
 	}
 	x, f := reopen(t, x, nil)
 	before := f.reads
-	free, err := x.NextFree(netip.MustParseAddr("10.1.0.0"), netip.MustParseAddr("10.255.255.255"), time.Time{}, time.Now())
+	free, err := x.NextFree(netip.MustParseAddr("10.1.0.0"),
+		netip.MustParseAddr("10.255.255.255"), time.Time{}, time.Now())
 	require.NoError(t, err)
 	assert.Equal(t, "10.2.0.0", free.String())
 	assert.LessOrEqual(t, f.reads-before, 6)

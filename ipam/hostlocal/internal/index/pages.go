@@ -97,8 +97,9 @@ func (p *page) sum(number uint32) uint32 {
 
 var sums atomic.Uint64 //nolint:gochecknoglobals // package crc32 prepares its table once for the process
 
-// sumTable returns the table of CRC-32C for the nth sum of the process. The table of package crc32 selects the processor's
-// instruction, but its preparation takes as long as 30 sums without it, and an executed plugin needs about five.
+// sumTable returns the table of CRC-32C for the nth sum of the process. The table of package crc32 selects
+// the processor's instruction, but its preparation takes as long as 30 sums without it, and an executed plugin
+// needs about five.
 func sumTable(nth uint64) *crc32.Table {
 	if nth > 16 {
 		return crc32.MakeTable(crc32.Castagnoli)

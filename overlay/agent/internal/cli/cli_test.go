@@ -39,16 +39,19 @@ func TestVersion(t *testing.T) {
 	for want, info := range map[string]*debug.BuildInfo{
 		"cnikit-agent" + built:         nil,
 		"cnikit-agent (devel)" + built: {Main: debug.Module{Version: "(devel)"}},
-		"cnikit-agent v1.2.3 commit abc with changes" + built: {Main: debug.Module{Version: "v1.2.3"}, Settings: []debug.BuildSetting{
-			{Key: "vcs.revision", Value: "abc"}, {Key: "vcs.modified", Value: "true"},
-		}},
+		"cnikit-agent v1.2.3 commit abc with changes" + built: {
+			Main: debug.Module{Version: "v1.2.3"}, Settings: []debug.BuildSetting{
+				{Key: "vcs.revision", Value: "abc"}, {Key: "vcs.modified", Value: "true"},
+			},
+		},
 		"cnikit-agent v1.2.3 commit abc" + built: {Main: debug.Module{Version: "v1.2.3"}, Settings: []debug.BuildSetting{
 			{Key: "vcs.modified", Value: "false"}, {Key: "vcs.revision", Value: "abc"},
 		}},
 	} {
 		assert.Equal(t, want, Version("cnikit-agent", "", info))
 	}
-	assert.Equal(t, "cnikit-agent abc-dirty"+built, Version("cnikit-agent", "abc-dirty", &debug.BuildInfo{Main: debug.Module{Version: "(devel)"}}))
+	assert.Equal(t, "cnikit-agent abc-dirty"+built,
+		Version("cnikit-agent", "abc-dirty", &debug.BuildInfo{Main: debug.Module{Version: "(devel)"}}))
 }
 
 func TestDefaultsPrecedeArgumentsThatAreSetOnce(t *testing.T) {
@@ -85,5 +88,6 @@ func TestHelpGroupsFlagsByTitle(t *testing.T) {
 		f.Group("Second", define("aa"))
 	}}}}
 	require.Equal(t, ExitOK, p.Execute(t.Context(), []string{"help", "c"}))
-	assert.Equal(t, "Usage: p c Text. Second: -aa help -zz help First: -bb help", strings.Join(strings.Fields(out.String()), " "))
+	assert.Equal(t, "Usage: p c Text. Second: -aa help -zz help First: -bb help",
+		strings.Join(strings.Fields(out.String()), " "))
 }

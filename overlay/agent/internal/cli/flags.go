@@ -184,7 +184,9 @@ func Absolute(flag, path string) error {
 // Period returns an error unless the duration of a flag is 0, for never, or at least a second.
 func Period(flag string, d time.Duration) error {
 	if d != 0 && d < time.Second {
-		return &cni.FieldError{Key: flag, Value: d.String(), Reason: "is less than a second", Fix: "use one such as 1m, or 0 for never"}
+		return &cni.FieldError{
+			Key: flag, Value: d.String(), Reason: "is less than a second", Fix: "use one such as 1m, or 0 for never",
+		}
 	}
 	return nil
 }

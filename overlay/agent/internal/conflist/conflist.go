@@ -59,8 +59,8 @@ type Settings struct {
 	portsRefused func() error // runs once: a trial delays the commits of other programs
 }
 
-// Load reads the template and looks for the executables. The template may be absent, because Kubernetes mounts it from an
-// optional ConfigMap. An invalid one is not an error, because an agent works without it.
+// Load reads the template and looks for the executables. The template may be absent, because Kubernetes mounts it from
+// an optional ConfigMap. An invalid one is not an error, because an agent works without it.
 func (s *Settings) Load(ctx context.Context, log *slog.Logger) {
 	s.portsRefused = sync.OnceValue(func() error { return tryPorts(ctx) })
 	if s.TemplateFile != "" {
@@ -77,7 +77,9 @@ func (s *Settings) Load(ctx context.Context, log *slog.Logger) {
 	required := s.types
 	if sample, ok := s.sample(); ok {
 		s.types, s.keys = sample.PluginTypes(), KeysOf(sample.Text)
-		required = slices.DeleteFunc([]string{BridgeType, plugin.Type}, func(t string) bool { return !slices.Contains(s.types, t) })
+		required = slices.DeleteFunc([]string{BridgeType, plugin.Type}, func(t string) bool {
+			return !slices.Contains(s.types, t)
+		})
 	}
 	if s.BinDir == "" {
 		return
@@ -129,9 +131,9 @@ func (s Settings) Path() string { return filepath.Join(s.Dir, s.Name) }
 // RulesDir returns the directory with the plugins' records of their nftables rules.
 func (s Settings) RulesDir() string { return filepath.Join(s.RunDir, "rules-"+s.Network) }
 
-// RemoteDir returns the directory with the socket for plugins, the queued DELs and the records of pods. It is among the
-// leases, because these survive a reboot and have the same path for agent and plugins. The name of a network cannot begin
-// with a dot.
+// RemoteDir returns the directory with the socket for plugins, the queued DELs and the records of pods.
+// It is among the leases, because these survive a reboot and have the same path for agent and plugins.
+// The name of a network cannot begin with a dot.
 func RemoteDir(dataDir, network string) string {
 	return filepath.Join(dataDir, ".cnikit-agent", network)
 }
@@ -158,7 +160,9 @@ func (s Settings) ValidateName() error {
 		return &cni.FieldError{Key: "-conflist", Value: s.Name, Reason: "is not a plain file name",
 			Fix: "use a name without slashes that does not begin with a dot"}
 	case filepath.Ext(s.Name) != ".conflist": // runtimes read .conf and .json as single plugins
-		return &cni.FieldError{Key: "-conflist", Value: s.Name, Reason: "runtimes do not read lists from such a name", Fix: "end it in .conflist"}
+		return &cni.FieldError{
+			Key: "-conflist", Value: s.Name, Reason: "runtimes do not read lists from such a name", Fix: "end it in .conflist",
+		}
 	}
 	return cli.Absolute("-conf-dir", s.Dir)
 }
@@ -166,7 +170,9 @@ func (s Settings) ValidateName() error {
 // Validate reports errors that would otherwise appear when the conflist is made.
 func (s Settings) Validate(podCIDRs []netip.Prefix, mtu int) error {
 	if s.Plugin != "bridge" && s.Plugin != "ptp" {
-		return &cni.FieldError{Key: "-plugin", Value: s.Plugin, Reason: "is not known", Fix: "use bridge or ptp, or give a -conflist-template"}
+		return &cni.FieldError{
+			Key: "-plugin", Value: s.Plugin, Reason: "is not known", Fix: "use bridge or ptp, or give a -conflist-template",
+		}
 	}
 	if err := cli.Absolute("-data-dir", s.DataDir); err != nil {
 		return err
@@ -196,7 +202,10 @@ func flagOf(key string) string {
 // ValidateBridge returns an error if bridge and device have the same name.
 func (s Settings) ValidateBridge() error {
 	if s.Bridge != "" && s.Bridge == s.Device {
-		return &cni.FieldError{Key: "-bridge", Value: s.Bridge, Reason: "is the name of the tunnel's device", Fix: "use another one, such as cni0, or rename the device"}
+		return &cni.FieldError{
+			Key: "-bridge", Value: s.Bridge, Reason: "is the name of the tunnel's device",
+			Fix: "use another one, such as cni0, or rename the device",
+		}
 	}
 	return nil
 }

@@ -23,7 +23,8 @@ var podCIDRs = []netip.Prefix{netip.MustParsePrefix("10.244.1.0/30")}
 func newKeeper(t *testing.T, template string, change ...func(*Settings)) *Keeper {
 	dir, log := t.TempDir(), slog.New(slog.DiscardHandler)
 	s := Settings{
-		Program: "agent", Network: "cnikit", Plugin: "bridge", Bridge: "cni0", Device: "cnikit.5000", Dir: dir, Name: "10.conflist",
+		Program: "agent", Network: "cnikit", Plugin: "bridge", Bridge: "cni0", Device: "cnikit.5000",
+		Dir: dir, Name: "10.conflist",
 		DataDir: filepath.Join(dir, "leases"), StatusFile: "/run/cnikit/status.json", RunDir: "/run/cnikit",
 		TemplateFile: filepath.Join(dir, "template"),
 	}
@@ -53,7 +54,8 @@ func TestATemplateReplacesTheDefault(t *testing.T) {
 	require.Contains(t, made(t, newKeeper(t, ""), Services{}), BridgeType, "a ConfigMap may be optional")
 
 	k := newKeeper(t, templateOf(`{"type":"mine","dev":{{json .TunnelDevice}},"file":{{json .ReadyFile}}}`))
-	require.JSONEq(t, templateOf(`{"type":"mine","dev":"cnikit.5000","file":"/run/cnikit/status.json"}`), made(t, k, Services{}))
+	require.JSONEq(t, templateOf(`{"type":"mine","dev":"cnikit.5000","file":"/run/cnikit/status.json"}`),
+		made(t, k, Services{}))
 
 	for template, want := range map[string]string{
 		"{\n{{.Nme}}":   "execute template: line 2",

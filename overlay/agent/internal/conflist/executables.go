@@ -40,7 +40,10 @@ func (s Settings) CheckExecutables() error {
 	if len(lacks) == 0 {
 		return nil
 	}
-	return &cni.FieldError{Key: "-executables", Value: s.From, Reason: "lacks " + strings.Join(lacks, " and "), Fix: "give the directory that has the plugins"}
+	return &cni.FieldError{
+		Key: "-executables", Value: s.From, Reason: "lacks " + strings.Join(lacks, " and "),
+		Fix: "give the directory that has the plugins",
+	}
 }
 
 // Explain adds the flag that replaces a foreign executable to an error.
@@ -57,7 +60,8 @@ func (s Settings) Explain(err error) error {
 // newExecutables returns the target for the plugins in the directory from which runtimes execute them.
 func (s Settings) newExecutables() (*install.Executables, error) {
 	e, err := install.NewExecutables("executables", s.BinDir, install.ExecutablesOptions{
-		From: s.From, Names: s.brought, Yielding: s.yielding, Replace: s.Replace, Owner: s.Program, Plugins: true, Phase: executablesPhase,
+		From: s.From, Names: s.brought, Yielding: s.yielding, Replace: s.Replace, Owner: s.Program,
+		Plugins: true, Phase: executablesPhase,
 	})
 	var field *cni.FieldError
 	if errors.As(err, &field) {
@@ -73,7 +77,8 @@ func (s Settings) newExecutables() (*install.Executables, error) {
 func (s Settings) Install(ctx context.Context, podCIDRs []netip.Prefix, mtu int, log *slog.Logger) error {
 	if len(podCIDRs) > 0 && !s.Replace {
 		if err := s.Foreign(); err != nil {
-			return fmt.Errorf("nothing is installed: %w; remove it, use another name (-conflist), or let it be replaced (-replace)", err)
+			return fmt.Errorf("nothing is installed: %w; remove it, use another name (-conflist), "+
+				"or let it be replaced (-replace)", err)
 		}
 	}
 	if err := s.installPlugins(ctx); err != nil {
@@ -106,7 +111,10 @@ func (s Settings) Install(ctx context.Context, podCIDRs []netip.Prefix, mtu int,
 
 func (s Settings) installPlugins(ctx context.Context) error {
 	if len(s.brought) == 0 {
-		return &cni.FieldError{Key: "-executables", Value: s.From, Reason: "lacks " + strings.Join(s.types, " and "), Fix: "give the directory that has the plugins"}
+		return &cni.FieldError{
+			Key: "-executables", Value: s.From, Reason: "lacks " + strings.Join(s.types, " and "),
+			Fix: "give the directory that has the plugins",
+		}
 	}
 	if err := s.CheckExecutables(); err != nil {
 		return err
@@ -143,11 +151,16 @@ func (s Settings) MissingPlugins() []string {
 	if err != nil {
 		return nil // absent, or about to be replaced
 	}
-	missing := slices.DeleteFunc(s.otherTypes(c.List), func(name string) bool { return host.IsExecutable(filepath.Join(s.BinDir, name)) })
+	missing := slices.DeleteFunc(s.otherTypes(c.List), func(name string) bool {
+		return host.IsExecutable(filepath.Join(s.BinDir, name))
+	})
 	if len(missing) == 0 {
 		return nil
 	}
-	return []string{fmt.Sprintf("%s: needs %s, not in %s, so that no pod can be attached; put the missing plugins there", s.Path(), strings.Join(missing, ", "), s.BinDir)}
+	return []string{
+		fmt.Sprintf("%s: needs %s, not in %s, so that no pod can be attached; put the missing plugins there",
+			s.Path(), strings.Join(missing, ", "), s.BinDir),
+	}
 }
 
 // pluginDirs returns the directories from which the runtime executes plugins, as far as the agent can see.
@@ -201,7 +214,8 @@ func (s Settings) agree(ctx context.Context, versions *install.Versions, conflis
 	foreign := func(name string) bool {
 		return !slices.Contains([]string{BridgeType, PTPType, plugin.Type, portmapType}, name)
 	}
-	if list, err := chain.Parse(conflist); err == nil && s.BinDir == "" && !slices.ContainsFunc(list.PluginTypes(), foreign) {
+	if list, err := chain.Parse(conflist); err == nil && s.BinDir == "" &&
+		!slices.ContainsFunc(list.PluginTypes(), foreign) {
 		return conflist, nil
 	}
 	conflist, errs := versions.Agree(ctx, conflist)

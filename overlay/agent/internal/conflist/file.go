@@ -119,7 +119,8 @@ func (s Settings) Precedence() []string {
 			break
 		}
 		if isNetworkFile(e) {
-			return []string{fmt.Sprintf("%s: comes before %s, and a runtime takes the first file by name, so that pods are not in network %q; remove it, or give ours a name that comes before it (-conflist)",
+			return []string{fmt.Sprintf("%s: comes before %s, and a runtime takes the first file by name, "+
+				"so that pods are not in network %q; remove it, or give ours a name that comes before it (-conflist)",
 				filepath.Join(s.Dir, e.Name()), s.Name, s.Network)}
 		}
 	}
@@ -139,8 +140,8 @@ func (s Settings) hasOtherNetworks() (bool, error) {
 }
 
 // asideSuffix ends the name of the conflist during uninstall. A runtime may have begun to attach a pod with the
-// conflist, and cannot delete this pod without it. So uninstall first renames the conflist to a name that runtimes do not
-// read, and restores it if such a pod appears. If uninstall is killed, the next one restores it.
+// conflist, and cannot delete this pod without it. So uninstall first renames the conflist to a name that runtimes do
+// not read, and restores it if such a pod appears. If uninstall is killed, the next one restores it.
 const asideSuffix = ".aside"
 
 func (s Settings) asidePath() string { return s.Path() + asideSuffix }

@@ -109,7 +109,8 @@ func (k *Keeper) Make(ctx context.Context, podCIDRs []netip.Prefix, mtu int, ser
 	}
 	discord := strings.Join(text.Causes(err), "\n")
 	if discord != k.discord && discord != "" {
-		k.log.Warn("the conflist lists the versions of CNI that all plugins speak; below 1.1.0 runtimes do not ask for the status of the network", "reason", discord)
+		k.log.Warn("the conflist lists the versions of CNI that all plugins speak; "+
+			"below 1.1.0 runtimes do not ask for the status of the network", "reason", discord)
 	}
 	k.discord, k.Flaw = discord, ""
 	return content, nil
@@ -193,7 +194,8 @@ func (k *Keeper) fullRanges(ctx context.Context) []string {
 	var full *ipam.ExhaustedError
 	switch err := plugin.CheckFree(ctx, conflist); {
 	case errors.As(err, &full):
-		k.full = []string{fmt.Sprintf("%s: all addresses of pods are taken, so that new pods wait for one; delete pods, look for stale leases in %s, or give the node a larger Pod CIDR",
+		k.full = []string{fmt.Sprintf("%s: all addresses of pods are taken, so that new pods wait for one; "+
+			"delete pods, look for stale leases in %s, or give the node a larger Pod CIDR",
 			full.Ranges, k.DataDir)}
 	case !errors.Is(err, context.DeadlineExceeded):
 		k.full = nil // STATUS reports other errors
@@ -214,7 +216,8 @@ func (s Settings) Differences(desired []byte) (lines []string) {
 	maps.Copy(both, after)
 	for _, path := range slices.Sorted(maps.Keys(both)) {
 		if before[path] != after[path] {
-			lines = append(lines, fmt.Sprintf("%s: %s => %s", path, cmp.Or(before[path], "absent"), cmp.Or(after[path], "absent")))
+			lines = append(lines, fmt.Sprintf("%s: %s => %s",
+				path, cmp.Or(before[path], "absent"), cmp.Or(after[path], "absent")))
 		}
 	}
 	if len(lines) == 0 {

@@ -28,8 +28,8 @@ func (s Settings) newLoopback(source string) (*install.Executables, error) {
 	})
 }
 
-// loopbackSource returns the file of -executables that is the plugin under the name loopback, or "". It reads the text that a
-// plugin prints without CNI_COMMAND, because an earlier cnikit-bridge answers VERSION under any name.
+// loopbackSource returns the file of -executables that is the plugin under the name loopback, or "". It reads the text
+// that a plugin prints without CNI_COMMAND, because an earlier cnikit-bridge answers VERSION under any name.
 func (s Settings) loopbackSource(ctx context.Context) string {
 	if s.BinDir == "" {
 		return ""
@@ -97,12 +97,13 @@ func (s Settings) MissingLoopback() error {
 
 // LacksLoopback returns the error for directories without the plugin.
 func (s Settings) LacksLoopback(dirs []string) error {
-	return fmt.Errorf("%s lacks an executable plugin loopback, without which containerd cannot start pods; run %s install, or install the reference plugins",
+	return fmt.Errorf("%s lacks an executable plugin loopback, without which containerd cannot start pods; "+
+		"run %s install, or install the reference plugins",
 		text.Cell(dirs), s.Program)
 }
 
-// RemoveLoopback leaves the plugin while the runtime has another network, whose installer may have omitted its own loopback
-// because of ours.
+// RemoveLoopback leaves the plugin while the runtime has another network, whose installer may have omitted its own
+// loopback because of ours.
 func (s Settings) RemoveLoopback(ctx context.Context) error {
 	if s.BinDir == "" {
 		return nil

@@ -20,7 +20,8 @@ import (
 // pods returns the network of a node's pods.
 func (s Settings) pods(podCIDRs []netip.Prefix, mtu int) install.Network {
 	network := install.Network{
-		Name: s.Network, Bridge: s.Bridge, MTU: mtu, DataDir: s.DataDir, ReadyFile: s.StatusFile, TunnelDevice: s.Device, DisableGC: s.DisableGC,
+		Name: s.Network, Bridge: s.Bridge, MTU: mtu, DataDir: s.DataDir, ReadyFile: s.StatusFile,
+		TunnelDevice: s.Device, DisableGC: s.DisableGC,
 	}
 	for _, cidr := range podCIDRs {
 		network.Subnets = append(network.Subnets, install.Subnet{Prefix: cidr})
@@ -141,11 +142,13 @@ func (s Settings) withServices(conflist []byte, serve Services) ([]byte, error) 
 	}
 	members, _ := list["plugins"].([]any)
 	if serve.IPAM && !s.connect(members, useIPAM) {
-		return nil, fmt.Errorf("-serve=ipam: the conflist does not use %s; name it in ipam.type of the template, or do not serve ipam", plugin.Type)
+		return nil, fmt.Errorf("-serve=ipam: the conflist does not use %s; "+
+			"name it in ipam.type of the template, or do not serve ipam", plugin.Type)
 	}
 	if serve.Notices && !s.connect(members, useNotices) {
-		return nil, errors.New(`-serve=notices: the conflist does not have cnikit-bridge or cnikit-ptp without another "notify"; ` +
-			"change the template, or do not serve notices")
+		return nil,
+			errors.New(`-serve=notices: the conflist does not have cnikit-bridge or cnikit-ptp without another "notify"; ` +
+				"change the template, or do not serve notices")
 	}
 	gated := serve.Gated() && s.connect(members, serve.useGate)
 	if !gated && !serve.IPAM && !serve.Notices {
@@ -154,7 +157,8 @@ func (s Settings) withServices(conflist []byte, serve Services) ([]byte, error) 
 	return json.MarshalIndent(list, "", "  ")
 }
 
-// useGate uses only keys that released plugins accept: after a rollback, a runtime deletes a pod with the conflist of its ADD.
+// useGate uses only keys that released plugins accept: after a rollback, a runtime deletes a pod with the
+// conflist of its ADD.
 func (s Services) useGate(config map[string]any) bool {
 	if !useNotices(config) {
 		return false
@@ -205,10 +209,11 @@ func useNotices(config map[string]any) bool {
 }
 
 // ErrPluginsUnseen is not worth a warning: the node may be sound, and its pods may not use host ports.
-var ErrPluginsUnseen = errors.New("the agent does not see the runtime's plugins; give -bin-dir, or a -conflist-template with " + portmapType)
+var ErrPluginsUnseen = errors.New("the agent does not see the runtime's plugins; " +
+	"give -bin-dir, or a -conflist-template with " + portmapType)
 
-// noPortmap returns the reason why the default conflist lacks the plugin for ports, or nil. A plugin that the runtime does not
-// find would fail every pod, and without nf_tables its STATUS would take the whole node out of service.
+// noPortmap returns the reason why the default conflist lacks the plugin for ports, or nil. A plugin that the runtime
+// does not find would fail every pod, and without nf_tables its STATUS would take the whole node out of service.
 func (s Settings) noPortmap() error {
 	dirs := []string{s.From}
 	if s.BinDir == "" {

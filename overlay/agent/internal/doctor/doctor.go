@@ -83,7 +83,8 @@ func (d *Doctor) directories() (all error) {
 			dir = filepath.Dir(dir)
 		}
 		if err := host.Writable(dir + "/"); err != nil {
-			all = errors.Join(all, fmt.Errorf("-%s: cannot write to %s: %w; make it a writable directory, or name another one", one.flag, dir, err))
+			all = errors.Join(all, fmt.Errorf("-%s: cannot write to %s: %w; make it a writable directory, or name another one",
+				one.flag, dir, err))
 		}
 	}
 	return all
@@ -101,7 +102,8 @@ func (d *Doctor) Kernel(deviceKind string) {
 	var faults []string
 	for _, kind := range kinds {
 		if err := netif.CheckKind(kind); err != nil {
-			faults = append(faults, fmt.Sprintf("cannot create a %s interface: %v; run modprobe %[1]s, or install the extra modules of this kernel", kind, err))
+			faults = append(faults, fmt.Sprintf("cannot create a %s interface: %v; "+
+				"run modprobe %[1]s, or install the extra modules of this kernel", kind, err))
 		}
 	}
 	d.Judge("kernel", "has "+strings.Join(kinds, ", "), faults...)
@@ -119,7 +121,8 @@ func (d *Doctor) Nodes(own string, t overlay.Topology, faults []string, failure 
 		}
 	}
 	if t.Self != nil {
-		good = fmt.Sprintf("%s at %v with pods in %s; peers: %d", t.Self.Name, t.Self.Underlay, text.Cell(t.Self.PodCIDRs), len(t.Peers))
+		good = fmt.Sprintf("%s at %v with pods in %s; peers: %d",
+			t.Self.Name, t.Self.Underlay, text.Cell(t.Self.PodCIDRs), len(t.Peers))
 	}
 	d.Judge("nodes", good, append(faults, text.Causes(failure)...)...)
 	if len(others) > 0 {
@@ -138,13 +141,15 @@ func (d *Doctor) Sysctls(plan reconcile.Plan) {
 				continue
 			}
 			if err := host.Writable(filepath.Join(d.ProcSys, c.Key)); err != nil {
-				faults = append(faults, fmt.Sprintf("cannot set %s: %v; set it on the host, or mount /proc/sys/net as cnikit.yaml does", c.Text, err))
+				faults = append(faults,
+					fmt.Sprintf("cannot set %s: %v; set it on the host, or mount /proc/sys/net as cnikit.yaml does", c.Text, err))
 			}
 		}
 	}
 	d.Judge("sysctls", "forwarding is on, or the agent can switch it on", faults...)
 	if d.Files.UsedBridge() != "" && host.Setting("net/bridge/bridge-nf-call-iptables") != "1" {
-		d.Note("sysctls", "kube-proxy does not see packets between the pods of this node; run modprobe br_netfilter, and set net.bridge.bridge-nf-call-iptables=1")
+		d.Note("sysctls", "kube-proxy does not see packets between the pods of this node; "+
+			"run modprobe br_netfilter, and set net.bridge.bridge-nf-call-iptables=1")
 	}
 }
 
@@ -159,7 +164,8 @@ func (d *Doctor) Host() {
 func (d *Doctor) runtime() {
 	c := host.FindRuntime(d.HostRoot)
 	if c.File == "" {
-		d.Note("runtime", "its directories are not checked, because %s lacks a configuration of containerd or CRI-O; run this on the host, or give -host-root", d.HostRoot)
+		d.Note("runtime", "its directories are not checked, because %s lacks a configuration of containerd or CRI-O; "+
+			"run this on the host, or give -host-root", d.HostRoot)
 		return
 	}
 	if c.Doubt != nil {
@@ -167,10 +173,12 @@ func (d *Doctor) runtime() {
 		return
 	}
 	differs := func(flag, ours string, theirs []string) string {
-		if ours == "" || slices.ContainsFunc(theirs, func(dir string) bool { return host.SameFile(filepath.Join(d.HostRoot, dir), ours) }) {
+		if ours == "" ||
+			slices.ContainsFunc(theirs, func(dir string) bool { return host.SameFile(filepath.Join(d.HostRoot, dir), ours) }) {
 			return ""
 		}
-		return fmt.Sprintf("%s=%s: the runtime uses %s (%s); put that into the flag, or into hostPath of the volume", flag, ours, text.Cell(theirs), c.File)
+		return fmt.Sprintf("%s=%s: the runtime uses %s (%s); put that into the flag, or into hostPath of the volume",
+			flag, ours, text.Cell(theirs), c.File)
 	}
 	d.Judge("runtime", fmt.Sprintf("uses %s and %s (%s)", text.Cell(c.ConfDirs), text.Cell(c.BinDirs), c.File),
 		differs("-conf-dir", d.Files.Dir, c.ConfDirs), differs("-bin-dir", d.Files.BinDir, c.BinDirs))
@@ -196,28 +204,31 @@ func (d *Doctor) plugins() {
 	}
 }
 
-// namespaces notes a mount that does not receive later mounts. It shows the namespaces that are older than the container. It does
-// not keep them alive: the kernel detaches the copies of a mount when the runtime removes its file.
+// namespaces notes a mount that does not receive later mounts. It shows the namespaces that are older than the
+// container. It does not keep them alive: the kernel detaches the copies of a mount when the runtime removes its file.
 func (d *Doctor) namespaces() {
 	const dir = "/var/run/netns"
 	if m := host.MountOf(dir); m.Kind != "" && !m.Propagates {
-		d.Note("mounts", "%s is not on a shared mount, so an agent in a container sees only the namespaces of pods that are older than it: "+
-			"GC and CHECK skip later pods, and these get a new MTU when the agent's pod restarts; "+
-			"the component namespaces lifts the limit, after mount --make-rshared /run on each node", dir)
+		d.Note("mounts",
+			"%s is not on a shared mount, so an agent in a container sees only the namespaces of pods that are older than it: "+
+				"GC and CHECK skip later pods, and these get a new MTU when the agent's pod restarts; "+
+				"the component namespaces lifts the limit, after mount --make-rshared /run on each node", dir)
 	}
 }
 
 func (d *Doctor) leftovers() {
 	d.Judge("other CNIs", "no configuration comes before "+d.Files.Name, d.Files.Precedence()...)
 	owners := map[string]string{
-		"flannel.1": "flannel", "flannel-v6.1": "flannel", "flannel-wg": "flannel", "vxlan.calico": "Calico", "vxlan-v6.calico": "Calico",
-		"cilium_host": "Cilium", "cilium_vxlan": "Cilium", "cilium_geneve": "Cilium", "weave": "Weave Net", "kube-bridge": "kube-router",
-		"antrea-gw0": "Antrea", "ovn-k8s-mp0": "OVN-Kubernetes", "ovn0": "Kube-OVN",
+		"flannel.1": "flannel", "flannel-v6.1": "flannel", "flannel-wg": "flannel", "vxlan.calico": "Calico",
+		"vxlan-v6.calico": "Calico",
+		"cilium_host":     "Cilium", "cilium_vxlan": "Cilium", "cilium_geneve": "Cilium", "weave": "Weave Net",
+		"kube-bridge": "kube-router", "antrea-gw0": "Antrea", "ovn-k8s-mp0": "OVN-Kubernetes", "ovn0": "Kube-OVN",
 	}
 	links, _ := host.Links() // the check of the rights reports the cause
 	for _, link := range links {
 		if owner := owners[link.Name]; owner != "" && link.Name != d.Files.Bridge && link.Name != d.Files.Device {
-			d.Note("other CNIs", "%s is an interface of %s, whose routes and rules may remain too; uninstall it and reboot, or run ip link delete %[1]s", link.Name, owner)
+			d.Note("other CNIs", "%s is an interface of %s, whose routes and rules may remain too; "+
+				"uninstall it and reboot, or run ip link delete %[1]s", link.Name, owner)
 		}
 	}
 }
@@ -225,7 +236,9 @@ func (d *Doctor) leftovers() {
 // Peers looks for firewalls between the nodes, and returns the nodes that it has pinged. port is the port of the
 // tunnel, or 0.
 func (d *Doctor) Peers(ctx context.Context, t overlay.Topology, port int, ready bool) []overlay.Peer {
-	sample := slices.DeleteFunc(slices.Clone(t.Peers), func(peer overlay.Peer) bool { return t.Self == nil || !probe.ShareFamily(*t.Self, peer) })
+	sample := slices.DeleteFunc(slices.Clone(t.Peers), func(peer overlay.Peer) bool {
+		return t.Self == nil || !probe.ShareFamily(*t.Self, peer)
+	})
 	if sample = sample[:min(len(sample), probe.MostPeers)]; len(sample) == 0 {
 		return nil
 	}

@@ -133,7 +133,9 @@ func (s Settings) loadNetwork(name string) (*chain.List, error) {
 	list, err := chain.LoadNetwork(s.ConfDir, name)
 	if errors.Is(err, chain.ErrNetworkNotFound) {
 		entries, _ := s.runner().Cached(nil) // the first error is the better one
-		if i := slices.IndexFunc(entries, func(c chain.Cached) bool { return c.Network == name && len(c.Config) > 0 }); i >= 0 {
+		if i := slices.IndexFunc(entries, func(c chain.Cached) bool {
+			return c.Network == name && len(c.Config) > 0
+		}); i >= 0 {
 			return chain.Parse(entries[i].Config)
 		}
 	}
@@ -142,7 +144,10 @@ func (s Settings) loadNetwork(name string) (*chain.List, error) {
 
 // runner returns a runtime on the cache of the real one.
 func (s Settings) runner() chain.Runner {
-	r := chain.Runner{Path: []string{cmp.Or(s.BinDir, host.DefaultBinDir)}, LibcniDirs: text.List(s.Caches), BestEffortDel: true, CacheDir: Dir(s.DataDir)}
+	r := chain.Runner{
+		Path: []string{cmp.Or(s.BinDir, host.DefaultBinDir)}, LibcniDirs: text.List(s.Caches),
+		BestEffortDel: true, CacheDir: Dir(s.DataDir),
+	}
 	if dirs := s.cachesWith(chainResults); len(dirs) > 0 {
 		r.CacheDir = dirs[0]
 	}
@@ -218,11 +223,13 @@ func (s Settings) collectOne(ctx context.Context, list *chain.List, t *trace, do
 	case t.verdict.State == orphan.Young:
 		return resultSkipped, ": it is younger than -gc-grace"
 	case t.verdict.State == orphan.InUse:
-		return resultKept, ": the runtime does not list it, but " + t.verdict.Reason + "; if the pod is gone, delete its namespace with ip netns delete"
+		return resultKept, ": the runtime does not list it, but " + t.verdict.Reason +
+			"; if the pod is gone, delete its namespace with ip netns delete"
 	case doubt != "":
 		return resultKept, ": it may be in use, because " + doubt + "; check -result-cache and -cri-socket"
 	case t.verdict.State != orphan.Orphan:
-		return resultKept, ": it may be in use, because " + t.verdict.Reason + "; run gc on the node, or give the agent the processes of the host (hostPID)"
+		return resultKept, ": it may be in use, because " + t.verdict.Reason +
+			"; run gc on the node, or give the agent the processes of the host (hostPID)"
 	case s.DryRun:
 		return resultStale, ""
 	}
@@ -269,9 +276,11 @@ func (s Settings) checkOne(ctx context.Context, list *chain.List, t *trace) (res
 		return resultSkipped, ": its cached result or its namespace is not known"
 	}
 	if !host.IsNamespace(t.netns) {
-		return resultSkipped, ": its namespace " + t.netns + " is gone or not mounted; GC with -cri-socket deletes pods that are gone"
+		return resultSkipped,
+			": its namespace " + t.netns + " is gone or not mounted; GC with -cri-socket deletes pods that are gone"
 	}
-	switch err := s.runner().Check(ctx, list, chain.Attachment{ContainerID: t.ContainerID, IfName: t.IfName, NetNS: t.netns}); {
+	switch err := s.runner().Check(ctx, list,
+		chain.Attachment{ContainerID: t.ContainerID, IfName: t.IfName, NetNS: t.netns}); {
 	case err == nil:
 		return resultPassed, ""
 	case errors.Is(err, cni.ErrPluginNotFound):

@@ -169,7 +169,8 @@ func (all traces) addLeases(ctx context.Context, dir, network string) error {
 		return nil
 	})
 	if errors.Is(err, context.DeadlineExceeded) {
-		return fmt.Errorf("read the leases in %s: %w; look for a plugin that hangs, and end it", filepath.Join(dir, network), err)
+		return fmt.Errorf("read the leases in %s: %w; look for a plugin that hangs, and end it",
+			filepath.Join(dir, network), err)
 	}
 	return err
 }
@@ -188,10 +189,16 @@ func (all traces) addLinks(network string) error {
 func (all traces) addCached(s Settings, network string) error {
 	decides, dirs, chainDirs := s.Sandboxes == nil, s.cachesWith(libcniResults), s.cachesWith(chainResults)
 	if len(chainDirs) > 1 {
-		return &cni.FieldError{Key: "-result-cache", Value: s.Caches, Reason: "has several caches of package cni/chain", Fix: "name only the cache of the runtime"}
+		return &cni.FieldError{
+			Key: "-result-cache", Value: s.Caches, Reason: "has several caches of package cni/chain",
+			Fix: "name only the cache of the runtime",
+		}
 	}
 	if decides && len(all) > 0 && len(dirs)+len(chainDirs) == 0 {
-		return &cni.FieldError{Key: "-result-cache", Value: s.Caches, Reason: "lacks the directory results or attachments", Fix: "name the cache of the runtime, or give -cri-socket"}
+		return &cni.FieldError{
+			Key: "-result-cache", Value: s.Caches, Reason: "lacks the directory results or attachments",
+			Fix: "name the cache of the runtime, or give -cri-socket",
+		}
 	}
 	entries, err := s.runner().Cached(nil)
 	for _, c := range entries {
@@ -248,7 +255,9 @@ func (s Settings) judge(ctx context.Context, list *chain.List, all []*trace) err
 	attachments := make([]orphan.Attachment, len(all))
 	for i, t := range all {
 		owner := ipam.Owner{ContainerID: t.ContainerID, IfName: t.IfName}
-		attachments[i] = orphan.Attachment{Owner: owner, Addresses: t.leases, Written: t.written, NetNS: t.netns, Listed: t.listed}
+		attachments[i] = orphan.Attachment{
+			Owner: owner, Addresses: t.leases, Written: t.written, NetNS: t.netns, Listed: t.listed,
+		}
 	}
 	verdicts, err := orphan.Judge(ctx, network, attachments)
 	for i, v := range verdicts {

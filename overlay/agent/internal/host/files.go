@@ -61,7 +61,8 @@ type Mount struct {
 
 // MountOf returns the mount that has a directory, or would have it.
 func MountOf(path string) Mount {
-	for info, err := os.Stat(path); (err != nil || !info.IsDir()) && path != filepath.Dir(path); info, err = os.Stat(path) {
+	for info, err := os.Stat(path); (err != nil || !info.IsDir()) &&
+		path != filepath.Dir(path); info, err = os.Stat(path) {
 		path = filepath.Dir(path)
 	}
 	id := mountID(path)
@@ -121,7 +122,8 @@ func privileged(mask string) error {
 	}
 	const needed = 1<<capNetAdmin | 1<<capSysAdmin
 	if bits&needed != needed {
-		return fmt.Errorf("not permitted to configure the network: run as root (CAP_NET_ADMIN and CAP_SYS_ADMIN; this process has 0x%s)", mask)
+		return fmt.Errorf("not permitted to configure the network: run as root "+
+			"(CAP_NET_ADMIN and CAP_SYS_ADMIN; this process has 0x%s)", mask)
 	}
 	return nil
 }

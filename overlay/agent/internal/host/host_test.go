@@ -23,7 +23,8 @@ func TestPrivileges(t *testing.T) {
 		assert.Equal(t, ok, privileged(mask) == nil, mask)
 	}
 	require.EqualError(t, privileged("0000000000000000"),
-		"not permitted to configure the network: run as root (CAP_NET_ADMIN and CAP_SYS_ADMIN; this process has 0x0000000000000000)")
+		"not permitted to configure the network: run as root "+
+			"(CAP_NET_ADMIN and CAP_SYS_ADMIN; this process has 0x0000000000000000)")
 }
 
 func TestFindRuntime(t *testing.T) {
@@ -45,27 +46,39 @@ func TestFindRuntime(t *testing.T) {
 		"dotted keys":  {files{main: v2 + "cni.bin_dir = '/a/'\ncni.\"conf_dir\" = '/c'"}, "/c /a loopback"},
 		"inline table": {files{main: v2 + `cni = {bin_dir = "/a#\u0062", conf_dir = ""}`}, "/etc/cni/net.d /a#b loopback"},
 		"version 3": {
-			files{main: "version = 3\n" + v3 + "bin_dir = ''\nbin_dirs = [\n'/a', # '/not'\n'/b',\n]\nuse_internal_loopback = true"}, "/etc/cni/net.d /a,/b",
+			files{
+				main: "version = 3\n" + v3 + "bin_dir = ''\nbin_dirs = [\n'/a', # '/not'\n'/b',\n]\nuse_internal_loopback = true",
+			},
+			"/etc/cni/net.d /a,/b",
 		},
-		"table of another version":  {files{main: "version = 3\n[plugins.\"io.containerd.grpc.v1.cri\".cni]\nbin_dir = '/a'"}, usual},
-		"other tables and strings":  {files{main: v2 + "x = '''\nbin_dir = \"/a\"\n'''\n[plugins.other]\nconf_dir = '/c'\n[plugins.other.more]\nbin_dir = 1"}, usual},
+		"table of another version": {
+			files{main: "version = 3\n[plugins.\"io.containerd.grpc.v1.cri\".cni]\nbin_dir = '/a'"}, usual,
+		},
+		"other tables and strings": {files{
+			main: v2 + "x = '''\nbin_dir = \"/a\"\n'''\n[plugins.other]\nconf_dir = '/c'\n[plugins.other.more]\nbin_dir = 1",
+		}, usual},
 		"file that is not imported": {files{main: "version = 3", dropIn: v3 + "bin_dirs = ['/a']"}, usual},
 		"imports with a cycle": {files{
-			main:   "version = 3\nimports = ['/etc/containerd/conf.d/*.toml', 'none/*']\n" + v3 + "conf_dir = '/c'\nbin_dirs = ['/old']",
-			dropIn: "imports = ['../config.toml', '../last']\n" + v3 + "bin_dirs = ['/a']", "etc/containerd/last": v3 + "bin_dirs = ['/b']",
+			main: "version = 3\nimports = ['/etc/containerd/conf.d/*.toml', 'none/*']\n" +
+				v3 + "conf_dir = '/c'\nbin_dirs = ['/old']",
+			dropIn:                "imports = ['../config.toml', '../last']\n" + v3 + "bin_dirs = ['/a']",
+			"etc/containerd/last": v3 + "bin_dirs = ['/b']",
 		}, "/c /b loopback"},
-		"import that releases read differently": {files{main: "imports = ['conf.d/10.toml']\n" + v2 + "cni.bin_dir = '/a'", dropIn: v2}, "doubt"},
-		"missing import":                        {files{main: "imports = ['absent.toml']"}, "doubt"},
-		"invalid":                               {files{main: "[plugins"}, "doubt"},
-		"wrong type":                            {files{main: v2 + "cni.bin_dir = 1"}, "doubt"},
+		"import that releases read differently": {
+			files{main: "imports = ['conf.d/10.toml']\n" + v2 + "cni.bin_dir = '/a'", dropIn: v2}, "doubt",
+		},
+		"missing import": {files{main: "imports = ['absent.toml']"}, "doubt"},
+		"invalid":        {files{main: "[plugins"}, "doubt"},
+		"wrong type":     {files{main: v2 + "cni.bin_dir = 1"}, "doubt"},
 		"MicroK8s": {
 			files{"var/snap/microk8s/current/args/containerd.toml": v2 + "cni.bin_dir = '${SNAP_DATA}/bin'", main: ""},
 			"/etc/cni/net.d /var/snap/microk8s/current/bin loopback",
 		},
 		"CRI-O": {files{
-			"etc/crio/crio.conf":        "[crio.network]\nplugin_dirs = ['/old']\nnetwork_dir = '/c'",
-			"etc/crio/crio.conf.d/10":   "crio.network.plugin_dirs = ['/older']",
-			"etc/crio/crio.conf.d/20/x": "[crio]\nnetwork = {plugin_dirs = ['/a/', '/b'], network_dir = ''}\n[crio.nri]\nplugin_dirs = ['/not']",
+			"etc/crio/crio.conf":      "[crio.network]\nplugin_dirs = ['/old']\nnetwork_dir = '/c'",
+			"etc/crio/crio.conf.d/10": "crio.network.plugin_dirs = ['/older']",
+			"etc/crio/crio.conf.d/20/x": "[crio]\nnetwork = {plugin_dirs = ['/a/', '/b'], network_dir = ''}\n" +
+				"[crio.nri]\nplugin_dirs = ['/not']",
 		}, "/c /a,/b"},
 	} {
 		root := t.TempDir()

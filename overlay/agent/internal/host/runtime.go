@@ -130,8 +130,8 @@ func (f containerdFile) section() *criSection {
 	}
 }
 
-// readContainerd reads files and their imports in the order of containerd: each once, breadth first. It ignores a containerd
-// without CRI, such as Docker's.
+// readContainerd reads files and their imports in the order of containerd: each once, breadth first.
+// It ignores a containerd without CRI, such as Docker's.
 func readContainerd(root string, patterns ...string) Runtime {
 	c := defaultRuntime()
 	var files []string
@@ -154,7 +154,8 @@ func readContainerd(root string, patterns ...string) Runtime {
 			alone.apply(section)
 			c.apply(section)
 			if !merges && !slices.Equal(slices.Concat(c.ConfDirs, c.BinDirs), slices.Concat(alone.ConfDirs, alone.BinDirs)) {
-				c.Doubt = cmp.Or(c.Doubt, fmt.Errorf("%s: replaces the directories of earlier files in containerd 1, but not in containerd 2", files[i]))
+				c.Doubt = cmp.Or(c.Doubt,
+					fmt.Errorf("%s: replaces the directories of earlier files in containerd 1, but not in containerd 2", files[i]))
 			}
 		}
 		for _, path := range imported(root, files[i], f.Imports) {
@@ -191,7 +192,8 @@ func imported(root, parent string, imports []string) (paths []string) {
 	return paths
 }
 
-// HasPlugin reports whether one of the directories has a plugin. It also accepts a symbolic link into a directory that is not visible, as in a container.
+// HasPlugin reports whether one of the directories has a plugin. It also accepts a symbolic link into a directory that
+// is not visible, as in a container.
 func HasPlugin(root string, dirs []string, name string) bool {
 	return slices.ContainsFunc(dirs, func(dir string) bool {
 		path := filepath.Join(root, dir, name)

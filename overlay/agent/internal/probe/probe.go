@@ -104,7 +104,8 @@ func (p *Prober) probe(ctx context.Context, self, peer overlay.Peer) {
 		}
 		return
 	}
-	line := fmt.Sprintf("node %q: tunnel address %q: does not answer pings; see whether the node is up, and whether firewalls pass %s",
+	line := fmt.Sprintf("node %q: tunnel address %q: does not answer pings; "+
+		"see whether the node is up, and whether firewalls pass %s",
 		peer.Name, silent, Traffic(self, peer, p.Port))
 	p.silent[peer.Name] = overlay.Problem{Node: peer.Name, Kind: Unreachable, Value: silent.String(), Message: line}
 	if !before {
@@ -171,7 +172,9 @@ func (p *Prober) Counts() Counts {
 // ShareFamily reports whether two nodes have Pod CIDRs of one family.
 func ShareFamily(a, b overlay.Peer) bool {
 	return slices.ContainsFunc(a.PodCIDRs, func(own netip.Prefix) bool {
-		return slices.ContainsFunc(b.PodCIDRs, func(other netip.Prefix) bool { return own.Addr().Is6() == other.Addr().Is6() })
+		return slices.ContainsFunc(b.PodCIDRs, func(other netip.Prefix) bool {
+			return own.Addr().Is6() == other.Addr().Is6()
+		})
 	})
 }
 

@@ -58,8 +58,8 @@ const (
 	QuickRetry = 5 * time.Second // for a part that needs only this host
 )
 
-// Retry runs a part again after each error, until it returns nil or ctx ends. It passes each error to warn, and nil when
-// the part works.
+// Retry runs a part again after each error, until it returns nil or ctx ends. It passes each error to warn,
+// and nil when the part works.
 func Retry(ctx context.Context, name string, longest time.Duration, warn func(error), run func(context.Context) error) {
 	for wait := firstRetry; ; wait = min(2*wait, longest) {
 		ended := make(chan error, 1)

@@ -96,7 +96,8 @@ func Ask(ctx context.Context, socket string) (v Overview, err error) {
 		err = json.NewDecoder(answer.Body).Decode(&v)
 	}
 	if err != nil {
-		return v, fmt.Errorf("the agent does not answer: %w; if it runs, run this as root, with the agent's -status-file or -socket", err)
+		return v, fmt.Errorf("the agent does not answer: %w; "+
+			"if it runs, run this as root, with the agent's -status-file or -socket", err)
 	}
 	return v, nil
 }
@@ -129,7 +130,8 @@ func (v Overview) Print(to io.Writer) error {
 		if !n.Changed.IsZero() {
 			age = time.Since(n.Changed).Round(time.Second).String()
 		}
-		fmt.Fprintf(table, "%s\t%s\t%s\t%s\t%s\t%s\n", text.Word(cmp.Or(n.Name, "-")), text.Cell(n.Addresses), text.Cell(n.PodCIDRs), text.Word(n.Path), age, text.Word(text.Cell(n.Problems)))
+		fmt.Fprintf(table, "%s\t%s\t%s\t%s\t%s\t%s\n", text.Word(cmp.Or(n.Name, "-")), text.Cell(n.Addresses),
+			text.Cell(n.PodCIDRs), text.Word(n.Path), age, text.Word(text.Cell(n.Problems)))
 	}
 	return table.Flush()
 }

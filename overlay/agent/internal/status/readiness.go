@@ -63,7 +63,8 @@ func (f Facts) Failures() (found []string) {
 			continue
 		}
 		for _, failing := range t.Failing {
-			found = append(found, fmt.Sprintf("%s is not as it should be, which may cost packets of pods: %v", t.Name, f.Explain(failing)))
+			found = append(found, fmt.Sprintf("%s is not as it should be, which may cost packets of pods: %v",
+				t.Name, f.Explain(failing)))
 		}
 	}
 	return found

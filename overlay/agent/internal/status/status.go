@@ -129,7 +129,8 @@ const longestRound = 5 * time.Minute
 // Health fails only if a restart would help, so not for an outage of the source or a failing key.
 func Health(s reconcile.Status) error {
 	if busy := s.Time.Sub(s.BusySince); !s.BusySince.IsZero() && busy > longestRound {
-		return fmt.Errorf("a round has been running for %v; save /debug/pprof/goroutine for a bug report, and restart the agent", busy.Round(time.Second))
+		return fmt.Errorf("a round has been running for %v; "+
+			"save /debug/pprof/goroutine for a bug report, and restart the agent", busy.Round(time.Second))
 	}
 	return nil
 }

@@ -33,8 +33,8 @@ type Observer struct {
 	linkHas  atomic.Pointer[[]netip.Prefix] // addresses of Link
 }
 
-// Follow reads the addresses of -underlay-interface. Unless they are advertised, it passes their subnets to the planner.
-// After an error the last addresses stay in use.
+// Follow reads the addresses of -underlay-interface. Unless they are advertised, it passes their subnets to the
+// planner. After an error the last addresses stay in use.
 func (o *Observer) Follow() error {
 	if o.Link == "" {
 		return nil
@@ -106,9 +106,13 @@ func (o *Observer) Look() {
 	}
 	networks := subnets(slices.Concat(addresses...))
 	if _, known := o.Tracker.Summary(); !known {
-		networks = slices.DeleteFunc(networks, func(p netip.Prefix) bool { return slices.ContainsFunc(o.standing, p.Overlaps) })
+		networks = slices.DeleteFunc(networks, func(p netip.Prefix) bool {
+			return slices.ContainsFunc(o.standing, p.Overlaps)
+		})
 	}
-	local := overlay.Local{NodeName: o.Node, HostRoutes: networks, OnLink: o.onLink(addresses), Addresses: all, OffLink: offLink}
+	local := overlay.Local{
+		NodeName: o.Node, HostRoutes: networks, OnLink: o.onLink(addresses), Addresses: all, OffLink: offLink,
+	}
 	if o.looked && reflect.DeepEqual(local, o.local) {
 		return
 	}
@@ -208,9 +212,9 @@ func (o *Observer) leftStanding(ns *netif.Namespace) []netip.Prefix {
 	return standing
 }
 
-// isFormerBridge reports whether a link is the bridge of an earlier pod network: another bridge that is the gateway of a Pod CIDR of
-// this node, and has no uplink. Its subnet is not a network of the host. The plugin skips the addresses of its pods, and gives
-// each new pod a route.
+// isFormerBridge reports whether a link is the bridge of an earlier pod network: another bridge that is the gateway of
+// a Pod CIDR of this node, and has no uplink. Its subnet is not a network of the host. The plugin skips the addresses
+// of its pods, and gives each new pod a route.
 func (o *Observer) isFormerBridge(ns *netif.Namespace, link netif.Link, all []netif.Link) bool {
 	uplink := func(port netif.Link) bool { return port.Master == link.Index && !port.Paired() }
 	if link.Kind != "bridge" || link.Name == o.Bridge || !link.Up || slices.ContainsFunc(all, uplink) {
@@ -246,7 +250,8 @@ func (o *Observer) FormerBridges() (warnings []string) {
 	links, _ := ns.Links() // the target bridge reports the error
 	for _, link := range links {
 		if o.isFormerBridge(ns, link, links) {
-			warnings = append(warnings, fmt.Sprintf("%s: is the bridge of another network with this node's Pod CIDR, and its pods do not reach the pods of %s; "+
+			warnings = append(warnings, fmt.Sprintf("%s: is the bridge of another network with this node's Pod CIDR, "+
+				"and its pods do not reach the pods of %s; "+
 				"create them again, then run ip link delete %[1]s", link.Name, cmp.Or(o.Bridge, "the present plugin")))
 		}
 	}

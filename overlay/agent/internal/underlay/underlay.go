@@ -34,7 +34,8 @@ func (s *Settings) Flags(f *flag.FlagSet) {
 
 func families() map[string]overlay.Family {
 	return map[string]overlay.Family{
-		"prefer-ipv4": overlay.PreferIPv4, "prefer-ipv6": overlay.PreferIPv6, "ipv4": overlay.OnlyIPv4, "ipv6": overlay.OnlyIPv6,
+		"prefer-ipv4": overlay.PreferIPv4, "prefer-ipv6": overlay.PreferIPv6,
+		"ipv4": overlay.OnlyIPv4, "ipv6": overlay.OnlyIPv6,
 	}
 }
 
@@ -42,7 +43,9 @@ func families() map[string]overlay.Family {
 func (s Settings) Validate() error {
 	switch _, known := families()[s.Family]; {
 	case !known:
-		return &cni.FieldError{Key: "-underlay-family", Value: s.Family, Reason: "is not known", Fix: "use prefer-ipv4, prefer-ipv6, ipv4 or ipv6"}
+		return &cni.FieldError{
+			Key: "-underlay-family", Value: s.Family, Reason: "is not known", Fix: "use prefer-ipv4, prefer-ipv6, ipv4 or ipv6",
+		}
 	case !slices.Contains([]string{"never", "same-link", "always"}, s.Direct):
 		return &cni.FieldError{Key: "-direct", Value: s.Direct, Reason: "is not known", Fix: "use never, same-link or always"}
 	case s.Link != "" && len(s.Within) > 0:

@@ -34,7 +34,9 @@ func Verdict(check func() error) http.HandlerFunc {
 
 // Serve serves until ctx ends. The network matters more than its monitoring, so a busy
 // address is only logged, and tried again.
-func Serve(ctx context.Context, log *slog.Logger, flagName string, handler http.Handler, listen func() (net.Listener, error)) {
+func Serve(ctx context.Context, log *slog.Logger, flagName string, handler http.Handler,
+	listen func() (net.Listener, error),
+) {
 	server := &http.Server{
 		Handler: handler, ReadTimeout: 10 * time.Second, IdleTimeout: 2 * time.Minute, MaxHeaderBytes: 16 << 10,
 		ErrorLog: slog.NewLogLogger(log.Handler(), slog.LevelWarn),

@@ -1,4 +1,5 @@
-// Command reader only keeps the Nodes, for BenchmarkCluster: by the source, or by client-go's informer, in protobuf and without a clientset.
+// Command reader only keeps the Nodes, for BenchmarkCluster: by the source, or by client-go's informer, in protobuf and
+// without a clientset.
 package main
 
 import (
@@ -39,11 +40,13 @@ func (counter) Delete(string)                {}
 func inform(config *rest.Config) {
 	scheme := runtime.NewScheme()
 	utilruntime.Must(corev1.AddToScheme(scheme))
-	config.APIPath, config.GroupVersion, config.ContentType = "/api", &corev1.SchemeGroupVersion, runtime.ContentTypeProtobuf
+	config.APIPath, config.GroupVersion, config.ContentType =
+		"/api", &corev1.SchemeGroupVersion, runtime.ContentTypeProtobuf
 	config.NegotiatedSerializer = serializer.NewCodecFactory(scheme).WithoutConversion()
 	client, err := rest.RESTClientFor(config)
 	utilruntime.Must(err)
-	informer := cache.NewSharedInformer(cache.NewListWatchFromClient(client, "nodes", "", fields.Everything()), &corev1.Node{}, 0)
+	informer := cache.NewSharedInformer(cache.NewListWatchFromClient(client, "nodes", "", fields.Everything()),
+		&corev1.Node{}, 0)
 	never := make(chan struct{})
 	go informer.Run(never)
 	cache.WaitForCacheSync(never, informer.HasSynced)
