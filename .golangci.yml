@@ -76,7 +76,7 @@ linters:
         - fieldalignment # order fields for the reader
         - shadow # err is shadowed on purpose
     lll:
-      line-length: 185 # of comments, see exclusions
+      line-length: 120
       tab-width: 1
     nolintlint:
       require-explanation: true
@@ -126,11 +126,16 @@ linters:
       # Constant tables, and in cni/fromskel the lock on the process's standard output.
       - linters: [gochecknoglobals]
         text: ^(defaults|unservable|killedAdd|killedDel|forerunNetwork|otherNetwork|uplinkAddress|contexts|kindNames|compositionNames|magic|turn) is
-      # Only comments have a greatest width, and the expected output of examples has none.
-      - path: example_test\.go
+      # The expected output of an example is as wide as the program prints it.
+      - path: example\w*_test\.go
         linters: [lll]
+        source: '^\t// '
+      # A long raw string stays whole: a line break would become part of it.
       - linters: [lll]
-        source: '^\s*([^/\s]|/[^/])'
+        source: '^\s*([^/\s].*)?`[^`]{50}'
+      # So does the JSON in a raw string that began on an earlier line.
+      - linters: [lll]
+        source: '^\s*([^/\s].*)?([\s\[:,]\{"[\w.]+":|"\w+":[\[{"])'
       - path: _test\.go
         linters: [errcheck]
         text: (Close|Remove|RemoveAll). is not checked
