@@ -4,7 +4,9 @@
 // A [Store] reads the present state and changes one key at a time. A [Table] holds the desired state; callers change it
 // with Set, Unset and Replace, from any goroutine. An [Engine] compares the two and applies the differences:
 //
-//	routes := reconcile.NewTable("routes", store, reconcile.TableOptions[netip.Prefix, Route]{Phase: 1, After: []reconcile.Target{device}})
+//	routes := reconcile.NewTable("routes", store, reconcile.TableOptions[netip.Prefix, Route]{
+//		Phase: 1, After: []reconcile.Target{device},
+//	})
 //	engine, err := reconcile.New(reconcile.Options{Targets: []reconcile.Target{device, routes}})
 //	…
 //	go engine.Run(ctx)

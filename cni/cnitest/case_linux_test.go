@@ -318,7 +318,8 @@ fail() { echo '{"cniVersion": "1.0.0", "code": '$1', "msg": "'$2'"}'; exit 1; }
 case $config in *}) ;; *) fail 6 cut ;; esac
 case $CNI_COMMAND in
 VERSION) echo '{"cniVersion": "1.0.0", "supportedVersions": ["1.0.0"]}' ;;
-ADD) [ "$CNI_NETNS" ] || fail 4 CNI_NETNS; [ "$CNI_IFNAME" ] || fail 4 CNI_IFNAME; [ "$CNI_CONTAINERID" ] || WITHOUT; echo '{"cniVersion": "1.0.0"}' ;;
+ADD) [ "$CNI_NETNS" ] || fail 4 CNI_NETNS; [ "$CNI_IFNAME" ] || fail 4 CNI_IFNAME
+	[ "$CNI_CONTAINERID" ] || WITHOUT; echo '{"cniVersion": "1.0.0"}' ;;
 *) fail 4 CNI_COMMAND ;;
 esac
 `

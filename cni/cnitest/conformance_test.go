@@ -190,6 +190,7 @@ func (p *recordedPeer) cell(group string) string {
 	return cell
 }
 
+//nolint:lll // the lines of a document
 const documentHead = `# Conformance of CNI plugins
 
 This page lists the findings of [cnitest](../cni/cnitest), the conformance kit, in the reference plugins and in our plugins. ` + "`make conformance`" + ` generates it from a run of all cases.

@@ -238,7 +238,8 @@ func TestSetup(t *testing.T) {
 	testenv.Tool(t, "ip")
 	target := scriptTarget(t, "needy", `case $CNI_COMMAND in
 		VERSION) echo '{"cniVersion": "1.0.0", "supportedVersions": ["1.0.0"]}' ;;
-		ADD) [ -e "$dir/ready" ] && ip link show br-needed >&2 && echo '{"cniVersion": "1.0.0", "ips": [{"address": "10.1.2.3/24"}]}' ;;
+		ADD) [ -e "$dir/ready" ] && ip link show br-needed >&2 &&
+			echo '{"cniVersion": "1.0.0", "ips": [{"address": "10.1.2.3/24"}]}' ;;
 		esac`)
 	target.Setup = "touch {{dir}}/ready && ip link add br-needed type bridge; sleep 60 &"
 	report, err := cnitest.Examine(t.Context(), target, cnitest.Options{Run: "^(protocol/result|add/after-del)$"})
@@ -257,7 +258,8 @@ func TestNameOfTheUplink(t *testing.T) {
 	testenv.Tool(t, "ip")
 	target := scriptTarget(t, "simple", `case $CNI_COMMAND in
 		VERSION) echo '{"cniVersion": "1.0.0", "supportedVersions": ["1.0.0"]}' ;;
-		ADD) ip link add "$CNI_IFNAME" type bridge 2>/dev/null && ip link del "$CNI_IFNAME" && echo '{"cniVersion": "1.0.0"}' ;;
+		ADD) ip link add "$CNI_IFNAME" type bridge 2>/dev/null && ip link del "$CNI_IFNAME" &&
+			echo '{"cniVersion": "1.0.0"}' ;;
 		esac`)
 	o := cnitest.Options{Run: "^protocol/result$"}
 	report, err := cnitest.Examine(t.Context(), target, o)

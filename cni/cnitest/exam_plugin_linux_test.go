@@ -284,7 +284,8 @@ func TestHangsAllOfASudden(t *testing.T) {
 func TestConfigurationsOfOlderVersions(t *testing.T) {
 	testenv.Kernel(t, testenv.Bridge, testenv.Veth)
 	o := cnitest.Options{
-		Run:  "^(results|status|gc)/|^check/silent$|^delegation/(gc|status|result)|^faults/(delegate-slow|state-read-only-status)$",
+		Run: "^(results|status|gc)/|^check/silent$|^delegation/(gc|status|result)|" +
+			"^faults/(delegate-slow|state-read-only-status)$",
 		Seed: 1, Parallel: true, Timeout: time.Minute,
 	}
 	if testenv.Scale(t, 1) > 1 {

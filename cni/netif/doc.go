@@ -7,7 +7,9 @@
 //	pod, err := netif.Open(netnsPath)
 //	err = pod.AddAddresses("eth0", netip.MustParsePrefix("10.244.1.2/24"))
 //	err = pod.SetUp("eth0")
-//	err = pod.AddRoutes("eth0", netif.Route{Dst: netip.MustParsePrefix("0.0.0.0/0"), Via: netip.MustParseAddr("10.244.1.1")})
+//	err = pod.AddRoutes("eth0", netif.Route{
+//		Dst: netip.MustParsePrefix("0.0.0.0/0"), Via: netip.MustParseAddr("10.244.1.1"),
+//	})
 //
 // An [Interface] has the same methods for one interface and saves the look-ups. A plugin
 // marks its interfaces on the node with an [Owner], so that DEL and GC find them.

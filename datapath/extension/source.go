@@ -17,10 +17,11 @@ type Policy string
 
 // The policies.
 const (
-	// the collection is not attached, and the earlier programs stay, until the extension works
-	Always     Policy = "Always"
-	Eventually Policy = "Eventually" // the collection is attached without the extension, and with it as soon as it works
-	// the collection is attached without the extension, until it is loaded for another reason
+	// Always does not attach the collection, and keeps the earlier programs, until the extension works.
+	Always Policy = "Always"
+	// Eventually attaches the collection without the extension, and with it as soon as it works.
+	Eventually Policy = "Eventually"
+	// BestEffort attaches the collection without the extension, until it is loaded for another reason.
 	BestEffort Policy = "BestEffort"
 )
 

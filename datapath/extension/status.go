@@ -32,9 +32,8 @@ type State string
 
 // The states of attachments.
 const (
-	Ready State = "ready" // it runs with the current hooks of all extensions
-	// it runs, and some extensions are cached or omitted, or a load has omitted a point that was gone
-	Degraded  State = "degraded"
+	Ready     State = "ready"     // it runs with the current hooks of all extensions
+	Degraded  State = "degraded"  // it runs with cached or omitted extensions, or without a point that was gone
 	Waiting   State = "waiting"   // it is not loaded as requested; earlier programs stay, and the host tries again
 	Recovered State = "recovered" // it runs as an earlier process left it, until Attach or Detach
 )

@@ -161,8 +161,8 @@ func TestInspect(t *testing.T) {
 set 0, 10.1.0.1-10.1.0.254: 7 of 253 used (97.2 % free)
 set 1, fd00::2-fd00::5: 3 of 4 used (25.0 % free)
 problem: DIR/networks/pods/10.1.0.22: its text is not a record of a lease; garbage collection removes it
-problem: DIR/networks/pods/10.1.0.23: is not a regular file of a lease's size; move it away if no container has the address: garbage collection only removes files of leases
-`
+problem: DIR/networks/pods/10.1.0.23: is not a regular file of a lease's size; ` +
+		"move it away if no container has the address: garbage collection only removes files of leases\n"
 	const young = "\n2 leases of no attachment are younger than 10m0s (-grace) and were left alone\n"
 	out, err := n.inspect(t)
 	require.NoError(t, err, out)

@@ -103,7 +103,8 @@ func (s *suite) testPoliciesThroughUpgrade(t *testing.T, released string) {
 	require.NoError(t, err, "%s", out)
 	policy := object(t,
 		`{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: friends, namespace: default},
-  spec: {podSelector: {matchLabels: {friend: "yes"}}, ingress: [{from: [{podSelector: {matchLabels: {friend: "yes"}}}]}]}}`)
+  spec: {podSelector: {matchLabels: {friend: "yes"}},
+    ingress: [{from: [{podSelector: {matchLabels: {friend: "yes"}}}]}]}}`)
 	s.apply(t, policy)
 	defer s.remove(t, policy)
 	passing := func() string {

@@ -116,7 +116,10 @@ func TestOpenConnectionsFollowTheRules(t *testing.T) {
 func TestDeniedConnectionsKeepTheirTranslation(t *testing.T) {
 	r, c := newRig(t).wire(), shop()
 	r.run("nft", `table inet proxy {
-		chain pre { type nat hook prerouting priority -100; udp dport 80 dnat ip to 10.0.1.2:255; udp dport 80 dnat ip6 to [fd00:1::2]:255; }
+		chain pre {
+			type nat hook prerouting priority -100;
+			udp dport 80 dnat ip to 10.0.1.2:255; udp dport 80 dnat ip6 to [fd00:1::2]:255;
+		}
 		chain post { type nat hook postrouting priority 100; }
 	}`)
 	r.enforce(c)

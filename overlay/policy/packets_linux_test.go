@@ -57,7 +57,8 @@ func TestInGuests(t *testing.T) {
 			if kernel == "6.1" || kernel == "6.12" { // their nf_tables needs it, but modules.dep does not list it
 				modules = append([]string{"crc32c_generic"}, modules...)
 			}
-			guest.Test(t, "^(TestGuestSCTP|TestUpdatesDoNotReplaceTheTable|TestReusedAddress|TestOwnNode|TestOnlyIsolatedPodsLoseMulticast|TestOpenConnectionsFollowTheRules|TestBridgeSettingsAreRepaired)$",
+			guest.Test(t, "^(TestGuestSCTP|TestUpdatesDoNotReplaceTheTable|TestReusedAddress|TestOwnNode|"+
+				"TestOnlyIsolatedPodsLoseMulticast|TestOpenConnectionsFollowTheRules|TestBridgeSettingsAreRepaired)$",
 				guest.Options{Kernel: kernel, Modules: append(modules, "br_netfilter", "nft_meta_bridge", "sctp")})
 			if i == 0 {
 				guest.Test(t, "^TestGuestWithoutBridgeNetfilter$", guest.Options{Kernel: kernel, Modules: modules})

@@ -9,6 +9,7 @@ import (
 	"github.com/cnikit/cnikit/internal/e2e/cluster"
 )
 
+//nolint:lll // the lines of a document
 const documentHead = `# Kubernetes' own end-to-end suite
 
 The network cases of Kubernetes' end-to-end suite, unchanged, on three nodes with [the bridge + VXLAN

@@ -150,7 +150,8 @@ func TestReferenceBridge(t *testing.T) {
 	require.JSONEq(t, `{
 		"cniVersion": "1.0.0", "cniVersions": ["1.0.0", "1.1.0"], "name": "cnikit",
 		"plugins": [{
-			"type": "bridge", "bridge": "cni0", "isGateway": true, "isDefaultGateway": true, "forceAddress": true, "hairpinMode": true, "mtu": 1450,
+			"type": "bridge", "bridge": "cni0", "isGateway": true, "isDefaultGateway": true,
+			"forceAddress": true, "hairpinMode": true, "mtu": 1450,
 			"ipam": {"type": "host-local", "dataDir": "/var/lib/cni/networks", "ranges": [
 				[{"subnet": "10.244.1.0/24", "gateway": "10.244.1.1"}],
 				[{"subnet": "fd00:244:0:1::/64", "gateway": "fd00:244:0:1::1"}]
