@@ -166,6 +166,10 @@ bench: setup ## Run the benchmarks (BENCH=regexp).
 fmt: linter ## Format the code and sort its imports.
 	$(CACHE)/golangci-lint fmt
 
+.PHONY: manifests
+manifests: ## Generate cnikit.yaml and the other manifests from the chart.
+	scripts/manifests.sh
+
 .PHONY: vet
 vet: ## Run go vet.
 	$(GO) vet ./...

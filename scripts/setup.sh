@@ -3,7 +3,7 @@
 # silent when nothing is missing. Go itself must be there.
 #
 #	scripts/setup.sh [TIER...]     test: also the programs that tests run
-#	                               e2e: the programs of the e2e tier's nodes
+#	                               e2e: helm, and the programs of the e2e tier's nodes
 #	                               rules: promtool, for the tests of alerts and dashboard
 #	                               guest: the emulator and the kernels of the guest tier
 set -euo pipefail
@@ -32,7 +32,7 @@ links_c() { # gcc with the C library's headers: the race detector needs cgo
 
 needed=(git:git ip:iproute2 bridge:iproute2 unshare:util-linux mount:mount iptables:iptables)
 modules=(go.mod internal/peers/go.mod)
-guests= rules=
+guests= rules= helm=
 for tier; do
 	case $tier in
 	test) needed+=(clang:clang ping:iputils-ping nft:nftables) ;; # eBPF programs of tests, the reference plugins' suites
@@ -42,6 +42,7 @@ for tier; do
 		needed+=(busybox:busybox-static conntrack:conntrack curl:curl dig:bind9-dnsutils nc.openbsd:netcat-openbsd
 			socat:socat wget:wget)
 		modules+=(internal/cilium/go.mod internal/e2e/go.mod internal/e2e/*/go.mod)
+		helm=yes
 		;;
 	rules) rules=yes ;;
 	guest) # amd64 alone; elsewhere its tests report that
@@ -80,6 +81,8 @@ install() { # the missing packages
 	scripts/retry.sh sh -c 'cd "$0" && apt-get -qq update && { apt-get -qq download promtool 2>/dev/null || apt-get -qq download prometheus; }' "$dir"
 	dpkg-deb --fsys-tarfile "$dir"/*.deb | tar -x -C /usr/local/bin --strip-components=3 ./usr/bin/promtool
 )
+
+[ -z "$helm" ] || scripts/helm.sh >/dev/null
 
 # Fetch the required modules, and the Go of the nested modules, so that
 # builds and tests do not wait for the network. They report a module that is still missing.

@@ -4,6 +4,8 @@
 #
 # mkimage or the Dockerfile builds the image. Load it on the nodes, or push it to a registry and
 # change its name here (twice).
+#
+# Generated from the chart by "make manifests".
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -12,8 +14,8 @@ metadata:
   labels:
     app.kubernetes.io/name: cnikit
 ---
-# The agent reads the Pod CIDRs and addresses of all Nodes. It does not write to the API, but see
-# advertise.yaml.
+# The agent reads the Pod CIDRs and addresses of all Nodes. Each option that writes to the API has
+# its own role.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -69,15 +71,15 @@ spec:
     spec:
       serviceAccountName: cnikit
       priorityClassName: system-node-critical
-      hostNetwork: true # the agent configures the node's network, and runs before there is a pod network
+      hostNetwork: true # the pod runs without a pod network
       securityContext:
         seccompProfile:
           type: RuntimeDefault
-      dnsPolicy: Default # the agent does not resolve names of the cluster
-      terminationGracePeriodSeconds: 5 # the agent ends at once and leaves the network up
+      dnsPolicy: Default # the pod does not resolve names of the cluster
+      terminationGracePeriodSeconds: 5 # the program ends at once
       nodeSelector:
         kubernetes.io/os: linux
-      tolerations: # the agent must run on nodes that are not ready, cordoned or tainted
+      tolerations:
         - operator: Exists
       initContainers:
         - name: install
@@ -137,12 +139,18 @@ spec:
               memory: 32Mi
           # With the startup probe a roll-out continues at once; if it fails for an hour, a restart
           # does no harm. The ports must be the port of the flag -http.
+          #
+          # "rollout undo" may restore a revision with exec probes and a privileged agent. kubectl apply
+          # does not remove such fields unless the manifest names them, and a probe with two handlers
+          # is invalid.
           startupProbe:
+            exec: null
             httpGet: {host: 127.0.0.1, port: 9655, path: /readyz}
             periodSeconds: 1
             timeoutSeconds: 5
             failureThreshold: 3600
           readinessProbe:
+            exec: null
             httpGet: {host: 127.0.0.1, port: 9655, path: /readyz}
             periodSeconds: 5
             timeoutSeconds: 5
@@ -151,6 +159,7 @@ spec:
             periodSeconds: 30
             timeoutSeconds: 10
           securityContext:
+            privileged: false
             readOnlyRootFilesystem: true
             capabilities:
               drop: [ALL]
@@ -198,13 +207,13 @@ spec:
           hostPath:
             path: /var/lib/cni/networks
             type: DirectoryOrCreate
-        - name: sysctls # to enable forwarding
-          hostPath:
-            path: /proc/sys/net
-            type: Directory
         - name: filesystems # to remove the programs of the component extensions; not every kernel has /sys/fs/bpf
           hostPath:
             path: /sys/fs
+            type: Directory
+        - name: sysctls # to enable forwarding
+          hostPath:
+            path: /proc/sys/net
             type: Directory
         - name: namespaces # of pods that are older than the agent, for a change of the MTU; see the component namespaces
           hostPath:

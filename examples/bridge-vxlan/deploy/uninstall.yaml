@@ -5,6 +5,8 @@
 #   kubectl apply -f uninstall.yaml
 #   kubectl -n kube-system rollout status daemonset cnikit-uninstall
 #   kubectl delete -f uninstall.yaml
+#
+# Generated from the chart by "make manifests".
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -23,12 +25,12 @@ spec:
     spec:
       automountServiceAccountToken: false
       priorityClassName: system-node-critical
-      hostNetwork: true
+      hostNetwork: true # the pod runs without a pod network
       securityContext:
         seccompProfile:
           type: RuntimeDefault
-      dnsPolicy: Default
-      terminationGracePeriodSeconds: 5
+      dnsPolicy: Default # the pod does not resolve names of the cluster
+      terminationGracePeriodSeconds: 5 # the program ends at once
       nodeSelector:
         kubernetes.io/os: linux
       tolerations:
@@ -87,10 +89,6 @@ spec:
             capabilities:
               drop: [ALL]
       volumes:
-        - name: filesystems # to remove the programs of the component extensions; not every kernel has /sys/fs/bpf
-          hostPath:
-            path: /sys/fs
-            type: Directory
         - name: plugins
           hostPath:
             path: /opt/cni/bin
@@ -99,11 +97,15 @@ spec:
           hostPath:
             path: /etc/cni/net.d
             type: DirectoryOrCreate
-        - name: state
+        - name: state # status and locks, shared with the plugins
           hostPath:
             path: /run/cnikit
             type: DirectoryOrCreate
-        - name: leases # has the stored topology
+        - name: leases # of the IPAM plugin; the agent warns if no address is free, and stores the topology here
           hostPath:
             path: /var/lib/cni/networks
             type: DirectoryOrCreate
+        - name: filesystems # to remove the programs of the component extensions; not every kernel has /sys/fs/bpf
+          hostPath:
+            path: /sys/fs
+            type: Directory

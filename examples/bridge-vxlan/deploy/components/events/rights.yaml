@@ -1,9 +1,47 @@
-# The Events of Nodes are in the namespace default.
-apiVersion: rbac.authorization.k8s.io/v1
-kind: Role
+# Generated from the chart by "make manifests".
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
 metadata:
   name: cnikit-events
-  namespace: default
+  labels:
+    app.kubernetes.io/name: cnikit
+spec:
+  failurePolicy: Fail
+  matchConstraints:
+    resourceRules:
+      - apiGroups: [""]
+        apiVersions: ["*"]
+        operations: [CREATE]
+        resources: [events]
+  matchConditions:
+    - name: agent # in any namespace, because kustomize moves the ServiceAccount but does not change this text
+      expression: request.userInfo.username.matches('^system:serviceaccount:[^:]+:cnikit$')
+  variables:
+    - name: nodes # the token of a pod names its node
+      expression: request.userInfo.?extra[?'authentication.kubernetes.io/node-name'].orValue([])
+  validations:
+    - expression: >-
+        request.namespace == 'default' &&
+        object.involvedObject.?kind.orValue('') == 'Node' && object.involvedObject.?name.orValue('') in variables.nodes
+      reason: Forbidden
+      message: an agent may record only Events of the Node that its token names, in the namespace default
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: cnikit-events
+  labels:
+    app.kubernetes.io/name: cnikit
+spec:
+  policyName: cnikit-events
+  validationActions: [Deny]
+---
+# The Events of Nodes are in the namespace default, but kustomize would move a Role into the namespace of a
+# kustomization. The admission policy confines this right instead.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: cnikit-events
   labels:
     app.kubernetes.io/name: cnikit
 rules:
@@ -12,15 +50,14 @@ rules:
     verbs: [create]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
-kind: RoleBinding
+kind: ClusterRoleBinding
 metadata:
   name: cnikit-events
-  namespace: default
   labels:
     app.kubernetes.io/name: cnikit
 roleRef:
   apiGroup: rbac.authorization.k8s.io
-  kind: Role
+  kind: ClusterRole
   name: cnikit-events
 subjects:
   - kind: ServiceAccount

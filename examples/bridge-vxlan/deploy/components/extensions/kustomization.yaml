@@ -23,3 +23,8 @@ patches:
       - op: add
         path: /spec/template/spec/volumes/-
         value: {name: bpf, hostPath: {path: /sys/fs/bpf, type: Directory}}
+  - target: {name: datapathextensions.cnikit.io|cnikit-extension-host} # the removal selects by this label
+    patch: |
+      - op: add
+        path: /metadata/labels
+        value: {app.kubernetes.io/name: cnikit}

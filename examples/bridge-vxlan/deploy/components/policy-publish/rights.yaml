@@ -1,5 +1,4 @@
-# The right that the agent needs for its flag -network-policy-publish. The admission policy confines
-# it to the condition cnikit.io/Addresses of the Pods on the agent's own node.
+# Generated from the chart by "make manifests".
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:
@@ -10,10 +9,13 @@ spec:
   failurePolicy: Fail
   matchConstraints:
     resourceRules:
-      - {apiGroups: [""], apiVersions: [v1], operations: [UPDATE], resources: [pods/status]}
+      - apiGroups: [""]
+        apiVersions: ["*"]
+        operations: [UPDATE]
+        resources: [pods/status]
   matchConditions:
-    - name: agent
-      expression: request.userInfo.username == 'system:serviceaccount:kube-system:cnikit'
+    - name: agent # in any namespace, because kustomize moves the ServiceAccount but does not change this text
+      expression: request.userInfo.username.matches('^system:serviceaccount:[^:]+:cnikit$')
   variables:
     - name: nodes # the token of a pod names its node
       expression: request.userInfo.?extra[?'authentication.kubernetes.io/node-name'].orValue([])
@@ -26,10 +28,12 @@ spec:
       reason: Forbidden
       message: an agent may change only the Pods of the node that its token names
     - expression: >-
-        variables.after.metadata.all(k, k == 'managedFields' || k in variables.before.metadata && variables.after.metadata[k] == variables.before.metadata[k]) &&
-        variables.before.metadata.all(k, k == 'managedFields' || k in variables.after.metadata) &&
-        variables.after.status.all(k, k == 'conditions' || k in variables.before.status && variables.after.status[k] == variables.before.status[k]) &&
-        variables.before.status.all(k, k == 'conditions' || k in variables.after.status) &&
+        variables.after.metadata.all(k, k in ["managedFields"] ||
+        k in variables.before.metadata && variables.after.metadata[k] == variables.before.metadata[k]) &&
+        variables.before.metadata.all(k, k in ["managedFields"] || k in variables.after.metadata) &&
+        variables.after.status.all(k, k in ["conditions"] ||
+        k in variables.before.status && variables.after.status[k] == variables.before.status[k]) &&
+        variables.before.status.all(k, k in ["conditions"] || k in variables.after.status) &&
         object.status.?conditions.orValue([]).filter(c, c.type != 'cnikit.io/Addresses') ==
         oldObject.status.?conditions.orValue([]).filter(c, c.type != 'cnikit.io/Addresses')
       reason: Forbidden

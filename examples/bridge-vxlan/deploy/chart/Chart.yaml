@@ -1,0 +1,10 @@
+apiVersion: v2
+name: cnikit
+description: A pod network of a bridge on each node and VXLAN between the nodes, with NetworkPolicy
+type: application
+# A release sets both versions. appVersion is the default tag of the image.
+version: 0.0.0-dev
+appVersion: dev
+keywords: [cni, network, vxlan, networkpolicy]
+annotations:
+  artifacthub.io/license: Apache-2.0

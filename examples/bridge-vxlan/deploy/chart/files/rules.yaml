@@ -1,0 +1,68 @@
+# Alerting rules for Prometheus: see ../operations.md. The scrape job must have the name cnikit.
+# A fault that all agents see causes one alert.
+groups:
+  - name: cnikit
+    rules:
+      - alert: CnikitAgentDown
+        expr: up{job=~"(.*/)?cnikit"} == 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: The agent at {{ $labels.instance }} does not answer.
+          description: Traffic continues, but the node misses changes of other nodes. See the log of its pod.
+      - alert: CnikitNodeNotReady
+        expr: cnikit_agent_ready == 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: Pods cannot be attached at {{ $labels.instance }}.
+          description: Kubernetes may evict its pods after five minutes. Run cnikit-agent check there.
+      - alert: CnikitSourceDown
+        expr: count by (job) (cnikit_overlay_source_up == 0)
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: The source of nodes is down for {{ $value }} agents.
+          description: They use the last nodes. Check the API server and the rights of the agents.
+      - alert: CnikitPoliciesNotListed
+        expr: count by (job) (cnikit_policy_listed == 0)
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: A list of Pods, Namespaces or NetworkPolicies is late for {{ $value }} agents.
+          description: They do not update the rules of their nodes, or deny allowed pods of other nodes. Check the API server and the rights of the agents.
+      - alert: CnikitKeysFailing
+        expr: cnikit_reconcile_keys{state="failing"} > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: The target {{ $labels.target }} fails at {{ $labels.instance }}.
+          description: Run cnikit-agent status there for the keys and their errors.
+      - alert: CnikitConstantDrift
+        expr: increase(cnikit_reconcile_drift_repaired_total[10m]) > 5
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: Another program keeps changing {{ $labels.target }} at {{ $labels.instance }}.
+          description: Exclude the interfaces of the network from the network manager.
+      - alert: CnikitNodeProblems
+        expr: max by (job, kind) (cnikit_overlay_problems{kind!~"stale|unreachable"}) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Nodes have problems of the kind {{ $labels.kind }}.
+          description: Their pods may be cut off. Run cnikit-agent status for the nodes and the way out.
+      - alert: CnikitPeersUnreachable
+        expr: count by (job) (cnikit_probe_unreachable_peers > 0)
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Pings to other nodes fail for {{ $value }} agents.
+          description: A node is down, or a firewall drops the tunnel. Run cnikit-agent status for the nodes.
+      - alert: CnikitHostNeedsAttention
+        expr: cnikit_agent_warnings > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: The host at {{ $labels.instance }} has faults that the agent does not repair.
+          description: Run cnikit-agent check there.

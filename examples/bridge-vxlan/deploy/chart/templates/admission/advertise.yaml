@@ -1,0 +1,3 @@
+{{- if and .Values.advertise .Values.admissionPolicies (not .Values.uninstall) }}
+{{ include "cnikit.nodePolicy" "cnikit-advertise" }}
+{{- end }}

@@ -1,0 +1,217 @@
+{{- if not .Values.uninstall }}
+{{- $directories := include "cnikit.directories" . | fromYaml }}
+{{- $port := int .Values.httpPort }}
+apiVersion: apps/v1
+kind: DaemonSet
+metadata:
+  name: cnikit
+  namespace: {{ .Release.Namespace }}
+  {{- include "cnikit.labels" . | nindent 2 }}
+spec:
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: cnikit
+  minReadySeconds: 5 # a version that fails soon after its start stops the roll-out
+  updateStrategy:
+    type: RollingUpdate
+    rollingUpdate:
+      maxUnavailable: {{ .Values.maxUnavailable }} # traffic continues without the agent; only changes wait
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/name: cnikit
+        {{- with .Values.podLabels }}{{ toYaml . | nindent 8 }}{{ end }}
+      {{- if or .Values.podAnnotations .Values.conflistTemplate }}
+      annotations:
+        {{- with .Values.podAnnotations }}{{ toYaml . | nindent 8 }}{{ end }}
+        {{- with .Values.conflistTemplate }}
+        checksum/conflist-template: {{ sha256sum . | quote }} # the agent reads the template only at its start
+        {{- end }}
+      {{- end }}
+    spec:
+      serviceAccountName: cnikit
+      {{- include "cnikit.pod" . | nindent 6 }}
+      initContainers:
+        - name: install
+          {{- include "cnikit.image" . | nindent 10 }}
+          command: [/bin/cnikit-agent, install]
+          {{- if ne .Values.plugin "bridge" }}
+          args:
+            - -plugin={{ .Values.plugin }}
+          {{- end }}
+          resources:
+            requests:
+              cpu: 20m
+              memory: 32Mi
+          securityContext: # the container copies the plugins
+            readOnlyRootFilesystem: true
+            allowPrivilegeEscalation: false
+            capabilities:
+              drop: [ALL]
+              add: [DAC_OVERRIDE] # /opt/cni/bin may belong to the user that unpacked it
+            seLinuxOptions:
+              type: spc_t # with SELinux, other types may not write to the node's directories
+          volumeMounts:
+            - name: plugins
+              mountPath: /opt/cni/bin
+      containers:
+        - name: agent
+          {{- include "cnikit.image" . | nindent 10 }}
+          command: [/bin/cnikit-agent, run]
+          args:
+            - -source=kube
+            {{- if .Values.networkPolicy }}
+            - -network-policy
+            - -network-policy-own-node
+            {{- end }}
+            - -bin-dir=/opt/cni/bin
+            - -conflist-template=/etc/cnikit/conflist.template
+            {{- if ne .Values.plugin "bridge" }}
+            - -plugin={{ .Values.plugin }}
+            {{- end }}
+            {{- if .Values.advertise }}
+            - -advertise
+            {{- end }}
+            {{- if .Values.events }}
+            - -events
+            {{- end }}
+            {{- if .Values.extensions }}
+            - -extensions=kube
+            - -bpf-dir=/host/bpf/cnikit # the default profiles of AppArmor forbid writes below /sys/fs/bpf
+            {{- end }}
+            {{- if .Values.gc }}
+            - -gc-interval=10m
+            - -check-interval=1h
+            {{- end }}
+            {{- if .Values.gcContainerd }}
+            - -cri-socket=/run/containerd/containerd.sock
+            {{- end }}
+            {{- if .Values.monitoring }}
+            - -http=:{{ $port }}
+            - -probe-interval=30s
+            {{- else if ne $port 9655 }}
+            - -http=127.0.0.1:{{ $port }}
+            {{- end }}
+            {{- if .Values.nodeCondition }}
+            - -node-condition
+            {{- end }}
+            {{- if .Values.policyPublish }}
+            - -network-policy-publish
+            {{- end }}
+            {{- with .Values.extraArgs }}{{ toYaml . | nindent 12 }}{{ end }}
+          {{- if .Values.monitoring }}
+          ports:
+            - {name: metrics, containerPort: {{ $port }}}
+          {{- end }}
+          env:
+            - name: NODE_NAME
+              valueFrom:
+                fieldRef:
+                  fieldPath: spec.nodeName
+            - name: POD_NAME # a second agent on the node names this one
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.name
+            - name: CNIKIT_PROC_SYS # /proc/sys is read-only in a container that is not privileged
+              value: /host/proc/sys
+            - name: KUBE_FEATURE_WatchListClient # saves memory of the API server when agents start
+              value: "true"
+            {{- include "cnikit.apiServer" . | nindent 12 }}
+            {{- with .Values.extraEnv }}{{ toYaml . | nindent 12 }}{{ end }}
+          {{- with .Values.resources }}
+          resources:
+            {{- toYaml . | nindent 12 }}
+          {{- end }}
+          # With the startup probe a roll-out continues at once; if it fails for an hour, a restart
+          # does no harm. The ports must be the port of the flag -http.
+          #
+          # "rollout undo" may restore a revision with exec probes and a privileged agent. kubectl apply
+          # does not remove such fields unless the manifest names them, and a probe with two handlers
+          # is invalid.
+          startupProbe:
+            exec: null
+            httpGet: {host: 127.0.0.1, port: {{ $port }}, path: /readyz}
+            periodSeconds: 1
+            timeoutSeconds: 5
+            failureThreshold: 3600
+          readinessProbe:
+            exec: null
+            httpGet: {host: 127.0.0.1, port: {{ $port }}, path: /readyz}
+            periodSeconds: 5
+            timeoutSeconds: 5
+          livenessProbe: # fails only if the agent hangs
+            httpGet: {host: 127.0.0.1, port: {{ $port }}, path: /healthz}
+            periodSeconds: 30
+            timeoutSeconds: 10
+          securityContext:
+            privileged: false
+            readOnlyRootFilesystem: true
+            capabilities:
+              drop: [ALL]
+              add:
+                - NET_ADMIN # for interfaces, routes, nftables and sysctls
+                - SYS_ADMIN # for setns(2), also into the node's own namespace
+                - NET_RAW # to announce a repaired bridge, to read iptables, and for -probe-interval
+                - DAC_OVERRIDE # /opt/cni/bin may belong to the user that unpacked it
+                {{- if .Values.extensions }}
+                - CHOWN # for extensions of other users; SYS_ADMIN includes BPF and PERFMON
+                {{- end }}
+            seLinuxOptions:
+              type: spc_t
+          volumeMounts:
+            - name: plugins
+              mountPath: /opt/cni/bin
+            - name: conflists
+              mountPath: /etc/cni/net.d
+            - name: state
+              mountPath: /run/cnikit
+            - name: leases
+              mountPath: /var/lib/cni/networks
+            - name: sysctls
+              mountPath: /host/proc/sys/net
+            - name: namespaces
+              mountPath: /var/run/netns
+              {{- if .Values.namespaces }}
+              mountPropagation: HostToContainer
+              {{- end }}
+              readOnly: true
+            - name: filesystems
+              mountPath: /host/sys/fs
+              readOnly: true # it does not apply to the bpffs below
+            - name: settings
+              mountPath: /etc/cnikit
+              readOnly: true
+            {{- if .Values.extensions }}
+            - {name: bpf, mountPath: /host/bpf}
+            {{- end }}
+            {{- if .Values.gc }}
+            - {name: results, mountPath: /var/lib/cni/results}
+            {{- end }}
+            {{- if .Values.gcContainerd }}
+            - {name: runtime, mountPath: /run/containerd, readOnly: true}
+            {{- end }}
+      volumes:
+        {{- include "cnikit.volumes" . | nindent 8 }}
+        - name: sysctls # to enable forwarding
+          hostPath:
+            path: /proc/sys/net
+            type: Directory
+        - name: namespaces # of pods that are older than the agent, for a change of the MTU; see the component namespaces
+          hostPath:
+            path: {{ toYaml $directories.namespaces }}
+            type: DirectoryOrCreate
+        - name: settings # conflist.template, for a network with other plugins
+          configMap:
+            name: cnikit
+            optional: true
+        {{- if .Values.extensions }}
+        - {name: bpf, hostPath: {path: /sys/fs/bpf, type: Directory}}
+        {{- end }}
+        {{- if .Values.gc }}
+        - {name: results, hostPath: {path: /var/lib/cni/results, type: DirectoryOrCreate}}
+        {{- end }}
+        {{- if .Values.gcContainerd }}
+        - name: runtime # the directory, because a restart of containerd replaces the socket
+          hostPath: {path: {{ quote $directories.containerd }}, type: Directory}
+        {{- end }}
+{{- end }}

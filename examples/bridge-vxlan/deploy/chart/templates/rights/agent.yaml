@@ -1,0 +1,30 @@
+{{- if not .Values.uninstall }}
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: cnikit
+  namespace: {{ .Release.Namespace }}
+  {{- include "cnikit.labels" . | nindent 2 }}
+---
+# The agent reads the Pod CIDRs and addresses of all Nodes. Each option that writes to the API has
+# its own role.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: cnikit
+  {{- include "cnikit.labels" . | nindent 2 }}
+rules:
+  - apiGroups: [""]
+    resources: [nodes]
+    verbs: [get, list, watch]
+  {{- if .Values.networkPolicy }}
+  - apiGroups: [""] # this rule and the next are for -network-policy
+    resources: [pods, namespaces]
+    verbs: [list, watch]
+  - apiGroups: [networking.k8s.io]
+    resources: [networkpolicies]
+    verbs: [list, watch]
+  {{- end }}
+---
+{{ include "cnikit.binding" (list . "cnikit") }}
+{{- end }}

@@ -1,0 +1,3 @@
+{{- if and .Values.extensions (not .Values.uninstall) }}
+{{ include "cnikit.binding" (list . "cnikit-extension-host") }}
+{{- end }}

@@ -1,0 +1,95 @@
+# The values of the chart. A cluster has one release, and its objects always have the name cnikit. Install it into
+# kube-system, or into another namespace with the Pod Security level privileged.
+
+image:
+  repository: localhost/cnikit
+  tag: "" # default: appVersion of the chart
+  digest: "" # sha256:...; the runtime then ignores the tag
+  pullPolicy: IfNotPresent
+imagePullSecrets: [] # such as [{name: registry}]
+
+# Selects the directories of the nodes; files/distributions.yaml lists the names with their directories.
+distribution: default
+# A directory that is set here replaces the directory of the distribution.
+directories:
+  conflists: "" # conf_dir of containerd, network_dir of CRI-O
+  plugins: "" # bin_dir of containerd, plugin_dirs of CRI-O
+  namespaces: "" # has the network namespaces of pods
+  containerd: "" # has containerd.sock; for gcContainerd
+
+# The address of the API server that nodes use. Set it only if the cluster does not have kube-proxy.
+apiServer:
+  host: ""
+  port: 6443
+
+# bridge joins the pods of a node in a bridge, ptp routes to each pod. Change it only on nodes without pods.
+plugin: bridge
+
+# Replaces the default conflist; see package cni/install. Pass a file with --set-file conflistTemplate=FILE.
+# If it is empty, the agents read the key conflist.template of your own ConfigMap cnikit, if that exists.
+conflistTemplate: ""
+
+# Further flags of the agent, each as -name or -name=value, such as [-mtu=1400, -direct=same-link].
+# "cnikit-agent help run" lists them. The chart refuses a flag that has its own value here.
+extraArgs: []
+extraEnv: [] # of the agent, such as [{name: GOMEMLIMIT, value: 200MiB}]
+
+# Agents enforce NetworkPolicies, and for that read all Pods, Namespaces and NetworkPolicies.
+networkPolicy: true
+
+# The next nine values are the kustomize components: gcContainerd is components/gc-containerd.
+
+# Agents publish port, VNI and MTU in annotations of their Node.
+advertise: false
+# Agents record Events of their Node.
+events: false
+# Agents host the datapath extensions that resources of the kind DatapathExtension name. Turning it off deletes the
+# CustomResourceDefinition, and so all these resources.
+extensions: false
+# Agents delete forgotten attachments and run CHECK. Without namespaces, CHECK skips pods that are younger than the agent.
+gc: false
+# With gc: the list of pods comes from containerd, whose socket gives control of all containers.
+gcContainerd: false
+# Agents serve their metrics on all addresses of the node, without authentication, and ping a sample of the other nodes.
+monitoring: false
+# Agents also see the network namespaces of pods that start after them. /run must be a shared mount on every node.
+namespaces: false
+# Agents keep the condition NetworkUnavailable of their Node.
+nodeCondition: false
+# Agents publish the addresses of starting pods before the kubelet does. It needs networkPolicy.
+policyPublish: false
+
+# ValidatingAdmissionPolicies confine the rights of advertise, events, extensions, nodeCondition and policyPublish to
+# the agent's own node. They need Kubernetes 1.30. With false, each agent can write for all nodes.
+admissionPolicies: true
+
+# The TCP port of probes and metrics on each node.
+httpPort: 9655
+
+# These two need the Prometheus operator, and monitoring. The labels are for the selectors of your Prometheus.
+podMonitor:
+  enabled: false
+  labels: {}
+  interval: "" # such as 30s; default: the interval of Prometheus
+prometheusRule:
+  enabled: false
+  labels: {}
+
+# The number or share of nodes whose agents an upgrade replaces at once. Beyond 1,000 nodes use a number, such as 10.
+maxUnavailable: 10%
+resources: # of the agent
+  requests:
+    cpu: 20m
+    memory: 32Mi
+priorityClassName: system-node-critical
+nodeSelector:
+  kubernetes.io/os: linux
+tolerations: # the agent must run on nodes that are not ready, cordoned or tainted
+  - operator: Exists
+affinity: {}
+podLabels: {}
+podAnnotations: {}
+
+# Replaces the agents by pods that remove the network from their nodes. Such a pod waits until the node does not have
+# attached pods, and is ready when the node is clean. "helm uninstall" alone leaves the network on the nodes.
+uninstall: false

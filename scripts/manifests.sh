@@ -1,0 +1,58 @@
+#!/usr/bin/env bash
+# Writes the manifests that are generated from the chart, and the files that the chart copies.
+#
+#	scripts/manifests.sh [DIRECTORY]    a copy of examples/bridge-vxlan/deploy; default: the original
+set -euo pipefail
+root=$(cd "$(dirname "$0")/.." && pwd)
+helm=$("$root/scripts/helm.sh")
+cd "${1:-$root/examples/bridge-vxlan/deploy}"
+
+# A chart cannot read files outside of its directory.
+cp monitoring/rules.yaml chart/files/rules.yaml
+cp "$root/datapath/extension/kube/manifests.yaml" chart/files/extensions.yaml
+cp chart/files/extensions.yaml components/extensions/manifests.yaml
+
+generate() { # FILE FLAG...; the standard input is the first comment of the file
+	local file=$1 objects
+	shift
+	objects=$("$helm" template cnikit chart --namespace kube-system "$@")
+	{
+		cat
+		echo '# Generated from the chart by "make manifests".'
+		sed -e 1d -e '/^# Source: /d' -e '/^$/d' <<<"$objects"
+	} >"$file"
+}
+
+generate cnikit.yaml --no-hooks <<'END'
+# The bridge + VXLAN network of cnikit, on every Linux node: see README.md in this directory.
+#
+#   kubectl apply -f cnikit.yaml
+#
+# mkimage or the Dockerfile builds the image. Load it on the nodes, or push it to a registry and
+# change its name here (twice).
+#
+END
+
+generate uninstall.yaml --set uninstall=true <<'END'
+# Removes the network of cnikit from every Linux node. See README.md in this directory for the
+# steps before. Each pod of this DaemonSet becomes ready when its node is clean.
+#
+#   kubectl delete --cascade=foreground -f cnikit.yaml
+#   kubectl apply -f uninstall.yaml
+#   kubectl -n kube-system rollout status daemonset cnikit-uninstall
+#   kubectl delete -f uninstall.yaml
+#
+END
+
+rights() { # FILE VALUE NAME; the policy comes first, so that the right never exists without it
+	generate "$1" --set "$2=true" --show-only "templates/admission/$3.yaml" --show-only "templates/rights/$3.yaml"
+}
+
+rights advertise.yaml advertise advertise <<'END'
+# The right that the agent needs for its flag -advertise: see README.md in this directory.
+END
+rights components/advertise/rights.yaml advertise advertise </dev/null
+rights components/events/rights.yaml events events </dev/null
+rights components/extensions/rights.yaml extensions extensions </dev/null
+rights components/node-condition/rights.yaml nodeCondition node-condition </dev/null
+rights components/policy-publish/rights.yaml policyPublish policy-publish </dev/null
