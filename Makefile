@@ -85,7 +85,7 @@ components: setup-e2e
 
 .PHONY: e2e
 e2e: components ## Run the tests on a real Kubernetes (root; RUN='TestKubernetes/(nodes|pods)').
-	$(GO) test -C internal/e2e -v -p 1 -count=1 -timeout 40m $(TESTFLAGS) . ./agent
+	$(GO) test -C internal/e2e -v -p 1 -count=1 -timeout 40m $(TESTFLAGS) . ./agent ./chart
 
 .PHONY: conformance-k8s
 conformance-k8s: components ## Run Kubernetes' network cases, write docs/kubernetes-suite.md (root; WIDE=yes, POLICY=yes, PROXY=iptables).

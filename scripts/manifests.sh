@@ -23,7 +23,7 @@ generate() { # FILE FLAG...; the standard input is the first comment of the file
 	} >"$file"
 }
 
-generate cnikit.yaml --no-hooks <<'END'
+generate cnikit.yaml <<'END'
 # The bridge + VXLAN network of cnikit, on every Linux node: see README.md in this directory.
 #
 #   kubectl apply -f cnikit.yaml
@@ -40,6 +40,7 @@ generate uninstall.yaml --set uninstall=true <<'END'
 #   kubectl delete --cascade=foreground -f cnikit.yaml
 #   kubectl apply -f uninstall.yaml
 #   kubectl -n kube-system rollout status daemonset cnikit-uninstall
+#   kubectl -n kube-system wait --for=condition=complete --timeout=5m job/cnikit-cleanup
 #   kubectl delete -f uninstall.yaml
 #
 END

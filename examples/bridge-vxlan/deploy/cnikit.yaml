@@ -140,9 +140,9 @@ spec:
           # With the startup probe a roll-out continues at once; if it fails for an hour, a restart
           # does no harm. The ports must be the port of the flag -http.
           #
-          # "rollout undo" may restore a revision with exec probes and a privileged agent. kubectl apply
-          # does not remove such fields unless the manifest names them, and a probe with two handlers
-          # is invalid.
+          # "rollout undo" may restore a revision with exec probes, a privileged agent or a propagating
+          # mount. The next apply does not reset these fields unless the manifest names them, and a
+          # probe with two handlers is invalid.
           startupProbe:
             exec: null
             httpGet: {host: 127.0.0.1, port: 9655, path: /readyz}
@@ -171,6 +171,10 @@ spec:
             seLinuxOptions:
               type: spc_t
           volumeMounts:
+            - name: namespaces
+              mountPath: /var/run/netns
+              mountPropagation: None
+              readOnly: true
             - name: plugins
               mountPath: /opt/cni/bin
             - name: conflists
@@ -181,9 +185,6 @@ spec:
               mountPath: /var/lib/cni/networks
             - name: sysctls
               mountPath: /host/proc/sys/net
-            - name: namespaces
-              mountPath: /var/run/netns
-              readOnly: true
             - name: filesystems
               mountPath: /host/sys/fs
               readOnly: true # it does not apply to the bpffs below

@@ -4,9 +4,50 @@
 #   kubectl delete --cascade=foreground -f cnikit.yaml
 #   kubectl apply -f uninstall.yaml
 #   kubectl -n kube-system rollout status daemonset cnikit-uninstall
+#   kubectl -n kube-system wait --for=condition=complete --timeout=5m job/cnikit-cleanup
 #   kubectl delete -f uninstall.yaml
 #
 # Generated from the chart by "make manifests".
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  namespace: kube-system
+  name: cnikit-cleanup
+  labels:
+    app.kubernetes.io/name: cnikit-cleanup
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: cnikit-cleanup
+  labels:
+    app.kubernetes.io/name: cnikit-cleanup
+rules:
+  - apiGroups: [""]
+    resources: [nodes, pods]
+    verbs: [list]
+  - apiGroups: [""]
+    resources: [nodes/status, pods/status]
+    verbs: [patch]
+  - apiGroups: [apps] # the Job waits for the end of the agents
+    resources: [daemonsets]
+    verbs: [list]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: cnikit-cleanup
+  labels:
+    app.kubernetes.io/name: cnikit-cleanup
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: ClusterRole
+  name: cnikit-cleanup
+subjects:
+  - kind: ServiceAccount
+    name: cnikit-cleanup
+    namespace: kube-system
+---
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -109,3 +150,63 @@ spec:
           hostPath:
             path: /sys/fs
             type: Directory
+---
+# Removes the annotations and conditions of the network from Nodes and Pods.
+apiVersion: batch/v1
+kind: Job
+metadata:
+  namespace: kube-system
+  name: cnikit-cleanup
+  labels:
+    app.kubernetes.io/name: cnikit-cleanup
+spec:
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/name: cnikit-cleanup
+    spec:
+      serviceAccountName: cnikit-cleanup
+      restartPolicy: Never
+      priorityClassName: system-node-critical
+      hostNetwork: true # the pod runs without a pod network
+      securityContext:
+        seccompProfile:
+          type: RuntimeDefault
+      dnsPolicy: Default # the pod does not resolve names of the cluster
+      terminationGracePeriodSeconds: 5 # the program ends at once
+      nodeSelector:
+        kubernetes.io/os: linux
+      tolerations: # the nodes are cordoned and not ready, but the pod must leave a lost node
+        - {operator: Exists, effect: NoSchedule}
+        - {operator: Exists, effect: NoExecute, key: node.kubernetes.io/not-ready}
+        - {operator: Exists, effect: NoExecute, key: node.kubernetes.io/unreachable, tolerationSeconds: 10}
+      containers:
+        - name: cleanup
+          image: localhost/cnikit:dev
+          imagePullPolicy: IfNotPresent
+          terminationMessagePolicy: FallbackToLogsOnError
+          command: [/bin/cnikit-agent, cleanup]
+          args:
+            - -namespace=$(POD_NAMESPACE)
+          env:
+            - name: POD_NAMESPACE
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.namespace
+            # Without kube-proxy, or before it runs, set the address of the API server that nodes
+            # use:
+            # - name: KUBERNETES_SERVICE_HOST
+            #   value: 192.0.2.10
+            # - name: KUBERNETES_SERVICE_PORT
+            #   value: "6443"
+          resources:
+            requests:
+              cpu: 20m
+              memory: 32Mi
+          securityContext:
+            runAsNonRoot: true
+            runAsUser: 65534
+            readOnlyRootFilesystem: true
+            allowPrivilegeEscalation: false
+            capabilities:
+              drop: [ALL]

@@ -75,6 +75,7 @@ func (s *scene) testSeveralAddresses() {
 func (s *scene) testReports() {
 	s.register(1, []string{address4}, nil)
 	h := s.newHost(1)
+	h.useToken(s.podToken(1))
 	h.start("-events", "-node-condition")
 	h.awaitStatus(func(st status) bool {
 		text := fmt.Sprint(st.Warnings)
@@ -82,8 +83,7 @@ func (s *scene) testReports() {
 			strings.Contains(text, `the verb patch on "nodes/status"`)
 	})
 	s.apply("advertise.yaml")
-	s.kubectl("create", "role", "events", "--verb=create", "--resource=events")
-	s.kubectl("create", "rolebinding", "events", "--role=events", "--serviceaccount=kube-system:cnikit")
+	s.apply("components/events/rights.yaml")
 	s.awaitCondition("True PodNetworkNotReady")
 	s.patch(`{"spec": {"podCIDR": "10.244.1.0/24", "podCIDRs": ["10.244.1.0/24"]}}`)
 	s.awaitCondition("False PodNetworkReady")

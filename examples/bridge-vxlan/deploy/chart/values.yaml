@@ -46,7 +46,7 @@ events: false
 # Agents host the datapath extensions that resources of the kind DatapathExtension name. Turning it off deletes the
 # CustomResourceDefinition, and so all these resources.
 extensions: false
-# Agents delete forgotten attachments and run CHECK. Without namespaces, CHECK skips pods that are younger than the agent.
+# Agents delete forgotten attachments and run CHECK. Without namespaces, CHECK skips pods younger than the agent.
 gc: false
 # With gc: the list of pods comes from containerd, whose socket gives control of all containers.
 gcContainerd: false
@@ -60,7 +60,7 @@ nodeCondition: false
 policyPublish: false
 
 # ValidatingAdmissionPolicies confine the rights of advertise, events, extensions, nodeCondition and policyPublish to
-# the agent's own node. They need Kubernetes 1.30. With false, each agent can write for all nodes.
+# the agent's own node. They need Kubernetes 1.30. With false, each agent can write for all nodes, and create any Event.
 admissionPolicies: true
 
 # The TCP port of probes and metrics on each node.
@@ -92,4 +92,8 @@ podAnnotations: {}
 
 # Replaces the agents by pods that remove the network from their nodes. Such a pod waits until the node does not have
 # attached pods, and is ready when the node is clean. "helm uninstall" alone leaves the network on the nodes.
+#
+# "helm uninstall" ends with a Job that removes the annotations cnikit.io/tunnel, cnikit.io/underlay-address and
+# data.cnikit.io/* (also if you wrote them), and the agents' conditions of Nodes and Pods. Skip it with --no-hooks, for
+# example if the nodes cannot pull the image.
 uninstall: false

@@ -175,7 +175,7 @@ func TestManifestsStartOnEveryNode(t *testing.T) {
 	for _, path := range append(base, components...) {
 		name := filepath.ToSlash(path[len("../"):])
 		require.Equal(t, name == "components/namespaces/kustomization.yaml",
-			strings.Contains(manifest(t, name), "mountPropagation"), name)
+			strings.Contains(strings.ReplaceAll(manifest(t, name), "mountPropagation: None", ""), "mountPropagation"), name)
 	}
 	for _, name := range []string{"cnikit.yaml", "uninstall.yaml"} {
 		for _, volume := range matches(t, manifest(t, name), `hostPath:\s+path: (.*\s+.*)$`) {

@@ -125,9 +125,9 @@ spec:
           # With the startup probe a roll-out continues at once; if it fails for an hour, a restart
           # does no harm. The ports must be the port of the flag -http.
           #
-          # "rollout undo" may restore a revision with exec probes and a privileged agent. kubectl apply
-          # does not remove such fields unless the manifest names them, and a probe with two handlers
-          # is invalid.
+          # "rollout undo" may restore a revision with exec probes, a privileged agent or a propagating
+          # mount. The next apply does not reset these fields unless the manifest names them, and a
+          # probe with two handlers is invalid.
           startupProbe:
             exec: null
             httpGet: {host: 127.0.0.1, port: {{ $port }}, path: /readyz}
@@ -159,6 +159,11 @@ spec:
             seLinuxOptions:
               type: spc_t
           volumeMounts:
+            {{- /* kustomize moves the mount that a component patches to this place. */}}
+            - name: namespaces
+              mountPath: /var/run/netns
+              mountPropagation: {{ ternary "HostToContainer" "None" .Values.namespaces }}
+              readOnly: true
             - name: plugins
               mountPath: /opt/cni/bin
             - name: conflists
@@ -169,12 +174,6 @@ spec:
               mountPath: /var/lib/cni/networks
             - name: sysctls
               mountPath: /host/proc/sys/net
-            - name: namespaces
-              mountPath: /var/run/netns
-              {{- if .Values.namespaces }}
-              mountPropagation: HostToContainer
-              {{- end }}
-              readOnly: true
             - name: filesystems
               mountPath: /host/sys/fs
               readOnly: true # it does not apply to the bpffs below

@@ -1,0 +1,96 @@
+{{- /*
+A release runs this Job after "helm uninstall". lookup is empty in "helm template", whose output is applied with kubectl:
+there the Job belongs only to the objects of the value uninstall.
+*/}}
+{{- $released := lookup "v1" "Namespace" "" "kube-system" }}
+{{- define "cnikit.cleanup" -}}
+name: cnikit-cleanup
+labels:
+  app.kubernetes.io/name: cnikit-cleanup
+{{- if . }}
+annotations:
+  helm.sh/hook: post-delete
+  helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+{{- end }}
+{{- end }}
+{{- if or $released .Values.uninstall }}
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  namespace: {{ .Release.Namespace }}
+  {{- include "cnikit.cleanup" $released | nindent 2 }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  {{- include "cnikit.cleanup" $released | nindent 2 }}
+rules:
+  - apiGroups: [""]
+    resources: [nodes, pods]
+    verbs: [list]
+  - apiGroups: [""]
+    resources: [nodes/status, pods/status]
+    verbs: [patch]
+  - apiGroups: [apps] # the Job waits for the end of the agents
+    resources: [daemonsets]
+    verbs: [list]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  {{- include "cnikit.cleanup" $released | nindent 2 }}
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: ClusterRole
+  name: cnikit-cleanup
+subjects:
+  - kind: ServiceAccount
+    name: cnikit-cleanup
+    namespace: {{ .Release.Namespace }}
+---
+# Removes the annotations and conditions of the network from Nodes and Pods.
+apiVersion: batch/v1
+kind: Job
+metadata:
+  namespace: {{ .Release.Namespace }}
+  {{- include "cnikit.cleanup" $released | nindent 2 }}
+    {{- if $released }}
+    helm.sh/hook-weight: "1" # after its rights
+    {{- end }}
+spec:
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/name: cnikit-cleanup
+    spec:
+      serviceAccountName: cnikit-cleanup
+      restartPolicy: Never
+      {{- include "cnikit.pod" (dict "Values" (omit .Values "tolerations")) | nindent 6 }}
+      tolerations: # the nodes are cordoned and not ready, but the pod must leave a lost node
+        - {operator: Exists, effect: NoSchedule}
+        - {operator: Exists, effect: NoExecute, key: node.kubernetes.io/not-ready}
+        - {operator: Exists, effect: NoExecute, key: node.kubernetes.io/unreachable, tolerationSeconds: 10}
+      containers:
+        - name: cleanup
+          {{- include "cnikit.image" . | nindent 10 }}
+          command: [/bin/cnikit-agent, cleanup]
+          args:
+            - -namespace=$(POD_NAMESPACE)
+          env:
+            - name: POD_NAMESPACE
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.namespace
+            {{- include "cnikit.apiServer" . | nindent 12 }}
+          resources:
+            requests:
+              cpu: 20m
+              memory: 32Mi
+          securityContext:
+            runAsNonRoot: true
+            runAsUser: 65534
+            readOnlyRootFilesystem: true
+            allowPrivilegeEscalation: false
+            capabilities:
+              drop: [ALL]
+{{- end }}

@@ -1,0 +1,264 @@
+package nodeagent
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"flag"
+	"fmt"
+	"io"
+	"os"
+	"os/signal"
+	"slices"
+	"strings"
+	"syscall"
+	"time"
+
+	corev1 "k8s.io/api/core/v1"
+	apierrors "k8s.io/apimachinery/pkg/api/errors"
+	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
+	"k8s.io/apimachinery/pkg/runtime"
+	"k8s.io/apimachinery/pkg/runtime/serializer"
+	"k8s.io/apimachinery/pkg/types"
+	"k8s.io/client-go/rest"
+
+	overlaykube "github.com/cnikit/cnikit/overlay/kube"
+)
+
+const cleanupHelp = `Usage: cnikit-agent cleanup [flags]
+
+Removes the annotations and conditions of this network from all Nodes and Pods of a cluster,
+and prints them. It first waits until the DaemonSet of the agents and its pods are gone. It
+can be repeated. The Job cnikit-cleanup runs it after "helm uninstall", and in uninstall.yaml.
+
+Flags:
+`
+
+// cleanupCommand returns the exit code. It belongs to the deployment and not to package agent, because it depends on
+// the labels of the manifests, and works on a cluster instead of a node.
+func cleanupCommand(args []string) int {
+	f := flag.NewFlagSet("cleanup", flag.ContinueOnError)
+	kubeconfig := f.String("kubeconfig", "",
+		"`file` that describes how to reach the API (default: the service account of the pod)")
+	namespace := f.String("namespace", metav1.NamespaceSystem, "`name` of the agents' namespace")
+	wait := f.Duration("wait", 2*time.Minute, "fail if agents still exist after this `duration`")
+	f.Usage = func() {
+		fmt.Fprint(f.Output(), cleanupHelp)
+		f.PrintDefaults()
+	}
+	switch err := f.Parse(args); {
+	case errors.Is(err, flag.ErrHelp):
+		return 0
+	case err != nil:
+		return 1
+	case f.NArg() > 0:
+		fmt.Fprintf(os.Stderr, "cnikit-agent: argument %q: is not a flag; see \"cnikit-agent cleanup -help\"\n", f.Arg(0))
+		return 1
+	}
+	//nolint:forbidigo // this is the start of the program
+	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
+	defer stop()
+	c, err := newCleaner(*kubeconfig, os.Stdout)
+	if err == nil {
+		err = c.run(ctx, *namespace, *wait)
+	}
+	if err != nil {
+		fmt.Fprintln(os.Stderr, "cnikit-agent:", err)
+		return 1
+	}
+	return 0
+}
+
+// A cleaner removes the values that agents have written to the API.
+type cleaner struct {
+	api *rest.RESTClient
+	out io.Writer
+}
+
+func newCleaner(kubeconfig string, out io.Writer) (cleaner, error) {
+	config, err := overlaykube.Config(kubeconfig)
+	if err != nil {
+		return cleaner{}, err
+	}
+	scheme := runtime.NewScheme()
+	metav1.AddToGroupVersion(scheme, corev1.SchemeGroupVersion) // to decode the errors of the server
+	config.NegotiatedSerializer = serializer.NewCodecFactory(scheme).WithoutConversion()
+	config.QPS = -1 // the cleaner sends one request at a time
+	config.Timeout = time.Minute
+	api, err := rest.UnversionedRESTClientFor(config)
+	return cleaner{api: api, out: out}, err
+}
+
+// listed has the fields that the cleaner reads of a Node, a Pod or a DaemonSet.
+type listed struct {
+	Metadata struct {
+		Name, Namespace   string
+		Annotations       map[string]string
+		DeletionTimestamp *time.Time
+	}
+	Status struct {
+		Phase      corev1.PodPhase
+		Conditions []struct{ Type, Reason string }
+	}
+}
+
+func (c cleaner) run(ctx context.Context, namespace string, wait time.Duration) error {
+	if err := c.awaitEndOfAgents(ctx, namespace, wait); err != nil {
+		return fmt.Errorf("nothing is removed: %w", err)
+	}
+	return errors.Join(c.clean(ctx, "nodes", marksOfNode), c.clean(ctx, "pods", marksOfPod))
+}
+
+// awaitEndOfAgents protects running pods: without the annotations, an agent would change the paths to other nodes.
+func (c cleaner) awaitEndOfAgents(ctx context.Context, namespace string, wait time.Duration) error {
+	for deadline := time.Now().Add(wait); ; {
+		agent, err := c.findAgent(ctx, namespace)
+		switch {
+		case err != nil || agent == "":
+			return err
+		case !time.Now().Before(deadline):
+			return fmt.Errorf("%s still exists in the namespace %s; delete the DaemonSet of the agents first", agent, namespace)
+		}
+		select {
+		case <-ctx.Done():
+			return ctx.Err()
+		case <-time.After(time.Second):
+		}
+	}
+}
+
+// findAgent returns a DaemonSet or a pod of the agents, or "". An object past the time of its deletion does not count,
+// because the pod of a lost node stays in the API.
+func (c cleaner) findAgent(ctx context.Context, namespace string) (agent string, _ error) {
+	for _, kind := range []struct{ api, resource string }{{"/apis/apps/v1", "daemonsets"}, {"/api/v1", "pods"}} {
+		path := kind.api + "/namespaces/" + namespace + "/" + kind.resource
+		err := c.list(ctx, path, "app.kubernetes.io/name=cnikit", func(o listed) {
+			deleted := o.Metadata.DeletionTimestamp != nil && time.Now().After(*o.Metadata.DeletionTimestamp)
+			if !deleted && o.Status.Phase != corev1.PodFailed && o.Status.Phase != corev1.PodSucceeded {
+				agent = kind.resource + "/" + o.Metadata.Name
+			}
+		})
+		if err != nil || agent != "" {
+			return agent, err
+		}
+	}
+	return "", nil
+}
+
+// list visits the objects at a path, page by page.
+func (c cleaner) list(ctx context.Context, path, selector string, visit func(listed)) error {
+	for next := ""; ; {
+		var page struct {
+			Metadata metav1.ListMeta
+			Items    []listed
+		}
+		result := c.api.Get().AbsPath(path).Param("labelSelector", selector).
+			Param("limit", "500").Param("continue", next).Do(ctx)
+		if err := result.Error(); err != nil {
+			return fmt.Errorf("list %s: %w", path, err)
+		}
+		body, _ := result.Raw() // the same error
+		if err := json.Unmarshal(body, &page); err != nil {
+			return fmt.Errorf("list %s: %w", path, err)
+		}
+		for _, o := range page.Items {
+			visit(o)
+		}
+		if next = page.Metadata.Continue; next == "" {
+			return nil
+		}
+	}
+}
+
+// marks are the annotations and the type of the condition that an object has from this network.
+type marks struct {
+	annotations map[string]string
+	condition   string
+}
+
+// marksOfNode omits a condition with another reason, which belongs to a cloud provider or another network.
+func marksOfNode(node listed) marks {
+	m := marks{annotations: map[string]string{}}
+	for key, value := range node.Metadata.Annotations {
+		if key == overlaykube.TunnelAnnotation || key == overlaykube.AddressAnnotation ||
+			strings.HasPrefix(key, overlaykube.DataAnnotationPrefix) {
+			m.annotations[key] = value
+		}
+	}
+	for _, c := range node.Status.Conditions {
+		if c.Type == string(corev1.NodeNetworkUnavailable) &&
+			slices.Contains([]string{"PodNetworkReady", "PodNetworkNotReady"}, c.Reason) {
+			m.condition = c.Type
+		}
+	}
+	return m
+}
+
+func marksOfPod(pod listed) (m marks) {
+	for _, c := range pod.Status.Conditions {
+		if c.Type == "cnikit.io/Addresses" {
+			m.condition = c.Type
+		}
+	}
+	return m
+}
+
+// clean lists all objects before it changes one, because a list expires after some minutes. It continues after an
+// object that it cannot change.
+func (c cleaner) clean(ctx context.Context, resource string, marksOf func(listed) marks) error {
+	found := map[string]marks{} // by the path below /api/v1
+	err := c.list(ctx, "/api/v1/"+resource, "", func(o listed) {
+		path := resource + "/" + o.Metadata.Name
+		if o.Metadata.Namespace != "" {
+			path = "namespaces/" + o.Metadata.Namespace + "/" + path
+		}
+		if m := marksOf(o); len(m.annotations) > 0 || m.condition != "" {
+			found[path] = m
+		}
+	})
+	if err != nil {
+		return err
+	}
+	var failures []error
+	for path, m := range found {
+		if err := c.remove(ctx, path, m); err != nil {
+			failures = append(failures, fmt.Errorf("%s: %w", path, err))
+		}
+	}
+	if len(failures) > 0 {
+		return fmt.Errorf("%d of %d %s are not cleaned, such as %w", len(failures), len(found), resource, failures[0])
+	}
+	return nil
+}
+
+// remove prints the values of annotations, because an operator may have written them.
+func (c cleaner) remove(ctx context.Context, path string, m marks) error {
+	type object = map[string]any
+	patch, annotations := object{}, object{}
+	var removed []string
+	for key, value := range m.annotations {
+		annotations[key] = nil
+		removed = append(removed, fmt.Sprintf("annotation %s=%q", key, value))
+	}
+	if len(annotations) > 0 {
+		patch["metadata"] = object{"annotations": annotations}
+	}
+	if m.condition != "" {
+		patch["status"] = object{"conditions": []object{{"type": m.condition, "$patch": "delete"}}}
+		removed = append(removed, "condition "+m.condition)
+	}
+	body, err := json.Marshal(patch)
+	if err != nil {
+		return err
+	}
+	err = c.api.Patch(types.StrategicMergePatchType).AbsPath("/api/v1", path, "status").Body(body).Do(ctx).Error()
+	switch {
+	case apierrors.IsNotFound(err):
+		return nil
+	case err != nil:
+		return err
+	}
+	slices.Sort(removed)
+	fmt.Fprintf(c.out, "%s: removed %s\n", path, strings.Join(removed, ", "))
+	return nil
+}

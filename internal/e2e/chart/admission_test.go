@@ -1,0 +1,188 @@
+package chart
+
+import (
+	"errors"
+	"fmt"
+	"strings"
+
+	"github.com/stretchr/testify/require"
+	authenticationv1 "k8s.io/api/authentication/v1"
+	corev1 "k8s.io/api/core/v1"
+	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
+	"k8s.io/apimachinery/pkg/types"
+	typed "k8s.io/client-go/kubernetes/typed/core/v1"
+	"k8s.io/client-go/rest"
+)
+
+func (s tools) createNode(name string) {
+	_, err := s.core.Nodes().Create(s.Context(), &corev1.Node{
+		ObjectMeta: metav1.ObjectMeta{Name: name, Labels: map[string]string{"zone": "a"}},
+		Status: corev1.NodeStatus{
+			Addresses:  []corev1.NodeAddress{{Type: corev1.NodeInternalIP, Address: "192.0.2.1"}},
+			Conditions: []corev1.NodeCondition{{Type: corev1.NodeReady, Status: corev1.ConditionTrue}},
+		},
+	}, metav1.CreateOptions{})
+	require.NoError(s, err)
+}
+
+// createPod creates a pod of a ServiceAccount, whose name is also the pod's label.
+func (s tools) createPod(namespace, account, node string) *corev1.Pod {
+	pod, err := s.core.Pods(namespace).Create(s.Context(), &corev1.Pod{
+		ObjectMeta: metav1.ObjectMeta{
+			GenerateName: account + "-", Labels: map[string]string{"app.kubernetes.io/name": account},
+		},
+		Spec: corev1.PodSpec{
+			NodeName: node, ServiceAccountName: account, Containers: []corev1.Container{{Name: "c", Image: "c"}},
+		},
+	}, metav1.CreateOptions{})
+	require.NoError(s, err)
+	return pod
+}
+
+// token returns a token of a ServiceAccount. With a pod it is the token that the kubelet would mount.
+func (s tools) token(namespace, account string, pod *corev1.Pod) string {
+	request := &authenticationv1.TokenRequest{}
+	if pod != nil {
+		request.Spec.BoundObjectRef = &authenticationv1.BoundObjectReference{Kind: "Pod", APIVersion: "v1", Name: pod.Name}
+	}
+	answer, err := s.core.ServiceAccounts(namespace).CreateToken(s.Context(), account, request, metav1.CreateOptions{})
+	require.NoError(s, err)
+	return answer.Status.Token
+}
+
+func (s tools) as(token string) typed.CoreV1Interface {
+	config := rest.AnonymousClientConfig(s.cluster.Config())
+	config.BearerToken, config.Dial, config.QPS = token, s.cluster.Config().Dial, -1
+	return typed.NewForConfigOrDie(config)
+}
+
+// awaitRefusal waits until the API server has loaded the role and the policy for a write.
+func (s tools) awaitRefusal(message string, write func() error) {
+	s.Helper()
+	s.await(func() error {
+		if err := write(); err == nil || !strings.Contains(err.Error(), message) {
+			return errors.Join(fmt.Errorf("the write is not refused with %q", message), err)
+		}
+		return nil
+	})
+}
+
+// testAdmission installs with kustomize into another namespace, where the policies must hold as well.
+func (s tools) testAdmission() {
+	const namespace = "network"
+	_, err := s.core.Namespaces().Create(s.Context(),
+		&corev1.Namespace{ObjectMeta: metav1.ObjectMeta{Name: namespace}}, metav1.CreateOptions{})
+	require.NoError(s, err)
+	manifest := s.kustomize(namespace, s.components()...)
+	s.kubectl(manifest, "apply", "-f", "-")
+	ownPod, farPod := s.createPod(namespace, "cnikit", "own"), s.createPod(namespace, "cnikit", "far")
+	agent, unbound := s.as(s.token(namespace, "cnikit", ownPod)), s.as(s.token(namespace, "cnikit", nil))
+
+	s.run("Nodes", func(s tools) { s.testNodes(agent, unbound) })
+	s.run("Events", func(s tools) { s.testEvents(agent, unbound) })
+	s.run("extensions", func(s tools) { s.testExtensions(agent, unbound) })
+	s.run("Pods", func(s tools) { // package agent has the cases of this policy
+		publish := func(pod *corev1.Pod) error {
+			_, err := agent.Pods(namespace).Patch(s.Context(), pod.Name, types.StrategicMergePatchType,
+				[]byte(publishedAddresses), metav1.PatchOptions{}, "status")
+			return err
+		}
+		s.awaitRefusal("only the Pods of the node", func() error { return publish(farPod) })
+		require.NoError(s, publish(ownPod))
+	})
+
+	s.kubectl("", "delete", "--all-namespaces", "--selector=app.kubernetes.io/name=cnikit", kinds)
+	s.requireNothingLeft()
+}
+
+const (
+	publishedAddresses = `{"status":{"conditions":[{"type":"cnikit.io/Addresses","status":"True"}]}}`
+	advertisement      = `{"metadata":{"annotations":{"cnikit.io/tunnel":"vni=1",` +
+		`"cnikit.io/underlay-address":"192.0.2.1","data.cnikit.io/key":"k"}}}`
+	networkReady = `{"status":{"conditions":[{"type":"NetworkUnavailable","status":"False","reason":"PodNetworkReady"}]}}`
+)
+
+func (s tools) patchNode(client typed.CoreV1Interface, node, patch string) error {
+	_, err := client.Nodes().Patch(s.Context(), node, types.StrategicMergePatchType, []byte(patch),
+		metav1.PatchOptions{}, "status")
+	return err
+}
+
+func (s tools) testNodes(agent, unbound typed.CoreV1Interface) {
+	const otherNode, otherField = "only the Node that its token names", "only its annotations and the condition"
+	s.awaitRefusal(otherNode, func() error { return s.patchNode(agent, "far", advertisement) })
+	require.ErrorContains(s, s.patchNode(agent, "far", networkReady), otherNode)
+	require.ErrorContains(s, s.patchNode(unbound, "own", advertisement), otherNode)
+
+	require.NoError(s, s.patchNode(agent, "own", advertisement), "the first annotations")
+	require.NoError(s, s.patchNode(s.core, "own", `{"metadata":{"annotations":{"other":"a"}}}`), "another user")
+	for _, patch := range []string{
+		networkReady,
+		`{"status":{"conditions":[{"type":"NetworkUnavailable","status":"True"}]}}`,
+		`{"metadata":{"annotations":{"cnikit.io/tunnel":"vni=2","data.cnikit.io/key":null,"data.cnikit.io/new":""}}}`,
+	} {
+		require.NoError(s, s.patchNode(agent, "own", patch), patch)
+	}
+	for _, patch := range []string{
+		`{"metadata":{"annotations":{"other":"b"}}}`,
+		`{"metadata":{"annotations":{"other":null}}}`,
+		`{"metadata":{"annotations":{"new":""}}}`,
+		`{"metadata":{"annotations":null}}`,
+		`{"metadata":{"labels":{"zone":"b"}}}`,
+		`{"metadata":{"labels":null}}`,
+		`{"metadata":{"finalizers":["example.com/stay"]}}`,
+		`{"status":{"addresses":[{"type":"InternalIP","address":"192.0.2.2"}]}}`,
+		`{"status":{"addresses":null}}`,
+		`{"status":{"capacity":{"cpu":"64"}}}`,
+		`{"status":{"conditions":[{"type":"Ready","status":"False"}]}}`,
+		`{"status":{"conditions":[{"type":"Ready","$patch":"delete"}]}}`,
+	} {
+		require.ErrorContains(s, s.patchNode(agent, "own", patch), otherField, patch)
+	}
+}
+
+func (s tools) testEvents(agent, unbound typed.CoreV1Interface) {
+	record := func(client typed.CoreV1Interface, namespace string, about corev1.ObjectReference) error {
+		_, err := client.Events(namespace).Create(s.Context(),
+			&corev1.Event{ObjectMeta: metav1.ObjectMeta{GenerateName: "event-"}, InvolvedObject: about},
+			metav1.CreateOptions{})
+		return err
+	}
+	const refusal = "only Events of the Node"
+	own := corev1.ObjectReference{Kind: "Node", Name: "own"}
+	s.awaitRefusal(refusal, func() error {
+		return record(agent, "default", corev1.ObjectReference{Kind: "Node", Name: "far"})
+	})
+	require.NoError(s, record(agent, "default", own))
+	require.ErrorContains(s, record(unbound, "default", own), refusal)
+	require.ErrorContains(s,
+		record(agent, "default", corev1.ObjectReference{Kind: "Pod", Name: "own", Namespace: "default"}), refusal)
+	own.Namespace = "kube-system"
+	require.ErrorContains(s, record(agent, "kube-system", own), refusal)
+}
+
+func (s tools) testExtensions(agent, unbound typed.CoreV1Interface) {
+	const path, refusal = "/apis/cnikit.io/v1alpha1/datapathextensions", "only for the node"
+	s.await(func() error { // until the API server serves the resource
+		return s.core.RESTClient().Post().AbsPath(path).SetHeader("Content-Type", "application/json").Body([]byte(
+			`{"apiVersion":"cnikit.io/v1alpha1","kind":"DatapathExtension","metadata":{"name":"x"},` +
+				`"spec":{"attachmentPolicy":"Always"}}`)).Do(s.Context()).Error()
+	})
+	report := func(client typed.CoreV1Interface, nodes string) error {
+		return client.RESTClient().Patch(types.MergePatchType).AbsPath(path, "x/status").
+			Body([]byte(`{"status":{"nodes":` + nodes + `}}`)).Do(s.Context()).Error()
+	}
+	require.NoError(s, report(agent, `{"own":{"ready":true}}`), "the first entry")
+	s.awaitRefusal(refusal, func() error {
+		require.NoError(s, report(s.core, `{"far":{"ready":true}}`))
+		return report(agent, `{"far":{"ready":false}}`)
+	})
+	for _, nodes := range []string{`{"far":null}`, `{"new":{"ready":true}}`, `null`} {
+		require.ErrorContains(s, report(agent, nodes), refusal, nodes)
+	}
+	require.ErrorContains(s, report(unbound, `{"own":{"ready":false}}`), refusal)
+	require.NoError(s, report(agent, `{"own":{"ready":false}}`))
+	require.NoError(s, report(agent, `{"own":null}`))
+	require.NoError(s, report(s.core, `null`))
+	require.NoError(s, report(agent, `{"own":{"ready":true}}`), "the first entry, with the policy in force")
+}

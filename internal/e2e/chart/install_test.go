@@ -1,0 +1,203 @@
+package chart
+
+import (
+	"encoding/json"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	appsv1 "k8s.io/api/apps/v1"
+	corev1 "k8s.io/api/core/v1"
+	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
+	"k8s.io/apimachinery/pkg/runtime"
+	"k8s.io/apimachinery/pkg/types"
+	batch "k8s.io/client-go/kubernetes/typed/batch/v1"
+)
+
+const (
+	system = metav1.NamespaceSystem
+
+	// kinds are the kinds of the objects in the chart, except the kinds of the Prometheus operator.
+	kinds = "daemonsets,jobs,configmaps,serviceaccounts,clusterroles,clusterrolebindings,roles,rolebindings," +
+		"validatingadmissionpolicies,validatingadmissionpolicybindings,customresourcedefinitions"
+)
+
+// TestAPIServer runs procedures that each begin and end without the network.
+func TestAPIServer(t *testing.T) {
+	t.Parallel()
+	s := newTools(t)
+	s.start()
+	s.createNode("own")
+	s.createNode("far")
+	s.run("admission", tools.testAdmission)
+	s.run("apply after rollout undo", tools.testApplyAfterUndo)
+	s.run("take over from kubectl", tools.testTakeOver)
+	s.run("install, upgrade and uninstall", tools.testRelease)
+}
+
+func (s tools) requireNothingLeft() {
+	s.Helper()
+	s.await(func() error { // the API server deletes a CustomResourceDefinition after its resources
+		if left := s.kubectl("", "get", "--all-namespaces", "--output=name", kinds); strings.Contains(left, "cnikit") {
+			return fmt.Errorf("objects of cnikit are left:\n%s", left)
+		}
+		return nil
+	})
+}
+
+func (s tools) agents() *appsv1.DaemonSet {
+	ds, err := s.apps.DaemonSets(system).Get(s.Context(), "cnikit", metav1.GetOptions{})
+	require.NoError(s, err)
+	return ds
+}
+
+// released returns the manifest of a released commit.
+func (s tools) released(commit string) string {
+	return s.output(exec.CommandContext(s.Context(), "git", "-c", "safe.directory=*", "-C", s.deploy,
+		"show", commit+":./cnikit.yaml"))
+}
+
+// undo runs "kubectl rollout undo" with the revision that the controller would have stored for a DaemonSet.
+func (s tools) undo(former *appsv1.DaemonSet) {
+	template, err := runtime.DefaultUnstructuredConverter.ToUnstructured(&former.Spec.Template)
+	require.NoError(s, err)
+	template["$patch"] = "replace"
+	data, err := json.Marshal(map[string]any{"spec": map[string]any{"template": template}})
+	require.NoError(s, err)
+	revision, err := s.apps.ControllerRevisions(system).Create(s.Context(), &appsv1.ControllerRevision{
+		ObjectMeta: metav1.ObjectMeta{
+			GenerateName: "cnikit-", Labels: former.Spec.Template.Labels,
+			OwnerReferences: []metav1.OwnerReference{
+				*metav1.NewControllerRef(former, appsv1.SchemeGroupVersion.WithKind("DaemonSet")),
+			},
+		},
+		Revision: 1, Data: runtime.RawExtension{Raw: data},
+	}, metav1.CreateOptions{})
+	require.NoError(s, err)
+	s.kubectl("", "--namespace", system, "rollout", "undo", "daemonset/cnikit", "--to-revision=1")
+	require.Equal(s, former.Spec.Template, s.agents().Spec.Template)
+	require.NoError(s, s.apps.ControllerRevisions(system).Delete(s.Context(), revision.Name, metav1.DeleteOptions{}))
+}
+
+// "rollout undo" does not restore kubectl's record of the last manifest, so the next apply does not know which fields
+// of the old revision it has to remove.
+func (s tools) testApplyAfterUndo() {
+	current := s.read("cnikit.yaml")
+	for _, commit := range []string{"e52adee288", "515930f15a"} {
+		s.kubectl(s.released(commit), "apply", "-f", "-")
+		former := s.agents()
+		s.kubectl(current, "apply", "-f", "-")
+		upgraded := s.agents().Spec.Template
+		s.undo(former)
+		s.kubectl(current, "apply", "-f", "-")
+		again := s.agents().Spec.Template
+		require.Equal(s, upgraded, again, commit)
+		require.NoError(s, s.apps.DaemonSets(system).Delete(s.Context(), "cnikit", metav1.DeleteOptions{}))
+	}
+	s.kubectl(current, "delete", "--ignore-not-found", "-f", "-")
+}
+
+// The pods stay if the DaemonSet stays with its generation.
+func (s tools) testTakeOver() {
+	base := s.daemonSet(s.decode(s.read("cnikit.yaml")), "cnikit")
+	s.kubectl(s.kustomize("", s.components()...), "apply", "-f", "-")
+	before := s.agents()
+	s.output(s.helm("install", "cnikit", s.chart, everyComponent, "--take-ownership", "--server-side=false"))
+	after := s.agents()
+	require.Equal(s, before.UID, after.UID)
+	require.Equal(s, before.Spec, after.Spec)
+	require.Equal(s, before.Generation, after.Generation)
+
+	s.output(s.helm("upgrade", "cnikit", s.chart, "--reset-values"))
+	require.Equal(s, hostPaths(base), hostPaths(*s.agents()), "helm removes the fields that kubectl has set")
+	s.output(s.helm("uninstall", "cnikit", "--no-hooks"))
+	s.requireNothingLeft()
+}
+
+func (s tools) testRelease() {
+	notes := s.output(s.helm("install", "cnikit", s.chart, "--set=conflistTemplate=a"))
+	require.Contains(s, notes, "pod-security.kubernetes.io/enforce=privileged")
+	s.output(s.helm("upgrade", "cnikit", s.chart, everyComponent, "--reuse-values"))
+	require.Contains(s, s.agents().Spec.Template.Spec.Containers[0].Args, "-advertise")
+
+	agent := s.createPod(system, "cnikit", "own")
+	_, err := s.core.Pods(system).Patch(s.Context(), agent.Name, types.StrategicMergePatchType,
+		[]byte(publishedAddresses), metav1.PatchOptions{}, "status")
+	require.NoError(s, err)
+	require.NoError(s, s.patchNode(s.core, "own", networkReady))
+	require.NoError(s, s.patchNode(s.core, "own", `{"metadata":{"annotations":{"other":"a"}}}`))
+	require.NoError(s, s.patchNode(s.core, "far", advertisement))
+	require.NoError(s, s.patchNode(s.core, "far", strings.Replace(networkReady, "PodNetworkReady", "RouteCreated", 1)))
+
+	program := filepath.Join(s.TempDir(), "cnikit-agent")
+	build := exec.CommandContext(s.Context(), "go", "build", "-C", s.root, "-ldflags=-s -w", "-o", program,
+		"./examples/bridge-vxlan/cnikit-agent")
+	build.Env = append(os.Environ(), "CGO_ENABLED=0")
+	s.output(build)
+	requireRefusal := func(obstacle string) {
+		cleanup := s.cluster.Command(s.Context(), program, "cleanup", "-wait=0", "-kubeconfig", s.cluster.Kubeconfig())
+		out, err := cleanup.CombinedOutput()
+		require.Error(s, err)
+		require.Contains(s, string(out), "nothing is removed: "+obstacle+" still exists")
+	}
+	requireRefusal("daemonsets/cnikit")
+
+	var log strings.Builder
+	uninstall := s.helm("uninstall", "cnikit")
+	uninstall.Stdout, uninstall.Stderr = &log, &log
+	require.NoError(s, uninstall.Start())
+	s.runJob(program, func() {
+		requireRefusal("pods/" + agent.Name)
+		// Without a kubelet the pod stays in the API, like the pod of a lost node.
+		require.NoError(s, s.core.Pods(system).Delete(s.Context(), agent.Name, *metav1.NewDeleteOptions(1)))
+	})
+	require.NoError(s, uninstall.Wait(), "%s", &log)
+
+	s.requireNothingLeft()
+	left := s.kubectl("", "get", "nodes,pods", "--all-namespaces", "--output=yaml")
+	require.NotRegexp(s, `cnikit\.io/|PodNetwork`, left)
+	for _, foreign := range []string{"other: a", "reason: RouteCreated", "type: Ready", agent.Name} {
+		require.Contains(s, left, foreign)
+	}
+}
+
+// runJob waits for the Job of the hook, calls before, and runs the Job's command with the Job's rights.
+func (s tools) runJob(program string, before func()) {
+	const name = "cnikit-cleanup"
+	jobs := batch.NewForConfigOrDie(s.cluster.Config()).Jobs(system)
+	var pod corev1.PodSpec
+	s.await(func() error {
+		job, err := jobs.Get(s.Context(), name, metav1.GetOptions{})
+		if err == nil {
+			pod = job.Spec.Template.Spec
+		}
+		return err
+	})
+	before()
+
+	kubeconfig := filepath.Join(s.TempDir(), "kubeconfig")
+	config := s.cluster.Config()
+	ca, err := json.Marshal(config.CAData)
+	require.NoError(s, err)
+	require.NoError(s, os.WriteFile(kubeconfig, fmt.Appendf(nil, `current-context: c
+contexts: [{name: c, context: {cluster: c, user: u}}]
+clusters: [{name: c, cluster: {server: %q, certificate-authority-data: %s}}]
+users: [{name: u, user: {token: %s}}]`, config.Host, ca, s.token(system, pod.ServiceAccountName, nil)), 0o600))
+	args := append(pod.Containers[0].Command[1:], "-kubeconfig="+kubeconfig)
+	for _, arg := range pod.Containers[0].Args {
+		args = append(args, strings.ReplaceAll(arg, "$(POD_NAMESPACE)", system))
+	}
+	require.Contains(s, s.output(s.cluster.Command(s.Context(), program, args...)),
+		`nodes/far: removed annotation cnikit.io/tunnel="vni=1", `)
+
+	now := metav1.Now().UTC().Format("2006-01-02T15:04:05Z")
+	_, err = jobs.Patch(s.Context(), name, types.MergePatchType, fmt.Appendf(nil,
+		`{"status":{"startTime":%q,"completionTime":%[1]q,"succeeded":1,"conditions":[`+
+			`{"type":"SuccessCriteriaMet","status":"True"},{"type":"Complete","status":"True"}]}}`, now),
+		metav1.PatchOptions{}, "status")
+	require.NoError(s, err)
+}

@@ -1,0 +1,183 @@
+package chart
+
+import (
+	"io/fs"
+	"maps"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	appsv1 "k8s.io/api/apps/v1"
+	corev1 "k8s.io/api/core/v1"
+	"k8s.io/apimachinery/pkg/apis/meta/v1/unstructured"
+	"k8s.io/apimachinery/pkg/runtime"
+	"k8s.io/apimachinery/pkg/util/yaml"
+)
+
+func TestManifestsAreGenerated(t *testing.T) {
+	t.Parallel()
+	s := newTools(t)
+	fresh := t.TempDir()
+	require.NoError(t, os.CopyFS(fresh, os.DirFS(s.deploy)))
+	s.output(exec.CommandContext(t.Context(), filepath.Join(s.root, "scripts/manifests.sh"), fresh))
+	require.NoError(t, fs.WalkDir(os.DirFS(fresh), ".", func(name string, e fs.DirEntry, err error) error {
+		if err != nil || e.IsDir() {
+			return err
+		}
+		want, err := os.ReadFile(filepath.Join(fresh, name))
+		require.Equal(t, string(want), s.read(name), "%s is outdated; run make manifests", name)
+		return err
+	}))
+	s.output(s.helm("lint", "--strict", s.chart, everyComponent))
+}
+
+func TestComponentsEqualTheirValues(t *testing.T) {
+	t.Parallel()
+	s := newTools(t)
+	for _, component := range s.components() {
+		s.run(component, func(s tools) {
+			value := regexp.MustCompile(`-.`).ReplaceAllStringFunc(component, func(dashed string) string {
+				return strings.ToUpper(dashed[1:])
+			})
+			require.Equal(s, s.template("--set="+value+"=true"), s.decode(s.kustomize("", component)))
+		})
+	}
+	s.run("all, in another namespace", func(s tools) {
+		rendered := s.output(exec.CommandContext(s.Context(), s.helmPath, "template", "cnikit", s.chart,
+			everyComponent, "--namespace=network"))
+		require.NotContains(s, rendered, "kube-system")
+		moved := s.decode(s.kustomize("network", s.components()...))
+		for key, o := range moved { // kustomize gives these kinds a namespace, which the API server ignores
+			if strings.HasPrefix(key, "ValidatingAdmissionPolicy") {
+				unstructured.RemoveNestedField(o, "metadata", "namespace")
+			}
+		}
+		require.Equal(s, s.decode(rendered), moved)
+		for key, o := range s.decode(rendered) { // the removal with kubectl selects by the label
+			labels := (&unstructured.Unstructured{Object: o}).GetLabels()
+			require.Equal(s, "cnikit", labels["app.kubernetes.io/name"], key)
+		}
+	})
+}
+
+// daemonSet returns a DaemonSet of a manifest, which must not have unknown fields.
+func (s tools) daemonSet(all objects, name string) (ds appsv1.DaemonSet) {
+	require.Contains(s, all, "DaemonSet/"+name)
+	require.NoError(s, runtime.DefaultUnstructuredConverter.FromUnstructuredWithValidation(all["DaemonSet/"+name], &ds,
+		true))
+	return ds
+}
+
+func hostPaths(ds appsv1.DaemonSet) map[string]string {
+	paths := map[string]string{}
+	for _, v := range ds.Spec.Template.Spec.Volumes {
+		if v.HostPath != nil {
+			paths[v.Name] = v.HostPath.Path
+		}
+	}
+	return paths
+}
+
+func TestValues(t *testing.T) {
+	t.Parallel()
+	s := newTools(t)
+	digest := "sha256:" + strings.Repeat("0", 64)
+	conflist := "{\n  \"name\": {{json .Name}}\n}\n"
+	file := filepath.Join(t.TempDir(), "conflist")
+	require.NoError(t, os.WriteFile(file, []byte(conflist), 0o600))
+	flags := []string{
+		"--set=image.repository=registry.example:5000/cnikit,image.tag=v2,image.digest=" + digest,
+		"--set=plugin=ptp,extraArgs={-vni=7,-mtu=1400},apiServer.host=2001:db8::1,httpPort=9700,maxUnavailable=10",
+		"--set=distribution=microk8s,directories.plugins=/plugins,gcContainerd=true,networkPolicy=false",
+		"--set=extraEnv[0].name=A,extraEnv[0].value=b,podLabels.a=b,podAnnotations.a=b,imagePullSecrets[0].name=pull",
+		"--set=advertise=true,admissionPolicies=false", "--set-file=conflistTemplate=" + file,
+	}
+	const snap = "/var/snap/microk8s/"
+	directories := map[string]string{"plugins": "/plugins", "conflists": snap + "current/args/cni-network"}
+
+	s.run("agent", func(s tools) {
+		all := s.template(flags...)
+		ds := s.daemonSet(all, "cnikit")
+		pod := ds.Spec.Template
+		install, agent := pod.Spec.InitContainers[0], pod.Spec.Containers[0]
+		require.Equal(s, "registry.example:5000/cnikit:v2@"+digest, agent.Image)
+		require.Equal(s, agent.Image, install.Image)
+		require.Equal(s, []string{"-plugin=ptp"}, install.Args)
+		require.Subset(s, agent.Args, []string{"-plugin=ptp", "-vni=7", "-mtu=1400", "-http=127.0.0.1:9700"})
+		require.NotContains(s, agent.Args, "-network-policy")
+		require.Len(s, all["ClusterRole/cnikit"]["rules"], 1)
+		require.NotContains(s, all, "ValidatingAdmissionPolicy/cnikit-advertise")
+		for _, probe := range []*corev1.Probe{agent.StartupProbe, agent.ReadinessProbe, agent.LivenessProbe} {
+			require.Equal(s, 9700, probe.HTTPGet.Port.IntValue())
+		}
+		require.Subset(s, agent.Env, []corev1.EnvVar{
+			{Name: "KUBERNETES_SERVICE_HOST", Value: "2001:db8::1"},
+			{Name: "KUBERNETES_SERVICE_PORT", Value: "6443"},
+			{Name: "A", Value: "b"},
+		})
+		require.Subset(s, hostPaths(ds), directories)
+		require.Subset(s, hostPaths(ds), map[string]string{"runtime": snap + "common/run", "namespaces": "/run/netns"})
+		require.Equal(s, 10, ds.Spec.UpdateStrategy.RollingUpdate.MaxUnavailable.IntValue())
+		require.Equal(s, "pull", pod.Spec.ImagePullSecrets[0].Name)
+		require.Equal(s, "b", pod.Labels["a"])
+		require.ElementsMatch(s, []string{"a", "checksum/conflist-template"}, slices.Collect(maps.Keys(pod.Annotations)))
+		require.Equal(s, map[string]any{"conflist.template": conflist}, all["ConfigMap/cnikit"]["data"])
+	})
+	s.run("uninstall", func(s tools) {
+		all := s.template(append(flags, everyComponent, "--set=networkPolicy=true,uninstall=true")...)
+		ds := s.daemonSet(all, "cnikit-uninstall")
+		require.Equal(s, []string{"-plugin=ptp", "-vni=7"}, ds.Spec.Template.Spec.InitContainers[0].Args)
+		require.Subset(s, hostPaths(ds), directories)
+		require.ElementsMatch(s, slices.Collect(maps.Keys(s.decode(s.read("uninstall.yaml")))),
+			slices.Collect(maps.Keys(all)))
+	})
+	s.run("Prometheus", func(s tools) {
+		all := s.template("--set=monitoring=true,podMonitor.enabled=true,podMonitor.interval=15s",
+			"--set=prometheusRule.enabled=true,prometheusRule.labels.release=stack")
+		var rules map[string]any
+		require.NoError(s, yaml.Unmarshal([]byte(s.read("monitoring/rules.yaml")), &rules))
+		require.Equal(s, rules, all["PrometheusRule/cnikit"]["spec"])
+		rule := unstructured.Unstructured{Object: all["PrometheusRule/cnikit"]}
+		require.Equal(s, "stack", rule.GetLabels()["release"])
+		pod := s.daemonSet(all, "cnikit").Spec.Template
+		require.Equal(s, map[string]any{
+			"selector":            map[string]any{"matchLabels": map[string]any{"app.kubernetes.io/name": "cnikit"}},
+			"podMetricsEndpoints": []any{map[string]any{"port": pod.Spec.Containers[0].Ports[0].Name, "interval": "15s"}},
+		}, all["PodMonitor/cnikit"]["spec"])
+	})
+	s.run("the schema lists the distributions", func(s tools) {
+		var presets map[string]any
+		require.NoError(s, yaml.Unmarshal([]byte(s.read("chart/files/distributions.yaml")), &presets))
+		var schema struct {
+			Properties struct{ Distribution struct{ Enum []string } }
+		}
+		require.NoError(s, yaml.Unmarshal([]byte(s.read("chart/values.schema.json")), &schema))
+		require.ElementsMatch(s, slices.Collect(maps.Keys(presets)), schema.Properties.Distribution.Enum)
+	})
+}
+
+func TestBadValues(t *testing.T) {
+	t.Parallel()
+	s := newTools(t)
+	for values, wants := range map[string][]string{
+		"advertize=true,distribution=k4s,plugin=macvlan,directories.plugins=bin,httpPort=0,gc=yes," +
+			"extraArgs={mtu=1},image.repository=cnikit:v2,apiServer.host=192.0.2.1:6443,maxUnavailable=0": {
+			"'advertize'", "/distribution", "'k3s'", "/plugin", "/directories/plugins", "/httpPort", "/gc",
+			"/extraArgs/0", "/image/repository", "/apiServer/host", "/maxUnavailable",
+		},
+		"podMonitor.enabled=true":                {"also set monitoring=true"},
+		"policyPublish=true,networkPolicy=false": {"also set networkPolicy=true"},
+		"extraArgs={--plugin=ptp}":               {`"--plugin=ptp"`, "set the value plugin"},
+	} {
+		out, err := s.helm("template", "cnikit", s.chart, "--set="+values).CombinedOutput()
+		require.Error(t, err, values)
+		for _, want := range wants {
+			require.Contains(t, string(out), want)
+		}
+	}
+}
