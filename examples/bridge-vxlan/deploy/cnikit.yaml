@@ -118,10 +118,12 @@ spec:
             - name: NODE_NAME
               valueFrom:
                 fieldRef:
+                  apiVersion: v1 # without the default, a server-side apply conflicts with kubectl's
                   fieldPath: spec.nodeName
             - name: POD_NAME # a second agent on the node names this one
               valueFrom:
                 fieldRef:
+                  apiVersion: v1
                   fieldPath: metadata.name
             - name: CNIKIT_PROC_SYS # /proc/sys is read-only in a container that is not privileged
               value: /host/proc/sys

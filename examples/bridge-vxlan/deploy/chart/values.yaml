@@ -1,5 +1,8 @@
 # The values of the chart. A cluster has one release, and its objects always have the name cnikit. Install it into
 # kube-system, or into another namespace with the Pod Security level privileged.
+#
+# To take over from kubectl, set the values of your components and add --take-ownership --server-side=false. Without
+# the second flag kubectl still owns its fields, and they stay when you turn a value off.
 
 image:
   repository: localhost/cnikit
