@@ -160,7 +160,7 @@ func dump[T any](c *Conn, op, object string, read func() ([]T, error)) ([]T, err
 	var err error
 	for range dumpTries {
 		err = c.exchange(func() (err error) {
-			items, err = read()
+			items, err = readAfterRest(read)
 			return err
 		})
 		if err == nil {
@@ -171,4 +171,16 @@ func dump[T any](c *Conn, op, object string, read func() ([]T, error)) ([]T, err
 		}
 	}
 	return items, &Error{Op: op, Object: object, Err: ErrPartial}
+}
+
+// readAfterRest repeats a dump while an earlier one occupies the socket. Version 1.3.0 of the library abandons an
+// interrupted dump, and the kernel then refuses others. Each attempt discards at least one datagram of the rest.
+func readAfterRest[T any](read func() ([]T, error)) (items []T, err error) {
+	const mostDatagrams = 1 << 16
+	for range mostDatagrams {
+		if items, err = read(); !errors.Is(err, syscall.EBUSY) {
+			break
+		}
+	}
+	return items, err
 }

@@ -2,9 +2,13 @@ package nl_test
 
 import (
 	"errors"
+	"fmt"
 	"net"
 	"net/netip"
+	"sync"
+	"sync/atomic"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
@@ -244,4 +248,34 @@ func TestBriefLinksAgreeWithWholeOnes(t *testing.T) {
 	}
 	require.ErrorIs(t, errOf(c.BriefLink("absent")), nl.ErrNotFound)
 	require.ErrorIs(t, errOf(c.BriefLinkByIndex(9999)), nl.ErrNotFound)
+}
+
+// The oldest library stops reading at the first interrupted part of a dump.
+func TestAnInterruptedDumpDoesNotBlockTheSocket(t *testing.T) {
+	testenv.Kernel(t, testenv.Veth)
+	c := open(t)
+	for i := range 150 { // many datagrams
+		require.NoError(t, c.AddLink(&netlink.Veth{LinkAttrs: attrs(fmt.Sprint("a", i)), PeerName: fmt.Sprint("b", i)}))
+	}
+	other, err := nl.OpenIn(c.NS())
+	require.NoError(t, err)
+	defer other.Close()
+	var changing sync.WaitGroup
+	var done atomic.Bool
+	changing.Go(func() {
+		defer done.Store(true)
+		for i := range 100 {
+			assert.NoError(t, other.AddLink(&netlink.Bridge{LinkAttrs: attrs(fmt.Sprint("c", i))}))
+			time.Sleep(time.Millisecond)
+		}
+	})
+	defer changing.Wait()
+	for !done.Load() {
+		if _, err := c.Links(); !errors.Is(err, nl.ErrPartial) {
+			require.NoError(t, err)
+		}
+	}
+	links, err := c.Links()
+	require.NoError(t, err)
+	require.GreaterOrEqual(t, len(links), 400)
 }
