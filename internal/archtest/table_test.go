@@ -208,7 +208,7 @@ var table = []row{
 		why: "the only place where allocation meets the protocol",
 	},
 	{
-		path: "ipam/orphan", own: []string{"cni/netif", "ipam"},
+		path: "ipam/orphan", own: []string{"cni/netif", "internal/nl", "ipam"},
 		why: "one rule for all programs that free leases without a DEL; it reads the kernel, which `ipam` must not",
 	},
 	{

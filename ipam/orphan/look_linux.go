@@ -12,8 +12,10 @@ import (
 	"strconv"
 	"strings"
 	"syscall"
+	"time"
 
 	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/internal/nl"
 	"github.com/cnikit/cnikit/ipam"
 )
 
@@ -86,8 +88,20 @@ func (l link) isUplink(subnets []netip.Prefix) bool {
 	return len(l.addresses) > 0 && len(subnets) > 0
 }
 
-// read returns the interfaces of a namespace, and notes its pairs with the host.
-func (s *search) read(path string) ([]link, error) {
+// read repeats readOnce for some seconds while a burst of changes, as on a node that starts many pods, interrupts it.
+func (s *search) read(path string) (links []link, err error) {
+	const tries, pause = 100, 50 * time.Millisecond
+	for range tries {
+		if links, err = s.readOnce(path); !errors.Is(err, nl.ErrPartial) {
+			break
+		}
+		time.Sleep(pause)
+	}
+	return links, err
+}
+
+// readOnce returns the interfaces of a namespace, and notes its pairs with the host.
+func (s *search) readOnce(path string) ([]link, error) {
 	n, err := netif.Open(path)
 	if err != nil {
 		return nil, err
