@@ -5,7 +5,8 @@
 // and a [Problem] for each unusable value. A [Backend] writes a topology to the data path as targets of one
 // [reconcile.Engine]. A [Tracker] connects the three, and [Run] is a complete node agent:
 //
-//	err := overlay.Run(ctx, source, backend, overlay.RunOptions{Tracker: overlay.TrackerOptions{Local: overlay.Local{NodeName: "node-a"}}})
+//	tracker := overlay.TrackerOptions{Local: overlay.Local{NodeName: "node-a"}}
+//	err := overlay.Run(ctx, source, backend, overlay.RunOptions{Tracker: tracker})
 //
 // A [Policy] chooses the addresses of nodes, in either family, and the paths between them.
 // Nodes may advertise the [Parameters] of their tunnel. With [CacheOptions] an agent starts without its source.

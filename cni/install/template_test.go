@@ -20,8 +20,10 @@ const reference = `{"cniVersion": "1.0.0", "name": {{json .Name}}, "plugins": [
 		"type": "bridge", "bridge": {{json .Bridge}}, "isGateway": true, "hairpinMode": {{not .NoHairpin}}, "mtu": {{.MTU}},
 		"ipam": {
 			"type": "host-local", "dataDir": {{json .DataDir}},
-			"ranges": [{{range $i, $s := .Subnets}}{{if $i}}, {{end}}[{"subnet": {{json .Prefix}}, "gateway": {{json .FirstGateway}}}]{{end}}],
-			"routes": [{{range $i, $s := .Subnets}}{{if $i}}, {{end}}{"dst": "{{if eq .Family 4}}0.0.0.0/0{{else}}::/0{{end}}"}{{end}}]
+			"ranges": [{{range $i, $s := .Subnets}}{{if $i}}, {{end}}
+				[{"subnet": {{json .Prefix}}, "gateway": {{json .FirstGateway}}}]{{end}}],
+			"routes": [{{range $i, $s := .Subnets}}{{if $i}}, {{end}}
+				{"dst": "{{if eq .Family 4}}0.0.0.0/0{{else}}::/0{{end}}"}{{end}}]
 		}
 	}{{range .Chained}}, {{json .}}{{end}}
 ]}`
@@ -97,8 +99,10 @@ func TestTemplate(t *testing.T) {
 		n.ReadyFile, n.TunnelDevice = "/run/ready", "tun0"
 		got, err := render(t,
 			`{"cniVersion": "1.1.0", "cniVersions": ["1.0.0"], "name": "pods", "plugins": [{"type": "script.sh",
-			"all": [{{json .Bridge}}, {{json .ReadyFile}}, {{json .TunnelDevice}}, {{json .BridgeType}}, {{json .IPAMType}}, {{.ForceAddress}},
-				{{(index .Subnets 0).Family}}, {{(index .Subnets 1).Family}}, {{json (index .Subnets 0).FirstGateway}}, {{json "<&>"}}]}]}`, n)
+			"all": [{{json .Bridge}}, {{json .ReadyFile}}, {{json .TunnelDevice}},
+				{{json .BridgeType}}, {{json .IPAMType}}, {{.ForceAddress}},
+				{{(index .Subnets 0).Family}}, {{(index .Subnets 1).Family}},
+				{{json (index .Subnets 0).FirstGateway}}, {{json "<&>"}}]}]}`, n)
 		require.NoError(t, err)
 		var doc struct{ Plugins []struct{ All []any } }
 		require.NoError(t, json.Unmarshal(got, &doc))

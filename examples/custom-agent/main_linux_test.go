@@ -2,6 +2,7 @@ package main
 
 import (
 	"bytes"
+	"context"
 	"fmt"
 	"io"
 	"net"
@@ -114,10 +115,11 @@ func (n *node) command(t *testing.T, args ...string) (string, error) {
 }
 
 func (n *node) get(page string) string {
-	transport := &http.Transport{DisableKeepAlives: true, Dial: func(network, address string) (conn net.Conn, _ error) {
+	dial := func(_ context.Context, network, address string) (conn net.Conn, _ error) {
 		err := n.Do(func() (err error) { conn, err = net.Dial(network, address); return err })
 		return conn, err
-	}}
+	}
+	transport := &http.Transport{DisableKeepAlives: true, DialContext: dial}
 	answer, err := (&http.Client{Transport: transport}).Get("http://127.0.0.1:9655" + page)
 	if err != nil {
 		return err.Error()

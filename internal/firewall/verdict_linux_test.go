@@ -186,7 +186,8 @@ func TestJudgeIptables(t *testing.T) {
 
 // firewalld has the structure and the kinds of rules of firewalld's defaults.
 const firewalld = `table inet firewalld {
-	chain filter_PREROUTING { type filter hook prerouting priority 10; meta nfproto ipv6 fib saddr . mark . iif oif missing drop; }
+	chain filter_PREROUTING { type filter hook prerouting priority 10;
+		meta nfproto ipv6 fib saddr . mark . iif oif missing drop; }
 	chain allow { tcp dport 22 ct state { new, untracked } accept; }
 	chain public { jump allow; meta l4proto { icmp, ipv6-icmp } accept; reject with icmpx admin-prohibited; }
 	chain forward_public { reject with icmpx admin-prohibited; }

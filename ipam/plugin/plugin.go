@@ -291,6 +291,20 @@ func (s server) status(ctx context.Context, r *cni.Request[Config]) error {
 // number of leases while only cnikit-ipam writes there. If the directory does not exist, every
 // address is free.
 func CheckFree(ctx context.Context, configuration []byte) error {
+	return eachPool(configuration, func(pool *ipam.Pool) error { return pool.Status(ctx) })
+}
+
+// Usage returns the use of each range set of a network, for metrics. It reads the same directories as [CheckFree].
+func Usage(ctx context.Context, configuration []byte) (sets []ipam.SetUsage, _ error) {
+	err := eachPool(configuration, func(pool *ipam.Pool) error {
+		usage, err := pool.Usage(ctx)
+		sets = append(sets, usage.Sets...)
+		return err
+	})
+	return sets, err
+}
+
+func eachPool(configuration []byte, visit func(*ipam.Pool) error) error {
 	list, err := document.ParseConflist(configuration)
 	if err != nil {
 		return fmt.Errorf("read network configuration: %w", err)
@@ -303,7 +317,7 @@ func CheckFree(ctx context.Context, configuration []byte) error {
 			continue
 		}
 		if c.IPAM.Type == Type || c.IPAM.Type == referenceType {
-			errs = append(errs, c.checkFree(ctx, list.Name))
+			errs = append(errs, c.withPool(list.Name, visit))
 		}
 	}
 	return errors.Join(errs...)
@@ -312,7 +326,7 @@ func CheckFree(ctx context.Context, configuration []byte) error {
 // referenceType is the type of the reference plugin, which uses the same directory.
 const referenceType = "host-local"
 
-func (c Config) checkFree(ctx context.Context, network string) error {
+func (c Config) withPool(network string, visit func(*ipam.Pool) error) error {
 	sets, err := c.RangeSets()
 	if err != nil {
 		return err
@@ -325,7 +339,7 @@ func (c Config) checkFree(ctx context.Context, network string) error {
 	if err != nil {
 		return err
 	}
-	return pool.Status(ctx)
+	return visit(pool)
 }
 
 // checkFamilies refuses more addresses than a result of the request's version can contain: before

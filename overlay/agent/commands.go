@@ -214,7 +214,8 @@ Compares leases, interfaces and cached results with the pods of the runtime, and
 for each attachment that the runtime does not list. It keeps an attachment that is younger
 than -gc-grace or whose network namespace still exists, and skips networks with disableGC.
 It does not delete anything if the list cannot be read whole. Without -cri-socket the cached
-results are the list, so a pod that has ended without a DEL still counts.`,
+results are the list, so a pod that has ended without a DEL still counts. Without both,
+-dry-run still shows the leases that lack an interface.`,
 		Run: func(ctx context.Context, f *cli.Flags) error {
 			if err := o.configure(ctx, f); err != nil {
 				return err

@@ -10,6 +10,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/cnikit/cnikit/ipam"
 	"github.com/cnikit/cnikit/overlay/agent/internal/gc"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
 	"github.com/cnikit/cnikit/overlay/agent/internal/probe"
@@ -52,6 +53,29 @@ func (a *agent) ownMetrics() []Metric {
 			func() float64 { return float64(len(a.lastReport().Warnings)) }),
 		gauge("cnikit_agent_pod_mtu_bytes", "MTU of pods; 0 while it is unknown.",
 			func() float64 { return float64(a.lastReport().MTU) }),
+		{
+			Name: "cnikit_agent_pod_addresses", Labels: []string{"family", "state"}, Read: a.readAddresses,
+			Help: "Addresses for the pods of this node, by family and state: used or free.",
+		},
+	}
+}
+
+// readAddresses reports the fullest range set of each family, because a pod needs an address of every set.
+func (a *agent) readAddresses(add func(float64, ...string)) {
+	free := func(f ipam.Figures) uint64 { return f.Size - f.Used }
+	fullest := map[string]ipam.Figures{}
+	for _, set := range a.files.Usage() {
+		family := "ipv6"
+		if set.Ranges[0].Range.Start.Is4() {
+			family = "ipv4"
+		}
+		if other, ok := fullest[family]; !ok || free(set.Figures) < free(other) {
+			fullest[family] = set.Figures
+		}
+	}
+	for family, figures := range fullest {
+		add(float64(figures.Used), family, "used")
+		add(float64(free(figures)), family, "free")
 	}
 }
 

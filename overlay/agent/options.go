@@ -139,7 +139,11 @@ func (o *options) loadFiles(ctx context.Context) error {
 	if o.StatusFile != "" {
 		s.RunDir = filepath.Dir(o.StatusFile)
 	}
-	s.Load(ctx, o.Log)
+	log := slog.New(slog.DiscardHandler) // the other commands print results, not a log
+	if command := o.flags.Name(); command == "run" || command == "install" {
+		log = o.Log
+	}
+	s.Load(ctx, log)
 	return nil
 }
 

@@ -278,7 +278,7 @@ func (a *agent) pluginWarnings() []string {
 	}
 	links, _ := host.Links() // the targets report the error
 	for _, link := range links {
-		if owner, ours := host.Owner(a.opts.Network, link); ours && owner.Plugin == "ptp" && first.Bridge != "" {
+		if owner, ours := host.Owner(a.opts.Network, link); ours && owner.Plugin == conflist.PTPType && first.Bridge != "" {
 			return []string{
 				fmt.Sprintf("pods of cnikit-ptp, such as the pod at %s, do not reach the pods on %s; create them again",
 					link.Name, first.Bridge),

@@ -195,3 +195,15 @@ func TestTheAgentCollectsAndChecks(t *testing.T) {
 			strings.HasPrefix(r.Warnings[0], "CHECK of network cnikit: broken: live/eth0")
 	})
 }
+
+// The base manifest mounts neither the socket of the runtime nor its cache, and its template is absent.
+func TestADryRunDoesNotNeedTheListOfTheRuntime(t *testing.T) {
+	t.Parallel()
+	h := gcHost(t, "-gc-grace=0s", "-conflist-template", "/no-such-template")
+	h.runPod(t, "live")
+	assert.Equal(t, "nothing to do\n", h.cli(t, exitOK, "gc", "-dry-run"))
+	h.put(t, "leases/cnikit/10.207.13.99", "lost\r\neth0")
+	assert.Regexp(t, "^network cnikit: stale: lost/eth0 with 10.207.13.99\n", h.cli(t, exitFindings, "gc", "-dry-run"))
+	assert.Contains(t, h.cli(t, exitFailed, "gc"), "mount the cache of the runtime")
+	assert.Len(t, h.leases(t), 3)
+}

@@ -122,9 +122,8 @@ func (h *host) socket() string { return h.statusFile() + ".sock" }
 
 // unixTransport sends all requests to a socket.
 func unixTransport(path string) *http.Transport {
-	return &http.Transport{
-		DisableKeepAlives: true, Dial: func(string, string) (net.Conn, error) { return net.Dial("unix", path) },
-	}
+	dial := func(context.Context, string, string) (net.Conn, error) { return net.Dial("unix", path) }
+	return &http.Transport{DisableKeepAlives: true, DialContext: dial}
 }
 
 func (h *host) awaitSocket(t *testing.T) {

@@ -86,13 +86,17 @@ func scrapeHealthyAndDamaged(t *testing.T) (healthy, damaged string) {
 	for began := time.Now(); unsettled.MatchString(healthy); time.Sleep(10 * step) {
 		require.Less(t, time.Since(began), patience, healthy)
 		healthy = a.serves(t, "/metrics", "cnikit_agent_ready 1", "source_up 1",
-			"cnikit_agent_warnings 0", "unreachable_peers 0")
+			"cnikit_agent_warnings 0", "unreachable_peers 0", `addresses{family="ipv4",state="free"} 252`)
 	}
 	b.do(t, "iptables -I INPUT -p udp -j DROP")
+	for i := 10; i < 250; i++ {
+		a.put(t, fmt.Sprint("leases/cnikit/10.244.1.", i), fmt.Sprint("pod", i))
+	}
 	a.put(t, "net.d/00-other.conf", "{}")
 	a.causeDrift(t)
 	a.publish(t, append(c.nodes, member("c", "192.0.2.2", "10.244.3.0/24", "fd00:3::/64"))...)
-	a.serves(t, "/metrics", "unreachable_peers 1", `{kind="duplicate-address"} 1`, "cnikit_agent_warnings 1")
+	a.serves(t, "/metrics", "unreachable_peers 1", `{kind="duplicate-address"} 1`, "cnikit_agent_warnings 1",
+		`addresses{family="ipv4",state="used"} 241`)
 	a.raw(t, "{")
 	a.do(t, "ip link del eth0")
 	return healthy, a.serves(t, "/metrics", "cnikit_agent_ready 0", "source_up 0",

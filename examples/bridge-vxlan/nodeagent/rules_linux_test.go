@@ -82,7 +82,7 @@ func TestUninstallRemovesThePortsOfADeadPod(t *testing.T) {
 	h.end(t)
 	require.NoError(t, server.Close())
 	require.NoError(t, p.ns.Remove())
-	require.Eventually(t, func() bool { return h.do(t, "ip link show master cni0") == "" }, patience, 20*time.Millisecond)
+	h.shows(t, "ip link show type veth", ": veth", 0)
 	require.Contains(t, h.do(t, "nft list ruleset"), "8080")
 
 	out, err := h.uninstall(t)

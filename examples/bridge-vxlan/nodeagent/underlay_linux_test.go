@@ -66,7 +66,9 @@ func TestRunningPodsFollowTheMTU(t *testing.T) {
 		h.shows(t, "cat "+h.conflist(), fmt.Sprint(`"mtu": `, mtu), 1)
 		pods = append(pods, h.runPod(t, fmt.Sprint("new", mtu)))
 		requireMTU(t, mtu, pods...)
-		h.shows(t, "ip link show cni0", fmt.Sprint("mtu ", mtu), 1)
+		if pluginOf(t) == "bridge" {
+			h.shows(t, "ip link show cni0", fmt.Sprint("mtu ", mtu), 1)
+		}
 		require.NoError(t, pods[0].check(t))
 	}
 	hidden := h.newPod(t, "hidden")
@@ -75,7 +77,8 @@ func TestRunningPodsFollowTheMTU(t *testing.T) {
 	h.do(t, "ip link set eth0 mtu 1500")
 	h.warned(t, "do not have the MTU 1450, and their namespaces are not visible")
 	(&host{ns: pods[0].ns}).shows(t, "ip link show eth0", "mtu 1290", 1)
-	h.do(t, "ip link add vethother mtu 1480 master cni0 type veth peer name other")
+	master := map[string]string{"bridge": "master cni0"}[pluginOf(t)]
+	h.do(t, "ip link add vethother mtu 1480 "+master+" type veth peer name other")
 	require.NoError(t, hidden.del(t))
 	h.unwarned(t)
 	h.shows(t, "ip link show vethother", "mtu 1480", 1)

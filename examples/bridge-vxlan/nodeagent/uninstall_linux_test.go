@@ -30,9 +30,9 @@ func TestUninstallRemovesEverything(t *testing.T) {
 	other := h.path("net.d", "99-other.conflist")
 	require.NoError(t, install.WriteFile(other, install.File{Content: []byte("{}")}))
 
-	removed := ""
+	removed, ofPlugin := "", map[string]string{"bridge": "interface cni0", "ptp": "plugin " + h.path("bin", "cnikit-ptp")}
 	for _, thing := range []string{
-		"conflist " + h.conflist(), "interface cni0", "interface cnikit.5000", "status file " + h.statusFile(),
+		"conflist " + h.conflist(), ofPlugin[pluginOf(t)], "interface cnikit.5000", "status file " + h.statusFile(),
 		"stored topology " + h.path("leases", ".cnikit-topology-cnikit"),
 		"plugin " + h.path("bin", "cnikit-bridge"), "plugin " + h.path("bin", "cnikit-ipam"),
 		"plugin " + h.path("bin", "cnikit-portmap"),
@@ -79,8 +79,10 @@ func TestUninstallRemovesNothingWhilePodsAreAttached(t *testing.T) {
 	}
 	refused(`1 interfaces of pods of network "cnikit" are attached, such as \w+`)
 	assert.Empty(t, with.Diff(h.state(t)))
-	h.do(t, "ip link del cni0")
-	refused(`1 interfaces of pods of network "cnikit" are attached, such as \w+`)
+	if pluginOf(t) == "bridge" {
+		h.do(t, "ip link del cni0")
+		refused(`1 interfaces of pods of network "cnikit" are attached, such as \w+`)
+	}
 
 	h.do(t, "ip link add cni0 type bridge") // a bridge of any plugin
 	require.NoError(t, p.del(t))

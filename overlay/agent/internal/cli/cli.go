@@ -137,7 +137,7 @@ func (p Program) help(args []string) error {
 func (p Program) helpOf(c Command) {
 	usage := strings.TrimSpace(p.Name + " " + c.Name + " " + c.Usage)
 	fmt.Fprintf(p.Stdout, "Usage: %s\n\n%s\n", usage, strings.TrimSpace(c.Text))
-	c.newFlags().print(p.Stdout)
+	c.newFlags().describe(p.Stdout)
 }
 
 // Version formats the build information of a program as a line. A stamp replaces the version of the module.

@@ -61,7 +61,7 @@ func (f *Flags) Group(title string, define ...func(*flag.FlagSet)) {
 // Hide omits the present groups from the help.
 func (f *Flags) Hide() { f.groups = nil }
 
-func (f *Flags) print(to io.Writer) {
+func (f *Flags) describe(to io.Writer) {
 	for _, g := range f.groups {
 		fmt.Fprintf(to, "\n%s:\n", g.title)
 		g.flags.SetOutput(to)

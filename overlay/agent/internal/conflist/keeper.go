@@ -13,6 +13,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	"github.com/cnikit/cnikit/cni/install"
@@ -23,7 +24,7 @@ import (
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-// A Keeper keeps conflist and executables as targets of an engine. It is not safe for concurrent use.
+// A Keeper keeps conflist and executables as targets of an engine. Only [Keeper.Usage] is safe for concurrent use.
 type Keeper struct {
 	Settings
 	MadeFor []netip.Prefix // Pod CIDRs of the present conflist; nil: unknown
@@ -40,6 +41,8 @@ type Keeper struct {
 	discord string   // logged reason why the conflist lacks versions
 	ignored error    // why hostPort is ignored
 	full    []string // last warnings of ranges without a free address
+
+	usage atomic.Pointer[[]ipam.SetUsage]
 }
 
 // NewKeeper returns a keeper whose conflist waits for the given targets, and for the executables. It does not wait for
@@ -179,6 +182,9 @@ func (k *Keeper) HostPorts() string {
 	return "as in the conflist"
 }
 
+// Usage returns the use of the range sets at the last call of [Keeper.Warnings].
+func (k *Keeper) Usage() []ipam.SetUsage { return *cmp.Or(k.usage.Load(), new([]ipam.SetUsage)) }
+
 // leasesTimeout limits the wait of a round for the lock of the leases, which a plugin that hangs may hold.
 const leasesTimeout = 250 * time.Millisecond
 
@@ -191,6 +197,9 @@ func (k *Keeper) fullRanges(ctx context.Context) []string {
 	}
 	ctx, cancel := context.WithTimeout(ctx, leasesTimeout)
 	defer cancel()
+	if usage, err := plugin.Usage(ctx, conflist); err == nil {
+		k.usage.Store(&usage)
+	}
 	var full *ipam.ExhaustedError
 	switch err := plugin.CheckFree(ctx, conflist); {
 	case errors.As(err, &full):

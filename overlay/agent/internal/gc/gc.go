@@ -248,6 +248,7 @@ func (s Settings) checkPods(ctx context.Context, list *chain.List, note func(res
 		return nil
 	}
 	suspects := map[cni.Attachment]bool{}
+	s.DryRun = false // CHECK needs the cached results
 	for _, again := range []bool{false, true} {
 		if again && (len(suspects) == 0 || !host.Pause(ctx, checkAgain)) {
 			break

@@ -33,6 +33,7 @@ type trace struct {
 	netns   string        // from the result cache
 	leases  []netip.Addr
 	written time.Time // of its newest file
+	linked  bool      // it has a marked interface
 	verdict orphan.Verdict
 
 	listed, running bool // according to the runtime
@@ -180,10 +181,15 @@ func (all traces) addLinks(network string) error {
 	links, err := host.Links()
 	for _, link := range links {
 		if o, ok := netif.ParseOwner(link.Alias); ok && o.Network == network {
-			all.of(o.ContainerID, o.IfName)
+			all.of(o.ContainerID, o.IfName).linked = true
 		}
 	}
 	return err
+}
+
+// lacksList reports whether neither the runtime nor its cache can be asked for the pods.
+func (s Settings) lacksList() bool {
+	return s.Sandboxes == nil && len(s.cachesWith(libcniResults))+len(s.cachesWith(chainResults)) == 0
 }
 
 func (all traces) addCached(s Settings, network string) error {
@@ -194,10 +200,16 @@ func (all traces) addCached(s Settings, network string) error {
 			Fix: "name only the cache of the runtime",
 		}
 	}
-	if decides && len(all) > 0 && len(dirs)+len(chainDirs) == 0 {
+	if s.lacksList() && s.DryRun { // the interfaces show the pods that still run
+		for _, t := range all {
+			t.listed = t.linked
+		}
+		return nil
+	}
+	if s.lacksList() && len(all) > 0 {
 		return &cni.FieldError{
 			Key: "-result-cache", Value: s.Caches, Reason: "lacks the directory results or attachments",
-			Fix: "name the cache of the runtime, or give -cri-socket",
+			Fix: "name or mount the cache of the runtime, or give -cri-socket",
 		}
 	}
 	entries, err := s.runner().Cached(nil)

@@ -1,0 +1,59 @@
+package nodeagent
+
+import (
+	"testing"
+
+	"github.com/stretchr/testify/require"
+)
+
+// The tests with pods pass with -plugin=ptp, too: their hosts take the flag from the name of this test.
+func TestWithPTP(t *testing.T) {
+	if !long(t) {
+		return
+	}
+	for name, test := range map[string]func(*testing.T){
+		"damage":              TestDamageIsRepairedOrReported,
+		"new Pod CIDRs":       TestNodeIsRecreatedWithOtherPodCIDRs,
+		"MTU":                 TestRunningPodsFollowTheMTU,
+		"kills":               TestKillsDuringChurnLoseNoPacket,
+		"boot":                TestANodeBootsWhileTheAPIServerHangs,
+		"direct paths":        TestPoliciesChooseAddressAndPath,
+		"masquerading":        TestPodsReachTheWorld,
+		"firewall":            TestTheAgentBesideAFirewall,
+		"former bridge":       TestPodsStartBesideAFormerBridge,
+		"host ports":          TestHostPort,
+		"full range":          TestAFullRangeIsReported,
+		"failed update":       TestAFailedUpdateLeavesTheNodeReady,
+		"services":            TestServesAddressesAndNotices,
+		"policies":            TestPoliciesHoldFromTheFirstPacketAndThroughRestarts,
+		"closed policies":     TestPoliciesFailClosedWithoutTheAPIServer,
+		"extensions":          TestHostsExtensions,
+		"GC and CHECK":        TestTheAgentCollectsAndChecks,
+		"uninstall":           TestUninstallRemovesEverything,
+		"uninstall with pods": TestUninstallRemovesNothingWhilePodsAreAttached,
+		"ports of a dead pod": TestUninstallRemovesThePortsOfADeadPod,
+	} {
+		t.Run(name, test)
+	}
+}
+
+func TestPodsOfTheFormerPluginAreReported(t *testing.T) {
+	t.Parallel()
+	h := newHost(t)
+	h.publish(t, nodeA())
+	flags := []string{"-bin-dir", h.path("bin"), "-executables", imageDir(t)}
+	h.start(t, append(flags, "-plugin=ptp")...)
+	h.status(t, isCalm)
+	old := h.runPod(t, "old")
+	h.end(t)
+
+	h.start(t, flags...)
+	h.warned(t, "pods of cnikit-ptp")
+	h.shows(t, "cat "+h.conflist(), "cnikit-bridge", 1)
+	h.runPod(t, "new")
+	require.NoError(t, old.ns.Remove())
+	h.end(t)
+
+	h.start(t, append(flags, "-plugin=ptp")...)
+	h.warned(t, "cni0: is the bridge of another network")
+}
