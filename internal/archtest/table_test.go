@@ -274,7 +274,7 @@ var table = []row{
 	},
 	{path: "overlay/agent", own: []string{
 		"cni", "cni/bridge", "cni/install", "cni/netif", "cni/portmap", "cni/remote/server", "cni/repair", "cni/rules",
-		"ipam/hostlocal", "ipam/plugin",
+		"ipam", "ipam/hostlocal", "ipam/plugin",
 		"overlay", "overlay/agent/internal/...", "overlay/file", "overlay/filter", "reconcile",
 	}, tests: []string{"overlay/vxlan"},
 		why: "the whole agent; Kubernetes, eBPF, gRPC and Prometheus enter only through the features below it"},

@@ -338,3 +338,20 @@ func TestConfigurationOfTheManual(t *testing.T) {
 	require.NoError(t, err)
 	require.Equal(t, []string{"10.244.1.2/24", "fd00:244:1::2/64"}, n.add(t, "a", string(config)))
 }
+
+func TestUsageCountsEachSet(t *testing.T) {
+	n := newNetwork(t)
+	used := func() (counts []uint64) {
+		sets, err := Usage(t.Context(), []byte(n.config(`"ranges":[[{"subnet":"10.9.0.0/29"}],[{"subnet":"fd00::/125"}]]`)))
+		require.NoError(t, err)
+		for _, set := range sets {
+			counts = append(counts, set.Used, set.Size)
+		}
+		return counts
+	}
+	require.Equal(t, []uint64{0, 5, 0, 6}, used())
+	assert.NoDirExists(t, n.dataDir)
+	require.NoError(t, os.MkdirAll(filepath.Join(n.dataDir, "net"), 0o755))
+	require.NoError(t, os.WriteFile(filepath.Join(n.dataDir, "net", "10.9.0.3"), []byte("pod\r\neth0"), 0o600))
+	require.Equal(t, []uint64{1, 5, 0, 6}, used())
+}

@@ -11,6 +11,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
 	"github.com/cnikit/cnikit/overlay/agent/internal/status"
 	"github.com/cnikit/cnikit/reconcile"
