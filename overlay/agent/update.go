@@ -11,6 +11,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
 	"github.com/cnikit/cnikit/overlay/agent/internal/status"
 	"github.com/cnikit/cnikit/reconcile"
@@ -278,7 +279,7 @@ func (a *agent) pluginWarnings() []string {
 	}
 	links, _ := host.Links() // the targets report the error
 	for _, link := range links {
-		if owner, ours := host.Owner(a.opts.Network, link); ours && owner.Plugin == "ptp" && first.Bridge != "" {
+		if owner, ours := host.Owner(a.opts.Network, link); ours && owner.Plugin == conflist.PTPType && first.Bridge != "" {
 			return []string{
 				fmt.Sprintf("pods of cnikit-ptp, such as the pod at %s, do not reach the pods on %s; create them again",
 					link.Name, first.Bridge),
