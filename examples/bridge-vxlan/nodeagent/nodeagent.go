@@ -1,6 +1,6 @@
 // Package nodeagent is the program cnikit-agent: package overlay/agent with the VXLAN backend and all features.
 //
-// ../deploy/operations.md is the manual, and ../deploy/reference.md lists commands, flags, metrics and exit codes.
+// docs/operations.md is the manual, and docs/reference.md lists commands, flags, metrics and exit codes.
 package nodeagent
 
 import (

@@ -29,7 +29,7 @@ const sdk = "../../../overlay/"
 
 func TestReference(t *testing.T) {
 	cnitest.Need(t)
-	const file, update = "../deploy/reference.md",
+	const file, update = "../../../docs/reference.md",
 		cnitest.GoldenUpdate + "=1 go test ./examples/bridge-vxlan/nodeagent -run TestReference"
 	page := "# Reference of cnikit-agent\n\nThis page is generated from the code by\n`" + update +
 		"`.\n[operations.md](operations.md) is the manual.\n"
@@ -49,7 +49,7 @@ func TestReference(t *testing.T) {
 		sourceRows(t, sdk+"agent/internal/probe/probe.go", `a kind of problem: (.*)\.\nconst \w+ = "(\w+)"`, "`$2` | $1")))
 	events := sourceRows(t, sdk+"agent/kube/kube.go", `= "(PodNetwork\w+)" +// (\w+): (.*)`, "`$1` | $2 | $3")
 	page += "\n## Events\n\nWith `-events`, on the agent's Node.\n" + markdownTable("reason | type | meaning", events)
-	page += "\n## Annotations of Nodes\n\n[README.md](README.md#addresses-and-paths) explains their use.\n" +
+	page += "\n## Annotations of Nodes\n\n[install.md](install.md#addresses-and-paths) explains their use.\n" +
 		markdownTable("annotation | meaning",
 			sourceRows(t, sdk+"kube/*.go",
 				`// \w+Annotation(?:Prefix)? is (.*(?:\n\s*//.*)*)\n\s*(?:const )?\w+Annotation(?:Prefix)? += "(.*)"`, "`$2` | $1"))
