@@ -49,7 +49,7 @@ func TestReference(t *testing.T) {
 		sourceRows(t, sdk+"agent/internal/probe/probe.go", `a kind of problem: (.*)\.\nconst \w+ = "(\w+)"`, "`$2` | $1")))
 	events := sourceRows(t, sdk+"agent/kube/kube.go", `= "(PodNetwork\w+)" +// (\w+): (.*)`, "`$1` | $2 | $3")
 	page += "\n## Events\n\nWith `-events`, on the agent's Node.\n" + markdownTable("reason | type | meaning", events)
-	page += "\n## Annotations of Nodes\n\n[install.md](install.md#addresses-and-paths) explains their use.\n" +
+	page += "\n## Annotations of Nodes\n\n[network.md](network.md#addresses-and-paths) explains their use.\n" +
 		markdownTable("annotation | meaning",
 			sourceRows(t, sdk+"kube/*.go",
 				`// \w+Annotation(?:Prefix)? is (.*(?:\n\s*//.*)*)\n\s*(?:const )?\w+Annotation(?:Prefix)? += "(.*)"`, "`$2` | $1"))
@@ -80,7 +80,7 @@ func commandSection(t *testing.T, name string) string {
 	parts = append(parts, []int{len(help)})
 	_, about, _ := strings.Cut(help[:parts[0][0]], "\n")
 	section := fmt.Sprintf("\n## %s\n%s\n", name, strings.TrimRight(about, "\n"))
-	oneFlag := regexp.MustCompile(`(?m)^  (-.*)\n\s+(.*?)(?: \(default "?([^"]*)"?\))?$`)
+	oneFlag := regexp.MustCompile(`(?m)^  (-.*)\n\s+(.*?)(?: \(default "?([^"\n]*)"?\))?$`)
 	for i, part := range parts[:len(parts)-1] {
 		title, flags, _ := strings.Cut(help[part[0]+2:parts[i+1][0]], ":\n")
 		var rows []string
