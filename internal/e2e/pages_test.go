@@ -94,7 +94,7 @@ func TestEveryBlockHasAProcedure(t *testing.T) {
 	files, err := filepath.Glob("procedures*_test.go")
 	require.NoError(t, err)
 	var used []string
-	call := regexp.MustCompile(`\bo\.(?:run|runOn|retry|try|write)\(t, "([^"]+)"`)
+	call := regexp.MustCompile(`\bo\.(?:run|runOn|retry|write)\(t, "([^"]+)"`)
 	for _, file := range files {
 		source, err := os.ReadFile(file)
 		require.NoError(t, err)
