@@ -1,0 +1,137 @@
+package main
+
+import (
+	"archive/tar"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"net"
+	"net/http"
+	"net/netip"
+	"os"
+	"path"
+	"time"
+
+	"github.com/google/go-containerregistry/pkg/authn"
+	"github.com/google/go-containerregistry/pkg/name"
+	"github.com/google/go-containerregistry/pkg/registry"
+	v1 "github.com/google/go-containerregistry/pkg/v1"
+	"github.com/google/go-containerregistry/pkg/v1/layout"
+	"github.com/google/go-containerregistry/pkg/v1/remote"
+	"github.com/google/go-containerregistry/pkg/v1/remote/transport"
+)
+
+// push uploads the image of a file with all its platforms, and returns its digest, which is the same as in the file.
+func push(ctx context.Context, file, image string) (v1.Hash, error) {
+	tag, err := name.NewTag(image, name.StrictValidation)
+	if err != nil {
+		return v1.Hash{}, fmt.Errorf("image %q: %w; write registry, path and tag, as in registry.example/cnikit:v1",
+			image, err)
+	}
+	dir, err := os.MkdirTemp("", "cnikit-push-")
+	if err != nil {
+		return v1.Hash{}, err
+	}
+	defer func() { _ = os.RemoveAll(dir) }()
+	content, digest, err := openImage(file, dir)
+	if err != nil {
+		return v1.Hash{}, fmt.Errorf("read image %s: %w; name a file of mkimage or of a release", file, err)
+	}
+	err = remote.Push(tag, content, remote.WithContext(ctx), remote.WithAuthFromKeychain(authn.DefaultKeychain))
+	var refused *transport.Error
+	if errors.As(err, &refused) &&
+		(refused.StatusCode == http.StatusUnauthorized || refused.StatusCode == http.StatusForbidden) {
+		return v1.Hash{}, fmt.Errorf("push %s: %w; log in with \"docker login %s\" or \"podman login %[3]s\"",
+			image, err, tag.RegistryStr())
+	}
+	if err != nil {
+		return v1.Hash{}, fmt.Errorf("push %s: %w", image, err)
+	}
+	return digest, nil
+}
+
+// openImage unpacks a file into dir, and returns its only image, or the index of its platforms.
+func openImage(file, dir string) (remote.Taggable, v1.Hash, error) {
+	if err := unpack(file, dir); err != nil {
+		return nil, v1.Hash{}, err
+	}
+	index, err := layout.ImageIndexFromPath(dir)
+	if err != nil {
+		return nil, v1.Hash{}, errors.New("is not an OCI layout")
+	}
+	list, err := index.IndexManifest()
+	if err != nil {
+		return nil, v1.Hash{}, err
+	}
+	if len(list.Manifests) != 1 {
+		return nil, v1.Hash{}, fmt.Errorf("has %d images instead of one", len(list.Manifests))
+	}
+	entry := list.Manifests[0]
+	if entry.MediaType.IsIndex() {
+		platforms, err := index.ImageIndex(entry.Digest)
+		return platforms, entry.Digest, err
+	}
+	image, err := index.Image(entry.Digest)
+	return image, entry.Digest, err
+}
+
+// unpack writes the regular files of a tar file below dir.
+func unpack(file, dir string) error {
+	f, err := os.Open(file)
+	if err != nil {
+		return err
+	}
+	defer f.Close() //nolint:errcheck // nothing was written
+	root, err := os.OpenRoot(dir)
+	if err != nil {
+		return err
+	}
+	defer root.Close() //nolint:errcheck // a directory
+	for files := tar.NewReader(f); ; {
+		header, err := files.Next()
+		switch {
+		case errors.Is(err, io.EOF):
+			return nil
+		case err != nil:
+			return err
+		case header.Typeflag != tar.TypeReg:
+			continue
+		}
+		content, err := io.ReadAll(files)
+		if err != nil {
+			return err
+		}
+		if err := root.MkdirAll(path.Dir(header.Name), 0o700); err != nil {
+			return err
+		}
+		if err := root.WriteFile(header.Name, content, 0o600); err != nil {
+			return err
+		}
+	}
+}
+
+// newRegistry returns a registry that keeps its content in memory.
+func newRegistry() http.Handler {
+	return registry.New(registry.Logger(slog.NewLogLogger(slog.DiscardHandler, slog.LevelInfo)))
+}
+
+// serve prints the address of a new registry, and serves it until ctx ends. Everybody may write to it, so the address
+// must be on loopback.
+func serve(ctx context.Context, address string, stdout io.Writer) error {
+	if a, err := netip.ParseAddrPort(address); err != nil || !a.Addr().IsLoopback() {
+		return fmt.Errorf("address %q: is not a port on loopback; write 127.0.0.1:5000, or 127.0.0.1:0 for any port", address)
+	}
+	listener, err := net.Listen("tcp", address)
+	if err != nil {
+		return err
+	}
+	fmt.Fprintln(stdout, listener.Addr())
+	server := &http.Server{Handler: newRegistry(), ReadHeaderTimeout: time.Minute}
+	defer context.AfterFunc(ctx, func() { _ = server.Close() })()
+	if err := server.Serve(listener); !errors.Is(err, http.ErrServerClosed) {
+		return err
+	}
+	return nil
+}
