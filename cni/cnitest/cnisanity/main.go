@@ -29,6 +29,8 @@ import (
 	"os"
 	"os/signal"
 	"path/filepath"
+	"runtime"
+	"runtime/debug"
 	"syscall"
 
 	"github.com/cnikit/cnikit/cni"
@@ -72,6 +74,9 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 }
 
 func (o *options) run(ctx context.Context, args []string, stdout, stderr io.Writer) (int, error) {
+	if o.version {
+		return kept, writeVersion(stdout)
+	}
 	if o.list {
 		return kept, o.writeList(stdout)
 	}
@@ -87,4 +92,14 @@ func (o *options) run(ctx context.Context, args []string, stdout, stderr io.Writ
 		return again.lead(ctx)
 	}
 	return o.examine(ctx, target, stdout, stderr)
+}
+
+// writeVersion prints the version of the module, which a release and "go install" record.
+func writeVersion(w io.Writer) error {
+	version := "(devel)"
+	if info, ok := debug.ReadBuildInfo(); ok {
+		version = info.Main.Version
+	}
+	_, err := fmt.Fprintf(w, "cnisanity %s %s %s/%s\n", version, runtime.Version(), runtime.GOOS, runtime.GOARCH)
+	return err
 }

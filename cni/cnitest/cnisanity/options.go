@@ -21,7 +21,7 @@ type options struct {
 	args, capabilities         string
 	setup, keep                string
 	runs, skips                string
-	list                       bool
+	list, version              bool
 	seed                       uint64
 	timeout, budget            time.Duration
 	json, junit                string
@@ -103,6 +103,7 @@ func (o *options) register(flags *flag.FlagSet) {
 	flags.StringVar(&o.skips, "skip", "", "leave out the cases whose group/name matches the regular `expression`")
 	flags.BoolVar(&o.list, "list", false,
 		"list the cases with the numbers of their rules, with -v also the rules, and exit; with -json as JSON")
+	flags.BoolVar(&o.version, "version", false, "print the version, and exit")
 	flags.Uint64Var(&o.seed, "seed", 0, "seed `number` of the random choices; default: a new one each time")
 	flags.DurationVar(&o.timeout, "timeout", cnitest.DefaultTimeout, "time limit of one call of the plugin")
 	flags.DurationVar(&o.budget, "budget", 0, "do not start another case after this time; default: no limit")
@@ -120,7 +121,7 @@ func (o *options) register(flags *flag.FlagSet) {
 
 func (o *options) check() error {
 	switch {
-	case o.plugin == "" && !o.list:
+	case o.plugin == "" && !o.list && !o.version:
 		return errors.New("flag -plugin is missing: name the executable, as in cnisanity -plugin /opt/cni/bin/bridge")
 	case o.json == "-" && o.junit == "-":
 		return errors.New("flags -json and -junit cannot both have standard output; give one a file")

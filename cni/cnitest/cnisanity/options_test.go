@@ -170,3 +170,9 @@ func TestDocumentsNameFlagsThatThereAre(t *testing.T) {
 		require.True(t, found[name], "-%s is not documented", name)
 	}
 }
+
+func TestVersion(t *testing.T) {
+	status, stdout, stderr := runInProcess(t, "-version")
+	require.Equal(t, kept, status, stderr)
+	require.Regexp(t, `^cnisanity \S* go1.* \w+/\w+\n$`, stdout)
+}

@@ -4,7 +4,11 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
 	"runtime"
+	"runtime/debug"
 	"slices"
 
 	"github.com/cnikit/cnikit/cni"
@@ -79,8 +83,15 @@ func (a addresses) Handle(ctx context.Context, inv cni.Invocation) ([]byte, erro
 }
 
 // Main serves the plugin with the name of the executable: a plugin of [All], or the reference
-// plugin that it replaces.
+// plugin that it replaces. Without CNI_COMMAND, the argument "version" or "-version" prints the version.
 func Main() {
+	if os.Getenv("CNI_COMMAND") == "" {
+		if len(os.Args) == 2 && slices.Contains([]string{"version", "-version", "--version"}, os.Args[1]) {
+			fmt.Println(describeBuild())
+			return
+		}
+		fmt.Fprintln(os.Stderr, describeBuild()) // as the reference plugins do
+	}
 	runtime.GOMAXPROCS(1) // the steps are sequential, and further threads only cost wake-ups
 	all := All()
 	for name, ours := range map[string]string{
@@ -90,4 +101,16 @@ func Main() {
 		all[name] = all[ours]
 	}
 	all.Main(nil)
+}
+
+// version is set by the linker for builds without a module version.
+var version string
+
+// describeBuild returns name, version, Go release and platform of this program.
+func describeBuild() string {
+	built := version
+	if info, ok := debug.ReadBuildInfo(); ok && built == "" {
+		built = info.Main.Version
+	}
+	return fmt.Sprintf("%s %s %s %s/%s", filepath.Base(os.Args[0]), built, runtime.Version(), runtime.GOOS, runtime.GOARCH)
 }

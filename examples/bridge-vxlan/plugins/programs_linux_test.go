@@ -1,9 +1,11 @@
 package plugins
 
 import (
+	"encoding/json"
 	"maps"
 	"os/exec"
 	"path/filepath"
+	"runtime"
 	"slices"
 	"strings"
 	"testing"
@@ -43,4 +45,27 @@ func TestProgramsOfPlugins(t *testing.T) {
 			"cnikit-loopback": "interface lo",
 		}[name])
 	}
+}
+
+func TestVersion(t *testing.T) {
+	program := cnitest.Build(t, "../cnikit-bridge")
+	want := `^cnikit-bridge \S+ go1\S+ linux/` + runtime.GOARCH + "\n"
+	for _, arg := range []string{"version", "-version", "--version"} {
+		out, err := exec.CommandContext(t.Context(), program, arg).Output()
+		require.NoError(t, err)
+		require.Regexp(t, want+"$", string(out))
+	}
+
+	var stderr strings.Builder
+	byHand := exec.CommandContext(t.Context(), program)
+	byHand.Stderr = &stderr
+	require.Error(t, byHand.Run())
+	require.Regexp(t, want, stderr.String())
+
+	byRuntime := exec.CommandContext(t.Context(), program, "version")
+	byRuntime.Env = []string{"CNI_COMMAND=VERSION"}
+	byRuntime.Stdin = strings.NewReader(`{"cniVersion":"1.1.0"}`)
+	out, err := byRuntime.CombinedOutput()
+	require.NoError(t, err)
+	require.True(t, json.Valid(out), "a runtime must get only the answer: %s", out)
 }

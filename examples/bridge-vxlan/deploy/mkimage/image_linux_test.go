@@ -95,11 +95,13 @@ func TestImage(t *testing.T) {
 			require.Contains(t, out, `"1.1.0"`)
 		}
 	})
-	t.Run("agent has the commit that it was built from", func(t *testing.T) {
-		out, err := r.run(t, "", nil, "/bin/cnikit-agent", "version")
-		require.NoError(t, err, out)
-		require.Contains(t, out, "cnikit-agent "+commit(t.Context()))
-		require.NotContains(t, out, "(devel)")
+	t.Run("programs have the commit that they were built from", func(t *testing.T) {
+		for _, name := range programs() {
+			out, err := r.run(t, "", nil, "/bin/"+name, "version")
+			require.NoError(t, err, out)
+			require.Contains(t, out, name+" "+commit(t.Context()))
+			require.NotContains(t, out, "(devel)")
+		}
 	})
 	t.Run("agent installs the plugins", func(t *testing.T) {
 		require.NoError(t, os.MkdirAll(filepath.Join(string(r), "opt/cni/bin"), 0o755)) // a mount, in the cluster

@@ -5,7 +5,8 @@
 //	go run ./examples/bridge-vxlan/deploy/mkimage -o cnikit.tar
 //
 // The same sources and the same Go version give the same bytes, unless -newest finds newer
-// dependencies. With -bin it uses programs that are already built.
+// dependencies. With -bin it uses programs that are already built. "make image" builds them with the pinned
+// dependencies of a release, and then runs mkimage.
 package main
 
 import (
@@ -104,7 +105,7 @@ func parse(args []string, help io.Writer) (options, error) {
 	f.StringVar(&o.bin, "bin", "",
 		"`directory` with built programs, for several architectures in a subdirectory for each; empty: build them")
 	f.StringVar(&o.version, "version", "",
-		"`text` that \"cnikit-agent version\" prints (default: the commit of the clone)")
+		"`text` that the programs print as their version (default: the commit of the clone)")
 	f.BoolVar(&o.newest, "newest", false, "build with the newest dependencies, not with the lowest ones that go.mod names")
 	switch err := f.Parse(args); {
 	case errors.Is(err, flag.ErrHelp):
