@@ -7,6 +7,7 @@ GO         ?= go
 BIN        := bin
 CACHE      := .cache
 LABFLAGS   ?=
+HELMFLAGS  ?=
 RUN        ?=
 TESTFLAGS  ?=
 BENCH      ?= .
@@ -68,6 +69,30 @@ build: setup ## Build every executable into bin/.
 lab: build ## Run the three-node cluster on this machine (root; LABFLAGS='-keep ...').
 	$(BIN)/cnikit-lab -bin $(BIN) $(LABFLAGS)
 
+PINS := internal/release/pins
+
+# The Go of the pins also builds the command, because the output of gzip depends on the version.
+release: NEWGO = GOTOOLCHAIN=$(shell sed -n 's/^go /go/p; s/^toolchain //p' $(PINS)/go.mod | tail -n 1) $(GO)
+
+# The recipes read these variables from the environment, so that the shell does not interpret their values.
+RELEASE_FLAGS := -version "$$VERSION" -registry "$$REGISTRY"
+IMAGE_FLAGS   := $(RELEASE_FLAGS) -arch "$$ARCH" -programs "$$PROGRAMS"
+
+.PHONY: release image deploy releaser pins
+release: releaser ## Write the files of a release to dist/ (VERSION=v0.1.0; REGISTRY is named in chart and manifest).
+	@$(CACHE)/release dist $(RELEASE_FLAGS)
+image: releaser ## Write the image to cnikit.tar, and with REGISTRY=host/path push it (ARCH=amd64).
+	@$(CACHE)/release image $(IMAGE_FLAGS)
+deploy: releaser ## Build, push and install the network into the current cluster (REGISTRY=host/path, or kind; VALUES=file).
+	@$(CACHE)/release deploy $(IMAGE_FLAGS) -namespace "$${NAMESPACE:-kube-system}" -values "$$VALUES" -- $(HELMFLAGS)
+releaser:
+	@CGO_ENABLED=0 $(NEWGO) build -C internal/release -o $(CURDIR)/$(CACHE)/release .
+
+# Indirect dependencies follow as needed, because their newest versions need not fit together.
+pins: ## Pin the newest Go and the newest dependencies for releases.
+	$(NEWGO) -C $(PINS) get toolchain@latest $$($(GO) list -m -f '{{if not (or .Main .Indirect)}}{{.Path}}@latest{{end}}' all)
+	$(NEWGO) -C $(PINS) mod tidy
+
 .PHONY: test
 test: setup-test ## Run the tests, with the race detector (root; RUN=regexp; CNIKIT_SCALE=1 adds the long ones, CI=true every tier).
 	@GO=$(GO) scripts/test.sh $(TESTFLAGS)
@@ -97,7 +122,7 @@ unit: ## Run the tests that need no rights, without the race detector.
 	$(GO) test -short $(TESTFLAGS) ./...
 
 # The parts of soak, each an hour at most.
-SOAK := cnitest cni datapath ipam rest fuzz peers cilium conformance kubernetes policy outages
+SOAK := cnitest cni datapath ipam rest fuzz peers cilium conformance kubernetes policy outages release
 
 # These parts run the kernel tier in guests: soak-oldest-cni, soak-middle-cni and so on.
 AREAS   := cnitest cni datapath overlay agent rest
@@ -128,9 +153,9 @@ soak-oldest-rest soak-middle-rest:       PACKAGES = $$($(GO) list ./... | grep -
 	./cni/... ./overlay/... ./examples/bridge-vxlan/... $(BPF_PACKAGES) $(TCX_EXAMPLES:%=./examples/%)))
 
 .PHONY: soak $(SOAK:%=soak-%)
-soak: $(SOAK:%=soak-%) ## Run every test at full size (SOAK_SCALE=20), or a part: soak-cnitest, -cni, -datapath, -ipam, -rest, -fuzz, -peers, -cilium, -conformance, -kubernetes, -policy, -outages; on other kernels -oldest-AREA and -middle-AREA (cnitest, cni, datapath, overlay, agent, rest).
+soak: $(SOAK:%=soak-%) ## Run every test at full size (SOAK_SCALE=20), or a part: soak-cnitest, -cni, -datapath, -ipam, -rest, -fuzz, -peers, -cilium, -conformance, -kubernetes, -policy, -outages, -release; on other kernels -oldest-AREA and -middle-AREA (cnitest, cni, datapath, overlay, agent, rest).
 
-$(SOAK:%=soak-%): setup-soak
+$(filter-out soak-release,$(SOAK:%=soak-%)): setup-soak
 soak-cnitest soak-cni soak-datapath soak-ipam soak-rest:
 	CNIKIT_SCALE=$(SOAK_SCALE) CGO_ENABLED=1 timeout 1h $(GO) test -race -count=1 -timeout 1h $(TESTFLAGS) $(PACKAGES)
 $(KERNELS:%=soak-%):
@@ -152,6 +177,8 @@ soak-policy: components
 	timeout 1h $(MAKE) conformance-k8s CONFORMANCE=check POLICY=yes
 soak-outages: components
 	CNIKIT_SCALE=$(SOAK_SCALE) $(GO) test -C internal/e2e -v -count=1 -timeout 1h $(TESTFLAGS) ./agent
+soak-release:
+	timeout 1h scripts/reproduce.sh
 
 .PHONY: conformance
 conformance: setup-guest ## Run the kit on the reference plugins and ours, write docs/conformance.md (root; CASES=regexp PLUGINS=regexp).
@@ -177,6 +204,7 @@ lint: linter ## Run golangci-lint (built from internal/tools).
 	cd internal/e2e && $(CURDIR)/$(CACHE)/golangci-lint run ./...
 	cd internal/cilium && $(CURDIR)/$(CACHE)/golangci-lint run ./...
 	cd internal/peers && $(CURDIR)/$(CACHE)/golangci-lint run ./...
+	cd internal/release && $(CURDIR)/$(CACHE)/golangci-lint run ./...
 
 .PHONY: linter
 linter:
@@ -202,4 +230,4 @@ tidy: ## Tidy go.mod and go.sum of every module.
 
 .PHONY: clean
 clean: ## Remove the built files.
-	rm -rf $(BIN) $(CACHE)
+	rm -rf $(BIN) $(CACHE) dist

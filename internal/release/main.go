@@ -1,7 +1,11 @@
-// Command release builds, pushes and installs the bridge + VXLAN network. "make release" and "make deploy" run it.
+// Command release builds, pushes and installs the bridge + VXLAN network. The targets release, image and deploy of the
+// Makefile run it at the root of a clone. Its flags are their variables, and errors use the names of the variables.
 //
-//	release push FILE IMAGE    pushes an image file of mkimage or of a release, and prints the digest
-//	release registry ADDRESS   serves an empty registry on loopback for tests, and prints its address
+//	release dist FLAGS                 writes the files of a release to dist/
+//	release image FLAGS                writes cnikit.tar, and pushes it if a registry is named
+//	release deploy FLAGS [-- HELM...]  installs the network into the cluster of the current kubeconfig
+//	release push FILE IMAGE            pushes an image file of mkimage or of a release, and prints the digest
+//	release registry ADDRESS           serves an empty registry on loopback for tests, and prints its address
 //
 // It reads the credentials of registries from the files of "docker login" and "podman login".
 package main
@@ -9,17 +13,21 @@ package main
 import (
 	"context"
 	"errors"
+	"flag"
 	"fmt"
 	"io"
 	"os"
+	"os/exec"
 	"os/signal"
+	"path/filepath"
+	"strings"
 	"syscall"
 )
 
 func main() {
 	//nolint:forbidigo // the program's own
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
-	err := run(ctx, os.Args[1:], os.Stdout)
+	err := run(ctx, ".", os.Args[1:], os.Stdout, os.Stderr)
 	stop()
 	if err != nil {
 		fmt.Fprintln(os.Stderr, "release:", err)
@@ -27,7 +35,24 @@ func main() {
 	}
 }
 
-func run(ctx context.Context, args []string, stdout io.Writer) error {
+// job is one run of a command that builds.
+type job struct {
+	root           string // of the clone
+	work           string // a directory for this run
+	stdout, stderr io.Writer
+
+	version   string
+	registry  string
+	arch      string // several with commas
+	programs  string // a directory with built programs
+	namespace string
+	values    string // a file for helm
+	helmFlags []string
+}
+
+func run(ctx context.Context, root string, args []string, stdout, stderr io.Writer) error {
+	j := &job{stdout: stdout, stderr: stderr}
+	builds := map[string]func(context.Context) error{"dist": j.dist, "image": j.image, "deploy": j.deploy}
 	switch {
 	case len(args) == 3 && args[0] == "push":
 		digest, err := push(ctx, args[1], args[2])
@@ -37,6 +62,76 @@ func run(ctx context.Context, args []string, stdout io.Writer) error {
 		return err
 	case len(args) == 2 && args[0] == "registry":
 		return serve(ctx, args[1], stdout)
+	case len(args) == 0 || builds[args[0]] == nil:
+		return errors.New("usage: release dist|image|deploy FLAGS, release push FILE IMAGE, release registry ADDRESS")
 	}
-	return errors.New("usage: release push FILE IMAGE | registry ADDRESS")
+	if err := j.parse(args[0], args[1:]); err != nil {
+		return err
+	}
+	if err := j.enter(root); err != nil {
+		return err
+	}
+	defer func() { _ = os.RemoveAll(j.work) }()
+	return builds[args[0]](ctx)
+}
+
+func (j *job) parse(command string, args []string) error {
+	f := flag.NewFlagSet(command, flag.ContinueOnError)
+	f.SetOutput(j.stderr)
+	f.StringVar(&j.version, "version", "", "VERSION of the programs, and tag of the image")
+	f.StringVar(&j.registry, "registry", "", "REGISTRY and path; the image is REGISTRY/cnikit")
+	if command != "dist" {
+		f.StringVar(&j.arch, "arch", "", "ARCH of the nodes, several with commas")
+		f.StringVar(&j.programs, "programs", "", "directory with PROGRAMS that are already built, as for mkimage -bin")
+	}
+	if command == "deploy" {
+		f.StringVar(&j.namespace, "namespace", "kube-system", "NAMESPACE of the agents")
+		f.StringVar(&j.values, "values", "", "file with VALUES of the chart")
+	}
+	if err := f.Parse(args); err != nil {
+		return err
+	}
+	if j.helmFlags = f.Args(); command != "deploy" && f.NArg() > 0 {
+		return fmt.Errorf("argument %q: is not a flag; see -help", f.Arg(0))
+	}
+	j.registry = strings.TrimRight(j.registry, "/")
+	return checkRegistry(j.registry)
+}
+
+// enter makes the directory of the run. It is in the clone, so that a rename moves the results to their place.
+func (j *job) enter(root string) (err error) {
+	if j.root, err = filepath.Abs(root); err != nil {
+		return err
+	}
+	if _, err := os.Stat(j.path(pinsDir)); err != nil {
+		return fmt.Errorf("%w; run the command at the root of the repository", err)
+	}
+	if err := os.MkdirAll(j.path(".cache"), 0o755); err != nil {
+		return err
+	}
+	j.work, err = os.MkdirTemp(j.path(".cache"), "release-")
+	return err
+}
+
+// path returns the absolute path of a file of the clone.
+func (j *job) path(name string) string { return filepath.Join(j.root, name) }
+
+// command prepares a program that runs at the root of the clone, and whose output the user sees.
+func (j *job) command(ctx context.Context, program string, args ...string) *exec.Cmd {
+	cmd := exec.CommandContext(ctx, program, args...)
+	cmd.Dir, cmd.Stdout, cmd.Stderr = j.root, j.stdout, j.stderr
+	return cmd
+}
+
+// output runs a program, and returns its standard output without the last line break. An error has its messages.
+func (j *job) output(ctx context.Context, program string, args ...string) (string, error) {
+	var messages strings.Builder
+	cmd := j.command(ctx, program, args...)
+	cmd.Stdout, cmd.Stderr = nil, &messages
+	out, err := cmd.Output()
+	if err != nil {
+		return "", fmt.Errorf("%s %s: %s", filepath.Base(program), strings.Join(args, " "),
+			strings.TrimSpace(err.Error()+"\n"+messages.String()))
+	}
+	return strings.TrimRight(string(out), "\n"), nil
 }

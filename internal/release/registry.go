@@ -1,7 +1,6 @@
 package main
 
 import (
-	"archive/tar"
 	"context"
 	"errors"
 	"fmt"
@@ -12,6 +11,7 @@ import (
 	"net/netip"
 	"os"
 	"path"
+	"regexp"
 	"time"
 
 	"github.com/google/go-containerregistry/pkg/authn"
@@ -22,6 +22,18 @@ import (
 	"github.com/google/go-containerregistry/pkg/v1/remote"
 	"github.com/google/go-containerregistry/pkg/v1/remote/transport"
 )
+
+// checkRegistry returns an error unless the registry is empty, or a host with an optional path. Clients would take a
+// first part without dot or port for a user of Docker Hub.
+func checkRegistry(registry string) error {
+	const host = `(localhost|[a-z0-9-]+(\.[a-z0-9-]+)+)(:[0-9]{1,5})?|[a-z0-9-]+:[0-9]{1,5}`
+	valid := regexp.MustCompile(`^(` + host + `)(/[a-z0-9]+(([._]|__|-+)[a-z0-9]+)*)*$`)
+	if registry == "" || valid.MatchString(registry) {
+		return nil
+	}
+	return fmt.Errorf("REGISTRY=%q: is not a host with an optional path; write it in lower case, without scheme or tag, "+
+		"as in registry.example/team or localhost:5000", registry)
+}
 
 // push uploads the image of a file with all its platforms, and returns its digest, which is the same as in the file.
 func push(ctx context.Context, file, image string) (v1.Hash, error) {
@@ -77,39 +89,31 @@ func openImage(file, dir string) (remote.Taggable, v1.Hash, error) {
 	return image, entry.Digest, err
 }
 
-// unpack writes the regular files of a tar file below dir.
+// unpack writes the files of a tar file below dir.
 func unpack(file, dir string) error {
 	f, err := os.Open(file)
 	if err != nil {
 		return err
 	}
 	defer f.Close() //nolint:errcheck // nothing was written
+	files, err := readArchive(f)
+	if err != nil {
+		return err
+	}
 	root, err := os.OpenRoot(dir)
 	if err != nil {
 		return err
 	}
 	defer root.Close() //nolint:errcheck // a directory
-	for files := tar.NewReader(f); ; {
-		header, err := files.Next()
-		switch {
-		case errors.Is(err, io.EOF):
-			return nil
-		case err != nil:
-			return err
-		case header.Typeflag != tar.TypeReg:
-			continue
-		}
-		content, err := io.ReadAll(files)
-		if err != nil {
+	for name, m := range files {
+		if err := root.MkdirAll(path.Dir(name), 0o700); err != nil {
 			return err
 		}
-		if err := root.MkdirAll(path.Dir(header.Name), 0o700); err != nil {
-			return err
-		}
-		if err := root.WriteFile(header.Name, content, 0o600); err != nil {
+		if err := root.WriteFile(name, m.content, 0o600); err != nil {
 			return err
 		}
 	}
+	return nil
 }
 
 // newRegistry returns a registry that keeps its content in memory.

@@ -12,7 +12,6 @@ tool (
 	github.com/cnikit/cnikit/cni/cnitest/cnisanity
 	github.com/cnikit/cnikit/examples/bridge-vxlan/cnikit-agent
 	github.com/cnikit/cnikit/examples/bridge-vxlan/cnikit-bridge
-	github.com/cnikit/cnikit/examples/bridge-vxlan/deploy/mkimage
 )
 
 require (
