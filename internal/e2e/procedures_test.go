@@ -29,9 +29,7 @@ const (
 //
 //	make soak-procedures RUN=TestProcedures/helm
 func TestProcedures(t *testing.T) {
-	if testenv.Scale(t, 1) == 1 {
-		t.Skip("the test takes ten minutes: make soak-procedures")
-	}
+	testenv.Soak(t, "procedures")
 	requireMachine(t)
 	s := start(t, cluster.Options{
 		Nodes: nodes()[:2], Proxy: cluster.ProxyNFTables, Images: []string{buildBusybox(t)}, NodeGrace: time.Minute,

@@ -86,6 +86,15 @@ func Long(t testing.TB) {
 	}
 }
 
+// Soak skips a test that is too long even for CI, unless CNIKIT_SCALE is above 1. The part of "make soak" that runs
+// it has the given name.
+func Soak(t testing.TB, part string) {
+	t.Helper()
+	if Scale(t, 1) == 1 {
+		t.Skipf("the test is very long: it runs with make soak-%s", part)
+	}
+}
+
 // Scale returns n times the environment variable CNIKIT_SCALE, which is 1 by default:
 // the number of rounds or seeds of a test that finds more the longer it runs. "make
 // soak" sets the variable.
