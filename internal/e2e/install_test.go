@@ -70,9 +70,9 @@ func config(t *testing.T, c cluster.Call) map[string]any {
 func (s *suite) testReferenceBridge(t *testing.T) {
 	s.installed(t)
 	s.warm(t) // so that the bridge has the plugin's mark, and uninstall removes it
-	template := manifest(t, "reference-bridge.yaml")
-	s.apply(t, template...)
-	s.restartAgents(t)
+	o := s.newOperator(t, root)
+	o.run(t, "reference bridge")
+	s.settled(t)
 	pods := s.runPods(t, "reference", s.nodes...)
 	requireAllPairs(t, pods...)
 	for _, n := range s.nodes {
@@ -83,7 +83,7 @@ func (s *suite) testReferenceBridge(t *testing.T) {
 	for _, p := range pods {
 		s.deletePods(t, p.name) // with the plugins that attached it
 	}
-	s.remove(t, template...)
+	s.remove(t, manifest(t, "reference-bridge.yaml")...)
 	s.restartAgents(t)
 }
 

@@ -27,9 +27,12 @@ func TestOperations(t *testing.T) {
 	for i, p := range pods {
 		n, other := p.node, pods[1-i].node
 		t.Run("commands/"+n.Name(), func(t *testing.T) {
-			require.Regexp(t, `node\d .* tunnel `, s.inAgent(t, n, "status"))
-			require.Contains(t, s.inAgent(t, n, "plan"), "nothing to do")
-			require.NotContains(t, s.inAgent(t, n, "check"), "shared mount")
+			o := s.newOperator(t, root)
+			o.vars["NODE"] = n.Name()
+			out := o.retry(t, "commands")
+			require.Regexp(t, `node\d .* tunnel `, out)
+			require.Contains(t, out, "nothing to do")
+			require.NotContains(t, out, "shared mount")
 		})
 		t.Run("GC and CHECK/"+n.Name(), func(t *testing.T) { s.testSweep(t, p) })
 		t.Run("sysctls and MTU without privileges/"+n.Name(), func(t *testing.T) {

@@ -47,7 +47,8 @@ func (s *suite) newOperator(t *testing.T, dir string) *operator {
 	config, err := os.ReadFile(s.cluster.Kubeconfig())
 	require.NoError(t, err)
 	file := filepath.Join(o.tools, "kubeconfig")
-	require.NoError(t, os.WriteFile(file, []byte(strings.ReplaceAll(string(config), api, listener.Addr().String())), 0o600))
+	require.NoError(t, os.WriteFile(file,
+		[]byte(strings.ReplaceAll(string(config), api, listener.Addr().String())), 0o600))
 	o.vars = map[string]string{"KUBECONFIG": file, "KUBECACHEDIR": filepath.Join(o.tools, "cache")}
 	return o
 }

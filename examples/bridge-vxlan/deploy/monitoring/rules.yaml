@@ -1,4 +1,4 @@
-# Alerting rules for Prometheus: see ../operations.md. The scrape job must have the name cnikit.
+# Alerting rules for Prometheus: see docs/operations.md. The scrape job must have the name cnikit.
 # A fault that all agents see causes one alert.
 groups:
   - name: cnikit
