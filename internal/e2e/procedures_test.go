@@ -65,7 +65,8 @@ func (o *operator) clone(t *testing.T) {
 	tree, err := filepath.Abs(root)
 	require.NoError(t, err)
 	o.vars["TREE"], o.vars["TOOLS"] = tree, o.tools
-	o.shell(t, `git -C "$TREE" ls-files -zco --exclude-standard | tar -cC "$TREE" --null --ignore-failed-read -T - | tar -x
+	o.shell(t, `git -C "$TREE" ls-files -zco --exclude-standard |
+			tar -cC "$TREE" --null --ignore-failed-read -T - | tar -x
 		git init -q; mkdir -p .git/info; echo '*' >.git/info/exclude
 		ln -s "$(scripts/helm.sh)" "$TOOLS/helm"`)
 	o.commit(t)
@@ -134,10 +135,12 @@ func (o *operator) agents(t *testing.T, field string) string {
 func (o *operator) testHosts(t *testing.T) {
 	o.run(t, "build agent")
 	for _, n := range o.nodes {
-		shellOn(t, n, "sysctl net.ipv4.conf.eth0.rp_filter=1 net.bridge.bridge-nf-call-iptables=0; mount --make-private /run")
+		shellOn(t, n, "sysctl net.ipv4.conf.eth0.rp_filter=1 net.bridge.bridge-nf-call-iptables=0")
+		shellOn(t, n, "mount --make-private /run")
 		o.runOn(t, "bridge sysctls", n, ".")
 		o.runOn(t, "loose filter", n, ".")
-		require.Equal(t, "2\n1\n", shellOn(t, n, "sysctl -n net.ipv4.conf.eth0.rp_filter net.bridge.bridge-nf-call-iptables"))
+		require.Equal(t, "2\n1\n",
+			shellOn(t, n, "sysctl -n net.ipv4.conf.eth0.rp_filter net.bridge.bridge-nf-call-iptables"))
 		require.Equal(t, "private\n", o.runOn(t, "propagation", n, "."))
 		o.runOn(t, "share run", n, ".")
 		require.Equal(t, "shared\n", o.runOn(t, "propagation", n, "."))

@@ -52,8 +52,8 @@ func (o *operator) testSecondRelease(t *testing.T) {
 	o.run(t, "apply")
 	o.dir = clone
 	o.settled(t)
-	policy := object(t, `{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: own, namespace: default},
-  spec: {podSelector: {}, ingress: [{from: [{podSelector: {}}]}]}}`)
+	policy := object(t, `{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy,
+  metadata: {name: own, namespace: default}, spec: {podSelector: {}, ingress: [{from: [{podSelector: {}}]}]}}`)
 	pods := o.runPods(t, "steady", o.nodes...)
 	o.apply(t, policy)
 	defer o.remove(t, policy)
@@ -84,7 +84,8 @@ func (o *operator) testSecondRelease(t *testing.T) {
 // testFirstRelease begins with the plain manifest of that release, whose probes have another handler.
 func (o *operator) testFirstRelease(t *testing.T) {
 	o.vars["OLD"] = o.pushRelease(t, firstRelease)
-	o.shell(t, `sed "s|localhost/cnikit:dev|$IMAGE|" "$OLD/examples/bridge-vxlan/deploy/cnikit.yaml" | kubectl apply -f -`)
+	o.shell(t, `sed "s|localhost/cnikit:dev|$IMAGE|" "$OLD/examples/bridge-vxlan/deploy/cnikit.yaml" |
+		kubectl apply -f -`)
 	o.settled(t)
 	pods := o.runPods(t, "steady", o.nodes...)
 	requireAllPairs(t, pods...)
