@@ -41,7 +41,7 @@ for tier; do
 		# programs for the pods of Kubernetes' own suite
 		needed+=(busybox:busybox-static conntrack:conntrack curl:curl dig:bind9-dnsutils nc.openbsd:netcat-openbsd
 			socat:socat wget:wget)
-		modules+=(internal/cilium/go.mod internal/e2e/go.mod internal/e2e/*/go.mod)
+		modules+=(internal/cilium/go.mod internal/release/go.mod internal/e2e/go.mod internal/e2e/*/go.mod)
 		helm=yes
 		;;
 	rules) rules=yes ;;

@@ -91,9 +91,13 @@ func (j *job) buildImage(ctx context.Context, further ...string) (built, error) 
 		}
 		image.tag = fmt.Sprintf("dev-%.12s", sum)
 	}
-	_, err := j.output(ctx, "go", "run", mkimage,
+	cmd := j.command(ctx, "go", "run", "-trimpath", "-buildvcs=false", mkimage,
 		"-bin", j.programs, "-arch", j.arch, "-ref", image.name(), "-o", image.file)
-	return image, err
+	cmd.Env = append(os.Environ(), "CGO_ENABLED=0")
+	if err := cmd.Run(); err != nil {
+		return built{}, fmt.Errorf("write the image: %w; the messages of mkimage are above", err)
+	}
+	return image, nil
 }
 
 // checkRelease returns an error unless the clone can be released as j.version.

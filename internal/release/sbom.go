@@ -81,8 +81,9 @@ func describeProgram(file, arch string) (cdx.Component, []cdx.Component, error) 
 	return program, libraries, nil
 }
 
+// libraryOf returns the module whose code was linked. A directory does not have a name or version of its own.
 func libraryOf(m *debug.Module) cdx.Component {
-	if m.Replace != nil {
+	if m.Replace != nil && m.Replace.Sum != "" {
 		m = m.Replace
 	}
 	return library(m.Path, m.Version)

@@ -1,5 +1,5 @@
-# Builds the image of the DaemonSet with a container engine. mkimage, next to this file, builds the
-# same image without an engine. Run at the root of the repository:
+# Builds the image of the DaemonSet with a container engine. "make image" builds such an
+# image without an engine. Run at the root of the repository:
 #
 #   docker build -f examples/bridge-vxlan/deploy/Dockerfile -t localhost/cnikit:dev .
 #
@@ -13,14 +13,17 @@ FROM --platform=${BUILDPLATFORM:-linux} ${GO_IMAGE} AS build
 WORKDIR /src
 COPY . .
 ENV CGO_ENABLED=0 GOTOOLCHAIN=auto GOFLAGS="-trimpath -buildvcs=false -mod=mod"
-# go.mod names the lowest versions that work, which lack later fixes. NEWEST=false keeps them.
-ARG NEWEST=true
-RUN [ "${NEWEST}" = false ] || go get $(go list -m -f '{{if not (or .Main .Indirect)}}{{.Path}}@latest{{end}}' all)
+# The default is the Go and the dependencies of a release. NEWEST=true takes the newest dependencies, and
+# NEWEST=false the lowest, which go.mod names.
+ARG NEWEST
+RUN [ "${NEWEST}" != true ] || go get $(go list -m -f '{{if not (or .Main .Indirect)}}{{.Path}}@latest{{end}}' all)
 ARG TARGETARCH
 ENV GOARCH=${TARGETARCH}
-# "cnikit-agent version" prints it: --build-arg VERSION=$(git describe --tags --always)
+# The programs print it: --build-arg VERSION=$(git describe --tags --always)
 ARG VERSION
-RUN go build -ldflags="-s -w -X main.version=${VERSION}" -o /out/ ./examples/bridge-vxlan/cnikit-agent ./examples/bridge-vxlan/cnikit-bridge
+RUN { [ -n "${NEWEST}" ] || cd internal/release/pins; } && from=github.com/cnikit/cnikit/examples/bridge-vxlan && \
+    go build -ldflags="-s -w -X main.version=${VERSION} -X $from/plugins.version=${VERSION}" -o /out/ \
+    $from/cnikit-agent $from/cnikit-bridge
 RUN ln -s cnikit-bridge /out/cnikit-ipam
 RUN ln -s cnikit-bridge /out/cnikit-loopback
 RUN ln -s cnikit-bridge /out/cnikit-portmap

@@ -98,7 +98,7 @@ func TestContainersLeaveTheirLastWords(t *testing.T) {
 func TestDockerfileMakesTheSameImage(t *testing.T) {
 	text := manifest(t, "Dockerfile")
 	for _, name := range programs() {
-		require.Contains(t, text, " ./examples/bridge-vxlan/"+name)
+		require.Contains(t, text, " $from/"+name)
 	}
 	require.Equal(t, links(), matches(t, text, `^RUN ln -s cnikit-bridge /out/(.*)$`))
 	i := imageOf(options{})

@@ -1,0 +1,38 @@
+package main
+
+import (
+	"os/exec"
+	"regexp"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+)
+
+func TestWorkflowRunsEverySection(t *testing.T) {
+	all := regexp.MustCompile(`(?m)^sections=\((.*)\)$`).FindStringSubmatch(read(t, repository, ".ci/run"))
+	require.NotNil(t, all)
+	workflow := read(t, repository, ".github/workflows/ci.yml")
+	require.Contains(t, workflow, ".ci/run setup ${{ matrix.sections }} clean\n")
+	run := []string{"setup", "clean"}
+	for _, line := range regexp.MustCompile(`(?m)^ {10}- ([a-z ]+)$`).FindAllStringSubmatch(workflow, -1) {
+		run = append(run, strings.Fields(line[1])...)
+	}
+	require.ElementsMatch(t, strings.Fields(all[1]), run)
+}
+
+func TestNotes(t *testing.T) {
+	c := clone{t, t.TempDir()}
+	c.write("scripts/notes.sh", read(t, repository, "scripts/notes.sh"))
+	c.write("CHANGELOG.md", "# Changelog\n## v0.2.0 (not yet tagged)\nnew\n"+
+		"## v0.1.0 (2001-02-03)\n### Fix\n[a](docs/a.md#b) [c](https://c.example)\n## Before\nold\n")
+	const url = "https://host.example/blob/v"
+	require.Equal(t, "### Fix\n[a]("+url+"/docs/a.md#b) [c](https://c.example)",
+		execute(t, c.root, "scripts/notes.sh", "v0.1.0", url))
+	require.Equal(t, "new", execute(t, c.root, "scripts/notes.sh", "v0.2.0-rc.1", url))
+	for _, version := range []string{"v0.2.0", "v0.3.0"} {
+		out, err := exec.CommandContext(t.Context(), c.root+"/scripts/notes.sh", version, url).CombinedOutput()
+		require.Error(t, err)
+		require.Contains(t, string(out), "lacks a finished entry for "+version)
+	}
+}
