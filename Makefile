@@ -162,6 +162,10 @@ bench: setup ## Run the benchmarks (BENCH=regexp).
 	$(GO) test -run '^$$' -bench '$(BENCH)' -benchmem $(TESTFLAGS) ./...
 	$(NEWGO) test -C internal/peers -run '^$$' -bench '$(BENCH)' -timeout 1h $(TESTFLAGS) .
 
+.PHONY: figures
+figures: setup-test ## Run the main benchmarks, write the tables of docs/figures.md (root, an idle machine; 8 minutes).
+	$(GO) run ./internal/figures
+
 .PHONY: fmt
 fmt: linter ## Format the code and sort its imports.
 	$(CACHE)/golangci-lint fmt

@@ -45,6 +45,7 @@ var remoteTests = []string{"cni/bridge", "cni/chain", "cni/netif", "cni/ptp", "c
 // table is the import table. It also has rows for planned packages.
 var table = []row{
 	{path: "internal/archtest", why: "it judges the tree and must not depend on it"},
+	{path: "internal/figures", why: "it only runs the go command and reads its output"},
 	{path: "internal/netns", why: "namespaces alone: the lowest layer, without links"},
 	{
 		path: "internal/nlmsg", own: []string{"internal/netns"},
