@@ -1,6 +1,7 @@
 package archtest
 
 import (
+	"cmp"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -29,7 +30,7 @@ func TestDocumentsShowCompiledCode(t *testing.T) {
 	}
 }
 
-// The test detects links to renamed files, and packages without a link.
+// The test detects links to renamed files and headings, and packages and pages without a link in the README.
 func TestDocumentsLinkExistingFiles(t *testing.T) {
 	module := root(t)
 	linked := map[string]bool{}
@@ -40,9 +41,13 @@ func TestDocumentsLinkExistingFiles(t *testing.T) {
 			text, err := os.ReadFile(file)
 			require.NoError(t, err)
 			for _, to := range links(string(text)) {
-				to = filepath.Join(filepath.Dir(file), to)
+				name, anchor, _ := strings.Cut(to, "#")
+				to = filepath.Join(filepath.Dir(file), cmp.Or(name, filepath.Base(file)))
 				_, err := os.Stat(to)
 				assert.NoError(t, err, file)
+				if page, err := os.ReadFile(to); err == nil && anchor != "" && filepath.Ext(to) == ".md" {
+					assert.Contains(t, anchors(string(page)), anchor, "%s links to a missing heading of %s", file, to)
+				}
 				linked[to] = linked[to] || file == filepath.Join(module, "README.md")
 			}
 		}
@@ -52,19 +57,41 @@ func TestDocumentsLinkExistingFiles(t *testing.T) {
 			t.Errorf("README.md does not link package %s: add it to the table of packages", p.path)
 		}
 	}
+	pages, err := filepath.Glob(filepath.Join(module, "docs", "*.md"))
+	require.NoError(t, err)
+	for _, page := range pages {
+		assert.True(t, linked[page], "README.md does not link %s: add it to the table of documents", page)
+	}
 }
 
 func TestLinks(t *testing.T) {
-	assert.Equal(t, []string{"b.go", "e"},
+	assert.Equal(t, []string{"b.go#c", "e", "#g"},
 		links("[a](b.go#c) [`d`](e) [f](#g) [h](https://i) `j[k](l)`\n```\nm[n](o)\n```\n"))
 }
 
+func TestAnchors(t *testing.T) {
+	assert.Equal(t, []string{"5000-nodes", "the-pods-bridge--vxlan", "br_netfilter"},
+		anchors("# 5,000 Nodes\n## The pod's bridge + VXLAN\n```\n# comment\n```\n### `br_netfilter`\n"))
+}
+
 var (
-	codeInText = regexp.MustCompile("(?s)```.*?```|`[^`\n]*`")
-	link       = regexp.MustCompile(`\]\(([^)#:]+)(?:#[^)]*)?\)`)
+	codeInText  = regexp.MustCompile("(?s)```.*?```|`[^`\n]*`")
+	codeBlock   = regexp.MustCompile("(?s)```.*?```")
+	link        = regexp.MustCompile(`\]\(([^):]+)\)`)
+	heading     = regexp.MustCompile(`(?m)^#+ (.*)`)
+	punctuation = regexp.MustCompile(`[^\pL\pN _-]`)
 )
 
-// links returns the files and directories that a document links to.
+// anchors returns the names that GitHub gives to the headings of a document.
+func anchors(document string) (names []string) {
+	for _, match := range heading.FindAllStringSubmatch(codeBlock.ReplaceAllString(document, ""), -1) {
+		words := punctuation.ReplaceAllString(strings.ToLower(match[1]), "")
+		names = append(names, strings.ReplaceAll(words, " ", "-"))
+	}
+	return names
+}
+
+// links returns the files, directories and headings that a document links to.
 func links(document string) (to []string) {
 	for _, match := range link.FindAllStringSubmatch(codeInText.ReplaceAllString(document, ""), -1) {
 		to = append(to, match[1])
