@@ -15,7 +15,7 @@ func tables() []table {
 		{"ipam", []benchmark{{peers, "BesideHostLocal/./^(100|10000)$", 2}}, ipam},
 		{"remote", []benchmark{{"cni/remote", "Add", 100}}, remote},
 		{"chain", []benchmark{{peers, "BesideLibcni", 100}}, chain},
-		{"peers", []benchmark{{vxlan, "FromNothing|Resync", 3}}, allPeers},
+		{"peers", []benchmark{{vxlan, "FromNothing", 5}, {vxlan, "Resync", 15}}, allPeers},
 		{"one node", []benchmark{{vxlan, "OneNode", 5}}, oneNode},
 		{"throughput", []benchmark{{vxlan, "Throughput", 8}}, throughput},
 		{"policy events", []benchmark{{policy, "Event", 100}, {policy, "TrackedFlows", 5}}, policyEvents},
