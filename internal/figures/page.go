@@ -44,7 +44,7 @@ func (r *results) of(benchmark string) func(unit string) float64 {
 	return func(unit string) float64 {
 		value, ok := r.metrics[benchmark][unit]
 		if !ok {
-			r.missing = append(r.missing, fmt.Errorf("Benchmark%s did not report %q; run it with -v to see whether "+
+			r.missing = append(r.missing, fmt.Errorf("benchmark %s did not report %q; run it with -v to see whether "+
 				"it is skipped", benchmark, unit))
 		}
 		return value

@@ -36,7 +36,7 @@ func TestRewrite(t *testing.T) {
 		"```sh\ngo test -C cni -run '^$' -bench 'Add$' -benchtime 3x\n```\n"+end, page)
 
 	_, err = rewrite(begin+end, add, parse("PASS\n"))
-	require.ErrorContains(t, err, `BenchmarkAdd/500-pods did not report "ours-ms"`)
+	require.ErrorContains(t, err, `benchmark Add/500-pods did not report "ours-ms"`)
 	_, err = rewrite(begin, add, parse(output))
 	require.ErrorContains(t, err, "<!-- add: end -->")
 }
