@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"regexp"
 	"slices"
 	"strings"
 )
@@ -107,12 +108,16 @@ func (j *job) load(ctx context.Context, c cluster, image built) error {
 	return nil
 }
 
-// upgrade returns the arguments of helm. An upgrade keeps the values of earlier runs, and takes the defaults of the
-// new chart. An earlier digest would override the tag.
+// upgrade returns the arguments of helm. A file of values replaces the values of earlier runs, so that a removed line
+// takes effect; without one they stay. An earlier digest would override the tag.
 func (j *job) upgrade(c cluster, image built, further ...string) []string {
+	earlier := "--reset-then-reuse-values"
+	if j.values != "" || slices.ContainsFunc(j.helmFlags, regexp.MustCompile(`^(-f|--values)`).MatchString) {
+		earlier = "--reset-values"
+	}
 	args := []string{
 		"upgrade", "--install", "cnikit", chartDir, "--kube-context", c.context, "--namespace", j.namespace,
-		"--create-namespace", "--reset-then-reuse-values",
+		"--create-namespace", earlier,
 		"--set-string", fmt.Sprintf("image.repository=%s,image.tag=%s,image.digest=", image.repository, image.tag),
 	}
 	if j.values != "" {

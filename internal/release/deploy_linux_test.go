@@ -87,7 +87,7 @@ func TestDeployPushes(t *testing.T) {
 	tag := tagOf(t, calls[0])
 	require.Equal(t, []string{
 		"helm upgrade --install cnikit " + chartDir + " --kube-context production --namespace net --create-namespace " +
-			"--reset-then-reuse-values --set-string image.repository=" + registry + "/cnikit,image.tag=" + tag +
+			"--reset-values --set-string image.repository=" + registry + "/cnikit,image.tag=" + tag +
 			",image.digest= --values mine.yaml --set gc=true",
 		"kubectl --context production --namespace net rollout status daemonset cnikit --timeout=10m",
 	}, calls)
@@ -101,12 +101,15 @@ func TestDeployLoadsIntoKind(t *testing.T) {
 	require.Len(t, calls, 3)
 	require.Regexp(t, `^kind load image-archive \S+ --name two$`, calls[0])
 	require.Contains(t, calls[1], "image.repository=localhost/cnikit,")
+	require.Contains(t, calls[1], " --reset-then-reuse-values ")
 	first := tagOf(t, calls[1])
 	require.Contains(t, execute(t, tools, "tar", "-xOf", "loaded.tar", "index.json"),
 		`"io.containerd.image.name":"localhost/cnikit:`+first+`"`)
 
-	c.must("deploy")
-	require.Equal(t, first, tagOf(t, changes(t, tools)[1]), "the same programs must not restart the agents")
+	c.must("deploy", "--", "-f", "mine.yaml")
+	calls = changes(t, tools)
+	require.Equal(t, first, tagOf(t, calls[1]), "the same programs must not restart the agents")
+	require.Contains(t, calls[1], " --reset-values ")
 
 	c.write("examples/bridge-vxlan/cnikit-agent/main.go", program+"func init() { println() }\n")
 	c.must("deploy")
