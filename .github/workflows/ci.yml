@@ -23,6 +23,7 @@ jobs:
       options: --privileged --init # the tests make namespaces, load eBPF programs and run kubelets
       volumes:
         - /lib/modules:/lib/modules:ro
+        - /tmp # containerd cannot mount an overlay on the overlay of the container
     strategy:
       fail-fast: false
       matrix:
@@ -37,4 +38,6 @@ jobs:
           persist-credentials: false
       - name: Trust the clone, which belongs to the user of the runner
         run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - name: Load br_netfilter, which the kernel does not load on demand
+        run: apt-get -qq update && apt-get -qq -y install kmod && modprobe br_netfilter
       - run: bash .ci/run setup ${{ matrix.sections }} clean
