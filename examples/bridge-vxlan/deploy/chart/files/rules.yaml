@@ -17,6 +17,13 @@ groups:
         annotations:
           summary: Pods cannot be attached at {{ $labels.instance }}.
           description: Kubernetes may evict its pods after five minutes. Run cnikit-agent check there.
+      - alert: CnikitAddressesRunOut
+        expr: cnikit_agent_pod_addresses{state="used"} / ignoring (state) sum without (state) (cnikit_agent_pod_addresses) > 0.9
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Pods use {{ $value | humanizePercentage }} of the {{ $labels.family }} addresses at {{ $labels.instance }}.
+          description: New pods wait when all are taken. Run cnikit-agent gc -dry-run there for stale leases, or lower maxPods.
       - alert: CnikitSourceDown
         expr: count by (job) (cnikit_overlay_source_up == 0)
         for: 10m
