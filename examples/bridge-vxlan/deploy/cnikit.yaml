@@ -1,4 +1,4 @@
-# The bridge + VXLAN network of cnikit, on every Linux node: see README.md in this directory.
+# The bridge + VXLAN network of cnikit, on every Linux node: see docs/manifests.md.
 #
 #   kubectl apply -f cnikit.yaml
 #

@@ -1,6 +1,6 @@
 # A conflist with the reference plugins bridge and host-local instead of our plugins. The overlay
 # works with any plugin that attaches pods to the bridge. The plugins must be in /opt/cni/bin. Use
-# it only for nodes without pods, see README.md in this directory.
+# it only for nodes without pods, see docs/network.md.
 #
 #   kubectl apply -f reference-bridge.yaml
 #   kubectl -n kube-system rollout restart daemonset cnikit

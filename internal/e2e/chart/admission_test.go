@@ -91,8 +91,7 @@ func (s tools) testAdmission() {
 		require.NoError(s, publish(ownPod))
 	})
 
-	s.kubectl("", "delete", "--all-namespaces", "--selector=app.kubernetes.io/name=cnikit", kinds)
-	s.requireNothingLeft()
+	s.reset()
 }
 
 const (

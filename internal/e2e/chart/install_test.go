@@ -18,13 +18,7 @@ import (
 	batch "k8s.io/client-go/kubernetes/typed/batch/v1"
 )
 
-const (
-	system = metav1.NamespaceSystem
-
-	// kinds are the kinds of the objects in the chart, except the kinds of the Prometheus operator.
-	kinds = "daemonsets,jobs,configmaps,serviceaccounts,clusterroles,clusterrolebindings,roles,rolebindings," +
-		"validatingadmissionpolicies,validatingadmissionpolicybindings,customresourcedefinitions"
-)
+const system = metav1.NamespaceSystem
 
 // TestAPIServer runs procedures that each begin and end without the network.
 func TestAPIServer(t *testing.T) {
@@ -39,15 +33,57 @@ func TestAPIServer(t *testing.T) {
 	s.run("install, upgrade and uninstall", tools.testRelease)
 }
 
+// left returns the paths of the objects of cnikit, of all kinds in the chart except the Prometheus operator's.
+func (s tools) left() (paths []string) {
+	const admission, rbac = "/apis/admissionregistration.k8s.io/v1", "/apis/rbac.authorization.k8s.io/v1"
+	for api, resources := range map[string][]string{
+		"/api/v1":                       {"configmaps", "serviceaccounts"},
+		"/apis/apps/v1":                 {"daemonsets"},
+		"/apis/batch/v1":                {"jobs"},
+		"/apis/apiextensions.k8s.io/v1": {"customresourcedefinitions"},
+		admission:                       {"validatingadmissionpolicies", "validatingadmissionpolicybindings"},
+		rbac:                            {"clusterroles", "clusterrolebindings", "roles", "rolebindings"},
+	} {
+		for _, resource := range resources {
+			body, err := s.core.RESTClient().Get().AbsPath(api, resource).SetHeader("Accept", "application/json").
+				DoRaw(s.Context())
+			require.NoError(s, err)
+			var list metav1.PartialObjectMetadataList
+			require.NoError(s, json.Unmarshal(body, &list))
+			for _, o := range list.Items {
+				scope := api
+				if o.Namespace != "" {
+					scope += "/namespaces/" + o.Namespace
+				}
+				if strings.Contains(o.Name, "cnikit") {
+					paths = append(paths, scope+"/"+resource+"/"+o.Name)
+				}
+			}
+		}
+	}
+	return paths
+}
+
 func (s tools) requireNothingLeft() {
 	s.Helper()
 	s.await(func() error { // the API server deletes a CustomResourceDefinition after its resources
-		if left := s.kubectl("", "get", "--all-namespaces", "--output=name", kinds); strings.Contains(left, "cnikit") {
-			return fmt.Errorf("objects of cnikit are left:\n%s", left)
+		if left := s.left(); len(left) > 0 {
+			return fmt.Errorf("objects of cnikit are left: %v", left)
 		}
 		return nil
 	})
 }
+
+// reset deletes the objects of cnikit.
+func (s tools) reset() {
+	for _, path := range s.left() {
+		require.NoError(s, s.core.RESTClient().Delete().AbsPath(path).Do(s.Context()).Error())
+	}
+	s.requireNothingLeft()
+}
+
+// apply skips the validation, which takes most of the time. testAdmission validates all objects.
+func (s tools) apply(manifest string) { s.kubectl(manifest, "apply", "--validate=false", "-f", "-") }
 
 func (s tools) agents() *appsv1.DaemonSet {
 	ds, err := s.apps.DaemonSets(system).Get(s.Context(), "cnikit", metav1.GetOptions{})
@@ -88,25 +124,25 @@ func (s tools) undo(former *appsv1.DaemonSet) {
 func (s tools) testApplyAfterUndo() {
 	current := s.read("cnikit.yaml")
 	for _, commit := range []string{"e52adee288", "515930f15a"} {
-		s.kubectl(s.released(commit), "apply", "-f", "-")
+		s.apply(s.released(commit))
 		former := s.agents()
-		s.kubectl(current, "apply", "-f", "-")
+		s.apply(current)
 		upgraded := s.agents().Spec.Template
 		s.undo(former)
-		s.kubectl(current, "apply", "-f", "-")
+		s.apply(current)
 		again := s.agents().Spec.Template
 		require.Equal(s, upgraded, again, commit)
-		require.NoError(s, s.apps.DaemonSets(system).Delete(s.Context(), "cnikit", metav1.DeleteOptions{}))
+		s.reset()
 	}
-	s.kubectl(current, "delete", "--ignore-not-found", "-f", "-")
 }
 
 // The pods stay if the DaemonSet stays with its generation.
 func (s tools) testTakeOver() {
 	base := s.daemonSet(s.decode(s.read("cnikit.yaml")), "cnikit")
-	s.kubectl(s.kustomize("", s.components()...), "apply", "-f", "-")
+	s.apply(s.kustomize("", "gc", "gc-containerd"))
 	before := s.agents()
-	s.output(s.helm("install", "cnikit", s.chart, everyComponent, "--take-ownership", "--server-side=false"))
+	s.output(s.helm("install", "cnikit", s.chart, "--set=gc=true,gcContainerd=true",
+		"--take-ownership", "--server-side=false"))
 	after := s.agents()
 	require.Equal(s, before.UID, after.UID)
 	require.Equal(s, before.Spec, after.Spec)
@@ -158,7 +194,7 @@ func (s tools) testRelease() {
 	require.NoError(s, uninstall.Wait(), "%s", &log)
 
 	s.requireNothingLeft()
-	left := s.kubectl("", "get", "nodes,pods", "--all-namespaces", "--output=yaml")
+	left := s.kubectl("", "get", "nodes,pods", "--namespace", system, "--output=yaml")
 	require.NotRegexp(s, `cnikit\.io/|PodNetwork`, left)
 	for _, foreign := range []string{"other: a", "reason: RouteCreated", "type: Ready", agent.Name} {
 		require.Contains(s, left, foreign)

@@ -60,7 +60,9 @@ func (s *tools) start() {
 	c, err := cluster.Start(s.Context(), cluster.Options{Binaries: s.programs, APIOnly: true, Log: s.Output()})
 	require.NoError(s, err)
 	s.Cleanup(func() { require.NoError(s, c.Close(context.WithoutCancel(s.Context()))) })
-	s.cluster, s.core, s.apps = c, typed.NewForConfigOrDie(c.Config()), apps.NewForConfigOrDie(c.Config())
+	config := c.Config()
+	config.QPS = -1
+	s.cluster, s.core, s.apps = c, typed.NewForConfigOrDie(config), apps.NewForConfigOrDie(config)
 	for _, namespace := range []string{metav1.NamespaceSystem, metav1.NamespaceDefault} {
 		s.await(func() error {
 			_, err := s.core.Namespaces().Get(s.Context(), namespace, metav1.GetOptions{})
