@@ -90,9 +90,9 @@ func (s Subnet) Family() int {
 //
 // An invalid value is a [*cni.FieldError] that names the key of the conflist.
 //
-// Conflist renders [DefaultTemplate]. For other plugins or settings, see [ParseTemplate].
+// Conflist renders [BridgeTemplate]. For other plugins or settings, see [ParseTemplate].
 func Conflist(n Network) ([]byte, error) {
-	t, err := ParseTemplate(DefaultTemplate)
+	t, err := ParseTemplate(BridgeTemplate)
 	if err != nil {
 		return nil, err
 	}

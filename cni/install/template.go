@@ -15,8 +15,8 @@ import (
 	"github.com/cnikit/cnikit/internal/ordered"
 )
 
-// DefaultTemplate is the template of [Conflist]: package bridge, then the chained plugins.
-const DefaultTemplate = `{
+// BridgeTemplate is the template of [Conflist]: package bridge, then the chained plugins.
+const BridgeTemplate = `{
   "cniVersion": "1.0.0",
   "cniVersions": ["1.0.0", "1.1.0"],
   "name": {{json .Name}},
@@ -60,7 +60,7 @@ const DefaultTemplate = `{
 }
 `
 
-// PTPTemplate is like [DefaultTemplate], with package ptp instead of the bridge. It ignores the fields Bridge,
+// PTPTemplate is like [BridgeTemplate], with package ptp instead of the bridge. It ignores the fields Bridge,
 // BridgeType, NoHairpin and ForceAddress of the [Network].
 const PTPTemplate = `{
   "cniVersion": "1.0.0",
@@ -122,7 +122,7 @@ type Template struct {
 //	  [{{range $j, $s := $set}}{{if $j}},{{end}}
 //	    {"subnet": {{json .Prefix}}, "gateway": {{json .FirstGateway}}}{{end}}]{{end}}]
 //
-// See [DefaultTemplate] for a complete template, and the methods of [Subnet]. The error names the line.
+// See [BridgeTemplate] for a complete template, and the methods of [Subnet]. The error names the line.
 func ParseTemplate(text string) (*Template, error) {
 	parsed, err := template.New("conflist").
 		Funcs(template.FuncMap{"json": func(value any) (string, error) {
@@ -148,7 +148,7 @@ func LoadTemplate(path string) (*Template, error) {
 // Render returns the conflist of a network, indented. The output is deterministic.
 //
 // The network is validated first, whatever the template uses: an invalid value is a [*cni.FieldError] that names the
-// key as in [DefaultTemplate]. Then [chain.Parse] validates the result, because a runtime reports an invalid conflist
+// key as in [BridgeTemplate]. Then [chain.Parse] validates the result, because a runtime reports an invalid conflist
 // only in its log. These errors name the line of the template, the line of its result or the key.
 func (t *Template) Render(n Network) ([]byte, error) {
 	n.BridgeType, n.IPAMType = orDefault(n.BridgeType, "cnikit-bridge"), orDefault(n.IPAMType, "cnikit-ipam")
@@ -213,7 +213,7 @@ func parseConflist(text []byte, network string) (ordered.Object, error) {
 	conflist, err := readObject(list)
 	for _, key := range []string{"cniVersion", "plugins"} {
 		if err == nil && conflist.Get(key) == nil {
-			err = &cni.FieldError{Key: key, Reason: "is missing", Fix: "write it as DefaultTemplate does"}
+			err = &cni.FieldError{Key: key, Reason: "is missing", Fix: "write it as BridgeTemplate does"}
 		}
 	}
 	return conflist, err
@@ -227,3 +227,46 @@ func readObject(list *chain.List) (ordered.Object, error) {
 	}
 	return ordered.Parse(text)
 }
+
+// DefaultTemplate is like [BridgeTemplate], but gives a pod an address of each subnet.
+//
+// Deprecated: Use [BridgeTemplate], with which a further subnet of a family adds room.
+const DefaultTemplate = `{
+  "cniVersion": "1.0.0",
+  "cniVersions": ["1.0.0", "1.1.0"],
+  "name": {{json .Name}},
+  "plugins": [
+    {
+      "type": {{json .BridgeType}},
+      "bridge": {{json .Bridge}},
+      "isGateway": true,
+      "isDefaultGateway": {{not .NoDefaultGateway}},
+      "forceAddress": {{.ForceAddress}},
+      "hairpinMode": {{not .NoHairpin}},
+      {{- with .MTU}}
+      "mtu": {{.}},
+      {{- end}}
+      {{- with .ReadyFile}}
+      "readyFile": {{json .}},
+      {{- end}}
+      {{- with .TunnelDevice}}
+      "tunnelDevice": {{json .}},
+      {{- end}}
+      "ipam": {
+        "type": {{json .IPAMType}},
+        {{- with .DataDir}}
+        "dataDir": {{json .}},
+        {{- end}}
+        "ranges": [
+          {{- range $i, $subnet := .Subnets}}{{if $i}},{{end}}
+          [{"subnet": {{json .Prefix}}{{if .Gateway.IsValid}}, "gateway": {{json .Gateway}}{{end}}}]
+          {{- end}}
+        ]
+      }
+    }
+    {{- range .Chained}},
+    {{json .}}
+    {{- end}}
+  ]
+}
+`

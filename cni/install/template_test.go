@@ -112,7 +112,7 @@ func TestTemplate(t *testing.T) {
 		require.Contains(t, string(got), `"<&>"`)
 	})
 	t.Run("the default template matches Conflist", func(t *testing.T) {
-		got, err := render(t, DefaultTemplate, sample())
+		got, err := render(t, BridgeTemplate, sample())
 		require.NoError(t, err)
 		require.Equal(t, rendered, string(got))
 	})
@@ -124,7 +124,7 @@ func TestTemplate(t *testing.T) {
 	})
 	t.Run("a file with a byte order mark", func(t *testing.T) {
 		path := filepath.Join(t.TempDir(), "template")
-		require.NoError(t, os.WriteFile(path, []byte("\ufeff"+strings.ReplaceAll(DefaultTemplate, "\n", "\r\n")), 0o600))
+		require.NoError(t, os.WriteFile(path, []byte("\ufeff"+strings.ReplaceAll(BridgeTemplate, "\n", "\r\n")), 0o600))
 		tmpl, err := LoadTemplate(path)
 		require.NoError(t, err)
 		got, err := tmpl.Render(sample())
@@ -135,7 +135,7 @@ func TestTemplate(t *testing.T) {
 		require.ErrorContains(t, err, "is larger than 1 MiB")
 	})
 	t.Run("used by many at once", func(t *testing.T) {
-		tmpl, err := ParseTemplate(DefaultTemplate)
+		tmpl, err := ParseTemplate(BridgeTemplate)
 		require.NoError(t, err)
 		var all sync.WaitGroup
 		for range 8 {
@@ -194,4 +194,12 @@ func TestParseTemplateNamesTheLine(t *testing.T) {
 		_, err := ParseTemplate(text)
 		require.ErrorContains(t, err, want)
 	}
+}
+
+func TestTheFormerTemplateAgreesForOneSubnetOfAFamily(t *testing.T) {
+	former, err := render(t, DefaultTemplate, sample())
+	require.NoError(t, err)
+	present, err := render(t, BridgeTemplate, sample())
+	require.NoError(t, err)
+	require.Equal(t, present, former)
 }

@@ -27,7 +27,7 @@ func newPodMTU(bridge, network string, marked *atomic.Bool) *reconcile.Table[str
 	})
 }
 
-// An mtuRange has the MTUs of the pods, or zeros if there are no pods or any MTU is right.
+// An mtuRange has the MTUs of the pods, or zeros without pods or if any MTU is right.
 type mtuRange struct {
 	least, most int
 	wanted      bool // the range is desired, not observed

@@ -29,7 +29,7 @@ func readNode(links []netif.Link) (nodeState, error) {
 	return node, node.readRoutes(conn)
 }
 
-// readAddresses accepts a dump that ADDs and DELs have interrupted: adding an address that exists has no effect.
+// readAddresses accepts a dump that ADDs and DELs have interrupted: adding an address that exists is harmless.
 func (n nodeState) readAddresses(conn *nl.Conn) error {
 	addrs, err := conn.Addrs(nil, syscall.AF_UNSPEC)
 	if err != nil && !errors.Is(err, nl.ErrPartial) {

@@ -113,7 +113,7 @@ func (n *node) configure(podCIDRs ...string) {
 		n.podCIDRs = append(n.podCIDRs, netip.MustParsePrefix(text))
 		n.network.Subnets = append(n.network.Subnets, install.Subnet{Prefix: netip.MustParsePrefix(text)})
 	}
-	text := map[string]string{"bridge": install.DefaultTemplate, "ptp": install.PTPTemplate}[n.kind]
+	text := map[string]string{"bridge": install.BridgeTemplate, "ptp": install.PTPTemplate}[n.kind]
 	template, err := install.ParseTemplate(n.edit.Replace(text))
 	require.NoError(n.t, err)
 	n.conflist, err = template.Render(n.network)

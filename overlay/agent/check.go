@@ -37,7 +37,6 @@ kernel may load modules. Paste the whole output into a bug report.`,
 			if err := o.configure(ctx, f, o.validateRun); err != nil {
 				return err
 			}
-			defer o.closeBackend()
 			fmt.Fprintf(o.stdout, "%s, kernel %s\nflags: %s\n\n",
 				o.build, host.Setting("kernel/osrelease"), text.OneLine(f.String()))
 			d.Files = o.files
@@ -99,7 +98,7 @@ func (o *options) examineNetwork(ctx context.Context, d *doctor.Doctor) (usable 
 		return usable
 	}
 	plan, err := a.plan(ctx)
-	topology := (&Node{agent: a}).Topology()
+	topology := a.wholeTopology()
 	d.Nodes(o.Node, topology, text.Of(a.trouble), err)
 	d.Judge("tunnel", available(a.facts), text.Causes(a.obstacles())...)
 	if err != nil {
@@ -120,7 +119,7 @@ func (o *options) examineNetwork(ctx context.Context, d *doctor.Doctor) (usable 
 		d.Note("kernel", "%s", line)
 	}
 	d.Sysctls(plan)
-	if a.facts.Warnings != nil {
+	if own, _ := overlay.Describe(o.Backend); own.Warnings != nil { // otherwise a running agent checks forwarding
 		d.Judge("routes", "foreign routes and filters do not divert packets of pods", a.facts.Warnings()...)
 	}
 	faults := a.podWarnings()

@@ -44,7 +44,6 @@ another plugin counts as older than 1.1.0.`,
 			if err := o.configure(ctx, f, o.validateRun, host.CheckPrivileges, o.checkExecutables); err != nil {
 				return err
 			}
-			defer o.closeBackend()
 			a, err := newAgent(ctx, o, false)
 			if err != nil {
 				return err

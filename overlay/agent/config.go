@@ -16,7 +16,6 @@ import (
 	"github.com/cnikit/cnikit/ipam/hostlocal"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent/internal/cli"
-	"github.com/cnikit/cnikit/overlay/agent/internal/text"
 	"github.com/cnikit/cnikit/overlay/filter"
 )
 
@@ -29,8 +28,8 @@ type Config struct {
 	Version string // default: the version that the go command has recorded
 
 	Node    string // -node: name of this node in the source; default: the environment variable NODE_NAME
-	Network string // -network: name of the network, also in the default paths; default "cnikit"
-	MTU     int    // -mtu: of pods, in bytes; default: the greatest that the backend allows
+	Network string // -network; default "cnikit". The field is NETWORK in the default paths, and the flag is not
+	MTU     int    // -mtu: upper limit for pods, in bytes; default: the MTU that the backend allows
 
 	// Backend writes the data path. It should be an [overlay.DescribedBackend]. The agent adds the rules of Filter, and
 	// closes a backend that is an [io.Closer] when it ends.
@@ -116,17 +115,20 @@ func Main(c Config) {
 // Execute runs the command in args, which do not include the name of the program. It returns the exit code: 0, 1 after
 // an error, or 2 if the command has printed something that needs attention.
 func Execute(ctx context.Context, c Config, args []string, stdout, stderr io.Writer) int {
-	return newProgram(c, stdout, stderr).Execute(ctx, args)
+	o := newOptions(c, stdout, stderr)
+	defer o.closeBackend()
+	return o.program().Execute(ctx, args)
 }
 
 // Run is the command run with the given flags: it keeps this node until ctx ends, and then returns nil. It returns an
 // error if the configuration is invalid or the agent cannot continue. The network stays in both cases.
 func Run(ctx context.Context, c Config, flags ...string) error {
-	return newProgram(c, os.Stdout, os.Stderr).Dispatch(ctx, append([]string{"run"}, flags...))
+	o := newOptions(c, os.Stdout, os.Stderr)
+	defer o.closeBackend()
+	return o.program().Dispatch(ctx, append([]string{"run"}, flags...))
 }
 
-func newProgram(c Config, stdout, stderr io.Writer) cli.Program {
-	o := newOptions(c, text.Terminal{To: stdout}, text.Terminal{To: stderr})
+func (o *options) program() cli.Program {
 	return cli.Program{
 		Name: o.Program, About: "keeps the pod network of one node in line with the list of nodes.",
 		Commands: []cli.Command{

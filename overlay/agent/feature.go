@@ -108,9 +108,11 @@ func (n *Node) Topology() overlay.Topology {
 		return overlay.Topology{}
 	}
 	t, _ := n.agent.network.Tracker.Topology()
-	t.Problems = append(n.agent.moreProblems(), t.Problems...)
 	return t
 }
+
+// Problems returns the problems with nodes that planner, backend and features have found. It calls [Hooks].Problems.
+func (n *Node) Problems() []overlay.Problem { return n.agent.allProblems() }
 
 // Self returns the own node, or nil while it is unknown. It is cheaper than [Node.Topology].
 func (n *Node) Self() *overlay.Peer { return n.agent.summary().Self }
@@ -183,6 +185,17 @@ func (a *agent) moreProblems() (found []overlay.Problem) {
 		}
 	}
 	return found
+}
+
+func (a *agent) allProblems() []overlay.Problem {
+	return append(a.moreProblems(), a.summary().Problems...)
+}
+
+// wholeTopology returns the topology with all problems.
+func (a *agent) wholeTopology() overlay.Topology {
+	t, _ := a.network.Tracker.Topology()
+	t.Problems = a.allProblems()
+	return t
 }
 
 // share adds the details of the features to a report, and passes it to them.

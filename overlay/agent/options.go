@@ -25,6 +25,7 @@ import (
 	"github.com/cnikit/cnikit/overlay/agent/internal/gc"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
 	"github.com/cnikit/cnikit/overlay/agent/internal/probe"
+	"github.com/cnikit/cnikit/overlay/agent/internal/text"
 	"github.com/cnikit/cnikit/overlay/agent/internal/underlay"
 	"github.com/cnikit/cnikit/overlay/filter"
 	"github.com/cnikit/cnikit/reconcile"
@@ -63,7 +64,8 @@ func newOptions(c Config, stdout, stderr io.Writer) *options {
 	c = c.withDefaults()
 	info, _ := debug.ReadBuildInfo()
 	o := &options{
-		Config: c, stdout: stdout, stderr: stderr, build: cli.Version(c.Program, c.Version, info),
+		Config: c, stdout: text.Terminal{To: stdout}, stderr: text.Terminal{To: stderr},
+		build:    cli.Version(c.Program, c.Version, info),
 		topology: "/etc/" + c.Network + "/topology.json", logFormat: "text", probePeers: 5,
 		masquerade: !c.Filter.SkipMasquerade, sourceFilter: !c.Filter.SkipSources, tracking: "auto",
 	}

@@ -26,7 +26,6 @@ run would create (+), change (~) or delete (-). It works beside a running agent,
 			if err := o.configure(ctx, f, o.validateRun, host.CheckPrivileges, o.checkExecutables); err != nil {
 				return err
 			}
-			defer o.closeBackend()
 			a, err := newAgent(ctx, o, true)
 			if err != nil {
 				return err
@@ -67,7 +66,7 @@ func (a *agent) plan(ctx context.Context) (reconcile.Plan, error) {
 }
 
 func (a *agent) printPlan(plan reconcile.Plan, to io.Writer) error {
-	for _, p := range append(a.moreProblems(), a.summary().Problems...) {
+	for _, p := range a.allProblems() {
 		fmt.Fprintln(to, "problem:", text.OneLine(p.String()))
 	}
 	changes, errs := 0, append(a.trouble, a.obstacles())

@@ -108,7 +108,7 @@ func (a *agent) addTargets(ctx context.Context) (err error) {
 		return errors.New(strings.Replace(err.Error(), "set SkipSources", "give -source-filter=false", 1))
 	}
 	a.facts = a.backend.Describe()
-	a.pods = repair.NewKeeper(repair.Config{Network: o.Network, Bridge: o.Conflist.Bridge})
+	a.pods = repair.NewKeeper(repair.Config{Network: o.Network, Bridge: o.files.UsedBridge()})
 	if a.rules, err = o.newRulesKeeper(); err != nil {
 		return err
 	}
@@ -268,6 +268,9 @@ func (a *agent) onChange(ctx context.Context, c overlay.Change) {
 		a.refresh(ctx)
 	case changesMTU(c):
 		a.followMTU(ctx)
+	}
+	if a.facts.Problems != nil { // the engine does not run a round for a peer that the backend omits
+		a.updateStatus()
 	}
 }
 

@@ -8,6 +8,7 @@ import (
 	"log/slog"
 	"net/netip"
 	"os"
+	"regexp"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -20,6 +21,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/cni/bridge"
 	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent/internal/status"
@@ -103,6 +105,7 @@ func testConfig() Config {
 			var last Advertisement
 			return Hooks{
 				Advertise: func(ad Advertisement) { last = ad },
+				Problems:  func() []overlay.Problem { return n.Topology().Problems },
 				Details:   func() any { return last.Data["key"] },
 				OnStatus:  func(Status, *Status) { n.Warn("hook", errors.New("a hook may call the node")) },
 			}, nil
@@ -149,7 +152,7 @@ func (n testNode) command(t *testing.T, name string, flags ...string) *cnitest.C
 	require.NoError(t, err)
 	args := []string{"agent", name, "-conf-dir", n.dir + "/conf", "-data-dir", n.dir, "-status-file", n.dir + "/status"}
 	if name != "uninstall" {
-		args = append(args, "-node=a", "-topology", n.dir+"/nodes", "-resync=100ms")
+		args = append(args, "-node=a", "-topology", n.dir+"/nodes", "-resync=-1s")
 	}
 	return n.Command(t.Context(), self, append(args, flags...)...)
 }
@@ -280,4 +283,22 @@ func TestTheWaitForLatePodsEndsWithItsContext(t *testing.T) {
 		require.ErrorIs(t, err, context.DeadlineExceeded)
 		require.Equal(t, after, time.Since(began))
 	})
+}
+
+func TestABridgeOfAnotherNetworkStays(t *testing.T) {
+	t.Parallel()
+	n := newTestNode(t)
+	n.do(t, "ip link add cni0 up type bridge", "ip link set cni0 alias "+bridge.Mark, "ip addr add 10.9.0.1/24 dev cni0",
+		"ip link add veth0 mtu 1300 master cni0 type veth peer name other")
+	show := func() string {
+		out, err := n.Command(t.Context(), cnitest.Tool(t, "ip"), "-4", "addr", "show", "cni0").Output()
+		require.NoError(t, err)
+		return strings.Join(regexp.MustCompile(`mtu \d+|inet \S+`).FindAllString(string(out), -1), " ")
+	}
+	stop := n.start(t, "-backend=keyed", "-publish")
+	n.await(t, func(r status.Report) bool { return r.Ready && r.Targets["MTU of pods"].Converged })
+	stop()
+	out, err := n.command(t, "uninstall", "-bin-dir=").CombinedOutput()
+	require.NoError(t, err, "%s", out)
+	require.Equal(t, "mtu 1300 inet 10.9.0.1/24", show())
 }

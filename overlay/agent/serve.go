@@ -87,7 +87,7 @@ func (a *agent) serveControl(ctx context.Context) error {
 func (a *agent) serveOverview(w http.ResponseWriter, _ *http.Request) {
 	v := status.Overview{
 		Report: a.lastReport(), Build: a.opts.build, Pod: os.Getenv("POD_NAME"), Flags: a.opts.flags.Arguments,
-		Nodes: a.changes.Nodes((&Node{agent: a}).Topology()),
+		Nodes: a.changes.Nodes(a.wholeTopology()),
 	}
 	if err := a.health(); err != nil {
 		v.Ready, v.Reason = false, err.Error()

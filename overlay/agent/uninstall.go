@@ -51,7 +51,6 @@ the plugins go only when all the rest is gone.`,
 			if err := o.configure(ctx, f, o.validateUninstall, host.CheckPrivileges); err != nil {
 				return err
 			}
-			defer o.closeBackend()
 			return removal{options: o}.run(ctx)
 		},
 	}
@@ -98,6 +97,9 @@ func (r removal) run(ctx context.Context) error {
 		return fmt.Errorf("nothing is removed: %w", err)
 	}
 	r.subnets = conflist.Subnets(r.files.Own())
+	if r.bridgeServesOthers() {
+		r.Conflist.Bridge = ""
+	}
 	if err := r.obstacles(); err != nil {
 		return fmt.Errorf("nothing is removed: %w", err)
 	}
@@ -110,6 +112,21 @@ func (r removal) run(ctx context.Context) error {
 		}
 	}
 	return err
+}
+
+// bridgeServesOthers reports whether the network does not use a bridge, and the default one is foreign or has ports.
+func (r removal) bridgeServesOthers() bool {
+	unused := r.files.UsedBridge() == ""
+	if present := r.files.Own(); present != nil {
+		unused = unused || conflist.KeysOf(present)[0].Routes()
+	}
+	link, err := host.Link(r.Conflist.Bridge)
+	if !unused || r.given("bridge") || err != nil {
+		return false
+	}
+	links, _ := host.Links() // obstacles reports the error
+	isPort := func(port netif.Link) bool { return port.Master == link.Index }
+	return !strings.HasPrefix(link.Alias, bridge.Mark) || slices.ContainsFunc(links, isPort)
 }
 
 // remove removes the conflist first, so that new pods do not come, and checks for late pods before it removes anything
@@ -219,10 +236,8 @@ func (r removal) awaitPods(ctx context.Context) error {
 		if err := r.latePods(ctx); err != nil || left <= 0 {
 			return err
 		}
-		select {
-		case <-ctx.Done():
+		if !host.Pause(ctx, lookInterval) {
 			return ctx.Err()
-		case <-time.After(lookInterval):
 		}
 	}
 }
@@ -321,7 +336,7 @@ func (r removal) inventory() []string {
 	}
 	file("status file", r.StatusFile)
 	file("stored topology", r.cache.Path)
-	names, _ := os.ReadDir(r.Executables.Dir) // after an error, the list has no plugins
+	names, _ := os.ReadDir(r.Executables.Dir) // after an error, the list lacks the plugins
 	for _, name := range names {
 		if !strings.HasPrefix(name.Name(), ".") { // a hidden file is a record, not a plugin
 			file("plugin", filepath.Join(r.Executables.Dir, name.Name()))

@@ -156,7 +156,7 @@ func TestTheConflistListsVersionsThatAllPluginsSpeak(t *testing.T) {
 	}
 	h := newHost(t)
 	h.publish(t, nodeA())
-	chained := strings.Replace(install.DefaultTemplate, "{{- range .Chained}}",
+	chained := strings.Replace(install.BridgeTemplate, "{{- range .Chained}}",
 		`, {"type":"portmap"}{{- range .Chained}}`, 1)
 	require.NoError(t, os.WriteFile(h.path("template"), []byte(chained), 0o600))
 	args := []string{"-bin-dir", h.path("bin"), "-executables", imageDir(t), "-conflist-template", h.path("template")}
@@ -190,7 +190,7 @@ func TestWithoutADirectoryOfPluginsOthersCountAsOld(t *testing.T) {
 	h.lists(t, "1.1.0", true)
 	h.lists(t, "1.0.0", true)
 	h.end(t)
-	chained := strings.Replace(install.DefaultTemplate, "{{- range .Chained}}",
+	chained := strings.Replace(install.BridgeTemplate, "{{- range .Chained}}",
 		`, {"type":"portmap"}{{- range .Chained}}`, 1)
 	require.NoError(t, os.WriteFile(h.path("template"), []byte(chained), 0o600))
 	h.start(t, "-conflist-template", h.path("template"))

@@ -145,7 +145,7 @@ func uninstallEntrypoints(ctx context.Context, c agent.Config) error {
 	if c.Network == "cnikit" {
 		usual = append(usual, "/host/bpf/cnikit") // of the component extensions
 	}
-	// an invalid pattern has no files
+	// an invalid pattern does not match files
 	links, _ := filepath.Glob(filepath.Join(filepath.Dir(filepath.Dir(pinsLink(c))), "*", "bpf"))
 	for _, root := range usual {
 		root = visibleRoot(root)

@@ -51,9 +51,11 @@ type settings struct {
 	Options
 	cluster *kube.Cluster
 	on      bool
+	defined bool // false in the command uninstall
 }
 
 func (s *settings) define(f *flag.FlagSet) {
+	s.defined = true
 	f.BoolVar(&s.on, "network-policy", s.on, "enforce NetworkPolicies from the first packet of a pod; "+
 		"needs -source kube, and the rights list and watch on pods, namespaces and networkpolicies")
 	f.BoolVar(&s.OwnNode, "network-policy-own-node", s.OwnNode,
@@ -66,6 +68,7 @@ func (s *settings) define(f *flag.FlagSet) {
 
 func (s *settings) configure(c *agent.Config) error {
 	switch {
+	case !s.defined:
 	case s.on && (s.cluster == nil || s.cluster.Disabled):
 		return errors.New("-network-policy: policies come from the Kubernetes API; " +
 			"use -source kube, or -network-policy=false")

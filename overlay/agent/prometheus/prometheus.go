@@ -25,6 +25,7 @@ func start(n *agent.Node, more []metrics.Collector) agent.Hooks {
 	engine := metrics.NewEngine(n.Engine)
 	topology := metrics.NewTopology(func() (overlay.Topology, bool) {
 		t := n.Topology()
+		t.Problems = n.Problems()
 		return t, t.Self != nil || len(t.Peers)+len(t.Problems) > 0
 	})
 	handler := sync.OnceValues(func() (http.Handler, error) { // waits for the metrics of later features

@@ -80,7 +80,7 @@ func (p Program) Dispatch(ctx context.Context, args []string) error {
 	f.Arguments = args
 	switch err := f.Parse(args); {
 	case errors.Is(err, flag.ErrHelp):
-		p.helpOf(c)
+		p.helpOf(c, f)
 		return nil
 	case err != nil:
 		return fmt.Errorf("%w; see \"%s help %s\"", err, p.Name, c.Name)
@@ -121,7 +121,7 @@ func (p Program) help(args []string) error {
 	case len(args) == 1 && !isHelp(args[0]):
 		c, err := p.find(args[0])
 		if err == nil {
-			p.helpOf(c)
+			p.helpOf(c, c.newFlags())
 		}
 		return err
 	}
@@ -134,10 +134,10 @@ func (p Program) help(args []string) error {
 	return nil
 }
 
-func (p Program) helpOf(c Command) {
+func (p Program) helpOf(c Command, f *Flags) {
 	usage := strings.TrimSpace(p.Name + " " + c.Name + " " + c.Usage)
 	fmt.Fprintf(p.Stdout, "Usage: %s\n\n%s\n", usage, strings.TrimSpace(c.Text))
-	c.newFlags().describe(p.Stdout)
+	f.describe(p.Stdout)
 }
 
 // Version formats the build information of a program as a line. A stamp replaces the version of the module.

@@ -6,6 +6,7 @@
 package conflist
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"io/fs"
@@ -19,6 +20,7 @@ import (
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/chain"
 	"github.com/cnikit/cnikit/cni/install"
+	"github.com/cnikit/cnikit/ipam/hostlocal"
 	"github.com/cnikit/cnikit/ipam/plugin"
 	"github.com/cnikit/cnikit/overlay/agent/internal/cli"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
@@ -52,10 +54,11 @@ type Settings struct {
 	BinDir, From string // BinDir is empty if other means install the plugins
 	Replace      bool
 
-	types        []string     // the plugins that the conflist names, the first one first
+	types        []string     // the plugins that the conflist names
 	keys         []Keys       // of a sample of the conflist
 	brought      []string     // the executables that the agent installs
 	yielding     []string     // the ones among them that only a template names; the operator may have installed them
+	ownTemplate  bool         // of the program, not of an operator
 	portsRefused func() error // runs once: a trial delays the commits of other programs
 }
 
@@ -63,11 +66,12 @@ type Settings struct {
 // an optional ConfigMap. An invalid one is not an error, because an agent works without it.
 func (s *Settings) Load(ctx context.Context, log *slog.Logger) {
 	s.portsRefused = sync.OnceValue(func() error { return tryPorts(ctx) })
+	s.ownTemplate = s.Template != nil
 	if s.TemplateFile != "" {
 		if template, err := install.LoadTemplate(s.TemplateFile); errors.Is(err, fs.ErrNotExist) {
 			log.Info("no template for the conflist there, so it is the default", "path", s.TemplateFile)
 		} else {
-			s.Template, s.BadTemplate = template, s.ofTemplate(err)
+			s.Template, s.BadTemplate, s.ownTemplate = template, s.ofTemplate(err), false
 		}
 	}
 	s.types, s.keys = []string{s.defaultType(), plugin.Type}, []Keys{{Type: s.defaultType()}}
@@ -99,27 +103,31 @@ func (s *Settings) Load(ctx context.Context, log *slog.Logger) {
 
 func (s Settings) defaultType() string { return "cnikit-" + s.Plugin }
 
-// sample renders the template for made-up Pod CIDRs, in the families that it accepts.
+// sample renders the template for made-up Pod CIDRs, in the families that it accepts. If the template is invalid, it
+// returns the present conflist, which stays in force.
 func (s Settings) sample() (File, bool) {
+	if s.Template == nil && s.BadTemplate == nil {
+		return File{}, false
+	}
 	both := []netip.Prefix{netip.MustParsePrefix("192.0.2.0/24"), netip.MustParsePrefix("2001:db8::/64")}
 	for _, podCIDRs := range [][]netip.Prefix{both[:1], both, both[1:]} {
-		if s.Template == nil {
-			break
-		}
 		if content, err := s.Render(podCIDRs, 0); err == nil {
 			list, err := chain.Parse(content)
 			return File{list, content}, err == nil
 		}
 	}
-	return File{}, false
+	present, err := Read(s.Path())
+	return present, err == nil && present.Name == s.Network
 }
 
 // First returns the keys of the first plugin of the conflist, which makes the interface of a pod.
 func (s Settings) First() Keys { return s.keys[0] }
 
-// UsedBridge returns the name of the bridge, or "" if the conflist does not use a bridge.
+// UsedBridge returns the name of the bridge, or "" if the conflist does not use one. An unknown plugin in an operator's
+// template counts as using it, because it may delegate to a bridge plugin.
 func (s Settings) UsedBridge() string {
-	if s.First().Type == PTPType || s.First().Type == "ptp" {
+	named := slices.ContainsFunc(s.keys, func(k Keys) bool { return k.Bridge != "" })
+	if !named && (s.ownTemplate || s.First().Routes()) {
 		return ""
 	}
 	return s.Bridge
@@ -135,7 +143,7 @@ func (s Settings) RulesDir() string { return filepath.Join(s.RunDir, "rules-"+s.
 // It is among the leases, because these survive a reboot and have the same path for agent and plugins.
 // The name of a network cannot begin with a dot.
 func RemoteDir(dataDir, network string) string {
-	return filepath.Join(dataDir, ".cnikit-agent", network)
+	return filepath.Join(cmp.Or(dataDir, hostlocal.DefaultDataDir), ".cnikit-agent", network)
 }
 
 // Socket returns the path of the socket for plugins.

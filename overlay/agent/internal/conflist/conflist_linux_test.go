@@ -144,3 +144,12 @@ func TestTheWaitForLockedLeasesIsLimited(t *testing.T) {
 		require.Empty(t, k.fullRanges(t.Context()))
 	})
 }
+
+func TestThePresentConflistCountsBesideABadTemplate(t *testing.T) {
+	k := newKeeper(t, "{{", func(s *Settings) {
+		s.BinDir, s.From = t.TempDir(), t.TempDir()
+		require.NoError(t, os.WriteFile(s.Path(), []byte(templateOf(`{"type":"my-ptp"}`)), 0o600))
+	})
+	require.NoError(t, k.CheckExecutables())
+	require.Empty(t, k.UsedBridge())
+}

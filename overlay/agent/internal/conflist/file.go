@@ -65,6 +65,9 @@ type Keys struct {
 
 type rangeKeys struct{ Subnet string }
 
+// Routes reports whether the plugin is known to route to each pod, without a bridge.
+func (k Keys) Routes() bool { return strings.HasSuffix(k.Type, "ptp") }
+
 // Ours reports whether the plugin is one of our two that make the interface of a pod.
 func (k Keys) Ours() bool { return k.Type == BridgeType || k.Type == PTPType }
 

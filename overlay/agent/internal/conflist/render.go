@@ -85,7 +85,7 @@ func withoutMasquerade(conflist []byte) ([]byte, error) {
 
 // withRulesDir names the directory in each plugin of ours that writes rules.
 func (s Settings) withRulesDir(conflist []byte) ([]byte, error) {
-	dir, _ := json.Marshal(s.RulesDir()) // a string has no errors
+	dir, _ := json.Marshal(s.RulesDir()) // cannot fail for a string
 	return editPlugins(conflist, func(plugin map[string]json.RawMessage) bool {
 		var keys struct {
 			Type                string

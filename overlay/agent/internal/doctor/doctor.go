@@ -90,13 +90,13 @@ func (d *Doctor) directories() (all error) {
 	return all
 }
 
-// Kernel checks that the kernel has the kinds of links for pods, and the kind of the backend's device, if any.
+// Kernel checks that the kernel has the kinds of links for pods, and VXLAN for a backend with such a device.
 func (d *Doctor) Kernel(deviceKind string) {
 	kinds := []string{"veth"}
 	if d.Files.UsedBridge() != "" {
 		kinds = []string{"bridge", "veth"}
 	}
-	if deviceKind != "" {
+	if deviceKind == "vxlan" { // a backend reports other kinds as obstacles
 		kinds = append(kinds, deviceKind)
 	}
 	var faults []string
@@ -133,11 +133,16 @@ func (d *Doctor) Nodes(own string, t overlay.Topology, faults []string, failure 
 // Sysctls checks that the planned changes of sysctls are possible. The keys of a target whose name ends in "sysctls"
 // are paths below /proc/sys.
 func (d *Doctor) Sysctls(plan reconcile.Plan) {
+	var good string
 	var faults []string
 	for _, t := range plan.Targets {
+		if !strings.HasSuffix(t.Name, "sysctls") {
+			continue
+		}
+		good = "forwarding is on, or the agent can switch it on"
 		for _, c := range t.Changes {
 			ofNewDevice := c.Op == reconcile.Create && d.Files.Device != "" && strings.Contains(c.Key, d.Files.Device)
-			if !strings.HasSuffix(t.Name, "sysctls") || ofNewDevice {
+			if ofNewDevice {
 				continue
 			}
 			if err := host.Writable(filepath.Join(d.ProcSys, c.Key)); err != nil {
@@ -146,7 +151,7 @@ func (d *Doctor) Sysctls(plan reconcile.Plan) {
 			}
 		}
 	}
-	d.Judge("sysctls", "forwarding is on, or the agent can switch it on", faults...)
+	d.Judge("sysctls", good, faults...)
 	if d.Files.UsedBridge() != "" && host.Setting("net/bridge/bridge-nf-call-iptables") != "1" {
 		d.Note("sysctls", "kube-proxy does not see packets between the pods of this node; "+
 			"run modprobe br_netfilter, and set net.bridge.bridge-nf-call-iptables=1")

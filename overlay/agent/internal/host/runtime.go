@@ -136,7 +136,7 @@ func readContainerd(root string, patterns ...string) Runtime {
 	c := defaultRuntime()
 	var files []string
 	for _, pattern := range patterns {
-		found, _ := filepath.Glob(filepath.Join(root, pattern)) // an invalid root has no files
+		found, _ := filepath.Glob(filepath.Join(root, pattern)) // an invalid root does not match files
 		files = append(files, found...)
 	}
 	merges := false

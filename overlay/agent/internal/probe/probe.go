@@ -20,7 +20,7 @@ import (
 	"github.com/cnikit/cnikit/overlay"
 )
 
-// Unreachable is a kind of problem: the node does not answer the pings of -probe-interval; only here.
+// Unreachable is a kind of problem: the node does not answer the pings of -probe-interval from this node.
 const Unreachable = "unreachable"
 
 // MostPeers is the greatest size of a sample.

@@ -73,8 +73,8 @@ func (f Facts) Failures() (found []string) {
 // fewReasons is the maximum number of other errors in the reason.
 const fewReasons = 3
 
-// Homeless returns the reason why the local node is not in the topology, or why there is no
-// topology. Errors of the source come first, because they cause the rest.
+// Homeless returns the reason why the topology lacks the local node, or does not exist. Errors of the source come
+// first, because they cause the rest.
 func (f Facts) Homeless() string {
 	own, others, lost := f.ownTrouble()
 	if lost {

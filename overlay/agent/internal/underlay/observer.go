@@ -213,7 +213,7 @@ func (o *Observer) leftStanding(ns *netif.Namespace) []netip.Prefix {
 }
 
 // isFormerBridge reports whether a link is the bridge of an earlier pod network: another bridge that is the gateway of
-// a Pod CIDR of this node, and has no uplink. Its subnet is not a network of the host. The plugin skips the addresses
+// a Pod CIDR of this node, and lacks an uplink. Its subnet is not a network of the host. The plugin skips the addresses
 // of its pods, and gives each new pod a route.
 func (o *Observer) isFormerBridge(ns *netif.Namespace, link netif.Link, all []netif.Link) bool {
 	uplink := func(port netif.Link) bool { return port.Master == link.Index && !port.Paired() }
