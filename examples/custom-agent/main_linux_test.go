@@ -177,7 +177,7 @@ func TestFromTheStartToUninstall(t *testing.T) {
 
 	out, err := two.command(t, "status", "-status-file", two.statusFile)
 	require.NoError(t, err, out)
-	assert.Regexp(t, `^node n2: ready, MTU 1400\n\nNAME .*\nn1 +192.0.2.1 +10.1.1.0/24 `, out)
+	assert.Regexp(t, `^node n2: ready, MTU 1400\n\nNAME .*\nn1 +192.0.2.1 +10.1.1.0/24 +direct `, out)
 	out, err = two.command(t, "check", "-status-file", two.statusFile, "-host-root", t.TempDir())
 	require.NoError(t, err, out)
 	assert.Contains(t, out, "is ready: custom-agent")

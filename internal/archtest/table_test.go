@@ -298,15 +298,15 @@ var table = []row{
 	}, why: "programs without policies do not link their compiler"},
 	{
 		path: "overlay/agent/prometheus", own: []string{"overlay", "overlay/agent", "overlay/metrics"},
-		why: "programs without Prometheus do not link it",
+		tests: []string{"overlay/vxlan"}, why: "programs without Prometheus do not link it",
 	},
 	{
 		path: "overlay/agent/internal/cli", own: []string{"cni", "overlay/agent/internal/text"},
 		why: "commands, flags and help do not know the agent",
 	},
 	{path: "overlay/agent/internal/conflist", own: []string{
-		"cni", "cni/chain", "cni/install", "cni/loopback", "cni/portmap", "ipam", "ipam/plugin", "overlay/agent/internal/cli",
-		"overlay/agent/internal/host", "overlay/agent/internal/text", "reconcile",
+		"cni", "cni/chain", "cni/install", "cni/loopback", "cni/portmap", "ipam", "ipam/hostlocal", "ipam/plugin",
+		"overlay/agent/internal/cli", "overlay/agent/internal/host", "overlay/agent/internal/text", "reconcile",
 	}, why: "conflist and executables, for the agent and for the command install"},
 	{path: "overlay/agent/internal/doctor", own: []string{
 		"cni/netif", "overlay", "overlay/agent/internal/conflist", "overlay/agent/internal/host",

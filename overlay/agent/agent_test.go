@@ -4,6 +4,8 @@ import (
 	"bytes"
 	"context"
 	"errors"
+	"flag"
+	"fmt"
 	"io"
 	"log/slog"
 	"strings"
@@ -84,4 +86,23 @@ func TestOnlyAnAdvertisedMTUChangesTheOwn(t *testing.T) {
 	assert.False(t, changesMTU(overlay.Change{Removed: peers(1450), Added: peers(1450)}))
 	assert.True(t, changesMTU(overlay.Change{Removed: peers(1450), Added: peers(1400)}))
 	assert.True(t, changesMTU(overlay.Change{Removed: peers(1400)}))
+}
+
+func TestATakenFlagIsAnError(t *testing.T) {
+	own := Feature{Name: "mine", Flags: func(f *flag.FlagSet) { f.Int("mtu", 0, "") }}
+	err := Run(t.Context(), Config{Features: []Feature{own}})
+	require.ErrorContains(t, err, `flags of "mine": run flag redefined: mtu`)
+}
+
+func TestUninstallDoesNotNeedTheFlagsOfRun(t *testing.T) {
+	var rack string
+	configured := func(_ *Config) error { return fmt.Errorf("rack %q", rack) }
+	var stderr strings.Builder
+	Execute(t.Context(), Config{Features: []Feature{
+		{Flags: func(f *flag.FlagSet) { f.StringVar(&rack, "rack", "r0", "") }, Configure: configured},
+		{UninstallFlags: func(*flag.FlagSet) {}, Configure: func(c *Config) error {
+			return fmt.Errorf("after %w", configured(c))
+		}},
+	}}, []string{"uninstall"}, io.Discard, &stderr)
+	require.Contains(t, stderr.String(), `after rack "r0"`)
 }

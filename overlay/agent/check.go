@@ -147,7 +147,7 @@ func available(facts overlay.Description) string {
 // examineFirewall prints the obstacles and the counters.
 func (a *agent) examineFirewall(d *doctor.Doctor) {
 	found, err := a.firewalls()
-	d.Judge("firewall", "does not certainly drop packets of the tunnel or of pods", text.Causes(append(found, err)...)...)
+	d.Judge("firewall", "is not known to drop packets of the tunnel or of pods", text.Causes(append(found, err)...)...)
 	if a.facts.Packets.Port == 0 {
 		return
 	}

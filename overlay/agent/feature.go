@@ -24,7 +24,8 @@ type Feature struct {
 	UninstallFlags func(*flag.FlagSet) // defines flags of uninstall
 
 	// Configure runs after the flags of these commands are parsed. It validates its own flags, and may change the
-	// configuration, for example set the backend.
+	// configuration, for example set the backend. For uninstall the other flags have their defaults, and an error
+	// counts only if the feature has UninstallFlags.
 	Configure func(*Config) error
 
 	// Start connects the feature to an agent; a feature that is off returns zero hooks. It must not change the host:

@@ -104,18 +104,13 @@ func (o *options) configure(ctx context.Context, f *cli.Flags, checks ...func() 
 	}
 	o.Filter.Tracking = filter.Tracking(tracking)
 	o.Filter.SkipMasquerade, o.Filter.SkipSources = !o.masquerade, !o.sourceFilter
-	for _, feature := range o.Features {
-		if feature.Configure == nil {
-			continue
-		}
-		if err := feature.Configure(&o.Config); err != nil {
-			return err
-		}
+	if err := o.configureFeatures(); err != nil {
+		return err
 	}
-	if o.Backend == nil {
-		return errors.New("the agent does not have a backend; set Config.Backend, or let the Configure of a feature set it")
+	facts, described := overlay.Describe(o.Backend)
+	if described && facts.Device == "" && o.Backend.Overhead() == 0 && !o.given("direct") {
+		o.underlay.Direct = "always" // the backend does not have a tunnel
 	}
-	facts, _ := overlay.Describe(o.Backend)
 	o.files.Device, o.files.Masqueraded = facts.Device, !o.Filter.SkipMasquerade
 	if err := o.loadFiles(ctx); err != nil {
 		return err
@@ -123,6 +118,26 @@ func (o *options) configure(ctx context.Context, f *cli.Flags, checks ...func() 
 	o.gc.Network, o.gc.ConfDir, o.gc.BinDir = o.Network, o.Conflist.Dir, o.Executables.Dir
 	o.gc.DataDir, o.gc.Sandboxes = o.DataDir, o.Sandboxes
 	return firstError(checks...)
+}
+
+// configureFeatures does not let a feature stop uninstall over flags that this command does not have.
+func (o *options) configureFeatures() error {
+	var ignored error
+	for _, feature := range o.Features {
+		if feature.Configure == nil {
+			continue
+		}
+		err := feature.Configure(&o.Config)
+		if err != nil && (o.flags.Name() != "uninstall" || feature.UninstallFlags != nil) {
+			return err
+		}
+		ignored = cmp.Or(ignored, err)
+	}
+	if o.Backend == nil {
+		return cmp.Or(ignored,
+			errors.New("the agent does not have a backend; set Config.Backend, or let the Configure of a feature set it"))
+	}
+	return nil
 }
 
 // loadFiles completes the settings of conflist and executables.

@@ -67,6 +67,9 @@ func (o *options) uninstallFlags(f *cli.Flags) {
 		f.Lookup("conflist").Usage += "; empty: leave it"
 	})
 	for _, feature := range o.Features {
+		if feature.Flags != nil {
+			feature.Flags(flag.NewFlagSet("", flag.ContinueOnError)) // sets their defaults
+		}
 		f.Group(cmp.Or(feature.Title, feature.Name, ownTitle), feature.UninstallFlags)
 	}
 }

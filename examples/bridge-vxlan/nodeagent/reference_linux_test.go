@@ -80,13 +80,14 @@ func commandSection(t *testing.T, name string) string {
 	parts = append(parts, []int{len(help)})
 	_, about, _ := strings.Cut(help[:parts[0][0]], "\n")
 	section := fmt.Sprintf("\n## %s\n%s\n", name, strings.TrimRight(about, "\n"))
-	oneFlag := regexp.MustCompile(`(?m)^  (-.*)\n\s+(.*?)(?: \(default "?([^"]*)"?\))?$`)
+	oneFlag := regexp.MustCompile(`(?m)^  (-.*)\n\s+(.*?)(?: \(default "?([^"\n]*)"?\))?$`)
 	for i, part := range parts[:len(parts)-1] {
 		title, flags, _ := strings.Cut(help[part[0]+2:parts[i+1][0]], ":\n")
 		var rows []string
 		for _, m := range oneFlag.FindAllStringSubmatch(flags, -1) {
 			rows = append(rows, fmt.Sprintf("`%s` | %s | %s", m[1], m[3], strings.ReplaceAll(m[2], "|", `\|`)))
 		}
+		require.Len(t, rows, strings.Count("\n"+flags, "\n  -"), title)
 		if len(parts) > 2 {
 			section += "\n### " + title + "\n"
 		}

@@ -35,7 +35,8 @@ type Cluster struct {
 	Disabled bool // -source=file: the agent keeps its source, which is a file by default
 }
 
-// Feature returns the feature, which reads and sets the fields of c.
+// Feature returns the feature, which reads and sets the fields of c. If the configuration has a source already, that
+// one stays, and the cluster only serves other features.
 func (c *Cluster) Feature() agent.Feature {
 	k := &feature{Cluster: c, kind: "kube", types: cmp.Or(strings.Join(c.AddressTypes, ","), "InternalIP")}
 	if c.Disabled {
@@ -47,7 +48,7 @@ func (c *Cluster) Feature() agent.Feature {
 type feature struct {
 	*Cluster
 	kind, types string
-	flags       *flag.FlagSet // nil in the command uninstall
+	flags       *flag.FlagSet
 
 	name   string // of the node
 	node   *agent.Node
@@ -74,10 +75,7 @@ func (k *feature) define(f *flag.FlagSet) {
 
 func (k *feature) configure(c *agent.Config) error {
 	k.Disabled, k.AddressTypes, k.name = k.kind == "file", text.List(k.types), c.Node
-	if k.flags == nil {
-		return nil
-	}
-	if err := k.validate(); err != nil || k.Disabled {
+	if err := k.validate(); err != nil || k.Disabled || c.Source != nil {
 		return err
 	}
 	c.Source = func(onError func(error)) (overlay.Source, error) { return k.newSource(c.Log, onError) }
@@ -134,8 +132,8 @@ func (k *feature) newSource(log *slog.Logger, onError func(error)) (overlay.Sour
 func (k *feature) start(n *agent.Node) (h agent.Hooks, _ error) {
 	k.node = n
 	if k.source == nil && (k.Advertise || k.Events || k.Condition) {
-		return h, errors.New("-advertise, -events and -node-condition: a later feature has replaced the source; " +
-			"let it wrap Config.Source, or leave them out")
+		return h, errors.New("-advertise, -events and -node-condition: need the Nodes of the API, but this agent has " +
+			"a source of its own; leave them out")
 	}
 	if k.Advertise {
 		h.Advertise = func(ad agent.Advertisement) {

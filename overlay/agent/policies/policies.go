@@ -37,7 +37,8 @@ type Options struct {
 	Publish bool     // -network-policy-publish: announce addresses early; needs the right patch on pods/status
 }
 
-// Feature returns the feature for the policies of a cluster, whose own feature must come first.
+// Feature returns the feature for the policies of a cluster, whose own feature must come first. To drop
+// policies from a program, release it once with [Options].Disabled: without the feature, the last rules stay in force.
 func Feature(cluster *kube.Cluster, o Options) agent.Feature {
 	s := &settings{Options: o, cluster: cluster, on: !o.Disabled}
 	s.Routers = slices.Clone(s.Routers) // the flag appends
@@ -51,11 +52,9 @@ type settings struct {
 	Options
 	cluster *kube.Cluster
 	on      bool
-	defined bool // false in the command uninstall
 }
 
 func (s *settings) define(f *flag.FlagSet) {
-	s.defined = true
 	f.BoolVar(&s.on, "network-policy", s.on, "enforce NetworkPolicies from the first packet of a pod; "+
 		"needs -source kube, and the rights list and watch on pods, namespaces and networkpolicies")
 	f.BoolVar(&s.OwnNode, "network-policy-own-node", s.OwnNode,
@@ -68,7 +67,6 @@ func (s *settings) define(f *flag.FlagSet) {
 
 func (s *settings) configure(c *agent.Config) error {
 	switch {
-	case !s.defined:
 	case s.on && (s.cluster == nil || s.cluster.Disabled):
 		return errors.New("-network-policy: policies come from the Kubernetes API; " +
 			"use -source kube, or -network-policy=false")

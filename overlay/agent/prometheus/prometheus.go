@@ -6,6 +6,8 @@ package prometheus
 
 import (
 	"context"
+	"errors"
+	"fmt"
 	"net/http"
 	"sync"
 
@@ -28,26 +30,20 @@ func start(n *agent.Node, more []metrics.Collector) agent.Hooks {
 		t.Problems = n.Problems()
 		return t, t.Self != nil || len(t.Peers)+len(t.Problems) > 0
 	})
-	handler := sync.OnceValues(func() (http.Handler, error) { // waits for the metrics of later features
+	handler := sync.OnceValue(func() http.Handler { // waits for the metrics of later features
 		all := append([]metrics.Collector{engine, topology}, more...)
 		for _, m := range n.Metrics() {
-			all = append(all, metrics.Func(m.Name, m.Help, func(add metrics.Add) { m.Read(add) }, m.Labels...))
+			all = append(all, collector(n, m))
 		}
-		return metrics.Handler(all...)
+		return serve(n, all)
 	})
-	serve := func(w http.ResponseWriter, r *http.Request) {
-		page, err := handler()
-		if err != nil {
-			http.Error(w, err.Error(), http.StatusInternalServerError)
-			return
-		}
-		page.ServeHTTP(w, r)
-	}
 	return agent.Hooks{
-		Pages: map[string]http.Handler{"GET /metrics": http.HandlerFunc(serve)},
-		Run: func(context.Context) error { // makes a name that is invalid or taken a warning
-			_, err := handler()
-			return err
+		Pages: map[string]http.Handler{
+			"GET /metrics": http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { handler().ServeHTTP(w, r) }),
+		},
+		Run: func(context.Context) error {
+			handler() // warns before the first scrape
+			return nil
 		},
 		OnRound: engine.OnRound, OnChange: topology.OnChange,
 		OnSource: func(err error, down bool) {
@@ -59,4 +55,32 @@ func start(n *agent.Node, more []metrics.Collector) agent.Hooks {
 			}
 		},
 	}
+}
+
+// collector warns of samples that do not fit the labels, which the library would drop silently.
+func collector(n *agent.Node, m agent.Metric) metrics.Collector {
+	return metrics.Func(m.Name, m.Help, func(add metrics.Add) {
+		m.Read(func(value float64, labels ...string) {
+			if len(labels) != len(m.Labels) {
+				n.Warn(m.Name, fmt.Errorf("metric %s: a sample does not have one value for each of the labels %q",
+					m.Name, m.Labels))
+				return
+			}
+			add(value, labels...)
+		})
+	}, m.Labels...)
+}
+
+// serve returns the page. It omits a collector with a name that is invalid or taken, and warns of it.
+func serve(n *agent.Node, all []metrics.Collector) (page http.Handler) {
+	var valid []metrics.Collector
+	var faults error
+	for _, c := range all {
+		next, err := metrics.Handler(append(valid, c)...)
+		if faults = errors.Join(faults, err); err == nil {
+			page, valid = next, append(valid, c)
+		}
+	}
+	n.Warn("names", faults)
+	return page
 }

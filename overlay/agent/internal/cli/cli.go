@@ -74,6 +74,9 @@ func (p Program) Dispatch(ctx context.Context, args []string) error {
 		return err
 	}
 	f := c.newFlags()
+	if f.clash != nil {
+		return f.clash
+	}
 	if given, ok := f.peek(args); ok && c.Defaults != nil {
 		args = append(c.Defaults(ctx, given), args...)
 	}
@@ -120,10 +123,12 @@ func (p Program) help(args []string) error {
 		return fmt.Errorf("argument %q: is one too many; name one command", args[1])
 	case len(args) == 1 && !isHelp(args[0]):
 		c, err := p.find(args[0])
-		if err == nil {
-			p.helpOf(c, c.newFlags())
+		if err != nil {
+			return err
 		}
-		return err
+		f := c.newFlags()
+		p.helpOf(c, f)
+		return f.clash
 	}
 	fmt.Fprintf(p.Stdout, "%s %s\n\nUsage: %[1]s [command] [flags]\n\nCommands:\n", p.Name, p.About)
 	for _, c := range p.Commands {

@@ -22,6 +22,7 @@ type Flags struct {
 	Arguments []string // as parsed
 
 	groups []group
+	clash  error // of a name that two groups define
 }
 
 type group struct {
@@ -38,6 +39,15 @@ func quietSet(name string) *flag.FlagSet {
 
 // Group lists the flags that the functions define under a title, which an earlier group may have, too.
 func (f *Flags) Group(title string, define ...func(*flag.FlagSet)) {
+	defer func() {
+		fault := recover()
+		if message, ok := fault.(string); ok && strings.Contains(message, "flag redefined") {
+			f.clash = fmt.Errorf("flags of %q: %s; the agent or another feature has that name, so choose another one",
+				title, message)
+		} else if fault != nil {
+			panic(fault)
+		}
+	}()
 	earlier := map[string]bool{}
 	f.VisitAll(func(one *flag.Flag) { earlier[one.Name] = true })
 	for _, add := range define {
