@@ -24,7 +24,8 @@ type Feature struct {
 	UninstallFlags func(*flag.FlagSet) // defines flags of uninstall
 
 	// Configure runs after the flags of these commands are parsed. It validates its own flags, and may change the
-	// configuration, for example set the backend.
+	// configuration, for example set the backend. For uninstall the other flags have their defaults, and an error
+	// counts only if the feature has UninstallFlags.
 	Configure func(*Config) error
 
 	// Start connects the feature to an agent; a feature that is off returns zero hooks. It must not change the host:
@@ -108,9 +109,11 @@ func (n *Node) Topology() overlay.Topology {
 		return overlay.Topology{}
 	}
 	t, _ := n.agent.network.Tracker.Topology()
-	t.Problems = append(n.agent.moreProblems(), t.Problems...)
 	return t
 }
+
+// Problems returns the problems with nodes that planner, backend and features have found. It calls [Hooks].Problems.
+func (n *Node) Problems() []overlay.Problem { return n.agent.allProblems() }
 
 // Self returns the own node, or nil while it is unknown. It is cheaper than [Node.Topology].
 func (n *Node) Self() *overlay.Peer { return n.agent.summary().Self }
@@ -183,6 +186,17 @@ func (a *agent) moreProblems() (found []overlay.Problem) {
 		}
 	}
 	return found
+}
+
+func (a *agent) allProblems() []overlay.Problem {
+	return append(a.moreProblems(), a.summary().Problems...)
+}
+
+// wholeTopology returns the topology with all problems.
+func (a *agent) wholeTopology() overlay.Topology {
+	t, _ := a.network.Tracker.Topology()
+	t.Problems = a.allProblems()
+	return t
 }
 
 // share adds the details of the features to a report, and passes it to them.

@@ -25,6 +25,7 @@ import (
 	"github.com/cnikit/cnikit/overlay/agent/internal/gc"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
 	"github.com/cnikit/cnikit/overlay/agent/internal/probe"
+	"github.com/cnikit/cnikit/overlay/agent/internal/text"
 	"github.com/cnikit/cnikit/overlay/agent/internal/underlay"
 	"github.com/cnikit/cnikit/overlay/filter"
 	"github.com/cnikit/cnikit/reconcile"
@@ -63,7 +64,8 @@ func newOptions(c Config, stdout, stderr io.Writer) *options {
 	c = c.withDefaults()
 	info, _ := debug.ReadBuildInfo()
 	o := &options{
-		Config: c, stdout: stdout, stderr: stderr, build: cli.Version(c.Program, c.Version, info),
+		Config: c, stdout: text.Terminal{To: stdout}, stderr: text.Terminal{To: stderr},
+		build:    cli.Version(c.Program, c.Version, info),
 		topology: "/etc/" + c.Network + "/topology.json", logFormat: "text", probePeers: 5,
 		masquerade: !c.Filter.SkipMasquerade, sourceFilter: !c.Filter.SkipSources, tracking: "auto",
 	}
@@ -102,18 +104,13 @@ func (o *options) configure(ctx context.Context, f *cli.Flags, checks ...func() 
 	}
 	o.Filter.Tracking = filter.Tracking(tracking)
 	o.Filter.SkipMasquerade, o.Filter.SkipSources = !o.masquerade, !o.sourceFilter
-	for _, feature := range o.Features {
-		if feature.Configure == nil {
-			continue
-		}
-		if err := feature.Configure(&o.Config); err != nil {
-			return err
-		}
+	if err := o.configureFeatures(); err != nil {
+		return err
 	}
-	if o.Backend == nil {
-		return errors.New("the agent does not have a backend; set Config.Backend, or let the Configure of a feature set it")
+	facts, described := overlay.Describe(o.Backend)
+	if described && facts.Device == "" && o.Backend.Overhead() == 0 && !o.given("direct") {
+		o.underlay.Direct = "always" // the backend does not have a tunnel
 	}
-	facts, _ := overlay.Describe(o.Backend)
 	o.files.Device, o.files.Masqueraded = facts.Device, !o.Filter.SkipMasquerade
 	if err := o.loadFiles(ctx); err != nil {
 		return err
@@ -121,6 +118,26 @@ func (o *options) configure(ctx context.Context, f *cli.Flags, checks ...func() 
 	o.gc.Network, o.gc.ConfDir, o.gc.BinDir = o.Network, o.Conflist.Dir, o.Executables.Dir
 	o.gc.DataDir, o.gc.Sandboxes = o.DataDir, o.Sandboxes
 	return firstError(checks...)
+}
+
+// configureFeatures does not let a feature stop uninstall over flags that this command does not have.
+func (o *options) configureFeatures() error {
+	var ignored error
+	for _, feature := range o.Features {
+		if feature.Configure == nil {
+			continue
+		}
+		err := feature.Configure(&o.Config)
+		if err != nil && (o.flags.Name() != "uninstall" || feature.UninstallFlags != nil) {
+			return err
+		}
+		ignored = cmp.Or(ignored, err)
+	}
+	if o.Backend == nil {
+		return cmp.Or(ignored,
+			errors.New("the agent does not have a backend; set Config.Backend, or let the Configure of a feature set it"))
+	}
+	return nil
 }
 
 // loadFiles completes the settings of conflist and executables.

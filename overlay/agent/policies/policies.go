@@ -37,7 +37,8 @@ type Options struct {
 	Publish bool     // -network-policy-publish: announce addresses early; needs the right patch on pods/status
 }
 
-// Feature returns the feature for the policies of a cluster, whose own feature must come first.
+// Feature returns the feature for the policies of a cluster, whose own feature must come first. To drop
+// policies from a program, release it once with [Options].Disabled: without the feature, the last rules stay in force.
 func Feature(cluster *kube.Cluster, o Options) agent.Feature {
 	s := &settings{Options: o, cluster: cluster, on: !o.Disabled}
 	s.Routers = slices.Clone(s.Routers) // the flag appends

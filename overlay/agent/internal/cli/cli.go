@@ -74,13 +74,16 @@ func (p Program) Dispatch(ctx context.Context, args []string) error {
 		return err
 	}
 	f := c.newFlags()
+	if f.clash != nil {
+		return f.clash
+	}
 	if given, ok := f.peek(args); ok && c.Defaults != nil {
 		args = append(c.Defaults(ctx, given), args...)
 	}
 	f.Arguments = args
 	switch err := f.Parse(args); {
 	case errors.Is(err, flag.ErrHelp):
-		p.helpOf(c)
+		p.helpOf(c, f)
 		return nil
 	case err != nil:
 		return fmt.Errorf("%w; see \"%s help %s\"", err, p.Name, c.Name)
@@ -120,10 +123,12 @@ func (p Program) help(args []string) error {
 		return fmt.Errorf("argument %q: is one too many; name one command", args[1])
 	case len(args) == 1 && !isHelp(args[0]):
 		c, err := p.find(args[0])
-		if err == nil {
-			p.helpOf(c)
+		if err != nil {
+			return err
 		}
-		return err
+		f := c.newFlags()
+		p.helpOf(c, f)
+		return f.clash
 	}
 	fmt.Fprintf(p.Stdout, "%s %s\n\nUsage: %[1]s [command] [flags]\n\nCommands:\n", p.Name, p.About)
 	for _, c := range p.Commands {
@@ -134,10 +139,10 @@ func (p Program) help(args []string) error {
 	return nil
 }
 
-func (p Program) helpOf(c Command) {
+func (p Program) helpOf(c Command, f *Flags) {
 	usage := strings.TrimSpace(p.Name + " " + c.Name + " " + c.Usage)
 	fmt.Fprintf(p.Stdout, "Usage: %s\n\n%s\n", usage, strings.TrimSpace(c.Text))
-	c.newFlags().describe(p.Stdout)
+	f.describe(p.Stdout)
 }
 
 // Version formats the build information of a program as a line. A stamp replaces the version of the module.
