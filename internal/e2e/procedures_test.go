@@ -209,7 +209,9 @@ func (o *operator) lookAtAgents(t *testing.T) {
 	require.Contains(t, o.runOn(t, "profiles", n, "."), "goroutine ")
 	require.FileExists(t, filepath.Join(o.dir, "cpu.pprof"))
 	o.write(t, "job.yaml")
-	o.shell(t, "(echo scrape_configs:; cat job.yaml) >prometheus.yaml; promtool check config prometheus.yaml")
+	// Debian builds promtool without the discovery of Kubernetes, so it checks only the other keys.
+	o.shell(t, `(echo scrape_configs:; sed /kubernetes_sd_configs:/,/namespaces:/d job.yaml) >prometheus.yaml
+		promtool check config prometheus.yaml`)
 }
 
 func (o *operator) removeWithHelm(t *testing.T) {
