@@ -55,7 +55,6 @@ func cleanupCommand(args []string) int {
 		fmt.Fprintf(os.Stderr, "cnikit-agent: argument %q: is not a flag; see \"cnikit-agent cleanup -help\"\n", f.Arg(0))
 		return 1
 	}
-	//nolint:forbidigo // this is the start of the program
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
 	c, err := newCleaner(*kubeconfig, os.Stdout)

@@ -197,7 +197,7 @@ spec:
           hostPath:
             path: /proc/sys/net
             type: Directory
-        - name: namespaces # of pods that are older than the agent, for a change of the MTU; see the component namespaces
+        - name: namespaces # of pods older than the agent, for a change of the MTU; see the component namespaces
           hostPath:
             path: {{ toYaml $directories.namespaces }}
             type: DirectoryOrCreate

@@ -1,5 +1,5 @@
 {{- /*
-A release runs this Job after "helm uninstall". lookup is empty in "helm template", whose output is applied with kubectl:
+A release runs this Job after "helm uninstall". lookup is empty in "helm template", whose output goes to kubectl:
 there the Job belongs only to the objects of the value uninstall.
 */}}
 {{- $released := lookup "v1" "Namespace" "" "kube-system" }}
