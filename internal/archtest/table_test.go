@@ -419,8 +419,9 @@ var table = []row{
 		why: "it reuses the backend of the other example",
 	},
 	{
-		path: "examples/bridge-vxlan/nodeagent", own: []string{"public"}, third: []string{ebpf, grpc, criAPI},
-		why: "an assembly of `overlay/agent`; its tests play the runtime",
+		path: "examples/bridge-vxlan/nodeagent", own: []string{"public"},
+		third: []string{ebpf, grpc, criAPI, clientGo, apiMachine, kubeAPI},
+		why:   "an assembly of `overlay/agent`, and the command cleanup; its tests play the runtime",
 	},
 	{
 		path: "examples/bridge-vxlan/...", own: []string{"public", "examples/bridge-vxlan/..."}, third: []string{ebpf},

@@ -3,6 +3,7 @@ package agent
 import (
 	"cmp"
 	"context"
+	"flag"
 	"io"
 	"log/slog"
 	"os"
@@ -53,6 +54,7 @@ type Config struct {
 	Sandboxes func(context.Context) (map[string]bool, error)
 
 	Features []Feature
+	Commands []Command    // besides the ones of every agent
 	Log      *slog.Logger // default: standard error, with -log-format and -log-level
 }
 
@@ -83,6 +85,17 @@ type Services struct {
 	IPAM    bool // the agent assigns addresses
 	Notices bool // each pod waits for [Hooks].PodAdded before its first packet
 	Gate    bool // only the pods wait that a remote.Gate names; a feature must write it
+}
+
+// A Command is a further subcommand of the program.
+type Command struct {
+	Name  string
+	About string // one line for the list of commands
+	Help  string
+
+	Flags func(*flag.FlagSet) // may be nil
+	// Run does the work. An error is printed, and is the exit code 1.
+	Run func(ctx context.Context, stdout io.Writer) error
 }
 
 // withDefaults returns the defaults of the flags.
@@ -129,7 +142,7 @@ func Run(ctx context.Context, c Config, flags ...string) error {
 }
 
 func (o *options) program() cli.Program {
-	return cli.Program{
+	p := cli.Program{
 		Name: o.Program, About: "keeps the pod network of one node in line with the list of nodes.",
 		Commands: []cli.Command{
 			runCommand(o), installCommand(o), uninstallCommand(o), statusCommand(o), planCommand(o), checkCommand(o),
@@ -137,4 +150,12 @@ func (o *options) program() cli.Program {
 		},
 		Stdout: o.stdout, Stderr: o.stderr,
 	}
+	for _, c := range o.Commands {
+		p.Commands = append(p.Commands, cli.Command{
+			Name: c.Name, Usage: "[flags]", About: c.About, Text: c.Help,
+			Flags: func(f *cli.Flags) { f.Group(ownTitle, c.Flags) },
+			Run:   func(ctx context.Context, _ *cli.Flags) error { return c.Run(ctx, o.stdout) },
+		})
+	}
+	return p
 }

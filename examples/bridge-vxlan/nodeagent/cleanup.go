@@ -7,11 +7,8 @@ import (
 	"flag"
 	"fmt"
 	"io"
-	"os"
-	"os/signal"
 	"slices"
 	"strings"
-	"syscall"
 	"time"
 
 	corev1 "k8s.io/api/core/v1"
@@ -22,50 +19,35 @@ import (
 	"k8s.io/apimachinery/pkg/types"
 	"k8s.io/client-go/rest"
 
+	"github.com/cnikit/cnikit/overlay/agent"
 	overlaykube "github.com/cnikit/cnikit/overlay/kube"
 )
 
-const cleanupHelp = `Usage: cnikit-agent cleanup [flags]
-
+// cleanupCommand belongs to the deployment and not to package agent, because it depends on the labels of the manifests.
+func cleanupCommand() agent.Command {
+	var kubeconfig, namespace string
+	var wait time.Duration
+	return agent.Command{
+		Name:  "cleanup",
+		About: "remove the annotations and conditions of this network from the cluster",
+		Help: `
 Removes the annotations and conditions of this network from all Nodes and Pods of a cluster,
 and prints them. It first waits until the DaemonSet of the agents and its pods are gone. It
-can be repeated. The Job cnikit-cleanup runs it after "helm uninstall", and in uninstall.yaml.
-
-Flags:
-`
-
-// cleanupCommand returns the exit code. It belongs to the deployment and not to package agent, because it depends on
-// the labels of the manifests, and works on a cluster instead of a node.
-func cleanupCommand(args []string) int {
-	f := flag.NewFlagSet("cleanup", flag.ContinueOnError)
-	kubeconfig := f.String("kubeconfig", "",
-		"`file` that describes how to reach the API (default: the service account of the pod)")
-	namespace := f.String("namespace", metav1.NamespaceSystem, "`name` of the agents' namespace")
-	wait := f.Duration("wait", 2*time.Minute, "fail if agents still exist after this `duration`")
-	f.Usage = func() {
-		fmt.Fprint(f.Output(), cleanupHelp)
-		f.PrintDefaults()
+can be repeated. The Job cnikit-cleanup runs it after "helm uninstall", and in uninstall.yaml.`,
+		Flags: func(f *flag.FlagSet) {
+			f.StringVar(&kubeconfig, "kubeconfig", "",
+				"`file` that describes how to reach the API (default: the service account of the pod)")
+			f.StringVar(&namespace, "namespace", metav1.NamespaceSystem, "`name` of the agents' namespace")
+			f.DurationVar(&wait, "wait", 2*time.Minute, "fail if agents still exist after this `duration`")
+		},
+		Run: func(ctx context.Context, stdout io.Writer) error {
+			c, err := newCleaner(kubeconfig, stdout)
+			if err != nil {
+				return err
+			}
+			return c.run(ctx, namespace, wait)
+		},
 	}
-	switch err := f.Parse(args); {
-	case errors.Is(err, flag.ErrHelp):
-		return 0
-	case err != nil:
-		return 1
-	case f.NArg() > 0:
-		fmt.Fprintf(os.Stderr, "cnikit-agent: argument %q: is not a flag; see \"cnikit-agent cleanup -help\"\n", f.Arg(0))
-		return 1
-	}
-	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
-	defer stop()
-	c, err := newCleaner(*kubeconfig, os.Stdout)
-	if err == nil {
-		err = c.run(ctx, *namespace, *wait)
-	}
-	if err != nil {
-		fmt.Fprintln(os.Stderr, "cnikit-agent:", err)
-		return 1
-	}
-	return 0
 }
 
 // A cleaner removes the values that agents have written to the API.

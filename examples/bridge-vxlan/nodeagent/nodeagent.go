@@ -45,8 +45,9 @@ func config(version string) agent.Config {
 		Sources: map[string]func(*agent.Node, string) (extension.Source, error){"kube": fromCluster},
 	})
 	return agent.Config{
-		Program: "cnikit-agent",
-		Version: version,
+		Program:  "cnikit-agent",
+		Version:  version,
+		Commands: []agent.Command{cleanupCommand()},
 		Features: []agent.Feature{
 			tunnelFeature(),
 			cluster.Feature(),
