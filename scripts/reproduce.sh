@@ -5,11 +5,13 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 version=v0.0.1-reproduced
+commit=$(git rev-parse HEAD)
 dir=$(mktemp -d)
 trap 'rm -rf "$dir"' EXIT
 
 release() { # DIRECTORY
 	git clone -q . "$1"
+	git -C "$1" checkout -q --detach "$commit"
 	make -C "$1" --no-print-directory release VERSION=$version REGISTRY=registry.example/team
 }
 

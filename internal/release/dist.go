@@ -42,7 +42,10 @@ func (j *job) dist(ctx context.Context) error {
 	if err := j.addChart(ctx, files, image); err != nil {
 		return err
 	}
-	if files["cnikit-"+j.version+".cdx.json"], err = j.sbom(ctx); err != nil {
+	if files["cnikit-"+j.version+".cdx.json"], err = j.sbom(); err != nil {
+		return err
+	}
+	if err := j.checkRelease(ctx); err != nil { // again, because the build takes minutes
 		return err
 	}
 	var sums bytes.Buffer

@@ -124,10 +124,13 @@ func TestDist(t *testing.T) {
 	})
 	t.Run("a failed run keeps the earlier files", func(t *testing.T) {
 		c := clone{t, c.root}
-		c.write("cni/cnitest/cnisanity/main.go", "package main\nbroken")
+		before := read(t, dist, "SHA256SUMS")
+		c.write("scripts/helm.sh", "#!/bin/sh\necho true\n"+
+			"git -c user.name=t -c user.email=t@example.com commit --quiet --allow-empty --message=meanwhile\n")
 		c.commit()
 		_, err := c.run(args...)
-		require.ErrorContains(t, err, "build for linux/amd64")
+		require.ErrorContains(t, err, "the commit has changed during the build")
+		require.Equal(t, before, read(t, dist, "SHA256SUMS"))
 		execute(t, dist, "sha256sum", "--check", "SHA256SUMS")
 	})
 }

@@ -100,7 +100,8 @@ func (j *job) buildImage(ctx context.Context, further ...string) (built, error) 
 	return image, nil
 }
 
-// checkRelease returns an error unless the clone can be released as j.version.
+// checkRelease returns an error unless the clone can be released as j.version. A second call also fails if the clone
+// has another commit by then.
 func (j *job) checkRelease(ctx context.Context) error {
 	switch major := semver.Major(j.version); {
 	case semver.Canonical(j.version) != j.version || len(j.version) > 128: // the limit of an image's tag
@@ -112,6 +113,9 @@ func (j *job) checkRelease(ctx context.Context) error {
 	head, err := j.output(ctx, "git", "rev-parse", "HEAD")
 	if err != nil {
 		return fmt.Errorf("VERSION=%s: needs a commit; build in a clone of the repository: %w", j.version, err)
+	}
+	if j.commit = cmp.Or(j.commit, head); j.commit != head {
+		return fmt.Errorf("VERSION=%s: the commit has changed during the build; run it again", j.version)
 	}
 	changes, err := j.changes(ctx)
 	if err != nil {

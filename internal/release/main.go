@@ -39,6 +39,7 @@ func main() {
 type job struct {
 	root           string // of the clone
 	work           string // a directory for this run
+	commit         string // set by checkRelease
 	stdout, stderr io.Writer
 
 	version   string

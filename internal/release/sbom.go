@@ -2,7 +2,6 @@ package main
 
 import (
 	"bytes"
-	"context"
 	"crypto/sha256"
 	"debug/buildinfo"
 	"fmt"
@@ -19,15 +18,11 @@ import (
 
 // sbom returns a CycloneDX document with each program, and the modules that the linker recorded in it. The document
 // omits the optional time and serial number, which would differ between runs.
-func (j *job) sbom(ctx context.Context) ([]byte, error) {
-	commit, err := j.output(ctx, "git", "rev-parse", "HEAD")
-	if err != nil {
-		return nil, err
-	}
+func (j *job) sbom() ([]byte, error) {
 	release := library(module, j.version)
 	release.Type = cdx.ComponentTypeApplication
 	release.Licenses = &cdx.Licenses{{License: &cdx.License{ID: "Apache-2.0"}}}
-	release.Pedigree = &cdx.Pedigree{Commits: &[]cdx.Commit{{UID: commit}}}
+	release.Pedigree = &cdx.Pedigree{Commits: &[]cdx.Commit{{UID: j.commit}}}
 
 	components := map[string]cdx.Component{}
 	var programs []string
@@ -55,7 +50,7 @@ func (j *job) sbom(ctx context.Context) ([]byte, error) {
 	bom := cdx.NewBOM()
 	bom.Metadata, bom.Components, bom.Dependencies = &cdx.Metadata{Component: &release}, &sorted, &graph
 	var document bytes.Buffer
-	err = cdx.NewBOMEncoder(&document, cdx.BOMFileFormatJSON).SetPretty(true).EncodeVersion(bom, cdx.SpecVersion1_6)
+	err := cdx.NewBOMEncoder(&document, cdx.BOMFileFormatJSON).SetPretty(true).EncodeVersion(bom, cdx.SpecVersion1_6)
 	return document.Bytes(), err
 }
 
