@@ -147,7 +147,8 @@ func (o *operator) testHosts(t *testing.T) {
 		o.runOn(t, "network managers", n, "examples/bridge-vxlan/deploy")
 		require.FileExists(t, n.Path("/etc/systemd/network/05-cnikit.network"))
 		o.runOn(t, "accept forward", n, ".") // TestRecipesOfTheDeployment shows their effect
-		t.Log(o.runOn(t, "check on the node", n, "bin"))
+		shellOn(t, n, "mkdir -p /etc/containerd; echo version = 2 >/etc/containerd/config.toml") // the default directories
+		require.Regexp(t, `ok +runtime`, o.runOn(t, "check on the node", n, "bin/node"))
 	}
 }
 
@@ -208,7 +209,9 @@ func (o *operator) lookAtAgents(t *testing.T) {
 	require.Contains(t, o.runOn(t, "profiles", n, "."), "goroutine ")
 	require.FileExists(t, filepath.Join(o.dir, "cpu.pprof"))
 	o.write(t, "job.yaml")
-	o.shell(t, "(echo scrape_configs:; cat job.yaml) >prometheus.yaml; promtool check config prometheus.yaml")
+	// Debian builds promtool without the discovery of Kubernetes, so it checks only the other keys.
+	o.shell(t, `(echo scrape_configs:; sed /kubernetes_sd_configs:/,/namespaces:/d job.yaml) >prometheus.yaml
+		promtool check config prometheus.yaml`)
 }
 
 func (o *operator) removeWithHelm(t *testing.T) {
