@@ -4,7 +4,7 @@
 #   kubectl apply -f portmap.yaml
 #   kubectl -n kube-system rollout restart daemonset cnikit
 #
-# Except for the line of portmap, this is DefaultTemplate of package cni/install.
+# Except for the line of portmap, this is BridgeTemplate of package cni/install.
 apiVersion: v1
 kind: ConfigMap
 metadata:
