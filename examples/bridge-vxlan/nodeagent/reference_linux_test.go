@@ -87,6 +87,7 @@ func commandSection(t *testing.T, name string) string {
 		for _, m := range oneFlag.FindAllStringSubmatch(flags, -1) {
 			rows = append(rows, fmt.Sprintf("`%s` | %s | %s", m[1], m[3], strings.ReplaceAll(m[2], "|", `\|`)))
 		}
+		require.Len(t, rows, strings.Count("\n"+flags, "\n  -"), title)
 		if len(parts) > 2 {
 			section += "\n### " + title + "\n"
 		}
