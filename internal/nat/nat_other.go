@@ -127,3 +127,6 @@ func (p *PortMap) Opened() ([]string, bool, error) { return nil, false, errUnsup
 
 // BesideReference does nothing.
 func (p *PortMap) BesideReference() bool { return false }
+
+// Spare is not supported on this platform.
+func (m *Masquerade) Spare(Owner, netip.Addr, ...netip.Prefix) error { return errUnsupported }
