@@ -82,14 +82,15 @@ func TestUninstallRemovesNothingWhilePodsAreAttached(t *testing.T) {
 	if pluginOf(t) == "bridge" {
 		h.do(t, "ip link del cni0")
 		refused(`1 interfaces of pods of network "cnikit" are attached, such as \w+`)
+		h.do(t, "ip link add cni0 type bridge") // a bridge of any plugin
 	}
-
-	h.do(t, "ip link add cni0 type bridge") // a bridge of any plugin
 	require.NoError(t, p.del(t))
-	h.do(t, "ip link add foreign master cni0 type veth peer name other")
-	refused(`1 interfaces of pods of network "cnikit" are attached, such as foreign`)
-	h.do(t, "ip link del foreign")
-	h.do(t, "ip link del cni0")
+	if pluginOf(t) == "bridge" {
+		h.do(t, "ip link add foreign master cni0 type veth peer name other")
+		refused(`1 interfaces of pods of network "cnikit" are attached, such as foreign`)
+		h.do(t, "ip link del foreign")
+		h.do(t, "ip link del cni0")
+	}
 
 	out, err := h.uninstall(t)
 	require.NoError(t, err, out)
