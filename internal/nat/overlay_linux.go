@@ -16,7 +16,6 @@ type Overlay struct {
 	table  *table
 	config OverlayConfig
 	groups map[Group][2]*set // by family
-
 }
 
 // These are the sets besides the groups. Tunnel packets pass only from the links of the first two.
@@ -185,14 +184,25 @@ func (o *Overlay) Uplinks() (names []string, err error) {
 	return names, err
 }
 
-// SetUplinks replaces these names, in one transaction.
+// SetUplinks replaces these names, in one transaction. It leaves the ones that stay alone, because a packet can miss an
+// element that a transaction removes and adds again.
 func (o *Overlay) SetUplinks(names []string) error {
+	present, err := o.Uplinks()
+	if err != nil {
+		return err
+	}
+	only := func(these, others []string) (elements []nft.Element) {
+		for _, name := range these {
+			if !slices.Contains(others, name) {
+				elements = append(elements, nft.Element{Key: nft.LinkName(name)})
+			}
+		}
+		return elements
+	}
 	b := o.table.conn.Batch()
 	b.Declare(o.table.content(nil))
-	b.FlushSet(uplinksSet)
-	for _, name := range names {
-		b.AddElements(uplinksSet, nft.Element{Key: nft.LinkName(name)})
-	}
+	b.DeleteElements(uplinksSet, only(present, names)...)
+	b.AddElements(uplinksSet, only(names, present)...)
 	return b.Commit()
 }
 
