@@ -3,14 +3,13 @@
 //
 //	{"type": "chained-plugin", "settings": {"ipv4/conf/rp_filter": "2", "ipv6/conf/accept_ra": "0"}}
 //
-// A file for each attachment has the old values; state.go explains when it is written and removed.
+// Package cni/state keeps the old values of each attachment; see state.go.
 package main
 
 import (
 	"context"
 	"errors"
 	"fmt"
-	"io/fs"
 	"maps"
 	"path/filepath"
 	"slices"
@@ -68,8 +67,7 @@ func add(ctx context.Context, r *request) (*cni.Result, error) {
 		return nil, err
 	}
 	defer pod.Close()
-	r.Undo("restore settings", func(ctx context.Context) error { return del(ctx, r) })
-	if err := remember(pod, r); err != nil {
+	if err := remember(ctx, pod, r); err != nil {
 		return nil, err
 	}
 	for setting, value := range r.Config.Settings {
@@ -81,51 +79,6 @@ func add(ctx context.Context, r *request) (*cni.Result, error) {
 		return nil, err
 	}
 	return result, nil
-}
-
-// del succeeds if there is nothing left to restore.
-func del(_ context.Context, r *request) error {
-	file := stateFile(r)
-	s, err := file.load()
-	switch {
-	case errors.Is(err, fs.ErrNotExist):
-		return nil
-	case errors.Is(err, errDamaged):
-		r.Log.Warn("the old settings are lost", "error", err)
-		return file.remove()
-	case errors.Is(err, errVersion) && r.NetNS.Gone:
-	case err != nil:
-		return err
-	}
-	if !r.NetNS.Gone {
-		if err := restore(r, s); err != nil {
-			return err // the file stays for the next try
-		}
-	}
-	return file.remove()
-}
-
-// restore restores the old values if the interface is still the same.
-func restore(r *request, s state) error {
-	pod, err := netif.Open(r.NetNS.Path)
-	if errors.Is(err, fs.ErrNotExist) {
-		return nil
-	}
-	if err != nil {
-		return err
-	}
-	defer pod.Close()
-	link, err := pod.Link(r.IfName)
-	if errors.Is(err, netif.ErrNotFound) || err == nil && !s.is(link) {
-		return nil
-	}
-	errs := []error{err}
-	for setting, value := range s.Old {
-		if _, err := pod.SetSetting(r.IfName, setting, value); err != nil && !errors.Is(err, netif.ErrNotFound) {
-			errs = append(errs, err)
-		}
-	}
-	return errors.Join(errs...)
 }
 
 // check compares the settings with the configuration.

@@ -291,3 +291,17 @@ func TestVersionsOfTheState(t *testing.T) {
 		require.Equal(t, "0", l.value(t))
 	}
 }
+
+// The file is as the first release wrote it.
+func TestStateOfTheFirstRelease(t *testing.T) {
+	l, _ := attached(t)
+	l.inPod(t, func(pod *netif.Namespace) {
+		link, err := pod.Link("eth0")
+		require.NoError(t, err)
+		old := fmt.Appendf(nil, `{"index":%d,"mac":%q,"old":{%q:"1"}}`, link.Index, link.MAC, setting)
+		require.NoError(t, os.WriteFile(filepath.Join(l.state, "pods@c1@eth0"), old, 0o600))
+	})
+	require.NoError(t, l.call(t.Context(), t, cni.CommandDel, nil))
+	require.Equal(t, "1", l.value(t))
+	require.Empty(t, l.files(t))
+}

@@ -2,58 +2,54 @@ package main
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
-	"fmt"
-	"os"
+	"io/fs"
 	"path/filepath"
-	"strings"
-	"syscall"
 
 	"github.com/cnikit/cnikit/cni"
-	"github.com/cnikit/cnikit/cni/install"
 	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/cni/state"
 )
 
 // defaultDir is emptied by a reboot, which also removes all interfaces.
 const defaultDir = "/run/cnikit/chained-plugin"
 
-// state is the data for a DEL. It cannot be in prevResult, because libcni drops unknown keys of
-// results.
-//
-//   - ADD writes the file before it changes the first setting, so that DEL can also
-//     revert a killed ADD. A repeated ADD keeps the values in the file, because the
-//     interface may already have the new values.
-//   - A DEL without a namespace removes the file; there is nothing to restore.
-//   - A DEL that cannot restore the values keeps the file and fails, so that the runtime
-//     repeats it.
-//   - GC removes the files of this network whose attachments are not valid.
-//   - A file of an unknown version is an error and stays, unless the namespace is gone.
-type state struct {
-	Version int               `json:"version"` // absent: 1
-	Index   int               `json:"index"`   // of the interface; index and MAC distinguish it from another interface
-	MAC     string            `json:"mac"`     // of the same name, if another namespace has taken over the path
-	Old     map[string]string `json:"old"`
+// saved is the data for a DEL.
+type saved struct {
+	Index int               `json:"index"` // of the interface; index and MAC distinguish it from another interface
+	MAC   string            `json:"mac"`   // of the same name, if another namespace has taken over the path
+	Old   map[string]string `json:"old"`
 }
 
-// stateVersion changes only if an earlier release would misread the file.
-const stateVersion = 1
+func (s saved) is(link netif.Link) bool { return s.Index == link.Index && s.MAC == link.MAC.String() }
 
-func (s state) is(link netif.Link) bool { return s.Index == link.Index && s.MAC == link.MAC.String() }
+func store(r *request) *state.Store[saved] {
+	dir := r.Config.StateDir
+	if !filepath.IsAbs(dir) { // DEL and GC also get a configuration that Validate refuses
+		dir = defaultDir
+	}
+	return state.Of(r, state.Options[saved]{
+		Dir: dir, Release: func(_ context.Context, _ cni.Attachment, s saved) error { return restore(r, s) },
+	})
+}
 
-// remember returns the current values of the settings.
-func remember(pod *netif.Namespace, r *request) error {
+func del(ctx context.Context, r *request) error  { return store(r).Delete(ctx) }
+func gc(ctx context.Context, r *request) error   { return store(r).Sweep(ctx) }
+func status(_ context.Context, r *request) error { return store(r).Status() }
+
+// remember saves the current values of the settings. A repeated ADD keeps the saved values, because the interface may
+// already have the new ones.
+func remember(ctx context.Context, pod *netif.Namespace, r *request) error {
 	link, err := pod.Link(r.IfName)
 	if err != nil {
 		return err
 	}
-	file := stateFile(r)
-	s, err := file.load()
-	if errors.Is(err, errVersion) {
-		return err
-	}
-	if err != nil || !s.is(link) {
-		s = state{Version: stateVersion, Index: link.Index, MAC: link.MAC.String(), Old: map[string]string{}}
+	s, err := store(r).Load()
+	if err != nil || !s.is(link) || s.Old == nil {
+		if err := del(ctx, r); err != nil { // the state of an earlier interface
+			return err
+		}
+		s = saved{Index: link.Index, MAC: link.MAC.String(), Old: map[string]string{}}
 	}
 	for setting := range r.Config.Settings {
 		if _, known := s.Old[setting]; known {
@@ -63,102 +59,34 @@ func remember(pod *netif.Namespace, r *request) error {
 			return &cni.FieldError{Key: "settings", Value: setting, Reason: "cannot be read: " + err.Error()}
 		}
 	}
-	return file.save(s)
+	return store(r).Save(s)
 }
 
-// file returns the path of one attachment's state. Names of networks and containers have no '@', so
-// the parts are unambiguous.
-type file string
-
-func stateFile(r *request) file {
-	return file(filepath.Join(stateDir(r), fileName(r.Network, r.ContainerID, r.IfName)))
-}
-
-func fileName(network, containerID, ifName string) string {
-	return strings.Join([]string{network, containerID, ifName}, "@")
-}
-
-func stateDir(r *request) string {
-	if filepath.IsAbs(r.Config.StateDir) {
-		return r.Config.StateDir
-	}
-	return defaultDir
-}
-
-var (
-	errDamaged = errors.New("file is damaged")
-	errVersion = errors.New("is not known; use the release that wrote the file, or remove the file")
-)
-
-// load reads the file. If the name is too long for a file, the file does not exist.
-func (f file) load() (s state, err error) {
-	data, err := os.ReadFile(string(f))
-	if errors.Is(err, syscall.ENAMETOOLONG) {
-		return s, os.ErrNotExist
-	}
-	if err != nil {
-		return s, err
-	}
-	s.Version = stateVersion
-	if err = json.Unmarshal(data, &s); s.Version != stateVersion {
-		return state{}, fmt.Errorf("%s: version %d %w", f, s.Version, errVersion)
-	}
-	if err != nil || s.Old == nil {
-		return state{}, fmt.Errorf("%s: %w", f, errDamaged)
-	}
-	return s, nil
-}
-
-// save writes the file atomically: a crash leaves the old or the new content.
-func (f file) save(s state) error {
-	data, err := json.Marshal(s)
-	if err != nil {
-		return err
-	}
-	if err := os.MkdirAll(filepath.Dir(string(f)), 0o700); err != nil {
-		return err
-	}
-	return install.WriteFile(string(f), install.File{Content: data, Mode: 0o600})
-}
-
-func (f file) remove() error {
-	if err := os.Remove(string(f)); err != nil && !errors.Is(err, os.ErrNotExist) {
-		return err
-	}
-	return nil
-}
-
-// gc removes the files of stale attachments. Their interfaces do not exist any more, and no ADD or
-// DEL runs at the same time (specification, section 2, GC), so gc also removes the temporary files
-// of a killed ADD.
-func gc(_ context.Context, r *request) error {
-	entries, err := os.ReadDir(stateDir(r))
-	if errors.Is(err, os.ErrNotExist) {
+// restore restores the old values if the interface is still the same.
+func restore(r *request, s saved) error {
+	if r.Command == cni.CommandGC || r.NetNS.Gone {
 		return nil
 	}
-	keep := map[string]bool{}
-	for _, a := range r.Valid {
-		keep[fileName(r.Network, a.ContainerID, a.IfName)] = true
+	pod, err := netif.Open(r.NetNS.Path)
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil
 	}
-	errs := []error{err}
-	for _, entry := range entries {
-		name := entry.Name()
-		if strings.HasPrefix(strings.TrimPrefix(name, "."), r.Network+"@") && !keep[name] {
-			errs = append(errs, file(filepath.Join(stateDir(r), name)).remove())
+	if err != nil {
+		return err
+	}
+	defer pod.Close()
+	link, err := pod.Link(r.IfName)
+	if errors.Is(err, netif.ErrNotFound) || err == nil && !s.is(link) {
+		return nil
+	}
+	if err != nil {
+		return err
+	}
+	var errs []error
+	for setting, value := range s.Old {
+		if _, err := pod.SetSetting(r.IfName, setting, value); !errors.Is(err, netif.ErrNotFound) {
+			errs = append(errs, err)
 		}
 	}
 	return errors.Join(errs...)
-}
-
-// status tries the first step of an ADD.
-func status(_ context.Context, r *request) error {
-	dir := stateDir(r)
-	if err := os.MkdirAll(dir, 0o700); err != nil {
-		return cni.Errorf(cni.CodeNotAvailable, "the old settings cannot be kept: %w", err)
-	}
-	probe, err := os.CreateTemp(dir, "."+r.Network+"@status-*")
-	if err != nil {
-		return cni.Errorf(cni.CodeNotAvailable, "the old settings cannot be kept: %w", err)
-	}
-	return errors.Join(probe.Close(), os.Remove(probe.Name()))
 }
