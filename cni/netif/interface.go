@@ -31,6 +31,9 @@ func (n *Namespace) On(link Link) Interface { return Interface{n.withLinks(link)
 // Name returns the name of the interface at the time when the handle was created.
 func (i Interface) Name() string { return i.link.Name }
 
+// Index returns the index of the interface in its namespace, by which other libraries find it.
+func (i Interface) Index() int { return i.link.Index }
+
 // Link reads the interface again; see [Namespace.Link].
 func (i Interface) Link() (Link, error) { return i.in.Link(i.Name()) }
 

@@ -83,7 +83,7 @@ func TestInterfaceOfClosedNamespace(t *testing.T) {
 	handle, err := node.Interface("eth0")
 	require.NoError(t, err)
 	node.Close()
-	testenv.Closed(t, handle, []string{"Name"}, parse("10.1.0.2/24")[0], handle)
+	testenv.Closed(t, handle, []string{"Name", "Index"}, parse("10.1.0.2/24")[0], handle)
 }
 
 func TestDeleteAddresses(t *testing.T) {

@@ -4,6 +4,8 @@ import (
 	"context"
 	"fmt"
 
+	"github.com/vishvananda/netlink"
+
 	"github.com/cnikit/cnikit/internal/netns"
 	"github.com/cnikit/cnikit/internal/nl"
 )
@@ -70,6 +72,25 @@ func (n *Namespace) check() error {
 	}
 	return nil
 }
+
+// Do runs fn on a thread inside the namespace, and returns its error. Sockets and files below
+// /proc/sys/net that fn opens belong to the namespace, also after Do has returned, and so do its
+// child processes. Goroutines that fn starts are outside. Calls may be nested and concurrent;
+// a panic continues in the caller.
+func (n *Namespace) Do(fn func() error) error { return n.ns.Do(fn) }
+
+// Netlink is [Namespace.Do] with a handle of github.com/vishvananda/netlink, for the requests that
+// this package lacks: queueing disciplines, neighbours, further kinds of interfaces.
+//
+// Do not keep the handle. It is closed when fn returns, and the library sends the requests of a
+// closed handle to the namespace of the calling thread, which in a plugin is the node's.
+func (n *Namespace) Netlink(fn func(*netlink.Handle) error) error {
+	return n.ns.Do(func() error { return nl.WithHandle(fn) })
+}
+
+// WithFd calls fn with the descriptor of the namespace, for netlink.NsFd, netns.NsHandle of
+// github.com/vishvananda/netns and other libraries. fn must neither close nor keep it.
+func (n *Namespace) WithFd(fn func(fd int) error) error { return n.ns.WithFd(fn) }
 
 // Watch calls changed at the start, and after each change of an interface of the namespace, an
 // address or a setting such as forwarding. One call may report several changes, without naming

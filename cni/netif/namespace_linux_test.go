@@ -4,11 +4,13 @@ import (
 	"context"
 	"fmt"
 	"io/fs"
+	"net"
 	"net/netip"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"github.com/vishvananda/netlink"
 
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/internal/testenv"
@@ -92,4 +94,25 @@ func TestWatch(t *testing.T) {
 	}
 	cancel()
 	require.NoError(t, <-ended)
+}
+
+func TestWaysOut(t *testing.T) {
+	s := newSpace(t)
+	index := s.addLink(t, "mark").Attrs().Index
+	require.NoError(t, s.Do(func() error {
+		_, err := net.InterfaceByName("mark")
+		return err
+	}))
+	require.ErrorIs(t, s.Do(func() error { return fs.ErrInvalid }), fs.ErrInvalid)
+	require.NoError(t, s.Netlink(func(h *netlink.Handle) error {
+		return h.LinkSetTxQLen(&netlink.Device{LinkAttrs: netlink.LinkAttrs{Index: index}}, 77)
+	}))
+	require.Equal(t, 77, s.link(t, "mark").Attrs().TxQLen)
+	require.NoError(t, s.WithFd(func(fd int) error {
+		again, err := netif.Open(fmt.Sprintf("/proc/self/fd/%d", fd))
+		require.NoError(t, err)
+		defer again.Close()
+		_, err = again.Link("mark")
+		return err
+	}))
 }

@@ -7,6 +7,8 @@ import (
 	"errors"
 	"fmt"
 	"net/netip"
+
+	"github.com/vishvananda/netlink"
 )
 
 var errUnsupported = fmt.Errorf("network interfaces of containers need Linux: %w", errors.ErrUnsupported)
@@ -32,6 +34,15 @@ func Verify(context.Context, string, string, []netip.Prefix, []netip.Prefix) err
 func (n *Namespace) Close() {}
 
 func (n *Namespace) withLinks(...Link) *Namespace { return n }
+
+// Do is not supported on this platform and does not run fn.
+func (n *Namespace) Do(func() error) error { return errUnsupported }
+
+// Netlink is not supported on this platform and does not run fn.
+func (n *Namespace) Netlink(func(*netlink.Handle) error) error { return errUnsupported }
+
+// WithFd is not supported on this platform and does not run fn.
+func (n *Namespace) WithFd(func(fd int) error) error { return errUnsupported }
 
 // Lock is not supported on this platform.
 func (n *Namespace) Lock(context.Context) (unlock func(), err error) { return nil, errUnsupported }

@@ -99,6 +99,17 @@ func newHandle() (*netlink.Handle, error) {
 	return h, nil
 }
 
+// WithHandle calls fn with a handle of the library on the namespace of the calling thread. Its
+// requests are not counted in any [Conn.Writes].
+func WithHandle(fn func(*netlink.Handle) error) error {
+	h, err := newHandle()
+	if err != nil {
+		return fmt.Errorf("open route netlink: %w", err)
+	}
+	defer h.Close()
+	return fn(h)
+}
+
 // Close waits for running requests and closes the sockets. Further calls do nothing.
 func (c *Conn) Close() {
 	c.requests.Lock()
