@@ -3,6 +3,7 @@ package attach
 import (
 	"errors"
 	"fmt"
+	"slices"
 
 	"github.com/cilium/ebpf"
 	"github.com/cilium/ebpf/link"
@@ -12,7 +13,7 @@ import (
 	"github.com/cnikit/cnikit/internal/nl"
 )
 
-// filterSite is the site of Clsact: one handle of one priority.
+// filterSite is the site of Clsact: one handle of one priority in chain 0.
 type filterSite struct {
 	point  Clsact
 	device device
@@ -45,9 +46,18 @@ func (s filterSite) key() string {
 	return fmt.Sprintf("clsact-%s-%v+%d+%d", direction(s.point.Egress), s.device, s.attrs().Priority, s.attrs().Handle)
 }
 
+// filters returns the filters of chain 0, in which packets begin, in the order in which they run. Each chain has its
+// own priorities and handles.
+func (s filterSite) filters() ([]netlink.Filter, error) {
+	all, err := s.conn.Filters(s.device.link(), s.attrs().Parent)
+	return slices.DeleteFunc(all, func(f netlink.Filter) bool {
+		return f.Attrs().Chain != nil && *f.Attrs().Chain != 0
+	}), err
+}
+
 func (s filterSite) entries() ([]entry, error) {
 	want := s.attrs()
-	filters, err := s.conn.Filters(s.device.link(), want.Parent)
+	filters, err := s.filters()
 	if err != nil {
 		return nil, err
 	}

@@ -81,10 +81,11 @@ func (n Netkit) end() string {
 	return "primary"
 }
 
-// Clsact is a place among the TC filters of an interface, for kernels without [TCX]. The kernel runs filters by
-// priority. If a filter returns TC_ACT_UNSPEC (-1), the next filter runs.
+// Clsact is a place among the TC filters of an interface, for kernels without [TCX]. The kernel runs the filters of
+// chain 0 by priority. If a filter returns TC_ACT_UNSPEC (-1), the next filter runs.
 //
-// The qdisc clsact is added if it is missing, and never removed, because other tools may add filters at any time.
+// The qdisc clsact is added if it is missing, and never removed, because other tools may add filters at any time. It
+// excludes the qdisc ingress, which the CNI plugin bandwidth adds.
 type Clsact struct {
 	Interface int // its index
 	// path of its network namespace, which must last as long as the namespace; default: the calling thread's

@@ -108,14 +108,14 @@ func (l list) anchor() (link.Anchor, uint64, error) {
 	if err != nil {
 		return nil, 0, err
 	}
-	programs, err := withNames(l.fromAnchorSide(entries))
+	programs, err := neighbours(l.fromAnchorSide(entries))
 	if err != nil {
 		return nil, 0, err
 	}
 	var names []string
 	for _, p := range programs {
 		switch {
-		case p.Name != name:
+		case !p.is(name):
 			names = append(names, p.Name)
 		case l.after != "":
 			return link.AfterProgramByID(p.ID), revision, nil
@@ -146,8 +146,8 @@ func (l list) inOrder(entries []entry, id ebpf.ProgramID) (bool, error) {
 	if name == "" || name == "*" {
 		return name == "" || len(ahead) == 0, nil
 	}
-	programs, err := withNames(ahead)
-	return !slices.ContainsFunc(programs, func(p Program) bool { return p.Name == name }), err
+	programs, err := neighbours(ahead)
+	return !slices.ContainsFunc(programs, func(p neighbour) bool { return p.is(name) }), err
 }
 
 func indexOf(entries []entry, id ebpf.ProgramID) int {

@@ -34,6 +34,11 @@ func run(ctx context.Context, out io.Writer) error {
 	}
 	defer w.Close()
 
+	points := attach.Points{attach.TCX{NetNS: w.NetNS, Interface: w.Server, Egress: true}: "to_pod"}
+	entrypoints, err := attach.PassAll(points)
+	if err != nil {
+		return err
+	}
 	firewall := datapath.Hook{
 		Owner: "firewall", Name: "tftp", Entrypoint: "to_pod", Kind: datapath.Pre,
 		Collection: wire.DropPort(wire.TFTP), Program: "hook",
@@ -49,11 +54,11 @@ func run(ctx context.Context, out io.Writer) error {
 	}
 	defer func() { _ = a.Close() }()
 	for _, hooks := range [][]datapath.Hook{{firewall}, {firewall, honeypot}, {firewall}} {
-		plan, err := datapath.NewPlan(wire.Datapath(), hooks, datapath.Options{})
+		plan, err := datapath.NewPlan(entrypoints, hooks, datapath.Options{})
 		if err != nil {
 			return err
 		}
-		g, err := a.Apply(plan, attach.Points{attach.TCX{NetNS: w.NetNS, Interface: w.Server, Egress: true}: "to_pod"})
+		g, err := a.Apply(plan, points)
 		if err != nil {
 			return err
 		}

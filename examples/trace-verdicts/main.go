@@ -36,7 +36,12 @@ func run(ctx context.Context, out io.Writer) error {
 	}
 	defer w.Close()
 
-	plan, err := datapath.NewPlan(wire.Datapath(), []datapath.Hook{
+	points := attach.Points{attach.TCX{NetNS: w.NetNS, Interface: w.Server, Egress: true}: "to_pod"}
+	entrypoints, err := attach.PassAll(points)
+	if err != nil {
+		return err
+	}
+	plan, err := datapath.NewPlan(entrypoints, []datapath.Hook{
 		{
 			Owner: "firewall", Name: "tftp", Entrypoint: "to_pod", Kind: datapath.Pre,
 			Collection: wire.DropPort(wire.TFTP), Program: "hook",
@@ -55,7 +60,7 @@ func run(ctx context.Context, out io.Writer) error {
 		return err
 	}
 	defer func() { _ = a.Close() }()
-	g, err := a.Apply(plan, attach.Points{attach.TCX{NetNS: w.NetNS, Interface: w.Server, Egress: true}: "to_pod"})
+	g, err := a.Apply(plan, points)
 	if err != nil {
 		return err
 	}

@@ -10,23 +10,18 @@ import (
 // The verdicts of TC programs.
 const (
 	Next = -1
-	Pass = 0
 	Drop = 2
 )
-
-// Datapath returns a collection with the program "to_pod", which passes all packets. The programs of the examples are
-// assembled so that they run without clang. Yours come from [ebpf.LoadCollectionSpec].
-func Datapath() *ebpf.CollectionSpec {
-	return collection("to_pod", asm.Instructions{asm.Mov.Imm(asm.R0, Pass), asm.Return()})
-}
 
 // OnUDP returns a collection with the program "hook", which runs code for UDP over IPv4 without options. The code gets
 // the arguments of the hook in r1 and r2, and the destination port in r6. At its end or at the label "next", the hook
 // proceeds.
+//
+// The hooks of these examples are assembled, so that the whole program is Go. examples/datapath-extension has one in C.
 func OnUDP(code ...asm.Instruction) *ebpf.CollectionSpec {
 	const data, dataEnd = 76, 80                              // in struct __sk_buff
 	const etherType, version, protocol, port = 12, 14, 23, 36 // in the frame
-	return collection("hook", slices.Concat(asm.Instructions{
+	return collection(slices.Concat(asm.Instructions{
 		asm.LoadMem(asm.R3, asm.R1, data, asm.Word), asm.LoadMem(asm.R4, asm.R1, dataEnd, asm.Word),
 		asm.Mov.Reg(asm.R5, asm.R3), asm.Add.Imm(asm.R5, port+2), asm.JGT.Reg(asm.R5, asm.R4, "next"),
 		asm.LoadMem(asm.R5, asm.R3, etherType, asm.Half), asm.HostTo(asm.BE, asm.R5, asm.Half),
@@ -42,7 +37,8 @@ func DropPort(port int32) *ebpf.CollectionSpec {
 	return OnUDP(asm.JNE.Imm(asm.R6, port, "next"), asm.Mov.Imm(asm.R0, Drop), asm.Return())
 }
 
-func collection(name string, code asm.Instructions) *ebpf.CollectionSpec {
+func collection(code asm.Instructions) *ebpf.CollectionSpec {
+	const name = "hook"
 	return &ebpf.CollectionSpec{
 		Maps:     map[string]*ebpf.MapSpec{},
 		Programs: map[string]*ebpf.ProgramSpec{name: {Name: name, Type: ebpf.SchedCLS, License: "MIT", Instructions: code}},

@@ -1,0 +1,146 @@
+package attach
+
+import (
+	"errors"
+	"fmt"
+	"io/fs"
+	"runtime"
+	"slices"
+	"unsafe"
+
+	"github.com/cilium/ebpf"
+	"github.com/vishvananda/netlink"
+	"golang.org/x/sys/unix"
+)
+
+// Ahead returns the programs that run before the program with a name at a [TCX], [Netkit] or [Clsact] point. Each of
+// them can end the run, and so skip that program. A TC filter of another kind than bpf has the ID 0, and its kind as
+// the name. The result is empty if the point does not have the program, and for the other kinds of points, which do not
+// skip programs.
+func Ahead(p Point, name string) (ahead []Program, err error) {
+	err = visit(p, func(s site) error {
+		switch s := s.(type) {
+		case list:
+			ahead, err = s.ahead(kernelName(name))
+		case filterSite:
+			ahead, err = s.ahead(kernelName(name))
+		}
+		return err
+	})
+	if err != nil {
+		return nil, fmt.Errorf("list programs: %w", &PointError{p, err})
+	}
+	return ahead, nil
+}
+
+// ahead counts from the first program with the name, because a program that moves is in the list twice for a moment.
+func (l list) ahead(name string) ([]Program, error) {
+	entries, err := l.entries()
+	if err != nil || len(entries) < 2 {
+		return nil, err
+	}
+	all, err := neighbours(entries)
+	first := slices.IndexFunc(all, func(n neighbour) bool { return n.Name == name })
+	return programsOf(all[:max(first, 0)]), err
+}
+
+// ahead includes the TCX list, which the kernel runs before all filters.
+func (s filterSite) ahead(name string) ([]Program, error) {
+	entries, err := s.entries()
+	if err != nil {
+		return nil, err
+	}
+	if own, err := neighbours(entries); err != nil || len(own) == 0 || own[0].Name != name {
+		return nil, err
+	}
+	if entries, err = (TCX{Egress: s.point.Egress}).list(s.device).entries(); except(err, errors.ErrUnsupported) != nil {
+		return nil, err
+	}
+	ahead, err := neighbours(entries)
+	if err != nil {
+		return nil, err
+	}
+	filters, err := s.filters()
+	if err != nil {
+		return nil, err
+	}
+	for _, f := range filters {
+		if f.Attrs().Priority == s.attrs().Priority && f.Attrs().Handle == s.attrs().Handle {
+			break
+		}
+		n := neighbour{Program: Program{Name: f.Type()}}
+		if bpf, ok := f.(*netlink.BpfFilter); ok && bpf.Id != 0 {
+			if n, err = neighbourOf(ebpf.ProgramID(bpf.Id)); errors.Is(err, fs.ErrNotExist) {
+				continue
+			} else if err != nil {
+				return nil, err
+			}
+		}
+		ahead = append(ahead, n)
+	}
+	return slices.Compact(programsOf(ahead)), nil // a filter of the kind u32 has several entries
+}
+
+// neighbour is a program with both names under which tools list it. They differ for a program of Cilium with a datapath
+// plugin: "cil_from_netdev" begins with the function "__cil_from_netdev__".
+type neighbour struct {
+	Program
+	function string // cilium/ebpf reports it in place of a name that may be cut
+}
+
+func (n neighbour) is(name string) bool { return n.Name == name || n.function == name }
+
+// neighbours omits programs that were unloaded in the meantime.
+func neighbours(entries []entry) (all []neighbour, err error) {
+	for _, e := range entries {
+		if n, err := neighbourOf(e.program); err == nil {
+			all = append(all, n)
+		} else if !errors.Is(err, fs.ErrNotExist) {
+			return nil, err
+		}
+	}
+	return all, nil
+}
+
+func neighbourOf(id ebpf.ProgramID) (neighbour, error) {
+	p, err := ebpf.NewProgramFromID(id)
+	if err != nil {
+		return neighbour{}, err
+	}
+	defer func() { _ = p.Close() }()
+	info, err := p.Info()
+	if err != nil {
+		return neighbour{}, err
+	}
+	name, err := storedName(p)
+	return neighbour{Program{id, name}, kernelName(info.Name)}, err
+}
+
+// storedName returns the field name of struct bpf_prog_info.
+func storedName(p *ebpf.Program) (string, error) {
+	info := new(struct {
+		_    [8]uint64
+		name [unix.BPF_OBJ_NAME_LEN]byte
+	})
+	var pinner runtime.Pinner
+	defer pinner.Unpin()
+	pinner.Pin(info) // the kernel gets its address as a number
+	attr := struct {
+		fd, size uint32
+		info     uint64
+	}{uint32(p.FD()), uint32(unsafe.Sizeof(*info)), uint64(uintptr(unsafe.Pointer(info)))}
+	_, _, errno := unix.Syscall(unix.SYS_BPF, unix.BPF_OBJ_GET_INFO_BY_FD, uintptr(unsafe.Pointer(&attr)),
+		unsafe.Sizeof(attr))
+	runtime.KeepAlive(p)
+	if errno != 0 {
+		return "", errno
+	}
+	return unix.ByteSliceToString(info.name[:]), nil
+}
+
+func programsOf(all []neighbour) (programs []Program) {
+	for _, n := range all {
+		programs = append(programs, n.Program)
+	}
+	return programs
+}
