@@ -95,6 +95,12 @@ func TestBrokenPlugins(t *testing.T) {
 		tried[group] = true
 		t.Run(b.fault, func(t *testing.T) {
 			t.Parallel()
+			if strings.HasSuffix(b.fault, "-program-left") {
+				testenv.BPF(t)
+			}
+			if b.fault == "tcx-program-left" {
+				testenv.Since(t, 6, 6, "TCX")
+			}
 			o := cnitest.Options{Run: b.groups(), Seed: 1, Parallel: true, Timeout: time.Minute} // the machine may be busy
 			switch {
 			case b.odd, !testenv.Everything(t):
@@ -224,7 +230,7 @@ func brokenPlugins() []brokenPlugin {
 
 		b("bridge", "no-interface", "add/creates-interface").so("results/interfaces", "results/sandbox", "results/addresses",
 			"results/routes", "check/after-add"),
-		b("bridge", "host-interface-taken", "add/interface-up"),
+		b("bridge", "host-interface-taken", "add/interface-up").so("del/leaves-nothing"),
 		b("bridge", "interface-stays-down", "add/interface-up", "add/reachable", "results/routes",
 			"check/after-add").so("check/without-addresses", "delegation/check"),
 		b("bridge", "no-neighbours", "add/reachable"),
@@ -238,6 +244,15 @@ func brokenPlugins() []brokenPlugin {
 
 		b("chained", "del-prints", "del/succeeds"),
 		b("chained", "del-in-namespace-leaves-file", "del/leaves-nothing").so("faults/state-read-only"),
+		b("chained", "qdisc-left", "del/leaves-nothing"),
+		b("chained", "class-left", "del/leaves-nothing", "del/no-namespace-leaves-nothing").so("gc/removes-stale",
+			"faults/killed-add", "faults/killed-del"),
+		b("chained", "filter-left", "del/leaves-nothing", "del/no-namespace-leaves-nothing").so("gc/removes-stale",
+			"faults/killed-add", "faults/killed-del"),
+		b("chained", "tc-program-left", "del/leaves-nothing"),
+		b("chained", "tcx-program-left", "del/leaves-nothing"),
+		b("chained", "xdp-program-left", "del/leaves-nothing"),
+		b("chained", "link-not-returned", "del/leaves-nothing"),
 		b("chained", "second-del-fails", "del/repeated").so("faults/state-read-only",
 			"faults/killed-add", "faults/killed-del"),
 		b("chained", "unknown-del-fails", "del/never-added"),

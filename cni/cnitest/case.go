@@ -228,7 +228,7 @@ func caseActions() map[string]func(*probe) {
 
 // unmet returns the reason why the target does not meet a need, or "". A version is a need, too.
 func (x *exam) unmet(need string) string {
-	delegates, ipam := x.delegates(), x.net.plugin().object("ipam")
+	delegates := x.delegates()
 	switch need {
 	case "process":
 		if x.target.Handler != nil {
@@ -242,8 +242,8 @@ func (x *exam) unmet(need string) string {
 		if len(delegates) > 0 {
 			return fmt.Sprintf("the plugin delegates to %v, which takes CNI_PATH", delegates)
 		}
-	case "range": // in the format of host-local, which a case can replace
-		if ipam.text("subnet") == "" && ipam.list("ranges") == nil {
+	case "range": // which a case can replace, or the pool of an IPAM plugin
+		if !x.hostLocal() && x.target.Profile != ProfileIPAM {
 			return "the configuration has no ipam.subnet or ipam.ranges that the case could replace"
 		}
 	case "files":

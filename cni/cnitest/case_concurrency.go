@@ -82,7 +82,7 @@ func (p *probe) distinct(all []*attachment) {
 	for _, addr := range slices.SortedFunc(maps.Keys(owners), netip.Addr.Compare) {
 		switch given := owners[addr]; {
 		case len(given) == 1:
-		case len(given) == len(all) && p.unmet("range") != "" && p.configured(addr):
+		case len(given) == len(all) && !p.hostLocal() && p.configured(addr):
 			p.skip("the configuration gives %s to all containers: whether one is given twice cannot be seen", addr)
 		default:
 			p.fault("%s was given to %s", addr, strings.Join(given, " and to "))

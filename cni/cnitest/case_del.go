@@ -1,9 +1,11 @@
 package cnitest
 
 import (
+	"slices"
 	"strings"
 
 	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/internal/nl"
 )
 
 func delSucceeds(p *probe) {
@@ -18,11 +20,48 @@ func delSucceeds(p *probe) {
 }
 
 // usual returns the state of a node that another container already uses, so that shared objects
-// exist.
+// exist. If that container has taken a link from the node, it is deleted again: a may need the same link.
 func (p *probe) usual(a *attachment) (bystander *attachment, before State) {
+	links := p.nodeLinks()
 	bystander = p.attached()
+	now := p.nodeLinks()
+	if moved := slices.DeleteFunc(links, func(line string) bool { return hasLink(now, line) }); len(moved) > 0 {
+		p.needed(p.del(bystander))
+		p.needReturned(moved)
+	}
 	p.prepare(a)
 	return bystander, p.look(bystander, a)
+}
+
+// nodeLinks returns the links of the node.
+func (p *probe) nodeLinks() (links State) {
+	p.can(p.node.withConn(func(c *nl.Conn) (err error) {
+		links, _, err = linkState(c)
+		return err
+	}))
+	slices.Sort(links)
+	return links
+}
+
+// hasLink reports whether one of the links has the name in a line.
+func hasLink(links State, line string) bool {
+	name := strings.Fields(line)[1]
+	return slices.ContainsFunc(links, func(other string) bool { return strings.Fields(other)[1] == name })
+}
+
+// needReturned ends the case unless the node has the moved links again, with their former names and attributes.
+func (p *probe) needReturned(moved State) {
+	diff := p.await(func() string {
+		return moved.Diff(slices.DeleteFunc(p.nodeLinks(), func(line string) bool { return !hasLink(moved, line) }))
+	})
+	switch {
+	case diff == "":
+	case p.id == "del/leaves-nothing":
+		p.broken("ADD takes a link from the node, and DEL does not return it as it was (- before, + after):\n%s",
+			excerpt(diff))
+	default:
+		p.skip("needs a DEL that returns the link that ADD has moved; see del/leaves-nothing")
+	}
 }
 
 func delLeavesNothing(p *probe) {

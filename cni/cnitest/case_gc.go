@@ -87,8 +87,8 @@ func (p *probe) collected(valid ...*attachment) reply {
 
 func gcFreesAddresses(p *probe) {
 	if got := p.collected(p.container()); !got.succeeded() { // the list contains another container
-		p.broken("an attachment had the only address of %s; its namespace is gone, GC does not list it and succeeds; "+
-			"the next ADD: %s", smallSubnet, got)
+		p.broken("an attachment had %s; its namespace is gone, GC does not list it and succeeds; "+
+			"the next ADD: %s", p.scarce(), got)
 	}
 }
 

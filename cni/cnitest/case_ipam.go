@@ -13,6 +13,10 @@ import (
 const firstRange = "10.89.1.0/29"
 
 func ipamDistinct(p *probe) {
+	if !p.hostLocal() {
+		poolDistinct(p)
+		return
+	}
 	p.ranges(firstRange)
 	all := []*attachment{p.attached(), p.attached(), p.attached(), p.attached()}
 	p.distinct(all)
@@ -42,26 +46,40 @@ func (p *probe) givenAway(has []netip.Addr) string {
 	return ""
 }
 
+// addressRequest is a way to ask for an address.
+type addressRequest struct {
+	how    string
+	change func(r *request, address netip.Prefix)
+}
+
+func addressRequests() []addressRequest {
+	return []addressRequest{
+		{"no request for ", func(*request, netip.Prefix) {}},
+		{"CNI_ARGS=IP=", func(r *request, address netip.Prefix) {
+			r.env["CNI_ARGS"] = strings.TrimSuffix("IgnoreUnknown=1;IP="+address.Addr().String()+";"+
+				strings.TrimPrefix(strings.TrimPrefix(r.env["CNI_ARGS"], "IgnoreUnknown=1"), ";"), ";")
+		}},
+		{"runtimeConfig.ips ", func(r *request, address netip.Prefix) {
+			r.config["runtimeConfig"] = map[string]any{"ips": []any{address.String()}}
+		}},
+		{"args.cni.ips ", func(r *request, address netip.Prefix) {
+			r.config["args"] = map[string]any{"cni": map[string]any{"ips": []any{address.Addr().String()}}}
+		}},
+	}
+}
+
 func ipamSecondAdd(p *probe) {
-	for i, ask := range []struct {
-		how    string
-		change func(r *request, address string)
-	}{
-		{"no request for ", func(*request, string) {}},
-		{"CNI_ARGS=IP=", func(r *request, address string) { r.env["CNI_ARGS"] = "IgnoreUnknown=1;IP=" + address }},
-		{"runtimeConfig.ips ", func(r *request, address string) {
-			r.config["runtimeConfig"] = map[string]any{"ips": []any{address + "/29"}}
-		}},
-		{"args.cni.ips ", func(r *request, address string) {
-			r.config["args"] = map[string]any{"cni": map[string]any{"ips": []any{address}}}
-		}},
-	} {
+	if !p.hostLocal() {
+		poolSecondAdd(p)
+		return
+	}
+	for i, ask := range addressRequests() {
 		p.ranges(fmt.Sprintf("10.89.%d.0/29", 10+2*i), fmt.Sprintf("10.89.%d.0/29", 11+2*i))
 		a := p.attached()
 		has := a.addresses()
 		address := fmt.Sprintf("10.89.%d.6", 10+2*i) // the last address of the first range
 		r := p.request(cni.CommandAdd, a)
-		ask.change(r, address)
+		ask.change(r, netip.MustParsePrefix(address+"/29"))
 		got := p.do(r)
 		if given := p.givenAway(has); given != "" {
 			p.broken("after a second ADD of the attachment (with %s%s: %s), "+
@@ -71,6 +89,10 @@ func ipamSecondAdd(p *probe) {
 }
 
 func ipamFailureLeavesNothing(p *probe) {
+	if !p.hostLocal() {
+		poolFailureLeavesNothing(p)
+		return
+	}
 	p.ranges(smallSubnet)
 	p.attached()
 	p.ranges(firstRange, smallSubnet)
@@ -95,10 +117,14 @@ func ipamFailureLeavesNothing(p *probe) {
 func ipamDelFrees(p *probe) {
 	a := p.exhaust()
 	p.needed(p.delGone(a))
-	p.serves("after a DEL without namespace of the container that had the only address of "+smallSubnet+", ADD", p.fresh())
+	p.serves("after a DEL without namespace of the container that had "+p.scarce()+", ADD", p.fresh())
 }
 
 func ipamDelOwn(p *probe) {
+	if !p.hostLocal() {
+		poolDelOwn(p)
+		return
+	}
 	p.ranges(firstRange)
 	a := p.attached()
 	second := p.second(a)
@@ -115,5 +141,101 @@ func ipamHandsOff(p *probe) {
 	p.needAdd(a)
 	if changes := linesWith(before.Diff(p.look(a)), "file", false); changes != "" {
 		p.broken("ADD changes:\n%s", excerpt(changes))
+	}
+}
+
+// The following functions are the cases for a plugin without the keys of host-local.
+
+func poolDistinct(p *probe) {
+	pool := p.usePool()
+	first := p.attached()
+	all, _ := p.fill(pool.rounds(), first)
+	all = append(all, first)
+	p.distinct(all)
+	if addrs := outside(pool.prefixes, all); len(pool.prefixes) > 0 && len(addrs) > 0 {
+		p.fault("%s is not in %v", addrs[0], pool.prefixes)
+	}
+}
+
+// rounds returns the number of ADDs in which an address that is free by mistake should be assigned.
+func (p *pool) rounds() int {
+	if p.finite || p.repeats {
+		return largestPool
+	}
+	return crowd
+}
+
+// keeps reports an attachment that loses its addresses by a step. An allocator may assign a free address last, so in
+// a pool that cannot be used up, CHECK has to notice the loss.
+func (p *probe) keeps(pool *pool, a *attachment, step func() string) {
+	checks := !pool.finite && p.version >= "0.4.0" && p.check(a).succeeded()
+	what := step()
+	if checks {
+		if got := p.check(a); !got.succeeded() {
+			p.broken("after %s, CHECK of %s: %s", what, a, got)
+		}
+	}
+	others, _ := p.fill(pool.rounds(), a)
+	if i := slices.IndexFunc(others, func(other *attachment) bool { return share(a, other) }); i >= 0 {
+		p.broken("after %s, another container gets %v while %s has %v", what, others[i].addresses(), a, a.addresses())
+	}
+}
+
+func poolSecondAdd(p *probe) {
+	pool := p.distinctPool()
+	a := p.attached()
+	if len(a.parsed.IPs) == 0 {
+		p.skip("the result does not have an address")
+	}
+	has := a.parsed.IPs[0].Address
+	p.keeps(pool, a, func() string {
+		for _, ask := range addressRequests() {
+			r := p.request(cni.CommandAdd, a)
+			ask.change(r, netip.PrefixFrom(has.Addr().Next(), has.Bits()))
+			p.answered(p.do(r))
+		}
+		return "further ADDs of the attachment, with and without a request for " + has.Addr().Next().String()
+	})
+}
+
+func poolDelOwn(p *probe) {
+	pool := p.distinctPool()
+	a := p.attached()
+	second := p.second(a)
+	p.needAdd(second)
+	p.keeps(pool, a, func() string {
+		p.needed(p.del(second))
+		return "DEL of " + second.String()
+	})
+}
+
+// poolFailureLeavesNothing counts the addresses that remain in the other pools when the last one is exhausted, with
+// and without further ADDs that fail. With a single pool it can only look at the files.
+func poolFailureLeavesNothing(p *probe) {
+	const failures = 3
+	remaining := func(q *probe, failures int) int {
+		q.exhaust()
+		for range failures {
+			a := q.filler()
+			if got := q.answered(q.add(a)); got.succeeded() {
+				q.skip("needs an ADD that fails because the pool is exhausted: %s", got)
+			}
+			if left := q.mentions(a); len(left) > 0 {
+				q.broken("all addresses are taken, and ADD fails; files still name the container: %s", strings.Join(left, ", "))
+			}
+		}
+		if q.config = q.known.pool.wide; q.config == nil {
+			q.config = q.known.pool.config
+		}
+		more, _ := q.fill(largestPool)
+		return len(more)
+	}
+	usual := 0
+	if p.distinctPool().wide != nil {
+		p.onAnother("usual", func(q *probe) { usual = remaining(q, 0) })
+	}
+	if left := remaining(p, failures); left < usual {
+		p.broken("all addresses of the last pool are taken, and %d ADDs fail; the other pools then have %d free addresses "+
+			"instead of %d", failures, left, usual)
 	}
 }

@@ -45,7 +45,7 @@ func statusExhausted(p *probe) {
 	p.needAdd(b) // or addresses rest for a while
 	p.needed(p.del(b))
 	if got := p.status(); got.exit != 0 {
-		p.broken("the only address of %s is free again, so that ADD succeeds, and STATUS: %s", smallSubnet, got)
+		p.broken("%s is free again, so that ADD succeeds, and STATUS: %s", p.scarce(), got)
 	}
 }
 

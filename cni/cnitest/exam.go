@@ -146,6 +146,7 @@ type exam struct {
 	killing  time.Duration
 	count    atomic.Int64
 	answers  answerLog
+	known    knownPool
 
 	mu    sync.Mutex // for the following fields, and Options.Progress
 	notes []string

@@ -259,7 +259,7 @@ func (p *probe) mentions(a *attachment) []string {
 				return ignoreAbsent(err)
 			}
 			var content []byte
-			if entry.Type().IsRegular() { // reading a FIFO may block for ever
+			if entry.Type().IsRegular() && !isPin(path) { // reading a FIFO may block for ever
 				content, err = os.ReadFile(path)
 			}
 			if strings.Contains(path, a.id) || bytes.Contains(content, []byte(a.id)) {

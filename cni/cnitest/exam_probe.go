@@ -35,6 +35,8 @@ type probe struct {
 	mounts *mounts // nil: the mounts of this process
 
 	attachments []*attachment
+	crowd       *attachment // has the namespace of the fillers
+	tidy        bool        // close deletes the attachments
 	foreruns    int
 	open        []*Namespace
 	occupants   occupants
@@ -85,6 +87,9 @@ func (p *probe) setUp() error {
 
 // close removes the namespaces, the processes in them, and the directory.
 func (p *probe) close() {
+	if p.tidy {
+		p.release()
+	}
 	for _, n := range append(p.open, p.node) {
 		p.endIn(n)
 		_ = n.Close()
@@ -364,38 +369,6 @@ func (p *probe) directory(name string) string {
 }
 
 func (p *probe) inside(a *attachment, fn func(*nl.Conn) error) { p.can(a.ns.withConn(fn)) }
-
-// smallSubnet has one address besides the gateway's.
-const smallSubnet = "10.89.89.0/30"
-
-// ranges replaces the subnets of the configuration, each by a set of its own. A single subnet stays a plain
-// subnet, for plugins without ranges.
-func (p *probe) ranges(subnets ...string) {
-	ipam := p.config.object("ipam")
-	plain := len(subnets) == 1 && ipam.text("subnet") != "" && ipam.list("ranges") == nil
-	for _, key := range []string{"subnet", "rangeStart", "rangeEnd", "gateway"} {
-		delete(ipam, key)
-	}
-	if plain {
-		ipam["subnet"] = subnets[0]
-		return
-	}
-	sets := []any{}
-	for _, subnet := range subnets {
-		sets = append(sets, []any{map[string]any{"subnet": subnet}})
-	}
-	ipam["ranges"] = sets
-}
-
-// exhaust assigns the last address of a small range and returns its owner.
-func (p *probe) exhaust() *attachment {
-	p.ranges(smallSubnet)
-	a := p.attached()
-	if got := p.answered(p.add(p.container())); got.succeeded() {
-		p.skip("needs a range of addresses that can be used up, and a second ADD from %s succeeded: %s", smallSubnet, got)
-	}
-	return a
-}
 
 // alone removes delegates, and the keys that need addresses, from the configuration.
 func (p *probe) alone() {

@@ -157,6 +157,8 @@ func layouts() map[uint16]announcement {
 		unix.RTM_NEWNETCONF: {"setting", netconfHeader, []shownAttr{{netconfIfindex, "dev ", numberText}}},
 		unix.RTM_NEWNEXTHOP: {object: "next hop"},
 		unix.RTM_NEWQDISC:   {object: "queueing discipline"},
+		unix.RTM_NEWTCLASS:  {object: "class"},
+		unix.RTM_NEWTFILTER: {object: "filter"},
 	}
 }
 

@@ -30,3 +30,7 @@ func icmpSocket(netip.Addr, bool) (*os.File, error) {
 func (n *Namespace) end([]Process, time.Duration) error { return errors.ErrUnsupported }
 
 func holders(uint64) []string { return nil }
+
+func (n *Namespace) attachedState() (State, error) { return nil, errors.ErrUnsupported }
+
+func isPin(string) bool { return false }

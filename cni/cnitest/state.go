@@ -20,9 +20,14 @@ import (
 )
 
 // State is the content of a namespace, and of directories, one object per line, sorted: links, addresses,
-// routes, rules, neighbours, FDB entries, nftables objects, files. Two states of an unchanged namespace are
-// equal, because volatile values are omitted: neighbours and FDB entries that the kernel learned or derived,
-// cached routes, lifetimes, counters, interface indexes.
+// routes, next hops, rules, neighbours, proxy and FDB entries, queueing disciplines with their classes and
+// filters, eBPF programs on links and on the namespace, nftables objects, ipsets, IPsec policies and states,
+// files. Two states of an unchanged namespace are equal, because volatile values are omitted: neighbours and
+// FDB entries that the kernel learned or derived, default queueing disciplines, cached routes, lifetimes,
+// counters, interface indexes, IDs of programs.
+//
+// A State does not have sysctls, the VLANs of bridge ports, the rules of iptables-legacy, programs on cgroups
+// or the content of eBPF maps. Pins are files in a directory.
 type State []string
 
 // State returns the state of the namespace and of all files below the directories. A directory that does not
@@ -36,6 +41,11 @@ func (n *Namespace) State(dirs ...string) (State, error) {
 	if err != nil {
 		return nil, fmt.Errorf("look at %s: %w", n.name, err)
 	}
+	attached, err := n.attachedState()
+	if err != nil {
+		return nil, fmt.Errorf("look at %s: %w", n.name, err)
+	}
+	s = append(s, attached...)
 	objects, err := nft.Objects(n.ns)
 	if err != nil && !errors.Is(err, errors.ErrUnsupported) {
 		return nil, fmt.Errorf("look at %s: %w", n.name, err)
@@ -88,18 +98,22 @@ const (
 
 type devices map[int]netlink.LinkAttrs
 
-func networkState(c *nl.Conn) (State, error) {
+func linkState(c *nl.Conn) (s State, of devices, err error) {
 	links, err := c.Links()
-	if err != nil {
-		return nil, err
-	}
-	of := devices{}
+	of = devices{}
 	for _, link := range links {
 		of[link.Attrs().Index] = *link.Attrs()
 	}
-	var s State
 	for _, link := range links {
 		s = append(s, linkLine(link, of))
+	}
+	return s, of, err
+}
+
+func networkState(c *nl.Conn) (State, error) {
+	s, of, err := linkState(c)
+	if err != nil {
+		return nil, err
 	}
 	for _, part := range []func(*nl.Conn, devices) (State, error){addrs, routes, rules, neighbours, fdb} {
 		lines, err := part(c, of)
@@ -342,7 +356,7 @@ func fileLine(path string, entry fs.DirEntry) (string, error) {
 	}
 	line := fmt.Sprintf("file %s %s", path, info.Mode())
 	switch {
-	case info.Mode().IsRegular():
+	case info.Mode().IsRegular() && (info.Size() > 0 || !isPin(path)):
 		content, err := os.ReadFile(path)
 		return fmt.Sprintf("%s %d bytes sha256 %.6x", line, len(content), sha256.Sum256(content)), err
 	case info.Mode()&fs.ModeSymlink != 0:

@@ -120,6 +120,38 @@ func TestStateSees(t *testing.T) {
 			`^\+ nft chain ip left forward\n\+ nft table ip left$`,
 		},
 		{
+			"link/altname", "ip link property add dev d0 altname left", "ip link property del dev d0 altname left",
+			`^\+ altname left dev d0$`,
+		},
+		{
+			"next hop", "ip nexthop add id 7 via 10.0.0.2 dev vx0 onlink", "ip nexthop del id 7",
+			`^\+ nexthop 7 via 10.0.0.2 dev vx0$`,
+		},
+		{"proxy", "ip neigh add proxy fd00::7 dev d0", "ip neigh del proxy fd00::7 dev d0", `^\+ proxy fd00::7 dev d0$`},
+		{
+			"qdisc", "tc qdisc add dev d0 root tbf rate 40gbit burst 1m limit 1m", "tc qdisc del dev d0 root",
+			`^\+ qdisc tbf auto: dev d0 parent root rate 40000000000bit$`,
+		},
+		{
+			"class", "tc qdisc add dev d0 root handle 1: htb; tc class add dev d0 parent 1: classid 1:a htb rate 1mbit; " +
+				"tc filter add dev d0 parent 1:a priority 3 protocol ip u32 match u32 0 0", "tc qdisc del dev d0 root",
+			`^\+ class htb 1:a dev d0 parent root rate 1000000bit\n` +
+				`(\+ filter u32 dev d0 parent 1:a priority 3 protocol 0x0800 id \S+\n)+\+ qdisc htb 1: dev d0 parent root$`,
+		},
+		{
+			"filter", "tc qdisc add dev d0 clsact; tc filter add dev d0 egress priority 2 bpf bytecode '1,6 0 0 0'",
+			"tc qdisc del dev d0 clsact",
+			`^\+ filter bpf dev d0 parent egress priority 2 protocol 0x0003 id 0x1\n\+ qdisc clsact ffff: dev d0$`,
+		},
+		{
+			"xfrm/policy", "ip xfrm policy add src 10.1.0.0/16 dst 10.2.0.0/24 dir out priority 5", "ip xfrm policy flush",
+			`^\+ xfrm policy out from 10.1.0.0/16 to 10.2.0.0/24 priority 5$`,
+		},
+		{
+			"xfrm/state", "ip xfrm state allocspi src fd00::1 dst fd00::2 proto esp min 300 max 300", "ip xfrm state flush",
+			`^\+ xfrm state from fd00::1 to fd00::2 proto 50 spi 0x12c$`,
+		},
+		{
 			"vxlan/local", "ip link set vx0 type vxlan local 10.0.0.2", "ip link set vx0 type vxlan local 10.0.0.1",
 			`\+ link vx0 vxlan .* local 10.0.0.2`,
 		},

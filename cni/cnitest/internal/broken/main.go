@@ -63,7 +63,7 @@ func faults() map[string]fault {
 	all := map[string]fault{}
 	for _, group := range []map[string]fault{
 		protocolFaults(), versionFaults(), resultsFaults(), addFaults(), delFaults(), checkFaults(),
-		statusFaults(), gcFaults(),
+		statusFaults(), gcFaults(), leakFaults(),
 		chainingFaults(), delegationFaults(), ipamFaults(), concurrencyFaults(), killFaults(), worldFaults(),
 	} {
 		maps.Copy(all, group)

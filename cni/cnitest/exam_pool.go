@@ -1,0 +1,253 @@
+package cnitest
+
+import (
+	"crypto/sha256"
+	"fmt"
+	"net/netip"
+	"slices"
+	"strings"
+	"sync"
+
+	"github.com/cnikit/cnikit/cni"
+)
+
+// Cases about addresses need a range that they can use up. In a configuration with the keys of host-local they write
+// one. For any other IPAM plugin they add containers until ADD fails, after the kit has narrowed the prefixes in the
+// configuration as far as the plugin accepts.
+
+// smallSubnet has one address besides the gateway's.
+const smallSubnet = "10.89.89.0/30"
+
+// largestPool is the number of ADDs after which a pool counts as endless; a /24 is smaller.
+const largestPool = 260
+
+// pool describes the addresses of an IPAM plugin without the keys of host-local.
+type pool struct {
+	config   document       // with the narrowed prefixes
+	wide     document       // the same without the last of several narrowings; else nil
+	prefixes []netip.Prefix // of the original configuration; empty unless they contain all addresses of a result
+	finite   bool           // ADD fails within largestPool containers
+	repeats  bool           // two containers got the same address
+}
+
+// knownPool is the pool of an examination, which the first case that needs it explores.
+type knownPool struct {
+	mu   sync.Mutex
+	pool *pool
+}
+
+// hostLocal reports whether the configuration has ranges in the format of host-local.
+func (x *exam) hostLocal() bool {
+	ipam := x.net.plugin().object("ipam")
+	if ipam.text("subnet") != "" {
+		return true
+	}
+	return slices.ContainsFunc(ipam.list("ranges"), func(set any) bool { _, ok := set.([]any); return ok })
+}
+
+// ranges replaces the subnets of the configuration, each by a set of its own. A single subnet stays a plain
+// subnet, for plugins without ranges.
+func (p *probe) ranges(subnets ...string) {
+	ipam := p.config.object("ipam")
+	plain := len(subnets) == 1 && ipam.text("subnet") != "" && ipam.list("ranges") == nil
+	for _, key := range []string{"subnet", "rangeStart", "rangeEnd", "gateway"} {
+		delete(ipam, key)
+	}
+	if plain {
+		ipam["subnet"] = subnets[0]
+		return
+	}
+	sets := []any{}
+	for _, subnet := range subnets {
+		sets = append(sets, []any{map[string]any{"subnet": subnet}})
+	}
+	ipam["ranges"] = sets
+}
+
+// exhaust assigns all addresses, and returns the owner of one.
+func (p *probe) exhaust() *attachment {
+	if !p.hostLocal() {
+		if !p.distinctPool().finite {
+			p.skip("needs addresses that can be used up, and %d ADDs succeeded; configure a smaller pool", largestPool)
+		}
+		a := p.attached()
+		if _, full := p.fill(largestPool, a); !full {
+			p.skip("needs addresses that can be used up, and ADD does not fail")
+		}
+		return a
+	}
+	p.ranges(smallSubnet)
+	a := p.attached()
+	if got := p.answered(p.add(p.container())); got.succeeded() {
+		p.skip("needs a range of addresses that can be used up, and a second ADD from %s succeeded: %s", smallSubnet, got)
+	}
+	return a
+}
+
+// scarce names the address of the attachment that exhaust returns.
+func (x *exam) scarce() string {
+	if x.hostLocal() {
+		return "the only address of " + smallSubnet
+	}
+	return "an address of the exhausted pool"
+}
+
+// usePool gives the case the narrowed configuration. The case deletes its attachments at its end, because the state of
+// such a plugin is often outside of the node, where later cases would find the pool exhausted.
+func (p *probe) usePool() *pool {
+	p.known.mu.Lock()
+	defer p.known.mu.Unlock()
+	if p.known.pool == nil {
+		p.known.pool = p.explore()
+	}
+	p.config, p.tidy = p.known.pool.config.clone(), true
+	return p.known.pool
+}
+
+// distinctPool is usePool for a case that recognizes a freed address by its next owner.
+func (p *probe) distinctPool() *pool {
+	pool := p.usePool()
+	if pool.repeats {
+		p.skip("needs an address of its own for each container; see ipam/distinct")
+	}
+	return pool
+}
+
+// explore finds the smallest pool that the plugin accepts, and uses it up.
+func (p *probe) explore() *pool {
+	found := &pool{config: p.config}
+	with := func(config document, part func(q *probe)) {
+		p.onAnother("pool", func(q *probe) {
+			q.config, q.tidy = config, true
+			part(q)
+		})
+	}
+	with(p.config, func(q *probe) { found.prefixes = prefixesOf(p.config, q.attached().addresses()) })
+	for _, parts := range narrowings(found.prefixes) {
+		config, accepted := p.config, false
+		var wide document
+		for i, part := range parts {
+			if i > 0 {
+				wide = config
+			}
+			config = config.replaced(found.prefixes[i].String(), part.String())
+		}
+		with(config, func(q *probe) {
+			all, _ := q.fill(2) // some cases need two addresses
+			accepted = len(all) == 2 && len(outside(parts, all)) == 0
+		})
+		if accepted {
+			found.config, found.wide = config, wide
+			break
+		}
+	}
+	with(found.config, func(q *probe) {
+		var all []*attachment
+		all, found.finite = q.fill(largestPool)
+		found.repeats = !found.finite && len(all) < largestPool
+	})
+	return found
+}
+
+// prefixesOf returns for each address the longest prefix in the configuration that contains it, or nil if an address
+// does not have one. The destinations of routes do not count.
+func prefixesOf(config document, addrs []netip.Addr) (prefixes []netip.Prefix) {
+	config = config.clone()
+	delete(config, "routes")
+	delete(config.object("ipam"), "routes")
+	texts := strings.FieldsFunc(string(config.encode()), func(r rune) bool { return strings.ContainsRune(`", `, r) })
+	for _, addr := range addrs {
+		var best netip.Prefix
+		for _, text := range texts {
+			prefix, err := netip.ParsePrefix(text)
+			if err == nil && prefix == prefix.Masked() && prefix.Contains(addr) && prefix.Bits() > best.Bits() {
+				best = prefix
+			}
+		}
+		if best.Bits() <= 0 {
+			return nil
+		}
+		prefixes = append(prefixes, best)
+	}
+	return prefixes
+}
+
+// narrowings returns parts of the prefixes to try, the smallest first; a plugin may need room for a block. The last
+// part of a prefix is not in use by other cases, and the first has the gateway. Of several prefixes the last one gets
+// the smallest part, so that an ADD fails when it has taken addresses from the others.
+func narrowings(prefixes []netip.Prefix) (all [][]netip.Prefix) {
+	for _, hostBits := range []int{3, 4, 6, 8} {
+		var first, last []netip.Prefix
+		for i, prefix := range prefixes {
+			bits := prefix.Addr().BitLen() - hostBits
+			if i < len(prefixes)-1 {
+				bits--
+			}
+			bits = max(bits, prefix.Bits())
+			end := prefix.Addr().AsSlice()
+			for bit := prefix.Bits(); bit < bits; bit++ {
+				end[bit/8] |= 0x80 >> (bit % 8)
+			}
+			addr, _ := netip.AddrFromSlice(end)
+			first, last = append(first, netip.PrefixFrom(prefix.Addr(), bits)), append(last, netip.PrefixFrom(addr, bits))
+		}
+		if !slices.Equal(first, prefixes) {
+			all = append(all, last, first)
+		}
+	}
+	return all
+}
+
+// outside returns the addresses of the attachments that none of the prefixes contains.
+func outside(prefixes []netip.Prefix, all []*attachment) (addrs []netip.Addr) {
+	for _, a := range all {
+		for _, addr := range a.addresses() {
+			if !slices.ContainsFunc(prefixes, func(prefix netip.Prefix) bool { return prefix.Contains(addr) }) {
+				addrs = append(addrs, addr)
+			}
+		}
+	}
+	return addrs
+}
+
+// fill adds at most n containers, until ADD fails or returns an address that one of them or of the others has.
+func (p *probe) fill(n int, others ...*attachment) (added []*attachment, full bool) {
+	for range n {
+		a := p.filler()
+		if got := p.answered(p.add(a)); !got.succeeded() || a.parsed == nil {
+			return added, true
+		}
+		repeated := slices.ContainsFunc(slices.Concat(others, added), func(b *attachment) bool { return share(a, b) })
+		if added = append(added, a); repeated {
+			break
+		}
+	}
+	return added, false
+}
+
+// filler returns a container that only takes addresses. Fillers share one namespace, which an IPAM plugin does not
+// change, because the kernel is slow to remove hundreds.
+func (p *probe) filler() *attachment {
+	if p.crowd == nil {
+		p.crowd = p.container()
+	}
+	a := *p.crowd
+	a.id = fmt.Sprintf("%x", sha256.Sum256(fmt.Appendf(nil, "%s %d", p.home, len(p.attachments))))
+	if name := "K8S_POD_NAME"; strings.Contains(a.args.String(), name+"=") { // plugins know a pod by its name
+		a.args, _ = cni.ParseArgs(strings.Replace(a.args.String(), name+"=", name+"="+a.id[:8]+"-", 1))
+	}
+	p.attachments = append(p.attachments, &a)
+	return &a
+}
+
+// release deletes the attachments of a case that has ended.
+func (p *probe) release() {
+	for _, a := range p.attachments {
+		if !a.prepared {
+			continue
+		}
+		if got, err := p.call(p.request(cni.CommandDel, a)); err != nil || got.late {
+			return
+		}
+	}
+}

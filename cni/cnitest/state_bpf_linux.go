@@ -1,0 +1,103 @@
+package cnitest
+
+import (
+	"fmt"
+	"runtime"
+	"unsafe"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/internal/nlmsg"
+)
+
+// The kit makes three calls of bpf(2) itself, so that its importers do not link a library for eBPF. A kernel without a
+// hook point does not have programs there, and a user namespace may neither attach nor list them: errors mean "none".
+
+// linkPrograms adds the programs of a link: XDP, TCX and netkit. The programs of tc are filters.
+func (s *survey) linkPrograms(index uint32, link nlmsg.Attrs) {
+	for attr, point := range map[uint16]string{
+		unix.IFLA_XDP_SKB_PROG_ID: "xdp/generic", unix.IFLA_XDP_DRV_PROG_ID: "xdp/driver",
+		unix.IFLA_XDP_HW_PROG_ID: "xdp/hardware",
+	} {
+		if id := native(link.Get(unix.IFLA_XDP, attr), 0); id != 0 {
+			s.program(id, point, "dev", s.names[index])
+		}
+	}
+	points := map[uint32]string{unix.BPF_TCX_INGRESS: "tcx/ingress", unix.BPF_TCX_EGRESS: "tcx/egress"}
+	if link.Get(unix.IFLA_LINKINFO, unix.IFLA_INFO_KIND).Text() == "netkit" { // only the primary end answers
+		const primary, peer = 54, 55 // BPF_NETKIT_PRIMARY and BPF_NETKIT_PEER
+		points[primary], points[peer] = "netkit/primary", "netkit/peer"
+	}
+	for attach, point := range points {
+		for _, id := range attachedPrograms(index, attach) {
+			s.program(id, point, "dev", s.names[index])
+		}
+	}
+}
+
+// namespacePrograms adds the programs that are attached to the namespace itself.
+func (s *survey) namespacePrograms(fd int) {
+	for attach, point := range map[uint32]string{
+		unix.BPF_FLOW_DISSECTOR: "flow_dissector", unix.BPF_SK_LOOKUP: "sk_lookup",
+	} {
+		for _, id := range attachedPrograms(uint32(fd), attach) {
+			s.program(id, point)
+		}
+	}
+}
+
+// program adds a program by its name and the digest of its code; its ID differs with each load. Both need
+// CAP_SYS_ADMIN.
+func (s *survey) program(id uint32, where ...string) {
+	w := append(words{"bpf"}, where...)
+	byID := struct{ id, next, flags uint32 }{id: id}
+	if fd, ok := bpf(unix.BPF_PROG_GET_FD_BY_ID, &byID); ok {
+		defer func() { _ = unix.Close(fd) }()
+		var pins runtime.Pinner
+		defer pins.Unpin()
+		info := new([80]byte) // the start of struct bpf_prog_info
+		request := struct {
+			fd, size uint32
+			info     uint64
+		}{uint32(fd), uint32(len(info)), pinned(&pins, info)}
+		if _, ok := bpf(unix.BPF_OBJ_GET_INFO_BY_FD, &request); ok {
+			w.add("name", nameText(info[64:]))
+			w.add("tag", fmt.Sprintf("%x", info[8:16]))
+		}
+	}
+	s.add(w...)
+}
+
+// attachedPrograms returns the IDs of the programs at a link of the thread's namespace, or at a descriptor.
+func attachedPrograms(target, attach uint32) []uint32 {
+	var pins runtime.Pinner
+	defer pins.Unpin()
+	ids := new([64]uint32) // the kernel's limit for one hook point
+	query := struct {
+		target, attach, queryFlags, attachFlags uint32
+		ids                                     uint64
+		count, _                                uint32
+		_                                       [4]uint64 // the kernel writes a revision here
+	}{target: target, attach: attach, ids: pinned(&pins, ids), count: uint32(len(ids))}
+	if _, ok := bpf(unix.BPF_PROG_QUERY, &query); !ok {
+		return nil
+	}
+	return ids[:min(int(query.count), len(ids))]
+}
+
+// pinned returns the address of a value, which stays valid until pins are released.
+func pinned[T any](pins *runtime.Pinner, value *T) uint64 {
+	pins.Pin(value)
+	return uint64(uintptr(unsafe.Pointer(value)))
+}
+
+func bpf[T any](command uintptr, attr *T) (result int, ok bool) {
+	r, _, errno := unix.Syscall(unix.SYS_BPF, command, uintptr(unsafe.Pointer(attr)), unsafe.Sizeof(*attr))
+	return int(r), errno == 0
+}
+
+// isPin reports whether a file is a pinned object of eBPF. Reading one fails, or prints a map.
+func isPin(path string) bool {
+	var fs unix.Statfs_t
+	return unix.Statfs(path, &fs) == nil && uint32(fs.Type) == unix.BPF_FS_MAGIC
+}
