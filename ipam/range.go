@@ -22,14 +22,24 @@ type Range struct {
 	Gateway netip.Addr
 	// Exclude are parts of the subnet that are never assigned, see [ParseExclude].
 	Exclude []netip.Prefix
+	// NoGateway omits the default gateway: leases do not have one, and the first usable address is
+	// assigned like the others. Gateway must not be set.
+	NoGateway bool
 }
 
+// noGateway is the text of the gateway for [Range].NoGateway.
+const noGateway = "none"
+
 // ParseRange parses the texts of a configuration and normalizes the result.
-// Empty texts mean the default. Errors are of type [*RangeError].
+// Empty texts mean the default, and the gateway "none" sets [Range].NoGateway. Errors are of
+// type [*RangeError].
 func ParseRange(subnet, start, end, gateway string) (Range, error) {
 	r, err := parseSubnet(subnet)
 	if err != nil {
 		return Range{}, err
+	}
+	if gateway == noGateway {
+		r.NoGateway, gateway = true, ""
 	}
 	for _, f := range []struct {
 		key, text string
@@ -101,7 +111,11 @@ func (r Range) Normalize() (Range, error) {
 	r.Start = cmp.Or(r.Start.Unmap(), first)
 	r.End = cmp.Or(r.End.Unmap(), last)
 	r.Gateway = r.Gateway.Unmap()
-	if !r.Gateway.IsValid() && !r.Subnet.IsSingleIP() {
+	if r.NoGateway && r.Gateway.IsValid() {
+		return Range{}, &RangeError{Key: "gateway", Value: r.Gateway.String(), Reason: "is set together with NoGateway",
+			Fix: "leave one of them out"}
+	}
+	if !r.Gateway.IsValid() && !r.NoGateway && !r.Subnet.IsSingleIP() {
 		r.Gateway = first
 	}
 	if err := r.checkAddrs(); err != nil {
@@ -210,6 +224,17 @@ func lastAddr(subnet netip.Prefix) netip.Addr {
 func (r Range) Contains(addr netip.Addr) bool {
 	addr = addr.Unmap()
 	return addr.BitLen() == r.Start.BitLen() && !addr.Less(r.Start) && !r.End.Less(addr)
+}
+
+// Within returns the part of a normalized range that lies in a block, with the subnet, gateway and
+// exclusions of the whole. ok is false if the block does not have an assignable address of the range.
+func (r Range) Within(block netip.Prefix) (part Range, ok bool) {
+	if !block.Overlaps(r.Subnet) {
+		return Range{}, false
+	}
+	r.Start, r.End = higher(r.Start, block.Masked().Addr()), lower(r.End, lastAddr(block))
+	part, err := r.Normalize()
+	return part, err == nil
 }
 
 // overlaps reports whether two normalized ranges share an address.
