@@ -15,9 +15,9 @@ type allocation struct {
 	*Pool
 	tx     Tx
 	owner  Owner
-	wanted []netip.Addr // of each set; the zero Addr: any
-	rested time.Time    // start of the quarantine; zero: no quarantine
-	taken  []netip.Addr // reserved by this call, for roll back
+	wanted []netip.Addr  // of each set; the zero Addr: any
+	rested time.Time     // start of the quarantine; zero: no quarantine
+	taken  []Reservation // by this call, for roll back
 }
 
 // run takes one address of every set, and releases them when it fails.
@@ -27,9 +27,9 @@ func (a *allocation) run(ctx context.Context) ([]Lease, error) {
 		return leases, nil
 	}
 	errs := []error{err}
-	for _, addr := range a.taken {
-		if err := a.tx.Release(addr, a.owner); err != nil {
-			errs = append(errs, fmt.Errorf("give back %s: %w", addr, err))
+	for _, r := range a.taken {
+		if err := a.tx.Release(r.Address, r.Owner); err != nil {
+			errs = append(errs, fmt.Errorf("give back %s: %w", r.Address, err))
 		}
 	}
 	return nil, errors.Join(errs...)
@@ -50,6 +50,9 @@ func (a *allocation) take(ctx context.Context) ([]Lease, error) {
 		}
 		fresh = append(fresh, i)
 	}
+	if err := a.checkRecords(); err != nil {
+		return nil, err
+	}
 	for _, i := range fresh {
 		leases[i].Fresh = true
 		if err := a.tx.SetLast(i, leases[i].Address.Addr()); err != nil {
@@ -59,14 +62,38 @@ func (a *allocation) take(ctx context.Context) ([]Lease, error) {
 	return leases, nil
 }
 
+// checkRecords refuses a store that loses node or pod, or needs them to find a record: DEL or GC
+// would never free the lease.
+func (a *allocation) checkRecords() error {
+	if a.owner == a.owner.Attachment() || len(a.taken) == 0 {
+		return nil
+	}
+	recorded, err := a.tx.Owned(a.owner.Attachment())
+	if err != nil {
+		return err
+	}
+	for _, want := range a.taken {
+		if slices.Contains(recorded, want) {
+			continue
+		}
+		err = fmt.Errorf("%w: the store does not return the node and pod of %s; "+
+			"use a store that passes ipamtest.SharedStore, or leave node and pod empty", errors.ErrUnsupported, a.owner)
+		for _, r := range recorded { // Release needs the owner as recorded
+			if r.Address == want.Address {
+				a.taken = append(a.taken, r)
+			}
+		}
+	}
+	return err
+}
+
 // present returns the lease that the owner already has in each set, or the zero Lease. It refuses
 // requests that cannot succeed before the first write.
 func (a *allocation) present() ([]Lease, error) {
-	held, err := a.tx.Owned(a.owner)
+	held, err := ownedBy(a.tx, a.owner)
 	if err != nil {
 		return nil, err
 	}
-	held = preferExact(held, a.owner)
 	leases := make([]Lease, len(a.spaces))
 	missing := 0
 	for i, s := range a.spaces {
@@ -100,7 +127,7 @@ func addresses(leases []Lease) string {
 
 // held returns the lease that the owner already has in a set, or the zero Lease.
 func (a *allocation) held(held []Reservation, s RangeSet, wanted netip.Addr) (Lease, error) {
-	i := slices.IndexFunc(held, func(r Reservation) bool { return r.Address == wanted && r.Owner == a.owner })
+	i := slices.IndexFunc(held, func(r Reservation) bool { return r.Address == wanted && r.Owner.IfName != "" })
 	if i < 0 {
 		i = slices.IndexFunc(held, func(r Reservation) bool { return s.Contains(r.Address) })
 	}
@@ -109,7 +136,7 @@ func (a *allocation) held(held []Reservation, s RangeSet, wanted netip.Addr) (Le
 	}
 	r := held[i]
 	switch {
-	case r.Owner != a.owner:
+	case r.Owner.IfName == "":
 		return Lease{}, fmt.Errorf("%w: %s is recorded for container %s without an interface name; "+
 			"delete its attachment first",
 			ErrHeld, r.Address, r.Owner.ContainerID)
@@ -118,7 +145,7 @@ func (a *allocation) held(held []Reservation, s RangeSet, wanted netip.Addr) (Le
 			fmt.Errorf("%w: %s has %s and requests %s; delete its attachment first or request its current address",
 				ErrHeld, a.owner, r.Address, wanted)
 	}
-	return s.lease(a.owner, r.Address), nil
+	return s.lease(r.Owner, r.Address), nil
 }
 
 // reserve takes the wanted address of a set, or the next free one.
@@ -163,7 +190,7 @@ func (a *allocation) reserveWanted(s RangeSet, wanted netip.Addr) (Lease, error)
 func (a *allocation) try(addr netip.Addr) (bool, error) {
 	ok, err := a.tx.Reserve(addr, a.owner)
 	if ok {
-		a.taken = append(a.taken, addr)
+		a.taken = append(a.taken, Reservation{Address: addr, Owner: a.owner})
 	}
 	return ok, err
 }

@@ -1,6 +1,7 @@
 package ipam
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"net/netip"
@@ -29,7 +30,8 @@ type Allocator interface {
 	Leases(ctx context.Context, o Owner) ([]Lease, error)
 	// Retain frees every lease whose owner is not in valid; an empty list frees all
 	// leases. It continues after an error and returns all errors joined. An Allocate
-	// for an owner that is not in valid must not run at the same time.
+	// for an owner that is not in valid must not run at the same time. An allocator that
+	// shares its leases with other nodes frees only the leases of its own node.
 	Retain(ctx context.Context, valid []Owner) error
 	// Status returns nil when every range set has a free address. An error matches
 	// [ErrExhausted], or comes from the store.
@@ -43,33 +45,56 @@ type Options struct {
 	// Requested are addresses that the owner must get, at most one per range
 	// set. The call fails if one of them is not available. Duplicates are ignored.
 	Requested []netip.Addr
+	// Pod is the pod of the attachment, "namespace/name"; empty: unknown. A [Pool] records it as
+	// [Owner].Pod if the owner has a node, and ignores it otherwise.
+	Pod string
 }
 
-// Owner is the attachment that holds a lease.
+// Owner is the attachment that holds a lease. Node and Pod are empty unless the program sets them,
+// or [PoolOptions].Node; [Owner.Attachment] removes them for a comparison.
 type Owner struct {
 	ContainerID string
 	IfName      string
+	// Node is the node of the attachment, in a store that several nodes share. Attachments of
+	// different nodes are different owners. In a call of a [Pool] the default is the pool's node.
+	Node string `json:",omitempty"`
+	// Pod is "namespace/name", for people and for programs that look for leaked leases. It does
+	// not identify the owner, because DEL and GC may not have it.
+	Pod string `json:",omitempty"`
 }
 
-// String renders "container/interface", and "nobody" for the zero Owner.
+// Attachment returns the owner without node and pod.
+func (o Owner) Attachment() Owner { return Owner{ContainerID: o.ContainerID, IfName: o.IfName} }
+
+// String renders "container/interface", followed by " of pod P" and " on node N" if they are set,
+// and "nobody" for the zero Owner.
 func (o Owner) String() string {
 	if o == (Owner{}) {
 		return "nobody"
 	}
-	return o.ContainerID + "/" + o.IfName
+	text := o.ContainerID + "/" + o.IfName
+	if o.Pod != "" {
+		text += " of pod " + o.Pod
+	}
+	if o.Node != "" {
+		text += " on node " + o.Node
+	}
+	return text
 }
 
 // Validate returns an error matching [ErrInvalidOwner] when one of the names is empty
 // or has white space or control characters, which stores use as separators. An
 // interface may have every name that the kernel accepts: only white space and NUL are
-// refused there.
+// refused there. Node and Pod may be empty.
 func (o Owner) Validate() error {
-	bad := func(r rune) bool { return unicode.IsSpace(r) || unicode.IsControl(r) }
-	if err := validateName("containerID", o.ContainerID, bad); err != nil {
-		return err
-	}
-	return validateName("ifname", o.IfName, func(r rune) bool { return strings.ContainsRune(separators, r) })
+	return cmp.Or(
+		validateName("containerID", o.ContainerID, unprintable),
+		validateName("ifname", o.IfName, func(r rune) bool { return strings.ContainsRune(separators, r) }),
+		validateText("node", o.Node, unprintable),
+		validateText("pod", o.Pod, unprintable))
 }
+
+func unprintable(r rune) bool { return unicode.IsSpace(r) || unicode.IsControl(r) }
 
 const separators = " \t\n\v\f\r\x00"
 
@@ -77,6 +102,10 @@ func validateName(key, value string, bad func(rune) bool) error {
 	if value == "" {
 		return fmt.Errorf("%w: %s is empty; name the attachment", ErrInvalidOwner, key)
 	}
+	return validateText(key, value, bad)
+}
+
+func validateText(key, value string, bad func(rune) bool) error {
 	if strings.ContainsFunc(value, bad) {
 		return fmt.Errorf("%w: %s=%q contains white space or control characters; use a name without them",
 			ErrInvalidOwner, key, value)

@@ -15,10 +15,15 @@
 //     reason and remedy for an unusable range.
 //   - [Store] keeps the reservations. [Memory] keeps them in the process; package
 //     ipam/hostlocal keeps them on disk, in the directory format of host-local.
+//   - [Blocks] divides a range into prefixes for nodes.
 //
 // Start with [NewPool] over [NewMemory], see the example. Package ipam/plugin
 // turns an Allocator into a CNI plugin; package ipam/ipamtest checks allocators and
 // stores, and has a fake.
+//
+// A cluster can use one range in two ways. All nodes share one Store, and each names itself in
+// [PoolOptions].Node, so that its garbage collection keeps the leases of the others. Or each node gets
+// blocks, and has a Store of its own for the addresses in them, see [Range.Within].
 //
 // Ranges may change at any time. A lease belongs to its owner, not to a range: outside of the
 // new ranges it stays until its owner is released, and Usage reports it. A failed call frees

@@ -10,7 +10,7 @@ import (
 // These are the errors of an [Allocator]. Compare them with errors.Is.
 var (
 	// ErrExhausted: a range set has no free address. The error is an
-	// [*ExhaustedError] with the figures.
+	// [*ExhaustedError] with the figures, except from [Blocks].
 	ErrExhausted = errors.New("no free address")
 	// ErrTaken: another owner holds a requested address.
 	ErrTaken = errors.New("address is taken")

@@ -136,3 +136,40 @@ func ExamplePool_Usage() {
 	// outside: 10.1.0.3/32 db/eth0
 	// 65538 <nil>
 }
+
+// Nodes that share a store name themselves. The garbage collection of one node keeps the leases of the others.
+func ExamplePoolOptions_node() {
+	ctx := context.Background()
+	shared := ipam.NewMemory(ipam.MemoryOptions{})
+	lan := ipam.RangeSet{{Subnet: netip.MustParsePrefix("10.1.0.0/24"), NoGateway: true}}
+	a, _ := ipam.NewPool(shared, ipam.PoolOptions{Node: "a"}, lan)
+	b, _ := ipam.NewPool(shared, ipam.PoolOptions{Node: "b"}, lan)
+	_, _ = a.Allocate(ctx, ipam.Owner{ContainerID: "4d1f", IfName: "net1"}, ipam.Options{Pod: "shop/web"})
+	_, _ = b.Allocate(ctx, ipam.Owner{ContainerID: "93ab", IfName: "net1"}, ipam.Options{Pod: "shop/db"})
+	fmt.Print(shared)
+	fmt.Println("GC on a:", a.Retain(ctx, nil))
+	fmt.Print(shared)
+	// Output:
+	// 10.1.0.1 4d1f/net1 of pod shop/web on node a
+	// 10.1.0.2 93ab/net1 of pod shop/db on node b
+	// GC on a: <nil>
+	// 10.1.0.2 93ab/net1 of pod shop/db on node b
+}
+
+// A controller gives each node a Pod CIDR. After a restart it first reserves the blocks that nodes have.
+func ExampleBlocks() {
+	blocks, err := ipam.NewBlocks(ipam.Range{Subnet: netip.MustParsePrefix("10.244.0.0/16")}, ipam.BlockOptions{Bits: 24})
+	if err != nil {
+		fmt.Println(err)
+		return
+	}
+	fmt.Println(blocks.Reserve(netip.MustParsePrefix("10.244.0.0/23"), "a"))
+	fmt.Println(blocks.Allocate("a", 1))
+	fmt.Println(blocks.Allocate("b", 1))
+	fmt.Println(blocks.Allocate("b", 2))
+	// Output:
+	// <nil>
+	// [10.244.0.0/23] <nil>
+	// [10.244.2.0/24] <nil>
+	// [10.244.2.0/24 10.244.3.0/24] <nil>
+}

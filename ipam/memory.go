@@ -80,7 +80,7 @@ func (m *Memory) String() string {
 // memory is the state itself, protected by the lock.
 type memory struct {
 	owners map[netip.Addr]Owner
-	owned  map[Owner][]netip.Addr // ascending
+	owned  map[Owner][]netip.Addr // by Owner.Attachment; ascending
 	last   map[int]netip.Addr
 	taken  tree
 
@@ -112,13 +112,13 @@ func (m *memory) Owned(o Owner) ([]Reservation, error) {
 	var owned []Reservation
 	whole := Owner{ContainerID: o.ContainerID}
 	for _, addr := range m.owned[whole] {
-		owned = append(owned, Reservation{Address: addr, Owner: whole})
+		owned = append(owned, Reservation{Address: addr, Owner: m.owners[addr]})
 	}
-	if o == whole {
+	if o = o.Attachment(); o == whole {
 		return owned, nil
 	}
 	for _, addr := range m.owned[o] {
-		owned = append(owned, Reservation{Address: addr, Owner: o})
+		owned = append(owned, Reservation{Address: addr, Owner: m.owners[addr]})
 	}
 	slices.SortFunc(owned, func(a, b Reservation) int { return a.Address.Compare(b.Address) })
 	return owned, nil
@@ -172,6 +172,7 @@ func (t *memoryTx) Reserve(addr netip.Addr, o Owner) (bool, error) {
 		return false, nil
 	}
 	t.owners[addr] = o
+	o = o.Attachment()
 	i, _ := slices.BinarySearchFunc(t.owned[o], addr, netip.Addr.Compare)
 	t.owned[o] = slices.Insert(t.owned[o], i, addr)
 	t.taken.add(addr)
@@ -189,6 +190,7 @@ func (t *memoryTx) Release(addr netip.Addr, o Owner) error {
 		return nil
 	}
 	delete(t.owners, addr)
+	o = o.Attachment()
 	i, _ := slices.BinarySearchFunc(t.owned[o], addr, netip.Addr.Compare)
 	if t.owned[o] = slices.Delete(t.owned[o], i, i+1); len(t.owned[o]) == 0 {
 		delete(t.owned, o)

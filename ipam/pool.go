@@ -1,6 +1,7 @@
 package ipam
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -31,6 +32,13 @@ type PoolOptions struct {
 	// RefuseHeld makes Allocate fail with [ErrHeld] when the owner already has an address of
 	// every range set; by default the owner gets the same leases again.
 	RefuseHeld bool
+	// Node is the name of this node. Set it if several nodes share the store: a runtime lists only
+	// its own attachments, so Retain would otherwise free the leases of all other nodes.
+	//
+	// The pool records the name as [Owner].Node. Retain frees only leases with the pool's name; a
+	// pool without a name frees only leases without one. Release and Leases also find a lease without
+	// a name. Allocate fails with [errors.ErrUnsupported] if the store does not keep node and pod.
+	Node string
 }
 
 var _ Allocator = (*Pool)(nil)
@@ -44,6 +52,9 @@ func NewPool(store Store, o PoolOptions, sets ...RangeSet) (*Pool, error) {
 	if err != nil {
 		return nil, err
 	}
+	if err := validateText("node", o.Node, unprintable); err != nil {
+		return nil, err
+	}
 	if kept := store.Rest(); o.Quarantine > kept {
 		return nil, fmt.Errorf("quarantine %s: the store keeps times of release for %s only; "+
 			"set Rest in its options (hostlocal.Options, ipam.MemoryOptions) to at least %[1]s", o.Quarantine, kept)
@@ -53,6 +64,9 @@ func NewPool(store Store, o PoolOptions, sets ...RangeSet) (*Pool, error) {
 
 // Allocate implements [Allocator].
 func (p *Pool) Allocate(ctx context.Context, o Owner, opts Options) ([]Lease, error) {
+	if o = p.onNode(o); o.Node != "" {
+		o.Pod = cmp.Or(o.Pod, opts.Pod)
+	}
 	if err := o.Validate(); err != nil {
 		return nil, err
 	}
@@ -73,6 +87,12 @@ func (p *Pool) Allocate(ctx context.Context, o Owner, opts Options) ([]Lease, er
 		return nil, err
 	}
 	return leases, nil
+}
+
+// onNode returns the owner with the pool's node as default.
+func (p *Pool) onNode(o Owner) Owner {
+	o.Node = cmp.Or(o.Node, p.options.Node)
+	return o
 }
 
 // rested returns the start of the current quarantine: addresses released since then rest.
@@ -179,7 +199,8 @@ func (p *Pool) Leases(ctx context.Context, o Owner) ([]Lease, error) {
 	}
 	var leases []Lease
 	for _, r := range held {
-		leases = append(leases, p.lease(o, r.Address))
+		r.Owner.IfName = o.IfName // which old records lack
+		leases = append(leases, p.lease(r.Owner, r.Address))
 	}
 	return leases, nil
 }
@@ -189,20 +210,26 @@ func (p *Pool) held(ctx context.Context, o Owner) (held []Reservation, err error
 		return nil, fmt.Errorf("%w: containerID is empty; name the attachment", ErrInvalidOwner)
 	}
 	err = p.store.View(ctx, func(tx ReadTx) error {
-		held, err = tx.Owned(o)
+		held, err = ownedBy(tx, p.onNode(o))
 		return err
 	})
-	return preferExact(held, o), err
+	return held, err
 }
 
-// preferExact drops the records without an interface name if another record names the
-// interface: they then belong to another interface of the container.
-func preferExact(held []Reservation, o Owner) []Reservation {
-	exact := slices.DeleteFunc(slices.Clone(held), func(r Reservation) bool { return r.Owner != o })
-	if len(exact) > 0 {
-		return exact
+// ownedBy returns the reservations of an owner, without those of other nodes. It drops the records
+// without an interface name if another record names the interface: they then belong to another
+// interface of the container.
+func ownedBy(tx ReadTx, o Owner) ([]Reservation, error) {
+	held, err := tx.Owned(o.Attachment())
+	held = without(held, func(r Reservation) bool { return r.Owner.Node != "" && r.Owner.Node != o.Node })
+	if exact := without(held, func(r Reservation) bool { return r.Owner.IfName != o.IfName }); len(exact) > 0 {
+		return exact, err
 	}
-	return held
+	return held, err
+}
+
+func without(list []Reservation, drop func(Reservation) bool) []Reservation {
+	return slices.DeleteFunc(slices.Clone(list), drop)
 }
 
 // find returns the range that contains addr as a space of its own, or an empty space.
@@ -227,19 +254,22 @@ func (p *Pool) lease(o Owner, addr netip.Addr) Lease {
 	return Lease{Owner: o, Address: netip.PrefixFrom(addr, addr.BitLen())}
 }
 
-// Retain implements [Allocator].
+// Retain implements [Allocator] for the leases of the pool's node, see [PoolOptions].Node. To free the
+// leases of a node that is gone, call it with an empty list on a pool with the name of that node.
 func (p *Pool) Retain(ctx context.Context, valid []Owner) error {
 	keep := make(map[Owner]bool, 2*len(valid))
 	for _, o := range valid {
-		keep[o] = true
-		keep[Owner{ContainerID: o.ContainerID}] = true
+		if p.onNode(o).Node == p.options.Node {
+			keep[o.Attachment()] = true
+			keep[Owner{ContainerID: o.ContainerID}] = true
+		}
 	}
 	stale, err := p.stale(ctx, keep)
 	return errors.Join(err, p.free(ctx, "release stale", stale))
 }
 
-// stale returns the readable reservations of owners that are not kept, and the errors of
-// unreadable ones.
+// stale returns the readable reservations of this node's owners that are not kept, and the errors
+// of unreadable ones.
 func (p *Pool) stale(ctx context.Context, keep map[Owner]bool) ([]Reservation, error) {
 	var stale []Reservation
 	err := p.store.View(ctx, func(tx ReadTx) error {
@@ -248,7 +278,7 @@ func (p *Pool) stale(ctx context.Context, keep map[Owner]bool) ([]Reservation, e
 			switch {
 			case err != nil:
 				errs = append(errs, err)
-			case !keep[r.Owner]:
+			case r.Owner.Node == p.options.Node && !keep[r.Owner.Attachment()]:
 				stale = append(stale, r)
 			}
 		}

@@ -49,11 +49,11 @@ func TestPoolAllocate(t *testing.T) {
 	t.Run("add/interfaces of a container are owners of their own", func(t *testing.T) {
 		p, _ := newPool(t, "10.1.0.0/24")
 		allocate(t, p, "a")
-		leases, err := p.Allocate(ctx, Owner{"a", "net1"}, Options{})
+		leases, err := p.Allocate(ctx, Owner{ContainerID: "a", IfName: "net1"}, Options{})
 		require.NoError(t, err)
 		assert.Equal(t, pfx("10.1.0.3/24"), leases[0].Address)
 		require.NoError(t, p.Release(ctx, owner("a")))
-		left, err := p.Leases(ctx, Owner{"a", "net1"})
+		left, err := p.Leases(ctx, Owner{ContainerID: "a", IfName: "net1"})
 		require.NoError(t, err)
 		leases[0].Fresh = false
 		assert.Equal(t, leases, left)
@@ -61,7 +61,7 @@ func TestPoolAllocate(t *testing.T) {
 
 	t.Run("add/owner is validated", func(t *testing.T) {
 		p, _ := newPool(t, "10.1.0.0/24")
-		for _, o := range []Owner{{}, {"a", ""}, {"", "eth0"}, {"a\r\nb", "eth0"}, {"a", "eth 0"}} {
+		for _, o := range []Owner{{}, {ContainerID: "a", IfName: ""}, {ContainerID: "", IfName: "eth0"}, {ContainerID: "a\r\nb", IfName: "eth0"}, {ContainerID: "a", IfName: "eth 0"}} {
 			_, err := p.Allocate(ctx, o, Options{})
 			assert.ErrorIs(t, err, ErrInvalidOwner, o)
 		}
@@ -303,7 +303,7 @@ func TestPoolRetain(t *testing.T) {
 		for _, id := range []string{"a", "b", "c"} {
 			allocate(t, p, id)
 		}
-		_, err := p.Allocate(ctx, Owner{"a", "net1"}, Options{})
+		_, err := p.Allocate(ctx, Owner{ContainerID: "a", IfName: "net1"}, Options{})
 		require.NoError(t, err)
 		require.NoError(t, p.Retain(ctx, []Owner{owner("a"), owner("c"), owner("unknown")}))
 		assert.Len(t, m.state.owners, 4, "eth0 of a and c")

@@ -18,6 +18,9 @@ type Reservation struct {
 
 // Store keeps the reservations of one network. Implementations are safe for
 // concurrent use, also by several processes if they keep them on disk.
+//
+// A store that several nodes share must also keep Node and Pod of each [Owner], and its lock must
+// hold for all nodes; ipamtest.SharedStore checks this. Other stores may drop or refuse these fields.
 type Store interface {
 	// View runs fn with read access. It does not change reservations, and a store that
 	// does not exist yet reads as empty.
@@ -39,7 +42,8 @@ type ReadTx interface {
 	// Owned returns the reservations of the owner's container whose interface is
 	// the owner's or not recorded, by ascending address. It omits
 	// records without a readable owner, so that the rest can be released. With an error
-	// it returns the reservations that it could read.
+	// it returns the reservations that it could read. Node and Pod of o are empty: the
+	// result has the reservations of every node and pod, with their owners as recorded.
 	Owned(o Owner) ([]Reservation, error)
 	// All yields every reservation, in no particular order. A record that cannot
 	// be read is yielded with its address, a zero Owner and its error, and the

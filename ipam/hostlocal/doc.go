@@ -52,5 +52,6 @@
 //
 // Start with [NewPool], see the example; [New] returns only the store. The package needs
 // flock; on systems without flock (Windows) writing returns an error that matches
-// errors.ErrUnsupported. Several machines must not share a directory.
+// errors.ErrUnsupported. Several machines must not share a directory, and a record does not have
+// the node or the pod of its owner.
 package hostlocal

@@ -416,3 +416,12 @@ func assertNoLease(t *testing.T, s *Store) {
 	}
 	assert.NoFileExists(t, filepath.Join(s.scratch, "prepared"))
 }
+
+func TestARecordDoesNotHaveANode(t *testing.T) {
+	p, err := NewPool(t.TempDir(), "net", ipam.PoolOptions{Node: "a"},
+		ipam.RangeSet{{Subnet: netip.MustParsePrefix("10.1.0.0/24")}})
+	require.NoError(t, err)
+	_, err = p.Allocate(t.Context(), owner("web"), ipam.Options{})
+	require.ErrorContains(t, err, "do not have room for the node and pod of web/eth0 on node a")
+	assert.Empty(t, has(t, p, "web"))
+}

@@ -14,8 +14,12 @@ import (
 	"github.com/cnikit/cnikit/ipam/hostlocal/internal/index"
 )
 
-// Reserve implements [ipam.Tx].
+// Reserve implements [ipam.Tx]. It refuses an owner with a node or a pod.
 func (t *tx) Reserve(addr netip.Addr, o ipam.Owner) (bool, error) {
+	if o != o.Attachment() {
+		return false, fmt.Errorf("%w: the files of host-local do not have room for the node and pod of %s; "+
+			"leave both empty, because the directory belongs to one node", errors.ErrUnsupported, o)
+	}
 	content := encodeRecord(o)
 	if len(content) > maxRecord {
 		return false, fmt.Errorf("%w: a record has room for %d bytes, not for %d; use shorter names",

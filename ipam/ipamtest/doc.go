@@ -2,6 +2,7 @@
 //
 //   - [Store] and [Allocator] check that an implementation meets the contract of
 //     [ipam.Store] and [ipam.Allocator]: a subtest for each rule, named after it.
+//   - [SharedStore] checks the further rules for a store that several nodes share.
 //   - [Oracle] runs random operations through a pool over a store and compares
 //     every answer with a simple model.
 //   - [Fake] is an allocator with real state for tests of code that uses an allocator:

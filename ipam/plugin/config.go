@@ -55,7 +55,7 @@ type Range struct {
 	Subnet     string   `json:"subnet"`
 	RangeStart string   `json:"rangeStart"`
 	RangeEnd   string   `json:"rangeEnd"`
-	Gateway    string   `json:"gateway"`
+	Gateway    string   `json:"gateway"` // "none": the range does not have one
 	Exclude    []string `json:"exclude"` // addresses and subnets that are never assigned; host-local ignores them
 }
 

@@ -4,7 +4,7 @@
 // [Plugin] returns the finished plugin, of type "cnikit-ipam". It uses the configuration and the
 // directory of the reference host-local plugin, see [Config], and adds exclusions, quarantine, and an
 // answer to STATUS. docs/host-local.md lists the differences. [New] serves any other allocator under a
-// name of its own, [Over] an allocator with the ranges of the configuration. The program of a plugin
+// name of its own, [Over] an allocator that depends on the request. The program of a plugin
 // is one line, cni.Main(plugin.Plugin().Handler()); a built-in plugin is an entry of [cni.Builtin].
 //
 // ADD assigns one address of each range set, and the same addresses when it is repeated, with the

@@ -21,8 +21,9 @@ const Type = "cnikit-ipam"
 // CodeLeaseLost is the code of CHECK for an address that is no longer held.
 const CodeLeaseLost cni.Code = 100
 
-// Open returns the allocator for a request. sets is always empty for DEL and GC, and may be empty
-// for CHECK and STATUS.
+// Open returns the allocator for a request. sets are the ranges of the configuration, and always
+// empty for DEL and GC. The allocator may have other ranges, or find them during Allocate; keys of
+// its own are in r.RawConfig. If nodes share a store, the pool needs [ipam.PoolOptions].Node.
 type Open func(r *cni.Request[Config], sets []ipam.RangeSet) (ipam.Allocator, error)
 
 // Plugin returns the plugin "cnikit-ipam", which keeps its leases in the directory
@@ -35,7 +36,7 @@ func Over(typ string, open Open) cni.Plugin[Config] {
 }
 
 // New returns a plugin of the given type that serves an allocator with ranges of its own, such as
-// the pool of a node agent. Ranges in the configuration are refused.
+// the pool of a node agent. It may find them during Allocate. Ranges in the configuration are refused.
 func New(typ string, a ipam.Allocator) cni.Plugin[Config] {
 	open := func(*cni.Request[Config], []ipam.RangeSet) (ipam.Allocator, error) { return a, nil }
 	return server{open, func(ctx context.Context, c Config) ([]ipam.RangeSet, error) {
@@ -45,15 +46,28 @@ func New(typ string, a ipam.Allocator) cni.Plugin[Config] {
 				Fix: "leave out all ranges",
 			}))
 		}
-		usage, err := a.Usage(ctx)
-		sets := make([]ipam.RangeSet, len(usage.Sets))
-		for i, set := range usage.Sets {
-			for _, r := range set.Ranges {
-				sets[i] = append(sets[i], r.Range)
-			}
-		}
-		return sets, err
+		return rangesOf(ctx, a)
 	}}.plugin(typ)
+}
+
+// rangesOf returns the range sets that an allocator has found so far.
+func rangesOf(ctx context.Context, a ipam.Allocator) (sets []ipam.RangeSet, _ error) {
+	usage, err := a.Usage(ctx)
+	for _, used := range usage.Sets {
+		var set ipam.RangeSet
+		for _, r := range used.Ranges {
+			set = append(set, r.Range)
+		}
+		if len(set) > 0 {
+			sets = append(sets, set)
+		}
+	}
+	return sets, err
+}
+
+func missingRanges() error {
+	return &cni.FieldError{Key: "ipam.ranges", Reason: "does not have a range to take an address from",
+		Fix: `add "subnet" or "ranges" to ipam, or pass the capability ipRanges`}
 }
 
 func (s server) plugin(typ string) cni.Plugin[Config] {
@@ -74,6 +88,9 @@ func openHostLocal(r *cni.Request[Config], sets []ipam.RangeSet) (ipam.Allocator
 	store, err := r.Config.Store(r.Network)
 	if err != nil {
 		return nil, cni.Errorf(cni.CodeInvalidConfig, "%w", err)
+	}
+	if r.Command == cni.CommandAdd && len(sets) == 0 {
+		return nil, missingRanges()
 	}
 	opts, _ := r.Config.PoolOptions() // Validate has refused invalid options, unless this is a cleanup
 	pool, err := ipam.NewPool(store, opts, sets...)
@@ -163,8 +180,15 @@ func (s server) check(ctx context.Context, r *cni.Request[Config]) error {
 		return nil
 	}
 	for _, ip := range r.PrevResult.IPs {
-		ours := slices.ContainsFunc(sets, func(s ipam.RangeSet) bool { return s.Contains(ip.Address.Addr()) })
-		if ours && !slices.ContainsFunc(leases, func(l ipam.Lease) bool { return l.Address.Addr() == ip.Address.Addr() }) {
+		if slices.ContainsFunc(leases, func(l ipam.Lease) bool { return l.Address.Addr() == ip.Address.Addr() }) {
+			continue
+		}
+		if len(sets) == 0 { // only now, because Usage may read every lease
+			if sets, err = rangesOf(ctx, a); err != nil {
+				return err
+			}
+		}
+		if slices.ContainsFunc(sets, func(s ipam.RangeSet) bool { return s.Contains(ip.Address.Addr()) }) {
 			return cni.Errorf(CodeLeaseLost, "%s has %s, which it does not hold any more; attach it again", owner(r), ip.Address)
 		}
 	}
@@ -190,10 +214,6 @@ func (s server) add(ctx context.Context, r *cni.Request[Config]) (*cni.Result, e
 	if err != nil {
 		return nil, err
 	}
-	if len(sets) == 0 {
-		return nil, &cni.FieldError{Key: "ipam.ranges", Reason: "does not have a range to take an address from",
-			Fix: `add "subnet" or "ranges" to ipam, or pass the capability ipRanges`}
-	}
 	if err := errors.Join(checkFamilies(r, sets), r.Config.checkExclude(sets)); err != nil {
 		return nil, err
 	}
@@ -210,20 +230,28 @@ func (s server) add(ctx context.Context, r *cni.Request[Config]) (*cni.Result, e
 		return nil, err
 	}
 	leases, err := a.Allocate(ctx, owner(r), opts)
-	if err != nil {
+	switch {
+	case err == nil && len(leases) == 0, len(sets)+len(opts.Requested) == 0 && errors.Is(err, ipam.ErrNotAllocatable):
+		return nil, missingRanges()
+	case err != nil:
 		return nil, report(err)
 	}
 	r.Undo("address allocation", func(ctx context.Context) error { return a.Undo(ctx, leases) })
-	for _, l := range leases {
+	given := make([]ipam.RangeSet, len(leases)) // the allocator may have found further ranges
+	for i, l := range leases {
 		result.IPs = append(result.IPs, cni.IP{Address: l.Address, Gateway: l.Gateway})
+		given[i] = ipam.RangeSet{{Start: l.Address.Addr()}}
+	}
+	if err := checkFamilies(r, given); err != nil {
+		return nil, err
 	}
 	return result, nil
 }
 
-// options returns the requested addresses. As with host-local, the requests of CNI_ARGS, of
-// args.cni.ips and of the capability ips must all be satisfied.
+// options returns the pod and the requested addresses. As with host-local, the requests of CNI_ARGS,
+// of args.cni.ips and of the capability ips must all be satisfied.
 func options(r *cni.Request[Config]) (ipam.Options, error) {
-	var opts ipam.Options
+	opts := ipam.Options{Pod: podOf(r.Args)}
 	if text := requestedByArgs(r.Args); text != "" {
 		addr, err := parseAddr(text)
 		if err != nil {
@@ -235,6 +263,16 @@ func options(r *cni.Request[Config]) (ipam.Options, error) {
 	more, err := r.Config.requested()
 	opts.Requested = append(opts.Requested, more...)
 	return opts, err
+}
+
+// podOf returns "namespace/name" from the arguments that runtimes of Kubernetes pass, or "".
+func podOf(args cni.Args) string {
+	namespace, _ := args.Get("K8S_POD_NAMESPACE")
+	name, _ := args.Get("K8S_POD_NAME")
+	if namespace == "" || name == "" {
+		return ""
+	}
+	return namespace + "/" + name
 }
 
 // requestedByArgs returns the last value of IP, as host-local does.
