@@ -1,0 +1,213 @@
+package main
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"net/netip"
+	"slices"
+	"strings"
+	"time"
+
+	apierrors "k8s.io/apimachinery/pkg/api/errors"
+	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
+	"k8s.io/apimachinery/pkg/fields"
+	"k8s.io/client-go/dynamic"
+	"k8s.io/client-go/rest"
+	"k8s.io/client-go/tools/clientcmd"
+
+	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/ipam"
+)
+
+const (
+	apiVersion = "examples.cnikit.io/v1"
+	blocksPath = "/apis/" + apiVersion + "/addressblocks"
+	nodesPath  = "/api/v1/nodes"
+
+	// hostBits is the same for all blocks, so that blocks that overlap have the same name.
+	hostBits = 6
+	// guesses is the number of blocks that a node tries before it lists the blocks of the whole cluster.
+	guesses = 8
+)
+
+// addressBlock is the custom resource. Its name is its first address, so the API server lets only one node create it.
+type addressBlock struct {
+	metav1.TypeMeta   `json:",inline"`
+	metav1.ObjectMeta `json:"metadata"`
+	Spec              spec `json:"spec"`
+}
+
+type spec struct {
+	Block   netip.Prefix `json:"block"`
+	Node    string       `json:"node"`
+	Network string       `json:"network"`
+}
+
+func blockOf(addr netip.Addr) netip.Prefix {
+	return netip.PrefixFrom(addr, addr.BitLen()-hostBits).Masked()
+}
+
+func nameOf(block netip.Prefix) string {
+	return strings.ReplaceAll(block.Addr().StringExpanded(), ":", "-")
+}
+
+// api is the Kubernetes API for one node and network.
+type api struct {
+	client        *rest.RESTClient
+	node, network string
+}
+
+func connect(kubeconfig, node, network string) (*api, error) {
+	a := &api{node: node, network: network}
+	config, err := clientcmd.BuildConfigFromFlags("", kubeconfig)
+	if err == nil {
+		config.Timeout, config.QPS = 30*time.Second, -1
+		a.client, err = rest.UnversionedRESTClientFor(dynamic.ConfigFor(config))
+	}
+	if err != nil {
+		return nil, &cni.FieldError{Key: "ipam.kubeconfig", Value: kubeconfig, Reason: err.Error(),
+			Fix: "name the kubeconfig of the kubelet"}
+	}
+	return a, nil
+}
+
+// claim gives the node one more block of a set.
+func (a *api) claim(ctx context.Context, set ipam.RangeSet) error {
+	for _, r := range set {
+		if ok, err := a.claimFree(ctx, r); ok || err != nil {
+			return err
+		}
+	}
+	if ok, err := a.inherit(ctx, set); ok || err != nil {
+		return err
+	}
+	return fmt.Errorf("%w: the blocks of node %s are full, and all other blocks of %s belong to other nodes; "+
+		"add a range to the set", ipam.ErrExhausted, a.node, set)
+}
+
+// claimFree creates a block of a range, and reports whether one was free.
+func (a *api) claimFree(ctx context.Context, r ipam.Range) (bool, error) {
+	bits := blockOf(r.Start).Bits()
+	candidates, err := ipam.NewBlocks(ipam.Range{
+		Subnet: netip.PrefixFrom(r.Start, min(bits, r.Subnet.Bits())).Masked(), Start: r.Start, End: r.End,
+		// A smaller exclusion leaves the rest of its block usable.
+		Exclude: slices.DeleteFunc(slices.Clone(r.Exclude), func(x netip.Prefix) bool { return x.Bits() > bits }),
+	}, ipam.BlockOptions{Bits: bits, Spread: true})
+	if err != nil {
+		return false, err
+	}
+	for n := 1; ; n++ {
+		if n == guesses+1 {
+			all, err := a.list(ctx, fields.Everything())
+			if err != nil {
+				return false, err
+			}
+			for _, b := range all {
+				_ = candidates.Reserve(b.Spec.Block, "<taken>") // fails for the blocks that were tried
+			}
+		}
+		tried, err := candidates.Allocate(a.node, n)
+		if err != nil {
+			return false, nil // every block is taken
+		}
+		if _, usable := r.Within(tried[n-1]); usable {
+			if ok, err := a.create(ctx, tried[n-1]); ok || err != nil {
+				return ok, err
+			}
+		}
+	}
+}
+
+// inherit takes a block whose Node does not exist, and reports whether it found one. It lists the Nodes after the
+// blocks, so that the list has every Node that has just joined and claimed.
+func (a *api) inherit(ctx context.Context, set ipam.RangeSet) (bool, error) {
+	all, err := a.list(ctx, fields.Everything())
+	if err != nil {
+		return false, err
+	}
+	nodes, err := a.nodes(ctx, fields.Everything())
+	if err != nil {
+		return false, err
+	}
+	for _, b := range all {
+		if nodes[b.Spec.Node] || b.Spec.Node == a.node || len(within(set, b.Spec.Block)) == 0 {
+			continue
+		}
+		// The resourceVersion lets only one node succeed.
+		if ok, err := a.write(ctx, a.client.Put().AbsPath(blocksPath, b.Name), b); ok || err != nil {
+			return ok, err
+		}
+	}
+	return false, nil
+}
+
+// create reports whether the block was free.
+func (a *api) create(ctx context.Context, block netip.Prefix) (bool, error) {
+	b := addressBlock{ObjectMeta: metav1.ObjectMeta{Name: nameOf(block)}, Spec: spec{Block: block}}
+	return a.write(ctx, a.client.Post().AbsPath(blocksPath), b)
+}
+
+// write stores a block for this node. It returns false if another node was faster.
+func (a *api) write(ctx context.Context, r *rest.Request, b addressBlock) (bool, error) {
+	b.APIVersion, b.Kind, b.Spec.Node, b.Spec.Network = apiVersion, "AddressBlock", a.node, a.network
+	body, err := json.Marshal(b)
+	if err == nil {
+		err = r.SetHeader("Content-Type", "application/json").Body(body).Do(ctx).Error()
+	}
+	if err == nil || apierrors.IsAlreadyExists(err) || apierrors.IsConflict(err) {
+		return err == nil, nil
+	}
+	return false, cni.Errorf(cni.CodeTryAgain, "claim block %s: %w", b.Spec.Block, err)
+}
+
+// own returns the blocks of this node in ascending order.
+func (a *api) own(ctx context.Context) (blocks []netip.Prefix, _ error) {
+	list, err := a.list(ctx, fields.OneTermEqualSelector("spec.node", a.node))
+	for _, b := range list {
+		if b.Spec.Network == a.network {
+			blocks = append(blocks, b.Spec.Block)
+		}
+	}
+	return sorted(blocks), err
+}
+
+// list omits an object whose name is not its block, because a second object could have the same addresses.
+func (a *api) list(ctx context.Context, s fields.Selector) ([]addressBlock, error) {
+	var list struct{ Items []addressBlock }
+	err := a.get(ctx, blocksPath, "application/json", s, &list)
+	return slices.DeleteFunc(list.Items, func(b addressBlock) bool {
+		return b.Name != nameOf(b.Spec.Block) || b.Spec.Block != blockOf(b.Spec.Block.Addr())
+	}), err
+}
+
+// registered reports whether the Node exists.
+func (a *api) registered(ctx context.Context) (bool, error) {
+	nodes, err := a.nodes(ctx, fields.OneTermEqualSelector("metadata.name", a.node))
+	return nodes[a.node], err
+}
+
+// nodes returns the names of Nodes.
+func (a *api) nodes(ctx context.Context, s fields.Selector) (map[string]bool, error) {
+	var list metav1.PartialObjectMetadataList
+	err := a.get(ctx, nodesPath, "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1", s, &list)
+	names := map[string]bool{}
+	for _, n := range list.Items {
+		names[n.Name] = true
+	}
+	return names, err
+}
+
+func (a *api) get(ctx context.Context, path, accept string, s fields.Selector, into any) error {
+	result := a.client.Get().AbsPath(path).SetHeader("Accept", accept).Param("fieldSelector", s.String()).Do(ctx)
+	body, _ := result.Raw()
+	err := result.Error() // with the message of the server
+	if err == nil {
+		err = json.Unmarshal(body, into)
+	}
+	if err != nil {
+		return cni.Errorf(cni.CodeTryAgain, "list %s: %w; check the API server, and that block-ipam.yaml is applied",
+			path, err)
+	}
+	return nil
+}
