@@ -15,4 +15,6 @@
 //   - The file of the CA is read before each request.
 //
 // client-go before v0.35 streams lists only with KUBE_FEATURE_WatchListClient=true in the environment.
+//
+// [Informed] fills the same stores from an informer of the program instead, and a [Monitor] finds its outages.
 package follow

@@ -42,13 +42,16 @@ type Pointer[O any] interface {
 	Object
 }
 
-// A Store receives converted objects, from one goroutine. Replace is called first, and only with a complete list.
+// A Store receives converted objects, one call at a time. Replace is called first, and only with a complete list.
 // Set and Delete report whether there is a change to deliver. The watch waits for each call.
 type Store[T any] interface {
 	Replace(all []T, version string)
 	Set(T) bool
 	Delete(T) bool
 }
+
+// A Feed fills a store: it is [Follower.Feed] or [Informed.Run].
+type Feed[T any] func(ctx context.Context, store Store[T], deliver func(Failure)) error
 
 // A Follower follows one resource, and converts its objects to T. It runs once.
 type Follower[T any] struct {
@@ -119,6 +122,12 @@ func (f *Follower[T]) Run(ctx context.Context, store Store[T], deliver func(Fail
 		}
 		deliver(failure)
 	}
+}
+
+// Feed is [Follower.Run] in the form of a [Feed]. It always returns nil.
+func (f *Follower[T]) Feed(ctx context.Context, store Store[T], deliver func(Failure)) error {
+	f.Run(ctx, store, deliver)
+	return nil
 }
 
 // An item is a converted object with the metadata that the reflector needs.

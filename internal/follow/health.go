@@ -112,12 +112,17 @@ func (r *requests) late() Failure {
 
 // explain returns the failure of a request.
 func (r *requests) explain(verb string, err error) Failure {
+	return r.failure(verb+" "+r.Name, err)
+}
+
+// failure returns the failure of an action at the API server.
+func (r *requests) failure(action string, err error) Failure {
 	cause, fix := r.classify(err)
 	var exchange *url.Error
 	if errors.As(err, &exchange) {
 		err = exchange.Err // without the query
 	}
-	return Failure{Cause: cause, Err: fmt.Errorf("%s %s at %s: %w; %s", verb, r.Name, r.client.config.Host, err, fix)}
+	return Failure{Cause: cause, Err: fmt.Errorf("%s at %s: %w; %s", action, r.client.config.Host, err, fix)}
 }
 
 // classify returns the cause of an error and the remedy.

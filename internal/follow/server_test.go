@@ -77,6 +77,8 @@ func (s *server) describe(r *http.Request) (string, *answer) {
 	query := r.URL.Query()
 	version := query.Get("resourceVersion")
 	switch {
+	case r.URL.Path == "/version":
+		return "PROBE", &answer{body: "{}"}
 	case r.URL.Path == "/api/v1/namespaces":
 		return "VERSION namespaces", &answer{body: list("Namespace", s.version, "")}
 	case r.URL.Path == "/api/v1/namespaces/default/pods":
