@@ -2,7 +2,6 @@ package kube
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -12,11 +11,8 @@ import (
 	"strings"
 	"time"
 
-	apierrors "k8s.io/apimachinery/pkg/api/errors"
 	"k8s.io/apimachinery/pkg/types"
-	"k8s.io/client-go/rest"
 
-	"github.com/cnikit/cnikit/internal/follow"
 	"github.com/cnikit/cnikit/overlay"
 )
 
@@ -62,11 +58,19 @@ type writer struct {
 }
 
 func (s *Source) writers() []writer {
-	return []writer{
+	all := []writer{
 		{s.compare, s.writeAnnotations, "the own Node cannot be annotated", s.opts.OnAdvertiseError},
 		{s.compareCondition, s.writeCondition, "the condition of the own Node cannot be set", s.opts.OnConditionError},
 		{s.events.filled, s.writeEvent, "Events cannot be recorded", s.opts.OnEventError},
 	}
+	if s.config == nil {
+		for i := range all {
+			all[i].write = func(context.Context, *nodes, *mirror) (bool, error) {
+				return false, errors.New("write to Kubernetes: the configuration of the API server is nil; pass it to New")
+			}
+		}
+	}
+	return all
 }
 
 // run writes after each wake-up, until ctx ends. It pauses after a request, up to 32 seconds after failures.
@@ -116,6 +120,7 @@ func (s *Source) writeAnnotations(ctx context.Context, api *nodes, m *mirror) (s
 	if invalid != nil {
 		invalid = fmt.Errorf("annotate Node %q: %w", a.Node, invalid)
 	}
+	version := m.versionOf(a.Node) // first: the Node must not be older
 	n, exists := m.get(a.Node)
 	if !exists {
 		return false, invalid
@@ -125,11 +130,14 @@ func (s *Source) writeAnnotations(ctx context.Context, api *nodes, m *mirror) (s
 		maps.Copy(annotations, dataPatch(n.Data, valid))
 	}
 	if len(annotations) == 0 {
+		api.annotated = echo{}
 		return false, invalid
 	}
-	patch := object{"metadata": object{"annotations": annotations}}
-	err := api.patch(ctx, "annotate", a.Node, types.MergePatchType, patch)
-	return true, errors.Join(err, invalid)
+	sent, err := s.send(ctx, api, &api.annotated, change{
+		verb: "annotate", node: a.Node, version: version, field: "metadata.annotations", values: fmt.Sprint(annotations),
+		kind: types.MergePatchType, patch: object{"metadata": object{"annotations": annotations}}, wake: s.compare,
+	})
+	return sent, errors.Join(err, invalid)
 }
 
 // dataPatch returns the annotations that change the data of a Node. A merge patch removes a key by null.
@@ -162,37 +170,4 @@ func (s *Source) missing(a *Advertisement, n overlay.Node) object {
 		annotations[s.opts.AddressAnnotation] = strings.Join(addresses, ",")
 	}
 	return annotations
-}
-
-const writeTimeout = 30 * time.Second
-
-// nodes sends the writes of a source.
-type nodes struct {
-	client func() *rest.RESTClient // for the next request
-	server string
-}
-
-// object is a part of a patch.
-type object = map[string]any
-
-// patch changes a Node through its subresource status.
-func (n *nodes) patch(ctx context.Context, verb, name string, kind types.PatchType, patch object) error {
-	body, err := json.Marshal(patch)
-	if err == nil {
-		err = n.client().Patch(kind).Resource("nodes").Name(name).SubResource("status").Body(body).Timeout(writeTimeout).
-			MaxRetries(0).Do(ctx).Error()
-	}
-	if err != nil {
-		return n.refusal(verb, name, err, `a ClusterRole with the verb patch on "nodes/status"`)
-	}
-	return nil
-}
-
-// refusal adds the remedy to the error of a write that needs the role.
-func (n *nodes) refusal(verb, name string, err error, role string) error {
-	fix := follow.Again
-	if apierrors.IsForbidden(err) {
-		fix = "let " + role + " be bound to this user"
-	}
-	return fmt.Errorf("%s Node %q at %s: %w; %s", verb, name, n.server, err, fix)
 }

@@ -8,6 +8,7 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"net/url"
+	"path"
 	"slices"
 	"strconv"
 	"strings"
@@ -15,6 +16,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	corev1 "k8s.io/api/core/v1"
 	apierrors "k8s.io/apimachinery/pkg/api/errors"
@@ -68,6 +70,7 @@ type request struct {
 	query url.Values
 	agent string
 	mime  string // of the answer
+	line  string // method and path
 }
 
 func newAPIServer(t testing.TB, b behavior, nodes ...*corev1.Node) *apiServer {
@@ -198,13 +201,15 @@ func (a *apiServer) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	if b.json {
 		mime = runtime.ContentTypeJSON
 	}
-	a.requests = append(a.requests, request{q, r.UserAgent(), mime})
+	a.requests = append(a.requests, request{q, r.UserAgent(), mime, r.Method + " " + r.URL.Path})
 	from, _ := strconv.Atoi(q.Get("resourceVersion"))
 	dropped := verb == "watch" && q.Get("sendInitialEvents") == "" && from < a.oldest
 	a.mu.Unlock()
 	info, _ := runtime.SerializerInfoForMediaType(a.codecs.SupportedMediaTypes(), mime)
 	w.Header().Set("Warning", `299 - "nodes will be renamed"`)
 	switch {
+	case r.Method == http.MethodPatch:
+		a.patch(w, r)
 	case r.URL.Path != "/api/v1/nodes":
 		http.NotFound(w, r)
 	case q.Get("sendInitialEvents") != "" && b.noStream:
@@ -220,6 +225,18 @@ func (a *apiServer) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	default:
 		a.watch(w, r, b, info)
 	}
+}
+
+// patch applies a patch of the status. It merges annotations, and replaces the conditions.
+func (a *apiServer) patch(w http.ResponseWriter, r *http.Request) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	n := a.nodes[path.Base(path.Dir(r.URL.Path))].DeepCopy()
+	assert.NoError(a.t, json.NewDecoder(r.Body).Decode(n))
+	a.record(watch.Modified, n)
+	a.nodes[n.Name] = n
+	w.Header().Set("Content-Type", runtime.ContentTypeJSON)
+	_ = json.NewEncoder(w).Encode(n)
 }
 
 func refuse(w http.ResponseWriter, verb string, code int) {

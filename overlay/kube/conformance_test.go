@@ -7,15 +7,38 @@ import (
 	corev1 "k8s.io/api/core/v1"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/apimachinery/pkg/types"
+	"k8s.io/client-go/tools/cache"
 
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/overlaytest"
 )
 
 func TestConformance(t *testing.T) {
+	examine(t, func(*testing.T, *apiServer) Options { return Options{} })
+}
+
+func TestConformanceWithAnInformer(t *testing.T) {
+	examine(t, func(t *testing.T, server *apiServer) Options {
+		return Options{Informer: startedByHandler{server.informer(), t}}
+	})
+}
+
+// startedByHandler starts an informer with the source, because the kit expects the nodes that it has published by then.
+type startedByHandler struct {
+	cache.SharedInformer
+	t *testing.T
+}
+
+func (s startedByHandler) AddEventHandler(h cache.ResourceEventHandler,
+) (cache.ResourceEventHandlerRegistration, error) {
+	go s.RunWithContext(s.t.Context())
+	return s.SharedInformer.AddEventHandler(h)
+}
+
+func examine(t *testing.T, options func(*testing.T, *apiServer) Options) {
 	overlaytest.Source(t, func(t *testing.T) (overlay.Source, func([]overlay.Node)) {
 		server := newAPIServer(t, behavior{})
-		source, err := New(server.config(), Options{})
+		source, err := New(server.config(), options(t, server))
 		require.NoError(t, err)
 		var last []overlay.Node
 		return source, func(nodes []overlay.Node) {

@@ -23,6 +23,11 @@
 //	rules:
 //	- {apiGroups: [""], resources: [nodes], verbs: [get, list, watch]}
 //
+// # Informers
+//
+// A program that has an informer for Nodes passes it in [Options].Informer. The source then does not list or watch, and
+// works as before, including its writes. [Convert] serves a program that handles the events itself.
+//
 // # Cost
 //
 // Of client-go the package links only one REST client, with a scheme for Nodes, and the reflector.

@@ -7,7 +7,11 @@ import (
 	"net/http"
 	"net/http/httptest"
 
+	corev1 "k8s.io/api/core/v1"
+	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/client-go/rest"
+	"k8s.io/client-go/tools/cache"
+	fake "k8s.io/client-go/tools/cache/testing"
 
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/kube"
@@ -53,4 +57,47 @@ func Example() {
 	// <nil>
 	// node-a [10.1.1.0/24] [192.0.2.1]
 	// <nil>
+}
+
+func exampleNode() *corev1.Node {
+	return &corev1.Node{
+		ObjectMeta: metav1.ObjectMeta{Name: "node-a", UID: "1"},
+		Spec:       corev1.NodeSpec{PodCIDR: "10.1.1.0/24"},
+		Status: corev1.NodeStatus{Addresses: []corev1.NodeAddress{
+			{Type: corev1.NodeExternalIP, Address: "203.0.113.1"}, {Type: corev1.NodeInternalIP, Address: "192.0.2.1"},
+		}},
+	}
+}
+
+// A program that has an informer for Nodes passes it to the source, which then does not list or watch.
+func Example_informer() {
+	nodes := fake.NewFakeControllerSource()
+	nodes.Add(exampleNode())
+	informer := cache.NewSharedInformer(nodes, &corev1.Node{}, 0) // in a program: factory.Core().V1().Nodes().Informer()
+	var config *rest.Config                                       // in a program: the configuration of its clientset
+
+	ctx, cancel := context.WithCancel(context.Background())
+	go informer.RunWithContext(ctx)
+
+	source, err := kube.New(config, kube.Options{Informer: informer})
+	fmt.Println(err)
+	fmt.Println(source.Run(ctx, printer{cancel}))
+	// Output:
+	// <nil>
+	// node-a [10.1.1.0/24] [192.0.2.1]
+	// <nil>
+}
+
+func ExampleConvert() {
+	n := exampleNode()
+	fmt.Println(kube.Convert(n, kube.Options{}).Addresses)
+	fmt.Println(kube.Convert(n, kube.Options{AddressTypes: []string{"ExternalIP", "InternalIP"}}).Addresses)
+
+	n.Annotations = map[string]string{kube.AddressAnnotation: "198.51.100.1", kube.DataAnnotationPrefix + "key": "k"}
+	node := kube.Convert(n, kube.Options{})
+	fmt.Println(node.Addresses, node.PodCIDRs, node.Data)
+	// Output:
+	// [192.0.2.1]
+	// [203.0.113.1 192.0.2.1]
+	// [198.51.100.1] [10.1.1.0/24] map[key:k]
 }

@@ -161,6 +161,13 @@ func (m *mirror) condition(name string) (condition, bool) {
 	return m.last[name].condition, m.last[name].exists
 }
 
+// versionOf returns the resource version of a Node, or 0.
+func (m *mirror) versionOf(name string) uint64 {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.last[name].version
+}
+
 // lost returns the names of the kept Nodes that are missing in the API server.
 func (m *mirror) lost() []string {
 	m.mu.Lock()

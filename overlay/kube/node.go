@@ -1,6 +1,7 @@
 package kube
 
 import (
+	"cmp"
 	"slices"
 	"strings"
 
@@ -9,6 +10,18 @@ import (
 
 	"github.com/cnikit/cnikit/overlay"
 )
+
+// Convert returns a Node in the form for package overlay, as a [Source] with these options delivers it. It uses only
+// AddressAnnotation and AddressTypes of o. It does not change n, and the result does not share slices or maps with n.
+//
+// It reads name, UID and creationTimestamp; spec.podCIDRs, or else spec.podCIDR; the annotation with the addresses, or
+// else status.addresses; [TunnelAnnotation]; and the annotations with [DataAnnotationPrefix]. It does not check the
+// values; [overlay.Plan] does. Use [overlay.Node.Equal] to skip updates that do not matter, such as heartbeats.
+func Convert(n *corev1.Node, o Options) overlay.Node {
+	r := reader{annotation: cmp.Or(o.AddressAnnotation, AddressAnnotation), types: o.AddressTypes}
+	node, _ := r.read(n, overlay.Node{})
+	return node
+}
 
 // A reader converts a Node of the API to a node of the overlay. Only strip is safe for concurrent use.
 type reader struct {

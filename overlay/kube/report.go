@@ -47,8 +47,10 @@ func (s *Source) writeCondition(ctx context.Context, api *nodes, m *mirror) (sen
 	if c.Unavailable {
 		want.status = corev1.ConditionTrue
 	}
+	version := m.versionOf(c.Node) // first: the condition must not be older
 	has, exists := m.condition(c.Node)
 	if !exists || has == want || has.status == want.status && !c.Unavailable {
+		api.conditioned = echo{}
 		return false, nil
 	}
 	fields := object{
@@ -59,8 +61,11 @@ func (s *Source) writeCondition(ctx context.Context, api *nodes, m *mirror) (sen
 		fields["lastTransitionTime"] = metav1.Now()
 	}
 	// The strategic patch leaves the conditions of the kubelet unchanged.
-	return true, api.patch(ctx, "set the condition of", c.Node, types.StrategicMergePatchType,
-		object{"status": object{"conditions": []object{fields}}})
+	return s.send(ctx, api, &api.conditioned, change{
+		verb: "set the condition of", node: c.Node, version: version, field: "status.conditions", values: fmt.Sprint(want),
+		kind: types.StrategicMergePatchType, patch: object{"status": object{"conditions": []object{fields}}},
+		wake: s.compareCondition,
+	})
 }
 
 // An Event is a Kubernetes Event of a Node, which "kubectl describe node" shows.

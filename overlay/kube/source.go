@@ -13,6 +13,7 @@ import (
 
 	corev1 "k8s.io/api/core/v1"
 	"k8s.io/client-go/rest"
+	"k8s.io/client-go/tools/cache"
 	"k8s.io/client-go/tools/clientcmd"
 	certutil "k8s.io/client-go/util/cert"
 
@@ -28,6 +29,11 @@ const AddressAnnotation = "cnikit.io/underlay-address"
 // goroutine that calls the sink.
 type Options struct {
 	Log *slog.Logger // nil discards
+
+	// Informer is the program's informer for all Nodes. With it the source does not list or watch, see
+	// [Source.Run]. The program starts it, before or after Run. A transform must keep the type *corev1.Node, the
+	// resourceVersion and the fields that [Convert] reads, and for [Source.SetCondition] status.conditions.
+	Informer cache.SharedInformer
 
 	// OnError is called when the Nodes cannot be listed or watched, or the first list takes more than 30 seconds.
 	// It is called once while the cause stays the same, even if the request is repeated. Delivered Nodes stay.
@@ -53,7 +59,8 @@ type Options struct {
 
 // A Source delivers the Nodes of a cluster.
 type Source struct {
-	config *rest.Config
+	config *rest.Config // may be nil with an informer
+	server string       // for messages
 	opts   Options
 
 	advertised atomic.Pointer[Advertisement]
@@ -68,13 +75,20 @@ var _ overlay.Source = (*Source)(nil)
 
 // New returns a source that reads from the API server of cfg; [Config] returns a cfg. New does no I/O. cfg is copied.
 // Its field Timeout is ignored, because it would interrupt a watch.
+//
+// With [Options].Informer, cfg may be nil, as in a test with a fake clientset. The source then cannot write, and does
+// not notice outages.
 func New(cfg *rest.Config, o Options) (*Source, error) {
-	if cfg == nil {
+	server := "the informer's API server"
+	switch {
+	case cfg != nil:
+		if _, _, err := rest.DefaultServerUrlFor(cfg); err != nil {
+			return nil, fmt.Errorf("make a source of Kubernetes Nodes: Host=%q: %w; write it like https://192.0.2.1:6443",
+				cfg.Host, err)
+		}
+		cfg, server = rest.CopyConfig(cfg), cfg.Host
+	case o.Informer == nil:
 		return nil, errors.New("make a source of Kubernetes Nodes: the configuration of the API server is nil; use Config")
-	}
-	if _, _, err := rest.DefaultServerUrlFor(cfg); err != nil {
-		return nil, fmt.Errorf("make a source of Kubernetes Nodes: Host=%q: %w; write it like https://192.0.2.1:6443",
-			cfg.Host, err)
 	}
 	if o.Log == nil {
 		o.Log = slog.New(slog.DiscardHandler)
@@ -90,7 +104,7 @@ func New(cfg *rest.Config, o Options) (*Source, error) {
 		}
 	}
 	return &Source{
-		config: rest.CopyConfig(cfg), opts: o,
+		config: cfg, server: server, opts: o,
 		compare: make(chan struct{}, 1), compareCondition: make(chan struct{}, 1),
 		events: &eventQueue{filled: make(chan struct{}, 1)},
 	}, nil
@@ -112,27 +126,53 @@ func New(cfg *rest.Config, o Options) (*Source, error) {
 // second and later after 30 to 60 seconds, but not before a Retry-After has passed; delivered nodes stay. It resumes
 // its watch after an outage of less than 30 seconds. HTTP/2 pings detect a dead connection within 45 seconds.
 //
-// Run returns nil when ctx ends, and an error only when cfg cannot be used, for instance because a certificate file
-// is missing. All its goroutines end with it, except the goroutines of client-go that watch each pair of files with a
-// client certificate: the next Run uses them again.
+// With [Options].Informer, Run adds a handler to it, and removes the handler when it returns. The first Replace follows
+// when that handler has seen every Node. An informer does not report outages, so Run requests /version after 30 seconds
+// without news, and calls OnError if that fails twice. The error ends when the informer receives something, or
+// a minute after the API server has returned.
+//
+// Run returns nil when ctx ends. It returns an error only when cfg cannot be used, for instance because a certificate
+// file is missing, or when the informer has stopped or has objects of another type. All its goroutines end with it,
+// except the goroutines of client-go that watch each pair of files with a client certificate: the next Run uses them
+// again.
 func (s *Source) Run(ctx context.Context, sink overlay.Sink) error {
+	if err := s.follow(ctx, sink); err != nil {
+		return fmt.Errorf("watch Kubernetes Nodes: %w", err)
+	}
+	return nil
+}
+
+func (s *Source) follow(ctx context.Context, sink overlay.Sink) error {
 	mirror := newMirror(s.opts.AddressAnnotation)
 	mirror.reader.types = s.opts.AddressTypes
-	follower, err := s.newFollower(mirror)
-	if err != nil {
-		return fmt.Errorf("watch Kubernetes Nodes: %w", err)
+	api := &nodes{server: s.server}
+	var follower *follow.Follower[*corev1.Node]
+	if s.config != nil {
+		var err error
+		if follower, err = s.newFollower(mirror); err != nil {
+			return err
+		}
+		api.client = follower.Client
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	var running sync.WaitGroup
 	defer running.Wait()
 	defer cancel()
-	api := &nodes{client: follower.Client, server: s.config.Host}
 	for _, w := range s.writers() {
 		running.Go(func() { w.run(ctx, s.opts.Log, api, mirror) })
 	}
 	r := &run{Source: s, sink: sink, mirror: mirror}
-	follower.Run(ctx, mirror, r.deliver)
-	return nil
+	if s.opts.Informer == nil {
+		return follower.Feed(ctx, mirror, r.deliver)
+	}
+	informed := follow.Informed[corev1.Node, *corev1.Node, *corev1.Node]{
+		Informer: s.opts.Informer, Name: "nodes", Convert: mirror.reader.strip,
+	}
+	if follower != nil {
+		informed.Monitor = follower.Monitor()
+		running.Go(func() { informed.Monitor.Run(ctx) })
+	}
+	return informed.Run(ctx, mirror, r.deliver)
 }
 
 func (s *Source) newFollower(m *mirror) (*follow.Follower[*corev1.Node], error) {
@@ -154,14 +194,14 @@ type run struct {
 func (r *run) deliver(failure follow.Failure) {
 	r.mirror.deliver(r.sink)
 	if lost := r.mirror.lost(); failure.Err == nil && len(lost) > 0 {
-		failure = restore(r.config.Host, lost)
+		failure = restore(r.server, lost)
 	}
 	switch {
 	case failure.Cause == r.reported:
 	case failure.Err != nil:
 		r.reportError(failure.Err)
 	default:
-		r.opts.Log.Info("Kubernetes Nodes are watched again", "server", r.config.Host)
+		r.opts.Log.Info("Kubernetes Nodes are watched again", "server", r.server)
 		if r.opts.OnGood != nil {
 			r.opts.OnGood()
 		}
@@ -195,7 +235,7 @@ func (r *run) reportError(err error) {
 		meanwhile = "the nodes read before stay"
 	}
 	err = fmt.Errorf("%w; %s", err, meanwhile)
-	r.opts.Log.Warn("Kubernetes Nodes cannot be watched", "server", r.config.Host, "error", err)
+	r.opts.Log.Warn("Kubernetes Nodes cannot be watched", "server", r.server, "error", err)
 	if r.opts.OnError != nil {
 		r.opts.OnError(err)
 	}
