@@ -2,6 +2,7 @@ package kube
 
 import (
 	"cmp"
+	"maps"
 	"math"
 	"net/netip"
 	"slices"
@@ -13,9 +14,17 @@ import (
 	"github.com/cnikit/cnikit/overlay/policy"
 )
 
-// podOf returns false for a Pod that cannot have addresses of its own. A finished Pod still lists its former addresses.
-func podOf(p *corev1.Pod) (policy.Pod, bool) {
-	pod := policy.Pod{
+// ConvertPod returns a Pod in the form for [policy.Compile] and [policy.Sink]. It does not change p.
+//
+// It reports false for a Pod that cannot have addresses of its own: it lacks a node, uses the network of its host, or
+// has finished and only lists its former addresses. Pass such a result to Delete, because the Pod may have counted
+// before.
+//
+// The UID of a static pod is the UID that its kubelet uses. The named ports include the ports of sidecars, but not of
+// other init containers. Since is the start of the latest sandbox. Only a [Source] reads the addresses that a
+// [Publisher] has written, because they must be checked against the Pod CIDRs.
+func ConvertPod(p *corev1.Pod) (pod policy.Pod, counts bool) {
+	pod = policy.Pod{
 		Namespace: p.Namespace, Name: p.Name, Node: p.Spec.NodeName, Labels: policy.NewLabels(p.Labels),
 		Terminating: p.DeletionTimestamp != nil, Since: p.CreationTimestamp.Time,
 		UID: cmp.Or(p.Annotations[corev1.MirrorPodAnnotationKey], string(p.UID)), // a static pod has another UID on its node
@@ -25,7 +34,11 @@ func podOf(p *corev1.Pod) (policy.Pod, bool) {
 			pod.Since = c.LastTransitionTime.Time
 		}
 	}
-	for _, ip := range p.Status.PodIPs {
+	ips := p.Status.PodIPs
+	if len(ips) == 0 && p.Status.PodIP != "" { // the API server sets both, but a transform or a fake may not
+		ips = []corev1.PodIP{{IP: p.Status.PodIP}}
+	}
+	for _, ip := range ips {
 		if a, err := netip.ParseAddr(ip.IP); err == nil {
 			pod.Addresses = append(pod.Addresses, a)
 		}
@@ -52,14 +65,21 @@ func appendNamed(named []policy.NamedPort, ports []corev1.ContainerPort) []polic
 	return named
 }
 
-func namespaceOf(n *corev1.Namespace) (policy.Namespace, bool) {
-	return policy.Namespace{Name: n.Name, Labels: policy.NewLabels(n.Labels)}, true
+// ConvertNamespace returns a Namespace in the form for [policy.Compile] and [policy.Sink]. Like the API server, it sets
+// the label kubernetes.io/metadata.name. It does not change n.
+func ConvertNamespace(n *corev1.Namespace) policy.Namespace {
+	labels := make(map[string]string, len(n.Labels)+1)
+	maps.Copy(labels, n.Labels)
+	labels[corev1.LabelMetadataName] = n.Name
+	return policy.Namespace{Name: n.Name, Labels: policy.NewLabels(labels)}
 }
+
+func namespaceOf(n *corev1.Namespace) (policy.Namespace, bool) { return ConvertNamespace(n), true }
 
 func policyOf(p *networkingv1.NetworkPolicy) (policy.Policy, bool) { return Convert(p), true }
 
 // Convert returns a NetworkPolicy in the form for [policy.Compile], with the defaults of the API server.
-// Values that it cannot read become invalid values, which [policy.Policy.Validate] reports.
+// Values that it cannot read become invalid values, which [policy.Policy.Validate] reports. It does not change p.
 func Convert(p *networkingv1.NetworkPolicy) policy.Policy {
 	converted, types := policy.Policy{Namespace: p.Namespace, Name: p.Name, Pods: selectorOf(&p.Spec.PodSelector)},
 		p.Spec.PolicyTypes
@@ -116,7 +136,8 @@ func selectorOf(s *metav1.LabelSelector) policy.Selector {
 	}
 	selector := policy.Match(s.MatchLabels)
 	for _, e := range s.MatchExpressions {
-		selector = append(selector, policy.Requirement{Key: e.Key, Operator: policy.Operator(e.Operator), Values: e.Values})
+		selector = append(selector,
+			policy.Requirement{Key: e.Key, Operator: policy.Operator(e.Operator), Values: slices.Clone(e.Values)})
 	}
 	return selector
 }

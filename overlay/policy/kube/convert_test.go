@@ -47,8 +47,8 @@ func TestConvert(t *testing.T) {
 	}
 }
 
-func TestPodOf(t *testing.T) {
-	pod, wanted := podOf(parse[corev1.Pod](t, `{
+func TestConvertPod(t *testing.T) {
+	pod, wanted := ConvertPod(parse[corev1.Pod](t, `{
 		"metadata":{"namespace":"x","name":"a","uid":"mirror","annotations":{"kubernetes.io/config.mirror":"static"},
 			"labels":{"a":"b"},"deletionTimestamp":"2025-01-01T00:00:00Z"},
 		"spec":{"nodeName":"n","containers":[{"ports":[{"containerPort":1},{"name":"dns","containerPort":53,"protocol":"UDP"}]}],
@@ -67,7 +67,7 @@ func TestPodOf(t *testing.T) {
 	for _, text := range []string{
 		`{}`, `{"spec":{"nodeName":"n","hostNetwork":true}}`, `{"spec":{"nodeName":"n"},"status":{"phase":"Failed"}}`,
 	} {
-		_, wanted := podOf(parse[corev1.Pod](t, text))
+		_, wanted := ConvertPod(parse[corev1.Pod](t, text))
 		require.False(t, wanted, text)
 	}
 }

@@ -14,6 +14,9 @@
 // With [Options.Node], the source watches the Pods of other nodes only while a policy needs them.
 // A [Publisher] announces the addresses of starting pods before the kubelet does.
 //
+// A program that has informers passes them in [Options.Informers], and the source does not list or watch these
+// resources. [Convert], [ConvertPod] and [ConvertNamespace] serve a program that handles the events itself.
+//
 // The source does not store whole objects. It requests protobuf, and converts each object as soon as it is decoded,
 // also within a list. Streamed lists save memory in the API server. client-go before v0.35 requests them only with
 // KUBE_FEATURE_WatchListClient=true in the environment.

@@ -48,8 +48,10 @@ func newJoin(r *run, sink policy.Sink) *join {
 }
 
 func (j *join) ownPod(p *corev1.Pod) (*entry, bool) {
-	e, wanted := entryOf(p)
-	return e, wanted && e.Node == j.run.opts.Node
+	if p.Spec.NodeName != j.run.opts.Node { // an informer may have all Pods of the cluster
+		return &entry{Pod: policy.Pod{Namespace: p.Namespace, Name: p.Name}}, false
+	}
+	return entryOf(p)
 }
 
 func (j *join) peerPod(p *corev1.Pod) (*entry, bool) {
@@ -231,7 +233,7 @@ func notify(c chan<- struct{}) {
 // followPeers runs the watch of all Pods whenever policies need it.
 func (j *join) followPeers(ctx context.Context) {
 	for j.await(ctx, true) {
-		follower, err := newFollower(j.run.Source, podResource(), j.peerPod)
+		feed, err := newFeed(j.run, podResource(), j.run.opts.Informers.Pods, j.peerPod)
 		if err != nil { // a file of the configuration was readable at the start
 			j.deliverPeers(func() {},
 				follow.Failure{Err: fmt.Errorf("list pods: %w; %s", err, follow.Again), Cause: err.Error()})
@@ -244,7 +246,9 @@ func (j *join) followPeers(ctx context.Context) {
 		var running sync.WaitGroup
 		running.Go(func() {
 			q := &queue[*entry]{keyOf: entryKey}
-			follower.Run(following, q, func(failure follow.Failure) { j.deliverPeers(func() { q.deliver(&j.peers) }, failure) })
+			j.run.end(feed(following, q, func(failure follow.Failure) {
+				j.deliverPeers(func() { q.deliver(&j.peers) }, failure)
+			}))
 		})
 		j.awaitDisuse(ctx)
 		stop()

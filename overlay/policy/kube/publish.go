@@ -50,7 +50,7 @@ type publication struct {
 func entryKey(e *entry) key { return podKey(e.Pod) }
 
 func entryOf(p *corev1.Pod) (*entry, bool) {
-	pod, wanted := podOf(p)
+	pod, wanted := ConvertPod(p)
 	e := &entry{Pod: pod, objectUID: p.UID}
 	for _, c := range p.Status.Conditions {
 		if c.Type != addressCondition || c.Status != corev1.ConditionTrue {

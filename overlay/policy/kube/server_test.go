@@ -191,6 +191,7 @@ func (c *cluster) RoundTrip(r *http.Request) (*http.Response, error) {
 		if response.StatusCode == http.StatusTooManyRequests {
 			response.Header.Set("Retry-After", "20")
 		}
+	case resource == "version":
 	case query.Has("sendInitialEvents"):
 		response.StatusCode = http.StatusBadRequest
 	case query.Has("watch"):
@@ -204,7 +205,9 @@ func (c *cluster) RoundTrip(r *http.Request) (*http.Response, error) {
 		c.lists[stream]++
 		items, _ := json.Marshal(slices.AppendSeq([]metav1.Object{}, maps.Values(c.state(stream))))
 		kind := map[string]string{allPods: "Pod", policies: "NetworkPolicy", "namespaces": "Namespace"}[resource]
-		text := fmt.Sprintf(`{"kind":"%sList","metadata":{"resourceVersion":"%d"},"items":%s}`, kind, len(c.history)+1, items)
+		version := cmp.Or(map[string]string{policies: "networking.k8s.io/v1"}[resource], "v1")
+		text := fmt.Sprintf(`{"apiVersion":%q,"kind":"%sList","metadata":{"resourceVersion":"%d"},"items":%s}`,
+			version, kind, len(c.history)+1, items)
 		for c.held[stream] && r.Context().Err() == nil { // the list is old when it arrives
 			c.changed.Wait()
 		}

@@ -14,6 +14,7 @@ import (
 	networkingv1 "k8s.io/api/networking/v1"
 	"k8s.io/apimachinery/pkg/fields"
 	"k8s.io/client-go/rest"
+	"k8s.io/client-go/tools/cache"
 
 	"github.com/cnikit/cnikit/internal/follow"
 	"github.com/cnikit/cnikit/overlay/policy"
@@ -22,6 +23,9 @@ import (
 // Options configure a [Source]. The zero value is usable.
 type Options struct {
 	Log *slog.Logger // nil discards
+
+	// Informers replace the lists and watches of the source.
+	Informers Informers
 
 	// OnError is called with the joined errors of all resources that cannot be listed or watched, whenever the causes
 	// change, and with nil when all are watched again. A first list that takes more than 30 seconds is an error, too.
@@ -47,27 +51,37 @@ type Options struct {
 
 // A Source delivers the objects of a cluster.
 type Source struct {
-	config *rest.Config
+	config *rest.Config // may be nil with informers
 	opts   Options
 }
 
 // New returns a source that reads from the API server of cfg. It does no I/O. cfg is copied.
 // Its field Timeout is ignored, because it would interrupt a watch.
+//
+// With [Informers] for Pods, Namespaces and NetworkPolicies, cfg may be nil, as in a test with a fake clientset. The
+// source then does not notice outages.
 func New(cfg *rest.Config, o Options) (*Source, error) {
-	if cfg == nil {
+	switch {
+	case cfg != nil:
+		if _, _, err := rest.DefaultServerUrlFor(cfg); err != nil {
+			return nil, fmt.Errorf("make a source of NetworkPolicies: Host=%q: %w; write it like https://192.0.2.1:6443",
+				cfg.Host, err)
+		}
+		cfg = rest.CopyConfig(cfg)
+	case !o.Informers.complete():
 		return nil, errors.New("make a source of NetworkPolicies: the configuration of the API server is nil; " +
 			"use Config of package overlay/kube")
 	}
-	if _, _, err := rest.DefaultServerUrlFor(cfg); err != nil {
-		return nil, fmt.Errorf("make a source of NetworkPolicies: Host=%q: %w; write it like https://192.0.2.1:6443",
-			cfg.Host, err)
+	if o.Node == "" && o.Informers.NodePods != nil {
+		return nil, errors.New("make a source of NetworkPolicies: Node is empty, and Informers.NodePods needs it; " +
+			"use the name of this node")
 	}
 	if o.Node == "" && (o.OnPeers != nil || o.PodCIDRs != nil || o.Publisher != nil) {
 		return nil, errors.New("make a source of NetworkPolicies: Node is empty, and OnPeers, " +
 			"PodCIDRs and Publisher need it; use the name of this node")
 	}
 	o.Log = cmp.Or(o.Log, slog.New(slog.DiscardHandler))
-	return &Source{rest.CopyConfig(cfg), o}, nil
+	return &Source{cfg, o}, nil
 }
 
 // Run delivers the complete list of each kind, and then each change. Changes that arrive while the sink works are
@@ -80,22 +94,34 @@ func New(cfg *rest.Config, o Options) (*Source, error) {
 // has passed; the delivered objects stay meanwhile. It resumes its watches, and lists again only after an outage of 30
 // seconds or a refusal, or if the API server has dropped the history or is back at an older state.
 //
-// Run returns nil when ctx ends, and an error only if the configuration cannot be used, for instance because a
-// certificate file is missing.
+// For each of [Options.Informers], Run adds a handler, and removes it when it returns. A list is complete when that
+// handler has seen every object. An informer does not report outages, so Run requests /version after 30 seconds without
+// news, and calls OnError if that fails twice. The error ends when each informer has received something, or a minute
+// after the API server has returned.
+//
+// Run returns nil when ctx ends. It returns an error only if the configuration cannot be used, for instance because a
+// certificate file is missing, or if an informer has stopped or has unusable objects; OnError gets the error of an
+// informer, too. The delivered objects stay.
 func (s *Source) Run(ctx context.Context, sink policy.Sink) error {
-	r := &run{Source: s, failures: map[string]follow.Failure{}}
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	r := &run{Source: s, cancel: cancel, failures: map[string]follow.Failure{}}
 	err := cmp.Or(
+		r.addMonitor(),
 		r.addPodsAndPolicies(sink),
-		add(r, follow.Resource{Kind: "Namespace", Name: "namespaces"}, namespaceOf, namespaceKey, into(sink.Namespaces)),
+		add(r, namespaceResource(), s.opts.Informers.Namespaces, namespaceOf, namespaceKey, into(sink.Namespaces)),
 	)
+	if err == nil {
+		var running sync.WaitGroup
+		for _, follower := range r.followers {
+			running.Go(func() { follower(ctx) })
+		}
+		running.Wait()
+		err = r.err
+	}
 	if err != nil {
 		return fmt.Errorf("watch NetworkPolicies: %w", err)
 	}
-	var running sync.WaitGroup
-	for _, follower := range r.followers {
-		running.Go(func() { follower(ctx) })
-	}
-	running.Wait()
 	return nil
 }
 
@@ -103,9 +129,16 @@ func (s *Source) Run(ctx context.Context, sink policy.Sink) error {
 type run struct {
 	*Source
 	followers []func(context.Context)
+	monitor   *follow.Monitor // nil without informers or without a configuration
+	cancel    context.CancelFunc
 
 	mu       sync.Mutex
 	failures map[string]follow.Failure // by resource
+	err      error                     // that ends the run
+}
+
+func namespaceResource() follow.Resource {
+	return follow.Resource{Kind: "Namespace", Name: "namespaces"}
 }
 
 func podResource() follow.Resource {
@@ -118,15 +151,17 @@ func (r *run) addPodsAndPolicies(sink policy.Sink) error {
 	policies := follow.Resource{
 		Group: networkingv1.GroupName, Kind: "NetworkPolicy", Name: "networkpolicies", Namespaced: true,
 	}
+	informers := r.opts.Informers
 	if r.opts.Node == "" {
-		return cmp.Or(add(r, podResource(), podOf, podKey, into(sink.Pods)),
-			add(r, policies, policyOf, policyKey, into(sink.Policies)))
+		return cmp.Or(add(r, podResource(), informers.Pods, ConvertPod, podKey, into(sink.Pods)),
+			add(r, policies, informers.NetworkPolicies, policyOf, policyKey, into(sink.Policies)))
 	}
 	j := newJoin(r, sink)
 	r.followers = append(r.followers, j.followPeers, j.reviewDoubts)
 	own := podResource()
 	own.Fields += ",spec.nodeName=" + fields.EscapeValue(r.opts.Node)
-	return cmp.Or(add(r, own, j.ownPod, entryKey, j.deliverOwn), add(r, policies, policyOf, policyKey, j.deliverPolicies))
+	return cmp.Or(add(r, own, cmp.Or(informers.NodePods, informers.Pods), j.ownPod, entryKey, j.deliverOwn),
+		add(r, policies, informers.NetworkPolicies, policyOf, policyKey, j.deliverPolicies))
 }
 
 // into returns a function that empties a queue into a sink.
@@ -134,20 +169,20 @@ func into[T any](sink policy.Objects[T]) func(*queue[T]) {
 	return func(q *queue[T]) { q.deliver(sink) }
 }
 
-// add adds the follower of a resource to a run.
-func add[O any, P follow.Pointer[O], T any](r *run, resource follow.Resource, convert func(P) (T, bool),
-	keyOf func(T) key, deliver func(*queue[T]),
+// add adds the feed of a resource to a run.
+func add[O any, P follow.Pointer[O], T any](r *run, resource follow.Resource, informer cache.SharedInformer,
+	convert func(P) (T, bool), keyOf func(T) key, deliver func(*queue[T]),
 ) error {
-	follower, err := newFollower(r.Source, resource, convert)
+	feed, err := newFeed(r, resource, informer, convert)
 	if err != nil {
 		return err
 	}
 	q := &queue[T]{keyOf: keyOf}
 	r.followers = append(r.followers, func(ctx context.Context) {
-		follower.Run(ctx, q, func(failure follow.Failure) {
+		r.end(feed(ctx, q, func(failure follow.Failure) {
 			deliver(q)
 			r.report(resource.Name, failure)
-		})
+		}))
 	})
 	return nil
 }
@@ -159,6 +194,19 @@ func newFollower[O any, P follow.Pointer[O], T any](s *Source,
 	resource.Forbidden = "add the verbs list and watch on this resource to the ClusterRole of this user"
 	resource.Newest = true // a restart must not bring back older rules
 	return follow.New(s.config, resource, convert, s.opts.Log)
+}
+
+// end ends the run if a feed has returned an error. The first error is also reported, because a caller that repeats Run
+// must not take the delivered objects for current ones meanwhile.
+func (r *run) end(err error) {
+	r.mu.Lock()
+	first := err != nil && r.err == nil
+	r.err = cmp.Or(r.err, err)
+	r.mu.Unlock()
+	if first {
+		r.report("informer", follow.Failure{Err: err, Cause: "ended"})
+		r.cancel()
+	}
 }
 
 // report records the state of a resource, and publishes a change.

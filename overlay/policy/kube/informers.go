@@ -1,0 +1,80 @@
+package kube
+
+import (
+	"errors"
+
+	corev1 "k8s.io/api/core/v1"
+	"k8s.io/client-go/tools/cache"
+
+	"github.com/cnikit/cnikit/internal/follow"
+)
+
+// Informers are informers of the program, each for all namespaces. The program starts them, before or after
+// [Source.Run]. The source lists and watches a resource itself only if its informer is nil.
+//
+// An informer must not filter by labels or namespaces, because a missing Pod or policy does not isolate. It may omit
+// finished Pods. A transform must keep the type and these fields:
+//
+//   - of all objects: name, namespace, resourceVersion and labels;
+//   - of a NetworkPolicy: spec;
+//   - of a Pod: uid, both timestamps, the annotation kubernetes.io/config.mirror, nodeName, hostNetwork, the ports of
+//     containers and init containers, the restartPolicy of init containers, phase, podIPs and conditions.
+//
+// Run refuses another type, and Pods without nodeName. It cannot notice the lack of other fields.
+type Informers struct {
+	Pods cache.SharedInformer // of all nodes
+	// NodePods has at least the Pods of [Options.Node]. Without Pods, the source watches the Pods of other nodes itself
+	// while a policy needs them.
+	NodePods        cache.SharedInformer
+	Namespaces      cache.SharedInformer
+	NetworkPolicies cache.SharedInformer
+}
+
+// complete reports whether the source can work without requests.
+func (i Informers) complete() bool {
+	return i.Pods != nil && i.Namespaces != nil && i.NetworkPolicies != nil
+}
+
+// addMonitor adds one monitor for all informers.
+func (r *run) addMonitor() error {
+	if r.config == nil || r.opts.Informers == (Informers{}) {
+		return nil
+	}
+	follower, err := newFollower(r.Source, namespaceResource(), namespaceOf) // only for its client
+	if err != nil {
+		return err
+	}
+	r.monitor = follower.Monitor()
+	r.followers = append(r.followers, r.monitor.Run)
+	return nil
+}
+
+// newFeed returns the feed of an informer, or of a new follower if the informer is nil.
+func newFeed[O any, P follow.Pointer[O], T any](r *run, resource follow.Resource, informer cache.SharedInformer,
+	convert func(P) (T, bool),
+) (follow.Feed[T], error) {
+	if informer != nil {
+		return follow.Informed[O, P, T]{
+			Informer: informer, Name: resource.Name, Convert: convert, Vet: vetPods, Monitor: r.monitor,
+		}.Run, nil
+	}
+	follower, err := newFollower(r.Source, resource, convert)
+	if err != nil {
+		return nil, err
+	}
+	return follower.Feed, nil
+}
+
+// vetPods refuses a list in which Pods have addresses but no Pod has a node. None of them would count, so the list
+// would end the isolation of all running pods.
+func vetPods(objects []any) (err error) {
+	for _, object := range objects {
+		switch p, ok := object.(*corev1.Pod); {
+		case !ok || p.Spec.NodeName != "":
+			return nil
+		case len(p.Status.PodIPs) > 0 || p.Status.PodIP != "":
+			err = errors.New("has Pods with addresses, but without a node; let its transform keep spec.nodeName")
+		}
+	}
+	return err
+}
