@@ -1,7 +1,8 @@
 // Package kube is the feature of package agent for Kubernetes: the Nodes of the API are the source, and the agent may
 // publish annotations, Events and a condition on its own Node.
 //
-// The source needs the rights get, list and watch on nodes. Start with [Cluster].
+// The source needs the rights get, list and watch on nodes. Start with [Cluster]; a program that has informers
+// returns them from its Connect.
 package kube
 
 import (
@@ -12,6 +13,10 @@ import (
 	"log/slog"
 	"slices"
 	"strings"
+	"sync"
+
+	"k8s.io/client-go/rest"
+	"k8s.io/client-go/tools/cache"
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/overlay"
@@ -33,6 +38,51 @@ type Cluster struct {
 	Condition bool // -node-condition: keep the condition NetworkUnavailable; needs the right patch on nodes/status
 
 	Disabled bool // -source=file: the agent keeps its source, which is a file by default
+
+	// Connect returns the configuration and the informers of the program, and gets the value of Kubeconfig. It may be
+	// nil. Only commands that read the API call it, after the flags are parsed, and not again after a success. So it is
+	// the place to make and start informers, which must run as long as the agent. It must not wait until they have
+	// synced: without the API server the agent starts with its stored nodes.
+	Connect func(kubeconfig string) (API, error)
+
+	mu        sync.Mutex
+	connected *API
+}
+
+// An API is the access of a program to Kubernetes. The agent lists and watches a resource itself only if its informer
+// is nil. Options.Informer of package overlay/kube and Informers of package overlay/policy/kube name the fields that a
+// transform must keep.
+type API struct {
+	Config *rest.Config // for the agent's own requests; default: from [Cluster].Kubeconfig
+
+	Nodes cache.SharedInformer
+
+	// These serve package policies.
+	Pods            cache.SharedInformer // of all nodes
+	NodePods        cache.SharedInformer // of this node
+	Namespaces      cache.SharedInformer
+	NetworkPolicies cache.SharedInformer
+}
+
+// API returns the result of Connect with the default for Config. Features call it from their Start or later.
+// It is safe for concurrent use.
+func (c *Cluster) API() (api API, err error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	switch {
+	case c.connected != nil:
+		api = *c.connected
+	case c.Connect != nil:
+		connected, err := c.Connect(c.Kubeconfig)
+		if err != nil {
+			return API{}, fmt.Errorf("connect to Kubernetes: %w", err)
+		}
+		api, c.connected = connected, &connected
+	}
+	if api.Config == nil {
+		api.Config, err = overlaykube.Config(c.Kubeconfig)
+	}
+	return api, err
 }
 
 // Feature returns the feature, which reads and sets the fields of c. If the configuration has a source already, that
@@ -106,7 +156,7 @@ func (k *feature) validate() error {
 }
 
 func (k *feature) newSource(log *slog.Logger, onError func(error)) (overlay.Source, error) {
-	config, err := overlaykube.Config(k.Kubeconfig)
+	api, err := k.API()
 	if err != nil {
 		return nil, err
 	}
@@ -117,8 +167,9 @@ func (k *feature) newSource(log *slog.Logger, onError func(error)) (overlay.Sour
 			}
 		}
 	}
-	k.source, err = overlaykube.New(config, overlaykube.Options{
-		Log: log, OnError: onError, OnGood: func() { onError(nil) }, AddressTypes: k.AddressTypes,
+	k.source, err = overlaykube.New(api.Config, overlaykube.Options{
+		Informer: api.Nodes,
+		Log:      log, OnError: onError, OnGood: func() { onError(nil) }, AddressTypes: k.AddressTypes,
 		OnAdvertiseError: func(err error) { k.node.Warn("advertise", err) },
 		OnEventError:     onWrite("events"),
 		OnConditionError: onWrite("condition"),

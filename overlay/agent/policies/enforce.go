@@ -19,7 +19,7 @@ import (
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
 	"github.com/cnikit/cnikit/overlay/agent/internal/status"
 	"github.com/cnikit/cnikit/overlay/agent/internal/text"
-	overlaykube "github.com/cnikit/cnikit/overlay/kube"
+	"github.com/cnikit/cnikit/overlay/agent/kube"
 	"github.com/cnikit/cnikit/overlay/policy"
 	policykube "github.com/cnikit/cnikit/overlay/policy/kube"
 )
@@ -35,18 +35,18 @@ const planInterval = 50 * time.Millisecond
 
 // policies connects source, enforcer and gate.
 type policies struct {
-	node       *agent.Node
-	kubeconfig string
-	enforcer   *policy.Enforcer
-	gate       *gate
-	publisher  *policykube.Publisher // nil without Options.Publish
+	node      *agent.Node
+	cluster   *kube.Cluster
+	enforcer  *policy.Enforcer
+	gate      *gate
+	publisher *policykube.Publisher // nil without Options.Publish
 
 	trouble, peersTrouble atomic.Pointer[error] // of the source; a new pod does not wait for the Pods of other nodes
 	peersMissing          atomic.Bool
 }
 
-func startEnforcing(n *agent.Node, kubeconfig string, o Options) (_ agent.Hooks, err error) {
-	c, p := n.Config(), &policies{node: n, kubeconfig: kubeconfig}
+func startEnforcing(n *agent.Node, cluster *kube.Cluster, o Options) (_ agent.Hooks, err error) {
+	c, p := n.Config(), &policies{node: n, cluster: cluster}
 	p.enforcer, err = policy.New(policy.Config{
 		Node: c.Node, Network: c.Network, Bridge: c.Conflist.Bridge, OwnNode: o.OwnNode, Log: c.Log,
 	})
@@ -54,11 +54,11 @@ func startEnforcing(n *agent.Node, kubeconfig string, o Options) (_ agent.Hooks,
 		return agent.Hooks{}, err
 	}
 	if o.Publish {
-		config, err := overlaykube.Config(kubeconfig)
+		api, err := cluster.API()
 		if err != nil {
 			return agent.Hooks{}, err
 		}
-		if p.publisher, err = policykube.NewPublisher(config); err != nil {
+		if p.publisher, err = policykube.NewPublisher(api.Config); err != nil {
 			return agent.Hooks{}, err
 		}
 	}
@@ -97,12 +97,15 @@ func noted(field *atomic.Pointer[error]) error { return *cmp.Or(field.Load(), ne
 
 // follow runs the source.
 func (p *policies) follow(ctx context.Context, sink policy.Sink, o policykube.Options) error {
-	config, err := overlaykube.Config(p.kubeconfig)
+	api, err := p.cluster.API()
 	if err != nil {
 		return err
 	}
 	o.Node, o.PodCIDRs, o.Publisher = p.node.Config().Node, p.podCIDRsOf, p.publisher
-	source, err := policykube.New(config, o)
+	o.Informers = policykube.Informers{
+		Pods: api.Pods, NodePods: api.NodePods, Namespaces: api.Namespaces, NetworkPolicies: api.NetworkPolicies,
+	}
+	source, err := policykube.New(api.Config, o)
 	if err != nil {
 		return err
 	}

@@ -6,7 +6,8 @@
 // the agent warns that new pods are open until the kubelet reports their addresses. Faults are warnings, because the
 // rules in the kernel continue to work.
 //
-// The agent needs the rights list and watch on pods, namespaces and networkpolicies. docs/policy.md has the details.
+// The agent needs the rights list and watch on pods, namespaces and networkpolicies. It uses the informers of
+// [kube.API] where the program has them. docs/policy.md has the details.
 package policies
 
 import (
@@ -80,7 +81,7 @@ func (s *settings) configure(c *agent.Config) error {
 
 func (s *settings) start(n *agent.Node) (agent.Hooks, error) {
 	if s.on {
-		return startEnforcing(n, s.cluster.Kubeconfig, s.Options)
+		return startEnforcing(n, s.cluster, s.Options)
 	}
 	// The rules of an earlier agent would isolate the next pods with the same addresses.
 	return agent.Hooks{Run: func(ctx context.Context) error {
