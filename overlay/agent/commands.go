@@ -170,8 +170,9 @@ func statusCommand(o *options) cli.Command {
 		About: "print the state of the running agent, and a table of the nodes",
 		Text: `
 Prints readiness and faults of this node, and a line for each node: name, addresses, Pod
-CIDRs, path, the time since the agent saw it change, and the kinds of its problems. If the
-agent does not answer, it prints the status file and fails.`,
+CIDRs, path, the time since the agent saw it change, and the kinds of its problems. Then
+it prints the tables of optional features, such as extensions and their hooks. If the agent
+does not answer, it prints the status file and fails.`,
 		Flags: func(f *cli.Flags) {
 			f.Group(ownTitle, o.statusFlag, o.socketFlag, func(f *flag.FlagSet) {
 				f.BoolVar(&asJSON, "json", false, "print JSON, which also has the details of optional features")

@@ -64,6 +64,9 @@ type Hooks struct {
 	// Advertise publishes the values of this node to the other nodes. It is also called with unchanged values.
 	Advertise func(Advertisement)
 
+	// Tables returns tables for the command status, which calls it each time, from any goroutine. It may read the kernel.
+	Tables func() []Table
+
 	Problems func() []overlay.Problem   // returns problems with other nodes; called from any goroutine
 	OnRound  func(reconcile.Round)      // follows each round of the engine
 	OnChange func(overlay.Change)       // follows each change of the topology
@@ -75,6 +78,13 @@ type Metric struct {
 	Name, Help string
 	Labels     []string
 	Read       func(add func(value float64, labels ...string)) // called for each scrape, perhaps concurrently
+}
+
+// A Table is printed by the command status, unless it is empty. A missing or empty cell is printed as "-".
+type Table struct {
+	Name    string // in the output of -json
+	Columns []string
+	Rows    [][]string
 }
 
 // Status is the verdict of the agent on its node.

@@ -89,6 +89,13 @@ func (a *agent) serveOverview(w http.ResponseWriter, _ *http.Request) {
 		Report: a.lastReport(), Build: a.opts.build, Pod: os.Getenv("POD_NAME"), Flags: a.opts.flags.Arguments,
 		Nodes: a.changes.Nodes(a.wholeTopology()),
 	}
+	for _, h := range a.hooks {
+		if h.Tables != nil {
+			for _, t := range h.Tables() {
+				v.Tables = append(v.Tables, status.Table(t))
+			}
+		}
+	}
 	if err := a.health(); err != nil {
 		v.Ready, v.Reason = false, err.Error()
 	}

@@ -167,6 +167,7 @@ func TestOptionsOfRun(t *testing.T) {
 		"extensions/policy":         {"-extensions=directory -extension-policy=never", "is not a policy"},
 		"extensions/places":         {"-extensions=directory -extension-points=pods", "is not a place"},
 		"extensions/absolute":       {"-extensions=directory -bpf-dir=bpf", "is not an absolute path"},
+		"extensions/map memory":     {"-extensions=directory -extension-map-mib=0", "is out of range; use 1 to "},
 		"arguments are refused":     {"extra", `argument "extra": is not a flag; see "cnikit-agent help run"`},
 		"a switch has no argument":  {"-masquerade false", `write -flag=false`},
 		"unknown flags are refused": {"-nod b", `flag provided but not defined: -nod; see "cnikit-agent help run"`},

@@ -12,7 +12,6 @@ import (
 	"time"
 
 	"github.com/cilium/ebpf"
-	"github.com/cilium/ebpf/asm"
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/netif"
@@ -28,33 +27,26 @@ import (
 // entrypoints returns the programs for a place. The kernel forwards the packets of this network, so the programs pass
 // everything and exist only for their hooks.
 func (x *Host) entrypoints(kind extension.Kind, link netif.Link) extension.Attachment {
-	const tcNext, xdpPass, allow = -1, 2, 1
-	a := extension.Attachment{
-		Name: string(kind), Context: extension.Context{Kind: kind, Interface: link.Name},
-		Spec: &ebpf.CollectionSpec{Programs: map[string]*ebpf.ProgramSpec{}}, Points: attach.Points{},
-		Plan: datapath.Options{Counters: true},
-	}
-	add := func(name string, at attach.Point, p ebpf.ProgramSpec, verdict int32) {
-		p.Name, p.License = name, "Dual BSD/GPL" // linked hooks can call the helpers that need the GPL
-		p.Instructions = asm.Instructions{asm.Mov.Imm(asm.R0, verdict), asm.Return()}
-		a.Spec.Programs[name], a.Points[at] = &p, name
-	}
+	var points attach.Points
 	switch kind {
 	case extension.XDP:
-		add("xdp", attach.XDP{Interface: link.Index},
-			ebpf.ProgramSpec{Type: ebpf.XDP, AttachType: ebpf.AttachXDP, Flags: xdpFlags(link.MTU)}, xdpPass)
+		points = attach.Points{attach.XDP{Interface: link.Index}: "xdp"}
 	case extension.Socket:
-		for name, t := range map[string]ebpf.AttachType{
-			"connect4": ebpf.AttachCGroupInet4Connect, "connect6": ebpf.AttachCGroupInet6Connect,
-		} {
-			add(name, attach.Cgroup{Path: x.opts.Cgroup, Type: t},
-				ebpf.ProgramSpec{Type: ebpf.CGroupSockAddr, AttachType: t}, allow)
+		points = attach.Points{
+			attach.Cgroup{Path: x.opts.Cgroup, Type: ebpf.AttachCGroupInet4Connect}: "connect4",
+			attach.Cgroup{Path: x.opts.Cgroup, Type: ebpf.AttachCGroupInet6Connect}: "connect6",
 		}
 	default:
-		add("from_"+string(kind), x.tcPoint(link, false), ebpf.ProgramSpec{Type: ebpf.SchedCLS}, tcNext)
-		add("to_"+string(kind), x.tcPoint(link, true), ebpf.ProgramSpec{Type: ebpf.SchedCLS}, tcNext)
+		points = attach.Points{x.tcPoint(link, false): "from_" + string(kind), x.tcPoint(link, true): "to_" + string(kind)}
 	}
-	return a
+	spec, _ := attach.PassAll(points) // it supports these points
+	if kind == extension.XDP {
+		spec.Programs["xdp"].Flags = xdpFlags(link.MTU)
+	}
+	return extension.Attachment{
+		Name: string(kind), Context: extension.Context{Kind: kind, Interface: link.Name}, Spec: spec, Points: points,
+		Plan: datapath.Options{Counters: true},
+	}
 }
 
 // xdpFlags returns BPF_F_XDP_HAS_FRAGS for jumbo frames, which drivers do not keep in one buffer.
@@ -65,11 +57,16 @@ func xdpFlags(mtu int) uint32 {
 	return 0
 }
 
+// filterPriority leaves the low numbers to other tools, which usually take 1.
+const filterPriority = 155
+
+// tcPoint is the first in a TCX list, because each earlier program can skip the hooks. The entrypoints do not skip
+// later programs unless a hook does.
 func (x *Host) tcPoint(link netif.Link, egress bool) attach.Point {
 	if x.lacksTCX.Load() {
-		return attach.Clsact{Interface: link.Index, Egress: egress, Priority: 155} // other tools usually take 1
+		return attach.Clsact{Interface: link.Index, Egress: egress, Priority: filterPriority}
 	}
-	return attach.TCX{Interface: link.Index, Egress: egress}
+	return attach.TCX{Interface: link.Index, Egress: egress, Before: "*"}
 }
 
 func placeOf(pod server.Attachment) string { return "pod/" + pod.ContainerID + "/" + pod.IfName }
@@ -123,6 +120,7 @@ func (x *Host) attachPod(ctx context.Context, host *extension.Host, pod server.A
 func (x *Host) podRemoved(ctx context.Context, pod server.Attachment) error {
 	x.pods.Delete(placeOf(pod))
 	x.refused.Delete(placeOf(pod))
+	x.attached.Delete(placeOf(pod))
 	host, err := x.awaitHost(ctx)
 	if host == nil {
 		return err
@@ -194,7 +192,7 @@ func (x *Host) podCheck(ctx context.Context, pod server.Attachment) error {
 			err = errors.Join(err, fmt.Errorf("entrypoint %s: %w", p.Program, p.Err))
 		}
 	}
-	return err
+	return x.adviser.error(err)
 }
 
 func (x *Host) watchDevices(ctx context.Context) error {
@@ -210,7 +208,7 @@ func (x *Host) watchDevices(ctx context.Context) error {
 func (x *Host) followDevices(ctx context.Context, host *extension.Host) error {
 	attached := map[extension.Kind]netif.Link{}
 	for _, kind := range []extension.Kind{extension.Overlay, extension.Device, extension.XDP, extension.Socket} {
-		if slices.Contains(x.kinds(), kind) || kind == extension.Socket && x.opts.Cgroup != "" {
+		if slices.Contains(x.places(), kind) {
 			attached[kind] = netif.Link{}
 		} else if err := host.Detach(ctx, string(kind)); err != nil {
 			x.config.Log.Warn("unused entrypoints stay", "error", err)
@@ -239,7 +237,8 @@ func (x *Host) followDevices(ctx context.Context, host *extension.Host) error {
 // attach records a refusal if the host does not keep the attachment. Otherwise the host repeats a failed
 // load by itself.
 func (x *Host) attach(ctx context.Context, host *extension.Host, a extension.Attachment) error {
-	err := host.Attach(ctx, a)
+	x.attached.Store(a.Name, a.Points)
+	err := x.adviser.error(host.Attach(ctx, a))
 	kept := err == nil ||
 		slices.ContainsFunc(host.Status().Attachments, func(s extension.AttachmentStatus) bool { return s.Name == a.Name })
 	var changed bool

@@ -12,6 +12,7 @@ import (
 	"flag"
 	"fmt"
 	"maps"
+	"math"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -22,12 +23,16 @@ import (
 	"github.com/cnikit/cnikit/datapath/attach"
 	"github.com/cnikit/cnikit/datapath/extension"
 	"github.com/cnikit/cnikit/overlay/agent"
+	"github.com/cnikit/cnikit/overlay/agent/internal/cli"
 	nodehost "github.com/cnikit/cnikit/overlay/agent/internal/host"
 	"github.com/cnikit/cnikit/overlay/agent/internal/text"
 )
 
 // sourceDirectory is the built-in source.
 const sourceDirectory = "directory"
+
+// maxMapMiB is 1 TiB, or the most that an int can hold in bytes.
+const maxMapMiB = min(1<<20, math.MaxInt>>20)
 
 // Options are the defaults of the flags in the comments.
 type Options struct {
@@ -42,6 +47,7 @@ type Options struct {
 	Points []extension.Kind    // -extension-points: the places for hooks; default pod, overlay and device
 	Cgroup string              // -extension-cgroup: directory of cgroup2 whose calls of connect get hooks; default none
 	BPFDir string              // -bpf-dir: in a bpffs; default /sys/fs/bpf/cnikit-NETWORK
+	MapMiB int                 // -extension-map-mib: the limit for the full maps of each linked object; default 64
 }
 
 // A Host runs the extensions of one agent. Its methods are safe for concurrent use.
@@ -52,20 +58,23 @@ type Host struct {
 	node    *agent.Node
 	config  agent.Config
 	list    extension.Source
+	adviser adviser
 	moved   chan struct{} // the devices may have changed
 	changed chan struct{} // the status of the host has changed
 	tried   chan struct{} // closed when the first host runs or has failed
 
 	host       atomic.Pointer[extension.Host]        // nil while this node cannot run one
 	registered atomic.Pointer[[]extension.Extension] // the last list of the source; nil: unknown
+	hazards    atomic.Pointer[[]string]              // the warnings of followHazards
 	lacksTCX   atomic.Bool
 	pods       sync.Map // name of a place to its server.Attachment
+	attached   sync.Map // name of a place to its attach.Points
 	refused    sync.Map // name of a place to the reason why the host has not kept it
 }
 
 // New returns a host for [Host.Feature]. It does not do I/O.
 func New(o Options) *Host {
-	o.Dir = cmp.Or(o.Dir, "/run/cnikit/extensions")
+	o.Dir, o.MapMiB = cmp.Or(o.Dir, "/run/cnikit/extensions"), cmp.Or(o.MapMiB, 64)
 	x := &Host{
 		opts: o, points: "pod,overlay,device", moved: make(chan struct{}, 1), changed: make(chan struct{}, 1),
 		tried: make(chan struct{}),
@@ -97,6 +106,8 @@ func (x *Host) define(f *flag.FlagSet) {
 		"`policy` for the source directory: Always, Eventually or BestEffort (default: Eventually)")
 	f.BoolVar(&o.Each.Link, "extension-link", o.Each.Link,
 		"for the source directory: link the code of extensions, and load it with the agent's capabilities")
+	f.Var((*cli.Number)(&o.MapMiB), "extension-map-mib",
+		"limit in `MiB` for the maps of each linked extension when they are full; the agent's cgroup pays for them")
 	f.StringVar(&x.points, "extension-points", x.points,
 		"`places` for hooks, separated by commas: pod, overlay, and on the underlay device and xdp")
 	f.StringVar(&o.Cgroup, "extension-cgroup", o.Cgroup, "cgroup2 `directory` whose calls of connect get hooks")
@@ -122,6 +133,10 @@ func (x *Host) configure(c *agent.Config) error {
 		return &cni.FieldError{
 			Key: "-extension-policy", Value: x.opts.Each.Policy, Reason: "is not a policy",
 			Fix: "use Always, Eventually or BestEffort",
+		}
+	case x.opts.MapMiB < 1 || x.opts.MapMiB > maxMapMiB:
+		return &cni.FieldError{
+			Key: "-extension-map-mib", Value: x.opts.MapMiB, Reason: "is out of range", Fix: fmt.Sprint("use 1 to ", maxMapMiB),
 		}
 	}
 	for _, kind := range x.kinds() {
@@ -150,6 +165,14 @@ func (x *Host) kinds() (kinds []extension.Kind) {
 	return kinds
 }
 
+// places returns kinds, and the cgroup.
+func (x *Host) places() []extension.Kind {
+	if x.opts.Cgroup != "" {
+		return append(x.kinds(), extension.Socket)
+	}
+	return x.kinds()
+}
+
 func (x *Host) check(context.Context, agent.Config) error {
 	if x.opts.Source == "" {
 		return nil
@@ -158,7 +181,7 @@ func (x *Host) check(context.Context, agent.Config) error {
 	if err == nil && x.opts.Source == sourceDirectory && !x.opts.Each.Link && support.Freplace != nil {
 		err = fmt.Errorf("-extensions: %w with -extension-link", support.Freplace)
 	}
-	errs := []error{err}
+	errs := []error{err, x.ownCgroup()}
 	if !inBPFFS(x.opts.BPFDir) {
 		errs = append(errs, fmt.Errorf("-bpf-dir: %s is not in a bpf file system; "+
 			"run mount -t bpf bpf /sys/fs/bpf on the node, and then restart an agent in a container", x.opts.BPFDir))
@@ -172,7 +195,7 @@ func (x *Host) check(context.Context, agent.Config) error {
 }
 
 func (x *Host) start(n *agent.Node) (_ agent.Hooks, err error) {
-	x.node, x.config = n, n.Config()
+	x.node, x.config, x.adviser = n, n.Config(), newAdviser(x.opts.Source)
 	var source extension.Source = extension.Directory{Path: x.opts.Dir, Each: x.opts.Each}
 	switch x.opts.Source {
 	case "":
@@ -186,7 +209,7 @@ func (x *Host) start(n *agent.Node) (_ agent.Hooks, err error) {
 	x.list = notedSource{source, &x.registered}
 	return agent.Hooks{
 		Run: x.run, PodAdded: x.podAdded, PodRemoved: x.podRemoved, PodCheck: x.podCheck, Optional: x.neverRequired,
-		Warnings: x.warnings, Details: x.details,
+		Warnings: x.warnings, Details: x.details, Tables: x.tables,
 		OnStatus: func(agent.Status, *agent.Status) { nodehost.Nudge(x.moved) },
 	}, nil
 }

@@ -5,8 +5,8 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"log/slog"
 	"slices"
-	"strings"
 	"sync"
 	"sync/atomic"
 
@@ -14,7 +14,6 @@ import (
 	"github.com/cnikit/cnikit/datapath/extension"
 	nodehost "github.com/cnikit/cnikit/overlay/agent/internal/host"
 	"github.com/cnikit/cnikit/overlay/agent/internal/status"
-	"github.com/cnikit/cnikit/overlay/agent/internal/text"
 )
 
 // notedSource keeps the last list of a source.
@@ -49,7 +48,7 @@ func (x *Host) required() bool {
 
 // retry repeats a part after each error, which is a warning meanwhile.
 func (x *Host) retry(ctx context.Context, part string, run func(context.Context) error) {
-	status.Retry(ctx, part, status.QuickRetry, func(err error) { x.node.Warn(part, err) }, run)
+	status.Retry(ctx, part, status.QuickRetry, func(err error) { x.node.Warn(part, x.adviser.error(err)) }, run)
 }
 
 const extensionsPart = "-extensions" // its name in warnings
@@ -102,7 +101,8 @@ func (x *Host) standBy(ctx context.Context) (stop func()) {
 // runHost runs a new host until ctx ends or a part fails. It calls started when the host takes attachments.
 func (x *Host) runHost(ctx context.Context, started func()) error {
 	host, err := extension.NewHost(extension.Options{
-		Root: x.opts.BPFDir, Sources: []extension.Source{x.list}, Log: x.config.Log,
+		Root: x.opts.BPFDir, Sources: []extension.Source{x.list}, Limits: extension.Limits{MapBytes: x.opts.MapMiB << 20},
+		Log:     slog.New(advisedLog{x.config.Log.Handler(), x.adviser}),
 		OnEvent: func(extension.Event) { nodehost.Nudge(x.changed) },
 	})
 	if err != nil {
@@ -124,93 +124,10 @@ func (x *Host) runHost(ctx context.Context, started func()) error {
 		started()
 		start(x.watchDevices)
 		start(x.followStatus)
+		start(func(ctx context.Context) error { return x.followHazards(ctx, host) })
 		start(func(ctx context.Context) error { return x.followDevices(ctx, host) })
 		start(func(ctx context.Context) error { return x.followPods(ctx, host) })
 	}
 	running.Wait()
 	return context.Cause(ctx)
-}
-
-// Status returns the state of extensions and places, for package datapath/extension/metrics. All extensions count as
-// failing while this node cannot run them.
-func (x *Host) Status() (s extension.Status) {
-	if host := x.host.Load(); host != nil {
-		return host.Status()
-	}
-	if list := x.registered.Load(); list != nil {
-		for _, e := range *list {
-			s.Extensions = append(s.Extensions, extension.Health{Extension: e, Err: errNoHost})
-		}
-	}
-	return s
-}
-
-var errNoHost = errors.New("this node cannot run extensions, see the warnings of its agent")
-
-// Attachments returns the attached programs, for package datapath/metrics.
-func (x *Host) Attachments() ([]attach.Status, error) {
-	if host := x.host.Load(); host != nil {
-		return host.List()
-	}
-	return nil, nil
-}
-
-func (x *Host) followStatus(ctx context.Context) error {
-	for {
-		select {
-		case <-ctx.Done():
-			return nil
-		case <-x.changed:
-			x.node.Refresh()
-		}
-	}
-}
-
-// warnings has one text for each extension that fails, however many pods it affects.
-func (x *Host) warnings() []string {
-	host := x.host.Load()
-	if host == nil {
-		return nil // run reports the cause
-	}
-	s := host.Status()
-	errs, named := []error{s.Err, x.firstRefusal()}, map[string]bool{}
-	for _, e := range s.Extensions {
-		if e.Err != nil {
-			errs, named[e.Name] = append(errs, &extension.Error{Extension: e.Name, Err: e.Err}), true
-		}
-	}
-	for _, a := range s.Attachments {
-		for _, u := range a.Extensions {
-			if u.Err != nil && !named[u.Name] {
-				errs, named[u.Name] = append(errs, u.Err), true
-			}
-		}
-		if a.Err != nil && !errors.As(a.Err, new(*extension.Error)) && !named[""] {
-			errs, named[""] = append(errs, fmt.Errorf("entrypoints of %s: %w", a.Name, a.Err)), true
-		}
-	}
-	return text.Causes(errs...)
-}
-
-// hookedPlace is an attachment in the status file.
-type hookedPlace struct {
-	Interface  string                        `json:"interface,omitempty"`
-	Pod        string                        `json:"pod,omitempty"`
-	State      extension.State               `json:"state"`
-	Generation int                           `json:"generation"`
-	Extensions map[string]extension.UseState `json:"extensions,omitempty"`
-}
-
-func (x *Host) details() any {
-	places := map[string]hookedPlace{}
-	for _, a := range x.Status().Attachments {
-		places[a.Name] = hookedPlace{
-			a.Context.Interface, strings.Trim(a.Context.PodNamespace+"/"+a.Context.PodName, "/"), a.State, a.Generation,
-			map[string]extension.UseState{},
-		}
-		for _, u := range a.Extensions {
-			places[a.Name].Extensions[u.Name] = u.State
-		}
-	}
-	return places
 }

@@ -11,6 +11,7 @@ import (
 	"net/http"
 	"net/netip"
 	"slices"
+	"strings"
 	"sync"
 	"text/tabwriter"
 	"time"
@@ -25,10 +26,11 @@ import (
 // each change of a node would cause a write.
 type Overview struct {
 	Report
-	Build string   `json:"build,omitempty"`
-	Pod   string   `json:"pod,omitempty"`
-	Flags []string `json:"flags,omitempty"`
-	Nodes []Node   `json:"nodes,omitempty"` // sorted by name
+	Build  string   `json:"build,omitempty"`
+	Pod    string   `json:"pod,omitempty"`
+	Flags  []string `json:"flags,omitempty"`
+	Nodes  []Node   `json:"nodes,omitempty"`  // sorted by name
+	Tables []Table  `json:"tables,omitempty"` // of features
 }
 
 // A Node is a row in the table of the nodes.
@@ -120,18 +122,47 @@ func (v Overview) Print(to io.Writer) error {
 	if v.Omitted > 0 {
 		fmt.Fprintf(to, "and %d more\n", v.Omitted)
 	}
-	if len(v.Nodes) == 0 {
-		return nil
+	var err error
+	for _, t := range append([]Table{v.nodeTable()}, v.Tables...) {
+		err = cmp.Or(err, t.print(to))
 	}
-	table := tabwriter.NewWriter(to, 0, 0, 2, ' ', 0)
-	fmt.Fprintln(table, "\nNAME\tADDRESSES\tPOD CIDRS\tPATH\tLAST CHANGE\tPROBLEMS")
+	return err
+}
+
+func (v Overview) nodeTable() Table {
+	t := Table{Columns: []string{"NAME", "ADDRESSES", "POD CIDRS", "PATH", "LAST CHANGE", "PROBLEMS"}}
 	for _, n := range v.Nodes {
-		age := "-"
+		age := ""
 		if !n.Changed.IsZero() {
 			age = time.Since(n.Changed).Round(time.Second).String()
 		}
-		fmt.Fprintf(table, "%s\t%s\t%s\t%s\t%s\t%s\n", text.Word(cmp.Or(n.Name, "-")), text.Cell(n.Addresses),
-			text.Cell(n.PodCIDRs), text.Word(n.Path), age, text.Word(text.Cell(n.Problems)))
+		t.Rows = append(t.Rows,
+			[]string{n.Name, text.Cell(n.Addresses), text.Cell(n.PodCIDRs), n.Path, age, text.Cell(n.Problems)})
+	}
+	return t
+}
+
+// A Table is a table of the overview.
+type Table struct {
+	Name    string     `json:"name"`
+	Columns []string   `json:"columns"`
+	Rows    [][]string `json:"rows"`
+}
+
+// print writes each cell as one word, so that scripts can split the columns.
+func (t Table) print(to io.Writer) error {
+	if len(t.Rows) == 0 {
+		return nil
+	}
+	table := tabwriter.NewWriter(to, 0, 0, 2, ' ', 0)
+	fmt.Fprint(table, "\n", strings.Join(t.Columns, "\t"), "\n")
+	for _, row := range t.Rows {
+		cells := make([]string, len(t.Columns))
+		copy(cells, row)
+		for i, cell := range cells {
+			cells[i] = text.Word(cmp.Or(cell, "-"))
+		}
+		fmt.Fprintln(table, strings.Join(cells, "\t"))
 	}
 	return table.Flush()
 }

@@ -1,0 +1,148 @@
+package extensions
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+	"os"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/cnikit/cnikit/datapath/attach"
+	"github.com/cnikit/cnikit/datapath/extension"
+	nodehost "github.com/cnikit/cnikit/overlay/agent/internal/host"
+	"github.com/cnikit/cnikit/overlay/agent/internal/status"
+	"github.com/cnikit/cnikit/overlay/agent/internal/text"
+)
+
+// followHazards looks for the reasons why hooks do not run although all entrypoints are attached.
+func (x *Host) followHazards(ctx context.Context, host *extension.Host) error {
+	defer x.hazards.Store(nil)
+	idle := idleness{}
+	for again := time.Tick(status.QuickRetry); ; {
+		s := host.Status()
+		found := text.Causes(append(idle.faults(s, x.places(), time.Now()),
+			x.overtaken(s), x.ownCgroup(), x.bandwidthConflict(x.node.Conflist()))...)
+		if before := x.hazards.Swap(&found); before == nil || !slices.Equal(*before, found) {
+			x.node.Refresh()
+		}
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-again:
+		}
+	}
+}
+
+// hasHooks reports whether the hooks of an extension run at a place.
+func hasHooks(u extension.Use) bool {
+	return u.State == extension.Attached || u.State == extension.Cached
+}
+
+func requiredNames(s extension.Status) (names []string) {
+	for _, e := range s.Extensions {
+		if e.Policy == extension.Always {
+			names = append(names, e.Name)
+		}
+	}
+	return names
+}
+
+// idleness has the time since which each required extension has answered without hooks everywhere.
+type idleness map[string]time.Time
+
+// withoutPods is the time for which a node without pods reports an idle extension. The extension may want only pods,
+// and some nodes never have one, so the warning ends before it causes an alert.
+const withoutPods = 5 * time.Minute
+
+func (idle idleness) faults(s extension.Status, places []extension.Kind, now time.Time) (faults []error) {
+	before := maps.Clone(idle)
+	clear(idle)
+	hasPods := slices.ContainsFunc(s.Attachments,
+		func(a extension.AttachmentStatus) bool { return a.Context.Kind == extension.Pod })
+	for _, name := range requiredNames(s) {
+		if !unusedEverywhere(s, name) {
+			continue
+		}
+		idle[name] = cmp.Or(before[name], now)
+		const format = "extension %q has the policy Always, but does not hook anything at the places %s; %s" +
+			"compare the entrypoints that it expects with docs/extension.md, " +
+			"or add its place with -extension-points or -extension-cgroup"
+		if hasPods || !slices.Contains(places, extension.Pod) {
+			faults = append(faults, fmt.Errorf(format, name, text.Cell(places), ""))
+		} else if now.Sub(idle[name]) < withoutPods {
+			faults = append(faults, fmt.Errorf(format, name, text.Cell(places), "unless it waits for the first pod, "))
+		}
+	}
+	return faults
+}
+
+func unusedEverywhere(s extension.Status, name string) bool {
+	return len(s.Attachments) > 0 && !slices.ContainsFunc(s.Attachments, func(a extension.AttachmentStatus) bool {
+		return !slices.ContainsFunc(a.Extensions,
+			func(u extension.Use) bool { return u.Name == name && u.State == extension.Unused })
+	})
+}
+
+// overtaken reports a foreign program that can skip the hooks of a required extension. The agent does not move to the
+// front again by itself, because the other tool may do the same.
+func (x *Host) overtaken(s extension.Status) error {
+	required := requiredNames(s)
+	for _, a := range s.Attachments {
+		points, _ := x.attached.Load(a.Name)
+		if points == nil || !slices.ContainsFunc(a.Extensions,
+			func(u extension.Use) bool { return hasHooks(u) && slices.Contains(required, u.Name) }) {
+			continue
+		}
+		var names []string
+		for point, entrypoint := range points.(attach.Points) {
+			ahead, _ := attach.Ahead(point, entrypoint) // the host reports a point that it cannot read
+			for _, p := range ahead {
+				names = append(names, strconv.Quote(p.Name))
+			}
+		}
+		if len(names) == 0 {
+			continue
+		}
+		advice := "make its tool attach it last, or restart the agent, which then goes first"
+		if x.lacksTCX.Load() {
+			advice = fmt.Sprint("give its TC filter a priority above ", filterPriority)
+		}
+		return fmt.Errorf("-extensions: the program %s runs first on %s, and can skip hooks with the policy Always; %s",
+			slices.Min(names), a.Context.Interface, advice)
+	}
+	return nil
+}
+
+// ownCgroup reports a cgroup that has the agent itself, and is not the root of the node. A container with a private
+// cgroup namespace sees its own cgroup at /sys/fs/cgroup.
+func (x *Host) ownCgroup() error {
+	if x.opts.Cgroup == "" || !nodehost.HasFile(x.opts.Cgroup, "cgroup.type") { // only the root lacks this file
+		return nil
+	}
+	members, _ := os.ReadFile(filepath.Join(x.opts.Cgroup, "cgroup.procs"))
+	if !slices.Contains(strings.Fields(string(members)), strconv.Itoa(os.Getpid())) {
+		return nil
+	}
+	return fmt.Errorf("-extension-cgroup: %s is the agent's own cgroup, as in a private cgroup namespace, so the hooks "+
+		"miss the pods; mount the node's /sys/fs/cgroup at another path, and name that", x.opts.Cgroup)
+}
+
+// bandwidthConflict reports the reference plugin bandwidth on a kernel without TCX. It needs the qdisc ingress, and a
+// link cannot have both that and clsact.
+func (x *Host) bandwidthConflict(conflist []byte) error {
+	type plugin struct{ Type string }
+	var list struct{ Plugins []plugin }
+	if !x.lacksTCX.Load() || !slices.Contains(x.kinds(), extension.Pod) || json.Unmarshal(conflist, &list) != nil ||
+		!slices.Contains(list.Plugins, plugin{"bandwidth"}) {
+		return nil
+	}
+	return errors.New("-extension-points: before Linux 6.6 the hooks of pods exclude the plugin bandwidth, so pods with " +
+		"a limit for egress do not start; upgrade the kernel, or remove pod from -extension-points")
+}

@@ -1,0 +1,166 @@
+package extensions
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/cnikit/cnikit/datapath/attach"
+	"github.com/cnikit/cnikit/datapath/extension"
+	"github.com/cnikit/cnikit/overlay/agent"
+	"github.com/cnikit/cnikit/overlay/agent/internal/text"
+)
+
+// Status returns the state of extensions and places, for package datapath/extension/metrics. All extensions count as
+// failing while this node cannot run them.
+func (x *Host) Status() (s extension.Status) {
+	if host := x.host.Load(); host != nil {
+		s = host.Status()
+		x.adviser.health(s.Extensions)
+		return s
+	}
+	if list := x.registered.Load(); list != nil {
+		for _, e := range *list {
+			s.Extensions = append(s.Extensions, extension.Health{Extension: e, Err: errNoHost})
+		}
+	}
+	return s
+}
+
+var errNoHost = errors.New("this node cannot run extensions, see the warnings of its agent")
+
+// Attachments returns the attached programs, for package datapath/metrics.
+func (x *Host) Attachments() ([]attach.Status, error) {
+	if host := x.host.Load(); host != nil {
+		return host.List()
+	}
+	return nil, nil
+}
+
+func (x *Host) followStatus(ctx context.Context) error {
+	for {
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-x.changed:
+			x.node.Refresh()
+		}
+	}
+}
+
+// warnings has one text for each extension that fails, however many pods it affects.
+func (x *Host) warnings() []string {
+	host := x.host.Load()
+	if host == nil {
+		return nil // run reports the cause
+	}
+	s := host.Status()
+	errs, named := []error{s.Err, x.firstRefusal()}, map[string]bool{}
+	for _, e := range s.Extensions {
+		if e.Err != nil {
+			errs, named[e.Name] = append(errs, &extension.Error{Extension: e.Name, Err: e.Err}), true
+		}
+	}
+	for _, a := range s.Attachments {
+		for _, u := range a.Extensions {
+			if u.Err != nil && !named[u.Name] {
+				errs, named[u.Name] = append(errs, u.Err), true
+			}
+		}
+		if a.Err != nil && !errors.As(a.Err, new(*extension.Error)) && !named[""] {
+			errs, named[""] = append(errs, fmt.Errorf("entrypoints of %s: %w", a.Name, a.Err)), true
+		}
+	}
+	lines := text.Causes(errs...)
+	for i, line := range lines {
+		lines[i] = x.adviser.text(line)
+	}
+	return append(lines, *cmp.Or(x.hazards.Load(), new([]string))...)
+}
+
+// hookedPlace is an attachment in the status file.
+type hookedPlace struct {
+	Interface  string                        `json:"interface,omitempty"`
+	Pod        string                        `json:"pod,omitempty"`
+	State      extension.State               `json:"state"`
+	Generation int                           `json:"generation"`
+	Extensions map[string]extension.UseState `json:"extensions,omitempty"`
+}
+
+func (x *Host) details() any {
+	places := map[string]hookedPlace{}
+	for _, a := range x.Status().Attachments {
+		places[a.Name] = hookedPlace{
+			a.Context.Interface, podName(a.Context), a.State, a.Generation, map[string]extension.UseState{},
+		}
+		for _, u := range a.Extensions {
+			places[a.Name].Extensions[u.Name] = u.State
+		}
+	}
+	return places
+}
+
+func podName(c extension.Context) string { return strings.Trim(c.PodNamespace+"/"+c.PodName, "/") }
+
+// tables lists the extensions, and the hooks of each place with the counts of the kernel.
+func (x *Host) tables() []agent.Table {
+	s := x.Status()
+	loaded, _ := x.Attachments() // the warnings have the attachments that cannot be read
+	return []agent.Table{extensionTable(s), hookTable(s, loaded)}
+}
+
+func extensionTable(s extension.Status) agent.Table {
+	t := agent.Table{Name: "extensions", Columns: []string{"EXTENSION", "POLICY", "VERSION", "PROCESS", "PLACES"}}
+	for _, e := range s.Extensions {
+		process, counts := "up", map[extension.UseState]int{}
+		if e.Err != nil {
+			process = "down"
+		}
+		for _, a := range s.Attachments {
+			for _, u := range a.Extensions {
+				if u.Name == e.Name {
+					counts[u.State]++
+				}
+			}
+		}
+		var places []string
+		for state, n := range counts {
+			places = append(places, fmt.Sprintf("%s=%d", state, n))
+		}
+		slices.Sort(places)
+		t.Rows = append(t.Rows, []string{e.Name, string(e.Policy), e.Serving, process, strings.Join(places, ",")})
+	}
+	return t
+}
+
+// hookTable has the hooks of a place in the order in which they run, and one row for a place without hooks.
+func hookTable(s extension.Status, loaded []attach.Status) agent.Table {
+	t := agent.Table{
+		Name: "hooks", Columns: []string{"PLACE", "INTERFACE", "STATE", "ENTRYPOINT", "HOOK", "KIND", "RUNS", "TERMINATIONS"},
+	}
+	kernel := map[string]attach.Status{}
+	for _, l := range loaded {
+		kernel[l.Name] = l
+	}
+	for _, a := range s.Attachments {
+		place, l := []string{a.Name, a.Context.Interface, string(a.State)}, kernel[a.Name]
+		if name := podName(a.Context); name != "" {
+			place[0] = "pod/" + name
+		}
+		if len(l.Hooks) == 0 {
+			t.Rows = append(t.Rows, place)
+		}
+		for i, h := range l.Hooks {
+			row := slices.Concat(place, []string{h.Entrypoint, h.Owner + "/" + h.Name, h.Kind.String()})
+			if i < len(l.Counters) {
+				row = append(row, fmt.Sprint(l.Counters[i].Runs), fmt.Sprint(l.Counters[i].Terminations))
+			}
+			t.Rows = append(t.Rows, row)
+		}
+	}
+	slices.SortStableFunc(t.Rows, func(a, b []string) int { return slices.Compare(a[:2], b[:2]) })
+	return t
+}
