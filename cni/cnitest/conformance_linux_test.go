@@ -57,6 +57,7 @@ func peers() []peer {
 		{name: "cnikit-bridge", needs: []string{"bridge", "veth"}},
 		{name: "cnikit-ptp", needs: veth},
 		{name: "cnikit-portmap", needs: veth},
+		{name: "cnikit-bandwidth", needs: []string{"ifb", "veth"}},
 		{name: "cnikit-ipam"},
 	}
 }
@@ -323,6 +324,7 @@ func TestNetworkForOneContainer(t *testing.T) {
 	want := map[string]cnitest.Verdict{
 		"concurrency/add": cnitest.Skipped, "concurrency/storm": cnitest.Skipped, "add/second-interface": cnitest.Skipped,
 		"protocol/arguments": cnitest.Skipped, "delegation/del": cnitest.Kept, "del/repeated": cnitest.Broken,
+		"del/leaves-nothing": cnitest.Kept,
 	}
 	p := named(t, "host-device")
 	report, err := p.examineHere(t, peerDirs(t, p, named(t, "host-local")),

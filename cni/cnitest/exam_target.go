@@ -74,7 +74,7 @@ func knownProfile(plugin string) Profile {
 	case "host-local", "static", "dhcp", "whereabouts", "cnikit-ipam":
 		return ProfileIPAM
 	case "loopback", "portmap", "cnikit-portmap", "tuning", "firewall", "bandwidth", "sbr", "vrf", "route-override",
-		"istio-cni", "linkerd-cni", "egress-cni":
+		"cnikit-bandwidth", "istio-cni", "linkerd-cni", "egress-cni":
 		return ProfileChained
 	case "multus", "multus-shim", "flannel":
 		return ProfileMeta
@@ -147,6 +147,14 @@ const ptpConfig = `{"type": "TYPE", "ipMasq": true, "ipam": ADDRESSES}`
 
 const portmapConfig = `{"type": "TYPE", "snat": true, "capabilities": {"portMappings": true}}`
 
+const bandwidthConfig = `{
+  "type": "TYPE",
+  "ingressRate": 8000000,
+  "ingressBurst": 8000000,
+  "egressRate": 8000000,
+  "egressBurst": 8000000
+}`
+
 // defaultAddresses is the ipam object for IPAM plugins like host-local.
 const defaultAddresses = `{
     "type": %q,
@@ -186,17 +194,12 @@ var defaults = map[string]string{
   "sysctl": {"net.ipv4.conf.IFNAME.arp_filter": "1"},
   "dataDir": "{{dir}}"
 }`,
-	"firewall": `{"type": "TYPE"}`,
-	"bandwidth": `{
-  "type": "TYPE",
-  "ingressRate": 8000000,
-  "ingressBurst": 8000000,
-  "egressRate": 8000000,
-  "egressBurst": 8000000
-}`,
-	"sbr":            `{"type": "TYPE"}`,
-	"route-override": `{"type": "TYPE", "addroutes": [{"dst": "198.51.100.0/24"}]}`,
-	"vrf":            `{"type": "TYPE", "vrfname": "cnitest"}`,
+	"firewall":         `{"type": "TYPE"}`,
+	"bandwidth":        bandwidthConfig,
+	"cnikit-bandwidth": bandwidthConfig,
+	"sbr":              `{"type": "TYPE"}`,
+	"route-override":   `{"type": "TYPE", "addroutes": [{"dst": "198.51.100.0/24"}]}`,
+	"vrf":              `{"type": "TYPE", "vrfname": "cnitest"}`,
 }
 
 // unservable has the well-known types without a default, with the reason.

@@ -15,6 +15,7 @@ func TestKnownTypesHaveTargets(t *testing.T) {
 	require.Subset(t, cnitest.KnownTypes(), []string{
 		"bridge", "ptp", "macvlan", "ipvlan", "vlan", "host-local", "static", "loopback", "portmap", "tuning", "firewall",
 		"bandwidth", "sbr", "vrf", "route-override", "cnikit-bridge", "cnikit-ipam", "cnikit-ptp", "cnikit-portmap",
+		"cnikit-bandwidth",
 	})
 	for _, plugin := range cnitest.KnownTypes() {
 		t.Run(plugin, func(t *testing.T) {

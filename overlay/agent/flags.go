@@ -90,6 +90,8 @@ func (o *options) contentFlags(f *flag.FlagSet) {
 	f.StringVar(&o.files.TemplateFile, "conflist-template", "", "`file` with a template that replaces the default "+
 		"conflist, see package cni/install; it is read at the start, and may be absent")
 	f.StringVar(&o.DataDir, "data-dir", o.DataDir, "`directory` of the address leases")
+	f.BoolVar(&o.files.Bandwidth, "bandwidth", false, "chain cnikit-bandwidth, which limits new pods by their "+
+		"annotations kubernetes.io/ingress-bandwidth and kubernetes.io/egress-bandwidth")
 	f.BoolVar(&o.files.DisableGC, "disable-gc", false, "tell runtimes not to send GC; set it if two runtimes share "+
 		"the conflist, because each would free the addresses of the other's pods")
 }

@@ -110,7 +110,7 @@ func completePath() error {
 func (t *target) possible() error {
 	kinds := map[string][]string{
 		"bridge": {"bridge"}, "cnikit-bridge": {"bridge"}, "macvlan": {"macvlan"}, "ipvlan": {"ipvlan"},
-		"vlan": {"vlan"}, "dummy": {"dummy"}, "vrf": {"vrf"}, "bandwidth": {"ifb"},
+		"vlan": {"vlan"}, "dummy": {"dummy"}, "vrf": {"vrf"}, "bandwidth": {"ifb"}, "cnikit-bandwidth": {"ifb"},
 	}
 	err := cnitest.Supports(append([]string{"veth"}, kinds[t.Plugin]...)...)
 	if err != nil {

@@ -118,6 +118,8 @@ ip -n a link add eth0 type veth peer name peer; call ADD a "\"type\": \"tap\", $
 device='"type": "host-device", "device": "cable", '$ipam
 title "del/never-added, del/repeated: host-device fails without its interface"
 call DEL b "$device"; call ADD a "$device"; call DEL a "$device"; call DEL a "$device"
+title "faults/interface-renamed: host-device does not return the device"
+call ADD a "$device"; ip -n a link set eth0 down; ip -n a link set eth0 name moved0; call DEL a "$device"; ip -n a link del moved0
 title "delegation/del-no-namespace: host-device keeps the lease"
 call ADD a "$device"; call DEL a "$device" CNI_NETNS=; show "leases: $(leases)"
 title "check/route-gone: CHECK of dummy succeeds without the route (needs the kernel module dummy)"
@@ -132,6 +134,10 @@ title "del/no-namespace: sbr fails without CNI_NETNS"
 forerun a; call ADD a "$sbr, $previous"; call DEL a "$sbr" CNI_NETNS=
 title "del/leaves-nothing: the routes stay in the other table"
 forerun a; call ADD a "$sbr, $previous"; call DEL a "$sbr"; show "main table: $(ip -n a route | wc -l) routes, table 100: $(ip -n a route show table 100 | wc -l)"
+title "del/leaves-nothing: bandwidth leaves its queueing disciplines on the node's end"
+call ADD a "$bridge"; end=$(ip -brief link show master br0 | cut -d @ -f 1)
+bandwidth='"type": "bandwidth", "ingressRate": 8000, "ingressBurst": 80000, "egressRate": 8000, "egressBurst": 80000'
+call ADD a "$bandwidth, \"prevResult\": $(cat a.result)"; call DEL a "$bandwidth"; show "$(tc qdisc show dev "$end" | cut -d ' ' -f 2 | xargs)"
 title "del/no-namespace-leaves-nothing: tuning keeps a file of the container"
 tuning='"type": "tuning", "mtu": 1400, "dataDir": "/mnt/tuning"'
 forerun a; call ADD a "$tuning, $previous"; call DEL a "$tuning" CNI_NETNS=; show "files: $(ls tuning)"

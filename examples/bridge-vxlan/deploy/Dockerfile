@@ -24,6 +24,7 @@ ARG VERSION
 RUN { [ -n "${NEWEST}" ] || cd internal/release/pins; } && from=github.com/cnikit/cnikit/examples/bridge-vxlan && \
     go build -ldflags="-s -w -X main.version=${VERSION} -X $from/plugins.version=${VERSION}" -o /out/ \
     $from/cnikit-agent $from/cnikit-bridge
+RUN ln -s cnikit-bridge /out/cnikit-bandwidth
 RUN ln -s cnikit-bridge /out/cnikit-ipam
 RUN ln -s cnikit-bridge /out/cnikit-loopback
 RUN ln -s cnikit-bridge /out/cnikit-portmap

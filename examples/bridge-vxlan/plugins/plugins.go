@@ -18,6 +18,7 @@ import (
 	"github.com/cnikit/cnikit/cni/portmap"
 	"github.com/cnikit/cnikit/cni/ptp"
 	"github.com/cnikit/cnikit/cni/remote"
+	"github.com/cnikit/cnikit/examples/bandwidth/shaper"
 	"github.com/cnikit/cnikit/ipam/plugin"
 	"github.com/cnikit/cnikit/overlay/policy/guard"
 )
@@ -32,11 +33,12 @@ func All() cni.Builtin {
 	bridge, ptp := bridge.Plugin(), ptp.Plugin()
 	bridge.Delegates, ptp.Delegates = delegates, delegates
 	return cni.Builtin{
-		"cnikit-bridge":   agent.WithMTU(bridge.Handler()),
-		"cnikit-ptp":      agent.WithMTU(ptp.Handler()),
-		"cnikit-ipam":     ipam,
-		"cnikit-portmap":  portmap.Plugin().Handler(),
-		"cnikit-loopback": loopback.Plugin().Handler(),
+		"cnikit-bridge":    agent.WithMTU(bridge.Handler()),
+		"cnikit-ptp":       agent.WithMTU(ptp.Handler()),
+		"cnikit-ipam":      ipam,
+		"cnikit-portmap":   portmap.Plugin().Handler(),
+		"cnikit-loopback":  loopback.Plugin().Handler(),
+		"cnikit-bandwidth": shaper.Handler(),
 	}
 }
 
@@ -96,7 +98,7 @@ func Main() {
 	all := All()
 	for name, ours := range map[string]string{
 		"bridge": "cnikit-bridge", "ptp": "cnikit-ptp", "host-local": "cnikit-ipam", "portmap": "cnikit-portmap",
-		"loopback": "cnikit-loopback",
+		"loopback": "cnikit-loopback", "bandwidth": "cnikit-bandwidth",
 	} {
 		all[name] = all[ours]
 	}

@@ -42,7 +42,7 @@ func TestProgramsOfPlugins(t *testing.T) {
 		require.Error(t, err)
 		require.Contains(t, string(out), map[string]string{
 			"cnikit-bridge": "bridge", "cnikit-ipam": "address", "cnikit-ptp": "routes", "cnikit-portmap": "ports",
-			"cnikit-loopback": "interface lo",
+			"cnikit-loopback": "interface lo", "cnikit-bandwidth": "limits the bandwidth",
 		}[name])
 	}
 }

@@ -128,6 +128,12 @@ func TestValues(t *testing.T) {
 		require.ElementsMatch(s, []string{"a", "checksum/conflist-template"}, slices.Collect(maps.Keys(pod.Annotations)))
 		require.Equal(s, map[string]any{"conflist.template": conflist}, all["ConfigMap/cnikit"]["data"])
 	})
+	s.run("bandwidth", func(s tools) {
+		pod := s.daemonSet(s.template("--set=bandwidth=true"), "cnikit").Spec.Template.Spec
+		require.Equal(s, []string{"-bandwidth"}, pod.InitContainers[0].Args)
+		require.Contains(s, pod.Containers[0].Args, "-bandwidth")
+		require.NotContains(s, s.read("cnikit.yaml"), "-bandwidth")
+	})
 	s.run("uninstall", func(s tools) {
 		all := s.template(append(flags, everyComponent, "--set=networkPolicy=true,uninstall=true")...)
 		ds := s.daemonSet(all, "cnikit-uninstall")
@@ -172,6 +178,8 @@ func TestBadValues(t *testing.T) {
 		},
 		"podMonitor.enabled=true":                {"also set monitoring=true"},
 		"policyPublish=true,networkPolicy=false": {"also set networkPolicy=true"},
+		"bandwidth=10M":                          {"/bandwidth"},
+		"extraArgs={-bandwidth}":                 {"set the value bandwidth"},
 		"extraArgs={--plugin=ptp}":               {`"--plugin=ptp"`, "set the value plugin"},
 	} {
 		out, err := s.helm("template", "cnikit", s.chart, "--set="+values).CombinedOutput()

@@ -28,6 +28,9 @@ apiServer:
 # bridge joins the pods of a node in a bridge, ptp routes to each pod. Change it only on nodes without pods.
 plugin: bridge
 
+# Limits new pods by their annotations kubernetes.io/ingress-bandwidth and kubernetes.io/egress-bandwidth.
+bandwidth: false
+
 # Replaces the default conflist; see package cni/install. Pass a file with --set-file conflistTemplate=FILE.
 # If it is empty, the agents read the key conflist.template of your own ConfigMap cnikit, if that exists.
 conflistTemplate: ""

@@ -28,11 +28,12 @@ import (
 
 // The types of our plugins.
 const (
-	BridgeType   = "cnikit-bridge"
-	PTPType      = "cnikit-ptp"
-	portmapType  = "cnikit-portmap"
-	NoticesType  = "cnikit-notices" // a delegate that is built into the first two
-	LoopbackType = "loopback"
+	BridgeType    = "cnikit-bridge"
+	PTPType       = "cnikit-ptp"
+	portmapType   = "cnikit-portmap"
+	bandwidthType = "cnikit-bandwidth"
+	NoticesType   = "cnikit-notices" // a delegate that is built into the first two
+	LoopbackType  = "loopback"
 )
 
 // Settings describe the conflist and the executables. Call [Settings.Load] before other methods.
@@ -45,6 +46,7 @@ type Settings struct {
 	StatusFile                      string // empty: none
 	RunDir                          string // for state that must not survive a reboot
 	DisableGC                       bool
+	Bandwidth                       bool // chain the plugin for bandwidth limits
 	Masqueraded                     bool // by the agent
 
 	Template     *install.Template // nil: the default for Plugin
@@ -78,12 +80,18 @@ func (s *Settings) Load(ctx context.Context, log *slog.Logger) {
 	if s.Plugin == "bridge" {
 		s.keys[0].Bridge = s.Bridge
 	}
+	if s.Bandwidth {
+		s.types = append(s.types, bandwidthType)
+	}
 	required := s.types
 	if sample, ok := s.sample(); ok {
 		s.types, s.keys = sample.PluginTypes(), KeysOf(sample.Text)
 		required = slices.DeleteFunc([]string{BridgeType, plugin.Type}, func(t string) bool {
 			return !slices.Contains(s.types, t)
 		})
+		if s.Bandwidth && slices.Contains(s.types, bandwidthType) {
+			required = append(required, bandwidthType)
+		}
 	}
 	if s.BinDir == "" {
 		return

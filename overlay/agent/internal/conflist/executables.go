@@ -185,6 +185,9 @@ func (s Settings) otherPlugins() (paths []string) {
 				continue
 			}
 			names = []string{portmapType, LoopbackType}
+			if s.Bandwidth {
+				names = append(names, bandwidthType)
+			}
 		}
 		for _, name := range names {
 			if !slices.Contains(s.brought, name) {
@@ -212,7 +215,7 @@ func (s Settings) newVersions() *install.Versions {
 // plugins count as older.
 func (s Settings) agree(ctx context.Context, versions *install.Versions, conflist []byte) ([]byte, error) {
 	foreign := func(name string) bool {
-		return !slices.Contains([]string{BridgeType, PTPType, plugin.Type, portmapType}, name)
+		return !slices.Contains([]string{BridgeType, PTPType, plugin.Type, portmapType, bandwidthType}, name)
 	}
 	if list, err := chain.Parse(conflist); err == nil && s.BinDir == "" &&
 		!slices.ContainsFunc(list.PluginTypes(), foreign) {

@@ -164,6 +164,7 @@ func (s Settings) Attaches(podCIDRs []netip.Prefix) bool {
 // Warnings returns the faults of conflist and plugins that the keeper does not repair.
 func (k *Keeper) Warnings(ctx context.Context, engine reconcile.Status) []string {
 	found := slices.Concat(k.fullRanges(ctx), k.Precedence(), k.MissingPlugins(), k.loopbackWarnings(engine))
+	found = append(found, text.Causes(k.ignoredLimits())...)
 	before := k.ignored
 	if k.ignored = k.IgnoredPorts(); !errors.Is(k.ignored, ErrPluginsUnseen) {
 		return append(found, text.Causes(k.ignored)...)

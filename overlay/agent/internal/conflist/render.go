@@ -31,7 +31,14 @@ func (s Settings) pods(podCIDRs []netip.Prefix, mtu int) install.Network {
 
 // Render returns the conflist of a node.
 func (s Settings) Render(podCIDRs []netip.Prefix, mtu int) ([]byte, error) {
-	network := s.pods(podCIDRs, mtu)
+	content, err := s.render(s.pods(podCIDRs, mtu))
+	if err != nil {
+		return nil, err
+	}
+	return s.withBandwidth(content)
+}
+
+func (s Settings) render(network install.Network) ([]byte, error) {
 	if s.BadTemplate != nil {
 		return nil, s.BadTemplate
 	}

@@ -35,9 +35,14 @@ spec:
         - name: install
           {{- include "cnikit.image" . | nindent 10 }}
           command: [/bin/cnikit-agent, install]
-          {{- if ne .Values.plugin "bridge" }}
+          {{- if or (ne .Values.plugin "bridge") .Values.bandwidth }}
           args:
+            {{- if ne .Values.plugin "bridge" }}
             - -plugin={{ .Values.plugin }}
+            {{- end }}
+            {{- if .Values.bandwidth }}
+            - -bandwidth
+            {{- end }}
           {{- end }}
           resources:
             requests:
@@ -68,6 +73,9 @@ spec:
             - -conflist-template=/etc/cnikit/conflist.template
             {{- if ne .Values.plugin "bridge" }}
             - -plugin={{ .Values.plugin }}
+            {{- end }}
+            {{- if .Values.bandwidth }}
+            - -bandwidth
             {{- end }}
             {{- if .Values.advertise }}
             - -advertise

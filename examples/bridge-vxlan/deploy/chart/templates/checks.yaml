@@ -9,7 +9,7 @@
 {{- /* These flags also need a right, a volume, a probe or the container install. */}}
 {{- $values := dict
   "advertise" "advertise" "events" "events" "node-condition" "nodeCondition" "network-policy" "networkPolicy"
-  "network-policy-publish" "policyPublish" "plugin" "plugin" "http" "httpPort or monitoring"
+  "network-policy-publish" "policyPublish" "plugin" "plugin" "bandwidth" "bandwidth" "http" "httpPort or monitoring"
   "bin-dir" "directories.plugins" "conf-dir" "directories.conflists" "conflist-template" "conflistTemplate" }}
 {{- range $arg := .Values.extraArgs }}
 {{- with get $values (splitList "=" $arg | first | trimAll "-") }}

@@ -1,0 +1,19 @@
+package shaper_test
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/examples/bandwidth/shaper"
+)
+
+// A program calls cni.Main(shaper.Handler()). Here a STATUS checks a configuration.
+func ExampleHandler() {
+	_, err := shaper.Handler().Handle(context.Background(), cni.Invocation{
+		Command: cni.CommandStatus,
+		Config:  []byte(`{"cniVersion": "1.1.0", "name": "pods", "type": "bandwidth", "egressBurst": 800000}`),
+	})
+	fmt.Println(err)
+	// Output: invalid configuration: egressBurst=800000: needs a rate; set egressRate
+}

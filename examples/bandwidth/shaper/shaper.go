@@ -1,0 +1,212 @@
+// Package shaper is a chained CNI plugin that limits the traffic of a container. It shows how a plugin finds the node's
+// end of a pair, and how it uses netlink for objects that package netif does not have.
+//
+// It takes the keys of the reference plugin bandwidth: ingressRate and egressRate in bits per second, ingressBurst and
+// egressBurst in bits. Ingress is the traffic to the container. Without these keys it takes runtimeConfig.bandwidth,
+// which runtimes fill from the annotations kubernetes.io/ingress-bandwidth and kubernetes.io/egress-bandwidth.
+//
+// The default burst is the traffic of 100 ms, and at least 72 KiB. It also replaces the bursts of 256 MiB to 4 GiB that
+// runtimes send for an annotation, which would pass at full speed before the limit begins.
+//
+// All objects are on the node, where the container cannot change them. Ingress waits in a token bucket on the node's
+// end of the veth or netkit pair. A filter leads egress through an ifb device with a second bucket. That filter comes
+// last in a clsact qdisc that it shares with other programs, so their filters and TCX programs see each packet once.
+// A program that returns a final verdict there, such as TC_ACT_OK, also exempts the packet from the egress limit.
+package shaper
+
+import (
+	"context"
+	"crypto/sha256"
+	"encoding/base32"
+	"errors"
+	"fmt"
+	"math"
+	"slices"
+	"strings"
+
+	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/cni/ifconfig"
+	"github.com/cnikit/cnikit/cni/netif"
+)
+
+// Handler returns the plugin. STATUS always succeeds, because a kernel without tbf or ifb still serves containers
+// without limits.
+func Handler() cni.Handler {
+	return cni.Plugin[config]{
+		Type: "bandwidth", About: "CNI plugin that limits the bandwidth of a container",
+		Add: add, Del: del, Check: check, GC: gc, Status: cni.Ready[config],
+	}.Handler()
+}
+
+type request = cni.Request[config]
+
+type config struct {
+	limits
+	RuntimeConfig struct {
+		Bandwidth limits `json:"bandwidth"`
+	} `json:"runtimeConfig"`
+
+	// Some releases of the reference plugin have these keys.
+	ShapedSubnets   []string `json:"shapedSubnets"`
+	UnshapedSubnets []string `json:"unshapedSubnets"`
+}
+
+type limits struct {
+	IngressRate  uint64 `json:"ingressRate"`
+	IngressBurst uint64 `json:"ingressBurst"`
+	EgressRate   uint64 `json:"egressRate"`
+	EgressBurst  uint64 `json:"egressBurst"`
+}
+
+// bucket is the limit of one direction, in bits per second and bits. Rate 0: no limit; burst 0: the default.
+type bucket struct{ rate, burst uint64 }
+
+// buckets returns the limits that apply, and the path of their keys. The operator's limits override the pod's.
+func (c config) buckets() (ingress, egress bucket, path string) {
+	if l := c.limits; l != (limits{}) {
+		return bucket{l.IngressRate, l.IngressBurst}, bucket{l.EgressRate, l.EgressBurst}, ""
+	}
+	// Kubernetes does not have an annotation for bursts. dockershim sends 2^31-1, containerd 2^32-1, CRI-O almost 2^35.
+	ofRuntime := func(rate, burst uint64) bucket {
+		if burst >= math.MaxInt32 {
+			burst = 0
+		}
+		return bucket{rate, burst}
+	}
+	l := c.RuntimeConfig.Bandwidth
+	return ofRuntime(l.IngressRate, l.IngressBurst), ofRuntime(l.EgressRate, l.EgressBurst), "runtimeConfig.bandwidth."
+}
+
+// Validate runs before ADD, CHECK and STATUS.
+func (c config) Validate() error {
+	for key, subnets := range map[string][]string{"shapedSubnets": c.ShapedSubnets, "unshapedSubnets": c.UnshapedSubnets} {
+		if len(subnets) > 0 {
+			return &cni.FieldError{
+				Key: key, Value: subnets, Unsupported: true, Reason: "limits apply to all traffic", Fix: "leave it out",
+			}
+		}
+	}
+	ingress, egress, path := c.buckets()
+	return errors.Join(ingress.validate(path+"ingress"), egress.validate(path+"egress"))
+}
+
+func (b bucket) validate(key string) error {
+	switch {
+	case b.rate == 0 && b.burst != 0:
+		return &cni.FieldError{Key: key + "Burst", Value: b.burst, Reason: "needs a rate", Fix: "set " + key + "Rate"}
+	case b.rate != 0 && (b.rate < 1e3 || b.rate > 1e15): // the bounds of Kubernetes
+		return &cni.FieldError{
+			Key: key + "Rate", Value: b.rate, Reason: "is not between 1k and 1P",
+			Fix: "give bits per second, such as 10000000, or 10M in an annotation",
+		}
+	case b.burst/8 >= math.MaxUint32:
+		return &cni.FieldError{Key: key + "Burst", Value: b.burst, Reason: "is 4 GiB or more", Fix: "give fewer bits"}
+	}
+	return nil
+}
+
+// shaping is the limits of an attachment, and their place.
+type shaping struct {
+	node            *netif.Namespace
+	end             netif.Link // of the pair, on the node
+	ifb             string
+	ingress, egress bucket
+}
+
+// withShaping calls fn unless the attachment is without limits.
+func withShaping(r *request, fn func(shaping) error) (err error) {
+	s := shaping{ifb: ifbName(r.Network, r.ContainerID, r.IfName)}
+	if s.ingress, s.egress, _ = r.Config.buckets(); s.ingress.rate == 0 && s.egress.rate == 0 {
+		return nil
+	}
+	if s.node, err = netif.Current(); err != nil {
+		return err
+	}
+	defer s.node.Close()
+	end, err := ifconfig.HostEnd(r, s.node)
+	if err == nil {
+		s.end, err = end.Link()
+	}
+	if err != nil {
+		return fmt.Errorf("a bandwidth limit needs a pair of interfaces that leads to the node: %w", err)
+	}
+	return fn(s)
+}
+
+func add(ctx context.Context, r *request) (*cni.Result, error) {
+	result, err := r.RequirePrevResult()
+	if err != nil {
+		return nil, err
+	}
+	return result, withShaping(r, func(s shaping) error {
+		if s.verify() != nil { // a repeated ADD leaves limits that work
+			r.Undo("limit bandwidth", func(ctx context.Context) error { return del(ctx, r) })
+			if err := del(ctx, r); err != nil { // the remains of a killed ADD
+				return err
+			}
+			if err := s.install(); err != nil {
+				return err
+			}
+		}
+		if s.egress.rate == 0 {
+			return nil
+		}
+		ifb, err := s.node.Link(s.ifb)
+		result.Interfaces = append(result.Interfaces, cni.Interface{Name: ifb.Name, MAC: ifb.MAC.String()})
+		return err
+	})
+}
+
+func check(_ context.Context, r *request) error {
+	if _, err := r.RequirePrevResult(); err != nil {
+		return err
+	}
+	return withShaping(r, shaping.verify)
+}
+
+// del does not depend on the limits, because a runtime need not repeat them.
+func del(_ context.Context, r *request) error {
+	node, err := netif.Current()
+	if err != nil {
+		return err
+	}
+	defer node.Close()
+	end, err := ifconfig.HostEnd(r, node)
+	if err == nil {
+		err = clearEnd(node, end.Index())
+	}
+	if err != nil && !errors.Is(err, netif.ErrNotFound) && !errors.Is(err, netif.ErrWrongKind) {
+		return err
+	}
+	return node.DeleteLink(ifbName(r.Network, r.ContainerID, r.IfName))
+}
+
+// gc deletes the devices of stale attachments. Their other objects went with their pairs.
+func gc(_ context.Context, r *request) error {
+	node, err := netif.Current()
+	if err != nil {
+		return err
+	}
+	defer node.Close()
+	links, err := node.Links()
+	for _, link := range links {
+		valid := func(a cni.Attachment) bool { return link.Name == ifbName(r.Network, a.ContainerID, a.IfName) }
+		if link.Kind == "ifb" && strings.HasPrefix(link.Name, ifbPrefix(r.Network)) && !slices.ContainsFunc(r.Valid, valid) {
+			err = errors.Join(err, node.On(link).Delete())
+		}
+	}
+	return err
+}
+
+// ifbName identifies network and attachment from the moment the device exists. The mark of a [netif.Owner] would come
+// later, and node agents take a link with such a mark for the link of a pod.
+func ifbName(network, containerID, ifName string) string {
+	return ifbPrefix(network) + digest(containerID + "/" + ifName)[:8]
+}
+
+func ifbPrefix(network string) string { return "bw" + digest(network)[:5] }
+
+func digest(text string) string {
+	sum := sha256.Sum256([]byte(text))
+	return strings.ToLower(base32.StdEncoding.EncodeToString(sum[:]))
+}

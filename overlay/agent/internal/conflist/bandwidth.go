@@ -1,0 +1,55 @@
+package conflist
+
+import (
+	"encoding/json"
+	"fmt"
+	"slices"
+
+	"github.com/cnikit/cnikit/overlay/agent/internal/host"
+	"github.com/cnikit/cnikit/overlay/agent/internal/text"
+)
+
+// withBandwidth appends the plugin for bandwidth limits if the settings ask for it, unless a plugin of the conflist
+// already takes the limits: two plugins would compete for the root qdisc.
+func (s Settings) withBandwidth(conflist []byte) ([]byte, error) {
+	if !s.Bandwidth || s.ignoredLimits() != nil {
+		return conflist, nil
+	}
+	var list map[string]json.RawMessage
+	var plugins []json.RawMessage
+	if err := json.Unmarshal(conflist, &list); err != nil {
+		return nil, err
+	}
+	if err := json.Unmarshal(list["plugins"], &plugins); err != nil {
+		return nil, err
+	}
+	if slices.ContainsFunc(plugins, limitsBandwidth) {
+		return conflist, nil
+	}
+	plugins = append(plugins, []byte(`{"type":"`+bandwidthType+`","capabilities":{"bandwidth":true}}`))
+	list["plugins"], _ = json.Marshal(plugins) // was decoded before
+	return json.MarshalIndent(list, "", "  ")
+}
+
+func limitsBandwidth(plugin json.RawMessage) bool {
+	var keys struct {
+		Type         string
+		Capabilities struct{ Bandwidth bool }
+	}
+	_ = json.Unmarshal(plugin, &keys) // a key of another form belongs to another plugin
+	return keys.Capabilities.Bandwidth || keys.Type == bandwidthType || keys.Type == "bandwidth"
+}
+
+// ignoredLimits returns an error if other means install the plugins, and have omitted the one for bandwidth: it would
+// fail every pod. An agent that does not see the runtime's plugins trusts the flag.
+func (s Settings) ignoredLimits() error {
+	if !s.Bandwidth || s.BinDir != "" {
+		return nil
+	}
+	dirs := s.pluginDirs()
+	if !host.HasPlugin("/", dirs, s.defaultType()) || host.HasPlugin("/", dirs, bandwidthType) {
+		return nil
+	}
+	return fmt.Errorf("the bandwidth annotations of pods are ignored: %s lacks %s; put it there",
+		text.Cell(dirs), bandwidthType)
+}
