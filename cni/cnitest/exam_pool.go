@@ -233,9 +233,6 @@ func (p *probe) filler() *attachment {
 	}
 	a := *p.crowd
 	a.id = fmt.Sprintf("%x", sha256.Sum256(fmt.Appendf(nil, "%s %d", p.home, len(p.attachments))))
-	if name := "K8S_POD_NAME"; strings.Contains(a.args.String(), name+"=") { // plugins know a pod by its name
-		a.args, _ = cni.ParseArgs(strings.Replace(a.args.String(), name+"=", name+"="+a.id[:8]+"-", 1))
-	}
 	p.attachments = append(p.attachments, &a)
 	return &a
 }
