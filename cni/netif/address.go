@@ -7,7 +7,7 @@ import (
 )
 
 // AddressChange is a change of the addresses of an interface, for
-// [Namespace.RevertAddresses].
+// [Interface.RevertAddresses].
 type AddressChange struct {
 	Added, Removed []netip.Prefix
 }
@@ -38,7 +38,7 @@ func (e *AddressInUse) Error() string {
 }
 
 // planGateways compares the addresses of an interface with its wanted gateway
-// addresses. See [Namespace.SetGateways] for the rules.
+// addresses. See [Interface.SetGateways] for the rules.
 func planGateways(link string, has, wanted []netip.Prefix, force bool) (AddressChange, error) {
 	var change AddressChange
 	for _, old := range has {

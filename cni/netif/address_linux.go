@@ -21,21 +21,21 @@ import (
 // disabled there. Duplicate address detection, which takes a second or more, is disabled
 // for the addresses and for the interface's link-local address: use AddAddresses only if
 // the caller ensures that each address is assigned once. IPv6 addresses stay when the
-// interface is switched off. See [Namespace.WaitAnswering].
-func (n *Namespace) AddAddresses(name string, addrs ...netip.Prefix) error {
-	return n.AddAddressesWith(name, AddressOptions{}, addrs...)
+// interface is switched off. See [Interface.WaitAnswering].
+func (i Interface) AddAddresses(addrs ...netip.Prefix) error {
+	return i.AddAddressesWith(AddressOptions{}, addrs...)
 }
 
-// AddAddressesWith is [Namespace.AddAddresses] with options.
-func (n *Namespace) AddAddressesWith(name string, o AddressOptions, addrs ...netip.Prefix) error {
-	link, err := n.find(name)
+// AddAddressesWith is [Interface.AddAddresses] with options.
+func (i Interface) AddAddressesWith(o AddressOptions, addrs ...netip.Prefix) error {
+	link, err := i.find()
 	if err != nil {
 		return err
 	}
-	if err := n.prepareIPv6(name, o, addrs); err != nil {
+	if err := i.prepareIPv6(o, addrs); err != nil {
 		return err
 	}
-	return n.apply(link, AddressChange{Added: addrs}, o)
+	return i.in.apply(link, AddressChange{Added: addrs}, o)
 }
 
 // SetGateways adds the gateway addresses to the interface, usually a bridge, and returns
@@ -43,57 +43,66 @@ func (n *Namespace) AddAddressesWith(name string, o AddressOptions, addrs ...net
 // or is removed with force: for IPv4 every other address, for IPv6 an address whose subnet
 // overlaps. Addresses of link scope never conflict. If SetGateways fails, the addresses are
 // unchanged.
-func (n *Namespace) SetGateways(name string, gateways []netip.Prefix, force bool) (AddressChange, error) {
-	link, err := n.find(name)
+func (i Interface) SetGateways(gateways []netip.Prefix, force bool) (AddressChange, error) {
+	link, err := i.find()
 	if err != nil {
 		return AddressChange{}, err
 	}
-	has, err := n.gateways(link, gateways)
+	has, err := i.in.gateways(link, gateways)
 	if err != nil {
 		return AddressChange{}, err
 	}
-	change, err := planGateways(name, has, gateways, force)
+	change, err := planGateways(i.Name(), has, gateways, force)
 	if err != nil || change.Empty() {
 		return AddressChange{}, err
 	}
-	if err := n.enableIPv6(name, change.Added); err != nil {
+	if hasIPv6(change.Added) {
+		now, err := i.Link()
+		if err == nil {
+			err = i.in.enableIPv6(now.Name)
+		}
+		if err != nil {
+			return AddressChange{}, err
+		}
+	}
+	if err := i.keep(); err != nil {
 		return AddressChange{}, err
 	}
-	return change, n.apply(link, change, AddressOptions{})
+	return change, i.in.apply(link, change, AddressOptions{})
 }
 
 // DeleteAddresses removes the addresses, each with the length of its subnet. It succeeds
 // when the interface does not have them or does not exist. Other addresses of their subnets
 // stay, although the kernel would delete them together with the first IPv4 address of the
 // subnet.
-func (n *Namespace) DeleteAddresses(name string, addrs ...netip.Prefix) error {
-	return n.RevertAddresses(name, AddressChange{Added: addrs})
+func (i Interface) DeleteAddresses(addrs ...netip.Prefix) error {
+	return i.RevertAddresses(AddressChange{Added: addrs})
 }
 
 // RevertAddresses undoes a change. It succeeds when the interface does not exist. Removed
 // addresses are restored without their label, lifetime and peer, and without the routes
 // that the kernel removed with them: the routes through gateways in their subnet, and the
 // routes with the address as source.
-func (n *Namespace) RevertAddresses(name string, change AddressChange) error {
-	link, err := n.find(name)
+func (i Interface) RevertAddresses(change AddressChange) error {
+	link, err := i.find()
 	if err == nil {
-		err = n.revert(link, change)
+		err = i.keep()
 	}
-	if errors.Is(err, ErrNotFound) {
-		return nil
+	if err == nil {
+		err = i.in.revert(link, change)
 	}
-	return err
+	return unlessGone(err)
 }
 
 // Addresses returns the addresses of the interface with global scope.
-func (n *Namespace) Addresses(name string) ([]netip.Prefix, error) {
-	link, err := n.find(name)
+func (i Interface) Addresses() ([]netip.Prefix, error) {
+	link, err := i.find()
 	if err != nil {
 		return nil, err
 	}
-	addrs, err := n.addresses(link)
+	addrs, err := i.in.addresses(link)
 	if len(addrs) == 0 && err == nil { // as for a missing interface
-		_, err = n.Link(name)
+		_, err = i.Link()
 	}
 	return addrs, err
 }
@@ -102,12 +111,12 @@ func (n *Namespace) Addresses(name string) ([]netip.Prefix, error) {
 // none. The kernel creates the address when IPv6 starts on the interface, and does not
 // restore a deleted address; without it the host does not forward IPv6 packets to a
 // neighbour that it has to solicit.
-func (n *Namespace) LinkLocal(name string) (netip.Addr, error) {
-	link, err := n.find(name)
+func (i Interface) LinkLocal() (netip.Addr, error) {
+	link, err := i.find()
 	if err != nil {
 		return netip.Addr{}, err
 	}
-	addrs, err := n.conn.LinkAddrs(link, unix.AF_INET6)
+	addrs, err := i.in.conn.LinkAddrs(link, unix.AF_INET6)
 	if err != nil {
 		return netip.Addr{}, err
 	}
@@ -116,14 +125,14 @@ func (n *Namespace) LinkLocal(name string) (netip.Addr, error) {
 			return addr.Prefix.Addr(), nil
 		}
 	}
-	_, err = n.Link(name) // a missing interface does not have addresses either
+	_, err = i.Link() // a missing interface does not have addresses either
 	return netip.Addr{}, err
 }
 
 // LinkLocals returns all IPv6 link-local addresses of the interface, which [Interface.Addresses] omits.
 // A gateway may be one of them.
 func (i Interface) LinkLocals() ([]netip.Addr, error) {
-	link, err := i.in.find(i.Name())
+	link, err := i.find()
 	if err != nil {
 		return nil, err
 	}
@@ -166,6 +175,11 @@ func (n *Namespace) apply(link netlink.Link, change AddressChange, o AddressOpti
 			return errors.Join(err, n.revert(link, done))
 		}
 		done.Added = append(done.Added, addr)
+	}
+	if len(done.Added) > 0 {
+		n.onUndo("addresses of "+link.Attrs().Name, func(n *Namespace) error {
+			return n.revert(link, AddressChange{Added: done.Added})
+		})
 	}
 	return nil
 }
@@ -244,22 +258,26 @@ func ipv6Key(name, setting string) string {
 }
 
 // prepareIPv6 prepares a container's interface for the IPv6 addresses among addrs.
-func (n *Namespace) prepareIPv6(name string, o AddressOptions, addrs []netip.Prefix) error {
+func (i Interface) prepareIPv6(o AddressOptions, addrs []netip.Prefix) error {
 	if !hasIPv6(addrs) {
 		return nil
+	}
+	now, err := i.Link()
+	if err != nil {
+		return err
 	}
 	settings := map[string]string{"accept_dad": "0", "keep_addr_on_down": "1"}
 	if o.Probe { // enhanced: its own probe may come back, from a port in hairpin mode
 		settings["accept_dad"], settings["enhanced_dad"] = "1", "1"
 	}
 	for setting, value := range settings {
-		if err := n.prefer(ipv6Key(name, setting), value); err != nil {
+		if err := i.in.prefer(ipv6Key(now.Name, setting), value); err != nil {
 			return err
 		}
 	}
 	// Packets to the container's own addresses pass through lo.
-	for _, link := range []string{"lo", name} {
-		if err := n.enableIPv6(link, addrs); err != nil {
+	for _, link := range []string{"lo", now.Name} {
+		if err := i.in.enableIPv6(link); err != nil {
 			return err
 		}
 	}
@@ -267,10 +285,7 @@ func (n *Namespace) prepareIPv6(name string, o AddressOptions, addrs []netip.Pre
 }
 
 // enableIPv6 clears disable_ipv6 if it is set for all or for new interfaces.
-func (n *Namespace) enableIPv6(name string, addrs []netip.Prefix) error {
-	if !hasIPv6(addrs) {
-		return nil
-	}
+func (n *Namespace) enableIPv6(name string) error {
 	_, err := n.conn.SetSysctl(ipv6Key(name, "disable_ipv6"), "0")
 	if errors.Is(err, nl.ErrNotFound) {
 		return fmt.Errorf("add IPv6 address to %q: the kernel has IPv6 switched off: %w", name, errors.ErrUnsupported)
@@ -291,13 +306,13 @@ func (n *Namespace) prefer(key, value string) error {
 // IgnoreAdvertisements prevents the interface from adding IPv6 addresses and routes from
 // router advertisements. Call it before the interface is switched on: addresses and routes
 // that it has already added stay.
-func (n *Namespace) IgnoreAdvertisements(name string) error {
-	link, err := n.find(name)
+func (i Interface) IgnoreAdvertisements() error {
+	link, err := i.Link()
 	if err != nil {
 		return err
 	}
 	for _, setting := range []string{"accept_ra", "autoconf"} {
-		if _, err := n.conn.SetSysctl(ipv6Key(link.Attrs().Name, setting), "0"); err != nil &&
+		if _, err := i.in.conn.SetSysctl(ipv6Key(link.Name, setting), "0"); err != nil &&
 			!errors.Is(err, nl.ErrNotFound) {
 			return err
 		}

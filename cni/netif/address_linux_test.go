@@ -29,21 +29,21 @@ func TestAddAddresses(t *testing.T) {
 		pod := newSpace(t)
 		pod.addLink(t, "eth0")
 		for range 2 {
-			require.NoError(t, pod.AddAddresses("eth0", parse("10.1.0.2/24", "fd00::2/64")...))
+			require.NoError(t, pod.Named("eth0").AddAddresses(parse("10.1.0.2/24", "fd00::2/64")...))
 		}
-		got, err := pod.Addresses("eth0")
+		got, err := pod.Named("eth0").Addresses()
 		require.NoError(t, err)
 		require.ElementsMatch(t, parse("10.1.0.2/24", "fd00::2/64"), got)
 	})
 	t.Run("link-local", func(t *testing.T) {
 		pod := newSpace(t)
 		pod.addLink(t, "eth0")
-		require.NoError(t, pod.AddAddresses("eth0", parse("10.1.0.2/24")...))
-		local, err := pod.LinkLocal("eth0")
+		require.NoError(t, pod.Named("eth0").AddAddresses(parse("10.1.0.2/24")...))
+		local, err := pod.Named("eth0").LinkLocal()
 		require.NoError(t, err)
 		require.False(t, local.IsValid(), "the link is down")
-		require.NoError(t, pod.AddAddresses("eth0", parse("fe80::7/64")...))
-		local, err = pod.LinkLocal("eth0")
+		require.NoError(t, pod.Named("eth0").AddAddresses(parse("fe80::7/64")...))
+		local, err = pod.Named("eth0").LinkLocal()
 		require.NoError(t, err)
 		require.Equal(t, netip.MustParseAddr("fe80::7"), local)
 	})
@@ -52,12 +52,12 @@ func TestAddAddresses(t *testing.T) {
 		_, err := pod.nl.SetSysctl("net/ipv6/conf/all/disable_ipv6", "1")
 		require.NoError(t, err)
 		pod.addLink(t, "eth0.1")
-		require.NoError(t, pod.AddAddresses("eth0.1", parse("10.1.0.2/24")...))
+		require.NoError(t, pod.Named("eth0.1").AddAddresses(parse("10.1.0.2/24")...))
 		off, err := pod.nl.Sysctl("net/ipv6/conf/eth0.1/disable_ipv6")
 		require.NoError(t, err)
 		require.Equal(t, "1", off, "IPv4 alone leaves IPv6 as it is")
-		require.NoError(t, pod.AddAddresses("eth0.1", parse("fd00::2/64")...))
-		got, err := pod.Addresses("eth0.1")
+		require.NoError(t, pod.Named("eth0.1").AddAddresses(parse("fd00::2/64")...))
+		got, err := pod.Named("eth0.1").Addresses()
 		require.NoError(t, err)
 		require.Contains(t, got, parse("fd00::2/64")[0])
 		off, err = pod.nl.Sysctl("net/ipv6/conf/lo/disable_ipv6")
@@ -67,10 +67,10 @@ func TestAddAddresses(t *testing.T) {
 	t.Run("stay when the interface is switched off", func(t *testing.T) {
 		pod := newSpace(t)
 		link := pod.addLink(t, "eth0")
-		require.NoError(t, pod.AddAddresses("eth0", parse("10.1.0.2/24", "fd00::2/64")...))
+		require.NoError(t, pod.Named("eth0").AddAddresses(parse("10.1.0.2/24", "fd00::2/64")...))
 		require.NoError(t, pod.nl.SetUp(link))
 		require.NoError(t, pod.nl.SetDown(link))
-		got, err := pod.Addresses("eth0")
+		got, err := pod.Named("eth0").Addresses()
 		require.NoError(t, err)
 		require.ElementsMatch(t, parse("10.1.0.2/24", "fd00::2/64"), got)
 	})
@@ -81,14 +81,14 @@ func TestAddAddresses(t *testing.T) {
 			if bad == "fd00::2/64" {
 				require.NoError(t, pod.nl.SetMTU(link, 1000)) // too little for IPv6
 			}
-			require.Error(t, pod.AddAddresses("eth0", parse("10.1.0.2/24", bad)...))
-			got, err := pod.Addresses("eth0")
+			require.Error(t, pod.Named("eth0").AddAddresses(parse("10.1.0.2/24", bad)...))
+			got, err := pod.Named("eth0").Addresses()
 			require.NoError(t, err)
 			require.Empty(t, got)
 		})
 	}
 	t.Run("absent interface", func(t *testing.T) {
-		require.ErrorIs(t, newSpace(t).AddAddresses("eth0", parse("10.1.0.2/24")...), netif.ErrNotFound)
+		require.ErrorIs(t, newSpace(t).Named("eth0").AddAddresses(parse("10.1.0.2/24")...), netif.ErrNotFound)
 	})
 }
 
@@ -98,11 +98,11 @@ func TestSetGateways(t *testing.T) {
 		node := newSpace(t)
 		_, _, err := node.EnsureBridge(netif.Bridge{Name: "cni0"})
 		require.NoError(t, err)
-		require.NoError(t, node.AddAddresses("cni0", parse(has...)...))
+		require.NoError(t, node.Named("cni0").AddAddresses(parse(has...)...))
 		return node
 	}
 	addresses := func(t *testing.T, node space) []string {
-		got, err := node.Addresses("cni0")
+		got, err := node.Named("cni0").Addresses()
 		require.NoError(t, err)
 		var list []string
 		for _, addr := range got {
@@ -112,19 +112,19 @@ func TestSetGateways(t *testing.T) {
 	}
 	t.Run("set and revert", func(t *testing.T) {
 		node := fresh(t, "fd09::1/64")
-		change, err := node.SetGateways("cni0", parse(both...), false)
+		change, err := node.Named("cni0").SetGateways(parse(both...), false)
 		require.NoError(t, err)
 		require.ElementsMatch(t, append([]string{"fd09::1/64"}, both...), addresses(t, node))
-		again, err := node.SetGateways("cni0", parse(both...), false)
+		again, err := node.Named("cni0").SetGateways(parse(both...), false)
 		require.NoError(t, err)
 		require.True(t, again.Empty())
-		require.NoError(t, node.RevertAddresses("cni0", change))
+		require.NoError(t, node.Named("cni0").RevertAddresses(change))
 		require.Equal(t, []string{"fd09::1/64"}, addresses(t, node))
 	})
 	t.Run("usable at once", func(t *testing.T) {
 		node := fresh(t)
 		plug(t, node, newSpace(t), "veth1") // a bridge without ports has no carrier
-		_, err := node.SetGateways("cni0", parse(both...), false)
+		_, err := node.Named("cni0").SetGateways(parse(both...), false)
 		require.NoError(t, err)
 		addrs, err := node.nl.Addrs(node.link(t, "cni0"), unix.AF_INET6)
 		require.NoError(t, err)
@@ -136,21 +136,21 @@ func TestSetGateways(t *testing.T) {
 	})
 	t.Run("conflict changes nothing", func(t *testing.T) {
 		node := fresh(t, "fd00::9/48")
-		_, err := node.SetGateways("cni0", parse(both...), false)
+		_, err := node.Named("cni0").SetGateways(parse(both...), false)
 		var conflict *netif.AddressConflict
 		require.ErrorAs(t, err, &conflict)
 		require.Equal(t, []string{"fd00::9/48"}, addresses(t, node))
 	})
 	t.Run("force in the same subnet, and revert", func(t *testing.T) {
 		node := fresh(t, "10.1.0.9/24", "10.1.0.8/24")
-		change, err := node.SetGateways("cni0", parse(both...), true)
+		change, err := node.Named("cni0").SetGateways(parse(both...), true)
 		require.NoError(t, err)
 		require.ElementsMatch(t, both, addresses(t, node))
-		require.NoError(t, node.RevertAddresses("cni0", change))
+		require.NoError(t, node.Named("cni0").RevertAddresses(change))
 		require.ElementsMatch(t, []string{"10.1.0.9/24", "10.1.0.8/24"}, addresses(t, node))
 	})
 	t.Run("revert without the interface", func(t *testing.T) {
-		require.NoError(t, newSpace(t).RevertAddresses("cni0", netif.AddressChange{Added: parse(both...)}))
+		require.NoError(t, newSpace(t).Named("cni0").RevertAddresses(netif.AddressChange{Added: parse(both...)}))
 	})
 }
 

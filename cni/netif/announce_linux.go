@@ -7,7 +7,6 @@ import (
 	"net/netip"
 	"slices"
 
-	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 )
 
@@ -15,17 +14,17 @@ import (
 // update the MAC address of a reused address at once: by a gratuitous ARP (RFC 5227) for
 // IPv4, and an unsolicited neighbour advertisement (RFC 4861) for IPv6. The interface must
 // be running.
-func (n *Namespace) Announce(name string, addrs ...netip.Addr) error {
-	link, err := n.Link(name)
+func (i Interface) Announce(addrs ...netip.Addr) error {
+	link, err := i.Link()
 	if err != nil {
 		return err
 	}
 	if len(link.MAC) != 6 {
-		return fmt.Errorf("announce addresses of %q: it has no Ethernet address", name)
+		return fmt.Errorf("announce addresses of %q: it has no Ethernet address", i.Name())
 	}
-	err = n.ns.Do(func() error { return sendFrames(link.Index, link.MAC, addrs) })
+	err = i.in.ns.Do(func() error { return sendFrames(link.Index, link.MAC, addrs) })
 	if err != nil {
-		return fmt.Errorf("announce addresses of %q: %w", name, err)
+		return fmt.Errorf("announce addresses of %q: %w", i.Name(), err)
 	}
 	return nil
 }
@@ -35,14 +34,14 @@ func (n *Namespace) Announce(name string, addrs ...netip.Addr) error {
 // ndisc_notify if the interface has an IPv6 address that is not link-local. Call it when the
 // interface runs and has its addresses; earlier, the first announcement is lost without an error.
 //
-// AnnounceChanges is faster than [Namespace.Announce], which waits for the kernel to close a
+// AnnounceChanges is faster than [Interface.Announce], which waits for the kernel to close a
 // socket, but it removes the neighbour entries of the interface, including permanent ones.
 func (i Interface) AnnounceChanges() error {
 	link, err := i.Link()
 	if err != nil {
 		return err
 	}
-	device := &netlink.GenericLink{LinkAttrs: netlink.LinkAttrs{Name: link.Name, Index: link.Index}}
+	device := link.device()
 	has, err := i.in.addresses(device)
 	if err == nil && slices.ContainsFunc(has, func(p netip.Prefix) bool { return p.Addr().Is6() }) {
 		_, err = i.SetSetting("ipv6/conf/ndisc_notify", "1")

@@ -21,8 +21,12 @@ func TestAnnounce(t *testing.T) {
 		addr     string
 		announce func(space, netip.Addr) error
 	}{
-		"IPv4":                    {"10.1.0.2", func(pod space, addr netip.Addr) error { return pod.Announce("eth0", addr) }},
-		"IPv6":                    {"fd00::2", func(pod space, addr netip.Addr) error { return pod.Announce("eth0", addr) }},
+		"IPv4": {"10.1.0.2", func(pod space, addr netip.Addr) error {
+			return pod.Named("eth0").Announce(addr)
+		}},
+		"IPv6": {"fd00::2", func(pod space, addr netip.Addr) error {
+			return pod.Named("eth0").Announce(addr)
+		}},
 		"IPv4 by the kernel":      {"10.1.0.2", func(pod space, _ netip.Addr) error { return pod.announceChanges(nil) }},
 		"IPv6 by the kernel":      {"fd00::2", func(pod space, _ netip.Addr) error { return pod.announceChanges(nil) }},
 		"IPv4, a new MAC address": {"10.1.0.2", func(pod space, _ netip.Addr) error { return pod.announceChanges(changed) }},
@@ -94,7 +98,7 @@ func macOf(t *testing.T, s space, index int, addr string) string {
 
 func TestAnnounceErrors(t *testing.T) {
 	pod := newSpace(t)
-	require.ErrorContains(t, pod.Announce("none", netip.MustParseAddr("10.1.0.2")), "none")
+	require.ErrorContains(t, pod.Named("none").Announce(netip.MustParseAddr("10.1.0.2")), "none")
 	pod.addLink(t, "off")
-	require.ErrorIs(t, pod.Announce("off", netip.MustParseAddr("10.1.0.2")), unix.ENETDOWN)
+	require.ErrorIs(t, pod.Named("off").Announce(netip.MustParseAddr("10.1.0.2")), unix.ENETDOWN)
 }

@@ -118,7 +118,7 @@ func (n *Namespace) fixMAC(link netlink.Link, b Bridge) error {
 	if b.Alias != "" && link.Attrs().Alias == b.Alias {
 		return nil
 	}
-	ports, err := n.Ports(b.Name)
+	ports, err := n.Named(b.Name).Ports()
 	if err != nil {
 		return err
 	}
@@ -140,7 +140,7 @@ func (n *Namespace) fixMAC(link netlink.Link, b Bridge) error {
 // succeeds when the bridge does not exist; an interface of another kind is an error that matches
 // [ErrWrongKind].
 func (n *Namespace) DeleteBridge(name string) (gone bool, err error) {
-	ports, err := n.Ports(name)
+	ports, err := n.Named(name).Ports()
 	if errors.Is(err, ErrNotFound) {
 		return true, nil
 	}
@@ -154,15 +154,15 @@ func (n *Namespace) DeleteBridge(name string) (gone bool, err error) {
 }
 
 // Ports returns the ports of the bridge.
-func (n *Namespace) Ports(bridge string) ([]Link, error) {
-	link, err := n.find(bridge)
+func (i Interface) Ports() ([]Link, error) {
+	link, err := i.find()
 	if err != nil {
 		return nil, err
 	}
 	if link.Type() != "bridge" {
-		return nil, fmt.Errorf("%q is a %s: %w", bridge, link.Type(), ErrWrongKind)
+		return nil, fmt.Errorf("%q is a %s: %w", i.Name(), link.Type(), ErrWrongKind)
 	}
-	all, err := n.Links()
+	all, err := i.in.Links()
 	if err != nil {
 		return nil, err
 	}
@@ -178,41 +178,41 @@ func (n *Namespace) Ports(bridge string) ([]Link, error) {
 // SetPort makes the interface a port of the bridge, with these settings. It succeeds if the
 // interface already is a port. An interface that does not support the settings does not become a
 // port.
-func (n *Namespace) SetPort(name, bridge string, o PortOptions) error {
-	port, err := n.find(name)
+func (i Interface) SetPort(bridge Interface, o PortOptions) error {
+	port, err := i.find()
 	if err != nil {
 		return err
 	}
-	master, err := n.find(bridge)
+	master, err := bridge.find()
 	if err != nil {
 		return err
 	}
-	if err := n.conn.SetMaster(port, master); err != nil {
+	if err := i.in.conn.SetMaster(port, master); err != nil {
 		return err
 	}
-	err = n.conn.SetBridgePort(port, nl.BridgePort{Hairpin: o.Hairpin, Isolated: o.Isolated})
+	err = i.in.conn.SetBridgePort(port, nl.BridgePort{Hairpin: o.Hairpin, Isolated: o.Isolated})
 	if err == nil && o.Isolated {
 		var has PortOptions
-		if has, err = n.Port(name); err == nil && !has.Isolated {
-			err = fmt.Errorf("isolate the port %q: the kernel is older than 4.18: %w", name, errors.ErrUnsupported)
+		if has, err = i.Port(); err == nil && !has.Isolated {
+			err = fmt.Errorf("isolate the port %q: the kernel is older than 4.18: %w", i.Name(), errors.ErrUnsupported)
 		}
 	}
 	if err != nil {
-		return errors.Join(err, n.conn.SetNoMaster(port))
+		return errors.Join(err, i.in.conn.SetNoMaster(port))
 	}
 	return nil
 }
 
 // Port returns the settings of the interface as a port. The error matches [ErrNotFound] when the
 // interface does not exist or is not a port of a bridge.
-func (n *Namespace) Port(name string) (PortOptions, error) {
-	link, err := n.find(name)
+func (i Interface) Port() (PortOptions, error) {
+	link, err := i.find()
 	if err != nil {
 		return PortOptions{}, err
 	}
-	info, err := n.conn.BridgePort(link)
+	info, err := i.in.conn.BridgePort(link)
 	if errors.Is(err, nl.ErrNotFound) {
-		return PortOptions{}, fmt.Errorf("%q as port of a bridge: %w", name, ErrNotFound)
+		return PortOptions{}, fmt.Errorf("%q as port of a bridge: %w", i.Name(), ErrNotFound)
 	}
 	return PortOptions{Hairpin: info.Hairpin, Isolated: info.Isolated}, err
 }
@@ -235,7 +235,7 @@ func (n *Namespace) CheckVLANFiltering() error {
 }
 
 func (i Interface) do(set func(*nl.Conn, netlink.Link, bool) error, on bool) error {
-	link, err := i.in.find(i.Name())
+	link, err := i.find()
 	if err != nil {
 		return err
 	}
@@ -244,7 +244,7 @@ func (i Interface) do(set func(*nl.Conn, netlink.Link, bool) error, on bool) err
 
 // VLANs returns the VLANs of the port, each as a separate entry.
 func (i Interface) VLANs() ([]VLAN, error) {
-	link, err := i.in.find(i.Name())
+	link, err := i.find()
 	if err != nil {
 		return nil, err
 	}
@@ -259,7 +259,7 @@ func (i Interface) VLANs() ([]VLAN, error) {
 // SetVLANs adds the VLANs to the port. It removes all other VLANs, such as VLAN 1 of every new
 // port, unless keep is set.
 func (i Interface) SetVLANs(keep bool, vlans ...VLAN) error {
-	link, err := i.in.find(i.Name())
+	link, err := i.find()
 	if err != nil {
 		return err
 	}
@@ -291,47 +291,38 @@ func randomMAC() net.HardwareAddr {
 	return mac
 }
 
-func isZero(mac net.HardwareAddr) bool {
-	for _, b := range mac {
-		if b != 0 {
-			return false
-		}
-	}
-	return true
-}
-
 // forwardingTimeout is slightly more than twice the longest forward delay of a bridge.
 const forwardingTimeout = 65 * time.Second
 
 // SpanningTree reports whether a spanning tree protocol of the kernel or of a daemon runs on the
 // bridge. The protocol prevents a new port from forwarding for twice the forward delay, half a
 // minute by default, which neither IFF_RUNNING nor IFF_LOWER_UP of the port shows.
-func (n *Namespace) SpanningTree(bridge string) (bool, error) {
-	link, err := n.find(bridge)
+func (i Interface) SpanningTree() (bool, error) {
+	link, err := i.find()
 	if err != nil {
 		return false, err
 	}
 	if link.Type() != "bridge" {
-		return false, fmt.Errorf("%q is a %s: %w", bridge, link.Type(), ErrWrongKind)
+		return false, fmt.Errorf("%q is a %s: %w", i.Name(), link.Type(), ErrWrongKind)
 	}
-	return n.conn.SpanningTree(link)
+	return i.in.conn.SpanningTree(link)
 }
 
 // WaitForwarding waits until the interface, a port of a bridge that is switched on at both ends,
 // passes frames: at once, or after twice the forward delay when a spanning tree protocol runs on
 // the bridge. It fails when ctx ends, and after 65 seconds.
-func (n *Namespace) WaitForwarding(ctx context.Context, port string) error {
+func (i Interface) WaitForwarding(ctx context.Context) error {
 	forwards := func() (bool, error) {
-		link, err := n.find(port)
+		link, err := i.find()
 		if err != nil {
 			return false, err
 		}
-		info, err := n.conn.BridgePort(link)
+		info, err := i.in.conn.BridgePort(link)
 		return info.State == nl.PortForwarding, err
 	}
-	if err := n.await(ctx, forwardingTimeout, nl.LinkEvent, forwards); err != nil {
+	if err := i.in.await(ctx, forwardingTimeout, nl.LinkEvent, forwards); err != nil {
 		return fmt.Errorf("wait for the bridge to forward from its port %q, "+
-			"which a spanning tree protocol can delay or prevent: %w", port, err)
+			"which a spanning tree protocol can delay or prevent: %w", i.Name(), err)
 	}
 	return nil
 }

@@ -123,7 +123,7 @@ func TestBridgeMAC(t *testing.T) {
 			require.Len(t, bridge.MAC, 6)
 			port := node.addLink(t, "port1")
 			require.NoError(t, node.nl.SetMAC(port, lowest))
-			require.NoError(t, node.SetPort("port1", "cni0", netif.PortOptions{}))
+			require.NoError(t, node.Named("port1").SetPort(node.Named("cni0"), netif.PortOptions{}))
 			require.Equal(t, bridge.MAC, node.link(t, "cni0").Attrs().HardwareAddr, "with a port")
 			require.NoError(t, node.DeleteLink("port1"))
 			require.Equal(t, bridge.MAC, node.link(t, "cni0").Attrs().HardwareAddr, "after the last port")
@@ -144,7 +144,7 @@ func TestBridgeNeighbours(t *testing.T) {
 			ensure()
 			ensure() // uses the existing bridge
 			node.addLink(t, "port")
-			require.NoError(t, node.SetPort("port", "cni0", netif.PortOptions{}))
+			require.NoError(t, node.Named("port").SetPort(node.Named("cni0"), netif.PortOptions{}))
 			index := node.link(t, "cni0").Attrs().Index
 			require.NoError(t, node.nl.SetNeighbor(&netlink.Neigh{LinkIndex: index, IP: net.IP{10, 1, 0, 9},
 				HardwareAddr: net.HardwareAddr{2, 9, 9, 9, 9, 9}, State: unix.NUD_STALE}))
@@ -159,22 +159,22 @@ func TestPorts(t *testing.T) {
 	_, _, err := node.EnsureBridge(netif.Bridge{Name: "cni0"})
 	require.NoError(t, err)
 	node.addLink(t, "port")
-	_, err = node.Port("port")
+	_, err = node.Named("port").Port()
 	require.ErrorIs(t, err, netif.ErrNotFound)
-	_, err = node.Port("none")
+	_, err = node.Named("none").Port()
 	require.ErrorIs(t, err, netif.ErrNotFound)
 
 	for _, hairpin := range []bool{true, false, true} {
-		require.NoError(t, node.SetPort("port", "cni0", netif.PortOptions{Hairpin: hairpin}))
-		got, err := node.Port("port")
+		require.NoError(t, node.Named("port").SetPort(node.Named("cni0"), netif.PortOptions{Hairpin: hairpin}))
+		got, err := node.Named("port").Port()
 		require.NoError(t, err)
 		require.Equal(t, hairpin, got.Hairpin)
 	}
-	ports, err := node.Ports("cni0")
+	ports, err := node.Named("cni0").Ports()
 	require.NoError(t, err)
 	require.Len(t, ports, 1)
 	require.Equal(t, "port", ports[0].Name)
-	_, err = node.Ports("port")
+	_, err = node.Named("port").Ports()
 	require.ErrorIs(t, err, netif.ErrWrongKind)
 
 	gone, err := node.DeleteBridge("cni0")
@@ -202,12 +202,12 @@ func TestSpanningTree(t *testing.T) {
 		require.NoError(t, node.ns.Do(func() error {
 			return exec.Command(ip, "link", "set", "cni0", "type", "bridge", "stp_state", test.state).Run()
 		}))
-		on, err := node.SpanningTree("cni0")
+		on, err := node.Named("cni0").SpanningTree()
 		require.NoError(t, err)
 		require.Equal(t, test.on, on)
 	}
-	_, err = node.SpanningTree("none")
+	_, err = node.Named("none").SpanningTree()
 	require.ErrorIs(t, err, netif.ErrNotFound)
-	_, err = node.SpanningTree("veth1")
+	_, err = node.Named("veth1").SpanningTree()
 	require.ErrorIs(t, err, netif.ErrWrongKind)
 }

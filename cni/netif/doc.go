@@ -1,22 +1,27 @@
 // Package netif creates and configures the interfaces of CNI plugins: bridges and their ports, veth pairs with one end
-// in a container, addresses, routes, forwarding and the announcement of new addresses.
+// in a container, macvlans and their like, addresses, routes, routing rules, sysctls, forwarding and the announcement
+// of new addresses.
 //
-// Start with a [Namespace]: [Current] returns the node's, [Open] the container's. Its methods find interfaces by name,
-// take and return types of the standard library, and return the resulting state in the kernel as a [Link].
+// Start with a [Namespace]: [Current] returns the node's, [Open] the container's. An [Interface] is a handle on one of
+// its interfaces, and a [Link] a snapshot. Methods take and return types of the standard library.
 //
 //	pod, err := netif.Open(netnsPath)
-//	err = pod.AddAddresses("eth0", netip.MustParsePrefix("10.244.1.2/24"))
-//	err = pod.SetUp("eth0")
-//	err = pod.AddRoutes("eth0", netif.Route{
+//	eth0, err := pod.Interface("eth0")
+//	err = eth0.AddAddresses(netip.MustParsePrefix("10.244.1.2/24"))
+//	err = eth0.SetUp()
+//	err = eth0.AddRoutes(netif.Route{
 //		Dst: netip.MustParsePrefix("0.0.0.0/0"), Via: netip.MustParseAddr("10.244.1.1"),
 //	})
 //
-// An [Interface] has the same methods for one interface and saves the look-ups. A plugin
-// marks its interfaces on the node with an [Owner], so that DEL and GC find them.
+// A plugin marks its interfaces with an [Owner], so that DEL and GC find them.
 //
-// A method that fails removes the interfaces, addresses and routes that it created. Creating an existing object and
-// deleting an absent one succeed where the method documents it. [Verify] compares an interface with its wanted state,
-// for the CHECK command; [Namespace.Routes] and [Route.Equal] compare routes in every detail.
+// A method that fails removes the interfaces, addresses, routes and rules that it created; [Namespace.WithUndo] undoes
+// the earlier calls, too. Creating an existing object and deleting an absent one succeed where the method documents it.
+// [Verify] compares an interface with its wanted state, for the CHECK command; [Interface.Routes] and [Route.Equal]
+// compare routes in every detail.
+//
+// For everything else, [Namespace.Netlink] provides a handle of github.com/vishvananda/netlink, [Namespace.WithFd] the
+// descriptor of the namespace, and [Namespace.Do] runs any code inside.
 //
 // The package does not depend on the CNI protocol, on configurations or results, and does
 // not choose addresses or gateways. It works on Linux only;

@@ -79,7 +79,7 @@ func ExampleNamespace_Stale() {
 
 // A plugin behind other plugins in a chain adds routes to the existing interface, verifies them on
 // CHECK and deletes them on DEL. The program examples/static-route is such a plugin.
-func ExampleNamespace_AddRoutes() {
+func ExampleInterface_AddRoutes() {
 	pod, err := netif.Open("/run/netns/4f1d2a")
 	if err != nil {
 		fmt.Println(err)
@@ -89,13 +89,14 @@ func ExampleNamespace_AddRoutes() {
 	route := netif.Route{Dst: netip.MustParsePrefix("192.0.2.0/24"), Via: netip.MustParseAddr("10.244.1.9"), MTU: 1400}
 
 	var conflict *netif.RouteConflict
-	err = pod.AddRoutes("eth0", route)
+	eth0 := pod.Named("eth0")
+	err = eth0.AddRoutes(route)
 	if errors.As(err, &conflict) {
 		fmt.Println("the container has another route there:", conflict.Has)
 	}
-	routes, err := pod.Routes("eth0")
+	routes, err := eth0.Routes()
 	fmt.Println("it is there:", slices.ContainsFunc(routes, route.Equal), err)
-	fmt.Println("it is gone again:", pod.DeleteRoutes("eth0", route))
+	fmt.Println("it is gone again:", eth0.DeleteRoutes(route))
 }
 
 // Validate a configuration before you change anything.

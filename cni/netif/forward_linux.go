@@ -106,7 +106,7 @@ func (n *Namespace) forwardFrom(name string) error {
 			return nil
 		}
 	}
-	_, err := n.SetSetting(name, "ipv4/conf/forwarding", "1") // slower, and explains each error
+	_, err := n.plain().Named(name).SetSetting("ipv4/conf/forwarding", "1") // slower, and explains each error
 	return err
 }
 

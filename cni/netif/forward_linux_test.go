@@ -36,8 +36,8 @@ func (s space) uplink(t *testing.T, name string) {
 	router := newSpace(t)
 	_, _, err := s.CreateVeth(netif.Veth{Name: name, Peer: "eth0"}, router.Namespace)
 	require.NoError(t, err)
-	require.NoError(t, router.SetUp("eth0"))
-	require.NoError(t, s.SetUp(name))
+	require.NoError(t, router.Named("eth0").SetUp())
+	require.NoError(t, s.Named(name).SetUp())
 	testenv.Router(t, router.nl.NS(), "eth0", netip.Prefix{})
 }
 
@@ -57,9 +57,9 @@ func TestForwardingKeepsAdvertisedRoutes(t *testing.T) {
 	node.addLink(t, "static0")
 	node.addLink(t, "router0")
 	node.addLink(t, "pod0")
-	_, err := node.SetSetting("static0", "ipv6/conf/accept_ra", "0")
+	_, err := node.Named("static0").SetSetting("ipv6/conf/accept_ra", "0")
 	require.NoError(t, err)
-	_, err = node.SetSetting("router0", "ipv6/conf/forwarding", "1")
+	_, err = node.Named("router0").SetSetting("ipv6/conf/forwarding", "1")
 	require.NoError(t, err)
 	node.eventually(t, "up0")
 
@@ -70,7 +70,7 @@ func TestForwardingKeepsAdvertisedRoutes(t *testing.T) {
 	assert.Equal(t, "1", on)
 	node.addLink(t, "pod1")
 	for name, want := range map[string]string{"up0": "2", "static0": "0", "router0": "1", "pod0": "1", "pod1": "1"} {
-		got, err := node.Setting(name, "ipv6/conf/accept_ra")
+		got, err := node.Named(name).Setting("ipv6/conf/accept_ra")
 		require.NoError(t, err)
 		assert.Equal(t, want, got, name)
 	}

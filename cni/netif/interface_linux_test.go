@@ -1,6 +1,7 @@
 package netif_test
 
 import (
+	"errors"
 	"strings"
 	"testing"
 
@@ -34,7 +35,7 @@ func TestInterfaceIsFoundByIndex(t *testing.T) {
 	routes, err := handle.Routes()
 	require.NoError(t, err)
 	require.Len(t, routes, 2)
-	addrs, err := node.Addresses("new0")
+	addrs, err := node.Named("new0").Addresses()
 	require.NoError(t, err)
 	require.Equal(t, parse("10.1.0.2/24"), addrs)
 
@@ -83,20 +84,21 @@ func TestInterfaceOfClosedNamespace(t *testing.T) {
 	handle, err := node.Interface("eth0")
 	require.NoError(t, err)
 	node.Close()
-	testenv.Closed(t, handle, []string{"Name", "Index"}, parse("10.1.0.2/24")[0], handle)
+	testenv.Closed(t, handle, []string{"Name", "Index"}, parse("10.1.0.2/24")[0], handle, node.Namespace)
 }
 
 func TestDeleteAddresses(t *testing.T) {
 	node := newSpace(t)
 	node.addLink(t, "eth0")
-	require.NoError(t, node.AddAddresses("eth0", parse("10.1.0.2/24", "10.1.0.3/24", "10.1.0.4/24", "fd00::2/64")...))
+	require.NoError(t, node.Named("eth0").AddAddresses(
+		parse("10.1.0.2/24", "10.1.0.3/24", "10.1.0.4/24", "fd00::2/64")...))
 	for range 2 {
-		require.NoError(t, node.DeleteAddresses("eth0", parse("10.1.0.2/24", "10.1.0.4/24", "fd00::2/64")...))
-		got, err := node.Addresses("eth0")
+		require.NoError(t, node.Named("eth0").DeleteAddresses(parse("10.1.0.2/24", "10.1.0.4/24", "fd00::2/64")...))
+		got, err := node.Named("eth0").Addresses()
 		require.NoError(t, err)
 		require.Equal(t, parse("10.1.0.3/24"), got, "the kernel deletes it with the first address of the subnet")
 	}
-	require.NoError(t, node.DeleteAddresses("none", parse("10.1.0.2/24")...))
+	require.NoError(t, node.Named("none").DeleteAddresses(parse("10.1.0.2/24")...))
 }
 
 func TestOwner(t *testing.T) {
@@ -129,7 +131,7 @@ func TestOwner(t *testing.T) {
 			o := owner
 			change(&o)
 			node.addLink(t, name)
-			require.NoError(t, node.SetAlias(name, o.Alias()))
+			require.NoError(t, node.Named(name).SetAlias(o.Alias()))
 			return o
 		}
 		valid := mark("renamed0", func(*netif.Owner) {})
@@ -149,4 +151,22 @@ func TestOwner(t *testing.T) {
 		require.Len(t, stale, 2)
 		require.ElementsMatch(t, []string{"stale0", "stale1"}, []string{stale[0].Name, stale[1].Name})
 	})
+}
+
+// The deprecated methods must keep working.
+func TestMethodsThatTakeAName(t *testing.T) {
+	node, addrs, to := newSpace(t), parse("10.1.0.2/24"), route("192.0.2.0/24", "")
+	node.addLink(t, "eth0")
+	_, _, err := node.EnsureBridge(netif.Bridge{Name: "br0"})
+	require.NoError(t, err)
+	require.NoError(t, node.SetPort("eth0x", "br0", netif.PortOptions{Hairpin: true}))
+	ports, err := node.Ports("br0")
+	require.NoError(t, err)
+	require.Equal(t, "eth0x", ports[0].Name)
+	require.NoError(t, errors.Join(node.AddAddresses("eth0", addrs...), node.SetUp("eth0"), node.AddRoutes("eth0", to)))
+	routes, err := node.Routes("eth0")
+	require.NoError(t, err)
+	require.Contains(t, routes, to)
+	require.ErrorIs(t, node.SetUp("none"), netif.ErrNotFound)
+	require.NoError(t, errors.Join(node.DeleteRoutes("none", to), node.DeleteAddresses("none", addrs...)))
 }

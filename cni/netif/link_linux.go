@@ -15,9 +15,6 @@ import (
 // Link returns the interface of that name. The error matches [ErrNotFound] when it does not
 // exist.
 func (n *Namespace) Link(name string) (Link, error) {
-	if known := n.cachedLink(name); known != nil {
-		return n.LinkByIndex(known.Index)
-	}
 	link, err := n.conn.BriefLink(name)
 	if err != nil {
 		return Link{}, explainLink(fmt.Sprintf("%q", name), err)
@@ -62,79 +59,14 @@ func (n *Namespace) Links() ([]Link, error) {
 
 // DeleteLink deletes the interface of that name; deleting one end of a veth pair also
 // deletes the other. It succeeds when the interface does not exist.
-func (n *Namespace) DeleteLink(name string) error {
-	link, err := n.find(name)
-	if errors.Is(err, ErrNotFound) {
-		return nil
-	}
-	if err != nil {
-		return err
-	}
-	return n.conn.DelLink(link)
-}
+func (n *Namespace) DeleteLink(name string) error { return n.Named(name).Delete() }
 
-// DeleteThen deletes the interface, and calls next on the calling goroutine as soon as the
-// interface is gone, or if it did not exist. It does not call next if the deletion fails. next
-// may use the Namespace.
-//
-// The kernel needs some 30 ms more to free an interface, and DeleteThen waits for that. On
-// Linux 6.2 and newer, next runs during the wait; on older kernels after it.
-func (i Interface) DeleteThen(next func()) error {
-	link, err := i.in.find(i.Name())
-	if err != nil {
-		return err
-	}
-	return i.in.conn.DelLinkThen(link, next)
-}
-
-// SetUp switches the interface on.
-func (n *Namespace) SetUp(name string) error {
-	link, err := n.find(name)
-	if err != nil {
-		return err
-	}
-	return n.conn.SetUp(link)
-}
-
-// SetDown switches the interface off.
-func (n *Namespace) SetDown(name string) error {
-	link, err := n.find(name)
-	if err != nil {
-		return err
-	}
-	return n.conn.SetDown(link)
-}
-
-// SetAlias sets the owner mark of the interface, at most 255 bytes.
-func (n *Namespace) SetAlias(name, alias string) error {
-	link, err := n.find(name)
-	if err != nil {
-		return err
-	}
-	return n.conn.SetAlias(link, alias)
-}
-
-// find returns the interface for a request. All fields but name, index and kind may be
-// outdated.
 func (n *Namespace) find(name string) (netlink.Link, error) {
-	if known := n.cachedLink(name); known != nil {
-		attrs := netlink.LinkAttrs{Name: name, Index: known.Index}
-		return &netlink.GenericLink{LinkAttrs: attrs, LinkType: known.Kind}, n.check()
-	}
 	link, err := n.conn.Link(name)
 	if err != nil {
 		return nil, explainLink(fmt.Sprintf("%q", name), err)
 	}
 	return link, nil
-}
-
-func (n *Namespace) cachedLink(name string) *Link {
-	for _, link := range n.known {
-		if link != nil && link.Name == name {
-			return link
-		}
-	}
-	return nil
 }
 
 func explainLink(which string, err error) error {
@@ -212,6 +144,7 @@ func (n *Namespace) CreateVeth(v Veth, peer *Namespace) (end, peerEnd Link, err 
 	if err != nil {
 		return Link{}, Link{}, errors.Join(err, n.conn.DelLink(pair))
 	}
+	n.onUndo("link "+v.Name, func(n *Namespace) error { return n.conn.DelLink(pair) })
 	return end, peerEnd, nil
 }
 
@@ -228,12 +161,12 @@ func (n *Namespace) CheckNetkit() error {
 // Orphaned reports whether the interface is the end of a pair whose other end was in a
 // network namespace that has ended. The kernel deletes such a pair, after seconds when many
 // containers end at once.
-func (n *Namespace) Orphaned(name string) (bool, error) {
-	link, err := n.find(name)
+func (i Interface) Orphaned() (bool, error) {
+	link, err := i.find()
 	if err != nil || !facts(link).Paired() {
 		return false, err
 	}
-	return n.conn.Orphaned(link)
+	return i.in.conn.Orphaned(link)
 }
 
 // HadCarrier reports whether both ends of a pair have been on at the same time. It distinguishes an

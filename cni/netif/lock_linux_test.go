@@ -21,7 +21,7 @@ func newNamespace(t *testing.T) *Namespace {
 	testenv.NetAdmin(t)
 	ns, err := netns.New()
 	require.NoError(t, err)
-	n, err := openIn(ns)
+	n, err := openIn(ns, "")
 	require.NoError(t, err)
 	t.Cleanup(n.Close)
 	return n

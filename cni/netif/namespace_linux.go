@@ -3,6 +3,7 @@ package netif
 import (
 	"context"
 	"fmt"
+	"path/filepath"
 
 	"github.com/vishvananda/netlink"
 
@@ -14,18 +15,10 @@ import (
 // safe for concurrent use. [Namespace.Close] releases it; every method then fails with an error
 // that matches [io/fs.ErrClosed] and changes nothing.
 type Namespace struct {
-	ns    *netns.NS
-	conn  *nl.Conn
-	known [2]*Link // interfaces that need not be looked up; see [Interface]
-}
-
-// withLinks returns the namespace for calls with these interfaces.
-func (n *Namespace) withLinks(links ...Link) *Namespace {
-	view := &Namespace{ns: n.ns, conn: n.conn}
-	for i := range links {
-		view.known[i] = &links[i]
-	}
-	return view
+	ns   *netns.NS
+	conn *nl.Conn
+	path string   // absolute; empty: from Current
+	undo *journal // nil: changes are not registered
 }
 
 // Current returns a handle on the network namespace of the calling thread; in a plugin this is
@@ -35,7 +28,7 @@ func Current() (*Namespace, error) {
 	if err != nil {
 		return nil, err
 	}
-	return openIn(ns)
+	return openIn(ns, "")
 }
 
 // Open returns a handle on the network namespace at path, such as CNI_NETNS. The error matches
@@ -45,16 +38,19 @@ func Open(path string) (*Namespace, error) {
 	if err != nil {
 		return nil, err
 	}
-	return openIn(ns)
+	if absolute, err := filepath.Abs(path); err == nil {
+		path = absolute
+	}
+	return openIn(ns, path)
 }
 
-func openIn(ns *netns.NS) (*Namespace, error) {
+func openIn(ns *netns.NS, path string) (*Namespace, error) {
 	conn, err := nl.OpenIn(ns)
 	if err != nil {
 		_ = ns.Close()
 		return nil, err
 	}
-	return &Namespace{ns: ns, conn: conn}, nil
+	return &Namespace{ns: ns, conn: conn, path: path}, nil
 }
 
 // Close releases the handle; the namespace and its configuration stay. Further calls do

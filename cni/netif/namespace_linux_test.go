@@ -25,7 +25,7 @@ func TestClosedHandle(t *testing.T) {
 	before, inPod := node.state(t), pod.state(t)
 	require.NoError(t, node.ns.Do(func() error {
 		pod.Close()
-		testenv.Closed(t, pod.Namespace, []string{"Close", "On"}, "eth0", 1, true, other.Namespace,
+		testenv.Closed(t, pod.Namespace, []string{"Close", "On", "Named", "WithUndo"}, "eth0", 1, true, other.Namespace,
 			netif.Veth{Name: "new0", Peer: "new1"}, netif.Bridge{Name: "br0"},
 			netif.AddressChange{Added: []netip.Prefix{netip.MustParsePrefix("10.1.0.1/24")}},
 			[]netip.Prefix{netip.MustParsePrefix("10.1.0.1/24")}, netip.MustParsePrefix("10.1.0.1/24"),
@@ -68,15 +68,15 @@ func TestWatch(t *testing.T) {
 		name   string
 		change func() error
 	}{
-		{"address added", func() error { return node.AddAddresses("br0", gateway) }},
+		{"address added", func() error { return node.Named("br0").AddAddresses(gateway) }},
 		{"address removed", func() error {
-			return node.RevertAddresses("br0", netif.AddressChange{Added: []netip.Prefix{gateway}})
+			return node.Named("br0").RevertAddresses(netif.AddressChange{Added: []netip.Prefix{gateway}})
 		}},
 		{"setting", func() error {
-			_, err := node.SetSetting("br0", "ipv4/conf/forwarding", "1")
+			_, err := node.Named("br0").SetSetting("ipv4/conf/forwarding", "1")
 			return err
 		}},
-		{"interface", func() error { return node.SetAlias("br0", "x") }},
+		{"interface", func() error { return node.Named("br0").SetAlias("x") }},
 	} {
 		for quiet := false; !quiet; { // a new bridge gets its link-local address asynchronously
 			select {

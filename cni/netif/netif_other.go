@@ -6,6 +6,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net"
 	"net/netip"
 
 	"github.com/vishvananda/netlink"
@@ -33,7 +34,8 @@ func Verify(context.Context, string, string, []netip.Prefix, []netip.Prefix) err
 // Close does nothing.
 func (n *Namespace) Close() {}
 
-func (n *Namespace) withLinks(...Link) *Namespace { return n }
+// WithUndo returns n.
+func (n *Namespace) WithUndo(func(string, func(context.Context) error)) *Namespace { return n }
 
 // Do is not supported on this platform and does not run fn.
 func (n *Namespace) Do(func() error) error { return errUnsupported }
@@ -69,19 +71,19 @@ func (n *Namespace) Links() ([]Link, error) { return nil, errUnsupported }
 func (n *Namespace) DeleteLink(string) error { return errUnsupported }
 
 // SetUp is not supported on this platform.
-func (n *Namespace) SetUp(string) error { return errUnsupported }
+func (i Interface) SetUp() error { return errUnsupported }
 
 // SetDown is not supported on this platform.
-func (n *Namespace) SetDown(string) error { return errUnsupported }
+func (i Interface) SetDown() error { return errUnsupported }
 
 // SetAlias is not supported on this platform.
-func (n *Namespace) SetAlias(string, string) error { return errUnsupported }
+func (i Interface) SetAlias(string) error { return errUnsupported }
 
 // WaitRunning is not supported on this platform.
-func (n *Namespace) WaitRunning(context.Context, string) error { return errUnsupported }
+func (i Interface) WaitRunning(context.Context) error { return errUnsupported }
 
 // WaitAnswering is not supported on this platform.
-func (n *Namespace) WaitAnswering(context.Context, string, ...netip.Addr) error {
+func (i Interface) WaitAnswering(context.Context, ...netip.Addr) error {
 	return errUnsupported
 }
 
@@ -94,34 +96,34 @@ func (n *Namespace) EnsureBridge(Bridge) (link Link, created bool, err error) {
 func (n *Namespace) DeleteBridge(string) (gone bool, err error) { return false, errUnsupported }
 
 // Ports is not supported on this platform.
-func (n *Namespace) Ports(string) ([]Link, error) { return nil, errUnsupported }
+func (i Interface) Ports() ([]Link, error) { return nil, errUnsupported }
 
 // Setting is not supported on this platform.
-func (n *Namespace) Setting(string, string) (string, error) { return "", errUnsupported }
+func (i Interface) Setting(string) (string, error) { return "", errUnsupported }
 
 // SetSetting is not supported on this platform.
-func (n *Namespace) SetSetting(string, string, string) (bool, error) { return false, errUnsupported }
+func (i Interface) SetSetting(string, string) (bool, error) { return false, errUnsupported }
 
 // SpanningTree is not supported on this platform.
-func (n *Namespace) SpanningTree(string) (bool, error) { return false, errUnsupported }
+func (i Interface) SpanningTree() (bool, error) { return false, errUnsupported }
 
 // WaitForwarding is not supported on this platform.
-func (n *Namespace) WaitForwarding(context.Context, string) error { return errUnsupported }
+func (i Interface) WaitForwarding(context.Context) error { return errUnsupported }
 
 // Orphaned is not supported on this platform.
-func (n *Namespace) Orphaned(string) (bool, error) { return false, errUnsupported }
+func (i Interface) Orphaned() (bool, error) { return false, errUnsupported }
 
 // IgnoreAdvertisements is not supported on this platform.
-func (n *Namespace) IgnoreAdvertisements(string) error { return errUnsupported }
+func (i Interface) IgnoreAdvertisements() error { return errUnsupported }
 
 // ForwardFrom is not supported on this platform.
 func (n *Namespace) ForwardFrom(...string) error { return errUnsupported }
 
 // SetPort is not supported on this platform.
-func (n *Namespace) SetPort(string, string, PortOptions) error { return errUnsupported }
+func (i Interface) SetPort(Interface, PortOptions) error { return errUnsupported }
 
 // Port is not supported on this platform.
-func (n *Namespace) Port(string) (PortOptions, error) { return PortOptions{}, errUnsupported }
+func (i Interface) Port() (PortOptions, error) { return PortOptions{}, errUnsupported }
 
 // CreateVeth is not supported on this platform.
 func (n *Namespace) CreateVeth(Veth, *Namespace) (end, peerEnd Link, err error) {
@@ -129,29 +131,29 @@ func (n *Namespace) CreateVeth(Veth, *Namespace) (end, peerEnd Link, err error) 
 }
 
 // AddAddresses is not supported on this platform.
-func (n *Namespace) AddAddresses(string, ...netip.Prefix) error { return errUnsupported }
+func (i Interface) AddAddresses(...netip.Prefix) error { return errUnsupported }
 
 // AddAddressesWith is not supported on this platform.
-func (n *Namespace) AddAddressesWith(string, AddressOptions, ...netip.Prefix) error {
+func (i Interface) AddAddressesWith(AddressOptions, ...netip.Prefix) error {
 	return errUnsupported
 }
 
 // Addresses is not supported on this platform.
-func (n *Namespace) Addresses(string) ([]netip.Prefix, error) { return nil, errUnsupported }
+func (i Interface) Addresses() ([]netip.Prefix, error) { return nil, errUnsupported }
 
 // LinkLocal is not supported on this platform.
-func (n *Namespace) LinkLocal(string) (netip.Addr, error) { return netip.Addr{}, errUnsupported }
+func (i Interface) LinkLocal() (netip.Addr, error) { return netip.Addr{}, errUnsupported }
 
 // SetGateways is not supported on this platform.
-func (n *Namespace) SetGateways(string, []netip.Prefix, bool) (AddressChange, error) {
+func (i Interface) SetGateways([]netip.Prefix, bool) (AddressChange, error) {
 	return AddressChange{}, errUnsupported
 }
 
 // DeleteAddresses is not supported on this platform.
-func (n *Namespace) DeleteAddresses(string, ...netip.Prefix) error { return errUnsupported }
+func (i Interface) DeleteAddresses(...netip.Prefix) error { return errUnsupported }
 
 // RevertAddresses is not supported on this platform.
-func (n *Namespace) RevertAddresses(string, AddressChange) error { return errUnsupported }
+func (i Interface) RevertAddresses(AddressChange) error { return errUnsupported }
 
 // KeepAdvertisements is not supported on this platform.
 func (n *Namespace) KeepAdvertisements() error { return errUnsupported }
@@ -162,19 +164,19 @@ func (n *Namespace) EnableForwarding(context.Context, ...netip.Prefix) error {
 }
 
 // AddRoutes is not supported on this platform.
-func (n *Namespace) AddRoutes(string, ...Route) error { return errUnsupported }
+func (i Interface) AddRoutes(...Route) error { return errUnsupported }
 
 // AddRoutesBeside is not supported on this platform.
-func (n *Namespace) AddRoutesBeside(string, ...Route) error { return errUnsupported }
+func (i Interface) AddRoutesBeside(...Route) error { return errUnsupported }
 
 // DeleteRoutes is not supported on this platform.
-func (n *Namespace) DeleteRoutes(string, ...Route) error { return errUnsupported }
+func (i Interface) DeleteRoutes(...Route) error { return errUnsupported }
 
 // Routes is not supported on this platform.
-func (n *Namespace) Routes(string) ([]Route, error) { return nil, errUnsupported }
+func (i Interface) Routes() ([]Route, error) { return nil, errUnsupported }
 
 // Announce is not supported on this platform.
-func (n *Namespace) Announce(string, ...netip.Addr) error { return errUnsupported }
+func (i Interface) Announce(...netip.Addr) error { return errUnsupported }
 
 // Watch is not supported on this platform.
 func (n *Namespace) Watch(context.Context, func()) error { return errUnsupported }
@@ -214,3 +216,45 @@ func (n *Namespace) HadCarrier(string) (bool, error) { return false, errUnsuppor
 
 // LeadsTo is not supported on this platform.
 func (n *Namespace) LeadsTo(string, *Namespace) (bool, error) { return false, errUnsupported }
+
+// CheckKind is not supported on this platform.
+func CheckKind(string) error { return errUnsupported }
+
+// CreateLink is not supported on this platform.
+func (n *Namespace) CreateLink(Device, *Namespace) (Link, error) { return Link{}, errUnsupported }
+
+// Sysctl is not supported on this platform.
+func (n *Namespace) Sysctl(string) (string, error) { return "", errUnsupported }
+
+// SetSysctl is not supported on this platform.
+func (n *Namespace) SetSysctl(string, string) (changed bool, err error) { return false, errUnsupported }
+
+// Rules is not supported on this platform.
+func (n *Namespace) Rules() ([]Rule, error) { return nil, errUnsupported }
+
+// AddRules is not supported on this platform.
+func (n *Namespace) AddRules(...Rule) error { return errUnsupported }
+
+// DeleteRules is not supported on this platform.
+func (n *Namespace) DeleteRules(...Rule) error { return errUnsupported }
+
+// Delete is not supported on this platform.
+func (i Interface) Delete() error { return errUnsupported }
+
+// SetMTU is not supported on this platform.
+func (i Interface) SetMTU(int) error { return errUnsupported }
+
+// SetMAC is not supported on this platform.
+func (i Interface) SetMAC(net.HardwareAddr) error { return errUnsupported }
+
+// SetName is not supported on this platform.
+func (i Interface) SetName(string) error { return errUnsupported }
+
+// MoveTo is not supported on this platform.
+func (i Interface) MoveTo(*Namespace, string) (Link, error) { return Link{}, errUnsupported }
+
+// ReplaceRoutes is not supported on this platform.
+func (i Interface) ReplaceRoutes(...Route) error { return errUnsupported }
+
+// MoveRoutes is not supported on this platform.
+func (i Interface) MoveRoutes(int, int) error { return errUnsupported }

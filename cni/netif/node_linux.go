@@ -12,7 +12,7 @@ import (
 	"github.com/cnikit/cnikit/internal/nl"
 )
 
-// StableAddresses is like [Namespace.Addresses], but omits addresses that other hosts should not rely on:
+// StableAddresses is like [Interface.Addresses], but omits addresses that other hosts should not rely on:
 // secondary IPv4 addresses, and temporary, deprecated or duplicate ones.
 func (n *Namespace) StableAddresses(name string) (stable []netip.Prefix, err error) {
 	// the first is also IFA_F_SECONDARY

@@ -17,7 +17,7 @@ type Owner struct {
 	IfName      string // in the container
 }
 
-// Alias returns the mark for [Veth].Alias and [Namespace.SetAlias]:
+// Alias returns the mark for [Veth].Alias and [Interface.SetAlias]:
 // "PLUGIN:NETWORK:CONTAINER:INTERFACE".
 func (o Owner) Alias() string { return strings.Join(o.parts(), ":") }
 

@@ -25,82 +25,88 @@ const routeAttempts = 3
 // be used, because the kernel has its own route to the same subnet, is a conflict as for
 // IPv4; set a Priority to add it anyway. An invalid route is an [*InvalidRoute]. When
 // AddRoutes fails, it removes the routes that it added.
-func (n *Namespace) AddRoutes(name string, routes ...Route) error {
-	return n.addRoutes(name, routes, false)
+func (i Interface) AddRoutes(routes ...Route) error {
+	return i.addRoutes(routes, false)
 }
 
-// AddRoutesBeside adds routes as [Namespace.AddRoutes] does, but a conflict is not an
+// AddRoutesBeside adds routes as [Interface.AddRoutes] does, but a conflict is not an
 // error: packets take the new route if the kernel prefers it. For IPv4 the kernel always
 // does. IPv6 packets are distributed among the routes through gateways, and keep using a
 // route that the kernel created for a subnet.
-func (n *Namespace) AddRoutesBeside(name string, routes ...Route) error {
-	return n.addRoutes(name, routes, true)
+func (i Interface) AddRoutesBeside(routes ...Route) error {
+	return i.addRoutes(routes, true)
 }
 
-func (n *Namespace) addRoutes(name string, routes []Route, beside bool) error {
-	if err := n.check(); err != nil {
+func (i Interface) addRoutes(routes []Route, beside bool) error {
+	link, subnets, err := i.prepareRoutes(routes)
+	if err != nil {
 		return err
+	}
+	var done steps
+	for _, route := range routes {
+		r := kernelRoute(route, link.Attrs().Index, subnets)
+		var isNew bool
+		if isNew, err = i.in.addRoute(route, r, beside); err != nil {
+			err = nameLink(err, route, i.Name())
+			break
+		}
+		if isNew {
+			done = append(done, func(n *Namespace) error { return n.conn.DelRoute(r) })
+		}
+	}
+	return i.in.finish("routes of "+i.Name(), done, err)
+}
+
+// prepareRoutes validates new routes, and returns the interface with its subnets.
+func (i Interface) prepareRoutes(routes []Route) (netlink.Link, []netip.Prefix, error) {
+	if err := i.in.check(); err != nil {
+		return nil, nil, err
 	}
 	for _, route := range routes {
 		if err := route.Validate(); err != nil {
-			return fmt.Errorf("add route to %q: %w", name, err)
+			return nil, nil, fmt.Errorf("add route to %q: %w", i.Name(), err)
 		}
 	}
-	link, err := n.find(name)
+	link, err := i.find()
 	if err != nil {
-		return err
+		return nil, nil, err
 	}
-	subnets, err := n.addresses(link)
-	if err != nil {
-		return err
-	}
-	var added []*netlink.Route
-	for _, route := range routes {
-		r := kernelRoute(route, link.Attrs().Index, subnets)
-		isNew, err := n.addRoute(route, r, beside)
-		if err != nil {
-			errs := []error{nameLink(err, route, name)}
-			for _, r := range added {
-				errs = append(errs, n.conn.DelRoute(r))
-			}
-			return errors.Join(errs...)
-		}
-		if isNew {
-			added = append(added, r)
-		}
-	}
-	return nil
+	subnets, err := i.in.addresses(link)
+	return link, subnets, err
 }
 
 // DeleteRoutes deletes the routes through the interface that equal ([Route.Equal]) the
 // given routes, even if another program added them. It succeeds when the routes or the
 // interface do not exist. Routes that differ in any field stay, and so do the kernel's own
 // routes for an address.
-func (n *Namespace) DeleteRoutes(name string, routes ...Route) error {
-	if err := n.check(); err != nil {
+func (i Interface) DeleteRoutes(routes ...Route) error {
+	if err := i.in.check(); err != nil {
 		return err
 	}
 	if len(routes) == 0 {
 		return nil
 	}
-	link, err := n.find(name)
+	link, err := i.find()
 	if errors.Is(err, ErrNotFound) {
 		return nil
 	}
 	if err != nil {
 		return err
 	}
-	has, err := n.routesThrough(link)
+	has, err := i.in.routesThrough(link)
 	if err != nil {
+		return err
+	}
+	if err := i.keep(); err != nil {
 		return err
 	}
 	var errs []error
 	for _, route := range routes {
-		for i := range has {
-			if h := &has[i]; h.Protocol != unix.RTPROT_KERNEL && isRoute(h, link.Attrs().Index, route) {
+		for k := range has {
+			if h := &has[k]; h.Protocol != unix.RTPROT_KERNEL && isRoute(h, link.Attrs().Index, route) {
 				r := kernelRoute(route, h.LinkIndex, nil)
 				r.Protocol = h.Protocol
-				errs = append(errs, nameLink(n.conn.DelRoute(r), route, name))
+				errs = append(errs, nameLink(i.in.conn.DelRoute(r), route, i.Name()))
 			}
 		}
 	}
@@ -112,23 +118,23 @@ func (n *Namespace) DeleteRoutes(name string, routes ...Route) error {
 // includes the routes that the kernel created for the addresses. It does not include
 // routes with several next hops, or routes to the namespace's own and to multicast
 // addresses.
-func (n *Namespace) Routes(name string) ([]Route, error) {
-	link, err := n.find(name)
+func (i Interface) Routes() ([]Route, error) {
+	link, err := i.find()
 	if err != nil {
 		return nil, err
 	}
-	has, err := n.routesThrough(link)
+	has, err := i.in.routesThrough(link)
 	if err != nil {
 		return nil, err
 	}
 	var routes []Route
-	for i := range has {
-		if h := &has[i]; h.LinkIndex == link.Attrs().Index && plain(h) && h.Table != unix.RT_TABLE_LOCAL {
+	for k := range has {
+		if h := &has[k]; h.LinkIndex == link.Attrs().Index && plain(h) && h.Table != unix.RT_TABLE_LOCAL {
 			routes = append(routes, routeOf(h))
 		}
 	}
 	if len(routes) == 0 { // as for a missing interface
-		_, err = n.Link(name)
+		_, err = i.Link()
 	}
 	return routes, err
 }

@@ -20,8 +20,8 @@ func routed(t *testing.T) space {
 		"eth0": {"10.1.0.2/24", "fd00::2/64"}, "net1": {"10.2.0.2/24", "fd02::2/64", "fe80::2/64"},
 	} {
 		pod.addLink(t, name)
-		require.NoError(t, pod.AddAddresses(name, parse(addrs...)...))
-		require.NoError(t, pod.SetUp(name))
+		require.NoError(t, pod.Named(name).AddAddresses(parse(addrs...)...))
+		require.NoError(t, pod.Named(name).SetUp())
 	}
 	return pod
 }
@@ -58,7 +58,7 @@ func TestAddRoutes(t *testing.T) {
 	t.Run("default routes, on the link, and again", func(t *testing.T) {
 		pod := routed(t)
 		for range 2 {
-			require.NoError(t, pod.AddRoutes("eth0", route("0.0.0.0/0", "10.1.0.1"), route("::/0", "fd00::1"),
+			require.NoError(t, pod.Named("eth0").AddRoutes(route("0.0.0.0/0", "10.1.0.1"), route("::/0", "fd00::1"),
 				route("10.5.0.0/16", ""), route("fd05::/32", "")))
 		}
 		require.Equal(t, "10.1.0.1", via(t, pod, "0.0.0.0/0", unix.RT_TABLE_MAIN).Gw.String())
@@ -68,7 +68,7 @@ func TestAddRoutes(t *testing.T) {
 	})
 	t.Run("gateway outside the subnets", func(t *testing.T) {
 		pod := routed(t)
-		require.NoError(t, pod.AddRoutes("eth0", route("0.0.0.0/0", "172.16.0.1"), route("::/0", "fd99::1"),
+		require.NoError(t, pod.Named("eth0").AddRoutes(route("0.0.0.0/0", "172.16.0.1"), route("::/0", "fd99::1"),
 			route("fd06::/32", "fe80::1"), route("10.6.0.0/16", "169.254.1.1")))
 		require.NotZero(t, via(t, pod, "0.0.0.0/0", unix.RT_TABLE_MAIN).Flags&unix.RTNH_F_ONLINK)
 		require.Equal(t, "fd99::1", via(t, pod, "::/0", unix.RT_TABLE_MAIN).Gw.String())
@@ -78,16 +78,16 @@ func TestAddRoutes(t *testing.T) {
 		table, scope := 100, int(netlink.SCOPE_LINK)
 		r := route("10.5.0.0/16", "")
 		r.MTU, r.AdvMSS, r.Priority, r.Table, r.Scope = 1300, 1260, 77, &table, &scope
-		require.NoError(t, pod.AddRoutes("eth0", r))
+		require.NoError(t, pod.Named("eth0").AddRoutes(r))
 		got := via(t, pod, "10.5.0.0/16", table)
 		require.Equal(t, []int{1300, 1260, 77, 100}, []int{got.MTU, got.AdvMSS, got.Priority, got.Table})
 		require.Equal(t, netlink.SCOPE_LINK, got.Scope)
 	})
 	t.Run("of another interface", func(t *testing.T) {
 		pod := routed(t)
-		require.NoError(t, pod.AddRoutes("eth0", route("0.0.0.0/0", "10.1.0.1"), route("::/0", "fd00::1")))
+		require.NoError(t, pod.Named("eth0").AddRoutes(route("0.0.0.0/0", "10.1.0.1"), route("::/0", "fd00::1")))
 		for _, r := range []netif.Route{route("0.0.0.0/0", "10.2.0.1"), route("::/0", "fd02::1")} {
-			err := pod.AddRoutes("net1", route("10.7.0.0/16", "10.2.0.1"), route("fd07::/32", "fd02::1"), r)
+			err := pod.Named("net1").AddRoutes(route("10.7.0.0/16", "10.2.0.1"), route("fd07::/32", "fd02::1"), r)
 			var conflict *netif.RouteConflict
 			require.ErrorAs(t, err, &conflict)
 			require.Equal(t, "eth0", conflict.Link)
@@ -97,7 +97,7 @@ func TestAddRoutes(t *testing.T) {
 		}
 		r := route("0.0.0.0/0", "10.2.0.1")
 		r.Priority = 5
-		require.NoError(t, pod.AddRoutes("net1", r))
+		require.NoError(t, pod.Named("net1").AddRoutes(r))
 	})
 }
 
@@ -184,12 +184,12 @@ func TestAddRoutesConflict(t *testing.T) {
 		t.Run(test.rule, func(t *testing.T) {
 			pod := routed(t)
 			if test.has.Dst.IsValid() {
-				require.NoError(t, pod.AddRoutes("eth0", test.has))
+				require.NoError(t, pod.Named("eth0").AddRoutes(test.has))
 			}
-			before, err := pod.Routes("eth0")
+			before, err := pod.Named("eth0").Routes()
 			require.NoError(t, err)
 			marker := route("10.99.0.0/16", "10.1.0.1")
-			err = pod.AddRoutes("eth0", marker, test.add)
+			err = pod.Named("eth0").AddRoutes(marker, test.add)
 			if test.words == nil {
 				require.NoError(t, err)
 				return
@@ -202,7 +202,7 @@ func TestAddRoutesConflict(t *testing.T) {
 				require.ErrorContains(t, err, words)
 			}
 			require.NotContains(t, err.Error(), "metric 0")
-			after, err := pod.Routes("eth0")
+			after, err := pod.Named("eth0").Routes()
 			require.NoError(t, err)
 			require.Equal(t, before, after)
 		})
@@ -218,14 +218,14 @@ func TestAddRoutesConflict(t *testing.T) {
 					&netlink.NexthopInfo{LinkIndex: pod.link(t, "eth0").Attrs().Index, Gw: netip.MustParseAddr(gateway).AsSlice()})
 			}
 			require.NoError(t, pod.nl.AddRoute(r))
-			require.ErrorContains(t, pod.AddRoutes("eth0", route(dst, gateways[0])), "multipath "+dst)
-			require.NoError(t, pod.DeleteRoutes("eth0", route(dst, gateways[0])))
+			require.ErrorContains(t, pod.Named("eth0").AddRoutes(route(dst, gateways[0])), "multipath "+dst)
+			require.NoError(t, pod.Named("eth0").DeleteRoutes(route(dst, gateways[0])))
 			require.NotNil(t, via(t, pod, dst, unix.RT_TABLE_MAIN))
 		})
 		t.Run("unreachable "+dst, func(t *testing.T) {
 			pod := routed(t)
 			require.NoError(t, pod.nl.AddRoute(&netlink.Route{Dst: ipNet(dst), Type: unix.RTN_UNREACHABLE}))
-			require.ErrorContains(t, pod.AddRoutes("eth0", route(dst, "")), "unreachable "+dst)
+			require.ErrorContains(t, pod.Named("eth0").AddRoutes(route(dst, "")), "unreachable "+dst)
 		})
 	}
 	t.Run("other type of service", func(t *testing.T) {
@@ -235,11 +235,11 @@ func TestAddRoutesConflict(t *testing.T) {
 		}
 		require.NoError(t, pod.nl.AddRoute(r))
 		mine := route("10.5.0.0/16", "")
-		before, err := pod.Routes("eth0")
+		before, err := pod.Named("eth0").Routes()
 		require.NoError(t, err)
 		require.NotContains(t, before, mine)
-		require.NoError(t, pod.AddRoutes("eth0", mine), "the kernel takes both")
-		require.NoError(t, pod.DeleteRoutes("eth0", mine))
+		require.NoError(t, pod.Named("eth0").AddRoutes(mine), "the kernel takes both")
+		require.NoError(t, pod.Named("eth0").DeleteRoutes(mine))
 		require.Equal(t, 0x10, via(t, pod, "10.5.0.0/16", unix.RT_TABLE_MAIN).Tos)
 	})
 	t.Run("gateway of the other family", func(t *testing.T) {
@@ -247,30 +247,30 @@ func TestAddRoutesConflict(t *testing.T) {
 		other := &netlink.Via{AddrFamily: unix.AF_INET6, Addr: netip.MustParseAddr("fd00::9").AsSlice()}
 		require.NoError(t,
 			pod.nl.AddRoute(&netlink.Route{Dst: ipNet("10.5.0.0/16"), Via: other, LinkIndex: pod.link(t, "eth0").Attrs().Index}))
-		require.ErrorContains(t, pod.AddRoutes("eth0", route("10.5.0.0/16", "")), "via fd00::9 through eth0")
+		require.ErrorContains(t, pod.Named("eth0").AddRoutes(route("10.5.0.0/16", "")), "via fd00::9 through eth0")
 	})
 }
 
 // Errors name the interface and the requested route, never an index or <nil>.
 func TestAddRoutesError(t *testing.T) {
 	pod := routed(t)
-	before, err := pod.Routes("eth0")
+	before, err := pod.Named("eth0").Routes()
 	require.NoError(t, err)
 	var invalid *netif.InvalidRoute
-	err = pod.AddRoutes("eth0", route("10.6.0.0/16", "10.1.0.1"), route("10.5.1.2/16", "10.1.0.1"))
+	err = pod.Named("eth0").AddRoutes(route("10.6.0.0/16", "10.1.0.1"), route("10.5.1.2/16", "10.1.0.1"))
 	require.ErrorAs(t, err, &invalid)
 	require.EqualError(t, err, `add route to "eth0": dst=10.5.1.2/16: has host bits set; write 10.5.0.0/16`)
-	require.ErrorAs(t, pod.AddRoutes("eth0", netif.Route{}), &invalid)
+	require.ErrorAs(t, pod.Named("eth0").AddRoutes(netif.Route{}), &invalid)
 
 	scope := unix.RT_SCOPE_HOST // a gateway cannot have this scope
-	err = pod.AddRoutes("eth0", route("10.6.0.0/16", "10.1.0.1"),
+	err = pod.Named("eth0").AddRoutes(route("10.6.0.0/16", "10.1.0.1"),
 		with(route("10.5.0.0/16", "10.1.0.1"), func(r *netif.Route) { r.Scope = &scope }))
 	require.EqualError(t, err, "add route 10.5.0.0/16 via 10.1.0.1 scope 254 dev eth0: invalid argument")
-	after, err := pod.Routes("eth0")
+	after, err := pod.Named("eth0").Routes()
 	require.NoError(t, err)
 	require.Equal(t, before, after, "nothing stays")
 
-	require.ErrorIs(t, pod.AddRoutes("none", route("10.5.0.0/16", "")), netif.ErrNotFound)
+	require.ErrorIs(t, pod.Named("none").AddRoutes(route("10.5.0.0/16", "")), netif.ErrNotFound)
 }
 
 func TestRoutes(t *testing.T) {
@@ -292,36 +292,36 @@ func TestRoutes(t *testing.T) {
 		made := []netif.Route{
 			route("10.1.0.0/24", ""), with(route("fd00::/64", ""), func(r *netif.Route) { r.Priority = 256 }),
 		}
-		require.NoError(t, pod.AddRoutes("eth0", mine...))
-		got, err := pod.Routes("eth0")
+		require.NoError(t, pod.Named("eth0").AddRoutes(mine...))
+		got, err := pod.Named("eth0").Routes()
 		require.NoError(t, err)
 		require.ElementsMatch(t, append(made, mine...), got)
 	})
 	t.Run("adding them again changes nothing", func(t *testing.T) {
 		pod := routed(t)
-		require.NoError(t, pod.AddRoutes("eth0", mine...))
-		got, err := pod.Routes("eth0")
+		require.NoError(t, pod.Named("eth0").AddRoutes(mine...))
+		got, err := pod.Named("eth0").Routes()
 		require.NoError(t, err)
 		writes := pod.nl.Writes()
-		require.NoError(t, pod.AddRoutes("eth0", got...))
+		require.NoError(t, pod.Named("eth0").AddRoutes(got...))
 		require.Equal(t, writes, pod.nl.Writes())
-		again, err := pod.Routes("eth0")
+		again, err := pod.Named("eth0").Routes()
 		require.NoError(t, err)
 		require.Equal(t, got, again)
 	})
 	t.Run("no such interface", func(t *testing.T) {
-		_, err := newSpace(t).Routes("none")
+		_, err := newSpace(t).Named("none").Routes()
 		require.ErrorIs(t, err, netif.ErrNotFound)
 	})
 	t.Run("del/only those given, and again", func(t *testing.T) {
 		pod := routed(t)
-		before, err := pod.Routes("eth0")
+		before, err := pod.Named("eth0").Routes()
 		require.NoError(t, err)
 		stays := route("10.8.0.0/16", "10.1.0.1")
-		require.NoError(t, pod.AddRoutes("eth0", append(mine, stays)...))
+		require.NoError(t, pod.Named("eth0").AddRoutes(append(mine, stays)...))
 		for range 2 {
-			require.NoError(t, pod.DeleteRoutes("eth0", mine...))
-			after, err := pod.Routes("eth0")
+			require.NoError(t, pod.Named("eth0").DeleteRoutes(mine...))
+			after, err := pod.Named("eth0").Routes()
 			require.NoError(t, err)
 			require.ElementsMatch(t, append(before, stays), after)
 		}
@@ -332,36 +332,38 @@ func TestRoutes(t *testing.T) {
 			Dst: ipNet("10.5.0.0/16"), LinkIndex: pod.link(t, "eth0").Attrs().Index,
 			Scope: netlink.SCOPE_LINK, Protocol: unix.RTPROT_STATIC,
 		}))
-		require.NoError(t, pod.DeleteRoutes("eth0",
+		require.NoError(t, pod.Named("eth0").DeleteRoutes(
 			with(route("10.5.0.0/16", ""), func(r *netif.Route) { r.Scope = &scope })))
 		require.Nil(t, via(t, pod, "10.5.0.0/16", unix.RT_TABLE_MAIN))
 	})
 	t.Run("del/a different route stays", func(t *testing.T) {
 		pod := routed(t)
 		r := with(route("10.5.0.0/16", "10.1.0.9"), func(r *netif.Route) { r.MTU = 1300 })
-		require.NoError(t, pod.AddRoutes("eth0", r, route("fd05::/32", "fd00::9")))
-		require.NoError(t, pod.DeleteRoutes("eth0", route("10.5.0.0/16", "10.1.0.9"), route("10.5.0.0/16", ""),
+		require.NoError(t, pod.Named("eth0").AddRoutes(r, route("fd05::/32", "fd00::9")))
+		require.NoError(t, pod.Named("eth0").DeleteRoutes(route("10.5.0.0/16", "10.1.0.9"), route("10.5.0.0/16", ""),
 			route("fd05::/32", "fd00::8"),
 			with(r, func(r *netif.Route) { r.Priority = 5 }), with(r, func(r *netif.Route) { r.Table = &table })))
-		require.NoError(t, pod.DeleteRoutes("net1", r, route("fd05::/32", "fd00::9")))
+		require.NoError(t, pod.Named("net1").DeleteRoutes(r, route("fd05::/32", "fd00::9")))
 		require.NotNil(t, via(t, pod, "10.5.0.0/16", unix.RT_TABLE_MAIN))
 		require.NotNil(t, via(t, pod, "fd05::/32", unix.RT_TABLE_MAIN))
 	})
 	t.Run("del/the kernel's own stay", func(t *testing.T) {
 		pod := routed(t)
-		before, err := pod.Routes("eth0")
+		before, err := pod.Named("eth0").Routes()
 		require.NoError(t, err)
-		require.NoError(t, pod.AddRoutes("eth0", route("10.1.0.0/24", ""), route("fd00::/64", "")))
-		require.NoError(t, pod.DeleteRoutes("eth0", append(before, route("10.1.0.0/24", ""), route("fd00::/64", ""))...))
-		after, err := pod.Routes("eth0")
+		require.NoError(t, pod.Named("eth0").AddRoutes(route("10.1.0.0/24", ""), route("fd00::/64", "")))
+		require.NoError(t, pod.Named("eth0").DeleteRoutes(
+			append(before, route("10.1.0.0/24", ""), route("fd00::/64", ""))...))
+		after, err := pod.Named("eth0").Routes()
 		require.NoError(t, err)
 		require.Equal(t, before, after)
 	})
 	t.Run("del/absent", func(t *testing.T) {
 		pod := routed(t)
-		require.NoError(t, pod.DeleteRoutes("none", mine...))
-		require.NoError(t, pod.DeleteRoutes("eth0", mine...))
-		require.NoError(t, pod.DeleteRoutes("eth0", netif.Route{}, route("10.1.0.7/24", "")), "an invalid route is absent")
+		require.NoError(t, pod.Named("none").DeleteRoutes(mine...))
+		require.NoError(t, pod.Named("eth0").DeleteRoutes(mine...))
+		require.NoError(t, pod.Named("eth0").DeleteRoutes(netif.Route{}, route("10.1.0.7/24", "")),
+			"an invalid route is absent")
 	})
 }
 
@@ -381,24 +383,24 @@ func TestRoutesBeside(t *testing.T) {
 			pod := newSpace(t)
 			for name, addr := range map[string]string{"eth0": c.first, "net1": c.second} {
 				pod.addLink(t, name)
-				require.NoError(t, pod.AddAddresses(name, netip.MustParsePrefix(addr)))
-				require.NoError(t, pod.SetUp(name))
-				require.NoError(t, pod.SetUp(name+"x"))
+				require.NoError(t, pod.Named(name).AddAddresses(netip.MustParsePrefix(addr)))
+				require.NoError(t, pod.Named(name).SetUp())
+				require.NoError(t, pod.Named(name+"x").SetUp())
 			}
 			first := netif.Route{Dst: netip.MustParsePrefix(c.dst), Via: netip.MustParseAddr(c.via1)}
 			second := netif.Route{Dst: netip.MustParsePrefix(c.dst), Via: netip.MustParseAddr(c.via2)}
-			require.NoError(t, pod.AddRoutes("eth0", first))
+			require.NoError(t, pod.Named("eth0").AddRoutes(first))
 			var conflict *netif.RouteConflict
-			require.ErrorAs(t, pod.AddRoutes("net1", second), &conflict)
+			require.ErrorAs(t, pod.Named("net1").AddRoutes(second), &conflict)
 
 			scope := 254 // host: a gateway cannot have this scope
 			impossible := netif.Route{
 				Dst: netip.MustParsePrefix("192.0.2.0/24"), Via: netip.MustParseAddr("10.9.0.1"), Scope: &scope,
 			}
-			require.Error(t, pod.AddRoutesBeside("net1", second, impossible))
+			require.Error(t, pod.Named("net1").AddRoutesBeside(second, impossible))
 			require.Equal(t, []string{c.via1}, pod.defaultGateways(t), "the failed change is undone")
 			for range 2 {
-				require.NoError(t, pod.AddRoutesBeside("net1", second))
+				require.NoError(t, pod.Named("net1").AddRoutesBeside(second))
 				require.ElementsMatch(t, []string{c.via1, c.via2}, pod.defaultGateways(t))
 			}
 		})

@@ -24,15 +24,15 @@ const settleTimeout = 20 * time.Second
 // WaitRunning waits until the interface is ready to pass packets (IFF_RUNNING). The
 // kernel sets that state in the background after both ends of a veth pair were switched
 // on. A bridge is running when one of its ports forwards; a port of a bridge may be
-// running without forwarding, see [Namespace.WaitForwarding]. WaitRunning fails when ctx
+// running without forwarding, see [Interface.WaitForwarding]. WaitRunning fails when ctx
 // ends, and after 20 seconds.
-func (n *Namespace) WaitRunning(ctx context.Context, name string) error {
+func (i Interface) WaitRunning(ctx context.Context) error {
 	running := func() (bool, error) {
-		link, err := n.Link(name)
+		link, err := i.Link()
 		return link.Running, err
 	}
-	if err := n.await(ctx, settleTimeout, nl.LinkEvent, running); err != nil {
-		return fmt.Errorf("wait for interface %q to run: %w", name, err)
+	if err := i.in.await(ctx, settleTimeout, nl.LinkEvent, running); err != nil {
+		return fmt.Errorf("wait for interface %q to run: %w", i.Name(), err)
 	}
 	return nil
 }
@@ -43,8 +43,8 @@ func (n *Namespace) WaitRunning(ctx context.Context, name string) error {
 // solicitation is repeated only after a second. WaitAnswering does not wait for a
 // duplicate check of the link-local address. IPv4 addresses answer at once. It fails when
 // ctx ends, and after 20 seconds.
-func (n *Namespace) WaitAnswering(ctx context.Context, name string, addrs ...netip.Addr) error {
-	if err := n.check(); err != nil {
+func (i Interface) WaitAnswering(ctx context.Context, addrs ...netip.Addr) error {
+	if err := i.in.check(); err != nil {
 		return err
 	}
 	for _, addr := range addrs {
@@ -53,14 +53,18 @@ func (n *Namespace) WaitAnswering(ctx context.Context, name string, addrs ...net
 		}
 		// An event is sent when the address has joined the group, and when it is valid.
 		ready := func() (bool, error) {
-			joined, err := n.joined(name, addr)
+			link, err := i.Link()
+			if err != nil {
+				return false, err
+			}
+			joined, err := i.in.joined(link.Name, addr)
 			if err != nil || !joined {
 				return false, err
 			}
-			return n.soliciting(name)
+			return i.in.soliciting(link)
 		}
-		if err := n.await(ctx, settleTimeout, nl.AddrEvent, ready); err != nil {
-			return fmt.Errorf("wait for interface %q to answer for %s: %w", name, addr, err)
+		if err := i.in.await(ctx, settleTimeout, nl.AddrEvent, ready); err != nil {
+			return fmt.Errorf("wait for interface %q to answer for %s: %w", i.Name(), addr, err)
 		}
 	}
 	return nil
@@ -71,7 +75,7 @@ func (n *Namespace) WaitAnswering(ctx context.Context, name string, addrs ...net
 // host has is an error of type [*AddressInUse]. WaitProbed fails when ctx ends, and after
 // 20 seconds.
 func (i Interface) WaitProbed(ctx context.Context, addrs ...netip.Addr) error {
-	link, err := i.in.find(i.Name())
+	link, err := i.find()
 	if err != nil {
 		return err
 	}
@@ -99,15 +103,11 @@ func (i Interface) WaitProbed(ctx context.Context, addrs ...netip.Addr) error {
 }
 
 // soliciting returns false while a link-local address is about to become valid.
-func (n *Namespace) soliciting(name string) (bool, error) {
-	if dad, err := n.conn.Sysctl(ipv6Key(name, "accept_dad")); err != nil || dad != "0" {
+func (n *Namespace) soliciting(link Link) (bool, error) {
+	if dad, err := n.conn.Sysctl(ipv6Key(link.Name, "accept_dad")); err != nil || dad != "0" {
 		return true, err
 	}
-	link, err := n.find(name)
-	if err != nil {
-		return false, err
-	}
-	addrs, err := n.conn.LinkAddrs(link, unix.AF_INET6)
+	addrs, err := n.conn.LinkAddrs(link.device(), unix.AF_INET6)
 	if err != nil {
 		return false, err
 	}

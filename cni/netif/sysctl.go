@@ -5,7 +5,7 @@ import (
 	"strings"
 )
 
-// CheckSetting reports why a text is not a valid setting for [Namespace.Setting]; nil
+// CheckSetting reports why a text is not a valid setting for [Interface.Setting]; nil
 // for a valid setting.
 func CheckSetting(setting string) error {
 	parts := strings.Split(setting, "/")

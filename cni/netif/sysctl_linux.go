@@ -3,6 +3,7 @@ package netif
 import (
 	"errors"
 	"fmt"
+	"strings"
 
 	"github.com/cnikit/cnikit/internal/nl"
 )
@@ -11,39 +12,107 @@ import (
 // Documentation/networking/ip-sysctl.rst). White space between the words of a value is a single
 // blank. The error matches [ErrNotFound] when the interface does not exist, and
 // [errors.ErrUnsupported] when the kernel does not have the setting.
-func (n *Namespace) Setting(name, setting string) (string, error) {
-	if err := n.check(); err != nil {
-		return "", err
-	}
-	key, err := settingKey(name, setting)
+func (i Interface) Setting(setting string) (string, error) {
+	_, key, err := i.settingKey(setting)
 	if err != nil {
 		return "", fmt.Errorf("read setting: %w", err)
 	}
-	value, err := n.conn.Sysctl(key)
-	return value, n.explainSetting(name, err)
+	value, err := i.in.conn.Sysctl(key)
+	return value, i.explainSetting(err)
 }
 
 // SetSetting sets a setting of one interface, and reports whether its value changed. It returns
-// the same errors as [Namespace.Setting], and the kernel's error for a value that it refuses.
-func (n *Namespace) SetSetting(name, setting, value string) (changed bool, err error) {
-	if err := n.check(); err != nil {
-		return false, err
-	}
-	key, err := settingKey(name, setting)
+// the same errors as [Interface.Setting], and the kernel's error for a value that it refuses.
+func (i Interface) SetSetting(setting, value string) (changed bool, err error) {
+	link, key, err := i.settingKey(setting)
 	if err != nil {
 		return false, fmt.Errorf("write setting: %w", err)
 	}
-	changed, err = n.conn.SetSysctl(key, value)
-	return changed, n.explainSetting(name, err)
+	changed, err = i.in.setSysctl(key, value, func(n *Namespace, old string) error {
+		_, err := n.On(link).SetSetting(setting, old)
+		return err
+	})
+	return changed, i.explainSetting(err)
+}
+
+// settingKey reads the interface again, because the kernel files the settings under its present name.
+func (i Interface) settingKey(setting string) (link Link, key string, err error) {
+	if err := i.in.check(); err != nil {
+		return Link{}, "", err
+	}
+	if _, err := settingKey(i.Name(), setting); err != nil {
+		return Link{}, "", err
+	}
+	if link, err = i.Link(); err != nil {
+		return Link{}, "", err
+	}
+	key, err = settingKey(link.Name, setting)
+	return link, key, err
 }
 
 // explainSetting distinguishes an absent interface from an absent setting.
-func (n *Namespace) explainSetting(name string, err error) error {
-	if !errors.Is(err, nl.ErrNotFound) {
-		return err
+func (i Interface) explainSetting(err error) error {
+	if errors.Is(err, nl.ErrNotFound) {
+		if _, err := i.Link(); err != nil {
+			return err
+		}
 	}
-	if _, linkErr := n.Link(name); linkErr != nil {
-		return linkErr
+	return explainSysctl(err)
+}
+
+// Sysctl returns the value of a sysctl of the namespace, with a single blank between its words. The key is
+// "net.core.somaxconn" or "net/core/somaxconn"; as for sysctl(8), a name with a dot needs the slashes.
+// Keys outside of net are refused, because they do not belong to a network namespace. The error matches
+// [errors.ErrUnsupported] if the namespace does not have the key: some exist only in the machine's first.
+func (n *Namespace) Sysctl(key string) (string, error) {
+	if err := n.check(); err != nil {
+		return "", err
 	}
-	return fmt.Errorf("%w: the kernel has no such setting: %w", err, errors.ErrUnsupported)
+	value, err := n.conn.Sysctl(withSlashes(key))
+	return value, explainSysctl(err)
+}
+
+// SetSysctl sets a sysctl of the namespace, and reports whether its value changed. It returns the same
+// errors as [Namespace.Sysctl], and the kernel's error for a value that it refuses. For forwarding on a
+// node use [Namespace.EnableForwarding], which keeps the node's IPv6 routes.
+func (n *Namespace) SetSysctl(key, value string) (changed bool, err error) {
+	if err := n.check(); err != nil {
+		return false, err
+	}
+	key = withSlashes(key)
+	changed, err = n.setSysctl(key, value, func(n *Namespace, old string) error {
+		if _, err := n.conn.SetSysctl(key, old); !errors.Is(err, nl.ErrNotFound) { // gone with its interface
+			return err
+		}
+		return nil
+	})
+	return changed, explainSysctl(err)
+}
+
+func (n *Namespace) setSysctl(key, value string, undo func(n *Namespace, old string) error) (changed bool, err error) {
+	var old string
+	if n.undo != nil {
+		if old, err = n.conn.Sysctl(key); err != nil {
+			return false, err
+		}
+	}
+	if changed, err = n.conn.SetSysctl(key, value); changed {
+		n.onUndo(key, func(n *Namespace) error { return undo(n, old) })
+	}
+	return changed, err
+}
+
+// withSlashes converts a key with dots, in which a slash stands for the dot in a name.
+func withSlashes(key string) string {
+	if strings.HasPrefix(key, "net.") {
+		return strings.NewReplacer(".", "/", "/", ".").Replace(key)
+	}
+	return key
+}
+
+func explainSysctl(err error) error {
+	if errors.Is(err, nl.ErrNotFound) {
+		return fmt.Errorf("%w: the kernel has no such setting: %w", err, errors.ErrUnsupported)
+	}
+	return err
 }

@@ -35,7 +35,7 @@ func TestVerify(t *testing.T) {
 			old := via(t, pod, "0.0.0.0/0", unix.RT_TABLE_MAIN)
 			require.NoError(t, pod.nl.DelRoute(old))
 			table := 100
-			require.NoError(t, pod.AddRoutes("eth0",
+			require.NoError(t, pod.Named("eth0").AddRoutes(
 				netif.Route{Dst: routes[0], Via: netip.MustParseAddr("10.1.0.9"), Table: &table, Priority: 5}))
 		}},
 		{rule: "interface gone", act: func(t *testing.T, _, pod space) { require.NoError(t, pod.DeleteLink("eth0")) },
@@ -47,11 +47,12 @@ func TestVerify(t *testing.T) {
 			require.NoError(t, node.nl.SetDown(node.link(t, "veth1")))
 		}, wrong: []string{"no carrier"}},
 		{rule: "addresses and routes gone", act: func(t *testing.T, _, pod space) {
-			require.NoError(t, pod.RevertAddresses("eth0", netif.AddressChange{Added: addrs}))
+			require.NoError(t, pod.Named("eth0").RevertAddresses(netif.AddressChange{Added: addrs}))
 			require.NoError(t, pod.nl.DelRoute(via(t, pod, "::/0", unix.RT_TABLE_MAIN)))
 		}, wrong: []string{"10.1.0.2/24", "fd00::2/64", "0.0.0.0/0", "::/0"}},
 		{rule: "address with another length", act: func(t *testing.T, _, pod space) {
-			require.NoError(t, pod.RevertAddresses("eth0", netif.AddressChange{Added: addrs[1:], Removed: parse("fd00::2/48")}))
+			require.NoError(t, pod.Named("eth0").RevertAddresses(
+				netif.AddressChange{Added: addrs[1:], Removed: parse("fd00::2/48")}))
 		}, wrong: []string{"fd00::2/64"}},
 		{rule: "route made unreachable", act: func(t *testing.T, _, pod space) {
 			old := via(t, pod, "0.0.0.0/0", unix.RT_TABLE_MAIN)
@@ -62,7 +63,7 @@ func TestVerify(t *testing.T) {
 		t.Run(test.rule, func(t *testing.T) {
 			node, pod := newSpace(t), newSpace(t)
 			plug(t, node, pod, "veth1", "10.1.0.2/24", "fd00::2/64")
-			require.NoError(t, pod.AddRoutes("eth0", netif.Route{Dst: routes[0], Via: netip.MustParseAddr("10.1.0.1")},
+			require.NoError(t, pod.Named("eth0").AddRoutes(netif.Route{Dst: routes[0], Via: netip.MustParseAddr("10.1.0.1")},
 				netif.Route{Dst: routes[1], Via: netip.MustParseAddr("fd00::1")}))
 			test.act(t, node, pod)
 			err := netif.Verify(t.Context(), pod.ns.Path(), "eth0", addrs, routes)

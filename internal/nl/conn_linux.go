@@ -132,6 +132,15 @@ func (c *Conn) Close() {
 // NS returns the namespace, which c owns and closes.
 func (c *Conn) NS() *netns.NS { return c.ns }
 
+// Cookie returns a number of the namespace that no other one has until a reboot; 0 before Linux 5.14.
+func (c *Conn) Cookie() (cookie uint64) {
+	_ = c.exchange(func() (err error) {
+		cookie, err = unix.GetsockoptUint64(c.raw.sock.FD, unix.SOL_SOCKET, unix.SO_NETNS_COOKIE)
+		return err
+	})
+	return cookie
+}
+
 // Writes returns the number of write requests sent so far, including refused requests and writes
 // of sysctls.
 func (c *Conn) Writes() uint64 { return c.writes.Load() }

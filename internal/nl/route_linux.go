@@ -100,6 +100,11 @@ func (c *Conn) AddRouteBeside(r *netlink.Route) error {
 	return c.write("add route", describeRoute(r), func() error { return c.plain.RouteAddEcmp(r) })
 }
 
+// AppendRoute is [Conn.AddRouteBeside], but the kernel prefers the existing IPv4 routes to the new one.
+func (c *Conn) AppendRoute(r *netlink.Route) error {
+	return c.write("add route", describeRoute(r), func() error { return c.plain.RouteAppend(r) })
+}
+
 // ReplaceRoute adds a route and replaces the route with the same destination, table, type
 // of service and metric, whoever owns that route, or adds it beside the other routes.
 func (c *Conn) ReplaceRoute(r *netlink.Route) error {
@@ -138,4 +143,14 @@ func describeRoute(r *netlink.Route) string {
 // Rules returns the routing rules of a family; see [ErrPartial].
 func (c *Conn) Rules(family int) ([]netlink.Rule, error) {
 	return dump(c, "list", "rules", func() ([]netlink.Rule, error) { return c.plain.RuleList(family) })
+}
+
+// AddRule adds a routing rule, which errors call name. If it exists, the error matches [ErrExists].
+func (c *Conn) AddRule(r *netlink.Rule, name string) error {
+	return c.write("add rule", name, func() error { return c.plain.RuleAdd(r) })
+}
+
+// DelRule deletes the first rule that matches the fields that r sets. An absent rule is not an error.
+func (c *Conn) DelRule(r *netlink.Rule, name string) error {
+	return c.del("delete rule", name, func() error { return c.plain.RuleDel(r) })
 }

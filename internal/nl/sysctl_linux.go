@@ -68,7 +68,7 @@ func writeSysctl(path, value string) error {
 	if err != nil {
 		return err
 	}
-	_, err = file.WriteString(value)
+	_, err = file.WriteString(cmp.Or(value, "\n")) // the kernel ignores an empty write
 	return errors.Join(err, file.Close())
 }
 

@@ -1,0 +1,126 @@
+package netif
+
+import (
+	"errors"
+	"fmt"
+
+	"github.com/vishvananda/netlink"
+	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/internal/netns"
+	"github.com/cnikit/cnikit/internal/nl"
+)
+
+// CreateLink creates an interface, switched off, in the namespace in, which may be n. Its parent is in n, and
+// it is never visible outside of in. After any error the interface does not exist. The error matches
+// [ErrExists] if in has an interface of that name, [ErrNotFound] if the parent does not exist, and
+// [errors.ErrUnsupported] if the kernel lacks the kind. For other kinds, see [Namespace.Netlink].
+func (n *Namespace) CreateLink(d Device, in *Namespace) (Link, error) {
+	if err := errors.Join(n.check(), in.check()); err != nil {
+		return Link{}, err
+	}
+	link, err := n.createLink(d, in)
+	if err != nil {
+		return Link{}, fmt.Errorf("create %s %q: %w", d.Kind, d.Name, err)
+	}
+	n.onUndoWith(in, "link "+d.Name, func(_, in *Namespace) error { return in.On(link).Delete() })
+	return link, nil
+}
+
+func (n *Namespace) createLink(d Device, in *Namespace) (Link, error) {
+	request, err := n.kernelDevice(d)
+	if err != nil {
+		return Link{}, err
+	}
+	err = n.conn.AddDevice(request, in.ns)
+	if errors.Is(err, nl.ErrExists) && !n.ns.Equal(in.ns) { // older kernels look for the name in n, too
+		request.Name = fmt.Sprintf("new%x", []byte(randomMAC()))
+		err = n.conn.AddDevice(request, in.ns)
+	}
+	if err != nil {
+		return Link{}, explainDevice(d, err)
+	}
+	link, err := in.Link(request.Name)
+	if err != nil {
+		return Link{}, errors.Join(err, in.DeleteLink(request.Name))
+	}
+	device := link.device()
+	if d.Alias != "" {
+		err = in.conn.SetAlias(device, d.Alias)
+	}
+	if err == nil && request.Name != d.Name {
+		err = in.conn.SetName(device, d.Name)
+	}
+	if err != nil {
+		return Link{}, errors.Join(explainDevice(d, err), in.conn.DelLink(device))
+	}
+	link.Name, link.Alias = d.Name, d.Alias
+	return link, nil
+}
+
+func (n *Namespace) kernelDevice(d Device) (nl.Device, error) {
+	request := nl.Device{Kind: d.Kind, Name: d.Name, MTU: d.MTU, Mode: d.Mode, VLAN: d.VLAN}
+	if err := d.Validate(); err != nil {
+		return request, err
+	}
+	if err := CheckName(d.Name); err != nil {
+		return request, fmt.Errorf("the name %w", err)
+	}
+	if len(d.MAC) > 0 {
+		request.MAC = d.MAC
+	}
+	switch needs := d.Kind != "dummy" && d.Kind != "ifb"; {
+	case needs && d.Parent == "":
+		return request, errors.New("the parent is missing; name the interface that carries the frames")
+	case !needs && d.Parent != "":
+		return request, fmt.Errorf("parent %q: this kind does not have one; leave it out", d.Parent)
+	case !needs:
+		return request, nil
+	}
+	parent, err := n.Link(d.Parent)
+	if err != nil {
+		return request, fmt.Errorf("parent: %w", err)
+	}
+	if d.MTU > parent.MTU {
+		return request, fmt.Errorf("MTU %d: is above the MTU of %q; use at most %d", d.MTU, d.Parent, parent.MTU)
+	}
+	request.Parent = parent.Index
+	return request, nil
+}
+
+func explainDevice(d Device, err error) error {
+	switch {
+	case errors.Is(err, nl.ErrExists) && d.Kind == "vlan":
+		return fmt.Errorf("%w: with that name, or for VLAN %d of %q", ErrExists, d.VLAN, d.Parent)
+	case errors.Is(err, nl.ErrExists):
+		return ErrExists
+	}
+	err = explain(err, unix.EOPNOTSUPP, "the kernel lacks the driver, or the parent does not support it")
+	return explain(err, unix.EBUSY, "the parent is a port of a bridge or bond, or has children of another kind")
+}
+
+// CheckKind returns an error if the kernel cannot create interfaces of a kind: "bridge", "veth" or "vxlan".
+// It creates one in a temporary network namespace, which may load a module.
+func CheckKind(kind string) error {
+	attrs := netlink.NewLinkAttrs()
+	attrs.Name = "probe"
+	link := map[string]netlink.Link{
+		"bridge": &netlink.Bridge{LinkAttrs: attrs},
+		"veth":   &netlink.Veth{LinkAttrs: attrs, PeerName: "peer"},
+		"vxlan":  &netlink.Vxlan{LinkAttrs: attrs, VxlanId: 1},
+	}[kind]
+	if link == nil {
+		return fmt.Errorf("kind %q: is not known; use bridge, veth or vxlan", kind)
+	}
+	ns, err := netns.New()
+	if err != nil {
+		return err
+	}
+	defer func() { _ = ns.Close() }()
+	conn, err := nl.OpenIn(ns)
+	if err != nil {
+		return err
+	}
+	defer conn.Close()
+	return conn.AddLink(link)
+}

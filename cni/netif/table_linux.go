@@ -1,0 +1,142 @@
+package netif
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/vishvananda/netlink"
+	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/internal/nl"
+)
+
+// ReplaceRoutes adds routes as [Interface.AddRoutes] does, but each takes the place of the route with the
+// same destination, table and priority, through whichever interface. Packets have a route at every
+// moment. When ReplaceRoutes fails, it restores the routes that it replaced.
+func (i Interface) ReplaceRoutes(routes ...Route) error {
+	link, subnets, err := i.prepareRoutes(routes)
+	if err != nil {
+		return err
+	}
+	var done steps
+	for _, route := range routes {
+		r := kernelRoute(route, link.Attrs().Index, subnets)
+		var old []netlink.Route
+		old, err = i.in.conn.RoutesWhere(&netlink.Route{Table: r.Table}, netlink.RT_FILTER_TABLE, familyOf(route.Dst),
+			func(h netlink.Route) bool { return routeDst(h) == route.Dst && h.Priority == r.Priority && h.Tos == 0 })
+		if err == nil {
+			err = nameLink(i.in.conn.ReplaceRoute(r), route, i.Name())
+		}
+		if err != nil {
+			break
+		}
+		done = append(done, func(n *Namespace) error { return n.putBack(r, old) })
+	}
+	return i.in.finish("routes of "+i.Name(), done, err)
+}
+
+// putBack deletes r and adds the missing ones of the old routes. The kernel's rules decide which one r replaced.
+func (n *Namespace) putBack(r *netlink.Route, old []netlink.Route) error {
+	errs := []error{n.conn.DelRoute(r)}
+	for _, h := range slices.Backward(old) {
+		errs = append(errs, unlessGone(unlessThere(n.conn.AddRouteBeside(writable(h)))))
+	}
+	return errors.Join(errs...)
+}
+
+// MoveRoutes moves the routes through the interface from one table to another; 0 is the main table. A [Rule]
+// then selects the packets that take them. The kernel's routes to the subnets of the addresses move, too.
+// The route to fe80::/64 stays, and so do IPv4 routes with several next hops. A moved route loses its
+// lifetime, and is added behind other routes to its destination.
+//
+// MoveRoutes succeeds if the first table does not have such routes. When it fails, it moves the routes back.
+func (i Interface) MoveRoutes(from, to int) error {
+	link, err := i.find()
+	if err != nil {
+		return err
+	}
+	if err := errors.Join(checkNumber("table", from), checkNumber("table", to)); err != nil {
+		return fmt.Errorf("move routes of %q: %w", i.Name(), err)
+	}
+	if from, to = cmp.Or(from, mainTable), cmp.Or(to, mainTable); from == to {
+		return nil
+	}
+	routes, err := i.in.hops(link, from)
+	if len(routes) == 0 && err == nil { // as for a missing interface
+		_, err = i.Link()
+	}
+	if err != nil {
+		return err
+	}
+	done, err := i.in.moveRoutes(routes, to)
+	return i.in.finish("routes of "+i.Name(), done, err)
+}
+
+// moveRoutes deletes only after it has added all routes, so that a repetition completes an interrupted call.
+func (n *Namespace) moveRoutes(routes []netlink.Route, table int) (done steps, _ error) {
+	for _, r := range routes {
+		r.Table = table
+		if err := n.conn.AppendRoute(&r); err == nil {
+			done = append(done, func(n *Namespace) error { return n.conn.DelRoute(&r) })
+		} else if !errors.Is(err, nl.ErrExists) {
+			return done, err
+		}
+	}
+	for _, r := range slices.Backward(routes) {
+		if err := n.conn.DelRoute(&r); err != nil {
+			return done, err
+		}
+		done = append(done, func(n *Namespace) error { return unlessThere(n.conn.AppendRoute(&r)) })
+	}
+	return done, nil
+}
+
+// hops returns the routes of a table (0: of all) through the interface, ready to be added: routes to gateways come
+// first. The kernel joins the IPv6 default routes of two interfaces into one, of which hops returns this interface's.
+func (n *Namespace) hops(link netlink.Link, table int) ([]netlink.Route, error) {
+	index := link.Attrs().Index
+	through := func(hop *netlink.NexthopInfo) bool { return hop.LinkIndex == index }
+	has, err := n.conn.RoutesWhere(&netlink.Route{Table: table}, netlink.RT_FILTER_TABLE, unix.AF_UNSPEC,
+		func(r netlink.Route) bool {
+			dst := routeDst(r).Addr()
+			return r.Type == unix.RTN_UNICAST && r.Table != unix.RT_TABLE_LOCAL && (dst.Is4() || !dst.IsLinkLocalUnicast()) &&
+				(r.LinkIndex == index || dst.Is6() && slices.ContainsFunc(r.MultiPath, through))
+		})
+	var direct, others []netlink.Route
+	for _, r := range has {
+		for _, hop := range r.MultiPath {
+			if through(hop) {
+				one := r
+				one.LinkIndex, one.Gw, one.Flags, one.MultiPath = index, hop.Gw, hop.Flags, nil
+				others = append(others, *writable(one))
+			}
+		}
+		switch {
+		case len(r.MultiPath) > 0:
+		case r.Gw == nil && r.Via == nil:
+			direct = append(direct, *writable(r))
+		default:
+			others = append(others, *writable(r))
+		}
+	}
+	return append(direct, others...), err
+}
+
+// writable returns a route of a dump without the flags of its state, which the kernel refuses in a request.
+func writable(r netlink.Route) *netlink.Route {
+	r.Dst, r.Flags = ipNet(routeDst(r)), r.Flags&unix.RTNH_F_ONLINK
+	for _, hop := range r.MultiPath {
+		hop.Flags &= unix.RTNH_F_ONLINK
+	}
+	return &r
+}
+
+// unlessThere drops the error for an object that exists already.
+func unlessThere(err error) error {
+	if errors.Is(err, nl.ErrExists) {
+		return nil
+	}
+	return err
+}
