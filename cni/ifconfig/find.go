@@ -11,6 +11,33 @@ import (
 	"github.com/cnikit/cnikit/cni/netif"
 )
 
+// InContainer calls fn with the container's namespace and its interface CNI_IFNAME. The handles are closed when fn
+// returns. In an ADD they are from [netif.Namespace.WithUndo], so a failed ADD undoes their changes. In an ADD and a
+// CHECK, the error for a missing interface matches [netif.ErrNotFound].
+//
+// A DEL also finds a renamed interface. It succeeds without calling fn if the namespace or the interface is gone, or
+// if CNI_NETNS leads to another container by now. It recognizes the interface by the mark of a [netif.Owner] on either
+// end, else by the MAC address of either end in the previous result, and without those by its name.
+func InContainer[C any](r *cni.Request[C], fn func(pod *netif.Namespace, i netif.Interface) error) error {
+	node, err := netif.Current()
+	if err != nil {
+		return err
+	}
+	defer node.Close()
+	pod, link, err := openContainer(r, node)
+	if errors.Is(err, netif.ErrNotFound) && r.Command == cni.CommandDel {
+		return nil
+	}
+	if err != nil {
+		return err
+	}
+	defer pod.Close()
+	if r.Command == cni.CommandAdd {
+		pod = pod.WithUndo(r.Undo)
+	}
+	return fn(pod, pod.On(link))
+}
+
 // HostEnd returns the node's end of the pair that an earlier plugin created for the attachment,
 // whatever its name is. node is the plugin's namespace, from [netif.Current].
 //
@@ -83,7 +110,11 @@ func recognize[C any](r *cni.Request[C], node, pod *netif.Namespace) (found neti
 func belongs[C any](r *cni.Request[C], link, end netif.Link) bool {
 	named := link.Name == r.IfName
 	for _, alias := range []string{link.Alias, end.Alias} {
-		if o, marked := netif.ParseOwner(alias); marked {
+		o, marked := netif.ParseOwner(alias)
+		if l, lent := loanOf(netif.Link{Alias: alias}); lent {
+			o, marked = l.owner, true
+		}
+		if marked {
 			return o.ContainerID == r.ContainerID && (named || o.IfName == r.IfName)
 		}
 	}

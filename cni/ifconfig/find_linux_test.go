@@ -1,9 +1,12 @@
 package ifconfig_test
 
 import (
+	"net"
+	"net/netip"
 	"testing"
 
 	"github.com/stretchr/testify/require"
+	"github.com/vishvananda/netlink"
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/cnitest"
@@ -12,11 +15,10 @@ import (
 	"github.com/cnikit/cnikit/internal/nl"
 )
 
-type request = cni.Request[struct{}]
-
 // space is a new network namespace.
 type space struct {
 	*netif.Namespace
+	ns   *cnitest.Namespace
 	path string
 	nl   *nl.Conn
 }
@@ -27,7 +29,7 @@ func newSpace(t *testing.T) space {
 	ns, err := cnitest.NewNamespace()
 	require.NoError(t, err)
 	t.Cleanup(func() { require.NoError(t, ns.Close()) })
-	s := space{path: ns.Path()}
+	s := space{ns: ns, path: ns.Path()}
 	s.Namespace, err = netif.Open(s.path)
 	require.NoError(t, err)
 	t.Cleanup(s.Close)
@@ -44,6 +46,17 @@ func (s space) rename(t *testing.T, from, to string) {
 	link, err := s.nl.Link(from)
 	require.NoError(t, err)
 	require.NoError(t, s.nl.SetName(link, to))
+}
+
+// routeFrom adds a route whose packets have the source address.
+func (s space) routeFrom(t *testing.T, name string, dst netip.Prefix, source string) {
+	t.Helper()
+	link, err := s.Link(name)
+	require.NoError(t, err)
+	require.NoError(t, s.Named(name).WaitAnswering(t.Context(), netip.MustParseAddr(source)))
+	to, err := netlink.ParseIPNet(dst.String())
+	require.NoError(t, err)
+	require.NoError(t, s.nl.AddRoute(&netlink.Route{LinkIndex: link.Index, Dst: to, Src: net.ParseIP(source)}))
 }
 
 // attach plays an earlier plugin, and returns the DEL of the attachment.

@@ -23,23 +23,12 @@ type Pair struct {
 // Call it before the IPAM plugin: it fails if the container already has the interface, and the
 // failure of a repeated ADD would otherwise release the addresses of the first.
 func CreatePair[C any](r *cni.Request[C], plugin string, v netif.Veth) (*Pair, error) {
-	o := owner(r, plugin)
-	if err := o.Validate(); err != nil {
-		return nil, err
-	}
-	if err := netif.CheckVacant(r.NetNS.Path, r.IfName); err != nil {
-		return nil, err
-	}
-	node, err := netif.Current()
+	node, pod, err := openVacant(r, plugin)
 	if err != nil {
 		return nil, err
 	}
-	p := &Pair{Node: node}
-	if p.Pod, err = netif.Open(r.NetNS.Path); err != nil {
-		node.Close()
-		return nil, err
-	}
-	v.Name, v.Alias, v.Peer = netif.HostName(r.ContainerID, r.IfName), o.Alias(), r.IfName
+	p := &Pair{Node: node, Pod: pod}
+	v.Name, v.Alias, v.Peer = netif.HostName(r.ContainerID, r.IfName), owner(r, plugin).Alias(), r.IfName
 	if p.Host, p.Container, err = node.CreateVeth(v, p.Pod); err != nil {
 		p.Close()
 		return nil, err

@@ -57,10 +57,10 @@ func TestApply(t *testing.T) {
 		link, _, err := pod.CreateVeth(netif.Veth{Name: name, Peer: name + "x"}, pod)
 		require.NoError(t, err)
 		require.NoError(t, ifconfig.Apply(pod.On(link), result))
-		addrs, err := pod.Addresses(name)
+		addrs, err := pod.Named(name).Addresses()
 		require.NoError(t, err)
 		require.Contains(t, addrs, result.IPs[0].Address)
-		routes, err := pod.Routes(name)
+		routes, err := pod.Named(name).Routes()
 		require.NoError(t, err)
 		require.Contains(t, routes[0].String()+routes[len(routes)-1].String(), "0.0.0.0/0 via 10.1.0.1")
 	}

@@ -1,0 +1,122 @@
+package ifconfig_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/netip"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	"github.com/vishvananda/netlink"
+
+	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/cni/ifconfig"
+	"github.com/cnikit/cnikit/cni/netif"
+)
+
+func TestSourceRoutingConforms(t *testing.T) {
+	cnitest.Run(t, cnitest.Target{
+		Handler: sourceRouting().Handler(), Profile: cnitest.ProfileChained,
+		Config: []byte(`{"name": "net", "type": "source-routing"}`),
+	}, cnitest.Options{Strict: true})
+}
+
+// call runs a command of a plugin on the node.
+func call(t *testing.T, node space, p cni.Plugin[config], command cni.Command, r *request) error {
+	t.Helper()
+	prev, err := r.PrevResult.Encode("1.1.0")
+	require.NoError(t, err)
+	return node.Do(func() error {
+		_, err := p.Handler().Handle(t.Context(), cni.Invocation{
+			Command: command, ContainerID: r.ContainerID, NetNS: r.NetNS.Path, IfName: r.IfName,
+			Config: fmt.Appendf(nil, `{"cniVersion": "1.1.0", "name": "net", "type": %q, "prevResult": %s}`, p.Type, prev),
+		})
+		return err
+	})
+}
+
+// Each of two routers reaches the container from an address that is not on the link. The answers need
+// the default route of the interface at which the request arrived.
+func TestSourceRoutingAnswersThroughBothInterfaces(t *testing.T) {
+	pod, p := newSpace(t), netip.MustParsePrefix
+	routers, requests := []space{newSpace(t), newSpace(t)}, make([]*request, 2)
+	for n, router := range routers {
+		r := attach(t, router, pod, netif.Veth{Name: "port", Peer: fmt.Sprint("net", n)})
+		port, inside := router.Named("port"), pod.Named(r.IfName)
+		require.NoError(t, port.AddAddresses(p("192.0.2.1/32"), p("2001:db8::1/128")))
+		require.NoError(t, port.SetUp())
+		for _, family := range [][3]string{{"10.%d.0.2/24", "10.%d.0.1", "0.0.0.0/0"}, {"fd0%d::2/64", "fd0%d::1", "::/0"}} {
+			ip := cni.IP{Address: p(fmt.Sprintf(family[0], n)), Gateway: netip.MustParseAddr(fmt.Sprintf(family[1], n))}
+			ip.Interface = new(int)
+			*ip.Interface = 1
+			r.PrevResult.IPs = append(r.PrevResult.IPs, ip)
+			r.PrevResult.Routes = append(r.PrevResult.Routes, cni.Route{Dst: p(family[2])})
+			require.NoError(t, port.AddAddressesWith(netif.AddressOptions{OffLink: true},
+				netip.PrefixFrom(ip.Gateway, ip.Address.Bits())))
+		}
+		require.NoError(t, ifconfig.Apply(inside, r.PrevResult))
+		for _, ip := range r.PrevResult.IPs {
+			source := map[bool]string{true: "192.0.2.1", false: "2001:db8::1"}[ip.Gateway.Is4()]
+			router.routeFrom(t, "port", ip.Address.Masked(), source)
+		}
+		requests[n] = r
+	}
+	require.NoError(t, call(t, routers[1], sourceRouting(), cni.CommandAdd, requests[1]))
+	for n, router := range routers {
+		for _, ip := range requests[n].PrevResult.IPs {
+			_, err := router.ns.Ping(t.Context(), cnitest.Ping{To: ip.Address.Addr(), Timeout: cnitest.DefaultTimeout})
+			require.NoError(t, err)
+		}
+	}
+	require.NoError(t, call(t, routers[1], sourceRouting(), cni.CommandCheck, requests[1]))
+
+	require.NoError(t, pod.Named("net1").SetDown())
+	pod.rename(t, "net1", "renamed0")
+	require.ErrorIs(t, call(t, routers[1], sourceRouting(), cni.CommandCheck, requests[1]), netif.ErrNotFound)
+	require.NoError(t, call(t, routers[1], sourceRouting(), cni.CommandDel, requests[1]))
+	left, err := pod.Rules()
+	require.NoError(t, err)
+	require.Len(t, left, 5, "the kernel's own")
+}
+
+func TestFailedAddIsUndone(t *testing.T) {
+	node, pod := newSpace(t), newSpace(t)
+	r := attach(t, node, pod, netif.Veth{Name: "port", Peer: "eth0"})
+	failing, late := sourceRouting(), errors.New("late")
+	failing.Add = func(_ context.Context, r *request) (*cni.Result, error) {
+		require.NoError(t, ifconfig.InContainer(r, func(_ *netif.Namespace, i netif.Interface) error {
+			return i.SetMTU(1400)
+		}))
+		require.NoError(t, lengthenQueue(r))
+		return nil, late
+	}
+	require.ErrorIs(t, call(t, node, failing, cni.CommandAdd, r), late)
+	link, err := pod.Link("eth0")
+	require.NoError(t, err)
+	require.Equal(t, 1500, link.MTU)
+	end, err := node.nl.Link("port")
+	require.NoError(t, err)
+	require.Equal(t, 5000, end.Attrs().TxQLen)
+}
+
+// lengthenQueue changes a property of the node's end that netif does not have.
+func lengthenQueue(r *request) error {
+	node, err := netif.Current()
+	if err != nil {
+		return err
+	}
+	defer node.Close()
+	end, err := ifconfig.HostEnd(r, node)
+	if err != nil {
+		return err
+	}
+	return node.Netlink(func(h *netlink.Handle) error {
+		link, err := h.LinkByIndex(end.Index())
+		if err != nil {
+			return err
+		}
+		return h.LinkSetTxQLen(link, 5000)
+	})
+}

@@ -1,0 +1,84 @@
+package ifconfig
+
+import (
+	"errors"
+	"fmt"
+	"io/fs"
+
+	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/cni/netif"
+)
+
+// CreateLink creates the container's interface for an ADD, switched off, and registers its deletion with
+// [cni.Request.Undo]. Its parent is an interface of the node. It gets the mark of a [netif.Owner] with this plugin
+// name, by which [DeleteLink] finds it. CreateLink sets Name and Alias of d.
+//
+// Call it before the IPAM plugin, as [CreatePair]. The node does not get an interface, so GC has nothing to delete.
+func CreateLink[C any](r *cni.Request[C], plugin string, d netif.Device) error {
+	node, pod, err := openVacant(r, plugin)
+	if err != nil {
+		return err
+	}
+	defer node.Close()
+	defer pod.Close()
+	// The kernel does not take a mark with a new interface. Until it has one, DeleteLink finds it by this name.
+	d.Name, d.Alias = netif.HostName(r.ContainerID, r.IfName), owner(r, plugin).Alias()
+	link, err := node.WithUndo(r.Undo).CreateLink(d, pod)
+	if err != nil {
+		return err
+	}
+	return pod.On(link).SetName(r.IfName)
+}
+
+// DeleteLink deletes the interface with the attachment's mark from the container, for a DEL. It finds a renamed
+// interface, and does not touch another container to which CNI_NETNS leads by now. An absent interface or namespace
+// is not an error.
+func DeleteLink[C any](r *cni.Request[C], plugin string) error {
+	mark, name := owner(r, plugin).Alias(), netif.HostName(r.ContainerID, r.IfName)
+	return eachInContainer(r, func(pod *netif.Namespace, l netif.Link) error {
+		if unmarked := l.Alias == "" && l.Name == name && !l.Up; l.Alias != mark && !unmarked {
+			return nil
+		}
+		return pod.On(l).Delete()
+	})
+}
+
+// openVacant opens both namespaces for an ADD that brings the container's interface.
+func openVacant[C any](r *cni.Request[C], plugin string) (node, pod *netif.Namespace, err error) {
+	if err := owner(r, plugin).Validate(); err != nil {
+		return nil, nil, err
+	}
+	if pod, err = netif.Open(r.NetNS.Path); err != nil {
+		return nil, nil, err
+	}
+	if _, err = pod.Link(r.IfName); err == nil {
+		err = fmt.Errorf("interface %q: %w", r.IfName, netif.ErrExists)
+	} else if errors.Is(err, netif.ErrNotFound) {
+		node, err = netif.Current()
+	}
+	if err != nil {
+		pod.Close()
+		return nil, nil, err
+	}
+	return node, pod, nil
+}
+
+// eachInContainer calls fn for each interface in the request's namespace, if it has one.
+func eachInContainer[C any](r *cni.Request[C], fn func(*netif.Namespace, netif.Link) error) error {
+	if r.NetNS.Gone || r.NetNS.Path == "" {
+		return nil
+	}
+	pod, err := netif.Open(r.NetNS.Path)
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil
+	}
+	if err != nil {
+		return err
+	}
+	defer pod.Close()
+	links, err := pod.Links()
+	for _, link := range links {
+		err = errors.Join(err, fn(pod, link))
+	}
+	return err
+}
