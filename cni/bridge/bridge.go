@@ -215,7 +215,7 @@ func (a *attachment) setGateways(bridge netif.Link) (err error) {
 	}
 	if !change.Empty() {
 		err = a.undoUnlessJoined("take back the gateway addresses", func(node *netif.Namespace, _ netif.Interface) error {
-			return node.RevertAddresses(a.c.gatewayName(), change)
+			return node.Named(a.c.gatewayName()).RevertAddresses(change)
 		})
 	}
 	if err != nil {
@@ -346,7 +346,7 @@ func (a *attachment) removeBridge(ctx context.Context, node *netif.Namespace) er
 // deleteBridge deletes a bridge without containers, and the node's own ports with it. It
 // reports whether the bridge is gone.
 func deleteBridge(node *netif.Namespace, name string) (gone bool, err error) {
-	ports, err := node.Ports(name)
+	ports, err := node.Named(name).Ports()
 	if err != nil || joined(nil, ports) {
 		return false, err
 	}

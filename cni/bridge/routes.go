@@ -58,7 +58,7 @@ func (a *attachment) routeSubnets() error {
 		return err
 	}
 	err = a.undoUnlessJoined("take back the routes to the subnets", func(node *netif.Namespace, _ netif.Interface) error {
-		return node.DeleteRoutes(a.c.gatewayName(), missing...)
+		return node.Named(a.c.gatewayName()).DeleteRoutes(missing...)
 	})
 	if err != nil {
 		return err
@@ -78,7 +78,7 @@ func (a *attachment) routeShadowed() error {
 		if err != nil || other.Kind != "bridge" || other.Name == a.c.bridge() { // the main table need not have a route
 			continue
 		}
-		subnets, err := a.Node.Addresses(other.Name)
+		subnets, err := a.Node.On(other).Addresses()
 		if err != nil && !errors.Is(err, netif.ErrNotFound) {
 			return err
 		}
@@ -92,7 +92,7 @@ func (a *attachment) routeShadowed() error {
 		a.Log.Warn("another bridge has the subnet, and its containers do not reach this one; delete it when they are gone",
 			"bridge", other.Name, "address", addr)
 		a.Undo("remove the route to the container", func(_ context.Context, node *netif.Namespace) error {
-			return node.DeleteRoutes(a.c.gatewayName(), hostRoute(addr))
+			return node.Named(a.c.gatewayName()).DeleteRoutes(hostRoute(addr))
 		})
 		if err := a.gateway.AddRoutesBeside(hostRoute(addr)); err != nil {
 			return err
@@ -113,5 +113,5 @@ func unroute(a *pair.Attachment, c Config) error {
 			routes = append(routes, hostRoute(ip.Address.Addr()))
 		}
 	}
-	return a.Node.DeleteRoutes(c.gatewayName(), routes...)
+	return a.Node.Named(c.gatewayName()).DeleteRoutes(routes...)
 }

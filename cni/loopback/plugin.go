@@ -40,7 +40,7 @@ func add(_ context.Context, r *request) (*cni.Result, error) {
 	if !link.Up {
 		r.Undo("switch on lo", func(context.Context) error { return switchOff(r.NetNS.Path) })
 	}
-	if err := pod.SetUp(lo); err != nil {
+	if err := pod.On(link).SetUp(); err != nil {
 		return nil, err
 	}
 	if r.PrevResult != nil {
@@ -124,7 +124,7 @@ func switchOff(path string) error {
 		return err
 	}
 	defer pod.Close()
-	return pod.SetDown(lo)
+	return pod.Named(lo).SetDown()
 }
 
 func check(_ context.Context, r *request) error {

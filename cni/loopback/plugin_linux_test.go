@@ -31,7 +31,7 @@ func newContainer(t *testing.T) container {
 	links, err := netif.Open(ns.Path())
 	require.NoError(t, err)
 	t.Cleanup(links.Close)
-	require.NoError(t, links.SetDown("lo"))
+	require.NoError(t, links.Named("lo").SetDown())
 	return container{ns, links}
 }
 
@@ -71,7 +71,7 @@ func TestResultInEachVersion(t *testing.T) {
 
 func TestResultHasOnlyLoopbackAddresses(t *testing.T) {
 	c := newContainer(t)
-	require.NoError(t, c.links.AddAddresses("lo", netip.MustParsePrefix("192.0.2.1/32")))
+	require.NoError(t, c.links.Named("lo").AddAddresses(netip.MustParsePrefix("192.0.2.1/32")))
 	require.NoError(t, c.Do(func() error {
 		return os.WriteFile("/proc/sys/net/ipv6/conf/lo/disable_ipv6", []byte("1"), 0)
 	}))
@@ -87,7 +87,7 @@ func TestCheckAndDel(t *testing.T) {
 	c := newContainer(t)
 	_, _, err := c.links.CreateVeth(netif.Veth{Name: "net1", Peer: "net2"}, c.links)
 	require.NoError(t, err)
-	require.NoError(t, c.links.SetUp("net1"))
+	require.NoError(t, c.links.Named("net1").SetUp())
 	out, err := c.call(t, cni.CommandAdd, "1.0.0", "eth0", previous)
 	require.NoError(t, err)
 	require.JSONEq(t, result, out)

@@ -42,7 +42,7 @@ func newSpace(t testing.TB, id string) *space {
 	handle, err := netif.Open(ns.Path())
 	require.NoError(t, err)
 	t.Cleanup(func() { handle.Close(); _ = ns.Close() })
-	require.NoError(t, handle.SetUp("lo"))
+	require.NoError(t, handle.Named("lo").SetUp())
 	return &space{ns: ns, Namespace: handle, id: id}
 }
 
@@ -77,16 +77,16 @@ func newNode(t testing.TB) *node {
 	n := &node{space: newSpace(t, "node"), world: newSpace(t, "world")}
 	_, _, err := n.EnsureBridge(netif.Bridge{Name: "cni0"})
 	require.NoError(t, err)
-	require.NoError(t, n.AddAddresses("cni0", prefixes("10.1.0.1/24", "fd01::1/64")...))
-	require.NoError(t, n.SetUp("cni0"))
+	require.NoError(t, n.Named("cni0").AddAddresses(prefixes("10.1.0.1/24", "fd01::1/64")...))
+	require.NoError(t, n.Named("cni0").SetUp())
 	_, _, err = n.CreateVeth(netif.Veth{Name: "uplink", Peer: "eth0"}, n.world.Namespace)
 	require.NoError(t, err)
-	require.NoError(t, n.AddAddresses("uplink", prefixes("192.0.2.1/24", "192.0.2.2/24", "2001:db8::1/64")...))
-	require.NoError(t, n.world.AddAddresses("eth0", prefixes("192.0.2.9/24", "2001:db8::9/64")...))
-	require.NoError(t, errors.Join(n.SetUp("uplink"), n.world.SetUp("eth0")))
+	require.NoError(t, n.Named("uplink").AddAddresses(prefixes("192.0.2.1/24", "192.0.2.2/24", "2001:db8::1/64")...))
+	require.NoError(t, n.world.Named("eth0").AddAddresses(prefixes("192.0.2.9/24", "2001:db8::9/64")...))
+	require.NoError(t, errors.Join(n.Named("uplink").SetUp(), n.world.Named("eth0").SetUp()))
 	require.NoError(t, n.EnableForwarding(t.Context(), prefixes("10.1.0.1/24", "fd01::1/64")...))
 	for _, link := range []string{"cni0", "uplink"} {
-		_, err = n.SetSetting(link, "ipv4/conf/forwarding", "1")
+		_, err = n.Named(link).SetSetting("ipv4/conf/forwarding", "1")
 		require.NoError(t, err)
 	}
 	n.await(t, "uplink", "2001:db8::1/64")
@@ -98,9 +98,9 @@ func newNode(t testing.TB) *node {
 // neighbour up after three seconds.
 func (s *space) await(t testing.TB, link string, addrs ...string) {
 	t.Helper()
-	require.NoError(t, s.WaitRunning(t.Context(), link))
+	require.NoError(t, s.Named(link).WaitRunning(t.Context()))
 	for _, addr := range prefixes(addrs...) {
-		require.NoError(t, s.WaitAnswering(t.Context(), link, addr.Addr()))
+		require.NoError(t, s.Named(link).WaitAnswering(t.Context(), addr.Addr()))
 	}
 }
 
@@ -110,10 +110,10 @@ func (n *node) container(t testing.TB, id string, addrs ...string) *space {
 	c := newSpace(t, id)
 	_, _, err := n.CreateVeth(netif.Veth{Name: "veth" + id, Peer: "eth0"}, c.Namespace)
 	require.NoError(t, err)
-	require.NoError(t, n.SetPort("veth"+id, "cni0", netif.PortOptions{Hairpin: n.hairpin}))
-	require.NoError(t, c.AddAddresses("eth0", prefixes(addrs...)...))
-	require.NoError(t, errors.Join(n.SetUp("veth"+id), c.SetUp("eth0")))
-	require.NoError(t, n.WaitForwarding(t.Context(), "veth"+id))
+	require.NoError(t, n.Named("veth"+id).SetPort(n.Named("cni0"), netif.PortOptions{Hairpin: n.hairpin}))
+	require.NoError(t, c.Named("eth0").AddAddresses(prefixes(addrs...)...))
+	require.NoError(t, errors.Join(n.Named("veth"+id).SetUp(), c.Named("eth0").SetUp()))
+	require.NoError(t, n.Named("veth"+id).WaitForwarding(t.Context()))
 	n.await(t, "cni0", "fd01::1/64")
 	c.await(t, "eth0", addrs...)
 	c.result = &cni.Result{Interfaces: []cni.Interface{{Name: "cni0"}, {Name: "eth0", Sandbox: c.ns.Path()}}}
@@ -123,7 +123,7 @@ func (n *node) container(t testing.TB, id string, addrs ...string) *space {
 		if addr.Addr().Is6() {
 			gateway, route = netip.MustParseAddr("fd01::1"), netip.MustParsePrefix("::/0")
 		}
-		require.NoError(t, c.AddRoutes("eth0", netif.Route{Dst: route, Via: gateway}))
+		require.NoError(t, c.Named("eth0").AddRoutes(netif.Route{Dst: route, Via: gateway}))
 		c.result.IPs = append(c.result.IPs, cni.IP{Address: addr, Gateway: gateway, Interface: &index})
 	}
 	return c

@@ -49,13 +49,13 @@ func (n node) openLoopback(targets []nat.Target) error {
 	if link == "" {
 		return err
 	}
-	if value, err := n.Setting(link, routeLocalnet); err != nil || value == "1" {
+	if value, err := n.Named(link).Setting(routeLocalnet); err != nil || value == "1" {
 		return err
 	}
 	if err := n.ports.NoteOpened(link); err != nil {
 		return err
 	}
-	_, err = n.SetSetting(link, routeLocalnet, "1")
+	_, err = n.Named(link).SetSetting(routeLocalnet, "1")
 	return err
 }
 
@@ -73,7 +73,7 @@ func (n node) closeLoopback() error {
 			continue
 		}
 		if failed == nil && !n.ports.BesideReference() {
-			_, failed = n.SetSetting(link, routeLocalnet, "0")
+			_, failed = n.Named(link).SetSetting(routeLocalnet, "0")
 		}
 		if failed == nil || errors.Is(failed, netif.ErrNotFound) {
 			failed = n.ports.NoteClosed(link)
@@ -90,7 +90,7 @@ func (n node) guardLoopback(targets []nat.Target) error {
 	if link == "" {
 		return nil
 	}
-	if value, _ := n.Setting(link, routeLocalnet); value != "1" {
+	if value, _ := n.Named(link).Setting(routeLocalnet); value != "1" {
 		return nil
 	}
 	return n.ports.Guard()
@@ -101,7 +101,7 @@ func (n node) checkLoopback(targets []nat.Target) error {
 	if link == "" {
 		return err
 	}
-	value, err := n.Setting(link, routeLocalnet)
+	value, err := n.Named(link).Setting(routeLocalnet)
 	if err == nil && value != "1" {
 		return fmt.Errorf("the ports cannot be reached at 127.0.0.1: route_localnet of %s is %s; set it to 1", link, value)
 	}

@@ -118,8 +118,8 @@ func TestLoopbackIsForTheNode(t *testing.T) {
 	a.serve(t, 80)
 	n.serve(t, 9090)
 	n.must(t, cni.CommandAdd, a, mapped("127.0.0.1:8080:80"))
-	require.NoError(t, b.DeleteAddresses("lo", prefixes("127.0.0.1/8")...)) // b now routes that address to the node
-	_, err := b.SetSetting("eth0", "ipv4/conf/route_localnet", "1")
+	require.NoError(t, b.Named("lo").DeleteAddresses(prefixes("127.0.0.1/8")...)) // b now routes that address to the node
+	_, err := b.Named("eth0").SetSetting("ipv4/conf/route_localnet", "1")
 	require.NoError(t, err)
 	got, err := b.ask("tcp", "10.1.0.1:9090")
 	require.NoError(t, err)
@@ -323,7 +323,7 @@ func TestCheckFindsDamage(t *testing.T) {
 	n.must(t, cni.CommandCheck, a, mapped("8080:80"))
 	_, err = n.call(cni.CommandCheck, a, mapped("8080:80", "8081:80"))
 	require.ErrorContains(t, err, "has lost")
-	_, err = n.SetSetting("cni0", "ipv4/conf/route_localnet", "0")
+	_, err = n.Named("cni0").SetSetting("ipv4/conf/route_localnet", "0")
 	require.NoError(t, err)
 	_, err = n.call(cni.CommandCheck, a, mapped("8080:80"))
 	require.ErrorContains(t, err, "route_localnet of cni0 is 0; set it to 1")

@@ -60,9 +60,9 @@ func TestPortLeadsToTheInterfaceWithTheDefaultRoute(t *testing.T) {
 			first.serve(t, 80)
 			_, _, err := n.CreateVeth(netif.Veth{Name: "second", Peer: "eth1"}, first.Namespace)
 			require.NoError(t, err)
-			require.NoError(t, errors.Join(n.AddAddresses("second", prefixes("10.2.0.1/24")...),
-				first.AddAddresses("eth1", prefixes("10.2.0.5/24")...)))
-			require.NoError(t, errors.Join(n.SetUp("second"), first.SetUp("eth1")))
+			require.NoError(t, errors.Join(n.Named("second").AddAddresses(prefixes("10.2.0.1/24")...),
+				first.Named("eth1").AddAddresses(prefixes("10.2.0.5/24")...)))
+			require.NoError(t, errors.Join(n.Named("second").SetUp(), first.Named("eth1").SetUp()))
 			second := *first
 			second.ifName, second.result = "eth1", &cni.Result{IPs: []cni.IP{{Address: netip.MustParsePrefix("10.2.0.5/24")}}}
 			for _, ifName := range order {
@@ -133,7 +133,7 @@ func TestContainerWithoutRouteStarts(t *testing.T) {
 	t.Parallel()
 	n := newNode(t)
 	a := n.container(t, "a", "10.1.0.5/24")
-	require.NoError(t, n.DeleteAddresses("cni0", prefixes("10.1.0.1/24")...))
+	require.NoError(t, n.Named("cni0").DeleteAddresses(prefixes("10.1.0.1/24")...))
 	for _, command := range []cni.Command{cni.CommandAdd, cni.CommandCheck, cni.CommandDel} {
 		n.must(t, command, a, mapped("8080:80"))
 	}
@@ -146,7 +146,7 @@ func TestLoopbackIsOpenOnlyWithItsGuard(t *testing.T) {
 	step := func(command cni.Command, c *space, want string) {
 		t.Helper()
 		n.must(t, command, c, mapped("8080:80"))
-		value, err := n.Setting("cni0", "ipv4/conf/route_localnet")
+		value, err := n.Named("cni0").Setting("ipv4/conf/route_localnet")
 		require.NoError(t, err)
 		require.Equal(t, want, value)
 	}

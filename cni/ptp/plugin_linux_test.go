@@ -217,10 +217,10 @@ func TestNothingIsLeft(t *testing.T) {
 		require.NoError(t, err)
 		defer node.Close()
 		taken := netif.Route{Dst: netip.MustParsePrefix("10.1.0.3/32"), Via: world} // the next address
-		require.NoError(t, node.AddRoutes("uplink", taken))
+		require.NoError(t, node.Named("uplink").AddRoutes(taken))
 		_, err = l.call(t, cni.CommandAdd, "a", a)
 		require.ErrorContains(t, err, "10.1.0.3/32 conflicts with one that is there")
-		require.NoError(t, node.DeleteRoutes("uplink", taken))
+		require.NoError(t, node.Named("uplink").DeleteRoutes(taken))
 		same(t)
 	})
 	t.Run("DEL", func(t *testing.T) {

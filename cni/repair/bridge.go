@@ -117,7 +117,7 @@ func (s bridgeStore) look(host *netif.Namespace) (bridgeState, error) {
 	if state.absent {
 		return state, nil
 	}
-	gateways, err := host.Addresses(s.name)
+	gateways, err := host.Named(s.name).Addresses()
 	if err != nil {
 		return bridgeState{}, err
 	}
@@ -125,7 +125,7 @@ func (s bridgeStore) look(host *netif.Namespace) (bridgeState, error) {
 		return bridgeState{}, err
 	}
 	state.gateways, state.linkLocal = gateways, len(state.locals) > 0 || !slices.ContainsFunc(gateways, isIPv6)
-	forwards, err := host.Setting(s.name, forwardingSetting)
+	forwards, err := host.Named(s.name).Setting(forwardingSetting)
 	state.forwards = forwards != "0"
 	return state, err
 }
@@ -177,13 +177,13 @@ func (s bridgeStore) Apply(ctx context.Context, _ string, want bridgeState, _ *b
 			return err
 		}
 	} else if !has.up { // before the addresses: the kernel drops IPv6 addresses of a link that is down
-		if err := host.SetUp(s.name); err != nil {
+		if err := host.Named(s.name).SetUp(); err != nil {
 			return err
 		}
 	}
 	err = s.restoreGateways(host, want)
 	if want.forwards && !has.forwards {
-		_, e := host.SetSetting(s.name, forwardingSetting, "1")
+		_, e := host.Named(s.name).SetSetting(forwardingSetting, "1")
 		err = errors.Join(err, e)
 	}
 	return errors.Join(err, restoreLinkLocal(host, s.name, want.gateways), s.connect(ctx, host, want, has.cutOff))
@@ -192,7 +192,7 @@ func (s bridgeStore) Apply(ctx context.Context, _ string, want bridgeState, _ *b
 // restoreGateways adds the gateways, then the routes that the kernel has not derived from them: to a subnet with a
 // link-local gateway, and after "ip route flush".
 func (s bridgeStore) restoreGateways(host *netif.Namespace, want bridgeState) error {
-	if _, err := host.SetGateways(s.name, want.gateways, false); err != nil {
+	if _, err := host.Named(s.name).SetGateways(want.gateways, false); err != nil {
 		return err
 	}
 	_, routed, err := s.lookLink(host)
@@ -203,7 +203,7 @@ func (s bridgeStore) restoreGateways(host *netif.Namespace, want bridgeState) er
 	for _, subnet := range without(want.subnets, routed) {
 		routes = append(routes, netif.Route{Dst: subnet})
 	}
-	return host.AddRoutesBeside(s.name, routes...)
+	return host.Named(s.name).AddRoutesBeside(routes...)
 }
 
 // restoreLinkLocal gives an interface with an IPv6 gateway a link-local address, which neighbour discovery needs.
@@ -215,14 +215,14 @@ func restoreLinkLocal(host *netif.Namespace, name string, gateways []netip.Prefi
 	if err != nil {
 		return err
 	}
-	if addr, err := host.LinkLocal(name); err != nil || addr.IsValid() || len(link.MAC) != 6 {
+	if addr, err := host.On(link).LinkLocal(); err != nil || addr.IsValid() || len(link.MAC) != 6 {
 		return err
 	}
 	mac := link.MAC // RFC 4291, appendix A
 	addr := netip.AddrFrom16([16]byte{
 		0: 0xfe, 1: 0x80, 8: mac[0] ^ 2, 9: mac[1], 10: mac[2], 11: 0xff, 12: 0xfe, 13: mac[3], 14: mac[4], 15: mac[5],
 	})
-	return host.AddAddresses(name, netip.PrefixFrom(addr, 64))
+	return host.On(link).AddAddresses(netip.PrefixFrom(addr, 64))
 }
 
 // connect adds interfaces of pods to the bridge again.
@@ -232,9 +232,9 @@ func (s bridgeStore) connect(ctx context.Context, host *netif.Namespace, want br
 	}
 	var errs []error
 	for _, port := range ports {
-		err := host.SetPort(port, s.name, *want.ports)
+		err := host.Named(port).SetPort(host.Named(s.name), *want.ports)
 		if err == nil {
-			err = host.SetUp(port)
+			err = host.Named(port).SetUp()
 		}
 		if !errors.Is(err, netif.ErrNotFound) { // the pod may have been deleted
 			errs = append(errs, err)
@@ -243,9 +243,9 @@ func (s bridgeStore) connect(ctx context.Context, host *netif.Namespace, want br
 	// Pods still have the MAC address of the old bridge in their caches.
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
-	if host.WaitRunning(ctx, s.name) == nil {
+	if host.Named(s.name).WaitRunning(ctx) == nil {
 		for _, gateway := range want.gateways {
-			errs = append(errs, host.Announce(s.name, gateway.Addr()))
+			errs = append(errs, host.Named(s.name).Announce(gateway.Addr()))
 		}
 	}
 	return errors.Join(errs...)
@@ -257,7 +257,7 @@ func (s bridgeStore) Delete(context.Context, string, bridgeState) error { return
 // warnings returns the faults of the bridge that cut off pods, if another program made it.
 func (s bridgeStore) warnings(host *netif.Namespace, want bridgeState) []string {
 	has, err := s.look(host)
-	ports, _ := host.Ports(s.name) // after an error, no pod is cut off
+	ports, _ := host.Named(s.name).Ports() // after an error, no pod is cut off
 	if err != nil || !has.foreign || has.settingUp || len(ports)+len(has.cutOff) == 0 {
 		return nil
 	}

@@ -87,7 +87,7 @@ func (s gatewayStore) look(host *netif.Namespace) ([]netip.Prefix, error) {
 	if err != nil {
 		return nil, err
 	}
-	has, err := host.Addresses(s.bridge)
+	has, err := host.Named(s.bridge).Addresses()
 	if errors.Is(err, netif.ErrNotFound) {
 		return nil, nil
 	}
@@ -112,14 +112,14 @@ func (s gatewayStore) Apply(ctx context.Context, _ string, present []netip.Prefi
 		return nil
 	}
 	for _, gateway := range gone { // the kernel removes only the route that it made
-		if err := host.DeleteRoutes(s.bridge, netif.Route{Dst: gateway.Masked()}); err != nil {
+		if err := host.Named(s.bridge).DeleteRoutes(netif.Route{Dst: gateway.Masked()}); err != nil {
 			return err
 		}
 	}
-	if err := host.RevertAddresses(s.bridge, netif.AddressChange{Added: gone}); err != nil {
+	if err := host.Named(s.bridge).RevertAddresses(netif.AddressChange{Added: gone}); err != nil {
 		return err
 	}
-	_, err = host.SetGateways(s.bridge, present, false)
+	_, err = host.Named(s.bridge).SetGateways(present, false)
 	return err
 }
 

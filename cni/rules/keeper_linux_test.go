@@ -112,7 +112,7 @@ func TestRulesOfOthersStay(t *testing.T) {
 		delete(n.keys, "rulesDir")
 		n.keys["ipMasq"], n.keys["macspoofchk"] = false, false
 		unmarked := n.attach("unmarked", 8080)
-		require.NoError(t, n.links.SetAlias(netif.HostName("unmarked", "eth0"), "")) // as after a reference plugin
+		require.NoError(t, n.links.Named(netif.HostName("unmarked", "eth0")).SetAlias("")) // as after a reference plugin
 		n.keys["name"], n.keys["bridge"] = "other", "cni0"
 		n.keys["ipam"] = map[string]any{
 			"type": "cnikit-ipam", "dataDir": t.TempDir(), "subnet": "10.1.0.0/24", "rangeStart": "10.1.0.9",

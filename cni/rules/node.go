@@ -118,7 +118,8 @@ func (n node) evidence() (nat.Host, error) {
 	}
 	h.MayRun = func(addr netip.Addr) bool { return n.leadsToUnmarked(addr, links) }
 	if n.Bridge != "" {
-		if value, _ := n.Setting(n.Bridge, "ipv4/conf/route_localnet"); value == "1" { // the bridge may not exist yet
+		// the bridge may not exist yet
+		if value, _ := n.Named(n.Bridge).Setting("ipv4/conf/route_localnet"); value == "1" {
 			h.Open = n.Bridge
 		}
 	}

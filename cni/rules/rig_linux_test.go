@@ -48,7 +48,7 @@ func newSpace(t *testing.T) *space {
 	require.NoError(t, err)
 	s := &space{ns, t, links}
 	t.Cleanup(s.end)
-	require.NoError(t, links.SetUp("lo"))
+	require.NoError(t, links.Named("lo").SetUp())
 	return s
 }
 
@@ -78,10 +78,10 @@ func newNode(t *testing.T, kind string) *node {
 	_, _, err := n.links.CreateVeth(netif.Veth{Name: "uplink", Peer: "uplink"}, n.world.links)
 	require.NoError(t, err)
 	for addr, s := range map[string]*space{"192.0.2.1/24": n.space, "192.0.2.9/24": n.world} {
-		require.NoError(t, s.links.AddAddresses("uplink", netip.MustParsePrefix(addr)))
-		require.NoError(t, s.links.SetUp("uplink"))
+		require.NoError(t, s.links.Named("uplink").AddAddresses(netip.MustParsePrefix(addr)))
+		require.NoError(t, s.links.Named("uplink").SetUp())
 	}
-	require.NoError(t, n.links.AddRoutes("uplink",
+	require.NoError(t, n.links.Named("uplink").AddRoutes(
 		netif.Route{Dst: netip.MustParsePrefix("0.0.0.0/0"), Via: netip.MustParseAddr("192.0.2.9")}))
 	return n
 }

@@ -35,7 +35,8 @@ func add(_ context.Context, r *cni.Request[config]) (*cni.Result, error) {
 		return nil, err
 	}
 	defer pod.Close()
-	addresses, err := pod.Addresses(r.IfName)
+	eth0 := pod.Named(r.IfName)
+	addresses, err := eth0.Addresses()
 	if err != nil {
 		return nil, err
 	}
@@ -43,7 +44,7 @@ func add(_ context.Context, r *cni.Request[config]) (*cni.Result, error) {
 		if r.Config.IPv4Only && a.Addr().Is6() {
 			continue
 		}
-		if err := pod.Announce(r.IfName, a.Addr()); err != nil {
+		if err := eth0.Announce(a.Addr()); err != nil {
 			return nil, err
 		}
 	}

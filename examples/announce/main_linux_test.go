@@ -21,12 +21,12 @@ func TestNeighboursForget(t *testing.T) {
 	pod, inPod := open(t)
 	_, end, err := onNode.CreateVeth(netif.Veth{Name: "pod0", Peer: "eth0"}, inPod)
 	require.NoError(t, err)
-	require.NoError(t, inPod.AddAddresses("eth0", netip.MustParsePrefix("10.1.0.2/24"),
+	require.NoError(t, inPod.Named("eth0").AddAddresses(netip.MustParsePrefix("10.1.0.2/24"),
 		netip.MustParsePrefix("fd00::2/64")))
-	require.NoError(t, inPod.SetUp("eth0"))
-	require.NoError(t, onNode.SetUp("pod0"))
-	require.NoError(t, onNode.WaitRunning(t.Context(), "pod0"))
-	require.NoError(t, inPod.WaitRunning(t.Context(), "eth0"))
+	require.NoError(t, inPod.Named("eth0").SetUp())
+	require.NoError(t, onNode.Named("pod0").SetUp())
+	require.NoError(t, onNode.Named("pod0").WaitRunning(t.Context()))
+	require.NoError(t, inPod.Named("eth0").WaitRunning(t.Context()))
 	ip := func(args ...string) string {
 		out, err := node.Command(t.Context(), "ip", args...).CombinedOutput()
 		require.NoError(t, err, "%s", out)

@@ -38,7 +38,7 @@ func give(t *testing.T, path, link string, addrs ...string) {
 	require.NoError(t, err)
 	defer pod.Close()
 	for _, addr := range addrs {
-		require.NoError(t, pod.AddAddresses(link, netip.MustParsePrefix(rare.Replace(addr))))
+		require.NoError(t, pod.Named(link).AddAddresses(netip.MustParsePrefix(rare.Replace(addr))))
 	}
 }
 

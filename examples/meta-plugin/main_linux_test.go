@@ -129,7 +129,7 @@ func TestNetworks(t *testing.T) {
 		addrs := result.Addresses(index)
 		require.Len(t, addrs, 1, "the result has the address of %s", name)
 		require.True(t, netip.MustParsePrefix(subnet).Contains(addrs[0].Addr()))
-		has, err := inPod.Addresses(name)
+		has, err := inPod.Named(name).Addresses()
 		require.NoError(t, err)
 		require.Contains(t, has, addrs[0])
 	}

@@ -9,9 +9,9 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"strings"
 
 	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/cni/ifconfig"
 	"github.com/cnikit/cnikit/cni/netif"
 )
 
@@ -65,11 +65,12 @@ func add(_ context.Context, r *cni.Request[config]) (*cni.Result, error) {
 	if err != nil {
 		return nil, err
 	}
-	err = inside(r, func(pod *netif.Namespace) error { return pod.AddRoutes(r.IfName, r.Config.Routes...) })
+	err = ifconfig.InContainer(r, func(_ *netif.Namespace, eth0 netif.Interface) error {
+		return eth0.AddRoutes(r.Config.Routes...) // a failed ADD deletes them
+	})
 	if err != nil {
 		return nil, r.Config.explain(err)
 	}
-	r.Undo("delete the routes", func(ctx context.Context) error { return del(ctx, r) })
 	for _, route := range r.Config.Routes {
 		result.Routes = append(result.Routes, cni.Route{Dst: route.Dst, GW: route.Via, MTU: route.MTU, AdvMSS: route.AdvMSS,
 			Priority: route.Priority, Table: route.Table, Scope: route.Scope})
@@ -80,23 +81,15 @@ func add(_ context.Context, r *cni.Request[config]) (*cni.Result, error) {
 // del succeeds if there is nothing left to delete, because a runtime may repeat it. The path of the
 // namespace may lead to another container by then, whose routes stay.
 func del(_ context.Context, r *cni.Request[config]) error {
-	if r.NetNS.Gone {
-		return nil
-	}
-	return inside(r, func(pod *netif.Namespace) error {
-		made, _ := r.PrevResult.Interface(r.IfName, r.NetNS.Path)
-		link, err := pod.Link(r.IfName)
-		if err == nil && made.MAC != "" && !strings.EqualFold(made.MAC, link.MAC.String()) {
-			return nil
-		}
-		return pod.DeleteRoutes(r.IfName, r.Config.Routes...)
+	return ifconfig.InContainer(r, func(_ *netif.Namespace, eth0 netif.Interface) error {
+		return eth0.DeleteRoutes(r.Config.Routes...)
 	})
 }
 
 // check returns an error for the routes that differ from the ADD.
 func check(_ context.Context, r *cni.Request[config]) error {
-	return inside(r, func(pod *netif.Namespace) error {
-		has, err := pod.Routes(r.IfName)
+	return ifconfig.InContainer(r, func(_ *netif.Namespace, eth0 netif.Interface) error {
+		has, err := eth0.Routes()
 		for _, route := range r.Config.Routes {
 			if err == nil && !slices.ContainsFunc(has, route.Equal) {
 				err = fmt.Errorf("%s has lost its route %s", r.IfName, route)
@@ -104,13 +97,4 @@ func check(_ context.Context, r *cni.Request[config]) error {
 		}
 		return err
 	})
-}
-
-func inside(r *cni.Request[config], fn func(pod *netif.Namespace) error) error {
-	pod, err := netif.Open(r.NetNS.Path)
-	if err != nil {
-		return err
-	}
-	defer pod.Close()
-	return fn(pod)
 }

@@ -38,7 +38,7 @@ func newLab(t *testing.T) *lab {
 	onNode, err := netif.Open(l.node.Path())
 	require.NoError(t, err)
 	t.Cleanup(onNode.Close)
-	require.NoError(t, onNode.AddAddresses("lo", netip.PrefixFrom(target, 32)))
+	require.NoError(t, onNode.Named("lo").AddAddresses(netip.PrefixFrom(target, 32)))
 	l.inPod, err = netif.Open(l.pod.Path())
 	require.NoError(t, err)
 	t.Cleanup(l.inPod.Close)
@@ -115,7 +115,7 @@ func (l *lab) call(ctx context.Context, t *testing.T, command cni.Command, prev 
 
 func (l *lab) routes(t *testing.T) []netif.Route {
 	t.Helper()
-	routes, err := l.inPod.Routes("eth0")
+	routes, err := l.inPod.Named("eth0").Routes()
 	require.NoError(t, err)
 	return routes
 }
@@ -135,12 +135,12 @@ func TestChain(t *testing.T) {
 	require.NoError(t, err)
 	require.NoError(t, l.check(t, list))
 
-	require.NoError(t, l.inPod.DeleteRoutes("eth0", route))
+	require.NoError(t, l.inPod.Named("eth0").DeleteRoutes(route))
 	_, err = l.pod.Ping(t.Context(), cnitest.Ping{To: target})
 	require.Error(t, err, "the target is reached through the route alone")
 	require.ErrorContains(t, l.check(t, list), "198.51.100.0/24")
 	other := netif.Route{Dst: route.Dst, Via: netip.MustParseAddr("10.1.0.9")}
-	require.NoError(t, l.inPod.AddRoutes("eth0", other))
+	require.NoError(t, l.inPod.Named("eth0").AddRoutes(other))
 	require.ErrorContains(t, l.check(t, list), "has lost its route 198.51.100.0/24 via 10.1.0.1")
 
 	for range 2 {
@@ -171,7 +171,7 @@ func TestUndo(t *testing.T) {
 	l := newLab(t)
 	result, err := l.add(t, l.list(t, usual))
 	require.NoError(t, err)
-	require.NoError(t, l.inPod.DeleteRoutes("eth0", route))
+	require.NoError(t, l.inPod.Named("eth0").DeleteRoutes(route))
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
 	require.ErrorContains(t, l.call(ctx, t, cni.CommandAdd, result), "cancelled")

@@ -62,7 +62,7 @@ func (w *network) start(t *testing.T, number int) (*pod, string) {
 	t.Helper()
 	p := newPod(t, number)
 	require.NoError(t, w.call(cni.CommandAdd, p))
-	addrs, err := p.links.Addresses("eth0")
+	addrs, err := p.links.Named("eth0").Addresses()
 	require.NoError(t, err)
 	return p, strings.Trim(fmt.Sprint(addrs), "[]")
 }
@@ -70,7 +70,7 @@ func (w *network) start(t *testing.T, number int) (*pod, string) {
 // unmark makes a container look like one of the reference plugins.
 func (n *node) unmark(t *testing.T, p *pod) {
 	t.Helper()
-	require.NoError(t, n.links.SetAlias(netif.HostName(p.id(), "eth0"), ""))
+	require.NoError(t, n.links.Named(netif.HostName(p.id(), "eth0")).SetAlias(""))
 }
 
 func TestAddressOfFormerNetwork(t *testing.T) {
@@ -142,7 +142,7 @@ func TestAddressOnNewerBridge(t *testing.T) {
 
 func TestAddressOfTheNode(t *testing.T) {
 	eachKind(t, func(t *testing.T, n *node) {
-		require.NoError(t, n.links.AddAddresses("lo", netip.MustParsePrefix("10.1.0.2/32"),
+		require.NoError(t, n.links.Named("lo").AddAddresses(netip.MustParsePrefix("10.1.0.2/32"),
 			netip.MustParsePrefix("fd00:1::3/128")))
 		_, addrs := n.network(t, "now", strings.Replace(n.kind, "bridge", "cni0", 1), dualStack).start(t, 1)
 		require.Equal(t, "10.1.0.4/24 fd00:1::4/64", addrs)
@@ -204,7 +204,7 @@ func TestLinkLocalGateway(t *testing.T) {
 		require.Equal(t, "fd00:1::1/64", addr)
 		b, _ := w.start(t, 2)
 		if via == "ptp" { // it does not have isDefaultGateway
-			require.NoError(t, a.links.AddRoutes("eth0",
+			require.NoError(t, a.links.Named("eth0").AddRoutes(
 				netif.Route{Dst: netip.MustParsePrefix("::/0"), Via: netip.MustParseAddr("fe80::1")}))
 			via = netif.HostName(a.id(), "eth0")
 		}
@@ -226,9 +226,9 @@ func TestLinkLocalGateway(t *testing.T) {
 		if n.kind == "ptp" {
 			route, gateway = netip.MustParsePrefix("fd00:1::1/128"), netip.MustParsePrefix("fe80::1/128")
 		}
-		require.NoError(t, n.links.DeleteRoutes(via, netif.Route{Dst: route}))
+		require.NoError(t, n.links.Named(via).DeleteRoutes(netif.Route{Dst: route}))
 		require.ErrorContains(t, w.call(cni.CommandCheck, a), "lost the route to "+route.String())
-		require.NoError(t, n.links.DeleteAddresses(via, gateway))
+		require.NoError(t, n.links.Named(via).DeleteAddresses(gateway))
 		require.ErrorContains(t, w.call(cni.CommandCheck, a), "lost the gateway address "+gateway.String())
 		if n.kind == "bridge" {
 			w.start(t, 3)
@@ -244,8 +244,8 @@ func TestLinkLocalGatewayElsewhere(t *testing.T) {
 	w := n.network(t, "pods", "cni0", `[{"subnet": "fd00:1::/64", "gateway": "fe80::1"}]`)
 	w.keys, w.ranges = `"isGateway": false`, w.ranges+`], "routes": [{"dst": "::/0"}`
 	router, _ := w.start(t, 1)
-	require.NoError(t, router.links.AddAddresses("eth0", netip.MustParsePrefix("fe80::1/64")))
-	require.NoError(t, router.links.AddAddresses("lo", netip.MustParsePrefix("2001:db8::9/128")))
+	require.NoError(t, router.links.Named("eth0").AddAddresses(netip.MustParsePrefix("fe80::1/64")))
+	require.NoError(t, router.links.Named("lo").AddAddresses(netip.MustParsePrefix("2001:db8::9/128")))
 	router.serve(t)
 	p, _ := w.start(t, 2)
 	source, err := p.ask("tcp", "[2001:db8::9]:80")

@@ -43,7 +43,7 @@ func newSpace(t *testing.T) space {
 	links, err := netif.Open(ns.Path())
 	require.NoError(t, err)
 	t.Cleanup(func() { links.Close(); _ = ns.Close() })
-	require.NoError(t, links.SetUp("lo"))
+	require.NoError(t, links.Named("lo").SetUp())
 	return space{ns, links}
 }
 
@@ -126,7 +126,7 @@ func (n *node) state(t *testing.T, pods ...*pod) cnitest.State {
 			state = append(state, "lease "+file.Name())
 		}
 	}
-	localnet, _ := n.links.Setting("cni0", "ipv4/conf/route_localnet")
+	localnet, _ := n.links.Named("cni0").Setting("ipv4/conf/route_localnet")
 	state = append(state, "route_localnet "+localnet)
 	slices.Sort(state)
 	return slices.DeleteFunc(state, func(line string) bool {
@@ -143,13 +143,13 @@ func (n *node) uplink(t *testing.T) space {
 	require.NoError(t, err)
 	ends := map[string]space{"1": n.space, "9": world}
 	for last, s := range ends {
-		require.NoError(t, s.links.AddAddresses("uplink", netip.MustParsePrefix("192.0.2."+last+"/24"),
+		require.NoError(t, s.links.Named("uplink").AddAddresses(netip.MustParsePrefix("192.0.2."+last+"/24"),
 			netip.MustParsePrefix("2001:db8::"+last+"/64")))
-		require.NoError(t, s.links.SetUp("uplink"))
+		require.NoError(t, s.links.Named("uplink").SetUp())
 	}
 	for last, s := range ends {
-		require.NoError(t, s.links.WaitRunning(t.Context(), "uplink"))
-		require.NoError(t, s.links.WaitAnswering(t.Context(), "uplink", netip.MustParseAddr("2001:db8::"+last)))
+		require.NoError(t, s.links.Named("uplink").WaitRunning(t.Context()))
+		require.NoError(t, s.links.Named("uplink").WaitAnswering(t.Context(), netip.MustParseAddr("2001:db8::"+last)))
 	}
 	return world
 }

@@ -108,7 +108,7 @@ func (a *Attachment) addresses() (addrs []netip.Addr) {
 		return nil
 	}
 	defer pod.Close()
-	has, _ := pod.Addresses(a.Owner.IfName) // after an error the connections stay until they time out
+	has, _ := pod.Named(a.Owner.IfName).Addresses() // after an error the connections stay until they time out
 	return Hosts(has)
 }
 

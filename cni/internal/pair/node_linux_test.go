@@ -176,8 +176,9 @@ func TestHadCarrier(t *testing.T) {
 		_, _, err := node.links.CreateVeth(netif.Veth{Name: name, Peer: name, Netkit: netkit}, pod.links)
 		require.NoError(t, err)
 		var history []bool
-		for _, step := range []func(string) error{pod.links.SetUp, node.links.SetUp, node.links.SetDown} {
-			require.NoError(t, step(name))
+		inside, end := pod.links.Named(name), node.links.Named(name)
+		for _, step := range []func() error{inside.SetUp, end.SetUp, end.SetDown} {
+			require.NoError(t, step())
 			had, err := node.links.HadCarrier(name)
 			require.NoError(t, err)
 			history = append(history, had)

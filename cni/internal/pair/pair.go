@@ -229,7 +229,7 @@ func (a *Attachment) checkLeftover(old netif.Link) error {
 		return a.inUse("the node's %s, which is the name for this attachment, belongs to something else: its alias is %q",
 			old.Name, old.Alias)
 	case old.Up || old.Carrier:
-		orphaned, err := a.Node.Orphaned(old.Name)
+		orphaned, err := a.Node.On(old).Orphaned()
 		if orphaned || errors.Is(err, netif.ErrNotFound) {
 			return nil
 		}

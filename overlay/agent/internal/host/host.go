@@ -59,7 +59,7 @@ func LinkWith(address netip.Addr) netif.Link {
 		if _, ofPod := netif.ParseOwner(link.Alias); ofPod {
 			continue
 		}
-		has, _ := ns.Addresses(link.Name)
+		has, _ := ns.On(link).Addresses()
 		if slices.ContainsFunc(has, func(p netip.Prefix) bool { return p.Addr() == address }) {
 			return link
 		}
@@ -104,7 +104,7 @@ func UnmarkedPod(links []netif.Link, subnets []netip.Prefix) string {
 		if _, marked := netif.ParseOwner(link.Alias); marked || link.Master != 0 || !link.Paired() {
 			continue
 		}
-		if routes, _ := ns.Routes(link.Name); slices.ContainsFunc(routes, toPod) {
+		if routes, _ := ns.On(link).Routes(); slices.ContainsFunc(routes, toPod) {
 			return link.Name
 		}
 	}

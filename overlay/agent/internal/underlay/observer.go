@@ -149,7 +149,7 @@ func (o *Observer) hostAddresses(ns *netif.Namespace) (found [][]netip.Prefix, o
 		if ours || !link.Up || link.Master != 0 || link.Kind == "vxlan" || o.isFormerBridge(ns, link, links) {
 			continue
 		}
-		addresses, err := ns.Addresses(link.Name)
+		addresses, err := ns.On(link).Addresses()
 		if errors.Is(err, netif.ErrNotFound) {
 			continue // deleted since the listing
 		}
@@ -199,12 +199,12 @@ func ownNetwork(p netip.Prefix) bool {
 // the tracker resolves the conflict.
 func (o *Observer) leftStanding(ns *netif.Namespace) []netip.Prefix {
 	standing := slices.Clone(o.Inherited)
-	if bridge, err := ns.Addresses(o.Bridge); err == nil {
+	if bridge, err := ns.Named(o.Bridge).Addresses(); err == nil {
 		for _, p := range bridge {
 			standing = append(standing, p.Masked())
 		}
 	}
-	if routes, err := ns.Routes(o.Device); err == nil {
+	if routes, err := ns.Named(o.Device).Routes(); err == nil {
 		for _, r := range routes {
 			standing = append(standing, r.Dst)
 		}
@@ -220,7 +220,7 @@ func (o *Observer) isFormerBridge(ns *netif.Namespace, link netif.Link, all []ne
 	if link.Kind != "bridge" || link.Name == o.Bridge || !link.Up || slices.ContainsFunc(all, uplink) {
 		return false
 	}
-	has, _ := ns.Addresses(link.Name) // after an error, it counts as a network of the host
+	has, _ := ns.On(link).Addresses() // after an error, it counts as a network of the host
 	return slices.ContainsFunc(o.assignedCIDRs(), func(cidr netip.Prefix) bool {
 		return slices.Contains(has, netip.PrefixFrom(install.Subnet{Prefix: cidr}.FirstGateway(), cidr.Bits()))
 	})
