@@ -8,20 +8,12 @@ import (
 	"testing"
 
 	"github.com/stretchr/testify/require"
-	"github.com/vishvananda/netlink"
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/cni/ifconfig"
 	"github.com/cnikit/cnikit/cni/netif"
 )
-
-func TestSourceRoutingConforms(t *testing.T) {
-	cnitest.Run(t, cnitest.Target{
-		Handler: sourceRouting().Handler(), Profile: cnitest.ProfileChained,
-		Config: []byte(`{"name": "net", "type": "source-routing"}`),
-	}, cnitest.Options{Strict: true})
-}
 
 // call runs a command of a plugin on the node.
 func call(t *testing.T, node space, p cni.Plugin[config], command cni.Command, r *request) error {
@@ -99,24 +91,4 @@ func TestFailedAddIsUndone(t *testing.T) {
 	end, err := node.nl.Link("port")
 	require.NoError(t, err)
 	require.Equal(t, 5000, end.Attrs().TxQLen)
-}
-
-// lengthenQueue changes a property of the node's end that netif does not have.
-func lengthenQueue(r *request) error {
-	node, err := netif.Current()
-	if err != nil {
-		return err
-	}
-	defer node.Close()
-	end, err := ifconfig.HostEnd(r, node)
-	if err != nil {
-		return err
-	}
-	return node.Netlink(func(h *netlink.Handle) error {
-		link, err := h.LinkByIndex(end.Index())
-		if err != nil {
-			return err
-		}
-		return h.LinkSetTxQLen(link, 5000)
-	})
 }

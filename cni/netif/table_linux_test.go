@@ -99,7 +99,7 @@ func TestRules(t *testing.T) {
 
 	good := netif.Rule{Priority: 20, From: p("10.1.0.0/24"), Table: 7}
 	narrow := netlink.NewRule()
-	narrow.Priority, narrow.Table, narrow.Dport = 21, 7, netlink.NewRulePortRange(80, 80)
+	narrow.Priority, narrow.Table, narrow.Dport = 21, 7, &netlink.RulePortRange{Start: 80, End: 80}
 	require.NoError(t, pod.nl.AddRule(narrow, ""))
 	wide := netif.Rule{Priority: 21, From: p("0.0.0.0/0"), Table: 7}
 	for words, bad := range map[string]netif.Rule{

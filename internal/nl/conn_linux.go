@@ -132,7 +132,8 @@ func (c *Conn) Close() {
 // NS returns the namespace, which c owns and closes.
 func (c *Conn) NS() *netns.NS { return c.ns }
 
-// Cookie returns a number of the namespace that no other one has until a reboot; 0 before Linux 5.14.
+// Cookie returns a number of the namespace that no other one has until a reboot; 0 before Linux 5.14
+// and after [Conn.Close].
 func (c *Conn) Cookie() (cookie uint64) {
 	_ = c.exchange(func() (err error) {
 		cookie, err = unix.GetsockoptUint64(c.raw.sock.FD, unix.SOL_SOCKET, unix.SO_NETNS_COOKIE)
