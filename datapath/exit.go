@@ -7,6 +7,8 @@ import (
 
 	"github.com/cilium/ebpf"
 	"github.com/cilium/ebpf/asm"
+
+	"github.com/cnikit/cnikit/datapath/internal/naming"
 )
 
 // ExitHandler is the second program of an entrypoint in [Options.ExitHandlers].
@@ -58,12 +60,12 @@ const (
 	exitRecords    = 64
 )
 
-func (e *entrypoint) exitProgram() string { return reserved + "exit_" + unambiguous(e.name) }
+func (e *entrypoint) exitProgram() string { return reserved + "exit_" + naming.Unambiguous(e.name) }
 func (e *entrypoint) exitMap() string     { return e.exitProgram() + "__verdicts" }
 
 func (e *entrypoint) exitSpec() *ebpf.MapSpec {
 	return &ebpf.MapSpec{
-		Name: reserved + "exit_" + digest(e.name), Type: ebpf.PerCPUArray,
+		Name: reserved + "exit_" + naming.Digest(e.name), Type: ebpf.PerCPUArray,
 		KeySize: 4, ValueSize: exitPacket + exitRecords*exitRecordSize, MaxEntries: 1,
 	}
 }

@@ -10,6 +10,8 @@ import (
 
 	"github.com/cilium/ebpf/asm"
 	"github.com/cilium/ebpf/btf"
+
+	"github.com/cnikit/cnikit/datapath/internal/naming"
 )
 
 // fragment is a program that is ready to become part of another program: its maps are merged, and its functions have
@@ -197,7 +199,7 @@ func nameFunctions(functions []*function, prefix string) []string {
 		if base == "" {
 			base = "function"
 		}
-		base = shorten(prefix + identifier(base))
+		base = shorten(prefix + naming.Identifier(base))
 		name := base
 		for suffix := n; taken[name]; suffix++ {
 			name = base + "_" + strconv.Itoa(suffix)
@@ -214,15 +216,6 @@ func shorten(name string) string {
 		return name[:most]
 	}
 	return name
-}
-
-func identifier(name string) string {
-	return strings.Map(func(r rune) rune {
-		if r >= '0' && r <= '9' || r >= 'a' && r <= 'z' || r >= 'A' && r <= 'Z' || r == '_' {
-			return r
-		}
-		return '_'
-	}, name)
 }
 
 // body collects the rewritten instructions of a function. Jumps get their offsets at the end, so that instructions can

@@ -4,11 +4,10 @@ import (
 	"cmp"
 	"encoding/binary"
 	"fmt"
-	"hash/fnv"
-	"strconv"
-	"strings"
 
 	"github.com/cilium/ebpf"
+
+	"github.com/cnikit/cnikit/datapath/internal/naming"
 )
 
 // linker adds programs of other collections to one collection, with their maps, global variables and targets of tail
@@ -80,7 +79,7 @@ func (l *linker) original(entry *ebpf.ProgramSpec) (*fragment, error) {
 func (l *linker) assign(hooks []Hook) {
 	for i := range hooks {
 		h := &hooks[i]
-		owner := reserved + unambiguous(h.Entrypoint) + "__" + unambiguous(h.Owner) + "__" + unambiguous(h.Name) + "__"
+		owner := naming.Prefix(h.Entrypoint, h.Owner, h.Name)
 		if other, ok := l.owners[h.Collection]; !ok || owner < other {
 			l.owners[h.Collection] = owner
 		}
@@ -91,22 +90,6 @@ func (l *linker) assign(hooks []Hook) {
 			l.shared[h.Collection][name] = true
 		}
 	}
-}
-
-// unambiguous returns a part of an identifier. The parts do not contain two underscores, which separate them.
-func unambiguous(name string) string {
-	id := identifier(name)
-	if id == name && name != "" && !strings.Contains("_"+name+"_", "__") {
-		return name
-	}
-	return strings.Trim(strings.ReplaceAll(id, "__", "_"), "_") + "_" + digest(name)
-}
-
-// digest returns a short hash. Two names have the same hash with a probability of one in a billion.
-func digest(name string) string {
-	h := fnv.New64a()
-	_, _ = h.Write([]byte(name))
-	return fmt.Sprintf("%06s", strconv.FormatUint(h.Sum64()%(36*36*36*36*36*36), 36))
 }
 
 // hook returns the fragment of a collection's program, for an entrypoint. It merges the maps, variables and programs

@@ -8,6 +8,8 @@ import (
 	"github.com/cilium/ebpf/asm"
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/datapath/internal/naming"
 )
 
 // array is a map with one entry.
@@ -163,7 +165,7 @@ func TestKernelNamesOfMaps(t *testing.T) {
 		Programs: map[string]*ebpf.ProgramSpec{"hook": using("counts", "long", "nameless", ".bss")},
 	}
 	l, entry := target(map[string]*ebpf.MapSpec{
-		"counts": array("counts"), ".bss": array(".bss"), "taken": array("counts_" + digest("dp_h1_counts")),
+		"counts": array("counts"), ".bss": array(".bss"), "taken": array("counts_" + naming.Digest("dp_h1_counts")),
 	})
 	for _, prefix := range []string{"dp_h0_", "dp_h1_"} {
 		_, _, err := l.hook(entry, c.Copy(), "hook", prefix)
@@ -171,9 +173,9 @@ func TestKernelNamesOfMaps(t *testing.T) {
 	}
 	name := func(key string) string { return l.out.Maps[key].Name }
 	assert.Equal(t, "counts", name("counts"))
-	assert.Equal(t, "counts_"+digest("dp_h0_counts"), name("dp_h0_counts"))
-	assert.Equal(t, "counts_"+digest("dp_h1_counts'"), name("dp_h1_counts"))
-	assert.Equal(t, "a_very_l_"+digest("dp_h0_long"), name("dp_h0_long"))
+	assert.Equal(t, "counts_"+naming.Digest("dp_h0_counts"), name("dp_h0_counts"))
+	assert.Equal(t, "counts_"+naming.Digest("dp_h1_counts'"), name("dp_h1_counts"))
+	assert.Equal(t, "a_very_l_"+naming.Digest("dp_h0_long"), name("dp_h0_long"))
 	assert.Empty(t, name("dp_h0_nameless"))
 	assert.Equal(t, ".bss", name(".bss.dp_h0"))
 	assert.Equal(t, ".bss", name(".bss.dp_h1"))

@@ -10,6 +10,8 @@ import (
 
 	"github.com/cilium/ebpf"
 	"github.com/cilium/ebpf/asm"
+
+	"github.com/cnikit/cnikit/datapath/internal/naming"
 )
 
 // Masks selects, for each interface, the hooks that an entrypoint in [Options.Shared] runs. An interface without a mask
@@ -136,8 +138,8 @@ func (p *Plan) addMasks(e *entrypoint) error {
 		hooks = append(hooks, h.ID())
 	}
 	slices.Sort(hooks)
-	id := digest(fmt.Sprintf("%q %q", e.name, hooks))
-	key := reserved + "masks_" + unambiguous(e.name) + "__" + id
+	id := naming.Digest(fmt.Sprintf("%q %q", e.name, hooks))
+	key := reserved + "masks_" + naming.Unambiguous(e.name) + "__" + id
 	e.mask = &maskLayout{hooks: hooks, low: key, high: key + "_high"}
 	low := &ebpf.MapSpec{
 		Name: reserved + "mask_" + id, Type: ebpf.Array, KeySize: 4, ValueSize: 8, MaxEntries: maskEntries,

@@ -11,6 +11,8 @@ import (
 
 	"github.com/cilium/ebpf"
 	"github.com/cilium/ebpf/asm"
+
+	"github.com/cnikit/cnikit/datapath/internal/naming"
 )
 
 // merger merges objects of one collection into the linker's collection.
@@ -234,14 +236,9 @@ func mapDifference(a, b *ebpf.MapSpec) string {
 	return ""
 }
 
-// freeKey returns a new name in the linker's collection. The name of a data section keeps its beginning, by which the
-// loader recognizes it.
+// freeKey returns a new name in the linker's collection.
 func (m *merger) freeKey(name string) string {
-	key := m.prefix + name
-	if strings.HasPrefix(name, ".") {
-		key = name + "." + strings.TrimRight(m.prefix, "_")
-	}
-	return free(key, func(key string) bool { return m.out.Maps[key] != nil })
+	return free(naming.Map(m.prefix, name), func(key string) bool { return m.out.Maps[key] != nil })
 }
 
 // kernelNameOf returns the name of a map in the kernel, which has at most 15 characters. It is unique and depends only
@@ -251,7 +248,7 @@ func (m *merger) kernelNameOf(key, name string) string {
 		return ""
 	}
 	for {
-		suffix := "_" + digest(key)
+		suffix := "_" + naming.Digest(key)
 		named := name[:min(len(name), maxKernelName-len(suffix))] + suffix
 		if !m.names[named] {
 			m.names[named] = true

@@ -10,6 +10,8 @@ import (
 
 	"github.com/cilium/ebpf"
 	"github.com/cilium/ebpf/btf"
+
+	"github.com/cnikit/cnikit/datapath/internal/naming"
 )
 
 // Plan is the result of [NewPlan]: a collection with its hooks. It does not change, and is safe for concurrent use.
@@ -193,8 +195,7 @@ func (e *entrypoint) order(hooks []Hook) ([]Constraint, error) {
 	return ignored, errors.Join(errs...)
 }
 
-// reserved is the prefix of the names of generated functions, and of the functions, maps and variables of hooks.
-const reserved = "dp_"
+const reserved = naming.Reserved
 
 // build links the code of the entrypoint, chooses the compositions and adds the program to the collection.
 func (e *entrypoint) build(l *linker, o Options) error {
@@ -242,7 +243,7 @@ func (e *entrypoint) linkOriginal(l *linker) error {
 	}
 	e.original = part{fragment: f, symbol: reserved + "original"}
 	if e.main = btf.FuncMetadata(&e.program.Instructions[0]); e.main == nil {
-		name := identifier(cmp.Or(f.functions[0].name, e.program.Name, "main"))
+		name := naming.Identifier(cmp.Or(f.functions[0].name, e.program.Name, "main"))
 		if name[0] >= '0' && name[0] <= '9' {
 			name = "_" + name
 		}
@@ -353,9 +354,9 @@ func (p *Plan) Refused() []*HookError { return slices.Clone(p.refused) }
 // Maps returns the maps that a linked hook uses: their names in the instrumented collection, by their names in the
 // hook's collection. It returns nil for a slot and for a hook that is not in the plan.
 //
-// The names depend only on entrypoint, owner and hook, not on other hooks. To keep a loaded map for the next plan,
-// pass it under its name in [ebpf.CollectionOptions.MapReplacements]. Maps that several hooks share are named after
-// the first hook by name.
+// The names depend only on entrypoint, owner and hook. Maps that several hooks share are named after the first hook by
+// name, so their names may change with these hooks; package attach keeps their data anyway. To keep a map in a loader
+// of your own, look it up in both plans, and pass it under its new name in [ebpf.CollectionOptions.MapReplacements].
 func (p *Plan) Maps(entrypoint, owner, name string) map[string]string {
 	if h := p.hook(entrypoint, owner, name); h != nil {
 		return maps.Clone(h.maps)

@@ -104,7 +104,7 @@ func (a *Attachment) do(verb string, fn func() error) error {
 // Otherwise the hook points have their earlier programs.
 func (a *Attachment) Apply(plan *datapath.Plan, points Points) (active *Generation, err error) {
 	err = a.do("apply plan to", func() error {
-		g, err := a.load(plan, LoadOptions{})
+		g, err := a.load(plan, LoadOptions{}, points)
 		if err != nil {
 			return err
 		}
@@ -162,7 +162,7 @@ func (g *Generation) add(r *record) error {
 	if err := g.writeRecord(r); err != nil {
 		return err
 	}
-	return g.a.at(r, func(p *place) error { return p.claim(g) })
+	return g.a.at(r, g.claim)
 }
 
 // Remove detaches the program of one point, and forgets the point even if it is gone. If the active generation does not
@@ -243,9 +243,7 @@ func (a *Attachment) Close() error {
 
 func (a *Attachment) unlock() {
 	for _, g := range a.generations {
-		if g.Collection != nil {
-			g.Collection.Close()
-		}
+		g.close()
 	}
 	flock.Unlock(a.lock)
 	a.lock, a.generations = nil, nil

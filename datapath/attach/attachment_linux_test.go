@@ -141,12 +141,13 @@ func TestStoredFormat(t *testing.T) {
 		must(os.Readlink(dir+"/points/"+key))(t))
 	m := must(ebpf.LoadPinnedMap(dir+"/manifest", nil))(t)
 	defer m.Close()
+	counters, _ := must(g.Collection.Maps[datapath.CountersMap].Info())(t).ID()
 	manifest := string(must(m.LookupBytes(uint32(0)))(t))
-	assert.JSONEq(t, fmt.Sprintf(`{"Version": 1, "Slots": null,
+	assert.JSONEq(t, fmt.Sprintf(`{"Version": 1, "Slots": null, "Dir": %q,
 		"Programs": {"extra": {"ID": %d, "Type": 3, "AttachType": 0}, "tcx": {"ID": %d, "Type": 3, "AttachType": 0}},
-		"Maps": {"dp_counters": {"Type": 6, "Contents": "6d00068acd5b1a3c72d6189037f3311a"}},
+		"Maps": {"dp_counters": {"Type": 6, "Contents": "6d00068acd5b1a3c72d6189037f3311a", "ID": %d, "Definition": {}}},
 		"Hooks": [{"Entrypoint": "tcx", "Owner": "acme.io", "Name": "guard", "Kind": 1, "Composition": 1, "Element": 0}]}`,
-		idOf(t, g.Collection.Programs["extra"]), idOf(t, g.Collection.Programs["tcx"])), manifest)
+		w.Root+"/a", idOf(t, g.Collection.Programs["extra"]), idOf(t, g.Collection.Programs["tcx"]), counters), manifest)
 
 	require.NoError(t, a.Close())
 	require.NoError(t, os.Symlink(`{"Kind": "Future"}`, dir+"/points/future"))

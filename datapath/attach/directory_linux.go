@@ -12,6 +12,8 @@ import (
 	"syscall"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/datapath/internal/naming"
 )
 
 // The names in the directory of an attachment. docs/attach.md describes the format.
@@ -28,8 +30,7 @@ const (
 	takenDir     = "taken"
 )
 
-// escape returns a file name without dots, which bpffs refuses. It keeps the length of a Kubernetes name.
-func escape(name string) string { return strings.ReplaceAll(url.QueryEscape(name), ".", ":") }
+func escape(name string) string { return naming.File(name) }
 
 func unescape(file string) (string, error) {
 	return url.QueryUnescape(strings.ReplaceAll(file, ":", "."))

@@ -22,7 +22,13 @@ type LoadOptions struct {
 	// Fresh names maps of the built collection that are not carried over.
 	Fresh []string
 
-	// FreshIfIncompatible creates a new map if the type, sizes or flags of a map have changed. By default Load fails with
+	// Migrate has functions for maps of the built collection whose data cannot be kept, for example because the layout
+	// of their values has changed. Load calls the function with the old and the new map, after the verifier has accepted
+	// the programs. A nil function discards the data. In a data section, the unchanged variables are copied anyway.
+	// An entry for a map that can be kept has no effect.
+	Migrate map[string]func(from, to *ebpf.Map) error
+
+	// FreshIfIncompatible discards the data of all other maps that cannot be kept. By default Load fails with
 	// [ebpf.ErrMapIncompatible], so that the data is not lost by accident.
 	FreshIfIncompatible bool
 }

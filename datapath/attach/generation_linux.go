@@ -18,13 +18,23 @@ type Generation struct {
 	Number int // higher than the numbers of the generations that existed at its load
 
 	// Collection has the programs and maps. It is closed when the generation is removed or the attachment is closed; close
-	// it earlier to save descriptors. A generation that [Open] found does not have Variables.
+	// it earlier to save descriptors. In a generation that [Open] found, the variables do not have types.
 	Collection *ebpf.Collection
 
 	a        *Attachment
 	state    State
 	manifest manifest
 	records  records
+
+	inherited *inheritance // until the activation
+	orphaned  bool         // it is not pinned, and serves only as a predecessor
+}
+
+// close releases the descriptors of the generation.
+func (g *Generation) close() {
+	if g.inherited.close(); g.Collection != nil {
+		g.Collection.Close()
+	}
 }
 
 func (g *Generation) do(verb string, fn func() error) error {
@@ -87,8 +97,9 @@ func (g *Generation) filled(s storedSlot) bool {
 }
 
 // Activate makes the generation the active one. It attaches or replaces the program of each point in one step,
-// and then detaches the points that only the previous generation has. Without points, it uses the points of the
-// previous generation that are not gone. It refuses an empty slot that would deny traffic.
+// and then detaches the points that only the previous generation has. With nil, it uses the points of the
+// previous generation that are not gone; an empty Points detaches them all. It refuses an empty slot that would
+// deny traffic.
 //
 // If a point fails, all points return to their earlier programs, and the error contains a [*PointError]. Call Activate
 // again, or [Generation.Discard]. After a success, call [Retire] or [Attachment.Rollback].
@@ -107,7 +118,7 @@ func (g *Generation) activate(points Points) error {
 		}
 	}
 	wanted, err := resolveAll(points)
-	if len(points) == 0 {
+	if points == nil {
 		wanted, err = g.a.attached()
 	}
 	if err != nil {
@@ -116,7 +127,15 @@ func (g *Generation) activate(points Points) error {
 	if err := g.assign(wanted); err != nil {
 		return err
 	}
-	return g.switchOn(len(points) > 0)
+	if err := g.inherited.catchUp(g); err != nil {
+		return err
+	}
+	if err := g.switchOn(points != nil); err != nil {
+		return err
+	}
+	_ = g.inherited.catchUp(g) // the generation runs, and lacks only the writes of the last moment
+	g.inherited.close()
+	return nil
 }
 
 // assign replaces the records, which an earlier attempt may have left.

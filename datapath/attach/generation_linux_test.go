@@ -121,7 +121,7 @@ func TestMapsAreCarriedOver(t *testing.T) {
 	spec.Maps["config"].Contents[0].Value = uint32(2)
 	assert.Equal(t, []string{"state"}, kept(attach.LoadOptions{}))
 
-	spec.Maps["state"].MaxEntries++
+	spec.Maps["state"].ValueSize++
 	a := w.open(t, "a")
 	assert.ErrorIs(t, failure(a.Apply(bare(t, spec), nil)), ebpf.ErrMapIncompatible)
 	assert.ErrorContains(t, failure(a.Load(bare(t, spec), attach.LoadOptions{Fresh: []string{"slate"}})), `no map "slate"`)

@@ -1,13 +1,11 @@
 package attach
 
 import (
-	"crypto/sha256"
 	"errors"
 	"fmt"
 	"maps"
 	"os"
 	"slices"
-	"strings"
 
 	"github.com/cilium/ebpf"
 	"golang.org/x/sys/unix"
@@ -18,18 +16,21 @@ import (
 // Load loads a plan as a new generation and pins it. Hook points do not change. If the verifier refuses a hook,
 // the error contains a [*datapath.HookError].
 //
-// The generation uses the maps of the active generation that have the same names, with their data.
-// These maps are new: PROG_ARRAYs, constants, maps and sections of variables whose initial contents or layout have
-// changed, and the counters if the hooks have changed. Maps that are pinned by name are left to the loader.
+// The generation gets the data of the active generation. A map is identified by its owner, its collection and its name
+// there. It is kept if its definition is the same, and copied if only the number of entries differs. Variables keep
+// their values by name, and a PROG_ARRAY keeps the entries that were set at run time. For any other change of a map,
+// the error matches [ebpf.ErrMapIncompatible]; see [LoadOptions]. Constants are new, and so are the counters if the
+// hooks have changed. Maps that are pinned by name are left to the loader.
 func (a *Attachment) Load(plan *datapath.Plan, o LoadOptions) (g *Generation, err error) {
 	err = a.do("load generation of", func() error {
-		g, err = a.load(plan, o)
+		g, err = a.load(plan, o, nil)
 		return err
 	})
 	return g, err
 }
 
-func (a *Attachment) load(plan *datapath.Plan, o LoadOptions) (*Generation, error) {
+// load takes the points only to find an orphan.
+func (a *Attachment) load(plan *datapath.Plan, o LoadOptions, points Points) (*Generation, error) {
 	if plan == nil {
 		return nil, errors.New("the plan is nil: pass the result of datapath.NewPlan")
 	}
@@ -37,32 +38,32 @@ func (a *Attachment) load(plan *datapath.Plan, o LoadOptions) (*Generation, erro
 	if err := o.check(spec); err != nil {
 		return nil, err
 	}
-	contents := initialContents(spec, plan.Hooks())
-	carried := &ebpf.Collection{Maps: map[string]*ebpf.Map{}}
-	defer carried.Close()
-	if err := a.find(Active).carry(carried.Maps, spec, contents, o); err != nil {
+	m := manifest{Version: manifestVersion, Dir: a.dir, Maps: describeMaps(plan, spec), Hooks: plan.Hooks()}
+	inherited, err := a.predecessor(points).inherit(spec, m, o)
+	if err != nil {
 		return nil, err
 	}
-	collection, err := o.load(spec, carried.Maps)
+	collection, err := o.load(spec, inherited.maps)
 	if err != nil {
+		inherited.close()
 		return nil, explain(plan, err)
 	}
-	for name, m := range collection.Maps {
-		if carried.Maps[name] == m {
-			delete(carried.Maps, name) // the loader did not clone it
-		}
-	}
 	a.last++
-	g := &Generation{Number: a.last, Collection: collection, a: a, state: Loaded, records: records{}}
-	if g.manifest, err = describe(plan, spec, collection, contents); err == nil {
+	g := &Generation{
+		Number: a.last, Collection: collection, a: a, state: Loaded, manifest: m, records: records{}, inherited: inherited,
+	}
+	if err = errors.Join(g.describe(plan, spec), inherited.migrate(o)); err == nil {
 		err = os.Mkdir(g.path(), 0o700)
 	}
 	if err != nil {
-		collection.Close()
+		g.close()
 		return nil, err
 	}
 	a.generations = append(a.generations, g)
-	if err := g.write(); err != nil {
+	if err = g.write(); err == nil {
+		err = inherited.catchUp(g)
+	}
+	if err != nil {
 		return nil, errors.Join(err, g.remove())
 	}
 	return g, nil
@@ -104,120 +105,41 @@ func (o LoadOptions) check(spec *ebpf.CollectionSpec) error {
 	return nil
 }
 
-func (o LoadOptions) load(spec *ebpf.CollectionSpec, carried map[string]*ebpf.Map) (*ebpf.Collection, error) {
+// load gives the loader clones of the carried maps, which it may keep.
+func (o LoadOptions) load(spec *ebpf.CollectionSpec, carried map[string]*ebpf.Map) (c *ebpf.Collection, err error) {
+	clones := map[string]*ebpf.Map{}
+	defer func() {
+		for name, m := range clones {
+			if c == nil || c.Maps[name] != m {
+				_ = m.Close()
+			}
+		}
+	}()
+	for name, m := range carried {
+		if clones[name], err = m.Clone(); err != nil {
+			return nil, err
+		}
+	}
 	options := o.Collection
-	options.MapReplacements = maps.Clone(carried)
+	options.MapReplacements = maps.Clone(clones)
 	maps.Copy(options.MapReplacements, o.Collection.MapReplacements)
 	if o.Loader == nil {
 		return ebpf.NewCollectionWithOptions(spec, options)
 	}
-	collection, err := o.Loader(spec, options)
-	if err == nil && collection == nil {
+	if c, err = o.Loader(spec, options); err == nil && c == nil {
 		err = errors.New("the Loader returned neither a collection nor an error")
 	}
-	return collection, err
+	return c, err
 }
 
-// carry opens the maps that the next generation keeps.
-func (g *Generation) carry(carried map[string]*ebpf.Map, spec *ebpf.CollectionSpec,
-	contents map[string]string, o LoadOptions,
-) error {
-	if g == nil {
-		return nil
-	}
-	var errs []error
-	for _, name := range slices.Sorted(maps.Keys(spec.Maps)) {
-		stored, ok := g.manifest.Maps[name]
-		if !ok || stored.Contents != contents[name] || !holdsState(spec.Maps[name]) || slices.Contains(o.Fresh, name) ||
-			o.Collection.MapReplacements[name] != nil {
-			continue
-		}
-		m, err := g.openMap(name)
-		if err != nil {
-			return err
-		}
-		if err = compatible(spec.Maps[name], m); err == nil {
-			carried[name] = m
-			continue
-		}
-		_ = m.Close()
-		if !o.FreshIfIncompatible {
-			errs = append(errs, fmt.Errorf("keep map %q: %w: name it in LoadOptions.Fresh to start with a new map", name, err))
-		}
-	}
-	for name := range carried {
-		keepInnerMaps(spec.Maps[name], name, carried)
-	}
-	return errors.Join(errs...)
-}
-
-// keepInnerMaps prevents the loader from writing the initial contents into a map of maps that is in use. If one of the
-// inner maps is new, the outer map has to be new, too.
-func keepInnerMaps(outer *ebpf.MapSpec, name string, carried map[string]*ebpf.Map) {
-	if outer.Type != ebpf.ArrayOfMaps && outer.Type != ebpf.HashOfMaps {
-		return
-	}
-	for _, kv := range outer.Contents {
-		if inner, _ := kv.Value.(string); carried[inner] == nil {
-			_ = carried[name].Close()
-			delete(carried, name)
-			return
-		}
-	}
-	outer.Contents = nil
-}
-
-// holdsState reports whether a map has data that outlives a version of the code.
-func holdsState(m *ebpf.MapSpec) bool {
-	return m.Type != ebpf.ProgramArray && m.Pinning == ebpf.PinNone && !strings.HasPrefix(m.Name, ".rodata") &&
-		!strings.HasPrefix(m.Name, ".kconfig")
-}
-
-func compatible(spec *ebpf.MapSpec, m *ebpf.Map) error {
-	if strings.HasPrefix(spec.Name, ".") {
-		spec = spec.Copy()
-		spec.Flags |= m.Flags() & unix.BPF_F_MMAPABLE // the loader adds it to sections of variables
-	}
-	return spec.Compatible(m)
-}
-
-// initialContents returns a digest for each map whose contents or layout the collection defines.
-func initialContents(spec *ebpf.CollectionSpec, hooks []datapath.HookInfo) map[string]string {
-	texts := map[string][]byte{}
-	for _, h := range hooks {
-		texts[datapath.CountersMap] = fmt.Appendf(texts[datapath.CountersMap], "%d %q %q %q\n",
-			h.Element, h.Entrypoint, h.Owner, h.Name)
-	}
-	for name, m := range spec.Maps {
-		if strings.HasPrefix(m.Name, ".") || name == datapath.CountersMap {
-			texts[name] = fmt.Appendln(texts[name], m.ValueSize, m.MaxEntries)
-		}
-		for _, kv := range m.Contents {
-			texts[name] = fmt.Appendf(texts[name], "%x %x\n", kv.Key, kv.Value)
-		}
-	}
-	for _, name := range slices.Sorted(maps.Keys(spec.Variables)) {
-		v := spec.Variables[name]
-		texts[v.SectionName] = fmt.Appendf(texts[v.SectionName], "%q %d %d %x\n", name, v.Offset, v.Size(), v.Value)
-	}
-	digests := map[string]string{}
-	for name, text := range texts {
-		digests[name] = fmt.Sprintf("%.16x", sha256.Sum256(text))
-	}
-	return digests
-}
-
-// describe returns the manifest of a loaded collection. The loader may have added or omitted programs and maps.
-func describe(plan *datapath.Plan, spec *ebpf.CollectionSpec,
-	c *ebpf.Collection, contents map[string]string,
-) (manifest, error) {
-	m := manifest{
-		Version: manifestVersion, Programs: map[string]storedProgram{}, Maps: map[string]storedMap{}, Hooks: plan.Hooks(),
-	}
+// describe completes the manifest. The loader may have added or omitted programs and maps.
+func (g *Generation) describe(plan *datapath.Plan, spec *ebpf.CollectionSpec) error {
+	m, c := &g.manifest, g.Collection
+	m.Programs, m.Variables = map[string]storedProgram{}, map[string]storedVariable{}
 	for name, p := range c.Programs {
 		info, err := p.Info()
 		if err != nil {
-			return m, fmt.Errorf("read program %q: %w", name, err)
+			return fmt.Errorf("read program %q: %w", name, err)
 		}
 		stored := storedProgram{Type: p.Type()}
 		stored.ID, _ = info.ID()
@@ -232,15 +154,33 @@ func describe(plan *datapath.Plan, spec *ebpf.CollectionSpec,
 		}
 		m.Programs[name] = stored
 	}
-	for name, loaded := range c.Maps {
-		m.Maps[name] = storedMap{Contents: contents[name], Type: loaded.Type()}
+	for name, v := range spec.Variables {
+		m.Variables[name] = storedVariable{v.Name, v.SectionName, v.Offset, v.Size()}
 	}
 	for _, s := range plan.Slots() {
 		if c.Programs[s.Entrypoint] != nil {
 			m.Slots = append(m.Slots, storeSlot(s))
 		}
 	}
-	return m, nil
+	return g.describeLoadedMaps(spec)
+}
+
+func (g *Generation) describeLoadedMaps(spec *ebpf.CollectionSpec) error {
+	maps.DeleteFunc(g.manifest.Maps, func(name string, _ storedMap) bool { return g.Collection.Maps[name] == nil })
+	for name, loaded := range g.Collection.Maps {
+		stored := g.manifest.Maps[name]
+		info, err := loaded.Info()
+		if s := spec.Maps[name]; err == nil && (g.inherited.tables[name] != nil || s != nil && isTable(s)) {
+			stored.Initial, err = g.inherited.initial(name, loaded)
+		}
+		if err != nil {
+			return fmt.Errorf("read map %q: %w", name, err)
+		}
+		stored.Type = loaded.Type()
+		stored.ID, _ = info.ID()
+		g.manifest.Maps[name] = stored
+	}
+	return nil
 }
 
 func storeSlot(s datapath.SlotInfo) storedSlot {

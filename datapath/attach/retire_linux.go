@@ -75,9 +75,7 @@ func (a *Attachment) unused() (unused []*Generation, err error) {
 }
 
 func (g *Generation) remove() error {
-	if g.Collection != nil {
-		g.Collection.Close()
-	}
+	g.close()
 	if err := os.RemoveAll(g.path()); err != nil {
 		return err
 	}

@@ -123,11 +123,26 @@ func (a *Attachment) pointStatus(r *record) PointStatus {
 			return ErrGone
 		case g == nil:
 			return takenBy(p.running)
+		case p.moved():
+			return fmt.Errorf("%w: the interface is in another network namespace now", ErrGone)
 		}
 		s.Generation, s.Program = g.Number, g.records[r.key].program
 		return nil
 	}))
 	return s
+}
+
+// moved reports whether the link of a place has followed its interface out of the point's namespace.
+func (p *place) moved() bool {
+	if _, ofCgroup := p.point.(Cgroup); p.link == nil || ofCgroup {
+		return false
+	}
+	var entries []entry
+	reached, err := p.record.visit(func(s site) (err error) {
+		entries, err = s.entries()
+		return err
+	})
+	return reached && (errors.Is(err, ErrGone) || err == nil && len(entries) == 0)
 }
 
 func (g *Generation) hooks() []HookStatus {

@@ -15,6 +15,7 @@ import (
 	"github.com/cilium/ebpf"
 
 	"github.com/cnikit/cnikit/datapath"
+	"github.com/cnikit/cnikit/datapath/internal/mapstate"
 )
 
 const manifestVersion = 1
@@ -26,6 +27,10 @@ type manifest struct {
 	Maps     map[string]storedMap
 	Hooks    []datapath.HookInfo
 	Slots    []storedSlot
+
+	// Earlier versions of format 1 neither write nor read these fields.
+	Dir       string                    `json:",omitempty"` // of the attachment
+	Variables map[string]storedVariable `json:",omitempty"`
 }
 
 type storedProgram struct {
@@ -39,6 +44,17 @@ type storedProgram struct {
 type storedMap struct {
 	Contents string `json:",omitempty"` // digest of the initial contents
 	Type     ebpf.MapType
+
+	// Earlier versions of format 1 neither write nor read these fields.
+	ID         ebpf.MapID           `json:",omitempty"`
+	Definition *mapstate.Definition `json:",omitempty"`
+	Users      []int                `json:",omitempty"` // indexes of the hooks that use it
+	Initial    tableEntries         `json:",omitempty"`
+}
+
+type storedVariable struct {
+	Name, Section string
+	Offset, Size  uint32
 }
 
 type storedSlot struct {
@@ -92,13 +108,16 @@ func (g *Generation) write() error {
 		return err
 	}
 	m, err := ebpf.NewMap(&ebpf.MapSpec{
-		Name: "dp_manifest", Type: ebpf.Array, KeySize: 4, ValueSize: uint32(len(text)), MaxEntries: 1,
+		Name: manifestName, Type: ebpf.Array, KeySize: 4, ValueSize: uint32(len(text)), MaxEntries: 1,
 		Contents: []ebpf.MapKV{{Key: uint32(0), Value: text}},
 	})
 	if err != nil {
 		return err
 	}
 	defer func() { _ = m.Close() }()
+	if err := g.mark(m); err != nil {
+		return err
+	}
 	return m.Pin(g.path(manifestFile))
 }
 
@@ -267,6 +286,9 @@ func (g *Generation) openProgram(name string) (*ebpf.Program, error) {
 }
 
 func (g *Generation) openMap(name string) (*ebpf.Map, error) {
+	if g.orphaned {
+		return ebpf.NewMapFromID(g.manifest.Maps[name].ID)
+	}
 	m, err := ebpf.LoadPinnedMap(g.path(mapsDir, pinName(name)), nil)
 	if err != nil {
 		return nil, fmt.Errorf("open map %q of %s: %w", name, g.path(), err)
@@ -287,5 +309,5 @@ func (g *Generation) openCollection() (err error) {
 			return err
 		}
 	}
-	return nil
+	return g.openVariables()
 }

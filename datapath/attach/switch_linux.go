@@ -38,7 +38,7 @@ func (g *Generation) switchPoints(points []*record, named bool) error {
 	for _, r := range points {
 		err := g.a.at(r, func(p *place) error {
 			if named || !previous.has(r.key) && p.owner() == nil {
-				return p.claim(g)
+				return g.claim(p)
 			}
 			return p.swap(g)
 		})

@@ -1,0 +1,294 @@
+package attach
+
+import (
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+
+	"github.com/cilium/ebpf"
+
+	"github.com/cnikit/cnikit/datapath"
+	"github.com/cnikit/cnikit/datapath/internal/mapstate"
+	"github.com/cnikit/cnikit/datapath/internal/naming"
+)
+
+// object has the maps that come from one collection. The names of a hook's maps depend on the first hook of its
+// collection, so the objects of two generations are matched by their hooks.
+type object struct {
+	prefix string            // empty for the instrumented collection
+	keys   map[string]string // in the built collection, by name in the object
+	hooks  []datapath.HookInfo
+}
+
+// objects returns the objects by prefix.
+func (m manifest) objects() []*object {
+	prefixes := make([]string, len(m.Hooks))
+	for i, h := range m.Hooks {
+		prefixes[i] = naming.Prefix(h.Entrypoint, h.Owner, h.Name)
+	}
+	all := map[string]*object{}
+	for key, stored := range m.Maps {
+		prefix, name, users := "", key, []int(nil)
+		for i := range prefixes {
+			if rest, found := naming.CutMap(prefixes[i], key); found {
+				prefix, name, users = prefixes[i], rest, append([]int{i}, stored.Users...)
+			}
+		}
+		if all[prefix] == nil {
+			all[prefix] = &object{prefix: prefix, keys: map[string]string{}}
+		}
+		all[prefix].keys[name] = key
+		for _, i := range users {
+			all[prefix].hooks = append(all[prefix].hooks, m.Hooks[i])
+		}
+	}
+	return slices.SortedFunc(maps.Values(all), func(a, b *object) int { return strings.Compare(a.prefix, b.prefix) })
+}
+
+// shares reports whether two objects have hooks of one owner that match.
+func (o *object) shares(other *object, match func(a, b datapath.HookInfo) bool) bool {
+	return slices.ContainsFunc(o.hooks, func(a datapath.HookInfo) bool {
+		return slices.ContainsFunc(other.hooks, func(b datapath.HookInfo) bool { return a.Owner == b.Owner && match(a, b) })
+	})
+}
+
+// predecessors returns for each next object the old keys of its maps. An old object passes to the object that has one
+// of its hooks, or else a hook of the same name, or else to the only new object of its owner.
+func predecessors(old, next []*object) map[*object]map[string]string {
+	found := map[*object]map[string]string{}
+	pass := func(matches func(from, to *object) bool) {
+		for _, to := range next {
+			for _, from := range slices.Clone(old) {
+				if matches(from, to) {
+					keys := maps.Clone(from.keys)
+					maps.Copy(keys, found[to])
+					found[to], old = keys, slices.DeleteFunc(old, func(o *object) bool { return o == from })
+				}
+			}
+		}
+	}
+	sameName := func(a, b datapath.HookInfo) bool { return a.Name == b.Name }
+	sameHook := func(a, b datapath.HookInfo) bool { return a.Name == b.Name && a.Entrypoint == b.Entrypoint }
+	always := func(_, _ datapath.HookInfo) bool { return true }
+	pass(func(from, to *object) bool { return from.prefix == to.prefix })
+	pass(func(from, to *object) bool { return from.shares(to, sameHook) })
+	pass(func(from, to *object) bool { return found[to] == nil && from.shares(to, sameName) })
+	pass(func(from, to *object) bool {
+		return found[to] == nil && from.shares(to, always) && !slices.ContainsFunc(slices.Concat(old, next),
+			func(o *object) bool { return o != from && o != to && found[o] == nil && o.shares(to, always) })
+	})
+	return found
+}
+
+// inheritance is the data that a generation gets from its predecessor. It lasts until the activation, because
+// the predecessor goes on writing to the maps that were copied.
+type inheritance struct {
+	from      *Generation
+	maps      map[string]*ebpf.Map // for the loader
+	kept      map[string]bool
+	handovers []*mapstate.Handover
+	tables    map[string]*table
+}
+
+// inherit returns the maps for a collection that is about to be loaded. g may be nil.
+func (g *Generation) inherit(spec *ebpf.CollectionSpec, next manifest, o LoadOptions) (*inheritance, error) {
+	in := &inheritance{from: g, maps: map[string]*ebpf.Map{}, kept: map[string]bool{}, tables: map[string]*table{}}
+	if g == nil {
+		return in, nil
+	}
+	objects := next.objects()
+	keys := predecessors(g.manifest.objects(), objects)
+	var errs []error
+	for _, object := range objects {
+		errs = append(errs, in.carry(spec, next, object, keys[object], o))
+	}
+	err := errors.Join(errs...)
+	if err == nil {
+		err = in.keepTables(spec, next)
+	}
+	if err != nil {
+		in.close()
+		return nil, err
+	}
+	return in, nil
+}
+
+func (in *inheritance) carry(spec *ebpf.CollectionSpec, next manifest,
+	object *object, oldKeys map[string]string, o LoadOptions,
+) error {
+	target := mapstate.Next{
+		Spec: spec, Keys: map[string]string{}, Advice: "name it in LoadOptions.Migrate, or in Fresh to start with a new map",
+		Migrates: func(key string) bool {
+			_, named := o.Migrate[key]
+			return named || o.FreshIfIncompatible
+		},
+	}
+	for name, key := range object.keys {
+		if m := spec.Maps[key]; m.Pinning == ebpf.PinNone && !mapstate.Constant(m.Name) &&
+			!slices.Contains(o.Fresh, key) && o.Collection.MapReplacements[key] == nil {
+			target.Keys[name] = key
+		}
+	}
+	old := map[string]mapstate.Old{}
+	for name, oldKey := range oldKeys {
+		key, wanted := target.Keys[name]
+		// the variables of a section that is gone may be in another one now
+		if !wanted && (object.keys[name] != "" || !strings.HasPrefix(name, ".") || mapstate.Constant(name)) {
+			continue
+		}
+		m, err := in.from.openOld(oldKey)
+		switch stored := in.from.manifest.Maps[oldKey]; {
+		case err != nil:
+			mapstate.Close(old)
+			return err
+		case wanted && isTable(spec.Maps[key]):
+			in.tables[key] = &table{from: m.Map, stored: stored, disposable: target.Migrates(key) && o.Migrate[key] == nil}
+			delete(target.Keys, name)
+		case key == oldKey && startsAnew(key, stored, next.Maps[key], m):
+			_ = m.Map.Close()
+		default:
+			old[name] = m
+		}
+	}
+	h, err := mapstate.Carry(old, target)
+	if err != nil {
+		return err
+	}
+	in.handovers = append(in.handovers, h)
+	maps.Copy(in.maps, h.Maps)
+	maps.Copy(in.kept, h.Kept)
+	return nil
+}
+
+func (g *Generation) openOld(key string) (mapstate.Old, error) {
+	m, err := g.openMap(key)
+	if err != nil {
+		return mapstate.Old{}, err
+	}
+	if d := g.manifest.Maps[key].Definition; d != nil {
+		return mapstate.Old{Map: m, Definition: *d}, nil
+	}
+	return mapstate.Old{Map: m, Definition: mapstate.Observe(m)}, nil
+}
+
+// startsAnew reports the counters of other hooks. It also reports other initial contents for a map without a stored
+// definition, because only the digest of these contents is known.
+func startsAnew(key string, stored, next storedMap, old mapstate.Old) bool {
+	return stored.Contents != next.Contents && (key == datapath.CountersMap ||
+		old.Observed && (len(old.Variables) == 0 || old.SameVariables(*next.Definition)))
+}
+
+// migrate calls the owner's functions. It runs after the load, so they see only maps whose programs are valid.
+func (in *inheritance) migrate(o LoadOptions) error {
+	for _, h := range in.handovers {
+		for _, key := range slices.Sorted(maps.Keys(h.Previous)) {
+			if o.Migrate[key] == nil {
+				continue
+			}
+			if err := o.Migrate[key](h.Previous[key], h.Maps[key]); err != nil {
+				return fmt.Errorf("migrate map %q: %w", key, err)
+			}
+		}
+	}
+	return nil
+}
+
+// catchUp copies the changes since the load to a generation. A nil inheritance does not have any.
+func (in *inheritance) catchUp(g *Generation) (err error) {
+	if in == nil {
+		return nil
+	}
+	for _, h := range in.handovers {
+		err = errors.Join(err, h.CatchUp())
+	}
+	for key, t := range in.tables {
+		if failed := t.copyTo(g, key, in.from.manifest); failed != nil {
+			err = errors.Join(err, fmt.Errorf("keep the entries of map %q: %w", key, failed))
+		}
+	}
+	return err
+}
+
+func (in *inheritance) close() {
+	if in == nil {
+		return
+	}
+	for _, h := range in.handovers {
+		h.Close()
+	}
+	for _, t := range in.tables {
+		_ = t.from.Close()
+	}
+	in.handovers, in.tables = nil, nil
+}
+
+// describeMaps returns the entries of the manifest for the maps of a built collection.
+func describeMaps(plan *datapath.Plan, spec *ebpf.CollectionSpec) map[string]storedMap {
+	users := map[string][]int{}
+	for i, h := range plan.Hooks() {
+		for _, key := range plan.Maps(h.Entrypoint, h.Owner, h.Name) {
+			users[key] = append(users[key], i)
+		}
+	}
+	described, contents := map[string]storedMap{}, initialContents(spec, plan.Hooks())
+	for key, m := range spec.Maps {
+		var d mapstate.Definition
+		if !mapstate.Constant(m.Name) {
+			d = mapstate.Define(spec, key)
+		}
+		described[key] = storedMap{Contents: contents[key], Definition: &d, Users: users[key]}
+	}
+	return described
+}
+
+// initialContents returns a digest for each map whose contents or layout the collection defines. Earlier versions
+// compare it after a rollback, so it must not change.
+func initialContents(spec *ebpf.CollectionSpec, hooks []datapath.HookInfo) map[string]string {
+	texts := map[string][]byte{}
+	for _, h := range hooks {
+		texts[datapath.CountersMap] = fmt.Appendf(texts[datapath.CountersMap], "%d %q %q %q\n",
+			h.Element, h.Entrypoint, h.Owner, h.Name)
+	}
+	for name, m := range spec.Maps {
+		if strings.HasPrefix(m.Name, ".") || name == datapath.CountersMap {
+			texts[name] = fmt.Appendln(texts[name], m.ValueSize, m.MaxEntries)
+		}
+		for _, kv := range m.Contents {
+			texts[name] = fmt.Appendf(texts[name], "%x %x\n", kv.Key, kv.Value)
+		}
+	}
+	for _, name := range slices.Sorted(maps.Keys(spec.Variables)) {
+		v := spec.Variables[name]
+		texts[v.SectionName] = fmt.Appendf(texts[v.SectionName], "%q %d %d %x\n", name, v.Offset, v.Size(), v.Value)
+	}
+	digests := map[string]string{}
+	for name, text := range texts {
+		digests[name] = fmt.Sprintf("%.16x", sha256.Sum256(text))
+	}
+	return digests
+}
+
+// openVariables sets the variables of a recovered collection. The manifests of earlier versions do not have them.
+func (g *Generation) openVariables() (err error) {
+	specs := map[string]*ebpf.VariableSpec{}
+	add := func(key string, v storedVariable) {
+		specs[key] = &ebpf.VariableSpec{Name: v.Name, SectionName: v.Section, Offset: v.Offset, Value: make([]byte, v.Size)}
+	}
+	for key, v := range g.manifest.Variables {
+		add(key, v)
+	}
+	for _, o := range g.manifest.objects() {
+		for _, key := range o.keys {
+			if strings.HasPrefix(key, ".") && g.manifest.Maps[key].Definition == nil {
+				for _, v := range mapstate.Observe(g.Collection.Maps[key]).Variables {
+					add(o.prefix+v.Name, storedVariable{v.Name, key, v.Offset, v.Size})
+				}
+			}
+		}
+	}
+	g.Collection.Variables, err = mapstate.OpenVariables(g.Collection.Maps, specs)
+	return err
+}

@@ -1,0 +1,121 @@
+package attach
+
+import (
+	"encoding/json"
+	"reflect"
+
+	"github.com/cilium/ebpf"
+)
+
+// An orphan is a program of the attachment whose pins are out of reach: they were removed and the program does not have
+// a link, or another bpffs covers them. Each program holds its generation's manifest, by which it is recognized.
+
+const manifestName = "dp_manifest"
+
+// mark binds the manifest to the programs. A temporary attachment does not have a path that identifies it.
+func (g *Generation) mark(manifest *ebpf.Map) error {
+	if g.a.mount != nil {
+		return nil
+	}
+	for _, p := range g.Collection.Programs {
+		if err := p.BindMap(manifest); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// orphanAt returns the orphan that a record's program replaces, with its generation; or 0. Without CAP_SYS_ADMIN it
+// does not find any. One list may have several programs of an attachment, so an orphan whose name is still in
+// use is left to that program.
+func (a *Attachment) orphanAt(r *record, inUse func(program string) bool) (id ebpf.ProgramID, g *Generation) {
+	var entries []entry
+	_, _ = r.visit(func(s site) (err error) { // the activation reports the error
+		entries, err = s.entries()
+		return err
+	})
+	for _, e := range entries {
+		if a.hasProgram(e.program) {
+			continue
+		}
+		m, found := manifestOf(e.program)
+		name := m.programName(uint32(e.program))
+		if found && m.Dir == a.dir && (name == r.program || id == 0 && !inUse(name)) {
+			id, g = e.program, &Generation{a: a, manifest: m, orphaned: true}
+		}
+	}
+	return id, g
+}
+
+func manifestOf(id ebpf.ProgramID) (m manifest, found bool) {
+	p, err := ebpf.NewProgramFromID(id)
+	if err != nil {
+		return m, false
+	}
+	defer func() { _ = p.Close() }()
+	info, err := p.Info()
+	if err != nil {
+		return m, false
+	}
+	ids, _ := info.MapIDs()
+	if len(ids) == 0 {
+		return m, false
+	}
+	last, err := ebpf.NewMapFromID(ids[len(ids)-1]) // the kernel appends a bound map
+	if err != nil {
+		return m, false
+	}
+	defer func() { _ = last.Close() }()
+	if info, err := last.Info(); err != nil || info.Name != manifestName {
+		return m, false
+	}
+	text, err := last.LookupBytes(uint32(0))
+	return m, err == nil && json.Unmarshal(text, &m) == nil && m.Version == manifestVersion
+}
+
+// claim claims a place, as a takeover if the point has an orphan.
+func (g *Generation) claim(p *place) error {
+	if p.owner() != nil {
+		return p.claim(g)
+	}
+	id, _ := g.a.orphanAt(p.record, func(program string) bool {
+		for _, other := range g.records {
+			if other.program == program {
+				return true
+			}
+		}
+		return false
+	})
+	if id != 0 {
+		point := reflect.New(reflect.TypeOf(p.point)).Elem()
+		point.Set(reflect.ValueOf(p.point))
+		point.FieldByName("Takeover").SetUint(uint64(id))
+		p.record = &record{key: p.key, point: point.Interface().(Point), program: p.program}
+	}
+	return p.claim(g)
+}
+
+// predecessor returns the generation whose maps the next one gets: the active one, or that of an orphan at the points.
+func (a *Attachment) predecessor(points Points) *Generation {
+	if g := a.find(Active); g != nil {
+		return g
+	}
+	wanted, _ := resolveAll(points) // the activation reports the error
+	for _, r := range wanted {
+		if _, g := a.orphanAt(r, func(string) bool { return false }); g != nil {
+			g.forgetFreedMaps()
+			return g
+		}
+	}
+	return nil
+}
+
+// forgetFreedMaps omits the maps of an orphan that only their pins have held.
+func (g *Generation) forgetFreedMaps() {
+	for key := range g.manifest.Maps {
+		m, err := g.openMap(key)
+		if _ = m.Close(); err != nil {
+			delete(g.manifest.Maps, key)
+		}
+	}
+}

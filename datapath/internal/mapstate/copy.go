@@ -1,0 +1,198 @@
+package mapstate
+
+import (
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"syscall"
+
+	"github.com/cilium/ebpf"
+)
+
+// NewMap creates one map of a collection. Unlike [ebpf.NewMap], it sets the flags and values of data sections.
+func NewMap(spec *ebpf.CollectionSpec, key string) (*ebpf.Map, error) {
+	m := spec.Maps[key].Copy()
+	m.Pinning = ebpf.PinNone
+	for _, v := range spec.Variables {
+		if v.SectionName == key {
+			m.Contents = []ebpf.MapKV{{Key: uint32(0), Value: SectionData(spec, key)}}
+			break
+		}
+	}
+	c, err := ebpf.NewCollection(&ebpf.CollectionSpec{
+		Maps: map[string]*ebpf.MapSpec{key: m}, Types: spec.Types, ByteOrder: spec.ByteOrder,
+	})
+	if err != nil {
+		return nil, err
+	}
+	return c.Maps[key], nil
+}
+
+// Compatible is [ebpf.MapSpec.Compatible] with the flag that the loader adds to data sections.
+func Compatible(spec *ebpf.MapSpec, m *ebpf.Map) error {
+	const mmapable = 1 << 10
+	loaded := *spec
+	if strings.HasPrefix(spec.Name, ".") {
+		loaded.Flags |= m.Flags() & mmapable
+	}
+	return loaded.Compatible(m)
+}
+
+// OpenVariables returns the variables whose sections are in a set of loaded maps.
+func OpenVariables(loaded map[string]*ebpf.Map,
+	variables map[string]*ebpf.VariableSpec,
+) (map[string]*ebpf.Variable, error) {
+	spec := &ebpf.CollectionSpec{Maps: map[string]*ebpf.MapSpec{}, Variables: map[string]*ebpf.VariableSpec{}}
+	sections := map[string]*ebpf.Map{}
+	for name, v := range variables {
+		if m := loaded[v.SectionName]; m != nil {
+			spec.Variables[name], sections[v.SectionName] = v, m
+			spec.Maps[v.SectionName] = &ebpf.MapSpec{
+				Type: m.Type(), KeySize: m.KeySize(), ValueSize: m.ValueSize(), MaxEntries: m.MaxEntries(), Flags: m.Flags(),
+			}
+		}
+	}
+	c, err := ebpf.NewCollectionWithOptions(spec, ebpf.CollectionOptions{MapReplacements: sections})
+	if err != nil {
+		return nil, fmt.Errorf("open variables: %w", err)
+	}
+	defer c.Close() // the variables have the memory of the sections
+	return c.Variables, nil
+}
+
+// Each calls fn for the entries of a map that may be in use. An entry may come twice, because the kernel begins again
+// after the deletion of the current key. The value of a map of maps or programs is an ID.
+func Each(m *ebpf.Map, fn func(key, value []byte) error) error {
+	const passes = 16
+	var previous any
+	for range passes * (uint64(m.MaxEntries()) + 1) {
+		key, err := m.NextKeyBytes(previous)
+		if key == nil || err != nil {
+			return err
+		}
+		value, err := m.LookupBytes(key)
+		if value != nil && err == nil {
+			err = fn(key, value)
+		}
+		if previous = key; err != nil {
+			return err
+		}
+	}
+	return errors.New("its entries change faster than they can be read")
+}
+
+// Put writes a value as [Each] has returned it. An ID needs CAP_SYS_ADMIN.
+func Put(m *ebpf.Map, key, value []byte) error {
+	var object interface{ Close() error }
+	var err error
+	switch m.Type() {
+	case ebpf.PerCPUHash, ebpf.PerCPUArray, ebpf.LRUCPUHash:
+		var values [][]byte
+		for padded := range slices.Chunk(value, int(m.ValueSize()+7)&^7) {
+			values = append(values, padded[:m.ValueSize()])
+		}
+		return m.Put(key, values)
+	case ebpf.ProgramArray:
+		object, err = ebpf.NewProgramFromID(ebpf.ProgramID(binary.NativeEndian.Uint32(value)))
+	case ebpf.ArrayOfMaps, ebpf.HashOfMaps:
+		object, err = ebpf.NewMapFromID(ebpf.MapID(binary.NativeEndian.Uint32(value)))
+	default:
+		return m.Put(key, value)
+	}
+	if err != nil {
+		return fmt.Errorf("open an entry, which needs CAP_SYS_ADMIN: %w", err)
+	}
+	defer func() { _ = object.Close() }()
+	return m.Put(key, object)
+}
+
+// entryCopier copies a map to one with another number of entries.
+type entryCopier struct {
+	from, to *ebpf.Map
+	copied   map[string]uint64 // hashes of the values, by key
+}
+
+func (c *entryCopier) run() error {
+	present := map[string]bool{}
+	err := Each(c.from, func(key, value []byte) error {
+		present[string(key)] = true
+		return c.copy(key, value)
+	})
+	// an LRU map evicts entries without an error
+	if errors.Is(err, syscall.E2BIG) || errors.Is(err, syscall.ENOSPC) ||
+		err == nil && len(c.copied) > int(c.to.MaxEntries()) {
+		return refuse("its entries do not fit into %d", c.to.MaxEntries())
+	}
+	for key := range c.copied {
+		if err == nil && !present[key] {
+			err = c.copy([]byte(key), nil)
+		}
+	}
+	return err
+}
+
+// copy writes or deletes an entry that has changed in the old map alone.
+func (c *entryCopier) copy(key, value []byte) error {
+	last, now := c.copied[string(key)], c.hash(value)
+	if now == last {
+		return nil
+	}
+	if current, err := c.to.LookupBytes(key); err != nil || c.hash(current) != last {
+		return err
+	}
+	if value == nil {
+		delete(c.copied, string(key))
+		return c.to.Delete(key)
+	}
+	c.copied[string(key)] = now
+	return Put(c.to, key, value)
+}
+
+// hash is 0 for an absent entry, and for an element that an array has from the start.
+func (c *entryCopier) hash(value []byte) uint64 {
+	if value == nil || isArray(c.to.Type()) && zero(value) {
+		return 0
+	}
+	return hash(value)
+}
+
+// variableCopier copies variables into a new section. A variable that still has its initial value is not copied, so a
+// changed initial value takes effect.
+type variableCopier struct {
+	to    *ebpf.Map
+	pairs []variablePair
+}
+
+type variablePair struct {
+	section       *ebpf.Map
+	from, to      Variable
+	read, written string // digests of the values at the last copy
+}
+
+func (c *variableCopier) run() error {
+	sections := map[*ebpf.Map][]byte{}
+	for _, p := range append(slices.Clone(c.pairs), variablePair{section: c.to}) {
+		if sections[p.section] == nil {
+			data, err := p.section.LookupBytes(uint32(0))
+			if err != nil {
+				return err
+			}
+			sections[p.section] = data
+		}
+	}
+	changed := false
+	for i := range c.pairs {
+		p := &c.pairs[i]
+		from, to := p.from.in(sections[p.section]), p.to.in(sections[c.to])
+		if now := digest(from); now != p.read && digest(to) == p.written {
+			copy(to, from)
+			p.read, p.written, changed = now, now, true
+		}
+	}
+	if !changed {
+		return nil
+	}
+	return c.to.Put(uint32(0), sections[c.to])
+}

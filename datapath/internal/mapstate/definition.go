@@ -1,0 +1,255 @@
+// Package mapstate has the one rule by which the data of maps passes from a version of a program to the next:
+//
+//   - A map with the same definition is kept. Keys and values are compared by their BTF.
+//   - A map with another number of entries is copied.
+//   - Global variables keep their values by name.
+//   - Any other change is refused, unless the owner migrates or discards the map.
+//
+// [Carry] applies the rule. Its callers decide which maps belong together, and store each [Definition].
+package mapstate
+
+import (
+	"cmp"
+	"crypto/sha256"
+	"encoding/binary"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+
+	"github.com/cilium/ebpf"
+	"github.com/cilium/ebpf/btf"
+)
+
+// Definition has the properties of a map that the kernel does not report to every process. It is stored as JSON.
+type Definition struct {
+	Key, Value string     `json:",omitempty"` // layouts; empty without BTF
+	Extra      uint64     `json:",omitempty"`
+	Inner      string     `json:",omitempty"` // type and sizes of the inner maps; Key and Value are theirs
+	Contents   string     `json:",omitempty"` // digest of the initial entries
+	Variables  []Variable `json:",omitempty"` // of a data section
+	Observed   bool       `json:"-"`          // it is from the kernel, which does not have initial values
+}
+
+// Variable is a global variable.
+type Variable struct {
+	Name         string
+	Offset, Size uint32
+	Layout       string `json:",omitempty"`
+	Initial      string `json:",omitempty"` // digest of the initial value
+}
+
+// Constant reports whether a map is a section of constants, which are a part of the code.
+func Constant(name string) bool {
+	return strings.HasPrefix(name, ".rodata") || strings.HasPrefix(name, ".kconfig")
+}
+
+// Define returns the definition of a map of a collection.
+func Define(spec *ebpf.CollectionSpec, key string) Definition {
+	m, types := spec.Maps[key], layouts{}
+	if variables := variablesOf(spec, key, types); len(variables) > 0 {
+		return Definition{Variables: variables}
+	}
+	d := Definition{Key: types.of(m.Key), Value: types.of(m.Value), Extra: m.MapExtra}
+	if inner := m.InnerMap; inner != nil {
+		d.Key += types.of(inner.Key)
+		d.Value, d.Inner = types.of(inner.Value), fmt.Sprint(inner.Type, " ", inner.KeySize, "/", inner.ValueSize)
+	}
+	var sum contents
+	for _, kv := range m.Contents {
+		sum.add(m.Type, encode(kv.Key), encode(kv.Value))
+	}
+	d.Contents = sum.String()
+	return d
+}
+
+// variablesOf also returns the static variables, which only the BTF of the section may have.
+func variablesOf(spec *ebpf.CollectionSpec, section string, types layouts) []Variable {
+	byName := map[string]Variable{}
+	for _, v := range sectionVariables(spec.Maps[section].Value, types) {
+		byName[v.Name] = v
+	}
+	for key, v := range spec.Variables {
+		if name := cmp.Or(v.Name, key); v.SectionName == section {
+			found := Variable{Name: name, Offset: v.Offset, Size: v.Size()}
+			if v.Type != nil {
+				found.Layout = types.of(v.Type.Type)
+			}
+			byName[name] = found
+		}
+	}
+	if len(byName) == 0 {
+		return nil
+	}
+	variables, data := slices.SortedFunc(maps.Values(byName), byPlace), SectionData(spec, section)
+	for i, v := range variables {
+		variables[i].Initial = digest(v.in(data))
+	}
+	return variables
+}
+
+func byPlace(a, b Variable) int {
+	return cmp.Or(cmp.Compare(a.Offset, b.Offset), cmp.Compare(a.Name, b.Name))
+}
+
+func sectionVariables(value btf.Type, types layouts) (variables []Variable) {
+	if section, ok := value.(*btf.Datasec); ok {
+		for _, info := range section.Vars {
+			if v, ok := info.Type.(*btf.Var); ok {
+				variables = append(variables, Variable{Name: v.Name, Offset: info.Offset, Size: info.Size, Layout: types.of(v.Type)})
+			}
+		}
+	}
+	slices.SortFunc(variables, byPlace)
+	return variables
+}
+
+// in returns the part of a section's data that the variable has.
+func (v Variable) in(data []byte) []byte {
+	rest := data[min(uint64(v.Offset), uint64(len(data))):]
+	return rest[:min(uint64(v.Size), uint64(len(rest)))]
+}
+
+// SectionData returns the initial value of a data section, with the values of its variables.
+func SectionData(spec *ebpf.CollectionSpec, section string) []byte {
+	data := make([]byte, spec.Maps[section].ValueSize)
+	for _, kv := range spec.Maps[section].Contents {
+		copy(data, encode(kv.Value))
+	}
+	for _, v := range spec.Variables {
+		if v.SectionName == section {
+			copy(Variable{Offset: v.Offset, Size: v.Size()}.in(data), v.Value)
+		}
+	}
+	return data
+}
+
+// Observe returns the definition of a map for which none was stored. Without CAP_SYS_ADMIN it lacks the layouts.
+func Observe(m *ebpf.Map) Definition {
+	types := layouts{}
+	key, value := kernelTypes(m)
+	if variables := sectionVariables(value, types); len(variables) > 0 {
+		return Definition{Variables: variables, Observed: true}
+	}
+	return Definition{Key: types.of(key), Value: types.of(value), Observed: true}
+}
+
+// SameVariables reports whether two sections have the same variables at the same places.
+func (d Definition) SameVariables(other Definition) bool {
+	return slices.EqualFunc(d.Variables, other.Variables, func(a, b Variable) bool {
+		return a.Name == b.Name && a.Offset == b.Offset && a.sameType(b)
+	})
+}
+
+func (v Variable) sameType(other Variable) bool {
+	return v.Size == other.Size && !differ(v.Layout, other.Layout)
+}
+
+// differ compares two properties, of which either may be unknown.
+func differ(a, b string) bool { return a != "" && b != "" && a != b }
+
+// layouts describes types by all that decides the meaning of their bytes: the names, places, sizes and signs of the
+// fields. Names of types and qualifiers do not count. It remembers each type, because the BTF of another process may
+// nest types so that the work doubles at each level.
+type layouts map[btf.Type]string
+
+// kernelOwned marks a layout with a field that a process cannot copy, such as a timer.
+const kernelOwned = "!"
+
+func (l layouts) of(t btf.Type) string {
+	const longest = 400
+	if t == nil {
+		return ""
+	}
+	if known, ok := l[t]; ok {
+		return known
+	}
+	l[t] = "cycle"
+	text := l.describe(btf.UnderlyingType(t))
+	if len(text) > longest {
+		mark := ""
+		if strings.Contains(text, kernelOwned) {
+			mark = kernelOwned
+		}
+		text = fmt.Sprintf("%s…%s%s", strings.ToValidUTF8(text[:longest/2], ""), digest([]byte(text)), mark)
+	}
+	l[t] = text
+	return text
+}
+
+func (l layouts) describe(t btf.Type) string {
+	switch t := t.(type) {
+	case *btf.Void:
+		return ""
+	case *btf.Int:
+		if t.Encoding == btf.Signed && t.Size > 1 { // the sign of char depends on the compiler's target
+			return fmt.Sprint("s", 8*t.Size)
+		}
+		return fmt.Sprint("u", 8*t.Size)
+	case *btf.Enum:
+		return fmt.Sprint("u", 8*t.Size)
+	case *btf.Float:
+		return fmt.Sprint("f", 8*t.Size)
+	case *btf.Array:
+		return fmt.Sprintf("%s[%d]", l.of(t.Type), t.Nelems)
+	case *btf.Pointer:
+		if _, tagged := t.Target.(*btf.TypeTag); tagged {
+			return "kptr" + kernelOwned
+		}
+		return "pointer"
+	case *btf.Union:
+		return l.members(t.Members)
+	case *btf.Struct:
+		if slices.Contains([]string{"bpf_timer", "bpf_wq", "bpf_task_work", "bpf_list_head", "bpf_rb_root"}, t.Name) {
+			return t.Name + kernelOwned
+		}
+		return l.members(t.Members)
+	}
+	return "unknown"
+}
+
+func (l layouts) members(members []btf.Member) string {
+	fields := make([]string, len(members))
+	for i, m := range members {
+		fields[i] = fmt.Sprintf("%s %s at %d", l.of(m.Type), m.Name, m.Offset.Bytes())
+		if m.BitfieldSize > 0 {
+			fields[i] += fmt.Sprintf(".%d:%d", m.Offset%8, m.BitfieldSize)
+		}
+	}
+	return "{" + strings.Join(fields, ", ") + "}"
+}
+
+// contents is a digest of entries that does not depend on their order.
+type contents uint64
+
+func (c *contents) add(t ebpf.MapType, key, value []byte) {
+	if !isArray(t) || !zero(value) {
+		*c += contents(hash(slices.Concat(key, value)))
+	}
+}
+
+func (c contents) String() string {
+	if c == 0 {
+		return ""
+	}
+	return fmt.Sprintf("%x", uint64(c))
+}
+
+// encode returns the bytes that the kernel gets for a key or value, or else a text that identifies it.
+func encode(value any) []byte {
+	if data, err := binary.Append(nil, binary.NativeEndian, value); err == nil {
+		return data
+	}
+	return fmt.Append(nil, value)
+}
+
+func hash(data []byte) uint64 {
+	sum := sha256.Sum256(data)
+	return binary.BigEndian.Uint64(sum[:])
+}
+
+func digest(data []byte) string { return fmt.Sprintf("%x", hash(data)) }
+
+func zero(data []byte) bool { return !slices.ContainsFunc(data, func(b byte) bool { return b != 0 }) }
+
+func isArray(t ebpf.MapType) bool { return t == ebpf.Array || t == ebpf.PerCPUArray }

@@ -1,0 +1,238 @@
+package mapstate
+
+import (
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+
+	"github.com/cilium/ebpf"
+)
+
+// Old is a map of the previous version.
+type Old struct {
+	Map *ebpf.Map
+	Definition
+}
+
+// Next is an object's next version.
+type Next struct {
+	Spec *ebpf.CollectionSpec
+	Keys map[string]string // of the maps to carry in Spec.Maps, by their names in the object
+
+	Migrates func(key string) bool // whether the owner migrates or discards a map that the rule refuses
+	Advice   string                // the way out of a refusal
+}
+
+// Handover has the maps of an object's next version that get data of the previous one. Its keys are those of the
+// collection. It is not safe for concurrent use.
+type Handover struct {
+	Maps     map[string]*ebpf.Map
+	Kept     map[string]bool      // the maps that both versions share
+	Previous map[string]*ebpf.Map // for the maps that the owner migrates
+
+	old     map[string]Old
+	copiers []copier
+}
+
+// copier copies the changes since its last run, except where the target has changed, too.
+type copier interface{ run() error }
+
+// Carry applies the rule to the maps of an object. It does not change the old maps, which it takes over: the caller
+// closes only the result. A refusal matches [ebpf.ErrMapIncompatible].
+func Carry(old map[string]Old, next Next) (*Handover, error) {
+	h := &Handover{Maps: map[string]*ebpf.Map{}, Kept: map[string]bool{}, Previous: map[string]*ebpf.Map{}, old: old}
+	var errs []error
+	for _, name := range slices.Sorted(maps.Keys(next.Keys)) {
+		key := next.Keys[name]
+		err := h.carry(name, next)
+		switch {
+		case err == nil:
+		case !errors.Is(err, ebpf.ErrMapIncompatible):
+			errs = append(errs, fmt.Errorf("keep map %q: %w", key, err))
+		case !next.Migrates(key):
+			errs = append(errs, fmt.Errorf("keep map %q: %w: %s", key, err, next.Advice))
+		default:
+			if h.Maps[key] == nil {
+				h.Maps[key], err = NewMap(next.Spec, key)
+				errs = append(errs, err)
+			}
+			if old[name].Map != nil {
+				h.Previous[key] = old[name].Map
+			}
+		}
+	}
+	if err := errors.Join(errs...); err != nil {
+		h.Close()
+		return nil, err
+	}
+	return h, nil
+}
+
+func refuse(format string, values ...any) error {
+	return fmt.Errorf("%s: %w", fmt.Sprintf(format, values...), ebpf.ErrMapIncompatible)
+}
+
+func (h *Handover) carry(name string, next Next) (err error) {
+	key, old := next.Keys[name], h.old[name]
+	d, spec := Define(next.Spec, key), next.Spec.Maps[key]
+	switch {
+	case len(d.Variables) > 0 && (old.Map == nil || len(old.Variables) > 0):
+		return h.carrySection(old, d, next.Spec, key)
+	case old.Map == nil:
+		return nil
+	case d.Contents != old.Contents && !old.Observed && len(d.Variables) == 0:
+		return old.checkUntouched()
+	}
+	if err := old.conflict(spec, d); err != nil {
+		return err
+	}
+	if Compatible(spec, old.Map) == nil {
+		return h.keep(key, old)
+	}
+	if err := old.checkCopyable(spec); err != nil {
+		return err
+	}
+	empty := spec.Copy()
+	empty.Contents = nil
+	m, err := NewMap(&ebpf.CollectionSpec{Maps: map[string]*ebpf.MapSpec{key: empty}}, key)
+	if err != nil {
+		return err
+	}
+	c := &entryCopier{from: old.Map, to: m, copied: map[string]uint64{}}
+	if err := c.run(); err != nil {
+		_ = m.Close()
+		return err
+	}
+	h.Maps[key], h.copiers = m, append(h.copiers, c)
+	return nil
+}
+
+func (h *Handover) keep(key string, old Old) (err error) {
+	h.Maps[key], err = old.Map.Clone()
+	h.Kept[key] = true
+	return err
+}
+
+// checkUntouched allows other initial contents only if that does not lose data.
+func (o Old) checkUntouched() error {
+	var sum contents
+	err := Each(o.Map, func(key, value []byte) error {
+		sum.add(o.Map.Type(), key, value)
+		return nil
+	})
+	if err == nil && sum.String() != o.Contents {
+		err = refuse("its initial contents have changed, and it has been written at run time")
+	}
+	return err
+}
+
+// conflict returns a difference other than the number of entries.
+func (o Old) conflict(spec *ebpf.MapSpec, d Definition) error {
+	resized := *spec
+	resized.MaxEntries = o.Map.MaxEntries()
+	switch err := Compatible(&resized, o.Map); {
+	case err != nil:
+		return err
+	case differ(o.Inner, d.Inner):
+		return refuse("its inner maps have changed from %s to %s", o.Inner, d.Inner)
+	case o.Observed && d.Inner != "": // the kernel does not report the types of inner maps
+	case differ(o.Key, d.Key):
+		return refuse("its keys have changed from %s to %s", o.Key, d.Key)
+	case differ(o.Value, d.Value):
+		return refuse("its values have changed from %s to %s", o.Value, d.Value)
+	case o.Extra != d.Extra && !o.Observed:
+		return refuse("map_extra has changed from %d to %d", o.Extra, d.Extra)
+	}
+	return nil
+}
+
+func (o Old) checkCopyable(spec *ebpf.MapSpec) error {
+	if slices.Contains([]ebpf.MapType{
+		ebpf.Hash, ebpf.Array, ebpf.PerCPUHash, ebpf.PerCPUArray, ebpf.LRUHash, ebpf.LRUCPUHash, ebpf.LPMTrie,
+		ebpf.ArrayOfMaps, ebpf.HashOfMaps,
+	}, spec.Type) && !strings.Contains(o.Value, kernelOwned) {
+		return nil
+	}
+	return refuse("max_entries has changed from %d to %d, and the entries of this %v cannot be copied",
+		o.Map.MaxEntries(), spec.MaxEntries, spec.Type)
+}
+
+// carrySection keeps a section whose variables are as before. Otherwise each variable gets the value of the old one
+// with its name, from any section.
+func (h *Handover) carrySection(old Old, d Definition, spec *ebpf.CollectionSpec, key string) (err error) {
+	if old.Map != nil && d.SameVariables(old.Definition) && Compatible(spec.Maps[key], old.Map) == nil &&
+		(old.Observed || slices.EqualFunc(d.Variables, old.Variables, func(a, b Variable) bool {
+			return a.Initial == b.Initial
+		})) {
+		return h.keep(key, old)
+	}
+	c := &variableCopier{}
+	var refusals []error
+	for _, v := range d.Variables {
+		switch from, was := h.findVariable(v.Name); {
+		case from == nil:
+		case !v.sameType(was):
+			refusals = append(refusals, refuse("variable %q has changed from %s to %s", v.Name, was.typeName(), v.typeName()))
+		case strings.Contains(v.Layout, kernelOwned):
+			refusals = append(refusals, refuse("the section has changed, and variable %q cannot be copied", v.Name))
+		default:
+			c.pairs = append(c.pairs, variablePair{section: from, from: was, to: v, read: was.Initial, written: v.Initial})
+		}
+	}
+	if len(c.pairs) > 0 {
+		if c.to, err = NewMap(spec, key); err != nil {
+			return err
+		}
+		h.Maps[key], h.copiers = c.to, append(h.copiers, c)
+		if err := c.run(); err != nil {
+			return err
+		}
+	}
+	return errors.Join(refusals...)
+}
+
+func (v Variable) typeName() string {
+	if v.Layout == "" {
+		return fmt.Sprint(v.Size, " bytes")
+	}
+	return v.Layout
+}
+
+func (h *Handover) findVariable(name string) (*ebpf.Map, Variable) {
+	for _, old := range h.old {
+		if i := slices.IndexFunc(old.Variables, func(v Variable) bool { return v.Name == name }); i >= 0 {
+			return old.Map, old.Variables[i]
+		}
+	}
+	return nil, Variable{}
+}
+
+// CatchUp copies the changes that the previous version has made since the last copy. An entry or variable that has also
+// changed in the new map stays as it is.
+func (h *Handover) CatchUp() (err error) {
+	for _, c := range h.copiers {
+		err = errors.Join(err, c.run())
+	}
+	return err
+}
+
+// Close closes the old and the new maps. A nil Handover is closed.
+func (h *Handover) Close() {
+	if h == nil {
+		return
+	}
+	for _, m := range h.Maps {
+		_ = m.Close()
+	}
+	Close(h.old)
+	h.copiers = nil
+}
+
+// Close closes maps that were not passed to [Carry].
+func Close(old map[string]Old) {
+	for _, o := range old {
+		_ = o.Map.Close()
+	}
+}

@@ -1,0 +1,66 @@
+// Package naming makes the names that the functions and maps of hooks get in a built collection, and that attachments
+// get in bpffs. The names are stored with pinned generations, so they must not change.
+package naming
+
+import (
+	"fmt"
+	"hash/fnv"
+	"net/url"
+	"strconv"
+	"strings"
+)
+
+// Reserved is the prefix of the names of generated functions, and of the functions, maps and variables of hooks.
+const Reserved = "dp_"
+
+// Prefix returns the prefix for the maps and variables of a hook's collection.
+func Prefix(entrypoint, owner, hook string) string {
+	return Reserved + Unambiguous(entrypoint) + "__" + Unambiguous(owner) + "__" + Unambiguous(hook) + "__"
+}
+
+// Map returns the name of a map in the built collection. The name of a data section keeps its beginning, by which the
+// loader recognizes it.
+func Map(prefix, name string) string {
+	if strings.HasPrefix(name, ".") {
+		return name + "." + strings.TrimRight(prefix, "_")
+	}
+	return prefix + name
+}
+
+// CutMap is the inverse of [Map].
+func CutMap(prefix, built string) (name string, found bool) {
+	if strings.HasPrefix(built, ".") {
+		return strings.CutSuffix(built, "."+strings.TrimRight(prefix, "_"))
+	}
+	return strings.CutPrefix(built, prefix)
+}
+
+// File returns the name of an attachment's directory, without dots, which bpffs refuses. It keeps the length of a
+// Kubernetes name.
+func File(name string) string { return strings.ReplaceAll(url.QueryEscape(name), ".", ":") }
+
+// Identifier replaces the characters that the kernel does not allow in the name of a function.
+func Identifier(name string) string {
+	return strings.Map(func(r rune) rune {
+		if r >= '0' && r <= '9' || r >= 'a' && r <= 'z' || r >= 'A' && r <= 'Z' || r == '_' {
+			return r
+		}
+		return '_'
+	}, name)
+}
+
+// Unambiguous returns a part of an identifier. The parts do not contain two underscores, which separate them.
+func Unambiguous(name string) string {
+	id := Identifier(name)
+	if id == name && name != "" && !strings.Contains("_"+name+"_", "__") {
+		return name
+	}
+	return strings.Trim(strings.ReplaceAll(id, "__", "_"), "_") + "_" + Digest(name)
+}
+
+// Digest returns a short hash. Two names have the same hash with a probability of one in a billion.
+func Digest(name string) string {
+	h := fnv.New64a()
+	_, _ = h.Write([]byte(name))
+	return fmt.Sprintf("%06s", strconv.FormatUint(h.Sum64()%(36*36*36*36*36*36), 36))
+}
