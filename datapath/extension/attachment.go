@@ -1,172 +1,28 @@
 package extension
 
 import (
-	"cmp"
 	"context"
 	"errors"
-	"fmt"
-	"io/fs"
-	"maps"
+	"os"
 	"slices"
 	"time"
-
-	"github.com/cilium/ebpf"
-	"google.golang.org/protobuf/types/known/anypb"
 
 	"github.com/cnikit/cnikit/datapath"
 	"github.com/cnikit/cnikit/datapath/attach"
 )
 
-// Attachment is a collection of the host with its hook points. The host loads it again whenever its hooks change,
-// so the values that it points to must neither change nor be closed.
-type Attachment struct {
-	Name    string // identifies it, also after a restart; detach it before you use the name for another place
-	Context Context
-	Config  *anypb.Any // passed to extensions; may be nil
-
-	Spec   *ebpf.CollectionSpec
-	Points attach.Points // without NetNS, a point is in the network namespace of the process
-
-	Plan datapath.Options   // the host sets Features and WithoutRefused
-	Load attach.LoadOptions // Fresh applies only to the first load
-}
-
-// Attach loads a collection with the hooks of all extensions, and attaches it in place of the earlier one with
-// the same name.
-//
-// If the load fails, the earlier programs stay, and the attachment is [Waiting]: the host tries again until
-// [Host.Detach]. The error contains an [*Error] for each extension with the policy [Always] that has failed.
-// Failures of other extensions appear only in [Host.Status]. If ctx ends, a load that has begun continues.
-// The host does not keep an attachment that is invalid, or whose directory it cannot open.
-func (h *Host) Attach(ctx context.Context, want Attachment) error {
-	want.Points, want.Plan.WithoutRefused = maps.Clone(want.Points), false
-	if want.Context.encode() == nil {
-		return fmt.Errorf("attach %q: Context.Kind is %q: use a constant of the type Kind", want.Name, want.Context.Kind)
-	}
-	if _, err := datapath.NewPlan(want.Spec, nil, want.Plan); err != nil {
-		return fmt.Errorf("attach %q: %w", want.Name, err)
-	}
-	return h.do(ctx, "attach", want.Name, func(ctx context.Context, a *attachment) error {
-		if err := a.open(ctx); err != nil {
-			return err
-		}
-		a.want, a.requested, a.failures = &want, true, 0
-		a.want.Plan.Features = h.features
-		return a.update(ctx)
-	})
-}
-
-// Wait returns when the attachment is not [Waiting]. Call it after [Host.Attach] has failed with [ErrUnavailable].
-func (h *Host) Wait(ctx context.Context, name string) error {
-	for {
-		h.mu.Lock()
-		a, changed := h.attachments[name], h.changed
-		if a == nil {
-			h.mu.Unlock()
-			return fmt.Errorf("wait for attachment %q: %w", name, fs.ErrNotExist)
-		}
-		s := a.status
-		h.mu.Unlock()
-		if s.State != Waiting {
-			return nil
-		}
-		select {
-		case <-changed:
-		case <-h.ended:
-			return fmt.Errorf("wait for attachment %q: %w", name, errEnded)
-		case <-ctx.Done():
-			return fmt.Errorf("wait for attachment %q: %w", name, errors.Join(ctx.Err(), s.Err))
-		}
-	}
-}
-
-// Detach detaches and removes an attachment. An unknown name is not an error.
-func (h *Host) Detach(ctx context.Context, name string) error {
-	return h.do(ctx, "detach", name, func(_ context.Context, a *attachment) error {
-		a.want = nil
-		if a.kernel == nil {
-			return nil
-		}
-		if err := a.kernel.Detach(); err != nil {
-			return err
-		}
-		a.setUses(nil)
-		a.retire()
-		h.emit(Event{Reason: Detached, Attachment: name})
-		return a.close()
-	})
-}
-
-// Collection returns clones of the programs and maps that run, which the caller closes. A map keeps its data when
-// hooks change, by the rules of [attach.Attachment.Load]. If the attachment does not have programs, the error matches
-// [fs.ErrNotExist].
-func (h *Host) Collection(ctx context.Context, name string) (*ebpf.Collection, error) {
-	c := &ebpf.Collection{}
-	err := h.do(ctx, "read", name, func(_ context.Context, a *attachment) (err error) {
-		if a.active() == nil {
-			return fs.ErrNotExist
-		}
-		if c.Programs, err = cloneAll(a.active().Collection.Programs); err == nil {
-			c.Maps, err = cloneAll(a.active().Collection.Maps)
-		}
-		return err
-	})
-	if err != nil {
-		return nil, err
-	}
-	return c, nil
-}
-
-// Inspect is [Host.List] for one attachment, with the errors of [Host.Collection].
-func (h *Host) Inspect(ctx context.Context, name string) (attach.Status, error) {
-	var s attach.Status
-	err := h.do(ctx, "inspect", name, func(_ context.Context, a *attachment) (err error) {
-		if a.active() == nil {
-			return fs.ErrNotExist
-		}
-		s, err = a.kernel.Status()
-		return err
-	})
-	if err != nil {
-		return attach.Status{}, err
-	}
-	return s, nil
-}
-
-var (
-	errEnded = fmt.Errorf("the host has ended: %w", fs.ErrClosed)
-	errGone  = errors.New("the attachment is gone")
-)
-
-// do runs fn on the goroutine of an attachment, with the context of Run.
-func (h *Host) do(ctx context.Context, verb, name string, fn func(context.Context, *attachment) error) error {
-	err := errGone
-	for errors.Is(err, errGone) {
-		l := lookup{name, make(chan *attachment, 1)}
-		select {
-		case h.lookups <- l:
-			a := <-l.found
-			err = a.do(ctx, func(ctx context.Context) error { return fn(ctx, a) })
-		case <-h.ended:
-			err = errEnded
-		case <-ctx.Done():
-			err = ctx.Err()
-		}
-	}
-	if err != nil {
-		return fmt.Errorf("%s %q: %w", verb, name, err)
-	}
-	return nil
-}
-
 // attachment is the state of an Attachment. Each has a goroutine, so a slow load does not delay the other attachments.
 type attachment struct {
-	host   *Host
-	name   string
-	jobs   chan job
-	woken  chan struct{}
-	gone   chan struct{}
-	status AttachmentStatus // written with the host's lock
+	host  *Host
+	name  string
+	jobs  chan job
+	woken chan struct{}
+	gone  chan struct{}
+
+	// These fields are written with the host's lock.
+	status   AttachmentStatus
+	reported map[string]outcome
+	index    int // of the interface
 
 	// Only the goroutine uses these fields.
 	kernel    *attach.Attachment
@@ -176,9 +32,10 @@ type attachment struct {
 	replaced  []*entry  // of generations that are not retired yet
 	members   []*member // at the last load
 	ignored   []datapath.Constraint
-	lost      error // the points of want that a load has omitted
+	err       error // of the last load
 	failures  int
 	retry     time.Time
+	watch
 }
 
 type job struct {
@@ -235,20 +92,34 @@ func (a *attachment) run(ctx context.Context) {
 			_ = a.close() // the next Open removes the rest
 			return
 		case <-a.woken:
+			a.check(ctx)
 		case j = <-a.jobs:
 			err = j.run(ctx)
 		case turn <- struct{}{}:
 			a.updateInTurn(ctx)
 		}
 		if a.kernel == nil {
-			a.host.change(func() { delete(a.host.attachments, a.name) })
+			a.host.change(a.forget)
 			j.result <- err
 			return
 		}
 		j.result <- err
-		a.retire()
+		a.retire(ctx)
 	}
 }
+
+// forget removes the attachment from the host, and notes it for the reports.
+func (a *attachment) forget() {
+	delete(a.host.attachments, a.name)
+	for _, m := range a.host.members {
+		if a.known() {
+			m.noteGone(a.place(m, a.reported[m.Name].session, 0))
+		}
+	}
+}
+
+// known is false for a call with an unknown name. The caller has the host's lock.
+func (a *attachment) known() bool { return a.status.Context.Kind != "" || a.status.Generation != 0 }
 
 // updateInTurn returns the turn after an interval at the latest, so that a slow extension does not hold up the
 // other attachments.
@@ -268,15 +139,29 @@ func (h *Host) change(fn func()) {
 	h.changed = make(chan struct{})
 }
 
-func (a *attachment) open(ctx context.Context) (err error) {
-	if a.kernel == nil {
-		a.kernel, err = attach.Open(ctx, a.host.path(attachmentsDir), a.name)
+func (a *attachment) open(ctx context.Context) error {
+	if a.kernel != nil {
+		return nil
 	}
-	return err
+	if err := a.host.restoreRoot(ctx, false); err != nil {
+		return err
+	}
+	return a.openKernel(ctx)
+}
+
+func (a *attachment) openKernel(ctx context.Context) error {
+	kernel, err := attach.Open(ctx, a.host.path(attachmentsDir), a.name)
+	if err != nil {
+		return err
+	}
+	a.kernel = kernel
+	a.dir, _ = os.Stat(a.path()) // without it, the next check opens the directory again
+	a.holdPins()
+	return nil
 }
 
 func (a *attachment) close() (err error) {
-	if a.kernel != nil {
+	if a.pins.close(); a.kernel != nil {
 		err, a.kernel = a.kernel.Close(), nil
 	}
 	return err
@@ -324,8 +209,12 @@ func (a *attachment) setUses(uses map[string]use) {
 }
 
 // retire runs after each wake until it succeeds. Host.List shows a generation that stays.
-func (a *attachment) retire() {
-	if len(a.replaced) > 0 && attach.Retire(a.kernel) == nil {
+func (a *attachment) retire(ctx context.Context) {
+	if len(a.replaced) == 0 || a.restorePins(ctx) != nil {
+		return
+	}
+	err := attach.Retire(a.kernel)
+	if a.holdPins(); err == nil {
 		a.host.cache.release(a.replaced...)
 		a.replaced = nil
 	}
@@ -337,7 +226,7 @@ func (a *attachment) due() bool {
 	switch {
 	case a.want == nil:
 		return false
-	case a.status.State == Waiting && time.Now().After(a.retry):
+	case (a.status.State == Waiting || a.reload) && time.Now().After(a.retry):
 		return true
 	}
 	select {
@@ -365,11 +254,17 @@ func (a *attachment) outdated(m *member) bool {
 func (a *attachment) update(ctx context.Context) error {
 	err := a.host.awaitLists(ctx)
 	if err == nil {
+		err = a.restorePins(ctx)
+	}
+	if err == nil {
 		a.members = a.host.registered()
-		l := newLoad(a)
+		l, requested := newLoad(a), a.requested
 		defer l.close()
 		err = l.run(ctx)
 		a.setUses(l.uses(err == nil))
+		if a.holdPins(); err == nil && !requested && !a.damaged {
+			a.repairPoints() // the generation lacks the points that were gone
+		}
 	}
 	if ctx.Err() != nil && err != nil {
 		return errEnded
@@ -382,31 +277,10 @@ func (a *attachment) update(ctx context.Context) error {
 	return err
 }
 
-// findLost compares the points of want with the active generation, which does not have the points that were gone at its
-// activation. If it cannot read them, the earlier result stays.
-func (a *attachment) findLost() {
-	if len(a.want.Points) == 0 {
-		return
-	}
-	s, err := a.kernel.Status()
-	if err != nil {
-		return
-	}
-	missing := maps.Clone(a.want.Points)
-	for _, p := range s.Points {
-		delete(missing, p.Point)
-	}
-	var errs []error
-	for point := range missing {
-		errs = append(errs, &attach.PointError{Point: point, Err: attach.ErrGone})
-	}
-	slices.SortFunc(errs, func(x, y error) int { return cmp.Compare(x.Error(), y.Error()) })
-	a.lost = errors.Join(errs...)
-}
-
 // publish sets the status, and emits an event if state or generation have changed.
 func (a *attachment) publish(err error) {
-	s := AttachmentStatus{Name: a.name, State: Recovered, Err: err, Ignored: a.ignored}
+	a.err = err
+	s := AttachmentStatus{Name: a.name, State: Recovered, Err: err, Lost: a.lost(), Ignored: a.ignored}
 	if g := a.active(); g != nil {
 		s.Generation = g.Number
 	}
@@ -418,11 +292,12 @@ func (a *attachment) publish(err error) {
 	}
 	if err != nil {
 		s.State = Waiting
-	} else if s.Err = a.lost; s.faults() != nil {
+	} else if s.Err = s.Lost; s.faults() != nil && a.want != nil {
 		s.State = Degraded
 	}
 	before := a.status
-	a.host.change(func() { a.status = s })
+	outcomes, index := a.outcomes(), a.interfaceIndex()
+	a.host.change(func() { a.status, a.reported, a.index = s, outcomes, index })
 	if s.State != before.State || s.Generation != before.Generation || s.Err != nil && before.Err == nil {
 		a.host.emit(Event{Reason: Changed, State: s.State, Attachment: a.name, Err: s.faults()})
 	}

@@ -1,6 +1,7 @@
 package extension
 
 import (
+	"cmp"
 	"crypto/rand"
 	"encoding/json"
 	"errors"
@@ -30,6 +31,7 @@ const (
 	// In the directory of an entry.
 	recordFile = "record"
 	uniformDir = "uniform"
+	currentDir = "current"
 	pinsDir    = "pins"
 )
 
@@ -39,9 +41,13 @@ type entry struct {
 	Offer    *offer
 	Number   int                   // higher for later entries
 	HostMaps map[string]ebpf.MapID // the maps of the host that the programs use
+	Set      int                   `json:",omitempty"` // of a linked object: the Number of the first entry with its maps
 
 	id, dir    string
+	pins       *heldPins
+	origin     *succession             // of the set, if this process has made it
 	users      int                     // guarded by the cache
+	attached   bool                    // a generation with it has been active; guarded by the cache
 	answered   atomic.Pointer[session] // the last session that sent the offer
 	introduced atomic.Pointer[session] // the last session that got the maps of the object
 }
@@ -67,16 +73,23 @@ func (e *entry) lacks(s datapath.SlotInfo) bool {
 func (e *entry) mapPin(digest string) string { return filepath.Join(e.dir, "map-"+digest) }
 
 // cache has the entries that attachments and loads use, and for each extension and shape the last uniform entry that
-// was attached. Methods that return an entry count the caller as a user, until release.
+// was attached, and for each linked extension the entry with its current maps. Methods that return an entry count the
+// caller as a user, until release.
 type cache struct {
 	dir string
 
-	mu      sync.Mutex
-	entries map[string]*entry    // by id; an entry without an Offer is being written, or has failed
-	uniform map[[2]string]*entry // by owner and shape
-	last    int
+	mu          sync.Mutex
+	entries     map[string]*entry    // by id; an entry without an Offer is being written, or has failed
+	uniform     map[[2]string]*entry // by owner and shape
+	current     map[string]*entry    // by owner
+	successions []*succession
+	last        int
 
 	creating sync.Mutex // two loads must not create the same map
+}
+
+func newCache(dir string) *cache {
+	return &cache{dir: dir, entries: map[string]*entry{}, uniform: map[[2]string]*entry{}, current: map[string]*entry{}}
 }
 
 // read reads the entries of an earlier process. An entry without a record was incomplete.
@@ -88,29 +101,44 @@ func (c *cache) read(l Limits) error {
 		if failed := e.read(l); failed != nil && !errors.Is(failed, fs.ErrNotExist) {
 			e.Offer, e.users, err = nil, 1, errors.Join(err, fmt.Errorf("read %s: %w", e.dir, failed))
 		}
-		if _, missing := os.Stat(filepath.Join(e.dir, uniformDir)); missing == nil && e.Offer != nil {
+		if e.marked(uniformDir) {
 			c.uniform[[2]string{e.Offer.Owner, e.Offer.Shape}] = e
+		}
+		if e.marked(uniformDir) || e.marked(currentDir) {
+			c.promote(e, false)
 		}
 		c.entries[e.id], c.last = e, max(c.last, e.Number)
 	}
 	return err
 }
 
-func (e *entry) read(l Limits) error {
-	m, err := ebpf.LoadPinnedMap(filepath.Join(e.dir, recordFile), nil)
-	if err != nil {
-		return err
-	}
-	defer func() { _ = m.Close() }()
-	if err := readRecord(m, e); err != nil || e.Offer == nil {
+func (e *entry) read(l Limits) (err error) {
+	if err := readRecord(filepath.Join(e.dir, recordFile), e); err != nil || e.Offer == nil {
 		return err
 	}
 	e.Offer.complete(&wire.PrepareResponse{}, l)
+	if e.pins, err = holdPins(e.dir, uniformDir, currentDir); err != nil {
+		return err
+	}
 	return wire.Codec{}.Unmarshal(e.Offer.Answer, e.Offer.response)
 }
 
-// add creates an entry. The function fill pins its objects and returns HostMaps.
-func (c *cache) add(o *offer, fill func(*entry) (map[string]ebpf.MapID, error)) (_ *entry, err error) {
+func (e *entry) marked(mark string) bool {
+	_, err := os.Stat(filepath.Join(e.dir, mark))
+	return err == nil && e.Offer != nil
+}
+
+// mark ignores errors: without a mark, only a restart loses an unused entry. A nil entry does not have marks.
+func (e *entry) mark(mark string, set bool) {
+	if e != nil && set {
+		_ = os.Mkdir(filepath.Join(e.dir, mark), 0o700)
+	} else if e != nil {
+		_ = os.Remove(filepath.Join(e.dir, mark))
+	}
+}
+
+// add creates an entry. The function fill pins its objects, and sets the other stored fields.
+func (c *cache) add(o *offer, fill func(*entry) error) (_ *entry, err error) {
 	e := &entry{id: newUUID(), users: 1}
 	e.dir = filepath.Join(c.dir, e.id)
 	c.mu.Lock()
@@ -118,14 +146,14 @@ func (c *cache) add(o *offer, fill func(*entry) (map[string]ebpf.MapID, error)) 
 	c.entries[e.id], e.Number = e, c.last
 	c.mu.Unlock()
 	if err = os.Mkdir(e.dir, 0o700); err == nil {
-		e.HostMaps, err = fill(e)
-	}
-	var record *ebpf.Map
-	if err == nil {
-		record, err = newRecord(&entry{Offer: o, Number: e.Number, HostMaps: e.HostMaps})
+		err = fill(e)
 	}
 	if err == nil {
-		err = errors.Join(pin(record, filepath.Join(e.dir, recordFile)), record.Close())
+		err = writeRecord(filepath.Join(e.dir, recordFile),
+			&entry{Offer: o, Number: e.Number, HostMaps: e.HostMaps, Set: e.Set})
+	}
+	if err == nil {
+		e.pins, err = holdPins(e.dir)
 	}
 	if err != nil {
 		c.release(e)
@@ -135,6 +163,35 @@ func (c *cache) add(o *offer, fill func(*entry) (map[string]ebpf.MapID, error)) 
 	defer c.mu.Unlock()
 	e.Offer = o
 	return e, nil
+}
+
+// restore pins the entries again whose pins are gone, and reports whether there were any.
+func (c *cache) restore() (restored bool, err error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, e := range c.entries {
+		if o := e.Offer; o != nil {
+			again, failed := e.pins.restore()
+			restored, err = restored || again, cmp.Or(err, failed)
+			if e == c.uniform[[2]string{o.Owner, o.Shape}] {
+				e.mark(uniformDir, true)
+			}
+			if e == c.current[o.Owner] {
+				e.mark(currentDir, true)
+			}
+		}
+	}
+	return restored, err
+}
+
+// close releases the descriptors. The entries stay.
+func (c *cache) close() {
+	for _, e := range c.entries {
+		e.pins.close()
+	}
+	for _, s := range c.successions {
+		_ = s.end() // the new set is in use anyway
+	}
 }
 
 // find returns the latest entry that matches, or nil.
@@ -148,6 +205,7 @@ func (c *cache) find(matches func(*entry) bool) (found *entry) {
 	}
 	if found != nil {
 		found.users++
+		_, _ = found.pins.restore() // the user of a missing pin reports it
 	}
 	return found
 }
@@ -168,81 +226,32 @@ func (c *cache) findUniform(owner, shape string) *entry {
 	return c.find(func(e *entry) bool { return e.Offer.Shape == shape && e == c.uniform[[2]string{owner, shape}] })
 }
 
-// ensure returns the entry of an offer without slots. A new entry shares equal maps with the other entries
-// of its owner.
-func (c *cache) ensure(o *offer) (*entry, error) {
-	c.creating.Lock()
-	defer c.creating.Unlock()
-	if e := c.findFor(o, nil, nil); e != nil {
-		return e, nil
-	}
-	return c.add(o, func(e *entry) (map[string]ebpf.MapID, error) {
-		if !o.linked() {
-			return nil, nil
-		}
-		object, err := o.object()
-		if err != nil {
-			return nil, err
-		}
-		for name, digest := range object.state {
-			m, err := c.openMap(o.Owner, digest)
-			if m == nil && err == nil {
-				m, err = newMap(object.spec, name)
-			}
-			if err == nil {
-				err = errors.Join(pin(m, e.mapPin(digest)), m.Close())
-			}
-			if err != nil {
-				return nil, err
-			}
-		}
-		return nil, nil
-	})
-}
-
-// openMap returns nil if the owner does not have the map.
-func (c *cache) openMap(owner, digest string) (*ebpf.Map, error) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	for _, e := range c.entries {
-		if e.Offer.linked() && e.Offer.Owner == owner {
-			if m, err := ebpf.LoadPinnedMap(e.mapPin(digest), nil); !errors.Is(err, fs.ErrNotExist) {
-				return m, err
-			}
-		}
-	}
-	return nil, nil
-}
-
-// openMaps adds the maps of a linked entry to opened.
-func (e *entry) openMaps(opened map[string]*ebpf.Map) error {
-	object, err := e.Offer.object()
-	if err != nil {
-		return err
-	}
-	for name, digest := range object.state {
-		if opened[name], err = ebpf.LoadPinnedMap(e.mapPin(digest), nil); err != nil {
-			return fmt.Errorf("open map %q: %w", name, err)
-		}
-	}
-	return nil
-}
-
 // use adds an attachment as a user. An answer that is current, or recovered and newer, replaces the uniform
 // entry of its shape.
 func (c *cache) use(e *entry, current, recovered bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	e.users++
+	c.promote(e, current)
 	key := [2]string{e.Offer.Owner, e.Offer.Shape}
 	if old := c.uniform[key]; old != e && (current || recovered && (old == nil || old.Number < e.Number)) {
-		if old != nil {
-			_ = os.Remove(filepath.Join(old.dir, uniformDir))
-		}
+		old.mark(uniformDir, false)
 		if delete(c.uniform, key); e.Offer.uniform() {
 			c.uniform[key] = e
-			_ = os.Mkdir(filepath.Join(e.dir, uniformDir), 0o700) // without it, only a restart loses an unused entry
+			e.mark(uniformDir, true)
 		}
+	}
+}
+
+// promote notes that an entry has been attached. The latest set of an owner's maps is the current one.
+func (c *cache) promote(e *entry, answered bool) {
+	e.attached = true
+	old := c.current[e.Offer.Owner]
+	if e.Offer.linked() && old != e &&
+		(old == nil || e.Set > old.Set || e.Set == old.Set && (answered || e.Number > old.Number)) {
+		c.current[e.Offer.Owner] = e
+		e.mark(currentDir, true)
+		old.mark(currentDir, false)
 	}
 }
 
@@ -278,6 +287,15 @@ func (c *cache) collect(registered func(owner string) bool) (err error) {
 		if e.users > 0 {
 			continue
 		}
+		if o := e.Offer; o != nil && c.current[o.Owner] == e {
+			if heir := c.heir(e); heir != nil {
+				c.promote(heir, true)
+			} else if registered(o.Owner) {
+				continue
+			} else {
+				delete(c.current, o.Owner)
+			}
+		}
 		if o := e.Offer; o != nil && c.uniform[[2]string{o.Owner, o.Shape}] == e {
 			if spare[o.Owner]++; spare[o.Owner] <= maxSpare && registered(o.Owner) {
 				continue
@@ -285,6 +303,7 @@ func (c *cache) collect(registered func(owner string) bool) (err error) {
 			delete(c.uniform, [2]string{o.Owner, o.Shape})
 		}
 		e.Offer = nil
+		e.pins.close()
 		failed := os.RemoveAll(filepath.Join(e.dir, recordFile))
 		if failed == nil {
 			failed = os.RemoveAll(e.dir)
@@ -296,6 +315,17 @@ func (c *cache) collect(registered func(owner string) bool) (err error) {
 	return err
 }
 
+// heir returns an entry in use that has the same maps as another one, or nil.
+func (c *cache) heir(of *entry) *entry {
+	for _, e := range c.entries {
+		if e.attached && e.users > 0 && e.Offer.Owner == of.Offer.Owner && e.Set == of.Set &&
+			e.Offer.schema() == of.Offer.schema() {
+			return e
+		}
+	}
+	return nil
+}
+
 const recordVersion = 1
 
 // record is a stored value. bpffs does not have plain files, so its JSON is the value of a map.
@@ -304,18 +334,27 @@ type record struct {
 	Value   any
 }
 
-func newRecord(value any) (*ebpf.Map, error) {
+func writeRecord(path string, value any) error {
 	text, err := json.Marshal(record{recordVersion, value})
 	if err != nil {
-		return nil, err
+		return err
 	}
-	return ebpf.NewMap(&ebpf.MapSpec{
+	m, err := ebpf.NewMap(&ebpf.MapSpec{
 		Name: "dp_record", Type: ebpf.Array, KeySize: 4, ValueSize: uint32(len(text)), MaxEntries: 1,
 		Contents: []ebpf.MapKV{{Key: uint32(0), Value: text}},
 	})
+	if err != nil {
+		return err
+	}
+	return errors.Join(pin(m, path), m.Close())
 }
 
-func readRecord(m *ebpf.Map, value any) error {
+func readRecord(path string, value any) error {
+	m, err := ebpf.LoadPinnedMap(path, nil)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = m.Close() }()
 	r := record{Value: value}
 	text, err := m.LookupBytes(uint32(0))
 	if err == nil {

@@ -5,8 +5,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io/fs"
 	"log/slog"
+	"maps"
 	"os"
 	"path/filepath"
 	"reflect"
@@ -34,14 +34,18 @@ type Options struct {
 	Log     *slog.Logger // nil discards
 }
 
-// Host attaches collections with the hooks of extensions, and keeps the hooks up to date.
+// Host attaches collections with the hooks of extensions, and keeps the hooks up to date. After every fourth
+// Options.Interval it checks its pins and hook points, and repairs them.
+//
 // It is safe for concurrent use. It needs CAP_BPF, CAP_NET_ADMIN and CAP_SYS_ADMIN, and for extensions of other users
 // CAP_CHOWN and CAP_DAC_OVERRIDE.
 type Host struct {
 	opts     Options
+	root     *root
 	cache    *cache
 	features datapath.Features
 	loads    atomic.Uint64
+	repairs  atomic.Uint64
 	overdue  sync.Map // the abandoned loads that still run, by their linked extensions
 
 	ran     atomic.Bool
@@ -49,14 +53,16 @@ type Host struct {
 	lookups chan lookup   // served by Run
 	ended   chan struct{} // closed when Run has returned
 	listed  chan struct{} // closed when all sources have delivered
-	listDue time.Time     // loads wait for the sources until then
+	started time.Time
 	turns   chan struct{} // limits the loads that extensions cause
 
 	mu          sync.Mutex
 	lists       map[int][]Extension // by source
 	sourceErrs  []error
-	unread      error     // pins of an earlier process that stay as they are
-	members     []*member // by name; replaced, never changed
+	unread      error // pins of an earlier process that stay as they are
+	rootErr     error
+	seen        map[string]bool // the names that have been registered
+	members     []*member       // by name; replaced, never changed
 	attachments map[string]*attachment
 	changed     chan struct{} // closed and replaced when the status of an attachment changes
 }
@@ -82,12 +88,12 @@ func NewHost(o Options) (*Host, error) {
 		o.Sources = []Source{Static{}}
 	}
 	return &Host{
-		opts:    o,
-		cache:   &cache{dir: filepath.Join(o.Root, cacheDir), entries: map[string]*entry{}, uniform: map[[2]string]*entry{}},
+		opts: o,
+		root: &root{path: o.Root}, cache: newCache(filepath.Join(o.Root, cacheDir)),
 		lookups: make(chan lookup), ended: make(chan struct{}), listed: make(chan struct{}),
 		turns: make(chan struct{}, parallelLoads),
 		lists: map[int][]Extension{}, sourceErrs: make([]error, len(o.Sources)), attachments: map[string]*attachment{},
-		changed: make(chan struct{}),
+		seen: map[string]bool{}, changed: make(chan struct{}),
 	}, nil
 }
 
@@ -133,29 +139,37 @@ func (h *Host) Run(ctx context.Context) error {
 }
 
 func (h *Host) run(ctx context.Context) error {
-	lock, err := attach.Open(ctx, h.opts.Root, lockDir) // it also checks the file system and the permissions
-	if err != nil {
+	defer h.root.unlock()
+	if err := h.root.lock(ctx); err != nil {
 		return err
 	}
-	defer func() { _ = lock.Close() }()
+	defer h.cache.close()
 	ctx, cancel := context.WithCancel(ctx)
 	defer h.running.Wait()
 	defer cancel()
 	if err := h.recover(ctx); err != nil {
 		return err
 	}
-	h.listDue = time.Now().Add(h.opts.Timeout)
+	h.started = time.Now()
 	for i := range h.opts.Sources {
 		h.running.Go(func() { h.follow(ctx, i) })
 	}
-	for tick := time.Tick(h.opts.Interval); ; {
+	h.running.Go(func() { h.maintain(ctx) })
+	for {
 		select {
 		case <-ctx.Done():
 			return nil
 		case l := <-h.lookups:
 			l.found <- h.attachment(ctx, l.name)
-		case <-tick:
-			h.wake()
+		}
+	}
+}
+
+// maintain does the periodic work, which may copy large maps.
+func (h *Host) maintain(ctx context.Context) {
+	for round := 1; sleep(ctx, h.opts.Interval); round++ {
+		err := h.restoreRoot(ctx, round%watchIntervals == 0)
+		if h.wake(); err == nil {
 			h.collect()
 		}
 	}
@@ -164,19 +178,11 @@ func (h *Host) run(ctx context.Context) error {
 // recover opens the attachments of an earlier process, so that the cache keeps their entries.
 func (h *Host) recover(ctx context.Context) error {
 	support, err := attach.Probe()
-	h.features = support.Features
-	root, statErr := os.Stat(h.opts.Root)
-	if err := cmp.Or(err, statErr); err != nil {
+	if h.features = support.Features; err != nil {
 		return err
 	}
 	_ = os.RemoveAll(h.path(operationsDir)) // an extension may still pin there; the next start removes the rest
-	if err := os.Chmod(h.opts.Root, root.Mode()|0o011); err != nil {
-		return err
-	}
-	if err := makeDir(h.path(operationsDir), 0o711); err != nil {
-		return err
-	}
-	if err := makeDir(h.cache.dir, 0o700); err != nil {
+	if err := h.root.makeDirs(); err != nil {
 		return err
 	}
 	unread := h.cache.read(h.opts.Limits)
@@ -198,9 +204,15 @@ func (h *Host) collect() {
 	default:
 		return // the owners of unused entries may still be registered
 	}
-	members := h.registered()
+	if err := h.cache.settle(); err != nil {
+		h.opts.Log.Warn("datapath: the last changes of a replaced map are lost", "error", err)
+	}
+	h.mu.Lock()
+	members, seen := h.members, maps.Clone(h.seen)
+	h.mu.Unlock()
 	err := h.cache.collect(func(owner string) bool {
-		return slices.ContainsFunc(members, func(m *member) bool { return m.Name == owner })
+		return slices.ContainsFunc(members, func(m *member) bool { return m.Name == owner }) ||
+			!seen[owner] && time.Since(h.started) < time.Minute // it may be restarting together with the host
 	})
 	if err != nil {
 		h.opts.Log.Warn("datapath: unused entries of the cache stay", "error", err)
@@ -258,7 +270,7 @@ func (h *Host) register(ctx context.Context, source int, list []Extension) (gone
 			health: Health{Err: errUnchecked},
 		}
 		h.running.Go(func() { m.watch(ctx) })
-		members = append(members, m)
+		members, h.seen[e.Name] = append(members, m), true
 	}
 	h.members = slices.SortedFunc(slices.Values(members), func(a, b *member) int { return cmp.Compare(a.Name, b.Name) })
 	return gone
@@ -289,7 +301,7 @@ func (h *Host) awaitLists(ctx context.Context) error {
 	select {
 	case <-h.listed:
 	case <-ctx.Done():
-	case <-time.After(time.Until(h.listDue)):
+	case <-time.After(h.opts.Timeout - time.Since(h.started)):
 	}
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -309,38 +321,4 @@ func (h *Host) wake() {
 		default:
 		}
 	}
-}
-
-// Remove detaches all programs of the host with this root, and removes its pins. It waits while the host runs.
-// A missing root is not an error.
-func Remove(ctx context.Context, root string) error {
-	if _, err := os.Stat(root); errors.Is(err, fs.ErrNotExist) {
-		return nil
-	}
-	lock, err := attach.Open(ctx, root, lockDir)
-	if err == nil {
-		err = errors.Join(removeLocked(ctx, root), lock.Close())
-	}
-	if err != nil {
-		return fmt.Errorf("remove host of extensions: %w", err)
-	}
-	_ = os.Remove(root) // it may be a mount point, or have foreign pins
-	return nil
-}
-
-func removeLocked(ctx context.Context, root string) error {
-	found, err := attach.List(filepath.Join(root, attachmentsDir))
-	for _, s := range found {
-		a, failed := attach.Open(ctx, filepath.Join(root, attachmentsDir), s.Name)
-		if failed == nil {
-			failed = errors.Join(a.Detach(), a.Close())
-		}
-		err = errors.Join(err, failed)
-	}
-	for _, dir := range []string{attachmentsDir, operationsDir, cacheDir} {
-		if err == nil {
-			err = os.RemoveAll(filepath.Join(root, dir))
-		}
-	}
-	return err
 }

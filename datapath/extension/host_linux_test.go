@@ -201,7 +201,9 @@ func TestBothDirectoryWithKubernetesNames(t *testing.T) {
 	t.Parallel()
 	dir, events := t.TempDir()+"/missing", sync.Map{}
 	r := newRig(t, extension.Options{
-		Sources: []extension.Source{extension.Directory{Path: dir, Each: extension.Extension{Link: !inGuest()}}},
+		Sources: []extension.Source{
+			extension.Directory{Path: dir, Each: extension.Extension{Link: !inGuest()}, Grace: -1},
+		},
 		OnEvent: func(e extension.Event) { events.Store(e, true) },
 	})
 	name := strings.Repeat("0-a.", 63) + "z"

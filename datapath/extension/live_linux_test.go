@@ -179,6 +179,8 @@ func (r *crashRig) finish() {
 		defer debug.SetGCPercent(debug.SetGCPercent(-1)) // a finalizer would hide a leak
 	}
 	require.NoError(r.t, r.Detach(r.t.Context(), "a"))
+	r.unregister("guard")
+	r.unregister("meter")
 	require.NotEmpty(r.t, r.pinned)
 	r.eventually(func() bool {
 		left := kernelIDs()
@@ -272,29 +274,4 @@ func TestBothExtensionIsKilled(t *testing.T) {
 		return killed
 	})
 	r.finish()
-}
-
-// A load that an extension causes does not attach a point again, because its index may belong to another interface.
-func TestGonePointDegradesTheAttachment(t *testing.T) {
-	testenv.Since(t, 6, 6, "TCX")
-	t.Parallel()
-	r, a := newRig(t, extension.Options{}), guarded(newNamespace(t).Path())
-	require.NoError(t, r.Attach(t.Context(), a))
-	pins := must(filepath.Glob(r.options.Root + "/attachments/a/links/*"))(t)
-	l := must(link.LoadPinnedLink(pins[0], nil))(t)
-	require.NoError(t, errors.Join(l.Detach(), l.Close()))
-	for i, name := range []string{"first", "second"} {
-		r.add(name, extension.Always, &script{})
-		r.eventually(func() bool { return r.status("a").Generation >= 2+i })
-		require.Equal(t, extension.Degraded, r.status("a").State)
-		require.ErrorIs(t, r.status("a").Err, attach.ErrGone)
-	}
-	r.register(extension.Extension{Name: "down"})
-	r.await("a", "degraded, down omitted, first attached, second attached")
-	require.Regexp(t, `(?s)attachment a: .*TCX ingress of interface 1.*extension "down"`, r.Status().String())
-
-	r.unregister("down")
-	require.NoError(t, r.Attach(t.Context(), a))
-	require.Equal(t, "ready, first attached, second attached", r.summary("a"))
-	require.NoError(t, must(r.Inspect(t.Context(), "a"))(t).Points[0].Err)
 }

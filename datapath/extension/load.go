@@ -41,7 +41,7 @@ func (l *load) close() {
 }
 
 func (l *load) run(ctx context.Context) error {
-	all := l.a.requested || l.a.status.State == Waiting
+	all := l.a.requested || l.a.reload || l.a.status.State == Waiting
 	l.ask(ctx, func(p *party) bool { return all || p.before.member != p.member || l.a.outdated(p.member) })
 	if l.changed() { // omitted extensions get another chance, and programs with maps of the host may need another load
 		l.ask(ctx, func(p *party) bool { return p.entry == nil || len(p.entry.HostMaps) > 0 })
@@ -124,15 +124,18 @@ func (l *load) changed() bool {
 			return true
 		}
 	}
-	return l.a.requested || slices.ContainsFunc(l.parties, (*party).changed)
+	return l.a.requested || l.a.reload || slices.ContainsFunc(l.parties, (*party).changed)
 }
 
 func (l *load) attempt(ctx context.Context) error {
 	hooked := l.where(func(p *party) bool { return p.offer().hasHooks() })
-	if err := l.admit(ctx, hooked); err != nil {
+	if err := l.admit(hooked); err != nil {
 		return err
 	}
 	if !l.changed() {
+		if err := l.each(func(p *party) error { return p.introduce(ctx) }); err != nil {
+			return err
+		}
 		for _, p := range hooked {
 			p.entry = p.before.entry
 		}
@@ -150,14 +153,14 @@ func (l *load) attempt(ctx context.Context) error {
 }
 
 // admit checks the offers, and applies the policy to the parties without one.
-func (l *load) admit(ctx context.Context, hooked []*party) error {
+func (l *load) admit(hooked []*party) error {
 	err := l.each(func(p *party) error {
 		for _, name := range p.offer().response.Requires {
 			if named(hooked, name) == nil {
 				return fmt.Errorf("it requires %.253q, which does not have hooks here", name)
 			}
 		}
-		return p.admit(ctx)
+		return p.admit()
 	})
 	for _, p := range l.parties {
 		if p.required() && p.offer() == nil {
@@ -168,7 +171,7 @@ func (l *load) admit(ctx context.Context, hooked []*party) error {
 }
 
 func (l *load) activate(plan *datapath.Plan, g *attach.Generation) error {
-	var points attach.Points // none keeps the present points: the index of a deleted interface may be in use again
+	var points attach.Points // nil keeps the present points: the index of a deleted interface may be in use again
 	if l.a.requested {
 		points = l.a.want.Points
 	}
@@ -178,12 +181,13 @@ func (l *load) activate(plan *datapath.Plan, g *attach.Generation) error {
 	if err := g.Activate(points); err != nil {
 		return err
 	}
-	if l.a.requested {
-		l.a.lost = nil
-	} else {
-		l.a.findLost()
+	for _, p := range l.where(func(p *party) bool { return p.entry != nil }) {
+		if err := p.entry.origin.activate(); err != nil {
+			l.a.host.opts.Log.Warn("datapath: the last changes of a replaced map are lost", "extension", p.Name, "error", err)
+		}
 	}
-	l.a.requested, l.a.ignored, l.a.want.Load.Fresh = false, plan.Ignored(), nil
+	l.a.watchPoints(points)
+	l.a.requested, l.a.reload, l.a.ignored, l.a.want.Load.Fresh = false, false, plan.Ignored(), nil
 	return nil
 }
 

@@ -29,6 +29,8 @@ type member struct {
 	checks chan chan struct{} // requests for a check, each closed after it
 	gone   chan struct{}      // closed when watch has returned
 
+	detached []*wire.Place // for the next report; guarded by the host
+
 	mu       sync.Mutex
 	health   Health
 	session  *session    // nil while the extension is down
@@ -42,6 +44,8 @@ type session struct {
 	conn   *grpc.ClientConn
 	socket net.Conn
 	uid    int
+
+	reported *wire.Report // the last one; only the checks use it
 }
 
 var errUnchecked = fmt.Errorf("%w: it has not answered yet", ErrUnavailable)
@@ -71,10 +75,7 @@ func (m *member) check(ctx context.Context) {
 	}
 	var response wire.CheckResponse
 	if err == nil {
-		err = m.invoke(ctx, s, wire.Check, &wire.CheckRequest{}, &response)
-		if !errors.Is(err, ErrUnavailable) {
-			err = nil // any reply shows that the process works, and Cilium's plugins do not have the method
-		}
+		err = m.sendReport(ctx, s, &response)
 	}
 	if err != nil {
 		s.close()
@@ -91,6 +92,19 @@ func (m *member) check(ctx context.Context) {
 		old.close()
 		m.announce(ctx, err)
 	}
+}
+
+// sendReport is the call of a health check.
+func (m *member) sendReport(ctx context.Context, s *session, response *wire.CheckResponse) error {
+	report := m.report(s)
+	err := m.invoke(ctx, s, wire.Check, &wire.CheckRequest{Report: report}, response)
+	if !errors.Is(err, ErrUnavailable) {
+		return nil // any reply shows that the process works, and Cilium's plugins do not have the method
+	}
+	m.host.mu.Lock()
+	defer m.host.mu.Unlock()
+	m.noteGone(report.GetGone()...)
+	return err
 }
 
 func (m *member) announce(ctx context.Context, err error) {

@@ -10,10 +10,12 @@ import (
 	"io"
 	"maps"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/cilium/ebpf"
+	"github.com/cilium/ebpf/asm"
+
+	"github.com/cnikit/cnikit/datapath/internal/mapstate"
 )
 
 // Limits apply to each answer of an extension. A zero field means the default.
@@ -116,7 +118,8 @@ func (l Limits) checkObject(spec *ebpf.CollectionSpec, hostMaps []string) error 
 	for _, name := range sortedKeys(spec.Programs) {
 		instructions += len(spec.Programs[name].Instructions)
 		for _, ins := range spec.Programs[name].Instructions {
-			if ins.IsLoadFromMap() && ins.Reference() == "" {
+			// the loader resolves a load of a __kconfig variable, which has the descriptor 0 until then
+			if ins.IsLoadFromMap() && ins.Reference() == "" && (ins.Src != asm.PseudoMapValue || int32(ins.Constant) != 0) {
 				errs = append(errs, fmt.Errorf("program %q uses a map by its file descriptor: declare the map in the object", name))
 				break
 			}
@@ -131,8 +134,11 @@ func (l Limits) checkObject(spec *ebpf.CollectionSpec, hostMaps []string) error 
 			}
 		}
 	}
-	return errors.Join(append(errs, exceeds("instructions", instructions, l.Instructions), exceeds("maps", own, l.Maps),
-		exceeds("bytes in maps", memory, l.MapBytes))...)
+	errs = append(errs, exceeds("instructions", instructions, l.Instructions), exceeds("maps", own, l.Maps))
+	if err := exceeds("bytes in maps", memory, l.MapBytes); err != nil {
+		errs = append(errs, fmt.Errorf("%w: make the maps smaller, or raise the host's limit for map memory", err))
+	}
+	return errors.Join(errs...)
 }
 
 func exceeds[N int | float64](what string, n N, limit int) error {
@@ -180,39 +186,21 @@ func setConstants[V any](spec *ebpf.CollectionSpec, constants map[string]V) erro
 func withoutVariables(spec *ebpf.CollectionSpec) *ebpf.CollectionSpec {
 	c := *spec
 	c.Maps, c.Variables = maps.Clone(spec.Maps), nil
-	for name, m := range spec.Maps {
-		var data []byte
-		for _, v := range spec.Variables {
-			if v.SectionName != name || len(v.Value) == 0 {
-				continue
-			}
-			if data == nil {
-				data = sectionData(m)
-				c.Maps[name] = m.Copy()
-				c.Maps[name].Contents = []ebpf.MapKV{{Key: uint32(0), Value: data}}
-			}
-			copy(data[min(int(v.Offset), len(data)):], v.Value)
+	for _, v := range spec.Variables {
+		if name := v.SectionName; len(v.Value) > 0 && c.Maps[name] != nil && c.Maps[name] == spec.Maps[name] {
+			c.Maps[name] = spec.Maps[name].Copy()
+			c.Maps[name].Contents = []ebpf.MapKV{{Key: uint32(0), Value: mapstate.SectionData(spec, name)}}
 		}
 	}
 	return &c
 }
 
-func sectionData(m *ebpf.MapSpec) []byte {
-	data := make([]byte, m.ValueSize)
-	for _, kv := range m.Contents {
-		initial, _ := kv.Value.([]byte)
-		copy(data, initial)
-	}
-	return data
-}
-
 // stateMaps returns the maps that all hooks of an extension share, each with a digest of its definition.
-// The next version of the object keeps the maps whose digests stay.
+// The digest names the pin, so it must not change.
 func stateMaps(spec *ebpf.CollectionSpec, hostMaps []string) map[string]string {
 	digests := map[string]string{}
 	for name, m := range spec.Maps {
-		partOfCode := m.Type == ebpf.ProgramArray || m.InnerMap != nil && len(m.Contents) > 0 ||
-			strings.HasPrefix(name, ".rodata") || name == ".kconfig"
+		partOfCode := m.Type == ebpf.ProgramArray || m.InnerMap != nil && len(m.Contents) > 0 || mapstate.Constant(name)
 		if partOfCode || slices.Contains(hostMaps, name) {
 			continue
 		}
@@ -227,19 +215,6 @@ func stateMaps(spec *ebpf.CollectionSpec, hostMaps []string) map[string]string {
 		}
 	}
 	return digests
-}
-
-// newMap creates one map of a collection. Unlike [ebpf.NewMap], it sets the flags that sections of variables need.
-func newMap(spec *ebpf.CollectionSpec, name string) (*ebpf.Map, error) {
-	m := spec.Maps[name].Copy()
-	m.Pinning = ebpf.PinNone
-	c, err := ebpf.NewCollection(&ebpf.CollectionSpec{
-		Maps: map[string]*ebpf.MapSpec{name: m}, Types: spec.Types, ByteOrder: spec.ByteOrder,
-	})
-	if err != nil {
-		return nil, err
-	}
-	return c.Maps[name], nil
 }
 
 func mapIDs(all map[string]*ebpf.Map) (map[string]ebpf.MapID, error) {

@@ -23,13 +23,10 @@ type offer struct {
 	Answer   []byte   // a PrepareResponse
 
 	response *wire.PrepareResponse
-	object   func() (*object, error) // of a linked offer
-}
 
-// object is a parsed object with its constants.
-type object struct {
-	spec  *ebpf.CollectionSpec
-	state map[string]string // see stateMaps
+	// Of a linked offer. The maps of an object beyond the limits still pass to its next version.
+	parsed func() (*object, error)
+	object func() (*object, error) // within the limits
 }
 
 func newOffer(owner, shape string, response *wire.PrepareResponse, l Limits) (*offer, error) {
@@ -47,19 +44,41 @@ func newOffer(owner, shape string, response *wire.PrepareResponse, l Limits) (*o
 // complete sets the fields that are not stored.
 func (o *offer) complete(response *wire.PrepareResponse, l Limits) {
 	o.response = response
-	o.object = sync.OnceValues(func() (*object, error) {
+	o.parsed = sync.OnceValues(func() (_ *object, err error) {
+		defer catch(&err)
 		spec, err := parseObject(response.Object, l)
 		if err == nil {
-			err = l.checkObject(spec, response.HostMaps)
+			err = changes{response.Sizes, response.Variables}.apply(spec)
 		}
 		if err == nil {
 			err = setConstants(spec, response.Constants)
 		}
 		if err != nil {
+			return nil, err
+		}
+		return newObject(spec, response.HostMaps), nil
+	})
+	o.object = sync.OnceValues(func() (*object, error) {
+		object, err := o.parsed()
+		if err == nil {
+			err = l.checkObject(object.spec, response.HostMaps)
+		}
+		if err != nil {
 			return nil, fmt.Errorf("object: %w", err)
 		}
-		return &object{withoutVariables(spec), stateMaps(spec, response.HostMaps)}, nil
+		return object, nil
 	})
+}
+
+// schema is empty unless the offer has a valid object.
+func (o *offer) schema() string {
+	if !o.linked() {
+		return ""
+	}
+	if object, err := o.parsed(); err == nil {
+		return object.schema
+	}
+	return ""
 }
 
 func (o *offer) hasHooks() bool { return o != nil && len(o.response.Hooks) > 0 }
@@ -86,6 +105,7 @@ func (o *offer) check(request *wire.PrepareRequest, l Limits) error {
 	err := errors.Join(
 		exceeds("hooks", len(r.Hooks), l.Hooks), exceeds("required extensions", len(r.Requires), maxList),
 		exceeds("constants", len(r.Constants), maxList), exceeds("maps of the host", len(r.HostMaps), maxList),
+		exceeds("maps to migrate", len(r.Migrates), maxList),
 	)
 	if err != nil {
 		return err

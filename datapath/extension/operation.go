@@ -78,9 +78,17 @@ func (op *operation) lend(object interface{ FD() int }) (string, error) {
 func (op *operation) introduce(ctx context.Context) error {
 	opened := map[string]*ebpf.Map{}
 	defer closeAll(opened)
-	err := op.entry.openMaps(opened)
+	previous, err := op.entry.origin.prepare()
+	defer closeAll(previous)
 	if err == nil {
-		op.message.ObjectMaps, err = op.describeMaps(opened, func(string) bool { return true })
+		err = op.entry.openMaps(opened)
+	}
+	all := func(string) bool { return true }
+	if err == nil {
+		op.message.ObjectMaps, err = op.describeMaps(opened, all)
+	}
+	if err == nil {
+		op.message.PreviousMaps, err = op.describeMaps(previous, all)
 	}
 	if err != nil {
 		return err

@@ -42,6 +42,7 @@ func newParty(m *member, want *Attachment, before use) *party {
 		Features: &wire.Features{Slots: m.host.features.Freplace, Objects: m.Link},
 	}
 	nameless, _ := wire.Codec{}.Marshal(p.request) // the call reports an error
+	p.request.Features.Changes = true              // not in the shape, which the cache of an earlier version has
 	p.shape, p.request.AttachmentContext = digest(want.Context.Kind, nameless), want.Context.encode()
 	return p
 }
@@ -54,7 +55,10 @@ func (p *party) offer() *offer {
 	return p.cached.offer()
 }
 
-func (p *party) changed() bool { return p.offer().effect() != p.before.entry.offer().effect() }
+func (p *party) changed() bool {
+	return p.offer().effect() != p.before.entry.offer().effect() ||
+		p.offer().linked() && p.entry != nil && p.entry.Set != p.before.entry.Set
+}
 
 // hold keeps an entry until the end of the load.
 func (p *party) hold(e *entry) *entry {
@@ -107,7 +111,7 @@ func (p *party) ask(ctx context.Context) {
 	}
 	if err != nil {
 		p.note(err)
-	} else if p.entry != nil && p.entry.Offer.Key != p.answer.Key {
+	} else if p.entry != nil && (p.entry.Offer.Key != p.answer.Key || p.answer.linked()) { // its maps may be outdated
 		p.entry = nil
 	}
 }
@@ -129,8 +133,7 @@ func (p *party) prepare(ctx context.Context) (*offer, error) {
 }
 
 // admit checks the offer, also a cached one, because collection and registration may have changed.
-// For a linked object it is also the second phase.
-func (p *party) admit(ctx context.Context) error {
+func (p *party) admit() error {
 	o := p.offer()
 	if err := o.check(p.request, p.host.opts.Limits); err != nil {
 		return fmt.Errorf("the answer is refused: %w", err)
@@ -141,18 +144,25 @@ func (p *party) admit(ctx context.Context) error {
 		}
 	}
 	if p.entry == nil && !o.hasSlots() {
-		e, err := p.host.cache.ensure(o)
+		e, err := p.host.cache.ensure(o, p.session)
 		if p.entry = p.hold(e); err != nil {
 			return err
 		}
 	}
-	if p.answer.linked() && p.entry.introduced.Load() != p.session {
-		if err := p.operate(func(op *operation) error { return op.introduce(ctx) }); err != nil {
-			return err
-		}
-		p.entry.introduced.Store(p.session)
-	}
 	return p.checkGrants()
+}
+
+// introduce is the second phase for a linked object. It follows the verifier, so the extension gets maps only for code
+// that loads.
+func (p *party) introduce(ctx context.Context) error {
+	if !p.answer.linked() || p.entry.introduced.Load() == p.session {
+		return nil
+	}
+	if err := p.operate(func(op *operation) error { return op.introduce(ctx) }); err != nil {
+		return err
+	}
+	p.entry.introduced.Store(p.session)
+	return nil
 }
 
 func (p *party) checkGrants() (err error) {
@@ -166,10 +176,10 @@ func (p *party) checkGrants() (err error) {
 	return err
 }
 
-// fill is the second phase for slots. It calls the extension only if the cache does not have the programs.
+// fill is the second phase. For slots, it calls the extension only if the cache does not have the programs.
 func (p *party) fill(ctx context.Context, g *attach.Generation, slots []datapath.SlotInfo) error {
 	if !p.offer().hasSlots() {
-		return nil
+		return p.introduce(ctx)
 	}
 	slots = slices.DeleteFunc(slices.Clone(slots), func(s datapath.SlotInfo) bool {
 		return s.Hook.Owner != p.Name || g.Collection.Programs[s.Entrypoint] == nil // a Loader may omit programs
@@ -212,15 +222,14 @@ func (p *party) findPrograms(ctx context.Context, c *ebpf.Collection, slots []da
 		return errors.New("its cached programs do not fill all slots of this collection, " +
 			"or use maps of the host that it does not have")
 	}
-	e, err := p.host.cache.add(p.answer, func(e *entry) (hostMaps map[string]ebpf.MapID, err error) {
+	e, err := p.host.cache.add(p.answer, func(e *entry) error {
 		if len(slots) == 0 {
-			return nil, nil
+			return nil
 		}
-		err = p.operate(func(op *operation) (err error) {
-			hostMaps, err = op.instrument(ctx, c, slots, e)
+		return p.operate(func(op *operation) (err error) {
+			e.HostMaps, err = op.instrument(ctx, c, slots, e)
 			return err
 		})
-		return hostMaps, err
 	})
 	p.entry = p.hold(e)
 	return err

@@ -51,6 +51,9 @@ func TestBothLoadsAndRemovalsDoNotWaitForEachOther(t *testing.T) {
 		return ebpf.NewCollectionWithOptions(spec, o)
 	}
 	r.add("guard", extension.Always, &script{Deny: true, Step: hold})
+	other.Store(true)
+	require.NoError(t, r.Attach(ctx, extensiontest.Datapath(extension.Device))) // it has the extension's maps
+	other.Store(false)
 	go func() { ended <- r.Attach(ctx, a) }()
 	for range []string{"prepare", "prepared", "load", "instrument", "instrumented"} {
 		select {
@@ -99,7 +102,7 @@ func (g goroutines) await(t *testing.T, n int) {
 // Loads end early in each way, and the host ends during a call.
 func TestGoroutinesEnd(t *testing.T) {
 	t.Parallel()
-	const idle = 2 // Run and the source
+	const idle = 3 // Run, its periodic work and the source
 	host, servers := goroutines(rand.Text()), goroutines(rand.Text())
 	var r *rig
 	host.start(t, func() { r = newRig(t, extension.Options{Timeout: time.Hour}) })

@@ -31,7 +31,7 @@ func TestInGuests(t *testing.T) {
 		t.Run(kernel, func(t *testing.T) {
 			t.Parallel()
 			pattern, o := "^Test(Both|Guest)",
-				guest.Options{Kernel: kernel, Files: map[string][]byte{guestObject: object(t)}, Timeout: 20 * time.Minute}
+				guest.Options{Kernel: kernel, Files: guestFiles(t), Timeout: 20 * time.Minute}
 			switch scale := testenv.Scale(t, 1); {
 			case kernel == "6.1": // it does not have TCX
 				pattern = "^Test(Guest(Lying|Own)|Both(FewCapabilities|RequiredIsDown|XDPAndCgroup))"
@@ -49,7 +49,7 @@ func inGuest() bool {
 }
 
 const (
-	guestObject = "/object.o"
+	guestObject = "/object.c"
 	entry       = "cil_to_container"
 	pass, drop  = 0, 2
 )
@@ -67,15 +67,26 @@ func must[T any](value T, err error) func(testing.TB) T {
 var compiled sync.Map
 
 // object compiles testdata/object.c.
-func object(t testing.TB, flags ...string) []byte {
+func object(t testing.TB, flags ...string) []byte { return compile(t, "object.c", flags...) }
+
+// guestFiles returns the objects that the tests in a guest need.
+func guestFiles(t testing.TB) map[string][]byte {
+	files := map[string][]byte{guestObject: object(t)}
+	for _, variant := range []string{plain, more, swapped} {
+		files["/state.c"+variant] = compile(t, "state.c", strings.Fields(variant)...)
+	}
+	return files
+}
+
+func compile(t testing.TB, source string, flags ...string) []byte {
 	if inGuest() {
-		return must(os.ReadFile(guestObject))(t)
+		return must(os.ReadFile("/" + source + strings.Join(flags, "")))(t)
 	}
 	cmd := exec.Command(testenv.Tool(t, "clang"),
-		append(flags, "-target", "bpf", "-O2", "-g", "-c", "testdata/object.c", "-o", "-")...)
+		append(flags, "-target", "bpf", "-O2", "-g", "-c", "testdata/"+source, "-o", "-")...)
 	cmd.Stderr = os.Stderr
-	compile, _ := compiled.LoadOrStore(fmt.Sprint(flags), sync.OnceValues(cmd.Output))
-	return must(compile.(func() ([]byte, error))())(t)
+	once, _ := compiled.LoadOrStore(fmt.Sprint(source, flags), sync.OnceValues(cmd.Output))
+	return must(once.(func() ([]byte, error))())(t)
 }
 
 // rig is a host with a source that the test changes.

@@ -1,7 +1,6 @@
 package extension
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"crypto/rand"
@@ -21,8 +20,8 @@ import (
 	"github.com/cnikit/cnikit/datapath/extension/internal/wire"
 )
 
-// Server is an extension. It needs Socket, Prepare, and either Object or Instrument. Its functions may run
-// concurrently; an error or a panic fails only the call of the host.
+// Server is an extension. It needs Socket, Prepare, and programs: Object, Spec or both, or else Instrument. Its
+// functions may run concurrently; an error or a panic fails only the call of the host.
 type Server struct {
 	Socket  string // its path: the host's directory of sockets, the name of the extension, and [SocketName]
 	Version string // for the host's status
@@ -34,15 +33,34 @@ type Server struct {
 	// otherwise the server loads the programs for slots. The hooks in all collections share one set of maps.
 	Object []byte
 
+	// Spec is the collection of Object with changes: other values of constants and variables, and other MaxEntries, Flags
+	// or Pinning of maps. Without Object it may be any collection, but works only with slots. Serve copies it.
+	Spec *ebpf.CollectionSpec
+
 	// HostMaps names maps of Object that stand for the host's maps of the same names.
 	HostMaps []string
 
-	// Configure gets the maps of Object before a hook of this version runs, and again if the maps are replaced. They may
-	// have the data of an earlier process, and stay open until the next call has succeeded or Serve returns.
+	// Configure gets the maps of Object after the verifier has accepted this version and before its hooks run, and again
+	// if the maps are replaced. They may have the data of an earlier process. They stay open until the next call has
+	// succeeded or Serve returns; after [ErrReplaced], until the context of Serve ends.
 	Configure func(context.Context, map[string]*ebpf.Map) error
 
+	// ConfigureCollection replaces Configure for extensions that also want the global variables, for example to fill
+	// the structs of bpf2go with [ebpf.Collection.Assign]. The collection lacks programs, PROG_ARRAYs and HostMaps.
+	ConfigureCollection func(context.Context, *ebpf.Collection) error
+
+	// Migrate has functions for maps whose data cannot pass from the previous version to this one, for example because the
+	// layout of their values has changed. Without an entry, such a version is refused. The function runs before Configure,
+	// and may run again after a failure. A nil function discards the data. A map with another number of entries is copied
+	// anyway, and so are the unchanged variables of a section such as ".bss".
+	Migrate map[string]func(ctx context.Context, from, to *ebpf.Map) error
+
+	// OnReport gets the outcome of this process's answers after each change, one call at a time. The first packets of a
+	// pod may come before the report with the pod. Refusals are also written to Log.
+	OnReport func(context.Context, Report)
+
 	// PinDir is a directory in bpffs that keeps the maps of slots for the next process. Without it, each process starts
-	// with new maps. The maps of a linked object are kept by the host, while hooks are attached or the answer is uniform.
+	// with new maps. The maps of a linked object are kept by the host, as long as the extension is registered.
 	PinDir string
 
 	// Instrument replaces Object for extensions that load their programs themselves. The host calls it for
@@ -76,35 +94,49 @@ func newService(s Server) (svc *service, err error) {
 	switch {
 	case s.Socket == "" || s.Prepare == nil:
 		return nil, errors.New("field Socket or Prepare is empty: set both")
-	case (len(s.Object) == 0) == (s.Instrument == nil):
-		return nil, errors.New("the programs need one origin: set either Object or Instrument")
+	case (len(s.Object) == 0 && s.Spec == nil) == (s.Instrument == nil):
+		return nil, errors.New("the programs need one origin: set either Object or Spec, or Instrument")
+	case s.Configure != nil && s.ConfigureCollection != nil:
+		return nil, errors.New("fields Configure and ConfigureCollection are both set: set one of them")
 	}
 	svc = &service{
-		server: s, log: cmp.Or(s.Log, slog.New(slog.DiscardHandler)), spec: &ebpf.CollectionSpec{},
-		code: digest(s.Version, s.Object),
+		server: s, log: cmp.Or(s.Log, slog.New(slog.DiscardHandler)),
+		inbox: inbox{arrived: make(chan struct{}, 1), partial: map[Kind]Place{}},
 	}
-	if s.Instrument == nil {
-		if svc.spec, err = ebpf.LoadCollectionSpecFromReader(bytes.NewReader(s.Object)); err != nil {
-			return nil, fmt.Errorf("read Object: %w", err)
-		}
+	if err := svc.readCode(); err != nil {
+		return nil, err
 	}
 	for _, name := range s.HostMaps {
 		if svc.spec.Maps[name] == nil {
 			return nil, fmt.Errorf("the object has no map %q, which is in HostMaps: declare it as the host does", name)
 		}
 	}
+	svc.object = newObject(svc.spec, s.HostMaps)
+	for _, name := range svc.migrates() {
+		if svc.object.state[name] == "" {
+			return nil, fmt.Errorf("the object has no map %q with data, which is in Migrate: name one of %v",
+				name, sortedKeys(svc.object.state))
+		}
+	}
 	return svc, nil
 }
 
-func (s *service) run(ctx context.Context) error {
+func (s *service) run(ctx context.Context) (err error) {
 	server := grpc.NewServer(append([]grpc.ServerOption{grpc.ChainUnaryInterceptor(s.guard), grpc.WaitForHandlers(true)},
 		s.server.GRPC...)...)
 	wire.Register(server, s)
 	var running sync.WaitGroup
+	reporting, stopReports := context.WithCancel(ctx)
+	running.Go(func() { s.followReports(reporting) })
 	defer func() {
 		server.Stop()
+		stopReports()
 		running.Wait()
-		closeAll(s.maps)
+		if s.closeMaps(); errors.Is(err, ErrReplaced) { // its hooks go on if the host refuses the next version
+			context.AfterFunc(ctx, func() { closeAll(s.configured) })
+		} else {
+			closeAll(s.configured)
+		}
 	}()
 	for ctx.Err() == nil {
 		l, socket, err := listen(s.server.Socket)

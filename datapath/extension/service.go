@@ -5,10 +5,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"io/fs"
 	"log/slog"
-	"os"
-	"path/filepath"
 	"slices"
 	"strings"
 	"sync"
@@ -22,15 +19,18 @@ import (
 
 // service answers the calls of a host.
 type service struct {
-	server Server
-	log    *slog.Logger
-	spec   *ebpf.CollectionSpec // empty with Server.Instrument
-	code   string               // digest of version and object
+	server  Server
+	log     *slog.Logger
+	spec    *ebpf.CollectionSpec // empty with Server.Instrument
+	object  *object
+	changes changes
+	code    string // digest of version and programs
+	inbox   inbox
 
-	mu     sync.Mutex
-	maps   map[string]*ebpf.Map // as passed to Configure
-	ids    string               // digest of their IDs
-	linked bool                 // they belong to the host
+	mu         sync.Mutex
+	own        *ownMaps              // nil until a host wants slots
+	configured map[string]*ebpf.Map  // as passed to Configure
+	ids        map[string]ebpf.MapID // of these maps
 }
 
 // cookie carries an answer to the second phase, so the server does not keep state for loads that a host abandons.
@@ -38,13 +38,25 @@ type cookie struct {
 	Code      string
 	Hooks     []Hook
 	Constants map[string][]byte
+	Reports   bool `json:",omitempty"` // the host sends them
 }
 
-func (s *service) Check(context.Context, *wire.CheckRequest) (*wire.CheckResponse, error) {
+func (s *service) Check(_ context.Context, w *wire.CheckRequest) (*wire.CheckResponse, error) {
+	if w.Report != nil {
+		s.inbox.put(Report{Places: decodePlaces(w.Report.Places), Gone: decodePlaces(w.Report.Gone)})
+	}
 	return &wire.CheckResponse{Version: s.server.Version}, nil
 }
 
 func (s *service) Prepare(ctx context.Context, w *wire.PrepareRequest) (*wire.PrepareResponse, error) {
+	response, err := s.prepare(ctx, w)
+	if !w.Features.GetChanges() && (err != nil || len(response.Hooks) == 0) {
+		s.inbox.putCall(decodeContext(w.AttachmentContext), Unused, err)
+	}
+	return response, err
+}
+
+func (s *service) prepare(ctx context.Context, w *wire.PrepareRequest) (*wire.PrepareResponse, error) {
 	r := decodeRequest(w)
 	r.HostVersion = strings.Join(metadata.ValueFromIncomingContext(ctx, wire.VersionKey), ",")
 	answer, err := s.server.Prepare(ctx, r)
@@ -57,15 +69,21 @@ func (s *service) Prepare(ctx context.Context, w *wire.PrepareRequest) (*wire.Pr
 	if len(answer.Hooks) == 0 {
 		return &wire.PrepareResponse{Uniform: answer.Uniform}, nil
 	}
-	response, err := s.encode(answer)
-	switch {
+	response, err := s.encode(answer, w.Features.GetChanges())
+	switch f := w.Features; {
 	case err != nil || s.server.Instrument != nil:
-	case w.Features.GetObjects():
-		response.Object, response.Digest = s.server.Object, s.code
+	case f.GetObjects() && len(s.server.Object) > 0 && (f.Changes || !s.changes.any()):
+		response.Object, response.Digest, response.Migrates = s.server.Object, s.code, s.migrates()
+		response.Sizes, response.Variables = s.changes.sizes, s.changes.variables
+	case f.GetObjects() && !f.Slots:
+		err = errors.New("the host can only link, and cannot use Server.Spec: set Object too, and upgrade an older host")
 	default:
-		err = s.withOwnMaps(ctx, func() error {
-			response.Digest = digest(s.code, s.ids)
-			return nil
+		err = s.withOwnMaps(func(own *ownMaps) error {
+			ids, err := mapIDs(own.maps)
+			if response.Digest = digest(s.code, ids, own.token); err != nil || !own.loaded {
+				return err
+			}
+			return s.configure(ctx, own.maps) // the host may have the programs, and then omits the second phase
 		})
 	}
 	return response, err
@@ -90,12 +108,12 @@ func (a Answer) checkPlain() error {
 	return nil
 }
 
-func (s *service) encode(a Answer) (*wire.PrepareResponse, error) {
+func (s *service) encode(a Answer, reports bool) (*wire.PrepareResponse, error) {
 	spec := (&ebpf.CollectionSpec{Variables: s.spec.Variables}).Copy()
 	if err := setConstants(spec, a.Constants); err != nil {
 		return nil, err
 	}
-	c := cookie{Code: s.code, Constants: map[string][]byte{}}
+	c := cookie{Code: s.code, Constants: map[string][]byte{}, Reports: reports}
 	for name := range a.Constants {
 		c.Constants[name] = spec.Variables[name].Value
 	}
@@ -122,8 +140,18 @@ func (s *service) Instrument(ctx context.Context, w *wire.InstrumentRequest) (*w
 	if err := json.Unmarshal([]byte(w.Cookie), &c); err != nil || c.Code != s.code {
 		return nil, errors.New("the cookie is not from this version of the extension: prepare the collection again")
 	}
+	response, err := s.instrument(ctx, w, c)
+	if !c.Reports {
+		s.inbox.putCall(decodeContext(w.AttachmentContext), Attached, err)
+	}
+	return response, err
+}
+
+func (s *service) instrument(ctx context.Context,
+	w *wire.InstrumentRequest, c cookie,
+) (*wire.InstrumentResponse, error) {
 	if len(w.Hooks) == 0 {
-		return &wire.InstrumentResponse{}, s.takeLinkedMaps(ctx, w.ObjectMaps)
+		return &wire.InstrumentResponse{}, s.takeLinkedMaps(ctx, w)
 	}
 	l := &Loaded{Context: decodeContext(w.AttachmentContext), Config: w.Config, Pins: w.Pins, maps: w.Collection.GetMaps()}
 	defer l.close()
@@ -133,7 +161,12 @@ func (s *service) Instrument(ctx context.Context, w *wire.InstrumentRequest) (*w
 	case s.server.Instrument != nil:
 		err = s.server.Instrument(ctx, l)
 	default:
-		err = s.withOwnMaps(ctx, func() error { return s.fill(l, c.Constants) })
+		err = s.withOwnMaps(func(own *ownMaps) error {
+			if err := s.fill(l, own.maps, c.Constants); err != nil {
+				return err
+			}
+			return s.useOwnMaps(ctx, own, c.Reports)
+		})
 	}
 	if err != nil {
 		return nil, err
@@ -142,13 +175,13 @@ func (s *service) Instrument(ctx context.Context, w *wire.InstrumentRequest) (*w
 }
 
 // fill loads the programs of the object for all slots.
-func (s *service) fill(l *Loaded, constants map[string][]byte) (err error) {
+func (s *service) fill(l *Loaded, own map[string]*ebpf.Map, constants map[string][]byte) (err error) {
 	spec, replacements := s.spec.Copy(), map[string]*ebpf.Map{}
 	defer closeAll(replacements)
 	for name, m := range spec.Maps {
 		m.Pinning = ebpf.PinNone
-		if s.maps[name] != nil {
-			replacements[name], err = s.maps[name].Clone()
+		if own[name] != nil {
+			replacements[name], err = own[name].Clone()
 		} else if slices.Contains(s.server.HostMaps, name) && l.maps[name] != nil {
 			if replacements[name], err = l.Map(name); err == nil {
 				m.MaxEntries, m.Flags = replacements[name].MaxEntries(), replacements[name].Flags()
@@ -164,84 +197,4 @@ func (s *service) fill(l *Loaded, constants map[string][]byte) (err error) {
 		return err
 	}
 	return l.Load(spec, replacements)
-}
-
-// withOwnMaps calls fn while the maps are those for slots.
-func (s *service) withOwnMaps(ctx context.Context, fn func() error) error {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if s.maps == nil || s.linked {
-		if err := s.configure(ctx, s.openOwnMap); err != nil {
-			return err
-		}
-		s.linked = false
-		s.unpinOldMaps()
-	}
-	return fn()
-}
-
-const pinPrefix = "cnikit-map-"
-
-func (s *service) openOwnMap(name, digest string) (*ebpf.Map, error) {
-	if s.server.PinDir == "" {
-		return newMap(s.spec, name)
-	}
-	if err := os.MkdirAll(s.server.PinDir, 0o700); err != nil {
-		return nil, err
-	}
-	path := filepath.Join(s.server.PinDir, pinPrefix+digest)
-	m, err := ebpf.LoadPinnedMap(path, nil)
-	if errors.Is(err, fs.ErrNotExist) {
-		if m, err = newMap(s.spec, name); err == nil {
-			err = m.Pin(path)
-		}
-	}
-	return m, err
-}
-
-// unpinOldMaps releases the maps that only earlier versions have. Their hooks hold them as long as they run.
-func (s *service) unpinOldMaps() {
-	used := map[string]bool{}
-	for _, digest := range stateMaps(s.spec, s.server.HostMaps) {
-		used[digest] = true
-	}
-	files, _ := os.ReadDir(s.server.PinDir)
-	for _, file := range files {
-		if digest, ours := strings.CutPrefix(file.Name(), pinPrefix); ours && !used[digest] {
-			_ = os.Remove(filepath.Join(s.server.PinDir, file.Name()))
-		}
-	}
-}
-
-func (s *service) takeLinkedMaps(ctx context.Context, objects map[string]*wire.Object) error {
-	if s.server.Configure == nil {
-		return nil // such an extension needs neither bpffs nor capabilities
-	}
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	err := s.configure(ctx, func(name, _ string) (*ebpf.Map, error) { return openMap(objects[name]) })
-	s.linked = s.linked || err == nil
-	return err
-}
-
-// configure opens the maps, and passes them to Server.Configure if they differ from the present ones.
-func (s *service) configure(ctx context.Context, open func(name, digest string) (*ebpf.Map, error)) (err error) {
-	opened := map[string]*ebpf.Map{}
-	defer func() { closeAll(opened) }()
-	for name, digest := range stateMaps(s.spec, s.server.HostMaps) {
-		if opened[name], err = open(name, digest); err != nil {
-			return fmt.Errorf("open map %q: %w", name, err)
-		}
-	}
-	ids, err := mapIDs(opened)
-	if err != nil || digest(ids) == s.ids {
-		return err
-	}
-	if s.server.Configure != nil {
-		if err := s.server.Configure(ctx, opened); err != nil {
-			return fmt.Errorf("configure maps: %w", err)
-		}
-	}
-	s.maps, opened, s.ids = opened, s.maps, digest(ids)
-	return nil
 }

@@ -1,10 +1,12 @@
 package extension
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"io/fs"
+	"maps"
 	"os"
 	"path/filepath"
 	"slices"
@@ -91,6 +93,10 @@ func (s Static) Run(ctx context.Context, deliver func([]Extension)) error {
 type Directory struct {
 	Path string
 	Each Extension // the fields of all extensions, except Name and Socket
+
+	// Grace is the time for which an extension keeps its hooks and maps without its directory, which systemd, for example,
+	// removes during a restart. The default is 15 s; a negative value means none.
+	Grace time.Duration
 }
 
 // pollInterval is the time between two reads of a directory of sockets. Polling saves the few inotify
@@ -102,17 +108,22 @@ func (d Directory) Run(ctx context.Context, deliver func([]Extension)) error {
 	if d.Path == "" {
 		return errors.New("field Path of Directory is empty: set it to the directory of the sockets")
 	}
-	for {
+	for seen := map[string]time.Time{}; ; {
 		files, err := os.ReadDir(d.Path)
-		if err != nil && (!errors.Is(err, fs.ErrNotExist) || d.Each.Policy == Always) {
+		maps.DeleteFunc(seen, func(_ string, at time.Time) bool { return time.Since(at) > cmp.Or(d.Grace, 15*time.Second) })
+		if err != nil && (!errors.Is(err, fs.ErrNotExist) || d.Each.Policy == Always && len(seen) == 0) {
 			return err
 		}
-		var list []Extension
 		for _, file := range files {
-			if e := d.Each; file.IsDir() && !strings.HasPrefix(file.Name(), ".") {
-				e.Name, e.Socket = file.Name(), filepath.Join(d.Path, file.Name(), SocketName)
-				list = append(list, e)
+			if file.IsDir() && !strings.HasPrefix(file.Name(), ".") {
+				seen[file.Name()] = time.Now()
 			}
+		}
+		var list []Extension
+		for _, name := range sortedKeys(seen) {
+			e := d.Each
+			e.Name, e.Socket = name, filepath.Join(d.Path, name, SocketName)
+			list = append(list, e)
 		}
 		deliver(list)
 		if !sleep(ctx, pollInterval) {

@@ -33,7 +33,7 @@ type State string
 // The states of attachments.
 const (
 	Ready     State = "ready"     // it runs with the current hooks of all extensions
-	Degraded  State = "degraded"  // it runs with cached or omitted extensions, or without a point that was gone
+	Degraded  State = "degraded"  // it runs with cached or omitted extensions, or has lost a point or its pins
 	Waiting   State = "waiting"   // it is not loaded as requested; earlier programs stay, and the host tries again
 	Recovered State = "recovered" // it runs as an earlier process left it, until Attach or Detach
 )
@@ -47,14 +47,16 @@ const (
 	Unused   UseState = "unused"  // the extension does not want hooks here
 	Cached   UseState = "cached"  // the extension failed, and an earlier answer applies
 	Omitted  UseState = "omitted" // the attachment does not have the hooks of the extension
+	Pending  UseState = "pending" // only in a [Report]: the host has not applied the answer of the process yet
 )
 
 // Status is the state of a host. Its lists are sorted by name.
 type Status struct {
 	Extensions  []Health
 	Attachments []AttachmentStatus
-	Err         error  // of the sources, and of pins that the host could not read at its start
+	Err         error  // of the sources, and of pins that the host cannot read or restore
 	Loads       uint64 // collections that the host has passed to the verifier
+	Repairs     uint64 // events with the reason Repaired
 }
 
 // Health is the state of an extension.
@@ -63,6 +65,7 @@ type Health struct {
 	Serving             string // the version that the process reports, if any
 	Err                 error  // nil if the host can call the extension
 	LastError           error  // its last failure in any collection
+	Idle                bool   // it has the policy Always and has answered, but does not have a hook anywhere
 	Prepare, Instrument Calls
 }
 
@@ -77,7 +80,8 @@ type AttachmentStatus struct {
 	Name       string
 	Context    Context
 	State      State
-	Err        error // the reason for Waiting; with Degraded, the omitted points, which match [attach.ErrGone]
+	Err        error // the reason for Waiting; otherwise it is Lost
+	Lost       error // the pins and points that the host cannot repair; a point matches [attach.ErrGone] or ErrTaken
 	Generation int   // the active one, or 0
 	Extensions []Use
 	Ignored    []datapath.Constraint // constraints that name absent hooks
@@ -101,10 +105,11 @@ const (
 	Changed      Reason = "changed"
 	Detached     Reason = "detached"
 	SourceFailed Reason = "source failed"
+	Repaired     Reason = "repaired" // Err is the fault that the host has found
 )
 
 // Event is a change of the health of an extension, or of the state or generation of an attachment.
-// A failure of a source has neither name.
+// An event of a source or of Options.Root has neither name.
 type Event struct {
 	Reason                Reason
 	State                 State // with Changed
@@ -127,7 +132,9 @@ func (h *Host) emit(e Event) {
 func (h *Host) Status() Status {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	s := Status{Loads: h.loads.Load(), Err: errors.Join(errors.Join(h.sourceErrs...), h.unread)}
+	s := Status{
+		Loads: h.loads.Load(), Repairs: h.repairs.Load(), Err: errors.Join(errors.Join(h.sourceErrs...), h.unread, h.rootErr),
+	}
 	for _, m := range h.members {
 		s.Extensions = append(s.Extensions, m.status())
 	}
@@ -136,7 +143,23 @@ func (h *Host) Status() Status {
 		a.Extensions, a.Ignored = slices.Clone(a.Extensions), slices.Clone(a.Ignored)
 		s.Attachments = append(s.Attachments, a)
 	}
+	for i, e := range s.Extensions {
+		s.Extensions[i].Idle = e.required() && s.unused(e.Name)
+	}
 	return s
+}
+
+// unused reports whether an extension has answered for some attachments, and for all of them without hooks.
+func (s Status) unused(name string) (answered bool) {
+	for _, a := range s.Attachments {
+		for _, u := range a.Extensions {
+			if u.Name == name && u.State != Unused {
+				return false
+			}
+			answered = answered || u.Name == name
+		}
+	}
+	return answered
 }
 
 // List reads hook points, hooks and counters from the kernel, as [attach.List] does. It does not need [Host.Run].
@@ -173,6 +196,9 @@ func (s Status) String() string {
 	}
 	for _, e := range s.Extensions {
 		fmt.Fprintf(&b, "extension %s: %s, version %q", e.Name, e.Policy, e.Serving)
+		if e.Idle {
+			b.WriteString(", without any hook")
+		}
 		end(e.Err)
 	}
 	for _, a := range s.Attachments {

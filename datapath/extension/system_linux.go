@@ -109,6 +109,21 @@ func pin(object interface{ FD() int }, path string) error {
 	return nil
 }
 
+// openObject opens a pinned program, map or link.
+func openObject(path string) (*os.File, error) {
+	var p runtime.Pinner
+	defer p.Unpin()
+	attr := struct {
+		path      uint64
+		fd, flags uint32
+	}{path: address(&p, []byte(path+"\x00"))}
+	fd, err := bpf(unix.BPF_OBJ_GET, &attr)
+	if err != nil {
+		return nil, &fs.PathError{Op: "open", Path: path, Err: err}
+	}
+	return os.NewFile(uintptr(fd), path), nil
+}
+
 // loadTarget returns the function for which a program was loaded. Its BTF is 0 once the program has been attached.
 func loadTarget(program *ebpf.Program) (function, error) {
 	const attachBTFObjID, attachBTFID = 220 / 4, 224 / 4 // in struct bpf_prog_info

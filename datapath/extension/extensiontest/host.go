@@ -254,7 +254,11 @@ func (r *relay) Instrument(ctx context.Context, request *wire.InstrumentRequest)
 	return response, r.call(ctx, wire.Instrument, request, response)
 }
 
-func (*relay) Check(context.Context, *wire.CheckRequest) (*wire.CheckResponse, error) {
+// Check passes reports on. The health of the subject shows in the other calls.
+func (r *relay) Check(ctx context.Context, request *wire.CheckRequest) (*wire.CheckResponse, error) {
+	if request.Report != nil && !r.plain {
+		_ = r.call(ctx, wire.Check, request, &wire.CheckResponse{})
+	}
 	return &wire.CheckResponse{}, nil
 }
 

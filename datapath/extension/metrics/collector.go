@@ -12,7 +12,10 @@ import (
 // NewCollector returns a collector that calls status for each scrape, possibly concurrently.
 func NewCollector(status func() extension.Status) prometheus.Collector {
 	c := &collector{status: status}
-	c.sourceFailed = c.define("source_failed", "Whether a list of extensions cannot be read.")
+	c.sourceFailed = c.define("source_failed", "Whether a list of extensions or the host's directory cannot be read.")
+	c.repairs = c.define("repairs_total", "Hook points and directories of pins that the host has repaired.")
+	c.broken = c.define("attachments_broken", "Attachments with hook points or pins that the host cannot repair.")
+	c.idle = c.define("idle", "Whether an extension with the policy Always is without any hook.", "extension")
 	c.loads = c.define("loads_total", "Collections that the host has passed to the verifier.")
 	c.attachments = c.define("attachments", "Attachments of the host.", "state")
 	c.up = c.define("up", "Whether the host can call an extension.", "extension", "policy")
@@ -26,7 +29,7 @@ type collector struct {
 	status func() extension.Status
 	all    []*prometheus.Desc
 
-	sourceFailed, loads, attachments, up, uses, seconds, failures *prometheus.Desc
+	sourceFailed, loads, repairs, attachments, broken, up, idle, uses, seconds, failures *prometheus.Desc
 }
 
 func (c *collector) define(name, help string, labels ...string) *prometheus.Desc {
@@ -45,14 +48,18 @@ func (c *collector) Collect(to chan<- prometheus.Metric) {
 	s := c.status()
 	to <- gauge(c.sourceFailed, oneIf(s.Err != nil))
 	to <- prometheus.MustNewConstMetric(c.loads, prometheus.CounterValue, float64(s.Loads))
+	to <- prometheus.MustNewConstMetric(c.repairs, prometheus.CounterValue, float64(s.Repairs))
+	broken := 0
 	attachments := map[extension.State]int{extension.Ready: 0, extension.Degraded: 0, extension.Waiting: 0}
 	uses := map[extension.Use]int{}
 	for _, a := range s.Attachments {
 		attachments[a.State]++
+		broken += oneIf(a.Lost != nil)
 		for _, u := range a.Extensions {
 			uses[extension.Use{Name: u.Name, State: u.State}]++
 		}
 	}
+	to <- gauge(c.broken, broken)
 	for state, n := range attachments {
 		to <- gauge(c.attachments, n, string(state))
 	}
@@ -61,6 +68,7 @@ func (c *collector) Collect(to chan<- prometheus.Metric) {
 	}
 	for _, e := range s.Extensions {
 		to <- gauge(c.up, oneIf(e.Err == nil), label(e.Name), label(string(e.Policy)))
+		to <- gauge(c.idle, oneIf(e.Idle), label(e.Name))
 		for phase, calls := range map[string]extension.Calls{"prepare": e.Prepare, "instrument": e.Instrument} {
 			to <- prometheus.MustNewConstSummary(c.seconds, calls.Count, calls.Total.Seconds(), nil, label(e.Name), phase)
 			to <- prometheus.MustNewConstMetric(c.failures, prometheus.CounterValue,

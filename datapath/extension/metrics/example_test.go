@@ -42,11 +42,14 @@ func ExampleNewCollector() {
 	// cnikit_extension_attachments degraded 1
 	// cnikit_extension_attachments ready 0
 	// cnikit_extension_attachments waiting 0
+	// cnikit_extension_attachments_broken 0
 	// cnikit_extension_call_failures_total ports instrument 0
 	// cnikit_extension_call_failures_total ports prepare 1
 	// cnikit_extension_call_seconds ports instrument 0
 	// cnikit_extension_call_seconds ports prepare 10
+	// cnikit_extension_idle ports 0
 	// cnikit_extension_loads_total 3
+	// cnikit_extension_repairs_total 0
 	// cnikit_extension_source_failed 0
 	// cnikit_extension_up ports Always 0
 	// cnikit_extension_uses ports cached 1

@@ -1,0 +1,330 @@
+package extension
+
+import (
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"io/fs"
+	"maps"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"github.com/cilium/ebpf"
+
+	"github.com/cnikit/cnikit/datapath/extension/internal/wire"
+	"github.com/cnikit/cnikit/datapath/internal/mapstate"
+)
+
+// ownMaps are the maps that a server has for slots.
+type ownMaps struct {
+	maps     map[string]*ebpf.Map
+	handover *mapstate.Handover // nil once the hooks of the previous version are gone
+
+	// token is a part of the digest of each answer. It is new until this code has been loaded with these maps, so that the
+	// host asks for the programs.
+	token    string
+	loaded   bool
+	replaces bool // the previous version has maps that this one does not share
+	stored   bool
+}
+
+// pinRecord describes the pins in Server.PinDir. It changes in one step.
+type pinRecord struct {
+	Code, Token string
+	Maps        map[string]pinnedMap
+}
+
+type pinnedMap struct {
+	File string
+	mapstate.Definition
+}
+
+const (
+	pinPrefix     = "cnikit-map-"
+	pinRecordFile = "cnikit-record"
+)
+
+// withOwnMaps calls fn while the server has maps for slots.
+func (s *service) withOwnMaps(fn func(*ownMaps) error) (err error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.own == nil {
+		if s.own, err = s.openOwnMaps(); err != nil {
+			return err
+		}
+	}
+	return fn(s.own)
+}
+
+func (s *service) openOwnMaps() (*ownMaps, error) {
+	record, old, err := s.readPins()
+	if err != nil {
+		mapstate.Close(old)
+		return nil, fmt.Errorf("read PinDir: %w", err)
+	}
+	h, err := s.object.carry(old, func(name string) bool { return slices.Contains(s.migrates(), name) })
+	if err != nil {
+		return nil, err
+	}
+	own := &ownMaps{handover: h, token: rand.Text(), replaces: len(h.Kept) < len(old)}
+	if record.Code == s.code && len(h.Kept) == len(h.Maps) || len(h.Maps) == 0 {
+		own.token, own.loaded, own.stored = record.Token, true, true
+	}
+	if own.maps, err = cloneAll(h.Maps); err != nil {
+		h.Close()
+		return nil, err
+	}
+	return own, nil
+}
+
+func (s *service) migrates() []string { return sortedKeys(s.server.Migrate) }
+
+// readPins opens the maps of the previous process.
+func (s *service) readPins() (record pinRecord, old map[string]mapstate.Old, err error) {
+	old = map[string]mapstate.Old{}
+	if s.server.PinDir == "" {
+		return record, old, nil
+	}
+	if err := os.MkdirAll(s.server.PinDir, 0o700); err != nil {
+		return record, old, err
+	}
+	if err := readRecord(filepath.Join(s.server.PinDir, pinRecordFile), &record); err != nil &&
+		!errors.Is(err, fs.ErrNotExist) {
+		return record, old, err
+	}
+	recorded := map[string]string{}
+	for name, pinned := range record.Maps {
+		recorded[pinned.File] = name
+	}
+	files, err := os.ReadDir(s.server.PinDir)
+	for _, file := range files {
+		if !strings.HasPrefix(file.Name(), pinPrefix) {
+			continue
+		}
+		m, err := ebpf.LoadPinnedMap(filepath.Join(s.server.PinDir, file.Name()), nil)
+		if err != nil {
+			return record, old, err
+		}
+		o, name := mapstate.Old{Map: m}, recorded[file.Name()]
+		if name != "" {
+			o.Definition = record.Maps[name].Definition
+		} else if name, o.Definition = s.nameOfPin(file.Name(), m), mapstate.Observe(m); old[name].Map != nil {
+			_ = m.Close() // of a process that ended before it had replaced the record
+			continue
+		}
+		_ = old[name].Map.Close()
+		old[name] = o
+	}
+	return record, old, err
+}
+
+// nameOfPin identifies a map that an earlier version of this package has pinned without a record: by the digest of its
+// definition, or else by the part of its name that the kernel keeps.
+func (s *service) nameOfPin(file string, m *ebpf.Map) string {
+	const kernelName = 15
+	info, _ := m.Info()
+	found := file
+	for _, name := range sortedKeys(s.object.state) {
+		own := pinPrefix + s.object.state[name]
+		if own == file {
+			return name
+		}
+		if _, err := os.Lstat(filepath.Join(s.server.PinDir, own)); err != nil && info != nil &&
+			info.Name == name[:min(len(name), kernelName)] {
+			found = name
+		}
+	}
+	return found
+}
+
+// useOwnMaps follows a load of the programs. If the host sends reports, the pins of the previous version stay until
+// this version runs.
+func (s *service) useOwnMaps(ctx context.Context, own *ownMaps, reports bool) error {
+	if !own.loaded {
+		if err := own.handover.CatchUp(); err != nil {
+			return err
+		}
+		if err := s.migrate(ctx, own.handover.Previous, own.maps); err != nil {
+			return err
+		}
+	}
+	if err := s.configure(ctx, own.maps); err != nil {
+		return err
+	}
+	if own.loaded = true; reports && own.replaces {
+		return nil
+	}
+	own.endHandover()
+	return s.storeOwnMaps(own)
+}
+
+// confirmOwnMaps stores the maps as soon as a hook uses them, and copies the last changes of the previous version.
+func (s *service) confirmOwnMaps(r Report) error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	own := s.own
+	if own == nil || !own.loaded || !slices.ContainsFunc(r.Places, func(p Place) bool { return p.State == Attached }) {
+		return nil
+	}
+	err := s.storeOwnMaps(own)
+	if own.handover != nil && r.Err() == nil {
+		err = errors.Join(err, own.handover.CatchUp())
+		own.endHandover()
+	}
+	return err
+}
+
+func (own *ownMaps) endHandover() {
+	own.handover.Close()
+	own.handover = nil
+}
+
+// storeOwnMaps pins the maps, replaces the record, and then removes the other pins. The hooks of an earlier version
+// hold their maps as long as they run.
+func (s *service) storeOwnMaps(own *ownMaps) error {
+	dir := s.server.PinDir
+	if dir == "" || own.stored {
+		return nil
+	}
+	record, used := pinRecord{Code: s.code, Token: own.token, Maps: map[string]pinnedMap{}}, map[string]bool{}
+	ids, err := mapIDs(own.maps)
+	for name, id := range ids {
+		file := pinPrefix + s.object.state[name] // as earlier versions of this package expect it
+		if present := pinnedID(filepath.Join(dir, file)); present != 0 && present != id {
+			file = fmt.Sprint(file, "-", id)
+		}
+		if failed := pin(own.maps[name], filepath.Join(dir, file)); !errors.Is(failed, fs.ErrExist) {
+			err = errors.Join(err, failed)
+		}
+		record.Maps[name], used[file] = pinnedMap{file, s.object.definitions[name]}, true
+	}
+	next := filepath.Join(dir, pinRecordFile+"-next")
+	if err == nil {
+		_ = os.Remove(next)
+		if err = writeRecord(next, record); err == nil {
+			err = os.Rename(next, filepath.Join(dir, pinRecordFile))
+		}
+	}
+	if err != nil {
+		return fmt.Errorf("write PinDir: %w", err)
+	}
+	own.stored = true
+	files, _ := os.ReadDir(dir)
+	for _, file := range files {
+		if strings.HasPrefix(file.Name(), pinPrefix) && !used[file.Name()] {
+			_ = os.Remove(filepath.Join(dir, file.Name()))
+		}
+	}
+	return nil
+}
+
+// pinnedID returns 0 if the path is not a pinned map.
+func pinnedID(path string) ebpf.MapID {
+	m, err := ebpf.LoadPinnedMap(path, nil)
+	if err != nil {
+		return 0
+	}
+	defer func() { _ = m.Close() }()
+	ids, _ := mapIDs(map[string]*ebpf.Map{path: m})
+	return ids[path]
+}
+
+func (s *service) takeLinkedMaps(ctx context.Context, w *wire.InstrumentRequest) (err error) {
+	converts := slices.ContainsFunc(sortedKeys(w.PreviousMaps), func(name string) bool {
+		convert, named := s.server.Migrate[name]
+		return convert != nil || !named
+	})
+	if s.server.Configure == nil && s.server.ConfigureCollection == nil && !converts {
+		return nil // such an extension needs neither bpffs nor capabilities
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	opened, previous := map[string]*ebpf.Map{}, map[string]*ebpf.Map{}
+	defer closeAll(opened)
+	defer closeAll(previous)
+	for name := range s.object.state {
+		if opened[name], err = openMap(w.ObjectMaps[name]); err == nil && w.PreviousMaps[name] != nil {
+			previous[name], err = openMap(w.PreviousMaps[name])
+		}
+		if err != nil {
+			return fmt.Errorf("open map %q: %w", name, err)
+		}
+	}
+	if ids, err := mapIDs(opened); err != nil || s.ids != nil && maps.Equal(ids, s.ids) {
+		return err
+	}
+	if err := s.migrate(ctx, previous, opened); err != nil {
+		return err
+	}
+	return s.configure(ctx, opened)
+}
+
+func (s *service) migrate(ctx context.Context, from, to map[string]*ebpf.Map) error {
+	for _, name := range sortedKeys(from) {
+		switch convert, named := s.server.Migrate[name]; {
+		case !named:
+			return fmt.Errorf("keep map %q: %w: %s", name, ebpf.ErrMapIncompatible, migrateAdvice)
+		case convert == nil:
+			s.log.Info("the data of a changed map is discarded", "map", name)
+		default:
+			if err := convert(ctx, from[name], to[name]); err != nil {
+				return fmt.Errorf("migrate map %q: %w", name, err)
+			}
+		}
+	}
+	return nil
+}
+
+// configure passes maps to the extension if they differ from the present ones. It passes clones in a Go map of their
+// own, because [ebpf.Collection.Assign] empties that, and the extension may close them.
+func (s *service) configure(ctx context.Context, all map[string]*ebpf.Map) error {
+	ids, err := mapIDs(all)
+	if err != nil || s.ids != nil && maps.Equal(ids, s.ids) {
+		return err
+	}
+	clones, err := cloneAll(all)
+	if err != nil {
+		return err
+	}
+	defer func() { closeAll(clones) }()
+	c := &ebpf.Collection{Maps: maps.Clone(clones)}
+	if s.server.Configure != nil {
+		err = s.server.Configure(ctx, c.Maps)
+	} else if s.server.ConfigureCollection != nil {
+		if c.Variables, err = s.openVariables(all); err == nil {
+			err = s.server.ConfigureCollection(ctx, c)
+		}
+	}
+	if err != nil {
+		return fmt.Errorf("configure maps: %w", err)
+	}
+	s.configured, clones, s.ids = clones, s.configured, ids
+	return nil
+}
+
+// openVariables includes the constants, because a struct of bpf2go has them. Each collection has its own, so these are
+// copies with the values of the object.
+func (s *service) openVariables(all map[string]*ebpf.Map) (_ map[string]*ebpf.Variable, err error) {
+	sections, constants := maps.Clone(all), map[string]*ebpf.Map{}
+	defer closeAll(constants)
+	for _, v := range s.spec.Variables {
+		if name := v.SectionName; v.Constant() && constants[name] == nil {
+			if constants[name], err = mapstate.NewMap(s.spec, name); err != nil {
+				return nil, err
+			}
+		}
+	}
+	maps.Copy(sections, constants)
+	return mapstate.OpenVariables(sections, s.spec.Variables)
+}
+
+// closeMaps closes all maps except those that the extension has got.
+func (s *service) closeMaps() {
+	if s.own != nil {
+		s.own.endHandover()
+		closeAll(s.own.maps)
+	}
+}

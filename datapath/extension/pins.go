@@ -1,0 +1,106 @@
+package extension
+
+import (
+	"errors"
+	"io/fs"
+	"os"
+	"path"
+	"path/filepath"
+	"slices"
+	"sync"
+)
+
+// heldPins is a directory of bpffs in memory, with a descriptor for each pin. Programs, links and maps therefore
+// survive the removal of their pins, and can be pinned again. It is safe for concurrent use, and nil is empty.
+type heldPins struct {
+	mu    sync.Mutex
+	dir   string
+	files []heldFile // a directory precedes its files
+}
+
+type heldFile struct {
+	name   string // relative to the directory
+	mode   fs.FileMode
+	target string   // of a symbolic link
+	object *os.File // of a pin
+}
+
+func (f heldFile) FD() int { return int(f.object.Fd()) }
+
+// holdPins reads a directory, except for some of its subdirectories.
+func holdPins(dir string, except ...string) (*heldPins, error) {
+	const most = 4096 // an extension chooses the number of its pins
+	h := &heldPins{dir: dir}
+	err := filepath.WalkDir(dir, func(file string, d fs.DirEntry, err error) error {
+		if err != nil {
+			return err
+		}
+		f := heldFile{mode: d.Type()}
+		switch f.name, _ = filepath.Rel(dir, file); {
+		case slices.Contains(except, f.name):
+			return fs.SkipDir
+		case len(h.files) == most:
+			return fs.SkipAll
+		case f.mode == fs.ModeSymlink:
+			f.target, err = os.Readlink(file)
+		case f.mode.IsRegular():
+			f.object, err = openObject(file)
+		}
+		h.files = append(h.files, f)
+		return err
+	})
+	if err != nil {
+		h.close()
+		return nil, err
+	}
+	return h, nil
+}
+
+// restore creates the files that are missing, and reports whether there were any.
+func (h *heldPins) restore() (restored bool, err error) {
+	if h == nil {
+		return false, nil
+	}
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	for _, f := range h.files {
+		file := filepath.Join(h.dir, f.name)
+		switch _, err = os.Lstat(file); {
+		case !errors.Is(err, fs.ErrNotExist):
+		case f.mode == fs.ModeSymlink:
+			restored, err = true, os.Symlink(f.target, file)
+		case f.mode.IsDir():
+			restored, err = true, os.Mkdir(file, 0o700)
+		case f.object != nil:
+			restored, err = true, pin(f, file)
+		default:
+			err = nil
+		}
+		if err != nil {
+			break
+		}
+	}
+	return restored, err
+}
+
+// count returns the number of files that match a pattern.
+func (h *heldPins) count(pattern string) (n int) {
+	for _, f := range h.files {
+		if matches, _ := path.Match(pattern, f.name); matches {
+			n++
+		}
+	}
+	return n
+}
+
+func (h *heldPins) close() {
+	if h == nil {
+		return
+	}
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	for _, f := range h.files {
+		_ = f.object.Close()
+	}
+	h.files = nil
+}

@@ -1,0 +1,221 @@
+package extension
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/cnikit/cnikit/datapath/extension/internal/wire"
+)
+
+// Report has the outcome of the answers of an extension's process.
+type Report struct {
+	// Places has all attachments of the host, by name. State for a pod that is not in the list can be deleted.
+	Places []Place
+
+	// Gone has the attachments that were detached since the last report. It lacks those from before a restart of the host.
+	Gone []Place
+
+	// Partial is set for a host that does not send reports, such as Cilium. Places then has the result of the last call
+	// for each kind of collection, as far as the extension sees it, and Gone is empty.
+	Partial bool
+}
+
+// Place is an attachment of a host, with the outcome for an extension.
+type Place struct {
+	Name    string  // of the attachment; in a partial report, its kind
+	Context Context // zero while the host has only recovered the attachment
+	Index   int     // of the interface with its hook points, or 0
+
+	// State is Attached or Unused if the answer of this process applies. With Cached, an earlier version runs instead.
+	State UseState
+	Err   error // the reason for a refusal, or for the wait of a pending attachment
+}
+
+// Err returns nil if the process runs wherever it has asked to, so it can serve as the readiness of a new version.
+// Otherwise it returns the first refusal, or else the first pending attachment.
+func (r Report) Err() error {
+	var pending error
+	for _, p := range r.Places {
+		switch {
+		case p.State != Pending && p.Err != nil:
+			return fmt.Errorf("refused at %q: %w", p.Name, p.Err)
+		case p.State == Pending && pending == nil:
+			pending = fmt.Errorf("pending at %q: %w", p.Name, cmp.Or(p.Err, errNotAsked))
+		}
+	}
+	return pending
+}
+
+var errNotAsked = errors.New("the host has not asked this process yet")
+
+// outcome is a use as the host has published it.
+type outcome struct {
+	use
+	state UseState
+}
+
+// outcomes follows each load.
+func (a *attachment) outcomes() map[string]outcome {
+	all := map[string]outcome{}
+	for name, u := range a.uses {
+		if all[name] = (outcome{u, u.state()}); u.fault == nil && (u.entry == nil || u.entry.answered.Load() != u.session) {
+			all[name] = outcome{u, Pending}
+		}
+	}
+	return all
+}
+
+// place returns the attachment as a session of an extension sees it. The caller has the host's lock.
+func (a *attachment) place(m *member, s *session, reasonLength int) *wire.Place {
+	o, state, reason := a.reported[m.Name], Pending, a.status.Err
+	switch {
+	case o.member == m && o.session == s && o.state != Pending:
+		state, reason = o.state, o.fault
+	case o.member == m && o.session != s && o.entry == nil && m.Policy == BestEffort: // the host does not ask again
+		state, reason = Omitted, nil
+	case a.status.State != Waiting:
+		reason = nil
+	}
+	p := &wire.Place{
+		Name: valid(a.name), Context: a.status.Context.encode(), InterfaceIndex: int32(a.index), State: string(state),
+	}
+	if reason != nil {
+		p.Error = valid(fmt.Sprintf("%.*v", reasonLength, reason))
+	}
+	return p
+}
+
+// report returns the report for a session, or nil if that has it already. It takes the gone places, which the caller
+// returns with noteGone if the report does not arrive.
+func (m *member) report(s *session) *wire.Report {
+	const detailed = 20 // the reasons of 1,000 pods would exceed the size of a message
+	h, r, reasons := m.host, &wire.Report{}, 0
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	for _, name := range sortedKeys(h.attachments) {
+		a, length := h.attachments[name], 4000
+		if !a.known() {
+			continue
+		}
+		if reasons >= detailed {
+			length = 200
+		}
+		if r.Places = append(r.Places, a.place(m, s, length)); r.Places[len(r.Places)-1].Error != "" {
+			reasons++
+		}
+	}
+	if len(m.detached) == 0 && s.reported != nil && proto.Equal(r, s.reported) {
+		return nil
+	}
+	s.reported = &wire.Report{Places: r.Places}
+	r.Gone, m.detached = m.detached, nil
+	return r
+}
+
+// noteGone keeps places for the next report. The caller has the host's lock.
+func (m *member) noteGone(places ...*wire.Place) {
+	const most = 1024
+	m.detached = append(m.detached, places...)
+	m.detached = slices.Delete(m.detached, 0, max(0, len(m.detached)-most))
+}
+
+func decodePlaces(all []*wire.Place) (places []Place) {
+	for _, w := range all {
+		p := Place{Name: w.Name, Context: decodeContext(w.Context), Index: int(w.InterfaceIndex), State: UseState(w.State)}
+		if w.Error != "" {
+			p.Err = errors.New(w.Error)
+		}
+		places = append(places, p)
+	}
+	return places
+}
+
+// inbox has the report that the extension has not processed yet, so that a slow function does not fail a health check.
+type inbox struct {
+	arrived chan struct{}
+
+	mu      sync.Mutex
+	next    *Report
+	partial map[Kind]Place
+}
+
+func (in *inbox) put(r Report) {
+	in.mu.Lock()
+	defer in.mu.Unlock()
+	in.putLocked(r)
+}
+
+func (in *inbox) putLocked(r Report) {
+	if in.next != nil {
+		r.Gone = append(in.next.Gone, r.Gone...)
+	}
+	in.next = &r
+	select {
+	case in.arrived <- struct{}{}:
+	default:
+	}
+}
+
+// putCall makes a partial report from the result of a call.
+func (in *inbox) putCall(c Context, state UseState, err error) {
+	in.mu.Lock()
+	defer in.mu.Unlock()
+	if err != nil {
+		state = Omitted
+	}
+	in.partial[c.Kind] = Place{Name: string(c.Kind), Context: c, State: state, Err: err}
+	r := Report{Partial: true}
+	for _, p := range in.partial {
+		r.Places = append(r.Places, p)
+	}
+	slices.SortFunc(r.Places, func(a, b Place) int { return cmp.Compare(a.Name, b.Name) })
+	in.putLocked(r)
+}
+
+// take returns nil when ctx ends.
+func (in *inbox) take(ctx context.Context) (r *Report) {
+	for r == nil {
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-in.arrived:
+		}
+		in.mu.Lock()
+		r, in.next = in.next, nil
+		in.mu.Unlock()
+	}
+	return r
+}
+
+// followReports logs each new refusal, and calls Server.OnReport.
+func (s *service) followReports(ctx context.Context) {
+	logged := ""
+	for r := s.inbox.take(ctx); r != nil; r = s.inbox.take(ctx) {
+		refused := slices.IndexFunc(r.Places, func(p Place) bool { return p.State != Pending && p.Err != nil })
+		if refused >= 0 && !r.Partial && r.Places[refused].Err.Error() != logged { // guard logs a failed call
+			p := r.Places[refused]
+			logged = p.Err.Error()
+			s.log.Warn("the host has refused this version", "attachment", p.Name, "state", p.State, "error", p.Err)
+		} else if r.Err() == nil {
+			logged = ""
+		}
+		if err := s.onReport(ctx, *r); err != nil {
+			s.log.Warn("report failed", "error", err)
+		}
+	}
+}
+
+func (s *service) onReport(ctx context.Context, r Report) (err error) {
+	defer catch(&err)
+	err = s.confirmOwnMaps(r)
+	if s.server.OnReport != nil {
+		s.server.OnReport(ctx, r)
+	}
+	return err
+}

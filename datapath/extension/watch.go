@@ -1,0 +1,279 @@
+package extension
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"maps"
+	"os"
+	"reflect"
+	"slices"
+	"time"
+
+	"github.com/cnikit/cnikit/datapath/attach"
+	"github.com/cnikit/cnikit/datapath/internal/naming"
+	"github.com/cnikit/cnikit/internal/netns"
+	"github.com/cnikit/cnikit/internal/nl"
+)
+
+// watchIntervals is the time between two checks of an attachment's pins and points, in units of Options.Interval.
+const watchIntervals = 4
+
+// watch is the part of an attachment that keeps its pins and hook points.
+type watch struct {
+	pins     *heldPins
+	dir      fs.FileInfo // the directory that the host has locked
+	damaged  bool        // pins were removed during a change, so the held ones are those from before it
+	reload   bool        // the generation is not the result of the last load
+	points   []watchedPoint
+	unpinned error
+	detached error
+	checked  time.Time
+}
+
+// watchedPoint is a point of the active generation.
+type watchedPoint struct {
+	attach.Point
+	program string
+	device  string // the name of its interface
+}
+
+func (a *attachment) path() string { return a.host.path(attachmentsDir, naming.File(a.name)) }
+
+func (a *attachment) lost() error { return errors.Join(a.unpinned, a.detached) }
+
+// check repairs the pins and the points if it is time.
+func (a *attachment) check(ctx context.Context) {
+	if a.kernel == nil || time.Since(a.checked) < watchIntervals*a.host.opts.Interval {
+		return
+	}
+	a.checked = time.Now()
+	if a.restorePins(ctx) == nil {
+		a.repairPoints()
+	}
+	if fmt.Sprint(a.lost()) != fmt.Sprint(a.status.Lost) && ctx.Err() == nil {
+		a.publish(a.err)
+	}
+}
+
+// holdPins follows each change of the directory.
+func (a *attachment) holdPins() {
+	pins, err := holdPins(a.path())
+	if g := a.active(); err == nil && g != nil && (pins.count("*-active/manifest") != 1 ||
+		pins.count("*-active/programs/*") != len(g.Collection.Programs) ||
+		pins.count("*-active/maps/*") != len(g.Collection.Maps)) {
+		pins.close()
+		pins, err = nil, fs.ErrNotExist
+	}
+	if a.damaged = errors.Is(err, fs.ErrNotExist); !a.damaged { // after another error, old pins must not return
+		a.pins.close()
+		a.pins = pins
+	}
+}
+
+// restorePins precedes each change of the directory.
+func (a *attachment) restorePins(ctx context.Context) error {
+	restored, err := false, a.host.restoreRoot(ctx, false)
+	if err == nil {
+		restored, err = a.restoreDir(ctx)
+	}
+	if a.unpinned = err; restored && err == nil {
+		a.host.repaired(a.name, errPinsGone)
+	}
+	return err
+}
+
+func (a *attachment) restoreDir(ctx context.Context) (restored bool, err error) {
+	if dir, _ := os.Stat(a.path()); os.SameFile(dir, a.dir) && !a.damaged {
+		if a.pins == nil {
+			a.holdPins()
+		}
+		return a.pins.restore()
+	}
+	// A directory from before a second bpffs was mounted has older generations.
+	if err := errors.Join(os.RemoveAll(a.path()), makeDir(a.host.path(attachmentsDir), 0o700)); err != nil {
+		return false, err
+	}
+	if _, err := a.pins.restore(); err != nil {
+		return false, err
+	}
+	a.reload, a.dir = a.reload || a.damaged, nil
+	_ = a.kernel.Close() // its lock is on the old directory
+	if err := a.openKernel(ctx); err != nil {
+		return false, err
+	}
+	a.repairPoints() // before a reload, which fails at a program that is not from these pins
+	return true, nil
+}
+
+// watchPoints notes the points of an activation. With nil, the points have stayed.
+func (a *attachment) watchPoints(points attach.Points) {
+	if points == nil && a.points != nil {
+		return
+	}
+	if points == nil {
+		points = attach.Points{}
+		s, _ := a.kernel.Status()
+		for _, p := range s.Points {
+			points[p.Point] = p.Program
+		}
+	}
+	a.points, a.detached = []watchedPoint{}, nil
+	for point, program := range points {
+		w := watchedPoint{Point: point, program: program}
+		if index, path := interfaceOf(point); index != 0 {
+			_ = inNamespace(path, func(conn *nl.Conn) error { // without a name, the point is only watched
+				link, err := conn.LinkByIndex(index)
+				if err == nil {
+					w.device = link.Attrs().Name
+				}
+				return err
+			})
+		}
+		a.points = append(a.points, w)
+	}
+	slices.SortFunc(a.points, func(x, y watchedPoint) int { return cmp.Compare(x.String(), y.String()) })
+}
+
+// repairPoints attaches the programs that are missing at their points.
+func (a *attachment) repairPoints() {
+	var missing []*watchedPoint
+	for i := range a.points {
+		if a.active() != nil && !a.runsAt(a.points[i]) {
+			missing = append(missing, &a.points[i])
+		}
+	}
+	if a.detached = nil; len(missing) == 0 {
+		return
+	}
+	s, err := a.kernel.Status()
+	if a.detached = err; err != nil {
+		return
+	}
+	defer a.holdPins()
+	// An exit handler is removed after its entrypoint and added before it, and a program may be another's anchor.
+	for progress := true; progress; {
+		var errs []error
+		before := len(missing)
+		missing = slices.DeleteFunc(missing, func(w *watchedPoint) bool {
+			err := a.repair(w, s.Points)
+			errs = append(errs, err)
+			return err == nil
+		})
+		a.detached, progress = errors.Join(errs...), len(missing) < before
+	}
+}
+
+func (a *attachment) runsAt(w watchedPoint) bool {
+	program := a.active().Collection.Programs[w.program]
+	if program == nil {
+		return true // a later Attach has kept the points, and the activation has checked them
+	}
+	info, err := program.Info()
+	if err != nil {
+		return false
+	}
+	id, _ := info.ID()
+	present, _ := attach.Programs(w.Point)
+	return slices.ContainsFunc(present, func(p attach.Program) bool { return p.ID == id })
+}
+
+// repair finds an interface by its name, because its index may be another one's by now.
+func (a *attachment) repair(w *watchedPoint, statuses []attach.PointStatus) error {
+	fault := attach.ErrGone
+	if i := slices.IndexFunc(statuses, func(s attach.PointStatus) bool { return s.Point == w.Point }); i >= 0 {
+		fault = statuses[i].Err
+	}
+	point := w.Point
+	if index, path := interfaceOf(point); index != 0 {
+		err := inNamespace(path, func(conn *nl.Conn) error {
+			link, err := conn.Link(w.device)
+			if err == nil {
+				point = withInterface(point, link.Attrs().Index)
+			}
+			return err
+		})
+		if err != nil && fault == nil {
+			return nil // the link works without the path of its namespace
+		} else if err != nil {
+			return &attach.PointError{Point: point, Err: fmt.Errorf("%w: find interface %q: %w", fault, w.device, err)}
+		}
+	}
+	if _, err := attach.Programs(point); err != nil {
+		return err
+	}
+	if !errors.Is(fault, attach.ErrTaken) {
+		_ = a.kernel.Remove(w.Point) // Add reports a place that is still in use
+	}
+	if program, wanted := a.want.Points[w.Point]; wanted {
+		delete(a.want.Points, w.Point)
+		a.want.Points[point] = program
+	}
+	was := &attach.PointError{Point: w.Point, Err: cmp.Or(fault, attach.ErrGone)}
+	w.Point = point
+	if err := a.kernel.Add(point, w.program); err != nil {
+		return err
+	}
+	a.host.repaired(a.name, was)
+	a.publish(a.err) // the index may have changed
+	return nil
+}
+
+// interfaceIndex returns the lowest index of the points, also before a load has succeeded.
+func (a *attachment) interfaceIndex() (index int) {
+	var points []attach.Point
+	for _, w := range a.points {
+		points = append(points, w.Point)
+	}
+	if a.points == nil && a.want != nil {
+		points = slices.Collect(maps.Keys(a.want.Points))
+	}
+	if len(points) == 0 && a.active() != nil {
+		s, _ := a.kernel.Status()
+		for _, p := range s.Points {
+			points = append(points, p.Point)
+		}
+	}
+	for _, p := range points {
+		if i, _ := interfaceOf(p); i != 0 && (index == 0 || i < index) {
+			index = i
+		}
+	}
+	return index
+}
+
+// interfaceOf returns 0 for a point that is not at an interface.
+func interfaceOf(p attach.Point) (index int, namespace string) {
+	if v := reflect.ValueOf(p); v.Kind() == reflect.Struct && v.FieldByName("Interface").IsValid() {
+		return int(v.FieldByName("Interface").Int()), v.FieldByName("NetNS").String()
+	}
+	return 0, ""
+}
+
+func withInterface(p attach.Point, index int) attach.Point {
+	v := reflect.New(reflect.TypeOf(p)).Elem()
+	v.Set(reflect.ValueOf(p))
+	v.FieldByName("Interface").SetInt(int64(index))
+	return v.Interface().(attach.Point)
+}
+
+// inNamespace calls fn with a connection in the network namespace at a path, or in that of the process.
+func inNamespace(path string, fn func(*nl.Conn) error) error {
+	open := nl.Open
+	if path != "" {
+		ns, err := netns.Open(path)
+		if err != nil {
+			return err
+		}
+		defer func() { _ = ns.Close() }()
+		open = func() (*nl.Conn, error) { return nl.OpenIn(ns) }
+	}
+	conn, err := open()
+	if err != nil {
+		return err
+	}
+	defer conn.Close()
+	return fn(conn)
+}

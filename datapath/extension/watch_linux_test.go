@@ -1,0 +1,149 @@
+package extension_test
+
+import (
+	"errors"
+	"os"
+	"path/filepath"
+	"testing"
+	"time"
+
+	"github.com/cilium/ebpf"
+	"github.com/cilium/ebpf/link"
+	"github.com/stretchr/testify/require"
+	"github.com/vishvananda/netlink"
+	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/datapath/attach"
+	"github.com/cnikit/cnikit/datapath/extension"
+	"github.com/cnikit/cnikit/datapath/extension/extensiontest"
+	"github.com/cnikit/cnikit/internal/testenv"
+)
+
+func TestBothPinsAreRestored(t *testing.T) {
+	testenv.Since(t, 6, 6, "TCX")
+	t.Parallel()
+	r, ns := newRig(t, extension.Options{Interval: 20 * time.Millisecond}), newNamespace(t)
+	stop := r.add("guard", extension.Always, &script{Deny: true, Uniform: true})
+	a, bpffs := guarded(ns.Path()), filepath.Dir(r.options.Root)
+	require.NoError(t, r.Attach(t.Context(), a))
+	stop() // the hooks cannot come from the extension again
+	traffic := startTraffic(t, ns)
+	remove := func(pattern string) func() error {
+		return func() error {
+			_ = os.RemoveAll(must(filepath.Glob(r.options.Root + pattern))(t)[0]) // the host may be faster
+			return nil
+		}
+	}
+	for i, damage := range []func() error{
+		remove(""), remove("/cache"), remove("/attachments/a/links"), remove("/attachments/a/*-active/maps"),
+		func() error { return unix.Mount("bpf", bpffs, "bpf", 0, "") },
+		func() error { return unix.Unmount(bpffs, unix.MNT_DETACH) },
+	} {
+		repairs := r.Status().Repairs
+		require.NoError(t, damage(), i)
+		r.eventually(func() bool { return r.Status().Repairs > repairs })
+		require.NoError(t, errors.Join(r.attach("new"), r.Detach(t.Context(), "new"), r.Attach(t.Context(), a)), i)
+		require.Equal(t, "guard/pre", r.hooks("a"), i)
+		for point := range a.Points {
+			require.Len(t, must(attach.Programs(point))(t), 1, i)
+		}
+	}
+	r.stop()
+	r.start()
+	require.NoError(t, errors.Join(r.Attach(t.Context(), a), r.Status().Err))
+	require.NotZero(t, traffic.sent.Load())
+	require.Zero(t, traffic.received.Load())
+
+	require.NoError(t, unix.Mount("tmpfs", bpffs, "tmpfs", 0, ""))
+	r.eventually(func() bool { return r.status("a").Lost != nil })
+	require.ErrorContains(t, r.Status().Err, "not in a bpf file system")
+	require.NoError(t, unix.Unmount(bpffs, unix.MNT_DETACH))
+	r.eventually(func() bool { return r.status("a").Lost == nil && r.Status().Err == nil })
+}
+
+func TestPointsAreRepaired(t *testing.T) {
+	testenv.Since(t, 6, 6, "TCX")
+	t.Parallel()
+	r, ns, other := newRig(t, extension.Options{Interval: 20 * time.Millisecond}), newNamespace(t), newNamespace(t)
+	device := func(name string) netlink.Link { return &netlink.Bridge{LinkAttrs: netlink.LinkAttrs{Name: name}} }
+	inside := func(fn func() error) { require.NoError(t, ns.Do(fn)) }
+	add := func(name string, index int) attach.Point {
+		l := device(name)
+		l.Attrs().Index = index
+		inside(func() error { return netlink.LinkAdd(l) })
+		return attach.TCX{Interface: index, NetNS: ns.Path()}
+	}
+	programs := func(p attach.Point) int { return len(must(attach.Programs(p))(t)) }
+	awaitReady := func(p attach.Point) {
+		r.eventually(func() bool { return programs(p) == 1 && r.summary("a") == "ready, guard attached" })
+		s := must(r.Inspect(t.Context(), "a"))(t)
+		require.Equal(t, []any{1, p, nil}, []any{len(s.Points), s.Points[0].Point, s.Points[0].Err})
+	}
+	awaitLost := func() {
+		r.await("a", "degraded, guard attached")
+		require.ErrorIs(t, r.status("a").Lost, attach.ErrGone)
+		require.ErrorIs(t, r.status("a").Err, attach.ErrGone)
+	}
+	a, point := pod("a"), add("eth", 10)
+	a.Points = attach.Points{point: entry}
+	r.add("guard", extension.Always, &script{})
+	require.NoError(t, r.Attach(t.Context(), a))
+
+	l := must(link.LoadPinnedLink(must(filepath.Glob(r.options.Root + "/attachments/a/links/*"))(t)[0], nil))(t)
+	require.NoError(t, errors.Join(l.Detach(), l.Close()))
+	awaitReady(point)
+
+	inside(func() error { return netlink.LinkDel(device("eth")) })
+	stranger := add("stranger", 10)
+	awaitLost()
+	r.serve("guard", &script{Version: "2"})
+	r.eventually(func() bool { return r.status("a").Generation > 1 })
+	awaitLost()
+	require.Zero(t, programs(stranger), "the index belongs to another interface")
+	awaitReady(add("eth", 11))
+
+	inside(func() error {
+		if err := netlink.LinkDel(device("eth")); err != nil {
+			return err
+		}
+		return netlink.LinkAdd(&netlink.Veth{LinkAttrs: netlink.LinkAttrs{Name: "eth", Index: 12}, PeerName: "peer"})
+	})
+	awaitReady(attach.TCX{Interface: 12, NetNS: ns.Path()})
+	target := must(os.Open(other.Path()))(t)
+	defer target.Close()
+	inside(func() error { return netlink.LinkSetNsFd(device("eth"), int(target.Fd())) })
+	awaitLost()
+	awaitReady(add("eth", 20))
+	require.Zero(t, programs(attach.TCX{Interface: 12, NetNS: other.Path()}))
+
+	a.Points = attach.Points{}
+	require.NoError(t, r.Attach(t.Context(), a))
+	require.Zero(t, programs(attach.TCX{Interface: 20, NetNS: ns.Path()}))
+}
+
+func TestCgroupIsMadeAgain(t *testing.T) {
+	t.Parallel()
+	r, a := newRig(t, extension.Options{Interval: 20 * time.Millisecond}), extensiontest.Datapath(extension.Socket)
+	point := attach.Cgroup{Path: newCgroup(t).Name(), Type: ebpf.AttachCGroupInet4Connect}
+	a.Points = attach.Points{point: "cil_sock4_connect"}
+	require.NoError(t, r.Attach(t.Context(), a))
+	require.NoError(t, os.Remove(point.Path))
+	r.await(a.Name, "degraded")
+	require.NoError(t, os.Mkdir(point.Path, 0o700))
+	r.await(a.Name, "ready")
+	require.Len(t, must(attach.Programs(point))(t), 1)
+	require.Len(t, must(r.Inspect(t.Context(), a.Name))(t).Points, 1)
+}
+
+func TestRequiredExtensionWithoutHooksIsIdle(t *testing.T) {
+	t.Parallel()
+	r, hooks := newRig(t, extension.Options{}), before()
+	hooks[0].Entrypoint = "cil_xdp_entry"
+	r.add("guard", extension.Always, &script{Hooks: hooks})
+	r.add("meter", extension.Eventually, &script{Hooks: hooks})
+	require.NoError(t, r.attach("a"))
+	require.Equal(t, []bool{true, false}, []bool{r.health("guard").Idle, r.health("meter").Idle})
+	require.Contains(t, r.Status().String(), "without any hook")
+	require.NoError(t, r.Attach(t.Context(), extensiontest.Datapath(extension.XDP)))
+	require.False(t, r.health("guard").Idle)
+}
