@@ -61,7 +61,8 @@ func (p *poolPlugin) drop(match func(cni.Attachment) bool) {
 }
 
 func (p *poolPlugin) has(r *poolRequest) bool {
-	return slices.Contains(slices.Collect(maps.Values(p.leases)), cni.Attachment{ContainerID: r.ContainerID, IfName: r.IfName})
+	owner := cni.Attachment{ContainerID: r.ContainerID, IfName: r.IfName}
+	return slices.Contains(slices.Collect(maps.Values(p.leases)), owner)
 }
 
 func (p *poolPlugin) add(_ context.Context, r *poolRequest) (*cni.Result, error) {

@@ -32,7 +32,7 @@ func (n *Namespace) attachedState() (State, error) {
 		if err := s.links(); err != nil {
 			return err
 		}
-		s.namespacePrograms(int(n.ns.Fd()))
+		s.namespacePrograms(n.ns.Fd())
 		return errors.Join(s.qdiscs(), s.nextHops(), s.proxies(), s.ipsec(), s.ipsets())
 	})
 	return s.lines, err

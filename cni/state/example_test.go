@@ -3,7 +3,6 @@ package state_test
 import (
 	"context"
 	"fmt"
-	"log"
 	"os"
 
 	"github.com/cnikit/cnikit/cni"
@@ -14,7 +13,7 @@ import (
 func Example() {
 	dir, err := os.MkdirTemp("", "state") // a plugin uses /run/NAME
 	if err != nil {
-		log.Fatal(err)
+		panic(err)
 	}
 	defer os.RemoveAll(dir)
 

@@ -88,7 +88,8 @@ func (l lab) transfer(from, to *cnitest.Namespace, address string) time.Duration
 	var sender net.Conn
 	require.NoError(l, to.Do(func() (err error) { listener, err = net.Listen("tcp4", address+":0"); return err }))
 	defer listener.Close()
-	require.NoError(l, from.Do(func() (err error) { sender, err = net.Dial("tcp4", listener.Addr().String()); return err }))
+	target := listener.Addr().String()
+	require.NoError(l, from.Do(func() (err error) { sender, err = net.Dial("tcp4", target); return err }))
 	defer sender.Close()
 	receiver, err := listener.Accept()
 	require.NoError(l, err)
