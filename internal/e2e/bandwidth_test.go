@@ -4,6 +4,7 @@ import (
 	"io"
 	"net"
 	"net/netip"
+	"regexp"
 	"testing"
 	"time"
 
@@ -41,9 +42,10 @@ func (s *suite) testBandwidth(t *testing.T) {
 		t.Logf("%s: 300 kB at 4 Mbit/s: %v; at 2 Mbit/s: %v", name, in, out)
 		require.Greater(t, in, 450*time.Millisecond) // the least that the buckets allow after their bursts
 		require.Greater(t, out, 900*time.Millisecond)
-		require.Contains(t, look(t, n).network.String(), " ifb ")
+		device := func() string { return regexp.MustCompile(`link \S+ ifb`).FindString(look(t, n).network.String()) }
+		require.NotEmpty(t, device())
 		s.deletePods(t, name)
-		require.NotContains(t, look(t, n).network.String(), " ifb ")
+		await(t, "the device of "+name+" is gone", device)
 	}
 	s.installed(t)
 }
