@@ -45,3 +45,25 @@ func TestBandwidthIsChained(t *testing.T) {
 		h.lists(t, "1.1.0", true)
 	}
 }
+
+// A plugin that the runtime does not find would fail every pod.
+func TestBandwidthThatOtherMeansInstall(t *testing.T) {
+	t.Parallel()
+	const name, warning = "cnikit-bandwidth", "the bandwidth annotations of pods are ignored"
+	h := newHost(t)
+	bin := h.path("opt", "cni", "bin")
+	require.NoError(t, os.Mkdir(h.path("opt"), 0o755))
+	out, err := h.install(t, "-executables", imageDir(t), "-bin-dir", bin)
+	require.NoError(t, err, out)
+	h.publish(t, nodeA())
+	h.startInMounts(t, "mount --bind "+h.path("opt")+
+		" /opt; for d in /etc/containerd /etc/crio; do [ ! -d $d ] || mount -t tmpfs none $d; done", "-bandwidth")
+	h.awaitWarning(t, warning, true)
+	h.shows(t, "cat "+h.conflist(), portmapType, 1)
+	require.NotContains(t, readText(t, h.conflist()), name)
+
+	require.NoError(t, os.Symlink("cnikit-bridge", filepath.Join(bin, name)))
+	h.shows(t, "cat "+h.conflist(), name, 1)
+	h.awaitWarning(t, warning, false)
+	h.lists(t, "1.1.0", true)
+}
