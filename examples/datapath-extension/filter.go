@@ -1,0 +1,193 @@
+package main
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"net/http"
+	"slices"
+	"strings"
+	"sync"
+
+	"github.com/cilium/ebpf"
+
+	"github.com/cnikit/cnikit/datapath"
+	"github.com/cnikit/cnikit/datapath/extension"
+)
+
+// filter is the extension.
+type filter struct {
+	count, drop []uint16
+	dryRun      bool
+	maxPods     uint
+
+	mu      sync.Mutex
+	objects *state            // nil until the host has accepted the code
+	report  *extension.Report // nil before the first one
+	links   []uint32          // the keys of the map of pods at that report
+}
+
+// state has the types that bpf2go has generated.
+type state struct {
+	portsMaps
+	portsVariables
+}
+
+// serve completes a server, and runs it.
+func (f *filter) serve(ctx context.Context, s extension.Server) (err error) {
+	if s.Spec, err = loadPorts(); err != nil {
+		return err
+	}
+	if err := f.adjust(s.Spec); err != nil {
+		return err
+	}
+	s.Object, s.Prepare, s.ConfigureCollection, s.OnReport = _PortsBytes, prepare, f.configure, f.follow
+	return extension.Serve(ctx, s)
+}
+
+// adjust sets the values that cannot change after the load.
+func (f *filter) adjust(spec *ebpf.CollectionSpec) error {
+	if f.maxPods < 1 || f.maxPods > 1<<16 {
+		return fmt.Errorf("-pods=%d: is out of range; use 1 to %d", f.maxPods, 1<<16)
+	}
+	var specs portsSpecs
+	if err := spec.Assign(&specs); err != nil {
+		return err
+	}
+	specs.Pods.MaxEntries = uint32(f.maxPods)
+	return specs.DryRun.Set(f.dryRun)
+}
+
+// prepare hooks the program for the packets to a pod, by its names in the two hosts.
+func prepare(_ context.Context, r *extension.Request) (extension.Answer, error) {
+	answer := extension.Answer{Uniform: true}
+	for _, name := range []string{"to_pod", "cil_to_container"} {
+		if r.Context.Kind == extension.Pod && r.Programs[name] != nil {
+			answer.Hooks = append(answer.Hooks, extension.Hook{Entrypoint: name, Kind: datapath.Pre, Program: "filter"})
+		}
+	}
+	return answer, nil
+}
+
+// configure runs before the first hook of this version. The maps may have the data of an earlier one.
+func (f *filter) configure(_ context.Context, c *ebpf.Collection) error {
+	objects := &state{}
+	if err := c.Assign(objects); err != nil {
+		return err
+	}
+	if err := setPorts(objects.Packets, slices.Concat(f.count, f.drop)); err != nil {
+		return err
+	}
+	if err := setPorts(objects.Dropped, f.drop); err != nil {
+		return err
+	}
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.objects = objects
+	return nil
+}
+
+// setPorts sets the keys of a map. The hooks of an earlier version may use it, so the entries of remaining ports
+// do not change.
+func setPorts(m *ebpf.Map, ports []uint16) error {
+	value := make([]byte, m.ValueSize())
+	for _, port := range ports {
+		if err := m.Update(port, value, ebpf.UpdateNoExist); err != nil && !errors.Is(err, ebpf.ErrKeyExist) {
+			return err
+		}
+	}
+	present, err := keys[uint16](m)
+	for _, port := range present {
+		if !slices.Contains(ports, port) {
+			err = errors.Join(err, m.Delete(port))
+		}
+	}
+	return err
+}
+
+func keys[K cmp.Ordered](m *ebpf.Map) (all []K, err error) {
+	var key K
+	var value []byte
+	entries := m.Iterate()
+	for entries.Next(&key, &value) {
+		all = append(all, key)
+	}
+	slices.Sort(all)
+	return slices.Compact(all), entries.Err()
+}
+
+// follow keeps the report of the host, and deletes the state of the pods that have gone.
+func (f *filter) follow(_ context.Context, r extension.Report) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if f.report = &r; f.objects == nil || r.Partial { // Cilium does not list its pods
+		return
+	}
+	links, err := keys[uint32](f.objects.Pods)
+	for _, link := range links {
+		// The first packet of a new pod may precede the report with its place.
+		if find(r.Places, link) == nil && (find(r.Gone, link) != nil || slices.Contains(f.links, link)) {
+			err = errors.Join(err, f.objects.Pods.Delete(link))
+		}
+	}
+	if f.links = links; err != nil {
+		slog.Warn("the state of former pods stays", "error", err)
+	}
+}
+
+func find(places []extension.Place, link uint32) *extension.Place {
+	if i := slices.IndexFunc(places, func(p extension.Place) bool { return p.Index == int(link) }); i >= 0 {
+		return &places[i]
+	}
+	return nil
+}
+
+// ready returns nil if this version runs wherever it has asked for hooks.
+func (f *filter) ready() error {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if f.report == nil {
+		return errors.New("the host has not reported yet")
+	}
+	return f.report.Err()
+}
+
+func (f *filter) serveReadiness(w http.ResponseWriter, _ *http.Request) {
+	if err := f.ready(); err != nil {
+		http.Error(w, err.Error(), http.StatusServiceUnavailable)
+	}
+}
+
+// counts returns a line for each pod and each port.
+func (f *filter) counts() string {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if f.objects == nil {
+		return ""
+	}
+	var b strings.Builder
+	links, _ := keys[uint32](f.objects.Pods) // the next call reads them again
+	for _, link := range links {
+		if pod := (portsPod{}); f.objects.Pods.Lookup(link, &pod) == nil {
+			fmt.Fprintf(&b, "%s: %d packets, %d dropped\n", f.nameOf(link), pod.Packets, pod.Dropped)
+		}
+	}
+	if n := uint64(0); f.objects.Untracked.Get(&n) == nil && n > 0 {
+		fmt.Fprintf(&b, "further pods: %d packets; raise -pods\n", n)
+	}
+	for _, port := range slices.Concat(f.count, f.drop) {
+		if n := uint64(0); f.objects.Packets.Lookup(port, &n) == nil {
+			fmt.Fprintf(&b, "port %d: %d packets\n", port, n)
+		}
+	}
+	return b.String()
+}
+
+func (f *filter) nameOf(link uint32) string {
+	if p := find(cmp.Or(f.report, &extension.Report{}).Places, link); p != nil && p.Context.PodName != "" {
+		return "pod " + p.Context.PodNamespace + "/" + p.Context.PodName
+	}
+	return fmt.Sprint("link ", link)
+}
