@@ -3,12 +3,13 @@ package nodeagent
 import (
 	"encoding/json"
 	"errors"
+	"fmt"
 	"os"
 	"path/filepath"
 	"strings"
 	"testing"
 
-	"github.com/cilium/ebpf/link"
+	"github.com/cilium/ebpf"
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni"
@@ -115,37 +116,55 @@ func TestHostsExtensions(t *testing.T) {
 	client.reach(t, web.ips[1])
 }
 
-func TestCheckFailsAfterAnEntrypointIsDetached(t *testing.T) {
+func TestEntrypointsAreRepairedOrReported(t *testing.T) {
 	if !long(t) {
 		return
 	}
-	h, root := newHost(t), extensiontest.BPFFS(t)+"/agent"
-	h.publish(t, nodeA())
-	flags := []string{
-		"-extensions=directory", "-extension-dir", h.path("x"), "-extension-link", "-extension-points=pod", "-bpf-dir", root,
-		"-bin-dir", h.path("bin"), "-executables", imageDir(t),
-	}
-	h.start(t, flags...)
-	h.status(t, isReady)
-	require.Eventually(t, func() bool { return h.runtimeStatus(t) == nil }, patience, step)
+	h, bpffs := newHost(t), extensiontest.BPFFS(t)
+	flags := h.guarded(t, bpffs+"/agent", "-extension-points=pod", "-extension-policy=Always")
+	extensiontest.Start(t, h.path("x", "guard", extension.SocketName), (&extensiontest.Extension{
+		Deny: true, Uniform: true, Hooks: []extension.Hook{{Entrypoint: "to_pod", Kind: datapath.Pre}},
+	}).Serve)
+	h.do(t, "ip link set lo up")
+	h.startInMounts(t, "true", flags...)
+	h.awaitPlugins(t)
 	web := h.newPod(t, "web")
 	require.NoError(t, errors.Join(web.add(t), web.check(t)))
+	index := h.index(t, netif.HostName("web", "eth0"))
+	toWeb := func(takeover ebpf.ProgramID) attach.Point {
+		if hasTCX(t) {
+			return attach.TCX{NetNS: h.ns.Path(), Interface: index, Egress: true, Takeover: takeover}
+		}
+		return attach.Clsact{NetNS: h.ns.Path(), Interface: index, Egress: true, Priority: 155, Takeover: takeover}
+	}
+	running := func() ebpf.ProgramID {
+		programs, err := attach.Programs(toWeb(0))
+		require.NoError(t, err)
+		require.Len(t, programs, 1)
+		return programs[0].ID
+	}
+	first := running()
 
-	pins, err := filepath.Glob(root + "/attachments/pod*/links/*")
-	require.NoError(t, err)
-	require.Len(t, pins, 2)
-	l, err := link.LoadPinnedLink(pins[0], nil)
-	require.NoError(t, err)
-	require.NoError(t, errors.Join(l.Detach(), l.Close()))
-	require.ErrorContains(t, web.check(t), attach.ErrGone.Error())
+	for i, damage := range []string{"rm -r %s/agent", "mount -t bpf bpf %s"} {
+		h.inAgent(t, fmt.Sprintf(damage, bpffs))
+		next := h.newPod(t, fmt.Sprint("next", i))
+		require.NoError(t, next.add(t), damage)
+		next.requireCutOff(t, web.ips[0], damage)
+		h.inAgent(t, "timeout 60 sh -c 'until ls "+bpffs+"/agent/attachments/pod*web*/*-active; do sleep 0.2; done'")
+		require.Equal(t, first, running(), damage)
+		require.NoError(t, errors.Join(web.check(t), next.ns.Remove())) // it ends without a DEL
+	}
+	h.serves(t, "/metrics", `cnikit_extension_attachments{state="ready"} 1`, "cnikit_extension_attachments_broken 0")
+	require.NotContains(t, h.log(), "cannot repair")
 
-	extensiontest.Start(t, h.path("x", "guard", extension.SocketName), new(extensiontest.Extension).Serve)
-	place := h.hooked(t, extension.Attached, 2, "pod/web/eth0")["pod/web/eth0"]
-	require.ErrorContains(t, web.check(t), attach.ErrGone.Error(), "the new generation does not have the point")
-	require.Equal(t, extension.Degraded, place.State)
+	other := foreign(t, toWeb(first))
+	h.awaitWarning(t, "the agent cannot repair the entrypoints of pod/web/eth0", true)
+	h.awaitWarning(t, fmt.Sprintf("detach the program %d with the tool", running()), true)
+	h.serves(t, "/metrics", "cnikit_extension_attachments_broken 1")
+	require.ErrorContains(t, web.check(t), attach.ErrTaken.Error())
 
-	h.end(t)
-	h.start(t, flags...)
-	h.hooked(t, extension.Attached, 3, "pod/web/eth0")
-	require.Eventually(t, func() bool { return web.check(t) == nil }, patience, step)
+	require.NoError(t, other.Close())
+	h.awaitWarning(t, "-extensions", false)
+	require.Equal(t, first, running())
+	require.NoError(t, web.check(t))
 }

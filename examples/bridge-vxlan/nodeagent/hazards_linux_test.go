@@ -15,6 +15,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/chain"
+	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/datapath"
 	"github.com/cnikit/cnikit/datapath/attach"
 	"github.com/cnikit/cnikit/datapath/extension"
@@ -196,4 +197,23 @@ func TestAdviceIsForOperators(t *testing.T) {
 	require.NotContains(t, h.log(), "Takeover")
 	require.NoError(t, other.Close())
 	h.awaitWarning(t, "detach the program", false)
+}
+
+func TestLimitForMaps(t *testing.T) {
+	if !long(t) {
+		return
+	}
+	h := newHost(t)
+	flags := h.guarded(t, extensiontest.BPFFS(t)+"/agent", "-extension-points=pod", "-extension-policy=Always")
+	example := h.logged(t, cnitest.Build(t, "github.com/cnikit/cnikit/examples/datapath-extension"),
+		"-socket", h.path("x", "ports", extension.SocketName), "-pods=65536")
+	h.launch(t, example)
+	require.Eventually(t, func() bool { return exists(h.path("x", "ports", extension.SocketName)) }, patience, step)
+	h.start(t, append(flags, "-extension-map-mib=1")...)
+	h.awaitPlugins(t)
+	web := h.newPod(t, "web")
+	require.ErrorContains(t, web.add(t), "the limit is 1048576: make the maps smaller, or raise -extension-map-mib")
+	h.end(t)
+	h.start(t, append(flags, "-extension-map-mib=8")...)
+	require.Eventually(t, func() bool { return web.add(t) == nil }, patience, 10*step)
 }

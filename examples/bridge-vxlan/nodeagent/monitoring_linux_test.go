@@ -48,6 +48,8 @@ func TestRulesAndDashboard(t *testing.T) {
 	}
 	promtool := cnitest.Tool(t, "promtool")
 	healthy, damaged := scrapeHealthyAndDamaged(t)
+	// This agent does not need eBPF. TestEntrypointsAreRepairedOrReported scrapes the value from one that has lost hooks.
+	damaged = strings.Replace(damaged, "attachments_broken 0", "attachments_broken 1", 1)
 	rules, err := filepath.Abs("../deploy/monitoring/rules.yaml")
 	require.NoError(t, err)
 	quiet, firing := []promtoolKeys{{"expr": "ALERTS", "eval_time": "1h"}}, []promtoolKeys{}

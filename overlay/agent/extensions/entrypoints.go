@@ -128,13 +128,15 @@ func (x *Host) podRemoved(ctx context.Context, pod server.Attachment) error {
 	return host.Detach(ctx, placeOf(pod))
 }
 
-// followPods attaches the pods that the host lacks, and removes the pins of pods that have ended without the host.
+// followPods attaches the pods that the host lacks, and removes the pins of pods that have ended without the host
+// or without a DEL.
 func (x *Host) followPods(ctx context.Context, host *extension.Host) error {
 	for {
 		asked := map[string]bool{}
 		for _, a := range host.Status().Attachments {
 			asked[a.Name] = a.State != extension.Recovered
-			if _, known := x.pods.Load(a.Name); !known && !asked[a.Name] && podGone(ctx, host, a.Name) {
+			_, known := x.pods.Load(a.Name)
+			if (!known && !asked[a.Name] || podEnded(a)) && podGone(ctx, host, a.Name) {
 				_ = host.Detach(ctx, a.Name) // the next round repeats it
 			}
 		}
@@ -152,6 +154,15 @@ func (x *Host) followPods(ctx context.Context, host *extension.Host) error {
 	}
 }
 
+// podEnded reports whether a place has lost its points because it is a pod whose link does not exist.
+func podEnded(a extension.AttachmentStatus) bool {
+	if a.Context.Kind != extension.Pod || !errors.Is(a.Lost, attach.ErrGone) {
+		return false
+	}
+	_, err := nodehost.Link(a.Context.Interface)
+	return errors.Is(err, netif.ErrNotFound)
+}
+
 // podGone reports whether a place is a pod that has lost all its entrypoints with its link.
 func podGone(ctx context.Context, host *extension.Host, name string) bool {
 	if !strings.HasPrefix(name, "pod/") {
@@ -162,8 +173,8 @@ func podGone(ctx context.Context, host *extension.Host, name string) bool {
 		!slices.ContainsFunc(s.Points, func(p attach.PointStatus) bool { return !errors.Is(p.Err, attach.ErrGone) })
 }
 
-// podCheck fails unless each entrypoint of the pod is attached. After another tool has detached one, the next
-// generation does not have its point. A pod that was allowed to start without entrypoints passes.
+// podCheck fails unless each entrypoint of the pod is attached. The generation lacks a point that the host could not
+// repair. A pod that was allowed to start without entrypoints passes.
 func (x *Host) podCheck(ctx context.Context, pod server.Attachment) error {
 	if !slices.Contains(x.kinds(), extension.Pod) {
 		return nil

@@ -21,14 +21,14 @@ import (
 	"github.com/cnikit/cnikit/overlay/agent/internal/text"
 )
 
-// followHazards looks for the reasons why hooks do not run although all entrypoints are attached.
+// followHazards looks for the reasons why hooks do not run although their last load has succeeded.
 func (x *Host) followHazards(ctx context.Context, host *extension.Host) error {
 	defer x.hazards.Store(nil)
 	idle := idleness{}
 	for again := time.Tick(status.QuickRetry); ; {
 		s := host.Status()
 		found := text.Causes(append(idle.faults(s, x.places(), time.Now()),
-			x.overtaken(s), x.ownCgroup(), x.bandwidthConflict(x.node.Conflist()))...)
+			x.lost(s), x.overtaken(s), x.ownCgroup(), x.bandwidthConflict(x.node.Conflist()))...)
 		if before := x.hazards.Swap(&found); before == nil || !slices.Equal(*before, found) {
 			x.node.Refresh()
 		}
@@ -45,13 +45,20 @@ func hasHooks(u extension.Use) bool {
 	return u.State == extension.Attached || u.State == extension.Cached
 }
 
-func requiredNames(s extension.Status) (names []string) {
-	for _, e := range s.Extensions {
-		if e.Policy == extension.Always {
-			names = append(names, e.Name)
-		}
+// lost reports the first place that the host cannot repair. A pod whose link is gone does not need hooks.
+func (x *Host) lost(s extension.Status) error {
+	places := slices.DeleteFunc(slices.Clone(s.Attachments), func(a extension.AttachmentStatus) bool {
+		return a.Lost == nil || podEnded(a)
+	})
+	if len(places) == 0 {
+		return nil
 	}
-	return names
+	name := displayName(places[0])
+	if len(places) > 1 {
+		name += fmt.Sprintf(" and of %d more places", len(places)-1)
+	}
+	return x.adviser.error(fmt.Errorf("-extensions: the agent cannot repair the entrypoints of %s, and tries again: %s",
+		name, text.Causes(places[0].Lost)[0]))
 }
 
 // idleness has the time since which each required extension has answered without hooks everywhere.
@@ -66,8 +73,9 @@ func (idle idleness) faults(s extension.Status, places []extension.Kind, now tim
 	clear(idle)
 	hasPods := slices.ContainsFunc(s.Attachments,
 		func(a extension.AttachmentStatus) bool { return a.Context.Kind == extension.Pod })
-	for _, name := range requiredNames(s) {
-		if !unusedEverywhere(s, name) {
+	for _, e := range s.Extensions {
+		name := e.Name
+		if !e.Idle {
 			continue
 		}
 		idle[name] = cmp.Or(before[name], now)
@@ -83,17 +91,15 @@ func (idle idleness) faults(s extension.Status, places []extension.Kind, now tim
 	return faults
 }
 
-func unusedEverywhere(s extension.Status, name string) bool {
-	return len(s.Attachments) > 0 && !slices.ContainsFunc(s.Attachments, func(a extension.AttachmentStatus) bool {
-		return !slices.ContainsFunc(a.Extensions,
-			func(u extension.Use) bool { return u.Name == name && u.State == extension.Unused })
-	})
-}
-
 // overtaken reports a foreign program that can skip the hooks of a required extension. The agent does not move to the
 // front again by itself, because the other tool may do the same.
 func (x *Host) overtaken(s extension.Status) error {
-	required := requiredNames(s)
+	var required []string
+	for _, e := range s.Extensions {
+		if e.Policy == extension.Always {
+			required = append(required, e.Name)
+		}
+	}
 	for _, a := range s.Attachments {
 		points, _ := x.attached.Load(a.Name)
 		if points == nil || !slices.ContainsFunc(a.Extensions,
@@ -144,5 +150,5 @@ func (x *Host) bandwidthConflict(conflist []byte) error {
 		return nil
 	}
 	return errors.New("-extension-points: before Linux 6.6 the hooks of pods exclude the plugin bandwidth, so pods with " +
-		"a limit for egress do not start; upgrade the kernel, or remove pod from -extension-points")
+		"a limit for egress do not start; use the plugin cnikit-bandwidth, or remove pod from -extension-points")
 }

@@ -70,8 +70,8 @@ func (x *Host) warnings() []string {
 				errs, named[u.Name] = append(errs, u.Err), true
 			}
 		}
-		if a.Err != nil && !errors.As(a.Err, new(*extension.Error)) && !named[""] {
-			errs, named[""] = append(errs, fmt.Errorf("entrypoints of %s: %w", a.Name, a.Err)), true
+		if a.State == extension.Waiting && a.Err != nil && !errors.As(a.Err, new(*extension.Error)) && !named[""] {
+			errs, named[""] = append(errs, fmt.Errorf("entrypoints of %s: %w", displayName(a), a.Err)), true
 		}
 	}
 	lines := text.Causes(errs...)
@@ -104,6 +104,14 @@ func (x *Host) details() any {
 }
 
 func podName(c extension.Context) string { return strings.Trim(c.PodNamespace+"/"+c.PodName, "/") }
+
+// displayName has the name of a pod in place of the ID of its container, if the runtime has sent it.
+func displayName(a extension.AttachmentStatus) string {
+	if name := podName(a.Context); name != "" {
+		return "pod/" + name
+	}
+	return a.Name
+}
 
 // tables lists the extensions, and the hooks of each place with the counts of the kernel.
 func (x *Host) tables() []agent.Table {
@@ -146,10 +154,7 @@ func hookTable(s extension.Status, loaded []attach.Status) agent.Table {
 		kernel[l.Name] = l
 	}
 	for _, a := range s.Attachments {
-		place, l := []string{a.Name, a.Context.Interface, string(a.State)}, kernel[a.Name]
-		if name := podName(a.Context); name != "" {
-			place[0] = "pod/" + name
-		}
+		place, l := []string{displayName(a), a.Context.Interface, string(a.State)}, kernel[a.Name]
 		if len(l.Hooks) == 0 {
 			t.Rows = append(t.Rows, place)
 		}

@@ -44,8 +44,8 @@ func TestAdviceKeepsTheCause(t *testing.T) {
 
 func TestIdleExtensionOnANodeWithoutPods(t *testing.T) {
 	s := extension.Status{
-		Extensions:  []extension.Health{{Extension: extension.Extension{Name: "x", Policy: extension.Always}}},
-		Attachments: []extension.AttachmentStatus{{Extensions: []extension.Use{{Name: "x", State: extension.Unused}}}},
+		Extensions:  []extension.Health{{Extension: extension.Extension{Name: "x"}, Idle: true}},
+		Attachments: []extension.AttachmentStatus{{Name: "device"}},
 	}
 	idle, now, withPods := idleness{}, time.Now(), []extension.Kind{extension.Pod, extension.Device}
 	assert.Len(t, idle.faults(s, withPods, now), 1)

@@ -66,6 +66,13 @@ groups:
         annotations:
           summary: Pings to other nodes fail for {{ $value }} agents.
           description: A node is down, or a firewall drops the tunnel. Run cnikit-agent status for the nodes.
+      - alert: CnikitHooksLost
+        expr: cnikit_extension_attachments_broken > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: The agent at {{ $labels.instance }} cannot repair the eBPF hooks of {{ $value }} places.
+          description: Packets may pass without required hooks. Run cnikit-agent status there for the cause and the way out.
       - alert: CnikitHostNeedsAttention
         expr: cnikit_agent_warnings > 0
         for: 15m
