@@ -41,7 +41,8 @@ type release struct {
 	Variant, Program string
 	Entries          uint32
 	Hooks            []extension.Hook // default: one before the entrypoint
-	Single           bool             // the answer is not uniform
+	Drop             bool
+	Single           bool // the answer is not uniform
 	Migrate          map[string]func(ctx context.Context, from, to *ebpf.Map) error
 }
 
@@ -63,6 +64,9 @@ func (r *rig) run(name string, v release) *process {
 	p, object := &process{}, compile(r.t, "state.c", strings.Fields(v.Variant)...)
 	spec := must(ebpf.LoadCollectionSpecFromReader(bytes.NewReader(object)))(r.t)
 	spec.Maps["flows"].MaxEntries = max(v.Entries, 2)
+	if v.Drop {
+		require.NoError(r.t, spec.Variables["verdict"].Set(int32(drop)))
+	}
 	if v.Hooks = slices.Clone(v.Hooks); v.Hooks == nil {
 		v.Hooks = []extension.Hook{{Entrypoint: entry, Kind: datapath.Pre}}
 	}
@@ -218,6 +222,18 @@ func TestBothMapsOutliveTheLastPod(t *testing.T) {
 	require.Equal(t, [2]uint64{1, 2}, p.flow(t, 1))
 }
 
+func TestGuestPinDirIsRestored(t *testing.T) {
+	testenv.InGuest(t)
+	r, p := counting(t)
+	dir := r.options.Root + "-meter"
+	require.NoError(t, os.RemoveAll(dir))
+	r.eventually(func() bool { _, err := os.Stat(dir + "/cnikit-record"); return err == nil })
+	p.stop()
+	p = r.run("meter", release{})
+	require.NoError(t, r.outcome(p))
+	require.Equal(t, [2]uint64{7, 7000}, p.flow(t, 0))
+}
+
 func TestBothSpecAndKconfig(t *testing.T) {
 	t.Parallel()
 	r, object := newRig(t, extension.Options{}), compile(t, "state.c")
@@ -239,7 +255,7 @@ func TestBothSpecAndKconfig(t *testing.T) {
 	s.Socket, s.Object, s.Spec.Maps["flows"].KeySize = r.socket("e"), object, 8
 	require.ErrorContains(t, extension.Serve(t.Context(), s), `map "flows" of Spec differs from Object`)
 
-	r.run("e", release{Program: "version"})
+	r.run("e", release{Variant: more, Program: "version"})
 	require.NoError(t, r.attach("a"))
 	require.Equal(t, "ready, e attached", r.summary("a"))
 	require.GreaterOrEqual(t, r.verdict("a"), 6)

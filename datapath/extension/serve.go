@@ -128,6 +128,7 @@ func (s *service) run(ctx context.Context) (err error) {
 	var running sync.WaitGroup
 	reporting, stopReports := context.WithCancel(ctx)
 	running.Go(func() { s.followReports(reporting) })
+	running.Go(func() { s.watchPinDir(reporting) })
 	defer func() {
 		server.Stop()
 		stopReports()

@@ -37,8 +37,10 @@ SEC("tc") int count(struct __sk_buff *skb) {
 
 SEC("tc") int unsafe(struct __sk_buff *skb) { return *(int *)(long)skb->data; }
 
+#ifdef MORE
 extern int LINUX_KERNEL_VERSION __attribute__((section(".kconfig")));
 
 SEC("tc") int version(struct __sk_buff *skb) { return LINUX_KERNEL_VERSION >> 16; }
+#endif
 
 char _license[] SEC("license") = "GPL";

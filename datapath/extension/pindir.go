@@ -1,0 +1,170 @@
+package extension
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"strings"
+
+	"github.com/cilium/ebpf"
+
+	"github.com/cnikit/cnikit/datapath/internal/mapstate"
+)
+
+// pinRecord describes the pins in Server.PinDir. It changes in one step.
+type pinRecord struct {
+	Code, Token string
+	Maps        map[string]pinnedMap
+}
+
+type pinnedMap struct {
+	File string
+	mapstate.Definition
+}
+
+const (
+	pinPrefix     = "cnikit-map-"
+	pinRecordFile = "cnikit-record"
+)
+
+// readPins opens the maps of the previous process.
+func (s *service) readPins() (record pinRecord, old map[string]mapstate.Old, err error) {
+	old = map[string]mapstate.Old{}
+	if s.server.PinDir == "" {
+		return record, old, nil
+	}
+	if err := os.MkdirAll(s.server.PinDir, 0o700); err != nil {
+		return record, old, err
+	}
+	if err := readRecord(filepath.Join(s.server.PinDir, pinRecordFile), &record); err != nil &&
+		!errors.Is(err, fs.ErrNotExist) {
+		return record, old, err
+	}
+	recorded := map[string]string{}
+	for name, pinned := range record.Maps {
+		recorded[pinned.File] = name
+	}
+	files, err := os.ReadDir(s.server.PinDir)
+	for _, file := range files {
+		if !strings.HasPrefix(file.Name(), pinPrefix) {
+			continue
+		}
+		m, err := ebpf.LoadPinnedMap(filepath.Join(s.server.PinDir, file.Name()), nil)
+		if err != nil {
+			return record, old, err
+		}
+		o, name := mapstate.Old{Map: m}, recorded[file.Name()]
+		if name != "" {
+			o.Definition = record.Maps[name].Definition
+		} else if name, o.Definition = s.nameOfPin(file.Name(), m), mapstate.Observe(m); old[name].Map != nil {
+			_ = m.Close() // of a process that ended before it had replaced the record
+			continue
+		}
+		_ = old[name].Map.Close()
+		old[name] = o
+	}
+	return record, old, err
+}
+
+// nameOfPin identifies a map that an earlier version of this package has pinned without a record: by the digest of its
+// definition, or else by the part of its name that the kernel keeps.
+func (s *service) nameOfPin(file string, m *ebpf.Map) string {
+	const kernelName = 15
+	info, _ := m.Info()
+	found := file
+	for _, name := range sortedKeys(s.object.state) {
+		own := pinPrefix + s.object.state[name]
+		if own == file {
+			return name
+		}
+		if _, err := os.Lstat(filepath.Join(s.server.PinDir, own)); err != nil && info != nil &&
+			info.Name == name[:min(len(name), kernelName)] {
+			found = name
+		}
+	}
+	return found
+}
+
+func (s *service) storeOwnMaps(own *ownMaps) error {
+	if s.server.PinDir == "" || own.stored {
+		return nil
+	}
+	return s.writePinDir(own)
+}
+
+// writePinDir pins the maps, replaces the record, and then removes the other pins. The hooks of an earlier version
+// hold their maps as long as they run.
+func (s *service) writePinDir(own *ownMaps) error {
+	dir := s.server.PinDir
+	record, used := pinRecord{Code: s.code, Token: own.token, Maps: map[string]pinnedMap{}}, map[string]bool{}
+	ids, err := mapIDs(own.maps)
+	for name, id := range ids {
+		file := pinPrefix + s.object.state[name] // as earlier versions of this package expect it
+		if present := pinnedID(filepath.Join(dir, file)); present != 0 && present != id {
+			file = fmt.Sprint(file, "-", id)
+		}
+		if failed := pin(own.maps[name], filepath.Join(dir, file)); !errors.Is(failed, fs.ErrExist) {
+			err = errors.Join(err, failed)
+		}
+		record.Maps[name], used[file] = pinnedMap{file, s.object.definitions[name]}, true
+	}
+	next := filepath.Join(dir, pinRecordFile+"-next")
+	if err == nil {
+		_ = os.Remove(next)
+		if err = writeRecord(next, record); err == nil {
+			err = os.Rename(next, filepath.Join(dir, pinRecordFile))
+		}
+	}
+	if err != nil {
+		return fmt.Errorf("write PinDir: %w", err)
+	}
+	own.stored = true
+	files, _ := os.ReadDir(dir)
+	for _, file := range files {
+		if strings.HasPrefix(file.Name(), pinPrefix) && !used[file.Name()] {
+			_ = os.Remove(filepath.Join(dir, file.Name()))
+		}
+	}
+	return nil
+}
+
+// watchPinDir pins the maps again after their pins were removed, or covered by another bpffs.
+func (s *service) watchPinDir(ctx context.Context) {
+	for failed := false; s.server.PinDir != "" && sleep(ctx, 4*pollInterval); {
+		err := s.restorePinDir()
+		if err != nil && !failed {
+			s.log.Warn("the next process will start with new maps", "error", err)
+		}
+		failed = err != nil
+	}
+}
+
+func (s *service) restorePinDir() error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	own := s.own
+	if own == nil || !own.stored || len(own.maps) == 0 {
+		return nil
+	}
+	if _, err := os.Lstat(filepath.Join(s.server.PinDir, pinRecordFile)); !errors.Is(err, fs.ErrNotExist) {
+		return err
+	}
+	if err := os.MkdirAll(s.server.PinDir, 0o700); err != nil {
+		return err
+	}
+	return s.writePinDir(own)
+}
+
+// pinnedID returns 0 if the path is not a pinned map.
+func pinnedID(path string) ebpf.MapID {
+	m, err := ebpf.LoadPinnedMap(path, nil)
+	if err != nil {
+		return 0
+	}
+	defer func() { _ = m.Close() }()
+	ids, _ := mapIDs(map[string]*ebpf.Map{path: m})
+	return ids[path]
+}

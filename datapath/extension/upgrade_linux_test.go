@@ -1,0 +1,133 @@
+package extension_test
+
+import (
+	"bytes"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"sync"
+	"testing"
+
+	"github.com/cilium/ebpf"
+	"github.com/cilium/ebpf/link"
+	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/datapath"
+	"github.com/cnikit/cnikit/datapath/attach"
+	"github.com/cnikit/cnikit/datapath/extension"
+	"github.com/cnikit/cnikit/internal/testenv"
+)
+
+const guestReleased = "/released"
+
+// buildReleased returns testdata/released, built in the tree of the commit 515930f15a.
+var buildReleased = sync.OnceValues(func() ([]byte, error) {
+	const script = `dir=$(mktemp -d); trap 'rm -rf "$dir"' EXIT
+		git -C ../.. archive 515930f15a | tar -xC "$dir"; cp -r testdata/released "$dir"; cd "$dir"
+		CGO_ENABLED=0 go build -buildvcs=false -ldflags='-s -w' -o program ./released; cat program`
+	var messages strings.Builder
+	cmd := exec.Command("sh", "-ec", script)
+	cmd.Stderr = &messages
+	program, err := cmd.Output()
+	if err != nil {
+		err = fmt.Errorf("%w: the test needs a clone with the whole history (git fetch --unshallow)\n%s", err, &messages)
+	}
+	return program, err
+})
+
+// The release attaches an extension through a host, and a hook through package attach. This version takes both over,
+// the release returns, and this version changes the maps. No packet passes a hook meanwhile.
+func TestBothPinsOfTheReleaseAreTakenOver(t *testing.T) {
+	testenv.Since(t, 6, 6, "TCX")
+	program, objectFile := guestReleased, filepath.Join(t.TempDir(), "object")
+	if !inGuest() {
+		testenv.Long(t)
+		program = objectFile + "-released"
+		require.NoError(t, os.WriteFile(program, must(buildReleased())(t), 0o700)) // before other tests fork
+	}
+	t.Parallel()
+	require.NoError(t, os.WriteFile(objectFile, compile(t, "state.c"), 0o600))
+	r, hosted, own := newRig(t, extension.Options{}), newNamespace(t), newNamespace(t)
+	runReleased := func(want string) {
+		r.stop()
+		out, err := exec.CommandContext(t.Context(), program,
+			objectFile, r.options.Root, r.socket("meter"), fmt.Sprint(r.link), hosted.Path(), own.Path()).CombinedOutput()
+		require.NoError(t, err, "%s", out)
+		require.Equal(t, want, string(out))
+	}
+	runReleased("1 1")
+	streams := []*traffic{startTraffic(t, hosted), startTraffic(t, own)}
+	links := func() (ids []link.ID) {
+		for _, dir := range []string{"/attachments", "-own"} {
+			l := must(link.LoadPinnedLink(must(filepath.Glob(r.options.Root + dir + "/a/links/*"))(t)[0], nil))(t)
+			ids = append(ids, must(l.Info())(t).ID)
+			require.NoError(t, l.Close())
+		}
+		return ids
+	}
+	linksBefore := links()
+	r.register(extension.Extension{Name: "meter", Policy: extension.Always})
+
+	// takeOver checks the counts of the release, and that the variable has not lost the runs of the hooks.
+	var runs uint64
+	takeOver := func(v release, names []string, want uint64) {
+		v.Drop = true
+		p := r.run("meter", v)
+		r.start()
+		require.NoError(t, r.Attach(t.Context(), guarded(hosted.Path())))
+		require.NoError(t, r.outcome(p))
+		require.Equal(t, want, p.flow(t, 1)[1])
+		require.GreaterOrEqual(t, p.runs(t), runs)
+		r.eventually(func() bool { return p.runs(t) > runs+10 })
+		runs = p.runs(t)
+		p.stop()
+
+		a := must(attach.Open(t.Context(), r.options.Root+"-own", "a"))(t)
+		defer a.Close()
+		var runsBefore, runsAfter uint64
+		variable := ownPlan(t, release{}, "count").Variables(entry, "acme.io", "count")["runs"]
+		r.eventually(func() bool {
+			return a.Active().Collection.Variables[variable].Get(&runsBefore) == nil && runsBefore > 0
+		})
+		_, err := a.Apply(ownPlan(t, release{Variant: swapped}, names...), nil)
+		require.ErrorIs(t, err, ebpf.ErrMapIncompatible, "the layout comes from the kernel")
+		plan := ownPlan(t, v, names...)
+		c := must(a.Apply(plan, nil))(t).Collection
+		var value [2]uint64
+		require.NoError(t, c.Maps[plan.Maps(entry, "acme.io", "count")["flows"]].Lookup(uint32(1), &value))
+		require.NoError(t, c.Variables[plan.Variables(entry, "acme.io", "count")["runs"]].Get(&runsAfter))
+		require.Equal(t, want, value[1])
+		require.GreaterOrEqual(t, runsAfter, runsBefore)
+	}
+	takeOver(release{Entries: 8}, []string{"count"}, 1)
+	runReleased("2 2")
+
+	refused := r.run("meter", release{Variant: swapped, Entries: 8})
+	r.start()
+	require.NoError(t, r.Attach(t.Context(), guarded(hosted.Path())))
+	require.ErrorContains(t, r.outcome(refused), "values have changed")
+	r.stop()
+	takeOver(release{Variant: more, Entries: 16}, []string{"added", "count"}, 2)
+
+	require.Equal(t, linksBefore, links())
+	for _, s := range streams {
+		require.NotZero(t, s.sent.Load())
+		require.Zero(t, s.received.Load())
+	}
+}
+
+// ownPlan returns a plan with hooks of one object that drops all packets.
+func ownPlan(t *testing.T, v release, names ...string) *datapath.Plan {
+	code := must(ebpf.LoadCollectionSpecFromReader(bytes.NewReader(compile(t, "state.c", strings.Fields(v.Variant)...))))(t)
+	code.Maps["flows"].MaxEntries = max(v.Entries, 8)
+	require.NoError(t, code.Variables["verdict"].Set(int32(drop)))
+	var hooks []datapath.Hook
+	for _, name := range names {
+		hooks = append(hooks, datapath.Hook{
+			Owner: "acme.io", Name: name, Entrypoint: entry, Kind: datapath.Pre, Collection: code, Program: "count",
+		})
+	}
+	return must(datapath.NewPlan(pod("").Spec, hooks, datapath.Options{}))(t)
+}
