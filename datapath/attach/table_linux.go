@@ -125,8 +125,8 @@ func (t *table) copyTo(g *Generation, key string, old manifest) error {
 	return nil
 }
 
-// initialEntries returns the present entries that the old map had after its load; the new map has its own. The manifests
-// of earlier versions do not have them, so there the new map shows which entries belong to the code.
+// initialEntries returns the present entries that the old map had after its load; the new map has its own. The
+// manifests of earlier versions do not have them, so there the new map shows which entries belong to the code.
 func (t *table) initialEntries(present, next tableEntries, old manifest) tableEntries {
 	initial := maps.Clone(present)
 	maps.DeleteFunc(initial, func(k string, id uint32) bool {

@@ -95,6 +95,7 @@ func (h *Host) Detach(ctx context.Context, name string) error {
 			return err
 		}
 		err := a.kernel.Detach()
+		a.pins.close()
 		if a.holdPins(); err != nil {
 			return err
 		}

@@ -146,7 +146,11 @@ func (a *attachment) open(ctx context.Context) error {
 	if err := a.host.restoreRoot(ctx, false); err != nil {
 		return err
 	}
-	return a.openKernel(ctx)
+	if err := a.openKernel(ctx); err != nil {
+		return err
+	}
+	a.holdPins()
+	return nil
 }
 
 func (a *attachment) openKernel(ctx context.Context) error {
@@ -156,7 +160,6 @@ func (a *attachment) openKernel(ctx context.Context) error {
 	}
 	a.kernel = kernel
 	a.dir, _ = os.Stat(a.path()) // without it, the next check opens the directory again
-	a.holdPins()
 	return nil
 }
 

@@ -27,6 +27,9 @@
 //  2. Instrument: each extension loads its programs for the slots of the loaded collection, and pins them. If the host
 //     links the extension's object instead, the extension gets the maps of the object.
 //
+// The extension then gets a [Report] with the outcome. Its maps keep their data through restarts and upgrades:
+// a version that would misread or lose data is refused, unless it has [Server.Migrate].
+//
 // An extension that is down or fails keeps its earlier hooks. If it does not have any, its [Policy] applies.
 // Either process may be killed at any time.
 //

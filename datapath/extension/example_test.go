@@ -36,6 +36,16 @@ func ExampleServe() {
 	fmt.Println(err)
 }
 
+func ExampleReport_Err() {
+	// Server.OnReport gets such a report after an upgrade that the host has refused.
+	report := extension.Report{Places: []extension.Place{
+		{Name: "overlay", State: extension.Unused},
+		{Name: "web-0", State: extension.Cached, Err: errors.New("the hook is refused by the verifier")},
+	}}
+	fmt.Println(report.Err())
+	// Output: refused at "web-0": the hook is refused by the verifier
+}
+
 func ExampleHost() {
 	ctx, spec, index := context.Background(), &ebpf.CollectionSpec{}, 7
 	host, err := extension.NewHost(extension.Options{

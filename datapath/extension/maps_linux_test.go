@@ -264,7 +264,8 @@ func TestBothSpecAndKconfig(t *testing.T) {
 func TestPartialReportUnderCiliumsProtocol(t *testing.T) {
 	t.Parallel()
 	s, reports := server(object(t), "missing"), make(chan extension.Report, 1)
-	s.Socket, s.OnReport = filepath.Join(t.TempDir(), "socket"), func(_ context.Context, r extension.Report) { reports <- r }
+	s.Socket = filepath.Join(t.TempDir(), "socket")
+	s.OnReport = func(_ context.Context, r extension.Report) { reports <- r }
 	extensiontest.Start(t, s.Socket, func(ctx context.Context, _ string) error { return extension.Serve(ctx, s) })
 	conn := must(grpc.NewClient("unix://"+s.Socket, grpc.WithTransportCredentials(insecure.NewCredentials())))(t)
 	defer conn.Close()

@@ -85,6 +85,9 @@ func (h *heldPins) restore() (restored bool, err error) {
 
 // count returns the number of files that match a pattern.
 func (h *heldPins) count(pattern string) (n int) {
+	if h == nil {
+		return 0
+	}
 	for _, f := range h.files {
 		if matches, _ := path.Match(pattern, f.name); matches {
 			n++

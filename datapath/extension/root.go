@@ -51,7 +51,8 @@ func (r *root) makeDirs() error {
 	if err != nil {
 		return err
 	}
-	return errors.Join(makeDir(filepath.Join(r.path, operationsDir), 0o711), makeDir(filepath.Join(r.path, cacheDir), 0o700))
+	return errors.Join(makeDir(filepath.Join(r.path, operationsDir), 0o711),
+		makeDir(filepath.Join(r.path, cacheDir), 0o700))
 }
 
 func (r *root) locked() bool {

@@ -120,7 +120,8 @@ func TestBothPinsOfTheReleaseAreTakenOver(t *testing.T) {
 
 // ownPlan returns a plan with hooks of one object that drops all packets.
 func ownPlan(t *testing.T, v release, names ...string) *datapath.Plan {
-	code := must(ebpf.LoadCollectionSpecFromReader(bytes.NewReader(compile(t, "state.c", strings.Fields(v.Variant)...))))(t)
+	object := compile(t, "state.c", strings.Fields(v.Variant)...)
+	code := must(ebpf.LoadCollectionSpecFromReader(bytes.NewReader(object)))(t)
 	code.Maps["flows"].MaxEntries = max(v.Entries, 8)
 	require.NoError(t, code.Variables["verdict"].Set(int32(drop)))
 	var hooks []datapath.Hook

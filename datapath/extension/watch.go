@@ -61,9 +61,7 @@ func (a *attachment) check(ctx context.Context) {
 // holdPins follows each change of the directory.
 func (a *attachment) holdPins() {
 	pins, err := holdPins(a.path())
-	if g := a.active(); err == nil && g != nil && (pins.count("*-active/manifest") != 1 ||
-		pins.count("*-active/programs/*") != len(g.Collection.Programs) ||
-		pins.count("*-active/maps/*") != len(g.Collection.Maps)) {
+	if err == nil && !a.complete(pins) {
 		pins.close()
 		pins, err = nil, fs.ErrNotExist
 	}
@@ -71,6 +69,16 @@ func (a *attachment) holdPins() {
 		a.pins.close()
 		a.pins = pins
 	}
+}
+
+// complete reports whether the pins have the active generation. Only Detach leaves an attachment without one.
+func (a *attachment) complete(pins *heldPins) bool {
+	g := a.active()
+	if g == nil {
+		return a.pins.count("*-active") == 0
+	}
+	return pins.count("*-active/manifest") == 1 && pins.count("*-active/programs/*") == len(g.Collection.Programs) &&
+		pins.count("*-active/maps/*") == len(g.Collection.Maps)
 }
 
 // restorePins precedes each change of the directory.
@@ -87,7 +95,7 @@ func (a *attachment) restorePins(ctx context.Context) error {
 
 func (a *attachment) restoreDir(ctx context.Context) (restored bool, err error) {
 	if dir, _ := os.Stat(a.path()); os.SameFile(dir, a.dir) && !a.damaged {
-		if a.pins == nil {
+		if a.pins == nil { // they could not be read
 			a.holdPins()
 		}
 		return a.pins.restore()
@@ -103,6 +111,16 @@ func (a *attachment) restoreDir(ctx context.Context) (restored bool, err error) 
 	_ = a.kernel.Close() // its lock is on the old directory
 	if err := a.openKernel(ctx); err != nil {
 		return false, err
+	}
+	if a.pins.count("*-*") > a.pins.count("*-active") { // Open has removed the other generations
+		a.holdPins()
+	} else if again, err := a.pins.restore(); again || err != nil {
+		a.damaged = true
+	} else {
+		a.damaged = false
+	}
+	if a.damaged {
+		return false, errors.New("the pins are removed while the host restores them")
 	}
 	a.repairPoints() // before a reload, which fails at a program that is not from these pins
 	return true, nil

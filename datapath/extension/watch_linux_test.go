@@ -1,9 +1,11 @@
 package extension_test
 
 import (
+	"context"
 	"errors"
 	"os"
 	"path/filepath"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -55,10 +57,47 @@ func TestBothPinsAreRestored(t *testing.T) {
 	require.Zero(t, traffic.received.Load())
 
 	require.NoError(t, unix.Mount("tmpfs", bpffs, "tmpfs", 0, ""))
-	r.eventually(func() bool { return r.status("a").Lost != nil })
+	r.eventually(func() bool { return r.status("a").Lost != nil && r.Status().Err != nil })
 	require.ErrorContains(t, r.Status().Err, "not in a bpf file system")
 	require.NoError(t, unix.Unmount(bpffs, unix.MNT_DETACH))
 	r.eventually(func() bool { return r.status("a").Lost == nil && r.Status().Err == nil })
+}
+
+// The pins go while the host loads the next generation, and again while it calls the extension.
+func TestPinsAreRemovedDuringALoad(t *testing.T) {
+	testenv.Since(t, 6, 6, "TCX")
+	t.Parallel()
+	r, ns := newRig(t, extension.Options{Interval: 20 * time.Millisecond}), newNamespace(t)
+	var removeAt atomic.Value
+	remove := func(_ context.Context, step string) {
+		if removeAt.CompareAndSwap(step, "") {
+			_ = os.RemoveAll(r.options.Root) // the host may be faster
+		}
+	}
+	a := guarded(ns.Path())
+	a.Spec.Maps = withShared("").Spec.Maps
+	a.Load.Loader = func(spec *ebpf.CollectionSpec, o ebpf.CollectionOptions) (*ebpf.Collection, error) {
+		remove(t.Context(), "load")
+		return ebpf.NewCollectionWithOptions(spec, o)
+	}
+	r.add("guard", extension.Always, &script{Deny: true})
+	require.NoError(t, r.Attach(t.Context(), a))
+	c := r.collection("a")
+	defer c.Close()
+	require.NoError(t, c.Maps["shared"].Put(uint32(0), uint32(7)))
+	traffic := startTraffic(t, ns)
+	for _, step := range []string{"prepared", "load", "instrumented"} {
+		generation := r.status("a").Generation
+		removeAt.Store(step)
+		r.serve("guard", &script{Deny: true, Version: step, Step: remove})
+		r.eventually(func() bool {
+			return r.status("a").Generation > generation && r.summary("a") == "ready, guard attached"
+		})
+		now := r.collection("a")
+		require.Equal(t, []byte{7, 0, 0, 0}, must(now.Maps["shared"].LookupBytes(uint32(0)))(t), step)
+		now.Close()
+	}
+	require.Zero(t, traffic.received.Load())
 }
 
 func TestPointsAreRepaired(t *testing.T) {

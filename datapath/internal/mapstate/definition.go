@@ -1,11 +1,3 @@
-// Package mapstate has the one rule by which the data of maps passes from a version of a program to the next:
-//
-//   - A map with the same definition is kept. Keys and values are compared by their BTF.
-//   - A map with another number of entries is copied.
-//   - Global variables keep their values by name.
-//   - Any other change is refused, unless the owner migrates or discards the map.
-//
-// [Carry] applies the rule. Its callers decide which maps belong together, and store each [Definition].
 package mapstate
 
 import (
@@ -96,7 +88,8 @@ func sectionVariables(value btf.Type, types layouts) (variables []Variable) {
 	if section, ok := value.(*btf.Datasec); ok {
 		for _, info := range section.Vars {
 			if v, ok := info.Type.(*btf.Var); ok {
-				variables = append(variables, Variable{Name: v.Name, Offset: info.Offset, Size: info.Size, Layout: types.of(v.Type)})
+				variables = append(variables,
+					Variable{Name: v.Name, Offset: info.Offset, Size: info.Size, Layout: types.of(v.Type)})
 			}
 		}
 	}

@@ -77,6 +77,7 @@ func main() {
 	plan := must(datapath.NewPlan(spec, []datapath.Hook{{
 		Owner: "acme.io", Name: "count", Entrypoint: entry, Kind: datapath.Pre, Collection: code, Program: "count",
 	}}, datapath.Options{}))
-	g := must(must(attach.Open(ctx, root+"-own", "a")).Apply(plan, attach.Points{attach.TCX{Interface: 1, NetNS: own}: entry}))
+	a := must(attach.Open(ctx, root+"-own", "a"))
+	g := must(a.Apply(plan, attach.Points{attach.TCX{Interface: 1, NetNS: own}: entry}))
 	fmt.Print(<-counted, increment(g.Collection.Maps[plan.Maps(entry, "acme.io", "count")["flows"]]))
 }
