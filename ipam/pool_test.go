@@ -61,7 +61,10 @@ func TestPoolAllocate(t *testing.T) {
 
 	t.Run("add/owner is validated", func(t *testing.T) {
 		p, _ := newPool(t, "10.1.0.0/24")
-		for _, o := range []Owner{{}, {ContainerID: "a", IfName: ""}, {ContainerID: "", IfName: "eth0"}, {ContainerID: "a\r\nb", IfName: "eth0"}, {ContainerID: "a", IfName: "eth 0"}} {
+		for _, o := range []Owner{
+			{}, {ContainerID: "a"}, {IfName: "eth0"},
+			{ContainerID: "a\r\nb", IfName: "eth0"}, {ContainerID: "a", IfName: "eth 0"},
+		} {
 			_, err := p.Allocate(ctx, o, Options{})
 			assert.ErrorIs(t, err, ErrInvalidOwner, o)
 		}

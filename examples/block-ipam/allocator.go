@@ -65,7 +65,7 @@ func (a *allocator) Allocate(ctx context.Context, o ipam.Owner, opts ipam.Option
 				return cni.Errorf(cni.CodeTryAgain, "ipam.node=%q: the cluster does not have a Node of this name; "+
 					"wait for the kubelet, or name the Node of this machine", a.api.node)
 			}
-			if err := a.api.claim(ctx, a.sets[full.Set]); err != nil {
+			if err := a.api.claim(ctx, a.sets[full.Set], blocks); err != nil {
 				return err
 			}
 		}

@@ -72,10 +72,10 @@ func connect(kubeconfig, node, network string) (*api, error) {
 	return a, nil
 }
 
-// claim gives the node one more block of a set.
-func (a *api) claim(ctx context.Context, set ipam.RangeSet) error {
+// claim gives the node one more block of a set, beside its own.
+func (a *api) claim(ctx context.Context, set ipam.RangeSet, own []netip.Prefix) error {
 	for _, r := range set {
-		if ok, err := a.claimFree(ctx, r); ok || err != nil {
+		if ok, err := a.claimFree(ctx, r, own); ok || err != nil {
 			return err
 		}
 	}
@@ -87,7 +87,7 @@ func (a *api) claim(ctx context.Context, set ipam.RangeSet) error {
 }
 
 // claimFree creates a block of a range, and reports whether one was free.
-func (a *api) claimFree(ctx context.Context, r ipam.Range) (bool, error) {
+func (a *api) claimFree(ctx context.Context, r ipam.Range, own []netip.Prefix) (bool, error) {
 	bits := blockOf(r.Start).Bits()
 	candidates, err := ipam.NewBlocks(ipam.Range{
 		Subnet: netip.PrefixFrom(r.Start, min(bits, r.Subnet.Bits())).Masked(), Start: r.Start, End: r.End,
@@ -97,6 +97,10 @@ func (a *api) claimFree(ctx context.Context, r ipam.Range) (bool, error) {
 	if err != nil {
 		return false, err
 	}
+	skip := func(block netip.Prefix) { _ = candidates.Reserve(block, "<taken>") } // fails if it was tried
+	for _, block := range own {
+		skip(block)
+	}
 	for n := 1; ; n++ {
 		if n == guesses+1 {
 			all, err := a.list(ctx, fields.Everything())
@@ -104,7 +108,7 @@ func (a *api) claimFree(ctx context.Context, r ipam.Range) (bool, error) {
 				return false, err
 			}
 			for _, b := range all {
-				_ = candidates.Reserve(b.Spec.Block, "<taken>") // fails for the blocks that were tried
+				skip(b.Spec.Block)
 			}
 		}
 		tried, err := candidates.Allocate(a.node, n)
