@@ -102,21 +102,13 @@ func TestConformance(t *testing.T) {
 	cnitest.Run(t, plugin, o)
 }
 
-func TestTheNodeReachesAContainer(t *testing.T) {
+// The kit sends packets only with a plugin that makes an interface.
+func TestPacketsReachAContainer(t *testing.T) {
 	cnitest.Need(t, "veth")
 	network := target(t, "cnikit-ptp")
 	ptp := cnitest.Build(t, "../bridge-vxlan/cnikit-ptp")
 	require.NoError(t, os.Symlink(ptp, network.Path[0]+"/cnikit-ptp"))
-	l := cnitest.NewLifecycle(t, network)
-	result, err := l.Add()
-	require.NoError(t, err)
-	require.Len(t, result.IPs, 2)
-	for _, ip := range result.IPs {
-		_, err := l.Node().Ping(t.Context(), cnitest.Ping{To: ip.Address.Addr(), Timeout: cnitest.DefaultTimeout})
-		require.NoError(t, err, ip.Address)
-	}
-	require.NoError(t, l.Check())
-	require.NoError(t, l.Del())
+	cnitest.Run(t, network, cnitest.Options{Strict: true, Run: "^add/reachable$"})
 }
 
 func TestRefusedConfigurations(t *testing.T) {
