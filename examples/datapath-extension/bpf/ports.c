@@ -29,14 +29,14 @@ struct pod {
 // deletes it.
 struct {
 	__uint(type, BPF_MAP_TYPE_HASH);
-	__uint(max_entries, 1); // the process sets it
+	__uint(max_entries, 1024); // the process may change it
 	__type(key, __u32);
 	__type(value, struct pod);
 } pods SEC(".maps");
 
 __u64 untracked; // packets for pods that did not fit into the map
 
-volatile const __u8 dry_run; // the process sets it
+volatile const __u8 dry_run; // the process may change it
 
 // transport returns the offset of the TCP or UDP header, or 0.
 static int transport(struct __sk_buff *skb) {
