@@ -89,6 +89,8 @@ func TestChangedLayoutIsRefusedUnlessMigrated(t *testing.T) {
 	err := failure(a.Apply(swapped, nil))
 	assert.ErrorIs(t, err, ebpf.ErrMapIncompatible)
 	assert.ErrorContains(t, err, "from {u32 packets at 0, u32 bytes at 4} to {u32 bytes at 0, u32 packets at 4}")
+	misspelled := attach.LoadOptions{Migrate: map[string]func(_, _ *ebpf.Map) error{"slate": nil}}
+	assert.ErrorContains(t, failure(a.Load(swapped, misspelled)), `no map "slate"`)
 	load := func(migrate func(from, to *ebpf.Map) error) (*attach.Generation, error) {
 		return a.Load(swapped, attach.LoadOptions{Migrate: map[string]func(_, _ *ebpf.Map) error{"state": migrate}})
 	}

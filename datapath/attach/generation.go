@@ -25,7 +25,7 @@ type LoadOptions struct {
 	// Migrate has functions for maps of the built collection whose data cannot be kept, for example because the layout
 	// of their values has changed. Load calls the function with the old and the new map, after the verifier has accepted
 	// the programs. A nil function discards the data. In a data section, the unchanged variables are copied anyway.
-	// An entry for a map that can be kept has no effect.
+	// An entry for a map that can be kept has no effect. A PROG_ARRAY can only be discarded.
 	Migrate map[string]func(from, to *ebpf.Map) error
 
 	// FreshIfIncompatible discards the data of all other maps that cannot be kept. By default Load fails with

@@ -176,6 +176,9 @@ func (s *service) configure(ctx context.Context, all map[string]*ebpf.Map) error
 	if err != nil {
 		return fmt.Errorf("configure maps: %w", err)
 	}
+	if len(s.ids) > 0 {
+		s.log.Warn("the maps are replaced without their data: the host has lost them, or has changed to or from slots")
+	}
 	s.configured, clones, s.ids = clones, s.configured, ids
 	return nil
 }
