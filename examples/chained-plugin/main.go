@@ -71,7 +71,7 @@ func add(ctx context.Context, r *request) (*cni.Result, error) {
 		return nil, err
 	}
 	for setting, value := range r.Config.Settings {
-		if _, err := pod.SetSetting(r.IfName, setting, value); err != nil {
+		if _, err := pod.Named(r.IfName).SetSetting(setting, value); err != nil {
 			return nil, &cni.FieldError{Key: "settings." + setting, Value: value, Reason: "cannot be set: " + err.Error()}
 		}
 	}
@@ -94,7 +94,7 @@ func check(_ context.Context, r *request) error {
 	var errs []error
 	for _, setting := range slices.Sorted(maps.Keys(r.Config.Settings)) {
 		wanted := r.Config.Settings[setting]
-		value, err := pod.Setting(r.IfName, setting)
+		value, err := pod.Named(r.IfName).Setting(setting)
 		if err == nil && value != wanted {
 			err = fmt.Errorf("%s of %s is %q, not %q", setting, r.IfName, value, wanted)
 		}

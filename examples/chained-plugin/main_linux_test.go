@@ -88,7 +88,7 @@ func (l *lab) value(t *testing.T) (value string) {
 	t.Helper()
 	l.inPod(t, func(pod *netif.Namespace) {
 		var err error
-		value, err = pod.Setting("eth0", setting)
+		value, err = pod.Named("eth0").Setting(setting)
 		require.NoError(t, err)
 	})
 	return value
@@ -97,7 +97,7 @@ func (l *lab) value(t *testing.T) (value string) {
 func (l *lab) set(t *testing.T, value string) {
 	t.Helper()
 	l.inPod(t, func(pod *netif.Namespace) {
-		_, err := pod.SetSetting("eth0", setting, value)
+		_, err := pod.Named("eth0").SetSetting(setting, value)
 		require.NoError(t, err)
 	})
 }

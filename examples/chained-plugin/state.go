@@ -55,7 +55,7 @@ func remember(ctx context.Context, pod *netif.Namespace, r *request) error {
 		if _, known := s.Old[setting]; known {
 			continue
 		}
-		if s.Old[setting], err = pod.Setting(r.IfName, setting); err != nil {
+		if s.Old[setting], err = pod.Named(r.IfName).Setting(setting); err != nil {
 			return &cni.FieldError{Key: "settings", Value: setting, Reason: "cannot be read: " + err.Error()}
 		}
 	}
@@ -84,7 +84,7 @@ func restore(r *request, s saved) error {
 	}
 	var errs []error
 	for setting, value := range s.Old {
-		if _, err := pod.SetSetting(r.IfName, setting, value); !errors.Is(err, netif.ErrNotFound) {
+		if _, err := pod.Named(r.IfName).SetSetting(setting, value); !errors.Is(err, netif.ErrNotFound) {
 			errs = append(errs, err)
 		}
 	}

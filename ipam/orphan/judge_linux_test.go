@@ -51,7 +51,7 @@ func TestEvidence(t *testing.T) {
 	listed, young, byAddress, byPath :=
 		attachment("listed", "eth0"), attachment("young", "eth0"), attachment("a", "eth0"), attachment("b", "eth0")
 	listed.Listed, young.Written, byPath.NetNS = true, time.Now(), pod.Path()
-	require.NoError(t, inside.AddAddresses("lo", netip.PrefixFrom(byAddress.Addresses[0], 128)))
+	require.NoError(t, inside.Named("lo").AddAddresses(netip.PrefixFrom(byAddress.Addresses[0], 128)))
 	_, _, err := node.CreateVeth(netif.Veth{Name: "veth0", Peer: "eth0", Alias: "any:pods:marked:eth0"}, inside)
 	require.NoError(t, err)
 
@@ -71,7 +71,7 @@ func TestHiddenContainer(t *testing.T) {
 	hidden, gone := attachment("hidden", "eth0"), attachment("gone", "eth0")
 	_, _, err := node.CreateVeth(netif.Veth{Name: "veth0", Peer: "eth0"}, inside)
 	require.NoError(t, err)
-	require.NoError(t, inside.AddAddresses("eth0", netip.PrefixFrom(hidden.Addresses[0], 64)))
+	require.NoError(t, inside.Named("eth0").AddAddresses(netip.PrefixFrom(hidden.Addresses[0], 64)))
 	var socket int
 	require.NoError(t, pod.Do(func() (err error) {
 		socket, err = unix.Socket(unix.AF_INET, unix.SOCK_DGRAM|unix.SOCK_CLOEXEC, 0)

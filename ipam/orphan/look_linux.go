@@ -113,7 +113,7 @@ func (s *search) readOnce(path string) ([]link, error) {
 	}
 	links := make([]link, 0, len(all))
 	for _, l := range all {
-		addresses, err := n.Addresses(l.Name)
+		addresses, err := n.Named(l.Name).Addresses()
 		if err == nil && l.Paired() && !s.reached[l.Peer] {
 			s.reached[l.Peer], err = n.LeadsTo(l.Name, s.host)
 		}
