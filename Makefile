@@ -110,7 +110,7 @@ components: setup-e2e
 
 .PHONY: e2e
 e2e: components ## Run the tests on a real Kubernetes (root; RUN='TestKubernetes/(nodes|pods)').
-	$(GO) test -C internal/e2e -v -p 1 -count=1 -timeout 40m $(TESTFLAGS) . ./agent ./chart
+	$(GO) test -C internal/e2e -v -p 1 -count=1 -timeout 40m $(TESTFLAGS) . ./agent ./blocks ./chart
 
 .PHONY: conformance-k8s
 conformance-k8s: components ## Run Kubernetes' network cases, write docs/kubernetes-suite.md (root; WIDE=yes, POLICY=yes, PROXY=iptables).
@@ -176,7 +176,7 @@ soak-policy: components
 	CNIKIT_SCALE=$(SOAK_SCALE) $(GO) test -C internal/e2e -v -count=1 -timeout 15m -run '^TestPolicies$$' .
 	timeout 1h $(MAKE) conformance-k8s CONFORMANCE=check POLICY=yes
 soak-outages: components
-	CNIKIT_SCALE=$(SOAK_SCALE) $(GO) test -C internal/e2e -v -count=1 -timeout 1h $(TESTFLAGS) ./agent
+	CNIKIT_SCALE=$(SOAK_SCALE) $(GO) test -C internal/e2e -v -count=1 -timeout 1h $(TESTFLAGS) ./agent ./blocks
 soak-procedures: components
 	CNIKIT_SCALE=2 $(GO) test -C internal/e2e -v -count=1 -timeout 1h -run '^TestProcedures$$' $(TESTFLAGS) .
 soak-release:

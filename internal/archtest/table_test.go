@@ -155,6 +155,10 @@ var table = []row{
 		why: "the only place that turns results into interfaces, also for third-party plugins",
 	},
 	{
+		path: "cni/state", own: []string{"cni", "internal/disk"},
+		why: "apart from `cni`, so that plugins without files do not link it",
+	},
+	{
 		path: "cni/chain", own: []string{"cni", "internal/disk", "internal/netns"},
 		why: "a runtime only looks whether a namespace has ended, and links no netlink library",
 	},
@@ -185,8 +189,8 @@ var table = []row{
 		why:   "the only user of skel, which brings a library for namespaces",
 	},
 	{
-		path: "cni/cnitest", own: append([]string{"cni", "cni/chain"}, fixtures...), third: []string{netlinkAll},
-		why: "a kit is imported by tests of other modules: it brings no assertion library",
+		path: "cni/cnitest", own: append([]string{"cni", "cni/chain", "internal/nlmsg"}, fixtures...),
+		third: []string{netlinkAll}, why: "a kit is imported by tests of other modules: it brings no assertion library",
 	},
 	{
 		path: "cni/cnitest/cnisanity", own: append([]string{"cni", "cni/cnitest", "ipam/plugin"}, fixtures...),
@@ -289,13 +293,13 @@ var table = []row{
 	}, third: []string{ebpf},
 		why: "programs without extensions do not link eBPF; the assembly adds Kubernetes and Prometheus"},
 	{
-		path: "overlay/agent/kube",
-		own:  []string{"cni", "overlay", "overlay/agent", "overlay/agent/internal/...", "overlay/kube"},
-		why:  "programs with another source do not link Kubernetes' libraries",
+		path:  "overlay/agent/kube",
+		own:   []string{"cni", "overlay", "overlay/agent", "overlay/agent/internal/...", "overlay/kube"},
+		third: []string{clientGo, kubeAPI}, why: "programs with another source do not link Kubernetes' libraries",
 	},
 	{path: "overlay/agent/policies", own: []string{
 		"cni", "cni/netif", "cni/remote", "cni/remote/server", "overlay", "overlay/agent", "overlay/agent/internal/...",
-		"overlay/agent/kube", "overlay/kube", "overlay/policy", "overlay/policy/guard", "overlay/policy/kube",
+		"overlay/agent/kube", "overlay/policy", "overlay/policy/guard", "overlay/policy/kube",
 	}, why: "programs without policies do not link their compiler"},
 	{
 		path: "overlay/agent/prometheus", own: []string{"overlay", "overlay/agent", "overlay/metrics"},
@@ -339,15 +343,22 @@ var table = []row{
 		path: "overlay/agent/internal/web", own: []string{"overlay/agent/internal/host"}, why: "listening, without the pages",
 	},
 
-	{path: "datapath", third: []string{ebpf}, why: "plans programs; text in, text out"},
 	{
-		path: "datapath/attach", own: []string{"datapath", "internal/netns", "internal/nl"}, third: []string{ebpf, netlink},
-		why: "the part that touches the kernel",
+		path: "datapath", own: []string{"datapath/internal/naming"}, third: []string{ebpf},
+		why: "plans programs; text in, text out",
 	},
+	{path: "datapath/internal/naming", why: "names in stored generations: the builder makes them, and attach parses them"},
 	{
-		path: "datapath/extension", own: []string{"datapath", "datapath/attach", "datapath/extension/internal/wire"},
-		third: []string{ebpf, grpc, protobuf}, why: "programs without third-party extensions do not link gRPC",
+		path: "datapath/internal/mapstate", third: []string{ebpf},
+		why: "one rule for a changed map, for attach and extension",
 	},
+	{path: "datapath/attach", own: []string{
+		"datapath", "datapath/internal/mapstate", "datapath/internal/naming", "internal/netns", "internal/nl",
+	}, third: []string{ebpf, netlink}, why: "the part that touches the kernel"},
+	{path: "datapath/extension", own: []string{
+		"datapath", "datapath/attach", "datapath/extension/internal/wire", "datapath/internal/mapstate",
+		"datapath/internal/naming", "internal/netns", "internal/nl",
+	}, third: []string{ebpf, grpc, protobuf}, why: "programs without third-party extensions do not link gRPC"},
 	{
 		path: "datapath/extension/internal/wire", third: []string{grpc, protobuf},
 		why: "the messages are a contract with Cilium, not an API",
@@ -405,10 +416,21 @@ var table = []row{
 		path: "examples/redirect-packets", own: []string{"public", "examples/internal/wire"},
 		third: []string{ebpf}, why: "like order-hooks",
 	},
-	{path: "examples/datapath-extension", own: []string{"public"}, third: []string{ebpf}, why: "like order-hooks"},
+	{
+		path: "examples/datapath-extension", own: []string{"public", "examples/internal/wire"},
+		third: []string{ebpf}, why: "like order-hooks",
+	},
 	{
 		path: "examples/internal/wire", own: []string{"public"}, third: []string{ebpf},
-		why: "the veth pairs of these three examples",
+		why: "the veth pairs of these examples",
+	},
+	{
+		path: "examples/bandwidth/...", own: []string{"public", "examples/bandwidth/shaper"}, third: []string{netlink, ebpf},
+		why: "`netif` does not wrap queueing disciplines; a test attaches eBPF programs beside them",
+	},
+	{
+		path: "examples/block-ipam", own: []string{"public"}, third: []string{clientGo, apiMachine},
+		why: "it claims blocks in the Kubernetes API",
 	},
 	{
 		path: "examples/custom-backend/...", own: []string{"public", "examples/custom-backend/gateways"},
@@ -424,8 +446,8 @@ var table = []row{
 		why:   "an assembly of `overlay/agent`, and the command cleanup; its tests play the runtime",
 	},
 	{
-		path: "examples/bridge-vxlan/...", own: []string{"public", "examples/bridge-vxlan/..."}, third: []string{ebpf},
-		why: "its programs share packages, which others may import, too",
+		path: "examples/bridge-vxlan/...", own: []string{"public", "examples/bandwidth/shaper", "examples/bridge-vxlan/..."},
+		third: []string{ebpf}, why: "its programs share packages, which others may import, too",
 	},
 }
 
