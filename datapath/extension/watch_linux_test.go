@@ -18,6 +18,7 @@ import (
 	"github.com/cnikit/cnikit/datapath/attach"
 	"github.com/cnikit/cnikit/datapath/extension"
 	"github.com/cnikit/cnikit/datapath/extension/extensiontest"
+	"github.com/cnikit/cnikit/internal/nl"
 	"github.com/cnikit/cnikit/internal/testenv"
 )
 
@@ -105,11 +106,13 @@ func TestPointsAreRepaired(t *testing.T) {
 	t.Parallel()
 	r, ns, other := newRig(t, extension.Options{Interval: 20 * time.Millisecond}), newNamespace(t), newNamespace(t)
 	device := func(name string) netlink.Link { return &netlink.Bridge{LinkAttrs: netlink.LinkAttrs{Name: name}} }
-	inside := func(fn func() error) { require.NoError(t, ns.Do(fn)) }
+	conn := must(nl.OpenIn(ns))(t)
+	defer conn.Close()
+	remove := func(name string) { require.NoError(t, conn.DelLink(must(conn.Link(name))(t))) }
 	add := func(name string, index int) attach.Point {
 		l := device(name)
 		l.Attrs().Index = index
-		inside(func() error { return netlink.LinkAdd(l) })
+		require.NoError(t, conn.AddLink(l))
 		return attach.TCX{Interface: index, NetNS: ns.Path()}
 	}
 	programs := func(p attach.Point) int { return len(must(attach.Programs(p))(t)) }
@@ -132,7 +135,7 @@ func TestPointsAreRepaired(t *testing.T) {
 	require.NoError(t, errors.Join(l.Detach(), l.Close()))
 	awaitReady(point)
 
-	inside(func() error { return netlink.LinkDel(device("eth")) })
+	remove("eth")
 	stranger := add("stranger", 10)
 	awaitLost()
 	r.serve("guard", &script{Version: "2"})
@@ -141,19 +144,15 @@ func TestPointsAreRepaired(t *testing.T) {
 	require.Zero(t, programs(stranger), "the index belongs to another interface")
 	awaitReady(add("eth", 11))
 
-	inside(func() error {
-		if err := netlink.LinkDel(device("eth")); err != nil {
-			return err
-		}
-		return netlink.LinkAdd(&netlink.Veth{LinkAttrs: netlink.LinkAttrs{Name: "eth", Index: 12}, PeerName: "peer"})
-	})
-	awaitReady(attach.TCX{Interface: 12, NetNS: ns.Path()})
-	target := must(os.Open(other.Path()))(t)
-	defer target.Close()
-	inside(func() error { return netlink.LinkSetNsFd(device("eth"), int(target.Fd())) })
+	remove("eth")
+	movable := &netlink.Veth{LinkAttrs: netlink.LinkAttrs{Name: "eth"}, PeerName: "peer"}
+	require.NoError(t, conn.AddLink(movable))
+	index := must(conn.Link("eth"))(t).Attrs().Index
+	awaitReady(attach.TCX{Interface: index, NetNS: ns.Path()})
+	require.NoError(t, conn.MoveLink(must(conn.Link("eth"))(t), other, "eth", index))
 	awaitLost()
 	awaitReady(add("eth", 20))
-	require.Zero(t, programs(attach.TCX{Interface: 12, NetNS: other.Path()}))
+	require.Zero(t, programs(attach.TCX{Interface: index, NetNS: other.Path()}))
 
 	a.Points = attach.Points{}
 	require.NoError(t, r.Attach(t.Context(), a))
