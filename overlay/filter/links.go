@@ -69,6 +69,8 @@ func (f *Backend) selectUplinks(all []link, self *overlay.Peer) (names []string)
 		switch {
 		case f.leadsToPods(l.Name, l.Alias), bridges[l.Master]: // the rules see the bridge in place of its port
 			return false
+		case l.Kind == "ifb": // it returns packets to their link, and each pod with a limit has one
+			return false
 		case l.Kind == "device", slices.Contains(l.addrs, self.Underlay):
 			return true
 		case hasPods[l.Index], slices.ContainsFunc(l.addrs, isOwnPod):

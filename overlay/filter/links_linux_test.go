@@ -182,7 +182,7 @@ func TestUplinksFollowTheHostWithoutNewRules(t *testing.T) {
 	n.plug("gateway", "address add 10.244.1.1/32 dev gateway")
 	n.plug("port", "link add switch up type bridge", "link set port master switch")
 	ip(t, n.ns, "link add empty up type bridge", "link add off type veth peer name numbered",
-		"address add 203.0.113.1/24 dev numbered")
+		"address add 203.0.113.1/24 dev numbered", "link add limit up type ifb")
 	expect("eth0 foreign lo numbered switch")
 	ip(t, n.ns, "link set marked master switch", "link del foreign")
 	expect("eth0 lo numbered")
