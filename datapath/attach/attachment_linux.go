@@ -24,9 +24,10 @@ type Attachment struct {
 	mount     *os.File // of a temporary attachment
 
 	mu          sync.Mutex
-	lock        *os.File      // the directory; nil after Close
-	generations []*Generation // by number
-	last        int           // the highest number
+	lock        *os.File         // the directory; nil after Close
+	generations []*Generation    // by number
+	last        int              // the highest number
+	xdpType     *ebpf.AttachType // for the next load; see fitXDP
 }
 
 // Open opens the attachment with a name in the directory root of a bpffs, and creates both if they are missing.
@@ -104,17 +105,26 @@ func (a *Attachment) do(verb string, fn func() error) error {
 // Otherwise the hook points have their earlier programs.
 func (a *Attachment) Apply(plan *datapath.Plan, points Points) (active *Generation, err error) {
 	err = a.do("apply plan to", func() error {
-		g, err := a.load(plan, LoadOptions{}, points)
+		if active, err = a.apply(plan, points); errors.Is(err, errXDPType) {
+			active, err = a.apply(plan, points)
+		}
 		if err != nil {
 			return err
 		}
-		if err := g.activate(points); err != nil {
-			return errors.Join(err, g.discard())
-		}
-		active = g
 		return errors.Join(a.retire(Replaced), a.collect())
 	})
 	return active, err
+}
+
+func (a *Attachment) apply(plan *datapath.Plan, points Points) (*Generation, error) {
+	g, err := a.load(plan, LoadOptions{}, points)
+	if err != nil {
+		return nil, err
+	}
+	if err := g.activate(points); err != nil {
+		return nil, errors.Join(err, g.discard())
+	}
+	return g, nil
 }
 
 // Active returns the active generation, or nil.

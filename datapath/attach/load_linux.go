@@ -35,6 +35,7 @@ func (a *Attachment) load(plan *datapath.Plan, o LoadOptions, points Points) (*G
 		return nil, errors.New("the plan is nil: pass the result of datapath.NewPlan")
 	}
 	spec := plan.Build()
+	a.fitXDP(spec)
 	if err := o.check(spec); err != nil {
 		return nil, err
 	}

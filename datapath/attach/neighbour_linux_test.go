@@ -35,6 +35,7 @@ func TestAnchorWithAnotherFirstFunction(t *testing.T) {
 	must(other.Apply(plan, attach.Points{w.point(tcx): theirs}))(t)
 	points := attach.Points{w.place(tcx, theirs, ""): "tcx", w.place(tcx, "", function): "extra"}
 	must(a.Apply(guarded(t, tcx), points))(t)
+	assert.Equal(t, "tcx "+theirs+" extra", names(t, w.point(tcx)))
 	assert.Equal(t, []string{"tcx", theirs}, ahead(t, w.point(tcx), "extra"))
 
 	must(other.Apply(plan, attach.Points{w.place(tcx, "*", ""): theirs}))(t)

@@ -206,7 +206,11 @@ func (p *place) takeOver(g *Generation, s site, e entry) error {
 	if err != nil {
 		return err
 	}
-	return g.with(p.key, func(next labelled) error { return p.replace(foreign, next) })
+	err = g.with(p.key, func(next labelled) error { return p.replace(foreign, next) })
+	if errors.Is(err, unix.EINVAL) && p.suggestXDPType(g) {
+		return fmt.Errorf("%w; %w", err, errXDPType)
+	}
+	return err
 }
 
 // replace replaces the expected program in one step.

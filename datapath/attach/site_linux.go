@@ -162,34 +162,13 @@ func programsAt(s site) ([]Program, error) {
 		if err != nil {
 			return nil, err
 		}
-		programs, err := withNames(entries)
+		all, err := neighbours(entries)
 		// a classic filter does not have an ID
-		if err != nil || len(programs) == len(entries) || slices.Equal(entries, before) {
-			return programs, err
+		if err != nil || len(all) == len(entries) || slices.Equal(entries, before) {
+			return programsOf(all), err
 		}
 		before = entries
 	}
-}
-
-// withNames reads the names of programs. It omits programs that were unloaded in the meantime.
-func withNames(entries []entry) ([]Program, error) {
-	var programs []Program
-	for _, e := range entries {
-		p, err := ebpf.NewProgramFromID(e.program)
-		if errors.Is(err, fs.ErrNotExist) {
-			continue
-		}
-		if err != nil {
-			return nil, err
-		}
-		info, err := p.Info()
-		_ = p.Close()
-		if err != nil {
-			return nil, err
-		}
-		programs = append(programs, Program{ID: e.program, Name: kernelName(info.Name)})
-	}
-	return programs, nil
 }
 
 // kernelName cuts a name to BPF_OBJ_NAME_LEN without the final zero.
