@@ -23,6 +23,10 @@ type Attachment struct {
 
 	Spec *ebpf.CollectionSpec
 
+	// Aliases has a second name for programs of Spec, such as Cilium's. The host asks each extension with the aliases,
+	// and with the programs' own names if it fails or does not want hooks. Status and pins have the own names.
+	Aliases map[string]string
+
 	// Points are all hook points; nil keeps the present ones. Without NetNS, a point is in the network namespace of the
 	// process. If an interface is made again under its name, the host attaches the programs to the new one.
 	Points attach.Points
@@ -44,6 +48,9 @@ func (h *Host) Attach(ctx context.Context, want Attachment) error {
 		return fmt.Errorf("attach %q: Context.Kind is %q: use a constant of the type Kind", want.Name, want.Context.Kind)
 	}
 	if _, err := datapath.NewPlan(want.Spec, nil, want.Plan); err != nil {
+		return fmt.Errorf("attach %q: %w", want.Name, err)
+	}
+	if err := aliases(want.Aliases).check(want.Spec); err != nil {
 		return fmt.Errorf("attach %q: %w", want.Name, err)
 	}
 	return h.do(ctx, "attach", want.Name, func(ctx context.Context, a *attachment) error {

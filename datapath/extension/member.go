@@ -29,7 +29,8 @@ type member struct {
 	checks chan chan struct{} // requests for a check, each closed after it
 	gone   chan struct{}      // closed when watch has returned
 
-	detached []*wire.Place // for the next report; guarded by the host
+	detached      []*wire.Place // for the next report; guarded by the host
+	ownNamesFirst atomic.Bool   // see callPrepare
 
 	mu       sync.Mutex
 	health   Health

@@ -93,7 +93,7 @@ func (op *operation) introduce(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	return op.call(ctx, op.session, wire.Instrument, op.message, &wire.InstrumentResponse{})
+	return op.callInstrument(ctx, &wire.InstrumentResponse{})
 }
 
 func (op *operation) describeMaps(all map[string]*ebpf.Map,
@@ -122,7 +122,7 @@ func (op *operation) instrument(ctx context.Context, c *ebpf.Collection,
 		return nil, err
 	}
 	var response wire.InstrumentResponse
-	if err := op.call(ctx, op.session, wire.Instrument, op.message, &response); err != nil {
+	if err := op.callInstrument(ctx, &response); err != nil {
 		return nil, err
 	}
 	if n := len(response.Receipts); n != 0 && n != len(slots) {

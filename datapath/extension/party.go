@@ -18,6 +18,7 @@ import (
 type party struct {
 	*member
 	request *wire.PrepareRequest
+	aliases aliases
 	shape   string
 	before  use
 
@@ -36,6 +37,7 @@ type party struct {
 func newParty(m *member, want *Attachment, before use) *party {
 	p := &party{
 		member: m, before: before, session: before.session, cached: before.entry, entry: before.entry, fault: before.fault,
+		aliases: want.Aliases,
 	}
 	p.request = &wire.PrepareRequest{
 		Collection: encodeSpec(want.Spec, m.Extension), Config: want.Config,
@@ -76,6 +78,7 @@ func (p *party) note(err error) {
 
 // fail gives up the offer.
 func (p *party) fail(err error) {
+	p.switchNames()
 	if p.note(err); p.answer == nil {
 		p.cached = nil
 	}
@@ -117,8 +120,8 @@ func (p *party) ask(ctx context.Context) {
 }
 
 func (p *party) prepare(ctx context.Context) (*offer, error) {
-	response := &wire.PrepareResponse{}
-	if err := p.call(ctx, p.session, wire.Prepare, p.request, response); err != nil {
+	response, err := p.callPrepare(ctx)
+	if err != nil {
 		return nil, err
 	}
 	o, err := newOffer(p.Name, p.shape, response, p.host.opts.Limits)

@@ -3,6 +3,7 @@ package cilium
 import (
 	"bytes"
 	"errors"
+	"net"
 	"net/netip"
 	"os"
 	"os/exec"
@@ -71,7 +72,8 @@ func TestExampleOnTheAgent(t *testing.T) {
 	start("datapath-plugin", "-unix-socket-path", dir+"/extensions/example/plugin.sock")
 	start("cnikit-agent", "run", "-node=a", "-topology", dir+"/nodes.json", "-conf-dir", dir+"/net.d", "-http=",
 		"-data-dir", dir+"/data", "-status-file", dir+"/status.json", "-masquerade=false", "-extensions=directory",
-		"-extension-dir", dir+"/extensions", "-extension-policy=Always", "-extension-points=pod,overlay,device,xdp")
+		"-extension-dir", dir+"/extensions", "-extension-policy=Always", "-extension-points=pod,overlay,device,xdp",
+		"-extension-cgroup=/sys/fs/cgroup")
 
 	var address netip.Addr
 	require.EventuallyWithT(t, func(c *assert.CollectT) {
@@ -101,8 +103,10 @@ func TestExampleOnTheAgent(t *testing.T) {
 	require.EventuallyWithT(t, func(c *assert.CollectT) {
 		out, err := exec.Command(filepath.Join(bin, "cnikit-agent"), "status", "-status-file", dir+"/status.json").Output()
 		require.NoError(c, err)
-		assert.Regexp(c, `\nexample +Always +- +up +attached=4\n`, string(out))
+		assert.Regexp(c, `\nexample +Always +- +up +attached=5\n`, string(out))
 		assert.Regexp(c, `\npod/shop/web +\S+ +ready +to_pod +example/pre +pre +([5-9]|\d\d+) +0\n`, string(out))
 		assert.NotRegexp(c, "warning: .*extension", string(out))
 	}, time.Minute, time.Second)
+	require.NoError(t, must(net.Dial("udp4", "127.0.0.1:9"))(t).Close())
+	require.Contains(t, string(must(os.ReadFile("/sys/kernel/tracing/trace"))(t)), "before socket cil_sock4_connect()")
 }

@@ -16,6 +16,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/datapath"
 	"github.com/cnikit/cnikit/datapath/attach"
 	"github.com/cnikit/cnikit/datapath/extension"
 	"github.com/cnikit/cnikit/datapath/extension/extensiontest"
@@ -85,6 +86,12 @@ func TestExtensionsWithoutTheirCgroup(t *testing.T) {
 	require.NoError(t, h.newPod(t, "web").add(t))
 	require.NoError(t, os.Mkdir(cgroup, 0o755))
 	h.hooked(t, extension.Attached, 1, "socket")
+	for i, name := range []string{"connect4", "cil_sock4_connect"} {
+		extensiontest.Start(t, h.path("x", "guard", extension.SocketName), (&extensiontest.Extension{
+			Hooks: []extension.Hook{{Entrypoint: name, Kind: datapath.Pre, Name: name}},
+		}).Serve)
+		h.hooked(t, extension.Attached, 2+i, "socket")
+	}
 	h.awaitWarning(t, cgroup, false)
 }
 

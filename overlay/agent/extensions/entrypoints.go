@@ -28,6 +28,7 @@ import (
 // everything and exist only for their hooks.
 func (x *Host) entrypoints(kind extension.Kind, link netif.Link) extension.Attachment {
 	var points attach.Points
+	var aliases map[string]string
 	switch kind {
 	case extension.XDP:
 		points = attach.Points{attach.XDP{Interface: link.Index}: "xdp"}
@@ -36,6 +37,7 @@ func (x *Host) entrypoints(kind extension.Kind, link netif.Link) extension.Attac
 			attach.Cgroup{Path: x.opts.Cgroup, Type: ebpf.AttachCGroupInet4Connect}: "connect4",
 			attach.Cgroup{Path: x.opts.Cgroup, Type: ebpf.AttachCGroupInet6Connect}: "connect6",
 		}
+		aliases = map[string]string{"connect4": "cil_sock4_connect", "connect6": "cil_sock6_connect"}
 	default:
 		points = attach.Points{x.tcPoint(link, false): "from_" + string(kind), x.tcPoint(link, true): "to_" + string(kind)}
 	}
@@ -45,7 +47,7 @@ func (x *Host) entrypoints(kind extension.Kind, link netif.Link) extension.Attac
 	}
 	return extension.Attachment{
 		Name: string(kind), Context: extension.Context{Kind: kind, Interface: link.Name}, Spec: spec, Points: points,
-		Plan: datapath.Options{Counters: true},
+		Aliases: aliases, Plan: datapath.Options{Counters: true},
 	}
 }
 
