@@ -99,3 +99,23 @@ func TestAliasesThatAnExtensionRefuses(t *testing.T) {
 		}
 	}
 }
+
+// After an upgrade of the host, a new pod gets the hooks of a required extension that is down.
+func TestCacheOutlivesNewSectionsAndAliases(t *testing.T) {
+	t.Parallel()
+	socket := filepath.Join(t.TempDir(), "s")
+	stop := extensiontest.Start(t, socket, (&extensiontest.Extension{Uniform: true}).Serve)
+	h, _ := extensiontest.StartHost(t, extension.Options{Sources: []extension.Source{
+		extension.Static{{Name: "x", Socket: socket, Policy: extension.Always, Link: true}},
+	}})
+	attach := func(a extension.Attachment, name, section string) {
+		for _, p := range a.Spec.Programs {
+			a.Name, p.SectionName = name, section
+		}
+		require.NoError(t, h.Attach(t.Context(), a))
+	}
+	attach(extensiontest.Datapath(extension.Pod), "early", "")
+	stop()
+	attach(aliasedAttachment(), "late", "tc/entry")
+	require.Equal(t, extension.Cached, h.Status().Attachments[1].Extensions[0].State)
+}

@@ -1,12 +1,14 @@
 package extension
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"slices"
 
 	"github.com/cilium/ebpf"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/cnikit/cnikit/datapath"
 	"github.com/cnikit/cnikit/datapath/attach"
@@ -21,6 +23,9 @@ type party struct {
 	aliases aliases
 	shape   string
 	before  use
+
+	// bareShape is the shape without sections, as in the cache of a host that has added them since, such as cnikit-agent.
+	bareShape string
 
 	asked   bool
 	session *session // hides the member's, which may change during the load
@@ -43,6 +48,12 @@ func newParty(m *member, want *Attachment, before use) *party {
 		Collection: encodeSpec(want.Spec, m.Extension), Config: want.Config,
 		Features: &wire.Features{Slots: m.host.features.Freplace, Objects: m.Link},
 	}
+	bare := proto.Clone(p.request).(*wire.PrepareRequest)
+	for _, program := range bare.Collection.Programs {
+		program.SectionName = ""
+	}
+	sectionless, _ := wire.Codec{}.Marshal(bare)
+	p.bareShape = digest(want.Context.Kind, sectionless)
 	nameless, _ := wire.Codec{}.Marshal(p.request) // the call reports an error
 	p.request.Features.Changes = true              // not in the shape, which the cache of an earlier version has
 	p.shape, p.request.AttachmentContext = digest(want.Context.Kind, nameless), want.Context.encode()
@@ -102,7 +113,8 @@ func (p *party) ask(ctx context.Context) {
 	p.asked, p.fault = true, nil
 	uniform := p.hold(p.host.cache.findUniform(p.Name, p.shape))
 	if p.cached == nil {
-		p.cached, p.entry = uniform, uniform
+		p.cached = cmp.Or(uniform, p.hold(p.host.cache.findUniform(p.Name, p.bareShape)))
+		p.entry = p.cached
 	}
 	var err error
 	switch p.session, err = p.latest(ctx); {
