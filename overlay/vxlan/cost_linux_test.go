@@ -67,9 +67,10 @@ func (n *node) converge(peers []overlay.Peer) {
 	n.idle()
 }
 
+// idle waits until the process uses less than 2 % of a processor. It never uses none, because the filter polls.
 func (n *node) idle() {
 	require.NoError(n.t, n.engine.Wait(n.t.Context()))
-	for last := time.Duration(0); cpuTime(n.t)-last > time.Millisecond; time.Sleep(500 * time.Millisecond) {
+	for last := time.Duration(0); cpuTime(n.t)-last > 10*time.Millisecond; time.Sleep(500 * time.Millisecond) {
 		last = cpuTime(n.t)
 	}
 }
