@@ -192,7 +192,7 @@ bench: setup ## Run the benchmarks (BENCH=regexp).
 	$(NEWGO) test -C internal/peers -run '^$$' -bench '$(BENCH)' -timeout 1h $(TESTFLAGS) .
 
 .PHONY: figures
-figures: setup-test ## Run the main benchmarks, write the tables of docs/figures.md (root, an idle machine; 8 minutes).
+figures: setup-test ## Run the main benchmarks, write the tables of docs/figures.md (root, an idle machine; 10 minutes).
 	$(GO) run ./internal/figures
 
 .PHONY: fmt
