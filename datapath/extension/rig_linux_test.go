@@ -26,6 +26,7 @@ import (
 
 // The tests named TestBoth run with linked objects on this machine, and with slots in guests.
 func TestInGuests(t *testing.T) {
+	testenv.Guest(t) // before the files are built
 	t.Parallel()
 	for _, kernel := range guest.Kernels(t) {
 		t.Run(kernel, func(t *testing.T) {

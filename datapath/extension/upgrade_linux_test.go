@@ -40,6 +40,7 @@ var buildReleased = sync.OnceValues(func() ([]byte, error) {
 // The release attaches an extension through a host, and a hook through package attach. This version takes both over,
 // the release returns, and this version changes the maps. No packet passes a hook meanwhile.
 func TestBothPinsOfTheReleaseAreTakenOver(t *testing.T) {
+	testenv.BPF(t)
 	testenv.Since(t, 6, 6, "TCX")
 	program, objectFile := guestReleased, filepath.Join(t.TempDir(), "object")
 	if !inGuest() {

@@ -134,6 +134,7 @@ func TestPodsAndVersions(t *testing.T) {
 
 // The bytes of an object depend on the version of clang. TestSource covers the other versions.
 func TestGeneratedFilesAreCurrent(t *testing.T) {
+	cnitest.NeedRoot(t) // not in the unit tier, which also runs with other versions of bpf2go
 	const generatedWith = "clang version 14."
 	version, err := exec.Command(cnitest.Tool(t, "clang"), "--version").Output()
 	require.NoError(t, err)
