@@ -16,6 +16,9 @@ type Policy struct {
 	AlwaysDirect bool
 	// Address chooses among the addresses of a node; nil is like its zero value. Do not change it while it is in use.
 	Address *AddressPolicy
+	// Roaming admits nodes that share a public address, and nodes with only private addresses. A [Tracker] sets it
+	// for a backend with [Description].Roaming.
+	Roaming bool
 }
 
 // An AddressPolicy chooses one unicast address of each family among the Addresses of a [Node]: by default the first.
@@ -23,6 +26,8 @@ type AddressPolicy struct {
 	Family Family
 	// Within limits the choice to these prefixes; an earlier prefix is preferred. Empty: any address.
 	Within []netip.Prefix
+
+	roaming bool // of the Policy
 }
 
 // Family chooses the family of the tunnel for a dual-stack node. Two nodes are peers only if the result is the
@@ -38,11 +43,12 @@ const (
 )
 
 // addresses returns the policy for addresses.
-func (p Policy) addresses() AddressPolicy {
-	if p.Address == nil {
-		return AddressPolicy{}
+func (p Policy) addresses() (a AddressPolicy) {
+	if p.Address != nil {
+		a = *p.Address
 	}
-	return *p.Address
+	a.roaming = p.Roaming
+	return a
 }
 
 // path chooses the path to a peer.
@@ -50,8 +56,7 @@ func (p Policy) path(own, peer netip.Addr, l Local) Path {
 	if slices.Contains(l.OffLink, own) {
 		return Tunnel
 	}
-	has := func(subnet netip.Prefix) bool { return subnet.Contains(peer) }
-	if p.AlwaysDirect || p.DirectOnLink && (slices.ContainsFunc(l.Underlay, has) || slices.ContainsFunc(l.OnLink, has)) {
+	if p.AlwaysDirect || p.DirectOnLink && l.onLink(peer) {
 		return Direct
 	}
 	return Tunnel
@@ -65,8 +70,8 @@ func (p AddressPolicy) prefers(a netip.Addr) bool {
 // choose returns the destination of a node's packets, and its address in the other family. Either may be invalid.
 func (p AddressPolicy) choose(addresses []string) (underlay, alternate netip.Addr) {
 	for _, s := range addresses {
-		a, err := netip.ParseAddr(s)
-		if err != nil || !a.IsGlobalUnicast() || a.Is4In6() || a.Zone() != "" || p.rank(a) < 0 {
+		a, ok := parseAddress(s)
+		if !ok || p.rank(a) < 0 {
 			continue
 		}
 		best := &alternate
@@ -86,6 +91,12 @@ func (p AddressPolicy) choose(addresses []string) (underlay, alternate netip.Add
 	return underlay, alternate
 }
 
+// parseAddress parses an address, and reports whether a node can have it.
+func parseAddress(s string) (netip.Addr, bool) {
+	a, err := netip.ParseAddr(s)
+	return a, err == nil && a.IsGlobalUnicast() && !a.Is4In6() && a.Zone() == ""
+}
+
 // rank is lower for a better address, and negative for an address outside of Within.
 func (p AddressPolicy) rank(a netip.Addr) int {
 	if len(p.Within) == 0 {
@@ -102,6 +113,10 @@ func (p AddressPolicy) noAddress(n Node) Problem {
 		if a, _ := p.choose([]string{bare}); found && a.IsValid() {
 			return problem(n.Name, NoAddress, "address", s, "has a prefix length; write %s", bare)
 		}
+	}
+	if a, _ := p.choose(n.Private); a.IsValid() && len(n.Addresses) == 0 && !p.roaming {
+		return problem(n.Name, NoAddress, "address", a.String(),
+			"is private, and the backend needs a public one; give the node one that the other nodes reach")
 	}
 	family := "IPv4 or IPv6"
 	switch p.Family {

@@ -10,7 +10,8 @@ import (
 // A verdict is a node as a peer, with the reasons for its omitted parts. Copies share their slices, which are
 // never changed.
 type verdict struct {
-	Peer
+	Peer // Underlay is the public address, if any, until a hostSide has seen it
+	position
 	problems []Problem
 	out      bool // cannot be a peer
 }
@@ -30,6 +31,7 @@ type candidate struct {
 	parsed  verdict // without other nodes
 	node    Node
 	serial  uint64 // orders equal nodes
+	roams   bool   // see Policy.Roaming
 }
 
 // byAge orders by creation time, then UID, then name. A node without a creation time counts as the youngest.
@@ -48,7 +50,7 @@ func byAge(a, b *candidate) int {
 		return order
 	}
 	return cmp.Or(cmp.Compare(x.Name, y.Name), slices.Compare(x.Addresses, y.Addresses),
-		slices.Compare(x.PodCIDRs, y.PodCIDRs),
+		slices.Compare(x.PodCIDRs, y.PodCIDRs), slices.Compare(x.Private, y.Private), cmp.Compare(x.Site, y.Site),
 		cmp.Compare(x.Tunnel, y.Tunnel), compareData(x.Data, y.Data), cmp.Compare(a.serial, b.serial))
 }
 
@@ -57,12 +59,7 @@ func byAge(a, b *candidate) int {
 func (s *claims) judge(c *candidate) {
 	c.verdict = c.parsed
 	s.identity(c)
-	if s.addressTaken(c, c.Underlay) {
-		c.out = true
-	}
-	if s.addressTaken(c, c.Alternate) {
-		c.Alternate = netip.Addr{}
-	}
+	s.addresses(c)
 	s.podCIDRs(c)
 	c.out = c.out || len(c.PodCIDRs) == 0
 }
@@ -84,21 +81,52 @@ func (s *claims) identity(c *candidate) {
 	}
 }
 
-// addressTaken reports whether an address of c belongs to an older node, and records the problem.
-func (s *claims) addressTaken(c *candidate, a netip.Addr) bool {
+// addresses checks the addresses of c. Only a conflict of the public one excludes the node.
+func (s *claims) addresses(c *candidate) {
+	inSite := func(o *candidate, a netip.Addr) bool {
+		return c.site != "" && c.site == o.site && (o.Underlay == a || o.private == a)
+	}
+	private := func(o *candidate) bool { return inSite(o, c.private) }
+	if c.site != "" && s.addressTaken(c, c.private, private, "give each node of a site its own, or each site its name") {
+		c.site = ""
+	}
+	const distinct = "give each node its own, or put the distinct one first"
+	public := func(o *candidate) bool {
+		if o.Underlay == c.Underlay {
+			return !c.roams || !c.mayShare(&o.verdict)
+		}
+		return o.Alternate == c.Underlay || inSite(o, c.Underlay)
+	}
+	if s.addressTaken(c, c.Underlay, public, distinct) {
+		c.out = true
+	}
+	alternate := func(o *candidate) bool { // it only serves direct paths, which stay in a site
+		return o.Underlay == c.Alternate || o.Alternate == c.Alternate && o.site == c.site
+	}
+	if s.addressTaken(c, c.Alternate, alternate, distinct) {
+		c.Alternate = netip.Addr{}
+	}
+}
+
+// addressTaken reports whether an address of c lies in a Pod CIDR of an older node, or whether an older node has it.
+// It records the problem.
+func (s *claims) addressTaken(c *candidate, a netip.Addr, has func(*candidate) bool, remedy string) bool {
 	if !a.IsValid() {
 		return false
 	}
-	other, kind := s.holder(c, hostPrefix(a))
-	switch kind {
-	case PodCIDROnNode:
-		c.note(problem(c.Name, DuplicateAddress, "address", a.String(),
-			"the older node %q has the same; give each node its own, or put the distinct one first", other).with(other))
-	case PodCIDROverlap:
+	p := hostPrefix(a)
+	lists := s.overlapping(p)
+	if other, ok := s.winner(c, func(o *candidate) bool { return overlapsOne(o.PodCIDRs, p) }, lists...); ok {
 		c.note(problem(c.Name, AddressInPods, "address", a.String(),
 			"lies in a pod CIDR of the older node %q; use ranges for pods that do not contain nodes", other).with(other))
+		return true
 	}
-	return kind != ""
+	other, ok := s.winner(c, has, lists...)
+	if ok {
+		c.note(problem(c.Name, DuplicateAddress, "address", a.String(),
+			"the older node %q has the same; %s", other, remedy).with(other))
+	}
+	return ok
 }
 
 // podCIDRs drops the conflicting Pod CIDRs; others, such as Pod CIDRs of the other family, stay.
@@ -144,8 +172,11 @@ func (s *claims) holder(c *candidate, p netip.Prefix) (other, kind string) {
 	if other, ok := s.winner(c, func(o *candidate) bool { return overlapsOne(o.PodCIDRs, p) }, lists...); ok {
 		return other, PodCIDROverlap
 	}
-	if other, ok := s.winner(c,
-		func(o *candidate) bool { return p.Contains(o.Underlay) || p.Contains(o.Alternate) }, lists...); ok {
+	hasAddress := func(o *candidate) bool {
+		all := o.addresses()
+		return slices.ContainsFunc(all[:], p.Contains)
+	}
+	if other, ok := s.winner(c, hasAddress, lists...); ok {
 		return other, PodCIDROnNode
 	}
 	return "", ""

@@ -152,12 +152,21 @@ func (s *claims) withoutLosers(list []*candidate) []*candidate {
 // prefixes returns the Pod CIDRs and addresses that c claims.
 func (c *candidate) prefixes() []netip.Prefix {
 	ps := slices.Clip(c.parsed.PodCIDRs)
-	for _, a := range []netip.Addr{c.parsed.Underlay, c.parsed.Alternate} {
+	for _, a := range c.parsed.addresses() {
 		if a.IsValid() {
 			ps = append(ps, hostPrefix(a))
 		}
 	}
 	return ps
+}
+
+// addresses returns the addresses to which other nodes may send. Some may be invalid.
+func (v *verdict) addresses() [3]netip.Addr {
+	all := [3]netip.Addr{v.Underlay, v.Alternate}
+	if v.site != "" {
+		all[2] = v.private
+	}
+	return all
 }
 
 // hostPrefix returns the prefix that contains only a.

@@ -22,6 +22,10 @@ type Description struct {
 	// 10.1.2.0/24. Agents ping these addresses to test the path of pods.
 	TunnelAddresses bool
 
+	// Roaming means that the backend tells peers apart by other means than their addresses, and answers each at the
+	// source of its packets. Nodes may then share a public address, or lack one and only dial out; see [Peer].Private.
+	Roaming bool
+
 	// Essential has the targets that must converge before a pod is attached. Omit targets that can fail for
 	// a single peer or family.
 	Essential []reconcile.Target

@@ -9,6 +9,7 @@
 //	err := overlay.Run(ctx, source, backend, overlay.RunOptions{Tracker: tracker})
 //
 // A [Policy] chooses the addresses of nodes, in either family, and the paths between them.
+// A node behind NAT sends from a private address, see [Node].Private and Site.
 // Nodes may advertise the [Parameters] of their tunnel. With [CacheOptions] an agent starts without its source.
 // An [IncrementalBackend] receives only the changed peers.
 //

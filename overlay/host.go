@@ -11,12 +11,14 @@ type viewpoint struct {
 	policy Policy
 	roll   roll
 	left   Parameters // former own parameters that other nodes may still assume
+	sender sender     // the last own address that the host had
 }
 
 // hostSide applies the facts of this host to the verdicts, which are the same on all hosts.
 type hostSide struct {
 	viewpoint
-	self Peer // the own node; zero: not admitted
+	own  verdict // on the own node, as on all hosts; zero: not admitted
+	self Peer    // the same, with the address of this host
 	// destinations that the host reaches by other routes, and that the overlay must not redirect
 	taken []netip.Prefix
 	inUse map[netip.Prefix]bool // Pod CIDRs that stay in use despite such a destination
@@ -27,7 +29,8 @@ func newHostSide(v viewpoint, cs []*candidate, inUse map[netip.Prefix]bool) *hos
 	h := &hostSide{viewpoint: v, inUse: inUse}
 	for _, c := range cs {
 		if c.Name == v.local.NodeName && !c.out {
-			h.self = c.Peer
+			h.own, h.self = c.verdict, c.Peer
+			h.locate(c)
 		}
 	}
 	for _, p := range v.local.Underlay {
@@ -52,10 +55,12 @@ func (h *hostSide) see(c *candidate) verdict {
 		return v
 	}
 	if v.Name == h.local.NodeName {
+		v.Peer = h.self
 		h.ownAddress(&v)
+		h.ownSite(&v)
 	} else {
 		h.family(&v, c.node)
-		v.Path = h.policy.path(h.self.Underlay, v.Underlay, h.local)
+		h.route(&v)
 	}
 	if !v.out {
 		h.podCIDRs(&v)
@@ -79,7 +84,7 @@ func (h *hostSide) ownAddress(v *verdict) {
 func (h *hostSide) family(v *verdict, n Node) {
 	own := h.self.Underlay
 	switch {
-	case !own.IsValid() || own.Is4() == v.Underlay.Is4():
+	case !own.IsValid() || own.Is4() == v.inside().Is4():
 	case v.Alternate.IsValid():
 		v.reject(problem(v.Name, NoAddress, "address", v.Underlay.String(),
 			"is its end of the tunnel, but this node lacks an %s address; give it one, or let all nodes prefer %s",

@@ -41,6 +41,9 @@ type storedNode struct {
 	Tunnel    string    `json:"tunnel,omitempty"`
 
 	Data map[string]string `json:"data,omitempty"`
+
+	Private []string `json:"private,omitempty"`
+	Site    string   `json:"site,omitempty"`
 }
 
 // line returns the page with these nodes as a line.

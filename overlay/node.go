@@ -22,17 +22,31 @@ type Node struct {
 	// Data has the values that the node publishes for the backends of all nodes, such as a public key. It is optional.
 	// [ValidData] has the limits. The values are not secret: each node gets them, and stores them on disk.
 	Data map[string]string
+
+	// Private has addresses of the node behind NAT. Other sites never send to them. It is optional: of several Addresses
+	// of one family, the ones that the [Policy] does not choose count as private, too. If its host lacks the chosen,
+	// public address, a node sends from the first private one that the host has.
+	Private []string
+	// Site names the nodes that reach each other at their first private addresses, on one link or through routers.
+	// Different sites may use the same private addresses, and paths between them are never direct. It is optional.
+	Site string
 }
 
 // Equal reports whether n and o are equal in every field. Creation times are compared as instants.
 func (n Node) Equal(o Node) bool {
 	return n.Name == o.Name && n.UID == o.UID && n.Created.Equal(o.Created) && n.Tunnel == o.Tunnel &&
-		slices.Equal(n.PodCIDRs, o.PodCIDRs) && slices.Equal(n.Addresses, o.Addresses) && maps.Equal(n.Data, o.Data)
+		slices.Equal(n.PodCIDRs, o.PodCIDRs) && n.sameAddresses(o) && n.Site == o.Site && maps.Equal(n.Data, o.Data)
 }
+
+func (n Node) sameAddresses(o Node) bool {
+	return slices.Equal(n.Addresses, o.Addresses) && slices.Equal(n.Private, o.Private)
+}
+
+func (n *Node) takeAddresses(o Node) { n.Addresses, n.Private = o.Addresses, o.Private }
 
 func (n Node) clone() Node {
 	n.PodCIDRs, n.Addresses = slices.Clone(n.PodCIDRs), slices.Clone(n.Addresses)
-	n.Data = maps.Clone(n.Data)
+	n.Private, n.Data = slices.Clone(n.Private), maps.Clone(n.Data)
 	return n
 }
 
@@ -100,12 +114,15 @@ func newParser(mac func(uid string) MAC) parser { return parser{mac: mac, specia
 // parse returns a candidate that is not admitted yet.
 func (r *parser) parse(n Node, policy AddressPolicy) *candidate {
 	r.serial++
-	return &candidate{verdict: verdict{out: true}, parsed: r.check(n, policy), node: n, serial: r.serial}
+	return &candidate{
+		verdict: verdict{out: true}, parsed: r.check(n, policy), node: n, serial: r.serial,
+		roams: policy.roaming,
+	}
 }
 
 // check checks a node without the other nodes.
 func (r *parser) check(n Node, policy AddressPolicy) verdict {
-	c := verdict{Peer: Peer{Name: n.Name, UID: n.UID}}
+	c := verdict{Peer: Peer{Name: n.Name, UID: n.UID}, position: position{site: n.Site}}
 	if n.Name == "" {
 		c.reject(problem("", BadName, "UID", n.UID, "has no name; give every node one"))
 	}
@@ -115,9 +132,7 @@ func (r *parser) check(n Node, policy AddressPolicy) verdict {
 	} else {
 		c.MAC = r.mac(n.UID)
 	}
-	if c.Underlay, c.Alternate = policy.choose(n.Addresses); !c.Underlay.IsValid() {
-		c.reject(policy.noAddress(n))
-	}
+	c.Underlay, c.Alternate = policy.choose(n.Addresses)
 	if len(n.PodCIDRs) == 0 {
 		c.reject(problem(n.Name, NoPodCIDR, "pod CIDRs", "", "are missing; assign one to the node"))
 	}
@@ -136,6 +151,12 @@ func (r *parser) check(n Node, policy AddressPolicy) verdict {
 	}
 	c.note(invalid.problems()...)
 	slices.SortFunc(c.PodCIDRs, comparePrefix)
+	if private := policy.private(n, c.PodCIDRs); len(private) > 0 {
+		c.private = private[0]
+	}
+	if !c.inside().IsValid() {
+		c.reject(policy.noAddress(n))
+	}
 	var reason string
 	if c.Tunnel, reason = parseParameters(n.Tunnel); reason != "" {
 		c.note(problem(n.Name, BadTunnel, "tunnel", n.Tunnel, "%s", reason))

@@ -77,7 +77,7 @@ func (p *planner) settle() {
 		before := c.verdict
 		p.claims.judge(c)
 		p.touched[c.Name] = struct{}{}
-		if c.out != before.out || !c.out && !c.Peer.Equal(before.Peer) {
+		if c.out != before.out || !c.out && (!c.Peer.Equal(before.Peer) || c.position != before.position) {
 			p.await(p.claims.younger(c, seen))
 		}
 	}

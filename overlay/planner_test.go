@@ -68,10 +68,12 @@ func anyStep(r *rand.Rand, tr *Tracker) {
 		}
 		tr.SetLocal(Local{
 			NodeName: n.Name, HostRoutes: prefix("10.%d.0.0/16", "fd00:%d::/64"), OnLink: prefix("192.0.%d.0/24"),
+			Addresses: []netip.Addr{netip.MustParseAddr(pick(r, "172.16.0.%d", "192.0.2.%d", "fd00::%d"))},
 		})
 	case 2:
 		tr.SetPolicy(Policy{
 			DirectOnLink: true, Address: &AddressPolicy{Family: Family(r.IntN(4)), Within: prefix("192.0.0.0/16")[:r.IntN(5)/4]},
+			Roaming: r.IntN(2) == 0,
 		})
 	case 3, 4:
 		tr.Amend(anyNodes(r, 4), []string{n.Name})
@@ -84,6 +86,12 @@ func anyStep(r *rand.Rand, tr *Tracker) {
 		if said := tr.roster.records[n.Name].said; said != nil {
 			n = said[0]
 			n.Data = anyData(r)
+		}
+		tr.Upsert(n)
+	case 12: // only the site changes
+		if said := tr.roster.records[n.Name].said; said != nil {
+			n = said[0]
+			n.Site = pick(r, "", "east", "west")
 		}
 		tr.Upsert(n)
 	default:
@@ -102,7 +110,7 @@ func fromScratch(tr *Tracker, before Topology) Topology {
 	}
 	inUse := map[netip.Prefix]bool{}
 	eachPodCIDR(before.Self, before.Peers, func(p netip.Prefix) { inUse[p] = true })
-	want := plan(nodes, tr.view.local, tr.view.policy, fewMACs, inUse)
+	want := tr.view.plan(nodes, fewMACs, inUse)
 	want.Problems = sortProblems(append(want.Problems, doubts...))
 	return want
 }

@@ -35,6 +35,10 @@ func anyNode(r *rand.Rand) Node {
 	}
 	n.Tunnel = pick(r, "", "", "port=%d", "mtu=%d")
 	n.Data = anyData(r)
+	for range r.IntN(5) / 2 {
+		n.Private = append(n.Private, pick(r, "", "172.16.0.%d", "172.16.0.%d", "192.0.2.%d", "10.%d.1.1", "fd00::%d"))
+	}
+	n.Site = pick(r, "", "", "east", "east", "west")
 	return n
 }
 
@@ -70,6 +74,9 @@ func TestPlanProperties(t *testing.T) {
 		for _, twin := range nodes[:len(nodes)/4] {
 			twin.Data = anyData(r)
 			nodes = append(nodes, twin)
+		}
+		for i := range nodes { // TestSiteProperties has them
+			nodes[i].Site = ""
 		}
 		want := plan(nodes, local, Policy{}, fewMACs, nil)
 		requireSound(t, want, local)

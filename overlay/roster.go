@@ -83,9 +83,12 @@ func (s *roster) count(name string, r record, by int) {
 func (s *roster) endMoves(local Local, policy AddressPolicy, hostChanged bool) {
 	_, ownChanged := s.changed[local.NodeName]
 	if ownChanged || hostChanged {
-		s.endMove(local.NodeName, policy, func(last, now netip.Addr) bool { return local.has(now) && !local.has(last) })
+		has := func(n Node) bool {
+			return local.has(policy.main(n)) || slices.ContainsFunc(policy.private(n, nil), local.has)
+		}
+		s.endMove(local.NodeName, policy, func(last, now Node) bool { return has(now) && !has(last) })
 	}
-	own, _ := policy.choose(s.records[local.NodeName].full.Addresses)
+	own := policy.main(s.records[local.NodeName].full)
 	if !own.IsValid() || policy.prefers(own) {
 		return
 	}
@@ -94,19 +97,18 @@ func (s *roster) endMoves(local Local, policy AddressPolicy, hostChanged bool) {
 		names = maps.Keys(s.records)
 	}
 	for _, name := range slices.Collect(names) {
-		s.endMove(name, policy, func(last, now netip.Addr) bool { return last.Is4() != now.Is4() })
+		s.endMove(name, policy, func(last, now Node) bool { return policy.main(last).Is4() != policy.main(now).Is4() })
 	}
 }
 
 // endMove forgets the earlier addresses of a node, if the source has a usable one and the node has moved there.
-func (s *roster) endMove(name string, policy AddressPolicy, moved func(last, now netip.Addr) bool) {
+func (s *roster) endMove(name string, policy AddressPolicy, moved func(last, now Node) bool) {
 	r := s.records[name]
 	if !r.lacks() {
 		return
 	}
-	last, _ := policy.choose(r.full.Addresses)
-	if now, _ := policy.choose(r.said[0].Addresses); now.IsValid() && moved(last, now) {
-		r.full.Addresses = r.said[0].Addresses
+	if policy.main(r.said[0]).IsValid() && moved(r.full, r.said[0]) {
+		r.full.takeAddresses(r.said[0])
 		s.set(name, r)
 	}
 }
@@ -121,12 +123,12 @@ func (s *roster) cede(conflict Problem) bool {
 	disputed := func(value string) bool { return prefixOf(value).Overlaps(prefixOf(conflict.Value)) }
 	said := r.said[0]
 	switch {
-	case slices.ContainsFunc(said.PodCIDRs, disputed) || slices.ContainsFunc(said.Addresses, disputed):
+	case slices.ContainsFunc(slices.Concat(said.PodCIDRs, said.Addresses, said.Private), disputed):
 		return false
 	case slices.ContainsFunc(r.full.PodCIDRs, disputed):
 		r.full.PodCIDRs = said.PodCIDRs
-	case slices.ContainsFunc(r.full.Addresses, disputed):
-		r.full.Addresses = said.Addresses
+	case slices.ContainsFunc(slices.Concat(r.full.Addresses, r.full.Private), disputed):
+		r.full.takeAddresses(said)
 	default:
 		return false
 	}
@@ -194,12 +196,11 @@ func (r record) complete(n Node, policy AddressPolicy) Node {
 	if n.Created.IsZero() {
 		n.Created = before.Created
 	}
-	now, _ := policy.choose(n.Addresses)
-	last, _ := policy.choose(before.Addresses)
+	now, last := policy.main(n), policy.main(before)
 	// The loss of the preferred family is a gap, too. A network leaves a family by a change of the policy, or see
 	// [roster.endMoves].
 	if last.IsValid() && !now.IsValid() || policy.prefers(last) && !policy.prefers(now) {
-		n.Addresses = before.Addresses
+		n.takeAddresses(before)
 	}
 	n.PodCIDRs = completePodCIDRs(n.PodCIDRs, before.PodCIDRs)
 	return n
@@ -247,10 +248,9 @@ func (r record) fill(taken map[string]int, policy AddressPolicy) (n Node, gaps [
 			return taken[s] > 0 && !isOwn
 		})
 	}
-	if a, _ := policy.choose(r.full.Addresses); !slices.Equal(n.Addresses, r.full.Addresses) &&
-		free(n.Addresses, r.full.Addresses) {
+	if a := policy.main(r.full); !n.sameAddresses(r.full) && free(n.Addresses, exclusive(r.full, policy)) {
 		gaps = append(gaps, policy.lacks(n, familyOf(a), fmt.Sprintf("the last known, %v, %s", a, holds)))
-		n.Addresses = r.full.Addresses
+		n.takeAddresses(r.full)
 	}
 	if !slices.Equal(n.PodCIDRs, r.full.PodCIDRs) && free(n.PodCIDRs, r.full.PodCIDRs) {
 		kind := BadPodCIDR
@@ -262,6 +262,19 @@ func (r record) fill(taken map[string]int, policy AddressPolicy) (n Node, gaps [
 		n.PodCIDRs = r.full.PodCIDRs
 	}
 	return n, gaps
+}
+
+// exclusive returns the addresses of n that another node can only have if n has lost them. Other sites may have its
+// private ones, and other nodes behind its NAT the public one.
+func exclusive(n Node, policy AddressPolicy) []string {
+	private := policy.private(n, nil)
+	if policy.roaming && len(private) > 0 {
+		return nil
+	}
+	return slices.DeleteFunc(slices.Clone(n.Addresses), func(s string) bool {
+		a, _ := parseAddress(s)
+		return slices.Contains(private, a)
+	})
 }
 
 const holds = "holds until the source has one again, or the node is deleted"

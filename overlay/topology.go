@@ -25,7 +25,8 @@ type Local struct {
 	// OnLink has further subnets whose peers are on link. Unlike Underlay it only affects the path.
 	OnLink []netip.Prefix
 	// Addresses are the addresses of all links of the host. They are optional. Without them or Underlay, a [Tracker]
-	// cannot tell a source that has lost the own node's address from a node that has moved to the other family.
+	// cannot tell a source that has lost the own node's address from a node that has moved to the other family, and a
+	// node behind NAT does not find its private address.
 	Addresses []netip.Addr
 	// OffLink has the own addresses on links that do not lead to other nodes, such as the loopback.
 	// A node with such an address tunnels to all peers, whatever the policy.
@@ -36,6 +37,12 @@ type Local struct {
 func (l Local) has(a netip.Addr) bool {
 	return slices.Contains(l.Addresses, a) ||
 		slices.ContainsFunc(l.Underlay, func(p netip.Prefix) bool { return p.Addr() == a })
+}
+
+// onLink reports whether an address is in a subnet of the link to the other nodes.
+func (l Local) onLink(a netip.Addr) bool {
+	has := func(subnet netip.Prefix) bool { return subnet.Contains(a) }
+	return slices.ContainsFunc(l.Underlay, has) || slices.ContainsFunc(l.OnLink, has)
 }
 
 // A Topology is the network from the point of view of one node.
@@ -80,14 +87,21 @@ func (t Topology) String() string {
 //
 // The policy chooses the addresses of a node. A node whose tunnel has another family than the own tunnel is not a peer.
 // A conflict of an Alternate address only costs the loser that address.
+//
+// The own node is behind NAT if the host lacks its address but has a private one, see [Node].Private. Peers of the own
+// site get their private addresses. A conflict of a private address within a site only costs the loser its site.
 func Plan(nodes []Node, local Local, policy Policy) Topology {
 	return plan(nodes, local, policy, TunnelMAC, nil)
 }
 
 // plan is Plan with the Pod CIDRs that stay in use despite a host route.
 func plan(nodes []Node, local Local, policy Policy, mac func(uid string) MAC, inUse map[netip.Prefix]bool) Topology {
-	cs := admit(nodes, policy.addresses(), mac)
-	host := newHostSide(viewpoint{local: local, policy: policy}, cs, inUse)
+	return viewpoint{local: local, policy: policy}.plan(nodes, mac, inUse)
+}
+
+func (view viewpoint) plan(nodes []Node, mac func(uid string) MAC, inUse map[netip.Prefix]bool) Topology {
+	cs, local := admit(nodes, view.policy.addresses(), mac), view.local
+	host := newHostSide(view, cs, inUse)
 	var t Topology
 	var names []string
 	for _, c := range cs {
@@ -175,7 +189,7 @@ type Peer struct {
 	Name     string
 	UID      string
 	MAC      MAC            // of its tunnel interface, TunnelMAC(UID)
-	Underlay netip.Addr     // destination of its packets, in the same family for all nodes of a topology
+	Underlay netip.Addr     // destination of its packets from this host, in one family for all nodes of a topology
 	PodCIDRs []netip.Prefix // at least one, masked, IPv4 before IPv6, each in address order
 	Path     Path
 
@@ -184,12 +198,18 @@ type Peer struct {
 
 	// Data has the valid values of [Node].Data, or is nil. The map is shared and must not be changed.
 	Data map[string]string
+
+	// Private means that Underlay is not the address by which other sites know the node. The own node is then behind NAT,
+	// and Underlay is the address of its host. A peer is in the own site, or does not have a public address: only with
+	// [Policy].Roaming, and in another site its Underlay is invalid.
+	Private bool
+	Public  netip.Addr // with Private: the address by which other sites know the node, if it has one
 }
 
 // Address returns the address of the node, Underlay or Alternate, in the family of like. It is invalid if the node
 // lacks that family.
 func (p Peer) Address(like netip.Addr) netip.Addr {
-	if p.Underlay.Is4() == like.Is4() {
+	if p.Underlay.IsValid() && p.Underlay.Is4() == like.Is4() {
 		return p.Underlay
 	}
 	return p.Alternate
@@ -199,12 +219,19 @@ func (p Peer) Address(like netip.Addr) netip.Addr {
 func (p Peer) Equal(o Peer) bool {
 	return p.Name == o.Name && p.UID == o.UID && p.MAC == o.MAC && p.Underlay == o.Underlay && p.Path == o.Path &&
 		p.Alternate == o.Alternate && p.Tunnel == o.Tunnel && slices.Equal(p.PodCIDRs, o.PodCIDRs) &&
-		maps.Equal(p.Data, o.Data)
+		p.Private == o.Private && p.Public == o.Public && maps.Equal(p.Data, o.Data)
 }
 
 // String prints the most important fields.
 func (p Peer) String() string {
-	return fmt.Sprintf("%s at %v by %v, MAC %v, pods %v", p.Name, p.Underlay, p.Path, p.MAC, p.PodCIDRs)
+	at := p.Underlay.String()
+	switch {
+	case p.Private && !p.Underlay.IsValid():
+		at = "a private address"
+	case p.Public.IsValid():
+		at += fmt.Sprintf(" (public %v)", p.Public)
+	}
+	return fmt.Sprintf("%s at %s by %v, MAC %v, pods %v", p.Name, at, p.Path, p.MAC, p.PodCIDRs)
 }
 
 // The kinds of problems.
@@ -223,6 +250,7 @@ const (
 	BadData          = "bad-data"          // a value of the data exceeds a limit; the node is used without it
 	HostOverlap      = "host-overlap"      // the Pod CIDR overlaps a destination of this host; only here
 	NotHere          = "not-here"          // the own node is unknown, or its address is not on this host; only here
+	NoSite           = "no-site"           // the own node is behind NAT, and direct paths need its site; only here
 	Stale            = "stale"             // the nodes come from the cache, see [CacheOptions]; only here
 )
 

@@ -35,6 +35,7 @@ type TrackerOptions struct {
 //   - A list without the own node, which an earlier list had, may be empty or belong to another network.
 //     It takes effect when the own node is listed again. Until then Upsert and Delete still take effect.
 //   - A Pod CIDR in use stays in use when the host gets a route that overlaps it.
+//   - A host that loses the address from which it has sent does not change to a private address of its node.
 //
 // Otherwise its topology equals the result of [Plan]. The cost of Upsert and Delete depends on the number of
 // affected nodes, not on the size of the network, if the backend is an [IncrementalBackend] and OnTopology is nil.
@@ -44,6 +45,7 @@ type Tracker struct {
 	opts    TrackerOptions
 	current *current
 	flush   func() // of the engine; nil: not part of an Agent
+	roaming bool   // of the backend
 
 	mu        sync.Mutex // guards the rest, and orders the calls of the backend and the callbacks
 	view      viewpoint
@@ -61,8 +63,10 @@ var _ IncrementalSink = (*Tracker)(nil)
 
 // NewTracker returns a tracker for the backend; with nil it only calls the callbacks.
 func NewTracker(b Backend, o TrackerOptions) *Tracker {
+	d, _ := Describe(b)
+	o.Policy.Roaming = o.Policy.Roaming || d.Roaming
 	return &Tracker{
-		backend: b, opts: o, current: newCurrent(),
+		backend: b, opts: o, current: newCurrent(), roaming: d.Roaming,
 		view: viewpoint{local: o.Local, policy: o.Policy}, roster: newRoster(), planner: newPlanner(TunnelMAC),
 	}
 }
@@ -158,6 +162,7 @@ func (t *Tracker) SetLocal(l Local) { t.review(func() { t.view.local = l }) }
 // SetPolicy replaces the policy.
 func (t *Tracker) SetPolicy(p Policy) {
 	t.review(func() {
+		p.Roaming = p.Roaming || t.roaming
 		t.view.policy = p
 		for name, r := range t.roster.records {
 			if t.roster.changed[name] = struct{}{}; r.lacks() { // the gap may have ended
@@ -214,6 +219,7 @@ func (t *Tracker) update() {
 		results[i].problems = append(r.problems, t.doubts(r.name)...)
 	}
 	d := t.current.apply(results, t.view.local.NodeName)
+	t.view.sender = t.planner.host.sender
 	if t.backend != nil && (!d.empty() || !t.delivered) {
 		t.deliver(d)
 	}

@@ -12,6 +12,14 @@
 //	      "addresses": ["192.0.2.1", "2001:db8::1"],
 //	      "tunnel": "port=4789,vni=5000,mtu=1450",
 //	      "data": {"publicKey": "xTIBA5rboUvnH4htodjb6e697QjLERt1NAB4mZqp8Dg="}
+//	    },
+//	    {
+//	      "name": "behind-nat",
+//	      "uid": "0b6c1d52-3f0e-4a77-9c1d-7e54a2f8d3c6",
+//	      "podCIDRs": ["10.1.2.0/24"],
+//	      "addresses": ["203.0.113.2"],
+//	      "private": ["192.168.1.2"],
+//	      "site": "office"
 //	    }
 //	  ]
 //	}
@@ -23,8 +31,8 @@
 // Entries of under 64 bytes cannot describe a node. After 10,000 of them, one error reports the number of
 // the further ones.
 //
-// The keys "created", "tunnel" and "data" are optional. The source never writes the file: change "tunnel" after the
-// node has got its new parameters.
+// The keys "created", "tunnel", "data", "private" and "site" are optional. The source never writes the file: change
+// "tunnel" after the node has got its new parameters.
 //
 // The values of "data" are strings for the backend, within the limits of [overlay.ValidData]. Any other value is
 // reported, and the node is used without it. Releases that do not read "data" report the key and use the node.

@@ -47,6 +47,9 @@ type entry struct {
 	Tunnel    string    `json:"tunnel,omitempty"`
 
 	Data map[string]string `json:"data,omitempty"`
+
+	Private []string `json:"private,omitempty"`
+	Site    string   `json:"site,omitempty"`
 }
 
 // parse decodes a file. The error concerns the whole file; errors of single entries are returned separately,

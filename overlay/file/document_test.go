@@ -117,7 +117,7 @@ func TestDocument(t *testing.T) {
 		require.Equal(t, []overlay.Node{{Name: "a", UID: "u"}}, nodes)
 		require.Len(t, bad, 1)
 		require.EqualError(t, bad[0], `node "a" (entry 1): key "adresses" is not known, nor "x", "podcidrs"; `+
-			`use name, uid, created, podCIDRs, addresses, tunnel, data; the other keys of the node are used`)
+			`use name, uid, created, podCIDRs, addresses, tunnel, data, private, site; the other keys of the node are used`)
 		require.True(t, bad[0].Used)
 	})
 	t.Run("entry/a key given twice makes it unusable", func(t *testing.T) {

@@ -41,7 +41,7 @@ func (e *EntryError) Error() string {
 func (e *EntryError) Unwrap() error { return e.Err }
 
 // mostReasons suffices for an entry with one repeated key and no valid value.
-const mostReasons = 7
+const mostReasons = 9
 
 // parseEntry decodes one node, value by value, so that the error names each invalid one.
 func parseEntry(raw json.RawMessage) (overlay.Node, *EntryError) {
@@ -96,7 +96,8 @@ func unknownKeys(keys []string) string {
 	if len(keys) > most {
 		others += fmt.Sprintf(" and %d more", len(keys)-most)
 	}
-	return "key " + keys[0] + " is not known" + others + "; use name, uid, created, podCIDRs, addresses, tunnel, data"
+	return "key " + keys[0] + " is not known" + others +
+		"; use name, uid, created, podCIDRs, addresses, tunnel, data, private, site"
 }
 
 // parseField sets one field of n and returns the reason for an invalid value.
@@ -111,6 +112,10 @@ func parseField(n *overlay.Node, key string, raw json.RawMessage) (reason string
 		n.PodCIDRs, err = parseTexts(raw)
 	case "addresses":
 		n.Addresses, err = parseTexts(raw)
+	case "private":
+		n.Private, err = parseTexts(raw)
+	case "site":
+		n.Site, err = parseText(raw)
 	case "tunnel":
 		n.Tunnel, err = parseText(raw)
 	case "created":

@@ -121,5 +121,6 @@ func (w *wrapper) Delete(name string)           { w.seen.Delete(name); w.Tracker
 
 func clone(n overlay.Node) overlay.Node {
 	n.PodCIDRs, n.Addresses, n.Data = slices.Clone(n.PodCIDRs), slices.Clone(n.Addresses), maps.Clone(n.Data)
+	n.Private = slices.Clone(n.Private)
 	return n
 }
