@@ -14,6 +14,7 @@ type cluster struct {
 	mu    sync.Mutex
 	self  *overlay.Peer
 	peers map[string]overlay.Peer // by name
+	users map[netip.Addr]int      // number of peers with an address: nodes behind NAT may share one
 	last  *nodes                  // nil after a change
 }
 
@@ -32,9 +33,30 @@ func (c *cluster) replace(self overlay.Peer, peers []overlay.Peer) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.self, c.peers, c.last = &self, make(map[string]overlay.Peer, len(peers)), nil
+	c.users = make(map[netip.Addr]int, len(peers))
 	for _, p := range peers {
 		c.peers[p.Name] = p
+		c.count(p, 1)
 	}
+}
+
+// addressesOf returns the sources of a peer's packets, which may be invalid. A peer of the own site sends from its
+// public address if its host has that, or if it has not learned of the site yet.
+func addressesOf(p overlay.Peer) [2]netip.Addr { return [2]netip.Addr{p.Underlay, p.Public} }
+
+func (c *cluster) count(p overlay.Peer, by int) {
+	for _, a := range addressesOf(p) {
+		if c.users[a] += by; c.users[a] <= 0 || !a.IsValid() {
+			delete(c.users, a)
+		}
+	}
+}
+
+// isNode reports whether a peer has an address.
+func (c *cluster) isNode(a netip.Addr) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.users[a] > 0
 }
 
 func (c *cluster) change(change overlay.Change) {
@@ -42,9 +64,11 @@ func (c *cluster) change(change overlay.Change) {
 	defer c.mu.Unlock()
 	for _, p := range change.Removed {
 		delete(c.peers, p.Name)
+		c.count(p, -1)
 	}
 	for _, p := range change.Added {
 		c.peers[p.Name] = p
+		c.count(p, 1)
 	}
 	c.last = nil
 }
@@ -62,7 +86,7 @@ func (c *cluster) nodes() *nodes {
 		p := c.peers[name]
 		n.podCIDRs = append(n.podCIDRs, p.PodCIDRs...)
 		switch {
-		case p.Underlay.BitLen() != n.self.Underlay.BitLen() || !p.Underlay.IsValid(): // the wrapped backend reports it
+		case p.Underlay.BitLen() != n.self.Underlay.BitLen() || !p.Underlay.IsValid(): // only dials out, or is invalid
 		case p.Path == overlay.Direct:
 			names[1] = append(names[1], name)
 		default:

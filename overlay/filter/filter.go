@@ -249,8 +249,10 @@ func (b *blocks) of(cidr netip.Prefix) *int { return &b[cidr.Addr().BitLen()/128
 func (b blocks) members(peers []overlay.Peer) map[nat.Member]struct{} {
 	all := make(map[nat.Member]struct{}, 3*len(peers))
 	for _, p := range peers {
-		if p.Underlay.IsValid() { // the wrapped backend reports invalid values
-			all[nat.Member{Group: nat.Nodes, Range: nat.Range{First: p.Underlay, Last: p.Underlay}}] = struct{}{}
+		for _, a := range addressesOf(p) {
+			if a.IsValid() { // the wrapped backend reports invalid values
+				all[nat.Member{Group: nat.Nodes, Range: nat.Range{First: a, Last: a}}] = struct{}{}
+			}
 		}
 		for _, cidr := range p.PodCIDRs {
 			if first := cidr.Masked().Addr(); cidr.Bits() == *b.of(cidr) {
@@ -291,7 +293,10 @@ func (f *Backend) ChangePeers(c overlay.Change) error {
 		return fmt.Errorf("change peers: backend %s needs a whole topology; call SetTopology", f.Name())
 	}
 	f.cluster.change(c)
-	f.members.Amend(usual.members(c.Added), slices.Collect(maps.Keys(usual.members(c.Removed))))
+	removed := slices.DeleteFunc(slices.Collect(maps.Keys(usual.members(c.Removed))), func(m nat.Member) bool {
+		return m.Group == nat.Nodes && f.cluster.isNode(m.First)
+	})
+	f.members.Amend(usual.members(c.Added), removed)
 	f.tunnels.Change(c)
 	f.wantRules()
 	return inner.ChangePeers(c)

@@ -34,9 +34,8 @@ func (f *Backend) Drops() (Drops, error) {
 		return err
 	})
 	if len(d.Strangers) > 0 {
-		n := cmp.Or(f.cluster.nodes(), &nodes{})
 		d.Strangers = slices.DeleteFunc(d.Strangers, func(a netip.Addr) bool {
-			return f.config.AdmitAll || slices.Contains(n.tunneled, a)
+			return f.config.AdmitAll || f.cluster.isNode(a)
 		})
 		slices.SortFunc(d.Strangers, netip.Addr.Compare)
 	}
