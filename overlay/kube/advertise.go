@@ -30,6 +30,7 @@ type Advertisement struct {
 	Node      string
 	Tunnel    overlay.Parameters // for [TunnelAnnotation]
 	Addresses []netip.Addr       // for [Options].AddressAnnotation
+	Public    string             // for [PublicAddressAnnotation]
 
 	// Data is for the annotations with [DataAnnotationPrefix]. Nil leaves them unchanged. Any other map, also an empty
 	// one, has all of them: other keys are removed, whoever wrote them. A value that [overlay.ValidData] refuses is
@@ -125,7 +126,7 @@ func (s *Source) writeAnnotations(ctx context.Context, api *nodes, m *mirror) (s
 	if !exists {
 		return false, invalid
 	}
-	annotations := s.missing(a, n)
+	annotations := s.missing(a, n, m.publicOf(a.Node))
 	if a.Data != nil {
 		maps.Copy(annotations, dataPatch(n.Data, valid))
 	}
@@ -156,17 +157,25 @@ func dataPatch(has, want map[string]string) object {
 	return annotations
 }
 
-// missing returns the annotations for tunnel and addresses that the advertised Node lacks.
-func (s *Source) missing(a *Advertisement, n overlay.Node) object {
+// missing returns the annotations for tunnel and addresses that the advertised Node lacks. public is the text
+// of its PublicAddressAnnotation.
+func (s *Source) missing(a *Advertisement, n overlay.Node, public string) object {
 	annotations := object{}
 	if tunnel := a.Tunnel.String(); tunnel != "" && tunnel != n.Tunnel {
 		annotations[TunnelAnnotation] = tunnel
+	}
+	if a.Public != "" && a.Public != public {
+		annotations[PublicAddressAnnotation] = a.Public
+	}
+	has := n.Addresses
+	if strings.TrimSpace(public) != "" {
+		has = n.Private
 	}
 	var addresses []string
 	for _, addr := range a.Addresses {
 		addresses = append(addresses, addr.String())
 	}
-	if addresses != nil && !slices.Equal(addresses, n.Addresses) {
+	if addresses != nil && !slices.Equal(addresses, has) {
 		annotations[s.opts.AddressAnnotation] = strings.Join(addresses, ",")
 	}
 	return annotations

@@ -11,6 +11,9 @@
 // tainted, because their pods may still run. Prefixes and addresses are not checked here; [overlay.Plan] checks them,
 // and reports an invalid value under the name of its Node. [Source.Run] describes changes and outages.
 //
+// A Node behind NAT is known by its ExternalIP ([Options].AddressTypes) or by [PublicAddressAnnotation], and sends from
+// its InternalIP. Nodes with the same [SiteLabel] use their InternalIPs between each other.
+//
 // The parameters of a Node's tunnel come from [TunnelAnnotation], and its data from the annotations with
 // [DataAnnotationPrefix]. The source writes to the API only after [Source.Advertise], [Source.SetCondition] or
 // [Source.Record], which name the rights that they need.

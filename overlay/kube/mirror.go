@@ -35,7 +35,12 @@ type mirror struct {
 type sighting struct {
 	version   uint64
 	condition condition
+	public    string // the text of PublicAddressAnnotation
 	exists    bool
+}
+
+func sightingOf(n *corev1.Node, exists bool) sighting {
+	return sighting{follow.Version(n.ResourceVersion), conditionOf(n), n.Annotations[PublicAddressAnnotation], exists}
 }
 
 // tombstones is the number of deleted Nodes above which the mirror forgets their versions.
@@ -81,7 +86,7 @@ func (m *mirror) Delete(n *corev1.Node) (changed bool) {
 
 // sight records an event. It reports false if a later event of the name has overtaken it. It is called with m.mu held.
 func (m *mirror) sight(n *corev1.Node, exists bool) bool {
-	now := sighting{follow.Version(n.ResourceVersion), conditionOf(n), exists}
+	now := sightingOf(n, exists)
 	if follow.Older(now.version, m.last[n.Name].version) {
 		return false
 	}
@@ -101,7 +106,7 @@ func (m *mirror) Replace(list []*corev1.Node, listed string) {
 			nodes[n.Name] = old
 		}
 		m.put(nodes, n)
-		m.last[n.Name] = sighting{follow.Version(n.ResourceVersion), conditionOf(n), true}
+		m.last[n.Name] = sightingOf(n, true)
 	}
 	m.miss(nodes, follow.Version(listed))
 }
@@ -130,20 +135,33 @@ func (m *mirror) yield(present ...overlay.Node) {
 	if len(m.kept) == 0 {
 		return
 	}
-	taken := map[string]bool{}
+	taken := map[claim]bool{}
 	for _, n := range present {
-		for _, s := range slices.Concat(n.PodCIDRs, n.Addresses) {
-			taken[s] = true
+		for _, c := range claimsOf(n) {
+			taken[c] = true
 		}
 	}
 	for name := range m.kept {
-		n := m.nodes[name]
-		if slices.ContainsFunc(slices.Concat(n.PodCIDRs, n.Addresses), func(s string) bool { return taken[s] }) {
+		if slices.ContainsFunc(claimsOf(m.nodes[name]), func(c claim) bool { return taken[c] }) {
 			delete(m.nodes, name)
 			delete(m.kept, name)
 			m.dirty[name] = struct{}{}
 		}
 	}
+}
+
+// A claim is a value that only one Node of a site can have; without a site, one Node of the cluster.
+type claim struct{ site, value string }
+
+// claimsOf returns the claims of a Node. Its addresses after the first may be private, which other sites use, too.
+func claimsOf(n overlay.Node) (claims []claim) {
+	for _, s := range slices.Concat(n.PodCIDRs, n.Addresses[:min(len(n.Addresses), 1)]) {
+		claims = append(claims, claim{value: s})
+	}
+	for _, s := range n.Addresses {
+		claims = append(claims, claim{n.Site, s})
+	}
+	return claims
 }
 
 // get returns the Node of a name.
@@ -159,6 +177,13 @@ func (m *mirror) condition(name string) (condition, bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.last[name].condition, m.last[name].exists
+}
+
+// publicOf returns the text of the PublicAddressAnnotation of a Node.
+func (m *mirror) publicOf(name string) string {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.last[name].public
 }
 
 // versionOf returns the resource version of a Node, or 0.

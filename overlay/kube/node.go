@@ -2,6 +2,7 @@ package kube
 
 import (
 	"cmp"
+	"net/netip"
 	"slices"
 	"strings"
 
@@ -12,13 +13,15 @@ import (
 )
 
 // Convert returns a Node in the form for package overlay, as a [Source] with these options delivers it. It uses only
-// AddressAnnotation and AddressTypes of o. It does not change n, and the result does not share slices or maps with n.
+// AddressAnnotation, AddressTypes and SiteLabel of o. It does not change n, and the result does not share slices or
+// maps with n.
 //
 // It reads name, UID and creationTimestamp; spec.podCIDRs, or else spec.podCIDR; the annotation with the addresses, or
-// else status.addresses; [TunnelAnnotation]; and the annotations with [DataAnnotationPrefix]. It does not check the
-// values; [overlay.Plan] does. Use [overlay.Node.Equal] to skip updates that do not matter, such as heartbeats.
+// else status.addresses; [PublicAddressAnnotation]; the label with the site; [TunnelAnnotation]; and the annotations
+// with [DataAnnotationPrefix]. It does not check the values; [overlay.Plan] does. Use [overlay.Node.Equal] to skip
+// updates that do not matter, such as heartbeats.
 func Convert(n *corev1.Node, o Options) overlay.Node {
-	r := reader{annotation: cmp.Or(o.AddressAnnotation, AddressAnnotation), types: o.AddressTypes}
+	r := reader{annotation: cmp.Or(o.AddressAnnotation, AddressAnnotation), types: o.AddressTypes, label: o.SiteLabel}
 	node, _ := r.read(n, overlay.Node{})
 	return node
 }
@@ -27,22 +30,25 @@ func Convert(n *corev1.Node, o Options) overlay.Node {
 type reader struct {
 	annotation string   // with the addresses
 	types      []string // of the addresses in the status; empty: InternalIP
-	scratch    []string // for the addresses of one Node
+	label      string   // with the site; empty: SiteLabel
+
+	scratch [2][]string // for the addresses of one Node
 }
 
 // read returns n as a node of the overlay, and whether it equals old. It allocates only if they differ, so that a
 // heartbeat only costs a comparison.
 func (r *reader) read(n *corev1.Node, old overlay.Node) (read overlay.Node, same bool) {
-	r.scratch = r.addresses(r.scratch[:0], n)
 	seen := overlay.Node{
 		Name: n.Name, UID: string(n.UID), Created: n.CreationTimestamp.UTC(),
-		PodCIDRs: podCIDRs(n), Addresses: r.scratch, Tunnel: n.Annotations[TunnelAnnotation],
+		PodCIDRs: podCIDRs(n), Tunnel: n.Annotations[TunnelAnnotation], Site: n.Labels[cmp.Or(r.label, SiteLabel)],
 	}
+	seen.Addresses, seen.Private = r.addresses(n)
 	seen.Data = data(n, old.Data)
 	if seen.Equal(old) {
 		return old, true
 	}
 	seen.PodCIDRs, seen.Addresses = slices.Clone(seen.PodCIDRs), slices.Clone(seen.Addresses)
+	seen.Private = append([]string(nil), seen.Private...)
 	return seen, false
 }
 
@@ -70,25 +76,64 @@ func data(n *corev1.Node, old map[string]string) map[string]string {
 	return values
 }
 
-// addresses appends the addresses of n to list.
-func (r *reader) addresses(list []string, n *corev1.Node) []string {
-	for a := range strings.SplitSeq(n.Annotations[r.annotation], ",") {
+// addresses returns the addresses of n and its private ones, which are valid until the next call.
+func (r *reader) addresses(n *corev1.Node) (addresses, private []string) {
+	addresses, private = appendList(r.scratch[0][:0], n.Annotations[r.annotation]), r.scratch[1][:0]
+	public, annotated := strings.TrimSpace(n.Annotations[PublicAddressAnnotation]), len(addresses) > 0
+	internal := string(corev1.NodeInternalIP)
+	types := r.types
+	if len(types) == 0 {
+		types = []string{internal}
+	}
+	switch {
+	case annotated && public != "":
+		private = append(private, addresses...)
+	case !annotated:
+		for _, t := range types {
+			addresses = appendStatus(addresses, n, t)
+		}
+		if public != "" || !slices.Contains(types, internal) {
+			private = appendStatus(private, n, internal)
+		}
+	}
+	if public != "" {
+		addresses = withPublic(addresses, public)
+	}
+	r.scratch = [2][]string{addresses, private}
+	return addresses, private
+}
+
+// withPublic replaces the addresses of the families that the public ones have. A text without a valid address replaces
+// all, so that the planner reports it.
+func withPublic(addresses []string, public string) []string {
+	if public == NoPublicAddress {
+		return addresses[:0]
+	}
+	var room [2]string
+	given := appendList(room[:0], public)
+	valid := slices.ContainsFunc(given, func(s string) bool { _, err := netip.ParseAddr(s); return err == nil })
+	addresses = slices.DeleteFunc(addresses, func(a string) bool {
+		sameFamily := func(s string) bool { return strings.Contains(s, ":") == strings.Contains(a, ":") }
+		return !valid || slices.ContainsFunc(given, sameFamily)
+	})
+	return slices.Insert(addresses, 0, given...)
+}
+
+// appendList appends the entries of a text with commas.
+func appendList(list []string, text string) []string {
+	for a := range strings.SplitSeq(text, ",") {
 		if a = strings.TrimSpace(a); a != "" {
 			list = append(list, a)
 		}
 	}
-	if len(list) > 0 {
-		return list
-	}
-	types := r.types
-	if len(types) == 0 {
-		types = []string{string(corev1.NodeInternalIP)}
-	}
-	for _, t := range types {
-		for _, a := range n.Status.Addresses {
-			if string(a.Type) == t {
-				list = append(list, a.Address)
-			}
+	return list
+}
+
+// appendStatus appends the addresses of one type.
+func appendStatus(list []string, n *corev1.Node, kind string) []string {
+	for _, a := range n.Status.Addresses {
+		if string(a.Type) == kind {
+			list = append(list, a.Address)
 		}
 	}
 	return list
@@ -132,9 +177,13 @@ func (r *reader) strip(n *corev1.Node) (_ *corev1.Node, wanted bool) {
 		stripped.Status.Conditions = []corev1.NodeCondition{n.Status.Conditions[i]}
 	}
 	for key, value := range n.Annotations {
-		if key == r.annotation || key == TunnelAnnotation || strings.HasPrefix(key, DataAnnotationPrefix) {
+		if key == r.annotation || key == PublicAddressAnnotation || key == TunnelAnnotation ||
+			strings.HasPrefix(key, DataAnnotationPrefix) {
 			metav1.SetMetaDataAnnotation(&stripped.ObjectMeta, key, value)
 		}
+	}
+	if label := cmp.Or(r.label, SiteLabel); n.Labels[label] != "" {
+		metav1.SetMetaDataLabel(&stripped.ObjectMeta, label, n.Labels[label])
 	}
 	return stripped, true
 }

@@ -12,6 +12,7 @@ import (
 	"sync/atomic"
 
 	corev1 "k8s.io/api/core/v1"
+	"k8s.io/apimachinery/pkg/util/validation"
 	"k8s.io/client-go/rest"
 	"k8s.io/client-go/tools/cache"
 	"k8s.io/client-go/tools/clientcmd"
@@ -24,6 +25,16 @@ import (
 // AddressAnnotation is the default annotation of a Node for its addresses, such as "192.0.2.1,2001:db8::1",
 // which replace its InternalIPs. An operator writes it, or an agent that advertises the addresses of an interface.
 const AddressAnnotation = "cnikit.io/underlay-address"
+
+// PublicAddressAnnotation is the annotation of a Node behind NAT for the address by which other sites reach it, such as
+// "203.0.113.1", or one of each family. The InternalIPs, or the addresses of [AddressAnnotation], are then private.
+const PublicAddressAnnotation = "cnikit.io/public-address"
+
+// NoPublicAddress is the value of [PublicAddressAnnotation] for a Node that can only dial out.
+const NoPublicAddress = "none"
+
+// SiteLabel is the default label of a Node for its site. Nodes of one site reach each other at their private addresses.
+const SiteLabel = "cnikit.io/site"
 
 // Options configure a [Source]. The zero value is usable. The callbacks may be nil; they are called from Run, on the
 // goroutine that calls the sink.
@@ -48,7 +59,10 @@ type Options struct {
 	// which are used for a Node whose annotation is missing or empty.
 	AddressAnnotation string
 	// AddressTypes are the addresses of a Node's status that count, the preferred type first; default: only InternalIP.
+	// If it omits InternalIP, those are the private addresses of the Node.
 	AddressTypes []string
+	// SiteLabel is the label of a Node with its site, such as "topology.kubernetes.io/region"; default [SiteLabel].
+	SiteLabel string
 
 	// OnAdvertiseError is called when [Source.Advertise] begins to fail, and with nil when the failure has ended.
 	// Unlike the other callbacks it is called on a goroutine of its own.
@@ -103,6 +117,10 @@ func New(cfg *rest.Config, o Options) (*Source, error) {
 				"use InternalIP or ExternalIP", t)
 		}
 	}
+	if reasons := validation.IsQualifiedName(o.SiteLabel); o.SiteLabel != "" && len(reasons) > 0 {
+		return nil, fmt.Errorf("make a source of Kubernetes Nodes: site label %q: is not the key of a label; write it like %s",
+			o.SiteLabel, SiteLabel)
+	}
 	return &Source{
 		config: cfg, server: server, opts: o,
 		compare: make(chan struct{}, 1), compareCondition: make(chan struct{}, 1),
@@ -144,7 +162,7 @@ func (s *Source) Run(ctx context.Context, sink overlay.Sink) error {
 
 func (s *Source) follow(ctx context.Context, sink overlay.Sink) error {
 	mirror := newMirror(s.opts.AddressAnnotation)
-	mirror.reader.types = s.opts.AddressTypes
+	mirror.reader.types, mirror.reader.label = s.opts.AddressTypes, s.opts.SiteLabel
 	api := &nodes{server: s.server}
 	var follower *follow.Follower[*corev1.Node]
 	if s.config != nil {

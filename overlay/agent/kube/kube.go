@@ -11,6 +11,7 @@ import (
 	"flag"
 	"fmt"
 	"log/slog"
+	"net/netip"
 	"slices"
 	"strings"
 	"sync"
@@ -32,6 +33,11 @@ import (
 type Cluster struct {
 	Kubeconfig   string   // -kubeconfig: absolute path; default: the service account
 	AddressTypes []string // -address-types: of the addresses of a Node, the preferred one first; default InternalIP
+	SiteLabel    string   // -site-label: the label of a Node with its site; default cnikit.io/site
+
+	// PublicAddress (-public-address) is published for a node behind NAT: one address of each family, or "none".
+	// It needs Advertise.
+	PublicAddress string
 
 	Advertise bool // -advertise: publish tunnel and data of the backend; needs the right patch on nodes/status
 	Events    bool // -events: record Events of the Node; needs the right create on events in the namespace default
@@ -115,6 +121,10 @@ func (k *feature) define(f *flag.FlagSet) {
 		"`file` that describes how to reach the API (default: the service account of the pod)")
 	f.StringVar(&k.types, "address-types", k.types,
 		"`types` of a Node's addresses, separated by commas, in order of preference: InternalIP, ExternalIP")
+	f.StringVar(&k.SiteLabel, "site-label", cmp.Or(k.SiteLabel, overlaykube.SiteLabel),
+		"`key` of the label with the site of a Node; Nodes of one site reach each other at their private addresses")
+	f.StringVar(&k.PublicAddress, "public-address", k.PublicAddress, "`address` by which other sites reach this Node "+
+		"behind NAT, or none if it only dials out; needs -advertise (default: the annotation stays as it is)")
 	f.BoolVar(&k.Advertise, "advertise", k.Advertise, "publish the tunnel's port, VNI and MTU, and the data of "+
 		"the backend, in annotations of this Node; needs the right patch on nodes/status")
 	f.BoolVar(&k.Events, "events", k.Events,
@@ -134,7 +144,9 @@ func (k *feature) configure(c *agent.Config) error {
 
 // validate also refuses flags of the other source, because they show a mistake.
 func (k *feature) validate() error {
-	others, known := map[string][]string{"file": {"kubeconfig", "address-types"}, "kube": {"topology"}}[k.kind]
+	others, known := map[string][]string{
+		"file": {"kubeconfig", "address-types", "site-label", "public-address"}, "kube": {"topology"},
+	}[k.kind]
 	if !known {
 		return &cni.FieldError{Key: "-source", Value: k.kind, Reason: "is not a source of nodes", Fix: "use file or kube"}
 	}
@@ -142,6 +154,9 @@ func (k *feature) validate() error {
 		if cli.Given(k.flags, other) {
 			return fmt.Errorf("-%s: has no meaning with -source %s; leave out one of the two", other, k.kind)
 		}
+	}
+	if err := k.validatePublic(); err != nil {
+		return err
 	}
 	switch {
 	case k.Disabled && k.Advertise:
@@ -151,6 +166,25 @@ func (k *feature) validate() error {
 		return errors.New("-events and -node-condition: write to Kubernetes; give -source kube as well, or leave them out")
 	case k.Kubeconfig != "":
 		return cli.Absolute("-kubeconfig", k.Kubeconfig)
+	}
+	return nil
+}
+
+func (k *feature) validatePublic() error {
+	invalid := func(s string) bool {
+		a, err := netip.ParseAddr(s)
+		return err != nil || !a.IsGlobalUnicast() || a.Is4In6() || a.Zone() != ""
+	}
+	switch public := k.PublicAddress; {
+	case public == "":
+	case public != overlaykube.NoPublicAddress && slices.ContainsFunc(strings.Split(public, ","), invalid):
+		return &cni.FieldError{
+			Key: "-public-address", Value: public, Reason: "is not a unicast address",
+			Fix: "write it like 203.0.113.1 or 203.0.113.1,2001:db8::1, or use none",
+		}
+	case !k.Advertise:
+		return errors.New("-public-address: the other nodes must learn it; give -advertise as well, " +
+			"or set the annotation " + overlaykube.PublicAddressAnnotation + " of the Node instead")
 	}
 	return nil
 }
@@ -168,8 +202,8 @@ func (k *feature) newSource(log *slog.Logger, onError func(error)) (overlay.Sour
 		}
 	}
 	k.source, err = overlaykube.New(api.Config, overlaykube.Options{
-		Informer: api.Nodes,
-		Log:      log, OnError: onError, OnGood: func() { onError(nil) }, AddressTypes: k.AddressTypes,
+		Informer: api.Nodes, SiteLabel: k.SiteLabel,
+		Log: log, OnError: onError, OnGood: func() { onError(nil) }, AddressTypes: k.AddressTypes,
 		OnAdvertiseError: func(err error) { k.node.Warn("advertise", err) },
 		OnEventError:     onWrite("events"),
 		OnConditionError: onWrite("condition"),
@@ -189,7 +223,7 @@ func (k *feature) start(n *agent.Node) (h agent.Hooks, _ error) {
 	if k.Advertise {
 		h.Advertise = func(ad agent.Advertisement) {
 			k.source.Advertise(overlaykube.Advertisement{
-				Node: k.name, Tunnel: ad.Tunnel, Data: ad.Data, Addresses: ad.Addresses,
+				Node: k.name, Tunnel: ad.Tunnel, Data: ad.Data, Addresses: ad.Addresses, Public: k.PublicAddress,
 			})
 		}
 	}
