@@ -13,8 +13,8 @@ import (
 	"github.com/cnikit/cnikit/internal/nlmsg"
 )
 
-// A Route is a route of a [Bulk]. Writes create unicast routes in the main table. A deletion matches the fields
-// that are not zero.
+// A Route is a route of a [Bulk]. Writes create unicast routes or blackholes in the main table. A deletion matches
+// the fields that are not zero.
 type Route struct {
 	Dst                   netip.Prefix
 	Gateway               netip.Addr // an IPv4 route may have an IPv6 gateway
@@ -23,6 +23,7 @@ type Route struct {
 	Metric, TOS, Protocol int
 	MTU                   int // locked, because IPv6 ignores any other MTU when it forwards
 	OnLink                bool
+	Blackhole             bool // only written; a dump has Type
 
 	// These fields are only read.
 	Encapsulated bool
@@ -106,6 +107,9 @@ func (b *Bulk) WriteRoutes(op Op, routes []Route) []error {
 // encode appends a struct rtmsg and its attributes.
 func (r *Route) encode(b []byte, op Op) []byte {
 	scope, kind, flags := byte(unix.RT_SCOPE_UNIVERSE), byte(unix.RTN_UNICAST), uint32(0)
+	if r.Blackhole {
+		kind = unix.RTN_BLACKHOLE
+	}
 	if op == Delete {
 		scope, kind = unix.RT_SCOPE_NOWHERE, unix.RTN_UNSPEC
 	}

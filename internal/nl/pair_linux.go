@@ -27,6 +27,10 @@ func (c *Conn) ProbeNetkit() error {
 	return c.probe("netkit", nlsys.IFLA_NETKIT_MODE, nlsys.Uint32Attr(math.MaxUint32), unix.EOPNOTSUPP)
 }
 
+// ProbeWireGuard returns [errors.ErrUnsupported] if the kernel cannot create WireGuard devices. It does not change
+// anything.
+func (c *Conn) ProbeWireGuard() error { return c.probe("wireguard", 0, nil, unix.EOPNOTSUPP) }
+
 // addVeth builds the request itself: the way to omit the queue length of the peer depends on the version
 // of the library.
 func (c *Conn) addVeth(v *netlink.Veth) error {
