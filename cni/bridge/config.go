@@ -115,6 +115,10 @@ type Config struct {
 	// Only STATUS checks it: it must exist and be up. Default: none.
 	TunnelDevice string `json:"tunnelDevice"`
 
+	// AddNeedsReady makes ADD check ReadyFile and TunnelDevice, too, and fail with code 11. It is for networks that
+	// must not have containers before their agent has run, with runtimes that do not call STATUS. Default: false.
+	AddNeedsReady bool `json:"addNeedsReady"`
+
 	requested
 }
 
@@ -161,6 +165,7 @@ func (c Config) shared() pair.Config {
 		Masquerade: c.IPMasq && c.IPAM.Type != "", CheckSource: c.MACSpoofCheck, Probe: c.EnableDAD,
 		Gateway: c.gateway(), DefaultRoute: c.IsDefaultGateway, Link: c.Link, Bridge: c.bridge(),
 		VLAN: c.VLAN, RulesDir: c.RulesDir, ReadyFile: c.ReadyFile, TunnelDevice: c.TunnelDevice,
+		AddNeedsReady: c.AddNeedsReady,
 	}
 }
 

@@ -74,7 +74,8 @@
 // message in the Node's Ready condition. STATUS does not fail only because the agent is
 // not running. The other commands ignore both keys, so that an outage of the overlay does
 // not make a promised ADD fail, and DEL always works. STATUS requires CNI 1.1.0: with a
-// runtime of an older version the keys have no effect.
+// runtime of an older version the keys have no effect, unless [Config.AddNeedsReady] extends
+// them to ADD.
 //
 // Behind other plugins in a chain, the plugin adds its interfaces, addresses and routes
 // to the previous result. An existing interface named CNI_IFNAME is an error, as the

@@ -128,6 +128,22 @@ func TestStatusOfReportAndTunnel(t *testing.T) {
 	requireCode(t, e.status(t, c), cni.CodeNotAvailable, "tunnel0 does not exist")
 }
 
+// After a reboot the conflist is there, but not the report.
+func TestAddNeedsReady(t *testing.T) {
+	e, pod := newExecutable(t), newSpace(t, "c1")
+	file := reportFile(t)
+	c := e.config("readyFile", file, "addNeedsReady", true, "cniVersion", "1.0.0")
+	_, err := e.run(t, invocation(cni.CommandAdd, pod, "eth0"), c)
+	requireCode(t, err, cni.CodeTryAgain, "has not reported yet")
+	require.Nil(t, pod.link(t, "eth0"))
+	_, err = e.run(t, invocation(cni.CommandDel, pod, "eth0"), c)
+	require.NoError(t, err)
+
+	writes(`{"ready":true}`)(t, file)
+	_, err = e.run(t, invocation(cni.CommandAdd, pod, "eth0"), c)
+	require.NoError(t, err)
+}
+
 // Only STATUS checks the overlay. A runtime without STATUS never does.
 func TestOthersIgnoreReportAndTunnel(t *testing.T) {
 	e, pod := newExecutable(t), newSpace(t, "c1")

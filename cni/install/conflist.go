@@ -28,6 +28,8 @@ type Network struct {
 	ReadyFile string
 	// TunnelDevice is an interface without which STATUS fails. Empty: none.
 	TunnelDevice string
+	// AddNeedsReady makes ADD check ReadyFile and TunnelDevice, too, for runtimes that do not call STATUS.
+	AddNeedsReady bool
 
 	BridgeType string // name of the plugin executable; default "cnikit-bridge"
 	IPAMType   string // likewise; default "cnikit-ipam"

@@ -37,6 +37,9 @@ const BridgeTemplate = `{
       {{- with .TunnelDevice}}
       "tunnelDevice": {{json .}},
       {{- end}}
+      {{- if .AddNeedsReady}}
+      "addNeedsReady": true,
+      {{- end}}
       "ipam": {
         "type": {{json .IPAMType}},
         {{- with .DataDir}}
@@ -77,6 +80,9 @@ const PTPTemplate = `{
       {{- end}}
       {{- with .TunnelDevice}}
       "tunnelDevice": {{json .}},
+      {{- end}}
+      {{- if .AddNeedsReady}}
+      "addNeedsReady": true,
       {{- end}}
       "ipam": {
         "type": {{json .IPAMType}},
@@ -251,6 +257,9 @@ const DefaultTemplate = `{
       {{- end}}
       {{- with .TunnelDevice}}
       "tunnelDevice": {{json .}},
+      {{- end}}
+      {{- if .AddNeedsReady}}
+      "addNeedsReady": true,
       {{- end}}
       "ipam": {
         "type": {{json .IPAMType}},

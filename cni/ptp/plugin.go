@@ -52,6 +52,9 @@ type Config struct {
 	// TunnelDevice is the interface of the node through which containers reach other nodes. Only STATUS checks it: it
 	// must exist and be up. Default: none.
 	TunnelDevice string `json:"tunnelDevice"`
+
+	// AddNeedsReady makes ADD check ReadyFile and TunnelDevice, too, and fail with code 11. Default: false.
+	AddNeedsReady bool `json:"addNeedsReady"`
 }
 
 // Validate reports the first value that the plugin refuses, as a [*cni.FieldError].
@@ -82,6 +85,7 @@ func (c Config) shared() pair.Config {
 		Mark: pair.PTP, IPAM: c.IPAM.Type, Notify: c.Notify, DNS: c.DNS, MTU: c.MTU, Link: c.Link,
 		Gateway: true, OffLink: true,
 		Masquerade: c.IPMasq, RulesDir: c.RulesDir, ReadyFile: c.ReadyFile, TunnelDevice: c.TunnelDevice,
+		AddNeedsReady: c.AddNeedsReady,
 	}
 }
 

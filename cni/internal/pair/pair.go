@@ -43,6 +43,7 @@ type Config struct {
 	Probe        bool // look for duplicate addresses
 
 	ReadyFile, TunnelDevice string // for STATUS; empty: none
+	AddNeedsReady           bool   // ADD checks them, too
 
 	raw []byte // the whole configuration
 }
@@ -121,6 +122,11 @@ func (a *Attachment) Undo(what string, fn func(context.Context, *netif.Namespace
 func (a *Attachment) Enter(ctx context.Context) (err error) {
 	if err := a.Owner.Validate(); err != nil {
 		return cni.Errorf(cni.CodeInvalidEnvironment, "CNI_CONTAINERID=%s: %w", a.Owner.ContainerID, err)
+	}
+	if a.AddNeedsReady {
+		if err := a.CheckReady(); err != nil {
+			return cni.Errorf(cni.CodeTryAgain, "%w", err)
+		}
 	}
 	if a.Pod, err = netif.Open(a.netns.Path); err != nil {
 		return err
