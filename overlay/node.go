@@ -165,6 +165,9 @@ func (r *parser) check(n Node, policy AddressPolicy) verdict {
 	if c.Data, key, reason = checkData(n.Data); reason != "" {
 		c.note(problem(n.Name, BadData, "data", key, "%s", reason))
 	}
+	if c.Data != nil {
+		c.Created = n.Created
+	}
 	return c
 }
 

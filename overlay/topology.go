@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"time"
 )
 
 // Local has the local facts of the own node.
@@ -198,6 +199,9 @@ type Peer struct {
 
 	// Data has the valid values of [Node].Data, or is nil. The map is shared and must not be changed.
 	Data map[string]string
+	// Created is the creation time of a node with Data, and otherwise zero. A backend gives a value that two nodes
+	// claim, such as a key, to the older one, as [Plan] does.
+	Created time.Time
 
 	// Private means that Underlay is not the address by which other sites know the node. The own node is then behind NAT,
 	// and Underlay is the address of its host. A peer is in the own site, or does not have a public address: only with
@@ -219,7 +223,7 @@ func (p Peer) Address(like netip.Addr) netip.Addr {
 func (p Peer) Equal(o Peer) bool {
 	return p.Name == o.Name && p.UID == o.UID && p.MAC == o.MAC && p.Underlay == o.Underlay && p.Path == o.Path &&
 		p.Alternate == o.Alternate && p.Tunnel == o.Tunnel && slices.Equal(p.PodCIDRs, o.PodCIDRs) &&
-		p.Private == o.Private && p.Public == o.Public && maps.Equal(p.Data, o.Data)
+		p.Private == o.Private && p.Public == o.Public && maps.Equal(p.Data, o.Data) && p.Created.Equal(o.Created)
 }
 
 // String prints the most important fields.

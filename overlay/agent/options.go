@@ -112,6 +112,7 @@ func (o *options) configure(ctx context.Context, f *cli.Flags, checks ...func() 
 		o.underlay.Direct = "always" // the backend does not have a tunnel
 	}
 	o.files.Device, o.files.Masqueraded = facts.Device, !o.Filter.SkipMasquerade
+	o.files.Encrypted = facts.Encrypted
 	if err := o.loadFiles(ctx); err != nil {
 		return err
 	}

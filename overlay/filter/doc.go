@@ -28,6 +28,8 @@
 //   - With a port and a VNI they are VXLAN. Other VXLAN networks and other protocols can share the port.
 //   - With only a port, every datagram to it belongs to the tunnel. Pods then cannot reach that port outside of the
 //     cluster either.
+//   - A tunnel that is [overlay.Description].Authenticated, as WireGuard is, protects itself: the rules act as with
+//     [Config].SkipSources.
 //   - Without a port and without an overhead, the backend does not have a tunnel, and the rules only masquerade.
 //   - With an overhead but without a port, as for IPIP or GRE, New returns an error. [Config].SkipSources accepts that
 //     such a tunnel is open to all hosts and pods.

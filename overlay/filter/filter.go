@@ -146,6 +146,9 @@ func New(b overlay.Backend, c Config) (*Backend, error) {
 		return nil, fmt.Errorf("configure filter: %w", err)
 	}
 	c = c.withDefaults()
+	if d, _ := overlay.Describe(b); d.Authenticated {
+		c.SkipSources = true
+	}
 	t, err := tunnelOf(b, c)
 	if err != nil {
 		return nil, fmt.Errorf("configure filter: %w", err)

@@ -48,6 +48,7 @@ type Settings struct {
 	DisableGC                       bool
 	Bandwidth                       bool // chain the plugin for bandwidth limits
 	Masqueraded                     bool // by the agent
+	Encrypted                       bool // pods must not start before the backend
 
 	Template     *install.Template // nil: the default for Plugin
 	TemplateFile string            // replaces Template, if it exists

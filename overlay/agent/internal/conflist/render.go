@@ -21,7 +21,7 @@ import (
 func (s Settings) pods(podCIDRs []netip.Prefix, mtu int) install.Network {
 	network := install.Network{
 		Name: s.Network, Bridge: s.Bridge, MTU: mtu, DataDir: s.DataDir, ReadyFile: s.StatusFile,
-		TunnelDevice: s.Device, DisableGC: s.DisableGC,
+		TunnelDevice: s.Device, AddNeedsReady: s.Encrypted, DisableGC: s.DisableGC,
 	}
 	for _, cidr := range podCIDRs {
 		network.Subnets = append(network.Subnets, install.Subnet{Prefix: cidr})
