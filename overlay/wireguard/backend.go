@@ -1,0 +1,317 @@
+package wireguard
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"math"
+	"net/netip"
+	"slices"
+	"strconv"
+	"sync"
+
+	"golang.zx2c4.com/wireguard/wgctrl/wgtypes"
+
+	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/reconcile"
+)
+
+// Backend is a WireGuard network on one node. Its methods are safe for concurrent use.
+type Backend struct {
+	config Config
+	wanted *wanted
+	kernel *kernel
+
+	devices    *reconcile.Table[string, device]
+	keys       *reconcile.Table[string, identity]
+	sysctls    *reconcile.Table[string, string]
+	addresses  *reconcile.Table[netip.Prefix, address]
+	peers      *reconcile.Table[wgtypes.Key, peer]
+	routes     *reconcile.Table[netip.Prefix, route]
+	blackholes *reconcile.Table[netip.Prefix, blackhole]
+	guard      *reconcile.Table[guarded, struct{}]
+}
+
+var (
+	_ overlay.IncrementalBackend = (*Backend)(nil)
+	_ overlay.DescribedBackend   = (*Backend)(nil)
+	_ overlay.ComparingBackend   = (*Backend)(nil)
+)
+
+// wanted shares the roster between the backend and its stores. Its lock is never held during I/O.
+type wanted struct {
+	sync.RWMutex
+	*roster
+	whole bool // the roster has all peers of the last call
+}
+
+// own returns the own node, which is zero before the first topology.
+func (w *wanted) own() overlay.Peer {
+	w.RLock()
+	defer w.RUnlock()
+	return w.self
+}
+
+func (w *wanted) peer(key wgtypes.Key) (peer, bool) {
+	w.RLock()
+	defer w.RUnlock()
+	p, ok := w.peers[key]
+	return p, ok
+}
+
+func (w *wanted) owner(dst netip.Prefix) (cidr netip.Prefix, node string) {
+	w.RLock()
+	defer w.RUnlock()
+	return w.around(dst)
+}
+
+// New checks the configuration and returns a backend. It does no I/O: the key is made when the engine runs.
+// The targets belong to one engine.
+func New(c Config) (*Backend, error) {
+	if err := c.Validate(); err != nil {
+		return nil, fmt.Errorf("configure wireguard: %w", err)
+	}
+	c = c.withDefaults()
+	b := &Backend{config: c, wanted: &wanted{roster: newRoster(c, overlay.Peer{})}}
+	b.kernel = newKernel(c, b.wanted)
+	s := b.kernel.stores()
+	b.devices = s.devices.table("wireguard device", reconcile.TableOptions[string, device]{})
+	device := []reconcile.Target{b.devices}
+	b.keys = s.keys.table("wireguard key", reconcile.TableOptions[string, identity]{Phase: 1, After: device})
+	b.sysctls = s.sysctls.table("wireguard sysctls", reconcile.TableOptions[string, string]{Phase: 1, After: device})
+	b.addresses = s.addresses.table("wireguard addresses", reconcile.TableOptions[netip.Prefix, address]{
+		Phase: 1, After: device,
+	})
+	b.peers = s.peers.table("wireguard peers", reconcile.TableOptions[wgtypes.Key, peer]{
+		Phase: 3, After: device, Equal: peer.equal,
+	})
+	floor := -1 // most nodes must not lose their routes at once, even in a small network
+	if c.ReceiveOnly {
+		floor = math.MaxInt // that is the purpose, and the other backend is waiting
+	}
+	b.routes = s.routes.table("wireguard routes", reconcile.TableOptions[netip.Prefix, route]{
+		Phase: 4, After: device, Equal: route.equal, DeleteFloor: floor,
+	})
+	// These two do not wait for the device, which they stand in for. They follow the routes, so that they do not drop
+	// the packets of another backend before the device takes over, nor after it has handed over.
+	b.blackholes = s.blackholes.table("wireguard blackholes", reconcile.TableOptions[netip.Prefix, blackhole]{
+		Phase: 5, DeleteFloor: floor,
+	})
+	b.guard = s.guard.table("wireguard guard", reconcile.TableOptions[guarded, struct{}]{
+		Phase: 5, DeleteFloor: floor, Format: func(g guarded, _ struct{}) string { return g.String() },
+		Equal: func(_, _ struct{}) bool { return true },
+	})
+	return b, nil
+}
+
+// Name returns "wireguard".
+func (b *Backend) Name() string { return "wireguard" }
+
+// Overhead returns the bytes of the outer IP and UDP headers and of WireGuard: 80 if the own node has an IPv6 underlay
+// address, else 60.
+func (b *Backend) Overhead() int { return overheadOver(b.wanted.own().Underlay) }
+
+// Targets returns all targets of the backend.
+func (b *Backend) Targets() []reconcile.Target {
+	return []reconcile.Target{b.devices, b.keys, b.sysctls, b.addresses, b.peers, b.routes, b.blackholes, b.guard}
+}
+
+// Describe implements [overlay.DescribedBackend]. Device, key and guard are essential. On a kernel without WireGuard,
+// the error of Obstacles matches [errors.ErrUnsupported].
+func (b *Backend) Describe() overlay.Description {
+	return overlay.Description{
+		Packets: overlay.Packets{Port: b.config.Port}, Roaming: true,
+		Authenticated: true, Encrypted: !b.config.ReceiveOnly,
+		Device: b.config.Device, DeviceKind: b.config.kind(), TunnelAddresses: true,
+
+		Essential: []reconcile.Target{b.devices, b.keys, b.guard},
+		Local:     []reconcile.Target{b.sysctls, b.addresses, b.blackholes},
+
+		MTU: b.mtu, Obstacles: b.kernel.obstacles, Warnings: b.warnings, Problems: b.problems, Advertise: b.advertise,
+	}
+}
+
+func (b *Backend) mtu() int {
+	mtu := b.kernel.mtu()
+	if !b.config.MinimumMTU {
+		return mtu
+	}
+	b.wanted.RLock()
+	defer b.wanted.RUnlock()
+	for advertised := range b.wanted.mtus {
+		if advertised != 0 {
+			mtu = min(mtu, max(advertised, minMTU)) // one peer must not disable IPv6 in all pods
+		}
+	}
+	return mtu
+}
+
+func (b *Backend) warnings() []string {
+	b.wanted.RLock()
+	found := b.wanted.warnings()
+	b.wanted.RUnlock()
+	return append(found, b.kernel.warnings()...)
+}
+
+func (b *Backend) problems() []overlay.Problem {
+	b.wanted.RLock()
+	defer b.wanted.RUnlock()
+	return b.wanted.sortedProblems()
+}
+
+func (b *Backend) advertise() (overlay.Parameters, map[string]string) {
+	tunnel := overlay.Parameters{MTU: b.kernel.mtu()}
+	keys, err := ReadKeys(b.config.KeyFile)
+	if err != nil { // the target reports it, and the published key stays
+		return tunnel, nil
+	}
+	data := map[string]string{PublicKeyData: keys.Published()}
+	if b.config.Port != DefaultPort {
+		data[PortData] = strconv.Itoa(b.config.Port)
+	}
+	return tunnel, data
+}
+
+// SetTopology implements [overlay.Backend]. With a nil Self the last own node stays in force, and the peers still
+// change; before the first own node the targets do not change anything. The error names invalid peers, which are
+// omitted. A peer without a usable key is not an error, but a problem in the description.
+func (b *Backend) SetTopology(t overlay.Topology) error {
+	w := b.wanted
+	w.Lock()
+	defer w.Unlock()
+	self := w.self
+	if w.whole = false; t.Self != nil {
+		if err := cmp.Or(checkAddress(t.Self.Underlay), checkPods(t.Self.PodCIDRs)); err != nil {
+			return fmt.Errorf("set topology: own node %q: %w", t.Self.Name, err)
+		}
+		self = *t.Self
+		self.PodCIDRs = slices.Clone(self.PodCIDRs)
+	}
+	if !self.Underlay.IsValid() {
+		return nil
+	}
+	w.roster = newRoster(b.config, self)
+	all, err := w.change(overlay.Change{Added: t.Peers})
+	addresses := map[netip.Prefix]address{}
+	for _, cidr := range self.PodCIDRs {
+		addresses[hostPrefix(cidr.Addr())] = address{}
+	}
+	b.devices.Replace(map[string]device{b.config.Device: {Port: b.config.Port, Local: self.Underlay}})
+	b.keys.Replace(map[string]identity{b.config.KeyFile: {Published: published(self)}})
+	b.sysctls.Replace(b.config.sysctls(self))
+	b.addresses.Replace(addresses)
+	b.peers.Replace(w.peers)
+	p := w.protect(all.cidrs)
+	b.routes.Replace(p.routes)
+	b.blackholes.Replace(p.blackholes)
+	b.guard.Replace(p.guard)
+	if w.whole = err == nil; err != nil {
+		return fmt.Errorf("set topology: %w", err)
+	}
+	return nil
+}
+
+// published returns the valid key of a node in the form of [Keys], or "".
+func published(p overlay.Peer) string {
+	if key, ok := keyOf(p); ok {
+		return key.String()
+	}
+	return ""
+}
+
+// AcceptsChanges implements [overlay.IncrementalBackend].
+func (b *Backend) AcceptsChanges(of overlay.Backend) bool { return of == overlay.Backend(b) }
+
+// ChangePeers implements [overlay.IncrementalBackend].
+func (b *Backend) ChangePeers(c overlay.Change) error {
+	w := b.wanted
+	w.Lock()
+	defer w.Unlock()
+	if !w.whole {
+		return errors.New("change peers: the last topology is missing or was not accepted whole; call SetTopology")
+	}
+	t, err := w.change(c)
+	peers := make(map[wgtypes.Key]peer, len(t.keys))
+	for _, key := range t.keys {
+		if p, ok := w.peers[key]; ok {
+			peers[key] = p
+		}
+	}
+	elements := make([]guarded, len(t.cidrs))
+	for i, cidr := range t.cidrs {
+		elements[i].Prefix = cidr
+	}
+	b.peers.Amend(peers, t.keys)
+	p := w.protect(t.cidrs)
+	b.routes.Amend(p.routes, t.cidrs)
+	b.blackholes.Amend(p.blackholes, t.cidrs)
+	b.guard.Amend(p.guard, elements)
+	if w.whole = err == nil; err != nil {
+		return fmt.Errorf("change peers: %w", err)
+	}
+	return nil
+}
+
+// Close closes the connections to the kernel. The state in the kernel stays. A later call that needs the kernel fails
+// with an error that matches [io/fs.ErrClosed].
+func (b *Backend) Close() error {
+	b.kernel.close()
+	return nil
+}
+
+// stores has the outside state of all targets.
+type stores struct {
+	devices    store[string, device]
+	keys       store[string, identity]
+	sysctls    store[string, string]
+	addresses  store[netip.Prefix, address]
+	peers      store[wgtypes.Key, peer]
+	routes     store[netip.Prefix, route]
+	blackholes store[netip.Prefix, blackhole]
+	guard      store[guarded, struct{}]
+}
+
+// A store is a [reconcile.Store] that writes many keys at once.
+type store[K comparable, V any] struct {
+	observe func() (map[K]V, error)
+	write   func(context.Context, []reconcile.Write[K, V]) error
+}
+
+func (s store[K, V]) table(name string, o reconcile.TableOptions[K, V]) *reconcile.Table[K, V] {
+	o.Batch = s.write
+	return reconcile.NewTable(name, s, o)
+}
+
+func (s store[K, V]) Observe(context.Context) (map[K]V, error) { return s.observe() }
+
+func (s store[K, V]) Apply(ctx context.Context, key K, want V, have *V) error {
+	return s.one(ctx, reconcile.Write[K, V]{Op: reconcile.Modify, Key: key, Desired: want, Observed: have})
+}
+
+func (s store[K, V]) Delete(ctx context.Context, key K, have V) error {
+	return s.one(ctx, reconcile.Write[K, V]{Op: reconcile.Remove, Key: key, Observed: &have})
+}
+
+func (s store[K, V]) one(ctx context.Context, w reconcile.Write[K, V]) error {
+	writes := []reconcile.Write[K, V]{w}
+	err := s.write(ctx, writes)
+	return errors.Join(err, writes[0].Err)
+}
+
+// clear removes all keys that the store has.
+func (s store[K, V]) clear(ctx context.Context) error {
+	seen, err := s.observe()
+	if err != nil || len(seen) == 0 {
+		return err
+	}
+	var writes []reconcile.Write[K, V]
+	for key, have := range seen {
+		writes = append(writes, reconcile.Write[K, V]{Op: reconcile.Remove, Key: key, Observed: &have})
+	}
+	errs := []error{s.write(ctx, writes)}
+	for _, w := range writes {
+		errs = append(errs, w.Err)
+	}
+	return errors.Join(errs...)
+}

@@ -1,0 +1,362 @@
+package wireguard_test
+
+import (
+	"context"
+	"encoding/hex"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+	"net"
+	"net/netip"
+	"os"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+	"github.com/vishvananda/netlink"
+	"golang.zx2c4.com/wireguard/wgctrl/wgtypes"
+
+	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/internal/guest"
+	"github.com/cnikit/cnikit/internal/testenv"
+	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/wireguard"
+	"github.com/cnikit/cnikit/reconcile"
+)
+
+// TestInGuests runs the tests with the kernel's device: a sample on the oldest kernel in CI, and all of them on each
+// kernel in "make soak".
+func TestInGuests(t *testing.T) {
+	kernels, tests := []string{guest.Oldest}, "^Test(Conformance|NeverInClear|Obstacles)$/^(packets|mtu|cleanup)$"
+	if all := guest.Kernels(t); os.Getenv("CNIKIT_SCALE") != "" {
+		kernels, tests = append(kernels, all...), "^Test(Conformance|NeverInClear|PodRanges|Obstacles|Device|Rotation|NAT)"
+	}
+	for _, kernel := range kernels {
+		t.Run(kernel, func(t *testing.T) {
+			modules := []string{"veth", "bridge", "wireguard", "nf_tables", "nft_chain_nat", "nft_masq", "nft_nat"}
+			if kernel == guest.Oldest {
+				modules = append(modules, "nft_counter")
+			}
+			if slices.Contains([]string{guest.Oldest, "6.1", "6.12"}, kernel) { // nf_tables needs it, undeclared
+				modules = append([]string{"crc32c_generic"}, modules...)
+			}
+			t.Logf("%s", guest.Test(t, tests, guest.Options{Kernel: kernel, Modules: modules, Timeout: time.Hour}).Output)
+		})
+	}
+}
+
+// settings returns the configuration of the device as text, without the private key.
+func (n *node) settings() string {
+	d := n.device()
+	text := fmt.Sprintln(d.PublicKey, d.ListenPort, d.FirewallMark)
+	for _, p := range d.Peers {
+		var allowed []string
+		for _, a := range p.AllowedIPs {
+			allowed = append(allowed, a.String())
+		}
+		slices.Sort(allowed)
+		text += fmt.Sprintln(p.PublicKey, p.PresharedKey, p.Endpoint, p.PersistentKeepaliveInterval, allowed)
+	}
+	return text
+}
+
+// WireGuard does not announce these changes, and the kit cannot make them.
+func TestDeviceDriftIsRepaired(t *testing.T) {
+	t.Parallel()
+	_, a, b := pair(t)
+	want, peer := a.settings(), b.device().PublicKey
+	other, number, second := newKey(t), 4711, time.Second
+	own := a.device().PrivateKey
+	for name, change := range map[string]wgtypes.Config{
+		"key, port and mark": {PrivateKey: &other, ListenPort: &number, FirewallMark: &number},
+		"another peer": {ReplacePeers: true, Peers: []wgtypes.PeerConfig{{
+			PublicKey: other.PublicKey(), AllowedIPs: []net.IPNet{*ipNet("10.1.2.0/24")},
+		}}},
+		"the values of the peer": {Peers: []wgtypes.PeerConfig{{
+			PublicKey: peer, PresharedKey: &other, PersistentKeepaliveInterval: &second,
+			AllowedIPs: []net.IPNet{*ipNet("0.0.0.0/0")},
+		}}},
+		"the endpoint": {Peers: []wgtypes.PeerConfig{{
+			PublicKey: peer, Endpoint: &net.UDPAddr{IP: net.ParseIP("192.0.2.99"), Port: 51820},
+		}}},
+	} {
+		a.configure(change)
+		status, err := a.backend.Status()
+		require.NoError(t, err)
+		shown, err := json.Marshal([]any{status, a.agent.Engine.Status(), a.plan().String(), a.log.String()})
+		require.NoError(t, err)
+		for _, secret := range []wgtypes.Key{own, other} {
+			assert.NotContains(t, string(shown), secret.String()[:20])
+			assert.NotContains(t, string(shown), hex.EncodeToString(secret[:10]))
+		}
+		until(t, "repair "+name, func() bool { return a.settings() == want })
+		a.reaches(b)
+	}
+}
+
+func TestDeviceKeepsItsKey(t *testing.T) {
+	t.Parallel()
+	c, a, b := pair(t)
+	path, want := a.config.KeyFile, a.settings()
+	content, err := os.ReadFile(path)
+	require.NoError(t, err)
+	intact := func() bool {
+		info, err := os.Stat(path)
+		now, _ := os.ReadFile(path)
+		return err == nil && info.Mode().Perm() == 0o600 && string(now) == string(content)
+	}
+	require.True(t, intact())
+	require.NoError(t, os.Chmod(path, 0o644))
+	until(t, "the mode is repaired", intact)
+	require.NoError(t, os.Remove(path))
+	until(t, "the file is restored from the device", intact)
+
+	require.NoError(t, os.WriteFile(path, content[:30], 0o600))
+	until(t, "the damage is reported", func() bool { return strings.Contains(a.log.String(), "restore the file") })
+	assert.ErrorContains(t, a.backend.Describe().Obstacles(), "does not contain a key")
+	assert.NotContains(t, a.log.String(), string(content[:20]))
+	assert.Equal(t, want, a.settings())
+	require.NoError(t, os.WriteFile(path, content, 0o600))
+
+	a.stop() // and a reboot
+	require.NoError(t, a.conn.DelLink(a.link(a.config.Device)))
+	c.start(a)
+	assert.Equal(t, want, a.settings())
+	b.reaches(a)
+
+	a.stop()
+	fresh, err := wireguard.New(a.config)
+	require.NoError(t, err)
+	defer func() { _ = fresh.Close() }()
+	for _, want := range []bool{true, false} {
+		present, err := fresh.Present(t.Context())
+		require.NoError(t, err)
+		assert.Equal(t, want, present)
+		require.NoError(t, fresh.Cleanup(t.Context()))
+		assert.NoFileExists(t, path)
+	}
+}
+
+func TestRotationGap(t *testing.T) {
+	t.Parallel()
+	c, a, b := pair(t)
+	var gaps []time.Duration
+	for i := range testenv.Scale(t, 2) {
+		from, to := c.nodes[i%2], c.nodes[1-i%2] // the pod of the rotating node sends first, or only answers
+		before := a.device().PublicKey.String()
+		keys, err := wireguard.Rotate(a.config.KeyFile)
+		require.NoError(t, err)
+		require.Equal(t, before, keys.Current)
+		a.agent.Engine.Trigger()
+		a.wait()
+		require.True(t, a.plan().Empty())
+		require.Equal(t, before, a.device().PublicKey.String(), "the key must stay until it is published")
+
+		flow, err := cnitest.OpenUDP(t.Context(), from.pod.ns, to.pod.ns, netip.MustParseAddr(to.pods[0]), 5*time.Millisecond)
+		require.NoError(t, err)
+		ctx, cancel := context.WithCancel(t.Context())
+		ended := make(chan struct{})
+		go func() { flow.Run(ctx); close(ended) }()
+		answered := func() {
+			back := flow.Report().Back
+			until(t, "the flow has answers", func() bool { return flow.Report().Back > back+5 })
+		}
+		answered()
+		c.publish(a)
+		require.Equal(t, keys.Next, a.device().PublicKey.String())
+		answered()
+		gaps = append(gaps, flow.Report().MaxGap.Round(time.Millisecond))
+		cancel()
+		t.Cleanup(func() { <-ended }) // it waits for the lost answers
+
+		now, err := wireguard.ReadKeys(a.config.KeyFile)
+		require.NoError(t, err)
+		require.Equal(t, wireguard.Keys{Current: keys.Next}, now)
+		peers := b.device().Peers
+		require.Len(t, peers, 1)
+		require.Equal(t, keys.Next, peers[0].PublicKey.String())
+	}
+	slices.Sort(gaps)
+	t.Log("gaps:", gaps)
+}
+
+func TestStatusAndProblems(t *testing.T) {
+	t.Parallel()
+	c, a, b := pair(t)
+	clone, keyless := c.add(), c.add()
+	clone.record.Data, clone.record.UID = b.record.Data, "a lower UID"
+	c.deliver()
+	a.reaches(b)
+	var kinds []string
+	for _, p := range a.agent.Problems() {
+		kinds = append(kinds, p.Node+" "+p.Kind)
+	}
+	assert.Equal(t, []string{"node3 duplicate-key", "node4 no-key"}, kinds)
+
+	status, err := a.backend.Status()
+	require.NoError(t, err)
+	assert.Equal(t, wireguard.Keys{Current: a.record.Data[wireguard.PublicKeyData]}, status.Keys)
+	require.Len(t, status.Peers, 3)
+	first := status.Peers[0]
+	assert.Equal(t, b.record.Data[wireguard.PublicKeyData], first.PublicKey)
+	assert.Equal(t, "192.0.2.2:51820", first.Endpoint.String())
+	assert.WithinDuration(t, time.Now(), first.Handshake, time.Hour)
+	assert.Positive(t, min(first.Received, first.Sent))
+	assert.Equal(t, []wireguard.PeerStatus{{Node: clone.record.Name}, {Node: keyless.record.Name}}, status.Peers[1:])
+
+	require.NoError(t, a.conn.AddRoute(&netlink.Route{Dst: ipNet("10.1.2.128/25"), Gw: net.ParseIP("192.0.2.254")}))
+	until(t, "the route is reported", func() bool {
+		return strings.Contains(fmt.Sprint(a.backend.Describe().Warnings()), `route 10.1.2.128/25: not of this network`)
+	})
+}
+
+// Without packets of pods, too: the metrics then show a closed firewall.
+func TestHandshakeWithoutTraffic(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t)
+	a, b := c.add(), c.add()
+	b.config.Port = 4711
+	c.start(a, b)
+	assert.Equal(t, "4711", b.record.Data[wireguard.PortData])
+	until(t, "a handshake", func() bool { return !a.device().Peers[0].LastHandshakeTime.IsZero() })
+}
+
+func TestNodeAddressReachesPods(t *testing.T) {
+	t.Parallel()
+	_, a, b := pair(t)
+	var client, server *net.UDPConn
+	require.NoError(t, b.pod.ns.Do(func() (err error) { server, err = net.ListenUDP("udp4", nil); return err }))
+	defer func() { _ = server.Close() }()
+	require.NoError(t, a.ns.Do(func() (err error) {
+		client, err = net.DialUDP("udp4", &net.UDPAddr{IP: net.ParseIP("192.0.2.1")},
+			&net.UDPAddr{IP: net.ParseIP(b.pods[0]), Port: server.LocalAddr().(*net.UDPAddr).Port})
+		return err
+	}))
+	defer func() { _ = client.Close() }()
+	eventually(t, "the datagram arrives", func() error {
+		_, unsent := client.Write([]byte("x"))
+		late := server.SetDeadline(time.Now().Add(200 * time.Millisecond))
+		_, err := server.Read(make([]byte, 1))
+		return errors.Join(unsent, late, err)
+	})
+}
+
+func TestMTUFollowsUnderlayAndPeer(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t)
+	c.base.MinimumMTU = true
+	a, b := c.add(), c.add()
+	c.start(a, b)
+	assert.Equal(t, 1440, a.backend.Describe().MTU())
+	require.NoError(t, b.conn.SetMTU(b.link("eth0"), 1400))
+	until(t, "the device follows", func() bool { return b.link(b.config.Device).Attrs().MTU == 1340 })
+	c.publish(b)
+	assert.Equal(t, 1340, a.backend.Describe().MTU())
+	assert.Equal(t, 1440, a.link(a.config.Device).Attrs().MTU)
+	for i, pod := range b.pods {
+		routes, err := a.conn.Routes(&netlink.Route{Dst: ipNet(b.record.PodCIDRs[i])}, netlink.RT_FILTER_DST, netlink.FAMILY_ALL)
+		require.NoError(t, err)
+		require.NotEmpty(t, routes)
+		assert.Equal(t, 1340, routes[0].MTU)
+		eventually(t, "a full packet passes", func() error { return a.pod.ping(pod, 1340) })
+	}
+}
+
+func TestObstacles(t *testing.T) {
+	c := newCluster(t)
+	a := c.add()
+	obstacles := func(change func(*wireguard.Config)) error {
+		config := a.config
+		change(&config)
+		backend, err := wireguard.New(config)
+		require.NoError(t, err)
+		defer func() { _ = backend.Close() }()
+		require.NoError(t, backend.SetTopology(overlay.Plan(c.records(), overlay.Local{NodeName: "node1"}, overlay.Policy{})))
+		engine, err := reconcile.New(reconcile.Options{Targets: backend.Targets()})
+		require.NoError(t, err)
+		_, err = engine.Plan(t.Context())
+		require.NoError(t, err)
+		return backend.Describe().Obstacles()
+	}
+	before, err := a.ns.State()
+	require.NoError(t, err)
+	assert.NoError(t, obstacles(func(*wireguard.Config) {}))
+	assert.ErrorContains(t, obstacles(func(c *wireguard.Config) { c.Device = "eth0" }), "a veth link that is not ours")
+	assert.ErrorContains(t, obstacles(func(c *wireguard.Config) { c.MTU = 1441 }), "use at most 1440")
+	assert.ErrorContains(t, obstacles(func(c *wireguard.Config) { c.Userspace = "/missing" }), "not an executable")
+
+	err = obstacles(func(c *wireguard.Config) { c.Userspace = "" })
+	probe := &netlink.Wireguard{LinkAttrs: netlink.LinkAttrs{Name: "probe"}}
+	if newSpace(t).conn.AddLink(probe) == nil {
+		assert.NoError(t, err)
+	} else {
+		assert.ErrorIs(t, err, errors.ErrUnsupported)
+		assert.ErrorContains(t, err, "this kernel does not have WireGuard")
+	}
+	after, err := a.ns.State()
+	require.NoError(t, err)
+	assert.Empty(t, before.Diff(after))
+	assert.NoFileExists(t, a.config.KeyFile)
+
+	var socket net.PacketConn
+	require.NoError(t, a.ns.Do(func() (err error) { socket, err = net.ListenPacket("udp4", ":51820"); return err }))
+	assert.ErrorContains(t, obstacles(func(*wireguard.Config) {}), "port=51820: UDP port taken")
+	a.run(reconcile.Options{})
+	a.agent.Tracker.Replace(c.records())
+	until(t, "the engine reports the port", func() bool { return strings.Contains(a.log.String(), "UDP port taken") })
+	require.NoError(t, socket.Close())
+	a.wait()
+	assert.NoError(t, a.backend.Describe().Obstacles())
+}
+
+func TestContradicted(t *testing.T) {
+	t.Parallel()
+	c, a, _ := pair(t)
+	otherKey := map[string]string{wireguard.PublicKeyData: newKey(t).PublicKey().String()}
+	for name, tt := range map[string]struct {
+		change func(self, peer *overlay.Node)
+		want   []string
+	}{
+		"the same":           {func(_, _ *overlay.Node) {}, nil},
+		"an earlier key":     {func(_, p *overlay.Node) { p.Data = otherKey }, []string{"node2"}},
+		"no key yet":         {func(_, p *overlay.Node) { p.Data = nil }, []string{"node2"}},
+		"another address":    {func(_, p *overlay.Node) { p.Addresses = []string{"192.0.2.9"} }, []string{"node2"}},
+		"another Pod CIDR":   {func(_, p *overlay.Node) { p.PodCIDRs = []string{"10.1.9.0/24"} }, []string{"node2"}},
+		"other own pods":     {func(s, _ *overlay.Node) { s.PodCIDRs = []string{"10.1.9.0/24"} }, []string{"node1"}},
+		"an earlier own key": {func(s, _ *overlay.Node) { s.Data = otherKey }, nil}, // the file decides
+		"another port": {func(_, p *overlay.Node) {
+			p.Data = maps.Clone(p.Data)
+			p.Data[wireguard.PortData] = "1"
+		}, []string{"node2"}},
+	} {
+		nodes := c.records()
+		tt.change(&nodes[0], &nodes[1])
+		got, err := a.backend.Contradicted(t.Context(), overlay.Plan(nodes, overlay.Local{NodeName: "node1"}, overlay.Policy{}))
+		require.NoError(t, err)
+		assert.Equal(t, tt.want, got, name)
+	}
+}
+
+func TestReceiveOnly(t *testing.T) {
+	t.Parallel()
+	c, a, b := pair(t)
+	a.stop()
+	a.config.ReceiveOnly = true
+	c.start(a)
+	state, err := a.ns.State()
+	require.NoError(t, err)
+	assert.NotContains(t, state.String(), "10.1.2.0")
+	assert.NotContains(t, state.String(), "cnikit_wireguard")
+	assert.False(t, a.backend.Describe().Encrypted)
+	assert.Equal(t, 25*time.Second, a.device().Peers[0].PersistentKeepaliveInterval)
+
+	// The other backend: b encrypts its requests, and a answers in clear.
+	require.NoError(t, a.conn.AddRoute(&netlink.Route{Dst: ipNet("10.1.2.0/24"), Gw: net.ParseIP("192.0.2.2")}))
+	b.set("net/ipv4/conf/eth0/rp_filter", "2")
+	eventually(t, "the node receives", func() error { return b.pod.ping(a.pods[0], 0) })
+	assert.Empty(t, a.backend.Describe().Warnings())
+}

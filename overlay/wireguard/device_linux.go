@@ -1,0 +1,300 @@
+package wireguard
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"net"
+	"os/exec"
+	"strings"
+	"syscall"
+	"time"
+
+	"github.com/vishvananda/netlink"
+	"golang.org/x/sys/unix"
+	"golang.zx2c4.com/wireguard/wgctrl/wgtypes"
+
+	"github.com/cnikit/cnikit/internal/nl"
+	"github.com/cnikit/cnikit/reconcile"
+)
+
+// observeDevices returns the device, and left-overs with its mark.
+func (k *kernel) observeDevices() (map[string]device, error) {
+	c, err := k.connect()
+	if err != nil {
+		return nil, err
+	}
+	links, interrupted := c.Links()
+	if interrupted != nil && !errors.Is(interrupted, nl.ErrPartial) {
+		return nil, interrupted
+	}
+	mtu, unfit := k.fit(c)
+	if unfit != nil && !errors.As(unfit, new(*FieldError)) {
+		return nil, unfit
+	}
+	seen, index := map[string]device{}, 0
+	for _, l := range links {
+		attrs := l.Attrs()
+		if !k.marked(l) {
+			continue
+		}
+		d := device{Local: k.wanted.own().Underlay}
+		if attrs.Name == k.config.Device {
+			has, usable, err := k.usable(l)
+			if err != nil {
+				return nil, err
+			}
+			index, d.Port = attrs.Index, has.port
+			d.Flaws.add(!usable, "of another kind")
+			d.Flaws.add(has.mark != 0, "with a firewall mark")
+			d.Flaws.add(attrs.MasterIndex != 0, "with a master")
+			d.Flaws.add(unfit != nil || mtu != 0 && attrs.MTU != mtu, fmt.Sprintf("mtu %d", attrs.MTU))
+			d.Flaws.add(!up(l), "down")
+		}
+		seen[attrs.Name] = d
+	}
+	k.index.Store(int64(index))
+	return seen, partial(interrupted)
+}
+
+func up(l netlink.Link) bool { return l.Attrs().Flags&net.FlagUp != 0 }
+
+// usable reports whether the link with the name of the device is of the configured kind, and answers.
+func (k *kernel) usable(l netlink.Link) (settings, bool, error) {
+	if l.Type() != k.config.kind() {
+		return settings{}, false, nil
+	}
+	has, err := k.read()
+	if errors.Is(err, fs.ErrNotExist) || errors.Is(err, unix.ECONNREFUSED) {
+		return settings{}, false, nil
+	}
+	return has, err == nil, err
+}
+
+// ours reports whether a link has the mark, or is a blank device that a killed process has not marked.
+func (k *kernel) ours(l netlink.Link) bool {
+	if attrs := l.Attrs(); attrs.Name != k.config.Device || attrs.Alias != "" {
+		return k.marked(l)
+	}
+	has, usable, _ := k.usable(l)
+	return usable && has.secret.key == nil && len(has.peers) == 0
+}
+
+// removeDevices removes the device and the left-overs.
+func (k *kernel) removeDevices() error {
+	c, err := k.connect()
+	if err != nil {
+		return err
+	}
+	return k.removeLinks(c, k.ours)
+}
+
+func (k *kernel) removeLinks(c *conn, doomed func(netlink.Link) bool) error {
+	links, err := c.Links()
+	errs := []error{err}
+	for _, l := range links {
+		if doomed(l) {
+			errs = append(errs, c.DelLink(l))
+		}
+	}
+	return errors.Join(errs...)
+}
+
+// writeDevice changes a working device in place. It reads the device again, because a dump may have missed it.
+func (k *kernel) writeDevice(ctx context.Context, c *conn, w reconcile.Write[string, device]) error {
+	leftOver := func(l netlink.Link) bool { return k.marked(l) && l.Attrs().Name != k.config.Device }
+	if err := k.removeLinks(c, leftOver); err != nil || w.Op == reconcile.Remove { // first, because it has the port
+		return err
+	}
+	mtu, err := k.fit(c)
+	if err != nil {
+		return err
+	}
+	link, has, err := k.find(c)
+	if err == nil && link == nil {
+		link, err = k.create(ctx, c, mtu)
+	}
+	if err != nil {
+		return err
+	}
+	attrs := link.Attrs()
+	k.index.Store(int64(attrs.Index))
+	moves := has.port != k.config.Port
+	restarts := moves && k.config.Userspace != "" // after a failure, wireguard-go only binds when its link comes up
+	for _, step := range []struct {
+		needed bool
+		do     func() error
+	}{
+		{!k.marked(link), func() error { return k.adopt(c, link) }},
+		{attrs.MasterIndex != 0, func() error { return c.SetNoMaster(link) }},
+		{mtu != 0 && attrs.MTU != mtu, func() error { return c.SetMTU(link, mtu) }},
+		{restarts, func() error { return c.SetDown(link) }},
+		{!k.holdsPort(link, has), func() error { return k.tryPort(c) }},
+		{moves || has.mark != 0, func() error {
+			return k.configure(wgtypes.Config{ListenPort: &k.config.Port, FirewallMark: new(int)})
+		}},
+		{restarts || !up(link), func() error { return c.SetUp(link) }},
+	} {
+		if !step.needed {
+			continue
+		}
+		if err := step.do(); err != nil {
+			return err
+		}
+	}
+	if moves || !up(link) || w.Observed != nil && w.Observed.Local != w.Desired.Local {
+		k.greeter.invite(keysOf(has.peers)...)
+	}
+	return nil
+}
+
+// find returns the backend's device, or nil. It removes a device that cannot be changed to a usable one.
+func (k *kernel) find(c *conn) (netlink.Link, settings, error) {
+	link, err := c.Link(k.config.Device)
+	switch {
+	case errors.Is(err, nl.ErrNotFound):
+		return nil, settings{}, nil
+	case err != nil:
+		return nil, settings{}, err
+	case !k.ours(link):
+		return nil, settings{}, nameTaken(link)
+	}
+	has, usable, err := k.usable(link)
+	if err != nil || usable {
+		return link, has, err
+	}
+	return nil, settings{}, c.DelLink(link)
+}
+
+// create returns a blank device.
+func (k *kernel) create(ctx context.Context, c *conn, mtu int) (netlink.Link, error) {
+	if mtu == 0 {
+		return nil, noUnderlay(k.wanted.own().Underlay)
+	}
+	if err := k.supported(c); err != nil {
+		return nil, err
+	}
+	if k.config.Userspace != "" {
+		if err := k.startUserspace(ctx, c); err != nil {
+			return nil, err
+		}
+		return c.Link(k.config.Device)
+	}
+	attrs := netlink.NewLinkAttrs()
+	attrs.Name, attrs.MTU = k.config.Device, mtu
+	if err := c.AddLink(&netlink.Wireguard{LinkAttrs: attrs}); err != nil {
+		return nil, err
+	}
+	return c.Link(k.config.Device)
+}
+
+// adopt marks a blank device. It does not get a link-local address, which its peers would refuse.
+func (k *kernel) adopt(c *conn, link netlink.Link) error {
+	if err := c.SetNoLinkLocal(link); err != nil && !errors.Is(err, unix.EAFNOSUPPORT) {
+		return err
+	}
+	return c.SetAlias(link, k.config.mark())
+}
+
+// startUserspace returns when wireguard-go has made its device and its socket, and has gone to the background.
+func (k *kernel) startUserspace(ctx context.Context, c *conn) error {
+	cmd := exec.CommandContext(ctx, k.config.Userspace, k.config.Device)
+	cmd.Env = []string{}                                 // its variables would keep it in the foreground
+	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true} // signals to this process must not end the tunnel
+	cmd.WaitDelay = time.Second
+	var output []byte
+	err := c.NS().Do(func() (err error) {
+		output, err = cmd.CombinedOutput()
+		return err
+	})
+	if err != nil {
+		text := strings.TrimSpace(string(output))
+		return fmt.Errorf("run %s: %w: %s", cmd, err, text[strings.LastIndexByte(text, '\n')+1:])
+	}
+	return nil
+}
+
+// supported returns an error if the host cannot make the device.
+func (k *kernel) supported(c *conn) error {
+	if k.config.Userspace == "" {
+		if errors.Is(c.ProbeWireGuard(), errors.ErrUnsupported) {
+			return noWireGuard{}
+		}
+		return nil
+	}
+	if _, err := exec.LookPath(k.config.Userspace); err != nil {
+		return &FieldError{
+			Key: "userspace", Value: k.config.Userspace, Reason: "not an executable", Fix: "give the path of wireguard-go",
+		}
+	}
+	return nil
+}
+
+type noWireGuard struct{}
+
+func (noWireGuard) Unwrap() error { return errors.ErrUnsupported }
+
+func (noWireGuard) Error() string {
+	return "this kernel does not have WireGuard (Linux 5.6, CONFIG_WIREGUARD); " +
+		"run modprobe wireguard, install the extra modules of this kernel, or use another backend"
+}
+
+// holdsPort reports whether the device may have bound the port. wireguard-go can keep it while its link is down.
+func (k *kernel) holdsPort(link netlink.Link, has settings) bool {
+	return has.port == k.config.Port && (up(link) || k.config.Userspace != "")
+}
+
+// tryPort returns an error if another socket has the port. wireguard-go would only log that.
+func (k *kernel) tryPort(c *conn) error {
+	err := c.NS().Call(func() error {
+		socket, err := net.ListenUDP("udp", &net.UDPAddr{Port: k.config.Port})
+		if err != nil {
+			return err
+		}
+		return socket.Close()
+	})
+	if errors.Is(err, unix.EADDRINUSE) {
+		return &FieldError{
+			Key: "port", Value: k.config.Port, Reason: "UDP port taken by a program or another tunnel of this node",
+			Fix: "stop it, or use another port",
+		}
+	}
+	return nil
+}
+
+func nameTaken(by netlink.Link) error {
+	return &FieldError{
+		Key: "device", Value: by.Attrs().Name, Reason: fmt.Sprintf("a %s link that is not ours has the name", by.Type()),
+		Fix: "remove or rename it, or use another name",
+	}
+}
+
+// obstacles returns the reasons why the backend cannot work on this host, joined. It does not change the host.
+func (k *kernel) obstacles() error {
+	c, err := k.connect()
+	if err != nil {
+		return err
+	}
+	mtu, err := k.fit(c)
+	if own := k.wanted.own().Underlay; err == nil && mtu == 0 && own.IsValid() {
+		err = noUnderlay(own)
+	}
+	errs := []error{err}
+	switch link, err := c.Link(k.config.Device); {
+	case errors.Is(err, nl.ErrNotFound):
+		errs = append(errs, k.supported(c), k.tryPort(c))
+	case err != nil:
+		errs = append(errs, err)
+	case !k.ours(link):
+		errs = append(errs, nameTaken(link))
+	default:
+		if has, _, _ := k.usable(link); !k.holdsPort(link, has) {
+			errs = append(errs, k.tryPort(c))
+		}
+	}
+	if _, err := ReadKeys(k.config.KeyFile); !errors.Is(err, fs.ErrNotExist) {
+		errs = append(errs, err)
+	}
+	return errors.Join(errs...)
+}

@@ -1,0 +1,248 @@
+package wireguard
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"net/netip"
+	"slices"
+	"sync"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/internal/nft"
+	"github.com/cnikit/cnikit/reconcile"
+)
+
+const guardChain = "postrouting"
+
+// A shelf is the set of the guard for one family and one length of prefixes. It is a hash table of network addresses,
+// because the kernel rebuilds a set of ranges with each change.
+type shelf struct {
+	own          bool
+	family, bits int // 4 or 6
+}
+
+func shelfOf(g guarded) shelf {
+	if g.Prefix.Addr().Is4() {
+		return shelf{g.Own, 4, g.Prefix.Bits()}
+	}
+	return shelf{g.Own, 6, g.Prefix.Bits()}
+}
+
+func (s shelf) name() string {
+	if s.own {
+		return fmt.Sprintf("own_ip%d_%d", s.family, s.bits)
+	}
+	return fmt.Sprintf("pods_ip%d_%d", s.family, s.bits)
+}
+
+func parseShelf(name string) (s shelf, ok bool) {
+	if _, err := fmt.Sscanf(name, "pods_ip%d_%d", &s.family, &s.bits); err != nil {
+		_, err = fmt.Sscanf(name, "own_ip%d_%d", &s.family, &s.bits)
+		s.own = err == nil
+	}
+	return s, s.name() == name && s.bits >= 0 && (s.family == 4 && s.bits <= 32 || s.family == 6 && s.bits <= 128)
+}
+
+// guard is the store of the nftables table. The sets determine its rules, so the elements are its only keys.
+type guard struct {
+	k *kernel
+
+	mu      sync.Mutex
+	table   *nft.Conn        // nil: not open
+	shelves map[shelf]bool   // that the table has
+	present map[guarded]bool // likewise
+	sound   bool             // the table has the chain for its shelves, and nothing else
+}
+
+// open calls do with the table, locked.
+func (g *guard) open(do func(*nft.Conn) error) error {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	c, err := g.k.connect()
+	if err == nil && g.table == nil {
+		g.table, err = nft.Open(c.NS(), unix.NFPROTO_INET, g.k.config.table())
+	}
+	if err != nil {
+		return err
+	}
+	return do(g.table)
+}
+
+func (g *guard) close() {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	if g.table != nil {
+		g.table.Close()
+		g.table = nil
+	}
+}
+
+// layout returns the table without elements. The hook follows all routing and DNAT, and precedes masquerading.
+func (g *guard) layout(shelves map[shelf]bool) nft.Table {
+	sets := map[string]nft.Set{}
+	rules := []nft.Rule{nft.NewRule("encrypted", nft.Is(nft.OutLink, nft.LinkName(g.k.config.Device)...), nft.Accept())}
+	byName := func(a, b shelf) int { return cmp.Compare(a.name(), b.name()) } // "own" comes first
+	for _, s := range slices.SortedFunc(maps.Keys(shelves), byName) {
+		family, field := byte(unix.NFPROTO_IPV4), nft.Dest4
+		if s.family == 6 {
+			family, field = unix.NFPROTO_IPV6, nft.Dest6
+		}
+		sets[s.name()] = nft.Set{Type: nft.SetType{}.Of(field)}
+		match := slices.Concat(nft.Is(nft.Family, family), nft.In(s.name(), field.Prefix(s.bits)))
+		if s.own {
+			rules = append(rules, nft.NewRule("pods of this node", match, nft.Accept()))
+		} else {
+			rules = append(rules, nft.NewRule("never in clear", match, nft.Counter(), nft.Drop()))
+		}
+	}
+	chain := nft.Chain{Hook: nft.Filter(nft.Postrouting, 0), Rules: rules}
+	return nft.Table{Active: true, Sets: sets, Chains: map[string]nft.Chain{guardChain: chain}}
+}
+
+// observe returns the elements in force, so none of a damaged table.
+func (g *guard) observe() (seen map[guarded]struct{}, err error) {
+	err = g.open(func(table *nft.Conn) error {
+		has, err := table.Read()
+		if err != nil {
+			return err
+		}
+		g.shelves, g.present = map[shelf]bool{}, map[guarded]bool{}
+		for name, set := range has.Sets {
+			if s, ok := parseShelf(name); ok {
+				g.note(s, set.Keys)
+			}
+			has.Sets[name] = nft.Set{Type: set.Type}
+		}
+		if g.sound = has.Equal(g.layout(g.shelves)); !g.sound && !g.k.config.ReceiveOnly {
+			return nil
+		}
+		seen = make(map[guarded]struct{}, len(g.present))
+		for element := range g.present {
+			seen[element] = struct{}{}
+		}
+		return nil
+	})
+	return seen, err
+}
+
+// note records a set. It skips keys that no packet can match.
+func (g *guard) note(s shelf, keys []nft.Key) {
+	g.shelves[s] = true
+	for _, key := range keys {
+		addr, _ := netip.AddrFromSlice([]byte(key.Bytes))
+		if element := (guarded{netip.PrefixFrom(addr, s.bits), s.own}); network(element.Prefix) && shelfOf(element) == s {
+			g.present[element] = true
+		}
+	}
+}
+
+// write makes all changes in one transaction.
+func (g *guard) write(_ context.Context, writes []reconcile.Write[guarded, struct{}]) error {
+	if g.k.config.ReceiveOnly {
+		return g.remove()
+	}
+	return g.open(func(table *nft.Conn) error {
+		elements := make([]guarded, len(writes))
+		for i, w := range writes {
+			elements[i] = w.Key
+		}
+		if writes[0].Op == reconcile.Remove {
+			return g.delete(table.Batch(), elements)
+		}
+		for _, cidr := range g.k.wanted.own().PodCIDRs { // a range must not be in force before its exception
+			if own := (guarded{cidr, true}); !g.present[own] {
+				elements = append(elements, own)
+			}
+		}
+		return g.add(table.Batch(), elements)
+	})
+}
+
+func (g *guard) add(b *nft.Batch, elements []guarded) error {
+	shelves := map[shelf]bool{}
+	maps.Copy(shelves, g.shelves)
+	for _, e := range elements {
+		shelves[shelfOf(e)] = true
+	}
+	if !g.sound { // the remaining elements may still be in force, and must not wait for their batch
+		b.Declare(nft.Table{}) // so that the table exists for the deletion
+		b.DeleteTable()
+		elements = slices.AppendSeq(elements, maps.Keys(g.present))
+	}
+	if !g.sound || len(shelves) > len(g.shelves) {
+		b.Declare(g.layout(shelves))
+	}
+	for set, list := range bySet(elements) {
+		b.AddElements(set, list...)
+	}
+	if err := b.Commit(); err != nil {
+		return err
+	}
+	g.shelves, g.sound = shelves, true
+	for _, e := range elements {
+		g.present[e] = true
+	}
+	return nil
+}
+
+func (g *guard) delete(b *nft.Batch, elements []guarded) error {
+	for set, list := range bySet(elements) {
+		b.AddElements(set, list...) // a missing element would fail the transaction
+		b.DeleteElements(set, list...)
+	}
+	if err := b.Commit(); err != nil {
+		return err
+	}
+	for _, e := range elements {
+		delete(g.present, e)
+	}
+	return nil
+}
+
+func bySet(elements []guarded) map[string][]nft.Element {
+	sets := map[string][]nft.Element{}
+	for _, e := range elements {
+		name := shelfOf(e).name()
+		sets[name] = append(sets[name], nft.Element{Key: e.Prefix.Addr().AsSlice()})
+	}
+	return sets
+}
+
+// exists reports false on a kernel without nftables.
+func (g *guard) exists() (exists bool, err error) {
+	err = g.open(func(table *nft.Conn) error {
+		exists, err = table.Exists()
+		return err
+	})
+	if errors.Is(err, errors.ErrUnsupported) {
+		return false, nil
+	}
+	return exists, err
+}
+
+// remove deletes the table.
+func (g *guard) remove() error {
+	if exists, err := g.exists(); !exists {
+		return err
+	}
+	return g.open((*nft.Conn).Remove)
+}
+
+// watcher returns a watcher that ignores the guard's own writes.
+func (g *guard) watcher() (w *nft.Watcher, err error) {
+	c, err := g.k.connect()
+	if err != nil {
+		return nil, err
+	}
+	err = g.open(func(table *nft.Conn) error {
+		return c.NS().Call(func() (err error) {
+			w, err = table.Watcher()
+			return err
+		})
+	})
+	return w, err
+}

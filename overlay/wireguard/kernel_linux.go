@@ -1,0 +1,264 @@
+package wireguard
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"net/netip"
+	"slices"
+	"sync"
+	"sync/atomic"
+
+	"github.com/vishvananda/netlink"
+	"golang.zx2c4.com/wireguard/wgctrl"
+	"golang.zx2c4.com/wireguard/wgctrl/wgtypes"
+
+	"github.com/cnikit/cnikit/internal/netns"
+	"github.com/cnikit/cnikit/internal/nl"
+	"github.com/cnikit/cnikit/reconcile"
+)
+
+// kernel is the shared part of the stores.
+type kernel struct {
+	config    Config
+	wanted    *wanted
+	guard     *guard
+	endpoints endpoints
+	greeter   greeter
+
+	// These are from the last observation or write.
+	index, parent atomic.Int64           // of the device, and of the link with the node's address; 0: absent
+	public        atomic.Pointer[string] // the key of the device
+	rival         atomic.Pointer[string] // the warning about foreign routes
+
+	mu     sync.Mutex
+	conn   *conn
+	closed bool
+
+	controlling sync.Mutex
+	control     *wgctrl.Client // nil: not open
+}
+
+// conn is the connection to a network namespace.
+type conn struct {
+	*nl.Conn
+	*nl.Bulk
+}
+
+func newKernel(c Config, w *wanted) *kernel {
+	k := &kernel{config: c, wanted: w}
+	k.guard, k.greeter.woken = &guard{k: k}, make(chan struct{}, 1)
+	return k
+}
+
+func (k *kernel) stores() stores {
+	return stores{
+		devices:    store[string, device]{k.observeDevices, each(k, k.writeDevice)},
+		keys:       store[string, identity]{k.observeKey, each(k, k.writeKey)},
+		sysctls:    store[string, string]{k.observeSysctls, each(k, k.writeSysctl)},
+		addresses:  store[netip.Prefix, address]{k.observeAddresses, each(k, k.writeAddress)},
+		peers:      store[wgtypes.Key, peer]{k.observePeers, k.writePeers},
+		routes:     store[netip.Prefix, route]{k.observeRoutes, k.writeRoutes},
+		blackholes: store[netip.Prefix, blackhole]{k.observeBlackholes, k.writeBlackholes},
+		guard:      store[guarded, struct{}]{k.guard.observe, k.guard.write},
+	}
+}
+
+// each returns a function that writes a batch key by key.
+func each[K comparable, V any](k *kernel,
+	write func(context.Context, *conn, reconcile.Write[K, V]) error,
+) func(context.Context, []reconcile.Write[K, V]) error {
+	return func(ctx context.Context, writes []reconcile.Write[K, V]) error {
+		c, err := k.connect()
+		for i := 0; err == nil && i < len(writes); i++ {
+			writes[i].Err = write(ctx, c, writes[i])
+		}
+		return err
+	}
+}
+
+// connect returns the connection, opened when it is first needed.
+func (k *kernel) connect() (*conn, error) {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	if k.closed {
+		return nil, fmt.Errorf("wireguard backend: %w", fs.ErrClosed)
+	}
+	if k.conn != nil {
+		return k.conn, nil
+	}
+	open := netns.Current
+	if k.config.NetNS != "" {
+		open = func() (*netns.NS, error) { return netns.Open(k.config.NetNS) }
+	}
+	ns, err := open()
+	if err != nil {
+		return nil, err
+	}
+	defer func() { _ = ns.Close() }()
+	var c conn
+	if c.Conn, err = nl.OpenIn(ns); err != nil {
+		return nil, err
+	}
+	if c.Bulk, err = nl.OpenBulk(ns); err != nil {
+		c.Conn.Close()
+		return nil, err
+	}
+	k.conn = &c
+	return k.conn, nil
+}
+
+func (k *kernel) close() {
+	k.mu.Lock()
+	c := k.conn
+	k.conn, k.closed = nil, true
+	k.mu.Unlock()
+	k.guard.close()
+	k.controlling.Lock()
+	defer k.controlling.Unlock()
+	if k.control != nil {
+		_ = k.control.Close()
+		k.control = nil
+	}
+	if c != nil {
+		c.Conn.Close()
+		c.Bulk.Close()
+	}
+}
+
+// controlled calls do with the client for WireGuard. It opens a new client after an error, because a client does not
+// notice that the kernel's module has been loaded.
+func (k *kernel) controlled(do func(*wgctrl.Client) error) error {
+	k.controlling.Lock()
+	defer k.controlling.Unlock()
+	c, err := k.connect()
+	if err == nil && k.control == nil {
+		err = c.NS().Call(func() (err error) {
+			k.control, err = wgctrl.New()
+			return err
+		})
+	}
+	if err != nil {
+		return err
+	}
+	if err = do(k.control); err != nil {
+		_ = k.control.Close()
+		k.control = nil
+	}
+	return err
+}
+
+// configure changes the device. The caller has made sure that it is ours.
+func (k *kernel) configure(change wgtypes.Config) error {
+	err := k.controlled(func(c *wgctrl.Client) error { return c.ConfigureDevice(k.config.Device, change) })
+	if err != nil {
+		return fmt.Errorf("configure device %s: %w", k.config.Device, err)
+	}
+	return nil
+}
+
+// read returns the settings of the link with the name of the device.
+func (k *kernel) read() (s settings, _ error) {
+	err := k.controlled(func(c *wgctrl.Client) error {
+		d, err := c.Device(k.config.Device)
+		if err != nil {
+			return err
+		}
+		if s = (settings{port: d.ListenPort, mark: d.FirewallMark, peers: d.Peers}); d.PrivateKey != (wgtypes.Key{}) {
+			s.secret.key = &d.PrivateKey
+		}
+		return nil
+	})
+	if err != nil {
+		return settings{}, fmt.Errorf("read device %s: %w", k.config.Device, err)
+	}
+	return s, nil
+}
+
+// settings returns the settings of the backend's device, which may be missing.
+func (k *kernel) settings() (settings, error) {
+	_, link, err := k.device()
+	if link == nil {
+		return settings{}, err
+	}
+	return k.read()
+}
+
+// device returns the connection, and the backend's device or nil.
+func (k *kernel) device() (*conn, netlink.Link, error) {
+	c, err := k.connect()
+	if err != nil {
+		return nil, nil, err
+	}
+	link, err := c.BriefLink(k.config.Device)
+	if errors.Is(err, nl.ErrNotFound) || err == nil && !k.marked(link) {
+		return c, nil, nil
+	}
+	if err != nil {
+		return nil, nil, err
+	}
+	return c, link, nil
+}
+
+// present is like device, but a missing device is an error that matches [nl.ErrNotFound].
+func (k *kernel) present() (*conn, netlink.Link, error) {
+	c, link, err := k.device()
+	if err == nil && link == nil {
+		err = &nl.Error{Op: "find device", Object: k.config.Device, Err: nl.ErrNotFound}
+	}
+	return c, link, err
+}
+
+func (k *kernel) marked(l netlink.Link) bool { return l.Attrs().Alias == k.config.mark() }
+
+// partial marks the error of an interrupted dump for the engine.
+func partial(err error) error {
+	if errors.Is(err, nl.ErrPartial) {
+		return fmt.Errorf("%w: %w", reconcile.ErrPartial, err)
+	}
+	return err
+}
+
+// Present reports whether the kernel has a device, a route or the table of the backend, also of an earlier process.
+// Like [Backend.Cleanup] it needs neither a topology nor a kernel with WireGuard.
+func (b *Backend) Present(context.Context) (present bool, _ error) {
+	k := b.kernel
+	c, err := k.connect()
+	if err != nil {
+		return false, fmt.Errorf("look for wireguard: %w", err)
+	}
+	links, unlisted := c.Links()
+	table, unread := k.guard.exists()
+	err = eachRoute(c, func(r *nl.Route) { present = present || k.owns(r, routeMetric) || k.owns(r, blackholeMetric) })
+	if present || table || slices.ContainsFunc(links, k.ours) {
+		return true, nil
+	}
+	if err := errors.Join(unlisted, unread, err); err != nil {
+		return false, fmt.Errorf("look for wireguard: %w", err)
+	}
+	return false, nil
+}
+
+// Cleanup implements [overlay.Backend]. It removes the device, the routes, the guard and the key files. Sysctls are not
+// changed back: other programs may now depend on them. The engine of the backend's targets must not run. Cleanup needs
+// neither a topology nor a kernel with WireGuard, and also removes the state of an earlier process.
+func (b *Backend) Cleanup(ctx context.Context) error {
+	s := b.kernel.stores()
+	for _, step := range []func() error{
+		b.kernel.removeDevices,
+		func() error { return s.routes.clear(ctx) },
+		func() error { return s.blackholes.clear(ctx) },
+		b.kernel.guard.remove,
+		func() error { return removeSecrets(b.config.KeyFile) },
+	} {
+		err := ctx.Err()
+		if err == nil {
+			err = step()
+		}
+		if err != nil {
+			return fmt.Errorf("clean up wireguard: %w", err)
+		}
+	}
+	return nil
+}

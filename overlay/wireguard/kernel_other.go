@@ -1,0 +1,51 @@
+//go:build !linux
+
+package wireguard
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/netip"
+
+	"golang.zx2c4.com/wireguard/wgctrl/wgtypes"
+
+	"github.com/cnikit/cnikit/reconcile"
+)
+
+var errUnsupported = fmt.Errorf("wireguard needs Linux: %w", errors.ErrUnsupported)
+
+type kernel struct{}
+
+func newKernel(Config, *wanted) *kernel { return &kernel{} }
+
+func (k *kernel) mtu() int                    { return 0 }
+func (k *kernel) obstacles() error            { return errUnsupported }
+func (k *kernel) warnings() []string          { return nil }
+func (k *kernel) settings() (settings, error) { return settings{}, errUnsupported }
+func (k *kernel) close()                      {}
+
+func (k *kernel) stores() stores {
+	return stores{
+		devices: unsupported[string, device](), keys: unsupported[string, identity](),
+		sysctls: unsupported[string, string](), addresses: unsupported[netip.Prefix, address](),
+		peers: unsupported[wgtypes.Key, peer](), routes: unsupported[netip.Prefix, route](),
+		blackholes: unsupported[netip.Prefix, blackhole](), guard: unsupported[guarded, struct{}](),
+	}
+}
+
+func unsupported[K comparable, V any]() store[K, V] {
+	return store[K, V]{
+		observe: func() (map[K]V, error) { return nil, errUnsupported },
+		write:   func(context.Context, []reconcile.Write[K, V]) error { return errUnsupported },
+	}
+}
+
+// Watch is not supported on this platform.
+func (b *Backend) Watch(context.Context, func(...reconcile.Target)) error { return errUnsupported }
+
+// Present is not supported on this platform.
+func (b *Backend) Present(context.Context) (bool, error) { return false, errUnsupported }
+
+// Cleanup is not supported on this platform.
+func (b *Backend) Cleanup(context.Context) error { return errUnsupported }

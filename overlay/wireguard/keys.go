@@ -1,0 +1,170 @@
+package wireguard
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"strings"
+
+	"golang.zx2c4.com/wireguard/wgctrl/wgtypes"
+
+	"github.com/cnikit/cnikit/internal/disk"
+)
+
+// Keys has the public keys of a node, in base64.
+type Keys struct {
+	Current string `json:"current"`
+	Next    string `json:"next,omitempty"` // empty unless a rotation is pending
+}
+
+// Published returns the key that the other nodes need in [PublicKeyData]: Next, or else Current.
+func (k Keys) Published() string { return cmp.Or(k.Next, k.Current) }
+
+// ReadKeys returns the public keys for a [Config].KeyFile. If the file is missing, the error matches [fs.ErrNotExist].
+func ReadKeys(keyFile string) (Keys, error) {
+	next, err := readSecret(nextOf(keyFile)) // first, so that a rotation that ends meanwhile is not missed
+	if err != nil && !errors.Is(err, fs.ErrNotExist) {
+		return Keys{}, err
+	}
+	current, err := readSecret(keyFile)
+	if err != nil {
+		return Keys{}, err
+	}
+	keys := Keys{Current: current.public()}
+	if next.public() != keys.Current {
+		keys.Next = next.public()
+	}
+	return keys, nil
+}
+
+// MakeKey is like [ReadKeys], but first makes a key if the file is missing. A backend does the same, so MakeKey is only
+// needed for a key that is published before the backend runs.
+func MakeKey(keyFile string) (Keys, error) {
+	if err := makeSecret(keyFile); err != nil {
+		return Keys{}, err
+	}
+	return ReadKeys(keyFile)
+}
+
+// Rotate makes the next key of a node, in the file keyFile+".next". Any process may call it, whether or not the backend
+// runs. If a rotation is pending, Rotate returns its keys. If keyFile is missing, the error matches [fs.ErrNotExist].
+//
+// The backend advertises the next key, but uses the current one until the own node has the next key in the topology.
+// So the node and its peers change at about the same time, and a source that is down only delays the rotation.
+// The rotation is complete when [ReadKeys] returns the key as Current; the former private key is removed by then.
+func Rotate(keyFile string) (Keys, error) {
+	if keys, err := ReadKeys(keyFile); err != nil || keys.Next != "" {
+		return keys, err
+	}
+	if err := makeSecret(nextOf(keyFile)); err != nil {
+		return Keys{}, err
+	}
+	return ReadKeys(keyFile)
+}
+
+func nextOf(keyFile string) string { return keyFile + ".next" }
+
+// A secret is a private key, or none. It is a pointer, so that package fmt does not print the key.
+type secret struct {
+	key   *wgtypes.Key
+	loose bool // others than its owner have access to its file
+}
+
+// public returns the public key in base64, or "".
+func (s secret) public() string {
+	if s.key == nil {
+		return ""
+	}
+	return s.key.PublicKey().String()
+}
+
+// readSecret reads a file in the format of "wg genkey". Its errors never quote the content.
+func readSecret(path string) (secret, error) {
+	damaged := func(reason string) error {
+		return fmt.Errorf("key file %s: %s; restore the file, or remove it", path, reason)
+	}
+	info, err := os.Stat(path)
+	if err != nil {
+		return secret{}, fmt.Errorf("read key: %w", err)
+	}
+	if !info.Mode().IsRegular() { // a named pipe would block
+		return secret{}, damaged("is not a regular file")
+	}
+	f, err := os.Open(path)
+	if err != nil {
+		return secret{}, fmt.Errorf("read key: %w", err)
+	}
+	defer func() { _ = f.Close() }()
+	text, err := io.ReadAll(io.LimitReader(f, 1024))
+	if err != nil {
+		return secret{}, fmt.Errorf("read key: %w", err)
+	}
+	key, ok := parseKey(strings.TrimSpace(string(text)))
+	if !ok {
+		return secret{}, damaged("does not contain a key of 32 bytes in base64")
+	}
+	return secret{key: &key, loose: info.Mode().Perm()&0o077 != 0}, nil
+}
+
+// parseKey refuses zeros, which mean "no key" to the device.
+func parseKey(text string) (wgtypes.Key, bool) {
+	key, err := wgtypes.ParseKey(text)
+	return key, err == nil && key != wgtypes.Key{}
+}
+
+// makeSecret stores a new key, unless the file exists.
+func makeSecret(path string) error {
+	if _, err := os.Stat(path); !errors.Is(err, fs.ErrNotExist) {
+		return nil // the reader reports other errors
+	}
+	key, err := wgtypes.GeneratePrivateKey()
+	if err != nil {
+		return fmt.Errorf("make key: %w", err)
+	}
+	return storeSecret(path, secret{key: &key})
+}
+
+// staged returns the pattern for the name of a key file that is not complete yet.
+func staged(path string) string { return "." + filepath.Base(path) + ".*.tmp" }
+
+// storeSecret does not replace a file: the first of two processes wins, and its key may be published already.
+func storeSecret(path string, s secret) error {
+	dir := filepath.Dir(path)
+	if err := disk.MakeDir(dir, 0o700); err != nil {
+		return fmt.Errorf("store key: %w", err)
+	}
+	complete, err := disk.Stage(dir, staged(path), strings.NewReader(s.key.String()+"\n"), 0o600)
+	if err != nil {
+		return fmt.Errorf("store key: %w", err)
+	}
+	if err = os.Link(complete, path); errors.Is(err, fs.ErrExist) {
+		err = nil
+	}
+	if err := errors.Join(err, disk.Remove(complete)); err != nil { // which syncs the directory
+		return fmt.Errorf("store key: %w", err)
+	}
+	return nil
+}
+
+// removeSecrets removes the current and the next key, and the files of interrupted writes.
+func removeSecrets(keyFile string) error {
+	dir := filepath.Dir(keyFile)
+	entries, err := os.ReadDir(dir)
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil
+	}
+	errs := []error{err}
+	begin, end, _ := strings.Cut(staged(keyFile), "*")
+	for _, e := range entries {
+		path := filepath.Join(dir, e.Name())
+		interrupted := strings.HasPrefix(e.Name(), begin) && strings.HasSuffix(e.Name(), end)
+		if interrupted || path == filepath.Clean(keyFile) || path == filepath.Clean(nextOf(keyFile)) {
+			errs = append(errs, disk.Remove(path))
+		}
+	}
+	return errors.Join(errs...)
+}

@@ -1,0 +1,141 @@
+package wireguard
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"time"
+
+	"golang.zx2c4.com/wireguard/wgctrl/wgtypes"
+
+	"github.com/cnikit/cnikit/internal/disk"
+	"github.com/cnikit/cnikit/reconcile"
+)
+
+// headStart is the time by which a node changes its key after its peers. They get the key at the same time, and two
+// handshakes that cross each other both fail, see [greeter].
+const headStart = 2 * stagger
+
+func (k *kernel) observeKey() (map[string]identity, error) {
+	has, err := k.settings()
+	if err != nil {
+		return nil, err
+	}
+	public := has.secret.public()
+	k.public.Store(&public)
+	current, err := readSecret(k.config.KeyFile)
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil, nil
+	}
+	if err != nil {
+		return nil, err
+	}
+	next, err := readNext(k.config.KeyFile)
+	if err != nil {
+		return nil, err
+	}
+	have := identity{Published: published(k.wanted.own())}
+	have.Flaws.add(current.public() != public, "not on the device")
+	have.Flaws.add(current.loose, "open to other users")
+	have.Flaws.add(next.key != nil && next.public() == have.Published, "not rotated yet")
+	return map[string]identity{k.config.KeyFile: have}, nil
+}
+
+// readNext returns the zero secret unless a rotation is pending.
+func readNext(keyFile string) (secret, error) {
+	next, err := readSecret(nextOf(keyFile))
+	if errors.Is(err, fs.ErrNotExist) {
+		return secret{}, nil
+	}
+	return next, err
+}
+
+// writeKey changes the file before the device, so that a restart never returns to an earlier key.
+func (k *kernel) writeKey(ctx context.Context, _ *conn, w reconcile.Write[string, identity]) error {
+	has, err := k.settings()
+	if err != nil {
+		return err
+	}
+	if err := restore(w.Key, has.secret); err != nil {
+		return err
+	}
+	if err := promote(ctx, w.Key, w.Desired.Published); err != nil {
+		return err
+	}
+	current, err := readSecret(w.Key)
+	if err != nil {
+		return err
+	}
+	if current.loose {
+		if err := os.Chmod(w.Key, 0o600); err != nil {
+			return fmt.Errorf("protect key: %w; give the file the mode 0600", err)
+		}
+	}
+	public := current.public()
+	if public == has.secret.public() {
+		return nil
+	}
+	if _, _, err := k.present(); err != nil {
+		return err
+	}
+	if err := k.configure(wgtypes.Config{PrivateKey: current.key}); err != nil {
+		return err
+	}
+	k.public.Store(&public)
+	k.greeter.invite(keysOf(has.peers)...)
+	return nil
+}
+
+// restore makes a missing key file. The key of the device has priority over a new one, because the peers know it.
+func restore(keyFile string, ofDevice secret) error {
+	if _, err := os.Stat(keyFile); errors.Is(err, fs.ErrNotExist) && ofDevice.key != nil {
+		return storeSecret(keyFile, ofDevice)
+	}
+	return makeSecret(keyFile)
+}
+
+// promote makes the next key the current one, if it is the published one.
+func promote(ctx context.Context, keyFile, published string) error {
+	next, err := readNext(keyFile)
+	if err != nil || next.key == nil || next.public() != published {
+		return err
+	}
+	if !sleep(ctx, headStart) {
+		return ctx.Err()
+	}
+	if err := os.Rename(nextOf(keyFile), keyFile); err != nil {
+		return fmt.Errorf("rotate key: %w", err)
+	}
+	return disk.SyncDir(filepath.Dir(keyFile))
+}
+
+// sleep reports false if ctx ends first.
+func sleep(ctx context.Context, d time.Duration) bool {
+	select {
+	case <-ctx.Done():
+		return false
+	case <-time.After(d):
+		return true
+	}
+}
+
+// ownKey returns the public key of the device, or "".
+func (k *kernel) ownKey() string {
+	if public := k.public.Load(); public != nil {
+		return *public
+	}
+	return ""
+}
+
+// keyFiles returns a value that changes with the key files.
+func (k *kernel) keyFiles() (state [2]disk.Identity) {
+	for i, path := range []string{k.config.KeyFile, nextOf(k.config.KeyFile)} {
+		if info, err := os.Stat(path); err == nil {
+			state[i], _ = disk.Identify(info)
+		}
+	}
+	return state
+}

@@ -1,0 +1,270 @@
+package wireguard
+
+import (
+	"context"
+	"errors"
+	"maps"
+	"net"
+	"net/netip"
+	"slices"
+	"sync"
+	"time"
+
+	"golang.zx2c4.com/wireguard/wgctrl/wgtypes"
+
+	"github.com/cnikit/cnikit/reconcile"
+)
+
+// perRequest is the number of peers up to which wgctrl sends one request. Beyond it, it sends one for each peer.
+const perRequest = 32
+
+func keysOf(peers []wgtypes.Peer) []wgtypes.Key {
+	keys := make([]wgtypes.Key, len(peers))
+	for i := range peers {
+		keys[i] = peers[i].PublicKey
+	}
+	return keys
+}
+
+func (k *kernel) observePeers() (map[wgtypes.Key]peer, error) {
+	has, err := k.settings()
+	if err != nil {
+		return nil, err
+	}
+	seen := make(map[wgtypes.Key]peer, len(has.peers))
+	for _, p := range has.peers {
+		seen[p.PublicKey] = k.observed(p)
+	}
+	k.endpoints.keep(seen)
+	return seen, nil
+}
+
+// observed returns a peer of the device. An endpoint that has roamed counts as the configured one.
+func (k *kernel) observed(p wgtypes.Peer) peer {
+	have := peerOf(p)
+	if want, ok := k.wanted.peer(p.PublicKey); ok && want.Endpoint.IsValid() {
+		have.Endpoint = k.endpoints.judge(p, want.Endpoint)
+	}
+	return have
+}
+
+func (k *kernel) writePeers(ctx context.Context, writes []reconcile.Write[wgtypes.Key, peer]) error {
+	if _, _, err := k.present(); err != nil {
+		return err
+	}
+	own, _ := parseKey(k.ownKey())
+	for chunk := range slices.Chunk(writes, perRequest) {
+		changes := make([]wgtypes.PeerConfig, len(chunk))
+		for i, w := range chunk {
+			changes[i] = changeOf(w)
+		}
+		err := ctx.Err()
+		if err == nil {
+			err = k.configure(wgtypes.Config{Peers: changes})
+		}
+		for i := range chunk {
+			switch w := &chunk[i]; {
+			case err != nil:
+				w.Err = err
+			case w.Op == reconcile.Remove:
+				k.endpoints.forget(w.Key)
+			case w.Key == own: // the device ignores such a peer
+				w.Err = errors.New("node " + w.Desired.Node + " has the key of this node; rotate the key of one of the two")
+			default:
+				k.endpoints.wrote(w.Key, w.Desired.Endpoint, w.Observed)
+				if w.Observed == nil || w.Observed.Flaws != "" {
+					k.greeter.invite(w.Key)
+				}
+			}
+		}
+	}
+	return nil
+}
+
+// changeOf sets only the values that differ: the endpoint may have roamed, and a replacement of the allowed addresses
+// drops packets for a moment.
+func changeOf(w reconcile.Write[wgtypes.Key, peer]) wgtypes.PeerConfig {
+	change := wgtypes.PeerConfig{PublicKey: w.Key, Remove: w.Op == reconcile.Remove}
+	if change.Remove {
+		return change
+	}
+	want, have := w.Desired, peer{}
+	if w.Observed != nil {
+		have = *w.Observed
+	}
+	if want.Endpoint.IsValid() && want.Endpoint != have.Endpoint {
+		change.Endpoint = net.UDPAddrFromAddrPort(want.Endpoint)
+	}
+	if w.Observed == nil || want.Keepalive != have.Keepalive {
+		change.PersistentKeepaliveInterval = &want.Keepalive
+	}
+	if have.Flaws != "" {
+		change.PresharedKey = &wgtypes.Key{}
+	}
+	for _, p := range want.Allowed {
+		change.AllowedIPs = append(change.AllowedIPs, *ipNet(p))
+	}
+	change.ReplaceAllowedIPs = w.Observed == nil ||
+		slices.ContainsFunc(have.Allowed, func(p netip.Prefix) bool { return !slices.Contains(want.Allowed, p) })
+	return change
+}
+
+func ipNet(p netip.Prefix) *net.IPNet {
+	return &net.IPNet{IP: p.Addr().AsSlice(), Mask: net.CIDRMask(p.Bits(), p.Addr().BitLen())}
+}
+
+// endpoints tells drift from roaming. The device sends to the source of a peer's last packet, which differs from the
+// configured endpoint behind a NAT, and if the peer has several addresses. A repair would interrupt such a peer.
+type endpoints struct {
+	mu    sync.Mutex
+	peers map[wgtypes.Key]endpoint
+}
+
+type endpoint struct {
+	configured netip.AddrPort // last written, or found as desired
+	replaced   netip.AddrPort // by the last repair; if it returns, the peer sends from there
+	received   int64          // bytes
+	heard      time.Time      // when received last changed
+}
+
+// silence is the time after which a peer behind NAT would have sent a keepalive.
+const silence = natKeepalive + 10*time.Second
+
+// judge returns the endpoint that the engine compares. During a session it believes another port as long as packets
+// arrive, and another address if that has returned after a repair.
+func (e *endpoints) judge(p wgtypes.Peer, want netip.AddrPort) netip.AddrPort {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	known, actual := e.peers[p.PublicKey], endpointOf(p.Endpoint)
+	if known.heard.IsZero() || known.received != p.ReceiveBytes {
+		known.received, known.heard = p.ReceiveBytes, time.Now()
+	}
+	translated := actual.Addr() == want.Addr() && time.Since(known.heard) < silence
+	roamed := actual.IsValid() && time.Since(p.LastHandshakeTime) < session && (translated || actual == known.replaced)
+	if actual == want || !known.configured.IsValid() { // the latter after a restart
+		known.configured = want
+	}
+	if e.set(p.PublicKey, known); roamed {
+		return known.configured // not the desired one, which may not be written yet
+	}
+	return actual
+}
+
+func (e *endpoints) wrote(key wgtypes.Key, to netip.AddrPort, before *peer) {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	known := e.peers[key]
+	if before != nil && before.Endpoint != known.configured {
+		known.replaced = before.Endpoint
+	}
+	known.configured = to
+	e.set(key, known)
+}
+
+func (e *endpoints) set(key wgtypes.Key, known endpoint) {
+	if e.peers == nil {
+		e.peers = map[wgtypes.Key]endpoint{}
+	}
+	e.peers[key] = known
+}
+
+func (e *endpoints) forget(key wgtypes.Key) {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	delete(e.peers, key)
+}
+
+// keep forgets the peers that the device has lost.
+func (e *endpoints) keep(present map[wgtypes.Key]peer) {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	maps.DeleteFunc(e.peers, func(key wgtypes.Key, _ endpoint) bool {
+		_, ok := present[key]
+		return !ok
+	})
+}
+
+// stagger exceeds the time of a handshake in a data centre or a region.
+const stagger = 50 * time.Millisecond
+
+// A greeter starts handshakes with peers that are new, or have lost their session. WireGuard would wait for a packet,
+// repeat a handshake that the other side was not ready for after 5 s, and notice a lost session after 15 s.
+//
+// Two handshakes that cross each other both fail, so of two nodes the one with the greater key waits.
+type greeter struct {
+	woken chan struct{} // of capacity 1
+
+	mu      sync.Mutex
+	pending map[wgtypes.Key]struct{}
+}
+
+func (g *greeter) invite(keys ...wgtypes.Key) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	if g.pending == nil {
+		g.pending = map[wgtypes.Key]struct{}{}
+	}
+	for _, key := range keys {
+		g.pending[key] = struct{}{}
+	}
+	select {
+	case g.woken <- struct{}{}:
+	default:
+	}
+}
+
+// take returns the invited peers with a greater and with a lesser key.
+func (g *greeter) take(own string) (greater, lesser []wgtypes.Key) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	for key := range g.pending {
+		if key.String() > own {
+			greater = append(greater, key)
+		} else {
+			lesser = append(lesser, key)
+		}
+	}
+	g.pending = nil
+	return greater, lesser
+}
+
+// greetPeers works until ctx ends.
+func (k *kernel) greetPeers(ctx context.Context) {
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-k.greeter.woken:
+		}
+		first, second := k.greeter.take(k.ownKey())
+		k.greet(ctx, first)
+		if len(second) > 0 && sleep(ctx, stagger) {
+			k.greet(ctx, second)
+		}
+	}
+}
+
+// greet switches the keepalive of peers on, which sends a packet, and back, in one request. It ignores errors: without
+// a greeting the handshake only comes later.
+func (k *kernel) greet(ctx context.Context, keys []wgtypes.Key) {
+	for chunk := range slices.Chunk(keys, perRequest/2) {
+		var changes []wgtypes.PeerConfig
+		for _, key := range chunk {
+			want, ok := k.wanted.peer(key)
+			if !ok || !want.Endpoint.IsValid() {
+				continue
+			}
+			var other time.Duration
+			if want.Keepalive == 0 {
+				other = natKeepalive
+			}
+			changes = append(changes,
+				wgtypes.PeerConfig{PublicKey: key, UpdateOnly: true, PersistentKeepaliveInterval: &other},
+				wgtypes.PeerConfig{PublicKey: key, UpdateOnly: true, PersistentKeepaliveInterval: &want.Keepalive})
+		}
+		if _, _, err := k.present(); err != nil || ctx.Err() != nil {
+			return
+		}
+		_ = k.configure(wgtypes.Config{Peers: changes})
+	}
+}

@@ -1,0 +1,314 @@
+package wireguard
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"maps"
+	"net/netip"
+	"slices"
+	"strconv"
+	"time"
+
+	"golang.zx2c4.com/wireguard/wgctrl/wgtypes"
+
+	"github.com/cnikit/cnikit/overlay"
+)
+
+// These are the keys of [overlay.Node].Data that the backend advertises and reads. It does not use the port in
+// [overlay.Parameters], which belongs to the other backend while a network changes its backend.
+const (
+	PublicKeyData = "publicKey"  // the public key in base64
+	PortData      = "listenPort" // the UDP port; without it [DefaultPort]
+)
+
+// These are the kinds of [overlay.Problem] of the backend. Packets for the pods of such a node are dropped; with
+// NoEndpoint only until the node dials this one.
+const (
+	NoKey        = "no-key"        // the node has not published a key
+	BadKey       = "bad-key"       // the key is not 32 bytes in base64
+	DuplicateKey = "duplicate-key" // an older node has the key
+	NoEndpoint   = "no-endpoint"   // the port is invalid or taken, or neither of two nodes has a public address
+)
+
+// A roster computes the desired state from the nodes. The cost of a change depends only on the changed nodes and on
+// the nodes with the same keys or addresses. It does no I/O.
+type roster struct {
+	config Config
+	self   overlay.Peer // zero before the first topology
+
+	nodes    map[string]overlay.Peer    // the other nodes, by name
+	claims   map[wgtypes.Key][]string   // names of the nodes with a key, including the own node
+	sharers  map[netip.Addr][]string    // names of the other nodes at an address; several behind one NAT
+	problems map[string]overlay.Problem // by node
+	mtus     map[int]int                // number of peers that advertise an MTU
+	lengths  map[int]bool               // that Pod CIDRs of other nodes have or had
+
+	peers map[wgtypes.Key]peer
+	pods  map[netip.Prefix]string // the names of the other nodes
+}
+
+func newRoster(c Config, self overlay.Peer) *roster {
+	r := &roster{
+		config: c, self: self,
+		nodes: map[string]overlay.Peer{}, claims: map[wgtypes.Key][]string{}, problems: map[string]overlay.Problem{},
+		sharers: map[netip.Addr][]string{}, mtus: map[int]int{},
+		lengths: map[int]bool{}, peers: map[wgtypes.Key]peer{}, pods: map[netip.Prefix]string{},
+	}
+	if key, ok := keyOf(self); ok {
+		r.claims[key] = []string{self.Name}
+	}
+	return r
+}
+
+func keyOf(p overlay.Peer) (wgtypes.Key, bool) { return parseKey(p.Data[PublicKeyData]) }
+
+// touched has the keys of the tables that a change may have affected.
+type touched struct {
+	keys  []wgtypes.Key
+	cidrs []netip.Prefix
+}
+
+// change omits invalid peers, and names them in the error. [overlay.Plan] never returns such a peer.
+func (r *roster) change(c overlay.Change) (t touched, _ error) {
+	keys, addresses := map[wgtypes.Key]bool{}, map[netip.Addr]bool{}
+	touch := func(p overlay.Peer) {
+		if key, ok := keyOf(p); ok {
+			keys[key] = true
+		}
+	}
+	for _, p := range slices.Concat(c.Removed, c.Added) {
+		touch(p)
+		addresses[p.Underlay], t.cidrs = true, append(t.cidrs, p.PodCIDRs...)
+	}
+	for _, p := range c.Removed {
+		r.remove(p.Name)
+	}
+	var errs []error
+	for _, p := range c.Added {
+		if err := r.check(p); err != nil {
+			errs = append(errs, fmt.Errorf("peer %q: %w", p.Name, err))
+			continue
+		}
+		r.add(p)
+	}
+	for a := range addresses {
+		for _, name := range r.sharers[a] {
+			touch(r.nodes[name])
+		}
+	}
+	for key := range keys {
+		r.award(key)
+		t.keys = append(t.keys, key)
+	}
+	return t, errors.Join(errs...)
+}
+
+func (r *roster) check(p overlay.Peer) error {
+	if _, taken := r.nodes[p.Name]; taken || p.Name == r.self.Name {
+		return errors.New("another node has the name; give each node its own")
+	}
+	if err := checkAddress(p.Underlay); err != nil && p.Underlay.IsValid() { // without one, the node dials out
+		return err
+	}
+	if err := checkPods(p.PodCIDRs); err != nil {
+		return err
+	}
+	for _, cidr := range p.PodCIDRs {
+		if _, taken := r.pods[cidr]; taken || slices.Contains(r.self.PodCIDRs, cidr) {
+			return fmt.Errorf("pod CIDR %v: another node has it; give each node its own", cidr)
+		}
+	}
+	return nil
+}
+
+func checkAddress(a netip.Addr) error {
+	if !a.IsValid() || a.Is4In6() || a.Zone() != "" {
+		return fmt.Errorf("address %v: not a plain IPv4 or IPv6 address; give the node one without a zone or a mapping", a)
+	}
+	return nil
+}
+
+func checkPods(cidrs []netip.Prefix) error {
+	for _, cidr := range cidrs {
+		if !network(cidr) {
+			return fmt.Errorf("pod CIDR %v: not a network; clear the bits beyond its length", cidr)
+		}
+	}
+	return nil
+}
+
+func (r *roster) add(p overlay.Peer) {
+	r.nodes[p.Name] = p
+	r.mtus[p.Tunnel.MTU]++
+	if p.Underlay.IsValid() {
+		r.sharers[p.Underlay] = append(r.sharers[p.Underlay], p.Name)
+	}
+	for _, cidr := range p.PodCIDRs {
+		r.pods[cidr], r.lengths[cidr.Bits()] = p.Name, true
+	}
+	switch key, ok := keyOf(p); {
+	case ok:
+		r.claims[key] = append(r.claims[key], p.Name)
+	case p.Data[PublicKeyData] == "":
+		r.note(p, NoKey, PublicKeyData, "", "is missing; start the node's agent with WireGuard, or publish its key")
+	default:
+		r.note(p, BadKey, PublicKeyData, "", "is not a key of 32 bytes in base64; publish the node's public key")
+	}
+}
+
+func (r *roster) remove(name string) {
+	p, known := r.nodes[name]
+	if !known {
+		return
+	}
+	delete(r.nodes, name)
+	delete(r.problems, name)
+	if r.mtus[p.Tunnel.MTU]--; r.mtus[p.Tunnel.MTU] == 0 {
+		delete(r.mtus, p.Tunnel.MTU)
+	}
+	for _, cidr := range p.PodCIDRs {
+		delete(r.pods, cidr)
+	}
+	withdraw(r.sharers, p.Underlay, name)
+	if key, ok := keyOf(p); ok {
+		withdraw(r.claims, key, name)
+	}
+}
+
+func withdraw[K comparable](lists map[K][]string, key K, name string) {
+	if lists[key] = slices.DeleteFunc(lists[key], func(n string) bool { return n == name }); len(lists[key]) == 0 {
+		delete(lists, key)
+	}
+}
+
+// note records that a value in the data of a node is the reason why its pods are not reached.
+func (r *roster) note(p overlay.Peer, kind, key, other, reason string) {
+	value := p.Data[key]
+	r.problems[p.Name] = overlay.Problem{
+		Node: p.Name, Kind: kind, Value: value, Other: other,
+		Message: fmt.Sprintf("node %q: %s %.64q: %s", p.Name, key, value, reason),
+	}
+}
+
+func (r *roster) node(name string) overlay.Peer {
+	if name == r.self.Name {
+		return r.self
+	}
+	return r.nodes[name]
+}
+
+// award gives a key to the oldest node that claims it, so that all nodes agree and a new node never takes over.
+func (r *roster) award(key wgtypes.Key) {
+	delete(r.peers, key)
+	claimants := r.claims[key]
+	if len(claimants) == 0 {
+		return
+	}
+	winner := r.node(slices.MinFunc(claimants, func(a, b string) int { return byAge(r.node(a), r.node(b)) }))
+	for _, name := range claimants {
+		if delete(r.problems, name); name == winner.Name {
+			continue
+		}
+		r.note(r.node(name), DuplicateKey, PublicKeyData, winner.Name,
+			fmt.Sprintf("the older node %q has the same; rotate the key of %q", winner.Name, name))
+	}
+	if !slices.Contains(claimants, r.self.Name) { // a device cannot be its own peer
+		r.admit(key, winner)
+	}
+}
+
+// byAge is the order of [overlay.Plan].
+func byAge(a, b overlay.Peer) int {
+	if a.Created.IsZero() != b.Created.IsZero() {
+		return b.Created.Compare(a.Created) // a node without a time is the youngest
+	}
+	return cmp.Or(a.Created.Compare(b.Created), cmp.Compare(a.UID, b.UID), cmp.Compare(a.Name, b.Name))
+}
+
+// admit makes a node a peer. Without an endpoint it is still a peer, because it may dial this node.
+func (r *roster) admit(key wgtypes.Key, p overlay.Peer) {
+	want := peer{Node: p.Name, Endpoint: r.endpoint(p), Allowed: slices.Clone(p.PodCIDRs), Keepalive: r.keepalive(p)}
+	// A socket that is bound to an address of the node reaches pods through the tunnel, too.
+	if len(r.sharers[p.Underlay]) == 1 {
+		want.Allowed = append(want.Allowed, hostPrefix(p.Underlay))
+	}
+	if p.Alternate.IsValid() {
+		want.Allowed = append(want.Allowed, hostPrefix(p.Alternate))
+	}
+	slices.SortFunc(want.Allowed, comparePrefix)
+	r.peers[key] = want
+}
+
+// endpoint returns the zero value for a node that this one cannot dial.
+func (r *roster) endpoint(p overlay.Peer) netip.AddrPort {
+	port := portOf(p)
+	if !p.Underlay.IsValid() {
+		if r.self.Private && !r.self.Public.IsValid() {
+			r.problems[p.Name] = overlay.Problem{
+				Node: p.Name, Kind: NoEndpoint, Other: r.self.Name,
+				Message: fmt.Sprintf("node %q: does not have a public address, and neither does this node; "+
+					"give one of them a public address, or both the same site", p.Name),
+			}
+		}
+		return netip.AddrPort{}
+	}
+	if port == 0 {
+		r.note(p, NoEndpoint, PortData, "", "is not a UDP port; publish a number from 1 to 65535")
+		return netip.AddrPort{}
+	}
+	oldest := p
+	for _, name := range r.sharers[p.Underlay] {
+		if other := r.nodes[name]; portOf(other) == port && byAge(other, oldest) < 0 {
+			oldest = other
+		}
+	}
+	at := netip.AddrPortFrom(p.Underlay, port)
+	if oldest.Name != p.Name {
+		r.problems[p.Name] = overlay.Problem{
+			Node: p.Name, Kind: NoEndpoint, Value: at.String(), Other: oldest.Name,
+			Message: fmt.Sprintf("node %q: endpoint %q: the older node %q has the same; "+
+				"give each node behind the address a port of its own, and forward it", p.Name, at, oldest.Name),
+		}
+		return netip.AddrPort{}
+	}
+	return at
+}
+
+// portOf returns 0 for an invalid port.
+func portOf(p overlay.Peer) uint16 {
+	text, published := p.Data[PortData]
+	if !published {
+		return DefaultPort
+	}
+	port, err := strconv.ParseUint(text, 10, 16)
+	if err != nil {
+		return 0
+	}
+	return uint16(port)
+}
+
+// keepalive holds the paths through a NAT open. With ReceiveOnly, its handshakes show the paths that work.
+func (r *roster) keepalive(p overlay.Peer) time.Duration {
+	translated := r.self.Private && !p.Private // a peer at its private address is in the own site
+	if r.config.Keepalive == 0 && (translated || r.config.ReceiveOnly) {
+		return natKeepalive
+	}
+	return r.config.Keepalive
+}
+
+// around returns the Pod CIDR of another node that contains a destination or equals it.
+func (r *roster) around(dst netip.Prefix) (cidr netip.Prefix, node string) {
+	for bits := range r.lengths {
+		cidr = netip.PrefixFrom(dst.Addr(), bits).Masked()
+		if node, ok := r.pods[cidr]; ok && bits <= dst.Bits() {
+			return cidr, node
+		}
+	}
+	return netip.Prefix{}, ""
+}
+
+func (r *roster) sortedProblems() []overlay.Problem {
+	byNode := func(a, b overlay.Problem) int { return cmp.Compare(a.Node, b.Node) }
+	return slices.SortedFunc(maps.Values(r.problems), byNode)
+}

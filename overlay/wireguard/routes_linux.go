@@ -1,0 +1,127 @@
+package wireguard
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/netip"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/internal/nl"
+	"github.com/cnikit/cnikit/reconcile"
+)
+
+// Both metrics are lower than those of overlay/vxlan, so that its left-overs do not carry packets in clear. Routes
+// without a gateway share their next hop, so a common metric does not slow the kernel down.
+const (
+	routeMetric     = 500
+	blackholeMetric = routeMetric + 1
+)
+
+// eachRoute passes the routes of the main table to take.
+func eachRoute(c *conn, take func(*nl.Route)) error {
+	return partial(errors.Join(
+		c.EachRoute(unix.AF_INET, unix.RT_TABLE_MAIN, take), c.EachRoute(unix.AF_INET6, unix.RT_TABLE_MAIN, take)))
+}
+
+func (k *kernel) owns(r *nl.Route, metric int) bool {
+	return r.Protocol == k.config.RouteProtocol && r.Metric == metric && r.TOS == 0
+}
+
+// observeRoutes also finds the foreign routes that the kernel prefers.
+func (k *kernel) observeRoutes() (map[netip.Prefix]route, error) {
+	c, link, err := k.device()
+	if err != nil {
+		return nil, err
+	}
+	index, mtu := -1, 0
+	if link != nil {
+		index, mtu = link.Attrs().Index, link.Attrs().MTU
+	}
+	seen, rivals, warning := map[netip.Prefix]route{}, 0, ""
+	err = eachRoute(c, func(r *nl.Route) {
+		if k.owns(r, routeMetric) {
+			have := route{Src: r.Src, MTU: r.MTU, DeviceMTU: mtu}
+			have.Flaws.add(r.Link != index || r.Type != unix.RTN_UNICAST, "not to the device")
+			have.Flaws.add(r.Gateway.IsValid() || r.Encapsulated || r.Tuned, "with other settings")
+			seen[r.Dst] = have
+			return
+		}
+		cidr, node := k.wanted.owner(r.Dst)
+		if node == "" || r.Link == index || r.Dst == cidr && r.Metric > routeMetric || k.config.ReceiveOnly {
+			return
+		}
+		if rivals++; rivals == 1 {
+			warning = fmt.Sprintf("route %v: not of this network, but preferred to %v, the pods of node %q, "+
+				"so its packets are dropped; delete it if it is a left-over, or assign the node another Pod CIDR",
+				r.Dst, cidr, node)
+		}
+	})
+	if rivals > 1 {
+		warning += fmt.Sprintf(" (and %d more routes like it)", rivals-1)
+	}
+	k.rival.Store(&warning)
+	return seen, err
+}
+
+func (k *kernel) writeRoutes(_ context.Context, writes []reconcile.Write[netip.Prefix, route]) error {
+	if writes[0].Op == reconcile.Remove {
+		return sendRoutes(k, writes, routeMetric, func(*nl.Route, route) {})
+	}
+	c, link, err := k.present()
+	if err != nil {
+		return err
+	}
+	err = sendRoutes(k, writes, routeMetric, func(r *nl.Route, want route) {
+		r.Link, r.Src, r.MTU = link.Attrs().Index, want.Src, want.on(link.Attrs().MTU).MTU
+	})
+	for _, w := range writes {
+		if w.Desired.Src.Is4() && errors.Is(w.Err, unix.EINVAL) {
+			return errors.Join(err, endBroadcast(c, w.Desired.Src)) // for the next attempt
+		}
+	}
+	return err
+}
+
+func (k *kernel) observeBlackholes() (map[netip.Prefix]blackhole, error) {
+	c, err := k.connect()
+	if err != nil {
+		return nil, err
+	}
+	seen := map[netip.Prefix]blackhole{}
+	return seen, eachRoute(c, func(r *nl.Route) {
+		if k.owns(r, blackholeMetric) {
+			var have blackhole
+			have.Flaws.add(r.Type != unix.RTN_BLACKHOLE, "of another type")
+			seen[r.Dst] = have
+		}
+	})
+}
+
+// writeBlackholes uses a type without ICMP errors, which would end connections that only need to wait.
+func (k *kernel) writeBlackholes(_ context.Context, writes []reconcile.Write[netip.Prefix, blackhole]) error {
+	return sendRoutes(k, writes, blackholeMetric, func(r *nl.Route, _ blackhole) { r.Blackhole = true })
+}
+
+// sendRoutes replaces or deletes the routes with a metric.
+func sendRoutes[V any](k *kernel,
+	writes []reconcile.Write[netip.Prefix, V], metric int, fill func(*nl.Route, V),
+) error {
+	c, err := k.connect()
+	if err != nil {
+		return err
+	}
+	op, routes := nl.Set, make([]nl.Route, len(writes))
+	if writes[0].Op == reconcile.Remove {
+		op = nl.Delete
+	}
+	for i, w := range writes {
+		routes[i] = nl.Route{Dst: w.Key, Metric: metric, Protocol: k.config.RouteProtocol}
+		fill(&routes[i], w.Desired)
+	}
+	for i, err := range c.WriteRoutes(op, routes) {
+		writes[i].Err = err
+	}
+	return nil
+}

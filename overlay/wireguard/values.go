@@ -1,0 +1,125 @@
+package wireguard
+
+import (
+	"cmp"
+	"fmt"
+	"net/netip"
+	"slices"
+	"strings"
+	"time"
+)
+
+// The values of the tables never contain a private key, because plans and logs print them.
+
+// flaws lists the differences of an observed object from a correct one. The desired value is empty.
+type flaws string
+
+func (f *flaws) add(present bool, flaw string) {
+	if present {
+		*f += flaws(", " + flaw)
+	}
+}
+
+// device is the WireGuard device.
+type device struct {
+	Port  int
+	Local netip.Addr // the node's address, which determines the MTU
+	Flaws flaws
+}
+
+func (d device) String() string { return fmt.Sprintf("port %d of %v%s", d.Port, d.Local, d.Flaws) }
+
+// identity is the key of the node, in its file and on the device.
+type identity struct {
+	Published string // the public key of the own node in the topology; a change may end a rotation
+	Flaws     flaws
+}
+
+func (i identity) String() string {
+	return fmt.Sprintf("private key, published as %s%s", cmp.Or(i.Published, "none"), i.Flaws)
+}
+
+// address is an address of the device.
+type address struct{ Flaws flaws }
+
+func (a address) String() string { return "present" + string(a.Flaws) }
+
+// peer is a peer of the device; the key is its public key.
+type peer struct {
+	Endpoint  netip.AddrPort // invalid in a desired peer: any, as learned from its packets
+	Allowed   []netip.Prefix // sorted
+	Keepalive time.Duration
+	Flaws     flaws
+
+	Node string // only in a desired peer
+}
+
+func (p peer) equal(observed peer) bool {
+	return (!p.Endpoint.IsValid() || p.Endpoint == observed.Endpoint) && p.Keepalive == observed.Keepalive &&
+		slices.Equal(p.Allowed, observed.Allowed) && observed.Flaws == ""
+}
+
+func (p peer) String() string {
+	var words []string
+	if p.Node != "" {
+		words = append(words, p.Node)
+	}
+	if p.Endpoint.IsValid() {
+		words = append(words, "at "+p.Endpoint.String())
+	}
+	words = append(words, fmt.Sprint("allowed ", p.Allowed))
+	if p.Keepalive != 0 {
+		words = append(words, "keepalive "+p.Keepalive.String())
+	}
+	return strings.Join(words, " ") + string(p.Flaws)
+}
+
+// route leads a Pod CIDR to the device.
+type route struct {
+	Src       netip.Addr
+	MTU       int // of the peer; 0: unlimited
+	DeviceMTU int // of an observed route; 0 in a desired route, which does not depend on the kernel
+	Flaws     flaws
+}
+
+// on returns the route as the kernel has it. Its MTU must not exceed the MTU of the device, which it would override.
+func (r route) on(deviceMTU int) route {
+	if r.DeviceMTU = deviceMTU; deviceMTU != 0 && r.MTU >= deviceMTU {
+		r.MTU = 0
+	}
+	return r
+}
+
+func (r route) equal(observed route) bool { return r.on(observed.DeviceMTU) == observed }
+
+func (r route) String() string {
+	s := fmt.Sprintf("encrypted, src %v", r.Src)
+	if r.MTU != 0 {
+		s += fmt.Sprintf(" mtu %d", r.MTU)
+	}
+	return s + string(r.Flaws)
+}
+
+// blackhole drops the packets for a prefix that the device does not get.
+type blackhole struct{ Flaws flaws }
+
+func (b blackhole) String() string { return "blackhole" + string(b.Flaws) }
+
+// guarded is an element of the guard.
+type guarded struct {
+	Prefix netip.Prefix
+	Own    bool // an exception from a range of pods
+}
+
+func (g guarded) String() string {
+	if g.Own {
+		return "allow " + g.Prefix.String()
+	}
+	return "only encrypted to " + g.Prefix.String()
+}
+
+func hostPrefix(a netip.Addr) netip.Prefix { return netip.PrefixFrom(a, a.BitLen()) }
+
+func comparePrefix(a, b netip.Prefix) int {
+	return cmp.Or(a.Addr().Compare(b.Addr()), cmp.Compare(a.Bits(), b.Bits()))
+}

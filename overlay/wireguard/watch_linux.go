@@ -1,0 +1,150 @@
+package wireguard
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/cnikit/cnikit/internal/nl"
+	"github.com/cnikit/cnikit/reconcile"
+)
+
+const (
+	pollFiles = 500 * time.Millisecond
+
+	// A read of the device is followed by a pause of pollDevice, or of pollFactor times its duration.
+	pollDevice = 2 * time.Second
+	pollFactor = 200
+)
+
+// Watch implements [overlay.Backend]. It follows the kernel's events for links, addresses and routes. WireGuard and
+// nftables are polled: a changed key file is found within a second, and a changed key, port or peer of the device within
+// two seconds, or later in a network of thousands of nodes. Watch also starts the handshakes with new peers.
+func (b *Backend) Watch(ctx context.Context, trigger func(...reconcile.Target)) error {
+	if err := b.watch(ctx, trigger); err != nil && ctx.Err() == nil {
+		return fmt.Errorf("watch wireguard: %w", err)
+	}
+	return nil
+}
+
+func (b *Backend) watch(ctx context.Context, trigger func(...reconcile.Target)) error {
+	k := b.kernel
+	c, err := k.connect()
+	if err != nil {
+		return err
+	}
+	events, err := c.Subscribe(c.NS(), nl.LinkEvent, nl.AddrEvent, nl.RouteEvent, nl.NetconfEvent)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = events.Close() }()
+	table, err := k.guard.watcher()
+	if err != nil && !errors.Is(err, errors.ErrUnsupported) { // which the engine reports
+		return err
+	}
+	var helpers sync.WaitGroup
+	defer helpers.Wait()
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	if err == nil {
+		helpers.Go(func() {
+			defer table.Close()
+			table.Run(ctx, func() { trigger(b.guard) })
+		})
+	}
+	helpers.Go(func() { k.greetPeers(ctx) })
+	helpers.Go(func() { b.pollDevice(ctx, trigger) })
+	files := k.keyFiles()
+	helpers.Go(func() {
+		for sleep(ctx, pollFiles) {
+			if now := k.keyFiles(); now != files {
+				files = now
+				trigger(b.keys)
+			}
+		}
+	})
+	trigger(b.Targets()...)
+	for {
+		batch, err := events.Receive(ctx)
+		if err != nil {
+			return err
+		}
+		var targets []reconcile.Target
+		for _, e := range batch {
+			for _, t := range b.concernedBy(e) {
+				if !slices.Contains(targets, t) {
+					targets = append(targets, t)
+				}
+			}
+		}
+		if len(targets) > 0 {
+			trigger(targets...)
+		}
+	}
+}
+
+// concernedBy includes changes that the kernel does not announce: a device that goes down or loses an address loses
+// routes. While the device or its underlay is missing, any link may become it.
+func (b *Backend) concernedBy(e nl.Event) []reconcile.Target {
+	index, parent := int(b.kernel.index.Load()), int(b.kernel.parent.Load())
+	onDevice, onParent := index == 0 || e.Link == index, parent == 0 || e.Link == parent
+	switch {
+	case e.Kind == nl.Overflow, e.Kind == nl.LinkEvent && onDevice:
+		return b.Targets()
+	case e.Kind == nl.AddrEvent && e.Link == index:
+		return []reconcile.Target{b.addresses, b.routes}
+	case (e.Kind == nl.LinkEvent || e.Kind == nl.AddrEvent) && onParent:
+		return []reconcile.Target{b.devices}
+	case e.Kind == nl.NetconfEvent && (e.Link == index || e.Link < 0):
+		return []reconcile.Target{b.sysctls}
+	case e.Kind == nl.RouteEvent && !e.OtherTable:
+		_, node := b.wanted.owner(e.Dst)
+		if node != "" || e.Protocol == b.config.RouteProtocol || slices.Contains(b.config.PodRanges, e.Dst) {
+			return []reconcile.Target{b.routes, b.blackholes}
+		}
+	}
+	return nil
+}
+
+// pollDevice triggers only after a difference, because an agent looks at much of the host after each observation.
+func (b *Backend) pollDevice(ctx context.Context, trigger func(...reconcile.Target)) {
+	for pause := pollDevice; sleep(ctx, pause); {
+		began := time.Now()
+		targets := b.drifted()
+		if pause = max(pollDevice, pollFactor*time.Since(began)); len(targets) > 0 {
+			trigger(targets...)
+		}
+		pause = min(pause, time.Minute)
+	}
+}
+
+// drifted returns the targets whose state differs and does not have events.
+func (b *Backend) drifted() (targets []reconcile.Target) {
+	k := b.kernel
+	c, link, _ := k.device()
+	if link == nil || !b.devices.Synced() {
+		return nil
+	}
+	has, err := k.read()
+	mtu, _ := k.fit(c) // router advertisements change it without an event
+	if err != nil || has.port != b.config.Port || has.mark != 0 || mtu != 0 && mtu != link.Attrs().MTU {
+		targets = append(targets, b.devices)
+	}
+	if has.secret.public() != k.ownKey() {
+		targets = append(targets, b.keys)
+	}
+	b.wanted.RLock()
+	differs := len(has.peers) != len(b.wanted.peers)
+	b.wanted.RUnlock()
+	for i := 0; i < len(has.peers) && !differs; i++ {
+		want, ok := b.wanted.peer(has.peers[i].PublicKey)
+		differs = !ok || !want.equal(k.observed(has.peers[i]))
+	}
+	if differs {
+		targets = append(targets, b.peers)
+	}
+	return targets
+}
