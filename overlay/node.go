@@ -114,10 +114,8 @@ func newParser(mac func(uid string) MAC) parser { return parser{mac: mac, specia
 // parse returns a candidate that is not admitted yet.
 func (r *parser) parse(n Node, policy AddressPolicy) *candidate {
 	r.serial++
-	return &candidate{
-		verdict: verdict{out: true}, parsed: r.check(n, policy), node: n, serial: r.serial,
-		roams: policy.roaming,
-	}
+	parsed := r.check(n, policy)
+	return &candidate{verdict: verdict{out: true}, parsed: parsed, node: n, serial: r.serial, roams: policy.roaming}
 }
 
 // check checks a node without the other nodes.

@@ -220,6 +220,7 @@ func strangers(drops filter.Drops) error {
 		senders = append(senders, "and more")
 	}
 	return fmt.Errorf("the source filter drops packets of the tunnel from addresses that do not belong to nodes: %s; "+
-		"if a router translates the address of a node, end that or run the agent with -source-filter=false",
+		"if a router translates the address of a node, make the result its public address, "+
+		"or run the agent with -source-filter=false",
 		strings.Join(senders, ", "))
 }

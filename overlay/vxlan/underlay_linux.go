@@ -99,7 +99,8 @@ func (k *kernel) underlay(conn netConn) (underlay, error) {
 		return underlay{index: attrs.Index, mtu: attrs.MTU, name: attrs.Name, deadEnd: deadEnd}, nil
 	}
 	return underlay{}, &FieldError{Key: "underlay", Value: local, Reason: "no link of this node has the address",
-		Fix: "give the node the address that the other nodes use for it, or correct the node's record"}
+		Fix: "give the node the address that the other nodes use for it, or correct the node's record; " +
+			"behind NAT it needs the private address of this host, too"}
 }
 
 // underlayIfAny is like underlay, but a missing underlay is not an error and has the index 0.

@@ -162,7 +162,7 @@ func marksOfNode(node listed) marks {
 	m := marks{annotations: map[string]string{}}
 	for key, value := range node.Metadata.Annotations {
 		if key == overlaykube.TunnelAnnotation || key == overlaykube.AddressAnnotation ||
-			strings.HasPrefix(key, overlaykube.DataAnnotationPrefix) {
+			key == overlaykube.PublicAddressAnnotation || strings.HasPrefix(key, overlaykube.DataAnnotationPrefix) {
 			m.annotations[key] = value
 		}
 	}

@@ -121,6 +121,7 @@ type apiServer struct {
 // apiState is the part that the servers of several hosts share.
 type apiState struct {
 	readOnly atomic.Bool // patches are forbidden
+	public   sync.Map    // the patched public address of each name
 
 	mu       sync.Mutex
 	nodes    map[string]overlay.Node
@@ -246,22 +247,34 @@ func (s *apiServer) remove(name string) {
 
 // record adds an event. The caller holds s.mu.
 func (s *apiServer) record(kind string, n overlay.Node) {
-	s.events = append(s.events, nodeEvent{kind, object(n, len(s.events)+1)})
+	s.events = append(s.events, nodeEvent{kind, s.object(n, len(s.events)+1)})
 	close(s.changed)
 	s.changed = make(chan struct{})
 }
 
-// object returns a Node in the format of the API.
-func object(n overlay.Node, version int) kubeObject {
+// object returns a Node in the format of the API. The addresses of a node with private ones are ExternalIPs.
+func (s *apiState) object(n overlay.Node, version int) kubeObject {
+	annotations := kubeObject{kube.TunnelAnnotation: n.Tunnel}
+	if public, ok := s.public.Load(n.Name); ok {
+		annotations[kube.PublicAddressAnnotation] = public
+	}
 	addresses := []kubeObject{}
-	for _, a := range n.Addresses {
+	internal, external := n.Addresses, n.Private
+	if len(n.Private) > 0 {
+		internal, external = n.Private, n.Addresses
+	}
+	for _, a := range internal {
 		addresses = append(addresses, kubeObject{"type": "InternalIP", "address": a})
+	}
+	for _, a := range external {
+		addresses = append(addresses, kubeObject{"type": "ExternalIP", "address": a})
 	}
 	return kubeObject{
 		"apiVersion": "v1", "kind": "Node",
 		"metadata": kubeObject{
 			"name": n.Name, "uid": n.UID, "creationTimestamp": n.Created.Format(time.RFC3339),
-			"resourceVersion": strconv.Itoa(version), "annotations": kubeObject{kube.TunnelAnnotation: n.Tunnel},
+			"labels":          kubeObject{kube.SiteLabel: n.Site},
+			"resourceVersion": strconv.Itoa(version), "annotations": annotations,
 		},
 		"spec":   kubeObject{"podCIDR": n.PodCIDRs[0], "podCIDRs": n.PodCIDRs},
 		"status": kubeObject{"addresses": addresses},
@@ -315,9 +328,12 @@ func (s *apiServer) servePatch(w http.ResponseWriter, r *http.Request) {
 	if addresses, ok := patch.Metadata.Annotations[kube.AddressAnnotation]; ok {
 		n.Addresses = strings.Split(addresses, ",")
 	}
+	if public, ok := patch.Metadata.Annotations[kube.PublicAddressAnnotation]; ok {
+		s.public.Store(name, public)
+	}
 	s.nodes[name] = n
 	s.record("MODIFIED", n)
-	_ = json.NewEncoder(w).Encode(object(n, len(s.events)))
+	_ = json.NewEncoder(w).Encode(s.object(n, len(s.events)))
 }
 
 func refuse(w http.ResponseWriter, code int, reason string) {
@@ -332,7 +348,7 @@ func (s *apiServer) serveList(w http.ResponseWriter) {
 	defer s.mu.Unlock()
 	items := []kubeObject{}
 	for _, n := range s.nodes {
-		items = append(items, object(n, len(s.events)))
+		items = append(items, s.object(n, len(s.events)))
 	}
 	_ = json.NewEncoder(w).Encode(kubeObject{
 		"apiVersion": "v1", "kind": "NodeList",

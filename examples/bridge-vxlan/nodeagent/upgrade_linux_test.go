@@ -119,7 +119,9 @@ func TestReleasesTakeOverFromEachOther(t *testing.T) {
 		c.alternate(t, other, func(i int) *pod { return h.runPod(t, fmt.Sprint("pod", i)) }, func(*pod) {})
 	})
 	t.Run("515930f15a", func(t *testing.T) {
-		testTakeOverWithRules(t, released(t, "515930f15a", "cnikit-agent", "cnikit-bridge", "cnikit-ipam", "cnikit-portmap"))
+		other := released(t, "515930f15a", "cnikit-agent", "cnikit-bridge", "cnikit-ipam", "cnikit-portmap")
+		t.Run("rules", func(t *testing.T) { testTakeOverWithRules(t, other) })
+		t.Run("NAT", func(t *testing.T) { testReachesNAT(t, other) })
 	})
 }
 

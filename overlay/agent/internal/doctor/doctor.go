@@ -125,6 +125,10 @@ func (d *Doctor) Nodes(own string, t overlay.Topology, faults []string, failure 
 			t.Self.Name, t.Self.Underlay, text.Cell(t.Self.PodCIDRs), len(t.Peers))
 	}
 	d.Judge("nodes", good, append(faults, text.Causes(failure)...)...)
+	if t.Self != nil && t.Self.Public.IsValid() {
+		d.Note("nodes", "this host does not have the node's address %v, so NAT must translate it to %v and back",
+			t.Self.Public, t.Self.Underlay)
+	}
 	if len(others) > 0 {
 		d.Note("nodes", "problems with other nodes: %d, such as %s", len(others), others[0])
 	}

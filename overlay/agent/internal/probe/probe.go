@@ -118,6 +118,14 @@ func Traffic(self, peer overlay.Peer, port int) string {
 	if port = cmp.Or(peer.Tunnel.Port, port); peer.Path == overlay.Direct {
 		port = 0
 	}
+	switch {
+	case !peer.Underlay.IsValid():
+		own := cmp.Or(self.Public, self.Underlay)
+		return fmt.Sprintf("%s from that node, which only dials out, to %v", Packets(port), own)
+	case self.Public.IsValid() && !peer.Private:
+		return fmt.Sprintf("ICMP and %s between %v and %v (nodes behind one NAT may need a common site)",
+			Packets(port), self.Public, peer.Underlay)
+	}
 	return fmt.Sprintf("ICMP and %s between %v and %v", Packets(port), self.Underlay, peer.Underlay)
 }
 
@@ -186,7 +194,7 @@ func Silent(ctx context.Context, self overlay.Peer, peers []overlay.Peer) (block
 	for i, peer := range peers {
 		probes.Go(func() {
 			silent[i] = p.firstSilent(ctx, self, peer).IsValid()
-			up[i] = !silent[i] || p.answers(ctx, self.Underlay, peer.Underlay)
+			up[i] = !silent[i] || peer.Underlay.IsValid() && p.answers(ctx, self.Underlay, peer.Underlay)
 		})
 	}
 	probes.Wait()

@@ -37,6 +37,7 @@ type Overview struct {
 type Node struct {
 	Name      string         `json:"name"`
 	Addresses []netip.Addr   `json:"addresses,omitempty"`
+	Public    netip.Addr     `json:"public,omitzero"` // if the first address is a private one
 	PodCIDRs  []netip.Prefix `json:"podCIDRs,omitempty"`
 	Path      string         `json:"path"` // tunnel, direct, self, or none for a node that is not used
 	Changed   time.Time      `json:"changed,omitzero"`
@@ -75,9 +76,11 @@ func (c *Changes) Nodes(t overlay.Topology) []Node {
 }
 
 func (c *Changes) rowOf(p overlay.Peer, path string) Node {
-	row := Node{Name: p.Name, Addresses: []netip.Addr{p.Underlay}, PodCIDRs: p.PodCIDRs, Path: path}
-	if p.Alternate.IsValid() {
-		row.Addresses = append(row.Addresses, p.Alternate)
+	row := Node{Name: p.Name, Public: p.Public, PodCIDRs: p.PodCIDRs, Path: path}
+	for _, a := range []netip.Addr{p.Underlay, p.Alternate} {
+		if a.IsValid() {
+			row.Addresses = append(row.Addresses, a)
+		}
 	}
 	changed, _ := c.at.Load(p.Name)
 	row.Changed, _ = changed.(time.Time)
@@ -136,8 +139,11 @@ func (v Overview) nodeTable() Table {
 		if !n.Changed.IsZero() {
 			age = time.Since(n.Changed).Round(time.Second).String()
 		}
-		t.Rows = append(t.Rows,
-			[]string{n.Name, text.Cell(n.Addresses), text.Cell(n.PodCIDRs), n.Path, age, text.Cell(n.Problems)})
+		addresses := text.Cell(n.Addresses)
+		if n.Public.IsValid() {
+			addresses += ",public=" + n.Public.String()
+		}
+		t.Rows = append(t.Rows, []string{n.Name, addresses, text.Cell(n.PodCIDRs), n.Path, age, text.Cell(n.Problems)})
 	}
 	return t
 }

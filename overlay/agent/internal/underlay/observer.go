@@ -30,6 +30,7 @@ type Observer struct {
 	local    overlay.Local  // facts that the planner has
 	standing []netip.Prefix // Pod CIDRs that an earlier agent has set up
 	looked   bool
+	public   netip.Addr                     // of the own node behind NAT, as last logged
 	linkHas  atomic.Pointer[[]netip.Prefix] // addresses of Link
 }
 
@@ -104,6 +105,7 @@ func (o *Observer) Look() {
 	if !o.looked {
 		o.standing = o.leftStanding(ns)
 	}
+	defer o.logNAT()
 	networks := subnets(slices.Concat(addresses...))
 	if _, known := o.Tracker.Summary(); !known {
 		networks = slices.DeleteFunc(networks, func(p netip.Prefix) bool {
@@ -118,6 +120,18 @@ func (o *Observer) Look() {
 	}
 	o.looked, o.local = true, local
 	o.Tracker.SetLocal(o.local)
+}
+
+// logNAT logs that the node counts as translated: an address that the host should have looks the same.
+func (o *Observer) logNAT() {
+	t, _ := o.Tracker.Summary()
+	if t.Self == nil || t.Self.Public == o.public {
+		return
+	}
+	if o.public = t.Self.Public; o.public.IsValid() {
+		o.Log.Info("this host does not have the node's address, and counts as behind NAT",
+			"public", o.public, "private", t.Self.Underlay)
+	}
 }
 
 // onLink returns the subnets of the link with the node's address. Before the node is known, it
