@@ -3,6 +3,7 @@ package overlay_test
 import (
 	"context"
 	"fmt"
+	"net/netip"
 	"slices"
 	"sync"
 	"time"
@@ -256,4 +257,27 @@ func ExampleDescribe() {
 	// Output:
 	// port=51820 map[publicKey:YQ==]
 	// [node "node-b": data publicKey is missing; start its agent]
+}
+
+// Two sites use the same private range. Node a reaches b at its private address, and c at its public one.
+func ExamplePlan_behindNAT() {
+	node := func(name, pods, public, private, site string) overlay.Node {
+		return overlay.Node{
+			Name: name, UID: name, PodCIDRs: []string{pods},
+			Addresses: []string{public}, Private: []string{private}, Site: site,
+		}
+	}
+	t := overlay.Plan([]overlay.Node{
+		node("a", "10.244.1.0/24", "203.0.113.1", "192.168.0.1", "east"),
+		node("b", "10.244.2.0/24", "203.0.113.2", "192.168.0.2", "east"),
+		node("c", "10.244.3.0/24", "198.51.100.3", "192.168.0.2", "west"),
+	}, overlay.Local{NodeName: "a", Addresses: []netip.Addr{netip.MustParseAddr("192.168.0.1")}}, overlay.Policy{})
+	fmt.Println("sends from", t.Self.Underlay, "as", t.Self.Public)
+	for _, peer := range t.Peers {
+		fmt.Println(peer.Name, "at", peer.Underlay)
+	}
+	// Output:
+	// sends from 192.168.0.1 as 203.0.113.1
+	// b at 192.168.0.2
+	// c at 198.51.100.3
 }

@@ -40,6 +40,9 @@
 // of each other: a node without IPv6 Pod CIDRs does not have IPv6 state. Both families
 // run over an IPv4 or an IPv6 underlay; all nodes use the same one.
 //
+// Behind NAT the device sends from the node's private address. The NAT must translate
+// one public address to it in both directions, and keep the destination port.
+//
 // # Changing port or VNI
 //
 // A node sends with the [overlay.Parameters] that the receiver advertises. After a
