@@ -97,7 +97,7 @@ func (s tools) testAdmission() {
 const (
 	publishedAddresses = `{"status":{"conditions":[{"type":"cnikit.io/Addresses","status":"True"}]}}`
 	advertisement      = `{"metadata":{"annotations":{"cnikit.io/tunnel":"vni=1",` +
-		`"cnikit.io/underlay-address":"192.0.2.1","data.cnikit.io/key":"k"}}}`
+		`"cnikit.io/underlay-address":"192.0.2.1","cnikit.io/public-address":"none","data.cnikit.io/key":"k"}}}`
 	networkReady = `{"status":{"conditions":[{"type":"NetworkUnavailable","status":"False","reason":"PodNetworkReady"}]}}`
 )
 

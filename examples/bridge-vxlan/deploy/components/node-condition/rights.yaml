@@ -37,7 +37,8 @@ spec:
       message: an agent may change only the Node that its token names
     - expression: >-
         variables.changedAnnotations.all(k,
-        k in ['cnikit.io/tunnel', 'cnikit.io/underlay-address'] || k.startsWith('data.cnikit.io/')) &&
+        k in ['cnikit.io/tunnel', 'cnikit.io/underlay-address', 'cnikit.io/public-address'] ||
+        k.startsWith('data.cnikit.io/')) &&
         variables.after.metadata.all(k, k in ["managedFields","annotations"] ||
         k in variables.before.metadata && variables.after.metadata[k] == variables.before.metadata[k]) &&
         variables.before.metadata.all(k, k in ["managedFields","annotations"] || k in variables.after.metadata) &&

@@ -78,7 +78,8 @@ and nodeCondition each allow the writes of both.
       message: an agent may change only the Node that its token names
     - expression: >-
         variables.changedAnnotations.all(k,
-        k in ['cnikit.io/tunnel', 'cnikit.io/underlay-address'] || k.startsWith('data.cnikit.io/')) &&
+        k in ['cnikit.io/tunnel', 'cnikit.io/underlay-address', 'cnikit.io/public-address'] ||
+        k.startsWith('data.cnikit.io/')) &&
         {{- include "cnikit.unchanged" (list "metadata" "managedFields" "annotations") | nindent 8 }} &&
         {{- include "cnikit.unchanged" (list "status" "conditions") | nindent 8 }} &&
         {{- include "cnikit.otherConditions" "NetworkUnavailable" | nindent 8 }}
