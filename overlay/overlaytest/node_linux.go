@@ -100,12 +100,19 @@ func (s *space) state() cnitest.State {
 				words = slices.Delete(words, i, min(i+2, len(words)))
 			}
 		}
-		if !automatic(line) {
+		if !automatic(line) && !formerBroadcast(words) {
 			state = append(state, strings.Join(words, " "))
 		}
 	}
 	slices.Sort(state)
 	return state
+}
+
+// formerBroadcast reports whether a line of a state is the broadcast route that Linux before 5.14 has for the first
+// address of a Pod CIDR. A backend must remove it to use that address for its tunnel.
+func formerBroadcast(words []string) bool {
+	return len(words) > 2 && words[0] == "route" && strings.HasSuffix(words[2], ".0/32") &&
+		strings.Contains(strings.Join(words, " "), " type 3 table 255 ")
 }
 
 // automatic reports whether a line of a state or of a monitor is an address or a route that IPv6 gives each link.
