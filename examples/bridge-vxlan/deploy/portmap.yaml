@@ -35,6 +35,9 @@ data:
           {{- with .TunnelDevice}}
           "tunnelDevice": {{json .}},
           {{- end}}
+          {{- if .AddNeedsReady}}
+          "addNeedsReady": true,
+          {{- end}}
           "ipam": {
             "type": {{json .IPAMType}},
             {{- with .DataDir}}

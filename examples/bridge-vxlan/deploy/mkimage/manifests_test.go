@@ -111,7 +111,7 @@ func template(t *testing.T, name string) *install.Template {
 func TestPortmap(t *testing.T) {
 	network := install.Network{
 		Name: "cnikit", Bridge: "cni0", MTU: 1450, DataDir: "/var/lib/cni/networks",
-		ReadyFile: "/run/cnikit/status.json", TunnelDevice: "cnikit.5000",
+		ReadyFile: "/run/cnikit/status.json", TunnelDevice: "cnikit.5000", AddNeedsReady: true,
 		Subnets: []install.Subnet{
 			{Prefix: netip.MustParsePrefix("10.244.1.0/24")}, {Prefix: netip.MustParsePrefix("fd00:244:0:1::/64")},
 		},

@@ -50,6 +50,15 @@ func templateOf(plugins string) string {
 	return `{"cniVersion":"1.0.0","name":"cnikit","plugins":[` + plugins + `]}`
 }
 
+func TestPodsWaitForAnEncryptingBackend(t *testing.T) {
+	for _, plugin := range []string{"bridge", "ptp"} {
+		for _, encrypted := range []bool{false, true} {
+			k := newKeeper(t, "", func(s *Settings) { s.Plugin, s.Encrypted = plugin, encrypted })
+			assert.Equal(t, encrypted, strings.Contains(made(t, k, Services{}), `"addNeedsReady": true`), plugin)
+		}
+	}
+}
+
 func TestATemplateReplacesTheDefault(t *testing.T) {
 	require.Contains(t, made(t, newKeeper(t, ""), Services{}), BridgeType, "a ConfigMap may be optional")
 
