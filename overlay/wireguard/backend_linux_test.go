@@ -28,25 +28,14 @@ import (
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-// TestInGuests runs the tests with the kernel's device: a sample on the oldest kernel in CI, and all of them on each
-// kernel in "make soak".
+// TestInGuests runs a sample with the kernel's device. "make soak-oldest-overlay" and "make soak-middle-overlay" run
+// all tests with it.
 func TestInGuests(t *testing.T) {
-	kernels, tests := []string{guest.Oldest}, "^Test(Conformance|NeverInClear|Obstacles)$/^(packets|mtu|cleanup)$"
-	if all := guest.Kernels(t); os.Getenv("CNIKIT_SCALE") != "" {
-		kernels, tests = append(kernels, all...), "^Test(Conformance|NeverInClear|PodRanges|Obstacles|Device|Rotation|NAT)"
-	}
-	for _, kernel := range kernels {
-		t.Run(kernel, func(t *testing.T) {
-			modules := []string{"veth", "bridge", "wireguard", "nf_tables", "nft_chain_nat", "nft_masq", "nft_nat"}
-			if kernel == guest.Oldest {
-				modules = append(modules, "nft_counter")
-			}
-			if slices.Contains([]string{guest.Oldest, "6.1", "6.12"}, kernel) { // nf_tables needs it, undeclared
-				modules = append([]string{"crc32c_generic"}, modules...)
-			}
-			t.Logf("%s", guest.Test(t, tests, guest.Options{Kernel: kernel, Modules: modules, Timeout: time.Hour}).Output)
-		})
-	}
+	const sample = "^Test(Conformance|DeviceKeepsItsKey)$/^(mtu|cleanup)$/^(fits_the_overhead|leaves_nothing)$"
+	guest.Test(t, sample, guest.Options{
+		Kernel:  guest.Oldest, // its nf_tables needs the first module, but modules.dep omits it
+		Modules: []string{"crc32c_generic", "veth", "bridge", "wireguard", "nf_tables", "nft_counter"},
+	})
 }
 
 // settings returns the configuration of the device as text, without the private key.
@@ -258,7 +247,8 @@ func TestMTUFollowsUnderlayAndPeer(t *testing.T) {
 	assert.Equal(t, 1340, a.backend.Describe().MTU())
 	assert.Equal(t, 1440, a.link(a.config.Device).Attrs().MTU)
 	for i, pod := range b.pods {
-		routes, err := a.conn.Routes(&netlink.Route{Dst: ipNet(b.record.PodCIDRs[i])}, netlink.RT_FILTER_DST, netlink.FAMILY_ALL)
+		to := &netlink.Route{Dst: ipNet(b.record.PodCIDRs[i])}
+		routes, err := a.conn.Routes(to, netlink.RT_FILTER_DST, netlink.FAMILY_ALL)
 		require.NoError(t, err)
 		require.NotEmpty(t, routes)
 		assert.Equal(t, 1340, routes[0].MTU)
@@ -335,7 +325,8 @@ func TestContradicted(t *testing.T) {
 	} {
 		nodes := c.records()
 		tt.change(&nodes[0], &nodes[1])
-		got, err := a.backend.Contradicted(t.Context(), overlay.Plan(nodes, overlay.Local{NodeName: "node1"}, overlay.Policy{}))
+		stored := overlay.Plan(nodes, overlay.Local{NodeName: "node1"}, overlay.Policy{})
+		got, err := a.backend.Contradicted(t.Context(), stored)
 		require.NoError(t, err)
 		assert.Equal(t, tt.want, got, name)
 	}

@@ -117,8 +117,12 @@ func (w *wiretap) send(from, to *node) {
 		return err
 	}))
 	var sending sync.WaitGroup
+	pause := 3 * time.Millisecond
+	if os.Getenv("CNIKIT_GUEST") != "" { // which would do nothing else
+		pause *= 10
+	}
 	sending.Go(func() {
-		for ; w.t.Context().Err() == nil; time.Sleep(3 * time.Millisecond) {
+		for ; w.t.Context().Err() == nil; time.Sleep(pause) {
 			for _, pod := range to.pods {
 				_, _ = socket.WriteToUDPAddrPort([]byte(payload), netip.AddrPortFrom(netip.MustParseAddr(pod), 9))
 			}

@@ -7,18 +7,48 @@ import (
 	"net"
 	"net/netip"
 	"os/exec"
+	"regexp"
 	"slices"
+	"strconv"
+	"syscall"
 	"testing"
 	"time"
 
+	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 	"github.com/vishvananda/netlink"
 	"golang.zx2c4.com/wireguard/wgctrl/wgtypes"
 
+	"github.com/cnikit/cnikit/internal/guest"
+	"github.com/cnikit/cnikit/internal/testenv"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/wireguard"
 	"github.com/cnikit/cnikit/reconcile"
 )
+
+// TestCostsInGuest runs the benchmarks with the kernel's device. The clock of this guest counts instructions, so its
+// ratios do not depend on the load of the machine.
+func TestCostsInGuest(t *testing.T) {
+	testenv.Soak(t, "rest")
+	result, err := guest.Run(t, guest.Options{
+		Kernel: "6.12", Host: true, Memory: 1024, Timeout: 30 * time.Minute, Program: testenv.BuildTest(t),
+		Args: []string{"-test.run=^$", "-test.bench=.", "-test.benchtime=1x"},
+	})
+	require.NoError(t, err)
+	t.Logf("%s", result.Output)
+	require.Zero(t, result.Status)
+	ratios := regexp.MustCompile(`(\S+) (\w+5000/\w+|backend/hand)`).FindAllStringSubmatch(string(result.Output), -1)
+	require.Len(t, ratios, 4)
+	for _, r := range ratios {
+		ratio, err := strconv.ParseFloat(r[1], 64)
+		require.NoError(t, err)
+		if r[2] == "backend/hand" {
+			assert.Greater(t, ratio, 0.8, r[2])
+		} else {
+			assert.Less(t, ratio, 2.0, r[2])
+		}
+	}
+}
 
 // samples has measurements by name.
 type samples map[string][]float64
@@ -115,7 +145,9 @@ func byHand(b *testing.B) *cluster {
 	for i, n := range []*node{c.add(), c.add()} {
 		name, pods := n.config.Device, ipNet(fmt.Sprintf("10.1.%d.0/24", 2-i))
 		if n.config.Userspace != "" {
-			require.NoError(b, n.ns.Do(exec.Command(n.config.Userspace, name).Run))
+			cmd := exec.Command(n.config.Userspace, name)
+			cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true} // as the backend does: the scheduler groups by session
+			require.NoError(b, n.ns.Do(cmd.Run))
 		} else {
 			require.NoError(b, n.conn.AddLink(&netlink.Wireguard{LinkAttrs: netlink.LinkAttrs{Name: name, TxQLen: -1}}))
 		}

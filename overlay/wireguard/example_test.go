@@ -2,7 +2,6 @@ package wireguard_test
 
 import (
 	"fmt"
-	"log"
 	"os"
 	"path/filepath"
 
@@ -14,7 +13,8 @@ import (
 func ExampleNew() {
 	backend, err := wireguard.New(wireguard.Config{})
 	if err != nil {
-		log.Fatal(err)
+		fmt.Println(err)
+		return
 	}
 	nodes := []overlay.Node{
 		{Name: "a", UID: "1", Addresses: []string{"192.0.2.1"}, PodCIDRs: []string{"10.1.1.0/24"}},
@@ -34,7 +34,8 @@ func ExampleNew() {
 func ExampleRotate() {
 	dir, err := os.MkdirTemp("", "keys")
 	if err != nil {
-		log.Fatal(err)
+		fmt.Println(err)
+		return
 	}
 	defer func() { _ = os.RemoveAll(dir) }()
 	keyFile := filepath.Join(dir, "wireguard.key")

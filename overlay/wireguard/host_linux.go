@@ -122,7 +122,8 @@ func (k *kernel) warnings() (found []string) {
 	case link == nil:
 		found = append(found, noUnderlay(own).Error())
 	case link.Attrs().RawFlags&unix.IFF_UP == 0:
-		found = append(found, fmt.Sprintf("%s: the link to the other nodes is down; set it up, as by \"ip link set %[1]s up\"",
+		found = append(found, fmt.Sprintf("%s: the link to the other nodes is down; "+
+			"set it up, as by \"ip link set %[1]s up\"",
 			link.Attrs().Name))
 	case link.Attrs().RawFlags&unix.IFF_RUNNING == 0:
 		found = append(found, link.Attrs().Name+": the link to the other nodes has no carrier; "+

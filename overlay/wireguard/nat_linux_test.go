@@ -114,6 +114,7 @@ func TestNATWithoutForwardedPorts(t *testing.T) {
 	r := c.router("192.0.2.100")
 	outside, dialer, distant, claimant := c.add(), r.add(), c.router("192.0.2.101").add(), r.add()
 	dialer.record.Addresses, distant.record.Addresses = nil, nil
+	outside.filtered = true // which must admit senders that are not in the topology
 	c.start(outside)
 	for _, n := range []*node{dialer, distant, claimant} { // the last one finds its port taken on the router
 		keys, err := wireguard.MakeKey(n.config.KeyFile)

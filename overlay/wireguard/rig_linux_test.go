@@ -26,6 +26,7 @@ import (
 	"github.com/cnikit/cnikit/internal/nl"
 	"github.com/cnikit/cnikit/internal/testenv"
 	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/filter"
 	"github.com/cnikit/cnikit/overlay/wireguard"
 	"github.com/cnikit/cnikit/reconcile"
 )
@@ -186,10 +187,11 @@ type node struct {
 	record overlay.Node
 	config wireguard.Config
 
-	backend *wireguard.Backend
-	agent   *overlay.Agent
-	log     lockedBuffer
-	stop    func()
+	filtered bool
+	backend  *wireguard.Backend
+	agent    *overlay.Agent
+	log      lockedBuffer
+	stop     func()
 }
 
 // add returns a node on the common link. It has default routes, so a packet without a better route leaves in clear.
@@ -285,7 +287,12 @@ func (n *node) run(o reconcile.Options) {
 	require.NoError(n.t, err)
 	o.Resync, o.HoldFor = -1, 100*time.Millisecond
 	o.Log = slog.New(slog.NewTextHandler(&n.log, &slog.HandlerOptions{Level: slog.LevelDebug}))
-	n.agent, err = overlay.NewAgent(silent{}, n.backend, overlay.RunOptions{
+	var whole overlay.Backend = n.backend
+	if n.filtered {
+		whole, err = filter.New(whole, filter.Config{NetNS: n.config.NetNS})
+		require.NoError(n.t, err)
+	}
+	n.agent, err = overlay.NewAgent(silent{}, whole, overlay.RunOptions{
 		Tracker: overlay.TrackerOptions{Local: overlay.Local{NodeName: n.record.Name, Addresses: n.has}},
 		Engine:  o,
 	})

@@ -64,7 +64,8 @@ func TestUnusableNodesAreProtected(t *testing.T) {
 	peers := []overlay.Peer{sample(2, 2), sample(3, 3), sample(4, 0), sample(5, 5), sample(6, 1)}
 	peers[0].Data, peers[1].Data[PublicKeyData], peers[3].Data[PortData] = nil, "c2hvcnQ=", "65536"
 	r := rosterOf(t, sample(1, 1), peers...)
-	assert.Equal(t, []string{"n2 no-key ", "n3 bad-key ", "n4 bad-key ", "n5 no-endpoint ", "n6 duplicate-key n1"}, r.kinds())
+	assert.Equal(t,
+		[]string{"n2 no-key ", "n3 bad-key ", "n4 bad-key ", "n5 no-endpoint ", "n6 duplicate-key n1"}, r.kinds())
 	assert.Equal(t, "n5 allowed [10.1.5.0/24 192.0.2.5/32]", r.peers[wgtypes.Key{5}].String())
 	assert.Len(t, r.peers, 1)
 	p := r.protect(slices.Collect(maps.Keys(r.pods)))

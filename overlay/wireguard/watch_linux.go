@@ -15,14 +15,14 @@ import (
 const (
 	pollFiles = 500 * time.Millisecond
 
-	// A read of the device is followed by a pause of pollDevice, or of pollFactor times its duration.
-	pollDevice = 2 * time.Second
-	pollFactor = 200
+	// The pause between two reads of the device grows with their cost.
+	pollDevice  = 2 * time.Second
+	pollPerPeer = 2 * time.Millisecond
 )
 
 // Watch implements [overlay.Backend]. It follows the kernel's events for links, addresses and routes. WireGuard and
-// nftables are polled: a changed key file is found within a second, and a changed key, port or peer of the device within
-// two seconds, or later in a network of thousands of nodes. Watch also starts the handshakes with new peers.
+// nftables are polled: a changed key file is found within a second, and a changed key, port or peer of the device
+// within 2 s plus 2 ms for each peer. Watch also starts the handshakes with new peers.
 func (b *Backend) Watch(ctx context.Context, trigger func(...reconcile.Target)) error {
 	if err := b.watch(ctx, trigger); err != nil && ctx.Err() == nil {
 		return fmt.Errorf("watch wireguard: %w", err)
@@ -111,13 +111,16 @@ func (b *Backend) concernedBy(e nl.Event) []reconcile.Target {
 
 // pollDevice triggers only after a difference, because an agent looks at much of the host after each observation.
 func (b *Backend) pollDevice(ctx context.Context, trigger func(...reconcile.Target)) {
-	for pause := pollDevice; sleep(ctx, pause); {
-		began := time.Now()
-		targets := b.drifted()
-		if pause = max(pollDevice, pollFactor*time.Since(began)); len(targets) > 0 {
+	for {
+		b.wanted.RLock()
+		pause := pollDevice + pollPerPeer*time.Duration(len(b.wanted.peers))
+		b.wanted.RUnlock()
+		if !sleep(ctx, pause) {
+			return
+		}
+		if targets := b.drifted(); len(targets) > 0 {
 			trigger(targets...)
 		}
-		pause = min(pause, time.Minute)
 	}
 }
 

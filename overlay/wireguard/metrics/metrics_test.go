@@ -3,7 +3,6 @@ package metrics_test
 import (
 	"errors"
 	"fmt"
-	"log"
 	"testing"
 	"time"
 
@@ -29,7 +28,8 @@ func ExampleNewCollector() {
 	registry.MustRegister(metrics.NewCollector(status))
 	families, err := registry.Gather()
 	if err != nil {
-		log.Fatal(err)
+		fmt.Println(err)
+		return
 	}
 	for _, family := range families {
 		for _, m := range family.GetMetric() {
