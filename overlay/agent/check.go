@@ -39,7 +39,7 @@ kernel may load modules. Paste the whole output into a bug report.`,
 			}
 			fmt.Fprintf(o.stdout, "%s, kernel %s\nflags: %s\n\n",
 				o.build, host.Setting("kernel/osrelease"), text.OneLine(f.String()))
-			d.Files = o.files
+			d.Files, d.Flannel = o.files, o.flannelConfig()
 			if o.examine(ctx, d); d.Faults > 0 {
 				return cli.Findings(fmt.Sprintf("faults: %d", d.Faults))
 			}

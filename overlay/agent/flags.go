@@ -41,7 +41,7 @@ func (o *options) runFlags(f *cli.Flags) {
 		f.Var((*services)(&o.Serve), "serve", "`services` for the plugins, separated by commas: ipam assigns "+
 			"addresses in the agent, notices records each pod before its first packet; new pods then need the agent")
 	})
-	f.Group(underlayTitle, o.underlay.Flags, o.graceFlag)
+	f.Group(underlayTitle, o.underlay.Flags, o.graceFlag, o.flannelFlag)
 	f.Group(firewallTitle, o.firewallFlags)
 	f.Group(monitoringTitle, o.monitoringFlags, o.socketFlag, o.logFlags)
 	f.Group(gcTitle, o.gc.Flags)

@@ -24,6 +24,7 @@ func (a *agent) ownFeatures() []Feature {
 		{Name: "gc", Start: a.sweepWith(a.opts.gc.Collector())},
 		{Name: "check", Start: a.sweepWith(a.opts.gc.Checker())},
 		{Name: "firewall", Start: a.startFirewall},
+		{Name: "flannel", Start: a.startFlannel},
 	}
 }
 

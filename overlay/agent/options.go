@@ -22,6 +22,7 @@ import (
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent/internal/cli"
 	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
+	"github.com/cnikit/cnikit/overlay/agent/internal/flannel"
 	"github.com/cnikit/cnikit/overlay/agent/internal/gc"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
 	"github.com/cnikit/cnikit/overlay/agent/internal/probe"
@@ -41,6 +42,7 @@ type options struct {
 	files    conflist.Settings
 	underlay underlay.Settings
 	gc       gc.Settings
+	flannel  flannel.Step
 	cache    overlay.CacheOptions
 	engine   reconcile.Options
 

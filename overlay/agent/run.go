@@ -47,6 +47,7 @@ type agent struct {
 	changes   status.Changes
 	desired   atomic.Pointer[[]byte] // the conflist
 	portBusy  atomic.Bool            // of -http
+	migrating atomic.Bool            // -flannel is given, and the node has parts of flannel
 	refreshes chan struct{}
 	restored  chan struct{} // closed when podAdded has run for the recorded pods
 

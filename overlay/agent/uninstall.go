@@ -20,6 +20,7 @@ import (
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent/internal/cli"
 	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
+	"github.com/cnikit/cnikit/overlay/agent/internal/flannel"
 	"github.com/cnikit/cnikit/overlay/agent/internal/gc"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
 	"github.com/cnikit/cnikit/overlay/agent/internal/web"
@@ -57,7 +58,7 @@ the plugins go only when all the rest is gone.`,
 }
 
 func (o *options) uninstallFlags(f *cli.Flags) {
-	f.Group(ownTitle, o.nameFlags, o.cacheFlag, o.socketFlag, func(f *flag.FlagSet) {
+	f.Group(ownTitle, o.nameFlags, o.cacheFlag, o.socketFlag, o.handBackFlag, func(f *flag.FlagSet) {
 		e := &o.Executables
 		f.StringVar(&e.Dir, "bin-dir", cmp.Or(e.Dir, host.DefaultBinDir),
 			"`directory` with the installed plugins; empty: leave them there")
@@ -99,6 +100,9 @@ func (r removal) run(ctx context.Context) error {
 	if err := r.files.PutBack(); err != nil {
 		return fmt.Errorf("nothing is removed: %w", err)
 	}
+	if r.flannel == flannel.Beside {
+		return r.handBack(ctx)
+	}
 	r.subnets = conflist.Subnets(r.files.Own())
 	if r.bridgeServesOthers() {
 		r.Conflist.Bridge = ""
@@ -106,15 +110,17 @@ func (r removal) run(ctx context.Context) error {
 	if err := r.obstacles(); err != nil {
 		return fmt.Errorf("nothing is removed: %w", err)
 	}
-	before := r.inventory()
-	err = r.remove(ctx)
+	defer r.printRemoved(r.inventory())
+	return r.remove(ctx)
+}
+
+func (r removal) printRemoved(before []string) {
 	after := r.inventory()
 	for _, thing := range before {
 		if !slices.Contains(after, thing) {
 			fmt.Fprintln(r.stdout, "removed", thing)
 		}
 	}
-	return err
 }
 
 // bridgeServesOthers reports whether the network does not use a bridge, and the default one is foreign or has ports.
@@ -148,7 +154,19 @@ func (r removal) remove(ctx context.Context) error {
 	if late := r.latePods(ctx); late != nil {
 		return errors.Join(err, late, r.files.PutBack())
 	}
-	err = errors.Join(err, r.removeRules(ctx, bridgeErr == nil), os.RemoveAll(gc.Dir(r.DataDir)))
+	err = errors.Join(err, r.removeRules(ctx, bridgeErr == nil), r.removeState(ctx))
+	switch {
+	case r.Executables.Dir == "":
+		return err
+	case err != nil:
+		return fmt.Errorf("%w\nthe plugins in %s stay until the rest is gone", err, r.Executables.Dir)
+	}
+	return r.files.RemoveExecutables(ctx)
+}
+
+// removeState removes the state of the features, the agent's files and the conflist.
+func (r removal) removeState(ctx context.Context) error {
+	err := os.RemoveAll(gc.Dir(r.DataDir))
 	for _, feature := range r.Features {
 		if feature.Uninstall != nil {
 			err = errors.Join(err, feature.Uninstall(ctx, r.Config))
@@ -158,13 +176,7 @@ func (r removal) remove(ctx context.Context) error {
 	if r.cache.Path != "" {
 		err = errors.Join(err, overlay.RemoveCache(r.cache.Path))
 	}
-	switch {
-	case r.Executables.Dir == "":
-		return err
-	case err != nil:
-		return fmt.Errorf("%w\nthe plugins in %s stay until the rest is gone", err, r.Executables.Dir)
-	}
-	return r.files.RemoveExecutables(ctx)
+	return err
 }
 
 func (r removal) removeBackend(ctx context.Context) error {

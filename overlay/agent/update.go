@@ -226,7 +226,7 @@ func (a *agent) warnings(ctx context.Context) []string {
 func (a *agent) backendWarnings() []string {
 	found := a.unpublished()
 	if a.facts.Warnings != nil {
-		found = append(found, a.facts.Warnings()...)
+		found = append(found, a.withoutFlannel(a.facts.Warnings())...)
 	}
 	self := a.summary().Self
 	if own, _ := overlay.Describe(a.opts.Backend); own.Warnings != nil || self == nil ||

@@ -14,6 +14,7 @@ import (
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
+	"github.com/cnikit/cnikit/overlay/agent/internal/flannel"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
 	"github.com/cnikit/cnikit/overlay/agent/internal/probe"
 	"github.com/cnikit/cnikit/overlay/agent/internal/text"
@@ -23,11 +24,13 @@ import (
 // A Doctor runs checks and prints a line for each cause.
 type Doctor struct {
 	Files             conflist.Settings
+	Flannel           flannel.Config
 	Out               io.Writer
 	ProcSys, HostRoot string
 	Faults            int // printed so far
 
 	said []string
+	seen *sighting // nil before the look for flannel
 }
 
 // Say prints a line, unless an earlier line had the same cause.
@@ -51,6 +54,12 @@ func (d *Doctor) Note(topic, format string, args ...any) {
 func (d *Doctor) Judge(topic, good string, faults ...string) {
 	for _, line := range faults {
 		if line == "" {
+			continue
+		}
+		if d.seen != nil && d.seen.Explains(line) { // the topic flannel has the way out
+			if topic == "routes" {
+				good = ""
+			}
 			continue
 		}
 		if good = ""; d.Say("FAIL", topic, line) {
@@ -111,6 +120,7 @@ func (d *Doctor) Kernel(deviceKind string) {
 
 // Nodes prints the own node and the problems. faults are the errors of the source.
 func (d *Doctor) Nodes(own string, t overlay.Topology, faults []string, failure error) {
+	d.lookForFlannel(t)
 	var good string
 	var others []string
 	for _, p := range t.Problems {
@@ -168,6 +178,7 @@ func (d *Doctor) Host() {
 	d.plugins()
 	d.namespaces()
 	d.leftovers()
+	d.flannel()
 }
 
 func (d *Doctor) runtime() {
@@ -228,16 +239,15 @@ func (d *Doctor) namespaces() {
 func (d *Doctor) leftovers() {
 	d.Judge("other CNIs", "no configuration comes before "+d.Files.Name, d.Files.Precedence()...)
 	owners := map[string]string{
-		"flannel.1": "flannel", "flannel-v6.1": "flannel", "flannel-wg": "flannel", "vxlan.calico": "Calico",
-		"vxlan-v6.calico": "Calico",
-		"cilium_host":     "Cilium", "cilium_vxlan": "Cilium", "cilium_geneve": "Cilium", "weave": "Weave Net",
+		"vxlan.calico": "Calico", "vxlan-v6.calico": "Calico",
+		"cilium_host": "Cilium", "cilium_vxlan": "Cilium", "cilium_geneve": "Cilium", "weave": "Weave Net",
 		"kube-bridge": "kube-router", "antrea-gw0": "Antrea", "ovn-k8s-mp0": "OVN-Kubernetes", "ovn0": "Kube-OVN",
 	}
 	links, _ := host.Links() // the check of the rights reports the cause
 	for _, link := range links {
 		if owner := owners[link.Name]; owner != "" && link.Name != d.Files.Bridge && link.Name != d.Files.Device {
 			d.Note("other CNIs", "%s is an interface of %s, whose routes and rules may remain too; "+
-				"uninstall it and reboot, or run ip link delete %[1]s", link.Name, owner)
+				"uninstall it, then drain and reboot each node, see %s", link.Name, owner, flannel.Page)
 		}
 	}
 }
@@ -254,6 +264,10 @@ func (d *Doctor) Peers(ctx context.Context, t overlay.Topology, port int, ready 
 	if !ready {
 		d.Note("peers", "are not pinged, so a firewall that drops %s is not found; run this again when the agent is ready",
 			probe.Packets(port))
+		return nil
+	}
+	if d.seen != nil && d.seen.Leading > 0 {
+		d.Note("peers", "are not pinged, because the packets would take the routes of flannel")
 		return nil
 	}
 	if err := probe.MayPing(); err != nil {

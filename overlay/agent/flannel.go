@@ -1,0 +1,127 @@
+package agent
+
+import (
+	"context"
+	"errors"
+	"flag"
+	"fmt"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/agent/internal/flannel"
+	"github.com/cnikit/cnikit/overlay/agent/internal/host"
+	"github.com/cnikit/cnikit/overlay/agent/internal/web"
+	"github.com/cnikit/cnikit/reconcile"
+)
+
+// flannelPause collects the events of flanneld, which writes the entries of each node one by one.
+const flannelPause = 100 * time.Millisecond
+
+func (o *options) flannelFlag(f *flag.FlagSet) {
+	f.Var(&o.flannel, "flannel", "`step` of a change from flannel with running pods: beside sends by flannel's routes, "+
+		"bypass by ours, remove deletes flannel from the node; see "+flannel.Page)
+}
+
+func (o *options) handBackFlag(f *flag.FlagSet) {
+	f.Var(&o.flannel, "flannel", "the `step` beside leaves running pods and their bridge to flannel; "+
+		"plugins and host ports stay while pods of ours run")
+}
+
+func (o *options) flannelConfig() flannel.Config {
+	facts, _ := overlay.Describe(o.Backend)
+	return flannel.Config{
+		Step: o.flannel, Files: o.files, DeviceKind: facts.DeviceKind, Port: facts.Packets.Port,
+		AcceptForward: o.Filter.AcceptForward,
+	}
+}
+
+// startFlannel refuses a step that would cut off running pods. The command check prints these reasons itself.
+func (a *agent) startFlannel(n *Node) (Hooks, error) {
+	if a.opts.flannel == "" || a.dry {
+		return Hooks{}, nil
+	}
+	c := a.opts.flannelConfig()
+	state, err := c.Look(overlay.Topology{})
+	if err := errors.Join(err, c.Obstacles(state)); err != nil {
+		return Hooks{}, err
+	}
+	a.migrating.Store(state.Found())
+	stale := make(chan struct{}, 1)
+	return Hooks{
+		Run:     func(ctx context.Context) error { return a.keepStep(ctx, n, c, stale) },
+		OnRound: func(reconcile.Round) { host.Nudge(stale) }, // also retries after an error
+	}, nil
+}
+
+// keepStep applies the step after each round and each change by flanneld.
+func (a *agent) keepStep(ctx context.Context, n *Node, c flannel.Config, stale chan struct{}) error {
+	var watching sync.WaitGroup
+	defer watching.Wait()
+	watch, fail := context.WithCancelCause(ctx)
+	defer fail(nil)
+	watching.Go(func() { fail(flannel.Watch(watch, func() { host.Nudge(stale) })) })
+	needed := slices.Concat(a.backend.Targets(), a.files.Needed())
+	for {
+		select {
+		case <-watch.Done():
+			if ctx.Err() != nil {
+				return nil
+			}
+			return context.Cause(watch)
+		case <-stale:
+		}
+		state, err := c.Apply(ctx, n.Topology(), a.converged(needed...))
+		if err != nil {
+			err = fmt.Errorf("-flannel=%s: %w", c.Step, err)
+			time.AfterFunc(time.Second, func() { host.Nudge(stale) })
+		}
+		if a.migrating.Swap(state.Found()) != state.Found() {
+			n.Refresh()
+		}
+		n.Warn("step", err)
+		host.Pause(watch, flannelPause)
+	}
+}
+
+// withoutFlannel omits the warnings of flannel's routes, which a step expects.
+func (a *agent) withoutFlannel(warnings []string) []string {
+	return slices.DeleteFunc(warnings, func(line string) bool {
+		return a.migrating.Load() && flannel.Contested(line).IsValid()
+	})
+}
+
+// handBack is uninstall on a node whose pods continue with flannel. It can be repeated after any error.
+func (r removal) handBack(ctx context.Context) error {
+	c := r.flannelConfig()
+	if err := errors.Join(c.CanHandBack(), r.conflistLeft()); err != nil {
+		return fmt.Errorf("nothing is removed: %w", err)
+	}
+	defer r.printRemoved(r.inventory())
+	if err := r.files.Remove(ctx); err != nil {
+		return err
+	}
+	if !host.Pause(ctx, lateADD) {
+		return ctx.Err()
+	}
+	err := errors.Join(c.HandBack(ctx), r.removeBackend(ctx), host.RemoveFile(ctx, r.StatusFile),
+		web.RemoveDeadSocket(r.socket), r.removeState(ctx))
+	links, unlisted := host.Links()
+	if err := errors.Join(err, unlisted); err != nil {
+		return err
+	}
+	ours := slices.DeleteFunc(links, func(link netif.Link) bool {
+		_, marked := host.Owner(r.Network, link)
+		return !marked
+	})
+	if len(ours) > 0 { // CRI-O deletes a pod with the plugins of its ADD
+		fmt.Fprintf(r.stdout, "kept plugins and host ports for %d pods; run this again when they are gone\n", len(ours))
+		return nil
+	}
+	if err := r.removeRules(ctx, true); err != nil || r.Executables.Dir == "" {
+		return err
+	}
+	return r.files.RemoveExecutables(ctx)
+}

@@ -1,0 +1,254 @@
+// Package flannel takes a node over from flannel while its pods run, and gives it back. docs/from-flannel.md has the
+// procedure.
+//
+// Both networks have the same Pod CIDRs, bridge and leases, and each has its own tunnel. A node receives from both
+// tunnels and sends through one, so nodes in neighbouring steps reach each other. The package does not store anything:
+// a [Step] is a desired state, which [Config.Apply] reaches from any other.
+package flannel
+
+import (
+	"context"
+	"errors"
+	"flag"
+	"fmt"
+	"net/netip"
+	"regexp"
+	"slices"
+	"strings"
+
+	"github.com/cnikit/cnikit/cni/bridge"
+	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
+	"github.com/cnikit/cnikit/overlay/agent/internal/host"
+)
+
+// Page is the manual, for messages.
+const Page = "docs/from-flannel.md"
+
+// A Step is the value of the flag -flannel. With the zero value the agent leaves flannel alone.
+type Step string
+
+// These are the steps, in their order.
+const (
+	Beside Step = "beside" // the node sends by flannel's routes
+	Bypass Step = "bypass" // the node sends by ours, and still receives from flannel's devices
+	Remove Step = "remove" // the node does not have anything of flannel
+)
+
+var _ flag.Value = (*Step)(nil)
+
+// Set implements [flag.Value].
+func (s *Step) Set(text string) error {
+	if !slices.Contains([]Step{"", Beside, Bypass, Remove}, Step(text)) {
+		return errors.New("it is not a step; write beside, bypass or remove")
+	}
+	*s = Step(text)
+	return nil
+}
+
+// String implements [flag.Value].
+func (s *Step) String() string { return string(*s) }
+
+// Config describes the agent that meets flannel.
+type Config struct {
+	Step          Step
+	Files         conflist.Settings
+	DeviceKind    string // of our tunnel
+	Port          int    // of our tunnel
+	AcceptForward bool   // the agent's rules replace flannel's in a chain with the policy drop
+}
+
+// A State has the parts of flannel on this node.
+type State struct {
+	Conflist *Conflist // nil: -conf-dir does not have one
+	Devices  []netif.Link
+	Rules    []string // chains and tables in nftables
+	OldPods  int      // on the bridge, without a mark
+
+	// These fields count routes to the Pod CIDRs of other nodes. They are zero without a topology.
+	Leading int // flannel's routes that the kernel prefers to ours
+	Missing int // Pod CIDRs without such a route
+
+	Port    int          // of its VXLAN devices
+	Sources []netip.Addr // of these devices
+	Strict  []string     // links of its direct routes that have a strict reverse path filter
+
+	bridge  netif.Link
+	leading map[netip.Prefix]bool
+}
+
+// Found reports whether the node has anything of flannel besides pods.
+func (s State) Found() bool { return s.Conflist != nil || len(s.Devices)+len(s.Rules) > 0 }
+
+// String lists the parts.
+func (s State) String() string {
+	var parts []string
+	if s.Conflist != nil {
+		parts = append(parts, s.Conflist.Path)
+	}
+	for _, link := range s.Devices {
+		parts = append(parts, link.Name)
+	}
+	return strings.Join(append(parts, s.Rules...), ", ")
+}
+
+// Look reads the node.
+func (c Config) Look(t overlay.Topology) (State, error) {
+	s, err := c.lookAtLinks()
+	if err != nil {
+		return s, err
+	}
+	if s.Conflist, s.Rules = findConflist(c.Files.Dir), findRules(); s.Found() {
+		err = s.lookAtRoutes(podCIDRs(t))
+	}
+	return s, err
+}
+
+func (c Config) lookAtLinks() (s State, _ error) {
+	links, err := host.Links()
+	if i := slices.IndexFunc(links, func(l netif.Link) bool { return l.Name == c.Files.Bridge }); i >= 0 {
+		s.bridge = links[i]
+	}
+	device := regexp.MustCompile(`^flannel(\.\d+|-v6\.\d+|\d+|-wg|-wg-v6|\.ipip)$`)
+	for _, link := range links {
+		switch {
+		case device.MatchString(link.Name) && link.Name != c.Files.Device && link.Kind != "bridge":
+			s.Devices = append(s.Devices, link)
+		case link.Master != 0 && link.Master == s.bridge.Index && link.Paired() && link.Alias == "" && link.Up:
+			s.OldPods++
+		}
+	}
+	return s, err
+}
+
+// podCIDRs returns the Pod CIDRs of the other nodes by their first address, which both networks use as next hop.
+func podCIDRs(t overlay.Topology) map[netip.Addr]netip.Prefix {
+	all := map[netip.Addr]netip.Prefix{}
+	for _, peer := range t.Peers {
+		for _, cidr := range peer.PodCIDRs {
+			sameFamily := func(own netip.Prefix) bool { return own.Addr().Is4() == cidr.Addr().Is4() }
+			if t.Self != nil && slices.ContainsFunc(t.Self.PodCIDRs, sameFamily) {
+				all[cidr.Addr()] = cidr
+			}
+		}
+	}
+	return all
+}
+
+// Contested returns the Pod CIDR if a line of the backend reports a foreign route to it, else the zero prefix. Such a
+// line advises to delete the route.
+func Contested(line string) netip.Prefix {
+	for _, pattern := range []string{
+		`route (\S+) via .*: not of this network, but preferred to ([^,]+), .* or assign the node another Pod CIDR`,
+		`route to ((\S+)): a route that is not ours`,
+	} {
+		if m := regexp.MustCompile(pattern).FindStringSubmatch(line); m != nil && m[1] == m[2] {
+			cidr, _ := netip.ParsePrefix(m[1]) // zero after an error
+			return cidr
+		}
+	}
+	return netip.Prefix{}
+}
+
+// Explains reports whether a line of the backend is about a leading route of flannel.
+func (s State) Explains(line string) bool { return s.Leading > 0 && s.leading[Contested(line)] }
+
+// Unsupported returns an error if flannel has a form that only a drain can replace.
+func (c Config) Unsupported(s State) error {
+	for _, link := range s.Devices {
+		if link.Kind != "vxlan" {
+			return fmt.Errorf("%s is a device of a backend of flannel other than vxlan and host-gw; "+
+				"change the network with a drain, see %s", link.Name, Page)
+		}
+	}
+	switch f := s.Conflist; {
+	case f == nil && len(s.Devices) > 0:
+		return fmt.Errorf("%s exists, but %s does not have a conflist of flannel, as with k3s and Canal; "+
+			"change the network with a drain, see %s, or set flannel=remove if flanneld is gone from all nodes",
+			s.Devices[0].Name, c.Files.Dir, Page)
+	case f != nil && (f.Delegate.Type != "bridge" || f.IPAM.Type != "host-local"):
+		return fmt.Errorf("%s uses %s and %s instead of bridge and host-local; change the network with a drain, see %s",
+			f.Path, f.Delegate.Type, f.IPAM.Type, Page)
+	}
+	return nil
+}
+
+// Obstacles returns the reasons why the agent must not start with this step, joined.
+func (c Config) Obstacles(s State) error {
+	if c.Step != Beside && c.Step != Bypass {
+		return nil
+	}
+	if c.DeviceKind != "vxlan" {
+		return fmt.Errorf("-flannel=%s needs the backend vxlan; change the backend after -flannel=remove", c.Step)
+	}
+	if err := c.Unsupported(s); err != nil || s.Conflist == nil {
+		return err
+	}
+	return c.mismatches(*s.Conflist)
+}
+
+// mismatches compares the names that old and new pods have to share.
+func (c Config) mismatches(f Conflist) (all error) {
+	if c.Files.UsedBridge() == "" {
+		return errors.New("-plugin: the pods of flannel are on a bridge; use the plugin bridge")
+	}
+	for _, key := range []struct{ flag, ours, theirs string }{
+		{"network", c.Files.Network, f.Name},
+		{"bridge", c.Files.Bridge, f.Delegate.Bridge},
+		{"data-dir", c.Files.DataDir, f.IPAM.DataDir},
+	} {
+		if key.ours != key.theirs {
+			all = errors.Join(all, fmt.Errorf("-%s=%s: the pods of flannel use %s (%s); give -%[1]s=%[3]s",
+				key.flag, key.ours, key.theirs, f.Path))
+		}
+	}
+	return all
+}
+
+// StrictFilters returns an error if the node would drop the packets of nodes that still send by direct routes.
+func (s State) StrictFilters() (all error) {
+	for _, link := range s.Strict {
+		all = errors.Join(all, fmt.Errorf("%s: its reverse path filter is strict, so flannel's routes over it stay in use; "+
+			"set sysctl net.ipv4.conf.%s.rp_filter=2", link, strings.ReplaceAll(link, ".", "/")))
+	}
+	return all
+}
+
+// Apply brings the node to the step, and returns its state before. carries reports whether our backend has all its
+// routes and rules, and our conflist is in place; until then nothing of flannel is removed.
+func (c Config) Apply(ctx context.Context, t overlay.Topology, carries bool) (State, error) {
+	s, err := c.Look(t)
+	if err != nil || t.Self == nil {
+		return s, err
+	}
+	if s.Found() {
+		if err := s.steer(podCIDRs(t), c.Step == Beside); err != nil {
+			return s, err
+		}
+	}
+	if c.Step != Remove || s.Leading > 0 || !carries {
+		return s, nil
+	}
+	if s.Found() {
+		if err := errors.Join(s.removeLinks(), removeRules(c.AcceptForward)); err != nil {
+			return s, err
+		}
+	}
+	// The conflist goes after the routes, because host-gw does not have another sign.
+	return s, errors.Join(s.Conflist.remove(), c.removeFiles(ctx, s.OldPods), c.adopt(s))
+}
+
+// adopt marks the bridge after flannel's last pod, so that the agent repairs it and uninstall removes it. An earlier
+// mark would exclude these pods from changes of the MTU.
+func (c Config) adopt(s State) error {
+	if s.bridge.Kind != "bridge" || s.bridge.Alias != "" || s.OldPods > 0 || c.Files.First().Type != conflist.BridgeType {
+		return nil
+	}
+	ns, err := netif.Current()
+	if err != nil {
+		return err
+	}
+	defer ns.Close()
+	return ns.On(s.bridge).SetAlias(bridge.Mark)
+}

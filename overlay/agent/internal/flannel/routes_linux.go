@@ -1,0 +1,268 @@
+package flannel
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/netip"
+	"slices"
+
+	"github.com/vishvananda/netlink"
+	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/internal/nl"
+)
+
+// demoted is the metric of flannel's routes behind ours, see vxlan.Metric. A route is moved there instead of deleted:
+// it carries the packets until ours is written, and the backend host-gw of flanneld does not write it again.
+const demoted = 1 << 25
+
+// usualMetric is the metric of the routes that flanneld writes. For IPv6 ours have the same, so only one can exist.
+func usualMetric(dst netip.Prefix) int {
+	if dst.Addr().Is4() {
+		return 0
+	}
+	return 1024
+}
+
+// kernel has the connections for one look or change.
+type kernel struct {
+	*nl.Conn
+	bulk *nl.Bulk
+}
+
+func withKernel(do func(kernel) error) error {
+	conn, err := nl.Open()
+	if err != nil {
+		return err
+	}
+	defer conn.Close()
+	bulk, err := nl.OpenBulk(conn.NS())
+	if err != nil {
+		return err
+	}
+	defer bulk.Close()
+	return do(kernel{conn, bulk})
+}
+
+func (k kernel) eachRoute(take func(nl.Route)) (err error) {
+	for _, family := range []int{unix.AF_INET, unix.AF_INET6} {
+		err = errors.Join(err, k.bulk.EachRoute(family, unix.RT_TABLE_MAIN, func(r *nl.Route) { take(*r) }))
+	}
+	return err
+}
+
+// likeFlannels reports whether a route has the form that flanneld writes. Its routes do not have a mark.
+func likeFlannels(r nl.Route) bool { return r.Protocol == unix.RTPROT_BOOT && r.Gateway.IsValid() }
+
+// routes returns flannel's routes to the Pod CIDRs, and all demoted ones.
+func (k kernel) routes(cidrs map[netip.Addr]netip.Prefix) (leading, behind []nl.Route, _ error) {
+	err := k.eachRoute(func(r nl.Route) {
+		switch {
+		case !likeFlannels(r):
+		case r.Metric == demoted:
+			behind = append(behind, r)
+		case r.Metric == usualMetric(r.Dst) && cidrs[r.Dst.Addr()] == r.Dst:
+			leading = append(leading, r)
+		}
+	})
+	return leading, behind, err
+}
+
+func (s State) isDevice(index int) bool {
+	return slices.ContainsFunc(s.Devices, func(l netif.Link) bool { return l.Index == index })
+}
+
+func (s *State) lookAtRoutes(cidrs map[netip.Addr]netip.Prefix) error {
+	return withKernel(func(k kernel) error {
+		for _, device := range s.Devices {
+			link, _ := k.LinkByIndex(device.Index) // it may have been deleted
+			if v, ok := link.(*netlink.Vxlan); ok {
+				source, _ := netip.AddrFromSlice(v.SrcAddr)
+				s.Port, s.Sources = v.Port, append(s.Sources, source.Unmap())
+			}
+		}
+		leading, _, err := k.routes(cidrs)
+		s.leading = map[netip.Prefix]bool{}
+		direct := map[int]bool{}
+		for _, r := range leading {
+			if s.leading[r.Dst] = true; r.Dst.Addr().Is4() && !s.isDevice(r.Link) {
+				direct[r.Link] = true
+			}
+		}
+		s.Leading, s.Missing = len(s.leading), len(cidrs)-len(s.leading)
+		for index := range direct {
+			if link, gone := k.LinkByIndex(index); gone == nil && k.isStrict(link.Attrs().Name) {
+				s.Strict = append(s.Strict, link.Attrs().Name)
+			}
+		}
+		slices.Sort(s.Strict)
+		return err
+	})
+}
+
+func filterKey(link string) string { return "net/ipv4/conf/" + link + "/rp_filter" }
+
+// isStrict reports whether a link drops the packets of a node to which this node sends over another link.
+func (k kernel) isStrict(link string) bool {
+	own, _ := k.Sysctl(filterKey(link)) // a link without the setting does not filter
+	all, _ := k.Sysctl(filterKey("all"))
+	return max(own, all) == "1"
+}
+
+// steer puts flannel's routes before ours, or behind them. Each destination has a route at all times.
+func (s State) steer(cidrs map[netip.Addr]netip.Prefix, toFlannel bool) error {
+	return withKernel(func(k kernel) error {
+		for _, device := range s.Devices {
+			if !k.isStrict(device.Name) {
+				continue
+			}
+			if _, err := k.SetSysctl(filterKey(device.Name), "2"); err != nil {
+				return err
+			}
+		}
+		leading, behind, err := k.routes(cidrs)
+		switch {
+		case err != nil:
+			return err
+		case toFlannel:
+			return s.promote(k, cidrs, leading, behind)
+		case len(s.Strict) > 0:
+			return s.StrictFilters()
+		}
+		return each(leading, func(r nl.Route) error {
+			moved := r
+			moved.Metric = demoted
+			if err := k.write(nl.Set, moved); err != nil {
+				return err
+			}
+			return k.write(nl.Delete, r)
+		})
+	})
+}
+
+// promote restores the routes over flannel's devices from their neighbours, not from the demoted routes. The kernel
+// refuses flanneld's IPv6 route while ours exists; flanneld then keeps the neighbour for a minute, and tries again.
+func (s State) promote(k kernel, cidrs map[netip.Addr]netip.Prefix, leading, behind []nl.Route) error {
+	wanted := slices.DeleteFunc(slices.Clone(behind), func(r nl.Route) bool { return s.isDevice(r.Link) })
+	for _, device := range s.Devices {
+		err := k.bulk.EachNeighbor(unix.AF_UNSPEC, device.Index, func(n *nl.Neighbor) {
+			if cidr, ok := cidrs[n.IP]; ok && n.State&unix.NUD_PERMANENT != 0 {
+				wanted = append(wanted, nl.Route{
+					Dst: cidr, Gateway: n.IP, Link: device.Index, OnLink: true, Protocol: unix.RTPROT_BOOT,
+				})
+			}
+		})
+		if err != nil {
+			return err
+		}
+	}
+	present := map[netip.Prefix]bool{}
+	for _, r := range leading {
+		present[r.Dst] = true
+	}
+	err := each(slices.DeleteFunc(wanted, func(r nl.Route) bool { return present[r.Dst] }), k.lead)
+	if err != nil {
+		return err
+	}
+	return each(behind, func(r nl.Route) error { return k.write(nl.Delete, r) })
+}
+
+// lead writes a route with flanneld's metric. For IPv6 that replaces ours.
+func (k kernel) lead(r nl.Route) error {
+	r.Metric = usualMetric(r.Dst)
+	if r.Dst.Addr().Is4() || !r.OnLink {
+		return k.write(nl.Set, r)
+	}
+	// Many kernels refuse an IPv6 gateway that they reach over another link.
+	step := nl.Route{Dst: netip.PrefixFrom(r.Gateway, 128), Link: r.Link, Metric: 1, Protocol: r.Protocol}
+	if err := k.write(nl.Set, step); err != nil {
+		return err
+	}
+	return errors.Join(k.write(nl.Set, r), k.write(nl.Delete, step))
+}
+
+func (k kernel) write(op nl.Op, r nl.Route) error { return k.bulk.WriteRoutes(op, []nl.Route{r})[0] }
+
+// each continues after an error, and returns the first.
+func each(routes []nl.Route, do func(nl.Route) error) (first error) {
+	for _, r := range routes {
+		if err := do(r); first == nil {
+			first = err
+		}
+	}
+	return first
+}
+
+// removeLinks removes flannel's devices, and its demoted routes over other links.
+func (s State) removeLinks() error {
+	return withKernel(func(k kernel) error {
+		for _, device := range s.Devices {
+			link := &netlink.Device{LinkAttrs: netlink.LinkAttrs{Name: device.Name, Index: device.Index}}
+			if err := k.DelLink(link); err != nil {
+				return err
+			}
+		}
+		_, behind, err := k.routes(nil)
+		return errors.Join(err, each(behind, func(r nl.Route) error { return k.write(nl.Delete, r) }))
+	})
+}
+
+// sendsByFlannel returns an error if a route over our device is in use.
+func sendsByFlannel(device string) error {
+	return withKernel(func(k kernel) error {
+		link, err := k.Link(device)
+		if errors.Is(err, nl.ErrNotFound) {
+			return nil
+		}
+		if err != nil {
+			return err
+		}
+		var ours []netip.Prefix
+		leading := map[netip.Prefix]bool{}
+		err = k.eachRoute(func(r nl.Route) {
+			if r.Link == link.Attrs().Index && r.Gateway.IsValid() {
+				ours = append(ours, r.Dst)
+			} else if likeFlannels(r) && r.Metric == usualMetric(r.Dst) {
+				leading[r.Dst] = true
+			}
+		})
+		if ours = slices.DeleteFunc(ours, func(dst netip.Prefix) bool { return leading[dst] }); len(ours) > 0 {
+			return fmt.Errorf("flannel lacks %d routes, such as the one to %v; "+
+				"run the agents with -flannel=beside, and restart flanneld, see %s", len(ours), ours[0], Page)
+		}
+		return err
+	})
+}
+
+// Watch calls changed after each event that may concern flannel, and once at the start. It returns nil when ctx ends.
+func Watch(ctx context.Context, changed func()) error {
+	events, err := nl.Subscribe(nil, nl.LinkEvent, nl.RouteEvent, nl.NeighEvent, nl.NetconfEvent)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = events.Close() }()
+	var devices State
+	matters := func(e nl.Event) bool {
+		switch e.Kind {
+		case nl.RouteEvent:
+			return e.Protocol == unix.RTPROT_BOOT
+		case nl.NeighEvent:
+			return devices.isDevice(e.Link)
+		default:
+			return true
+		}
+	}
+	for {
+		devices, _ = Config{}.lookAtLinks() // Apply reports the error
+		changed()
+		for received := []nl.Event(nil); !slices.ContainsFunc(received, matters); {
+			if received, err = events.Receive(ctx); ctx.Err() != nil {
+				return nil
+			} else if err != nil {
+				return err
+			}
+		}
+	}
+}
