@@ -194,6 +194,9 @@ func (p part) build(ctx context.Context, repository, dir string) error {
 	cmd := exec.CommandContext(ctx, "nice", append(args, p.packages...)...)
 	cmd.Dir = filepath.Join(repository, p.module)
 	cmd.Env = buildEnv()
+	if p.cgo {
+		cmd.Env = append(cmd.Env, "CGO_ENABLED=1")
+	}
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGKILL}
 	cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) }
 	cmd.WaitDelay = 10 * time.Second // for pipes that a compiler still holds

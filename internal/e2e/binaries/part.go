@@ -16,6 +16,7 @@ type part struct {
 	inputs   []string // files and directories, relative to the repository, that determine the result
 	stamps   []string // values for -X
 	aliases  []string // further names of the first program, which reads its own name
+	cgo      bool
 }
 
 // These modules pin the versions.

@@ -31,6 +31,9 @@ plugin: bridge
 # Limits new pods by their annotations kubernetes.io/ingress-bandwidth and kubernetes.io/egress-bandwidth.
 bandwidth: false
 
+# The step of a change from flannel with running pods: beside, bypass or remove. Begin with ../from-flannel.yaml.
+flannel: ""
+
 # Replaces the default conflist; see package cni/install. Pass a file with --set-file conflistTemplate=FILE.
 # If it is empty, the agents read the key conflist.template of your own ConfigMap cnikit, if that exists.
 conflistTemplate: ""

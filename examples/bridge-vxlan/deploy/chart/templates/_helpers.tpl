@@ -77,6 +77,10 @@ terminationGracePeriodSeconds: 5 # the program ends at once
   hostPath:
     path: /sys/fs
     type: Directory
+{{- if .Values.flannel }}
+- {name: flannel-pods, hostPath: {path: /var/lib/cni/flannel, type: DirectoryOrCreate}}
+- {name: flannel-subnet, hostPath: {path: /run/flannel, type: DirectoryOrCreate}}
+{{- end }}
 {{- end }}
 
 {{/* Binds a ClusterRole to the agent. The argument is a list of the root and the name of the role. */}}

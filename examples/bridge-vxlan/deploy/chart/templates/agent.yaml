@@ -80,6 +80,9 @@ spec:
             {{- if .Values.advertise }}
             - -advertise
             {{- end }}
+            {{- with .Values.flannel }}
+            - -flannel={{ . }}
+            {{- end }}
             {{- if .Values.events }}
             - -events
             {{- end }}
@@ -192,6 +195,10 @@ spec:
               readOnly: true
             {{- if .Values.extensions }}
             - {name: bpf, mountPath: /host/bpf}
+            {{- end }}
+            {{- if .Values.flannel }}
+            - {name: flannel-pods, mountPath: /var/lib/cni/flannel}
+            - {name: flannel-subnet, mountPath: /run/flannel}
             {{- end }}
             {{- if .Values.gc }}
             - {name: results, mountPath: /var/lib/cni/results}

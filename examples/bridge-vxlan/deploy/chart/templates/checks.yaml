@@ -10,7 +10,8 @@
 {{- $values := dict
   "advertise" "advertise" "events" "events" "node-condition" "nodeCondition" "network-policy" "networkPolicy"
   "network-policy-publish" "policyPublish" "plugin" "plugin" "bandwidth" "bandwidth" "http" "httpPort or monitoring"
-  "bin-dir" "directories.plugins" "conf-dir" "directories.conflists" "conflist-template" "conflistTemplate" }}
+  "bin-dir" "directories.plugins" "conf-dir" "directories.conflists" "conflist-template" "conflistTemplate"
+  "flannel" "flannel" }}
 {{- range $arg := .Values.extraArgs }}
 {{- with get $values (splitList "=" $arg | first | trimAll "-") }}
 {{- fail (printf "extraArgs: %q needs more than the flag; remove it, and set the value %s" $arg .) }}

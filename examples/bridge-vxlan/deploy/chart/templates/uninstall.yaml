@@ -4,6 +4,9 @@
 {{- if ne .Values.plugin "bridge" }}
 {{- $args = append $args (print "-plugin=" .Values.plugin) }}
 {{- end }}
+{{- with .Values.flannel }}
+{{- $args = append $args (print "-flannel=" .) }}
+{{- end }}
 {{- range .Values.extraArgs }}
 {{- if regexMatch "^--?(bridge|cache-file|conflist|data-dir|device|network|socket|status-file|vni)=" . }}
 {{- $args = append $args . }}
@@ -65,6 +68,10 @@ spec:
             - name: filesystems
               mountPath: /host/sys/fs
               readOnly: true # it does not apply to the bpffs below
+            {{- if .Values.flannel }}
+            - {name: flannel-pods, mountPath: /var/lib/cni/flannel}
+            - {name: flannel-subnet, mountPath: /run/flannel}
+            {{- end }}
       containers:
         - name: done
           {{- include "cnikit.image" . | nindent 10 }}

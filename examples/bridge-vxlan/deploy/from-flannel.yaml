@@ -1,0 +1,12 @@
+# The values for a cluster that runs flannel, see docs/from-flannel.md. Copy the file, and add your own options.
+
+flannel: beside
+
+# flannel ignores NetworkPolicies, so existing ones might cut off running pods. Turn this on after the change.
+networkPolicy: false
+
+# Keep these flags after the change.
+extraArgs:
+  - -network=cbr0 # the name in flannel's conflist: old and new pods share the leases
+  - -port=8472 # flannel's port, which your firewalls pass; the tunnels have different VNIs
+  - -accept-forward # replaces flannel's rules in FORWARD
