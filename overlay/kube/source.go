@@ -118,8 +118,8 @@ func New(cfg *rest.Config, o Options) (*Source, error) {
 		}
 	}
 	if reasons := validation.IsQualifiedName(o.SiteLabel); o.SiteLabel != "" && len(reasons) > 0 {
-		return nil, fmt.Errorf("make a source of Kubernetes Nodes: site label %q: is not the key of a label; write it like %s",
-			o.SiteLabel, SiteLabel)
+		return nil, fmt.Errorf("make a source of Kubernetes Nodes: site label %q: is not the key of a label; "+
+			"write it like %s", o.SiteLabel, SiteLabel)
 	}
 	return &Source{
 		config: cfg, server: server, opts: o,
