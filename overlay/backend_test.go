@@ -111,6 +111,8 @@ func TestTheGraceFollowsTheDescription(t *testing.T) {
 		}
 		require.Zero(t, assumed(1, 2), "a file without a tunnel")
 		require.Equal(t, overlay.Parameters{Port: 1, VNI: 2}, assumed(3, 4))
+		require.Equal(t, overlay.Parameters{Port: 1, VNI: 2}, assumed(5, 0), "other nodes still receive VXLAN")
+		require.Zero(t, assumed(3, 4), "port 5 was not a port of VXLAN")
 	})
 }
 

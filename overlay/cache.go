@@ -85,7 +85,7 @@ func openCache(ctx context.Context, o CacheOptions, t *Tracker, engine *reconcil
 	c := &cache{CacheOptions: o, tracker: t, changed: make(chan struct{}, 1)}
 	c.Tunnel.MTU = 0 // it does not need a grace
 	t.mu.Lock()
-	c.head = page{Node: t.view.local.NodeName, Tunnel: c.Tunnel}
+	c.head = page{Node: t.view.local.NodeName, Tunnel: c.Tunnel, Bare: c.Tunnel.Port != 0 && c.Tunnel.VNI == 0}
 	view := t.view
 	t.mu.Unlock()
 	nodes, err := c.load()
@@ -120,6 +120,9 @@ func (c *cache) load() (map[string][]Node, error) {
 		return nil, err
 	case last.Node != c.head.Node:
 		return nil, fmt.Errorf("it belongs to node %q, not to %q", last.Node, c.head.Node)
+	}
+	if last.Bare && c.Tunnel.VNI != 0 { // another kind of backend had that port, and may still have it
+		last.Tunnel, last.Roll, last.Left = Parameters{}, roll{}, roll{}
 	}
 	last.Tunnel = last.Tunnel.or(c.Tunnel) // a value that the last run did not store is not a change
 	c.head.Time, c.head.Roll = last.Time, c.nextRoll(last)

@@ -27,6 +27,7 @@ type page struct {
 	Node    string                  `json:"node"` // the own name
 	Time    time.Time               `json:"time"` // when the nodes were last up to date
 	Tunnel  Parameters              `json:"tunnel,omitzero"`
+	Bare    bool                    `json:"bare,omitempty"` // Tunnel has a port, and is known not to have a VNI
 	Roll    roll                    `json:"roll,omitzero"`
 	Left    roll                    `json:"left,omitzero"`   // the last change of Tunnel, also a rollback
 	Nodes   map[string][]storedNode `json:"nodes,omitempty"` // by name; null: deleted
