@@ -29,6 +29,10 @@ import (
 func (x *Host) entrypoints(kind extension.Kind, link netif.Link) extension.Attachment {
 	var points attach.Points
 	var aliases map[string]string
+	place := string(kind)
+	if kind == extension.Overlay && x.config.Backend.Name() == "wireguard" {
+		kind = extension.WireGuard // its packets lack the Ethernet header that hooks for an overlay read
+	}
 	switch kind {
 	case extension.XDP:
 		points = attach.Points{attach.XDP{Interface: link.Index}: "xdp"}
@@ -46,7 +50,7 @@ func (x *Host) entrypoints(kind extension.Kind, link netif.Link) extension.Attac
 		spec.Programs["xdp"].Flags = xdpFlags(link.MTU)
 	}
 	return extension.Attachment{
-		Name: string(kind), Context: extension.Context{Kind: kind, Interface: link.Name}, Spec: spec, Points: points,
+		Name: place, Context: extension.Context{Kind: kind, Interface: link.Name}, Spec: spec, Points: points,
 		Aliases: aliases, Plan: datapath.Options{Counters: true},
 	}
 }
