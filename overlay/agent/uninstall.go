@@ -32,10 +32,10 @@ func uninstallCommand(o *options) cli.Command {
 		Name: "uninstall", Usage: "[flags]",
 		About: "undo run and install on this host",
 		Text: `
-Removes, in this order, the conflist, the tunnel with its routes and rules, the bridge, the status
-file, the host ports of pods that ended without a DEL, the stored topology, and the plugins. It
-prints a line for each file and interface. Our loopback stays if the node has another network.
-It can be repeated.
+Removes, in this order, the conflist, the tunnel with its routes, rules and key, the bridge, the
+status file, the host ports of pods that ended without a DEL, the stored topology, and the plugins.
+It prints a line for each file and interface, except the key. Our loopback stays if the node has
+another network. It can be repeated.
 End the agent first: as long as one of the network runs on this host, nothing is removed.
 
 The conflist is ours when it has the name of -network, whatever else is in it; tunnel and bridge
@@ -345,7 +345,9 @@ func (r removal) inventory() []string {
 	facts, _ := overlay.Describe(r.Backend)
 	links, _ := host.Links() // after an error, the list is without interfaces
 	for _, link := range links {
-		if link.Name == r.Conflist.Bridge || link.Name == facts.Device || link.Kind != "" && link.Kind == facts.DeviceKind {
+		tunnel := link.Name == facts.Device || link.Kind != "" && link.Kind == facts.DeviceKind ||
+			strings.HasPrefix(link.Alias, "cnikit ") // a program may have more backends than the described one
+		if tunnel || link.Name == r.Conflist.Bridge {
 			found = append(found, "interface "+link.Name)
 		}
 	}

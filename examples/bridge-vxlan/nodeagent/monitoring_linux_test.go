@@ -50,6 +50,13 @@ func TestRulesAndDashboard(t *testing.T) {
 	healthy, damaged := scrapeHealthyAndDamaged(t)
 	// This agent does not need eBPF. TestEntrypointsAreRepairedOrReported scrapes the value from one that has lost hooks.
 	damaged = strings.Replace(damaged, "attachments_broken 0", "attachments_broken 1", 1)
+	// TestWireGuardAgent scrapes these series.
+	const ofWireGuard = `cnikit_wireguard_peers{state="no_handshake"} %d
+cnikit_wireguard_rotation_pending %[1]d
+cnikit_wireguard_oldest_handshake_age_seconds 1
+`
+	healthy += fmt.Sprintf(ofWireGuard, 0)
+	damaged = strings.Replace(damaged, `also_receive=""`, `also_receive="wireguard"`, 1) + fmt.Sprintf(ofWireGuard, 1)
 	rules, err := filepath.Abs("../deploy/monitoring/rules.yaml")
 	require.NoError(t, err)
 	quiet, firing := []promtoolKeys{{"expr": "ALERTS", "eval_time": "1h"}}, []promtoolKeys{}

@@ -17,6 +17,7 @@ import (
 	datapathmetrics "github.com/cnikit/cnikit/datapath/metrics"
 	"github.com/cnikit/cnikit/overlay/agent"
 	"github.com/cnikit/cnikit/overlay/metrics"
+	wireguardmetrics "github.com/cnikit/cnikit/overlay/wireguard/metrics"
 )
 
 // allFeatures has the flags that switch every feature on.
@@ -34,7 +35,7 @@ func TestReference(t *testing.T) {
 	page := "# Reference of cnikit-agent\n\nThis page is generated from the code by\n`" + update +
 		"`.\n[operations.md](operations.md) is the manual.\n"
 	_, list, _ := execute(t.Context(), "help")
-	for _, command := range regexp.MustCompile(`(?m)^  (\w+) `).FindAllStringSubmatch(list, -1) {
+	for _, command := range regexp.MustCompile(`(?m)^  ([a-z][a-z-]+) `).FindAllStringSubmatch(list, -1) {
 		if name := command[1]; name != "help" {
 			page += commandSection(t, name)
 		}
@@ -46,6 +47,7 @@ func TestReference(t *testing.T) {
 	page += markdownTable("name | labels | meaning", metricRows(t))
 	page += "\n## Kinds of problems\n" + markdownTable("kind | meaning", slices.Concat(
 		sourceRows(t, sdk+"topology.go", `\t\w+ += "([a-z-]+)" +// (.*)`, "`$1` | $2"),
+		sourceRows(t, sdk+"wireguard/roster.go", `\t\w+ += "([a-z-]+)" +// (.*)`, "`$1` | with WireGuard: $2"),
 		sourceRows(t, sdk+"agent/internal/probe/probe.go", `a kind of problem: (.*)\.\nconst \w+ = "(\w+)"`, "`$2` | $1")))
 	events := sourceRows(t, sdk+"agent/kube/kube.go", `= "(PodNetwork\w+)" +// (\w+): (.*)`, "`$1` | $2 | $3")
 	page += "\n## Events\n\nWith `-events`, on the agent's Node.\n" + markdownTable("reason | type | meaning", events)
@@ -127,7 +129,7 @@ func metricRows(t *testing.T) (rows []string) {
 	description := regexp.MustCompile(`fqName: "(\w+)", help: "(.*?)", .*variableLabels: \{(.*)\}\}`)
 	for _, c := range []metrics.Collector{
 		metrics.NewEngine(nil), metrics.NewTopology(nil), extensionmetrics.NewCollector(nil),
-		datapathmetrics.NewCollector(nil),
+		datapathmetrics.NewCollector(nil), wireguardmetrics.NewCollector(nil),
 	} {
 		for _, text := range descriptions(c.Describe) {
 			m := description.FindStringSubmatch(text)

@@ -66,6 +66,27 @@ groups:
         annotations:
           summary: Pings to other nodes fail for {{ $value }} agents.
           description: A node is down, or a firewall drops the tunnel. Run cnikit-agent status for the nodes.
+      - alert: CnikitHandshakesMissing
+        expr: count by (job) (cnikit_wireguard_peers{state="no_handshake"} > 0)
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: WireGuard peers have never answered {{ $value }} agents.
+          description: A node is down, or a firewall drops the port of WireGuard. Run cnikit-agent status for the nodes.
+      - alert: CnikitKeyRotationPending
+        expr: cnikit_wireguard_rotation_pending == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: The agent at {{ $labels.instance }} still uses its old key.
+          description: Its source does not have the next key. Run cnikit-agent status there.
+      - alert: CnikitBackendChangeUnfinished
+        expr: count by (job) (cnikit_agent_tunnel_info{also_receive!=""})
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: Both VXLAN and WireGuard are in use for {{ $value }} agents.
+          description: Their nodes still accept packets in clear. Finish the steps of docs/encryption.md.
       - alert: CnikitHooksLost
         expr: cnikit_extension_attachments_broken > 0
         for: 5m

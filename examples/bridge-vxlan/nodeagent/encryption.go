@@ -1,0 +1,225 @@
+package nodeagent
+
+import (
+	"context"
+	"errors"
+	"flag"
+	"fmt"
+	"io"
+	"io/fs"
+	"path/filepath"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/overlay/agent"
+	"github.com/cnikit/cnikit/overlay/wireguard"
+)
+
+const (
+	defaultNetwork = "cnikit"
+
+	// sessionLife is the time after a handshake in which WireGuard accepts its keys.
+	sessionLife = 3 * time.Minute
+)
+
+func keyFlag(f *flag.FlagSet, path *string) {
+	f.StringVar(path, "wireguard-key-file", "", "`file` with the private key of this node, which the agent makes "+
+		"(default: "+wireguard.DefaultKeyFile+", or wireguard-NETWORK.key there for another -network)")
+}
+
+// keyFile gives each network a key of its own, because an agent that returns to VXLAN removes the file.
+func keyFile(given, network string) string {
+	switch {
+	case given != "":
+		return given
+	case network == defaultNetwork:
+		return wireguard.DefaultKeyFile
+	}
+	return filepath.Join(filepath.Dir(wireguard.DefaultKeyFile), "wireguard-"+filepath.Base(network)+".key")
+}
+
+// keyFlags select the key file for a command.
+type keyFlags struct{ network, file string }
+
+func (k *keyFlags) define(f *flag.FlagSet) {
+	f.StringVar(&k.network, "network", defaultNetwork, "`name` of the network")
+	keyFlag(f, &k.file)
+}
+
+func (k *keyFlags) path() (string, error) {
+	path := keyFile(k.file, k.network)
+	if !filepath.IsAbs(path) {
+		return "", &cni.FieldError{
+			Key: "-wireguard-key-file", Value: path, Reason: "is not an absolute path", Fix: "start it with a slash",
+		}
+	}
+	return path, nil
+}
+
+func publicKeyCommand() agent.Command {
+	var k keyFlags
+	return agent.Command{
+		Name:  "public-key",
+		About: "print the public key of this node for WireGuard",
+		Help: `
+Prints the public key that other nodes need, and makes the private key if this node does not
+have one. With -source file, put the output into the node's "data" as "` + wireguard.PublicKeyData + `".
+An agent with -advertise publishes it by itself.`,
+		Flags: k.define,
+		Run: func(_ context.Context, stdout io.Writer) error {
+			path, err := k.path()
+			if err != nil {
+				return err
+			}
+			keys, err := wireguard.MakeKey(path)
+			if err != nil {
+				return err
+			}
+			_, err = fmt.Fprintln(stdout, keys.Published())
+			return err
+		},
+	}
+}
+
+func rotateKeyCommand() agent.Command {
+	var k keyFlags
+	var limit time.Duration
+	return agent.Command{
+		Name:  "rotate-key",
+		About: "replace the key of this node for WireGuard",
+		Help: `
+Makes the next private key, prints its public key, and waits until the running agent uses it.
+The agent changes when its source has that key for this node, so the old key stays in use
+while the API server is away. With -source file, put the printed key into the file of every
+node. Repeating the command before the change prints the same key.`,
+		Flags: func(f *flag.FlagSet) {
+			k.define(f)
+			f.DurationVar(&limit, "wait", time.Minute, "fail if the agent has not changed within this `duration`; 0: do not wait")
+		},
+		Run: func(ctx context.Context, stdout io.Writer) error {
+			path, err := k.path()
+			if err != nil {
+				return err
+			}
+			if limit < 0 {
+				return &cni.FieldError{Key: "-wait", Value: limit.String(), Reason: "is negative", Fix: "use one such as 1m, or 0"}
+			}
+			return rotateKey(ctx, path, limit, stdout)
+		},
+	}
+}
+
+func rotateKey(ctx context.Context, path string, limit time.Duration, stdout io.Writer) error {
+	if _, err := wireguard.ReadKeys(path); errors.Is(err, fs.ErrNotExist) {
+		return fmt.Errorf("%s does not exist, so this node does not use WireGuard; "+
+			"if it does, give the agent's -network or -wireguard-key-file", path)
+	}
+	keys, err := wireguard.Rotate(path)
+	if err != nil {
+		return err
+	}
+	if _, err := fmt.Fprintln(stdout, keys.Next); err != nil || limit == 0 {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(ctx, limit)
+	defer cancel()
+	for again := time.Tick(50 * time.Millisecond); ; {
+		if now, err := wireguard.ReadKeys(path); err != nil || now.Current == keys.Next {
+			return err
+		}
+		select {
+		case <-again:
+		case <-ctx.Done():
+			return errors.New("the old key is still in use; the agent changes when it runs and its source has the new key, " +
+				"see \"cnikit-agent status\"")
+		}
+	}
+}
+
+// status returns the state of the WireGuard device, which is empty if the node does not use one.
+func (t *tunnel) status() (wireguard.Status, error) {
+	if !t.uses(byWireGuard) {
+		return wireguard.Status{}, nil
+	}
+	return t.both.wireguard.Status()
+}
+
+// details returns the part of the status file. It has only public keys.
+func (t *tunnel) details() any {
+	d := struct {
+		Backend     string `json:"backend"`
+		AlsoReceive string `json:"alsoReceive,omitempty"`
+		PublicKey   string `json:"publicKey,omitempty"`
+		NextKey     string `json:"nextPublicKey,omitempty"`
+	}{Backend: t.backend, AlsoReceive: t.alsoReceive}
+	if t.uses(byWireGuard) {
+		keys, _ := wireguard.ReadKeys(t.encrypted.KeyFile) // the target of the device reports the error
+		d.PublicKey, d.NextKey = keys.Current, keys.Next
+	}
+	return d
+}
+
+// tables returns the tables of the command status. After an error the one of the peers is empty; the target of the
+// device has the cause.
+func (t *tunnel) tables(self string) []agent.Table {
+	if !t.uses(byWireGuard) {
+		return nil
+	}
+	s, _ := t.status()
+	own := agent.Table{
+		Name: "tunnel", Columns: []string{"NODE", "SENDS", "ALSO RECEIVES", "PUBLIC KEY", "NEXT KEY"},
+		Rows: [][]string{{self, t.backend, t.alsoReceive, s.Keys.Current, s.Keys.Next}},
+	}
+	peers := agent.Table{
+		Name: "wireguard", Columns: []string{"PEER", "PUBLIC KEY", "ENDPOINT", "LAST HANDSHAKE", "RECEIVED", "SENT"},
+	}
+	for _, p := range s.Peers {
+		var endpoint, age string
+		if p.Endpoint.IsValid() {
+			endpoint = p.Endpoint.String()
+		}
+		if !p.Handshake.IsZero() {
+			age = time.Since(p.Handshake).Round(time.Second).String()
+		}
+		peers.Rows = append(peers.Rows, []string{
+			p.Node, p.PublicKey, endpoint, age, strconv.FormatInt(p.Received, 10), strconv.FormatInt(p.Sent, 10),
+		})
+	}
+	return []agent.Table{own, peers}
+}
+
+// checkHandshakes returns the reasons why a node that only receives WireGuard cannot send with it yet. Such a node
+// keeps a session with each peer. The pings of check cover a node that sends.
+func (t *tunnel) checkHandshakes(context.Context, agent.Config) error {
+	if t.alsoReceive != byWireGuard {
+		return nil
+	}
+	s, err := t.status()
+	if err != nil {
+		return fmt.Errorf("-also-receive=wireguard: %w", err)
+	}
+	var keyless, silent []string
+	for _, p := range s.Peers {
+		switch {
+		case p.PublicKey == "":
+			keyless = append(keyless, p.Node)
+		case time.Since(p.Handshake) > sessionLife:
+			silent = append(silent, p.Node)
+		}
+	}
+	fault := func(nodes []string, symptom, way string) error {
+		if len(nodes) == 0 {
+			return nil
+		}
+		const named = 3
+		return fmt.Errorf("-also-receive=wireguard: %d of %d nodes %s, such as %s; before -backend=wireguard, %s",
+			len(nodes), len(s.Peers), symptom, strings.Join(nodes[:min(len(nodes), named)], ", "), way)
+	}
+	return errors.Join(
+		fault(keyless, "lack a usable key", "finish the roll-out of this flag, and run check there"),
+		fault(silent, "do not answer a handshake",
+			fmt.Sprintf("let firewalls pass UDP port %d between the nodes, and see whether they are up", t.encrypted.Port)),
+	)
+}

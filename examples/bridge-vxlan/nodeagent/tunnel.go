@@ -1,0 +1,256 @@
+package nodeagent
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"flag"
+	"fmt"
+	"net/netip"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/overlay/agent"
+	"github.com/cnikit/cnikit/overlay/vxlan"
+	"github.com/cnikit/cnikit/overlay/wireguard"
+)
+
+// The values of -backend and -also-receive.
+const (
+	byVXLAN     = "vxlan"
+	byWireGuard = "wireguard"
+)
+
+// linger keeps a former tunnel open for agents that see the last advertisement late: they repeat a
+// failed request to the API server within a minute.
+const linger = 2 * time.Minute
+
+// A tunnel makes the backend from its flags. The flags of an unused backend are accepted, so that only -backend and
+// -also-receive change during a roll-out.
+type tunnel struct {
+	backend, alsoReceive string
+	minimumMTU           bool
+	plain                vxlan.Config
+	encrypted            wireguard.Config
+
+	flags        *flag.FlagSet
+	uninstalling bool
+	both         changeover // has the unused backend too, for its removal
+}
+
+func newTunnel() *tunnel {
+	return &tunnel{
+		backend:   byVXLAN,
+		plain:     vxlan.Config{VNI: 5000, Port: 4789, Linger: linger},
+		encrypted: wireguard.Config{Device: wireguard.DefaultDevice, Port: wireguard.DefaultPort},
+	}
+}
+
+func (t *tunnel) feature() agent.Feature {
+	return agent.Feature{
+		Name: "tunnel", Title: "Tunnel",
+		Flags: func(f *flag.FlagSet) {
+			t.flags = f
+			f.StringVar(&t.backend, "backend", t.backend, "`kind` of tunnel to other nodes: vxlan, or wireguard, which encrypts")
+			f.StringVar(&t.alsoReceive, "also-receive", "",
+				"also accept the packets of the other `kind` of tunnel, while a running cluster changes its -backend")
+			f.BoolVar(&t.minimumMTU, "minimum-mtu", false, "give pods the smallest MTU that any node advertises")
+		},
+		UninstallFlags: func(*flag.FlagSet) { t.uninstalling = true },
+		Configure:      t.configure,
+		Start:          t.start,
+		Check:          t.checkHandshakes,
+	}
+}
+
+// vxlanFlags returns a feature that only gives these flags a heading.
+func (t *tunnel) vxlanFlags() agent.Feature {
+	device := func(f *flag.FlagSet) {
+		f.StringVar(&t.plain.Device, "device", "", "`name` of the VXLAN device (default: cnikit.VNI)")
+		f.Var((*number)(&t.plain.VNI), "vni", "VXLAN network identifier, a `number`")
+	}
+	return agent.Feature{Title: "VXLAN", UninstallFlags: device, Flags: func(f *flag.FlagSet) {
+		device(f)
+		f.Var((*number)(&t.plain.Port), "port",
+			"`number` of the tunnel's UDP port; to change it, see -advertise and -tunnel-grace")
+	}}
+}
+
+// wireguardFlags is like vxlanFlags.
+func (t *tunnel) wireguardFlags() agent.Feature {
+	c := &t.encrypted
+	device := func(f *flag.FlagSet) {
+		f.StringVar(&c.Device, "wireguard-device", c.Device, "`name` of the WireGuard device")
+		keyFlag(f, &c.KeyFile)
+	}
+	return agent.Feature{Title: "WireGuard", UninstallFlags: device, Flags: func(f *flag.FlagSet) {
+		device(f)
+		f.Var((*number)(&c.Port), "wireguard-port", "`number` of the UDP port on which this node receives")
+		f.Var((*prefixes)(&c.PodRanges), "wireguard-pod-ranges", "`prefixes` that contain all Pod CIDRs and nothing else, "+
+			"separated by commas; packets to them are dropped while their node is not known, and do not leave in clear")
+		f.DurationVar(&c.Keepalive, "wireguard-keepalive", 0, "`duration` between packets to idle nodes, in whole "+
+			"seconds; 0s: 25s behind NAT and with -also-receive=wireguard, otherwise none")
+		f.StringVar(&c.Userspace, "wireguard-userspace", "",
+			"`path` of wireguard-go, for a kernel without WireGuard (default: the kernel's device)")
+	}}
+}
+
+// uses reports whether the node receives with a backend.
+func (t *tunnel) uses(backend string) bool { return t.backend == backend || t.alsoReceive == backend }
+
+func (t *tunnel) configure(a *agent.Config) (err error) {
+	if err := t.validateKinds(); err != nil {
+		return err
+	}
+	v, w := t.plain, t.encrypted
+	v.Network, v.MTU, v.MinimumMTU = a.Network, a.MTU, t.minimumMTU
+	v.Masqueraded = !a.Filter.SkipMasquerade && len(a.Filter.KeepSource) == 0
+	w.Network, w.KeyFile = a.Network, keyFile(w.KeyFile, a.Network)
+	if t.uses(byWireGuard) {
+		w.MTU, w.MinimumMTU = a.MTU, t.minimumMTU
+	}
+	if w.ReceiveOnly = t.backend != byWireGuard; w.ReceiveOnly {
+		w.PodRanges = nil
+	}
+	t.encrypted.KeyFile, t.both.encrypts = w.KeyFile, !w.ReceiveOnly
+	if err := cmp.Or(validateVXLAN(v), validateWireGuard(w)); err != nil {
+		return err
+	}
+	if t.both.vxlan, err = vxlan.New(v); err != nil {
+		return err
+	}
+	if t.both.wireguard, err = wireguard.New(w); err != nil {
+		return err
+	}
+	a.Filter.Linger, a.Backend = linger, t.both.sender()
+	if t.alsoReceive == "" && !t.uninstalling {
+		return nil
+	}
+	device := t.both.vxlan.Describe().Device
+	a.Backend, a.Filter.Inside = &t.both, append(a.Filter.Inside, device, w.Device)
+	if !t.uninstalling {
+		return t.validatePair(device)
+	}
+	return nil
+}
+
+func (t *tunnel) validateKinds() error {
+	refuse := func(flag, value, reason, fix string) error {
+		return &cni.FieldError{Key: flag, Value: value, Reason: reason, Fix: fix}
+	}
+	switch direct := t.flags.Lookup("direct"); {
+	case t.backend != byVXLAN && t.backend != byWireGuard:
+		return refuse("-backend", t.backend, "is not known", "use vxlan or wireguard")
+	case t.alsoReceive != "" && t.alsoReceive != byVXLAN && t.alsoReceive != byWireGuard:
+		return refuse("-also-receive", t.alsoReceive, "is not known", "use vxlan or wireguard")
+	case t.alsoReceive == t.backend:
+		return refuse("-also-receive", t.alsoReceive, "is the -backend already", "name the other one, or leave it out")
+	case t.backend == byWireGuard && direct != nil && direct.Value.String() != "never":
+		return refuse("-direct", direct.Value.String(), "would bypass the encryption of -backend=wireguard", "leave it out")
+	}
+	return nil
+}
+
+// validatePair refuses values that only one of two running backends can have.
+func (t *tunnel) validatePair(vxlanDevice string) error {
+	switch w := t.encrypted; {
+	case w.Port == t.plain.Port:
+		return fmt.Errorf("-wireguard-port=%d: is also the -port of VXLAN; use two ports with -also-receive", w.Port)
+	case w.Device == vxlanDevice:
+		return fmt.Errorf("-wireguard-device=%s: is also the -device of VXLAN; use two names with -also-receive", w.Device)
+	}
+	return nil
+}
+
+// validateVXLAN returns the first error of the configuration under the name of its flag. It refuses 0, with which
+// the backend would use its default.
+func validateVXLAN(c vxlan.Config) error {
+	given := map[string]any{"vni": c.VNI, "port": c.Port}
+	c.VNI, c.Port = cmp.Or(c.VNI, -1), cmp.Or(c.Port, -1)
+	var field *vxlan.FieldError
+	if !errors.As(c.Validate(), &field) {
+		return nil
+	}
+	return fmt.Errorf("-%s=%v: %s; %s", field.Key, cmp.Or(given[field.Key], field.Value), field.Reason, field.Fix)
+}
+
+// validateWireGuard is like validateVXLAN.
+func validateWireGuard(c wireguard.Config) error {
+	given := map[string]any{"port": c.Port}
+	c.Port = cmp.Or(c.Port, -1)
+	var field *wireguard.FieldError
+	if !errors.As(c.Validate(), &field) {
+		return nil
+	}
+	names := map[string]string{
+		"mtu": "mtu", "network": "network", "keyFile": "wireguard-key-file", "podRanges": "wireguard-pod-ranges",
+	}
+	return fmt.Errorf("-%s=%v: %s; %s", cmp.Or(names[field.Key], "wireguard-"+field.Key),
+		cmp.Or(given[field.Key], field.Value), field.Reason, field.Fix)
+}
+
+func (t *tunnel) start(n *agent.Node) (h agent.Hooks, _ error) {
+	switch w := t.both.wireguard; {
+	case !t.uses(byWireGuard):
+		h = former{backend: w, present: w.Present}.hooks(n, false)
+	case !t.uses(byVXLAN):
+		present := func(context.Context) (bool, error) { return hasVXLAN(n.Config().Network) }
+		replaced, _ := w.Present(context.TODO()) // on a doubt the removal waits
+		h = former{backend: t.both.vxlan, present: present}.hooks(n, replaced)
+	}
+	h.Details = t.details
+	h.Tables = func() []agent.Table { return t.tables(n.Config().Node) }
+	h.Metrics = []agent.Metric{{
+		Name: "cnikit_agent_tunnel_info", Help: "Always 1; the labels have the flags -backend and -also-receive.",
+		Labels: []string{"backend", "also_receive"},
+		Read:   func(add func(float64, ...string)) { add(1, t.backend, t.alsoReceive) },
+	}}
+	return h, nil
+}
+
+// number is the value of a flag: a decimal integer. Package flag would read 0100 as 64.
+type number int
+
+var _ flag.Value = (*number)(nil)
+
+// Set implements [flag.Value].
+func (n *number) Set(s string) error {
+	v, err := strconv.Atoi(s)
+	if err != nil && strings.HasPrefix(strings.ToLower(s), "0x") {
+		var hex int64
+		hex, err = strconv.ParseInt(s, 0, strconv.IntSize)
+		v = int(hex)
+	}
+	if err != nil {
+		return errors.New("it is not a whole number")
+	}
+	*n = number(v)
+	return nil
+}
+
+// String implements [flag.Value].
+func (n *number) String() string { return strconv.Itoa(int(*n)) }
+
+// prefixes is the value of a flag: prefixes with commas between them. A repeated flag adds to them.
+type prefixes []netip.Prefix
+
+var _ flag.Value = (*prefixes)(nil)
+
+// Set implements [flag.Value].
+func (p *prefixes) Set(list string) error {
+	for part := range strings.SplitSeq(list, ",") {
+		prefix, err := netip.ParsePrefix(strings.TrimSpace(part))
+		if err != nil {
+			return fmt.Errorf("%q is not a prefix; write an address and a length, such as 10.244.0.0/16", part)
+		}
+		*p = append(*p, prefix)
+	}
+	return nil
+}
+
+// String implements [flag.Value].
+func (p *prefixes) String() string {
+	return strings.ReplaceAll(strings.Trim(fmt.Sprint([]netip.Prefix(*p)), "[]"), " ", ",")
+}
