@@ -109,6 +109,8 @@ spec:
               mountPath: /run/cnikit
             - name: leases
               mountPath: /var/lib/cni/networks
+            - name: keys
+              mountPath: /var/lib/cnikit
             - name: filesystems
               mountPath: /host/sys/fs
               readOnly: true # it does not apply to the bpffs below
@@ -145,6 +147,10 @@ spec:
         - name: leases # of the IPAM plugin; the agent warns if no address is free, and stores the topology here
           hostPath:
             path: /var/lib/cni/networks
+            type: DirectoryOrCreate
+        - name: keys # the private key for -backend=wireguard
+          hostPath:
+            path: /var/lib/cnikit
             type: DirectoryOrCreate
         - name: filesystems # to remove the programs of the component extensions; not every kernel has /sys/fs/bpf
           hostPath:

@@ -134,6 +134,20 @@ func TestValues(t *testing.T) {
 		require.Contains(s, pod.Containers[0].Args, "-bandwidth")
 		require.NotContains(s, s.read("cnikit.yaml"), "-bandwidth")
 	})
+	s.run("WireGuard", func(s tools) {
+		for values, flags := range map[string][]string{
+			"backend=wireguard":                   {"-backend=wireguard"},
+			"alsoReceive=wireguard":               {"-also-receive=wireguard"},
+			"backend=wireguard,alsoReceive=vxlan": {"-backend=wireguard", "-also-receive=vxlan"},
+		} {
+			all := s.template("--set=directories.keys=/keys," + values)
+			ds := s.daemonSet(all, "cnikit")
+			require.Subset(s, ds.Spec.Template.Spec.Containers[0].Args, append(flags, "-advertise"))
+			require.Equal(s, "/keys", hostPaths(ds)["keys"])
+			require.Contains(s, all, "ClusterRole/cnikit-advertise")
+			require.Contains(s, all, "ValidatingAdmissionPolicy/cnikit-advertise")
+		}
+	})
 	s.run("uninstall", func(s tools) {
 		all := s.template(append(flags, everyComponent, "--set=networkPolicy=true,uninstall=true")...)
 		ds := s.daemonSet(all, "cnikit-uninstall")
@@ -178,6 +192,9 @@ func TestBadValues(t *testing.T) {
 		},
 		"podMonitor.enabled=true":                {"also set monitoring=true"},
 		"policyPublish=true,networkPolicy=false": {"also set networkPolicy=true"},
+		"backend=ipsec":                          {"/backend"},
+		"alsoReceive=vxlan":                      {"is the backend already"},
+		"extraArgs={-backend=wireguard}":         {"set the value backend"},
 		"bandwidth=10M":                          {"/bandwidth"},
 		"extraArgs={-bandwidth}":                 {"set the value bandwidth"},
 		"extraArgs={--plugin=ptp}":               {`"--plugin=ptp"`, "set the value plugin"},

@@ -19,11 +19,20 @@ directories:
   plugins: "" # bin_dir of containerd, plugin_dirs of CRI-O
   namespaces: "" # has the network namespaces of pods
   containerd: "" # has containerd.sock; for gcContainerd
+  keys: "" # keeps the node's private key for WireGuard; it must survive a reboot
 
 # The address of the API server that nodes use. Set it only if the cluster does not have kube-proxy.
 apiServer:
   host: ""
   port: 6443
+
+# The tunnel between nodes: vxlan, or wireguard, which encrypts. Agents that use WireGuard publish their public keys, so
+# they get the flag and the right of advertise.
+backend: vxlan
+# The other backend, while a running cluster changes; see docs/encryption.md for the three steps.
+alsoReceive: ""
+# Allows an upgrade that skips one of these steps. Changed and unchanged nodes then do not reach each other.
+interruptTraffic: false
 
 # bridge joins the pods of a node in a bridge, ptp routes to each pod. Change it only on nodes without pods.
 plugin: bridge
@@ -42,6 +51,8 @@ conflistTemplate: ""
 # "cnikit-agent help run" lists them. The chart refuses a flag that has its own value here.
 extraArgs: []
 extraEnv: [] # of the agent, such as [{name: GOMEMLIMIT, value: 200MiB}]
+extraVolumes: [] # of the agent's pod, for files that flags name
+extraVolumeMounts: [] # of the agent
 
 # Agents enforce NetworkPolicies, and for that read all Pods, Namespaces and NetworkPolicies.
 networkPolicy: true

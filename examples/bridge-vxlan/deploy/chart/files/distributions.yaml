@@ -4,6 +4,7 @@ default: # containerd and CRI-O from their makers
   plugins: /opt/cni/bin
   namespaces: /run/netns
   containerd: /run/containerd
+  keys: /var/lib/cnikit
 kubeadm: {}
 kind: {}
 k3s: # with --flannel-backend=none, which leaves the directories of containerd at their defaults

@@ -48,6 +48,11 @@ terminationGracePeriodSeconds: 5 # the program ends at once
 {{- end }}
 {{- end }}
 
+{{/* Not empty if agents write the annotations of their Node. */}}
+{{- define "cnikit.advertises" -}}
+{{- if or .Values.advertise (has "wireguard" (list .Values.backend .Values.alsoReceive)) }}true{{ end -}}
+{{- end }}
+
 {{/* The directories of the nodes, as YAML. */}}
 {{- define "cnikit.directories" -}}
 {{- $all := .Files.Get "files/distributions.yaml" | fromYaml }}
@@ -72,6 +77,10 @@ terminationGracePeriodSeconds: 5 # the program ends at once
 - name: leases # of the IPAM plugin; the agent warns if no address is free, and stores the topology here
   hostPath:
     path: /var/lib/cni/networks
+    type: DirectoryOrCreate
+- name: keys # the private key for -backend=wireguard
+  hostPath:
+    path: {{ toYaml $directories.keys }}
     type: DirectoryOrCreate
 - name: filesystems # to remove the programs of the component extensions; not every kernel has /sys/fs/bpf
   hostPath:

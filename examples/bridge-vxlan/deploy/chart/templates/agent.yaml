@@ -77,7 +77,13 @@ spec:
             {{- if .Values.bandwidth }}
             - -bandwidth
             {{- end }}
-            {{- if .Values.advertise }}
+            {{- if ne .Values.backend "vxlan" }}
+            - -backend={{ .Values.backend }}
+            {{- end }}
+            {{- with .Values.alsoReceive }}
+            - -also-receive={{ . }}
+            {{- end }}
+            {{- if include "cnikit.advertises" . }}
             - -advertise
             {{- end }}
             {{- with .Values.flannel }}
@@ -185,6 +191,8 @@ spec:
               mountPath: /run/cnikit
             - name: leases
               mountPath: /var/lib/cni/networks
+            - name: keys
+              mountPath: /var/lib/cnikit
             - name: sysctls
               mountPath: /host/proc/sys/net
             - name: filesystems
@@ -206,6 +214,7 @@ spec:
             {{- if .Values.gcContainerd }}
             - {name: runtime, mountPath: /run/containerd, readOnly: true}
             {{- end }}
+            {{- with .Values.extraVolumeMounts }}{{ toYaml . | nindent 12 }}{{ end }}
       volumes:
         {{- include "cnikit.volumes" . | nindent 8 }}
         - name: sysctls # to enable forwarding
@@ -230,4 +239,5 @@ spec:
         - name: runtime # the directory, because a restart of containerd replaces the socket
           hostPath: {path: {{ quote $directories.containerd }}, type: Directory}
         {{- end }}
+        {{- with .Values.extraVolumes }}{{ toYaml . | nindent 8 }}{{ end }}
 {{- end }}

@@ -5,13 +5,30 @@
 {{- if and .Values.policyPublish (not .Values.networkPolicy) }}
 {{- fail "policyPublish: true needs agents that enforce policies; also set networkPolicy=true" }}
 {{- end }}
+{{- if eq .Values.backend (.Values.alsoReceive | default "") }}
+{{- fail (printf "alsoReceive: %s is the backend already; name the other one, or set alsoReceive=" .Values.backend) }}
+{{- end }}
+
+{{- /* During a roll-out, the old and the new agents must each receive the packets of the others. */}}
+{{- if and .Release.IsUpgrade (not .Values.interruptTraffic) (not .Values.uninstall) }}
+{{- with lookup "apps/v1" "DaemonSet" .Release.Namespace "cnikit" }}
+{{- $args := (first .spec.template.spec.containers).args | default list }}
+{{- $old := has "-backend=wireguard" $args | ternary "wireguard" "vxlan" }}
+{{- $new := $.Values.backend }}
+{{- if and (ne $old $new) (not (and (has (print "-also-receive=" $new) $args) $.Values.alsoReceive)) }}
+{{- $steps := printf "alsoReceive=%s, then backend=%s,alsoReceive=%s, then alsoReceive=" $new $new $old }}
+{{- $way := printf "roll out %s (see docs/encryption.md), or set interruptTraffic=true" $steps }}
+{{- fail (printf "backend: nodes with %s would not reach the nodes that still have %s; %s" $new $old $way) }}
+{{- end }}
+{{- end }}
+{{- end }}
 
 {{- /* These flags also need a right, a volume, a probe or the container install. */}}
 {{- $values := dict
   "advertise" "advertise" "events" "events" "node-condition" "nodeCondition" "network-policy" "networkPolicy"
   "network-policy-publish" "policyPublish" "plugin" "plugin" "bandwidth" "bandwidth" "http" "httpPort or monitoring"
   "bin-dir" "directories.plugins" "conf-dir" "directories.conflists" "conflist-template" "conflistTemplate"
-  "flannel" "flannel" }}
+  "backend" "backend" "also-receive" "alsoReceive" "flannel" "flannel" }}
 {{- range $arg := .Values.extraArgs }}
 {{- with get $values (splitList "=" $arg | first | trimAll "-") }}
 {{- fail (printf "extraArgs: %q needs more than the flag; remove it, and set the value %s" $arg .) }}

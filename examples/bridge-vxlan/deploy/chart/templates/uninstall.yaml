@@ -8,7 +8,7 @@
 {{- $args = append $args (print "-flannel=" .) }}
 {{- end }}
 {{- range .Values.extraArgs }}
-{{- if regexMatch "^--?(bridge|cache-file|conflist|data-dir|device|network|socket|status-file|vni)=" . }}
+{{- if regexMatch "^--?(bridge|cache-file|conflist|data-dir|device|network|socket|status-file|vni|wireguard-device|wireguard-key-file)=" . }}
 {{- $args = append $args . }}
 {{- end }}
 {{- end }}
@@ -65,6 +65,8 @@ spec:
               mountPath: /run/cnikit
             - name: leases
               mountPath: /var/lib/cni/networks
+            - name: keys
+              mountPath: /var/lib/cnikit
             - name: filesystems
               mountPath: /host/sys/fs
               readOnly: true # it does not apply to the bpffs below

@@ -1,3 +1,3 @@
-{{- if and .Values.advertise .Values.admissionPolicies (not .Values.uninstall) }}
+{{- if and (include "cnikit.advertises" .) .Values.admissionPolicies (not .Values.uninstall) }}
 {{ include "cnikit.nodePolicy" "cnikit-advertise" }}
 {{- end }}

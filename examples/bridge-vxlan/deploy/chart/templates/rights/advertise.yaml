@@ -1,3 +1,3 @@
-{{- if and .Values.advertise (not .Values.uninstall) }}
+{{- if and (include "cnikit.advertises" .) (not .Values.uninstall) }}
 {{ include "cnikit.right" (list . "cnikit-advertise" "patch" "nodes/status") }}
 {{- end }}
