@@ -73,6 +73,9 @@ func (l *lab) saveLogs() string {
 	}
 	// os.CopyFS would fail at a socket. The agents still run, so a file may vanish.
 	_ = fs.WalkDir(os.DirFS(l.dir()), ".", func(name string, entry fs.DirEntry, err error) error {
+		if filepath.Ext(name) == ".key" { // the copies are readable for all users
+			return nil
+		}
 		if err == nil && entry.IsDir() {
 			_ = os.MkdirAll(filepath.Join(saved, name), 0o755)
 		} else if content, err := os.ReadFile(filepath.Join(l.dir(), name)); err == nil {
@@ -86,8 +89,8 @@ func (l *lab) saveLogs() string {
 const explore = `
 Look around on a node:
   ip netns exec %[1]s ip -d link show %[2]s
-  ip netns exec %[1]s ip route show proto 155
-  ip netns exec %[1]s bridge fdb show dev %[2]s
+  ip netns exec %[1]s ip route show proto %[9]d
+  ip netns exec %[1]s %[10]s
 Ask its agent, also with plan or check (it runs without a resync, so only check finds a new firewall):
   ip netns exec %[1]s %[6]s/cnikit-agent status -status-file %[5]s/status.json
   ip netns exec %[1]s %[6]s/cnikit-agent gc -check -bin-dir %[6]s -status-file %[5]s/status.json
@@ -114,7 +117,9 @@ func (l *lab) leaveUp() int {
 	}
 	n, far := l.nodes[0], l.nodes[1].pods[0].addrs[0]
 	l.title("kept", "every step passed; the cluster stays up")
-	l.say(explore, n.ns.Name(), device, n.pods[0].ns.Name(), far, n.path(), l.bin, network, l.downCommand())
+	t := l.tunnel()
+	l.say(explore, n.ns.Name(), t.device, n.pods[0].ns.Name(), far, n.path(), l.bin, network, l.downCommand(),
+		t.protocol, t.peers)
 	return exitOK
 }
 

@@ -64,6 +64,32 @@ func TestLab(t *testing.T) {
 	t.Run("kept and taken down", func(t *testing.T) { testKept(t, bin) })
 }
 
+// TestLabWithWireGuard runs the lab on a kernel with the device, as in make soak-middle-agent. Another kernel gets the
+// reason.
+func TestLabWithWireGuard(t *testing.T) {
+	cnitest.NeedRoot(t)
+	cnitest.Need(t, "veth", "bridge", "vxlan")
+	cnitest.Tool(t, "ip")
+	r := newRun(t, buildAll(t), "wg", "-backend", "wireguard", "-nodes", "2", "-pods", "1")
+	code := r.run(t, func(_ context.Context, step string, l *lab) error {
+		if step == "leave" {
+			requireNoFragments(t, l)
+		}
+		return nil
+	})
+	t.Log(r.output())
+	if kernelHasWireGuard(t.Context()) != nil {
+		require.Equal(t, exitCannotRun, code)
+		require.Regexp(t, `cannot create a WireGuard device .*modprobe wireguard, or use -backend vxlan`, r.output())
+		return
+	}
+	require.Equal(t, exitOK, code)
+	for _, want := range []string{"1440 bytes", "ip link del cnikit.wg", "node3 is ready", "done: every step"} {
+		require.Contains(t, r.output(), want)
+	}
+	r.requireNothingLeft(t)
+}
+
 // testSabotage breaks one thing outside of the lab's control. The step that shows it must fail, print its
 // observation, and leave nothing.
 func testSabotage(t *testing.T, bin string) {
@@ -102,7 +128,7 @@ func loseForwardingEntry(ctx context.Context, l *lab) error {
 		return err
 	}
 	mac := overlay.TunnelMAC(other.UID).String()
-	return n.operate(ctx, "bridge", "fdb", "del", mac, "dev", device, "dst", other.Addresses[0])
+	return n.operate(ctx, "bridge", "fdb", "del", mac, "dev", vxlanDevice, "dst", other.Addresses[0])
 }
 
 func lowerMTU(ctx context.Context, l *lab) error {

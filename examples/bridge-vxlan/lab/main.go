@@ -52,7 +52,7 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer, before ho
 		return exitOK
 	}
 	if err == nil {
-		err = opts.requirements()
+		err = opts.requirements(ctx)
 	}
 	if err != nil {
 		fmt.Fprintln(stderr, "cnikit-lab:", err)
@@ -94,6 +94,7 @@ type options struct {
 	name      string
 	nodeCount int
 	podCount  int
+	backend   string
 	bin       string
 	keep      bool
 	down      bool
@@ -126,6 +127,7 @@ func parseOptions(args []string, stderr io.Writer) (options, error) {
 	o.nodeCount, o.podCount = 3, 2
 	f.Var((*decimal)(&o.nodeCount), "nodes", fmt.Sprintf("`number` of nodes, 2 to %d", maxNodes))
 	f.Var((*decimal)(&o.podCount), "pods", fmt.Sprintf("`number` of pods on each node, 1 to %d", maxPods))
+	f.StringVar(&o.backend, "backend", "vxlan", "`kind` of tunnel between the nodes: vxlan or wireguard")
 	f.StringVar(&o.bin, "bin", "", "`directory` with the executables (default: the directory of this program)")
 	f.BoolVar(&o.keep, "keep", false, "leave the cluster up and print how to look around and how to take it down")
 	f.BoolVar(&o.down, "down", false,
@@ -148,6 +150,8 @@ func (o *options) complete() error {
 		return fmt.Errorf("-nodes %d: use 2 to %d", o.nodeCount, maxNodes)
 	case o.podCount < 1 || o.podCount > maxPods:
 		return fmt.Errorf("-pods %d: use 1 to %d", o.podCount, maxPods)
+	case o.backend != "vxlan" && o.backend != "wireguard":
+		return fmt.Errorf("-backend %q: use vxlan or wireguard", o.backend)
 	case o.keep && o.down:
 		return errors.New("-keep and -down: use one of them")
 	}
@@ -165,7 +169,7 @@ func (o *options) complete() error {
 
 // requirements returns nil if the lab can run, else an error that lists the missing things in one
 // line.
-func (o options) requirements() error {
+func (o options) requirements(ctx context.Context) error {
 	if runtime.GOOS != "linux" {
 		return fmt.Errorf("needs Linux, this is %s", runtime.GOOS)
 	}
@@ -187,6 +191,9 @@ func (o options) requirements() error {
 	}
 	if err := cnitest.Supports("veth", "bridge", "vxlan"); err != nil {
 		return fmt.Errorf("needs a feature that this kernel lacks: %w", err)
+	}
+	if o.encrypts() {
+		return kernelHasWireGuard(ctx)
 	}
 	return nil
 }

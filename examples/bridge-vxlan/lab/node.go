@@ -20,11 +20,10 @@ import (
 )
 
 const (
-	underlayMTU   = 1500
-	vxlanOverhead = 50 // bytes: the headers of Ethernet (14), VXLAN (8), UDP (8) and IPv4 (20)
+	underlayMTU = 1500
 
-	network = "cnikit"
-	device  = "cnikit.5000"
+	network     = "cnikit"
+	vxlanDevice = "cnikit.5000"
 )
 
 // node is a member of the cluster: a network namespace, and a directory in place of /etc and /var.
@@ -66,6 +65,11 @@ func (l *lab) addNode(ctx context.Context) (_ *node, err error) {
 	if err := l.underlay.Join(ctx, n.ns, "eth0", netip.PrefixFrom(addr, 24)); err != nil {
 		return nil, err
 	}
+	if l.encrypts() {
+		if err := n.makeKey(ctx); err != nil {
+			return nil, err
+		}
+	}
 	n.before, err = n.state()
 	return n, err
 }
@@ -91,7 +95,7 @@ func (n *node) state() (cnitest.State, error) { return n.ns.State(n.path("conf")
 func (n *node) overlayState() (cnitest.State, error) {
 	state, err := n.state()
 	return slices.DeleteFunc(state, func(line string) bool {
-		return !strings.Contains(line, device) && !strings.Contains(line, ".conflist")
+		return !strings.Contains(line, n.opts.tunnel().device) && !strings.Contains(line, ".conflist")
 	}), err
 }
 
@@ -119,8 +123,8 @@ func (n *node) operate(ctx context.Context, command ...string) error {
 }
 
 func (n *node) agentCommand(ctx context.Context, args ...string) *cnitest.Cmd {
-	args = append(args, "-network", network, "-device", device, "-conf-dir", n.path("conf"),
-		"-status-file", n.path("status.json"), "-data-dir", n.path("data"))
+	args = append(args, "-network", network, "-device", vxlanDevice, "-conf-dir", n.path("conf"),
+		"-status-file", n.path("status.json"), "-data-dir", n.path("data"), "-wireguard-key-file", n.keyFile())
 	cmd := n.ns.Command(ctx, filepath.Join(n.opts.bin, "cnikit-agent"), args...)
 	cmd.Stdout, cmd.Stderr = n.log, n.log
 	detach(cmd.Cmd)
@@ -132,6 +136,7 @@ func startAgents(ctx context.Context, nodes ...*node) error {
 	for _, n := range nodes {
 		args := []string{
 			"run", "-node", n.Name, "-topology", n.opts.topologyFile(), "-result-cache", n.path("cache"),
+			"-backend", n.opts.backend,
 			"-resync", "-1s", // only events start a repair
 		}
 		cmd := n.agentCommand(context.WithoutCancel(ctx), slices.Concat(args, n.flags)...)

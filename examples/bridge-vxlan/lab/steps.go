@@ -10,7 +10,6 @@ import (
 	"time"
 
 	"github.com/cnikit/cnikit/cni/cnitest"
-	"github.com/cnikit/cnikit/overlay"
 )
 
 // step is an action of the lab. It fails if the network does not work as it shows.
@@ -110,7 +109,8 @@ func (l *lab) pingPairs(ctx context.Context) error {
 }
 
 func (l *lab) measureMTU(ctx context.Context) error {
-	const want = underlayMTU - vxlanOverhead
+	overhead := l.tunnel().overhead
+	want := underlayMTU - overhead
 	from, to := l.nodes[0].pods[0], l.nodes[1].pods[0]
 	for _, addr := range to.addrs {
 		size, err := from.ns.LargestPacket(ctx, addr, want)
@@ -121,7 +121,7 @@ func (l *lab) measureMTU(ctx context.Context) error {
 			return fmt.Errorf("the largest packet from %s to %s has %d bytes, want %d", from.name, addr, size, want)
 		}
 	}
-	l.say("%d bytes in both families: %d of the underlay less %d for the tunnel", want, underlayMTU, vxlanOverhead)
+	l.say("%d bytes in both families: %d of the underlay less %d for the tunnel", want, underlayMTU, overhead)
 	return nil
 }
 
@@ -130,8 +130,8 @@ func (l *lab) repairDrift(ctx context.Context) error {
 	rows := []string{"COMMAND\tREPAIRED AFTER"}
 	for _, command := range []string{
 		"ip route del " + other.PodCIDRs[0],
-		fmt.Sprintf("bridge fdb del %s dev %s dst %s", overlay.TunnelMAC(other.UID), device, other.Addresses[0]),
-		"ip link del " + device,
+		l.cutOff(other),
+		"ip link del " + l.tunnel().device,
 		"rm " + n.path("conf", "10-"+network+".conflist"),
 	} {
 		before, err := n.overlayState()
@@ -146,7 +146,10 @@ func (l *lab) repairDrift(ctx context.Context) error {
 			return fmt.Errorf("repair %q: %w", command, err)
 		}
 		rows = append(rows, row(command, since(start)))
-		if _, err := n.pods[0].ping(ctx, other.pods[0]); err != nil {
+		if err := await(ctx, l.tunnel().settles, func() error {
+			_, err := n.pods[0].ping(ctx, other.pods[0])
+			return err
+		}); err != nil {
 			return fmt.Errorf("after the repair of %q: %w", command, err)
 		}
 	}
