@@ -45,16 +45,7 @@ func TestConformance(t *testing.T) {
 	})
 	require.NoError(t, late.StartProxy(t.Context()))
 	s.settled(t)
-	await(t, "the DNS is ready", func() string {
-		d, err := s.apps.Deployments(namespace).Get(t.Context(), "coredns", metav1.GetOptions{})
-		if err != nil {
-			return err.Error()
-		}
-		if d.Status.ReadyReplicas != d.Status.Replicas || d.Status.Replicas == 0 {
-			return fmt.Sprintf("%d of %d pods", d.Status.ReadyReplicas, d.Status.Replicas)
-		}
-		return ""
-	})
+	s.awaitDNS(t)
 	r := conformance.Record{Cases: "conformance", Kubernetes: s.version(t), Proxy: proxy}
 	switch {
 	case os.Getenv("CNIKIT_SUITE_POLICY") != "":
@@ -79,6 +70,20 @@ func TestConformance(t *testing.T) {
 	if r.Cases == "conformance" { // the number of other cases that skip themselves depends on the machine
 		assert.Equal(t, string(old), conformance.Document(string(old), r), "make conformance-k8s writes it")
 	}
+}
+
+func (s *suite) awaitDNS(t *testing.T) {
+	t.Helper()
+	await(t, "the DNS is ready", func() string {
+		d, err := s.apps.Deployments(namespace).Get(t.Context(), "coredns", metav1.GetOptions{})
+		if err != nil {
+			return err.Error()
+		}
+		if d.Status.ReadyReplicas != d.Status.Replicas || d.Status.Replicas == 0 {
+			return fmt.Sprintf("%d of %d pods", d.Status.ReadyReplicas, d.Status.Replicas)
+		}
+		return ""
+	})
 }
 
 // requirePolicySample runs a few cases for NetworkPolicy.

@@ -16,7 +16,7 @@ import (
 // operatorPages are the pages in docs whose commands TestProcedures runs.
 var operatorPages = []string{
 	"tutorial.md", "install.md", "manifests.md", "hosts.md", "network.md", "operations.md", "outages.md", "reference.md",
-	flannelPage,
+	"encryption.md", flannelPage,
 }
 
 // block is a fenced block of a page. Unless its language is text, the line before it has one of these marks:

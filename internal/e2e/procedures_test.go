@@ -43,6 +43,7 @@ func TestProcedures(t *testing.T) {
 	}{
 		{"hosts", o.testHosts},
 		{"helm", o.testHelm},
+		{"encryption", o.testEncryption},
 		{"from " + secondRelease, o.testSecondRelease},
 		{"from " + firstRelease, o.testFirstRelease},
 	}
