@@ -53,7 +53,11 @@ func (k *kernel) writePeers(ctx context.Context, writes []reconcile.Write[wgtype
 		return err
 	}
 	own, _ := parseKey(k.ownKey())
-	for chunk := range slices.Chunk(writes, perRequest) {
+	size := perRequest
+	if writes[0].Op == reconcile.Remove { // the kernel waits for the packets of each peer, and locks all links meanwhile
+		size = 1
+	}
+	for chunk := range slices.Chunk(writes, size) {
 		changes := make([]wgtypes.PeerConfig, len(chunk))
 		for i, w := range chunk {
 			changes[i] = changeOf(w)
