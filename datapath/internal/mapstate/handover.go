@@ -133,15 +133,16 @@ func (o Old) conflict(spec *ebpf.MapSpec, d Definition) error {
 	resized := *spec
 	resized.MaxEntries = o.Map.MaxEntries()
 	switch err := Compatible(&resized, o.Map); {
-	case err != nil:
-		return err
 	case differ(o.Inner, d.Inner):
 		return refuse("its inner maps have changed from %s to %s", o.Inner, d.Inner)
 	case o.Observed && d.Inner != "": // the kernel does not report the types of inner maps
+		return err
 	case differ(o.Key, d.Key):
 		return refuse("its keys have changed from %s to %s", o.Key, d.Key)
 	case differ(o.Value, d.Value):
 		return refuse("its values have changed from %s to %s", o.Value, d.Value)
+	case err != nil: // after the layouts, which say more than a size
+		return err
 	case o.Extra != d.Extra && !o.Observed:
 		return refuse("map_extra has changed from %d to %d", o.Extra, d.Extra)
 	}
