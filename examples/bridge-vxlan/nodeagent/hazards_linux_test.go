@@ -146,6 +146,31 @@ func TestRequiredExtensionWithoutHooks(t *testing.T) {
 	h.awaitWarning(t, "does not hook anything", false)
 }
 
+func TestPodsFromBeforeTheExtensionsAreReported(t *testing.T) {
+	if !long(t) {
+		return
+	}
+	h := newHost(t)
+	flags := h.guarded(t, extensiontest.BPFFS(t)+"/agent")
+	h.start(t, "-bin-dir", h.path("bin"), "-executables", imageDir(t))
+	h.awaitPlugins(t)
+	old := h.newPod(t, "old")
+	require.NoError(t, old.add(t))
+	h.end(t)
+	h.start(t, flags...)
+	require.Eventually(t, func() bool {
+		conflist, _ := os.ReadFile(h.conflist())
+		return strings.Contains(string(conflist), "cnikit-notices")
+	}, patience, step)
+	h.hooked(t, extension.Attached, 1, "device")
+	h.awaitPlugins(t)
+	require.NoError(t, h.newPod(t, "new").add(t))
+	const bare = "hooks do not run for pods that started without this flag"
+	h.awaitWarning(t, bare+" (1, such as the pod at veth", true)
+	require.NoError(t, old.del(t))
+	h.awaitWarning(t, bare, false)
+}
+
 func TestStatusListsHooks(t *testing.T) {
 	if !long(t) {
 		return

@@ -29,7 +29,7 @@ func newAdviser(source string) (a adviser) {
 	add(`join programs as hooks of one entrypoint`, "detach programs of other tools, "+omit)
 	add(`raise the host's limit for map memory`, "raise -extension-map-mib")
 	add(`name it in Server.Migrate to convert or discard its data`,
-		"go back to the earlier version of the extension, or get one that converts the map")
+		"run the version of the extension that made the map, or one that converts it")
 	add(`grant the map in the registration`, "the entrypoints of the agent do not have maps")
 	if source == sourceDirectory {
 		add(`allow Link in the registration`, "run the agent with -extension-link")

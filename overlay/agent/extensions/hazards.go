@@ -14,6 +14,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/cnikit/cnikit/cni/remote/server"
 	"github.com/cnikit/cnikit/datapath/attach"
 	"github.com/cnikit/cnikit/datapath/extension"
 	nodehost "github.com/cnikit/cnikit/overlay/agent/internal/host"
@@ -24,11 +25,11 @@ import (
 // followHazards looks for the reasons why hooks do not run although their last load has succeeded.
 func (x *Host) followHazards(ctx context.Context, host *extension.Host) error {
 	defer x.hazards.Store(nil)
-	idle := idleness{}
+	idle, bare := idleness{}, bareLinks{}
 	for again := time.Tick(status.QuickRetry); ; {
 		s := host.Status()
 		found := text.Causes(append(idle.faults(s, x.places(), time.Now()),
-			x.lost(s), x.overtaken(s), x.ownCgroup(), x.bandwidthConflict(x.node.Conflist()))...)
+			x.lost(s), x.uncovered(s, bare), x.overtaken(s), x.ownCgroup(), x.bandwidthConflict(x.node.Conflist()))...)
 		if before := x.hazards.Swap(&found); before == nil || !slices.Equal(*before, found) {
 			x.node.Refresh()
 		}
@@ -59,6 +60,37 @@ func (x *Host) lost(s extension.Status) error {
 	}
 	return x.adviser.error(fmt.Errorf("-extensions: the agent cannot repair the entrypoints of %s, and tries again: %s",
 		name, text.Causes(places[0].Lost)[0]))
+}
+
+// bareLinks has the names of the pods' links that lacked entrypoints at the last look.
+type bareLinks map[string]bool
+
+// uncovered reports pods that the agent has never been told of, because they are older than its notices. A link counts
+// at the second look, because the notice of a new pod follows its link.
+func (x *Host) uncovered(s extension.Status, bare bareLinks) error {
+	before := maps.Clone(bare)
+	clear(bare)
+	if len(s.Extensions) == 0 || !slices.Contains(x.kinds(), extension.Pod) {
+		return nil
+	}
+	links, _ := nodehost.Links() // the next look repeats it
+	for _, link := range links {
+		if _, ours := nodehost.Owner(x.config.Network, link); ours {
+			bare[link.Name] = true
+		}
+	}
+	for _, a := range s.Attachments {
+		delete(bare, a.Context.Interface)
+	}
+	for _, pod := range x.pods.Range {
+		delete(bare, pod.(server.Attachment).Link)
+	}
+	maps.DeleteFunc(before, func(name string, _ bool) bool { return !bare[name] })
+	if len(before) == 0 {
+		return nil
+	}
+	return fmt.Errorf("-extensions: hooks do not run for pods that started without this flag (%d, such as the pod at %s); "+
+		"create these pods again", len(before), slices.Min(slices.Collect(maps.Keys(before))))
 }
 
 // idleness has the time since which each required extension has answered without hooks everywhere.

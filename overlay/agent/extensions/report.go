@@ -129,8 +129,11 @@ func extensionTable(s extension.Status) agent.Table {
 		}
 		for _, a := range s.Attachments {
 			for _, u := range a.Extensions {
-				if u.Name == e.Name {
-					counts[u.State]++
+				if u.Name != e.Name {
+					continue
+				}
+				if counts[u.State]++; u.Err != nil && e.Err == nil {
+					process = "refused" // its version is not the one that runs
 				}
 			}
 		}

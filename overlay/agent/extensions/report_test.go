@@ -55,6 +55,18 @@ func TestIdleExtensionOnANodeWithoutPods(t *testing.T) {
 	assert.Len(t, idle.faults(s, withPods, now.Add(withoutPods)), 1)
 }
 
+func TestTableMarksARefusedVersion(t *testing.T) {
+	s := extension.Status{
+		Extensions:  []extension.Health{{Extension: extension.Extension{Name: "x", Policy: extension.Always}, Serving: "13"}},
+		Attachments: []extension.AttachmentStatus{{Extensions: []extension.Use{{Name: "x", State: extension.Attached}}}},
+	}
+	assert.Equal(t, []string{"x", "Always", "13", "up", "attached=1"}, extensionTable(s).Rows[0])
+	s.Attachments[0].Extensions[0] = extension.Use{Name: "x", State: extension.Cached, Err: fs.ErrInvalid}
+	assert.Equal(t, []string{"x", "Always", "13", "refused", "cached=1"}, extensionTable(s).Rows[0])
+	s.Extensions[0].Err = extension.ErrUnavailable
+	assert.Equal(t, "down", extensionTable(s).Rows[0][3])
+}
+
 func TestBandwidthConflict(t *testing.T) {
 	x, chained := New(Options{}), []byte(`{"plugins": [{"type": "bridge"}, {"type": "bandwidth"}]}`)
 	assert.NoError(t, x.bandwidthConflict(chained))
