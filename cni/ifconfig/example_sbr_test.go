@@ -2,6 +2,7 @@ package ifconfig_test
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"net/netip"
 	"slices"
@@ -30,13 +31,14 @@ func sourceRouting() cni.Plugin[config] {
 // table gives each interface a table of its own, above the kernel's 253 to 255.
 func table(i netif.Interface) int { return 1000 + i.Index() }
 
-func rules(r *request, i netif.Interface) (rules []netif.Rule) {
-	_, index := r.PrevResult.Interface(r.IfName, r.NetNS.Path)
-	for _, address := range r.PrevResult.Addresses(index) {
+// rules asks the kernel for the addresses, because a result need not say which interface has them.
+func rules(i netif.Interface) (rules []netif.Rule, err error) {
+	addresses, err := i.Addresses()
+	for _, address := range addresses {
 		from := netip.PrefixFrom(address.Addr(), address.Addr().BitLen())
 		rules = append(rules, netif.Rule{Priority: 1000, From: from, Table: table(i)})
 	}
-	return rules
+	return rules, err
 }
 
 func add(_ context.Context, r *request) (*cni.Result, error) {
@@ -45,7 +47,11 @@ func add(_ context.Context, r *request) (*cni.Result, error) {
 		return nil, err
 	}
 	return result, ifconfig.InContainer(r, func(pod *netif.Namespace, i netif.Interface) error {
-		if err := pod.AddRules(rules(r, i)...); err != nil {
+		want, err := rules(i)
+		if err != nil || len(want) == 0 {
+			return err
+		}
+		if err := pod.AddRules(want...); err != nil {
 			return err
 		}
 		return i.MoveRoutes(0, table(i)) // if this fails, the rules are deleted
@@ -68,12 +74,20 @@ func del(_ context.Context, r *request) error {
 
 func check(_ context.Context, r *request) error {
 	return ifconfig.InContainer(r, func(pod *netif.Namespace, i netif.Interface) error {
-		has, err := pod.Rules()
-		for _, rule := range rules(r, i) {
-			if err == nil && !slices.ContainsFunc(has, rule.Equal) {
-				err = fmt.Errorf("the rule %q is gone", rule)
+		want, wantErr := rules(i)
+		has, hasErr := pod.Rules()
+		routes, routesErr := i.Routes()
+		if err := errors.Join(wantErr, hasErr, routesErr); err != nil || len(want) == 0 {
+			return err
+		}
+		for _, rule := range want {
+			if !slices.ContainsFunc(has, rule.Equal) {
+				return fmt.Errorf("the rule %q is gone", rule)
 			}
 		}
-		return err
+		if !slices.ContainsFunc(routes, func(r netif.Route) bool { return r.Table != nil && *r.Table == table(i) }) {
+			return fmt.Errorf("table %d has lost its routes", table(i))
+		}
+		return nil
 	})
 }
