@@ -147,7 +147,8 @@ func (o *operator) testHosts(t *testing.T) {
 		require.Equal(t, "shared\n", o.runOn(t, "propagation", n, "."))
 		o.runOn(t, "network managers", n, "examples/bridge-vxlan/deploy")
 		require.FileExists(t, n.Path("/etc/systemd/network/05-cnikit.network"))
-		o.runOn(t, "accept forward", n, ".")                                                     // TestRecipesOfTheDeployment shows their effect
+		// TestRecipesOfTheDeployment shows their effect.
+		o.runOn(t, "accept forward", n, ".")
 		shellOn(t, n, "mkdir -p /etc/containerd; echo version = 2 >/etc/containerd/config.toml") // the default directories
 		require.Regexp(t, `ok +runtime`, o.runOn(t, "check on the node", n, "bin/node"))
 	}
