@@ -30,6 +30,9 @@ var lowest = map[string]struct{ version, reason string }{
 	"google.golang.org/protobuf":          {"v1.36.5", "client-go"},
 	"k8s.io/api":                          {"v0.33.0", "client-go"},
 	"k8s.io/apimachinery":                 {"v0.33.0", "client-go"},
+	"golang.zx2c4.com/wireguard/wgctrl": {
+		"v0.0.0-20230429144221-925a1e7659e6", "it does not have releases; the oldest commit that was tried",
+	},
 	"k8s.io/cri-api": {
 		"v0.30.0", "the last that does not raise grpc; ListPodSandbox is the same in all",
 	},

@@ -30,6 +30,7 @@ const (
 	kubeAPI    = "k8s.io/api/..."
 	criAPI     = "k8s.io/cri-api/..."
 	logr       = "github.com/go-logr/logr"
+	wgctrl     = "golang.zx2c4.com/wireguard/wgctrl/..."
 	toml       = "github.com/BurntSushi/toml"
 )
 
@@ -241,6 +242,16 @@ var table = []row{
 		third: []string{netlink}, tests: []string{"overlay/filter"},
 		why: "a backend per package: programs link only the backend that they use",
 	},
+	{
+		path:  "overlay/wireguard",
+		own:   []string{"internal/disk", "internal/netns", "internal/nft", "internal/nl", "overlay", "reconcile"},
+		third: []string{netlink, wgctrl}, tests: []string{"overlay/file", "overlay/filter", "overlay/vxlan"},
+		why: "a backend on the public seams of `overlay`; programs without encryption do not link wgctrl",
+	},
+	{
+		path: "overlay/wireguard/metrics", own: []string{"overlay/wireguard"}, third: []string{prometheus},
+		why: "programs without Prometheus do not link it",
+	},
 	{path: "overlay/filter", own: []string{
 		"cni/netif", "internal/conntrack", "internal/firewall", "internal/nat", "internal/netns", "internal/nft",
 		"internal/nl", "overlay", "overlay/internal/tunnels", "reconcile",
@@ -314,9 +325,13 @@ var table = []row{
 		"overlay/agent/internal/cli", "overlay/agent/internal/host", "overlay/agent/internal/text", "reconcile",
 	}, why: "conflist and executables, for the agent and for the command install"},
 	{path: "overlay/agent/internal/doctor", own: []string{
-		"cni/netif", "overlay", "overlay/agent/internal/conflist", "overlay/agent/internal/host",
-		"overlay/agent/internal/probe", "overlay/agent/internal/text", "reconcile",
+		"cni/netif", "overlay", "overlay/agent/internal/conflist", "overlay/agent/internal/flannel",
+		"overlay/agent/internal/host", "overlay/agent/internal/probe", "overlay/agent/internal/text", "reconcile",
 	}, why: "the checks of a host that do not need an engine"},
+	{path: "overlay/agent/internal/flannel", own: []string{
+		"cni/bridge", "cni/install", "cni/netif", "internal/nft", "internal/nl", "ipam", "ipam/hostlocal", "overlay",
+		"overlay/agent/internal/conflist", "overlay/agent/internal/host",
+	}, third: []string{netlink}, why: "the state of flannel on a node, for the agent, check and uninstall"},
 	{path: "overlay/agent/internal/gc", own: []string{
 		"cni", "cni/chain", "cni/netif", "ipam", "ipam/hostlocal", "ipam/orphan", "ipam/plugin", "overlay/agent/internal/cli",
 		"overlay/agent/internal/conflist", "overlay/agent/internal/host", "overlay/agent/internal/text",
@@ -478,6 +493,10 @@ var brings = map[string][]string{
 		"github.com/beorn7/perks", "github.com/cespare/xxhash/v2", "github.com/munnerz/goautoneg",
 		"github.com/prometheus/client_model", "github.com/prometheus/common", "github.com/prometheus/procfs",
 		"google.golang.org/protobuf", "golang.org/x/sys",
+	},
+	"golang.zx2c4.com/wireguard/wgctrl": {
+		"github.com/josharian/native", "github.com/mdlayher/genetlink", "github.com/mdlayher/netlink",
+		"github.com/mdlayher/socket", "golang.org/x/crypto", "golang.org/x/net", "golang.org/x/sync", "golang.org/x/sys",
 	},
 	"google.golang.org/grpc": {
 		"google.golang.org/genproto/googleapis/rpc", "google.golang.org/protobuf",
