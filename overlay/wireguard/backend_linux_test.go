@@ -99,10 +99,12 @@ func TestDeviceKeepsItsKey(t *testing.T) {
 		return err == nil && info.Mode().Perm() == 0o600 && string(now) == string(content)
 	}
 	require.True(t, intact())
+	for range 2 { // each time before Watch has seen the file
+		require.NoError(t, os.Remove(path))
+		until(t, "the file is restored from the device", intact)
+	}
 	require.NoError(t, os.Chmod(path, 0o644))
 	until(t, "the mode is repaired", intact)
-	require.NoError(t, os.Remove(path))
-	until(t, "the file is restored from the device", intact)
 
 	require.NoError(t, os.WriteFile(path, content[:30], 0o600))
 	until(t, "the damage is reported", func() bool { return strings.Contains(a.log.String(), "restore the file") })
@@ -272,14 +274,20 @@ func TestObstacles(t *testing.T) {
 		require.NoError(t, err)
 		return backend.Describe().Obstacles()
 	}
-	before, err := a.ns.State()
-	require.NoError(t, err)
+	configured := func() cnitest.State { // the kernel adds its own IPv6 routes and addresses with a delay
+		state, err := a.ns.State()
+		require.NoError(t, err)
+		return slices.DeleteFunc(state, func(line string) bool {
+			return strings.HasPrefix(line, "addr fe80:") || strings.HasSuffix(line, " proto 2")
+		})
+	}
+	before := configured()
 	assert.NoError(t, obstacles(func(*wireguard.Config) {}))
 	assert.ErrorContains(t, obstacles(func(c *wireguard.Config) { c.Device = "eth0" }), "a veth link that is not ours")
 	assert.ErrorContains(t, obstacles(func(c *wireguard.Config) { c.MTU = 1441 }), "use at most 1440")
 	assert.ErrorContains(t, obstacles(func(c *wireguard.Config) { c.Userspace = "/missing" }), "not an executable")
 
-	err = obstacles(func(c *wireguard.Config) { c.Userspace = "" })
+	err := obstacles(func(c *wireguard.Config) { c.Userspace = "" })
 	probe := &netlink.Wireguard{LinkAttrs: netlink.LinkAttrs{Name: "probe"}}
 	if newSpace(t).conn.AddLink(probe) == nil {
 		assert.NoError(t, err)
@@ -287,9 +295,7 @@ func TestObstacles(t *testing.T) {
 		assert.ErrorIs(t, err, errors.ErrUnsupported)
 		assert.ErrorContains(t, err, "this kernel does not have WireGuard")
 	}
-	after, err := a.ns.State()
-	require.NoError(t, err)
-	assert.Empty(t, before.Diff(after))
+	assert.Empty(t, before.Diff(configured()))
 	assert.NoFileExists(t, a.config.KeyFile)
 
 	var socket net.PacketConn

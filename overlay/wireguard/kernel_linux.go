@@ -32,6 +32,10 @@ type kernel struct {
 	public        atomic.Pointer[string] // the key of the device
 	rival         atomic.Pointer[string] // the warning about foreign routes
 
+	// keyWritten tells Watch that its last look at the key files is out of date. It would miss a change that undoes the
+	// write, such as the removal of a new file.
+	keyWritten atomic.Bool
+
 	mu     sync.Mutex
 	conn   *conn
 	closed bool

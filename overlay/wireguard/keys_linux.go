@@ -74,6 +74,7 @@ func (k *kernel) writeKey(ctx context.Context, _ *conn, w reconcile.Write[string
 			return fmt.Errorf("protect key: %w; give the file the mode 0600", err)
 		}
 	}
+	k.keyWritten.Store(true)
 	public := current.public()
 	if public == has.secret.public() {
 		return nil

@@ -60,7 +60,7 @@ func (b *Backend) watch(ctx context.Context, trigger func(...reconcile.Target)) 
 	files := k.keyFiles()
 	helpers.Go(func() {
 		for sleep(ctx, pollFiles) {
-			if now := k.keyFiles(); now != files {
+			if written, now := k.keyWritten.Swap(false), k.keyFiles(); written || now != files {
 				files = now
 				trigger(b.keys)
 			}
