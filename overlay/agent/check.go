@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"net"
 	"os"
+	"path"
 	"slices"
 	"syscall"
 
@@ -20,6 +21,7 @@ import (
 	"github.com/cnikit/cnikit/overlay/agent/internal/probe"
 	"github.com/cnikit/cnikit/overlay/agent/internal/status"
 	"github.com/cnikit/cnikit/overlay/agent/internal/text"
+	"github.com/cnikit/cnikit/reconcile"
 )
 
 func checkCommand(o *options) cli.Command {
@@ -118,7 +120,7 @@ func (o *options) examineNetwork(ctx context.Context, d *doctor.Doctor) (usable 
 	for _, line := range text.Causes(rules.CheckKernel()) { // a pod network works without the tables of the plugins
 		d.Note("kernel", "%s", line)
 	}
-	d.Sysctls(plan)
+	d.Sysctls(withoutNewLinks(plan, o.Filter.Inside))
 	if own, _ := overlay.Describe(o.Backend); own.Warnings != nil { // otherwise a running agent checks forwarding
 		d.Judge("routes", "foreign routes and filters do not divert packets of pods", a.facts.Warnings()...)
 	}
@@ -129,6 +131,17 @@ func (o *options) examineNetwork(ctx context.Context, d *doctor.Doctor) (usable 
 	d.Judge("bridge", "", faults...)
 	a.examineFirewall(d)
 	return usable
+}
+
+// withoutNewLinks omits the sysctls of further devices of the backend, which do not exist before the devices do.
+func withoutNewLinks(plan reconcile.Plan, links []string) reconcile.Plan {
+	plan.Targets = slices.Clone(plan.Targets)
+	for i, t := range plan.Targets {
+		plan.Targets[i].Changes = slices.DeleteFunc(slices.Clone(t.Changes), func(c reconcile.Change) bool {
+			return c.Op == reconcile.Create && slices.Contains(links, path.Base(path.Dir(c.Key)))
+		})
+	}
+	return plan
 }
 
 // available names the resources of a tunnel, or returns "" if the backend does not check them.

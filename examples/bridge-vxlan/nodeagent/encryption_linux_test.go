@@ -161,6 +161,7 @@ func TestBackendChangesUnderTraffic(t *testing.T) {
 		requireMTU(t, mtu, c.pods...)
 	}
 	nothing := func(int) {}
+	require.NotContains(t, a.cli(t, exitFindings, "check", "-also-receive=wireguard"), "FAIL  sysctls")
 	requireNoLoss(t, c.pods[0], c.pods[1], func() {
 		roll(1440, func(i int) {
 			if i == 0 {

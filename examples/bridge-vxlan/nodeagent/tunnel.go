@@ -110,6 +110,8 @@ func (t *tunnel) configure(a *agent.Config) (err error) {
 	w.Network, w.KeyFile = a.Network, keyFile(w.KeyFile, a.Network)
 	if t.uses(byWireGuard) {
 		w.MTU, w.MinimumMTU = a.MTU, t.minimumMTU
+	} else {
+		w.Userspace = "" // a wireguard-go that waits for the roll-out is not a former tunnel
 	}
 	if w.ReceiveOnly = t.backend != byWireGuard; w.ReceiveOnly {
 		w.PodRanges = nil
