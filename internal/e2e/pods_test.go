@@ -1,6 +1,7 @@
 package e2e
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"net/netip"
@@ -31,6 +32,7 @@ type pod struct {
 	node *cluster.Node
 	ips  []netip.Addr // IPv4, then IPv6
 	ns   *cnitest.Namespace
+	mtu  int // expected; default podMTU
 }
 
 // podSpec returns a pod that only waits, and starts quickly.
@@ -129,16 +131,17 @@ func requireAllPairs(t *testing.T, pods ...*pod) {
 		}
 	}
 	n := len(pods)
-	t.Logf("%d pairs of pods in both families: ping, TCP, %d bytes unfragmented", n*(n-1), podMTU)
+	t.Logf("%d pairs of pods in both families: ping, TCP, %d bytes unfragmented", n*(n-1), cmp.Or(pods[0].mtu, podMTU))
 }
 
 func requireTalk(t *testing.T, from, to *pod, at netip.Addr) {
 	t.Helper()
 	_, err := from.ns.Ping(t.Context(), cnitest.Ping{To: at, Timeout: patience})
 	require.NoError(t, err, "%s to %s at %s", from.name, to.name, at)
-	largest, err := from.ns.LargestPacket(t.Context(), at, podMTU)
+	mtu := cmp.Or(from.mtu, podMTU)
+	largest, err := from.ns.LargestPacket(t.Context(), at, mtu)
 	require.NoError(t, err, "%s to %s at %s", from.name, to.name, at)
-	require.Equal(t, podMTU, largest, "%s to %s at %s", from.name, to.name, at)
+	require.Equal(t, mtu, largest, "%s to %s at %s", from.name, to.name, at)
 	requireTCP(t, from, to, at)
 }
 

@@ -25,9 +25,7 @@ func (o *operator) testEncryption(t *testing.T) {
 	requireUntouched(t, pods[0], pods[1], func() {
 		o.run(t, "receive wireguard")
 		o.checkAllNodes(t)
-		for _, p := range pods {
-			awaitMTU(t, p, 1440)
-		}
+		expectMTU(t, wireguardMTU, pods)
 		o.requirePath(t, pods, device)
 		o.run(t, "send with wireguard")
 		o.requirePath(t, pods, wireguardDevice)
@@ -43,9 +41,7 @@ func (o *operator) testEncryption(t *testing.T) {
 
 	requireUntouched(t, pods[0], pods[1], func() {
 		o.run(t, "back to vxlan")
-		for _, p := range pods {
-			awaitMTU(t, p, podMTU)
-		}
+		expectMTU(t, podMTU, pods)
 		o.requirePath(t, pods, device)
 	})
 	o.run(t, "forget keys")
@@ -60,11 +56,21 @@ func (o *operator) testEncryption(t *testing.T) {
 	o.settled(t)
 	o.checkAllNodes(t)
 	pods = o.runPods(t, "encrypted", o.nodes...)
+	expectMTU(t, wireguardMTU, pods)
 	requireAllPairs(t, pods...)
 	o.requirePath(t, pods, wireguardDevice)
 	o.run(t, "drain")
 	o.removeWithHelm(t)
 	o.requireNoWireGuard(t)
+}
+
+// expectMTU waits until running pods have an MTU, which later checks of their pairs require.
+func expectMTU(t *testing.T, mtu int, pods []*pod) {
+	t.Helper()
+	for _, p := range pods {
+		p.mtu = mtu
+		awaitMTU(t, p, mtu)
+	}
 }
 
 // checkAllNodes repeats the block, because the first handshakes may take some seconds.

@@ -14,7 +14,10 @@ import (
 	"github.com/cnikit/cnikit/internal/testenv"
 )
 
-const wireguardDevice = "cnikit.wg"
+const (
+	wireguardDevice = "cnikit.wg"
+	wireguardMTU    = 1440 // bytes, of pods
+)
 
 // userspaceValues let the agents adopt the device of a wireguard-go that runs on their node. They never start it.
 const userspaceValues = `extraArgs: [-wireguard-userspace=/bin/cnikit-agent]

@@ -83,6 +83,11 @@ func TestLabWithWireGuard(t *testing.T) {
 		require.Regexp(t, `cannot create a WireGuard device .*modprobe wireguard, or use -backend vxlan`, r.output())
 		return
 	}
+	logs, _ := filepath.Glob(filepath.Join(os.TempDir(), "cnikit-lab-"+r.name+"-failed-*", "*", "log"))
+	for _, log := range logs { // the files of a guest end with it
+		text, _ := os.ReadFile(log)
+		t.Logf("%s:\n%s", log, text)
+	}
 	require.Equal(t, exitOK, code)
 	for _, want := range []string{"1440 bytes", "ip link del cnikit.wg", "node3 is ready", "done: every step"} {
 		require.Contains(t, r.output(), want)
