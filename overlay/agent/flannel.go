@@ -52,7 +52,7 @@ func (a *agent) startFlannel(n *Node) (Hooks, error) {
 	stale := make(chan struct{}, 1)
 	return Hooks{
 		Run:     func(ctx context.Context) error { return a.keepStep(ctx, n, c, stale) },
-		OnRound: func(reconcile.Round) { host.Nudge(stale) }, // also retries after an error
+		OnRound: func(reconcile.Round) { host.Nudge(stale) },
 	}, nil
 }
 
@@ -64,6 +64,7 @@ func (a *agent) keepStep(ctx context.Context, n *Node, c flannel.Config, stale c
 	defer fail(nil)
 	watching.Go(func() { fail(flannel.Watch(watch, func() { host.Nudge(stale) })) })
 	needed := slices.Concat(a.backend.Targets(), a.files.Needed())
+	var again <-chan time.Time
 	for {
 		select {
 		case <-watch.Done():
@@ -72,11 +73,11 @@ func (a *agent) keepStep(ctx context.Context, n *Node, c flannel.Config, stale c
 			}
 			return context.Cause(watch)
 		case <-stale:
+		case <-again:
 		}
 		state, err := c.Apply(ctx, n.Topology(), a.converged(needed...))
-		if err != nil {
-			err = fmt.Errorf("-flannel=%s: %w", c.Step, err)
-			time.AfterFunc(time.Second, func() { host.Nudge(stale) })
+		if again = nil; err != nil {
+			err, again = fmt.Errorf("-flannel=%s: %w", c.Step, err), time.After(time.Second)
 		}
 		if a.migrating.Swap(state.Found()) != state.Found() {
 			n.Refresh()

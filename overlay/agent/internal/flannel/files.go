@@ -88,13 +88,13 @@ func (c Config) removeFiles(ctx context.Context, oldPods int) error {
 		}
 	}
 	err = removeFile(c.subnetFile())
-	needed := oldPods > 0
-	for _, record := range records {
-		if leased[record.Name()] {
-			needed = true
-		} else {
-			err = errors.Join(err, removeFile(filepath.Join(c.recordsDir(), record.Name())))
-		}
+	inUse := func(record fs.DirEntry) bool { return leased[record.Name()] }
+	needed := slices.ContainsFunc(records, inUse)
+	if oldPods > 0 && !needed { // their leases belong to another network
+		return err
+	}
+	for _, record := range slices.DeleteFunc(records, inUse) {
+		err = errors.Join(err, removeFile(filepath.Join(c.recordsDir(), record.Name())))
 	}
 	if needed || c.Files.BinDir == "" {
 		return err
@@ -130,7 +130,7 @@ func (c Config) CanHandBack() error {
 	return cmp.Or(c.mismatches(*f), sendsByFlannel(c.Files.Device))
 }
 
-// HandBack writes flannel's record for each pod that lacks one, so that flannel's DEL frees its interface and addresses.
+// HandBack writes flannel's record for each pod that lacks one, so that flannel's DEL frees the pod.
 func (c Config) HandBack(ctx context.Context) error {
 	ids, err := c.containers(ctx)
 	if err != nil {
