@@ -88,7 +88,8 @@ func buildFlannel(t *testing.T) (manifest, file string) {
 		daemon.Links["/bin/"+name] = "xtables"
 	}
 	libraries := here.shell(t, `extensions=$(echo /usr/lib/*/xtables/*.so)
-		(echo $extensions; ldd "$FLANNELD" $(which nft xtables-nft-multi) $extensions) | grep -oE '/\S+\.so[.0-9]*' | sort -u`)
+		(echo $extensions; ldd "$FLANNELD" $(which nft xtables-nft-multi) $extensions) |
+			grep -oE '/\S+\.so[.0-9]*' | sort -u`)
 	for path := range strings.FieldsSeq(libraries) {
 		daemon.Files = append(daemon.Files, image.File{Path: path, From: path})
 	}
@@ -118,7 +119,8 @@ func (o *migration) migrate(t *testing.T) {
 	doomed := []*pod{o.addPortPod(t, "doomed1", o.nodes[0]), o.addPortPod(t, "doomed2", o.nodes[1])}
 	for _, n := range o.nodes {
 		shellOn(t, n, "sysctl net.ipv4.conf.all.rp_filter=1 net.ipv4.conf.eth0.rp_filter=2") // strict on flannel's devices
-		if o.tunnel {                                                                        // flannel's mode nftables does not undo this policy
+		// Its mode nftables does not undo this policy.
+		if o.tunnel {
 			shellOn(t, n, "iptables -P FORWARD DROP; ip6tables -P FORWARD DROP")
 		}
 	}
@@ -131,7 +133,7 @@ func (o *migration) migrate(t *testing.T) {
 		for _, n := range o.nodes {
 			require.Len(t, o.calls(t, n, bridgePlugin, "ADD"), 1, n.Name())
 		}
-		requireAllPairs(t, slices.Concat(old, young)...)
+		requireStreams(t, slices.Concat(old, young))
 		requireUntouched(t, young[0], old[1], func() { o.advance(t) })
 		for _, p := range doomed {
 			o.requireCleanDelete(t, p)
@@ -150,17 +152,28 @@ func (o *migration) migrate(t *testing.T) {
 		goBack()
 	}
 	o.requireFlows(t, []*pod{young[0], old[1], young[2]}, func() { o.run(t, "flannel hand back") })
-	requireAllPairs(t, slices.Concat(old, young, o.addPods(t, "again"))...)
+	requireStreams(t, slices.Concat(old, young, o.addPods(t, "again")))
 	o.requireNoRestarts(t)
 	for _, p := range young {
 		o.requireCleanDelete(t, p)
 	}
 	o.run(t, "flannel finish")
 	for _, n := range o.nodes {
-		require.NotContains(t,
+		assert.NotContains(t,
 			shellOn(t, n, "ip link; nft list ruleset; ls /etc/cni/net.d /opt/cni/bin"), "cnikit", n.Name())
 	}
-	requireAllPairs(t, old...)
+	requireStreams(t, old)
+}
+
+// requireStreams is requireAllPairs without the largest packet, because flannel-v6.1 has a smaller MTU than the pods.
+func requireStreams(t *testing.T, pods []*pod) {
+	for i, from := range pods {
+		for _, to := range pods[:i] {
+			for _, at := range to.ips {
+				requireTCP(t, from, to, at)
+			}
+		}
+	}
 }
 
 // advance goes from the first step to the last, with a restart of flanneld and a step back.
@@ -177,9 +190,9 @@ func (o *migration) advance(t *testing.T) {
 
 	o.run(t, "flannel remove")
 	o.awaitStep(t, flannelRemoved, device)
-	require.NotContains(t, o.shell(t, "kubectl get nodes -o jsonpath='{..annotations}'"), "flannel")
+	assert.NotContains(t, o.shell(t, "kubectl get nodes -o jsonpath='{..annotations}'"), "flannel")
 	for _, n := range o.nodes {
-		require.NotRegexp(t, `(?i)flannel|subnet.env|metric 33554432`,
+		assert.NotRegexp(t, `(?i)flannel|subnet.env|metric 33554432`,
 			shellOn(t, n, "ip link; ip route; ip -6 route; nft list ruleset; ls /etc/cni/net.d; ls /run/flannel"), n.Name())
 	}
 }
@@ -262,7 +275,7 @@ func (o *migration) requireCleanDelete(t *testing.T, p *pod) {
 		o.requireHostPort(t, p)
 	}
 	id := strings.Fields(shellOn(t, p.node, "cat /var/lib/cni/networks/cbr0/"+p.ips[0].String()))[0]
-	require.FileExists(t, p.node.Path("/var/lib/cni/flannel/"+id))
+	assert.FileExists(t, p.node.Path("/var/lib/cni/flannel/"+id))
 	ports := func() int { return strings.Count(shellOn(t, p.node, "ip -o link show master cni0"), "\n") }
 	before := ports()
 	o.deletePods(t, p.name)
