@@ -51,7 +51,7 @@ func (c *changeover) Targets() []reconcile.Target {
 	return slices.Concat(c.vxlan.Targets(), c.wireguard.Targets())
 }
 
-// forVXLAN returns the part of a topology that VXLAN needs. Its device receives from any sender that the filter accepts.
+// forVXLAN returns the part of a topology that VXLAN needs. Its device receives without entries for the senders.
 func (c *changeover) forVXLAN(t overlay.Topology) overlay.Topology {
 	if c.encrypts {
 		t.Peers = nil

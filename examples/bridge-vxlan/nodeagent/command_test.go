@@ -44,7 +44,8 @@ func TestProgram(t *testing.T) {
 		"an unknown command is reported": {
 			[]string{"remove"}, 1, "",
 			"cnikit-agent: command \"remove\": is not known; " +
-				"use run, install, uninstall, status, plan, check, gc, ready, wait, version, cleanup, public-key, rotate-key or help\n",
+				"use run, install, uninstall, status, plan, check, gc, ready, wait, version, cleanup, " +
+				"public-key, rotate-key or help\n",
 		},
 		"run is the default": {
 			nil, 1, "", "cnikit-agent: -node=\"\": is empty; " +

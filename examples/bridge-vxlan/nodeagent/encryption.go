@@ -96,7 +96,8 @@ while the API server is away. With -source file, put the printed key into the fi
 node. Repeating the command before the change prints the same key.`,
 		Flags: func(f *flag.FlagSet) {
 			k.define(f)
-			f.DurationVar(&limit, "wait", time.Minute, "fail if the agent has not changed within this `duration`; 0: do not wait")
+			f.DurationVar(&limit, "wait", time.Minute,
+				"fail if the agent has not changed within this `duration`; 0: do not wait")
 		},
 		Run: func(ctx context.Context, stdout io.Writer) error {
 			path, err := k.path()
