@@ -71,7 +71,7 @@ func (o *options) examine(ctx context.Context, d *doctor.Doctor) {
 	v, err := status.Ask(ctx, o.socket)
 	var pinged []overlay.Peer
 	if facts.TunnelAddresses {
-		pinged = d.Peers(ctx, topology, facts.Packets.Port, err == nil && v.Ready)
+		pinged = d.Peers(ctx, topology, probe.Port(facts), err == nil && v.Ready)
 	} else if len(topology.Peers) > 0 {
 		d.Note("peers", "are not pinged, because the backend %s does not give nodes addresses on the path of pods",
 			o.Backend.Name())

@@ -95,7 +95,7 @@ func (a *agent) startProbes(n *Node) (Hooks, error) {
 	if a.opts.probeEvery == 0 {
 		return Hooks{}, nil
 	}
-	p := &probe.Prober{Size: a.opts.probePeers, Port: a.facts.Packets.Port, Log: a.log}
+	p := &probe.Prober{Size: a.opts.probePeers, Port: probe.Port(a.facts), Log: a.log}
 	run := func(ctx context.Context) error {
 		if err := a.opts.checkProbes(); errors.Is(err, fs.ErrPermission) {
 			n.Warn("rights", err)

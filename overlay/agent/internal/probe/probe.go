@@ -113,10 +113,26 @@ func (p *Prober) probe(ctx context.Context, self, peer overlay.Peer) {
 	}
 }
 
+// encrypted stands for the port of an encrypted tunnel. The parameters of nodes do not have that port, and a backend
+// that changes its kind of tunnel describes the port of the other kind.
+const encrypted = -1
+
+// Port returns the argument for [Traffic] and [Packets].
+func Port(d overlay.Description) int {
+	if d.Encrypted {
+		return encrypted
+	}
+	return d.Packets.Port
+}
+
 // Traffic names the packets that firewalls must pass for a probe. port is the port of the tunnel, or 0.
 func Traffic(self, peer overlay.Peer, port int) string {
-	if port = cmp.Or(peer.Tunnel.Port, port); peer.Path == overlay.Direct {
+	switch {
+	case port == encrypted:
+	case peer.Path == overlay.Direct:
 		port = 0
+	default:
+		port = cmp.Or(peer.Tunnel.Port, port)
 	}
 	switch {
 	case !peer.Underlay.IsValid():
@@ -131,8 +147,11 @@ func Traffic(self, peer overlay.Peer, port int) string {
 
 // Packets names the packets of a tunnel with a port, or with 0 the packets of a direct path.
 func Packets(port int) string {
-	if port == 0 {
+	switch port {
+	case 0:
 		return "the addresses of pods"
+	case encrypted:
+		return "the UDP port of the encrypted tunnel"
 	}
 	return fmt.Sprint("UDP port ", port)
 }
