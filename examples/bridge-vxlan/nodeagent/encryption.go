@@ -8,6 +8,7 @@ import (
 	"io"
 	"io/fs"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -22,6 +23,9 @@ const (
 
 	// sessionLife is the time after a handshake in which WireGuard accepts its keys.
 	sessionLife = 3 * time.Minute
+
+	// handshakePatience covers two tries of a handshake.
+	handshakePatience = 7 * time.Second
 )
 
 func keyFlag(f *flag.FlagSet, path *string) {
@@ -66,7 +70,7 @@ func publicKeyCommand() agent.Command {
 		Help: `
 Prints the public key that other nodes need, and makes the private key if this node does not
 have one. With -source file, put the output into the node's "data" as "` + wireguard.PublicKeyData + `".
-An agent with -advertise publishes it by itself.`,
+An agent with -advertise publishes it by itself. During a rotation it is the next key.`,
 		Flags: k.define,
 		Run: func(_ context.Context, stdout io.Writer) error {
 			path, err := k.path()
@@ -223,4 +227,35 @@ func (t *tunnel) checkHandshakes(context.Context, agent.Config) error {
 		fault(silent, "do not answer a handshake",
 			fmt.Sprintf("let firewalls pass UDP port %d between the nodes, and see whether they are up", t.encrypted.Port)),
 	)
+}
+
+// awaitHandshake warns while none of the peers has ever answered, which is more likely a fault of this node than of all
+// others. Single silent peers may be down; the metrics count them. It also logs that the ranges of pods are missing.
+func (t *tunnel) awaitHandshake(ctx context.Context, n *agent.Node) error {
+	const subject = "-backend=wireguard"
+	if len(t.encrypted.PodRanges) == 0 {
+		n.Config().Log.Warn("packets for the pods of a node that is not in the topology leave in clear; " +
+			"set -wireguard-pod-ranges to the ranges of the cluster")
+	}
+	for again, since := time.Tick(time.Second), time.Now(); ; {
+		s, _ := t.status() // the target of the device reports the error
+		if slices.ContainsFunc(s.Peers, func(p wireguard.PeerStatus) bool { return !p.Handshake.IsZero() }) {
+			n.Warn(subject, nil)
+			<-ctx.Done()
+			return nil
+		}
+		var silence error
+		if !slices.ContainsFunc(s.Peers, func(p wireguard.PeerStatus) bool { return p.PublicKey != "" }) {
+			since = time.Now() // the backend has not dialled yet
+		} else if time.Since(since) > handshakePatience {
+			silence = fmt.Errorf("no other node has answered a handshake; let firewalls pass UDP port %d, and see whether "+
+				"the others receive WireGuard and have this node's key", t.encrypted.Port)
+		}
+		n.Warn(subject, silence)
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-again:
+		}
+	}
 }

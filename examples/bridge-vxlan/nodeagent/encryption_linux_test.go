@@ -210,6 +210,25 @@ func requireTooLarge(t *testing.T, from, to *pod, size int) {
 	sender.do(t, "ip -6 route flush cache")
 }
 
+func TestANodeThatEncryptsAloneWarns(t *testing.T) {
+	if !long(t) {
+		return
+	}
+	c := newWireGuardCluster(t)
+	a, b := c.hosts[0], c.hosts[1]
+	for i, h := range c.hosts {
+		c.publishKey(t, i, h.keyCommand(t, "public-key"))
+	}
+	b.start(t)
+	a.start(t, "-backend=wireguard", "-also-receive=vxlan")
+	const silence = "no other node has answered a handshake; let firewalls pass UDP port 51820"
+	a.awaitWarning(t, silence, true)
+	require.Contains(t, a.log(), "set -wireguard-pod-ranges")
+	require.Contains(t, a.cli(t, exitFindings, "check"), "pass ICMP and the UDP port of the encrypted tunnel")
+	b.restart(t, "-also-receive=wireguard")
+	a.awaitWarning(t, silence, false)
+}
+
 func TestCheckFindsAClosedPortBeforeTheChange(t *testing.T) {
 	if !long(t) {
 		return

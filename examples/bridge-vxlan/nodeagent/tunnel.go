@@ -202,6 +202,9 @@ func (t *tunnel) start(n *agent.Node) (h agent.Hooks, _ error) {
 		replaced, _ := w.Present(context.TODO()) // on a doubt the removal waits
 		h = former{backend: t.both.vxlan, present: present}.hooks(n, replaced)
 	}
+	if t.backend == byWireGuard {
+		h.Run = func(ctx context.Context) error { return t.awaitHandshake(ctx, n) }
+	}
 	h.Details = t.details
 	h.Tables = func() []agent.Table { return t.tables(n.Config().Node) }
 	h.Metrics = []agent.Metric{{
