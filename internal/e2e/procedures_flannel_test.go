@@ -141,15 +141,10 @@ func (o *migration) migrate(t *testing.T) {
 	})
 	o.testPolicy(t, young[1], young[2], old[0], old[1])
 
-	goBack := func() {
-		o.run(t, "flannel back")
-		o.run(t, "flannel again")
-		o.awaitStep(t, flannelCarries, o.links...)
-	}
 	if o.tunnel {
-		o.requireFlows(t, []*pod{old[0], young[1], old[2]}, goBack)
-	} else { // see the page
-		goBack()
+		o.requireFlows(t, []*pod{old[0], young[1], old[2]}, func() { o.goBack(t) })
+	} else { // flanneld deletes our routes before it writes its own
+		o.goBack(t)
 	}
 	o.requireFlows(t, []*pod{young[0], old[1], young[2]}, func() { o.run(t, "flannel hand back") })
 	requireStreams(t, slices.Concat(old, young, o.addPods(t, "again")))
@@ -182,9 +177,7 @@ func (o *migration) advance(t *testing.T) {
 	o.awaitStep(t, flannelBypassed, device)
 	o.run(t, "flannel again")
 	o.awaitStep(t, flannelBypassed, device)
-	o.run(t, "flannel back")
-	o.run(t, "flannel again")
-	o.awaitStep(t, flannelCarries, o.links...)
+	o.goBack(t)
 	o.run(t, "flannel bypass")
 	o.awaitStep(t, flannelBypassed, device)
 
@@ -195,6 +188,23 @@ func (o *migration) advance(t *testing.T) {
 		assert.NotRegexp(t, `(?i)flannel|subnet.env|metric 33554432`,
 			shellOn(t, n, "ip link; ip route; ip -6 route; nft list ruleset; ls /etc/cni/net.d; ls /run/flannel"), n.Name())
 	}
+}
+
+// goBack returns to the first step. With host-gw an agent may restore its IPv6 route before flanneld writes its own.
+func (o *migration) goBack(t *testing.T) {
+	o.run(t, "flannel back")
+	o.run(t, "flannel again")
+	if !o.tunnel {
+		await(t, "flannel has all routes", func() string {
+			out := o.retry(t, "flannel check")
+			if !strings.Contains(out, "lacks routes") {
+				return ""
+			}
+			o.run(t, "flannel again")
+			return out
+		})
+	}
+	o.awaitStep(t, flannelCarries, o.links...)
 }
 
 // awaitStep waits until check has a line on every node, and the nodes send over the links.
