@@ -259,6 +259,12 @@ func TestFromFlannelWithHostGW(t *testing.T) {
 		a.sendsBy(t, c.pods[1], "cnikit.5000")
 		a.step(t, "beside", nextBypass)
 		a.sendsBy(t, c.pods[1], "eth0")
+		a.end(t)
+		out, err := a.uninstall(t, "-flannel=beside")
+		require.NoError(t, err, out)
+		assert.Contains(t, out, "removed interface cnikit.5000")
+		a.start(t, "-flannel=beside")
+		a.awaitCheck(t, nextBypass)
 
 		b.kill(t)
 		b.start(t, "-flannel=remove") // host-gw does not need anything to receive
