@@ -23,6 +23,7 @@ type Backend struct {
 	wanted *wanted
 	kernel *kernel
 
+	start      *reconcile.Table[string, string] // always empty
 	devices    *reconcile.Table[string, device]
 	keys       *reconcile.Table[string, identity]
 	sysctls    *reconcile.Table[string, string]
@@ -76,7 +77,12 @@ func New(c Config) (*Backend, error) {
 	b := &Backend{config: c, wanted: &wanted{roster: newRoster(c, overlay.Peer{})}}
 	b.kernel = newKernel(c, b.wanted)
 	s := b.kernel.stores()
-	b.devices = s.devices.table("wireguard device", reconcile.TableOptions[string, device]{})
+	// This target comes first in a round and last in SetTopology, so the others join the same round. Otherwise a round
+	// that has passed the routes could write the guard.
+	nothing := store[string, string]{observe: func() (map[string]string, error) { return nil, nil }}
+	b.start = nothing.table("wireguard start", reconcile.TableOptions[string, string]{Phase: -1})
+	start := []reconcile.Target{b.start}
+	b.devices = s.devices.table("wireguard device", reconcile.TableOptions[string, device]{After: start})
 	device := []reconcile.Target{b.devices}
 	b.keys = s.keys.table("wireguard key", reconcile.TableOptions[string, identity]{Phase: 1, After: device})
 	b.sysctls = s.sysctls.table("wireguard sysctls", reconcile.TableOptions[string, string]{Phase: 1, After: device})
@@ -96,10 +102,10 @@ func New(c Config) (*Backend, error) {
 	// These two do not wait for the device, which they stand in for. They follow the routes, so that they do not drop
 	// the packets of another backend before the device takes over, nor after it has handed over.
 	b.blackholes = s.blackholes.table("wireguard blackholes", reconcile.TableOptions[netip.Prefix, blackhole]{
-		Phase: 5, DeleteFloor: floor,
+		Phase: 5, After: start, DeleteFloor: floor,
 	})
 	b.guard = s.guard.table("wireguard guard", reconcile.TableOptions[guarded, struct{}]{
-		Phase: 5, DeleteFloor: floor, Format: func(g guarded, _ struct{}) string { return g.String() },
+		Phase: 5, After: start, DeleteFloor: floor, Format: func(g guarded, _ struct{}) string { return g.String() },
 		Equal: func(_, _ struct{}) bool { return true },
 	})
 	return b, nil
@@ -114,7 +120,9 @@ func (b *Backend) Overhead() int { return overheadOver(b.wanted.own().Underlay) 
 
 // Targets returns all targets of the backend.
 func (b *Backend) Targets() []reconcile.Target {
-	return []reconcile.Target{b.devices, b.keys, b.sysctls, b.addresses, b.peers, b.routes, b.blackholes, b.guard}
+	return []reconcile.Target{
+		b.start, b.devices, b.keys, b.sysctls, b.addresses, b.peers, b.routes, b.blackholes, b.guard,
+	}
 }
 
 // Describe implements [overlay.DescribedBackend]. Device, key and guard are essential. On a kernel without WireGuard,
@@ -206,6 +214,7 @@ func (b *Backend) SetTopology(t overlay.Topology) error {
 	b.routes.Replace(p.routes)
 	b.blackholes.Replace(p.blackholes)
 	b.guard.Replace(p.guard)
+	b.start.Replace(nil)
 	if w.whole = err == nil; err != nil {
 		return fmt.Errorf("set topology: %w", err)
 	}

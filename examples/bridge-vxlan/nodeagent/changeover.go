@@ -59,9 +59,12 @@ func (c *changeover) forVXLAN(t overlay.Topology) overlay.Topology {
 	return t
 }
 
-// SetTopology implements [overlay.Backend].
+// SetTopology begins with the sender, so that a running round cannot delete the routes of the other backend first.
 func (c *changeover) SetTopology(t overlay.Topology) error {
-	return errors.Join(c.wireguard.SetTopology(t), c.vxlan.SetTopology(c.forVXLAN(t)))
+	if c.encrypts {
+		return errors.Join(c.wireguard.SetTopology(t), c.vxlan.SetTopology(c.forVXLAN(t)))
+	}
+	return errors.Join(c.vxlan.SetTopology(t), c.wireguard.SetTopology(t))
 }
 
 // AcceptsChanges implements [overlay.IncrementalBackend].
