@@ -89,8 +89,8 @@ func (x *Host) uncovered(s extension.Status, bare bareLinks) error {
 	if len(before) == 0 {
 		return nil
 	}
-	return fmt.Errorf("-extensions: hooks do not run for pods that started without this flag (%d, such as the pod at %s); "+
-		"create these pods again", len(before), slices.Min(slices.Collect(maps.Keys(before))))
+	return fmt.Errorf("-extensions: hooks do not run for pods that started without this flag "+
+		"(%d, such as the pod at %s); create these pods again", len(before), slices.Min(slices.Collect(maps.Keys(before))))
 }
 
 // idleness has the time since which each required extension has answered without hooks everywhere.
