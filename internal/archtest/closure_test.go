@@ -16,6 +16,41 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
+// brings lists the modules that a third-party module may require. The test checks all
+// packages that a package links, so that new requirements of a dependency are detected.
+var brings = map[string][]string{
+	"github.com/containernetworking/cni": nil,
+	"github.com/vishvananda/netlink":     {"github.com/vishvananda/netns", "golang.org/x/sys"},
+	"github.com/vishvananda/netns":       {"golang.org/x/sys"},
+	"github.com/fsnotify/fsnotify":       {"golang.org/x/sys"},
+	"github.com/go-logr/logr":            nil,
+	"github.com/BurntSushi/toml":         nil,
+	"github.com/cilium/ebpf":             {"golang.org/x/sys"},
+	"github.com/prometheus/client_golang": {
+		"github.com/beorn7/perks", "github.com/cespare/xxhash/v2", "github.com/munnerz/goautoneg",
+		"github.com/prometheus/client_model", "github.com/prometheus/common", "github.com/prometheus/procfs",
+		"google.golang.org/protobuf", "golang.org/x/sys",
+	},
+	"golang.zx2c4.com/wireguard/wgctrl": {
+		"github.com/josharian/native", "github.com/mdlayher/genetlink", "github.com/mdlayher/netlink",
+		"github.com/mdlayher/socket", "golang.org/x/crypto", "golang.org/x/net", "golang.org/x/sync", "golang.org/x/sys",
+	},
+	"google.golang.org/grpc": {
+		"google.golang.org/genproto/googleapis/rpc", "google.golang.org/protobuf",
+		"golang.org/x/net", "golang.org/x/sys", "golang.org/x/text",
+	},
+	"google.golang.org/protobuf": nil,
+	"golang.org/x/sys":           nil,
+	// The requirements of Kubernetes are not restricted, but only the packages that name
+	// it may link them.
+	"k8s.io/client-go":    {anyModule},
+	"k8s.io/apimachinery": {anyModule},
+	"k8s.io/cri-api":      {"github.com/gogo/protobuf"},
+	"k8s.io/api":          {anyModule},
+}
+
+const anyModule = "*"
+
 // node is a package as "go list -json" describes it.
 type node struct {
 	ImportPath string
@@ -74,7 +109,7 @@ func checkClosure(nodes map[string]node, rows []row) []string {
 		for _, module := range slices.Sorted(maps.Keys(linked)) {
 			if !may[module] {
 				findings = append(findings, fmt.Sprintf("%s links module %s (by %s), which its row does not bring: "+
-					"drop it, or add it to internal/archtest/table_test.go with its reason", own, module, linked[module]))
+					"drop it, or add it to the table or to brings in internal/archtest", own, module, linked[module]))
 			}
 		}
 	}
