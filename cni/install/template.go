@@ -258,9 +258,6 @@ const DefaultTemplate = `{
       {{- with .TunnelDevice}}
       "tunnelDevice": {{json .}},
       {{- end}}
-      {{- if .AddNeedsReady}}
-      "addNeedsReady": true,
-      {{- end}}
       "ipam": {
         "type": {{json .IPAMType}},
         {{- with .DataDir}}
