@@ -228,7 +228,7 @@ users: [{name: u, user: {token: %s}}]`, config.Host, ca, s.token(system, pod.Ser
 		args = append(args, strings.ReplaceAll(arg, "$(POD_NAMESPACE)", system))
 	}
 	require.Contains(s, s.output(s.cluster.Command(s.Context(), program, args...)),
-		`nodes/far: removed annotation cnikit.io/tunnel="vni=1", `)
+		`nodes/far: removed annotation cnikit.io/public-address="none", annotation cnikit.io/tunnel="vni=1", `)
 
 	now := metav1.Now().UTC().Format("2006-01-02T15:04:05Z")
 	_, err = jobs.Patch(s.Context(), name, types.MergePatchType, fmt.Appendf(nil,
