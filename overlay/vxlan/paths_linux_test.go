@@ -208,6 +208,7 @@ func TestLoopbackWithoutRoutes(t *testing.T) {
 	a.follows(1450)
 	a.warns()
 
+	a.stop() // a running backend would follow the link of the withdrawn route
 	a.run("ip route del 198.51.100.2; ip link set eth1 mtu 1400")
 	a.restart(vxlan.Config{}, topology(a, b))
 	a.keeps(1450)
