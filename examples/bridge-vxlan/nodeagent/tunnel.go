@@ -199,7 +199,7 @@ func (t *tunnel) start(n *agent.Node) (h agent.Hooks, _ error) {
 		h = former{backend: w, present: w.Present}.hooks(n, false)
 	case !t.uses(byVXLAN):
 		present := func(context.Context) (bool, error) { return hasVXLAN(n.Config().Network) }
-		replaced, _ := w.Present(context.TODO()) // on a doubt the removal waits
+		replaced, _ := w.Present(context.Background()) // Start lacks a context; on a doubt the removal waits
 		h = former{backend: t.both.vxlan, present: present}.hooks(n, replaced)
 	}
 	if t.backend == byWireGuard {
