@@ -17,8 +17,8 @@ func plainXDP(t ebpf.ProgramType, attachType ebpf.AttachType) bool {
 	return t == ebpf.XDP && slices.Contains([]ebpf.AttachType{ebpf.AttachNone, ebpf.AttachXDP}, attachType)
 }
 
-// fitXDP gives the XDP programs the attach type that a refused takeover suggests, or else that of the programs which
-// they replace. It includes the programs that are not attached, because a tail call needs equal types.
+// fitXDP gives the XDP programs the attach type that a refused takeover suggests, or else the type of the programs
+// which they replace. It includes the programs that are not attached, because a tail call needs equal types.
 func (a *Attachment) fitXDP(spec *ebpf.CollectionSpec) {
 	fitting := a.xdpType
 	if g := a.find(Active); fitting == nil && g != nil {

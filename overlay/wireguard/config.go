@@ -63,7 +63,7 @@ type Config struct {
 	Keepalive time.Duration
 
 	// ReceiveOnly is for a change from or to another backend, which runs beside this one and sends the packets of pods.
-	// The node accepts packets of its peers, but does not have routes, blackholes and guard, and removes those of an
+	// The node accepts packets of its peers, but does not have routes, blackholes and guard, and removes them after an
 	// earlier run. It does not encrypt its own packets.
 	ReceiveOnly bool
 

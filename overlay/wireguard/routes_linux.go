@@ -12,7 +12,7 @@ import (
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-// Both metrics are lower than those of overlay/vxlan, so that its left-overs do not carry packets in clear. Routes
+// Both metrics are lower than overlay/vxlan's metrics, so that its left-overs do not carry packets in clear. Routes
 // without a gateway share their next hop, so a common metric does not slow the kernel down.
 const (
 	routeMetric     = 500
