@@ -14,16 +14,21 @@ type Cluster struct {
 	Pods       []Pod
 	Namespaces []Namespace
 	Policies   []Policy
+
+	ClusterPolicies []ClusterPolicy
+	Nodes           []Node // only the peers of cluster policies need them
 }
 
 // Compile returns the rules for the pods of one node. The order of the objects does not matter.
 // [Policy.Validate] describes the effect of an invalid policy.
-func Compile(node string, c Cluster) *Rules {
+func Compile(node string, c Cluster) *Rules { return indexOf(node, c).compile() }
+
+func indexOf(node string, c Cluster) *index {
 	x := newIndex(node)
 	x.replacePods(c.Pods)
 	x.replaceNamespaces(c.Namespaces)
 	x.replacePolicies(c.Policies)
-	return x.compile()
+	return x
 }
 
 // fewAddresses is the number of changed addresses up to which a group is edited instead of selected again.

@@ -103,8 +103,8 @@ func some[T any](m *model, most int, one func() T) (list []T) {
 
 func (m *model) cluster() Cluster {
 	return Cluster{
-		slices.Collect(maps.Values(m.pods)), slices.Collect(maps.Values(m.namespaces)),
-		slices.Collect(maps.Values(m.policies)),
+		Pods: slices.Collect(maps.Values(m.pods)), Namespaces: slices.Collect(maps.Values(m.namespaces)),
+		Policies: slices.Collect(maps.Values(m.policies)),
 	}
 }
 

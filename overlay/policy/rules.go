@@ -72,14 +72,21 @@ func nameFor(kind, content string) string {
 // the rules of both. Connections from a node to its pods are not subject to the rules, and those from a pod to its node
 // only with [Config].OwnNode.
 func (r *Rules) Allows(protocol Protocol, from netip.Addr, to netip.AddrPort) bool {
-	passes := func(c *chain, peer netip.Addr) bool {
-		return c == nil || slices.ContainsFunc(c.grants, func(g grant) bool {
-			return (g.protocol == 0 || g.protocol == protocol) &&
-				(g.first == 0 || g.first <= to.Port() && to.Port() <= g.last) &&
-				(g.group == "" || r.groups[g.group].has(peer, to.Port()))
-		})
+	return from == to.Addr() || r.passes(egress, protocol, from, to) && r.passes(ingress, protocol, from, to)
+}
+
+// passes reports whether the rules of one direction allow a connection.
+func (r *Rules) passes(d direction, protocol Protocol, from netip.Addr, to netip.AddrPort) bool {
+	pod, peer := to.Addr(), from
+	if d == egress {
+		pod, peer = peer, pod
 	}
-	return from == to.Addr() || passes(r.isolated[egress][from], to.Addr()) && passes(r.isolated[ingress][to.Addr()], from)
+	c := r.isolated[d][pod]
+	return c == nil || slices.ContainsFunc(c.grants, func(g grant) bool {
+		return (g.protocol == 0 || g.protocol == protocol) &&
+			(g.first == 0 || g.first <= to.Port() && to.Port() <= g.last) &&
+			(g.group == "" || r.groups[g.group].has(peer, to.Port()))
+	})
 }
 
 func (r *Rules) isolates(a netip.Addr) bool {

@@ -1,0 +1,159 @@
+package policy
+
+import (
+	"errors"
+	"fmt"
+	"net/netip"
+	"slices"
+)
+
+// A ClusterPolicy has an administrator's rules for pods of any namespace, like Kubernetes' ClusterNetworkPolicy.
+//
+// In each direction, the first matching rule of the tier [Admin] decides a connection. Without one, or after [Pass],
+// the policies of the pod's namespace decide if they isolate the pod. Otherwise the first matching rule of the tier
+// [Baseline] decides, and without one the connection is allowed.
+type ClusterPolicy struct {
+	Name     string
+	Tier     Tier
+	Priority int32 // lower numbers come first in the tier; the name decides between equal ones
+
+	Namespaces, Pods Selector // the subject: the pods that match Pods, in the namespaces that match Namespaces
+	Ingress, Egress  []ClusterRule
+
+	// Unsupported is the reason why a source cannot express the subject. The policy then may select each pod,
+	// see [ClusterPolicy.Validate].
+	Unsupported string
+}
+
+// A Tier is the place of a [ClusterPolicy] before or after the policies of namespaces.
+type Tier string
+
+// The tiers are the same as in Kubernetes.
+const (
+	Admin    Tier = "Admin"
+	Baseline Tier = "Baseline"
+)
+
+// A ClusterRule has an action for the connections with any of its peers to any of its ports.
+type ClusterRule struct {
+	Name   string // for messages; may be empty
+	Action Action
+	Peers  []ClusterPeer // at least one
+	Ports  []Port        // empty: all protocols and ports; a Name without a Protocol matches each protocol
+
+	// Unsupported is the reason why a source cannot express the rule, such as "domainNames are not supported".
+	// The rule then fails closed, see [ClusterPolicy.Validate].
+	Unsupported string
+}
+
+// An Action is the effect of a [ClusterRule] on one direction of a connection.
+type Action string
+
+// The actions are the same as in Kubernetes.
+const (
+	Accept Action = "Accept"
+	Deny   Action = "Deny"
+	Pass   Action = "Pass" // skips the rest of the tier
+)
+
+// A ClusterPeer selects the other end of a connection. It has exactly one of Namespaces, Nodes and Networks.
+type ClusterPeer struct {
+	Namespaces *Selector      // the pods of these namespaces
+	Pods       Selector       // with Namespaces: only these pods
+	Nodes      *Selector      // the addresses of these nodes
+	Networks   []netip.Prefix // these addresses, which may also belong to pods or nodes
+}
+
+// A Node is a node of the cluster, as a peer of cluster policies.
+type Node struct {
+	Name      string
+	Labels    Labels
+	Addresses []netip.Addr
+}
+
+// Validate returns the first fault of a policy. A fault never allows a connection:
+//
+//   - An invalid or unsupported rule is omitted if its action is Accept. Otherwise it denies all connections.
+//   - A policy with an invalid or unsupported subject applies to all pods, and one with an unknown tier is in the tier
+//     Admin. Both lose their rules with Accept, and their other rules deny.
+func (p ClusterPolicy) Validate() error {
+	if err := p.validateSubject(); err != nil {
+		return fmt.Errorf("cluster policy %s applies to all pods, and only denies: %w", p.Name, err)
+	}
+	if p.Tier != Admin && p.Tier != Baseline {
+		return fmt.Errorf("cluster policy %s comes before the policies of namespaces, and only denies: "+
+			"tier %q is unknown; use Admin or Baseline", p.Name, p.Tier)
+	}
+	for d := range directions {
+		for i, r := range p.rules(d) {
+			switch err := r.validate(); {
+			case err == nil:
+			case r.Action == Accept:
+				return fmt.Errorf("cluster policy %s: %v[%d] is omitted: %w", p.Name, d, i, err)
+			default:
+				return fmt.Errorf("cluster policy %s: %v[%d] denies all connections: %w", p.Name, d, i, err)
+			}
+		}
+	}
+	return nil
+}
+
+// MaySelect reports whether the policy has rules, and may select pods of a namespace.
+func (p ClusterPolicy) MaySelect(n Namespace) bool {
+	return len(p.Ingress)+len(p.Egress) > 0 && (p.validateSubject() != nil || p.Namespaces.matches(n.Labels))
+}
+
+func (p ClusterPolicy) rules(d direction) []ClusterRule {
+	if d == ingress {
+		return p.Ingress
+	}
+	return p.Egress
+}
+
+func (p ClusterPolicy) validateSubject() error {
+	if p.Unsupported != "" {
+		return errors.New(p.Unsupported)
+	}
+	return slices.Concat(p.Namespaces, p.Pods).validate()
+}
+
+func (r ClusterRule) validate() error {
+	switch {
+	case r.Unsupported != "":
+		return errors.New(r.Unsupported)
+	case r.Action != Accept && r.Action != Deny && r.Action != Pass:
+		return fmt.Errorf("action %q is unknown; use Accept, Deny or Pass", r.Action)
+	case len(r.Peers) == 0:
+		return errors.New("does not have peers; list at least one")
+	}
+	for i, p := range r.Peers {
+		if err := p.validate(); err != nil {
+			return fmt.Errorf("peer %d: %w", i, err)
+		}
+	}
+	ports := slices.Clone(r.Ports)
+	for i, p := range ports {
+		if p.Name != "" && p.Protocol == 0 {
+			ports[i].Protocol = TCP // stands for all three
+		}
+	}
+	return Rule{Ports: ports}.validate()
+}
+
+func (p ClusterPeer) validate() error {
+	pods, nodes, networks := p.Namespaces != nil, p.Nodes != nil, len(p.Networks) > 0
+	switch {
+	case pods && !nodes && !networks:
+		return slices.Concat(*p.Namespaces, p.Pods).validate()
+	case pods || nodes == networks || len(p.Pods) > 0:
+		return errors.New("needs exactly one of namespaces, pods with namespaces, nodes and networks")
+	case nodes:
+		return p.Nodes.validate()
+	}
+	for _, prefix := range p.Networks {
+		if !prefix.IsValid() || prefix.Addr().Is4In6() {
+			return fmt.Errorf("the networks have %v; write an IPv4 or IPv6 prefix such as 192.0.2.0/24", prefix)
+		}
+	}
+	return nil
+}
