@@ -3,7 +3,6 @@ package agent
 import (
 	"cmp"
 	"context"
-	"flag"
 	"io"
 	"log/slog"
 	"os"
@@ -54,7 +53,7 @@ type Config struct {
 	Sandboxes func(context.Context) (map[string]bool, error)
 
 	Features []Feature
-	Commands []Command    // besides the ones of every agent
+	Commands []Command    // besides the ones of every agent; each replaces a feature's command of its name
 	Log      *slog.Logger // default: standard error, with -log-format and -log-level
 }
 
@@ -85,17 +84,6 @@ type Services struct {
 	IPAM    bool // the agent assigns addresses
 	Notices bool // each pod waits for [Hooks].PodAdded before its first packet
 	Gate    bool // only the pods wait that a remote.Gate names; a feature must write it
-}
-
-// A Command is a further subcommand of the program.
-type Command struct {
-	Name  string
-	About string // one line for the list of commands
-	Help  string
-
-	Flags func(*flag.FlagSet) // may be nil
-	// Run does the work. An error is printed, and is the exit code 1.
-	Run func(ctx context.Context, stdout io.Writer) error
 }
 
 // withDefaults returns the defaults of the flags.
@@ -150,12 +138,15 @@ func (o *options) program() cli.Program {
 		},
 		Stdout: o.stdout, Stderr: o.stderr,
 	}
+	for _, feature := range o.Features {
+		for _, c := range feature.Commands {
+			if !slices.ContainsFunc(o.Commands, func(own Command) bool { return own.Name == c.Name }) {
+				p.Commands = append(p.Commands, o.command(c))
+			}
+		}
+	}
 	for _, c := range o.Commands {
-		p.Commands = append(p.Commands, cli.Command{
-			Name: c.Name, Usage: "[flags]", About: c.About, Text: c.Help,
-			Flags: func(f *cli.Flags) { f.Group(ownTitle, c.Flags) },
-			Run:   func(ctx context.Context, _ *cli.Flags) error { return c.Run(ctx, o.stdout) },
-		})
+		p.Commands = append(p.Commands, o.command(c))
 	}
 	return p
 }

@@ -22,6 +22,7 @@ type Feature struct {
 
 	Flags          func(*flag.FlagSet) // defines flags of run, plan, check and gc
 	UninstallFlags func(*flag.FlagSet) // defines flags of uninstall
+	Commands       []Command           // follow the commands of every agent; they exist even if the feature is off
 
 	// Configure runs after the flags of these commands are parsed. It validates its own flags, and may change the
 	// configuration, for example set the backend. For uninstall the other flags have their defaults, and an error
@@ -43,6 +44,9 @@ type Hooks struct {
 	Pages   map[string]http.Handler // by pattern, such as "GET /metrics"; served on -http and on the socket
 	Metrics []Metric
 
+	// PrivatePages are served only on the socket, which only the user of the agent can open. See [Invocation.Get].
+	PrivatePages map[string]http.Handler
+
 	// Run works until its context ends. An error becomes a warning, and Run is called again after a pause.
 	Run func(context.Context) error
 	// Plan replaces Run in the commands plan and check: it fills the targets and returns.
@@ -54,9 +58,10 @@ type Hooks struct {
 	// Optional reports whether pods may start without PodAdded while the agent cannot serve plugins; nil: they may not.
 	Optional func() bool
 
-	// The other functions must not block. The agent calls the next four one at a time; see [Node.Refresh].
+	// The other functions must not block. The agent calls the next five one at a time; see [Node.Refresh].
 
 	Warnings func() []string // returns faults of this host, each with its way out
+	Notes    func() []string // returns lines for the status that are not faults, such as a mode that an operator chose
 	Details  func() any      // returns a value for the status file, which must not change afterwards
 	// OnStatus receives each status, also an unchanged one. At first, before is the last status of an earlier agent on
 	// this host, or nil.
@@ -154,8 +159,8 @@ func (n *Node) Restored() <-chan struct{} { return n.agent.restored }
 // Trigger makes the engine observe targets, see [reconcile.Engine.Trigger].
 func (n *Node) Trigger(targets ...reconcile.Target) { n.agent.trigger(targets...) }
 
-// Refresh makes the agent ask for warnings and details again. It returns at once. The agent also asks after each round
-// that has observed the kernel.
+// Refresh makes the agent ask for warnings, notes and details again. It returns at once. The agent also asks after
+// each round that has observed the kernel.
 func (n *Node) Refresh() { n.agent.refreshSoon() }
 
 // Warn shows an error as a warning of the node, until a call with the same subject replaces it; nil ends it.
@@ -213,11 +218,16 @@ func (a *agent) wholeTopology() overlay.Topology {
 func (a *agent) share(r, before *status.Report) {
 	r.Problems = append(r.Problems, status.Shorten(a.moreProblems(), &r.Omitted)...)
 	r.Features = map[string]any{"hostPorts": a.files.HostPorts()}
+	var notes []string
 	for _, h := range a.hooks {
 		if h.Details != nil {
 			r.Features[h.name] = h.Details()
 		}
+		if h.Notes != nil {
+			notes = append(notes, h.Notes()...)
+		}
 	}
+	r.Notes = status.Shorten(notes, &r.Omitted)
 	for _, h := range a.hooks {
 		if h.OnStatus != nil {
 			h.OnStatus(*statusOf(r), statusOf(before))

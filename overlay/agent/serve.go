@@ -79,6 +79,11 @@ func (a *agent) serveControl(ctx context.Context) error {
 		mux := a.publicRoutes()
 		mux.HandleFunc("GET /status", a.serveOverview)
 		web.AddProfiles(mux)
+		for _, h := range a.hooks {
+			for pattern, page := range h.PrivatePages {
+				mux.Handle(pattern, page)
+			}
+		}
 		web.Serve(ctx, a.log, "socket", mux, func() (net.Listener, error) { return web.ListenPrivately(path) })
 	}
 	return nil

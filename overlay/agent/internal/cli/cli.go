@@ -39,7 +39,8 @@ type Command struct {
 	About string // one line
 	Text  string // details for the help
 
-	Flags func(*Flags) // may be nil
+	Flags     func(*Flags) // may be nil
+	Arguments []string     // names of the arguments that it needs; flags may stand between them
 
 	// Defaults returns arguments that precede the given ones, whose values it receives by name. It may be nil.
 	Defaults func(ctx context.Context, given map[string]string) []string
@@ -81,7 +82,7 @@ func (p Program) Dispatch(ctx context.Context, args []string) error {
 		args = append(c.Defaults(ctx, given), args...)
 	}
 	f.Arguments = args
-	switch err := f.Parse(args); {
+	switch err := f.parse(args, len(c.Arguments)); {
 	case errors.Is(err, flag.ErrHelp):
 		p.helpOf(c, f)
 		return nil
@@ -89,6 +90,11 @@ func (p Program) Dispatch(ctx context.Context, args []string) error {
 		return fmt.Errorf("%w; see \"%s help %s\"", err, p.Name, c.Name)
 	case f.Arg(0) == "true" || f.Arg(0) == "false":
 		return fmt.Errorf("argument %q: is not a flag; write -flag=%[1]s, without a space", f.Arg(0))
+	case len(f.Values) < len(c.Arguments):
+		return fmt.Errorf("argument %s: is missing; see \"%s help %s\"", c.Arguments[len(f.Values)], p.Name, c.Name)
+	case f.NArg() > 0 && len(c.Arguments) > 0:
+		return fmt.Errorf("argument %q: is one too many after %s; see \"%s help %s\"",
+			f.Arg(0), strings.Join(c.Arguments, " "), p.Name, c.Name)
 	case f.NArg() > 0:
 		return fmt.Errorf("argument %q: is not a flag; see \"%s help %s\"", f.Arg(0), p.Name, c.Name)
 	}

@@ -20,6 +20,7 @@ import (
 type Flags struct {
 	*flag.FlagSet
 	Arguments []string // as parsed
+	Values    []string // of the arguments that [Command].Arguments names
 
 	groups []group
 	clash  error // of a name that two groups define
@@ -76,6 +77,16 @@ func (f *Flags) describe(to io.Writer) {
 		fmt.Fprintf(to, "\n%s:\n", g.title)
 		g.flags.SetOutput(to)
 		g.flags.PrintDefaults()
+	}
+}
+
+// parse sets the flags, and takes up to n other arguments from between them.
+func (f *Flags) parse(args []string, n int) error {
+	for {
+		if err := f.Parse(args); err != nil || f.NArg() == 0 || len(f.Values) == n {
+			return err
+		}
+		f.Values, args = append(f.Values, f.Arg(0)), f.Args()[1:]
 	}
 }
 

@@ -89,22 +89,42 @@ func (c *Changes) rowOf(p overlay.Peer, path string) Node {
 
 // Ask returns the overview of the agent that listens on a socket.
 func Ask(ctx context.Context, socket string) (v Overview, err error) {
-	if socket == "" {
-		return v, errors.New("the socket of the agent is not known; give -socket or -status-file")
-	}
 	ctx, cancel := context.WithTimeout(ctx, host.AskTimeout)
 	defer cancel()
-	request, _ := http.NewRequestWithContext(ctx, http.MethodGet, "http://agent/status", nil) // the arguments are valid
+	err = Get(ctx, socket, "/status", &v)
+	return v, err
+}
+
+// Get decodes a page of the agent that listens on a socket. The text of a page that fails is the error.
+func Get(ctx context.Context, socket, page string, into any) error {
+	if socket == "" {
+		return errors.New("the socket of the agent is not known; give -socket or -status-file")
+	}
+	request, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://agent"+page, nil)
+	if err != nil {
+		return err
+	}
 	answer, err := web.UnixTransport(socket).RoundTrip(request)
 	if err == nil {
 		defer answer.Body.Close() //nolint:errcheck // nothing was written
-		err = json.NewDecoder(answer.Body).Decode(&v)
+		if answer.StatusCode != http.StatusOK {
+			return refusal(answer)
+		}
+		err = json.NewDecoder(answer.Body).Decode(into)
 	}
 	if err != nil {
-		return v, fmt.Errorf("the agent does not answer: %w; "+
+		return fmt.Errorf("the agent does not answer: %w; "+
 			"if it runs, run this as root, with the agent's -status-file or -socket", err)
 	}
-	return v, nil
+	return nil
+}
+
+func refusal(answer *http.Response) error {
+	if answer.StatusCode == http.StatusNotFound {
+		return errors.New("the running agent does not have this command; use the version of the program that it runs")
+	}
+	reason, _ := io.ReadAll(io.LimitReader(answer.Body, 64<<10)) // a part of the reason is better than none
+	return errors.New(cmp.Or(strings.TrimSpace(string(reason)), answer.Status))
 }
 
 // Print writes the overview for people.
@@ -121,6 +141,9 @@ func (v Overview) Print(to io.Writer) error {
 	}
 	for _, p := range v.Problems {
 		fmt.Fprintln(to, "problem:", text.OneLine(p.String()))
+	}
+	for _, line := range v.Notes {
+		fmt.Fprintln(to, "note:", text.OneLine(line))
 	}
 	if v.Omitted > 0 {
 		fmt.Fprintf(to, "and %d more\n", v.Omitted)

@@ -37,6 +37,7 @@ type Report struct {
 	Stale    bool              `json:"stale,omitempty"`    // the nodes come from the cache
 	Source   []string          `json:"source,omitempty"`   // errors of the source of the nodes
 	Warnings []string          `json:"warnings,omitempty"` // faults of this host, though pods can be attached
+	Notes    []string          `json:"notes,omitempty"`    // states that are not faults
 	Problems []overlay.Problem `json:"problems"`           // with nodes
 	Targets  map[string]Target `json:"targets"`
 	Features map[string]any    `json:"features,omitempty"`
