@@ -53,6 +53,7 @@ func (b *Batch) add(kind, flags uint16, attrs ...[]byte) {
 // of its chains. Other objects stay. The kernel refuses new hooks in the transaction that switches a table on.
 func (b *Batch) Declare(t Table) {
 	b.add(unix.NFT_MSG_NEWTABLE, unix.NLM_F_CREATE, nlmsg.Number(unix.NFTA_TABLE_FLAGS, 0))
+	b.addCounters(Table{}, t)
 	chains := slices.Sorted(maps.Keys(t.Chains))
 	for _, name := range chains {
 		b.addChain(0, name, t.Chains[name].Hook)
@@ -143,7 +144,7 @@ func (b *Batch) elements(kind, flags uint16, set string, elements []Element) {
 func elementsOf(keys []Key) []Element {
 	elements := make([]Element, len(keys))
 	for i, k := range keys {
-		elements[i] = Element{Key: []byte(k.Bytes), Behind: k.Behind, Jump: k.Jump}
+		elements[i] = Element{Key: []byte(k.Bytes), Behind: k.Behind, Counts: k.Counts, Jump: k.Jump}
 	}
 	return elements
 }

@@ -109,11 +109,15 @@ func (c *Conn) failed(err error) error {
 	return fmt.Errorf("read nftables table %s: %w", c.Name, err)
 }
 
-// sameObjects reports whether two dumps are equal. Rules are compared by their handles, because they may have counters.
+// sameObjects reports whether two dumps are equal. Rules are compared by their handles and stateful objects by their
+// names, because packets change their counters.
 func sameObjects(kind uint16, a, b []nlmsg.Object) bool {
 	return slices.EqualFunc(a, b, func(a, b nlmsg.Object) bool {
 		if kind == unix.NFT_MSG_GETRULE {
 			return bytes.Equal(a.Get(unix.NFTA_RULE_HANDLE), b.Get(unix.NFTA_RULE_HANDLE))
+		}
+		if kind == unix.NFT_MSG_GETOBJ {
+			return bytes.Equal(a.Get(unix.NFTA_OBJ_NAME), b.Get(unix.NFTA_OBJ_NAME))
 		}
 		return bytes.Equal(a.Attrs, b.Attrs)
 	})

@@ -95,11 +95,13 @@ func Counter() Expr { return expr("counter") }
 // NoTrack exempts the packet from connection tracking.
 func NoTrack() Expr { return expr("notrack") }
 
-// Remember adds a field to a set with a timeout, or renews its element. The rule ends here if the set is full.
-func Remember(set string, f Field) Expr {
-	return append(load(f), expr("dynset", nlmsg.Text(unix.NFTA_DYNSET_SET_NAME, set),
+// Remember adds the fields to a set with a timeout, or renews their element. The rule ends here if the set is full.
+func Remember(set string, fields ...Field) Expr { return remember(set, fields, nil) }
+
+func remember(set string, fields []Field, more []byte) Expr {
+	return append(load(fields...), expr("dynset", nlmsg.Text(unix.NFTA_DYNSET_SET_NAME, set),
 		nlmsg.Number(unix.NFTA_DYNSET_SREG_KEY, register),
-		nlmsg.Number(unix.NFTA_DYNSET_OP, unix.NFT_DYNSET_OP_UPDATE))...)
+		nlmsg.Number(unix.NFTA_DYNSET_OP, unix.NFT_DYNSET_OP_UPDATE), more)...)
 }
 
 // These are the verdicts of linux/netfilter.h. nftables adds negative ones.

@@ -86,3 +86,39 @@ func Drop() Expr { return nil }
 
 // Goto is empty on this platform.
 func Goto(string) Expr { return nil }
+
+// Jump is empty on this platform.
+func Jump(string) Expr { return nil }
+
+// Return is empty on this platform.
+func Return() Expr { return nil }
+
+// Remember is empty on this platform.
+func Remember(string, ...Field) Expr { return nil }
+
+// Limit is empty on this platform.
+func Limit(string, Field, Rate) Expr { return nil }
+
+// Log is empty on this platform.
+func Log(uint16, string) Expr { return nil }
+
+// Count is empty on this platform.
+func Count(string) Expr { return nil }
+
+// CountBy is empty on this platform.
+func CountBy(string, ...Field) Expr { return nil }
+
+// Counters is not supported on this platform.
+func (c *Conn) Counters() (map[string]uint64, error) { return nil, errNoTables }
+
+// Listener cannot exist on this platform; see the Linux documentation.
+type Listener struct{}
+
+// Listen is not supported on this platform.
+func Listen(uint16) (*Listener, error) { return nil, errNoTables }
+
+// Close does nothing on this platform.
+func (l *Listener) Close() {}
+
+// Run is not supported on this platform.
+func (l *Listener) Run(context.Context, func(Logged)) error { return errNoTables }

@@ -161,6 +161,11 @@ func attributesOf(expression string) (a attributes) {
 	case "dynset":
 		a.registers, a.numbers = []uint16{unix.NFTA_DYNSET_SREG_KEY}, []uint16{unix.NFTA_DYNSET_OP}
 		a.plain = []uint16{unix.NFTA_DYNSET_SET_NAME}
+	case "objref":
+		a.registers, a.numbers = []uint16{unix.NFTA_OBJREF_SET_SREG}, []uint16{unix.NFTA_OBJREF_IMM_TYPE}
+		a.plain = []uint16{unix.NFTA_OBJREF_SET_NAME, unix.NFTA_OBJREF_IMM_NAME}
+	case "log":
+		a.plain = []uint16{unix.NFTA_LOG_GROUP, unix.NFTA_LOG_PREFIX}
 	case "immediate":
 		a.registers, a.constants = []uint16{unix.NFTA_IMMEDIATE_DREG}, []uint16{unix.NFTA_IMMEDIATE_DATA}
 	}

@@ -7,6 +7,7 @@ import (
 	"hash/maphash"
 	"iter"
 	"slices"
+	"time"
 
 	"golang.org/x/sys/unix"
 
@@ -48,8 +49,8 @@ func (c *Conn) Find(set string, key []byte) ([]Element, error) {
 	return decodeElements(nlmsg.Object{Attrs: list}), err
 }
 
-// Purge deletes the elements whose key is an address, or begins with it, from all sets and maps without ranges. A
-// missing table is not an error.
+// Purge deletes the elements whose key is an address, or begins with it, from all sets and maps without ranges,
+// unless packets fill them. A missing table is not an error.
 func (c *Conn) Purge(address []byte) (err error) {
 	for range 5 { // another program may delete an element first
 		b := c.Batch()
@@ -75,7 +76,7 @@ func (b *Batch) purge(address []byte) error {
 	for _, s := range sets {
 		name, t := s.Get(unix.NFTA_SET_NAME).Text(), decodeSetType(s.Attrs)
 		parts := t.key.parts()
-		if len(parts) == 0 || parts[0] != wanted || t.Ranges || isAnonymous(s.Attrs) {
+		if len(parts) == 0 || parts[0] != wanted || t.Ranges || isAnonymous(s.Attrs) || IsDynamic(s.Attrs) {
 			continue
 		}
 		var all, found []Element
@@ -111,6 +112,11 @@ func decodeSetType(set nlmsg.Attrs) SetType {
 	if t.data.number == unix.NFT_DATA_VERDICT {
 		t.Jumps, t.data = true, datatype{}
 	}
+	t.Counts = set.Get(unix.NFTA_SET_OBJ_TYPE).Number() == unix.NFT_OBJECT_COUNTER
+	if IsDynamic(set) {
+		t.Timeout = time.Duration(number64(set.Get(unix.NFTA_SET_TIMEOUT))) * time.Millisecond
+		t.Size = set.Get(unix.NFTA_SET_DESC, unix.NFTA_SET_DESC_SIZE).Number()
+	}
 	return t
 }
 
@@ -132,6 +138,8 @@ func (t SetType) encode() []byte {
 	switch {
 	case t.Jumps:
 		flags, more = flags|unix.NFT_SET_MAP, nlmsg.Number(unix.NFTA_SET_DATA_TYPE, unix.NFT_DATA_VERDICT)
+	case t.Counts:
+		flags, more = flags|unix.NFT_SET_OBJECT, nlmsg.Number(unix.NFTA_SET_OBJ_TYPE, unix.NFT_OBJECT_COUNTER)
 	case t.data.size != 0:
 		flags, more = flags|unix.NFT_SET_MAP, t.data.encode(unix.NFTA_SET_DATA_TYPE, unix.NFTA_SET_DATA_LEN)
 	}
@@ -201,7 +209,9 @@ func (e Element) encode() []byte {
 	if len(e.Data) > 0 {
 		attrs = append(attrs, constant(unix.NFTA_SET_ELEM_DATA, e.Data)...)
 	}
-	if e.Jump != "" {
+	if e.Counts {
+		attrs = append(attrs, nlmsg.Text(unix.NFTA_SET_ELEM_OBJREF, e.Jump)...)
+	} else if e.Jump != "" {
 		attrs = append(attrs, nlmsg.Nest(unix.NFTA_SET_ELEM_DATA, verdict(unix.NFT_JUMP, e.Jump))...)
 	}
 	if e.Comment != "" {
@@ -249,6 +259,8 @@ func decodeElement(element nlmsg.Attrs) (e Element) {
 			if code, chain := DecodeVerdict(value); code == unix.NFT_JUMP {
 				e.Jump = chain
 			}
+		case unix.NFTA_SET_ELEM_OBJREF:
+			e.Counts, e.Jump = true, value.Text()
 		case unix.NFTA_SET_ELEM_USERDATA:
 			e.Comment = commentOf(value)
 		case unix.NFTA_SET_ELEM_FLAGS:

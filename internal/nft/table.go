@@ -13,11 +13,13 @@ type Table struct {
 	Active bool // the table exists and is not dormant
 	Chains map[string]Chain
 	Sets   map[string]Set
+
+	Counters map[string]bool // the names; an update keeps the values, which [Conn.Counters] reads
 }
 
 // Equal reports whether an update from one table to the other would be empty.
 func (t Table) Equal(o Table) bool {
-	return t.Active == o.Active &&
+	return t.Active == o.Active && maps.Equal(t.Counters, o.Counters) &&
 		maps.EqualFunc(t.Chains, o.Chains, Chain.equal) && maps.EqualFunc(t.Sets, o.Sets, Set.equal)
 }
 
@@ -143,8 +145,9 @@ type SetType struct {
 	// of several fields is one element with an End.
 	Ranges bool
 	Jumps  bool // a map from keys to chains
+	Counts bool // a map from keys to counters
 
-	// With a Timeout, packets add up to Size elements. [Conn.Read] does not return these two.
+	// With a Timeout, packets add up to Size elements. [Conn.Read] does not return these elements.
 	Timeout time.Duration
 	Size    uint32
 
@@ -171,6 +174,7 @@ type datatype struct{ number, size uint32 }
 
 // These are the numbers of types in nft(8).
 const (
+	typeFamily   = 2
 	typeInteger  = 4
 	typeIPv4     = 7
 	typeIPv6     = 8
@@ -184,6 +188,8 @@ const (
 
 func (f Field) typeNumber() uint32 {
 	switch f & (1<<fieldBits - 1) {
+	case Family:
+		return typeFamily
 	case Source4, Dest4, ARPSender:
 		return typeIPv4
 	case Source6, Dest6:
@@ -207,6 +213,7 @@ func (f Field) typeNumber() uint32 {
 func typeSize(number uint32) uint32 {
 	return [1 << typeBits]uint32{
 		typeInteger: 16, typeIPv4: 4, typeIPv6: 16, typeMAC: 6, typeProtocol: 1, typePort: 2, typeMark: 4, typeLink: 16,
+		typeFamily: 1,
 	}[number]
 }
 
@@ -237,6 +244,7 @@ type Element struct {
 	Behind   bool   // the first key after a range of one field
 	Data     []byte // of a map
 	Jump     string // the chain, in a map of verdicts
+	Counts   bool   // Jump names a counter, in a map of counters
 	Comment  string
 }
 
@@ -244,6 +252,7 @@ type Element struct {
 type Key struct {
 	Bytes  string
 	Behind bool
+	Counts bool
 	Jump   string
 }
 

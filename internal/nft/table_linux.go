@@ -18,6 +18,11 @@ func (c *Conn) Read() (Table, error) {
 	if t.Sets, err = c.readSets(); err != nil {
 		return Table{}, err
 	}
+	counters, err := c.Counters()
+	if err != nil {
+		return Table{}, err
+	}
+	t.Counters = namesOf(counters)
 	var targets []string
 	for _, s := range t.Sets {
 		for i := 0; s.Type.Jumps && i < len(s.Keys); i++ {
@@ -62,6 +67,10 @@ func (c *Conn) readSets() (map[string]Set, error) {
 			continue
 		}
 		name := s.Get(unix.NFTA_SET_NAME).Text()
+		if IsDynamic(s.Attrs) {
+			sets[name] = Set{Type: decodeSetType(s.Attrs)}
+			continue
+		}
 		lists, err := c.List(unix.NFT_MSG_GETSETELEM, setName(name))
 		if err != nil {
 			return nil, err
@@ -69,7 +78,7 @@ func (c *Conn) readSets() (map[string]Set, error) {
 		keys := make([]Key, 0, countElements(lists))
 		for element := range eachElement(lists) {
 			e := decodeElement(element)
-			keys = append(keys, Key{string(e.Key), e.Behind, e.Jump})
+			keys = append(keys, Key{string(e.Key), e.Behind, e.Counts, e.Jump})
 		}
 		slices.SortFunc(keys, Key.Compare)
 		sets[name] = Set{Type: decodeSetType(s.Attrs), Keys: keys}
@@ -108,8 +117,9 @@ func (t Table) leadsTo(to Table) bool {
 	return t.Active
 }
 
-// create creates the new chains and sets.
+// create creates the new counters, chains and sets.
 func (b *Batch) create(from, to Table) {
+	b.addCounters(from, to)
 	for name, c := range to.Chains {
 		if _, ok := from.Chains[name]; !ok {
 			b.addChain(unix.NLM_F_EXCL, name, c.Hook)
@@ -153,11 +163,16 @@ func (b *Batch) prune(from, to Table) {
 			b.setRules(name, nil)
 		}
 	}
-	for name := range from.Sets {
-		if _, ok := to.Sets[name]; !ok {
-			b.add(unix.NFT_MSG_DELSET, 0, setName(name))
+	for name, s := range from.Sets {
+		if _, ok := to.Sets[name]; ok {
+			continue
 		}
+		if s.Type.Counts { // before Linux 6.4, the counters of a deleted map stay in use until the commit
+			b.FlushSet(name)
+		}
+		b.add(unix.NFT_MSG_DELSET, 0, setName(name))
 	}
+	b.deleteCounters(from, to)
 	for _, name := range chains {
 		b.add(unix.NFT_MSG_DELCHAIN, 0, nlmsg.Text(unix.NFTA_CHAIN_NAME, name))
 	}

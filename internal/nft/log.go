@@ -1,0 +1,66 @@
+package nft
+
+import (
+	"encoding/binary"
+	"net/netip"
+)
+
+// A Rate limits packets.
+type Rate struct{ PerSecond, Burst uint32 }
+
+// Logged describes a packet that has reached a [Log].
+type Logged struct {
+	Prefix   string
+	Protocol byte
+	From, To netip.AddrPort // invalid unless the packet is IP; the ports are 0 unless it has some
+	Lost     uint32         // the packets since the previous one that did not fit into the socket
+}
+
+// These are numbers of protocols and of extension headers.
+const (
+	hopByHop    = 0
+	tcp         = 6
+	udp         = 17
+	routing     = 43
+	fragment    = 44
+	destination = 60
+	sctp        = 132
+)
+
+// decode reads the start of a packet, which may be cut or malformed.
+func (l *Logged) decode(packet []byte) {
+	var from, to netip.Addr
+	var transport []byte
+	switch {
+	case len(packet) >= 20 && packet[0]>>4 == 4:
+		from, to = netip.AddrFrom4([4]byte(packet[12:])), netip.AddrFrom4([4]byte(packet[16:]))
+		if l.Protocol = packet[9]; binary.BigEndian.Uint16(packet[6:])&0x1fff == 0 { // the first fragment
+			transport = packet[min(4*int(packet[0]&0xf), len(packet)):]
+		}
+	case len(packet) >= 40 && packet[0]>>4 == 6:
+		from, to = netip.AddrFrom16([16]byte(packet[8:])), netip.AddrFrom16([16]byte(packet[24:]))
+		l.Protocol, transport = skipExtensions(packet[6], packet[40:])
+	}
+	var source, dest uint16
+	if len(transport) >= 4 && (l.Protocol == tcp || l.Protocol == udp || l.Protocol == sctp) {
+		source, dest = binary.BigEndian.Uint16(transport), binary.BigEndian.Uint16(transport[2:])
+	}
+	l.From, l.To = netip.AddrPortFrom(from, source), netip.AddrPortFrom(to, dest)
+}
+
+// skipExtensions returns the protocol and the header behind the extension headers of IPv6.
+func skipExtensions(next byte, rest []byte) (protocol byte, transport []byte) {
+	for len(rest) >= 8 {
+		switch {
+		case next == hopByHop, next == routing, next == destination:
+			next, rest = rest[0], rest[min(8+8*int(rest[1]), len(rest)):]
+		case next != fragment:
+			return next, rest
+		case binary.BigEndian.Uint16(rest[2:])>>3 != 0: // a later fragment
+			return rest[0], nil
+		default:
+			next, rest = rest[0], rest[8:]
+		}
+	}
+	return next, rest
+}
