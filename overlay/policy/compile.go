@@ -50,6 +50,9 @@ func (x *index) compile() *Rules {
 			next = x.isolate(refused)
 		}
 	}
+	if next.owners = x.rules.owners; x.stale {
+		next.owners = x.owners()
+	}
 	many := len(x.dirty) > fewAddresses
 	slices.SortFunc(x.dirty, netip.Addr.Compare)
 	x.dirty = slices.Compact(x.dirty)
@@ -176,7 +179,7 @@ func (r *Rules) chainOf(c *class) *chain {
 		}
 	}
 	grants = sortGrants(grants)
-	return &chain{nameFor(c.direction.String(), fmt.Sprint(grants)), grants}
+	return &chain{name: nameFor(c.direction.String(), fmt.Sprint(grants)), grants: grants}
 }
 
 func sortGrants(grants []grant) []grant {

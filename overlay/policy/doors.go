@@ -85,7 +85,7 @@ func (d doors) portTable() nft.Table {
 // behind each port that the kernel cannot see through, so these ports are closed, too.
 func (c Config) doorsOf(r *Rules, ends []nl.FarEnd) (found doors) {
 	for d, chains := range r.isolated {
-		closed := func(a netip.Addr) bool { return chains[a] != nil && !chains[a].allowsAll() }
+		closed := func(a netip.Addr) bool { return c.Audit.enforces(r, direction(d), a) && !chains[a].allowsAll() }
 		lost := maps.Clone(chains)
 		for _, end := range ends {
 			for _, a := range end.Addrs {

@@ -31,6 +31,13 @@ type Config struct {
 	// Connections that the node opens always pass.
 	OwnNode bool
 
+	// Audit selects the pods whose denied packets pass, after they are counted and logged; nil: none.
+	Audit *Audit
+
+	// LogGroup is a group of nflog that other programs do not use. With it, [Enforcer.Watch] writes denied packets to Log,
+	// at a limited rate. 0: no such log.
+	LogGroup uint16
+
 	Log *slog.Logger // nil discards
 }
 
@@ -63,6 +70,7 @@ type Enforcer struct {
 	changed chan struct{} // closed with the next change of these fields
 
 	problems []error
+	unlogged error         // why denied packets are not in the log
 	news     chan struct{} // has a value after a change of problems
 }
 
@@ -71,7 +79,7 @@ func New(c Config) (*Enforcer, error) {
 	if err := c.validate(); err != nil {
 		return nil, fmt.Errorf("configure policies: %w", err)
 	}
-	c.Log = cmp.Or(c.Log, slog.New(slog.DiscardHandler))
+	c.Log, c.Audit = cmp.Or(c.Log, slog.New(slog.DiscardHandler)), c.Audit.clone()
 	e := &Enforcer{
 		config: c, index: newIndex(c.Node), missing: []string{"pods", "namespaces", "policies"}, changed: make(chan struct{}),
 	}
@@ -93,8 +101,9 @@ func New(c Config) (*Enforcer, error) {
 func (e *Enforcer) Targets() []reconcile.Target { return []reconcile.Target{e.table} }
 
 // Watch calls trigger, usually [reconcile.Engine.Trigger], when another program changes the tables or the sysctls of
-// br_netfilter. It returns nil when ctx ends.
+// br_netfilter. With [Config].LogGroup it also writes the log of denied packets. It returns nil when ctx ends.
 func (e *Enforcer) Watch(ctx context.Context, trigger func(...reconcile.Target)) error {
+	defer e.startLog(ctx)()
 	err := e.kernel.watch(ctx, func() { trigger(e.table) })
 	if errors.Is(err, errors.ErrUnsupported) { // a kernel without nftables, which the engine reports
 		<-ctx.Done()
@@ -126,7 +135,8 @@ func (e *Enforcer) Rules() *Rules {
 }
 
 // Problems returns the errors of [Policy.Validate] for all policies, and an error for each policy that has lost its
-// exceptions because it exceeds the limits of this node, sorted.
+// exceptions because it exceeds the limits of this node, sorted. They also say why denied packets are not counted or
+// not logged.
 func (e *Enforcer) Problems() (problems []error) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -143,6 +153,7 @@ func (e *Enforcer) noteProblems() {
 	for _, r := range e.index.rules.refused {
 		problems = append(problems, r.problem())
 	}
+	problems = append(problems, e.blindSpots()...)
 	byText := func(a, b error) int { return cmp.Compare(a.Error(), b.Error()) }
 	slices.SortFunc(problems, byText)
 	if slices.CompareFunc(problems, e.problems, byText) == 0 {
@@ -239,6 +250,7 @@ func (e *Enforcer) record(have layout, err error) {
 		if e.have = have; err != nil || have.rules != nil {
 			e.failure = err
 		}
+		e.adapt(have.lacks)
 	})
 }
 

@@ -42,6 +42,8 @@ type kernel struct {
 	located  *Rules
 	doorSets map[string]nft.Set // last read or written
 	portless bool               // the kernel refuses the table of the family bridge
+
+	totals totals
 }
 
 var _ reconcile.Store[string, layout] = (*kernel)(nil)
@@ -79,7 +81,8 @@ func (k *kernel) Apply(_ context.Context, _ string, want layout, observed *layou
 			unlocated = k.closeDoors(want.rules)
 		}
 		sets := k.doors.sets()
-		if err := update(w, withSets(have.Table, k.doorSets), withSets(want.Table, sets)); err != nil {
+		err := k.write(w, withSets(have.Table, k.doorSets), &want, sets)
+		if err != nil {
 			return err
 		}
 		if want.filtersBridge() && (have.bypassed || !have.filtersBridge()) {
@@ -166,7 +169,8 @@ func CheckKernel() error {
 	}}
 	rules := Compile(pod.Node, Cluster{Pods: []Pod{pod}, Policies: []Policy{{Ingress: allow, Egress: allow}}})
 	k := kernel{Config: Config{Network: "_trial", Bridge: "sample", OwnNode: true}}
-	if err := k.open(func(w *nft.Conn) error { return w.Try(layout{}.next(rules, k.Config).Table) }); err != nil {
+	table := layout{lacks: lacksCounters}.next(rules, k.Config).Table // the rules do not depend on counters
+	if err := k.open(func(w *nft.Conn) error { return w.Try(table) }); err != nil {
 		return fmt.Errorf("the kernel refuses the rules for NetworkPolicies: %w; "+
 			"they need Linux 6.1 with nf_tables and nft_ct", err)
 	}

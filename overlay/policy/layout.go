@@ -98,6 +98,8 @@ type layout struct {
 	epoch uint64
 	heirs []heir
 
+	lacks lack // of the kernel, once it has refused a table
+
 	rules    *Rules // nil if observed
 	revision uint64 // 0 if observed
 }
@@ -129,7 +131,7 @@ func (l layout) equal(o layout) bool {
 
 // next returns the table for other rules. It shares unchanged chains and groups with l.
 func (l layout) next(r *Rules, c Config) layout {
-	n := layout{rules: r, revision: l.revision + 1, epoch: l.epoch, heirs: l.heirs, Table: nft.Table{
+	n := layout{rules: r, revision: l.revision + 1, epoch: l.epoch, heirs: l.heirs, lacks: l.lacks, Table: nft.Table{
 		Active: true, Chains: make(map[string]nft.Chain, len(l.Chains)), Sets: make(map[string]nft.Set, len(l.Sets)),
 	}}
 	add := func(name string, build func() nft.Chain) {
@@ -143,14 +145,14 @@ func (l layout) next(r *Rules, c Config) layout {
 		n.Chains[name] = rules
 	}
 	for _, w := range ways() {
-		add(w.String(), w.fixedChain)
+		add(w.String(), func() nft.Chain { return w.fixedChain(c) })
 		for _, pod := range r.isolated[w.direction] {
 			add(w.name(pod.name), func() nft.Chain { return r.podChain(w, pod) })
 		}
 	}
-	add(anonymous, anonymousChain)
+	add(anonymous, func() nft.Chain { return anonymousChain(c) })
 	if c.OwnNode {
-		add("to_node", inputChain)
+		add("to_node", func() nft.Chain { return inputChain(c) })
 		add("from_node", outputChain)
 	}
 	for _, f := range families() {
@@ -164,6 +166,7 @@ func (l layout) next(r *Rules, c Config) layout {
 		}
 	}
 	n.addBridge(c.Bridge)
+	n.addDenials(c, add)
 	maps.Copy(n.Sets, doors{}.sets())
 	return n
 }
@@ -207,39 +210,35 @@ func related() []nft.Rule {
 
 // fixedChain returns the chain that each forwarded packet of the way passes. A packet must pass the chains of
 // both directions.
-func (w way) fixedChain() nft.Chain {
+func (w way) fixedChain(c Config) nft.Chain {
 	if w.replies {
-		return nft.Chain{Rules: w.verdicts()}
+		return nft.Chain{Rules: w.verdicts(c)}
 	}
 	rules := []nft.Rule{rule("replies", nft.Goto(way{w.direction, true}.String()), isReply())}
 	if w.direction == ingress {
 		rules = append(rules,
-			rule("routed broadcast and multicast", nft.Drop(), isMulticast(), nft.In(bridges, nft.OutLink),
+			rule("routed broadcast and multicast", nft.Drop(), isMulticast(), nft.In(enforcedBridges, nft.OutLink),
 				nft.NotIn(bridges, nft.InLink)),
 			rule("bridges without known ports", nft.Goto(anonymous), nft.In(closedBridges, nft.OutLink)))
 	}
-	return nft.Chain{Hook: nft.Filter(nft.Forward, 0), Rules: append(rules, w.verdicts()...)}
+	return nft.Chain{Hook: nft.Filter(nft.Forward, 0), Rules: append(rules, w.verdicts(c)...)}
 }
 
 // verdicts returns the rules that decide by the address of the pod. The frequent outcomes come first.
 //
 // The drop is here, with a set of its own, and not at the end of a pod's chain: a packet that is in the hook during a
 // commit may miss a replaced element of the map, or find the new chain still empty.
-func (w way) verdicts() (rules []nft.Rule) {
+func (w way) verdicts(c Config) (rules []nft.Rule) {
 	for _, f := range families() {
 		pod, _ := w.ends(f)
 		rules = append(rules,
 			rule("not isolated", nft.Accept(), f.only, nft.NotIn(f.isolated(w.direction), pod)),
 			rule("exceptions of the pod", nft.VerdictMap(f.chains(w), pod), f.only))
 	}
-	rules = append(rules, discovery(isIPv6(), neighbourSolicitation))
-	rules = append(rules, related()...)
+	rules = append(rules, w.denial(c, w.unenforced)...)
 	for _, f := range families() {
 		pod, _ := w.ends(f)
-		rules = append(rules,
-			rule("a pod to itself", nft.Accept(), f.only, nft.Has(nft.Status, statusDNAT),
-				nft.In(f.hairpins(), f.source, f.dest)),
-			rule("isolated pods", nft.Drop(), f.only, nft.In(f.isolated(w.direction), pod)))
+		rules = append(rules, rule("isolated pods", nft.Drop(), f.only, nft.In(f.isolated(w.direction), pod)))
 	}
 	return rules
 }
@@ -248,7 +247,7 @@ func (w way) verdicts() (rules []nft.Rule) {
 const anonymous = "anonymous"
 
 // anonymousChain drops the packets whose addresses do not identify the pods, on a bridge whose ports cannot be checked.
-func anonymousChain() nft.Chain {
+func anonymousChain(c Config) nft.Chain {
 	return nft.Chain{Rules: slices.Concat(
 		[]nft.Rule{discovery(isIPv6(), neighbourSolicitation)},
 		related(),
@@ -257,11 +256,11 @@ func anonymousChain() nft.Chain {
 			rule("from link-local addresses", nft.Drop(), isIPv6(), isLinkLocal(nft.Source6)),
 			rule("to link-local addresses", nft.Drop(), isIPv6(), isLinkLocal(nft.Dest6)),
 		},
-		way{ingress, false}.verdicts())}
+		way{ingress, false}.verdicts(c))}
 }
 
 // inputChain applies the policies for egress to the packets for the node itself.
-func inputChain() nft.Chain {
+func inputChain(c Config) nft.Chain {
 	const comment = "link-local addresses of isolated pods"
 	ethernet := nft.Is(nft.InLinkType, binary.NativeEndian.AppendUint16(nil, 1)...)
 	rules := slices.Concat(
@@ -272,7 +271,7 @@ func inputChain() nft.Chain {
 			rule(comment, nft.Drop(), isIPv6(), isLinkLocal(nft.Source6), nft.In(bridges, nft.InLink), ethernet,
 				nft.In(egressMACs, nft.SourceMAC)),
 		},
-		way{egress, false}.verdicts())
+		way{egress, false}.verdicts(c))
 	return nft.Chain{Hook: nft.Filter(nft.Input, afterIPVS), Rules: rules}
 }
 
@@ -307,6 +306,9 @@ func (r *Rules) podChain(w way, c *chain) (content nft.Chain) {
 			content.Rules = append(content.Rules,
 				rule(g.String()+f.suffix, nft.Accept(), slices.Concat(ports, []nft.Expr{f.only, member})...))
 		}
+	}
+	if c.forbids { // the fixed chain does not apply audit mode to such a pod
+		content.Rules = append(content.Rules, rule("deny the rest", w.deny()))
 	}
 	return content
 }

@@ -14,6 +14,8 @@ type Rules struct {
 	isolated [directions]map[netip.Addr]*chain
 	groups   map[string]*group // by name
 	refused  []refusal         // sorted
+
+	owners map[netip.Addr]owner // of all addresses of this node's pods
 }
 
 type direction int
@@ -31,6 +33,8 @@ func (d direction) String() string { return [...]string{"ingress", "egress"}[d] 
 type chain struct {
 	name   string
 	grants []grant
+
+	forbids bool // it may end in [way.forbid]
 }
 
 // allowsAll reports whether the chain has an exception for all addresses and protocols.

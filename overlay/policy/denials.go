@@ -1,0 +1,201 @@
+package policy
+
+import (
+	"errors"
+	"fmt"
+	"maps"
+	"net/netip"
+
+	"github.com/cnikit/cnikit/internal/nft"
+)
+
+// deny returns the verdict of a rule that denies a packet, in any chain of the way.
+func (w way) deny() nft.Expr { return nft.Goto(w.name("deny_" + w.direction.String())) }
+
+// forbid is like deny, but holds in spite of the audit mode of the pod's namespace. Set [chain].forbids with it.
+func (w way) forbid() nft.Expr { return nft.Goto(w.name("forbid_" + w.direction.String())) }
+
+// denial returns the rules before the drop of a denied packet. They accept the packets that no policy denies, and
+// those of the pods in a set of audit mode. They count and log the others.
+func (w way) denial(c Config, passing func(family) string) []nft.Rule {
+	rules := append([]nft.Rule{discovery(isIPv6(), neighbourSolicitation)}, related()...)
+	for _, f := range families() {
+		rules = append(rules, rule("a pod to itself", nft.Accept(), f.only, nft.Has(nft.Status, statusDNAT),
+			nft.In(f.hairpins(), f.source, f.dest)))
+	}
+	for _, f := range families() {
+		if pod, _ := w.ends(f); c.Audit != nil {
+			rules = append(rules, rule("audit mode", nft.Goto("pass_"+w.String()), f.only, nft.In(passing(f), pod)))
+		}
+	}
+	return append(rules, rule("count and log", nft.Jump(outcome{way: w}.String())))
+}
+
+// An outcome is the fate of a denied packet. Its name is that of the chain that counts and logs it.
+type outcome struct {
+	way
+	audited bool // it passes
+}
+
+func (o outcome) String() string {
+	if o.audited {
+		return "audited_" + o.way.String()
+	}
+	return "denied_" + o.way.String()
+}
+
+// original returns the outcome for the packets from the client. Replies share its counters and sets.
+func (o outcome) original() outcome { return outcome{way{direction: o.direction}, o.audited} }
+
+func (c Config) outcomes() (all []outcome) {
+	for _, w := range ways() {
+		if all = append(all, outcome{w, false}); c.Audit != nil {
+			all = append(all, outcome{w, true})
+		}
+	}
+	return all
+}
+
+// addDenials adds the objects that denied packets reach. add builds a chain unless the last table has it.
+func (l *layout) addDenials(c Config, add func(string, func() nft.Chain)) {
+	l.addAudit(c)
+	l.Counters = map[string]bool{}
+	for _, w := range ways() {
+		dropping := func(passing func(family) string) func() nft.Chain {
+			return func() nft.Chain { return nft.Chain{Rules: append(w.denial(c, passing), rule("denied", nft.Drop()))} }
+		}
+		add("deny_"+w.String(), dropping(w.inAudit))
+		add("forbid_"+w.String(), dropping(w.unenforced))
+	}
+	logs := c.LogGroup != 0 && l.lacks == lacksNothing
+	for _, o := range c.outcomes() {
+		add(o.String(), func() (chain nft.Chain) {
+			if l.lacks != lacksCounters {
+				chain.Rules = o.counting()
+			}
+			if logs {
+				chain.Rules = append(chain.Rules, o.logging(c.LogGroup)...)
+			}
+			return chain
+		})
+		if o.audited {
+			add("pass_"+o.way.String(), func() nft.Chain {
+				return nft.Chain{Rules: []nft.Rule{rule("count and log", nft.Jump(o.String())), rule("audited", nft.Accept())}}
+			})
+		}
+		if l.lacks != lacksCounters && !o.replies {
+			l.addCounters(o, c.Audit)
+		}
+	}
+	if logs {
+		l.addLog(c)
+	}
+}
+
+// counting returns the rules that count by the namespace of the pod. They use a map of counters, and not of chains,
+// because a commit makes the kernel follow each path from a hook: from each denying rule to each element.
+func (o outcome) counting() (rules []nft.Rule) {
+	for _, f := range families() {
+		pod, _ := o.ends(f)
+		rules = append(rules, rule("count", nft.CountBy(o.original().String()+f.suffix, pod), f.only))
+	}
+	return rules
+}
+
+// addCounters adds a counter for each namespace whose pods can have the outcome, and the maps that lead there.
+func (l *layout) addCounters(o outcome, audit *Audit) {
+	names := map[string]string{} // by namespace
+	for _, f := range families() {
+		set := l.isolatedIf(o.direction, f, func(a netip.Addr) bool {
+			if o.audited {
+				return audit.lifts(l.rules, a, false)
+			}
+			return audit.enforces(l.rules, o.direction, a)
+		})
+		set.Type.Counts = true
+		for i, key := range set.Keys {
+			namespace := l.rules.owners[addressIn(key)].namespace
+			if names[namespace] == "" {
+				names[namespace] = counterName(o, namespace)
+				l.Counters[names[namespace]] = true
+			}
+			set.Keys[i].Counts, set.Keys[i].Jump = true, names[namespace]
+		}
+		l.Sets[o.String()+f.suffix] = set
+	}
+}
+
+// A lack is a part of nftables that a kernel does not have. Each value includes the earlier ones.
+type lack int
+
+const (
+	lacksNothing lack = iota
+	lacksLog
+	lacksCounters
+)
+
+// without returns the same rules for a kernel with a lack.
+func (l layout) without(lacks lack, c Config) layout {
+	l.lacks, l.Chains = lacks, maps.Clone(l.Chains)
+	for _, o := range c.outcomes() {
+		delete(l.Chains, o.String())
+	}
+	n := l.next(l.rules, c)
+	n.revision = l.revision
+	return n
+}
+
+// write updates the table to want, with these doors. If the kernel cannot count or log, it removes that from want.
+func (k *kernel) write(w *nft.Conn, have nft.Table, want *layout, doors map[string]nft.Set) error {
+	if !maps.Equal(have.Counters, want.Counters) {
+		_ = k.totals.collect(w, want.rules) // the last values of the counters that end; a scrape reports the error
+		defer func() { _ = k.totals.collect(w, want.rules) }()
+	}
+	err := update(w, have, withSets(want.Table, doors))
+	if err == nil {
+		return nil
+	}
+	lacks := k.probe(w)
+	if lacks <= want.lacks {
+		return err
+	}
+	*want = want.without(lacks, k.Config)
+	return update(w, have, withSets(want.Table, doors))
+}
+
+// probe returns the least lack that explains why the kernel refuses tables, if there is one.
+func (k *kernel) probe(w *nft.Conn) lack {
+	a := netip.MustParseAddr("192.0.2.1")
+	sample := Compile(k.Node, closedCluster(k.Node, map[netip.Addr]Standing{a: {Ingress: true}}))
+	for lacks := range lacksCounters + 1 {
+		switch err := w.Try(layout{lacks: lacks}.next(sample, k.Config).Table); {
+		case err == nil:
+			return lacks
+		case !errors.Is(err, errors.ErrUnsupported):
+			return lacksNothing
+		}
+	}
+	return lacksNothing
+}
+
+// adapt makes the desired table fit a kernel that a write has found to have a lack.
+func (e *Enforcer) adapt(lacks lack) {
+	if lacks > e.want.lacks {
+		e.want, e.index.troubled = e.want.without(lacks, e.config), true
+		e.table.Replace(map[string]layout{e.config.table(): e.want})
+	}
+}
+
+// blindSpots returns the reasons why denied packets are not counted or not logged.
+func (e *Enforcer) blindSpots() []error {
+	const format = "denied packets are not %s: %w; load the modules %s, and restart the agent"
+	switch {
+	case e.want.lacks == lacksCounters:
+		return []error{fmt.Errorf(format, "counted or logged", errors.ErrUnsupported, "nft_objref and nft_counter")}
+	case e.want.lacks == lacksLog:
+		return []error{fmt.Errorf(format, "logged", errors.ErrUnsupported, "nft_log, nft_limit and nfnetlink_log")}
+	case e.unlogged != nil:
+		return []error{e.unlogged}
+	}
+	return nil
+}

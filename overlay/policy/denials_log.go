@@ -1,0 +1,211 @@
+package policy
+
+import (
+	"context"
+	"fmt"
+	"net/netip"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/cnikit/cnikit/internal/nft"
+)
+
+// These are the limits of the log. The kernel applies them, so a flood does not reach the process.
+const (
+	repeatAfter = 10 * time.Second // a line for the same two addresses, protocol and port
+
+	linesOfClient, burstOfClient = 5, 20   // each second, for one address
+	linesOfFamily, burstOfFamily = 50, 200 // each second, for IPv4 or for IPv6
+
+	mostClients = 4096 // with denied packets within repeatAfter; further ones are not logged
+	mostRecent  = 4096 // well above the lines within repeatAfter
+)
+
+// These are names in the table.
+const (
+	omittedCounter = "not_logged"
+	familyLimits   = "log_limits"
+	logPrefix      = "cnikit " // before the outcome
+)
+
+func (f family) clientLimits() string { return familyLimits + f.suffix }
+
+// recent returns the name of the set with the connections that were logged within repeatAfter.
+func (o outcome) recent(f family) string { return "logged_" + o.original().String() + f.suffix }
+
+// connection returns the fields with the client, the server, the protocol and the port.
+func (w way) connection(f family) []nft.Field {
+	if w.replies {
+		return []nft.Field{f.dest, f.source, nft.Protocol, w.port()}
+	}
+	return []nft.Field{f.source, f.dest, nft.Protocol, w.port()}
+}
+
+// logging returns the rules that log a packet or count it as omitted. In their order, repetitions do not use up the
+// share of a client, a client does not use up the share of the others, and only logged packets fill the recent set.
+func (o outcome) logging(group uint16) (rules []nft.Rule) {
+	comment := fmt.Sprintf("log %d/s of a client and %d/s of all, with bursts of %d and %d",
+		linesOfClient, linesOfFamily, burstOfClient, burstOfFamily)
+	for _, f := range families() {
+		connection := o.connection(f)
+		rules = append(rules, rule(comment, nft.Return(), f.only,
+			nft.NotIn(o.recent(f), connection...),
+			nft.Limit(f.clientLimits(), connection[0], nft.Rate{PerSecond: linesOfClient, Burst: burstOfClient}),
+			nft.Limit(familyLimits, nft.Family, nft.Rate{PerSecond: linesOfFamily, Burst: burstOfFamily}),
+			nft.Log(group, logPrefix+o.String()),
+			nft.Remember(o.recent(f), connection...)))
+	}
+	return append(rules, rule("not logged", nft.Count(omittedCounter)))
+}
+
+// addLog adds the sets and the counter of the rules that log.
+func (l *layout) addLog(c Config) {
+	filled := func(size uint32, fields ...nft.Field) nft.Set {
+		return nft.Set{Type: nft.SetType{Timeout: repeatAfter, Size: size}.Of(fields...)}
+	}
+	l.Counters[omittedCounter] = true
+	l.Sets[familyLimits] = filled(16, nft.Family) // expired elements count until they are collected
+	for _, f := range families() {
+		l.Sets[f.clientLimits()] = filled(mostClients, f.source)
+		for _, o := range c.outcomes() {
+			l.Sets[o.recent(f)] = filled(mostRecent, o.original().connection(f)...)
+		}
+	}
+}
+
+// These are the times between two attempts to get the group, and between two reports of omitted packets.
+const (
+	listenInterval  = time.Second
+	omittedInterval = repeatAfter
+)
+
+// startLog writes the log of denied packets until ctx ends or stop is called. Its faults are problems.
+func (e *Enforcer) startLog(ctx context.Context) (stop func()) {
+	if e.config.LogGroup == 0 {
+		return func() {}
+	}
+	ctx, cancel := context.WithCancel(ctx)
+	var running sync.WaitGroup
+	var lost atomic.Uint64
+	running.Go(func() { e.reportOmitted(ctx, &lost) })
+	running.Go(func() {
+		for ctx.Err() == nil {
+			if err := e.listen(ctx, &lost); err != nil {
+				e.noteUnlogged(fmt.Errorf("denied packets are not logged: %w; "+
+					"the log needs a free group, and the module nfnetlink_log", err))
+			}
+			pause(ctx, listenInterval)
+		}
+	})
+	return func() {
+		cancel()
+		running.Wait()
+	}
+}
+
+func pause(ctx context.Context, d time.Duration) {
+	select {
+	case <-ctx.Done():
+	case <-time.After(d):
+	}
+}
+
+func (e *Enforcer) noteUnlogged(err error) {
+	e.change(func() { e.unlogged, e.index.troubled = err, true })
+}
+
+// listen logs the packets of the group, and adds up the lost ones.
+func (e *Enforcer) listen(ctx context.Context, lost *atomic.Uint64) error {
+	var listener *nft.Listener
+	err := e.kernel.inside(func() (err error) {
+		listener, err = nft.Listen(e.config.LogGroup)
+		return err
+	})
+	if err != nil {
+		return err
+	}
+	defer listener.Close()
+	e.noteUnlogged(nil)
+	e.config.Log.Info("logging denied packets", "group", e.config.LogGroup)
+	return listener.Run(ctx, func(p nft.Logged) {
+		lost.Add(uint64(p.Lost))
+		e.logPacket(p)
+	})
+}
+
+// logPacket ignores the packets of other programs' rules. The handler of the log escapes the names.
+func (e *Enforcer) logPacket(p nft.Logged) {
+	name, ours := strings.CutPrefix(p.Prefix, logPrefix)
+	o, known := outcomeNamed(name)
+	if !ours || !known || !p.From.IsValid() {
+		return
+	}
+	client, server := p.From, p.To
+	if o.replies {
+		client, server = server, client
+	}
+	line := []any{"direction", o.direction.String()}
+	line = e.appendEnd(line, "from", client.Addr())
+	line = e.appendEnd(line, "to", server.Addr())
+	if line = append(line, "protocol", protocolName(p.Protocol)); server.Port() != 0 {
+		line = append(line, "port", server.Port())
+	}
+	if o.replies {
+		line = append(line, "reply", true)
+	}
+	if o.audited {
+		e.config.Log.Info("packet would be denied", line...)
+	} else {
+		e.config.Log.Info("packet denied", line...)
+	}
+}
+
+// appendEnd appends an address, and the name of its pod if the enforcer has that.
+func (e *Enforcer) appendEnd(line []any, key string, a netip.Addr) []any {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	line = append(line, key, a.String())
+	if attachment := e.index.attached[a]; attachment != nil && attachment.Name != "" {
+		return append(line, key+"_pod", attachment.Namespace+"/"+attachment.Name)
+	}
+	if _, pod := e.index.owner(a); pod != nil {
+		return append(line, key+"_pod", pod.Namespace+"/"+pod.Name)
+	}
+	return line
+}
+
+func protocolName(number byte) string {
+	const icmp = 1
+	switch number {
+	case icmp:
+		return "icmp"
+	case icmpv6:
+		return "icmpv6"
+	}
+	return Protocol(number).String()
+}
+
+// reportOmitted logs the number of denied packets without a line, until ctx ends.
+func (e *Enforcer) reportOmitted(ctx context.Context, lost *atomic.Uint64) {
+	reported := e.omitted() // an earlier enforcer has had them
+	for pause(ctx, omittedInterval); ctx.Err() == nil; pause(ctx, omittedInterval) {
+		if all := e.omitted() + lost.Load(); all > reported {
+			e.config.Log.Info("denied packets are left out of the log, because they repeat a line or exceed its rate",
+				"packets", all-reported)
+			reported = all
+		}
+	}
+}
+
+// omitted returns the number of packets that the rules have not sent to the log.
+func (e *Enforcer) omitted() uint64 {
+	_, _ = e.Denials() // after an error the next call has these packets
+	e.kernel.mu.Lock()
+	defer e.kernel.mu.Unlock()
+	if t := e.kernel.totals[omittedCounter]; t != nil {
+		return t.Packets
+	}
+	return 0
+}
