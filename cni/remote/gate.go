@@ -18,16 +18,35 @@ import (
 )
 
 const (
-	gateVersion = 1
+	// A gate has the second version only with AllNamespaces. Plugins that lack this version then wait for the agent.
+	gateVersion, allVersion = 1, 2
 
 	// gateTime is the time that the agent has to answer a notice that does not depend on it.
 	gateTime = time.Second
 )
 
+// AllNamespaces in [Gate].Closed closes every namespace that is not in Open, also one that does not exist yet.
+const AllNamespaces = "*"
+
 // A Gate is the agent's last word on which pods need it, for [Client.GatedNotices]. It is a file beside the socket.
 type Gate struct {
 	Closed  []string `json:"closed"`            // the namespaces whose pods wait for the agent
+	Open    []string `json:"open,omitempty"`    // the exceptions from [AllNamespaces]
 	Trusted []string `json:"trusted,omitempty"` // namespaces; only the agent and its plugin give them a meaning
+}
+
+// Closes reports whether the pods of a namespace wait for the agent. [AllNamespaces] does not include the empty name,
+// which a container has that is not a pod.
+func (g Gate) Closes(namespace string) bool {
+	return slices.Contains(g.Closed, namespace) ||
+		namespace != "" && slices.Contains(g.Closed, AllNamespaces) && !slices.Contains(g.Open, namespace)
+}
+
+func (g Gate) version() int {
+	if slices.Contains(g.Closed, AllNamespaces) {
+		return allVersion
+	}
+	return gateVersion
 }
 
 type gateFile struct {
@@ -45,8 +64,9 @@ func ReadGate(socket string) (Gate, error) {
 		return Gate{}, err
 	}
 	var f gateFile
-	if json.Unmarshal(content, &f) != nil || f.Version != gateVersion || f.Closed == nil {
-		return Gate{}, fmt.Errorf("the gate %s %w, or is not of version %d", GatePath(socket), wire.ErrDamaged, gateVersion)
+	if json.Unmarshal(content, &f) != nil || f.Version != f.version() || f.Closed == nil {
+		return Gate{}, fmt.Errorf("the gate %s %w, or is not of version %d or %d",
+			GatePath(socket), wire.ErrDamaged, gateVersion, allVersion)
 	}
 	return f.Gate, nil
 }
@@ -55,11 +75,11 @@ func ReadGate(socket string) (Gate, error) {
 // the outdated file.
 func (g Gate) Write(socket string) error {
 	if old, err := ReadGate(socket); err == nil && slices.Equal(old.Closed, g.Closed) &&
-		slices.Equal(old.Trusted, g.Trusted) {
+		slices.Equal(old.Open, g.Open) && slices.Equal(old.Trusted, g.Trusted) {
 		return nil
 	}
 	g.Closed = append([]string{}, g.Closed...)           // not null
-	content, _ := json.Marshal(gateFile{gateVersion, g}) // has only strings and a number
+	content, _ := json.Marshal(gateFile{g.version(), g}) // has only strings and a number
 	err := wire.MakeDir(socket)
 	if err == nil {
 		err = disk.Replace(GatePath(socket), ".gate-*.tmp", append(content, '\n'), 0o600)
@@ -163,7 +183,7 @@ func (n notice) passage(r wire.Record) (Passage, error) {
 	if err != nil {
 		return Passage{}, err
 	}
-	if slices.Contains(gate.Closed, r.PodNamespace) {
+	if gate.Closes(r.PodNamespace) {
 		return Passage{}, fmt.Errorf("the agent protects the namespace %s", r.PodNamespace)
 	}
 	p := Passage{Gate: gate, Network: r.Network, Namespace: r.PodNamespace, Link: r.Link}

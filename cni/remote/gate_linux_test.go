@@ -130,3 +130,23 @@ func TestGateThatCannotBeWrittenIsRemoved(t *testing.T) {
 	require.Error(t, remote.Gate{Closed: []string{"shop"}}.Write(r.client.Socket))
 	require.NoFileExists(t, remote.GatePath(r.client.Socket))
 }
+
+func TestGateClosesAllNamespacesWithExceptions(t *testing.T) {
+	r := newGateRig(t)
+	r.client = hasty(r.client)
+	write := func(g remote.Gate, want string) {
+		require.NoError(t, g.Write(r.client.Socket))
+		content, err := os.ReadFile(remote.GatePath(r.client.Socket))
+		require.NoError(t, err)
+		require.JSONEq(t, want, string(content))
+	}
+	all := []string{remote.AllNamespaces}
+	write(remote.Gate{Closed: all, Open: []string{"bank"}}, `{"version":2,"closed":["*"],"open":["bank"]}`)
+	requireCode(t, r.call(add, withResult), cni.CodeTryAgain, "protects the namespace shop")
+	write(remote.Gate{Closed: all, Open: []string{"shop"}}, `{"version":2,"closed":["*"],"open":["shop"]}`)
+	require.NoError(t, r.call(add, withResult))
+	write(remote.Gate{Closed: []string{"bank"}}, `{"version":1,"closed":["bank"]}`) // as older plugins read it
+
+	require.True(t, remote.Gate{Closed: []string{"*", "shop"}, Open: []string{"shop"}}.Closes("shop"))
+	require.False(t, remote.Gate{Closed: all}.Closes(""))
+}
