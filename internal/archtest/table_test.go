@@ -47,6 +47,11 @@ var remoteTests = []string{"cni/bridge", "cni/chain", "cni/netif", "cni/ptp", "c
 var table = []row{
 	{path: "internal/archtest", why: "it judges the tree and must not depend on it"},
 	{path: "internal/figures", why: "it only runs the go command and reads its output"},
+	{
+		path: "internal/packetcost", tests: []string{
+			"cni", "cni/chain", "cni/cnitest", "internal/guest/kernels", "internal/guest/wire",
+		}, why: "benchmarks of the whole path of a packet, which run the example's programs",
+	},
 	{path: "internal/netns", why: "namespaces alone: the lowest layer, without links"},
 	{
 		path: "internal/nlmsg", own: []string{"internal/netns"},
