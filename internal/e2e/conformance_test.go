@@ -61,13 +61,19 @@ func TestConformance(t *testing.T) {
 	for _, o := range r.Outcomes {
 		assert.Empty(t, o.Failure, o.Name)
 	}
+	record(t, r)
+}
+
+// record writes the row of a run into the document, or compares it.
+func record(t *testing.T, r conformance.Record) {
+	t.Helper()
 	old, err := os.ReadFile(conformanceDocument)
 	if os.Getenv("CNIKIT_SUITE") == "write" {
 		require.NoError(t, os.WriteFile(conformanceDocument, []byte(conformance.Document(string(old), r)), 0o644))
 		return
 	}
 	require.NoError(t, err)
-	if r.Cases == "conformance" { // the number of other cases that skip themselves depends on the machine
+	if strings.HasPrefix(r.Cases, "conformance") { // the number of other cases that skip themselves depends on the machine
 		assert.Equal(t, string(old), conformance.Document(string(old), r), "make conformance-k8s writes it")
 	}
 }

@@ -16,14 +16,18 @@ The network cases of Kubernetes' end-to-end suite, unchanged, on three nodes wit
 example](../examples/bridge-vxlan/deploy) as deployed by default, real kubelets, containerd, kube-proxy and CoreDNS. Every
 network for Kubernetes has to pass the conformance cases. ` + "`make conformance-k8s`" + ` writes this page from its runs, also
 those with WIDE=yes, POLICY=yes and PROXY=iptables.
+` + "`CNIKIT_SUITE=write make soak-ptp`" + ` writes the row of the chart with ` + "`plugin=ptp`" + `.
 
 | cases | Kubernetes | kube-proxy | passed | failed |
 |---|---|---|---|---|
 `
 
+// WithPTP names the conformance cases on the chart with plugin=ptp.
+const WithPTP = "conformance, with ptp"
+
 // Record is a run in the form for the document.
 type Record struct {
-	Cases      string // "conformance", "wide" or "policy"
+	Cases      string // "conformance", [WithPTP], "wide" or "policy"
 	Kubernetes string // version
 	Proxy      string // mode of kube-proxy
 	Outcomes   []Outcome
@@ -45,7 +49,7 @@ func (r Record) row() string {
 func Document(old string, r Record) string {
 	s := strings.Builder{}
 	s.WriteString(documentHead)
-	for _, cases := range []string{"conformance", "wide", "policy"} {
+	for _, cases := range []string{"conformance", WithPTP, "wide", "policy"} {
 		for _, proxy := range []string{cluster.ProxyNFTables, cluster.ProxyIPTables} {
 			if cases == r.Cases && proxy == r.Proxy {
 				s.WriteString(r.row())
