@@ -263,6 +263,13 @@ var table = []row{
 	}, third: []string{netlink}, tests: []string{"overlay/vxlan"},
 		why: "a table of its own, for any backend without a tunnel or with one over UDP; `netif` has the marks of links"},
 	{
+		path:  "overlay/flowtable",
+		own:   []string{"cni/netif", "internal/netns", "internal/nft", "internal/nl", "overlay", "reconcile"},
+		third: []string{netlink},
+		tests: []string{"overlay/file", "overlay/filter", "overlay/policy", "overlay/policy/guard", "overlay/vxlan"},
+		why:   "a table of its own, for any backend and plugin; it does not depend on the rules that it lets packets skip",
+	},
+	{
 		path: "overlay/file", own: []string{"internal/disk", "internal/watch", "overlay"},
 		why: "a source per package: programs link only the source that they use",
 	},
@@ -308,6 +315,10 @@ var table = []row{
 		"overlay/agent", "overlay/agent/internal/...",
 	}, third: []string{ebpf},
 		why: "programs without extensions do not link eBPF; the assembly adds Kubernetes and Prometheus"},
+	{
+		path: "overlay/agent/flowtables", own: []string{"overlay", "overlay/agent", "overlay/flowtable", "reconcile"},
+		why: "a program chooses whether packets may skip the rules of the host",
+	},
 	{
 		path:  "overlay/agent/kube",
 		own:   []string{"cni", "overlay", "overlay/agent", "overlay/agent/internal/...", "overlay/kube"},

@@ -164,12 +164,16 @@ func (c *Conn) Remove() error {
 //
 // It writes a table of another name in a transaction whose last request fails. The chains do not have hooks there,
 // because the kernel drops the queued packets of other programs when it removes a hook.
-func (c *Conn) Try(content Table) error {
+func (c *Conn) Try(content Table) error { return c.try(content, func(*Batch) {}) }
+
+// try calls first for the objects that a Table cannot describe.
+func (c *Conn) try(content Table, first func(*Batch)) error {
 	content.Chains = maps.Clone(content.Chains)
 	for name, chain := range content.Chains {
 		content.Chains[name] = Chain{Rules: chain.Rules}
 	}
 	b := c.Beside(c.Family, "cnikit_trial").Batch()
+	first(b)
 	b.Declare(content)
 	b.add(unix.NFT_MSG_NEWTABLE, unix.NLM_F_CREATE|unix.NLM_F_EXCL)
 	err := b.send()

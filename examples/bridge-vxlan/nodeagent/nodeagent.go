@@ -12,6 +12,7 @@ import (
 	"github.com/cnikit/cnikit/overlay/agent"
 	"github.com/cnikit/cnikit/overlay/agent/cri"
 	"github.com/cnikit/cnikit/overlay/agent/extensions"
+	"github.com/cnikit/cnikit/overlay/agent/flowtables"
 	"github.com/cnikit/cnikit/overlay/agent/kube"
 	"github.com/cnikit/cnikit/overlay/agent/policies"
 	"github.com/cnikit/cnikit/overlay/agent/prometheus"
@@ -49,6 +50,7 @@ func config(version string) agent.Config {
 			cluster.Feature(),
 			cri.Feature(""),
 			policies.Feature(cluster, policies.Options{Disabled: true}),
+			flowtables.Feature(flowtables.Options{Disabled: true}),
 			hooks.Feature(),
 			prometheus.Feature(extensionmetrics.NewCollector(hooks.Status), datapathmetrics.NewCollector(hooks.Attachments),
 				wireguardmetrics.NewCollector(tunnel.status)),

@@ -1,0 +1,137 @@
+// Package flowtables is the feature of package agent that offloads the busy connections between pods to a flowtable,
+// by package overlay/flowtable.
+//
+// A kernel without flowtables is not a fault: the agent logs the reason once, and shows it in its status.
+// docs/flowtable.md has the details.
+package flowtables
+
+import (
+	"context"
+	"flag"
+	"fmt"
+	"sync"
+	"time"
+
+	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/agent"
+	"github.com/cnikit/cnikit/overlay/flowtable"
+	"github.com/cnikit/cnikit/reconcile"
+)
+
+// Options are the defaults of the flags in the comments.
+type Options struct {
+	Disabled bool // -flowtable=false: the agent removes the flowtable of an earlier agent
+}
+
+// Feature returns the feature.
+func Feature(o Options) agent.Feature {
+	on := !o.Disabled
+	return agent.Feature{
+		Name: "flowtable", Title: "Flowtable",
+		Flags: func(f *flag.FlagSet) {
+			f.BoolVar(&on, "flowtable", on, "let busy connections between pods skip most of the node's network stack, "+
+				"if the kernel has flowtables; the rules of the host then see only some of their packets")
+		},
+		Start: func(n *agent.Node) (agent.Hooks, error) {
+			if on {
+				return start(n)
+			}
+			return agent.Hooks{Run: func(ctx context.Context) error {
+				if err := remove(ctx, n.Config()); err != nil {
+					n.Config().Log.Warn("the flowtable of an earlier agent may remain", "error", err)
+				}
+				return nil
+			}}, nil
+		},
+		Uninstall: remove,
+	}
+}
+
+func remove(ctx context.Context, c agent.Config) error {
+	return flowtable.Cleanup(ctx, flowtable.Config{Network: c.Network})
+}
+
+// pause is the least time between two topologies for the keeper, whose cost grows with the cluster.
+const pause = time.Second
+
+// A follower passes the topology of a node to a keeper.
+type follower struct {
+	node    *agent.Node
+	keeper  *flowtable.Keeper
+	changed chan struct{}
+}
+
+func start(n *agent.Node) (agent.Hooks, error) {
+	c := n.Config()
+	backend, _ := overlay.Describe(c.Backend)
+	keeper, err := flowtable.New(flowtable.Config{Network: c.Network, Backend: backend, Log: c.Log})
+	if err != nil {
+		return agent.Hooks{}, err
+	}
+	f := &follower{n, keeper, make(chan struct{}, 1)}
+	return agent.Hooks{
+		Targets: []reconcile.Target{keeper.Target()},
+		Run:     f.run,
+		Plan:    func(context.Context) error { return keeper.SetTopology(n.Topology()) },
+		Details: f.details, Notes: f.notes,
+		OnChange: func(overlay.Change) {
+			select {
+			case f.changed <- struct{}{}:
+			default:
+			}
+		},
+	}, nil
+}
+
+func (f *follower) run(ctx context.Context) error {
+	var following sync.WaitGroup
+	defer following.Wait()
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	following.Go(func() { f.follow(ctx) })
+	defer f.node.Refresh()
+	return f.keeper.Watch(ctx, f.node.Trigger)
+}
+
+func (f *follower) follow(ctx context.Context) {
+	for {
+		t := f.node.Topology()
+		_ = f.keeper.SetTopology(t) // Watch repeats the look, and logs a lasting error
+		if t.Self != nil {
+			select {
+			case <-ctx.Done():
+			case <-time.After(pause):
+			}
+		}
+		select {
+		case <-ctx.Done():
+			return
+		case <-f.changed:
+		}
+	}
+}
+
+// details is the entry in the status file.
+type details struct {
+	Pods        int    `json:"pods"`
+	Omitted     int    `json:"omitted,omitempty"`
+	Unsupported string `json:"unsupported,omitempty"`
+}
+
+func (f *follower) details() any {
+	s := f.keeper.Status()
+	if s.Unsupported != nil {
+		return details{Unsupported: s.Unsupported.Error()}
+	}
+	return details{Pods: s.Pods, Omitted: s.Omitted}
+}
+
+func (f *follower) notes() []string {
+	switch s := f.keeper.Status(); {
+	case s.Unsupported != nil:
+		return []string{fmt.Sprint("connections are not offloaded: ", s.Unsupported)}
+	case s.Omitted > 0:
+		return []string{fmt.Sprintf("the flowtable serves %d of %d pods; see docs/flowtable.md", s.Pods, s.Pods+s.Omitted)}
+	}
+	return nil
+}

@@ -1,0 +1,28 @@
+// Package flowtable lets the busy connections between pods skip most of the node's network stack, by a flowtable of
+// nftables. It works with any backend, and with any plugin that marks its pairs of links with a netif.Owner.
+//
+// A [Keeper] is a target of the agent's engine:
+//
+//	keeper, err := flowtable.New(flowtable.Config{Network: "pods", Backend: backend.Describe()})
+//	…
+//	engine, err := reconcile.New(reconcile.Options{Targets: append(backend.Targets(), keeper.Target())})
+//	…
+//	go keeper.Watch(ctx, engine.Trigger)
+//	err = keeper.SetTopology(topology) // after each change
+//
+// Package overlay/agent/flowtables does this for an agent.
+//
+// # Rules still hold
+//
+// The kernel takes every connection off the flowtable once a second. Its packets then pass the routes and all rules
+// of the host again, and one in 16 that passes offloads it anew. So a policy, a firewall, a route or an MTU takes
+// effect within about a second, whichever program has changed it, and also while the keeper does not run. For that the
+// keeper sets the sysctls nf_flowtable_tcp_timeout and nf_flowtable_udp_timeout to 0, which holds for all flowtables
+// of the network namespace.
+//
+// Only TCP and UDP between the addresses of pods are offloaded, and only if the node routes them. docs/flowtable.md
+// lists the rules and counters that an offloaded packet skips.
+//
+// It needs Linux 6.1 with CONFIG_NFT_FLOW_OFFLOAD. On another kernel the keeper does nothing, and its [Status] has the
+// reason.
+package flowtable

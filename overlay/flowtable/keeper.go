@@ -1,0 +1,182 @@
+package flowtable
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"sync"
+
+	"github.com/cnikit/cnikit/internal/names"
+	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/reconcile"
+)
+
+// phase follows the phases of the backends, so that the flowtable does not delay their work.
+const phase = 9
+
+// Config describes the network of a [Keeper].
+type Config struct {
+	Network string              // as in the marks of the pods' links; default "cnikit"
+	Backend overlay.Description // of the backend that sends the packets of pods
+	NetNS   string              // path of the node's network namespace; default: the namespace of the process
+	Log     *slog.Logger        // nil discards
+}
+
+func (c Config) withDefaults() (Config, error) {
+	c.Network, c.Log = cmp.Or(c.Network, "cnikit"), cmp.Or(c.Log, slog.New(slog.DiscardHandler))
+	if reason := names.Identifier(c.Network); reason != "" {
+		return c, fmt.Errorf("configure the flowtable: network %q %s; use the name in the conflist", c.Network, reason)
+	}
+	return c, nil
+}
+
+func (c Config) table() string { return "cnikit_flowtable_" + c.Network }
+
+// Status is the desired state of a [Keeper]. The engine reports whether the kernel has it.
+type Status struct {
+	// Unsupported is the reason why this kernel cannot offload connections, or nil. It matches [errors.ErrUnsupported].
+	Unsupported error
+
+	Pods int // whose connections are offloaded
+	// Omitted counts the other pods: those beyond the kernel's limit of 255 links, those without an address of the
+	// node's Pod CIDRs, and those that share a MAC address on a bridge.
+	Omitted int
+}
+
+// A Keeper keeps the flowtable of one node. Its methods are safe for concurrent use. The flowtable stays when the
+// program ends; [Cleanup] removes it.
+type Keeper struct {
+	config Config
+	kernel *kernel
+	table  *reconcile.Table[string, layout]
+
+	looking sync.Mutex // orders the looks, and guards the next two fields
+	network *network   // nil before the first topology
+	probed  bool
+
+	mu     sync.Mutex
+	wanted layout
+	status Status
+}
+
+// New returns a keeper. It does not do I/O.
+func New(c Config) (*Keeper, error) {
+	c, err := c.withDefaults()
+	if err != nil {
+		return nil, err
+	}
+	k := &Keeper{config: c}
+	k.kernel = &kernel{Config: c, wanted: k.layout, refuse: k.giveUp}
+	k.table = reconcile.NewTable("flowtable", k.kernel, reconcile.TableOptions[string, layout]{
+		Phase: phase, Equal: layout.equal,
+		Format: func(table string, l layout) string { return fmt.Sprintf("%s with %d links", table, len(l.links)) },
+	})
+	return k, nil
+}
+
+// Target returns the target for the engine. It does not have a desired state before [Keeper.SetTopology].
+func (k *Keeper) Target() reconcile.Target { return k.table }
+
+// SetTopology sets the nodes, and reads the links of the host if that changes the flowtable. After an error,
+// [Keeper.Watch] reads them again. A topology without the own node is ignored.
+func (k *Keeper) SetTopology(t overlay.Topology) error {
+	if t.Self == nil {
+		return nil
+	}
+	n := networkOf(t, k.config.Backend)
+	k.looking.Lock()
+	same := k.network != nil && k.network.equal(n)
+	k.network = &n
+	k.looking.Unlock()
+	if same {
+		return nil
+	}
+	return k.look()
+}
+
+// Watch follows the pods and links of the host, and calls trigger, usually [reconcile.Engine.Trigger], when another
+// program changes the table or the sysctls. It returns nil when ctx ends, or at once on a kernel without flowtables.
+func (k *Keeper) Watch(ctx context.Context, trigger func(...reconcile.Target)) error {
+	k.looking.Lock()
+	err := k.probe()
+	k.looking.Unlock()
+	if err != nil || k.Status().Unsupported != nil {
+		return err
+	}
+	return k.kernel.watch(ctx, k.look, func() { trigger(k.table) })
+}
+
+// Status returns the result of the last look at the host.
+func (k *Keeper) Status() Status {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	return k.status
+}
+
+// Cleanup removes the flowtable of c.Network in c.NetNS, and gives the sysctls their default again. Connections
+// continue on the ordinary path. Without such a flowtable it does not change anything.
+func Cleanup(ctx context.Context, c Config) error {
+	c, err := c.withDefaults()
+	if err != nil {
+		return err
+	}
+	if err := (&kernel{Config: c}).Delete(ctx, c.table(), layout{}); !errors.Is(err, errors.ErrUnsupported) {
+		return err
+	}
+	return nil
+}
+
+// look makes the desired state from the links of the host.
+func (k *Keeper) look() error {
+	k.looking.Lock()
+	defer k.looking.Unlock()
+	if err := k.probe(); err != nil || k.network == nil || k.Status().Unsupported != nil {
+		return err
+	}
+	h, err := k.kernel.readHost(*k.network)
+	if err != nil {
+		return fmt.Errorf("find the links for the flowtable: %w", err)
+	}
+	l, status := h.layout(*k.network)
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	if k.status.Unsupported == nil {
+		k.wanted, k.status = l, status
+		k.table.Replace(map[string]layout{k.config.table(): l})
+	}
+	return nil
+}
+
+// probe asks the kernel once whether it has flowtables.
+func (k *Keeper) probe() error {
+	if k.probed {
+		return nil
+	}
+	err := k.kernel.probe()
+	if errors.Is(err, errors.ErrUnsupported) {
+		k.giveUp(err)
+	} else if err != nil {
+		return fmt.Errorf("try a flowtable: %w", err)
+	}
+	k.probed = true
+	return nil
+}
+
+func (k *Keeper) giveUp(reason error) {
+	reason = fmt.Errorf("a flowtable needs Linux 6.1 with CONFIG_NFT_FLOW_OFFLOAD and CONFIG_NFT_FIB_INET: %w", reason)
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	if k.status.Unsupported == nil {
+		k.config.Log.Info("connections are not offloaded, and take the ordinary path", "reason", reason)
+	}
+	k.wanted, k.status = layout{}, Status{Unsupported: reason}
+	k.table.Replace(nil)
+}
+
+func (k *Keeper) layout() layout {
+	k.mu.Lock()
+	defer k.mu.Unlock()
+	return k.wanted
+}

@@ -1,0 +1,166 @@
+package flowtable
+
+import (
+	"cmp"
+	"net/netip"
+	"slices"
+
+	"github.com/cnikit/cnikit/internal/nft"
+	"github.com/cnikit/cnikit/overlay"
+)
+
+// maxLinks is the kernel's limit for the devices in one request. It accepts more in several requests, but nft(8) could
+// not restore such a flowtable.
+const maxLinks = 255
+
+// A network has the facts of a topology that the flowtable depends on.
+type network struct {
+	own     []netip.Prefix // Pod CIDRs of this node
+	others  []span         // of the other nodes, joined
+	uplinks []netip.Addr   // of the links that carry the packets of pods without a tunnel
+}
+
+func networkOf(t overlay.Topology, backend overlay.Description) network {
+	n := network{own: t.Self.PodCIDRs}
+	direct := backend.Device == ""
+	for _, p := range t.Peers {
+		direct = direct || p.Path == overlay.Direct
+		for _, cidr := range p.PodCIDRs {
+			n.others = append(n.others, spanOf(cidr))
+		}
+	}
+	n.others = join(n.others)
+	// An offloaded packet skips the rule that keeps it from leaving in clear.
+	if direct && !backend.Encrypted {
+		n.uplinks = []netip.Addr{t.Self.Underlay, t.Self.Alternate}
+	}
+	return n
+}
+
+func (n network) equal(o network) bool {
+	return slices.Equal(n.own, o.own) && slices.Equal(n.others, o.others) && slices.Equal(n.uplinks, o.uplinks)
+}
+
+func (n network) owns(a netip.Addr) bool {
+	return slices.ContainsFunc(n.own, func(cidr netip.Prefix) bool { return cidr.Contains(a) })
+}
+
+// A span is a range of addresses.
+type span struct{ first, last netip.Addr }
+
+func spanOf(p netip.Prefix) span {
+	last := p.Addr().AsSlice()
+	for bit := p.Bits(); bit < p.Addr().BitLen(); bit++ {
+		last[bit/8] |= 0x80 >> (bit % 8)
+	}
+	end, _ := netip.AddrFromSlice(last)
+	return span{p.Masked().Addr(), end}
+}
+
+// join sorts spans, and joins those that touch. The Pod CIDRs of a large cluster become a few spans.
+func join(spans []span) (joined []span) {
+	slices.SortFunc(spans, func(a, b span) int { return a.first.Compare(b.first) })
+	for _, s := range spans {
+		previous := len(joined) - 1
+		switch {
+		case previous < 0 || joined[previous].last.Less(s.first) && joined[previous].last.Next() != s.first:
+			joined = append(joined, s)
+		case joined[previous].last.Less(s.last):
+			joined[previous].last = s.last
+		}
+	}
+	return joined
+}
+
+// A link is a device of the flowtable.
+type link struct {
+	name  string
+	index int
+
+	// mac is the address of the pod behind a port of a bridge. The kernel picks the port of an offloaded connection by
+	// the bridge's entry for it, and packets from this port then skip the check of their source address. So the entry
+	// must not move to a pod that forges the MAC address.
+	mac string
+}
+
+// A host has the links that may be devices of the flowtable.
+type host struct {
+	bridge  link   // of the pods; may be zero
+	outside []link // lead to other nodes
+	pods    []pod
+}
+
+type pod struct {
+	link
+	bridged bool
+	addrs   []netip.Addr
+}
+
+// A layout is a desired or observed state of the kernel.
+type layout struct {
+	table  nft.Table
+	links  []link // sorted by name
+	flawed bool   // the flowtable or its sysctls differ in another way; only observed
+}
+
+func (l layout) equal(o layout) bool {
+	return l.flawed == o.flawed && slices.Equal(l.links, o.links) && l.table.Equal(o.table)
+}
+
+// layout prefers the older pods, so that pods which come and go do not displace others.
+func (h host) layout(n network) (l layout, s Status) {
+	l.links = slices.Clone(h.outside)
+	if h.bridge != (link{}) && !slices.Contains(l.links, h.bridge) {
+		l.links = append(l.links, h.bridge)
+	}
+	claims := map[string]int{}
+	for _, p := range h.pods {
+		claims[p.mac]++
+	}
+	addresses := slices.Clone(n.others)
+	slices.SortFunc(h.pods, func(a, b pod) int { return cmp.Compare(a.index, b.index) })
+	for _, p := range h.pods {
+		if len(l.links) == maxLinks || !slices.ContainsFunc(p.addrs, n.owns) ||
+			p.bridged && (p.mac == "" || claims[p.mac] > 1) {
+			s.Omitted++
+			continue
+		}
+		s.Pods++
+		l.links = append(l.links, p.link)
+		for _, a := range p.addrs {
+			if n.owns(a) {
+				addresses = append(addresses, span{a, a})
+			}
+		}
+	}
+	slices.SortFunc(l.links, func(a, b link) int { return cmp.Compare(a.name, b.name) })
+	l.table = nft.Table{Active: true, Chains: chains(h.bridge.name), Sets: sets(l.links, join(addresses))}
+	return l, s
+}
+
+// These are the names of the sets.
+const (
+	linkSet = "links"
+	podSet4 = "pods4"
+	podSet6 = "pods6"
+)
+
+func sets(links []link, addresses []span) map[string]nft.Set {
+	var names []nft.Key
+	for _, l := range links {
+		names = append(names, nft.Key{Bytes: string(nft.LinkName(l.name))})
+	}
+	ranges := map[bool][]nft.Key{}
+	for _, s := range addresses {
+		keys := append(ranges[s.first.Is4()], nft.Key{Bytes: string(s.first.AsSlice())})
+		if behind := s.last.Next(); behind.IsValid() {
+			keys = append(keys, nft.Key{Bytes: string(behind.AsSlice()), Behind: true})
+		}
+		ranges[s.first.Is4()] = keys
+	}
+	return map[string]nft.Set{
+		linkSet: {Type: nft.SetType{}.Of(nft.InLink), Keys: names},
+		podSet4: {Type: nft.SetType{Ranges: true}.Of(nft.Dest4), Keys: ranges[true]},
+		podSet6: {Type: nft.SetType{Ranges: true}.Of(nft.Dest6), Keys: ranges[false]},
+	}
+}

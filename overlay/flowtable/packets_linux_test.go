@@ -1,0 +1,323 @@
+package flowtable
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"net/netip"
+	"os"
+	"regexp"
+	"slices"
+	"strconv"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+	"github.com/vishvananda/netlink"
+	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/internal/guest"
+	"github.com/cnikit/cnikit/internal/nft"
+	"github.com/cnikit/cnikit/internal/testenv"
+	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/policy"
+	"github.com/cnikit/cnikit/reconcile"
+)
+
+// TestInGuests boots one kernel. "make soak-flowtable" runs all tests on all kernels.
+func TestInGuests(t *testing.T) {
+	kernels, tests := []string{"6.12"}, "^TestGuestConnections$"
+	if testenv.Scale(t, 1) > 1 {
+		kernels, tests = append(guest.Kernels(t), guest.Oldest), "^TestGuest"
+	}
+	for _, kernel := range kernels {
+		t.Run(kernel, func(t *testing.T) {
+			modules := []string{
+				"veth", "bridge", "br_netfilter", "vxlan", "nf_tables", "nft_ct", "nft_chain_nat", "nft_nat", "nft_masq",
+				"nft_meta_bridge", "nf_conntrack_netlink", "nft_fib_inet", "nf_flow_table_inet", "nft_flow_offload",
+			}
+			if slices.Contains([]string{guest.Oldest, "6.1", "6.12"}, kernel) { // modules.dep omits it for nf_tables
+				modules = append([]string{"crc32c_generic"}, modules...)
+			}
+			run := tests
+			if kernel == guest.Oldest {
+				run = "^TestKernelWithOrWithoutFlowtables$"
+			}
+			guest.Test(t, run, guest.Options{Kernel: kernel, Modules: modules})
+		})
+	}
+}
+
+func TestKernelWithOrWithoutFlowtables(t *testing.T) {
+	testenv.NetAdmin(t)
+	p := newPlace(t)
+	config := Config{NetNS: p.ns.Path()}
+	k, err := New(config)
+	must(t, err)
+	engine, err := reconcile.New(reconcile.Options{Targets: []reconcile.Target{k.Target()}})
+	must(t, err, k.SetTopology(overlay.Topology{Self: &overlay.Peer{}}))
+	stop := background(t, engine.Run, func(ctx context.Context) error { return k.Watch(ctx, engine.Trigger) })
+	settle(t, engine)
+	stop()
+	objects, err := nft.Objects(p.ns)
+	must(t, err)
+	if reason := k.Status().Unsupported; reason != nil || testenv.Before(5, 14) {
+		require.ErrorIs(t, reason, errors.ErrUnsupported)
+		require.ErrorContains(t, reason, "needs Linux 6.1")
+		require.Empty(t, objects)
+	} else {
+		require.Contains(t, fmt.Sprint(objects), "flowtable inet cnikit_flowtable_cnikit connections")
+	}
+	must(t, Cleanup(t.Context(), config))
+	objects, err = nft.Objects(p.ns)
+	must(t, err)
+	require.Empty(t, objects)
+}
+
+func (n *node) awaitPods(t *testing.T, want Status) {
+	t.Helper()
+	await(t, fmt.Sprintf("the status is %+v", want), func() bool { return n.Status() == want })
+	settle(t, n.engine)
+}
+
+// A scene has two pods on a bridge, and two routed pods on another node.
+type scene struct {
+	a, b                     *node
+	client, neighbor, server *place
+	sibling                  *place // of the server
+}
+
+func newScene(t *testing.T, paths overlay.Policy) (s scene) {
+	testenv.InGuest(t)
+	s.a, s.b = newNodes(t, paths)
+	s.client, s.neighbor, s.server, s.sibling = s.a.addPod(t, 2), s.a.addPod(t, 3), s.b.addPod(t, 2), s.b.addPod(t, 3)
+	s.a.awaitPods(t, Status{Pods: 2})
+	s.b.awaitPods(t, Status{Pods: 2})
+	return s
+}
+
+// offloaded returns a connection between the nodes that both have offloaded.
+func (s scene) offloaded(t *testing.T, protocol string, family int) *talk {
+	t.Helper()
+	c := dial(t, protocol, s.client, s.server, s.server.addrs[family])
+	c.awaitOffload(t, s.a, s.b)
+	return c
+}
+
+func TestGuestConnections(t *testing.T) {
+	s := newScene(t, overlay.Policy{})
+	t.Run("both protocols and families are offloaded", func(t *testing.T) {
+		for family := range 2 {
+			s.offloaded(t, "tcp", family)
+			s.offloaded(t, "udp", family)
+		}
+		dial(t, "tcp", s.sibling, s.server, s.server.addrs[0]).awaitOffload(t, s.b)
+	})
+	t.Run("bridged connections and those that leave the cluster are not", func(t *testing.T) {
+		dial(t, "tcp", s.client, s.neighbor, s.neighbor.addrs[1]).requireOrdinary(t, s.a)
+		dial(t, "tcp", s.client, s.b.place, netip.MustParseAddr("192.0.2.2")).requireOrdinary(t, s.a)
+	})
+	t.Run("a stream survives the changes of path, and its counters are right", s.testStream)
+	t.Run("another pod cannot join a connection", s.testForgery)
+	t.Run("nothing is written while nothing differs", func(t *testing.T) {
+		plan, err := s.a.engine.Plan(t.Context())
+		must(t, err)
+		require.NotContains(t, plan.String(), "cnikit_flowtable")
+	})
+	t.Run("a policy ends connections without the keeper", s.testPolicy)
+	t.Run("Cleanup leaves nothing", s.testCleanup)
+}
+
+func (s scene) testStream(t *testing.T) {
+	c := s.offloaded(t, "tcp", 0)
+	_, invalid := s.a.counted(t)
+	for range 2 {
+		for range 32 { // beyond the window that connection tracking has seen
+			require.True(t, c.trip(16<<10, patience))
+		}
+		await(t, "the kernel ends the offload", func() bool { return !c.skips(t, s.a) })
+		c.awaitOffload(t, s.a)
+	}
+	_, now := s.a.counted(t)
+	require.Equal(t, invalid, now)
+
+	port := c.client.LocalAddr().(*net.TCPAddr).Port
+	idle := regexp.MustCompile(fmt.Sprintf(`(\d+) ESTABLISHED .* sport=%d \S+ packets=(\d+) .*ASSURED`, port))
+	var timeout, packets int
+	await(t, "the idle stream is not offloaded, and stays for more than an hour", func() bool {
+		must(t, s.a.ns.Do(func() error {
+			table, err := os.ReadFile("/proc/thread-self/net/nf_conntrack")
+			if fields := idle.FindStringSubmatch(string(table)); fields != nil {
+				timeout, _ = strconv.Atoi(fields[1])
+				packets, _ = strconv.Atoi(fields[2])
+			}
+			return err
+		}))
+		return timeout > 3600
+	})
+	require.GreaterOrEqual(t, packets, c.sent)
+}
+
+// The neighbour sends frames with the MAC address of the client, and datagrams with its address and port.
+func (s scene) testForgery(t *testing.T) {
+	c := s.offloaded(t, "udp", 0)
+	victim, err := s.client.Link("eth0")
+	must(t, err)
+	own, err := s.neighbor.Link("eth0")
+	must(t, err)
+	mac := victim.Attrs().HardwareAddr
+	probe := slices.Concat([]byte{255, 255, 255, 255, 255, 255}, mac, []byte{8, 6, 0, 1, 8, 0, 6, 4, 0, 1}, mac,
+		make([]byte, 14)) // of ARP, which the guard admits
+	var forged net.Conn
+	var frames int
+	must(t, s.neighbor.ns.Do(func() (err error) {
+		dialer := net.Dialer{LocalAddr: c.client.LocalAddr(), Control: func(_, _ string, raw syscall.RawConn) error {
+			return raw.Control(func(fd uintptr) { _ = unix.SetsockoptInt(int(fd), unix.SOL_IP, unix.IP_TRANSPARENT, 1) })
+		}}
+		if forged, err = dialer.Dial("udp", c.client.RemoteAddr().String()); err == nil {
+			frames, err = unix.Socket(unix.AF_PACKET, unix.SOCK_RAW, 0)
+		}
+		return err
+	}))
+	defer func() { _, _ = forged.Close(), unix.Close(frames) }()
+	dial(t, "tcp", s.neighbor, s.server, s.server.addrs[0]) // so that the neighbour has found its gateway
+
+	must(t, unix.Sendto(frames, probe, 0, &unix.SockaddrLinklayer{Ifindex: own.Attrs().Index}))
+	require.True(t, isPinned(s.a.Conn, link{index: s.client.port.Attrs().Index, mac: string(mac)}))
+	for range 5 {
+		c.awaitOffload(t, s.a)
+		_, err = forged.Write([]byte("forged"))
+		must(t, err)
+		_, err = c.client.Write([]byte("honest"))
+		must(t, err, c.server.SetReadDeadline(time.Now().Add(patience)))
+		got := make([]byte, 100)
+		for n := len(got); n == len(got); { // a late message of an earlier trip
+			n, err = c.server.Read(got)
+			must(t, err)
+		}
+		require.Equal(t, "honest", string(got[:6]))
+	}
+}
+
+func (s scene) testPolicy(t *testing.T) {
+	s.a.stop()
+	s.b.stop()
+	enforcer, err := policy.New(policy.Config{Node: "2", NetNS: s.b.ns.Path()})
+	must(t, err)
+	engine, err := reconcile.New(reconcile.Options{Targets: enforcer.Targets()})
+	must(t, err)
+	background(t, engine.Run)
+	sink := enforcer.Sink()
+	sink.Namespaces.Replace(nil)
+	sink.Pods.Replace([]policy.Pod{{Namespace: "n", Name: "server", Node: "2", Addresses: s.server.addrs[:]}})
+	sink.Policies.Replace([]policy.Policy{{Namespace: "n", Ingress: &policy.Isolation{Allow: []policy.Rule{{}}}}})
+	settle(t, engine)
+	stream, datagrams := s.offloaded(t, "tcp", 1), s.offloaded(t, "udp", 0)
+	stream.awaitOffload(t, s.b)
+
+	sink.Policies.Replace([]policy.Policy{{Namespace: "n", Ingress: &policy.Isolation{}}})
+	settle(t, engine)
+	await(t, "both connections end", func() bool { // busy all the time, so that the kernel cannot take them for idle
+		return !slices.Contains([]bool{stream.trip(100, silence), datagrams.trip(100, silence)}, true)
+	})
+}
+
+func (s scene) testCleanup(t *testing.T) {
+	s.a.stop()
+	c := dial(t, "tcp", s.client, s.sibling, s.sibling.addrs[0])
+	c.awaitOffload(t, s.a)
+	must(t, Cleanup(t.Context(), s.a.config))
+	c.requireOrdinary(t, s.a)
+	objects, err := nft.Objects(s.a.ns)
+	must(t, err)
+	require.NotContains(t, fmt.Sprint(objects), "flowtable")
+	for _, key := range timeouts() {
+		value, err := s.a.Sysctl(key)
+		must(t, err)
+		require.Equal(t, "30", value)
+	}
+	entries, err := s.a.FDB(0)
+	must(t, err)
+	require.False(t, slices.ContainsFunc(entries, isSticky))
+}
+
+func TestGuestChanges(t *testing.T) {
+	s := newScene(t, overlay.Policy{})
+	stream := s.offloaded(t, "tcp", 0)
+	t.Run("a smaller MTU", func(t *testing.T) {
+		c := dial(t, "udp", s.client, s.sibling, s.sibling.addrs[0])
+		c.awaitOffload(t, s.a, s.b)
+		require.True(t, c.trip(1400, patience))
+		route := hostRoute(s.sibling.port, s.sibling.addrs[0])
+		route.MTU = 1300
+		must(t, s.b.DelRoute(hostRoute(s.sibling.port, s.sibling.addrs[0])), s.b.AddRoute(route))
+		raw, err := c.client.(*net.UDPConn).SyscallConn()
+		must(t, err)
+		await(t, "the client learns the MTU", func() (learned bool) {
+			c.trip(1400, silence)
+			must(t, raw.Control(func(fd uintptr) {
+				mtu, _ := unix.GetsockoptInt(int(fd), unix.SOL_IP, unix.IP_MTU)
+				learned = mtu == 1300
+			}))
+			return learned
+		})
+	})
+	t.Run("a moved peer", func(t *testing.T) {
+		old, _ := netlink.ParseAddr("192.0.2.2/24")
+		must(t, s.b.DelAddr(s.b.up(t, "eth0"), old))
+		s.b.up(t, "eth0", "192.0.2.9/24")
+		s.b.publish(t, "192.0.2.9")
+		stream.awaitOffload(t, s.a, s.b)
+	})
+	t.Run("a re-created tunnel", func(t *testing.T) {
+		must(t, s.a.DelLink(s.a.up(t, s.a.config.Backend.Device)))
+		stream.awaitOffload(t, s.a, s.b)
+	})
+	t.Run("a removed table and changed sysctls", func(t *testing.T) {
+		must(t, s.a.probe.Beside(unix.NFPROTO_INET, s.a.config.table()).Remove())
+		stream.awaitOffload(t, s.a)
+		s.a.set(t, timeouts()[0], "30")
+		await(t, "the sysctl is repaired", func() bool { return expiresAtOnce(s.a.Conn) })
+	})
+	t.Run("pods that come and go", func(t *testing.T) {
+		before, err := s.a.probe.Beside(unix.NFPROTO_INET, s.a.config.table()).Header()
+		must(t, err)
+		for range 3 { // with the same name and address
+			p := s.a.addPod(t, 9)
+			dial(t, "tcp", p, s.server, s.server.addrs[0]).awaitOffload(t, s.a)
+			must(t, s.a.DelLink(p.port))
+			stream.awaitOffload(t, s.a)
+		}
+		s.a.awaitPods(t, Status{Pods: 2})
+		after, err := s.a.probe.Beside(unix.NFPROTO_INET, s.a.config.table()).Header()
+		must(t, err)
+		require.Equal(t, before.Handle, after.Handle, "the table is not replaced")
+	})
+	t.Run("more links than the kernel takes", func(t *testing.T) {
+		far := newPlace(t)
+		for i := range maxLinks {
+			name := fmt.Sprintf("many%011d", i)
+			s.b.pair(t, name, far, name)
+			must(t, s.b.SetAlias(&netlink.Veth{LinkAttrs: netlink.LinkAttrs{Name: name}}, alias(name)))
+		}
+		far.up(t, "lo", "10.244.2.99/32")
+		s.b.awaitPods(t, Status{Pods: maxLinks - 1, Omitted: 3})
+		stream.awaitOffload(t, s.b)
+		plan, err := s.b.engine.Plan(t.Context())
+		must(t, err)
+		require.NotContains(t, plan.String(), "cnikit_flowtable")
+	})
+}
+
+func TestGuestDirectRoutes(t *testing.T) {
+	s := newScene(t, overlay.Policy{AlwaysDirect: true})
+	s.offloaded(t, "tcp", 0)
+	c := s.offloaded(t, "udp", 0)
+	dial(t, "tcp", s.client, s.b.place, netip.MustParseAddr("192.0.2.2")).requireOrdinary(t, s.a)
+
+	s.a.stop()
+	must(t, s.a.AddRoute(&netlink.Route{Dst: netlink.NewIPNet(s.server.addrs[0].AsSlice()), Type: unix.RTN_BLACKHOLE}))
+	c.awaitEnd(t)
+}

@@ -1,0 +1,55 @@
+package flowtable
+
+import (
+	"math"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/internal/nft"
+)
+
+const (
+	flowtableName = "connections"
+
+	// last is the priority of the chain and of the flowtable, so that the other chains of their hooks come first.
+	last = math.MaxInt32
+
+	// chance is the mean number of packets until a connection is offloaded. It spares short and quiet connections
+	// the work, and unlike a threshold it does not need the counters of connection tracking.
+	chance = 16
+)
+
+// These are bits of the status of a tracked connection (linux/netfilter/nf_conntrack_common.h).
+const (
+	statusAssured = 1 << 2
+	statusSNAT    = 1 << 4
+)
+
+// chains returns the rules that select connections. The hook sees the addresses of both pods, also behind a Service.
+func chains(bridge string) map[string]nft.Chain {
+	skip := func(comment string, conditions ...nft.Expr) nft.Rule {
+		return nft.NewRule(comment, append(conditions, nft.Accept())...)
+	}
+	rules := []nft.Rule{
+		skip("most packets", nft.AllButOneIn(chance)),
+		skip("from other links", nft.NotIn(linkSet, nft.InLink)),
+		skip("to other links", nft.NotIn(linkSet, nft.OutLink)),
+	}
+	if name := nft.LinkName(bridge); bridge != "" { // br_netfilter gives such a packet a route that is not real
+		rules = append(rules, skip("bridged", nft.Is(nft.InLink, name...), nft.Is(nft.OutLink, name...)))
+	}
+	ipv4, ipv6 := nft.Is(nft.Family, unix.NFPROTO_IPV4), nft.Is(nft.Family, unix.NFPROTO_IPV6)
+	rules = append(rules,
+		skip("not from pods", ipv4, nft.NotIn(podSet4, nft.Source4)),
+		skip("not to pods", ipv4, nft.NotIn(podSet4, nft.Dest4)),
+		skip("not from pods", ipv6, nft.NotIn(podSet6, nft.Source6)),
+		skip("not to pods", ipv6, nft.NotIn(podSet6, nft.Dest6)),
+		// The kernel would send the answers through the link of this packet, whatever the routes say.
+		skip("answers take another link", nft.Is(nft.ReverseLink, 0, 0, 0, 0)),
+		nft.NewRule("TCP", nft.Is(nft.Protocol, unix.IPPROTO_TCP), nft.Has(nft.Status, statusAssured),
+			nft.Offload(flowtableName)),
+		// With the node's address a datagram might pass as a packet of the tunnel, which only its content reveals.
+		nft.NewRule("UDP", nft.Is(nft.Protocol, unix.IPPROTO_UDP), nft.Lacks(nft.Status, statusSNAT),
+			nft.Offload(flowtableName)))
+	return map[string]nft.Chain{"forward": {Hook: nft.Filter(nft.Forward, last), Rules: rules}}
+}
