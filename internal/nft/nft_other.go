@@ -122,3 +122,6 @@ func (l *Listener) Close() {}
 
 // Run is not supported on this platform.
 func (l *Listener) Run(context.Context, func(Logged)) error { return errNoTables }
+
+// Elements is not supported on this platform.
+func (c *Conn) Elements(string) ([]Element, error) { return nil, errNoTables }

@@ -1,6 +1,10 @@
 package policy
 
 import (
+	"cmp"
+	"errors"
+	"fmt"
+	"maps"
 	"net/netip"
 	"slices"
 
@@ -43,6 +47,69 @@ func (a *Audit) lifts(r *Rules, pod netip.Addr, forbidden bool) bool {
 func (a *Audit) enforces(r *Rules, d direction, pod netip.Addr) bool {
 	c := r.isolated[d][pod]
 	return c != nil && !a.lifts(r, pod, c.forbids)
+}
+
+// liftsAll reports whether the local pod at an address is in audit mode, and without denials that its namespace's audit
+// mode would not lift.
+func (a *Audit) liftsAll(r *Rules, pod netip.Addr) bool {
+	forbids := func(d direction) bool { return r.isolated[d][pod] != nil && r.isolated[d][pod].forbids }
+	return a.lifts(r, pod, false) && !forbids(ingress) && !forbids(egress)
+}
+
+// enforced returns the standings without those that were in audit mode and still are.
+func (a *Audit) enforced(last map[netip.Addr]Standing) map[netip.Addr]Standing {
+	last = maps.Clone(last)
+	maps.DeleteFunc(last, func(_ netip.Addr, s Standing) bool { return a.covers(s.Namespace) && (a.All || s.Audited) })
+	return last
+}
+
+// endAudit takes the pods that k.Audit does not cover out of the audit mode of an earlier enforcer. That would
+// otherwise last as long as the source is away.
+func (k *kernel) endAudit() error {
+	if k.Audit != nil && k.Audit.All {
+		return nil
+	}
+	err := k.open(func(w *nft.Conn) (err error) {
+		for d := range directions {
+			for _, f := range families() {
+				err = cmp.Or(err, k.Audit.narrow(w, d, f))
+			}
+		}
+		return err
+	})
+	if err != nil && !errors.Is(err, errors.ErrUnsupported) {
+		return fmt.Errorf("end the audit mode of the last rules: %w", err)
+	}
+	return nil
+}
+
+// narrow is endAudit for one pair of sets. The counter of a pod names its namespace.
+func (a *Audit) narrow(w *nft.Conn, d direction, f family) error {
+	counters, err := w.Elements(outcome{way{direction: d}, true}.String() + f.suffix)
+	if err != nil {
+		return err
+	}
+	covered := map[string]bool{}
+	for _, e := range counters {
+		counted, ok := denialsOf(e.Jump)
+		covered[string(e.Key)] = ok && a.covers(counted.Namespace)
+	}
+	have := nft.Table{Active: true, Sets: map[string]nft.Set{}}
+	want := nft.Table{Active: true, Sets: map[string]nft.Set{}}
+	for _, name := range []string{d.inAudit(f), d.unenforced(f)} {
+		pods, err := w.Elements(name)
+		if err != nil {
+			return err
+		}
+		var leaving nft.Set
+		for _, e := range pods {
+			if !covered[string(e.Key)] {
+				leaving.Keys = append(leaving.Keys, nft.Key{Bytes: string(e.Key)})
+			}
+		}
+		have.Sets[name], want.Sets[name] = leaving, nft.Set{}
+	}
+	return w.Update(have, want)
 }
 
 // An owner is the pod of a local address.

@@ -16,8 +16,8 @@ import (
 const (
 	repeatAfter = 10 * time.Second // a line for the same two addresses, protocol and port
 
-	linesOfClient, burstOfClient = 5, 20   // each second, for one address
-	linesOfFamily, burstOfFamily = 50, 200 // each second, for IPv4 or for IPv6
+	linesOfClient, burstOfClient = 1, 10   // each second, for one address
+	linesOfFamily, burstOfFamily = 20, 200 // each second, for IPv4 or for IPv6
 
 	mostClients = 4096 // with denied packets within repeatAfter; further ones are not logged
 	mostRecent  = 4096 // well above the lines within repeatAfter
@@ -89,7 +89,8 @@ func (e *Enforcer) startLog(ctx context.Context) (stop func()) {
 	ctx, cancel := context.WithCancel(ctx)
 	var running sync.WaitGroup
 	var lost atomic.Uint64
-	running.Go(func() { e.reportOmitted(ctx, &lost) })
+	inherited := e.omitted() // from an earlier enforcer
+	running.Go(func() { e.reportOmitted(ctx, inherited, &lost) })
 	running.Go(func() {
 		for ctx.Err() == nil {
 			if err := e.listen(ctx, &lost); err != nil {
@@ -187,9 +188,8 @@ func protocolName(number byte) string {
 	return Protocol(number).String()
 }
 
-// reportOmitted logs the number of denied packets without a line, until ctx ends.
-func (e *Enforcer) reportOmitted(ctx context.Context, lost *atomic.Uint64) {
-	reported := e.omitted() // an earlier enforcer has had them
+// reportOmitted logs the number of denied packets without a line beyond the reported ones, until ctx ends.
+func (e *Enforcer) reportOmitted(ctx context.Context, reported uint64, lost *atomic.Uint64) {
 	for pause(ctx, omittedInterval); ctx.Err() == nil; pause(ctx, omittedInterval) {
 		if all := e.omitted() + lost.Load(); all > reported {
 			e.config.Log.Info("denied packets are left out of the log, because they repeat a line or exceed its rate",

@@ -58,6 +58,7 @@ func TestInGuests(t *testing.T) {
 				modules = append([]string{"crc32c_generic"}, modules...)
 			}
 			guest.Test(t, "^(TestGuestSCTP|TestUpdatesDoNotReplaceTheTable|TestReusedAddress|TestOwnNode|"+
+				"TestGuestWithoutLogModules|"+
 				"TestOnlyIsolatedPodsLoseMulticast|TestOpenConnectionsFollowTheRules|TestBridgeSettingsAreRepaired)$",
 				guest.Options{Kernel: kernel, Modules: append(modules, "br_netfilter", "nft_meta_bridge", "sctp")})
 			if i == 0 {

@@ -12,6 +12,7 @@ import (
 type Standing struct {
 	Namespace       string // of the owner; empty: none
 	Ingress, Egress bool   // the address is isolated
+	Audited         bool   // audit mode lifts all its denials
 }
 
 // Standing returns the standing of an address. ok is false until the source has delivered all kinds of objects.
@@ -24,22 +25,31 @@ func (e *Enforcer) Standing(a netip.Addr) (s Standing, ok bool) {
 	}
 	s.Namespace, _ = e.index.owner(a)
 	s.Ingress, s.Egress = rules.isolated[ingress][a] != nil, rules.isolated[egress][a] != nil
+	s.Audited = e.config.Audit.liftsAll(rules, a)
 	return s, true
 }
 
 // Shut isolates addresses without exceptions, if the kernel has lost the rules and the source has not delivered the
 // objects for new ones. It reports whether it has done so. Call it repeatedly while [Enforcer.Rules] returns nil.
+//
+// It spares the addresses that stay in audit mode. In the rules of an earlier enforcer, it ends the audit mode of the
+// namespaces that [Config].Audit no longer has.
 func (e *Enforcer) Shut(ctx context.Context, last map[netip.Addr]Standing) (bool, error) {
 	e.mu.Lock() // keeps the first rules of the source behind these
 	defer e.mu.Unlock()
 	if e.want.rules != nil {
 		return false, nil
 	}
-	interim, err := New(e.config)
+	if err := e.kernel.endAudit(); err != nil {
+		return false, err
+	}
+	config := e.config
+	config.Audit = nil // closedCluster lacks the pods that it spares
+	interim, err := New(config)
 	if err != nil {
 		return false, err
 	}
-	c := closedCluster(e.config.Node, last)
+	c := closedCluster(e.config.Node, e.config.Audit.enforced(last))
 	if len(c.Pods) == 0 {
 		return false, nil
 	}
@@ -56,10 +66,11 @@ func (e *Enforcer) Shut(ctx context.Context, last map[netip.Addr]Standing) (bool
 	return true, nil
 }
 
-// closedCluster returns a namespace with a pod and a policy for each isolated address.
+// closedCluster returns a pod and a policy for each isolated address.
 func closedCluster(node string, last map[netip.Addr]Standing) (c Cluster) {
 	for a, s := range last {
-		p := Policy{Namespace: a.String()}
+		labels := map[string]string{"address": a.String()}
+		p := Policy{Namespace: s.Namespace, Name: a.String(), Pods: Match(labels)}
 		if s.Ingress {
 			p.Ingress = &Isolation{}
 		}
@@ -68,7 +79,9 @@ func closedCluster(node string, last map[netip.Addr]Standing) (c Cluster) {
 		}
 		if s.Ingress || s.Egress {
 			c.Policies = append(c.Policies, p)
-			c.Pods = append(c.Pods, Pod{Namespace: p.Namespace, Node: node, Addresses: []netip.Addr{a}})
+			c.Pods = append(c.Pods, Pod{
+				Namespace: p.Namespace, Name: p.Name, Node: node, Labels: NewLabels(labels), Addresses: []netip.Addr{a},
+			})
 		}
 	}
 	return c

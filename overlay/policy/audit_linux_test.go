@@ -1,0 +1,115 @@
+package policy
+
+import (
+	"net/netip"
+	"slices"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/internal/nft"
+)
+
+func auditing(namespaces ...string) func(*Config) {
+	return func(c *Config) { c.Audit = &Audit{Namespaces: namespaces} }
+}
+
+func auditingAll(c *Config) { c.Audit = &Audit{All: true} }
+
+// restart runs an enforcer with other options.
+func (r *rig) restart(options ...func(*Config)) {
+	r.stop()
+	r.options = options
+	r.start()
+}
+
+func TestAuditedPacketsAreCountedLoggedAndPass(t *testing.T) {
+	var log journal
+	r := newRig(t, ownNode, auditing("x"), log.option).wire(TCP, UDP)
+	r.enforce(twoShops())
+	log.awaitListener(t)
+	r.flow(addressesOf(web)[0], addressesOf(db)[0])
+	r.shoot(addressesOf(outside)[0], addressesOf(db)[0], 300, 3, false) // the errors of ICMP are related
+	r.shoot(addressesOf(db)[1], addressesOf(outside)[1], 300, 2, false)
+	r.shoot(addressesOf(web)[0], addressesOf(other)[0], 300, 1, false)
+	r.counted(Denials{Namespace: "x", Audited: true, Packets: 3},
+		Denials{Namespace: "x", Egress: true, Audited: true, Packets: 2}, Denials{Namespace: "y", Packets: 1})
+	log.await(t, `"packet would be denied" direction=ingress from=10.0.2.6 to=10.0.1.2 to_pod=x/pod0`)
+	log.await(t, `"packet denied" direction=ingress from=10.0.1.3 from_pod=x/pod1 to=10.0.1.4 to_pod=y/pod2`)
+
+	r.reach(true, addressesOf(outside), addressesOf(db), closedPort)
+	r.reach(true, addressesOf(db), addressesOf(outside), closedPort)
+	r.reach(true, addressesOf(db), gatewaysOf(db), closedPort)
+	r.anonymous(web, db, true)
+	r.anonymous(db, web, true)
+}
+
+func TestAuditDoesNotOpenAnotherNamespace(t *testing.T) {
+	r, c := newRig(t, auditing("x")).wire(TCP, UDP), twoShops()
+	c.Policies[1].Egress = &Isolation{}
+	r.enforce(c)
+	r.reach(false, addressesOf(db), addressesOf(other), dbPort)
+	r.reach(false, addressesOf(other), addressesOf(db), dbPort)
+	r.anonymous(db, other, false)
+	require.NotEmpty(t, r.read().Sets[enforcedBridges].Keys)
+
+	r.restart(auditingAll)
+	r.enforce(c)
+	r.require(connections(TCP, UDP), func(connection) bool { return true })
+	r.anonymous(db, other, true)
+	require.Empty(t, r.read().Sets[enforcedBridges].Keys)
+}
+
+func TestLeavingAuditModeEndsItsConnections(t *testing.T) {
+	r, c := newRig(t, auditing("x", "y")).wire(), twoShops()
+	r.enforce(c)
+	allowed := r.talks(addressesOf(web), addressesOf(db), dbPort)
+	ofX := r.talks(addressesOf(outside), addressesOf(db), closedPort)
+	ofY := r.talks(addressesOf(outside), addressesOf(other), closedPort)
+
+	r.restart(auditing("y")) // the source is away
+	shut, err := r.Shut(t.Context(), nil)
+	r.must(err)
+	require.False(t, shut)
+	r.hear(ofX, false)
+	r.hear(slices.Concat(allowed, ofY), true)
+
+	r.restart()
+	r.enforce(c)
+	r.hear(slices.Concat(ofX, ofY), false)
+	r.hear(allowed, true)
+}
+
+func TestOnlyKnownPodsOfTheNamespaceAreAudited(t *testing.T) {
+	r, c := newRig(t, auditing("x")).wire(TCP, UDP), twoShops()
+	r.enforce(c)
+	r.reach(true, addressesOf(outside), addressesOf(db), dbPort)
+	heir := podAt(db, "db")
+	heir.Name = "heir"
+	for _, namespace := range []string{"y", "x"} {
+		heir.Namespace = namespace
+		r.Attach(attachmentOf(heir))
+		r.settle()
+		r.reach(false, addressesOf(outside), addressesOf(db), dbPort)
+		r.Sink().Pods.Set(heir)
+		r.must(r.Wait(t.Context(), attachmentOf(heir)))
+		r.reach(namespace == "x", addressesOf(outside), addressesOf(db), dbPort)
+	}
+}
+
+func TestShutSparesOnlyPodsThatStayInAuditMode(t *testing.T) {
+	r := newRig(t, auditing("x", "y")).wire(TCP, UDP)
+	r.enforce(twoShops())
+	last := map[netip.Addr]Standing{}
+	for _, a := range slices.Concat(addressesOf(db), addressesOf(other)) {
+		last[a], _ = r.Standing(a)
+	}
+	r.restart(auditing("x"))
+	r.must(nft.Flush(r.node))
+	shut, err := r.Shut(t.Context(), last)
+	r.must(err)
+	require.True(t, shut)
+	r.reach(true, addressesOf(outside), addressesOf(db), dbPort)
+	r.reach(false, addressesOf(outside), addressesOf(other), dbPort)
+	require.Eventually(t, func() bool { return r.inKernel("denied_ingress/y") > 0 }, patience, silence)
+}
