@@ -1,6 +1,7 @@
 package policy
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"net/netip"
@@ -80,7 +81,7 @@ func (p ClusterPolicy) Validate() error {
 	if err := p.validateSubject(); err != nil {
 		return fmt.Errorf("cluster policy %s applies to all pods, and only denies: %w", p.Name, err)
 	}
-	if p.Tier != Admin && p.Tier != Baseline {
+	if p.Tier != p.tier() {
 		return fmt.Errorf("cluster policy %s comes before the policies of namespaces, and only denies: "+
 			"tier %q is unknown; use Admin or Baseline", p.Name, p.Tier)
 	}
@@ -103,6 +104,14 @@ func (p ClusterPolicy) MaySelect(n Namespace) bool {
 	return len(p.Ingress)+len(p.Egress) > 0 && (p.validateSubject() != nil || p.Namespaces.matches(n.Labels))
 }
 
+// tier returns the tier in which the policy is enforced.
+func (p ClusterPolicy) tier() Tier {
+	if p.Tier == Baseline {
+		return Baseline
+	}
+	return Admin
+}
+
 func (p ClusterPolicy) rules(d direction) []ClusterRule {
 	if d == ingress {
 		return p.Ingress
@@ -114,7 +123,7 @@ func (p ClusterPolicy) validateSubject() error {
 	if p.Unsupported != "" {
 		return errors.New(p.Unsupported)
 	}
-	return slices.Concat(p.Namespaces, p.Pods).validate()
+	return cmp.Or(p.Namespaces.validate(), p.Pods.validate())
 }
 
 func (r ClusterRule) validate() error {
@@ -133,9 +142,13 @@ func (r ClusterRule) validate() error {
 	}
 	ports := slices.Clone(r.Ports)
 	for i, p := range ports {
-		if p.Name != "" && p.Protocol == 0 {
-			ports[i].Protocol = TCP // stands for all three
+		if p.Name == "" {
+			continue
 		}
+		if slices.ContainsFunc(r.Peers, func(p ClusterPeer) bool { return p.Namespaces == nil }) {
+			return fmt.Errorf("ports[%d]: nodes and networks do not have a port named %q; use its number", i, p.Name)
+		}
+		ports[i].Protocol = cmp.Or(p.Protocol, TCP) // stands for all three
 	}
 	return Rule{Ports: ports}.validate()
 }

@@ -20,7 +20,7 @@ type Cluster struct {
 }
 
 // Compile returns the rules for the pods of one node. The order of the objects does not matter.
-// [Policy.Validate] describes the effect of an invalid policy.
+// [Policy.Validate] and [ClusterPolicy.Validate] describe the effect of an invalid policy.
 func Compile(node string, c Cluster) *Rules { return indexOf(node, c).compile() }
 
 func indexOf(node string, c Cluster) *index {
@@ -28,6 +28,8 @@ func indexOf(node string, c Cluster) *index {
 	x.replacePods(c.Pods)
 	x.replaceNamespaces(c.Namespaces)
 	x.replacePolicies(c.Policies)
+	x.replaceNodes(c.Nodes)
+	x.replaceClusterPolicies(c.ClusterPolicies)
 	return x
 }
 
@@ -40,13 +42,14 @@ func (x *index) compile() *Rules {
 	next := &Rules{isolated: x.rules.isolated, groups: maps.Clone(x.rules.groups), refused: x.rules.refused}
 	if x.stale {
 		x.classify()
+		x.classifyTiers()
 	}
 	if x.stale || x.tallies > 0 {
 		refused := x.admit()
 		if !slices.Equal(refused, x.rules.refused) {
 			x.stale, x.troubled = true, true
 		}
-		if x.stale {
+		if x.stale = x.stale || len(x.plans) > 0 && !maps.Equal(x.afford(), x.afforded); x.stale {
 			next = x.isolate(refused)
 		}
 	}
@@ -56,15 +59,23 @@ func (x *index) compile() *Rules {
 	many := len(x.dirty) > fewAddresses
 	slices.SortFunc(x.dirty, netip.Addr.Compare)
 	x.dirty = slices.Compact(x.dirty)
+	var derived []string
 	for name, g := range next.groups {
 		switch old := x.rules.groups[name]; {
 		case g.query == nil:
 			next.groups[name] = cmp.Or(old, g)
+		case g.query.formula != nil:
+			derived = append(derived, name)
 		case old == nil || many:
 			next.groups[name] = x.fill(g.query)
 		default:
-			next.groups[name] = x.edit(old)
+			next.groups[name] = x.edit(old, func(members []netip.AddrPort, a netip.Addr) []netip.AddrPort {
+				return x.appendMembers(members, old.query, a)
+			})
 		}
+	}
+	for _, name := range derived {
+		next.groups[name] = x.derive(next.groups[name].query, x.rules.groups[name], next.groups, many)
 	}
 	if x.stale || !maps.Equal(next.groups, x.rules.groups) {
 		x.rules = next
@@ -153,33 +164,45 @@ func (c *class) key(namespace string) string {
 // isolate returns the chains of the local pods. The groups do not have their pods yet.
 func (x *index) isolate(refused []refusal) *Rules {
 	r := &Rules{isolated: [directions]map[netip.Addr]*chain{{}, {}}, groups: map[string]*group{}, refused: refused}
+	chains := map[string]*chain{}
 	for _, c := range x.classes {
-		chain := r.chainOf(c)
+		chain := r.chainOf(c, chains)
 		for _, a := range c.addresses {
 			r.isolated[c.direction][a] = chain
 		}
 	}
+	x.layer(r)
 	return r
 }
 
-// chainOf returns the chain of a class, and adds the groups that it needs.
-//
-// Only this function decides how policies combine. A tier of policies for the whole cluster belongs before or
-// after these grants.
-func (r *Rules) chainOf(c *class) *chain {
+// chainOf returns the chain of a class, and adds the groups that it needs. Classes with equal grants get the same one
+// of the chains.
+func (r *Rules) chainOf(c *class, chains map[string]*chain) *chain {
 	var grants []grant
+	var authors []string
 	for _, d := range c.drafts {
 		if !d.admitted {
 			continue
 		}
+		author := printable(d.policy.Namespace+"/"+d.policy.Name, 64)
 		for _, g := range d.grantsFor(c.direction, c.pod) {
-			if grants = append(grants, g); g.group != "" {
+			if grants, authors = append(grants, g), append(authors, author); g.group != "" {
 				r.groups[g.group] = d.groups[g.group]
 			}
 		}
 	}
-	grants = sortGrants(grants)
-	return &chain{name: nameFor(c.direction.String(), fmt.Sprint(grants)), grants: grants}
+	sorted := sortGrants(slices.Clone(grants))
+	name := nameFor(c.direction.String(), fmt.Sprint(sorted))
+	if chains[name] == nil {
+		chains[name] = &chain{name: name, grants: sorted, authors: make(map[grant][]string, len(sorted))}
+	}
+	for i, g := range grants {
+		all := chains[name].authors
+		if at, found := slices.BinarySearch(all[g], authors[i]); !found {
+			all[g] = slices.Insert(all[g], at, authors[i])
+		}
+	}
+	return chains[name]
 }
 
 func sortGrants(grants []grant) []grant {
@@ -199,125 +222,4 @@ func (p *Pod) numbers(named Port) (numbers []uint16) {
 	}
 	slices.Sort(numbers)
 	return slices.Compact(numbers)
-}
-
-// A query selects addresses of pods.
-type query struct {
-	all       bool
-	peers     []Peer // without blocks
-	namespace string // of the policy, if a peer refers to it
-	spans     []span
-	port      Port // with a name, the query selects this port at each address
-}
-
-func newQuery(namespace string, peers []Peer) query {
-	q := query{all: len(peers) == 0}
-	for _, p := range peers {
-		if p.Block != nil {
-			q.spans = append(q.spans, p.Block.spans()...)
-			continue
-		}
-		if q.peers = append(q.peers, p); p.Namespaces == nil {
-			q.namespace = namespace
-		}
-	}
-	q.spans = merge(q.spans)
-	return q
-}
-
-// reaches reports whether a peer of a query matches a namespace. One that has not arrived yet matches only the
-// empty selector.
-func (x *index) reaches(q *query, p Peer, namespace string) bool {
-	if p.Namespaces == nil {
-		return namespace == q.namespace
-	}
-	labels, known := x.namespaces[namespace]
-	return (known || len(*p.Namespaces) == 0) && p.Namespaces.matches(labels)
-}
-
-// A search is a query within one namespace.
-type search struct {
-	*query
-	selectors []Selector // of the peers that reach the namespace
-}
-
-func (x *index) search(q *query, namespace string) search {
-	s := search{query: q}
-	for _, p := range q.peers {
-		if x.reaches(q, p, namespace) {
-			s.selectors = append(s.selectors, p.Pods)
-		}
-	}
-	return s
-}
-
-// isEmpty reports whether the search cannot find any pod.
-func (s search) isEmpty() bool { return !s.all && len(s.spans) == 0 && len(s.selectors) == 0 }
-
-// appendMembers appends the members that the search has at an address of a pod.
-func (s search) appendMembers(members []netip.AddrPort, pod *Pod, a netip.Addr) []netip.AddrPort {
-	if !s.all && !covers(s.spans, a) &&
-		!slices.ContainsFunc(s.selectors, func(s Selector) bool { return s.matches(pod.Labels) }) {
-		return members
-	}
-	if s.port.Name == "" {
-		return append(members, netip.AddrPortFrom(a, 0))
-	}
-	for _, number := range pod.numbers(s.port) {
-		members = append(members, netip.AddrPortFrom(a, number))
-	}
-	return members
-}
-
-// appendMembers appends the members that a query has at an address.
-func (x *index) appendMembers(members []netip.AddrPort, q *query, a netip.Addr) []netip.AddrPort {
-	_, pod := x.owner(a)
-	if pod == nil {
-		return members
-	}
-	return x.search(q, pod.Namespace).appendMembers(members, pod, a)
-}
-
-// fill returns the group of a query.
-func (x *index) fill(q *query) *group {
-	var members []netip.AddrPort
-	for namespace, pods := range x.pods {
-		s := x.search(q, namespace)
-		if s.isEmpty() {
-			continue
-		}
-		for _, pod := range pods {
-			for _, a := range pod.Addresses {
-				if more := s.appendMembers(members, pod, a); len(more) > len(members) &&
-					x.attached[a] == nil && x.claims[a][0] == pod {
-					members = more
-				}
-			}
-		}
-	}
-	for a := range x.attached {
-		members = x.appendMembers(members, q, a)
-	}
-	slices.SortFunc(members, netip.AddrPort.Compare)
-	return &group{query: q, members: slices.Compact(members)}
-}
-
-// edit returns a copy of the group that is correct at the changed addresses, or the group itself if it is.
-func (x *index) edit(g *group) *group {
-	var parts [][]netip.AddrPort
-	done := 0
-	for _, a := range x.dirty { // sorted
-		from, _ := slices.BinarySearchFunc(g.members, netip.AddrPortFrom(a, 0), netip.AddrPort.Compare)
-		to := from
-		for to < len(g.members) && g.members[to].Addr() == a {
-			to++
-		}
-		if want := x.appendMembers(nil, g.query, a); !slices.Equal(want, g.members[from:to]) {
-			parts, done = append(parts, g.members[done:from], want), to
-		}
-	}
-	if parts == nil {
-		return g
-	}
-	return &group{query: g.query, members: slices.Concat(append(parts, g.members[done:])...)}
 }

@@ -12,16 +12,18 @@
 //	go enforcer.Watch(ctx, engine.Trigger)
 //	err = engine.Run(ctx)
 //
-// A source of your own calls Replace on all three fields of the [Sink], also with an empty list.
+// A source of your own calls Replace on each field of the [Sink] that is not nil, also with an empty list.
 // Until then the engine reports a target without a desired state.
 //
 // Each update of the verdicts is one transaction, and also holds for open connections. The rules stay when
 // the program ends, and the next enforcer does not change them before its source has delivered all objects.
 // With [Enforcer.Attach] and [Enforcer.Wait], the policies of a pod hold before its first packet.
 //
+// With [Config].ClusterPolicies, the rules of each [ClusterPolicy] come before or after the policies of namespaces.
+//
 // [Compile] is the pure part. It needs neither kernel nor Kubernetes, and returns [Rules] that can be
 // printed and queried.
 //
-// The package identifies pods by their addresses, and does not detect forged ones. docs/policy.md has the semantics,
-// limits and costs.
+// The package identifies pods by their addresses, and does not detect forged ones. docs/policy.md and
+// docs/cluster-policy.md have the semantics, limits and costs.
 package policy

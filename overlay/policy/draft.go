@@ -13,6 +13,10 @@ type draft struct {
 	named  []namedGrant // for ingress; the numbers depend on the pod
 	groups map[string]*group
 
+	// A cluster policy has steps in place of grants, and its policy has only the name.
+	cluster *ClusterPolicy
+	steps   [directions][]step
+
 	exceptions int // in all chains of the node
 	admitted   bool
 }
@@ -140,6 +144,9 @@ func (q query) String() string {
 		if p.Namespaces != nil {
 			content = fmt.Appendf(content, " in %q", *p.Namespaces)
 		}
+	}
+	if q.scope != ofKnownPods || len(q.nodes) > 0 {
+		content = fmt.Appendf(content, " %d %q nodes %q", q.scope, q.names, q.nodes)
 	}
 	return string(content)
 }

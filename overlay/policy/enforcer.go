@@ -31,6 +31,9 @@ type Config struct {
 	// Connections that the node opens always pass.
 	OwnNode bool
 
+	// ClusterPolicies says that the source also delivers cluster policies and nodes, see [Sink].
+	ClusterPolicies bool
+
 	// Audit selects the pods whose denied packets pass, after they are counted and logged; nil: none.
 	Audit *Audit
 
@@ -83,6 +86,9 @@ func New(c Config) (*Enforcer, error) {
 	e := &Enforcer{
 		config: c, index: newIndex(c.Node), missing: []string{"pods", "namespaces", "policies"}, changed: make(chan struct{}),
 	}
+	if c.ClusterPolicies {
+		e.missing = append(e.missing, "cluster policies", "nodes")
+	}
 	e.news = make(chan struct{}, 1)
 	e.kernel = &kernel{Config: c, desired: e.Rules, report: e.record}
 	e.table = reconcile.NewTable("policy rules", e.kernel, reconcile.TableOptions[string, layout]{
@@ -134,9 +140,9 @@ func (e *Enforcer) Rules() *Rules {
 	return e.want.rules
 }
 
-// Problems returns the errors of [Policy.Validate] for all policies, and an error for each policy that has lost its
-// exceptions because it exceeds the limits of this node, sorted. They also say why denied packets are not counted or
-// not logged.
+// Problems returns the errors of [Policy.Validate] and [ClusterPolicy.Validate] for all policies, and an error for each
+// policy that fails closed because it exceeds the limits of this node, sorted. They also say why denied packets are not
+// counted or not logged.
 func (e *Enforcer) Problems() (problems []error) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
@@ -149,7 +155,7 @@ func (e *Enforcer) noteProblems() {
 		return
 	}
 	e.index.troubled = false
-	problems := slices.Collect(maps.Values(e.index.invalid))
+	problems := slices.AppendSeq(slices.Collect(maps.Values(e.index.invalid)), maps.Values(e.index.faults))
 	for _, r := range e.index.rules.refused {
 		problems = append(problems, r.problem())
 	}
@@ -171,6 +177,11 @@ type Sink struct {
 	Pods       Objects[Pod]
 	Namespaces Objects[Namespace]
 	Policies   Objects[Policy]
+
+	// These are nil without [Config].ClusterPolicies. Deliver the nodes and pods that a cluster policy selects as peers
+	// before this policy, because a rule cannot deny a peer that is not known.
+	ClusterPolicies Objects[ClusterPolicy]
+	Nodes           Objects[Node]
 }
 
 // Objects receives one kind of objects. Its methods are safe for concurrent use and do no I/O.
@@ -187,11 +198,18 @@ type Objects[T any] interface {
 // Sink returns the sink for the source. The enforcer does not change the kernel before each kind has had a Replace.
 func (e *Enforcer) Sink() Sink {
 	x := e.index
-	return Sink{
+	sink := Sink{
 		Pods:       objects[Pod]{e, "pods", x.replacePods, x.setPod, x.deletePod},
 		Namespaces: objects[Namespace]{e, "namespaces", x.replaceNamespaces, x.setNamespace, x.deleteNamespace},
 		Policies:   objects[Policy]{e, "policies", x.replacePolicies, x.setPolicy, x.deletePolicy},
 	}
+	if e.config.ClusterPolicies {
+		sink.ClusterPolicies = objects[ClusterPolicy]{
+			e, "cluster policies", x.replaceClusterPolicies, x.setClusterPolicy, x.deleteClusterPolicy,
+		}
+		sink.Nodes = objects[Node]{e, "nodes", x.replaceNodes, x.setNode, x.deleteNode}
+	}
+	return sink
 }
 
 type objects[T any] struct {
@@ -262,10 +280,10 @@ type Attachment struct {
 }
 
 // Attach assigns addresses to a pod before the source reports them, and overrides other pods that still list them.
-// Until the source has delivered the pod, each policy of its namespace isolates it without exceptions. After a restart,
-// attach the running pods before you start the source. Later, call it before the first packet of the pod:
-// if the pod is isolated for ingress, the enforcer forgets the connections that were opened from an address that had
-// another owner, or none.
+// Until the source has delivered the pod, each policy of its namespace isolates it without exceptions, and the rules of
+// cluster policies that depend on its labels fail closed. After a restart, attach the running pods before you start the
+// source. Later, call it before the first packet of the pod: if the pod is isolated for ingress, the enforcer forgets
+// the connections that were opened from an address that had another owner, or none.
 func (e *Enforcer) Attach(a Attachment) { e.change(func() { e.index.attach(a) }) }
 
 // Detach undoes Attach. An unknown ID has no effect.
@@ -300,6 +318,9 @@ func (e *Enforcer) undelivered(a Attachment) error {
 	}
 	if len(e.index.policies[a.Namespace]) > 0 && e.index.podOf(&a) == nil {
 		return errors.New("the source has not delivered the pod yet")
+	}
+	if kind := e.index.awaited(&a); kind != "" {
+		return fmt.Errorf("the source has not delivered the %s yet", kind)
 	}
 	return nil
 }

@@ -76,7 +76,7 @@ func (r *Rules) admits(from, to int) bool {
 }
 
 func enforcerOf(t testing.TB, c Cluster) *Enforcer {
-	e, err := New(Config{Node: "here", Bridge: "br0"})
+	e, err := New(Config{Node: "here", Bridge: "br0", ClusterPolicies: c.ClusterPolicies != nil})
 	require.NoError(t, err)
 	e.Sink().replace(c)
 	return e

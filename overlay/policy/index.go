@@ -22,6 +22,7 @@ type index struct {
 	dirty []netip.Addr // their groups may have changed since
 	stale bool         // the chains may have changed since
 
+	clusterIndex
 	ledger
 	classes  []*class            // of the local pods
 	invalid  map[[2]string]error // by namespace and name of the policy
@@ -33,7 +34,7 @@ func newIndex(node string) *index {
 	return &index{
 		node: node, pods: namespaced[Pod]{}, policies: namespaced[Policy]{}, namespaces: map[string]Labels{},
 		claims: map[netip.Addr][]*Pod{}, attached: map[netip.Addr]*Attachment{}, local: map[netip.Addr]bool{},
-		last: map[string]*Pod{}, rules: &Rules{}, invalid: map[[2]string]error{},
+		last: map[string]*Pod{}, rules: &Rules{}, invalid: map[[2]string]error{}, clusterIndex: newClusterIndex(),
 	}
 }
 

@@ -146,9 +146,7 @@ func (l layout) next(r *Rules, c Config) layout {
 	}
 	for _, w := range ways() {
 		add(w.String(), func() nft.Chain { return w.fixedChain(c) })
-		for _, pod := range r.isolated[w.direction] {
-			add(w.name(pod.name), func() nft.Chain { return r.podChain(w, pod) })
-		}
+		chainWriter{w, n, l}.addAll()
 	}
 	add(anonymous, func() nft.Chain { return anonymousChain(c) })
 	if c.OwnNode {
@@ -280,37 +278,6 @@ func outputChain() nft.Chain {
 	return nft.Chain{
 		Hook: nft.Filter(nft.Output, 0), Rules: []nft.Rule{rule("replies", nft.Goto(way{egress, true}.String()), isReply())},
 	}
-}
-
-func (r *Rules) podChain(w way, c *chain) (content nft.Chain) {
-	for _, g := range c.grants {
-		var ports []nft.Expr
-		if g.protocol != 0 {
-			ports = append(ports, nft.Is(nft.Protocol, byte(g.protocol)))
-		}
-		if g.first != 0 {
-			ports = append(ports,
-				nft.Between(w.port(), binary.BigEndian.AppendUint16(nil, g.first), binary.BigEndian.AppendUint16(nil, g.last)))
-		}
-		if g.group == "" {
-			content.Rules = append(content.Rules, rule(g.String(), nft.Accept(), ports...))
-			continue
-		}
-		peers := r.groups[g.group]
-		for _, f := range families() {
-			if peers.lacks(f) {
-				continue
-			}
-			_, peer := w.ends(f)
-			member := nft.In(g.group+f.suffix, peers.fields(peer, w.port())...)
-			content.Rules = append(content.Rules,
-				rule(g.String()+f.suffix, nft.Accept(), slices.Concat(ports, []nft.Expr{f.only, member})...))
-		}
-	}
-	if c.forbids { // the fixed chain does not apply audit mode to such a pod
-		content.Rules = append(content.Rules, rule("deny the rest", w.deny()))
-	}
-	return content
 }
 
 // addPods adds the sets with the isolated addresses of a family.

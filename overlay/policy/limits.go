@@ -62,9 +62,15 @@ type refusal struct {
 	namespace, name string
 	lacking         resource
 	ofNode          bool // the limit of its namespace would suffice
+	cluster         bool // a cluster policy, which fails closed instead
 }
 
 func (r refusal) problem() error {
+	if r.cluster {
+		return fmt.Errorf("cluster policy %s fails closed on this node, so it accepts nothing and its other rules deny all: "+
+			"with the smaller cluster policies it exceeds the limit for %v; merge or remove rules, or select fewer peers",
+			r.name, r.lacking)
+	}
 	others := "of namespace " + r.namespace
 	if r.ofNode {
 		others = "of all namespaces"
@@ -114,6 +120,9 @@ func newMeter(q *query) *meter {
 			m.terms += p.Namespaces.terms()
 		}
 	}
+	for _, s := range q.nodes {
+		m.terms += s.terms()
+	}
 	return m
 }
 
@@ -123,6 +132,9 @@ func (s search) terms() (terms int) {
 		terms++
 	}
 	for _, selector := range s.selectors {
+		terms += selector.terms()
+	}
+	for _, selector := range s.doubts {
 		terms += selector.terms()
 	}
 	return terms
@@ -139,7 +151,13 @@ func (s search) count(pod *Pod) int {
 
 // deepen measures the next depth.
 func (x *index) deepen(m *meter) {
-	m.depth++
+	if m.depth++; len(m.query.nodes) > 0 {
+		m.comparisons, m.elements = 0, 0
+		for _, n := range x.nodes {
+			m.tallyNode(n, +1)
+		}
+		return
+	}
 	for namespace, pods := range x.pods {
 		switch s := x.search(m.query, namespace); {
 		case m.depth == ofNamespaces:
@@ -169,6 +187,24 @@ func (x *index) tally(pod *Pod, sign int) {
 	}
 }
 
+// tallyNode is like tally.
+func (x *index) tallyNode(n *Node, sign int) {
+	if x.tallies++; x.tallies > fewAddresses {
+		x.meters = nil
+	}
+	for _, m := range x.meters {
+		if m.depth > ofPolicy && len(m.query.nodes) > 0 {
+			m.tallyNode(n, sign)
+		}
+	}
+}
+
+func (m *meter) tallyNode(n *Node, sign int) {
+	if m.comparisons += sign * m.terms; m.depth == ofPods && m.query.selectsNode(n) {
+		m.elements += sign * len(n.Addresses)
+	}
+}
+
 // retally runs a change of the labels of a namespace.
 func (x *index) retally(namespace string, change func()) {
 	x.tallies++
@@ -183,10 +219,10 @@ func (x *index) retally(namespace string, change func()) {
 
 // admit decides which policies keep their exceptions, and returns the others. The result depends only on the objects,
 // not on the order of their arrival.
-func (x *index) admit() (refused []refusal) {
-	known, drafts := x.meters, slices.Collect(maps.Values(x.drafts))
+func (x *index) admit() []refusal {
+	known, drafts, cluster := x.meters, slices.Collect(maps.Values(x.drafts)), slices.Collect(maps.Values(x.clusterDrafts))
 	x.meters = make(map[string]*meter, len(known))
-	for _, d := range drafts {
+	for _, d := range slices.Concat(drafts, cluster) {
 		d.admitted = false
 		for name, g := range d.groups {
 			if g.query == nil || x.meters[name] != nil {
@@ -197,9 +233,19 @@ func (x *index) admit() (refused []refusal) {
 			}
 		}
 	}
+	namespace, node := x.limits()
+	ofCluster := node // a budget of their own, which the policies of namespaces cannot use up
+	ofCluster[exceptions] = clusterSteps
+	return append(x.admitWithin(cluster, ofCluster, ofCluster), x.admitWithin(drafts, namespace, node)...)
+}
+
+// clusterSteps is the limit for the steps of cluster policies in the chains of a node.
+const clusterSteps = 50_000
+
+func (x *index) admitWithin(drafts []*draft, namespaceLimit, nodeLimit cost) (refused []refusal) {
 	for at := ofPolicy; at <= ofPods; at++ {
 		var more []refusal
-		drafts, more = x.fit(drafts, at)
+		drafts, more = x.fit(drafts, at, namespaceLimit, nodeLimit)
 		refused = append(refused, more...)
 	}
 	for _, d := range drafts {
@@ -249,8 +295,7 @@ func (x *index) costOf(m *meter, g *group, at depth) cost {
 
 // fit returns the policies within the limits. In a namespace the small policies come first.
 // On the node, each namespace gets the same share before another gets more.
-func (x *index) fit(drafts []*draft, at depth) (kept []*draft, refused []refusal) {
-	namespaceLimit, nodeLimit := x.limits()
+func (x *index) fit(drafts []*draft, at depth, namespaceLimit, nodeLimit cost) (kept []*draft, refused []refusal) {
 	rank := make(map[*draft]float64, len(drafts))
 	for _, d := range drafts {
 		_, rank[d] = x.with(account{}, d, at).share(namespaceLimit)
@@ -271,7 +316,7 @@ func (x *index) fit(drafts []*draft, at depth) (kept []*draft, refused []refusal
 			total := x.with(a, d, at)
 			scarcest, part := total.share(limit)
 			if part > 1 {
-				refused = append(refused, refusal{d.policy.Namespace, d.policy.Name, scarcest, ofNode})
+				refused = append(refused, refusal{d.policy.Namespace, d.policy.Name, scarcest, ofNode, d.cluster != nil})
 				continue
 			}
 			accounts[payer], rank[d] = a.pay(d, total), part

@@ -39,6 +39,10 @@ func (s Sink) replace(c Cluster) {
 	s.Pods.Replace(c.Pods)
 	s.Namespaces.Replace(c.Namespaces)
 	s.Policies.Replace(c.Policies)
+	if s.ClusterPolicies != nil {
+		s.Nodes.Replace(c.Nodes)
+		s.ClusterPolicies.Replace(c.ClusterPolicies)
+	}
 }
 
 // A connection is an attempt of a host to reach another.
@@ -78,12 +82,15 @@ type model struct {
 	policies   map[string]Policy
 	labels     map[Labels]map[string]string
 	clock      int64
+
+	clusterPolicies map[string]ClusterPolicy // only for a sink that takes them
+	nodes           map[string]Node
 }
 
 func newModel(seed int, sink Sink) *model {
 	m := &model{
 		rand.New(rand.NewPCG(uint64(seed), 0)), map[string]Pod{}, map[string]Namespace{}, map[string]Policy{},
-		map[Labels]map[string]string{}, 0,
+		map[Labels]map[string]string{}, 0, map[string]ClusterPolicy{}, map[string]Node{},
 	}
 	for range 20 {
 		m.step(sink)
@@ -104,12 +111,16 @@ func some[T any](m *model, most int, one func() T) (list []T) {
 func (m *model) cluster() Cluster {
 	return Cluster{
 		Pods: slices.Collect(maps.Values(m.pods)), Namespaces: slices.Collect(maps.Values(m.namespaces)),
-		Policies: slices.Collect(maps.Values(m.policies)),
+		Policies: slices.Collect(maps.Values(m.policies)), Nodes: slices.Collect(maps.Values(m.nodes)),
+		ClusterPolicies: slices.Collect(maps.Values(m.clusterPolicies)),
 	}
 }
 
-// step changes one object.
+// step changes one object, and sometimes also a node or a cluster policy.
 func (m *model) step(sink Sink) {
+	if sink.ClusterPolicies != nil && m.IntN(2) == 0 {
+		m.stepCluster(sink)
+	}
 	switch namespace := pick(m, "x", "y"); m.IntN(5) {
 	case 0:
 		deliver(m, m.namespaces, namespace, Namespace{namespace, m.someLabels()}, sink.Namespaces)
@@ -163,21 +174,22 @@ func (m *model) prefix() netip.Prefix {
 	return netip.PrefixFrom(a, a.BitLen()-pick(m, 0, 0, 1, 2, 8, a.BitLen()))
 }
 
+func (m *model) port() Port {
+	n := pick(m, ports...)
+	p := pick(m, Port{}, Port{Number: n}, Port{Number: n - 1, End: n}, Port{Name: pick(m, "a", "b")})
+	p.Protocol = pick(m, TCP, UDP, SCTP)
+	return p
+}
+
 func (m *model) isolation() *Isolation {
 	peer := func() Peer {
 		namespaces := m.selector()
 		return pick(m, Peer{Pods: m.selector()}, Peer{Pods: m.selector(), Namespaces: &namespaces},
 			Peer{Block: &Block{m.prefix(), some(m, 3, m.prefix)}})
 	}
-	port := func() Port {
-		n := pick(m, ports...)
-		p := pick(m, Port{}, Port{Number: n}, Port{Number: n - 1, End: n}, Port{Name: pick(m, "a", "b")})
-		p.Protocol = pick(m, TCP, UDP, SCTP)
-		return p
-	}
-	allow := &Isolation{some(m, 3, func() Rule { return Rule{some(m, 3, peer), some(m, 2, port)} })}
+	allow := &Isolation{some(m, 3, func() Rule { return Rule{some(m, 3, peer), some(m, 2, m.port)} })}
 	if m.IntN(8) == 0 { // enough rules with equal ports to be merged
-		same := some(m, 2, port)
+		same := some(m, 2, m.port)
 		for range fewRules + 1 {
 			allow.Allow = append(allow.Allow, Rule{append(some(m, 1, peer), peer())[pick(m, 0, 0, 0, 0, 0, 0, 0, 1):], same})
 		}
@@ -208,27 +220,29 @@ func (m *model) matches(s Selector, l Labels) bool {
 	})
 }
 
+// allows returns the verdict of the node "here".
 func (m *model) allows(c connection) bool {
-	return m.passes(c, m.owner(c.from), c.to.Addr(), func(p Policy) *Isolation { return p.Egress }) &&
-		m.passes(c, m.owner(c.to.Addr()), c.from, func(p Policy) *Isolation { return p.Ingress })
+	return (m.owner(c.from).Node != "here" || m.decide(c, egress).allowed) &&
+		(m.owner(c.to.Addr()).Node != "here" || m.decide(c, ingress).allowed)
 }
 
-func (m *model) passes(c connection, pod Pod, peer netip.Addr, part func(Policy) *Isolation) bool {
-	isolated := false
+// passes returns the verdict of the policies of a pod's namespace, and whether they isolate it.
+func (m *model) passes(c connection, pod Pod, peer netip.Addr, d direction) (allowed, isolated bool) {
 	for _, p := range m.policies {
-		if pod.Node != "here" || p.Namespace != pod.Namespace || part(p) == nil || !m.matches(p.Pods, pod.Labels) {
+		part := [directions]*Isolation{ingress: p.Ingress, egress: p.Egress}[d]
+		if p.Namespace != pod.Namespace || part == nil || !m.matches(p.Pods, pod.Labels) {
 			continue
 		}
 		isolated = true
-		for _, r := range part(p).Allow {
+		for _, r := range part.Allow {
 			if (len(r.Peers) == 0 ||
 				slices.ContainsFunc(r.Peers, func(q Peer) bool { return m.isPeer(q, p.Namespace, peer) })) &&
 				(len(r.Ports) == 0 || slices.ContainsFunc(r.Ports, func(q Port) bool { return m.isPort(q, c) })) {
-				return true
+				return true, true
 			}
 		}
 	}
-	return !isolated
+	return !isolated, isolated
 }
 
 func (m *model) isPeer(p Peer, namespace string, a netip.Addr) bool {

@@ -20,12 +20,17 @@ import (
 
 func TestPacketsFollowTheNaiveEvaluator(t *testing.T) {
 	for seed := range rounds(t, 1, 3) {
-		t.Run(fmt.Sprint(seed), func(t *testing.T) { followModel(t, seed, min(rounds(t, 2, 20), 20), TCP, UDP) })
+		t.Run(fmt.Sprint(seed), func(t *testing.T) {
+			followModel(t, seed, min(rounds(t, 2, 20), 20), func(*Config) {}, TCP, UDP)
+		})
+		t.Run(fmt.Sprint(seed, " with tiers"), func(t *testing.T) {
+			followModel(t, seed, min(rounds(t, 2, 20), 20), withTiers, TCP, UDP)
+		})
 	}
 }
 
-func followModel(t *testing.T, seed, steps int, protocols ...Protocol) {
-	r := newRig(t, ownNode).wire(protocols...)
+func followModel(t *testing.T, seed, steps int, option func(*Config), protocols ...Protocol) {
+	r := newRig(t, ownNode, option).wire(protocols...)
 	m := newModel(seed, r.Sink())
 	for range steps {
 		for range 4 {
@@ -70,7 +75,8 @@ func TestInGuests(t *testing.T) {
 
 func TestGuestSCTP(t *testing.T) {
 	testenv.InGuest(t)
-	followModel(t, 1, 5, SCTP)
+	followModel(t, 1, 5, func(*Config) {}, SCTP)
+	followModel(t, 1, 5, withTiers, SCTP)
 }
 
 func TestGuestWithoutBridgeNetfilter(t *testing.T) {

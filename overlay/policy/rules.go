@@ -1,6 +1,7 @@
 package policy
 
 import (
+	"cmp"
 	"crypto/sha256"
 	"fmt"
 	"maps"
@@ -28,18 +29,43 @@ const (
 
 func (d direction) String() string { return [...]string{"ingress", "egress"}[d] }
 
-// A chain has the exceptions of an isolated pod. Its name derives from its content, so pods share it,
-// and it never changes.
-type chain struct {
-	name   string
-	grants []grant
+// sides returns the local pod and its peer.
+func (d direction) sides(from, to netip.Addr) (pod, peer netip.Addr) {
+	if d == egress {
+		return from, to
+	}
+	return to, from
+}
 
-	forbids bool // it may end in [way.forbid]
+// A chain has the exceptions of an isolated pod. Its name derives from its effect, so pods share it,
+// and only its comments change.
+type chain struct {
+	name    string
+	grants  []grant
+	authors map[grant][]string // the policies, sorted
+
+	// With cluster policies, these take the place of the grants.
+	layers
+	shortcut shortcut
+	forbids  bool // it may end in [way.forbid]
+}
+
+func (c *chain) isLayered() bool { return c.layers != layers{} }
+
+// ownChain returns the chain with the grants of the pod, or nil if the policies of its namespace do not isolate it.
+func (c *chain) ownChain() *chain {
+	if c.isLayered() {
+		return c.own
+	}
+	return c
 }
 
 // allowsAll reports whether the chain has an exception for all addresses and protocols.
 // The order of grants puts it first.
-func (c *chain) allowsAll() bool { return len(c.grants) > 0 && c.grants[0] == grant{} }
+func (c *chain) allowsAll() bool {
+	own := c.ownChain()
+	return !c.forbids && own != nil && len(own.grants) > 0 && own.grants[0] == grant{}
+}
 
 // A grant allows connections with the members of a group.
 type grant struct {
@@ -48,8 +74,15 @@ type grant struct {
 	first, last uint16   // ports; 0: all, or the ports in the group
 }
 
-func (g grant) String() string {
-	text := "allow"
+func (g grant) hasPort(protocol Protocol, port uint16) bool {
+	return (g.protocol == 0 || g.protocol == protocol) && (g.first == 0 || g.first <= port && port <= g.last)
+}
+
+func (g grant) String() string { return "allow" + g.ports() + g.peers() }
+
+func (g grant) peers() string { return " with " + cmp.Or(g.group, "all") }
+
+func (g grant) ports() (text string) {
 	if g.protocol != 0 {
 		text += " " + g.protocol.String()
 	}
@@ -59,10 +92,22 @@ func (g grant) String() string {
 	if g.last != g.first {
 		text += fmt.Sprint("-", g.last)
 	}
-	if g.group == "" {
-		return text + " with all"
+	return text
+}
+
+// printable returns a name for a comment, with at most so many bytes. nft(8) does not escape comments, so a quote in
+// one would end it in a saved ruleset.
+func printable(name string, most int) string {
+	name = strings.Map(func(r rune) rune {
+		if r < ' ' || r > '~' || strings.ContainsRune(`"\$`, r) {
+			return '?'
+		}
+		return r
+	}, name)
+	if len(name) > most {
+		return name[:most-3] + "..."
 	}
-	return text + " with " + g.group
+	return name
 }
 
 // nameFor returns the name of a chain or group. The digest is long enough that the author of a policy cannot produce
@@ -81,16 +126,21 @@ func (r *Rules) Allows(protocol Protocol, from netip.Addr, to netip.AddrPort) bo
 
 // passes reports whether the rules of one direction allow a connection.
 func (r *Rules) passes(d direction, protocol Protocol, from netip.Addr, to netip.AddrPort) bool {
-	pod, peer := to.Addr(), from
-	if d == egress {
-		pod, peer = peer, pod
+	pod, peer := d.sides(from, to.Addr())
+	matches := func(g grant) bool {
+		return g.hasPort(protocol, to.Port()) && (g.group == "" || r.groups[g.group].has(peer, to.Port()))
 	}
 	c := r.isolated[d][pod]
-	return c == nil || slices.ContainsFunc(c.grants, func(g grant) bool {
-		return (g.protocol == 0 || g.protocol == protocol) &&
-			(g.first == 0 || g.first <= to.Port() && to.Port() <= g.last) &&
-			(g.group == "" || r.groups[g.group].has(peer, to.Port()))
-	})
+	if c == nil {
+		return true
+	}
+	if action := c.admin.decide(matches); action != Pass {
+		return action == Accept
+	}
+	if own := c.ownChain(); own != nil {
+		return slices.ContainsFunc(own.grants, matches)
+	}
+	return c.baseline.decide(matches) != Deny
 }
 
 func (r *Rules) isolates(a netip.Addr) bool {
@@ -103,13 +153,10 @@ func (r *Rules) isolatesAny() bool { return len(r.isolated[ingress])+len(r.isola
 // The names are the same in the kernel.
 func (r *Rules) String() string {
 	var text strings.Builder
-	for _, chains := range r.isolated {
+	for d, chains := range r.isolated {
 		for _, a := range slices.SortedFunc(maps.Keys(chains), netip.Addr.Compare) {
 			fmt.Fprintf(&text, "%v: %s\n", a, chains[a].name)
-			for _, g := range chains[a].grants {
-				fmt.Fprintf(&text, "  %v\n", g)
-			}
-			text.WriteString("  deny the rest\n")
+			chains[a].print(&text, direction(d))
 		}
 	}
 	for _, name := range slices.Sorted(maps.Keys(r.groups)) {
@@ -118,7 +165,22 @@ func (r *Rules) String() string {
 	return text.String()
 }
 
-// A group is a set of peers: the pods that a query selects, or ranges of addresses.
+func (c *chain) print(text *strings.Builder, d direction) {
+	for _, s := range slices.Concat(c.admin.all(), c.baseline.all()) {
+		fmt.Fprintf(text, "  %s%s\n", s.describe(d), s.with.peers())
+	}
+	own := c.ownChain()
+	if own == nil {
+		text.WriteString("  allow the rest\n")
+		return
+	}
+	for _, g := range own.grants {
+		fmt.Fprintf(text, "  %v\n", g)
+	}
+	text.WriteString("  deny the rest\n")
+}
+
+// A group is a set of peers: the pods or nodes that a query selects, or ranges of addresses.
 type group struct {
 	query   *query           // nil for ranges
 	members []netip.AddrPort // sorted; the port is 0 unless the query names one
@@ -133,6 +195,12 @@ func (g *group) has(a netip.Addr, port uint16) bool {
 	}
 	_, found := slices.BinarySearchFunc(g.members, netip.AddrPortFrom(a, port), netip.AddrPort.Compare)
 	return found || covers(g.spans, a)
+}
+
+// hasAddress is like has, for any port.
+func (g *group) hasAddress(a netip.Addr) bool {
+	i, _ := slices.BinarySearchFunc(g.members, netip.AddrPortFrom(a, 0), netip.AddrPort.Compare)
+	return i < len(g.members) && g.members[i].Addr() == a || covers(g.spans, a)
 }
 
 func (g *group) String() string {

@@ -1,0 +1,243 @@
+package policy
+
+import (
+	"cmp"
+	"maps"
+	"net/netip"
+	"reflect"
+	"slices"
+)
+
+// clusterIndex is the part of an index that only cluster policies need.
+type clusterIndex struct {
+	clusterPolicies map[string]*ClusterPolicy
+	ordered         []*ClusterPolicy // by precedence; nil after a change
+	faults          map[string]error // by the name of the policy
+
+	nodes         map[string]*Node
+	nodesAt       map[netip.Addr][]*Node
+	clusterDrafts map[*ClusterPolicy]*draft
+	tiered        [directions]map[netip.Addr]tiers // of the local addresses
+
+	plans    map[string]*plan // by the name of the chain
+	afforded map[string]bool  // the names of the formulas that the rules have
+}
+
+func newClusterIndex() clusterIndex {
+	return clusterIndex{
+		clusterPolicies: map[string]*ClusterPolicy{}, faults: map[string]error{},
+		nodes: map[string]*Node{}, nodesAt: map[netip.Addr][]*Node{},
+	}
+}
+
+func (x *index) setClusterPolicy(p ClusterPolicy) {
+	if reflect.DeepEqual(x.clusterPolicies[p.Name], &p) {
+		return
+	}
+	x.deleteClusterPolicy(p)
+	x.clusterPolicies[p.Name], x.ordered, x.stale = &p, nil, true
+	if err := p.Validate(); err != nil {
+		x.faults[p.Name], x.troubled = err, true
+	}
+}
+
+func (x *index) deleteClusterPolicy(p ClusterPolicy) {
+	if x.clusterPolicies[p.Name] == nil {
+		return
+	}
+	x.ordered, x.stale, x.troubled = nil, true, true
+	delete(x.clusterPolicies, p.Name)
+	delete(x.faults, p.Name)
+}
+
+func (x *index) replaceClusterPolicies(all []ClusterPolicy) {
+	unlisted := maps.Clone(x.clusterPolicies)
+	for _, p := range all {
+		delete(unlisted, p.Name)
+		x.setClusterPolicy(p)
+	}
+	for _, p := range unlisted {
+		x.deleteClusterPolicy(*p)
+	}
+}
+
+func (x *index) setNode(n Node) {
+	n.Addresses = plain(n.Addresses)
+	if reflect.DeepEqual(x.nodes[n.Name], &n) {
+		return
+	}
+	x.deleteNode(n)
+	x.nodes[n.Name] = &n
+	for _, a := range n.Addresses {
+		x.nodesAt[a] = append(x.nodesAt[a], &n)
+	}
+	x.touchNode(&n, +1)
+}
+
+func (x *index) deleteNode(n Node) {
+	old := x.nodes[n.Name]
+	if old == nil {
+		return
+	}
+	delete(x.nodes, n.Name)
+	for _, a := range old.Addresses {
+		if x.nodesAt[a] = slices.DeleteFunc(x.nodesAt[a], func(n *Node) bool { return n == old }); len(x.nodesAt[a]) == 0 {
+			delete(x.nodesAt, a)
+		}
+	}
+	x.touchNode(old, -1)
+}
+
+func (x *index) replaceNodes(all []Node) {
+	unlisted := maps.Clone(x.nodes)
+	for _, n := range all {
+		delete(unlisted, n.Name)
+		x.setNode(n)
+	}
+	for _, n := range unlisted {
+		x.deleteNode(*n)
+	}
+}
+
+// touchNode records that a node has come, or with the sign -1 that it has gone.
+func (x *index) touchNode(n *Node, sign int) {
+	x.tallyNode(n, sign)
+	if len(x.dirty) <= fewAddresses {
+		x.dirty = append(x.dirty, n.Addresses...)
+	}
+}
+
+// selectsNode reports whether a query has the addresses of a node.
+func (q *query) selectsNode(n *Node) bool {
+	return slices.ContainsFunc(q.nodes, func(s Selector) bool { return s.matches(n.Labels) })
+}
+
+// A match is the result of a comparison with labels that may be unknown. A rule that matches only perhaps must not
+// allow anything, so it is skipped if it accepts, and otherwise it denies.
+type match int
+
+const (
+	never match = iota
+	perhaps
+	surely
+)
+
+func (s Selector) match(l Labels, known bool) match {
+	switch {
+	case len(s) > 0 && !known:
+		return perhaps
+	case s.matches(l):
+		return surely
+	}
+	return never
+}
+
+// matchPod takes nil for a pod that the source has not delivered.
+func (s Selector) matchPod(p *Pod) match {
+	if p == nil {
+		return s.match(Labels{}, false)
+	}
+	return s.match(p.Labels, true)
+}
+
+func (x *index) matchNamespace(s Selector, namespace string) match {
+	labels, known := x.namespaces[namespace]
+	return s.match(labels, known)
+}
+
+// A subject is a cluster policy that selects a pod, or may do so.
+type subject struct {
+	policy *ClusterPolicy
+	sure   bool
+}
+
+// subjects returns the cluster policies with rules for a pod, in the order of their evaluation.
+func (x *index) subjects(namespace string, pod *Pod, d direction) (found []subject) {
+	if namespace == "" { // a container that is not a pod
+		return nil
+	}
+	if x.ordered == nil {
+		x.ordered = slices.SortedFunc(maps.Values(x.clusterPolicies), func(a, b *ClusterPolicy) int {
+			return cmp.Or(cmp.Compare(a.tier(), b.tier()), cmp.Compare(a.Priority, b.Priority), cmp.Compare(a.Name, b.Name))
+		})
+	}
+	for _, p := range x.ordered {
+		m := perhaps
+		if p.validateSubject() == nil {
+			m = min(x.matchNamespace(p.Namespaces, namespace), p.Pods.matchPod(pod))
+		}
+		if m != never && len(p.rules(d)) > 0 {
+			found = append(found, subject{p, m == surely && p.Tier == p.tier()})
+		}
+	}
+	return found
+}
+
+// awaited returns the kind of object without which the cluster policies of an attachment are not known, or "".
+func (x *index) awaited(a *Attachment) string {
+	pod := x.podOf(a)
+	for d := range directions {
+		for _, s := range x.subjects(a.Namespace, pod, d) {
+			if pod == nil {
+				return "pod"
+			}
+			if x.matchNamespace(s.policy.Namespaces, a.Namespace) == perhaps {
+				return "namespace"
+			}
+		}
+	}
+	return ""
+}
+
+// A scope says which matches of pods a query has.
+type scope int
+
+const (
+	ofKnownPods scope = iota // for the policies of namespaces, which only allow: unknown labels do not match
+	sure
+	possible // sure or doubtful
+	doubtful
+	unresolved // doubtful, or sure with unknown numbers for one of the names of the query
+)
+
+// manyNumbers is the count of a pod's ports with one name from which cluster policies treat the numbers as unknown.
+// Otherwise the author of a pod could use up their budget.
+const manyNumbers = 9
+
+// resolves reports whether cluster policies know the numbers of a named port. p may be nil.
+func (p *Pod) resolves(name string) bool {
+	if p == nil {
+		return false
+	}
+	count := 0
+	for _, port := range p.Ports {
+		if port.Name == name {
+			count++
+		}
+	}
+	return count < manyNumbers
+}
+
+// matchPeer compares a pod with the peers of a cluster policy.
+func (s search) matchPeer(pod *Pod) (m match) {
+	for _, selector := range s.selectors {
+		m = max(m, selector.matchPod(pod))
+	}
+	for _, selector := range s.doubts {
+		m = max(m, min(perhaps, selector.matchPod(pod)))
+	}
+	return m
+}
+
+// inScope reports whether the query of a cluster policy has a pod, which may be nil.
+func (s search) inScope(pod *Pod) bool {
+	switch m := s.matchPeer(pod); {
+	case m == never:
+		return false
+	case m == perhaps:
+		return s.scope != sure
+	case s.scope == unresolved:
+		return slices.ContainsFunc(s.names, func(name string) bool { return !pod.resolves(name) })
+	}
+	return s.scope != doubtful && (s.port.Name == "" || pod.resolves(s.port.Name))
+}
