@@ -113,7 +113,7 @@ func takeTurns(t testing.TB, paths []*path, l load, rounds, batch int) [][]float
 	}
 	for range rounds {
 		for _, i := range rand.Perm(len(paths)) {
-			cost, err := paths[i].cost(operations[i], batch)
+			cost, err := paths[i].cost(operations[i], l.lead, batch)
 			require.NoError(t, err, "%s, %s", paths[i], l.name)
 			costs[i] = append(costs[i], cost)
 		}

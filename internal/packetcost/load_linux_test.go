@@ -5,16 +5,19 @@ import (
 	"fmt"
 	"io"
 	"net/netip"
+	"os"
 	"testing"
 
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/internal/guest/wire"
 )
 
 // A load is a kind of traffic. It uses blocking system calls, because Go's poller would move work to other threads.
 type load struct {
 	name  string
+	lead  int // operations before a batch, which fill the caches and bring the connection back into a flowtable
 	batch int // operations in a round: some milliseconds
 	open  func(*path) (operation, error)
 }
@@ -24,22 +27,22 @@ type operation func() error
 
 func loads() []load {
 	return []load{
-		{"trip", 100, func(p *path) (operation, error) {
+		{"trip", 40, 100, func(p *path) (operation, error) {
 			c, err := p.establish(unix.SOCK_STREAM)
 			return c.trip, err
 		}},
-		{"datagram", 200, func(p *path) (operation, error) {
+		{"datagram", 80, 200, func(p *path) (operation, error) {
 			c, err := p.establish(unix.SOCK_DGRAM)
 			return c.sends(64), err
 		}},
-		{"stream", 20, func(p *path) (operation, error) {
+		{"stream", 12, 20, func(p *path) (operation, error) {
 			c, err := p.establish(unix.SOCK_STREAM)
 			for i := 0; i < settling && err == nil; i++ { // opens the windows
 				err = c.sends(chunk)()
 			}
 			return c.sends(chunk), err
 		}},
-		{"connection", 20, func(p *path) (operation, error) {
+		{"connection", 2, 20, func(p *path) (operation, error) {
 			listener, port, err := p.listen(unix.SOCK_STREAM)
 			return func() error {
 				c, err := p.dial(unix.SOCK_STREAM, listener, port)
@@ -56,7 +59,6 @@ func loads() []load {
 const (
 	chunk    = 128 << 10 // bytes of an operation of the stream
 	settling = 50        // operations after which a connection counts as long
-	warming  = 4         // operations that fill the caches before a batch
 )
 
 // A path leads from a client to a server.
@@ -71,11 +73,17 @@ type path struct {
 func (p *path) String() string { return p.place + "/" + p.row }
 
 // cost returns the CPU time of one operation of a batch, in nanoseconds.
-func (p *path) cost(do operation, batch int) (cost float64, err error) {
+func (p *path) cost(do operation, lead, batch int) (cost float64, err error) {
 	err = p.from.Do(func() error {
+		if os.Getenv(wire.ReleaseVariable) != "" { // on the one CPU of a guest, switches of threads would add up to a tenth
+			if err := unix.SchedSetAttr(0, &unix.SchedAttr{Policy: unix.SCHED_FIFO, Priority: 1}, 0); err != nil {
+				return fmt.Errorf("raise the priority: %w", err)
+			}
+			defer func() { _ = unix.SchedSetAttr(0, &unix.SchedAttr{Policy: unix.SCHED_NORMAL}, 0) }()
+		}
 		var began, ended unix.Timespec
-		for i := range warming + batch {
-			if i == warming {
+		for i := range lead + batch {
+			if i == lead {
 				_ = unix.ClockGettime(unix.CLOCK_THREAD_CPUTIME_ID, &began) // fails only for an unknown clock
 			}
 			if err := do(); err != nil {
