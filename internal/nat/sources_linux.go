@@ -64,14 +64,17 @@ func (s *Sources) addRules() {
 	first, last := bounds(netip.MustParsePrefix("fe80::/64"))
 
 	c := s.t.chain("prerouting", nft.Filter(nft.Prerouting, priorityRaw))
-	c.rule("other interfaces", nft.NotIn(s.ports.Name, port), pass)
-	if s.targets != nil {
+	others := func() { c.rule("other interfaces", nft.NotIn(s.ports.Name, port), pass) }
+	if s.targets == nil { // most packets of a router are not from its pods
+		others()
+	} else {
 		// The last rule is not enough: after nft(8) has read the rules back, they match the packet behind a tag.
-		c.rule("VLAN tags", nft.Is(nft.FrameType, 0x81, 0x00), refuse)
-		c.rule("service VLAN tags", nft.Is(nft.FrameType, 0x88, 0xa8), refuse)
+		c.rule("VLAN tags", nft.Is(nft.FrameType, 0x81, 0x00), nft.In(s.ports.Name, port), refuse)
+		c.rule("service VLAN tags", nft.Is(nft.FrameType, 0x88, 0xa8), nft.In(s.ports.Name, port), refuse)
 	}
 	c.rule("own IPv4 addresses", only4, nft.In(s.own[0].Name, port, nft.Source4), pass)
-	if s.targets != nil {
+	if s.targets != nil { // most frames of a bridge are, and have left after one look-up
+		others()
 		arp := nft.Is(nft.FrameType, 0x08, 0x06)
 		c.rule("ARP for own addresses", arp, nft.In(s.own[0].Name, port, nft.ARPSender), pass)
 		c.rule("ARP probes", arp, nft.Is(nft.ARPSender, 0, 0, 0, 0), pass)
