@@ -22,6 +22,7 @@ type OverlayConfig struct {
 	AdmitAll    bool     // accept tunnel packets from any address
 
 	Address                     netip.Addr    // at which the node receives tunnel packets
+	Uplink                      string        // the member of the set of uplinks that has Address; may be empty
 	TrackArriving, TrackLeaving bool          // tunnel packets
 	Sources                     []SourceRoute // the first one that matches a packet applies
 }

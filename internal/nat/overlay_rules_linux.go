@@ -15,6 +15,9 @@ const dropStrangers = "drop tunnel packets of unknown nodes"
 
 // layOut adds the chains. Earlier releases rewrite only these chains, so another chain at a hook would stay in force
 // after a rollback.
+//
+// Each packet of a pod passes seven of these chains on its way to another node, and a look-up in a set costs about half
+// a percent of that way. So the usual packets leave each chain at its first rules.
 func (o *Overlay) layOut() {
 	arriving := o.table.chain("prerouting", nft.Filter(nft.Prerouting, priorityRaw))
 	leaving := o.table.chain("output", nft.Filter(nft.Output, priorityRaw))
@@ -26,8 +29,13 @@ func (o *Overlay) layOut() {
 	toNode, through := o.table.chain("tunnel_input", nft.Hook{}), o.table.chain("tunnel_forward", nft.Hook{})
 
 	if o.config.Tunnel != (Tunnel{}) {
+		o.passOtherPorts(arriving, local, forward)
+		if !o.config.TrackLeaving {
+			o.passOtherPorts(leaving)
+		}
 		o.skipTracking(arriving, leaving)
 		o.learnUplinks(arriving)
+		o.passNodes(local)
 		o.selectTunnels(local, toNode)
 		o.selectTunnels(forward, through)
 		o.selectPeerPorts(forward, through)
@@ -39,9 +47,51 @@ func (o *Overlay) layOut() {
 	if !o.config.KeepSources {
 		o.masquerade(post)
 	}
+	o.table.omitEmpty(arriving, leaving, local, forward)
 }
 
 func (o *Overlay) tunnels() []Tunnel { return append([]Tunnel{o.config.Tunnel}, o.config.Others...) }
+
+// ports returns the ports of all tunnels, sorted.
+func (o *Overlay) ports() []int {
+	ports := slices.Clone(o.config.PeerPorts)
+	for _, t := range o.tunnels() {
+		ports = append(ports, t.Port)
+	}
+	slices.Sort(ports)
+	return slices.Compact(ports)
+}
+
+// passOtherPorts accepts the packets that the later rules of the chains cannot match. It does not test the protocol,
+// because the kernel compares two bytes of a packet without a call.
+func (o *Overlay) passOtherPorts(chains ...chain) {
+	var others nft.Expr
+	for _, port := range o.ports() {
+		others = append(others, nft.IsNot(nft.Port, portBytes(port)...)...)
+	}
+	for _, c := range chains {
+		c.rule("pass packets to other ports", others, nft.Accept())
+	}
+}
+
+// passNodes accepts the packets of other nodes to this node on an uplink. Of the later rules only the one for sources
+// in a Pod CIDR could drop them, and a pod that reaches an uplink could as well forge the address of any other node.
+func (o *Overlay) passNodes(local chain) {
+	own := o.config.Address
+	if !own.IsValid() {
+		return
+	}
+	f := families()[familyOf(own)]
+	ofNode := slices.Concat(f.only(), nft.Is(f.dest, own.AsSlice()...))
+	isNode := nft.In(o.groups[Nodes][familyOf(own)].Name, f.source)
+	if link := o.config.Uplink; link != "" { // saves a look-up
+		local.rule("pass packets of nodes from "+link, ofNode, arrivesOn(link), isNode, nft.Accept())
+	}
+	for _, link := range o.config.Inside { // the set may have the device of another tunnel
+		ofNode = append(ofNode, nft.IsNot(nft.InLink, nft.LinkName(link)...)...)
+	}
+	local.rule("pass packets of nodes from uplinks", ofNode, nft.In(uplinksSet, nft.InLink), isNode, nft.Accept())
+}
 
 func (t Tunnel) comment(what string) string {
 	if t.VNI == 0 {
@@ -62,7 +112,7 @@ func (o *Overlay) skipTracking(arriving, leaving chain) {
 				arriving.rule(comment, t.packets(), toNode, nft.NoTrack())
 			}
 			if !o.config.TrackLeaving {
-				leaving.rule(comment, t.packets(), f.member(nodes, f.dest), nft.NoTrack())
+				leaving.rule(comment, t.packets(), f.member(nodes, f.dest), nft.NoTrack(), nft.Accept())
 			}
 		}
 	}
@@ -71,14 +121,12 @@ func (o *Overlay) skipTracking(arriving, leaving chain) {
 // learnUplinks records a link that is not in the set of uplinks if it delivers a datagram of a node, and the route to
 // that node leads through it. A pod cannot cause that. Before Linux 5.19 only this hook can look up the route.
 func (o *Overlay) learnUplinks(arriving chain) {
-	ports := slices.Clone(o.config.PeerPorts)
-	for _, t := range o.tunnels() {
-		ports = append(ports, t.Port)
+	if link := o.config.Uplink; link != "" {
+		arriving.rule("pass packets from "+link, arrivesOn(link), nft.Accept())
 	}
-	slices.Sort(ports)
 	i := familyOf(o.config.Address)
 	f := families()[i]
-	for _, port := range slices.Compact(ports) {
+	for _, port := range o.ports() {
 		t := Tunnel{Port: port}
 		ofNode := slices.Concat(nft.NotIn(uplinksSet, nft.InLink), f.member(o.groups[Nodes][i], f.source))
 		arriving.rule(t.comment("learn new uplinks"), t.toPort(), ofNode,
@@ -125,7 +173,7 @@ func (o *Overlay) excludePods(toNode, through chain) {
 	}
 	for _, c := range []chain{toNode, through} {
 		for _, link := range o.config.Inside {
-			c.rule("drop tunnel packets from "+link, nft.Is(nft.InLink, nft.LinkName(link)...), drop)
+			c.rule("drop tunnel packets from "+link, arrivesOn(link), drop)
 		}
 		unknown := slices.Concat(nft.NotIn(uplinksSet, nft.InLink), nft.NotIn(learnedSet, nft.InLink))
 		c.rule("drop tunnel packets from links that are not uplinks", unknown, drop)
@@ -224,11 +272,15 @@ func (f family) member(s *set, address nft.Field) nft.Expr {
 	return slices.Concat(f.only(), nft.In(s.Name, address))
 }
 
+// arrivesOn matches packets from a link.
+func arrivesOn(link string) nft.Expr { return nft.Is(nft.InLink, nft.LinkName(link)...) }
+
 // toPort matches packets to the port of the tunnel.
 func (t Tunnel) toPort() nft.Expr {
-	port := binary.BigEndian.AppendUint16(nil, uint16(t.Port))
-	return slices.Concat(nft.Is(nft.Protocol, unix.IPPROTO_UDP), nft.Is(nft.Port, port...))
+	return slices.Concat(nft.Is(nft.Protocol, unix.IPPROTO_UDP), nft.Is(nft.Port, portBytes(t.Port)...))
 }
+
+func portBytes(port int) []byte { return binary.BigEndian.AppendUint16(nil, uint16(port)) }
 
 // packets matches packets of the tunnel. Other networks may use the port of a VXLAN network.
 func (t Tunnel) packets() nft.Expr {

@@ -20,6 +20,7 @@ type table struct {
 	sets   []*set             // of attachments
 	common map[string]nft.Set // the other sets
 	chains map[string]nft.Chain
+	unused []string // chains that another configuration has, and that must not exist
 
 	// released returns the chains that an earlier release wrote, where they differ. nil: they do not.
 	released func() map[string]nft.Chain
@@ -77,6 +78,30 @@ func (c chain) rule(comment string, parts ...nft.Expr) {
 	content := c.of[c.name]
 	content.Rules = append(content.Rules, nft.NewRule(comment, parts...))
 	c.of[c.name] = content
+}
+
+// omitEmpty takes the chains without rules out of the table, because each packet pays for a hook.
+func (t *table) omitEmpty(chains ...chain) {
+	for _, c := range chains {
+		if len(t.chains[c.name].Rules) == 0 {
+			delete(t.chains, c.name)
+			t.unused = append(t.unused, c.name)
+		}
+	}
+}
+
+// surplus returns the unused chains that exist.
+func (t *table) surplus() (names []string, err error) {
+	for _, name := range t.unused {
+		exists, err := t.conn.HasChain(name)
+		if err != nil {
+			return nil, err
+		}
+		if exists {
+			names = append(names, name)
+		}
+	}
+	return names, nil
 }
 
 func newTable() *table {
@@ -199,7 +224,8 @@ func (t *table) inForce() (bool, error) {
 	header, tableErr := t.conn.Header()
 	chains, chainErr := t.conn.Chains(slices.Collect(maps.Keys(t.chains))...)
 	drops := slices.ContainsFunc(slices.Collect(maps.Values(chains)), func(c nft.Chain) bool { return c.Drops })
-	return !header.Dormant && !drops, errors.Join(tableErr, chainErr)
+	surplus, err := t.surplus()
+	return !header.Dormant && !drops && len(surplus) == 0, errors.Join(tableErr, chainErr, err)
 }
 
 // ensure writes the table unless it has exactly its rules.
@@ -212,8 +238,8 @@ func (t *table) ensure() error {
 	return t.rewrite()
 }
 
-// rewrite creates all objects but the elements of attachments, and replaces the rules. It switches a dormant table on
-// first, because the kernel refuses new hooks in the transaction that does so.
+// rewrite creates all objects but the elements of attachments, replaces the rules and deletes unused chains. It
+// switches a dormant table on first, because the kernel refuses new hooks in the transaction that does so.
 func (t *table) rewrite() error {
 	header, err := t.conn.Header()
 	if header.Dormant {
@@ -222,12 +248,19 @@ func (t *table) rewrite() error {
 	if err != nil {
 		return err
 	}
-	return t.declare(t.content(t.chains))
+	surplus, err := t.surplus()
+	if err != nil {
+		return err
+	}
+	return t.declare(t.content(t.chains), surplus...)
 }
 
-func (t *table) declare(content nft.Table) error {
+func (t *table) declare(content nft.Table, deleted ...string) error {
 	return change(t.conn, func(b *nft.Batch) error {
 		b.Declare(content)
+		for _, name := range deleted {
+			b.DeleteChain(name)
+		}
 		return nil
 	})
 }

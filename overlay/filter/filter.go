@@ -276,8 +276,9 @@ func (f *Backend) wantRules() {
 }
 
 func (f *Backend) layout() layout {
+	uplinks, usual := f.uplinks.current()
 	return layout{
-		others: f.tunnels.Others(), uplinks: f.uplinks.current(), blocks: *cmp.Or(f.blocks.Load(), &blocks{}),
+		others: f.tunnels.Others(), uplinks: uplinks, uplink: usual, blocks: *cmp.Or(f.blocks.Load(), &blocks{}),
 		address: cmp.Or(f.self.Load(), &overlay.Peer{}).Underlay, revision: f.host.facts().revision,
 	}
 }
@@ -397,7 +398,7 @@ func (f *Backend) inside(do func() error) error {
 func (f *Backend) open(l layout, do func(*nat.Overlay) error) error {
 	c := f.config
 	host := f.host.facts()
-	c.BlockBits, c.Address, c.Sources = l.blocks, l.address, host.sources
+	c.BlockBits, c.Address, c.Uplink, c.Sources = l.blocks, l.address, l.uplink, host.sources
 	c.TrackArriving, c.TrackLeaving = host.arriving != "", host.leaving != ""
 	for _, id := range l.others {
 		if id.VNI == 0 {

@@ -27,20 +27,21 @@ type uplinks struct {
 
 	mu    sync.Mutex
 	names []string // sorted
+	usual string   // the one on which packets of nodes are expected, or ""
 }
 
-func (u *uplinks) current() []string {
+func (u *uplinks) current() (names []string, usual string) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	return u.names
+	return u.names, u.usual
 }
 
 // replace reports whether the names have changed.
-func (u *uplinks) replace(names []string) bool {
+func (u *uplinks) replace(names []string, usual string) bool {
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	changed := !slices.Equal(u.names, names)
-	u.names = names
+	changed := !slices.Equal(u.names, names) || u.usual != usual
+	u.names, u.usual = names, usual
 	return changed
 }
 
@@ -55,8 +56,9 @@ func (f *Backend) leadsToPods(name, alias string) bool {
 	return slices.Contains(f.config.Inside, name) || f.marks(alias)
 }
 
-// selectUplinks returns the names of the links on which packets of other nodes may arrive, sorted.
-func (f *Backend) selectUplinks(all []link, self *overlay.Peer) (names []string) {
+// selectUplinks returns the names of the links on which packets of other nodes may arrive, sorted. The usual one
+// has the address of the node, unless that link does not receive packets.
+func (f *Backend) selectUplinks(all []link, self *overlay.Peer) (names []string, usual string) {
 	bridges, hasPorts, hasPods := map[int]bool{}, map[int]bool{}, map[int]bool{}
 	for _, l := range all {
 		bridges[l.Index], hasPorts[l.Master] = l.Kind == "bridge", true
@@ -85,12 +87,16 @@ func (f *Backend) selectUplinks(all []link, self *overlay.Peer) (names []string)
 		return true
 	}
 	for _, l := range all {
-		if isUplink(l) {
-			names = append(names, l.Name)
+		if !isUplink(l) {
+			continue
+		}
+		names = append(names, l.Name)
+		if slices.Contains(l.addrs, self.Underlay) && l.Name != "lo" && l.Kind != "dummy" {
+			usual = l.Name
 		}
 	}
 	slices.Sort(names)
-	return names
+	return names, usual
 }
 
 // lookAtLinks updates the desired uplinks. After an error they stay as they are.

@@ -95,6 +95,7 @@ type rules struct{ f *Backend }
 type layout struct {
 	others   []tunnels.ID // the tunnels besides the configured one
 	uplinks  []string     // a set of the table, which changes without the rules; nil if desired: as it is
+	uplink   string       // the usual one, which the rules name
 	blocks   blocks
 	address  netip.Addr // of the own node
 	revision int        // of the [hostFacts]
@@ -107,7 +108,7 @@ func (l layout) equal(have layout) bool {
 
 func (l layout) sameRules(o layout) bool {
 	return l.damaged == o.damaged && l.blocks == o.blocks && l.address == o.address && l.revision == o.revision &&
-		slices.Equal(l.others, o.others)
+		l.uplink == o.uplink && slices.Equal(l.others, o.others)
 }
 
 // Observe implements [reconcile.Store].
