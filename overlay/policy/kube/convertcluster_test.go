@@ -22,23 +22,24 @@ func convertSpec(t *testing.T, spec string) policy.ClusterPolicy {
 func TestConvertClusterPolicy(t *testing.T) {
 	got := convertSpec(t, `{"tier":"Baseline","priority":7,
 		"subject":{"pods":{"namespaceSelector":{"matchLabels":{"a":"b"}},"podSelector":{"matchLabels":{"c":"d"}}}},
-		"ingress":[{"name":"in","action":"Pass","from":[{"namespaces":{}},{"pods":{"podSelector":{"matchLabels":{"c":"d"}}}}]}],
+		"ingress":[{"name":"in","action":"Pass","protocols":[{"destinationNamedPort":"web"}],
+			"from":[{"namespaces":{}},{"pods":{"podSelector":{"matchLabels":{"c":"d"}}}}]}],
 		"egress":[{"action":"Deny","to":[{"nodes":{"matchLabels":{"a":"b"}}},{"networks":["10.0.0.0/8","::/0"]}],"protocols":[
 			{"tcp":{"destinationPort":{"number":80}}},{"udp":{"destinationPort":{"range":{"start":1,"end":65535}}}},
-			{"sctp":{}},{"destinationNamedPort":"web"}]}]}`)
+			{"sctp":{}}]}]}`)
 	ab, cd := policy.Match(map[string]string{"a": "b"}), policy.Match(map[string]string{"c": "d"})
 	all := new(policy.Selector)
 	require.Equal(t, policy.ClusterPolicy{
 		Name: "p", Tier: policy.Baseline, Priority: 7, Namespaces: ab, Pods: cd,
-		Ingress: []policy.ClusterRule{
-			{Name: "in", Action: policy.Pass, Peers: []policy.ClusterPeer{{Namespaces: all}, {Namespaces: all, Pods: cd}}},
-		},
+		Ingress: []policy.ClusterRule{{
+			Name: "in", Action: policy.Pass, Ports: []policy.Port{{Name: "web"}},
+			Peers: []policy.ClusterPeer{{Namespaces: all}, {Namespaces: all, Pods: cd}},
+		}},
 		Egress: []policy.ClusterRule{{
 			Action: policy.Deny,
 			Peers:  []policy.ClusterPeer{{Nodes: &ab}, {Networks: []netip.Prefix{prefixOf("10.0.0.0/8"), prefixOf("::/0")}}},
 			Ports: []policy.Port{
 				{Protocol: policy.TCP, Number: 80}, {Protocol: policy.UDP, Number: 1, End: 65535}, {Protocol: policy.SCTP},
-				{Name: "web"},
 			},
 		}},
 	}, got)

@@ -17,6 +17,7 @@ import (
 //
 //   - of all objects: name, namespace, resourceVersion and labels;
 //   - of a NetworkPolicy: spec;
+//   - of a Node: status.addresses;
 //   - of a Pod: uid, both timestamps, the annotation kubernetes.io/config.mirror, nodeName, hostNetwork, the ports of
 //     containers and init containers, the restartPolicy of init containers, phase, podIPs and conditions.
 //
@@ -28,6 +29,9 @@ type Informers struct {
 	NodePods        cache.SharedInformer
 	Namespaces      cache.SharedInformer
 	NetworkPolicies cache.SharedInformer
+	// Nodes serves cluster policies. The source always watches these policies itself, because an informer would not
+	// sync while their CRD is absent.
+	Nodes cache.SharedInformer
 }
 
 // complete reports whether the source can work without requests.

@@ -2,7 +2,7 @@ package kube
 
 import (
 	"context"
-	"fmt"
+	"errors"
 	"maps"
 	"net/netip"
 	"slices"
@@ -15,19 +15,18 @@ import (
 	"github.com/cnikit/cnikit/overlay/policy"
 )
 
-const (
-	// of the watch of all Pods: a policy that is deleted and created again must not cost a list
-	linger      = 5 * time.Minute
-	reviewPause = 2 * time.Second // between two checks of doubted addresses
-)
+const reviewPause = 2 * time.Second // between two checks of doubted addresses
 
 // A join makes one stream of pods out of two watches. The first has the pods of this node, and the second,
 // which runs on demand, the pods of the other nodes. No pod is in both, so their order does not matter. A name can be
 // in both while a StatefulSet moves its pod; the pod of this node then wins, because it may need isolation.
+//
+// The policies of both kinds pass the join, because they decide which watches on demand run.
 type join struct {
-	run    *run
-	sink   policy.Sink
-	demand chan struct{} // of capacity 1: needs has changed
+	run  *run
+	sink policy.Sink
+
+	pods, nodes *demand // for the pods of other nodes, and for the Nodes
 
 	mu      sync.Mutex // also held during calls of the sink
 	own     side
@@ -36,14 +35,26 @@ type join struct {
 	started bool         // the sink has had a list of pods
 	doubts  map[key]bool // the pods whose published addresses are outside the Pod CIDRs of their node
 
-	peerFailure follow.Failure
+	cluster     clusterState
+	nodesListed bool
+
 	toldMissing bool // the arguments of the last OnPeers
-	toldCause   string
+	toldCauses  [2]string
 }
 
 func newJoin(r *run, sink policy.Sink) *join {
-	j := &join{run: r, sink: sink, demand: make(chan struct{}, 1), doubts: map[key]bool{}}
+	j := &join{run: r, sink: sink, doubts: map[key]bool{}, cluster: clusterState{assumed: kinds{true, true}}}
 	j.own.join, j.peers.join = j, j
+	j.pods = &demand{
+		join: j, name: "pods of other nodes", changed: make(chan struct{}, 1), forget: j.forgetPeers,
+		needed: func() bool { return len(j.needs) > 0 || j.cluster.needs.pods },
+		listed: func() bool { return j.peers.pods != nil },
+	}
+	j.nodes = &demand{
+		join: j, name: "nodes as peers", changed: make(chan struct{}, 1), forget: j.forgetNodes,
+		needed: func() bool { return j.cluster.needs.nodes && sink.Nodes != nil },
+		listed: func() bool { return j.nodesListed },
+	}
 	return j
 }
 
@@ -176,13 +187,16 @@ func (j *join) change(do func()) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	do()
-	missing := len(j.needs) > 0 && j.peers.pods == nil
-	if !j.started && j.own.pods != nil && j.needs != nil && !missing {
+	missing := j.pods.missing() || j.nodes.missing()
+	listed := j.needs != nil && (j.cluster.policies != nil || j.sink.ClusterPolicies == nil)
+	if !j.started && j.own.pods != nil && listed && !missing {
 		j.start()
 	}
-	if tell := j.run.opts.OnPeers; tell != nil && (missing != j.toldMissing || j.peerFailure.Cause != j.toldCause) {
-		j.toldMissing, j.toldCause = missing, j.peerFailure.Cause
-		tell(missing, j.peerFailure.Err)
+	j.reviewWithheld()
+	causes := [2]string{j.pods.failure.Cause, j.nodes.failure.Cause}
+	if tell := j.run.opts.OnPeers; tell != nil && (missing != j.toldMissing || causes != j.toldCauses) {
+		j.toldMissing, j.toldCauses = missing, causes
+		tell(missing, errors.Join(j.pods.failure.Err, j.nodes.failure.Err))
 	}
 }
 
@@ -199,6 +213,9 @@ func (j *join) start() {
 			all = append(all, pod)
 		}
 	}
+	if j.sink.Nodes != nil && !j.nodesListed {
+		j.sink.Nodes.Replace(nil)
+	}
 	j.sink.Pods.Replace(all)
 	j.started = true
 }
@@ -213,11 +230,19 @@ func (j *join) deliverOwn(q *queue[*entry]) {
 }
 
 func (j *join) deliverPolicies(q *queue[policy.Policy]) {
+	j.changePolicies(func() { q.deliver(policySink{j}) })
+}
+
+// changePolicies is change for policies of either kind.
+func (j *join) changePolicies(do func()) {
 	j.change(func() {
-		q.deliver(policySink{j})
-		notify(j.demand)
+		do()
+		notify(j.pods.changed)
+		notify(j.nodes.changed)
 		if p := j.run.opts.Publisher; p != nil {
-			p.change(func() { p.needed = j.needs.namespaces() })
+			needed := j.needs.namespaces()
+			needed[anyNamespace] = needed[anyNamespace] || j.cluster.needs.pods
+			p.change(func() { p.needed = needed })
 		}
 	})
 }
@@ -230,79 +255,22 @@ func notify(c chan<- struct{}) {
 	}
 }
 
-// followPeers runs the watch of all Pods whenever policies need it.
-func (j *join) followPeers(ctx context.Context) {
-	for j.await(ctx, true) {
-		feed, err := newFeed(j.run, podResource(), j.run.opts.Informers.Pods, j.peerPod)
-		if err != nil { // a file of the configuration was readable at the start
-			j.deliverPeers(func() {},
-				follow.Failure{Err: fmt.Errorf("list pods: %w; %s", err, follow.Again), Cause: err.Error()})
-			sleep(ctx, follow.Late)
-			j.deliverPeers(func() {}, follow.Failure{})
-			continue
-		}
-		j.run.opts.Log.Info("a policy needs the Pods of other nodes; watching them")
-		following, stop := context.WithCancel(ctx)
-		var running sync.WaitGroup
-		running.Go(func() {
-			q := &queue[*entry]{keyOf: entryKey}
-			j.run.end(feed(following, q, func(failure follow.Failure) {
-				j.deliverPeers(func() { q.deliver(&j.peers) }, failure)
-			}))
-		})
-		j.awaitDisuse(ctx)
-		stop()
-		running.Wait()
-		if ctx.Err() != nil {
-			return
-		}
-		j.run.opts.Log.Info("the policies do not need the Pods of other nodes; the watch has ended")
-		j.deliverPeers(j.forgetPeers, follow.Failure{})
+// watchPeers returns when ctx ends.
+func (j *join) watchPeers(ctx context.Context) error {
+	feed, err := newFeed(j.run, podResource(), j.run.opts.Informers.Pods, j.peerPod)
+	if err != nil {
+		return err
 	}
+	q := &queue[*entry]{keyOf: entryKey}
+	j.run.end(feed(ctx, q, func(failure follow.Failure) {
+		j.pods.deliver(func() { q.deliver(&j.peers) }, failure)
+	}))
+	return nil
 }
 
 func (j *join) forgetPeers() {
 	j.peers.Replace(nil)
 	j.peers.pods = nil
-}
-
-func (j *join) deliverPeers(deliver func(), failure follow.Failure) {
-	if failure.Err != nil {
-		failure.Err = fmt.Errorf("pods of other nodes: %w", failure.Err)
-	}
-	j.change(func() {
-		deliver()
-		j.peerFailure = failure
-	})
-	if j.run.opts.OnPeers == nil {
-		j.run.report("pods of other nodes", failure)
-	}
-}
-
-// await returns true when the need for the pods of other nodes is as given, and false when ctx ends.
-func (j *join) await(ctx context.Context, needed bool) bool {
-	for ctx.Err() == nil {
-		j.mu.Lock()
-		now := len(j.needs) > 0
-		j.mu.Unlock()
-		if now == needed {
-			return true
-		}
-		select {
-		case <-ctx.Done():
-		case <-j.demand:
-		}
-	}
-	return false
-}
-
-// awaitDisuse returns when the policies have not needed the pods of other nodes for a while, or ctx has ended.
-func (j *join) awaitDisuse(ctx context.Context) {
-	for again := true; again && j.await(ctx, false); {
-		lingering, cancel := context.WithTimeout(ctx, linger)
-		again = j.await(lingering, true)
-		cancel()
-	}
 }
 
 // needs has the policies that need pods of other nodes, each with the namespace of these pods or with anyNamespace.

@@ -20,7 +20,9 @@ import (
 	"github.com/stretchr/testify/require"
 	corev1 "k8s.io/api/core/v1"
 	networkingv1 "k8s.io/api/networking/v1"
+	"k8s.io/apimachinery/pkg/api/meta"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
+	"k8s.io/apimachinery/pkg/apis/meta/v1/unstructured"
 	"k8s.io/apimachinery/pkg/types"
 	"k8s.io/client-go/rest"
 
@@ -32,20 +34,25 @@ const (
 	ownPods  = "own pods"
 	allPods  = "pods"
 	policies = "networkpolicies"
+
+	definitions = "customresourcedefinitions"
+	allNodes    = "nodes"
 )
 
 // A cluster is an API server in fake time, and the sink of a source on its node "a".
 type cluster struct {
 	*testing.T
 
-	mu      sync.Mutex
-	changed *sync.Cond
-	history []event // the version of an event is its index plus 2
-	held    map[string]bool
-	lists   map[string]int
-	watches map[string]int // open ones
-	patches []string
-	refusal func(pod string) int // the status for a patch, or 0
+	mu       sync.Mutex
+	changed  *sync.Cond
+	history  []event // the version of an event is its index plus 2
+	held     map[string]bool
+	lists    map[string]int
+	watches  map[string]int // open ones
+	patches  []string
+	refused  map[string]int // the status for the paths with a suffix
+	refusals int
+	refusal  func(pod string) int // the status for a patch, or 0
 
 	pods     map[string]policy.Pod // in the sink; nil before the first list
 	policies int                   // calls that have added some
@@ -61,6 +68,7 @@ func inCluster(t *testing.T, test func(*cluster)) {
 	synctest.Test(t, func(t *testing.T) {
 		c := &cluster{
 			T: t, held: map[string]bool{}, lists: map[string]int{}, watches: map[string]int{},
+			refused: map[string]int{},
 			refusal: func(string) int { return 0 },
 		}
 		c.changed = sync.NewCond(&c.mu)
@@ -110,8 +118,12 @@ func (c *cluster) hold(stream string, held bool) { c.do(func() { c.held[stream] 
 
 func (c *cluster) record(o metav1.Object, deleted bool) {
 	e := event{policies, o, deleted}
-	if _, ok := o.(*corev1.Pod); ok {
+	switch o := o.(type) {
+	case *corev1.Pod:
 		e.resource = allPods
+	case *unstructured.Unstructured:
+		resource, _ := meta.UnsafeGuessKindToResource(o.GroupVersionKind())
+		e.resource = resource.Resource
 	}
 	o.SetResourceVersion(fmt.Sprint(len(c.history) + 2))
 	c.history = append(c.history, e)
@@ -185,6 +197,13 @@ func (c *cluster) RoundTrip(r *http.Request) (*http.Response, error) {
 		defer c.mu.Unlock()
 		c.changed.Broadcast()
 	})
+	for suffix, code := range c.refused {
+		if strings.HasSuffix(r.URL.Path, suffix) {
+			response.StatusCode = code
+			c.refusals++
+			return response, nil
+		}
+	}
 	switch {
 	case r.Method == http.MethodPatch:
 		response.StatusCode = c.patch(r)
@@ -204,8 +223,11 @@ func (c *cluster) RoundTrip(r *http.Request) (*http.Response, error) {
 	default:
 		c.lists[stream]++
 		items, _ := json.Marshal(slices.AppendSeq([]metav1.Object{}, maps.Values(c.state(stream))))
-		kind := map[string]string{allPods: "Pod", policies: "NetworkPolicy", "namespaces": "Namespace"}[resource]
-		version := cmp.Or(map[string]string{policies: "networking.k8s.io/v1"}[resource], "v1")
+		kind := map[string]string{
+			allPods: "Pod", policies: "NetworkPolicy", "namespaces": "Namespace", allNodes: "Node",
+			definitions: "CustomResourceDefinition", clusterPlural: "ClusterNetworkPolicy",
+		}[resource]
+		_, version, _ := strings.Cut(path.Dir(r.URL.Path)[1:], "/")
 		text := fmt.Sprintf(`{"apiVersion":%q,"kind":"%sList","metadata":{"resourceVersion":"%d"},"items":%s}`,
 			version, kind, len(c.history)+1, items)
 		for c.held[stream] && r.Context().Err() == nil { // the list is old when it arrives

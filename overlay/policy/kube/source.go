@@ -36,9 +36,9 @@ type Options struct {
 	// and for five more minutes. Without it, the source always watches all Pods. The following fields need Node.
 	Node string
 
-	// OnPeers is called when the state of the Pods of other nodes changes: missing is true while a policy needs them
-	// and their list is not complete. Their errors then go to OnPeers instead of OnError, because they do not delay the
-	// isolation of a pod. Calls do not overlap.
+	// OnPeers is called when the state of the Pods of other nodes, or of the Nodes, changes: missing is true while a
+	// policy needs them and their list is not complete. Their errors then go to OnPeers instead of OnError, because they
+	// do not delay the isolation of a pod. Calls do not overlap.
 	OnPeers func(missing bool, err error)
 
 	// PodCIDRs returns the prefixes of a node's pods. With it, the source reads the addresses that a [Publisher] has
@@ -89,6 +89,10 @@ func New(cfg *rest.Config, o Options) (*Source, error) {
 //
 // With [Options.Node], the first list of Pods has all that the policies need. A later policy that needs the Pods of
 // other nodes is delivered at once, and so denies these pods until they are listed.
+//
+// If the sink takes cluster policies, Run needs [Options.Node] and a configuration. It delivers an empty list while the
+// CRD of ClusterNetworkPolicy is absent, and notices at once when that changes. A CRD that does not serve v1beta1 or
+// v1alpha2 is a failure. Nodes are watched only while a policy selects some, and for five more minutes.
 //
 // After a failure Run retries, at first after a second and later after 30 to 60 seconds, but not before a Retry-After
 // has passed; the delivered objects stay meanwhile. It resumes its watches, and lists again only after an outage of 30
@@ -152,12 +156,23 @@ func (r *run) addPodsAndPolicies(sink policy.Sink) error {
 		Group: networkingv1.GroupName, Kind: "NetworkPolicy", Name: "networkpolicies", Namespaced: true,
 	}
 	informers := r.opts.Informers
+	if sink.ClusterPolicies != nil && (r.opts.Node == "" || r.config == nil) {
+		return errors.New("the sink takes cluster policies, which need Node and the configuration of the API server; " +
+			"pass both to New")
+	}
 	if r.opts.Node == "" {
 		return cmp.Or(add(r, podResource(), informers.Pods, ConvertPod, podKey, into(sink.Pods)),
 			add(r, policies, informers.NetworkPolicies, policyOf, policyKey, into(sink.Policies)))
 	}
 	j := newJoin(r, sink)
-	r.followers = append(r.followers, j.followPeers, j.reviewDoubts)
+	r.followers = append(r.followers, j.reviewDoubts,
+		func(ctx context.Context) { j.pods.follow(ctx, j.watchPeers) },
+		func(ctx context.Context) { j.nodes.follow(ctx, j.watchNodes) })
+	if sink.ClusterPolicies != nil {
+		if err := j.addClusterPolicies(); err != nil {
+			return err
+		}
+	}
 	own := podResource()
 	own.Fields += ",spec.nodeName=" + fields.EscapeValue(r.opts.Node)
 	return cmp.Or(add(r, own, cmp.Or(informers.NodePods, informers.Pods), j.ownPod, entryKey, j.deliverOwn),
@@ -190,7 +205,7 @@ func add[O any, P follow.Pointer[O], T any](r *run, resource follow.Resource, in
 func newFollower[O any, P follow.Pointer[O], T any](s *Source,
 	resource follow.Resource, convert func(P) (T, bool),
 ) (*follow.Follower[T], error) {
-	resource.Version, resource.Reader = "v1", "cnikit/overlay/policy/kube"
+	resource.Version, resource.Reader = cmp.Or(resource.Version, "v1"), "cnikit/overlay/policy/kube"
 	resource.Forbidden = "add the verbs list and watch on this resource to the ClusterRole of this user"
 	resource.Newest = true // a restart must not bring back older rules
 	return follow.New(s.config, resource, convert, s.opts.Log)

@@ -1,0 +1,154 @@
+package kube
+
+import (
+	"context"
+	"maps"
+	"slices"
+
+	corev1 "k8s.io/api/core/v1"
+
+	"github.com/cnikit/cnikit/internal/follow"
+	"github.com/cnikit/cnikit/overlay/policy"
+)
+
+// kinds are the objects that are watched on demand.
+type kinds struct{ pods, nodes bool } // pods: of other nodes
+
+func (k kinds) or(other kinds) kinds { return kinds{k.pods || other.pods, k.nodes || other.nodes} }
+
+// needsOf returns the objects without which a rule misses some of its peers.
+func needsOf(r policy.ClusterRule) (k kinds) {
+	for _, p := range r.Peers {
+		k = k.or(kinds{pods: p.Namespaces != nil, nodes: p.Nodes != nil})
+	}
+	return k
+}
+
+// clusterState is the part of a join for cluster policies.
+type clusterState struct {
+	policies map[string]policy.ClusterPolicy // nil until they are listed
+	needs    kinds
+	assumed  kinds // the complete lists for which the sink has the policies
+}
+
+// clusterSink passes cluster policies to the sink, and records their needs. Its methods need join.mu.
+type clusterSink struct{ *join }
+
+func (s clusterSink) Replace(all []policy.ClusterPolicy) {
+	s.cluster.policies = map[string]policy.ClusterPolicy{}
+	s.sink.ClusterPolicies.Replace(s.record(all))
+}
+
+func (s clusterSink) Set(policies ...policy.ClusterPolicy) {
+	s.sink.ClusterPolicies.Set(s.record(policies)...)
+}
+
+func (s clusterSink) Delete(policies ...policy.ClusterPolicy) {
+	for _, p := range policies {
+		delete(s.cluster.policies, p.Name)
+	}
+	s.record(nil)
+	s.sink.ClusterPolicies.Delete(policies...)
+}
+
+// record returns the policies in their form for the sink.
+func (s clusterSink) record(policies []policy.ClusterPolicy) (passed []policy.ClusterPolicy) {
+	for _, p := range policies {
+		s.cluster.policies[p.Name] = p
+		passed = append(passed, withhold(p, s.cluster.assumed))
+	}
+	s.cluster.needs = kinds{}
+	for _, p := range s.cluster.policies {
+		for _, r := range slices.Concat(p.Ingress, p.Egress) {
+			s.cluster.needs = s.cluster.needs.or(needsOf(r))
+		}
+	}
+	return passed
+}
+
+// withhold suspends each Accept of networks after a Deny or Pass whose peers are not listed yet, because it would also
+// accept these peers.
+func withhold(p policy.ClusterPolicy, listed kinds) policy.ClusterPolicy {
+	var before kinds
+	p.Egress = slices.Clone(p.Egress)
+	for i, r := range p.Egress {
+		switch {
+		case r.Action != policy.Accept:
+			before = before.or(needsOf(r))
+		case listed.or(before) != listed &&
+			slices.ContainsFunc(r.Peers, func(p policy.ClusterPeer) bool { return len(p.Networks) > 0 }):
+			p.Egress[i].Unsupported = "waits for the list of the Pods or Nodes that an earlier rule selects"
+		}
+	}
+	return p
+}
+
+// reviewWithheld passes the policies again when a list has come or gone. The sink does not act before the start, and
+// the start waits for the needed lists.
+func (j *join) reviewWithheld() {
+	listed := kinds{j.pods.listed() || !j.started, j.nodes.listed() || !j.started}
+	if listed == j.cluster.assumed {
+		return
+	}
+	j.cluster.assumed = listed
+	if len(j.cluster.policies) > 0 {
+		clusterSink{j}.Set(slices.Collect(maps.Values(j.cluster.policies))...)
+	}
+}
+
+// watchNodes returns when ctx ends.
+func (j *join) watchNodes(ctx context.Context) error {
+	feed, err := newFeed(j.run, follow.Resource{Kind: "Node", Name: "nodes"}, j.run.opts.Informers.Nodes,
+		func(n *corev1.Node) (policy.Node, bool) { return ConvertNode(n), true })
+	if err != nil {
+		return err
+	}
+	q := &nodeQueue{queue: queue[policy.Node]{keyOf: func(n policy.Node) key { return key{name: n.Name} }}}
+	j.run.end(feed(ctx, q, func(failure follow.Failure) {
+		j.nodes.deliver(func() { q.deliver(nodeSink{j.sink.Nodes, j}) }, failure)
+	}))
+	return nil
+}
+
+func (j *join) forgetNodes() {
+	j.sink.Nodes.Replace(nil)
+	j.nodesListed = false
+}
+
+// nodeSink records that the Nodes are listed. Its methods need join.mu.
+type nodeSink struct {
+	policy.Objects[policy.Node]
+	join *join
+}
+
+func (s nodeSink) Replace(all []policy.Node) {
+	s.Objects.Replace(all)
+	s.join.nodesListed = true
+}
+
+// A nodeQueue drops the updates that do not change labels or addresses, such as heartbeats.
+type nodeQueue struct {
+	queue[policy.Node]
+	known map[string]policy.Node
+}
+
+func (q *nodeQueue) Replace(all []policy.Node, version string) {
+	q.known = make(map[string]policy.Node, len(all))
+	for _, n := range all {
+		q.known[n.Name] = n
+	}
+	q.queue.Replace(all, version)
+}
+
+func (q *nodeQueue) Set(n policy.Node) bool {
+	if old, ok := q.known[n.Name]; ok && old.Labels == n.Labels && slices.Equal(old.Addresses, n.Addresses) {
+		return false
+	}
+	q.known[n.Name] = n
+	return q.queue.Set(n)
+}
+
+func (q *nodeQueue) Delete(n policy.Node) bool {
+	delete(q.known, n.Name)
+	return q.queue.Delete(n)
+}
