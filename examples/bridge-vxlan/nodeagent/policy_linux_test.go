@@ -27,6 +27,8 @@ type policyAPI struct {
 	*apiServer
 	items     map[string][]string // in JSON, by resource
 	forbidden atomic.Bool
+
+	clusterForbidden atomic.Bool
 }
 
 func newPolicyAPI(t *testing.T, h *host, items map[string][]string) *policyAPI {
@@ -45,12 +47,15 @@ func newPolicyAPI(t *testing.T, h *host, items map[string][]string) *policyAPI {
 
 func (s *policyAPI) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	dir, resource := path.Split(r.URL.Path)
-	kind := map[string]string{"pods": "Pod", "namespaces": "Namespace", "networkpolicies": "NetworkPolicy"}[resource]
+	kind := map[string]string{
+		"pods": "Pod", "namespaces": "Namespace", "networkpolicies": "NetworkPolicy",
+		"customresourcedefinitions": "CustomResourceDefinition", "clusternetworkpolicies": "ClusterNetworkPolicy",
+	}[resource]
 	w.Header().Set("Content-Type", "application/json")
 	switch query := r.URL.Query(); {
 	case kind == "":
 		s.server.Config.Handler.ServeHTTP(w, r)
-	case s.forbidden.Load():
+	case s.forbidden.Load(), s.clusterForbidden.Load() && kind == "ClusterNetworkPolicy":
 		refuse(w, http.StatusForbidden, "Forbidden")
 	case query.Has("sendInitialEvents"):
 		refuse(w, http.StatusBadRequest, "BadRequest")

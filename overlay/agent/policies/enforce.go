@@ -49,6 +49,7 @@ func startEnforcing(n *agent.Node, cluster *kube.Cluster, o Options) (_ agent.Ho
 	c, p := n.Config(), &policies{node: n, cluster: cluster}
 	p.enforcer, err = policy.New(policy.Config{
 		Node: c.Node, Network: c.Network, Bridge: c.Conflist.Bridge, OwnNode: o.OwnNode, Log: c.Log,
+		ClusterPolicies: o.Cluster,
 	})
 	if err != nil {
 		return agent.Hooks{}, err

@@ -5,8 +5,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"maps"
 	"net/netip"
+	"os"
 	"reflect"
 	"slices"
 	"sync"
@@ -38,18 +38,21 @@ type gate struct {
 	enforcer *policy.Enforcer
 	guard    guard.Guard
 	trusted  []string // namespaces whose pods may use any address
+	tiered   bool     // the source delivers cluster policies
 
 	stale, reported chan struct{} // ask for sync, and for remember
 	wasIdle         atomic.Bool
+	blind           atomic.Bool // the file was written without cluster policies, and these are not listed yet
 
 	mu       sync.Mutex
 	loaded   bool
-	policies map[string]map[string]bool // names by namespace; nil until they are listed
+	policies map[string]map[string]bool      // names by namespace; nil until they are listed
+	subjects map[string]policy.ClusterPolicy // by name, see byNameAlone; nil until they are listed
 	pods     localPods
 	attached map[string]policy.Attachment // by ID
 
-	closedMu sync.Mutex // for readers that must not wait
-	closed   []string   // the namespaces with policies, sorted; from the file until they are listed; nil: unknown
+	closedMu sync.Mutex  // for readers that must not wait
+	closed   remote.Gate // from the file until the policies are listed
 }
 
 func newGate(n *agent.Node, enforcer *policy.Enforcer, trusted []string) *gate {
@@ -57,38 +60,40 @@ func newGate(n *agent.Node, enforcer *policy.Enforcer, trusted []string) *gate {
 	return &gate{
 		node: n, config: c, socket: conflist.Socket(c.DataDir, c.Network),
 		enforcer: enforcer, guard: guard.Guard{Network: c.Network}, trusted: trusted,
-		stale: make(chan struct{}, 1), reported: make(chan struct{}, 1), pods: localPods{config: c},
+		tiered: enforcer.Sink().ClusterPolicies != nil,
+		stale:  make(chan struct{}, 1), reported: make(chan struct{}, 1), pods: localPods{config: c},
 	}
 }
 
 func (g *gate) trigger() { host.Nudge(g.stale) }
 
-func (g *gate) namespaces() []string {
+// closure returns the last word on the namespaces. Its field Closed is nil while they are unknown.
+func (g *gate) closure() remote.Gate {
 	g.closedMu.Lock()
 	defer g.closedMu.Unlock()
 	return g.closed
 }
 
-// setNamespaces reports whether they have changed.
-func (g *gate) setNamespaces(closed []string) bool {
+// setClosure reports whether it has changed.
+func (g *gate) setClosure(now remote.Gate) bool {
 	g.closedMu.Lock()
 	defer g.closedMu.Unlock()
-	changed := g.closed == nil || !slices.Equal(g.closed, closed)
-	g.closed = append([]string{}, closed...)
+	changed := g.closed.Closed == nil || !slices.Equal(g.closed.Closed, now.Closed) ||
+		!slices.Equal(g.closed.Open, now.Open)
+	g.closed = remote.Gate{Closed: append([]string{}, now.Closed...), Open: now.Open, Trusted: g.trusted}
 	return changed
 }
 
-// isOpen reports whether a namespace is known not to have policies.
+func (g *gate) known() bool       { return g.closure().Closed != nil }
+func (g *gate) hasPolicies() bool { return len(g.closure().Closed) > 0 }
+
+// isOpen reports whether it is known that policies do not select pods of a namespace.
 func (g *gate) isOpen(namespace string) bool {
-	closed := g.namespaces()
-	return closed != nil && !slices.Contains(closed, namespace)
+	return g.known() && !g.blind.Load() && !g.closure().Closes(namespace)
 }
 
 // idle reports whether the cluster is known not to have policies.
-func (g *gate) idle() bool {
-	closed := g.namespaces()
-	return closed != nil && len(closed) == 0
-}
+func (g *gate) idle() bool { return g.known() && !g.blind.Load() && !g.hasPolicies() }
 
 // start attaches the running pods.
 func (g *gate) start(ctx context.Context) { g.publish(g.sync(ctx)) }
@@ -99,8 +104,10 @@ func (g *gate) load() {
 		return
 	}
 	g.loaded = true
+	_, err := os.Lstat(tieredPath(g.config))
+	g.blind.Store(g.tiered && err != nil)
 	if last, err := remote.ReadGate(g.socket); err == nil {
-		g.setNamespaces(last.Closed)
+		g.setClosure(last)
 	}
 	g.pods.load()
 }
@@ -158,7 +165,7 @@ func (g *gate) publish(err error) {
 
 func (g *gate) warnings() []string {
 	list := g.node.Conflist()
-	if list == nil || len(g.namespaces()) == 0 || bytes.Contains(list, []byte(`"`+conflist.NoticesType+`"`)) {
+	if list == nil || !g.hasPolicies() || bytes.Contains(list, []byte(`"`+conflist.NoticesType+`"`)) {
 		return nil
 	}
 	return []string{"new pods are not isolated until the kubelet reports their addresses; " +
@@ -187,7 +194,7 @@ func (g *gate) admit(ctx context.Context, link string) error {
 		return err
 	}
 	pod := g.pods.byLink[link]
-	if pod == nil || len(g.namespaces()) == 0 || g.mayRoute(pod) {
+	if pod == nil || !g.hasPolicies() || g.mayRoute(pod) {
 		return nil
 	}
 	if err := g.guard.Restrict(pod.link(link)); !errors.Is(err, errors.ErrUnsupported) { // that is a warning
@@ -201,16 +208,9 @@ func (g *gate) release(pod policy.Attachment) error {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	if !g.isOpen(pod.Namespace) {
-		return cni.Errorf(cni.CodeTryAgain, "the namespace %s has just got a NetworkPolicy", pod.Namespace)
+		return cni.Errorf(cni.CodeTryAgain, "the namespace %s has just got a policy", pod.Namespace)
 	}
 	return g.guard.Release(pod.Addresses...)
-}
-
-func (g *gate) writeFile() error {
-	if g.namespaces() == nil {
-		return nil
-	}
-	return remote.Gate{Closed: g.namespaces(), Trusted: g.trusted}.Write(g.socket)
 }
 
 // attach passes the changes of the node's pods to the enforcer.
@@ -249,7 +249,7 @@ func (g *gate) remember() bool {
 func (g *gate) shut(ctx context.Context) error {
 	last := map[netip.Addr]policy.Standing{}
 	for _, pod := range g.pods.byLink {
-		suspect := slices.Contains(g.namespaces(), pod.Namespace)
+		suspect := g.closure().Closes(pod.Namespace)
 		standing := policy.Standing{Ingress: suspect, Egress: suspect}
 		if pod.Standing != nil {
 			standing = *pod.Standing
@@ -268,10 +268,10 @@ func (g *gate) shut(ctx context.Context) error {
 
 // restrict leaves the tables alone while it is unknown whether the cluster has policies.
 func (g *gate) restrict(ctx context.Context) error {
-	if g.namespaces() == nil {
+	if !g.known() {
 		return nil
 	}
-	if g.idle() {
+	if !g.hasPolicies() {
 		return g.guard.Remove()
 	}
 	err := g.guard.Keep(func() (links []guard.Link) {
@@ -298,60 +298,4 @@ func (g *gate) mayRoute(pod *localPod) bool {
 		return slices.Contains(g.trusted, pod.Standing.Namespace)
 	}
 	return len(g.trusted) > 0 && pod.ID == ""
-}
-
-// sink returns the sink of the enforcer, with the gate before its policies.
-func (g *gate) sink() policy.Sink {
-	sink := g.enforcer.Sink()
-	sink.Policies = gatedPolicies{g, sink.Policies}
-	return sink
-}
-
-// gatedPolicies closes a namespace before the enforcer has its first policy.
-type gatedPolicies struct {
-	*gate
-	next policy.Objects[policy.Policy]
-}
-
-func (g gatedPolicies) Replace(all []policy.Policy) {
-	g.change(func() {
-		g.policies = map[string]map[string]bool{}
-		g.add(all)
-	}, func() { g.next.Replace(all) })
-}
-
-func (g gatedPolicies) Set(some ...policy.Policy) {
-	g.change(func() { g.add(some) }, func() { g.next.Set(some...) })
-}
-
-func (g gatedPolicies) Delete(some ...policy.Policy) {
-	g.change(func() {
-		for _, p := range some {
-			if delete(g.policies[p.Namespace], p.Name); len(g.policies[p.Namespace]) == 0 {
-				delete(g.policies, p.Namespace)
-			}
-		}
-	}, func() { g.next.Delete(some...) })
-}
-
-func (g *gate) add(some []policy.Policy) {
-	for _, p := range some {
-		if g.policies[p.Namespace] == nil {
-			g.policies[p.Namespace] = map[string]bool{}
-		}
-		g.policies[p.Namespace][p.Name] = true
-	}
-}
-
-// change holds the lock until the enforcer has the policies, so that a pod that finds its namespace closed
-// waits for these.
-func (g *gate) change(note, forward func()) {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	note()
-	if g.setNamespaces(slices.Sorted(maps.Keys(g.policies))) {
-		_ = g.writeFile() // sync repeats it, and reports the error
-		g.trigger()
-	}
-	forward()
 }

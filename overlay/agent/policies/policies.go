@@ -1,5 +1,5 @@
-// Package policies is the feature of package agent that enforces Kubernetes' NetworkPolicies, from the first packet of
-// a pod.
+// Package policies is the feature of package agent that enforces Kubernetes' NetworkPolicies, and by option its
+// ClusterNetworkPolicies, from the first packet of a pod.
 //
 // Pods of namespaces without policies start without the agent and the API server. All other pods wait until their
 // rules are in force. That needs a plugin that sends notices, such as cnikit-bridge or cnikit-ptp; with another plugin
@@ -7,7 +7,7 @@
 // rules in the kernel continue to work.
 //
 // The agent needs the rights list and watch on pods, namespaces and networkpolicies. It uses the informers of
-// [kube.API] where the program has them. docs/policy.md has the details.
+// [kube.API] where the program has them. docs/policy.md and docs/cluster-policy.md have the details.
 package policies
 
 import (
@@ -15,7 +15,6 @@ import (
 	"errors"
 	"flag"
 	"fmt"
-	"os"
 	"slices"
 	"strings"
 
@@ -33,7 +32,10 @@ import (
 type Options struct {
 	Disabled bool // -network-policy=false: the agent removes the rules of an earlier agent
 
-	OwnNode bool     // -network-policy-own-node: policies for egress also hold for connections to the pod's node
+	OwnNode bool // -network-policy-own-node: policies for egress also hold for connections to the pod's node
+	// -network-policy-cluster: also enforce ClusterNetworkPolicies; needs the rights list and watch on
+	// clusternetworkpolicies and customresourcedefinitions
+	Cluster bool
 	Routers []string // -network-policy-routers: namespaces whose pods may send from any address
 	Publish bool     // -network-policy-publish: announce addresses early; needs the right patch on pods/status
 }
@@ -60,6 +62,8 @@ func (s *settings) define(f *flag.FlagSet) {
 		"needs -source kube, and the rights list and watch on pods, namespaces and networkpolicies")
 	f.BoolVar(&s.OwnNode, "network-policy-own-node", s.OwnNode,
 		"apply policies for egress also to connections from a pod to its own node")
+	f.BoolVar(&s.Cluster, "network-policy-cluster", s.Cluster, "with -network-policy, also enforce "+
+		"ClusterNetworkPolicies; needs the rights list and watch on clusternetworkpolicies and customresourcedefinitions")
 	f.Var((*namespaces)(&s.Routers), "network-policy-routers", "`namespaces` whose pods route for others, "+
 		"separated by commas; these pods may send from any address, and so bypass all policies")
 	f.BoolVar(&s.Publish, "network-policy-publish", s.Publish,
@@ -107,9 +111,10 @@ func (s *settings) check(_ context.Context, c agent.Config) error {
 func remove(ctx context.Context, c agent.Config) error {
 	err := policy.Cleanup(ctx, policy.Config{Network: c.Network, Bridge: c.Conflist.Bridge})
 	err = errors.Join(err, (&guard.Guard{Network: c.Network}).Remove())
-	for _, path := range []string{remote.GatePath(conflist.Socket(c.DataDir, c.Network)), localPodsPath(c)} {
-		if _, missing := os.Lstat(path); missing == nil && host.IsPlain(c.Network) {
-			err = errors.Join(err, os.Remove(path))
+	gate := remote.GatePath(conflist.Socket(c.DataDir, c.Network))
+	for _, path := range []string{gate, localPodsPath(c), tieredPath(c)} {
+		if host.IsPlain(c.Network) {
+			err = errors.Join(err, removeFile(path))
 		}
 	}
 	return err
