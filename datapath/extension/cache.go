@@ -117,7 +117,7 @@ func (e *entry) read(l Limits) (err error) {
 		return err
 	}
 	e.Offer.complete(&wire.PrepareResponse{}, l)
-	if e.pins, err = holdPins(e.dir, uniformDir, currentDir); err != nil {
+	if e.pins, err = holdPins(e.dir, mostCached, uniformDir, currentDir); err != nil {
 		return err
 	}
 	return wire.Codec{}.Unmarshal(e.Offer.Answer, e.Offer.response)
@@ -153,7 +153,7 @@ func (c *cache) add(o *offer, fill func(*entry) error) (_ *entry, err error) {
 			&entry{Offer: o, Number: e.Number, HostMaps: e.HostMaps, Set: e.Set})
 	}
 	if err == nil {
-		e.pins, err = holdPins(e.dir)
+		e.pins, err = holdPins(e.dir, mostCached)
 	}
 	if err != nil {
 		c.release(e)

@@ -27,9 +27,11 @@ type heldFile struct {
 
 func (f heldFile) FD() int { return int(f.object.Fd()) }
 
-// holdPins reads a directory, except for some of its subdirectories.
-func holdPins(dir string, except ...string) (*heldPins, error) {
-	const most = 4096 // an extension chooses the number of its pins
+// mostCached limits the held files of a cache entry, because an extension chooses their number.
+const mostCached = 4096
+
+// holdPins reads the first files of a directory, except for some of its subdirectories.
+func holdPins(dir string, most int, except ...string) (*heldPins, error) {
 	h := &heldPins{dir: dir}
 	err := filepath.WalkDir(dir, func(file string, d fs.DirEntry, err error) error {
 		if err != nil {
@@ -83,18 +85,20 @@ func (h *heldPins) restore() (restored bool, err error) {
 	return restored, err
 }
 
-// count returns the number of files that match a pattern.
-func (h *heldPins) count(pattern string) (n int) {
+// names returns the base names of the files that match a pattern.
+func (h *heldPins) names(pattern string) (names []string) {
 	if h == nil {
-		return 0
+		return nil
 	}
 	for _, f := range h.files {
 		if matches, _ := path.Match(pattern, f.name); matches {
-			n++
+			names = append(names, path.Base(f.name))
 		}
 	}
-	return n
+	return names
 }
+
+func (h *heldPins) count(pattern string) int { return len(h.names(pattern)) }
 
 func (h *heldPins) close() {
 	if h == nil {

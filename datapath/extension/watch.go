@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io/fs"
 	"maps"
+	"math"
 	"os"
 	"reflect"
 	"slices"
@@ -60,7 +61,7 @@ func (a *attachment) check(ctx context.Context) {
 
 // holdPins follows each change of the directory.
 func (a *attachment) holdPins() {
-	pins, err := holdPins(a.path())
+	pins, err := holdPins(a.path(), math.MaxInt)
 	if err == nil && !a.complete(pins) {
 		pins.close()
 		pins, err = nil, fs.ErrNotExist
@@ -71,14 +72,26 @@ func (a *attachment) holdPins() {
 	}
 }
 
-// complete reports whether the pins have the active generation. Only Detach leaves an attachment without one.
+// complete reports whether the pins have the active generation with its points and slots. Only Detach leaves an
+// attachment without a generation.
 func (a *attachment) complete(pins *heldPins) bool {
 	g := a.active()
-	if g == nil {
+	if pins.count("links") == 0 {
+		return false
+	} else if g == nil {
 		return a.pins.count("*-active") == 0
 	}
+	s, _ := a.kernel.Status() // it fails without the pin of a map, which the count below finds
+	points := slices.DeleteFunc(s.Points, func(p attach.PointStatus) bool {
+		return p.Generation != 0 && p.Generation != g.Number
+	})
+	emptied := func(h attach.HookStatus) bool { return h.Empty && g.Collection.Programs[h.Entrypoint] != nil }
+	before, links := a.pins.names("links/*"), pins.names("links/*")
+	unlinked := func(point string) bool { return slices.Contains(before, point) && !slices.Contains(links, point) }
 	return pins.count("*-active/manifest") == 1 && pins.count("*-active/programs/*") == len(g.Collection.Programs) &&
-		pins.count("*-active/maps/*") == len(g.Collection.Maps)
+		pins.count("*-active/maps/*") == len(g.Collection.Maps) && !slices.ContainsFunc(s.Hooks, emptied) &&
+		pins.count("*-active/points") == 1 && pins.count("*-active/points/*") >= len(points) &&
+		!slices.ContainsFunc(pins.names("*-active/points/*"), unlinked)
 }
 
 // restorePins precedes each change of the directory.

@@ -101,6 +101,42 @@ func TestPinsAreRemovedDuringALoad(t *testing.T) {
 	require.Zero(t, traffic.received.Load())
 }
 
+// A part of the pins goes during a load that fails, so the host reads a directory that still has its active generation.
+func TestBothSomePinsAreRemovedDuringALoad(t *testing.T) {
+	testenv.Since(t, 6, 6, "TCX")
+	t.Parallel()
+	r, ns := newRig(t, extension.Options{Interval: 20 * time.Millisecond}), newNamespace(t)
+	r.add("guard", extension.Always, &script{Deny: true})
+	a := guarded(ns.Path())
+	var doomed atomic.Pointer[string]
+	a.Load.Loader = func(spec *ebpf.CollectionSpec, o ebpf.CollectionOptions) (*ebpf.Collection, error) {
+		if path := doomed.Load(); path != nil {
+			_ = os.RemoveAll(*path) // it is gone at the second call
+			return nil, errors.New("the load fails")
+		}
+		return ebpf.NewCollectionWithOptions(spec, o)
+	}
+	require.NoError(t, r.Attach(t.Context(), a))
+	traffic := startTraffic(t, ns)
+	patterns := []string{"links", "links/*", "*-active/points", "*-active/points/*"}
+	if !r.link {
+		patterns = append(patterns, "*-active/slots/*/link")
+	}
+	for _, pattern := range patterns {
+		must(r.Inspect(t.Context(), "a"))(t) // it waits for the end of the last change
+		find := func() []string { return must(filepath.Glob(r.options.Root + "/attachments/a/" + pattern))(t) }
+		before := find()
+		doomed.Store(&before[0])
+		require.ErrorContains(t, r.Attach(t.Context(), a), "the load fails", pattern)
+		r.eventually(func() bool { return len(find()) == len(before) })
+		doomed.Store(nil)
+		require.NoError(t, r.Attach(t.Context(), a), pattern)
+		require.Equal(t, "guard/pre", r.hooks("a"), pattern)
+	}
+	require.NotZero(t, traffic.sent.Load())
+	require.Zero(t, traffic.received.Load())
+}
+
 func TestPointsAreRepaired(t *testing.T) {
 	testenv.Since(t, 6, 6, "TCX")
 	t.Parallel()
