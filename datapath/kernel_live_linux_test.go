@@ -57,7 +57,7 @@ func enterCgroup(t *testing.T) string {
 	t.Helper()
 	root := t.TempDir()
 	require.NoError(t, unix.Mount("none", root, "cgroup2", 0, ""))
-	t.Cleanup(func() { require.NoError(t, unix.Unmount(root, 0)) })
+	t.Cleanup(func() { require.NoError(t, unix.Unmount(root, unix.MNT_DETACH)) })
 	own, err := os.ReadFile("/proc/self/cgroup")
 	require.NoError(t, err)
 	_, path, ok := strings.Cut("\n"+string(own), "\n0::")

@@ -260,7 +260,7 @@ func byFilter(t *testing.T) attachment {
 	t.Helper()
 	pins := t.TempDir()
 	require.NoError(t, unix.Mount("none", pins, "bpf", 0, ""))
-	t.Cleanup(func() { require.NoError(t, unix.Unmount(pins, 0)) })
+	t.Cleanup(func() { require.NoError(t, unix.Unmount(pins, unix.MNT_DETACH)) })
 	tc := func(args ...string) error {
 		out, err := exec.Command(testenv.Tool(t, "tc"), args...).CombinedOutput()
 		if err != nil {

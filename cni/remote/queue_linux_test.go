@@ -82,7 +82,7 @@ func TestFullDisk(t *testing.T) {
 	}
 	c, dir := newClient(t), t.TempDir()
 	require.NoError(t, syscall.Mount("tmpfs", dir, "tmpfs", 0, "nr_blocks=1,mode=0700"))
-	defer func() { require.NoError(t, syscall.Unmount(dir, 0)) }()
+	defer func() { require.NoError(t, syscall.Unmount(dir, syscall.MNT_DETACH)) }()
 	c.Socket = filepath.Join(dir, "agent.sock")
 	require.NoError(t, call(t, c.Handler(), del, "a"))
 	requireCode(t, call(t, c.Handler(), del, "b"), 5, "no space left")

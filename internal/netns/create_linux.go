@@ -7,6 +7,7 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+	"time"
 
 	"golang.org/x/sys/unix"
 )
@@ -139,9 +140,11 @@ func shareDir(dir string) error {
 	})
 }
 
-// unshareDir is the reverse of shareDir for an empty dir. It ignores a busy or missing dir:
-// another process uses it, or has removed it.
+// unshareDir is the reverse of shareDir for an empty dir. It ignores a dir that is missing or stays
+// busy: another process has removed it, or uses it. Any lookup of a path makes it busy for a moment.
 func unshareDir(dir string) error {
+	const pause = 10 * time.Millisecond
+	attempts := 200
 	err := withLock(dir, func(dir string) error {
 		if dir == "/run/netns" || dir == "/var/run/netns" {
 			return nil
@@ -154,7 +157,10 @@ func unshareDir(dir string) error {
 			if self, err := onItself(dir); err != nil || !self {
 				return err
 			}
-			if err := unix.Unmount(dir, unix.UMOUNT_NOFOLLOW); err != nil {
+			err = unix.Unmount(dir, unix.UMOUNT_NOFOLLOW)
+			if attempts--; errors.Is(err, unix.EBUSY) && attempts > 0 {
+				time.Sleep(pause)
+			} else if err != nil {
 				return err
 			}
 		}

@@ -9,6 +9,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
@@ -96,6 +97,20 @@ func TestCreateInParallel(t *testing.T) {
 		wg.Wait()
 		assert.NotContains(t, mountinfo(t), dir, "round %d", round)
 	}
+}
+
+// A lookup of the path on another thread, or a child between fork and exec, keeps the directory busy for a moment.
+func TestRemoveWaitsForABusyDirectory(t *testing.T) {
+	testenv.Root(t)
+	dir := filepath.Join(t.TempDir(), "netns")
+	ns, err := netns.Create(filepath.Join(dir, "ns"))
+	require.NoError(t, err)
+	require.NoError(t, ns.Close())
+	busy, err := os.Open(dir)
+	require.NoError(t, err)
+	time.AfterFunc(20*time.Millisecond, func() { _ = busy.Close() })
+	require.NoError(t, netns.Remove(ns.Path()))
+	assert.NotContains(t, mountinfo(t), dir)
 }
 
 func TestCreateOnASharedMountMountsNothingMore(t *testing.T) {

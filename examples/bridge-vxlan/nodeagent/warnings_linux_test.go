@@ -299,6 +299,6 @@ func TestAgentWorksWithReadOnlySettings(t *testing.T) {
 		}
 		h.routes(t, []string{"10.244.2.0/24"}, nil)
 		h.end(t)
-		require.NoError(t, h.ns.Do(func() error { return unix.Unmount("/proc/sys", 0) }))
+		require.NoError(t, h.ns.Do(func() error { return unix.Unmount("/proc/sys", unix.MNT_DETACH) }))
 	}
 }
