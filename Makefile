@@ -179,6 +179,7 @@ soak-policy: components
 	timeout 1h $(MAKE) conformance-k8s CONFORMANCE=check POLICY=yes
 soak-outages: components
 	CNIKIT_SCALE=$(SOAK_SCALE) $(GO) test -C internal/e2e -v -count=1 -timeout 1h $(TESTFLAGS) ./agent ./blocks
+	CNIKIT_SCALE=2 $(GO) test -C internal/e2e -v -count=1 -timeout 30m -run '^TestKubernetes$$' $(TESTFLAGS) .
 soak-procedures: components
 	CNIKIT_SCALE=2 $(GO) test -C internal/e2e -v -count=1 -timeout 1h -run '^TestProcedures$$' $(TESTFLAGS) .
 soak-flannel: components

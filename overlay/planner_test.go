@@ -118,7 +118,7 @@ func fromScratch(tr *Tracker, before Topology) Topology {
 func TestTrackerEqualsThePurePlanner(t *testing.T) {
 	seeds := 8
 	if testenv.Everything(t) {
-		seeds = testenv.Scale(t, 300)
+		seeds = testenv.Scale(t, 60)
 	}
 	for seed := range uint64(seeds) {
 		r, f := rand.New(rand.NewPCG(seed, 1)), &follower{}

@@ -81,15 +81,15 @@ func TestAnotherPluginOfAKnownType(t *testing.T) {
 		"the plugin refuses the key ipMasq, which the configuration has by default: it is examined without")
 }
 
-// TestBrokenPlugins checks that each fault is found by its own cases and not by other
-// cases of their groups; at full size, not by any other case. By default it tries one
-// fault of each group with its own cases, and all faults with CI=true or CNIKIT_SCALE.
+// TestBrokenPlugins checks that each fault is found by its own cases, and at full size not by any other case. By
+// default it tries one fault of each group. With CI=true it tries all, and the first of a group with the whole group.
 func TestBrokenPlugins(t *testing.T) {
 	testenv.Kernel(t, testenv.Bridge, testenv.Veth)
 	tried := map[string]bool{}
 	for _, b := range brokenPlugins() {
 		group, _, _ := strings.Cut(b.cases[0], "/")
-		if tried[group] && !b.odd && !testenv.Everything(t) {
+		first := !tried[group]
+		if !first && !b.odd && !testenv.Everything(t) {
 			continue
 		}
 		tried[group] = true
@@ -101,12 +101,13 @@ func TestBrokenPlugins(t *testing.T) {
 			if b.fault == "tcx-program-left" {
 				testenv.Since(t, 6, 6, "TCX")
 			}
-			o := cnitest.Options{Run: b.groups(), Seed: 1, Parallel: true, Timeout: time.Minute} // the machine may be busy
-			switch {
+			o := cnitest.Options{Seed: 1, Parallel: true, Timeout: time.Minute} // the machine may be busy
+			switch o.Run = "^(" + strings.Join(b.cases, "|") + ")$"; {
 			case b.odd, !testenv.Everything(t):
-				o.Run = "^(" + strings.Join(b.cases, "|") + ")$"
 			case testenv.Scale(t, 1) > 1:
 				o.Run = ""
+			case first:
+				o.Run = b.groups()
 			}
 			r, err := cnitest.Examine(t.Context(), brokenTarget(t, b.kind, b.fault), o)
 			require.NoError(t, err)

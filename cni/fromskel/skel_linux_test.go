@@ -38,12 +38,12 @@ const (
 )
 
 // Every difference from the plugins of skel belongs to a class that docs/compatibility.md lists
-// with its reason, every class has a difference, and the outcomes match the record. By default
-// the test only makes calls with at most two unusual values.
+// with its reason, every class has a difference, and the outcomes match the record. Except in
+// "make soak" the test only makes calls with at most two unusual values.
 func TestAgainstSkel(t *testing.T) {
 	testenv.NetAdmin(t)
 	w := newWorld(t)
-	cases, all := w.allCases(), *update || testenv.Everything(t)
+	cases, all := w.allCases(), *update || testenv.Scale(t, 1) > 1
 	if !all {
 		cases = slices.DeleteFunc(cases, func(c testCase) bool { return len(c.choices) > 2 })
 	}

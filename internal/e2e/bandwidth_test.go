@@ -12,10 +12,13 @@ import (
 	core "k8s.io/api/core/v1"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/apimachinery/pkg/apis/meta/v1/unstructured"
+
+	"github.com/cnikit/cnikit/internal/testenv"
 )
 
 // testBandwidth runs the agents with the flag of the chart's value bandwidth, and an annotated pod on each runtime.
 func (s *suite) testBandwidth(t *testing.T) {
+	testenv.Soak(t, "outages")
 	objects := s.agent(t)
 	for _, o := range objects {
 		for _, kind := range []string{"initContainers", "containers"} {

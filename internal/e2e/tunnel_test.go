@@ -9,11 +9,14 @@ import (
 	"github.com/stretchr/testify/require"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/apimachinery/pkg/apis/meta/v1/unstructured"
+
+	"github.com/cnikit/cnikit/internal/testenv"
 )
 
 // testTunnelChanged checks that port, VNI and MTU change by a roll-out, and back, without packet
 // loss, and that running pods get the MTU.
 func (s *suite) testTunnelChanged(t *testing.T) {
+	testenv.Soak(t, "outages")
 	s.installed(t)
 	pods := s.runPods(t, "steady", s.nodes...)
 	rights := manifest(t, "advertise.yaml")

@@ -30,6 +30,15 @@ func Kernels(t testing.TB) []string {
 	return lines
 }
 
+// Sample is [Kernels] for tests that rarely differ between new kernels: only 6.1, unless CNIKIT_SCALE is above 1.
+func Sample(t testing.TB) []string {
+	t.Helper()
+	if testenv.Scale(t, 1) > 1 {
+		return Kernels(t)
+	}
+	return Kernels(t)[:1]
+}
+
 // Run boots a kernel, runs the program to its end and returns the result. A failed program
 // is not an error: see [Result.Status]. A guest without a report is an [Error]. If this
 // machine does not meet a requirement, the test is skipped, or fails in CI.

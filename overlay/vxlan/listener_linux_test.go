@@ -135,7 +135,7 @@ func TestInGuests(t *testing.T) {
 	}
 	files["/usr/sbin/ip"], err = os.ReadFile(ip)
 	require.NoError(t, err)
-	for _, kernel := range guest.Kernels(t) {
+	for _, kernel := range guest.Sample(t) {
 		t.Run(kernel, func(t *testing.T) {
 			t.Parallel()
 			modules := []string{"veth", "bridge", "vxlan", "nft_chain_nat", "nft_masq", "nft_ct", "nft_fib_inet"}

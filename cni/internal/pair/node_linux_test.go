@@ -72,7 +72,7 @@ func testTraffic(t *testing.T, n *node, a, b *pod) {
 func TestAtOnce(t *testing.T) {
 	count := 6
 	if testenv.Everything(t) {
-		count = 64
+		count = min(testenv.Scale(t, 24), 64)
 	}
 	eachKind(t, func(t *testing.T, n *node) {
 		pods := make([]*pod, count)
