@@ -1,0 +1,302 @@
+package nodeagent
+
+import (
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/netip"
+	"os"
+	"path/filepath"
+	"regexp"
+	"strconv"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/cni/chain"
+	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/datapath/extension"
+	"github.com/cnikit/cnikit/datapath/extension/extensiontest"
+	"github.com/cnikit/cnikit/overlay/policy/guard"
+)
+
+const flowtableName = "cnikit_flowtable_cnikit"
+
+// offloads waits until the flowtable has a number of pods. It reports false if the kernel lacks flowtables.
+func (h *host) offloads(t *testing.T, pods int) (supported bool) {
+	t.Helper()
+	h.status(t, func(r report) bool {
+		details, _ := r.Features["flowtable"].(map[string]any)
+		supported = details["unsupported"] == nil
+		return isCalm(r) && (!supported || details["pods"] == float64(pods))
+	})
+	return supported
+}
+
+func TestFlowtableIsOptional(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, 1).up(t, "-flowtable")
+	h := c.hosts[0]
+	supported := h.offloads(t, 1)
+	h.unwarned(t)
+	h.awaitSocket(t)
+	require.Equal(t, !supported, strings.Contains(h.cli(t, exitOK, "status"), "a flowtable needs Linux 6.1"))
+	require.Equal(t, map[bool]int{false: 1}[supported], strings.Count(h.log(), "connections are not offloaded"))
+	require.Equal(t, supported, strings.Contains(h.do(t, "nft list tables"), flowtableName))
+	require.Contains(t, h.cli(t, exitOK, "plan"), "nothing to do")
+	if !supported {
+		return
+	}
+	h.restart(t)
+	h.shows(t, "nft list tables", flowtableName, 0)
+	h.shows(t, "cat /proc/sys/net/netfilter/nf_flowtable_tcp_timeout", "30", 1)
+
+	h.restart(t, "-flowtable")
+	h.shows(t, "nft list tables", flowtableName, 1)
+	require.NoError(t, c.pods[0].del(t))
+	h.end(t)
+	out, err := h.uninstall(t, "-bin-dir=")
+	require.NoError(t, err, out)
+	require.Empty(t, h.do(t, "nft list tables"))
+}
+
+// inGuest reports whether a test of offloaded connections is to run: with "make soak-flowtable", in a guest whose
+// kernel has flowtables and whose clock counts instructions.
+func inGuest(t *testing.T) bool {
+	cnitest.Need(t)
+	release := os.Getenv("CNIKIT_GUEST")
+	return release != "" && !strings.HasPrefix(release, "5.")
+}
+
+// A stream is a TCP connection whose two ends the test holds.
+type stream struct{ client, server net.Conn }
+
+// connect dials an address that leads to port 8080 of a pod.
+func connect(t *testing.T, from, to *pod, at string) (s stream) {
+	t.Helper()
+	var listener net.Listener
+	require.NoError(t, to.ns.Do(func() (err error) {
+		listener, err = net.Listen("tcp4", ":8080")
+		return err
+	}))
+	defer listener.Close()
+	require.NoError(t, from.ns.Do(func() (err error) {
+		if s.client, err = net.DialTimeout("tcp", at, patience); err == nil {
+			s.server, err = listener.Accept()
+		}
+		return err
+	}))
+	t.Cleanup(func() { _, _ = s.client.Close(), s.server.Close() })
+	return s
+}
+
+func (p *pod) endpoint() string { return netip.AddrPortFrom(p.ips[0], 8080).String() }
+
+func transfer(from, to net.Conn, size int, limit time.Duration) error {
+	go from.Write(make([]byte, size)) // the reader reports a failure
+	_ = to.SetReadDeadline(time.Now().Add(limit))
+	_, err := io.CopyN(io.Discard, to, int64(size))
+	return err
+}
+
+func (s stream) trips(t *testing.T, n int) {
+	t.Helper()
+	for range n {
+		require.NoError(t, transfer(s.client, s.server, 1, patience))
+		require.NoError(t, transfer(s.server, s.client, 1, patience))
+	}
+}
+
+// number returns the first number that a pattern finds in a file of /proc/net.
+func (h *host) number(t *testing.T, file, pattern string) (n int) {
+	t.Helper()
+	require.NoError(t, h.ns.Do(func() error {
+		text, err := os.ReadFile("/proc/thread-self/net/" + file)
+		if found := regexp.MustCompile(pattern).FindSubmatch(text); found != nil {
+			n, _ = strconv.Atoi(string(found[1]))
+		}
+		return err
+	}))
+	return n
+}
+
+func (h *host) forwarded(t *testing.T) int { return h.number(t, "snmp", `Ip:(?: \d+){5} (\d+)`) }
+
+func (h *host) sentBy(t *testing.T, link string) int {
+	return h.number(t, "dev", link+`:(?: *\d+\b){9} +(\d+)`)
+}
+
+// skips returns after ten round trips that the IP layer of the host has not forwarded. It calls before ahead of them.
+func (s stream) skips(t *testing.T, h *host, before func()) {
+	t.Helper()
+	for began := time.Now(); ; require.Less(t, time.Since(began), patience, "the stream is not offloaded") {
+		before()
+		forwarded := h.forwarded(t)
+		if s.trips(t, 10); forwarded > 0 && h.forwarded(t) == forwarded {
+			return
+		}
+	}
+}
+
+func (s stream) awaitOffload(t *testing.T, hosts ...*host) {
+	t.Helper()
+	for _, h := range hosts {
+		s.skips(t, h, func() {})
+	}
+}
+
+func TestFlowtableBesideOtherFeatures(t *testing.T) {
+	if !inGuest(t) {
+		return
+	}
+	c := newCluster(t, 2)
+	a, b := c.hosts[0], c.hosts[1]
+	meter := &extensiontest.Extension{}
+	extensiontest.Start(t, a.path("x", "guard", extension.SocketName), meter.Serve)
+	a.flags = append(a.flags, "-extensions=directory", "-extension-dir", a.path("x"), "-extension-link",
+		"-bpf-dir", extensiontest.BPFFS(t)+"/agent")
+	b.flags = append(b.flags, "-plugin=ptp")
+	for _, h := range c.hosts {
+		require.NoError(t, os.Symlink("cnikit-bridge", filepath.Join(h.path("bin"), "cnikit-bandwidth")))
+	}
+	c.up(t, "-flowtable", "-bandwidth")
+	client, server := c.pods[0], c.pods[1]
+
+	t.Run("hooks and counters see every packet to a Service", func(t *testing.T) {
+		a.hooked(t, extension.Attached, 1, "pod/first/eth0", "overlay", "device")
+		a.do(t, "iptables -t nat -A PREROUTING -d 10.96.0.1 -p tcp -j DNAT --to-destination "+server.endpoint())
+		s := connect(t, client, server, "10.96.0.1:80")
+		s.awaitOffload(t, b)
+		port := netif.HostName("first", "eth0")
+		var runs uint64
+		var toPod, toTunnel int
+		s.skips(t, a, func() { runs, toPod, toTunnel = meter.Runs(), a.sentBy(t, port), a.sentBy(t, "cnikit.5000") })
+		require.GreaterOrEqual(t, meter.Runs()-runs, uint64(10*2*3), "trips, directions, places")
+		require.GreaterOrEqual(t, a.sentBy(t, port)-toPod, 10)
+		require.GreaterOrEqual(t, a.sentBy(t, "cnikit.5000")-toTunnel, 10)
+	})
+	t.Run("a host port", func(t *testing.T) {
+		web := b.newPod(t, "web")
+		web.ports = []map[string]any{{"hostPort": 80, "containerPort": 8080, "protocol": "tcp"}}
+		require.NoError(t, web.add(t))
+		connect(t, server, web, "192.0.2.2:80").awaitOffload(t, b)
+		connect(t, client, web, "192.0.2.2:80").trips(t, 100)
+	})
+	t.Run("bandwidth limits", func(t *testing.T) {
+		for i, h := range c.hosts {
+			for _, kind := range []string{"cnikit-bandwidth", "reference"} {
+				requireLimits(t, h.limitedPod(t, kind), c.pods[1-i])
+			}
+		}
+	})
+	t.Run("a saved ruleset can be restored", func(t *testing.T) {
+		require.NoError(t, os.WriteFile(a.path("saved"), []byte(a.do(t, "nft list table inet "+flowtableName)), 0o600))
+		t.Log(readText(t, a.path("saved")))
+		a.kill(t)
+		a.do(t, "nft delete table inet "+flowtableName)
+		a.do(t, "nft -f "+a.path("saved"))
+		connect(t, client, server, server.endpoint()).awaitOffload(t, a)
+	})
+}
+
+const podRate = 1_000_000 // bits per second
+
+// limitedPod attaches a pod with limits: by our plugin, or with the objects that the reference plugin creates.
+func (h *host) limitedPod(t *testing.T, kind string) *pod {
+	p := h.newPod(t, kind)
+	require.NoError(t, h.runtime(t, func(r chain.Runner, l *chain.List) error {
+		attachment := p.attachment()
+		if kind != "reference" {
+			attachment.Capabilities["bandwidth"] = map[string]any{"ingressRate": podRate, "egressRate": podRate}
+		}
+		result, err := r.Add(t.Context(), l, attachment)
+		if err == nil {
+			p.ips = append(p.ips, result.IPs[0].Address.Addr())
+		}
+		return err
+	}))
+	if port := netif.HostName(kind, "eth0"); kind == "reference" {
+		bucket := fmt.Sprintf(" root tbf rate %d burst 72k latency 25ms", podRate)
+		h.do(t, "ip link add bwp up type ifb")
+		h.do(t, "tc qdisc add dev "+port+bucket)
+		h.do(t, "tc qdisc add dev bwp"+bucket)
+		h.do(t, "tc qdisc add dev "+port+" ingress")
+		h.do(t, "tc filter add dev "+port+" parent ffff: u32 match u32 0 0 action mirred egress redirect dev bwp")
+	}
+	return p
+}
+
+func requireLimits(t *testing.T, limited, other *pod) {
+	const size, burst = 400 << 10, 72 << 10
+	s := connect(t, other, limited, limited.endpoint())
+	offloaded := fmt.Sprintf(`sport=(%d) .*\[OFFLOAD\]`, s.client.LocalAddr().(*net.TCPAddr).Port)
+	for _, way := range [][2]net.Conn{{s.client, s.server}, {s.server, s.client}} {
+		for began := time.Now(); limited.host.number(t, "nf_conntrack", offloaded) == 0; s.trips(t, 10) {
+			require.Less(t, time.Since(began), patience, "the stream is not offloaded")
+		}
+		began := time.Now()
+		require.NoError(t, transfer(way[0], way[1], size, patience))
+		require.Greater(t, time.Since(began), (size-burst)*8*time.Second/podRate, limited.name)
+		t.Logf("%s: %v for %d bytes", limited.name, time.Since(began), size)
+	}
+}
+
+// A plugin that gives an address to a new pod takes it out of the rules, also while the agent is away.
+func TestFlowtableEndsADeniedConnectionInTime(t *testing.T) {
+	if !inGuest(t) {
+		return
+	}
+	h := newHost(t)
+	items := map[string][]string{"networkpolicies": {`{"metadata":{"namespace":"shop","name":"db"},
+		"spec":{"podSelector":{"matchLabels":{"app":"db"}},"ingress":[{"from":[{"podSelector":{}}]}]}}`}}
+	for _, name := range []string{"db", "web"} {
+		items["pods"] = append(items["pods"],
+			fmt.Sprintf(`{"metadata":{"namespace":"shop","name":%q,"labels":{"app":%[1]q}},"spec":{"nodeName":"a"}}`, name))
+	}
+	h.startOn(t, newPolicyAPI(t, h, items).apiServer, "-bin-dir", h.path("bin"), "-executables", imageDir(t),
+		"-serve=notices", "-network-policy", "-plugin=ptp", "-flowtable")
+	h.status(t, policiesHold)
+	web, db := h.addAsKubelet(t, "web"), h.addAsKubelet(t, "db")
+	s := connect(t, web, db, db.endpoint())
+	s.awaitOffload(t, h)
+	h.kill(t)
+
+	s.awaitOffload(t, h)
+	changed := time.Now()
+	require.NoError(t, h.ns.Do(func() error { return (&guard.Guard{}).Release(web.ips...) }))
+	last := changed
+	for errors.Join(transfer(s.client, s.server, 1, 3*time.Second), transfer(s.server, s.client, 1, time.Second)) == nil {
+		last = time.Now()
+		require.Less(t, last.Sub(changed), 2*time.Second)
+	}
+	t.Logf("the last packet passed after %v", last.Sub(changed))
+}
+
+func TestFlowtableDuringAChangeOfTheTunnel(t *testing.T) {
+	if !inGuest(t) {
+		return
+	}
+	c := newWireGuardCluster(t)
+	a, b := c.hosts[0], c.hosts[1]
+	for i, h := range c.hosts {
+		c.publishKey(t, i, h.keyCommand(t, "public-key"))
+	}
+	c.up(t, "-flowtable", "-also-receive=wireguard")
+	s := connect(t, c.pods[1], c.pods[0], c.pods[0].endpoint())
+	s.awaitOffload(t, a, b)
+
+	a.restart(t, "-flowtable", "-backend=wireguard", "-also-receive=vxlan")
+	s.trips(t, 10)
+	time.Sleep(2 * time.Second) // the connections of the earlier agent
+	inClear := a.sentBy(t, "cnikit.5000")
+	s.trips(t, 300)
+	require.Less(t, a.sentBy(t, "cnikit.5000")-inClear, 5, "the answers take the tunnel of their request")
+
+	b.restart(t, "-flowtable", "-backend=wireguard", "-also-receive=vxlan")
+	s.awaitOffload(t, a, b)
+	require.NotRegexp(t, `eth0|cnikit\.5000`, a.do(t, "nft list table inet "+flowtableName))
+}
