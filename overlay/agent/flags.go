@@ -33,6 +33,10 @@ func (o *options) runFlags(f *cli.Flags) {
 	f.Group(nodesTitle, o.sourceFlags, o.cacheFlag)
 	f.Group(podsTitle, o.nameFlags, o.contentFlags, func(f *flag.FlagSet) {
 		f.Lookup("conflist").Usage += "; the agent replaces an existing file"
+		if o.Conflist.Template == nil {
+			f.BoolVar(&o.keepPlugin, "keep-plugin", false, "apply -plugin only to a node without a conflist of bridge or "+
+				"ptp, because the pods of the two do not reach each other on one node")
+		}
 		f.Var((*cli.Number)(&o.MTU), "mtu", "MTU of pods in `bytes` (default: derived from the underlay)")
 	})
 	f.Group(pluginsTitle, o.executablesFlag, func(f *flag.FlagSet) {

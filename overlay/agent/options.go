@@ -48,6 +48,7 @@ type options struct {
 
 	topology                 string
 	masquerade, sourceFilter bool
+	keepPlugin               bool
 	tracking                 string
 
 	httpAddress, socket string
@@ -106,6 +107,7 @@ func (o *options) configure(ctx context.Context, f *cli.Flags, checks ...func() 
 	}
 	o.Filter.Tracking = filter.Tracking(tracking)
 	o.Filter.SkipMasquerade, o.Filter.SkipSources = !o.masquerade, !o.sourceFilter
+	o.choosePlugin()
 	if err := o.configureFeatures(); err != nil {
 		return err
 	}
@@ -121,6 +123,20 @@ func (o *options) configure(ctx context.Context, f *cli.Flags, checks ...func() 
 	o.gc.Network, o.gc.ConfDir, o.gc.BinDir = o.Network, o.Conflist.Dir, o.Executables.Dir
 	o.gc.DataDir, o.gc.Sandboxes = o.DataDir, o.Sandboxes
 	return firstError(checks...)
+}
+
+// choosePlugin applies -keep-plugin. The conflist decides, because a runtime may start a pod at any time.
+func (o *options) choosePlugin() {
+	c := &o.Conflist
+	if !o.keepPlugin {
+		return
+	}
+	present := conflist.KeysOf(conflist.Settings{Network: o.Network, Dir: c.Dir, Name: c.Name}.Own())[0].Type
+	if c.Plugin == "ptp" && present == conflist.BridgeType || c.Plugin == "bridge" && present == conflist.PTPType {
+		if c.Plugin = strings.TrimPrefix(present, "cnikit-"); o.flags.Name() == "run" {
+			o.Log.Info("the node keeps its plugin, because of -keep-plugin", "plugin", c.Plugin)
+		}
+	}
 }
 
 // configureFeatures does not let a feature stop uninstall over flags that this command does not have.

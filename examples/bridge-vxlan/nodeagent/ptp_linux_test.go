@@ -37,6 +37,23 @@ func TestWithPTP(t *testing.T) {
 	}
 }
 
+func TestANodeKeepsItsPlugin(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, 2)
+	c.publish(t)
+	old, fresh := c.hosts[0], c.hosts[1]
+	old.start(t)
+	old.status(t, isCalm)
+	earlier := old.runPod(t, "earlier")
+	old.restart(t, "-plugin=ptp", "-keep-plugin")
+	c.up(t, "-plugin=ptp", "-keep-plugin")
+	require.Contains(t, readText(t, old.conflist()), "cnikit-bridge")
+	require.Contains(t, readText(t, fresh.conflist()), "cnikit-ptp")
+	c.pods[0].reach(t, earlier.ips[0])
+	old.awaitSocket(t)
+	require.Contains(t, old.cli(t, exitOK, "plan"), "nothing to do")
+}
+
 func TestPodsOfTheFormerPluginAreReported(t *testing.T) {
 	t.Parallel()
 	h := newHost(t)
