@@ -114,6 +114,7 @@ spec:
             - -network-policy-own-node
             - -bin-dir=/opt/cni/bin
             - -conflist-template=/etc/cnikit/conflist.template
+            - -flowtable
           env:
             - name: NODE_NAME
               valueFrom:

@@ -134,6 +134,13 @@ func TestValues(t *testing.T) {
 		require.Contains(s, pod.Containers[0].Args, "-bandwidth")
 		require.NotContains(s, s.read("cnikit.yaml"), "-bandwidth")
 	})
+	s.run("flowtable and plugin", func(s tools) {
+		args := func(values string) []string {
+			return s.daemonSet(s.template("--set="+values), "cnikit").Spec.Template.Spec.Containers[0].Args
+		}
+		require.Subset(s, args("plugin=ptp"), []string{"-flowtable", "-keep-plugin"})
+		require.NotRegexp(s, "flowtable|keep", args("plugin=ptp,keepPlugin=false,flowtable=false"))
+	})
 	s.run("WireGuard", func(s tools) {
 		for values, flags := range map[string][]string{
 			"backend=wireguard":                   {"-backend=wireguard"},

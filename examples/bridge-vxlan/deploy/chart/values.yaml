@@ -34,8 +34,15 @@ alsoReceive: ""
 # Allows an upgrade that skips one of these steps. Changed and unchanged nodes then do not reach each other.
 interruptTraffic: false
 
-# bridge joins the pods of a node in a bridge, ptp routes to each pod. Change it only on nodes without pods.
+# bridge joins the pods of a node in a bridge. ptp routes to each pod, which costs less; choose it for a new cluster.
 plugin: bridge
+# Pods of the two plugins on one node do not reach each other. So after a change to ptp only new nodes get it, and an
+# upgrade back to bridge is refused. false changes the plugin of all nodes; set it only while they do not have pods.
+keepPlugin: true
+
+# Busy connections between pods skip most of the node's network stack, if the kernel has flowtables. The rules of the
+# host then see only some of their packets; see docs/flowtable.md.
+flowtable: true
 
 # Limits new pods by their annotations kubernetes.io/ingress-bandwidth and kubernetes.io/egress-bandwidth.
 bandwidth: false

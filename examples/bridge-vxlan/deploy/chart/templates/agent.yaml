@@ -71,8 +71,14 @@ spec:
             {{- end }}
             - -bin-dir=/opt/cni/bin
             - -conflist-template=/etc/cnikit/conflist.template
+            {{- if .Values.flowtable }}
+            - -flowtable
+            {{- end }}
             {{- if ne .Values.plugin "bridge" }}
             - -plugin={{ .Values.plugin }}
+            {{- if ne (toString .Values.keepPlugin) "false" }}
+            - -keep-plugin
+            {{- end }}
             {{- end }}
             {{- if .Values.bandwidth }}
             - -bandwidth
