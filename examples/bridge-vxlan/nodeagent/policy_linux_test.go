@@ -98,13 +98,7 @@ func policiesHold(r report) bool { return r.Ready && r.Targets["policy rules"].C
 func TestPoliciesHoldFromTheFirstPacketAndThroughRestarts(t *testing.T) {
 	t.Parallel()
 	h := newHost(t)
-	items := map[string][]string{"networkpolicies": {`{"metadata":{"namespace":"shop","name":"db"},
-		"spec":{"podSelector":{"matchLabels":{"app":"db"}},"ingress":[{"from":[{"podSelector":{"matchLabels":{"app":"web"}}}]}]}}`}}
-	for _, name := range []string{"db", "web", "other"} {
-		items["pods"] = append(items["pods"],
-			fmt.Sprintf(`{"metadata":{"namespace":"shop","name":%q,"labels":{"app":%[1]q}},"spec":{"nodeName":"a"}}`, name))
-	}
-	api, image := newPolicyAPI(t, h, items), imageDir(t)
+	api, image := newPolicyAPI(t, h, closedShop()), imageDir(t)
 	start := func(flags ...string) {
 		h.startOn(t, api.apiServer, append(flags, "-bin-dir", h.path("bin"), "-executables", image, "-serve=notices")...)
 	}

@@ -122,6 +122,7 @@ func TestReleasesTakeOverFromEachOther(t *testing.T) {
 		other := released(t, "515930f15a", "cnikit-agent", "cnikit-bridge", "cnikit-ipam", "cnikit-portmap")
 		t.Run("rules", func(t *testing.T) { testTakeOverWithRules(t, other) })
 		t.Run("NAT", func(t *testing.T) { testReachesNAT(t, other) })
+		t.Run("policies", func(t *testing.T) { testTakeOverOfPolicies(t, other) })
 	})
 }
 

@@ -47,10 +47,10 @@ type policies struct {
 
 func startEnforcing(n *agent.Node, cluster *kube.Cluster, o Options) (_ agent.Hooks, err error) {
 	c, p := n.Config(), &policies{node: n, cluster: cluster}
-	p.enforcer, err = policy.New(policy.Config{
+	p.enforcer, err = policy.New(o.withDenials(policy.Config{
 		Node: c.Node, Network: c.Network, Bridge: c.Conflist.Bridge, OwnNode: o.OwnNode, Log: c.Log,
 		ClusterPolicies: o.Cluster,
-	})
+	}))
 	if err != nil {
 		return agent.Hooks{}, err
 	}
@@ -69,10 +69,11 @@ func startEnforcing(n *agent.Node, cluster *kube.Cluster, o Options) (_ agent.Ho
 		PodAdded: p.podAdded, PodRemoved: p.podRemoved, Warnings: p.warnings,
 		Optional: func() bool { return p.gated() && p.gate.idle() },
 		OnStatus: func(agent.Status, *agent.Status) { host.Nudge(p.gate.reported) },
-		Metrics: []agent.Metric{{
+		Notes:    o.auditNotes,
+		Metrics: append(denialMetrics(p.enforcer, o), agent.Metric{
 			Name: "cnikit_policy_listed", Read: p.readListed,
 			Help: "Whether the lists of Pods, Namespaces and NetworkPolicies that the rules need are complete.",
-		}},
+		}),
 	}, nil
 }
 

@@ -145,12 +145,12 @@ func (l *localPods) judge(e *policy.Enforcer) (changed bool) {
 	for _, pod := range l.byLink {
 		var whole policy.Standing
 		known := false
-		for _, a := range pod.Addresses {
+		for i, a := range pod.Addresses {
 			var s policy.Standing
 			s, known = e.Standing(a)
 			whole = policy.Standing{
 				Namespace: cmp.Or(whole.Namespace, s.Namespace), Ingress: whole.Ingress || s.Ingress,
-				Egress: whole.Egress || s.Egress,
+				Egress: whole.Egress || s.Egress, Audited: s.Audited && (i == 0 || whole.Audited),
 			}
 		}
 		if known && (pod.Standing == nil || *pod.Standing != whole) {

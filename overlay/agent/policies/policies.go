@@ -38,6 +38,10 @@ type Options struct {
 	Cluster bool
 	Routers []string // -network-policy-routers: namespaces whose pods may send from any address
 	Publish bool     // -network-policy-publish: announce addresses early; needs the right patch on pods/status
+
+	Log      bool         // -network-policy-log: log denied packets; audit mode does so, too
+	LogGroup uint16       // -network-policy-log-group: the group of nflog; default 9655
+	Audit    policy.Audit // -network-policy-audit and -network-policy-audit-namespaces
 }
 
 // Feature returns the feature for the policies of a cluster, whose own feature must come first. To drop
@@ -68,6 +72,7 @@ func (s *settings) define(f *flag.FlagSet) {
 		"separated by commas; these pods may send from any address, and so bypass all policies")
 	f.BoolVar(&s.Publish, "network-policy-publish", s.Publish,
 		"publish the addresses of a starting pod before the kubelet does; needs the right patch on pods/status")
+	s.defineDenials(f)
 }
 
 func (s *settings) configure(c *agent.Config) error {

@@ -34,6 +34,19 @@ func TestTheLogLimitsRepeats(t *testing.T) {
 	})
 }
 
+func TestALogCanLimitOnlyFaults(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var out bytes.Buffer
+		log := LimitOnlyFaults(NewLog(&out, "text", slog.LevelInfo)).With("key", 1)
+		for range 200 {
+			log.Warn("fault")
+			log.Info("packet")
+		}
+		assert.Equal(t, equalLines, strings.Count(out.String(), "msg=fault"))
+		assert.Equal(t, 200, strings.Count(out.String(), "msg=packet"))
+	})
+}
+
 func TestVersion(t *testing.T) {
 	built := " " + runtime.Version() + " " + runtime.GOOS + "/" + runtime.GOARCH
 	for want, info := range map[string]*debug.BuildInfo{

@@ -24,6 +24,17 @@ func NewLog(to io.Writer, format string, level slog.Level) *slog.Logger {
 	return slog.New(limitedLog{Handler: handler, counts: &logCounts{to: handler}})
 }
 
+// LimitOnlyFaults returns a log of [NewLog] without its limits below the level warn, for lines that have limits of
+// their own. It returns another log unchanged.
+func LimitOnlyFaults(log *slog.Logger) *slog.Logger {
+	limited, ok := log.Handler().(limitedLog)
+	if !ok {
+		return log
+	}
+	limited.onlyFaults = true
+	return slog.New(limited)
+}
+
 // The limits of the log in one window.
 const (
 	logWindow    = time.Minute
@@ -36,10 +47,15 @@ type limitedLog struct {
 	slog.Handler
 	scope  string // attributes and groups of the logger
 	counts *logCounts
+
+	onlyFaults bool
 }
 
 // Handle implements [slog.Handler].
 func (l limitedLog) Handle(ctx context.Context, r slog.Record) error {
+	if l.onlyFaults && r.Level < slog.LevelWarn {
+		return l.Handler.Handle(ctx, r)
+	}
 	line := fmt.Appendln(nil, r.Message, l.scope)
 	for attr := range r.Attrs {
 		line = fmt.Appendln(line, attr)
@@ -52,12 +68,12 @@ func (l limitedLog) Handle(ctx context.Context, r slog.Record) error {
 
 // WithAttrs implements [slog.Handler].
 func (l limitedLog) WithAttrs(attrs []slog.Attr) slog.Handler {
-	return limitedLog{l.Handler.WithAttrs(attrs), fmt.Sprint(l.scope, attrs), l.counts}
+	return limitedLog{l.Handler.WithAttrs(attrs), fmt.Sprint(l.scope, attrs), l.counts, l.onlyFaults}
 }
 
 // WithGroup implements [slog.Handler].
 func (l limitedLog) WithGroup(name string) slog.Handler {
-	return limitedLog{l.Handler.WithGroup(name), l.scope + "." + name, l.counts}
+	return limitedLog{l.Handler.WithGroup(name), l.scope + "." + name, l.counts, l.onlyFaults}
 }
 
 // logCounts counts the lines of the present window.
