@@ -32,6 +32,12 @@ rules:
   - apiGroups: [networking.k8s.io]
     resources: [networkpolicies]
     verbs: [list, watch]
+  - apiGroups: [policy.networking.k8s.io] # this rule and the next are for -network-policy-cluster
+    resources: [clusternetworkpolicies]
+    verbs: [list, watch]
+  - apiGroups: [apiextensions.k8s.io]
+    resources: [customresourcedefinitions]
+    verbs: [list, watch]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
@@ -112,6 +118,7 @@ spec:
             - -source=kube
             - -network-policy
             - -network-policy-own-node
+            - -network-policy-cluster
             - -bin-dir=/opt/cni/bin
             - -conflist-template=/etc/cnikit/conflist.template
             - -flowtable

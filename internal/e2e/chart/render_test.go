@@ -1,6 +1,7 @@
 package chart
 
 import (
+	"fmt"
 	"io/fs"
 	"maps"
 	"os"
@@ -140,6 +141,16 @@ func TestValues(t *testing.T) {
 		}
 		require.Subset(s, args("plugin=ptp"), []string{"-flowtable", "-keep-plugin"})
 		require.NotRegexp(s, "flowtable|keep", args("plugin=ptp,keepPlugin=false,flowtable=false"))
+	})
+	s.run("cluster policies", func(s tools) {
+		for _, on := range []bool{true, false} {
+			all := s.template(fmt.Sprint("--set=clusterNetworkPolicy=", on))
+			args := s.daemonSet(all, "cnikit").Spec.Template.Spec.Containers[0].Args
+			require.Equal(s, on, slices.Contains(args, "-network-policy-cluster"))
+			for _, resource := range []string{"clusternetworkpolicies", "customresourcedefinitions"} {
+				require.Equal(s, on, strings.Contains(fmt.Sprint(all["ClusterRole/cnikit"]), resource))
+			}
+		}
 	})
 	s.run("WireGuard", func(s tools) {
 		for values, flags := range map[string][]string{

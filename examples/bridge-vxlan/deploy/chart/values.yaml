@@ -63,6 +63,8 @@ extraVolumeMounts: [] # of the agent
 
 # Agents enforce NetworkPolicies, and for that read all Pods, Namespaces and NetworkPolicies.
 networkPolicy: true
+# With networkPolicy, agents also enforce ClusterNetworkPolicies while the cluster has their CRD; they may read all CRDs.
+clusterNetworkPolicy: true
 
 # The next nine values are the kustomize components: gcContainerd is components/gc-containerd.
 

@@ -68,6 +68,9 @@ spec:
             {{- if .Values.networkPolicy }}
             - -network-policy
             - -network-policy-own-node
+            {{- if .Values.clusterNetworkPolicy }}
+            - -network-policy-cluster
+            {{- end }}
             {{- end }}
             - -bin-dir=/opt/cni/bin
             - -conflist-template=/etc/cnikit/conflist.template

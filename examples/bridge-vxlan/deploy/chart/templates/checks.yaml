@@ -39,7 +39,8 @@
   "advertise" "advertise" "events" "events" "node-condition" "nodeCondition" "network-policy" "networkPolicy"
   "network-policy-publish" "policyPublish" "plugin" "plugin" "bandwidth" "bandwidth" "http" "httpPort or monitoring"
   "bin-dir" "directories.plugins" "conf-dir" "directories.conflists" "conflist-template" "conflistTemplate"
-  "backend" "backend" "also-receive" "alsoReceive" "flannel" "flannel" }}
+  "backend" "backend" "also-receive" "alsoReceive" "flannel" "flannel"
+  "network-policy-cluster" "clusterNetworkPolicy" }}
 {{- range $arg := .Values.extraArgs }}
 {{- with get $values (splitList "=" $arg | first | trimAll "-") }}
 {{- fail (printf "extraArgs: %q needs more than the flag; remove it, and set the value %s" $arg .) }}

@@ -24,6 +24,14 @@ rules:
   - apiGroups: [networking.k8s.io]
     resources: [networkpolicies]
     verbs: [list, watch]
+  {{- if .Values.clusterNetworkPolicy }}
+  - apiGroups: [policy.networking.k8s.io] # this rule and the next are for -network-policy-cluster
+    resources: [clusternetworkpolicies]
+    verbs: [list, watch]
+  - apiGroups: [apiextensions.k8s.io]
+    resources: [customresourcedefinitions]
+    verbs: [list, watch]
+  {{- end }}
   {{- end }}
 ---
 {{ include "cnikit.binding" (list . "cnikit") }}
