@@ -30,7 +30,12 @@ const (
 // manifest reads the objects of a file of the deployment.
 func manifest(t *testing.T, name string) []*unstructured.Unstructured {
 	t.Helper()
-	f, err := os.Open(filepath.Join(deploy, name))
+	return objectsIn(t, filepath.Join(deploy, name))
+}
+
+func objectsIn(t *testing.T, file string) []*unstructured.Unstructured {
+	t.Helper()
+	f, err := os.Open(file)
 	require.NoError(t, err)
 	defer f.Close()
 	decoder := yaml.NewYAMLOrJSONDecoder(f, 4096)

@@ -2,6 +2,7 @@ package binaries
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -231,4 +232,40 @@ func EnsureFlannel(ctx context.Context, o Options) (*Set, error) {
 		name: "flannel", module: module, inputs: []string{module}, cgo: true,
 		packages: []string{flannel, flannel + "/cmd/install_conf", "./plugin"},
 	}}, o)
+}
+
+// EnsureClusterSuite is [Ensure] for the conformance suite of ClusterNetworkPolicy, which only one long test needs:
+//
+//	clustersuite
+func EnsureClusterSuite(ctx context.Context, o Options) (*Set, error) {
+	repository, err := findRepository()
+	if err != nil {
+		return nil, err
+	}
+	return ensure(ctx, repository, []part{{
+		name: "clustersuite", module: clusterSuite, inputs: []string{clusterSuite}, packages: []string{"../clustersuite"},
+	}}, o)
+}
+
+// ClusterPolicyCRD returns the version of that suite, and the file with its definition of ClusterNetworkPolicy, of the
+// experimental channel. It downloads the module, and does not build anything.
+func ClusterPolicyCRD(ctx context.Context) (version, file string, _ error) {
+	repository, err := findRepository()
+	if err != nil {
+		return "", "", err
+	}
+	cmd := exec.CommandContext(ctx, "go", "mod", "download", "-json", "sigs.k8s.io/network-policy-api")
+	cmd.Dir, cmd.Env = filepath.Join(repository, clusterSuite), buildEnv()
+	var stderr strings.Builder
+	cmd.Stderr = &stderr
+	out, err := cmd.Output()
+	var module struct{ Version, Dir string }
+	if err == nil {
+		err = json.Unmarshal(out, &module)
+	}
+	if err != nil {
+		return "", "", fmt.Errorf("go mod download: %w\n%s%s", err, out, &stderr)
+	}
+	const definition = "config/crd/experimental/policy.networking.k8s.io_clusternetworkpolicies.yaml"
+	return module.Version, filepath.Join(module.Dir, definition), nil
 }

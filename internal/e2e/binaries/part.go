@@ -24,6 +24,7 @@ const (
 	e2e          = "internal/e2e"
 	components   = e2e + "/components"
 	containerd16 = e2e + "/containerd16"
+	clusterSuite = e2e + "/clustersuite"
 	peers        = "internal/peers"
 )
 

@@ -16,8 +16,10 @@ import (
 	"github.com/cnikit/cnikit/examples/bridge-vxlan/deploy/image"
 )
 
-// dnsImage is the image in coredns.yaml.
-const dnsImage = "localhost/coredns:1"
+const (
+	dnsImage          = "localhost/coredns:1"                          // in coredns.yaml
+	clusterSuiteImage = "registry.k8s.io/e2e-test-images/agnhost:2.45" // in the suite of ClusterNetworkPolicy
+)
 
 // images returns the files that every node imports, the pause image first.
 func (c *Cluster) images(ctx context.Context) ([]string, error) {
@@ -76,7 +78,9 @@ func (c *Cluster) suiteImages(ctx context.Context) ([]image.Image, error) {
 		"regression-issue-74839": {{"/regression-issue-74839"}, nil},
 	}
 	var images []image.Image
-	for _, ref := range slices.Sorted(slices.Values(strings.Fields(string(list)))) {
+	refs := append(strings.Fields(string(list)), clusterSuiteImage)
+	slices.Sort(refs)
+	for _, ref := range slices.Compact(refs) {
 		name, _, _ := strings.Cut(path.Base(ref), ":")
 		command, wanted := commands[name]
 		if !wanted || !strings.HasPrefix(ref, "registry.k8s.io/") { // the cases expect the other images to be missing

@@ -33,3 +33,15 @@ func TestDocumentKeepsTheOtherRun(t *testing.T) {
 	assert.Contains(t, both, "\n\n- a\n- b\n")
 	assert.Equal(t, both, Document(both, Record{"conformance", "v1", "nftables", []Outcome{{Name: "a"}, {Name: "b"}}}))
 }
+
+func TestDocumentKeepsTheClusterSuite(t *testing.T) {
+	record := Record{"conformance", "v1", "nftables", []Outcome{{Name: "a"}}}
+	first := ClusterRecord{"v0.1", "v1", map[string]string{"CNPAdminTierGress": NotRun, "CNPOld": Passed}}
+	second := ClusterRecord{"v0.2", "v1", map[string]string{"CNPAdminTierEgressNamedPort": Passed}}
+	both := first.Document(Document("", record))
+	assert.Contains(t, both, "| v0.1 | v1 | 1 | 0 | 1 |\n")
+	assert.Contains(t, both, "| CNPAdminTierGress | standard | not run: sends SCTP |\n")
+	assert.Equal(t, both, Document(both, record))
+	assert.Equal(t, second.Document(Document("", record)), second.Document(both))
+	assert.Contains(t, second.Document(both), "| CNPAdminTierEgressNamedPort | experimental | passed |\n")
+}

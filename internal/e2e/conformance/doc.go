@@ -4,5 +4,5 @@
 //
 // Start with [Run]. The cluster needs a network, kube-proxy, DNS and the images of the
 // suite. [Skipped] returns the cases that cannot pass on such a cluster, with the
-// reasons.
+// reasons. [RunClusterSuite] runs the conformance suite of ClusterNetworkPolicy.
 package conformance

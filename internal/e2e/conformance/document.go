@@ -58,7 +58,9 @@ func Document(old string, r Record) string {
 			s.WriteString(regexp.MustCompile(`(?m)^\| ` + cases + ` \| [^|]* \| ` + proxy + ` \|.*\n`).FindString(old))
 		}
 	}
-	s.WriteString("\n## Left out of the wide run\n\n| cases | reason |\n|---|---|\n")
+	_, section, _ := splitAtClusterSection(old)
+	s.WriteString(section)
+	s.WriteString(leftOutHeading + "| cases | reason |\n|---|---|\n")
 	for _, skip := range Skipped() {
 		fmt.Fprintf(&s, "| `%s` | %s |\n", strings.ReplaceAll(skip.Pattern, "|", `\|`), skip.Reason)
 	}
