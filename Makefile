@@ -122,7 +122,7 @@ unit: ## Run the tests that need no rights, without the race detector.
 	$(GO) test -short $(TESTFLAGS) ./...
 
 # The parts of soak, each an hour at most.
-SOAK := cnitest cni datapath ipam rest fuzz peers cilium conformance kubernetes wireguard ptp flowtable policy outages procedures flannel release
+SOAK := cnitest cni datapath ipam rest fuzz peers cilium conformance kubernetes wireguard ptp flowtable policy cluster-policy outages procedures flannel release
 
 # These parts run the kernel tier in guests: soak-oldest-cni, soak-middle-cni and so on.
 AREAS   := cnitest cni datapath overlay agent rest
@@ -153,7 +153,7 @@ soak-oldest-rest soak-middle-rest:       PACKAGES = $$($(GO) list ./... | grep -
 	./cni/... ./overlay/... ./examples/bridge-vxlan/... $(BPF_PACKAGES) $(TCX_EXAMPLES:%=./examples/%)))
 
 .PHONY: soak $(SOAK:%=soak-%)
-soak: $(SOAK:%=soak-%) ## Run every test at full size (SOAK_SCALE=20), or a part: soak-cnitest, -cni, -datapath, -ipam, -rest, -fuzz, -peers, -cilium, -conformance, -kubernetes, -wireguard, -ptp, -flowtable, -policy, -outages, -procedures, -flannel, -release; on other kernels -oldest-AREA and -middle-AREA (cnitest, cni, datapath, overlay, agent, rest).
+soak: $(SOAK:%=soak-%) ## Run every test at full size (SOAK_SCALE=20), or a part: soak-cnitest, -cni, -datapath, -ipam, -rest, -fuzz, -peers, -cilium, -conformance, -kubernetes, -wireguard, -ptp, -flowtable, -policy, -cluster-policy, -outages, -procedures, -flannel, -release; on other kernels -oldest-AREA and -middle-AREA (cnitest, cni, datapath, overlay, agent, rest).
 
 $(filter-out soak-release,$(SOAK:%=soak-%)): setup-soak
 soak-cnitest soak-cni soak-datapath soak-ipam soak-rest:
@@ -182,6 +182,9 @@ soak-flowtable:
 soak-policy: components
 	CNIKIT_SCALE=$(SOAK_SCALE) $(GO) test -C internal/e2e -v -count=1 -timeout 15m -run '^TestPolicies$$' .
 	timeout 1h $(MAKE) conformance-k8s CONFORMANCE=check POLICY=yes
+soak-cluster-policy: CONFORMANCE = check
+soak-cluster-policy: components
+	CNIKIT_SCALE=2 CNIKIT_SUITE=$(CONFORMANCE) $(GO) test -C internal/e2e -v -count=1 -timeout 1h -run '^TestClusterPolicyConformance$$' .
 soak-outages: components
 	CNIKIT_SCALE=$(SOAK_SCALE) $(GO) test -C internal/e2e -v -count=1 -timeout 1h $(TESTFLAGS) ./agent ./blocks
 	CNIKIT_SCALE=2 $(GO) test -C internal/e2e -v -count=1 -timeout 30m -run '^TestKubernetes$$' $(TESTFLAGS) .
