@@ -1,0 +1,195 @@
+package policy
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"net/netip"
+	"os"
+	"path/filepath"
+	"runtime"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/internal/nft"
+)
+
+// Each state is written as a difference, is loaded from a saved ruleset, and then loses its shortcuts.
+func TestSavedTiersMeanTheSameWithoutShortcuts(t *testing.T) {
+	r := newRig(t, withTiers).wire(TCP, UDP)
+	r.stop()
+	m, shortcuts := newModel(3, r.Sink()), 0
+	for range min(rounds(t, 2, 3), 20) {
+		r.must(r.kernel.open(func(w *nft.Conn) error {
+			for range 6 {
+				have, err := w.Read()
+				m.step(r.Sink())
+				r.must(err, w.Update(have, r.want.Table))
+			}
+			return r.kernel.makeBridgesCallRules(false)
+		}))
+		require.True(t, r.read().Equal(r.want.Table))
+		saved, file := r.run("nft", "list ruleset"), filepath.Join(t.TempDir(), "ruleset")
+		r.must(os.WriteFile(file, []byte("flush ruleset\n"+saved), 0o600))
+		r.run("nft", "-f", file)
+		require.Equal(t, saved, r.run("nft", "list ruleset"))
+		r.require(connections(TCP, UDP), m.allows)
+
+		plain := r.want.Table
+		plain.Chains = maps.Clone(plain.Chains)
+		for name := range plain.Chains {
+			if strings.HasPrefix(name, "shortcut_") {
+				plain.Chains[name], shortcuts = nft.Chain{}, shortcuts+1
+			}
+		}
+		r.must(r.kernel.open(func(w *nft.Conn) error { return w.Update(nft.Table{}, plain) }))
+		r.require(connections(TCP, UDP), m.allows)
+	}
+	require.Positive(t, shortcuts)
+}
+
+// The rules have many more ports than the model, so the tree of a shortcut is deep.
+func TestShortcutFindsThePort(t *testing.T) {
+	r := newRig(t, withTiers).wire(TCP, UDP)
+	var rules []ClusterRule
+	for port := uint16(200); port < 300; port++ {
+		rules = append(rules, ClusterRule{
+			Action: Deny, Peers: podsOf(app([]string{"web", "other", "none"}[port%3])),
+			Ports: []Port{{Protocol: TCP, Number: port}, {Protocol: UDP, Number: port + 1}},
+		})
+	}
+	r.enforce(guarded(rules...))
+	r.stop()
+	r.run("nft", "flush chain inet cnikit_policy_cnikit "+r.Rules().isolated[ingress][addressesOf(db)[0]].admin.name+
+		"; add rule inet cnikit_policy_cnikit "+r.Rules().isolated[ingress][addressesOf(db)[0]].admin.name+" drop")
+	r.require(connections(TCP, UDP), func(c connection) bool { return r.Rules().Allows(c.protocol, c.from, c.to) })
+}
+
+func TestDenyKeepsTheExemptions(t *testing.T) {
+	r := newRig(t, withTiers, ownNode).wire(TCP, UDP)
+	r.run("nft", `table inet proxy {
+		chain pre { type nat hook prerouting priority -100; meta l4proto { tcp, udp } th dport 80 dnat ip to 10.0.1.2:255; }
+		chain post { type nat hook postrouting priority 100; ip saddr 10.0.1.2 ip daddr 10.0.1.2 masquerade; }
+	}`)
+	c := guarded()
+	c.Policies = []Policy{{Namespace: "x", Ingress: &Isolation{[]Rule{{}}}, Egress: &Isolation{[]Rule{{}}}}}
+	c.Nodes = []Node{{Name: "here", Addresses: gatewaysOf(db)}}
+	r.enforce(c)
+	open, probes := r.talks(addressesOf(web), addressesOf(db), 300), r.talks(gatewaysOf(db), addressesOf(db), 301)
+
+	denied := c.ClusterPolicies[0]
+	denied.Ingress = []ClusterRule{{Action: Deny, Peers: networks("0.0.0.0/0", "::/0")}}
+	denied.Egress = []ClusterRule{{Action: Deny, Peers: append(podsOf(nil), ClusterPeer{Nodes: &Selector{}})}}
+	r.Sink().ClusterPolicies.Set(denied)
+	r.settle()
+	r.hear(open, false)
+	r.hear(probes, true)
+	r.reach(false, addressesOf(db), gatewaysOf(db), dbPort)
+	r.reach(true, addressesOf(db), addressesOf(outside), dbPort)
+	service := []netip.Addr{netip.MustParseAddr("10.96.0.1")}
+	r.reach(true, addressesOf(db), service, 80)
+	r.reach(false, addressesOf(web), service, 80)
+	r.anonymous(web, other, true)
+	r.anonymous(other, db, false)
+	r.anonymous(db, other, false)
+
+	r.enforce(c)
+	r.hear(open, true)
+}
+
+func TestShutClosesThePodsOfClusterPolicies(t *testing.T) {
+	r := newRig(t, withTiers).wire(TCP, UDP)
+	r.enforce(guarded(ClusterRule{Action: Deny, Peers: podsOf(app("other"))}))
+	last := map[netip.Addr]Standing{}
+	for _, a := range slices.Concat(addressesOf(db), addressesOf(web)) {
+		last[a], _ = r.Standing(a)
+	}
+	r.stop()
+	r.must(nft.Flush(r.node))
+	r.start()
+	done, err := r.Shut(t.Context(), last)
+	r.must(err)
+	require.True(t, done)
+	r.reach(false, addressesOf(other), addressesOf(db), dbPort)
+	r.reach(true, addressesOf(other), addressesOf(web), dbPort)
+}
+
+// Both states of each case deny a sender, for different reasons. It sends all the time.
+func TestNoPacketPassesWhileTiersChange(t *testing.T) {
+	deny := func(peers []ClusterPeer) ClusterRule { return ClusterRule{Action: Deny, Peers: peers} }
+	var filler []ClusterRule // keeps a packet between two rules for a while
+	for i := range 100 {
+		filler = append(filler, deny(podsOf(app(fmt.Sprint(i)))))
+	}
+	between := func(first, last ClusterRule) []ClusterRule { return append(append([]ClusterRule{first}, filler...), last) }
+	for name, state := range map[string]func(round int) Cluster{
+		"labels": func(round int) Cluster {
+			c := guarded(between(deny(podsOf(app("a"))), deny(podsOf(app("b"))))...)
+			c.Pods[web] = podAt(web, []string{"a", "b"}[round%2])
+			return c
+		},
+		"a peer that the namespace allows": func(round int) Cluster {
+			c := guarded(between(deny(podsOf(app("web"))), filler[0])...)
+			c.Pods[web], c.Policies = podAt(web, []string{"web", "b"}[round%2]), shop().Policies
+			c.Policies[0].Ingress.Allow[0].Ports = nil
+			return c
+		},
+		"lists of pods": func(round int) Cluster {
+			return guarded(deny(podsOf(Selector{{"app", NotIn, []string{fmt.Sprint(round)}}})))
+		},
+		"networks": func(round int) Cluster {
+			return guarded(deny(networks("10.0.1.0/24", fmt.Sprintf("192.0.2.%d/32", round%256))))
+		},
+		"networks that pass": func(round int) Cluster {
+			c := guarded(ClusterRule{Action: Pass, Peers: networks("10.0.1.0/24", fmt.Sprintf("192.0.2.%d/32", round%256))},
+				ClusterRule{Action: Accept, Peers: podsOf(nil)})
+			c.Policies = []Policy{{Namespace: "x", Pods: app("db"), Ingress: &Isolation{}}}
+			return c
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			r := newRig(t, withTiers).wire(UDP)
+			r.enforce(guarded())
+			r.flow(addressesOf(web)[0], addressesOf(db)[0])
+			r.enforce(state(0))
+			server := r.socket(r.at[addressesOf(db)[0]], UDP, addressesOf(db)[0], dbPort+100)
+			defer unix.Close(server)
+			r.must(unix.SetNonblock(server, true))
+			r.flood(connection{UDP, addressesOf(web)[0], netip.AddrPortFrom(addressesOf(db)[0], dbPort+100)}, func(round int) {
+				c := state(round + 1)
+				r.Sink().Pods.Set(c.Pods[web])
+				r.Sink().ClusterPolicies.Set(c.ClusterPolicies...)
+				r.settle()
+			})
+			require.False(t, probe{fd: server}.answered(silence))
+		})
+	}
+}
+
+// flood sends datagrams while it runs some updates.
+func (r *rig) flood(c connection, update func(round int)) {
+	p := r.dial(c)
+	defer unix.Close(p.fd)
+	ctx, cancel := context.WithCancel(r.Context())
+	var sent atomic.Int64
+	var sending sync.WaitGroup
+	defer sending.Wait()
+	defer cancel()
+	sending.Go(func() {
+		for ; ctx.Err() == nil; sent.Add(1) {
+			p.send()
+		}
+	})
+	for round := range rounds(r.TB.(*testing.T), 3, 10) {
+		for before := sent.Load(); sent.Load() == before; {
+			runtime.Gosched()
+		}
+		update(round)
+	}
+}
