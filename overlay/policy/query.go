@@ -18,7 +18,7 @@ type query struct {
 	names   []string   // of ports, for the scope unresolved
 	nodes   []Selector // in place of all other fields
 	formula *formula   // likewise; see [index.derive]
-	allowed bool       // the result of the formula for the members
+	holds   bool       // the formula, for the members
 }
 
 func newQuery(namespace string, peers []Peer) query {

@@ -45,6 +45,7 @@ func (e *Enforcer) Shut(ctx context.Context, last map[netip.Addr]Standing) (bool
 	}
 	config := e.config
 	config.Audit = nil // closedCluster lacks the pods that it spares
+	config.ClusterPolicies = false
 	interim, err := New(config)
 	if err != nil {
 		return false, err

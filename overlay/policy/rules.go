@@ -46,8 +46,7 @@ type chain struct {
 
 	// With cluster policies, these take the place of the grants.
 	layers
-	shortcut shortcut
-	forbids  bool // it may end in [way.forbid]
+	forbids bool // it may end in [way.forbid]
 }
 
 func (c *chain) isLayered() bool { return c.layers != layers{} }

@@ -19,7 +19,7 @@ type clusterIndex struct {
 	clusterDrafts map[*ClusterPolicy]*draft
 	tiered        [directions]map[netip.Addr]tiers // of the local addresses
 
-	plans    map[string]*plan // by the name of the chain
+	plans    map[string]*plan // by the name of the stack
 	afforded map[string]bool  // the names of the formulas that the rules have
 }
 

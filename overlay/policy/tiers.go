@@ -108,8 +108,9 @@ func (c *tierClass) steps() (steps []step) {
 
 // A stack has the steps of one tier. Its name derives from its content, like that of a [chain].
 type stack struct {
-	name  string
-	steps []step
+	name     string
+	steps    []step
+	shortcut shortcut
 }
 
 // all returns the steps. Like the other methods, it takes nil for a tier without any.
@@ -144,7 +145,7 @@ func (c *tierClass) stack() *stack {
 		content = fmt.Appendf(content, "%q %q\n", s.describe(c.direction), s.with.group)
 	}
 	kind := map[Tier]string{Admin: "admin_", Baseline: "baseline_"}[steps[0].policy.tier()]
-	return &stack{nameFor(kind+c.direction.String(), string(content)), steps}
+	return &stack{name: nameFor(kind+c.direction.String(), string(content)), steps: steps}
 }
 
 // layers are the parts of a chain of a pod with cluster policies. Each may be nil, and own or baseline is nil.
@@ -154,57 +155,68 @@ type layers struct {
 	baseline *stack
 }
 
-// key is equal for equal layers.
-func (l layers) key() (names string) {
+// isNeeded reports whether a stack changes a verdict. Without a later denial, an Accept is like the end of the tier.
+func (s *stack) isNeeded(laterDenials bool) bool { return s.has(Deny) || laterDenials && s.has(Accept) }
+
+// layer puts the cluster policies around the chains of r. A pod that only they select is isolated if they can deny it
+// a connection.
+func (x *index) layer(r *Rules) {
+	built, used := map[*tierClass]*stack{nil: nil}, map[string]*stack{}
+	stackOf := func(c *tierClass, laterDenials bool) *stack {
+		s, done := built[c]
+		if !done {
+			s = c.stack()
+			built[c] = s
+		}
+		if !s.isNeeded(laterDenials) {
+			return nil
+		}
+		if used[s.name] == nil {
+			used[s.name] = s
+			x.addGroups(r, s.steps)
+		}
+		return used[s.name]
+	}
+	var chains [directions]map[layers]*chain
+	for d := range directions {
+		chains[d] = map[layers]*chain{}
+		for a, t := range x.tiered[d] {
+			l := layers{own: r.isolated[d][a]}
+			if l.own == nil {
+				l.baseline = stackOf(t.baseline, false)
+			}
+			if l.admin = stackOf(t.admin, l != layers{}); l.admin == nil && l.baseline == nil {
+				continue
+			}
+			if chains[d][l] == nil {
+				chains[d][l] = &chain{layers: l, forbids: l.admin.has(Deny)}
+			}
+			r.isolated[d][a] = chains[d][l]
+		}
+	}
+	x.plans = planAll(used, r.groups, x.plans)
+	x.afforded = x.afford()
+	for name, s := range used {
+		s.shortcut = x.plans[name].shortcut(name, x.afforded, r.groups)
+	}
+	for d := range directions {
+		for l, c := range chains[d] {
+			c.name = nameFor(d.String(), l.content())
+		}
+	}
+}
+
+// content is equal for layers with the same rules.
+func (l layers) content() (names string) {
 	for _, s := range []*stack{l.admin, l.baseline} {
 		if s != nil {
-			names += s.name
+			names += s.name + s.shortcut.name
 		}
 	}
 	if l.own != nil {
 		names += l.own.name
 	}
 	return names
-}
-
-// layer puts the cluster policies around the chains of r. A pod that only they select is isolated if they can deny it
-// a connection.
-func (x *index) layer(r *Rules) {
-	known, stacks := x.plans, map[*tierClass]*stack{nil: nil}
-	stackOf := func(c *tierClass) *stack {
-		if _, done := stacks[c]; !done {
-			stacks[c] = c.stack()
-		}
-		return stacks[c]
-	}
-	chains := map[string]*chain{}
-	for d := range directions {
-		for a, t := range x.tiered[d] {
-			l := layers{admin: stackOf(t.admin), own: r.isolated[d][a]}
-			if l.own == nil && stackOf(t.baseline).has(Deny) {
-				l.baseline = stackOf(t.baseline)
-			}
-			forbids, lower := l.admin.has(Deny), l.own != nil || l.baseline != nil
-			if !forbids && (!lower || !l.admin.has(Accept)) {
-				l.admin = nil
-			}
-			if l.admin == nil && l.baseline == nil {
-				continue
-			}
-			name := l.key()
-			if chains[name] == nil {
-				chains[name] = &chain{name: d.String(), layers: l, forbids: forbids}
-				x.addGroups(r, slices.Concat(l.admin.all(), l.baseline.all()))
-			}
-			r.isolated[d][a] = chains[name]
-		}
-	}
-	x.plans = planAll(chains, r.groups, known)
-	x.afforded = x.afford()
-	for name, c := range chains {
-		c.shortcut = x.plans[name].shortcut(x.afforded, r.groups)
-		c.name = nameFor(c.name, name+c.shortcut.name)
-	}
 }
 
 func (x *index) addGroups(r *Rules, steps []step) {

@@ -80,28 +80,25 @@ func listOf(names []string, most int) string {
 // The tiers are passed twice. The sets change at a commit even for a packet that is in the hook, so a packet could miss
 // a Deny before the commit, and match a later Accept after it. One of two passes sees a single state.
 func (w chainWriter) addLayers(c *chain, before map[string]*chain) {
-	var first, second []nft.Rule
+	var admin, lower, baseline []nft.Rule
 	if c.admin != nil {
 		name := w.addStack(c.admin, "", nft.Accept(), w.forbid())
-		second = append(second, rule("tier Admin, confirmed", nft.Jump(name)))
-		if c.admin.has(Accept) {
+		if c.admin.has(Accept) { // which ends the pod's chain, so it needs a second pass of its own
 			name = w.addStack(c.admin, "_first", nft.Goto(name), w.forbid())
 		}
-		first = append(first, rule("tier Admin", nft.Jump(name)))
+		admin = append(admin, rule("tier Admin", nft.Jump(w.addShortcut(c.admin.shortcut, name))))
 	}
-	if c.own != nil { // it only looks for a member, which is right in one of the states
+	if c.own != nil { // it looks for one member, so it sees the state of one of the passes
 		name := w.addGrants(c.own, before[c.own.name], "_tier", nft.Return(), rule("not allowed", w.deny()))
-		first = append(first, rule("policies of the namespace", nft.Jump(name)))
+		lower = append(lower, rule("policies of the namespace", nft.Jump(name)))
 	}
 	if c.baseline != nil {
-		name := w.addStack(c.baseline, "", nft.Return(), w.deny())
-		first = append(first, rule("tier Baseline", nft.Jump(name)))
-		second = append(second, rule("tier Baseline, confirmed", nft.Jump(name)))
+		name := w.addShortcut(c.baseline.shortcut, w.addStack(c.baseline, "", nft.Return(), w.deny()))
+		baseline = append(baseline, rule("tier Baseline", nft.Jump(name)))
 	}
-	if c.shortcut.name != "" {
-		first = slices.Insert(first, 0, rule("the result of all tiers", nft.Jump(w.addShortcut(c.shortcut))))
-	}
-	w.add(c.name, func() []nft.Rule { return append(append(first, second...), rule("allowed", nft.Accept())) })
+	w.add(c.name, func() []nft.Rule {
+		return slices.Concat(admin, lower, baseline, admin, baseline, []nft.Rule{rule("allowed", nft.Accept())})
+	})
 }
 
 func (w chainWriter) addStack(s *stack, suffix string, accept, deny nft.Expr) string {
@@ -141,24 +138,23 @@ func (w way) between(first, last uint16) nft.Expr {
 	return nft.Between(w.port(), portBytes(first), portBytes(last))
 }
 
-// addShortcut adds a chain that leads to a tree of chains for each protocol with ports.
-func (w chainWriter) addShortcut(c shortcut) string {
-	name := "shortcut_" + w.direction.String() + c.name
-	var rules []func() nft.Rule
-	for rest := c.segments[1:]; len(rest) > 0; {
-		protocol := rest[0].protocol
-		n := 1 + slices.IndexFunc(rest, func(s segment) bool { return s.last == lastPort })
-		tree := w.addSegments(name+"_"+protocol.String(), rest[:n])
-		rules = append(rules, func() nft.Rule {
-			return rule(protocol.String(), nft.Goto(tree), nft.Is(nft.Protocol, byte(protocol)))
-		})
-		rest = rest[n:]
+// addShortcut returns the first chain of a tier. With a shortcut, that leads to a tree of chains for each protocol with
+// ports, whose leaves end in the chain with the steps.
+func (w chainWriter) addShortcut(c shortcut, steps string) string {
+	if c.name == "" {
+		return steps
 	}
-	return w.add(name, func() (all []nft.Rule) {
-		for _, build := range rules {
-			all = append(all, build())
+	var protocols []Protocol
+	for rest := c.segments[1:]; len(rest) > 0; {
+		n := 1 + slices.IndexFunc(rest, func(s segment) bool { return s.last == lastPort })
+		w.addSegments(c.name+"_"+rest[0].protocol.String(), rest[:n], steps)
+		protocols, rest = append(protocols, rest[0].protocol), rest[n:]
+	}
+	return w.add(c.name, func() (rules []nft.Rule) {
+		for _, p := range protocols {
+			rules = append(rules, rule(p.String(), nft.Goto(w.name(c.name+"_"+p.String())), nft.Is(nft.Protocol, byte(p))))
 		}
-		return append(all, w.accepting(c.segments[0].formula)...)
+		return append(rules, w.leaf(c.segments[:1], steps)...)
 	})
 }
 
@@ -166,43 +162,47 @@ func (w chainWriter) addShortcut(c shortcut) string {
 const branches = 4
 
 // addSegments adds a tree of chains that finds the segment of a port.
-func (w chainWriter) addSegments(name string, segments []segment) string {
+func (w chainWriter) addSegments(name string, segments []segment, steps string) string {
 	if len(segments) <= branches {
-		return w.add(name, func() (rules []nft.Rule) {
-			for _, s := range segments {
-				var ports nft.Expr
-				if len(segments) > 1 {
-					ports = w.between(s.first, s.last)
-				}
-				rules = append(rules, w.accepting(s.formula, ports)...)
-			}
-			return rules
-		})
+		return w.add(name, func() []nft.Rule { return w.leaf(segments, steps) })
 	}
 	parts := slices.Collect(slices.Chunk(segments, max(branches, (len(segments)+branches-1)/branches)))
 	names := make([]string, len(parts))
 	for i, part := range parts {
-		names[i] = w.addSegments(fmt.Sprint(name, "_", i), part)
+		names[i] = w.addSegments(fmt.Sprint(name, "_", i), part, steps)
 	}
 	return w.add(name, func() (rules []nft.Rule) {
 		for i := len(parts) - 1; i > 0; i-- {
-			rules = append(rules, rule("higher ports", nft.Goto(names[i]), nft.AtLeast(w.port(), portBytes(parts[i][0].first)...)))
+			from := nft.AtLeast(w.port(), portBytes(parts[i][0].first)...)
+			rules = append(rules, rule("higher ports", nft.Goto(names[i]), from))
 		}
 		return append(rules, rule("the lowest ports", nft.Goto(names[0])))
 	})
 }
 
-// accepting returns the rules that accept the peers which a formula allows. f may be nil.
-func (w chainWriter) accepting(f *formula, ports ...nft.Expr) (rules []nft.Rule) {
+// leaf returns the rules for some segments. Those for Pass come first, because most packets match them.
+func (w chainWriter) leaf(segments []segment, steps string) (rules []nft.Rule) {
+	for i, then := range []nft.Expr{nft.Return(), nft.Accept()} {
+		for _, s := range segments {
+			var ports nft.Expr
+			if len(segments) > 1 {
+				ports = w.between(s.first, s.last)
+			}
+			for _, condition := range w.conditions(s.formulas[i]) {
+				rules = append(rules, rule("result of the tier", then, ports, condition))
+			}
+		}
+	}
+	return append(rules, rule("rule by rule", nft.Goto(steps)))
+}
+
+// conditions returns the alternatives under which a formula holds. f may be nil.
+func (w way) conditions(f *formula) (all []nft.Expr) {
 	if f == nil {
 		return nil
 	}
-	accept := func(conditions ...nft.Expr) {
-		rules = append(rules, rule("allowed by the tiers", nft.Accept(), slices.Concat(ports, conditions)...))
-	}
 	if f.everywhere && f.except == "" {
-		accept()
-		return rules
+		return []nft.Expr{nil}
 	}
 	for _, family := range families() {
 		_, peer := w.ends(family)
@@ -214,11 +214,11 @@ func (w chainWriter) accepting(f *formula, ports ...nft.Expr) (rules []nft.Rule)
 			unlessExcepted = nft.NotIn(f.except+family.suffix, peer)
 		}
 		if f.everywhere || f.ranges != "" && !f.groups[f.ranges].lacks(family) {
-			accept(family.only, inRanges, unlessExcepted)
+			all = append(all, slices.Concat(family.only, inRanges, unlessExcepted))
 		}
 		if f.also != "" {
-			accept(family.only, nft.In(f.also+family.suffix, peer))
+			all = append(all, slices.Concat(family.only, nft.In(f.also+family.suffix, peer)))
 		}
 	}
-	return rules
+	return all
 }

@@ -44,8 +44,8 @@ func TestSavedTiersMeanTheSameWithoutShortcuts(t *testing.T) {
 		plain := r.want.Table
 		plain.Chains = maps.Clone(plain.Chains)
 		for name := range plain.Chains {
-			if strings.HasPrefix(name, "shortcut_") {
-				plain.Chains[name], shortcuts = nft.Chain{}, shortcuts+1
+			if rules := plain.Chains[name].Rules; strings.HasPrefix(name, "shortcut_") {
+				plain.Chains[name], shortcuts = nft.Chain{Rules: rules[len(rules)-1:]}, shortcuts+1 // leads to the steps
 			}
 		}
 		r.must(r.kernel.open(func(w *nft.Conn) error { return w.Update(nft.Table{}, plain) }))
@@ -54,7 +54,7 @@ func TestSavedTiersMeanTheSameWithoutShortcuts(t *testing.T) {
 	require.Positive(t, shortcuts)
 }
 
-// The rules have many more ports than the model, so the tree of a shortcut is deep.
+// The rules have many more ports than the model, so the tree of a shortcut is deep. The steps drop all packets.
 func TestShortcutFindsThePort(t *testing.T) {
 	r := newRig(t, withTiers).wire(TCP, UDP)
 	var rules []ClusterRule
@@ -66,8 +66,7 @@ func TestShortcutFindsThePort(t *testing.T) {
 	}
 	r.enforce(guarded(rules...))
 	r.stop()
-	r.run("nft", "flush chain inet cnikit_policy_cnikit "+r.Rules().isolated[ingress][addressesOf(db)[0]].admin.name+
-		"; add rule inet cnikit_policy_cnikit "+r.Rules().isolated[ingress][addressesOf(db)[0]].admin.name+" drop")
+	r.run("nft", "insert rule inet cnikit_policy_cnikit "+r.Rules().isolated[ingress][addressesOf(db)[0]].admin.name+" drop")
 	r.require(connections(TCP, UDP), func(c connection) bool { return r.Rules().Allows(c.protocol, c.from, c.to) })
 }
 
@@ -127,7 +126,17 @@ func TestNoPacketPassesWhileTiersChange(t *testing.T) {
 	for i := range 100 {
 		filler = append(filler, deny(podsOf(app(fmt.Sprint(i)))))
 	}
-	between := func(first, last ClusterRule) []ClusterRule { return append(append([]ClusterRule{first}, filler...), last) }
+	between := func(first, last ClusterRule) []ClusterRule {
+		return append(append([]ClusterRule{first}, filler...), last)
+	}
+	ranges := func(round int) []ClusterPeer { // so many that the kernel is busy with the commit for a while
+		peers := networks("10.0.1.0/24")
+		for i := range 500 {
+			a := netip.AddrFrom4([4]byte{11, byte(round), byte(i >> 7), byte(i << 1)})
+			peers[0].Networks = append(peers[0].Networks, netip.PrefixFrom(a, 32))
+		}
+		return peers
+	}
 	for name, state := range map[string]func(round int) Cluster{
 		"labels": func(round int) Cluster {
 			c := guarded(between(deny(podsOf(app("a"))), deny(podsOf(app("b"))))...)
@@ -144,11 +153,10 @@ func TestNoPacketPassesWhileTiersChange(t *testing.T) {
 			return guarded(deny(podsOf(Selector{{"app", NotIn, []string{fmt.Sprint(round)}}})))
 		},
 		"networks": func(round int) Cluster {
-			return guarded(deny(networks("10.0.1.0/24", fmt.Sprintf("192.0.2.%d/32", round%256))))
+			return guarded(deny(ranges(round)))
 		},
 		"networks that pass": func(round int) Cluster {
-			c := guarded(ClusterRule{Action: Pass, Peers: networks("10.0.1.0/24", fmt.Sprintf("192.0.2.%d/32", round%256))},
-				ClusterRule{Action: Accept, Peers: podsOf(nil)})
+			c := guarded(ClusterRule{Action: Pass, Peers: ranges(round)}, ClusterRule{Action: Accept, Peers: podsOf(nil)})
 			c.Policies = []Policy{{Namespace: "x", Pods: app("db"), Ingress: &Isolation{}}}
 			return c
 		},

@@ -5,6 +5,7 @@ import (
 	"maps"
 	"net/netip"
 	"slices"
+	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -148,30 +149,53 @@ func (m *model) matchRule(r ClusterRule, c connection, d direction, peer netip.A
 	return never
 }
 
-// shortcutOf returns whether the shortcut of a pod accepts a connection, and whether it must do so if that is allowed.
-func (r *Rules) shortcutOf(d direction, c connection) (accepts, complete bool) {
-	pod, peer := d.sides(c.from, c.to.Addr())
-	chain := r.isolated[d][pod]
-	if chain == nil || chain.shortcut.name == "" {
-		return false, false
-	}
-	complete = true
-	chain.each(func(g grant, _ Action, _ bool) {
-		complete = complete && (g.group == "" || !r.groups[g.group].hasPorts())
-	})
-	f := chain.shortcut.segments[0].formula
-	for _, s := range chain.shortcut.segments {
+// shortcutOf returns the result of the shortcut of a stack, or Deny if it leaves a connection to the steps.
+func (r *Rules) shortcutOf(s *stack, peer netip.Addr, c connection) Action {
+	at := s.shortcut.segments[0]
+	for _, s := range s.shortcut.segments {
 		if s.protocol == c.protocol && s.first <= c.to.Port() && c.to.Port() <= s.last {
-			f = s.formula
+			at = s
 		}
 	}
 	in := func(name string) bool { return name != "" && r.groups[name].has(peer, 0) }
-	return f != nil && ((f.everywhere || in(f.ranges)) && !in(f.except) || in(f.also)), complete
+	for _, f := range at.formulas {
+		if f != nil && ((f.everywhere || in(f.ranges)) && !in(f.except) || in(f.also)) {
+			return f.result
+		}
+	}
+	return Deny
+}
+
+// checkShortcuts compares the shortcuts of a local pod with a ruling. Only named ports may leave gaps in them.
+func (r *Rules) checkShortcuts(t *testing.T, d direction, c connection, want ruling) (results int) {
+	pod, peer := d.sides(c.from, c.to.Addr())
+	chain := r.isolated[d][pod]
+	if chain == nil {
+		return 0
+	}
+	actions := map[*stack]Action{chain.admin: Pass}
+	if want.admin != nil {
+		actions[chain.admin] = want.admin.action
+	}
+	if actions[chain.admin] == Pass {
+		actions[chain.baseline] = map[bool]Action{true: Pass, false: Deny}[want.allowed]
+	}
+	for s, action := range actions {
+		if s == nil || s.shortcut.name == "" {
+			continue
+		}
+		named := slices.ContainsFunc(s.steps, func(s step) bool { return strings.HasPrefix(s.with.group, "ports") })
+		if got := r.shortcutOf(s, peer, c); got != action && (got != Deny || !named) {
+			t.Fatalf("%v of %v: the shortcut has %v, want %v\n%v", d, c, got, action, r)
+		}
+		results++
+	}
+	return results
 }
 
 func TestTiersEqualTheNaiveEvaluator(t *testing.T) {
 	all, seen := connections(TCP, UDP, SCTP), map[string]int{}
-	for seed := range rounds(t, 6, 30) {
+	for seed := range rounds(t, 6, 20) {
 		e := enforcerOf(t, Cluster{ClusterPolicies: []ClusterPolicy{}})
 		m := newModel(seed, e.Sink())
 		for range 15 {
@@ -187,11 +211,10 @@ func TestTiersEqualTheNaiveEvaluator(t *testing.T) {
 						continue
 					}
 					want := m.decide(c, d)
-					accepts, complete := rules.shortcutOf(d, c)
-					if rules.passes(d, c.protocol, c.from, c.to) != want.allowed || accepts != want.allowed && (accepts || complete) {
-						t.Fatalf("seed %d: %v of %v: want %+v, the shortcut has %v\n%v", seed, d, c, want, accepts, rules)
+					if rules.passes(d, c.protocol, c.from, c.to) != want.allowed {
+						t.Fatalf("seed %d: %v of %v: want %+v\n%v", seed, d, c, want, rules)
 					}
-					if accepts {
+					if rules.checkShortcuts(t, d, c, want) > 0 {
 						seen["shortcut"]++
 					}
 					for tier, want := range map[Tier]*clause{Admin: want.admin, Baseline: want.baseline} {

@@ -128,7 +128,7 @@ func TestEnforcerWaitsForClusterPoliciesOnlyIfConfigured(t *testing.T) {
 func TestClusterPoliciesWithoutAnEffectCostNothing(t *testing.T) {
 	c := shop()
 	without := layout{}.next(Compile("here", c), Config{})
-	all := []ClusterRule{{Action: Pass, Peers: podsOf(app("web"))}}
+	all := []ClusterRule{{Action: Pass, Peers: podsOf(nil)}}
 	c.Namespaces, c.ClusterPolicies = []Namespace{{Name: "x"}}, []ClusterPolicy{
 		{Name: "passes", Tier: Admin, Ingress: all, Egress: all},
 		{Name: "elsewhere", Tier: Admin, Namespaces: app("a"), Ingress: []ClusterRule{{Action: Deny, Peers: podsOf(nil)}}},
@@ -196,6 +196,7 @@ func TestShortcutsFollowTheBudget(t *testing.T) {
 	require.Less(t, len(e.index.afforded), 100)
 	require.Empty(t, e.Problems())
 	require.True(t, tableFor(c).Equal(e.want.Table))
-	accepts, _ := e.Rules().shortcutOf(ingress, connection{TCP, addressesOf(web)[0], netip.AddrPortFrom(addressesOf(db)[0], 1)})
-	require.True(t, accepts, "the ports without rules of their own come first")
+	admin := e.Rules().isolated[ingress][addressesOf(db)[0]].admin
+	require.Equal(t, Pass, e.Rules().shortcutOf(admin, addressesOf(web)[0], connection{protocol: TCP}),
+		"the ports without rules of their own come first")
 }

@@ -1,0 +1,84 @@
+package policy
+
+import (
+	"net/netip"
+	"testing"
+	"unsafe"
+
+	"golang.org/x/sys/unix"
+)
+
+// tiered returns a cluster in which the policy of their namespace isolates the hosts in both directions.
+func tiered(cluster []ClusterPolicy) Cluster {
+	c := large(5000)
+	anyPod := &Isolation{[]Rule{{
+		[]Peer{{Namespaces: &Selector{}}}, []Port{{Protocol: UDP, Number: dbPort}, {Protocol: TCP, Number: dbPort}},
+	}}}
+	c.Pods, c.ClusterPolicies = append(c.Pods, shop().Pods...), cluster
+	c.Policies = append(c.Policies, Policy{Namespace: "x", Ingress: anyPod, Egress: anyPod})
+	return c
+}
+
+// BenchmarkTiers measures two pods on a bridge, without and with 100 cluster policies that all select both pods.
+// None of the rules matches, or only the last one. A new connection is a handshake of TCP with its reset.
+func BenchmarkTiers(b *testing.B) {
+	lastAccepts := hundred()
+	last := []ClusterRule{{Action: Accept, Peers: podsOf(Selector{{"app", In, []string{"web", "db"}}})}}
+	lastAccepts[99].Ingress, lastAccepts[99].Egress = last, last
+	alone := tiered(hundred())
+	alone.Policies = alone.Policies[:len(alone.Policies)-1]
+	nodes := []struct {
+		name string
+		Cluster
+	}{{"without", tiered(nil)}, {"none", tiered(hundred())}, {"last", tiered(lastAccepts)}, {"alone", alone}}
+	var first, later []contender
+	for _, n := range nodes {
+		r := newRig(b, withTiers).wire()
+		r.enforce(n.Cluster)
+		first, later = append(first, contender{n.name, r.connector()}), append(later, contender{n.name, r.sender(true)})
+	}
+	b.Run("new", func(b *testing.B) { compare(b, burst, first...) })
+	b.Run("established", func(b *testing.B) { compare(b, burst, later...) })
+}
+
+// connector returns a function that opens and resets a burst of connections, each from another port.
+func (r *rig) connector() func(int) {
+	from, to := addressesOf(web)[0], addressesOf(db)[0]
+	listener, client := r.socket(r.at[to], TCP, to, dbPort), r.socket(r.at[from], TCP, netip.IPv6Unspecified(), 0)
+	r.Cleanup(func() { _, _ = unix.Close(listener), unix.Close(client) })
+	r.must(unix.Listen(listener, burst))
+	return func(int) {
+		for range burst {
+			err, server := unix.Connect(client, sockaddr(to, dbPort)), -1
+			if err == nil {
+				server, _, err = unix.Accept(listener)
+			}
+			if err == nil {
+				err = disconnect(client)
+			}
+			if _ = unix.Close(server); err != nil {
+				r.Fatal(err)
+			}
+		}
+	}
+}
+
+// disconnect resets a connection, so that its socket can open another: a new socket would need a change of namespace.
+func disconnect(fd int) error {
+	var unspecified unix.RawSockaddr
+	if _, _, errno := unix.Syscall(unix.SYS_CONNECT, uintptr(fd), uintptr(unsafe.Pointer(&unspecified)), 16); errno != 0 {
+		return errno
+	}
+	return nil
+}
+
+// BenchmarkTierEvent is like BenchmarkEvent, with 100 cluster policies for all pods.
+func BenchmarkTierEvent(b *testing.B) {
+	r, c := newRig(b, withTiers), tiered(hundred())
+	r.enforce(c)
+	sink := r.Sink()
+	compare(b, 1,
+		contender{"remote", toggle(r, sink.Pods, c.Pods[1])},
+		contender{"local", toggle(r, sink.Pods, c.Pods[0])},
+		contender{"policy", toggle(r, sink.ClusterPolicies, c.ClusterPolicies[50])})
+}
