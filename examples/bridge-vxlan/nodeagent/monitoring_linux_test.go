@@ -57,6 +57,11 @@ cnikit_wireguard_oldest_handshake_age_seconds 1
 `
 	healthy += fmt.Sprintf(ofWireGuard, 0)
 	damaged = strings.Replace(damaged, `also_receive=""`, `also_receive="wireguard"`, 1) + fmt.Sprintf(ofWireGuard, 1)
+	// TestDenialsAreInMetricsAndLog scrapes these.
+	healthy += `cnikit_policy_denied_packets_total{direction="ingress",pod_namespace="shop"} 1
+cnikit_policy_audited_packets_total{direction="ingress",pod_namespace="shop"} 1
+`
+	damaged += `cnikit_policy_audit_mode{pod_namespace="shop"} 1` + "\n"
 	rules, err := filepath.Abs("../deploy/monitoring/rules.yaml")
 	require.NoError(t, err)
 	quiet, firing := []promtoolKeys{{"expr": "ALERTS", "eval_time": "1h"}}, []promtoolKeys{}

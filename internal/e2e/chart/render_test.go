@@ -129,6 +129,12 @@ func TestValues(t *testing.T) {
 		require.ElementsMatch(s, []string{"a", "checksum/conflist-template"}, slices.Collect(maps.Keys(pod.Annotations)))
 		require.Equal(s, map[string]any{"conflist.template": conflist}, all["ConfigMap/cnikit"]["data"])
 	})
+	s.run("denials", func(s tools) {
+		all := s.template("--set=policyLog=true,policyAudit=true,policyAuditNamespaces={shop,new}")
+		require.Subset(s, s.daemonSet(all, "cnikit").Spec.Template.Spec.Containers[0].Args,
+			[]string{"-network-policy-log", "-network-policy-audit", "-network-policy-audit-namespaces=shop,new"})
+		require.NotContains(s, s.read("cnikit.yaml"), "-network-policy-audit")
+	})
 	s.run("bandwidth", func(s tools) {
 		pod := s.daemonSet(s.template("--set=bandwidth=true"), "cnikit").Spec.Template.Spec
 		require.Equal(s, []string{"-bandwidth"}, pod.InitContainers[0].Args)
@@ -210,6 +216,8 @@ func TestBadValues(t *testing.T) {
 		},
 		"podMonitor.enabled=true":                {"also set monitoring=true"},
 		"policyPublish=true,networkPolicy=false": {"also set networkPolicy=true"},
+		"policyAudit=true,networkPolicy=false":   {"policyAudit: needs agents"},
+		"policyAuditNamespaces={*}":              {"/policyAuditNamespaces/0"},
 		"backend=ipsec":                          {"/backend"},
 		"alsoReceive=vxlan":                      {"is the backend already"},
 		"extraArgs={-backend=wireguard}":         {"set the value backend"},

@@ -65,6 +65,12 @@ extraVolumeMounts: [] # of the agent
 networkPolicy: true
 # With networkPolicy, agents also enforce ClusterNetworkPolicies while the cluster has their CRD; they may read all CRDs.
 clusterNetworkPolicy: true
+# Agents log the packets that policies deny, with the names of the pods, at a limited rate; see docs/denials.md.
+policyLog: false
+# Audit mode: packets that policies would deny are counted and logged, and pass. policyAudit switches off all policies
+# of the cluster, policyAuditNamespaces those of some namespaces, such as [shop, staging].
+policyAudit: false
+policyAuditNamespaces: []
 
 # The next nine values are the kustomize components: gcContainerd is components/gc-containerd.
 

@@ -38,6 +38,13 @@ groups:
         annotations:
           summary: A list of Pods, Namespaces or NetworkPolicies is late for {{ $value }} agents.
           description: They do not update the rules of their nodes, or deny allowed pods of other nodes. Check the API server and the rights of the agents.
+      - alert: CnikitPoliciesOnlyAudited
+        expr: count by (job, pod_namespace) (cnikit_policy_audit_mode)
+        for: 30m
+        labels: {severity: info}
+        annotations:
+          summary: Policies are not enforced for the namespace {{ $labels.pod_namespace }} on {{ $value }} nodes.
+          description: Denied packets pass in audit mode; * is the whole cluster. End it when cnikit_policy_audited_packets_total no longer rises.
       - alert: CnikitKeysFailing
         expr: cnikit_reconcile_keys{state="failing"} > 0
         for: 10m

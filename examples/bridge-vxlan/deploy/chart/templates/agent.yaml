@@ -68,6 +68,15 @@ spec:
             {{- if .Values.networkPolicy }}
             - -network-policy
             - -network-policy-own-node
+            {{- if .Values.policyLog }}
+            - -network-policy-log
+            {{- end }}
+            {{- if .Values.policyAudit }}
+            - -network-policy-audit
+            {{- end }}
+            {{- with .Values.policyAuditNamespaces }}
+            - -network-policy-audit-namespaces={{ join "," . }}
+            {{- end }}
             {{- if .Values.clusterNetworkPolicy }}
             - -network-policy-cluster
             {{- end }}

@@ -5,6 +5,11 @@
 {{- if and .Values.policyPublish (not .Values.networkPolicy) }}
 {{- fail "policyPublish: true needs agents that enforce policies; also set networkPolicy=true" }}
 {{- end }}
+{{- range list "policyLog" "policyAudit" "policyAuditNamespaces" }}
+{{- if and (get $.Values .) (not $.Values.networkPolicy) }}
+{{- fail (printf "%s: needs agents that read policies; also set networkPolicy=true" .) }}
+{{- end }}
+{{- end }}
 {{- if eq .Values.backend (.Values.alsoReceive | default "") }}
 {{- fail (printf "alsoReceive: %s is the backend already; name the other one, or set alsoReceive=" .Values.backend) }}
 {{- end }}
