@@ -1,0 +1,342 @@
+package policy
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"maps"
+	"net/netip"
+	"slices"
+)
+
+// Explain returns the verdict of each direction of a connection, the rule that decides it, and for a denial the
+// nearest rule with the reasons why it does not match.
+//
+// Each verdict comes from the rules that [Compile] returns for the node of the pod, so invalid rules, the budget of the
+// node and the owners of addresses count. A pod without a node has the budget of a node to itself. A pod without
+// addresses may have any in [End].Within, and the verdict is [Unknown] if they differ.
+//
+// It returns an error if a pod or a named port does not exist, or if the ends do not have a family in common.
+func Explain(c Cluster, q Question) (Explanation, error) {
+	views := map[string]*index{}
+	e := explainer{Question: q, known: indexOf("", c), view: func(pod, _ party) *index {
+		if views[pod.site()] == nil {
+			views[pod.site()] = indexOf(pod.site(), c)
+		}
+		return views[pod.site()]
+	}}
+	return e.explain()
+}
+
+// Explain is like the function [Explain], for the objects and attachments of the enforcer. The directions of local pods
+// have the verdicts of [Enforcer.Rules], and the others are [Decision].Predicted.
+//
+// A source may omit the pods of other nodes. Pass the ones that the question names or addresses in others; they do not
+// change the rules. Explain returns an error until the source has delivered all kinds of objects.
+func (e *Enforcer) Explain(q Question, others ...Pod) (Explanation, error) {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	if len(e.missing) > 0 {
+		return Explanation{}, fmt.Errorf("the source has not listed the %s yet, so the rules are not known", e.missing[0])
+	}
+	q.OwnNode, q.Audit = e.config.OwnNode, e.config.Audit
+	return (&explainer{Question: q, known: e.index, enforced: true, others: others, view: e.index.excerpt}).explain()
+}
+
+// An explainer answers one question.
+type explainer struct {
+	Question
+	known    *index // identifies the ends
+	enforced bool   // the rules of known are in force on its node
+	others   []Pod
+
+	view  func(pod, peer party) *index // returns the objects of a pod's node, in an index that may be changed
+	notes []string
+}
+
+// excerpt returns the objects that affect a connection on the node of a pod.
+func (x *index) excerpt(pod, peer party) *index {
+	var c Cluster
+	for _, p := range []party{pod, peer} {
+		if p.pod != nil {
+			c.Pods = append(c.Pods, *p.pod)
+		}
+		if labels, known := x.namespaces[p.Namespace]; known {
+			c.Namespaces = append(c.Namespaces, Namespace{p.Namespace, labels})
+		}
+	}
+	c.Policies, c.ClusterPolicies = copies(x.policies[pod.Namespace]), copies(x.clusterPolicies)
+	c.Nodes = copies(x.nodes)
+	return indexOf(pod.site(), c)
+}
+
+func copies[T any](objects map[string]*T) (all []T) {
+	for _, object := range objects {
+		all = append(all, *object)
+	}
+	return all
+}
+
+func (e *explainer) note(format string, args ...any) {
+	if text := fmt.Sprintf(format, args...); !slices.Contains(e.notes, text) {
+		e.notes = append(e.notes, text)
+	}
+}
+
+func (e *explainer) explain() (Explanation, error) {
+	from, fromErr := e.identify(e.From)
+	to, toErr := e.identify(e.To)
+	if err := cmp.Or(fromErr, toErr); err != nil {
+		return Explanation{}, err
+	}
+	protocol, port, err := parsePort(e.Port, to)
+	if err != nil {
+		return Explanation{}, err
+	}
+	pairs, err := e.pairs(from, to)
+	if err != nil {
+		return Explanation{}, err
+	}
+	var whole Explanation
+	for _, pair := range pairs {
+		from, to := pair[0], pair[1]
+		c := Connection{
+			From: from.End, To: to.End, Port: formatPort(protocol, port),
+			Egress:  e.decide(inquiry{direction: egress, pod: from, peer: to, protocol: protocol, port: port}),
+			Ingress: e.decide(inquiry{direction: ingress, pod: to, peer: from, protocol: protocol, port: port}),
+		}
+		c.Verdict = c.Egress.Verdict.and(c.Ingress.Verdict)
+		whole.Verdict, whole.Connections = whole.Verdict.and(c.Verdict), append(whole.Connections, c)
+	}
+	whole.Notes = e.notes
+	return whole, nil
+}
+
+// pairs returns the ends for each family.
+func (e *explainer) pairs(from, to party) (pairs [][2]party, _ error) {
+	if e.Family != 0 && e.Family != 4 && e.Family != 6 {
+		return nil, fmt.Errorf("family %d: is not known; use 4 or 6", e.Family)
+	}
+	for _, family := range []int{4, 6} {
+		if e.Family != 0 && e.Family != family || e.Family == 0 && family == 6 && from.isOpen() && to.isOpen() {
+			continue
+		}
+		a, aHas := from.in(family)
+		b, bHas := to.in(family)
+		if aHas && bHas {
+			pairs = append(pairs, [2]party{a, b})
+		}
+	}
+	switch {
+	case pairs != nil:
+		return pairs, nil
+	case e.Family != 0:
+		return nil, fmt.Errorf("%s or %s does not have an address of IPv%d; use the other family",
+			from.short(), to.short(), e.Family)
+	}
+	return nil, fmt.Errorf("%s and %s do not have addresses of the same family, so they cannot connect",
+		from.short(), to.short())
+}
+
+// exempt returns the decision for a direction that the rules do not see, or that cannot be judged.
+func (e *explainer) exempt(i inquiry) (Decision, bool) {
+	pod, peer := i.pod, i.peer
+	verdict, reason, sameNode := Allowed, "", peer.HostNetwork && peer.Node != "" && peer.Node == pod.Node
+	switch {
+	case pod.HostNetwork && pod.Name != "":
+		reason = "policies do not apply to a pod with hostNetwork"
+	case pod.HostNetwork:
+		reason = "policies do not apply to a node"
+	case pod.isStranger():
+		verdict, reason = Unknown, fmt.Sprintf("the pod of node %s at this address is not known", pod.Node)
+	case !pod.isPod():
+		reason = "the address does not belong to a known pod, so policies do not apply"
+	case !peer.HostNetwork && pod.Namespace == peer.Namespace && pod.Name == peer.Name:
+		reason = "a pod always reaches itself, also through a Service"
+	case sameNode && i.direction == ingress:
+		reason = "a node always reaches its own pods"
+	case sameNode && !e.OwnNode:
+		reason = "policies do not apply to connections from a pod to its own node"
+	case e.isEnforced(i):
+	case peer.isStranger() || pod.pod == nil:
+		verdict, reason = Unknown, "the labels of a pod are not known"
+	}
+	return Decision{Verdict: verdict, Reason: reason}, reason != ""
+}
+
+// isEnforced reports whether the rules in force judge a direction.
+func (e *explainer) isEnforced(i inquiry) bool {
+	return e.enforced && e.known.local[i.pod.Address] && i.peer.Address.IsValid()
+}
+
+func (e *explainer) decide(i inquiry) Decision {
+	if d, exempt := e.exempt(i); exempt {
+		return d
+	}
+	i.audit = e.Audit
+	if e.isEnforced(i) {
+		i.index = e.known
+		return i.decision()
+	}
+	i.index = e.view(i.pod, i.peer)
+	d, err := i.try()
+	if err != nil {
+		return Decision{Verdict: Unknown, Reason: err.Error()}
+	}
+	if d.Predicted = e.enforced; d.Predicted && i.pod.Node != e.known.node {
+		e.note("%v is predicted: only the node of %s has the budget, the settings and the rules that apply", i.direction,
+			i.pod.short())
+	}
+	if i.peer.HostNetwork && (i.peer.Node == "" || i.pod.Node == "") && d.Verdict != Allowed &&
+		(i.direction == ingress || !e.OwnNode) {
+		e.note("this holds for different nodes; %v is allowed if both ends are on one node", i.direction)
+	}
+	return d
+}
+
+// try compiles the rules of a view. If the peer lacks an address, it does so for each that the rules can tell apart.
+func (i inquiry) try() (Decision, error) {
+	if !i.pod.at.IsValid() {
+		free := i.free(i.pod, nil, i.peer.at)
+		if len(free) == 0 {
+			return Decision{}, errNoRoom(i.pod)
+		}
+		i.pod.at = free[0]
+	}
+	i.place(i.pod)
+	if i.peer.at.IsValid() {
+		i.compile()
+		return i.decision(), nil
+	}
+	candidates := i.free(i.peer, i.borders(), i.pod.at)
+	if len(candidates) == 0 {
+		return Decision{}, errNoRoom(i.peer)
+	}
+	seen := map[Verdict]netip.Addr{}
+	for _, a := range slices.Backward(candidates) {
+		i.peer.at = a
+		i.place(i.peer)
+		i.compile()
+		if seen[i.verdict()] = a; len(seen) > 1 {
+			v := slices.Sorted(maps.Keys(seen))
+			return Decision{}, fmt.Errorf("it depends on the address of %s: %s at %v, %s at %v",
+				i.peer.short(), v[0], seen[v[0]], v[1], seen[v[1]])
+		}
+	}
+	return i.decision(), nil
+}
+
+func errNoRoom(p party) error {
+	return errors.New(p.short() + " cannot have " + p.place() + ", because these are taken")
+}
+
+// place gives a pod its node and its address in a view.
+func (i inquiry) place(p party) {
+	if p.pod == nil {
+		return
+	}
+	pod := *p.pod
+	if pod.Node = p.site(); !slices.Contains(pod.Addresses, p.at) {
+		pod.Addresses = []netip.Addr{p.at}
+	}
+	i.setPod(pod)
+}
+
+// borders returns the addresses at which the rules for the pod may change their verdict.
+func (i inquiry) borders() (borders []netip.Addr) {
+	add := func(prefixes ...netip.Prefix) {
+		for _, p := range prefixes {
+			borders = append(borders, spanOf(p).first, spanOf(p).last.Next())
+		}
+	}
+	for _, c := range i.candidates() {
+		if c.invalid != nil || i.portMisses(c.ports) != nil {
+			continue
+		}
+		for _, p := range c.peers {
+			if p.Block != nil {
+				add(p.Block.Prefix)
+				add(p.Block.Except...)
+			}
+		}
+	}
+	for _, n := range i.nodes {
+		for _, a := range n.Addresses {
+			if i.peer.HostNetwork {
+				borders = append(borders, a, a.Next())
+			}
+		}
+	}
+	return borders
+}
+
+// free returns an address that an end may have from the start of each of its ranges on, and from each border on.
+func (i inquiry) free(p party, borders []netip.Addr, taken netip.Addr) (found []netip.Addr) {
+	for _, s := range p.spans {
+		borders = append(borders, s.first)
+	}
+	ofNodes := map[netip.Addr]bool{}
+	for _, n := range i.nodes {
+		for _, a := range n.Addresses {
+			ofNodes[a] = !p.HostNetwork
+		}
+	}
+	isTaken := func(a netip.Addr) bool {
+		namespace, owner := i.owner(a)
+		return a == taken || ofNodes[a] || owner != nil && (namespace != p.Namespace || owner.Name != p.Name)
+	}
+	for _, a := range borders {
+		for a.IsValid() && (a.IsUnspecified() || isTaken(a)) {
+			a = a.Next()
+		}
+		if a.IsGlobalUnicast() && covers(p.spans, a) {
+			found = append(found, a)
+		}
+	}
+	slices.SortFunc(found, netip.Addr.Compare)
+	return slices.Compact(found)
+}
+
+// An IsolatedPod is a local pod whose connections a policy can deny.
+type IsolatedPod struct {
+	Namespace, Name string
+	Addresses       []netip.Addr
+
+	// These name the policies that apply, in the order of evaluation; a cluster policy as in Admin:name.
+	// A direction without isolation does not have any.
+	Ingress, Egress []string
+
+	Audited bool // [Audit] lets its denied connections pass
+}
+
+// Isolated returns the isolated pods of [Enforcer.Rules], sorted by namespace and name.
+func (e *Enforcer) Isolated() []IsolatedPod {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	x, rules := e.index, e.want.rules
+	if rules == nil {
+		return nil
+	}
+	var pods []IsolatedPod
+	for _, a := range slices.SortedFunc(maps.Keys(x.local), netip.Addr.Compare) {
+		if !rules.isolates(a) {
+			continue
+		}
+		owner := x.partyAt(a)
+		if n := slices.IndexFunc(pods, func(p IsolatedPod) bool {
+			return p.Namespace == owner.Namespace && p.Name == owner.Name
+		}); n >= 0 {
+			pods[n].Addresses = append(pods[n].Addresses, a)
+			continue
+		}
+		owner.at = a
+		names := func(d direction) []string { return inquiry{index: x, direction: d, pod: owner}.policyNames() }
+		pods = append(pods, IsolatedPod{
+			owner.Namespace, owner.Name, []netip.Addr{a}, names(ingress), names(egress), e.config.Audit.lifts(rules, a, false),
+		})
+	}
+	slices.SortFunc(pods, func(a, b IsolatedPod) int {
+		return cmp.Or(cmp.Compare(a.Namespace, b.Namespace), cmp.Compare(a.Name, b.Name))
+	})
+	return pods
+}

@@ -1,0 +1,211 @@
+package policy
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"maps"
+	"net/netip"
+	"slices"
+	"strconv"
+	"strings"
+)
+
+// A party is an identified end.
+type party struct {
+	End
+	pod       *Pod         // nil for a pod that the source has not delivered, and for other ends
+	addresses []netip.Addr // of both families
+
+	// These are for one family.
+	at    netip.Addr // Address, or a stand-in for it
+	spans []span     // the possible addresses, if Address is not known
+}
+
+func (p party) isPod() bool { return p.Namespace != "" && !p.HostNetwork }
+
+// isStranger reports whether an unknown pod may have the address.
+func (p party) isStranger() bool { return p.Namespace == "" && !p.HostNetwork && p.Node != "" }
+
+// isOpen reports whether the end may have any address.
+func (p party) isOpen() bool { return len(p.addresses)+len(p.Within) == 0 }
+
+// site returns the node of a pod, or a name that no node has.
+func (p party) site() string { return cmp.Or(p.Node, "/"+p.Namespace+"/"+p.Name) }
+
+// in returns the end with its address of a family, and whether it has one.
+func (p party) in(family int) (party, bool) {
+	other := func(a netip.Addr) bool { return a.Is4() != (family == 4) }
+	if len(p.addresses) > 0 {
+		own := slices.DeleteFunc(slices.Clone(p.addresses), other)
+		if len(own) == 0 {
+			return p, false
+		}
+		p.Address, p.at, p.Within = own[0], own[0], nil
+		return p, true
+	}
+	prefixes := p.Within
+	if p.isOpen() {
+		prefixes = []netip.Prefix{netip.PrefixFrom(netip.IPv4Unspecified(), 0), netip.PrefixFrom(netip.IPv6Unspecified(), 0)}
+	}
+	prefixes = slices.DeleteFunc(slices.Clone(prefixes), func(p netip.Prefix) bool { return other(p.Addr()) })
+	if len(p.Within) > 0 {
+		p.Within = prefixes
+	}
+	if len(prefixes) == 1 && prefixes[0].IsSingleIP() && p.HostNetwork {
+		p.Address, p.at, p.Within = prefixes[0].Addr(), prefixes[0].Addr(), nil
+		return p, true
+	}
+	for _, prefix := range prefixes {
+		p.spans = append(p.spans, spanOf(prefix))
+	}
+	p.spans = merge(p.spans)
+	return p, len(prefixes) > 0
+}
+
+func (e *explainer) identify(end End) (party, error) {
+	if i := slices.IndexFunc(end.Within, func(p netip.Prefix) bool { return !p.IsValid() || p.Addr().Is4In6() }); i >= 0 {
+		return party{}, fmt.Errorf("the possible addresses have %v; write an IPv4 or IPv6 prefix such as 10.244.0.0/16",
+			end.Within[i])
+	}
+	a := end.Address.Unmap().WithZone("")
+	switch {
+	case a.IsValid() && !a.IsGlobalUnicast() && !(a.Is4() && a.IsLinkLocalUnicast()): // as for metadata and DNS caches
+		return party{}, fmt.Errorf("address %v: does not identify a host; "+
+			"use a unicast address that is neither loopback nor IPv6 link-local", a)
+	case end.HostNetwork:
+		return party{End: end, addresses: plain([]netip.Addr{a})}, nil
+	case end.Name != "":
+		return e.byName(end, a)
+	case a.IsValid():
+		return e.byAddress(end, a), nil
+	}
+	return party{}, errors.New("an end of the connection is empty; give a pod or an address")
+}
+
+// partyAt returns the pod that has an address, or an end without a name.
+func (x *index) partyAt(a netip.Addr) party {
+	p := party{addresses: []netip.Addr{a}}
+	p.Namespace, p.pod = x.owner(a)
+	if attachment := x.attached[a]; attachment != nil && p.Namespace != "" {
+		p.Name, p.Node = attachment.Name, x.node
+	} else if p.pod != nil {
+		p.Name, p.Node = p.pod.Name, p.pod.Node
+	}
+	return p
+}
+
+func (e *explainer) byAddress(end End, a netip.Addr) party {
+	p := e.known.partyAt(a)
+	if p.isPod() {
+		return p
+	}
+	var claims []*Pod
+	for _, pod := range e.others {
+		if slices.Contains(pod.Addresses, a) {
+			claims = append(claims, &pod)
+		}
+	}
+	if len(claims) > 0 {
+		p.pod = slices.MinFunc(claims, precedence)
+		p.Namespace, p.Name, p.Node = p.pod.Namespace, p.pod.Name, p.pod.Node
+		return p
+	}
+	for _, name := range slices.Sorted(maps.Keys(e.known.nodes)) {
+		if slices.Contains(e.known.nodes[name].Addresses, a) {
+			p.Node, p.HostNetwork = name, true
+			return p
+		}
+	}
+	p.Node = end.Node
+	return p
+}
+
+// byName returns a pod with the addresses that it owns, or with only one of them.
+func (e *explainer) byName(end End, only netip.Addr) (party, error) {
+	x, p := e.known, party{End: end}
+	isIt := func(namespace, name string) bool { return namespace == end.Namespace && name == end.Name }
+	p.pod = x.pods[end.Namespace][end.Name]
+	if i := slices.IndexFunc(e.others, func(p Pod) bool { return isIt(p.Namespace, p.Name) }); i >= 0 && p.pod == nil {
+		p.pod = &e.others[i]
+	}
+	for _, a := range slices.SortedFunc(maps.Keys(x.attached), netip.Addr.Compare) {
+		if owner := x.partyAt(a); isIt(owner.Namespace, owner.Name) {
+			p.addresses, p.pod, p.Node = append(p.addresses, a), owner.pod, x.node
+		}
+	}
+	switch {
+	case len(p.addresses) > 0:
+	case p.pod == nil:
+		return p, fmt.Errorf("%s: is not known; give namespace and name of a running pod, or an address", end.short())
+	default:
+		p.Node = p.pod.Node
+		var lost error
+		for _, a := range plain(p.pod.Addresses) {
+			if owner := x.partyAt(a); owner.isPod() && !isIt(owner.Namespace, owner.Name) {
+				lost = fmt.Errorf("%s: its address %v belongs to %s now; ask for that pod", end.short(), a, owner.short())
+			} else {
+				p.addresses = append(p.addresses, a)
+			}
+		}
+		if len(p.addresses) == 0 && lost != nil {
+			return p, lost
+		}
+	}
+	if only.IsValid() {
+		if !slices.Contains(p.addresses, only) {
+			return p, fmt.Errorf("%s: does not have the address %v; give only one of the two", end.short(), only)
+		}
+		p.addresses = []netip.Addr{only}
+	}
+	return p, nil
+}
+
+// icmp stands for ICMP and ICMPv6, which the rules treat alike.
+const icmp Protocol = 1
+
+func formatPort(protocol Protocol, port uint16) string {
+	if protocol == icmp {
+		return "icmp"
+	}
+	return fmt.Sprint(port, "/", protocol)
+}
+
+// parsePort reads [Question].Port.
+func parsePort(text string, to party) (Protocol, uint16, error) {
+	const usage = "write it like 80, 53/udp, 9000/sctp, http or icmp"
+	protocols := map[string]Protocol{"tcp": TCP, "udp": UDP, "sctp": SCTP}
+	name, suffix, qualified := strings.Cut(strings.ToLower(text), "/")
+	protocol := protocols[suffix]
+	switch number, err := strconv.ParseUint(name, 10, 16); {
+	case !qualified && (name == "icmp" || name == "icmpv6"):
+		return icmp, 0, nil
+	case qualified && protocol == 0, name == "":
+		return 0, 0, fmt.Errorf("port %q: is not a port with a protocol; %s", text, usage)
+	case err == nil && number > 0:
+		return cmp.Or(protocol, TCP), uint16(number), nil
+	case strings.Trim(name, "-0123456789") == "":
+		return 0, 0, fmt.Errorf("port %q: is out of range; use one number from 1 to 65535", text)
+	}
+	var names []string
+	var found []NamedPort
+	for _, p := range cmp.Or(to.pod, &Pod{}).Ports {
+		names = append(names, p.Name)
+		if strings.EqualFold(p.Name, name) && cmp.Or(protocol, p.Protocol) == p.Protocol && !slices.Contains(found, p) {
+			found = append(found, p)
+		}
+	}
+	switch {
+	case len(found) == 1:
+		return found[0].Protocol, found[0].Number, nil
+	case len(found) > 1:
+		return 0, 0, fmt.Errorf("port %q: %s has it as %s and as %s; give one of these", text, to.short(),
+			formatPort(found[0].Protocol, found[0].Number), formatPort(found[1].Protocol, found[1].Number))
+	case protocols[name] != 0:
+		return 0, 0, fmt.Errorf("port %q: lacks a number; write it like 9000/%s", text, name)
+	case len(names) > 0:
+		return 0, 0, fmt.Errorf("port %q: %s does not have it; give a number, or one of %s", text, to.short(),
+			enumerate(names))
+	}
+	return 0, 0, fmt.Errorf("port %q: %s does not have known named ports; give a number", text, to.short())
+}

@@ -1,0 +1,425 @@
+package policy
+
+import (
+	"cmp"
+	"fmt"
+	"maps"
+	"net/netip"
+	"slices"
+	"strings"
+)
+
+// An inquiry is one direction of a connection, on the node of its pod. The verdict comes from the compiled rules.
+// They merge and share the rules of policies, so the reasons come from a second look at the policies.
+type inquiry struct {
+	*index
+	direction direction
+	pod, peer party
+	protocol  Protocol
+	port      uint16
+	audit     *Audit
+}
+
+func (i inquiry) ends() (from netip.Addr, to netip.AddrPort) {
+	from, server := i.direction.sides(i.pod.at, i.peer.at) // the exchange is its own inverse
+	return from, netip.AddrPortFrom(server, i.port)
+}
+
+func (i inquiry) clauseIn(tier Tier) (clause, bool) {
+	from, to := i.ends()
+	return i.clusterRule(i.direction, tier, i.protocol, from, to)
+}
+
+func (i inquiry) verdict() Verdict {
+	if from, to := i.ends(); i.rules.passes(i.direction, i.protocol, from, to) {
+		return Allowed
+	}
+	c, found := i.clauseIn(Admin)
+	if i.audit.lifts(i.rules, i.pod.at, found && c.action == Deny) {
+		return Audited
+	}
+	return Denied
+}
+
+// isolating returns the policies of its namespace that isolate the pod, by name.
+func (i inquiry) isolating() (found []*Policy) {
+	namespace, pod := i.owner(i.pod.at)
+	for _, name := range slices.Sorted(maps.Keys(i.policies[namespace])) {
+		p := i.policies[namespace][name]
+		if _, isolated := selecting(map[string]*Policy{name: p}, pod, i.direction); isolated {
+			found = append(found, p)
+		}
+	}
+	return found
+}
+
+// policyNames returns the policies that apply to an isolated pod, in the order of evaluation.
+func (i inquiry) policyNames() (names []string) {
+	if i.rules.isolated[i.direction][i.pod.at] == nil {
+		return nil
+	}
+	namespace, pod := i.owner(i.pod.at)
+	subjects, isolating := i.subjects(namespace, pod, i.direction), i.isolating()
+	add := func(tier Tier) {
+		for _, s := range subjects {
+			if s.policy.tier() == tier {
+				names = append(names, string(tier)+":"+s.policy.Name)
+			}
+		}
+	}
+	add(Admin)
+	for _, p := range isolating {
+		names = append(names, p.Name)
+	}
+	if len(isolating) == 0 {
+		add(Baseline)
+	}
+	return names
+}
+
+func (i inquiry) decision() Decision {
+	d, all := Decision{Verdict: i.verdict()}, i.candidates()
+	reachable := all // the rules that could have allowed the connection
+	decides := func(tier Tier) bool {
+		c, found := i.clauseIn(tier)
+		if !found {
+			return false
+		}
+		n := slices.IndexFunc(all, func(o candidate) bool { return o.cluster == c.policy && o.Index == c.index })
+		ref := all[n].RuleRef
+		if ref.Action = c.action; c.action == Pass {
+			d.Passed = append(d.Passed, ref)
+			later := slices.DeleteFunc(slices.Clone(all[n:]), func(o candidate) bool { return o.Tier == tier })
+			reachable = slices.Concat(all[:n], later)
+			return false
+		}
+		d.Rule, d.Reason = &ref, fmt.Sprintf("%s by %s", c.action, ref.describe(i.direction))
+		if c.closed {
+			d.Reason += ", which fails closed: " + i.whyClosed(all[n])
+		}
+		reachable = reachable[:len(reachable)-len(all[n:])] // an earlier Pass has not removed any of these
+		return true
+	}
+	switch isolating := i.isolating(); {
+	case decides(Admin):
+	case len(isolating) > 0:
+		reachable = slices.DeleteFunc(slices.Clone(reachable), func(c candidate) bool { return c.Tier == Baseline })
+		i.byPolicies(&d, isolating, all)
+	case decides(Baseline):
+	case len(all) > 0:
+		d.Reason = fmt.Sprintf("no NetworkPolicy isolates %s for %v, and no cluster rule denies it", i.pod.short(),
+			i.direction)
+	default:
+		d.Reason = fmt.Sprintf("no policy isolates %s for %v", i.pod.short(), i.direction)
+	}
+	if d.Verdict != Allowed {
+		d.Nearest, d.Mismatches = i.nearest(reachable, d.Rule != nil && d.Rule.Tier == Admin)
+	}
+	return d
+}
+
+// byPolicies adds the reasons for a pod that the policies of its namespace isolate.
+func (i inquiry) byPolicies(d *Decision, isolating []*Policy, all []candidate) {
+	for _, p := range isolating {
+		d.Isolating = append(d.Isolating, p.Namespace+"/"+p.Name)
+	}
+	n := slices.IndexFunc(all, func(c candidate) bool { return c.Tier == "" && i.misses(c) == nil })
+	isolated := fmt.Sprintf("%s is isolated by NetworkPolicy %s", i.pod.short(), enumerate(d.Isolating))
+	switch _, pod := i.owner(i.pod.at); {
+	case d.Verdict == Allowed && n >= 0:
+		d.Rule, d.Reason = &all[n].RuleRef, "by "+all[n].describe(i.direction)
+	case d.Verdict == Allowed:
+		d.Reason = isolated + ", and each possible address of the peer matches a rule"
+	case pod == nil:
+		d.Reason = "the node has not received the labels of the pod yet, so " + isolated + " without exceptions"
+	case slices.ContainsFunc(all, func(c candidate) bool { return c.Tier == "" }):
+		d.Reason = isolated + ", and no rule allows the connection"
+	default:
+		d.Reason = fmt.Sprintf("%s, without any rule for %v", isolated, i.direction)
+	}
+}
+
+// A candidate is a rule of a policy that applies to the pod, in a form that both kinds of policies share.
+type candidate struct {
+	RuleRef
+	cluster   *ClusterPolicy // nil for a Policy
+	namespace string         // of a Policy
+	peers     []Peer         // empty without nodes: all addresses
+	nodes     []Selector
+	ports     []Port
+
+	invalid, refused error
+	doubtful         bool // the labels of the pod are not known, so the policy may not apply
+}
+
+// candidates returns the rules for the pod in the order of evaluation.
+func (i inquiry) candidates() []candidate {
+	namespace, pod := i.owner(i.pod.at)
+	byTier := map[Tier][]candidate{}
+	for _, s := range i.subjects(namespace, pod, i.direction) {
+		p := s.policy
+		head := ClusterPolicy{Name: p.Name, Tier: p.Tier, Namespaces: p.Namespaces, Pods: p.Pods, Unsupported: p.Unsupported}
+		for n, r := range p.rules(i.direction) {
+			c := candidate{
+				RuleRef: RuleRef{p.tier(), p.Name, n, r.Name, r.Action}, cluster: p, ports: r.Ports,
+				invalid: cmp.Or(head.Validate(), r.validate()), refused: i.refusalOf("", p.Name, true), doubtful: !s.sure,
+			}
+			for _, peer := range r.Peers {
+				c.addPeer(peer)
+			}
+			byTier[c.Tier] = append(byTier[c.Tier], c)
+		}
+	}
+	for _, p := range i.isolating() {
+		for n, r := range p.isolation(i.direction).Allow {
+			byTier[""] = append(byTier[""], candidate{
+				RuleRef: RuleRef{Policy: p.Namespace + "/" + p.Name, Index: n, Action: Accept}, namespace: p.Namespace,
+				peers: r.Peers, ports: r.Ports, doubtful: pod == nil,
+				invalid: cmp.Or(p.Pods.validate(), r.validate()), refused: i.refusalOf(p.Namespace, p.Name, false),
+			})
+		}
+	}
+	return slices.Concat(byTier[Admin], byTier[""], byTier[Baseline])
+}
+
+func (c *candidate) addPeer(p ClusterPeer) {
+	if p.Namespaces != nil {
+		c.peers = append(c.peers, Peer{Namespaces: p.Namespaces, Pods: p.Pods})
+	}
+	if p.Nodes != nil {
+		c.nodes = append(c.nodes, *p.Nodes)
+	}
+	for _, prefix := range p.Networks {
+		c.peers = append(c.peers, Peer{Block: &Block{Prefix: prefix}})
+	}
+}
+
+func (i inquiry) refusalOf(namespace, name string, cluster bool) error {
+	for _, r := range i.rules.refused {
+		if r.cluster == cluster && r.namespace == namespace && r.name == name {
+			return r.problem()
+		}
+	}
+	return nil
+}
+
+func (i inquiry) whyClosed(c candidate) string {
+	if err := cmp.Or(c.invalid, c.refused); err != nil {
+		return err.Error()
+	}
+	return "the node has not received the labels of a pod or of a namespace yet"
+}
+
+// A miss is a mismatch with its weight. The rule with the least sum is the nearest one.
+type miss struct {
+	Mismatch
+	weight int
+}
+
+// These are the weights. A rule that names the right peer is nearer than one that only has the right port.
+const (
+	slight  = 1 // the rule itself matches, or nearly: a fault, the protocol
+	small   = 2 // the port, an exception of a block
+	medium  = 3 // one of the two selectors
+	distant = 7 // another range of addresses
+	foreign = 8 // another kind of peer
+)
+
+func missed(weight int, kind, format string, args ...any) []miss {
+	return []miss{{Mismatch{kind, fmt.Sprintf(format, args...)}, weight}}
+}
+
+func weigh(misses []miss) (sum int) {
+	for _, m := range misses {
+		sum += m.weight
+	}
+	return sum
+}
+
+// nearest returns the rule with Accept, or also with Pass, that comes closest. The first one wins among equals.
+func (i inquiry) nearest(rules []candidate, orPass bool) (ref *RuleRef, mismatches []Mismatch) {
+	var least []miss
+	for _, c := range rules {
+		if c.Action != Accept && (c.Action != Pass || !orPass && c.Tier != Baseline) {
+			continue
+		}
+		if misses := i.misses(c); misses != nil && (least == nil || weigh(misses) < weigh(least)) {
+			ref, least = &c.RuleRef, misses
+		}
+	}
+	for _, m := range least {
+		mismatches = append(mismatches, m.Mismatch)
+	}
+	return ref, mismatches
+}
+
+// misses returns nil if a rule is in force and matches.
+func (i inquiry) misses(c candidate) []miss {
+	if c.invalid != nil { // its peers and ports may not have a meaning
+		return missed(medium+slight, "invalid", "the rule is omitted: %v", c.invalid)
+	}
+	found := slices.Concat(i.peerMisses(c), i.portMisses(c.ports))
+	if c.refused != nil {
+		found = append(found, missed(slight, "budget", "%v", c.refused)...)
+	}
+	if c.doubtful {
+		found = append(found, missed(slight, "unknown", "the node has not received the labels of %s or of its namespace",
+			i.pod.short())...)
+	}
+	return found
+}
+
+func (i inquiry) portMisses(ports []Port) []miss {
+	_, to := i.ends()
+	_, server := i.owner(to.Addr())
+	var listed []string
+	otherProtocol := false
+	for _, p := range ports {
+		same := cmp.Or(p.Protocol, i.protocol) == i.protocol && i.protocol != icmp
+		number := p.Number == 0 || p.Number <= i.port && i.port <= max(p.Number, p.End)
+		if p.Name != "" {
+			number = server != nil && slices.Contains(
+				server.numbers(Port{Name: p.Name, Protocol: cmp.Or(p.Protocol, i.protocol)}), i.port)
+		}
+		if same && number {
+			return nil
+		}
+		otherProtocol = otherProtocol || number
+		listed = append(listed, describePort(p, server))
+	}
+	switch {
+	case len(ports) == 0:
+		return nil
+	case i.protocol == icmp:
+		return missed(small, "protocol", "the rule has %s, and only a rule without ports matches ICMP", enumerate(listed))
+	case otherProtocol:
+		return missed(slight, "protocol", "the rule has %s, not %s", enumerate(listed), formatPort(i.protocol, i.port))
+	}
+	return missed(small, "port", "the rule has %s, not %s", enumerate(listed), formatPort(i.protocol, i.port))
+}
+
+func describePort(p Port, server *Pod) string {
+	switch {
+	case p.Name == "" && p.Number == 0:
+		return "all ports of " + p.Protocol.String()
+	case p.Name == "" && p.End > p.Number:
+		return fmt.Sprintf("%d-%s", p.Number, formatPort(p.Protocol, p.End))
+	case p.Name == "":
+		return formatPort(p.Protocol, p.Number)
+	}
+	var numbers []string
+	for _, named := range cmp.Or(server, &Pod{}).Ports {
+		if named.Name == p.Name {
+			numbers = append(numbers, formatPort(named.Protocol, named.Number))
+		}
+	}
+	name := p.Name
+	if p.Protocol != 0 {
+		name += "/" + p.Protocol.String()
+	}
+	return fmt.Sprintf("%s (%s at the destination)", name, cmp.Or(enumerate(numbers), "not a port"))
+}
+
+// peerMisses returns the mismatches of the nearest peer.
+func (i inquiry) peerMisses(c candidate) (least []miss) {
+	var all [][]miss
+	for _, p := range c.peers {
+		if p.Block != nil {
+			all = append(all, i.blockMisses(p.Block))
+		} else {
+			all = append(all, i.podMisses(p, c.namespace))
+		}
+	}
+	for _, s := range c.nodes {
+		all = append(all, i.nodeMisses(s))
+	}
+	if len(all) == 0 {
+		return nil
+	}
+	return slices.MinFunc(all, func(a, b []miss) int { return cmp.Compare(weigh(a), weigh(b)) })
+}
+
+func (i inquiry) blockMisses(b *Block) []miss {
+	possible := i.peer.spans
+	if i.peer.Address.IsValid() {
+		possible = []span{{i.peer.Address, i.peer.Address}}
+	}
+	overlaps := func(s span) bool {
+		return slices.ContainsFunc(possible, func(p span) bool { return !p.last.Less(s.first) && !s.last.Less(p.first) })
+	}
+	switch kept := b.spans(); {
+	case len(kept) > 0 && slices.Equal(merge(slices.Concat(kept, possible)), merge(slices.Clone(kept))):
+		return nil
+	case slices.ContainsFunc(kept, overlaps):
+		return missed(medium, "unknown", "the address of %s may be outside the block %v", i.peer.short(), b.Prefix)
+	case overlaps(spanOf(b.Prefix)):
+		holes := slices.DeleteFunc(slices.Clone(b.Except), func(p netip.Prefix) bool { return !overlaps(spanOf(p)) })
+		return missed(small, "except", "the block %v excepts %s, which has %s", b.Prefix, enumerate(holes), i.peer.place())
+	}
+	return missed(distant, "address", "the block %v does not have %s", b.Prefix, i.peer.place())
+}
+
+func (i inquiry) podMisses(p Peer, ofPolicy string) (found []miss) {
+	namespace, pod := i.owner(i.peer.at)
+	switch {
+	case pod == nil && i.peer.isPod():
+		return missed(medium, "unknown", "the node has not received %s with its address from the API yet", i.peer.short())
+	case pod == nil && i.peer.HostNetwork:
+		return missed(foreign, "address", "selectors of pods do not match %s, which has the address of a node; "+
+			"use a block of addresses", i.peer.short())
+	case pod == nil:
+		return missed(foreign, "address", "the rule selects pods, and %s does not belong to a known pod", i.peer.place())
+	}
+	switch labels, known := i.namespaces[namespace]; {
+	case i.reaches(&query{namespace: ofPolicy}, p, namespace):
+	case p.Namespaces == nil:
+		found = missed(medium, "namespace", "the rule selects only pods of the namespace %s, because it lacks a "+
+			"namespaceSelector, and the peer is in %s", ofPolicy, namespace)
+	case !known:
+		found = missed(medium, "unknown", "the labels of the namespace %s are not known", namespace)
+	default:
+		found = missed(medium, "namespace-labels", "%s", p.Namespaces.unmet(labels, "namespace "+namespace))
+	}
+	if !p.Pods.matches(pod.Labels) {
+		found = append(found, missed(medium, "pod-labels", "%s", p.Pods.unmet(pod.Labels, "pod "+namespace+"/"+pod.Name))...)
+	}
+	return found
+}
+
+func (i inquiry) nodeMisses(s Selector) []miss {
+	found := missed(foreign, "address", "the rule selects nodes, and %s does not belong to a known node", i.peer.place())
+	for _, name := range slices.Sorted(maps.Keys(i.nodes)) {
+		switch n := i.nodes[name]; {
+		case !slices.Contains(plain(n.Addresses), i.peer.at):
+		case s.matches(n.Labels):
+			return nil
+		default:
+			found = missed(medium, "node-labels", "%s", s.unmet(n.Labels, "node "+name))
+		}
+	}
+	return found
+}
+
+// unmet describes the requirements that the labels of an object do not meet.
+func (s Selector) unmet(l Labels, object string) string {
+	var needs, has []string
+	for _, r := range s {
+		if (Selector{r}).matches(l) {
+			continue
+		}
+		need := map[Operator]string{Exists: "the label " + r.Key, DoesNotExist: "the absence of " + r.Key}[r.Operator]
+		switch {
+		case r.Operator == In && len(r.Values) == 1:
+			need = r.Key + "=" + r.Values[0]
+		case r.Operator == In || r.Operator == NotIn:
+			need = fmt.Sprintf("%s %s (%s)", r.Key, strings.ToLower(string(r.Operator)), enumerate(r.Values))
+		}
+		state := "lacks " + r.Key
+		if value, found := l.Get(r.Key); found {
+			state = "has " + r.Key + "=" + value
+		}
+		needs, has = append(needs, need), append(has, state)
+	}
+	return fmt.Sprintf("the rule needs %s; %s %s", strings.Join(needs, " and "), object,
+		strings.Join(slices.Compact(has), " and "))
+}

@@ -1,0 +1,212 @@
+package policy
+
+import (
+	"cmp"
+	"fmt"
+	"net/netip"
+	"reflect"
+	"slices"
+	"strings"
+)
+
+// A Question is a connection that [Explain] judges.
+type Question struct {
+	From, To End
+
+	// Port is a number (80, which means TCP), a number with a protocol (53/udp, 9000/sctp), the name of a port of the
+	// pod To (http, dns/udp), or icmp.
+	Port string
+
+	Family int // 4 or 6; 0: each family that both ends have, or IPv4 if both are open
+
+	// These are the settings of the nodes, as in [Config]. [Enforcer.Explain] uses its own.
+	OwnNode bool
+	Audit   *Audit
+}
+
+// An End is one end of a connection. A question needs Namespace and Name of a pod, or Address, or HostNetwork.
+// An explanation has all fields that are known.
+type End struct {
+	Namespace string     `json:"namespace,omitempty"`
+	Name      string     `json:"name,omitempty"`
+	Address   netip.Addr `json:"address,omitzero"`
+
+	// Node is the node of the end. With only an Address, it means that an unknown pod of this node may have the address.
+	Node string `json:"node,omitempty"`
+	// HostNetwork means that the end is a node, or a pod in the network namespace of its node.
+	HostNetwork bool `json:"hostNetwork,omitempty"`
+
+	// Within has the possible addresses of an end that lacks one, such as the Pod CIDRs; empty: all addresses.
+	Within []netip.Prefix `json:"within,omitempty"`
+}
+
+// A Verdict is the outcome for a connection, or for one of its directions.
+type Verdict string
+
+// These are the verdicts. Of several, the later one in this list holds for the whole.
+const (
+	Allowed Verdict = "allowed"
+	Audited Verdict = "audited" // would be denied, and passes because of [Audit]
+	Unknown Verdict = "unknown" // depends on an address or a pod that is not known
+	Denied  Verdict = "denied"
+)
+
+func (v Verdict) and(o Verdict) Verdict {
+	order := []Verdict{Allowed, Audited, Unknown, Denied}
+	return order[max(0, slices.Index(order, v), slices.Index(order, o))]
+}
+
+func (v Verdict) phrase() string {
+	if v == Audited {
+		return "would be denied, passes in audit mode"
+	}
+	return string(v)
+}
+
+// An Explanation answers a [Question]. Its texts are for people, and may change; its keys in JSON stay.
+type Explanation struct {
+	Verdict     Verdict      `json:"verdict"`
+	Connections []Connection `json:"connections"`     // one for each family, IPv4 first
+	Notes       []string     `json:"notes,omitempty"` // the assumptions and limits of the answer
+}
+
+// A Connection is the part of an explanation for one family. It passes only if both directions allow it.
+type Connection struct {
+	From    End      `json:"from"`
+	To      End      `json:"to"`
+	Port    string   `json:"port"` // such as 80/tcp or icmp
+	Verdict Verdict  `json:"verdict"`
+	Egress  Decision `json:"egress"`  // by the policies of From
+	Ingress Decision `json:"ingress"` // by the policies of To
+}
+
+// A Decision is the verdict of one direction, with its reasons.
+type Decision struct {
+	Verdict Verdict `json:"verdict"`
+	Reason  string  `json:"reason"`
+
+	// Predicted means that the rules are not the ones of this enforcer. The node that enforces them may have less room in
+	// its budget, other settings, or other objects.
+	Predicted bool `json:"predicted,omitempty"`
+
+	Passed    []RuleRef `json:"passed,omitempty"`    // the rules with Pass on the way
+	Isolating []string  `json:"isolating,omitempty"` // the policies of the namespace, if they decide, as namespace/name
+	Rule      *RuleRef  `json:"rule,omitempty"`      // nil: no rule decides
+
+	Nearest    *RuleRef   `json:"nearest,omitempty"`    // of a denial: the rule that comes closest to allowing it
+	Mismatches []Mismatch `json:"mismatches,omitempty"` // of Nearest
+}
+
+// A RuleRef identifies a rule.
+type RuleRef struct {
+	Tier   Tier   `json:"tier,omitempty"` // empty for a [Policy]
+	Policy string `json:"policy"`         // namespace/name, or the name of a [ClusterPolicy]
+	Index  int    `json:"index"`          // among the rules of the direction, from 0
+	Name   string `json:"name,omitempty"`
+	Action Action `json:"action"` // as it is enforced
+}
+
+// A Mismatch is a reason why a rule does not allow a connection.
+type Mismatch struct {
+	// Kind is port, protocol, pod-labels, namespace, namespace-labels, node-labels, address, except, unknown (labels or
+	// an address), invalid or budget.
+	Kind string `json:"kind"`
+	Text string `json:"text"`
+}
+
+// String returns lines for people, with the verdict on the first one.
+func (e Explanation) String() string {
+	var text strings.Builder
+	fmt.Fprintln(&text, e.Verdict.phrase())
+	for i, c := range e.Connections {
+		fmt.Fprintf(&text, "%s to %s, %s\n", c.From.describe(), c.To.describe(), c.Port)
+		if first := e.Connections[0]; i > 0 && reflect.DeepEqual(first.Egress, c.Egress) &&
+			reflect.DeepEqual(first.Ingress, c.Ingress) {
+			text.WriteString("  the same\n")
+			continue
+		}
+		c.Egress.write(&text, egress)
+		c.Ingress.write(&text, ingress)
+	}
+	for _, note := range e.Notes {
+		fmt.Fprintln(&text, "note:", note)
+	}
+	return text.String()
+}
+
+func (d Decision) write(text *strings.Builder, at direction) {
+	verdict := d.Verdict.phrase()
+	if d.Predicted {
+		verdict += " (predicted)"
+	}
+	fmt.Fprintf(text, "  %v %s: %s\n", at, verdict, d.Reason)
+	for _, r := range d.Passed {
+		fmt.Fprintf(text, "    after Pass by %s\n", r.describe(at))
+	}
+	if d.Nearest != nil {
+		fmt.Fprintf(text, "    nearest rule: %s\n", d.Nearest.describe(at))
+	}
+	for _, m := range d.Mismatches {
+		fmt.Fprintf(text, "      %s: %s\n", m.Kind, m.Text)
+	}
+}
+
+func (r RuleRef) describe(at direction) string {
+	text := fmt.Sprintf("%v[%d]", at, r.Index)
+	if r.Name != "" {
+		text += fmt.Sprintf(" %q", r.Name)
+	}
+	if r.Tier == "" {
+		return text + " of NetworkPolicy " + r.Policy
+	}
+	return fmt.Sprintf("%s of ClusterNetworkPolicy %s (tier %s)", text, r.Policy, r.Tier)
+}
+
+// short names an end in a sentence.
+func (e End) short() string {
+	switch {
+	case e.Name != "":
+		return "pod " + e.Namespace + "/" + e.Name
+	case e.HostNetwork:
+		return "node " + cmp.Or(e.Node, e.place())
+	}
+	return e.place()
+}
+
+// place returns the address, or the possible ones.
+func (e End) place() string {
+	switch {
+	case e.Address.IsValid():
+		return e.Address.String()
+	case len(e.Within) == 0:
+		return "any address"
+	}
+	return "any address in " + enumerate(e.Within)
+}
+
+func (e End) describe() string {
+	details := e.place()
+	if e.Name == "" && (!e.HostNetwork || e.Node == "") {
+		return e.short()
+	}
+	if e.Name != "" && e.Node != "" {
+		details += " on " + e.Node
+	}
+	if e.Name != "" && e.HostNetwork {
+		details += ", hostNetwork"
+	}
+	return e.short() + " (" + details + ")"
+}
+
+// enumerate joins the first values of a list.
+func enumerate[T any](values []T) string {
+	const most = 6
+	var words []string
+	for _, v := range values[:min(len(values), most)] {
+		words = append(words, fmt.Sprint(v))
+	}
+	if len(values) > most {
+		words = append(words, fmt.Sprintf("and %d more", len(values)-most))
+	}
+	return strings.Join(words, ", ")
+}
