@@ -1,0 +1,246 @@
+// Package manifest reads Kubernetes objects from YAML and JSON files, for the command explain.
+//
+// It keeps the kinds that affect policies, and skips the others. It refuses a policy that the API server would refuse,
+// because a verdict for it would not hold in any cluster.
+package manifest
+
+import (
+	"cmp"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+	"reflect"
+	"slices"
+	"strings"
+
+	corev1 "k8s.io/api/core/v1"
+	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
+	kjson "k8s.io/apimachinery/pkg/util/json"
+
+	"github.com/cnikit/cnikit/overlay/policy"
+	policykube "github.com/cnikit/cnikit/overlay/policy/kube"
+)
+
+// Objects are the content of manifests. Each list is sorted by namespace and name.
+type Objects struct {
+	Policies        []policy.Policy
+	ClusterPolicies []policy.ClusterPolicy
+	Namespaces      []policy.Namespace
+
+	Pods      []*corev1.Pod
+	Workloads []Workload
+	Nodes     []*corev1.Node
+	Services  []*corev1.Service
+
+	Warnings []string // each with its file
+}
+
+// A Workload is an object that makes pods, such as a Deployment.
+type Workload struct {
+	Kind, Namespace, Name string
+	Template              corev1.PodTemplateSpec
+}
+
+// A header identifies an object.
+type header struct{ group, kind, namespace, name string }
+
+func (h header) String() string {
+	if h.namespace == "" {
+		return strings.TrimSpace(h.kind + " " + h.name)
+	}
+	return h.kind + " " + h.namespace + "/" + h.name
+}
+
+// A manifest is one object of a file.
+type manifest struct {
+	header
+	source
+	version string
+	fields  map[string]any
+}
+
+// errorf returns an error at the line of a key, which may be empty.
+func (m manifest) errorf(key, format string, args ...any) error {
+	return fmt.Errorf("%s: %v: %w", m.at(key), m.header, fmt.Errorf(format, args...))
+}
+
+type reader struct {
+	namespace string
+	objects   map[header]kept
+	faults    []error
+	warnings  []string
+}
+
+// A kept object is converted.
+type kept struct {
+	value any
+	file  string
+}
+
+func newReader(namespace string) *reader {
+	return &reader{namespace: namespace, objects: map[header]kept{}}
+}
+
+func (r *reader) fail(err error) {
+	if err != nil {
+		r.faults = append(r.faults, err)
+	}
+}
+
+func (r *reader) warn(format string, args ...any) {
+	r.warnings = append(r.warnings, fmt.Sprintf(format, args...))
+}
+
+func (r *reader) finish() (*Objects, error) {
+	const most = 20
+	if more := len(r.faults) - most; more > 0 {
+		r.faults = append(r.faults[:most], fmt.Errorf("and %d more", more))
+	}
+	if len(r.faults) > 0 {
+		return nil, errors.Join(r.faults...)
+	}
+	o := &Objects{Warnings: r.warnings}
+	byName := func(a, b header) int {
+		return cmp.Or(cmp.Compare(a.namespace, b.namespace), cmp.Compare(a.name, b.name), cmp.Compare(a.kind, b.kind))
+	}
+	for _, h := range slices.SortedFunc(maps.Keys(r.objects), byName) {
+		switch v := r.objects[h].value.(type) {
+		case policy.Policy:
+			o.Policies = append(o.Policies, v)
+		case policy.ClusterPolicy:
+			o.ClusterPolicies = append(o.ClusterPolicies, v)
+		case *corev1.Namespace:
+			o.Namespaces = append(o.Namespaces, policykube.ConvertNamespace(v))
+		case *corev1.Pod:
+			o.Pods = append(o.Pods, v)
+		case Workload:
+			o.Workloads = append(o.Workloads, v)
+		case *corev1.Node:
+			o.Nodes = append(o.Nodes, v)
+		case *corev1.Service:
+			o.Services = append(o.Services, v)
+		}
+	}
+	return o, nil
+}
+
+// add keeps an object, or the items of a list. The items of a list from the API server have the kind of the list.
+func (r *reader) add(s source, value any, list manifest) {
+	if items, ok := value.([]any); ok {
+		for _, item := range items {
+			r.add(s, item, list)
+		}
+		return
+	}
+	m := manifest{source: s}
+	m.fields, _ = value.(map[string]any)
+	text := func(fields map[string]any, key string) string {
+		value, _ := fields[key].(string)
+		return value
+	}
+	metadata, _ := m.fields["metadata"].(map[string]any)
+	m.kind = cmp.Or(text(m.fields, "kind"), strings.TrimSuffix(list.kind, "List"))
+	m.version = cmp.Or(text(m.fields, "apiVersion"), list.version)
+	m.name, m.namespace = text(metadata, "name"), text(metadata, "namespace")
+	if group, _, found := strings.Cut(m.version, "/"); found {
+		m.group = group
+	}
+	if items, ok := m.fields["items"].([]any); ok && strings.HasSuffix(m.kind, "List") {
+		r.add(s, items, m)
+		return
+	}
+	if slices.Contains([]string{"Namespace", "Node", "ClusterNetworkPolicy"}, m.kind) {
+		m.namespace = ""
+	} else if m.name != "" {
+		m.namespace = cmp.Or(m.namespace, r.namespace)
+	}
+	converted, err := r.convert(m)
+	if r.fail(err); converted == nil || err != nil {
+		return
+	}
+	if old, twice := r.objects[m.header]; twice && !reflect.DeepEqual(old.value, converted) {
+		r.warn("%s: %v replaces the one in %s", m.at(""), m.header, old.file)
+	}
+	r.objects[m.header] = kept{converted, s.file}
+}
+
+// convert returns nil for an object that does not affect policies.
+func (r *reader) convert(m manifest) (any, error) {
+	if known, err := r.checkKind(m); !known {
+		return nil, err
+	}
+	switch m.group + "/" + m.kind {
+	case networkingGroup + "/NetworkPolicy":
+		return r.networkPolicy(m)
+	case clusterGroup + "/ClusterNetworkPolicy":
+		return r.clusterPolicy(m)
+	case "/Namespace":
+		return decodeAs[corev1.Namespace](m)
+	case "/Pod":
+		return decodeAs[corev1.Pod](m)
+	case "/Node":
+		return decodeAs[corev1.Node](m)
+	case "/Service":
+		return decodeAs[corev1.Service](m)
+	case "apps/Deployment", "apps/StatefulSet", "apps/DaemonSet", "apps/ReplicaSet", "/ReplicationController",
+		"batch/Job", "batch/CronJob":
+		return workloadOf(m)
+	}
+	return nil, nil
+}
+
+// decode ignores unknown fields.
+func (m manifest) decode(into any) error {
+	text, err := json.Marshal(m.fields)
+	if err == nil {
+		err = kjson.Unmarshal(text, into)
+	}
+	if wrong := new(json.UnmarshalTypeError); errors.As(err, &wrong) {
+		want := cmp.Or(map[reflect.Kind]string{
+			reflect.String: "a text; put it in quotes", reflect.Slice: "a list; start each item with a dash",
+			reflect.Struct: "an object", reflect.Map: "an object", reflect.Bool: "true or false",
+		}[wrong.Type.Kind()], "a whole number")
+		return m.errorf(lastKey(wrong.Field), "%s: has a value of the type %s, and needs %s", wrong.Field, wrong.Value, want)
+	}
+	if err != nil {
+		return m.errorf("", "%w", err)
+	}
+	return nil
+}
+
+func lastKey(path string) string { return path[strings.LastIndex(path, ".")+1:] }
+
+// decodeAs skips an object with generateName, because a question cannot name it.
+func decodeAs[O any, P interface {
+	*O
+	metav1.Object
+}](m manifest) (any, error) {
+	object := P(new(O))
+	if err := m.decode(object); err != nil || m.name == "" {
+		return nil, err
+	}
+	object.SetNamespace(m.namespace)
+	object.SetManagedFields(nil)
+	return object, nil
+}
+
+// workloadOf does not use the types of the API groups apps and batch, which the agent does not link.
+func workloadOf(m manifest) (any, error) {
+	var object struct {
+		Spec struct {
+			Template    *corev1.PodTemplateSpec `json:"template"`
+			JobTemplate struct {
+				Spec struct {
+					Template *corev1.PodTemplateSpec `json:"template"`
+				} `json:"spec"`
+			} `json:"jobTemplate"`
+		} `json:"spec"`
+	}
+	err := m.decode(&object)
+	template := cmp.Or(object.Spec.Template, object.Spec.JobTemplate.Spec.Template)
+	if err != nil || template == nil || m.name == "" {
+		return nil, err
+	}
+	return Workload{m.kind, m.namespace, m.name, *template}, nil
+}

@@ -1,0 +1,216 @@
+package manifest
+
+import (
+	"errors"
+	"fmt"
+	"maps"
+	"net/netip"
+	"regexp"
+	"slices"
+	"strings"
+
+	corev1 "k8s.io/api/core/v1"
+	networkingv1 "k8s.io/api/networking/v1"
+	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
+	"k8s.io/apimachinery/pkg/runtime"
+	"k8s.io/apimachinery/pkg/util/intstr"
+	"k8s.io/apimachinery/pkg/util/validation"
+
+	"github.com/cnikit/cnikit/overlay/policy"
+	policykube "github.com/cnikit/cnikit/overlay/policy/kube"
+)
+
+const (
+	networkingGroup = networkingv1.GroupName
+	clusterGroup    = "policy.networking.k8s.io"
+)
+
+// checkKind reports whether an object can be converted by its kind. A policy that is skipped for a slip in its head
+// would leave its pods open, so that is an error.
+func (r *reader) checkKind(m manifest) (bool, error) {
+	versions := map[string][]string{
+		"NetworkPolicy":        {networkingGroup + "/v1"},
+		"ClusterNetworkPolicy": {clusterGroup + "/v1beta1", clusterGroup + "/v1alpha2"},
+	}[m.kind]
+	ours := m.group == networkingGroup || m.group == clusterGroup
+	// The group of another project has a domain of its own.
+	foreign := strings.Contains(m.group, ".") && !strings.HasSuffix(m.group, "k8s.io")
+	switch {
+	case slices.Contains(versions, m.version) && m.name == "":
+		return false, m.errorf("metadata", "metadata.name: is missing; give the policy a name")
+	case slices.Contains(versions, m.version):
+		return true, nil
+	case versions != nil && !foreign:
+		return false, m.errorf("apiVersion", "apiVersion: is %q; use %s", m.version, versions[0])
+	case strings.HasSuffix(m.kind, "NetworkPolicy"):
+		r.warn("%s: %v of %s is skipped, because the agent does not enforce this kind", m.at(""), m.header, m.version)
+		return false, nil
+	case ours && !slices.Contains([]string{"Ingress", "IngressClass", "IPAddress", "ServiceCIDR"}, m.kind) &&
+		!strings.HasSuffix(m.kind, "List"):
+		return false, m.errorf("kind", "kind: %q is not a kind of %s; use NetworkPolicy or ClusterNetworkPolicy",
+			m.kind, m.version)
+	}
+	return true, nil
+}
+
+// unknownKey returns the last key in an error about an unknown field, or "".
+func unknownKey(err error) string {
+	if found := regexp.MustCompile(`unknown field "([^"]*)"`).FindStringSubmatch(err.Error()); found != nil {
+		return lastKey(found[1])
+	}
+	return ""
+}
+
+// strict decodes an object, and returns an error for each unknown field.
+func (m manifest) strict(into any) error {
+	if err := m.decode(into); err != nil {
+		return err
+	}
+	fields := maps.Clone(m.fields)
+	delete(fields, "status") // a NetworkPolicy had one from Kubernetes 1.24 to 1.27
+	err := runtime.DefaultUnstructuredConverter.FromUnstructuredWithValidation(fields, into, true)
+	unknown, ok := runtime.AsStrictDecodingError(err)
+	if !ok {
+		return nil // decode has judged the types
+	}
+	var faults []error
+	for _, err := range unknown.Errors() {
+		faults = append(faults, m.errorf(unknownKey(err), "%w; correct its spelling or its indentation", err))
+	}
+	return errors.Join(faults...)
+}
+
+func (r *reader) networkPolicy(m manifest) (any, error) {
+	var p networkingv1.NetworkPolicy
+	if err := m.strict(&p); err != nil {
+		return nil, err
+	}
+	p.Namespace = m.namespace
+	v := validator{manifest: m}
+	if v.spec(p.Spec); len(v.faults) > 0 {
+		return nil, errors.Join(v.faults...)
+	}
+	converted := policykube.Convert(&p)
+	if err := converted.Validate(); err != nil {
+		r.warn("%s: %v", m.at(""), err)
+	}
+	if converted.Ingress == nil && len(p.Spec.Ingress) > 0 || converted.Egress == nil && len(p.Spec.Egress) > 0 {
+		r.warn("%s: %v has rules for a direction that policyTypes omits; they do not have an effect",
+			m.at("policyTypes"), m.header)
+	}
+	return converted, nil
+}
+
+// clusterPolicy refuses each fault except domainNames, which are valid in the API, and fail closed in the agent.
+func (r *reader) clusterPolicy(m manifest) (any, error) {
+	var head struct {
+		metav1.TypeMeta   `json:",inline"`
+		metav1.ObjectMeta `json:"metadata"`
+		Spec              map[string]any `json:"spec"`
+	}
+	if err := m.strict(&head); err != nil {
+		return nil, err
+	}
+	converted := policykube.ConvertClusterPolicy(m.fields)
+	rest := converted
+	rest.Egress = slices.Clone(rest.Egress)
+	for i, rule := range rest.Egress {
+		if strings.Contains(rule.Unsupported, "domainNames are not supported") {
+			rest.Egress[i].Unsupported, rest.Egress[i].Peers = "", []policy.ClusterPeer{{Nodes: &policy.Selector{}}}
+		}
+	}
+	if err := rest.Validate(); err != nil {
+		return nil, fmt.Errorf("%s: %w", m.at(unknownKey(err)), err)
+	}
+	if err := converted.Validate(); err != nil {
+		r.warn("%s: %v", m.at("domainNames"), err)
+	}
+	return converted, nil
+}
+
+// A validator finds the values of a NetworkPolicy that the API server refuses.
+type validator struct {
+	manifest
+	faults []error
+}
+
+func (v *validator) check(ok bool, path, format string, args ...any) {
+	if !ok {
+		key, _, _ := strings.Cut(lastKey(path), "[")
+		v.faults = append(v.faults, v.errorf(key, "%s: %s", path, fmt.Sprintf(format, args...)))
+	}
+}
+
+func (v *validator) spec(s networkingv1.NetworkPolicySpec) {
+	v.selector("spec.podSelector", &s.PodSelector)
+	for i, t := range s.PolicyTypes {
+		v.check(t == networkingv1.PolicyTypeIngress || t == networkingv1.PolicyTypeEgress,
+			fmt.Sprintf("spec.policyTypes[%d]", i), "is %q; use Ingress or Egress", t)
+	}
+	for i, r := range s.Ingress {
+		v.rule(fmt.Sprintf("spec.ingress[%d]", i), "from", r.From, r.Ports)
+	}
+	for i, r := range s.Egress {
+		v.rule(fmt.Sprintf("spec.egress[%d]", i), "to", r.To, r.Ports)
+	}
+}
+
+func (v *validator) selector(path string, s *metav1.LabelSelector) {
+	_, err := metav1.LabelSelectorAsSelector(s)
+	v.check(err == nil, path, "%v", err)
+}
+
+func (v *validator) rule(path, key string, peers []networkingv1.NetworkPolicyPeer,
+	ports []networkingv1.NetworkPolicyPort,
+) {
+	for i, p := range peers {
+		path := fmt.Sprintf("%s.%s[%d]", path, key, i)
+		v.selector(path+".podSelector", p.PodSelector)
+		v.selector(path+".namespaceSelector", p.NamespaceSelector)
+		v.check((p.IPBlock != nil) != (p.PodSelector != nil || p.NamespaceSelector != nil), path,
+			"needs either ipBlock or selectors; write podSelector: {} for all pods of the namespace")
+		if p.IPBlock != nil {
+			v.block(path+".ipBlock", p.IPBlock)
+		}
+	}
+	for i, p := range ports {
+		v.port(fmt.Sprintf("%s.ports[%d]", path, i), p)
+	}
+}
+
+// block accepts leading zeros, as the API server did until Kubernetes 1.33. The agent omits such a rule.
+func (v *validator) block(path string, b *networkingv1.IPBlock) {
+	parse := func(path, cidr string) netip.Prefix {
+		p, err := netip.ParsePrefix(cidr)
+		if err != nil {
+			p, err = netip.ParsePrefix(regexp.MustCompile(`\b0+(\d)`).ReplaceAllString(cidr, "$1"))
+		}
+		v.check(err == nil, path, "is %q; write a prefix such as 192.0.2.0/24", cidr)
+		return p
+	}
+	whole := parse(path+".cidr", b.CIDR)
+	for i, cidr := range b.Except {
+		path := fmt.Sprintf("%s.except[%d]", path, i)
+		if p := parse(path, cidr); p.IsValid() && whole.IsValid() {
+			v.check(whole.Contains(p.Addr()) && p.Bits() > whole.Bits(), path, "is %s; use a part of %s", cidr, b.CIDR)
+		}
+	}
+}
+
+func (v *validator) port(path string, p networkingv1.NetworkPolicyPort) {
+	if p.Protocol != nil {
+		v.check(slices.Contains([]corev1.Protocol{corev1.ProtocolTCP, corev1.ProtocolUDP, corev1.ProtocolSCTP}, *p.Protocol),
+			path+".protocol", "is %q; use TCP, UDP or SCTP", *p.Protocol)
+	}
+	numbered := p.Port != nil && p.Port.Type == intstr.Int
+	if numbered {
+		v.check(validation.IsValidPortNum(int(p.Port.IntVal)) == nil, path+".port", "is %v; use 1 to 65535", p.Port)
+	} else if p.Port != nil {
+		v.check(validation.IsValidPortName(p.Port.StrVal) == nil, path+".port",
+			"is %q; use a number without quotes, or the name of a container's port", p.Port.StrVal)
+	}
+	if p.EndPort != nil {
+		v.check(numbered && *p.EndPort >= p.Port.IntVal && validation.IsValidPortNum(int(*p.EndPort)) == nil,
+			path+".endPort", "is %d; give port a number, and use one from there to 65535", *p.EndPort)
+	}
+}
