@@ -327,7 +327,9 @@ var table = []row{
 	{path: "overlay/agent/policies", own: []string{
 		"cni", "cni/netif", "cni/remote", "cni/remote/server", "overlay", "overlay/agent", "overlay/agent/internal/...",
 		"overlay/agent/kube", "overlay/policy", "overlay/policy/guard", "overlay/policy/kube",
-	}, why: "programs without policies do not link their compiler"},
+	}, third: []string{clientGo, apiMachine, kubeAPI}, why: "programs without policies do not link their compiler"},
+	{path: "overlay/agent/internal/manifest", own: []string{"overlay/policy", "overlay/policy/kube"},
+		third: []string{apiMachine, kubeAPI}, why: "only the command explain reads the objects of a cluster from files"},
 	{
 		path: "overlay/agent/prometheus", own: []string{"overlay", "overlay/agent", "overlay/metrics"},
 		tests: []string{"overlay/vxlan"}, why: "programs without Prometheus do not link it",

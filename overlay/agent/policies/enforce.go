@@ -67,6 +67,7 @@ func startEnforcing(n *agent.Node, cluster *kube.Cluster, o Options) (_ agent.Ho
 	return agent.Hooks{
 		Targets: p.enforcer.Targets(), Files: p.gate.files(), Run: p.run, Plan: p.plan,
 		PodAdded: p.podAdded, PodRemoved: p.podRemoved, Warnings: p.warnings,
+		PrivatePages: explainPages(p), Tables: p.isolatedPods,
 		Optional: func() bool { return p.gated() && p.gate.idle() },
 		OnStatus: func(agent.Status, *agent.Status) { host.Nudge(p.gate.reported) },
 		Notes:    o.auditNotes,

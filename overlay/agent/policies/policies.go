@@ -6,6 +6,8 @@
 // the agent warns that new pods are open until the kubelet reports their addresses. Faults are warnings, because the
 // rules in the kernel continue to work.
 //
+// The feature adds the command explain, and the isolated pods to the command status, see docs/denials.md.
+//
 // The agent needs the rights list and watch on pods, namespaces and networkpolicies. It uses the informers of
 // [kube.API] where the program has them. docs/policy.md and docs/cluster-policy.md have the details.
 package policies
@@ -52,6 +54,7 @@ func Feature(cluster *kube.Cluster, o Options) agent.Feature {
 	return agent.Feature{
 		Name: "policies", Title: "NetworkPolicy",
 		Flags: s.define, Configure: s.configure, Start: s.start, Check: s.check, Uninstall: remove,
+		Commands: []agent.Command{explainCommand()},
 	}
 }
 
@@ -93,7 +96,7 @@ func (s *settings) start(n *agent.Node) (agent.Hooks, error) {
 		return startEnforcing(n, s.cluster, s.Options)
 	}
 	// The rules of an earlier agent would isolate the next pods with the same addresses.
-	return agent.Hooks{Run: func(ctx context.Context) error {
+	return agent.Hooks{PrivatePages: explainPages(nil), Run: func(ctx context.Context) error {
 		if err := remove(ctx, n.Config()); err != nil {
 			n.Config().Log.Warn("rules of an earlier agent with -network-policy may remain", "error", err)
 		}

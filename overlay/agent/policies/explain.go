@@ -1,0 +1,200 @@
+package policies
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"flag"
+	"fmt"
+	"net/netip"
+	"net/url"
+	"os"
+	"strings"
+
+	"github.com/cnikit/cnikit/overlay/agent"
+	"github.com/cnikit/cnikit/overlay/agent/internal/cli"
+	"github.com/cnikit/cnikit/overlay/agent/internal/manifest"
+	"github.com/cnikit/cnikit/overlay/agent/internal/text"
+	"github.com/cnikit/cnikit/overlay/policy"
+)
+
+const explainHelp = `
+Prints whether the policies allow a connection: for each direction the verdict and the rule
+that decides, and for a denial the nearest rule and why it does not match.
+
+FROM and TO are pods, as namespace/name, or addresses. PORT is a number (80), a number with
+a protocol (53/udp, 9000/sctp), the name of a port of TO, or icmp.
+
+Without -f it asks the running agent. The verdict for a pod of another node is a prediction.
+With -f it reads manifests, and needs neither root nor a cluster. A workload stands for its
+pods there; write namespace/kind/name if two have the same name.
+
+It exits with 0 if the connection passes, with 2 if it is denied in any family, and with 1
+if the input is invalid or the verdict is unknown. With -expect denied, it exits with 0 if
+the connection is denied in each family, and with 2 if it passes in any.`
+
+// explainFlags are the flags of the command explain.
+type explainFlags struct {
+	flags *flag.FlagSet
+
+	files             paths
+	namespace, family string
+	expect            string
+	asJSON            bool
+
+	// These describe the agents, for files.
+	podCIDRs       cli.Prefixes
+	ownNode, audit bool
+	audited        namespaces
+}
+
+func explainCommand() agent.Command {
+	x := &explainFlags{}
+	return agent.Command{
+		Name: "explain", Arguments: []string{"FROM", "TO", "PORT"}, Help: explainHelp,
+		About: "print whether the policies allow a connection, and why",
+		Flags: x.define, Execute: x.execute,
+	}
+}
+
+func (x *explainFlags) define(f *flag.FlagSet) {
+	*x = explainFlags{flags: f}
+	f.Var(&x.files, "f", "read the manifests at this `path` instead of asking the agent: a file, a directory with all "+
+		"below it, or - for standard input; may be repeated")
+	f.StringVar(&x.namespace, "namespace", "default", "`name` of the namespace for pods and manifests without one")
+	f.StringVar(&x.family, "family", "", "`name` of the only family to explain: ipv4 or ipv6 (default: each that both have)")
+	f.StringVar(&x.expect, "expect", string(policy.Allowed), "`verdict` for the exit code 0: allowed or denied")
+	f.BoolVar(&x.asJSON, "json", false, "print JSON")
+	f.Var(&x.podCIDRs, "pod-cidrs", "with -f: `prefixes` that have the addresses of pods without one "+
+		"(default: the Pod CIDRs of the Nodes in the manifests, or "+usualPodCIDR4+")")
+	f.BoolVar(&x.ownNode, "network-policy-own-node", true, "with -f: the agents have this flag, as in the deployment")
+	f.BoolVar(&x.audit, "network-policy-audit", false, "with -f: the agents have this flag")
+	f.Var(&x.audited, "network-policy-audit-namespaces", "with -f: the agents have this flag with these `namespaces`")
+}
+
+func (x *explainFlags) execute(ctx context.Context, call *agent.Invocation) error {
+	values := url.Values{
+		"from": {call.Arguments[0]}, "to": {call.Arguments[1]}, "port": {call.Arguments[2]},
+		"namespace": {x.namespace}, "family": {x.family},
+	}
+	q, err := parseQuestion(values)
+	if err != nil {
+		return err
+	}
+	if x.expect != string(policy.Allowed) && x.expect != string(policy.Denied) {
+		return fmt.Errorf("-expect=%q: is not known; use allowed or denied", x.expect)
+	}
+	var answer policy.Explanation
+	if len(x.files) > 0 {
+		answer, err = x.fromFiles(call, q)
+	} else if err = x.refuseFlagsOfFiles(); err == nil {
+		err = call.Get(ctx, explainPage+"?"+values.Encode(), &answer)
+	}
+	if errors.Is(err, os.ErrNotExist) && len(x.files) == 0 {
+		return fmt.Errorf("%w; without an agent, give manifests with -f", err)
+	}
+	if err != nil {
+		return err
+	}
+	if x.asJSON {
+		err = json.NewEncoder(call.Stdout).Encode(answer)
+	} else {
+		_, err = fmt.Fprint(call.Stdout, answer)
+	}
+	return cmp.Or(err, x.judge(answer))
+}
+
+// judge returns nil if each family has the expected verdict.
+func (x *explainFlags) judge(e policy.Explanation) (err error) {
+	for _, c := range e.Connections {
+		switch denied := c.Verdict == policy.Denied; {
+		case c.Verdict == policy.Unknown:
+			err = errors.New("the verdict is unknown")
+		case denied && x.expect == string(policy.Allowed):
+			return agent.Findings("the connection is denied")
+		case !denied && x.expect == string(policy.Denied):
+			return agent.Findings("the connection passes")
+		}
+	}
+	return err
+}
+
+func (x *explainFlags) refuseFlagsOfFiles() error {
+	for _, name := range []string{
+		"pod-cidrs", "network-policy-own-node", "network-policy-audit", "network-policy-audit-namespaces",
+	} {
+		if cli.Given(x.flags, name) {
+			return fmt.Errorf("-%s: the running agent has its own value; give -f as well, or leave it out", name)
+		}
+	}
+	return nil
+}
+
+func (x *explainFlags) fromFiles(call *agent.Invocation, q policy.Question) (policy.Explanation, error) {
+	objects, err := manifest.Read(x.files, os.Stdin, x.namespace)
+	if err != nil {
+		return policy.Explanation{}, err
+	}
+	for _, warning := range objects.Warnings {
+		fmt.Fprintln(call.Stderr, "warning:", text.OneLine(warning))
+	}
+	q.OwnNode, q.Audit = x.ownNode, &policy.Audit{All: x.audit, Namespaces: x.audited}
+	return newScenario(objects, x.podCIDRs).explain(q)
+}
+
+// parseQuestion reads the arguments, in the command and again in the agent.
+func parseQuestion(v url.Values) (q policy.Question, err error) {
+	family, known := map[string]int{"": 0, "ipv4": 4, "ipv6": 6}[strings.ToLower(v.Get("family"))]
+	if !known {
+		return q, fmt.Errorf("-family=%q: is not known; use ipv4 or ipv6", v.Get("family"))
+	}
+	if name := v.Get("namespace"); name == "" || strings.Contains(name, "/") {
+		return q, fmt.Errorf("-namespace=%q: is not the name of a namespace; use one such as default", name)
+	}
+	q.Port, q.Family = v.Get("port"), family
+	if q.From, err = parseEnd("FROM", v.Get("from"), v.Get("namespace")); err != nil {
+		return q, err
+	}
+	q.To, err = parseEnd("TO", v.Get("to"), v.Get("namespace"))
+	return q, err
+}
+
+// parseEnd leaves the kind of a workload in the name.
+func parseEnd(argument, value, namespace string) (policy.End, error) {
+	if a, err := netip.ParseAddr(strings.Trim(value, "[]")); err == nil {
+		return policy.End{Address: a.Unmap().WithZone("")}, nil
+	}
+	name := value
+	if before, after, found := strings.Cut(value, "/"); found {
+		namespace, name = before, after
+	}
+	first, _, _ := strings.Cut(value, "/")
+	const letters = "abcdefghijklmnopqrstuvwxyz0123456789-./"
+	switch {
+	case strings.Contains(value, ":"), strings.Contains(first, ".") && strings.Trim(first, "0123456789.") == "":
+		return policy.End{}, fmt.Errorf("%s=%q: is not an address; write one without port and length, such as 10.244.1.5",
+			argument, value)
+	case namespace == "" || name == "" || strings.Trim(strings.ToLower(value), letters) != "":
+		return policy.End{}, fmt.Errorf("%s=%q: is not a pod or an address; write it like shop/web or 10.244.1.5",
+			argument, value)
+	}
+	return policy.End{Namespace: namespace, Name: name}, nil
+}
+
+// paths is the value of the flag -f.
+type paths []string
+
+var _ flag.Value = (*paths)(nil)
+
+// Set implements [flag.Value].
+func (p *paths) Set(path string) error {
+	if path == "" {
+		return errors.New("it is empty; give a file, a directory or -")
+	}
+	*p = append(*p, path)
+	return nil
+}
+
+// String implements [flag.Value].
+func (p *paths) String() string { return strings.Join(*p, " ") }

@@ -1,0 +1,257 @@
+package policies
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"net/netip"
+	"net/url"
+	"slices"
+	"strings"
+	"time"
+
+	corev1 "k8s.io/api/core/v1"
+	"k8s.io/apimachinery/pkg/fields"
+	"k8s.io/client-go/rest"
+
+	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/agent"
+	"github.com/cnikit/cnikit/overlay/agent/internal/text"
+	"github.com/cnikit/cnikit/overlay/policy"
+	policykube "github.com/cnikit/cnikit/overlay/policy/kube"
+)
+
+// explainPage is a private page, because its answers have labels and policies of the whole cluster.
+const explainPage = "/policies/explain"
+
+// lookupTimeout limits each request for Pods.
+const lookupTimeout = 5 * time.Second
+
+// explainPages returns the page for the command explain. p is nil if the agent does not enforce policies.
+func explainPages(p *policies) map[string]http.Handler {
+	return map[string]http.Handler{"GET " + explainPage: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		var answer policy.Explanation
+		q, err := parseQuestion(r.URL.Query())
+		if p == nil {
+			err = errors.New("the agent does not enforce policies; run it with -network-policy, or give manifests with -f")
+		}
+		if err == nil {
+			answer, err = p.explain(r.Context(), q)
+		}
+		if err != nil {
+			http.Error(w, err.Error(), http.StatusBadRequest)
+			return
+		}
+		w.Header().Set("Content-Type", "application/json")
+		_ = json.NewEncoder(w).Encode(answer) // the client reports an incomplete answer
+	})}
+}
+
+// A lookup completes a question from the topology and the API. The source omits the pods with hostNetwork, and the pods
+// of other nodes while no policy needs them.
+type lookup struct {
+	*policies
+	topology overlay.Topology
+	sites    sites
+	others   []policy.Pod
+	failure  error // of the API
+}
+
+func (p *policies) explain(ctx context.Context, q policy.Question) (policy.Explanation, error) {
+	l := &lookup{policies: p, topology: p.node.Topology()}
+	l.sites = l.findSites()
+	from, fromErr := l.complete(ctx, &q.From)
+	to, toErr := l.complete(ctx, &q.To)
+	if err := cmp.Or(fromErr, toErr); err != nil {
+		return policy.Explanation{}, err
+	}
+	if to != nil && to.Spec.HostNetwork {
+		q.To, q.Port = hostEnd(to, hostAddresses(to)), portOn(to, q.Port)
+	}
+	if from != nil && from.Spec.HostNetwork {
+		q.From = hostEnd(from, l.sources(from, q.To))
+	}
+	e, err := p.enforcer.Explain(q, l.others...)
+	if err != nil {
+		return e, errors.Join(err, l.failure)
+	}
+	if l.failure != nil && e.Verdict == policy.Unknown {
+		e.Notes = append(e.Notes, l.failure.Error())
+	}
+	l.sites.annotate(&e)
+	for _, warning := range p.warnings() {
+		if strings.Contains(warning, "not up to date") || strings.Contains(warning, "bypass") {
+			e.Notes = append(e.Notes, text.OneLine(warning))
+		}
+	}
+	if p.peersMissing.Load() {
+		e.Notes = append(e.Notes, "the agent has not listed the pods of other nodes yet, so selectors do not match them")
+	}
+	return e, nil
+}
+
+// findSites returns the own node first, with all addresses of this host.
+func (l *lookup) findSites() sites {
+	own := site{name: l.node.Config().Node}
+	addresses, _ := net.InterfaceAddrs() // the topology has the important ones
+	for _, a := range addresses {
+		if p, err := netip.ParsePrefix(a.String()); err == nil {
+			own.addresses = append(own.addresses, p.Addr())
+		}
+	}
+	if self := l.topology.Self; self != nil {
+		own.addresses, own.podCIDRs = append(own.addresses, self.Underlay, self.Alternate), self.PodCIDRs
+	}
+	all := sites{own}
+	for _, p := range l.topology.Peers {
+		all = append(all, site{p.Name, []netip.Addr{p.Underlay, p.Alternate, p.Public}, p.PodCIDRs})
+	}
+	return all
+}
+
+// complete returns the Pod that an end names, if the API has it. An address gets its node.
+func (l *lookup) complete(ctx context.Context, end *policy.End) (*corev1.Pod, error) {
+	if end.Name == "" {
+		l.locate(ctx, end)
+		return nil, nil
+	}
+	if strings.Contains(end.Name, "/") {
+		return nil, fmt.Errorf("%s/%s: the running agent does not read workloads; name a pod, or give manifests with -f",
+			end.Namespace, end.Name)
+	}
+	for _, p := range l.list(ctx, end.Namespace, "metadata.name", end.Name) {
+		switch {
+		case p.Namespace != end.Namespace || p.Name != end.Name:
+			continue
+		case hasFinished(&p):
+			return nil, errFinished(&p)
+		case !p.Spec.HostNetwork:
+			pod, _ := policykube.ConvertPod(&p)
+			l.others = append(l.others, pod)
+		}
+		for _, s := range l.sites { // for a pod that waits for its address
+			if p.Spec.NodeName == "" || p.Spec.NodeName == s.name {
+				end.Within = append(end.Within, s.podCIDRs...)
+			}
+		}
+		return &p, nil
+	}
+	return nil, nil
+}
+
+// locate finds the node of an address, and the pod of another node that has it.
+func (l *lookup) locate(ctx context.Context, end *policy.End) {
+	l.sites.mark(end)
+	remote := l.sites[1:].find(func(s site) bool { return s.hasPodAt(end.Address) }).name
+	if end.HostNetwork || l.sites[0].hasPodAt(end.Address) {
+		return
+	}
+	field, value := "spec.nodeName", remote
+	if remote == "" { // this field has only the first address of a pod
+		field, value = "status.podIP", end.Address.String()
+	}
+	for _, p := range l.list(ctx, "", field, value) {
+		if pod, counts := policykube.ConvertPod(&p); counts && slices.Contains(pod.Addresses, end.Address) {
+			l.others = append(l.others, pod)
+		}
+	}
+	end.Node = remote // a starting pod may have the address before the API does
+}
+
+// sources returns the possible source addresses of a pod with hostNetwork.
+func (l *lookup) sources(p *corev1.Pod, to policy.End) []netip.Addr {
+	own, tunnel := hostAddresses(p), l.sites.named(p.Spec.NodeName).tunnelAddresses()
+	receiver := to.Node
+	for _, pod := range l.others {
+		if pod.Namespace == to.Namespace && pod.Name == to.Name || slices.Contains(pod.Addresses, to.Address) {
+			receiver = pod.Node
+		}
+	}
+	receiver = cmp.Or(receiver, l.sites.find(func(s site) bool { return s.hasPodAt(to.Address) }).name)
+	facts, _ := overlay.Describe(l.node.Config().Backend)
+	if !facts.TunnelAddresses || to.HostNetwork || receiver == "" || receiver == p.Spec.NodeName {
+		return own
+	}
+	for _, peer := range l.topology.Peers { // only the paths of this node are known
+		if ends := []string{p.Spec.NodeName, receiver}; slices.Contains(ends, peer.Name) &&
+			slices.Contains(ends, l.sites[0].name) {
+			if peer.Path == overlay.Direct {
+				return own
+			}
+			return tunnel
+		}
+	}
+	return append(own, tunnel...)
+}
+
+// list returns the Pods with a value in a field. It needs the right list, which the source needs, too.
+// After a failure it does not ask again.
+func (l *lookup) list(ctx context.Context, namespace, field, value string) []corev1.Pod {
+	if l.failure != nil {
+		return nil
+	}
+	var list corev1.PodList
+	query := url.Values{
+		"fieldSelector": {fields.OneTermEqualSelector(field, value).String()}, "resourceVersion": {"0"}, // from the cache
+	}
+	path := []string{"api/v1/namespaces", namespace, "pods"}
+	if namespace == "" {
+		path = []string{"api/v1/pods"}
+	}
+	if err := l.get(ctx, path, query, &list); err != nil {
+		l.failure = fmt.Errorf("the agent cannot ask the API server for pods: %w", err)
+	}
+	return list.Items
+}
+
+func (l *lookup) get(ctx context.Context, path []string, query url.Values, into any) error {
+	api, err := l.cluster.API()
+	if err != nil {
+		return err
+	}
+	server, _, err := rest.DefaultServerUrlFor(api.Config)
+	if err != nil {
+		return err
+	}
+	client, err := rest.HTTPClientFor(api.Config)
+	if err != nil {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(ctx, lookupTimeout)
+	defer cancel()
+	request, err := http.NewRequestWithContext(ctx, http.MethodGet, server.JoinPath(path...).String()+"?"+query.Encode(), nil)
+	if err != nil {
+		return err
+	}
+	request.Header.Set("Accept", "application/json")
+	answer, err := client.Do(request)
+	if err != nil {
+		return err
+	}
+	defer answer.Body.Close() //nolint:errcheck // nothing was written
+	if answer.StatusCode != http.StatusOK {
+		return errors.New("it answers " + answer.Status)
+	}
+	return json.NewDecoder(io.LimitReader(answer.Body, 32<<20)).Decode(into)
+}
+
+// isolatedPods is a table of the command status. It is not in the status file, which each pod would change.
+func (p *policies) isolatedPods() []agent.Table {
+	t := agent.Table{Name: "isolated pods", Columns: []string{"ISOLATED POD", "ADDRESSES", "INGRESS", "EGRESS", "MODE"}}
+	for _, pod := range p.enforcer.Isolated() {
+		mode := "enforce"
+		if pod.Audited {
+			mode = "audit"
+		}
+		t.Rows = append(t.Rows, []string{
+			pod.Namespace + "/" + pod.Name, text.Cell(pod.Addresses),
+			strings.Join(pod.Ingress, ","), strings.Join(pod.Egress, ","), mode,
+		})
+	}
+	return []agent.Table{t}
+}

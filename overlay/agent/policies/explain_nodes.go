@@ -1,0 +1,129 @@
+package policies
+
+import (
+	"cmp"
+	"fmt"
+	"net/netip"
+	"slices"
+
+	corev1 "k8s.io/api/core/v1"
+
+	"github.com/cnikit/cnikit/overlay/policy"
+)
+
+// A site is a node, as far as its addresses explain a connection.
+type site struct {
+	name      string
+	addresses []netip.Addr
+	podCIDRs  []netip.Prefix
+}
+
+// tunnelAddresses returns the sources of the node's own packets in a tunnel.
+func (s site) tunnelAddresses() (all []netip.Addr) {
+	for _, cidr := range s.podCIDRs {
+		all = append(all, cidr.Masked().Addr())
+	}
+	return all
+}
+
+func (s site) has(a netip.Addr) bool {
+	return slices.Contains(s.addresses, a) || slices.Contains(s.tunnelAddresses(), a)
+}
+
+func (s site) hasPodAt(a netip.Addr) bool {
+	return slices.ContainsFunc(s.podCIDRs, func(p netip.Prefix) bool { return p.Contains(a) })
+}
+
+// sites are the known nodes.
+type sites []site
+
+// find returns the zero value if no node matches.
+func (all sites) find(matches func(site) bool) site {
+	if i := slices.IndexFunc(all, matches); i >= 0 {
+		return all[i]
+	}
+	return site{}
+}
+
+func (all sites) named(name string) site {
+	return all.find(func(s site) bool { return s.name == name })
+}
+
+// mark adds the node to an end that has one of its addresses.
+func (all sites) mark(end *policy.End) {
+	if s := all.find(func(s site) bool { return s.has(end.Address) }); s.name != "" && end.Address.IsValid() {
+		end.Node, end.HostNetwork = s.name, true
+	}
+}
+
+func hasFinished(p *corev1.Pod) bool {
+	return p.Status.Phase == corev1.PodSucceeded || p.Status.Phase == corev1.PodFailed
+}
+
+func errFinished(p *corev1.Pod) error {
+	return fmt.Errorf("pod %s/%s: has finished, and does not have an address; name a running pod", p.Namespace, p.Name)
+}
+
+// hostAddresses returns the addresses of the node of a pod, from the status of the pod.
+func hostAddresses(p *corev1.Pod) (all []netip.Addr) {
+	texts := []string{p.Status.HostIP}
+	for _, ip := range p.Status.HostIPs {
+		texts = append(texts, ip.IP)
+	}
+	if p.Spec.HostNetwork {
+		texts = append(texts, p.Status.PodIP)
+		for _, ip := range p.Status.PodIPs {
+			texts = append(texts, ip.IP)
+		}
+	}
+	for _, text := range texts {
+		if a, err := netip.ParseAddr(text); err == nil && !slices.Contains(all, a) {
+			all = append(all, a)
+		}
+	}
+	return all
+}
+
+// hostEnd returns the end for a pod with hostNetwork, whose packets have one of the addresses.
+func hostEnd(p *corev1.Pod, addresses []netip.Addr) policy.End {
+	end := policy.End{Namespace: p.Namespace, Name: p.Name, Node: p.Spec.NodeName, HostNetwork: true}
+	for _, a := range addresses {
+		end.Within = append(end.Within, netip.PrefixFrom(a, a.BitLen()))
+	}
+	return end
+}
+
+// portOn returns a named port of a pod with hostNetwork as a number, because the compiler does not have such pods.
+func portOn(p *corev1.Pod, port string) string {
+	for _, c := range p.Spec.Containers {
+		for _, named := range c.Ports {
+			if named.Name == port && port != "" {
+				return fmt.Sprint(named.ContainerPort, "/", cmp.Or(named.Protocol, corev1.ProtocolTCP))
+			}
+		}
+	}
+	return port
+}
+
+// annotate adds the notes on translated addresses, which only the asker can resolve.
+func (all sites) annotate(e *policy.Explanation) {
+	from, to := e.Connections[0].From, e.Connections[0].To
+	sender := all.named(from.Node)
+	if from.HostNetwork && to.Name != "" && !to.HostNetwork && (from.Node == "" || from.Node != to.Node) &&
+		!slices.Contains(sender.tunnelAddresses(), from.Address) {
+		note := "through a tunnel, a node sends from the first address of its Pod CIDR, and otherwise from its own"
+		for _, a := range sender.tunnelAddresses() {
+			note += fmt.Sprint("; ask for ", a)
+		}
+		e.Notes = append(e.Notes, note)
+	}
+	switch shared := netip.MustParsePrefix("100.64.0.0/10"); {
+	case to.Name != "":
+	case to.HostNetwork:
+		e.Notes = append(e.Notes, "for a hostPort or a NodePort, policies see the pod behind it; ask for that pod")
+	case all.find(func(s site) bool { return s.hasPodAt(to.Address) }).name != "":
+	case to.Address.IsPrivate() || shared.Contains(to.Address):
+		e.Notes = append(e.Notes, fmt.Sprintf("if %v is the address of a Service, policies see the pod behind it; "+
+			"ask for that pod and its targetPort", to.Address))
+	}
+}
