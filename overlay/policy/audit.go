@@ -65,14 +65,14 @@ func (a *Audit) enforced(last map[netip.Addr]Standing) map[netip.Addr]Standing {
 
 // endAudit takes the pods that k.Audit does not cover out of the audit mode of an earlier enforcer. That would
 // otherwise last as long as the source is away.
-func (k *kernel) endAudit() error {
+func (k *kernel) endAudit(last map[netip.Addr]Standing) error {
 	if k.Audit != nil && k.Audit.All {
 		return nil
 	}
 	err := k.open(func(w *nft.Conn) (err error) {
 		for d := range directions {
 			for _, f := range families() {
-				err = cmp.Or(err, k.Audit.narrow(w, d, f))
+				err = cmp.Or(err, k.Audit.narrow(w, d, f, last))
 			}
 		}
 		return err
@@ -84,7 +84,7 @@ func (k *kernel) endAudit() error {
 }
 
 // narrow is endAudit for one pair of sets. The counter of a pod names its namespace.
-func (a *Audit) narrow(w *nft.Conn, d direction, f family) error {
+func (a *Audit) narrow(w *nft.Conn, d direction, f family, last map[netip.Addr]Standing) error {
 	counters, err := w.Elements(outcome{way{direction: d}, true}.String() + f.suffix)
 	if err != nil {
 		return err
@@ -94,22 +94,24 @@ func (a *Audit) narrow(w *nft.Conn, d direction, f family) error {
 		counted, ok := denialsOf(e.Jump)
 		covered[string(e.Key)] = ok && a.covers(counted.Namespace)
 	}
-	have := nft.Table{Active: true, Sets: map[string]nft.Set{}}
-	want := nft.Table{Active: true, Sets: map[string]nft.Set{}}
+	leaving, empty := map[string]nft.Set{}, map[string]nft.Set{}
 	for _, name := range []string{d.inAudit(f), d.unenforced(f)} {
 		pods, err := w.Elements(name)
 		if err != nil {
 			return err
 		}
-		var leaving nft.Set
+		var keys []nft.Key
 		for _, e := range pods {
-			if !covered[string(e.Key)] {
-				leaving.Keys = append(leaving.Keys, nft.Key{Bytes: string(e.Key)})
+			key := nft.Key{Bytes: string(e.Key)}
+			s := last[addressIn(key)]
+			forbids := s.Namespace != "" && !s.Audited // only the audit mode of the cluster has lifted that
+			if !covered[key.Bytes] || forbids && name == d.unenforced(f) {
+				keys = append(keys, key)
 			}
 		}
-		have.Sets[name], want.Sets[name] = leaving, nft.Set{}
+		leaving[name], empty[name] = nft.Set{Keys: keys}, nft.Set{}
 	}
-	return w.Update(have, want)
+	return w.Update(nft.Table{Active: true, Sets: leaving}, nft.Table{Active: true, Sets: empty})
 }
 
 // An owner is the pod of a local address.

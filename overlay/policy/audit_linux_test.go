@@ -97,13 +97,20 @@ func TestOnlyKnownPodsOfTheNamespaceAreAudited(t *testing.T) {
 	}
 }
 
+func (r *rig) standings(hosts ...int) map[netip.Addr]Standing {
+	all := map[netip.Addr]Standing{}
+	for _, host := range hosts {
+		for _, a := range addressesOf(host) {
+			all[a], _ = r.Standing(a)
+		}
+	}
+	return all
+}
+
 func TestShutSparesOnlyPodsThatStayInAuditMode(t *testing.T) {
 	r := newRig(t, auditing("x", "y")).wire(TCP, UDP)
 	r.enforce(twoShops())
-	last := map[netip.Addr]Standing{}
-	for _, a := range slices.Concat(addressesOf(db), addressesOf(other)) {
-		last[a], _ = r.Standing(a)
-	}
+	last := r.standings(db, other)
 	r.restart(auditing("x"))
 	r.must(nft.Flush(r.node))
 	shut, err := r.Shut(t.Context(), last)
@@ -112,4 +119,54 @@ func TestShutSparesOnlyPodsThatStayInAuditMode(t *testing.T) {
 	r.reach(true, addressesOf(outside), addressesOf(db), dbPort)
 	r.reach(false, addressesOf(outside), addressesOf(other), dbPort)
 	require.Eventually(t, func() bool { return r.inKernel("denied_ingress/y") > 0 }, patience, silence)
+}
+
+func TestOnlyTheAuditOfTheClusterLiftsTheTierAdmin(t *testing.T) {
+	r, c := newRig(t, withTiers, auditing("x")).wire(TCP, UDP), shop()
+	closed := []Port{{Protocol: TCP, Number: closedPort}, {Protocol: UDP, Number: closedPort}}
+	everybody := []ClusterPeer{{Networks: []netip.Prefix{
+		netip.MustParsePrefix("0.0.0.0/0"), netip.MustParsePrefix("::/0"),
+	}}}
+	c.ClusterPolicies = []ClusterPolicy{
+		{Name: "a", Tier: Admin, Pods: app("db"), Ingress: []ClusterRule{{Action: Deny, Peers: everybody, Ports: closed}}},
+		{Name: "b", Tier: Baseline, Ingress: []ClusterRule{{Action: Deny, Peers: everybody}}},
+	}
+	r.enforce(c)
+	r.reach(false, addressesOf(outside), addressesOf(db), closedPort)
+	r.reach(true, addressesOf(outside), addressesOf(db), dbPort)
+	r.reach(true, addressesOf(outside), addressesOf(web), closedPort)
+	r.anonymous(web, db, false)
+	require.Eventually(t, func() bool { return r.inKernel("denied_ingress/x") > 0 }, patience, silence)
+	standing, _ := r.Standing(addressesOf(db)[0])
+	require.False(t, standing.Audited)
+
+	r.restart(withTiers, auditingAll)
+	r.enforce(c)
+	r.reach(true, addressesOf(outside), addressesOf(db), closedPort)
+
+	last := r.standings(db, web)
+	r.restart(withTiers, auditing("x")) // the source is away
+	_, err := r.Shut(t.Context(), last)
+	r.must(err)
+	r.reach(false, addressesOf(outside), addressesOf(db), closedPort)
+	r.reach(true, addressesOf(outside), addressesOf(web), closedPort)
+}
+
+func TestAuditedPacketsFollowTheNaiveEvaluator(t *testing.T) {
+	r := newRig(t, ownNode, withTiers, auditing("x")).wire(TCP, UDP)
+	m := newModel(3, r.Sink())
+	passes := func(c connection, d direction, pod netip.Addr) bool {
+		verdict, owner := m.decide(c, d), m.owner(pod)
+		forbidden := verdict.admin != nil && verdict.admin.action == Deny
+		return owner.Node != "here" || verdict.allowed || owner.Namespace == "x" && !forbidden
+	}
+	for range rounds(t, 2, 6) {
+		for range 6 {
+			m.step(r.Sink())
+		}
+		r.settle()
+		r.require(slices.Concat(connections(TCP, UDP), connectionsToNode(TCP, UDP)), func(c connection) bool {
+			return passes(c, egress, c.from) && passes(c, ingress, c.to.Addr())
+		})
+	}
 }

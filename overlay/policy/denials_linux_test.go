@@ -1,7 +1,6 @@
 package policy
 
 import (
-	"errors"
 	"fmt"
 	"log/slog"
 	"maps"
@@ -291,22 +290,51 @@ func TestPurgeLeavesNothingOfAnAuditedPod(t *testing.T) {
 	require.NotEmpty(t, sets["audit_ingress_v6"].Keys)
 }
 
-// The guest lacks the modules for the log, and before Linux 6.2 also the one for counters.
-func TestGuestWithoutLogModules(t *testing.T) {
+func TestGuestWithoutLog(t *testing.T) {
+	r := enforceWithout(t, "denied packets are not logged: unsupported operation; load the modules nft_log")
+	require.NotZero(t, r.inKernel("audited_ingress/y"))
+}
+
+func TestGuestWithoutCounters(t *testing.T) {
+	enforceWithout(t, "denied packets are not counted or logged: unsupported operation; load the modules nft_objref")
+}
+
+// enforceWithout requires that policies and audit mode hold in a guest that lacks modules, also after a restart.
+func enforceWithout(t *testing.T, problem string) *rig {
 	testenv.InGuest(t)
 	var log journal
-	r := newRig(t, log.option, auditing("y")).wire(TCP, UDP)
+	r := newRig(t, routed, log.option, auditing("y")).wire(TCP, UDP)
 	for range 2 {
+		r.restart(r.options...)
 		r.enforce(twoShops())
 		r.must(r.Wait(t.Context(), attachmentOf(podAt(db, "db"))))
 		require.Len(t, r.Problems(), 1)
-		require.ErrorIs(t, r.Problems()[0], errors.ErrUnsupported)
-		require.ErrorContains(t, r.Problems()[0], "load the modules")
-		r.reach(true, addressesOf(web), addressesOf(db), dbPort)
-		r.reach(false, addressesOf(outside), addressesOf(db), dbPort)
-		r.reach(true, addressesOf(outside), addressesOf(other), dbPort)
-		require.Equal(t, testenv.Before(6, 2), r.inKernel("audited_ingress/y") == 0)
+		require.ErrorContains(t, r.Problems()[0], problem)
 		require.True(t, r.read().Equal(r.want.Table))
-		r.restart(r.options...)
 	}
+	r.reach(true, addressesOf(farWeb), addressesOf(db), dbPort)
+	r.reach(false, addressesOf(outside), addressesOf(db), dbPort)
+	r.reach(true, addressesOf(outside), addressesOf(other), dbPort)
+	return r
+}
+
+// BenchmarkDenied sends datagrams that the node drops: to one port, and to a new port each time.
+func BenchmarkDenied(b *testing.B) {
+	node := func(name string, scan bool, options ...func(*Config)) contender {
+		r := newRig(b, options...).wire()
+		r.enforce(shop())
+		from, to := addressesOf(other)[0], addressesOf(db)[0]
+		fd, port := r.socket(r.at[from], UDP, from, dbPort), uint16(closedPort)
+		b.Cleanup(func() { _ = unix.Close(fd) })
+		return contender{name, func(int) {
+			for range burst {
+				if scan {
+					port = max(port+1, closedPort)
+				}
+				_ = unix.Sendto(fd, nil, 0, sockaddr(to, port))
+			}
+		}}
+	}
+	logging := func(c *Config) { c.LogGroup = logGroup }
+	compare(b, burst, node("count", false), node("log", false, logging), node("scan", true), node("log-scan", true, logging))
 }

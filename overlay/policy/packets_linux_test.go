@@ -62,12 +62,15 @@ func TestInGuests(t *testing.T) {
 			if kernel == "6.1" || kernel == "6.12" { // their nf_tables needs it, but modules.dep does not list it
 				modules = append([]string{"crc32c_generic"}, modules...)
 			}
+			more := []string{"br_netfilter", "nft_meta_bridge", "sctp"}
+			if kernel == "6.1" { // later it is a part of nf_tables
+				more = append(more, "nft_objref")
+			}
 			guest.Test(t, "^(TestGuestSCTP|TestUpdatesDoNotReplaceTheTable|TestReusedAddress|TestOwnNode|"+
-				"TestGuestWithoutLogModules|"+
-				"TestOnlyIsolatedPodsLoseMulticast|TestOpenConnectionsFollowTheRules|TestBridgeSettingsAreRepaired)$",
-				guest.Options{Kernel: kernel, Modules: append(modules, "br_netfilter", "nft_meta_bridge", "sctp")})
+				"TestOnlyIsolatedPodsLoseMulticast|TestOpenConnectionsFollowTheRules|TestBridgeSettingsAreRepaired|"+
+				"TestGuestWithoutLog)$", guest.Options{Kernel: kernel, Modules: append(modules, more...)})
 			if i == 0 {
-				guest.Test(t, "^TestGuestWithoutBridgeNetfilter$", guest.Options{Kernel: kernel, Modules: modules})
+				guest.Test(t, "^TestGuestWithout(BridgeNetfilter|Counters)$", guest.Options{Kernel: kernel, Modules: modules})
 			}
 		})
 	}

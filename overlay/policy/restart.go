@@ -40,7 +40,7 @@ func (e *Enforcer) Shut(ctx context.Context, last map[netip.Addr]Standing) (bool
 	if e.want.rules != nil {
 		return false, nil
 	}
-	if err := e.kernel.endAudit(); err != nil {
+	if err := e.kernel.endAudit(last); err != nil {
 		return false, err
 	}
 	config := e.config
