@@ -179,8 +179,8 @@ func TestBadQuestions(t *testing.T) {
 	assert.Equal(t, "53/udp", explained(t, c, webToDB("dns/UDP")).Connections[0].Port)
 }
 
-// tiered returns guardedDB with a cluster policy in a tier, for all pods.
-func tiered(c Cluster, tier Tier, name string, rules ...ClusterRule) Cluster {
+// withTier returns guardedDB with a cluster policy in a tier, for all pods.
+func withTier(c Cluster, tier Tier, name string, rules ...ClusterRule) Cluster {
 	c.ClusterPolicies = append(slices.Clone(c.ClusterPolicies), ClusterPolicy{Name: name, Tier: tier, Ingress: rules})
 	return c
 }
@@ -192,7 +192,7 @@ func fromAll(action Action, ports ...Port) ClusterRule {
 func TestAnExplanationFollowsTheTiers(t *testing.T) {
 	open, dns := guardedDB(), Port{Protocol: UDP, Number: 53}
 	open.Policies = nil
-	passed := tiered(open, Admin, "delegate", fromAll(Pass), fromAll(Accept, dns))
+	passed := withTier(open, Admin, "delegate", fromAll(Pass), fromAll(Accept, dns))
 	assert.Equal(t, `denied
 pod x/pod3 (10.0.2.5 on there) to pod x/pod0 (10.0.1.2 on here), 53/tcp
   egress allowed: no policy isolates pod x/pod3 for egress
@@ -200,9 +200,9 @@ pod x/pod3 (10.0.2.5 on there) to pod x/pod0 (10.0.1.2 on here), 53/tcp
     after Pass by ingress[0] "all" of ClusterNetworkPolicy delegate (tier Admin)
     nearest rule: ingress[0] "all" of ClusterNetworkPolicy default (tier Baseline)
       protocol: the rule has 53/udp, not 53/tcp
-`, explained(t, tiered(passed, Baseline, "default", fromAll(Accept, dns), fromAll(Deny)), webToDB("53")).String())
+`, explained(t, withTier(passed, Baseline, "default", fromAll(Accept, dns), fromAll(Deny)), webToDB("53")).String())
 
-	broken := tiered(open, Admin, "broken", ClusterRule{Action: Pass, Unsupported: "it is too new"})
+	broken := withTier(open, Admin, "broken", ClusterRule{Action: Pass, Unsupported: "it is too new"})
 	d := explained(t, broken, webToDB("53")).Connections[0].Ingress
 	assert.Equal(t, &RuleRef{Tier: Admin, Policy: "broken", Action: Deny}, d.Rule)
 	assert.Contains(t, d.Reason, "fails closed: it is too new")
@@ -215,7 +215,7 @@ func TestAnAuditedDenialPasses(t *testing.T) {
 	assert.Equal(t, Audited, e.Verdict)
 	assert.Contains(t, e.String(), "ingress would be denied, passes in audit mode: pod x/pod0 is isolated")
 
-	forbidden := tiered(guardedDB(), Admin, "never", fromAll(Deny))
+	forbidden := withTier(guardedDB(), Admin, "never", fromAll(Deny))
 	assert.Equal(t, Denied, explained(t, forbidden, q).Verdict)
 	q.Audit.All = true
 	assert.Equal(t, Audited, explained(t, forbidden, q).Verdict)
