@@ -63,7 +63,8 @@ func (x *explainFlags) define(f *flag.FlagSet) {
 	f.Var(&x.files, "f", "read the manifests at this `path` instead of asking the agent: a file, a directory with all "+
 		"below it, or - for standard input; may be repeated")
 	f.StringVar(&x.namespace, "namespace", "default", "`name` of the namespace for pods and manifests without one")
-	f.StringVar(&x.family, "family", "", "`name` of the only family to explain: ipv4 or ipv6 (default: each that both have)")
+	f.StringVar(&x.namespace, "n", "default", "the same as -namespace `name`")
+	f.StringVar(&x.family, "family", "", "`name` of the only family: ipv4 or ipv6 (default: each that both ends have)")
 	f.StringVar(&x.expect, "expect", string(policy.Allowed), "`verdict` for the exit code 0: allowed or denied")
 	f.BoolVar(&x.asJSON, "json", false, "print JSON")
 	f.Var(&x.podCIDRs, "pod-cidrs", "with -f: `prefixes` that have the addresses of pods without one "+

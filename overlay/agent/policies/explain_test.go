@@ -32,7 +32,7 @@ func requireOutcomes(t *testing.T, flags string, want map[string]outcome) {
 	}
 }
 
-const shop = "-f testdata/shop -namespace shop"
+const shop = "-f testdata/shop -n shop"
 
 func TestExplainTheManifestsOfARepository(t *testing.T) {
 	requireOutcomes(t, shop, map[string]outcome{

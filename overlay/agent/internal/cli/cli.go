@@ -17,7 +17,7 @@ import (
 const (
 	ExitOK       = 0 // The command succeeded, or a signal ended run or wait.
 	ExitFailed   = 1 // The command failed or its flags are invalid; ready: the node is not ready.
-	ExitFindings = 2 // status: the node is not ready; plan: changes; check: faults; gc: attachments need attention.
+	ExitFindings = 2 // status: not ready; plan: changes; check, gc: faults; explain: denied, or not as expected.
 )
 
 // Findings is the error of a command that worked, and has printed something that needs attention.
