@@ -22,7 +22,7 @@
 // With [Config].ClusterPolicies, the rules of each [ClusterPolicy] come before or after the policies of namespaces.
 //
 // [Compile] is the pure part. It needs neither kernel nor Kubernetes, and returns [Rules] that can be
-// printed and queried.
+// printed and queried. [Explain] returns the verdict for one connection, with the rule that decides it.
 //
 // The package identifies pods by their addresses, and does not detect forged ones. docs/policy.md and
 // docs/cluster-policy.md have the semantics, limits and costs.
