@@ -21,6 +21,8 @@
 //
 // With [Config].ClusterPolicies, the rules of each [ClusterPolicy] come before or after the policies of namespaces.
 //
+// [Enforcer.Denials] returns the number of denied packets. [Config].LogGroup logs them, and [Audit] lets them pass.
+//
 // [Compile] is the pure part. It needs neither kernel nor Kubernetes, and returns [Rules] that can be
 // printed and queried. [Explain] returns the verdict for one connection, with the rule that decides it.
 //
