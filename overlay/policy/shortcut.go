@@ -2,7 +2,6 @@ package policy
 
 import (
 	"cmp"
-	"fmt"
 	"maps"
 	"math"
 	"slices"
@@ -15,6 +14,7 @@ import (
 // and it gives way when its sets grow too large.
 type shortcut struct {
 	name     string    // "" without segments
+	anyPort  *formula  // the peers that pass on all ports, so they skip the search for a segment; may be nil
 	segments []segment // sorted
 }
 
@@ -36,8 +36,10 @@ const (
 
 // A plan has the segments of a stack before the budget has chosen among their formulas.
 type plan struct {
+	anyPort  *formula
 	segments []segment
-	groups   map[string]*group // of the steps, without members
+	formulas map[string]*formula // of these, by name
+	groups   map[string]*group   // of the steps, without members
 }
 
 // planAll returns the plans for the stacks that need one, as far as the limits allow. The short stacks come first.
@@ -65,7 +67,7 @@ func planAll(stacks map[string]*stack, groups map[string]*group, known map[strin
 }
 
 func newPlan(steps []step, groups map[string]*group) *plan {
-	p, starts := &plan{groups: map[string]*group{}}, map[Protocol][]int{0: {0}}
+	p, starts := &plan{formulas: map[string]*formula{}, groups: map[string]*group{}}, map[Protocol][]int{0: {0}}
 	for _, s := range steps {
 		g := s.with
 		if starts[g.protocol] = append(starts[g.protocol], 0); g.first != 0 {
@@ -75,7 +77,6 @@ func newPlan(steps []step, groups map[string]*group) *plan {
 			p.groups[g.group] = groups[g.group]
 		}
 	}
-	known := map[string]*formula{}
 	for _, protocol := range slices.Sorted(maps.Keys(starts)) {
 		for _, first := range slices.Compact(slices.Sorted(slices.Values(starts[protocol]))) {
 			if first > lastPort {
@@ -83,7 +84,7 @@ func newPlan(steps []step, groups map[string]*group) *plan {
 			}
 			terms := p.termsAt(steps, protocol, uint16(first))
 			s := segment{protocol, uint16(first), lastPort, [2]*formula{
-				formulaFor(Pass, terms, known), formulaFor(Accept, terms, known),
+				formulaFor(Pass, terms, p.formulas), formulaFor(Accept, terms, p.formulas),
 			}}
 			if first > 0 {
 				previous := &p.segments[len(p.segments)-1]
@@ -95,36 +96,48 @@ func newPlan(steps []step, groups map[string]*group) *plan {
 			p.segments = append(p.segments, s)
 		}
 	}
+	if len(p.segments) > branches {
+		p.anyPort = formulaFor(Pass, p.termsForAnyPort(steps), p.formulas)
+	}
 	return p
+}
+
+// termsForAnyPort returns terms whose result is Pass only if the steps have it on each port.
+func (p *plan) termsForAnyPort(steps []step) (terms []term) {
+	for _, s := range steps {
+		if t := p.termOf(s); s.with.protocol == 0 || t.action != Pass {
+			terms = append(terms, t)
+		}
+	}
+	return terms
 }
 
 // termsAt returns the steps for a port.
 func (p *plan) termsAt(steps []step, protocol Protocol, port uint16) (terms []term) {
 	for _, s := range steps {
-		t := term{s.with.group, s.action}
-		switch {
-		case !s.with.hasPort(protocol, port):
-			continue
-		case t.group != "" && p.groups[t.group].hasPorts():
-			t.action = Deny // each peer has its own port, so the shortcut leaves these peers to the steps
-		case t.action == Accept && s.policy.tier() == Baseline:
-			t.action = Pass // the same in the last tier
+		if s.with.hasPort(protocol, port) {
+			terms = append(terms, p.termOf(s))
 		}
-		terms = append(terms, t)
 	}
 	return terms
+}
+
+func (p *plan) termOf(s step) term {
+	switch group := s.with.group; {
+	case group != "" && p.groups[group].hasPorts():
+		return term{group, Deny} // each peer has its own port, so the shortcut leaves these peers to the steps
+	case s.action == Accept && s.policy.tier() == Baseline:
+		return term{group, Pass} // the same in the last tier
+	}
+	return term{s.with.group, s.action}
 }
 
 // afford returns the names of the formulas whose sets fit into the budget. The small ones come first.
 func (x *index) afford() map[string]bool {
 	costs := map[string]cost{}
 	for _, p := range x.plans {
-		for _, s := range p.segments {
-			for _, f := range s.formulas {
-				if f != nil && costs[f.name] == (cost{}) {
-					costs[f.name] = x.costOfFormula(f, p.groups)
-				}
-			}
+		for name, f := range p.formulas {
+			costs[name] = x.costOfFormula(f, p.groups)
 		}
 	}
 	limit, _ := x.limits()
@@ -159,16 +172,18 @@ func (p *plan) shortcut(stack string, afforded map[string]bool, groups map[strin
 		return c
 	}
 	var content []byte
-	for _, s := range p.segments {
-		for i, f := range s.formulas {
-			if f == nil || !afforded[f.name] {
-				s.formulas[i] = nil
-				continue
-			}
-			f.solve(p.groups)
-			maps.Copy(groups, f.groups)
-			content = fmt.Appendf(content, "%d %d %s\n", s.protocol, s.first, f.name)
+	take := func(f *formula) *formula {
+		if f == nil || !afforded[f.name] {
+			return nil
 		}
+		f.solve(p.groups)
+		maps.Copy(groups, f.groups)
+		content = append(content, f.name...)
+		return f
+	}
+	c.anyPort = take(p.anyPort)
+	for _, s := range p.segments {
+		s.formulas = [2]*formula{take(s.formulas[0]), take(s.formulas[1])}
 		c.segments = append(c.segments, s)
 	}
 	if content == nil {

@@ -8,12 +8,14 @@ import (
 	"golang.org/x/sys/unix"
 )
 
+func dbPorts() []Port {
+	return []Port{{Protocol: UDP, Number: dbPort}, {Protocol: TCP, Number: dbPort}}
+}
+
 // tiered returns a cluster in which the policy of their namespace isolates the hosts in both directions.
 func tiered(cluster []ClusterPolicy) Cluster {
 	c := large(5000)
-	anyPod := &Isolation{[]Rule{{
-		[]Peer{{Namespaces: &Selector{}}}, []Port{{Protocol: UDP, Number: dbPort}, {Protocol: TCP, Number: dbPort}},
-	}}}
+	anyPod := &Isolation{[]Rule{{[]Peer{{Namespaces: &Selector{}}}, dbPorts()}}}
 	c.Pods, c.ClusterPolicies = append(c.Pods, shop().Pods...), cluster
 	c.Policies = append(c.Policies, Policy{Namespace: "x", Ingress: anyPod, Egress: anyPod})
 	return c
@@ -23,7 +25,8 @@ func tiered(cluster []ClusterPolicy) Cluster {
 // None of the rules matches, or only the last one. A new connection is a handshake of TCP with its reset.
 func BenchmarkTiers(b *testing.B) {
 	lastAccepts := hundred()
-	last := []ClusterRule{{Action: Accept, Peers: podsOf(Selector{{"app", In, []string{"web", "db"}}})}}
+	both := podsOf(Selector{{"app", In, []string{"web", "db"}}})
+	last := []ClusterRule{{Action: Accept, Peers: both, Ports: dbPorts()}}
 	lastAccepts[99].Ingress, lastAccepts[99].Egress = last, last
 	alone := tiered(hundred())
 	alone.Policies = alone.Policies[:len(alone.Policies)-1]

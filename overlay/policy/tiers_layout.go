@@ -151,6 +151,9 @@ func (w chainWriter) addShortcut(c shortcut, steps string) string {
 		protocols, rest = append(protocols, rest[0].protocol), rest[n:]
 	}
 	return w.add(c.name, func() (rules []nft.Rule) {
+		for _, condition := range w.conditions(c.anyPort) {
+			rules = append(rules, rule("result of the tier", nft.Return(), condition))
+		}
 		for _, p := range protocols {
 			rules = append(rules, rule(p.String(), nft.Goto(w.name(c.name+"_"+p.String())), nft.Is(nft.Protocol, byte(p))))
 		}

@@ -158,7 +158,7 @@ func (r *Rules) shortcutOf(s *stack, peer netip.Addr, c connection) Action {
 		}
 	}
 	in := func(name string) bool { return name != "" && r.groups[name].has(peer, 0) }
-	for _, f := range at.formulas {
+	for _, f := range append([]*formula{s.shortcut.anyPort}, at.formulas[:]...) {
 		if f != nil && ((f.everywhere || in(f.ranges)) && !in(f.except) || in(f.also)) {
 			return f.result
 		}

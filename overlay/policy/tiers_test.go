@@ -188,7 +188,7 @@ func TestShortcutsFollowTheBudget(t *testing.T) {
 	}
 	c := guarded(append(rules, ClusterRule{Action: Deny, Peers: podsOf(Selector{{"app", NotIn, []string{"web"}}})})...)
 	e := enforcerOf(t, c)
-	require.Len(t, e.index.afforded, 151)
+	require.Len(t, e.index.afforded, 152)
 	for part := range slices.Chunk(crowd(600), 200) {
 		e.Sink().Pods.Set(part...)
 		c.Pods = append(c.Pods, part...)
