@@ -21,6 +21,8 @@ func tables() []table {
 		{"policy events", []benchmark{{policy, "Event", 100}, {policy, "TrackedFlows", 5}}, policyEvents},
 		{"policy start", []benchmark{{policy, "Start", 10}}, policyStart},
 		{"policy packets", []benchmark{{policy, "Packet", 2000}}, policyPackets},
+		{"cluster policy packets", []benchmark{{policy, "Tiers", 5000}}, clusterPolicyPackets},
+		{"cluster policy events", []benchmark{{policy, "TierChange", 20}}, clusterPolicyEvents},
 		{"hook", []benchmark{{"datapath", "Dispatcher", 1}}, hook},
 		{"list", []benchmark{{"datapath", "LivePath", 1}}, list},
 		{"endpoints", []benchmark{{"datapath", "Endpoints$", 1}}, endpoints},
@@ -178,6 +180,31 @@ func policyPackets(r *results) []row {
 		{"5,000 allowed pods", "pods5000"}, {"50,000 allowed pods", "pods50000"}, {"a queue to user space", "queue"},
 	} {
 		rows = append(rows, row{node.text, first(node.name + "-ratio"), later(node.name + "-ratio")})
+	}
+	return rows
+}
+
+func clusterPolicyPackets(r *results) []row {
+	rows := []row{{"CPU ÷ without cluster policies", "new connection", "established"}}
+	first, later := r.of("Tiers/new"), r.of("Tiers/established")
+	for _, node := range []variant{
+		{"100 cluster policies, and no rule matches", "none"}, {"the last rule accepts the port", "last"},
+		{"no rule matches, and the NetworkPolicy is absent", "alone"},
+	} {
+		const without = "without-cpu-µs"
+		with := node.name + "-cpu-µs"
+		rows = append(rows, row{node.text, first(with) / first(without), later(with) / later(without)})
+	}
+	return rows
+}
+
+func clusterPolicyEvents(r *results) []row {
+	rows, m := []row{{"with 100 cluster policies", "CPU, mean, ms"}}, r.of("TierChange")
+	for _, event := range []variant{
+		{"a remote pod comes or goes", "remote"}, {"a local pod comes or goes", "local"},
+		{"a cluster policy comes or goes", "policy"},
+	} {
+		rows = append(rows, row{event.text, m(event.name+"-cpu-µs") / 1000})
 	}
 	return rows
 }

@@ -60,7 +60,7 @@ func (b *Batch) Declare(t Table) {
 	}
 	for _, name := range slices.Sorted(maps.Keys(t.Sets)) {
 		b.addSet(0, name, t.Sets[name].Type)
-		b.AddElements(name, elementsOf(t.Sets[name].Keys)...)
+		b.AddElements(name, elementsOf(t.Sets[name].Keys, t.Sets[name].Comments)...)
 	}
 	for _, name := range chains {
 		b.setRules(name, t.Chains[name].Rules)
@@ -141,10 +141,10 @@ func (b *Batch) elements(kind, flags uint16, set string, elements []Element) {
 	}
 }
 
-func elementsOf(keys []Key) []Element {
+func elementsOf(keys []Key, comments map[string]string) []Element {
 	elements := make([]Element, len(keys))
 	for i, k := range keys {
-		elements[i] = Element{Key: []byte(k.Bytes), Behind: k.Behind, Counts: k.Counts, Jump: k.Jump}
+		elements[i] = Element{Key: []byte(k.Bytes), Behind: k.Behind, Counts: k.Counts, Jump: k.Jump, Comment: comments[k.Bytes]}
 	}
 	return elements
 }

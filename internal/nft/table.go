@@ -132,11 +132,14 @@ func LinkName(name string) []byte {
 type Set struct {
 	Type SetType
 	Keys []Key // in the order of [Key.Compare], without duplicates
+
+	// Comments has those of the keys, by their bytes. A change of one rewrites the whole set.
+	Comments map[string]string
 }
 
 func (s Set) equal(o Set) bool {
 	shared := len(s.Keys) > 0 && len(s.Keys) == len(o.Keys) && &s.Keys[0] == &o.Keys[0]
-	return s.Type == o.Type && (shared || slices.Equal(s.Keys, o.Keys))
+	return s.Type == o.Type && (shared || slices.Equal(s.Keys, o.Keys)) && maps.Equal(s.Comments, o.Comments)
 }
 
 // A SetType is the declaration of a set.

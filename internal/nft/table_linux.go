@@ -1,6 +1,7 @@
 package nft
 
 import (
+	"maps"
 	"slices"
 
 	"golang.org/x/sys/unix"
@@ -75,13 +76,16 @@ func (c *Conn) readSets() (map[string]Set, error) {
 		if err != nil {
 			return nil, err
 		}
-		keys := make([]Key, 0, countElements(lists))
+		keys, comments := make([]Key, 0, countElements(lists)), map[string]string{}
 		for element := range eachElement(lists) {
 			e := decodeElement(element)
 			keys = append(keys, Key{string(e.Key), e.Behind, e.Counts, e.Jump})
+			if e.Comment != "" {
+				comments[string(e.Key)] = e.Comment
+			}
 		}
 		slices.SortFunc(keys, Key.Compare)
-		sets[name] = Set{Type: decodeSetType(s.Attrs), Keys: keys}
+		sets[name] = Set{Type: decodeSetType(s.Attrs), Keys: keys, Comments: comments}
 	}
 	return sets, nil
 }
@@ -139,13 +143,14 @@ func (b *Batch) fill(from, to Table) {
 		if have.equal(want) {
 			continue
 		}
-		if want.Type.Ranges && len(have.Keys) > 0 { // the ends of a range cannot change separately
+		// The ends of a range cannot change separately, nor can a comment.
+		if len(have.Keys) > 0 && (want.Type.Ranges || !maps.Equal(have.Comments, want.Comments)) {
 			b.FlushSet(name)
 			have.Keys = nil
 		}
 		removed, added := difference(have.Keys, want.Keys)
-		b.DeleteElements(name, elementsOf(removed)...)
-		b.AddElements(name, elementsOf(added)...)
+		b.DeleteElements(name, elementsOf(removed, nil)...)
+		b.AddElements(name, elementsOf(added, want.Comments)...)
 	}
 	for name, want := range to.Chains {
 		if !from.Chains[name].equal(want) {

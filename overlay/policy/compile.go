@@ -53,7 +53,7 @@ func (x *index) compile() *Rules {
 			next = x.isolate(refused)
 		}
 	}
-	if next.owners = x.rules.owners; x.stale {
+	if next.owners, next.captions = x.rules.owners, x.rules.captions; x.stale {
 		next.owners = x.owners()
 	}
 	many := len(x.dirty) > fewAddresses
@@ -79,6 +79,9 @@ func (x *index) compile() *Rules {
 	}
 	if x.stale || !maps.Equal(next.groups, x.rules.groups) {
 		x.rules = next
+	}
+	if x.stale {
+		next.captions = x.captions()
 	}
 	x.stale, x.dirty, x.tallies = false, nil, 0
 	return x.rules

@@ -35,3 +35,24 @@ func ExampleCompile() {
 	// true
 	// false
 }
+
+// No pod may reach the network of the administrators, whatever the policies of its namespace allow.
+func ExampleClusterPolicy() {
+	pod := netip.MustParseAddr("10.244.1.5")
+	rules := policy.Compile("node1", policy.Cluster{
+		Pods:     []policy.Pod{{Namespace: "shop", Name: "web", Node: "node1", Addresses: []netip.Addr{pod}}},
+		Policies: []policy.Policy{{Namespace: "shop", Name: "all", Egress: &policy.Isolation{Allow: []policy.Rule{{}}}}},
+		ClusterPolicies: []policy.ClusterPolicy{{
+			Name: "management", Tier: policy.Admin,
+			Egress: []policy.ClusterRule{{
+				Action: policy.Deny,
+				Peers:  []policy.ClusterPeer{{Networks: []netip.Prefix{netip.MustParsePrefix("192.0.2.0/24")}}},
+			}},
+		}},
+	})
+	fmt.Println(rules.Allows(policy.TCP, pod, netip.MustParseAddrPort("192.0.2.7:22")))
+	fmt.Println(rules.Allows(policy.TCP, pod, netip.MustParseAddrPort("198.51.100.7:443")))
+	// Output:
+	// false
+	// true
+}

@@ -155,6 +155,7 @@ func (l layout) next(r *Rules, c Config) layout {
 	}
 	for _, f := range families() {
 		n.addPods(f)
+		n.addCaptions(f)
 		for name, g := range r.groups {
 			keys, known := l.Sets[name+f.suffix]
 			if !known || l.rules.groups[name] != g {

@@ -16,7 +16,8 @@ type Rules struct {
 	groups   map[string]*group // by name
 	refused  []refusal         // sorted
 
-	owners map[netip.Addr]owner // of all addresses of this node's pods
+	owners   map[netip.Addr]owner // of all addresses of this node's pods
+	captions [directions]map[netip.Addr]string
 }
 
 type direction int
@@ -92,21 +93,6 @@ func (g grant) ports() (text string) {
 		text += fmt.Sprint("-", g.last)
 	}
 	return text
-}
-
-// printable returns a name for a comment, with at most so many bytes. nft(8) does not escape comments, so a quote in
-// one would end it in a saved ruleset.
-func printable(name string, most int) string {
-	name = strings.Map(func(r rune) rune {
-		if r < ' ' || r > '~' || strings.ContainsRune(`"\$`, r) {
-			return '?'
-		}
-		return r
-	}, name)
-	if len(name) > most {
-		return name[:most-3] + "..."
-	}
-	return name
 }
 
 // nameFor returns the name of a chain or group. The digest is long enough that the author of a policy cannot produce

@@ -12,8 +12,8 @@ func dbPorts() []Port {
 	return []Port{{Protocol: UDP, Number: dbPort}, {Protocol: TCP, Number: dbPort}}
 }
 
-// tiered returns a cluster in which the policy of their namespace isolates the hosts in both directions.
-func tiered(cluster []ClusterPolicy) Cluster {
+// isolatedHosts returns a cluster in which the policy of their namespace isolates the hosts in both directions.
+func isolatedHosts(cluster []ClusterPolicy) Cluster {
 	c := large(5000)
 	anyPod := &Isolation{[]Rule{{[]Peer{{Namespaces: &Selector{}}}, dbPorts()}}}
 	c.Pods, c.ClusterPolicies = append(c.Pods, shop().Pods...), cluster
@@ -28,12 +28,15 @@ func BenchmarkTiers(b *testing.B) {
 	both := podsOf(Selector{{"app", In, []string{"web", "db"}}})
 	last := []ClusterRule{{Action: Accept, Peers: both, Ports: dbPorts()}}
 	lastAccepts[99].Ingress, lastAccepts[99].Egress = last, last
-	alone := tiered(hundred())
+	alone := isolatedHosts(hundred())
 	alone.Policies = alone.Policies[:len(alone.Policies)-1]
 	nodes := []struct {
 		name string
 		Cluster
-	}{{"without", tiered(nil)}, {"none", tiered(hundred())}, {"last", tiered(lastAccepts)}, {"alone", alone}}
+	}{
+		{"without", isolatedHosts(nil)}, {"none", isolatedHosts(hundred())}, {"last", isolatedHosts(lastAccepts)},
+		{"alone", alone},
+	}
 	var first, later []contender
 	for _, n := range nodes {
 		r := newRig(b, withTiers).wire()
@@ -75,9 +78,9 @@ func disconnect(fd int) error {
 	return nil
 }
 
-// BenchmarkTierEvent is like BenchmarkEvent, with 100 cluster policies for all pods.
-func BenchmarkTierEvent(b *testing.B) {
-	r, c := newRig(b, withTiers), tiered(hundred())
+// BenchmarkTierChange is like BenchmarkEvent, with 100 cluster policies for all pods.
+func BenchmarkTierChange(b *testing.B) {
+	r, c := newRig(b, withTiers), isolatedHosts(hundred())
 	r.enforce(c)
 	sink := r.Sink()
 	compare(b, 1,

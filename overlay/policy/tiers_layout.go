@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"maps"
 	"slices"
-	"strings"
 
 	"github.com/cnikit/cnikit/internal/nft"
 )
@@ -60,19 +59,6 @@ func (w chainWriter) addGrants(c, before *chain, suffix string, then nft.Expr, r
 		}
 		return append(rules, rest...)
 	})
-}
-
-// listOf joins the names that fit into so many bytes, and counts the others.
-func listOf(names []string, most int) string {
-	for n := min(len(names), most/3); ; n-- {
-		text := strings.Join(names[:n], ", ")
-		if n < len(names) {
-			text += fmt.Sprintf(" and %d more", len(names)-n)
-		}
-		if len(text) <= most || n <= 1 {
-			return printable(text, most)
-		}
-	}
 }
 
 // addLayers adds the chains of a pod with cluster policies. The chain of a tier returns unless it has a verdict.

@@ -66,7 +66,8 @@ func TestShortcutFindsThePort(t *testing.T) {
 	}
 	r.enforce(guarded(rules...))
 	r.stop()
-	r.run("nft", "insert rule inet cnikit_policy_cnikit "+r.Rules().isolated[ingress][addressesOf(db)[0]].admin.name+" drop")
+	steps := r.Rules().isolated[ingress][addressesOf(db)[0]].admin.name
+	r.run("nft", "insert rule inet cnikit_policy_cnikit "+steps+" drop")
 	r.require(connections(TCP, UDP), func(c connection) bool { return r.Rules().Allows(c.protocol, c.from, c.to) })
 }
 
@@ -117,6 +118,34 @@ func TestShutClosesThePodsOfClusterPolicies(t *testing.T) {
 	require.True(t, done)
 	r.reach(false, addressesOf(other), addressesOf(db), dbPort)
 	r.reach(true, addressesOf(other), addressesOf(web), dbPort)
+}
+
+func TestCommentsNameThePolicies(t *testing.T) {
+	r := newRig(t, withTiers)
+	name := "say \"no\"\n" + strings.Repeat("o", 100)
+	c := guarded(ClusterRule{Name: name, Action: Deny, Peers: podsOf(nil), Ports: tcp(22)})
+	c.Policies = append(shop().Policies, Policy{Namespace: "x", Name: "closed", Ingress: &Isolation{}})
+	r.enforce(c)
+	saved := r.run("nft", "list ruleset")
+	for _, want := range []string{
+		`10.0.1.2 comment "x/pod0: Admin:guard, closed, db"`, `fd00:1::3 comment "x/pod1: closed"`,
+		`comment "x/db: allow tcp 255"`, `comment "Admin guard ingress[0] say ?no??oooooooooooo...: deny tcp 22"`,
+	} {
+		require.Contains(t, saved, want)
+	}
+	r.run("nft", "--check", "flush ruleset\n"+saved)
+
+	var copies []Policy // with the same chain
+	for i := range 30 {
+		copies = append(copies, shop().Policies[0])
+		copies[i].Name = fmt.Sprint("db", 10+i)
+	}
+	r.Sink().Policies.Set(copies...)
+	r.settle()
+	require.True(t, r.read().Equal(r.want.Table))
+	saved = r.run("nft", "list ruleset")
+	require.Regexp(t, `comment "x/db, x/db10, [^"]* and 20 more: allow tcp 255"`, saved)
+	require.Regexp(t, `comment "x/pod0: Admin:guard, closed, db, db10, [^"]* more"`, saved)
 }
 
 // Both states of each case deny a sender, for different reasons. It sends all the time.

@@ -3,11 +3,15 @@ package policy
 import (
 	"context"
 	"fmt"
+	"maps"
 	"net/netip"
 	"slices"
+	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/internal/nft"
 )
 
 func podsOf(selector Selector) []ClusterPeer {
@@ -134,7 +138,11 @@ func TestClusterPoliciesWithoutAnEffectCostNothing(t *testing.T) {
 		{Name: "elsewhere", Tier: Admin, Namespaces: app("a"), Ingress: []ClusterRule{{Action: Deny, Peers: podsOf(nil)}}},
 		{Name: "overridden", Tier: Baseline, Pods: app("db"), Ingress: []ClusterRule{{Action: Deny, Peers: podsOf(nil)}}},
 	}
-	require.True(t, layout{}.next(Compile("here", c), Config{}).Equal(without.Table))
+	with := layout{}.next(Compile("here", c), Config{})
+	for _, l := range []layout{with, without} {
+		maps.DeleteFunc(l.Sets, func(name string, _ nft.Set) bool { return strings.HasPrefix(name, "policies_") })
+	}
+	require.True(t, with.Equal(without.Table))
 }
 
 func TestClusterPolicyBeyondTheBudgetFailsClosed(t *testing.T) {
@@ -162,7 +170,8 @@ func TestTenantsCannotStarveClusterPolicies(t *testing.T) {
 	c := guarded(ClusterRule{Action: Deny, Peers: podsOf(app("other")), Ports: []Port{{Name: "sql"}}})
 	c.Pods[db].Ports, c.ClusterPolicies[0].Pods = []NamedPort{{"sql", TCP, dbPort}}, nil
 	for n := range 3 {
-		pod := Pod{Namespace: fmt.Sprint(n), Node: "here", Addresses: []netip.Addr{netip.AddrFrom4([4]byte{10, 9, 0, byte(n)})}}
+		a := netip.AddrFrom4([4]byte{10, 9, 0, byte(n)})
+		pod := Pod{Namespace: fmt.Sprint(n), Node: "here", Addresses: []netip.Addr{a}}
 		for port := range uint16(20_000) {
 			pod.Ports = append(pod.Ports, NamedPort{"sql", TCP, uint16(n)*20_000 + port + 1})
 		}
