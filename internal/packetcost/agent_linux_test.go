@@ -20,7 +20,10 @@ import (
 	"github.com/cnikit/cnikit/internal/testenv"
 )
 
-const policyFlag = "-network-policy"
+const (
+	policyFlag    = "-network-policy"
+	flowtableFlag = "-flowtable"
+)
 
 // programs returns the paths of the agent, and of the executable that is each plugin.
 func programs(t testing.TB) (agent, plugins string) {
@@ -41,7 +44,7 @@ func agents(flags ...string) func(*cluster) {
 		for _, name := range []string{"cnikit-bridge", "cnikit-ptp", "cnikit-ipam"} {
 			require.NoError(c.t, os.Symlink(plugins, filepath.Join(bin, name)))
 		}
-		c.isolated = slices.Contains(flags, policyFlag)
+		c.isolated, c.offloads = slices.Contains(flags, policyFlag), slices.Contains(flags, flowtableFlag)
 		var attach []func()
 		for _, n := range c.nodes {
 			dir, err := os.MkdirTemp("/run", "cnikit-cost-") // the agent refuses a status file elsewhere
@@ -51,9 +54,14 @@ func agents(flags ...string) func(*cluster) {
 			attach = append(attach, func() {
 				c.await("an agent is ready", func() bool {
 					require.False(c.t, ended.Load(), "an agent has ended")
-					return isReady(dir)
+					return statusIn(dir).Ready
 				})
 				n.attachPods(bin, dir)
+				c.await("the flowtable has all pods", func() bool {
+					s := statusIn(dir).Features.Flowtable
+					c.unsupported = s.Unsupported
+					return !c.offloads || s.Unsupported != "" || s.Pods == n.podCount()
+				})
 			})
 		}
 		for _, do := range attach {
@@ -89,10 +97,22 @@ func (c *cluster) startAgent(n *node, program, dir string, flags []string) (ende
 	return ended
 }
 
-func isReady(dir string) bool {
-	var status struct{ Ready bool }
-	text, err := os.ReadFile(filepath.Join(dir, "status.json"))
-	return err == nil && json.Unmarshal(text, &status) == nil && status.Ready
+// status is a part of the status file of an agent.
+type status struct {
+	Ready    bool
+	Features struct {
+		Flowtable struct {
+			Pods        int
+			Unsupported string
+		}
+	}
+}
+
+// statusIn returns the zero value while the file is missing.
+func statusIn(dir string) (s status) {
+	text, _ := os.ReadFile(filepath.Join(dir, "status.json"))
+	_ = json.Unmarshal(text, &s)
+	return s
 }
 
 func (n *node) name() string { return fmt.Sprint("node", n.number) }

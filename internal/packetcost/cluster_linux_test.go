@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/internal/testenv"
@@ -30,11 +31,14 @@ const firstPort, lastPort = 7000, 7099
 
 // A cluster has the two nodes of a row.
 type cluster struct {
-	t        testing.TB
-	row      string
-	nodes    [2]*node
-	isolated bool // a policy selects all pods
-	port     int  // the last one in use
+	t     testing.TB
+	row   string
+	nodes [2]*node
+	port  int // the last one in use
+
+	isolated    bool   // a policy selects all pods
+	offloads    bool   // to a flowtable
+	unsupported string // the reason why this kernel cannot run the row
 }
 
 type node struct {
@@ -135,11 +139,38 @@ func (c *cluster) paths() []*path {
 		c.await("the first node denies", func() bool { return !client.seenBy(near, nearAddr, lastPort+1).IsValid() })
 		c.await("the second node denies", func() bool { return !a.seenBy(far, farAddr, firstPort).IsValid() })
 	}
-	return []*path{
+	all := []*path{
 		{c.t, across, c.row, client.ns, far.ns, farAddr, &c.port},
 		{c.t, service, c.row, client.ns, far.ns, serviceAddress(usedService), &c.port},
 		{c.t, local, c.row, client.ns, near.ns, nearAddr, &c.port},
 	}
+	if c.offloads {
+		c.awaitOffload(all[0])
+		c.awaitOffload(all[1])
+	}
+	return all
+}
+
+// awaitOffload waits until both nodes route less than half of the packets of a connection.
+func (c *cluster) awaitOffload(p *path) {
+	conn, err := p.establish(unix.SOCK_STREAM)
+	require.NoError(c.t, err)
+	routed := func() (sum uint64) {
+		for _, n := range c.nodes {
+			counters, err := n.ns.Counters()
+			require.NoError(c.t, err)
+			require.Contains(c.t, counters, "IpForwDatagrams")
+			sum += counters["IpForwDatagrams"]
+		}
+		return sum
+	}
+	c.await(p.place+" is offloaded", func() bool {
+		before := routed()
+		for range settling {
+			require.NoError(c.t, conn.trip())
+		}
+		return routed()-before < settling // of two packets for each trip and node
+	})
 }
 
 func (c *cluster) await(what string, done func() bool) {

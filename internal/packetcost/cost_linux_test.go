@@ -45,8 +45,10 @@ func rows() []row {
 		{baseRow, (*cluster).likeFlannel},
 		{"twin", (*cluster).likeFlannel}, // shows the error of the method
 		{"no-policy", agents()},
-		{"deployed", agents(policyFlag)},
+		{"policy", agents(policyFlag)},
 		{"ptp", agents(policyFlag, "-plugin=ptp")},
+		{"flowtable", agents(policyFlag, flowtableFlag)}, // the chart's defaults
+		{"flowtable-ptp", agents(policyFlag, flowtableFlag, "-plugin=ptp")},
 		{nodesRow, func(*cluster) {}},
 	}
 }
@@ -81,7 +83,10 @@ func measure(t testing.TB, rows []row, rounds, shrink int) []result {
 	var paths []*path
 	for _, r := range rows {
 		c := newCluster(t, r.name)
-		r.setUp(c)
+		if r.setUp(c); c.unsupported != "" {
+			t.Logf("row %s is left out: %s", r.name, c.unsupported)
+			continue
+		}
 		paths = append(paths, c.paths()...)
 	}
 	slices.SortStableFunc(paths, func(a, b *path) int { return cmp.Compare(a.place, b.place) })
@@ -186,6 +191,13 @@ func TestMeasureInGuest(t *testing.T) {
 	require.NoError(t, os.WriteFile(filepath.Join(os.Getenv(wire.OutVariable), resultsFile), text, 0o600))
 }
 
+// hasFlowtables asks the kernel, not the agent.
+func hasFlowtables(t *testing.T) bool {
+	const rule = "add table inet t; add flowtable inet t f { hook ingress priority 0; }; add chain inet t c; " +
+		"add rule inet t c fib saddr . iif oif exists flow add @f"
+	return !testenv.Before(6, 1) && newHost(t).ns.Command(t.Context(), testenv.Tool(t, "nft"), rule).Run() == nil
+}
+
 // Each load fails unless its data arrives, and each row checks that it does the work for which it is charged.
 func TestRowsCarryTraffic(t *testing.T) {
 	testenv.Long(t)
@@ -196,6 +208,9 @@ func TestRowsCarryTraffic(t *testing.T) {
 		measured = append(measured, r.Place+"/"+r.Row)
 	}
 	for _, r := range selected {
+		if strings.HasPrefix(r.name, "flowtable") && !hasFlowtables(t) {
+			continue
+		}
 		require.Contains(t, measured, across+"/"+r.name)
 		if r.name != nodesRow {
 			require.Subset(t, measured, []string{service + "/" + r.name, local + "/" + r.name})

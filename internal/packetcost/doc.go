@@ -1,7 +1,7 @@
 // Package packetcost measures the CPU that a packet between pods costs on the network of examples/bridge-vxlan,
 // relative to flannel. It has only benchmarks and their test; docs/figures.md has the results.
 //
-//	go test ./internal/packetcost -run '^$' -bench PacketTime -benchtime 1x -rows deployed,ptp
+//	go test ./internal/packetcost -run '^$' -bench PacketTime -benchtime 1x -rows policy,ptp
 //
 // # Method
 //
