@@ -50,6 +50,10 @@ setup-test:
 setup-guest:
 	@scripts/setup.sh guest
 
+.PHONY: setup-bench
+setup-bench: # a guest counts the instructions of packets
+	@if [ "$$(id -u)" = 0 ]; then scripts/setup.sh test guest; else scripts/setup.sh; fi
+
 .PHONY: setup-soak
 setup-soak: setup-test setup-guest # more kernels
 	@scripts/setup.sh rules
@@ -200,12 +204,12 @@ conformance: setup-guest ## Run the kit on the reference plugins and ours, write
 	CNIKIT_SCALE=1 CNIKIT_CONFORMANCE=$(CONFORMANCE) CNIKIT_CONFORMANCE_CASES='$(CASES)' $(GO) test -v -count=1 -timeout 1h -run '^TestConformance$$/^of$$/$(PLUGINS)' ./cni/cnitest
 
 .PHONY: bench
-bench: setup ## Run the benchmarks (BENCH=regexp).
+bench: setup-bench ## Run the benchmarks (BENCH=regexp; BENCH=PacketTime or PacketInstructions compares a packet with flannel's).
 	$(GO) test -run '^$$' -bench '$(BENCH)' -benchmem $(TESTFLAGS) ./...
 	$(NEWGO) test -C internal/peers -run '^$$' -bench '$(BENCH)' -timeout 1h $(TESTFLAGS) .
 
 .PHONY: figures
-figures: setup-test ## Run the main benchmarks, write the tables of docs/figures.md (root, an idle machine; 10 minutes).
+figures: setup-bench ## Run the main benchmarks, write the tables of docs/figures.md (root, an idle machine; 15 minutes).
 	$(GO) run ./internal/figures
 
 .PHONY: fmt
