@@ -266,8 +266,10 @@ var table = []row{
 		path:  "overlay/flowtable",
 		own:   []string{"cni/netif", "internal/netns", "internal/nft", "internal/nl", "overlay", "reconcile"},
 		third: []string{netlink},
-		tests: []string{"overlay/file", "overlay/filter", "overlay/policy", "overlay/policy/guard", "overlay/vxlan"},
-		why:   "a table of its own, for any backend and plugin; it does not depend on the rules that it lets packets skip",
+		tests: []string{
+			"internal/conntrack", "overlay/file", "overlay/filter", "overlay/policy", "overlay/policy/guard", "overlay/vxlan",
+		},
+		why: "a table of its own, for any backend and plugin; it does not depend on the rules that it lets packets skip",
 	},
 	{
 		path: "overlay/file", own: []string{"internal/disk", "internal/watch", "overlay"},

@@ -18,6 +18,7 @@ import (
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
+	"github.com/cnikit/cnikit/internal/conntrack"
 	"github.com/cnikit/cnikit/internal/guest"
 	"github.com/cnikit/cnikit/internal/nft"
 	"github.com/cnikit/cnikit/internal/testenv"
@@ -264,6 +265,7 @@ func TestGuestChanges(t *testing.T) {
 			return learned
 		})
 	})
+	t.Run("a removed endpoint of a Service", s.testEndpoint)
 	t.Run("a moved peer", func(t *testing.T) {
 		old, _ := netlink.ParseAddr("192.0.2.2/24")
 		must(t, s.b.DelAddr(s.b.up(t, "eth0"), old))
@@ -309,6 +311,38 @@ func TestGuestChanges(t *testing.T) {
 		must(t, err)
 		require.NotContains(t, plan.String(), "cnikit_flowtable")
 	})
+}
+
+// Like kube-proxy, the test changes the rule and deletes the tracked connection.
+func (s scene) testEndpoint(t *testing.T) {
+	service := netip.MustParseAddrPort("10.96.0.1:7001")
+	proxy := s.a.probe.Beside(unix.NFPROTO_INET, "proxy")
+	must(t, proxy.Update(nft.Table{}, nft.Table{
+		Active: true, Sets: map[string]nft.Set{"services": {Type: nft.SetType{}.Of(nft.Dest4).To(nft.Dest4, nft.Port)}},
+		Chains: map[string]nft.Chain{"services": {Hook: nft.NAT(nft.Prerouting, -100), Rules: []nft.Rule{
+			nft.NewRule("", nft.Is(nft.Family, unix.NFPROTO_IPV4), nft.DNAT(unix.NFPROTO_IPV4, "services", nft.Dest4)),
+		}}},
+	}))
+	c := &talk{}
+	must(t, s.client.ns.Do(func() (err error) {
+		c.client, err = net.Dial("udp", service.String())
+		return err
+	}))
+	defer c.client.Close()
+	for _, endpoint := range []*place{s.server, s.sibling} {
+		b := proxy.Batch()
+		b.FlushSet("services")
+		b.AddElements("services", nft.Element{
+			Key: service.Addr().AsSlice(), Data: append(endpoint.addrs[0].AsSlice(), 7001>>8, 7001&0xff, 0, 0),
+		})
+		must(t, b.Commit(), conntrack.Forget(s.a.ns, func(f conntrack.Flow) bool { return f.Orig.Dst == service }))
+		must(t, endpoint.ns.Do(func() (err error) {
+			c.server, err = (&net.Dialer{LocalAddr: &net.UDPAddr{Port: 7001}}).Dial("udp", c.client.LocalAddr().String())
+			return err
+		}))
+		defer c.server.Close()
+		c.awaitOffload(t, s.a, s.b)
+	}
 }
 
 func TestGuestDirectRoutes(t *testing.T) {
