@@ -43,7 +43,7 @@ func Offload(flowtable string) Expr {
 // AllButOneIn matches all packets except a random one in n, which is a power of two.
 func AllButOneIn(n uint32) Expr {
 	return slices.Concat(origin{name: "meta", key: unix.NFT_META_PRANDOM}.load(register),
-		mask(register, binary.NativeEndian.AppendUint32(nil, n-1)), compare(unix.NFT_CMP_NEQ, make([]byte, 4)))
+		mask(register, binary.BigEndian.AppendUint32(nil, n-1)), compare(unix.NFT_CMP_NEQ, make([]byte, 4)))
 }
 
 // ReadWithFlowtable is [Conn.Read] for a table with a flowtable.

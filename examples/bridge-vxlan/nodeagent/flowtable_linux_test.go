@@ -159,10 +159,11 @@ func TestFlowtableBesideOtherFeatures(t *testing.T) {
 	extensiontest.Start(t, a.path("x", "guard", extension.SocketName), meter.Serve)
 	a.flags = append(a.flags, "-extensions=directory", "-extension-dir", a.path("x"), "-extension-link",
 		"-bpf-dir", extensiontest.BPFFS(t)+"/agent")
-	b.flags = append(b.flags, "-plugin=ptp")
 	for _, h := range c.hosts {
 		require.NoError(t, os.Symlink("cnikit-bridge", filepath.Join(h.path("bin"), "cnikit-bandwidth")))
 	}
+	require.NoError(t, os.Rename(b.path("bin"), b.path("image")))
+	b.flags = append(b.flags, "-plugin=ptp", "-bin-dir", b.path("bin"), "-executables", b.path("image"))
 	c.up(t, "-flowtable", "-bandwidth")
 	client, server := c.pods[0], c.pods[1]
 
@@ -193,13 +194,14 @@ func TestFlowtableBesideOtherFeatures(t *testing.T) {
 			}
 		}
 	})
-	t.Run("a saved ruleset can be restored", func(t *testing.T) {
-		require.NoError(t, os.WriteFile(a.path("saved"), []byte(a.do(t, "nft list table inet "+flowtableName)), 0o600))
-		t.Log(readText(t, a.path("saved")))
-		a.kill(t)
-		a.do(t, "nft delete table inet "+flowtableName)
-		a.do(t, "nft -f "+a.path("saved"))
-		connect(t, client, server, server.endpoint()).awaitOffload(t, a)
+	t.Run("the documented command saves rules that load after a boot", func(t *testing.T) {
+		save := regexp.MustCompile("(?m)^nft list ruleset .*$").FindString(readText(t, "../../../docs/flowtable.md"))
+		rules, err := b.ns.Command(t.Context(), cnitest.Tool(t, "sh"), "-c", save).Output()
+		require.NoError(t, errors.Join(err, os.WriteFile(b.path("saved"), rules, 0o600)))
+		require.Contains(t, b.do(t, "nft list tables"), flowtableName)
+		booted := newHost(t)
+		booted.do(t, "nft -f "+b.path("saved"))
+		require.Contains(t, booted.do(t, "nft list tables"), "cnikit_overlay_cnikit")
 	})
 }
 
