@@ -166,6 +166,7 @@ func (l layout) next(r *Rules, c Config) layout {
 	}
 	n.addBridge(c.Bridge)
 	n.addDenials(c, add)
+	n.addSecondHooks()
 	maps.Copy(n.Sets, doors{}.sets())
 	return n
 }

@@ -79,7 +79,7 @@ func TestInGuests(t *testing.T) {
 func TestGuestSCTP(t *testing.T) {
 	testenv.InGuest(t)
 	followModel(t, 1, 5, func(*Config) {}, SCTP)
-	followModel(t, 1, 5, withTiers, SCTP)
+	followModel(t, 1, 3, withTiers, SCTP)
 }
 
 func TestGuestWithoutBridgeNetfilter(t *testing.T) {

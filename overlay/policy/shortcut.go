@@ -2,27 +2,25 @@ package policy
 
 import (
 	"cmp"
+	"fmt"
 	"maps"
 	"math"
 	"slices"
 )
 
-// A shortcut has the result of a long [stack] as sets of peers, for each range of ports. So the cost of an allowed
-// packet does not depend on the number of steps.
-//
-// It only repeats what the steps decide, and the packets that it does not match go on to them. So it may be incomplete,
-// and it gives way when its sets grow too large.
+// A shortcut has the result of a long [stack] as sets of peers, so that the cost of a packet does not depend on the
+// number of steps. It only repeats what the steps decide, and each part gives way when its sets grow too large.
 type shortcut struct {
-	name     string    // "" without segments
-	anyPort  *formula  // the peers that pass on all ports, so they skip the search for a segment; may be nil
-	segments []segment // sorted
+	name     string    // "" without both parts
+	anyPort  *formula  // the peers that pass on all ports, or nil
+	segments []segment // sorted; if there are any, they take the place of the steps
 }
 
 // A segment is a range of ports that the same steps match. The segments of a protocol cover all its ports.
 type segment struct {
 	protocol    Protocol // 0: those without segments of their own
 	first, last uint16
-	formulas    [2]*formula // for Pass and for Accept; each may be nil
+	formulas    [2]*formula // for Pass, and for Accept or nil; the other peers are denied
 }
 
 const lastPort = math.MaxUint16
@@ -34,15 +32,17 @@ const (
 	mostSegments = 2000
 )
 
-// A plan has the segments of a stack before the budget has chosen among their formulas.
+// A plan has the parts of a shortcut before the budget has chosen among them.
 type plan struct {
 	anyPort  *formula
 	segments []segment
-	formulas map[string]*formula // of these, by name
+	formulas map[string]*formula // of the segments, by name
 	groups   map[string]*group   // of the steps, without members
+
+	whole bool // the segments are within the limits
 }
 
-// planAll returns the plans for the stacks that need one, as far as the limits allow. The short stacks come first.
+// planAll returns the plans for the stacks that need one. The short stacks come first.
 func planAll(stacks map[string]*stack, groups map[string]*group, known map[string]*plan) map[string]*plan {
 	plans, work, segments := map[string]*plan{}, 0, 0
 	for _, s := range slices.SortedFunc(maps.Values(stacks), func(a, b *stack) int {
@@ -51,30 +51,47 @@ func planAll(stacks map[string]*stack, groups map[string]*group, known map[strin
 		if len(s.steps) <= fewSteps {
 			continue
 		}
-		if work += len(s.steps) * len(s.steps); work > planningWork {
-			break
-		}
 		p := known[s.name]
 		if p == nil {
 			p = newPlan(s.steps, groups)
 		}
-		if segments += len(p.segments); segments > mostSegments {
-			break
+		plans[s.name], p.whole = p, false
+		named := slices.ContainsFunc(s.steps, p.hasPortsOfPeers)
+		if work += len(s.steps) * len(s.steps); named || work > planningWork || segments > mostSegments {
+			continue
 		}
-		plans[s.name] = p
+		if p.segments == nil {
+			p.divide(s.steps)
+		}
+		segments += len(p.segments)
+		p.whole = segments <= mostSegments
 	}
 	return plans
 }
 
 func newPlan(steps []step, groups map[string]*group) *plan {
-	p, starts := &plan{formulas: map[string]*formula{}, groups: map[string]*group{}}, map[Protocol][]int{0: {0}}
+	p := &plan{formulas: map[string]*formula{}, groups: map[string]*group{}}
+	for _, s := range steps {
+		if s.with.group != "" {
+			p.groups[s.with.group] = groups[s.with.group]
+		}
+	}
+	p.anyPort = formulaFor(Pass, termsForAnyPort(steps), map[string]*formula{})
+	return p
+}
+
+// hasPortsOfPeers reports whether a step is for a named port of egress, which segments cannot express.
+func (p *plan) hasPortsOfPeers(s step) bool {
+	return s.with.group != "" && p.groups[s.with.group].hasPorts()
+}
+
+// divide finds the segments.
+func (p *plan) divide(steps []step) {
+	starts := map[Protocol][]int{0: {0}}
 	for _, s := range steps {
 		g := s.with
 		if starts[g.protocol] = append(starts[g.protocol], 0); g.first != 0 {
 			starts[g.protocol] = append(starts[g.protocol], int(g.first), int(g.last)+1)
-		}
-		if g.group != "" {
-			p.groups[g.group] = groups[g.group]
 		}
 	}
 	for _, protocol := range slices.Sorted(maps.Keys(starts)) {
@@ -82,7 +99,7 @@ func newPlan(steps []step, groups map[string]*group) *plan {
 			if first > lastPort {
 				break
 			}
-			terms := p.termsAt(steps, protocol, uint16(first))
+			terms := termsAt(steps, protocol, uint16(first))
 			s := segment{protocol, uint16(first), lastPort, [2]*formula{
 				formulaFor(Pass, terms, p.formulas), formulaFor(Accept, terms, p.formulas),
 			}}
@@ -96,16 +113,12 @@ func newPlan(steps []step, groups map[string]*group) *plan {
 			p.segments = append(p.segments, s)
 		}
 	}
-	if len(p.segments) > branches {
-		p.anyPort = formulaFor(Pass, p.termsForAnyPort(steps), p.formulas)
-	}
-	return p
 }
 
 // termsForAnyPort returns terms whose result is Pass only if the steps have it on each port.
-func (p *plan) termsForAnyPort(steps []step) (terms []term) {
+func termsForAnyPort(steps []step) (terms []term) {
 	for _, s := range steps {
-		if t := p.termOf(s); s.with.protocol == 0 || t.action != Pass {
+		if t := s.term(); s.with.protocol == 0 || t.action != Pass {
 			terms = append(terms, t)
 		}
 	}
@@ -113,40 +126,65 @@ func (p *plan) termsForAnyPort(steps []step) (terms []term) {
 }
 
 // termsAt returns the steps for a port.
-func (p *plan) termsAt(steps []step, protocol Protocol, port uint16) (terms []term) {
+func termsAt(steps []step, protocol Protocol, port uint16) (terms []term) {
 	for _, s := range steps {
 		if s.with.hasPort(protocol, port) {
-			terms = append(terms, p.termOf(s))
+			terms = append(terms, s.term())
 		}
 	}
 	return terms
 }
 
-func (p *plan) termOf(s step) term {
-	switch group := s.with.group; {
-	case group != "" && p.groups[group].hasPorts():
-		return term{group, Deny} // each peer has its own port, so the shortcut leaves these peers to the steps
-	case s.action == Accept && s.policy.tier() == Baseline:
-		return term{group, Pass} // the same in the last tier
+func (s step) term() term {
+	if s.action == Accept && s.policy.tier() == Baseline {
+		return term{s.with.group, Pass} // the same in the last tier
 	}
 	return term{s.with.group, s.action}
 }
 
-// afford returns the names of the formulas whose sets fit into the budget. The small ones come first.
-func (x *index) afford() map[string]bool {
-	costs := map[string]cost{}
-	for _, p := range x.plans {
-		for name, f := range p.formulas {
-			costs[name] = x.costOfFormula(f, p.groups)
+// A part is a part of the shortcut of a stack.
+type part struct {
+	stack string
+	kind  int
+}
+
+// These are the kinds of parts.
+const (
+	anyPortPart = iota
+	segmentsPart
+)
+
+// afford returns the parts whose sets fit into the budget. The small ones come first, and a formula counts once.
+func (x *index) afford() map[part]bool {
+	costs, needs, sizes := map[string]cost{}, map[part][]*formula{}, map[part]int{}
+	for name, p := range x.plans {
+		needs[part{name, anyPortPart}] = []*formula{p.anyPort}
+		if p.whole {
+			needs[part{name, segmentsPart}] = slices.Collect(maps.Values(p.formulas))
+		}
+	}
+	for of, formulas := range needs {
+		for _, f := range formulas {
+			if costs[f.name] == (cost{}) {
+				costs[f.name] = x.costOfFormula(f, x.plans[of.stack].groups)
+			}
+			sizes[of] += costs[f.name][comparisons]
 		}
 	}
 	limit, _ := x.limits()
-	afforded, used := map[string]bool{}, cost{}
-	for _, name := range slices.SortedFunc(maps.Keys(costs), func(a, b string) int {
-		return cmp.Or(cmp.Compare(costs[a][comparisons], costs[b][comparisons]), cmp.Compare(a, b))
+	afforded, used := map[part]bool{}, cost{}
+	for _, of := range slices.SortedFunc(maps.Keys(needs), func(a, b part) int {
+		return cmp.Or(cmp.Compare(sizes[a], sizes[b]), cmp.Compare(a.stack, b.stack), cmp.Compare(a.kind, b.kind))
 	}) {
-		if _, part := used.plus(costs[name]).share(limit); part <= 1 {
-			afforded[name], used = true, used.plus(costs[name])
+		total := used
+		for _, f := range needs[of] {
+			total = total.plus(costs[f.name])
+		}
+		if _, share := total.share(limit); share <= 1 {
+			afforded[of], used = true, total
+			for _, f := range needs[of] {
+				delete(costs, f.name)
+			}
 		}
 	}
 	return afforded
@@ -166,29 +204,21 @@ func (x *index) costOfFormula(f *formula, groups map[string]*group) cost {
 	return cost{peerSets: 1, elements: size, comparisons: members + size*len(f.terms)}
 }
 
-// shortcut returns the afforded part of the plan for a stack, and adds the groups that it needs. p may be nil.
-func (p *plan) shortcut(stack string, afforded map[string]bool, groups map[string]*group) (c shortcut) {
-	if p == nil {
-		return c
+// shortcut returns the afforded parts of the plan for a stack, and adds the groups that they need. p may be nil.
+func (p *plan) shortcut(stack string, afforded map[part]bool, groups map[string]*group) (c shortcut) {
+	var formulas []*formula
+	if afforded[part{stack, segmentsPart}] {
+		c.segments, formulas = p.segments, slices.Collect(maps.Values(p.formulas))
 	}
-	var content []byte
-	take := func(f *formula) *formula {
-		if f == nil || !afforded[f.name] {
-			return nil
-		}
+	if afforded[part{stack, anyPortPart}] && (c.segments == nil || len(c.segments) > branches) {
+		c.anyPort, formulas = p.anyPort, append(formulas, p.anyPort)
+	}
+	for _, f := range formulas {
 		f.solve(p.groups)
 		maps.Copy(groups, f.groups)
-		content = append(content, f.name...)
-		return f
 	}
-	c.anyPort = take(p.anyPort)
-	for _, s := range p.segments {
-		s.formulas = [2]*formula{take(s.formulas[0]), take(s.formulas[1])}
-		c.segments = append(c.segments, s)
+	if formulas != nil {
+		c.name = nameFor("shortcut", fmt.Sprint(stack, c.anyPort != nil, c.segments != nil))
 	}
-	if content == nil {
-		return shortcut{}
-	}
-	c.name = nameFor("shortcut", stack+string(content))
 	return c
 }

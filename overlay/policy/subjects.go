@@ -20,7 +20,7 @@ type clusterIndex struct {
 	tiered        [directions]map[netip.Addr]tiers // of the local addresses
 
 	plans    map[string]*plan // by the name of the stack
-	afforded map[string]bool  // the names of the formulas that the rules have
+	afforded map[part]bool    // the rules have these
 }
 
 func newClusterIndex() clusterIndex {

@@ -158,6 +158,24 @@ type layers struct {
 // isNeeded reports whether a stack changes a verdict. Without a later denial, an Accept is like the end of the tier.
 func (s *stack) isNeeded(laterDenials bool) bool { return s.has(Deny) || laterDenials && s.has(Accept) }
 
+// manyPaths limits the product of the steps of a stack and those of them that accept.
+const manyPaths = 100
+
+// needsSecondHook reports whether a stack is too long to repeat itself after each Accept. A kernel without a cache for
+// that follows each path through the chains at a commit.
+func (s *stack) needsSecondHook() bool {
+	if s == nil || s.shortcut.segments != nil || s.steps[0].policy.tier() != Admin {
+		return false
+	}
+	accepting := 0
+	for _, s := range s.steps {
+		if s.action == Accept {
+			accepting++
+		}
+	}
+	return accepting*len(s.steps) > manyPaths
+}
+
 // layer puts the cluster policies around the chains of r. A pod that only they select is isolated if they can deny it
 // a connection.
 func (x *index) layer(r *Rules) {

@@ -66,25 +66,47 @@ func (w chainWriter) addGrants(c, before *chain, suffix string, then nft.Expr, r
 // The tiers are passed twice. The sets change at a commit even for a packet that is in the hook, so a packet could miss
 // a Deny before the commit, and match a later Accept after it. One of two passes sees a single state.
 func (w chainWriter) addLayers(c *chain, before map[string]*chain) {
-	var admin, lower, baseline []nft.Rule
+	var admin, own, baseline []nft.Rule
+	once := c.admin.needsSecondHook()
 	if c.admin != nil {
 		name := w.addStack(c.admin, "", nft.Accept(), w.forbid())
-		if c.admin.has(Accept) { // which ends the pod's chain, so it needs a second pass of its own
+		if c.admin.has(Accept) && c.admin.shortcut.segments == nil && !once { // an Accept skips the pass at the end
 			name = w.addStack(c.admin, "_first", nft.Goto(name), w.forbid())
 		}
-		admin = append(admin, rule("tier Admin", nft.Jump(w.addShortcut(c.admin.shortcut, name))))
+		admin = append(admin, rule("tier Admin", nft.Jump(w.addShortcut(c.admin.shortcut, name, w.forbid()))))
 	}
 	if c.own != nil { // it looks for one member, so it sees the state of one of the passes
 		name := w.addGrants(c.own, before[c.own.name], "_tier", nft.Return(), rule("not allowed", w.deny()))
-		lower = append(lower, rule("policies of the namespace", nft.Jump(name)))
+		own = append(own, rule("policies of the namespace", nft.Jump(name)))
 	}
 	if c.baseline != nil {
-		name := w.addShortcut(c.baseline.shortcut, w.addStack(c.baseline, "", nft.Return(), w.deny()))
+		name := w.addShortcut(c.baseline.shortcut, w.addStack(c.baseline, "", nft.Return(), w.deny()), w.deny())
 		baseline = append(baseline, rule("tier Baseline", nft.Jump(name)))
 	}
 	w.add(c.name, func() []nft.Rule {
-		return slices.Concat(admin, lower, baseline, admin, baseline, []nft.Rule{rule("allowed", nft.Accept())})
+		rules := slices.Concat(admin, own, baseline)
+		if !once {
+			rules = slices.Concat(rules, admin, baseline)
+		}
+		return append(rules, rule("allowed", nft.Accept()))
 	})
+}
+
+// addSecondHooks repeats the chains with hooks if a stack needs that.
+func (l layout) addSecondHooks() {
+	for _, chains := range l.rules.isolated {
+		for _, c := range chains {
+			if !c.admin.needsSecondHook() {
+				continue
+			}
+			for name, chain := range maps.Clone(l.Chains) {
+				if chain.Hook != (nft.Hook{}) {
+					l.Chains[name+"_again"] = chain
+				}
+			}
+			return
+		}
+	}
 }
 
 func (w chainWriter) addStack(s *stack, suffix string, accept, deny nft.Expr) string {
@@ -124,26 +146,34 @@ func (w way) between(first, last uint16) nft.Expr {
 	return nft.Between(w.port(), portBytes(first), portBytes(last))
 }
 
-// addShortcut returns the first chain of a tier. With a shortcut, that leads to a tree of chains for each protocol with
-// ports, whose leaves end in the chain with the steps.
-func (w chainWriter) addShortcut(c shortcut, steps string) string {
+// addShortcut returns the first chain of a tier. The segments of a shortcut are a tree of chains for each protocol.
+// Their leaves deny by themselves, because each path to the steps would add to the time of a commit; the chain with the
+// steps then only serves the reader of the table.
+func (w chainWriter) addShortcut(c shortcut, steps string, deny nft.Expr) string {
 	if c.name == "" {
 		return steps
 	}
 	var protocols []Protocol
-	for rest := c.segments[1:]; len(rest) > 0; {
+	for rest := c.segments; len(rest) > 0; {
 		n := 1 + slices.IndexFunc(rest, func(s segment) bool { return s.last == lastPort })
-		w.addSegments(c.name+"_"+rest[0].protocol.String(), rest[:n], steps)
-		protocols, rest = append(protocols, rest[0].protocol), rest[n:]
+		if p := rest[0].protocol; p != 0 {
+			w.addSegments(c.name+"_"+p.String(), rest[:n], deny)
+			protocols = append(protocols, p)
+		}
+		rest = rest[n:]
 	}
 	return w.add(c.name, func() (rules []nft.Rule) {
 		for _, condition := range w.conditions(c.anyPort) {
-			rules = append(rules, rule("result of the tier", nft.Return(), condition))
+			rules = append(rules, rule("result of "+steps, nft.Return(), condition))
+		}
+		if c.segments == nil {
+			return append(rules, rule("rule by rule", nft.Goto(steps)))
 		}
 		for _, p := range protocols {
-			rules = append(rules, rule(p.String(), nft.Goto(w.name(c.name+"_"+p.String())), nft.Is(nft.Protocol, byte(p))))
+			tree := w.name(c.name + "_" + p.String())
+			rules = append(rules, rule("result of "+steps, nft.Goto(tree), nft.Is(nft.Protocol, byte(p))))
 		}
-		return append(rules, w.leaf(c.segments[:1], steps)...)
+		return append(rules, w.leaf(c.segments[:1], deny)...)
 	})
 }
 
@@ -151,14 +181,14 @@ func (w chainWriter) addShortcut(c shortcut, steps string) string {
 const branches = 4
 
 // addSegments adds a tree of chains that finds the segment of a port.
-func (w chainWriter) addSegments(name string, segments []segment, steps string) string {
+func (w chainWriter) addSegments(name string, segments []segment, deny nft.Expr) string {
 	if len(segments) <= branches {
-		return w.add(name, func() []nft.Rule { return w.leaf(segments, steps) })
+		return w.add(name, func() []nft.Rule { return w.leaf(segments, deny) })
 	}
 	parts := slices.Collect(slices.Chunk(segments, max(branches, (len(segments)+branches-1)/branches)))
 	names := make([]string, len(parts))
-	for i, part := range parts {
-		names[i] = w.addSegments(fmt.Sprint(name, "_", i), part, steps)
+	for i, some := range parts {
+		names[i] = w.addSegments(fmt.Sprint(name, "_", i), some, deny)
 	}
 	return w.add(name, func() (rules []nft.Rule) {
 		for i := len(parts) - 1; i > 0; i-- {
@@ -170,7 +200,7 @@ func (w chainWriter) addSegments(name string, segments []segment, steps string) 
 }
 
 // leaf returns the rules for some segments. Those for Pass come first, because most packets match them.
-func (w chainWriter) leaf(segments []segment, steps string) (rules []nft.Rule) {
+func (w chainWriter) leaf(segments []segment, deny nft.Expr) (rules []nft.Rule) {
 	for i, then := range []nft.Expr{nft.Return(), nft.Accept()} {
 		for _, s := range segments {
 			var ports nft.Expr
@@ -182,7 +212,7 @@ func (w chainWriter) leaf(segments []segment, steps string) (rules []nft.Rule) {
 			}
 		}
 	}
-	return append(rules, rule("rule by rule", nft.Goto(steps)))
+	return append(rules, rule("result of the tier", deny))
 }
 
 // conditions returns the alternatives under which a formula holds. f may be nil.

@@ -3,7 +3,6 @@ package policy
 import (
 	"context"
 	"fmt"
-	"maps"
 	"net/netip"
 	"os"
 	"path/filepath"
@@ -20,11 +19,11 @@ import (
 	"github.com/cnikit/cnikit/internal/nft"
 )
 
-// Each state is written as a difference, is loaded from a saved ruleset, and then loses its shortcuts.
-func TestSavedTiersMeanTheSameWithoutShortcuts(t *testing.T) {
+// Each state is written as a difference, and is then loaded from a saved ruleset.
+func TestSavedTiersMeanTheSame(t *testing.T) {
 	r := newRig(t, withTiers).wire(TCP, UDP)
 	r.stop()
-	m, shortcuts := newModel(3, r.Sink()), 0
+	m := newModel(3, r.Sink())
 	for range min(rounds(t, 2, 3), 20) {
 		r.must(r.kernel.open(func(w *nft.Conn) error {
 			for range 6 {
@@ -40,21 +39,51 @@ func TestSavedTiersMeanTheSameWithoutShortcuts(t *testing.T) {
 		r.run("nft", "-f", file)
 		require.Equal(t, saved, r.run("nft", "list ruleset"))
 		r.require(connections(TCP, UDP), m.allows)
-
-		plain := r.want.Table
-		plain.Chains = maps.Clone(plain.Chains)
-		for name := range plain.Chains {
-			if rules := plain.Chains[name].Rules; strings.HasPrefix(name, "shortcut_") {
-				plain.Chains[name], shortcuts = nft.Chain{Rules: rules[len(rules)-1:]}, shortcuts+1 // leads to the steps
-			}
-		}
-		r.must(r.kernel.open(func(w *nft.Conn) error { return w.Update(nft.Table{}, plain) }))
-		r.require(connections(TCP, UDP), m.allows)
 	}
-	require.Positive(t, shortcuts)
 }
 
-// The rules have many more ports than the model, so the tree of a shortcut is deep. The steps drop all packets.
+// withNamedPort returns cluster policies whose rules for egress cannot have segments.
+func withNamedPort(all []ClusterPolicy) []ClusterPolicy {
+	named := ClusterRule{Action: Deny, Peers: podsOf(nil), Ports: []Port{{Name: "none"}}}
+	return append(all, ClusterPolicy{Name: "named", Tier: Admin, Priority: 1000, Egress: []ClusterRule{named}})
+}
+
+// visits returns the number of rules that a kernel without a cache checks at a commit: it follows each path.
+func visits(table nft.Table) (total int) {
+	known := map[string]int{}
+	var from func(name string) int
+	from = func(name string) int {
+		if _, done := known[name]; !done {
+			for _, r := range table.Chains[name].Rules {
+				_, next := r.Verdict()
+				n := 1 + from(next)
+				known[name] += n
+			}
+		}
+		return known[name]
+	}
+	for _, set := range table.Sets {
+		for i := 0; set.Type.Jumps && i < len(set.Keys); i++ {
+			total += from(set.Keys[i].Jump)
+		}
+	}
+	return total
+}
+
+func TestPathsGrowWithTheRules(t *testing.T) {
+	for _, policies := range [][]ClusterPolicy{hundred(), withNamedPort(hundred())} {
+		c := shop()
+		c.ClusterPolicies = policies
+		table := tableFor(c).Table
+		_, twice := table.Chains["egress_again"]
+		require.Equal(t, len(policies) > 100, twice)
+		const addresses, ways = 2 * localHosts, 4
+		t.Log(visits(table) / addresses / ways)
+		require.Less(t, visits(table)/addresses/ways, 50*len(policies))
+	}
+}
+
+// The rules have many more ports than the model, so the tree of a shortcut is deep.
 func TestShortcutFindsThePort(t *testing.T) {
 	r := newRig(t, withTiers).wire(TCP, UDP)
 	var rules []ClusterRule
@@ -65,10 +94,22 @@ func TestShortcutFindsThePort(t *testing.T) {
 		})
 	}
 	r.enforce(guarded(rules...))
-	r.stop()
-	steps := r.Rules().isolated[ingress][addressesOf(db)[0]].admin.name
-	r.run("nft", "insert rule inet cnikit_policy_cnikit "+steps+" drop")
+	require.Greater(t, len(r.Rules().isolated[ingress][addressesOf(db)[0]].admin.shortcut.segments), 200)
 	r.require(connections(TCP, UDP), func(c connection) bool { return r.Rules().Allows(c.protocol, c.from, c.to) })
+}
+
+func TestLongTierWithoutSegments(t *testing.T) {
+	r, c := newRig(t, withTiers, ownNode).wire(TCP, UDP), shop()
+	c.ClusterPolicies = withNamedPort(hundred())
+	c.ClusterPolicies[50].Egress = []ClusterRule{{Action: Deny, Peers: podsOf(app("other")), Ports: tcp(dbPort)}}
+	c.ClusterPolicies[51].Egress = []ClusterRule{{Action: Accept, Peers: podsOf(nil)}}
+	r.enforce(c)
+	require.Contains(t, r.read().Chains, "to_node_again")
+	r.reach(true, addressesOf(db), addressesOf(other), closedPort)
+	r.require(append(connections(TCP, UDP), connectionsToNode(TCP, UDP)...),
+		func(c connection) bool { return r.Rules().Allows(c.protocol, c.from, c.to) })
+	r.enforce(shop())
+	require.NotContains(t, r.read().Chains, "to_node_again")
 }
 
 func TestDenyKeepsTheExemptions(t *testing.T) {
@@ -166,10 +207,26 @@ func TestNoPacketPassesWhileTiersChange(t *testing.T) {
 		}
 		return peers
 	}
+	sending := func(round int, rules ...ClusterRule) Cluster { // the namespace denies what the rules do not match
+		c := guarded()
+		c.ClusterPolicies[0].Pods, c.ClusterPolicies[0].Egress = app("web"), rules
+		c.Pods[db] = podAt(db, []string{"a", "b"}[round%2])
+		c.Policies = []Policy{{Namespace: "x", Pods: app("web"), Egress: &Isolation{}}}
+		return c
+	}
 	for name, state := range map[string]func(round int) Cluster{
 		"labels": func(round int) Cluster {
 			c := guarded(between(deny(podsOf(app("a"))), deny(podsOf(app("b"))))...)
 			c.Pods[web] = podAt(web, []string{"a", "b"}[round%2])
+			return c
+		},
+		"a short tier": func(round int) Cluster {
+			return sending(round, deny(podsOf(app("a"))), ClusterRule{Action: Accept, Peers: podsOf(app("a"))})
+		},
+		"a long tier without segments": func(round int) Cluster {
+			accept := ClusterRule{Action: Accept, Peers: podsOf(app("a"))}
+			c := sending(round, between(deny(podsOf(app("a"))), accept)...)
+			c.ClusterPolicies = withNamedPort(c.ClusterPolicies)
 			return c
 		},
 		"a peer that the namespace allows": func(round int) Cluster {
@@ -200,7 +257,7 @@ func TestNoPacketPassesWhileTiersChange(t *testing.T) {
 			r.must(unix.SetNonblock(server, true))
 			r.flood(connection{UDP, addressesOf(web)[0], netip.AddrPortFrom(addressesOf(db)[0], dbPort+100)}, func(round int) {
 				c := state(round + 1)
-				r.Sink().Pods.Set(c.Pods[web])
+				r.Sink().Pods.Set(c.Pods...)
 				r.Sink().ClusterPolicies.Set(c.ClusterPolicies...)
 				r.settle()
 			})

@@ -5,7 +5,6 @@ import (
 	"maps"
 	"net/netip"
 	"slices"
-	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -149,11 +148,11 @@ func (m *model) matchRule(r ClusterRule, c connection, d direction, peer netip.A
 	return never
 }
 
-// shortcutOf returns the result of the shortcut of a stack, or Deny if it leaves a connection to the steps.
+// shortcutOf returns the result of the shortcut of a stack, or Deny if none of its formulas holds.
 func (r *Rules) shortcutOf(s *stack, peer netip.Addr, c connection) Action {
-	at := s.shortcut.segments[0]
+	var at segment
 	for _, s := range s.shortcut.segments {
-		if s.protocol == c.protocol && s.first <= c.to.Port() && c.to.Port() <= s.last {
+		if s.protocol == 0 || s.protocol == c.protocol && s.first <= c.to.Port() && c.to.Port() <= s.last {
 			at = s
 		}
 	}
@@ -166,7 +165,7 @@ func (r *Rules) shortcutOf(s *stack, peer netip.Addr, c connection) Action {
 	return Deny
 }
 
-// checkShortcuts compares the shortcuts of a local pod with a ruling. Only named ports may leave gaps in them.
+// checkShortcuts compares the shortcuts of a local pod with a ruling. Segments must decide each connection.
 func (r *Rules) checkShortcuts(t *testing.T, d direction, c connection, want ruling) (results int) {
 	pod, peer := d.sides(c.from, c.to.Addr())
 	chain := r.isolated[d][pod]
@@ -184,8 +183,7 @@ func (r *Rules) checkShortcuts(t *testing.T, d direction, c connection, want rul
 		if s == nil || s.shortcut.name == "" {
 			continue
 		}
-		named := slices.ContainsFunc(s.steps, func(s step) bool { return strings.HasPrefix(s.with.group, "ports") })
-		if got := r.shortcutOf(s, peer, c); got != action && (got != Deny || !named) {
+		if got := r.shortcutOf(s, peer, c); got != action && (got != Deny || s.shortcut.segments != nil) {
 			t.Fatalf("%v of %v: the shortcut has %v, want %v\n%v", d, c, got, action, r)
 		}
 		results++

@@ -197,15 +197,14 @@ func TestShortcutsFollowTheBudget(t *testing.T) {
 	}
 	c := guarded(append(rules, ClusterRule{Action: Deny, Peers: podsOf(Selector{{"app", NotIn, []string{"web"}}})})...)
 	e := enforcerOf(t, c)
-	require.Len(t, e.index.afforded, 152)
+	admin := func() *stack { return e.Rules().isolated[ingress][addressesOf(db)[0]].admin }
+	require.NotEmpty(t, admin().shortcut.segments)
 	for part := range slices.Chunk(crowd(600), 200) {
 		e.Sink().Pods.Set(part...)
 		c.Pods = append(c.Pods, part...)
 	}
-	require.Less(t, len(e.index.afforded), 100)
+	require.Empty(t, admin().shortcut.segments)
 	require.Empty(t, e.Problems())
 	require.True(t, tableFor(c).Equal(e.want.Table))
-	admin := e.Rules().isolated[ingress][addressesOf(db)[0]].admin
-	require.Equal(t, Pass, e.Rules().shortcutOf(admin, addressesOf(web)[0], connection{protocol: TCP}),
-		"the ports without rules of their own come first")
+	require.Equal(t, Pass, e.Rules().shortcutOf(admin(), addressesOf(web)[0], connection{}), "the small part stays")
 }
