@@ -336,5 +336,6 @@ func BenchmarkDenied(b *testing.B) {
 		}}
 	}
 	logging := func(c *Config) { c.LogGroup = logGroup }
-	compare(b, burst, node("count", false), node("log", false, logging), node("scan", true), node("log-scan", true, logging))
+	compare(b, burst,
+		node("count", false), node("log", false, logging), node("scan", true), node("log-scan", true, logging))
 }

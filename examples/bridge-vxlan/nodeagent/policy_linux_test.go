@@ -117,7 +117,7 @@ func TestPoliciesHoldFromTheFirstPacketAndThroughRestarts(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 	go flow.Run(ctx)
-	const list = "nft -a list table inet cnikit_policy_cnikit"
+	const list = "nft --handle --stateless list table inet cnikit_policy_cnikit"
 	before := h.do(t, list)
 	unchanged := func(when string) {
 		other.requireCutOff(t, db.ips[1], when)
