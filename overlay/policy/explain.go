@@ -19,11 +19,13 @@ import (
 // It returns an error if a pod or a named port does not exist, or if the ends do not have a family in common.
 func Explain(c Cluster, q Question) (Explanation, error) {
 	views := map[string]*index{}
-	e := explainer{Question: q, known: indexOf("", c), view: func(pod, _ party) *index {
-		if views[pod.site()] == nil {
-			views[pod.site()] = indexOf(pod.site(), c)
+	e := explainer{Question: q, known: indexOf("", c), simulate: func(i inquiry) (Decision, error) {
+		node := i.pod.site()
+		if views[node] == nil {
+			views[node] = indexOf(node, c)
 		}
-		return views[pod.site()]
+		i.index = views[node]
+		return i.try()
 	}}
 	return e.explain()
 }
@@ -40,7 +42,16 @@ func (e *Enforcer) Explain(q Question, others ...Pod) (Explanation, error) {
 		return Explanation{}, fmt.Errorf("the source has not listed the %s yet, so the rules are not known", e.missing[0])
 	}
 	q.OwnNode, q.Audit = e.config.OwnNode, e.config.Audit
-	return (&explainer{Question: q, known: e.index, enforced: true, others: others, view: e.index.excerpt}).explain()
+	return (&explainer{Question: q, known: e.index, enforced: true, others: others, simulate: e.predict}).explain()
+}
+
+// predict releases the lock while it compiles: the policies of another node must not delay the rules of this one.
+func (e *Enforcer) predict(i inquiry) (Decision, error) {
+	c := e.index.excerpt(i.pod, i.peer)
+	e.mu.Unlock()
+	defer e.mu.Lock()
+	i.index = indexOf(i.pod.site(), c)
+	return i.try()
 }
 
 // An explainer answers one question.
@@ -50,13 +61,12 @@ type explainer struct {
 	enforced bool   // the rules of known are in force on its node
 	others   []Pod
 
-	view  func(pod, peer party) *index // returns the objects of a pod's node, in an index that may be changed
-	notes []string
+	simulate func(inquiry) (Decision, error) // calls try with an index for the node of the pod
+	notes    []string
 }
 
 // excerpt returns the objects that affect a connection on the node of a pod.
-func (x *index) excerpt(pod, peer party) *index {
-	var c Cluster
+func (x *index) excerpt(pod, peer party) (c Cluster) {
 	for _, p := range []party{pod, peer} {
 		if p.pod != nil {
 			c.Pods = append(c.Pods, *p.pod)
@@ -67,7 +77,7 @@ func (x *index) excerpt(pod, peer party) *index {
 	}
 	c.Policies, c.ClusterPolicies = copies(x.policies[pod.Namespace]), copies(x.clusterPolicies)
 	c.Nodes = copies(x.nodes)
-	return indexOf(pod.site(), c)
+	return c
 }
 
 func copies[T any](objects map[string]*T) (all []T) {
@@ -178,8 +188,7 @@ func (e *explainer) decide(i inquiry) Decision {
 		i.index = e.known
 		return i.decision()
 	}
-	i.index = e.view(i.pod, i.peer)
-	d, err := i.try()
+	d, err := e.simulate(i)
 	if err != nil {
 		return Decision{Verdict: Unknown, Reason: err.Error()}
 	}
@@ -194,7 +203,7 @@ func (e *explainer) decide(i inquiry) Decision {
 	return d
 }
 
-// try compiles the rules of a view. If the peer lacks an address, it does so for each that the rules can tell apart.
+// try changes and compiles its index. If the peer lacks an address, it does so for each that the rules can tell apart.
 func (i inquiry) try() (Decision, error) {
 	if !i.pod.at.IsValid() {
 		free := i.free(i.pod, nil, i.peer.at)
@@ -230,7 +239,7 @@ func errNoRoom(p party) error {
 	return errors.New(p.short() + " cannot have " + p.place() + ", because these are taken")
 }
 
-// place gives a pod its node and its address in a view.
+// place gives a pod its node and its address in the index.
 func (i inquiry) place(p party) {
 	if p.pod == nil {
 		return

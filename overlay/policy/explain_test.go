@@ -3,6 +3,7 @@ package policy
 import (
 	"net/netip"
 	"slices"
+	"sync"
 	"testing"
 	"time"
 
@@ -219,6 +220,16 @@ func TestAnAuditedDenialPasses(t *testing.T) {
 	assert.Equal(t, Denied, explained(t, forbidden, q).Verdict)
 	q.Audit.All = true
 	assert.Equal(t, Audited, explained(t, forbidden, q).Verdict)
+
+	enforcer, err := New(Config{Node: "here", ClusterPolicies: true, Audit: q.Audit})
+	require.NoError(t, err)
+	enforcer.Sink().replace(forbidden)
+	e, err = enforcer.Explain(webToDB("80"))
+	require.NoError(t, err)
+	assert.Equal(t, Audited, e.Verdict)
+	assert.Equal(t, []IsolatedPod{
+		{Namespace: "x", Name: "pod0", Addresses: addressesOf(0), Ingress: []string{"Admin:never", "db"}, Audited: true},
+	}, enforcer.Isolated())
 }
 
 func TestAnEnforcerSeparatesFactsFromPredictions(t *testing.T) {
@@ -255,4 +266,22 @@ func TestAnEnforcerSeparatesFactsFromPredictions(t *testing.T) {
 		{Namespace: "x", Name: "new", Addresses: addressesOf(1), Ingress: []string{"db"}, Egress: []string{"web"}},
 		{Namespace: "x", Name: "pod0", Addresses: addressesOf(0), Ingress: []string{"db"}},
 	}, e.Isolated())
+}
+
+func TestAPredictionRunsBesideChanges(t *testing.T) {
+	c := guardedDB(Rule{Peers: []Peer{{Pods: app("web")}}})
+	e := enforcerOf(t, c)
+	var changing sync.WaitGroup
+	defer changing.Wait()
+	changing.Go(func() {
+		for range 50 {
+			e.Sink().Policies.Set(c.Policies...)
+			e.Sink().Pods.Set(podAt(1, "a"), podAt(1, "b"))
+		}
+	})
+	for range 50 {
+		explanation, err := e.Explain(webToDB("80"))
+		require.NoError(t, err)
+		require.Equal(t, Allowed, explanation.Verdict)
+	}
 }

@@ -224,7 +224,9 @@ func (l *lookup) get(ctx context.Context, path []string, query url.Values, into 
 	}
 	ctx, cancel := context.WithTimeout(ctx, lookupTimeout)
 	defer cancel()
-	request, err := http.NewRequestWithContext(ctx, http.MethodGet, server.JoinPath(path...).String()+"?"+query.Encode(), nil)
+	server = server.JoinPath(path...)
+	server.RawQuery = query.Encode()
+	request, err := http.NewRequestWithContext(ctx, http.MethodGet, server.String(), nil)
 	if err != nil {
 		return err
 	}

@@ -5,9 +5,11 @@ import (
 	"fmt"
 	"net/netip"
 	"slices"
+	"strings"
 
 	corev1 "k8s.io/api/core/v1"
 
+	"github.com/cnikit/cnikit/overlay/agent/internal/text"
 	"github.com/cnikit/cnikit/overlay/policy"
 )
 
@@ -76,8 +78,8 @@ func hostAddresses(p *corev1.Pod) (all []netip.Addr) {
 			texts = append(texts, ip.IP)
 		}
 	}
-	for _, text := range texts {
-		if a, err := netip.ParseAddr(text); err == nil && !slices.Contains(all, a) {
+	for _, s := range texts {
+		if a, err := netip.ParseAddr(s); err == nil && !slices.Contains(all, a) {
 			all = append(all, a)
 		}
 	}
@@ -112,8 +114,8 @@ func (all sites) annotate(e *policy.Explanation) {
 	if from.HostNetwork && to.Name != "" && !to.HostNetwork && (from.Node == "" || from.Node != to.Node) &&
 		!slices.Contains(sender.tunnelAddresses(), from.Address) {
 		note := "through a tunnel, a node sends from the first address of its Pod CIDR, and otherwise from its own"
-		for _, a := range sender.tunnelAddresses() {
-			note += fmt.Sprint("; ask for ", a)
+		if addresses := sender.tunnelAddresses(); len(addresses) > 0 {
+			note += "; ask for " + strings.ReplaceAll(text.Cell(addresses), ",", " or ")
 		}
 		e.Notes = append(e.Notes, note)
 	}

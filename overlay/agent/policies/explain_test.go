@@ -84,6 +84,7 @@ func TestExplainADumpOfACluster(t *testing.T) {
 		"10.244.1.5 db sql":           {0, "pod shop/web-x"},
 		"192.0.2.1 web-x 80":          {0, "a node always reaches its own pods"},
 		"192.0.2.2 web-x 80":          {0, "first address of its Pod CIDR, and otherwise from its own; ask for 10.244.2.0"},
+		"10.244.1.1 web-x 80":         {0, "a node always reaches its own pods"},
 		"10.244.2.0 web-x 80":         {2, "node b (10.244.2.0)"},
 		"proxy web-x 80 -family=ipv4": {1, "allowed at 192.0.2.2, denied at 10.244.2.0"},
 		"web-x 192.0.2.1 80":          {2, "except: the block 0.0.0.0/0 excepts 192.0.2.0/24"},
@@ -124,4 +125,9 @@ func TestExplainWithoutAnAgent(t *testing.T) {
 		"web db 80":                       {1, "without an agent, give manifests with -f"},
 		"web db 80 -network-policy-audit": {1, "the running agent has its own value"},
 	})
+}
+
+func TestAnAgentWithoutPoliciesSaysSo(t *testing.T) {
+	page := explainPages(nil)["GET "+explainPage]
+	assert.HTTPBodyContains(t, page.ServeHTTP, "GET", explainPage, nil, "run it with -network-policy")
 }

@@ -171,7 +171,7 @@ func (r *reader) readJSON(s source) error {
 		if err != nil {
 			return fmt.Errorf("%s:%d: is not JSON: %w", s.file, one.line, err)
 		}
-		if s.hasPolicy() {
+		if one.hasPolicy() {
 			if path, _, found := document.Repeated(raw); found {
 				return fmt.Errorf("%s: has the key %s twice; remove one", one.at(""), path)
 			}

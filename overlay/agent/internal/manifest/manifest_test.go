@@ -34,11 +34,12 @@ func TestFormsOfFiles(t *testing.T) {
 	a, b := fmt.Sprintf(podJSON, "a"), fmt.Sprintf(podJSON, "b")
 	other := strings.Replace(podYAML, "name: a", "name: b", 1)
 	for name, text := range map[string]string{
-		"documents":       "# head\n---\n" + podYAML + "--- # empty\n---\n" + other + "---",
-		"end markers":     "%YAML 1.1\n---\n" + podYAML + "...\n" + other,
-		"from Windows":    "\ufeff" + strings.ReplaceAll(podYAML+"---\n"+other, "\n", "\r\n"),
-		"a list":          "apiVersion: v1\nkind: List\nitems:\n- " + a + "\n- " + b,
-		"a typed list":    `{"apiVersion":"v1","kind":"PodList","items":[{"metadata":{"name":"a"}},{"metadata":{"name":"b"}}]}`,
+		"documents":    "# head\n---\n" + podYAML + "--- # empty\n---\n" + other + "---",
+		"end markers":  "%YAML 1.1\n---\n" + podYAML + "...\n" + other,
+		"from Windows": "\ufeff" + strings.ReplaceAll(podYAML+"---\n"+other, "\n", "\r\n"),
+		"a list":       "apiVersion: v1\nkind: List\nitems:\n- " + a + "\n- " + b,
+		"a typed list": `{"apiVersion":"v1","kind":"PodList","items":[` +
+			`{"metadata":{"name":"a"}},{"metadata":{"name":"b"}}]}`,
 		"a JSON stream":   a + "\n" + b + "\n",
 		"a JSON array":    "[" + a + "," + b + "]",
 		"JSON documents":  a + "\n---\n" + b,
@@ -86,13 +87,30 @@ func TestTheDefaultsOfTheAPIServer(t *testing.T) {
 	assert.Equal(t, "shop", name)
 }
 
+func TestAPolicyFromACluster(t *testing.T) {
+	o, err := read(strings.Replace(policyHead, "{name: p}", `
+  name: p
+  creationTimestamp: 2026-01-02T03:04:05Z
+  generation: 2
+  resourceVersion: "7"
+  managedFields: [{manager: kubectl, fieldsType: FieldsV1, fieldsV1: {"f:spec": {"f:ingress": {}}}}]
+spec:
+  podSelector:
+  ingress:
+  - &rule {ports: [{port: 80}]}
+  - {<<: *rule, ports: [{port: http}]}`, 1))
+	require.NoError(t, err)
+	assert.Len(t, o.Policies[0].Ingress.Allow, 2)
+}
+
 func TestFaultsHaveFileAndPlace(t *testing.T) {
 	rule := func(text string) string { return policyHead + "spec:\n  ingress:\n  - " + text + "\n" }
 	for want, text := range map[string]string{
-		`:10: NetworkPolicy ns/p: unknown field "spec.ingress[0].form"`:        rule("form: [{podSelector: {}}]"),
-		`:9: NetworkPolicy ns/p: unknown field "spec.podselector"`:             policyHead + "spec:\n  podselector: {}\n",
-		`unknown field "spec.ingress[0].from[0].ports"`:                        rule("from: [{podSelector: {}, ports: []}]"),
-		`unknown field "metadata.namspace"`:                                    strings.Replace(policyHead, "p}", "p, namspace: a}", 1),
+		`:10: NetworkPolicy ns/p: unknown field "spec.ingress[0].form"`: rule("form: [{podSelector: {}}]"),
+		`:9: NetworkPolicy ns/p: unknown field "spec.podselector"`:      policyHead + "spec:\n  podselector: {}\n",
+		`unknown field "spec.ingress[0].from[0].ports"`:                 rule("from: [{podSelector: {}, ports: []}]"),
+		`unknown field "metadata.namspace"`:                             strings.Replace(policyHead, "p}", "p, namspace: a}", 1),
+
 		`:10: NetworkPolicy ns/p: spec.ingress[0].ports[0].protocol: is "tcp"`: rule("ports: [{protocol: tcp}]"),
 
 		`ports[0].port: is "80"; use a number without quotes`: rule(`ports: [{port: "80"}]`),
@@ -100,20 +118,22 @@ func TestFaultsHaveFileAndPlace(t *testing.T) {
 		"ports[0].endPort: is 79":                             rule("ports: [{port: 80, endPort: 79}]"),
 		"from[0]: needs either ipBlock or selectors":          rule("from: [{podSelector: }]"),
 		`ipBlock.cidr: is "10.0.0.1"`:                         rule("from: [{ipBlock: {cidr: 10.0.0.1}}]"),
-		"except[0]: is 11.0.0.0/24":                           rule("from: [{ipBlock: {cidr: 10.0.0.0/8, except: [11.0.0.0/24]}}]"),
-		`"in" is not a valid`:                                 rule("from: [{podSelector: {matchExpressions: [{key: a, operator: in}]}}]"),
-		"needs a list; start each item with a dash":           rule("from: {podSelector: {}}"),
-		"needs a text; put it in quotes":                      rule("from: [{podSelector: {matchLabels: {v: 1}}}]"),
-		`policyTypes[0]: is "egress"`:                         policyHead + "spec: {policyTypes: [egress]}",
-		`:5: NetworkPolicy ns/p: apiVersion: is "v1"`:         strings.Replace(policyHead, "networking.k8s.io/", "", 1),
-		`kind: "Networkpolicy" is not a kind`:                 strings.Replace(policyHead, "Policy", "policy", 1),
-		"metadata.name: is missing":                           strings.Replace(policyHead, "name: p", "", 1),
-		"separate objects by a line with ---":                 policyHead + podYAML,
-		"has the key":                                         `{"kind": "NetworkPolicy", "kind": "Pod"}`,
-		"is not YAML: line 6":                                 "a:\n b: c: d\n",
-		":6: is not JSON":                                     "{}\n{",
-		"looks like a template":                               "a: {{ .Values.a }}: b\n",
-		"is not text in UTF-8":                                "\xff\xfea\x00",
+
+		"except[0]: is 11.0.0.0/24": rule("from: [{ipBlock: {cidr: 10.0.0.0/8, except: [11.0.0.0/24]}}]"),
+		`"in" is not a valid`:       rule("from: [{podSelector: {matchExpressions: [{key: a, operator: in}]}}]"),
+
+		"needs a list; start each item with a dash":   rule("from: {podSelector: {}}"),
+		"needs a text; put it in quotes":              rule("from: [{podSelector: {matchLabels: {v: 1}}}]"),
+		`policyTypes[0]: is "egress"`:                 policyHead + "spec: {policyTypes: [egress]}",
+		`:5: NetworkPolicy ns/p: apiVersion: is "v1"`: strings.Replace(policyHead, "networking.k8s.io/", "", 1),
+		`kind: "Networkpolicy" is not a kind`:         strings.Replace(policyHead, "Policy", "policy", 1),
+		"metadata.name: is missing":                   strings.Replace(policyHead, "name: p", "", 1),
+		"separate objects by a line with ---":         policyHead + podYAML,
+		"has the key":                                 `{"kind": "NetworkPolicy", "kind": "Pod"}`,
+		"is not YAML: line 6":                         "a:\n b: c: d\n",
+		":6: is not JSON":                             "{}\n{",
+		"looks like a template":                       "a: {{ .Values.a }}: b\n",
+		"is not text in UTF-8":                        "\xff\xfea\x00",
 
 		`:12: cluster policy c: ingress[0] is omitted: unknown field "form"`: clusterHead +
 			"  ingress: [{action: Accept, form: []}]\n",

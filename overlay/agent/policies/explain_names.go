@@ -1,0 +1,176 @@
+package policies
+
+import (
+	"cmp"
+	"fmt"
+	"net/netip"
+	"slices"
+	"strconv"
+	"strings"
+
+	corev1 "k8s.io/api/core/v1"
+	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
+	"k8s.io/apimachinery/pkg/labels"
+
+	"github.com/cnikit/cnikit/overlay/agent/internal/manifest"
+	"github.com/cnikit/cnikit/overlay/policy"
+)
+
+// refuseService returns an error for the address of a Service, with a pod behind it.
+func (s *scenario) refuseService(to policy.End) error {
+	for _, service := range s.Services {
+		addresses := slices.Concat([]string{service.Spec.ClusterIP}, service.Spec.ClusterIPs, service.Spec.ExternalIPs)
+		for _, ingress := range service.Status.LoadBalancer.Ingress {
+			addresses = append(addresses, ingress.IP)
+		}
+		isIt := func(text string) bool {
+			a, err := netip.ParseAddr(text)
+			return err == nil && a == to.Address
+		}
+		// Some load balancers list the addresses of the nodes.
+		if slices.ContainsFunc(addresses, isIt) && s.sites.find(func(n site) bool { return n.has(to.Address) }).name == "" {
+			return fmt.Errorf("address %v: belongs to the Service %s/%s; %s", to.Address, service.Namespace, service.Name,
+				s.behind(service))
+		}
+	}
+	return nil
+}
+
+// behind returns the way out for a question about a Service.
+func (s *scenario) behind(service *corev1.Service) string {
+	hint := "policies see the pod behind it, so ask for that pod and its targetPort"
+	selects := func(namespace string, l map[string]string) bool {
+		return namespace == service.Namespace && len(service.Spec.Selector) > 0 &&
+			labels.SelectorFromSet(service.Spec.Selector).Matches(labels.Set(l))
+	}
+	var names []string
+	for _, p := range s.Pods {
+		if selects(p.Namespace, p.Labels) && !hasFinished(p) {
+			names = append(names, p.Name)
+		}
+	}
+	for _, w := range s.Workloads {
+		if selects(w.Namespace, w.Template.Labels) {
+			names = append(names, w.Name)
+		}
+	}
+	if len(names) == 0 || len(service.Spec.Ports) == 0 {
+		return hint
+	}
+	port := service.Spec.Ports[0]
+	target := port.TargetPort.String()
+	if target == "0" {
+		target = fmt.Sprint(port.Port)
+	}
+	return fmt.Sprintf("%s, such as %s/%s %s/%s", hint, service.Namespace, names[0], target,
+		strings.ToLower(string(cmp.Or(port.Protocol, corev1.ProtocolTCP))))
+}
+
+// pod returns the pod that an end names, or nil for an address. It adds a pod for a workload, which differs from other.
+func (s *scenario) pod(end policy.End, other *corev1.Pod) (*corev1.Pod, error) {
+	if end.Name == "" {
+		return nil, nil
+	}
+	kind, name, qualified := strings.Cut(end.Name, "/")
+	if !qualified {
+		kind, name = "", end.Name
+	}
+	is := func(k, namespace, n string) bool {
+		return (kind == "" || strings.EqualFold(kind, k)) && namespace == end.Namespace && n == name
+	}
+	for _, p := range s.Pods {
+		if is("Pod", p.Namespace, p.Name) && p.Kind != standIn {
+			if hasFinished(p) {
+				return nil, errFinished(p)
+			}
+			return p, nil
+		}
+	}
+	var found []manifest.Workload
+	for _, w := range s.Workloads {
+		if _, replica := ordinal(w, name); is(w.Kind, w.Namespace, w.Name) || replica && is("Pod", w.Namespace, name) {
+			found = append(found, w)
+		}
+	}
+	switch len(found) {
+	case 0:
+		return nil, s.errMissing(end, name)
+	case 1:
+		return s.addPodOf(found[0], name, other), nil
+	}
+	return nil, fmt.Errorf("%s/%s: is a %s and a %s; write it like %[1]s/%[5]s/%[6]s", end.Namespace, name,
+		found[0].Kind, found[1].Kind, strings.ToLower(found[0].Kind), found[0].Name)
+}
+
+func (s *scenario) errMissing(end policy.End, name string) error {
+	var elsewhere, here []string
+	note := func(namespace, n string) {
+		if n == name {
+			elsewhere = append(elsewhere, namespace+"/"+n)
+		} else if namespace == end.Namespace {
+			here = append(here, namespace+"/"+n)
+		}
+	}
+	for _, w := range s.Workloads {
+		note(w.Namespace, w.Name)
+	}
+	for _, p := range s.Pods {
+		if p.Kind != standIn {
+			note(p.Namespace, p.Name)
+		}
+	}
+	hint := "add its manifest with -f, or give an address"
+	if known := append(elsewhere, here...); len(known) > 0 {
+		hint = "they have " + strings.Join(known[:min(len(known), 5)], ", ")
+	}
+	for _, service := range s.Services {
+		if service.Namespace == end.Namespace && service.Name == name {
+			hint = "it is a Service, and " + s.behind(service)
+		}
+	}
+	return fmt.Errorf("%s/%s: is not a pod or a workload in the manifests; %s", end.Namespace, end.Name, hint)
+}
+
+// standIn is the kind of a pod that stands for the pods of a workload.
+const standIn = "stand-in"
+
+// ordinal returns the number of a StatefulSet's pod, and whether the name is the name of such a pod.
+func ordinal(w manifest.Workload, pod string) (int, bool) {
+	suffix, found := strings.CutPrefix(pod, w.Name+"-")
+	n, err := strconv.Atoi(suffix)
+	return n, w.Kind == "StatefulSet" && found && err == nil && n >= 0 && strconv.Itoa(n) == suffix
+}
+
+// addPodOf adds a pod with the labels that the controller of a workload sets, as far as they can be known.
+func (s *scenario) addPodOf(w manifest.Workload, name string, other *corev1.Pod) *corev1.Pod {
+	isOther := func(name string) bool { return other != nil && other.Namespace == w.Namespace && other.Name == name }
+	index, named := ordinal(w, name)
+	p := &corev1.Pod{
+		TypeMeta: metav1.TypeMeta{Kind: standIn}, Spec: w.Template.Spec,
+		ObjectMeta: metav1.ObjectMeta{Namespace: w.Namespace, Name: name, Labels: labels.Merge(nil, w.Template.Labels)},
+	}
+	switch {
+	case named && isOther(name):
+		return other
+	case w.Kind == "StatefulSet":
+		if !named {
+			if index = 0; isOther(w.Name + "-0") {
+				index = 1
+			}
+		}
+		p.Name = fmt.Sprint(w.Name, "-", index)
+		p.Labels["statefulset.kubernetes.io/pod-name"], p.Labels["apps.kubernetes.io/pod-index"] = p.Name, fmt.Sprint(index)
+	case w.Kind == "Job":
+		p.Labels["job-name"], p.Labels["batch.kubernetes.io/job-name"] = w.Name, w.Name
+	}
+	taken := func(o *corev1.Pod) bool { return o.Namespace == p.Namespace && o.Name == p.Name }
+	if i := slices.IndexFunc(s.Pods, taken); i >= 0 && w.Kind == "StatefulSet" && !hasFinished(s.Pods[i]) {
+		return s.Pods[i]
+	}
+	for n := 2; slices.ContainsFunc(s.Pods, taken); n++ {
+		p.Name = fmt.Sprintf("%s#%d", name, n)
+	}
+	s.note("pod %s/%s stands for a pod of the %s %s", p.Namespace, p.Name, w.Kind, w.Name)
+	s.Pods = append(s.Pods, p)
+	return p
+}
