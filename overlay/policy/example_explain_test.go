@@ -2,7 +2,6 @@ package policy_test
 
 import (
 	"fmt"
-	"log"
 	"net/netip"
 
 	"github.com/cnikit/cnikit/overlay/policy"
@@ -32,7 +31,8 @@ func ExampleExplain() {
 		Port: "5432",
 	})
 	if err != nil {
-		log.Fatal(err)
+		fmt.Println(err)
+		return
 	}
 	fmt.Print(explanation)
 	// Output:

@@ -70,7 +70,7 @@ func (e *explainer) identify(end End) (party, error) {
 	}
 	a := end.Address.Unmap().WithZone("")
 	switch {
-	case a.IsValid() && !a.IsGlobalUnicast() && !(a.Is4() && a.IsLinkLocalUnicast()): // as for metadata and DNS caches
+	case a.IsValid() && !a.IsGlobalUnicast() && (a.Is6() || !a.IsLinkLocalUnicast()): // DNS caches use 169.254.0.0/16
 		return party{}, fmt.Errorf("address %v: does not identify a host; "+
 			"use a unicast address that is neither loopback nor IPv6 link-local", a)
 	case end.HostNetwork:

@@ -109,7 +109,8 @@ func TestFaultsHaveFileAndPlace(t *testing.T) {
 		`:10: NetworkPolicy ns/p: unknown field "spec.ingress[0].form"`: rule("form: [{podSelector: {}}]"),
 		`:9: NetworkPolicy ns/p: unknown field "spec.podselector"`:      policyHead + "spec:\n  podselector: {}\n",
 		`unknown field "spec.ingress[0].from[0].ports"`:                 rule("from: [{podSelector: {}, ports: []}]"),
-		`unknown field "metadata.namspace"`:                             strings.Replace(policyHead, "p}", "p, namspace: a}", 1),
+
+		`unknown field "metadata.namspace"`: strings.Replace(policyHead, "p}", "p, namspace: a}", 1),
 
 		`:10: NetworkPolicy ns/p: spec.ingress[0].ports[0].protocol: is "tcp"`: rule("ports: [{protocol: tcp}]"),
 
