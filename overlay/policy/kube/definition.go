@@ -106,7 +106,8 @@ func (j *join) addClusterPolicies() error {
 		stop := func() {}
 		follower.Run(ctx, &latest, func(failure follow.Failure) {
 			now := latest.Load()
-			if now == nil && apierrors.IsNotFound(failure.Err) {
+			// After a guess, the requests for the policies report the outages, and notice their end sooner.
+			if now == nil && (followed != nil || apierrors.IsNotFound(failure.Err)) {
 				now, failure = &offer{guessed: true}, follow.Failure{}
 			}
 			if now != nil && (followed == nil || *now != *followed) {
