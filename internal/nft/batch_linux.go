@@ -144,7 +144,8 @@ func (b *Batch) elements(kind, flags uint16, set string, elements []Element) {
 func elementsOf(keys []Key, comments map[string]string) []Element {
 	elements := make([]Element, len(keys))
 	for i, k := range keys {
-		elements[i] = Element{Key: []byte(k.Bytes), Behind: k.Behind, Counts: k.Counts, Jump: k.Jump, Comment: comments[k.Bytes]}
+		elements[i] = Element{Key: []byte(k.Bytes), Behind: k.Behind, Counts: k.Counts, Jump: k.Jump}
+		elements[i].Comment = comments[k.Bytes]
 	}
 	return elements
 }

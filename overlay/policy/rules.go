@@ -141,7 +141,7 @@ func (r *Rules) String() string {
 	for d, chains := range r.isolated {
 		for _, a := range slices.SortedFunc(maps.Keys(chains), netip.Addr.Compare) {
 			fmt.Fprintf(&text, "%v: %s\n", a, chains[a].name)
-			chains[a].print(&text, direction(d))
+			chains[a].writeTo(&text, direction(d))
 		}
 	}
 	for _, name := range slices.Sorted(maps.Keys(r.groups)) {
@@ -150,7 +150,7 @@ func (r *Rules) String() string {
 	return text.String()
 }
 
-func (c *chain) print(text *strings.Builder, d direction) {
+func (c *chain) writeTo(text *strings.Builder, d direction) {
 	for _, s := range slices.Concat(c.admin.all(), c.baseline.all()) {
 		fmt.Fprintf(text, "  %s%s\n", s.describe(d), s.with.peers())
 	}
