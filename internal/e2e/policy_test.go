@@ -77,7 +77,10 @@ func TestPolicies(t *testing.T) {
 	for _, scenario := range []struct {
 		name string
 		run  func(*testing.T)
-	}{{"starts", k.testStarts}, {"agent killed", k.testAgentKilled}, {"reboot without kube-proxy", k.testReboot}} {
+	}{
+		{"explain", k.testExplain}, {"starts", k.testStarts}, {"agent killed", k.testAgentKilled},
+		{"reboot without kube-proxy", k.testReboot},
+	} {
 		passed := t.Run(scenario.name, func(t *testing.T) {
 			scenario.run(t)
 			require.Zero(t, k.count(closed), "requests have passed the policy deny-all")
