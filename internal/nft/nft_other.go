@@ -63,6 +63,9 @@ func NewRule(comment string, _ ...Expr) Rule { return Rule{Comment: comment} }
 // Is is empty on this platform.
 func Is(Field, ...byte) Expr { return nil }
 
+// AtLeast is empty on this platform.
+func AtLeast(Field, ...byte) Expr { return nil }
+
 // Between is empty on this platform.
 func Between(_ Field, _, _ []byte) Expr { return nil }
 

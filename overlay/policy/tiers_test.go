@@ -205,6 +205,6 @@ func TestShortcutsFollowTheBudget(t *testing.T) {
 	}
 	require.Empty(t, admin().shortcut.segments)
 	require.Empty(t, e.Problems())
-	require.True(t, tableFor(c).Equal(e.want.Table))
+	require.True(t, enforcerOf(t, c).want.Equal(e.want.Table))
 	require.Equal(t, Pass, e.Rules().shortcutOf(admin(), addressesOf(web)[0], connection{}), "the small part stays")
 }
