@@ -35,8 +35,8 @@ func Limit(set string, f Field, r Rate) Expr {
 
 // These are constants of linux/netfilter/nfnetlink_log.h, which x/sys lacks.
 const (
-	logPacket = unix.NFNL_SUBSYS_ULOG<<8 | 0
-	logConfig = unix.NFNL_SUBSYS_ULOG<<8 | 1
+	logPacket = unix.NFNL_SUBSYS_ULOG << 8
+	logConfig = logPacket + 1
 
 	logPayload, logPrefix, logSequence = 9, 10, 12 // of a packet
 
