@@ -40,10 +40,25 @@ func Offload(flowtable string) Expr {
 	return expr("flow_offload", nlmsg.Text(offloadFlowtable, flowtable))
 }
 
-// AllButOneIn matches all packets except a random one in n, which is a power of two.
-func AllButOneIn(n uint32) Expr {
-	return slices.Concat(origin{name: "meta", key: unix.NFT_META_PRANDOM}.load(register),
-		mask(register, binary.BigEndian.AppendUint32(nil, n-1)), compare(unix.NFT_CMP_NEQ, make([]byte, 4)))
+// OneIn matches a random packet in n, which is a power of two.
+func OneIn(n uint32) Expr {
+	return masked(origin{name: "meta", key: unix.NFT_META_PRANDOM}, binary.BigEndian.AppendUint32(nil, n-1), 0, 0, 0, 0)
+}
+
+// ExpiresAfter matches a tracked connection with at least this time left, and less than twice as much. The
+// milliseconds are a power of two.
+func ExpiresAfter(milliseconds uint32) Expr {
+	return masked(origin{name: "ct", key: unix.NFT_CT_EXPIRATION},
+		binary.NativeEndian.AppendUint32(nil, -milliseconds), binary.NativeEndian.AppendUint32(nil, milliseconds)...)
+}
+
+// LacksTCPFlags matches a segment without any of the flags. A rule must check [Protocol] first.
+func LacksTCPFlags(flags byte) Expr {
+	return masked(origin{"payload", unix.NFT_PAYLOAD_TRANSPORT_HEADER, 13, 1}, []byte{flags}, 0)
+}
+
+func masked(from origin, bits []byte, value ...byte) Expr {
+	return slices.Concat(from.load(register), mask(register, bits), compare(unix.NFT_CMP_EQ, value))
 }
 
 // ReadWithFlowtable is [Conn.Read] for a table with a flowtable.

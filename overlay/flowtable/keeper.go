@@ -41,7 +41,7 @@ type Status struct {
 
 	Pods int // whose connections are offloaded
 	// Omitted counts the other pods: those beyond the kernel's limit of 255 links, those without an address of the
-	// node's Pod CIDRs, and those that share a MAC address on a bridge.
+	// node's Pod CIDRs, those with a limit for their egress, and those that share a MAC address on a bridge.
 	Omitted int
 }
 

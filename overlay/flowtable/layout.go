@@ -94,6 +94,10 @@ type pod struct {
 	link
 	bridged bool
 	addrs   []netip.Addr
+
+	// limited means that the packets from the pod pass an ifb device, after which they skip the flowtable. Connection
+	// tracking would see one direction, take its data for unacknowledged, and forget an idle stream after five minutes.
+	limited bool
 }
 
 // A layout is a desired or observed state of the kernel.
@@ -120,7 +124,7 @@ func (h host) layout(n network) (l layout, s Status) {
 	addresses := slices.Clone(n.others)
 	slices.SortFunc(h.pods, func(a, b pod) int { return cmp.Compare(a.index, b.index) })
 	for _, p := range h.pods {
-		if len(l.links) == maxLinks || !slices.ContainsFunc(p.addrs, n.owns) ||
+		if len(l.links) == maxLinks || p.limited || !slices.ContainsFunc(p.addrs, n.owns) ||
 			p.bridged && (p.mac == "" || claims[p.mac] > 1) {
 			s.Omitted++
 			continue

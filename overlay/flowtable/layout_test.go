@@ -54,14 +54,14 @@ func TestUplinksOnlyForPacketsInClear(t *testing.T) {
 func TestOmittedPods(t *testing.T) {
 	n := network{own: []netip.Prefix{netip.MustParsePrefix("10.0.0.0/16")}}
 	at := func(index int, mac, address string) pod {
-		return pod{link{fmt.Sprint("p", index), index, mac}, true, []netip.Addr{netip.MustParseAddr(address)}}
+		return pod{link{fmt.Sprint("p", index), index, mac}, true, []netip.Addr{netip.MustParseAddr(address)}, mac == "limited"}
 	}
 	h := host{bridge: link{name: "cni0", index: 1}, pods: []pod{
 		at(2, "a", "10.0.0.2"), at(3, "twin", "10.0.0.3"), at(4, "twin", "10.0.0.4"), at(5, "", "10.0.0.5"),
-		at(6, "b", "10.1.0.6"),
+		at(6, "b", "10.1.0.6"), at(7, "limited", "10.0.0.7"),
 	}}
 	l, status := h.layout(n)
-	require.Equal(t, Status{Pods: 1, Omitted: 4}, status)
+	require.Equal(t, Status{Pods: 1, Omitted: 5}, status)
 	require.Equal(t, []link{h.bridge, {"p2", 2, "a"}}, l.links)
 	require.Len(t, l.table.Sets[podSet4].Keys, 2)
 	require.Equal(t, "\x0a\x00\x00\x03", l.table.Sets[podSet4].Keys[1].Bytes, "the range ends behind the one pod")
@@ -70,7 +70,7 @@ func TestOmittedPods(t *testing.T) {
 		h.pods = append(h.pods, at(i, fmt.Sprint(i), fmt.Sprintf("10.0.%d.%d", 1+i/256, i%256)))
 	}
 	l, status = h.layout(n)
-	require.Equal(t, Status{Pods: 254, Omitted: 51}, status)
+	require.Equal(t, Status{Pods: 254, Omitted: 52}, status)
 	require.Contains(t, l.links, link{"p101", 101, "101"})
 	require.NotContains(t, l.links, link{"p400", 400, "400"}, "the newest pods wait")
 }

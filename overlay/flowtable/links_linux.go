@@ -38,10 +38,12 @@ func (k *kernel) readHost(n network) (h host, err error) {
 				h.bridge = found
 			}
 		}
+		hasIFB := slices.ContainsFunc(all, func(l netlink.Link) bool { return l.Type() == "ifb" })
 		ends, err := c.FarEnds(h.bridge.name)
 		for _, end := range ends {
 			if index, ours := marked[end.Name]; ours {
-				h.pods = append(h.pods, pod{link{end.Name, index, string(end.MAC)}, end.Port, end.Addrs})
+				l := link{end.Name, index, string(end.MAC)}
+				h.pods = append(h.pods, pod{l, end.Port, end.Addrs, hasIFB && isRedirected(c, l)})
 			}
 		}
 		return err
@@ -53,6 +55,15 @@ func (k *kernel) readHost(n network) (h host, err error) {
 func (k *kernel) marks(l netlink.Link) bool {
 	owner, ok := netif.ParseOwner(l.Attrs().Alias)
 	return ok && owner.Network == k.Network
+}
+
+// isRedirected reports whether a filter leads the packets from a link to another one, as plugins for bandwidth do.
+func isRedirected(c *nl.Conn, l link) bool {
+	filters, _ := c.Filters(&netlink.Device{LinkAttrs: netlink.LinkAttrs{Index: l.index}}, netlink.HANDLE_MIN_INGRESS)
+	return slices.ContainsFunc(filters, func(f netlink.Filter) bool { // none if the link has ended
+		u32, ok := f.(*netlink.U32)
+		return ok && u32.RedirIndex != 0
+	})
 }
 
 // linksWith returns the indexes of the links that have one of the addresses.

@@ -109,6 +109,7 @@ func (s scene) offloaded(t *testing.T, protocol string, family int) *talk {
 
 func TestGuestConnections(t *testing.T) {
 	s := newScene(t, overlay.Policy{})
+	t.Run("a stream survives the changes of path, and its counters are right", s.testStream)
 	t.Run("both protocols and families are offloaded", func(t *testing.T) {
 		for family := range 2 {
 			s.offloaded(t, "tcp", family)
@@ -120,7 +121,6 @@ func TestGuestConnections(t *testing.T) {
 		dial(t, "tcp", s.client, s.neighbor, s.neighbor.addrs[1]).requireOrdinary(t, s.a)
 		dial(t, "tcp", s.client, s.b.place, netip.MustParseAddr("192.0.2.2")).requireOrdinary(t, s.a)
 	})
-	t.Run("a stream survives the changes of path, and its counters are right", s.testStream)
 	t.Run("another pod cannot join a connection", s.testForgery)
 	t.Run("nothing is written while nothing differs", func(t *testing.T) {
 		plan, err := s.a.engine.Plan(t.Context())
@@ -144,21 +144,51 @@ func (s scene) testStream(t *testing.T) {
 	_, now := s.a.counted(t)
 	require.Equal(t, invalid, now)
 
+	_, packets := s.a.awaitEviction(t, c)
+	require.GreaterOrEqual(t, packets, c.sent)
+}
+
+// awaitEviction waits until an idle stream is not offloaded, and returns values of its tracked connection.
+func (n *node) awaitEviction(t *testing.T, c *talk) (timeout time.Duration, packets int) {
 	port := c.client.LocalAddr().(*net.TCPAddr).Port
-	idle := regexp.MustCompile(fmt.Sprintf(`(\d+) ESTABLISHED .* sport=%d \S+ packets=(\d+) .*ASSURED`, port))
-	var timeout, packets int
-	await(t, "the idle stream is not offloaded, and stays for more than an hour", func() bool {
-		must(t, s.a.ns.Do(func() error {
+	entry := regexp.MustCompile(fmt.Sprintf(`(\d+) ESTABLISHED .* sport=%d \S+ packets=(\d+) .*ASSURED`, port))
+	var fields []string
+	await(t, "the idle stream is not offloaded", func() bool {
+		must(t, n.ns.Do(func() error {
 			table, err := os.ReadFile("/proc/thread-self/net/nf_conntrack")
-			if fields := idle.FindStringSubmatch(string(table)); fields != nil {
-				timeout, _ = strconv.Atoi(fields[1])
-				packets, _ = strconv.Atoi(fields[2])
-			}
+			fields = entry.FindStringSubmatch(string(table))
 			return err
 		}))
-		return timeout > 3600
+		return fields != nil
 	})
-	require.GreaterOrEqual(t, packets, c.sent)
+	seconds, _ := strconv.Atoi(fields[1])
+	packets, _ = strconv.Atoi(fields[2])
+	return time.Duration(seconds) * time.Second, packets
+}
+
+// The last packet of each stream is a bare acknowledgement on the ordinary path. Connection tracking has missed the
+// acknowledgement of the client's data in about every second stream.
+func (s scene) testIdleStreams(t *testing.T) {
+	var streams []*talk
+	for range 8 {
+		streams = append(streams, s.offloaded(t, "tcp", 0))
+	}
+	mute := &netlink.Route{Dst: netlink.NewIPNet(s.client.addrs[0].AsSlice()), Type: unix.RTN_BLACKHOLE}
+	s.a.awaitEviction(t, streams[len(streams)-1])
+	must(t, s.server.AddRoute(mute))
+	defer func() { must(t, s.server.DelRoute(mute)) }()
+	for _, c := range streams {
+		raw, err := c.client.(*net.TCPConn).SyscallConn()
+		must(t, err)
+		must(t, raw.Control(func(fd uintptr) { // the end of this mode sends a probe of the window
+			must(t, unix.SetsockoptInt(int(fd), unix.SOL_TCP, unix.TCP_REPAIR, 1),
+				unix.SetsockoptInt(int(fd), unix.SOL_TCP, unix.TCP_REPAIR, 0))
+		}))
+	}
+	for _, c := range streams {
+		timeout, _ := s.a.awaitEviction(t, c)
+		require.Greater(t, timeout, time.Hour)
+	}
 }
 
 // The neighbour sends frames with the MAC address of the client, and datagrams with its address and port.
@@ -265,6 +295,7 @@ func TestGuestChanges(t *testing.T) {
 			return learned
 		})
 	})
+	t.Run("an idle stream keeps its tracked connection", s.testIdleStreams)
 	t.Run("a removed endpoint of a Service", s.testEndpoint)
 	t.Run("a moved peer", func(t *testing.T) {
 		old, _ := netlink.ParseAddr("192.0.2.2/24")

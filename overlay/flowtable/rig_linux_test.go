@@ -141,7 +141,8 @@ func (n *node) addProbe(t *testing.T) {
 		"forward": {Hook: nft.Filter(nft.Forward, -1), Rules: []nft.Rule{
 			nft.NewRule("TCP", nft.Is(nft.Protocol, unix.IPPROTO_TCP), nft.Counter()),
 			nft.NewRule("UDP", nft.Is(nft.Protocol, unix.IPPROTO_UDP), nft.Counter()),
-			nft.NewRule("invalid", nft.Has(nft.State, stateInvalid), nft.Counter(), nft.Drop()),
+			nft.NewRule("invalid", nft.Is(nft.Protocol, unix.IPPROTO_TCP), nft.Has(nft.State, stateInvalid),
+				nft.Counter(), nft.Drop()),
 		}},
 	}}))
 	n.set(t, "net/netfilter/nf_conntrack_acct", "1")
@@ -328,5 +329,5 @@ func (c *talk) requireOrdinary(t *testing.T, n *node) {
 // awaitEnd keeps the connection busy until its packets do not arrive.
 func (c *talk) awaitEnd(t *testing.T) {
 	t.Helper()
-	await(t, "the connection ends", func() bool { return !c.trip(100, silence) && !c.trip(100, silence) })
+	await(t, "the connection ends", func() bool { return !c.trip(100, time.Second) })
 }

@@ -31,7 +31,6 @@ func chains(bridge string) map[string]nft.Chain {
 		return nft.NewRule(comment, append(conditions, nft.Accept())...)
 	}
 	rules := []nft.Rule{
-		skip("most packets", nft.AllButOneIn(chance)),
 		skip("from other links", nft.NotIn(linkSet, nft.InLink)),
 		skip("to other links", nft.NotIn(linkSet, nft.OutLink)),
 	}
@@ -51,5 +50,24 @@ func chains(bridge string) map[string]nft.Chain {
 		// With the node's address a datagram might pass as a packet of the tunnel, which only its content reveals.
 		nft.NewRule("UDP", nft.Is(nft.Protocol, unix.IPPROTO_UDP), nft.Lacks(nft.Status, statusSNAT),
 			nft.Offload(flowtableName)))
-	return map[string]nft.Chain{"forward": {Hook: nft.Filter(nft.Forward, last), Rules: rules}}
+	return map[string]nft.Chain{"forward": sample(), offloadChain: {Rules: rules}}
+}
+
+const offloadChain = "offload"
+
+// sample returns the chain that picks the packets which may offload their connection.
+//
+// Connection tracking misses the acknowledgements that are offloaded. If a stream then ends its exchange with a bare
+// acknowledgement, its entry gets the five minutes for unacknowledged data, and the idle stream would lose its NAT.
+// An offload gives the entry a day.
+func sample() nft.Chain {
+	const (
+		aboutFiveMinutes = 1 << 18 // milliseconds
+		finSynRstPsh     = 0x0f
+	)
+	return nft.Chain{Hook: nft.Filter(nft.Forward, last), Rules: []nft.Rule{
+		nft.NewRule("some packets", nft.OneIn(chance), nft.Goto(offloadChain)),
+		nft.NewRule("acknowledgements that shorten the timeout", nft.ExpiresAfter(aboutFiveMinutes),
+			nft.Is(nft.Protocol, unix.IPPROTO_TCP), nft.LacksTCPFlags(finSynRstPsh), nft.Goto(offloadChain)),
+	}}
 }

@@ -97,7 +97,7 @@ func connect(t *testing.T, from, to *pod, at string) (s stream) {
 func (p *pod) endpoint() string { return netip.AddrPortFrom(p.ips[0], 8080).String() }
 
 func transfer(from, to net.Conn, size int, limit time.Duration) error {
-	go from.Write(make([]byte, size)) // the reader reports a failure
+	go func() { _, _ = from.Write(make([]byte, size)) }() // the reader reports a failure
 	_ = to.SetReadDeadline(time.Now().Add(limit))
 	_, err := io.CopyN(io.Discard, to, int64(size))
 	return err
@@ -189,7 +189,7 @@ func TestFlowtableBesideOtherFeatures(t *testing.T) {
 	})
 	t.Run("bandwidth limits", func(t *testing.T) {
 		for i, h := range c.hosts {
-			for _, kind := range []string{"cnikit-bandwidth", "reference"} {
+			for _, kind := range []string{"ingress", "both", "reference"} {
 				requireLimits(t, h.limitedPod(t, kind), c.pods[1-i])
 			}
 		}
@@ -212,9 +212,9 @@ func (h *host) limitedPod(t *testing.T, kind string) *pod {
 	p := h.newPod(t, kind)
 	require.NoError(t, h.runtime(t, func(r chain.Runner, l *chain.List) error {
 		attachment := p.attachment()
-		if kind != "reference" {
-			attachment.Capabilities["bandwidth"] = map[string]any{"ingressRate": podRate, "egressRate": podRate}
-		}
+		attachment.Capabilities["bandwidth"] = map[string]map[string]int{
+			"ingress": {"ingressRate": podRate}, "both": {"ingressRate": podRate, "egressRate": podRate}, "reference": {},
+		}[kind]
 		result, err := r.Add(t.Context(), l, attachment)
 		if err == nil {
 			p.ips = append(p.ips, result.IPs[0].Address.Addr())
@@ -232,18 +232,25 @@ func (h *host) limitedPod(t *testing.T, kind string) *pod {
 	return p
 }
 
+// requireLimits requires that a pod without a limit for its egress is offloaded, too.
 func requireLimits(t *testing.T, limited, other *pod) {
-	const size, burst = 400 << 10, 72 << 10
+	const size, burst = 200 << 10, 72 << 10
 	s := connect(t, other, limited, limited.endpoint())
-	offloaded := fmt.Sprintf(`sport=(%d) .*\[OFFLOAD\]`, s.client.LocalAddr().(*net.TCPAddr).Port)
-	for _, way := range [][2]net.Conn{{s.client, s.server}, {s.server, s.client}} {
-		for began := time.Now(); limited.host.number(t, "nf_conntrack", offloaded) == 0; s.trips(t, 10) {
-			require.Less(t, time.Since(began), patience, "the stream is not offloaded")
-		}
+	ways := [][2]net.Conn{{s.client, s.server}, {s.server, s.client}}
+	if limited.name == "ingress" {
+		s.awaitOffload(t, limited.host)
+		ways = ways[:1]
+	} else {
+		limited.host.status(t, func(r report) bool {
+			omitted := r.Features["flowtable"].(map[string]any)["omitted"]
+			return isCalm(r) && omitted == map[string]float64{"both": 1, "reference": 2}[limited.name]
+		})
+	}
+	for _, way := range ways {
+		s.awaitOffload(t, other.host)
 		began := time.Now()
 		require.NoError(t, transfer(way[0], way[1], size, patience))
 		require.Greater(t, time.Since(began), (size-burst)*8*time.Second/podRate, limited.name)
-		t.Logf("%s: %v for %d bytes", limited.name, time.Since(began), size)
 	}
 }
 
