@@ -6,9 +6,9 @@ import (
 )
 
 // tables returns the tables of the page. Each ratio is the cost of cnikit divided by the cost of the other side.
-// The counts keep the whole run below eight minutes on two idle cores.
+// The counts keep the whole run below twelve minutes on two idle cores.
 func tables() []table {
-	const peers, vxlan, policy = "internal/peers", "overlay/vxlan", "overlay/policy"
+	const peers, vxlan, policy, packets = "internal/peers", "overlay/vxlan", "overlay/policy", "internal/packetcost"
 	return []table{
 		{"machine", nil, machine},
 		{"bridge", []benchmark{{peers, "BesideBridge|AtOnce", 1}}, bridge},
@@ -18,6 +18,8 @@ func tables() []table {
 		{"peers", []benchmark{{vxlan, "FromNothing", 5}, {vxlan, "Resync", 15}}, allPeers},
 		{"one node", []benchmark{{vxlan, "OneNode", 5}}, oneNode},
 		{"throughput", []benchmark{{vxlan, "Throughput", 8}}, throughput},
+		{"packet instructions", []benchmark{{packets, "PacketInstructions", 1}}, packetInstructions},
+		{"packet time", []benchmark{{packets, "PacketTime", 1}}, packetTime},
 		{"policy events", []benchmark{{policy, "Event", 100}, {policy, "TrackedFlows", 5}}, policyEvents},
 		{"policy start", []benchmark{{policy, "Start", 10}}, policyStart},
 		{"policy packets", []benchmark{{policy, "Packet", 2000}}, policyPackets},
@@ -146,6 +148,41 @@ func throughput(r *results) []row {
 		tunnel("cnikit with the filter", "all", m("all/handNAT")),
 		tunnel("by hand with masquerading", "handNAT", ""),
 	}
+}
+
+func packetInstructions(r *results) []row {
+	return packetRows(r, "PacketInstructions", variant{"1,000 instructions", "instructions"},
+		variant{"**policies and flowtable: the chart's defaults**", "flowtable"},
+		variant{"policies, flowtable and ptp", "flowtable-ptp"})
+}
+
+// packetTime omits the flowtable, which not every machine has.
+func packetTime(r *results) []row { return packetRows(r, "PacketTime", variant{"µs", "ns"}) }
+
+// packetRows has flannel's costs in thousands of the unit, and the ratios of the other rows.
+func packetRows(r *results, benchmark string, unit variant, more ...variant) []row {
+	networks := append([]variant{
+		{"a second flannel: the noise", "twin"}, {"without policies", "no-policy"}, {"policies", "policy"},
+		{"policies and ptp", "ptp"},
+	}, more...)
+	rows := []row{{"server", "÷ flannel", "round trip", "datagram", "stream", "connection"}}
+	for _, place := range []variant{{"another node", "across"}, {"by a Service", "service"}, {"same node", "local"}} {
+		add := func(first string, network variant, metric string, scale float64) {
+			m, cells := r.of(benchmark+"/"+place.name+"/"+network.name), row{first, network.text}
+			for _, load := range []string{"trip", "datagram", "stream", "connection"} {
+				cells = append(cells, m(load+"-"+metric)/scale)
+			}
+			rows = append(rows, cells)
+		}
+		add(place.text, variant{"*flannel, in " + unit.text + "*", "flannel"}, unit.name, 1000)
+		for _, network := range networks {
+			add("", network, "ratio", 1)
+		}
+		if place.name == "across" {
+			add("", variant{"the limit: node to node", "nodes"}, "ratio", 1)
+		}
+	}
+	return rows
 }
 
 func policyEvents(r *results) []row {
