@@ -54,7 +54,8 @@ func TestUplinksOnlyForPacketsInClear(t *testing.T) {
 func TestOmittedPods(t *testing.T) {
 	n := network{own: []netip.Prefix{netip.MustParsePrefix("10.0.0.0/16")}}
 	at := func(index int, mac, address string) pod {
-		return pod{link{fmt.Sprint("p", index), index, mac}, true, []netip.Addr{netip.MustParseAddr(address)}, mac == "limited"}
+		addrs := []netip.Addr{netip.MustParseAddr(address)}
+		return pod{link{fmt.Sprint("p", index), index, mac}, true, addrs, mac == "limited"}
 	}
 	h := host{bridge: link{name: "cni0", index: 1}, pods: []pod{
 		at(2, "a", "10.0.0.2"), at(3, "twin", "10.0.0.3"), at(4, "twin", "10.0.0.4"), at(5, "", "10.0.0.5"),
