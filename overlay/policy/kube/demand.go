@@ -8,7 +8,7 @@ import (
 	"github.com/cnikit/cnikit/internal/follow"
 )
 
-// linger is the time for which an unused watch goes on: a policy that is deleted and created again must not cost a list.
+// linger is the lifetime of an unused watch: a policy that is deleted and created again must not cost a list.
 const linger = 5 * time.Minute
 
 // A demand is a watch that runs only while policies need it. Its functions and its failure need join.mu.
