@@ -94,8 +94,8 @@ func clusterPolicy(t *testing.T, name, spec string) *unstructured.Unstructured {
   metadata: {name: %s}, spec: %s}`, name, spec))
 }
 
-// testClusterPolicies is a sample of the suite's scenarios, among them those that the suite only runs with SCTP. The CRD
-// arrives and leaves while the agents run.
+// testClusterPolicies is a sample of the suite's scenarios, among them those that the suite only runs with SCTP.
+// The CRD arrives and leaves while the agents run.
 func (s *suite) testClusterPolicies(t *testing.T) {
 	pods := s.runPods(t, "tiers", s.nodes...)
 	client, server := pods[0], pods[1]

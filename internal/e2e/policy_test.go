@@ -78,8 +78,8 @@ func TestPolicies(t *testing.T) {
 		name string
 		run  func(*testing.T)
 	}{
-		{"explain", k.testExplain}, {"starts", k.testStarts}, {"agent killed", k.testAgentKilled},
-		{"reboot without kube-proxy", k.testReboot},
+		{"explain", k.testExplain}, {"starts", k.testStarts}, {"cluster policies", s.testClusterPolicies},
+		{"agent killed", k.testAgentKilled}, {"reboot without kube-proxy", k.testReboot},
 	} {
 		passed := t.Run(scenario.name, func(t *testing.T) {
 			scenario.run(t)
