@@ -146,7 +146,8 @@ func (p *path) dial(kind, listener, port int) (c connection, err error) {
 	if c.client, err = socket(kind); err != nil {
 		return c, err
 	}
-	err = uninterrupted(func() error { return unix.Connect(c.client, &unix.SockaddrInet4{Addr: p.addr.As4(), Port: port}) })
+	to := &unix.SockaddrInet4{Addr: p.addr.As4(), Port: port}
+	err = uninterrupted(func() error { return unix.Connect(c.client, to) })
 	switch {
 	case err != nil:
 	case kind == unix.SOCK_STREAM:

@@ -191,13 +191,13 @@ func TestUplinksFollowTheHostWithoutNewRules(t *testing.T) {
 	require.Equal(t, before, handles())
 }
 
-// The released table has the same chains, but neither the sets of uplinks nor their rules.
+// The released table has the same chains, but neither the sets of uplinks nor their rules, nor the early accepts.
 func TestAReleasedTableIsTakenOver(t *testing.T) {
 	testenv.NetAdmin(t)
 	s := newSite(t, filter.Config{})
 	want := s.b.ruleset()
 	s.b.stop()
-	newer := regexp.MustCompile(`(?s:\tset \w*uplinks \{.*?\n\t\}\n)|.*(uplinks|gateway).*\n`)
+	newer := regexp.MustCompile(`(?s:\tset \w*uplinks \{.*?\n\t\}\n)|.*(uplinks|gateway|other ports|from eth0).*\n`)
 	released := newer.ReplaceAllString(want, "")
 	run(t, s.b.ns, "flush ruleset\n"+released, "nft", "-f", "-")
 	s.b.start(filter.Config{})
