@@ -157,6 +157,8 @@ func (e *explainer) exempt(i inquiry) (Decision, bool) {
 		reason = "policies do not apply to a pod with hostNetwork"
 	case pod.HostNetwork:
 		reason = "policies do not apply to a node"
+	case pod.isStranger() && pod.Node == "":
+		verdict, reason = Unknown, "the address is in the Pod CIDRs, and its pod is not known"
 	case pod.isStranger():
 		verdict, reason = Unknown, fmt.Sprintf("the pod of node %s at this address is not known", pod.Node)
 	case !pod.isPod():
@@ -295,7 +297,7 @@ func (i inquiry) free(p party, borders []netip.Addr, taken netip.Addr) (found []
 		return a == taken || ofNodes[a] || owner != nil && (namespace != p.Namespace || owner.Name != p.Name)
 	}
 	for _, a := range borders {
-		for a.IsValid() && (a.IsUnspecified() || isTaken(a)) {
+		for a.IsValid() && (a.IsUnspecified() || a == netip.IPv6Loopback() || isTaken(a)) {
 			a = a.Next()
 		}
 		if a.IsGlobalUnicast() && covers(p.spans, a) {

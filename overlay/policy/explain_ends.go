@@ -16,6 +16,7 @@ type party struct {
 	End
 	pod       *Pod         // nil for a pod that the source has not delivered, and for other ends
 	addresses []netip.Addr // of both families
+	inPodCIDR bool         // the end is an address that a pod may have
 
 	// These are for one family.
 	at    netip.Addr // Address, or a stand-in for it
@@ -25,7 +26,9 @@ type party struct {
 func (p party) isPod() bool { return p.Namespace != "" && !p.HostNetwork }
 
 // isStranger reports whether an unknown pod may have the address.
-func (p party) isStranger() bool { return p.Namespace == "" && !p.HostNetwork && p.Node != "" }
+func (p party) isStranger() bool {
+	return p.Namespace == "" && !p.HostNetwork && (p.Node != "" || p.inPodCIDR)
+}
 
 // isOpen reports whether the end may have any address.
 func (p party) isOpen() bool { return len(p.addresses)+len(p.Within) == 0 }
@@ -117,7 +120,7 @@ func (e *explainer) byAddress(end End, a netip.Addr) party {
 			return p
 		}
 	}
-	p.Node = end.Node
+	p.Node, p.inPodCIDR = end.Node, slices.ContainsFunc(end.Within, func(p netip.Prefix) bool { return p.Contains(a) })
 	return p
 }
 
@@ -187,10 +190,13 @@ func parsePort(text string, to party) (Protocol, uint16, error) {
 	case strings.Trim(name, "-0123456789") == "":
 		return 0, 0, fmt.Errorf("port %q: is out of range; use one number from 1 to 65535", text)
 	}
-	var names []string
+	var names, others []string
 	var found []NamedPort
 	for _, p := range cmp.Or(to.pod, &Pod{}).Ports {
 		names = append(names, p.Name)
+		if strings.EqualFold(p.Name, name) {
+			others = append(others, formatPort(p.Protocol, p.Number))
+		}
 		if strings.EqualFold(p.Name, name) && cmp.Or(protocol, p.Protocol) == p.Protocol && !slices.Contains(found, p) {
 			found = append(found, p)
 		}
@@ -201,6 +207,9 @@ func parsePort(text string, to party) (Protocol, uint16, error) {
 	case len(found) > 1:
 		return 0, 0, fmt.Errorf("port %q: %s has it as %s and as %s; give one of these", text, to.short(),
 			formatPort(found[0].Protocol, found[0].Number), formatPort(found[1].Protocol, found[1].Number))
+	case len(others) > 0:
+		return 0, 0, fmt.Errorf("port %q: %s has %s as %s; leave out the protocol, or give a number", text, to.short(),
+			name, enumerate(others))
 	case protocols[name] != 0:
 		return 0, 0, fmt.Errorf("port %q: lacks a number; write it like 9000/%s", text, name)
 	case len(names) > 0:

@@ -220,7 +220,7 @@ type miss struct {
 const (
 	slight  = 1 // the rule itself matches, or nearly: a fault, the protocol
 	small   = 2 // the port, an exception of a block
-	medium  = 3 // one of the two selectors
+	medium  = 3 // one of the two selectors, or the address of a Service
 	distant = 7 // another range of addresses
 	foreign = 8 // another kind of peer
 )
@@ -367,6 +367,8 @@ func (i inquiry) podMisses(p Peer, ofPolicy string) (found []miss) {
 	case pod == nil && i.peer.HostNetwork:
 		return missed(foreign, "address", "selectors of pods do not match %s, which has the address of a node; "+
 			"use a block of addresses", i.peer.short())
+	case pod == nil && i.direction == egress && i.peer.at.IsPrivate(): // perhaps a Service before the selected pods
+		return missed(medium, "address", "the rule selects pods, and %s does not belong to a known pod", i.peer.place())
 	case pod == nil:
 		return missed(foreign, "address", "the rule selects pods, and %s does not belong to a known pod", i.peer.place())
 	}

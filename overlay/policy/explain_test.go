@@ -91,6 +91,18 @@ func TestADenialNamesTheNearestRule(t *testing.T) {
 	}
 }
 
+func TestTheNearestRuleForAServiceHasItsPort(t *testing.T) {
+	c := guardedDB()
+	c.Policies[0].Egress = &Isolation{[]Rule{
+		{[]Peer{blockPeer("0.0.0.0/0", "10.0.0.0/8")}, []Port{{Protocol: TCP, Number: 443}}},
+		{[]Peer{{Pods: app("dns")}}, []Port{{Protocol: UDP, Number: 53}}},
+	}}
+	for port, want := range map[string]int{"443": 0, "53/udp": 1} {
+		e := explained(t, c, Question{From: podEnd("pod0"), To: addressEnd("10.96.0.10"), Port: port})
+		assert.Equal(t, want, e.Connections[0].Egress.Nearest.Index, port)
+	}
+}
+
 func TestEachFamilyHasItsVerdict(t *testing.T) {
 	q := webToDB("80")
 	q.Family = 0
@@ -98,6 +110,7 @@ func TestEachFamilyHasItsVerdict(t *testing.T) {
 	require.Len(t, e.Connections, 2)
 	assert.Equal(t, []Verdict{Denied, Allowed, Denied},
 		[]Verdict{e.Verdict, e.Connections[0].Verdict, e.Connections[1].Verdict})
+	assert.Contains(t, e.String(), "denied (IPv4 allowed, IPv6 denied)\n")
 	assert.Contains(t, explained(t, guardedDB(Rule{}), q).String(), "(fd00:1::2 on here), 80/tcp\n  the same\n")
 }
 
@@ -170,6 +183,7 @@ func TestBadQuestions(t *testing.T) {
 		`"65536": is out of range`:                    webToDB("65536"),
 		`"80/icmp": is not a port with a protocol`:    webToDB("80/icmp"),
 		`"": is not a port`:                           webToDB(""),
+		"has sql as 5432/tcp":                         webToDB("sql/udp"),
 		"like 9000/sctp":                              webToDB("sctp"),
 		"or one of sql, dns":                          webToDB("http"),
 		"as 53/udp and as 53/tcp":                     webToDB("dns"),
@@ -214,7 +228,8 @@ func TestAnAuditedDenialPasses(t *testing.T) {
 	q.Audit = &Audit{Namespaces: []string{"x"}}
 	e := explained(t, guardedDB(), q)
 	assert.Equal(t, Audited, e.Verdict)
-	assert.Contains(t, e.String(), "ingress would be denied, passes in audit mode: pod x/pod0 is isolated")
+	assert.Contains(t, e.String(), "ingress audited (would be denied, passes in audit mode): pod x/pod0 is isolated")
+	assert.Regexp(t, "^audited ", e.String())
 
 	forbidden := withTier(guardedDB(), Admin, "never", fromAll(Deny))
 	assert.Equal(t, Denied, explained(t, forbidden, q).Verdict)

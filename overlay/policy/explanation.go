@@ -37,6 +37,7 @@ type End struct {
 	HostNetwork bool `json:"hostNetwork,omitempty"`
 
 	// Within has the possible addresses of an end that lacks one, such as the Pod CIDRs; empty: all addresses.
+	// With only an Address that it contains, it means that an unknown pod may have the address.
 	Within []netip.Prefix `json:"within,omitempty"`
 }
 
@@ -58,7 +59,7 @@ func (v Verdict) and(o Verdict) Verdict {
 
 func (v Verdict) phrase() string {
 	if v == Audited {
-		return "would be denied, passes in audit mode"
+		return "audited (would be denied, passes in audit mode)"
 	}
 	return string(v)
 }
@@ -117,7 +118,11 @@ type Mismatch struct {
 // String returns lines for people, with the verdict on the first one.
 func (e Explanation) String() string {
 	var text strings.Builder
-	fmt.Fprintln(&text, e.Verdict.phrase())
+	text.WriteString(e.Verdict.phrase())
+	if c := e.Connections; len(c) == 2 && c[0].Verdict != c[1].Verdict {
+		fmt.Fprintf(&text, " (IPv4 %s, IPv6 %s)", c[0].Verdict, c[1].Verdict)
+	}
+	text.WriteString("\n")
 	for i, c := range e.Connections {
 		fmt.Fprintf(&text, "%s to %s, %s\n", c.From.describe(), c.To.describe(), c.Port)
 		if first := e.Connections[0]; i > 0 && reflect.DeepEqual(first.Egress, c.Egress) &&

@@ -32,7 +32,8 @@ pods there; write namespace/kind/name if two have the same name.
 
 It exits with 0 if the connection passes, with 2 if it is denied in any family, and with 1
 if the input is invalid or the verdict is unknown. With -expect denied, it exits with 0 if
-the connection is denied in each family, and with 2 if it passes in any.`
+the connection is denied in each family, and with 2 if it passes in any. With -strict, a
+warning about the manifests turns 0 into 1; use it in CI.`
 
 // explainFlags are the flags of the command explain.
 type explainFlags struct {
@@ -41,7 +42,7 @@ type explainFlags struct {
 	files             paths
 	namespace, family string
 	expect            string
-	asJSON            bool
+	asJSON, strict    bool
 
 	// These describe the agents, for files.
 	podCIDRs       cli.Prefixes
@@ -67,8 +68,9 @@ func (x *explainFlags) define(f *flag.FlagSet) {
 	f.StringVar(&x.family, "family", "", "`name` of the only family: ipv4 or ipv6 (default: each that both ends have)")
 	f.StringVar(&x.expect, "expect", string(policy.Allowed), "`verdict` for the exit code 0: allowed or denied")
 	f.BoolVar(&x.asJSON, "json", false, "print JSON")
+	f.BoolVar(&x.strict, "strict", false, "with -f: fail if there is a warning")
 	f.Var(&x.podCIDRs, "pod-cidrs", "with -f: `prefixes` that have the addresses of pods without one "+
-		"(default: the Pod CIDRs of the Nodes in the manifests, or "+usualPodCIDR4+")")
+		"(default: the Pod CIDRs of the Nodes in the manifests, or "+usualPodCIDR4+" and "+usualPodCIDR6+")")
 	f.BoolVar(&x.ownNode, "network-policy-own-node", true, "with -f: the agents have this flag, as in the deployment")
 	f.BoolVar(&x.audit, "network-policy-audit", false, "with -f: the agents have this flag")
 	f.Var(&x.audited, "network-policy-audit-namespaces", "with -f: the agents have this flag with these `namespaces`")
@@ -87,10 +89,14 @@ func (x *explainFlags) execute(ctx context.Context, call *agent.Invocation) erro
 		return fmt.Errorf("-expect=%q: is not known; use allowed or denied", x.expect)
 	}
 	var answer policy.Explanation
+	var warnings []string
 	if len(x.files) > 0 {
-		answer, err = x.fromFiles(call, q)
+		answer, warnings, err = x.fromFiles(q)
 	} else if err = x.refuseFlagsOfFiles(); err == nil {
 		err = call.Get(ctx, explainPage+"?"+values.Encode(), &answer)
+	}
+	for _, warning := range warnings {
+		fmt.Fprintln(call.Stderr, "warning:", text.OneLine(warning))
 	}
 	if errors.Is(err, os.ErrNotExist) && len(x.files) == 0 {
 		return fmt.Errorf("%w; without an agent, give manifests with -f", err)
@@ -103,7 +109,10 @@ func (x *explainFlags) execute(ctx context.Context, call *agent.Invocation) erro
 	} else {
 		_, err = fmt.Fprint(call.Stdout, answer)
 	}
-	return cmp.Or(err, x.judge(answer))
+	if err = cmp.Or(err, x.judge(answer)); err == nil && x.strict && len(warnings) > 0 {
+		return errors.New("-strict: the verdict has warnings; remove their causes")
+	}
+	return err
 }
 
 // judge returns nil if each family has the expected verdict.
@@ -132,16 +141,14 @@ func (x *explainFlags) refuseFlagsOfFiles() error {
 	return nil
 }
 
-func (x *explainFlags) fromFiles(call *agent.Invocation, q policy.Question) (policy.Explanation, error) {
+func (x *explainFlags) fromFiles(q policy.Question) (_ policy.Explanation, warnings []string, _ error) {
 	objects, err := manifest.Read(x.files, os.Stdin, x.namespace)
 	if err != nil {
-		return policy.Explanation{}, err
-	}
-	for _, warning := range objects.Warnings {
-		fmt.Fprintln(call.Stderr, "warning:", text.OneLine(warning))
+		return policy.Explanation{}, nil, err
 	}
 	q.OwnNode, q.Audit = x.ownNode, &policy.Audit{All: x.audit, Namespaces: x.audited}
-	return newScenario(objects, x.podCIDRs).explain(q)
+	e, err := newScenario(objects, x.podCIDRs).explainAll(q)
+	return e, objects.Warnings, err
 }
 
 // parseQuestion reads the arguments, in the command and again in the agent.

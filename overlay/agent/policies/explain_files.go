@@ -6,6 +6,7 @@ import (
 	"maps"
 	"net/netip"
 	"slices"
+	"strings"
 
 	corev1 "k8s.io/api/core/v1"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
@@ -21,7 +22,7 @@ const (
 	usualPodCIDR6 = "fd00:10:244::/56"
 )
 
-// A scenario is the cluster that manifests describe. It answers one question.
+// A scenario is the cluster that manifests describe. It answers one question, and adds to the Warnings.
 type scenario struct {
 	*manifest.Objects
 	sites    sites
@@ -58,6 +59,49 @@ func (s *scenario) note(format string, args ...any) {
 	}
 }
 
+func (s *scenario) warn(format string, args ...any) {
+	if text := fmt.Sprintf(format, args...); !slices.Contains(s.Warnings, text) {
+		s.Warnings = append(s.Warnings, text)
+	}
+}
+
+// explainAll asks for each pod of a StatefulSet that may have a verdict of its own. If they differ, it is unknown.
+func (s *scenario) explainAll(q policy.Question) (policy.Explanation, error) {
+	var answers []policy.Explanation
+	for _, pair := range s.pairs(q.From, q.To) {
+		pods := slices.Clone(s.Pods)
+		q.From, q.To, s.notes = pair[0], pair[1], nil
+		e, err := s.explain(q)
+		if err != nil {
+			return e, err
+		}
+		s.Pods, answers = pods, append(answers, e) // without the stand-ins
+	}
+	e := answers[0]
+	for _, other := range answers[1:] {
+		if c, found := differing(e, other); found {
+			e.Notes = append(e.Notes, fmt.Sprintf("the pods of a StatefulSet differ: from %s to %s it is %s; name one pod",
+				cmp.Or(c.From.Name, c.From.Address.String()), cmp.Or(c.To.Name, c.To.Address.String()), c.Verdict))
+			e.Verdict = policy.Unknown
+			for i := range e.Connections {
+				e.Connections[i].Verdict = policy.Unknown
+			}
+			break
+		}
+	}
+	return e, nil
+}
+
+// differing returns a connection of other whose verdict is not the one of e. One family of e stands for both.
+func differing(e, other policy.Explanation) (policy.Connection, bool) {
+	for i, c := range other.Connections {
+		if c.Verdict != e.Connections[min(i, len(e.Connections)-1)].Verdict {
+			return c, true
+		}
+	}
+	return policy.Connection{}, false
+}
+
 func (s *scenario) explain(q policy.Question) (policy.Explanation, error) {
 	if err := s.refuseService(q.To); err != nil {
 		return policy.Explanation{}, err
@@ -74,12 +118,18 @@ func (s *scenario) explain(q policy.Question) (policy.Explanation, error) {
 		q.Port = portOn(to, q.Port)
 	}
 	q.From, q.To = s.end(q.From, from, true), s.end(q.To, to, false)
-	s.assumePodCIDRs(&q, from, to)
+	anywhere := s.assumePodCIDRs(&q, from, to)
 	e, err := policy.Explain(s.cluster(), q)
 	if err != nil {
 		return e, err
 	}
-	s.noteGaps(e)
+	s.warnOfAddresses(e, anywhere)
+	s.warnOfGaps(e)
+	s.warnOfIdlePolicies(e)
+	s.warnOfServices(e, to)
+	if e.Verdict == policy.Unknown {
+		s.note("for a verdict, name pods, add their manifests with addresses, or give narrower -pod-cidrs")
+	}
 	e.Notes = append(e.Notes, s.notes...)
 	s.sites.annotate(&e)
 	return e, nil
@@ -91,6 +141,11 @@ func (s *scenario) end(asked policy.End, p *corev1.Pod, sends bool) policy.End {
 	case p == nil:
 		s.sites.mark(&asked)
 		s.markGateway(&asked)
+		if !asked.HostNetwork {
+			if asked.Within = s.knownPodCIDRs(""); len(asked.Within) == 0 {
+				asked.Within = prefixes(usualPodCIDR4, usualPodCIDR6)
+			}
+		}
 		return asked
 	case !p.Spec.HostNetwork:
 		return policy.End{Namespace: p.Namespace, Name: p.Name}
@@ -121,8 +176,28 @@ func (s *scenario) markGateway(end *policy.End) {
 	}
 }
 
-// assumePodCIDRs gives the pods without addresses their possible ones.
-func (s *scenario) assumePodCIDRs(q *policy.Question, from, to *corev1.Pod) {
+func prefixes(texts ...string) (all []netip.Prefix) {
+	for _, text := range texts {
+		all = append(all, netip.MustParsePrefix(text))
+	}
+	return all
+}
+
+// knownPodCIDRs returns those of the flag, or else of a node. The empty name means all nodes.
+func (s *scenario) knownPodCIDRs(node string) (all []netip.Prefix) {
+	if len(s.podCIDRs) > 0 {
+		return s.podCIDRs
+	}
+	for _, n := range s.sites {
+		if node == "" || node == n.name {
+			all = append(all, n.podCIDRs...)
+		}
+	}
+	return all
+}
+
+// assumePodCIDRs gives the pods without addresses their possible ones. It returns the question without the guesses.
+func (s *scenario) assumePodCIDRs(q *policy.Question, from, to *corev1.Pod) (anywhere policy.Question) {
 	addressesOf := func(end policy.End, p *corev1.Pod) []netip.Addr {
 		if p == nil {
 			return []netip.Addr{end.Address}
@@ -130,48 +205,44 @@ func (s *scenario) assumePodCIDRs(q *policy.Question, from, to *corev1.Pod) {
 		converted, _ := policykube.ConvertPod(p)
 		return converted.Addresses
 	}
-	assume := func(end *policy.End, p *corev1.Pod, other []netip.Addr) {
+	assume := func(end *policy.End, p *corev1.Pod, other []netip.Addr) policy.End {
 		if p == nil || p.Spec.HostNetwork || len(addressesOf(*end, p)) > 0 {
-			return
+			return *end
 		}
-		if end.Within = s.podCIDRs; len(end.Within) > 0 {
-			return
+		if end.Within = s.knownPodCIDRs(p.Spec.NodeName); len(end.Within) > 0 {
+			return *end
 		}
-		for _, n := range s.sites {
-			if p.Spec.NodeName == "" || p.Spec.NodeName == n.name {
-				end.Within = append(end.Within, n.podCIDRs...)
-			}
+		usual := []string{usualPodCIDR4}
+		if q.Family == 6 || slices.ContainsFunc(other, netip.Addr.Is6) || s.hasBlocks(netip.Addr.Is6) {
+			usual = append(usual, usualPodCIDR6)
 		}
-		if len(end.Within) > 0 {
-			return
+		end.Within = prefixes(usual...)
+		if s.hasBlocks(netip.Addr.IsValid) {
+			s.note("pods without an address are assumed to be in %s; give -pod-cidrs for another range",
+				strings.Join(usual, " and "))
 		}
-		usual := usualPodCIDR4
-		if q.Family == 6 || len(other) > 0 && !slices.ContainsFunc(other, netip.Addr.Is4) {
-			usual = usualPodCIDR6
-		}
-		end.Within = []netip.Prefix{netip.MustParsePrefix(usual)}
-		if s.hasBlocks() {
-			s.note("pods without an address are assumed to be in %s; give -pod-cidrs for another range", usual)
-		}
+		return policy.End{Namespace: end.Namespace, Name: end.Name, Within: prefixes("0.0.0.0/0", "::/0")}
 	}
-	assume(&q.From, from, addressesOf(q.To, to))
-	assume(&q.To, to, addressesOf(q.From, from))
+	anywhere = *q
+	anywhere.From, anywhere.To = assume(&q.From, from, addressesOf(q.To, to)), assume(&q.To, to, addressesOf(q.From, from))
+	return anywhere
 }
 
-// peers returns the peers of all rules, and the subjects of cluster policies, in one form.
+// peers returns the peers of all rules, and the subjects of all policies, in one form.
 func (s *scenario) peers() (all []policy.ClusterPeer) {
 	for _, p := range s.Policies {
+		all = append(all, policy.ClusterPeer{Pods: p.Pods})
 		for _, r := range slices.Concat(cmp.Or(p.Ingress, &policy.Isolation{}).Allow,
 			cmp.Or(p.Egress, &policy.Isolation{}).Allow) {
 			for _, peer := range r.Peers {
-				if all = append(all, policy.ClusterPeer{Namespaces: peer.Namespaces}); peer.Block != nil {
+				if all = append(all, policy.ClusterPeer{Namespaces: peer.Namespaces, Pods: peer.Pods}); peer.Block != nil {
 					all[len(all)-1].Networks = []netip.Prefix{peer.Block.Prefix}
 				}
 			}
 		}
 	}
 	for _, p := range s.ClusterPolicies {
-		all = append(all, policy.ClusterPeer{Namespaces: &p.Namespaces})
+		all = append(all, policy.ClusterPeer{Namespaces: &p.Namespaces, Pods: p.Pods})
 		for _, r := range slices.Concat(p.Ingress, p.Egress) {
 			all = append(all, r.Peers...)
 		}
@@ -179,11 +250,18 @@ func (s *scenario) peers() (all []policy.ClusterPeer) {
 	return all
 }
 
-func (s *scenario) hasBlocks() bool {
-	return slices.ContainsFunc(s.peers(), func(p policy.ClusterPeer) bool { return len(p.Networks) > 0 })
+func (s *scenario) hasBlocks(ofFamily func(netip.Addr) bool) bool {
+	return slices.ContainsFunc(s.peers(), func(p policy.ClusterPeer) bool {
+		return slices.ContainsFunc(p.Networks, func(n netip.Prefix) bool { return ofFamily(n.Addr()) })
+	})
 }
 
-// cluster adds the missing Namespaces, with the label that the API server gives each.
+// bareNamespace returns a Namespace with the label that the API server gives each.
+func bareNamespace(name string) policy.Namespace {
+	return policykube.ConvertNamespace(&corev1.Namespace{ObjectMeta: metav1.ObjectMeta{Name: name}})
+}
+
+// cluster adds the missing Namespaces.
 func (s *scenario) cluster() policy.Cluster {
 	c := policy.Cluster{Policies: s.Policies, ClusterPolicies: s.ClusterPolicies, Namespaces: slices.Clone(s.Namespaces)}
 	known := map[string]bool{}
@@ -196,37 +274,11 @@ func (s *scenario) cluster() policy.Cluster {
 		}
 		if !known[p.Namespace] {
 			known[p.Namespace] = true
-			c.Namespaces = append(c.Namespaces,
-				policykube.ConvertNamespace(&corev1.Namespace{ObjectMeta: metav1.ObjectMeta{Name: p.Namespace}}))
+			c.Namespaces = append(c.Namespaces, bareNamespace(p.Namespace))
 		}
 	}
 	for _, n := range s.Nodes {
 		c.Nodes = append(c.Nodes, policykube.ConvertNode(n))
 	}
 	return c
-}
-
-// noteGaps names the objects that the manifests lack, if the policies may depend on them.
-func (s *scenario) noteGaps(e policy.Explanation) {
-	peers, c := s.peers(), e.Connections[0]
-	byLabels := slices.ContainsFunc(peers, func(p policy.ClusterPeer) bool {
-		return p.Namespaces != nil &&
-			slices.ContainsFunc(*p.Namespaces, func(r policy.Requirement) bool { return r.Key != corev1.LabelMetadataName })
-	})
-	for _, end := range []policy.End{c.From, c.To} {
-		if byLabels && end.Name != "" && !end.HostNetwork &&
-			!slices.ContainsFunc(s.Namespaces, func(n policy.Namespace) bool { return n.Name == end.Namespace }) {
-			s.note("the manifests lack the Namespace %s, so it has only the label %s", end.Namespace, corev1.LabelMetadataName)
-		}
-	}
-	if len(s.Nodes) == 0 && (c.To.Name == "" || c.To.HostNetwork) &&
-		slices.ContainsFunc(peers, func(p policy.ClusterPeer) bool { return p.Nodes != nil }) {
-		s.note("the manifests lack Nodes, so peers with nodes do not match any address")
-	}
-	if len(s.Policies)+len(s.ClusterPolicies) == 0 {
-		s.note("the manifests do not have any policy")
-	}
-	if e.Verdict == policy.Unknown {
-		s.note("for a verdict, give narrower -pod-cidrs, or ask for an address")
-	}
 }

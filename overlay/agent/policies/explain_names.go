@@ -3,7 +3,9 @@ package policies
 import (
 	"cmp"
 	"fmt"
+	"maps"
 	"net/netip"
+	"path"
 	"slices"
 	"strconv"
 	"strings"
@@ -36,21 +38,23 @@ func (s *scenario) refuseService(to policy.End) error {
 	return nil
 }
 
+// serves reports whether a Service selects a pod.
+func serves(service *corev1.Service, namespace string, l labels.Set) bool {
+	return namespace == service.Namespace && len(service.Spec.Selector) > 0 &&
+		labels.SelectorFromSet(service.Spec.Selector).Matches(l)
+}
+
 // behind returns the way out for a question about a Service.
 func (s *scenario) behind(service *corev1.Service) string {
 	hint := "policies see the pod behind it, so ask for that pod and its targetPort"
-	selects := func(namespace string, l map[string]string) bool {
-		return namespace == service.Namespace && len(service.Spec.Selector) > 0 &&
-			labels.SelectorFromSet(service.Spec.Selector).Matches(labels.Set(l))
-	}
 	var names []string
 	for _, p := range s.Pods {
-		if selects(p.Namespace, p.Labels) && !hasFinished(p) {
+		if serves(service, p.Namespace, p.Labels) && !hasFinished(p) {
 			names = append(names, p.Name)
 		}
 	}
 	for _, w := range s.Workloads {
-		if selects(w.Namespace, w.Template.Labels) {
+		if serves(service, w.Namespace, w.Template.Labels) {
 			names = append(names, w.Name)
 		}
 	}
@@ -66,11 +70,8 @@ func (s *scenario) behind(service *corev1.Service) string {
 		strings.ToLower(string(cmp.Or(port.Protocol, corev1.ProtocolTCP))))
 }
 
-// pod returns the pod that an end names, or nil for an address. It adds a pod for a workload, which differs from other.
-func (s *scenario) pod(end policy.End, other *corev1.Pod) (*corev1.Pod, error) {
-	if end.Name == "" {
-		return nil, nil
-	}
+// find returns the pod that an end names, or else the workloads.
+func (s *scenario) find(end policy.End) (_ *corev1.Pod, found []manifest.Workload) {
 	kind, name, qualified := strings.Cut(end.Name, "/")
 	if !qualified {
 		kind, name = "", end.Name
@@ -80,22 +81,32 @@ func (s *scenario) pod(end policy.End, other *corev1.Pod) (*corev1.Pod, error) {
 	}
 	for _, p := range s.Pods {
 		if is("Pod", p.Namespace, p.Name) && p.Kind != standIn {
-			if hasFinished(p) {
-				return nil, errFinished(p)
-			}
 			return p, nil
 		}
 	}
-	var found []manifest.Workload
 	for _, w := range s.Workloads {
 		if _, replica := ordinal(w, name); is(w.Kind, w.Namespace, w.Name) || replica && is("Pod", w.Namespace, name) {
 			found = append(found, w)
 		}
 	}
-	switch len(found) {
-	case 0:
+	return nil, found
+}
+
+// pod returns the pod that an end names, or nil for an address. It adds a pod for a workload, which differs from other.
+func (s *scenario) pod(end policy.End, other *corev1.Pod) (*corev1.Pod, error) {
+	if end.Name == "" {
+		return nil, nil
+	}
+	name := path.Base(end.Name)
+	p, found := s.find(end)
+	switch {
+	case p != nil && hasFinished(p):
+		return nil, errFinished(p)
+	case p != nil:
+		return p, nil
+	case len(found) == 0:
 		return nil, s.errMissing(end, name)
-	case 1:
+	case len(found) == 1:
 		return s.addPodOf(found[0], name, other), nil
 	}
 	return nil, fmt.Errorf("%s/%s: is a %s and a %s; write it like %[1]s/%[5]s/%[6]s", end.Namespace, name,
@@ -123,8 +134,12 @@ func (s *scenario) errMissing(end policy.End, name string) error {
 	if known := append(elsewhere, here...); len(known) > 0 {
 		hint = "they have " + strings.Join(known[:min(len(known), 5)], ", ")
 	}
+	if strings.Contains(name, ".") {
+		hint = "policies do not see names in DNS, so give an address for a host; " + hint
+	}
 	for _, service := range s.Services {
-		if service.Namespace == end.Namespace && service.Name == name {
+		inDNS := strings.HasPrefix(name+".", service.Name+"."+service.Namespace+".")
+		if inDNS || service.Name == name && slices.Contains([]string{service.Namespace, "svc", "service"}, end.Namespace) {
 			hint = "it is a Service, and " + s.behind(service)
 		}
 	}
@@ -141,6 +156,71 @@ func ordinal(w manifest.Workload, pod string) (int, bool) {
 	return n, w.Kind == "StatefulSet" && found && err == nil && n >= 0 && strconv.Itoa(n) == suffix
 }
 
+// These labels differ between the pods of a StatefulSet.
+const (
+	podNameLabel  = "statefulset.kubernetes.io/pod-name"
+	podIndexLabel = "apps.kubernetes.io/pod-index"
+)
+
+func hasOrdinal(w manifest.Workload, n int) bool {
+	return n >= w.FirstOrdinal && (w.Replicas == nil || n < w.FirstOrdinal+max(*w.Replicas, 1))
+}
+
+// pairs returns the ends with each StatefulSet replaced by its pods, and at least one pair.
+func (s *scenario) pairs(from, to policy.End) (all [][2]policy.End) {
+	plain := func(e policy.End) string { return e.Namespace + "/" + strings.TrimPrefix(e.Name, "pod/") }
+	for _, a := range s.replicas(from) {
+		for _, b := range s.replicas(to) {
+			if a.Name == "" || plain(a) != plain(b) {
+				all = append(all, [2]policy.End{a, b})
+			}
+		}
+	}
+	if all == nil {
+		return [][2]policy.End{{from, to}}
+	}
+	return all
+}
+
+// replicas returns the pods of a StatefulSet that a selector or a manifest names, and two others. Other ends stay.
+func (s *scenario) replicas(end policy.End) (all []policy.End) {
+	pod, found := s.find(end)
+	if pod != nil || len(found) != 1 || found[0].Kind != "StatefulSet" || path.Base(end.Name) != found[0].Name {
+		return []policy.End{end}
+	}
+	w, special := found[0], map[int]bool{}
+	add := func(names ...string) {
+		for _, name := range names {
+			if n, ok := ordinal(w, name); ok {
+				special[n] = true
+			}
+		}
+	}
+	for _, peer := range s.peers() {
+		for _, r := range peer.Pods {
+			for _, value := range r.Values {
+				if r.Key == podNameLabel || r.Key == podIndexLabel {
+					add(value, w.Name+"-"+value)
+				}
+			}
+		}
+	}
+	for _, p := range s.Pods {
+		if p.Namespace == w.Namespace && !hasFinished(p) {
+			add(p.Name)
+		}
+	}
+	for n, want := w.FirstOrdinal, len(special)+2; len(special) < want; n++ {
+		special[n] = true
+	}
+	for _, n := range slices.Sorted(maps.Keys(special)) {
+		if hasOrdinal(w, n) {
+			all = append(all, policy.End{Namespace: w.Namespace, Name: fmt.Sprint("pod/", w.Name, "-", n)})
+		}
+	}
+	return all
+}
+
 // addPodOf adds a pod with the labels that the controller of a workload sets, as far as they can be known.
 func (s *scenario) addPodOf(w manifest.Workload, name string, other *corev1.Pod) *corev1.Pod {
 	isOther := func(name string) bool { return other != nil && other.Namespace == w.Namespace && other.Name == name }
@@ -154,12 +234,14 @@ func (s *scenario) addPodOf(w manifest.Workload, name string, other *corev1.Pod)
 		return other
 	case w.Kind == "StatefulSet":
 		if !named {
-			if index = 0; isOther(w.Name + "-0") {
-				index = 1
+			if index = w.FirstOrdinal; isOther(fmt.Sprint(w.Name, "-", index)) {
+				index++
 			}
+		} else if !hasOrdinal(w, index) {
+			s.warn("the StatefulSet %s/%s does not have the pod %s with its replicas", w.Namespace, w.Name, name)
 		}
 		p.Name = fmt.Sprint(w.Name, "-", index)
-		p.Labels["statefulset.kubernetes.io/pod-name"], p.Labels["apps.kubernetes.io/pod-index"] = p.Name, fmt.Sprint(index)
+		p.Labels[podNameLabel], p.Labels[podIndexLabel] = p.Name, fmt.Sprint(index)
 	case w.Kind == "Job":
 		p.Labels["job-name"], p.Labels["batch.kubernetes.io/job-name"] = w.Name, w.Name
 	}

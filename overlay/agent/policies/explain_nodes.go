@@ -120,7 +120,7 @@ func (all sites) annotate(e *policy.Explanation) {
 		e.Notes = append(e.Notes, note)
 	}
 	switch shared := netip.MustParsePrefix("100.64.0.0/10"); {
-	case to.Name != "":
+	case to.Name != "", e.Connections[0].Ingress.Verdict == policy.Unknown:
 	case to.HostNetwork:
 		e.Notes = append(e.Notes, "for a hostPort or a NodePort, policies see the pod behind it; ask for that pod")
 	case all.find(func(s site) bool { return s.hasPodAt(to.Address) }).name != "":

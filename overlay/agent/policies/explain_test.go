@@ -2,6 +2,8 @@ package policies
 
 import (
 	"encoding/json"
+	"os"
+	"path/filepath"
 	"strings"
 	"testing"
 
@@ -45,7 +47,8 @@ func TestExplainTheManifestsOfARepository(t *testing.T) {
 		"shop/cronjob/report db sql":        {2, "pod shop/report has app=report"},
 		"shop/job/report db sql":            {0, "allowed"},
 		"db-1 db-0 sql":                     {0, "by ingress[0]"},
-		"db db sql":                         {2, "pod shop/db-0 (any address in 10.244.0.0/16) to pod shop/db-1"},
+		"db db sql":                         {1, "from db-1 to db-0 it is allowed"},
+		"db db 22":                          {2, "pod shop/db-0 (any address in 10.244.0.0/16) to pod shop/db-1"},
 		"db-0 db-0 22":                      {0, "reaches itself"},
 		"web web 80":                        {2, "to pod shop/web#2"},
 		"web 203.0.113.9 443":               {0, "by egress[0] of NetworkPolicy shop/web"},
@@ -64,17 +67,20 @@ func TestExplainTheManifestsOfARepository(t *testing.T) {
 		"web db sql -expect no":              {1, "use allowed or denied"},
 		"web 2001:db8::1 443 -expect denied": {0, "denied"},
 
-		"web 10.96.0.20 15432": {1, "belongs to the Service shop/database; policies see the pod behind it"},
-		"web database 15432":   {1, "such as shop/db sql/tcp"},
-		"report db sql":        {1, "is a CronJob and a Job; write it like shop/cronjob/report"},
-		"exporter db sql":      {1, "they have monitoring/exporter"},
-		"web db http":          {1, "give a number, or one of sql"},
-		"web 10.0.0.1:80 80":   {1, "is not an address"},
-		"web 10.0.0.0/8 80":    {1, "is not an address"},
-		"web shop/ 80":         {1, "is not a pod or an address"},
-		"web db":               {1, "argument PORT: is missing"},
-		"web db 80 -family=5":  {1, "use ipv4 or ipv6"},
-		"web db 80 -f none":    {1, "none: no such file"},
+		"web 10.96.0.20 15432":    {1, "belongs to the Service shop/database; policies see the pod behind it"},
+		"web database 15432":      {1, "such as shop/db sql/tcp"},
+		"web svc/database 1":      {1, "it is a Service"},
+		"web database.shop.svc 1": {1, "it is a Service"},
+		"web example.com 443":     {1, "policies do not see names in DNS"},
+		"report db sql":           {1, "is a CronJob and a Job; write it like shop/cronjob/report"},
+		"exporter db sql":         {1, "they have monitoring/exporter"},
+		"web db http":             {1, "give a number, or one of sql"},
+		"web 10.0.0.1:80 80":      {1, "is not an address"},
+		"web 10.0.0.0/8 80":       {1, "is not an address"},
+		"web shop/ 80":            {1, "is not a pod or an address"},
+		"web db":                  {1, "argument PORT: is missing"},
+		"web db 80 -family=5":     {1, "use ipv4 or ipv6"},
+		"web db 80 -f none":       {1, "none: no such file"},
 	})
 }
 
@@ -94,6 +100,56 @@ func TestExplainADumpOfACluster(t *testing.T) {
 
 		"web-x 192.0.2.1 80 -network-policy-own-node=false": {0, "from a pod to its own node"},
 	})
+}
+
+func TestExplainDoesNotSucceedOnAGuess(t *testing.T) {
+	const (
+		namespace = "{apiVersion: v1, kind: Namespace, metadata: {name: shop}}\n---\n"
+		policyOf  = "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: "
+		spec      = policyOf + "{name: x}\nspec: "
+		queue     = "apiVersion: apps/v1\nkind: StatefulSet\nmetadata: {name: q}\n" +
+			"spec: {replicas: 5, ordinals: {start: 1}, template: {metadata: {labels: {app: db}}}}\n---\n" + spec
+	)
+	for more, want := range map[string]map[string]outcome{
+		"": {
+			"web db sql":                  {0, "allowed"},
+			"web db 22":                   {2, "denied"},
+			"web db 22 -expect denied":    {0, "denied"},
+			"web db 15432 -expect denied": {1, "a port of the Service shop/database, and policies see its targetPort"},
+
+			"10.244.3.3 db 22 -expect denied":         {1, "the address is in the Pod CIDRs"},
+			"db fd00:10:244::9 22":                    {1, "the address is in the Pod CIDRs"},
+			"db 10.244.3.3 22 -pod-cidrs=10.1.0.0/16": {0, "allowed"},
+
+			"db 10.96.0.10 53/udp":                              {1, "usual range of Services"},
+			"db web 80 -expect denied":                          {1, "the addresses of the pods, which are assumed"},
+			"db web 80 -expect denied -pod-cidrs=10.244.0.0/16": {0, "denied"},
+		},
+		queue + "{podSelector: {matchLabels: {apps.kubernetes.io/pod-index: '5'}}, ingress: [{}]}": {
+			"web q 22 -expect denied":   {1, "from web to q-5 it is allowed"},
+			"web q-1 22 -expect denied": {0, "denied"},
+			"web q-6 22 -expect denied": {1, "does not have the pod q-6"},
+		},
+		queue + "{podSelector: {matchLabels: {statefulset.kubernetes.io/pod-name: q-0}}, ingress: [{}]}": {
+			"web q 22 -expect denied": {0, "to pod shop/q-1"},
+		},
+		spec + "{ingress: [{from: [{ipBlock: {cidr: '::/0'}}]}]}": {
+			"db-0 db-1 22 -expect denied": {2, "denied (IPv4 denied, IPv6 allowed)"},
+		},
+		spec + "{podSelector: {matchLabels: {app: wbe}}}": {
+			"web db sql":               {1, "shop/x does not select any pod"},
+			"web db sql -strict=false": {0, "warning: NetworkPolicy shop/x"},
+		},
+		policyOf + "{name: x, namespace: shpo}": {"web db sql": {1, "shpo/x is in a namespace that"}},
+		policyOf + "{name: db}":                 {"web db sql -expect denied": {1, "replaces the one in"}},
+		"apiVersion: policy.networking.k8s.io/v1beta1\nkind: ClusterNetworkPolicy\nmetadata: {name: c}\n" +
+			"spec: {tier: Admin, priority: 1, subject: {namespaces: {matchLabels: {a: b}}},\n" +
+			"  ingress: [{action: Deny, from: [{namespaces: {}}]}]}": {"web db sql": {1, "c does not select anything"}},
+	} {
+		file := filepath.Join(t.TempDir(), "more.yaml")
+		require.NoError(t, os.WriteFile(file, []byte(namespace+more), 0o600))
+		requireOutcomes(t, shop+" -strict -f "+file, want)
+	}
 }
 
 func TestExplainInJSON(t *testing.T) {

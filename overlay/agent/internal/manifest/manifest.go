@@ -40,6 +40,9 @@ type Objects struct {
 type Workload struct {
 	Kind, Namespace, Name string
 	Template              corev1.PodTemplateSpec
+
+	Replicas     *int // nil: an autoscaler may set them
+	FirstOrdinal int  // of a StatefulSet
 }
 
 // A header identifies an object.
@@ -178,7 +181,11 @@ func (r *reader) convert(m manifest) (any, error) {
 	case "/Namespace":
 		return decodeAs[corev1.Namespace](m)
 	case "/Pod":
-		return decodeAs[corev1.Pod](m)
+		pod, err := decodeAs[corev1.Pod](m)
+		if p, ok := pod.(*corev1.Pod); ok {
+			err = m.checkPorts(p.Spec)
+		}
+		return pod, err
 	case "/Node":
 		return decodeAs[corev1.Node](m)
 	case "/Service":
@@ -220,6 +227,9 @@ func decodeAs[O any, P interface {
 	if err := m.decode(object); err != nil || m.name == "" {
 		return nil, err
 	}
+	if err := m.strict(&outline{}); err != nil {
+		return nil, err
+	}
 	object.SetNamespace(m.namespace)
 	object.SetManagedFields(nil)
 	return object, nil
@@ -229,6 +239,10 @@ func decodeAs[O any, P interface {
 func workloadOf(m manifest) (any, error) {
 	var object struct {
 		Spec struct {
+			Replicas *int `json:"replicas"`
+			Ordinals struct {
+				Start int `json:"start"`
+			} `json:"ordinals"`
 			Template    *corev1.PodTemplateSpec `json:"template"`
 			JobTemplate struct {
 				Spec struct {
@@ -242,5 +256,35 @@ func workloadOf(m manifest) (any, error) {
 	if err != nil || template == nil || m.name == "" {
 		return nil, err
 	}
-	return Workload{m.kind, m.namespace, m.name, *template}, nil
+	path := []string{"spec", "template"}
+	if object.Spec.Template == nil {
+		path = []string{"spec", "jobTemplate", "spec", "template"}
+	}
+	inner := m
+	inner.kind = "pod template of " + m.kind
+	for _, key := range path {
+		inner.fields, _ = inner.fields[key].(map[string]any)
+	}
+	if err := errors.Join(m.strict(&outline{}), inner.strict(&outline{}), inner.checkPorts(template.Spec)); err != nil {
+		return nil, err
+	}
+	return Workload{m.kind, m.namespace, m.name, *template, object.Spec.Replicas, object.Spec.Ordinals.Start}, nil
+}
+
+// An outline is an object whose spec may have any field, as one of a newer Kubernetes does. A misspelt key in the
+// metadata would lose the labels or the namespace.
+type outline struct {
+	metav1.TypeMeta   `json:",inline"`
+	metav1.ObjectMeta `json:"metadata"`
+	Spec              map[string]any `json:"spec"`
+}
+
+// checkPorts returns an error for a port without a number, which a rule could not match by its name.
+func (m manifest) checkPorts(spec corev1.PodSpec) error {
+	for _, c := range slices.Concat(spec.InitContainers, spec.Containers) {
+		if i := slices.IndexFunc(c.Ports, func(p corev1.ContainerPort) bool { return p.ContainerPort == 0 }); i >= 0 {
+			return m.errorf("ports", "container %s: ports[%d] lacks containerPort; correct its spelling", c.Name, i)
+		}
+	}
+	return nil
 }

@@ -104,11 +104,24 @@ spec:
 }
 
 func TestFaultsHaveFileAndPlace(t *testing.T) {
+	const job = "apiVersion: batch/v1\nkind: Job\nmetadata: {name: j}\n"
 	rule := func(text string) string { return policyHead + "spec:\n  ingress:\n  - " + text + "\n" }
 	for want, text := range map[string]string{
 		`:10: NetworkPolicy ns/p: unknown field "spec.ingress[0].form"`: rule("form: [{podSelector: {}}]"),
 		`:9: NetworkPolicy ns/p: unknown field "spec.podselector"`:      policyHead + "spec:\n  podselector: {}\n",
 		`unknown field "spec.ingress[0].from[0].ports"`:                 rule("from: [{podSelector: {}, ports: []}]"),
+
+		`Namespace a: unknown field "metadata.lables"`: "{apiVersion: v1, kind: Namespace, metadata: {name: a, lables: {}}}",
+		`Pod ns/a: unknown field "labels"`:             podYAML + "labels: {app: a}",
+
+		`pod template of Job ns/j: unknown field "metadata.lables"`: job + "spec: {template: {metadata: {lables: {}}}}",
+		`pod template of CronJob ns/j: unknown field "metdata"`: strings.Replace(job, "Job", "CronJob", 1) +
+			"spec: {jobTemplate: {spec: {template: {metdata: {}}}}}",
+
+		"ports[0] lacks containerPort": podYAML + "spec: {containers: [{ports: [{containerport: 80}]}]}",
+		"k8s.io/v1; use NetworkPolicy": strings.Replace(policyHead, "Network", "Netwrok", 1),
+		":10: ClusterNetworkPolicy c: spec.priority: is 2000": strings.Replace(clusterHead, ": 1\n", ": 2000\n", 1) +
+			"  ingress: [{action: Deny, from: [{namespaces: {}}]}]",
 
 		`unknown field "metadata.namspace"`: strings.Replace(policyHead, "p}", "p, namspace: a}", 1),
 

@@ -47,8 +47,8 @@ func (r *reader) checkKind(m manifest) (bool, error) {
 		return false, nil
 	case ours && !slices.Contains([]string{"Ingress", "IngressClass", "IPAddress", "ServiceCIDR"}, m.kind) &&
 		!strings.HasSuffix(m.kind, "List"):
-		return false, m.errorf("kind", "kind: %q is not a kind of %s; use NetworkPolicy or ClusterNetworkPolicy",
-			m.kind, m.version)
+		return false, m.errorf("kind", "kind: %q is not a kind of %s; use %s", m.kind, m.version,
+			map[string]string{networkingGroup: "NetworkPolicy", clusterGroup: "ClusterNetworkPolicy"}[m.group])
 	}
 	return true, nil
 }
@@ -103,12 +103,7 @@ func (r *reader) networkPolicy(m manifest) (any, error) {
 
 // clusterPolicy refuses each fault except domainNames, which are valid in the API, and fail closed in the agent.
 func (r *reader) clusterPolicy(m manifest) (any, error) {
-	var head struct {
-		metav1.TypeMeta   `json:",inline"`
-		metav1.ObjectMeta `json:"metadata"`
-		Spec              map[string]any `json:"spec"`
-	}
-	if err := m.strict(&head); err != nil {
+	if err := m.strict(&outline{}); err != nil {
 		return nil, err
 	}
 	converted := policykube.ConvertClusterPolicy(m.fields)
@@ -120,6 +115,9 @@ func (r *reader) clusterPolicy(m manifest) (any, error) {
 		}
 	}
 	if err := rest.Validate(); err != nil {
+		if _, fault, found := strings.Cut(err.Error(), ": priority is "); found { // the agent closes each rule for it
+			return nil, m.errorf("priority", "spec.priority: is %s", fault)
+		}
 		return nil, fmt.Errorf("%s: %w", m.at(unknownKey(err)), err)
 	}
 	if err := converted.Validate(); err != nil {
