@@ -119,7 +119,7 @@ func TestFaultsHaveFileAndPlace(t *testing.T) {
 			"spec: {jobTemplate: {spec: {template: {metdata: {}}}}}",
 
 		"ports[0] lacks containerPort": podYAML + "spec: {containers: [{ports: [{containerport: 80}]}]}",
-		"k8s.io/v1; use NetworkPolicy": strings.Replace(policyHead, "Network", "Netwrok", 1),
+		"k8s.io/v1; use NetworkPolicy": strings.Replace(policyHead, "Network", "Net", 1),
 		":10: ClusterNetworkPolicy c: spec.priority: is 2000": strings.Replace(clusterHead, ": 1\n", ": 2000\n", 1) +
 			"  ingress: [{action: Deny, from: [{namespaces: {}}]}]",
 
