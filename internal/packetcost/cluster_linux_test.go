@@ -59,7 +59,10 @@ func newHost(t testing.TB) host {
 	ns, err := cnitest.NewNamespace()
 	require.NoError(t, err)
 	t.Cleanup(func() { _ = ns.Close() })
-	return host{t, ns}
+	h := host{t, ns}
+	// A stream rests while the other rows have their turn. With a new slow start, it would send more packets.
+	require.NoError(t, h.set("ipv4/tcp_slow_start_after_idle", "0"))
+	return h
 }
 
 // feed runs a tool with lines as its input.
@@ -82,8 +85,8 @@ func (h host) iptables(lines []string) {
 	h.feed(lines, "iptables-nft-restore", "--noflush")
 }
 
-func (h host) switchOn(sysctl string) error {
-	return h.ns.Do(func() error { return os.WriteFile("/proc/sys/net/"+sysctl, []byte("1"), 0) })
+func (h host) set(sysctl, value string) error {
+	return h.ns.Do(func() error { return os.WriteFile("/proc/sys/net/"+sysctl, []byte(value), 0) })
 }
 
 // newCluster returns two nodes of Kubernetes on a link, without a network for pods.
@@ -101,8 +104,8 @@ func newCluster(t testing.TB, row string) *cluster {
 	c.nodes[0].ip("link add eth0 index 100 type veth peer name eth0 index 101 netns " + c.nodes[1].ns.Path())
 	for _, n := range c.nodes {
 		n.ip("link set eth0 up", fmt.Sprintf("address add %v/24 dev eth0", n.addr))
-		testenv.Need(t, "the module br_netfilter", n.switchOn("bridge/bridge-nf-call-iptables"))
-		require.NoError(t, n.switchOn("ipv4/ip_forward"))
+		testenv.Need(t, "the module br_netfilter", n.set("bridge/bridge-nf-call-iptables", "1"))
+		require.NoError(t, n.set("ipv4/ip_forward", "1"))
 		n.iptables(kubeProxyRules(c.nodes[1].address(firstPod)))
 	}
 	return c

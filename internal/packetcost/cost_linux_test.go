@@ -186,7 +186,7 @@ func BenchmarkPacketInstructions(b *testing.B) {
 // suffice.
 func TestMeasureInGuest(t *testing.T) {
 	testenv.InGuest(t)
-	text, err := json.Marshal(measure(t, selectRows(t), cmp.Or(*roundsFlag, 1), 4))
+	text, err := json.Marshal(measure(t, selectRows(t), cmp.Or(*roundsFlag, 1), 2))
 	require.NoError(t, err)
 	require.NoError(t, os.WriteFile(filepath.Join(os.Getenv(wire.OutVariable), resultsFile), text, 0o600))
 }
