@@ -31,7 +31,7 @@ func (p *pod) sendDatagram(t *testing.T, to netip.Addr, port uint16) {
 		if err != nil {
 			return err
 		}
-		defer conn.Close() //nolint:errcheck // the datagram has left
+		defer conn.Close()
 		_, err = conn.Write([]byte{0})
 		return err
 	}))
