@@ -62,7 +62,7 @@ func TestOverlayFindsItsRules(t *testing.T) {
 }
 
 func TestInGuests(t *testing.T) {
-	for _, kernel := range guest.Kernels(t) {
+	for _, kernel := range guest.Sample(t) {
 		t.Run(kernel, func(t *testing.T) {
 			modules := []string{"veth", "nft_chain_nat", "nft_masq", "nft_nat", "nft_ct", "nft_fib_inet"}
 			if kernel == "6.1" || kernel == "6.12" { // their nf_tables needs it, but modules.dep does not list it
