@@ -6,6 +6,8 @@ import (
 	"errors"
 	"net/netip"
 	"strings"
+
+	"github.com/cnikit/cnikit/internal/nft"
 )
 
 // ErrInUse means that a table has elements of attachments.
@@ -104,14 +106,7 @@ type PortMapping struct {
 type Range struct{ First, Last netip.Addr }
 
 // RangeOf returns the addresses of a prefix.
-func RangeOf(p netip.Prefix) Range {
-	last := p.Addr().AsSlice()
-	for bit := p.Bits(); bit < 8*len(last); bit++ {
-		last[bit/8] |= 0x80 >> (bit % 8)
-	}
-	end, _ := netip.AddrFromSlice(last)
-	return Range{p.Masked().Addr(), end}
-}
+func RangeOf(p netip.Prefix) Range { return Range(nft.RangeOf(p)) }
 
 func (r Range) contains(a netip.Addr) bool { return r.First.Compare(a) <= 0 && a.Compare(r.Last) <= 0 }
 

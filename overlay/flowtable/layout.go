@@ -16,7 +16,7 @@ const maxLinks = 255
 // A network has the facts of a topology that the flowtable depends on.
 type network struct {
 	own     []netip.Prefix // Pod CIDRs of this node
-	others  []span         // of the other nodes, joined
+	others  []nft.Range    // of the other nodes, merged into a few ranges
 	uplinks []netip.Addr   // of the links that carry the packets of pods without a tunnel
 }
 
@@ -26,10 +26,10 @@ func networkOf(t overlay.Topology, backend overlay.Description) network {
 	for _, p := range t.Peers {
 		direct = direct || p.Path == overlay.Direct
 		for _, cidr := range p.PodCIDRs {
-			n.others = append(n.others, spanOf(cidr))
+			n.others = append(n.others, nft.RangeOf(cidr))
 		}
 	}
-	n.others = join(n.others)
+	n.others = nft.Merge(n.others)
 	// An offloaded packet skips the rule that keeps it from leaving in clear.
 	if direct && !backend.Encrypted {
 		n.uplinks = []netip.Addr{t.Self.Underlay, t.Self.Alternate}
@@ -43,33 +43,6 @@ func (n network) equal(o network) bool {
 
 func (n network) owns(a netip.Addr) bool {
 	return slices.ContainsFunc(n.own, func(cidr netip.Prefix) bool { return cidr.Contains(a) })
-}
-
-// A span is a range of addresses.
-type span struct{ first, last netip.Addr }
-
-func spanOf(p netip.Prefix) span {
-	last := p.Addr().AsSlice()
-	for bit := p.Bits(); bit < p.Addr().BitLen(); bit++ {
-		last[bit/8] |= 0x80 >> (bit % 8)
-	}
-	end, _ := netip.AddrFromSlice(last)
-	return span{p.Masked().Addr(), end}
-}
-
-// join sorts spans, and joins those that touch. The Pod CIDRs of a large cluster become a few spans.
-func join(spans []span) (joined []span) {
-	slices.SortFunc(spans, func(a, b span) int { return a.first.Compare(b.first) })
-	for _, s := range spans {
-		previous := len(joined) - 1
-		switch {
-		case previous < 0 || joined[previous].last.Less(s.first) && joined[previous].last.Next() != s.first:
-			joined = append(joined, s)
-		case joined[previous].last.Less(s.last):
-			joined[previous].last = s.last
-		}
-	}
-	return joined
 }
 
 // A link is a device of the flowtable.
@@ -133,12 +106,12 @@ func (h host) layout(n network) (l layout, s Status) {
 		l.links = append(l.links, p.link)
 		for _, a := range p.addrs {
 			if n.owns(a) {
-				addresses = append(addresses, span{a, a})
+				addresses = append(addresses, nft.Range{First: a, Last: a})
 			}
 		}
 	}
 	slices.SortFunc(l.links, func(a, b link) int { return cmp.Compare(a.name, b.name) })
-	l.table = nft.Table{Active: true, Chains: chains(h.bridge.name), Sets: sets(l.links, join(addresses))}
+	l.table = nft.Table{Active: true, Chains: chains(h.bridge.name), Sets: sets(l.links, nft.Merge(addresses))}
 	return l, s
 }
 
@@ -149,22 +122,14 @@ const (
 	podSet6 = "pods6"
 )
 
-func sets(links []link, addresses []span) map[string]nft.Set {
+func sets(links []link, addresses []nft.Range) map[string]nft.Set {
 	var names []nft.Key
 	for _, l := range links {
 		names = append(names, nft.Key{Bytes: string(nft.LinkName(l.name))})
 	}
-	ranges := map[bool][]nft.Key{}
-	for _, s := range addresses {
-		keys := append(ranges[s.first.Is4()], nft.Key{Bytes: string(s.first.AsSlice())})
-		if behind := s.last.Next(); behind.IsValid() {
-			keys = append(keys, nft.Key{Bytes: string(behind.AsSlice()), Behind: true})
-		}
-		ranges[s.first.Is4()] = keys
-	}
 	return map[string]nft.Set{
 		linkSet: {Type: nft.SetType{}.Of(nft.InLink), Keys: names},
-		podSet4: {Type: nft.SetType{Ranges: true}.Of(nft.Dest4), Keys: ranges[true]},
-		podSet6: {Type: nft.SetType{Ranges: true}.Of(nft.Dest6), Keys: ranges[false]},
+		podSet4: {Type: nft.SetType{Ranges: true}.Of(nft.Dest4), Keys: nft.RangeKeys(addresses, 32)},
+		podSet6: {Type: nft.SetType{Ranges: true}.Of(nft.Dest6), Keys: nft.RangeKeys(addresses, 128)},
 	}
 }

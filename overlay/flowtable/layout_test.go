@@ -26,7 +26,7 @@ func TestPodCIDRsAreJoined(t *testing.T) {
 	}}, overlay.Description{})
 	var got []string
 	for _, s := range n.others {
-		got = append(got, fmt.Sprint(s.first, "-", s.last))
+		got = append(got, fmt.Sprint(s.First, "-", s.Last))
 	}
 	require.Equal(t, []string{
 		"10.0.0.0-10.0.1.255", "10.0.3.0-10.0.3.127", "255.255.255.0-255.255.255.255", "fd00::-fd00::ffff:ffff:ffff:ffff",

@@ -7,6 +7,8 @@ import (
 	"maps"
 	"net/netip"
 	"slices"
+
+	"github.com/cnikit/cnikit/internal/nft"
 )
 
 // Explain returns the verdict of each direction of a connection, the rule that decides it, and for a denial the
@@ -257,7 +259,7 @@ func (i inquiry) place(p party) {
 func (i inquiry) borders() (borders []netip.Addr) {
 	add := func(prefixes ...netip.Prefix) {
 		for _, p := range prefixes {
-			borders = append(borders, spanOf(p).first, spanOf(p).last.Next())
+			borders = append(borders, nft.RangeOf(p).First, nft.RangeOf(p).Last.Next())
 		}
 	}
 	for _, c := range i.candidates() {
@@ -284,7 +286,7 @@ func (i inquiry) borders() (borders []netip.Addr) {
 // free returns an address that an end may have from the start of each of its ranges on, and from each border on.
 func (i inquiry) free(p party, borders []netip.Addr, taken netip.Addr) (found []netip.Addr) {
 	for _, s := range p.spans {
-		borders = append(borders, s.first)
+		borders = append(borders, s.First)
 	}
 	ofNodes := map[netip.Addr]bool{}
 	for _, n := range i.nodes {

@@ -9,6 +9,8 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+
+	"github.com/cnikit/cnikit/internal/nft"
 )
 
 // A party is an identified end.
@@ -19,8 +21,8 @@ type party struct {
 	inPodCIDR bool         // the end is an address that a pod may have
 
 	// These are for one family.
-	at    netip.Addr // Address, or a stand-in for it
-	spans []span     // the possible addresses, if Address is not known
+	at    netip.Addr  // Address, or a stand-in for it
+	spans []nft.Range // the possible addresses, if Address is not known
 }
 
 func (p party) isPod() bool { return p.Namespace != "" && !p.HostNetwork }
@@ -60,9 +62,9 @@ func (p party) in(family int) (party, bool) {
 		return p, true
 	}
 	for _, prefix := range prefixes {
-		p.spans = append(p.spans, spanOf(prefix))
+		p.spans = append(p.spans, nft.RangeOf(prefix))
 	}
-	p.spans = merge(p.spans)
+	p.spans = nft.Merge(p.spans)
 	return p, len(prefixes) > 0
 }
 

@@ -7,6 +7,8 @@ import (
 	"net/netip"
 	"slices"
 	"strings"
+
+	"github.com/cnikit/cnikit/internal/nft"
 )
 
 // An inquiry is one direction of a connection, on the node of its pod. The verdict comes from the compiled rules.
@@ -342,18 +344,18 @@ func (i inquiry) peerMisses(c candidate) (least []miss) {
 func (i inquiry) blockMisses(b *Block) []miss {
 	possible := i.peer.spans
 	if i.peer.Address.IsValid() {
-		possible = []span{{i.peer.Address, i.peer.Address}}
+		possible = []nft.Range{{First: i.peer.Address, Last: i.peer.Address}}
 	}
-	overlaps := func(s span) bool {
-		return slices.ContainsFunc(possible, func(p span) bool { return !p.last.Less(s.first) && !s.last.Less(p.first) })
+	overlaps := func(s nft.Range) bool {
+		return slices.ContainsFunc(possible, func(p nft.Range) bool { return !p.Last.Less(s.First) && !s.Last.Less(p.First) })
 	}
 	switch kept := b.spans(); {
-	case len(kept) > 0 && slices.Equal(merge(slices.Concat(kept, possible)), merge(slices.Clone(kept))):
+	case len(kept) > 0 && slices.Equal(nft.Merge(slices.Concat(kept, possible)), nft.Merge(slices.Clone(kept))):
 		return nil
 	case slices.ContainsFunc(kept, overlaps):
 		return missed(medium, "unknown", "the address of %s may be outside the block %v", i.peer.short(), b.Prefix)
-	case overlaps(spanOf(b.Prefix)):
-		holes := slices.DeleteFunc(slices.Clone(b.Except), func(p netip.Prefix) bool { return !overlaps(spanOf(p)) })
+	case overlaps(nft.RangeOf(b.Prefix)):
+		holes := slices.DeleteFunc(slices.Clone(b.Except), func(p netip.Prefix) bool { return !overlaps(nft.RangeOf(p)) })
 		return missed(small, "except", "the block %v excepts %s, which has %s", b.Prefix, enumerate(holes), i.peer.place())
 	}
 	return missed(distant, "address", "the block %v does not have %s", b.Prefix, i.peer.place())

@@ -4,6 +4,8 @@ import (
 	"cmp"
 	"net/netip"
 	"slices"
+
+	"github.com/cnikit/cnikit/internal/nft"
 )
 
 // A formula selects the peers for which some steps have one result.
@@ -84,36 +86,36 @@ func (f *formula) solve(groups map[string]*group) {
 	}
 }
 
-func allAddresses() []span {
-	return []span{spanOf(netip.MustParsePrefix("0.0.0.0/0")), spanOf(netip.MustParsePrefix("::/0"))}
+func allAddresses() []nft.Range {
+	return []nft.Range{nft.RangeOf(netip.MustParsePrefix("0.0.0.0/0")), nft.RangeOf(netip.MustParsePrefix("::/0"))}
 }
 
 // spans returns the addresses for which the formula holds by ranges.
-func (f *formula) spans(groups map[string]*group) (spans []span) {
+func (f *formula) spans(groups map[string]*group) (spans []nft.Range) {
 	all := allAddresses()
-	starts := []netip.Addr{all[0].first, all[1].first}
+	starts := []netip.Addr{all[0].First, all[1].First}
 	for _, t := range f.terms {
 		if t.group == "" {
 			continue
 		}
 		for _, s := range groups[t.group].spans {
-			if starts = append(starts, s.first); s.last.Next().IsValid() {
-				starts = append(starts, s.last.Next())
+			if starts = append(starts, s.First); s.Last.Next().IsValid() {
+				starts = append(starts, s.Last.Next())
 			}
 		}
 	}
 	slices.SortFunc(starts, netip.Addr.Compare)
 	starts = slices.Compact(starts)
 	for i, first := range starts {
-		last := all[1].last
+		last := all[1].Last
 		if i+1 < len(starts) {
-			last = cmp.Or(starts[i+1].Prev(), all[0].last) // IPv6 begins where IPv4 ends
+			last = cmp.Or(starts[i+1].Prev(), all[0].Last) // IPv6 begins where IPv4 ends
 		}
 		if f.holdsByRanges(groups, first) {
-			spans = append(spans, span{first, last})
+			spans = append(spans, nft.Range{First: first, Last: last})
 		}
 	}
-	return merge(spans)
+	return nft.Merge(spans)
 }
 
 // derive brings a group of a formula up to date, after the groups of its terms. old is nil for a new group.

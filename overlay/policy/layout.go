@@ -190,8 +190,8 @@ func isMulticast() nft.Expr {
 }
 
 func isLinkLocal(address nft.Field) nft.Expr {
-	linkLocal := spanOf(netip.MustParsePrefix("fe80::/10"))
-	return nft.Between(address, linkLocal.first.AsSlice(), linkLocal.last.AsSlice())
+	linkLocal := nft.RangeOf(netip.MustParsePrefix("fe80::/10"))
+	return nft.Between(address, linkLocal.First.AsSlice(), linkLocal.Last.AsSlice())
 }
 
 // discovery accepts neighbour discovery, from the type first on.
@@ -321,21 +321,13 @@ func (g *group) fields(address, port nft.Field) []nft.Field {
 
 // lacks reports whether the group can never have an address of the family.
 func (g *group) lacks(f family) bool {
-	return g.query == nil && g.spans[0].first.BitLen() != f.bits && g.spans[len(g.spans)-1].first.BitLen() != f.bits
+	return g.query == nil && g.spans[0].First.BitLen() != f.bits && g.spans[len(g.spans)-1].First.BitLen() != f.bits
 }
 
 // keys returns the set for one family of the group.
 func (g *group) keys(f family) nft.Set {
 	keys := nft.Set{Type: nft.SetType{Ranges: g.query == nil}.Of(g.fields(f.dest, nft.Port)...), Keys: g.memberItems(f)}
-	for _, s := range g.spans {
-		if s.first.BitLen() != f.bits {
-			continue
-		}
-		keys.Keys = append(keys.Keys, nft.Key{Bytes: string(s.first.AsSlice())})
-		if behind := s.last.Next(); behind.IsValid() {
-			keys.Keys = append(keys.Keys, nft.Key{Bytes: string(behind.AsSlice()), Behind: true})
-		}
-	}
+	keys.Keys = append(keys.Keys, nft.RangeKeys(g.spans, f.bits)...)
 	return keys
 }
 

@@ -3,6 +3,8 @@ package policy
 import (
 	"net/netip"
 	"slices"
+
+	"github.com/cnikit/cnikit/internal/nft"
 )
 
 // A query selects addresses of pods, or of nodes.
@@ -10,7 +12,7 @@ type query struct {
 	all       bool
 	peers     []Peer // without blocks
 	namespace string // of the policy, if a peer refers to it
-	spans     []span
+	spans     []nft.Range
 	port      Port // with a name, the query selects this port at each address
 
 	// Only cluster policies have these.
@@ -32,7 +34,7 @@ func newQuery(namespace string, peers []Peer) query {
 			q.namespace = namespace
 		}
 	}
-	q.spans = merge(q.spans)
+	q.spans = nft.Merge(q.spans)
 	return q
 }
 

@@ -8,6 +8,8 @@ import (
 	"net/netip"
 	"slices"
 	"strings"
+
+	"github.com/cnikit/cnikit/internal/nft"
 )
 
 // Rules are the compiled policies of one node. They are immutable.
@@ -169,7 +171,7 @@ func (c *chain) writeTo(text *strings.Builder, d direction) {
 type group struct {
 	query   *query           // nil for ranges
 	members []netip.AddrPort // sorted; the port is 0 unless the query names one
-	spans   []span           // sorted, with gaps between them
+	spans   []nft.Range      // sorted, with gaps between them
 }
 
 func (g *group) hasPorts() bool { return g.query != nil && g.query.port.Name != "" }
@@ -203,56 +205,28 @@ func (g *group) String() string {
 	return text.String()
 }
 
-// A span is a range of addresses of one family.
-type span struct{ first, last netip.Addr }
-
-func (s span) String() string { return s.first.String() + "-" + s.last.String() }
-
-func spanOf(p netip.Prefix) span {
-	bytes := p.Addr().AsSlice()
-	for bit := p.Bits(); bit < 8*len(bytes); bit++ {
-		bytes[bit/8] |= 0x80 >> (bit % 8)
-	}
-	last, _ := netip.AddrFromSlice(bytes)
-	return span{p.Masked().Addr(), last}
-}
-
-func covers(spans []span, a netip.Addr) bool {
-	i, _ := slices.BinarySearchFunc(spans, a, func(s span, a netip.Addr) int { return s.last.Compare(a) })
-	return i < len(spans) && !a.Less(spans[i].first)
+func covers(spans []nft.Range, a netip.Addr) bool {
+	i, _ := slices.BinarySearchFunc(spans, a, func(s nft.Range, a netip.Addr) int { return s.Last.Compare(a) })
+	return i < len(spans) && !a.Less(spans[i].First)
 }
 
 // spans returns the addresses of a block without its exceptions.
-func (b *Block) spans() (kept []span) {
-	var holes []span
+func (b *Block) spans() (kept []nft.Range) {
+	var holes []nft.Range
 	for _, p := range b.Except {
 		if p.Overlaps(b.Prefix) {
-			holes = append(holes, spanOf(p))
+			holes = append(holes, nft.RangeOf(p))
 		}
 	}
-	rest := spanOf(b.Prefix)
-	for _, hole := range merge(holes) {
-		if rest.first.Less(hole.first) {
-			kept = append(kept, span{rest.first, hole.first.Prev()})
+	rest := nft.RangeOf(b.Prefix)
+	for _, hole := range nft.Merge(holes) {
+		if rest.First.Less(hole.First) {
+			kept = append(kept, nft.Range{First: rest.First, Last: hole.First.Prev()})
 		}
-		if !hole.last.Less(rest.last) {
+		if !hole.Last.Less(rest.Last) {
 			return kept
 		}
-		rest.first = hole.last.Next()
+		rest.First = hole.Last.Next()
 	}
 	return append(kept, rest)
-}
-
-// merge sorts spans, and joins them if they overlap or touch.
-func merge(spans []span) (merged []span) {
-	slices.SortFunc(spans, func(a, b span) int { return a.first.Compare(b.first) })
-	for _, s := range spans {
-		switch n := len(merged) - 1; {
-		case n < 0 || merged[n].last.Less(s.first) && merged[n].last.Next() != s.first:
-			merged = append(merged, s)
-		case merged[n].last.Less(s.last):
-			merged[n].last = s.last
-		}
-	}
-	return merged
 }

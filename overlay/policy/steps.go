@@ -6,6 +6,8 @@ import (
 	"net/netip"
 	"slices"
 	"strings"
+
+	"github.com/cnikit/cnikit/internal/nft"
 )
 
 // A clause is a rule of a cluster policy as it is enforced.
@@ -127,7 +129,7 @@ func protocolsOf(p Protocol) []Protocol {
 	return []Protocol{p}
 }
 
-func queriesOf(peers []ClusterPeer) (pods, nodes query, spans []span) {
+func queriesOf(peers []ClusterPeer) (pods, nodes query, spans []nft.Range) {
 	pods.scope = sure
 	for _, p := range peers {
 		switch {
@@ -137,10 +139,10 @@ func queriesOf(peers []ClusterPeer) (pods, nodes query, spans []span) {
 			nodes.nodes = append(nodes.nodes, *p.Nodes)
 		}
 		for _, prefix := range p.Networks {
-			spans = append(spans, spanOf(prefix))
+			spans = append(spans, nft.RangeOf(prefix))
 		}
 	}
-	return pods, nodes, merge(spans)
+	return pods, nodes, nft.Merge(spans)
 }
 
 // stepsFor returns the steps of an admitted cluster policy for a pod, which is nil if its labels are unknown.

@@ -1,0 +1,50 @@
+package nft
+
+import (
+	"net/netip"
+	"slices"
+)
+
+// A Range has the addresses of one family between two ends, both included.
+type Range struct{ First, Last netip.Addr }
+
+// String returns the range as nft(8) prints it. The names of some sets in the kernel derive from it.
+func (r Range) String() string { return r.First.String() + "-" + r.Last.String() }
+
+// RangeOf returns the addresses of a prefix.
+func RangeOf(p netip.Prefix) Range {
+	bytes := p.Addr().AsSlice()
+	for bit := p.Bits(); bit < 8*len(bytes); bit++ {
+		bytes[bit/8] |= 0x80 >> (bit % 8)
+	}
+	last, _ := netip.AddrFromSlice(bytes)
+	return Range{p.Masked().Addr(), last}
+}
+
+// Merge sorts ranges, and joins those that overlap or touch. The kernel refuses a set with overlapping ranges.
+func Merge(ranges []Range) (merged []Range) {
+	slices.SortFunc(ranges, func(a, b Range) int { return a.First.Compare(b.First) })
+	for _, r := range ranges {
+		switch n := len(merged) - 1; {
+		case n < 0 || merged[n].Last.Less(r.First) && merged[n].Last.Next() != r.First:
+			merged = append(merged, r)
+		case merged[n].Last.Less(r.Last):
+			merged[n].Last = r.Last
+		}
+	}
+	return merged
+}
+
+// RangeKeys returns the keys of a set for the merged ranges of one family, whose addresses have so many bits.
+func RangeKeys(ranges []Range, bits int) (keys []Key) {
+	for _, r := range ranges {
+		if r.First.BitLen() != bits {
+			continue
+		}
+		keys = append(keys, Key{Bytes: string(r.First.AsSlice())})
+		if behind := r.Last.Next(); behind.IsValid() {
+			keys = append(keys, Key{Bytes: string(behind.AsSlice()), Behind: true})
+		}
+	}
+	return keys
+}
