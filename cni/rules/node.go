@@ -28,17 +28,7 @@ type node struct {
 	Config
 }
 
-func (k *Keeper) inside(do func() error) error {
-	if k.config.NetNS == "" {
-		return do()
-	}
-	ns, err := netns.Open(k.config.NetNS)
-	if err != nil {
-		return err
-	}
-	defer func() { _ = ns.Close() }()
-	return ns.Do(do)
-}
+func (k *Keeper) inside(do func() error) error { return netns.Within(k.config.NetNS, do) }
 
 func (k *Keeper) onNode(do func(node) error) error {
 	return k.inside(func() error {

@@ -382,17 +382,7 @@ func (f *Backend) Cleanup(ctx context.Context) error {
 }
 
 // inside runs a function in the network namespace.
-func (f *Backend) inside(do func() error) error {
-	if f.netNS == "" {
-		return do()
-	}
-	ns, err := netns.Open(f.netNS)
-	if err != nil {
-		return err
-	}
-	defer func() { _ = ns.Close() }()
-	return ns.Do(do)
-}
+func (f *Backend) inside(do func() error) error { return netns.Within(f.netNS, do) }
 
 // open runs a function with the table, whose rules also cover other tunnels and their devices.
 func (f *Backend) open(l layout, do func(*nat.Overlay) error) error {

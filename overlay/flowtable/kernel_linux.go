@@ -270,14 +270,4 @@ func (k *kernel) open(do func(*nl.Conn, *nft.Conn) error) error {
 	})
 }
 
-func (k *kernel) inside(do func() error) error {
-	if k.NetNS == "" {
-		return do()
-	}
-	ns, err := netns.Open(k.NetNS)
-	if err != nil {
-		return err
-	}
-	defer func() { _ = ns.Close() }()
-	return ns.Do(do)
-}
+func (k *kernel) inside(do func() error) error { return netns.Within(k.NetNS, do) }
