@@ -257,7 +257,12 @@ func (p *policies) podRemoved(_ context.Context, pod server.Attachment) error {
 	return nil
 }
 
-func (p *policies) warnings() (found []string) {
+func (p *policies) warnings() []string {
+	return slices.Concat(p.doubts(), p.gate.warnings(), text.Of(p.enforcer.Problems()))
+}
+
+// doubts returns the reasons why a packet may get another verdict than the desired rules give it.
+func (p *policies) doubts() (found []string) {
 	faults := append(text.Flatten(noted(&p.trouble)), text.Flatten(noted(&p.peersTrouble))...)
 	for _, t := range p.node.Engine().Targets {
 		if t.Name == p.enforcer.Targets()[0].Name() && len(t.Failing) > 0 {
@@ -271,5 +276,5 @@ func (p *policies) warnings() (found []string) {
 		found = append(found, "connections through Services bypass the NetworkPolicies of this node, "+
 			"because kube-proxy uses IPVS; use its mode nftables or iptables")
 	}
-	return slices.Concat(found, p.gate.warnings(), text.Of(p.enforcer.Problems()))
+	return found
 }

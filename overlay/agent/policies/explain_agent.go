@@ -84,10 +84,8 @@ func (p *policies) explain(ctx context.Context, q policy.Question) (policy.Expla
 		e.Notes = append(e.Notes, l.failure.Error())
 	}
 	l.sites.annotate(&e)
-	for _, warning := range p.warnings() {
-		if strings.Contains(warning, "not up to date") || strings.Contains(warning, "bypass") {
-			e.Notes = append(e.Notes, text.OneLine(warning))
-		}
+	for _, doubt := range p.doubts() {
+		e.Notes = append(e.Notes, text.OneLine(doubt))
 	}
 	if p.peersMissing.Load() {
 		e.Notes = append(e.Notes, "the agent has not listed the pods of other nodes yet, so selectors do not match them")
