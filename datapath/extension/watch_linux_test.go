@@ -5,6 +5,7 @@ import (
 	"errors"
 	"os"
 	"path/filepath"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -135,6 +136,26 @@ func TestBothSomePinsAreRemovedDuringALoad(t *testing.T) {
 	}
 	require.NotZero(t, traffic.sent.Load())
 	require.Zero(t, traffic.received.Load())
+}
+
+// Without points only the directories can be missing, and the first point needs them.
+func TestEmptyDirectoriesAreRemovedDuringALoad(t *testing.T) {
+	testenv.Since(t, 6, 6, "TCX")
+	t.Parallel()
+	for _, pattern := range []string{"links", "*-active/points"} {
+		r, a := newRig(t, extension.Options{Interval: 20 * time.Millisecond}), pod("a")
+		find := func() []string { return must(filepath.Glob(r.options.Root + "/attachments/a/" + pattern))(t) }
+		require.NoError(t, r.Attach(t.Context(), a))
+		failing, dir := pod("a"), find()[0]
+		var once sync.Once
+		failing.Load.Loader = func(*ebpf.CollectionSpec, ebpf.CollectionOptions) (*ebpf.Collection, error) {
+			once.Do(func() { _ = os.Remove(dir) })
+			return nil, errors.New("the load fails")
+		}
+		require.ErrorContains(t, r.Attach(t.Context(), failing), "the load fails", pattern)
+		r.eventually(func() bool { return len(find()) == 1 && r.Status().Repairs > 0 })
+		require.NoError(t, r.Attach(t.Context(), guarded(newNamespace(t).Path())), pattern)
+	}
 }
 
 func TestPointsAreRepaired(t *testing.T) {
