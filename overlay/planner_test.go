@@ -118,7 +118,10 @@ func fromScratch(tr *Tracker, before Topology) Topology {
 func TestTrackerEqualsThePurePlanner(t *testing.T) {
 	seeds := 8
 	if testenv.Everything(t) {
-		seeds = testenv.Scale(t, 60)
+		seeds = 60
+	}
+	if testenv.Scale(t, 1) > 1 {
+		seeds = testenv.Scale(t, 300)
 	}
 	for seed := range uint64(seeds) {
 		r, f := rand.New(rand.NewPCG(seed, 1)), &follower{}
