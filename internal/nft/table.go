@@ -133,7 +133,7 @@ type Set struct {
 	Type SetType
 	Keys []Key // in the order of [Key.Compare], without duplicates
 
-	// Comments has those of the keys, by their bytes. A change of one rewrites the whole set.
+	// Comments maps the bytes of a key to its comment. A changed comment rewrites the whole set.
 	Comments map[string]string
 }
 

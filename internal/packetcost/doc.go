@@ -20,5 +20,5 @@
 //	-rows a,b       only these rows, and flannel
 //	-rounds n       the number of rounds
 //	-agent-flags s  more flags for each agent, separated by spaces
-//	-programs dir   cnikit-agent and cnikit-bridge from this directory, such as those of a release
+//	-programs dir   cnikit-agent and cnikit-bridge from this directory, for example of a release
 package packetcost

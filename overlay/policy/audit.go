@@ -132,7 +132,7 @@ func (x *index) owners() map[netip.Addr]owner {
 // inAudit returns the name of the set with the isolated pods in audit mode.
 func (d direction) inAudit(f family) string { return "audit_" + d.String() + f.suffix }
 
-// unenforced returns the name of the set with those of them that are never dropped.
+// unenforced returns the name of the set with the pods in audit mode that are never dropped.
 func (d direction) unenforced(f family) string { return "unenforced_" + d.String() + f.suffix }
 
 // enforcedBridges is the set that contains the bridge while the rules may drop the packets of any pod.

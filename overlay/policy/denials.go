@@ -16,7 +16,7 @@ func (w way) deny() nft.Expr { return nft.Goto(w.name("deny_" + w.direction.Stri
 func (w way) forbid() nft.Expr { return nft.Goto(w.name("forbid_" + w.direction.String())) }
 
 // denial returns the rules before the drop of a denied packet. They accept the packets that no policy denies, and
-// those of the pods in a set of audit mode. They count and log the others.
+// the packets of the pods in a set of audit mode. They count and log the others.
 func (w way) denial(c Config, passing func(family) string) []nft.Rule {
 	rules := append([]nft.Rule{discovery(isIPv6(), neighbourSolicitation)}, related()...)
 	for _, f := range families() {
@@ -31,7 +31,7 @@ func (w way) denial(c Config, passing func(family) string) []nft.Rule {
 	return append(rules, rule("count and log", nft.Jump(outcome{way: w}.String())))
 }
 
-// An outcome is the fate of a denied packet. Its name is that of the chain that counts and logs it.
+// An outcome is the fate of a denied packet. The chain that counts and logs the packet has its name.
 type outcome struct {
 	way
 	audited bool // it passes

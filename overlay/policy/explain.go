@@ -207,7 +207,7 @@ func (e *explainer) decide(i inquiry) Decision {
 	return d
 }
 
-// try changes and compiles its index. If the peer lacks an address, it does so for each that the rules can tell apart.
+// try changes and compiles its index. If the peer lacks an address, it does so for each that the rules distinguish.
 func (i inquiry) try() (Decision, error) {
 	if !i.pod.at.IsValid() {
 		free := i.free(i.pod, nil, i.peer.at)

@@ -25,7 +25,7 @@ type segment struct {
 
 const lastPort = math.MaxUint16
 
-// These are the limits for the shortcuts of a node. Their sets also have a budget like that of a namespace.
+// These are the limits for the shortcuts of a node. Their sets also have the same budget as a namespace.
 const (
 	fewSteps     = 4         // so many are as fast without a shortcut
 	planningWork = 2_000_000 // the squares of the numbers of steps

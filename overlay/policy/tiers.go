@@ -106,7 +106,7 @@ func (c *tierClass) steps() (steps []step) {
 	return steps
 }
 
-// A stack has the steps of one tier. Its name derives from its content, like that of a [chain].
+// A stack has the steps of one tier. Its name derives from its content, as for a [chain].
 type stack struct {
 	name     string
 	steps    []step
@@ -158,7 +158,7 @@ type layers struct {
 // isNeeded reports whether a stack changes a verdict. Without a later denial, an Accept is like the end of the tier.
 func (s *stack) isNeeded(laterDenials bool) bool { return s.has(Deny) || laterDenials && s.has(Accept) }
 
-// manyPaths limits the product of the steps of a stack and those of them that accept.
+// manyPaths limits the product of the number of steps of a stack and the number of its accepting steps.
 const manyPaths = 100
 
 // needsSecondHook reports whether a stack is too long to repeat itself after each Accept. A kernel without a cache for

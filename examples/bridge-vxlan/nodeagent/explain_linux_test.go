@@ -85,7 +85,7 @@ func TestExplainAgreesWithRealPackets(t *testing.T) {
 	assert.Contains(t, explain(exitFindings, "proxy db sql"), "pod shop/proxy (10.244.2.0 on b, hostNetwork)")
 	assert.Contains(t, explain(exitFindings, "web fd00:2::7 80"), "ingress denied (predicted): pod shop/far is isolated")
 	assert.Contains(t, explain(1, "web 10.244.2.99 80"), "ingress unknown")
-	assert.Contains(t, explain(1, "web nobody 80"), "pod shop/nobody: is not known")
+	assert.Contains(t, explain(1, "web absent 80"), "pod shop/absent: is not known")
 
 	assert.Regexp(t, fmt.Sprintf(`\nISOLATED POD .*\nshop/db +%v,%v +db +- +enforce\n`, db.ips[0], db.ips[1]),
 		h.cli(t, 0, "status"))

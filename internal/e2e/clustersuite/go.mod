@@ -1,5 +1,5 @@
 // Module clustersuite pins the conformance suite of ClusterNetworkPolicy, which needs a newer Go than the SDK. Its other
-// versions are those of the module components, so that the two share compiled packages.
+// versions are the same as in the module components, so that the two share compiled packages.
 //
 // Package binaries builds it; "go vet" and "go test" would compile Kubernetes' client anew.
 module github.com/cnikit/cnikit/internal/e2e/clustersuite

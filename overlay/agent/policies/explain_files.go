@@ -183,7 +183,7 @@ func prefixes(texts ...string) (all []netip.Prefix) {
 	return all
 }
 
-// knownPodCIDRs returns those of the flag, or else of a node. The empty name means all nodes.
+// knownPodCIDRs returns the prefixes of the flag, or else of a node. The empty name means all nodes.
 func (s *scenario) knownPodCIDRs(node string) (all []netip.Prefix) {
 	if len(s.podCIDRs) > 0 {
 		return s.podCIDRs

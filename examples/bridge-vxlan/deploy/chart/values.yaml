@@ -69,7 +69,7 @@ clusterNetworkPolicy: true
 # Agents log the packets that policies deny, with the names of the pods, at a limited rate; see docs/denials.md.
 policyLog: false
 # Audit mode: packets that policies would deny are counted and logged, and pass. policyAudit switches off all policies
-# of the cluster, policyAuditNamespaces those of some namespaces, such as [shop, staging].
+# of the cluster, policyAuditNamespaces the policies of some namespaces, such as [shop, staging].
 policyAudit: false
 policyAuditNamespaces: []
 
