@@ -100,7 +100,7 @@ func TestDeniedPacketsAreCounted(t *testing.T) {
 		{Namespace: "x", Packets: 2}, {Namespace: "y", Packets: 4}, {Namespace: "x", Egress: true, Packets: 14},
 	}
 	r.counted(want...)
-	require.True(t, r.read().Equal(withSets(r.want.Table, r.kernel.doors.sets())), "counts are not drift")
+	require.True(t, r.read().Equal(r.desired()), "counts are not drift")
 
 	moved := twoShops()
 	moved.Pods[db].Name, moved.Policies[0].Ingress.Allow = "successor", nil
@@ -163,7 +163,7 @@ func TestDeniedPacketsAreLogged(t *testing.T) {
 			addressesOf(farWeb)[i], to))
 	}
 	require.Empty(t, r.Problems())
-	require.True(t, r.read().Equal(r.want.Table), "the elements that packets add are not drift")
+	require.True(t, r.read().Equal(r.desired()), "the elements that packets add are not drift")
 }
 
 func TestAFloodDoesNotHideOtherClients(t *testing.T) {
@@ -270,7 +270,7 @@ func TestSavedRulesCountLogAndAudit(t *testing.T) {
 	require.Greater(t, before, uint64(2))
 	r.start()
 	r.enforce(c)
-	require.True(t, r.read().Equal(r.want.Table))
+	require.True(t, r.read().Equal(r.desired()))
 	require.GreaterOrEqual(t, r.inKernel("denied_ingress/x"), before)
 }
 
@@ -310,7 +310,7 @@ func enforceWithout(t *testing.T, problem string) *rig {
 		r.must(r.Wait(t.Context(), attachmentOf(podAt(db, "db"))))
 		require.Len(t, r.Problems(), 1)
 		require.ErrorContains(t, r.Problems()[0], problem)
-		require.True(t, r.read().Equal(r.want.Table))
+		require.True(t, r.read().Equal(r.desired()))
 	}
 	r.reach(true, addressesOf(farWeb), addressesOf(db), dbPort)
 	r.reach(false, addressesOf(outside), addressesOf(db), dbPort)

@@ -118,6 +118,16 @@ func (r *rig) read() (have nft.Table) {
 	return have
 }
 
+// desired returns the table that the enforcer wants, with its doors. The engine may run meanwhile.
+func (r *rig) desired() nft.Table {
+	r.mu.Lock()
+	want := r.want.Table
+	r.mu.Unlock()
+	r.kernel.mu.Lock()
+	defer r.kernel.mu.Unlock()
+	return withSets(want, r.kernel.doors.sets())
+}
+
 // run runs a program on the node.
 func (r *rig) run(tool string, args ...string) string {
 	r.Helper()

@@ -183,7 +183,7 @@ func TestCommentsNameThePolicies(t *testing.T) {
 	}
 	r.Sink().Policies.Set(copies...)
 	r.settle()
-	require.True(t, r.read().Equal(r.want.Table))
+	require.True(t, r.read().Equal(r.desired()))
 	saved = r.run("nft", "list ruleset")
 	require.Regexp(t, `comment "x/db, x/db10, [^"]* and 20 more: allow tcp 255"`, saved)
 	require.Regexp(t, `comment "x/pod0: Admin:guard, closed, db, db10, [^"]* more"`, saved)
