@@ -100,7 +100,7 @@ func TestDeniedPacketsAreCounted(t *testing.T) {
 		{Namespace: "x", Packets: 2}, {Namespace: "y", Packets: 4}, {Namespace: "x", Egress: true, Packets: 14},
 	}
 	r.counted(want...)
-	require.True(t, r.read().Equal(r.desired()), "counts are not drift")
+	require.True(t, r.read().Equal(withSets(r.desired(), r.doorSets())), "counts are not drift")
 
 	moved := twoShops()
 	moved.Pods[db].Name, moved.Policies[0].Ingress.Allow = "successor", nil

@@ -118,14 +118,18 @@ func (r *rig) read() (have nft.Table) {
 	return have
 }
 
-// desired returns the table that the enforcer wants, with its doors. The engine may run meanwhile.
+// desired returns the table that the enforcer wants, without doors. The engine may run meanwhile.
 func (r *rig) desired() nft.Table {
 	r.mu.Lock()
-	want := r.want.Table
-	r.mu.Unlock()
+	defer r.mu.Unlock()
+	return r.want.Table
+}
+
+// doorSets returns the sets of the doors that the enforcer has found. The engine may run meanwhile.
+func (r *rig) doorSets() map[string]nft.Set {
 	r.kernel.mu.Lock()
 	defer r.kernel.mu.Unlock()
-	return withSets(want, r.kernel.doors.sets())
+	return r.kernel.doors.sets()
 }
 
 // run runs a program on the node.
