@@ -317,10 +317,9 @@ var table = []row{
 		"overlay/agent", "overlay/agent/internal/...",
 	}, third: []string{ebpf},
 		why: "programs without extensions do not link eBPF; the assembly adds Kubernetes and Prometheus"},
-	{
-		path: "overlay/agent/flowtables", own: []string{"overlay", "overlay/agent", "overlay/flowtable", "reconcile"},
-		why: "a program chooses whether packets may skip the rules of the host",
-	},
+	{path: "overlay/agent/flowtables", own: []string{
+		"overlay", "overlay/agent", "overlay/agent/internal/host", "overlay/flowtable", "reconcile",
+	}, why: "a program chooses whether packets may skip the rules of the host"},
 	{
 		path:  "overlay/agent/kube",
 		own:   []string{"cni", "overlay", "overlay/agent", "overlay/agent/internal/...", "overlay/kube"},

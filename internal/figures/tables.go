@@ -152,8 +152,8 @@ func throughput(r *results) []row {
 
 func packetInstructions(r *results) []row {
 	return packetRows(r, "PacketInstructions", variant{"1,000 instructions", "instructions"},
-		variant{"**policies and flowtable: the chart's defaults**", "flowtable"},
-		variant{"policies, flowtable and ptp", "flowtable-ptp"})
+		variant{"flowtable, without policies", "flowtable"},
+		variant{"flowtable and ptp, without policies", "flowtable-ptp"})
 }
 
 // packetTime omits the flowtable, which not every machine has.
@@ -162,8 +162,8 @@ func packetTime(r *results) []row { return packetRows(r, "PacketTime", variant{"
 // packetRows has flannel's costs in thousands of the unit, and the ratios of the other rows.
 func packetRows(r *results, benchmark string, unit variant, more ...variant) []row {
 	networks := append([]variant{
-		{"a second flannel: the noise", "twin"}, {"without policies", "no-policy"}, {"policies", "policy"},
-		{"policies and ptp", "ptp"},
+		{"a second flannel: the noise", "twin"}, {"without policies", "no-policy"},
+		{"**policies: the chart's defaults**", "policy"}, {"policies and ptp", "ptp"},
 	}, more...)
 	rows := []row{{"server", "÷ flannel", "round trip", "datagram", "stream", "connection"}}
 	for _, place := range []variant{{"another node", "across"}, {"by a Service", "service"}, {"same node", "local"}} {

@@ -149,7 +149,6 @@ func (c *cluster) paths() []*path {
 	}
 	if c.offloads {
 		c.awaitOffload(all[0])
-		c.awaitOffload(all[1])
 	}
 	return all
 }

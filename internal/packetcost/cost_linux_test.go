@@ -45,10 +45,10 @@ func rows() []row {
 		{baseRow, (*cluster).likeFlannel},
 		{"twin", (*cluster).likeFlannel}, // shows the error of the method
 		{"no-policy", agents()},
-		{"policy", agents(policyFlag)},
+		{"policy", agents(policyFlag)}, // the chart's defaults
 		{"ptp", agents(policyFlag, "-plugin=ptp")},
-		{"flowtable", agents(policyFlag, flowtableFlag)}, // the chart's defaults
-		{"flowtable-ptp", agents(policyFlag, flowtableFlag, "-plugin=ptp")},
+		{"flowtable", agents(flowtableFlag)}, // it leaves isolated pods out
+		{"flowtable-ptp", agents(flowtableFlag, "-plugin=ptp")},
 		{nodesRow, func(*cluster) {}},
 	}
 }

@@ -18,10 +18,11 @@
 // of the host again, and one in 16 that passes offloads it anew. So a policy, a firewall, a route or an MTU takes
 // effect within about a second, whichever program has changed it, and also while the keeper does not run. For that the
 // keeper sets the sysctls nf_flowtable_tcp_timeout and nf_flowtable_udp_timeout to 0, which holds for all flowtables
-// of the network namespace.
+// of the network namespace. So it offloads nothing beside another program's flowtable or timeouts.
 //
-// Only TCP and UDP between the addresses of pods are offloaded, and only if the node routes them. docs/flowtable.md
-// lists the rules and counters that an offloaded packet skips.
+// Only TCP and UDP between pod IPs are offloaded, and only if the node routes them. An offload corrupts conntrack's
+// TCP state, so TCP with NAT and pods that package overlay/policy isolates are left out, and so is everything during a
+// tunnel change. Read the hazards in docs/flowtable.md before you use it.
 //
 // It needs Linux 6.1 with CONFIG_NFT_FLOW_OFFLOAD. On another kernel the keeper does nothing, and its [Status] has the
 // reason.

@@ -32,16 +32,21 @@ func (c Config) withDefaults() (Config, error) {
 	return c, nil
 }
 
-func (c Config) table() string { return "cnikit_flowtable_" + c.Network }
+const tablePrefix = "cnikit_flowtable_"
+
+func (c Config) table() string { return tablePrefix + c.Network }
 
 // Status is the desired state of a [Keeper]. The engine reports whether the kernel has it.
 type Status struct {
 	// Unsupported is the reason why this kernel cannot offload connections, or nil. It matches [errors.ErrUnsupported].
 	Unsupported error
+	// Paused is the reason why the keeper has removed its flowtable for now, or "": the tunnel is changing, or another
+	// program uses flowtables.
+	Paused string
 
 	Pods int // whose connections are offloaded
-	// Omitted counts the other pods: those beyond the kernel's limit of 255 links, those without an address of the
-	// node's Pod CIDRs, those with a limit for their egress, and those that share a MAC address on a bridge.
+	// Omitted counts the other pods: those that a policy isolates, those beyond the kernel's limit of 255 links, those
+	// without an IP in the node's Pod CIDRs, those with an egress limit, and those that share a MAC address on a bridge.
 	Omitted int
 }
 
@@ -71,7 +76,12 @@ func New(c Config) (*Keeper, error) {
 	k.kernel = &kernel{Config: c, wanted: k.layout, refuse: k.giveUp}
 	k.table = reconcile.NewTable("flowtable", k.kernel, reconcile.TableOptions[string, layout]{
 		Phase: phase, Equal: layout.equal,
-		Format: func(table string, l layout) string { return fmt.Sprintf("%s with %d links", table, len(l.links)) },
+		Format: func(table string, l layout) string {
+			if l.paused {
+				return table + " is paused"
+			}
+			return fmt.Sprintf("%s with %d links", table, len(l.links))
+		},
 	})
 	return k, nil
 }
@@ -115,7 +125,7 @@ func (k *Keeper) Status() Status {
 	return k.status
 }
 
-// Cleanup removes the flowtable of c.Network in c.NetNS, and gives the sysctls their default again. Connections
+// Cleanup removes the flowtable of c.Network in c.NetNS, and restores the timeouts that it has set. Connections
 // continue on the ordinary path. Without such a flowtable it does not change anything.
 func Cleanup(ctx context.Context, c Config) error {
 	c, err := c.withDefaults()

@@ -16,17 +16,6 @@ import (
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-// These are values of the sysctls, in seconds. Each packet renews the timeout of an offloaded connection, so only
-// with 0 the kernel's collector, which runs once a second, removes a busy one.
-const (
-	atOnce         = "0"
-	defaultTimeout = "30"
-)
-
-func timeouts() []string {
-	return []string{"net/netfilter/nf_flowtable_tcp_timeout", "net/netfilter/nf_flowtable_udp_timeout"}
-}
-
 // kernel is the store of the table, the sysctls and the entries of the bridge.
 type kernel struct {
 	Config
@@ -35,6 +24,7 @@ type kernel struct {
 
 	mu     sync.Mutex
 	writer *nft.Conn // watch ignores its commits; nil unless watch runs
+	zeroed bool      // the timeouts are ours, even if a firewall reload has removed the table since
 }
 
 var _ reconcile.Store[string, layout] = (*kernel)(nil)
@@ -57,13 +47,20 @@ func (k *kernel) probe() error {
 // not drift.
 func (k *kernel) Observe(context.Context) (seen map[string]layout, err error) {
 	want := k.wanted()
-	if !want.table.Active {
+	if !want.table.Active && !want.paused {
 		return nil, nil
 	}
 	err = k.open(func(c *nl.Conn, w *nft.Conn) error {
 		table, f, err := w.ReadWithFlowtable(flowtableName)
-		if err != nil || table.Chains == nil {
+		if err != nil {
 			return err
+		}
+		k.zeroed = k.zeroed || table.Chains != nil
+		if table.Chains == nil {
+			if want.paused {
+				seen = map[string]layout{k.table(): {paused: true, flawed: k.zeroed}}
+			}
+			return nil
 		}
 		have := layout{table: table}
 		for _, l := range want.links {
@@ -84,10 +81,15 @@ func (k *kernel) Observe(context.Context) (seen map[string]layout, err error) {
 // Apply implements [reconcile.Store].
 func (k *kernel) Apply(_ context.Context, _ string, want layout, _ *layout) error {
 	return k.open(func(c *nl.Conn, w *nft.Conn) error {
-		if err := setTimeouts(c, atOnce); err != nil { // without them, new rules would not hold for open connections
+		conflict, err := findConflict(c, w) // again: the firewall reload that we repair may have brought one
+		if err != nil || conflict != "" || want.paused {
+			return errors.Join(err, k.remove(c, w))
+		}
+		k.zeroed = true
+		if err := replaceTimeouts(c, defaultTimeout, atOnce); err != nil { // new rules would miss open connections
 			return errors.Join(err, w.Remove())
 		}
-		err := write(c, w, want)
+		err = write(c, w, want)
 		if errors.Is(err, unix.EOPNOTSUPP) {
 			k.refuse(err)
 			return k.remove(c, w)
@@ -117,36 +119,18 @@ func write(c *nl.Conn, w *nft.Conn, want layout) error {
 }
 
 // Delete implements [reconcile.Store].
-func (k *kernel) Delete(context.Context, string, layout) error {
-	return k.open(func(c *nl.Conn, w *nft.Conn) error {
-		if exists, err := w.Exists(); !exists { // then the sysctls are not ours
-			return err
-		}
-		return k.remove(c, w)
-	})
-}
+func (k *kernel) Delete(context.Context, string, layout) error { return k.open(k.remove) }
 
 func (k *kernel) remove(c *nl.Conn, w *nft.Conn) error {
+	if exists, err := w.Exists(); !exists && !k.zeroed { // then the sysctls are not ours
+		return err
+	}
 	if err := w.Remove(); err != nil {
 		return err
 	}
-	return errors.Join(setTimeouts(c, defaultTimeout), k.unpin(c))
-}
-
-func expiresAtOnce(c *nl.Conn) bool {
-	return !slices.ContainsFunc(timeouts(), func(key string) bool {
-		value, _ := c.Sysctl(key) // the repair reports the error
-		return value != atOnce
-	})
-}
-
-func setTimeouts(c *nl.Conn, value string) error {
-	for _, key := range timeouts() {
-		if _, err := c.SetSysctl(key, value); err != nil {
-			return err
-		}
-	}
-	return nil
+	err := errors.Join(replaceTimeouts(c, atOnce, defaultTimeout), k.unpin(c))
+	k.zeroed = err != nil
+	return err
 }
 
 // These are the limits of the pause between two looks at the links.
@@ -188,7 +172,7 @@ func (k *kernel) watch(ctx context.Context, look func() error, drift func()) err
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	watching.Go(func() { watcher.Run(ctx, drift) })
-	watching.Go(func() { k.patrol(ctx, drift) })
+	watching.Go(func() { k.poll(ctx, look, drift) })
 	return k.followLinks(ctx, events, look)
 }
 
@@ -218,14 +202,24 @@ func (k *kernel) followLinks(ctx context.Context, events *nl.Subscription, look 
 	}
 }
 
-// patrol calls drift while the sysctls of a wanted flowtable differ, until ctx ends.
-func (k *kernel) patrol(ctx context.Context, drift func()) {
+// poll calls look when the constraints change, and drift while the sysctls of a wanted flowtable differ.
+func (k *kernel) poll(ctx context.Context, look func() error, drift func()) {
+	var known constraints
 	for sleep(ctx, time.Until(time.Now().Truncate(time.Second).Add(time.Second))) { // together with the watcher
+		var now constraints
 		intact := true
-		_ = k.open(func(c *nl.Conn, _ *nft.Conn) error { // the next observation reports the error
+		err := k.open(func(c *nl.Conn, w *nft.Conn) (err error) {
 			intact = !k.wanted().table.Active || expiresAtOnce(c)
-			return nil
+			now, err = k.readConstraints(c, w)
+			return err
 		})
+		if err == nil && !now.equal(known) {
+			err = look()
+			intact = false // an observation also refreshes the agent's status
+		}
+		if err == nil { // followLinks logs a lasting error
+			known = now
+		}
 		if !intact {
 			drift()
 		}

@@ -2,6 +2,7 @@ package flowtable
 
 import (
 	"cmp"
+	"maps"
 	"net/netip"
 	"slices"
 
@@ -61,6 +62,30 @@ type host struct {
 	bridge  link   // of the pods; may be zero
 	outside []link // lead to other nodes
 	pods    []pod
+
+	secondTunnel string // a device that exists only while the network changes its tunnel
+	constraints
+}
+
+// constraints are the facts that limit offloading and that change without a link event.
+type constraints struct {
+	conflict string // why the flowtable timeouts, which are host-wide, are not ours to set
+
+	// isolated has the pod IPs that a policy selects. A policy tells replies from new connections by conntrack, so
+	// these pods would not survive the early loss of an entry.
+	isolated map[netip.Addr]bool
+}
+
+func (c constraints) equal(o constraints) bool {
+	return c.conflict == o.conflict && maps.Equal(c.isolated, o.isolated)
+}
+
+// pauseReason returns why nothing may be offloaded, or "".
+func (h host) pauseReason() string {
+	if h.secondTunnel != "" { // conntrack would see only one direction of a connection
+		return "the tunnel is changing, and the node also receives on " + h.secondTunnel
+	}
+	return h.conflict
 }
 
 type pod struct {
@@ -77,15 +102,19 @@ type pod struct {
 type layout struct {
 	table  nft.Table
 	links  []link // sorted by name
+	paused bool   // the table must not exist
 	flawed bool   // the flowtable or its sysctls differ in another way; only observed
 }
 
 func (l layout) equal(o layout) bool {
-	return l.flawed == o.flawed && slices.Equal(l.links, o.links) && l.table.Equal(o.table)
+	return l.paused == o.paused && l.flawed == o.flawed && slices.Equal(l.links, o.links) && l.table.Equal(o.table)
 }
 
 // layout prefers the older pods, so that pods which come and go do not displace others.
 func (h host) layout(n network) (l layout, s Status) {
+	if reason := h.pauseReason(); reason != "" {
+		return layout{paused: true}, Status{Paused: reason}
+	}
 	l.links = slices.Clone(h.outside)
 	if h.bridge != (link{}) && !slices.Contains(l.links, h.bridge) {
 		l.links = append(l.links, h.bridge)
@@ -97,7 +126,8 @@ func (h host) layout(n network) (l layout, s Status) {
 	addresses := slices.Clone(n.others)
 	slices.SortFunc(h.pods, func(a, b pod) int { return cmp.Compare(a.index, b.index) })
 	for _, p := range h.pods {
-		if len(l.links) == maxLinks || p.limited || !slices.ContainsFunc(p.addrs, n.owns) ||
+		isolated := slices.ContainsFunc(p.addrs, func(a netip.Addr) bool { return h.isolated[a] })
+		if len(l.links) == maxLinks || p.limited || isolated || !slices.ContainsFunc(p.addrs, n.owns) ||
 			p.bridged && (p.mac == "" || claims[p.mac] > 1) {
 			s.Omitted++
 			continue

@@ -14,7 +14,10 @@ import (
 
 // readHost finds the links in the kernel, so it does not depend on notices of the plugin.
 func (k *kernel) readHost(n network) (h host, err error) {
-	err = k.open(func(c *nl.Conn, _ *nft.Conn) error {
+	err = k.open(func(c *nl.Conn, w *nft.Conn) (err error) {
+		if h.constraints, err = k.readConstraints(c, w); err != nil {
+			return err
+		}
 		all, err := c.Links()
 		if err != nil {
 			return err
@@ -33,6 +36,9 @@ func (k *kernel) readHost(n network) (h host, err error) {
 			found := link{name: l.Attrs().Name, index: l.Attrs().Index}
 			if found.name == k.Backend.Device || uplinks[found.index] {
 				h.outside = append(h.outside, found)
+			}
+			if found.name != k.Backend.Device && k.isTunnel(l) {
+				h.secondTunnel = found.name
 			}
 			if masters[found.index] && l.Type() == "bridge" {
 				h.bridge = found
@@ -55,6 +61,12 @@ func (k *kernel) readHost(n network) (h host, err error) {
 func (k *kernel) marks(l netlink.Link) bool {
 	owner, ok := netif.ParseOwner(l.Attrs().Alias)
 	return ok && owner.Network == k.Network
+}
+
+// isTunnel reports whether one of our backends has created the link for the network.
+func (k *kernel) isTunnel(l netlink.Link) bool {
+	alias := l.Attrs().Alias
+	return alias == "cnikit vxlan "+k.Network || alias == "cnikit wireguard "+k.Network
 }
 
 // isRedirected reports whether a filter leads the packets from a link to another one, as plugins for bandwidth do.

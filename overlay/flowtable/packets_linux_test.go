@@ -121,6 +121,9 @@ func TestGuestConnections(t *testing.T) {
 		dial(t, "tcp", s.client, s.neighbor, s.neighbor.addrs[1]).requireOrdinary(t, s.a)
 		dial(t, "tcp", s.client, s.b.place, netip.MustParseAddr("192.0.2.2")).requireOrdinary(t, s.a)
 	})
+	t.Run("TCP with NAT is not", s.testNAT)
+	t.Run("isolated pods are not", s.testIsolatedPods)
+	t.Run("nothing is beside a second tunnel or another program's flowtable", s.testPauses)
 	t.Run("another pod cannot join a connection", s.testForgery)
 	t.Run("nothing is written while nothing differs", func(t *testing.T) {
 		plan, err := s.a.engine.Plan(t.Context())
@@ -235,14 +238,7 @@ func (s scene) testForgery(t *testing.T) {
 func (s scene) testPolicy(t *testing.T) {
 	s.a.stop()
 	s.b.stop()
-	enforcer, err := policy.New(policy.Config{Node: "2", NetNS: s.b.ns.Path()})
-	must(t, err)
-	engine, err := reconcile.New(reconcile.Options{Targets: enforcer.Targets()})
-	must(t, err)
-	background(t, engine.Run)
-	sink := enforcer.Sink()
-	sink.Namespaces.Replace(nil)
-	sink.Pods.Replace([]policy.Pod{{Namespace: "n", Name: "server", Node: "2", Addresses: s.server.addrs[:]}})
+	sink, engine := s.enforce(t)
 	sink.Policies.Replace([]policy.Policy{{Namespace: "n", Ingress: &policy.Isolation{Allow: []policy.Rule{{}}}}})
 	settle(t, engine)
 	stream, datagrams := s.offloaded(t, "tcp", 1), s.offloaded(t, "udp", 0)
@@ -346,27 +342,15 @@ func TestGuestChanges(t *testing.T) {
 
 // Like kube-proxy, the test changes the rule and deletes the tracked connection.
 func (s scene) testEndpoint(t *testing.T) {
-	service := netip.MustParseAddrPort("10.96.0.1:7001")
-	proxy := s.a.probe.Beside(unix.NFPROTO_INET, "proxy")
-	must(t, proxy.Update(nft.Table{}, nft.Table{
-		Active: true, Sets: map[string]nft.Set{"services": {Type: nft.SetType{}.Of(nft.Dest4).To(nft.Dest4, nft.Port)}},
-		Chains: map[string]nft.Chain{"services": {Hook: nft.NAT(nft.Prerouting, -100), Rules: []nft.Rule{
-			nft.NewRule("", nft.Is(nft.Family, unix.NFPROTO_IPV4), nft.DNAT(unix.NFPROTO_IPV4, "services", nft.Dest4)),
-		}}},
-	}))
 	c := &talk{}
 	must(t, s.client.ns.Do(func() (err error) {
-		c.client, err = net.Dial("udp", service.String())
+		c.client, err = net.Dial("udp", service)
 		return err
 	}))
 	defer c.client.Close()
 	for _, endpoint := range []*place{s.server, s.sibling} {
-		b := proxy.Batch()
-		b.FlushSet("services")
-		b.AddElements("services", nft.Element{
-			Key: service.Addr().AsSlice(), Data: append(endpoint.addrs[0].AsSlice(), 7001>>8, 7001&0xff, 0, 0),
-		})
-		must(t, b.Commit(), conntrack.Forget(s.a.ns, func(f conntrack.Flow) bool { return f.Orig.Dst == service }))
+		s.a.proxy(t, endpoint)
+		must(t, conntrack.Forget(s.a.ns, func(f conntrack.Flow) bool { return f.Orig.Dst.String() == service }))
 		must(t, endpoint.ns.Do(func() (err error) {
 			c.server, err = (&net.Dialer{LocalAddr: &net.UDPAddr{Port: 7001}}).Dial("udp", c.client.LocalAddr().String())
 			return err

@@ -23,6 +23,7 @@ const (
 const (
 	statusAssured = 1 << 2
 	statusSNAT    = 1 << 4
+	statusDNAT    = 1 << 5
 )
 
 // chains returns the rules that select connections. The hook sees the addresses of both pods, also behind a Service.
@@ -30,7 +31,11 @@ func chains(bridge string) map[string]nft.Chain {
 	skip := func(comment string, conditions ...nft.Expr) nft.Rule {
 		return nft.NewRule(comment, append(conditions, nft.Accept())...)
 	}
+	tcp := nft.Is(nft.Protocol, unix.IPPROTO_TCP)
 	rules := []nft.Rule{
+		// An offload corrupts conntrack's TCP state: Linux 6.18 drops the entry ten seconds after a half-close, and
+		// 6.12 keeps it after a reset. NAT depends on that entry.
+		skip("TCP with NAT", tcp, nft.Has(nft.Status, statusSNAT|statusDNAT)),
 		skip("from other links", nft.NotIn(linkSet, nft.InLink)),
 		skip("to other links", nft.NotIn(linkSet, nft.OutLink)),
 	}
@@ -45,21 +50,21 @@ func chains(bridge string) map[string]nft.Chain {
 		skip("not to pods", ipv6, nft.NotIn(podSet6, nft.Dest6)),
 		// The kernel would send the answers through the link of this packet, whatever the routes say.
 		skip("answers take another link", nft.Is(nft.ReverseLink, 0, 0, 0, 0)),
-		nft.NewRule("TCP", nft.Is(nft.Protocol, unix.IPPROTO_TCP), nft.Has(nft.Status, statusAssured),
-			nft.Offload(flowtableName)),
+		nft.NewRule("TCP", tcp, nft.Has(nft.Status, statusAssured), nft.Offload(flowtableName)),
 		// With the node's address a datagram might pass as a packet of the tunnel, which only its content reveals.
 		nft.NewRule("UDP", nft.Is(nft.Protocol, unix.IPPROTO_UDP), nft.Lacks(nft.Status, statusSNAT),
 			nft.Offload(flowtableName)))
 	return map[string]nft.Chain{"forward": sample(), offloadChain: {Rules: rules}}
 }
 
-const offloadChain = "offload"
+// offloadChain must not be an nft keyword such as "offload", or a saved ruleset would not load.
+const offloadChain = "candidates"
 
 // sample returns the chain that picks the packets which may offload their connection.
 //
 // Connection tracking misses the acknowledgements that are offloaded. If a stream then ends its exchange with a bare
-// acknowledgement, its entry gets the five minutes for unacknowledged data, and the idle stream would lose its NAT.
-// An offload gives the entry a day.
+// acknowledgement, its entry gets the five minutes for unacknowledged data, and a stateful firewall would cut
+// the idle stream. An offload gives the entry a day.
 func sample() nft.Chain {
 	const (
 		aboutFiveMinutes = 1 << 18 // milliseconds

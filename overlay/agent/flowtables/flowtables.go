@@ -14,6 +14,7 @@ import (
 
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent"
+	"github.com/cnikit/cnikit/overlay/agent/internal/host"
 	"github.com/cnikit/cnikit/overlay/flowtable"
 	"github.com/cnikit/cnikit/reconcile"
 )
@@ -26,22 +27,23 @@ type Options struct {
 // Feature returns the feature.
 func Feature(o Options) agent.Feature {
 	on := !o.Disabled
+	var flannel *flag.Flag
 	return agent.Feature{
 		Name: "flowtable", Title: "Flowtable",
 		Flags: func(f *flag.FlagSet) {
+			flannel = f.Lookup("flannel")
 			f.BoolVar(&on, "flowtable", on, "let busy connections between pods skip most of the node's network stack, "+
 				"if the kernel has flowtables; the rules of the host then see only some of their packets")
 		},
 		Start: func(n *agent.Node) (agent.Hooks, error) {
-			if on {
+			off := agent.Hooks{Run: func(ctx context.Context) error { return remove(ctx, n.Config()) }}
+			switch {
+			case on && flannel != nil && flannel.Value.String() != "": // replies may take flannel's routes
+				off.Notes = func() []string { return []string{notOffloaded + "-flannel is set"} }
+			case on:
 				return start(n)
 			}
-			return agent.Hooks{Run: func(ctx context.Context) error {
-				if err := remove(ctx, n.Config()); err != nil {
-					n.Config().Log.Warn("the flowtable of an earlier agent may remain", "error", err)
-				}
-				return nil
-			}}, nil
+			return off, nil
 		},
 		Uninstall: remove,
 	}
@@ -59,6 +61,7 @@ type follower struct {
 	node    *agent.Node
 	keeper  *flowtable.Keeper
 	changed chan struct{}
+	release string // of the kernel
 }
 
 func start(n *agent.Node) (agent.Hooks, error) {
@@ -68,18 +71,13 @@ func start(n *agent.Node) (agent.Hooks, error) {
 	if err != nil {
 		return agent.Hooks{}, err
 	}
-	f := &follower{n, keeper, make(chan struct{}, 1)}
+	f := &follower{n, keeper, make(chan struct{}, 1), host.Setting("kernel/osrelease")}
 	return agent.Hooks{
 		Targets: []reconcile.Target{keeper.Target()},
 		Run:     f.run,
 		Plan:    func(context.Context) error { return keeper.SetTopology(n.Topology()) },
 		Details: f.details, Notes: f.notes,
-		OnChange: func(overlay.Change) {
-			select {
-			case f.changed <- struct{}{}:
-			default:
-			}
-		},
+		OnChange: func(overlay.Change) { host.Nudge(f.changed) },
 	}, nil
 }
 
@@ -98,10 +96,7 @@ func (f *follower) follow(ctx context.Context) {
 		t := f.node.Topology()
 		_ = f.keeper.SetTopology(t) // Watch repeats the look, and logs a lasting error
 		if t.Self != nil {
-			select {
-			case <-ctx.Done():
-			case <-time.After(pause):
-			}
+			host.Pause(ctx, pause)
 		}
 		select {
 		case <-ctx.Done():
@@ -115,6 +110,7 @@ func (f *follower) follow(ctx context.Context) {
 type details struct {
 	Pods        int    `json:"pods"`
 	Omitted     int    `json:"omitted,omitempty"`
+	Paused      string `json:"paused,omitempty"`
 	Unsupported string `json:"unsupported,omitempty"`
 }
 
@@ -123,15 +119,30 @@ func (f *follower) details() any {
 	if s.Unsupported != nil {
 		return details{Unsupported: s.Unsupported.Error()}
 	}
-	return details{Pods: s.Pods, Omitted: s.Omitted}
+	return details{Pods: s.Pods, Omitted: s.Omitted, Paused: s.Paused}
 }
 
-func (f *follower) notes() []string {
+const notOffloaded = "connections are not offloaded: "
+
+func (f *follower) notes() (notes []string) {
 	switch s := f.keeper.Status(); {
 	case s.Unsupported != nil:
-		return []string{fmt.Sprint("connections are not offloaded: ", s.Unsupported)}
+		return []string{notOffloaded + s.Unsupported.Error()}
+	case s.Paused != "":
+		return []string{notOffloaded + s.Paused}
 	case s.Omitted > 0:
-		return []string{fmt.Sprintf("the flowtable serves %d of %d pods; see docs/flowtable.md", s.Pods, s.Pods+s.Omitted)}
+		notes = []string{fmt.Sprintf("the flowtable serves %d of %d pods; see docs/flowtable.md", s.Pods, s.Pods+s.Omitted)}
 	}
-	return nil
+	if !acceptsMissingDevices(f.release) {
+		notes = append(notes, "before Linux 6.16, a host that saves the whole output of nft list ruleset boots without "+
+			"its firewall, because the flowtable names pod interfaces; leave its table out, see docs/flowtable.md")
+	}
+	return notes
+}
+
+// acceptsMissingDevices reports whether a kernel release loads a flowtable whose devices do not exist.
+func acceptsMissingDevices(release string) bool {
+	var major, minor int
+	_, _ = fmt.Sscanf(release, "%d.%d", &major, &minor) // an unknown release counts as old
+	return major > 6 || major == 6 && minor >= 16
 }
