@@ -10,6 +10,7 @@ import (
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/internal/pair"
 	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/internal/nl"
 )
 
 // join prepares the bridge and its addresses and makes the link a port, switched off.
@@ -137,6 +138,11 @@ func (a *attachment) ensureBridge() (netif.Link, error) {
 	if created {
 		if err := a.bridge.SetAlias(newBridgeAlias); err != nil {
 			return netif.Link{}, errors.Join(err, a.bridge.Delete())
+		}
+		if a.c.ReadyFile != "" { // a cluster node: Services need it from the first container on
+			if err := nl.EnableBridgeNetfilter(bridge.Name); err != nil {
+				return netif.Link{}, errors.Join(err, a.bridge.Delete())
+			}
 		}
 		if value, err := a.bridge.Setting("ipv6/conf/accept_ra"); err == nil && value != "0" {
 			a.Log.Warn("containers can give the node IPv6 routes by router advertisements: the setting is read-only",

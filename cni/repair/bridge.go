@@ -11,6 +11,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni/bridge"
 	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/internal/nl"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
@@ -20,19 +21,21 @@ const forwardingSetting = "ipv4/conf/forwarding"
 
 // bridgeState is the state of the bridge, desired or observed.
 type bridgeState struct {
-	up        bool
-	forwards  bool // IPv4
-	linkLocal bool // has an IPv6 link-local address, or needs none
-	gateways  []netip.Prefix
-	locals    []netip.Addr       // observed: its IPv6 link-local addresses
-	subnets   []netip.Prefix     // to which it has routes
-	wanted    bool               // the state is desired, not observed
-	absent    bool               // observed: the interface does not exist
-	foreign   bool               // observed: another program made it
-	settingUp bool               // observed: an ADD is making it
-	cutOff    []string           // observed: interfaces of attached pods that are down or not connected to a bridge
-	mtu       int                // desired, for a new bridge
-	ports     *netif.PortOptions // desired; nil: unknown, so ports stay unchanged
+	up          bool
+	forwards    bool // IPv4
+	linkLocal   bool // has an IPv6 link-local address, or needs none
+	promiscuous bool
+	netfilter   nl.BridgeNetfilter // observed
+	gateways    []netip.Prefix
+	locals      []netip.Addr       // observed: its IPv6 link-local addresses
+	subnets     []netip.Prefix     // to which it has routes
+	wanted      bool               // the state is desired, not observed
+	absent      bool               // observed: the interface does not exist
+	foreign     bool               // observed: another program made it
+	settingUp   bool               // observed: an ADD is making it
+	cutOff      []string           // observed: interfaces of attached pods that are down or not connected to a bridge
+	mtu         int                // desired, for a new bridge
+	ports       *netif.PortOptions // desired; nil: unknown, so ports stay unchanged
 }
 
 // newBridge returns the target that keeps the plugin's bridge as the plugin made it. Network
@@ -49,8 +52,8 @@ func newBridge(name, network string) *reconcile.Table[string, bridgeState] {
 // good reports whether the observed bridge has everything desired. It may have more.
 func (s bridgeState) good(observed bridgeState) bool {
 	if observed.wanted {
-		return s.forwards == observed.forwards && slices.Equal(s.gateways, observed.gateways) &&
-			slices.Equal(s.subnets, observed.subnets)
+		return s.forwards == observed.forwards && s.promiscuous == observed.promiscuous &&
+			slices.Equal(s.gateways, observed.gateways) && slices.Equal(s.subnets, observed.subnets)
 	}
 	switch {
 	case observed.foreign:
@@ -58,7 +61,13 @@ func (s bridgeState) good(observed bridgeState) bool {
 	case s.ports != nil && len(observed.cutOff) > 0:
 		return false
 	}
-	return observed.absent || s.passes(observed)
+	return observed.absent || s.passes(observed) && !s.lacksNetfilter(observed) && (observed.promiscuous || !s.promiscuous)
+}
+
+// lacksNetfilter reports whether a bridge that is the pods' gateway lacks the options for br_netfilter. Without them,
+// the reply of a pod on the same bridge would skip the reverse NAT of a Service.
+func (s bridgeState) lacksNetfilter(observed bridgeState) bool {
+	return len(s.gateways) > 0 && !observed.netfilter.Enabled
 }
 
 // passes reports whether the observed bridge itself passes the packets of its ports.
@@ -101,7 +110,7 @@ func (s bridgeStore) look(host *netif.Namespace) (bridgeState, error) {
 	for _, link := range links {
 		switch {
 		case link.Name == s.name:
-			state.absent, state.up = false, link.Up
+			state.absent, state.up, state.promiscuous = false, link.Up, link.Promiscuous
 			state.settingUp = strings.HasPrefix(link.Alias, bridgeMark+":")
 			state.foreign = link.Kind != "bridge" || link.Alias != bridgeMark
 		case attachedBy(s.network, link) && (link.Master == 0 || !link.Up):
@@ -122,6 +131,9 @@ func (s bridgeStore) look(host *netif.Namespace) (bridgeState, error) {
 		return bridgeState{}, err
 	}
 	if state.locals, state.subnets, err = s.lookLink(host); err != nil {
+		return bridgeState{}, err
+	}
+	if state.netfilter, err = nl.ReadBridgeNetfilter(s.name); err != nil {
 		return bridgeState{}, err
 	}
 	state.gateways, state.linkLocal = gateways, len(state.locals) > 0 || !slices.ContainsFunc(gateways, isIPv6)
@@ -181,12 +193,27 @@ func (s bridgeStore) Apply(ctx context.Context, _ string, want bridgeState, _ *b
 			return err
 		}
 	}
+	if err := s.restoreOptions(host, want, has); err != nil { // before the ports, so that no packet skips the policies
+		return err
+	}
 	err = s.restoreGateways(host, want)
 	if want.forwards && !has.forwards {
 		_, e := host.Named(s.name).SetSetting(forwardingSetting, "1")
 		err = errors.Join(err, e)
 	}
 	return errors.Join(err, restoreLinkLocal(host, s.name, want.gateways), s.connect(ctx, host, want, has.cutOff))
+}
+
+func (s bridgeStore) restoreOptions(host *netif.Namespace, want, has bridgeState) error {
+	if want.promiscuous && !has.promiscuous {
+		if err := host.Named(s.name).SetPromiscuous(true); err != nil {
+			return err
+		}
+	}
+	if !want.lacksNetfilter(has) {
+		return nil
+	}
+	return nl.EnableBridgeNetfilter(s.name)
 }
 
 // restoreGateways adds the gateways, then the routes that the kernel has not derived from them: to a subnet with a
@@ -236,6 +263,9 @@ func (s bridgeStore) connect(ctx context.Context, host *netif.Namespace, want br
 		if err == nil {
 			err = host.Named(port).SetUp()
 		}
+		if err == nil {
+			err = s.restoreHostRoutes(host, want, port)
+		}
 		if !errors.Is(err, netif.ErrNotFound) { // the pod may have been deleted
 			errs = append(errs, err)
 		}
@@ -249,6 +279,19 @@ func (s bridgeStore) connect(ctx context.Context, host *netif.Namespace, want br
 		}
 	}
 	return errors.Join(errs...)
+}
+
+// restoreHostRoutes adds the routes that the plugin gives a pod while the bridge of a former network has its subnet.
+func (s bridgeStore) restoreHostRoutes(host *netif.Namespace, want bridgeState, port string) error {
+	addrs, _ := host.PeerAddresses(port) // the pod may have been deleted
+	var routes []netif.Route
+	for _, addr := range addrs {
+		via, _ := host.LinkTo(addr) // fails without a route
+		if via.Kind == "bridge" && via.Name != s.name && slices.ContainsFunc(want.subnets, single(addr).Overlaps) {
+			routes = append(routes, netif.Route{Dst: single(addr)})
+		}
+	}
+	return host.Named(s.name).AddRoutesBeside(routes...)
 }
 
 // Delete implements [reconcile.Store]. The plugin's Cleanup removes the bridge.
@@ -282,12 +325,21 @@ func (s bridgeStore) warnings(host *netif.Namespace, want bridgeState) []string 
 		lacks = append(lacks, fmt.Sprintf("lacks %d ports of pods, such as %s", len(has.cutOff), has.cutOff[0]))
 	}
 	if len(lacks) == 0 {
-		return nil
+		return s.netfilterWarnings(want, has.netfilter)
 	}
 	return []string{
 		fmt.Sprintf("%s: %s, so that pods are cut off; it was made by another plugin, "+
 			"so mend it by ip(8) and sysctl(8), or attach a pod", s.name, strings.Join(lacks, " and ")),
 	}
+}
+
+func (s bridgeStore) netfilterWarnings(want bridgeState, has nl.BridgeNetfilter) []string {
+	skipped := func(gateway netip.Prefix) bool { return isIPv6(gateway) && !has.IPv6 || !isIPv6(gateway) && !has.IPv4 }
+	if !has.Loaded || !slices.ContainsFunc(want.gateways, skipped) {
+		return nil
+	}
+	return []string{fmt.Sprintf("%s: does not use br_netfilter, so its pods cannot reach each other through a Service; "+
+		"it was made by another plugin, so run ip link set %[1]s type bridge nf_call_iptables 1 nf_call_ip6tables 1", s.name)}
 }
 
 // lostRoutes returns the subnets without a route, unless the state of the bridge or of their gateway is the reason.

@@ -3,7 +3,8 @@
 //
 // The keeper finds the pods of a network by the marks on their interfaces, see [netif.Owner]. It
 //
-//   - restores the bridge of package bridge, with its gateway addresses, routes, forwarding and ports;
+//   - restores the bridge of package bridge, with its gateway addresses, routes, forwarding, modes and ports;
+//   - turns on that bridge's options nf_call_iptables and nf_call_ip6tables, which Services need;
 //   - restores the node's ends of the pods of package ptp, with their gateway addresses, routes and forwarding;
 //   - removes the gateways and routes of Pod CIDRs that the node no longer has, which cuts off their pods;
 //   - gives running pods the MTU of the conflist, whichever plugin has marked their pairs.

@@ -54,6 +54,9 @@ func (k *Keeper) change(ctx context.Context, table string, do func(kept, node) e
 func (n node) open(table string, use func(kept) error) error {
 	return orWithout(open(table, func(t kept) error {
 		t.KeepRecords(n.Dir)
+		if ports, ok := t.(*nat.PortMap); ok {
+			t = hostPorts{ports, n}
+		}
 		return use(t)
 	}))
 }
@@ -109,7 +112,7 @@ func (n node) evidence() (nat.Host, error) {
 	h.MayRun = func(addr netip.Addr) bool { return n.leadsToUnmarked(addr, links) }
 	if n.Bridge != "" {
 		// the bridge may not exist yet
-		if value, _ := n.Named(n.Bridge).Setting("ipv4/conf/route_localnet"); value == "1" {
+		if value, _ := n.Named(n.Bridge).Setting(routeLocalnet); value == "1" {
 			h.Open = n.Bridge
 		}
 	}

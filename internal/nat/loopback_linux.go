@@ -56,3 +56,25 @@ func (p *PortMap) Opened() (links []string, needed bool, err error) {
 		return c.mapping().area().at.contains(loopback)
 	}), err
 }
+
+// LoopbackTargets returns the addresses of a network's containers that have a port at 127.0.0.1.
+func (p *PortMap) LoopbackTargets(network string) (targets []netip.Addr, _ error) {
+	clients := p.families[0].clients
+	elements, err := p.list(func(s *set) bool { return isClaim(s) || s == clients })
+	loopback := netip.AddrFrom4([4]byte{127, 0, 0, 1})
+	ofNetwork := stale(network, nil)
+	masqueraded := map[netip.Addr]bool{} // without that, the container could not reply
+	for _, e := range elements {
+		switch {
+		case !ofNetwork(e.Comment):
+		case e.set == clients:
+			sources := Range{netip.AddrFrom4([4]byte(e.Key)), netip.AddrFrom4([4]byte(e.End))}
+			if sources.contains(loopback) {
+				masqueraded[netip.AddrFrom4([4]byte(e.Key[4:]))] = true
+			}
+		case e.mapping().area().at.contains(loopback):
+			targets = append(targets, e.container())
+		}
+	}
+	return slices.DeleteFunc(targets, func(a netip.Addr) bool { return !masqueraded[a] }), err
+}

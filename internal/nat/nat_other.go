@@ -125,6 +125,9 @@ func (p *PortMap) NoteClosed(string) error { return errUnsupported }
 // Opened is not supported on this platform.
 func (p *PortMap) Opened() ([]string, bool, error) { return nil, false, errUnsupported }
 
+// LoopbackTargets is not supported on this platform.
+func (p *PortMap) LoopbackTargets(string) ([]netip.Addr, error) { return nil, errUnsupported }
+
 // BesideReference does nothing.
 func (p *PortMap) BesideReference() bool { return false }
 

@@ -20,11 +20,17 @@ type OverlayConfig struct {
 	Inside      []string // interfaces that lead to pods
 	KeepSources bool     // do not masquerade
 	AdmitAll    bool     // accept tunnel packets from any address
+	NoFIB       bool     // the kernel lacks nft_fib_inet, so a new uplink passes tunnel packets only after [Overlay.SetUplinks]
 
 	Address                     netip.Addr    // at which the node receives tunnel packets
 	Uplink                      string        // the member of the set of uplinks that has Address; may be empty
 	TrackArriving, TrackLeaving bool          // tunnel packets
 	Sources                     []SourceRoute // the first one that matches a packet applies
+
+	// Connections from MasqueradedNode, an IPv4 address of the node, take the address of Device if they leave through
+	// it. Their replies then return through the tunnel. It may be invalid.
+	MasqueradedNode netip.Addr
+	Device          string
 }
 
 // A SourceRoute sets the source address of the packets of pods that leave the cluster through an interface.

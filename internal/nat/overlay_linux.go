@@ -3,6 +3,7 @@ package nat
 import (
 	"bytes"
 	"cmp"
+	"errors"
 	"net/netip"
 	"slices"
 
@@ -31,7 +32,7 @@ func OpenOverlay(c OverlayConfig) (*Overlay, error) {
 	if err != nil {
 		return nil, err
 	}
-	t.needs = "Linux 5.2 with the modules nft_chain_nat, nft_masq, nft_nat, nft_ct and nft_fib_inet"
+	t.needs = "Linux 5.2 with the modules nft_chain_nat, nft_masq, nft_nat and nft_ct"
 	o := &Overlay{table: t, config: c, groups: map[Group][2]*set{}}
 	for _, g := range []Group{Blocks, Pods, Nodes, Exempt} {
 		var sets [2]*set
@@ -48,6 +49,17 @@ func OpenOverlay(c OverlayConfig) (*Overlay, error) {
 	t.common[learnedSet] = nft.Set{Type: nft.SetType{Timeout: learnedTime, Size: mostLearned}.Of(nft.InLink)}
 	o.layOut()
 	return o, nil
+}
+
+// LacksFIB reports whether the kernel refuses rules that look up a route, as the kernel of WSL2 does.
+func LacksFIB() bool {
+	t, err := open(unix.NFPROTO_INET, "")
+	if err != nil {
+		return false
+	}
+	defer t.Close()
+	t.chain("trial", nft.Hook{}).rule("", nft.IsNot(nft.ReverseLink, 0, 0, 0, 0))
+	return errors.Is(t.conn.Try(t.content(t.chains)), errors.ErrUnsupported)
 }
 
 // Members returns all members of the groups.

@@ -16,7 +16,7 @@ func TestOverlayFindsItsRules(t *testing.T) {
 	c := nat.OverlayConfig{
 		Network: "net", Tunnel: nat.Tunnel{Port: 4789, VNI: 5000}, Others: []nat.Tunnel{{Port: 8472, VNI: 1}},
 		BlockBits: [2]int{24, 64}, Inside: []string{"cni0"}, Address: netip.MustParseAddr("192.0.2.1"),
-		Uplink: "eth0", PeerPorts: []int{51820},
+		Uplink: "eth0", PeerPorts: []int{51820}, MasqueradedNode: netip.MustParseAddr("192.0.2.1"), Device: "tunnel",
 		Sources: []nat.SourceRoute{
 			{Link: "eth0", To: netip.MustParsePrefix("192.0.2.0/24")},
 			{Link: "eth0", To: netip.MustParsePrefix("0.0.0.0/0"), Source: netip.MustParseAddr("198.51.100.1")},

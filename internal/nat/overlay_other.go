@@ -37,6 +37,9 @@ func (o *Overlay) Remove() error { return errUnsupported }
 // Drops is not supported on this platform.
 func (o *Overlay) Drops() (OverlayDrops, error) { return OverlayDrops{}, errUnsupported }
 
+// LacksFIB is true on this platform.
+func LacksFIB() bool { return true }
+
 // HasHostPorts is false on this platform.
 func HasHostPorts() bool { return false }
 

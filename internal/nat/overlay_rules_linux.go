@@ -34,7 +34,9 @@ func (o *Overlay) layOut() {
 			o.passOtherPorts(leaving)
 		}
 		o.skipTracking(arriving, leaving)
-		o.learnUplinks(arriving)
+		if !o.config.NoFIB {
+			o.learnUplinks(arriving)
+		}
 		o.passNodes(local)
 		o.selectTunnels(local, toNode)
 		o.selectTunnels(forward, through)
@@ -204,7 +206,16 @@ func (o *Overlay) excludeStrangers(toNode chain) {
 	}
 }
 
+// kubeProxyMark is on the packets that kube-proxy masquerades. Its own rule has to see them, because it also clears the
+// mark, which the outer packet would inherit.
+const kubeProxyMark = 0x4000
+
 func (o *Overlay) masquerade(post chain) {
+	if node := o.config.MasqueradedNode; node.IsValid() {
+		post.rule("let replies to the node pass its strict rp_filter", families()[0].only(),
+			nft.Is(nft.Source4, node.AsSlice()...), nft.Is(nft.OutLink, nft.LinkName(o.config.Device)...),
+			nft.Lacks(nft.Mark, kubeProxyMark), nft.Masquerade())
+	}
 	for i, f := range families() {
 		for _, to := range o.pods(i, f.dest) {
 			post.rule("keep the source of packets to "+to.comment, f.only(), to.matches(), nft.Return())

@@ -48,18 +48,3 @@ func (c *Conn) FarEnds(bridge string) (ends []FarEnd, _ error) {
 	}
 	return ends, nil
 }
-
-// SetBridgeNetfilter sets the options nf_call_iptables and nf_call_ip6tables of a bridge.
-// With them, br_netfilter passes its packets to the hooks of IP even if the sysctls of the same names are 0.
-func (c *Conn) SetBridgeNetfilter(bridge string, on bool) error {
-	link, err := c.BriefLink(bridge)
-	if err != nil {
-		return err
-	}
-	return c.onLink("set netfilter options of bridge", link, func(l netlink.Link) error {
-		return c.changeInfo(l, "bridge", func(data *nlsys.RtAttr) {
-			data.AddRtAttr(unix.IFLA_BR_NF_CALL_IPTABLES, flag(on))
-			data.AddRtAttr(unix.IFLA_BR_NF_CALL_IP6TABLES, flag(on))
-		})
-	})
-}

@@ -4,6 +4,3 @@ package nl
 
 // FarEnds is not supported on this platform.
 func (c *Conn) FarEnds(string) ([]FarEnd, error) { return nil, errUnsupported }
-
-// SetBridgeNetfilter is not supported on this platform.
-func (c *Conn) SetBridgeNetfilter(string, bool) error { return errUnsupported }

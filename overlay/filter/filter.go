@@ -125,6 +125,7 @@ type Backend struct {
 	admitted  admissions
 	inspector inspector
 	flows     flows
+	lacksFIB  func() bool // runs once, because a trial delays the commits of other programs
 
 	self   atomic.Pointer[overlay.Peer] // the last own node; nil before the first topology
 	blocks atomic.Pointer[blocks]       // likewise
@@ -164,6 +165,7 @@ func New(b overlay.Backend, c Config) (*Backend, error) {
 	if f.encapsulates() {
 		f.described = t.Packets
 	}
+	f.lacksFIB = sync.OnceValue(nat.LacksFIB)
 	f.tracking, f.trackedBy = t.tracking(c.Tracking)
 	f.accepts, f.firewall.Skip, f.flows.woken = c.AcceptForward, "cnikit_", make(chan struct{}, 1)
 	f.tunnels, f.store = tunnels.NewSet(tunnels.ID(f.config.Tunnel), 2*c.Linger), &members{f: f}
@@ -390,6 +392,7 @@ func (f *Backend) open(l layout, do func(*nat.Overlay) error) error {
 	host := f.host.facts()
 	c.BlockBits, c.Address, c.Uplink, c.Sources = l.blocks, l.address, l.uplink, host.sources
 	c.TrackArriving, c.TrackLeaving = host.arriving != "", host.leaving != ""
+	c.Device, c.MasqueradedNode = f.tunnel.device, host.masqueradedNode
 	for _, id := range l.others {
 		if id.VNI == 0 {
 			c.PeerPorts = append(c.PeerPorts, id.Port)
@@ -398,6 +401,7 @@ func (f *Backend) open(l layout, do func(*nat.Overlay) error) error {
 		c.Others, c.Inside = append(c.Others, nat.Tunnel(id)), append(slices.Clip(c.Inside), id.Device())
 	}
 	return f.inside(func() error {
+		c.NoFIB = f.encapsulates() && f.lacksFIB()
 		o, err := nat.OpenOverlay(c)
 		if err != nil {
 			return err

@@ -12,6 +12,7 @@ import (
 
 	"github.com/cnikit/cnikit/internal/firewall"
 	"github.com/cnikit/cnikit/internal/nat"
+	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
@@ -19,7 +20,8 @@ import (
 type hostFacts struct {
 	arriving, leaving string // the reason to track these packets of the tunnel; "": they are not tracked
 	sources           []nat.SourceRoute
-	revision          int // counts the changes after the first look
+	masqueradedNode   netip.Addr // see nat.OverlayConfig
+	revision          int        // counts the changes after the first look
 }
 
 // hostWatch finds the facts. Events cannot report their changes: iptables-legacy does not have any, and a listener
@@ -95,16 +97,27 @@ func (f *Backend) lookAtHost() (changed bool) {
 		}
 		if !f.config.KeepSources {
 			found.sources = h.sources(n, r, f.leadsToPods, before.sources)
+			found.masqueradedNode = f.unanswerableAddress(n, r)
 		}
 		return nil
 	})
 	same := (found.arriving == "") == (before.arriving == "") && (found.leaving == "") == (before.leaving == "") &&
-		slices.Equal(found.sources, before.sources)
+		slices.Equal(found.sources, before.sources) && found.masqueradedNode == before.masqueradedNode
 	if changed = !same && h.current.Load() != nil; changed {
 		found.revision++
 	}
 	h.current.Store(&found)
 	return changed
+}
+
+// unanswerableAddress returns the node's IPv4 address if remote pods cannot answer it: their replies bypass the tunnel,
+// and a strict rp_filter on the uplink drops them.
+func (f *Backend) unanswerableAddress(n *nodes, r *routes) netip.Addr {
+	strict := func(p overlay.Peer) bool { return r.hasStrictRPFilter(r.to(p.Underlay).link) }
+	if f.tunnel.device == "" || !slices.ContainsFunc(n.samples[0], strict) {
+		return netip.Addr{}
+	}
+	return n.self.Address(netip.IPv4Unspecified())
 }
 
 // sources reads all routes after a rest that grows with their number, and at once after a change of the way

@@ -235,7 +235,7 @@ func (p *paths) addFamily(own netip.Prefix) {
 	}
 	p.addPeers(own, p.tunnel, p.samples[0])
 	p.addPeers(own, p.routes.linkTo(p.samples[1]), p.samples[1])
-	if p.routes.filtersBridges(pod.Is4()) {
+	if p.routes.filtersBridge(p.pods, pod.Is4()) {
 		p.addBetweenPods("between the pods of this node",
 			firewall.Packet{In: p.pods, Out: p.pods, Src: pod, Dst: pod.Next(), Bridged: true})
 	}

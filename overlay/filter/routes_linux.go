@@ -186,12 +186,18 @@ func masqueraded(addrs []nl.LinkAddr, via netip.Addr) netip.Addr {
 	return addrs[max(at, 0)].Prefix.Addr()
 }
 
-// filtersBridges reports whether the chains of a family see the packets between the ports of a bridge.
-func (r *routes) filtersBridges(ipv4 bool) bool {
-	setting := "net/bridge/bridge-nf-call-ip6tables"
+// filtersBridge reports whether the chains of a family see the packets between the ports of a bridge.
+func (r *routes) filtersBridge(name string, ipv4 bool) bool {
+	state, _ := nl.ReadBridgeNetfilter(name) // before the first pod only the sysctls count
 	if ipv4 {
-		setting = "net/bridge/bridge-nf-call-iptables"
+		return state.IPv4
 	}
-	on, _ := r.conn.Sysctl(setting) // missing without br_netfilter
-	return on == "1"
+	return state.IPv6
+}
+
+// hasStrictRPFilter reports whether a link filters strictly by reverse path. The kernel uses the greater value.
+func (r *routes) hasStrictRPFilter(link string) bool {
+	own, err := r.conn.Sysctl("net/ipv4/conf/" + link + "/rp_filter")
+	all, _ := r.conn.Sysctl("net/ipv4/conf/all/rp_filter")
+	return err == nil && max(own, all) == "1"
 }

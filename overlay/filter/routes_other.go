@@ -28,4 +28,6 @@ func (r *routes) allLinks() ([]link, error) { return nil, errors.ErrUnsupported 
 
 func (r *routes) mayHaveVXLAN(overlay.Packets) bool { return true }
 
-func (r *routes) filtersBridges(bool) bool { return false }
+func (r *routes) filtersBridge(string, bool) bool { return false }
+
+func (r *routes) hasStrictRPFilter(string) bool { return false }

@@ -146,9 +146,6 @@ func (k *kernel) closeDoors(r *Rules) error {
 		}
 		return fmt.Errorf("find the links of the isolated pods: %w", err)
 	}
-	if r.isolatesAny() {
-		k.setBridgeOptions(true)
-	}
 	err = k.openPorts(func(w *nft.Conn) error {
 		have, err := w.Read()
 		switch want := found.portTable(); {

@@ -22,9 +22,9 @@ type Config struct {
 	NetNS   string // path of the network namespace of the rules; default: the namespace of the process
 
 	// Bridge names the bridge that joins the pods; leave it empty only if the node routes between them.
-	// While any pod is isolated, the enforcer keeps net.bridge.bridge-nf-call-iptables and -ip6tables at 1, which needs
-	// the module br_netfilter, and sets the same options of the bridge. It drops the broadcast, multicast and link-local
-	// packets between an isolated pod and other pods, except for ARP and neighbour discovery.
+	// While any pod is isolated, the enforcer keeps the bridge's options nf_call_iptables and nf_call_ip6tables on,
+	// which need the module br_netfilter. It drops the broadcast, multicast and link-local packets between an isolated
+	// pod and other pods, except for ARP and neighbor discovery.
 	Bridge string
 
 	// OwnNode applies the policies for egress also to connections from a pod to this node, such as to the kubelet.
@@ -106,8 +106,8 @@ func New(c Config) (*Enforcer, error) {
 // Targets returns the targets for the engine.
 func (e *Enforcer) Targets() []reconcile.Target { return []reconcile.Target{e.table} }
 
-// Watch calls trigger, usually [reconcile.Engine.Trigger], when another program changes the tables or the sysctls of
-// br_netfilter. With [Config].LogGroup it also writes the log of denied packets. It returns nil when ctx ends.
+// Watch calls trigger, usually [reconcile.Engine.Trigger], when another program changes the tables or the bridge's
+// options. With [Config].LogGroup it also writes the log of denied packets. It returns nil when ctx ends.
 func (e *Enforcer) Watch(ctx context.Context, trigger func(...reconcile.Target)) error {
 	defer e.startLog(ctx)()
 	err := e.kernel.watch(ctx, func() { trigger(e.table) })

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"maps"
 	"net/netip"
-	"slices"
 	"sync"
 	"time"
 
@@ -17,9 +16,8 @@ import (
 	"github.com/cnikit/cnikit/reconcile"
 )
 
-// Cleanup removes the tables of c.Network in c.NetNS, which ends all isolation, and with them the options
-// nf_call_iptables and nf_call_ip6tables of c.Bridge. A missing table is not an error. The sysctls of br_netfilter
-// stay, because kube-proxy needs them, too.
+// Cleanup removes the tables of c.Network in c.NetNS, which ends all isolation. A missing table is not an error. The
+// netfilter options of c.Bridge stay, because kube-proxy needs them, too.
 func Cleanup(ctx context.Context, c Config) error {
 	if err := (&kernel{Config: c}).Delete(ctx, c.table(), layout{}); !errors.Is(err, errors.ErrUnsupported) {
 		return err
@@ -36,7 +34,7 @@ type kernel struct {
 	mu      sync.Mutex
 	writer  *nft.Conn // watch ignores its commits; nil unless watch runs
 	epoch   uint64    // of the last write
-	guarded bool      // the last read or write left the bridge with its sysctls
+	guarded bool      // the last read or write left the bridge with its netfilter options
 
 	doors    doors // of the pods in located
 	located  *Rules
@@ -55,7 +53,7 @@ func (k *kernel) Observe(context.Context) (map[string]layout, error) {
 	err := k.open(func(w *nft.Conn) (err error) {
 		have.Table, err = w.Read()
 		have.epoch = k.epoch
-		have.bypassed = have.filtersBridge() && !bridgesCallRules()
+		have.bypassed = have.filtersBridge() && !k.bridgeCallsRules()
 		have.astray = !k.observeDoors(have.Sets, rules)
 		k.guarded = have.filtersBridge() && !have.bypassed
 		return err
@@ -85,8 +83,8 @@ func (k *kernel) Apply(_ context.Context, _ string, want layout, observed *layou
 		if err != nil {
 			return err
 		}
-		if want.filtersBridge() && (have.bypassed || !have.filtersBridge()) {
-			bypassed = k.makeBridgesCallRules(have.filtersBridge())
+		if want.filtersBridge() {
+			bypassed = k.makeBridgeCallRules()
 		}
 		if err := k.disinherit(want.heirs); err != nil {
 			k.Log.Warn("a pod may receive replies for the previous owner of its address", "error", err)
@@ -119,9 +117,6 @@ func withSets(r nft.Table, sets map[string]nft.Set) nft.Table {
 // Delete implements [reconcile.Store].
 func (k *kernel) Delete(context.Context, string, layout) error {
 	return k.open(func(w *nft.Conn) error {
-		if have, _ := w.Read(); have.Active { // otherwise the options are not ours
-			k.setBridgeOptions(false)
-		}
 		if err := w.Remove(); err != nil {
 			return err
 		}
@@ -185,62 +180,30 @@ func CheckBridges() error {
 		return err
 	}
 	defer c.Close()
-	if _, err := c.Sysctl(bridgeSettings()[0]); err != nil {
+	if _, err := c.Sysctl("net/bridge/bridge-nf-call-iptables"); err != nil {
 		return fmt.Errorf("policies cannot hold between the pods of this node: %w; load the module br_netfilter", err)
 	}
 	return nil
 }
 
-func bridgeSettings() []string {
-	return []string{"net/bridge/bridge-nf-call-iptables", "net/bridge/bridge-nf-call-ip6tables"}
+// bridgeCallsRules reports whether the packets between the pods on the bridge pass the rules. Without a bridge there
+// are no such packets.
+func (k *kernel) bridgeCallsRules() bool {
+	state, err := nl.ReadBridgeNetfilter(k.Bridge)
+	return errors.Is(err, nl.ErrNotFound) || state.Loaded && state.Enabled
 }
 
-func bridgesCallRules() bool {
-	c, err := nl.Open()
-	if err != nil {
-		return false
+func (k *kernel) makeBridgeCallRules() error {
+	if k.bridgeCallsRules() {
+		return nil
 	}
-	defer c.Close()
-	return !slices.ContainsFunc(bridgeSettings(), func(key string) bool {
-		value, _ := c.Sysctl(key) // the repair reports the error
-		return value != "1"
-	})
+	if err := nl.EnableBridgeNetfilter(k.Bridge); err != nil {
+		return fmt.Errorf("policies may not hold between the pods of this node: %w", err)
+	}
+	return CheckBridges()
 }
 
-// makeBridgesCallRules sets the sysctls. It logs a change if they had been set before.
-func (k *kernel) makeBridgesCallRules(again bool) error {
-	c, err := nl.Open()
-	if err != nil {
-		return err
-	}
-	defer c.Close()
-	for _, key := range bridgeSettings() {
-		changed, err := c.SetSysctl(key, "1")
-		if err != nil {
-			return fmt.Errorf("policies do not hold between the pods of this node: %w; "+
-				"load the module br_netfilter, and set the value", err)
-		}
-		if changed && again {
-			k.Log.Warn("another program has switched off a sysctl that policies need; it is 1 again", "sysctl", key)
-		}
-	}
-	return nil
-}
-
-// setBridgeOptions makes the bridge call the rules whatever the sysctls say, or ends this.
-// The sysctls suffice if it fails.
-func (k *kernel) setBridgeOptions(on bool) {
-	c, err := nl.Open()
-	if err != nil {
-		return
-	}
-	defer c.Close()
-	if k.Bridge != "" {
-		_ = c.SetBridgeNetfilter(k.Bridge, on)
-	}
-}
-
-// patrolInterval is the time between two looks at the sysctls and at the table of the family bridge.
+// patrolInterval is the time between two looks at the bridge's options and at the table of the family bridge.
 const patrolInterval = time.Second
 
 // patrol calls changed when another program has changed one of them, until ctx ends.
@@ -253,7 +216,7 @@ func (k *kernel) patrol(ctx context.Context, changed func()) {
 		}
 		intact := true
 		_ = k.open(func(*nft.Conn) error { // the next observation reports the error
-			intact = !k.guarded || bridgesCallRules() && k.portsAreClosed(k.doors)
+			intact = !k.guarded || k.bridgeCallsRules() && k.portsAreClosed(k.doors)
 			return nil
 		})
 		if !intact {
@@ -262,7 +225,7 @@ func (k *kernel) patrol(ctx context.Context, changed func()) {
 	}
 }
 
-// watch calls changed at its start, and after each change of the tables or sysctls by another program, until ctx ends.
+// watch calls changed at its start, and after each change of the tables or bridge by another program, until ctx ends.
 func (k *kernel) watch(ctx context.Context, changed func()) error {
 	var w *nft.Conn
 	var watcher *nft.Watcher

@@ -3,9 +3,9 @@ package policy
 import (
 	"context"
 	"fmt"
-	"log/slog"
 	"net/netip"
 	"runtime"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -14,7 +14,6 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/internal/guest"
-	"github.com/cnikit/cnikit/internal/nft"
 	"github.com/cnikit/cnikit/internal/testenv"
 )
 
@@ -67,7 +66,7 @@ func TestInGuests(t *testing.T) {
 				more = append(more, "nft_objref")
 			}
 			guest.Test(t, "^(TestGuestSCTP|TestUpdatesDoNotReplaceTheTable|TestReusedAddress|TestOwnNode|"+
-				"TestOnlyIsolatedPodsLoseMulticast|TestOpenConnectionsFollowTheRules|TestBridgeSettingsAreRepaired|"+
+				"TestOnlyIsolatedPodsLoseMulticast|TestOpenConnectionsFollowTheRules|TestOnlyTheOwnBridgeIsFiltered|"+
 				"TestGuestWithoutLog)$", guest.Options{Kernel: kernel, Modules: append(modules, more...)})
 			if i == 0 {
 				guest.Test(t, "^TestGuestWithout(BridgeNetfilter|Counters)$", guest.Options{Kernel: kernel, Modules: modules})
@@ -94,6 +93,13 @@ func TestGuestWithoutBridgeNetfilter(t *testing.T) {
 	require.ErrorContains(t, r.Wait(ctx, attachmentOf(podAt(db, "db"))), "load the module br_netfilter")
 	r.reach(true, addressesOf(farWeb), addressesOf(db), dbPort)
 	r.reach(false, addressesOf(outside), addressesOf(db), dbPort)
+
+	bridge, err := r.conn(r.node).Link(r.config.Bridge) // a node that routes between its pods needs no module
+	r.must(err)
+	r.must(r.conn(r.node).DelLink(bridge))
+	ctx, cancel = context.WithTimeout(t.Context(), patience)
+	defer cancel()
+	r.must(r.Wait(ctx, attachmentOf(podAt(db, "db"))))
 }
 
 func TestNodeAndPodsAlwaysReachEachOther(t *testing.T) {
@@ -221,32 +227,34 @@ func (l lines) Write(p []byte) (int, error) {
 	return len(p), nil
 }
 
-func TestBridgeSettingsAreRepaired(t *testing.T) {
-	log := make(lines, 10)
-	r := newRig(t, func(c *Config) { c.Log = slog.New(slog.NewTextHandler(log, nil)) }).wire(TCP, UDP)
+// Hosts with bridges for virtual machines keep the sysctls at 0.
+func TestOnlyTheOwnBridgeIsFiltered(t *testing.T) {
+	r := newRig(t).wire(TCP, UDP)
 	r.must(r.node.Do(CheckBridges))
-	r.enforce(shop())
-	set := func(key string) {
+	sysctls := []string{"net/bridge/bridge-nf-call-iptables", "net/bridge/bridge-nf-call-ip6tables"}
+	for _, key := range sysctls {
 		_, err := r.conn(r.node).SetSysctl(key, "0")
 		r.must(err)
 	}
-	for _, key := range bridgeSettings() {
-		set(key)
-		require.Eventually(t, func() bool { return len(log) > 0 }, patience, silence)
-		require.Contains(t, <-log, key)
+	r.enforce(shop())
+	r.reach(true, addressesOf(web), addressesOf(db), dbPort)
+	r.reach(false, addressesOf(other), addressesOf(db), dbPort)
+	for _, key := range sysctls {
 		value, err := r.conn(r.node).Sysctl(key)
 		r.must(err)
-		require.Equal(t, "1", value)
+		require.Equal(t, "0", value)
 	}
-	r.stop()
-	for _, key := range bridgeSettings() {
-		set(key)
-	}
-	r.reach(false, addressesOf(other), addressesOf(db), dbPort) // by the options of the bridge
+}
 
-	r.must(Cleanup(t.Context(), r.config))
-	r.must(r.kernel.open(func(w *nft.Conn) error { return w.Update(nft.Table{}, tableFor(shop()).Table) }))
-	r.reach(true, addressesOf(other), addressesOf(db), dbPort) // Cleanup has reset them
+func TestBridgeOptionsAreRepaired(t *testing.T) {
+	r := newRig(t).wire(TCP, UDP)
+	r.enforce(shop())
+	for _, option := range []string{"nf_call_iptables", "nf_call_ip6tables"} {
+		r.run("ip", "link", "set", r.config.Bridge, "type", "bridge", option, "0")
+		require.Eventually(t, func() bool {
+			return strings.Contains(r.run("ip", "-d", "link", "show", r.config.Bridge), option+" 1")
+		}, patience, silence)
+	}
 }
 
 // Each update moves the database to another chain, while a neighbour sends denied packets.

@@ -31,7 +31,7 @@ func TestSavedTiersMeanTheSame(t *testing.T) {
 				m.step(r.Sink())
 				r.must(err, w.Update(have, r.want.Table))
 			}
-			return r.kernel.makeBridgesCallRules(false)
+			return r.kernel.makeBridgeCallRules()
 		}))
 		require.True(t, r.read().Equal(r.want.Table))
 		saved, file := r.run("nft", "list ruleset"), filepath.Join(t.TempDir(), "ruleset")

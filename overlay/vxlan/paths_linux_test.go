@@ -226,17 +226,17 @@ func TestBroadcastRouteDoesNotHideTheTunnelAddress(t *testing.T) {
 	allReach(f.nodes...)
 }
 
-// The test of the agent in examples/bridge-vxlan shows the lost packets.
+// The test of the agent in examples/bridge-vxlan shows that no packets are lost.
 func TestStrictFilterWithMasquerading(t *testing.T) {
 	f := newFabric(t, 2)
 	a, b := f.nodes[0], f.nodes[1]
 	a.run("sysctl net/ipv4/conf/all/rp_filter=1")
 	f.start(vxlan.Config{Masqueraded: true})
-	a.warns("eth0: its reverse path filter is strict and drops the answers of pods of other nodes to " +
-		"connections from this node's address")
+	assert.Equal(t, []string{"eth0"}, a.backend.StrictFilters())
+	assert.Empty(t, a.backend.Warnings())
 	require.NoError(t, a.backend.ChangePeers(overlay.Change{Removed: []overlay.Peer{b.peer}}))
-	assert.Empty(t, a.backend.Warnings(), "without peers")
+	assert.Empty(t, a.backend.StrictFilters(), "without peers")
 	b.peer.Path = overlay.Direct
 	f.setNodes(a, b)
-	assert.Empty(t, a.backend.Warnings(), "a direct peer answers on the same link")
+	assert.Empty(t, a.backend.StrictFilters(), "a direct peer answers on the same link")
 }

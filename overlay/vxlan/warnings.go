@@ -13,7 +13,7 @@ import (
 //   - no link has the node's underlay address, or a link to the peers is down;
 //   - the path to a peer is too narrow for [Config].MTU, or for IPv6;
 //   - foreign routes or routing rules redirect packets for pods;
-//   - the underlay filters strictly by reverse path, see [Backend.StrictFilters].
+//   - the underlay filters strictly by reverse path without [Config].Masqueraded, see [Backend.StrictFilters].
 //
 // The backend does not change these foreign causes. It keeps its own state, which works
 // again when the cause is gone. Warnings is empty before the first topology. Routes and
@@ -29,7 +29,9 @@ func (b *Backend) Warnings() []string {
 	}
 	found := b.kernel.warnings()
 	for _, link := range b.StrictFilters() {
-		found = append(found, b.config.strictFilter(link))
+		if link == b.config.Device || !b.config.Masqueraded {
+			found = append(found, b.config.strictFilter(link))
+		}
 	}
 	return found
 }
@@ -42,9 +44,6 @@ func (c Config) strictFilter(link string) string {
 		lost = "connections from the addresses of other nodes to pods of this node"
 	case link == c.Device:
 		lost = "answers of other nodes to pods of this node"
-	case c.Masqueraded:
-		lost = "the answers of pods of other nodes to connections from this node's address " +
-			"(a socket bound to it, or a Service that is not masqueraded), but no packets between pods"
 	}
 	// sysctl(8) writes the dots of a name as slashes.
 	key := "net.ipv4.conf." + strings.ReplaceAll(link, ".", "/") + ".rp_filter"
@@ -95,7 +94,8 @@ const (
 // tunnel in both directions and do not lose packets.
 //
 // With [Config].Masqueraded only connections from a node's IPv4 address to a pod of another node
-// are lost: the answers are not masqueraded, and the filter of the connecting node drops them.
+// are at risk, because the replies are not masqueraded. Package overlay/filter saves them: on such
+// a node it gives them the tunnel's address.
 //
 // The engine sets the filter of the backend's device. It does not change the filter of
 // the underlay, because that protects the node. A net.ipv4.conf.LINK.rp_filter of 2 is a

@@ -7,11 +7,13 @@ import (
 	"flag"
 	"fmt"
 	"net/netip"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
 
 	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/overlay/agent"
 	"github.com/cnikit/cnikit/overlay/vxlan"
 	"github.com/cnikit/cnikit/overlay/wireguard"
@@ -106,7 +108,7 @@ func (t *tunnel) configure(a *agent.Config) (err error) {
 	}
 	v, w := t.plain, t.encrypted
 	v.Network, v.MTU, v.MinimumMTU = a.Network, a.MTU, t.minimumMTU
-	v.Masqueraded = !a.Filter.SkipMasquerade && len(a.Filter.KeepSource) == 0
+	v.Masqueraded = !a.Filter.SkipMasquerade && !coversHost(a.Filter.KeepSource, a.Conflist.Bridge)
 	w.Network, w.KeyFile = a.Network, keyFile(w.KeyFile, a.Network)
 	if t.uses(byWireGuard) {
 		w.MTU, w.MinimumMTU = a.MTU, t.minimumMTU
@@ -136,6 +138,26 @@ func (t *tunnel) configure(a *agent.Config) (err error) {
 		return t.validatePair(device)
 	}
 	return nil
+}
+
+// coversHost reports whether the prefixes may contain an address of this host outside of the pod network.
+func coversHost(prefixes []netip.Prefix, bridge string) bool {
+	if len(prefixes) == 0 {
+		return false
+	}
+	ns, err := netif.Current()
+	if err != nil {
+		return true
+	}
+	defer ns.Close()
+	links, err := ns.Links()
+	return err != nil || slices.ContainsFunc(links, func(link netif.Link) bool {
+		if link.Name == bridge || strings.HasPrefix(link.Alias, "cnikit") {
+			return false
+		}
+		addresses, _ := ns.On(link).Addresses() // the link may be gone
+		return slices.ContainsFunc(addresses, func(p netip.Prefix) bool { return slices.ContainsFunc(prefixes, p.Overlaps) })
+	})
 }
 
 func (t *tunnel) validateKinds() error {
