@@ -151,7 +151,7 @@ func (t *Table[K, V]) judge(r *round) {
 		converged = converged && a.deleting
 	}
 	if converged != w.converged {
-		r.opts.Log.Info("convergence changed", "target", t.name, "converged", converged)
+		r.opts.Log.Debug("convergence changed", "target", t.name, "converged", converged)
 	}
 	w.converged = converged
 	if converged {
