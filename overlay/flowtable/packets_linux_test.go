@@ -4,9 +4,11 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"net"
 	"net/netip"
 	"os"
+	"os/exec"
 	"regexp"
 	"slices"
 	"strconv"
@@ -75,6 +77,23 @@ func TestKernelWithOrWithoutFlowtables(t *testing.T) {
 	objects, err = nft.Objects(p.ns)
 	must(t, err)
 	require.Empty(t, objects)
+}
+
+// The kernel accepts any name, but nft cannot load a keyword. This test does not need flowtables.
+func TestNamesAreNotKeywords(t *testing.T) {
+	testenv.NetAdmin(t)
+	l, _ := host{}.layout(network{})
+	names := slices.AppendSeq([]string{flowtableName}, maps.Keys(l.table.Chains))
+	nft := testenv.Tool(t, "nft")
+	must(t, newPlace(t).ns.Do(func() (failed error) {
+		for _, name := range slices.AppendSeq(names, maps.Keys(l.table.Sets)) {
+			out, err := exec.CommandContext(t.Context(), nft, "--check", "add table inet "+name).CombinedOutput()
+			if err != nil {
+				failed = fmt.Errorf("%w: %s", err, out)
+			}
+		}
+		return failed
+	}))
 }
 
 func (n *node) awaitPods(t *testing.T, want Status) {

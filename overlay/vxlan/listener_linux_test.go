@@ -138,7 +138,8 @@ func TestInGuests(t *testing.T) {
 	for _, kernel := range guest.Sample(t) {
 		t.Run(kernel, func(t *testing.T) {
 			t.Parallel()
-			modules := []string{"veth", "bridge", "vxlan", "nft_chain_nat", "nft_masq", "nft_ct", "nft_fib_inet"}
+			// Like WSL2, this guest lacks nft_fib_inet. The filter around the backend must work all the same.
+			modules := []string{"veth", "bridge", "vxlan", "nft_chain_nat", "nft_masq", "nft_ct"}
 			if kernel == "6.1" || kernel == "6.12" { // their nftables needs a checksum that it does not declare
 				modules = append([]string{"crc32c_generic"}, modules...)
 			}

@@ -1,7 +1,6 @@
 package nodeagent
 
 import (
-	"errors"
 	"fmt"
 	"io"
 	"net"
@@ -18,10 +17,10 @@ import (
 
 	"github.com/cnikit/cnikit/cni/chain"
 	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/cni/install"
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/datapath/extension"
 	"github.com/cnikit/cnikit/datapath/extension/extensiontest"
-	"github.com/cnikit/cnikit/overlay/policy/guard"
 )
 
 const flowtableName = "cnikit_flowtable_cnikit"
@@ -51,6 +50,12 @@ func TestFlowtableIsOptional(t *testing.T) {
 	if !supported {
 		return
 	}
+	old := regexp.MustCompile(`^6\.(\d|1[0-5])\.`).MatchString(h.do(t, "uname -r"))
+	require.Equal(t, old, strings.Contains(h.cli(t, exitOK, "check", "-host-root", h.dir), "boots without its firewall"))
+	h.restart(t, "-flowtable", "-flannel=beside")
+	h.shows(t, "nft list tables", flowtableName, 0)
+	h.restart(t, "-flowtable")
+	h.shows(t, "nft list tables", flowtableName, 1)
 	h.restart(t)
 	h.shows(t, "nft list tables", flowtableName, 0)
 	h.shows(t, "cat /proc/sys/net/netfilter/nf_flowtable_tcp_timeout", "30", 1)
@@ -149,6 +154,14 @@ func (s stream) awaitOffload(t *testing.T, hosts ...*host) {
 	}
 }
 
+// requireForwarded requires that the IP layer of the host forwards every packet.
+func (s stream) requireForwarded(t *testing.T, h *host) {
+	t.Helper()
+	before := h.forwarded(t)
+	s.trips(t, 100)
+	require.GreaterOrEqual(t, h.forwarded(t)-before, 200)
+}
+
 func TestFlowtableBesideOtherFeatures(t *testing.T) {
 	if !inGuest(t) {
 		return
@@ -167,10 +180,9 @@ func TestFlowtableBesideOtherFeatures(t *testing.T) {
 	c.up(t, "-flowtable", "-bandwidth")
 	client, server := c.pods[0], c.pods[1]
 
-	t.Run("hooks and counters see every packet to a Service", func(t *testing.T) {
+	t.Run("hooks and counters see every packet", func(t *testing.T) {
 		a.hooked(t, extension.Attached, 1, "pod/first/eth0", "overlay", "device")
-		a.do(t, "iptables -t nat -A PREROUTING -d 10.96.0.1 -p tcp -j DNAT --to-destination "+server.endpoint())
-		s := connect(t, client, server, "10.96.0.1:80")
+		s := connect(t, client, server, server.endpoint())
 		s.awaitOffload(t, b)
 		port := netif.HostName("first", "eth0")
 		var runs uint64
@@ -180,12 +192,12 @@ func TestFlowtableBesideOtherFeatures(t *testing.T) {
 		require.GreaterOrEqual(t, a.sentBy(t, port)-toPod, 10)
 		require.GreaterOrEqual(t, a.sentBy(t, "cnikit.5000")-toTunnel, 10)
 	})
-	t.Run("a host port", func(t *testing.T) {
+	t.Run("TCP to a host port is not offloaded", func(t *testing.T) {
 		web := b.newPod(t, "web")
 		web.ports = []map[string]any{{"hostPort": 80, "containerPort": 8080, "protocol": "tcp"}}
 		require.NoError(t, web.add(t))
-		connect(t, server, web, "192.0.2.2:80").awaitOffload(t, b)
-		connect(t, client, web, "192.0.2.2:80").trips(t, 100)
+		connect(t, server, web, "192.0.2.2:80").requireForwarded(t, b)
+		connect(t, client, web, "192.0.2.2:80").requireForwarded(t, b)
 	})
 	t.Run("bandwidth limits", func(t *testing.T) {
 		for i, h := range c.hosts {
@@ -194,15 +206,51 @@ func TestFlowtableBesideOtherFeatures(t *testing.T) {
 			}
 		}
 	})
-	t.Run("the documented command saves rules that load after a boot", func(t *testing.T) {
-		save := regexp.MustCompile("(?m)^nft list ruleset .*$").FindString(readText(t, "../../../docs/flowtable.md"))
-		rules, err := b.ns.Command(t.Context(), cnitest.Tool(t, "sh"), "-c", save).Output()
-		require.NoError(t, errors.Join(err, os.WriteFile(b.path("saved"), rules, 0o600)))
-		require.Contains(t, b.do(t, "nft list tables"), flowtableName)
-		booted := newHost(t)
-		booted.do(t, "nft -f "+b.path("saved"))
-		require.Contains(t, booted.do(t, "nft list tables"), "cnikit_overlay_cnikit")
-	})
+}
+
+// The flowtable takes part on a kernel that has it.
+func TestFlowtableAndAllOtherTablesLoadFromASavedRuleset(t *testing.T) {
+	if !long(t) {
+		return
+	}
+	h := newWireGuardCluster(t).hosts[0]
+	h.put(t, "template", strings.NewReplacer(
+		`"isGateway"`, `"ipMasq": true, "macspoofchk": true, "isGateway"`,
+		"{{- range .Chained}}", `, {"type": "cnikit-portmap", "capabilities": {"portMappings": true}} {{- range .Chained}}`,
+	).Replace(install.BridgeTemplate))
+	h.startOn(t, newPolicyAPI(t, h, closedShop()).apiServer, "-network-policy", "-flowtable", "-backend=wireguard",
+		"-masquerade=false", "-conflist-template", h.path("template"))
+	h.status(t, policiesHold)
+	h.addAsKubelet(t, "db")
+	web := h.newPod(t, "web")
+	web.ports = []map[string]any{{"hostPort": 80, "containerPort": 8080, "protocol": "tcp"}}
+	require.NoError(t, web.add(t))
+	tables := []string{
+		"inet cnikit_overlay_cnikit", "inet cnikit_wireguard_cnikit", "inet cnikit_hostports", "inet cnikit_masquerade",
+		"bridge cnikit_macs", "inet cnikit_policy_cnikit", "bridge cnikit_policy_cnikit", "bridge cnikit_sources_cnikit",
+	}
+	for _, table := range tables {
+		h.shows(t, "nft list tables", table, 1)
+	}
+	if h.offloads(t, 1) {
+		h.shows(t, "nft list tables", flowtableName, 1)
+	}
+	h.end(t)
+
+	before := h.do(t, "nft list tables")
+	h.put(t, "saved", "flush ruleset\n"+h.do(t, "nft list ruleset"))
+	h.do(t, "nft -f "+h.path("saved"))
+	require.Equal(t, before, h.do(t, "nft list tables"))
+
+	documented := regexp.MustCompile("(?m)^nft list ruleset .*$").FindString(readText(t, "../../../docs/flowtable.md"))
+	rules, err := h.ns.Command(t.Context(), cnitest.Tool(t, "sh"), "-c", documented).Output()
+	require.NoError(t, err)
+	h.put(t, "saved", string(rules))
+	booted := newHost(t)
+	booted.do(t, "nft -f "+h.path("saved"))
+	for _, table := range tables {
+		require.Contains(t, booted.do(t, "nft list tables"), table)
+	}
 }
 
 const podRate = 1_000_000 // bits per second
@@ -254,8 +302,7 @@ func requireLimits(t *testing.T, limited, other *pod) {
 	}
 }
 
-// A plugin that gives an address to a new pod takes it out of the rules, also while the agent is away.
-func TestFlowtableEndsADeniedConnectionInTime(t *testing.T) {
+func TestFlowtableLeavesOutIsolatedPods(t *testing.T) {
 	if !inGuest(t) {
 		return
 	}
@@ -271,18 +318,8 @@ func TestFlowtableEndsADeniedConnectionInTime(t *testing.T) {
 	h.status(t, policiesHold)
 	web, db := h.addAsKubelet(t, "web"), h.addAsKubelet(t, "db")
 	s := connect(t, web, db, db.endpoint())
-	s.awaitOffload(t, h)
-	h.kill(t)
-
-	s.awaitOffload(t, h)
-	changed := time.Now()
-	require.NoError(t, h.ns.Do(func() error { return (&guard.Guard{}).Release(web.ips...) }))
-	last := changed
-	for errors.Join(transfer(s.client, s.server, 1, 3*time.Second), transfer(s.server, s.client, 1, time.Second)) == nil {
-		last = time.Now()
-		require.Less(t, last.Sub(changed), 2*time.Second)
-	}
-	t.Logf("the last packet passed after %v", last.Sub(changed))
+	require.True(t, h.offloads(t, 1))
+	s.requireForwarded(t, h)
 }
 
 func TestFlowtableDuringAChangeOfTheTunnel(t *testing.T) {
@@ -294,18 +331,20 @@ func TestFlowtableDuringAChangeOfTheTunnel(t *testing.T) {
 	for i, h := range c.hosts {
 		c.publishKey(t, i, h.keyCommand(t, "public-key"))
 	}
-	c.up(t, "-flowtable", "-also-receive=wireguard")
+	c.up(t, "-flowtable")
 	s := connect(t, c.pods[1], c.pods[0], c.pods[0].endpoint())
 	s.awaitOffload(t, a, b)
 
-	a.restart(t, "-flowtable", "-backend=wireguard", "-also-receive=vxlan")
-	s.trips(t, 10)
-	time.Sleep(2 * time.Second) // the connections of the earlier agent
-	inClear := a.sentBy(t, "cnikit.5000")
-	s.trips(t, 300)
-	require.Less(t, a.sentBy(t, "cnikit.5000")-inClear, 5, "the answers take the tunnel of their request")
-
-	b.restart(t, "-flowtable", "-backend=wireguard", "-also-receive=vxlan")
+	for _, step := range [][]string{{"-also-receive=wireguard"}, {"-backend=wireguard", "-also-receive=vxlan"}} {
+		for _, h := range c.hosts {
+			h.restart(t, append(step, "-flowtable")...)
+			h.shows(t, "nft list tables", flowtableName, 0)
+			s.requireForwarded(t, h)
+		}
+	}
+	for _, h := range c.hosts {
+		h.restart(t, "-flowtable", "-backend=wireguard")
+	}
 	s.awaitOffload(t, a, b)
 	require.NotRegexp(t, `eth0|cnikit\.5000`, a.do(t, "nft list table inet "+flowtableName))
 }
