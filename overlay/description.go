@@ -21,8 +21,7 @@ type Description struct {
 	// Authenticated means that the tunnel verifies the senders of its packets. Package overlay/filter then admits them
 	// from any address, so that peers may send from other addresses than their own.
 	Authenticated bool
-	// Encrypted means that packets for the pods of other nodes must not leave in clear. Agents then keep the runtime
-	// from attaching pods until the essential targets have converged, also after a reboot.
+	// Encrypted means that packets for the pods of other nodes must not leave in clear.
 	Encrypted bool
 
 	// TunnelAddresses means that each node has the network address of its Pod CIDRs, such as 10.1.2.0 in

@@ -129,6 +129,9 @@ func (c Client) explain(command cni.Command, err error) error {
 		code, fix = cni.CodeInvalidConfig, "; switch the service on in the agent, or update the agent"
 	case errors.Is(err, wire.ErrUntrusted):
 		code, fix, err = cni.CodeInvalidConfig, "", fmt.Errorf("is refused: %w", err)
+	case errors.Is(err, errAway) && command == cni.CommandAdd:
+		fix += "; if it was uninstalled, install it again or remove its network " +
+			"(with cnikit's chart: uninstall=true, see docs/install.md#remove-it)"
 	case !unserved(err):
 		return err
 	}

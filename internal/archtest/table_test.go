@@ -131,8 +131,8 @@ var table = []row{
 		tests: []string{"cni/bridge", "cni/portmap", "cni/ptp", "ipam/plugin"}, why: "the common parts of bridge and ptp",
 	},
 	{
-		path: "cni/bridge", own: []string{"cni", "cni/internal/pair", "cni/netif"},
-		why: "a plugin is composition; its kernel operations are in `netif` and `nat`",
+		path: "cni/bridge", own: []string{"cni", "cni/internal/pair", "cni/netif", "internal/nl"},
+		why: "a plugin is composition; its kernel operations are in `netif`, `nl` and `nat`",
 	},
 	{
 		path: "cni/ptp", own: []string{"cni", "cni/internal/pair", "cni/netif"}, tests: []string{"cni/bridge", "ipam/plugin"},

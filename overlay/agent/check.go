@@ -62,7 +62,7 @@ func (o *options) examine(ctx context.Context, d *doctor.Doctor) {
 	}
 	d.Host()
 	o.examinePlugin(d)
-	d.Judge("options", "", text.Causes(o.checkProbes())...)
+	d.Notes("options", text.Causes(o.checkProbes()))
 	for _, feature := range o.Features {
 		if feature.Check != nil {
 			d.Judge("options", "", text.Causes(feature.Check(ctx, o.Config))...)
@@ -81,7 +81,8 @@ func (o *options) examine(ctx context.Context, d *doctor.Doctor) {
 		o.examinePort(d)
 		return
 	}
-	faults := append(v.Faults(), v.Reason)
+	d.Notes("agent", v.Advisories)
+	faults := slices.Concat(v.Faults(), v.Blockers, []string{v.Reason})
 	for _, p := range v.Problems {
 		if p.Kind == probe.Unreachable &&
 			!slices.ContainsFunc(pinged, func(peer overlay.Peer) bool { return peer.Name == p.Node }) {
@@ -117,13 +118,15 @@ func (o *options) examineNetwork(ctx context.Context, d *doctor.Doctor) (usable 
 		d.Judge("state", "", fmt.Sprintf("cannot be read: %v; for rules the kernel needs nf_tables", err))
 	}
 	d.Judge("kernel", "accepts the rules for masquerading and for the tunnel", text.Causes(a.backend.CheckKernel())...)
-	for _, line := range text.Causes(rules.CheckKernel()) { // a pod network works without the tables of the plugins
-		d.Note("kernel", "%s", line)
-	}
+	d.Notes("kernel", text.Causes(rules.CheckKernel())) // a pod network works without the tables of the plugins
 	d.Sysctls(withoutNewLinks(plan, o.Filter.Inside))
 	if own, _ := overlay.Describe(o.Backend); own.Warnings != nil { // otherwise a running agent checks forwarding
 		d.Judge("routes", "foreign routes and filters do not divert packets of pods", a.facts.Warnings()...)
 	}
+	if o.Source == nil { // hosts with a topology file have neither Services nor policies
+		d.Notes("bridge", o.netfilterWarnings())
+	}
+	d.Notes("options", a.notes())
 	faults := a.podWarnings()
 	if o.files.UsedBridge() != "" {
 		faults = append(faults, text.Causes(a.pods.Obstacles())...)

@@ -126,6 +126,7 @@ replaced only if it is a conflist of the same network; otherwise nothing is inst
 		},
 		Run: func(ctx context.Context, f *cli.Flags) error {
 			o.parsed(f)
+			o.choosePlugin()
 			if err := o.loadFiles(ctx); err != nil {
 				return err
 			}
@@ -172,7 +173,10 @@ func statusCommand(o *options) cli.Command {
 Prints readiness and faults of this node, and a line for each node: name, addresses, Pod
 CIDRs, path, the time since the agent saw it change, and the kinds of its problems. Then
 it prints the tables of optional features, such as extensions and their hooks. If the agent
-does not answer, it prints the status file and fails.`,
+does not answer, it prints the status file and fails.
+
+"degraded" in the first line means that the node stays ready, but /readyz/strict fails: the
+agent has not reached its sources yet, or some new pods cannot start.`,
 		Flags: func(f *cli.Flags) {
 			f.Group(ownTitle, o.statusFlag, o.socketFlag, func(f *flag.FlagSet) {
 				f.BoolVar(&asJSON, "json", false, "print JSON, which also has the details of optional features")

@@ -58,9 +58,15 @@ type Hooks struct {
 	// Optional reports whether pods may start without PodAdded while the agent cannot serve plugins; nil: they may not.
 	Optional func() bool
 
-	// The other functions must not block. The agent calls the next five one at a time; see [Node.Refresh].
+	// The other functions must not block. The agent calls the next seven one at a time; see [Node.Refresh].
 
 	Warnings func() []string // returns faults of this host, each with its way out
+	// Advisories is like Warnings, for faults that cost no traffic. They do not fail the command check.
+	Advisories func() []string
+	// Blockers returns the reasons why a rollout must stop at this node: the feature has not reached its source yet, or
+	// it would refuse a new pod. They fail /readyz/strict, and leave the Node ready. Do not report a later outage of the
+	// source: Kubernetes replaces all unready agents at once. It is called for each status, so it must be cheap.
+	Blockers func() []string
 	Notes    func() []string // returns lines for the status that are not faults, such as a mode that an operator chose
 	Details  func() any      // returns a value for the status file, which must not change afterwards
 	// OnStatus receives each status, also an unchanged one. At first, before is the last status of an earlier agent on
@@ -218,21 +224,33 @@ func (a *agent) wholeTopology() overlay.Topology {
 func (a *agent) share(r, before *status.Report) {
 	r.Problems = append(r.Problems, status.Shorten(a.moreProblems(), &r.Omitted)...)
 	r.Features = map[string]any{"hostPorts": a.files.HostPorts()}
-	var notes []string
 	for _, h := range a.hooks {
 		if h.Details != nil {
 			r.Features[h.name] = h.Details()
 		}
-		if h.Notes != nil {
-			notes = append(notes, h.Notes()...)
-		}
 	}
-	r.Notes = status.Shorten(notes, &r.Omitted)
+	r.Notes = status.Shorten(a.notes(), &r.Omitted)
+	r.Advisories = a.advisories
+	r.Blockers = status.Shorten(a.blockers(r), &r.Omitted)
 	for _, h := range a.hooks {
 		if h.OnStatus != nil {
 			h.OnStatus(*statusOf(r), statusOf(before))
 		}
 	}
+}
+
+// collect returns the lines that one hook of all features returns.
+func (a *agent) collect(hook func(Hooks) func() []string) (lines []string) {
+	for _, h := range a.hooks {
+		if get := hook(h.Hooks); get != nil {
+			lines = append(lines, get()...)
+		}
+	}
+	return lines
+}
+
+func (a *agent) notes() []string {
+	return append(a.opts.pluginNotes(), a.collect(func(h Hooks) func() []string { return h.Notes })...)
 }
 
 func statusOf(r *status.Report) *Status {

@@ -34,8 +34,8 @@ func (o *options) runFlags(f *cli.Flags) {
 	f.Group(podsTitle, o.nameFlags, o.contentFlags, func(f *flag.FlagSet) {
 		f.Lookup("conflist").Usage += "; the agent replaces an existing file"
 		if o.Conflist.Template == nil {
-			f.BoolVar(&o.keepPlugin, "keep-plugin", false, "apply -plugin only to a node without a conflist of bridge or "+
-				"ptp, because the pods of the two do not reach each other on one node")
+			f.BoolVar(&o.keepPlugin, "keep-plugin", false, "keep the plugin of this node's running pods or conflist, and "+
+				"apply -plugin only to a new node; pods of bridge and ptp on one node cannot reach each other")
 		}
 		f.Var((*cli.Number)(&o.MTU), "mtu", "MTU of pods in `bytes` (default: derived from the underlay)")
 	})
@@ -85,7 +85,8 @@ func (o *options) nameFlags(f *flag.FlagSet) {
 	f.StringVar(&c.Bridge, "bridge", c.Bridge, "`name` of the bridge that joins the pods of this node")
 	if c.Template == nil {
 		f.StringVar(&c.Plugin, "plugin", c.Plugin, "`kind` of plugin in the default conflist: "+
-			"bridge joins pods in a bridge, ptp routes to each pod")
+			"bridge joins pods in a bridge, ptp routes to each pod; auto is -keep-plugin, with bridge for a new node "+
+			"that has br_netfilter and ptp for one that lacks it")
 	}
 }
 
@@ -122,7 +123,7 @@ func (o *options) monitoringFlags(f *flag.FlagSet) {
 	f.StringVar(&o.StatusFile, "status-file", o.StatusFile,
 		"`file` below /run that shows whether the node is ready, and why not; empty: none")
 	f.StringVar(&o.httpAddress, "http", defaultHTTP,
-		"`address` and port for /healthz, /readyz and /metrics, without authentication; empty: none")
+		"`address` and port for /healthz, /readyz, /readyz/strict and /metrics, without authentication; empty: none")
 	f.Var((*cli.Interval)(&o.probeEvery), "probe-interval",
 		"`duration` between pings to a sample of the other nodes; needs CAP_NET_RAW (default: never)")
 	f.Var((*cli.Number)(&o.probePeers), "probe-peers",

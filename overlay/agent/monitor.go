@@ -21,8 +21,8 @@ import (
 func (a *agent) ownFeatures() []Feature {
 	return []Feature{
 		{Name: "probe", Start: a.startProbes},
-		{Name: "gc", Start: a.sweepWith(a.opts.gc.Collector())},
-		{Name: "check", Start: a.sweepWith(a.opts.gc.Checker())},
+		{Name: "gc", Start: a.sweepWith(a.opts.gc.Collector(), a.advise)},
+		{Name: "check", Start: a.sweepWith(a.opts.gc.Checker(), a.warn)},
 		{Name: "firewall", Start: a.startFirewall},
 		{Name: "flannel", Start: a.startFlannel},
 	}
@@ -98,7 +98,7 @@ func (a *agent) startProbes(n *Node) (Hooks, error) {
 	p := &probe.Prober{Size: a.opts.probePeers, Port: probe.Port(a.facts), Log: a.log}
 	run := func(ctx context.Context) error {
 		if err := a.opts.checkProbes(); errors.Is(err, fs.ErrPermission) {
-			n.Warn("rights", err)
+			a.advise("probe", err)
 			return nil
 		}
 		// It starts at random, so that the agents do not all ping one node.
@@ -128,7 +128,7 @@ func (a *agent) startProbes(n *Node) (Hooks, error) {
 }
 
 // sweepWith returns the start of a feature that repeats GC or CHECK.
-func (a *agent) sweepWith(s *gc.Sweeper) func(*Node) (Hooks, error) {
+func (a *agent) sweepWith(s *gc.Sweeper, report func(subject string, _ error)) func(*Node) (Hooks, error) {
 	if s.Every == 0 {
 		return nil
 	}
@@ -141,14 +141,14 @@ func (a *agent) sweepWith(s *gc.Sweeper) func(*Node) (Hooks, error) {
 			}
 		},
 	}
-	return func(n *Node) (Hooks, error) {
+	return func(*Node) (Hooks, error) {
 		return Hooks{Metrics: []Metric{counter}, Run: func(ctx context.Context) error {
 			for host.Pause(ctx, s.Every) {
 				if !a.lastReport().Ready { // conflist or plugins may be missing
 					continue
 				}
 				if err := s.Sweep(ctx, a.log); ctx.Err() == nil {
-					n.Warn("sweep", err)
+					report(s.Name, err)
 				}
 			}
 			return nil

@@ -49,6 +49,7 @@ type options struct {
 	topology                 string
 	masquerade, sourceFilter bool
 	keepPlugin               bool
+	pluginReason             string // why the node has another plugin than the flag suggests
 	tracking                 string
 
 	httpAddress, socket string
@@ -116,27 +117,12 @@ func (o *options) configure(ctx context.Context, f *cli.Flags, checks ...func() 
 		o.underlay.Direct = "always" // the backend does not have a tunnel
 	}
 	o.files.Device, o.files.Masqueraded = facts.Device, !o.Filter.SkipMasquerade
-	o.files.Encrypted = facts.Encrypted
 	if err := o.loadFiles(ctx); err != nil {
 		return err
 	}
 	o.gc.Network, o.gc.ConfDir, o.gc.BinDir = o.Network, o.Conflist.Dir, o.Executables.Dir
 	o.gc.DataDir, o.gc.Sandboxes = o.DataDir, o.Sandboxes
 	return firstError(checks...)
-}
-
-// choosePlugin applies -keep-plugin. The conflist decides, because a runtime may start a pod at any time.
-func (o *options) choosePlugin() {
-	c := &o.Conflist
-	if !o.keepPlugin {
-		return
-	}
-	present := conflist.KeysOf(conflist.Settings{Network: o.Network, Dir: c.Dir, Name: c.Name}.Own())[0].Type
-	if c.Plugin == "ptp" && present == conflist.BridgeType || c.Plugin == "bridge" && present == conflist.PTPType {
-		if c.Plugin = strings.TrimPrefix(present, "cnikit-"); o.flags.Name() == "run" {
-			o.Log.Info("the node keeps its plugin, because of -keep-plugin", "plugin", c.Plugin)
-		}
-	}
 }
 
 // configureFeatures does not let a feature stop uninstall over flags that this command does not have.

@@ -5,13 +5,16 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"os"
 	"path/filepath"
 	"slices"
 	"strings"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"github.com/cnikit/cnikit/cni/install"
+	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/cni/repair"
 	"github.com/cnikit/cnikit/cni/rules"
 	"github.com/cnikit/cnikit/overlay"
@@ -43,13 +46,14 @@ type agent struct {
 	rules    *rules.Keeper
 	hooks    []started
 
-	faults    status.Faults
-	changes   status.Changes
-	desired   atomic.Pointer[[]byte] // the conflist
-	portBusy  atomic.Bool            // of -http
-	migrating atomic.Bool            // -flannel is given, and the node has parts of flannel
-	refreshes chan struct{}
-	restored  chan struct{} // closed when podAdded has run for the recorded pods
+	faults      status.Faults
+	minorFaults status.Faults // cost no traffic
+	changes     status.Changes
+	desired     atomic.Pointer[[]byte] // the conflist
+	portBusy    atomic.Bool            // of -http
+	migrating   atomic.Bool            // -flannel is given, and the node has parts of flannel
+	refreshes   chan struct{}
+	restored    chan struct{} // closed when podAdded has run for the recorded pods
 
 	// Only the callbacks of the tracker use these.
 	problems map[string]bool // messages that were logged last
@@ -61,6 +65,9 @@ type agent struct {
 	trouble  []error // current errors of the source
 	unfit    string  // why a conflist cannot attach pods
 	mtu      int     // of pods, at the last update
+	stranded strandedPods
+
+	advisories, hostBlockers []string // of the last refresh
 }
 
 // newAgent does not change the host. The callbacks of the agent work until ctx ends.
@@ -82,7 +89,10 @@ func newAgent(ctx context.Context, o *options, dry bool) (*agent, error) {
 	engine, cache := o.engine, o.cache
 	engine.Targets, engine.Log = a.targets(), a.log
 	engine.OnRound = func(r reconcile.Round) { a.onRound(ctx, r) }
-	cache.OnError, cache.SourceDown = func(err error) { a.warn("cache", err) }, a.sourceDown
+	cache.OnError, cache.SourceDown = func(err error) { a.advise("cache", err) }, a.sourceDown
+	if !dry && o.Source != nil && a.hasJustBooted() {
+		cache.Wait = bootPatience
+	}
 	a.network, err = overlay.NewAgent(source, a.backend, overlay.RunOptions{
 		Tracker: overlay.TrackerOptions{
 			Local:      overlay.Local{NodeName: o.Node},
@@ -101,6 +111,22 @@ func newAgent(ctx context.Context, o *options, dry bool) (*agent, error) {
 		Advertised: a.advertises(), Tracker: a.network.Tracker, Log: a.log,
 	}
 	return a, nil
+}
+
+// bootPatience is how long a node without pods waits for a remote source before it uses the stored topology. The
+// machine may have rejoined with other Pod CIDRs, and after a boot the API server's Service takes a moment to work.
+const bootPatience = 10 * time.Second
+
+// hasJustBooted reports whether the host has neither a status file, nor the tunnel, nor pods.
+func (a *agent) hasJustBooted() bool {
+	if _, err := os.Lstat(a.opts.StatusFile); err == nil {
+		return false
+	}
+	links, err := host.Links()
+	return err == nil && !slices.ContainsFunc(links, func(link netif.Link) bool {
+		_, ofPod := host.Owner(a.opts.Network, link)
+		return ofPod || link.Name == a.facts.Device
+	})
 }
 
 func (a *agent) addTargets(ctx context.Context) (err error) {
@@ -165,6 +191,9 @@ func (a *agent) run(ctx context.Context) error {
 	defer unlock()
 	if err := a.prepare(); err != nil {
 		return err
+	}
+	for _, note := range a.opts.pluginNotes() {
+		a.log.Info(note)
 	}
 	running, fail := context.WithCancelCause(ctx)
 	defer fail(nil)
@@ -333,8 +362,8 @@ func (a *agent) onProblems(problems []overlay.Problem) {
 		a.problems[p.Message] = true
 	}
 	for _, p := range fresh[:min(len(fresh), maxLoggedProblems)] {
-		if p.Kind == overlay.Stale {
-			a.log.Warn("the stored topology is in use", "reason", p.Message)
+		if p.Kind == overlay.Stale { // the source may just be slow; it warns of its errors
+			a.log.Info("the stored topology is in use", "reason", p.Message)
 			continue
 		}
 		a.log.Warn("node cannot be used as it is", "node", p.Node, "kind", p.Kind, "reason", p.Message)

@@ -9,7 +9,6 @@ import (
 	"net/http"
 	"os"
 	"slices"
-	"strings"
 	"sync"
 	"syscall"
 
@@ -31,31 +30,13 @@ func (a *agent) publicRoutes() *http.ServeMux {
 	mux := http.NewServeMux()
 	mux.Handle("GET /healthz", web.Verdict(a.health))
 	mux.Handle("GET /readyz", web.Verdict(a.readiness))
+	mux.Handle("GET /readyz/strict", web.Verdict(a.strictReadiness))
 	for _, h := range a.hooks {
 		for pattern, page := range h.Pages {
 			mux.Handle(pattern, page)
 		}
 	}
 	return mux
-}
-
-func (a *agent) health() error { return status.Health(a.network.Engine.Status()) }
-
-// readiness does not take a lock of the agent, so that it answers while a round hangs.
-func (a *agent) readiness() error {
-	switch r := a.lastReport(); {
-	case !r.Ready:
-		return errors.New(r.Reason)
-	case r.Inherited: // a roll-out must not continue because of the previous agent's work
-		const reason = "pods can still be attached, but this agent has not reconciled the node yet"
-		return errors.New(strings.Join(append([]string{reason}, r.Source...), "; "))
-	}
-	return a.health()
-}
-
-func (a *agent) lastReport() status.Report {
-	r, _ := a.reporter.Last()
-	return r
 }
 
 func (a *agent) serveHTTP(ctx context.Context) error {
@@ -170,7 +151,7 @@ func (a *agent) needsNotices() bool {
 
 // offered returns the services that the conflist names. While the agent cannot serve, the plugins work alone.
 func (a *agent) offered() conflist.Services {
-	if a.faults.Has(servePart) && !a.needsNotices() {
+	if len(a.faults.Of(servePart)) > 0 && !a.needsNotices() {
 		return conflist.Services{}
 	}
 	return conflist.Services(a.opts.Serve)

@@ -38,6 +38,13 @@ func (a *agent) warn(subject string, err error) {
 	}
 }
 
+// advise is warn for a fault that costs no traffic.
+func (a *agent) advise(subject string, err error) {
+	if a.minorFaults.Set(subject, err) {
+		a.refreshSoon()
+	}
+}
+
 // refresh sets the desired conflist, the warnings and the status. Unchanged content is not written. It runs when the
 // own node changes, and after each round that has observed the kernel, so at the latest after a resync.
 func (a *agent) refresh(ctx context.Context) {
@@ -48,7 +55,9 @@ func (a *agent) refresh(ctx context.Context) {
 	defer a.updating.Unlock()
 	a.wantConflist(ctx)
 	a.advertise()
-	a.reporter.SetWarnings(a.warnings(ctx))
+	a.advisories = append(a.collect(func(h Hooks) func() []string { return h.Advisories }), a.minorFaults.Lines()...)
+	a.reporter.SetWarnings(append(a.warnings(ctx), a.advisories...))
+	a.hostBlockers = a.findHostBlockers()
 	a.reporter.Update(a.known())
 }
 
@@ -214,12 +223,7 @@ func (a *agent) warnings(ctx context.Context) []string {
 	local := slices.Concat(a.facts.Local, a.pods.Targets(), []reconcile.Target{a.rules.Target()})
 	known.Local = slices.DeleteFunc(names(local), func(name string) bool { return slices.Contains(known.Needed, name) })
 	found := slices.Concat(a.backendWarnings(), a.podWarnings(), known.Failures(), a.files.Warnings(ctx, known.Engine))
-	for _, h := range a.hooks {
-		if h.Warnings != nil {
-			found = append(found, h.Warnings()...)
-		}
-	}
-	return append(found, a.faults.Lines()...)
+	return slices.Concat(found, a.collect(func(h Hooks) func() []string { return h.Warnings }), a.faults.Lines())
 }
 
 // backendWarnings looks at forwarding for a backend that does not have warnings of its own.
@@ -264,36 +268,16 @@ func (a *agent) unpublished() (found []string) {
 
 // podWarnings returns the faults of the pods' interfaces that the agent does not repair.
 func (a *agent) podWarnings() []string {
-	return slices.Concat(a.pods.Warnings(), a.underlay.FormerBridges(), a.pluginWarnings())
-}
-
-// unmarked lists the protections that need marked links.
-const unmarked = "the agent does not repair their links and routes, does not give them a changed MTU, " +
-	"and cannot tie their addresses to them for NetworkPolicies"
-
-// pluginWarnings names the running pods that the agent cannot protect, or that do not fit the present plugin.
-func (a *agent) pluginWarnings() []string {
-	self, first := a.summary().Self, a.files.First()
-	if self == nil {
-		return nil
-	}
 	links, _ := host.Links() // the targets report the error
-	for _, link := range links {
-		if owner, ours := host.Owner(a.opts.Network, link); ours && owner.Plugin == conflist.PTPType && first.Bridge != "" {
-			return []string{
-				fmt.Sprintf("pods of cnikit-ptp, such as the pod at %s, do not reach the pods on %s; create them again",
-					link.Name, first.Bridge),
+	found := slices.Concat(a.pods.Warnings(), a.underlay.FormerBridges(), a.pluginWarnings(links))
+	subnets := conflist.Subnets(*cmp.Or(a.desired.Load(), new([]byte)))
+	if len(subnets) > 0 { // otherwise only the IPAM plugin knows them
+		for _, cidr := range a.files.MadeFor {
+			if !slices.Contains(subnets, cidr) {
+				subnets = append(subnets, cidr)
 			}
 		}
+		found = append(found, a.stranded.warnings(a.opts.files, subnets, links)...)
 	}
-	if first.Ours() {
-		return nil
-	}
-	if link := host.UnmarkedPod(links, self.PodCIDRs); link != "" {
-		return []string{
-			fmt.Sprintf("the plugin %s does not mark the links of its pods, so %s; "+
-				"use a plugin that marks them, such as cnikit-ptp", first.Type, unmarked),
-		}
-	}
-	return nil
+	return append(found, a.opts.netfilterWarnings()...)
 }

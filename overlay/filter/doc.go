@@ -14,6 +14,8 @@
 //   - Packets from pods to addresses outside of the cluster get the source address that the node's own packets have:
 //     the source of their route in the main table, or else an address of its interface. Pods of all nodes see each
 //     other's addresses, and so do the destinations in [Config].KeepSource. Other nodes are outside.
+//   - On a node whose uplink has a strict rp_filter, connections from the node's address to remote pods get the
+//     tunnel's address. Their replies would otherwise bypass the tunnel, and be dropped.
 //   - The node accepts packets of the tunnel only from the other nodes of the topology: from their public addresses,
 //     and in the own site also from their private ones.
 //   - Pods cannot send packets of the tunnel, with any source address, except to other pods.

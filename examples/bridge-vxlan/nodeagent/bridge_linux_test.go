@@ -2,11 +2,13 @@ package nodeagent
 
 import (
 	"net/netip"
+	"regexp"
 	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
 
+	"github.com/cnikit/cnikit/cni/install"
 	"github.com/cnikit/cnikit/cni/netif"
 )
 
@@ -66,6 +68,43 @@ func TestTheBridgeIsKept(t *testing.T) {
 	p.reach(t, gateways[0])
 }
 
+func TestARecreatedBridgeHasAllItsSettings(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, 1)
+	h := c.hosts[0]
+	h.put(t, "template", strings.NewReplacer(
+		`"hairpinMode"`, `"promiscMode"`,
+		"{{- range .Chained}}", `, {"type": "cnikit-portmap", "capabilities": {"portMappings": true}} {{- range .Chained}}`,
+	).Replace(install.BridgeTemplate))
+	h.do(t, "ip link set lo up")
+	h.do(t, "ip link add former up type bridge") // the plugin then adds a route to each pod
+	h.do(t, "ip addr add 10.244.1.1/24 dev former")
+	c.up(t, "-conflist-template", h.path("template"))
+	web := h.newPod(t, "web")
+	web.ports = []map[string]any{{"hostPort": 80, "containerPort": 8080, "protocol": "tcp"}}
+	require.NoError(t, web.add(t))
+	settings := func() []string {
+		link := regexp.MustCompile(`(mtu|promiscuity|nf_call_\w+|alias) \S+`)
+		sysctls := h.do(t, "sysctl -a -r conf.cni0.[^sk]") // stable_secret is unreadable; repairs add keep_addr_on_down
+		routes := strings.ReplaceAll(h.do(t, "ip route show dev cni0"), "linkdown ", "")
+		return append(link.FindAllString(h.do(t, "ip -d link show cni0"), -1), sysctls, routes)
+	}
+	before := settings()
+
+	for _, alsoFlush := range []bool{false, true} {
+		h.locked(t, func() {
+			h.do(t, "ip link del cni0")
+			if alsoFlush {
+				h.do(t, "nft flush ruleset")
+			}
+		})
+		h.shows(t, "sysctl -a -r cni0.route_localnet", "= 1", 1)
+		h.locked(t, func() { require.Equal(t, before, settings()) })
+		require.NoError(t, web.check(t))
+		connect(t, &pod{ns: h.ns}, web, "127.0.0.1:80").trips(t, 1)
+	}
+}
+
 // A bridge of the reference plugin does not have our mark.
 func TestABridgeOfAnotherPluginIsReported(t *testing.T) {
 	t.Parallel()
@@ -84,6 +123,8 @@ func TestABridgeOfAnotherPluginIsReported(t *testing.T) {
 	h.warned(t, "cni0: lacks the gateway addresses [10.244.1.1/24], so that pods are cut off")
 	h.do(t, "ip addr add 10.244.1.1/24 dev cni0")
 	h.unwarned(t)
+	h.do(t, "sysctl net.bridge.bridge-nf-call-iptables=0")
+	h.warned(t, "nf_call_iptables 1")
 	h.do(t, "ip link set cni0 down")
 	h.warned(t, "cni0: is down")
 }

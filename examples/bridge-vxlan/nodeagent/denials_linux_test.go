@@ -121,7 +121,7 @@ func testTakeOverOfPolicies(t *testing.T, old release) {
 			h.shows(t, "nft list table inet cnikit_policy_cnikit", "log group", 0)
 			h.shows(t, "nft list table inet cnikit_policy_cnikit", "count and log", 0)
 		} else {
-			start(r, "-network-policy-log", "-network-policy-audit-namespaces=new")
+			start(r, "-log-level=debug", "-network-policy-log", "-network-policy-audit-namespaces=new")
 			h.shows(t, "nft list set inet cnikit_policy_cnikit logged_denied_ingress_v4", "elements", 1)
 		}
 		web.reach(t, db.ips[0])

@@ -151,14 +151,16 @@ func (t *tunnel) status() (wireguard.Status, error) {
 	return t.both.wireguard.Status()
 }
 
-// details returns the part of the status file. It has only public keys.
+// tunnelDetails is the tunnel's part of the status file. It has only public keys.
+type tunnelDetails struct {
+	tunnelStep
+	SkippedFrom *tunnelStep `json:"skippedFrom,omitempty"` // so that a restart does not forget it
+	PublicKey   string      `json:"publicKey,omitempty"`
+	NextKey     string      `json:"nextPublicKey,omitempty"`
+}
+
 func (t *tunnel) details() any {
-	d := struct {
-		Backend     string `json:"backend"`
-		AlsoReceive string `json:"alsoReceive,omitempty"`
-		PublicKey   string `json:"publicKey,omitempty"`
-		NextKey     string `json:"nextPublicKey,omitempty"`
-	}{Backend: t.backend, AlsoReceive: t.alsoReceive}
+	d := tunnelDetails{tunnelStep: t.step(), SkippedFrom: t.skippedFrom.Load()}
 	if t.uses(byWireGuard) {
 		keys, _ := wireguard.ReadKeys(t.encrypted.KeyFile) // the target of the device reports the error
 		d.PublicKey, d.NextKey = keys.Current, keys.Next

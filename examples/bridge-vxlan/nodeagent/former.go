@@ -10,6 +10,8 @@ import (
 	"github.com/cnikit/cnikit/reconcile"
 )
 
+const formerTarget = "former tunnel"
+
 // A former is the backend that the flags do not name. It is a store whose only key is the backend's name, and whose
 // value is whether this host still has state of the backend.
 type former struct {
@@ -25,7 +27,7 @@ var _ reconcile.Store[string, bool] = former{}
 // The removal is a write in the first phase, and not a delete. So it precedes the rules of the filter, which no longer
 // protect the former tunnel, and a roll-out does not wait for held deletes.
 func (f former) hooks(n *agent.Node, replaced bool) agent.Hooks {
-	table := reconcile.NewTable("former tunnel", f, reconcile.TableOptions[string, bool]{
+	table := reconcile.NewTable(formerTarget, f, reconcile.TableOptions[string, bool]{
 		Phase: -1,
 		Format: func(name string, present bool) string {
 			if present {

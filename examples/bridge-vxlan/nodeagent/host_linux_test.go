@@ -50,6 +50,7 @@ type report struct {
 	PodCIDRs             []netip.Prefix
 	MTU, Omitted         int
 	Source, Warnings     []string
+	Blockers, Notes      []string
 	Problems             []overlay.Problem
 	Targets              map[string]targetReport
 	Features             map[string]any
@@ -62,7 +63,7 @@ type targetReport struct {
 }
 
 // plugins returns the executables that the agent installs by default.
-func plugins() []string { return []string{"cnikit-bridge", "cnikit-ipam", portmapType} }
+func plugins() []string { return []string{"cnikit-bridge", "cnikit-ipam", portmapType, "cnikit-ptp"} }
 
 func exists(path string) bool {
 	_, err := os.Lstat(path)
@@ -316,7 +317,7 @@ func (h *host) raw(t *testing.T, content string) {
 // agent installs the content.
 func imageDir(t *testing.T) string {
 	dir := t.TempDir()
-	for _, name := range append(plugins(), "cnikit-ptp") {
+	for _, name := range plugins() {
 		require.NoError(t, os.Symlink(cnitest.Build(t, "../cnikit-bridge"), filepath.Join(dir, name)))
 	}
 	return dir

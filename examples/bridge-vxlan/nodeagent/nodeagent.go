@@ -45,6 +45,7 @@ func config(version string) agent.Config {
 		Commands: []agent.Command{cleanupCommand(), publicKeyCommand(), rotateKeyCommand()},
 		Features: []agent.Feature{
 			tunnel.feature(),
+			tunnel.stepGuard(),
 			tunnel.vxlanFlags(),
 			tunnel.wireguardFlags(),
 			cluster.Feature(),

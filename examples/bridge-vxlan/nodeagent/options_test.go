@@ -158,7 +158,7 @@ func TestOptionsOfRun(t *testing.T) {
 		"resync/is a duration": {
 			"-resync often", `invalid value "often" for flag -resync: it is not a duration; write one such as 90s or 1m30s`,
 		},
-		"plugin/is known":           {"-plugin macvlan", `-plugin="macvlan": is not known; use bridge or ptp`},
+		"plugin/is known":           {"-plugin macvlan", `-plugin="macvlan": is not known; use bridge, ptp or auto`},
 		"serve/is known":            {"-serve ipam,dns", `"dns" is not a service`},
 		"timing/deletes are held":   {"-hold-deletes 0", `-hold-deletes="0s": is not positive`},
 		"timing/a wait":             {"-lock-timeout -1s", `-lock-timeout="-1s": is negative`},

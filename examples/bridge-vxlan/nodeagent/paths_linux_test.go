@@ -3,10 +3,8 @@ package nodeagent
 import (
 	"fmt"
 	"net"
-	"net/netip"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/stretchr/testify/require"
 )
@@ -50,40 +48,40 @@ func TestRunningNodesLeaveIPv4OneAfterTheOther(t *testing.T) {
 	c.requireMesh(t)
 }
 
-// Only the filter of the connecting node drops packets.
-func TestStrictFilterDropsAnswersToTheNodeAddress(t *testing.T) {
+// The replies to a node's address bypass the tunnel, so a strict filter on that node would drop them.
+func TestTheNodeAddressReachesPodsUnderAStrictFilter(t *testing.T) {
 	if !long(t) {
 		return
 	}
-	c := newCluster(t, 2).up(t)
-	a, b := c.hosts[0], c.hosts[1]
+	c := newCluster(t, 2)
+	a := c.hosts[0]
+	a.filter(t, "all", "0")
+	a.filter(t, "eth0", "2")
+	server := c.up(t).pods[1]
 	var listener net.Listener
-	require.NoError(t, c.pods[1].ns.Do(func() (err error) {
-		listener, err = net.Listen("tcp4", ":80")
+	require.NoError(t, server.ns.Do(func() (err error) {
+		listener, err = net.Listen("tcp4", ":8080")
 		return err
 	}))
 	defer listener.Close()
-	connect := func(timeout time.Duration) error {
-		return a.ns.Do(func() error {
-			dialer := net.Dialer{LocalAddr: &net.TCPAddr{IP: net.IPv4(192, 0, 2, 1)}, Timeout: timeout}
-			conn, err := dialer.Dial("tcp4", netip.AddrPortFrom(c.pods[1].ips[0], 80).String())
+	seenSource := func() string {
+		require.NoError(t, a.ns.Do(func() error {
+			dialer := net.Dialer{LocalAddr: &net.TCPAddr{IP: net.IPv4(192, 0, 2, 1)}, Timeout: patience}
+			conn, err := dialer.Dial("tcp4", server.endpoint())
 			if err != nil {
 				return err
 			}
 			return conn.Close()
-		})
+		}))
+		conn, err := listener.Accept()
+		require.NoError(t, err)
+		defer conn.Close()
+		return conn.RemoteAddr().(*net.TCPAddr).IP.String()
 	}
-	const warning = "eth0: its reverse path filter is strict and drops the answers of pods of other nodes to " +
-		"connections from this node's address"
-	a.filter(t, "eth0", "2")
-	b.filter(t, "all", "0")
-	b.filter(t, "eth0", "1")
-	b.warned(t, warning)
-	a.unwarned(t)
-	require.NoError(t, connect(patience))
-	a.filter(t, "all", "0")
+	require.Equal(t, "192.0.2.1", seenSource(), "a connection that works keeps its source")
 	a.filter(t, "eth0", "1")
-	a.warned(t, warning)
-	require.Error(t, connect(time.Second))
+	a.shows(t, "nft list ruleset", "rp_filter", 1)
+	require.Equal(t, "10.244.1.0", seenSource())
+	a.unwarned(t)
 	c.requireMesh(t)
 }

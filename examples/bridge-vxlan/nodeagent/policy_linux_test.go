@@ -25,6 +25,7 @@ import (
 // policyAPI adds fixed lists of Pods, Namespaces and NetworkPolicies to an API server.
 type policyAPI struct {
 	*apiServer
+	front     *httptest.Server
 	items     map[string][]string // in JSON, by resource
 	forbidden atomic.Bool
 
@@ -39,7 +40,7 @@ func newPolicyAPI(t *testing.T, h *host, items map[string][]string) *policyAPI {
 		front.Listener, err = net.Listen("tcp", "127.0.0.1:0")
 		return err
 	}))
-	api.address = front.Listener.Addr().String()
+	api.front, api.address = front, front.Listener.Addr().String()
 	front.Start()
 	t.Cleanup(front.Close)
 	return api

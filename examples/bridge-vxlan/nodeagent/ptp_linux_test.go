@@ -54,6 +54,19 @@ func TestANodeKeepsItsPlugin(t *testing.T) {
 	require.Contains(t, old.cli(t, exitOK, "plan"), "nothing to do")
 }
 
+func TestRunningPodsDecideThePlugin(t *testing.T) {
+	t.Parallel()
+	for running, flags := range map[string][]string{"ptp": {"-plugin=auto"}, "bridge": {"-plugin=ptp", "-keep-plugin"}} {
+		c := newCluster(t, 1).up(t, "-plugin="+running)
+		h := c.hosts[0]
+		h.end(t)
+		h.do(t, "rm "+h.conflist()+" "+h.statusFile())
+		h.start(t, flags...)
+		require.Regexp(t, "plugin "+running, h.status(t, isCalm).Notes)
+		h.runPod(t, "new").reach(t, c.pods[0].ips[0])
+	}
+}
+
 func TestPodsOfTheFormerPluginAreReported(t *testing.T) {
 	t.Parallel()
 	h := newHost(t)

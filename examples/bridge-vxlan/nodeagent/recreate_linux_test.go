@@ -10,6 +10,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/overlay"
 )
 
@@ -89,10 +90,15 @@ func TestNodeIsRecreatedWithOtherPodCIDRs(t *testing.T) {
 			young.reach(t, netip.MustParseAddr("fd00:7::1"))
 			require.NoError(t, young.check(t))
 
+			stranded := h.warned(t, "are cut off")[0]
+			assert.Contains(t, stranded, "old ("+old.ips[0].String())
+			assert.Contains(t, stranded, "kept ("+kept.ips[0].String())
+			assert.NotContains(t, stranded, "young")
 			for range 2 {
 				require.NoError(t, old.del(t))
 				require.NoError(t, kept.del(t))
 			}
+			h.unwarned(t)
 			assert.ElementsMatch(t,
 				[]string{young.ips[0].String(), young.ips[1].String(), second.ips[0].String(), second.ips[1].String()}, h.leases(t))
 			require.NoError(t, young.check(t), "the remaining pod still works")
@@ -104,6 +110,33 @@ func TestNodeIsRecreatedWithOtherPodCIDRs(t *testing.T) {
 			assert.Empty(t, h.leases(t))
 		})
 	}
+}
+
+// Conflist and stored topology outlast a reboot, and the API server answers later than the agent starts.
+func TestNoPodStartsFromAFormerPodCIDR(t *testing.T) {
+	t.Parallel()
+	h := newHost(t)
+	api := newAPIServer(t, h, nodeA())
+	h.flags = append(h.flags, "-bin-dir", h.path("bin"), "-executables", imageDir(t))
+	h.startOn(t, api)
+	h.status(t, isCalm)
+	h.end(t)
+	h.do(t, "rm "+h.statusFile())
+	h.do(t, "ip link del cnikit.5000")
+	api.put(recreated())
+
+	early := h.newPod(t, "early")
+	err := early.add(t)
+	require.ErrorContains(t, err, "uninstall=true")
+	require.Equal(t, cni.CodeTryAgain, cni.AsError(err).Code)
+
+	h.do(t, "iptables -A INPUT -p tcp -j REJECT")
+	h.startOn(t, api)
+	h.status(t, func(r report) bool { return len(r.Source) > 0 })
+	h.do(t, "iptables -F INPUT")
+	require.False(t, h.status(t, isReady).Stale)
+	require.NoError(t, early.add(t))
+	require.Equal(t, "10.244.7.2", early.ips[0].String())
 }
 
 // The agent does not remove addresses from a bridge that the plugin did not make, or addresses that

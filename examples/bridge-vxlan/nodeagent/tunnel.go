@@ -10,6 +10,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	"github.com/cnikit/cnikit/cni"
@@ -34,12 +35,15 @@ const linger = 2 * time.Minute
 type tunnel struct {
 	backend, alsoReceive string
 	minimumMTU           bool
+	interruptTraffic     bool
 	plain                vxlan.Config
 	encrypted            wireguard.Config
 
 	flags        *flag.FlagSet
 	uninstalling bool
 	both         changeover // has the unused backend too, for its removal
+
+	skippedFrom atomic.Pointer[tunnelStep] // nil unless this node has skipped a step
 }
 
 func newTunnel() *tunnel {
@@ -58,6 +62,8 @@ func (t *tunnel) feature() agent.Feature {
 			f.StringVar(&t.backend, "backend", t.backend, "`kind` of tunnel to other nodes: vxlan, or wireguard, which encrypts")
 			f.StringVar(&t.alsoReceive, "also-receive", "",
 				"also accept the packets of the other `kind` of tunnel, while a running cluster changes its -backend")
+			f.BoolVar(&t.interruptTraffic, "interrupt-traffic", false,
+				"let a rollout continue although it changes -backend without the steps of -also-receive")
 			f.BoolVar(&t.minimumMTU, "minimum-mtu", false, "give pods the smallest MTU that any node advertises")
 		},
 		UninstallFlags: func(*flag.FlagSet) { t.uninstalling = true },

@@ -30,12 +30,15 @@ func TestUninstallRemovesEverything(t *testing.T) {
 	other := h.path("net.d", "99-other.conflist")
 	require.NoError(t, install.WriteFile(other, install.File{Content: []byte("{}")}))
 
-	removed, ofPlugin := "", map[string]string{"bridge": "interface cni0", "ptp": "plugin " + h.path("bin", "cnikit-ptp")}
+	var removed string
+	if pluginOf(t) == "bridge" {
+		removed = "removed interface cni0\n"
+	}
 	for _, thing := range []string{
-		"conflist " + h.conflist(), ofPlugin[pluginOf(t)], "interface cnikit.5000", "status file " + h.statusFile(),
+		"conflist " + h.conflist(), "interface cnikit.5000", "status file " + h.statusFile(),
 		"stored topology " + h.path("leases", ".cnikit-topology-cnikit"),
 		"plugin " + h.path("bin", "cnikit-bridge"), "plugin " + h.path("bin", "cnikit-ipam"),
-		"plugin " + h.path("bin", "cnikit-portmap"),
+		"plugin " + h.path("bin", "cnikit-portmap"), "plugin " + h.path("bin", "cnikit-ptp"),
 	} {
 		removed += "removed " + thing + "\n"
 	}

@@ -57,6 +57,9 @@ func (h *host) takeOver(t *testing.T, r release, last string) {
 	logged := len(h.log())
 	agent := h.command(t, slices.Concat([]string{"run"}, h.flags,
 		[]string{"-topology", h.path("topology.json"), "-bin-dir", h.path("bin"), "-executables", r.plugins})...)
+	if r.agent == agentProgram(t) { // the released agents log convergence by default
+		agent.Args = append(agent.Args, "-log-level=debug")
+	}
 	agent.Path, h.agent = r.agent, agent
 	require.NoError(t, agent.Start())
 	t.Cleanup(func() {
@@ -123,6 +126,9 @@ func TestReleasesTakeOverFromEachOther(t *testing.T) {
 		t.Run("rules", func(t *testing.T) { testTakeOverWithRules(t, other) })
 		t.Run("NAT", func(t *testing.T) { testReachesNAT(t, other) })
 		t.Run("policies", func(t *testing.T) { testTakeOverOfPolicies(t, other) })
+	})
+	t.Run("4992cb1f42", func(t *testing.T) {
+		testTakeOverWithRules(t, released(t, "4992cb1f42", "cnikit-agent", "cnikit-bridge", "cnikit-ipam", "cnikit-portmap"))
 	})
 }
 

@@ -106,7 +106,7 @@ func TestPodsReachTheWorld(t *testing.T) {
 		h.publish(t, nodeA(), nodeB())
 		h.start(t, flags...)
 		h.status(t, isReady)
-		h.warned(t, "connections from this node's address")
+		h.unwarned(t)
 	}
 	p := a.newPod(t, "pod")
 	require.NoError(t, p.add(t))

@@ -206,10 +206,10 @@ func (x *Host) start(n *agent.Node) (_ agent.Hooks, err error) {
 			return agent.Hooks{}, err
 		}
 	}
-	x.list = notedSource{source, &x.registered}
+	x.list = notedSource{source, &x.registered, n.Refresh}
 	return agent.Hooks{
 		Run: x.run, PodAdded: x.podAdded, PodRemoved: x.podRemoved, PodCheck: x.podCheck, Optional: x.neverRequired,
-		Warnings: x.warnings, Details: x.details, Tables: x.tables,
+		Warnings: x.warnings, Blockers: x.blockers, Details: x.details, Tables: x.tables,
 		OnStatus: func(agent.Status, *agent.Status) { nodehost.Nudge(x.moved) },
 	}, nil
 }

@@ -19,7 +19,8 @@ import (
 // notedSource keeps the last list of a source.
 type notedSource struct {
 	extension.Source
-	last *atomic.Pointer[[]extension.Extension]
+	last    *atomic.Pointer[[]extension.Extension]
+	changed func()
 }
 
 // Run implements [extension.Source].
@@ -27,6 +28,7 @@ func (s notedSource) Run(ctx context.Context, deliver func([]extension.Extension
 	return s.Source.Run(ctx, func(list []extension.Extension) {
 		s.last.Store(&list)
 		deliver(list)
+		s.changed()
 	})
 }
 

@@ -81,6 +81,32 @@ func (x *Host) warnings() []string {
 	return append(lines, *cmp.Or(x.hazards.Load(), new([]string))...)
 }
 
+func (x *Host) blockers() []string {
+	switch {
+	case x.registered.Load() == nil:
+		return []string{"this agent has not received the list of extensions yet"}
+	case x.required() && slices.Contains(x.kinds(), extension.Pod):
+		return awaitedExtensions(x.Status())
+	}
+	return nil
+}
+
+// awaitedExtensions names the required extensions that are down and have no earlier answer in use.
+func awaitedExtensions(s extension.Status) (found []string) {
+	answered := map[string]bool{}
+	for _, a := range s.Attachments {
+		for _, u := range a.Extensions {
+			answered[u.Name] = answered[u.Name] || u.State != extension.Omitted
+		}
+	}
+	for _, e := range s.Extensions {
+		if e.Policy == extension.Always && e.Err != nil && !answered[e.Name] {
+			found = append(found, fmt.Sprintf("new pods wait for %v", &extension.Error{Extension: e.Name, Err: e.Err}))
+		}
+	}
+	return found
+}
+
 // hookedPlace is an attachment in the status file.
 type hookedPlace struct {
 	Interface  string                        `json:"interface,omitempty"`

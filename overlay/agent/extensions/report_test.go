@@ -77,3 +77,19 @@ func TestBandwidthConflict(t *testing.T) {
 	x.points = "device"
 	assert.NoError(t, x.bandwidthConflict(chained))
 }
+
+func TestOnlyARequiredExtensionWithoutAnAnswerStopsARollout(t *testing.T) {
+	down := func(name string, policy extension.Policy) extension.Health {
+		return extension.Health{Extension: extension.Extension{Name: name, Policy: policy}, Err: extension.ErrUnavailable}
+	}
+	found := awaitedExtensions(extension.Status{
+		Extensions: []extension.Health{
+			down("optional", extension.Eventually), down("cached", extension.Always), down("firewall", extension.Always),
+		},
+		Attachments: []extension.AttachmentStatus{{Extensions: []extension.Use{
+			{Name: "cached", State: extension.Cached}, {Name: "firewall", State: extension.Omitted},
+		}}},
+	})
+	assert.Len(t, found, 1)
+	assert.Regexp(t, "firewall", found)
+}

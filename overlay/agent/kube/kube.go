@@ -228,7 +228,7 @@ func (k *feature) start(n *agent.Node) (h agent.Hooks, _ error) {
 		}
 	}
 	if k.Events || k.Condition {
-		h.OnStatus, h.Warnings = k.report, k.warnings
+		h.OnStatus, h.Advisories = k.report, k.warnings
 	}
 	return h, nil
 }

@@ -7,9 +7,12 @@ import (
 	"net"
 	"net/netip"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
+
+	apierrors "k8s.io/apimachinery/pkg/api/errors"
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/remote/server"
@@ -43,6 +46,8 @@ type policies struct {
 
 	trouble, peersTrouble atomic.Pointer[error] // of the source; a new pod does not wait for the Pods of other nodes
 	peersMissing          atomic.Bool
+
+	listedAt time.Time // when blockers first saw all lists; zero before
 }
 
 func startEnforcing(n *agent.Node, cluster *kube.Cluster, o Options) (_ agent.Hooks, err error) {
@@ -66,7 +71,7 @@ func startEnforcing(n *agent.Node, cluster *kube.Cluster, o Options) (_ agent.Ho
 	p.gate = newGate(n, p.enforcer, o.Routers)
 	return agent.Hooks{
 		Targets: p.enforcer.Targets(), Files: p.gate.files(), Run: p.run, Plan: p.plan,
-		PodAdded: p.podAdded, PodRemoved: p.podRemoved, Warnings: p.warnings,
+		PodAdded: p.podAdded, PodRemoved: p.podRemoved, Warnings: p.warnings, Blockers: p.blockers,
 		PrivatePages: explainPages(p), Tables: p.isolatedPods,
 		Optional: func() bool { return p.gated() && p.gate.idle() },
 		OnStatus: func(agent.Status, *agent.Status) { host.Nudge(p.gate.reported) },
@@ -261,16 +266,53 @@ func (p *policies) warnings() []string {
 	return slices.Concat(p.doubts(), p.gate.warnings(), text.Of(p.enforcer.Problems()))
 }
 
+// watchGrace is the time after the first lists in which a forbidden watch still counts as a failed start. Later it
+// counts as an outage, because a restarting API server also forbids requests for a moment.
+const watchGrace = 5 * time.Second
+
+// blockers ignores the errors of the source once it has worked.
+func (p *policies) blockers() []string {
+	trouble := errors.Join(noted(&p.trouble), noted(&p.peersTrouble))
+	switch {
+	case apierrors.IsForbidden(trouble) && time.Since(p.listedAt) < watchGrace:
+		p.listedAt = time.Time{}
+	case p.listedAt.IsZero() && trouble == nil && p.enforcer.Rules() != nil && !p.peersMissing.Load():
+		p.listedAt = time.Now()
+	}
+	switch {
+	case p.listedAt.IsZero():
+		const reason = "this agent has not received the NetworkPolicies and their Pods yet"
+		return []string{strings.Join(append([]string{reason}, text.Causes(trouble)...), ": ")}
+	case !p.gate.hasPolicies():
+		return nil
+	case !host.HasBridgeNetfilter() && conflist.KeysOf(p.node.Conflist())[0].Bridge != "":
+		return []string{host.NoBridgeNetfilter}
+	}
+	if err := p.writeFailure(); err != nil {
+		return []string{outdated + err.Error()}
+	}
+	return nil
+}
+
+func (p *policies) writeFailure() error {
+	for _, t := range p.node.Engine().Targets {
+		if t.Name == p.enforcer.Targets()[0].Name() && len(t.Failing) > 0 {
+			return t.Failing[0].Err
+		}
+	}
+	return nil
+}
+
+const outdated = "the rules for NetworkPolicies are not up to date: "
+
 // doubts returns the reasons why a packet may get another verdict than the desired rules give it.
 func (p *policies) doubts() (found []string) {
 	faults := append(text.Flatten(noted(&p.trouble)), text.Flatten(noted(&p.peersTrouble))...)
-	for _, t := range p.node.Engine().Targets {
-		if t.Name == p.enforcer.Targets()[0].Name() && len(t.Failing) > 0 {
-			faults = append(faults, t.Failing[0].Err)
-		}
+	if err := p.writeFailure(); err != nil {
+		faults = append(faults, err)
 	}
 	for _, err := range faults {
-		found = append(found, "the rules for NetworkPolicies are not up to date: "+err.Error())
+		found = append(found, outdated+err.Error())
 	}
 	if _, err := net.InterfaceByName("kube-ipvs0"); err == nil {
 		found = append(found, "connections through Services bypass the NetworkPolicies of this node, "+

@@ -104,15 +104,11 @@ func (s *settings) start(n *agent.Node) (agent.Hooks, error) {
 	}}, nil
 }
 
-func (s *settings) check(_ context.Context, c agent.Config) error {
+func (s *settings) check(context.Context, agent.Config) error {
 	if !s.on {
 		return nil
 	}
-	err := policy.CheckKernel()
-	if c.Conflist.Plugin == "ptp" {
-		return err
-	}
-	return errors.Join(err, policy.CheckBridges())
+	return policy.CheckKernel() // the agent itself reports a missing br_netfilter
 }
 
 // remove also removes the files, because a later agent with -network-policy would take them for the last state.

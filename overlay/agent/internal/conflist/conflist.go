@@ -48,7 +48,6 @@ type Settings struct {
 	DisableGC                       bool
 	Bandwidth                       bool // chain the plugin for bandwidth limits
 	Masqueraded                     bool // by the agent
-	Encrypted                       bool // pods must not start before the backend
 
 	Template     *install.Template // nil: the default for Plugin
 	TemplateFile string            // replaces Template, if it exists
@@ -57,10 +56,14 @@ type Settings struct {
 	BinDir, From string // BinDir is empty if other means install the plugins
 	Replace      bool
 
+	// addNeedsReady is set under an agent. The conflist outlasts a reboot, after which the machine may be another Node
+	// with other Pod CIDRs, and lacks the rules of an encrypting backend.
+	addNeedsReady bool
+
 	types        []string     // the plugins that the conflist names
 	keys         []Keys       // of a sample of the conflist
 	brought      []string     // the executables that the agent installs
-	yielding     []string     // the ones among them that only a template names; the operator may have installed them
+	yielding     []string     // the ones among them that the operator may have installed instead
 	ownTemplate  bool         // of the program, not of an operator
 	portsRefused func() error // runs once: a trial delays the commits of other programs
 }
@@ -97,14 +100,15 @@ func (s *Settings) Load(ctx context.Context, log *slog.Logger) {
 	if s.BinDir == "" {
 		return
 	}
-	usual := []string{BridgeType, plugin.Type, portmapType} // also serve the pods of an earlier or a later conflist
-	for _, name := range slices.Concat(usual, s.types) {
+	// These and ptp also serve the pods of an earlier or a later conflist.
+	usual := []string{BridgeType, plugin.Type, portmapType}
+	for _, name := range slices.Concat(usual, s.types, []string{PTPType}) {
 		wanted := slices.Contains(required, name) || host.IsExecutable(filepath.Join(s.From, name))
 		if !wanted || name == LoopbackType || slices.Contains(s.brought, name) {
 			continue
 		}
 		s.brought = append(s.brought, name)
-		if s.Template != nil && !slices.Contains(usual, name) {
+		if !slices.Contains(usual, name) && (s.Template != nil || !slices.Contains(required, name)) {
 			s.yielding = append(s.yielding, name)
 		}
 	}
@@ -188,7 +192,8 @@ func (s Settings) ValidateName() error {
 func (s Settings) Validate(podCIDRs []netip.Prefix, mtu int) error {
 	if s.Plugin != "bridge" && s.Plugin != "ptp" {
 		return &cni.FieldError{
-			Key: "-plugin", Value: s.Plugin, Reason: "is not known", Fix: "use bridge or ptp, or give a -conflist-template",
+			Key: "-plugin", Value: s.Plugin, Reason: "is not known",
+			Fix: "use bridge, ptp or auto, or give a -conflist-template",
 		}
 	}
 	if err := cli.Absolute("-data-dir", s.DataDir); err != nil {

@@ -50,13 +50,15 @@ func templateOf(plugins string) string {
 	return `{"cniVersion":"1.0.0","name":"cnikit","plugins":[` + plugins + `]}`
 }
 
-func TestPodsWaitForAnEncryptingBackend(t *testing.T) {
+func TestPodsWaitForTheAgentAfterAReboot(t *testing.T) {
+	const key = `"addNeedsReady": true`
 	for _, plugin := range []string{"bridge", "ptp"} {
-		for _, encrypted := range []bool{false, true} {
-			k := newKeeper(t, "", func(s *Settings) { s.Plugin, s.Encrypted = plugin, encrypted })
-			assert.Equal(t, encrypted, strings.Contains(made(t, k, Services{}), `"addNeedsReady": true`), plugin)
-		}
+		k := newKeeper(t, "", func(s *Settings) { s.Plugin = plugin })
+		assert.Contains(t, made(t, k, Services{}), key, plugin)
 	}
+	const older = `{"type":"cnikit-bridge","readyFile":{{json .ReadyFile}}`
+	assert.Contains(t, made(t, newKeeper(t, templateOf(older+"}")), Services{}), key)
+	assert.NotContains(t, made(t, newKeeper(t, templateOf(older+`,"addNeedsReady":false}`)), Services{}), key)
 }
 
 func TestATemplateReplacesTheDefault(t *testing.T) {
@@ -125,10 +127,11 @@ func TestTheNamedPluginsAreBrought(t *testing.T) {
 		return newKeeper(t, template, func(s *Settings) { s.BinDir, s.From, s.Plugin = t.TempDir(), from, plugin }).brought
 	}
 	assert.Equal(t, []string{"cnikit-ipam", PTPType}, brought("", "ptp"))
-	assert.Equal(t, []string{BridgeType, "cnikit-ipam"}, brought("", "bridge"), "a missing one is an error later")
-	assert.Equal(t, []string{"cnikit-ipam", "mine"}, brought(templateOf(`{"type":"mine"},{"type":"tuning"}`), "bridge"))
+	assert.Equal(t, []string{BridgeType, "cnikit-ipam", PTPType}, brought("", "bridge"), "a missing one fails later")
+	assert.Equal(t, []string{"cnikit-ipam", "mine", PTPType},
+		brought(templateOf(`{"type":"mine"},{"type":"tuning"}`), "bridge"))
 	dualStack := templateOf(`{"type":"mine","six":{{json (index .Subnets 1).Prefix}}}`)
-	assert.Equal(t, []string{"cnikit-ipam", "mine"}, brought(dualStack, "bridge"))
+	assert.Equal(t, []string{"cnikit-ipam", "mine", PTPType}, brought(dualStack, "bridge"))
 }
 
 func TestTheWaitForLockedLeasesIsLimited(t *testing.T) {

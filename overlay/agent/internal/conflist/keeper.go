@@ -41,6 +41,7 @@ type Keeper struct {
 	discord string   // logged reason why the conflist lacks versions
 	ignored error    // why hostPort is ignored
 	full    []string // last warnings of ranges without a free address
+	missing []string // last warnings of missing plugins
 
 	usage atomic.Pointer[[]ipam.SetUsage]
 }
@@ -48,6 +49,7 @@ type Keeper struct {
 // NewKeeper returns a keeper whose conflist waits for the given targets, and for the executables. It does not wait for
 // loopback, because other runtimes than containerd work without it.
 func NewKeeper(ctx context.Context, s Settings, log *slog.Logger, after []reconcile.Target) (_ *Keeper, err error) {
+	s.addNeedsReady = true
 	k := &Keeper{Settings: s, log: log, needed: slices.Clone(after), versions: s.newVersions()}
 	if len(s.brought) > 0 {
 		if k.executables, err = s.newExecutables(); err != nil {
@@ -102,6 +104,9 @@ func (k *Keeper) Make(ctx context.Context, podCIDRs []netip.Prefix, mtu int, ser
 	}
 	if err == nil {
 		content, err = k.withRulesDir(content)
+	}
+	if err == nil {
+		content, err = k.withAddNeedsReady(content)
 	}
 	if err != nil {
 		return k.present(podCIDRs, err)
@@ -163,7 +168,8 @@ func (s Settings) Attaches(podCIDRs []netip.Prefix) bool {
 
 // Warnings returns the faults of conflist and plugins that the keeper does not repair.
 func (k *Keeper) Warnings(ctx context.Context, engine reconcile.Status) []string {
-	found := slices.Concat(k.fullRanges(ctx), k.Precedence(), k.MissingPlugins(), k.loopbackWarnings(engine))
+	k.missing = append(k.MissingPlugins(), k.loopbackWarnings(engine)...)
+	found := slices.Concat(k.fullRanges(ctx), k.Precedence(), k.missing)
 	found = append(found, text.Causes(k.ignoredLimits())...)
 	before := k.ignored
 	if k.ignored = k.IgnoredPorts(); !errors.Is(k.ignored, ErrPluginsUnseen) {
@@ -171,6 +177,15 @@ func (k *Keeper) Warnings(ctx context.Context, engine reconcile.Status) []string
 	}
 	if !errors.Is(before, ErrPluginsUnseen) {
 		k.log.Info("the conflist lacks a plugin", "effect", k.ignored)
+	}
+	return found
+}
+
+// Blockers returns those of the last warnings that keep new pods from starting, and Flaw.
+func (k *Keeper) Blockers() []string {
+	found := slices.Concat(k.full, k.missing)
+	if k.Flaw != "" {
+		found = append(found, k.Flaw)
 	}
 	return found
 }

@@ -21,7 +21,7 @@ import (
 func (s Settings) pods(podCIDRs []netip.Prefix, mtu int) install.Network {
 	network := install.Network{
 		Name: s.Network, Bridge: s.Bridge, MTU: mtu, DataDir: s.DataDir, ReadyFile: s.StatusFile,
-		TunnelDevice: s.Device, AddNeedsReady: s.Encrypted, DisableGC: s.DisableGC,
+		TunnelDevice: s.Device, AddNeedsReady: s.addNeedsReady, DisableGC: s.DisableGC,
 	}
 	for _, cidr := range podCIDRs {
 		network.Subnets = append(network.Subnets, install.Subnet{Prefix: cidr})
@@ -105,6 +105,20 @@ func (s Settings) withRulesDir(conflist []byte) ([]byte, error) {
 			return false
 		}
 		plugin["rulesDir"] = dir
+		return true
+	})
+}
+
+// withAddNeedsReady completes a template that passes the status file to our plugin, but predates the key.
+func (s Settings) withAddNeedsReady(conflist []byte) ([]byte, error) {
+	file, _ := json.Marshal(s.StatusFile) // cannot fail for a string
+	return editPlugins(conflist, func(plugin map[string]json.RawMessage) bool {
+		var keys Keys
+		_ = json.Unmarshal(plugin["type"], &keys.Type) // the template was validated
+		if !keys.Ours() || !bytes.Equal(plugin["readyFile"], file) || plugin["addNeedsReady"] != nil {
+			return false
+		}
+		plugin["addNeedsReady"] = json.RawMessage("true")
 		return true
 	})
 }

@@ -50,6 +50,13 @@ func (d *Doctor) Note(topic, format string, args ...any) {
 	d.Say("note", topic, fmt.Sprintf(format, args...))
 }
 
+// Notes prints lines as notes. [Doctor.Judge] no longer counts these lines as faults.
+func (d *Doctor) Notes(topic string, lines []string) {
+	for _, line := range lines {
+		d.Say("note", topic, line)
+	}
+}
+
 // Judge prints the faults that are not empty, or else the text for a good result, if any.
 func (d *Doctor) Judge(topic, good string, faults ...string) {
 	for _, line := range faults {
@@ -166,10 +173,6 @@ func (d *Doctor) Sysctls(plan reconcile.Plan) {
 		}
 	}
 	d.Judge("sysctls", good, faults...)
-	if d.Files.UsedBridge() != "" && host.Setting("net/bridge/bridge-nf-call-iptables") != "1" {
-		d.Note("sysctls", "kube-proxy does not see packets between the pods of this node; "+
-			"run modprobe br_netfilter, and set net.bridge.bridge-nf-call-iptables=1")
-	}
 }
 
 // Host checks the runtime, the plugins, the mounts, and the remains of other networks.
@@ -217,8 +220,9 @@ func (d *Doctor) plugins() {
 	if host.FindRuntime(d.HostRoot).File == "" { // otherwise the check of the runtime has the result
 		d.Judge("plugins", "", text.Causes(files.MissingLoopback())...)
 	}
-	if err := files.IgnoredPorts(); errors.Is(err, conflist.ErrPluginsUnseen) {
-		d.Note("plugins", "%v", err)
+	// The kernel modules for hostPort are optional, whereas a missing plugin is a broken installation.
+	if err := files.IgnoredPorts(); errors.Is(err, conflist.ErrPluginsUnseen) || errors.Is(err, errors.ErrUnsupported) {
+		d.Notes("plugins", text.Causes(err))
 	} else {
 		d.Judge("plugins", "", text.Causes(err)...)
 	}

@@ -117,6 +117,13 @@ func Setting(key string) string {
 	return strings.TrimSpace(string(value))
 }
 
+// HasBridgeNetfilter reports whether br_netfilter is loaded or built in. The kernel does not load it on demand.
+func HasBridgeNetfilter() bool { return Setting("net/bridge/bridge-nf-call-iptables") != "" }
+
+// NoBridgeNetfilter is the warning for a bridge without that module.
+const NoBridgeNetfilter = "br_netfilter is not loaded, so pods of this node cannot reach each other through a " +
+	"Service, and isolated pods do not start; run modprobe br_netfilter on the host, and add it to /etc/modules-load.d"
+
 // IsNamespace is false for the empty file that a later namespace is in a mount without propagation.
 func IsNamespace(path string) bool {
 	ns, err := netif.Open(path)

@@ -31,11 +31,11 @@ func (f *Faults) Set(subject string, err error) (changed bool) {
 	return !slices.Equal(before, f.lines[subject])
 }
 
-// Has reports whether a subject has an error.
-func (f *Faults) Has(subject string) bool {
+// Of returns the errors of a subject.
+func (f *Faults) Of(subject string) []string {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	return len(f.lines[subject]) > 0
+	return f.lines[subject]
 }
 
 // Lines returns a line for each error, in the order of the subjects.

@@ -129,13 +129,7 @@ func refusal(answer *http.Response) error {
 
 // Print writes the overview for people.
 func (v Overview) Print(to io.Writer) error {
-	if v.Ready && v.Device == "" {
-		fmt.Fprintf(to, "node %s: ready, MTU %d\n", text.Word(v.Node), v.MTU)
-	} else if v.Ready {
-		fmt.Fprintf(to, "node %s: ready, device %s, MTU %d\n", text.Word(v.Node), text.Word(v.Device), v.MTU)
-	} else {
-		fmt.Fprintf(to, "node %s: not ready: %s\n", text.Word(v.Node), text.OneLine(v.Reason))
-	}
+	fmt.Fprintf(to, "node %s: %s\n", text.Word(v.Node), v.headline())
 	for _, line := range v.Faults() {
 		fmt.Fprintln(to, "warning:", text.OneLine(line))
 	}
@@ -153,6 +147,18 @@ func (v Overview) Print(to io.Writer) error {
 		err = cmp.Or(err, t.print(to))
 	}
 	return err
+}
+
+func (r Report) headline() string {
+	switch {
+	case !r.Ready:
+		return "not ready: " + text.OneLine(r.Reason)
+	case len(r.Blockers) > 0:
+		return "degraded: " + text.OneLine(strings.Join(r.Blockers, "; "))
+	case r.Device == "":
+		return fmt.Sprintf("ready, MTU %d", r.MTU)
+	}
+	return fmt.Sprintf("ready, device %s, MTU %d", text.Word(r.Device), r.MTU)
 }
 
 func (v Overview) nodeTable() Table {

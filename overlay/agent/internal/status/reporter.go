@@ -149,7 +149,9 @@ func (r *Reporter) publish(now Report, before *Report) {
 	r.Share(&now, before)
 	last := r.last.Swap(&now)
 	switch { // the status file is hard to reach in a cluster
-	case last != nil && last.Ready == now.Ready && last.Reason == now.Reason:
+	case last != nil && last.Ready == now.Ready && last.Reason == now.Reason && slices.Equal(last.Blockers, now.Blockers):
+	case now.Ready && len(now.Blockers) > 0: // normal during a start; a fault has a warning of its own
+		r.Log.Info("a rollout waits for this agent", "reason", strings.Join(now.Blockers, "; "))
 	case now.Ready:
 		r.Log.Info("ready: pods can be attached")
 	default:

@@ -37,13 +37,15 @@ type Report struct {
 	Stale    bool              `json:"stale,omitempty"`    // the nodes come from the cache
 	Source   []string          `json:"source,omitempty"`   // errors of the source of the nodes
 	Warnings []string          `json:"warnings,omitempty"` // faults of this host, though pods can be attached
+	Blockers []string          `json:"blockers,omitempty"` // why the strict probe fails, although the node is ready
 	Notes    []string          `json:"notes,omitempty"`    // states that are not faults
 	Problems []overlay.Problem `json:"problems"`           // with nodes
 	Targets  map[string]Target `json:"targets"`
 	Features map[string]any    `json:"features,omitempty"`
 	Omitted  int               `json:"omitted,omitempty"` // number of entries that exceed the limit of a list
 
-	Inherited bool `json:"-"` // from an earlier agent
+	Advisories []string `json:"advisories,omitempty"` // the warnings that cost no traffic
+	Inherited  bool     `json:"-"`                    // from an earlier agent
 }
 
 // A Target is the state of a target of the engine.
