@@ -88,9 +88,10 @@ func (a *agent) known() status.Facts {
 	return status.Facts{
 		Node: a.opts.Node, Topology: t, Engine: a.network.Engine.Status(), MTU: a.mtu,
 		Trouble: a.trouble, Unfit: a.unfit, Flaw: a.files.Flaw,
-		Needed:   names(a.files.Needed()),
-		Attaches: func() bool { return t.Self != nil && a.files.Attaches(t.Self.PodCIDRs) },
-		Explain:  a.files.Explain,
+		OldConflist: t.Self != nil && !slices.Equal(a.files.MadeFor, t.Self.PodCIDRs),
+		Needed:      names(a.files.Needed()),
+		Attaches:    func() bool { return t.Self != nil && a.files.Attaches(t.Self.PodCIDRs) },
+		Explain:     a.files.Explain,
 	}
 }
 

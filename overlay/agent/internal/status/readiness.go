@@ -22,6 +22,8 @@ type Facts struct {
 	Unfit   string  // why a conflist cannot attach pods
 	Flaw    string  // why the agent cannot make a new conflist, while the present one still works
 
+	OldConflist bool // the desired conflist is not yet the one for the node's Pod CIDRs
+
 	Needed   []string          // names of the targets that every pod needs
 	Local    []string          // names of the other targets whose failures concern this host
 	Attaches func() bool       // reports whether the present state attaches pods, even if an update of it fails
@@ -37,7 +39,7 @@ func (f Facts) unready() (reason string, settled bool) {
 	case f.Unfit != "":
 		return f.Unfit, true
 	}
-	settled = true
+	settled = !f.OldConflist
 	for _, target := range f.Engine.Targets {
 		switch {
 		case !slices.Contains(f.Needed, target.Name) || target.Converged:

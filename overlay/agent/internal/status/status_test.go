@@ -13,6 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni/install"
+	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
@@ -70,4 +71,12 @@ func TestAFailingPartIsAWarning(t *testing.T) {
 	})
 	require.Equal(t, 2, attempts)
 	require.Empty(t, faults.Lines())
+}
+
+// All targets can look converged between a change of the Pod CIDRs and the new conflist.
+func TestNotReadyWithTheConflistOfFormerPodCIDRs(t *testing.T) {
+	for _, old := range []bool{false, true} {
+		_, settled := Facts{Topology: overlay.Topology{Self: &overlay.Peer{}}, OldConflist: old}.unready()
+		require.Equal(t, !old, settled)
+	}
 }
