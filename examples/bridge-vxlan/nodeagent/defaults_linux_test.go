@@ -87,5 +87,5 @@ func TestCheckPassesDespiteAFaultThatCostsNoTraffic(t *testing.T) {
 	h.status(t, isCalm)
 	h.warned(t, "/proc/absent/topology")
 	h.awaitSocket(t)
-	require.Regexp(t, "\nnote +agent .*/proc/absent/topology", h.cli(t, exitOK, "check", "-host-root", h.dir))
+	require.Regexp(t, "\nnote +agent .*/proc/absent/topology.*\nok +agent", h.cli(t, exitOK, "check", "-host-root", h.dir))
 }

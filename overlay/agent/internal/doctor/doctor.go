@@ -29,8 +29,8 @@ type Doctor struct {
 	ProcSys, HostRoot string
 	Faults            int // printed so far
 
-	said []string
-	seen *sighting // nil before the look for flannel
+	said, harmless []string
+	seen           *sighting // nil before the look for flannel
 }
 
 // Say prints a line, unless an earlier line had the same cause.
@@ -52,6 +52,7 @@ func (d *Doctor) Note(topic, format string, args ...any) {
 
 // Notes prints lines as notes. [Doctor.Judge] no longer counts these lines as faults.
 func (d *Doctor) Notes(topic string, lines []string) {
+	d.harmless = append(d.harmless, lines...)
 	for _, line := range lines {
 		d.Say("note", topic, line)
 	}
@@ -60,7 +61,7 @@ func (d *Doctor) Notes(topic string, lines []string) {
 // Judge prints the faults that are not empty, or else the text for a good result, if any.
 func (d *Doctor) Judge(topic, good string, faults ...string) {
 	for _, line := range faults {
-		if line == "" {
+		if line == "" || slices.Contains(d.harmless, line) {
 			continue
 		}
 		if d.seen != nil && d.seen.Explains(line) { // the topic flannel has the way out
