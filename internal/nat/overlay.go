@@ -20,7 +20,7 @@ type OverlayConfig struct {
 	Inside      []string // interfaces that lead to pods
 	KeepSources bool     // do not masquerade
 	AdmitAll    bool     // accept tunnel packets from any address
-	NoFIB       bool     // the kernel lacks nft_fib_inet, so a new uplink passes tunnel packets only after [Overlay.SetUplinks]
+	NoFIB       bool     // without nft_fib_inet, a new uplink passes tunnel packets only after [Overlay.SetUplinks]
 
 	Address                     netip.Addr    // at which the node receives tunnel packets
 	Uplink                      string        // the member of the set of uplinks that has Address; may be empty

@@ -219,14 +219,6 @@ func TestNewOwnerDoesNotInheritConnections(t *testing.T) {
 	}
 }
 
-// A lines receives the records of a logger.
-type lines chan string
-
-func (l lines) Write(p []byte) (int, error) {
-	l <- string(p)
-	return len(p), nil
-}
-
 // Hosts with bridges for virtual machines keep the sysctls at 0.
 func TestOnlyTheOwnBridgeIsFiltered(t *testing.T) {
 	r := newRig(t).wire(TCP, UDP)
