@@ -121,7 +121,6 @@ spec:
             - -network-policy-cluster
             - -bin-dir=/opt/cni/bin
             - -conflist-template=/etc/cnikit/conflist.template
-            - -flowtable
           env:
             - name: NODE_NAME
               valueFrom:

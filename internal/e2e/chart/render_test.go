@@ -74,6 +74,11 @@ func (s tools) daemonSet(all objects, name string) (ds appsv1.DaemonSet) {
 	return ds
 }
 
+// pod renders the agents' pod with values in the syntax of --set.
+func (s tools) pod(values string) corev1.PodSpec {
+	return s.daemonSet(s.template("--set="+values), "cnikit").Spec.Template.Spec
+}
+
 func hostPaths(ds appsv1.DaemonSet) map[string]string {
 	paths := map[string]string{}
 	for _, v := range ds.Spec.Template.Spec.Volumes {
@@ -141,12 +146,9 @@ func TestValues(t *testing.T) {
 		require.Contains(s, pod.Containers[0].Args, "-bandwidth")
 		require.NotContains(s, s.read("cnikit.yaml"), "-bandwidth")
 	})
-	s.run("flowtable and plugin", func(s tools) {
-		args := func(values string) []string {
-			return s.daemonSet(s.template("--set="+values), "cnikit").Spec.Template.Spec.Containers[0].Args
-		}
-		require.Subset(s, args("plugin=ptp"), []string{"-flowtable", "-keep-plugin"})
-		require.NotRegexp(s, "flowtable|keep", args("plugin=ptp,keepPlugin=false,flowtable=false"))
+	s.run("flowtable", func(s tools) {
+		require.Contains(s, s.pod("flowtable=true").Containers[0].Args, "-flowtable")
+		require.NotContains(s, s.read("cnikit.yaml"), "-flowtable")
 	})
 	s.run("cluster policies", func(s tools) {
 		for _, on := range []bool{true, false} {

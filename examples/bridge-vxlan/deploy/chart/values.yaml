@@ -42,8 +42,8 @@ keepPlugin: true
 
 # Busy connections between pods skip most of the node's network stack, if the kernel has flowtables. The rules of the
 # host then see only some of their packets; see docs/flowtable.md.
-# Turn it off if your hosts save the whole output of "nft list ruleset": they would boot without their firewall.
-flowtable: true
+# Leave it off if your hosts save the whole output of "nft list ruleset": they may boot without their firewall.
+flowtable: false
 
 # Limits new pods by their annotations kubernetes.io/ingress-bandwidth and kubernetes.io/egress-bandwidth.
 bandwidth: false
