@@ -121,6 +121,7 @@ spec:
             - -network-policy-cluster
             - -bin-dir=/opt/cni/bin
             - -conflist-template=/etc/cnikit/conflist.template
+            - -plugin=auto
           env:
             - name: NODE_NAME
               valueFrom:
@@ -158,9 +159,9 @@ spec:
             periodSeconds: 1
             timeoutSeconds: 5
             failureThreshold: 3600
-          readinessProbe:
+          readinessProbe: # stops a rollout at the first node that cannot start pods
             exec: null
-            httpGet: {host: 127.0.0.1, port: 9655, path: /readyz}
+            httpGet: {host: 127.0.0.1, port: 9655, path: /readyz/strict}
             periodSeconds: 5
             timeoutSeconds: 5
           livenessProbe: # fails only if the agent hangs

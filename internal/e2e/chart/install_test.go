@@ -148,12 +148,11 @@ func (s tools) testTakeOver() {
 	require.Equal(s, before.Spec, after.Spec)
 	require.Equal(s, before.Generation, after.Generation)
 
-	s.output(s.helm("upgrade", "cnikit", s.chart, "--reuse-values", "--set=plugin=ptp"))
-	refusal, err := s.helm("upgrade", "cnikit", s.chart, "--reset-values").CombinedOutput()
+	refusal, err := s.helm("upgrade", "cnikit", s.chart, "--set=backend=wireguard").CombinedOutput()
 	require.Error(s, err)
-	require.Contains(s, string(refusal), "would not reach the running pods of ptp")
+	require.Contains(s, string(refusal), "would not reach the nodes that still have vxlan")
 
-	s.output(s.helm("upgrade", "cnikit", s.chart, "--reset-values", "--set=keepPlugin=false"))
+	s.output(s.helm("upgrade", "cnikit", s.chart, "--reset-values"))
 	require.Equal(s, hostPaths(base), hostPaths(*s.agents()), "helm removes the fields that kubectl has set")
 	s.output(s.helm("uninstall", "cnikit", "--no-hooks"))
 	s.requireNothingLeft()

@@ -113,7 +113,7 @@ func TestValues(t *testing.T) {
 		install, agent := pod.Spec.InitContainers[0], pod.Spec.Containers[0]
 		require.Equal(s, "registry.example:5000/cnikit:v2@"+digest, agent.Image)
 		require.Equal(s, agent.Image, install.Image)
-		require.Equal(s, []string{"-plugin=ptp"}, install.Args)
+		require.Empty(s, install.Args)
 		require.Subset(s, agent.Args, []string{"-plugin=ptp", "-vni=7", "-mtu=1400", "-http=127.0.0.1:9700"})
 		require.NotContains(s, agent.Args, "-network-policy")
 		require.Len(s, all["ClusterRole/cnikit"]["rules"], 1)
@@ -121,6 +121,8 @@ func TestValues(t *testing.T) {
 		for _, probe := range []*corev1.Probe{agent.StartupProbe, agent.ReadinessProbe, agent.LivenessProbe} {
 			require.Equal(s, 9700, probe.HTTPGet.Port.IntValue())
 		}
+		require.Equal(s, "/readyz", agent.StartupProbe.HTTPGet.Path)
+		require.Equal(s, "/readyz/strict", agent.ReadinessProbe.HTTPGet.Path)
 		require.Subset(s, agent.Env, []corev1.EnvVar{
 			{Name: "KUBERNETES_SERVICE_HOST", Value: "2001:db8::1"},
 			{Name: "KUBERNETES_SERVICE_PORT", Value: "6443"},
@@ -150,6 +152,23 @@ func TestValues(t *testing.T) {
 		require.Contains(s, s.pod("flowtable=true").Containers[0].Args, "-flowtable")
 		require.NotContains(s, s.read("cnikit.yaml"), "-flowtable")
 	})
+	s.run("plugin", func(s tools) {
+		for values, want := range map[string][]string{
+			"keepPlugin=true":             {"-plugin=auto"},
+			"keepPlugin=false":            {},
+			"plugin=bridge":               {"-plugin=bridge", "-keep-plugin"},
+			"plugin=ptp":                  {"-plugin=ptp", "-keep-plugin"},
+			"plugin=ptp,keepPlugin=false": {"-plugin=ptp"},
+		} {
+			args := s.pod(values).Containers[0].Args
+			args = slices.DeleteFunc(args, func(arg string) bool { return !strings.Contains(arg, "-plugin") })
+			require.Equal(s, want, args, values)
+		}
+	})
+	s.run("interruptTraffic", func(s tools) {
+		require.Contains(s, s.pod("interruptTraffic=true").Containers[0].Args, "-interrupt-traffic")
+		require.NotContains(s, s.read("cnikit.yaml"), "-interrupt-traffic")
+	})
 	s.run("cluster policies", func(s tools) {
 		for _, on := range []bool{true, false} {
 			all := s.template(fmt.Sprint("--set=clusterNetworkPolicy=", on))
@@ -177,7 +196,7 @@ func TestValues(t *testing.T) {
 	s.run("uninstall", func(s tools) {
 		all := s.template(append(flags, everyComponent, "--set=networkPolicy=true,uninstall=true")...)
 		ds := s.daemonSet(all, "cnikit-uninstall")
-		require.Equal(s, []string{"-plugin=ptp", "-vni=7"}, ds.Spec.Template.Spec.InitContainers[0].Args)
+		require.Equal(s, []string{"-vni=7"}, ds.Spec.Template.Spec.InitContainers[0].Args)
 		require.Subset(s, hostPaths(ds), directories)
 		require.ElementsMatch(s, slices.Collect(maps.Keys(s.decode(s.read("uninstall.yaml")))),
 			slices.Collect(maps.Keys(all)))

@@ -34,10 +34,11 @@ alsoReceive: ""
 # Allows an upgrade that skips one of these steps. Changed and unchanged nodes then do not reach each other.
 interruptTraffic: false
 
-# bridge joins the pods of a node in a bridge. ptp routes to each pod, which costs less; choose it for a new cluster.
-plugin: bridge
-# Pods of the two plugins on one node do not reach each other. So after a change to ptp only new nodes get it, and an
-# upgrade back to bridge is refused. false changes the plugin of all nodes; set it only while they do not have pods.
+# bridge joins the pods of a node in a bridge, and needs the kernel module br_netfilter. ptp routes to each pod, which
+# costs less. auto gives a new node bridge, or ptp if the module is not loaded.
+plugin: auto
+# Pods of the two plugins on one node cannot reach each other, so each node keeps the plugin that it has, and a change
+# applies only to new nodes. false changes all nodes (with auto, to bridge); set it only while they have no pods.
 keepPlugin: true
 
 # Busy connections between pods skip most of the node's network stack, if the kernel has flowtables. The rules of the

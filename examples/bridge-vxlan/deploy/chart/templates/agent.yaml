@@ -35,14 +35,9 @@ spec:
         - name: install
           {{- include "cnikit.image" . | nindent 10 }}
           command: [/bin/cnikit-agent, install]
-          {{- if or (ne .Values.plugin "bridge") .Values.bandwidth }}
+          {{- if .Values.bandwidth }}
           args:
-            {{- if ne .Values.plugin "bridge" }}
-            - -plugin={{ .Values.plugin }}
-            {{- end }}
-            {{- if .Values.bandwidth }}
             - -bandwidth
-            {{- end }}
           {{- end }}
           resources:
             requests:
@@ -86,11 +81,14 @@ spec:
             {{- if .Values.flowtable }}
             - -flowtable
             {{- end }}
-            {{- if ne .Values.plugin "bridge" }}
+            {{- $keeps := ne (toString .Values.keepPlugin) "false" }}
+            {{- if ne .Values.plugin "auto" }}
             - -plugin={{ .Values.plugin }}
-            {{- if ne (toString .Values.keepPlugin) "false" }}
+            {{- if $keeps }}
             - -keep-plugin
             {{- end }}
+            {{- else if $keeps }}
+            - -plugin=auto
             {{- end }}
             {{- if .Values.bandwidth }}
             - -bandwidth
@@ -100,6 +98,9 @@ spec:
             {{- end }}
             {{- with .Values.alsoReceive }}
             - -also-receive={{ . }}
+            {{- end }}
+            {{- if .Values.interruptTraffic }}
+            - -interrupt-traffic
             {{- end }}
             {{- if include "cnikit.advertises" . }}
             - -advertise
@@ -171,9 +172,9 @@ spec:
             periodSeconds: 1
             timeoutSeconds: 5
             failureThreshold: 3600
-          readinessProbe:
+          readinessProbe: # stops a rollout at the first node that cannot start pods
             exec: null
-            httpGet: {host: 127.0.0.1, port: {{ $port }}, path: /readyz}
+            httpGet: {host: 127.0.0.1, port: {{ $port }}, path: /readyz/strict}
             periodSeconds: 5
             timeoutSeconds: 5
           livenessProbe: # fails only if the agent hangs

@@ -28,17 +28,6 @@
 {{- end }}
 {{- end }}
 
-{{- /* The container install of a release with bridge would not keep cnikit-ptp for the nodes that have it. */}}
-{{- $keeps := ne (toString .Values.keepPlugin) "false" }}
-{{- if and .Release.IsUpgrade $keeps (eq .Values.plugin "bridge") (not .Values.uninstall) }}
-{{- with lookup "apps/v1" "DaemonSet" .Release.Namespace "cnikit" }}
-{{- if has "-plugin=ptp" ((first .spec.template.spec.containers).args | default list) }}
-{{- $way := "set plugin=ptp, or remove the pods of these nodes and set keepPlugin=false" }}
-{{- fail (printf "plugin: new pods of bridge would not reach the running pods of ptp on their node; %s" $way) }}
-{{- end }}
-{{- end }}
-{{- end }}
-
 {{- /* These flags also need a right, a volume, a probe or the container install. */}}
 {{- $values := dict
   "advertise" "advertise" "events" "events" "node-condition" "nodeCondition" "network-policy" "networkPolicy"

@@ -1,9 +1,6 @@
 {{- if .Values.uninstall }}
 {{- /* The command uninstall needs the flags of the agent that name things on the node. */}}
 {{- $args := list }}
-{{- if ne .Values.plugin "bridge" }}
-{{- $args = append $args (print "-plugin=" .Values.plugin) }}
-{{- end }}
 {{- with .Values.flannel }}
 {{- $args = append $args (print "-flannel=" .) }}
 {{- end }}
