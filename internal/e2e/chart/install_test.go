@@ -30,6 +30,7 @@ func TestAPIServer(t *testing.T) {
 	s.run("admission", tools.testAdmission)
 	s.run("apply after rollout undo", tools.testApplyAfterUndo)
 	s.run("take over from kubectl", tools.testTakeOver)
+	s.run("upgrade from the released chart", tools.testReleasedChart)
 	s.run("install, upgrade and uninstall", tools.testRelease)
 }
 
@@ -123,7 +124,7 @@ func (s tools) undo(former *appsv1.DaemonSet) {
 // of the old revision it has to remove.
 func (s tools) testApplyAfterUndo() {
 	current := s.read("cnikit.yaml")
-	for _, commit := range []string{"e52adee288", "515930f15a"} {
+	for _, commit := range []string{"e52adee288", "515930f15a", "4992cb1f42"} {
 		s.apply(s.released(commit))
 		former := s.agents()
 		s.apply(current)
@@ -154,6 +155,29 @@ func (s tools) testTakeOver() {
 
 	s.output(s.helm("upgrade", "cnikit", s.chart, "--reset-values"))
 	require.Equal(s, hostPaths(base), hostPaths(*s.agents()), "helm removes the fields that kubectl has set")
+	s.output(s.helm("uninstall", "cnikit", "--no-hooks"))
+	s.requireNothingLeft()
+}
+
+// With --reuse-values, Helm renders the templates with the old chart's defaults, which lack the newer values.
+func (s tools) testReleasedChart() {
+	old := s.TempDir()
+	s.output(exec.CommandContext(s.Context(), "sh", "-ec",
+		`git -c 'safe.directory=*' -C "$1" archive 4992cb1f42 | tar -xC "$0"`, old, s.chart))
+	s.output(s.helm("install", "cnikit", old, "--set=maxUnavailable=3"))
+	before := s.agents().Spec
+	require.Contains(s, before.Template.Spec.Containers[0].Args, "-flowtable")
+
+	s.output(s.helm("upgrade", "cnikit", s.chart, "--reuse-values"))
+	after := s.agents().Spec
+	require.Equal(s, before.UpdateStrategy, after.UpdateStrategy)
+	require.Equal(s, before.Template.Spec.InitContainers, after.Template.Spec.InitContainers)
+	require.Equal(s, before.Template.Spec.Containers[0].SecurityContext, after.Template.Spec.Containers[0].SecurityContext)
+
+	s.output(s.helm("upgrade", "cnikit", s.chart, "--reset-then-reuse-values", "--set=updateStrategy.type=OnDelete"))
+	after = s.agents().Spec
+	require.NotContains(s, after.Template.Spec.Containers[0].Args, "-flowtable")
+	require.Equal(s, appsv1.OnDeleteDaemonSetStrategyType, after.UpdateStrategy.Type)
 	s.output(s.helm("uninstall", "cnikit", "--no-hooks"))
 	s.requireNothingLeft()
 }

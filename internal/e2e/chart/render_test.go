@@ -169,6 +169,17 @@ func TestValues(t *testing.T) {
 		require.Contains(s, s.pod("interruptTraffic=true").Containers[0].Args, "-interrupt-traffic")
 		require.NotContains(s, s.read("cnikit.yaml"), "-interrupt-traffic")
 	})
+	s.run("merged over defaults", func(s tools) {
+		want := s.daemonSet(s.template("--set=extensions=true,maxUnavailable=3"), "cnikit")
+		pod := want.Spec.Template.Spec
+		*pod.Containers[0].SecurityContext.ReadOnlyRootFilesystem = false
+		pod.Containers[0].SecurityContext.SELinuxOptions.Level = "s0"
+		pod.InitContainers[0].Resources.Limits = pod.InitContainers[0].Resources.Requests
+		all := s.template("--set=extensions=true,updateStrategy.rollingUpdate.maxUnavailable=3",
+			"--set=securityContext.readOnlyRootFilesystem=false,securityContext.seLinuxOptions.level=s0",
+			"--set=initResources.limits.cpu=20m,initResources.limits.memory=32Mi")
+		require.Equal(s, want, s.daemonSet(all, "cnikit"))
+	})
 	s.run("cluster policies", func(s tools) {
 		for _, on := range []bool{true, false} {
 			all := s.template(fmt.Sprint("--set=clusterNetworkPolicy=", on))
@@ -234,6 +245,9 @@ func TestBadValues(t *testing.T) {
 			"extraArgs={mtu=1},image.repository=cnikit:v2,apiServer.host=192.0.2.1:6443,maxUnavailable=0": {
 			"'advertize'", "/distribution", "'k3s'", "/plugin", "/directories/plugins", "/httpPort", "/gc",
 			"/extraArgs/0", "/image/repository", "/apiServer/host", "/maxUnavailable",
+		},
+		"updateStrategy.type=Recreate,updateStrategy.rollingUpdate.maxSurge=1,securityContext=a,initResources=b": {
+			"/updateStrategy/type", "/maxSurge", "/securityContext", "/initResources",
 		},
 		"podMonitor.enabled=true":                {"also set monitoring=true"},
 		"policyPublish=true,networkPolicy=false": {"also set networkPolicy=true"},

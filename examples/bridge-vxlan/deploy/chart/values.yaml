@@ -1,8 +1,8 @@
 # The values of the chart. A cluster has one release, and its objects always have the name cnikit. Install it into
 # kube-system, or into another namespace with the Pod Security level privileged.
 #
-# To take over from kubectl, set the values of your components and add --take-ownership --server-side=false. Without
-# the second flag kubectl still owns its fields, and they stay when you turn a value off.
+# To take over from kubectl, set the values of your components and add --take-ownership. Helm 4 also needs
+# --server-side=false, or kubectl still owns its fields, and they stay when you turn a value off.
 
 image:
   repository: localhost/cnikit
@@ -114,6 +114,10 @@ prometheusRule:
 
 # The number or share of nodes whose agents an upgrade replaces at once. Beyond 1,000 nodes use a number, such as 10.
 maxUnavailable: 10%
+# The next three values are merged over their defaults in templates/_defaults.tpl; a list replaces the default list.
+updateStrategy: {} # of the DaemonSet, such as {type: OnDelete}; maxSurge must be 0, because a node runs only one agent
+securityContext: {} # of the agent's container, such as {appArmorProfile: {type: Unconfined}}
+initResources: {} # of the init container that installs the plugins, such as {limits: {memory: 128Mi}}
 resources: # of the agent
   requests:
     cpu: 20m

@@ -13,9 +13,7 @@ spec:
       app.kubernetes.io/name: cnikit
   minReadySeconds: 5 # a version that fails soon after its start stops the roll-out
   updateStrategy:
-    type: RollingUpdate
-    rollingUpdate:
-      maxUnavailable: {{ .Values.maxUnavailable }} # traffic continues without the agent; only changes wait
+    {{- include "cnikit.merge" (list "cnikit.updateStrategy" . .Values.updateStrategy) | nindent 4 }}
   template:
     metadata:
       labels:
@@ -40,9 +38,7 @@ spec:
             - -bandwidth
           {{- end }}
           resources:
-            requests:
-              cpu: 20m
-              memory: 32Mi
+            {{- include "cnikit.merge" (list "cnikit.initResources" . .Values.initResources) | nindent 12 }}
           securityContext: # the container copies the plugins
             readOnlyRootFilesystem: true
             allowPrivilegeEscalation: false
@@ -182,20 +178,7 @@ spec:
             periodSeconds: 30
             timeoutSeconds: 10
           securityContext:
-            privileged: false
-            readOnlyRootFilesystem: true
-            capabilities:
-              drop: [ALL]
-              add:
-                - NET_ADMIN # for interfaces, routes, nftables and sysctls
-                - SYS_ADMIN # for setns(2), also into the node's own namespace
-                - NET_RAW # to announce a repaired bridge, to read iptables, and for -probe-interval
-                - DAC_OVERRIDE # /opt/cni/bin may belong to the user that unpacked it
-                {{- if .Values.extensions }}
-                - CHOWN # for extensions of other users; SYS_ADMIN includes BPF and PERFMON
-                {{- end }}
-            seLinuxOptions:
-              type: spc_t
+            {{- include "cnikit.merge" (list "cnikit.securityContext" . .Values.securityContext) | nindent 12 }}
           volumeMounts:
             {{- /* kustomize moves the mount that a component patches to this place. */}}
             - name: namespaces
