@@ -33,7 +33,8 @@ func cleanupCommand() agent.Command {
 		Help: `
 Removes the annotations and conditions of this network from all Nodes and Pods of a cluster,
 and prints them. It first waits until the DaemonSet of the agents and its pods are gone. It
-can be repeated. The Job cnikit-cleanup runs it after "helm uninstall", and in uninstall.yaml.`,
+can be repeated. The Job cnikit-cleanup runs it in uninstall.yaml, and after "helm uninstall"
+of a release with uninstall=true.`,
 		Flags: func(f *flag.FlagSet) {
 			f.StringVar(&kubeconfig, "kubeconfig", "",
 				"`file` that describes how to reach the API (default: the service account of the pod)")

@@ -155,7 +155,7 @@ func (s tools) testTakeOver() {
 
 	s.output(s.helm("upgrade", "cnikit", s.chart, "--reset-values"))
 	require.Equal(s, hostPaths(base), hostPaths(*s.agents()), "helm removes the fields that kubectl has set")
-	s.output(s.helm("uninstall", "cnikit", "--no-hooks"))
+	s.output(s.helm("uninstall", "cnikit"))
 	s.requireNothingLeft()
 }
 
@@ -178,7 +178,7 @@ func (s tools) testReleasedChart() {
 	after = s.agents().Spec
 	require.NotContains(s, after.Template.Spec.Containers[0].Args, "-flowtable")
 	require.Equal(s, appsv1.OnDeleteDaemonSetStrategyType, after.UpdateStrategy.Type)
-	s.output(s.helm("uninstall", "cnikit", "--no-hooks"))
+	s.output(s.helm("uninstall", "cnikit"))
 	s.requireNothingLeft()
 }
 
@@ -209,6 +209,11 @@ func (s tools) testRelease() {
 		require.Contains(s, string(out), "nothing is removed: "+obstacle+" still exists")
 	}
 	requireRefusal("daemonsets/cnikit")
+
+	require.Empty(s, s.decode(s.output(s.helm("get", "hooks", "cnikit"))), "a plain uninstall must not clean up")
+	s.output(s.helm("uninstall", "cnikit"))
+	s.requireNothingLeft()
+	s.output(s.helm("upgrade", "--install", "cnikit", s.chart, "--set=uninstall=true"))
 
 	var log strings.Builder
 	uninstall := s.helm("uninstall", "cnikit")

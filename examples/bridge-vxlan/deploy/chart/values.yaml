@@ -134,7 +134,7 @@ podAnnotations: {}
 # Replaces the agents by pods that remove the network from their nodes. Such a pod waits until the node does not have
 # attached pods, and is ready when the node is clean. "helm uninstall" alone leaves the network on the nodes.
 #
-# "helm uninstall" ends with a Job that removes the annotations cnikit.io/tunnel, cnikit.io/underlay-address,
+# With true, "helm uninstall" ends with a Job that removes the annotations cnikit.io/tunnel, cnikit.io/underlay-address,
 # cnikit.io/public-address and data.cnikit.io/* (also if you wrote them), and the agents' conditions of Nodes and Pods.
 # Skip it with --no-hooks, for example if the nodes cannot pull the image.
 uninstall: false

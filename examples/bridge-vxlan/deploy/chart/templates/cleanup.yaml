@@ -1,6 +1,6 @@
 {{- /*
-A release runs this Job after "helm uninstall". lookup is empty in "helm template", whose output goes to kubectl:
-there the Job belongs only to the objects of the value uninstall.
+With uninstall=true, a release runs this Job after "helm uninstall". A plain uninstall must not: some controllers use it
+to retry a failed upgrade. lookup is empty in "helm template", whose output goes to kubectl and so has no hooks.
 */}}
 {{- $released := lookup "v1" "Namespace" "" "kube-system" }}
 {{- define "cnikit.cleanup" -}}
@@ -13,7 +13,7 @@ annotations:
   helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
 {{- end }}
 {{- end }}
-{{- if or $released .Values.uninstall }}
+{{- if .Values.uninstall }}
 apiVersion: v1
 kind: ServiceAccount
 metadata:
