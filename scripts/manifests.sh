@@ -7,7 +7,8 @@ root=$(cd "$(dirname "$0")/.." && pwd)
 helm=$("$root/scripts/helm.sh")
 cd "${1:-$root/examples/bridge-vxlan/deploy}"
 
-# A chart cannot read files outside of its directory.
+# Neither a chart nor go:embed can read files outside of its directory.
+cp "$root/LICENSE" mkimage/LICENSE
 cp monitoring/rules.yaml chart/files/rules.yaml
 cp "$root/datapath/extension/kube/manifests.yaml" chart/files/extensions.yaml
 cp chart/files/extensions.yaml components/extensions/manifests.yaml

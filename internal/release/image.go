@@ -78,11 +78,16 @@ func (j *job) buildImage(ctx context.Context, further ...string) (built, error) 
 			return built{}, err
 		}
 	}
+	version := j.version
+	env := append(os.Environ(), "CGO_ENABLED=0")
 	if j.programs == "" {
 		j.programs = filepath.Join(j.work, "bin")
-		if err := j.compile(ctx, append([]string{agentPackage, pluginPackage}, further...)); err != nil {
+		version = j.stamp(ctx)
+		toolchain, err := j.compile(ctx, version, append([]string{agentPackage, pluginPackage}, further...))
+		if err != nil {
 			return built{}, err
 		}
+		env = append(env, "GOTOOLCHAIN="+toolchain) // the output of gzip depends on the version
 	}
 	if image.tag == "" {
 		sum, err := j.sumOfPrograms()
@@ -92,8 +97,8 @@ func (j *job) buildImage(ctx context.Context, further ...string) (built, error) 
 		image.tag = fmt.Sprintf("dev-%.12s", sum)
 	}
 	cmd := j.command(ctx, "go", "run", "-trimpath", "-buildvcs=false", mkimage,
-		"-bin", j.programs, "-arch", j.arch, "-ref", image.name(), "-o", image.file)
-	cmd.Env = append(os.Environ(), "CGO_ENABLED=0")
+		"-bin", j.programs, "-arch", j.arch, "-ref", image.name(), "-version", version, "-o", image.file)
+	cmd.Env = env
 	if err := cmd.Run(); err != nil {
 		return built{}, fmt.Errorf("write the image: %w; the messages of mkimage are above", err)
 	}
@@ -166,16 +171,15 @@ func (j *job) bin(arch string) string {
 }
 
 // compile builds packages with the pinned Go and the pinned dependencies. It overrides the settings of the user that
-// would change the result.
-func (j *job) compile(ctx context.Context, packages []string) error {
+// would change the result, and returns the name of that Go.
+func (j *job) compile(ctx context.Context, stamp string, packages []string) (string, error) {
 	archs := strings.Split(j.arch, ",")
 	if slices.Contains(archs, "") {
-		return fmt.Errorf("ARCH=%q: has an empty name; write it as %s", j.arch, architectures)
+		return "", fmt.Errorf("ARCH=%q: has an empty name; write it as %s", j.arch, architectures)
 	}
-	stamp := j.stamp(ctx)
 	modFile, toolchain, err := j.writeModule(stamp)
 	if err != nil {
-		return err
+		return "", err
 	}
 	for _, arch := range archs {
 		fmt.Fprintf(j.stdout, "building %s for linux/%s with %s\n", stamp, arch, toolchain)
@@ -185,11 +189,11 @@ func (j *job) compile(ctx context.Context, packages []string) error {
 			"GOOS=linux", "GOARCH="+arch, "GOAMD64=v1", "GOARM64=v8.0", "CGO_ENABLED=0",
 			"GOWORK=off", "GOEXPERIMENT=", "GOFIPS140=off")
 		if err := cmd.Run(); err != nil {
-			return fmt.Errorf("build for linux/%s: %w; if the messages above ask for an update of go.mod, run \"make tidy\"",
+			return "", fmt.Errorf("build for linux/%s: %w; if the messages above ask for an update of go.mod, run \"make tidy\"",
 				arch, err)
 		}
 	}
-	return nil
+	return toolchain, nil
 }
 
 // writeModule writes a copy of the pins that requires the SDK at a version. Go records that version in each program,

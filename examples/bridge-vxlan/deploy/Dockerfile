@@ -30,8 +30,15 @@ RUN ln -s cnikit-bridge /out/cnikit-loopback
 RUN ln -s cnikit-bridge /out/cnikit-portmap
 RUN ln -s cnikit-bridge /out/cnikit-ptp
 
-# The image has only two static programs, without a shell, libraries or files of a distribution.
+# The image has only two static programs and their license, without a shell, libraries or files of a distribution.
 FROM scratch
 COPY --from=build /out/ /bin/
+COPY LICENSE /licenses/LICENSE
+ARG VERSION
+LABEL org.opencontainers.image.title="cnikit"
+LABEL org.opencontainers.image.description="The node agent and CNI plugins of the bridge + VXLAN network"
+LABEL org.opencontainers.image.source="https://github.com/cnikit/cnikit"
+LABEL org.opencontainers.image.licenses="Apache-2.0"
+LABEL org.opencontainers.image.version="${VERSION}"
 ENV PATH=/bin
 ENTRYPOINT ["/bin/cnikit-agent"]

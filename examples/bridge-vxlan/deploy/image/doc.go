@@ -6,7 +6,7 @@
 // example.
 //
 // The file is an OCI image layout (image-spec, image-layout.md) with one manifest and one
-// uncompressed layer for each image. `ctr images import` reads the name from the annotation
+// layer for each image. `ctr images import` reads the name from the annotation
 // "io.containerd.image.name" of the manifest; all versions of `docker load` and `podman load` read
 // manifest.json beside the layout. All times are zero and all owners are root, so that the same
 // files give the same bytes and the same digest.

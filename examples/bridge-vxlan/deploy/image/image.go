@@ -39,6 +39,12 @@ type Image struct {
 	Cmd []string
 
 	Env []string // "KEY=value"
+
+	// Labels describe the image, with keys such as "org.opencontainers.image.version".
+	Labels map[string]string
+
+	// Compress stores the layer with gzip. The digest then also depends on the version of Go.
+	Compress bool
 }
 
 // File is one regular file, owned by root.

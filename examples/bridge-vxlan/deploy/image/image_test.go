@@ -3,6 +3,7 @@ package image_test
 import (
 	"archive/tar"
 	"bytes"
+	"compress/gzip"
 	"crypto/sha256"
 	"encoding/hex"
 	"encoding/json"
@@ -100,6 +101,25 @@ func sample(t *testing.T) image.Image {
 		Links:      map[string]string{"/bin/other": "program", "/sbin/program": "/bin/program"},
 		Entrypoint: []string{"/bin/other", "run"}, Env: []string{"PATH=/bin"},
 	}
+}
+
+func TestCompressedWithLabels(t *testing.T) {
+	i := sample(t)
+	i.Compress = true
+	i.Labels = map[string]string{"a": "b"}
+	l := write(t, i)
+	require.Equal(t, l.files, write(t, i).files)
+	manifest := l.json(l.blob(only(t, l.json("index.json")["manifests"]), "application/vnd.oci.image.manifest.v1+json"))
+	config := l.json(l.blob(manifest["config"], "application/vnd.oci.image.config.v1+json"))
+	require.Equal(t, map[string]any{"a": "b"}, config["config"].(map[string]any)["Labels"])
+
+	layer := l.blob(only(t, manifest["layers"]), "application/vnd.oci.image.layer.v1.tar+gzip")
+	r, err := gzip.NewReader(strings.NewReader(l.files[layer]))
+	require.NoError(t, err)
+	plain, err := io.ReadAll(r)
+	require.NoError(t, err)
+	sum := sha256.Sum256(plain)
+	require.Equal(t, []any{"sha256:" + hex.EncodeToString(sum[:])}, config["rootfs"].(map[string]any)["diff_ids"])
 }
 
 // TestLayout follows the image specification from index to layer.

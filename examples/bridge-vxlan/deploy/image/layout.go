@@ -2,6 +2,7 @@ package image
 
 import (
 	"archive/tar"
+	"compress/gzip"
 	"crypto/sha256"
 	"encoding/hex"
 	"encoding/json"
@@ -58,8 +59,9 @@ type config struct {
 
 type process struct {
 	Entrypoint []string
-	Cmd        []string `json:",omitempty"`
-	Env        []string `json:",omitempty"`
+	Cmd        []string          `json:",omitempty"`
+	Env        []string          `json:",omitempty"`
+	Labels     map[string]string `json:",omitempty"`
 }
 
 type rootFS struct {
@@ -79,6 +81,7 @@ type content struct {
 	Image
 	layer            layer
 	blob             descriptor // of the layer
+	diffID           string     // the digest of the uncompressed layer
 	config, manifest []byte
 }
 
@@ -123,7 +126,7 @@ func writeLayout(tw *tar.Writer, images []content) error {
 		}
 	}
 	for _, name := range slices.Sorted(maps.Keys(layers)) {
-		if err := writeBlob(tw, layers[name].blob, layers[name].layer); err != nil {
+		if err := layers[name].writeBlob(tw); err != nil {
 			return fmt.Errorf("write image %s: %w", layers[name].Ref, err)
 		}
 	}
@@ -132,15 +135,15 @@ func writeLayout(tw *tar.Writer, images []content) error {
 
 // measureAll computes the descriptors. It does not read an image again if the previous image has
 // the same layer.
-func measureAll(images []content) (err error) {
+func measureAll(images []content) error {
 	for n := range images {
 		i := &images[n]
-		if n > 0 && reflect.DeepEqual(i.layer, images[n-1].layer) {
-			i.blob = images[n-1].blob
-		} else if i.blob, err = measure(i.layer); err != nil {
+		if n > 0 && i.Compress == images[n-1].Compress && reflect.DeepEqual(i.layer, images[n-1].layer) {
+			i.blob, i.diffID = images[n-1].blob, images[n-1].diffID
+		} else if err := i.measure(); err != nil {
 			return fmt.Errorf("write image %s: %w", i.Ref, err)
 		}
-		i.config = encode(i.settings(i.blob))
+		i.config = encode(i.settings(i.diffID))
 		conf := describe(configType, i.config)
 		i.manifest = encode(list{
 			SchemaVersion: 2, MediaType: manifestType, Config: &conf, Layers: []descriptor{i.blob},
@@ -165,11 +168,11 @@ func indexEntry(ref string, manifests []descriptor, blobs map[string][]byte) des
 	return d
 }
 
-func (i Image) settings(blob descriptor) config {
+func (i Image) settings(diffID string) config {
 	return config{
 		Created: "1970-01-01T00:00:00Z", platform: *i.platform(),
-		Config: process{Entrypoint: i.Entrypoint, Cmd: i.Cmd, Env: i.Env},
-		RootFS: rootFS{Type: "layers", DiffIDs: []string{blob.Digest}}, // uncompressed, so the digest of the blob
+		Config: process{Entrypoint: i.Entrypoint, Cmd: i.Cmd, Env: i.Env, Labels: i.Labels},
+		RootFS: rootFS{Type: "layers", DiffIDs: []string{diffID}},
 	}
 }
 
@@ -205,27 +208,48 @@ func writeFile(tw *tar.Writer, name string, content []byte) error {
 	return err
 }
 
-// measure returns digest and size of the layer. It writes the layer without storing it.
-func measure(content layer) (descriptor, error) {
-	sum, size := sha256.New(), counter(0)
-	if err := content.write(io.MultiWriter(sum, &size)); err != nil {
-		return descriptor{}, err
+// measure sets blob and diffID. It writes the layer without storing it.
+func (c *content) measure() error {
+	sum, plain, size := sha256.New(), sha256.New(), counter(0)
+	if err := c.writeLayer(io.MultiWriter(sum, &size), plain); err != nil {
+		return err
 	}
-	return descriptor{MediaType: layerType, Digest: digest(sum), Size: int64(size)}, nil
+	c.blob = descriptor{MediaType: layerType, Digest: digest(sum), Size: int64(size)}
+	c.diffID = c.blob.Digest
+	if c.Compress {
+		c.blob.MediaType += "+gzip"
+		c.diffID = digest(plain)
+	}
+	return nil
+}
+
+// writeLayer writes the layer to blob. If it compresses the layer, plain gets the uncompressed bytes.
+func (c content) writeLayer(blob, plain io.Writer) error {
+	if !c.Compress {
+		return c.layer.write(blob)
+	}
+	compressed, err := gzip.NewWriterLevel(blob, gzip.BestSpeed) // each layer is compressed twice
+	if err != nil {
+		return err
+	}
+	if err := c.layer.write(io.MultiWriter(compressed, plain)); err != nil {
+		return err
+	}
+	return compressed.Close()
 }
 
 // writeBlob writes the measured layer.
-func writeBlob(tw *tar.Writer, blob descriptor, content layer) error {
+func (c content) writeBlob(tw *tar.Writer) error {
 	if err := tw.WriteHeader(&tar.Header{
-		Typeflag: tar.TypeReg, Name: blob.path(), Mode: 0o644, Size: blob.Size,
+		Typeflag: tar.TypeReg, Name: c.blob.path(), Mode: 0o644, Size: c.blob.Size,
 	}); err != nil {
 		return err
 	}
 	sum := sha256.New()
-	if err := content.write(io.MultiWriter(tw, sum)); err != nil {
+	if err := c.writeLayer(io.MultiWriter(tw, sum), io.Discard); err != nil {
 		return err
 	}
-	if digest(sum) != blob.Digest {
+	if digest(sum) != c.blob.Digest {
 		return errChanged
 	}
 	return nil

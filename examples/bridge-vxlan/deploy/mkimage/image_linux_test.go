@@ -3,6 +3,7 @@ package main
 import (
 	"archive/tar"
 	"bytes"
+	"compress/gzip"
 	"errors"
 	"io"
 	"os"
@@ -57,7 +58,9 @@ func newRoot(t *testing.T, file []byte) root {
 	f, err := os.Open(filepath.Join(layout, string(layer[1])))
 	require.NoError(t, err)
 	defer f.Close()
-	unpack(t, f, dir)
+	plain, err := gzip.NewReader(f)
+	require.NoError(t, err)
+	unpack(t, plain, dir)
 	return root(dir)
 }
 

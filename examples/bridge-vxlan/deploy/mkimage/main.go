@@ -1,6 +1,6 @@
 // Command mkimage builds the image of the example's DaemonSet as a tar file for `ctr images
 // import`, `docker load` and `podman load`. The image has only the node agent, the executable of
-// all plugins, and a link for each plugin. mkimage needs Go, but no container engine.
+// all plugins, a link for each plugin, and the license. mkimage needs Go, but no container engine.
 //
 //	go run ./examples/bridge-vxlan/deploy/mkimage -o cnikit.tar
 //
@@ -10,7 +10,9 @@
 package main
 
 import (
+	"cmp"
 	"context"
+	_ "embed"
 	"errors"
 	"flag"
 	"fmt"
@@ -26,6 +28,11 @@ import (
 
 	"github.com/cnikit/cnikit/examples/bridge-vxlan/deploy/image"
 )
+
+// license is a copy of the repository's file, which "make manifests" updates.
+//
+//go:embed LICENSE
+var license string
 
 func main() {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
@@ -60,6 +67,7 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) error {
 		return err
 	}
 	if o.bin == "" {
+		o.version = cmp.Or(o.version, commit(ctx))
 		if o.bin, err = os.MkdirTemp("", "cnikit-image-"); err != nil {
 			return err
 		}
@@ -127,8 +135,16 @@ func parse(args []string, help io.Writer) (options, error) {
 
 func imageOf(o options) image.Image {
 	i := image.Image{
-		Ref: o.ref, Architecture: o.arch,
+		Ref: o.ref, Architecture: o.arch, Compress: true,
 		Entrypoint: []string{imageDir + agent}, Env: []string{"PATH=" + path.Dir(imageDir)}, Links: map[string]string{},
+		Files: []image.File{{Path: "/licenses/LICENSE", Mode: 0o644, Content: []byte(license)}},
+		Labels: map[string]string{
+			"org.opencontainers.image.title":       "cnikit",
+			"org.opencontainers.image.description": "The node agent and CNI plugins of the bridge + VXLAN network",
+			"org.opencontainers.image.source":      "https://github.com/cnikit/cnikit",
+			"org.opencontainers.image.licenses":    "Apache-2.0",
+			"org.opencontainers.image.version":     o.version,
+		},
 	}
 	for _, name := range links() {
 		i.Links[imageDir+name] = plugin

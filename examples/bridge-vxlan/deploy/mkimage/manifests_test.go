@@ -88,7 +88,13 @@ func TestDockerfileMakesTheSameImage(t *testing.T) {
 		require.Contains(t, text, " $from/"+name)
 	}
 	require.Equal(t, links(), matches(t, text, `^RUN ln -s cnikit-bridge /out/(.*)$`))
-	i := imageOf(options{})
+	i := imageOf(options{version: "${VERSION}"})
+	var labels []string
+	for key, value := range i.Labels {
+		labels = append(labels, key+`="`+value+`"`)
+	}
+	require.ElementsMatch(t, labels, matches(t, text, `^LABEL (.*)$`))
+	require.Equal(t, []string{i.Files[0].Path}, matches(t, text, `^COPY LICENSE (.*)$`))
 	require.Equal(t, i.Env, matches(t, text, `^ENV (PATH=.*)$`))
 	entrypoint, err := json.Marshal(i.Entrypoint)
 	require.NoError(t, err)

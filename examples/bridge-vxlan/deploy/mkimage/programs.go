@@ -35,10 +35,9 @@ func links() []string {
 
 // build builds the programs into o.bin, without cgo and without paths of this machine.
 func build(ctx context.Context, o options, stderr io.Writer) error {
-	version := cmp.Or(o.version, commit(ctx))
 	args := []string{
 		"build", "-trimpath", "-buildvcs=false",
-		fmt.Sprintf("-ldflags=-s -w -X 'main.version=%s' -X '%splugins.version=%[1]s'", version, source),
+		fmt.Sprintf("-ldflags=-s -w -X 'main.version=%s' -X '%splugins.version=%[1]s'", o.version, source),
 	}
 	if o.newest {
 		if err := upgrade(ctx, o.bin, stderr); err != nil {
