@@ -3,11 +3,16 @@ package main
 import (
 	"cmp"
 	"context"
+	"encoding/json"
 	"fmt"
 	"regexp"
 	"slices"
 	"strings"
 )
+
+// clientSide makes Helm 4 patch objects as Helm 3 does. Its server-side apply refuses to change a field that kubectl
+// has patched. Helm records the choice, so later upgrades of the release need no flag that Helm 3 lacks.
+const clientSide = "--server-side=false"
 
 // deploy builds the image, brings it to the nodes, and installs or upgrades the chart. It examines cluster and values
 // first, because the build takes minutes.
@@ -41,13 +46,34 @@ func (j *job) deploy(ctx context.Context) error {
 	if err := j.command(ctx, helm, j.upgrade(c, image)...).Run(); err != nil {
 		return fmt.Errorf("helm upgrade: %w; its messages are above", err)
 	}
-	// The --wait of helm ends while maxUnavailable of the agents are not ready.
-	if err := j.command(ctx, "kubectl", "--context", c.context, "--namespace", j.namespace,
-		"rollout", "status", "daemonset", "cnikit", "--timeout=10m").Run(); err != nil {
-		return fmt.Errorf("the agents are installed, but not all are ready yet: %w; "+
-			"\"kubectl -n %s describe pods -l app.kubernetes.io/name=cnikit\" shows the reason", err, j.namespace)
+	return j.awaitRelease(ctx, c, helm)
+}
+
+// awaitRelease waits for the agents, or for the pods that remove the network.
+func (j *job) awaitRelease(ctx context.Context, c cluster, helm string) error {
+	out, err := j.output(ctx, helm, "status", "cnikit", "--kube-context", c.context, "-n", j.namespace, "--output=json")
+	if err != nil {
+		return err
 	}
-	return nil
+	var release struct {
+		Version int
+		Config  struct{ Uninstall bool }
+	}
+	err = json.Unmarshal([]byte(out), &release)
+	if err != nil {
+		return fmt.Errorf("read helm status: %w", err)
+	}
+	if release.Config.Uninstall {
+		return rollout{j, c.context, "cnikit-uninstall"}.await(ctx)
+	}
+	err = rollout{j, c.context, "cnikit"}.await(ctx)
+	if err == nil || release.Version == 1 {
+		return err
+	}
+	return fmt.Errorf("%w\nFix the cause and deploy again, or roll back to the revision before this run:\n"+
+		"  %s --kube-context %s -n %s rollback cnikit %d %s\n"+
+		"If that revision was broken too, choose an earlier one from \"helm history\"",
+		err, helm, c.context, j.namespace, release.Version-1, clientSide)
 }
 
 // cluster is the target of deploy.
@@ -109,21 +135,25 @@ func (j *job) load(ctx context.Context, c cluster, image built) error {
 }
 
 // upgrade returns the arguments of helm. A file of values replaces the values of earlier runs, so that a removed line
-// takes effect; without one they stay. An earlier digest would override the tag.
+// takes effect; without one they stay, except uninstall. An earlier digest would override the tag.
 func (j *job) upgrade(c cluster, image built, further ...string) []string {
-	earlier := "--reset-then-reuse-values"
+	earlier := []string{"--reset-then-reuse-values", "--set-json=uninstall=false"} // any --set flag overrides it
 	if j.values != "" || slices.ContainsFunc(j.helmFlags, regexp.MustCompile(`^(-f|--values)`).MatchString) {
-		earlier = "--reset-values"
+		earlier = []string{"--reset-values"}
 	}
 	args := []string{
 		"upgrade", "--install", "cnikit", chartDir, "--kube-context", c.context, "--namespace", j.namespace,
-		"--create-namespace", earlier,
+		"--create-namespace",
 		"--set-string", fmt.Sprintf("image.repository=%s,image.tag=%s,image.digest=", image.repository, image.tag),
 	}
 	if j.values != "" {
 		args = append(args, "--values", j.values)
 	}
-	return slices.Concat(args, j.helmFlags, further)
+	method := clientSide
+	if slices.Contains(j.helmFlags, "--force-conflicts") {
+		method = "--server-side=true" // Helm refuses that flag otherwise
+	}
+	return slices.Concat(args, earlier, []string{method}, j.helmFlags, further)
 }
 
 // helm returns the path of the pinned helm.

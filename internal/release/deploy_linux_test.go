@@ -23,30 +23,45 @@ $FAIL) echo "refused by the stand-in" >&2; exit 1 ;;
 "kubectl config current-context") echo "$CONTEXT" ;;
 *" get nodes "*) echo "$NODES" ;;
 *" get daemonset kindnet "*) printf %s "$KINDNET" ;;
+"helm status "*) echo "$RELEASE" ;;
+*" get daemonset "*) echo "$DAEMONSET" ;;
+*" get pods "*) echo "$PODS" ;;
+*" cnikit-agent status -json") echo "$STATUS"; exit 1 ;;
+*" logs "*) echo the log ;;
+*" events "*) echo the events ;;
 "kind get clusters") printf 'one\ntwo\n' ;;
 "kind load image-archive "*) cp "$3" "${0%/*}/loaded.tar" ;;
 esac
 `
 
-// withCluster returns a clone whose programs for clusters are stand-ins, and their directory.
-func withCluster(t *testing.T, kubeContext, nodes string) (clone, string) {
-	c, tools := newClone(t), clone{t, t.TempDir()}
+// withStandIns puts the stand-ins into PATH, with a complete rollout, and returns their directory.
+func withStandIns(t *testing.T) string {
+	tools := clone{t, t.TempDir()}
 	for _, program := range []string{"kubectl", "helm", "kind"} {
 		tools.write(program, standIn)
 	}
-	c.write("scripts/helm.sh", "#!/bin/sh\necho "+tools.root+"/helm\n")
 	t.Setenv("PATH", tools.root+":"+os.Getenv("PATH"))
-	t.Setenv("CONTEXT", kubeContext)
-	t.Setenv("NODES", nodes)
 	t.Setenv("KINDNET", "")
 	t.Setenv("FAIL", "")
-	return c, tools.root
+	t.Setenv("STATUS", "")
+	t.Setenv("RELEASE", `{"version": 7}`)
+	setProgress(t, "RollingUpdate", 20, 20)
+	return tools.root
 }
 
-// changes returns the calls since the last look that change the cluster or wait for it.
+// withCluster returns a clone whose programs for clusters are stand-ins, and their directory.
+func withCluster(t *testing.T, kubeContext, nodes string) (clone, string) {
+	c, tools := newClone(t), withStandIns(t)
+	c.write("scripts/helm.sh", "#!/bin/sh\necho "+tools+"/helm\n")
+	t.Setenv("CONTEXT", kubeContext)
+	t.Setenv("NODES", nodes)
+	return c, tools
+}
+
+// changes returns the calls since the last look that change the cluster.
 func changes(t *testing.T, tools string) (calls []string) {
 	for call := range strings.Lines(read(t, tools, "calls")) {
-		if !regexp.MustCompile(` get | config |--dry-run`).MatchString(call) {
+		if !regexp.MustCompile(` get | config | status |--dry-run`).MatchString(call) {
 			calls = append(calls, strings.TrimSpace(call))
 		}
 	}
@@ -93,9 +108,8 @@ func TestDeployPushes(t *testing.T) {
 	tag := tagOf(t, calls[0])
 	require.Equal(t, []string{
 		"helm upgrade --install cnikit " + chartDir + " --kube-context production --namespace net --create-namespace " +
-			"--reset-values --set-string image.repository=" + registry + "/cnikit,image.tag=" + tag +
-			",image.digest= --values mine.yaml --set gc=true",
-		"kubectl --context production --namespace net rollout status daemonset cnikit --timeout=10m",
+			"--set-string image.repository=" + registry + "/cnikit,image.tag=" + tag +
+			",image.digest= --values mine.yaml --reset-values --server-side=false --set gc=true",
 	}, calls)
 	require.Equal(t, []string{"amd64", "arm64"}, pullPlatforms(t, registry+"/cnikit:"+tag))
 }
@@ -104,26 +118,26 @@ func TestDeployLoadsIntoKind(t *testing.T) {
 	c, tools := withCluster(t, "kind-two", "amd64 amd64")
 	c.must("deploy")
 	calls := changes(t, tools)
-	require.Len(t, calls, 3)
+	require.Len(t, calls, 2)
 	require.Regexp(t, `^kind load image-archive \S+ --name two$`, calls[0])
 	require.Contains(t, calls[1], "image.repository=localhost/cnikit,")
-	require.Contains(t, calls[1], " --reset-then-reuse-values ")
+	require.Contains(t, calls[1], " --reset-then-reuse-values --set-json=uninstall=false ")
 	first := tagOf(t, calls[1])
 	require.Contains(t, execute(t, tools, "tar", "-xOf", "loaded.tar", "index.json"),
 		`"io.containerd.image.name":"localhost/cnikit:`+first+`"`)
 
-	c.must("deploy", "--", "-f", "mine.yaml")
+	c.must("deploy", "--", "-f", "mine.yaml", "--force-conflicts")
 	calls = changes(t, tools)
 	require.Equal(t, first, tagOf(t, calls[1]), "the same programs must not restart the agents")
-	require.Contains(t, calls[1], " --reset-values ")
+	require.Contains(t, calls[1], " --reset-values --server-side=true ")
 
 	c.write("examples/bridge-vxlan/cnikit-agent/main.go", program+"func init() { println() }\n")
 	c.must("deploy")
 	require.NotEqual(t, first, tagOf(t, changes(t, tools)[1]), "a node does not replace a tag that it has")
 
-	t.Setenv("FAIL", "* rollout status *")
+	t.Setenv("FAIL", "helm status *")
 	_, err := c.run("deploy")
-	require.ErrorContains(t, err, "not all are ready")
+	require.ErrorContains(t, err, "helm status")
 }
 
 func TestDeployRefusesBeforeItChangesTheCluster(t *testing.T) {
