@@ -35,7 +35,9 @@ func TestConformance(t *testing.T) {
 	requireMachine(t)
 	proxy := cmp.Or(os.Getenv("CNIKIT_SUITE_PROXY"), cluster.ProxyNFTables)
 	s := start(t, cluster.Options{
-		Nodes: []cluster.NodeOptions{{Name: "node1"}, {Name: "node2"}, {Name: "node3", Minimal: true, LateProxy: true}},
+		Nodes: []cluster.NodeOptions{
+			{Name: "node1"}, {Name: "node2", KindSysctls: true}, {Name: "node3", Minimal: true, LateProxy: true},
+		},
 		Proxy: proxy, DNS: true, DualStack: true, SuiteImages: true, NodeGrace: time.Minute,
 	})
 	s.apply(t, manifest(t, "cnikit.yaml")...)

@@ -48,7 +48,9 @@ func TestPolicies(t *testing.T) {
 		images = append(images, imageOf(t, released, "-ref", releasedImage))
 	}
 	s := start(t, cluster.Options{
-		Nodes: []cluster.NodeOptions{{Name: "node1", Containerd: cluster.Containerd16}, {Name: "node2", LateProxy: true}},
+		Nodes: []cluster.NodeOptions{
+			{Name: "node1", Containerd: cluster.Containerd16}, {Name: "node2", LateProxy: true, KindSysctls: true},
+		},
 		Proxy: cluster.ProxyNFTables, Images: images, NodeGrace: time.Minute,
 	})
 	require.NoError(t, s.nodes[1].StartProxy(t.Context()))
@@ -80,6 +82,7 @@ func TestPolicies(t *testing.T) {
 	}{
 		{"explain", k.testExplain}, {"starts", k.testStarts}, {"cluster policies", s.testClusterPolicies},
 		{"agent killed", k.testAgentKilled}, {"reboot without kube-proxy", k.testReboot},
+		{"sysctls of kind", s.testKindSysctls}, // after the reboot, because released agents change them
 	} {
 		passed := t.Run(scenario.name, func(t *testing.T) {
 			scenario.run(t)

@@ -22,12 +22,15 @@ import (
 const (
 	firstRelease  = "e52adee288"
 	secondRelease = "515930f15a"
+	thirdRelease  = "4992cb1f42"
 )
 
 // TestProcedures runs the commands of the operator's pages, with the real make, helm and kubectl. The nodes pull the
 // network's images from a registry on loopback. Each scenario begins and ends without a network, and can run alone:
 //
 //	make soak-procedures RUN=TestProcedures/helm
+//
+// CNIKIT_HELM is the absolute path of the operator's own helm, such as a Helm 3. The default is the pinned one.
 func TestProcedures(t *testing.T) {
 	testenv.Soak(t, "procedures")
 	requireMachine(t)
@@ -44,6 +47,8 @@ func TestProcedures(t *testing.T) {
 		{"hosts", o.testHosts},
 		{"helm", o.testHelm},
 		{"encryption", o.testEncryption},
+		{"recovery", o.testRecovery},
+		{"from " + thirdRelease, o.testThirdRelease},
 		{"from " + secondRelease, o.testSecondRelease},
 		{"from " + firstRelease, o.testFirstRelease},
 	}
@@ -69,7 +74,7 @@ func (o *operator) clone(t *testing.T) {
 	o.shell(t, `git -C "$TREE" ls-files -zco --exclude-standard |
 			tar -cC "$TREE" --null --ignore-failed-read -T - | tar -x
 		git init -q; mkdir -p .git/info; echo '*' >.git/info/exclude
-		ln -s "$(scripts/helm.sh)" "$TOOLS/helm"`)
+		ln -s "${CNIKIT_HELM:-$(scripts/helm.sh)}" "$TOOLS/helm"`)
 	o.commit(t)
 }
 

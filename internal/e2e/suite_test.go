@@ -150,6 +150,7 @@ func TestKubernetes(t *testing.T) {
 		{"disruption/Node deleted and re-created", (*suite).testNodeDeleted},
 		{"disruption/node rebooted", (*suite).testReboot},
 		{"runtime/calls as they really come", (*suite).testCalls},
+		{"upgrade/a broken one stops at the first node", (*suite).testBrokenUpgrade},
 		{"bandwidth/annotated pods are limited", (*suite).testBandwidth},
 		{"template/reference bridge and host-local", (*suite).testReferenceBridge},
 		{"tunnel/port, VNI and MTU change under traffic", (*suite).testTunnelChanged},

@@ -76,6 +76,13 @@ func (n *Node) boot(ctx context.Context) (err error) {
 		return err
 	}
 	n.machine = m
+	if n.options.KindSysctls {
+		out, err := m.ns.Command(ctx, "sysctl", "net.ipv4.conf.all.rp_filter=1", "net.ipv4.conf.default.rp_filter=1",
+			"net.bridge.bridge-nf-call-iptables=0", "net.bridge.bridge-nf-call-ip6tables=0").CombinedOutput()
+		if err != nil {
+			return fmt.Errorf("set kind's sysctls: %w: %s", err, out)
+		}
+	}
 	return m.enter(unix.CLONE_NEWNS, func() error {
 		if err := n.disk.mount(); err != nil || !n.options.Minimal {
 			return err

@@ -87,6 +87,9 @@ type NodeOptions struct {
 	// CNI notices: /run is not a shared mount, and the plugin loopback is missing.
 	Minimal bool
 
+	// KindSysctls boots the node with a strict reverse path filter, and with bridges that bypass netfilter, as in kind.
+	KindSysctls bool
+
 	// LateProxy holds kube-proxy back after each boot, until [Node.StartProxy]. In most clusters it is a
 	// pod, and so starts after the kubelet.
 	LateProxy bool

@@ -1,0 +1,78 @@
+package e2e
+
+import (
+	"testing"
+
+	"github.com/stretchr/testify/require"
+)
+
+// patchAgents gives kubectl the ownership of a field of the chart.
+func (o *operator) patchAgents(t *testing.T) {
+	o.shell(t, `kubectl -n kube-system patch daemonset cnikit --type=json \
+		--patch='[{"op": "add", "path": "/spec/template/spec/containers/0/args/-", "value": "-keep-source=192.0.2.0/24"}]'`)
+}
+
+// testThirdRelease begins with the chart of that release, which Helm applies on the server side.
+func (o *operator) testThirdRelease(t *testing.T) {
+	o.vars["OLD"] = o.pushRelease(t, thirdRelease)
+	o.shell(t, `"$(scripts/helm.sh)" install cnikit "$OLD/examples/bridge-vxlan/deploy/chart" -n kube-system \
+		--set-string "image.repository=${IMAGE%:*},image.tag=${IMAGE##*:}"`)
+	o.settled(t)
+	pods := o.runPods(t, "steady", o.nodes...)
+	requireAllPairs(t, pods...)
+	released := o.container(t)
+	require.Contains(t, released, "-flowtable")
+
+	requireUntouched(t, pods[0], pods[1], func() {
+		o.patchAgents(t)
+		o.run(t, "upgrade")
+		require.NotRegexp(t, "-flowtable|-keep-source", o.agents(t, "args"))
+		for _, n := range o.nodes {
+			require.Empty(t, shellOn(t, n, "nft list ruleset | grep flowtable || true"))
+		}
+		o.patchAgents(t)
+		o.vars["REVISION"] = "1"
+		o.run(t, "rollback")
+		require.JSONEq(t, released, o.container(t))
+		o.patchAgents(t)
+		o.run(t, "upgrade")
+		o.patchAgents(t)
+		o.run(t, "change tunnel") // a plain "helm upgrade"
+	})
+	o.run(t, "drain")
+	o.removeWithHelm(t)
+}
+
+// testRecovery recovers from a broken upgrade, from a plain "helm uninstall", and from a removal.
+func (o *operator) testRecovery(t *testing.T) {
+	o.run(t, "install")
+	o.settled(t)
+	pods := o.runPods(t, "steady", o.nodes...)
+	requireAllPairs(t, pods...)
+	requireUntouched(t, pods[0], pods[1], func() {
+		host, _ := o.cluster.APIServer()
+		out, err := o.execute(t, "make deploy HELMFLAGS='--set apiServer.port=1,apiServer.host="+host+"'")
+		t.Log(out)
+		require.Error(t, err)
+		require.Contains(t, out, host+":1: connect: connection refused")
+		o.requireStoppedAtOneNode(t)
+		o.shell(t, find(t, `(?m)^ +(.* rollback cnikit .*)$`, out))
+		o.settled(t)
+	})
+	out := o.shell(t, "make deploy HELMFLAGS='--set updateStrategy.type=OnDelete,podLabels.changed=a'")
+	require.Contains(t, out, "0 of 2 nodes updated, 2 ready")
+
+	o.shell(t, "kubectl annotate nodes --all data.cnikit.io/owner=operator")
+	o.shell(t, "helm -n kube-system uninstall cnikit --wait")
+	require.Contains(t, o.shell(t, "kubectl get nodes -o jsonpath='{..annotations}'"), "data.cnikit.io/owner")
+	requireAllPairs(t, pods...)
+	o.run(t, "drain")
+	o.removeWithHelm(t)
+
+	o.run(t, "clean nodes")
+	o.run(t, "install")
+	o.settled(t)
+	requireAllPairs(t, o.runPods(t, "again", o.nodes...)...)
+	o.run(t, "drain")
+	o.removeWithHelm(t)
+}
