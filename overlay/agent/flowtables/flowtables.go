@@ -9,6 +9,7 @@ import (
 	"context"
 	"flag"
 	"fmt"
+	"slices"
 	"sync"
 	"time"
 
@@ -27,19 +28,19 @@ type Options struct {
 // Feature returns the feature.
 func Feature(o Options) agent.Feature {
 	on := !o.Disabled
-	var flannel *flag.Flag
+	var migration *flag.Flag
 	return agent.Feature{
 		Name: "flowtable", Title: "Flowtable",
 		Flags: func(f *flag.FlagSet) {
-			flannel = f.Lookup("flannel")
+			migration = f.Lookup("flannel")
 			f.BoolVar(&on, "flowtable", on, "let busy connections between pods skip most of the node's network stack, "+
 				"if the kernel has flowtables; the rules of the host then see only some of their packets")
 		},
 		Start: func(n *agent.Node) (agent.Hooks, error) {
 			off := agent.Hooks{Run: func(ctx context.Context) error { return remove(ctx, n.Config()) }}
 			switch {
-			case on && flannel != nil && flannel.Value.String() != "": // replies may take flannel's routes
-				off.Notes = func() []string { return []string{notOffloaded + "-flannel is set"} }
+			case on && isMigrating(migration):
+				off.Notes = func() []string { return []string{notOffloaded + "the node is migrating from flannel"} }
 			case on:
 				return start(n)
 			}
@@ -47,6 +48,11 @@ func Feature(o Options) agent.Feature {
 		},
 		Uninstall: remove,
 	}
+}
+
+// isMigrating reports whether replies may take flannel's routes. At the last step, which may stay set, none do.
+func isMigrating(step *flag.Flag) bool {
+	return step != nil && slices.Contains([]string{"beside", "bypass"}, step.Value.String())
 }
 
 func remove(ctx context.Context, c agent.Config) error {
