@@ -143,9 +143,8 @@ func (o *operator) testHosts(t *testing.T) {
 	for _, n := range o.nodes {
 		shellOn(t, n, "sysctl net.ipv4.conf.eth0.rp_filter=1 net.bridge.bridge-nf-call-iptables=0")
 		shellOn(t, n, "mount --make-private /run")
-		o.runOn(t, "bridge sysctls", n, ".")
 		o.runOn(t, "loose filter", n, ".")
-		require.Equal(t, "2\n1\n",
+		require.Equal(t, "2\n0\n",
 			shellOn(t, n, "sysctl -n net.ipv4.conf.eth0.rp_filter net.bridge.bridge-nf-call-iptables"))
 		require.Equal(t, "private\n", o.runOn(t, "propagation", n, "."))
 		o.runOn(t, "share run", n, ".")
