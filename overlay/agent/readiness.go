@@ -23,7 +23,7 @@ func (a *agent) readiness() error {
 		return errors.New(r.Reason)
 	case r.Inherited:
 		const reason = "pods can still be attached, but this agent has not reconciled the node yet"
-		return errors.New(strings.Join(append([]string{reason}, r.Source...), "; "))
+		return errors.New(strings.Join(append([]string{reason}, r.Blockers...), "; "))
 	case a.opts.StatusFile != "": // ADD goes by the file, which follows the report
 		return errors.Join(a.health(), status.Ready(a.opts.StatusFile))
 	}
@@ -50,7 +50,11 @@ func (a *agent) blockers(r *status.Report) []string {
 	switch {
 	case !r.Ready:
 		return nil
-	case r.Stale || len(r.Source) > 0 && r.Inherited: // both end for good with the first list of nodes
+	case r.Inherited && a.summary().Self == nil:
+		if reason := a.known().Homeless(); reason != "" { // empty during a normal start
+			return []string{reason}
+		}
+	case r.Stale: // ends for good with the first list of nodes
 		const reason = "this agent has not received the nodes yet"
 		return []string{strings.Join(append([]string{reason}, r.Source...), ": ")}
 	}

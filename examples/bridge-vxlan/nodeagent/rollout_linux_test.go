@@ -66,6 +66,17 @@ func TestARolloutStopsIfNewPodsCannotStart(t *testing.T) {
 	}
 }
 
+func TestAnAgentThatCannotFindItsNodeIsDegraded(t *testing.T) {
+	t.Parallel()
+	h := newCluster(t, 1).up(t).hosts[0]
+	h.do(t, "ip link set lo up")
+	h.end(t)
+	h.start(t, "-node=typo")
+	h.serves(t, strictProbe, "503 ", `"typo"`)
+	h.awaitSocket(t)
+	require.Regexp(t, `^node typo: degraded: .*"typo"`, h.cli(t, exitOK, "status"))
+}
+
 func TestARolloutStopsAtASkippedTunnelStep(t *testing.T) {
 	if !long(t) {
 		return
