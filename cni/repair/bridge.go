@@ -25,7 +25,7 @@ type bridgeState struct {
 	forwards    bool // IPv4
 	linkLocal   bool // has an IPv6 link-local address, or needs none
 	promiscuous bool
-	netfilter   nl.BridgeNetfilter // observed
+	netfilter   nl.BridgeNetfilter // desired: only Enabled
 	gateways    []netip.Prefix
 	locals      []netip.Addr       // observed: its IPv6 link-local addresses
 	subnets     []netip.Prefix     // to which it has routes
@@ -52,7 +52,7 @@ func newBridge(name, network string) *reconcile.Table[string, bridgeState] {
 // good reports whether the observed bridge has everything desired. It may have more.
 func (s bridgeState) good(observed bridgeState) bool {
 	if observed.wanted {
-		return s.forwards == observed.forwards && s.promiscuous == observed.promiscuous &&
+		return s.forwards == observed.forwards && s.promiscuous == observed.promiscuous && s.netfilter == observed.netfilter &&
 			slices.Equal(s.gateways, observed.gateways) && slices.Equal(s.subnets, observed.subnets)
 	}
 	switch {
@@ -64,10 +64,10 @@ func (s bridgeState) good(observed bridgeState) bool {
 	return observed.absent || s.passes(observed) && !s.lacksNetfilter(observed) && (observed.promiscuous || !s.promiscuous)
 }
 
-// lacksNetfilter reports whether a bridge that is the pods' gateway lacks the options for br_netfilter. Without them,
-// the reply of a pod on the same bridge would skip the reverse NAT of a Service.
+// lacksNetfilter reports whether the bridge needs the options for br_netfilter. Without them, the reply of a pod on the
+// same bridge would skip the reverse NAT of a Service.
 func (s bridgeState) lacksNetfilter(observed bridgeState) bool {
-	return len(s.gateways) > 0 && !observed.netfilter.Enabled
+	return s.netfilter.Enabled && !observed.netfilter.Enabled
 }
 
 // passes reports whether the observed bridge itself passes the packets of its ports.

@@ -103,6 +103,7 @@ func wantedBridge(plugins []plugin, name string, podCIDRs []netip.Prefix) bridge
 		if p.Bridge == name {
 			want.mtu, want.ports = p.MTU, &netif.PortOptions{Hairpin: p.HairpinMode, Isolated: p.PortIsolation}
 			want.promiscuous = want.promiscuous || p.PromiscMode
+			want.netfilter.Enabled = p.ReadyFile != "" || p.IsGateway || p.IsDefaultGateway
 		}
 		if p.VLAN != 0 || len(p.VLANTrunk) > 0 { // only the plugin sets VLANs
 			bridges++
