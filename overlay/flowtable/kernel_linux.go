@@ -23,8 +23,9 @@ type kernel struct {
 	refuse func(error) // the kernel lacks a feature that only a write reveals
 
 	mu     sync.Mutex
-	writer *nft.Conn // watch ignores its commits; nil unless watch runs
-	zeroed bool      // the timeouts are ours, even if a firewall reload has removed the table since
+	writer *nft.Conn    // watch ignores its commits; nil unless watch runs
+	zeroed bool         // the timeouts are ours, even if a firewall reload has removed the table since
+	known  *constraints // of the last complete readHost
 }
 
 var _ reconcile.Store[string, layout] = (*kernel)(nil)
@@ -204,23 +205,18 @@ func (k *kernel) followLinks(ctx context.Context, events *nl.Subscription, look 
 
 // poll calls look when the constraints change, and drift while the sysctls of a wanted flowtable differ.
 func (k *kernel) poll(ctx context.Context, look func() error, drift func()) {
-	var known constraints
 	for sleep(ctx, time.Until(time.Now().Truncate(time.Second).Add(time.Second))) { // together with the watcher
-		var now constraints
-		intact := true
-		err := k.open(func(c *nl.Conn, w *nft.Conn) (err error) {
-			intact = !k.wanted().table.Active || expiresAtOnce(c)
-			now, err = k.readConstraints(c, w)
+		var drifted, changed bool
+		_ = k.open(func(c *nl.Conn, w *nft.Conn) error { // followLinks logs a lasting error
+			drifted = k.wanted().table.Active && !expiresAtOnce(c)
+			now, err := k.readConstraints(c, w)
+			changed = err == nil && k.known != nil && !now.equal(*k.known)
 			return err
 		})
-		if err == nil && !now.equal(known) {
-			err = look()
-			intact = false // an observation also refreshes the agent's status
+		if changed {
+			_ = look() // repeated in a second
 		}
-		if err == nil { // followLinks logs a lasting error
-			known = now
-		}
-		if !intact {
+		if drifted || changed { // an observation also refreshes the agent's status
 			drift()
 		}
 	}

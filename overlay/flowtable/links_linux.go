@@ -46,13 +46,18 @@ func (k *kernel) readHost(n network) (h host, err error) {
 		}
 		hasIFB := slices.ContainsFunc(all, func(l netlink.Link) bool { return l.Type() == "ifb" })
 		ends, err := c.FarEnds(h.bridge.name)
+		if err != nil {
+			return err
+		}
 		for _, end := range ends {
 			if index, ours := marked[end.Name]; ours {
 				l := link{end.Name, index, string(end.MAC)}
 				h.pods = append(h.pods, pod{l, end.Port, end.Addrs, hasIFB && isRedirected(c, l)})
 			}
 		}
-		return err
+		known := h.constraints
+		k.known = &known
+		return nil
 	})
 	return h, err
 }

@@ -302,6 +302,25 @@ func requireLimits(t *testing.T, limited, other *pod) {
 	}
 }
 
+func TestFlowtableEndsADeniedConnectionInTime(t *testing.T) {
+	if !inGuest(t) {
+		return
+	}
+	c := newCluster(t, 1).up(t, "-flowtable", "-plugin=ptp")
+	h := c.hosts[0]
+	server := h.runPod(t, "server")
+	s := connect(t, c.pods[0], server, server.endpoint())
+	s.awaitOffload(t, h)
+	h.kill(t)
+
+	s.awaitOffload(t, h)
+	h.do(t, "iptables -A FORWARD -j DROP")
+	changed := time.Now()
+	for transfer(s.client, s.server, 1, 3*time.Second) == nil && transfer(s.server, s.client, 1, time.Second) == nil {
+		require.Less(t, time.Since(changed), 2*time.Second)
+	}
+}
+
 func TestFlowtableLeavesOutIsolatedPods(t *testing.T) {
 	if !inGuest(t) {
 		return
