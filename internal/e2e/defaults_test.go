@@ -70,6 +70,8 @@ func awaitConnections(t *testing.T, from *pod, addresses []string, want bool) {
 func (s *suite) testBrokenUpgrade(t *testing.T) {
 	s.installed(t)
 	o := s.newOperator(t, root)
+	// Kubernetes would replace all agents at once that have not been ready for minReadySeconds.
+	o.shell(t, "kubectl -n kube-system rollout status daemonset cnikit")
 	o.shell(t, "kubectl -n kube-system set env daemonset/cnikit KUBERNETES_SERVICE_PORT=1")
 	await(t, "an agent has started from its stored topology", func() string {
 		agents := o.shell(t, "kubectl -n kube-system get pods -l "+agentLabel+` -o jsonpath='{range .items[*]}`+
