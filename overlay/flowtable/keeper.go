@@ -115,7 +115,15 @@ func (k *Keeper) Watch(ctx context.Context, trigger func(...reconcile.Target)) e
 	if err != nil || k.Status().Unsupported != nil {
 		return err
 	}
-	return k.kernel.watch(ctx, k.look, func() { trigger(k.table) })
+	look := func() error {
+		before := k.Status()
+		err := k.look()
+		if k.Status() != before { // an agent refreshes its status after a round, which an omitted pod does not cause
+			trigger(k.table)
+		}
+		return err
+	}
+	return k.kernel.watch(ctx, look, func() { trigger(k.table) })
 }
 
 // Status returns the result of the last look at the host.

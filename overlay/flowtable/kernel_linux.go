@@ -216,7 +216,7 @@ func (k *kernel) poll(ctx context.Context, look func() error, drift func()) {
 		if changed {
 			_ = look() // repeated in a second
 		}
-		if drifted || changed { // an observation also refreshes the agent's status
+		if drifted {
 			drift()
 		}
 	}
