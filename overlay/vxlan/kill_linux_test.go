@@ -109,7 +109,8 @@ func beVictim(t *testing.T, order string) {
 			select {}
 		}
 	}
-	n := &node{t: t, filtered: true, options: reconcile.Options{Log: slog.New(slog.NewTextHandler(onLine(step), nil))}}
+	log := slog.New(slog.NewTextHandler(onLine(step), &slog.HandlerOptions{Level: slog.LevelDebug}))
+	n := &node{t: t, filtered: true, options: reconcile.Options{Log: log}}
 	n.ns, err = cnitest.OpenNamespace(path)
 	require.NoError(t, err)
 	n.prepare(transitions[number].config)
