@@ -52,7 +52,8 @@ func newBridge(name, network string) *reconcile.Table[string, bridgeState] {
 // good reports whether the observed bridge has everything desired. It may have more.
 func (s bridgeState) good(observed bridgeState) bool {
 	if observed.wanted {
-		return s.forwards == observed.forwards && s.promiscuous == observed.promiscuous && s.netfilter == observed.netfilter &&
+		return s.forwards == observed.forwards && s.promiscuous == observed.promiscuous &&
+			s.netfilter == observed.netfilter &&
 			slices.Equal(s.gateways, observed.gateways) && slices.Equal(s.subnets, observed.subnets)
 	}
 	switch {
