@@ -47,7 +47,8 @@ type policies struct {
 	trouble, peersTrouble atomic.Pointer[error] // of the source; a new pod does not wait for the Pods of other nodes
 	peersMissing          atomic.Bool
 
-	listedAt time.Time // when blockers first saw all lists; zero before
+	listedAt   time.Time // when blockers first saw all lists; zero before
+	unfiltered bool      // at the last refresh, the pods were on a bridge without br_netfilter
 }
 
 func startEnforcing(n *agent.Node, cluster *kube.Cluster, o Options) (_ agent.Hooks, err error) {
@@ -263,6 +264,7 @@ func (p *policies) podRemoved(_ context.Context, pod server.Attachment) error {
 }
 
 func (p *policies) warnings() []string {
+	p.unfiltered = !host.HasBridgeNetfilter() && conflist.KeysOf(p.node.Conflist())[0].Bridge != ""
 	return slices.Concat(p.doubts(), p.gate.warnings(), text.Of(p.enforcer.Problems()))
 }
 
@@ -285,7 +287,7 @@ func (p *policies) blockers() []string {
 		return []string{strings.Join(append([]string{reason}, text.Causes(trouble)...), ": ")}
 	case !p.gate.hasPolicies():
 		return nil
-	case !host.HasBridgeNetfilter() && conflist.KeysOf(p.node.Conflist())[0].Bridge != "":
+	case p.unfiltered:
 		return []string{host.NoBridgeNetfilter}
 	}
 	if err := p.writeFailure(); err != nil {
