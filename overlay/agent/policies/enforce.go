@@ -72,7 +72,8 @@ func startEnforcing(n *agent.Node, cluster *kube.Cluster, o Options) (_ agent.Ho
 	p.gate = newGate(n, p.enforcer, o.Routers)
 	return agent.Hooks{
 		Targets: p.enforcer.Targets(), Files: p.gate.files(), Run: p.run, Plan: p.plan,
-		PodAdded: p.podAdded, PodRemoved: p.podRemoved, Warnings: p.warnings, Blockers: p.blockers,
+		PodAdded: p.podAdded, PodRemoved: p.podRemoved,
+		Warnings: p.warnings, Advisories: p.advisories, Blockers: p.blockers,
 		PrivatePages: explainPages(p), Tables: p.isolatedPods,
 		Optional: func() bool { return p.gated() && p.gate.idle() },
 		OnStatus: func(agent.Status, *agent.Status) { host.Nudge(p.gate.reported) },
@@ -265,7 +266,25 @@ func (p *policies) podRemoved(_ context.Context, pod server.Attachment) error {
 
 func (p *policies) warnings() []string {
 	p.unfiltered = !host.HasBridgeNetfilter() && conflist.KeysOf(p.node.Conflist())[0].Bridge != ""
-	return slices.Concat(p.doubts(), p.gate.warnings(), text.Of(p.enforcer.Problems()))
+	faults, _ := splitProblems(p.enforcer.Problems())
+	return slices.Concat(p.doubts(), p.gate.warnings(), faults)
+}
+
+func (p *policies) advisories() []string {
+	_, missingModules := splitProblems(p.enforcer.Problems())
+	return missingModules
+}
+
+// splitProblems sets apart the missing kernel modules for counters and log. Policies hold without them.
+func splitProblems(problems []error) (faults, missingModules []string) {
+	for _, err := range problems {
+		if errors.Is(err, errors.ErrUnsupported) {
+			missingModules = append(missingModules, err.Error())
+		} else {
+			faults = append(faults, err.Error())
+		}
+	}
+	return faults, missingModules
 }
 
 // watchGrace is the time after the first lists in which a forbidden watch still counts as a failed start. Later it
