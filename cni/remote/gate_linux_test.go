@@ -81,6 +81,7 @@ func TestGateFailsClosed(t *testing.T) {
 	requireCode(t, r.call(add, withResult), cni.CodeTryAgain, "no such file")
 	r.shut("shop")
 	requireCode(t, r.call(add, withResult), cni.CodeTryAgain, "protects the namespace shop")
+	requireCode(t, r.call(add, withResult), cni.CodeTryAgain, "uninstall=true")
 	for _, content := range []string{"", "{}", `{"version":1}`, `{"version":2,"closed":[]}`, `{"version":1,"closed":[`} {
 		require.NoError(t, os.WriteFile(remote.GatePath(r.client.Socket), []byte(content), 0o600))
 		requireCode(t, r.call(add, withResult), cni.CodeTryAgain, "is damaged")

@@ -82,6 +82,12 @@ func TestTheNodeAddressReachesPodsUnderAStrictFilter(t *testing.T) {
 	a.filter(t, "eth0", "1")
 	a.shows(t, "nft list ruleset", "rp_filter", 1)
 	require.Equal(t, "10.244.1.0", seenSource())
+
+	// A marked connection must reach kube-proxy's rule, even if ours comes first.
+	a.do(t, "iptables -t mangle -A OUTPUT -p tcp -j MARK --set-mark 0x4000")
+	a.do(t, "nft add table proxy; add chain proxy post { type nat hook postrouting priority 101; }; "+
+		"add rule proxy post tcp dport 8080 snat to 10.244.1.1")
+	require.Equal(t, "10.244.1.1", seenSource())
 	a.unwarned(t)
 	c.requireMesh(t)
 }

@@ -29,7 +29,7 @@ type policyAPI struct {
 	items     map[string][]string // in JSON, by resource
 	forbidden atomic.Bool
 
-	clusterForbidden atomic.Bool
+	clusterForbidden, watchForbidden atomic.Bool
 }
 
 func newPolicyAPI(t *testing.T, h *host, items map[string][]string) *policyAPI {
@@ -60,6 +60,9 @@ func (s *policyAPI) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		refuse(w, http.StatusForbidden, "Forbidden")
 	case query.Has("sendInitialEvents"):
 		refuse(w, http.StatusBadRequest, "BadRequest")
+	case query.Has("watch") && s.watchForbidden.Load():
+		time.Sleep(time.Second) // so that the lists are complete first
+		refuse(w, http.StatusForbidden, "Forbidden")
 	case query.Has("watch"):
 		_ = http.NewResponseController(w).Flush()
 		<-r.Context().Done()

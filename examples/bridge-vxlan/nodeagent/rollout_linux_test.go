@@ -3,6 +3,7 @@ package nodeagent
 import (
 	"fmt"
 	"os"
+	"regexp"
 	"strings"
 	"testing"
 
@@ -44,6 +45,15 @@ func TestARolloutWaitsForTheSources(t *testing.T) {
 	h.end(t)
 	h.startOn(t, api.apiServer)
 	h.stopsRollout(t, api.address)
+}
+
+func TestARolloutStopsWithoutThePermissionToWatch(t *testing.T) {
+	t.Parallel()
+	h := newHost(t)
+	api := newPolicyAPI(t, h, closedShop())
+	api.watchForbidden.Store(true)
+	h.startOn(t, api.apiServer, "-network-policy")
+	h.serves(t, strictProbe, "503 ", "watch ")
 }
 
 func TestARolloutStopsIfNewPodsCannotStart(t *testing.T) {
@@ -94,6 +104,10 @@ func TestARolloutStopsAtASkippedTunnelStep(t *testing.T) {
 	a.restart(t, "-backend=wireguard") // without the status file
 	a.stopsRollout(t, "skips a step")
 	replace(a, "-backend=wireguard")
+	a.do(t, "iptables -A OUTPUT -d 10.244.2.0 -p tcp --dport 9")
+	require.Eventually(t, func() bool { // an attempt sends at most two SYNs, so one has failed by then
+		return regexp.MustCompile(`-c ([3-9]|\d\d+) \d+`).MatchString(a.do(t, "iptables -v -S OUTPUT 1"))
+	}, patience, 10*step)
 	a.stopsRollout(t, "skips a step")
 
 	replace(a, "-also-receive=wireguard") // a rollback

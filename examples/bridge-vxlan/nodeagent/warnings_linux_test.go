@@ -238,7 +238,7 @@ func TestAFullRangeIsReported(t *testing.T) {
 	h.unwarned(t)
 	p := h.newPod(t, "pod")
 	require.NoError(t, p.add(t))
-	h.warned(t, "all addresses of pods are taken")
+	require.Equal(t, h.warned(t, "all addresses of pods are taken"), h.status(t, isReady).Blockers)
 	require.NoError(t, h.runtimeStatus(t))
 	require.NoError(t, p.del(t))
 	h.unwarned(t)
@@ -264,6 +264,7 @@ func TestAFailedUpdateLeavesTheNodeReady(t *testing.T) {
 	require.NoError(t, install.WriteFile(own, install.File{Content: append(content, 0), Mode: 0o755}))
 	h.start(t, flags...)
 	h.warned(t, "executables is not as it should be")
+	h.status(t, func(r report) bool { return len(r.Blockers) == 1 && strings.HasPrefix(r.Blockers[0], "executables") })
 	require.NoError(t, h.newPod(t, "pod").add(t))
 	assert.NotContains(t, h.log(), "not ready")
 
