@@ -22,7 +22,7 @@ linters:
     - unused
   settings:
     depguard:
-      # These imports are forbidden everywhere; internal/archtest has the rules for each package.
+      # These imports are forbidden everywhere; internal/test/archtest has the rules for each package.
       rules:
         nowhere:
           list-mode: lax
@@ -55,7 +55,7 @@ linters:
         - pattern: ^time\.AfterFunc$
           msg: hidden goroutine; start it in Run(ctx) or Watch(ctx)
         - pattern: ^testing\.(T|B|F|TB)\.Skip(f|Now)?$
-          msg: name the need with internal/testenv, so that CI fails instead
+          msg: name the need with internal/test/testenv, so that CI fails instead
     godox:
       keywords: [TODO, FIXME, XXX, HACK]
     godoclint:
@@ -111,11 +111,11 @@ linters:
     generated: lax
     rules:
       # Programs, tests and examples own their process.
-      - path: (_test\.go|^examples/|^internal/e2e/cmd/)
+      - path: (_test\.go|^examples/|^internal/test/e2e/cmd/)
         linters: [forbidigo]
         text: take a context|stdout belongs|log with|hidden goroutine
       # A kit may skip: its subject lacks an optional capability.
-      - path: ^internal/testenv/|^[a-z]+/([a-z]+/)?[a-z]+test/([^/]*/)*[^/]*([^t]|[^s]t|[^e]st|[^t]est|[^_]test)\.go$
+      - path: ^internal/test/testenv/|^[a-z]+/([a-z]+/)?[a-z]+test/([^/]*/)*[^/]*([^t]|[^s]t|[^e]st|[^t]est|[^_]test)\.go$
         linters: [forbidigo]
         text: name the need
       - path: _test\.go

@@ -26,7 +26,7 @@ override TESTFLAGS := $(if $(RUN),-run '$(RUN)') $(TESTFLAGS)
 # command fetches it.
 NEWGO := GOTOOLCHAIN=auto $(GO)
 
-NESTED := $(wildcard internal/*/go.mod internal/*/*/go.mod)
+NESTED := $(wildcard internal/*/*/go.mod internal/*/*/*/go.mod)
 
 # A clone that root builds for another owner has no readable version stamp.
 export GOFLAGS ?= -buildvcs=false
@@ -67,13 +67,13 @@ setup-e2e: # only root can run that tier
 build: setup ## Build every executable into bin/.
 	@mkdir -p $(BIN)
 	CGO_ENABLED=0 $(GO) build -o $(BIN)/ ./examples/bridge-vxlan/cnikit-* ./examples/datapath-extension ./examples/inspect-leases ./examples/run-network
-	CGO_ENABLED=0 $(NEWGO) build -C internal/peers -o $(CURDIR)/$(BIN)/cnitool github.com/containernetworking/cni/cnitool
+	CGO_ENABLED=0 $(NEWGO) build -C internal/test/interop -o $(CURDIR)/$(BIN)/cnitool github.com/containernetworking/cni/cnitool
 
 .PHONY: lab
 lab: build ## Run the three-node cluster on this machine (root; LABFLAGS='-keep ...').
 	$(BIN)/cnikit-lab -bin $(BIN) $(LABFLAGS)
 
-PINS := internal/release/pins
+PINS := internal/tools/release/pins
 
 # The Go of the pins also builds the command, because the output of gzip depends on the version.
 release: NEWGO = GOTOOLCHAIN=$(shell sed -n 's/^go /go/p; s/^toolchain //p' $(PINS)/go.mod | tail -n 1) $(GO)
@@ -90,7 +90,7 @@ image: releaser ## Write the image to cnikit.tar, and with REGISTRY=host/path pu
 deploy: releaser ## Build, push and install the network into the current cluster (REGISTRY=host/path, or kind; VALUES=file).
 	@$(CACHE)/release deploy $(IMAGE_FLAGS) -namespace "$${NAMESPACE:-kube-system}" -values "$$VALUES" -- $(HELMFLAGS)
 releaser:
-	@CGO_ENABLED=0 $(NEWGO) build -C internal/release -o $(CURDIR)/$(CACHE)/release .
+	@CGO_ENABLED=0 $(NEWGO) build -C internal/tools/release -o $(CURDIR)/$(CACHE)/release .
 
 # Indirect dependencies follow as needed, because their newest versions need not fit together.
 pins: ## Pin the newest Go and the newest dependencies for releases.
@@ -103,23 +103,23 @@ test: setup-test ## Run the tests, with the race detector (root; RUN=regexp; CNI
 
 .PHONY: guest
 guest: setup-guest ## Run the tests on other kernels, in emulated machines.
-	CNIKIT_SCALE=1 $(GO) test -count=1 -timeout 30m $(TESTFLAGS) ./internal/guest/...
-	CNIKIT_SCALE=1 $(GO) test -count=1 -timeout 30m -v $(or $(strip $(TESTFLAGS)),-run 'InGuests$$') ./cni/... ./datapath/... ./internal/nat ./overlay/...
+	CNIKIT_SCALE=1 $(GO) test -count=1 -timeout 30m $(TESTFLAGS) ./internal/test/guest/...
+	CNIKIT_SCALE=1 $(GO) test -count=1 -timeout 30m -v $(or $(strip $(TESTFLAGS)),-run 'InGuests$$') ./cni/... ./datapath/... ./internal/kernel/nat ./overlay/...
 
 .PHONY: components
 components: setup-e2e
 	@mkdir -p $(CACHE)
-	$(GO) build -C internal/e2e -o $(CURDIR)/$(CACHE)/e2e-build ./cmd/build
+	$(GO) build -C internal/test/e2e -o $(CURDIR)/$(CACHE)/e2e-build ./cmd/build
 	$(CACHE)/e2e-build
 
 .PHONY: e2e
 e2e: components ## Run the tests on a real Kubernetes (root; RUN='TestKubernetes/(nodes|pods)').
-	$(GO) test -C internal/e2e -v -p 1 -count=1 -timeout 40m $(TESTFLAGS) . ./agent ./blocks ./chart
+	$(GO) test -C internal/test/e2e -v -p 1 -count=1 -timeout 40m $(TESTFLAGS) . ./agent ./blocks ./chart
 
 .PHONY: conformance-k8s
 conformance-k8s: components ## Run Kubernetes' network cases, write docs/kubernetes-suite.md (root; WIDE=yes, POLICY=yes, PROXY=iptables).
 	CNIKIT_SUITE=$(CONFORMANCE) CNIKIT_SUITE_WIDE=$(WIDE) CNIKIT_SUITE_PROXY=$(PROXY) CNIKIT_SUITE_POLICY=$(POLICY) \
-		$(GO) test -C internal/e2e -v -count=1 -timeout 2h -run '^TestConformance$$' .
+		$(GO) test -C internal/test/e2e -v -count=1 -timeout 2h -run '^TestConformance$$' .
 
 .PHONY: unit
 unit: ## Run the tests that need no rights, without the race detector.
@@ -163,39 +163,39 @@ $(filter-out soak-release,$(SOAK:%=soak-%)): setup-soak
 soak-cnitest soak-cni soak-datapath soak-ipam soak-rest:
 	CNIKIT_SCALE=$(SOAK_SCALE) CGO_ENABLED=1 timeout 1h $(GO) test -race -count=1 -timeout 1h $(TESTFLAGS) $(PACKAGES)
 $(KERNELS:%=soak-%):
-	CGO_ENABLED=0 $(GO) build -o $(CACHE)/ ./internal/guest/kerneltier
+	CGO_ENABLED=0 $(GO) build -o $(CACHE)/ ./internal/test/guest/kerneltier
 	CNIKIT_KERNEL=$(KERNEL) CGO_ENABLED=0 timeout 1h $(GO) test -exec $(CURDIR)/$(CACHE)/kerneltier -p 2 -timeout 1h $(TESTFLAGS) $(PACKAGES)
 soak-fuzz:
 	git grep -o '^func Fuzz\w*' -- '*_test.go' | while IFS=' :' read -r file _ name; do \
 		$(GO) test "./$${file%/*}" -run '^$$' -fuzz "^$$name$$" -fuzztime $(FUZZTIME) || exit; done
 soak-peers:
-	CNIKIT_SCALE=$(SOAK_SCALE) $(NEWGO) test -C internal/peers -v -count=1 -timeout 1h $(TESTFLAGS) .
+	CNIKIT_SCALE=$(SOAK_SCALE) $(NEWGO) test -C internal/test/interop -v -count=1 -timeout 1h $(TESTFLAGS) .
 soak-cilium:
-	CNIKIT_SCALE=1 $(NEWGO) test -C internal/cilium -tags loader -v -count=1 -timeout 1h $(TESTFLAGS) .
+	CNIKIT_SCALE=1 $(NEWGO) test -C internal/test/cilium -tags loader -v -count=1 -timeout 1h $(TESTFLAGS) .
 soak-conformance:
 	$(MAKE) conformance CONFORMANCE=check
 soak-kubernetes:
 	timeout 1h $(MAKE) conformance-k8s CONFORMANCE=check WIDE=yes
 soak-wireguard: components
-	CNIKIT_SCALE=2 $(GO) test -C internal/e2e -v -count=1 -timeout 1h -run '^TestConformanceOverWireGuard$$' .
+	CNIKIT_SCALE=2 $(GO) test -C internal/test/e2e -v -count=1 -timeout 1h -run '^TestConformanceOverWireGuard$$' .
 soak-ptp: components
-	CNIKIT_SCALE=2 $(GO) test -C internal/e2e -v -count=1 -timeout 1h -run '^TestConformanceWithPTP$$' .
+	CNIKIT_SCALE=2 $(GO) test -C internal/test/e2e -v -count=1 -timeout 1h -run '^TestConformanceWithPTP$$' .
 soak-flowtable:
 	CNIKIT_SCALE=2 $(GO) test -v -count=1 -timeout 30m ./overlay/flowtable
 	$(MAKE) soak-middle-agent RUN='^TestFlowtable'
 soak-policy: components
-	CNIKIT_SCALE=$(SOAK_SCALE) $(GO) test -C internal/e2e -v -count=1 -timeout 15m -run '^TestPolicies$$' .
+	CNIKIT_SCALE=$(SOAK_SCALE) $(GO) test -C internal/test/e2e -v -count=1 -timeout 15m -run '^TestPolicies$$' .
 	timeout 1h $(MAKE) conformance-k8s CONFORMANCE=check POLICY=yes
 soak-cluster-policy: CONFORMANCE = check
 soak-cluster-policy: components
-	CNIKIT_SCALE=2 CNIKIT_SUITE=$(CONFORMANCE) $(GO) test -C internal/e2e -v -count=1 -timeout 1h -run '^TestClusterPolicyConformance$$' .
+	CNIKIT_SCALE=2 CNIKIT_SUITE=$(CONFORMANCE) $(GO) test -C internal/test/e2e -v -count=1 -timeout 1h -run '^TestClusterPolicyConformance$$' .
 soak-outages: components
-	CNIKIT_SCALE=$(SOAK_SCALE) $(GO) test -C internal/e2e -v -count=1 -timeout 1h $(TESTFLAGS) ./agent ./blocks
-	CNIKIT_SCALE=2 $(GO) test -C internal/e2e -v -count=1 -timeout 30m -run '^TestKubernetes$$' $(TESTFLAGS) .
+	CNIKIT_SCALE=$(SOAK_SCALE) $(GO) test -C internal/test/e2e -v -count=1 -timeout 1h $(TESTFLAGS) ./agent ./blocks
+	CNIKIT_SCALE=2 $(GO) test -C internal/test/e2e -v -count=1 -timeout 30m -run '^TestKubernetes$$' $(TESTFLAGS) .
 soak-procedures: components
-	CNIKIT_SCALE=2 $(GO) test -C internal/e2e -v -count=1 -timeout 1h -run '^TestProcedures$$' $(TESTFLAGS) .
+	CNIKIT_SCALE=2 $(GO) test -C internal/test/e2e -v -count=1 -timeout 1h -run '^TestProcedures$$' $(TESTFLAGS) .
 soak-flannel: components
-	CNIKIT_SCALE=2 $(GO) test -C internal/e2e -v -count=1 -timeout 1h -run '^TestFromFlannel$$' $(TESTFLAGS) .
+	CNIKIT_SCALE=2 $(GO) test -C internal/test/e2e -v -count=1 -timeout 1h -run '^TestFromFlannel$$' $(TESTFLAGS) .
 soak-release:
 	timeout 1h scripts/reproduce.sh
 
@@ -206,11 +206,11 @@ conformance: setup-guest ## Run the kit on the reference plugins and ours, write
 .PHONY: bench
 bench: setup-bench ## Run the benchmarks (BENCH=regexp; BENCH=PacketTime or PacketInstructions compares a packet with flannel's).
 	$(GO) test -run '^$$' -bench '$(BENCH)' -benchmem $(TESTFLAGS) ./...
-	$(NEWGO) test -C internal/peers -run '^$$' -bench '$(BENCH)' -timeout 1h $(TESTFLAGS) .
+	$(NEWGO) test -C internal/test/interop -run '^$$' -bench '$(BENCH)' -timeout 1h $(TESTFLAGS) .
 
 .PHONY: figures
 figures: setup-bench ## Run the main benchmarks, write the tables of docs/figures.md (root, an idle machine; 15 minutes).
-	$(GO) run ./internal/figures
+	$(GO) run ./internal/tools/figures
 
 .PHONY: fmt
 fmt: linter ## Format the code and sort its imports.
@@ -226,18 +226,18 @@ vet: ## Run go vet.
 	scripts/nested.sh vet
 
 .PHONY: lint
-lint: linter ## Run golangci-lint (built from internal/tools).
+lint: linter ## Run golangci-lint (built from internal/tools/linters).
 	$(CACHE)/golangci-lint run ./...
-	cd internal/e2e && $(CURDIR)/$(CACHE)/golangci-lint run ./...
-	cd internal/cilium && $(CURDIR)/$(CACHE)/golangci-lint run ./...
-	cd internal/peers && $(CURDIR)/$(CACHE)/golangci-lint run ./...
-	cd internal/release && $(CURDIR)/$(CACHE)/golangci-lint run ./...
+	cd internal/test/e2e && $(CURDIR)/$(CACHE)/golangci-lint run ./...
+	cd internal/test/cilium && $(CURDIR)/$(CACHE)/golangci-lint run ./...
+	cd internal/test/interop && $(CURDIR)/$(CACHE)/golangci-lint run ./...
+	cd internal/tools/release && $(CURDIR)/$(CACHE)/golangci-lint run ./...
 
 .PHONY: linter
 linter:
 	@mkdir -p $(CACHE)
-	@GOTOOLCHAIN=auto scripts/retry.sh $(GO) -C internal/tools mod download
-	@CGO_ENABLED=0 $(NEWGO) build -C internal/tools -o $(CURDIR)/$(CACHE)/golangci-lint github.com/golangci/golangci-lint/v2/cmd/golangci-lint
+	@GOTOOLCHAIN=auto scripts/retry.sh $(GO) -C internal/tools/linters mod download
+	@CGO_ENABLED=0 $(NEWGO) build -C internal/tools/linters -o $(CURDIR)/$(CACHE)/golangci-lint github.com/golangci/golangci-lint/v2/cmd/golangci-lint
 
 CROSS := darwin/arm64 windows/amd64 linux/arm64
 

@@ -13,7 +13,7 @@ import (
 
 	"github.com/cnikit/cnikit/datapath"
 	"github.com/cnikit/cnikit/datapath/datapathtest"
-	"github.com/cnikit/cnikit/internal/testenv"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
 func loadWithoutPerfmon(t *testing.T, spec *ebpf.CollectionSpec) (collection *ebpf.Collection, err error) {

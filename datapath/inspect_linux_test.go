@@ -15,7 +15,7 @@ import (
 
 	"github.com/cnikit/cnikit/datapath/datapathtest"
 	"github.com/cnikit/cnikit/datapath/internal/random"
-	"github.com/cnikit/cnikit/internal/testenv"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
 // kernelFrames loads the program and returns the stack sizes of its functions from the verifier's log.

@@ -13,8 +13,8 @@ import (
 
 	"github.com/cnikit/cnikit/datapath"
 	"github.com/cnikit/cnikit/datapath/datapathtest"
-	"github.com/cnikit/cnikit/internal/nl"
-	"github.com/cnikit/cnikit/internal/testenv"
+	"github.com/cnikit/cnikit/internal/kernel/nl"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
 // wires are two pairs of veth devices. A frame from the near end of the first pair arrives at its far end, where XDP in

@@ -11,7 +11,7 @@ import (
 
 	"github.com/cnikit/cnikit/datapath"
 	"github.com/cnikit/cnikit/datapath/datapathtest"
-	"github.com/cnikit/cnikit/internal/testenv"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
 // withOne returns a program, named "entry", that uses a map.

@@ -13,7 +13,7 @@ import (
 
 	"github.com/cnikit/cnikit/datapath"
 	"github.com/cnikit/cnikit/datapath/datapathtest"
-	"github.com/cnikit/cnikit/internal/testenv"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
 // verdictCase is a chain around an original. In a trace, "a" means that hook a ran, "a(2)" that it got the verdict 2,

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Fetches the Linux kernels that guests boot (package internal/guest) from Debian's archive
+# Fetches the Linux kernels that guests boot (package internal/test/guest) from Debian's archive
 # into the user's cache. It needs no rights, and the machine's package lists stay as they
 # are. A kernel in the cache stays, too, unless it lacks modules: remove its directory to fetch a newer one.
 #

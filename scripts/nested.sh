@@ -6,12 +6,12 @@ cd "$(dirname "$0")/.."
 
 command=$1
 shift
-for mod in internal/*/go.mod internal/*/*/go.mod; do
+for mod in internal/*/*/go.mod internal/*/*/*/go.mod; do
 	dir=${mod%/go.mod}
 	[ -n "$(find "$dir" -name '*.go' -print -quit)" ] || continue # it only pins programs
 	# Package binaries builds their programs, with flags of its own: any other
 	# command would compile Kubernetes once more.
-	case $dir in internal/e2e/components | internal/e2e/clustersuite) continue ;; esac
+	case $dir in internal/test/e2e/components | internal/test/e2e/clustersuite) continue ;; esac
 	echo "$dir: go $command"
 	# A nested module may need a newer Go than the SDK does; the go command fetches it.
 	GOTOOLCHAIN=auto go "$command" -C "$dir" "$@" ./...

@@ -40,6 +40,6 @@ for program in bin/cnisanity bin/cnikit-{bridge,ipam,loopback,portmap,ptp}; do
 	"$program" -version | grep -F " $version "
 done
 go version -m bin/cnikit-agent | awk '$1 == "dep" { print $2, $3 }' | while read -r module; do
-	grep -qF "$module" ../internal/release/pins/go.mod || { echo "the agent has $module, which is not pinned" && exit 1; }
+	grep -qF "$module" ../internal/tools/release/pins/go.mod || { echo "the agent has $module, which is not pinned" && exit 1; }
 done
 echo "both runs gave the same files"

@@ -31,17 +31,17 @@ links_c() { # gcc with the C library's headers: the race detector needs cgo
 }
 
 needed=(git:git ip:iproute2 bridge:iproute2 unshare:util-linux mount:mount iptables:iptables)
-modules=(go.mod internal/peers/go.mod)
+modules=(go.mod internal/test/interop/go.mod)
 guests= rules= helm=
 for tier; do
 	case $tier in
 	test) needed+=(clang:clang llvm-strip:llvm ping:iputils-ping nft:nftables) ;; # eBPF programs of tests, the reference plugins' suites
-	e2e) # the rest is built, see internal/e2e/binaries
+	e2e) # the rest is built, see internal/test/e2e/binaries
 		needed+=(runc:runc nsenter:util-linux setpriv:util-linux nft:nftables)
 		# programs for the pods of Kubernetes' own suite
 		needed+=(busybox:busybox-static conntrack:conntrack curl:curl dig:bind9-dnsutils nc.openbsd:netcat-openbsd
 			socat:socat wget:wget)
-		modules+=(internal/cilium/go.mod internal/release/go.mod internal/e2e/go.mod internal/e2e/*/go.mod)
+		modules+=(internal/test/cilium/go.mod internal/tools/release/go.mod internal/test/e2e/go.mod internal/test/e2e/*/go.mod)
 		helm=yes
 		;;
 	rules) rules=yes ;;

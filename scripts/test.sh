@@ -21,7 +21,7 @@ trap 'exit 143' TERM
 
 start_build() {
 	mkdir -p "$cache"
-	"$go" build -C internal/e2e -o "$PWD/$cache/e2e-build" ./cmd/build
+	"$go" build -C internal/test/e2e -o "$PWD/$cache/e2e-build" ./cmd/build
 	# A process group of its own, to end it with all that it started; not a session of its
 	# own, since between sessions the kernel does not look at how nice a process is.
 	set -m

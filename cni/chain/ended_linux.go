@@ -13,7 +13,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/cni"
-	"github.com/cnikit/cnikit/internal/netns"
+	"github.com/cnikit/cnikit/internal/kernel/netns"
 )
 
 // identify returns the identity of the network namespace at a path, nil if it cannot be read.

@@ -12,7 +12,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// The tests in internal/peers take over files that the real libraries wrote. These tests have the rare files.
+// The tests in internal/test/interop take over files that the real libraries wrote. These tests have the rare files.
 
 const oldResult = `{"cniVersion":"0.4.0","ips":[{"version":"4","address":"10.0.0.9/24"}]}`
 

@@ -17,7 +17,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/internal/ordered"
-	"github.com/cnikit/cnikit/internal/testenv"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
 // reasons explain why this package differs from libcni; numbers in parentheses are versions of the specification,
@@ -375,7 +375,7 @@ func buildLibcni(t *testing.T) libcni {
 	source, err := filepath.Abs("testdata/libcni/main.go")
 	require.NoError(t, err)
 	program := filepath.Join(t.TempDir(), "libcni")
-	build := exec.Command(testenv.Tool(t, "go"), "build", "-C", "../../internal/peers",
+	build := exec.Command(testenv.Tool(t, "go"), "build", "-C", "../../internal/test/interop",
 		"-ldflags=-w", "-o", program, source)
 	build.Env = append(os.Environ(), "CGO_ENABLED=0", "GOTOOLCHAIN=auto")
 	out, err := build.CombinedOutput()

@@ -5,7 +5,7 @@ import (
 	"strings"
 
 	"github.com/cnikit/cnikit/cni"
-	"github.com/cnikit/cnikit/internal/nl"
+	"github.com/cnikit/cnikit/internal/kernel/nl"
 )
 
 func delSucceeds(p *probe) {

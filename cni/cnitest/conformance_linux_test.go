@@ -18,8 +18,8 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni/cnitest"
-	"github.com/cnikit/cnikit/internal/guest"
-	"github.com/cnikit/cnikit/internal/testenv"
+	"github.com/cnikit/cnikit/internal/test/guest"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
 // peer is a plugin that is examined for the record.
@@ -122,14 +122,14 @@ func (p peer) lacks() string {
 // referenceVersion is the version of the reference plugins that is pinned.
 func referenceVersion(t *testing.T) string {
 	t.Helper()
-	mod, err := os.ReadFile("../../internal/peers/go.mod")
+	mod, err := os.ReadFile("../../internal/test/interop/go.mod")
 	require.NoError(t, err)
 	for line := range strings.Lines(string(mod)) {
 		if fields := strings.Fields(line); len(fields) > 1 && fields[0]+"/plugins/" == reference {
 			return fields[1]
 		}
 	}
-	t.Fatalf("internal/peers/go.mod requires no %s", reference)
+	t.Fatalf("internal/test/interop/go.mod requires no %s", reference)
 	return ""
 }
 

@@ -3,7 +3,7 @@ package cnitest
 import (
 	"testing"
 
-	"github.com/cnikit/cnikit/internal/testenv"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
 // Need declares that a test creates network namespaces and, in them, links of the kinds

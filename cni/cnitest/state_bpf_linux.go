@@ -7,7 +7,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/cnikit/cnikit/internal/nlmsg"
+	"github.com/cnikit/cnikit/internal/kernel/nlmsg"
 )
 
 // The kit makes three calls of bpf(2) itself, so that its importers do not link a library for eBPF. A kernel without a

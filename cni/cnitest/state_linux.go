@@ -10,7 +10,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/cnikit/cnikit/internal/nlmsg"
+	"github.com/cnikit/cnikit/internal/kernel/nlmsg"
 )
 
 // survey reads the objects that the netlink library omits, or decodes only for some kinds. It runs on a thread inside

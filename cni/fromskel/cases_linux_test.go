@@ -13,7 +13,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni"
-	"github.com/cnikit/cnikit/internal/netns"
+	"github.com/cnikit/cnikit/internal/kernel/netns"
 )
 
 // A testCase is a call, described by its choices. A missing choice has the ordinary

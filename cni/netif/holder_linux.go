@@ -8,7 +8,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/cnikit/cnikit/internal/nl"
+	"github.com/cnikit/cnikit/internal/kernel/nl"
 )
 
 // PeerAddresses returns the addresses of global scope in the namespace that has the other end of a pair.

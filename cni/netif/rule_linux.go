@@ -10,7 +10,7 @@ import (
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
-	"github.com/cnikit/cnikit/internal/nl"
+	"github.com/cnikit/cnikit/internal/kernel/nl"
 )
 
 // Rules returns the routing rules of both families, each family in the kernel's order, in the form that

@@ -9,7 +9,7 @@ import (
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
-	"github.com/cnikit/cnikit/internal/nl"
+	"github.com/cnikit/cnikit/internal/kernel/nl"
 )
 
 // ReplaceRoutes adds routes as [Interface.AddRoutes] does, but each takes the place of the route with the

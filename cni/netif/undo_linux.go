@@ -10,7 +10,7 @@ import (
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
-	"github.com/cnikit/cnikit/internal/netns"
+	"github.com/cnikit/cnikit/internal/kernel/netns"
 )
 
 // WithUndo returns a handle that passes the reverse of each change to register, which is usually the

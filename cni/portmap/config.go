@@ -8,7 +8,7 @@ import (
 	"strings"
 
 	"github.com/cnikit/cnikit/cni"
-	"github.com/cnikit/cnikit/internal/nat"
+	"github.com/cnikit/cnikit/internal/kernel/nat"
 )
 
 // Config is the configuration of a network, with the keys of the reference plugin.

@@ -9,7 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni/cnitest"
-	"github.com/cnikit/cnikit/internal/testenv"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
 func TestConformance(t *testing.T) {

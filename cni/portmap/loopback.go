@@ -8,7 +8,7 @@ import (
 	"syscall"
 
 	"github.com/cnikit/cnikit/cni/netif"
-	"github.com/cnikit/cnikit/internal/nat"
+	"github.com/cnikit/cnikit/internal/kernel/nat"
 )
 
 // routeLocalnet lets packets from 127.0.0.1 leave the node through an interface, once they are masqueraded.

@@ -7,7 +7,7 @@ import (
 	"strings"
 
 	"github.com/cnikit/cnikit/cni"
-	"github.com/cnikit/cnikit/internal/nat"
+	"github.com/cnikit/cnikit/internal/kernel/nat"
 )
 
 // region is a set of addresses of one family.

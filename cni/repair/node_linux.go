@@ -6,7 +6,7 @@ import (
 	"syscall"
 
 	"github.com/cnikit/cnikit/cni/netif"
-	"github.com/cnikit/cnikit/internal/nl"
+	"github.com/cnikit/cnikit/internal/kernel/nl"
 )
 
 // readNode reads the state of some links. It dumps addresses and routes once, because the kernel walks all routes for

@@ -4,7 +4,7 @@ import (
 	"net/netip"
 	"slices"
 
-	"github.com/cnikit/cnikit/internal/nat"
+	"github.com/cnikit/cnikit/internal/kernel/nat"
 )
 
 const routeLocalnet = "ipv4/conf/route_localnet"

@@ -6,8 +6,8 @@ import (
 	"net/netip"
 
 	"github.com/cnikit/cnikit/cni/netif"
-	"github.com/cnikit/cnikit/internal/nat"
-	"github.com/cnikit/cnikit/internal/netns"
+	"github.com/cnikit/cnikit/internal/kernel/nat"
+	"github.com/cnikit/cnikit/internal/kernel/netns"
 )
 
 // kept is a table of a plugin.

@@ -23,8 +23,8 @@ import (
 
 	"github.com/cnikit/cnikit/datapath/attach"
 	"github.com/cnikit/cnikit/datapath/internal/crash"
-	"github.com/cnikit/cnikit/internal/nl"
-	"github.com/cnikit/cnikit/internal/testenv"
+	"github.com/cnikit/cnikit/internal/kernel/nl"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
 // agent is the job of a child process. It runs in the near namespace, so that all its system calls are on one thread.

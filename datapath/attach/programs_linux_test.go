@@ -11,7 +11,7 @@ import (
 
 	"github.com/cnikit/cnikit/datapath"
 	"github.com/cnikit/cnikit/datapath/attach"
-	"github.com/cnikit/cnikit/internal/testenv"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
 // kind is a kind of hook point. Its entrypoint has the kind's name and a guard: a pre hook that drops the packets whose

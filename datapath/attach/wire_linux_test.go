@@ -21,9 +21,9 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/datapath/attach"
-	"github.com/cnikit/cnikit/internal/netns"
-	"github.com/cnikit/cnikit/internal/nl"
-	"github.com/cnikit/cnikit/internal/testenv"
+	"github.com/cnikit/cnikit/internal/kernel/netns"
+	"github.com/cnikit/cnikit/internal/kernel/nl"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
 // childRole is the environment variable that makes the test binary a child process of a test.

@@ -10,8 +10,8 @@ import (
 
 	"github.com/cnikit/cnikit/datapath/attach"
 	"github.com/cnikit/cnikit/datapath/extension"
-	"github.com/cnikit/cnikit/internal/guest"
-	"github.com/cnikit/cnikit/internal/testenv"
+	"github.com/cnikit/cnikit/internal/test/guest"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
 // BenchmarkRegenerate loads 200 attachments with 3 extensions again, one after the other. The peer is "plain", in

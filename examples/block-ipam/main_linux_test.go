@@ -21,7 +21,7 @@ import (
 	"github.com/cnikit/cnikit/cni/cnitest"
 )
 
-// apiServer has the Node "own" and its blocks. internal/e2e/blocks tests the plugin with a real API server.
+// apiServer has the Node "own" and its blocks. internal/test/e2e/blocks tests the plugin with a real API server.
 func apiServer() http.Handler {
 	var mu sync.Mutex
 	blocks := map[string]addressBlock{}

@@ -17,7 +17,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni"
-	"github.com/cnikit/cnikit/internal/testenv"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
 // inputs are the values that host-local reads, by their key in its source, each with a
@@ -106,11 +106,11 @@ func TestInputsAreComplete(t *testing.T) {
 	}
 }
 
-// tagsIn returns the JSON names in a file of a package that module internal/peers pins; if
+// tagsIn returns the JSON names in a file of a package that module internal/test/interop pins; if
 // typ is set, only the names in that type.
 func tagsIn(t *testing.T, pkg, file, typ string) (names []string) {
 	t.Helper()
-	list := exec.Command(testenv.Tool(t, "go"), "list", "-C", "../../internal/peers", "-f", "{{.Dir}}", pkg)
+	list := exec.Command(testenv.Tool(t, "go"), "list", "-C", "../../internal/test/interop", "-f", "{{.Dir}}", pkg)
 	list.Env = append(os.Environ(), "GOTOOLCHAIN=auto")
 	dir, err := list.Output()
 	require.NoError(t, err)

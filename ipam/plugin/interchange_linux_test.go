@@ -19,8 +19,8 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni"
-	"github.com/cnikit/cnikit/internal/netns"
-	"github.com/cnikit/cnikit/internal/testenv"
+	"github.com/cnikit/cnikit/internal/kernel/netns"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
 // executable is an IPAM plugin with a data directory, executed as by a runtime.
@@ -49,7 +49,7 @@ func buildHostLocal(t *testing.T) string {
 	t.Helper()
 	const pkg = "github.com/containernetworking/plugins/plugins/ipam/host-local"
 	path := filepath.Join(t.TempDir(), "host-local")
-	build := exec.Command(testenv.Tool(t, "go"), "build", "-C", "../../internal/peers", "-o", path, pkg)
+	build := exec.Command(testenv.Tool(t, "go"), "build", "-C", "../../internal/test/interop", "-o", path, pkg)
 	build.Env = append(os.Environ(), "CGO_ENABLED=0")
 	out, err := build.CombinedOutput()
 	require.NoError(t, err, "build %s: %s", pkg, out)

@@ -8,8 +8,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/cnikit/cnikit/internal/conntrack"
-	"github.com/cnikit/cnikit/internal/nat"
+	"github.com/cnikit/cnikit/internal/kernel/conntrack"
+	"github.com/cnikit/cnikit/internal/kernel/nat"
 )
 
 // flows schedules the removal of connection tracking entries that contradict the rules. The kernel decides on the

@@ -9,7 +9,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/cnikit/cnikit/internal/firewall"
+	"github.com/cnikit/cnikit/internal/kernel/firewall"
 )
 
 // forward is the store of the rules of [Config].AcceptForward, which are one key.

@@ -10,8 +10,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/cnikit/cnikit/internal/firewall"
-	"github.com/cnikit/cnikit/internal/nat"
+	"github.com/cnikit/cnikit/internal/kernel/firewall"
+	"github.com/cnikit/cnikit/internal/kernel/nat"
 	"github.com/cnikit/cnikit/overlay"
 )
 

@@ -6,7 +6,7 @@ import (
 	"context"
 	"errors"
 
-	"github.com/cnikit/cnikit/internal/nft"
+	"github.com/cnikit/cnikit/internal/kernel/nft"
 )
 
 type kernel struct {

@@ -7,7 +7,7 @@ import (
 
 	corev1 "k8s.io/api/core/v1"
 
-	"github.com/cnikit/cnikit/internal/follow"
+	"github.com/cnikit/cnikit/internal/kubewatch"
 	"github.com/cnikit/cnikit/overlay"
 )
 
@@ -40,13 +40,13 @@ type sighting struct {
 }
 
 func sightingOf(n *corev1.Node, exists bool) sighting {
-	return sighting{follow.Version(n.ResourceVersion), conditionOf(n), n.Annotations[PublicAddressAnnotation], exists}
+	return sighting{kubewatch.Version(n.ResourceVersion), conditionOf(n), n.Annotations[PublicAddressAnnotation], exists}
 }
 
 // tombstones is the number of deleted Nodes above which the mirror forgets their versions.
 const tombstones = 1024
 
-var _ follow.Store[*corev1.Node] = (*mirror)(nil)
+var _ kubewatch.Store[*corev1.Node] = (*mirror)(nil)
 
 func newMirror(annotation string) *mirror {
 	return &mirror{reader: reader{annotation: annotation}, dirty: map[string]struct{}{}, last: map[string]sighting{}}
@@ -87,7 +87,7 @@ func (m *mirror) Delete(n *corev1.Node) (changed bool) {
 // sight records an event. It reports false if a later event of the name has overtaken it. It is called with m.mu held.
 func (m *mirror) sight(n *corev1.Node, exists bool) bool {
 	now := sightingOf(n, exists)
-	if follow.Older(now.version, m.last[n.Name].version) {
+	if kubewatch.Older(now.version, m.last[n.Name].version) {
 		return false
 	}
 	m.last[n.Name], m.version = now, max(m.version, now.version)
@@ -108,12 +108,12 @@ func (m *mirror) Replace(list []*corev1.Node, listed string) {
 		m.put(nodes, n)
 		m.last[n.Name] = sightingOf(n, true)
 	}
-	m.miss(nodes, follow.Version(listed))
+	m.miss(nodes, kubewatch.Version(listed))
 }
 
 // miss drops or keeps the Nodes that are missing in a list with the given version. It is called with m.mu held.
 func (m *mirror) miss(nodes map[string]overlay.Node, listed uint64) {
-	restored, present := follow.Older(listed, m.version), slices.Collect(maps.Values(nodes))
+	restored, present := kubewatch.Older(listed, m.version), slices.Collect(maps.Values(nodes))
 	kept := map[string]struct{}{}
 	for name, n := range m.nodes {
 		if _, ok := nodes[name]; ok {

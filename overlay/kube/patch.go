@@ -11,7 +11,7 @@ import (
 	"k8s.io/apimachinery/pkg/types"
 	"k8s.io/client-go/rest"
 
-	"github.com/cnikit/cnikit/internal/follow"
+	"github.com/cnikit/cnikit/internal/kubewatch"
 )
 
 const writeTimeout = 30 * time.Second
@@ -84,12 +84,12 @@ func (n *nodes) patch(ctx context.Context, c change) (version uint64, _ error) {
 	}
 	var patched corev1.Node
 	_ = result.Into(&patched) // the write has succeeded all the same
-	return follow.Version(patched.ResourceVersion), nil
+	return kubewatch.Version(patched.ResourceVersion), nil
 }
 
 // refusal adds the remedy to the error of a write that needs the role.
 func (n *nodes) refusal(verb, name string, err error, role string) error {
-	fix := follow.Again
+	fix := kubewatch.Again
 	if apierrors.IsForbidden(err) {
 		fix = "let " + role + " be bound to this user"
 	}

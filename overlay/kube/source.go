@@ -18,7 +18,7 @@ import (
 	"k8s.io/client-go/tools/clientcmd"
 	certutil "k8s.io/client-go/util/cert"
 
-	"github.com/cnikit/cnikit/internal/follow"
+	"github.com/cnikit/cnikit/internal/kubewatch"
 	"github.com/cnikit/cnikit/overlay"
 )
 
@@ -164,7 +164,7 @@ func (s *Source) follow(ctx context.Context, sink overlay.Sink) error {
 	mirror := newMirror(s.opts.AddressAnnotation)
 	mirror.reader.types, mirror.reader.label = s.opts.AddressTypes, s.opts.SiteLabel
 	api := &nodes{server: s.server}
-	var follower *follow.Follower[*corev1.Node]
+	var follower *kubewatch.Follower[*corev1.Node]
 	if s.config != nil {
 		var err error
 		if follower, err = s.newFollower(mirror); err != nil {
@@ -183,7 +183,7 @@ func (s *Source) follow(ctx context.Context, sink overlay.Sink) error {
 	if s.opts.Informer == nil {
 		return follower.Feed(ctx, mirror, r.deliver)
 	}
-	informed := follow.Informed[corev1.Node, *corev1.Node, *corev1.Node]{
+	informed := kubewatch.Informed[corev1.Node, *corev1.Node, *corev1.Node]{
 		Informer: s.opts.Informer, Name: "nodes", Convert: mirror.reader.strip,
 	}
 	if follower != nil {
@@ -193,8 +193,8 @@ func (s *Source) follow(ctx context.Context, sink overlay.Sink) error {
 	return informed.Run(ctx, mirror, r.deliver)
 }
 
-func (s *Source) newFollower(m *mirror) (*follow.Follower[*corev1.Node], error) {
-	return follow.New(s.config, follow.Resource{
+func (s *Source) newFollower(m *mirror) (*kubewatch.Follower[*corev1.Node], error) {
+	return kubewatch.New(s.config, kubewatch.Resource{
 		Version: "v1", Kind: "Node", Name: "nodes", Reader: "cnikit/overlay/kube",
 		Forbidden: `let a ClusterRole with the verbs get, list and watch on "nodes" of apiGroup "" be bound to this user by a ClusterRoleBinding`,
 	}, m.reader.strip, s.opts.Log)
@@ -209,7 +209,7 @@ type run struct {
 }
 
 // deliver delivers changes, then a new failure or its end, and wakes the writers.
-func (r *run) deliver(failure follow.Failure) {
+func (r *run) deliver(failure kubewatch.Failure) {
 	r.mirror.deliver(r.sink)
 	if lost := r.mirror.lost(); failure.Err == nil && len(lost) > 0 {
 		failure = restore(r.server, lost)
@@ -234,12 +234,12 @@ func (r *run) deliver(failure follow.Failure) {
 }
 
 // restore returns the failure of an API server that has lost Nodes.
-func restore(server string, lost []string) follow.Failure {
+func restore(server string, lost []string) kubewatch.Failure {
 	more := ""
 	if len(lost) > 1 {
 		more = fmt.Sprintf(" and %d more", len(lost)-1)
 	}
-	return follow.Failure{
+	return kubewatch.Failure{
 		Cause: "restored",
 		Err: fmt.Errorf("list nodes at %s: the API server is back at an older state, which lacks Node %q%s; "+
 			"restart the kubelet there, so that it registers again, or restart this program when the node is gone",

@@ -9,7 +9,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/cnikit/cnikit/internal/nft"
+	"github.com/cnikit/cnikit/internal/kernel/nft"
 )
 
 // Denials is the number of packets that the policies have denied for this node's pods of one namespace.

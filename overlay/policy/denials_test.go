@@ -10,7 +10,7 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/cnikit/cnikit/internal/nft"
+	"github.com/cnikit/cnikit/internal/kernel/nft"
 )
 
 func TestCountersNameTheirNamespace(t *testing.T) {

@@ -6,8 +6,8 @@ import (
 	"net/netip"
 	"slices"
 
-	"github.com/cnikit/cnikit/internal/nft"
-	"github.com/cnikit/cnikit/internal/nl"
+	"github.com/cnikit/cnikit/internal/kernel/nft"
+	"github.com/cnikit/cnikit/internal/kernel/nl"
 )
 
 // doors are the links of the isolated pods. The rules need them for the packets whose addresses do not identify a pod:

@@ -15,8 +15,8 @@ import (
 	"github.com/stretchr/testify/require"
 	"golang.org/x/sys/unix"
 
-	"github.com/cnikit/cnikit/internal/nft"
-	"github.com/cnikit/cnikit/internal/testenv"
+	"github.com/cnikit/cnikit/internal/kernel/nft"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
 func tableFor(c Cluster) layout { return layout{}.next(Compile("here", c), Config{Bridge: "br0"}) }

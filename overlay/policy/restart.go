@@ -5,7 +5,7 @@ import (
 	"fmt"
 	"net/netip"
 
-	"github.com/cnikit/cnikit/internal/nft"
+	"github.com/cnikit/cnikit/internal/kernel/nft"
 )
 
 // A Standing is the outcome of the policies for an address of this node. An agent stores it for [Enforcer.Shut].

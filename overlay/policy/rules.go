@@ -9,7 +9,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/cnikit/cnikit/internal/nft"
+	"github.com/cnikit/cnikit/internal/kernel/nft"
 )
 
 // Rules are the compiled policies of one node. They are immutable.

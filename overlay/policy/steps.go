@@ -7,7 +7,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/cnikit/cnikit/internal/nft"
+	"github.com/cnikit/cnikit/internal/kernel/nft"
 )
 
 // A clause is a rule of a cluster policy as it is enforced.

@@ -6,7 +6,7 @@ import (
 	"maps"
 	"slices"
 
-	"github.com/cnikit/cnikit/internal/nft"
+	"github.com/cnikit/cnikit/internal/kernel/nft"
 )
 
 // A chainWriter adds the chains of the isolated pods for one way.

@@ -7,7 +7,7 @@ import (
 	"slices"
 
 	"github.com/cnikit/cnikit/cni/netif"
-	"github.com/cnikit/cnikit/internal/nat"
+	"github.com/cnikit/cnikit/internal/kernel/nat"
 )
 
 // An address passes from one container to the next, and the host ports and connections of the first must not pass

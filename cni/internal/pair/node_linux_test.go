@@ -14,8 +14,8 @@ import (
 	"github.com/cnikit/cnikit/cni/bridge"
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/cni/portmap"
-	"github.com/cnikit/cnikit/internal/guest"
-	"github.com/cnikit/cnikit/internal/testenv"
+	"github.com/cnikit/cnikit/internal/test/guest"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
 func eachKind(t *testing.T, test func(*testing.T, *node)) {

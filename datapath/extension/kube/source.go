@@ -21,7 +21,7 @@ import (
 	"k8s.io/client-go/rest"
 
 	"github.com/cnikit/cnikit/datapath/extension"
-	"github.com/cnikit/cnikit/internal/follow"
+	"github.com/cnikit/cnikit/internal/kubewatch"
 )
 
 // Source delivers the DatapathExtensions of a cluster.
@@ -96,7 +96,7 @@ func (s Source) Run(ctx context.Context, deliver func([]extension.Extension)) er
 			"and an Interval of 0 or more")
 	}
 	s.Interval, s.Log = cmp.Or(s.Interval, 10*time.Second), cmp.Or(s.Log, slog.New(slog.DiscardHandler))
-	follower, err := follow.New(s.Config, follow.Resource{
+	follower, err := kubewatch.New(s.Config, kubewatch.Resource{
 		Group: "cnikit.io", Version: "v1alpha1", Kind: "DatapathExtension", Name: plural, Newest: true,
 		Reader: "cnikit/datapath/extension/kube", Forbidden: applyManifests, NotFound: applyManifests,
 	}, strip, s.Log)
@@ -110,10 +110,10 @@ func (s Source) Run(ctx context.Context, deliver func([]extension.Extension)) er
 	return fmt.Errorf("watch DatapathExtensions: %w", err)
 }
 
-// mirror has the resources during one Run. It implements [follow.Store].
+// mirror has the resources during one Run. It implements [kubewatch.Store].
 type mirror struct {
 	Source
-	follower *follow.Follower[*resource]
+	follower *kubewatch.Follower[*resource]
 	deliver  func([]extension.Extension)
 	warned   string // the cause of the present interruption
 
@@ -132,8 +132,8 @@ func (m *mirror) run(ctx context.Context) error {
 	if m.Status != nil {
 		reporting.Go(func() { m.keepReporting(ctx) })
 	}
-	defer m.warn(follow.Failure{})
-	m.follower.Run(ctx, m, func(failure follow.Failure) {
+	defer m.warn(kubewatch.Failure{})
+	m.follower.Run(ctx, m, func(failure kubewatch.Failure) {
 		if failure.Err != nil && !failure.Interrupted {
 			end(failure.Err)
 			return
@@ -144,7 +144,7 @@ func (m *mirror) run(ctx context.Context) error {
 }
 
 // warn reports the start and the end of an interruption.
-func (m *mirror) warn(failure follow.Failure) {
+func (m *mirror) warn(failure kubewatch.Failure) {
 	if failure.Cause == m.warned {
 		return
 	}

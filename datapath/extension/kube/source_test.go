@@ -20,7 +20,7 @@ import (
 	"github.com/cnikit/cnikit/datapath/extension"
 )
 
-// internal/e2e tests the manifests and the status with a real API server.
+// internal/test/e2e tests the manifests and the status with a real API server.
 func TestWatchExpiresAndCRDDisappears(t *testing.T) {
 	const kind = `"apiVersion": "cnikit.io/v1alpha1", "kind": "DatapathExtension`
 	object := func(name string) string { return `{` + kind + `", "metadata": {"name": "` + name + `"}}` }

@@ -11,7 +11,7 @@ import (
 
 	"github.com/cnikit/cnikit/datapath/datapathtest"
 	"github.com/cnikit/cnikit/datapath/internal/random"
-	"github.com/cnikit/cnikit/internal/testenv"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
 // randomKinds are the types of random programs, each with all options that the type allows.

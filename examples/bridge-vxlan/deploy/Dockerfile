@@ -21,7 +21,7 @@ ARG TARGETARCH
 ENV GOARCH=${TARGETARCH}
 # The programs print it: --build-arg VERSION=$(git describe --tags --always)
 ARG VERSION
-RUN { [ -n "${NEWEST}" ] || cd internal/release/pins; } && from=github.com/cnikit/cnikit/examples/bridge-vxlan && \
+RUN { [ -n "${NEWEST}" ] || cd internal/tools/release/pins; } && from=github.com/cnikit/cnikit/examples/bridge-vxlan && \
     go build -ldflags="-s -w -X main.version=${VERSION} -X $from/plugins.version=${VERSION}" -o /out/ \
     $from/cnikit-agent $from/cnikit-bridge
 RUN ln -s cnikit-bridge /out/cnikit-bandwidth

@@ -55,7 +55,7 @@ func newWireGuardCluster(t *testing.T) *cluster {
 // buildWireGuardGo builds the version that the repository pins.
 func buildWireGuardGo(t *testing.T) string {
 	program := filepath.Join(t.TempDir(), "wireguard-go")
-	build := exec.CommandContext(t.Context(), cnitest.Tool(t, "go"), "build", "-C", "../../../internal/peers",
+	build := exec.CommandContext(t.Context(), cnitest.Tool(t, "go"), "build", "-C", "../../../internal/test/interop",
 		"-ldflags=-w", "-o", program, "golang.zx2c4.com/wireguard")
 	build.Env = append(os.Environ(), "CGO_ENABLED=0", "GOTOOLCHAIN=auto")
 	out, err := build.CombinedOutput()

@@ -15,7 +15,7 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// These tests build the state of flanneld by hand. TestFromFlannel in internal/e2e has the real one.
+// These tests build the state of flanneld by hand. TestFromFlannel in internal/test/e2e has the real one.
 
 // flannelConflist has a placeholder for the directory of the leases.
 const flannelConflist = `{"name": "cnikit", "plugins": [{"type": "flannel", "ipam": {"dataDir": "LEASES"}}, {"type": "portmap"}]}`

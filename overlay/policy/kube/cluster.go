@@ -7,7 +7,7 @@ import (
 
 	corev1 "k8s.io/api/core/v1"
 
-	"github.com/cnikit/cnikit/internal/follow"
+	"github.com/cnikit/cnikit/internal/kubewatch"
 	"github.com/cnikit/cnikit/overlay/policy"
 )
 
@@ -98,13 +98,13 @@ func (j *join) reviewWithheld() {
 
 // watchNodes returns when ctx ends.
 func (j *join) watchNodes(ctx context.Context) error {
-	feed, err := newFeed(j.run, follow.Resource{Kind: "Node", Name: "nodes"}, j.run.opts.Informers.Nodes,
+	feed, err := newFeed(j.run, kubewatch.Resource{Kind: "Node", Name: "nodes"}, j.run.opts.Informers.Nodes,
 		func(n *corev1.Node) (policy.Node, bool) { return ConvertNode(n), true })
 	if err != nil {
 		return err
 	}
 	q := &nodeQueue{queue: queue[policy.Node]{keyOf: func(n policy.Node) key { return key{name: n.Name} }}}
-	j.run.end(feed(ctx, q, func(failure follow.Failure) {
+	j.run.end(feed(ctx, q, func(failure kubewatch.Failure) {
 		j.nodes.deliver(func() { q.deliver(nodeSink{j.sink.Nodes, j}) }, failure)
 	}))
 	return nil

@@ -13,7 +13,7 @@ import (
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/apimachinery/pkg/runtime"
 
-	"github.com/cnikit/cnikit/internal/follow"
+	"github.com/cnikit/cnikit/internal/kubewatch"
 	"github.com/cnikit/cnikit/overlay/policy"
 )
 
@@ -92,7 +92,7 @@ func (l *latestOffer) Delete(offer) bool             { return l.Set(offer{}) }
 // policies, this watch notices them at once and does not load the API server. It also distinguishes an absent
 // definition from one of another version.
 func (j *join) addClusterPolicies() error {
-	resource := follow.Resource{
+	resource := kubewatch.Resource{
 		Group: "apiextensions.k8s.io", Kind: "CustomResourceDefinition", Name: "customresourcedefinitions",
 		Fields: "metadata.name=" + definitionName,
 	}
@@ -104,11 +104,11 @@ func (j *join) addClusterPolicies() error {
 		var latest latestOffer
 		var followed *offer
 		stop := func() {}
-		follower.Run(ctx, &latest, func(failure follow.Failure) {
+		follower.Run(ctx, &latest, func(failure kubewatch.Failure) {
 			now := latest.Load()
 			// After a guess, the requests for the policies report the outages, and notice their end sooner.
 			if now == nil && (followed != nil || apierrors.IsNotFound(failure.Err)) {
-				now, failure = &offer{guessed: true}, follow.Failure{}
+				now, failure = &offer{guessed: true}, kubewatch.Failure{}
 			}
 			if now != nil && (followed == nil || *now != *followed) {
 				stop()
@@ -137,7 +137,7 @@ func (j *join) followOffer(ctx context.Context, o offer) {
 	case o.version != "":
 		j.followVersion(ctx, o.version, func(error) bool { return false })
 	case o.foreign != "":
-		j.run.report(clusterPlural, follow.Failure{Cause: o.foreign, Err: fmt.Errorf(
+		j.run.report(clusterPlural, kubewatch.Failure{Cause: o.foreign, Err: fmt.Errorf(
 			"watch %s: the CRD serves the versions %s; let it serve one of %v, or upgrade this program",
 			clusterPlural, o.foreign, clusterVersions())})
 	case o.guessed:
@@ -157,25 +157,25 @@ func (j *join) followOffer(ctx context.Context, o offer) {
 
 func (j *join) clearClusterPolicies() {
 	j.changePolicies(func() { clusterSink{j}.Replace(nil) })
-	j.run.report(clusterPlural, follow.Failure{})
+	j.run.report(clusterPlural, kubewatch.Failure{})
 }
 
 // followVersion returns when ctx ends, or after an error for which final is true.
 func (j *join) followVersion(ctx context.Context, version string, final func(error) bool) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	resource := follow.Resource{
+	resource := kubewatch.Resource{
 		Group: clusterGroup, Version: version, Kind: "ClusterNetworkPolicy", Name: clusterPlural,
-		NotFound: "the CRD " + definitionName + " may have just changed; " + follow.Again,
+		NotFound: "the CRD " + definitionName + " may have just changed; " + kubewatch.Again,
 	}
-	report := func(failure follow.Failure) { j.run.report(clusterPlural, failure) }
+	report := func(failure kubewatch.Failure) { j.run.report(clusterPlural, failure) }
 	persist(ctx, func(ctx context.Context) error {
 		follower, err := newFollower(j.run.Source, resource, clusterPolicyOf)
 		if err != nil {
 			return err
 		}
 		q := &queue[policy.ClusterPolicy]{keyOf: func(p policy.ClusterPolicy) key { return key{name: p.Name} }}
-		return follower.Feed(ctx, q, func(failure follow.Failure) {
+		return follower.Feed(ctx, q, func(failure kubewatch.Failure) {
 			if final(failure.Err) {
 				cancel()
 				return

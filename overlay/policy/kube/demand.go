@@ -5,7 +5,7 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/cnikit/cnikit/internal/follow"
+	"github.com/cnikit/cnikit/internal/kubewatch"
 )
 
 // linger is the lifetime of an unused watch: a policy that is deleted and created again must not cost a list.
@@ -20,7 +20,7 @@ type demand struct {
 	listed  func() bool
 	forget  func() // removes the objects from the sink
 
-	failure follow.Failure
+	failure kubewatch.Failure
 }
 
 func (d *demand) missing() bool { return d.needed() && !d.listed() }
@@ -31,7 +31,7 @@ func (d *demand) follow(ctx context.Context, watch func(context.Context) error) 
 	for d.await(ctx, true) {
 		log.Info("a policy needs further objects; watching them", "objects", d.name)
 		stop := spawn(ctx, func(ctx context.Context) {
-			persist(ctx, watch, func(f follow.Failure) { d.deliver(func() {}, f) })
+			persist(ctx, watch, func(f kubewatch.Failure) { d.deliver(func() {}, f) })
 		})
 		d.awaitDisuse(ctx)
 		stop()
@@ -39,21 +39,21 @@ func (d *demand) follow(ctx context.Context, watch func(context.Context) error) 
 			return
 		}
 		log.Info("the policies do not need these objects; the watch has ended", "objects", d.name)
-		d.deliver(d.forget, follow.Failure{})
+		d.deliver(d.forget, kubewatch.Failure{})
 	}
 }
 
 // persist repeats a watch that cannot start, because the files of the configuration were readable before.
-func persist(ctx context.Context, watch func(context.Context) error, report func(follow.Failure)) {
+func persist(ctx context.Context, watch func(context.Context) error, report func(kubewatch.Failure)) {
 	for err := watch(ctx); err != nil; err = watch(ctx) {
-		report(follow.Failure{Err: fmt.Errorf("start a watch: %w; %s", err, follow.Again), Cause: err.Error()})
-		if !sleep(ctx, follow.Late) {
+		report(kubewatch.Failure{Err: fmt.Errorf("start a watch: %w; %s", err, kubewatch.Again), Cause: err.Error()})
+		if !sleep(ctx, kubewatch.Late) {
 			return
 		}
 	}
 }
 
-func (d *demand) deliver(deliver func(), failure follow.Failure) {
+func (d *demand) deliver(deliver func(), failure kubewatch.Failure) {
 	if failure.Err != nil {
 		failure.Err = fmt.Errorf("%s: %w", d.name, failure.Err)
 	}

@@ -6,7 +6,7 @@ import (
 	corev1 "k8s.io/api/core/v1"
 	"k8s.io/client-go/tools/cache"
 
-	"github.com/cnikit/cnikit/internal/follow"
+	"github.com/cnikit/cnikit/internal/kubewatch"
 )
 
 // Informers are informers of the program, each for all namespaces. The program starts them, before or after
@@ -54,11 +54,11 @@ func (r *run) addMonitor() error {
 }
 
 // newFeed returns the feed of an informer, or of a new follower if the informer is nil.
-func newFeed[O any, P follow.Pointer[O], T any](r *run, resource follow.Resource, informer cache.SharedInformer,
+func newFeed[O any, P kubewatch.Pointer[O], T any](r *run, resource kubewatch.Resource, informer cache.SharedInformer,
 	convert func(P) (T, bool),
-) (follow.Feed[T], error) {
+) (kubewatch.Feed[T], error) {
 	if informer != nil {
-		return follow.Informed[O, P, T]{
+		return kubewatch.Informed[O, P, T]{
 			Informer: informer, Name: resource.Name, Convert: convert, Vet: vetPods, Monitor: r.monitor,
 		}.Run, nil
 	}

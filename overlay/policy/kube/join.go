@@ -11,7 +11,7 @@ import (
 
 	corev1 "k8s.io/api/core/v1"
 
-	"github.com/cnikit/cnikit/internal/follow"
+	"github.com/cnikit/cnikit/internal/kubewatch"
 	"github.com/cnikit/cnikit/overlay/policy"
 )
 
@@ -262,7 +262,7 @@ func (j *join) watchPeers(ctx context.Context) error {
 		return err
 	}
 	q := &queue[*entry]{keyOf: entryKey}
-	j.run.end(feed(ctx, q, func(failure follow.Failure) {
+	j.run.end(feed(ctx, q, func(failure kubewatch.Failure) {
 		j.pods.deliver(func() { q.deliver(&j.peers) }, failure)
 	}))
 	return nil

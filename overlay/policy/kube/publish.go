@@ -17,7 +17,7 @@ import (
 	"k8s.io/apimachinery/pkg/types"
 	"k8s.io/client-go/rest"
 
-	"github.com/cnikit/cnikit/internal/follow"
+	"github.com/cnikit/cnikit/internal/kubewatch"
 	"github.com/cnikit/cnikit/overlay/policy"
 )
 
@@ -249,7 +249,7 @@ func (w *writer) try(ctx context.Context, due write, pause time.Duration) attemp
 	if seconds, ok := apierrors.SuggestsClientDelay(err); ok {
 		w.notBefore = time.Now().Add(min(time.Duration(seconds)*time.Second, 5*time.Minute))
 	}
-	fix := follow.Again
+	fix := kubewatch.Again
 	if apierrors.IsForbidden(err) {
 		fix = "add the verb patch on pods/status to the ClusterRole of this user, and check the admission policies for it"
 	}

@@ -16,7 +16,7 @@ import (
 	"k8s.io/client-go/rest"
 	"k8s.io/client-go/tools/cache"
 
-	"github.com/cnikit/cnikit/internal/follow"
+	"github.com/cnikit/cnikit/internal/kubewatch"
 	"github.com/cnikit/cnikit/overlay/policy"
 )
 
@@ -109,7 +109,7 @@ func New(cfg *rest.Config, o Options) (*Source, error) {
 func (s *Source) Run(ctx context.Context, sink policy.Sink) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	r := &run{Source: s, cancel: cancel, failures: map[string]follow.Failure{}}
+	r := &run{Source: s, cancel: cancel, failures: map[string]kubewatch.Failure{}}
 	err := cmp.Or(
 		r.addMonitor(),
 		r.addPodsAndPolicies(sink),
@@ -133,26 +133,26 @@ func (s *Source) Run(ctx context.Context, sink policy.Sink) error {
 type run struct {
 	*Source
 	followers []func(context.Context)
-	monitor   *follow.Monitor // nil without informers or without a configuration
+	monitor   *kubewatch.Monitor // nil without informers or without a configuration
 	cancel    context.CancelFunc
 
 	mu       sync.Mutex
-	failures map[string]follow.Failure // by resource
-	err      error                     // that ends the run
+	failures map[string]kubewatch.Failure // by resource
+	err      error                        // that ends the run
 }
 
-func namespaceResource() follow.Resource {
-	return follow.Resource{Kind: "Namespace", Name: "namespaces"}
+func namespaceResource() kubewatch.Resource {
+	return kubewatch.Resource{Kind: "Namespace", Name: "namespaces"}
 }
 
-func podResource() follow.Resource {
-	return follow.Resource{
+func podResource() kubewatch.Resource {
+	return kubewatch.Resource{
 		Kind: "Pod", Name: "pods", Namespaced: true, Fields: "status.phase!=Succeeded,status.phase!=Failed",
 	}
 }
 
 func (r *run) addPodsAndPolicies(sink policy.Sink) error {
-	policies := follow.Resource{
+	policies := kubewatch.Resource{
 		Group: networkingv1.GroupName, Kind: "NetworkPolicy", Name: "networkpolicies", Namespaced: true,
 	}
 	informers := r.opts.Informers
@@ -185,7 +185,7 @@ func into[T any](sink policy.Objects[T]) func(*queue[T]) {
 }
 
 // add adds the feed of a resource to a run.
-func add[O any, P follow.Pointer[O], T any](r *run, resource follow.Resource, informer cache.SharedInformer,
+func add[O any, P kubewatch.Pointer[O], T any](r *run, resource kubewatch.Resource, informer cache.SharedInformer,
 	convert func(P) (T, bool), keyOf func(T) key, deliver func(*queue[T]),
 ) error {
 	feed, err := newFeed(r, resource, informer, convert)
@@ -194,7 +194,7 @@ func add[O any, P follow.Pointer[O], T any](r *run, resource follow.Resource, in
 	}
 	q := &queue[T]{keyOf: keyOf}
 	r.followers = append(r.followers, func(ctx context.Context) {
-		r.end(feed(ctx, q, func(failure follow.Failure) {
+		r.end(feed(ctx, q, func(failure kubewatch.Failure) {
 			deliver(q)
 			r.report(resource.Name, failure)
 		}))
@@ -202,13 +202,13 @@ func add[O any, P follow.Pointer[O], T any](r *run, resource follow.Resource, in
 	return nil
 }
 
-func newFollower[O any, P follow.Pointer[O], T any](s *Source,
-	resource follow.Resource, convert func(P) (T, bool),
-) (*follow.Follower[T], error) {
+func newFollower[O any, P kubewatch.Pointer[O], T any](s *Source,
+	resource kubewatch.Resource, convert func(P) (T, bool),
+) (*kubewatch.Follower[T], error) {
 	resource.Version, resource.Reader = cmp.Or(resource.Version, "v1"), "cnikit/overlay/policy/kube"
 	resource.Forbidden = "add the verbs list and watch on this resource to the ClusterRole of this user"
 	resource.Newest = true // a restart must not bring back older rules
-	return follow.New(s.config, resource, convert, s.opts.Log)
+	return kubewatch.New(s.config, resource, convert, s.opts.Log)
 }
 
 // end ends the run if a feed has returned an error. The first error is also reported, because a caller that repeats Run
@@ -219,13 +219,13 @@ func (r *run) end(err error) {
 	r.err = cmp.Or(r.err, err)
 	r.mu.Unlock()
 	if first {
-		r.report("informer", follow.Failure{Err: err, Cause: "ended"})
+		r.report("informer", kubewatch.Failure{Err: err, Cause: "ended"})
 		r.cancel()
 	}
 }
 
 // report records the state of a resource, and publishes a change.
-func (r *run) report(resource string, failure follow.Failure) {
+func (r *run) report(resource string, failure kubewatch.Failure) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if failure.Cause == r.failures[resource].Cause {

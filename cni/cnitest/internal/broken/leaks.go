@@ -6,7 +6,7 @@ import (
 	"strings"
 
 	"github.com/cnikit/cnikit/cni"
-	"github.com/cnikit/cnikit/internal/netns"
+	"github.com/cnikit/cnikit/internal/kernel/netns"
 )
 
 // leakFaults returns chained plugins whose DEL forgets a kind of object.

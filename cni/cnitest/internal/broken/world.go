@@ -16,8 +16,8 @@ import (
 	"github.com/vishvananda/netlink"
 
 	"github.com/cnikit/cnikit/cni"
-	"github.com/cnikit/cnikit/internal/netns"
-	"github.com/cnikit/cnikit/internal/nl"
+	"github.com/cnikit/cnikit/internal/kernel/netns"
+	"github.com/cnikit/cnikit/internal/kernel/nl"
 )
 
 // worldFaults returns the faults of plugins that do not expect errors of their

@@ -11,7 +11,7 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 )
 
-//go:generate go run -C ../../../../internal/tools ./protogen
+//go:generate go run -C ../../../../internal/tools/linters ./protogen
 
 const (
 	pluginService = "datapathplugins.DatapathPlugin"

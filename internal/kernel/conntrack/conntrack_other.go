@@ -1,0 +1,15 @@
+//go:build !linux
+
+package conntrack
+
+import (
+	"errors"
+	"fmt"
+
+	"github.com/cnikit/cnikit/internal/kernel/netns"
+)
+
+// Forget is not supported on this platform.
+func Forget(*netns.NS, func(Flow) bool) error {
+	return fmt.Errorf("connection tracking needs Linux: %w", errors.ErrUnsupported)
+}

@@ -1,0 +1,147 @@
+package firewall
+
+import (
+	"bytes"
+	"cmp"
+	"errors"
+	"fmt"
+	"net/netip"
+	"slices"
+	"strings"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/internal/kernel/nft"
+	"github.com/cnikit/cnikit/internal/kernel/nlmsg"
+)
+
+// Admits reports whether [Firewall.Admit] would leave the rules as they are.
+func (f *Firewall) Admits(q *Inquiry, owner string, prefixes []netip.Prefix) (bool, error) {
+	s, err := newSurvey()
+	if err != nil {
+		return false, fmt.Errorf("read firewall: %w", err)
+	}
+	defer s.close()
+	defer func() { q.Rest = time.Duration(s.work) * restPerObject }()
+	if q.holdsAt(s.generation) && slices.Equal(q.prefixes, prefixes) {
+		return q.admitted, nil
+	}
+	changes, err := f.admissions(s, owner, prefixes)
+	if err != nil {
+		return false, fmt.Errorf("read firewall: %w", err)
+	}
+	q.generation, q.expires, q.prefixes, q.admitted = s.generation, s.expires, prefixes, len(changes) == 0
+	return q.admitted, nil
+}
+
+// Admit keeps rules that accept packets from and to the prefixes in each chain of nftables at the forward
+// hook whose policy is drop. They follow all rules that may drop a packet, so they only replace the policy.
+// Their comments begin with owner, which has at most 70 bytes; other rules of the owner are removed.
+// iptables-nft can list, save and restore the rules.
+func (f *Firewall) Admit(owner string, prefixes []netip.Prefix) error {
+	s, err := newSurvey()
+	if err != nil {
+		return fmt.Errorf("read firewall: %w", err)
+	}
+	defer s.close()
+	changes, err := f.admissions(s, owner, prefixes)
+	if err != nil {
+		return fmt.Errorf("read firewall: %w", err)
+	}
+	for c, batch := range changes {
+		if refused := batch.Commit(); refused != nil {
+			err = errors.Join(err, fmt.Errorf("change %s: %w", c, refused))
+		}
+	}
+	return err
+}
+
+// admissions returns a transaction for each chain that needs one.
+func (f *Firewall) admissions(s *survey,
+	owner string, prefixes []netip.Prefix,
+) (changes map[chainName]*nft.Batch, err error) {
+	hooked, err := f.list(s)
+	if err != nil {
+		return nil, err
+	}
+	changes = map[chainName]*nft.Batch{}
+	for _, c := range hooked {
+		b, ok, err := s.base(c)
+		if err != nil {
+			return nil, err
+		}
+		if !ok || b.hook != nft.Forward {
+			continue
+		}
+		var want []nft.Rule
+		if b.drops {
+			want = admissionsOf(c.family, owner, prefixes)
+		}
+		batch, err := s.amend(c, owner, want)
+		if err != nil {
+			return nil, err
+		}
+		if batch != nil {
+			changes[c] = batch
+		}
+	}
+	return changes, nil
+}
+
+// amend returns the transaction that replaces the rules of the owner in a chain, or nil if they are as wanted. Only
+// their comments count: iptables-restore writes the expressions in its own way.
+func (s *survey) amend(c chainName, owner string, want []nft.Rule) (*nft.Batch, error) {
+	b := s.conn.Beside(c.family, c.table).Batch()
+	var have []string
+	misplaced := false
+	err := s.eachRule(c, func(o nlmsg.Object) {
+		s.work++
+		rule := nft.DecodeRule(o.Attrs)
+		if comment := cmp.Or(extensionComment(o.Attrs), rule.Comment); strings.HasPrefix(comment, owner+" ") {
+			have = append(have, comment)
+			b.DeleteRule(rule)
+		}
+		// Rules that accept may follow: otherwise two owners would compete for the last place.
+		verdict, _ := rule.Verdict()
+		misplaced = misplaced || len(have) > 0 && verdict != nft.VerdictAccept
+	})
+	present := slices.EqualFunc(have, want, func(comment string, r nft.Rule) bool { return comment == r.Comment })
+	if err != nil || present && !misplaced {
+		return nil, err
+	}
+	b.AddRules(c.name, want...)
+	return b, nil
+}
+
+// extensionComment returns the comment of a rule that iptables-restore has written, or "".
+func extensionComment(rule nlmsg.Attrs) string {
+	for _, x := range decodeExpressions(nil, rule) {
+		if string(x.name) == "match" && x.attrs[unix.NFTA_MATCH_NAME].Text() == "comment" {
+			words, _, _ := bytes.Cut(x.attrs[unix.NFTA_MATCH_INFO], []byte{0})
+			return string(words)
+		}
+	}
+	return ""
+}
+
+// admissionsOf returns the rules that accept packets from and to the prefixes, in the form that all versions of
+// iptables-nft write and read.
+func admissionsOf(table byte, owner string, prefixes []netip.Prefix) (all []nft.Rule) {
+	for _, p := range prefixes {
+		family, from, to := byte(unix.NFPROTO_IPV6), nft.Source6, nft.Dest6
+		if p.Addr().Is4() {
+			family, from, to = unix.NFPROTO_IPV4, nft.Source4, nft.Dest4
+		}
+		var only nft.Expr
+		if table == unix.NFPROTO_INET {
+			only = nft.Is(nft.Family, family)
+		} else if table != family {
+			continue
+		}
+		all = append(all,
+			nft.NewRule(fmt.Sprint(owner, " from ", p), only, nft.Within(from, p), nft.Counter(), nft.Accept()),
+			nft.NewRule(fmt.Sprint(owner, " to ", p), only, nft.Within(to, p), nft.Counter(), nft.Accept()))
+	}
+	return all
+}

@@ -1,0 +1,352 @@
+package firewall
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"math"
+	"reflect"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/internal/kernel/netns"
+	"github.com/cnikit/cnikit/internal/kernel/nft"
+	"github.com/cnikit/cnikit/internal/kernel/nlmsg"
+)
+
+// Drops describes the firewall that drops the first packet of a forwarded TCP connection; "" if the packet passes.
+// The ports do not belong to a service.
+func Drops(ns *netns.NS, p Packet) (by string, err error) {
+	p.SrcPort, p.DstPort = 40000, 40001
+	err = ns.Do(func() error {
+		fates, err := new(Firewall).Judge(new(Inquiry), []Packet{p})
+		if err == nil && len(fates[0].Blocks) > 0 {
+			by = fates[0].Blocks[0].By
+		}
+		return err
+	})
+	return by, err
+}
+
+// A Firewall reads the rules of nftables, which iptables-nft also uses, and of iptables-legacy.
+// Its memory does not grow with the chains, rules and set elements of nftables. Its methods use the namespace of the
+// calling thread, which must always be the same, and are safe for concurrent use.
+type Firewall struct {
+	Skip string // the beginning of the names of tables to ignore; "": none
+
+	mu     sync.Mutex
+	hooked []chainName // the base chains
+	listed listing
+}
+
+type chainName struct {
+	family      byte
+	table, name string
+}
+
+func (c chainName) String() string {
+	return fmt.Sprintf("chain %s in the nftables table %s %s", c.name, nft.FamilyName(c.family), c.table)
+}
+
+// A listing describes the last dump of all chains.
+type listing struct {
+	generation uint32
+	tables     string    // see [survey.tables]
+	stale      time.Time // from then on, any change causes a new dump
+	early      int       // dumps in a row that came before their predecessor was stale
+}
+
+// A survey is one visit of the kernel.
+type survey struct {
+	conn, lookups *nft.Conn // look-ups happen during a dump
+	generation    uint32
+	work          int // objects that were read
+	// the list of base chains is older than the generation, and is renewed then; zero: it is current
+	expires time.Time
+}
+
+func newSurvey() (s *survey, err error) {
+	s = &survey{}
+	if s.conn, err = nft.Open(nil, unix.NFPROTO_UNSPEC, ""); err != nil {
+		return nil, err
+	}
+	if s.generation, err = s.conn.Generation(); err != nil {
+		s.close()
+		return nil, err
+	}
+	return s, nil
+}
+
+func (s *survey) close() {
+	s.conn.Close()
+	if s.lookups != nil {
+		s.lookups.Close()
+	}
+}
+
+// Judge returns the fates of packets. A rule that cannot be decoded is assumed to let a packet pass if it could. The
+// rules of nftables are not read again while they and the packets are the same as in the last call with this inquiry.
+func (f *Firewall) Judge(q *Inquiry, packets []Packet) ([]Fate, error) {
+	fates, err := f.judge(q, packets)
+	if err != nil {
+		return nil, fmt.Errorf("read firewall: %w", err)
+	}
+	return fates, nil
+}
+
+func (f *Firewall) judge(q *Inquiry, packets []Packet) ([]Fate, error) {
+	work := 0
+	defer func() { q.Rest = time.Duration(work) * restPerObject }()
+	bases, err := legacyBases(&work)
+	if err != nil && !errors.Is(err, unix.EPERM) { // nftables does not need CAP_NET_RAW
+		return nil, err
+	}
+	older, err := try(bases, packets, &work)
+	if err != nil {
+		return nil, err
+	}
+	s, err := newSurvey()
+	if errors.Is(err, errors.ErrUnsupported) {
+		return older, nil
+	}
+	if err != nil {
+		return nil, err
+	}
+	defer s.close()
+	if !q.holdsAt(s.generation) || !reflect.DeepEqual(q.packets, packets) {
+		bases, err := f.bases(s)
+		if err != nil {
+			return nil, err
+		}
+		fates, err := try(bases, packets, &s.work)
+		if work += s.work; err != nil {
+			return nil, err
+		}
+		q.generation, q.expires, q.packets, q.fates = s.generation, s.expires, packets, fates
+	}
+	for i, fate := range q.fates {
+		older[i].add(fate)
+	}
+	return older, nil
+}
+
+func (f *Fate) add(o Fate) {
+	f.Blocks = slices.Concat(o.Blocks, f.Blocks)
+	f.DNAT, f.SNAT = cmp.Or(o.DNAT, f.DNAT), cmp.Or(o.SNAT, f.SNAT)
+	for i, risk := range o.risks {
+		f.risks[i] += risk
+	}
+}
+
+func try(bases []base, packets []Packet, work *int) ([]Fate, error) {
+	indexOf := func(string) uint32 { return 0 }
+	if slices.ContainsFunc(bases, func(b base) bool { return !b.legacy }) {
+		indexOf = linkIndex
+	}
+	probes := make([]*probe, len(packets))
+	for i, p := range packets {
+		probes[i] = newProbe(p, indexOf)
+	}
+	var t trial
+	fates := t.run(bases, probes)
+	*work += t.rules + t.trials/20
+	return fates, t.err
+}
+
+// linkIndex returns the index of an interface, or a number that no interface has.
+func linkIndex(name string) uint32 {
+	request, err := unix.NewIfreq(name)
+	if err != nil || name == "" {
+		return math.MaxUint32
+	}
+	fd, err := unix.Socket(unix.AF_UNIX, unix.SOCK_DGRAM|unix.SOCK_CLOEXEC, 0)
+	if err != nil {
+		return math.MaxUint32
+	}
+	defer unix.Close(fd) //nolint:errcheck // nothing was written
+	if unix.IoctlIfreq(fd, unix.SIOCGIFINDEX, request) != nil {
+		return math.MaxUint32
+	}
+	return request.Uint32()
+}
+
+// bases returns the base chains of nftables that are in force.
+func (f *Firewall) bases(s *survey) (bases []base, err error) {
+	hooked, err := f.list(s)
+	if err != nil {
+		return nil, err
+	}
+	for _, c := range hooked {
+		b, ok, err := s.base(c)
+		if err != nil {
+			return nil, err
+		}
+		if ok {
+			bases = append(bases, b)
+		}
+	}
+	return bases, nil
+}
+
+// list returns the names of the base chains. The kernel can only dump all chains of a family, and kube-proxy has one
+// for each endpoint. So changes that are limited to large tables and to rules cause a dump only after a rest that grows
+// with the chains.
+func (f *Firewall) list(s *survey) (hooked []chainName, err error) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if f.listed.generation == s.generation {
+		return f.hooked, nil
+	}
+	active, summary, err := s.tables(f.Skip)
+	if err != nil {
+		return nil, err
+	}
+	early := 0
+	if time.Now().Before(f.listed.stale) {
+		if early = f.listed.early + 1; summary == f.listed.tables || early > mostEarly {
+			s.expires = f.listed.stale
+			return f.hooked, nil
+		}
+	}
+	count := 0
+	for _, family := range []byte{unix.NFPROTO_IPV4, unix.NFPROTO_IPV6, unix.NFPROTO_INET} {
+		err := s.conn.Beside(family, "").Scan(unix.NFT_MSG_GETCHAIN, func(c nlmsg.Object) {
+			if count++; c.Get(unix.NFTA_CHAIN_HOOK) != nil {
+				table, name := c.Get(unix.NFTA_CHAIN_TABLE), c.Get(unix.NFTA_CHAIN_NAME)
+				hooked = append(hooked, chainName{family, table.Text(), name.Text()})
+			}
+		})
+		if errors.Is(err, nlmsg.ErrChanged) { // the dump may have skipped chains
+			hooked = append(hooked, f.hooked...)
+		} else if err != nil {
+			return nil, err
+		}
+	}
+	hooked = slices.DeleteFunc(hooked, func(c chainName) bool {
+		return !active[chainName{family: c.family, table: c.table}]
+	})
+	slices.SortFunc(hooked, func(a, b chainName) int { return cmp.Compare(a.String(), b.String()) })
+	f.hooked, f.listed = slices.Compact(hooked), listing{generation: s.generation, tables: summary, early: early}
+	if count > largeTable {
+		f.listed.stale = time.Now().Add(time.Duration(count) * restPerObject)
+	}
+	return f.hooked, nil
+}
+
+// mostEarly limits the dumps for changes of small tables during a rest. The reload of a firewall causes a few.
+const mostEarly = 5
+
+// largeTable is the number of chains and sets from which on a table probably belongs to a program that changes
+// them constantly.
+const largeTable = 500
+
+// tables returns the tables that are in force, and a text that changes with them and with the number of chains
+// in small ones.
+func (s *survey) tables(skip string) (active map[chainName]bool, summary string, err error) {
+	tables, err := s.conn.List(unix.NFT_MSG_GETTABLE)
+	active = map[chainName]bool{}
+	var all strings.Builder
+	for _, m := range tables {
+		name, header := m.Get(unix.NFTA_TABLE_NAME).Text(), nft.DecodeHeader(m.Attrs)
+		if skip != "" && strings.HasPrefix(name, skip) || header.Dormant {
+			continue
+		}
+		active[chainName{family: m.Family, table: name}] = true
+		fmt.Fprintf(&all, "%d %q %x %d\n", m.Family, name, header.Handle, min(header.Objects, largeTable))
+	}
+	return active, all.String(), err
+}
+
+// base reads a chain by its name. ok is false if it is missing, or not a base chain.
+func (s *survey) base(c chainName) (b base, ok bool, err error) {
+	header, _, err := s.conn.Beside(c.family, c.table).Chain(c.name)
+	if header.Hook == (nft.Hook{}) {
+		return base{}, false, err
+	}
+	sets := &tableSets{survey: s, table: c, sizes: map[string]int{}}
+	return base{
+		family: c.family, title: c.String(), start: c.name,
+		hook: header.Hook.At, nat: header.Hook.Type == "nat", drops: header.Drops,
+		rules: func(chain string, yield func(rule) bool) error {
+			var all []expression
+			more, current := true, func(p *probe) step { return evaluate(all, p, sets) }
+			return s.eachRule(chainName{c.family, c.table, chain}, func(rule nlmsg.Object) {
+				if more {
+					all = decodeExpressions(all[:0], rule.Attrs)
+					more = yield(current)
+				} else {
+					s.work++
+				}
+			})
+		},
+	}, true, nil
+}
+
+// eachRule reads the rules of a chain. It ignores changes during the dump: they are usually in other chains,
+// and the next survey sees another generation.
+func (s *survey) eachRule(c chainName, take func(nlmsg.Object)) error {
+	err := s.conn.Beside(c.family, c.table).Scan(unix.NFT_MSG_GETRULE, take, nlmsg.Text(unix.NFTA_RULE_CHAIN, c.name))
+	if errors.Is(err, nlmsg.ErrChanged) {
+		return nil
+	}
+	return err
+}
+
+// tableSets asks the kernel for single elements of the sets of a table.
+type tableSets struct {
+	*survey
+	table chainName
+	sizes map[string]int
+}
+
+func (t *tableSets) get(kind uint16, set string, more []byte) (nlmsg.Attrs, error) {
+	if t.lookups == nil {
+		c, err := nft.Open(nil, unix.NFPROTO_UNSPEC, "")
+		if err != nil {
+			return nil, err
+		}
+		t.lookups = c
+	}
+	t.work++
+	// Requests for sets and for elements have the same number for the name.
+	return t.lookups.Beside(t.table.family, t.table.table).Get(kind, nlmsg.Text(unix.NFTA_SET_NAME, set), more)
+}
+
+// keySize returns the bytes of a key, or 0 if the content of the set is unknown.
+func (t *tableSets) keySize(set string) int {
+	if size, ok := t.sizes[set]; ok {
+		return size
+	}
+	if len(t.sizes) > mostChains { // each rule may have a set of its own
+		clear(t.sizes)
+	}
+	t.sizes[set] = 0
+	if got, _ := t.get(unix.NFT_MSG_GETSET, set, nil); !nft.IsDynamic(got) { // after an error the content is unknown
+		t.sizes[set] = int(got.Get(unix.NFTA_SET_KEY_LEN).Number())
+	}
+	return t.sizes[set]
+}
+
+// element returns the nested data of the element that matches a key.
+func (t *tableSets) element(set string, key []byte) (value []byte, found match) {
+	const catchAll = 2 // NFT_SET_ELEM_CATCHALL, since Linux 5.13
+	get := func(element []byte) (nlmsg.Attrs, error) {
+		list := nlmsg.Nest(unix.NFTA_SET_ELEM_LIST_ELEMENTS, nlmsg.Nest(unix.NFTA_LIST_ELEM, element))
+		return t.get(unix.NFT_MSG_GETSETELEM, set, list)
+	}
+	got, err := get(nlmsg.Nest(unix.NFTA_SET_ELEM_KEY, nlmsg.Bytes(unix.NFTA_DATA_VALUE, key)))
+	if err != nil {
+		return nil, perhaps
+	}
+	if got == nil {
+		got, _ = get(nlmsg.Number(unix.NFTA_SET_ELEM_FLAGS, catchAll)) // older kernels refuse the request
+	}
+	if got == nil {
+		return nil, never
+	}
+	return got.Get(unix.NFTA_SET_ELEM_LIST_ELEMENTS, unix.NFTA_LIST_ELEM, unix.NFTA_SET_ELEM_DATA), always
+}

@@ -1,0 +1,105 @@
+package firewall_test
+
+import (
+	"net/netip"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/internal/kernel/firewall"
+	"github.com/cnikit/cnikit/internal/kernel/netns"
+	"github.com/cnikit/cnikit/internal/test/testenv"
+)
+
+func packets() map[string]firewall.Packet {
+	return map[string]firewall.Packet{
+		"iptables": {In: "cni0", Out: "tunnel", Src: netip.MustParseAddr("10.1.0.2"), Dst: netip.MustParseAddr("10.2.0.2")},
+		"ip6tables": {
+			In: "cni0", Out: "tunnel", Src: netip.MustParseAddr("fd00:1::2"), Dst: netip.MustParseAddr("fd00:2::2"),
+		},
+	}
+}
+
+// run executes commands in a namespace; NET in them stands for the network of the source.
+func run(t *testing.T, ns *netns.NS, tool, commands string) {
+	t.Helper()
+	network := "10.1.0.0/16"
+	if strings.HasPrefix(tool, "ip6") {
+		network = "fd00:1::/32"
+	}
+	for command := range strings.SplitSeq(commands, ";") {
+		feed(t, ns, tool+" "+strings.ReplaceAll(command, "NET", network), "")
+	}
+}
+
+// TestDrops uses rules in the style of Docker, kube-proxy, ufw and operators, in both generations of
+// iptables.
+func TestDrops(t *testing.T) {
+	testenv.NetAdmin(t)
+	for rules, dropped := range map[string]bool{
+		"-P FORWARD ACCEPT": false,
+		"-P FORWARD DROP":   true,
+		"-P FORWARD DROP; -A FORWARD -s NET -j ACCEPT":                           false,
+		"-P FORWARD DROP; -A FORWARD -d NET -j ACCEPT":                           true,
+		"-P FORWARD DROP; -A FORWARD ! -s NET -j ACCEPT":                         true,
+		"-P FORWARD DROP; -A FORWARD -i cni0 -j ACCEPT":                          false,
+		"-P FORWARD DROP; -A FORWARD -i cni+ -j ACCEPT":                          false,
+		"-P FORWARD DROP; -A FORWARD ! -i cni0 -j ACCEPT":                        true,
+		"-P FORWARD DROP; -A FORWARD -o tunnel -m comment --comment x -j ACCEPT": false,
+		"-P FORWARD DROP; -A FORWARD -p udp -j ACCEPT":                           true,
+		"-P FORWARD DROP; -A FORWARD -p tcp --dport 80 -j ACCEPT":                true,
+		"-P FORWARD ACCEPT; -A FORWARD -j REJECT":                                true,
+		"-P FORWARD ACCEPT; -A FORWARD -s NET -j DROP":                           true,
+		"-P FORWARD ACCEPT; -A FORWARD -m conntrack --ctstate INVALID -j DROP":   false,
+		"-P FORWARD DROP; -A FORWARD -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT; " +
+			"-A FORWARD -m mark --mark 0x4000/0x4000 -j ACCEPT": true,
+		"-P FORWARD DROP; -N DOCKER-USER; -N DOCKER; -A FORWARD -j DOCKER-USER; -A DOCKER-USER -j RETURN; " +
+			"-A FORWARD -o docker0 -j DOCKER; -A FORWARD -i docker0 -j ACCEPT": true,
+		"-P FORWARD DROP; -N PODS; -A FORWARD -j PODS; -A PODS -s NET -j ACCEPT":                     false,
+		"-P FORWARD DROP; -N PODS; -A FORWARD -g PODS; -A FORWARD -j ACCEPT; -A PODS -i lo":          true,
+		"-P FORWARD DROP; -N PODS; -A FORWARD -m conntrack --ctstate NEW -j PODS; -A PODS -j ACCEPT": false,
+		"-P FORWARD DROP; -A FORWARD -m statistic --mode random --probability 0.5 -j ACCEPT":         false,
+		"-P INPUT DROP": false,
+	} {
+		for tool, packet := range packets() {
+			for _, generation := range []string{"-nft", "-legacy"} {
+				ns, err := netns.New()
+				require.NoError(t, err)
+				run(t, ns, tool+generation, rules)
+				by, err := firewall.Drops(ns, packet)
+				require.NoError(t, err)
+				require.Equal(t, dropped, by != "", "%s%s %s: %q", tool, generation, rules, by)
+				for other, packet := range packets() {
+					if other != tool {
+						by, err := firewall.Drops(ns, packet)
+						require.NoError(t, err)
+						require.Empty(t, by, "of the other family")
+					}
+				}
+				require.NoError(t, ns.Close())
+			}
+		}
+	}
+}
+
+// TestDropsByNftables uses features of nft(8) that iptables does not use: the family inet, and sets.
+func TestDropsByNftables(t *testing.T) {
+	testenv.NetAdmin(t)
+	ns := load(t, "nft -f -", "table inet t { chain f { type filter hook forward priority 0; policy drop; }; }")
+	requireDropped := func(v4, v6 bool) {
+		t.Helper()
+		for tool, want := range map[string]bool{"iptables": v4, "ip6tables": v6} {
+			by, err := firewall.Drops(ns, packets()[tool])
+			require.NoError(t, err)
+			require.Equal(t, want, by != "", "%s: %s", tool, by)
+		}
+	}
+	requireDropped(true, true)
+
+	feed(t, ns, "nft -f -", `add set inet t pods { type ipv4_addr; flags interval; elements = { 10.1.0.0/16 }; }
+		add rule inet t f ip saddr @pods accept`)
+	requireDropped(false, true)
+	feed(t, ns, "nft -f -", "flush set inet t pods; add element inet t pods { 10.2.0.0/16 }")
+	requireDropped(true, true)
+}

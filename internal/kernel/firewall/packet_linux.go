@@ -1,0 +1,236 @@
+package firewall
+
+import (
+	"encoding/binary"
+	"net/netip"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/internal/kernel/nft"
+)
+
+// These are the states and the status bits of connections (linux/netfilter/nf_conntrack_common.h).
+const (
+	ctEstablished = 1 << 1
+	ctNew         = 1 << 3
+	ctUntracked   = 1 << 6
+
+	ctAnswered = 0b1110 // has seen a reply, is assured and confirmed
+	ctSNAT     = 1 << 4
+	ctDNAT     = 1 << 5
+)
+
+// A probe is a [Packet] during a [trial]. Its methods return nil for unknown values.
+type probe struct {
+	Packet
+	header, segment []byte // of IP, and of TCP or UDP
+	in, out         link
+	hook            int
+
+	peer      netip.Addr // invalid: any
+	askedPeer bool       // a rule has read the address of the peer
+
+	getsMark, marked bool
+	fate             Fate
+}
+
+// A link is an interface in the form of registers.
+type link struct{ name, index []byte }
+
+func native(n uint32) []byte { return binary.NativeEndian.AppendUint32(nil, n) }
+
+// newLink returns an interface. A missing one gets an index that rules do not have.
+func newLink(name string, index uint32) link {
+	if name == "" {
+		return link{}
+	}
+	return link{name: nft.LinkName(name), index: native(index)}
+}
+
+func newProbe(p Packet, indexOf func(link string) uint32) *probe {
+	b := &probe{Packet: p, in: newLink(p.In, indexOf(p.In)), out: newLink(p.Out, indexOf(p.Out))}
+	b.segment = binary.BigEndian.AppendUint16(binary.BigEndian.AppendUint16(nil, p.SrcPort), p.DstPort)
+	if p.UDP {
+		b.segment = append(b.segment, 0, 100, 0, 0)
+	} else {
+		b.segment = append(b.segment, 0, 0, 0, 1, 0, 0, 0, 0, 0x50, b.tcpFlags(), 0xff, 0xff, 0, 0, 0, 0)
+	}
+	b.segment = append(b.segment, p.Data...)
+	if p.is4() {
+		b.header = append([]byte{0x45, 0, 0, 120, 0, 1, 0x40, 0, 63, b.protocol(), 0, 0}, make([]byte, 2*4)...)
+	} else {
+		b.header = append([]byte{0x60, 0, 0, 0, 0, 100, b.protocol(), 63}, make([]byte, 2*16)...)
+	}
+	copy(b.header[b.addressAt(source):], p.Src.AsSlice())
+	copy(b.header[b.addressAt(destination):], p.Dst.AsSlice())
+	return b
+}
+
+// An end is the source or the destination of a packet.
+type end int
+
+const (
+	source end = iota
+	destination
+)
+
+func (p *probe) family() byte {
+	if p.is4() {
+		return unix.NFPROTO_IPV4
+	}
+	return unix.NFPROTO_IPV6
+}
+
+func (p *probe) protocol() byte {
+	if p.UDP {
+		return unix.IPPROTO_UDP
+	}
+	return unix.IPPROTO_TCP
+}
+
+func (p *probe) tcpFlags() byte {
+	const syn, ack = 0x02, 0x10
+	if p.Reply {
+		return syn | ack
+	}
+	return syn
+}
+
+func (p *probe) addressSize() int {
+	if p.is4() {
+		return 4
+	}
+	return 16
+}
+
+func (p *probe) addressAt(e end) int { return len(p.header) - (2-int(e))*p.addressSize() }
+
+// peerAt returns the offset of the peer's address in the header.
+func (p *probe) peerAt() int {
+	if p.Src.IsValid() {
+		return p.addressAt(destination)
+	}
+	return p.addressAt(source)
+}
+
+func (p *probe) setPeer(peer netip.Addr) {
+	p.peer, p.askedPeer = peer, false
+	if peer.IsValid() {
+		whole := peer.As16()
+		copy(p.header[p.peerAt():], whole[16-p.addressSize():])
+	}
+}
+
+// network returns a part of the IP header.
+func (p *probe) network(from, to int) []byte {
+	if at := p.peerAt(); len(p.Peers) > 0 && !p.peer.IsValid() && from < at+p.addressSize() && to > at {
+		p.askedPeer = true
+		return nil
+	}
+	if to > len(p.header) {
+		return nil
+	}
+	return p.header[from:to]
+}
+
+func (p *probe) address(e end) []byte {
+	return p.network(p.addressAt(e), p.addressAt(e)+p.addressSize())
+}
+
+// transport returns a part of the segment.
+func (p *probe) transport(from, to int) []byte {
+	if to > len(p.segment) || p.SrcPort == 0 && from < 2 || p.DstPort == 0 && from < 4 && to > 2 {
+		return nil
+	}
+	return p.segment[from:to]
+}
+
+// addressType returns the type of the route to an end.
+func (p *probe) addressType(e end) uint32 {
+	if p.Way == Arriving && e == destination || p.Way == Leaving && e == source {
+		return unix.RTN_LOCAL
+	}
+	return unix.RTN_UNICAST
+}
+
+// links returns the interfaces that the current hook sees.
+func (p *probe) links() (in, out link) {
+	in, out = p.in, p.out
+	if p.Way == Leaving {
+		in = link{name: make([]byte, unix.IFNAMSIZ), index: native(0)}
+	}
+	if p.hook == nft.Prerouting || p.hook == nft.Input {
+		out = link{name: make([]byte, unix.IFNAMSIZ), index: native(0)}
+	}
+	return in, out
+}
+
+func (p *probe) mark() []byte {
+	if p.marked {
+		return nil
+	}
+	return native(0)
+}
+
+func (p *probe) state() uint32 {
+	switch {
+	case p.Untracked:
+		return ctUntracked
+	case p.Reply:
+		return ctEstablished
+	}
+	return ctNew
+}
+
+func (p *probe) meta(key uint32) []byte {
+	switch key {
+	case unix.NFT_META_IIFNAME:
+		in, _ := p.links()
+		return in.name
+	case unix.NFT_META_IIF:
+		in, _ := p.links()
+		return in.index
+	case unix.NFT_META_OIFNAME:
+		_, out := p.links()
+		return out.name
+	case unix.NFT_META_OIF:
+		_, out := p.links()
+		return out.index
+	case unix.NFT_META_NFPROTO:
+		return []byte{p.family()}
+	case unix.NFT_META_L4PROTO:
+		return []byte{p.protocol()}
+	case unix.NFT_META_PKTTYPE:
+		return []byte{unix.PACKET_HOST}
+	case unix.NFT_META_MARK:
+		return p.mark()
+	case unix.NFT_META_PROTOCOL:
+		if p.is4() {
+			return []byte{8, 0}
+		}
+		return []byte{0x86, 0xdd}
+	}
+	return nil
+}
+
+func (p *probe) connection(key uint32) []byte {
+	bit := func(set bool, bits uint32) uint32 {
+		if set {
+			return bits
+		}
+		return 0
+	}
+	switch key {
+	case unix.NFT_CT_STATE:
+		return native(p.state())
+	case unix.NFT_CT_DIRECTION:
+		return []byte{byte(bit(p.Reply, 1))}
+	case unix.NFT_CT_STATUS:
+		return native(bit(p.Reply, ctAnswered) | bit(p.SNAT && p.Reply, ctSNAT) | bit(p.DNAT, ctDNAT))
+	case unix.NFT_CT_MARK:
+		if !p.Reply { // the first packet may have set it
+			return p.mark()
+		}
+	}
+	return nil
+}

@@ -1,0 +1,200 @@
+package nat
+
+import (
+	"bytes"
+	"cmp"
+	"encoding/binary"
+	"net/netip"
+	"slices"
+	"strings"
+
+	"github.com/cnikit/cnikit/internal/kernel/nft"
+)
+
+// A claim is an element of a set that packets do not use: a mapping with its order of arrival after the key.
+// Each packet belongs to the claim with the highest order that matches it, and settle writes the mappings for that.
+
+const (
+	serviceSize = 8 // bytes of protocol and port in a key
+	orderSize   = 4
+
+	// orderStep leaves room behind a claim for the other attachments of its container.
+	orderStep = 16
+)
+
+func isClaim(s *set) bool { return s.claimed != nil }
+
+func isMapping(s *set) bool { return s.claims != nil }
+
+func (e element) order() uint32 { return binary.BigEndian.Uint32(e.Key[len(e.Key)-orderSize:]) }
+
+// mapping returns the element that a claim asks for.
+func (e element) mapping() element {
+	e.set, e.Key, e.End = e.set.claimed, e.Key[:len(e.Key)-orderSize], e.End[:len(e.End)-orderSize]
+	return e
+}
+
+// claim replaces the mappings among the elements by their claims: the existing ones, or new ones with this order.
+func claim(elements, claims []element, order uint32) []element {
+	existing := make(map[identity]element, len(claims))
+	for _, c := range claims {
+		existing[c.mapping().identity()] = c
+	}
+	for i, e := range elements {
+		if c, ok := existing[e.identity()]; ok {
+			elements[i] = c
+		} else if isMapping(e.set) {
+			e.Key, e.End = binary.BigEndian.AppendUint32(slices.Clip(e.Key), order),
+				binary.BigEndian.AppendUint32(slices.Clip(e.End), order)
+			e.set = e.set.claims
+			elements[i] = e
+		}
+	}
+	return elements
+}
+
+// orderOf returns the order for new claims of an attachment: above all others, or if they are to stay behind,
+// just below the claims of the container's other attachments.
+func orderOf(o Owner, behind bool, claims []element) uint32 {
+	var highest uint32
+	var siblings []uint32
+	own, container := o.comment(), containerOf(o.comment())
+	for _, c := range claims {
+		highest = max(highest, c.order())
+		if c.Comment != own && containerOf(c.Comment) == container {
+			siblings = append(siblings, c.order())
+		}
+	}
+	if behind && len(siblings) > 0 && slices.Min(siblings) > 0 {
+		below := slices.Min(siblings) - 1
+		if !slices.ContainsFunc(claims, func(c element) bool { return c.order() == below && c.Comment != own }) {
+			return below
+		}
+	}
+	return (highest/orderStep + 1) * orderStep
+}
+
+func containerOf(comment string) string {
+	_, rest, _ := strings.Cut(comment, ":")
+	container, _, _ := strings.Cut(rest, ":")
+	return container
+}
+
+// settle assigns each port to the newest attachment that claims it.
+func (p *PortMap) settle() error { return p.converge(p.unsettled) }
+
+// unsettled returns the mappings without a valid claim, and the missing mappings.
+func (p *PortMap) unsettled() (over, missing []element, err error) {
+	claims, err := p.list(isClaim)
+	if err != nil {
+		return nil, nil, err
+	}
+	there, err := p.list(isMapping)
+	if err != nil {
+		return nil, nil, err
+	}
+	wanted := p.mappings(claims)
+	return except(there, wanted), except(wanted, there), nil
+}
+
+// mappings returns the parts of the claims that newer claims leave. A mapping for one address does not take anything
+// from a wider one, because the rules look for it first.
+func (p *PortMap) mappings(claims []element) (all []element) {
+	slices.SortFunc(claims, func(a, b element) int {
+		return cmp.Or(cmp.Compare(b.order(), a.order()), strings.Compare(a.set.Name, b.set.Name), bytes.Compare(a.Key, b.Key))
+	})
+	narrow, wide := map[slot]bool{}, map[slot][]area{}
+	for _, c := range claims {
+		m, sets := c.mapping(), p.families[familyOf(c.container())]
+		service, whole := m.Key[len(m.Key)-serviceSize:], m.area()
+		port := slot{sets.ports, string(service)}
+		parts := whole.without(wide[port])
+		intact := len(parts) == 1 && parts[0] == whole
+		switch {
+		case narrow[m.slot()]:
+			continue
+		case intact && m.set == sets.addresses:
+			narrow[m.slot()] = true
+		default:
+			wide[port] = append(wide[port], parts...)
+		}
+		if intact {
+			all = append(all, m)
+			continue
+		}
+		for _, part := range parts {
+			key, end := part.keys()
+			all = append(all, element{set: sets.ranges, Element: nft.Element{
+				Key: append(key, service...), End: append(end, service...), Data: m.Data, Comment: m.Comment,
+			}})
+		}
+	}
+	return all
+}
+
+// An area has the sources and the destinations of the packets of a mapping.
+type area struct{ from, at Range }
+
+// area returns the packets that a mapping matches. Its key omits the parts that match any address.
+func (e element) area() area {
+	container, _ := netip.AddrFromSlice(e.Data[:len(e.Data)-4])
+	all, size := RangeOf(netip.PrefixFrom(container, 0)), container.BitLen()/8
+	part := func(end int) (r Range) {
+		if end < size {
+			return all
+		}
+		r.First, _ = netip.AddrFromSlice(e.Key[end-size : end])
+		r.Last, _ = netip.AddrFromSlice(e.End[end-size : end])
+		return r
+	}
+	end := len(e.Key) - serviceSize
+	return area{part(end - size), part(end)}
+}
+
+func (a area) keys() (key, end []byte) {
+	return slices.Concat(a.from.First.AsSlice(), a.at.First.AsSlice()),
+		slices.Concat(a.from.Last.AsSlice(), a.at.Last.AsSlice())
+}
+
+// without returns the parts of the area outside all others.
+func (a area) without(others []area) []area {
+	parts := []area{a}
+	for _, o := range others {
+		var rest []area
+		for _, part := range parts {
+			rest = append(rest, part.outside(o)...)
+		}
+		parts = rest
+	}
+	return parts
+}
+
+func (a area) outside(o area) (parts []area) {
+	if !a.from.overlaps(o.from) || !a.at.overlaps(o.at) {
+		return []area{a}
+	}
+	common, sources := a.from.split(o.from)
+	for _, from := range sources {
+		parts = append(parts, area{from, a.at})
+	}
+	_, destinations := a.at.split(o.at)
+	for _, at := range destinations {
+		parts = append(parts, area{common, at})
+	}
+	return parts
+}
+
+func (r Range) overlaps(o Range) bool {
+	return r.First.Compare(o.Last) <= 0 && o.First.Compare(r.Last) <= 0
+}
+
+// split returns the part of the range inside an overlapping one, and the parts outside.
+func (r Range) split(o Range) (inside Range, outside []Range) {
+	if r.First.Less(o.First) {
+		outside, r.First = append(outside, Range{r.First, o.First.Prev()}), o.First
+	}
+	if o.Last.Less(r.Last) {
+		outside, r.Last = append(outside, Range{o.Last.Next(), r.Last}), o.Last
+	}
+	return r, outside
+}

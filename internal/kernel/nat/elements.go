@@ -1,0 +1,114 @@
+package nat
+
+import (
+	"crypto/sha256"
+	"encoding/hex"
+	"errors"
+	"net/netip"
+	"strings"
+
+	"github.com/cnikit/cnikit/internal/kernel/nft"
+)
+
+// ErrInUse means that a table has elements of attachments.
+var ErrInUse = errors.New("attachments have something in it")
+
+// ErrOtherMAC means that a port is restricted to another MAC address.
+var ErrOtherMAC = errors.New("the port admits another address")
+
+// Owner is the attachment to which elements belong.
+type Owner struct{ Network, ContainerID, IfName string }
+
+// A Link is the node's end of an attachment. The zero value stands for an attachment without one.
+type Link struct {
+	Name  string `json:"name"`
+	Index int    `json:"index"`
+}
+
+// Host has the evidence for the attachments of a network.
+type Host struct {
+	Network string
+	Links   map[Link]bool  // all interfaces
+	Marked  map[Owner]Link // the interfaces that plugins of this module have made
+
+	// MayRun reports whether a container of a plugin that does not mark its interfaces may have the address.
+	MayRun func(netip.Addr) bool
+
+	// Open names an interface of the network that has route_localnet switched on; empty: none.
+	Open string
+}
+
+// These are the tables of attachments.
+const (
+	MasqueradeTable = "cnikit_masquerade"
+	MACsTable       = "cnikit_macs"
+	PortsTable      = "cnikit_hostports"
+)
+
+// Elsewhere returns an address of the same family that only a default route leads to (RFC 1112, RFC 6666).
+func Elsewhere(like netip.Addr) netip.Addr {
+	if like.Is4() {
+		return netip.MustParseAddr("240.0.0.1")
+	}
+	return netip.MustParseAddr("100::1")
+}
+
+// These are the maximum lengths of the parts of a comment. nft(8) accepts 128 bytes.
+const (
+	maxNetwork     = 46
+	maxContainerID = 64
+)
+
+// comment returns the comment on the elements of the owner.
+func (o Owner) comment() string {
+	return ofNetwork(o.Network) + short(o.ContainerID, maxContainerID) + ":" + quotable(o.IfName)
+}
+
+// quotable replaces the character that nft(8) cannot read back in a comment.
+func quotable(text string) string { return strings.ReplaceAll(text, `"`, "'") }
+
+// ofNetwork returns the beginning of the comments of a network. Names cannot contain a
+// colon.
+func ofNetwork(name string) string { return short(name, maxNetwork) + ":" }
+
+// short returns a name, or a digest if the name is too long.
+func short(name string, most int) string {
+	if len(name) <= most {
+		return name
+	}
+	digest := sha256.Sum256([]byte(name))
+	return hex.EncodeToString(digest[:16])
+}
+
+// Target is an address of a container to which ports of the node lead.
+type Target struct {
+	Addr  netip.Addr
+	Ports []PortMapping
+
+	// Masquerade has the clients whose source address is replaced by an address of the node, because the container's
+	// answers would otherwise bypass the node: neighbours of the container, and the node itself at 127.0.0.1.
+	Masquerade []Range
+
+	// Behind leaves the ports that other attachments of the container have to these. It is for an interface through which
+	// the container does not answer.
+	Behind bool
+}
+
+// PortMapping forwards packets from a port of the node to a port of the container.
+type PortMapping struct {
+	Protocol byte // as in an IP header
+	Port, To uint16
+	From     []Range // source addresses of the packets
+	At       []Range // addresses of the node to which they are sent
+}
+
+// Range is a range of addresses of one family, both ends included.
+type Range struct{ First, Last netip.Addr }
+
+// RangeOf returns the addresses of a prefix.
+func RangeOf(p netip.Prefix) Range { return Range(nft.RangeOf(p)) }
+
+func (r Range) contains(a netip.Addr) bool { return r.First.Compare(a) <= 0 && a.Compare(r.Last) <= 0 }
+
+// all reports whether the range has all addresses of its family.
+func (r Range) all() bool { return r.First.IsUnspecified() && !r.Last.Next().IsValid() }

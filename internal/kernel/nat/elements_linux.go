@@ -1,0 +1,241 @@
+package nat
+
+import (
+	"bytes"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/cnikit/cnikit/internal/kernel/nft"
+)
+
+// most is the maximum number of elements in a transaction: in a user namespace a socket takes only some 400 kB.
+const most = 500
+
+// An element belongs to an attachment. It replaces elements of others that match the same packets.
+type element struct {
+	set *set
+	nft.Element
+
+	// probe is a key that all of these elements match, if it exists. The cost of finding them then does not depend on the
+	// size of the set.
+	probe []byte
+}
+
+// An identity is equal for equal elements.
+type identity struct {
+	set                     *set
+	key, end, data, comment string
+}
+
+func (e element) identity() identity {
+	return identity{e.set, string(e.Key), string(e.End), string(e.Data), e.Comment}
+}
+
+func (e element) equal(o element) bool { return e.identity() == o.identity() }
+
+// A slot is equal for elements that may overlap.
+type slot struct {
+	set *set
+	key string
+}
+
+func (e element) slot() slot { return slot{e.set, string(e.Key[e.set.ranged:])} }
+
+// overlaps reports whether a packet could match both elements of a set.
+func (e element) overlaps(o element) bool {
+	at := 0
+	for _, f := range e.set.fields {
+		size := f.Size()
+		if bytes.Compare(e.Key[at:at+size], o.End[at:at+size]) > 0 ||
+			bytes.Compare(o.Key[at:at+size], e.End[at:at+size]) > 0 {
+			return false
+		}
+		at += size
+	}
+	return true
+}
+
+func identities(elements []element) map[identity]bool {
+	all := make(map[identity]bool, len(elements))
+	for _, e := range elements {
+		all[e.identity()] = true
+	}
+	return all
+}
+
+// except returns the elements that are not among the others, each once.
+func except(elements, others []element) (rest []element) {
+	known := identities(others)
+	for _, e := range elements {
+		if id := e.identity(); !known[id] {
+			rest, known[id] = append(rest, e), true
+		}
+	}
+	return rest
+}
+
+// rivals finds the elements that overlap another one.
+type rivals map[slot][]element
+
+func rivalsAmong(elements []element) rivals {
+	all := make(rivals, len(elements))
+	for _, e := range elements {
+		all[e.slot()] = append(all[e.slot()], e)
+	}
+	return all
+}
+
+func (r rivals) of(e element) []element {
+	return slices.DeleteFunc(slices.Clone(r[e.slot()]), func(o element) bool { return !e.overlaps(o) })
+}
+
+// Delete removes all elements of an attachment from the table. An unknown attachment is not an error.
+func (t *table) Delete(o Owner) error {
+	if err := t.dropRecord(o.comment()); err != nil {
+		return err
+	}
+	return t.remove(o.owns)
+}
+
+// GC removes the elements of all attachments of a network, except the valid ones.
+func (t *table) GC(network string, valid ...Owner) error {
+	isStale := stale(network, valid)
+	if err := t.dropRecords(isStale); err != nil {
+		return err
+	}
+	return t.remove(isStale.elements)
+}
+
+func (o Owner) owns(e element) bool { return e.Comment == o.comment() }
+
+// owners selects attachments by the comment on their elements.
+type owners func(comment string) bool
+
+func (o owners) elements(e element) bool { return o(e.Comment) }
+
+// stale selects the attachments of a network that are not valid.
+func stale(network string, valid []Owner) owners {
+	keep, prefix := map[string]bool{}, ofNetwork(network)
+	for _, o := range valid {
+		keep[o.comment()] = true
+	}
+	return func(comment string) bool { return strings.HasPrefix(comment, prefix) && !keep[comment] }
+}
+
+// put adds elements, for an ordinary container in one transaction. If the table is missing, damaged or of an earlier
+// release, put writes it first.
+func (t *table) put(elements []element) error {
+	if err := t.ensure(); err != nil {
+		return err
+	}
+	return t.converge(func() (out, in []element, err error) {
+		in, out, err = t.compare(elements)
+		return out, in, err
+	})
+}
+
+// compare returns the elements that the table lacks, and the elements that conflict with them.
+func (t *table) compare(elements []element) (missing, inTheWay []element, err error) {
+	listed := map[*set]bool{}
+	var there []element
+	for _, e := range elements {
+		var members []nft.Element
+		if e.probe != nil {
+			members, err = t.conn.Find(e.set.Name, e.probe)
+		} else if !listed[e.set] {
+			members, err = t.conn.Elements(e.set.Name)
+			listed[e.set] = true
+		}
+		if err != nil {
+			return nil, nil, err
+		}
+		there = append(there, of(e.set, members)...)
+	}
+	missing = except(elements, there)
+	others := rivalsAmong(there)
+	for _, e := range missing {
+		inTheWay = append(inTheWay, others.of(e)...)
+	}
+	return missing, except(inTheWay, nil), nil
+}
+
+func anySet(*set) bool { return true }
+
+// list returns the elements of some sets.
+func (t *table) list(wanted func(*set) bool) (all []element, err error) {
+	for _, s := range t.sets {
+		if wanted(s) {
+			members, err := t.conn.Elements(s.Name)
+			if err != nil {
+				return nil, err
+			}
+			all = append(all, of(s, members)...)
+		}
+	}
+	return all, nil
+}
+
+func of(s *set, members []nft.Element) []element {
+	elements := make([]element, len(members))
+	for i, m := range members {
+		m.Comment = quotable(m.Comment) // earlier releases kept quotes
+		elements[i] = element{set: s, Element: m}
+	}
+	return elements
+}
+
+// remove deletes unwanted elements, for an ordinary container in one transaction.
+func (t *table) remove(unwanted func(element) bool) error {
+	return t.converge(func() (out, in []element, err error) {
+		all, err := t.list(anySet)
+		return slices.DeleteFunc(all, func(e element) bool { return !unwanted(e) }), nil, err
+	})
+}
+
+// check returns an error that names the missing elements.
+func (t *table) check(elements []element) error {
+	if err := t.complete(); err != nil {
+		return err
+	}
+	missing, _, err := t.compare(elements)
+	if err != nil || len(missing) == 0 {
+		return err
+	}
+	return fmt.Errorf("nftables: table %s has lost %d elements of %s, the first in set %s; "+
+		"restart the container to get them back",
+		t.conn.Name, len(missing), missing[0].Comment, missing[0].set.Name)
+}
+
+// converge calls plan, which reads the table, then deletes and adds the elements that it returns.
+// It repeats both if another process has changed one of them first.
+func (t *table) converge(plan func() (out, in []element, err error)) error {
+	return retry(func() error {
+		out, in, err := plan()
+		t.removed = append(t.removed, out...)
+		for err == nil && len(out)+len(in) > 0 {
+			outs := min(len(out), most)
+			ins := min(len(in), most-outs) // the others may conflict with the next deletions
+			b := t.conn.Batch()
+			each(out[:outs], b.DeleteElements)
+			each(in[:ins], b.AddElements)
+			err = b.Commit()
+			out, in = out[outs:], in[ins:]
+		}
+		return err
+	})
+}
+
+// each queues a change of elements.
+func each(elements []element, queue func(set string, _ ...nft.Element)) {
+	bySet := map[string][]nft.Element{}
+	for _, e := range elements {
+		if !e.set.Type.Ranges {
+			e.End = nil
+		}
+		bySet[e.set.Name] = append(bySet[e.set.Name], e.Element)
+	}
+	for name, all := range bySet {
+		queue(name, all...)
+	}
+}

@@ -1,0 +1,159 @@
+package nat
+
+import (
+	"encoding/binary"
+	"errors"
+	"net"
+	"net/netip"
+	"slices"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/internal/kernel/conntrack"
+)
+
+// forget is [conntrack.Forget], but a kernel without ctnetlink is not an error: its entries time out.
+func forget(unwanted func(conntrack.Flow) bool) error {
+	if err := conntrack.Forget(nil, unwanted); !errors.Is(err, errors.ErrUnsupported) {
+		return err
+	}
+	return nil
+}
+
+// ForgetContainer removes the connections from and to the addresses of a deleted container from the connection
+// tracking. They would keep ports of the node, and lead the packets of their peers to the next container
+// with the address.
+func ForgetContainer(addrs ...netip.Addr) error {
+	if len(addrs) == 0 {
+		return nil
+	}
+	return forget(func(f conntrack.Flow) bool {
+		return slices.Contains(addrs, f.Orig.Src.Addr()) || slices.Contains(addrs, f.Reply.Src.Addr())
+	})
+}
+
+// A service is a port of the node.
+type service struct {
+	protocol byte
+	port     uint16
+}
+
+func serviceOf(key []byte) service {
+	key = key[len(key)-serviceSize:]
+	return service{key[0], binary.BigEndian.Uint16(key[4:])}
+}
+
+// A trace is a UDP element of a set "mapped". It outlasts its claims until their flows are removed from the connection
+// tracking, so that the next DEL finds the port after a failure or a kill in between. Alone it does not affect packets.
+type trace struct {
+	comment   string
+	container netip.Addr
+	service
+}
+
+func (e element) isTrace() bool {
+	return isMapped(e.set) && serviceOf(e.Key).protocol == unix.IPPROTO_UDP
+}
+
+// trace returns the trace that an element is, or that belongs to a claim. ok is false for other elements.
+func (e element) trace() (t trace, ok bool) {
+	switch {
+	case isClaim(e.set):
+		t = trace{e.Comment, e.container(), serviceOf(e.mapping().Key)}
+	case isMapped(e.set):
+		t = trace{e.Comment, e.container(), serviceOf(e.Key)}
+	}
+	return t, t.protocol == unix.IPPROTO_UDP
+}
+
+// withdraw is remove, but leaves the traces to finish.
+func (p *PortMap) withdraw(unwanted func(element) bool) error {
+	return p.remove(func(e element) bool {
+		if !e.isTrace() {
+			return unwanted(e)
+		}
+		if t, _ := e.trace(); unwanted(e) {
+			p.traces[t] = true
+		}
+		return false
+	})
+}
+
+// A move is a claim that was added or removed.
+type move struct {
+	at        Range // addresses of the node
+	container netip.Addr
+	removed   bool
+}
+
+// moves returns the changed claims. A trace without its claims stands for all addresses.
+func (p *PortMap) moves() map[service][]move {
+	all, claimed := map[service][]move{}, map[trace]bool{}
+	for i, e := range slices.Concat(p.removed, p.added) {
+		if isClaim(e.set) {
+			t, _ := e.trace()
+			all[t.service], claimed[t] =
+				append(all[t.service], move{e.mapping().area().at, t.container, i < len(p.removed)}), true
+		}
+	}
+	for t := range p.traces {
+		if !claimed[t] {
+			all[t.service] = append(all[t.service], move{RangeOf(netip.PrefixFrom(t.container, 0)), t.container, true})
+		}
+	}
+	return all
+}
+
+// forgetMoved makes the next packets to the changed ports follow the current rules. It reads all connections of the
+// node, which takes long; other handles may change the table meanwhile.
+func (p *PortMap) forgetMoved() error {
+	moves := p.moves()
+	if len(moves) == 0 {
+		return nil
+	}
+	local, err := localAddresses()
+	if err != nil {
+		return err
+	}
+	moved := func(protocol byte, end netip.AddrPort, concerns func(move) bool) bool {
+		return slices.ContainsFunc(moves[service{protocol, end.Port()}], func(m move) bool {
+			return (end.Addr().IsLoopback() || local[end.Addr()]) && m.at.contains(end.Addr()) && concerns(m)
+		})
+	}
+	return forget(func(f conntrack.Flow) bool {
+		udp := f.Protocol == unix.IPPROTO_UDP
+		// A working connection of TCP or SCTP stays with its server as long as that has the mapping.
+		arriving := func(m move) bool { return udp || !f.Replied || m.removed && f.Reply.Src.Addr() == m.container }
+		// A flow that left from the port takes the packets of its peer as answers. Only the holder of the port may have one.
+		leaving := func(m move) bool { return udp && m.removed == (f.Orig.Src.Addr() == m.container) }
+		return moved(f.Protocol, f.Orig.Dst, arriving) || moved(f.Protocol, f.Reply.Dst, leaving)
+	})
+}
+
+func localAddresses() (map[netip.Addr]bool, error) {
+	own, err := net.InterfaceAddrs()
+	local := map[netip.Addr]bool{}
+	for _, a := range own {
+		if p, err := netip.ParsePrefix(a.String()); err == nil {
+			local[p.Addr()] = true
+		}
+	}
+	return local, err
+}
+
+// finish removes the last elements of removed UDP mappings.
+func (p *PortMap) finish() error {
+	claims, err := p.list(isClaim)
+	if err != nil {
+		return err
+	}
+	for _, c := range claims {
+		if t, ok := c.trace(); ok {
+			delete(p.traces, t) // added again since
+		}
+	}
+	return p.remove(func(e element) bool {
+		t, ok := e.trace()
+		return ok && p.traces[t]
+	})
+}

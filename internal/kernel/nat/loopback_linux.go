@@ -1,0 +1,80 @@
+package nat
+
+import (
+	"net/netip"
+	"slices"
+	"strings"
+
+	"github.com/cnikit/cnikit/internal/kernel/nft"
+)
+
+// A port answers at 127.0.0.1 only if the interface to its container has route_localnet switched on.
+// The rules of [PortMap] then keep others away from the node's loopback addresses. The set "opened" notes the
+// interfaces on which this module has switched it on.
+
+const openedSet = "opened"
+
+// Guard writes missing rules, unless the reference plugin is responsible for route_localnet.
+func (p *PortMap) Guard() error {
+	if p.complete() == nil || p.BesideReference() {
+		return nil
+	}
+	return p.ensure()
+}
+
+// NoteOpened notes an interface before its route_localnet is switched on. The table must exist.
+func (p *PortMap) NoteOpened(link string) error {
+	b := p.conn.Batch()
+	b.AddElements(openedSet, nft.Element{Key: nft.LinkName(link)})
+	return b.Commit()
+}
+
+// NoteClosed is the reverse of NoteOpened.
+func (p *PortMap) NoteClosed(link string) error {
+	return change(p.conn, func(b *nft.Batch) error {
+		there, err := p.conn.Find(openedSet, nft.LinkName(link))
+		if len(there) == 0 {
+			return err
+		}
+		b.DeleteElements(openedSet, nft.Element{Key: nft.LinkName(link)})
+		return nil
+	})
+}
+
+// Opened returns the noted interfaces, and whether any mapping is for 127.0.0.1.
+func (p *PortMap) Opened() (links []string, needed bool, err error) {
+	members, err := p.conn.Elements(openedSet)
+	if len(members) == 0 {
+		return nil, false, err
+	}
+	for _, m := range members {
+		links = append(links, strings.TrimRight(string(m.Key), "\x00"))
+	}
+	claims, err := p.list(isClaim)
+	loopback := netip.AddrFrom4([4]byte{127, 0, 0, 1})
+	return links, slices.ContainsFunc(claims, func(c element) bool {
+		return c.mapping().area().at.contains(loopback)
+	}), err
+}
+
+// LoopbackTargets returns the addresses of a network's containers that have a port at 127.0.0.1.
+func (p *PortMap) LoopbackTargets(network string) (targets []netip.Addr, _ error) {
+	clients := p.families[0].clients
+	elements, err := p.list(func(s *set) bool { return isClaim(s) || s == clients })
+	loopback := netip.AddrFrom4([4]byte{127, 0, 0, 1})
+	ofNetwork := stale(network, nil)
+	masqueraded := map[netip.Addr]bool{} // without that, the container could not reply
+	for _, e := range elements {
+		switch {
+		case !ofNetwork(e.Comment):
+		case e.set == clients:
+			sources := Range{netip.AddrFrom4([4]byte(e.Key)), netip.AddrFrom4([4]byte(e.End))}
+			if sources.contains(loopback) {
+				masqueraded[netip.AddrFrom4([4]byte(e.Key[4:]))] = true
+			}
+		case e.mapping().area().at.contains(loopback):
+			targets = append(targets, e.container())
+		}
+	}
+	return slices.DeleteFunc(targets, func(a netip.Addr) bool { return !masqueraded[a] }), err
+}

@@ -1,0 +1,162 @@
+package nat
+
+import (
+	"errors"
+	"net/netip"
+	"slices"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/internal/kernel/conntrack"
+	"github.com/cnikit/cnikit/internal/kernel/nft"
+)
+
+// Masquerade replaces the source address of packets that leave a network by the address of the interface through which
+// they leave the node. Packets to the network itself and to multicast groups are not changed.
+type Masquerade struct{ *table }
+
+// Missing returns the tables of attachments that the namespace of the calling thread certainly does not have.
+// It is cheaper than opening them.
+func Missing(tables ...string) map[string]bool {
+	missing := map[string]bool{}
+	r, err := nft.Open(nil, unix.NFPROTO_INET, "")
+	if err != nil {
+		return missing
+	}
+	defer r.Close()
+	for _, name := range tables {
+		exists, err := r.Beside(familyOfTable(name), name).Exists()
+		missing[name] = !exists && err == nil
+	}
+	return missing
+}
+
+// Watch opens a watcher for a table of attachments, in the namespace of the calling thread.
+func Watch(table string) (*nft.Watcher, error) { return nft.WatchTable(familyOfTable(table), table) }
+
+func familyOfTable(name string) byte {
+	if name == MACsTable {
+		return unix.NFPROTO_BRIDGE
+	}
+	return unix.NFPROTO_INET
+}
+
+// OpenMasquerade opens the nftables table of that name, of the family inet; "" is "cnikit_masquerade". The first change
+// creates the missing parts of the table.
+func OpenMasquerade(name string) (*Masquerade, error) {
+	if name == "" {
+		name = MasqueradeTable
+	}
+	t, err := open(unix.NFPROTO_INET, name)
+	if err != nil {
+		return nil, err
+	}
+	t.needs = "Linux 5.6 with the modules nft_chain_nat and nft_masq"
+	t.masquerade()
+	return &Masquerade{t}, nil
+}
+
+// Add masquerades the addresses of an attachment. Their prefix lengths determine its network.
+// Existing addresses are not an error.
+func (m *Masquerade) Add(o Owner, addresses ...netip.Prefix) error {
+	m.added = m.sources(o, addresses)
+	return m.put(m.added)
+}
+
+// Vacate ends the masquerading of addresses for the attachments that had them before o. See [PortMap.Vacate] for gone.
+func (m *Masquerade) Vacate(o Owner, gone func(Owner) bool, addresses ...netip.Prefix) error {
+	isDead := predecessors(o, gone)
+	return m.converge(func() (out, in []element, err error) {
+		_, out, err = m.compare(m.sources(o, addresses))
+		return slices.DeleteFunc(out, func(e element) bool { return !isDead(e.Comment) }), nil, err
+	})
+}
+
+// Freed returns the addresses whose masquerading this handle has ended.
+func (m *Masquerade) Freed() (addrs []netip.Addr) {
+	for _, e := range m.removed {
+		addrs = append(addrs, e.source())
+	}
+	return addrs
+}
+
+func (e element) source() netip.Addr {
+	addr, _ := netip.AddrFromSlice(e.Key[:len(e.Key)/2])
+	return addr
+}
+
+// Change is [table.Change]. Then it removes the flows without an answer that left with an address of a container before
+// its element was added: they would never be masqueraded.
+func (m *Masquerade) Change(lock func() (unlock func(), err error), changes func() error) error {
+	if err := m.table.Change(lock, changes); err != nil || len(m.added) == 0 {
+		return err
+	}
+	added := map[netip.Addr]bool{}
+	for _, e := range m.added {
+		added[e.source()] = true
+	}
+	return forget(func(f conntrack.Flow) bool { return !f.Replied && added[f.From] && f.Reply.Dst == f.Orig.Src })
+}
+
+// Check returns an error when a part of the result of [Masquerade.Add] is missing.
+func (m *Masquerade) Check(o Owner, addresses ...netip.Prefix) error {
+	return m.check(m.sources(o, addresses))
+}
+
+// Delete ends the masquerading of all addresses of an attachment, even if a reference plugin attached it. An unknown
+// attachment is not an error.
+func (m *Masquerade) Delete(o Owner) error {
+	return errors.Join(m.table.Delete(o), m.referenceMasquerade(o))
+}
+
+// DeleteOwn is Delete for an attachment that no reference plugin created. It does not run iptables.
+func (m *Masquerade) DeleteOwn(o Owner) error { return m.table.Delete(o) }
+
+// masquerade adds the sets and rules.
+func (t *table) masquerade() {
+	post := t.chain("postrouting", nft.NAT(nft.Postrouting, prioritySNAT))
+	for _, f := range families() {
+		exempt, multicast := "exempt"+f.name, nft.Set{Type: nft.SetType{Ranges: true}.Of(f.dest)}
+		for _, e := range (Member{Exempt, RangeOf(f.multicast)}).elements() {
+			multicast.Keys = append(multicast.Keys, nft.Key{Bytes: string(e.Key), Behind: e.Behind})
+		}
+		t.common[exempt] = multicast
+		// An element has an address and its network. The network contains the address, so that one set serves both look-ups.
+		sources := t.set("sources"+f.name, true, f.source, f.dest).Name
+		post.rule("keep it within a network", f.only(), nft.In(sources, f.source, f.dest), nft.Return())
+		post.rule("keep the source of packets to set "+exempt, f.only(), nft.In(exempt, f.dest), nft.Return())
+		post.rule("masquerade the rest", f.only(), nft.In(sources, f.source, f.source), nft.Masquerade())
+	}
+}
+
+// sources returns the elements of an attachment.
+func (t *table) sources(o Owner, addresses []netip.Prefix) []element {
+	var elements []element
+	for _, a := range addresses {
+		address := a.Addr().AsSlice()
+		first, last := bounds(a)
+		elements = append(elements, element{
+			set:     t.sets[familyOf(a.Addr())],
+			Element: nft.Element{Key: slices.Concat(address, first), End: slices.Concat(address, last), Comment: o.comment()},
+			probe:   slices.Concat(address, address),
+		})
+	}
+	return elements
+}
+
+// Spare keeps the source of the packets from an address of an attachment to further subnets of its network. Call it
+// after [Masquerade.Add]. The subnets must not overlap each other or the subnet of the address.
+func (m *Masquerade) Spare(o Owner, address netip.Addr, subnets ...netip.Prefix) error {
+	if len(subnets) == 0 {
+		return nil
+	}
+	elements := m.sources(o, subnets)
+	for i := range elements {
+		e := &elements[i]
+		copy(e.Key, address.AsSlice())
+		copy(e.End, address.AsSlice())
+		e.probe = nil // an earlier owner of the address may have had other subnets
+	}
+	m.added = slices.Concat(m.added, elements)
+	return m.put(elements)
+}

@@ -1,0 +1,154 @@
+package nat
+
+import (
+	"crypto/sha512"
+	"encoding/hex"
+	"errors"
+	"fmt"
+	"os"
+	"os/exec"
+	"strings"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/internal/kernel/nft"
+)
+
+// The reference plugins also translate addresses, with nftables or iptables. After a change of plugins, the plugins of
+// this module delete the containers that the reference plugins attached. The remaining rules of such a container would
+// redirect packets of the next container with its address or port.
+
+const referencePortsChain = "CNI-HOSTPORT-DNAT"
+
+// digest shortens names in the same way as the reference plugins.
+func digest(text string, length int) string {
+	sum := sha512.Sum512([]byte(text))
+	return hex.EncodeToString(sum[:])[:length]
+}
+
+// referencePorts removes the rules of the plugin portmap for a container.
+func (t *table) referencePorts(o Owner) error {
+	for _, family := range []byte{unix.NFPROTO_IPV4, unix.NFPROTO_IPV6} {
+		own := func(r nft.Rule) bool { return r.Comment == o.ContainerID }
+		if err := t.foreign(family, "cni_hostport", "", own); err != nil {
+			return err
+		}
+	}
+	return t.iptables(referencePortsChain, "CNI-DN-"+digest(o.Network+o.ContainerID, 21))
+}
+
+// referenceMasquerade removes the rules of the plugins bridge and ptp for a container.
+func (t *table) referenceMasquerade(o Owner) error {
+	mark := digest(o.Network, 16) + "-" + digest(o.IfName+":"+o.ContainerID, 16)
+	own := func(r nft.Rule) bool { return strings.HasPrefix(r.Comment, mark) }
+	if err := t.foreign(unix.NFPROTO_INET, "cni_plugins_masquerade", "masq_checks", own); err != nil {
+		return err
+	}
+	return t.iptables("POSTROUTING", "CNI-"+digest(o.Network+o.ContainerID, 24))
+}
+
+// referenceMACs removes the rules of the key macspoofchk of the plugin bridge for a container.
+func (t *table) referenceMACs(o Owner) error {
+	chain := "cni-br-iface-" + o.ContainerID + "-" + o.IfName
+	if len(chain+"-mac") >= unix.NFT_CHAIN_MAXNAMELEN { // cannot exist, and the kernel refuses to look for it
+		return nil
+	}
+	return t.foreign(unix.NFPROTO_BRIDGE, "nat",
+		"PREROUTING", func(r nft.Rule) bool { return r.JumpsTo(chain) }, chain, chain+"-mac")
+}
+
+// iptables removes a chain, and the rules of another chain that jump to it.
+func (t *table) iptables(from, chain string) error {
+	own := func(r nft.Rule) bool { return r.JumpsTo(chain) }
+	for _, f := range families() {
+		there, err := t.conn.Beside(f.proto, "nat").HasChain(chain)
+		if err == nil && there {
+			err = t.foreign(f.proto, "nat", from, own, chain)
+		}
+		if err == nil {
+			err = legacy(f.iptables, chain)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// legacyWait is the time limit for the lock of iptables, in seconds. The caller may hold the node's lock,
+// which every ADD needs.
+const legacyWait = "30"
+
+// legacy does the same for the older kind of iptables, before nftables. It runs the tools of iptables, because only
+// they implement the format of the kernel's tables.
+func legacy(tool, chain string) error {
+	tool, rules, err := legacyRules(tool, chain)
+	if err != nil || rules == "" {
+		return err
+	}
+	commands := []string{"*nat\n"}
+	for rule := range strings.Lines(rules) {
+		if rest, ok := strings.CutPrefix(rule, "-A "); ok && strings.HasSuffix(rule, " -j "+chain+"\n") {
+			commands = append(commands, "-D "+rest)
+		}
+	}
+	restore := exec.Command(tool+"-restore", "-w", legacyWait, "--noflush")
+	restore.Stdin = strings.NewReader(strings.Join(commands, "") + "-F " + chain + "\n-X " + chain + "\nCOMMIT\n")
+	if out, err := restore.CombinedOutput(); err != nil {
+		return fmt.Errorf("remove chain %s with %s-restore: %w: %s", chain, tool, err, out)
+	}
+	return nil
+}
+
+// legacyRules returns the tool for the older kind of iptables, and the rules of its table nat if that has the chain.
+func legacyRules(tool, chain string) (_, rules string, _ error) {
+	tables, err := os.ReadFile("/proc/thread-self/net/" + strings.TrimSuffix(tool, "tables") + "_tables_names")
+	if err != nil || !strings.Contains(string(tables), "nat\n") {
+		return "", "", nil // a table of that kind does not exist
+	}
+	if _, err := exec.LookPath(tool + "-legacy"); err == nil {
+		tool += "-legacy"
+	}
+	saved, err := exec.Command(tool+"-save", "-t", "nat").Output() // does not wait for the lock of iptables
+	if !strings.Contains(string(saved), "\n:"+chain+" ") {
+		return "", "", nil // the chain does not exist; without the tool, the reference plugins cannot have created it
+	}
+	if err != nil {
+		return "", "", fmt.Errorf("read chain %s with %s-save: %w", chain, tool, err)
+	}
+	return tool, string(saved), nil
+}
+
+// BesideReference reports whether the reference plugin may have IPv4 mappings, which need route_localnet, too.
+func (p *PortMap) BesideReference() bool {
+	byNftables, tableErr := p.conn.Beside(unix.NFPROTO_IPV4, "cni_hostport").Exists()
+	byIptables, chainErr := p.conn.Beside(unix.NFPROTO_IPV4, "nat").HasChain(referencePortsChain)
+	_, byLegacy, legacyErr := legacyRules(families()[0].iptables, referencePortsChain)
+	return byNftables || byIptables || byLegacy != "" || errors.Join(tableErr, chainErr, legacyErr) != nil
+}
+
+// foreign removes rules of one chain or of all chains, and then whole chains.
+func (t *table) foreign(family byte, name, chain string, own func(nft.Rule) bool, chains ...string) error {
+	other := t.conn.Beside(family, name)
+	return change(other, func(b *nft.Batch) error {
+		rules, err := other.Rules(chain)
+		if err != nil {
+			return err
+		}
+		for _, r := range rules {
+			if own(r) {
+				b.DeleteRule(r)
+			}
+		}
+		for _, name := range chains {
+			there, err := other.HasChain(name) // a parallel DEL may have removed it
+			if err != nil {
+				return err
+			}
+			if there {
+				b.DeleteChain(name)
+			}
+		}
+		return nil
+	})
+}

@@ -1,0 +1,190 @@
+package nft
+
+import (
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/internal/kernel/nlmsg"
+)
+
+// A Batch collects the changes of one transaction.
+type Batch struct {
+	conn     *Conn
+	requests []byte
+	sets     uint32 // that it declares
+}
+
+// Batch begins a transaction.
+func (c *Conn) Batch() *Batch { return &Batch{conn: c} }
+
+// Commit makes all changes in one system call. An error is the first one, and leaves the table unchanged.
+func (b *Batch) Commit() error {
+	if err := b.send(); err != nil {
+		return fmt.Errorf("change nftables table %s: %w", b.conn.Name, err)
+	}
+	return nil
+}
+
+func (b *Batch) send() error {
+	if len(b.requests) == 0 {
+		return nil
+	}
+	ofTables := func(out []byte) []byte { // a struct nfgenmsg that names the subsystem
+		return binary.BigEndian.AppendUint16(append(out, unix.AF_UNSPEC, unix.NFNETLINK_V0), unix.NFNL_SUBSYS_NFTABLES)
+	}
+	datagram := slices.Concat(nlmsg.Append(nil, unix.NFNL_MSG_BATCH_BEGIN, 0, 0, ofTables), b.requests,
+		nlmsg.Append(nil, unix.NFNL_MSG_BATCH_END, 0, 0, ofTables))
+	if w := b.conn.watcher; w != nil {
+		return w.commit(b.conn, datagram)
+	}
+	return b.conn.socket.Send(datagram)
+}
+
+func (b *Batch) add(kind, flags uint16, attrs ...[]byte) {
+	b.requests = nlmsg.Append(b.requests, subsystem|kind, flags, 0, b.conn.request(attrs...).Append)
+}
+
+// Declare creates the table or switches it on, creates the missing chains, sets and keys of t, and replaces the rules
+// of its chains. Other objects stay. The kernel refuses new hooks in the transaction that switches a table on.
+func (b *Batch) Declare(t Table) {
+	b.add(unix.NFT_MSG_NEWTABLE, unix.NLM_F_CREATE, nlmsg.Number(unix.NFTA_TABLE_FLAGS, 0))
+	b.addCounters(Table{}, t)
+	chains := slices.Sorted(maps.Keys(t.Chains))
+	for _, name := range chains {
+		b.addChain(0, name, t.Chains[name].Hook)
+	}
+	for _, name := range slices.Sorted(maps.Keys(t.Sets)) {
+		b.addSet(0, name, t.Sets[name].Type)
+		b.AddElements(name, elementsOf(t.Sets[name].Keys, t.Sets[name].Comments)...)
+	}
+	for _, name := range chains {
+		b.setRules(name, t.Chains[name].Rules)
+	}
+}
+
+// DeleteTable deletes the table, which must exist.
+func (b *Batch) DeleteTable() { b.add(unix.NFT_MSG_DELTABLE, 0) }
+
+func (b *Batch) addChain(flags uint16, name string, h Hook) {
+	var base []byte
+	if h != (Hook{}) {
+		base = slices.Concat(
+			nlmsg.Text(unix.NFTA_CHAIN_TYPE, h.Type),
+			nlmsg.Number(unix.NFTA_CHAIN_POLICY, VerdictAccept), // without it, a repair would keep a changed policy
+			nlmsg.Nest(unix.NFTA_CHAIN_HOOK,
+				nlmsg.Number(unix.NFTA_HOOK_HOOKNUM, uint32(h.At)),
+				nlmsg.Number(unix.NFTA_HOOK_PRIORITY, uint32(h.Priority))))
+	}
+	b.add(unix.NFT_MSG_NEWCHAIN, unix.NLM_F_CREATE|flags, nlmsg.Text(unix.NFTA_CHAIN_NAME, name), base)
+}
+
+// DeleteChain deletes a chain with its rules.
+func (b *Batch) DeleteChain(name string) {
+	b.setRules(name, nil)
+	b.add(unix.NFT_MSG_DELCHAIN, 0, nlmsg.Text(unix.NFTA_CHAIN_NAME, name))
+}
+
+func (b *Batch) setRules(chain string, rules []Rule) {
+	b.add(unix.NFT_MSG_DELRULE, 0, nlmsg.Text(unix.NFTA_RULE_CHAIN, chain))
+	b.AddRules(chain, rules...)
+}
+
+// AddRules appends rules to a chain.
+func (b *Batch) AddRules(chain string, rules ...Rule) {
+	for _, r := range rules {
+		b.add(unix.NFT_MSG_NEWRULE, unix.NLM_F_CREATE|unix.NLM_F_APPEND, nlmsg.Text(unix.NFTA_RULE_CHAIN, chain),
+			nlmsg.Nest(unix.NFTA_RULE_EXPRESSIONS, r.expressions),
+			nlmsg.Bytes(unix.NFTA_RULE_USERDATA, comment(r.Comment)))
+	}
+}
+
+// DeleteRule deletes a rule that was read.
+func (b *Batch) DeleteRule(r Rule) {
+	b.add(unix.NFT_MSG_DELRULE, 0, nlmsg.Text(unix.NFTA_RULE_CHAIN, r.Chain),
+		nlmsg.Bytes(unix.NFTA_RULE_HANDLE, binary.BigEndian.AppendUint64(nil, r.Handle)))
+}
+
+func (b *Batch) addSet(flags uint16, name string, t SetType) {
+	b.sets++
+	id := nlmsg.Number(unix.NFTA_SET_ID, b.sets)
+	b.add(unix.NFT_MSG_NEWSET, unix.NLM_F_CREATE|flags, setName(name), id, t.encode())
+}
+
+// AddElements adds elements to a set. An existing one stays, with its comment.
+func (b *Batch) AddElements(set string, elements ...Element) {
+	b.elements(unix.NFT_MSG_NEWSETELEM, unix.NLM_F_CREATE, set, elements)
+}
+
+// CreateElements is AddElements, but fails if an element exists.
+func (b *Batch) CreateElements(set string, elements ...Element) {
+	b.elements(unix.NFT_MSG_NEWSETELEM, unix.NLM_F_CREATE|unix.NLM_F_EXCL, set, elements)
+}
+
+// DeleteElements deletes elements from a set. It fails if one is missing.
+func (b *Batch) DeleteElements(set string, elements ...Element) {
+	b.elements(unix.NFT_MSG_DELSETELEM, 0, set, elements)
+}
+
+// FlushSet deletes all elements of a set.
+func (b *Batch) FlushSet(set string) { b.add(unix.NFT_MSG_DELSETELEM, 0, setName(set)) }
+
+func (b *Batch) elements(kind, flags uint16, set string, elements []Element) {
+	for len(elements) > 0 {
+		var list []byte
+		list, elements = encodeElements(elements)
+		b.add(kind, flags, setName(set), list)
+	}
+}
+
+func elementsOf(keys []Key, comments map[string]string) []Element {
+	elements := make([]Element, len(keys))
+	for i, k := range keys {
+		elements[i] = Element{Key: []byte(k.Bytes), Behind: k.Behind, Counts: k.Counts, Jump: k.Jump}
+		elements[i].Comment = comments[k.Bytes]
+	}
+	return elements
+}
+
+// Remove deletes the table. A missing table is not an error.
+func (c *Conn) Remove() error {
+	b := c.Batch()
+	b.DeleteTable()
+	if err := b.Commit(); !errors.Is(err, unix.ENOENT) {
+		return err
+	}
+	return nil
+}
+
+// Try returns the reason why a content cannot be written, without a change. If the kernel lacks one of its sets or
+// expressions, the error matches [errors.ErrUnsupported].
+//
+// It writes a table of another name in a transaction whose last request fails. The chains do not have hooks there,
+// because the kernel drops the queued packets of other programs when it removes a hook.
+func (c *Conn) Try(content Table) error { return c.try(content, func(*Batch) {}) }
+
+// try calls first for the objects that a Table cannot describe.
+func (c *Conn) try(content Table, first func(*Batch)) error {
+	content.Chains = maps.Clone(content.Chains)
+	for name, chain := range content.Chains {
+		content.Chains[name] = Chain{Rules: chain.Rules}
+	}
+	b := c.Beside(c.Family, "cnikit_trial").Batch()
+	first(b)
+	b.Declare(content)
+	b.add(unix.NFT_MSG_NEWTABLE, unix.NLM_F_CREATE|unix.NLM_F_EXCL)
+	err := b.send()
+	for _, errno := range []unix.Errno{unix.EOPNOTSUPP, unix.EINVAL, unix.ENOENT, unix.EAFNOSUPPORT} {
+		if errors.Is(err, errno) {
+			return fmt.Errorf("%w (%w)", errors.ErrUnsupported, err)
+		}
+	}
+	if errors.Is(err, unix.EEXIST) {
+		return nil
+	}
+	return err
+}

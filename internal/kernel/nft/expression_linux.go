@@ -1,0 +1,244 @@
+package nft
+
+import (
+	"bytes"
+	"encoding/binary"
+	"net"
+	"net/netip"
+	"slices"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/internal/kernel/nlmsg"
+)
+
+// register is the first of the registers. Each condition loads its fields there.
+const register = unix.NFT_REG32_00
+
+// Is matches a field with a value.
+func Is(f Field, value ...byte) Expr { return append(load(f), compare(unix.NFT_CMP_EQ, value)...) }
+
+// IsNot matches a field with another value. Like each condition, it does not match a packet that ends before the field.
+func IsNot(f Field, value ...byte) Expr { return append(load(f), compare(unix.NFT_CMP_NEQ, value)...) }
+
+// AtLeast matches a field with a value from first on.
+func AtLeast(f Field, first ...byte) Expr {
+	return append(load(f), compare(unix.NFT_CMP_GTE, first)...)
+}
+
+// Between matches a field with a value from first to last.
+func Between(f Field, first, last []byte) Expr {
+	if bytes.Equal(first, last) {
+		return Is(f, first...)
+	}
+	return append(AtLeast(f, first...), compare(unix.NFT_CMP_LTE, last)...)
+}
+
+// Within matches an address in a prefix, with a mask: the form that all versions of iptables-nft write and read.
+func Within(address Field, p netip.Prefix) Expr {
+	return Is(address.Prefix(p.Bits()), p.Masked().Addr().AsSlice()...)
+}
+
+// Begins matches an address with its first bytes: the form in which nft(8) writes a prefix of whole bytes.
+func Begins(address Field, start ...byte) Expr {
+	from := address.origin()
+	from.size = uint32(len(start))
+	return append(from.load(register), compare(unix.NFT_CMP_EQ, start)...)
+}
+
+// Has matches a [State] or [Status] with any of the bits.
+func Has(f Field, bits uint32) Expr { return test(f, bits, unix.NFT_CMP_NEQ) }
+
+// Lacks is the opposite of [Has].
+func Lacks(f Field, bits uint32) Expr { return test(f, bits, unix.NFT_CMP_EQ) }
+
+func test(f Field, bits, op uint32) Expr {
+	kept := binary.NativeEndian.AppendUint32(nil, bits)
+	return slices.Concat(load(f), mask(register, kept), compare(op, make([]byte, 4)))
+}
+
+// In matches if the fields are a key of the set.
+func In(set string, fields ...Field) Expr { return lookup(set, fields, nil) }
+
+// NotIn is the opposite of [In].
+func NotIn(set string, fields ...Field) Expr {
+	return lookup(set, fields, nlmsg.Number(unix.NFTA_LOOKUP_FLAGS, unix.NFT_LOOKUP_F_INV))
+}
+
+// VerdictMap jumps to the chain that a map has for the fields, if any.
+func VerdictMap(set string, fields ...Field) Expr {
+	return lookup(set, fields, nlmsg.Number(unix.NFTA_LOOKUP_DREG, unix.NFT_REG_VERDICT))
+}
+
+// DNAT translates the destination to the address and the port that a map has for the fields, if any.
+func DNAT(family byte, set string, fields ...Field) Expr {
+	port := uint32(register + net.IPv6len/4)
+	if family == unix.NFPROTO_IPV4 {
+		port = register + net.IPv4len/4
+	}
+	return append(lookup(set, fields, nlmsg.Number(unix.NFTA_LOOKUP_DREG, register)),
+		translate(unix.NFT_NAT_DNAT, family, nlmsg.Number(unix.NFTA_NAT_REG_PROTO_MIN, port))...)
+}
+
+// SNAT translates the source to an address of the family.
+func SNAT(family byte, to netip.Addr) Expr {
+	address := immediate(register, nlmsg.Bytes(unix.NFTA_DATA_VALUE, to.AsSlice()))
+	return append(address, translate(unix.NFT_NAT_SNAT, family, nil)...)
+}
+
+// Masquerade translates the source to an address of the output interface.
+func Masquerade() Expr { return expr("masq") }
+
+// Counter counts packets for [Rule.Packets].
+func Counter() Expr { return expr("counter") }
+
+// NoTrack exempts the packet from connection tracking.
+func NoTrack() Expr { return expr("notrack") }
+
+// Remember adds the fields to a set with a timeout, or renews their element. The rule ends here if the set is full.
+func Remember(set string, fields ...Field) Expr { return remember(set, fields, nil) }
+
+func remember(set string, fields []Field, more []byte) Expr {
+	return append(load(fields...), expr("dynset", nlmsg.Text(unix.NFTA_DYNSET_SET_NAME, set),
+		nlmsg.Number(unix.NFTA_DYNSET_SREG_KEY, register),
+		nlmsg.Number(unix.NFTA_DYNSET_OP, unix.NFT_DYNSET_OP_UPDATE), more)...)
+}
+
+// These are the verdicts of linux/netfilter.h. nftables adds negative ones.
+const (
+	VerdictDrop   = 0
+	VerdictAccept = 1
+)
+
+// Accept ends the base chain.
+func Accept() Expr { return immediate(unix.NFT_REG_VERDICT, verdict(VerdictAccept, "")) }
+
+// Drop drops the packet without an answer.
+func Drop() Expr { return immediate(unix.NFT_REG_VERDICT, verdict(VerdictDrop, "")) }
+
+// Return continues in the calling chain, or applies the policy.
+func Return() Expr { return immediate(unix.NFT_REG_VERDICT, verdict(unix.NFT_RETURN, "")) }
+
+// Jump continues in another chain, and returns.
+func Jump(chain string) Expr { return immediate(unix.NFT_REG_VERDICT, verdict(unix.NFT_JUMP, chain)) }
+
+// Goto continues in another chain, and does not return.
+func Goto(chain string) Expr { return immediate(unix.NFT_REG_VERDICT, verdict(unix.NFT_GOTO, chain)) }
+
+func expr(name string, attrs ...[]byte) Expr {
+	return nlmsg.Nest(unix.NFTA_LIST_ELEM,
+		nlmsg.Text(unix.NFTA_EXPR_NAME, name), nlmsg.Nest(unix.NFTA_EXPR_DATA, attrs...))
+}
+
+func constant(kind uint16, value []byte) []byte {
+	return nlmsg.Nest(kind, nlmsg.Bytes(unix.NFTA_DATA_VALUE, value))
+}
+
+func verdict(code int32, chain string) []byte {
+	attrs := nlmsg.Number(unix.NFTA_VERDICT_CODE, uint32(code))
+	if chain != "" {
+		attrs = append(attrs, nlmsg.Text(unix.NFTA_VERDICT_CHAIN, chain)...)
+	}
+	return nlmsg.Nest(unix.NFTA_DATA_VERDICT, attrs)
+}
+
+func immediate(to uint32, data []byte) Expr {
+	return expr("immediate", nlmsg.Number(unix.NFTA_IMMEDIATE_DREG, to), nlmsg.Nest(unix.NFTA_IMMEDIATE_DATA, data))
+}
+
+func compare(op uint32, with []byte) Expr {
+	return expr("cmp", nlmsg.Number(unix.NFTA_CMP_SREG, register),
+		nlmsg.Number(unix.NFTA_CMP_OP, op), constant(unix.NFTA_CMP_DATA, with))
+}
+
+func mask(at uint32, bits []byte) Expr {
+	return expr("bitwise", nlmsg.Number(unix.NFTA_BITWISE_SREG, at), nlmsg.Number(unix.NFTA_BITWISE_DREG, at),
+		nlmsg.Number(unix.NFTA_BITWISE_LEN, uint32(len(bits))),
+		constant(unix.NFTA_BITWISE_MASK, bits), constant(unix.NFTA_BITWISE_XOR, make([]byte, len(bits))))
+}
+
+func lookup(set string, fields []Field, more []byte) Expr {
+	return append(load(fields...),
+		expr("lookup", nlmsg.Text(unix.NFTA_LOOKUP_SET, set), nlmsg.Number(unix.NFTA_LOOKUP_SREG, register), more)...)
+}
+
+func translate(kind uint32, family byte, more []byte) Expr {
+	return expr("nat", nlmsg.Number(unix.NFTA_NAT_TYPE, kind), nlmsg.Number(unix.NFTA_NAT_FAMILY, uint32(family)),
+		nlmsg.Number(unix.NFTA_NAT_REG_ADDR_MIN, register), more)
+}
+
+// load copies fields into adjacent registers.
+func load(fields ...Field) (list Expr) {
+	at := uint32(register)
+	for _, f := range fields {
+		from := f.origin()
+		list = append(list, from.load(at)...)
+		if bits := int(f>>fieldBits) - 1; bits >= 0 {
+			list = append(list, mask(at, net.CIDRMask(bits, 8*int(from.size)))...)
+		}
+		at += uint32(f.Size() / 4)
+	}
+	return list
+}
+
+// An origin is the expression that reads a field.
+type origin struct {
+	name              string
+	key, offset, size uint32
+}
+
+func (f Field) origin() origin {
+	const (
+		frame     = unix.NFT_PAYLOAD_LL_HEADER
+		network   = unix.NFT_PAYLOAD_NETWORK_HEADER
+		transport = unix.NFT_PAYLOAD_TRANSPORT_HEADER
+	)
+	return [...]origin{
+		Family:          {name: "meta", key: unix.NFT_META_NFPROTO},
+		Protocol:        {name: "meta", key: unix.NFT_META_L4PROTO},
+		PacketType:      {name: "meta", key: unix.NFT_META_PKTTYPE},
+		InLink:          {name: "meta", key: unix.NFT_META_IIFNAME},
+		OutLink:         {name: "meta", key: unix.NFT_META_OIFNAME},
+		InLinkType:      {name: "meta", key: unix.NFT_META_IIFTYPE},
+		EtherType:       {name: "meta", key: unix.NFT_META_PROTOCOL},
+		Mark:            {name: "meta", key: unix.NFT_META_MARK},
+		DestType:        {name: "fib", key: unix.NFT_FIB_RESULT_ADDRTYPE},
+		ReverseLink:     {name: "fib", key: unix.NFT_FIB_RESULT_OIF},
+		State:           {name: "ct", key: unix.NFT_CT_STATE},
+		Status:          {name: "ct", key: unix.NFT_CT_STATUS},
+		Direction:       {name: "ct", key: unix.NFT_CT_DIRECTION},
+		TrackedProtocol: {name: "ct", key: unix.NFT_CT_PROTOCOL},
+		OriginalPort:    {name: "ct", key: unix.NFT_CT_PROTO_DST},
+		SourceMAC:       {"payload", frame, 6, 6},
+		FrameType:       {"payload", frame, 12, 2},
+		ARPSender:       {"payload", network, 14, 4},
+		Source4:         {"payload", network, 12, 4},
+		Dest4:           {"payload", network, 16, 4},
+		Source6:         {"payload", network, 8, 16},
+		Dest6:           {"payload", network, 24, 16},
+		HopLimit:        {"payload", network, 7, 1},
+		SourcePort:      {"payload", transport, 0, 2},
+		Port:            {"payload", transport, 2, 2},
+		UDPLength:       {"payload", transport, 4, 2},
+		VNI:             {"payload", transport, 12, 3},
+		ICMPType:        {"payload", transport, 0, 1},
+		Target6:         {"payload", transport, 8, 16},
+		Target6Prefix:   {"payload", transport, 8, 2},
+	}[f&(1<<fieldBits-1)]
+}
+
+func (o origin) load(to uint32) Expr {
+	var more []byte
+	switch {
+	case o.name == "payload":
+		more = append(nlmsg.Number(unix.NFTA_PAYLOAD_OFFSET, o.offset), nlmsg.Number(unix.NFTA_PAYLOAD_LEN, o.size)...)
+	case o.name == "fib" && o.key == unix.NFT_FIB_RESULT_OIF:
+		more = nlmsg.Number(unix.NFTA_FIB_FLAGS, unix.NFTA_FIB_F_SADDR|unix.NFTA_FIB_F_IIF)
+	case o.name == "fib":
+		more = nlmsg.Number(unix.NFTA_FIB_FLAGS, unix.NFTA_FIB_F_DADDR)
+	case o.name == "ct" && o.key == unix.NFT_CT_PROTO_DST:
+		more = nlmsg.Bytes(unix.NFTA_CT_DIRECTION, []byte{0}) // original
+	}
+	// The other three expressions number their first two attributes like meta.
+	return expr(o.name, nlmsg.Number(unix.NFTA_META_DREG, to), nlmsg.Number(unix.NFTA_META_KEY, o.key), more)
+}

@@ -1,0 +1,290 @@
+package nft
+
+import (
+	"bytes"
+	"encoding/binary"
+	"errors"
+	"hash/maphash"
+	"iter"
+	"slices"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/internal/kernel/nlmsg"
+)
+
+// These are constants of linux/netfilter/nf_tables.h that x/sys lacks.
+const (
+	setConcat     = 0x80 // NFT_SET_CONCAT
+	setDescConcat = 2    // NFTA_SET_DESC_CONCAT
+	setFieldLen   = 1    // NFTA_SET_FIELD_LEN
+	elementKeyEnd = 10   // NFTA_SET_ELEM_KEY_END
+)
+
+// setName has the same number in the requests for sets and for elements.
+func setName(name string) []byte { return nlmsg.Text(unix.NFTA_SET_NAME, name) }
+
+// HasSet reports whether a set of that name exists.
+func (c *Conn) HasSet(name string) (bool, error) {
+	set, err := c.Get(unix.NFT_MSG_GETSET, setName(name))
+	return set != nil, err
+}
+
+// IsDynamic reports whether packets or timeouts change the set in a message of the kernel, without a new generation.
+func IsDynamic(set nlmsg.Attrs) bool {
+	return set.Get(unix.NFTA_SET_FLAGS).Number()&(unix.NFT_SET_EVAL|unix.NFT_SET_TIMEOUT) != 0
+}
+
+// Elements returns the elements of a set.
+func (c *Conn) Elements(set string) ([]Element, error) {
+	lists, err := c.List(unix.NFT_MSG_GETSETELEM, setName(set))
+	return decodeElements(lists...), err
+}
+
+// Find returns the element that a packet with this key matches. Its cost does not depend on the size of the set.
+func (c *Conn) Find(set string, key []byte) ([]Element, error) {
+	request, _ := encodeElements([]Element{{Key: key}})
+	list, err := c.Get(unix.NFT_MSG_GETSETELEM, setName(set), request)
+	return decodeElements(nlmsg.Object{Attrs: list}), err
+}
+
+// Purge deletes the elements whose key is an address, or begins with it, from all sets and maps without ranges,
+// unless packets fill them. A missing table is not an error.
+func (c *Conn) Purge(address []byte) (err error) {
+	for range 5 { // another program may delete an element first
+		b := c.Batch()
+		if err = b.purge(address); err != nil {
+			return err
+		}
+		if err = b.Commit(); !errors.Is(err, unix.ENOENT) {
+			break
+		}
+	}
+	return err
+}
+
+func (b *Batch) purge(address []byte) error {
+	sets, err := b.conn.List(unix.NFT_MSG_GETSET)
+	if err != nil {
+		return err
+	}
+	wanted := uint32(typeIPv6)
+	if len(address) == 4 {
+		wanted = typeIPv4
+	}
+	for _, s := range sets {
+		name, t := s.Get(unix.NFTA_SET_NAME).Text(), decodeSetType(s.Attrs)
+		parts := t.key.parts()
+		if len(parts) == 0 || parts[0] != wanted || t.Ranges || isAnonymous(s.Attrs) || IsDynamic(s.Attrs) {
+			continue
+		}
+		var all, found []Element
+		if len(parts) == 1 {
+			all, err = b.conn.Find(name, address)
+		} else {
+			all, err = b.conn.Elements(name)
+		}
+		if err != nil {
+			return err
+		}
+		for _, e := range all {
+			if bytes.HasPrefix(e.Key, address) {
+				found = append(found, Element{Key: e.Key})
+			}
+		}
+		b.DeleteElements(name, found...)
+	}
+	return nil
+}
+
+// isAnonymous reports whether a set is a part of a rule.
+func isAnonymous(set nlmsg.Attrs) bool {
+	return set.Get(unix.NFTA_SET_FLAGS).Number()&unix.NFT_SET_ANONYMOUS != 0
+}
+
+func decodeSetType(set nlmsg.Attrs) SetType {
+	t := SetType{
+		Ranges: set.Get(unix.NFTA_SET_FLAGS).Number()&unix.NFT_SET_INTERVAL != 0,
+		key:    datatype{set.Get(unix.NFTA_SET_KEY_TYPE).Number(), set.Get(unix.NFTA_SET_KEY_LEN).Number()},
+		data:   datatype{set.Get(unix.NFTA_SET_DATA_TYPE).Number(), set.Get(unix.NFTA_SET_DATA_LEN).Number()},
+	}
+	if t.data.number == unix.NFT_DATA_VERDICT {
+		t.Jumps, t.data = true, datatype{}
+	}
+	t.Counts = set.Get(unix.NFTA_SET_OBJ_TYPE).Number() == unix.NFT_OBJECT_COUNTER
+	if IsDynamic(set) {
+		t.Timeout = time.Duration(number64(set.Get(unix.NFTA_SET_TIMEOUT))) * time.Millisecond
+		t.Size = set.Get(unix.NFTA_SET_DESC, unix.NFTA_SET_DESC_SIZE).Number()
+	}
+	return t
+}
+
+// encode returns the attributes of a declaration. The kernel refuses to declare an existing set in another way, so
+// they are a released format.
+func (t SetType) encode() []byte {
+	var flags uint32
+	var more, description []byte
+	if t.Ranges {
+		flags |= unix.NFT_SET_INTERVAL
+	}
+	if parts := t.key.parts(); t.Ranges && len(parts) > 1 {
+		var fields []byte
+		for _, part := range parts {
+			fields = append(fields, nlmsg.Nest(unix.NFTA_LIST_ELEM, nlmsg.Number(setFieldLen, typeSize(part)))...)
+		}
+		flags, description = flags|setConcat, nlmsg.Nest(setDescConcat, fields)
+	}
+	switch {
+	case t.Jumps:
+		flags, more = flags|unix.NFT_SET_MAP, nlmsg.Number(unix.NFTA_SET_DATA_TYPE, unix.NFT_DATA_VERDICT)
+	case t.Counts:
+		flags, more = flags|unix.NFT_SET_OBJECT, nlmsg.Number(unix.NFTA_SET_OBJ_TYPE, unix.NFT_OBJECT_COUNTER)
+	case t.data.size != 0:
+		flags, more = flags|unix.NFT_SET_MAP, t.data.encode(unix.NFTA_SET_DATA_TYPE, unix.NFTA_SET_DATA_LEN)
+	}
+	if t.Timeout != 0 {
+		flags |= unix.NFT_SET_TIMEOUT | unix.NFT_SET_EVAL
+		timeout := binary.BigEndian.AppendUint64(nil, uint64(t.Timeout.Milliseconds()))
+		more = nlmsg.Put(more, unix.NFTA_SET_TIMEOUT, timeout)
+		description = append(description, nlmsg.Number(unix.NFTA_SET_DESC_SIZE, t.Size)...)
+	}
+	if description != nil {
+		more = append(more, nlmsg.Nest(unix.NFTA_SET_DESC, description)...)
+	}
+	if notes := t.notes(); notes != nil {
+		more = nlmsg.Put(more, unix.NFTA_SET_USERDATA, notes)
+	}
+	key := t.key.encode(unix.NFTA_SET_KEY_TYPE, unix.NFTA_SET_KEY_LEN)
+	return slices.Concat(key, nlmsg.Number(unix.NFTA_SET_FLAGS, flags), more)
+}
+
+func (d datatype) encode(number, size uint16) []byte {
+	return append(nlmsg.Number(number, d.number), nlmsg.Number(size, d.size)...)
+}
+
+// notes returns the user data that nft(8) needs to print the set in a form that it can read back.
+func (t SetType) notes() []byte {
+	const ( // of nft(8) and libnftnl/udata.h
+		keyByteOrder, keyTypeOf           = 0, 3
+		hostOrder, networkOrder           = 1, 2
+		exprPayload, exprMeta, exprConcat = 7, 9, 13
+		transportHeader                   = 3
+	)
+	value := func(kind byte, n uint32) []byte { return note(kind, binary.NativeEndian.AppendUint32(nil, n)) }
+	expression := func(at byte, kind uint32, data ...[]byte) []byte {
+		return note(at, value(0, kind), note(1, data...))
+	}
+	switch {
+	case t.key.number == typeLink:
+		return value(keyByteOrder, hostOrder)
+	case t.Ranges:
+		return value(keyByteOrder, networkOrder)
+	case t.key == concatenate([]Field{InLink, Target6}): // raw bytes need the expressions of the key ("typeof")
+		raw := Target6.origin()
+		return expression(keyTypeOf, exprConcat,
+			expression(0, exprMeta, value(0, unix.NFT_META_IIFNAME)),
+			expression(1, exprPayload,
+				value(0, 0), value(1, 0), value(2, transportHeader), value(3, 8*raw.offset), value(4, 8*raw.size)))
+	}
+	return nil
+}
+
+// encodeElements encodes the elements that fit into one attribute. It does not separate the ends of a range.
+func encodeElements(elements []Element) (list []byte, rest []Element) {
+	for rest = elements; len(rest) > 0 && (len(list) < 60<<10 || rest[0].Behind); rest = rest[1:] {
+		list = nlmsg.Put(list, unix.NFTA_LIST_ELEM|unix.NLA_F_NESTED, rest[0].encode())
+	}
+	return nlmsg.Nest(unix.NFTA_SET_ELEM_LIST_ELEMENTS, list), rest
+}
+
+func (e Element) encode() []byte {
+	attrs := constant(unix.NFTA_SET_ELEM_KEY, e.Key)
+	if e.End != nil {
+		attrs = append(attrs, constant(elementKeyEnd, e.End)...)
+	}
+	if e.Behind {
+		attrs = append(attrs, nlmsg.Number(unix.NFTA_SET_ELEM_FLAGS, unix.NFT_SET_ELEM_INTERVAL_END)...)
+	}
+	if len(e.Data) > 0 {
+		attrs = append(attrs, constant(unix.NFTA_SET_ELEM_DATA, e.Data)...)
+	}
+	if e.Counts {
+		attrs = append(attrs, nlmsg.Text(unix.NFTA_SET_ELEM_OBJREF, e.Jump)...)
+	} else if e.Jump != "" {
+		attrs = append(attrs, nlmsg.Nest(unix.NFTA_SET_ELEM_DATA, verdict(unix.NFT_JUMP, e.Jump))...)
+	}
+	if e.Comment != "" {
+		attrs = nlmsg.Put(attrs, unix.NFTA_SET_ELEM_USERDATA, comment(e.Comment))
+	}
+	return attrs
+}
+
+func eachElement(lists []nlmsg.Object) iter.Seq[nlmsg.Attrs] {
+	return func(yield func(nlmsg.Attrs) bool) {
+		for _, list := range lists {
+			for _, element := range list.Get(unix.NFTA_SET_ELEM_LIST_ELEMENTS).All() {
+				if !yield(element) {
+					return
+				}
+			}
+		}
+	}
+}
+
+func countElements(lists []nlmsg.Object) (n int) {
+	for range eachElement(lists) {
+		n++
+	}
+	return n
+}
+
+func decodeElements(lists ...nlmsg.Object) []Element {
+	all := slices.Grow([]Element(nil), countElements(lists))
+	for element := range eachElement(lists) {
+		all = append(all, decodeElement(element))
+	}
+	return all
+}
+
+func decodeElement(element nlmsg.Attrs) (e Element) {
+	for kind, value := range element.All() {
+		switch kind {
+		case unix.NFTA_SET_ELEM_KEY:
+			e.Key = value.Get(unix.NFTA_DATA_VALUE)
+		case elementKeyEnd:
+			e.End = value.Get(unix.NFTA_DATA_VALUE)
+		case unix.NFTA_SET_ELEM_DATA:
+			e.Data = value.Get(unix.NFTA_DATA_VALUE)
+			if code, chain := DecodeVerdict(value); code == unix.NFT_JUMP {
+				e.Jump = chain
+			}
+		case unix.NFTA_SET_ELEM_OBJREF:
+			e.Counts, e.Jump = true, value.Text()
+		case unix.NFTA_SET_ELEM_USERDATA:
+			e.Comment = commentOf(value)
+		case unix.NFTA_SET_ELEM_FLAGS:
+			e.Behind = value.Number()&unix.NFT_SET_ELEM_INTERVAL_END != 0
+		}
+	}
+	if e.End == nil {
+		e.End = e.Key
+	}
+	return e
+}
+
+// repeats reports whether a list of elements has a key twice. The kernel resizes a hash table in the background; a dump
+// during that time may repeat some elements and omit others, without NLM_F_DUMP_INTR.
+func repeats(lists []nlmsg.Object) bool {
+	type identity struct {
+		key, end uint64 // hashes: a collision only repeats the dump
+		behind   bool
+	}
+	count, seed := countElements(lists), maphash.MakeSeed()
+	seen := make(map[identity]struct{}, count)
+	for element := range eachElement(lists) {
+		e := decodeElement(element)
+		seen[identity{maphash.Bytes(seed, e.Key), maphash.Bytes(seed, e.End), e.Behind}] = struct{}{}
+	}
+	return len(seen) < count
+}

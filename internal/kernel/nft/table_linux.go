@@ -1,0 +1,184 @@
+package nft
+
+import (
+	"maps"
+	"slices"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/internal/kernel/nlmsg"
+)
+
+// Read returns the content of the table; of each rule only enough for a comparison. A missing table is not an error.
+func (c *Conn) Read() (Table, error) {
+	header, err := c.Header()
+	if !header.Exists {
+		return Table{}, err
+	}
+	t := Table{Active: !header.Dormant}
+	if t.Sets, err = c.readSets(); err != nil {
+		return Table{}, err
+	}
+	counters, err := c.Counters()
+	if err != nil {
+		return Table{}, err
+	}
+	t.Counters = namesOf(counters)
+	var targets []string
+	for _, s := range t.Sets {
+		for i := 0; s.Type.Jumps && i < len(s.Keys); i++ {
+			targets = append(targets, s.Keys[i].Jump)
+		}
+	}
+	if t.Chains, err = c.readChains(targets...); err != nil {
+		return Table{}, err
+	}
+	return t, nil
+}
+
+// readChains returns all chains with their rules. The expected names spare a search for chains without rules.
+func (c *Conn) readChains(expected ...string) (map[string]Chain, error) {
+	rules, err := c.Rules("")
+	if err != nil {
+		return nil, err
+	}
+	for _, r := range rules {
+		expected = append(expected, r.Chain)
+	}
+	chains, err := c.Chains(expected...)
+	if err != nil {
+		return nil, err
+	}
+	for _, r := range rules {
+		chain := chains[r.Chain]
+		chain.Rules = append(chain.Rules, Rule{Comment: r.Comment, digest: r.digest})
+		chains[r.Chain] = chain
+	}
+	return chains, nil
+}
+
+func (c *Conn) readSets() (map[string]Set, error) {
+	listed, err := c.List(unix.NFT_MSG_GETSET)
+	if err != nil {
+		return nil, err
+	}
+	sets := map[string]Set{}
+	for _, s := range listed {
+		if isAnonymous(s.Attrs) {
+			continue
+		}
+		name := s.Get(unix.NFTA_SET_NAME).Text()
+		if IsDynamic(s.Attrs) {
+			sets[name] = Set{Type: decodeSetType(s.Attrs)}
+			continue
+		}
+		lists, err := c.List(unix.NFT_MSG_GETSETELEM, setName(name))
+		if err != nil {
+			return nil, err
+		}
+		keys, comments := make([]Key, 0, countElements(lists)), map[string]string{}
+		for element := range eachElement(lists) {
+			e := decodeElement(element)
+			keys = append(keys, Key{string(e.Key), e.Behind, e.Counts, e.Jump})
+			if e.Comment != "" {
+				comments[string(e.Key)] = e.Comment
+			}
+		}
+		slices.SortFunc(keys, Key.Compare)
+		sets[name] = Set{Type: decodeSetType(s.Attrs), Keys: keys, Comments: comments}
+	}
+	return sets, nil
+}
+
+// Update writes the difference between two contents of the table. It replaces the whole table if from is not active, or
+// declares an object in another way. Either is one transaction.
+func (c *Conn) Update(from, to Table) error {
+	b := c.Batch()
+	if from.leadsTo(to) {
+		b.create(from, to)
+		b.fill(from, to)
+		b.prune(from, to)
+	} else {
+		b.add(unix.NFT_MSG_NEWTABLE, unix.NLM_F_CREATE) // so that the table exists for the deletion
+		b.DeleteTable()
+		b.Declare(to)
+	}
+	return b.Commit()
+}
+
+// leadsTo reports whether the table can be changed in place.
+func (t Table) leadsTo(to Table) bool {
+	for name, have := range t.Chains {
+		if want, ok := to.Chains[name]; ok && (want.Hook != have.Hook || have.Drops) {
+			return false
+		}
+	}
+	for name, have := range t.Sets {
+		if want, ok := to.Sets[name]; ok && want.Type != have.Type {
+			return false
+		}
+	}
+	return t.Active
+}
+
+// create creates the new counters, chains and sets.
+func (b *Batch) create(from, to Table) {
+	b.addCounters(from, to)
+	for name, c := range to.Chains {
+		if _, ok := from.Chains[name]; !ok {
+			b.addChain(unix.NLM_F_EXCL, name, c.Hook)
+		}
+	}
+	for name, s := range to.Sets {
+		if _, ok := from.Sets[name]; !ok {
+			b.addSet(unix.NLM_F_EXCL, name, s.Type)
+		}
+	}
+}
+
+// fill writes the keys and the rules that differ.
+func (b *Batch) fill(from, to Table) {
+	for name, want := range to.Sets {
+		have := from.Sets[name]
+		if have.equal(want) {
+			continue
+		}
+		// The ends of a range cannot change separately, nor can a comment.
+		if len(have.Keys) > 0 && (want.Type.Ranges || !maps.Equal(have.Comments, want.Comments)) {
+			b.FlushSet(name)
+			have.Keys = nil
+		}
+		removed, added := difference(have.Keys, want.Keys)
+		b.DeleteElements(name, elementsOf(removed, nil)...)
+		b.AddElements(name, elementsOf(added, want.Comments)...)
+	}
+	for name, want := range to.Chains {
+		if !from.Chains[name].equal(want) {
+			b.setRules(name, want.Rules)
+		}
+	}
+}
+
+// prune deletes the unwanted objects. Rules refer to sets, and both refer to chains.
+func (b *Batch) prune(from, to Table) {
+	var chains []string
+	for name := range from.Chains {
+		if _, ok := to.Chains[name]; !ok {
+			chains = append(chains, name)
+			b.setRules(name, nil)
+		}
+	}
+	for name, s := range from.Sets {
+		if _, ok := to.Sets[name]; ok {
+			continue
+		}
+		if s.Type.Counts { // before Linux 6.4, the counters of a deleted map stay in use until the commit
+			b.FlushSet(name)
+		}
+		b.add(unix.NFT_MSG_DELSET, 0, setName(name))
+	}
+	b.deleteCounters(from, to)
+	for _, name := range chains {
+		b.add(unix.NFT_MSG_DELCHAIN, 0, nlmsg.Text(unix.NFTA_CHAIN_NAME, name))
+	}
+}

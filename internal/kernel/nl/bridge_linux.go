@@ -1,0 +1,135 @@
+package nl
+
+import (
+	"encoding/binary"
+
+	"github.com/vishvananda/netlink"
+	nlsys "github.com/vishvananda/netlink/nl"
+	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/internal/kernel/nlmsg"
+)
+
+// PortForwarding is the state of a bridge port that passes frames (BR_STATE_FORWARDING of
+// linux/if_bridge.h).
+const PortForwarding = 3
+
+// BridgePort is one port of a bridge.
+type BridgePort struct {
+	State    int  // of the spanning tree; without one [PortForwarding] once the port has a carrier
+	Hairpin  bool // sends frames out of the port at which they arrived
+	Isolated bool // does not exchange frames with other isolated ports
+}
+
+// PortVLAN is one VLAN of a bridge port.
+type PortVLAN struct {
+	ID       int
+	Untagged bool // frames leave without the tag
+	Default  bool // frames without a tag belong to it (PVID)
+}
+
+// SpanningTree reports whether a spanning tree protocol runs on a bridge, the kernel's
+// or a daemon's (IFLA_BR_STP_STATE). The library's bridge type has no field for it.
+func (c *Conn) SpanningTree(bridge netlink.Link) (bool, error) {
+	state, err := c.linkInfo("get spanning tree state of", bridge, nlsys.IFLA_INFO_DATA, nlsys.IFLA_BR_STP_STATE)
+	return len(state) == 4 && binary.NativeEndian.Uint32(state) != 0, err
+}
+
+// SetVLANFiltering enables or disables the VLAN filter of a bridge. A kernel without the
+// filter returns EOPNOTSUPP.
+func (c *Conn) SetVLANFiltering(bridge netlink.Link, on bool) error {
+	return c.onLink("set VLAN filtering of bridge", bridge, func(l netlink.Link) error {
+		return c.changeInfo(l, "bridge", func(data *nlsys.RtAttr) { data.AddRtAttr(nlsys.IFLA_BR_VLAN_FILTERING, flag(on)) })
+	})
+}
+
+// ProbeVLANFiltering returns [errors.ErrUnsupported] if the kernel's bridges cannot filter VLANs. It
+// does not change anything.
+func (c *Conn) ProbeVLANFiltering() error {
+	// A kernel with the filter refuses the protocol before the name, with EPROTONOSUPPORT.
+	return c.probe("bridge", nlsys.IFLA_BR_VLAN_PROTOCOL, []byte{0, 0}, unix.EINVAL)
+}
+
+// SetPromiscuous makes a link receive the frames for all addresses, or ends this.
+func (c *Conn) SetPromiscuous(l netlink.Link, on bool) error {
+	if on {
+		return c.onLink("set promiscuous mode of link", l, c.plain.SetPromiscOn)
+	}
+	return c.onLink("end promiscuous mode of link", l, c.plain.SetPromiscOff)
+}
+
+// BridgePort returns the settings and the state of a bridge port, or an error that matches
+// [ErrNotFound] if the link is not a port of a bridge.
+func (c *Conn) BridgePort(l netlink.Link) (BridgePort, error) {
+	const op = "get bridge port"
+	info, err := c.linkInfo(op, l)
+	if err != nil {
+		return BridgePort{}, err
+	}
+	if string(nlmsg.Attrs(info).Get(nlsys.IFLA_INFO_SLAVE_KIND)) != "bridge\x00" {
+		return BridgePort{}, &Error{Op: op, Object: describe(l), Err: unix.ENODEV}
+	}
+	number := func(kind uint16) (n int) {
+		for _, b := range nlmsg.Attrs(info).Get(nlsys.IFLA_INFO_SLAVE_DATA, kind) {
+			n = int(b)
+		}
+		return n
+	}
+	return BridgePort{
+		State:    number(nlsys.IFLA_BRPORT_STATE),
+		Hairpin:  number(nlsys.IFLA_BRPORT_MODE) != 0,
+		Isolated: number(nlsys.IFLA_BRPORT_ISOLATED) != 0,
+	}, nil
+}
+
+// SetBridgePort changes the settings of a bridge port; it ignores State, which the bridge
+// controls. A kernel before 4.18 ignores Isolated.
+func (c *Conn) SetBridgePort(l netlink.Link, p BridgePort) error {
+	return c.onLink("set bridge port", l, func(l netlink.Link) error {
+		settings := nlsys.NewRtAttr(unix.IFLA_PROTINFO|unix.NLA_F_NESTED, nil)
+		settings.AddRtAttr(nlsys.IFLA_BRPORT_MODE, flag(p.Hairpin))
+		settings.AddRtAttr(nlsys.IFLA_BRPORT_ISOLATED, flag(p.Isolated))
+		return c.changeLink(unix.RTM_SETLINK, unix.AF_BRIDGE, l, settings)
+	})
+}
+
+func flag(on bool) []byte {
+	if on {
+		return []byte{1}
+	}
+	return []byte{0}
+}
+
+// PortVLANs returns the VLANs of a bridge port; see [ErrPartial].
+func (c *Conn) PortVLANs(l netlink.Link) ([]PortVLAN, error) {
+	const op = "get VLANs of bridge port"
+	found, err := c.resolve(l)
+	if err != nil {
+		return nil, &Error{Op: op, Object: describe(l), Err: err}
+	}
+	return dump(c, op, describe(l), func() ([]PortVLAN, error) {
+		all, err := c.plain.BridgeVlanList()
+		var vlans []PortVLAN
+		for _, v := range all[int32(found.Attrs().Index)] {
+			vlans = append(vlans, PortVLAN{ID: int(v.Vid), Untagged: v.EngressUntag(), Default: v.PortVID()})
+		}
+		return vlans, err
+	})
+}
+
+// AddPortVLANs adds the VLANs from v.ID to last to a bridge port, or changes them.
+func (c *Conn) AddPortVLANs(l netlink.Link, v PortVLAN, last int) error {
+	return c.onLink("add VLAN to bridge port", l, func(l netlink.Link) error {
+		if last == v.ID {
+			return c.plain.BridgeVlanAdd(l, uint16(v.ID), v.Default, v.Untagged, false, true)
+		}
+		return c.plain.BridgeVlanAddRange(l, uint16(v.ID), uint16(last), v.Default, v.Untagged, false, true)
+	})
+}
+
+// DelPortVLAN removes a bridge port from a VLAN.
+func (c *Conn) DelPortVLAN(l netlink.Link, id int) error {
+	return c.onLink("delete VLAN of bridge port", l, func(l netlink.Link) error {
+		return c.plain.BridgeVlanDel(l, uint16(id), false, false, false, true)
+	})
+}

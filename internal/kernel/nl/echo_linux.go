@@ -1,0 +1,143 @@
+package nl
+
+import (
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"net/netip"
+	"sync"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/internal/kernel/netns"
+	"github.com/cnikit/cnikit/internal/kernel/nlmsg"
+)
+
+// Subscribe is the function [Subscribe] without the events of b's own writes, which would make the writer read all
+// entries again. ns is the namespace of b. In case of doubt an event is delivered.
+func (b *Bulk) Subscribe(ns *netns.NS, kinds ...EventKind) (*Subscription, error) {
+	s, err := SubscribeOthers(ns, b.port, kinds...)
+	if err != nil {
+		return nil, err
+	}
+	s.echoes = &b.echoes
+	s.echoes.reset(1)
+	return s, nil
+}
+
+// SubscribeOthers is [Subscribe] without the events that the kernel attributes to the netlink socket with this port.
+// The kernel drops them before they are queued.
+func SubscribeOthers(ns *netns.NS, port uint32, kinds ...EventKind) (*Subscription, error) {
+	s, err := Subscribe(ns, kinds...)
+	if err != nil {
+		return nil, err
+	}
+	if err := s.ignore(port); err != nil {
+		_ = s.Close()
+		return nil, fmt.Errorf("filter network events: %w", err)
+	}
+	return s, nil
+}
+
+func (s *Subscription) ignore(port uint32) error {
+	filter := []unix.SockFilter{
+		{Code: unix.BPF_LD | unix.BPF_W | unix.BPF_ABS, K: 12}, // nlmsg_pid, loaded in network byte order
+		{
+			Code: unix.BPF_JMP | unix.BPF_JEQ | unix.BPF_K,
+			K:    binary.BigEndian.Uint32(binary.NativeEndian.AppendUint32(nil, port)), Jf: 1,
+		},
+		{Code: unix.BPF_RET | unix.BPF_K},
+		{Code: unix.BPF_RET | unix.BPF_K, K: 1<<32 - 1},
+	}
+	conn, err := s.file.SyscallConn()
+	if err != nil {
+		return err
+	}
+	var refused error
+	err = conn.Control(func(fd uintptr) {
+		refused = unix.SetsockoptSockFprog(int(fd), unix.SOL_SOCKET, unix.SO_ATTACH_FILTER,
+			&unix.SockFprog{Len: uint16(len(filter)), Filter: &filter[0]})
+	})
+	return errors.Join(err, refused)
+}
+
+// echoes recognizes by their content the events of own writes for which the kernel does not name a socket:
+// the events of forwarding entries and of deleted neighbours.
+type echoes struct {
+	mu       sync.Mutex
+	readers  int
+	expected map[echoKey]Neighbor // the last write; zero: a deletion
+}
+
+type echoKey struct {
+	ip   netip.Addr
+	link int
+	mac  [6]byte
+}
+
+func echoOf(n Neighbor, gone bool) (echoKey, Neighbor) {
+	key := echoKey{link: n.Link, ip: n.IP}
+	if n.Forwarding {
+		key = echoKey{link: n.Link, mac: n.MAC}
+	}
+	if gone {
+		return key, Neighbor{}
+	}
+	return key, n
+}
+
+// reset drops all expectations and adds to the number of subscriptions.
+func (e *echoes) reset(readers int) {
+	if e == nil {
+		return
+	}
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	e.readers += readers
+	e.expected = nil
+}
+
+func (e *echoes) expect(op Op, entries []Neighbor) {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	if e.readers == 0 {
+		return
+	}
+	for _, n := range entries {
+		key, value := echoOf(n, op == Delete)
+		if !n.Forwarding && op != Delete {
+			delete(e.expected, key)
+			continue
+		}
+		if e.expected == nil {
+			e.expected = make(map[echoKey]Neighbor, len(entries))
+		}
+		e.expected[key] = value
+	}
+}
+
+// take reports whether an event was expected. Any event ends the expectation for its entry.
+func (e *echoes) take(n Neighbor, gone bool) bool {
+	key, value := echoOf(n, gone)
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	want, ok := e.expected[key]
+	if delete(e.expected, key); len(e.expected) == 0 {
+		e.expected = nil // a map does not shrink
+	}
+	return ok && want == value
+}
+
+// repeatSize is the size of an event with only a MAC address. Before Linux 6.13 the kernel sends one after each event
+// of a tunnel's forwarding entry.
+const repeatSize = unix.SizeofNdMsg + unix.SizeofRtAttr + 8
+
+// own reports whether a message is the echo of an own write, or repeats another event.
+func (e *echoes) own(m nlmsg.Message) bool {
+	var n Neighbor
+	gone := m.Kind == unix.RTM_DELNEIGH
+	if e == nil || !gone && m.Kind != unix.RTM_NEWNEIGH || !n.decode(m.Data) {
+		return false
+	}
+	return n.Forwarding && len(m.Data) == repeatSize || e.take(n, gone)
+}

@@ -1,0 +1,156 @@
+package nl
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/vishvananda/netlink"
+	nlsys "github.com/vishvananda/netlink/nl"
+	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/internal/kernel/nlmsg"
+)
+
+// Link returns the link with this name, or an error that matches [ErrNotFound]. Its Statistics may be missing.
+func (c *Conn) Link(name string) (netlink.Link, error) { return c.named(name, wholeLink) }
+
+// BriefLink is [Conn.Link] for a fraction of the memory. The link may have only its type, index, name, alias,
+// MAC address, MTU, RawFlags, master, parent and VlanFiltering.
+func (c *Conn) BriefLink(name string) (netlink.Link, error) { return c.named(name, briefLink) }
+
+func (c *Conn) named(name string, decode linkDecoder) (netlink.Link, error) {
+	link, err := c.linkByName(name, decode)
+	if err != nil {
+		return nil, &Error{Op: "get link", Object: name, Err: err}
+	}
+	return link, nil
+}
+
+// LinkByIndex returns the link with this index, or an error that matches [ErrNotFound].
+func (c *Conn) LinkByIndex(index int) (netlink.Link, error) { return c.numbered(index, wholeLink) }
+
+// BriefLinkByIndex is [Conn.LinkByIndex] with the result of [Conn.BriefLink].
+func (c *Conn) BriefLinkByIndex(index int) (netlink.Link, error) { return c.numbered(index, briefLink) }
+
+func (c *Conn) numbered(index int, decode linkDecoder) (netlink.Link, error) {
+	link, err := c.lookup(decode, index)
+	if err != nil {
+		return nil, &Error{Op: "get link", Object: fmt.Sprintf("with index %d", index), Err: err}
+	}
+	return link, nil
+}
+
+// Links returns all links; see [ErrPartial].
+func (c *Conn) Links() ([]netlink.Link, error) {
+	return dump(c, "list", "links", c.plain.LinkList)
+}
+
+// resolve ensures that the link has an index. The library looks up names too, but continues with index 0 if the name
+// does not exist.
+func (c *Conn) resolve(l netlink.Link) (netlink.Link, error) {
+	if l.Attrs().Index != 0 {
+		return l, nil
+	}
+	return c.linkByName(l.Attrs().Name, wholeLink)
+}
+
+func (c *Conn) linkByName(name string, decode linkDecoder) (link netlink.Link, err error) {
+	if name != "" && len(name) < unix.IFNAMSIZ {
+		return c.lookup(decode, 0, nlsys.NewRtAttr(unix.IFLA_IFNAME, nlsys.ZeroTerminated(name)))
+	}
+	err = c.exchange(func() (err error) {
+		link, err = c.plain.LinkByName(name) // finds long alternative names on every kernel
+		return err
+	})
+	return link, err
+}
+
+func (c *Conn) lookup(decode linkDecoder, index int, attrs ...*nlsys.RtAttr) (netlink.Link, error) {
+	answers, err := c.getLink(index, attrs...)
+	if errors.Is(err, unix.ENODEV) || err == nil && len(answers) == 0 {
+		return nil, errLinkNotFound
+	}
+	if err != nil {
+		return nil, err
+	}
+	return decode(answers[0])
+}
+
+// A linkDecoder decodes a struct ifinfomsg and its attributes.
+type linkDecoder func(message []byte) (netlink.Link, error)
+
+func wholeLink(message []byte) (netlink.Link, error) { return netlink.LinkDeserialize(nil, message) }
+
+// briefLink decodes veth pairs and bridges, which an ADD looks up a dozen times, and passes other kinds to the library.
+func briefLink(message []byte) (netlink.Link, error) {
+	header := nlsys.DeserializeIfInfomsg(message)
+	attrs := netlink.LinkAttrs{Index: int(header.Index), RawFlags: header.Flags}
+	var info []byte
+	for kind, value := range nlmsg.Attrs(message[unix.SizeofIfInfomsg:]).All() {
+		switch kind {
+		case unix.IFLA_IFNAME:
+			attrs.Name = unix.ByteSliceToString(value)
+		case unix.IFLA_IFALIAS:
+			attrs.Alias = unix.ByteSliceToString(value)
+		case unix.IFLA_ADDRESS:
+			if slices.ContainsFunc(value, func(b byte) bool { return b != 0 }) { // a bridge has zero after its last port
+				attrs.HardwareAddr = []byte(value)
+			}
+		case unix.IFLA_MTU:
+			attrs.MTU = int32At(value, 0)
+		case unix.IFLA_MASTER:
+			attrs.MasterIndex = int32At(value, 0)
+		case unix.IFLA_LINK:
+			attrs.ParentIndex = int32At(value, 0)
+		case unix.IFLA_LINKINFO:
+			info = value
+		}
+	}
+	switch unix.ByteSliceToString(nlmsg.Attrs(info).Get(unix.IFLA_INFO_KIND)) {
+	case "veth":
+		return &netlink.Veth{LinkAttrs: attrs}, nil
+	case "bridge":
+		filters := slices.Equal(nlmsg.Attrs(info).Get(unix.IFLA_INFO_DATA, unix.IFLA_BR_VLAN_FILTERING), []byte{1})
+		return &netlink.Bridge{LinkAttrs: attrs, VlanFiltering: &filters}, nil
+	}
+	return wholeLink(message)
+}
+
+// linkInfo returns the attributes of a link that depend on its kind, or the attribute at the path below them;
+// nil if the kernel does not return it.
+func (c *Conn) linkInfo(op string, link netlink.Link, path ...uint16) ([]byte, error) {
+	found, err := c.resolve(link)
+	if err != nil {
+		return nil, &Error{Op: op, Object: describe(link), Err: err}
+	}
+	answers, err := c.getLink(found.Attrs().Index)
+	if err != nil {
+		return nil, &Error{Op: op, Object: describe(link), Err: err}
+	}
+	for _, answer := range answers {
+		if value := nlmsg.Attrs(answer[unix.SizeofIfInfomsg:]).Get(append([]uint16{unix.IFLA_LINKINFO},
+			path...)...); value != nil {
+			return value, nil
+		}
+	}
+	return nil, nil
+}
+
+func (c *Conn) getLink(index int, attrs ...*nlsys.RtAttr) (answers [][]byte, err error) {
+	req := nlsys.NewNetlinkRequest(unix.RTM_GETLINK, unix.NLM_F_ACK)
+	msg := nlsys.NewIfInfomsg(unix.AF_UNSPEC)
+	msg.Index = int32(index)
+	req.AddData(msg)
+	// RTEXT_FILTER_SKIP_STATS of linux/rtnetlink.h: the kernel would add up the counters of all CPUs
+	const skipCounters = 1 << 3
+	req.AddData(nlsys.NewRtAttr(unix.IFLA_EXT_MASK, nlsys.Uint32Attr(skipCounters)))
+	for _, attr := range attrs {
+		req.AddData(attr)
+	}
+	err = c.exchange(func() (err error) {
+		answers, err = c.raw.ask(req)
+		return err
+	})
+	return answers, err
+}

@@ -1,0 +1,113 @@
+package nl
+
+import (
+	"bytes"
+	"errors"
+	"math"
+	"net"
+	"slices"
+
+	"github.com/vishvananda/netlink"
+	nlsys "github.com/vishvananda/netlink/nl"
+	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/internal/kernel/netns"
+	"github.com/cnikit/cnikit/internal/kernel/nlmsg"
+)
+
+// Netkit describes a netkit pair in L2 mode for [Conn.AddLink], with the fields of a veth pair.
+// Both ends pass all packets until they have programs. The library's type does not accept MAC addresses.
+type Netkit struct{ *netlink.Veth }
+
+// Type implements [netlink.Link].
+func (Netkit) Type() string { return "netkit" }
+
+// ProbeNetkit returns [errors.ErrUnsupported] if the kernel cannot create netkit pairs. It does not change anything.
+func (c *Conn) ProbeNetkit() error {
+	return c.probe("netkit", nlsys.IFLA_NETKIT_MODE, nlsys.Uint32Attr(math.MaxUint32), unix.EOPNOTSUPP)
+}
+
+// ProbeWireGuard returns [errors.ErrUnsupported] if the kernel cannot create WireGuard devices. It does not change
+// anything.
+func (c *Conn) ProbeWireGuard() error { return c.probe("wireguard", 0, nil, unix.EOPNOTSUPP) }
+
+// addVeth builds the request itself: the way to omit the queue length of the peer depends on the version
+// of the library.
+func (c *Conn) addVeth(v *netlink.Veth) error {
+	return c.newLink(v.Type(), linkAttrs(v.Name, v.MTU, v.HardwareAddr), func(data *nlsys.RtAttr) {
+		encodePeer(data.AddRtAttr(nlsys.VETH_INFO_PEER, nil), v)
+	})
+}
+
+func (c *Conn) addNetkit(k Netkit) error {
+	return c.newLink(k.Type(), linkAttrs(k.Name, k.MTU, k.HardwareAddr), func(data *nlsys.RtAttr) {
+		data.AddRtAttr(nlsys.IFLA_NETKIT_MODE, nlsys.Uint32Attr(uint32(netlink.NETKIT_MODE_L2)))
+		encodePeer(data.AddRtAttr(nlsys.IFLA_NETKIT_PEER_INFO, nil), k.Veth)
+	})
+}
+
+func encodePeer(peer *nlsys.RtAttr, v *netlink.Veth) {
+	nlsys.NewIfInfomsgChild(peer, unix.AF_UNSPEC)
+	for _, attr := range linkAttrs(v.PeerName, v.MTU, v.PeerHardwareAddr) {
+		peer.AddChild(attr)
+	}
+	if ns, ok := v.PeerNamespace.(netlink.NsFd); ok {
+		peer.AddRtAttr(unix.IFLA_NET_NS_FD, nlsys.Uint32Attr(uint32(ns)))
+	}
+}
+
+func linkAttrs(name string, mtu int, mac net.HardwareAddr) []*nlsys.RtAttr {
+	attrs := []*nlsys.RtAttr{nlsys.NewRtAttr(unix.IFLA_IFNAME, nlsys.ZeroTerminated(name))}
+	if mtu > 0 {
+		attrs = append(attrs, nlsys.NewRtAttr(unix.IFLA_MTU, nlsys.Uint32Attr(uint32(mtu))))
+	}
+	if mac != nil {
+		attrs = append(attrs, nlsys.NewRtAttr(unix.IFLA_ADDRESS, mac))
+	}
+	return attrs
+}
+
+// Orphaned reports whether the network namespace with the other end of a pair has
+// ended, so that the kernel is about to delete the pair. That may take seconds.
+func (c *Conn) Orphaned(end netlink.Link) (bool, error) {
+	found, err := c.LinkByIndex(end.Attrs().Index)
+	if err != nil {
+		return false, err
+	}
+	const none = -1
+	switch id := found.Attrs().NetNsID; {
+	case uint32(id) == math.MaxUint32 && id != none: // the kernel no longer has its number
+		return true, nil
+	case id == none: // both ends are in this namespace
+		return false, nil
+	default:
+		_, err = c.getLink(found.Attrs().ParentIndex, nlsys.NewRtAttr(unix.IFLA_TARGET_NETNSID, nlsys.Uint32Attr(uint32(id))))
+		return errors.Is(err, unix.EINVAL), nil
+	}
+}
+
+// HadCarrier reports whether a link has had a carrier since its creation.
+func (c *Conn) HadCarrier(l netlink.Link) (bool, error) {
+	answers, err := c.getLink(l.Attrs().Index)
+	if err != nil {
+		return false, &Error{Op: "get link", Object: describe(l), Err: err}
+	}
+	return !slices.ContainsFunc(answers, func(answer []byte) bool { // a kernel before 4.16 lacks the count
+		return bytes.Equal(nlmsg.Attrs(answer[unix.SizeofIfInfomsg:]).Get(unix.IFLA_CARRIER_UP_COUNT), make([]byte, 4))
+	}), nil
+}
+
+// NamespaceID returns the number by which links of this namespace refer to another namespace, or -1 if it
+// does not have one.
+func (c *Conn) NamespaceID(other *netns.NS) (id int, err error) {
+	c.requests.RLock()
+	defer c.requests.RUnlock()
+	if c.closed {
+		return -1, errClosed
+	}
+	err = other.WithFd(func(fd int) (err error) {
+		id, err = c.plain.GetNetNsIdByFd(fd)
+		return err
+	})
+	return id, err
+}

@@ -1,0 +1,170 @@
+package kubewatch
+
+import (
+	"cmp"
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"net/http"
+	"net/url"
+	"strings"
+	"sync"
+	"time"
+
+	apierrors "k8s.io/apimachinery/pkg/api/errors"
+)
+
+// maxRetryAfter limits the effect of a wrong header. The API server asks for less than a minute.
+const maxRetryAfter = 5 * time.Minute
+
+// A Failure is the reason why the objects are not watched. The zero value means that they are.
+type Failure struct {
+	Err         error  // with a remedy; it wraps the status error of the API server, if the server sent one
+	Cause       string // equal for errors that differ only in details, such as ports or times
+	Interrupted bool   // only the watch is affected, and the cause may end by itself
+}
+
+// health is the state of the requests.
+type health struct {
+	changed chan struct{} // of capacity 1: the failure or the store may have changed
+
+	mu        sync.Mutex
+	failure   Failure
+	since     time.Time // of the first failure in a row
+	notBefore time.Time // of the next request
+}
+
+func (h *health) get() Failure {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return h.failure
+}
+
+// fail records a failure, and returns the time since the first of the present failures.
+func (h *health) fail(f Failure) time.Duration {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if h.failure.Err == nil {
+		h.since = time.Now()
+	}
+	h.failure = f
+	notify(h.changed)
+	return time.Since(h.since)
+}
+
+// good records that a watch works.
+func (h *health) good() {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if h.failure.Err != nil {
+		h.failure = Failure{}
+		notify(h.changed)
+	}
+}
+
+// hold delays the next request by the longer one of a header's time and the time in the status of err.
+// It adds up to a quarter, so that the nodes do not return together.
+func (h *health) hold(header time.Duration, err error) {
+	seconds, _ := apierrors.SuggestsClientDelay(err)
+	delay := min(max(header, time.Duration(seconds)*time.Second), maxRetryAfter)
+	if delay <= 0 {
+		return
+	}
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	h.notBefore = time.Now().Add(delay + rand.N(delay/4+1))
+}
+
+// held returns the time until the next request may be sent.
+func (h *health) held() time.Duration {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return time.Until(h.notBefore)
+}
+
+// pause waits until the next request may be sent.
+func (h *health) pause(ctx context.Context) error {
+	if delay := h.held(); delay > 0 {
+		select {
+		case <-ctx.Done():
+		case <-time.After(delay):
+		}
+	}
+	return ctx.Err()
+}
+
+// unanswered is the error of a request that did not get an answer.
+type unanswered struct{ error }
+
+func (u unanswered) Unwrap() error { return u.error }
+
+// Again is the remedy for an error that needs no action.
+const Again = "the request is repeated at least once a minute"
+
+// late returns the failure of a first list that takes long.
+func (r *requests) late() Failure {
+	return Failure{Cause: "late", Err: fmt.Errorf("list %s at %s: the first list is not complete after %v; "+
+		"check the load of the API server and the network to it; the request continues", r.Name, r.client.config.Host, Late)}
+}
+
+// explain returns the failure of a request.
+func (r *requests) explain(verb string, err error) Failure {
+	return r.failure(verb+" "+r.Name, err)
+}
+
+// failure returns the failure of an action at the API server.
+func (r *requests) failure(action string, err error) Failure {
+	cause, fix := r.classify(err)
+	var exchange *url.Error
+	if errors.As(err, &exchange) {
+		err = exchange.Err // without the query
+	}
+	return Failure{Cause: cause, Err: fmt.Errorf("%s at %s: %w; %s", action, r.client.config.Host, err, fix)}
+}
+
+// classify returns the cause of an error and the remedy.
+func (r *requests) classify(err error) (cause, fix string) {
+	var status apierrors.APIStatus
+	switch {
+	case apierrors.IsForbidden(err):
+		return "forbidden", r.Forbidden
+	case apierrors.IsUnauthorized(err):
+		return "unauthorized", "the API server rejects these credentials: check that the token or certificate belongs to " +
+			"this cluster and has not expired; a replaced kubeconfig is read at the next start"
+	case apierrors.IsNotFound(err):
+		return "not found", cmp.Or(r.NotFound, "this server is not a Kubernetes API server: check address and path")
+	case badCertificate(err):
+		return "certificate",
+			"check that the CA belongs to this cluster, that the certificate of the server names the address, and that the " +
+				"clock is right; a replaced file of the CA is read with the next request, a replaced kubeconfig at the next start"
+	case plain(r.client.config.Host, err):
+		return "no TLS", "one side speaks TLS and the other does not: check https:// or http:// and the port"
+	case errors.As(err, new(unanswered)):
+		return "unreachable", "check that the API server runs and can be reached from here; " + Again
+	case errors.As(err, &status):
+		return fmt.Sprintf("status %d %s", status.Status().Code, status.Status().Reason), Again
+	}
+	return err.Error(), Again
+}
+
+func badCertificate(err error) bool {
+	var (
+		verification *tls.CertificateVerificationError
+		authority    x509.UnknownAuthorityError
+		host         x509.HostnameError
+		invalid      x509.CertificateInvalidError
+		alert        tls.AlertError // the API server refuses the client certificate
+	)
+	return errors.As(err, &verification) || errors.As(err, &authority) || errors.As(err, &host) ||
+		errors.As(err, &invalid) || errors.As(err, &alert)
+}
+
+// plain reports whether only one side speaks TLS.
+func plain(server string, err error) bool {
+	var header tls.RecordHeaderError
+	return errors.As(err, &header) || errors.Is(err, http.ErrSchemeMismatch) ||
+		strings.HasPrefix(server, "http://") && apierrors.IsBadRequest(err)
+}

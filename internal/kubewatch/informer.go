@@ -1,0 +1,239 @@
+package kubewatch
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"sync"
+	"time"
+
+	"k8s.io/client-go/tools/cache"
+)
+
+const (
+	// An informer does not announce that it has synced, stopped or received a bookmark, so these are polled.
+	listPoll = 50 * time.Millisecond
+	idlePoll = time.Second
+
+	// Nor does it mark the end of a later list. That list counts as complete after a pause of the events, or in a busy
+	// cluster after the limit.
+	relistPause = 500 * time.Millisecond
+	relistLimit = 5 * time.Second
+)
+
+// An Informed fills a store from an informer of the program, as a [Follower] does from its own requests.
+// It does not start, stop or configure the informer.
+type Informed[O any, P Pointer[O], T any] struct {
+	Informer cache.SharedInformer
+	Name     string            // of the resource, such as "pods"
+	Convert  func(P) (T, bool) // as for [New]; it must not change the object
+	Vet      func([]any) error // may refuse the first list; may be nil
+	Monitor  *Monitor          // nil: outages are not reported
+}
+
+// Run is like [Follower.Run]. It returns nil when ctx ends, and an error if the informer has stopped or its objects
+// are unusable. It removes its handler in both cases.
+func (i Informed[O, P, T]) Run(ctx context.Context, store Store[T], deliver func(Failure)) error {
+	h := &handler[O, P, T]{
+		convert: i.Convert, store: store, changed: make(chan struct{}, 1), known: map[cache.ObjectName]versioned[T]{},
+	}
+	registration, err := i.Informer.AddEventHandler(h)
+	switch {
+	case err == nil:
+		defer func() { _ = i.Informer.RemoveEventHandler(registration) }() // fails only for a foreign registration
+		err = i.follow(ctx, h, registration, deliver)
+	case i.Informer.IsStopped():
+		err = i.stopped() // the error of client-go prints the whole handler
+	}
+	if ctx.Err() != nil { // the informer may have the same context
+		return nil
+	}
+	return err
+}
+
+func (i Informed[O, P, T]) follow(ctx context.Context, h *handler[O, P, T],
+	registration cache.ResourceEventHandlerRegistration, deliver func(Failure),
+) error {
+	v := verdict{name: i.Name, monitor: i.Monitor, began: time.Now(), version: i.Informer.LastSyncResourceVersion()}
+	for changed := false; ctx.Err() == nil; {
+		if i.Informer.IsStopped() {
+			return i.stopped()
+		}
+		// HasSynced of the informer itself is true before the handler has seen the objects.
+		due := h.relisted() || !h.look().listed && registration.HasSynced()
+		version := i.Informer.LastSyncResourceVersion()
+		if err := cmp.Or(h.look().foreign, i.vet(due && !h.look().listed)); err != nil {
+			return fmt.Errorf("the informer for %s %w", i.Name, err)
+		}
+		if due {
+			h.replace(version)
+		}
+		state := h.look()
+		if v.update(state, version) || changed || due {
+			deliver(v.failure)
+		}
+		pause := idlePoll
+		if state.collecting() {
+			pause = listPoll
+		}
+		select {
+		case <-ctx.Done():
+		case <-h.changed:
+			changed = true
+		case <-time.After(pause):
+			changed = false
+		}
+	}
+	return nil
+}
+
+func (i Informed[O, P, T]) vet(first bool) error {
+	if !first || i.Vet == nil {
+		return nil
+	}
+	return i.Vet(i.Informer.GetStore().List())
+}
+
+func (i Informed[O, P, T]) stopped() error {
+	return fmt.Errorf("the informer for %s has stopped; let it run as long as the source", i.Name)
+}
+
+// A handler passes the events of an informer to a store. The informer presents a list as single events, deletions
+// first. The handler collects them for one Replace, so that the sink can doubt the list, and an object and its
+// successor leave no gap.
+type handler[O any, P Pointer[O], T any] struct {
+	convert func(P) (T, bool)
+	store   Store[T]
+	changed chan struct{} // of capacity 1
+
+	mu     sync.Mutex // also held during calls of the store
+	known  map[cache.ObjectName]versioned[T]
+	newest uint64    // of the versions so far
+	last   time.Time // of the last event
+	progress
+}
+
+type versioned[T any] struct {
+	value   T
+	version uint64
+}
+
+// progress is the part of a handler that Run reads.
+type progress struct {
+	listed  bool      // the store has had the first list
+	relist  time.Time // the start of a later list; zero after its Replace
+	heard   time.Time // of the last event that has not come from the informer's cache
+	foreign error     // an object had another type
+}
+
+func (p progress) collecting() bool { return !p.listed || !p.relist.IsZero() }
+
+// OnAdd implements [cache.ResourceEventHandler].
+func (h *handler[O, P, T]) OnAdd(obj any, initial bool) {
+	if object, ok := h.typed(obj); ok {
+		h.set(object, !initial)
+	}
+}
+
+// OnUpdate implements [cache.ResourceEventHandler]. A resync has the same object twice.
+func (h *handler[O, P, T]) OnUpdate(old, obj any) {
+	before, _ := old.(P)
+	if object, ok := h.typed(obj); ok && object != before {
+		h.set(object, before == nil || object.GetResourceVersion() != before.GetResourceVersion())
+	}
+}
+
+// OnDelete implements [cache.ResourceEventHandler]. It uses only the key of a tombstone, whose object may be nil.
+func (h *handler[O, P, T]) OnDelete(obj any) {
+	var name cache.ObjectName
+	tombstone, missed := obj.(cache.DeletedFinalStateUnknown)
+	if missed {
+		name, _ = cache.ParseObjectName(tombstone.Key) // the informer has made it from a name
+	} else if object, ok := h.typed(obj); ok {
+		name = cache.MetaObjectToName(object)
+	}
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	h.last, h.heard = time.Now(), time.Now()
+	if _, ok := h.known[name]; ok && missed {
+		h.collect()
+	}
+	h.remove(name)
+}
+
+func (h *handler[O, P, T]) typed(obj any) (P, bool) {
+	object, ok := obj.(P)
+	if !ok {
+		h.mu.Lock()
+		defer h.mu.Unlock()
+		h.foreign = fmt.Errorf("has objects of type %T; give an informer for %T, whose transform keeps the type", obj, object)
+		notify(h.changed)
+	}
+	return object, ok
+}
+
+// set takes an object, which is fresh if the informer has just received this version.
+func (h *handler[O, P, T]) set(object P, fresh bool) {
+	value, wanted := h.convert(object)
+	name, version := cache.MetaObjectToName(object), Version(object.GetResourceVersion())
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if h.last = time.Now(); fresh {
+		h.heard = h.last
+		if Older(version, h.newest) { // the events of a watch are in order
+			h.collect()
+		}
+	}
+	h.newest = max(h.newest, version)
+	if !wanted {
+		h.remove(name)
+		return
+	}
+	h.known[name] = versioned[T]{value, version}
+	if !h.collecting() && h.store.Set(value) {
+		notify(h.changed)
+	}
+}
+
+// remove is called with h.mu held.
+func (h *handler[O, P, T]) remove(name cache.ObjectName) {
+	old, ok := h.known[name]
+	delete(h.known, name)
+	if ok && !h.collecting() && h.store.Delete(old.value) {
+		notify(h.changed)
+	}
+}
+
+// collect notes the start of a later list. It is called with h.mu held.
+func (h *handler[O, P, T]) collect() {
+	if !h.collecting() {
+		h.relist = time.Now()
+		notify(h.changed)
+	}
+}
+
+// relisted reports whether a later list counts as complete.
+func (h *handler[O, P, T]) relisted() bool {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return !h.relist.IsZero() && (time.Since(h.last) >= relistPause || time.Since(h.relist) >= relistLimit)
+}
+
+// replace passes the collected objects to the store.
+func (h *handler[O, P, T]) replace(version string) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	all := make([]T, 0, len(h.known))
+	h.newest = 0 // the API server may be back at an older state
+	for _, k := range h.known {
+		all, h.newest = append(all, k.value), max(h.newest, k.version)
+	}
+	h.store.Replace(all, version)
+	h.listed, h.relist = true, time.Time{}
+}
+
+func (h *handler[O, P, T]) look() progress {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return h.progress
+}

@@ -1,0 +1,188 @@
+package kubewatch
+
+import (
+	"context"
+	"log/slog"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/go-logr/logr"
+	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
+	"k8s.io/apimachinery/pkg/runtime"
+	"k8s.io/apimachinery/pkg/runtime/schema"
+	"k8s.io/client-go/rest"
+	"k8s.io/client-go/tools/cache"
+)
+
+// Late is the time after which a missing first list is a failure.
+const Late = 30 * time.Second
+
+// A Resource describes the objects to follow, in all namespaces.
+type Resource struct {
+	Group, Version, Kind string
+	Name                 string // in the path, such as "pods"
+	Namespaced           bool
+	Fields               string // a field selector
+	Newest               bool   // the first list must not come from a cache that lags
+
+	Reader              string // the calling package, for the user agent
+	Forbidden, NotFound string // the remedies for these answers; NotFound has a default
+}
+
+// Object is an object of the API. The follower requests protobuf if the type has the generated method Unmarshal.
+type Object interface {
+	runtime.Object
+	metav1.Object
+}
+
+// Pointer is a pointer to O that is an [Object].
+type Pointer[O any] interface {
+	*O
+	Object
+}
+
+// A Store receives converted objects, one call at a time. Replace is called first, and only with a complete list.
+// Set and Delete report whether there is a change to deliver. The watch waits for each call.
+type Store[T any] interface {
+	Replace(all []T, version string)
+	Set(T) bool
+	Delete(T) bool
+}
+
+// A Feed fills a store: it is [Follower.Feed] or [Informed.Run].
+type Feed[T any] func(ctx context.Context, store Store[T], deliver func(Failure)) error
+
+// A Follower follows one resource, and converts its objects to T. It runs once.
+type Follower[T any] struct {
+	requests *requests
+	log      *slog.Logger
+}
+
+// New returns a follower. It reads the files that config names, and does not open connections.
+// An object for which convert returns false counts as deleted.
+func New[O any, P Pointer[O], T any](config *rest.Config, r Resource,
+	convert func(P) (T, bool), log *slog.Logger,
+) (*Follower[T], error) {
+	c, err := newClient(config, r, P(new(O)), log)
+	if err != nil {
+		return nil, err
+	}
+	return &Follower[T]{log: log, requests: &requests{
+		Resource: r, client: c, health: health{changed: make(chan struct{}, 1)},
+		blank: func() Object { return P(new(O)) },
+		convert: func(o Object) (runtime.Object, bool) {
+			value, wanted := convert(o.(P))
+			return &item[T]{o.GetNamespace(), o.GetName(), o.GetResourceVersion(), value}, wanted
+		},
+	}}, nil
+}
+
+// Client returns the client for the next request of the caller, such as a write.
+func (f *Follower[T]) Client() *rest.RESTClient { return f.requests.client.get() }
+
+// Pause returns when the last Retry-After has passed, or ctx has ended. Call it before you replace a follower
+// that has failed.
+func (f *Follower[T]) Pause(ctx context.Context) { _ = f.requests.health.pause(ctx) }
+
+// Run fills the store until ctx ends. After changes of the store or of the failure, it calls deliver on the calling
+// goroutine; the watch does not wait for that. The store is at least as new as the failure, which is zero while the
+// objects are watched.
+func (f *Follower[T]) Run(ctx context.Context, store Store[T], deliver func(Failure)) {
+	r := f.requests
+	defer r.client.close()
+	filled := &adapter[T]{store: store, changed: r.health.changed}
+	source := &cache.ListWatch{ListWithContextFunc: r.list, WatchFuncWithContext: r.watch}
+	reflector := cache.NewReflectorWithOptions(source, nil, filled, cache.ReflectorOptions{
+		Name: r.Reader, TypeDescription: r.Name,
+		// without effect; with 0, client-go v0.33 waits on a global channel, which stops the clock of synctest
+		ResyncPeriod: 24 * time.Hour,
+	})
+
+	ctx, cancel := context.WithCancel(logr.NewContext(ctx, clientLogger(f.log)))
+	var running sync.WaitGroup
+	defer running.Wait()
+	defer cancel()
+	running.Go(func() { reflector.RunWithContext(ctx) })
+
+	deadline, late := time.After(Late), false
+	for {
+		select {
+		case <-ctx.Done():
+		case <-r.health.changed:
+		case <-deadline:
+			late = true
+		}
+		if ctx.Err() != nil {
+			return
+		}
+		failure := r.health.get()
+		if late && failure.Err == nil && !filled.listed.Load() {
+			failure = r.late()
+		}
+		deliver(failure)
+	}
+}
+
+// Feed is [Follower.Run] in the form of a [Feed]. It always returns nil.
+func (f *Follower[T]) Feed(ctx context.Context, store Store[T], deliver func(Failure)) error {
+	f.Run(ctx, store, deliver)
+	return nil
+}
+
+// An item is a converted object with the metadata that the reflector needs.
+type item[T any] struct {
+	namespace, name, version string
+	value                    T
+}
+
+// GetObjectMeta implements [metav1.ObjectMetaAccessor]. An embedded ObjectMeta would be larger than most values.
+func (i *item[T]) GetObjectMeta() metav1.Object {
+	return &metav1.ObjectMeta{Namespace: i.namespace, Name: i.name, ResourceVersion: i.version}
+}
+
+// GetObjectKind implements [runtime.Object].
+func (*item[T]) GetObjectKind() schema.ObjectKind { return schema.EmptyObjectKind }
+
+// DeepCopyObject implements [runtime.Object]. An item is never changed.
+func (i *item[T]) DeepCopyObject() runtime.Object { return i }
+
+// An adapter passes the items of the reflector to a store.
+type adapter[T any] struct {
+	store   Store[T]
+	changed chan struct{}
+	listed  atomic.Bool
+}
+
+var _ cache.ReflectorStore = (*adapter[int])(nil)
+
+func (a *adapter[T]) Add(obj any) error    { return a.pass(obj, a.store.Set) }
+func (a *adapter[T]) Update(obj any) error { return a.pass(obj, a.store.Set) }
+func (a *adapter[T]) Delete(obj any) error { return a.pass(obj, a.store.Delete) }
+func (a *adapter[T]) Resync() error        { return nil }
+
+func (a *adapter[T]) pass(obj any, to func(T) bool) error {
+	if to(obj.(*item[T]).value) {
+		notify(a.changed)
+	}
+	return nil
+}
+
+func (a *adapter[T]) Replace(items []any, version string) error {
+	all := make([]T, len(items))
+	for i, obj := range items {
+		all[i] = obj.(*item[T]).value
+	}
+	a.store.Replace(all, version)
+	a.listed.Store(true)
+	notify(a.changed)
+	return nil
+}
+
+// notify sends a token unless a token is already waiting.
+func notify(c chan<- struct{}) {
+	select {
+	case c <- struct{}{}:
+	default:
+	}
+}

@@ -1,0 +1,241 @@
+package kubewatch
+
+import (
+	"bufio"
+	"encoding/binary"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+
+	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
+	"k8s.io/apimachinery/pkg/runtime"
+	kubejson "k8s.io/apimachinery/pkg/util/json"
+)
+
+// magic precedes the envelope, a [runtime.Unknown], of each object in protobuf.
+const magic = "k8s\x00"
+
+// The numbers of fields, which are part of Kubernetes' API.
+const (
+	envelopeType, envelopeObject = 1, 2
+	listMeta, listItem           = 1, 2
+)
+
+// The wire types of protobuf.
+const wireVarint, wireFixed64, wireBytes, wireFixed32 = 0, 1, 2, 5
+
+const (
+	maxHeader = 2 * binary.MaxVarintLen64 // of a field, in bytes
+	maxItem   = 16 << 20                  // in bytes, like client-go's limit for the event of a watch
+)
+
+var (
+	errProtobuf = errors.New("decode the list: the answer is incomplete, or is not valid protobuf")
+	errJSON     = errors.New("decode the list: the answer is not a list in JSON")
+)
+
+// message is an object with a generated decoder for protobuf.
+type message interface{ Unmarshal([]byte) error }
+
+// A listReader reads a plain list object by object. client-go would hold the whole answer three times, and the cache of
+// the API server ignores the size of a page.
+type listReader struct {
+	kind  string        // of the objects
+	blank func() Object // nil skips the objects
+	visit func(Object)
+
+	r      *bufio.Reader
+	meta   metav1.ListMeta
+	buffer []byte
+}
+
+// read decodes a list in protobuf or JSON. An answer that ends between two objects is an error.
+func (l *listReader) read(body io.Reader) error {
+	l.r = bufio.NewReader(body)
+	read := l.readJSON
+	if start, _ := l.r.Peek(len(magic)); string(start) == magic {
+		read = l.readProtobuf
+	}
+	if err := read(); err != nil {
+		return err
+	}
+	_, _ = l.r.Discard(maxItem) // HTTP/1 reuses the connection only after the whole answer
+	return nil
+}
+
+func (l *listReader) checkKind(kind string) error {
+	if kind != l.kind+"List" {
+		return fmt.Errorf("decode the list: the answer has the kind %q", kind)
+	}
+	return nil
+}
+
+// object decodes one object, and passes it on.
+func (l *listReader) object(data []byte, unmarshal func([]byte, any) error) error {
+	if l.blank == nil {
+		return nil
+	}
+	o := l.blank()
+	if err := unmarshal(data, o); err != nil {
+		return fmt.Errorf("decode %s %q: %w", l.kind, o.GetName(), err)
+	}
+	l.visit(o)
+	return nil
+}
+
+func (l *listReader) readJSON() error {
+	d := json.NewDecoder(l.r)
+	if err := expect(d, '{'); err != nil {
+		return err
+	}
+	var kind string
+	for d.More() {
+		key, err := d.Token()
+		switch key {
+		case nil:
+		case "kind":
+			err = d.Decode(&kind)
+		case "metadata":
+			err = d.Decode(&l.meta)
+		case "items":
+			err = l.itemsOfJSON(d)
+		default:
+			err = d.Decode(new(json.RawMessage))
+		}
+		if err != nil {
+			return err
+		}
+	}
+	if err := expect(d, '}'); err != nil {
+		return err
+	}
+	return l.checkKind(kind)
+}
+
+func (l *listReader) itemsOfJSON(d *json.Decoder) error {
+	start, err := d.Token()
+	if start == nil { // an error, or null for an empty list
+		return err
+	}
+	if start != json.Delim('[') {
+		return errJSON
+	}
+	for d.More() {
+		if err := d.Decode((*json.RawMessage)(&l.buffer)); err != nil {
+			return err
+		}
+		if err := l.object(l.buffer, kubejson.Unmarshal); err != nil {
+			return err
+		}
+	}
+	return expect(d, ']')
+}
+
+func expect(d *json.Decoder, want json.Delim) error {
+	got, err := d.Token()
+	if err != nil {
+		return fmt.Errorf("%w: %w", errJSON, err)
+	}
+	if got != want {
+		return errJSON
+	}
+	return nil
+}
+
+func (l *listReader) readProtobuf() error {
+	_, _ = l.r.Discard(len(magic)) // they are buffered
+	var of runtime.TypeMeta
+	for {
+		number, _, size, err := l.header()
+		if err != nil {
+			return err
+		}
+		if number == envelopeObject {
+			if err := l.checkKind(of.Kind); err != nil {
+				return err
+			}
+			return l.itemsOfProtobuf(size)
+		}
+		value, err := l.value(size)
+		if err == nil && number == envelopeType {
+			err = of.Unmarshal(value)
+		}
+		if err != nil {
+			return err
+		}
+	}
+}
+
+// itemsOfProtobuf reads exactly left bytes.
+func (l *listReader) itemsOfProtobuf(left uint64) error {
+	for left > 0 {
+		number, head, size, err := l.header()
+		if err != nil {
+			return err
+		}
+		value, err := l.value(size)
+		switch {
+		case err != nil:
+		case uint64(head)+size > left:
+			err = errProtobuf
+		case number == listMeta:
+			err = l.meta.Unmarshal(value)
+		case number == listItem:
+			err = l.object(value, unmarshalProtobuf)
+		}
+		if err != nil {
+			return err
+		}
+		left -= uint64(head) + size
+	}
+	return nil
+}
+
+func unmarshalProtobuf(data []byte, into any) error {
+	m, ok := into.(message)
+	if !ok {
+		return errors.New("the answer is protobuf, which was not requested")
+	}
+	return m.Unmarshal(data)
+}
+
+// header parses the start of a field, and returns the sizes of the header and of the value behind it.
+func header(data []byte) (number uint64, head int, size uint64, _ error) {
+	tag, head := binary.Uvarint(data)
+	if head <= 0 {
+		return 0, 0, 0, errProtobuf
+	}
+	switch value, n := binary.Uvarint(data[head:]); {
+	case tag&7 == wireFixed64:
+		return tag >> 3, head, 8, nil
+	case tag&7 == wireFixed32:
+		return tag >> 3, head, 4, nil
+	case tag&7 == wireVarint && n > 0:
+		return tag >> 3, head, uint64(n), nil
+	case tag&7 == wireBytes && n > 0:
+		return tag >> 3, head + n, value, nil
+	}
+	return 0, 0, 0, errProtobuf
+}
+
+func (l *listReader) header() (number uint64, head int, size uint64, err error) {
+	data, err := l.r.Peek(maxHeader)
+	if err != nil && !errors.Is(err, io.EOF) {
+		return 0, 0, 0, err
+	}
+	number, head, size, err = header(data)
+	_, _ = l.r.Discard(head) // they are buffered
+	return number, head, size, err
+}
+
+// value returns bytes that are valid until the next call.
+func (l *listReader) value(size uint64) ([]byte, error) {
+	if size > maxItem {
+		return nil, errProtobuf
+	}
+	l.buffer = slices.Grow(l.buffer[:0], int(size))[:size]
+	_, err := io.ReadFull(l.r, l.buffer)
+	return l.buffer, err
+}

@@ -1,0 +1,231 @@
+package kubewatch
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"net/http"
+	"strconv"
+	"time"
+
+	apierrors "k8s.io/apimachinery/pkg/api/errors"
+	metainternal "k8s.io/apimachinery/pkg/apis/meta/internalversion"
+	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
+	"k8s.io/apimachinery/pkg/runtime"
+	"k8s.io/apimachinery/pkg/watch"
+	"k8s.io/client-go/rest"
+)
+
+const (
+	listTimeout = 2 * time.Minute  // of one list, and of a pause in a streamed list; the API server stops after one minute
+	longOutage  = 30 * time.Second // by then the back-off of the reflector spreads the requests of the nodes
+	watchGrace  = 30 * time.Second // after the end time that a watch requests from the API server
+)
+
+// requests sends the requests of the reflector, and records failures. The kind of a returned error selects the next
+// step of the reflector.
+type requests struct {
+	Resource
+	client  *client
+	health  health
+	blank   func() Object
+	convert func(Object) (_ runtime.Object, wanted bool)
+
+	// The reflector has one list or stream at a time, so these need no lock.
+	watched bool // since the last list
+	cut     bool // the last request was a streamed list that ended early
+	broken  int  // the number of watches in a row that ended at once or with an error
+}
+
+// request returns a request for the resource. The client does not repeat it, because each failure must be recorded.
+func (r *requests) request(o metav1.ListOptions) *rest.Request {
+	o.FieldSelector = r.Fields
+	return r.client.get().Get().Resource(r.Name).VersionedParams(&o, r.client.params).MaxRetries(0)
+}
+
+// send calls do with the context for one request, after the last Retry-After has passed.
+func (r *requests) send(ctx context.Context, do func(context.Context) error) error {
+	if err := r.health.pause(ctx); err != nil {
+		return err
+	}
+	var e exchange
+	err := do(context.WithValue(ctx, exchangeKey{}, &e))
+	if e.err != nil { // also if the client has turned it into an empty watch
+		return unanswered{cmp.Or(err, e.err)}
+	}
+	r.health.hold(e.retryAfter, err)
+	return err
+}
+
+// get sends the request of a list.
+func (r *requests) get(ctx context.Context, request *rest.Request, reader *listReader) error {
+	return r.send(ctx, func(ctx context.Context) error {
+		ctx, cancel := context.WithTimeout(ctx, listTimeout)
+		defer cancel()
+		body, err := request.Stream(ctx)
+		if err != nil {
+			return err
+		}
+		defer func() { _ = body.Close() }() // read only
+		return reader.read(body)
+	})
+}
+
+// list gets the objects, or one page of them.
+func (r *requests) list(ctx context.Context, o metav1.ListOptions) (runtime.Object, error) {
+	r.watched, r.cut = false, false
+	switch {
+	case !r.Newest:
+	case o.ResourceVersion == "0":
+		o.ResourceVersion = ""
+	case o.ResourceVersion != "":
+		// The reflector concludes from the pages of the first list that the server lacks a cache. With a limit, the server
+		// would return the state at exactly this version, which may be too old for a watch.
+		o.Limit = 0
+	}
+	request := r.request(o)
+	if config := r.client.config; o.Continue != "" && config.QPS == 0 && config.RateLimiter == nil {
+		request.Throttle(nil) // at the default rate, 150,000 Pods would take a minute
+	}
+	list := &metainternal.List{}
+	reader := &listReader{kind: r.Kind, blank: r.blank, visit: func(object Object) {
+		if converted, wanted := r.convert(object); wanted {
+			list.Items = append(list.Items, converted)
+		}
+	}}
+	if err := r.get(ctx, request, reader); err != nil {
+		if !expired(err) && ctx.Err() == nil {
+			r.health.fail(r.explain("list", err))
+		}
+		return nil, err
+	}
+	list.ListMeta = reader.meta
+	return list, nil
+}
+
+// watch starts a watch or a streamed list.
+func (r *requests) watch(ctx context.Context, o metav1.ListOptions) (watch.Interface, error) {
+	resumed := r.watched
+	r.watched = true
+	if o.SendInitialEvents != nil && *o.SendInitialEvents {
+		return r.streamList(ctx, o)
+	}
+	if resumed {
+		if err := r.checkVersion(ctx, o.ResourceVersion); err != nil {
+			return nil, r.interrupted(ctx, err)
+		}
+	}
+	s, err := r.open(ctx, o)
+	if err != nil {
+		return nil, r.interrupted(ctx, err)
+	}
+	go s.run(func() { s.relayWatch(o.ResourceVersion, resumed) })
+	return s, nil
+}
+
+// errCut makes the reflector continue with a plain list. It would otherwise repeat an interrupted streamed list at once
+// and without end: ten thousand requests per second, from each node, to an API server that has just been too busy to
+// complete the list.
+var errCut = errors.New("the streamed list ended before it was complete")
+
+// streamList starts a streamed list. If it fails, the reflector sends a plain list request.
+func (r *requests) streamList(ctx context.Context, o metav1.ListOptions) (watch.Interface, error) {
+	if r.cut {
+		return nil, errCut
+	}
+	for {
+		s, err := r.open(ctx, o)
+		switch {
+		case err == nil:
+			go s.run(s.relayList)
+			return s, nil
+		case ctx.Err() != nil:
+		case expired(err) && o.ResourceVersion != "":
+			return nil, err // the reflector repeats it without a version
+		case errors.As(err, new(unanswered)):
+			r.health.fail(r.explain("watch", err))
+		case apierrors.IsTooManyRequests(err) && r.health.held() > 0:
+			if r.health.fail(r.explain("watch", err)) < longOutage {
+				continue // a plain list costs a busy server more
+			}
+		}
+		// After an error that looks temporary, the reflector would wait in a way that ignores the end of the context.
+		return nil, listAgain(err)
+	}
+}
+
+// interrupted records the failure of a watch, and returns the error for the reflector. After a long outage
+// the watch is not resumed: a restored API server may already have passed the version by other events.
+// An overloaded one is spared the lists of all nodes.
+func (r *requests) interrupted(ctx context.Context, err error) error {
+	if expired(err) || ctx.Err() != nil {
+		return err
+	}
+	failure := r.explain("watch", err)
+	failure.Interrupted = temporary(err)
+	lasted := r.health.fail(failure)
+	if apierrors.IsTooManyRequests(err) || failure.Interrupted && lasted < longOutage {
+		return resumeLater(err)
+	}
+	return listAgain(err)
+}
+
+// resumeLater returns an error after which the reflector backs off and resumes the watch.
+func resumeLater(err error) error { return apierrors.NewTooManyRequests(err.Error(), 0) }
+
+// listAgain returns an error after which the reflector lists.
+func listAgain(err error) error { return apierrors.NewInternalError(err) }
+
+// temporary reports false if the API server has refused the request itself.
+func temporary(err error) bool {
+	var status apierrors.APIStatus
+	return !errors.As(err, &status) || status.Status().Code >= http.StatusInternalServerError ||
+		apierrors.IsTooManyRequests(err)
+}
+
+// expired reports whether the resource version is too old or too new for the API server; the reflector then sends a new
+// request.
+func expired(err error) bool {
+	return apierrors.IsResourceExpired(err) || apierrors.IsGone(err) ||
+		apierrors.HasStatusCause(err, metav1.CauseTypeResourceVersionTooLarge)
+}
+
+// checkVersion returns an error if a watch from this version could miss events. An API server whose store was restored
+// accepts a version of its future, and is silent until it gets there.
+//
+// The resources of one etcd share their versions. A namespaced resource therefore asks for Namespaces, which are few,
+// and reads its own version only if that does not settle the question, as with an etcd of its own.
+func (r *requests) checkVersion(ctx context.Context, from string) error {
+	own := r.client.get().Get().Resource(r.Name)
+	if r.Namespaced {
+		now, err := r.version(ctx, r.client.get().Get().AbsPath("/api/v1/namespaces"), "Namespace")
+		if err != nil && temporary(err) || err == nil && !Older(Version(now), Version(from)) {
+			return err
+		}
+		own.Namespace(metav1.NamespaceDefault) // otherwise the server would search all objects for the name
+	}
+	now, err := r.version(ctx, own, r.Kind)
+	if err == nil && Older(Version(now), Version(from)) {
+		return apierrors.NewResourceExpired("the API server is back at version " + now)
+	}
+	return err
+}
+
+// version selects an invalid name: the API server reads one key, and answers with its version and without an object.
+func (r *requests) version(ctx context.Context, request *rest.Request, kind string) (string, error) {
+	reader := &listReader{kind: kind}
+	err := r.get(ctx, request.Param("fieldSelector", "metadata.name=-").MaxRetries(0), reader)
+	return reader.meta.ResourceVersion, err
+}
+
+// Version returns a resource version as a number, which every API server uses; 0 for any other text.
+func Version(s string) uint64 {
+	if s == "" {
+		return 0 // avoids the allocation of an error
+	}
+	v, _ := strconv.ParseUint(s, 10, 64)
+	return v
+}
+
+// Older reports whether a is a known version before b.
+func Older(a, b uint64) bool { return a != 0 && a < b }

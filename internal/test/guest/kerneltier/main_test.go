@@ -1,0 +1,59 @@
+package main
+
+import (
+	"os/exec"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/internal/test/guest"
+	"github.com/cnikit/cnikit/internal/test/testenv"
+)
+
+// goTest runs tests of a package on a kernel, and returns the output.
+func goTest(t *testing.T, kernel, pkg string, tests ...string) (string, error) {
+	t.Helper()
+	testenv.Guest(t)
+	cmd := exec.CommandContext(t.Context(), testenv.Tool(t, "go"), "test", "-exec", testenv.Build(t, "."),
+		"-vet=off", "-ldflags=-w", "-v", "-run", "^("+strings.Join(tests, "|")+")$", "github.com/cnikit/cnikit/"+pkg)
+	cmd.Env = append(cmd.Environ(), "CGO_ENABLED=0", "CNIKIT_SCALE=1", testenv.KernelVariable+"="+kernel)
+	out, err := cmd.CombinedOutput()
+	return string(out), err
+}
+
+// The overlay with its filter, masquerading and host ports carries packets on the oldest kernel, and the
+// documented capabilities suffice there. "make soak" runs the other tests.
+func TestOldestKernelInGuests(t *testing.T) {
+	for pkg, tests := range map[string][]string{
+		"examples/bridge-vxlan/nodeagent": {"TestPodsReachTheWorld", "TestHostPort"},
+		"overlay/filter":                  {"TestOnlyNodesReachTheTunnel", "TestOnlyNodesReachTheTunnelOverIPv6"},
+		"examples/thick-plugin":           {"TestRights"},
+	} {
+		t.Run(pkg, func(t *testing.T) {
+			out, err := goTest(t, guest.Oldest, pkg, tests...)
+			require.NoError(t, err, out)
+			for _, name := range tests {
+				assert.Contains(t, out, "--- PASS: "+name+" (")
+			}
+		})
+	}
+}
+
+func TestAFailureInTheGuestFails(t *testing.T) {
+	out, err := goTest(t, "6.1", "internal/test/guest/kerneltier/testdata/failing", "TestFailsInAGuest")
+	require.Error(t, err, out)
+	assert.Contains(t, out, "--- FAIL: TestFailsInAGuest")
+	assert.Contains(t, out, "exit status 1 on kernel 6.1.")
+	assert.NoFileExists(t, "testdata/failing/written", "the guest changed a file of the host")
+}
+
+func TestUnitTests(t *testing.T) {
+	unit, others := unitTests("--- PASS: TestA (0.00s)\n--- SKIP: TestB (0.00s)\n--- PASS: TestC (0.00s)\n" +
+		"    --- SKIP: TestC/x (0.00s)\nPASS\n")
+	assert.Equal(t, []string{"TestA"}, unit)
+	assert.True(t, others)
+	_, others = unitTests("--- PASS: TestA (0.00s)\nPASS\n")
+	assert.False(t, others)
+}

@@ -1,0 +1,191 @@
+package packetcost
+
+import (
+	"encoding/json"
+	"fmt"
+	"net"
+	"net/http"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/cni/chain"
+	"github.com/cnikit/cnikit/internal/test/testenv"
+)
+
+const (
+	policyFlag    = "-network-policy"
+	flowtableFlag = "-flowtable"
+)
+
+// programs returns the paths of the agent, and of the executable that is each plugin.
+func programs(t testing.TB) (agent, plugins string) {
+	if *programsFlag == "" {
+		const example = "../../../examples/bridge-vxlan/"
+		return testenv.Build(t, example+"cnikit-agent"), testenv.Build(t, example+"cnikit-bridge")
+	}
+	dir, err := filepath.Abs(*programsFlag)
+	require.NoError(t, err)
+	return filepath.Join(dir, "cnikit-agent"), filepath.Join(dir, "cnikit-bridge")
+}
+
+// agents returns the set-up of a row with these flags. The agents run until the test ends.
+func agents(flags ...string) func(*cluster) {
+	return func(c *cluster) {
+		agent, plugins := programs(c.t)
+		bin := c.t.TempDir()
+		for _, name := range []string{"cnikit-bridge", "cnikit-ptp", "cnikit-ipam"} {
+			require.NoError(c.t, os.Symlink(plugins, filepath.Join(bin, name)))
+		}
+		c.isolated, c.offloads = slices.Contains(flags, policyFlag), slices.Contains(flags, flowtableFlag)
+		var attach []func()
+		for _, n := range c.nodes {
+			dir, err := os.MkdirTemp("/run", "cnikit-cost-") // the agent refuses a status file elsewhere
+			require.NoError(c.t, err)
+			c.t.Cleanup(func() { _ = os.RemoveAll(dir) })
+			ended := c.startAgent(n, agent, dir, slices.Concat(flags, strings.Fields(*agentFlag)))
+			attach = append(attach, func() {
+				c.await("an agent is ready", func() bool {
+					require.False(c.t, ended.Load(), "an agent has ended")
+					return statusIn(dir).Ready
+				})
+				n.attachPods(bin, dir)
+				c.await("the flowtable has all pods", func() bool {
+					s := statusIn(dir).Features.Flowtable
+					c.unsupported = s.Unsupported
+					return !c.offloads || s.Unsupported != "" || s.Pods == n.podCount()
+				})
+			})
+		}
+		for _, do := range attach {
+			do()
+		}
+	}
+}
+
+func (c *cluster) startAgent(n *node, program, dir string, flags []string) (ended *atomic.Bool) {
+	in := func(name string) string { return filepath.Join(dir, name) }
+	kubeconfig := fmt.Sprintf(`{"current-context": "c", "contexts": [{"name": "c", "context": {"cluster": "c"}}],
+		"clusters": [{"name": "c", "cluster": {"server": "http://%s"}}]}`, n.serveAPI(c.objects()))
+	require.NoError(c.t, os.WriteFile(in("kubeconfig"), []byte(kubeconfig), 0o600))
+	var log strings.Builder
+	command := n.ns.Command(c.t.Context(), program, append([]string{
+		"run", "-node", n.name(), "-source=kube", "-kubeconfig", in("kubeconfig"), "-http=",
+		"-conf-dir", in("conf"), "-data-dir", dir, "-status-file", in("status.json"),
+	}, flags...)...)
+	command.Stdout, command.Stderr = &log, &log
+	require.NoError(c.t, command.Start())
+	ended = &atomic.Bool{}
+	var running sync.WaitGroup
+	running.Go(func() {
+		_ = command.Wait() // the context of the test ends it
+		ended.Store(true)
+	})
+	c.t.Cleanup(func() {
+		running.Wait()
+		if c.t.Failed() {
+			c.t.Logf("row %s, %s:\n%s", c.row, n.name(), &log)
+		}
+	})
+	return ended
+}
+
+// status is a part of the status file of an agent.
+type status struct {
+	Ready    bool
+	Features struct {
+		Flowtable struct {
+			Pods        int
+			Unsupported string
+		}
+	}
+}
+
+// statusIn returns the zero value while the file is missing.
+func statusIn(dir string) (s status) {
+	text, _ := os.ReadFile(filepath.Join(dir, "status.json"))
+	_ = json.Unmarshal(text, &s)
+	return s
+}
+
+func (n *node) name() string { return fmt.Sprint("node", n.number) }
+
+func (n *node) podName(index int) string { return fmt.Sprint(n.name(), "-pod", index) }
+
+// attachPods plays the runtime. The addresses are given out in order.
+func (n *node) attachPods(bin, dir string) {
+	list, err := chain.LoadNetwork(filepath.Join(dir, "conf"), "cnikit")
+	require.NoError(n.t, err)
+	runner := chain.Runner{Executor: n.ns.Executor(cni.Exec{}), Path: []string{bin}, CacheDir: filepath.Join(dir, "cache")}
+	for i := range n.podCount() {
+		pod := newHost(n.t)
+		added, err := runner.Add(n.t.Context(), list,
+			chain.Attachment{ContainerID: n.podName(i), NetNS: pod.ns.Path(), IfName: "eth0"})
+		require.NoError(n.t, err)
+		require.Equal(n.t, n.address(firstPod+i), added.IPs[0].Address.Addr())
+		n.pods = append(n.pods, pod)
+	}
+}
+
+// objects returns the lists of the cluster in JSON, by resource. Its policy isolates all pods in both directions.
+func (c *cluster) objects() map[string]string {
+	object := func(namespace, name, rest string) string {
+		return fmt.Sprintf(`{"metadata": {"namespace": %q, "name": %q, "uid": %[2]q, "resourceVersion": "1",
+			"creationTimestamp": "2025-01-01T00:00:00Z"}, %s}`, namespace, name, rest)
+	}
+	list := func(version, kind string, items ...string) string {
+		return fmt.Sprintf(`{"apiVersion": %q, "kind": "%sList", "metadata": {"resourceVersion": "1"}, "items": [%s]}`,
+			version, kind, strings.Join(items, ", "))
+	}
+	var nodes, pods []string
+	for _, n := range c.nodes {
+		nodes = append(nodes, object("", n.name(), fmt.Sprintf(`"spec": {"podCIDRs": ["%v"]},
+			"status": {"addresses": [{"type": "InternalIP", "address": "%v"}]}`, n.cidr, n.addr)))
+		for i := range n.podCount() {
+			pods = append(pods, object("default", n.podName(i), fmt.Sprintf(`"spec": {"nodeName": %q},
+				"status": {"phase": "Running", "podIPs": [{"ip": "%v"}]}`, n.name(), n.address(firstPod+i))))
+		}
+	}
+	ports := fmt.Sprintf(`[{"protocol": "TCP", "port": %d, "endPort": %d},
+		{"protocol": "UDP", "port": %[1]d, "endPort": %[2]d}]`, firstPort, lastPort)
+	policy := object("default", "isolate", fmt.Sprintf(`"spec": {"podSelector": {}, "policyTypes": ["Ingress", "Egress"],
+		"ingress": [{"from": [{"podSelector": {}}], "ports": %s}],
+		"egress": [{"to": [{"podSelector": {}}, {"ipBlock": {"cidr": "192.0.2.0/24"}}], "ports": %[1]s}]}`, ports))
+	return map[string]string{
+		"nodes":           list("v1", "Node", nodes...),
+		"pods":            list("v1", "Pod", pods...),
+		"namespaces":      list("v1", "Namespace", object("", "default", `"spec": {}`)),
+		"networkpolicies": list("networking.k8s.io/v1", "NetworkPolicy", policy),
+	}
+}
+
+// serveAPI serves lists that never change on the loopback of the node, and returns the address.
+func (n *node) serveAPI(lists map[string]string) string {
+	var listener net.Listener
+	require.NoError(n.t, n.ns.Do(func() (err error) { listener, err = net.Listen("tcp", "127.0.0.1:0"); return err }))
+	server := &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		w.Header().Set("Content-Type", "application/json")
+		list, known := lists[filepath.Base(r.URL.Path)]
+		switch query := r.URL.Query(); {
+		case !known:
+			w.WriteHeader(http.StatusNotFound)
+		case query.Has("sendInitialEvents"): // the client then asks for a list
+			w.WriteHeader(http.StatusBadRequest)
+		case query.Has("watch"):
+			_ = http.NewResponseController(w).Flush()
+			<-r.Context().Done()
+		default:
+			fmt.Fprint(w, list)
+		}
+	})}
+	go func() { _ = server.Serve(listener) }()
+	n.t.Cleanup(func() { _ = server.Close() })
+	return listener.Addr().String()
+}

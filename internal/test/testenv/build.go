@@ -1,0 +1,126 @@
+package testenv
+
+import (
+	"crypto/sha256"
+	"encoding/hex"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/cnikit/cnikit/internal/flock"
+)
+
+// Build builds a main package of this module without cgo and returns the path of the
+// executable. pkg is an import path, or relative to the test's directory. The executable
+// is cached in the user's cache directory, where the go command checks whether it is up
+// to date: only the first build of a version links, for all test processes, and an
+// incomplete executable is never visible.
+func Build(t testing.TB, pkg string) string {
+	t.Helper()
+	dir, done := buildDir(t, programKey(t, pkg))
+	defer done()
+	buildOnce(t, dir, ".", nil, pkg)
+	built, err := filepath.Glob(filepath.Join(dir, "*"))
+	if err != nil || len(built) != 1 {
+		t.Fatalf("build %s: want one executable in %s, have %q (%v)", pkg, dir, built, err)
+	}
+	return built[0]
+}
+
+// Peers builds programs of other projects, which the module internal/test/interop pins, without
+// cgo, and returns the directory that contains them under their own names. They are
+// cached as in [Build].
+func Peers(t testing.TB, pkgs ...string) string {
+	t.Helper()
+	peers := filepath.Dir(above(t, filepath.Join("internal", "test", "interop", "go.mod")))
+	dir, done := buildDir(t, peers+" "+strings.Join(pkgs, " "))
+	defer done()
+	buildOnce(t, dir, peers, []string{"GOTOOLCHAIN=auto"}, pkgs...) // the programs may need a newer Go
+	return dir
+}
+
+// upToDate has the directories that this process has built into.
+var upToDate sync.Map //nolint:gochecknoglobals // tests do not share another value
+
+// buildOnce builds programs into dir, unless this process has done so: the go command needs up to a second
+// to find that a program is up to date. The linker omits debug information, which takes half of its time.
+func buildOnce(t testing.TB, dir, from string, env []string, pkgs ...string) {
+	t.Helper()
+	_, built := upToDate.Load(dir)
+	built = built || inGuest() // by its host: the go command would take minutes there
+	if present, _ := os.ReadDir(dir); built && len(present) == len(pkgs) {
+		return
+	}
+	build := exec.Command(Tool(t, "go"),
+		append([]string{"build", "-C", from, "-ldflags=-w", "-o", dir + string(filepath.Separator)}, pkgs...)...)
+	build.Env = append(append(os.Environ(), "CGO_ENABLED=0"), env...)
+	if out, err := build.CombinedOutput(); err != nil {
+		t.Fatalf("build %s: %v\n%s", strings.Join(pkgs, " "), err, out)
+	}
+	upToDate.Store(dir, true)
+}
+
+// programKey returns the same text for a package in all tests of a module, so that they share its executable.
+func programKey(t testing.TB, pkg string) string {
+	t.Helper()
+	if strings.HasPrefix(pkg, ".") {
+		dir, err := filepath.Abs(pkg)
+		if err != nil {
+			t.Fatalf("build %s: %v", pkg, err)
+		}
+		return dir
+	}
+	goMod := above(t, "go.mod")
+	text, _ := os.ReadFile(goMod) // the go command reports a fault
+	if module := regexp.MustCompile(`(?m)^module\s+(\S+)`).FindSubmatch(text); module != nil {
+		if rest, own := strings.CutPrefix(pkg, string(module[1])+"/"); own {
+			return filepath.Join(filepath.Dir(goMod), rest)
+		}
+	}
+	return goMod + " " + pkg
+}
+
+// above returns the path of a file in the test's directory, or in the nearest directory above it.
+func above(t testing.TB, name string) string {
+	t.Helper()
+	dir, err := os.Getwd()
+	if err != nil {
+		t.Fatal(err)
+	}
+	for {
+		if _, err := os.Stat(filepath.Join(dir, name)); err == nil {
+			return filepath.Join(dir, name)
+		}
+		if dir == filepath.Dir(dir) {
+			t.Fatalf("no directory above the test's has %s", name)
+		}
+		dir = filepath.Dir(dir)
+	}
+}
+
+// buildDir returns the directory that contains only the executables of a key. The caller has
+// exclusive use of it until done: the go command creates temporary files beside the
+// executable, and of two concurrent builds the second would replace the result of the
+// first, which may already be running.
+func buildDir(t testing.TB, key string) (dir string, done func()) {
+	t.Helper()
+	cache, err := os.UserCacheDir()
+	if err != nil {
+		cache = os.TempDir()
+	}
+	sum := sha256.Sum256([]byte(key))
+	dir = filepath.Join(cache, "cnikit", "testenv", hex.EncodeToString(sum[:8]))
+	if err := os.MkdirAll(dir, 0o700); err != nil {
+		t.Fatalf("build %s: %v", key, err)
+	}
+	lock, err := flock.Lock(t.Context(), 100*time.Millisecond, func() (*os.File, error) { return os.Open(dir) })
+	if err != nil {
+		t.Fatalf("build %s: %v", key, err)
+	}
+	return dir, func() { flock.Unlock(lock) }
+}

@@ -1,0 +1,307 @@
+package testenv
+
+import (
+	"errors"
+	"fmt"
+	"io/fs"
+	"net"
+	"net/netip"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"runtime"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+	"unsafe"
+
+	"github.com/vishvananda/netlink"
+	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/internal/kernel/netns"
+	"github.com/cnikit/cnikit/internal/kernel/nl"
+)
+
+// Root declares that the test creates network namespaces that are mounted at paths, and configures them.
+// It needs root, or a user namespace with a mount namespace of its own.
+func Root(t testing.TB) {
+	t.Helper()
+	kernelTier(t)
+	dir, err := os.MkdirTemp("", "cnikit-probe-")
+	if errors.Is(err, fs.ErrPermission) { // the owner of the directory may be a part of the problem
+		unmet(t, "the test needs root (or unshare -rnm): %v", err)
+		return
+	}
+	if err != nil {
+		t.Fatalf("make directory for probing: %v", err)
+	}
+	defer func() { _ = os.Remove(dir) }()
+	path := filepath.Join(dir, "ns")
+	ns, err := netns.Create(path)
+	if err != nil {
+		unmet(t, "the test needs root (or unshare -rnm): %v", err)
+		return
+	}
+	_ = ns.Close()
+	if err := netns.Remove(path); err != nil {
+		t.Fatalf("clean up after probing: %v", err)
+	}
+}
+
+// NetAdmin declares that the test creates anonymous network namespaces and configures them.
+// It needs root, or a user namespace ("unshare -rn go test").
+func NetAdmin(t testing.TB) {
+	t.Helper()
+	kernelTier(t)
+	ns, err := netns.New()
+	if err != nil {
+		unmet(t, "the test needs root or a user namespace (unshare -rn): %v", err)
+		return
+	}
+	_ = ns.Close()
+}
+
+// BPF declares that the test loads eBPF programs. It needs root, outside user namespaces.
+func BPF(t testing.TB) {
+	t.Helper()
+	kernelTier(t)
+	if err := loadProgram(); err != nil {
+		unmet(t, "the test needs root, to load eBPF programs: %v", err)
+	}
+}
+
+// WithoutPerfmon calls f on a thread that has only CAP_BPF and CAP_NET_ADMIN. The verifier then guards against leaks of
+// pointers and against speculative execution.
+func WithoutPerfmon(t testing.TB, f func()) {
+	t.Helper()
+	runtime.LockOSThread() // after a failure the thread ends with the test
+	header := unix.CapUserHeader{Version: unix.LINUX_CAPABILITY_VERSION_3}
+	var all [2]unix.CapUserData
+	if err := unix.Capget(&header, &all[0]); err != nil {
+		t.Fatalf("read capabilities: %v", err)
+	}
+	few := all
+	few[0].Effective, few[1].Effective = 1<<unix.CAP_NET_ADMIN, 1<<(unix.CAP_BPF-32)
+	if err := unix.Capset(&header, &few[0]); err != nil {
+		t.Fatalf("drop capabilities: %v", err)
+	}
+	f()
+	if err := unix.Capset(&header, &all[0]); err != nil {
+		t.Fatalf("restore capabilities: %v", err)
+	}
+	runtime.UnlockOSThread()
+}
+
+// loadProgram loads the shortest XDP program and closes it. The kernel identifies the attributes by position (union
+// bpf_attr, BPF_PROG_LOAD).
+func loadProgram() error {
+	const instructions = "\xb7\x00\x00\x00\x00\x00\x00\x00" + "\x95\x00\x00\x00\x00\x00\x00\x00" // r0 = 0; exit
+	code, license := []byte(instructions), []byte("MIT\x00")
+	attr := struct {
+		programType, count uint32
+		code, license      uint64
+	}{unix.BPF_PROG_TYPE_XDP, 2, uint64(uintptr(unsafe.Pointer(&code[0]))), uint64(uintptr(unsafe.Pointer(&license[0])))}
+	fd, _, errno := unix.Syscall(unix.SYS_BPF, unix.BPF_PROG_LOAD, uintptr(unsafe.Pointer(&attr)), unsafe.Sizeof(attr))
+	runtime.KeepAlive(code)
+	runtime.KeepAlive(license)
+	if errno != 0 {
+		return fmt.Errorf("load program: %w", errno)
+	}
+	return unix.Close(int(fd))
+}
+
+// Kernel declares that the test needs these features of the kernel. Each is tested in a temporary network namespace,
+// which needs rights: Kernel implies [NetAdmin].
+func Kernel(t testing.TB, features ...Feature) {
+	t.Helper()
+	NetAdmin(t)
+	for _, f := range features {
+		if err := Probe(f); err != nil {
+			unmet(t, "the test needs the kernel's %s: %v", f, err)
+			return
+		}
+	}
+}
+
+// Probe creates a link of the kind in a temporary network namespace.
+func Probe(f Feature) error {
+	ns, err := netns.New()
+	if err != nil {
+		return err
+	}
+	defer func() { _ = ns.Close() }()
+	conn, err := nl.OpenIn(ns)
+	if err != nil {
+		return err
+	}
+	defer conn.Close()
+	var parent int
+	if f == IPVLAN || f == MACVLAN || f == VLAN {
+		if parent, err = addParent(conn); err != nil {
+			return fmt.Errorf("parent for the probe: %w", err)
+		}
+	}
+	link, err := f.link(parent)
+	if err != nil {
+		return err
+	}
+	return conn.AddLink(link)
+}
+
+func addParent(conn *nl.Conn) (int, error) {
+	attrs := netlink.NewLinkAttrs()
+	attrs.Name = "parent"
+	if err := conn.AddLink(&netlink.Veth{LinkAttrs: attrs, PeerName: "other"}); err != nil {
+		return 0, err
+	}
+	link, err := conn.Link(attrs.Name)
+	if err != nil {
+		return 0, err
+	}
+	return link.Attrs().Index, nil
+}
+
+// link returns a link of the kind that can be created.
+func (f Feature) link(parent int) (netlink.Link, error) {
+	attrs := netlink.NewLinkAttrs()
+	attrs.Name = "probe"
+	attrs.ParentIndex = parent
+	switch f {
+	case Bridge:
+		return &netlink.Bridge{LinkAttrs: attrs}, nil
+	case IFB:
+		return &netlink.Ifb{LinkAttrs: attrs}, nil
+	case Dummy:
+		return &netlink.Dummy{LinkAttrs: attrs}, nil
+	case IPVLAN:
+		return &netlink.IPVlan{LinkAttrs: attrs, Mode: netlink.IPVLAN_MODE_L2}, nil
+	case MACVLAN:
+		return &netlink.Macvlan{LinkAttrs: attrs, Mode: netlink.MACVLAN_MODE_BRIDGE}, nil
+	case Veth:
+		return &netlink.Veth{LinkAttrs: attrs, PeerName: "peer"}, nil
+	case VLAN:
+		return &netlink.Vlan{LinkAttrs: attrs, VlanId: 2}, nil
+	case VRF:
+		return &netlink.Vrf{LinkAttrs: attrs, Table: 100}, nil
+	case VXLAN:
+		return &netlink.Vxlan{LinkAttrs: attrs, VxlanId: 1, Port: 4789}, nil
+	default:
+		return nil, fmt.Errorf("no probe for feature %q", string(f))
+	}
+}
+
+// ownProcess is the environment variable with the name of the test that runs in a process of its own.
+const ownProcess = "CNIKIT_TEST_OWN_PROCESS"
+
+// OwnUser runs the test again, in a process with its own user, network and mount namespaces, and returns true there.
+// The test can set limits of the kernel there that affect only itself. In the first process OwnUser returns false after
+// the second has passed, and the test must return at once:
+//
+//	if !testenv.OwnUser(t) {
+//		return
+//	}
+func OwnUser(t testing.TB) bool {
+	t.Helper()
+	return own(t, NetAdmin, &syscall.SysProcAttr{
+		Cloneflags:  syscall.CLONE_NEWUSER | syscall.CLONE_NEWNET | syscall.CLONE_NEWNS,
+		UidMappings: []syscall.SysProcIDMap{{HostID: os.Getuid(), Size: 1}},
+		GidMappings: []syscall.SysProcIDMap{{HostID: os.Getgid(), Size: 1}},
+	})
+}
+
+// OwnMounts is [OwnUser] for a test that changes mounts, as root.
+func OwnMounts(t testing.TB) bool {
+	t.Helper()
+	return own(t, Root, &syscall.SysProcAttr{Unshareflags: syscall.CLONE_NEWNS})
+}
+
+func own(t testing.TB, needs func(testing.TB), attr *syscall.SysProcAttr) bool {
+	t.Helper()
+	if os.Getenv(ownProcess) == t.Name() {
+		return true
+	}
+	needs(t)
+	levels := strings.Split(regexp.QuoteMeta(t.Name()), "/")
+	//nolint:gosec // this program
+	cmd := exec.CommandContext(t.Context(), "/proc/self/exe", "-test.v", "-test.run=^"+strings.Join(levels, "$/^")+"$")
+	cmd.Env = append(os.Environ(), ownProcess+"="+t.Name())
+	cmd.SysProcAttr = attr
+	out, err := cmd.CombinedOutput()
+	if cmd.Process == nil {
+		unmet(t, "the test needs namespaces of its own: %v", err)
+		return false
+	}
+	if err != nil || !strings.Contains(string(out), "--- PASS: "+t.Name()) {
+		t.Fatalf("in namespaces of its own: %v\n%s", err, out)
+	}
+	return false
+}
+
+// ReadOnly makes a path below /proc/sys of the namespace read-only for this process, see [OwnMounts].
+func ReadOnly(t testing.TB, ns *netns.NS, path string) {
+	t.Helper()
+	err := ns.Do(func() error {
+		if err := unix.Mount(path, path, "", unix.MS_BIND|unix.MS_REC, ""); err != nil {
+			return err
+		}
+		return unix.Mount("", path, "", unix.MS_BIND|unix.MS_REMOUNT|unix.MS_RDONLY, "")
+	})
+	if err != nil {
+		t.Fatalf("make %s read-only: %v", path, err)
+	}
+}
+
+// Router sends router advertisements (RFC 4861, section 4.2) from a link of the namespace, ten per second,
+// until the test ends: for a default route, and for addresses in the prefix if that is valid. The first advertisement
+// is sent when the link has its link-local address.
+func Router(t testing.TB, ns *netns.NS, link string, prefix netip.Prefix) {
+	t.Helper()
+	var fd int
+	err := ns.Do(func() (err error) {
+		iface, err := net.InterfaceByName(link)
+		if err != nil {
+			return err
+		}
+		if fd, err = unix.Socket(unix.AF_INET6, unix.SOCK_RAW|unix.SOCK_CLOEXEC, unix.IPPROTO_ICMPV6); err != nil {
+			return err
+		}
+		if err = unix.SetsockoptInt(fd, unix.IPPROTO_IPV6, unix.IPV6_MULTICAST_HOPS, 255); err != nil {
+			return err
+		}
+		return unix.SetsockoptInt(fd, unix.IPPROTO_IPV6, unix.IPV6_MULTICAST_IF, iface.Index)
+	})
+	if err != nil {
+		t.Fatalf("start router on %s: %v", link, err)
+	}
+	stop, stopped := make(chan struct{}), make(chan struct{})
+	t.Cleanup(func() {
+		close(stop)
+		<-stopped
+		_ = unix.Close(fd)
+	})
+	go func() {
+		defer close(stopped)
+		for {
+			_ = unix.Sendto(fd, advertisement(prefix), 0, &unix.SockaddrInet6{Addr: netip.IPv6LinkLocalAllNodes().As16()})
+			select {
+			case <-stop:
+				return
+			case <-time.After(100 * time.Millisecond):
+			}
+		}
+	}()
+}
+
+// advertisement returns a message without the checksum, which the kernel adds.
+func advertisement(prefix netip.Prefix) []byte {
+	const minutes30 = 1800 >> 8
+	message := []byte{134, 0, 0, 0, 64, 0, minutes30, 1800 & 0xff, 0, 0, 0, 0, 0, 0, 0, 0}
+	if !prefix.IsValid() {
+		return message
+	}
+	const onLinkAutonomous = 0xc0
+	message = append(message, 3, 4, byte(prefix.Bits()), onLinkAutonomous, 0, 1, 0, 0, 0, 0, 64, 0, 0, 0, 0, 0)
+	return append(message, prefix.Masked().Addr().AsSlice()...)
+}

@@ -1,0 +1,314 @@
+package main
+
+import (
+	"fmt"
+	"strings"
+)
+
+// tables returns the tables of the page. Each ratio is the cost of cnikit divided by the cost of the other side.
+// The counts keep the whole run below twelve minutes on two idle cores.
+func tables() []table {
+	const peers, vxlan, policy, packets = "internal/test/interop", "overlay/vxlan", "overlay/policy", "internal/test/packetcost"
+	return []table{
+		{"machine", nil, machine},
+		{"bridge", []benchmark{{peers, "BesideBridge|AtOnce", 1}}, bridge},
+		{"ipam", []benchmark{{peers, "BesideHostLocal/./^(100|10000)$", 2}}, ipam},
+		{"remote", []benchmark{{"cni/remote", "Add", 100}}, remote},
+		{"chain", []benchmark{{peers, "BesideLibcni", 100}}, chain},
+		{"peers", []benchmark{{vxlan, "FromNothing", 5}, {vxlan, "Resync", 15}}, allPeers},
+		{"one node", []benchmark{{vxlan, "OneNode", 5}}, oneNode},
+		{"throughput", []benchmark{{vxlan, "Throughput", 8}}, throughput},
+		{"packet instructions", []benchmark{{packets, "PacketInstructions", 1}}, packetInstructions},
+		{"packet time", []benchmark{{packets, "PacketTime", 1}}, packetTime},
+		{"policy events", []benchmark{{policy, "Event", 100}, {policy, "TrackedFlows", 5}}, policyEvents},
+		{"policy start", []benchmark{{policy, "Start", 10}}, policyStart},
+		{"policy packets", []benchmark{{policy, "Packet", 2000}}, policyPackets},
+		{"cluster policy packets", []benchmark{{policy, "Tiers", 5000}}, clusterPolicyPackets},
+		{"cluster policy events", []benchmark{{policy, "TierChange", 20}}, clusterPolicyEvents},
+		{"hook", []benchmark{{"datapath", "Dispatcher", 1}}, hook},
+		{"list", []benchmark{{"datapath", "LivePath", 1}}, list},
+		{"endpoints", []benchmark{{"datapath", "Endpoints$", 1}}, endpoints},
+		{"build", []benchmark{{"datapath", "Build", 100}}, build},
+		{"swap", []benchmark{{"datapath/attach", "Swap$", 50}}, swap},
+		{"extensions", []benchmark{{"datapath/extension", "Regenerate/none|Regenerate/linked", 1}}, extensions},
+	}
+}
+
+// variant is a row or a column: its text on the page, and its name in the benchmark.
+type variant struct{ text, name string }
+
+func machine(r *results) []row {
+	c, counts := r.config, "as in the commands"
+	if c["quick"] == "true" {
+		counts = "**a trial with `-quick`: do not rely on these figures**"
+	}
+	return []row{
+		{"date", "processor", "cores", "Linux", "Go", "repetitions"},
+		{c["date"], c["cpu"], c["cores"], c["kernel"], strings.TrimPrefix(c["go"], "go"), counts},
+	}
+}
+
+func bridge(r *results) []row {
+	rows := []row{{"ms", "cnikit", "reference", "minimal", "netlink", "cnikit ÷ reference"}}
+	for _, op := range []variant{{"ADD", "ADD"}, {"DEL", "DEL"}, {"CPU of ADD and DEL", "CPU"}} {
+		for _, node := range []variant{
+			{"", "plain"}, {", leases on a disk", "disk"}, {" with `ipMasq`", "ipMasq"},
+			{" beside 500 containers", "500-pods"},
+		} {
+			m := r.of("BesideBridge/" + node.name)
+			ms := func(way string) float64 { return m(way + "-" + op.name + "-ms") }
+			var netlink any = ""
+			if op.name != "CPU" {
+				netlink = ms("netlink")
+			}
+			rows = append(rows,
+				row{op.text + node.text, ms("ours"), ms("reference"), ms("minimal"), netlink, ms("ours") / ms("reference")})
+		}
+	}
+	for _, fs := range []variant{{"64 ADDs at once on an empty node", "tmpfs"}, {"the same, leases on a disk", "disk"}} {
+		m := r.of("AtOnce/" + fs.name)
+		rows = append(rows, row{fs.text, m("ours-ADD-ms"), m("reference-ADD-ms"), "", "", m("ADD-ratio")})
+	}
+	plain, full := r.of("BesideBridge/plain"), r.of("BesideBridge/500-pods")
+	return append(rows,
+		row{"start and end of the process (VERSION)", plain("start-ms"), "", "", "", ""},
+		row{"announcement of an address", "", "", "", plain("netlink-announce-ms"), ""},
+		row{"the same beside 500 containers", "", "", "", full("netlink-announce-ms"), ""})
+}
+
+func ipam(r *results) []row {
+	rows := []row{{"ms", "leases", "cnikit", "host-local", "cnikit ÷ host-local"}}
+	for _, fs := range []variant{{"", "tmpfs"}, {", on a disk", "disk"}} {
+		for _, op := range []variant{{"ADD", "ADD"}, {"DEL", "DEL"}, {"DEL of an unknown attachment", "DEL-unknown"}} {
+			for _, leases := range []variant{{"100", "100"}, {"10,000", "10000"}} {
+				m := r.of("BesideHostLocal/" + fs.name + "/" + leases.name + "/" + op.name)
+				ours, theirs := m("ours-ms"), m("host-local-ms")
+				rows = append(rows, row{op.text + fs.text, leases.text, ours, theirs, ours / theirs})
+			}
+		}
+	}
+	return append(rows,
+		row{"sync of one file and its directory", "", r.of("BesideHostLocal/disk/100/ADD")("fsync-ms"), "", ""})
+}
+
+func remote(r *results) []row {
+	m := r.of("Add")
+	return []row{
+		{"ADD", "with the agent ÷ standalone"},
+		{"everything in the agent", m("everything-ratio")},
+		{"addresses from the agent", m("ipam-ratio")},
+		{"addresses and a notice, which is additional work", m("notices-ratio")},
+		{"the limit: start of `thick-plugin`", m("start-ratio")},
+	}
+}
+
+func chain(r *results) []row {
+	rows := []row{{"cache", "cnikit ÷ libcni", "cnikit ÷ limit"}}
+	for _, cache := range []variant{
+		{"tmpfs", "tmpfs"}, {"tmpfs, negotiated version, 110 other attachments", "tmpfs,negotiated,110pods"},
+		{"disk", "disk"},
+	} {
+		m := r.of("BesideLibcni/" + cache.name)
+		rows = append(rows, row{cache.text, m("ours/libcni"), m("ours/exec")})
+	}
+	return rows
+}
+
+func allPeers(r *results) []row {
+	rows := []row{{
+		"CPU, ms", "cnikit", "netlink calls", "kernel", "cnikit ÷ netlink calls", "cnikit ÷ kernel",
+		"cnikit with the filter",
+	}}
+	for _, c := range []variant{{"from nothing", "FromNothing"}, {"resync, zero writes", "Resync"}} {
+		m := r.of(c.name)
+		rows = append(rows,
+			row{c.text, m("ms-backend"), m("ms-library"), m("ms-raw"), m("backend/library"), m("backend/raw"), m("ms-all")})
+	}
+	return rows
+}
+
+func oneNode(r *results) []row {
+	rows := []row{{"CPU, ms", "100 peers", "10,000 peers", "100, with the filter", "10,000, with the filter"}}
+	alone, filtered := r.of("OneNode/backend"), r.of("OneNode/all")
+	for _, event := range []variant{{"a node is added", "add"}, {"it changes", "change"}, {"it is removed", "remove"}} {
+		few, many := "ms-"+event.name+"100", "ms-"+event.name+"10000"
+		rows = append(rows, row{event.text, alone(few), alone(many), filtered(few), filtered(many)})
+	}
+	return rows
+}
+
+func throughput(r *results) []row {
+	m := r.of("Throughput")
+	tunnel := func(text, name string, ratio any) row { return row{text, m("Gbit/s-" + name), m("ms-" + name), ratio} }
+	return []row{
+		{"tunnel", "Gbit/s", "CPU for 100 MiB, ms", "CPU ÷ by hand"},
+		tunnel("cnikit", "backend", m("backend/hand")),
+		tunnel("by hand", "hand", ""),
+		tunnel("a second one by hand: the noise", "hand2", m("hand2/hand")),
+		tunnel("cnikit with the filter", "all", m("all/handNAT")),
+		tunnel("by hand with masquerading", "handNAT", ""),
+	}
+}
+
+func packetInstructions(r *results) []row {
+	return packetRows(r, "PacketInstructions", variant{"1,000 instructions", "instructions"},
+		variant{"flowtable, without policies", "flowtable"},
+		variant{"flowtable and ptp, without policies", "flowtable-ptp"})
+}
+
+// packetTime omits the flowtable, which not every machine has.
+func packetTime(r *results) []row { return packetRows(r, "PacketTime", variant{"µs", "ns"}) }
+
+// packetRows has flannel's costs in thousands of the unit, and the ratios of the other rows.
+func packetRows(r *results, benchmark string, unit variant, more ...variant) []row {
+	networks := append([]variant{
+		{"a second flannel: the noise", "twin"}, {"without policies", "no-policy"},
+		{"**policies: the chart's defaults**", "policy"}, {"policies and ptp", "ptp"},
+	}, more...)
+	rows := []row{{"server", "÷ flannel", "round trip", "datagram", "stream", "connection"}}
+	for _, place := range []variant{{"another node", "across"}, {"by a Service", "service"}, {"same node", "local"}} {
+		add := func(first string, network variant, metric string, scale float64) {
+			m, cells := r.of(benchmark+"/"+place.name+"/"+network.name), row{first, network.text}
+			for _, load := range []string{"trip", "datagram", "stream", "connection"} {
+				cells = append(cells, m(load+"-"+metric)/scale)
+			}
+			rows = append(rows, cells)
+		}
+		add(place.text, variant{"*flannel, in " + unit.text + "*", "flannel"}, unit.name, 1000)
+		for _, network := range networks {
+			add("", network, "ratio", 1)
+		}
+		if place.name == "across" {
+			add("", variant{"the limit: node to node", "nodes"}, "ratio", 1)
+		}
+	}
+	return rows
+}
+
+func policyEvents(r *results) []row {
+	rows := []row{{"ms", "time, median", "CPU, mean"}}
+	for _, c := range []struct{ text, benchmark, name string }{
+		{"the limit: a bare transaction with one element", "Event", "limit"},
+		{"a pod changes without an effect on rules", "Event", "status"},
+		{"a remote pod joins or leaves the set of all pods", "Event", "remote"},
+		{"a policy of a local pod comes or goes", "Event", "policy"},
+		{"an isolated local pod comes or goes", "Event", "local"},
+		{"it gets a used address, beside 50,000 connections (a small cluster)", "TrackedFlows", "local"},
+	} {
+		m := r.of(c.benchmark)
+		rows = append(rows, row{c.text, m(c.name+"-µs") / 1000, m(c.name+"-cpu-µs") / 1000})
+	}
+	return rows
+}
+
+func policyStart(r *results) []row {
+	m := r.of("Start")
+	return []row{
+		{"without the kernel", "CPU, mean, ms", "heap for each pod, bytes"},
+		{"the first compilation", m("compile-cpu-µs") / 1000, m("B/pod")},
+	}
+}
+
+func policyPackets(r *results) []row {
+	rows := []row{{"time ÷ a node without policies", "new connection", "established"}}
+	first, later := r.of("Packet/new"), r.of("Packet/established")
+	for _, node := range []variant{
+		{"the pods are not isolated", "open"}, {"both pods are isolated, 100 allowed pods", "pods100"},
+		{"5,000 allowed pods", "pods5000"}, {"50,000 allowed pods", "pods50000"}, {"a queue to user space", "queue"},
+	} {
+		rows = append(rows, row{node.text, first(node.name + "-ratio"), later(node.name + "-ratio")})
+	}
+	return rows
+}
+
+func clusterPolicyPackets(r *results) []row {
+	rows := []row{{"CPU ÷ without cluster policies", "new connection", "established"}}
+	first, later := r.of("Tiers/new"), r.of("Tiers/established")
+	for _, node := range []variant{
+		{"100 cluster policies, and no rule matches", "none"}, {"the last rule accepts the port", "last"},
+		{"no rule matches, and the NetworkPolicy is absent", "alone"},
+	} {
+		const without = "without-cpu-µs"
+		with := node.name + "-cpu-µs"
+		rows = append(rows, row{node.text, first(with) / first(without), later(with) / later(without)})
+	}
+	return rows
+}
+
+func clusterPolicyEvents(r *results) []row {
+	rows, m := []row{{"with 100 cluster policies", "CPU, mean, ms"}}, r.of("TierChange")
+	for _, event := range []variant{
+		{"a remote pod comes or goes", "remote"}, {"a local pod comes or goes", "local"},
+		{"a cluster policy comes or goes", "policy"},
+	} {
+		rows = append(rows, row{event.text, m(event.name+"-cpu-µs") / 1000})
+	}
+	return rows
+}
+
+func hook(r *results) []row {
+	rows := []row{{"program", "a pasted hook, ns", "its counter, ns", "pasted ÷ by hand", "called ÷ calls by hand"}}
+	for _, kind := range []string{"TC", "XDP"} {
+		m := r.of("Dispatcher/" + kind)
+		rows = append(rows,
+			row{kind, m("pasted-ns/hook"), m("counters-ns/hook"), m("pasted/straight-slopes"), m("called/calls")})
+	}
+	return rows
+}
+
+func list(r *results) []row {
+	rows := []row{{"a frame", "10 hooks, ns", "÷ list", "32 hooks, ns", "÷ list"}}
+	few, many := r.of("LivePath/10"), r.of("LivePath/32")
+	for _, way := range []variant{
+		{"a TCX list, one program for each hook", "list"}, {"dispatcher, pasted", "pasted"},
+		{"dispatcher, called", "called"}, {"pasted, shared", "shared"}, {"pasted, with an exit handler", "exit"},
+		{"the limit: without hooks", "bare"},
+	} {
+		ns := way.name + "-ns"
+		rows = append(rows, row{way.text, few(ns), few(ns) / few("list-ns"), many(ns), many(ns) / many("list-ns")})
+	}
+	return rows
+}
+
+func endpoints(r *results) []row {
+	m := r.of("Endpoints")
+	return []row{
+		{"1,000 endpoints", "CPU, ms", "kernel memory, MiB"},
+		{"one shared dispatcher, 1,000 masks", m("shared-ms"), m("shared-MiB")},
+		{"one dispatcher each", m("dedicated-ms"), m("dedicated-MiB")},
+	}
+}
+
+func build(r *results) []row {
+	rows := []row{{"ten hooks", "plan, build and load, ms", "load by hand, ms", "cnikit ÷ by hand"}}
+	for _, composition := range []string{"pasted", "called"} {
+		m := r.of("Build/" + composition)
+		rows = append(rows, row{composition, m("build+load-µs") / 1000, m("by-hand-load-µs") / 1000, m("build+load/by-hand")})
+	}
+	return rows
+}
+
+func swap(r *results) []row {
+	rows := []row{{"ms", "`Load`", "`Activate`", "`Retire`", "load by hand", "bare replacement", "cnikit ÷ by hand"}}
+	for _, point := range []variant{
+		{"TCX", "tcx"}, {"cgroup", "cgroup"}, {"PROG_ARRAY entry", "tail_call"}, {"clsact", "clsact"},
+		{"XDP, driver (veth)", "xdp"}, {"XDP, generic", "generic_xdp"},
+	} {
+		m, cells := r.of("Swap/"+point.name), row{point.text}
+		for _, step := range []string{"load", "activate", "retire", "bare-load", "kernel"} {
+			cells = append(cells, m(step+"-µs")/1000)
+		}
+		rows = append(rows, append(cells, m("x-by-hand")))
+	}
+	return rows
+}
+
+func extensions(r *results) []row {
+	rows := []row{{"200 attachments", "CPU, ms", "calls (first load)", "verifier passes"}}
+	for _, mode := range []variant{{"without extensions", "none"}, {"3 uniform extensions, linked", "linked"}} {
+		m := r.of("Regenerate/" + mode.name)
+		calls := fmt.Sprintf("%.0f (%.0f)", m("calls/op"), m("first-calls"))
+		rows = append(rows, row{mode.text, m("cpu-ms/op"), calls, m("passes/op")})
+	}
+	return rows
+}

@@ -1,0 +1,244 @@
+package main
+
+import (
+	"cmp"
+	"context"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"runtime"
+	"slices"
+	"strings"
+
+	"golang.org/x/mod/modfile"
+	"golang.org/x/mod/semver"
+)
+
+const (
+	module  = "github.com/cnikit/cnikit"
+	pinsDir = "internal/tools/release/pins"
+	mkimage = "./examples/bridge-vxlan/deploy/mkimage"
+
+	agentPackage  = module + "/examples/bridge-vxlan/cnikit-agent"
+	pluginPackage = module + "/examples/bridge-vxlan/cnikit-bridge" // contains every plugin
+	sanityPackage = module + "/cni/cnitest/cnisanity"
+
+	architectures = "amd64,arm64" // of a release
+)
+
+// built is an image in a file.
+type built struct{ file, repository, tag string }
+
+func (b built) name() string { return b.repository + ":" + b.tag }
+
+// image writes cnikit.tar, and pushes it if a registry is named.
+func (j *job) image(ctx context.Context) error {
+	j.arch = cmp.Or(j.arch, j.defaultArch())
+	image, err := j.buildImage(ctx)
+	if err != nil {
+		return err
+	}
+	if err := os.Rename(image.file, j.path("cnikit.tar")); err != nil {
+		return err
+	}
+	image.file = j.path("cnikit.tar")
+	fmt.Fprintf(j.stdout, "wrote cnikit.tar with the image %s\n", image.name())
+	if j.registry == "" {
+		return nil
+	}
+	return j.push(ctx, image)
+}
+
+func (j *job) defaultArch() string {
+	if j.programs != "" {
+		return runtime.GOARCH
+	}
+	return architectures
+}
+
+func (j *job) push(ctx context.Context, image built) error {
+	digest, err := push(ctx, image.file, image.name())
+	if err == nil {
+		fmt.Fprintf(j.stdout, "pushed %s@%s\n", image.name(), digest)
+	}
+	return err
+}
+
+// buildImage builds the programs of the image and further packages, and writes the image. Without a version, the tag
+// follows the content, because a node does not pull a tag that it already has.
+func (j *job) buildImage(ctx context.Context, further ...string) (built, error) {
+	image := built{
+		file: filepath.Join(j.work, "image.tar"), repository: cmp.Or(j.registry, "localhost") + "/cnikit", tag: j.version,
+	}
+	if j.version != "" {
+		if err := j.checkRelease(ctx); err != nil {
+			return built{}, err
+		}
+	}
+	version := j.version
+	env := append(os.Environ(), "CGO_ENABLED=0")
+	if j.programs == "" {
+		j.programs = filepath.Join(j.work, "bin")
+		version = j.stamp(ctx)
+		toolchain, err := j.compile(ctx, version, append([]string{agentPackage, pluginPackage}, further...))
+		if err != nil {
+			return built{}, err
+		}
+		env = append(env, "GOTOOLCHAIN="+toolchain) // the output of gzip depends on the version
+	}
+	if image.tag == "" {
+		sum, err := j.sumOfPrograms()
+		if err != nil {
+			return built{}, err
+		}
+		image.tag = fmt.Sprintf("dev-%.12s", sum)
+	}
+	cmd := j.command(ctx, "go", "run", "-trimpath", "-buildvcs=false", mkimage,
+		"-bin", j.programs, "-arch", j.arch, "-ref", image.name(), "-version", version, "-o", image.file)
+	cmd.Env = env
+	if err := cmd.Run(); err != nil {
+		return built{}, fmt.Errorf("write the image: %w; the messages of mkimage are above", err)
+	}
+	return image, nil
+}
+
+// checkRelease returns an error unless the clone can be released as j.version. A second call also fails if the clone
+// has another commit by then.
+func (j *job) checkRelease(ctx context.Context) error {
+	switch major := semver.Major(j.version); {
+	case semver.Canonical(j.version) != j.version || len(j.version) > 128: // the limit of an image's tag
+		return fmt.Errorf("VERSION=%q: is not a version of a Go module; write it as v0.1.0 or v0.1.0-rc.1", j.version)
+	case major != "v0" && major != "v1":
+		return fmt.Errorf("VERSION=%s: Go accepts it only for a module path that ends in /%s; use v0 or v1",
+			j.version, major)
+	}
+	head, err := j.output(ctx, "git", "rev-parse", "HEAD")
+	if err != nil {
+		return fmt.Errorf("VERSION=%s: needs a commit; build in a clone of the repository: %w", j.version, err)
+	}
+	if j.commit = cmp.Or(j.commit, head); j.commit != head {
+		return fmt.Errorf("VERSION=%s: the commit has changed during the build; run it again", j.version)
+	}
+	changes, err := j.changes(ctx)
+	if err != nil {
+		return err
+	}
+	if changes != "" {
+		return fmt.Errorf("VERSION=%s: the work tree has changes, so its commit would not give the same files; "+
+			"commit them, or run \"git stash -u\":\n%s", j.version, changes)
+	}
+	tagged, err := j.output(ctx, "git", "rev-parse", "--verify", "--quiet", "refs/tags/"+j.version+"^{commit}")
+	if err == nil && tagged != head {
+		return fmt.Errorf("VERSION=%s: is the tag of commit %.12s, not of this one; check it out, or use a new version",
+			j.version, tagged)
+	}
+	return nil
+}
+
+func (j *job) changes(ctx context.Context) (string, error) {
+	return j.output(ctx, "git", "status", "--porcelain", "--untracked-files=normal")
+}
+
+// stamp returns the version that the programs print.
+func (j *job) stamp(ctx context.Context) string {
+	if j.version != "" {
+		return j.version
+	}
+	commit, err := j.output(ctx, "git", "rev-parse", "HEAD")
+	if err != nil {
+		return "v0.0.0-dev" // sources without their history
+	}
+	stamp := fmt.Sprintf("v0.0.0-dev.g%.12s", commit)
+	if changes, _ := j.changes(ctx); changes != "" {
+		stamp += ".dirty"
+	}
+	return stamp
+}
+
+// bin returns the directory with the programs of an architecture, as mkimage expects it.
+func (j *job) bin(arch string) string {
+	dir := j.programs
+	if !filepath.IsAbs(dir) {
+		dir = j.path(dir)
+	}
+	if arch == j.arch {
+		return dir
+	}
+	return filepath.Join(dir, arch)
+}
+
+// compile builds packages with the pinned Go and the pinned dependencies. It overrides the settings of the user that
+// would change the result, and returns the name of that Go.
+func (j *job) compile(ctx context.Context, stamp string, packages []string) (string, error) {
+	archs := strings.Split(j.arch, ",")
+	if slices.Contains(archs, "") {
+		return "", fmt.Errorf("ARCH=%q: has an empty name; write it as %s", j.arch, architectures)
+	}
+	modFile, toolchain, err := j.writeModule(stamp)
+	if err != nil {
+		return "", err
+	}
+	for _, arch := range archs {
+		fmt.Fprintf(j.stdout, "building %s for linux/%s with %s\n", stamp, arch, toolchain)
+		args := []string{"build", "-C", pinsDir, "-modfile", modFile, "-ldflags=-s -w", "-o", j.bin(arch) + "/"}
+		cmd := j.command(ctx, "go", append(args, packages...)...)
+		cmd.Env = append(os.Environ(), "GOTOOLCHAIN="+toolchain, "GOFLAGS=-trimpath -buildvcs=false -mod=readonly",
+			"GOOS=linux", "GOARCH="+arch, "GOAMD64=v1", "GOARM64=v8.0", "CGO_ENABLED=0",
+			"GOWORK=off", "GOEXPERIMENT=", "GOFIPS140=off")
+		if err := cmd.Run(); err != nil {
+			return "", fmt.Errorf("build for linux/%s: %w; if the messages above ask for an update of go.mod, run \"make tidy\"",
+				arch, err)
+		}
+	}
+	return toolchain, nil
+}
+
+// writeModule writes a copy of the pins that requires the SDK at a version. Go records that version in each program,
+// where the program itself, the agent's installer and scanners of images read it.
+func (j *job) writeModule(version string) (file, toolchain string, err error) {
+	text, err := os.ReadFile(j.path(pinsDir + "/go.mod"))
+	if err != nil {
+		return "", "", err
+	}
+	pins, err := modfile.Parse(pinsDir+"/go.mod", text, nil)
+	if err != nil {
+		return "", "", err
+	}
+	if pins.Toolchain != nil {
+		toolchain = pins.Toolchain.Name
+	} else {
+		toolchain = "go" + pins.Go.Version // Go omits an equal toolchain
+	}
+	if err := pins.AddRequire(module, version); err != nil {
+		return "", "", err
+	}
+	file = filepath.Join(j.work, "pins.mod")
+	if err := os.WriteFile(file, modfile.Format(pins.Syntax), 0o600); err != nil {
+		return "", "", err
+	}
+	sums, err := os.ReadFile(j.path(pinsDir + "/go.sum"))
+	if err != nil {
+		return "", "", err
+	}
+	return file, toolchain, os.WriteFile(filepath.Join(j.work, "pins.sum"), sums, 0o600)
+}
+
+// sumOfPrograms returns one checksum of the programs in the image.
+func (j *job) sumOfPrograms() (string, error) {
+	sum := sha256.New()
+	for arch := range strings.SplitSeq(j.arch, ",") {
+		for _, p := range []string{agentPackage, pluginPackage} {
+			content, err := os.ReadFile(filepath.Join(j.bin(arch), filepath.Base(p)))
+			if errors.Is(err, fs.ErrNotExist) {
+				return "", fmt.Errorf("PROGRAMS=%s: %w; build it there, or leave PROGRAMS out", j.programs, err)
+			} else if err != nil {
+				return "", err
+			}
+			sum.Write(content)
+		}
+	}
+	return fmt.Sprintf("%x", sum.Sum(nil)), nil
+}
