@@ -43,8 +43,10 @@ type Description struct {
 	MTU func() int
 	// Obstacles returns the reasons why the backend cannot work on this host, joined. It does not change the host.
 	Obstacles func() error
-	// Warnings returns the reasons why this host loses packets although all targets have converged, each with
-	// its remedy.
+	// Findings returns the reasons why this host loses packets although all targets have converged.
+	Findings func() reconcile.Findings
+	// Warnings is Findings as text, each line with its fix. A backend needs only one of the two. If it has both, Warnings
+	// decides which lines count, so that a wrapper may replace it alone.
 	Warnings func() []string
 	// Problems returns the peers that the backend cannot use as they are, for example without a key in their data.
 	Problems func() []Problem

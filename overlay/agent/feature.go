@@ -60,8 +60,12 @@ type Hooks struct {
 
 	// The other functions must not block. The agent calls the next seven one at a time; see [Node.Refresh].
 
-	Warnings func() []string // returns faults of this host, each with its way out
-	// Advisories is like Warnings, for faults that cost no traffic. They do not fail the command check.
+	Findings func() reconcile.Findings // returns faults of this host
+	// MinorFindings is like Findings, for faults that cost no traffic. They do not fail the command check.
+	MinorFindings func() reconcile.Findings
+	// Warnings is like Findings, as text that includes the fix. These faults all get the code "feature".
+	Warnings func() []string
+	// Advisories is like MinorFindings, as text.
 	Advisories func() []string
 	// Blockers returns the reasons why a rollout must stop at this node: the feature has not reached its source yet, or
 	// it would refuse a new pod. They fail /readyz/strict, and leave the Node ready. Do not report a later outage of the

@@ -56,7 +56,16 @@ func (a *agent) refresh(ctx context.Context) {
 	a.wantConflist(ctx)
 	a.advertise()
 	a.advisories = append(a.collect(func(h Hooks) func() []string { return h.Advisories }), a.minorFaults.Lines()...)
-	a.reporter.SetWarnings(append(a.warnings(ctx), a.advisories...))
+	found := a.warnings(ctx)
+	for _, h := range a.hooks {
+		if h.Findings != nil {
+			found = append(found, h.Findings().Strings()...)
+		}
+		if h.MinorFindings != nil {
+			a.advisories = append(a.advisories, h.MinorFindings().Strings()...)
+		}
+	}
+	a.reporter.SetWarnings(append(found, a.advisories...))
 	a.hostBlockers = a.findHostBlockers()
 	a.reporter.Update(a.known())
 }

@@ -1,0 +1,34 @@
+// Package wait has the pauses and wake-ups of long-running loops.
+package wait
+
+import (
+	"context"
+	"time"
+)
+
+// Sleep pauses for d. It returns false if ctx ends first.
+func Sleep(ctx context.Context, d time.Duration) bool {
+	timer := time.NewTimer(d)
+	defer timer.Stop()
+	select {
+	case <-ctx.Done():
+		return false
+	case <-timer.C:
+		return true
+	}
+}
+
+// Tick pauses until the next multiple of interval, so that all pollers of a process wake it together.
+// It returns false if ctx ends first.
+func Tick(ctx context.Context, interval time.Duration) bool {
+	next := time.Now().Truncate(interval).Add(interval)
+	return Sleep(ctx, time.Until(next))
+}
+
+// Notify wakes the reader of a channel with a buffer of one. It does not block, so wake-ups coalesce.
+func Notify(c chan<- struct{}) {
+	select {
+	case c <- struct{}{}:
+	default:
+	}
+}
