@@ -298,8 +298,8 @@ func (s bridgeStore) restoreHostRoutes(host *netif.Namespace, want bridgeState, 
 // Delete implements [reconcile.Store]. The plugin's Cleanup removes the bridge.
 func (s bridgeStore) Delete(context.Context, string, bridgeState) error { return nil }
 
-// warnings returns the faults of the bridge that cut off pods, if another program made it.
-func (s bridgeStore) warnings(host *netif.Namespace, want bridgeState) []string {
+// findings returns the faults of the bridge that cut off pods, if another program made it.
+func (s bridgeStore) findings(host *netif.Namespace, want bridgeState) reconcile.Findings {
 	has, err := s.look(host)
 	ports, _ := host.Named(s.name).Ports() // after an error, no pod is cut off
 	if err != nil || !has.foreign || has.settingUp || len(ports)+len(has.cutOff) == 0 {
@@ -326,21 +326,26 @@ func (s bridgeStore) warnings(host *netif.Namespace, want bridgeState) []string 
 		lacks = append(lacks, fmt.Sprintf("lacks %d ports of pods, such as %s", len(has.cutOff), has.cutOff[0]))
 	}
 	if len(lacks) == 0 {
-		return s.netfilterWarnings(want, has.netfilter)
+		return s.netfilterFindings(want, has.netfilter)
 	}
-	return []string{
-		fmt.Sprintf("%s: %s, so that pods are cut off; it was made by another plugin, "+
-			"so mend it by ip(8) and sysctl(8), or attach a pod", s.name, strings.Join(lacks, " and ")),
-	}
+	return reconcile.Findings{{
+		Code: codeForeignBridgeDamaged, Subject: s.name,
+		Message: fmt.Sprintf("%s: %s, so that pods are cut off", s.name, strings.Join(lacks, " and ")),
+		Fix:     "it was made by another plugin, so mend it by ip(8) and sysctl(8), or attach a pod",
+	}}
 }
 
-func (s bridgeStore) netfilterWarnings(want bridgeState, has nl.BridgeNetfilter) []string {
+func (s bridgeStore) netfilterFindings(want bridgeState, has nl.BridgeNetfilter) reconcile.Findings {
 	skipped := func(gateway netip.Prefix) bool { return isIPv6(gateway) && !has.IPv6 || !isIPv6(gateway) && !has.IPv4 }
 	if !has.Loaded || !slices.ContainsFunc(want.gateways, skipped) {
 		return nil
 	}
-	return []string{fmt.Sprintf("%s: does not use br_netfilter, so its pods cannot reach each other through a Service; "+
-		"it was made by another plugin, so run ip link set %[1]s type bridge nf_call_iptables 1 nf_call_ip6tables 1", s.name)}
+	return reconcile.Findings{{
+		Code: codeForeignBridgeNetfilter, Subject: s.name,
+		Message: s.name + ": does not use br_netfilter, so its pods cannot reach each other through a Service",
+		Fix: "it was made by another plugin, so run ip link set " + s.name +
+			" type bridge nf_call_iptables 1 nf_call_ip6tables 1",
+	}}
 }
 
 // lostRoutes returns the subnets without a route, unless the state of the bridge or of their gateway is the reason.

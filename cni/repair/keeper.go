@@ -19,6 +19,14 @@ import (
 // phase is after the phases of a tunnel, and before the phase of a conflist.
 const phase = 8
 
+// These are the codes of findings.
+const (
+	codeBridgeInUse            = "bridge-in-use"
+	codeForeignBridgeDamaged   = "foreign-bridge-damaged"
+	codeForeignBridgeNetfilter = "foreign-bridge-netfilter"
+	codePodAddressUnknown      = "pod-address-unknown"
+)
+
 // Config names the objects that a [Keeper] repairs.
 type Config struct {
 	Network string // name of the network in the conflist
@@ -130,11 +138,18 @@ func (k *Keeper) matters(e nl.Event) bool {
 	return e.Gone && !e.OtherTable && (e.Dst.IsSingleIP() || slices.ContainsFunc(k.madeFor, e.Dst.Overlaps))
 }
 
-// Warnings returns the faults that cut off pods and that the keeper does not repair: on a bridge of another program,
+// Findings returns the faults that cut off pods and that the keeper does not repair: on a bridge of another program,
 // and a lost route to a pod whose address is in doubt.
-func (k *Keeper) Warnings() []string { return append(k.bridgeWarnings(), k.routed.warnings()...) }
+func (k *Keeper) Findings(ctx context.Context) reconcile.Findings {
+	return append(k.bridgeFindings(ctx), k.routed.findings()...)
+}
 
-func (k *Keeper) bridgeWarnings() []string {
+// Warnings returns [Keeper.Findings] as text.
+func (k *Keeper) Warnings() []string {
+	return k.Findings(context.Background()).Strings() //nolint:forbidigo // the released method has no context
+}
+
+func (k *Keeper) bridgeFindings(ctx context.Context) reconcile.Findings {
 	want := k.wanted.Load()
 	if want == nil || k.config.Bridge == "" {
 		return nil
@@ -144,10 +159,11 @@ func (k *Keeper) bridgeWarnings() []string {
 		return nil // the targets report the cause
 	}
 	defer host.Close()
-	return bridgeStore{k.config.Bridge, k.config.Network}.warnings(host, *want)
+	return bridgeStore{k.config.Bridge, k.config.Network}.findings(host, *want)
 }
 
-// Obstacles returns an error if another program made the bridge and gave it the gateway of other pods.
+// Obstacles is a preflight check. It returns a [reconcile.Finding] if another program made the bridge and gave it the
+// gateway of other pods.
 func (k *Keeper) Obstacles() error {
 	host, err := netif.Current()
 	if err != nil {
@@ -164,8 +180,11 @@ func (k *Keeper) Obstacles() error {
 		return nil
 	}
 	list := strings.ReplaceAll(strings.Trim(fmt.Sprint(others), "[]"), " ", ",")
-	return fmt.Errorf("%s: has the addresses %s of another network; "+
-		"delete its pods and run ip link delete %[1]s, or use another -bridge", k.config.Bridge, list)
+	return reconcile.Finding{
+		Code: codeBridgeInUse, Subject: k.config.Bridge,
+		Message: fmt.Sprintf("%s: has the addresses %s of another network", k.config.Bridge, list),
+		Fix:     fmt.Sprintf("delete its pods and run ip link delete %s, or use another -bridge", k.config.Bridge),
+	}
 }
 
 // CheckBridge returns a [*cni.FieldError] if an interface of another kind has the name of the bridge. It returns nil if

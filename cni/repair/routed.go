@@ -23,7 +23,7 @@ type routedPods struct {
 	*reconcile.Table[string, faults]
 	network string
 	addrs   atomic.Pointer[addressing]
-	doubts  atomic.Pointer[[]string] // of the last survey
+	unknown atomic.Pointer[reconcile.Finding] // the first pod whose routes cannot be restored
 
 	mu      sync.Mutex
 	known   map[int]routedPod // by the index of the link
@@ -44,21 +44,20 @@ func newRoutedPods(network string) *routedPods {
 }
 
 // want reports whether the target needs a new observation.
-func (r *routedPods) want(addrs *addressing) (changed bool) {
-	if changed = !reflect.DeepEqual(addrs, r.addrs.Load()); changed {
+func (r *routedPods) want(addrs *addressing) bool {
+	changed := !reflect.DeepEqual(addrs, r.addrs.Load())
+	if changed {
 		r.addrs.Store(addrs)
 	}
 	r.Replace(map[string]faults{r.network: ""})
 	return changed
 }
 
-// warnings names the first pod whose routes cannot be restored.
-func (r *routedPods) warnings() []string {
-	doubts := r.doubts.Load()
-	if doubts == nil || len(*doubts) == 0 {
-		return nil
+func (r *routedPods) findings() reconcile.Findings {
+	if f := r.unknown.Load(); f != nil {
+		return reconcile.Findings{*f}
 	}
-	return []string{(*doubts)[0]}
+	return nil
 }
 
 // A damage has the differences between the node's end of a pod and the result of its ADD.
@@ -103,7 +102,7 @@ func (r *routedPods) survey(ctx context.Context, host *netif.Namespace) (damaged
 	}
 	if len(links) == 0 {
 		r.known = nil
-		r.doubts.Store(nil)
+		r.unknown.Store(nil)
 		return nil, nil
 	}
 	node, err := readNode(links)
@@ -115,7 +114,7 @@ func (r *routedPods) survey(ctx context.Context, host *netif.Namespace) (damaged
 		r.known, r.knownBy = nil, addrs
 	}
 	leases := sync.OnceValues(func() (leases, error) { return addrs.leases(ctx, r.network) })
-	var doubts []string
+	var unknown *reconcile.Finding
 	known := make(map[int]routedPod, len(links))
 	for _, link := range links {
 		pod := r.known[link.Index]
@@ -126,16 +125,19 @@ func (r *routedPods) survey(ctx context.Context, host *netif.Namespace) (damaged
 			}
 		}
 		known[link.Index] = pod
-		if pod.doubt != nil {
-			doubts = append(doubts, fmt.Sprintf("%s: lacks a route to its pod, whose address is unknown: %v; "+
-				"create the pod again", link.Name, pod.doubt))
+		if pod.doubt != nil && unknown == nil {
+			unknown = &reconcile.Finding{
+				Code: codePodAddressUnknown, Subject: link.Name,
+				Message: fmt.Sprintf("%s: lacks a route to its pod, whose address is unknown: %v", link.Name, pod.doubt),
+				Fix:     "create the pod again",
+			}
 		}
 		if d := compare(link, pod, node, addrs); d.String() != "" && isAlive(host, link) {
 			damaged = append(damaged, d)
 		}
 	}
 	r.known = known
-	r.doubts.Store(&doubts)
+	r.unknown.Store(unknown)
 	return damaged, nil
 }
 

@@ -140,8 +140,8 @@ var (
 	_ overlay.DescribedBackend   = (*Backend)(nil)
 )
 
-// New checks the configuration and returns b with the rules. It refuses a tunnel that the rules cannot protect,
-// see the package comment. It does no I/O.
+// New checks the configuration and returns b with the rules. It refuses a tunnel that the rules cannot protect
+// with a [reconcile.Finding] of the code "unprotected-tunnel"; see the package comment. It does no I/O.
 func New(b overlay.Backend, c Config) (*Backend, error) {
 	if err := c.Validate(); err != nil {
 		return nil, fmt.Errorf("configure filter: %w", err)

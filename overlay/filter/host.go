@@ -176,7 +176,8 @@ func (f *Backend) needsTracking(q *firewall.Inquiry, n *nodes, r *routes) (arriv
 	if err != nil {
 		return "", "", err
 	}
-	return stateful(fates[0], fates[1]), cmp.Or(f.translated(fates[2], n, r, out.Out), stateful(fates[2], fates[3])), nil
+	_, translated := f.translated(fates[2], n, r, out.Out)
+	return stateful(fates[0], fates[1]), cmp.Or(translated, stateful(fates[2], fates[3])), nil
 }
 
 // stateful returns the reason why a tracked packet passes more likely than an untracked one, or "".
@@ -193,12 +194,12 @@ func stateful(tracked, untracked firewall.Fate) string {
 // translated names the chain whose translation the packets to the peers need, or returns "".
 // A general rule that masquerades must not apply if the node's address is valid on the link: the source filter of the
 // peers would drop packets from another address.
-func (f *Backend) translated(fate firewall.Fate, n *nodes, r *routes, link string) string {
+func (f *Backend) translated(fate firewall.Fate, n *nodes, r *routes, link string) (chain, reason string) {
 	switch {
 	case fate.DNAT != "":
-		return fate.DNAT + " translates the destination"
+		return fate.DNAT, fate.DNAT + " translates the destination"
 	case fate.SNAT != "" && (f.config.AdmitAll || link != "" && !r.linkHas(link, n.self.Underlay)):
-		return fate.SNAT + " translates the source"
+		return fate.SNAT, fate.SNAT + " translates the source"
 	}
-	return ""
+	return "", ""
 }

@@ -13,6 +13,7 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/firewall"
 	"github.com/cnikit/cnikit/internal/kernel/nat"
 	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/reconcile"
 )
 
 // Drops counts the packets to the tunnel that the rules have dropped. The numbers begin at 0 whenever the
@@ -56,6 +57,23 @@ func (f *Backend) Tracked() string {
 type Obstacle struct {
 	Message string // names the chain, the packets, and the rules that the firewall needs
 	Option  string // the field of [Config] that removes the obstacle, too: "AcceptForward", "Tracking" or ""
+	Legacy  bool   // the chain drops packets in iptables-legacy, which AcceptForward does not change
+
+	Finding reconcile.Finding // Message with a code; the subject is the chain
+}
+
+// These are the codes of findings.
+const (
+	codeDropsPods         = "firewall-drops-pods"
+	codeDropsTunnel       = "firewall-drops-tunnel"
+	codeTunnelNeedsNAT    = "tunnel-needs-nat"
+	codeUnprotectedTunnel = "unprotected-tunnel"
+)
+
+// blockedBy returns the obstacle of a chain that drops some packets.
+func blockedBy(b firewall.Block, code, packets, fix, option string) Obstacle {
+	f := reconcile.Finding{Code: code, Subject: b.By, Message: b.By + ": drops packets " + packets, Fix: fix}
+	return Obstacle{Message: f.Error(), Option: option, Legacy: b.Legacy, Finding: f}
 }
 
 // inspector has the last result of [Backend.Obstacles].
@@ -124,12 +142,14 @@ func (f *Backend) obstacles(q *firewall.Inquiry, all *paths) ([]Obstacle, error)
 	if tunnel := fates[pods:]; len(tunnel) > 0 {
 		found = slices.Concat(found, f.tunnelObstacles("from", tunnel[0], tunnel[1]),
 			f.tunnelObstacles("to", tunnel[2], tunnel[3]))
-		if reason := f.translated(tunnel[2], all.nodes, all.routes, all.packets[pods+2].Out); reason != "" &&
-			f.tracking == TrackNever {
-			found = append(found, Obstacle{
-				reason + " of packets to other nodes, but not of the untracked packets of the tunnel; exempt them from the rule",
-				"Tracking",
-			})
+		chain, reason := f.translated(tunnel[2], all.nodes, all.routes, all.packets[pods+2].Out)
+		if chain != "" && f.tracking == TrackNever {
+			finding := reconcile.Finding{
+				Code: codeTunnelNeedsNAT, Subject: chain,
+				Message: reason + " of packets to other nodes, but not of the untracked packets of the tunnel",
+				Fix:     "exempt them from the rule",
+			}
+			found = append(found, Obstacle{Message: finding.Error(), Option: "Tracking", Finding: finding})
 		}
 	}
 	return found, nil
@@ -142,15 +162,13 @@ func (f *Backend) tunnelObstacles(direction string, tracked, untracked firewall.
 		blocks = untracked.Blocks
 	}
 	for _, b := range blocks {
-		o := Obstacle{
-			Message: fmt.Sprintf("%s: drops packets of the tunnel %s other nodes, such as %v; "+
-				"accept UDP port %d %[2]s the addresses of all nodes",
-				b.By, direction, b.Peer, f.config.Tunnel.Port),
-		}
+		packets := fmt.Sprintf("of the tunnel %s other nodes, such as %v", direction, b.Peer)
+		fix := fmt.Sprintf("accept UDP port %d %s the addresses of all nodes", f.config.Tunnel.Port, direction)
+		var option string
 		if !slices.ContainsFunc(tracked.Blocks, func(other firewall.Block) bool { return other.By == b.By }) {
-			o.Message, o.Option = o.Message+", also for untracked packets", "Tracking"
+			fix, option = fix+", also for untracked packets", "Tracking"
 		}
-		found = append(found, o)
+		found = append(found, blockedBy(b, codeDropsTunnel, packets, fix, option))
 	}
 	return found
 }
@@ -177,19 +195,16 @@ func (f *Backend) podObstacles(all *paths, fates []firewall.Fate, pending bool) 
 		}
 	}
 	for _, c := range causes {
-		o := Obstacle{Message: fmt.Sprintf("%s: drops packets %s; accept packets ", c.By, enumerate(cut[c]))}
+		fix, option := "accept packets that the host forwards from and to the Pod CIDRs of the cluster", ""
 		switch {
 		case !c.forwarded:
-			o.Message += "between this host and the Pod CIDRs of the cluster"
+			fix = "accept packets between this host and the Pod CIDRs of the cluster"
 		case c.Amendable && pending: // the target reports a failure to add the rules
 			continue
 		case c.Amendable && !f.accepts:
-			o.Option = "AcceptForward"
-			fallthrough
-		default:
-			o.Message += "that the host forwards from and to the Pod CIDRs of the cluster"
+			option = "AcceptForward"
 		}
-		found = append(found, o)
+		found = append(found, blockedBy(c.Block, codeDropsPods, enumerate(cut[c]), fix, option))
 	}
 	return found
 }

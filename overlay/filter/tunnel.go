@@ -8,6 +8,7 @@ import (
 	"strings"
 
 	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/reconcile"
 )
 
 // These are the defaults of a backend without a description.
@@ -47,9 +48,12 @@ func tunnelOf(b overlay.Backend, c Config) (tunnel, error) {
 		if !described {
 			way = "set Port to its UDP port"
 		}
-		return t, fmt.Errorf("backend %s adds %d bytes to packets, but the rules can only protect a tunnel on a known "+
-			"UDP port; %s, or set SkipSources to leave the tunnel open to all hosts and pods",
-			b.Name(), b.Overhead(), way)
+		return t, reconcile.Finding{
+			Code: codeUnprotectedTunnel, Subject: b.Name(),
+			Message: fmt.Sprintf("backend %s adds %d bytes to packets, but the rules can only protect a tunnel on a "+
+				"known UDP port", b.Name(), b.Overhead()),
+			Fix: way + ", or set SkipSources to leave the tunnel open to all hosts and pods",
+		}
 	}
 	return t, nil
 }
@@ -121,13 +125,14 @@ func (f *Backend) Describe() overlay.Description {
 	d, _ := overlay.Describe(f.Backend)
 	d.Local = append(slices.Clone(d.Local), f.members, f.rules, f.forward)
 	if f.tunnel.guessed {
-		d.Packets, d.Warnings = f.described, f.doubts
+		d.Packets, d.Findings = f.described, f.unconfirmedGuess
+		d.Warnings = func() []string { return f.unconfirmedGuess().Strings() }
 	}
 	return d
 }
 
-// doubts returns a warning if the kernel does not confirm the guess that the tunnel is VXLAN.
-func (f *Backend) doubts() []string {
+// unconfirmedGuess returns a finding if the kernel does not confirm the guess that the tunnel is VXLAN.
+func (f *Backend) unconfirmedGuess() reconcile.Findings {
 	if f.tunnel.VNI == 0 || !f.encapsulates() || f.cluster.nodes() == nil {
 		return nil
 	}
@@ -139,7 +144,10 @@ func (f *Backend) doubts() []string {
 	if found {
 		return nil
 	}
-	return []string{fmt.Sprintf("the filter protects VXLAN with port %d and VNI %d, but this host does not have "+
-		"such a device, so the tunnel of backend %s may be open; give the backend a method Describe",
-		f.tunnel.Port, f.tunnel.VNI, f.Name())}
+	return reconcile.Findings{{
+		Code: codeUnprotectedTunnel, Subject: f.Name(),
+		Message: fmt.Sprintf("the filter protects VXLAN with port %d and VNI %d, but this host does not have "+
+			"such a device, so the tunnel of backend %s may be open", f.tunnel.Port, f.tunnel.VNI, f.Name()),
+		Fix: "give the backend a method Describe",
+	}}
 }

@@ -50,6 +50,28 @@ type Status struct {
 	Omitted int
 }
 
+// These are the codes of findings.
+const (
+	codeOmitsPods   = "flowtable-omits-pods"
+	codePaused      = "flowtable-paused"
+	codeUnsupported = "flowtable-unsupported"
+)
+
+// Findings returns the reason why the connections of some or all pods are not offloaded. They still work.
+func (s Status) Findings() reconcile.Findings {
+	const notOffloaded = "connections are not offloaded: "
+	switch {
+	case s.Unsupported != nil:
+		return reconcile.Findings{{Code: codeUnsupported, Message: notOffloaded + s.Unsupported.Error()}}
+	case s.Paused != "":
+		return reconcile.Findings{{Code: codePaused, Message: notOffloaded + s.Paused}}
+	case s.Omitted > 0:
+		message := fmt.Sprintf("the flowtable serves %d of %d pods", s.Pods, s.Pods+s.Omitted)
+		return reconcile.Findings{{Code: codeOmitsPods, Message: message, Fix: "see docs/flowtable.md"}}
+	}
+	return nil
+}
+
 // A Keeper keeps the flowtable of one node. Its methods are safe for concurrent use. The flowtable stays when the
 // program ends; [Cleanup] removes it.
 type Keeper struct {

@@ -70,6 +70,7 @@ func (f Fate) Safer(other Fate) bool {
 // A Block is a chain that certainly drops a packet.
 type Block struct {
 	By        string     // such as "the policy of chain FORWARD in the nftables table ip filter"
+	Legacy    bool       // the chain belongs to iptables-legacy
 	Amendable bool       // the rules of [Firewall.Admit] would replace the policy that drops the packet
 	Peer      netip.Addr // the first of [Packet].Peers whose packet is dropped
 }

@@ -118,7 +118,7 @@ func (b base) judge(p *probe, steps func(chain string) []step) {
 }
 
 func (b base) block(p *probe, peer int, policy bool) Block {
-	found := Block{By: b.title, Amendable: policy && !b.legacy && b.hook == nft.Forward}
+	found := Block{By: b.title, Legacy: b.legacy, Amendable: policy && !b.legacy && b.hook == nft.Forward}
 	if len(p.Peers) > 0 {
 		found.Peer = p.Peers[peer]
 	}
