@@ -1,6 +1,7 @@
 package netif
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"net/netip"
@@ -45,8 +46,17 @@ func (n *Namespace) LinkTo(addr netip.Addr) (Link, error) {
 }
 
 // Links returns all interfaces of the namespace.
-func (n *Namespace) Links() ([]Link, error) {
-	links, err := n.conn.Links()
+func (n *Namespace) Links() ([]Link, error) { return allFacts(n.conn.Links()) }
+
+// Snapshot is like [Namespace.Links], but cheap in a node agent. With a context that package overlay/agent has passed
+// on, it answers from the agent's shared view of the host, which follows the kernel's events. The kernel does not
+// announce every change of an interface that is down, and such a change may show up ten seconds late, so use Links
+// before you change or delete anything. Do not modify the MAC addresses in the result.
+func (n *Namespace) Snapshot(ctx context.Context) ([]Link, error) {
+	return allFacts(nl.ViewOf(ctx).Links(n.conn))
+}
+
+func allFacts(links []netlink.Link, err error) ([]Link, error) {
 	if err != nil {
 		return nil, err
 	}

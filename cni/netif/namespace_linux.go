@@ -92,18 +92,9 @@ func (n *Namespace) WithFd(fn func(fd int) error) error { return n.ns.WithFd(fn)
 // address or a setting such as forwarding. One call may report several changes, without naming
 // them. Watch returns nil when ctx ends, and an error when the kernel cannot be watched.
 func (n *Namespace) Watch(ctx context.Context, changed func()) error {
-	events, err := nl.Subscribe(n.ns, nl.LinkEvent, nl.AddrEvent, nl.NetconfEvent)
-	if err != nil {
+	kinds := []nl.EventKind{nl.LinkEvent, nl.AddrEvent, nl.NetconfEvent}
+	if err := nl.Watch(ctx, n.ns, kinds, func([]nl.Event) { changed() }); err != nil {
 		return fmt.Errorf("watch interfaces: %w", err)
 	}
-	defer func() { _ = events.Close() }()
-	for {
-		changed()
-		if _, err := events.Receive(ctx); err != nil {
-			if ctx.Err() != nil {
-				return nil
-			}
-			return fmt.Errorf("watch interfaces: %w", err)
-		}
-	}
+	return nil
 }

@@ -67,6 +67,9 @@ func (n *Namespace) LinkTo(netip.Addr) (Link, error) { return Link{}, errUnsuppo
 // Links is not supported on this platform.
 func (n *Namespace) Links() ([]Link, error) { return nil, errUnsupported }
 
+// Snapshot is not supported on this platform.
+func (n *Namespace) Snapshot(context.Context) ([]Link, error) { return nil, errUnsupported }
+
 // DeleteLink is not supported on this platform.
 func (n *Namespace) DeleteLink(string) error { return errUnsupported }
 

@@ -2,12 +2,14 @@
 // sets, a [Chain] has rules, a [Rule] consists of expressions, and a [Set] has elements.
 //
 // [Open] returns a [Conn] for one table. [Conn.Read] and [Conn.Update] handle a table as one value; a [Batch] changes
-// single objects of a table that several programs share. [Rule.Equal] is the only comparison of rules. A [Watcher]
-// notices changes by other programs. [Objects] and [Flush] list and remove all tables, for tests.
+// single objects of a table that several programs share. [Rule.Equal] is the only comparison of rules. A
+// long-running program holds a [Keeper], which opens the table and watches it for changes by other programs.
+// [Objects] and [Flush] list and remove all tables, for tests.
 //
 // # Why not a library
 //
-// The package talks to the kernel itself. github.com/google/nftables (v0.3.0) is the candidate, and does not fit:
+// The package talks to the kernel itself. The candidate is github.com/google/nftables. Its untagged head solves a part
+// of the following, but its last release (v0.3.0) does not fit:
 //
 //   - It notices changes only through notifications, which make the kernel keep 8 kB for each object that any program
 //     changes. It cannot ask for the generation of the ruleset instead.

@@ -57,6 +57,15 @@ func (w *Watcher) Wrote() {}
 // Run does nothing on this platform.
 func (w *Watcher) Run(context.Context, func()) {}
 
+// Poller cannot exist on this platform; see the Linux documentation.
+type Poller struct{}
+
+// SharePoller returns ctx on this platform.
+func SharePoller(ctx context.Context) (context.Context, *Poller) { return ctx, &Poller{} }
+
+// Run does nothing on this platform.
+func (p *Poller) Run(context.Context) error { return nil }
+
 // NewRule returns a rule without expressions on this platform.
 func NewRule(comment string, _ ...Expr) Rule { return Rule{Comment: comment} }
 

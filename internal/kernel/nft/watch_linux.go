@@ -12,12 +12,10 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/internal/kernel/nlmsg"
+	"github.com/cnikit/cnikit/internal/wait"
 )
 
 const (
-	// pollInterval is the time between two requests for the generation of the ruleset.
-	pollInterval = 200 * time.Millisecond
-
 	// After it has read a whole table, a Watcher pauses for pausePerByte of its size, which is some hundred times the time
 	// of the read, but for longestPause at most.
 	pausePerByte = 4 * time.Microsecond
@@ -26,11 +24,9 @@ const (
 
 // A Watcher notices changes of one table by other programs. It reads only this table, and only after a commit of
 // another program: its outline five times a second at most, and all of it as often as its size allows.
-//
-// It polls, because a listener harms the host: while any socket is in the group NFNLGRP_NFTABLES, the kernel keeps 8 kB
-// for each changed object of any table until the end of the commit.
 type Watcher struct {
 	conn *Conn
+	ns   uint64 // inode of the network namespace
 	seed maphash.Seed
 
 	mu      sync.Mutex
@@ -46,11 +42,15 @@ type Watcher struct {
 
 // WatchTable opens a watcher in the namespace of the calling thread.
 func WatchTable(family byte, table string) (*Watcher, error) {
+	ns, err := currentNamespace()
+	if err != nil {
+		return nil, err
+	}
 	c, err := Open(nil, family, table)
 	if err != nil {
 		return nil, err
 	}
-	return &Watcher{conn: c, seed: maphash.MakeSeed()}, nil
+	return &Watcher{conn: c, ns: ns, seed: maphash.MakeSeed()}, nil
 }
 
 // Watcher opens a watcher that ignores the commits of c, in the namespace of the calling thread.
@@ -80,7 +80,8 @@ func (w *Watcher) commit(c *Conn, datagram []byte) error {
 	if err := c.socket.Send(datagram); err != nil {
 		return err
 	}
-	if after, _ := c.Generation(); before == w.known && after == before+1 {
+	after, _ := c.Generation()
+	if before == w.known && after == before+1 {
 		w.known = after
 	}
 	return nil
@@ -92,17 +93,33 @@ func (w *Watcher) Run(ctx context.Context, changed func()) {
 	w.Wrote()
 	w.poll()
 	changed()
-	for {
-		// All watchers of a process wake it at the same time.
-		select {
-		case <-ctx.Done():
-			return
-		case <-time.After(time.Until(time.Now().Truncate(pollInterval).Add(pollInterval))):
+	next := func() bool { return wait.Tick(ctx, pollInterval) }
+	if p, ok := ctx.Value(pollerKey{}).(*Poller); ok && p.ns == w.ns {
+		behind := p.add(w)
+		defer p.remove(w)
+		next = func() bool {
+			select {
+			case <-ctx.Done():
+				return false
+			case <-behind:
+				return true
+			}
 		}
+	}
+	for next() {
 		if w.poll() {
 			changed()
 		}
 	}
+}
+
+// hasSeen reports whether a generation of the ruleset needs no look.
+func (w *Watcher) hasSeen(generation uint32) bool {
+	if !w.mu.TryLock() { // a large commit must not delay the other watchers
+		return false
+	}
+	defer w.mu.Unlock()
+	return generation == w.known
 }
 
 // poll reports whether the table may have changed.

@@ -7,6 +7,9 @@
 // round does not write. Errors are [*Error]: they name the operation and the object and
 // match [ErrNotFound], [ErrExists], [ErrPartial] and the kernel's errno.
 //
+// The parts of an agent share a [View]: one subscription, and one snapshot of the links
+// and addresses. It travels in the context, so each part also works without it.
+//
 // A [Bulk] handles routes, neighbours and forwarding entries by the ten thousand: it
 // writes in batches, decodes dumps in the receive buffer, and hides the events of its
 // own writes.

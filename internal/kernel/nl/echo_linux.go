@@ -2,7 +2,6 @@ package nl
 
 import (
 	"encoding/binary"
-	"errors"
 	"fmt"
 	"net/netip"
 	"sync"
@@ -16,30 +15,24 @@ import (
 // Subscribe is the function [Subscribe] without the events of b's own writes, which would make the writer read all
 // entries again. ns is the namespace of b. In case of doubt an event is delivered.
 func (b *Bulk) Subscribe(ns *netns.NS, kinds ...EventKind) (*Subscription, error) {
-	s, err := SubscribeOthers(ns, b.port, kinds...)
-	if err != nil {
-		return nil, err
-	}
-	s.echoes = &b.echoes
-	s.echoes.reset(1)
-	return s, nil
-}
-
-// SubscribeOthers is [Subscribe] without the events that the kernel attributes to the netlink socket with this port.
-// The kernel drops them before they are queued.
-func SubscribeOthers(ns *netns.NS, port uint32, kinds ...EventKind) (*Subscription, error) {
 	s, err := Subscribe(ns, kinds...)
 	if err != nil {
 		return nil, err
 	}
-	if err := s.ignore(port); err != nil {
+	if err := s.socket.ignore(b.port); err != nil {
 		_ = s.Close()
 		return nil, fmt.Errorf("filter network events: %w", err)
 	}
+	s.writer = b
+	b.echoes.reset(1)
 	return s, nil
 }
 
-func (s *Subscription) ignore(port uint32) error {
+// caused reports whether an event is the echo of a write of b.
+func (b *Bulk) caused(m nlmsg.Message) bool { return m.Port == b.port || b.echoes.own(m) }
+
+// ignore makes the kernel drop the events that it attributes to the netlink socket with this port.
+func (s *eventSocket) ignore(port uint32) error {
 	filter := []unix.SockFilter{
 		{Code: unix.BPF_LD | unix.BPF_W | unix.BPF_ABS, K: 12}, // nlmsg_pid, loaded in network byte order
 		{
@@ -49,16 +42,10 @@ func (s *Subscription) ignore(port uint32) error {
 		{Code: unix.BPF_RET | unix.BPF_K},
 		{Code: unix.BPF_RET | unix.BPF_K, K: 1<<32 - 1},
 	}
-	conn, err := s.file.SyscallConn()
-	if err != nil {
-		return err
-	}
-	var refused error
-	err = conn.Control(func(fd uintptr) {
-		refused = unix.SetsockoptSockFprog(int(fd), unix.SOL_SOCKET, unix.SO_ATTACH_FILTER,
-			&unix.SockFprog{Len: uint16(len(filter)), Filter: &filter[0]})
+	return s.control(func(fd int) error {
+		program := &unix.SockFprog{Len: uint16(len(filter)), Filter: &filter[0]}
+		return unix.SetsockoptSockFprog(fd, unix.SOL_SOCKET, unix.SO_ATTACH_FILTER, program)
 	})
-	return errors.Join(err, refused)
 }
 
 // echoes recognizes by their content the events of own writes for which the kernel does not name a socket:
@@ -88,9 +75,6 @@ func echoOf(n Neighbor, gone bool) (echoKey, Neighbor) {
 
 // reset drops all expectations and adds to the number of subscriptions.
 func (e *echoes) reset(readers int) {
-	if e == nil {
-		return
-	}
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	e.readers += readers
@@ -122,7 +106,8 @@ func (e *echoes) take(n Neighbor, gone bool) bool {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	want, ok := e.expected[key]
-	if delete(e.expected, key); len(e.expected) == 0 {
+	delete(e.expected, key)
+	if len(e.expected) == 0 {
 		e.expected = nil // a map does not shrink
 	}
 	return ok && want == value
@@ -136,7 +121,7 @@ const repeatSize = unix.SizeofNdMsg + unix.SizeofRtAttr + 8
 func (e *echoes) own(m nlmsg.Message) bool {
 	var n Neighbor
 	gone := m.Kind == unix.RTM_DELNEIGH
-	if e == nil || !gone && m.Kind != unix.RTM_NEWNEIGH || !n.decode(m.Data) {
+	if !gone && m.Kind != unix.RTM_NEWNEIGH || !n.decode(m.Data) {
 		return false
 	}
 	return n.Forwarding && len(m.Data) == repeatSize || e.take(n, gone)

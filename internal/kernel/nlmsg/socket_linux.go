@@ -22,6 +22,7 @@ const ErrChanged = unix.EINTR
 type Message struct {
 	Kind, Flags uint16
 	Seq         uint32
+	Port        uint32 // in an event: of the socket whose request caused it, or 0
 	Data        []byte
 }
 
@@ -46,7 +47,10 @@ func Messages(datagram []byte) iter.Seq[Message] {
 			if length < unix.SizeofNlMsghdr || length > len(b) {
 				return
 			}
-			m := Message{order.Uint16(b[4:]), order.Uint16(b[6:]), order.Uint32(b[8:]), b[unix.SizeofNlMsghdr:length]}
+			m := Message{
+				Kind: order.Uint16(b[4:]), Flags: order.Uint16(b[6:]), Seq: order.Uint32(b[8:]), Port: order.Uint32(b[12:]),
+				Data: b[unix.SizeofNlMsghdr:length],
+			}
 			if !yield(m) {
 				return
 			}
