@@ -248,3 +248,29 @@ func TestInstallRefusesABadTemplate(t *testing.T) {
 	}
 	require.Contains(t, install(dir), fmt.Sprintf("-conflist-template=%q: read ", dir), "unreadable is not absent")
 }
+
+func TestBadFlagsForDenials(t *testing.T) {
+	for flag, want := range map[string]string{
+		"-network-policy-log-group=0":           "write a number from 1 to 65535",
+		"-network-policy-log-group=65536":       "write a number from 1 to 65535",
+		"-network-policy-audit=shop":            "-network-policy-audit",
+		"-network-policy-audit-namespaces=*":    "is not the name of a namespace",
+		"-network-policy-audit-namespaces=Shop": "is not the name of a namespace",
+	} {
+		code, _, message := execute(t.Context(), "run", "-node=a", flag)
+		require.Equal(t, 1, code, flag)
+		require.Contains(t, message, want)
+	}
+}
+
+func TestFlagsForNAT(t *testing.T) {
+	for args, want := range map[string]string{
+		"-site-label=a":             "-site-label: has no meaning with -source file",
+		"-public-address=192.0.2.1": "-public-address: has no meaning with -source file",
+
+		"-source=kube -public-address=192.0.2.1":              "give -advertise as well, or set the annotation",
+		"-source=kube -advertise -public-address=192.0.2.1:1": `-public-address="192.0.2.1:1": is not a unicast address`,
+	} {
+		assert.Contains(t, refusal(t, strings.Fields("run -node=a "+args)...), want)
+	}
+}

@@ -1,11 +1,13 @@
 package nodeagent
 
 import (
+	"fmt"
 	"path/filepath"
 	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
 )
 
 func TestFlagsOfTheTunnel(t *testing.T) {
@@ -36,4 +38,13 @@ func TestRotateKeyDoesNotMakeTheFirstKey(t *testing.T) {
 
 func TestNetworksDoNotShareAKey(t *testing.T) {
 	assert.NotEqual(t, keyFile("", "cnikit"), keyFile("", "storage"))
+}
+
+func TestOnlyNeighboringStepsReachEachOther(t *testing.T) {
+	steps := []tunnelStep{{byVXLAN, ""}, {byVXLAN, byWireGuard}, {byWireGuard, byVXLAN}, {byWireGuard, ""}}
+	for i, from := range steps {
+		for j, to := range steps {
+			require.Equal(t, max(i, j)-min(i, j) < 2, from.reaches(to), fmt.Sprint(from, to))
+		}
+	}
 }

@@ -1,0 +1,130 @@
+package agent_test
+
+import (
+	"net/netip"
+	"regexp"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/cni/install"
+	"github.com/cnikit/cnikit/cni/netif"
+)
+
+// locked runs a function while the agent cannot repair the bridge. It first waits until a running repair ends.
+func (h *host) locked(t *testing.T, fn func()) {
+	t.Helper()
+	ns, err := netif.Open(h.ns.Path())
+	require.NoError(t, err)
+	defer ns.Close()
+	unlock, err := ns.Lock(t.Context())
+	require.NoError(t, err)
+	defer unlock()
+	fn()
+}
+
+// Network managers change unknown interfaces, which cuts off all pods of a node.
+func TestTheBridgeIsKept(t *testing.T) {
+	if !long(t) {
+		return
+	}
+	h := newHost(t)
+	h.publish(t, nodeA())
+	// without a periodic look: only events start a repair
+	h.start(t, "-bin-dir", h.path("bin"), "-executables", imageDir(t))
+	h.status(t, isReady)
+	p := h.newPod(t, "pod")
+	require.NoError(t, p.add(t))
+	outside := netip.MustParseAddr("192.0.2.1")
+	gateways := []netip.Addr{netip.MustParseAddr("10.244.1.1"), netip.MustParseAddr("fd00:1::1")}
+	for _, harm := range []string{
+		"ip addr flush dev cni0", "ip -4 addr flush dev cni0", "ip link set cni0 down",
+		"sysctl -w net.ipv4.conf.cni0.forwarding=0", "sysctl -w net.ipv6.conf.cni0.disable_ipv6=1",
+		"ip link del cni0",
+	} {
+		h.locked(t, func() { h.do(t, harm) }) // a flush fails if the addresses keep coming back
+		for _, to := range append(gateways, outside) {
+			p.reach(t, to)
+		}
+		h.locked(t, func() {}) // a port passes packets before it has its options
+		require.NoError(t, p.check(t), harm)
+	}
+	port, _, _ := strings.Cut(strings.Fields(h.do(t, "ip -o link show master cni0"))[1], "@")
+	for _, harm := range []string{"nomaster", "down"} {
+		h.do(t, "ip link set "+port+" "+harm)
+		p.reach(t, outside)
+	}
+	// also its link-local address, which it needs to find pods
+	h.locked(t, func() { h.do(t, "ip -6 addr flush dev cni0") })
+	require.Eventually(t, func() bool {
+		return strings.Contains(h.do(t, "ip -6 addr show dev cni0"), "inet6 fe80::")
+	}, patience, step)
+	h.unwarned(t)
+
+	h.do(t, "ip link set cni0 alias cnikit:bridge:new") // the mark of a bridge that an ADD is making
+	h.do(t, "ip addr flush dev cni0")
+	h.do(t, "ip link set cni0 alias cnikit:bridge")
+	p.reach(t, gateways[0])
+}
+
+func TestARecreatedBridgeHasAllItsSettings(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, 1)
+	h := c.hosts[0]
+	h.put(t, "template", strings.NewReplacer(
+		`"hairpinMode"`, `"promiscMode"`,
+		"{{- range .Chained}}", `, {"type": "cnikit-portmap", "capabilities": {"portMappings": true}} {{- range .Chained}}`,
+	).Replace(install.BridgeTemplate))
+	h.do(t, "ip link set lo up")
+	h.do(t, "ip link add former up type bridge") // the plugin then adds a route to each pod
+	h.do(t, "ip addr add 10.244.1.1/24 dev former")
+	c.up(t, "-conflist-template", h.path("template"))
+	web := h.newPod(t, "web")
+	web.ports = []map[string]any{{"hostPort": 80, "containerPort": 8080, "protocol": "tcp"}}
+	require.NoError(t, web.add(t))
+	settings := func() []string {
+		link := regexp.MustCompile(`(mtu|promiscuity|nf_call_\w+|alias) \S+`)
+		sysctls := h.do(t, "sysctl -a -r conf.cni0.[^sk]") // stable_secret is unreadable; repairs add keep_addr_on_down
+		routes := strings.ReplaceAll(h.do(t, "ip route show dev cni0"), "linkdown ", "")
+		return append(link.FindAllString(h.do(t, "ip -d link show cni0"), -1), sysctls, routes)
+	}
+	before := settings()
+
+	for _, alsoFlush := range []bool{false, true} {
+		h.locked(t, func() {
+			h.do(t, "ip link del cni0")
+			if alsoFlush {
+				h.do(t, "nft flush ruleset")
+			}
+		})
+		h.shows(t, "sysctl -a -r cni0.route_localnet", "= 1", 1)
+		h.locked(t, func() { require.Equal(t, before, settings()) })
+		require.NoError(t, web.check(t))
+		connect(t, &pod{ns: h.ns}, web, "127.0.0.1:80").trips(t, 1)
+	}
+}
+
+// A bridge of the reference plugin does not have our mark.
+func TestABridgeOfAnotherPluginIsReported(t *testing.T) {
+	t.Parallel()
+	h := newHost(t)
+	h.publish(t, nodeA())
+	h.start(t, "-resync", "50ms")
+	h.status(t, isReady)
+	for _, command := range []string{
+		"ip link add cni0 type bridge", "ip addr add 10.244.1.1/24 dev cni0", "ip addr add fd00:1::1/64 dev cni0 nodad",
+		"ip link set cni0 up", "ip link add pod0 type veth peer name pod1", "ip link set pod0 master cni0 up",
+	} {
+		h.do(t, command)
+	}
+	h.unwarned(t)
+	h.do(t, "ip addr del 10.244.1.1/24 dev cni0")
+	h.warned(t, "cni0: lacks the gateway addresses [10.244.1.1/24], so that pods are cut off")
+	h.do(t, "ip addr add 10.244.1.1/24 dev cni0")
+	h.unwarned(t)
+	h.do(t, "sysctl net.bridge.bridge-nf-call-iptables=0")
+	h.warned(t, "nf_call_iptables 1")
+	h.do(t, "ip link set cni0 down")
+	h.warned(t, "cni0: is down")
+}

@@ -1,0 +1,111 @@
+package agent_test
+
+import (
+	"errors"
+	"fmt"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/cni/remote"
+)
+
+const lacksRight = "add the verbs list and watch"
+
+// newClusterRig is a gateRig with a cluster policy instead of the NetworkPolicy. In the namespaces with the label
+// tenant, except "system", pods deny the pods of "system". The namespace "plain" lacks the label.
+func newClusterRig(t *testing.T) *gateRig {
+	r := newGateRig(t)
+	r.extra = []string{"-network-policy-cluster"}
+	r.api.items["networkpolicies"] = nil
+	r.api.items["namespaces"] = []string{
+		`{"metadata":{"name":"shop","labels":{"tenant":"a"}}}`, `{"metadata":{"name":"system"}}`, `{"metadata":{"name":"plain"}}`,
+	}
+	r.api.items["pods"] = append(r.api.items["pods"], `{"metadata":{"namespace":"plain","name":"plain"},"spec":{"nodeName":"a"}}`)
+	r.api.items["customresourcedefinitions"] = []string{`{"spec":{"versions":[{"name":"v1beta1","served":true}]},
+		"status":{"conditions":[{"type":"Established","status":"True"}]}}`}
+	const system = `{"key":"kubernetes.io/metadata.name","operator":%q,"values":["system"]}`
+	r.api.items["clusternetworkpolicies"] = []string{fmt.Sprintf(`{"metadata":{"name":"tenants"},"spec":{"tier":"Admin","priority":1,
+		"subject":{"namespaces":{"matchExpressions":[{"key":"tenant","operator":"Exists"},`+system+`]}},
+		"ingress":[{"action":"Deny","from":[{"namespaces":{"matchExpressions":[`+system+`]}}]}]}}`, "NotIn", "In")}
+	return r
+}
+
+func (r *gateRig) gatePath() string {
+	return remote.GatePath(r.path("leases", ".cnikit-agent", "cnikit", "agent.sock"))
+}
+
+func TestPodsThatClusterPoliciesMaySelectNeedTheAgent(t *testing.T) {
+	t.Parallel()
+	r := newClusterRig(t)
+	r.enforce()
+	r.status(t, policiesHold)
+	system, web, db := r.add("system/system"), r.add("shop/web"), r.add("shop/db")
+	system.requireCutOff(t, db.ips[0], "directly after the ADD")
+	web.reach(t, db.ips[1])
+	r.restricts(system, web, db)
+
+	// A reboot removes the tables, and the API server is away.
+	r.kill(t)
+	r.do(t, "nft flush ruleset")
+	r.lacksRights()
+	r.shows(t, "nft list tables", "inet cnikit_policy_cnikit", 1)
+	system.requireCutOff(t, db.ips[1], "after the loss of the rules")
+	r.requireWaits("plain/plain", lacksRight) // the namespace may have got the label
+	r.requireWaits("created/meanwhile", lacksRight)
+	r.add("system/late").reach(t, system.ips[0])
+	if !cnitest.Everything(t) {
+		return
+	}
+
+	r.kill(t)
+	r.add("system/alone").reach(t, system.ips[1])
+	r.requireWaits("created/later", "protects the namespace created")
+	r.api.forbidden.Store(false)
+	r.api.items["namespaces"][2] = `{"metadata":{"name":"plain","labels":{"tenant":"b"}}}`
+	r.enforce()
+	web.reach(t, db.ips[0])
+	system.requireCutOff(t, r.add("plain/plain").ips[0], "in a namespace that was labelled meanwhile")
+
+	r.end(t)
+	r.api.items["customresourcedefinitions"] = nil
+	r.enforce()
+	system.reach(t, db.ips[0])
+	r.shows(t, "cat "+r.gatePath(), `{"version":1,"closed":[]`, 1)
+	r.shows(t, "nft list tables", "sources", 0)
+}
+
+// The gate of an agent without the flag has ignored the cluster policies.
+func TestFirstListOfClusterPoliciesNeedsItsRight(t *testing.T) {
+	if !long(t) {
+		return
+	}
+	r := newClusterRig(t)
+	flags := r.extra
+	r.extra = nil
+	r.enforce()
+	r.status(t, policiesHold)
+	system, db := r.add("system/system"), r.add("shop/db")
+	r.end(t)
+
+	r.extra = flags
+	r.api.clusterForbidden.Store(true)
+	r.enforce()
+	r.awaitWarning(t, "list clusternetworkpolicies", true)
+	require.NoFileExists(t, r.gatePath())
+	r.requireWaits("shop/web", lacksRight)
+	system.reach(t, db.ips[0]) // running pods are not closed on a doubt
+
+	r.api.clusterForbidden.Store(false)
+	r.awaitWarning(t, lacksRight, false)
+	web := r.add("shop/web")
+	system.requireCutOff(t, web.ips[0], "with the right")
+	r.end(t)
+	marker := r.path("leases", ".cnikit-agent", "cnikit", "policy-cluster")
+	require.FileExists(t, marker)
+	require.NoError(t, errors.Join(system.del(t), db.del(t), web.del(t)))
+	out, err := r.uninstall(t)
+	require.NoError(t, err, out)
+	require.NoFileExists(t, marker)
+}

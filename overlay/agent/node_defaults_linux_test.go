@@ -1,0 +1,91 @@
+package agent_test
+
+import (
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/cni/cnitest"
+)
+
+func TestAHostWithTheSysctlsOfKind(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, 2)
+	h := c.hosts[0]
+	h.do(t, "sysctl net.ipv4.conf.all.rp_filter=1 net.ipv4.conf.eth0.rp_filter=1 net.bridge.bridge-nf-call-iptables=0")
+	client := c.up(t, "-plugin=auto", "-keep-source=10.0.0.0/8").pods[0]
+	server := h.runPod(t, "server")
+	h.do(t, "iptables -t nat -A PREROUTING -d 10.96.0.1 -p tcp -j DNAT --to-destination "+server.endpoint())
+	connect(t, client, server, "10.96.0.1:80").trips(t, 1)
+	require.Equal(t, "0\n", h.do(t, "sysctl -n net.bridge.bridge-nf-call-iptables"))
+	h.awaitSocket(t)
+	h.cli(t, exitOK, "check", "-host-root", h.dir)
+	h.unwarned(t)
+
+	h.do(t, "ip link set cni0 type bridge nf_call_iptables 0") // as an earlier release has left it
+	h.shows(t, "ip -d link show cni0", "nf_call_iptables 1", 1)
+}
+
+func TestAHealthyStartIsQuiet(t *testing.T) {
+	t.Parallel()
+	h := newHost(t)
+	api := newPolicyAPI(t, h, closedShop())
+	h.startOn(t, api.apiServer, "-network-policy", "-plugin=auto", "-bin-dir", h.path("bin"), "-executables", imageDir(t),
+		"-conflist-template", h.path("absent"))
+	h.serves(t, strictProbe, "200 OK")
+	h.status(t, isCalm)
+	log := h.log()
+	t.Log(log)
+	require.NotRegexp(t, "level=(WARN|ERROR)", log)
+	require.Less(t, strings.Count(log, "\n"), 18)
+}
+
+// startWithoutBridgeNetfilter hides the module's sysctls from the agent.
+func (h *host) startWithoutBridgeNetfilter(t *testing.T, api *apiServer, flags ...string) {
+	cnitest.NeedRoot(t)
+	hide := []string{"--mount", "sh", "-c", `mount -t tmpfs none /proc/sys/net/bridge && exec "$@"`, "sh"}
+	run := []string{
+		agentProgram(t), "run", "-source=kube", "-kubeconfig", api.kubeconfig(t), "-network-policy",
+		"-bin-dir", h.path("bin"), "-executables", imageDir(t),
+	}
+	h.launch(t, h.logged(t, cnitest.Tool(t, "unshare"), slices.Concat(hide, run, h.flags, flags)...))
+}
+
+func TestANewNodeWithoutBridgeNetfilterUsesPTP(t *testing.T) {
+	t.Parallel()
+	h := newHost(t)
+	api := newPolicyAPI(t, h, closedShop()).apiServer
+	h.startWithoutBridgeNetfilter(t, api, "-plugin=auto")
+	h.serves(t, strictProbe, "200 OK")
+	require.Regexp(t, "ptp.*br_netfilter", h.status(t, isCalm).Notes)
+	other, web, db := h.addAsKubelet(t, "other"), h.addAsKubelet(t, "web"), h.addAsKubelet(t, "db")
+	web.reach(t, db.ips[0])
+	other.requireCutOff(t, db.ips[0], "by its policy")
+	h.unwarned(t)
+
+	h.end(t)
+	h.startOn(t, api, "-plugin=auto") // the module was loaded meanwhile
+	h.serves(t, strictProbe, "200 OK")
+	require.Contains(t, readText(t, h.conflist()), "cnikit-ptp")
+}
+
+func TestABridgeWithoutBridgeNetfilterIsReported(t *testing.T) {
+	t.Parallel()
+	h := newHost(t)
+	h.startWithoutBridgeNetfilter(t, newPolicyAPI(t, h, closedShop()).apiServer, "-plugin=bridge")
+	h.stopsRollout(t, "modprobe br_netfilter")
+	h.warned(t, "modprobe br_netfilter")
+}
+
+func TestCheckPassesDespiteAFaultThatCostsNoTraffic(t *testing.T) {
+	t.Parallel()
+	h := newHost(t)
+	h.publish(t, nodeA())
+	h.start(t, "-cache-file=/proc/absent/topology")
+	h.status(t, isCalm)
+	h.warned(t, "/proc/absent/topology")
+	h.awaitSocket(t)
+	require.Regexp(t, "\nnote +agent .*/proc/absent/topology.*\nok +agent", h.cli(t, exitOK, "check", "-host-root", h.dir))
+}

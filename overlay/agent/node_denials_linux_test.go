@@ -1,0 +1,117 @@
+package agent_test
+
+import (
+	"fmt"
+	"net"
+	"net/netip"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/cni/cnitest"
+)
+
+// closedShop has the pods web and other, and a pod db that accepts only web.
+func closedShop() map[string][]string {
+	items := map[string][]string{"networkpolicies": {`{"metadata":{"namespace":"shop","name":"db"},
+		"spec":{"podSelector":{"matchLabels":{"app":"db"}},"ingress":[{"from":[{"podSelector":{"matchLabels":{"app":"web"}}}]}]}}`}}
+	for _, name := range []string{"db", "web", "other"} {
+		items["pods"] = append(items["pods"],
+			fmt.Sprintf(`{"metadata":{"namespace":"shop","name":%q,"labels":{"app":%[1]q}},"spec":{"nodeName":"a"}}`, name))
+	}
+	return items
+}
+
+// sendDatagram does not wait for an answer.
+func (p *pod) sendDatagram(t *testing.T, to netip.Addr, port uint16) {
+	require.NoError(t, p.ns.Do(func() error {
+		conn, err := net.DialUDP("udp", nil, net.UDPAddrFromAddrPort(netip.AddrPortFrom(to, port)))
+		if err != nil {
+			return err
+		}
+		defer conn.Close()
+		_, err = conn.Write([]byte{0})
+		return err
+	}))
+}
+
+func TestDenialsAreInMetricsAndLog(t *testing.T) {
+	t.Parallel()
+	h := newHost(t)
+	api, image := newPolicyAPI(t, h, closedShop()), imageDir(t)
+	start := func(flag string, listeners int) {
+		h.startOn(t, api.apiServer, "-network-policy", flag, "-bin-dir", h.path("bin"), "-executables", image)
+		h.shows(t, "cat "+h.logFile(), "logging denied packets", listeners)
+		h.serves(t, "/metrics", "cnikit_policy_listed 1")
+		h.status(t, policiesHold)
+	}
+	const series = `_packets_total{direction="ingress",pod_namespace="shop"} `
+	start("-network-policy-log", 1)
+	other, db := h.addAsKubelet(t, "other"), h.addAsKubelet(t, "db")
+	line := func(message string, port uint16) string {
+		return fmt.Sprintf(`msg=%q direction=ingress from=%v from_pod=shop/other to=%v to_pod=shop/db protocol=udp port=%d`,
+			message, other.ips[0], db.ips[0], port)
+	}
+	h.serves(t, "/metrics", "cnikit_policy_denied"+series+"0\n")
+	other.sendDatagram(t, db.ips[0], 5432)
+	require.NotContains(t, h.serves(t, "/metrics", "cnikit_policy_denied"+series+"1\n"), "cnikit_policy_audit")
+	h.shows(t, "cat "+h.logFile(), line("packet denied", 5432), 1)
+	h.end(t)
+
+	start("-network-policy-audit-namespaces=shop,new", 2)
+	h.serves(t, "/metrics", "cnikit_policy_audited"+series+"0\n", `cnikit_policy_audit_mode{pod_namespace="shop"} 1`)
+	other.sendDatagram(t, db.ips[0], 5433)
+	h.serves(t, "/metrics", "cnikit_policy_audited"+series+"1\n", "cnikit_policy_denied"+series+"1\n")
+	h.shows(t, "cat "+h.logFile(), line("packet would be denied", 5433), 1)
+	other.reach(t, db.ips[1])
+	h.awaitSocket(t)
+	require.Regexp(t, "note: audit mode: .* namespaces new, shop\n", h.cli(t, 0, "status"))
+	h.end(t)
+
+	api.forbidden.Store(true) // audit mode ends without the lists
+	h.startOn(t, api.apiServer, "-network-policy")
+	h.shows(t, "nft list set inet cnikit_policy_cnikit unenforced_ingress_v6", "elements", 0)
+	other.requireCutOff(t, db.ips[1], "after audit mode")
+}
+
+// testTakeOverOfPolicies changes between a release without counters, log and audit mode and this one, while allowed and
+// denied datagrams flow.
+func testTakeOverOfPolicies(t *testing.T, old release) {
+	h, this := newHost(t), thisRelease(t)
+	api := newPolicyAPI(t, h, closedShop())
+	start := func(r release, flags ...string) {
+		agent := h.command(t, slices.Concat([]string{"run"}, h.flags, flags, []string{
+			"-source=kube", "-kubeconfig", api.kubeconfig(t), "-network-policy", "-serve=notices",
+			"-bin-dir", h.path("bin"), "-executables", r.plugins,
+		})...)
+		logged := len(h.log())
+		agent.Path = r.agent
+		h.launch(t, agent)
+		require.Eventually(t, func() bool {
+			return strings.Contains(h.log()[logged:], `target="policy rules" converged=true`)
+		}, patience, step)
+		h.status(t, policiesHold)
+	}
+	start(old)
+	other, web, db := h.addAsKubelet(t, "other"), h.addAsKubelet(t, "web"), h.addAsKubelet(t, "db")
+	denied, err := cnitest.OpenUDP(t.Context(), other.ns, db.ns, db.ips[0], step)
+	require.NoError(t, err)
+	defer denied.Close()
+	go denied.Run(t.Context())
+	for _, r := range []release{this, old, this} {
+		h.end(t)
+		if r == old {
+			start(r)
+			h.shows(t, "nft list table inet cnikit_policy_cnikit", "log group", 0)
+			h.shows(t, "nft list table inet cnikit_policy_cnikit", "count and log", 0)
+		} else {
+			start(r, "-log-level=debug", "-network-policy-log", "-network-policy-audit-namespaces=new")
+			h.shows(t, "nft list set inet cnikit_policy_cnikit logged_denied_ingress_v4", "elements", 1)
+		}
+		web.reach(t, db.ips[0])
+		other.requireCutOff(t, db.ips[1], r.agent)
+	}
+	require.Zero(t, denied.Report().Back)
+}

@@ -1,0 +1,340 @@
+package agent_test
+
+import (
+	"bytes"
+	"context"
+	"crypto/rand"
+	"encoding/binary"
+	"net"
+	"net/netip"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"sync"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/overlay/wireguard"
+)
+
+func (h *host) keyFile() string { return h.path("keys", "wireguard.key") }
+
+func (h *host) hasWireGuard(t *testing.T) bool {
+	if h.ns.Command(t.Context(), cnitest.Tool(t, "ip"), "link", "add", "probe", "type", "wireguard").Run() != nil {
+		return false
+	}
+	h.do(t, "ip link del probe")
+	return true
+}
+
+// newWireGuardCluster returns two hosts that can run both backends. wireguard-go stands in for a missing device.
+func newWireGuardCluster(t *testing.T) *cluster {
+	cnitest.NeedRoot(t)
+	c := newCluster(t, 2)
+	userspace := sync.OnceValue(func() string { return buildWireGuardGo(t) })
+	for _, h := range c.hosts {
+		h.do(t, "ip link set lo up")
+		h.flags = append(h.flags, "-hold-deletes=200ms", "-wireguard-key-file", h.keyFile())
+		if h.hasWireGuard(t) {
+			continue
+		}
+		device := "wg" + rand.Text()[:10] // the hosts share the directory of the sockets
+		h.flags = append(h.flags, "-wireguard-device", device, "-wireguard-userspace", userspace())
+		t.Cleanup(func() { // ends the process
+			_ = h.ns.Command(context.WithoutCancel(t.Context()), cnitest.Tool(t, "ip"), "link", "del", device).Run()
+		})
+	}
+	return c
+}
+
+// buildWireGuardGo builds the version that the repository pins.
+func buildWireGuardGo(t *testing.T) string {
+	program := filepath.Join(t.TempDir(), "wireguard-go")
+	build := exec.CommandContext(t.Context(), cnitest.Tool(t, "go"), "build", "-C", "../../internal/test/interop",
+		"-ldflags=-w", "-o", program, "golang.zx2c4.com/wireguard")
+	build.Env = append(os.Environ(), "CGO_ENABLED=0", "GOTOOLCHAIN=auto")
+	out, err := build.CombinedOutput()
+	require.NoError(t, err, "%s", out)
+	return program
+}
+
+// keyCommand runs public-key or rotate-key, and returns the printed key.
+func (h *host) keyCommand(t *testing.T, args ...string) string {
+	t.Helper()
+	code, stdout, stderr := execute(t, append(args, "-wireguard-key-file", h.keyFile())...)
+	require.Zero(t, code, stderr)
+	return strings.TrimSpace(stdout)
+}
+
+func (c *cluster) publishKey(t *testing.T, i int, key string) {
+	c.nodes[i].Data = map[string]string{wireguard.PublicKeyData: key}
+	c.publish(t)
+}
+
+// restart replaces the agent, and waits until the new one has nothing left to do.
+func (h *host) restart(t *testing.T, flags ...string) report {
+	t.Helper()
+	h.kill(t)
+	require.NoError(t, os.Remove(h.statusFile()))
+	h.start(t, flags...)
+	return h.status(t, isCalm)
+}
+
+// inClear sends a secret in both families and directions, and reports whether the underlay has seen it.
+func (c *cluster) inClear(t *testing.T) bool {
+	t.Helper()
+	var tap int
+	require.NoError(t, c.hosts[0].ns.Do(func() error {
+		link, err := net.InterfaceByName("eth0")
+		require.NoError(t, err)
+		tap, err = syscall.Socket(syscall.AF_PACKET, syscall.SOCK_RAW|syscall.SOCK_NONBLOCK|syscall.SOCK_CLOEXEC, 0)
+		require.NoError(t, err)
+		all := binary.NativeEndian.Uint16([]byte{0, syscall.ETH_P_ALL})
+		return syscall.Bind(tap, &syscall.SockaddrLinklayer{Protocol: all, Ifindex: link.Index})
+	}))
+	defer syscall.Close(tap)
+	secret, seen, frame := []byte(rand.Text()), false, make([]byte, 1<<16)
+	for i, from := range c.pods {
+		for _, ip := range c.pods[1-i].ips {
+			deliver(t, from.ns, c.pods[1-i].ns, ip, secret)
+			for n, err := syscall.Read(tap, frame); err == nil; n, err = syscall.Read(tap, frame) {
+				seen = seen || bytes.Contains(frame[:n], secret)
+			}
+		}
+	}
+	return seen
+}
+
+// deliver sends one datagram, and returns the source with which it has arrived.
+func deliver(t *testing.T, from, to *cnitest.Namespace, at netip.Addr, payload []byte) netip.Addr {
+	t.Helper()
+	var server *net.UDPConn
+	require.NoError(t, to.Do(func() (err error) {
+		server, err = net.ListenUDP("udp", net.UDPAddrFromAddrPort(netip.AddrPortFrom(at, 0)))
+		return err
+	}))
+	defer server.Close()
+	require.NoError(t, from.Do(func() error {
+		client, err := net.Dial("udp", server.LocalAddr().String())
+		if err != nil {
+			return err
+		}
+		defer client.Close()
+		_, err = client.Write(payload)
+		return err
+	}))
+	require.NoError(t, server.SetReadDeadline(time.Now().Add(patience)))
+	_, source, err := server.ReadFromUDPAddrPort(make([]byte, len(payload)))
+	require.NoError(t, err)
+	return source.Addr().Unmap()
+}
+
+// checkPasses repeats the command check until it does not find a fault.
+func (h *host) checkPasses(t *testing.T) {
+	t.Helper()
+	for began := time.Now(); ; time.Sleep(10 * step) {
+		out, err := h.ns.Command(t.Context(), agentProgram(t), "check", "-status-file", h.statusFile()).CombinedOutput()
+		if err == nil {
+			return
+		}
+		require.Less(t, time.Since(began), patience, "%s", out)
+	}
+}
+
+// The steps of docs/encryption.md, one node after the other.
+func TestBackendChangesUnderTraffic(t *testing.T) {
+	t.Parallel()
+	c := newWireGuardCluster(t).up(t)
+	a := c.hosts[0]
+	bare := a.do(t, "ip -o link") + a.do(t, "ip route") + a.do(t, "nft list tables")
+	roll := func(mtu int, between func(i int), flags ...string) {
+		for i, h := range c.hosts {
+			h.restart(t, flags...)
+			between(i)
+			c.requireMesh(t)
+		}
+		requireMTU(t, mtu, c.pods...)
+	}
+	nothing := func(int) {}
+	require.NotContains(t, a.cli(t, exitFindings, "check", "-also-receive=wireguard"), "FAIL  sysctls")
+	requireNoLoss(t, c.pods[0], c.pods[1], func() {
+		roll(1440, func(i int) {
+			if i == 0 {
+				require.Contains(t, a.cli(t, exitFindings, "check"), "1 of 1 nodes lack a usable key, such as b")
+				requireTooLarge(t, c.pods[1], c.pods[0], 1450)
+			}
+			c.publishKey(t, i, c.hosts[i].keyCommand(t, "public-key"))
+		}, "-also-receive=wireguard")
+		for _, h := range c.hosts {
+			h.checkPasses(t)
+		}
+		require.True(t, c.inClear(t))
+		roll(1440, nothing, "-backend=wireguard", "-also-receive=vxlan")
+		require.False(t, c.inClear(t))
+		require.Regexp(t, `~ vxlan is set up => vxlan is removed`, a.cli(t, exitFindings, "plan", "-also-receive="))
+		roll(1440, nothing, "-backend=wireguard")
+		require.False(t, c.inClear(t))
+		for _, h := range c.hosts {
+			require.Empty(t, h.do(t, "ip link show type vxlan"))
+			require.NotContains(t, h.do(t, "ss -Huln"), ":4789")
+			h.unwarned(t)
+		}
+
+		roll(1440, nothing, "-backend=wireguard", "-also-receive=vxlan")
+		require.False(t, c.inClear(t))
+		roll(1440, nothing, "-also-receive=wireguard")
+		require.True(t, c.inClear(t))
+		roll(1450, nothing)
+	})
+	now := a.do(t, "ip -o link") + a.do(t, "ip route") + a.do(t, "nft list tables")
+	require.Equal(t, strings.Count(bare, "\n"), strings.Count(now, "\n"), "before:\n%s\nnow:\n%s", bare, now)
+	require.NoFileExists(t, a.keyFile())
+	a.unwarned(t)
+}
+
+// requireTooLarge requires that the sender of a packet learns of a smaller MTU, and lets it forget that again.
+func requireTooLarge(t *testing.T, from, to *pod, size int) {
+	t.Helper()
+	sender := &host{ns: from.ns}
+	for _, ip := range to.ips {
+		_, err := from.ns.Ping(t.Context(), cnitest.Ping{To: ip, Size: size, DontFragment: true})
+		require.Error(t, err)
+		sender.shows(t, "ip route get "+ip.String(), " mtu ", 1)
+	}
+	sender.do(t, "ip -4 route flush cache")
+	sender.do(t, "ip -6 route flush cache")
+}
+
+func TestANodeThatEncryptsAloneWarns(t *testing.T) {
+	if !long(t) {
+		return
+	}
+	c := newWireGuardCluster(t)
+	a, b := c.hosts[0], c.hosts[1]
+	for i, h := range c.hosts {
+		c.publishKey(t, i, h.keyCommand(t, "public-key"))
+	}
+	b.start(t)
+	a.start(t, "-backend=wireguard", "-also-receive=vxlan")
+	const silence = "no other node has answered a handshake; let firewalls pass UDP port 51820"
+	a.awaitWarning(t, silence, true)
+	require.Contains(t, a.log(), "set -wireguard-pod-ranges")
+	require.Contains(t, a.cli(t, exitFindings, "check"), "pass ICMP and the UDP port of the encrypted tunnel")
+	b.restart(t, "-also-receive=wireguard")
+	a.awaitWarning(t, silence, false)
+}
+
+func TestCheckFindsAClosedPortBeforeTheChange(t *testing.T) {
+	if !long(t) {
+		return
+	}
+	c := newWireGuardCluster(t)
+	for i, h := range c.hosts {
+		c.publishKey(t, i, h.keyCommand(t, "public-key"))
+	}
+	c.hosts[1].do(t, "iptables -I INPUT -p udp --dport 51820 -j DROP")
+	c.up(t, "-also-receive=wireguard")
+	require.Contains(t, c.hosts[1].cli(t, exitFindings, "check"),
+		"1 of 1 nodes do not answer a handshake, such as a; before -backend=wireguard, let firewalls pass UDP port 51820")
+}
+
+func TestWireGuardAgent(t *testing.T) {
+	t.Parallel()
+	c := newWireGuardCluster(t)
+	a, b := c.hosts[0], c.hosts[1]
+	bare := a.do(t, "ip -br link") + a.do(t, "ip route") + a.do(t, "nft list tables")
+	for i, h := range c.hosts {
+		c.publishKey(t, i, h.keyCommand(t, "public-key"))
+	}
+	c.up(t, "-backend=wireguard")
+	requireMTU(t, 1440, c.pods...)
+	require.False(t, c.inClear(t))
+	require.Equal(t, c.pods[0].ips[0], deliver(t, c.pods[0].ns, c.pods[1].ns, c.pods[1].ips[0], []byte("kept")))
+	require.Equal(t, "192.0.2.1", deliver(t, c.pods[0].ns, b.ns, netip.MustParseAddr("192.0.2.2"), []byte("x")).String())
+
+	a.checkPasses(t)
+	require.Contains(t, a.cli(t, exitOK, "plan"), "nothing to do")
+	status := a.cli(t, exitOK, "status")
+	require.Regexp(t, `a +wireguard +- +\S{43}= +-\n`, status)
+	require.Regexp(t, `b +\S{43}= +192\.0\.2\.2:51820 +\d\S*s +[1-9]\d* +[1-9]`, status)
+	outputs := []string{
+		status, a.cli(t, exitOK, "status", "-json"), a.cli(t, exitOK, "check"), a.log(), readText(t, a.statusFile()),
+		a.cli(t, exitFindings, "plan", "-wireguard-port=51821"),
+		a.serves(t, "/metrics", `cnikit_agent_tunnel_info{also_receive="",backend="wireguard"} 1`,
+			`cnikit_wireguard_peers{state="connected"} 1`, `cnikit_wireguard_peers{state="no_handshake"} 0`,
+			"cnikit_wireguard_rotation_pending 0", "cnikit_wireguard_oldest_handshake_age_seconds "),
+	}
+	require.NotContains(t, strings.Join(outputs, "\n"), strings.TrimSpace(readText(t, a.keyFile())))
+
+	c.requireRotation(t)
+
+	require.NoError(t, c.pods[0].del(t))
+	a.end(t)
+	flags := []string{"-wireguard-key-file", a.keyFile(), "-bin-dir=", "-wireguard-device", a.status(t, isReady).Device}
+	out, err := a.uninstall(t, flags...)
+	require.NoError(t, err, out)
+	require.Contains(t, out, "removed interface "+flags[4])
+	require.NoFileExists(t, a.keyFile())
+	require.Equal(t, bare, a.do(t, "ip -br link")+a.do(t, "ip route")+a.do(t, "nft list tables"))
+}
+
+// requireRotation replaces the key of the first host under traffic, and prints the gap.
+func (c *cluster) requireRotation(t *testing.T) {
+	a := c.hosts[0]
+	old, next := a.keyCommand(t, "public-key"), a.keyCommand(t, "rotate-key", "-wait=0")
+	require.NotEqual(t, old, next)
+	a.warned(t, next)
+	code, stdout, stderr := execute(t, "rotate-key", "-wait=100ms", "-wireguard-key-file", a.keyFile())
+	require.Equal(t, []any{exitFailed, next + "\n"}, []any{code, stdout})
+	require.Contains(t, stderr, "the old key is still in use")
+	c.requireMesh(t)
+
+	ctx, stop := context.WithCancel(t.Context())
+	defer stop()
+	flow, err := cnitest.OpenUDP(ctx, c.pods[1].ns, c.pods[0].ns, c.pods[0].ips[0], step)
+	require.NoError(t, err)
+	ended := make(chan cnitest.FlowReport, 1)
+	go func() { ended <- flow.Run(ctx) }()
+	answers := func() {
+		until := flow.Report().Back + 10
+		require.Eventually(t, func() bool { return flow.Report().Back >= until }, patience, step)
+	}
+	answers()
+	c.publishKey(t, 0, next)
+	a.status(t, func(r report) bool { return r.Features["tunnel"].(map[string]any)["publicKey"] == next })
+	c.hosts[1].shows(t, agentProgram(t)+" status -status-file "+c.hosts[1].statusFile(), next, 1)
+	answers()
+	stop()
+	t.Log("during the rotation:", <-ended)
+	a.unwarned(t)
+	require.False(t, c.inClear(t))
+}
+
+// An operator who skips the steps gets the reason, does not send in clear, and can go back.
+func TestWireGuardWithoutTheSteps(t *testing.T) {
+	if !long(t) {
+		return
+	}
+	c := newCluster(t, 2)
+	a := c.hosts[0]
+	a.flags = append(a.flags, "-wireguard-key-file", a.keyFile())
+	c.up(t)
+	a.kill(t)
+	a.start(t, "-backend=wireguard")
+	if a.hasWireGuard(t) {
+		a.status(t, func(r report) bool { return len(r.Problems) == 1 && r.Problems[0].Kind == wireguard.NoKey })
+	} else {
+		a.status(t, func(r report) bool { return !r.Ready && strings.Contains(r.Reason, "modprobe wireguard") })
+		require.Contains(t, a.cli(t, exitFindings, "check"), "modprobe wireguard")
+	}
+	a.shows(t, "ip link show type vxlan", "cnikit.5000", 0)
+	c.pods[0].requireCutOff(t, c.pods[1].ips[0], "the other node only has VXLAN")
+	a.restart(t)
+	c.requireMesh(t)
+	require.NotContains(t, a.do(t, "nft list tables"), "wireguard")
+}

@@ -1,0 +1,100 @@
+package agent_test
+
+import (
+	"fmt"
+	"net"
+	"net/netip"
+	"os"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+)
+
+// connects reports whether a pod can open a TCP connection to a listener in another one. Only a connection that is
+// expected gets much time.
+func (p *pod) connects(t *testing.T, server *pod, at netip.AddrPort, expected bool) bool {
+	var listener net.Listener
+	require.NoError(t, server.ns.Do(func() (err error) {
+		listener, err = net.Listen("tcp", at.String())
+		return err
+	}))
+	defer listener.Close()
+	limit := 500 * time.Millisecond
+	if expected {
+		limit = patience
+	}
+	return p.ns.Do(func() error {
+		conn, err := net.DialTimeout("tcp", at.String(), limit)
+		if err == nil {
+			conn.Close()
+		}
+		return err
+	}) == nil
+}
+
+// The policies do not have selectors for peers, so the agent does not watch the pods of the node b.
+func TestExplainAgreesWithRealPackets(t *testing.T) {
+	t.Parallel()
+	h := newHost(t)
+	podJSON := func(name, spec, status string) string {
+		return fmt.Sprintf(`{"metadata":{"namespace":"shop","name":%q,"labels":{"app":%[1]q}},"spec":{%s},"status":{%s}}`,
+			name, spec, status)
+	}
+	api := newPolicyAPI(t, h, map[string][]string{
+		"namespaces": {`{"metadata":{"name":"shop"}}`},
+		"pods": {
+			podJSON("db", `"nodeName":"a","containers":[{"ports":[{"name":"sql","containerPort":5432}]}]`, ""),
+			podJSON("web", `"nodeName":"a"`, ""),
+			podJSON("far", `"nodeName":"b"`, `"podIPs":[{"ip":"10.244.2.7"},{"ip":"fd00:2::7"}]`),
+			podJSON("proxy", `"nodeName":"b","hostNetwork":true`, `"podIPs":[{"ip":"192.0.2.2"}]`),
+		},
+		"networkpolicies": {
+			`{"metadata":{"namespace":"shop","name":"db"},"spec":{"podSelector":{"matchLabels":{"app":"db"}},"ingress":[
+				{"from":[{"ipBlock":{"cidr":"10.244.0.0/16","except":["10.244.2.0/29"]}}],"ports":[{"port":"sql"}]},
+				{"from":[{"ipBlock":{"cidr":"fd00::/16"}}],"ports":[{"port":22}]}]}}`,
+			`{"metadata":{"namespace":"shop","name":"far"},"spec":{"podSelector":{"matchLabels":{"app":"far"}}}}`,
+		},
+	})
+	api.put(nodeB())
+	h.startOn(t, api.apiServer, "-network-policy", "-bin-dir", h.path("bin"), "-executables", imageDir(t))
+	h.status(t, policiesHold)
+	h.awaitSocket(t)
+	h.shows(t, "cat "+h.conflist(), `"gate"`, 1)
+	web, db := h.addAsKubelet(t, "web"), h.addAsKubelet(t, "db")
+	explain := func(code int, line string) string {
+		t.Helper()
+		return h.cli(t, code, "explain", strings.Fields("-namespace=shop "+line)...)
+	}
+
+	for i, family := range []string{"ipv4", "ipv6"} {
+		for j, port := range []uint16{5432, 22} {
+			allowed, code := i == j, exitFindings
+			if allowed {
+				code = 0
+			}
+			explain(code, fmt.Sprint("web db ", port, " -family=", family))
+			assert.Equal(t, allowed, web.connects(t, db, netip.AddrPortFrom(db.ips[i], port), allowed), "%s %d", family, port)
+		}
+	}
+	assert.Contains(t, explain(0, fmt.Sprint(web.ips[0], " db sql")), "allowed: by ingress[0] of NetworkPolicy shop/db")
+	assert.Contains(t, explain(0, "10.244.1.1 db 22"), "a node always reaches its own pods")
+	assert.Contains(t, explain(exitFindings, "far db sql"), "excepts 10.244.2.0/29, which has 10.244.2.7")
+	assert.Contains(t, explain(exitFindings, "proxy db sql"), "pod shop/proxy (10.244.2.0 on b, hostNetwork)")
+	assert.Contains(t, explain(exitFindings, "web fd00:2::7 80"), "ingress denied (predicted): pod shop/far is isolated")
+	assert.Contains(t, explain(1, "web 10.244.2.99 80"), "ingress unknown")
+	assert.Contains(t, explain(1, "web absent 80"), "pod shop/absent: is not known")
+
+	assert.Regexp(t, fmt.Sprintf(`\nISOLATED POD .*\nshop/db +%v,%v +db +- +enforce\n`, db.ips[0], db.ips[1]),
+		h.cli(t, 0, "status"))
+	file, err := os.ReadFile(h.statusFile())
+	require.NoError(t, err)
+	assert.NotContains(t, string(file), "shop/db", "a pod does not change the status file")
+	h.serves(t, "/policies/explain?namespace=shop&from=web&to=db&port=22", "404 Not Found")
+
+	api.forbidden.Store(true) // the watches continue
+	assert.Contains(t, explain(1, "web 10.244.2.7 80"), "cannot ask the API server for pods: it answers 403")
+	assert.Contains(t, explain(exitFindings, "web db 80"), "nearest rule")
+}

@@ -1,0 +1,170 @@
+package agent_test
+
+import (
+	"encoding/json"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/cilium/ebpf"
+	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/cni/chain"
+	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/datapath"
+	"github.com/cnikit/cnikit/datapath/attach"
+	"github.com/cnikit/cnikit/datapath/extension"
+	"github.com/cnikit/cnikit/datapath/extension/extensiontest"
+)
+
+func emptyCgroup(t *testing.T) string {
+	mounts, err := os.ReadFile("/proc/self/mounts")
+	require.NoError(t, err)
+	dir, err := "", errors.New("cgroup2 is not mounted")
+	for line := range strings.Lines(string(mounts)) {
+		if fields := strings.Fields(line); fields[2] == "cgroup2" && err != nil {
+			dir, err = os.MkdirTemp(fields[1], "cnikit-test-")
+		}
+	}
+	require.NoError(t, err)
+	t.Cleanup(func() { os.Remove(dir) })
+	return dir
+}
+
+// hookedPlace is an attachment in the status file.
+type hookedPlace struct {
+	Interface, Pod string
+	State          extension.State
+	Generation     int
+	Extensions     map[string]extension.UseState
+}
+
+// hooked waits until the places have the hooks of the extension "guard", in a state and at least a generation.
+func (h *host) hooked(t *testing.T, state extension.UseState,
+	generation int, names ...string,
+) (places map[string]hookedPlace) {
+	h.status(t, func(r report) bool {
+		text, _ := json.Marshal(r.Features["extensions"])
+		all := json.Unmarshal(text, &places) == nil && r.Ready
+		for _, name := range names {
+			all = all && places[name].Extensions["guard"] == state && places[name].Generation >= generation
+		}
+		return all
+	})
+	return places
+}
+
+func TestHostsExtensions(t *testing.T) {
+	if !long(t) {
+		return
+	}
+	h, root := newHost(t), extensiontest.BPFFS(t)+"/agent"
+	h.publish(t, nodeA())
+	plain := []string{"-bin-dir", h.path("bin"), "-executables", imageDir(t)}
+	flags := append([]string{
+		"-extensions=directory", "-extension-dir", h.path("x"), "-extension-policy=Always",
+		"-extension-link", "-bpf-dir", root, "-extension-points=pod,overlay,device,xdp", "-extension-cgroup", emptyCgroup(t),
+	}, plain...)
+	socket := h.path("x", "guard", extension.SocketName)
+	meter := &extensiontest.Extension{}
+	extensiontest.Start(t, socket, meter.Serve)
+	h.start(t, flags...)
+	require.Equal(t, "eth0", h.hooked(t, extension.Attached, 1, "overlay", "device", "xdp", "socket")["xdp"].Interface)
+	require.Eventually(t, func() bool { return h.runtimeStatus(t) == nil }, patience, step)
+
+	web, client := h.newPod(t, "web"), h.newPod(t, "client")
+	require.NoError(t, errors.Join(web.add(t), web.check(t), h.runtime(t, func(r chain.Runner, l *chain.List) error {
+		named := client.attachment()
+		named.Args = cni.Args{{Key: "IgnoreUnknown", Value: "1"}, {Key: "K8S_POD_NAMESPACE", Value: "shop"}, {
+			Key: "K8S_POD_NAME", Value: "client-0",
+		}}
+		_, err := r.Add(t.Context(), l, named)
+		return err
+	})))
+	place := h.hooked(t, extension.Attached, 1, "pod/client/eth0")["pod/client/eth0"]
+	require.Equal(t, []string{"shop/client-0", netif.HostName("client", "eth0")}, []string{place.Pod, place.Interface})
+	runs := meter.Runs()
+	client.reach(t, web.ips[0])
+	require.GreaterOrEqual(t, meter.Runs(), runs+4)
+
+	h.do(t, "ip link del cnikit.5000")
+	h.hooked(t, extension.Attached, 2, "overlay")
+
+	stop := extensiontest.Start(t, socket,
+		(&extensiontest.Extension{Deny: true, Hooks: []extension.Hook{{Entrypoint: "to_pod", Kind: datapath.Pre}}}).Serve)
+	h.hooked(t, extension.Attached, 2, "pod/web/eth0", "pod/client/eth0")
+	stop()
+	h.kill(t)
+	h.start(t, flags...)
+	h.hooked(t, extension.Cached, 3, "pod/web/eth0", "pod/client/eth0")
+	client.requireCutOff(t, web.ips[0], "the hook outlives both processes")
+	var refused *cni.Error
+	require.ErrorAs(t, h.newPod(t, "late").add(t), &refused)
+	require.Equal(t, cni.CodeTryAgain, refused.Code)
+	require.ErrorContains(t, refused, `extension "guard"`)
+	attachments, err := attach.List(filepath.Join(root, "attachments"))
+	require.NoError(t, err)
+	require.Len(t, attachments, 6)
+
+	h.end(t)
+	h.start(t, plain...)
+	require.Eventually(t, func() bool { _, err := os.Stat(root); return err != nil }, patience, step)
+	client.reach(t, web.ips[1])
+}
+
+func TestEntrypointsAreRepairedOrReported(t *testing.T) {
+	if !long(t) {
+		return
+	}
+	h, bpffs := newHost(t), extensiontest.BPFFS(t)
+	flags := h.guarded(t, bpffs+"/agent", "-extension-points=pod", "-extension-policy=Always")
+	extensiontest.Start(t, h.path("x", "guard", extension.SocketName), (&extensiontest.Extension{
+		Deny: true, Uniform: true, Hooks: []extension.Hook{{Entrypoint: "to_pod", Kind: datapath.Pre}},
+	}).Serve)
+	h.do(t, "ip link set lo up")
+	h.startInMounts(t, "true", flags...)
+	h.awaitPlugins(t)
+	web := h.newPod(t, "web")
+	require.NoError(t, errors.Join(web.add(t), web.check(t)))
+	index := h.index(t, netif.HostName("web", "eth0"))
+	toWeb := func(takeover ebpf.ProgramID) attach.Point {
+		if hasTCX(t) {
+			return attach.TCX{NetNS: h.ns.Path(), Interface: index, Egress: true, Takeover: takeover}
+		}
+		return attach.Clsact{NetNS: h.ns.Path(), Interface: index, Egress: true, Priority: 155, Takeover: takeover}
+	}
+	running := func() ebpf.ProgramID {
+		programs, err := attach.Programs(toWeb(0))
+		require.NoError(t, err)
+		require.Len(t, programs, 1)
+		return programs[0].ID
+	}
+	first := running()
+
+	for i, damage := range []string{"rm -r %s/agent", "mount -t bpf bpf %s"} {
+		h.inAgent(t, fmt.Sprintf(damage, bpffs))
+		next := h.newPod(t, fmt.Sprint("next", i))
+		require.NoError(t, next.add(t), damage)
+		next.requireCutOff(t, web.ips[0], damage)
+		h.inAgent(t, "timeout 60 sh -c 'until ls "+bpffs+"/agent/attachments/pod*web*/*-active; do sleep 0.2; done'")
+		require.Equal(t, first, running(), damage)
+		require.NoError(t, errors.Join(web.check(t), next.ns.Remove())) // it ends without a DEL
+	}
+	h.serves(t, "/metrics", `cnikit_extension_attachments{state="ready"} 1`, "cnikit_extension_attachments_broken 0")
+	require.NotContains(t, h.log(), "cannot repair")
+
+	other := foreign(t, toWeb(first))
+	h.awaitWarning(t, "the agent cannot repair the entrypoints of pod/web/eth0", true)
+	h.awaitWarning(t, fmt.Sprintf("detach the program %d with the tool", running()), true)
+	h.serves(t, "/metrics", "cnikit_extension_attachments_broken 1")
+	require.ErrorContains(t, web.check(t), attach.ErrTaken.Error())
+
+	require.NoError(t, other.Close())
+	h.awaitWarning(t, "-extensions", false)
+	require.Equal(t, first, running())
+	require.NoError(t, web.check(t))
+}

@@ -1,0 +1,57 @@
+package agent_test
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+)
+
+// Node a has the firewall of a host with Docker, and a stateful INPUT chain.
+func TestTheAgentBesideAFirewall(t *testing.T) {
+	t.Parallel()
+	underlay := newUnderlay(t, 1500)
+	a, b := joinHost(t, underlay, "a", "192.0.2.1/24"), joinHost(t, underlay, "b", "192.0.2.2/24")
+	for _, rule := range []string{
+		"-P FORWARD DROP", "-A INPUT -i lo -j ACCEPT", "-A INPUT -m conntrack --ctstate ESTABLISHED -j ACCEPT",
+		"-A INPUT -p udp --dport 4789 -m conntrack --ctstate NEW -j ACCEPT", "-P INPUT DROP",
+	} {
+		a.do(t, "iptables-nft "+rule)
+	}
+	a.do(t, "ip link set lo up")
+	start := func(h *host, flags ...string) {
+		h.publish(t, nodeA(), nodeB())
+		h.start(t, append(flags, "-bin-dir", h.path("bin"), "-executables", imageDir(t))...)
+	}
+	start(a, "-track-tunnel=never")
+	start(b)
+	a.warned(t, "or run the agent with -accept-forward", "or run the agent with -track-tunnel=auto")
+	a.end(t)
+
+	start(a, "-accept-forward")
+	a.unwarned(t)
+	b.status(t, isReady)
+	p, q := a.newPod(t, "p"), b.newPod(t, "q")
+	require.NoError(t, p.add(t))
+	require.NoError(t, q.add(t))
+	p.reach(t, q.ips[0])
+	a.serves(t, "/metrics", "cnikit_filter_tunnel_tracked 1", `cnikit_filter_dropped_packets_total{sender="unknown"} 0`)
+
+	b.do(t, "ip address add 192.0.2.22/24 dev eth0")
+	b.end(t)
+	b.do(t, "iptables -t nat -I POSTROUTING -o eth0 -j SNAT --to 192.0.2.22")
+	start(b, "-track-tunnel=always")
+	b.serves(t, "/metrics", "cnikit_filter_tunnel_tracked 1")
+	require.Eventually(t, func() bool { return !strings.Contains(b.do(t, "nft list ruleset"), "notrack") }, patience, step)
+	q.requireCutOff(t, p.ips[0], "the source filter drops the translated address")
+	a.warned(t, "the source filter drops packets of the tunnel from addresses that do not belong to nodes: 192.0.2.22;")
+	assert.Regexp(t, `FAIL  filter .*192\.0\.2\.22.*\nnote  filter .*: [1-9]\d* by the source filter, 0 of pods`,
+		a.cli(t, exitFindings, "check", "-host-root", a.dir))
+
+	require.NoError(t, p.del(t))
+	a.end(t)
+	out, err := a.uninstall(t)
+	require.NoError(t, err, out)
+	assert.Equal(t, "-P FORWARD DROP\n", a.do(t, "iptables-nft -S FORWARD"))
+}

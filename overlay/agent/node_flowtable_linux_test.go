@@ -1,0 +1,369 @@
+package agent_test
+
+import (
+	"fmt"
+	"io"
+	"net"
+	"net/netip"
+	"os"
+	"path/filepath"
+	"regexp"
+	"strconv"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/cni/chain"
+	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/cni/install"
+	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/datapath/extension"
+	"github.com/cnikit/cnikit/datapath/extension/extensiontest"
+)
+
+const flowtableName = "cnikit_flowtable_cnikit"
+
+// offloads waits until the flowtable has a number of pods. It reports false if the kernel lacks flowtables.
+func (h *host) offloads(t *testing.T, pods int) (supported bool) {
+	t.Helper()
+	h.status(t, func(r report) bool {
+		details, _ := r.Features["flowtable"].(map[string]any)
+		supported = details["unsupported"] == nil
+		return isCalm(r) && (!supported || details["pods"] == float64(pods))
+	})
+	return supported
+}
+
+func TestFlowtableIsOptional(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, 1).up(t, "-flowtable")
+	h := c.hosts[0]
+	supported := h.offloads(t, 1)
+	h.unwarned(t)
+	h.awaitSocket(t)
+	require.Equal(t, !supported, strings.Contains(h.cli(t, exitOK, "status"), "a flowtable needs Linux 6.1"))
+	require.Equal(t, map[bool]int{false: 1}[supported], strings.Count(h.log(), "connections are not offloaded"))
+	require.Equal(t, supported, strings.Contains(h.do(t, "nft list tables"), flowtableName))
+	require.Contains(t, h.cli(t, exitOK, "plan"), "nothing to do")
+	if !supported {
+		return
+	}
+	old := regexp.MustCompile(`^6\.(\d|1[0-5])\.`).MatchString(h.do(t, "uname -r"))
+	require.Equal(t, old, strings.Contains(h.cli(t, exitOK, "check", "-host-root", h.dir), "boots without its firewall"))
+	h.restart(t, "-flowtable", "-flannel=beside")
+	h.shows(t, "nft list tables", flowtableName, 0)
+	h.restart(t, "-flowtable")
+	h.shows(t, "nft list tables", flowtableName, 1)
+	h.restart(t)
+	h.shows(t, "nft list tables", flowtableName, 0)
+	h.shows(t, "cat /proc/sys/net/netfilter/nf_flowtable_tcp_timeout", "30", 1)
+
+	h.restart(t, "-flowtable")
+	h.shows(t, "nft list tables", flowtableName, 1)
+	require.NoError(t, c.pods[0].del(t))
+	h.end(t)
+	out, err := h.uninstall(t, "-bin-dir=")
+	require.NoError(t, err, out)
+	require.Empty(t, h.do(t, "nft list tables"))
+}
+
+// inGuest reports whether a test of offloaded connections is to run: with "make soak-flowtable", in a guest whose
+// kernel has flowtables and whose clock counts instructions.
+func inGuest(t *testing.T) bool {
+	cnitest.Need(t)
+	release := os.Getenv("CNIKIT_GUEST")
+	return release != "" && !strings.HasPrefix(release, "5.")
+}
+
+// A stream is a TCP connection whose two ends the test holds.
+type stream struct{ client, server net.Conn }
+
+// connect dials an address that leads to port 8080 of a pod.
+func connect(t *testing.T, from, to *pod, at string) (s stream) {
+	t.Helper()
+	var listener net.Listener
+	require.NoError(t, to.ns.Do(func() (err error) {
+		listener, err = net.Listen("tcp4", ":8080")
+		return err
+	}))
+	defer listener.Close()
+	require.NoError(t, from.ns.Do(func() (err error) {
+		if s.client, err = net.DialTimeout("tcp", at, patience); err == nil {
+			s.server, err = listener.Accept()
+		}
+		return err
+	}))
+	t.Cleanup(func() { _, _ = s.client.Close(), s.server.Close() })
+	return s
+}
+
+func (p *pod) endpoint() string { return netip.AddrPortFrom(p.ips[0], 8080).String() }
+
+func transfer(from, to net.Conn, size int, limit time.Duration) error {
+	go func() { _, _ = from.Write(make([]byte, size)) }() // the reader reports a failure
+	_ = to.SetReadDeadline(time.Now().Add(limit))
+	_, err := io.CopyN(io.Discard, to, int64(size))
+	return err
+}
+
+func (s stream) trips(t *testing.T, n int) {
+	t.Helper()
+	for range n {
+		require.NoError(t, transfer(s.client, s.server, 1, patience))
+		require.NoError(t, transfer(s.server, s.client, 1, patience))
+	}
+}
+
+// number returns the first number that a pattern finds in a file of /proc/net.
+func (h *host) number(t *testing.T, file, pattern string) (n int) {
+	t.Helper()
+	require.NoError(t, h.ns.Do(func() error {
+		text, err := os.ReadFile("/proc/thread-self/net/" + file)
+		if found := regexp.MustCompile(pattern).FindSubmatch(text); found != nil {
+			n, _ = strconv.Atoi(string(found[1]))
+		}
+		return err
+	}))
+	return n
+}
+
+func (h *host) forwarded(t *testing.T) int { return h.number(t, "snmp", `Ip:(?: \d+){5} (\d+)`) }
+
+func (h *host) sentBy(t *testing.T, link string) int {
+	return h.number(t, "dev", link+`:(?: *\d+\b){9} +(\d+)`)
+}
+
+// skips returns after ten round trips that the IP layer of the host has not forwarded. It calls before ahead of them.
+func (s stream) skips(t *testing.T, h *host, before func()) {
+	t.Helper()
+	for began := time.Now(); ; require.Less(t, time.Since(began), patience, "the stream is not offloaded") {
+		before()
+		forwarded := h.forwarded(t)
+		if s.trips(t, 10); forwarded > 0 && h.forwarded(t) == forwarded {
+			return
+		}
+	}
+}
+
+func (s stream) awaitOffload(t *testing.T, hosts ...*host) {
+	t.Helper()
+	for _, h := range hosts {
+		s.skips(t, h, func() {})
+	}
+}
+
+// requireForwarded requires that the IP layer of the host forwards every packet.
+func (s stream) requireForwarded(t *testing.T, h *host) {
+	t.Helper()
+	before := h.forwarded(t)
+	s.trips(t, 100)
+	require.GreaterOrEqual(t, h.forwarded(t)-before, 200)
+}
+
+func TestFlowtableBesideOtherFeatures(t *testing.T) {
+	if !inGuest(t) {
+		return
+	}
+	c := newCluster(t, 2)
+	a, b := c.hosts[0], c.hosts[1]
+	meter := &extensiontest.Extension{}
+	extensiontest.Start(t, a.path("x", "guard", extension.SocketName), meter.Serve)
+	a.flags = append(a.flags, "-extensions=directory", "-extension-dir", a.path("x"), "-extension-link",
+		"-bpf-dir", extensiontest.BPFFS(t)+"/agent")
+	for _, h := range c.hosts {
+		require.NoError(t, os.Symlink("cnikit-bridge", filepath.Join(h.path("bin"), "cnikit-bandwidth")))
+	}
+	require.NoError(t, os.Rename(b.path("bin"), b.path("image")))
+	b.flags = append(b.flags, "-plugin=ptp", "-bin-dir", b.path("bin"), "-executables", b.path("image"))
+	c.up(t, "-flowtable", "-bandwidth")
+	client, server := c.pods[0], c.pods[1]
+
+	t.Run("hooks and counters see every packet", func(t *testing.T) {
+		a.hooked(t, extension.Attached, 1, "pod/first/eth0", "overlay", "device")
+		s := connect(t, client, server, server.endpoint())
+		s.awaitOffload(t, b)
+		port := netif.HostName("first", "eth0")
+		var runs uint64
+		var toPod, toTunnel int
+		s.skips(t, a, func() { runs, toPod, toTunnel = meter.Runs(), a.sentBy(t, port), a.sentBy(t, "cnikit.5000") })
+		require.GreaterOrEqual(t, meter.Runs()-runs, uint64(10*2*3), "trips, directions, places")
+		require.GreaterOrEqual(t, a.sentBy(t, port)-toPod, 10)
+		require.GreaterOrEqual(t, a.sentBy(t, "cnikit.5000")-toTunnel, 10)
+	})
+	t.Run("TCP to a host port is not offloaded", func(t *testing.T) {
+		web := b.newPod(t, "web")
+		web.ports = []map[string]any{{"hostPort": 80, "containerPort": 8080, "protocol": "tcp"}}
+		require.NoError(t, web.add(t))
+		connect(t, server, web, "192.0.2.2:80").requireForwarded(t, b)
+		connect(t, client, web, "192.0.2.2:80").requireForwarded(t, b)
+	})
+	t.Run("bandwidth limits", func(t *testing.T) {
+		for i, h := range c.hosts {
+			for _, kind := range []string{"ingress", "both", "reference"} {
+				requireLimits(t, h.limitedPod(t, kind), c.pods[1-i])
+			}
+		}
+	})
+}
+
+// The flowtable takes part on a kernel that has it.
+func TestFlowtableAndAllOtherTablesLoadFromASavedRuleset(t *testing.T) {
+	if !long(t) {
+		return
+	}
+	h := newWireGuardCluster(t).hosts[0]
+	h.put(t, "template", strings.NewReplacer(
+		`"isGateway"`, `"ipMasq": true, "macspoofchk": true, "isGateway"`,
+		"{{- range .Chained}}", `, {"type": "cnikit-portmap", "capabilities": {"portMappings": true}} {{- range .Chained}}`,
+	).Replace(install.BridgeTemplate))
+	h.startOn(t, newPolicyAPI(t, h, closedShop()).apiServer, "-network-policy", "-flowtable", "-backend=wireguard",
+		"-masquerade=false", "-conflist-template", h.path("template"))
+	h.status(t, policiesHold)
+	h.addAsKubelet(t, "db")
+	web := h.newPod(t, "web")
+	web.ports = []map[string]any{{"hostPort": 80, "containerPort": 8080, "protocol": "tcp"}}
+	require.NoError(t, web.add(t))
+	tables := []string{
+		"inet cnikit_overlay_cnikit", "inet cnikit_wireguard_cnikit", "inet cnikit_hostports", "inet cnikit_masquerade",
+		"bridge cnikit_macs", "inet cnikit_policy_cnikit", "bridge cnikit_policy_cnikit", "bridge cnikit_sources_cnikit",
+	}
+	for _, table := range tables {
+		h.shows(t, "nft list tables", table, 1)
+	}
+	if h.offloads(t, 1) {
+		h.shows(t, "nft list tables", flowtableName, 1)
+	}
+	h.end(t)
+
+	before := h.do(t, "nft list tables")
+	h.put(t, "saved", "flush ruleset\n"+h.do(t, "nft list ruleset"))
+	h.do(t, "nft -f "+h.path("saved"))
+	require.Equal(t, before, h.do(t, "nft list tables"))
+
+	documented := regexp.MustCompile("(?m)^nft list ruleset .*$").FindString(readText(t, "../../docs/flowtable.md"))
+	rules, err := h.ns.Command(t.Context(), cnitest.Tool(t, "sh"), "-c", documented).Output()
+	require.NoError(t, err)
+	h.put(t, "saved", string(rules))
+	booted := newHost(t)
+	booted.do(t, "nft -f "+h.path("saved"))
+	for _, table := range tables {
+		require.Contains(t, booted.do(t, "nft list tables"), table)
+	}
+}
+
+const podRate = 1_000_000 // bits per second
+
+// limitedPod attaches a pod with limits: by our plugin, or with the objects that the reference plugin creates.
+func (h *host) limitedPod(t *testing.T, kind string) *pod {
+	p := h.newPod(t, kind)
+	require.NoError(t, h.runtime(t, func(r chain.Runner, l *chain.List) error {
+		attachment := p.attachment()
+		attachment.Capabilities["bandwidth"] = map[string]map[string]int{
+			"ingress": {"ingressRate": podRate}, "both": {"ingressRate": podRate, "egressRate": podRate}, "reference": {},
+		}[kind]
+		result, err := r.Add(t.Context(), l, attachment)
+		if err == nil {
+			p.ips = append(p.ips, result.IPs[0].Address.Addr())
+		}
+		return err
+	}))
+	if port := netif.HostName(kind, "eth0"); kind == "reference" {
+		bucket := fmt.Sprintf(" root tbf rate %d burst 72k latency 25ms", podRate)
+		h.do(t, "ip link add bwp up type ifb")
+		h.do(t, "tc qdisc add dev "+port+bucket)
+		h.do(t, "tc qdisc add dev bwp"+bucket)
+		h.do(t, "tc qdisc add dev "+port+" ingress")
+		h.do(t, "tc filter add dev "+port+" parent ffff: u32 match u32 0 0 action mirred egress redirect dev bwp")
+	}
+	return p
+}
+
+// requireLimits requires that a pod without a limit for its egress is offloaded, too.
+func requireLimits(t *testing.T, limited, other *pod) {
+	const size, burst = 200 << 10, 72 << 10
+	s := connect(t, other, limited, limited.endpoint())
+	ways := [][2]net.Conn{{s.client, s.server}, {s.server, s.client}}
+	if limited.name == "ingress" {
+		s.awaitOffload(t, limited.host)
+		ways = ways[:1]
+	} else {
+		limited.host.status(t, func(r report) bool {
+			omitted := r.Features["flowtable"].(map[string]any)["omitted"]
+			return isCalm(r) && omitted == map[string]float64{"both": 1, "reference": 2}[limited.name]
+		})
+	}
+	for _, way := range ways {
+		s.awaitOffload(t, other.host)
+		began := time.Now()
+		require.NoError(t, transfer(way[0], way[1], size, patience))
+		require.Greater(t, time.Since(began), (size-burst)*8*time.Second/podRate, limited.name)
+	}
+}
+
+func TestFlowtableEndsADeniedConnectionInTime(t *testing.T) {
+	if !inGuest(t) {
+		return
+	}
+	c := newCluster(t, 1).up(t, "-flowtable", "-plugin=ptp")
+	h := c.hosts[0]
+	server := h.runPod(t, "server")
+	s := connect(t, c.pods[0], server, server.endpoint())
+	s.awaitOffload(t, h)
+	h.kill(t)
+
+	s.awaitOffload(t, h)
+	h.do(t, "iptables -A FORWARD -j DROP")
+	changed := time.Now()
+	for transfer(s.client, s.server, 1, 3*time.Second) == nil && transfer(s.server, s.client, 1, time.Second) == nil {
+		require.Less(t, time.Since(changed), 2*time.Second)
+	}
+}
+
+func TestFlowtableLeavesOutIsolatedPods(t *testing.T) {
+	if !inGuest(t) {
+		return
+	}
+	h := newHost(t)
+	items := map[string][]string{"networkpolicies": {`{"metadata":{"namespace":"shop","name":"db"},
+		"spec":{"podSelector":{"matchLabels":{"app":"db"}},"ingress":[{"from":[{"podSelector":{}}]}]}}`}}
+	for _, name := range []string{"db", "web"} {
+		items["pods"] = append(items["pods"],
+			fmt.Sprintf(`{"metadata":{"namespace":"shop","name":%q,"labels":{"app":%[1]q}},"spec":{"nodeName":"a"}}`, name))
+	}
+	h.startOn(t, newPolicyAPI(t, h, items).apiServer, "-bin-dir", h.path("bin"), "-executables", imageDir(t),
+		"-serve=notices", "-network-policy", "-plugin=ptp", "-flowtable")
+	h.status(t, policiesHold)
+	web, db := h.addAsKubelet(t, "web"), h.addAsKubelet(t, "db")
+	s := connect(t, web, db, db.endpoint())
+	require.True(t, h.offloads(t, 1))
+	s.requireForwarded(t, h)
+}
+
+func TestFlowtableDuringAChangeOfTheTunnel(t *testing.T) {
+	if !inGuest(t) {
+		return
+	}
+	c := newWireGuardCluster(t)
+	a, b := c.hosts[0], c.hosts[1]
+	for i, h := range c.hosts {
+		c.publishKey(t, i, h.keyCommand(t, "public-key"))
+	}
+	c.up(t, "-flowtable")
+	s := connect(t, c.pods[1], c.pods[0], c.pods[0].endpoint())
+	s.awaitOffload(t, a, b)
+
+	for _, step := range [][]string{{"-also-receive=wireguard"}, {"-backend=wireguard", "-also-receive=vxlan"}} {
+		for _, h := range c.hosts {
+			h.restart(t, append(step, "-flowtable")...)
+			h.shows(t, "nft list tables", flowtableName, 0)
+			s.requireForwarded(t, h)
+		}
+	}
+	for _, h := range c.hosts {
+		h.restart(t, "-flowtable", "-backend=wireguard")
+	}
+	s.awaitOffload(t, a, b)
+	require.NotRegexp(t, `eth0|cnikit\.5000`, a.do(t, "nft list table inet "+flowtableName))
+}

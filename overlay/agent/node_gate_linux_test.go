@@ -1,0 +1,201 @@
+package agent_test
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/cni/chain"
+	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/cni/remote"
+)
+
+// gateRig is a node with -network-policy alone. In the namespace "shop", only web may reach db.
+// The API server never has the addresses of the pods.
+type gateRig struct {
+	*host
+	t     *testing.T
+	api   *policyAPI
+	image string
+	extra []string // flags
+}
+
+func newGateRig(t *testing.T) *gateRig {
+	items := map[string][]string{"networkpolicies": {`{"metadata":{"namespace":"shop","name":"db"},
+		"spec":{"podSelector":{"matchLabels":{"app":"db"}},"ingress":[{"from":[{"podSelector":{"matchLabels":{"app":"web"}}}]}]}}`}}
+	for _, name := range []string{"db", "web"} {
+		items["pods"] = append(items["pods"],
+			fmt.Sprintf(`{"metadata":{"namespace":"shop","name":%q,"labels":{"app":%[1]q}},"spec":{"nodeName":"a"}}`, name))
+	}
+	h := newHost(t)
+	return &gateRig{host: h, t: t, api: newPolicyAPI(t, h, items), image: imageDir(t)}
+}
+
+func (r *gateRig) run(flags ...string) {
+	r.startOn(r.t, r.api.apiServer,
+		slices.Concat(flags, r.extra, []string{"-bin-dir", r.path("bin"), "-executables", r.image})...)
+}
+
+func (r *gateRig) enforce() {
+	r.run("-network-policy", "-network-policy-routers=vpn")
+	require.Eventually(r.t, func() bool {
+		conflist, _ := os.ReadFile(r.conflist())
+		return strings.Contains(string(conflist), `"gate"`)
+	}, patience, step)
+}
+
+// try attaches "namespace/name". The pod gets the lowest free addresses.
+func (r *gateRig) try(name string) (*pod, error) {
+	cursors, _ := filepath.Glob(r.path("leases", "cnikit", "last_reserved_ip*"))
+	for _, path := range cursors {
+		require.NoError(r.t, os.Remove(path))
+	}
+	namespace, name, _ := strings.Cut(name, "/")
+	p := r.newPod(r.t, name)
+	return p, r.runtime(r.t, func(runner chain.Runner, l *chain.List) error {
+		attachment := p.attachment()
+		attachment.Args = []cni.Arg{
+			{Key: "IgnoreUnknown", Value: "1"}, {Key: "K8S_POD_NAMESPACE", Value: namespace}, {Key: "K8S_POD_NAME", Value: name},
+		}
+		result, err := runner.Add(r.t.Context(), l, attachment)
+		for i := 0; err == nil && i < len(result.IPs); i++ {
+			p.ips = append(p.ips, result.IPs[i].Address.Addr())
+		}
+		return err
+	})
+}
+
+func (r *gateRig) add(name string) *pod {
+	p, err := r.try(name)
+	require.NoError(r.t, err)
+	return p
+}
+
+func (r *gateRig) requireWaits(name, reason string) {
+	_, err := r.try(name)
+	require.ErrorContains(r.t, err, reason)
+	require.Equal(r.t, cni.CodeTryAgain, cni.AsError(err).Code)
+}
+
+// restricts waits until the tables have the addresses of exactly these pods.
+func (r *gateRig) restricts(pods ...*pod) {
+	r.t.Helper()
+	require.EventuallyWithT(r.t, func(t *assert.CollectT) {
+		table, _ := r.ns.Command(r.t.Context(), "sh", "-c", "nft list set bridge cnikit_sources_cnikit sources4; "+
+			"nft list set inet cnikit_sources_cnikit sources4").CombinedOutput()
+		require.Equal(t, len(pods), strings.Count(string(table), `" . `), string(table))
+		for _, p := range pods {
+			require.Regexp(t, fmt.Sprintf(`"%s" \. %s\b`, netif.HostName(p.name, "eth0"), p.ips[0]), string(table))
+		}
+	}, patience, step)
+}
+
+func (r *gateRig) lacksRights() {
+	r.api.forbidden.Store(true)
+	r.enforce()
+	r.awaitWarning(r.t, "add the verbs list and watch", true)
+}
+
+func TestOnlyPodsWithPoliciesNeedTheAgent(t *testing.T) {
+	t.Parallel()
+	const ptp = `{"cniVersion":"1.1.0","name":"cnikit","plugins":[{"type":"cnikit-ptp","agent":{"wait":"1s"},"ipam":{"type":"cnikit-ipam","dataDir":%q,
+		"ranges":[[{"subnet":"10.244.1.0/24"}],[{"subnet":"fd00:1::/64"}]],"routes":[{"dst":"0.0.0.0/0"},{"dst":"::/0"}]}}]}`
+	for _, kind := range []string{"bridge", "ptp"} {
+		t.Run(kind, func(t *testing.T) {
+			t.Parallel()
+			if kind == "ptp" && !cnitest.Everything(t) {
+				return
+			}
+			r := newGateRig(t)
+			if kind == "ptp" {
+				r.put(t, "template", fmt.Sprintf(ptp, r.path("leases")))
+				require.NoError(t, os.MkdirAll(r.path("bin"), 0o755))
+				require.NoError(t, os.Symlink(filepath.Join(r.image, "cnikit-bridge"), r.path("bin", "cnikit-ptp")))
+				r.extra = []string{"-conflist-template", r.path("template")}
+			}
+			r.enforce()
+			r.status(t, policiesHold)
+			free, vpn, web, db := r.add("free/free"), r.add("vpn/vpn"), r.add("shop/web"), r.add("shop/db")
+			free.requireCutOff(t, db.ips[0], "directly after the ADD")
+			web.reach(t, db.ips[1])
+			r.restricts(free, web, db)
+
+			r.kill(t)
+			require.NoError(t, errors.Join(r.runtimeStatus(t), db.check(t), web.del(t)))
+			heir := r.add("free/heir")
+			require.Equal(t, web.ips, heir.ips)
+			heir.requireCutOff(t, db.ips[1], "with the address of an allowed pod")
+			require.NoError(t, db.del(t))
+			second := r.add("free/second")
+			require.Equal(t, db.ips, second.ips)
+			vpn.reach(t, second.ips[0])
+			vpn.reach(t, second.ips[1])
+			require.Regexp(t, netif.HostName("second", "eth0")+`" \. `+second.ips[1].String(), r.do(t, "nft list ruleset"))
+			if !cnitest.Everything(t) {
+				return
+			}
+			r.requireWaits("shop/web", "protects the namespace shop")
+
+			r.api.items["networkpolicies"] = []string{`{"metadata":{"namespace":"free","name":"all"},"spec":{"podSelector":{}}}`}
+			r.enforce()
+			r.shows(t, "nft list set inet cnikit_policy_cnikit isolated_ingress_v4", second.ips[0].String(), 1)
+			vpn.requireCutOff(t, second.ips[0], "a pod that has started without the agent")
+			r.restricts(free, heir, second)
+			r.end(t)
+			require.NoError(t, errors.Join(free.del(t), vpn.del(t), heir.del(t), second.del(t)))
+			out, err := r.uninstall(t)
+			require.NoError(t, err, out)
+			require.NotRegexp(t, "policy|sources", r.do(t, "nft list tables"))
+		})
+	}
+}
+
+func TestPoliciesFailClosedWithoutTheAPIServer(t *testing.T) {
+	if !long(t) {
+		return
+	}
+	r := newGateRig(t)
+	r.run()
+	r.status(t, isReady)
+	old := r.add("free/old")
+	r.end(t)
+
+	r.lacksRights()
+	r.requireWaits("free/first", "add the verbs list and watch")
+	r.api.forbidden.Store(false)
+	r.restricts(old)
+	r.awaitWarning(t, "add the verbs list and watch", false)
+	web, db := r.add("shop/web"), r.add("shop/db")
+	r.do(t, "nft flush ruleset")
+	r.restricts(old, web, db)
+	gate := remote.GatePath(r.path("leases", ".cnikit-agent", "cnikit", "agent.sock"))
+	require.NoError(t, os.WriteFile(gate, nil, 0o600))
+	r.shows(t, "cat "+gate, "shop", 1)
+
+	r.kill(t)
+	r.do(t, "nft flush ruleset")
+	r.lacksRights()
+	r.restricts(old, web, db)
+	old.requireCutOff(t, db.ips[0], "after the loss of the rules")
+	r.add("free/late").reach(t, web.ips[0])
+	r.requireWaits("shop/other", "add the verbs list and watch")
+	r.api.forbidden.Store(false)
+	web.reach(t, db.ips[1])
+
+	r.end(t)
+	r.api.items["networkpolicies"] = nil
+	r.enforce()
+	r.shows(t, "nft list tables", "sources", 0)
+	r.end(t)
+	r.run()
+	require.Eventually(t, func() bool { _, err := os.Stat(gate); return err != nil }, patience, step)
+}

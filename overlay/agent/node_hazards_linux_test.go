@@ -1,0 +1,244 @@
+package agent_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"os"
+	"strings"
+	"syscall"
+	"testing"
+
+	"github.com/cilium/ebpf"
+	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/cni/chain"
+	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/datapath"
+	"github.com/cnikit/cnikit/datapath/attach"
+	"github.com/cnikit/cnikit/datapath/extension"
+	"github.com/cnikit/cnikit/datapath/extension/extensiontest"
+)
+
+func (h *host) index(t *testing.T, name string) int {
+	var link *net.Interface
+	require.NoError(t, h.ns.Do(func() (err error) { link, err = net.InterfaceByName(name); return err }))
+	return link.Index
+}
+
+// foreign attaches the program "foreign" of another tool, until the test ends or the result is closed.
+func foreign(t *testing.T, point attach.Point) *attach.Attachment {
+	points := attach.Points{point: "foreign"}
+	spec, err := attach.PassAll(points)
+	require.NoError(t, err)
+	plan, err := datapath.NewPlan(spec, nil, datapath.Options{})
+	require.NoError(t, err)
+	a, err := attach.OpenTemporary()
+	require.NoError(t, err)
+	t.Cleanup(func() { _ = a.Close() })
+	_, err = a.Apply(plan, points)
+	require.NoError(t, err)
+	return a
+}
+
+func hasTCX(t *testing.T) bool {
+	support, err := attach.Probe()
+	require.NoError(t, err)
+	return support.TCX == nil
+}
+
+func TestRequiredHooksRunFirst(t *testing.T) {
+	if !long(t) {
+		return
+	}
+	h := newHost(t)
+	flags := h.guarded(t, extensiontest.BPFFS(t)+"/agent", "-extension-policy=Always")
+	const overtaken = `the program "foreign" runs first on eth0, and can skip hooks with the policy Always; `
+	if !hasTCX(t) {
+		other := foreign(t, attach.Clsact{NetNS: h.ns.Path(), Interface: h.index(t, "eth0")})
+		h.start(t, flags...)
+		h.awaitWarning(t, overtaken+"give its TC filter a priority above 155", true)
+		require.NoError(t, other.Close())
+		h.awaitWarning(t, "runs first", false)
+		return
+	}
+	first := attach.TCX{NetNS: h.ns.Path(), Interface: h.index(t, "eth0"), Before: "*"}
+	requireFirst := func() {
+		require.Eventually(t, func() bool {
+			programs, err := attach.Programs(first)
+			return err == nil && programs[0].Name == "from_device"
+		}, patience, step)
+	}
+	foreign(t, first)
+	h.start(t, flags...)
+	requireFirst()
+	foreign(t, first)
+	h.awaitWarning(t, overtaken+"make its tool attach it last", true)
+	h.end(t)
+	h.start(t, flags...)
+	requireFirst()
+	h.awaitWarning(t, "runs first", false)
+}
+
+// Only a kernel without TCX has the conflict.
+func TestHooksBesideBandwidth(t *testing.T) {
+	if !long(t) {
+		return
+	}
+	h := newHost(t)
+	h.put(t, "template.json", `{"cniVersion": "1.0.0", "name": "cnikit", "plugins": [
+		{"type": "cnikit-bridge", "ipam": {"type": "cnikit-ipam", "subnet": "10.244.1.0/24"}}, {"type": "bandwidth"}]}`)
+	require.NoError(t, os.Mkdir(h.path("bin"), 0o755))
+	require.NoError(t, os.Symlink(imageDir(t)+"/"+portmapType, h.path("bin", "bandwidth"))) // it is not called
+	h.start(t, h.guarded(t, extensiontest.BPFFS(t)+"/agent", "-conflist-template", h.path("template.json"))...)
+	h.hooked(t, extension.Attached, 1, "device")
+	h.awaitWarning(t, "the hooks of pods exclude the plugin bandwidth", !hasTCX(t))
+}
+
+func TestAgentReportsItsOwnCgroup(t *testing.T) {
+	if !long(t) {
+		return
+	}
+	h, mounted := newHost(t), t.TempDir()
+	own, err := os.Open(emptyCgroup(t))
+	require.NoError(t, err)
+	defer own.Close()
+	agent := h.inMounts(t, "mount -t cgroup2 none "+mounted, append(
+		append([]string{"run", "-topology", h.path("topology.json")}, h.flags...),
+		h.guarded(t, extensiontest.BPFFS(t)+"/agent", "-extension-cgroup", mounted)...)...)
+	agent.Args = append([]string{agent.Args[0], "--cgroup"}, agent.Args[1:]...)
+	agent.SysProcAttr = &syscall.SysProcAttr{UseCgroupFD: true, CgroupFD: int(own.Fd())}
+	h.launch(t, agent)
+	h.awaitWarning(t, mounted+" is the agent's own cgroup", true)
+}
+
+// The extension also checks the sections, by which the plugins for Cilium find entrypoints.
+func TestRequiredExtensionWithoutHooks(t *testing.T) {
+	if !long(t) {
+		return
+	}
+	h := newHost(t)
+	flags := h.guarded(t, extensiontest.BPFFS(t)+"/agent", "-extension-policy=Always", "-extension-points=pod,device,xdp")
+	socket := h.path("x", "idle", extension.SocketName)
+	extensiontest.Start(t, socket, func(ctx context.Context, socket string) error {
+		return extension.Serve(ctx, extension.Server{
+			Socket: socket, Instrument: func(context.Context, *extension.Loaded) error { return nil },
+			Prepare: func(_ context.Context, r *extension.Request) (extension.Answer, error) {
+				want := map[ebpf.ProgramType]string{ebpf.SchedCLS: "tc/entry", ebpf.XDP: "xdp/entry"}
+				for name, p := range r.Programs {
+					if p.SectionName != want[p.Type] {
+						t.Errorf("%s has the section %q", name, p.SectionName)
+					}
+				}
+				return extension.Answer{}, nil
+			},
+		})
+	})
+	h.start(t, flags...)
+	const idle = `extension "idle" has the policy Always, but does not hook anything at the places pod,device,xdp; `
+	h.awaitWarning(t, idle+"unless it waits for the first pod", true)
+	h.awaitPlugins(t)
+	require.NoError(t, h.newPod(t, "web").add(t))
+	h.awaitWarning(t, idle+"compare", true)
+	extensiontest.Start(t, socket, new(extensiontest.Extension).Serve)
+	h.awaitWarning(t, "does not hook anything", false)
+}
+
+func TestPodsFromBeforeTheExtensionsAreReported(t *testing.T) {
+	if !long(t) {
+		return
+	}
+	h := newHost(t)
+	flags := h.guarded(t, extensiontest.BPFFS(t)+"/agent")
+	h.start(t, "-bin-dir", h.path("bin"), "-executables", imageDir(t))
+	h.awaitPlugins(t)
+	old := h.newPod(t, "old")
+	require.NoError(t, old.add(t))
+	h.end(t)
+	h.start(t, flags...)
+	require.Eventually(t, func() bool {
+		conflist, _ := os.ReadFile(h.conflist())
+		return strings.Contains(string(conflist), "cnikit-notices")
+	}, patience, step)
+	h.hooked(t, extension.Attached, 1, "device")
+	h.awaitPlugins(t)
+	require.NoError(t, h.newPod(t, "new").add(t))
+	const bare = "hooks do not run for pods that started without this flag"
+	h.awaitWarning(t, bare+" (1, such as the pod at veth", true)
+	require.NoError(t, old.del(t))
+	h.awaitWarning(t, bare, false)
+}
+
+func TestStatusListsHooks(t *testing.T) {
+	if !long(t) {
+		return
+	}
+	h := newHost(t)
+	flags := h.guarded(t, extensiontest.BPFFS(t)+"/agent", "-extension-points=pod,device")
+	extensiontest.Start(t, h.path("x", "guard", extension.SocketName), (&extensiontest.Extension{
+		Version: "2 beta", Deny: true, Hooks: []extension.Hook{{Entrypoint: "to_pod", Kind: datapath.Pre, Name: "deny"}},
+	}).Serve)
+	h.start(t, flags...)
+	h.awaitPlugins(t)
+	web, plain := h.newPod(t, "0123abcd"), h.newPod(t, "plain")
+	require.NoError(t, errors.Join(plain.add(t), h.runtime(t, func(r chain.Runner, l *chain.List) error {
+		named := web.attachment()
+		named.Args = cni.Args{
+			{Key: "IgnoreUnknown", Value: "1"}, {Key: "K8S_POD_NAMESPACE", Value: "shop"}, {Key: "K8S_POD_NAME", Value: "web-0"},
+		}
+		_, err := r.Add(t.Context(), l, named)
+		return err
+	})))
+	web.requireCutOff(t, plain.ips[0], "the hook denies")
+	h.hooked(t, extension.Unused, 1, "device")
+	require.Regexp(t, strings.ReplaceAll(`
+EXTENSION POLICY VERSION PROCESS PLACES
+guard Eventually "2\\x20beta" up attached=2,unused=1
+
+PLACE INTERFACE STATE ENTRYPOINT HOOK KIND RUNS TERMINATIONS
+device eth0 ready - - - - -
+pod/plain/eth0 \S+ ready to_pod guard/deny pre [1-9]\d* [1-9]\d*
+pod/shop/web-0 \S+ ready to_pod guard/deny pre \d+ \d+
+$`, " ", " +"), h.cli(t, exitOK, "status"))
+	require.Contains(t, h.cli(t, exitOK, "status", "-json"), `{"name":"extensions","columns":["EXTENSION",`)
+}
+
+// Warnings, the log and the errors of ADD name flags and tools, and not the fields of the packages.
+func TestAdviceIsForOperators(t *testing.T) {
+	if !long(t) {
+		return
+	}
+	h := newHost(t)
+	xdp := attach.XDP{NetNS: h.ns.Path(), Interface: h.index(t, "eth0")}
+	other := foreign(t, xdp)
+	programs, err := attach.Programs(xdp)
+	require.NoError(t, err)
+	h.start(t, h.guarded(t, extensiontest.BPFFS(t)+"/agent", "-extension-points=xdp")...)
+	h.awaitWarning(t, fmt.Sprintf("detach the program %d with the tool that attached it, "+
+		"or remove the place from -extension-points", programs[0].ID), true)
+	require.Contains(t, h.log(), "detach the program")
+	require.NotContains(t, h.log(), "Takeover")
+	require.NoError(t, other.Close())
+	h.awaitWarning(t, "detach the program", false)
+}
+
+func TestLimitForMaps(t *testing.T) {
+	if !long(t) {
+		return
+	}
+	h := newHost(t)
+	flags := h.guarded(t, extensiontest.BPFFS(t)+"/agent", "-extension-points=pod", "-extension-policy=Always")
+	example := h.logged(t, cnitest.Build(t, "github.com/cnikit/cnikit/examples/datapath-extension"),
+		"-socket", h.path("x", "ports", extension.SocketName), "-pods=65536")
+	h.launch(t, example)
+	require.Eventually(t, func() bool { return exists(h.path("x", "ports", extension.SocketName)) }, patience, step)
+	h.start(t, append(flags, "-extension-map-mib=1")...)
+	h.awaitPlugins(t)
+	web := h.newPod(t, "web")
+	require.ErrorContains(t, web.add(t), "the limit is 1048576: make the maps smaller, or raise -extension-map-mib")
+	h.end(t)
+	h.start(t, append(flags, "-extension-map-mib=8")...)
+	require.Eventually(t, func() bool { return web.add(t) == nil }, patience, 10*step)
+}

@@ -1,0 +1,143 @@
+package agent_test
+
+import (
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/cni/chain"
+	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/cni/install"
+)
+
+const foreignScript = "#!/bin/sh\n"
+
+// awaitWarning waits until a warning contains a text, or until none does.
+func (h *host) awaitWarning(t *testing.T, text string, want bool) {
+	t.Helper()
+	h.status(t, func(r report) bool {
+		return r.Ready && slices.ContainsFunc(r.Warnings, func(w string) bool { return strings.Contains(w, text) }) == want
+	})
+}
+
+// runsLoopback makes the call of containerd.
+func (h *host) runsLoopback(t *testing.T) {
+	t.Helper()
+	list, err := chain.Parse([]byte(`{"cniVersion": "0.3.1", "name": "cni-loopback", "plugins": [{"type": "loopback"}]}`))
+	require.NoError(t, err)
+	a := chain.Attachment{ContainerID: "pod", NetNS: h.newPod(t, "pod").ns.Path(), IfName: "lo"}
+	runner := chain.Runner{Path: []string{h.path("bin")}, CacheDir: t.TempDir()}
+	result, err := runner.Add(t.Context(), list, a)
+	require.NoError(t, err)
+	require.Equal(t, "127.0.0.1/8", result.IPs[0].Address.String())
+	require.NoError(t, runner.Del(t.Context(), list, a))
+}
+
+func TestAgentKeepsLoopbackUntilAnotherComes(t *testing.T) {
+	t.Parallel()
+	h, image := newHost(t), imageDir(t)
+	path := h.path("bin", loopbackType)
+	h.publish(t, nodeA())
+	h.start(t, "-bin-dir", h.path("bin"), "-executables", image)
+	require.Empty(t, h.status(t, isCalm).Warnings)
+	h.runsLoopback(t)
+	require.NotContains(t, readText(t, h.path("bin", ".cnikit-agent.cnikit-installed")), loopbackType,
+		"earlier agents read this record")
+
+	require.NoError(t, install.WriteFile(path, install.File{Content: []byte(foreignScript)}))
+	h.awaitWarning(t, "lacks an executable plugin loopback", true)
+	require.NoError(t, os.Chmod(path, 0o755))
+	h.awaitWarning(t, "loopback", false)
+	h.status(t, isCalm)
+	out, err := h.install(t, "-executables", image, "-replace")
+	require.NoError(t, err, out)
+	require.Equal(t, foreignScript, readText(t, path))
+
+	require.NoError(t, os.Remove(path))
+	require.Eventually(t, func() bool { return exists(path) }, patience, step)
+	h.runsLoopback(t)
+}
+
+func TestUninstallLeavesLoopbackToAnotherNetwork(t *testing.T) {
+	t.Parallel()
+	for _, left := range []string{"", "loopback\n"} {
+		h := newHost(t)
+		out, err := h.install(t, "-executables", imageDir(t))
+		require.NoError(t, err, out)
+		h.runsLoopback(t)
+		if left != "" {
+			h.put(t, "net.d/10-flannel.conflist", "{}")
+		}
+		out, err = h.uninstall(t)
+		require.NoError(t, err, out)
+		require.Equal(t, left, h.do(t, "ls -A "+h.path("bin")))
+	}
+}
+
+// An earlier cnikit-bridge is the bridge plugin under every name.
+func TestAnotherPluginIsNotInstalledAsLoopback(t *testing.T) {
+	t.Parallel()
+	h, image := newHost(t), t.TempDir()
+	for _, name := range plugins() {
+		require.NoError(t, os.WriteFile(filepath.Join(image, name),
+			[]byte(foreignScript+`echo '{"supportedVersions": ["1.0.0"]}'`), 0o755))
+	}
+	out, err := h.install(t, "-executables", image)
+	require.NoError(t, err, out)
+	require.Contains(t, out, "lacks an executable plugin loopback")
+	require.NoFileExists(t, h.path("bin", loopbackType))
+}
+
+// inMounts prepares the program in a mount namespace of its own, after a script.
+func (h *host) inMounts(t *testing.T, script string, args ...string) *cnitest.Cmd {
+	return h.logged(t, cnitest.Tool(t, "unshare"),
+		append([]string{"--mount", "sh", "-ec", script + `; exec "$@"`, "sh", agentProgram(t)}, args...)...)
+}
+
+// startInMounts is start in a mount namespace of its own.
+func (h *host) startInMounts(t *testing.T, script string, flags ...string) {
+	h.launch(t, h.inMounts(t, script,
+		slices.Concat([]string{"run", "-topology", h.path("topology.json")}, h.flags, flags)...))
+}
+
+func TestPluginsThatOtherMeansInstall(t *testing.T) {
+	t.Parallel()
+	h := newHost(t)
+	bin := h.path("opt", "cni", "bin")
+	mount := "mount --bind " + h.path("opt") +
+		" /opt; for d in /etc/containerd /etc/crio; do [ ! -d $d ] || mount -t tmpfs none $d; done"
+	require.NoError(t, os.Mkdir(h.path("opt"), 0o755))
+	h.publish(t, nodeA())
+	h.startInMounts(t, mount)
+	r := h.status(t, isCalm)
+	assert.Empty(t, r.Warnings, "the plugins may be anywhere")
+	assert.Contains(t, r.Features["hostPorts"], "hostPort of pods is ignored")
+	assert.NotContains(t, readText(t, h.conflist()), portmapType)
+	h.end(t)
+
+	out, err := h.install(t, "-executables", imageDir(t), "-bin-dir", bin)
+	require.NoError(t, err, out)
+	h.startInMounts(t, mount)
+	h.shows(t, "cat "+h.conflist(), portmapType, 1)
+	for name, warning := range map[string]string{
+		portmapType: "hostPort of pods is ignored", loopbackType: "lacks an executable plugin loopback",
+	} {
+		h.awaitWarning(t, warning, false)
+		require.NoError(t, os.Remove(filepath.Join(bin, name)))
+		h.awaitWarning(t, warning, true)
+	}
+	h.shows(t, "cat "+h.conflist(), portmapType, 0)
+	h.end(t)
+
+	require.Error(t, h.inMounts(t, mount,
+		slices.Concat([]string{"check", "-topology", h.path("topology.json")}, h.flags)...).Run())
+	assert.Regexp(t,
+		`\nFAIL +plugins +/opt/cni/bin lacks an executable plugin loopback.*\nFAIL +plugins +hostPort of pods is ignored`,
+		h.log())
+	assert.Regexp(t, `\nnote +mounts +/var/run/netns is not on a shared mount`, h.log())
+}

@@ -1,0 +1,203 @@
+package agent_test
+
+import (
+	"fmt"
+	"net"
+	"net/netip"
+	"os"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/overlay"
+)
+
+// A natSite is the link 172.16.0.0/24 behind a router with 1:1 NAT. Like many routers, that does not translate packets
+// between the hosts of its own link.
+type natSite struct {
+	cluster *cluster
+	router  *host
+	link    *cnitest.Underlay
+	number  int
+}
+
+// newSite adds a site whose host 172.16.0.N has the public address 192.0.2.(10*number+N).
+func (c *cluster) newSite(t *testing.T, number, mtu int) natSite {
+	router := joinHost(t, c.underlay, "router", fmt.Sprintf("192.0.2.%d/24", 10*number))
+	s := natSite{c, router, newUnderlay(t, mtu), number}
+	require.NoError(t, s.link.Join(t.Context(), router.ns, "eth1", netip.MustParsePrefix("172.16.0.1/24")))
+	require.NoError(t, router.ns.Do(func() error { return os.WriteFile("/proc/sys/net/ipv4/ip_forward", []byte("1"), 0) }))
+	return s
+}
+
+// add adds a node with dual-stack pods, and with both of its addresses in Addresses.
+func (s natSite) add(t *testing.T, number int, site string) *host {
+	c, i := s.cluster, len(s.cluster.nodes)+1
+	public, private := fmt.Sprint("192.0.2.", 10*s.number+number), fmt.Sprint("172.16.0.", number)
+	s.router.do(t, "ip addr add "+public+"/24 dev eth0")
+	s.router.do(t, "iptables -t nat -A PREROUTING -i eth0 -d "+public+" -j DNAT --to "+private)
+	s.router.do(t, "iptables -t nat -A POSTROUTING -o eth0 -s "+private+" -j SNAT --to "+public)
+	n := member(string(rune('a'+i-1)), public, fmt.Sprintf("10.244.%d.0/24", i), fmt.Sprintf("fd00:%d::/64", i))
+	n.Addresses, n.Site = append(n.Addresses, private), site
+	h := joinHost(t, s.link, n.Name, private+"/24")
+	h.do(t, "ip route add default via 172.16.0.1")
+	require.NoError(t, os.Symlink(imageDir(t), h.path("bin")))
+	c.hosts, c.nodes = append(c.hosts, h), append(c.nodes, n)
+	return h
+}
+
+// apart moves the private address of a node from Addresses to Private.
+func apart(n overlay.Node) overlay.Node {
+	n.Addresses, n.Private = n.Addresses[:1], n.Addresses[1:]
+	return n
+}
+
+func isFlawless(r report) bool { return isCalm(r) && len(r.Problems)+len(r.Warnings) == 0 }
+
+// seenFrom returns the source address with which a datagram of a pod arrives at an address of a host.
+func (h *host) seenFrom(t *testing.T, p *pod, address string) string {
+	var there, here net.Conn
+	require.NoError(t, h.ns.Do(func() (err error) {
+		there, err = net.ListenUDP("udp4", &net.UDPAddr{IP: net.ParseIP(address)})
+		return err
+	}))
+	defer there.Close()
+	require.NoError(t, p.ns.Do(func() (err error) {
+		here, err = net.Dial("udp4", there.LocalAddr().String())
+		return err
+	}))
+	defer here.Close()
+	_, err := here.Write([]byte("x"))
+	require.NoError(t, err)
+	require.NoError(t, there.SetDeadline(time.Now().Add(patience)))
+	_, sender, err := there.(*net.UDPConn).ReadFromUDPAddrPort(make([]byte, 1))
+	require.NoError(t, err)
+	return sender.Addr().String()
+}
+
+func TestANodeBehindNAT(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, 1)
+	a, b := c.hosts[0], c.newSite(t, 1, 1500).add(t, 2, "")
+	c.up(t)
+	a.status(t, isFlawless)
+	b.status(t, isFlawless)
+	requireMTU(t, 1450, c.pods...)
+	assert.Equal(t, "192.0.2.12", a.seenFrom(t, c.pods[1], "192.0.2.1"), "pods are masqueraded")
+	b.awaitSocket(t)
+	assert.Regexp(t, `\nb +172.16.0.2,public=192.0.2.12 .* self `, b.cli(t, exitOK, "status"))
+	assert.Contains(t, b.log(), "counts as behind NAT")
+	out := b.cli(t, exitOK, "check", "-host-root", b.dir)
+	assert.Regexp(t, "\nnote +nodes +.*192.0.2.12, so NAT must translate it to 172.16.0.2", out)
+	assert.Regexp(t, "\nok +peers +1 of 1 ", out)
+	assert.NotContains(t, out, "use entries of connection tracking")
+
+	// It boots without its source, and gets its address late.
+	b.kill(t)
+	b.do(t, "ip link del cnikit.5000")
+	b.do(t, "ip -4 addr flush dev eth0")
+	require.NoError(t, os.Remove(b.statusFile()))
+	require.NoError(t, os.Remove(b.path("topology.json")))
+	b.start(t)
+	b.status(t, func(r report) bool { return !r.Ready && strings.Contains(r.Reason, "no link of this node has") })
+	b.do(t, "ip addr add 172.16.0.2/24 dev eth0")
+	b.do(t, "ip route add default via 172.16.0.1")
+	require.True(t, b.status(t, isReady).Stale)
+	c.requireMesh(t)
+
+	// The source has another private address than the host.
+	c.nodes[1].Addresses[1] = "172.16.0.9"
+	c.publish(t)
+	b.status(t, func(r report) bool { return strings.Contains(fmt.Sprint(r), "no link of this node has") })
+}
+
+func TestTwoSitesWithOnePrivateRange(t *testing.T) {
+	t.Parallel()
+	for _, direct := range firstOrAll(t, []string{"never", "same-link"}) {
+		t.Run(direct, func(t *testing.T) {
+			c := newCluster(t, 1)
+			east, west := c.newSite(t, 1, 1400), c.newSite(t, 2, 1400)
+			b, _, d := east.add(t, 2, "east"), east.add(t, 3, "east"), west.add(t, 2, "west")
+			c.nodes[2] = apart(c.nodes[2])
+			stranger := joinHost(t, west.link, "stranger", "172.16.0.3/24")
+			c.up(t, "-direct="+direct)
+			for _, h := range c.hosts {
+				h.status(t, isFlawless)
+			}
+			requireMTU(t, 1350, c.pods[1:]...)
+			b.shows(t, "bridge fdb show dev cnikit.5000", "dst 172.16.0.3 ", 1) // IPv6 pods need the tunnel in any case
+			b.shows(t, "ip route", "10.244.3.0/24 via 172.16.0.3 dev eth0", map[string]int{"same-link": 1}[direct])
+			assert.Equal(t, "172.16.0.2", c.hosts[2].seenFrom(t, c.pods[1], "172.16.0.3"))
+			assert.NotContains(t, d.do(t, "ip neigh"), "172.16.0.3", "it has sent to the stranger")
+
+			require.NoError(t, stranger.ns.Do(func() error {
+				conn, err := net.Dial("udp4", "172.16.0.2:4789")
+				if err != nil {
+					return err
+				}
+				defer conn.Close()
+				_, err = conn.Write(append([]byte{8, 0, 0, 0, 0, 0x13, 0x88, 0}, make([]byte, 60)...))
+				return err
+			}))
+			d.shows(t, "nft list set inet cnikit_overlay_cnikit strangers4", "172.16.0.3", 1)
+		})
+	}
+}
+
+// Node b has an ExternalIP. Only a flag has the public address of c, and later both get a site.
+func TestKubernetesNodesBehindNAT(t *testing.T) {
+	if !long(t) {
+		return
+	}
+	c := newCluster(t, 1)
+	site := c.newSite(t, 1, 1500)
+	a, b, h := c.hosts[0], site.add(t, 2, ""), site.add(t, 3, "")
+	c.nodes[0].Addresses, c.nodes[0].Private = []string{"192.0.2.1"}, []string{"192.0.2.1"} // its host has the ExternalIP
+	c.nodes[1], c.nodes[2].Addresses = apart(c.nodes[1]), []string{"172.16.0.3"}
+	api := newAPIServer(t, a, c.nodes...)
+	const types = "-address-types=ExternalIP"
+	a.startOn(t, api, types)
+	b.startOn(t, api.alsoOn(t, b), types)
+	a.status(t, func(r report) bool { return strings.Contains(fmt.Sprint(r.Problems), `"172.16.0.3": is private`) })
+	h.startOn(t, api.alsoOn(t, h), types, "-advertise", "-public-address=192.0.2.13")
+	for _, h := range c.hosts {
+		h.status(t, isFlawless)
+		c.pods = append(c.pods, h.runPod(t, "first"))
+	}
+	c.pods[0].reach(t, c.pods[1].ips[0])
+	c.pods[0].reach(t, c.pods[2].ips[1])
+	c.pods[1].requireCutOff(t, c.pods[2].ips[0], "the router does not translate between them")
+	requireNoLoss(t, c.pods[0], c.pods[1], func() {
+		for _, n := range c.nodes[1:] {
+			n.Site = "east"
+			api.put(n)
+		}
+		c.requireMesh(t)
+	})
+}
+
+// testReachesNAT is for a release without NAT. It reads the file and the stored topology of this one, although it does
+// not know all of their keys.
+func testReachesNAT(t *testing.T, other release) {
+	c := newCluster(t, 1)
+	h := c.hosts[0]
+	c.newSite(t, 1, 1500).add(t, 2, "east")
+	c.nodes[1] = apart(c.nodes[1])
+	require.NoError(t, os.Remove(h.path("bin")))
+	c.publish(t)
+	h.takeOver(t, other, "conflist")
+	c.up(t)
+	requireNoLoss(t, c.pods[0], c.pods[1], func() {
+		h.takeOver(t, thisRelease(t), "conflist")
+		h.shows(t, "grep -r -l -F east "+h.path("leases"), "\n", 1)
+		h.end(t)
+		h.agent = nil
+		require.NoError(t, os.Remove(h.path("topology.json")))
+		h.takeOver(t, other, "conflist")
+		h.status(t, func(r report) bool { return r.Ready && r.Stale })
+	})
+}

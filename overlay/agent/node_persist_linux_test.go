@@ -1,0 +1,230 @@
+package agent_test
+
+import (
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+	"testing"
+
+	"github.com/cilium/ebpf"
+	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/cni"
+	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/datapath"
+	"github.com/cnikit/cnikit/datapath/attach"
+	"github.com/cnikit/cnikit/datapath/extension"
+	"github.com/cnikit/cnikit/datapath/extension/extensiontest"
+)
+
+// guarded returns the flags for an agent with plugins and the extension "guard", which runs.
+func (h *host) guarded(t *testing.T, root string, more ...string) []string {
+	h.publish(t, nodeA())
+	extensiontest.Start(t, h.path("x", "guard", extension.SocketName), new(extensiontest.Extension).Serve)
+	return append([]string{
+		"-bin-dir", h.path("bin"), "-executables", imageDir(t),
+		"-extensions=directory", "-extension-dir", h.path("x"), "-extension-link", "-bpf-dir", root,
+	}, more...)
+}
+
+// inAgent runs a script in the mount namespace of the agent.
+func (h *host) inAgent(t *testing.T, script string) {
+	out, err := h.ns.Command(t.Context(), cnitest.Tool(t, "nsenter"), "--mount",
+		"--target", strconv.Itoa(h.agent.Process.Pid), "sh", "-ec", script).CombinedOutput()
+	require.NoError(t, err, "%s", out)
+}
+
+func (h *host) awaitPlugins(t *testing.T) {
+	h.status(t, isReady)
+	require.Eventually(t, func() bool { return h.runtimeStatus(t) == nil }, patience, step)
+}
+
+func TestExtensionsOnAnUnfitHost(t *testing.T) {
+	t.Parallel()
+	for name, c := range map[string]struct{ cover, warning, policy string }{
+		"no bpffs":             {"mount -t tmpfs none", "is not in a bpf file system", "Eventually"},
+		"no bpffs with Always": {"mount -t tmpfs none", "is not in a bpf file system", "Always"},
+		"read-only bpffs":      {"mount -t bpf -o ro bpf", "read-only file system", "BestEffort"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			h, dir := newHost(t), extensiontest.BPFFS(t)
+			h.startInMounts(t, c.cover+" "+dir, h.guarded(t, dir+"/agent", "-extension-policy", c.policy)...)
+			h.awaitWarning(t, c.warning, true)
+			h.awaitPlugins(t)
+			web, brief := h.newPod(t, "web"), h.newPod(t, "brief")
+			if c.policy == "Always" {
+				require.Equal(t, cni.CodeTryAgain, cni.AsError(web.add(t)).Code)
+			} else {
+				require.NoError(t, errors.Join(web.add(t), web.check(t), brief.add(t), brief.del(t)))
+			}
+			h.inAgent(t, "umount "+dir)
+			h.hooked(t, extension.Attached, 1, "overlay", "device")
+			if c.policy == "Always" {
+				require.NoError(t, web.add(t))
+			}
+			require.Len(t, h.hooked(t, extension.Attached, 1, "pod/web/eth0"), 3)
+			h.awaitWarning(t, "extension", false)
+			h.end(t)
+		})
+	}
+}
+
+func TestExtensionsWithoutTheirCgroup(t *testing.T) {
+	t.Parallel()
+	root := extensiontest.BPFFS(t) + "/agent"
+	h, cgroup := newHost(t), emptyCgroup(t)
+	require.NoError(t, os.Remove(cgroup))
+	h.start(t, h.guarded(t, root, "-extension-cgroup", cgroup, "-extension-policy=Always")...)
+	h.awaitWarning(t, cgroup, true)
+	h.awaitPlugins(t)
+	require.NoError(t, h.newPod(t, "web").add(t))
+	require.NoError(t, os.Mkdir(cgroup, 0o755))
+	h.hooked(t, extension.Attached, 1, "socket")
+	for i, name := range []string{"connect4", "cil_sock4_connect"} {
+		extensiontest.Start(t, h.path("x", "guard", extension.SocketName), (&extensiontest.Extension{
+			Hooks: []extension.Hook{{Entrypoint: name, Kind: datapath.Pre, Name: name}},
+		}).Serve)
+		h.hooked(t, extension.Attached, 2+i, "socket")
+	}
+	h.awaitWarning(t, cgroup, false)
+}
+
+func TestPodsStartWhileTheAgentCannotServe(t *testing.T) {
+	t.Parallel()
+	h := newHost(t)
+	h.publish(t, nodeA())
+	h.put(t, "leases/.cnikit-agent", "")
+	h.start(t, "-bin-dir", h.path("bin"), "-executables", imageDir(t), "-serve=ipam,notices")
+	h.awaitWarning(t, "-serve: ", true)
+	h.shows(t, "cat "+h.conflist(), "agent.sock", 0)
+	web := h.newPod(t, "web")
+	require.NoError(t, web.add(t))
+	require.NoError(t, os.Remove(h.path("leases", ".cnikit-agent")))
+	h.awaitWarning(t, "-serve: ", false)
+	h.shows(t, "cat "+h.conflist(), "agent.sock", 1)
+	require.NoError(t, web.del(t))
+	require.Empty(t, h.leases(t))
+}
+
+// pinnedPrograms returns the IDs of the programs below a directory.
+func pinnedPrograms(t *testing.T, root string) (ids []ebpf.ProgramID) {
+	pins, err := filepath.Glob(root + "/attachments/*/*/programs/*")
+	require.NoError(t, err)
+	for _, pin := range pins {
+		program, err := ebpf.LoadPinnedProgram(pin, nil)
+		require.NoError(t, err)
+		info, err := program.Info()
+		require.NoError(t, errors.Join(err, program.Close()))
+		id, _ := info.ID()
+		ids = append(ids, id)
+		require.Regexp(t, "^(from|to)_", info.Name, "an agent without bpffs recognises the programs by their names")
+	}
+	require.NotEmpty(t, ids)
+	return ids
+}
+
+// Each pod sees the node's bpffs at another path, or not at all.
+func TestPinsGoWithTheirFlag(t *testing.T) {
+	t.Parallel()
+	at := func(bpffs string) string {
+		return fmt.Sprintf("mount -t tmpfs none /sys/fs; mkdir /sys/fs/bpf; mount --bind %q /sys/fs/bpf", bpffs)
+	}
+	uninstall := func(t *testing.T, h *host, script string) error {
+		return h.inMounts(t, script, "uninstall", "-conf-dir", h.path("net.d"), "-status-file", h.statusFile(), "-bin-dir=",
+			"-data-dir", h.path("leases")).Run()
+	}
+	for name, remove := range map[string]func(t *testing.T, h *host, bpffs, link string){
+		"by an agent with another view": func(t *testing.T, h *host, bpffs, link string) {
+			h.startInMounts(t, at(bpffs))
+			require.Eventually(t, func() bool { return !exists(link) }, patience, step)
+		},
+		"by uninstall after an agent without bpffs": func(t *testing.T, h *host, bpffs, _ string) {
+			h.startInMounts(t, at(t.TempDir()))
+			h.awaitWarning(t, "the eBPF programs of an earlier agent stay", true)
+			h.end(t)
+			require.Error(t, uninstall(t, h, at(t.TempDir())))
+			require.NoError(t, uninstall(t, h, at(bpffs)), h.log())
+		},
+		"by uninstall without the link": func(t *testing.T, h *host, bpffs, link string) {
+			require.NoError(t, os.Remove(link))
+			require.NoError(t, uninstall(t, h, at(bpffs)), h.log())
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			h, bpffs := newHost(t), extensiontest.BPFFS(t)
+			root, link := bpffs+"/cnikit", h.path("leases", ".cnikit-agent", "cnikit", "bpf")
+			h.start(t, h.guarded(t, root)...)
+			h.hooked(t, extension.Attached, 1, "overlay", "device")
+			h.end(t)
+			programs := pinnedPrograms(t, root)
+			require.NoError(t, errors.Join(os.Remove(link), os.Symlink("/host/bpf/cnikit", link))) // as with the component
+			remove(t, h, bpffs, link)
+			require.NoDirExists(t, root)
+			require.Eventually(t, func() bool {
+				return !slices.ContainsFunc(programs, func(id ebpf.ProgramID) bool {
+					program, err := ebpf.NewProgramFromID(id)
+					return err == nil && program.Close() == nil
+				})
+			}, patience, step)
+		})
+	}
+}
+
+func TestPinsOfAPodThatEndedWithoutAHost(t *testing.T) {
+	t.Parallel()
+	root := extensiontest.BPFFS(t) + "/agent"
+	h := newHost(t)
+	flags := h.guarded(t, root, "-extension-points=pod")
+	h.start(t, flags...)
+	h.awaitPlugins(t)
+	web, stays := h.newPod(t, "web"), h.newPod(t, "stays")
+	require.NoError(t, errors.Join(web.add(t), stays.add(t)))
+	h.end(t)
+	h.startInMounts(t, "mount -t tmpfs none "+filepath.Dir(root), flags...)
+	h.awaitWarning(t, "is not in a bpf file system", true)
+	h.awaitPlugins(t)
+	require.NoError(t, web.del(t))
+	h.inAgent(t, "umount "+filepath.Dir(root))
+	require.Eventually(t, func() bool {
+		left, err := attach.List(root + "/attachments")
+		return err == nil && len(left) == 1 && left[0].Name == "pod/stays/eth0"
+	}, patience, step)
+}
+
+func TestUninstallAfterOptionsWereOnAndOff(t *testing.T) {
+	t.Parallel()
+	root := extensiontest.BPFFS(t) + "/agent"
+	h := newHost(t)
+	before := h.state(t)
+	h.start(t, h.guarded(t, root, "-serve=ipam,notices", "-gc-interval=1s", "-check-interval=1s", "-probe-interval=1s",
+		"-extension-points=pod,overlay,device,xdp")...)
+	h.awaitPlugins(t)
+	queued, lost := h.newPod(t, "queued"), h.newPod(t, "lost")
+	require.NoError(t, errors.Join(queued.add(t), lost.add(t)))
+	h.kill(t)
+	require.NoError(t, errors.Join(queued.del(t), lost.ns.Remove()))
+	h.shows(t, "ip link show master cni0", "master cni0", 0)
+
+	out, err := h.uninstall(t)
+	require.NoError(t, err, out)
+	require.Empty(t, before.Diff(h.state(t)))
+	require.NoDirExists(t, root)
+	require.NoDirExists(t, h.path("leases", ".cnikit-agent"))
+	require.Empty(t, h.locks(t))
+	for _, dir := range []string{h.run, h.path("bin"), h.path("net.d"), h.path("leases")} {
+		require.NoError(t, filepath.WalkDir(dir, func(path string, entry fs.DirEntry, err error) error {
+			if err == nil && !entry.IsDir() && !strings.Contains(path, "/leases/cnikit/") &&
+				!strings.Contains(path, "/leases/.cnikit/") {
+				return fmt.Errorf("%s is left", path)
+			}
+			return err
+		}))
+	}
+}

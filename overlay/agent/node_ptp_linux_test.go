@@ -1,0 +1,89 @@
+package agent_test
+
+import (
+	"testing"
+
+	"github.com/stretchr/testify/require"
+)
+
+// The tests with pods pass with -plugin=ptp, too: their hosts take the flag from the name of this test.
+func TestWithPTP(t *testing.T) {
+	if !long(t) {
+		return
+	}
+	for name, test := range map[string]func(*testing.T){
+		"damage":              TestDamageIsRepairedOrReported,
+		"new Pod CIDRs":       TestNodeIsRecreatedWithOtherPodCIDRs,
+		"MTU":                 TestRunningPodsFollowTheMTU,
+		"kills":               TestKillsDuringChurnLoseNoPacket,
+		"boot":                TestANodeBootsWhileTheAPIServerHangs,
+		"direct paths":        TestPoliciesChooseAddressAndPath,
+		"masquerading":        TestPodsReachTheWorld,
+		"firewall":            TestTheAgentBesideAFirewall,
+		"former bridge":       TestPodsStartBesideAFormerBridge,
+		"host ports":          TestHostPort,
+		"full range":          TestAFullRangeIsReported,
+		"failed update":       TestAFailedUpdateLeavesTheNodeReady,
+		"services":            TestServesAddressesAndNotices,
+		"policies":            TestPoliciesHoldFromTheFirstPacketAndThroughRestarts,
+		"closed policies":     TestPoliciesFailClosedWithoutTheAPIServer,
+		"extensions":          TestHostsExtensions,
+		"GC and CHECK":        TestTheAgentCollectsAndChecks,
+		"uninstall":           TestUninstallRemovesEverything,
+		"uninstall with pods": TestUninstallRemovesNothingWhilePodsAreAttached,
+		"ports of a dead pod": TestUninstallRemovesThePortsOfADeadPod,
+	} {
+		t.Run(name, test)
+	}
+}
+
+func TestANodeKeepsItsPlugin(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, 2)
+	c.publish(t)
+	old, fresh := c.hosts[0], c.hosts[1]
+	old.start(t)
+	old.status(t, isCalm)
+	earlier := old.runPod(t, "earlier")
+	old.restart(t, "-plugin=ptp", "-keep-plugin")
+	c.up(t, "-plugin=ptp", "-keep-plugin")
+	require.Contains(t, readText(t, old.conflist()), "cnikit-bridge")
+	require.Contains(t, readText(t, fresh.conflist()), "cnikit-ptp")
+	c.pods[0].reach(t, earlier.ips[0])
+	old.awaitSocket(t)
+	require.Contains(t, old.cli(t, exitOK, "plan"), "nothing to do")
+}
+
+func TestRunningPodsDecideThePlugin(t *testing.T) {
+	t.Parallel()
+	for running, flags := range map[string][]string{"ptp": {"-plugin=auto"}, "bridge": {"-plugin=ptp", "-keep-plugin"}} {
+		c := newCluster(t, 1).up(t, "-plugin="+running)
+		h := c.hosts[0]
+		h.end(t)
+		h.do(t, "rm "+h.conflist()+" "+h.statusFile())
+		h.start(t, flags...)
+		require.Regexp(t, "plugin "+running, h.status(t, isCalm).Notes)
+		h.runPod(t, "new").reach(t, c.pods[0].ips[0])
+	}
+}
+
+func TestPodsOfTheFormerPluginAreReported(t *testing.T) {
+	t.Parallel()
+	h := newHost(t)
+	h.publish(t, nodeA())
+	flags := []string{"-bin-dir", h.path("bin"), "-executables", imageDir(t)}
+	h.start(t, append(flags, "-plugin=ptp")...)
+	h.status(t, isCalm)
+	old := h.runPod(t, "old")
+	h.end(t)
+
+	h.start(t, flags...)
+	h.warned(t, "pods of cnikit-ptp")
+	h.shows(t, "cat "+h.conflist(), "cnikit-bridge", 1)
+	h.runPod(t, "new")
+	require.NoError(t, old.ns.Remove())
+	h.end(t)
+
+	h.start(t, append(flags, "-plugin=ptp")...)
+	h.warned(t, "cni0: is the bridge of another network")
+}

@@ -1,0 +1,59 @@
+package agent_test
+
+import (
+	"errors"
+	"os"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/cni/remote/server"
+)
+
+// The flag -serve is switched on and off while pods run, and the agent is killed in between.
+func TestServesAddressesAndNotices(t *testing.T) {
+	t.Parallel()
+	h, image := newHost(t), imageDir(t)
+	h.publish(t, nodeA())
+	start := func(services string) {
+		h.start(t, "-bin-dir", h.path("bin"), "-executables", image, "-serve", services)
+		require.Eventually(t, func() bool {
+			conflist, err := os.ReadFile(h.conflist())
+			return err == nil && strings.Contains(string(conflist), "agent.sock") == (services != "") &&
+				h.runtimeStatus(t) == nil
+		}, patience, step)
+	}
+	recorded := func() (links []string) {
+		all, err := (&server.Notices{Dir: h.path("leases", ".cnikit-agent", "cnikit", "attachments")}).Attachments()
+		require.NoError(t, err)
+		for _, a := range all {
+			links = append(links, a.Link)
+		}
+		return links
+	}
+	early, lost, served := h.newPod(t, "early"), h.newPod(t, "lost"), h.newPod(t, "served")
+	start("")
+	require.NoError(t, early.add(t))
+	require.NoDirExists(t, h.path("leases", ".cnikit-agent"))
+	h.end(t)
+
+	start("ipam,notices")
+	require.NoError(t, errors.Join(lost.add(t), served.add(t), served.check(t)))
+	served.reach(t, early.ips[0])
+	require.Equal(t, []string{netif.HostName("lost", "eth0"), netif.HostName("served", "eth0")}, recorded())
+
+	h.kill(t)
+	served.reach(t, early.ips[1])
+	require.NoError(t, served.del(t))
+	require.Len(t, h.leases(t), 6, "the agent releases the addresses")
+	h.do(t, "ip link del "+netif.HostName("lost", "eth0"))
+
+	start("")
+	require.Eventually(t, func() bool { return len(h.leases(t)) == 4 }, patience, step)
+	require.Empty(t, recorded())
+	require.NoError(t, errors.Join(early.check(t), early.del(t), lost.del(t)))
+	require.Eventually(t, func() bool { return len(h.leases(t)) == 0 }, patience, step)
+	h.end(t)
+}

@@ -1,0 +1,120 @@
+package agent_test
+
+import (
+	"os"
+	"regexp"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/cni/install"
+)
+
+const strictProbe = "/readyz/strict"
+
+// stopsRollout waits until the strict probe fails for a cause, and requires that the node stays ready.
+func (h *host) stopsRollout(t *testing.T, cause string) {
+	t.Helper()
+	h.serves(t, "/readyz", "200 OK")
+	h.serves(t, strictProbe, "503 ", cause)
+	h.awaitSocket(t)
+	headline, _, _ := strings.Cut(h.cli(t, exitOK, "status"), "\n")
+	require.Contains(t, headline, ": degraded: ")
+	require.Contains(t, headline, cause)
+}
+
+func TestARolloutWaitsForTheSources(t *testing.T) {
+	t.Parallel()
+	h := newHost(t)
+	api := newPolicyAPI(t, h, closedShop())
+	api.forbidden.Store(true)
+	h.startOn(t, api.apiServer, "-network-policy")
+	h.stopsRollout(t, "NetworkPolicies")
+	api.forbidden.Store(false)
+	h.serves(t, strictProbe, "200 OK")
+
+	_, port, _ := strings.Cut(api.address, ":")
+	h.do(t, "iptables -A INPUT -p tcp --dport "+port+" -j REJECT")
+	api.front.CloseClientConnections()
+	r := h.status(t, func(r report) bool { return len(r.Source) > 0 && len(r.Warnings) > 0 })
+	require.Empty(t, r.Blockers, "a later outage")
+	h.serves(t, strictProbe, "200 OK")
+
+	h.end(t)
+	h.startOn(t, api.apiServer)
+	h.stopsRollout(t, api.address)
+}
+
+func TestARolloutStopsWithoutThePermissionToWatch(t *testing.T) {
+	t.Parallel()
+	h := newHost(t)
+	api := newPolicyAPI(t, h, closedShop())
+	api.watchForbidden.Store(true)
+	h.startOn(t, api.apiServer, "-network-policy")
+	h.serves(t, strictProbe, "503 ", "watch ")
+}
+
+func TestARolloutStopsIfNewPodsCannotStart(t *testing.T) {
+	t.Parallel()
+	h := newHost(t)
+	h.do(t, "ip link set lo up")
+	h.publish(t, nodeA())
+	h.flags = append(h.flags, "-bin-dir", h.path("bin"), "-executables", imageDir(t), "-conflist-template", h.path("t"))
+	h.start(t)
+	for cause, template := range map[string]string{
+		"no pod can be attached": strings.Replace(install.BridgeTemplate, "{{json .BridgeType}}", `"absent"`, 1),
+		"-conflist-template":     "{{",
+	} {
+		h.serves(t, strictProbe, "200 OK")
+		h.put(t, "t", template)
+		h.restart(t)
+		h.stopsRollout(t, cause)
+		require.NoError(t, os.Remove(h.path("t")))
+		h.restart(t)
+	}
+}
+
+func TestAnAgentThatCannotFindItsNodeIsDegraded(t *testing.T) {
+	t.Parallel()
+	h := newCluster(t, 1).up(t).hosts[0]
+	h.do(t, "ip link set lo up")
+	h.end(t)
+	h.start(t, "-node=typo")
+	h.serves(t, strictProbe, "503 ", `"typo"`)
+	h.awaitSocket(t)
+	require.Regexp(t, `^node typo: degraded: .*"typo"`, h.cli(t, exitOK, "status"))
+}
+
+func TestARolloutStopsAtASkippedTunnelStep(t *testing.T) {
+	if !long(t) {
+		return
+	}
+	c := newWireGuardCluster(t)
+	for i, h := range c.hosts {
+		c.publishKey(t, i, h.keyCommand(t, "public-key"))
+	}
+	c.up(t, "-also-receive=wireguard")
+	a, b := c.hosts[0], c.hosts[1]
+	replace := func(h *host, flags ...string) {
+		h.end(t)
+		h.start(t, flags...)
+	}
+	a.restart(t, "-backend=wireguard") // without the status file
+	a.stopsRollout(t, "skips a step")
+	replace(a, "-backend=wireguard")
+	a.do(t, "iptables -A OUTPUT -d 10.244.2.0 -p tcp --dport 9")
+	require.Eventually(t, func() bool { // an attempt sends at most two SYNs, so one has failed by then
+		return regexp.MustCompile(`-c ([3-9]|\d\d+) \d+`).MatchString(a.do(t, "iptables -v -S OUTPUT 1"))
+	}, patience, 10*step)
+	a.stopsRollout(t, "skips a step")
+
+	replace(a, "-also-receive=wireguard") // a rollback
+	a.serves(t, strictProbe, "200 OK")
+	replace(a, "-backend=wireguard", "-interrupt-traffic")
+	a.serves(t, strictProbe, "200 OK")
+
+	replace(b, "-backend=wireguard") // the last node has nothing to wait for
+	b.serves(t, strictProbe, "200 OK")
+	c.requireMesh(t)
+}

@@ -1,0 +1,324 @@
+package agent_test
+
+import (
+	"fmt"
+	"net/netip"
+	"os"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/cni/chain"
+	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/cni/install"
+	"github.com/cnikit/cnikit/overlay"
+)
+
+func TestAgentWritesTheConflistWhenTheTunnelStands(t *testing.T) {
+	t.Parallel()
+	h := newHost(t)
+	h.publish(t, nodeA(), nodeB())
+	h.start(t)
+	r := h.status(t, isReady)
+	assert.Equal(t, 1450, r.MTU)
+	assert.Empty(t, r.Problems)
+
+	list, err := chain.LoadNetwork(h.path("net.d"), "cnikit")
+	require.NoError(t, err)
+	assert.Equal(t, "cnikit-bridge", list.Plugins[0].Type)
+	h.routes(t, []string{"10.244.2.0/24", "fd00:2::/64"}, nil)
+	assert.Contains(t, h.state(t).String(), overlay.TunnelMAC("uid-b").String())
+}
+
+func TestAgentEndsWellAndLeavesItsWork(t *testing.T) {
+	t.Parallel()
+	h := newHost(t)
+	before := h.state(t)
+	h.publish(t, nodeA(), nodeB())
+	h.start(t)
+	h.status(t, isReady)
+	h.end(t)
+	assert.NotEmpty(t, before.Diff(h.state(t)))
+	assert.FileExists(t, h.conflist())
+	assert.True(t, h.status(t, isReady).Ready, "that the agent is not there does not make the node unready")
+}
+
+func TestTruncatedTopologyChangesNothing(t *testing.T) {
+	if !long(t) {
+		return
+	}
+	h := newHost(t)
+	h.publish(t, nodeA(), nodeB())
+	h.start(t)
+	h.status(t, isReady)
+	before := h.state(t)
+	monitor, err := h.ns.Monitor()
+	require.NoError(t, err)
+	defer monitor.Close()
+	require.NoError(t, os.WriteFile(h.path("topology.json"), []byte(`{"version":1,"nodes":[{"name":"a"`), 0o644))
+	require.Eventually(t, func() bool { return strings.Contains(h.log(), "topology cannot be used") },
+		patience, 5*time.Millisecond)
+	changes, err := monitor.Changes()
+	require.NoError(t, err)
+	assert.Empty(t, changes)
+	h.publish(t, nodeA())
+	require.Eventually(t, func() bool { return len(before.Diff(h.state(t))) > 0 }, patience, 10*time.Millisecond,
+		"the agent goes on with the next good file")
+}
+
+// The status names each invalid node, and the other nodes work.
+func TestBadNodesAreNamed(t *testing.T) {
+	t.Parallel()
+	h := newHost(t)
+	thief := member("thief", "192.0.2.9", "10.244.2.0/24", "fd00:9::/64")
+	thief.Created = thief.Created.Add(time.Hour)
+	h.publish(t, nodeA(), nodeB(), thief,
+		member("crooked", "192.0.2.7", "10.244.7.0/33", "fd00:7::/64"),
+		overlay.Node{Name: "homeless", UID: "uid-h", PodCIDRs: []string{"10.244.8.0/24"}},
+	)
+	h.start(t)
+	r := h.status(t, isReady)
+	named := map[string]string{}
+	for _, p := range r.Problems {
+		named[p.Node] = p.Message
+	}
+	assert.Len(t, named, 3)
+	assert.Contains(t, named["crooked"], "10.244.7.0/33")
+	assert.Contains(t, named["homeless"], "address")
+	assert.Contains(t, named["thief"], "10.244.2.0/24")
+	h.routes(t, []string{"10.244.2.0/24"}, nil)
+	assert.Contains(t, h.state(t).String(), overlay.TunnelMAC("uid-b").String())
+}
+
+// A Pod CIDR of another node does not replace a route of the host.
+func TestAPodCIDRCannotTakeOverARouteOfTheHost(t *testing.T) {
+	t.Parallel()
+	h := newHost(t)
+	for _, command := range []string{
+		"ip link add docker0 type bridge", "ip addr add 172.17.0.1/16 dev docker0", "ip link set docker0 up",
+	} {
+		h.do(t, command)
+	}
+	h.publish(t, nodeA(), nodeB(), member("c", "192.0.2.3", "172.17.3.0/24", "fd00:3::/64"))
+	h.start(t, "-resync", "200ms")
+	r := h.status(t, isReady)
+	require.Len(t, r.Problems, 1)
+	assert.Equal(t, "c", r.Problems[0].Node)
+	assert.Contains(t, r.Problems[0].Message, "172.17.0.0/16")
+	h.routes(t, []string{"10.244.2.0/24", "fd00:3::/64"}, []string{"172.17.3.0/24"})
+
+	h.do(t, "ip link del docker0")
+	h.routes(t, []string{"10.244.2.0/24", "fd00:3::/64", "172.17.3.0/24"}, nil)
+	assert.Empty(t, h.status(t, func(r report) bool { return len(r.Problems) == 0 }).Problems)
+}
+
+// logs waits until the log has a text a number of times.
+func (h *host) logs(t *testing.T, text string, times int) {
+	t.Helper()
+	require.Eventually(t, func() bool { return strings.Count(h.log(), text) >= times }, patience, 5*time.Millisecond, text)
+}
+
+func TestOneAgentOfANetworkRunsOnAHost(t *testing.T) {
+	if !long(t) {
+		return
+	}
+	cnitest.NeedRoot(t) // other users cannot see the owner of the lock
+	h := newHost(t)
+	h.publish(t, nodeA())
+	h.start(t)
+	h.status(t, isReady)
+	require.Len(t, h.locks(t), 1)
+	pid := h.agent.Process.Pid
+
+	second := h.command(t, slices.Concat([]string{"run"}, h.flags, []string{"-topology", h.path("topology.json")})...)
+	require.Error(t, second.Run())
+	assert.Contains(t, h.log(),
+		fmt.Sprintf("cnikit-agent: an agent of network \"cnikit\" runs on this host (pid %d): end it first\n", pid))
+	assert.Equal(t, 1, strings.Count(h.log(), "waits until the other agent ends"), "logged once")
+
+	before := h.state(t)
+	out, err := h.uninstall(t)
+	require.Error(t, err)
+	assert.Equal(t, fmt.Sprintf("cnikit-agent: nothing is removed: an agent of network \"cnikit\" runs on this host "+
+		"(pid %d): end it first\n", pid), out)
+	assert.FileExists(t, h.conflist())
+	assert.Empty(t, before.Diff(h.state(t)))
+	out, err = h.uninstall(t, "-network", "other", "-vni", "7", "-conflist", "other.conflist",
+		"-bridge", "br7", "-status-file=")
+	require.NoError(t, err, "of another network: %s", out)
+	h.end(t)
+	assert.Empty(t, h.locks(t))
+}
+
+// The new agent of an update does not need to wait for the old agent.
+func TestANewAgentWaitsForTheOldOneToEnd(t *testing.T) {
+	if !long(t) {
+		return
+	}
+	for name, end := range map[string]func(*host, *testing.T){"well": (*host).end, "killed": (*host).kill} {
+		t.Run(name, func(t *testing.T) {
+			h := newHost(t)
+			h.publish(t, nodeA())
+			h.start(t)
+			h.status(t, isReady)
+			old := h.agent
+			h.startPatient(t)
+			young := h.agent
+			h.logs(t, "waits until the other agent ends", 1)
+			h.agent = old
+			end(h, t)
+			h.logs(t, "ready: pods can be attached", 2)
+
+			h.agent = young
+			h.startPatient(t)
+			third := h.agent
+			h.logs(t, "waits until the other agent ends", 2)
+			h.agent = third
+			h.end(t) // while the new agent waits
+			h.agent = young
+			h.end(t)
+			out, err := h.uninstall(t)
+			require.NoError(t, err, out)
+			assert.Empty(t, h.locks(t))
+		})
+	}
+}
+
+// watchers counts the agent's instances of inotify.
+func (h *host) watchers(t *testing.T) (count int) {
+	t.Helper()
+	dir := filepath.Join("/proc", strconv.Itoa(h.agent.Process.Pid), "fd")
+	entries, err := os.ReadDir(dir)
+	require.NoError(t, err)
+	for _, e := range entries {
+		if to, _ := os.Readlink(filepath.Join(dir, e.Name())); strings.Contains(to, "inotify") {
+			count++
+		}
+	}
+	return count
+}
+
+// On ordinary nodes other programs may use all instances of inotify; the default limit is 128 for
+// each user.
+func TestAgentWorksWithoutInotify(t *testing.T) {
+	if !long(t) {
+		return
+	}
+	if !cnitest.OwnUser(t) {
+		return
+	}
+	granted := func(instances string) {
+		require.NoError(t, os.WriteFile("/proc/sys/user/max_inotify_instances", []byte(instances), 0))
+	}
+	granted("0")
+	h := newHost(t)
+	h.publish(t, nodeA())
+	h.start(t, "-bin-dir", h.path("bin"), "-executables", imageDir(t))
+	h.status(t, isReady)
+	assert.FileExists(t, h.conflist())
+	assert.Zero(t, h.watchers(t))
+
+	repaired := func() {
+		require.NoError(t, os.Remove(h.conflist()))
+		require.Eventually(t, func() bool { _, err := os.Stat(h.conflist()); return err == nil }, patience, step)
+	}
+	repaired()
+	h.publish(t, nodeA(), nodeB())
+	h.routes(t, []string{"10.244.2.0/24"}, nil)
+	assert.Equal(t, 1, strings.Count(h.log(), "the system grants no watch"), "once")
+
+	granted("1")
+	require.Eventually(t, func() bool { return h.watchers(t) == 1 }, patience, step)
+	repaired()
+	h.publish(t, nodeA())
+	h.routes(t, nil, []string{"10.244.2.0/24"})
+	require.NoError(t, install.WriteFile(h.path("bin", "cnikit-ipam"), install.File{Mode: 0o755}))
+	require.Eventually(t, func() bool {
+		info, err := os.Stat(h.path("bin", "cnikit-ipam"))
+		return err == nil && info.Size() > 0
+	}, patience, step)
+	h.end(t)
+}
+
+// Two nodes have a pod each. The pods reach each other when the source loses data or the host gets
+// routes, and the agent reports the fault.
+func TestWorkingStateStays(t *testing.T) {
+	if !long(t) {
+		return
+	}
+	homeless := nodeB()
+	homeless.Addresses = nil
+	for name, c := range map[string]struct {
+		restart bool           // the change happens while the agent is down
+		nodes   []overlay.Node // remaining nodes; nil: all
+		run     []string
+		end     string // reverts run
+		want    string // part of a problem
+	}{
+		"a peer without an address": {
+			nodes: []overlay.Node{nodeA(), homeless}, want: "the last known, 192.0.2.2, holds",
+		},
+		"no nodes":                             {nodes: []overlay.Node{}, want: "is not among the nodes any more"},
+		"no nodes when the agent starts again": {restart: true, nodes: []overlay.Node{}, want: "is not among the nodes"},
+		"a route to a VPN":                     {run: []string{"ip route add 10.0.0.0/8 via 192.0.2.254"}},
+		"a route to a pod here":                {run: []string{"ip route add 10.244.1.77/32 dev eth0"}},
+		"a network with the own pods": {run: []string{
+			"ip link add docker0 type bridge", "ip link set docker0 up", "ip addr add 10.244.1.129/25 dev docker0",
+		}},
+		"a network with all own pods, when the agent starts again": {restart: true,
+			run: []string{
+				"ip link add docker0 type bridge", "ip link set docker0 up", "ip addr add 10.244.1.200/24 dev docker0 metric 9",
+			},
+			end: "ip link del docker0", want: "overlaps 10.244.1.0/24"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			underlay := newUnderlay(t, 1500)
+			a, b := joinHost(t, underlay, "a", "192.0.2.1/24"), joinHost(t, underlay, "b", "192.0.2.2/24")
+			flags := []string{"-bin-dir", "", "-executables", imageDir(t), "-resync", "50ms"}
+			var pods []*pod
+			for _, h := range []*host{a, b} {
+				flags[1] = h.path("bin")
+				h.publish(t, nodeA(), nodeB())
+				h.start(t, flags...)
+				h.status(t, isReady)
+				p := h.newPod(t, "pod")
+				require.NoError(t, p.add(t))
+				pods = append(pods, p)
+			}
+			other := netip.MustParseAddr("10.244.2.2")
+			pods[0].reach(t, other)
+
+			if c.restart {
+				a.end(t)
+			}
+			for _, command := range c.run {
+				a.do(t, command)
+			}
+			if c.nodes != nil {
+				a.publish(t, c.nodes...)
+			}
+			if c.restart {
+				flags[1] = a.path("bin")
+				a.start(t, flags...)
+			}
+			r := a.status(t, func(r report) bool { // a slow start first reports the stored topology as stale
+				return c.want == "" || len(r.Problems) > 0 && strings.Contains(r.Problems[0].Message, c.want)
+			})
+			assert.True(t, r.Ready)
+			pods[0].reach(t, other)
+
+			a.publish(t, nodeA(), nodeB())
+			if c.end != "" {
+				a.do(t, c.end)
+			}
+			a.status(t, func(r report) bool { return r.Ready && len(r.Problems) == 0 })
+			pods[0].reach(t, other)
+		})
+	}
+}

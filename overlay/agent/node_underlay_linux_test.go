@@ -1,0 +1,192 @@
+package agent_test
+
+import (
+	"fmt"
+	"os"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/overlay"
+)
+
+func TestPoliciesChooseAddressAndPath(t *testing.T) {
+	t.Parallel()
+	const fdb, routes = "bridge fdb show dev cnikit.5000", "ip route show table all"
+	for _, tc := range firstOrAll(t, []struct {
+		flag, addresses, command, shows string
+		mtu                             int
+	}{
+		{"-direct=never", "2001:db8::N", fdb, "dst 2001:db8::2 ", 1430},
+		{"-underlay-family=prefer-ipv6", "192.0.2.N 2001:db8::N", fdb, "dst 2001:db8::2 ", 1430},
+		{"-underlay-cidrs=192.0.2.0/24", "10.0.2.15 192.0.2.N", fdb, "dst 192.0.2.2 ", 1450},
+		{"-underlay-interface=eth0", "10.0.2.15 192.0.2.N", fdb, "dst 192.0.2.2 ", 1450},
+		{"-direct=same-link", "192.0.2.N 2001:db8::N", routes, "fd00:2::/64 via 2001:db8::2 dev eth0", 1450},
+		{"-direct=always", "192.0.2.N", routes, "10.244.2.0/24 via 192.0.2.2 dev eth0", 1450},
+	}) {
+		t.Run(tc.flag, func(t *testing.T) {
+			c := newCluster(t, 2)
+			for i := range c.nodes {
+				c.nodes[i].Addresses = strings.Fields(strings.ReplaceAll(tc.addresses, "N", fmt.Sprint(i+1)))
+			}
+			c.up(t, tc.flag).hosts[0].shows(t, tc.command, tc.shows, 1)
+			requireMTU(t, tc.mtu, c.pods...)
+		})
+	}
+}
+
+// requireMTU waits until packets of the size pass between all pods, and larger ones fail with an error.
+func requireMTU(t *testing.T, mtu int, pods ...*pod) {
+	t.Helper()
+	for _, p := range pods {
+		(&host{ns: p.ns}).shows(t, "ip link show eth0", fmt.Sprintf("mtu %d ", mtu), 1)
+		p.host.status(t, func(r report) bool { return isCalm(r) && r.MTU == mtu })
+	}
+	for i, from := range pods {
+		for _, ip := range pods[(i+1)%len(pods)].ips {
+			from.reach(t, ip) // a single packet is lost if the first neighbour solicitations are
+			_, err := from.ns.Ping(t.Context(), cnitest.Ping{To: ip, Size: mtu, DontFragment: true, Timeout: patience})
+			require.NoError(t, err)
+			_, err = from.ns.Ping(t.Context(), cnitest.Ping{To: ip, Size: mtu + 1, DontFragment: true})
+			require.Error(t, err)
+			require.NotErrorIs(t, err, cnitest.ErrNoReply, "the packet has vanished")
+		}
+	}
+}
+
+func TestRunningPodsFollowTheMTU(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, 1).up(t)
+	h, pods := c.hosts[0], c.pods
+	for _, mtu := range firstOrAll(t, []int{1350, 8950}) {
+		h.do(t, fmt.Sprint("ip link set eth0 mtu ", mtu+50))
+		h.shows(t, "cat "+h.conflist(), fmt.Sprint(`"mtu": `, mtu), 1)
+		pods = append(pods, h.runPod(t, fmt.Sprint("new", mtu)))
+		requireMTU(t, mtu, pods...)
+		if pluginOf(t) == "bridge" {
+			h.shows(t, "ip link show cni0", fmt.Sprint("mtu ", mtu), 1)
+		}
+		require.NoError(t, pods[0].check(t))
+	}
+	hidden := h.newPod(t, "hidden")
+	require.NoError(t, hidden.add(t))
+	(&host{ns: pods[0].ns}).do(t, "ip link set eth0 mtu 1290")
+	h.do(t, "ip link set eth0 mtu 1500")
+	h.warned(t, "do not have the MTU 1450, and their namespaces are not visible")
+	(&host{ns: pods[0].ns}).shows(t, "ip link show eth0", "mtu 1290", 1)
+	master := map[string]string{"bridge": "master cni0"}[pluginOf(t)]
+	h.do(t, "ip link add vethother mtu 1480 "+master+" type veth peer name other")
+	require.NoError(t, hidden.del(t))
+	h.unwarned(t)
+	h.shows(t, "ip link show vethother", "mtu 1480", 1)
+}
+
+func TestMinimumMTUFallsAndRises(t *testing.T) {
+	if !long(t) {
+		return
+	}
+	h, small := newHost(t), nodeB()
+	h.start(t, "-minimum-mtu")
+	for _, mtu := range []int{1400, 1300, 9000} {
+		small.Tunnel = fmt.Sprint("mtu=", mtu)
+		h.publish(t, nodeA(), small)
+		h.status(t, func(r report) bool { return r.MTU == min(mtu, 1450) })
+	}
+}
+
+func TestTheTunnelChangesNodeByNode(t *testing.T) {
+	t.Parallel()
+	const old, changed = "port=4789,vni=5000,mtu=1450", "port=8472,vni=6000,mtu=1400"
+	type move struct {
+		node   int
+		tunnel string
+	}
+	for _, by := range firstOrAll(t, []string{"annotation", "file", "grace"}) {
+		t.Run(by, func(t *testing.T) {
+			c := newCluster(t, 2)
+			api := newAPIServer(t, c.hosts[0], c.nodes...)
+			apis := []*apiServer{api, api.alsoOn(t, c.hosts[1])}
+			start := func(m move) {
+				h, flags := c.hosts[m.node], strings.Fields("-"+strings.ReplaceAll(m.tunnel, ",", " -"))
+				if by == "annotation" {
+					h.startOn(t, apis[m.node], append(flags, "-advertise")...)
+					api.awaitNode(t, c.nodes[m.node].Name, func(n overlay.Node) bool { return n.Tunnel == m.tunnel })
+					return
+				}
+				h.start(t, flags...)
+				h.status(t, isCalm)
+				if by == "file" {
+					c.nodes[m.node].Tunnel = m.tunnel
+					c.publish(t)
+				}
+			}
+			c.publish(t)
+			start(move{0, old})
+			start(move{1, old})
+			c.up(t)
+			requireNoLoss(t, c.pods[0], c.pods[1], func() {
+				for _, m := range firstOrAll(t, []move{{1, changed}, {1, old}, {0, changed}, {1, changed}, {0, old}, {1, old}}) {
+					h := c.hosts[m.node]
+					h.end(t)
+					require.NoError(t, os.Remove(h.statusFile()))
+					start(m)
+					h.status(t, isCalm)
+					h.shows(t, "ip -d link show type vxlan", "dstport 8472", 1)
+					c.requireMesh(t)
+				}
+			})
+		})
+	}
+}
+
+func TestAdvertisingReportsMissingRightsAndRestoresAnnotations(t *testing.T) {
+	if !long(t) {
+		return
+	}
+	h, elsewhere := newHost(t), nodeA()
+	h.do(t, "ip addr add 2001:db8::1/64 dev eth0 nodad")
+	h.do(t, "ip addr add 2001:db8::bad/64 dev eth0 nodad preferred_lft 0")
+	elsewhere.Addresses = []string{"10.0.2.15"}
+	api := newAPIServer(t, h, nodeA())
+	api.readOnly.Store(true)
+	h.startOn(t, api, "-advertise", "-underlay-interface=eth0")
+	r := h.status(t, func(r report) bool { return r.Ready && len(r.Warnings) > 0 })
+	require.Contains(t, r.Warnings[0], `the verb patch on "nodes/status"`)
+	api.readOnly.Store(false)
+	h.unwarned(t)
+	api.put(elsewhere)
+	api.awaitNode(t, "a", func(n overlay.Node) bool {
+		return n.Tunnel == "port=4789,vni=5000,mtu=1450" && slices.Equal(n.Addresses, []string{"192.0.2.1", "2001:db8::1"})
+	})
+}
+
+func TestANodeBootsWhileTheAPIServerHangs(t *testing.T) {
+	if !long(t) {
+		return
+	}
+	c := newCluster(t, 2).up(t)
+	h := c.hosts[0]
+	h.end(t)
+	h.do(t, "ip link del cnikit.5000")
+	require.NoError(t, os.Remove(h.statusFile()))
+	api := newAPIServer(t, h, c.nodes...)
+	api.setSilent(true)
+
+	h.startOn(t, api, "-cache-max-age=1ms")
+	h.shows(t, "cat "+h.logFile(), "old, more than 1ms", 1)
+	h.end(t)
+	h.startOn(t, api)
+	r := h.status(t, isReady)
+	require.True(t, r.Stale)
+	require.Contains(t, r.Problems[0].Message, "is stale")
+	c.requireMesh(t)
+	requireNoLoss(t, c.pods[0], c.pods[1], func() {
+		api.setSilent(false)
+		api.stop()
+		api.start(t)
+		require.Empty(t, h.status(t, isCalm).Problems)
+	})
+}

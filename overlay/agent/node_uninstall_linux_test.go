@@ -1,0 +1,323 @@
+package agent_test
+
+import (
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/cni/install"
+	"github.com/cnikit/cnikit/cni/netif"
+)
+
+func TestUninstallRemovesEverything(t *testing.T) {
+	t.Parallel()
+	h := newHost(t)
+	before := h.state(t)
+	h.publish(t, nodeA(), nodeB())
+	h.start(t, "-bin-dir", h.path("bin"), "-executables", imageDir(t))
+	h.status(t, isReady)
+	p := h.newPod(t, "pod")
+	require.NoError(t, p.add(t))
+	require.NoError(t, p.del(t))
+	h.end(t)
+	foreign := h.path("bin", "loopback")
+	require.NoError(t, os.WriteFile(foreign, []byte("somebody else's"), 0o755))
+	other := h.path("net.d", "99-other.conflist")
+	require.NoError(t, install.WriteFile(other, install.File{Content: []byte("{}")}))
+
+	var removed string
+	if pluginOf(t) == "bridge" {
+		removed = "removed interface cni0\n"
+	}
+	for _, thing := range []string{
+		"conflist " + h.conflist(), "interface cnikit.5000", "status file " + h.statusFile(),
+		"stored topology " + h.path("leases", ".cnikit-topology-cnikit"),
+		"plugin " + h.path("bin", "cnikit-bridge"), "plugin " + h.path("bin", "cnikit-ipam"),
+		"plugin " + h.path("bin", "cnikit-portmap"), "plugin " + h.path("bin", "cnikit-ptp"),
+	} {
+		removed += "removed " + thing + "\n"
+	}
+	for _, want := range []string{removed, ""} {
+		out, err := h.uninstall(t)
+		require.NoError(t, err, out)
+		assert.ElementsMatch(t, strings.Split(want, "\n"), strings.Split(out, "\n"))
+		assert.Empty(t, before.Diff(h.state(t)))
+		assert.NoFileExists(t, h.conflist())
+		assert.NoFileExists(t, h.statusFile())
+		entries, err := os.ReadDir(h.path("bin"))
+		require.NoError(t, err)
+		require.Len(t, entries, 1)
+		assert.FileExists(t, foreign)
+		assert.FileExists(t, other)
+	}
+}
+
+// A runtime needs conflist and plugins to delete the remaining pods.
+func TestUninstallRemovesNothingWhilePodsAreAttached(t *testing.T) {
+	if !long(t) {
+		return
+	}
+	h := newHost(t)
+	before := h.state(t)
+	h.publish(t, nodeA(), nodeB())
+	h.start(t, "-bin-dir", h.path("bin"), "-executables", imageDir(t))
+	h.status(t, isReady)
+	p := h.newPod(t, "pod")
+	require.NoError(t, p.add(t))
+	h.end(t)
+	with := h.state(t)
+	refused := func(attached string) {
+		out, err := h.uninstall(t)
+		require.Error(t, err)
+		assert.Regexp(t, `^cnikit-agent: nothing is removed: `+attached+`; delete the pods and try again\n$`, out)
+		for _, path := range []string{h.conflist(), h.statusFile(), h.path("bin", "cnikit-bridge")} {
+			assert.FileExists(t, path)
+		}
+		assert.Contains(t, h.state(t).String(), "vxlan")
+	}
+	refused(`1 interfaces of pods of network "cnikit" are attached, such as \w+`)
+	assert.Empty(t, with.Diff(h.state(t)))
+	if pluginOf(t) == "bridge" {
+		h.do(t, "ip link del cni0")
+		refused(`1 interfaces of pods of network "cnikit" are attached, such as \w+`)
+		h.do(t, "ip link add cni0 type bridge") // a bridge of any plugin
+	}
+	require.NoError(t, p.del(t))
+	if pluginOf(t) == "bridge" {
+		h.do(t, "ip link add foreign master cni0 type veth peer name other")
+		refused(`1 interfaces of pods of network "cnikit" are attached, such as foreign`)
+		h.do(t, "ip link del foreign")
+		h.do(t, "ip link del cni0")
+	}
+
+	out, err := h.uninstall(t)
+	require.NoError(t, err, out)
+	assert.Empty(t, before.Diff(h.state(t)))
+	assert.NoFileExists(t, h.path("bin", "cnikit-bridge"))
+}
+
+// uninstall reports every error and still removes the rest.
+func TestUninstallReportsEveryError(t *testing.T) {
+	t.Parallel()
+	h := newHost(t)
+	h.do(t, "ip link add cnikit.5000 type vxlan id 5000 dstport 4789")
+	require.NoError(t, os.Mkdir(h.path("net.d"), 0o755))
+	h.putConflist(t, `{"name":"cnikit","plugins":[{"type":"p"}]}`)
+	require.NoError(t, os.MkdirAll(filepath.Dir(h.statusFile()), 0o755))
+	require.NoError(t, os.WriteFile(h.statusFile(), []byte("{}"), 0o600))
+	out, err := h.uninstall(t)
+	require.Error(t, err)
+	for _, want := range []string{
+		"removed conflist " + h.conflist() + "\n", "cnikit-agent: ", "device cnikit.5000: left alone",
+		"removed status file " + h.statusFile() + "\n", "the plugins in " + h.path("bin") + " stay until the rest is gone",
+	} {
+		assert.Contains(t, out, want)
+	}
+	assert.NoFileExists(t, h.conflist())
+	assert.NoFileExists(t, h.statusFile())
+	assert.Contains(t, h.state(t).String(), "cnikit.5000")
+}
+
+// uninstall finds foreign things before it removes anything, and a flag excludes them.
+func TestUninstallRemovesNothingBesideForeignObjects(t *testing.T) {
+	if !long(t) {
+		return
+	}
+	for name, c := range map[string]struct {
+		there    func(*testing.T, *host)
+		want     string
+		leave    string
+		conflist bool // the conflist stays
+	}{
+		"a bridge of another plugin": {
+			func(t *testing.T, h *host) { h.do(t, "ip link add cni0 type bridge") },
+			"the bridge cni0 was made by something else; -bridge= leaves it alone, and ip link delete cni0 removes it\n",
+			"-bridge=", false,
+		},
+		"no bridge": {
+			func(t *testing.T, h *host) { h.do(t, "ip link add cni0 type veth peer name other") },
+			"cni0 is a veth, not a bridge; -bridge= leaves it alone\n", "-bridge=", false,
+		},
+		"another network's conflist": {
+			func(t *testing.T, h *host) { h.putConflist(t, `{"name":"theirs","plugins":[{"type":"p"}]}`) },
+			`10-cnikit.conflist: is the conflist of network "theirs", not of "cnikit"; -conflist= leaves it alone, and -network names another network` + "\n",
+			"-conflist=", true,
+		},
+		"something else": {
+			func(t *testing.T, h *host) { h.putConflist(t, "mine") },
+			"10-cnikit.conflist: is not a conflist: parse network configuration: decode JSON: " +
+				"line 1, column 1: invalid character 'm'",
+			"-conflist=", true,
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			h := newHost(t)
+			h.publish(t, nodeA())
+			h.start(t)
+			h.status(t, isReady)
+			h.end(t)
+			c.there(t, h)
+			before := h.state(t)
+			out, err := h.uninstall(t)
+			require.Error(t, err)
+			assert.True(t, strings.HasPrefix(out, "cnikit-agent: nothing is removed: "), out)
+			assert.Contains(t, out, c.want)
+			assert.Empty(t, before.Diff(h.state(t)))
+			assert.FileExists(t, h.conflist())
+			assert.FileExists(t, h.statusFile())
+
+			out, err = h.uninstall(t, c.leave)
+			require.NoError(t, err, out)
+			assert.NotContains(t, h.state(t).String(), "vxlan")
+			_, err = os.Stat(h.conflist())
+			assert.Equal(t, c.conflist, err == nil)
+		})
+	}
+}
+
+// An agent in the directory of the plugins copies nothing, and can uninstall.
+func TestUninstallFromTheDirectoryOfThePlugins(t *testing.T) {
+	if !long(t) {
+		return
+	}
+	h := newHost(t)
+	content, err := os.ReadFile(agentProgram(t))
+	require.NoError(t, err)
+	require.NoError(t, os.Mkdir(h.path("bin"), 0o755))
+	require.NoError(t, os.WriteFile(h.path("bin", "cnikit-agent"), content, 0o755))
+	out, err := h.ns.Command(t.Context(), h.path("bin", "cnikit-agent"), "uninstall",
+		"-cache-file=", "-bin-dir", h.path("bin"),
+		"-conf-dir", h.path("net.d"), "-status-file", h.statusFile()).CombinedOutput()
+	require.NoError(t, err, "%s", out)
+	assert.FileExists(t, h.path("bin", "cnikit-agent"))
+}
+
+func (h *host) aside() string { return h.conflist() + ".aside" }
+
+// A runtime that has read the conflist may attach a pod after its removal, and cannot delete the
+// pod without the conflist.
+func TestUninstallGivesWayToAPodThatIsBeingAttached(t *testing.T) {
+	if !long(t) {
+		return
+	}
+	h := newHost(t)
+	h.publish(t, nodeA())
+	h.start(t, "-bin-dir", h.path("bin"), "-executables", imageDir(t))
+	h.status(t, isReady)
+	h.end(t)
+
+	ns, err := netif.Open(h.ns.Path())
+	require.NoError(t, err)
+	defer ns.Close()
+	unlock, err := ns.Lock(t.Context()) // ADD waits before it makes an interface
+	require.NoError(t, err)
+	late := h.newPod(t, "late")
+	added := make(chan error, 1)
+	go func() { added <- late.add(t) }()
+	require.Eventually(t, func() bool { _, err := os.Stat(h.path("leases", "cnikit", "10.244.1.2")); return err == nil },
+		patience, 5*time.Millisecond)
+	before := h.state(t)
+
+	type result struct {
+		out string
+		err error
+	}
+	done := make(chan result, 1)
+	go func() {
+		out, err := h.uninstall(t)
+		done <- result{out, err}
+	}()
+	require.Eventually(t, func() bool { _, err := os.Stat(h.conflist()); return err != nil }, patience, time.Millisecond)
+	time.Sleep(2 * time.Second) // another process holds the lock for longer than uninstall waits for late pods
+	unlock()
+	require.NoError(t, <-added)
+	r := <-done
+	require.Error(t, r.err)
+	assert.Regexp(t, `^cnikit-agent: nothing is removed: pods came meanwhile, so the conflist stays: 1 interfaces of pods of network "cnikit" are attached, such as \w+; delete the pods and try again\n$`, r.out)
+	assert.NoFileExists(t, h.aside())
+	assert.FileExists(t, h.statusFile())
+	for _, line := range before {
+		assert.Contains(t, h.state(t), line)
+	}
+	require.NoError(t, late.check(t))
+	require.NoError(t, late.del(t))
+
+	out, err := h.uninstall(t)
+	require.NoError(t, err, out)
+	assert.NoFileExists(t, h.conflist())
+	assert.NoFileExists(t, h.aside())
+}
+
+// If an uninstall is killed, the pods get their conflist back.
+func TestTheConflistThatAKilledUninstallHasSetAside(t *testing.T) {
+	if !long(t) {
+		return
+	}
+	h := newHost(t)
+	h.publish(t, nodeA())
+	flags := []string{"-bin-dir", h.path("bin"), "-executables", imageDir(t)}
+	h.start(t, flags...)
+	h.status(t, isReady)
+	p := h.newPod(t, "pod")
+	require.NoError(t, p.add(t))
+	h.end(t)
+
+	content, err := os.ReadFile(h.conflist())
+	require.NoError(t, err)
+	require.NoError(t, os.Rename(h.conflist(), h.aside()))
+	out, err := h.uninstall(t)
+	require.Error(t, err)
+	assert.Contains(t, out, "delete the pods")
+	back, err := os.ReadFile(h.conflist())
+	require.NoError(t, err)
+	assert.Equal(t, content, back)
+	assert.NoFileExists(t, h.aside())
+
+	require.NoError(t, os.Rename(h.conflist(), h.aside()))
+	h.start(t, flags...)
+	require.Eventually(t, func() bool {
+		_, there := os.Stat(h.conflist())
+		_, aside := os.Stat(h.aside())
+		return there == nil && aside != nil
+	}, patience, 5*time.Millisecond, "an agent that starts writes its own")
+	h.end(t)
+	require.NoError(t, p.del(t))
+
+	require.NoError(t, os.WriteFile(h.aside(), []byte("older"), 0o600))
+	out, err = h.uninstall(t)
+	require.NoError(t, err, out)
+	assert.NoFileExists(t, h.conflist())
+	assert.NoFileExists(t, h.aside())
+}
+
+func TestUninstallThatIsEndedWhileItWaitsPutsTheConflistBack(t *testing.T) {
+	if !long(t) {
+		return
+	}
+	h := newHost(t)
+	h.publish(t, nodeA())
+	h.start(t)
+	h.status(t, isReady)
+	h.end(t)
+	ns, err := netif.Open(h.ns.Path())
+	require.NoError(t, err)
+	defer ns.Close()
+	unlock, err := ns.Lock(t.Context()) // the wait cannot end before the signal
+	require.NoError(t, err)
+	defer unlock()
+	cmd := h.command(t, "uninstall", "-cache-file=", "-conf-dir", h.path("net.d"),
+		"-status-file", h.statusFile(), "-bin-dir=")
+	require.NoError(t, cmd.Start())
+	require.Eventually(t, func() bool { _, err := os.Stat(h.aside()); return err == nil }, patience, time.Millisecond)
+	require.NoError(t, cmd.Process.Signal(os.Interrupt))
+	require.Error(t, cmd.Wait())
+	assert.Regexp(t, "nothing is removed: .*context canceled", h.log())
+	assert.FileExists(t, h.conflist())
+	assert.NoFileExists(t, h.aside())
+	assert.FileExists(t, h.statusFile())
+}

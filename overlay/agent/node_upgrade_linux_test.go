@@ -1,0 +1,254 @@
+package agent_test
+
+import (
+	"fmt"
+	"net"
+	"net/netip"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"syscall"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/cni/install"
+)
+
+// A release is an agent and a directory with its plugins.
+type release struct{ agent, plugins string }
+
+func thisRelease(t *testing.T) release { return release{agentProgram(t), imageDir(t)} }
+
+// with returns a release in which one plugin has another content.
+func (r release) with(t *testing.T, name string, change func([]byte) []byte) release {
+	path := filepath.Join(r.plugins, name)
+	content, err := os.ReadFile(path)
+	require.NoError(t, err)
+	require.NoError(t, install.WriteFile(path, install.File{Content: change(content), Mode: 0o755}))
+	return r
+}
+
+func nextRelease(t *testing.T) release {
+	return thisRelease(t).with(t, "cnikit-bridge", func(b []byte) []byte { return append(b, 0) })
+}
+
+// released builds a commit, which the clone must have, with programs of examples/bridge-vxlan that it had. Its
+// dependencies take minutes.
+func released(t *testing.T, commit string, folders ...string) release {
+	dir := t.TempDir()
+	const script = `cd ../..; git archive "$1" | tar -xC "$0"; cd "$0"; shift
+		for p; do CGO_ENABLED=0 go build -ldflags=-w -o cnikit-${p#cnikit-} ./examples/bridge-vxlan/$p; done`
+	out, err := exec.CommandContext(t.Context(),
+		"sh", append([]string{"-ec", script, dir, commit}, folders...)...).CombinedOutput()
+	require.NoError(t, err, "the test needs a clone with the whole history (git fetch --unshallow)\n%s", out)
+	return release{filepath.Join(dir, "cnikit-agent"), dir}
+}
+
+// takeOver replaces the agent, and waits until the new one has observed the last of its targets.
+func (h *host) takeOver(t *testing.T, r release, last string) {
+	if h.agent != nil {
+		h.end(t)
+	}
+	logged := len(h.log())
+	agent := h.command(t, slices.Concat([]string{"run"}, h.flags,
+		[]string{"-topology", h.path("topology.json"), "-bin-dir", h.path("bin"), "-executables", r.plugins})...)
+	if r.agent == agentProgram(t) { // the released agents log convergence by default
+		agent.Args = append(agent.Args, "-log-level=debug")
+	}
+	agent.Path, h.agent = r.agent, agent
+	require.NoError(t, agent.Start())
+	t.Cleanup(func() {
+		_ = agent.Process.Kill()
+		_ = agent.Wait()
+	})
+	line := "target=" + last + " converged=true" // repeated after an interrupted dump
+	require.Eventually(t, func() bool { return strings.Contains(h.log()[logged:], line) }, patience, step, line)
+}
+
+// stamps returns inode and time of files, which show any write.
+func (h *host) stamps(t *testing.T, paths ...string) string {
+	return h.do(t, "stat -c %n,%i,%y "+strings.Join(paths, " "))
+}
+
+// installedPair returns two nodes, of which the first one installs the plugins of a release.
+func installedPair(t *testing.T, r release) (*cluster, *host) {
+	c := newCluster(t, 2)
+	h := c.hosts[0]
+	require.NoError(t, os.Remove(h.path("bin")))
+	c.publish(t)
+	h.takeOver(t, r, "conflist")
+	return c.up(t), h
+}
+
+func TestAnUpgradeWritesOnlyTheChangedPlugin(t *testing.T) {
+	if !long(t) {
+		return
+	}
+	c, h := installedPair(t, thisRelease(t))
+	plugin, others := h.path("bin", "cnikit-bridge"), []string{h.conflist(), h.path("bin", "cnikit-ipam")}
+	before, installed := h.stamps(t, others...), h.stamps(t, plugin)
+	monitor, err := h.ns.Monitor()
+	require.NoError(t, err)
+	defer monitor.Close()
+	requireNoLoss(t, c.pods[0], c.pods[1], func() {
+		h.takeOver(t, nextRelease(t), "conflist")
+		h.status(t, isCalm)
+	})
+	changes, err := monitor.Changes()
+	require.NoError(t, err)
+	// the kernel announces these some time after an ADD
+	late := regexp.MustCompile(` fe80:| ff00:|^new link .*(veth|cni0|eth0)`)
+	require.Empty(t, slices.DeleteFunc(changes, func(c cnitest.Change) bool {
+		return c.Port == 0 && late.MatchString(c.What)
+	}))
+	require.Equal(t, before, h.stamps(t, others...))
+	require.NotEqual(t, installed, h.stamps(t, plugin))
+	require.NotContains(t, h.log(), "not ready")
+}
+
+// Each release checks and deletes the pod of the other one, and talks to a node with this release.
+func TestReleasesTakeOverFromEachOther(t *testing.T) {
+	if !long(t) {
+		return
+	}
+	t.Run("e52adee288", func(t *testing.T) {
+		other := released(t, "e52adee288", "agent", "bridge", "ipam")
+		c, h := installedPair(t, other)
+		c.alternate(t, other, func(i int) *pod { return h.runPod(t, fmt.Sprint("pod", i)) }, func(*pod) {})
+	})
+	t.Run("515930f15a", func(t *testing.T) {
+		other := released(t, "515930f15a", "cnikit-agent", "cnikit-bridge", "cnikit-ipam", "cnikit-portmap")
+		t.Run("rules", func(t *testing.T) { testTakeOverWithRules(t, other) })
+		t.Run("NAT", func(t *testing.T) { testReachesNAT(t, other) })
+		t.Run("policies", func(t *testing.T) { testTakeOverOfPolicies(t, other) })
+	})
+	t.Run("4992cb1f42", func(t *testing.T) {
+		testTakeOverWithRules(t, released(t, "4992cb1f42", "cnikit-agent", "cnikit-bridge", "cnikit-ipam", "cnikit-portmap"))
+	})
+}
+
+// alternate changes the first node from another release to this one, back, and to this one again. The old release adds
+// a pod before each change. The new one checks and deletes it, after works has returned.
+func (c *cluster) alternate(t *testing.T, other release, add func(i int) *pod, works func(*pod)) {
+	this, h := thisRelease(t), c.hosts[0]
+	leases := h.leases(t)
+	requireNoLoss(t, c.pods[0], c.pods[1], func() {
+		for i, r := range []release{this, other, this} {
+			p := add(i)
+			h.takeOver(t, r, "conflist")
+			h.do(t, "cmp "+h.path("bin", "cnikit-bridge")+" "+filepath.Join(r.plugins, "cnikit-bridge"))
+			for _, reader := range []release{this, other} {
+				h.do(t, reader.agent+" ready -status-file "+h.statusFile())
+			}
+			p.reach(t, c.pods[1].ips[1])
+			works(p)
+			require.NoError(t, h.runtimeStatus(t))
+			require.NoError(t, p.check(t))
+			require.NoError(t, p.del(t))
+		}
+	})
+	require.Equal(t, leases, h.leases(t))
+}
+
+// testTakeOverWithRules is for releases with host ports and masquerading, whose nftables tables the next one inherits.
+func testTakeOverWithRules(t *testing.T, other release) {
+	c, h := installedPair(t, other)
+	outside := joinHost(t, c.underlay, "outside", "192.0.2.9/24") // without routes to pods
+	outside.do(t, "ip addr add 2001:db8::9/64 dev eth0 nodad")
+	lasting := h.podAtPort(t, 8080)
+	works := func(p *pod) {
+		for _, p := range []*pod{p, lasting} {
+			for _, node := range c.nodes[0].Addresses {
+				require.NoError(t, outside.connectToPortOf(p, node), p.name)
+			}
+			p.reach(t, netip.MustParseAddr("192.0.2.9"))
+			p.reach(t, netip.MustParseAddr("2001:db8::9"))
+		}
+		require.NoError(t, lasting.check(t))
+	}
+	var passing []*pod
+	c.alternate(t, other, func(i int) *pod {
+		passing = append(passing, h.podAtPort(t, 8081+i))
+		works(passing[i])
+		return passing[i]
+	}, works)
+
+	require.NoError(t, lasting.del(t))
+	rules := h.do(t, "nft list ruleset")
+	for _, p := range append(passing, lasting) {
+		require.NotContains(t, rules, p.name)
+		for _, node := range c.nodes[0].Addresses {
+			require.ErrorIs(t, outside.connectToPortOf(p, node), syscall.ECONNREFUSED, p.name)
+		}
+	}
+	require.NoError(t, c.pods[0].del(t))
+	h.end(t)
+	out, err := h.uninstall(t)
+	require.NoError(t, err, out)
+	require.Empty(t, h.do(t, "nft list tables"))
+}
+
+// podAtPort attaches a pod with a process, and with a server behind a port of the host.
+func (h *host) podAtPort(t *testing.T, port int) *pod {
+	p := h.newPod(t, fmt.Sprint("pod-at-", port))
+	p.ports = []map[string]any{{"hostPort": port, "containerPort": 80, "protocol": "tcp"}}
+	process := p.ns.Command(t.Context(), cnitest.Tool(t, "sleep"), "3600")
+	require.NoError(t, process.Start())
+	t.Cleanup(func() { _ = process.Wait() })
+	require.NoError(t, p.add(t))
+	for _, network := range []string{"tcp4", "tcp6"} {
+		var server net.Listener
+		require.NoError(t, p.ns.Do(func() (err error) { server, err = net.Listen(network, ":80"); return err }))
+		t.Cleanup(func() { _ = server.Close() })
+	}
+	return p
+}
+
+// connectToPortOf opens and closes a connection to the host port of a pod, at an address of its node.
+func (h *host) connectToPortOf(p *pod, node string) error {
+	return h.ns.Do(func() error {
+		client, err := net.DialTimeout("tcp", net.JoinHostPort(node, fmt.Sprint(p.ports[0]["hostPort"])), patience)
+		if err != nil {
+			return err
+		}
+		return client.Close()
+	})
+}
+
+func TestABrokenReleaseLeavesThePreviousPlugins(t *testing.T) {
+	if !long(t) {
+		return
+	}
+	h := newHost(t)
+	h.publish(t, nodeA())
+	h.takeOver(t, thisRelease(t), "conflist")
+	h.status(t, isCalm)
+	files := []string{h.conflist(), h.path("bin", "cnikit-bridge"), h.path("bin", "cnikit-ipam")}
+	before := h.stamps(t, files...)
+	h.takeOver(t, nextRelease(t).with(t, "cnikit-ipam", func(b []byte) []byte { return b[:20] }), "status")
+	h.status(t, func(r report) bool {
+		return r.Ready && strings.Contains(fmt.Sprint(r.Warnings), "cnikit-ipam does not answer VERSION")
+	})
+	require.Equal(t, before, h.stamps(t, files...))
+	require.NoError(t, h.newPod(t, "new").add(t))
+}
+
+func TestASecondAgentNamesThePodOfTheFirst(t *testing.T) {
+	if !long(t) {
+		return
+	}
+	h := newHost(t)
+	h.publish(t, nodeA())
+	first := h.command(t, slices.Concat([]string{"run"}, h.flags, []string{"-topology", h.path("topology.json")})...)
+	first.Env = []string{"POD_NAME=cnikit-x7k2p"}
+	require.NoError(t, first.Start())
+	defer (&host{agent: first}).end(t)
+	h.status(t, isReady)
+	h.start(t)
+	h.shows(t, "cat "+h.logFile(), `agent="pod cnikit-x7k2p, since 2`, 1)
+}

@@ -1,0 +1,305 @@
+package agent_test
+
+import (
+	"errors"
+	"net/netip"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/stretchr/testify/assert"
+	"github.com/stretchr/testify/require"
+	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/cni/install"
+	"github.com/cnikit/cnikit/overlay"
+)
+
+// filter sets the reverse path filter of an interface, "all" or "default".
+func (h *host) filter(t *testing.T, conf, value string) {
+	t.Helper()
+	require.NoError(t, h.ns.Do(func() error {
+		return os.WriteFile(filepath.Join("/proc/sys/net/ipv4/conf", conf, "rp_filter"), []byte(value), 0)
+	}))
+}
+
+// warned waits until the status has one warning with each text and no others, and requires that the node is ready.
+// Earlier warnings may differ, because the agent also reads the host in the middle of a change.
+func (h *host) warned(t *testing.T, texts ...string) []string {
+	t.Helper()
+	r := h.status(t, func(r report) bool { return slices.EqualFunc(r.Warnings, texts, strings.Contains) })
+	assert.True(t, r.Ready)
+	return r.Warnings
+}
+
+// unwarned is like warned, for a status without warnings.
+func (h *host) unwarned(t *testing.T) {
+	t.Helper()
+	h.warned(t)
+}
+
+// With a warning, answers do not arrive; without a warning, they do.
+func TestStrictReversePathFiltersAreReported(t *testing.T) {
+	if !long(t) {
+		return
+	}
+	underlay := newUnderlay(t, 1500)
+	a, b := joinHost(t, underlay, "a", "192.0.2.1/24"), joinHost(t, underlay, "b", "192.0.2.2/24")
+	for _, h := range []*host{a, b} {
+		for _, conf := range []string{"all", "default", "eth0"} {
+			h.filter(t, conf, "0")
+		}
+		h.publish(t, nodeA(), nodeB())
+		h.start(t, "-bin-dir", h.path("bin"), "-executables", imageDir(t), "-resync", "50ms", "-masquerade=false")
+	}
+	for _, h := range []*host{a, b} {
+		h.status(t, isReady)
+		h.unwarned(t)
+	}
+	p := a.newPod(t, "pod")
+	require.NoError(t, p.add(t))
+	other := netip.MustParseAddr("192.0.2.2")
+	p.reach(t, other)
+
+	const atB = "eth0: its reverse path filter is strict and drops packets of pods of other nodes to addresses of this " +
+		"node; set sysctl net.ipv4.conf.eth0.rp_filter=2"
+	b.filter(t, "eth0", "1")
+	assert.Equal(t, []string{atB}, b.warned(t, atB))
+	p.requireCutOff(t, other, "the filter is strict")
+	b.filter(t, "eth0", "2")
+	b.unwarned(t)
+	p.reach(t, other)
+
+	a.filter(t, "cnikit.5000", "1") // the agent repairs it
+	p.reach(t, other)
+
+	b.filter(t, "all", "1") // the default of some distributions
+	b.filter(t, "eth0", "0")
+	assert.Equal(t, []string{atB}, b.warned(t, atB))
+	p.requireCutOff(t, other, "the filter is strict")
+	b.filter(t, "eth0", "2")
+	b.unwarned(t)
+	p.reach(t, other) // the greater value counts
+	p.reach(t, netip.MustParseAddr("10.244.2.0"))
+
+	b.end(t)
+	assert.Equal(t, 2, strings.Count(b.log(), `msg="this host needs attention" reason="`+atB+`"`), "once each time")
+	assert.Equal(t, 2, strings.Count(b.log(), `msg="this is over" reason="`+atB+`"`))
+}
+
+// Masqueraded packets pass strict filters, and hosts without routes to pods answer them.
+func TestPodsReachTheWorld(t *testing.T) {
+	if !long(t) {
+		return
+	}
+	underlay := newUnderlay(t, 1500)
+	a, b := joinHost(t, underlay, "a", "192.0.2.1/24"), joinHost(t, underlay, "b", "192.0.2.2/24")
+	joinHost(t, underlay, "outside", "192.0.2.9/24")
+	outside := netip.MustParseAddr("192.0.2.9")
+	flags := []string{"-bin-dir", a.path("bin"), "-executables", imageDir(t)}
+	for _, h := range []*host{a, b} {
+		h.filter(t, "all", "1")
+		h.publish(t, nodeA(), nodeB())
+		h.start(t, flags...)
+		h.status(t, isReady)
+		h.unwarned(t)
+	}
+	p := a.newPod(t, "pod")
+	require.NoError(t, p.add(t))
+	for _, to := range []string{"192.0.2.9", "192.0.2.2", "10.244.2.0"} {
+		p.reach(t, netip.MustParseAddr(to))
+	}
+	a.kill(t)
+	p.reach(t, outside)
+	a.start(t, append(flags, "-masquerade=false")...)
+	a.warned(t, "reverse path filter is strict and drops packets of pods")
+	require.Eventually(t, func() bool {
+		_, err := p.ns.Ping(t.Context(), cnitest.Ping{To: outside, Timeout: time.Second})
+		return errors.Is(err, cnitest.ErrNoReply)
+	}, patience, step, "the host outside has no route to pods")
+}
+
+// A strict IPv4 filter does not drop packets of pods with only IPv6.
+func TestReversePathFiltersOfIPv6PodsDoNotMatter(t *testing.T) {
+	t.Parallel()
+	h := newHost(t)
+	h.filter(t, "all", "1")
+	n := nodeA()
+	h.publish(t, n)
+	h.start(t, "-masquerade=false")
+	h.warned(t, "reverse path filter is strict")
+	n.PodCIDRs = n.PodCIDRs[1:]
+	h.publish(t, n)
+	h.unwarned(t)
+}
+
+// A runtime takes the first file by name, and pods get its network.
+func TestAFileThatComesBeforeTheConflistIsReported(t *testing.T) {
+	t.Parallel()
+	h := newHost(t)
+	h.publish(t, nodeA())
+	put := func(name string) string {
+		path := h.path("net.d", name)
+		require.NoError(t, install.WriteFile(path, install.File{Content: []byte(`{"name":"theirs"}`)}))
+		return path
+	}
+	require.NoError(t, os.MkdirAll(h.path("net.d", "00-directory.conflist"), 0o755))
+	put("00-other.conflist.bak")
+	put("20-other.conflist")
+	h.start(t, "-resync", "50ms")
+	h.status(t, isReady)
+	h.unwarned(t)
+	for _, name := range []string{"05-other.conf", "10-cni.json", ".hidden.conflist"} {
+		path := put(name)
+		assert.Equal(t, []string{path + `: comes before 10-cnikit.conflist, and a runtime takes the first file by name, so that pods are not in network "cnikit"; ` +
+			"remove it, or give ours a name that comes before it (-conflist)"}, h.warned(t, path))
+		require.NoError(t, os.Remove(path))
+		h.unwarned(t)
+	}
+	put("05-other.conflist")
+	put("06-other.conflist")
+	h.warned(t, "05-other.conflist: ") // the first file counts
+}
+
+func TestPluginsThatATemplateNeedsAreReportedWhenTheyAreNotThere(t *testing.T) {
+	if !long(t) {
+		return
+	}
+	h := newHost(t)
+	h.publish(t, nodeA())
+	require.NoError(t, os.WriteFile(h.path("template"), []byte(`{"cniVersion":"1.0.0","name":{{json .Name}},"plugins":[
+		{"type":"bridge","ipam":{"type":"host-local"}},{"type":"cnikit-bridge"},{"type":"bridge"}]}`), 0o600))
+	require.NoError(t, os.MkdirAll(h.path("bin"), 0o755))
+	require.NoError(t, os.WriteFile(h.path("bin", "bridge"), nil, 0o644)) // not executable
+	h.start(t, "-bin-dir", h.path("bin"), "-executables", imageDir(t),
+		"-conflist-template", h.path("template"), "-resync", "50ms")
+	missing := func(names string) string {
+		return h.conflist() + ": needs " + names + ", not in " + h.path("bin") +
+			", so that no pod can be attached; put the missing plugins there"
+	}
+	assert.Equal(t, []string{missing("bridge, host-local")}, h.warned(t, missing("bridge, host-local")))
+	require.NoError(t, os.Chmod(h.path("bin", "bridge"), 0o755))
+	h.status(t, func(r report) bool { return r.Ready && len(r.Warnings) == 1 && r.Warnings[0] == missing("host-local") })
+	require.NoError(t, os.WriteFile(h.path("bin", "host-local"), nil, 0o755))
+	h.unwarned(t)
+	assert.Contains(t, h.log(), missing("host-local"))
+}
+
+// With a warning, pods do not reach the other node; without a warning, they do.
+func TestAFirewallThatDropsPacketsOfPodsIsReported(t *testing.T) {
+	if !long(t) {
+		return
+	}
+	underlay := newUnderlay(t, 1500)
+	a, b := joinHost(t, underlay, "a", "192.0.2.1/24"), joinHost(t, underlay, "b", "192.0.2.2/24")
+	for _, h := range []*host{a, b} {
+		h.publish(t, nodeA(), nodeB())
+		h.start(t, "-bin-dir", h.path("bin"), "-executables", imageDir(t), "-resync", "200ms")
+		h.status(t, isReady)
+	}
+	p, q := a.newPod(t, "p"), b.newPod(t, "q")
+	require.NoError(t, p.add(t))
+	require.NoError(t, q.add(t))
+	p.reach(t, q.ips[0])
+	for tool, by := range map[string]string{
+		"iptables-legacy": "the chain FORWARD of iptables-legacy: drops",
+		"iptables-nft":    "the policy of chain FORWARD in the nftables table ip filter: drops",
+	} {
+		a.do(t, tool+" -P FORWARD DROP")
+		a.warned(t, by)
+		p.requireCutOff(t, q.ips[0], "the policy is to drop")
+		for _, rule := range []string{
+			"-N PODS", "-A PODS -s 10.244.0.0/16 -j ACCEPT", "-A PODS -d 10.244.0.0/16 -j ACCEPT", "-I FORWARD -j PODS",
+		} {
+			a.do(t, tool+" "+rule) // the last one changes the warning
+		}
+		a.unwarned(t)
+		p.reach(t, q.ips[0])
+	}
+	a.end(t)
+	assert.Equal(t, 2, strings.Count(a.log(), "this host needs attention"), "once each time")
+}
+
+// If the node were not ready, Kubernetes would evict the pods that have the addresses.
+func TestAFullRangeIsReported(t *testing.T) {
+	if !long(t) {
+		return
+	}
+	h := newHost(t)
+	h.publish(t, overlay.Node{
+		Name: "a", UID: "uid-a", Addresses: []string{"192.0.2.1"}, PodCIDRs: []string{"10.244.1.0/30"},
+	})
+	h.start(t, "-bin-dir", h.path("bin"), "-executables", imageDir(t), "-resync", "50ms")
+	h.status(t, isReady)
+	h.unwarned(t)
+	p := h.newPod(t, "pod")
+	require.NoError(t, p.add(t))
+	require.Equal(t, h.warned(t, "all addresses of pods are taken"), h.status(t, isReady).Blockers)
+	require.NoError(t, h.runtimeStatus(t))
+	require.NoError(t, p.del(t))
+	h.unwarned(t)
+}
+
+// Outdated plugins, for example after an update on a full disk, still attach pods.
+func TestAFailedUpdateLeavesTheNodeReady(t *testing.T) {
+	if !long(t) {
+		return
+	}
+	h := newHost(t)
+	h.publish(t, nodeA())
+	flags := []string{"-bin-dir", h.path("bin"), "-executables", imageDir(t)}
+	h.start(t, flags...)
+	h.status(t, isReady)
+	h.end(t)
+
+	own := h.path("bin", "cnikit-ipam")
+	content, err := os.ReadFile(own)
+	require.NoError(t, err)
+	require.NoError(t, os.Remove(h.path("bin", ".cnikit-agent.cnikit-installed")))
+	// works, but is not recorded
+	require.NoError(t, install.WriteFile(own, install.File{Content: append(content, 0), Mode: 0o755}))
+	h.start(t, flags...)
+	h.warned(t, "executables is not as it should be")
+	h.status(t, func(r report) bool { return len(r.Blockers) == 1 && strings.HasPrefix(r.Blockers[0], "executables") })
+	require.NoError(t, h.newPod(t, "pod").add(t))
+	assert.NotContains(t, h.log(), "not ready")
+
+	require.NoError(t, os.Remove(own)) // without it the node cannot attach pods until the agent installs a new one
+	h.status(t, func(r report) bool { return r.Ready && len(r.Warnings) == 0 })
+}
+
+// In a container without privileges /proc/sys is read-only. The agent accepts correct settings and
+// reports wrong ones.
+func TestAgentWorksWithReadOnlySettings(t *testing.T) {
+	if !long(t) {
+		return
+	}
+	if !cnitest.OwnMounts(t) {
+		return
+	}
+	for _, forwards := range []string{"1", "0"} {
+		h := newHost(t)
+		h.publish(t, nodeA(), nodeB())
+		h.do(t, "sysctl -w net.ipv4.ip_forward="+forwards)
+		h.do(t, "sysctl -w net.ipv6.conf.all.forwarding="+forwards)
+		require.NoError(t, h.ns.Do(func() error {
+			return errors.Join(unix.Mount("/proc/sys", "/proc/sys", "", unix.MS_BIND|unix.MS_REC, ""),
+				unix.Mount("", "/proc/sys", "", unix.MS_BIND|unix.MS_REMOUNT|unix.MS_RDONLY, ""))
+		}))
+		h.start(t, "-resync", "100ms")
+		r := h.status(t, func(r report) bool { return r.Ready && (len(r.Warnings) > 0) == (forwards == "0") })
+		assert.FileExists(t, h.conflist())
+		if forwards == "0" {
+			assert.Contains(t, strings.Join(r.Warnings, " "), "ip_forward")
+			h.awaitSocket(t)
+			assert.Regexp(t, "FAIL  sysctls .*ip_forward.*read-only", h.cli(t, exitFindings, "check", "-host-root", h.dir))
+		}
+		h.routes(t, []string{"10.244.2.0/24"}, nil)
+		h.end(t)
+		require.NoError(t, h.ns.Do(func() error { return unix.Unmount("/proc/sys", unix.MNT_DETACH) }))
+	}
+}
