@@ -1,0 +1,230 @@
+package rig
+
+import (
+	"net"
+	"net/netip"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/vishvananda/netlink"
+	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/internal/inet"
+	"github.com/cnikit/cnikit/internal/kernel/netns"
+	"github.com/cnikit/cnikit/internal/kernel/nl"
+	"github.com/cnikit/cnikit/internal/test/testenv"
+)
+
+// A Host is a network namespace: a node, a pod or a router.
+type Host struct {
+	*cnitest.Namespace
+	T     testing.TB
+	NS    *netns.NS
+	Conn  *nl.Conn
+	Addrs []netip.Addr // of a pod
+	Port  netlink.Link // of a pod: the node's end of its veth pair
+}
+
+// NewHost returns a new namespace with its loopback up, and without duplicate address detection.
+func NewHost(t testing.TB) *Host {
+	t.Helper()
+	testenv.NetAdmin(t)
+	ns, err := cnitest.NewNamespace()
+	Must(t, err)
+	h := HostOf(t, ns)
+	h.Sysctl("net/ipv6/conf/default/accept_dad", "0")
+	return h
+}
+
+// HostOf takes over a namespace, and leaves its settings as they are.
+func HostOf(t testing.TB, ns *cnitest.Namespace) *Host {
+	t.Helper()
+	handle, err := netns.Open(ns.Path())
+	Must(t, err)
+	conn, err := nl.OpenIn(handle)
+	Must(t, err)
+	h := &Host{Namespace: ns, T: t, NS: handle, Conn: conn}
+	t.Cleanup(h.Close)
+	return h
+}
+
+// Close releases the namespace before the test ends.
+func (h *Host) Close() {
+	h.Conn.Close()
+	_ = h.NS.Close()
+	_ = h.Namespace.Close()
+}
+
+// In calls fn inside the namespace.
+func (h *Host) In(fn func() error) {
+	h.T.Helper()
+	Must(h.T, h.Do(fn))
+}
+
+// Exec runs a program with a standard input, and returns its output.
+func (h *Host) Exec(input, program string, args ...string) string {
+	h.T.Helper()
+	cmd := h.Command(h.T.Context(), testenv.Tool(h.T, program), args...)
+	cmd.Stdin = strings.NewReader(input)
+	out, err := cmd.CombinedOutput()
+	if err != nil {
+		h.T.Fatalf("%v: %v\n%s%s", cmd.Args, err, out, input)
+	}
+	return string(out)
+}
+
+// IP runs commands of ip(8) in one process, and returns their output.
+func (h *Host) IP(commands ...string) string {
+	h.T.Helper()
+	return h.Exec(strings.Join(commands, "\n")+"\n", "ip", "-batch", "-")
+}
+
+// Run runs commands that are separated by "; ", and returns their output. A command is a program with arguments, or
+// "sysctl net/KEY=VALUE". Quotes around an argument are dropped, so "" is an empty one.
+func (h *Host) Run(commands string) string {
+	h.T.Helper()
+	var out strings.Builder
+	for command := range strings.SplitSeq(commands, "; ") {
+		if setting, ok := strings.CutPrefix(command, "sysctl "); ok {
+			key, value, _ := strings.Cut(setting, "=")
+			h.Sysctl(key, value)
+			continue
+		}
+		args := strings.Fields(command)
+		for i := range args {
+			args[i] = strings.Trim(args[i], `"`)
+		}
+		out.WriteString(h.Exec("", args[0], args[1:]...))
+	}
+	return out.String()
+}
+
+// Sysctl sets a key such as "net/ipv4/ip_forward".
+func (h *Host) Sysctl(key, value string) {
+	h.T.Helper()
+	_, err := h.Conn.SetSysctl(key, value)
+	Must(h.T, err)
+}
+
+// Forward makes the host a router for both families.
+func (h *Host) Forward() {
+	h.Sysctl("net/ipv4/ip_forward", "1")
+	h.Sysctl("net/ipv6/conf/all/forwarding", "1")
+}
+
+// Link returns the link with a name.
+func (h *Host) Link(name string) netlink.Link {
+	h.T.Helper()
+	link, err := h.Conn.Link(name)
+	Must(h.T, err)
+	return link
+}
+
+// Up sets a link up, and adds addresses such as "10.1.0.1/24".
+func (h *Host) Up(name string, addrs ...string) netlink.Link {
+	h.T.Helper()
+	link := h.Link(name)
+	Must(h.T, h.Conn.SetUp(link))
+	for _, text := range addrs {
+		addr := &netlink.Addr{IPNet: inet.IPNet(netip.MustParsePrefix(text)), Flags: unix.IFA_F_NODAD}
+		Must(h.T, h.Conn.ReplaceAddr(link, addr))
+	}
+	return link
+}
+
+// Gateways adds default routes.
+func (h *Host) Gateways(addrs ...string) {
+	h.T.Helper()
+	for _, addr := range addrs {
+		Must(h.T, h.Conn.AddRoute(&netlink.Route{Gw: net.ParseIP(addr)}))
+	}
+}
+
+// Veth connects two hosts by a veth pair whose ends are down.
+func (h *Host) Veth(name string, to *Host, peer string) {
+	h.T.Helper()
+	Must(h.T, h.Conn.AddLink(&netlink.Veth{
+		LinkAttrs: netlink.LinkAttrs{Name: name, TxQLen: -1}, PeerName: peer, PeerNamespace: netlink.NsFd(to.NS.Fd()),
+	}))
+}
+
+// Bridge adds a bridge for pods. Its MAC address is set, because it would otherwise change with the ports.
+func (h *Host) Bridge(name string, addrs ...string) netlink.Link {
+	h.T.Helper()
+	Must(h.T, h.Conn.AddLink(&netlink.Bridge{LinkAttrs: netlink.LinkAttrs{Name: name, TxQLen: -1}}))
+	bridge := h.Link(name)
+	Must(h.T, h.Conn.SetMAC(bridge, net.HardwareAddr{2, 0, 0, 0, 0, byte(bridge.Attrs().Index)}))
+	return h.upAsGateway(name, addrs...)
+}
+
+// upAsGateway gives a link a link-local address at once. Without one, the kernel does not solicit a pod for the
+// packets that it forwards.
+func (h *Host) upAsGateway(name string, addrs ...string) netlink.Link {
+	Must(h.T, h.Conn.SetNoLinkLocal(h.Link(name)))
+	h.Up(name, addrs...)
+	return h.Up(name, "fe80::1/64")
+}
+
+// Pod adds a pod with addresses such as "10.1.0.2/24" on eth0. Its gateways are the first addresses of these subnets.
+// The node's end, port, joins a [Host.Bridge] that has the gateways' addresses. If bridge is "", the port has them
+// itself, and the node routes to the pod as with the ptp plugin.
+func (h *Host) Pod(port, bridge string, addrs ...string) *Host {
+	h.T.Helper()
+	pod := NewHost(h.T)
+	h.Veth(port, pod, "eth0")
+	pod.Port = h.Link(port)
+	if bridge == "" {
+		h.upAsGateway(port)
+	} else {
+		Must(h.T, h.Conn.SetMaster(pod.Port, h.Link(bridge)))
+		h.Up(port)
+	}
+	Must(h.T, pod.Conn.SetNoLinkLocal(pod.Link("eth0")))
+	for _, text := range addrs {
+		prefix := netip.MustParsePrefix(text)
+		addr, gateway := prefix.Addr(), prefix.Masked().Addr().Next()
+		pod.Addrs = append(pod.Addrs, addr)
+		own := text
+		if bridge == "" {
+			own = netip.PrefixFrom(addr, addr.BitLen()).String()
+			h.Up(port, netip.PrefixFrom(gateway, gateway.BitLen()).String())
+			Must(h.T, h.Conn.AddRoute(&netlink.Route{
+				LinkIndex: pod.Port.Attrs().Index, Dst: netlink.NewIPNet(addr.AsSlice()), Scope: netlink.SCOPE_LINK,
+			}))
+		}
+		eth0 := pod.Up("eth0", own)
+		Must(h.T, pod.Conn.AddRoute(&netlink.Route{
+			LinkIndex: eth0.Attrs().Index, Gw: gateway.AsSlice(), Flags: int(netlink.FLAG_ONLINK),
+		}))
+	}
+	return pod
+}
+
+// Reach waits until each address answers a ping.
+func (h *Host) Reach(addrs ...netip.Addr) {
+	h.T.Helper()
+	for _, to := range addrs {
+		Retry(h.T, to.String()+" answers", func() error {
+			_, err := h.Ping(h.T.Context(), cnitest.Ping{To: to, Timeout: 200 * time.Millisecond})
+			return err
+		})
+	}
+}
+
+// NewUnderlay returns a network for [Host.Join], and the host that has its bridge.
+func NewUnderlay(t testing.TB, mtu int) (*cnitest.Underlay, *Host) {
+	t.Helper()
+	h := NewHost(t)
+	underlay, err := cnitest.NewUnderlay(h.Namespace, mtu)
+	Must(t, err)
+	return underlay, h
+}
+
+// Join connects the host to an underlay through eth0, which gets no link-local address unless addrs has one.
+func (h *Host) Join(underlay *cnitest.Underlay, addrs ...string) {
+	h.T.Helper()
+	Must(h.T, underlay.Join(h.T.Context(), h.Namespace, "eth0", netip.MustParsePrefix(addrs[0])))
+	h.Up("eth0", addrs[1:]...)
+}
