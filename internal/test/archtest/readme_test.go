@@ -126,7 +126,8 @@ func squeeze(code string) string {
 	var b strings.Builder
 	b.WriteByte('\n')
 	for line := range strings.Lines(code) {
-		if line = strings.TrimSpace(line); line != "" {
+		line = strings.TrimSpace(line)
+		if line != "" {
 			b.WriteString(line + "\n")
 		}
 	}

@@ -107,12 +107,6 @@ func (p *pkg) public() bool {
 	return !p.command() && !strings.Contains("/"+p.path, "/internal/") && !strings.HasPrefix(p.path, "examples/")
 }
 
-// kit reports whether the package with that path is a test kit.
-func kit(pkgPath string) bool {
-	return strings.HasSuffix(pkgPath, "test") && !strings.HasPrefix(pkgPath, "internal/") ||
-		strings.HasPrefix(pkgPath, "cni/cnitest/")
-}
-
 // imported returns the name by which f refers to the package with importPath, or "".
 func (f *file) imported(importPath string) string {
 	for _, spec := range f.ast.Imports {
