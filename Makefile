@@ -57,7 +57,7 @@ setup-bench: # a guest counts the instructions of packets
 .PHONY: setup-soak
 setup-soak: setup-test setup-guest # more kernels
 	@scripts/setup.sh rules
-	@scripts/kernels.sh 6.18 newest
+	@scripts/kernels.sh 5.10 6.1 6.18 newest
 
 .PHONY: setup-e2e
 setup-e2e: # only root can run that tier
@@ -98,11 +98,11 @@ pins: ## Pin the newest Go and the newest dependencies for releases.
 	$(NEWGO) -C $(PINS) mod tidy
 
 .PHONY: test
-test: setup-test ## Run the tests, with the race detector (root; RUN=regexp; CNIKIT_SCALE=1 adds the long ones, CI=true every tier).
+test: setup-test ## Run the tests (root; RUN=regexp; CNIKIT_SCALE=1 adds the long ones, CI=true also the race detector and a cluster).
 	@GO=$(GO) scripts/test.sh $(TESTFLAGS)
 
 .PHONY: guest
-guest: setup-guest ## Run the tests on other kernels, in emulated machines.
+guest: setup-guest ## Run the tests that need another kernel, in emulated machines with Linux 6.12.
 	CNIKIT_SCALE=1 $(GO) test -count=1 -timeout 30m $(TESTFLAGS) ./internal/test/guest/...
 	CNIKIT_SCALE=1 $(GO) test -count=1 -timeout 30m -v $(or $(strip $(TESTFLAGS)),-run 'InGuests$$') ./cni/... ./datapath/... ./internal/kernel/nat ./overlay/...
 
@@ -122,11 +122,11 @@ conformance-k8s: components ## Run Kubernetes' network cases, write docs/kuberne
 		$(GO) test -C internal/test/e2e -v -count=1 -timeout 2h -run '^TestConformance$$' .
 
 .PHONY: unit
-unit: ## Run the tests that need no rights, without the race detector.
+unit: ## Run the tests that need no root.
 	$(GO) test -short $(TESTFLAGS) ./...
 
 # The parts of soak, each an hour at most.
-SOAK := cnitest cni datapath ipam rest fuzz peers cilium conformance kubernetes wireguard ptp flowtable policy cluster-policy outages procedures flannel release
+SOAK := cnitest cni datapath ipam agent rest newest e2e fuzz peers cilium conformance kubernetes wireguard ptp flowtable policy cluster-policy outages procedures flannel release
 
 # These parts run the kernel tier in guests: soak-oldest-cni, soak-middle-cni and so on.
 AREAS   := cnitest cni datapath overlay agent rest
@@ -137,7 +137,8 @@ soak-cnitest:  PACKAGES = ./cni/cnitest/...
 soak-cni:      PACKAGES = $$($(GO) list ./cni/... | grep -v /cni/cnitest)
 soak-datapath: PACKAGES = ./datapath/...
 soak-ipam:     PACKAGES = ./ipam/...
-soak-rest:     PACKAGES = $$($(GO) list ./... | grep -vE '^[^/]+/[^/]+/[^/]+/(cni|datapath|ipam)(/|$$)')
+soak-agent:    PACKAGES = ./overlay/agent/...
+soak-rest:     PACKAGES = $$($(GO) list ./... | grep -vE '^[^/]+/[^/]+/[^/]+/(cni|datapath|ipam|overlay/agent)(/|$$)')
 
 # The datapath needs Linux 6.1, and so do the agent's extensions. Three examples need 6.6.
 soak-oldest-%:        KERNEL = 5.10
@@ -151,20 +152,26 @@ soak-oldest-cnitest soak-middle-cnitest: PACKAGES = ./cni/cnitest/...
 soak-oldest-cni soak-middle-cni:         PACKAGES = $$($(GO) list ./cni/... | grep -v /cni/cnitest)
 soak-oldest-datapath:                    PACKAGES = $(BPF_PACKAGES)
 soak-middle-datapath:                    PACKAGES = $(BPF_PACKAGES) $(TCX_EXAMPLES:%=./examples/%)
-soak-oldest-overlay soak-middle-overlay: PACKAGES = ./overlay/...
-soak-oldest-agent soak-middle-agent:     PACKAGES = ./examples/bridge-vxlan/...
+soak-oldest-overlay soak-middle-overlay: PACKAGES = $$($(GO) list ./overlay/... | grep -v /overlay/agent)
+soak-oldest-agent soak-middle-agent:     PACKAGES = ./overlay/agent/... ./examples/bridge-vxlan/...
 soak-oldest-rest soak-middle-rest:       PACKAGES = $$($(GO) list ./... | grep -vxFf <($(GO) list \
 	./cni/... ./overlay/... ./examples/bridge-vxlan/... $(BPF_PACKAGES) $(TCX_EXAMPLES:%=./examples/%)))
 
-.PHONY: soak $(SOAK:%=soak-%)
-soak: $(SOAK:%=soak-%) ## Run every test at full size (SOAK_SCALE=20), or a part: soak-cnitest, -cni, -datapath, -ipam, -rest, -fuzz, -peers, -cilium, -conformance, -kubernetes, -wireguard, -ptp, -flowtable, -policy, -cluster-policy, -outages, -procedures, -flannel, -release; on other kernels -oldest-AREA and -middle-AREA (cnitest, cni, datapath, overlay, agent, rest).
+.PHONY: soak soak-parts $(SOAK:%=soak-%)
+soak: $(SOAK:%=soak-%) ## Run every test at full size (SOAK_SCALE=20); make soak-PART runs one part.
+soak-parts: ## List the parts of soak.
+	@echo $(SOAK)
 
-$(filter-out soak-release,$(SOAK:%=soak-%)): setup-soak
-soak-cnitest soak-cni soak-datapath soak-ipam soak-rest:
+$(filter-out soak-release soak-newest,$(SOAK:%=soak-%)): setup-soak
+soak-cnitest soak-cni soak-datapath soak-ipam soak-agent soak-rest:
 	CNIKIT_SCALE=$(SOAK_SCALE) CGO_ENABLED=1 timeout 1h $(GO) test -race -count=1 -timeout 1h $(TESTFLAGS) $(PACKAGES)
 $(KERNELS:%=soak-%):
 	CGO_ENABLED=0 $(GO) build -o $(CACHE)/ ./internal/test/guest/kerneltier
 	CNIKIT_KERNEL=$(KERNEL) CGO_ENABLED=0 timeout 1h $(GO) test -exec $(CURDIR)/$(CACHE)/kerneltier -p 2 -timeout 1h $(TESTFLAGS) $(PACKAGES)
+soak-newest:
+	scripts/newest.sh
+soak-e2e: e2e
+	$(GO) test -C internal/test/e2e -count=1 -timeout 15m ./cluster/...
 soak-fuzz:
 	git grep -o '^func Fuzz\w*' -- '*_test.go' | while IFS=' :' read -r file _ name; do \
 		$(GO) test "./$${file%/*}" -run '^$$' -fuzz "^$$name$$" -fuzztime $(FUZZTIME) || exit; done

@@ -5,7 +5,7 @@
 #	scripts/setup.sh [TIER...]     test: also the programs that tests run
 #	                               e2e: helm, and the programs of the e2e tier's nodes
 #	                               rules: promtool, for the tests of alerts and dashboard
-#	                               guest: the emulator and the kernels of the guest tier
+#	                               guest: the emulator and the kernel of the guest tier
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -92,7 +92,7 @@ for mod in "${modules[@]}"; do
 done
 
 # Quick when they are in the user's cache.
-[ -z "$guests" ] || scripts/retry.sh scripts/kernels.sh 5.10 6.1 6.12 || {
+[ -z "$guests" ] || scripts/retry.sh scripts/kernels.sh 6.12 || {
 	[ "${CI:-}" != true ] || die "no kernels for the guest tier"
 	echo "setup: no kernels, so the tests of the guest tier will be skipped" >&2
 }

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Runs the unit and the kernel tier, and with CI=true every other tier, too. The arguments
-# go to each go test. The components of the e2e tier take minutes to build when they are not
-# in the cache, so that goes on in the background meanwhile.
+# Runs the unit and the kernel tier. CI=true adds the long tests, the race detector, guests with
+# one kernel, and one cluster. The arguments go to each go test. The components of the cluster take
+# minutes to build when they are not in the cache, so that goes on in the background meanwhile.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 go=${GO:-go}
@@ -41,23 +41,33 @@ await_build() {
 }
 
 # Tests wait for the kernel more than they compute, so more of them run at once than there are
-# processors. "make lint" runs vet. The race detector would sleep for a second in each process.
+# processors. "make lint" runs vet.
 test_sdk() {
-	GORACE=atexit_sleep_ms=0 CGO_ENABLED=1 "$go" test -race -vet=off -count=1 -timeout 30m -p "$packages" -parallel 4 "$@" ./...
+	"$go" test -vet=off -count=1 -timeout 30m -p "$packages" -parallel 4 "$@" ./...
+}
+
+# The nested modules run other programs, which the race detector would not see.
+test_module() { # DIRECTORY ARGUMENT...
+	echo "$1: go test"
+	GOTOOLCHAIN=auto CGO_ENABLED=0 "$go" test -C "$1" -vet=off -count=1 -timeout 30m "${@:2}"
 }
 
 if [ "${CI:-}" != true ]; then
-	test_sdk "$@"
-	echo "The other tests: CNIKIT_SCALE=1 make test (with the long ones), make guest (other kernels),"
-	echo "make e2e (Kubernetes), make soak (full size). CI=true make test runs every tier."
+	CGO_ENABLED=0 test_sdk "$@" # like "make lab", so that both share the build cache
+	echo "The other tests: CNIKIT_SCALE=1 make test (with the long ones), make guest (another kernel),"
+	echo "make e2e (Kubernetes), make soak (full size). CI=true make test adds the race detector."
 	exit
 fi
 
 start_build
 failed=0
-test_sdk "$@" || failed=1
+# The race detector would sleep for a second in each process.
+GORACE=atexit_sleep_ms=0 CGO_ENABLED=1 test_sdk -race "$@" || failed=1
+for module in internal/test/{interop,cilium} internal/tools/{linters,release}; do
+	test_module "$module" "$@" ./... || failed=1
+done
 await_build
-# Without the race detector: the cluster is other processes, it would watch the tests
-# alone, and compile Kubernetes' client once more. One cluster at a time.
-scripts/nested.sh test -vet=off -p 1 -count=1 -timeout 40m "$@"
+test_module internal/test/e2e -short "$@" ./... || failed=1
+test_module internal/test/e2e -skip '^TestAPIServer$' "$@" ./chart || failed=1
+test_module internal/test/e2e -run '^TestKubernetes$' "$@" . || failed=1
 exit "$failed"

@@ -1,4 +1,4 @@
-# Runs .ci/run, which has all checks that a change must pass.
+# Runs .ci/run, which has all checks that a change must pass, and the parts that need Docker.
 name: ci
 
 on:
@@ -17,27 +17,46 @@ concurrency:
 jobs:
   checks:
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
-    container: # the scripts install Debian's packages and kernels
-      image: golang:1-bookworm
-      options: --privileged --init # the tests make namespaces, load eBPF programs and run kubelets
-      volumes:
-        - /lib/modules:/lib/modules:ro
-        - /tmp # containerd cannot mount an overlay on the overlay of the container
+    timeout-minutes: 90
     strategy:
       fail-fast: false
       matrix:
         sections: # a test compares them with the sections of .ci/run
-          - format modules lint workflows api cross
-          - oldest newest
+          - format modules lint workflows api
+          - cross oldest
           - lab tests
     steps:
       - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
           fetch-depth: 0 # the section api needs the released commits
           persist-credentials: false
-      - name: Trust the clone, which belongs to the user of the runner
-        run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - name: Load br_netfilter, which the kernel does not load on demand
-        run: apt-get -qq update && apt-get -qq -y install kmod && modprobe br_netfilter
-      - run: bash .ci/run setup ${{ matrix.sections }} clean
+      - uses: ./.github/actions/run
+        with:
+          cache: ${{ matrix.sections }}
+          kernels: ${{ contains(matrix.sections, 'tests') && '6.12' || '' }}
+          command: bash .ci/run setup ${{ matrix.sections }} clean
+
+  tutorial:
+    runs-on: ubuntu-24.04 # it has Docker, kind and kubectl
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        with:
+          persist-credentials: false
+      - uses: actions/setup-go@b7ad1dad31e06c5925ef5d2fc7ad053ef454303e # v7.0.0
+        with:
+          go-version: stable
+          cache-dependency-path: internal/tools/release/**/go.sum
+      - name: Run every command of the tutorial on kind
+        run: |
+          awk '/^```/ { inside = /sh$/; next } inside' docs/tutorial.md >"$RUNNER_TEMP/tutorial.sh"
+          bash -euxo pipefail "$RUNNER_TEMP/tutorial.sh"
+      - name: Show the pods and the agents' logs
+        if: failure()
+        run: |
+          kubectl get pods --all-namespaces -o wide
+          kubectl -n kube-system logs daemonset/cnikit --all-pods --all-containers
+      - name: Build the Dockerfile and run its agent
+        run: |
+          docker build -f examples/bridge-vxlan/deploy/Dockerfile -t localhost/cnikit:dev .
+          docker run --rm localhost/cnikit:dev version

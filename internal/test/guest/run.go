@@ -18,26 +18,21 @@ import (
 // [Kernels] omits it, because the datapath needs a newer one.
 const Oldest = "5.10"
 
-// Kernels returns the kernels for tests on several kernels: 6.1 and 6.12, the long-term
-// kernels of Debian's stable releases. If CNIKIT_SCALE is above 1 ("make soak"), it adds
-// 6.18, the next long-term kernel, and the newest available kernel.
+// Usual is the only kernel that CI boots: the long-term kernel of Debian's stable release.
+const Usual = "6.12"
+
+// Kernels returns the kernels for tests on several kernels: only [Usual], unless CNIKIT_SCALE is above 1 ("make soak").
+// Then it adds the long-term kernels before and after it, and the newest available kernel.
 func Kernels(t testing.TB) []string {
 	t.Helper()
-	lines := []string{"6.1", "6.12"}
 	if testenv.Scale(t, 1) > 1 {
-		lines = append(lines, "6.18", kernels.Newest)
+		return []string{"6.1", Usual, "6.18", kernels.Newest}
 	}
-	return lines
+	return []string{Usual}
 }
 
-// Sample is [Kernels] for tests that rarely differ between new kernels: only 6.1, unless CNIKIT_SCALE is above 1.
-func Sample(t testing.TB) []string {
-	t.Helper()
-	if testenv.Scale(t, 1) > 1 {
-		return Kernels(t)
-	}
-	return Kernels(t)[:1]
-}
+// Sample is [Kernels].
+func Sample(t testing.TB) []string { return Kernels(t) }
 
 // Run boots a kernel, runs the program to its end and returns the result. A failed program
 // is not an error: see [Result.Status]. A guest without a report is an [Error]. If this
@@ -90,6 +85,9 @@ func find(t testing.TB, pattern string) *kernels.Kernel {
 func Test(t *testing.T, pattern string, o Options) *Result {
 	t.Helper()
 	testenv.Guest(t)
+	if o.Kernel != Usual {
+		testenv.Soak(t, "cni, -datapath or -rest")
+	}
 	if o.Program == "" {
 		o.Program = testenv.BuildTest(t)
 	}

@@ -13,7 +13,7 @@ func TestWorkflowRunsEverySection(t *testing.T) {
 	all := regexp.MustCompile(`(?m)^sections=\((.*)\)$`).FindStringSubmatch(read(t, repository, ".ci/run"))
 	require.NotNil(t, all)
 	workflow := read(t, repository, ".github/workflows/ci.yml")
-	require.Contains(t, workflow, ".ci/run setup ${{ matrix.sections }} clean\n")
+	require.Contains(t, workflow, "bash .ci/run setup ${{ matrix.sections }} clean\n")
 	run := []string{"setup", "clean"}
 	for _, line := range regexp.MustCompile(`(?m)^ {10}- ([a-z ]+)$`).FindAllStringSubmatch(workflow, -1) {
 		run = append(run, strings.Fields(line[1])...)

@@ -74,7 +74,8 @@ func (k *Kernel) Load(names ...string) ([]string, error) {
 			return nil, fmt.Errorf("module %s: kernel %s does not have it, or scripts/kernels.sh leaves it out", name, k.Release)
 		}
 		for _, file := range needed {
-			if file = filepath.Join(k.tree, file); !slices.Contains(files, file) {
+			file = filepath.Join(k.tree, file)
+			if !slices.Contains(files, file) {
 				files = append(files, file)
 			}
 		}

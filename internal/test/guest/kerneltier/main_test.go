@@ -26,10 +26,11 @@ func goTest(t *testing.T, kernel, pkg string, tests ...string) (string, error) {
 // The overlay with its filter, masquerading and host ports carries packets on the oldest kernel, and the
 // documented capabilities suffice there. "make soak" runs the other tests.
 func TestOldestKernelInGuests(t *testing.T) {
+	testenv.Soak(t, "rest")
 	for pkg, tests := range map[string][]string{
-		"examples/bridge-vxlan/nodeagent": {"TestPodsReachTheWorld", "TestHostPort"},
-		"overlay/filter":                  {"TestOnlyNodesReachTheTunnel", "TestOnlyNodesReachTheTunnelOverIPv6"},
-		"examples/thick-plugin":           {"TestRights"},
+		"overlay/agent":         {"TestPodsReachTheWorld", "TestHostPort"},
+		"overlay/filter":        {"TestOnlyNodesReachTheTunnel", "TestOnlyNodesReachTheTunnelOverIPv6"},
+		"examples/thick-plugin": {"TestRights"},
 	} {
 		t.Run(pkg, func(t *testing.T) {
 			out, err := goTest(t, guest.Oldest, pkg, tests...)
@@ -42,10 +43,10 @@ func TestOldestKernelInGuests(t *testing.T) {
 }
 
 func TestAFailureInTheGuestFails(t *testing.T) {
-	out, err := goTest(t, "6.1", "internal/test/guest/kerneltier/testdata/failing", "TestFailsInAGuest")
+	out, err := goTest(t, guest.Usual, "internal/test/guest/kerneltier/testdata/failing", "TestFailsInAGuest")
 	require.Error(t, err, out)
 	assert.Contains(t, out, "--- FAIL: TestFailsInAGuest")
-	assert.Contains(t, out, "exit status 1 on kernel 6.1.")
+	assert.Contains(t, out, "exit status 1 on kernel 6.12.")
 	assert.NoFileExists(t, "testdata/failing/written", "the guest changed a file of the host")
 }
 

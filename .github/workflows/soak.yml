@@ -1,0 +1,44 @@
+# Runs each part of "make soak" every night. These tests are long, or follow the releases of other projects, so they do
+# not gate a change.
+name: soak
+
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  parts:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 5
+    outputs:
+      list: ${{ steps.list.outputs.parts }}
+    steps:
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        with:
+          persist-credentials: false
+      - id: list
+        run: echo "parts=$(make -s soak-parts | jq -Rc 'split(" ")')" >>"$GITHUB_OUTPUT"
+
+  soak:
+    needs: parts
+    runs-on: ubuntu-24.04
+    timeout-minutes: 150 # an hour for the tests, after the builds
+    strategy:
+      fail-fast: false
+      max-parallel: 8
+      matrix:
+        part: ${{ fromJSON(needs.parts.outputs.list) }}
+    steps:
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        with:
+          fetch-depth: 0 # upgrades start from the released commits
+          persist-credentials: false
+      - uses: ./.github/actions/run
+        with:
+          cache: lab tests # as in ci.yml
+          kernels: 5.10 6.1 6.12 6.18 newest
+          command: make soak-${{ matrix.part }}

@@ -1,0 +1,15 @@
+#!/usr/bin/env bash
+# Runs the unit tier with every direct dependency at its newest version, in a copy of the tree.
+set -euo pipefail
+cd "$(dirname "$0")/.."
+copy=$(mktemp -d)
+trap 'rm -rf "$copy"' EXIT
+git ls-files -z | tar -c --null -T - | tar -x -C "$copy"
+cd "$copy"
+export GOTOOLCHAIN=auto CGO_ENABLED=0 # the newest may need a newer Go
+# Indirect dependencies follow as needed: on their own they may be ahead of any released Go.
+go list -m -f '{{if not (or .Main .Indirect)}}{{.Path}}@latest{{end}}' all | xargs scripts/retry.sh go get
+scripts/retry.sh go mod tidy
+GOGC=400 go vet ./...
+# archtest would rightly report that go.mod breaks its promises.
+go list ./... | grep -v '/internal/test/archtest$' | xargs go test -vet=off -short -count=1
