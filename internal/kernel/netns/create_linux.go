@@ -158,7 +158,8 @@ func unshareDir(dir string) error {
 				return err
 			}
 			err = unix.Unmount(dir, unix.UMOUNT_NOFOLLOW)
-			if attempts--; errors.Is(err, unix.EBUSY) && attempts > 0 {
+			attempts--
+			if errors.Is(err, unix.EBUSY) && attempts > 0 {
 				time.Sleep(pause)
 			} else if err != nil {
 				return err

@@ -199,7 +199,8 @@ func threadMain(fn func() error, done chan<- outcome) {
 	var o outcome
 	defer func() {
 		if !o.returned {
-			if o.panicked = recover(); o.panicked != nil {
+			o.panicked = recover()
+			if o.panicked != nil {
 				o.stack = debug.Stack()
 			}
 		}

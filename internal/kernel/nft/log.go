@@ -34,7 +34,8 @@ func (l *Logged) decode(packet []byte) {
 	switch {
 	case len(packet) >= 20 && packet[0]>>4 == 4:
 		from, to = netip.AddrFrom4([4]byte(packet[12:])), netip.AddrFrom4([4]byte(packet[16:]))
-		if l.Protocol = packet[9]; binary.BigEndian.Uint16(packet[6:])&0x1fff == 0 { // the first fragment
+		l.Protocol = packet[9]
+		if binary.BigEndian.Uint16(packet[6:])&0x1fff == 0 { // the first fragment
 			transport = packet[min(4*int(packet[0]&0xf), len(packet)):]
 		}
 	case len(packet) >= 40 && packet[0]>>4 == 6:

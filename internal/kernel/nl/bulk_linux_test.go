@@ -35,12 +35,14 @@ func TestBulkReportsEachResult(t *testing.T) {
 			Dst: netip.PrefixFrom(at, 24), Gateway: at, Link: link, OnLink: i%7 != 0, Metric: i, MTU: i % 2 * 1300,
 			Protocol: 9, Table: 254, Type: 1,
 		}
-		if all = append(all, r); r.OnLink {
+		all = append(all, r)
+		if r.OnLink {
 			accepted = append(accepted, r)
 		}
 	}
 	for i, err := range b.WriteRoutes(nl.Add, all) {
-		if require.Equal(t, all[i].OnLink, err == nil, err); err != nil {
+		require.Equal(t, all[i].OnLink, err == nil, err)
+		if err != nil {
 			require.ErrorContains(t, err, "add route "+all[i].Dst.String())
 			require.ErrorContains(t, err, "Nexthop has invalid gateway")
 		}

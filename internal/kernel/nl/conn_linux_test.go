@@ -409,7 +409,8 @@ func TestInterruptedDumpReturnsDataAndErrPartial(t *testing.T) {
 
 	calls = 0
 	numbers, err = nl.Dump(func() ([]int, error) {
-		if calls++; calls < 3 {
+		calls++
+		if calls < 3 {
 			return nil, syscall.EINTR
 		}
 		return []int{1, 2}, nil

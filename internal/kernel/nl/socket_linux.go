@@ -72,7 +72,8 @@ func (s *socket) begin(req *nlsys.NetlinkRequest) (end func(), _ error) {
 	var unsent error
 	sending.Go(func() {
 		// Without an address, the kernel also checks the rights of the thread that opened the socket.
-		if unsent = unix.Sendto(s.sock.FD, req.Serialize(), 0, nil); unsent != nil {
+		unsent = unix.Sendto(s.sock.FD, req.Serialize(), 0, nil)
+		if unsent != nil {
 			_ = file.SetReadDeadline(time.Now())
 		}
 	})

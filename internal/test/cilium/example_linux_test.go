@@ -64,7 +64,8 @@ func TestExampleOnTheAgent(t *testing.T) {
 		cmd.Stderr = &log
 		require.NoError(t, cmd.Start())
 		t.Cleanup(func() {
-			if _ = cmd.Wait(); t.Failed() {
+			_ = cmd.Wait()
+			if t.Failed() {
 				t.Logf("%s:\n%s", program, &log)
 			}
 		})

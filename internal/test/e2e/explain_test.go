@@ -20,7 +20,8 @@ func (k *knocks) testExplain(t *testing.T) {
 	await(t, "the closed pod has addresses", func() string {
 		p, err := pods.Get(t.Context(), name, metav1.GetOptions{})
 		require.NoError(t, err)
-		if addresses = p.Status.PodIPs; len(addresses) == 0 {
+		addresses = p.Status.PodIPs
+		if len(addresses) == 0 {
 			return string(p.Status.Phase)
 		}
 		return ""

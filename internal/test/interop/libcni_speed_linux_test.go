@@ -79,7 +79,8 @@ func addAndDel(b *testing.B, plugins, cache string, config []byte, others int) m
 		chain.Attachment{NetNS: "/run/netns/c", IfName: "eth0"}
 	for i := 0; ; i++ {
 		id := fmt.Sprintf("%x", sha256.Sum256([]byte{byte(i)}))
-		if theirPod.ContainerID, ourPod.ContainerID = id, id; i == others {
+		theirPod.ContainerID, ourPod.ContainerID = id, id
+		if i == others {
 			break
 		}
 		_, theirErr := theirs.AddNetworkList(b.Context(), theirList, theirPod)

@@ -83,7 +83,8 @@ func measure(t testing.TB, rows []row, rounds, shrink int) []result {
 	var paths []*path
 	for _, r := range rows {
 		c := newCluster(t, r.name)
-		if r.setUp(c); c.unsupported != "" {
+		r.setUp(c)
+		if c.unsupported != "" {
 			t.Logf("row %s is left out: %s", r.name, c.unsupported)
 			continue
 		}

@@ -119,7 +119,8 @@ func (j *job) checkRelease(ctx context.Context) error {
 	if err != nil {
 		return fmt.Errorf("VERSION=%s: needs a commit; build in a clone of the repository: %w", j.version, err)
 	}
-	if j.commit = cmp.Or(j.commit, head); j.commit != head {
+	j.commit = cmp.Or(j.commit, head)
+	if j.commit != head {
 		return fmt.Errorf("VERSION=%s: the commit has changed during the build; run it again", j.version)
 	}
 	changes, err := j.changes(ctx)

@@ -92,7 +92,8 @@ func (j *job) parse(command string, args []string) error {
 	if err := f.Parse(args); err != nil {
 		return err
 	}
-	if j.helmFlags = f.Args(); command != "deploy" && f.NArg() > 0 {
+	j.helmFlags = f.Args()
+	if command != "deploy" && f.NArg() > 0 {
 		return fmt.Errorf("argument %q: is not a flag; see -help", f.Arg(0))
 	}
 	j.registry = strings.TrimRight(j.registry, "/")

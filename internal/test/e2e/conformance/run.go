@@ -113,7 +113,8 @@ func read(report []byte) ([]Outcome, error) {
 				o.Failure = r.State + ": " + r.Failure.Message
 			}
 			if r.LeafNodeType != "It" { // it runs before or after all cases, and counts if it fails
-				if o.Name = r.LeafNodeType; o.Failure == "" {
+				o.Name = r.LeafNodeType
+				if o.Failure == "" {
 					continue
 				}
 			}
