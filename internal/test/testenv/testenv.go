@@ -10,7 +10,6 @@ import (
 	"reflect"
 	"slices"
 	"strconv"
-	"strings"
 	"testing"
 )
 
@@ -46,27 +45,6 @@ func Tool(t testing.TB, name string) string {
 	}
 	unmet(t, "the test needs the executable %q, which is not installed", name)
 	return ""
-}
-
-// Section returns the text between two marks of a document, and a function that replaces
-// the text: for the parts of documents that tests write.
-func Section(t testing.TB, document, begin, end string) (text string, replace func(text string)) {
-	t.Helper()
-	content, err := os.ReadFile(document)
-	if err != nil {
-		t.Fatal(err)
-	}
-	before, rest, ok := strings.Cut(string(content), begin)
-	text, after, ok2 := strings.Cut(rest, end)
-	if !ok || !ok2 {
-		t.Fatalf("%s has no section between the marks; add\n%s%s", document, begin, end)
-	}
-	return text, func(text string) {
-		t.Helper()
-		if err := os.WriteFile(document, []byte(before+begin+text+end+after), 0o600); err != nil {
-			t.Fatal(err)
-		}
-	}
 }
 
 // Everything reports whether tests run all their cases: with CI=true, or with
