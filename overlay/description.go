@@ -21,7 +21,7 @@ type Description struct {
 	// Authenticated means that the tunnel verifies the senders of its packets. Package overlay/filter then admits them
 	// from any address, so that peers may send from other addresses than their own.
 	Authenticated bool
-	// Encrypted means that packets for the pods of other nodes must not leave in clear.
+	// Encrypted means that packets for the pods of other nodes must not leave unencrypted.
 	Encrypted bool
 
 	// TunnelAddresses means that each node has the network address of its Pod CIDRs, such as 10.1.2.0 in
@@ -32,16 +32,23 @@ type Description struct {
 	// source of its packets. Nodes may then share a public address, or lack one and only dial out; see [Peer].Private.
 	Roaming bool
 
+	// ChecksRoutes means that Findings reports foreign routes and routing rules that take packets for pods. Otherwise
+	// agents look for them, and take a route for the backend's if it leads to Device or to the peer's address.
+	ChecksRoutes bool
+
 	// Essential has the targets that must converge before a pod is attached. Omit targets that can fail for
 	// a single peer or family.
 	Essential []reconcile.Target
 	// Local has the other targets whose failures concern this host and not single peers. Agents warn of them.
 	Local []reconcile.Target
+	// Sysctls has the targets whose keys are paths below /proc/sys. Agents check that they may write them.
+	Sysctls []reconcile.Target
 
 	// MTU returns the greatest MTU of pods in bytes, or 0 while it is undetermined. If it is nil, that is the MTU
 	// of the link with the node's address, less the overhead.
 	MTU func() int
-	// Obstacles returns the reasons why the backend cannot work on this host, joined. It does not change the host.
+	// Obstacles returns the reasons why the backend cannot work on this host, joined; each should be or wrap a
+	// [reconcile.Finding]. It does not change the host.
 	Obstacles func() error
 	// Findings returns the reasons why this host loses packets although all targets have converged.
 	Findings func() reconcile.Findings

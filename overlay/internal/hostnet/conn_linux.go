@@ -1,0 +1,145 @@
+package hostnet
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"net/netip"
+	"sync/atomic"
+
+	"github.com/vishvananda/netlink"
+	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/internal/inet"
+	"github.com/cnikit/cnikit/internal/kernel/netns"
+	"github.com/cnikit/cnikit/internal/kernel/nl"
+	"github.com/cnikit/cnikit/reconcile"
+)
+
+// Reader is the part of [Conn] that reads the facts of a host. Tests of backends replace it by a kernel with faults.
+type Reader interface {
+	SharedLinks() ([]netlink.Link, error)
+	SharedAddrs(family int) ([]netlink.Addr, error)
+	BriefLinkByIndex(index int) (netlink.Link, error)
+	Sysctl(key string) (string, error)
+	Rules(family int) ([]netlink.Rule, error)
+	EachRoute(family, table int, take func(*nl.Route)) error
+}
+
+// A Conn is a backend's connection to a network namespace.
+type Conn struct {
+	*nl.Conn
+	*nl.Bulk
+
+	view atomic.Pointer[nl.View] // of the last subscription, because most readers have no context
+}
+
+// Dial opens the namespace at a path, by default the namespace of the calling thread.
+func Dial(path string) (*Conn, error) {
+	open := netns.Current
+	if path != "" {
+		open = func() (*netns.NS, error) { return netns.Open(path) }
+	}
+	ns, err := open()
+	if err != nil {
+		return nil, err
+	}
+	defer func() { _ = ns.Close() }()
+	conn, err := nl.OpenIn(ns)
+	if err != nil {
+		return nil, err
+	}
+	bulk, err := nl.OpenBulk(ns)
+	if err != nil {
+		conn.Close()
+		return nil, err
+	}
+	return &Conn{Conn: conn, Bulk: bulk}, nil
+}
+
+// Close closes the sockets.
+func (c *Conn) Close() {
+	c.Conn.Close()
+	c.Bulk.Close()
+}
+
+// Events subscribes to all changes of these kinds, except the writes of c.Bulk. From now on c uses the view of ctx.
+func (c *Conn) Events(ctx context.Context, kinds ...nl.EventKind) (*nl.Subscription, error) {
+	view := nl.ViewOf(ctx)
+	c.view.Store(view)
+	return view.SubscribeFor(c.Bulk, c.NS(), kinds...)
+}
+
+// SharedLinks returns all links, from the agent's snapshot if there is one. They must not be changed.
+func (c *Conn) SharedLinks() ([]netlink.Link, error) { return c.view.Load().Links(c.Conn) }
+
+// SharedAddrs is like SharedLinks for the addresses of a family.
+func (c *Conn) SharedAddrs(family int) ([]netlink.Addr, error) {
+	return c.view.Load().Addrs(c.Conn, nil, family)
+}
+
+// PortInUse reports whether a socket has a UDP port. The network is "udp", "udp4" or "udp6".
+func (c *Conn) PortInUse(network string, port int) bool {
+	err := c.NS().Call(func() error {
+		socket, err := net.ListenUDP(network, &net.UDPAddr{Port: port})
+		if err != nil {
+			return err
+		}
+		return socket.Close()
+	})
+	return errors.Is(err, unix.EADDRINUSE)
+}
+
+// AddTunnelAddress adds an address to a tunnel device.
+func (c *Conn) AddTunnelAddress(link netlink.Link, address netip.Prefix) error {
+	addr := &netlink.Addr{IPNet: inet.IPNet(address)}
+	if address.Addr().Is6() {
+		addr.Flags = unix.IFA_F_NODAD // detection would make it unusable for a second, although nobody could answer
+	} else if err := c.EndBroadcast(address.Addr()); err != nil {
+		return err
+	}
+	return c.ReplaceAddr(link, addr)
+}
+
+// EndBroadcast removes the broadcast routes for a tunnel address, which is the lowest address of a Pod CIDR.
+//
+// Linux before 5.14 has such a route for each IPv4 subnet, such as that of the pods' bridge. If the route is older than
+// the tunnel address, it takes precedence, and the kernel refuses the address as the source of routes.
+func (c *Conn) EndBroadcast(addr netip.Addr) error {
+	filter := &netlink.Route{Table: unix.RT_TABLE_LOCAL, Type: unix.RTN_BROADCAST}
+	routes, err := c.RoutesWhere(filter, netlink.RT_FILTER_TABLE|netlink.RT_FILTER_TYPE, netlink.FAMILY_V4,
+		func(r netlink.Route) bool { return inet.Prefix(r.Dst).Addr() == addr })
+	if err != nil {
+		return err
+	}
+	for _, route := range routes {
+		route.Flags = 0 // the kernel reports a link that is down there
+		if err := c.DelRoute(&route); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// EachMainRoute passes the routes of the main table to take, in both families.
+func EachMainRoute(conn Reader, take func(*nl.Route)) error {
+	err4 := conn.EachRoute(unix.AF_INET, unix.RT_TABLE_MAIN, take)
+	err6 := conn.EachRoute(unix.AF_INET6, unix.RT_TABLE_MAIN, take)
+	return errors.Join(err4, err6)
+}
+
+// Partial marks the error of an interrupted dump for the engine.
+func Partial(err error) error {
+	if errors.Is(err, nl.ErrPartial) {
+		return fmt.Errorf("%w: %w", reconcile.ErrPartial, err)
+	}
+	return err
+}
+
+func familyOf(addr netip.Addr) int {
+	if addr.Is4() {
+		return netlink.FAMILY_V4
+	}
+	return netlink.FAMILY_V6
+}

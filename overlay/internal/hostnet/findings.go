@@ -1,0 +1,103 @@
+package hostnet
+
+import (
+	"fmt"
+	"net/netip"
+	"strconv"
+
+	"github.com/cnikit/cnikit/reconcile"
+)
+
+// These are the codes of findings. The subject of the first three is the destination of the route.
+const (
+	CodeConflictingRoute = "conflicting-route"
+	CodeDuplicateRoute   = "duplicate-route" // of the main table, through a gateway, to exactly a Pod CIDR
+	CodePolicyRoute      = "policy-route"    // of another table, which a routing rule selects
+
+	CodeUnderlayAddress = "underlay-address"
+	CodeUnderlayDown    = "underlay-down"
+	CodeMTU             = "mtu-too-large"
+	CodeStrictRPFilter  = "strict-rp-filter"
+	CodeDeviceTaken     = "device-taken"
+	CodePortTaken       = "port-taken"
+)
+
+// DuplicateRoute returns the Pod CIDR if f reports another network's route to it, else the zero prefix.
+func DuplicateRoute(f reconcile.Finding) netip.Prefix {
+	if f.Code != CodeDuplicateRoute {
+		return netip.Prefix{}
+	}
+	cidr, _ := netip.ParsePrefix(f.Subject) // zero after an error
+	return cidr
+}
+
+// Wrap returns an error with the text of f, in which [errors.As] finds both f and the cause. Unlike a joined error it
+// counts as one fault.
+func Wrap(f reconcile.Finding, cause error) error { return &wrapped{f, cause} }
+
+type wrapped struct {
+	reconcile.Finding
+	cause error
+}
+
+func (w *wrapped) Unwrap() error { return w.cause }
+
+func (w *wrapped) As(target any) bool {
+	f, ok := target.(*reconcile.Finding)
+	if ok {
+		*f = w.Finding
+	}
+	return ok
+}
+
+// An Obstacle is a setting of a backend that does not fit this host. Each backend has its own error type for it.
+type Obstacle struct {
+	Code, Subject string
+
+	Key         string // the setting
+	Value       any
+	Reason, Fix string
+}
+
+// Finding returns the obstacle as a finding.
+func (o Obstacle) Finding() reconcile.Finding {
+	return reconcile.Finding{
+		Code: o.Code, Subject: o.Subject, Message: fmt.Sprintf("%s=%v: %s", o.Key, o.Value, o.Reason), Fix: o.Fix,
+	}
+}
+
+// NoUnderlay reports that no link has the node's address.
+func NoUnderlay(own netip.Addr) Obstacle {
+	return Obstacle{
+		Code: CodeUnderlayAddress, Subject: own.String(), Key: "underlay", Value: own,
+		Reason: "no link of this node has the address",
+		Fix: "give the node the address that the other nodes use for it, or correct the node's record; " +
+			"behind NAT it needs the private address of this host, too",
+	}
+}
+
+// MTUTooLarge reports a configured MTU that does not fit into the MTU of a link.
+func MTUTooLarge(mtu int, link string, linkMTU, overhead int) Obstacle {
+	return Obstacle{
+		Code: CodeMTU, Subject: link, Key: "mtu", Value: mtu,
+		Reason: fmt.Sprintf("the underlay %s has an MTU of %d and the tunnel adds %d", link, linkMTU, overhead),
+		Fix:    fmt.Sprintf("use at most %d, or 0 to follow the underlay", InnerMTU(linkMTU, overhead)),
+	}
+}
+
+// NameTaken reports a foreign link of some kind that has the name of the device.
+func NameTaken(name, kind string) Obstacle {
+	return Obstacle{
+		Code: CodeDeviceTaken, Subject: name, Key: "device", Value: name,
+		Reason: fmt.Sprintf("a %s link that is not ours has the name", kind),
+		Fix:    "remove or rename it, or use another name",
+	}
+}
+
+// PortTaken reports another user of the tunnel's UDP port.
+func PortTaken(port int, user, fix string) Obstacle {
+	return Obstacle{
+		Code: CodePortTaken, Subject: strconv.Itoa(port), Key: "port", Value: port,
+		Reason: "UDP port taken by " + user, Fix: fix,
+	}
+}

@@ -1,0 +1,26 @@
+package hostnet
+
+// MinIPv6MTU is the minimum MTU of IPv6 (RFC 8200, section 5).
+const MinIPv6MTU = 1280
+
+// InnerMTU returns the largest packet that a tunnel carries over a link.
+func InnerMTU(linkMTU, overhead int) int { return min(linkMTU, 65535) - overhead }
+
+// LesserMTU returns the lesser of two MTUs, of which 0 is unlimited.
+func LesserMTU[T int | int32](a, b T) T {
+	if a == 0 || b == 0 {
+		return a + b
+	}
+	return min(a, b)
+}
+
+// LeastAdvertised limits an MTU to those that peers advertise, which are the keys of counts. One peer must not disable
+// IPv6 in all pods, so values below its minimum count as that.
+func LeastAdvertised(mtu int, counts map[int]int) int {
+	for advertised := range counts {
+		if advertised != 0 {
+			mtu = min(mtu, max(advertised, MinIPv6MTU))
+		}
+	}
+	return mtu
+}

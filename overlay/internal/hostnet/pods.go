@@ -1,0 +1,180 @@
+package hostnet
+
+import (
+	"net/netip"
+	"slices"
+	"sync"
+
+	"github.com/cnikit/cnikit/overlay"
+)
+
+// TunnelAddress returns the tunnel address of a node in the family of like. It is invalid if the node lacks such pods.
+func TunnelAddress(node overlay.Peer, like netip.Addr) netip.Addr {
+	for _, cidr := range node.PodCIDRs {
+		if cidr.Addr().Is4() == like.Is4() {
+			return cidr.Masked().Addr()
+		}
+	}
+	return netip.Addr{}
+}
+
+// A PodIndex finds the Pod CIDR and the node of a destination. The zero value is empty. It is safe for concurrent use.
+type PodIndex struct {
+	mu      sync.RWMutex
+	self    overlay.Peer
+	owners  map[netip.Prefix]string // the names of the other nodes
+	lengths map[length]int          // the number of their Pod CIDRs
+}
+
+type length struct {
+	is4  bool
+	bits int
+}
+
+func lengthOf(p netip.Prefix) length { return length{p.Addr().Is4(), p.Bits()} }
+
+// Replace sets all nodes.
+func (p *PodIndex) Replace(self overlay.Peer, peers []overlay.Peer) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.self = self
+	p.owners = make(map[netip.Prefix]string, len(peers)*len(self.PodCIDRs))
+	p.lengths = map[length]int{}
+	p.add(peers)
+}
+
+// Change removes and adds peers.
+func (p *PodIndex) Change(c overlay.Change) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.owners == nil {
+		p.owners, p.lengths = map[netip.Prefix]string{}, map[length]int{}
+	}
+	for _, peer := range c.Removed {
+		for _, cidr := range peer.PodCIDRs {
+			p.remove(cidr)
+		}
+	}
+	p.add(c.Added)
+}
+
+func (p *PodIndex) add(peers []overlay.Peer) {
+	for _, peer := range peers {
+		for _, cidr := range peer.PodCIDRs {
+			if _, known := p.owners[cidr]; !known && cidr.IsValid() {
+				p.owners[cidr] = peer.Name
+				p.lengths[lengthOf(cidr)]++
+			}
+		}
+	}
+}
+
+func (p *PodIndex) remove(cidr netip.Prefix) {
+	if _, known := p.owners[cidr]; !known {
+		return
+	}
+	delete(p.owners, cidr)
+	p.lengths[lengthOf(cidr)]--
+	if p.lengths[lengthOf(cidr)] == 0 {
+		delete(p.lengths, lengthOf(cidr))
+	}
+}
+
+// SetSelf sets the own node.
+func (p *PodIndex) SetSelf(self overlay.Peer) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.self = self
+}
+
+// Self returns the own node, which is zero before the first topology.
+func (p *PodIndex) Self() overlay.Peer {
+	p.mu.RLock()
+	defer p.mu.RUnlock()
+	return p.self
+}
+
+// Owner returns the name of the node with a Pod CIDR, which may be the own node, or "".
+func (p *PodIndex) Owner(cidr netip.Prefix) string {
+	p.mu.RLock()
+	defer p.mu.RUnlock()
+	if slices.Contains(p.self.PodCIDRs, cidr) {
+		return p.self.Name
+	}
+	return p.owners[cidr]
+}
+
+// Remote returns the Pod CIDR of another node that contains a destination or equals it, else the zero prefix.
+func (p *PodIndex) Remote(dst netip.Prefix) netip.Prefix {
+	p.mu.RLock()
+	defer p.mu.RUnlock()
+	for l := range p.lengths {
+		cidr := netip.PrefixFrom(dst.Addr(), l.bits).Masked()
+		if _, known := p.owners[cidr]; known && l.bits <= dst.Bits() {
+			return cidr
+		}
+	}
+	return netip.Prefix{}
+}
+
+// routed is Remote for the families in which the own node has pods.
+func (p *PodIndex) routed(dst netip.Prefix) netip.Prefix {
+	if !TunnelAddress(p.Self(), dst.Addr()).IsValid() {
+		return netip.Prefix{}
+	}
+	return p.Remote(dst)
+}
+
+// local returns the own Pod CIDR that contains a destination or equals it, else the zero prefix.
+func (p *PodIndex) local(dst netip.Prefix) netip.Prefix {
+	for _, cidr := range p.Self().PodCIDRs {
+		if covers(cidr, dst) {
+			return cidr
+		}
+	}
+	return netip.Prefix{}
+}
+
+func covers(outer, inner netip.Prefix) bool {
+	return outer.Bits() <= inner.Bits() && outer.Contains(inner.Addr())
+}
+
+// Affected reports whether a route to dst may redirect packets of pods. Routes to single pods of this node do not
+// count, because plugins add many.
+func (p *PodIndex) Affected(dst netip.Prefix) bool {
+	if p.local(dst).IsValid() {
+		return !dst.IsSingleIP()
+	}
+	return p.routed(dst).IsValid()
+}
+
+// longest returns the greatest length of the other nodes' Pod CIDRs in the family of like; 0: none is routed.
+func (p *PodIndex) longest(like netip.Addr) (bits int) {
+	p.mu.RLock()
+	defer p.mu.RUnlock()
+	for l := range p.lengths {
+		if l.is4 == like.Is4() && TunnelAddress(p.self, like).IsValid() {
+			bits = max(bits, l.bits)
+		}
+	}
+	return bits
+}
+
+// lowestIn returns the lowest wanted Pod CIDR of another node that overlaps dst, else the zero prefix.
+func (p *PodIndex) lowestIn(dst netip.Prefix, wanted func(netip.Prefix) bool) (lowest netip.Prefix) {
+	around := p.Remote(dst)
+	if around.IsValid() && wanted(around) {
+		return around
+	}
+	if around.IsValid() || dst.Bits() >= p.longest(dst.Addr()) {
+		return netip.Prefix{}
+	}
+	p.mu.RLock()
+	defer p.mu.RUnlock()
+	for cidr := range p.owners {
+		if dst.Overlaps(cidr) && (!lowest.IsValid() || cidr.Addr().Less(lowest.Addr())) && wanted(cidr) {
+			lowest = cidr
+		}
+	}
+	return lowest
+}
