@@ -20,6 +20,7 @@ import (
 
 	"github.com/cnikit/cnikit/datapath"
 	"github.com/cnikit/cnikit/datapath/attach"
+	"github.com/cnikit/cnikit/internal/advice"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
@@ -118,7 +119,7 @@ func TestGenerationInDoubtStays(t *testing.T) {
 		assert.ErrorContains(t, a.Detach(), "generation 1 stays")
 		assert.Error(t, a.Close())
 		a = w.open(t, "a")
-		assert.ErrorContains(t, must(a.Status())(t).Points[0].Err, "another network namespace")
+		assert.ErrorIs(t, must(a.Status())(t).Points[0].Err, advice.SetNetNS)
 		return nil
 	}))
 	assert.True(t, w.guards(t, clsact))

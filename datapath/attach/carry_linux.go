@@ -13,6 +13,7 @@ import (
 	"github.com/cnikit/cnikit/datapath"
 	"github.com/cnikit/cnikit/datapath/internal/mapstate"
 	"github.com/cnikit/cnikit/datapath/internal/naming"
+	"github.com/cnikit/cnikit/internal/advice"
 )
 
 // object has the maps that come from one collection. The names of a hook's maps depend on the first hook of its
@@ -120,7 +121,7 @@ func (in *inheritance) carry(spec *ebpf.CollectionSpec, next manifest,
 	object *object, oldKeys map[string]string, o LoadOptions,
 ) error {
 	target := mapstate.Next{
-		Spec: spec, Keys: map[string]string{}, Advice: "name it in LoadOptions.Migrate, or in Fresh to start with a new map",
+		Spec: spec, Keys: map[string]string{}, Advice: advice.MigrateOnLoad,
 		Migrates: func(key string) bool {
 			_, named := o.Migrate[key]
 			return named || o.FreshIfIncompatible

@@ -8,6 +8,8 @@ import (
 	"github.com/cilium/ebpf"
 	"github.com/cilium/ebpf/link"
 	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/internal/advice"
 )
 
 // cgroupSite is the site of Cgroup.
@@ -32,7 +34,7 @@ func (c Cgroup) visit(fn func(site) error) error {
 		return err
 	}
 	if system.Type != unix.CGROUP2_SUPER_MAGIC {
-		return errors.New(`field Path is not in a cgroup2 file system: find one with "findmnt -t cgroup2"`)
+		return fmt.Errorf(`%w: find one with "findmnt -t cgroup2"`, advice.CgroupPath)
 	}
 	return fn(cgroupSite{fd, dir.Ino, c.Type})
 }

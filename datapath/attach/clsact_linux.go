@@ -10,6 +10,7 @@ import (
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
+	"github.com/cnikit/cnikit/internal/advice"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 )
 
@@ -66,7 +67,7 @@ func (s filterSite) entries() ([]entry, error) {
 		switch {
 		case f.Attrs().Priority != want.Priority:
 		case !ok || bpf.Protocol != want.Protocol || bpf.Handle == want.Handle && !bpf.DirectAction:
-			return nil, fmt.Errorf("%w: the priority has a filter of another kind or protocol: set another Priority", ErrTaken)
+			return nil, fmt.Errorf("%w: the priority has a filter of another kind or protocol: %w", ErrTaken, advice.SetPriority)
 		case bpf.Handle == want.Handle:
 			return []entry{{program: ebpf.ProgramID(bpf.Id), label: bpf.Name}}, nil
 		}
@@ -80,7 +81,7 @@ func (filterSite) linkOf(entry) (link.Link, error) { return nil, nil }
 func (s filterSite) attach(next labelled) (link.Link, error) {
 	err := s.conn.AddClsact(s.device.link())
 	if errors.Is(err, nl.ErrExists) {
-		return nil, fmt.Errorf("%w: the interface has the qdisc ingress: replace it by clsact, or use TCX", ErrTaken)
+		return nil, fmt.Errorf("%w: the interface has the qdisc ingress: %w", ErrTaken, advice.ReplaceQdisc)
 	}
 	if err == nil {
 		err = s.conn.AddFilter(s.device.link(), s.filter(next))

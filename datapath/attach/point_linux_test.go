@@ -19,6 +19,7 @@ import (
 	"github.com/cnikit/cnikit/datapath"
 	"github.com/cnikit/cnikit/datapath/attach"
 	"github.com/cnikit/cnikit/datapath/datapathtest"
+	"github.com/cnikit/cnikit/internal/advice"
 	"github.com/cnikit/cnikit/internal/kernel/netns"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 )
@@ -108,7 +109,7 @@ func checkTakeover(t *testing.T, w *wire, k kind, foreign *ebpf.Program, exclusi
 	a, plan, id, f := w.open(t, "a"), guarded(t, k), idOf(t, foreign), w.trickle(t, k)
 	if _, err := a.Apply(plan, attach.Points{w.takeover(k, id-1): k.String()}); exclusive {
 		require.ErrorIs(t, err, attach.ErrTaken)
-		require.ErrorContains(t, err, fmt.Sprint("set Takeover to ", id))
+		require.ErrorIs(t, err, advice.Takeover(id))
 	} else {
 		require.NoError(t, err)
 		require.Equal(t, "foreign "+k.String(), names(t, w.point(k)))
@@ -206,7 +207,7 @@ func TestClsactBesideOtherFilters(t *testing.T) {
 		return attach.Clsact{Interface: w.Index, NetNS: w.NetNS, Egress: egress, Priority: priority, Handle: handle}
 	}
 	run(t, w.near, "tc qdisc add dev eth0 ingress")
-	assert.ErrorContains(t, failure(a.Apply(plan, attach.Points{at(true, 1, 1): "clsact"})), "has the qdisc ingress")
+	assert.ErrorIs(t, failure(a.Apply(plan, attach.Points{at(true, 1, 1): "clsact"})), advice.ReplaceQdisc)
 	run(t, w.near, "tc qdisc del dev eth0 ingress")
 	others := []attach.Point{at(false, 1, 7), at(false, 2, 1), at(true, 1, 1)}
 	for _, point := range others {
@@ -216,7 +217,7 @@ func TestClsactBesideOtherFilters(t *testing.T) {
 	assert.True(t, w.guards(t, clsact))
 	require.NoError(t, g.Collection.Programs["extra"].Pin(w.Root+"-pin"))
 	run(t, w.near, "tc filter add dev eth0 ingress prio 3 protocol arp bpf da pinned "+w.Root+"-pin")
-	assert.ErrorContains(t, a.Add(at(false, 3, 9), "extra"), "set another Priority")
+	assert.ErrorIs(t, a.Add(at(false, 3, 9), "extra"), advice.SetPriority)
 	require.NoError(t, a.Remove(w.point(clsact)))
 	assert.False(t, w.guards(t, clsact))
 	for _, point := range others {

@@ -10,6 +10,8 @@ import (
 	"slices"
 
 	"github.com/cilium/ebpf"
+
+	"github.com/cnikit/cnikit/internal/advice"
 )
 
 // record assigns a program of a generation to a hook point. It is stored before the point changes, and removed after
@@ -65,7 +67,7 @@ func (r *record) visit(fn func(site) error) (reached bool, err error) {
 		case reached:
 			return fn(s)
 		case inCallersNamespace(r.point):
-			return errors.New("the point was attached from another network namespace: call from there, or attach it with NetNS")
+			return fmt.Errorf("the point was attached from another network namespace: %w", advice.SetNetNS)
 		}
 		return fmt.Errorf("%w: its path leads to another object", ErrGone)
 	})

@@ -12,6 +12,7 @@ import (
 	"github.com/cilium/ebpf/link"
 	"golang.org/x/sys/unix"
 
+	"github.com/cnikit/cnikit/internal/advice"
 	"github.com/cnikit/cnikit/internal/kernel/netns"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 )
@@ -137,7 +138,7 @@ func occupied(s site) error {
 }
 
 func takenBy(id ebpf.ProgramID) error {
-	return fmt.Errorf("%w: use another place, or set Takeover to %d to replace that program", ErrTaken, id)
+	return fmt.Errorf("%w: %w", ErrTaken, advice.Takeover(id))
 }
 
 // Programs returns the programs of all tools at a hook point, in the order in which they run. For [TCX] and [Netkit]

@@ -9,6 +9,8 @@ import (
 	"github.com/cilium/ebpf"
 	"github.com/cilium/ebpf/link"
 	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/internal/advice"
 )
 
 var errNoAnchor = errors.New("cannot find the program")
@@ -90,7 +92,7 @@ func (l list) attach(next labelled) (attached link.Link, err error) {
 		err = fmt.Errorf("the program is already at another place of the list: remove it there, or load a new generation: %w",
 			err)
 	case errors.Is(err, unix.ERANGE):
-		err = fmt.Errorf("the list is full: join programs as hooks of one entrypoint: %w", err)
+		err = fmt.Errorf("the list is full: %w: %w", advice.JoinPrograms, err)
 	}
 	return attached, err
 }

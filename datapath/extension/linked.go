@@ -11,13 +11,12 @@ import (
 	"github.com/cilium/ebpf"
 
 	"github.com/cnikit/cnikit/datapath/internal/mapstate"
+	"github.com/cnikit/cnikit/internal/advice"
 )
 
 // The entries of a linked object share one set of maps. A version that defines its maps differently gets a new set from
 // the current one, by the rule of package mapstate. That set becomes current when a generation with it is active, so a
 // version that is refused does not change anything.
-
-const migrateAdvice = "name it in Server.Migrate to convert or discard its data"
 
 // succession is the origin of a set. It lasts until the previous set is out of use, because the hooks of the previous
 // version go on writing to the maps that were copied.
@@ -184,7 +183,7 @@ func openOld(sources []*entry) (map[string]mapstate.Old, error) {
 
 // carry returns all maps of an object, with the data of the old ones.
 func (o *object) carry(old map[string]mapstate.Old, migrates func(string) bool) (*mapstate.Handover, error) {
-	next := mapstate.Next{Spec: o.spec, Keys: map[string]string{}, Migrates: migrates, Advice: migrateAdvice}
+	next := mapstate.Next{Spec: o.spec, Keys: map[string]string{}, Migrates: migrates, Advice: advice.MigrateMap}
 	for name := range o.state {
 		next.Keys[name] = name
 	}

@@ -12,6 +12,7 @@ import (
 
 	"github.com/cnikit/cnikit/datapath/extension/internal/wire"
 	"github.com/cnikit/cnikit/datapath/internal/mapstate"
+	"github.com/cnikit/cnikit/internal/advice"
 )
 
 // ownMaps are the maps that a server has for slots.
@@ -141,7 +142,7 @@ func (s *service) migrate(ctx context.Context, from, to map[string]*ebpf.Map) er
 	for _, name := range sortedKeys(from) {
 		switch convert, named := s.server.Migrate[name]; {
 		case !named:
-			return fmt.Errorf("keep map %q: %w: %s", name, ebpf.ErrMapIncompatible, migrateAdvice)
+			return fmt.Errorf("keep map %q: %w: %w", name, ebpf.ErrMapIncompatible, advice.MigrateMap)
 		case convert == nil:
 			s.log.Info("the data of a changed map is discarded", "map", name)
 		default:

@@ -26,6 +26,7 @@ import (
 	"github.com/cnikit/cnikit/datapath/extension"
 	"github.com/cnikit/cnikit/datapath/extension/extensiontest"
 	"github.com/cnikit/cnikit/datapath/extension/internal/wire"
+	"github.com/cnikit/cnikit/internal/advice"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
@@ -182,6 +183,14 @@ func TestBothChangedMaps(t *testing.T) {
 	require.NoError(t, r.outcome(discarded))
 	require.ErrorIs(t, discarded.flows().Lookup(uint32(0), new([2]uint64)), ebpf.ErrKeyNotExist)
 	require.EqualValues(t, 4, discarded.runs(t))
+}
+
+// With slots the refusal comes from the extension's process, so its cause has to cross gRPC.
+func TestBothRefusedMapsNeedAMigration(t *testing.T) {
+	t.Parallel()
+	r, _ := counting(t)
+	require.Error(t, r.outcome(r.run("meter", release{Variant: swapped})))
+	require.ErrorIs(t, r.status("a").Extensions[0].Err, advice.MigrateMap)
 }
 
 func TestBothPodComesAndGoes(t *testing.T) {

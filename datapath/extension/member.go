@@ -19,6 +19,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"github.com/cnikit/cnikit/datapath/extension/internal/wire"
+	"github.com/cnikit/cnikit/internal/advice"
 )
 
 // member is a registered extension with its connection and its health. A changed registration is a new member.
@@ -202,17 +203,31 @@ func (m *member) invoke(ctx context.Context, s *session, method string, request,
 	ctx, cancel := context.WithDeadline(metadata.NewOutgoingContext(ctx,
 		metadata.Pairs(wire.VersionKey, m.host.opts.Version)), deadline)
 	defer cancel()
-	switch reply := status.Convert(s.conn.Invoke(ctx, method, request, response)); {
+	var trailer metadata.MD
+	reply := status.Convert(s.conn.Invoke(ctx, method, request, response, grpc.Trailer(&trailer)))
+	switch {
 	case reply.Code() == codes.OK:
 		return nil
 	case !time.Now().Before(deadline):
 		return fmt.Errorf("%w after %v", errTimeout, m.Timeout)
 	case reply.Code() == codes.Unavailable, reply.Code() == codes.Canceled, reply.Code() == codes.DeadlineExceeded:
 		return fmt.Errorf("%w: %.1000s", ErrUnavailable, reply.Message())
-	default:
-		return fmt.Errorf("%.2000s", cmp.Or(reply.Message(), reply.Code().String()))
 	}
+	failure := &remoteError{message: fmt.Sprintf("%.2000s", cmp.Or(reply.Message(), reply.Code().String()))}
+	if len(trailer.Get(wire.MigrateKey)) > 0 {
+		failure.cause = advice.MigrateMap
+	}
+	return failure
 }
+
+// remoteError is an error of an extension's process. gRPC carries only its text, so the trailer names the cause.
+type remoteError struct {
+	message string
+	cause   error
+}
+
+func (e *remoteError) Error() string { return e.message }
+func (e *remoteError) Unwrap() error { return e.cause }
 
 // call makes and counts the call of a phase.
 func (m *member) call(ctx context.Context, s *session, method string, request, response any) error {

@@ -16,6 +16,7 @@ import (
 	"github.com/cilium/ebpf/asm"
 
 	"github.com/cnikit/cnikit/datapath/internal/mapstate"
+	"github.com/cnikit/cnikit/internal/advice"
 )
 
 // Limits apply to each answer of an extension. A zero field means the default.
@@ -136,7 +137,7 @@ func (l Limits) checkObject(spec *ebpf.CollectionSpec, hostMaps []string) error 
 	}
 	errs = append(errs, exceeds("instructions", instructions, l.Instructions), exceeds("maps", own, l.Maps))
 	if err := exceeds("bytes in maps", memory, l.MapBytes); err != nil {
-		errs = append(errs, fmt.Errorf("%w: make the maps smaller, or raise the host's limit for map memory", err))
+		errs = append(errs, fmt.Errorf("%w: make the maps smaller, or %w", err, advice.RaiseMapLimit))
 	}
 	return errors.Join(errs...)
 }

@@ -12,6 +12,7 @@ import (
 
 	"github.com/cnikit/cnikit/datapath"
 	"github.com/cnikit/cnikit/datapath/extension/internal/wire"
+	"github.com/cnikit/cnikit/internal/advice"
 )
 
 // offer is an answer of an extension. It does not change. The exported fields are stored in the cache.
@@ -130,16 +131,16 @@ func (o *offer) check(request *wire.PrepareRequest, l Limits) error {
 }
 
 func errWithheld(name string) error {
-	return fmt.Errorf("it uses the host's map %q: grant the map in the registration", name)
+	return fmt.Errorf("it uses the host's map %q: %w", name, advice.GrantMap)
 }
 
 func (o *offer) checkCode(f *wire.Features) (err error) {
 	switch {
 	case o.hasSlots() && !f.Slots:
 		return fmt.Errorf("%w: it needs slots, and the host cannot load program extensions: "+
-			"hand over an object, and allow Link in the registration", errors.ErrUnsupported)
+			"hand over an object, and %w", errors.ErrUnsupported, advice.AllowLink)
 	case o.linked() && !f.Objects:
-		return errors.New("it has an object: allow Link in the registration")
+		return fmt.Errorf("it has an object: %w", advice.AllowLink)
 	case o.linked():
 		_, err = o.object()
 	}

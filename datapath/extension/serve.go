@@ -16,8 +16,10 @@ import (
 
 	"github.com/cilium/ebpf"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
 
 	"github.com/cnikit/cnikit/datapath/extension/internal/wire"
+	"github.com/cnikit/cnikit/internal/advice"
 )
 
 // Server is an extension. It needs Socket, Prepare, and programs: Object, Spec or both, or else Instrument. Its
@@ -166,6 +168,9 @@ func (s *service) guard(ctx context.Context, request any,
 		if err != nil {
 			s.log.Warn("call failed", "method", info.FullMethod, "error", err)
 		}
+		if errors.Is(err, advice.MigrateMap) {
+			_ = grpc.SetTrailer(ctx, metadata.Pairs(wire.MigrateKey, "true")) // the message has the advice anyway
+		}
 	}()
 	defer catch(&err)
 	return next(ctx, request)
@@ -240,8 +245,7 @@ func (l checkedListener) Accept() (net.Conn, error) {
 func checkPeer(conn *net.UnixConn, allowed int) (int, error) {
 	uid, err := peerUID(conn)
 	if err == nil && uid != 0 && uid != os.Geteuid() && uid != allowed {
-		err = fmt.Errorf("%w: the process at the socket runs as user %d: allow this UID, or change its user",
-			fs.ErrPermission, uid)
+		err = fmt.Errorf("%w: the process at the socket runs as user %d: %w", fs.ErrPermission, uid, advice.AllowUID)
 	}
 	return uid, err
 }

@@ -17,6 +17,7 @@ import (
 	"github.com/cnikit/cnikit/datapath"
 	"github.com/cnikit/cnikit/datapath/extension"
 	"github.com/cnikit/cnikit/datapath/extension/extensiontest"
+	"github.com/cnikit/cnikit/internal/advice"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
@@ -31,7 +32,7 @@ func TestBothHostMaps(t *testing.T) {
 	r := newRig(t, extension.Options{})
 	stop := r.serveOwn("reader", server(object(t), "from_shared"))
 	r.register(extension.Extension{Name: "reader", Policy: extension.Always})
-	require.ErrorContains(t, r.Attach(t.Context(), withShared("a")), `the host's map "shared": grant`)
+	require.ErrorIs(t, r.Attach(t.Context(), withShared("a")), advice.GrantMap)
 
 	r.register(extension.Extension{Name: "reader", Maps: []string{"shared"}})
 	for i, name := range []string{"a", "b"} {
@@ -113,7 +114,7 @@ func TestGuestOwnLoader(t *testing.T) {
 	}
 	r.serveOwn("e", s)
 	r.register(extension.Extension{Name: "e", Policy: extension.Always})
-	require.ErrorContains(t, r.Attach(t.Context(), withShared("a")), `the host's map "shared": grant`)
+	require.ErrorIs(t, r.Attach(t.Context(), withShared("a")), advice.GrantMap)
 	r.register(extension.Extension{Name: "e", Policy: extension.Always, Maps: []string{"*"}})
 	require.NoError(t, r.Wait(t.Context(), "a"))
 	require.Equal(t, 9, r.verdict("a"))

@@ -8,6 +8,8 @@ import (
 	"strings"
 
 	"github.com/cilium/ebpf"
+
+	"github.com/cnikit/cnikit/internal/advice"
 )
 
 // Old is a map of the previous version.
@@ -22,7 +24,7 @@ type Next struct {
 	Keys map[string]string // of the maps to carry in Spec.Maps, by their names in the object
 
 	Migrates func(key string) bool // whether the owner migrates or discards a map that the rule refuses
-	Advice   string                // the way out of a refusal
+	Advice   advice.Hint           // how to fix a refusal
 }
 
 // Handover has the maps of an object's next version that get data of the previous one. Its keys are those of the
@@ -52,7 +54,7 @@ func Carry(old map[string]Old, next Next) (*Handover, error) {
 		case !errors.Is(err, ebpf.ErrMapIncompatible):
 			errs = append(errs, fmt.Errorf("keep map %q: %w", key, err))
 		case !next.Migrates(key):
-			errs = append(errs, fmt.Errorf("keep map %q: %w: %s", key, err, next.Advice))
+			errs = append(errs, fmt.Errorf("keep map %q: %w: %w", key, err, next.Advice))
 		default:
 			if h.Maps[key] == nil {
 				h.Maps[key], err = NewMap(next.Spec, key)

@@ -1,62 +1,63 @@
 package extensions
 
 import (
+	"cmp"
 	"context"
+	"errors"
+	"fmt"
 	"log/slog"
-	"regexp"
+	"strings"
 
 	"github.com/cnikit/cnikit/datapath/extension"
+	"github.com/cnikit/cnikit/internal/advice"
 )
 
 // An adviser replaces the advice of the packages below datapath, which names fields in Go, by advice for the operator
-// of an agent.
-type adviser []struct {
-	forProgrammers *regexp.Regexp
-	forOperators   string
-}
+// of an agent. It maps each hint to its replacement.
+type adviser map[error]string
 
-func newAdviser(source string) (a adviser) {
-	add := func(pattern, advice string) {
-		a = append(a, adviser{{regexp.MustCompile(pattern), advice}}...)
+const omitPlace = "or remove the place from -extension-points"
+
+func newAdviser(source string) adviser {
+	a := adviser{
+		advice.CgroupPath:    "-extension-cgroup is not in a cgroup2 file system",
+		advice.JoinPrograms:  "detach programs of other tools, " + omitPlace,
+		advice.ReplaceQdisc:  "delete it with tc, upgrade to Linux 6.6, " + omitPlace,
+		advice.SetNetNS:      "give the agent of each network namespace its own -bpf-dir",
+		advice.SetPriority:   "delete it with tc, " + omitPlace,
+		advice.AllowLink:     "set spec.link in its DatapathExtension",
+		advice.AllowUID:      "set spec.uid in its DatapathExtension, or change its user",
+		advice.GrantMap:      "the entrypoints of the agent do not have maps",
+		advice.MigrateMap:    "run the version of the extension that made the map, or one that converts it",
+		advice.RaiseMapLimit: "raise -extension-map-mib",
 	}
-	const omit = "or remove the place from -extension-points"
-	add(`use another place, or set Takeover to (\d+) to replace that program`,
-		"detach the program $1 with the tool that attached it, "+omit)
-	add(`set another Priority`, "delete it with tc, "+omit)
-	add(`replace it by clsact, or use TCX`, "delete it with tc, upgrade to Linux 6.6, "+omit)
-	add(`field Path is not in a cgroup2 file system`, "-extension-cgroup is not in a cgroup2 file system")
-	add(`call from there, or attach it with NetNS`, "give the agent of each network namespace its own -bpf-dir")
-	add(`join programs as hooks of one entrypoint`, "detach programs of other tools, "+omit)
-	add(`raise the host's limit for map memory`, "raise -extension-map-mib")
-	add(`name it in Server.Migrate to convert or discard its data`,
-		"run the version of the extension that made the map, or one that converts it")
-	add(`grant the map in the registration`, "the entrypoints of the agent do not have maps")
 	if source == sourceDirectory {
-		add(`allow Link in the registration`, "run the agent with -extension-link")
-		add(`allow this UID, or change its user`, "run it as root, or as the user of the agent")
-	} else {
-		add(`allow Link in the registration`, "set spec.link in its DatapathExtension")
-		add(`allow this UID, or change its user`, "set spec.uid in its DatapathExtension, or change its user")
+		a[advice.AllowLink] = "run the agent with -extension-link"
+		a[advice.AllowUID] = "run it as root, or as the user of the agent"
 	}
 	return a
 }
 
-func (a adviser) text(text string) string {
-	for _, advice := range a {
-		text = advice.forProgrammers.ReplaceAllString(text, advice.forOperators)
+// replacement returns the advice for operators, or else the original.
+func (a adviser) replacement(original error) string {
+	var program advice.Takeover
+	if errors.As(original, &program) {
+		return fmt.Sprintf("detach the program %d with the tool that attached it, %s", uint32(program), omitPlace)
 	}
-	return text
+	return cmp.Or(a[original], original.Error())
 }
 
 // error returns an error that matches the same targets.
 func (a adviser) error(err error) error {
-	if err == nil {
-		return nil
+	found := advice.In(err)
+	if len(found) == 0 {
+		return err
 	}
-	if text := a.text(err.Error()); text != err.Error() {
-		return &advised{text, err}
+	text := err.Error()
+	for _, original := range found {
+		text = strings.ReplaceAll(text, original.Error(), a.replacement(original))
 	}
-	return err
+	return &advised{text, err}
 }
 
 type advised struct {

@@ -19,6 +19,7 @@ import (
 	"github.com/cnikit/cnikit/datapath"
 	"github.com/cnikit/cnikit/datapath/attach"
 	"github.com/cnikit/cnikit/datapath/extension"
+	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/overlay"
 	nodehost "github.com/cnikit/cnikit/overlay/agent/internal/host"
 	"github.com/cnikit/cnikit/overlay/agent/internal/status"
@@ -98,7 +99,8 @@ func (x *Host) podAdded(ctx context.Context, pod server.Attachment) error {
 		return err
 	}
 	defer x.pods.Store(placeOf(pod), pod) // last, so that followPods does not attach it at the same time
-	if err = errNoHost; host != nil {
+	err = errNoHost
+	if host != nil {
 		err = x.attachPod(ctx, host, pod)
 	}
 	switch {
@@ -154,7 +156,7 @@ func (x *Host) followPods(ctx context.Context, host *extension.Host) error {
 				}
 			}
 		}
-		if !nodehost.Pause(ctx, status.QuickRetry) {
+		if !wait.Sleep(ctx, status.QuickRetry) {
 			return nil
 		}
 	}
@@ -218,7 +220,7 @@ func (x *Host) watchDevices(ctx context.Context) error {
 		return err
 	}
 	defer node.Close()
-	return node.Watch(ctx, func() { nodehost.Nudge(x.moved) })
+	return node.Watch(ctx, func() { wait.Notify(x.moved) })
 }
 
 // followDevices keeps the entrypoints of the node on its current devices.
@@ -266,21 +268,9 @@ func (x *Host) attach(ctx context.Context, host *extension.Host, a extension.Att
 		changed = before != err.Error()
 	}
 	if changed {
-		nodehost.Nudge(x.changed)
+		wait.Notify(x.changed)
 	}
 	return err
-}
-
-// firstRefusal returns one error for all refused places, because they have the same cause as a rule.
-func (x *Host) firstRefusal() error {
-	var reasons []string
-	for _, reason := range x.refused.Range {
-		reasons = append(reasons, reason.(string))
-	}
-	if len(reasons) == 0 {
-		return nil
-	}
-	return fmt.Errorf("-extensions: entrypoints are not attached: %s", slices.Min(reasons))
 }
 
 // device returns the tunnel device, or the interface with the node's address. It is zero while it is unknown, and for a

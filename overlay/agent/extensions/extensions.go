@@ -22,10 +22,12 @@ import (
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/datapath/attach"
 	"github.com/cnikit/cnikit/datapath/extension"
+	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/overlay/agent"
 	"github.com/cnikit/cnikit/overlay/agent/internal/cli"
 	nodehost "github.com/cnikit/cnikit/overlay/agent/internal/host"
 	"github.com/cnikit/cnikit/overlay/agent/internal/text"
+	"github.com/cnikit/cnikit/reconcile"
 )
 
 // sourceDirectory is the built-in source.
@@ -65,7 +67,7 @@ type Host struct {
 
 	host       atomic.Pointer[extension.Host]        // nil while this node cannot run one
 	registered atomic.Pointer[[]extension.Extension] // the last list of the source; nil: unknown
-	hazards    atomic.Pointer[[]string]              // the warnings of followHazards
+	hazards    atomic.Pointer[reconcile.Findings]    // of followHazards
 	lacksTCX   atomic.Bool
 	pods       sync.Map // name of a place to its server.Attachment
 	attached   sync.Map // name of a place to its attach.Points
@@ -177,19 +179,31 @@ func (x *Host) check(context.Context, agent.Config) error {
 	if x.opts.Source == "" {
 		return nil
 	}
+	var found reconcile.Findings
 	support, err := attach.Probe()
 	if err == nil && x.opts.Source == sourceDirectory && !x.opts.Each.Link && support.Freplace != nil {
 		err = fmt.Errorf("-extensions: %w with -extension-link", support.Freplace)
 	}
-	errs := []error{err, x.ownCgroup()}
-	if !inBPFFS(x.opts.BPFDir) {
-		errs = append(errs, fmt.Errorf("-bpf-dir: %s is not in a bpf file system; "+
-			"run mount -t bpf bpf /sys/fs/bpf on the node, and then restart an agent in a container", x.opts.BPFDir))
+	if err != nil {
+		found = append(found, x.finding(codeUnavailable, extensionsPart, err))
 	}
-	if x.opts.Cgroup != "" &&
-		(!nodehost.HasFile(x.opts.Cgroup, ".") || nodehost.MountOf(x.opts.Cgroup).Kind != "cgroup2") {
-		errs = append(errs, fmt.Errorf("-extension-cgroup: %s is not a directory of cgroup2; create it, or name another one",
-			x.opts.Cgroup))
+	found = append(found, x.ownCgroup()...)
+	if dir := x.opts.BPFDir; !inBPFFS(dir) {
+		found = append(found, reconcile.Finding{
+			Code: codeBPFFSMissing, Subject: dir, Message: fmt.Sprintf("-bpf-dir: %s is not in a bpf file system", dir),
+			Fix: "run mount -t bpf bpf /sys/fs/bpf on the node, and then restart an agent in a container",
+		})
+	}
+	if dir := x.opts.Cgroup; dir != "" && (!nodehost.HasFile(dir, ".") || nodehost.MountOf(dir).Kind != "cgroup2") {
+		found = append(found, reconcile.Finding{
+			Code: codeCgroupInvalid, Subject: dir,
+			Message: fmt.Sprintf("-extension-cgroup: %s is not a directory of cgroup2", dir),
+			Fix:     "create it, or name another one",
+		})
+	}
+	var errs []error
+	for _, f := range found {
+		errs = append(errs, f)
 	}
 	return errors.Join(errs...)
 }
@@ -206,10 +220,10 @@ func (x *Host) start(n *agent.Node) (_ agent.Hooks, err error) {
 			return agent.Hooks{}, err
 		}
 	}
-	x.list = notedSource{source, &x.registered, n.Refresh}
+	x.list = recordingSource{source, x}
 	return agent.Hooks{
 		Run: x.run, PodAdded: x.podAdded, PodRemoved: x.podRemoved, PodCheck: x.podCheck, Optional: x.neverRequired,
-		Warnings: x.warnings, Blockers: x.blockers, Details: x.details, Tables: x.tables,
-		OnStatus: func(agent.Status, *agent.Status) { nodehost.Nudge(x.moved) },
+		Findings: x.findings, Blockers: x.blockers, Details: x.details, Tables: x.tables,
+		OnStatus: func(agent.Status, *agent.Status) { wait.Notify(x.moved) },
 	}, nil
 }

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"maps"
 	"os"
@@ -20,6 +19,7 @@ import (
 	nodehost "github.com/cnikit/cnikit/overlay/agent/internal/host"
 	"github.com/cnikit/cnikit/overlay/agent/internal/status"
 	"github.com/cnikit/cnikit/overlay/agent/internal/text"
+	"github.com/cnikit/cnikit/reconcile"
 )
 
 // followHazards looks for the reasons why hooks do not run although their last load has succeeded.
@@ -28,8 +28,8 @@ func (x *Host) followHazards(ctx context.Context, host *extension.Host) error {
 	idle, bare := idleness{}, bareLinks{}
 	for again := time.Tick(status.QuickRetry); ; {
 		s := host.Status()
-		found := text.Causes(append(idle.faults(s, x.places(), time.Now()),
-			x.lost(s), x.uncovered(s, bare), x.overtaken(s), x.ownCgroup(), x.bandwidthConflict(x.node.Conflist()))...)
+		found := slices.Concat(idle.findings(s, x.places(), time.Now()), x.lost(s), x.podsWithoutHooks(s, bare),
+			x.programAhead(s), x.ownCgroup(), x.bandwidthConflict(x.node.Conflist()))
 		if before := x.hazards.Swap(&found); before == nil || !slices.Equal(*before, found) {
 			x.node.Refresh()
 		}
@@ -47,33 +47,35 @@ func hasHooks(u extension.Use) bool {
 }
 
 // lost reports the first place that the host cannot repair. A pod whose link is gone does not need hooks.
-func (x *Host) lost(s extension.Status) error {
+func (x *Host) lost(s extension.Status) reconcile.Findings {
 	places := slices.DeleteFunc(slices.Clone(s.Attachments), func(a extension.AttachmentStatus) bool {
 		return a.Lost == nil || podEnded(a)
 	})
 	if len(places) == 0 {
 		return nil
 	}
-	name := displayName(places[0])
+	first := displayName(places[0])
+	names := first
 	if len(places) > 1 {
-		name += fmt.Sprintf(" and of %d more places", len(places)-1)
+		names += fmt.Sprintf(" and of %d more places", len(places)-1)
 	}
-	return x.adviser.error(fmt.Errorf("-extensions: the agent cannot repair the entrypoints of %s, and tries again: %s",
-		name, text.Causes(places[0].Lost)[0]))
+	err := fmt.Errorf("-extensions: the agent cannot repair the entrypoints of %s, and tries again: %w",
+		names, text.Flatten(places[0].Lost)[0])
+	return reconcile.Findings{x.finding(codeNotAttached, first, err)}
 }
 
-// bareLinks has the names of the pods' links that lacked entrypoints at the last look.
+// bareLinks has the names of the pods' links that lacked entrypoints at the last check.
 type bareLinks map[string]bool
 
-// uncovered reports pods that the agent has never been told of, because they are older than its notices. A link counts
-// at the second look, because the notice of a new pod follows its link.
-func (x *Host) uncovered(s extension.Status, bare bareLinks) error {
+// podsWithoutHooks reports pods that the agent has never been told of, because they are older than its notices. A link
+// counts at the second check, because the notice of a new pod follows its link.
+func (x *Host) podsWithoutHooks(s extension.Status, bare bareLinks) reconcile.Findings {
 	before := maps.Clone(bare)
 	clear(bare)
 	if len(s.Extensions) == 0 || !slices.Contains(x.kinds(), extension.Pod) {
 		return nil
 	}
-	links, _ := nodehost.Links() // the next look repeats it
+	links, _ := nodehost.Links() // the next check repeats it
 	for _, link := range links {
 		if _, ours := nodehost.Owner(x.config.Network, link); ours {
 			bare[link.Name] = true
@@ -89,8 +91,13 @@ func (x *Host) uncovered(s extension.Status, bare bareLinks) error {
 	if len(before) == 0 {
 		return nil
 	}
-	return fmt.Errorf("-extensions: hooks do not run for pods that started without this flag "+
-		"(%d, such as the pod at %s); create these pods again", len(before), slices.Min(slices.Collect(maps.Keys(before))))
+	link := slices.Min(slices.Collect(maps.Keys(before)))
+	return reconcile.Findings{{
+		Code: codePodsWithoutHooks, Subject: link,
+		Message: fmt.Sprintf("-extensions: hooks do not run for pods that started without this flag "+
+			"(%d, such as the pod at %s)", len(before), link),
+		Fix: "create these pods again",
+	}}
 }
 
 // idleness has the time since which each required extension has answered without hooks everywhere.
@@ -100,32 +107,36 @@ type idleness map[string]time.Time
 // and some nodes never have one, so the warning ends before it causes an alert.
 const withoutPods = 5 * time.Minute
 
-func (idle idleness) faults(s extension.Status, places []extension.Kind, now time.Time) (faults []error) {
+func (idle idleness) findings(s extension.Status, places []extension.Kind, now time.Time) (found reconcile.Findings) {
 	before := maps.Clone(idle)
 	clear(idle)
 	hasPods := slices.ContainsFunc(s.Attachments,
 		func(a extension.AttachmentStatus) bool { return a.Context.Kind == extension.Pod })
 	for _, e := range s.Extensions {
-		name := e.Name
 		if !e.Idle {
 			continue
 		}
-		idle[name] = cmp.Or(before[name], now)
-		const format = "extension %q has the policy Always, but does not hook anything at the places %s; %s" +
-			"compare the entrypoints that it expects with docs/extension.md, " +
+		idle[e.Name] = cmp.Or(before[e.Name], now)
+		fix := "compare the entrypoints that it expects with docs/extension.md, " +
 			"or add its place with -extension-points or -extension-cgroup"
-		if hasPods || !slices.Contains(places, extension.Pod) {
-			faults = append(faults, fmt.Errorf(format, name, text.Cell(places), ""))
-		} else if now.Sub(idle[name]) < withoutPods {
-			faults = append(faults, fmt.Errorf(format, name, text.Cell(places), "unless it waits for the first pod, "))
+		if !hasPods && slices.Contains(places, extension.Pod) {
+			if now.Sub(idle[e.Name]) >= withoutPods {
+				continue
+			}
+			fix = "unless it waits for the first pod, " + fix
 		}
+		found = append(found, reconcile.Finding{
+			Code: codeExtensionIdle, Subject: e.Name, Fix: fix,
+			Message: fmt.Sprintf("extension %q has the policy Always, but does not hook anything at the places %s",
+				e.Name, text.Cell(places)),
+		})
 	}
-	return faults
+	return found
 }
 
-// overtaken reports a foreign program that can skip the hooks of a required extension. The agent does not move to the
-// front again by itself, because the other tool may do the same.
-func (x *Host) overtaken(s extension.Status) error {
+// programAhead reports a foreign program that can skip the hooks of a required extension. The agent does not move to
+// the front again by itself, because the other tool may do the same.
+func (x *Host) programAhead(s extension.Status) reconcile.Findings {
 	var required []string
 	for _, e := range s.Extensions {
 		if e.Policy == extension.Always {
@@ -148,19 +159,22 @@ func (x *Host) overtaken(s extension.Status) error {
 		if len(names) == 0 {
 			continue
 		}
-		advice := "make its tool attach it last, or restart the agent, which then goes first"
+		fix := "make its tool attach it last, or restart the agent, which then goes first"
 		if x.lacksTCX.Load() {
-			advice = fmt.Sprint("give its TC filter a priority above ", filterPriority)
+			fix = fmt.Sprint("give its TC filter a priority above ", filterPriority)
 		}
-		return fmt.Errorf("-extensions: the program %s runs first on %s, and can skip hooks with the policy Always; %s",
-			slices.Min(names), a.Context.Interface, advice)
+		return reconcile.Findings{{
+			Code: codeProgramAhead, Subject: a.Context.Interface, Fix: fix,
+			Message: fmt.Sprintf("-extensions: the program %s runs first on %s, and can skip hooks with the policy Always",
+				slices.Min(names), a.Context.Interface),
+		}}
 	}
 	return nil
 }
 
 // ownCgroup reports a cgroup that has the agent itself, and is not the root of the node. A container with a private
 // cgroup namespace sees its own cgroup at /sys/fs/cgroup.
-func (x *Host) ownCgroup() error {
+func (x *Host) ownCgroup() reconcile.Findings {
 	if x.opts.Cgroup == "" || !nodehost.HasFile(x.opts.Cgroup, "cgroup.type") { // only the root lacks this file
 		return nil
 	}
@@ -168,19 +182,27 @@ func (x *Host) ownCgroup() error {
 	if !slices.Contains(strings.Fields(string(members)), strconv.Itoa(os.Getpid())) {
 		return nil
 	}
-	return fmt.Errorf("-extension-cgroup: %s is the agent's own cgroup, as in a private cgroup namespace, so the hooks "+
-		"miss the pods; mount the node's /sys/fs/cgroup at another path, and name that", x.opts.Cgroup)
+	return reconcile.Findings{{
+		Code: codeCgroupInvalid, Subject: x.opts.Cgroup,
+		Message: fmt.Sprintf("-extension-cgroup: %s is the agent's own cgroup, as in a private cgroup namespace, "+
+			"so the hooks miss the pods", x.opts.Cgroup),
+		Fix: "mount the node's /sys/fs/cgroup at another path, and name that",
+	}}
 }
 
 // bandwidthConflict reports the reference plugin bandwidth on a kernel without TCX. It needs the qdisc ingress, and a
 // link cannot have both that and clsact.
-func (x *Host) bandwidthConflict(conflist []byte) error {
+func (x *Host) bandwidthConflict(conflist []byte) reconcile.Findings {
 	type plugin struct{ Type string }
 	var list struct{ Plugins []plugin }
 	if !x.lacksTCX.Load() || !slices.Contains(x.kinds(), extension.Pod) || json.Unmarshal(conflist, &list) != nil ||
 		!slices.Contains(list.Plugins, plugin{"bandwidth"}) {
 		return nil
 	}
-	return errors.New("-extension-points: before Linux 6.6 the hooks of pods exclude the plugin bandwidth, so pods with " +
-		"a limit for egress do not start; use the plugin cnikit-bandwidth, or remove pod from -extension-points")
+	return reconcile.Findings{{
+		Code: codeBandwidthConflict, Subject: "-extension-points",
+		Message: "-extension-points: before Linux 6.6 the hooks of pods exclude the plugin bandwidth, " +
+			"so pods with a limit for egress do not start",
+		Fix: "use the plugin cnikit-bandwidth, or remove pod from -extension-points",
+	}}
 }

@@ -8,28 +8,31 @@ import (
 	"log/slog"
 	"slices"
 	"sync"
-	"sync/atomic"
 
 	"github.com/cnikit/cnikit/datapath/attach"
 	"github.com/cnikit/cnikit/datapath/extension"
-	nodehost "github.com/cnikit/cnikit/overlay/agent/internal/host"
+	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/overlay/agent/internal/status"
+	"github.com/cnikit/cnikit/reconcile"
 )
 
-// notedSource keeps the last list of a source.
-type notedSource struct {
+// recordingSource keeps the last list of a source, and turns its errors into findings.
+type recordingSource struct {
 	extension.Source
-	last    *atomic.Pointer[[]extension.Extension]
-	changed func()
+	x *Host
 }
 
 // Run implements [extension.Source].
-func (s notedSource) Run(ctx context.Context, deliver func([]extension.Extension)) error {
-	return s.Source.Run(ctx, func(list []extension.Extension) {
-		s.last.Store(&list)
+func (s recordingSource) Run(ctx context.Context, deliver func([]extension.Extension)) error {
+	err := s.Source.Run(ctx, func(list []extension.Extension) {
+		s.x.registered.Store(&list)
 		deliver(list)
-		s.changed()
+		s.x.node.Refresh()
 	})
+	if err == nil || errors.As(err, new(reconcile.Finding)) {
+		return err
+	}
+	return s.x.finding(codeSourceFailed, s.x.opts.Source, err)
 }
 
 // neverRequired reports whether the flags exclude the policy Always.
@@ -50,7 +53,7 @@ func (x *Host) required() bool {
 
 // retry repeats a part after each error, which is a warning meanwhile.
 func (x *Host) retry(ctx context.Context, part string, run func(context.Context) error) {
-	status.Retry(ctx, part, status.QuickRetry, func(err error) { x.node.Warn(part, x.adviser.error(err)) }, run)
+	status.Retry(ctx, part, status.QuickRetry, func(err error) { x.node.Warn(part, err) }, run)
 }
 
 const extensionsPart = "-extensions" // its name in warnings
@@ -78,7 +81,8 @@ func (x *Host) run(ctx context.Context) error {
 			stopSource = x.standBy(ctx)
 		}
 		if err != nil {
-			return fmt.Errorf("pods start without hooks, or wait for extensions with the policy Always: %w", err)
+			err = fmt.Errorf("pods start without hooks, or wait for extensions with the policy Always: %w", err)
+			return x.finding(codeUnavailable, extensionsPart, err)
 		}
 		return nil
 	})
@@ -105,7 +109,7 @@ func (x *Host) runHost(ctx context.Context, started func()) error {
 	host, err := extension.NewHost(extension.Options{
 		Root: x.opts.BPFDir, Sources: []extension.Source{x.list}, Limits: extension.Limits{MapBytes: x.opts.MapMiB << 20},
 		Log:     slog.New(advisedLog{x.config.Log.Handler(), x.adviser}),
-		OnEvent: func(extension.Event) { nodehost.Nudge(x.changed) },
+		OnEvent: func(extension.Event) { wait.Notify(x.changed) },
 	})
 	if err != nil {
 		return err

@@ -1,7 +1,6 @@
 package extensions
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -11,7 +10,6 @@ import (
 	"github.com/cnikit/cnikit/datapath/attach"
 	"github.com/cnikit/cnikit/datapath/extension"
 	"github.com/cnikit/cnikit/overlay/agent"
-	"github.com/cnikit/cnikit/overlay/agent/internal/text"
 )
 
 // Status returns the state of extensions and places, for package datapath/extension/metrics. All extensions count as
@@ -49,36 +47,6 @@ func (x *Host) followStatus(ctx context.Context) error {
 			x.node.Refresh()
 		}
 	}
-}
-
-// warnings has one text for each extension that fails, however many pods it affects.
-func (x *Host) warnings() []string {
-	host := x.host.Load()
-	if host == nil {
-		return nil // run reports the cause
-	}
-	s := host.Status()
-	errs, named := []error{s.Err, x.firstRefusal()}, map[string]bool{}
-	for _, e := range s.Extensions {
-		if e.Err != nil {
-			errs, named[e.Name] = append(errs, &extension.Error{Extension: e.Name, Err: e.Err}), true
-		}
-	}
-	for _, a := range s.Attachments {
-		for _, u := range a.Extensions {
-			if u.Err != nil && !named[u.Name] {
-				errs, named[u.Name] = append(errs, u.Err), true
-			}
-		}
-		if a.State == extension.Waiting && a.Err != nil && !errors.As(a.Err, new(*extension.Error)) && !named[""] {
-			errs, named[""] = append(errs, fmt.Errorf("entrypoints of %s: %w", displayName(a), a.Err)), true
-		}
-	}
-	lines := text.Causes(errs...)
-	for i, line := range lines {
-		lines[i] = x.adviser.text(line)
-	}
-	return append(lines, *cmp.Or(x.hazards.Load(), new([]string))...)
 }
 
 func (x *Host) blockers() []string {
@@ -158,7 +126,8 @@ func extensionTable(s extension.Status) agent.Table {
 				if u.Name != e.Name {
 					continue
 				}
-				if counts[u.State]++; u.Err != nil && e.Err == nil {
+				counts[u.State]++
+				if u.Err != nil && e.Err == nil {
 					process = "refused" // its version is not the one that runs
 				}
 			}

@@ -1,45 +1,39 @@
 package extensions
 
 import (
+	"errors"
 	"fmt"
 	"io/fs"
-	"os"
-	"path/filepath"
-	"regexp"
-	"strings"
 	"testing"
 	"time"
 
 	"github.com/stretchr/testify/assert"
-	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/datapath/extension"
+	"github.com/cnikit/cnikit/internal/advice"
 )
 
-// A message that changes in its package would silently get its old advice back.
-func TestAdviceMatchesTheMessages(t *testing.T) {
-	files, err := filepath.Glob("../../../datapath/[ae]*/*.go")
-	require.NoError(t, err)
-	var source strings.Builder
-	for _, file := range files {
-		if !strings.HasSuffix(file, "_test.go") {
-			text, err := os.ReadFile(file)
-			require.NoError(t, err)
-			source.Write(text)
-		}
-	}
-	messages := strings.ReplaceAll(regexp.MustCompile(`" ?\+\n\s*"`).ReplaceAllString(source.String(), ""), "%d", "7")
-	for _, name := range []string{sourceDirectory, "kube"} {
-		for _, advice := range newAdviser(name) {
-			assert.True(t, advice.forProgrammers.MatchString(messages), "%s", advice.forProgrammers)
-		}
-	}
+func TestAdviceForOperatorsKeepsTheCause(t *testing.T) {
+	err := newAdviser("kube").error(errors.Join(
+		fmt.Errorf("%w: %w", fs.ErrPermission, advice.AllowLink), advice.Takeover(7), advice.Takeover(8),
+	))
+	assert.EqualError(t, err, "permission denied: set spec.link in its DatapathExtension\n"+
+		"detach the program 7 with the tool that attached it, "+omitPlace+"\n"+
+		"detach the program 8 with the tool that attached it, "+omitPlace)
+	assert.ErrorIs(t, err, fs.ErrPermission)
 }
 
-func TestAdviceKeepsTheCause(t *testing.T) {
-	err := newAdviser("kube").error(fmt.Errorf("%w: allow Link in the registration", fs.ErrPermission))
-	assert.EqualError(t, err, "permission denied: set spec.link in its DatapathExtension")
-	assert.ErrorIs(t, err, fs.ErrPermission)
+func TestEachFailureIsOneFinding(t *testing.T) {
+	place := extension.AttachmentStatus{
+		Name: "device", State: extension.Waiting, Err: fs.ErrInvalid,
+		Extensions: []extension.Use{{Name: "a", Err: extension.ErrUnavailable}, {Name: "b", Err: advice.AllowLink}},
+	}
+	found := New(Options{}).loadFailures(extension.Status{Attachments: []extension.AttachmentStatus{place, place}})
+	var got [][2]string
+	for _, f := range found {
+		got = append(got, [2]string{f.Code, f.Subject})
+	}
+	assert.Equal(t, [][2]string{{codeExtensionDown, "a"}, {codeExtensionRefused, "b"}, {codeNotAttached, "device"}}, got)
 }
 
 func TestIdleExtensionOnANodeWithoutPods(t *testing.T) {
@@ -48,11 +42,11 @@ func TestIdleExtensionOnANodeWithoutPods(t *testing.T) {
 		Attachments: []extension.AttachmentStatus{{Name: "device"}},
 	}
 	idle, now, withPods := idleness{}, time.Now(), []extension.Kind{extension.Pod, extension.Device}
-	assert.Len(t, idle.faults(s, withPods, now), 1)
-	assert.Empty(t, idle.faults(s, withPods, now.Add(withoutPods)))
-	assert.Len(t, idle.faults(s, withPods[1:], now.Add(withoutPods)), 1, "pods cannot get hooks")
+	assert.Len(t, idle.findings(s, withPods, now), 1)
+	assert.Empty(t, idle.findings(s, withPods, now.Add(withoutPods)))
+	assert.Len(t, idle.findings(s, withPods[1:], now.Add(withoutPods)), 1, "pods cannot get hooks")
 	s.Attachments[0].Context.Kind = extension.Pod
-	assert.Len(t, idle.faults(s, withPods, now.Add(withoutPods)), 1)
+	assert.Len(t, idle.findings(s, withPods, now.Add(withoutPods)), 1)
 }
 
 func TestTableMarksARefusedVersion(t *testing.T) {
@@ -69,13 +63,13 @@ func TestTableMarksARefusedVersion(t *testing.T) {
 
 func TestBandwidthConflict(t *testing.T) {
 	x, chained := New(Options{}), []byte(`{"plugins": [{"type": "bridge"}, {"type": "bandwidth"}]}`)
-	assert.NoError(t, x.bandwidthConflict(chained))
+	assert.Empty(t, x.bandwidthConflict(chained))
 	x.lacksTCX.Store(true)
-	assert.ErrorContains(t, x.bandwidthConflict(chained), "remove pod from -extension-points")
-	assert.NoError(t, x.bandwidthConflict([]byte(`{"plugins": [{"type": "bridge", "name": "bandwidth"}]}`)))
-	assert.NoError(t, x.bandwidthConflict(nil))
+	assert.Equal(t, codeBandwidthConflict, x.bandwidthConflict(chained)[0].Code)
+	assert.Empty(t, x.bandwidthConflict([]byte(`{"plugins": [{"type": "bridge", "name": "bandwidth"}]}`)))
+	assert.Empty(t, x.bandwidthConflict(nil))
 	x.points = "device"
-	assert.NoError(t, x.bandwidthConflict(chained))
+	assert.Empty(t, x.bandwidthConflict(chained))
 }
 
 func TestOnlyARequiredExtensionWithoutAnAnswerStopsARollout(t *testing.T) {

@@ -28,6 +28,9 @@ const (
 // VersionKey is the key of the metadata with the host's version.
 const VersionKey = "cilium_version"
 
+// MigrateKey is in the trailer of a call that has failed because a changed map needs a migration.
+const MigrateKey = "cnikit-needs-migration"
+
 // Server is the extension's side.
 type Server interface {
 	Prepare(context.Context, *PrepareRequest) (*PrepareResponse, error)

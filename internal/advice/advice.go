@@ -1,0 +1,53 @@
+// Package advice has the parts of datapath's errors that tell a programmer which field or option to change.
+//
+// The operator of an agent cannot change Go code. So these parts are errors of their own, wrapped with %w, and the
+// agent finds them by type and prints its flags instead.
+package advice
+
+import "fmt"
+
+// A Hint is advice with a fixed text.
+type Hint string
+
+func (h Hint) Error() string { return string(h) }
+
+// The hints of package attach.
+const (
+	CgroupPath    Hint = "field Path is not in a cgroup2 file system"
+	JoinPrograms  Hint = "join programs as hooks of one entrypoint"
+	ReplaceQdisc  Hint = "replace it by clsact, or use TCX"
+	SetNetNS      Hint = "call from there, or attach it with NetNS"
+	SetPriority   Hint = "set another Priority"
+	MigrateOnLoad Hint = "name it in LoadOptions.Migrate, or in Fresh to start with a new map"
+)
+
+// The hints of package extension.
+const (
+	AllowLink     Hint = "allow Link in the registration"
+	AllowUID      Hint = "allow this UID, or change its user"
+	GrantMap      Hint = "grant the map in the registration"
+	MigrateMap    Hint = "name it in Server.Migrate to convert or discard its data"
+	RaiseMapLimit Hint = "raise the host's limit for map memory"
+)
+
+// Takeover is the advice for a hook point that the foreign program with this ID occupies.
+type Takeover uint32
+
+func (id Takeover) Error() string {
+	return fmt.Sprintf("use another place, or set Takeover to %d to replace that program", uint32(id))
+}
+
+// In returns all advice in the tree of an error. [errors.As] would stop at the first.
+func In(err error) (found []error) {
+	switch e := any(err).(type) {
+	case Hint, Takeover:
+		return []error{err}
+	case interface{ Unwrap() error }:
+		return In(e.Unwrap())
+	case interface{ Unwrap() []error }:
+		for _, part := range e.Unwrap() {
+			found = append(found, In(part)...)
+		}
+	}
+	return found
+}
