@@ -120,7 +120,7 @@ func ReadCounters(m *ebpf.Map, hooks []HookInfo) ([]HookCounters, error) {
 	var perCPU [][]byte
 	index := 0
 	for i, h := range hooks {
-		if index++; i == 0 || h.Element != hooks[i-1].Element {
+		if i == 0 || h.Element != hooks[i-1].Element {
 			index, perCPU = 0, nil
 			if err := m.Lookup(uint32(h.Element), &perCPU); err != nil {
 				return nil, fmt.Errorf("read counters of %q: %w", h.Entrypoint, err)
@@ -131,6 +131,7 @@ func ReadCounters(m *ebpf.Map, hooks []HookInfo) ([]HookCounters, error) {
 				h.Entrypoint, h.Owner+"/"+h.Name)
 		}
 		counters = append(counters, h.counters(perCPU, index))
+		index++
 	}
 	return counters, nil
 }

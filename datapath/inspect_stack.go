@@ -145,7 +145,8 @@ func (m *stackMeter) run(i int, state *stackState) {
 		if target := m.fn.targets[i]; target >= 0 {
 			m.reach(target, state)
 		}
-		if i++; i == len(m.fn.code) || endsFlow(ins) {
+		i++
+		if i == len(m.fn.code) || endsFlow(ins) {
 			return
 		}
 		if m.fn.targeted[i] {

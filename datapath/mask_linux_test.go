@@ -45,7 +45,8 @@ func (c chain) withRandomMask(t *testing.T, rng *rand.Rand, plan *datapath.Plan,
 	c.links = slices.Clone(c.links)
 	var runs []string
 	for i := range c.links {
-		if c.links[i].masked = rng.IntN(2) == 0; !c.links[i].masked {
+		c.links[i].masked = rng.IntN(2) == 0
+		if !c.links[i].masked {
 			runs = append(runs, "test/"+c.links[i].name)
 		}
 	}

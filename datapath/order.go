@@ -221,7 +221,8 @@ func (g *orderGraph) sort() []int {
 	}
 	leave := func(node int) {
 		for _, e := range g.next[node] {
-			if waits[e.to]--; waits[e.to] == 0 {
+			waits[e.to]--
+			if waits[e.to] == 0 {
 				arrive(e.to)
 			}
 		}

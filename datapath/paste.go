@@ -142,7 +142,8 @@ func (p *paster) emitShifted(i int, ins asm.Instruction) {
 	switch {
 	case copiesFrame(&ins):
 		p.body.emit(ins)
-		if p.moved = p.addsNext(i); !p.moved {
+		p.moved = p.addsNext(i)
+		if !p.moved {
 			p.body.emit(asm.Add.Imm(ins.Dst, -int32(p.shift)))
 		}
 	case addsFrame(&ins):

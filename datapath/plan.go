@@ -242,7 +242,8 @@ func (e *entrypoint) linkOriginal(l *linker) error {
 		}
 	}
 	e.original = part{fragment: f, symbol: reserved + "original"}
-	if e.main = btf.FuncMetadata(&e.program.Instructions[0]); e.main == nil {
+	e.main = btf.FuncMetadata(&e.program.Instructions[0])
+	if e.main == nil {
 		name := naming.Identifier(cmp.Or(f.functions[0].name, e.program.Name, "main"))
 		if name[0] >= '0' && name[0] <= '9' {
 			name = "_" + name

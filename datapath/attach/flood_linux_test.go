@@ -87,7 +87,8 @@ func (f *flood) start(t testing.TB) *flood {
 // packets. Programs of cgroups run before that step.
 func (f *flood) multiply(t testing.TB) *flood {
 	size := 100 * int(f.kinds[0])
-	if f.copies = 15; f.kinds[0] == cgroup {
+	f.copies = 15
+	if f.kinds[0] == cgroup {
 		f.copies, size = 1, 0
 	}
 	control := must(f.w.sender.(syscall.Conn).SyscallConn())(t).Control

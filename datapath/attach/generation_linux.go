@@ -32,7 +32,8 @@ type Generation struct {
 
 // close releases the descriptors of the generation.
 func (g *Generation) close() {
-	if g.inherited.close(); g.Collection != nil {
+	g.inherited.close()
+	if g.Collection != nil {
 		g.Collection.Close()
 	}
 }

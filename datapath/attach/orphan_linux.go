@@ -114,7 +114,8 @@ func (a *Attachment) predecessor(points Points) *Generation {
 func (g *Generation) forgetFreedMaps() {
 	for key := range g.manifest.Maps {
 		m, err := g.openMap(key)
-		if _ = m.Close(); err != nil {
+		_ = m.Close()
+		if err != nil {
 			delete(g.manifest.Maps, key)
 		}
 	}

@@ -41,7 +41,8 @@ func passing(point Point) (*ebpf.ProgramSpec, error) {
 	case XDP:
 		p.Type, p.AttachType, p.SectionName, verdict = ebpf.XDP, ebpf.AttachXDP, "xdp/entry", xdpPass
 	case Cgroup:
-		if p.Type, p.SectionName = cgroupProgram(point.Type); p.SectionName == "" {
+		p.Type, p.SectionName = cgroupProgram(point.Type)
+		if p.SectionName == "" {
 			return nil, errors.New("programs of this Type cannot have hooks: use one for packets or sockets")
 		}
 		p.AttachType, verdict = point.Type, allow

@@ -45,8 +45,7 @@ func (p *place) visit(fn func(site) error) error {
 	reached, err := p.record.visit(fn)
 	for _, g := range p.a.generations {
 		if !reached && g.has(p.key) && g.records[p.key].point != p.point {
-			var other error
-			if reached, other = g.records[p.key].visit(fn); reached {
+			if found, other := g.records[p.key].visit(fn); found {
 				return other
 			}
 		}

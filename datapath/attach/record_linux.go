@@ -63,7 +63,8 @@ func (g *Generation) has(key string) bool { return g != nil && g.records[key] !=
 // visit opens the point, and reports whether its path still leads to the same object.
 func (r *record) visit(fn func(site) error) (reached bool, err error) {
 	err = visit(r.point, func(s site) error {
-		switch reached = s.key() == r.key; {
+		reached = s.key() == r.key
+		switch {
 		case reached:
 			return fn(s)
 		case inCallersNamespace(r.point):

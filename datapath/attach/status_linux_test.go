@@ -48,7 +48,8 @@ func TestListWhileAnActivationIsUndone(t *testing.T) {
 	t.Run("its program is at the point", func(t *testing.T) {
 		reads := 0
 		got, err := snapshot(a.dir, func(files []fs.DirEntry) (Status, error) {
-			if reads++; reads > 1 {
+			reads++
+			if reads > 1 {
 				return readStatus(a.name, a.dir, files)
 			}
 			reader := &Attachment{name: a.name, dir: a.dir}

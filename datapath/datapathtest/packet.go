@@ -5,6 +5,8 @@ import (
 	"net"
 	"net/netip"
 	"slices"
+
+	"github.com/cnikit/cnikit/internal/inet"
 )
 
 // Layer is a part of a packet: [Ethernet], [VLAN], [ARP], [IPv4], [IPv6], [ICMP], [TCP], [UDP] or [Payload].
@@ -130,7 +132,7 @@ func (ip IPv4) wrap(_, inner Layer, content []byte) []byte {
 	header[8], header[9] = hops(ip.TTL), protocol(ip.Protocol, inner, protocolICMP)
 	copy(header[12:], ip.Src.AsSlice())
 	copy(header[16:], ip.Dst.AsSlice())
-	binary.BigEndian.PutUint16(header[10:], checksum(0, header))
+	binary.BigEndian.PutUint16(header[10:], inet.Checksum(header))
 	return append(header, content...)
 }
 
@@ -175,38 +177,20 @@ func protocol(given uint8, inner Layer, icmp uint8) uint8 {
 	}
 }
 
-// pseudoHeader returns the sum of the IP fields that a transport's checksum covers (RFC 9293, 3.1, and RFC 8200, 8.1).
-func pseudoHeader(around Layer, protocol uint8, length int) uint32 {
-	var addresses []byte
+// transportChecksum also covers the pseudo header of the IP layer around it (RFC 9293, 3.1, and RFC 8200, 8.1).
+func transportChecksum(around Layer, protocol uint8, data []byte) uint16 {
+	var header []byte
 	switch ip := around.(type) {
 	case IPv4:
-		addresses = append(ip.Src.AsSlice(), ip.Dst.AsSlice()...)
+		header = append(ip.Src.AsSlice(), ip.Dst.AsSlice()...)
 	case IPv6:
-		addresses = append(ip.Src.AsSlice(), ip.Dst.AsSlice()...)
+		header = append(ip.Src.AsSlice(), ip.Dst.AsSlice()...)
 	default:
-		return 0
+		return inet.Checksum(data)
 	}
-	return sum(uint32(protocol)+uint32(length), addresses)
-}
-
-// checksum returns the Internet checksum (RFC 1071) of data, with start as the initial sum.
-func checksum(start uint32, data []byte) uint16 {
-	total := sum(start, data)
-	for total > 0xffff {
-		total = total>>16 + total&0xffff
-	}
-	return ^uint16(total)
-}
-
-func sum(start uint32, data []byte) uint32 {
-	for len(data) > 1 {
-		start += uint32(binary.BigEndian.Uint16(data))
-		data = data[2:]
-	}
-	if len(data) == 1 {
-		start += uint32(data[0]) << 8
-	}
-	return start
+	header = binary.BigEndian.AppendUint32(header, uint32(len(data)))
+	header = binary.BigEndian.AppendUint16(header, uint16(protocol))
+	return inet.Checksum(append(header, data...))
 }
 
 // UDP is a datagram (RFC 768).
@@ -220,7 +204,7 @@ func (u UDP) wrap(around, _ Layer, content []byte) []byte {
 	binary.BigEndian.PutUint16(datagram[2:], u.Dst)
 	binary.BigEndian.PutUint16(datagram[4:], uint16(8+len(content)))
 	datagram = append(datagram, content...)
-	value := checksum(pseudoHeader(around, protocolUDP, len(datagram)), datagram)
+	value := transportChecksum(around, protocolUDP, datagram)
 	if value == 0 {
 		value = 0xffff // zero would mean that the datagram does not have a checksum
 	}
@@ -257,7 +241,7 @@ func (s TCP) wrap(around, _ Layer, content []byte) []byte {
 	segment[12], segment[13] = 5<<4, s.Flags // length of the header in words
 	binary.BigEndian.PutUint16(segment[14:], s.Window)
 	segment = append(segment, content...)
-	binary.BigEndian.PutUint16(segment[16:], checksum(pseudoHeader(around, protocolTCP, len(segment)), segment))
+	binary.BigEndian.PutUint16(segment[16:], transportChecksum(around, protocolTCP, segment))
 	return segment
 }
 
@@ -274,10 +258,10 @@ func (m ICMP) wrap(around, _ Layer, content []byte) []byte {
 	binary.BigEndian.PutUint16(message[4:], m.ID)
 	binary.BigEndian.PutUint16(message[6:], m.Seq)
 	message = append(message, content...)
-	var start uint32
+	sum := inet.Checksum(message)
 	if _, ok := around.(IPv6); ok {
-		start = pseudoHeader(around, protocolICMPv6, len(message))
+		sum = transportChecksum(around, protocolICMPv6, message)
 	}
-	binary.BigEndian.PutUint16(message[2:], checksum(start, message))
+	binary.BigEndian.PutUint16(message[2:], sum)
 	return message
 }

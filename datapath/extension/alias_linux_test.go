@@ -72,7 +72,8 @@ func TestAliasesThatAnExtensionRefuses(t *testing.T) {
 				return extension.Serve(ctx, extension.Server{
 					Socket: socket, Object: object,
 					Prepare: func(_ context.Context, r *extension.Request) (a extension.Answer, err error) {
-						if doomed.Store(r.Programs[refused] != nil); doomed.Load() && early {
+						doomed.Store(r.Programs[refused] != nil)
+						if doomed.Load() && early {
 							return a, errors.New("unknown program")
 						}
 						for name := range r.Programs {

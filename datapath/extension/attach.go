@@ -103,7 +103,8 @@ func (h *Host) Detach(ctx context.Context, name string) error {
 		}
 		err := a.kernel.Detach()
 		a.pins.close()
-		if a.holdPins(); err != nil {
+		a.holdPins()
+		if err != nil {
 			return err
 		}
 		a.setUses(nil)

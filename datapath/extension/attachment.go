@@ -164,7 +164,8 @@ func (a *attachment) openKernel(ctx context.Context) error {
 }
 
 func (a *attachment) close() (err error) {
-	if a.pins.close(); a.kernel != nil {
+	a.pins.close()
+	if a.kernel != nil {
 		err, a.kernel = a.kernel.Close(), nil
 	}
 	return err
@@ -217,7 +218,8 @@ func (a *attachment) retire(ctx context.Context) {
 		return
 	}
 	err := attach.Retire(a.kernel)
-	if a.holdPins(); err == nil {
+	a.holdPins()
+	if err == nil {
 		a.host.cache.release(a.replaced...)
 		a.replaced = nil
 	}
@@ -265,7 +267,8 @@ func (a *attachment) update(ctx context.Context) error {
 		defer l.close()
 		err = l.run(ctx)
 		a.setUses(l.uses(err == nil))
-		if a.holdPins(); err == nil && !requested && !a.damaged {
+		a.holdPins()
+		if err == nil && !requested && !a.damaged {
 			a.repairPoints() // the generation lacks the points that were gone
 		}
 	}
@@ -273,7 +276,8 @@ func (a *attachment) update(ctx context.Context) error {
 		return errEnded
 	}
 	a.publish(err)
-	if a.failures++; err == nil && a.status.extensionFaults() == nil {
+	a.failures++
+	if err == nil && a.status.extensionFaults() == nil {
 		a.failures = 0
 	}
 	a.retry = time.Now().Add(backoff(a.host.opts.Interval, a.failures))
@@ -295,8 +299,11 @@ func (a *attachment) publish(err error) {
 	}
 	if err != nil {
 		s.State = Waiting
-	} else if s.Err = s.Lost; s.faults() != nil && a.want != nil {
-		s.State = Degraded
+	} else {
+		s.Err = s.Lost
+		if s.faults() != nil && a.want != nil {
+			s.State = Degraded
+		}
 	}
 	before := a.status
 	outcomes, index := a.outcomes(), a.interfaceIndex()

@@ -64,7 +64,8 @@ func (r *rig) costs() map[string]float64 {
 		"cpu-ms": float64(usage.Utime.Nano()+usage.Stime.Nano()) / 1e6, "passes": float64(s.Loads), "calls": 0,
 	}
 	for _, e := range s.Extensions {
-		if costs["calls"] += float64(e.Prepare.Count + e.Instrument.Count); !r.link {
+		costs["calls"] += float64(e.Prepare.Count + e.Instrument.Count)
+		if !r.link {
 			costs["passes"] += float64(e.Instrument.Count)
 		}
 	}

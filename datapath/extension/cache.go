@@ -236,7 +236,8 @@ func (c *cache) use(e *entry, current, recovered bool) {
 	key := [2]string{e.Offer.Owner, e.Offer.Shape}
 	if old := c.uniform[key]; old != e && (current || recovered && (old == nil || old.Number < e.Number)) {
 		old.mark(uniformDir, false)
-		if delete(c.uniform, key); e.Offer.uniform() {
+		delete(c.uniform, key)
+		if e.Offer.uniform() {
 			c.uniform[key] = e
 			e.mark(uniformDir, true)
 		}
@@ -297,7 +298,8 @@ func (c *cache) collect(registered func(owner string) bool) (err error) {
 			}
 		}
 		if o := e.Offer; o != nil && c.uniform[[2]string{o.Owner, o.Shape}] == e {
-			if spare[o.Owner]++; spare[o.Owner] <= maxSpare && registered(o.Owner) {
+			spare[o.Owner]++
+			if spare[o.Owner] <= maxSpare && registered(o.Owner) {
 				continue
 			}
 			delete(c.uniform, [2]string{o.Owner, o.Shape})

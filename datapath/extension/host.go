@@ -17,6 +17,7 @@ import (
 
 	"github.com/cnikit/cnikit/datapath"
 	"github.com/cnikit/cnikit/datapath/attach"
+	"github.com/cnikit/cnikit/internal/wait"
 )
 
 // Options configure a [Host]. Only Root is required.
@@ -167,9 +168,10 @@ func (h *Host) run(ctx context.Context) error {
 
 // maintain does the periodic work, which may copy large maps.
 func (h *Host) maintain(ctx context.Context) {
-	for round := 1; sleep(ctx, h.opts.Interval); round++ {
+	for round := 1; wait.Sleep(ctx, h.opts.Interval); round++ {
 		err := h.restoreRoot(ctx, round%watchIntervals == 0)
-		if h.wake(); err == nil {
+		h.wake()
+		if err == nil {
 			h.collect()
 		}
 	}
@@ -178,7 +180,8 @@ func (h *Host) maintain(ctx context.Context) {
 // recover opens the attachments of an earlier process, so that the cache keeps their entries.
 func (h *Host) recover(ctx context.Context) error {
 	support, err := attach.Probe()
-	if h.features = support.Features; err != nil {
+	h.features = support.Features
+	if err != nil {
 		return err
 	}
 	_ = os.RemoveAll(h.path(operationsDir)) // an extension may still pin there; the next start removes the rest
@@ -236,7 +239,7 @@ func (h *Host) follow(ctx context.Context, source int) {
 		h.sourceErrs[source] = err
 		h.mu.Unlock()
 		h.emit(Event{Reason: SourceFailed, Err: err})
-		if !sleep(ctx, backoff(h.opts.Interval, int(failures.Add(1)))) {
+		if !wait.Sleep(ctx, backoff(h.opts.Interval, int(failures.Add(1)))) {
 			return
 		}
 	}
@@ -316,9 +319,6 @@ func (h *Host) wake() {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	for _, a := range h.attachments {
-		select {
-		case a.woken <- struct{}{}:
-		default:
-		}
+		wait.Notify(a.woken)
 	}
 }

@@ -173,7 +173,8 @@ func openOld(sources []*entry) (map[string]mapstate.Old, error) {
 				delete(opened, name)
 			}
 		}
-		if closeAll(opened); err != nil {
+		closeAll(opened)
+		if err != nil {
 			mapstate.Close(old)
 			return nil, fmt.Errorf("open the maps of the previous version: %w", err)
 		}

@@ -237,7 +237,8 @@ func TestBothHostIsKilled(t *testing.T) {
 		killed := wasKilled(t, host.run(t.Context(), nil))
 		stop()
 		r.check(step)
-		if host.KillAt = 1 + rng.IntN(step); rng.IntN(4) == 0 { // the recovery is killed, too
+		host.KillAt = 1 + rng.IntN(step)
+		if rng.IntN(4) == 0 { // the recovery is killed, too
 			wasKilled(t, host.run(t.Context(), nil))
 			r.check(step)
 		}

@@ -61,7 +61,8 @@ func (l *load) restore() {
 		return
 	}
 	for _, p := range l.parties {
-		if p.withdrew = false; p.restore != nil {
+		p.withdrew = false
+		if p.restore != nil {
 			p.restore()
 		}
 	}
@@ -97,7 +98,8 @@ func (l *load) each(step func(*party) error) error {
 			}
 		})
 	}
-	if calls.Wait(); own.Load() != nil {
+	calls.Wait()
+	if own.Load() != nil {
 		return *own.Load()
 	}
 	if failed.Load() {

@@ -80,7 +80,8 @@ func (s *service) useOwnMaps(ctx context.Context, own *ownMaps, reports bool) er
 	if err := s.configure(ctx, own.maps); err != nil {
 		return err
 	}
-	if own.loaded = true; reports && own.replaces {
+	own.loaded = true
+	if reports && own.replaces {
 		return nil
 	}
 	own.endHandover()

@@ -2,6 +2,7 @@ package extension_test
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"fmt"
 	"math/rand/v2"
@@ -68,13 +69,12 @@ func (r *rig) run(name string, v release) *process {
 	if v.Drop {
 		require.NoError(r.t, spec.Variables["verdict"].Set(int32(drop)))
 	}
-	if v.Hooks = slices.Clone(v.Hooks); v.Hooks == nil {
+	v.Hooks = slices.Clone(v.Hooks)
+	if v.Hooks == nil {
 		v.Hooks = []extension.Hook{{Entrypoint: entry, Kind: datapath.Pre}}
 	}
 	for i := range v.Hooks {
-		if v.Hooks[i].Program = v.Program; v.Program == "" {
-			v.Hooks[i].Program = "count"
-		}
+		v.Hooks[i].Program = cmp.Or(v.Program, "count")
 	}
 	p.stop = r.serveOwn(name, extension.Server{
 		Object: object, Spec: spec, Migrate: v.Migrate, PinDir: r.options.Root + "-" + name,
@@ -255,7 +255,8 @@ func TestBothSpecAndKconfig(t *testing.T) {
 	require.Equal(t, 7, r.verdict("a"))
 
 	s.Object = nil
-	if r.serveOwn("e", s); !inGuest() {
+	r.serveOwn("e", s)
+	if !inGuest() {
 		require.NoError(t, r.attach("a"))
 		if support := must(attach.Probe())(t); support.Freplace != nil {
 			require.ErrorContains(t, r.status("a").Extensions[0].Err, "set Object too")
@@ -292,7 +293,8 @@ func TestDirectoryMayBeAbsentForAWhile(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
 		err := extension.Directory{Path: dir, Grace: grace}.Run(ctx, func(list []extension.Extension) {
 			require.NoError(t, os.RemoveAll(dir))
-			if lists = append(lists, len(list)); len(lists) == 2 {
+			lists = append(lists, len(list))
+			if len(lists) == 2 {
 				cancel()
 			}
 		})

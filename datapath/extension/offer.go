@@ -36,7 +36,8 @@ func newOffer(owner, shape string, response *wire.PrepareResponse, l Limits) (*o
 	}
 	answer, err := wire.Codec{}.Marshal(response)
 	o := &offer{Owner: owner, Shape: shape, Key: digest(owner, shape, answer), Answer: answer}
-	if o.complete(response, l); !o.shared() {
+	o.complete(response, l)
+	if !o.shared() {
 		o.Key = rand.Text()
 	}
 	return o, err

@@ -102,7 +102,8 @@ func (op *operation) describeMaps(all map[string]*ebpf.Map,
 	objects := map[string]*wire.Object{}
 	ids, err := mapIDs(all)
 	for name, id := range ids {
-		if objects[name] = (&wire.Object{Id: uint32(id)}); granted(name) && err == nil {
+		objects[name] = &wire.Object{Id: uint32(id)}
+		if granted(name) && err == nil {
 			objects[name].PinPath, err = op.lend(all[name])
 		}
 	}
@@ -238,7 +239,8 @@ func (in *inspection) checkMaps(info *ebpf.ProgramInfo) (err error) {
 	used, _ := info.MapIDs()
 	for name, m := range in.message.Collection.Maps {
 		if id := ebpf.MapID(m.Id); slices.Contains(used, id) {
-			if in.hostMaps[name] = id; !in.granted(name) {
+			in.hostMaps[name] = id
+			if !in.granted(name) {
 				err = errors.Join(err, errWithheld(name))
 			}
 		}

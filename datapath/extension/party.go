@@ -82,7 +82,8 @@ func (p *party) hold(e *entry) *entry {
 // note records a failure.
 func (p *party) note(err error) {
 	err = &Error{p.Name, err}
-	if p.record(p.session, err); p.fault == nil {
+	p.record(p.session, err)
+	if p.fault == nil {
 		p.fault = err
 	}
 }
@@ -90,7 +91,8 @@ func (p *party) note(err error) {
 // fail gives up the offer.
 func (p *party) fail(err error) {
 	p.switchNames()
-	if p.note(err); p.answer == nil {
+	p.note(err)
+	if p.answer == nil {
 		p.cached = nil
 	}
 	p.withdrew = p.answer != nil
@@ -100,10 +102,12 @@ func (p *party) fail(err error) {
 // yield is fail in a conflict. An optional party returns if another one withdraws, which may end the conflict.
 func (p *party) yield(err error) {
 	answer, cached, entry, fault := p.answer, p.cached, p.entry, p.fault
-	if p.fail(err); p.required() {
+	p.fail(err)
+	if p.required() {
 		return
 	}
-	if p.withdrew = false; p.restore == nil {
+	p.withdrew = false
+	if p.restore == nil {
 		p.restore = func() { p.answer, p.cached, p.entry, p.fault, p.restore = answer, cached, entry, fault, nil }
 	}
 }
@@ -117,7 +121,8 @@ func (p *party) ask(ctx context.Context) {
 		p.entry = p.cached
 	}
 	var err error
-	switch p.session, err = p.latest(ctx); {
+	p.session, err = p.latest(ctx)
+	switch {
 	case err != nil:
 	case uniform != nil && uniform.answered.Load() == p.session:
 		p.answer = uniform.Offer
@@ -160,7 +165,8 @@ func (p *party) admit() error {
 	}
 	if p.entry == nil && !o.hasSlots() {
 		e, err := p.host.cache.ensure(o, p.session)
-		if p.entry = p.hold(e); err != nil {
+		p.entry = p.hold(e)
+		if err != nil {
 			return err
 		}
 	}
@@ -230,7 +236,8 @@ func (p *party) findPrograms(ctx context.Context, c *ebpf.Collection, slots []da
 	if err != nil {
 		return err
 	}
-	if p.entry = p.hold(p.host.cache.findFor(p.offer(), slots, ids)); p.entry != nil {
+	p.entry = p.hold(p.host.cache.findFor(p.offer(), slots, ids))
+	if p.entry != nil {
 		return nil
 	}
 	if p.answer == nil {

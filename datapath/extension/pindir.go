@@ -12,6 +12,7 @@ import (
 	"github.com/cilium/ebpf"
 
 	"github.com/cnikit/cnikit/datapath/internal/mapstate"
+	"github.com/cnikit/cnikit/internal/wait"
 )
 
 // pinRecord describes the pins in Server.PinDir. It changes in one step.
@@ -59,9 +60,12 @@ func (s *service) readPins() (record pinRecord, old map[string]mapstate.Old, err
 		o, name := mapstate.Old{Map: m}, recorded[file.Name()]
 		if name != "" {
 			o.Definition = record.Maps[name].Definition
-		} else if name, o.Definition = s.nameOfPin(file.Name(), m), mapstate.Observe(m); old[name].Map != nil {
-			_ = m.Close() // of a process that ended before it had replaced the record
-			continue
+		} else {
+			name, o.Definition = s.nameOfPin(file.Name(), m), mapstate.Observe(m)
+			if old[name].Map != nil {
+				_ = m.Close() // of a process that ended before it had replaced the record
+				continue
+			}
 		}
 		_ = old[name].Map.Close()
 		old[name] = o
@@ -133,7 +137,7 @@ func (s *service) writePinDir(own *ownMaps) error {
 
 // watchPinDir pins the maps again after their pins were removed, or covered by another bpffs.
 func (s *service) watchPinDir(ctx context.Context) {
-	for failed := false; s.server.PinDir != "" && sleep(ctx, 4*pollInterval); {
+	for failed := false; s.server.PinDir != "" && wait.Sleep(ctx, 4*pollInterval); {
 		err := s.restorePinDir()
 		if err != nil && !failed {
 			s.log.Warn("the next process will start with new maps", "error", err)

@@ -38,7 +38,8 @@ func holdPins(dir string, most int, except ...string) (*heldPins, error) {
 			return err
 		}
 		f := heldFile{mode: d.Type()}
-		switch f.name, _ = filepath.Rel(dir, file); {
+		f.name, _ = filepath.Rel(dir, file)
+		switch {
 		case slices.Contains(except, f.name):
 			return fs.SkipDir
 		case len(h.files) == most:

@@ -11,6 +11,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/cnikit/cnikit/datapath/extension/internal/wire"
+	"github.com/cnikit/cnikit/internal/wait"
 )
 
 // Report has the outcome of the answers of an extension's process.
@@ -64,9 +65,11 @@ type outcome struct {
 func (a *attachment) outcomes() map[string]outcome {
 	all := map[string]outcome{}
 	for name, u := range a.uses {
-		if all[name] = (outcome{u, u.state()}); u.fault == nil && (u.entry == nil || u.entry.answered.Load() != u.session) {
-			all[name] = outcome{u, Pending}
+		state := u.state()
+		if u.fault == nil && (u.entry == nil || u.entry.answered.Load() != u.session) {
+			state = Pending
 		}
+		all[name] = outcome{u, state}
 	}
 	return all
 }
@@ -106,7 +109,9 @@ func (m *member) report(s *session) *wire.Report {
 		if reasons >= detailed {
 			length = 200
 		}
-		if r.Places = append(r.Places, a.place(m, s, length)); r.Places[len(r.Places)-1].Error != "" {
+		place := a.place(m, s, length)
+		r.Places = append(r.Places, place)
+		if place.Error != "" {
 			reasons++
 		}
 	}
@@ -156,10 +161,7 @@ func (in *inbox) putLocked(r Report) {
 		r.Gone = append(in.next.Gone, r.Gone...)
 	}
 	in.next = &r
-	select {
-	case in.arrived <- struct{}{}:
-	default:
-	}
+	wait.Notify(in.arrived)
 }
 
 // putCall makes a partial report from the result of a call.

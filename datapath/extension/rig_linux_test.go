@@ -128,7 +128,8 @@ func (r *rig) start() { r.Host, r.stop = extensiontest.StartHost(r.t, r.options)
 func (r *rig) change(fn func()) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if fn(); r.deliver != nil {
+	fn()
+	if r.deliver != nil {
 		r.deliver(r.list)
 	}
 }

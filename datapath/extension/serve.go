@@ -20,6 +20,7 @@ import (
 
 	"github.com/cnikit/cnikit/datapath/extension/internal/wire"
 	"github.com/cnikit/cnikit/internal/advice"
+	"github.com/cnikit/cnikit/internal/wait"
 )
 
 // Server is an extension. It needs Socket, Prepare, and programs: Object, Spec or both, or else Instrument. Its
@@ -135,7 +136,8 @@ func (s *service) run(ctx context.Context) (err error) {
 		server.Stop()
 		stopReports()
 		running.Wait()
-		if s.closeMaps(); errors.Is(err, ErrReplaced) { // its hooks go on if the host refuses the next version
+		s.closeMaps()
+		if errors.Is(err, ErrReplaced) { // its hooks go on if the host refuses the next version
 			context.AfterFunc(ctx, func() { closeAll(s.configured) })
 		} else {
 			closeAll(s.configured)
@@ -205,7 +207,7 @@ func listen(path string) (l *net.UnixListener, socket fs.FileInfo, err error) {
 
 // awaitLoss returns when the socket is removed or replaced, or ctx ends.
 func awaitLoss(ctx context.Context, path string, socket fs.FileInfo) (replaced bool) {
-	for sleep(ctx, pollInterval) {
+	for wait.Sleep(ctx, pollInterval) {
 		switch now, err := os.Stat(path); {
 		case errors.Is(err, fs.ErrNotExist):
 			return false

@@ -80,7 +80,8 @@ func (s *service) prepare(ctx context.Context, w *wire.PrepareRequest) (*wire.Pr
 	default:
 		err = s.withOwnMaps(func(own *ownMaps) error {
 			ids, err := mapIDs(own.maps)
-			if response.Digest = digest(s.code, ids, own.token); err != nil || !own.loaded {
+			response.Digest = digest(s.code, ids, own.token)
+			if err != nil || !own.loaded {
 				return err
 			}
 			return s.configure(ctx, own.maps) // the host may have the programs, and then omits the second phase

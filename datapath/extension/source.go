@@ -12,6 +12,8 @@ import (
 	"slices"
 	"strings"
 	"time"
+
+	"github.com/cnikit/cnikit/internal/wait"
 )
 
 // Policy applies to an extension that fails, in either phase and for any reason, if the cache does not have its hooks.
@@ -126,19 +128,9 @@ func (d Directory) Run(ctx context.Context, deliver func([]Extension)) error {
 			list = append(list, e)
 		}
 		deliver(list)
-		if !sleep(ctx, pollInterval) {
+		if !wait.Sleep(ctx, pollInterval) {
 			return nil
 		}
-	}
-}
-
-// sleep returns false if ctx ends first.
-func sleep(ctx context.Context, d time.Duration) bool {
-	select {
-	case <-ctx.Done():
-		return false
-	case <-time.After(d):
-		return true
 	}
 }
 

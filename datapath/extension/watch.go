@@ -66,7 +66,8 @@ func (a *attachment) holdPins() {
 		pins.close()
 		pins, err = nil, fs.ErrNotExist
 	}
-	if a.damaged = errors.Is(err, fs.ErrNotExist); !a.damaged { // after another error, old pins must not return
+	a.damaged = errors.Is(err, fs.ErrNotExist)
+	if !a.damaged { // after another error, old pins must not return
 		a.pins.close()
 		a.pins = pins
 	}
@@ -100,7 +101,8 @@ func (a *attachment) restorePins(ctx context.Context) error {
 	if err == nil {
 		restored, err = a.restoreDir(ctx)
 	}
-	if a.unpinned = err; restored && err == nil {
+	a.unpinned = err
+	if restored && err == nil {
 		a.host.repaired(a.name, errPinsGone)
 	}
 	return err
@@ -176,11 +178,13 @@ func (a *attachment) repairPoints() {
 			missing = append(missing, &a.points[i])
 		}
 	}
-	if a.detached = nil; len(missing) == 0 {
+	a.detached = nil
+	if len(missing) == 0 {
 		return
 	}
 	s, err := a.kernel.Status()
-	if a.detached = err; err != nil {
+	a.detached = err
+	if err != nil {
 		return
 	}
 	defer a.holdPins()

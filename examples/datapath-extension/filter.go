@@ -122,7 +122,8 @@ func keys[K cmp.Ordered](m *ebpf.Map) (all []K, err error) {
 func (f *filter) follow(_ context.Context, r extension.Report) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if f.report = &r; f.objects == nil || r.Partial { // Cilium does not list its pods
+	f.report = &r
+	if f.objects == nil || r.Partial { // Cilium does not list its pods
 		return
 	}
 	links, err := keys[uint32](f.objects.Pods)
@@ -132,7 +133,8 @@ func (f *filter) follow(_ context.Context, r extension.Report) {
 			err = errors.Join(err, f.objects.Pods.Delete(link))
 		}
 	}
-	if f.links = links; err != nil {
+	f.links = links
+	if err != nil {
 		slog.Warn("the state of former pods stays", "error", err)
 	}
 }

@@ -41,7 +41,8 @@ func main() {
 	flag.BoolVar(&f.dryRun, "dry-run", false, "count the packets of -drop as dropped, but let them pass")
 	flag.UintVar(&f.maxPods, "pods", 1024, "`number` of pods for which there is room")
 	address := flag.String("http", "", "`address` of the page /readyz (default: none)")
-	if flag.Parse(); flag.NArg() > 0 {
+	flag.Parse()
+	if flag.NArg() > 0 {
 		flag.Usage()
 		os.Exit(2)
 	}

@@ -122,7 +122,8 @@ func (e *Extension) prepare(_ context.Context, r *extension.Request) (extension.
 			if prefix == "" || h.Entrypoint != "" && h.Entrypoint != name {
 				continue
 			}
-			if h.Entrypoint, h.Program = name, prefix+"_post"; h.Kind == datapath.Pre {
+			h.Entrypoint, h.Program = name, prefix+"_post"
+			if h.Kind == datapath.Pre {
 				h.Program = prefix + "_pre"
 			}
 			answer.Hooks = append(answer.Hooks, h)

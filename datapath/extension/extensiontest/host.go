@@ -176,7 +176,8 @@ func attachAll(ctx context.Context, h *extension.Host, attachments []extension.A
 	var faults error
 	for _, a := range h.Status().Attachments {
 		for _, u := range a.Extensions {
-			if faults = errors.Join(faults, u.Err); u.State == extension.Attached {
+			faults = errors.Join(faults, u.Err)
+			if u.State == extension.Attached {
 				unused = nil
 			}
 		}
@@ -270,7 +271,8 @@ func strip(value any) {
 		strip(v.ProtoReflect())
 	case protoreflect.Message:
 		for field, inner := range v.Range {
-			if strip(inner.Interface()); field.Number() >= firstAddition {
+			strip(inner.Interface())
+			if field.Number() >= firstAddition {
 				v.Clear(field)
 			}
 		}

@@ -72,7 +72,8 @@ func Trace(cmd *exec.Cmd, fn func()) error {
 		if _, err := unix.Wait4(pid, &status, 0, nil); err != nil {
 			return fmt.Errorf("wait for a step: %w", err)
 		}
-		if signal = int(status.StopSignal()); status.TrapCause() == unix.PTRACE_EVENT_SECCOMP {
+		signal = int(status.StopSignal())
+		if status.TrapCause() == unix.PTRACE_EVENT_SECCOMP {
 			signal = 0
 			fn()
 		}

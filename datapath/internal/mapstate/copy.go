@@ -76,9 +76,10 @@ func Each(m *ebpf.Map, fn func(key, value []byte) error) error {
 		if value != nil && err == nil {
 			err = fn(key, value)
 		}
-		if previous = key; err != nil {
+		if err != nil {
 			return err
 		}
+		previous = key
 	}
 	return errors.New("its entries change faster than they can be read")
 }
