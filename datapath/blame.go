@@ -37,7 +37,7 @@ func (p *Plan) Blame(err error) *HookError {
 	named := func(program string) bool { return strings.Contains(text, "program "+program+": ") }
 	nameless := !slices.ContainsFunc(slices.Collect(maps.Keys(p.linked.Programs)), named)
 	for _, e := range p.entrypoints {
-		at := e.bringer(p.linked, named)
+		at := e.tailCallOwner(p.linked, named)
 		if named(e.key) || nameless && len(p.entrypoints) == 1 {
 			at = e.refused(p.linked.Programs[e.key], log)
 		}
@@ -55,8 +55,8 @@ func (p *Plan) Blame(err error) *HookError {
 	return nil
 }
 
-// bringer returns the first hook whose PROG_ARRAYs have added a matching program to the built collection, or nil.
-func (e *entrypoint) bringer(built *ebpf.CollectionSpec, matches func(program string) bool) *part {
+// tailCallOwner returns the first hook whose PROG_ARRAYs have added a matching program to the built collection, or nil.
+func (e *entrypoint) tailCallOwner(built *ebpf.CollectionSpec, matches func(program string) bool) *part {
 	added := func(kv ebpf.MapKV) bool {
 		program, _ := kv.Value.(string)
 		return strings.HasPrefix(program, reserved) && matches(program)
@@ -82,9 +82,9 @@ func withoutStatistics(log []string) []string {
 // logged matches instruction numbers in the verifier's log: at the start of a line, and in messages.
 var logged = regexp.MustCompile(`^(\d+): \([0-9a-f]{2}\) |(?:\binsn |alloc_insn=)(\d+)`)
 
-// aftermath matches the reasons for which the verifier refuses generated code because of the part before it: the part's
-// result, a lock or reference that it holds, a loop without an end, and its number of paths.
-var aftermath = regexp.MustCompile(`^R0 |lock|reference|unreachable|too (large|complex)`)
+// causedByEarlierPart matches the reasons why the verifier refuses generated code because of the part before it:
+// the part's result, a lock or reference that it holds, a loop without an end, and its number of paths.
+var causedByEarlierPart = regexp.MustCompile(`^R0 |lock|reference|unreachable|too (large|complex)`)
 
 // refused returns the part at which the verifier's log ends, or nil.
 func (e *entrypoint) refused(program *ebpf.ProgramSpec, log []string) *part {
@@ -98,7 +98,7 @@ func (e *entrypoint) refused(program *ebpf.ProgramSpec, log []string) *part {
 			if err != nil {
 				break
 			}
-			if s := e.spanAt(program, offset); s.brought || aftermath.MatchString(reason) {
+			if s := e.spanAt(program, offset); s.brought || causedByEarlierPart.MatchString(reason) {
 				return s.part
 			}
 			break

@@ -13,7 +13,7 @@ import (
 
 // instrument returns the entrypoint's program with its hooks. Only the instructions change. Slots come before all other
 // functions: the verifier removes functions that are never called, but not their entries in the program's list, and so
-// confuses a later slot with its neighbour.
+// confuses a later slot with its neighbor.
 func (e *entrypoint) instrument() (*ebpf.ProgramSpec, error) {
 	m := &mainCode{entrypoint: e, steps: e.parts(), labels: map[string]int{}}
 	m.code = make(asm.Instructions, 0, m.expectedSize())

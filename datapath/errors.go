@@ -13,7 +13,7 @@ type HookError struct {
 	Owner      string // empty when the entrypoint itself is at fault
 	Hook       string // name of the hook
 	Reason     string // the broken rule, with the hook or entrypoint as subject: "has no kind"
-	Fix        string // a way out
+	Fix        string // how to fix it
 }
 
 func (e *HookError) Error() string {

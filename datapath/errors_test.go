@@ -201,7 +201,7 @@ func TestTooMuchStack(t *testing.T) {
 	_, err = datapath.NewPlan(program(ebpf.XDP, 0, 2), hooks, datapath.Options{})
 	require.ErrorContains(t, err, "if the kernel is 6.9 or newer, set Options.Features by KernelFeatures")
 	_, err = datapath.NewPlan(program(ebpf.XDP, 0, 2), hooks, datapath.Options{Features: features})
-	require.NoError(t, err, "the way out")
+	require.NoError(t, err, "the fix")
 }
 
 // If a type cannot deny, an empty slot proceeds: the original and the other hooks run.

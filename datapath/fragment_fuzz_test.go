@@ -69,7 +69,7 @@ func encoded(t testing.TB, code asm.Instructions) []byte {
 func requireRefusal(t *testing.T, err error) {
 	t.Helper()
 	var r *refusal
-	require.True(t, errors.As(err, &r), "an error without a way out: %v", err)
+	require.True(t, errors.As(err, &r), "an error without a fix: %v", err)
 }
 
 // requireWhole checks that code can be split again, and that it can be encoded if its source could be.

@@ -7,7 +7,7 @@ import (
 	"github.com/cilium/ebpf/asm"
 )
 
-// refusal is the reason why code cannot become part of another program, with a way out.
+// refusal is the reason why code cannot become part of another program, with a fix.
 // hookError turns it into a [HookError].
 type refusal struct{ reason, fix string }
 

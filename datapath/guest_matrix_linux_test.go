@@ -200,7 +200,7 @@ func (m matrix) check(t *testing.T, kernels []string) {
 	kernels = slices.DeleteFunc(kernels, func(kernel string) bool { return !slices.Contains(columns, kernel) })
 	require.NotEmpty(t, kernels, "%s shows none of the kernels that were run: add -update", matrixDocument)
 	assert.Equal(t, m.table(kernels), selectColumns(shown, columns, kernels),
-		"add -update to write %s anew", matrixDocument)
+		"add -update to write %s again", matrixDocument)
 }
 
 // selectColumns returns the first column of a table and the columns of some kernels.

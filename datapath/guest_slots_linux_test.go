@@ -65,7 +65,7 @@ func TestGuestSlots(t *testing.T) {
 }
 
 // The verifier removes functions that are never called, and then confuses its data on the functions behind them.
-// A slot there could not be replaced if its neighbour takes pointers to the packet.
+// A slot there could not be replaced if its neighbor takes pointers to the packet.
 func TestGuestSlotNextToAnUnusedFunction(t *testing.T) {
 	testenv.InGuest(t)
 	k := runnable()[2]

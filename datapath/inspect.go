@@ -60,7 +60,7 @@ func inspectFunctions(functions []*function) (facts, error) {
 		s := measureStack(fn)
 		f.graph = append(f.graph, node{name: fn.name, frame: s.frame})
 		for i := range fn.code {
-			f.look(n, fn, i)
+			f.record(n, fn, i)
 		}
 		if n == 0 {
 			f.entrySize, f.frame, f.sure, f.vague, f.unwritten = sizeOf(fn), s.frame, s.sure, s.vague, s.unwritten
@@ -83,8 +83,8 @@ func inspectFunctions(functions []*function) (facts, error) {
 	return f, checkGraph(f.graph)
 }
 
-// look adds the facts of an instruction of function n.
-func (f *facts) look(n int, fn *function, i int) {
+// record adds the facts of an instruction of function n.
+func (f *facts) record(n int, fn *function, i int) {
 	ins := &fn.code[i]
 	if callee := fn.calls[i]; callee >= 0 && !callsBackLater(fn, i) {
 		f.graph[n].calls = append(f.graph[n].calls, callee)
@@ -93,7 +93,7 @@ func (f *facts) look(n int, fn *function, i int) {
 	case isPacketLoad(ins):
 		f.packetLoads = true
 	case ins.IsBuiltinCall():
-		f.lookHelper(n, asm.BuiltinFunc(ins.Constant))
+		f.recordHelper(n, asm.BuiltinFunc(ins.Constant))
 	case ins.IsKfuncCall():
 		f.throws = f.throws || isThrow(ins)
 		f.dynptrs = f.dynptrs || strings.HasPrefix(ins.Reference(), "bpf_dynptr_from_") ||
@@ -104,7 +104,7 @@ func (f *facts) look(n int, fn *function, i int) {
 	}
 }
 
-func (f *facts) lookHelper(n int, helper asm.BuiltinFunc) {
+func (f *facts) recordHelper(n int, helper asm.BuiltinFunc) {
 	if helper == asm.FnTailCall {
 		f.tailCalls = true
 		f.graph[n].tailCall = true

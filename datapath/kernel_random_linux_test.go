@@ -152,7 +152,7 @@ func planParts(t *testing.T, rng *rand.Rand, parts []randomPart) *datapath.Plan 
 	return nil
 }
 
-// requireHookErrors checks that the error names a hook or an entrypoint, with a reason and a way out.
+// requireHookErrors checks that the error names a hook or an entrypoint, with a reason and a fix.
 func requireHookErrors(t *testing.T, err error) {
 	t.Helper()
 	var refused *datapath.HookError

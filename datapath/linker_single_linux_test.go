@@ -148,7 +148,7 @@ func TestHookOfTheCollectionItselfTailCalls(t *testing.T) {
 		if c.refused != "" {
 			requireHookErrors(t, err)
 			assert.ErrorContains(t, err, "its "+c.refused+" would be shared by programs of different types or attach types")
-			hook.Collection = spec.Copy() // the way out
+			hook.Collection = spec.Copy() // the fix
 			delete(spec.Programs, "hook") // an Extension cannot be loaded without a target
 			plan, err = datapath.NewPlan(spec, []datapath.Hook{hook}, datapath.Options{Features: hostFeatures(t)})
 		}

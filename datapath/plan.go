@@ -97,7 +97,7 @@ func newPlan(spec *ebpf.CollectionSpec, hooks []Hook, o Options) (*Plan, error) 
 		return nil, fmt.Errorf("plan hooks: %w", err)
 	}
 	p := &Plan{linked: clone(spec)}
-	byEntry, errs := sortOut(spec, hooks)
+	byEntry, errs := groupHooks(spec, hooks)
 	linker := newLinker(p.linked, spec)
 	linker.assign(hooks)
 	for _, name := range slices.Sorted(maps.Keys(spec.Programs)) {
@@ -116,8 +116,8 @@ func newPlan(spec *ebpf.CollectionSpec, hooks []Hook, o Options) (*Plan, error) 
 	return p, nil
 }
 
-// sortOut checks the fields of hooks and returns the valid hooks by entrypoint.
-func sortOut(spec *ebpf.CollectionSpec, hooks []Hook) (map[string][]Hook, []error) {
+// groupHooks checks the fields of hooks and returns the valid hooks by entrypoint.
+func groupHooks(spec *ebpf.CollectionSpec, hooks []Hook) (map[string][]Hook, []error) {
 	byEntry := map[string][]Hook{}
 	seen := map[[3]string]bool{}
 	var errs []error

@@ -93,7 +93,7 @@ func golden(t *testing.T, name, got string) {
 	}
 	want, err := os.ReadFile(file)
 	require.NoError(t, err)
-	assert.Equal(t, string(want), got, "go test ./datapath -update writes %s anew", file)
+	assert.Equal(t, string(want), got, "go test ./datapath -update writes %s again", file)
 }
 
 // program returns a collection with one program, "entry", that runs other instructions and returns a verdict.

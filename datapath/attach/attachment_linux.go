@@ -158,7 +158,7 @@ func (a *Attachment) Add(point Point, program string) error {
 		if err = g.add(r); err != nil && known == nil {
 			err = errors.Join(err, a.remove(r))
 		}
-		return errors.Join(err, g.forgetTaken())
+		return errors.Join(err, g.removeTaken())
 	})
 }
 

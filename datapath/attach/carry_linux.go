@@ -84,9 +84,9 @@ func predecessors(old, next []*object) map[*object]map[string]string {
 	return found
 }
 
-// inheritance is the data that a generation gets from its predecessor. It lasts until the activation, because
+// carriedData is the data that a generation gets from its predecessor. It lasts until the activation, because
 // the predecessor goes on writing to the maps that were copied.
-type inheritance struct {
+type carriedData struct {
 	from      *Generation
 	maps      map[string]*ebpf.Map // for the loader
 	kept      map[string]bool
@@ -94,30 +94,30 @@ type inheritance struct {
 	tables    map[string]*table
 }
 
-// inherit returns the maps for a collection that is about to be loaded. g may be nil.
-func (g *Generation) inherit(spec *ebpf.CollectionSpec, next manifest, o LoadOptions) (*inheritance, error) {
-	in := &inheritance{from: g, maps: map[string]*ebpf.Map{}, kept: map[string]bool{}, tables: map[string]*table{}}
+// carryData returns the maps for a collection that is about to be loaded. g may be nil.
+func (g *Generation) carryData(spec *ebpf.CollectionSpec, next manifest, o LoadOptions) (*carriedData, error) {
+	data := &carriedData{from: g, maps: map[string]*ebpf.Map{}, kept: map[string]bool{}, tables: map[string]*table{}}
 	if g == nil {
-		return in, nil
+		return data, nil
 	}
 	objects := next.objects()
 	keys := predecessors(g.manifest.objects(), objects)
 	var errs []error
 	for _, object := range objects {
-		errs = append(errs, in.carry(spec, next, object, keys[object], o))
+		errs = append(errs, data.carry(spec, next, object, keys[object], o))
 	}
 	err := errors.Join(errs...)
 	if err == nil {
-		err = in.keepTables(spec, next)
+		err = data.keepTables(spec, next)
 	}
 	if err != nil {
-		in.close()
+		data.close()
 		return nil, err
 	}
-	return in, nil
+	return data, nil
 }
 
-func (in *inheritance) carry(spec *ebpf.CollectionSpec, next manifest,
+func (data *carriedData) carry(spec *ebpf.CollectionSpec, next manifest,
 	object *object, oldKeys map[string]string, o LoadOptions,
 ) error {
 	target := mapstate.Next{
@@ -140,15 +140,15 @@ func (in *inheritance) carry(spec *ebpf.CollectionSpec, next manifest,
 		if !wanted && (object.keys[name] != "" || !strings.HasPrefix(name, ".") || mapstate.Constant(name)) {
 			continue
 		}
-		m, err := in.from.openOld(oldKey)
-		switch stored := in.from.manifest.Maps[oldKey]; {
+		m, err := data.from.openOld(oldKey)
+		switch stored := data.from.manifest.Maps[oldKey]; {
 		case err != nil:
 			mapstate.Close(old)
 			return err
 		case wanted && isTable(spec.Maps[key]):
-			in.tables[key] = &table{from: m.Map, stored: stored, disposable: target.Migrates(key) && o.Migrate[key] == nil}
+			data.tables[key] = &table{from: m.Map, stored: stored, disposable: target.Migrates(key) && o.Migrate[key] == nil}
 			delete(target.Keys, name)
-		case key == oldKey && startsAnew(key, stored, next.Maps[key], m):
+		case key == oldKey && startsEmpty(key, stored, next.Maps[key], m):
 			_ = m.Map.Close()
 		default:
 			old[name] = m
@@ -158,9 +158,9 @@ func (in *inheritance) carry(spec *ebpf.CollectionSpec, next manifest,
 	if err != nil {
 		return err
 	}
-	in.handovers = append(in.handovers, h)
-	maps.Copy(in.maps, h.Maps)
-	maps.Copy(in.kept, h.Kept)
+	data.handovers = append(data.handovers, h)
+	maps.Copy(data.maps, h.Maps)
+	maps.Copy(data.kept, h.Kept)
 	return nil
 }
 
@@ -175,16 +175,16 @@ func (g *Generation) openOld(key string) (mapstate.Old, error) {
 	return mapstate.Old{Map: m, Definition: mapstate.Observe(m)}, nil
 }
 
-// startsAnew reports the counters of other hooks. It also reports other initial contents for a map without a stored
+// startsEmpty reports the counters of other hooks. It also reports other initial contents for a map without a stored
 // definition, because only the digest of these contents is known.
-func startsAnew(key string, stored, next storedMap, old mapstate.Old) bool {
+func startsEmpty(key string, stored, next storedMap, old mapstate.Old) bool {
 	return stored.Contents != next.Contents && (key == datapath.CountersMap ||
 		old.Observed && (len(old.Variables) == 0 || old.SameVariables(*next.Definition)))
 }
 
 // migrate calls the owner's functions. It runs after the load, so they see only maps whose programs are valid.
-func (in *inheritance) migrate(o LoadOptions) error {
-	for _, h := range in.handovers {
+func (data *carriedData) migrate(o LoadOptions) error {
+	for _, h := range data.handovers {
 		for _, key := range slices.Sorted(maps.Keys(h.Previous)) {
 			if o.Migrate[key] == nil {
 				continue
@@ -197,33 +197,33 @@ func (in *inheritance) migrate(o LoadOptions) error {
 	return nil
 }
 
-// catchUp copies the changes since the load to a generation. A nil inheritance does not have any.
-func (in *inheritance) catchUp(g *Generation) (err error) {
-	if in == nil {
+// catchUp copies the changes since the load to a generation. A nil carriedData does not have any.
+func (data *carriedData) catchUp(g *Generation) (err error) {
+	if data == nil {
 		return nil
 	}
-	for _, h := range in.handovers {
+	for _, h := range data.handovers {
 		err = errors.Join(err, h.CatchUp())
 	}
-	for key, t := range in.tables {
-		if failed := t.copyTo(g, key, in.from.manifest); failed != nil {
+	for key, t := range data.tables {
+		if failed := t.copyTo(g, key, data.from.manifest); failed != nil {
 			err = errors.Join(err, fmt.Errorf("keep the entries of map %q: %w", key, failed))
 		}
 	}
 	return err
 }
 
-func (in *inheritance) close() {
-	if in == nil {
+func (data *carriedData) close() {
+	if data == nil {
 		return
 	}
-	for _, h := range in.handovers {
+	for _, h := range data.handovers {
 		h.Close()
 	}
-	for _, t := range in.tables {
+	for _, t := range data.tables {
 		_ = t.from.Close()
 	}
-	in.handovers, in.tables = nil, nil
+	data.handovers, data.tables = nil, nil
 }
 
 // describeMaps returns the entries of the manifest for the maps of a built collection.

@@ -56,7 +56,7 @@ func (s cgroupSite) linkOf(e entry) (link.Link, error) {
 	})
 }
 
-func (s cgroupSite) attach(next labelled) (link.Link, error) {
+func (s cgroupSite) attach(next labeled) (link.Link, error) {
 	l, err := link.AttachRawLink(link.RawLinkOptions{Target: s.fd, Program: next.Program, Attach: s.attachType})
 	if errors.Is(err, unix.EPERM) {
 		return nil, fmt.Errorf("a program of the cgroup or of an ancestor lacks BPF_F_ALLOW_MULTI: %w", occupied(s))
@@ -68,7 +68,7 @@ func (s cgroupSite) attach(next labelled) (link.Link, error) {
 }
 
 // replace tries the three modes of a cgroup. The kernel accepts only the mode in which the old program was attached.
-func (s cgroupSite) replace(old *ebpf.Program, next labelled) error {
+func (s cgroupSite) replace(old *ebpf.Program, next labeled) error {
 	err := replaceAttached(s.fd, s.attachType, unix.BPF_F_ALLOW_MULTI, old, next.Program)
 	for _, mode := range []uint32{0, unix.BPF_F_ALLOW_OVERRIDE} {
 		if errors.Is(err, unix.EPERM) {

@@ -36,7 +36,7 @@ func (s filterSite) attrs() netlink.FilterAttrs {
 	}
 }
 
-func (s filterSite) filter(p labelled) *netlink.BpfFilter {
+func (s filterSite) filter(p labeled) *netlink.BpfFilter {
 	const maxLabel = 255 // CLS_BPF_NAME_LEN without the final zero
 	return &netlink.BpfFilter{
 		FilterAttrs: s.attrs(), Fd: p.FD(), Name: p.label[:min(len(p.label), maxLabel)], DirectAction: true,
@@ -78,7 +78,7 @@ func (s filterSite) entries() ([]entry, error) {
 
 func (filterSite) linkOf(entry) (link.Link, error) { return nil, nil }
 
-func (s filterSite) attach(next labelled) (link.Link, error) {
+func (s filterSite) attach(next labeled) (link.Link, error) {
 	err := s.conn.AddClsact(s.device.link())
 	if errors.Is(err, nl.ErrExists) {
 		return nil, fmt.Errorf("%w: the interface has the qdisc ingress: %w", ErrTaken, advice.ReplaceQdisc)
@@ -92,10 +92,10 @@ func (s filterSite) attach(next labelled) (link.Link, error) {
 	return nil, err
 }
 
-func (s filterSite) replace(_ *ebpf.Program, next labelled) error {
+func (s filterSite) replace(_ *ebpf.Program, next labeled) error {
 	return s.conn.ReplaceFilter(s.device.link(), s.filter(next))
 }
 
 func (s filterSite) detach(old *ebpf.Program) error {
-	return s.conn.DelFilter(s.device.link(), s.filter(labelled{Program: old}))
+	return s.conn.DelFilter(s.device.link(), s.filter(labeled{Program: old}))
 }

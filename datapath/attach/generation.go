@@ -64,7 +64,7 @@ type GenerationStatus struct {
 	State  State
 }
 
-// PointStatus is the state of a hook point. [Programs] returns the neighbours in its list.
+// PointStatus is the state of a hook point. [Programs] returns the neighbors in its list.
 type PointStatus struct {
 	Point      Point
 	Program    string         // name in the collection

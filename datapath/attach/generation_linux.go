@@ -26,13 +26,13 @@ type Generation struct {
 	manifest manifest
 	records  records
 
-	inherited *inheritance // until the activation
-	orphaned  bool         // it is not pinned, and serves only as a predecessor
+	carried  *carriedData // until the activation
+	orphaned bool         // it is not pinned, and serves only as a predecessor
 }
 
 // close releases the descriptors of the generation.
 func (g *Generation) close() {
-	g.inherited.close()
+	g.carried.close()
 	if g.Collection != nil {
 		g.Collection.Close()
 	}
@@ -128,14 +128,14 @@ func (g *Generation) activate(points Points) error {
 	if err := g.assign(wanted); err != nil {
 		return err
 	}
-	if err := g.inherited.catchUp(g); err != nil {
+	if err := g.carried.catchUp(g); err != nil {
 		return err
 	}
 	if err := g.switchOn(points != nil); err != nil {
 		return err
 	}
-	_ = g.inherited.catchUp(g) // the generation runs, and lacks only the writes of the last moment
-	g.inherited.close()
+	_ = g.carried.catchUp(g) // the generation runs, and lacks only the writes of the last moment
+	g.carried.close()
 	return nil
 }
 

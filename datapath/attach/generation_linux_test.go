@@ -239,7 +239,7 @@ func TestExitHandlerStaysBehindEntrypoint(t *testing.T) {
 	require.NoError(t, a.Rollback())
 	require.NoError(t, a.Rollback())
 	must(a.Apply(plan, attach.Points{first: "tcx", w.point(tcx): handler}))(t)
-	neighbour(t, last, "late")
+	neighbor(t, last, "late")
 	assert.ErrorContains(t, failure(a.Apply(plan, attach.Points{w.place(tcx, "late", ""): "tcx", w.point(tcx): handler})),
 		"behind its exit handler")
 	assert.Equal(t, "tcx "+handler+" late", names(t, first))

@@ -84,7 +84,7 @@ func TestGuestNetkit(t *testing.T) {
 		eachKind(t, []kind{netkit}, test)
 	}
 	primary := attach.Netkit{Interface: w.Index, NetNS: w.NetNS}
-	neighbour(t, primary, "primary")
+	neighbor(t, primary, "primary")
 	assert.Equal(t, "primary", names(t, primary)+names(t, w.point(netkit)))
 	checkGone(t, w, func() {
 		configure(t, w.near, func(c *nl.Conn) error { return c.DelLink(must(c.Link("eth0"))(t)) })

@@ -40,20 +40,20 @@ func (a *Attachment) load(plan *datapath.Plan, o LoadOptions, points Points) (*G
 		return nil, err
 	}
 	m := manifest{Version: manifestVersion, Dir: a.dir, Maps: describeMaps(plan, spec), Hooks: plan.Hooks()}
-	inherited, err := a.predecessor(points).inherit(spec, m, o)
+	carried, err := a.predecessor(points).carryData(spec, m, o)
 	if err != nil {
 		return nil, err
 	}
-	collection, err := o.load(spec, inherited.maps)
+	collection, err := o.load(spec, carried.maps)
 	if err != nil {
-		inherited.close()
+		carried.close()
 		return nil, explain(plan, err)
 	}
 	a.last++
 	g := &Generation{
-		Number: a.last, Collection: collection, a: a, state: Loaded, manifest: m, records: records{}, inherited: inherited,
+		Number: a.last, Collection: collection, a: a, state: Loaded, manifest: m, records: records{}, carried: carried,
 	}
-	if err = errors.Join(g.describe(plan, spec), inherited.migrate(o)); err == nil {
+	if err = errors.Join(g.describe(plan, spec), carried.migrate(o)); err == nil {
 		err = os.Mkdir(g.path(), 0o700)
 	}
 	if err != nil {
@@ -62,7 +62,7 @@ func (a *Attachment) load(plan *datapath.Plan, o LoadOptions, points Points) (*G
 	}
 	a.generations = append(a.generations, g)
 	if err = g.write(); err == nil {
-		err = inherited.catchUp(g)
+		err = carried.catchUp(g)
 	}
 	if err != nil {
 		return nil, errors.Join(err, g.remove())
@@ -171,8 +171,8 @@ func (g *Generation) describeLoadedMaps(spec *ebpf.CollectionSpec) error {
 	for name, loaded := range g.Collection.Maps {
 		stored := g.manifest.Maps[name]
 		info, err := loaded.Info()
-		if s := spec.Maps[name]; err == nil && (g.inherited.tables[name] != nil || s != nil && isTable(s)) {
-			stored.Initial, err = g.inherited.initial(name, loaded)
+		if s := spec.Maps[name]; err == nil && (g.carried.tables[name] != nil || s != nil && isTable(s)) {
+			stored.Initial, err = g.carried.initial(name, loaded)
 		}
 		if err != nil {
 			return fmt.Errorf("read map %q: %w", name, err)

@@ -103,15 +103,15 @@ func (a *Attachment) predecessor(points Points) *Generation {
 	wanted, _ := resolveAll(points) // the activation reports the error
 	for _, r := range wanted {
 		if _, g := a.orphanAt(r, func(string) bool { return false }); g != nil {
-			g.forgetFreedMaps()
+			g.dropFreedMaps()
 			return g
 		}
 	}
 	return nil
 }
 
-// forgetFreedMaps omits the maps of an orphan that only their pins have held.
-func (g *Generation) forgetFreedMaps() {
+// dropFreedMaps omits the maps of an orphan that only their pins have held.
+func (g *Generation) dropFreedMaps() {
 	for key := range g.manifest.Maps {
 		m, err := g.openMap(key)
 		_ = m.Close()

@@ -12,7 +12,7 @@ import (
 // points, of the type that the point needs. The programs pass everything, and at TC points the programs of other tools
 // still run after them.
 //
-// The sections are named as in Cilium, whose plugins look for "tc/entry" and "xdp/entry". The licence is
+// The sections are named as in Cilium, whose plugins look for "tc/entry" and "xdp/entry". The license is
 // "Dual BSD/GPL", so that linked hooks can call every helper. For jumbo frames, add BPF_F_XDP_HAS_FRAGS to the Flags of
 // an XDP program.
 //

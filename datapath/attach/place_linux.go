@@ -106,8 +106,8 @@ func (p *place) swap(g *Generation) error {
 	case p.running == g.id(p.key):
 		return nil
 	}
-	return p.owner().with(p.key, func(old labelled) error {
-		return g.with(p.key, func(next labelled) error { return p.replace(old.Program, next) })
+	return p.owner().with(p.key, func(old labeled) error {
+		return g.with(p.key, func(next labeled) error { return p.replace(old.Program, next) })
 	})
 }
 
@@ -137,11 +137,11 @@ func (p *place) claim(g *Generation) error {
 				return err
 			}
 		}
-		return g.with(p.key, func(next labelled) error { return p.attach(s, next) })
+		return g.with(p.key, func(next labeled) error { return p.attach(s, next) })
 	})
 }
 
-func (p *place) attach(s site, next labelled) error {
+func (p *place) attach(s site, next labeled) error {
 	l, err := s.attach(next)
 	if err != nil || l == nil {
 		return p.explain(err)
@@ -191,7 +191,7 @@ func (p *place) takeOver(g *Generation, s site, e entry) error {
 		return err
 	}
 	defer func() { _ = foreign.Close() }()
-	if err := g.writeTaken(p.key, labelled{foreign, e.label}); err != nil {
+	if err := g.writeTaken(p.key, labeled{foreign, e.label}); err != nil {
 		return err
 	}
 	l, err := s.linkOf(e)
@@ -205,7 +205,7 @@ func (p *place) takeOver(g *Generation, s site, e entry) error {
 	if err != nil {
 		return err
 	}
-	err = g.with(p.key, func(next labelled) error { return p.replace(foreign, next) })
+	err = g.with(p.key, func(next labeled) error { return p.replace(foreign, next) })
 	if errors.Is(err, unix.EINVAL) && p.suggestXDPType(g) {
 		return fmt.Errorf("%w; %w", err, errXDPType)
 	}
@@ -213,7 +213,7 @@ func (p *place) takeOver(g *Generation, s site, e entry) error {
 }
 
 // replace replaces the expected program in one step.
-func (p *place) replace(old *ebpf.Program, next labelled) error {
+func (p *place) replace(old *ebpf.Program, next labeled) error {
 	l, ok := p.link.(interface {
 		UpdateArgs(link.RawLinkUpdateOptions) error
 	})
@@ -260,7 +260,7 @@ func (p *place) handOver(g, active *Generation) error {
 // release gives the place up. A foreign program stays, and a program from an unfinished takeover returns.
 func (p *place) release() error {
 	if g := p.owner(); g != nil {
-		err := g.with(p.key, func(ours labelled) error { return p.vacate(g, ours.Program) })
+		err := g.with(p.key, func(ours labeled) error { return p.vacate(g, ours.Program) })
 		if except(err, ErrGone, ErrTaken) != nil {
 			return err
 		}

@@ -32,8 +32,8 @@ func (p paths) place(k kind, before, after string) attach.Point {
 	return attach.TCX{Interface: p.Index, NetNS: p.NetNS, Before: before, After: after}
 }
 
-// neighbour attaches a TC program of another attachment.
-func neighbour(t *testing.T, point attach.Point, name string) *attach.Attachment {
+// neighbor attaches a TC program of another attachment.
+func neighbor(t *testing.T, point attach.Point, name string) *attach.Attachment {
 	t.Helper()
 	a := temporary(t)
 	must(a.Apply(bare(t, single(ebpf.SchedCLS, name, exit(-1))), attach.Points{point: name}))(t)
@@ -44,18 +44,18 @@ func TestAnchors(t *testing.T) { t.Parallel(); checkAnchors(t, newWire(t, tcx), 
 
 func checkAnchors(t *testing.T, w *wire, k kind) {
 	const long = "cil_from_netdev_and_more"
-	neighbour(t, w.point(k), long)
-	neighbour(t, w.point(k), "last")
-	neighbour(t, w.place(k, "", long), "after")
+	neighbor(t, w.point(k), long)
+	neighbor(t, w.point(k), "last")
+	neighbor(t, w.place(k, "", long), "after")
 	a, plan, ours := w.open(t, "a"), guarded(t, k), k.String()
 	points := attach.Points{w.place(k, long, ""): ours, w.place(k, "", ours): "extra"}
 	must(a.Apply(plan, points))(t)
 	f := w.trickle(t, k)
-	neighbour(t, w.place(k, "*", ""), "first")
+	neighbor(t, w.place(k, "*", ""), "first")
 	must(a.Apply(plan, points))(t)
 	assert.Equal(t, "first "+ours+" extra cil_from_netdev after last", names(t, w.point(k)))
 
-	neighbour(t, w.place(k, "*", ""), long)
+	neighbor(t, w.place(k, "*", ""), long)
 	requireRuns(t, a, must(a.Apply(plan, points))(t), points)
 	assert.Equal(t, ours+" cil_from_netdev first extra cil_from_netdev after last", names(t, w.point(k)),
 		"the program overtakes a new anchor")
@@ -74,7 +74,7 @@ func TestAnchorsWhileOthersChange(t *testing.T) {
 	needTCX(t)
 	t.Parallel()
 	w := newWire(t)
-	other, a, spec := neighbour(t, w.point(tcx), "anchor"), w.open(t, "a"), single(ebpf.SchedCLS, "anchor", exit(-1))
+	other, a, spec := neighbor(t, w.point(tcx), "anchor"), w.open(t, "a"), single(ebpf.SchedCLS, "anchor", exit(-1))
 	spec.Programs["other"] = program(ebpf.SchedCLS, "other", exit(-1))
 	plan, rounds := bare(t, spec), 3
 	if testenv.Everything(t) {
@@ -211,7 +211,7 @@ func TestClsactBesideOtherFilters(t *testing.T) {
 	run(t, w.near, "tc qdisc del dev eth0 ingress")
 	others := []attach.Point{at(false, 1, 7), at(false, 2, 1), at(true, 1, 1)}
 	for _, point := range others {
-		neighbour(t, point, "foreign")
+		neighbor(t, point, "foreign")
 	}
 	g := must(a.Apply(plan, w.points(clsact)))(t)
 	assert.True(t, w.guards(t, clsact))

@@ -160,7 +160,7 @@ const (
 	rankHandler = iota
 	rankTailCall
 	rankPlain
-	rankAnchored // its neighbour may be a program of the same generation
+	rankAnchored // its neighbor may be a program of the same generation
 )
 
 func (g *Generation) rank(r *record) int {

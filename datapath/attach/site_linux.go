@@ -26,9 +26,9 @@ type site interface {
 	// linkOf returns the link that attaches a program here, or nil.
 	linkOf(e entry) (link.Link, error)
 	// attach adds a program, and returns its link if the kind has links. It never replaces a program.
-	attach(next labelled) (link.Link, error)
+	attach(next labeled) (link.Link, error)
 	// replace and detach change a program that does not have a link.
-	replace(old *ebpf.Program, next labelled) error
+	replace(old *ebpf.Program, next labeled) error
 	detach(old *ebpf.Program) error
 }
 
@@ -39,8 +39,8 @@ type entry struct {
 	label   string
 }
 
-// labelled is a program with the name for its TC filter. Other tools find their filters by this name.
-type labelled struct {
+// labeled is a program with the name for its TC filter. Other tools find their filters by this name.
+type labeled struct {
 	*ebpf.Program
 	label string
 }
@@ -49,13 +49,13 @@ type labelled struct {
 func visit(p Point, fn func(site) error) error {
 	switch p := p.(type) {
 	case TCX:
-		return inside(p.NetNS, p.Interface, func(d device) error { return p.list(d).visit(fn) })
+		return withDevice(p.NetNS, p.Interface, func(d device) error { return p.list(d).visit(fn) })
 	case Netkit:
-		return inside(p.NetNS, p.Interface, func(d device) error { return p.list(d).visit(fn) })
+		return withDevice(p.NetNS, p.Interface, func(d device) error { return p.list(d).visit(fn) })
 	case Clsact:
-		return connected(p.NetNS, p.Interface, func(d device, conn *nl.Conn) error { return fn(filterSite{p, d, conn}) })
+		return withNetlink(p.NetNS, p.Interface, func(d device, conn *nl.Conn) error { return fn(filterSite{p, d, conn}) })
 	case XDP:
-		return connected(p.NetNS, p.Interface, func(d device, conn *nl.Conn) error { return fn(xdpSite{p, d, conn}) })
+		return withNetlink(p.NetNS, p.Interface, func(d device, conn *nl.Conn) error { return fn(xdpSite{p, d, conn}) })
 	case Cgroup:
 		return p.visit(fn)
 	case TailCall:
@@ -72,8 +72,8 @@ type device struct {
 
 func (d device) String() string { return fmt.Sprintf("ns%d-if%d", d.cookie, d.index) }
 
-// inside runs fn in the network namespace at a path, or in the caller's namespace if the path is empty.
-func inside(path string, index int, fn func(device) error) error {
+// withDevice runs fn in the network namespace at a path, or in the caller's namespace if the path is empty.
+func withDevice(path string, index int, fn func(device) error) error {
 	if index <= 0 || index != int(int32(index)) {
 		return fmt.Errorf("field Interface is %d: set it to the index of an interface", index)
 	}
@@ -99,9 +99,9 @@ func inside(path string, index int, fn func(device) error) error {
 	return ns.Do(run)
 }
 
-// connected is inside with a netlink connection.
-func connected(path string, index int, fn func(device, *nl.Conn) error) error {
-	return inside(path, index, func(d device) error {
+// withNetlink is withDevice with a netlink connection.
+func withNetlink(path string, index int, fn func(device, *nl.Conn) error) error {
+	return withDevice(path, index, func(d device) error {
 		conn, err := nl.Open()
 		if err != nil {
 			return err
@@ -163,7 +163,7 @@ func programsAt(s site) ([]Program, error) {
 		if err != nil {
 			return nil, err
 		}
-		all, err := neighbours(entries)
+		all, err := neighbors(entries)
 		// a classic filter does not have an ID
 		if err != nil || len(all) == len(entries) || slices.Equal(entries, before) {
 			return programsOf(all), err

@@ -237,7 +237,7 @@ func (g *Generation) removeRecord(key string) error {
 }
 
 // writeTaken stores the foreign program of a point with its label.
-func (g *Generation) writeTaken(key string, foreign labelled) error {
+func (g *Generation) writeTaken(key string, foreign labeled) error {
 	err := makeDir(g.path(takenDir))
 	if err == nil && foreign.label != "" {
 		err = except(os.Symlink(foreign.label, g.path(takenDir, key+"=label")), fs.ErrExist)
@@ -248,14 +248,14 @@ func (g *Generation) writeTaken(key string, foreign labelled) error {
 	return except(foreign.Pin(g.path(takenDir, key)), fs.ErrExist)
 }
 
-func (g *Generation) readTaken(key string) (labelled, error) {
+func (g *Generation) readTaken(key string) (labeled, error) {
 	label, _ := os.Readlink(g.path(takenDir, key+"=label")) // only filters have one
 	p, err := ebpf.LoadPinnedProgram(g.path(takenDir, key), nil)
-	return labelled{p, label}, err
+	return labeled{p, label}, err
 }
 
-// forgetTaken makes the takeovers of the generation final.
-func (g *Generation) forgetTaken() error { return os.RemoveAll(g.path(takenDir)) }
+// removeTaken makes the takeovers of the generation final.
+func (g *Generation) removeTaken() error { return os.RemoveAll(g.path(takenDir)) }
 
 // id returns the ID of the generation's program for a point, or 0.
 func (g *Generation) id(key string) ebpf.ProgramID {
@@ -267,14 +267,14 @@ func (g *Generation) id(key string) ebpf.ProgramID {
 
 // with calls fn with the generation's program for a point. It opens the pin, because the caller may have closed
 // the collection.
-func (g *Generation) with(key string, fn func(labelled) error) error {
+func (g *Generation) with(key string, fn func(labeled) error) error {
 	name := g.records[key].program
 	p, err := g.openProgram(name)
 	if err != nil {
 		return err
 	}
 	defer func() { _ = p.Close() }()
-	return fn(labelled{p, name})
+	return fn(labeled{p, name})
 }
 
 func (g *Generation) openProgram(name string) (*ebpf.Program, error) {

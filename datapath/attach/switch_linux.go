@@ -20,10 +20,10 @@ func (g *Generation) switchOn(named bool) error {
 		return err
 	}
 	if err := g.switchPoints(g.ordered(), named); err != nil {
-		return errors.Join(err, g.switchBack(before))
+		return errors.Join(err, g.rollBack(before))
 	}
 	if err := g.commit(previous); err != nil {
-		return errors.Join(err, previous.enter(Active), g.switchBack(before))
+		return errors.Join(err, previous.enter(Active), g.rollBack(before))
 	}
 	if previous != nil {
 		_ = previous.releaseOwn() // the generation is active; Retire tries again and reports the error
@@ -56,7 +56,7 @@ func (g *Generation) switchPoints(points []*record, named bool) error {
 }
 
 func (g *Generation) commit(previous *Generation) error {
-	if err := g.forgetTaken(); err != nil {
+	if err := g.removeTaken(); err != nil {
 		return err
 	}
 	if err := g.a.find(Replaced).enter(Retired); err != nil {
@@ -76,7 +76,7 @@ func (a *Attachment) committed() *Generation {
 	return a.find(Activating)
 }
 
-func (g *Generation) switchBack(state State) error {
+func (g *Generation) rollBack(state State) error {
 	if err := errors.Join(g.enter(state), g.withdraw()); err != nil {
 		return fmt.Errorf("switch back: %w", err)
 	}
@@ -96,7 +96,7 @@ func (g *Generation) withdraw() error {
 	if err := errors.Join(append(errs, g.releaseOwn())...); err != nil {
 		return err
 	}
-	return g.forgetTaken()
+	return g.removeTaken()
 }
 
 // releaseOwn releases the points that the active generation does not have.
@@ -162,7 +162,7 @@ func (a *Attachment) recover() error {
 	}
 	_ = a.collect()
 	if g := a.find(Active); g != nil {
-		return errors.Join(g.forgetTaken(), g.openCollection())
+		return errors.Join(g.removeTaken(), g.openCollection())
 	}
 	return nil
 }

@@ -50,36 +50,36 @@ func (m manifest) programName(id uint32) string {
 }
 
 // keepTables shares the tables that do not depend on the previous generation, so that the owner's handles stay valid.
-func (in *inheritance) keepTables(spec *ebpf.CollectionSpec, next manifest) error {
-	for key, t := range in.tables {
+func (data *carriedData) keepTables(spec *ebpf.CollectionSpec, next manifest) error {
+	for key, t := range data.tables {
 		m := spec.Maps[key]
 		if t.from.Type() != m.Type {
 			if !t.disposable {
 				return fmt.Errorf("keep map %q: %w: name it in LoadOptions.Fresh", key, m.Compatible(t.from))
 			}
 			_ = t.from.Close()
-			delete(in.tables, key)
+			delete(data.tables, key)
 			continue
 		}
 		present, err := readTable(t.from)
 		if err != nil {
 			return fmt.Errorf("read map %q: %w", key, err)
 		}
-		if m.Compatible(t.from) == nil && t.stored.Contents == next.Maps[key].Contents && in.independent(spec, m, present) {
-			in.maps[key], in.kept[key], m.Contents = t.from, true, nil // the loader must not write to a map that is in use
+		if m.Compatible(t.from) == nil && t.stored.Contents == next.Maps[key].Contents && data.independent(spec, m, present) {
+			data.maps[key], data.kept[key], m.Contents = t.from, true, nil // the loader must not write to a map that is in use
 		}
 	}
 	return nil
 }
 
-func (in *inheritance) independent(spec *ebpf.CollectionSpec, m *ebpf.MapSpec, present tableEntries) bool {
+func (data *carriedData) independent(spec *ebpf.CollectionSpec, m *ebpf.MapSpec, present tableEntries) bool {
 	if m.Type != ebpf.ProgramArray {
 		return !slices.ContainsFunc(m.Contents, func(kv ebpf.MapKV) bool {
 			inner, _ := kv.Value.(string)
-			return !in.kept[inner]
+			return !data.kept[inner]
 		})
 	}
-	for name, old := range in.from.manifest.Programs { // an array serves one type of programs
+	for name, old := range data.from.manifest.Programs { // an array serves one type of programs
 		if p := spec.Programs[name]; p != nil && (p.Type != old.Type || p.AttachType != old.AttachType) ||
 			slices.Contains(slices.Collect(maps.Values(present)), uint32(old.ID)) {
 			return false
@@ -89,16 +89,16 @@ func (in *inheritance) independent(spec *ebpf.CollectionSpec, m *ebpf.MapSpec, p
 }
 
 // initial returns the entries that a table of a loaded collection has from its definition or from the loader.
-func (in *inheritance) initial(key string, loaded *ebpf.Map) (tableEntries, error) {
-	if in.kept[key] {
-		return in.tables[key].stored.Initial, nil
+func (data *carriedData) initial(key string, loaded *ebpf.Map) (tableEntries, error) {
+	if data.kept[key] {
+		return data.tables[key].stored.Initial, nil
 	}
 	return readTable(loaded)
 }
 
 // copyTo repeats in a generation's map the changes that the old map has got since its load.
 func (t *table) copyTo(g *Generation, key string, old manifest) error {
-	if _, loaded := g.manifest.Maps[key]; !loaded || g.inherited.kept[key] {
+	if _, loaded := g.manifest.Maps[key]; !loaded || g.carried.kept[key] {
 		return nil
 	}
 	to, err := g.openMap(key)

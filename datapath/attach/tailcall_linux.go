@@ -51,7 +51,7 @@ func (s arraySite) entries() ([]entry, error) {
 func (arraySite) linkOf(entry) (link.Link, error) { return nil, nil }
 
 // attach reads the entry first, because a PROG_ARRAY does not support BPF_NOEXIST.
-func (s arraySite) attach(next labelled) (link.Link, error) {
+func (s arraySite) attach(next labeled) (link.Link, error) {
 	entries, err := s.entries()
 	switch {
 	case err != nil:
@@ -62,7 +62,7 @@ func (s arraySite) attach(next labelled) (link.Link, error) {
 	return nil, s.replace(nil, next)
 }
 
-func (s arraySite) replace(_ *ebpf.Program, next labelled) error {
+func (s arraySite) replace(_ *ebpf.Program, next labeled) error {
 	return s.array.Put(s.index, next.Program)
 }
 

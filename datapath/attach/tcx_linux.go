@@ -75,7 +75,7 @@ func (l list) linkOf(e entry) (link.Link, error) {
 	return link.NewFromID(e.link)
 }
 
-func (l list) attach(next labelled) (attached link.Link, err error) {
+func (l list) attach(next labeled) (attached link.Link, err error) {
 	options := link.TCXOptions{Interface: l.device.index, Program: next.Program, Attach: l.attachType}
 	if options.Anchor, options.ExpectedRevision, err = l.anchor(); err != nil {
 		return nil, err
@@ -97,7 +97,7 @@ func (l list) attach(next labelled) (attached link.Link, err error) {
 	return attached, err
 }
 
-// anchor returns the neighbour of a new program, and the revision of the list in which it was found.
+// anchor returns the neighbor of a new program, and the revision of the list in which it was found.
 func (l list) anchor() (link.Anchor, uint64, error) {
 	name := l.before + l.after
 	switch {
@@ -110,7 +110,7 @@ func (l list) anchor() (link.Anchor, uint64, error) {
 	if err != nil {
 		return nil, 0, err
 	}
-	programs, err := neighbours(l.fromAnchorSide(entries))
+	programs, err := neighbors(l.fromAnchorSide(entries))
 	if err != nil {
 		return nil, 0, err
 	}
@@ -126,7 +126,7 @@ func (l list) anchor() (link.Anchor, uint64, error) {
 		}
 	}
 	if len(programs) < len(entries) {
-		return l.anchor() // the neighbour may have been replaced after the query
+		return l.anchor() // the neighbor may have been replaced after the query
 	}
 	return nil, 0, fmt.Errorf("%w %q to run next to: attach it first, or name one of %v", errNoAnchor, name, names)
 }
@@ -148,15 +148,15 @@ func (l list) inOrder(entries []entry, id ebpf.ProgramID) (bool, error) {
 	if name == "" || name == "*" {
 		return name == "" || len(ahead) == 0, nil
 	}
-	programs, err := neighbours(ahead)
-	return !slices.ContainsFunc(programs, func(p neighbour) bool { return p.is(name) }), err
+	programs, err := neighbors(ahead)
+	return !slices.ContainsFunc(programs, func(p neighbor) bool { return p.is(name) }), err
 }
 
 func indexOf(entries []entry, id ebpf.ProgramID) int {
 	return slices.IndexFunc(entries, func(e entry) bool { return e.program == id })
 }
 
-func (l list) replace(old *ebpf.Program, next labelled) error {
+func (l list) replace(old *ebpf.Program, next labeled) error {
 	return replaceAttached(l.device.index, l.attachType, 0, old, next.Program)
 }
 

@@ -50,7 +50,7 @@ func (s xdpSite) linkOf(e entry) (link.Link, error) {
 	})
 }
 
-func (s xdpSite) attach(next labelled) (link.Link, error) {
+func (s xdpSite) attach(next labeled) (link.Link, error) {
 	options := link.XDPOptions{Interface: s.device.index, Program: next.Program}
 	if s.point.Generic {
 		options.Flags = link.XDPGenericMode
@@ -68,7 +68,7 @@ func (s xdpSite) attach(next labelled) (link.Link, error) {
 	return nil, err
 }
 
-func (s xdpSite) replace(old *ebpf.Program, next labelled) error { return s.set(old, next.FD()) }
+func (s xdpSite) replace(old *ebpf.Program, next labeled) error { return s.set(old, next.FD()) }
 
 func (s xdpSite) detach(old *ebpf.Program) error { return s.set(old, -1) }
 

@@ -13,10 +13,10 @@ import (
 	"github.com/cnikit/cnikit/datapath/extension/internal/wire"
 )
 
-// aliases is Attachment.Aliases. They exist only in the calls: offers, plans and pins have the programs' own names.
+// aliases is Attachment.Aliases. They exist only in the calls: results, plans and pins have the programs' own names.
 type aliases map[string]string
 
-// aliasMark begins the cookie of an offer that used the aliases, so that the second phase uses them too.
+// aliasMark begins the cookie of a result that used the aliases, so that the second phase uses them too.
 const aliasMark = "\x00aliases\x00"
 
 func (a aliases) check(spec *ebpf.CollectionSpec) error {
@@ -42,17 +42,17 @@ func withAliases[V any](a aliases, programs map[string]V) map[string]V {
 	return renamed
 }
 
-func (o *offer) aliased() bool { return strings.HasPrefix(o.response.Cookie, aliasMark) }
+func (r *prepareResult) aliased() bool { return strings.HasPrefix(r.response.Cookie, aliasMark) }
 
 // callPrepare asks with one set of names, and with the other if that does not bring hooks. A failure with either counts
 // unless the other brings hooks, because the extension may have wanted some.
-func (p *party) callPrepare(ctx context.Context) (*wire.PrepareResponse, error) {
-	aliased := len(p.aliases) > 0 && !p.ownNamesFirst.Load()
-	first, err := p.prepareWith(ctx, aliased)
-	if len(p.aliases) == 0 || err == nil && len(first.Hooks) > 0 || errors.Is(err, ErrUnavailable) {
+func (st *loadState) callPrepare(ctx context.Context) (*wire.PrepareResponse, error) {
+	aliased := len(st.aliases) > 0 && !st.ownNamesFirst.Load()
+	first, err := st.prepareWith(ctx, aliased)
+	if len(st.aliases) == 0 || err == nil && len(first.Hooks) > 0 || errors.Is(err, ErrUnavailable) {
 		return first, err
 	}
-	second, secondErr := p.prepareWith(ctx, !aliased)
+	second, secondErr := st.prepareWith(ctx, !aliased)
 	if secondErr == nil && len(second.Hooks) > 0 {
 		return second, nil
 	}
@@ -60,19 +60,19 @@ func (p *party) callPrepare(ctx context.Context) (*wire.PrepareResponse, error) 
 	return first, cmp.Or(err, secondErr)
 }
 
-func (p *party) prepareWith(ctx context.Context, aliased bool) (*wire.PrepareResponse, error) {
+func (st *loadState) prepareWith(ctx context.Context, aliased bool) (*wire.PrepareResponse, error) {
 	response := &wire.PrepareResponse{}
 	if !aliased {
-		return response, p.call(ctx, p.session, wire.Prepare, p.request, response)
+		return response, st.call(ctx, st.session, wire.Prepare, st.request, response)
 	}
-	request := proto.Clone(p.request).(*wire.PrepareRequest)
-	request.Collection.Programs = withAliases(p.aliases, request.Collection.Programs)
-	if err := p.call(ctx, p.session, wire.Prepare, request, response); err != nil {
+	request := proto.Clone(st.request).(*wire.PrepareRequest)
+	request.Collection.Programs = withAliases(st.aliases, request.Collection.Programs)
+	if err := st.call(ctx, st.session, wire.Prepare, request, response); err != nil {
 		return response, err
 	}
 	mark := "" // an extension may name the programs without a look at the request
 	for _, h := range response.Hooks {
-		for name, alias := range p.aliases {
+		for name, alias := range st.aliases {
 			if h.Target == alias {
 				h.Target, mark = name, aliasMark
 			}
@@ -85,7 +85,7 @@ func (p *party) prepareWith(ctx context.Context, aliased bool) (*wire.PrepareRes
 // callInstrument uses the names of the first phase.
 func (op *operation) callInstrument(ctx context.Context, response *wire.InstrumentResponse) error {
 	request := op.message
-	if op.offer().aliased() {
+	if op.result().aliased() {
 		request = proto.Clone(request).(*wire.InstrumentRequest)
 		request.Cookie = strings.TrimPrefix(request.Cookie, aliasMark)
 		for _, h := range request.Hooks {
@@ -100,8 +100,8 @@ func (op *operation) callInstrument(ctx context.Context, response *wire.Instrume
 
 // switchNames follows the failure of an answer. An extension may hook every program, and compare names only in the
 // second phase, so its next answer is for the other names.
-func (p *party) switchNames() {
-	if len(p.aliases) > 0 && p.answer != nil {
-		p.ownNamesFirst.Store(p.answer.aliased())
+func (st *loadState) switchNames() {
+	if len(st.aliases) > 0 && st.answer != nil {
+		st.ownNamesFirst.Store(st.answer.aliased())
 	}
 }

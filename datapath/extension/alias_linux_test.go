@@ -66,14 +66,14 @@ func TestAliasesThatAnExtensionRefuses(t *testing.T) {
 	require.NoError(t, err)
 	for _, refused := range []string{"in", "cil_to_container"} {
 		for _, early := range []bool{true, false} {
-			var doomed atomic.Bool
+			var failing atomic.Bool
 			socket := filepath.Join(t.TempDir(), "s")
 			extensiontest.Start(t, socket, func(ctx context.Context, socket string) error {
 				return extension.Serve(ctx, extension.Server{
 					Socket: socket, Object: object,
 					Prepare: func(_ context.Context, r *extension.Request) (a extension.Answer, err error) {
-						doomed.Store(r.Programs[refused] != nil)
-						if doomed.Load() && early {
+						failing.Store(r.Programs[refused] != nil)
+						if failing.Load() && early {
 							return a, errors.New("unknown program")
 						}
 						for name := range r.Programs {
@@ -82,7 +82,7 @@ func TestAliasesThatAnExtensionRefuses(t *testing.T) {
 						return a, nil
 					},
 					Configure: func(context.Context, map[string]*ebpf.Map) error {
-						if doomed.Load() {
+						if failing.Load() {
 							return errors.New("unknown program")
 						}
 						return nil

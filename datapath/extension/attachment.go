@@ -30,7 +30,7 @@ type attachment struct {
 	requested bool        // want has not been loaded yet
 	uses      map[string]use
 	replaced  []*entry  // of generations that are not retired yet
-	members   []*member // at the last load
+	clients   []*client // at the last load
 	ignored   []datapath.Constraint
 	err       error // of the last load
 	failures  int
@@ -46,7 +46,7 @@ type job struct {
 // use is the result of the last load for an extension.
 type use struct {
 	entry   *entry // in the active generation; nil if the extension is omitted
-	member  *member
+	client  *client
 	session *session // that the host asked
 	fault   error
 }
@@ -82,9 +82,9 @@ func (a *attachment) do(ctx context.Context, run func(context.Context) error) er
 func (a *attachment) run(ctx context.Context) {
 	defer close(a.gone)
 	for {
-		var turn chan struct{}
+		var tokens chan struct{}
 		if a.due() {
-			turn = a.host.turns
+			tokens = a.host.reloadTokens
 		}
 		j, err := job{result: make(chan error, 1)}, error(nil)
 		select {
@@ -95,11 +95,11 @@ func (a *attachment) run(ctx context.Context) {
 			a.check(ctx)
 		case j = <-a.jobs:
 			err = j.run(ctx)
-		case turn <- struct{}{}:
-			a.updateInTurn(ctx)
+		case tokens <- struct{}{}:
+			a.updateWithToken(ctx)
 		}
 		if a.kernel == nil {
-			a.host.change(a.forget)
+			a.host.change(a.unregister)
 			j.result <- err
 			return
 		}
@@ -108,12 +108,12 @@ func (a *attachment) run(ctx context.Context) {
 	}
 }
 
-// forget removes the attachment from the host, and notes it for the reports.
-func (a *attachment) forget() {
+// unregister removes the attachment from the host, and notes it for the reports.
+func (a *attachment) unregister() {
 	delete(a.host.attachments, a.name)
-	for _, m := range a.host.members {
+	for _, c := range a.host.clients {
 		if a.known() {
-			m.noteGone(a.place(m, a.reported[m.Name].session, 0))
+			c.noteGone(a.place(c, a.reported[c.Name].session, 0))
 		}
 	}
 }
@@ -121,12 +121,12 @@ func (a *attachment) forget() {
 // known is false for a call with an unknown name. The caller has the host's lock.
 func (a *attachment) known() bool { return a.status.Context.Kind != "" || a.status.Generation != 0 }
 
-// updateInTurn returns the turn after an interval at the latest, so that a slow extension does not hold up the
-// other attachments.
-func (a *attachment) updateInTurn(ctx context.Context) {
-	turn, end := context.WithTimeout(ctx, a.host.opts.Interval)
+// updateWithToken releases its reload token after an interval at the latest, so that a slow extension does not hold up
+// the other attachments.
+func (a *attachment) updateWithToken(ctx context.Context) {
+	held, end := context.WithTimeout(ctx, a.host.opts.Interval)
 	defer end()
-	context.AfterFunc(turn, func() { <-a.host.turns })
+	context.AfterFunc(held, func() { <-a.host.reloadTokens })
 	_ = a.update(ctx) // it is in the status
 }
 
@@ -190,7 +190,7 @@ func (a *attachment) recover(ctx context.Context) error {
 	for _, id := range ids {
 		if e := a.host.cache.find(func(e *entry) bool { return e.id == id }); e != nil {
 			defer a.host.cache.release(e)
-			uses[e.Offer.Owner] = use{entry: e}
+			uses[e.Result.Owner] = use{entry: e}
 		}
 	}
 	a.setUses(uses)
@@ -206,7 +206,7 @@ func (a *attachment) setUses(uses map[string]use) {
 	}
 	for _, u := range uses {
 		if u.entry != nil {
-			a.host.cache.use(u.entry, u.current(), u.member == nil)
+			a.host.cache.use(u.entry, u.current(), u.client == nil)
 		}
 	}
 	a.uses = uses
@@ -227,7 +227,7 @@ func (a *attachment) retire(ctx context.Context) {
 
 // due reports whether the hooks may be out of date.
 func (a *attachment) due() bool {
-	members := a.host.registered()
+	clients := a.host.registered()
 	switch {
 	case a.want == nil:
 		return false
@@ -236,19 +236,19 @@ func (a *attachment) due() bool {
 	}
 	select {
 	case <-a.host.listed:
-		return len(members) < len(a.members) || slices.ContainsFunc(members, a.outdated)
+		return len(clients) < len(a.clients) || slices.ContainsFunc(clients, a.outdated)
 	default:
 		return false
 	}
 }
 
 // outdated reports whether an extension has to be asked again.
-func (a *attachment) outdated(m *member) bool {
-	u := a.uses[m.Name]
-	switch s, err := m.current(); {
-	case u.member != m:
+func (a *attachment) outdated(c *client) bool {
+	u := a.uses[c.Name]
+	switch s, err := c.current(); {
+	case u.client != c:
 		return !errors.Is(err, errUnchecked)
-	case s == nil, u.entry == nil && m.Policy == BestEffort:
+	case s == nil, u.entry == nil && c.Policy == BestEffort:
 		return false
 	default:
 		return s != u.session || u.fault != nil && time.Now().After(a.retry)
@@ -262,7 +262,7 @@ func (a *attachment) update(ctx context.Context) error {
 		err = a.restorePins(ctx)
 	}
 	if err == nil {
-		a.members = a.host.registered()
+		a.clients = a.host.registered()
 		l, requested := newLoad(a), a.requested
 		defer l.close()
 		err = l.run(ctx)
@@ -315,10 +315,10 @@ func (a *attachment) publish(err error) {
 
 // current reports whether the entry is the answer of the process that runs now.
 func (u use) current() bool {
-	if u.member == nil || u.fault != nil {
+	if u.client == nil || u.fault != nil {
 		return false
 	}
-	s, _ := u.member.current()
+	s, _ := u.client.current()
 	return s != nil && s == u.entry.answered.Load()
 }
 
@@ -328,7 +328,7 @@ func (u use) state() UseState {
 		return Omitted
 	case u.fault != nil:
 		return Cached
-	case u.entry.Offer.hasHooks():
+	case u.entry.Result.hasHooks():
 		return Attached
 	}
 	return Unused

@@ -35,29 +35,29 @@ const (
 	pinsDir    = "pins"
 )
 
-// entry is an offer with its kernel objects, in a directory of the cache: the programs for slots, or the
+// entry is a result with its kernel objects, in a directory of the cache: the programs for slots, or the
 // maps of an object.
 type entry struct {
-	Offer    *offer
+	Result   *prepareResult        `json:"Offer"` // the key is a part of the stored format
 	Number   int                   // higher for later entries
 	HostMaps map[string]ebpf.MapID // the maps of the host that the programs use
 	Set      int                   `json:",omitempty"` // of a linked object: the Number of the first entry with its maps
 
-	id, dir    string
-	pins       *heldPins
-	origin     *succession             // of the set, if this process has made it
-	users      int                     // guarded by the cache
-	attached   bool                    // a generation with it has been active; guarded by the cache
-	answered   atomic.Pointer[session] // the last session that sent the offer
-	introduced atomic.Pointer[session] // the last session that got the maps of the object
+	id, dir  string
+	pins     *heldPins
+	handover *mapHandover            // of the set, if this process has made it
+	users    int                     // guarded by the cache
+	attached bool                    // a generation with it has been active; guarded by the cache
+	answered atomic.Pointer[session] // the last session that sent the result
+	mapsSent atomic.Pointer[session] // the last session that got the maps of the object
 }
 
-// offer accepts a nil entry.
-func (e *entry) offer() *offer {
+// result accepts a nil entry.
+func (e *entry) result() *prepareResult {
 	if e == nil {
 		return nil
 	}
-	return e.Offer
+	return e.Result
 }
 
 func (e *entry) programPin(entrypoint, hook string) string {
@@ -78,12 +78,12 @@ func (e *entry) mapPin(digest string) string { return filepath.Join(e.dir, "map-
 type cache struct {
 	dir string
 
-	mu          sync.Mutex
-	entries     map[string]*entry    // by id; an entry without an Offer is being written, or has failed
-	uniform     map[[2]string]*entry // by owner and shape
-	current     map[string]*entry    // by owner
-	successions []*succession
-	last        int
+	mu        sync.Mutex
+	entries   map[string]*entry    // by id; an entry without a Result is being written, or has failed
+	uniform   map[[2]string]*entry // by owner and shape
+	current   map[string]*entry    // by owner
+	handovers []*mapHandover
+	last      int
 
 	creating sync.Mutex // two loads must not create the same map
 }
@@ -99,13 +99,13 @@ func (c *cache) read(l Limits) error {
 	for _, file := range files {
 		e := &entry{id: file.Name(), dir: filepath.Join(c.dir, file.Name())}
 		if failed := e.read(l); failed != nil && !errors.Is(failed, fs.ErrNotExist) {
-			e.Offer, e.users, err = nil, 1, errors.Join(err, fmt.Errorf("read %s: %w", e.dir, failed))
+			e.Result, e.users, err = nil, 1, errors.Join(err, fmt.Errorf("read %s: %w", e.dir, failed))
 		}
 		if e.marked(uniformDir) {
-			c.uniform[[2]string{e.Offer.Owner, e.Offer.Shape}] = e
+			c.uniform[[2]string{e.Result.Owner, e.Result.Shape}] = e
 		}
 		if e.marked(uniformDir) || e.marked(currentDir) {
-			c.promote(e, false)
+			c.markAttached(e, false)
 		}
 		c.entries[e.id], c.last = e, max(c.last, e.Number)
 	}
@@ -113,19 +113,19 @@ func (c *cache) read(l Limits) error {
 }
 
 func (e *entry) read(l Limits) (err error) {
-	if err := readRecord(filepath.Join(e.dir, recordFile), e); err != nil || e.Offer == nil {
+	if err := readRecord(filepath.Join(e.dir, recordFile), e); err != nil || e.Result == nil {
 		return err
 	}
-	e.Offer.complete(&wire.PrepareResponse{}, l)
+	e.Result.complete(&wire.PrepareResponse{}, l)
 	if e.pins, err = holdPins(e.dir, mostCached, uniformDir, currentDir); err != nil {
 		return err
 	}
-	return wire.Codec{}.Unmarshal(e.Offer.Answer, e.Offer.response)
+	return wire.Codec{}.Unmarshal(e.Result.Answer, e.Result.response)
 }
 
 func (e *entry) marked(mark string) bool {
 	_, err := os.Stat(filepath.Join(e.dir, mark))
-	return err == nil && e.Offer != nil
+	return err == nil && e.Result != nil
 }
 
 // mark ignores errors: without a mark, only a restart loses an unused entry. A nil entry does not have marks.
@@ -138,7 +138,7 @@ func (e *entry) mark(mark string, set bool) {
 }
 
 // add creates an entry. The function fill pins its objects, and sets the other stored fields.
-func (c *cache) add(o *offer, fill func(*entry) error) (_ *entry, err error) {
+func (c *cache) add(r *prepareResult, fill func(*entry) error) (_ *entry, err error) {
 	e := &entry{id: newUUID(), users: 1}
 	e.dir = filepath.Join(c.dir, e.id)
 	c.mu.Lock()
@@ -150,7 +150,7 @@ func (c *cache) add(o *offer, fill func(*entry) error) (_ *entry, err error) {
 	}
 	if err == nil {
 		err = writeRecord(filepath.Join(e.dir, recordFile),
-			&entry{Offer: o, Number: e.Number, HostMaps: e.HostMaps, Set: e.Set})
+			&entry{Result: r, Number: e.Number, HostMaps: e.HostMaps, Set: e.Set})
 	}
 	if err == nil {
 		e.pins, err = holdPins(e.dir, mostCached)
@@ -161,7 +161,7 @@ func (c *cache) add(o *offer, fill func(*entry) error) (_ *entry, err error) {
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	e.Offer = o
+	e.Result = r
 	return e, nil
 }
 
@@ -170,13 +170,13 @@ func (c *cache) restore() (restored bool, err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, e := range c.entries {
-		if o := e.Offer; o != nil {
+		if r := e.Result; r != nil {
 			again, failed := e.pins.restore()
 			restored, err = restored || again, cmp.Or(err, failed)
-			if e == c.uniform[[2]string{o.Owner, o.Shape}] {
+			if e == c.uniform[[2]string{r.Owner, r.Shape}] {
 				e.mark(uniformDir, true)
 			}
-			if e == c.current[o.Owner] {
+			if e == c.current[r.Owner] {
 				e.mark(currentDir, true)
 			}
 		}
@@ -189,8 +189,8 @@ func (c *cache) close() {
 	for _, e := range c.entries {
 		e.pins.close()
 	}
-	for _, s := range c.successions {
-		_ = s.end() // the new set is in use anyway
+	for _, h := range c.handovers {
+		_ = h.end() // the new set is in use anyway
 	}
 }
 
@@ -199,7 +199,7 @@ func (c *cache) find(matches func(*entry) bool) (found *entry) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, e := range c.entries {
-		if e.Offer != nil && (found == nil || e.Number > found.Number) && matches(e) {
+		if e.Result != nil && (found == nil || e.Number > found.Number) && matches(e) {
 			found = e
 		}
 	}
@@ -210,20 +210,20 @@ func (c *cache) find(matches func(*entry) bool) (found *entry) {
 	return found
 }
 
-// findFor returns an entry of an offer whose programs fill these slots and work with these maps of the host, or nil.
-func (c *cache) findFor(o *offer, slots []datapath.SlotInfo, hostMaps map[string]ebpf.MapID) *entry {
+// findFor returns an entry of a result whose programs fill these slots and work with these maps of the host, or nil.
+func (c *cache) findFor(r *prepareResult, slots []datapath.SlotInfo, hostMaps map[string]ebpf.MapID) *entry {
 	return c.find(func(e *entry) bool {
 		for name, id := range e.HostMaps {
 			if hostMaps[name] != id {
 				return false
 			}
 		}
-		return e.Offer.Key == o.Key && !slices.ContainsFunc(slots, e.lacks)
+		return e.Result.Key == r.Key && !slices.ContainsFunc(slots, e.lacks)
 	})
 }
 
 func (c *cache) findUniform(owner, shape string) *entry {
-	return c.find(func(e *entry) bool { return e.Offer.Shape == shape && e == c.uniform[[2]string{owner, shape}] })
+	return c.find(func(e *entry) bool { return e.Result.Shape == shape && e == c.uniform[[2]string{owner, shape}] })
 }
 
 // use adds an attachment as a user. An answer that is current, or recovered and newer, replaces the uniform
@@ -232,25 +232,25 @@ func (c *cache) use(e *entry, current, recovered bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	e.users++
-	c.promote(e, current)
-	key := [2]string{e.Offer.Owner, e.Offer.Shape}
+	c.markAttached(e, current)
+	key := [2]string{e.Result.Owner, e.Result.Shape}
 	if old := c.uniform[key]; old != e && (current || recovered && (old == nil || old.Number < e.Number)) {
 		old.mark(uniformDir, false)
 		delete(c.uniform, key)
-		if e.Offer.uniform() {
+		if e.Result.uniform() {
 			c.uniform[key] = e
 			e.mark(uniformDir, true)
 		}
 	}
 }
 
-// promote notes that an entry has been attached. The latest set of an owner's maps is the current one.
-func (c *cache) promote(e *entry, answered bool) {
+// markAttached notes that an entry has been attached. The latest set of an owner's maps is the current one.
+func (c *cache) markAttached(e *entry, answered bool) {
 	e.attached = true
-	old := c.current[e.Offer.Owner]
-	if e.Offer.linked() && old != e &&
+	old := c.current[e.Result.Owner]
+	if e.Result.linked() && old != e &&
 		(old == nil || e.Set > old.Set || e.Set == old.Set && (answered || e.Number > old.Number)) {
-		c.current[e.Offer.Owner] = e
+		c.current[e.Result.Owner] = e
 		e.mark(currentDir, true)
 		old.mark(currentDir, false)
 	}
@@ -288,23 +288,23 @@ func (c *cache) collect(registered func(owner string) bool) (err error) {
 		if e.users > 0 {
 			continue
 		}
-		if o := e.Offer; o != nil && c.current[o.Owner] == e {
-			if heir := c.heir(e); heir != nil {
-				c.promote(heir, true)
-			} else if registered(o.Owner) {
+		if r := e.Result; r != nil && c.current[r.Owner] == e {
+			if other := c.findWithSameMaps(e); other != nil {
+				c.markAttached(other, true)
+			} else if registered(r.Owner) {
 				continue
 			} else {
-				delete(c.current, o.Owner)
+				delete(c.current, r.Owner)
 			}
 		}
-		if o := e.Offer; o != nil && c.uniform[[2]string{o.Owner, o.Shape}] == e {
-			spare[o.Owner]++
-			if spare[o.Owner] <= maxSpare && registered(o.Owner) {
+		if r := e.Result; r != nil && c.uniform[[2]string{r.Owner, r.Shape}] == e {
+			spare[r.Owner]++
+			if spare[r.Owner] <= maxSpare && registered(r.Owner) {
 				continue
 			}
-			delete(c.uniform, [2]string{o.Owner, o.Shape})
+			delete(c.uniform, [2]string{r.Owner, r.Shape})
 		}
-		e.Offer = nil
+		e.Result = nil
 		e.pins.close()
 		failed := os.RemoveAll(filepath.Join(e.dir, recordFile))
 		if failed == nil {
@@ -317,11 +317,11 @@ func (c *cache) collect(registered func(owner string) bool) (err error) {
 	return err
 }
 
-// heir returns an entry in use that has the same maps as another one, or nil.
-func (c *cache) heir(of *entry) *entry {
+// findWithSameMaps returns an entry in use that has the same maps as another one, or nil.
+func (c *cache) findWithSameMaps(of *entry) *entry {
 	for _, e := range c.entries {
-		if e.attached && e.users > 0 && e.Offer.Owner == of.Offer.Owner && e.Set == of.Set &&
-			e.Offer.schema() == of.Offer.schema() {
+		if e.attached && e.users > 0 && e.Result.Owner == of.Result.Owner && e.Set == of.Set &&
+			e.Result.schema() == of.Result.schema() {
 			return e
 		}
 	}

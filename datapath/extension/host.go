@@ -20,6 +20,38 @@ import (
 	"github.com/cnikit/cnikit/internal/wait"
 )
 
+// How the host works
+//
+// The host combines two inputs: the collections that its caller attaches, and the extensions that its sources list.
+// Whenever either changes, it loads the affected collections again, and package attach swaps the programs.
+//
+// Host.Run starts three kinds of goroutines, and one more for periodic cleanup:
+//
+//   - One for each source (host.go). It keeps a client for each extension in the list.
+//   - One for each client (client.go). It connects to the extension's socket, and checks its health. The check carries
+//     the extension's report (report.go). A new connection is a new session, so a restart makes the host ask again.
+//   - One for each attachment (attachment.go). It alone changes the attachment: the methods in attach.go send it jobs.
+//     It also starts a load when its hooks are outdated, and repairs its pins and hook points (watch.go).
+//
+// A load (load.go) has a loadState for each extension (loadstate.go), and takes these steps:
+//
+//  1. Prepare. Each extension answers with its hooks. The answer becomes a prepareResult (result.go).
+//  2. Validate the results against the limits and the registration.
+//  3. Build a plan with package datapath, and load it as a new generation, which does not run yet.
+//  4. Instrument (operation.go). An extension with slots loads its programs and pins them for the host. An extension
+//     whose object the host has linked into the plan gets its maps instead.
+//  5. Activate the generation.
+//
+// If a step fails because of an extension, that extension falls back to its cached result, or else to none, and the
+// load repeats from step 2. With the policy Always, having no result fails the load, and the earlier programs stay.
+//
+// The cache (cache.go) stores each result with its programs or maps as an entry in bpffs. That is why hooks survive
+// while their extension is down, and across restarts of the host. A result that is "uniform" applies to every request
+// of the same "shape", which is the request without the names of pod and interface, so most pods start without a call.
+// When a new version of a linked object changes its maps, a mapHandover copies their data (linked.go).
+//
+// The extension's side of the protocol is in serve.go, service.go, maps.go and pindir.go.
+
 // Options configure a [Host]. Only Root is required.
 type Options struct {
 	Root    string   // a directory in bpffs for this host alone; extensions must see it at the same path
@@ -49,13 +81,13 @@ type Host struct {
 	repairs  atomic.Uint64
 	overdue  sync.Map // the abandoned loads that still run, by their linked extensions
 
-	ran     atomic.Bool
-	running sync.WaitGroup
-	lookups chan lookup   // served by Run
-	ended   chan struct{} // closed when Run has returned
-	listed  chan struct{} // closed when all sources have delivered
-	started time.Time
-	turns   chan struct{} // limits the loads that extensions cause
+	ran          atomic.Bool
+	running      sync.WaitGroup
+	lookups      chan lookup   // served by Run
+	ended        chan struct{} // closed when Run has returned
+	listed       chan struct{} // closed when all sources have delivered
+	started      time.Time
+	reloadTokens chan struct{} // limits the loads that extensions cause
 
 	mu          sync.Mutex
 	lists       map[int][]Extension // by source
@@ -63,7 +95,7 @@ type Host struct {
 	unread      error // pins of an earlier process that stay as they are
 	rootErr     error
 	seen        map[string]bool // the names that have been registered
-	members     []*member       // by name; replaced, never changed
+	clients     []*client       // by name; replaced, never changed
 	attachments map[string]*attachment
 	changed     chan struct{} // closed and replaced when the status of an attachment changes
 }
@@ -92,8 +124,8 @@ func NewHost(o Options) (*Host, error) {
 		opts: o,
 		root: &root{path: o.Root}, cache: newCache(filepath.Join(o.Root, cacheDir)),
 		lookups: make(chan lookup), ended: make(chan struct{}), listed: make(chan struct{}),
-		turns: make(chan struct{}, parallelLoads),
-		lists: map[int][]Extension{}, sourceErrs: make([]error, len(o.Sources)), attachments: map[string]*attachment{},
+		reloadTokens: make(chan struct{}, parallelLoads),
+		lists:        map[int][]Extension{}, sourceErrs: make([]error, len(o.Sources)), attachments: map[string]*attachment{},
 		seen: map[string]bool{}, changed: make(chan struct{}),
 	}, nil
 }
@@ -153,7 +185,7 @@ func (h *Host) run(ctx context.Context) error {
 	}
 	h.started = time.Now()
 	for i := range h.opts.Sources {
-		h.running.Go(func() { h.follow(ctx, i) })
+		h.running.Go(func() { h.runSource(ctx, i) })
 	}
 	h.running.Go(func() { h.maintain(ctx) })
 	for {
@@ -207,14 +239,14 @@ func (h *Host) collect() {
 	default:
 		return // the owners of unused entries may still be registered
 	}
-	if err := h.cache.settle(); err != nil {
+	if err := h.cache.endHandovers(); err != nil {
 		h.opts.Log.Warn("datapath: the last changes of a replaced map are lost", "error", err)
 	}
 	h.mu.Lock()
-	members, seen := h.members, maps.Clone(h.seen)
+	clients, seen := h.clients, maps.Clone(h.seen)
 	h.mu.Unlock()
 	err := h.cache.collect(func(owner string) bool {
-		return slices.ContainsFunc(members, func(m *member) bool { return m.Name == owner }) ||
+		return slices.ContainsFunc(clients, func(c *client) bool { return c.Name == owner }) ||
 			!seen[owner] && time.Since(h.started) < time.Minute // it may be restarting together with the host
 	})
 	if err != nil {
@@ -222,8 +254,8 @@ func (h *Host) collect() {
 	}
 }
 
-// follow runs a source until ctx ends.
-func (h *Host) follow(ctx context.Context, source int) {
+// runSource runs a source until ctx ends.
+func (h *Host) runSource(ctx context.Context, source int) {
 	var failures atomic.Int32
 	for {
 		err := h.opts.Sources[source].Run(ctx, func(list []Extension) {
@@ -254,28 +286,28 @@ func (h *Host) register(ctx context.Context, source int, list []Extension) (gone
 	}
 	h.lists[source], h.sourceErrs[source] = slices.Clone(list), nil
 	wanted := h.wanted()
-	var members []*member
-	for _, m := range h.members {
-		switch e, ok := wanted[m.Name]; {
-		case reflect.DeepEqual(e, m.Extension):
-			members = append(members, m)
-			delete(wanted, m.Name)
+	var clients []*client
+	for _, c := range h.clients {
+		switch e, ok := wanted[c.Name]; {
+		case reflect.DeepEqual(e, c.Extension):
+			clients = append(clients, c)
+			delete(wanted, c.Name)
 			continue
 		case !ok:
-			gone = append(gone, m.Name)
+			gone = append(gone, c.Name)
 		}
-		m.stop()
+		c.stop()
 	}
 	for _, e := range wanted {
 		ctx, stop := context.WithCancel(ctx)
-		m := &member{
+		c := &client{
 			Extension: e, host: h, stop: stop, checks: make(chan chan struct{}), gone: make(chan struct{}),
 			health: Health{Err: errUnchecked},
 		}
-		h.running.Go(func() { m.watch(ctx) })
-		members, h.seen[e.Name] = append(members, m), true
+		h.running.Go(func() { c.watch(ctx) })
+		clients, h.seen[e.Name] = append(clients, c), true
 	}
-	h.members = slices.SortedFunc(slices.Values(members), func(a, b *member) int { return cmp.Compare(a.Name, b.Name) })
+	h.clients = slices.SortedFunc(slices.Values(clients), func(a, b *client) int { return cmp.Compare(a.Name, b.Name) })
 	return gone
 }
 
@@ -293,10 +325,10 @@ func (h *Host) wanted() map[string]Extension {
 	return wanted
 }
 
-func (h *Host) registered() []*member {
+func (h *Host) registered() []*client {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	return h.members
+	return h.clients
 }
 
 // awaitLists fails until all sources have delivered, because a load would remove the hooks of the missing extensions.

@@ -18,37 +18,37 @@ import (
 // the current one, by the rule of package mapstate. That set becomes current when a generation with it is active, so a
 // version that is refused does not change anything.
 
-// succession is the origin of a set. It lasts until the previous set is out of use, because the hooks of the previous
-// version go on writing to the maps that were copied.
-type succession struct {
+// mapHandover copies the data of the previous set to a new one. It lasts until the previous set is out of use, because
+// the hooks of the previous version go on writing to its maps.
+type mapHandover struct {
 	from int // the previous set, or noSet
 
-	mu       sync.Mutex
-	handover *mapstate.Handover // nil at the end
-	active   bool
+	mu     sync.Mutex
+	maps   *mapstate.Handover // nil at the end
+	active bool
 }
 
 const noSet = -1
 
-// with calls fn unless the succession has ended. It may be nil.
-func (s *succession) with(fn func() error) error {
-	if s == nil {
+// with calls fn unless the handover has ended. It may be nil.
+func (h *mapHandover) with(fn func() error) error {
+	if h == nil {
 		return nil
 	}
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if s.handover == nil {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if h.maps == nil {
 		return nil
 	}
 	return fn()
 }
 
 // prepare brings a set that is not active yet up to date, and returns clones of the maps to migrate.
-func (s *succession) prepare() (previous map[string]*ebpf.Map, err error) {
-	err = s.with(func() (err error) {
-		if !s.active {
-			if err = s.handover.CatchUp(); err == nil {
-				previous, err = cloneAll(s.handover.Previous)
+func (h *mapHandover) prepare() (previous map[string]*ebpf.Map, err error) {
+	err = h.with(func() (err error) {
+		if !h.active {
+			if err = h.maps.CatchUp(); err == nil {
+				previous, err = cloneAll(h.maps.Previous)
 			}
 		}
 		return err
@@ -57,63 +57,63 @@ func (s *succession) prepare() (previous map[string]*ebpf.Map, err error) {
 }
 
 // activate follows the activation of a generation with the set.
-func (s *succession) activate() error {
-	return s.with(func() error {
-		if s.active {
+func (h *mapHandover) activate() error {
+	return h.with(func() error {
+		if h.active {
 			return nil
 		}
-		s.active = true
-		return s.handover.CatchUp()
+		h.active = true
+		return h.maps.CatchUp()
 	})
 }
 
-func (s *succession) end() error {
-	return s.with(func() (err error) {
-		if s.active {
-			err = s.handover.CatchUp()
+func (h *mapHandover) end() error {
+	return h.with(func() (err error) {
+		if h.active {
+			err = h.maps.CatchUp()
 		}
-		s.handover.Close()
-		s.handover = nil
+		h.maps.Close()
+		h.maps = nil
 		return err
 	})
 }
 
-// ensure returns the entry of an offer without slots, for the session that sent the offer.
-func (c *cache) ensure(o *offer, s *session) (*entry, error) {
+// ensure returns the entry of a result without slots, for the session that sent the result.
+func (c *cache) ensure(r *prepareResult, s *session) (*entry, error) {
 	c.creating.Lock()
 	defer c.creating.Unlock()
-	if !o.linked() {
-		if e := c.findFor(o, nil, nil); e != nil {
+	if !r.linked() {
+		if e := c.findFor(r, nil, nil); e != nil {
 			return e, nil
 		}
-		return c.add(o, func(*entry) error { return nil })
+		return c.add(r, func(*entry) error { return nil })
 	}
-	object, err := o.object()
+	object, err := r.object()
 	if err != nil {
 		return nil, err
 	}
-	sources := c.sources(o.Owner)
+	sources := c.sources(r.Owner)
 	defer c.release(sources...)
 	from := noSet
 	if len(sources) > 0 {
 		from = sources[0].Set
 	}
 	sibling := c.find(func(e *entry) bool {
-		return e.Offer.Owner == o.Owner && e.Offer.schema() == object.schema &&
-			(e.Set == from || e.origin != nil && e.origin.from == from || s != nil && e.answered.Load() == s)
+		return e.Result.Owner == r.Owner && e.Result.schema() == object.schema &&
+			(e.Set == from || e.handover != nil && e.handover.from == from || s != nil && e.answered.Load() == s)
 	})
 	if sibling == nil {
-		return c.add(o, func(e *entry) error { return c.succeed(e, o, sources, from) })
+		return c.add(r, func(e *entry) error { return c.createMapSet(e, r, sources, from) })
 	}
 	defer c.release(sibling)
-	if e := c.find(func(e *entry) bool { return e.Offer.Key == o.Key && e.Set == sibling.Set }); e != nil {
+	if e := c.find(func(e *entry) bool { return e.Result.Key == r.Key && e.Set == sibling.Set }); e != nil {
 		return e, nil
 	}
-	return c.add(o, func(e *entry) error {
+	return c.add(r, func(e *entry) error {
 		opened := map[string]*ebpf.Map{}
 		defer closeAll(opened)
 		c.mu.Lock()
-		e.Set, e.origin = sibling.Set, sibling.origin
+		e.Set, e.handover = sibling.Set, sibling.handover
 		c.mu.Unlock()
 		if err := sibling.openMaps(opened); err != nil {
 			return err
@@ -131,7 +131,7 @@ func (c *cache) sources(owner string) (found []*entry) {
 		return nil
 	}
 	for _, e := range c.entries {
-		if e.Offer.linked() && e.Offer.Owner == owner && e.Set < current.Set && e.users > 0 && e.attached {
+		if e.Result.linked() && e.Result.Owner == owner && e.Set < current.Set && e.users > 0 && e.attached {
 			found = append(found, e)
 		}
 	}
@@ -143,20 +143,20 @@ func (c *cache) sources(owner string) (found []*entry) {
 	return found
 }
 
-// succeed gives an entry a new set.
-func (c *cache) succeed(e *entry, o *offer, sources []*entry, from int) error {
-	object, _ := o.object()
+// createMapSet gives an entry a new set.
+func (c *cache) createMapSet(e *entry, r *prepareResult, sources []*entry, from int) error {
+	object, _ := r.object()
 	old, err := openOld(sources)
 	if err != nil {
 		return err
 	}
-	h, err := object.carry(old, func(name string) bool { return slices.Contains(o.response.Migrates, name) })
+	h, err := object.carry(old, func(name string) bool { return slices.Contains(r.response.Migrates, name) })
 	if err != nil {
 		return err
 	}
 	c.mu.Lock()
-	e.Set, e.origin = e.Number, &succession{from: from, handover: h}
-	c.successions = append(c.successions, e.origin)
+	e.Set, e.handover = e.Number, &mapHandover{from: from, maps: h}
+	c.handovers = append(c.handovers, e.handover)
 	c.mu.Unlock()
 	return e.pinMaps(object, h.Maps)
 }
@@ -168,7 +168,7 @@ func openOld(sources []*entry) (map[string]mapstate.Old, error) {
 		opened := map[string]*ebpf.Map{}
 		err := e.openMaps(opened)
 		for name, m := range opened {
-			if object, _ := e.Offer.parsed(); err == nil && old[name].Map == nil && (i == 0 || !strings.HasPrefix(name, ".")) {
+			if object, _ := e.Result.parsed(); err == nil && old[name].Map == nil && (i == 0 || !strings.HasPrefix(name, ".")) {
 				old[name] = mapstate.Old{Map: m, Definition: object.definitions[name]}
 				delete(opened, name)
 			}
@@ -215,7 +215,7 @@ func (e *entry) pinMaps(o *object, all map[string]*ebpf.Map) error {
 
 // openMaps adds the maps of a linked entry to opened.
 func (e *entry) openMaps(opened map[string]*ebpf.Map) error {
-	object, err := e.Offer.parsed()
+	object, err := e.Result.parsed()
 	if err == nil {
 		_, err = e.pins.restore()
 	}
@@ -232,23 +232,23 @@ func (e *entry) openMaps(opened map[string]*ebpf.Map) error {
 	return nil
 }
 
-// settle ends the successions whose previous sets are out of use, and those whose entries are gone.
-func (c *cache) settle() (err error) {
+// endHandovers ends the handovers whose previous sets are out of use, and those whose entries are gone.
+func (c *cache) endHandovers() (err error) {
 	c.mu.Lock()
 	entries := slices.Collect(maps.Values(c.entries))
-	var ended []*succession
-	c.successions = slices.DeleteFunc(c.successions, func(s *succession) bool {
-		members := slices.DeleteFunc(slices.Clone(entries), func(e *entry) bool { return e.origin != s })
-		over := len(members) == 0 || slices.ContainsFunc(members, func(e *entry) bool { return e.attached }) &&
-			!slices.ContainsFunc(entries, func(e *entry) bool { return e.Offer.linked() && e.Set == s.from && e.users > 0 })
+	var ended []*mapHandover
+	c.handovers = slices.DeleteFunc(c.handovers, func(h *mapHandover) bool {
+		users := slices.DeleteFunc(slices.Clone(entries), func(e *entry) bool { return e.handover != h })
+		over := len(users) == 0 || slices.ContainsFunc(users, func(e *entry) bool { return e.attached }) &&
+			!slices.ContainsFunc(entries, func(e *entry) bool { return e.Result.linked() && e.Set == h.from && e.users > 0 })
 		if over {
-			ended = append(ended, s)
+			ended = append(ended, h)
 		}
 		return over
 	})
 	c.mu.Unlock()
-	for _, s := range ended {
-		err = errors.Join(err, s.end())
+	for _, h := range ended {
+		err = errors.Join(err, h.end())
 	}
 	return err
 }

@@ -19,32 +19,32 @@ import (
 
 // load is one pass of the protocol for an attachment.
 type load struct {
-	a       *attachment
-	parties []*party // by name
+	a      *attachment
+	states []*loadState // by name
 }
 
-// errAgain means that a party has given up its offer. Each party has at most two, so the attempts end.
+// errAgain means that an extension has given up its result. Each extension has at most two, so the attempts end.
 var errAgain = errors.New("try again")
 
 func newLoad(a *attachment) *load {
 	l := &load{a: a}
-	for _, m := range a.members {
-		l.parties = append(l.parties, newParty(m, a.want, a.uses[m.Name]))
+	for _, c := range a.clients {
+		l.states = append(l.states, newLoadState(c, a.want, a.uses[c.Name]))
 	}
 	return l
 }
 
 func (l *load) close() {
-	for _, p := range l.parties {
-		l.a.host.cache.release(p.held...)
+	for _, st := range l.states {
+		l.a.host.cache.release(st.held...)
 	}
 }
 
 func (l *load) run(ctx context.Context) error {
 	all := l.a.requested || l.a.reload || l.a.status.State == Waiting
-	l.ask(ctx, func(p *party) bool { return all || p.before.member != p.member || l.a.outdated(p.member) })
+	l.ask(ctx, func(st *loadState) bool { return all || st.before.client != st.client || l.a.outdated(st.client) })
 	if l.changed() { // omitted extensions get another chance, and programs with maps of the host may need another load
-		l.ask(ctx, func(p *party) bool { return p.entry == nil || len(p.entry.HostMaps) > 0 })
+		l.ask(ctx, func(st *loadState) bool { return st.entry == nil || len(st.entry.HostMaps) > 0 })
 	}
 	for ctx.Err() == nil {
 		if err := l.attempt(ctx); !errors.Is(err, errAgain) {
@@ -55,45 +55,45 @@ func (l *load) run(ctx context.Context) error {
 	return ctx.Err()
 }
 
-// restore brings back the parties that have yielded, once for each withdrawn answer.
+// restore brings back the extensions that have yielded, once for each answer that is lost.
 func (l *load) restore() {
-	if !slices.ContainsFunc(l.parties, func(p *party) bool { return p.withdrew }) {
+	if !slices.ContainsFunc(l.states, func(st *loadState) bool { return st.lostAnswer }) {
 		return
 	}
-	for _, p := range l.parties {
-		p.withdrew = false
-		if p.restore != nil {
-			p.restore()
+	for _, st := range l.states {
+		st.lostAnswer = false
+		if st.restore != nil {
+			st.restore()
 		}
 	}
 }
 
-// shortage reports whether the host lacks descriptors or memory, which is not a reason to remove cached hooks.
-func shortage(err error) bool {
+// isShortage reports whether the host lacks descriptors or memory, which is not a reason to remove cached hooks.
+func isShortage(err error) bool {
 	return errors.Is(err, syscall.EMFILE) || errors.Is(err, syscall.ENFILE) || errors.Is(err, syscall.ENOMEM)
 }
 
-func (l *load) ask(ctx context.Context, chosen func(*party) bool) {
+func (l *load) ask(ctx context.Context, chosen func(*loadState) bool) {
 	var calls sync.WaitGroup
-	for _, p := range l.parties {
-		if !p.asked && chosen(p) {
-			calls.Go(func() { p.ask(ctx) })
+	for _, st := range l.states {
+		if !st.asked && chosen(st) {
+			calls.Go(func() { st.ask(ctx) })
 		}
 	}
 	calls.Wait()
 }
 
-// each runs a step for all parties with an offer, in parallel. It returns errAgain if some have failed.
-func (l *load) each(step func(*party) error) error {
+// each runs a step for all extensions with a result, in parallel. It returns errAgain if some have failed.
+func (l *load) each(step func(*loadState) error) error {
 	var calls sync.WaitGroup
 	var failed atomic.Bool
 	var own atomic.Pointer[error]
-	for _, p := range l.where(func(p *party) bool { return p.offer() != nil }) {
+	for _, st := range l.where(func(st *loadState) bool { return st.result() != nil }) {
 		calls.Go(func() {
-			if err := step(p); p.answer == nil && shortage(err) {
+			if err := step(st); st.answer == nil && isShortage(err) {
 				own.Store(&err)
 			} else if err != nil {
-				p.fail(err)
+				st.fail(err)
 				failed.Store(true)
 			}
 		})
@@ -108,13 +108,13 @@ func (l *load) each(step func(*party) error) error {
 	return nil
 }
 
-func (l *load) where(matches func(*party) bool) []*party {
-	return slices.DeleteFunc(slices.Clone(l.parties), func(p *party) bool { return !matches(p) })
+func (l *load) where(matches func(*loadState) bool) []*loadState {
+	return slices.DeleteFunc(slices.Clone(l.states), func(st *loadState) bool { return !matches(st) })
 }
 
-func named(parties []*party, name string) *party {
-	if i := slices.IndexFunc(parties, func(p *party) bool { return p.Name == name }); i >= 0 {
-		return parties[i]
+func named(states []*loadState, name string) *loadState {
+	if i := slices.IndexFunc(states, func(st *loadState) bool { return st.Name == name }); i >= 0 {
+		return states[i]
 	}
 	return nil
 }
@@ -122,24 +122,24 @@ func named(parties []*party, name string) *party {
 // changed reports whether the programs would differ from those that run.
 func (l *load) changed() bool {
 	for name, u := range l.a.uses {
-		if u.entry.offer().hasHooks() && named(l.parties, name) == nil {
+		if u.entry.result().hasHooks() && named(l.states, name) == nil {
 			return true
 		}
 	}
-	return l.a.requested || l.a.reload || slices.ContainsFunc(l.parties, (*party).changed)
+	return l.a.requested || l.a.reload || slices.ContainsFunc(l.states, (*loadState).changed)
 }
 
 func (l *load) attempt(ctx context.Context) error {
-	hooked := l.where(func(p *party) bool { return p.offer().hasHooks() })
-	if err := l.admit(hooked); err != nil {
+	hooked := l.where(func(st *loadState) bool { return st.result().hasHooks() })
+	if err := l.validate(hooked); err != nil {
 		return err
 	}
 	if !l.changed() {
-		if err := l.each(func(p *party) error { return p.introduce(ctx) }); err != nil {
+		if err := l.each(func(st *loadState) error { return st.sendMaps(ctx) }); err != nil {
 			return err
 		}
-		for _, p := range hooked {
-			p.entry = p.before.entry
+		for _, st := range hooked {
+			st.entry = st.before.entry
 		}
 		return l.bind(l.a.active())
 	}
@@ -148,25 +148,25 @@ func (l *load) attempt(ctx context.Context) error {
 		return l.blame(ctx, hooked, err)
 	}
 	defer func() { _ = g.Discard() }()
-	if err := l.each(func(p *party) error { return p.fill(ctx, g, plan.Slots()) }); err != nil {
+	if err := l.each(func(st *loadState) error { return st.fill(ctx, g, plan.Slots()) }); err != nil {
 		return err
 	}
 	return l.activate(plan, g)
 }
 
-// admit checks the offers, and applies the policy to the parties without one.
-func (l *load) admit(hooked []*party) error {
-	err := l.each(func(p *party) error {
-		for _, name := range p.offer().response.Requires {
+// validate checks the results, and applies the policy to the extensions without one.
+func (l *load) validate(hooked []*loadState) error {
+	err := l.each(func(st *loadState) error {
+		for _, name := range st.result().response.Requires {
 			if named(hooked, name) == nil {
 				return fmt.Errorf("it requires %.253q, which does not have hooks here", name)
 			}
 		}
-		return p.admit()
+		return st.validate()
 	})
-	for _, p := range l.parties {
-		if p.required() && p.offer() == nil {
-			err = errors.Join(err, p.fault)
+	for _, st := range l.states {
+		if st.required() && st.result() == nil {
+			err = errors.Join(err, st.fault)
 		}
 	}
 	return err
@@ -183,9 +183,9 @@ func (l *load) activate(plan *datapath.Plan, g *attach.Generation) error {
 	if err := g.Activate(points); err != nil {
 		return err
 	}
-	for _, p := range l.where(func(p *party) bool { return p.entry != nil }) {
-		if err := p.entry.origin.activate(); err != nil {
-			l.a.host.opts.Log.Warn("datapath: the last changes of a replaced map are lost", "extension", p.Name, "error", err)
+	for _, st := range l.where(func(st *loadState) bool { return st.entry != nil }) {
+		if err := st.entry.handover.activate(); err != nil {
+			l.a.host.opts.Log.Warn("datapath: the last changes of a replaced map are lost", "extension", st.Name, "error", err)
 		}
 	}
 	l.a.watchPoints(points)
@@ -200,26 +200,26 @@ func (l *load) uses(succeeded bool) map[string]use {
 		maps.Copy(uses, l.a.uses)
 		maps.DeleteFunc(uses, func(_ string, u use) bool { return u.entry == nil })
 	}
-	for _, p := range l.parties {
-		u := use{p.before.entry, p.member, p.session, p.fault}
+	for _, st := range l.states {
+		u := use{st.before.entry, st.client, st.session, st.fault}
 		if succeeded {
-			u.entry = p.entry
+			u.entry = st.entry
 		}
-		if succeeded && p.answer != nil {
-			p.entry.answered.Store(p.session)
-			p.record(p.session, nil)
+		if succeeded && st.answer != nil {
+			st.entry.answered.Store(st.session)
+			st.record(st.session, nil)
 		}
-		uses[p.Name] = u
+		uses[st.Name] = u
 	}
 	return uses
 }
 
-// build loads a generation with the hooks of some parties.
-func (l *load) build(ctx context.Context, parties []*party) (plan *datapath.Plan, g *attach.Generation, err error) {
-	defer catch(&err)
+// build loads a generation with the hooks of some extensions.
+func (l *load) build(ctx context.Context, states []*loadState) (plan *datapath.Plan, g *attach.Generation, err error) {
+	defer recoverPanic(&err)
 	var hooks []datapath.Hook
-	for _, p := range parties {
-		hooks = append(hooks, p.offer().hooks()...)
+	for _, st := range states {
+		hooks = append(hooks, st.result().hooks()...)
 	}
 	if plan, err = datapath.NewPlan(l.a.want.Spec, hooks, l.a.want.Plan); err != nil {
 		return nil, nil, err
@@ -227,15 +227,15 @@ func (l *load) build(ctx context.Context, parties []*party) (plan *datapath.Plan
 	o, linked := l.a.want.Load, ""
 	o.Fresh, o.Collection.MapReplacements = slices.Clone(o.Fresh), map[string]*ebpf.Map{}
 	maps.Copy(o.Collection.MapReplacements, l.a.want.Load.Collection.MapReplacements)
-	for _, p := range parties {
-		if p.offer().linked() {
+	for _, st := range states {
+		if st.result().linked() {
 			opened := map[string]*ebpf.Map{}
 			defer closeAll(opened)
-			if err := p.entry.openMaps(opened); err != nil {
+			if err := st.entry.openMaps(opened); err != nil {
 				return nil, nil, err
 			}
-			linked += fmt.Sprintln(p.Name, p.changed())
-			replaceMaps(&o, plan, p.offer(), opened)
+			linked += fmt.Sprintln(st.Name, st.changed())
+			replaceMaps(&o, plan, st.result(), opened)
 		}
 	}
 	o.Loader = func(spec *ebpf.CollectionSpec, options ebpf.CollectionOptions) (*ebpf.Collection, error) {
@@ -246,8 +246,8 @@ func (l *load) build(ctx context.Context, parties []*party) (plan *datapath.Plan
 }
 
 // replaceMaps makes the hooks of an object use the maps of its entry. Its other maps are new in each generation.
-func replaceMaps(options *attach.LoadOptions, plan *datapath.Plan, o *offer, opened map[string]*ebpf.Map) {
-	for _, h := range o.hooks() {
+func replaceMaps(options *attach.LoadOptions, plan *datapath.Plan, r *prepareResult, opened map[string]*ebpf.Map) {
+	for _, h := range r.hooks() {
 		for name, merged := range plan.Maps(h.Entrypoint, h.Owner, h.Name) {
 			if opened[name] != nil {
 				options.Collection.MapReplacements[merged] = opened[name]
@@ -309,7 +309,7 @@ func (l *load) verify(ctx context.Context, spec *ebpf.CollectionSpec,
 func loadCollection(loader func(*ebpf.CollectionSpec, ebpf.CollectionOptions) (*ebpf.Collection, error),
 	spec *ebpf.CollectionSpec, o ebpf.CollectionOptions,
 ) (c *ebpf.Collection, err error) {
-	defer catch(&err)
+	defer recoverPanic(&err)
 	clones := maps.Clone(o.MapReplacements)
 	defer closeAll(clones)
 	if loader == nil {
@@ -355,9 +355,9 @@ func boundEntries(g *attach.Generation) (ids []string, err error) {
 func (l *load) bind(g *attach.Generation) error {
 	m := g.Collection.Maps[bindingMap]
 	surplus, err := boundEntries(g)
-	for _, p := range l.where(func(p *party) bool { return p.entry != nil }) {
-		err = errors.Join(err, m.Put(p.entry.id, uint8(0)))
-		surplus = slices.DeleteFunc(surplus, func(id string) bool { return id == p.entry.id })
+	for _, st := range l.where(func(st *loadState) bool { return st.entry != nil }) {
+		err = errors.Join(err, m.Put(st.entry.id, uint8(0)))
+		surplus = slices.DeleteFunc(surplus, func(id string) bool { return id == st.entry.id })
 	}
 	for _, id := range surplus {
 		err = errors.Join(err, m.Delete(id))
@@ -365,12 +365,12 @@ func (l *load) bind(g *attach.Generation) error {
 	return err
 }
 
-// blame finds the parties that made a build fail. It returns the error itself if the fault is the host's.
-func (l *load) blame(ctx context.Context, hooked []*party, err error) error {
+// blame finds the extensions that made a build fail. It returns the error itself if the fault is the host's.
+func (l *load) blame(ctx context.Context, hooked []*loadState, err error) error {
 	var cycle *datapath.CycleError
 	if errors.As(err, &cycle) {
-		weakest(l.where(func(p *party) bool {
-			return slices.ContainsFunc(p.offer().hooks(), func(h datapath.Hook) bool {
+		lowestPriority(l.where(func(st *loadState) bool {
+			return slices.ContainsFunc(st.result().hooks(), func(h datapath.Hook) bool {
 				return slices.Contains(cycle.Hooks, h.ID())
 			})
 		})).yield(cycle)
@@ -380,7 +380,9 @@ func (l *load) blame(ctx context.Context, hooked []*party, err error) error {
 		return err
 	}
 	// A timeout or a lack of memory may pass, so it does not remove hooks that run.
-	suspects := slices.DeleteFunc(slices.Clone(hooked), func(p *party) bool { return !p.changed() && !refusal(err) })
+	suspects := slices.DeleteFunc(slices.Clone(hooked), func(st *loadState) bool {
+		return !st.changed() && !isRefusal(err)
+	})
 	if len(suspects) == 0 {
 		return err
 	}
@@ -389,28 +391,28 @@ func (l *load) blame(ctx context.Context, hooked []*party, err error) error {
 		return errAgain
 	}
 	found := false
-	for _, p := range suspects {
-		if alone := l.try(ctx, p); alone != nil && (p.changed() || refusal(alone)) {
-			p.fail(alone)
+	for _, st := range suspects {
+		if alone := l.try(ctx, st); alone != nil && (st.changed() || isRefusal(alone)) {
+			st.fail(alone)
 			found = true
 		}
 	}
 	if !found {
-		p, reason := l.surplus(ctx, hooked, suspects, err)
-		p.yield(fmt.Errorf("its hooks do not load together with the others: %w", reason))
+		st, reason := l.findConflict(ctx, hooked, suspects, err)
+		st.yield(fmt.Errorf("its hooks do not load together with the others: %w", reason))
 	}
 	return errAgain
 }
 
-// surplus returns the strongest suspect that does not load together with the stronger parties, and the reason.
-// The weakest suspect may not be a part of the conflict.
-func (l *load) surplus(ctx context.Context, hooked, suspects []*party, err error) (*party, error) {
-	found := weakest(suspects)
+// findConflict returns the suspect with the highest priority that does not load together with those above it, and the
+// reason. The suspect with the lowest priority may not be a part of the conflict.
+func (l *load) findConflict(ctx context.Context, hooked, suspects []*loadState, err error) (*loadState, error) {
+	found := lowestPriority(suspects)
 	for len(suspects) > 1 && len(hooked) > 2 { // each suspect loads alone
-		same := func(p *party) bool { return p == found }
+		same := func(st *loadState) bool { return st == found }
 		hooked, suspects = slices.DeleteFunc(slices.Clone(hooked), same), slices.DeleteFunc(slices.Clone(suspects), same)
-		next, without := weakest(suspects), l.try(ctx, hooked...)
-		if without == nil || !next.changed() && !refusal(without) {
+		next, without := lowestPriority(suspects), l.try(ctx, hooked...)
+		if without == nil || !next.changed() && !isRefusal(without) {
 			break
 		}
 		found, err = next, without
@@ -418,30 +420,30 @@ func (l *load) surplus(ctx context.Context, hooked, suspects []*party, err error
 	return found, err
 }
 
-// refusal reports whether an error is a verdict about code.
-func refusal(err error) bool { return errors.As(err, new(*datapath.HookError)) }
+// isRefusal reports whether an error is a verdict about code.
+func isRefusal(err error) bool { return errors.As(err, new(*datapath.HookError)) }
 
-func (l *load) try(ctx context.Context, parties ...*party) error {
-	_, g, err := l.build(ctx, parties)
+func (l *load) try(ctx context.Context, states ...*loadState) error {
+	_, g, err := l.build(ctx, states)
 	if err != nil {
 		return err
 	}
 	return g.Discard()
 }
 
-// weakest returns the party that yields in a conflict: an optional one before a required one, then one whose hooks do
-// not run yet, then the last by name.
-func weakest(parties []*party) *party {
-	for _, weak := range []func(*party) bool{
-		func(p *party) bool { return !p.required() && p.changed() },
-		func(p *party) bool { return !p.required() },
-		(*party).changed,
+// lowestPriority returns the extension that yields in a conflict: an optional one before a required one, then one
+// whose hooks do not run yet, then the last by name.
+func lowestPriority(states []*loadState) *loadState {
+	for _, yields := range []func(*loadState) bool{
+		func(st *loadState) bool { return !st.required() && st.changed() },
+		func(st *loadState) bool { return !st.required() },
+		(*loadState).changed,
 	} {
-		for _, p := range slices.Backward(parties) {
-			if weak(p) {
-				return p
+		for _, st := range slices.Backward(states) {
+			if yields(st) {
+				return st
 			}
 		}
 	}
-	return parties[len(parties)-1]
+	return states[len(states)-1]
 }

@@ -40,15 +40,15 @@ func (l Limits) withDefaults() Limits {
 
 // parseObject reads the object of another process.
 func parseObject(object []byte, l Limits) (spec *ebpf.CollectionSpec, err error) {
-	defer catch(&err)
+	defer recoverPanic(&err)
 	if err := checkSections(object, uint64(l.AnswerBytes)); err != nil {
 		return nil, err
 	}
 	return ebpf.LoadCollectionSpecFromReader(bytes.NewReader(object))
 }
 
-// catch turns a panic into an error. Neither debug/elf nor cilium/ebpf promises to survive a malformed object.
-func catch(err *error) {
+// recoverPanic turns a panic into an error. Neither debug/elf nor cilium/ebpf promises to survive a malformed object.
+func recoverPanic(err *error) {
 	if reason := recover(); reason != nil {
 		*err = fmt.Errorf("panic: %v", reason)
 	}

@@ -18,11 +18,11 @@ import (
 
 // operation is a call of the second phase, with its directory in bpffs. Running hooks never depend on that directory.
 type operation struct {
-	*party
+	*loadState
 	dir       string
 	message   *wire.InstrumentRequest
 	functions []function // of the slots
-	lent      int
+	pinned    int
 }
 
 // function identifies a function of a loaded program.
@@ -34,10 +34,10 @@ type function struct {
 const hooksDir = "hooks"
 
 // operate calls fn with a new operation. The extension can write only to its subdirectories, and cannot replace them.
-func (p *party) operate(fn func(*operation) error) error {
-	op := &operation{party: p, dir: p.host.path(operationsDir, newUUID())}
+func (st *loadState) operate(fn func(*operation) error) error {
+	op := &operation{loadState: st, dir: st.host.path(operationsDir, newUUID())}
 	op.message = &wire.InstrumentRequest{
-		AttachmentContext: p.request.AttachmentContext, Config: p.request.Config, Cookie: p.offer().response.Cookie,
+		AttachmentContext: st.request.AttachmentContext, Config: st.request.Config, Cookie: st.result().response.Cookie,
 	}
 	if err := makeDir(op.dir, 0o711); err != nil {
 		return err
@@ -49,7 +49,7 @@ func (p *party) operate(fn func(*operation) error) error {
 		if err := makeDir(path, 0o700); err != nil {
 			return err
 		}
-		if err := os.Lchown(path, p.session.uid, -1); err != nil {
+		if err := os.Lchown(path, st.session.uid, -1); err != nil {
 			return err
 		}
 	}
@@ -64,21 +64,21 @@ func makeDir(path string, mode os.FileMode) error {
 	return os.Chmod(path, mode)
 }
 
-// lend pins an object for the extension, which would need CAP_SYS_ADMIN to open it by its ID.
-func (op *operation) lend(object interface{ FD() int }) (string, error) {
-	op.lent++
-	path := filepath.Join(op.dir, fmt.Sprint("lent-", op.lent))
+// pinForExtension pins an object for the extension, which would need CAP_SYS_ADMIN to open it by its ID.
+func (op *operation) pinForExtension(object interface{ FD() int }) (string, error) {
+	op.pinned++
+	path := filepath.Join(op.dir, fmt.Sprint("lent-", op.pinned))
 	if err := pin(object, path); err != nil {
 		return path, err
 	}
 	return path, os.Lchown(path, op.session.uid, -1)
 }
 
-// introduce gives an extension the maps of its linked object.
-func (op *operation) introduce(ctx context.Context) error {
+// sendMaps gives an extension the maps of its linked object.
+func (op *operation) sendMaps(ctx context.Context) error {
 	opened := map[string]*ebpf.Map{}
 	defer closeAll(opened)
-	previous, err := op.entry.origin.prepare()
+	previous, err := op.entry.handover.prepare()
 	defer closeAll(previous)
 	if err == nil {
 		err = op.entry.openMaps(opened)
@@ -104,7 +104,7 @@ func (op *operation) describeMaps(all map[string]*ebpf.Map,
 	for name, id := range ids {
 		objects[name] = &wire.Object{Id: uint32(id)}
 		if granted(name) && err == nil {
-			objects[name].PinPath, err = op.lend(all[name])
+			objects[name].PinPath, err = op.pinForExtension(all[name])
 		}
 	}
 	return objects, err
@@ -129,7 +129,7 @@ func (op *operation) instrument(ctx context.Context, c *ebpf.Collection,
 	if n := len(response.Receipts); n != 0 && n != len(slots) {
 		return nil, fmt.Errorf("it sent %d receipts for %d hooks", n, len(slots))
 	}
-	in := inspection{operation: op, receipts: response.Receipts, hostMaps: map[string]ebpf.MapID{}}
+	in := programChecker{operation: op, receipts: response.Receipts, hostMaps: map[string]ebpf.MapID{}}
 	var errs []error
 	for i, s := range slots {
 		program, err := openPin(dir, strconv.Itoa(i), op.session.uid)
@@ -169,7 +169,7 @@ func (op *operation) describe(c *ebpf.Collection, slots []datapath.SlotInfo) err
 			return fmt.Errorf("read the types of %q, which needs CAP_SYS_ADMIN in the host: %w", s.Entrypoint, err)
 		}
 		target := &wire.AttachTarget{ProgramId: programs[s.Entrypoint].Id, SubprogName: s.Function, BtfId: uint32(f.id)}
-		if target.PinPath, err = op.lend(c.Programs[s.Entrypoint]); err != nil {
+		if target.PinPath, err = op.pinForExtension(c.Programs[s.Entrypoint]); err != nil {
 			return err
 		}
 		op.functions = append(op.functions, f)
@@ -199,15 +199,15 @@ func findFunction(types btf.ID, name string) (function, error) {
 	return function{types, id}, err
 }
 
-// inspection checks the programs that an extension has pinned.
-type inspection struct {
+// programChecker checks the programs that an extension has pinned.
+type programChecker struct {
 	*operation
 	receipts []*wire.Receipt
 	seen     []ebpf.ProgramID // one program may fill several slots, and is loaded for the first
 	hostMaps map[string]ebpf.MapID
 }
 
-func (in *inspection) check(slot int, program *ebpf.Program) error {
+func (in *programChecker) check(slot int, program *ebpf.Program) error {
 	info, err := program.Info()
 	if err != nil {
 		return err
@@ -235,7 +235,7 @@ func (in *inspection) check(slot int, program *ebpf.Program) error {
 	return errors.Join(errs...)
 }
 
-func (in *inspection) checkMaps(info *ebpf.ProgramInfo) (err error) {
+func (in *programChecker) checkMaps(info *ebpf.ProgramInfo) (err error) {
 	used, _ := info.MapIDs()
 	for name, m := range in.message.Collection.Maps {
 		if id := ebpf.MapID(m.Id); slices.Contains(used, id) {

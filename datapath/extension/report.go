@@ -75,12 +75,12 @@ func (a *attachment) outcomes() map[string]outcome {
 }
 
 // place returns the attachment as a session of an extension sees it. The caller has the host's lock.
-func (a *attachment) place(m *member, s *session, reasonLength int) *wire.Place {
-	o, state, reason := a.reported[m.Name], Pending, a.status.Err
+func (a *attachment) place(c *client, s *session, reasonLength int) *wire.Place {
+	o, state, reason := a.reported[c.Name], Pending, a.status.Err
 	switch {
-	case o.member == m && o.session == s && o.state != Pending:
+	case o.client == c && o.session == s && o.state != Pending:
 		state, reason = o.state, o.fault
-	case o.member == m && o.session != s && o.entry == nil && m.Policy == BestEffort: // the host does not ask again
+	case o.client == c && o.session != s && o.entry == nil && c.Policy == BestEffort: // the host does not ask again
 		state, reason = Omitted, nil
 	case a.status.State != Waiting:
 		reason = nil
@@ -96,9 +96,9 @@ func (a *attachment) place(m *member, s *session, reasonLength int) *wire.Place 
 
 // report returns the report for a session, or nil if that has it already. It takes the gone places, which the caller
 // returns with noteGone if the report does not arrive.
-func (m *member) report(s *session) *wire.Report {
+func (c *client) report(s *session) *wire.Report {
 	const detailed = 20 // the reasons of 1,000 pods would exceed the size of a message
-	h, r, reasons := m.host, &wire.Report{}, 0
+	h, r, reasons := c.host, &wire.Report{}, 0
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	for _, name := range sortedKeys(h.attachments) {
@@ -109,25 +109,25 @@ func (m *member) report(s *session) *wire.Report {
 		if reasons >= detailed {
 			length = 200
 		}
-		place := a.place(m, s, length)
+		place := a.place(c, s, length)
 		r.Places = append(r.Places, place)
 		if place.Error != "" {
 			reasons++
 		}
 	}
-	if len(m.detached) == 0 && s.reported != nil && proto.Equal(r, s.reported) {
+	if len(c.detached) == 0 && s.reported != nil && proto.Equal(r, s.reported) {
 		return nil
 	}
 	s.reported = &wire.Report{Places: r.Places}
-	r.Gone, m.detached = m.detached, nil
+	r.Gone, c.detached = c.detached, nil
 	return r
 }
 
 // noteGone keeps places for the next report. The caller has the host's lock.
-func (m *member) noteGone(places ...*wire.Place) {
+func (c *client) noteGone(places ...*wire.Place) {
 	const most = 1024
-	m.detached = append(m.detached, places...)
-	m.detached = slices.Delete(m.detached, 0, max(0, len(m.detached)-most))
+	c.detached = append(c.detached, places...)
+	c.detached = slices.Delete(c.detached, 0, max(0, len(c.detached)-most))
 }
 
 func decodePlaces(all []*wire.Place) (places []Place) {
@@ -200,7 +200,7 @@ func (s *service) followReports(ctx context.Context) {
 	logged := ""
 	for r := s.inbox.take(ctx); r != nil; r = s.inbox.take(ctx) {
 		refused := slices.IndexFunc(r.Places, func(p Place) bool { return p.State != Pending && p.Err != nil })
-		if refused >= 0 && !r.Partial && r.Places[refused].Err.Error() != logged { // guard logs a failed call
+		if refused >= 0 && !r.Partial && r.Places[refused].Err.Error() != logged { // intercept logs a failed call
 			p := r.Places[refused]
 			logged = p.Err.Error()
 			s.log.Warn("the host has refused this version", "attachment", p.Name, "state", p.State, "error", p.Err)
@@ -214,7 +214,7 @@ func (s *service) followReports(ctx context.Context) {
 }
 
 func (s *service) onReport(ctx context.Context, r Report) (err error) {
-	defer catch(&err)
+	defer recoverPanic(&err)
 	err = s.confirmOwnMaps(r)
 	if s.server.OnReport != nil {
 		s.server.OnReport(ctx, r)

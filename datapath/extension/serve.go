@@ -125,8 +125,8 @@ func newService(s Server) (svc *service, err error) {
 }
 
 func (s *service) run(ctx context.Context) (err error) {
-	server := grpc.NewServer(append([]grpc.ServerOption{grpc.ChainUnaryInterceptor(s.guard), grpc.WaitForHandlers(true)},
-		s.server.GRPC...)...)
+	options := []grpc.ServerOption{grpc.ChainUnaryInterceptor(s.intercept), grpc.WaitForHandlers(true)}
+	server := grpc.NewServer(append(options, s.server.GRPC...)...)
 	wire.Register(server, s)
 	var running sync.WaitGroup
 	reporting, stopReports := context.WithCancel(ctx)
@@ -163,7 +163,7 @@ func (s *service) run(ctx context.Context) (err error) {
 	return nil
 }
 
-func (s *service) guard(ctx context.Context, request any,
+func (s *service) intercept(ctx context.Context, request any,
 	info *grpc.UnaryServerInfo, next grpc.UnaryHandler,
 ) (_ any, err error) {
 	defer func() {
@@ -174,7 +174,7 @@ func (s *service) guard(ctx context.Context, request any,
 			_ = grpc.SetTrailer(ctx, metadata.Pairs(wire.MigrateKey, "true")) // the message has the advice anyway
 		}
 	}()
-	defer catch(&err)
+	defer recoverPanic(&err)
 	return next(ctx, request)
 }
 

@@ -52,7 +52,7 @@ func (s *service) readCode() (err error) {
 	if s.server.Spec == nil {
 		return nil
 	}
-	defer catch(&err) // for a nil entry
+	defer recoverPanic(&err) // for a nil entry
 	object := s.spec
 	s.spec = s.server.Spec.Copy()
 	if len(s.server.Object) > 0 {

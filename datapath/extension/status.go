@@ -135,8 +135,8 @@ func (h *Host) Status() Status {
 	s := Status{
 		Loads: h.loads.Load(), Repairs: h.repairs.Load(), Err: errors.Join(errors.Join(h.sourceErrs...), h.unread, h.rootErr),
 	}
-	for _, m := range h.members {
-		s.Extensions = append(s.Extensions, m.status())
+	for _, c := range h.clients {
+		s.Extensions = append(s.Extensions, c.status())
 	}
 	for _, name := range sortedKeys(h.attachments) {
 		a := h.attachments[name].status

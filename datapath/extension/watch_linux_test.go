@@ -109,9 +109,9 @@ func TestBothSomePinsAreRemovedDuringALoad(t *testing.T) {
 	r, ns := newRig(t, extension.Options{Interval: 20 * time.Millisecond}), newNamespace(t)
 	r.add("guard", extension.Always, &script{Deny: true})
 	a := guarded(ns.Path())
-	var doomed atomic.Pointer[string]
+	var toRemove atomic.Pointer[string]
 	a.Load.Loader = func(spec *ebpf.CollectionSpec, o ebpf.CollectionOptions) (*ebpf.Collection, error) {
-		if path := doomed.Load(); path != nil {
+		if path := toRemove.Load(); path != nil {
 			_ = os.RemoveAll(*path) // it is gone at the second call
 			return nil, errors.New("the load fails")
 		}
@@ -127,10 +127,10 @@ func TestBothSomePinsAreRemovedDuringALoad(t *testing.T) {
 		must(r.Inspect(t.Context(), "a"))(t) // it waits for the end of the last change
 		find := func() []string { return must(filepath.Glob(r.options.Root + "/attachments/a/" + pattern))(t) }
 		before := find()
-		doomed.Store(&before[0])
+		toRemove.Store(&before[0])
 		require.ErrorContains(t, r.Attach(t.Context(), a), "the load fails", pattern)
 		r.eventually(func() bool { return len(find()) == len(before) })
-		doomed.Store(nil)
+		toRemove.Store(nil)
 		require.NoError(t, r.Attach(t.Context(), a), pattern)
 		require.Equal(t, "guard/pre", r.hooks("a"), pattern)
 	}
@@ -193,12 +193,12 @@ func TestPointsAreRepaired(t *testing.T) {
 	awaitReady(point)
 
 	remove("eth")
-	stranger := add("stranger", 10)
+	foreign := add("stranger", 10)
 	awaitLost()
 	r.serve("guard", &script{Version: "2"})
 	r.eventually(func() bool { return r.status("a").Generation > 1 })
 	awaitLost()
-	require.Zero(t, programs(stranger), "the index belongs to another interface")
+	require.Zero(t, programs(foreign), "the index belongs to another interface")
 	awaitReady(add("eth", 11))
 
 	remove("eth")

@@ -15,39 +15,39 @@ import (
 	"github.com/cnikit/cnikit/internal/advice"
 )
 
-// offer is an answer of an extension. It does not change. The exported fields are stored in the cache.
-type offer struct {
+// prepareResult is an extension's answer to Prepare. It does not change. The exported fields are stored in the cache.
+type prepareResult struct {
 	Owner    string
 	Shape    string   // digest of the request without the names in its context
-	Key      string   // equal for offers that can share their programs
+	Key      string   // equal for results that can share their programs
 	Programs []string // of the request
 	Answer   []byte   // a PrepareResponse
 
 	response *wire.PrepareResponse
 
-	// Of a linked offer. The maps of an object beyond the limits still pass to its next version.
+	// Of a linked result. The maps of an object beyond the limits still pass to its next version.
 	parsed func() (*object, error)
 	object func() (*object, error) // within the limits
 }
 
-func newOffer(owner, shape string, response *wire.PrepareResponse, l Limits) (*offer, error) {
+func newPrepareResult(owner, shape string, response *wire.PrepareResponse, l Limits) (*prepareResult, error) {
 	if len(response.Hooks) == 0 {
 		response = &wire.PrepareResponse{Uniform: response.Uniform, Digest: "none"}
 	}
 	answer, err := wire.Codec{}.Marshal(response)
-	o := &offer{Owner: owner, Shape: shape, Key: digest(owner, shape, answer), Answer: answer}
-	o.complete(response, l)
-	if !o.shared() {
-		o.Key = rand.Text()
+	r := &prepareResult{Owner: owner, Shape: shape, Key: digest(owner, shape, answer), Answer: answer}
+	r.complete(response, l)
+	if !r.shared() {
+		r.Key = rand.Text()
 	}
-	return o, err
+	return r, err
 }
 
 // complete sets the fields that are not stored.
-func (o *offer) complete(response *wire.PrepareResponse, l Limits) {
-	o.response = response
-	o.parsed = sync.OnceValues(func() (_ *object, err error) {
-		defer catch(&err)
+func (r *prepareResult) complete(response *wire.PrepareResponse, l Limits) {
+	r.response = response
+	r.parsed = sync.OnceValues(func() (_ *object, err error) {
+		defer recoverPanic(&err)
 		spec, err := parseObject(response.Object, l)
 		if err == nil {
 			err = changes{response.Sizes, response.Variables}.apply(spec)
@@ -60,8 +60,8 @@ func (o *offer) complete(response *wire.PrepareResponse, l Limits) {
 		}
 		return newObject(spec, response.HostMaps), nil
 	})
-	o.object = sync.OnceValues(func() (*object, error) {
-		object, err := o.parsed()
+	r.object = sync.OnceValues(func() (*object, error) {
+		object, err := r.parsed()
 		if err == nil {
 			err = l.checkObject(object.spec, response.HostMaps)
 		}
@@ -72,48 +72,48 @@ func (o *offer) complete(response *wire.PrepareResponse, l Limits) {
 	})
 }
 
-// schema is empty unless the offer has a valid object.
-func (o *offer) schema() string {
-	if !o.linked() {
+// schema is empty unless the result has a valid object.
+func (r *prepareResult) schema() string {
+	if !r.linked() {
 		return ""
 	}
-	if object, err := o.parsed(); err == nil {
+	if object, err := r.parsed(); err == nil {
 		return object.schema
 	}
 	return ""
 }
 
-func (o *offer) hasHooks() bool { return o != nil && len(o.response.Hooks) > 0 }
-func (o *offer) linked() bool   { return o != nil && len(o.response.Object) > 0 }
-func (o *offer) hasSlots() bool { return o.hasHooks() && !o.linked() }
-func (o *offer) shared() bool   { return o.response.Digest != "" || o.linked() }
-func (o *offer) uniform() bool  { return o.response.Uniform && o.shared() }
+func (r *prepareResult) hasHooks() bool { return r != nil && len(r.response.Hooks) > 0 }
+func (r *prepareResult) linked() bool   { return r != nil && len(r.response.Object) > 0 }
+func (r *prepareResult) hasSlots() bool { return r.hasHooks() && !r.linked() }
+func (r *prepareResult) shared() bool   { return r.response.Digest != "" || r.linked() }
+func (r *prepareResult) uniform() bool  { return r.response.Uniform && r.shared() }
 
-// effect is equal for offers that lead to the same programs.
-func (o *offer) effect() string {
-	if !o.hasHooks() {
+// effect is equal for results that lead to the same programs.
+func (r *prepareResult) effect() string {
+	if !r.hasHooks() {
 		return ""
 	}
-	return o.Key
+	return r.Key
 }
 
 // maxList limits the lists in an answer that do not have a field in Limits.
 const maxList = 256
 
-// check returns all faults of the offer as an answer to a request, with one constraint for each hook at most.
+// check returns all faults of the result as an answer to a request, with one constraint for each hook at most.
 // Package datapath checks the code.
-func (o *offer) check(request *wire.PrepareRequest, l Limits) error {
-	r := o.response
+func (r *prepareResult) check(request *wire.PrepareRequest, l Limits) error {
+	response := r.response
 	err := errors.Join(
-		exceeds("hooks", len(r.Hooks), l.Hooks), exceeds("required extensions", len(r.Requires), maxList),
-		exceeds("constants", len(r.Constants), maxList), exceeds("maps of the host", len(r.HostMaps), maxList),
-		exceeds("maps to migrate", len(r.Migrates), maxList),
+		exceeds("hooks", len(response.Hooks), l.Hooks), exceeds("required extensions", len(response.Requires), maxList),
+		exceeds("constants", len(response.Constants), maxList), exceeds("maps of the host", len(response.HostMaps), maxList),
+		exceeds("maps to migrate", len(response.Migrates), maxList),
 	)
 	if err != nil {
 		return err
 	}
-	errs := []error{o.checkCode(request.Features)}
-	for _, name := range r.HostMaps {
+	errs := []error{r.checkCode(request.Features)}
+	for _, name := range response.HostMaps {
 		if m := request.Collection.Maps[name]; m == nil && strings.HasPrefix(name, "dp_") {
 			errs = append(errs, fmt.Errorf("the name %.253q is reserved for the maps of dispatchers and other extensions: "+
 				"use a map of the request", name))
@@ -121,7 +121,7 @@ func (o *offer) check(request *wire.PrepareRequest, l Limits) error {
 			errs = append(errs, errWithheld(name))
 		}
 	}
-	for i, h := range r.Hooks {
+	for i, h := range response.Hooks {
 		for _, err := range checkHook(h, request.Collection.Programs) {
 			if err != nil {
 				errs = append(errs, fmt.Errorf("hook %d: %w", i, err))
@@ -135,15 +135,15 @@ func errWithheld(name string) error {
 	return fmt.Errorf("it uses the host's map %q: %w", name, advice.GrantMap)
 }
 
-func (o *offer) checkCode(f *wire.Features) (err error) {
+func (r *prepareResult) checkCode(f *wire.Features) (err error) {
 	switch {
-	case o.hasSlots() && !f.Slots:
+	case r.hasSlots() && !f.Slots:
 		return fmt.Errorf("%w: it needs slots, and the host cannot load program extensions: "+
 			"hand over an object, and %w", errors.ErrUnsupported, advice.AllowLink)
-	case o.linked() && !f.Objects:
+	case r.linked() && !f.Objects:
 		return fmt.Errorf("it has an object: %w", advice.AllowLink)
-	case o.linked():
-		_, err = o.object()
+	case r.linked():
+		_, err = r.object()
 	}
 	return err
 }
@@ -174,12 +174,12 @@ func checkHook(h *wire.HookSpec, programs map[string]*wire.ProgramSpec) []error 
 	return errs
 }
 
-// hooks returns the hooks of a checked offer. Hooks without a name at one point are one hook, as in Cilium.
-func (o *offer) hooks() (hooks []datapath.Hook) {
-	if o == nil {
+// hooks returns the hooks of a checked result. Hooks without a name at one point are one hook, as in Cilium.
+func (r *prepareResult) hooks() (hooks []datapath.Hook) {
+	if r == nil {
 		return nil
 	}
-	for _, w := range o.response.Hooks {
+	for _, w := range r.response.Hooks {
 		h := decodeHook(w)
 		same := slices.IndexFunc(hooks, func(other datapath.Hook) bool {
 			return other.Entrypoint == h.Entrypoint && other.Name == h.Name && other.Program == h.Program
@@ -190,12 +190,12 @@ func (o *offer) hooks() (hooks []datapath.Hook) {
 			continue
 		}
 		hook := datapath.Hook{
-			Owner: o.Owner, Name: h.Name, Entrypoint: h.Entrypoint, Kind: h.Kind, Program: h.Program,
+			Owner: r.Owner, Name: h.Name, Entrypoint: h.Entrypoint, Kind: h.Kind, Program: h.Program,
 			Before: h.Before, After: h.After, Priority: h.Priority, Proceed: h.Proceed, AfterTermination: h.AfterTermination,
 		}
-		if o.linked() {
-			object, _ := o.object()
-			hook.Collection, hook.SharedMaps = object.spec, o.response.HostMaps
+		if r.linked() {
+			object, _ := r.object()
+			hook.Collection, hook.SharedMaps = object.spec, r.response.HostMaps
 		}
 		hooks = append(hooks, hook)
 	}

@@ -39,8 +39,8 @@ func (l list) ahead(name string) ([]Program, error) {
 	if err != nil || len(entries) < 2 {
 		return nil, err
 	}
-	all, err := neighbours(entries)
-	first := slices.IndexFunc(all, func(n neighbour) bool { return n.Name == name })
+	all, err := neighbors(entries)
+	first := slices.IndexFunc(all, func(n neighbor) bool { return n.Name == name })
 	return programsOf(all[:max(first, 0)]), err
 }
 
@@ -50,13 +50,13 @@ func (s filterSite) ahead(name string) ([]Program, error) {
 	if err != nil {
 		return nil, err
 	}
-	if own, err := neighbours(entries); err != nil || len(own) == 0 || own[0].Name != name {
+	if own, err := neighbors(entries); err != nil || len(own) == 0 || own[0].Name != name {
 		return nil, err
 	}
 	if entries, err = (TCX{Egress: s.point.Egress}).list(s.device).entries(); except(err, errors.ErrUnsupported) != nil {
 		return nil, err
 	}
-	ahead, err := neighbours(entries)
+	ahead, err := neighbors(entries)
 	if err != nil {
 		return nil, err
 	}
@@ -68,9 +68,9 @@ func (s filterSite) ahead(name string) ([]Program, error) {
 		if f.Attrs().Priority == s.attrs().Priority && f.Attrs().Handle == s.attrs().Handle {
 			break
 		}
-		n := neighbour{Program: Program{Name: f.Type()}}
+		n := neighbor{Program: Program{Name: f.Type()}}
 		if bpf, ok := f.(*netlink.BpfFilter); ok && bpf.Id != 0 {
-			if n, err = neighbourOf(ebpf.ProgramID(bpf.Id)); errors.Is(err, fs.ErrNotExist) {
+			if n, err = neighborOf(ebpf.ProgramID(bpf.Id)); errors.Is(err, fs.ErrNotExist) {
 				continue
 			} else if err != nil {
 				return nil, err
@@ -81,19 +81,19 @@ func (s filterSite) ahead(name string) ([]Program, error) {
 	return slices.Compact(programsOf(ahead)), nil // a filter of the kind u32 has several entries
 }
 
-// neighbour is a program with both names under which tools list it. They differ for a program of Cilium with a datapath
+// neighbor is a program with both names under which tools list it. They differ for a program of Cilium with a datapath
 // plugin: "cil_from_netdev" begins with the function "__cil_from_netdev__".
-type neighbour struct {
+type neighbor struct {
 	Program
 	function string // cilium/ebpf reports it in place of a name that may be cut
 }
 
-func (n neighbour) is(name string) bool { return n.Name == name || n.function == name }
+func (n neighbor) is(name string) bool { return n.Name == name || n.function == name }
 
-// neighbours omits programs that were unloaded in the meantime.
-func neighbours(entries []entry) (all []neighbour, err error) {
+// neighbors omits programs that were unloaded in the meantime.
+func neighbors(entries []entry) (all []neighbor, err error) {
 	for _, e := range entries {
-		if n, err := neighbourOf(e.program); err == nil {
+		if n, err := neighborOf(e.program); err == nil {
 			all = append(all, n)
 		} else if !errors.Is(err, fs.ErrNotExist) {
 			return nil, err
@@ -102,18 +102,18 @@ func neighbours(entries []entry) (all []neighbour, err error) {
 	return all, nil
 }
 
-func neighbourOf(id ebpf.ProgramID) (neighbour, error) {
+func neighborOf(id ebpf.ProgramID) (neighbor, error) {
 	p, err := ebpf.NewProgramFromID(id)
 	if err != nil {
-		return neighbour{}, err
+		return neighbor{}, err
 	}
 	defer func() { _ = p.Close() }()
 	info, err := p.Info()
 	if err != nil {
-		return neighbour{}, err
+		return neighbor{}, err
 	}
 	name, err := storedName(p)
-	return neighbour{Program{id, name}, kernelName(info.Name)}, err
+	return neighbor{Program{id, name}, kernelName(info.Name)}, err
 }
 
 // storedName returns the field name of struct bpf_prog_info.
@@ -138,7 +138,7 @@ func storedName(p *ebpf.Program) (string, error) {
 	return unix.ByteSliceToString(info.name[:]), nil
 }
 
-func programsOf(all []neighbour) (programs []Program) {
+func programsOf(all []neighbor) (programs []Program) {
 	for _, n := range all {
 		programs = append(programs, n.Program)
 	}

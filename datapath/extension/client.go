@@ -22,8 +22,8 @@ import (
 	"github.com/cnikit/cnikit/internal/advice"
 )
 
-// member is a registered extension with its connection and its health. A changed registration is a new member.
-type member struct {
+// client is a registered extension with its connection and its health. A changed registration is a new client.
+type client struct {
 	Extension
 	host   *Host
 	stop   context.CancelFunc
@@ -53,87 +53,87 @@ type session struct {
 var errUnchecked = fmt.Errorf("%w: it has not answered yet", ErrUnavailable)
 
 // watch checks the extension until ctx ends.
-func (m *member) watch(ctx context.Context) {
-	defer close(m.gone)
-	defer func() { m.session.close() }()
+func (c *client) watch(ctx context.Context) {
+	defer close(c.gone)
+	defer func() { c.session.close() }()
 	for done := make(chan struct{}); ctx.Err() == nil; {
-		m.check(ctx)
+		c.check(ctx)
 		close(done)
 		select {
 		case <-ctx.Done():
-		case done = <-m.checks:
-		case <-time.After(m.host.opts.Interval):
+		case done = <-c.checks:
+		case <-time.After(c.host.opts.Interval):
 			done = make(chan struct{})
 		}
 	}
 }
 
-func (m *member) check(ctx context.Context) {
-	socket, _ := os.Stat(m.Socket)
-	old := m.session
-	s, err := old, m.Validate()
-	if err == nil && (old == nil || !sameSocket(socket, m.socket)) {
-		s, socket, err = m.connectToCurrent(ctx, socket)
+func (c *client) check(ctx context.Context) {
+	socket, _ := os.Stat(c.Socket)
+	old := c.session
+	s, err := old, c.Validate()
+	if err == nil && (old == nil || !sameSocket(socket, c.socket)) {
+		s, socket, err = c.connectToCurrent(ctx, socket)
 	}
 	var response wire.CheckResponse
 	if err == nil {
-		err = m.sendReport(ctx, s, &response)
+		err = c.sendReport(ctx, s, &response)
 	}
 	if err != nil {
 		s.close()
 		s = nil
 	}
-	m.mu.Lock()
-	if !sameSocket(socket, m.socket) {
-		m.paused = time.Time{}
+	c.mu.Lock()
+	if !sameSocket(socket, c.socket) {
+		c.paused = time.Time{}
 	}
-	changed := s != old || errors.Is(m.health.Err, errUnchecked)
-	m.session, m.socket, m.health.Err, m.health.Serving = s, socket, err, fmt.Sprintf("%.*s", maxName, response.Version)
-	m.mu.Unlock()
+	changed := s != old || errors.Is(c.health.Err, errUnchecked)
+	c.session, c.socket, c.health.Err, c.health.Serving = s, socket, err, fmt.Sprintf("%.*s", maxName, response.Version)
+	c.mu.Unlock()
 	if changed {
 		old.close()
-		m.announce(ctx, err)
+		c.emitHealth(ctx, err)
 	}
 }
 
 // sendReport is the call of a health check.
-func (m *member) sendReport(ctx context.Context, s *session, response *wire.CheckResponse) error {
-	report := m.report(s)
-	err := m.invoke(ctx, s, wire.Check, &wire.CheckRequest{Report: report}, response)
+func (c *client) sendReport(ctx context.Context, s *session, response *wire.CheckResponse) error {
+	report := c.report(s)
+	err := c.invoke(ctx, s, wire.Check, &wire.CheckRequest{Report: report}, response)
 	if !errors.Is(err, ErrUnavailable) {
 		return nil // any reply shows that the process works, and Cilium's plugins do not have the method
 	}
-	m.host.mu.Lock()
-	defer m.host.mu.Unlock()
-	m.noteGone(report.GetGone()...)
+	c.host.mu.Lock()
+	defer c.host.mu.Unlock()
+	c.noteGone(report.GetGone()...)
 	return err
 }
 
-func (m *member) announce(ctx context.Context, err error) {
+func (c *client) emitHealth(ctx context.Context, err error) {
 	switch {
 	case ctx.Err() != nil:
 	case err != nil:
-		m.host.emit(Event{Reason: Down, Extension: m.Name, Err: err})
+		c.host.emit(Event{Reason: Down, Extension: c.Name, Err: err})
 	default:
-		m.host.emit(Event{Reason: Up, Extension: m.Name})
+		c.host.emit(Event{Reason: Up, Extension: c.Name})
 	}
-	m.host.wake()
+	c.host.wake()
 }
 
 // connectToCurrent connects again if the socket is replaced meanwhile, so that a restart is not seen twice.
-func (m *member) connectToCurrent(ctx context.Context, socket fs.FileInfo) (*session, fs.FileInfo, error) {
-	s, err := m.connect(ctx)
-	if now, _ := os.Stat(m.Socket); !sameSocket(now, socket) {
+func (c *client) connectToCurrent(ctx context.Context, socket fs.FileInfo) (*session, fs.FileInfo, error) {
+	s, err := c.connect(ctx)
+	if now, _ := os.Stat(c.Socket); !sameSocket(now, socket) {
 		s.close()
 		socket = now
-		s, err = m.connect(ctx)
+		s, err = c.connect(ctx)
 	}
 	return s, socket, err
 }
 
-func (m *member) connect(ctx context.Context) (*session, error) {
+func (c *client) connect(ctx context.Context) (*session, error) {
 	s := &session{}
-	err := withShortPath(m.Socket, func(path string) (err error) {
+	err := withShortPath(c.Socket, func(path string) (err error) {
 		s.socket, err = new(net.Dialer).DialContext(ctx, "unix", path)
 		return err
 	})
@@ -147,11 +147,11 @@ func (m *member) connect(ctx context.Context) (*session, error) {
 		}
 		return s.socket, nil
 	}
-	if s.uid, err = checkPeer(s.socket.(*net.UnixConn), m.UID); err == nil {
+	if s.uid, err = checkPeer(s.socket.(*net.UnixConn), c.UID); err == nil {
 		s.conn, err = grpc.NewClient("passthrough:///localhost",
 			grpc.WithContextDialer(dial), grpc.WithTransportCredentials(insecure.NewCredentials()),
 			grpc.WithMaxHeaderListSize(1<<16), grpc.WithIdleTimeout(0),
-			grpc.WithDefaultCallOptions(grpc.ForceCodec(wire.Codec{}), grpc.MaxCallRecvMsgSize(m.host.opts.Limits.AnswerBytes)))
+			grpc.WithDefaultCallOptions(grpc.ForceCodec(wire.Codec{}), grpc.MaxCallRecvMsgSize(c.host.opts.Limits.AnswerBytes)))
 	}
 	if err != nil {
 		return nil, errors.Join(err, s.socket.Close())
@@ -166,42 +166,42 @@ func (s *session) close() {
 }
 
 // current returns the session, or the reason not to call the extension.
-func (m *member) current() (*session, error) {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	if m.session != nil && time.Now().Before(m.paused) {
+func (c *client) current() (*session, error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.session != nil && time.Now().Before(c.paused) {
 		return nil, fmt.Errorf("%w: calls are paused after a timeout", ErrUnavailable)
 	}
-	return m.session, m.health.Err
+	return c.session, c.health.Err
 }
 
 // latest is current, but waits for a check if the socket is new.
-func (m *member) latest(ctx context.Context) (*session, error) {
-	ctx, cancel := context.WithTimeout(ctx, m.Timeout)
+func (c *client) latest(ctx context.Context) (*session, error) {
+	ctx, cancel := context.WithTimeout(ctx, c.Timeout)
 	defer cancel()
-	socket, _ := os.Stat(m.Socket)
-	m.mu.Lock()
-	checked := sameSocket(socket, m.socket) && !errors.Is(m.health.Err, errUnchecked)
-	m.mu.Unlock()
-	for checks, done := m.checks, make(chan struct{}); !checked; {
+	socket, _ := os.Stat(c.Socket)
+	c.mu.Lock()
+	checked := sameSocket(socket, c.socket) && !errors.Is(c.health.Err, errUnchecked)
+	c.mu.Unlock()
+	for checks, done := c.checks, make(chan struct{}); !checked; {
 		checked = true
 		select {
 		case checks <- done:
 			checks, checked = nil, false
 		case <-done:
-		case <-m.gone:
+		case <-c.gone:
 		case <-ctx.Done():
 		}
 	}
-	return m.current()
+	return c.current()
 }
 
 var errTimeout = fmt.Errorf("%w: timeout", ErrUnavailable)
 
-func (m *member) invoke(ctx context.Context, s *session, method string, request, response any) error {
-	deadline := time.Now().Add(m.Timeout)
+func (c *client) invoke(ctx context.Context, s *session, method string, request, response any) error {
+	deadline := time.Now().Add(c.Timeout)
 	ctx, cancel := context.WithDeadline(metadata.NewOutgoingContext(ctx,
-		metadata.Pairs(wire.VersionKey, m.host.opts.Version)), deadline)
+		metadata.Pairs(wire.VersionKey, c.host.opts.Version)), deadline)
 	defer cancel()
 	var trailer metadata.MD
 	reply := status.Convert(s.conn.Invoke(ctx, method, request, response, grpc.Trailer(&trailer)))
@@ -209,7 +209,7 @@ func (m *member) invoke(ctx context.Context, s *session, method string, request,
 	case reply.Code() == codes.OK:
 		return nil
 	case !time.Now().Before(deadline):
-		return fmt.Errorf("%w after %v", errTimeout, m.Timeout)
+		return fmt.Errorf("%w after %v", errTimeout, c.Timeout)
 	case reply.Code() == codes.Unavailable, reply.Code() == codes.Canceled, reply.Code() == codes.DeadlineExceeded:
 		return fmt.Errorf("%w: %.1000s", ErrUnavailable, reply.Message())
 	}
@@ -230,14 +230,14 @@ func (e *remoteError) Error() string { return e.message }
 func (e *remoteError) Unwrap() error { return e.cause }
 
 // call makes and counts the call of a phase.
-func (m *member) call(ctx context.Context, s *session, method string, request, response any) error {
+func (c *client) call(ctx context.Context, s *session, method string, request, response any) error {
 	start := time.Now()
-	err := m.invoke(ctx, s, method, request, response)
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	phase, calls := "prepare", &m.health.Prepare
+	err := c.invoke(ctx, s, method, request, response)
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	phase, calls := "prepare", &c.health.Prepare
 	if method == wire.Instrument {
-		phase, calls = "instrument", &m.health.Instrument
+		phase, calls = "instrument", &c.health.Instrument
 	}
 	calls.Last = time.Since(start)
 	calls.Count, calls.Total = calls.Count+1, calls.Total+calls.Last
@@ -250,24 +250,24 @@ func (m *member) call(ctx context.Context, s *session, method string, request, r
 
 // record notes the result of a load. Only timeouts open the circuit breaker: other failures do not delay the host,
 // and may concern a single pod.
-func (m *member) record(s *session, err error) {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	m.health.LastError = cmp.Or(err, m.health.LastError)
+func (c *client) record(s *session, err error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.health.LastError = cmp.Or(err, c.health.LastError)
 	switch now := time.Now(); {
 	case err == nil:
-		m.timeouts = 0
-	case errors.Is(err, errTimeout) && s == m.session && now.After(m.paused):
-		m.timeouts++
-		m.paused = now.Add(backoff(m.host.opts.Pause, m.timeouts))
+		c.timeouts = 0
+	case errors.Is(err, errTimeout) && s == c.session && now.After(c.paused):
+		c.timeouts++
+		c.paused = now.Add(backoff(c.host.opts.Pause, c.timeouts))
 	}
 }
 
-func (m *member) status() Health {
-	_, err := m.current()
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	health := m.health
-	health.Extension, health.Err = m.Extension, err
+func (c *client) status() Health {
+	_, err := c.current()
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	health := c.health
+	health.Extension, health.Err = c.Extension, err
 	return health
 }

@@ -27,18 +27,18 @@ func TestNamelessHooksAtOnePointAreOne(t *testing.T) {
 			Constraints: []*wire.Constraint{{Order: wire.Order_BEFORE, Plugin: before}},
 		}
 	}
-	o, err := newOffer("e", "", &wire.PrepareResponse{Hooks: []*wire.HookSpec{hook("a"), hook("b")}}, Limits{})
+	r, err := newPrepareResult("e", "", &wire.PrepareResponse{Hooks: []*wire.HookSpec{hook("a"), hook("b")}}, Limits{})
 	require.NoError(t, err)
 	require.Equal(t, []datapath.Hook{{
 		Owner: "e", Name: "pre", Entrypoint: "entry", Kind: datapath.Pre, Before: []string{"a", "b"},
-	}}, o.hooks())
+	}}, r.hooks())
 }
 
 func TestMapsOfOtherExtensionsAreNotShared(t *testing.T) {
-	o, err := newOffer("e",
+	r, err := newPrepareResult("e",
 		"", &wire.PrepareResponse{Hooks: []*wire.HookSpec{{}}, HostMaps: []string{"dp_entry__other__pre__map"}}, Limits{})
 	require.NoError(t, err)
-	require.ErrorContains(t, o.check(&wire.PrepareRequest{Features: &wire.Features{}, Collection: &wire.CollectionSpec{}},
+	require.ErrorContains(t, r.check(&wire.PrepareRequest{Features: &wire.Features{}, Collection: &wire.CollectionSpec{}},
 		Limits{}.withDefaults()), "is reserved")
 }
 
@@ -108,13 +108,13 @@ func FuzzAnswer(f *testing.F) {
 		if (wire.Codec{}).Unmarshal(data, response) != nil {
 			return
 		}
-		o, err := newOffer("owner", "", response, limits)
+		r, err := newPrepareResult("owner", "", response, limits)
 		require.NoError(t, err)
-		if o.check(request, limits) != nil {
+		if r.check(request, limits) != nil {
 			return
 		}
-		for _, h := range o.hooks() {
-			require.True(t, h.Entrypoint == "e" && h.Kind != 0 && o.linked() == (h.Collection != nil), "%+v", h)
+		for _, h := range r.hooks() {
+			require.True(t, h.Entrypoint == "e" && h.Kind != 0 && r.linked() == (h.Collection != nil), "%+v", h)
 		}
 	})
 }

@@ -69,7 +69,7 @@ func TestClsactBesideOtherChains(t *testing.T) {
 		add+"prio 1 u32 match u32 0 0")
 	want := []string{"u32", "foreign"}
 	if !testenv.Before(6, 6) {
-		neighbour(t, w.point(tcx), "listed")
+		neighbor(t, w.point(tcx), "listed")
 		want = append([]string{"listed"}, want...)
 	}
 	assert.Equal(t, want, ahead(t, point, "clsact"))
