@@ -3,7 +3,6 @@ package agent_test
 import (
 	"os"
 	"path/filepath"
-	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -17,13 +16,10 @@ func TestBandwidthIsChained(t *testing.T) {
 	const name = "cnikit-bandwidth"
 	h, image := newHost(t), imageDir(t)
 	args := []string{"-bandwidth", "-executables", image, "-bin-dir", h.path("bin")}
-	out, err := h.ns.Command(t.Context(), agentProgram(t), append([]string{"install"}, args...)...).CombinedOutput()
-	require.Error(t, err)
-	require.Contains(t, string(out), "lacks "+name)
+	require.Contains(t, h.install(t, exitFailed, args...), "lacks "+name)
 	require.NoError(t, os.Symlink("cnikit-bridge", filepath.Join(image, name)))
 
-	own := strings.Replace(install.BridgeTemplate, "{{- range .Chained}}",
-		`, {"type": "`+name+`", "egressRate": 1000000}{{- range .Chained}}`, 1)
+	own := templateWith(`{"type": "` + name + `", "egressRate": 1000000}`)
 	for template, want := range map[string][]string{
 		"":                     {"cnikit-bridge", "cnikit-portmap", name},
 		install.BridgeTemplate: {"cnikit-bridge", name},
@@ -31,9 +27,9 @@ func TestBandwidthIsChained(t *testing.T) {
 	} {
 		require.NoError(t, os.RemoveAll(h.path("template")))
 		if template != "" {
-			require.NoError(t, os.WriteFile(h.path("template"), []byte(template), 0o600))
+			h.put(t, "template", template)
 		}
-		h.installOnce(t, append(args, "-pod-cidrs", "10.244.1.0/24", "-conflist-template", h.path("template"))...)
+		h.installConflist(t, append(args, "-pod-cidrs", "10.244.1.0/24", "-conflist-template", h.path("template"))...)
 		list, err := chain.LoadNetwork(h.path("net.d"), "cnikit")
 		require.NoError(t, err)
 		var types []string
@@ -42,7 +38,7 @@ func TestBandwidthIsChained(t *testing.T) {
 		}
 		require.Equal(t, want, types)
 		require.FileExists(t, h.path("bin", name))
-		h.lists(t, "1.1.0", true)
+		h.awaitConflist(t, `"1.1.0"`, true)
 	}
 }
 
@@ -53,17 +49,16 @@ func TestBandwidthThatOtherMeansInstall(t *testing.T) {
 	h := newHost(t)
 	bin := h.path("opt", "cni", "bin")
 	require.NoError(t, os.Mkdir(h.path("opt"), 0o755))
-	out, err := h.install(t, "-executables", imageDir(t), "-bin-dir", bin)
-	require.NoError(t, err, out)
+	h.install(t, exitOK, "-executables", imageDir(t), "-bin-dir", bin)
 	h.publish(t, nodeA())
 	h.startInMounts(t, "mount --bind "+h.path("opt")+
 		" /opt; for d in /etc/containerd /etc/crio; do [ ! -d $d ] || mount -t tmpfs none $d; done", "-bandwidth")
 	h.awaitWarning(t, warning, true)
-	h.shows(t, "cat "+h.conflist(), portmapType, 1)
+	fileShows(t, h.conflist(), portmapType, 1)
 	require.NotContains(t, readText(t, h.conflist()), name)
 
 	require.NoError(t, os.Symlink("cnikit-bridge", filepath.Join(bin, name)))
-	h.shows(t, "cat "+h.conflist(), name, 1)
+	fileShows(t, h.conflist(), name, 1)
 	h.awaitWarning(t, warning, false)
-	h.lists(t, "1.1.0", true)
+	h.awaitConflist(t, `"1.1.0"`, true)
 }

@@ -8,34 +8,33 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/cnikit/cnikit/cni/install"
 	"github.com/cnikit/cnikit/cni/netif"
 )
 
 // locked runs a function while the agent cannot repair the bridge. It first waits until a running repair ends.
 func (h *host) locked(t *testing.T, fn func()) {
 	t.Helper()
+	defer h.lock(t)()
+	fn()
+}
+
+// lock takes the lock of the namespace that plugins and agent share.
+func (h *host) lock(t *testing.T) (unlock func()) {
 	ns, err := netif.Open(h.ns.Path())
 	require.NoError(t, err)
-	defer ns.Close()
-	unlock, err := ns.Lock(t.Context())
+	t.Cleanup(ns.Close)
+	unlock, err = ns.Lock(t.Context())
 	require.NoError(t, err)
-	defer unlock()
-	fn()
+	return unlock
 }
 
 // Network managers change unknown interfaces, which cuts off all pods of a node.
 func TestTheBridgeIsKept(t *testing.T) {
-	if !long(t) {
-		return
-	}
-	h := newHost(t)
-	h.publish(t, nodeA())
+	long(t)
+	h := newHost(t, nodeA())
 	// without a periodic look: only events start a repair
-	h.start(t, "-bin-dir", h.path("bin"), "-executables", imageDir(t))
-	h.status(t, isReady)
-	p := h.newPod(t, "pod")
-	require.NoError(t, p.add(t))
+	h.startReady(t, h.pluginFlags(t)...)
+	p := h.addPod(t, "pod")
 	outside := netip.MustParseAddr("192.0.2.1")
 	gateways := []netip.Addr{netip.MustParseAddr("10.244.1.1"), netip.MustParseAddr("fd00:1::1")}
 	for _, harm := range []string{
@@ -72,17 +71,13 @@ func TestARecreatedBridgeHasAllItsSettings(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, 1)
 	h := c.hosts[0]
-	h.put(t, "template", strings.NewReplacer(
-		`"hairpinMode"`, `"promiscMode"`,
-		"{{- range .Chained}}", `, {"type": "cnikit-portmap", "capabilities": {"portMappings": true}} {{- range .Chained}}`,
-	).Replace(install.BridgeTemplate))
+	h.put(t, "template", strings.Replace(templateWith(portmapPlugin),
+		`"hairpinMode"`, `"promiscMode"`, 1))
 	h.do(t, "ip link set lo up")
 	h.do(t, "ip link add former up type bridge") // the plugin then adds a route to each pod
 	h.do(t, "ip addr add 10.244.1.1/24 dev former")
 	c.up(t, "-conflist-template", h.path("template"))
-	web := h.newPod(t, "web")
-	web.ports = []map[string]any{{"hostPort": 80, "containerPort": 8080, "protocol": "tcp"}}
-	require.NoError(t, web.add(t))
+	web := h.addWebPod(t)
 	settings := func() []string {
 		link := regexp.MustCompile(`(mtu|promiscuity|nf_call_\w+|alias) \S+`)
 		sysctls := h.do(t, "sysctl -a -r conf.cni0.[^sk]") // stable_secret is unreadable; repairs add keep_addr_on_down
@@ -108,16 +103,12 @@ func TestARecreatedBridgeHasAllItsSettings(t *testing.T) {
 // A bridge of the reference plugin does not have our mark.
 func TestABridgeOfAnotherPluginIsReported(t *testing.T) {
 	t.Parallel()
-	h := newHost(t)
-	h.publish(t, nodeA())
-	h.start(t, "-resync", "50ms")
-	h.status(t, isReady)
-	for _, command := range []string{
+	h := newHost(t, nodeA())
+	h.startReady(t, "-resync", "50ms")
+	h.do(t,
 		"ip link add cni0 type bridge", "ip addr add 10.244.1.1/24 dev cni0", "ip addr add fd00:1::1/64 dev cni0 nodad",
 		"ip link set cni0 up", "ip link add pod0 type veth peer name pod1", "ip link set pod0 master cni0 up",
-	} {
-		h.do(t, command)
-	}
+	)
 	h.unwarned(t)
 	h.do(t, "ip addr del 10.244.1.1/24 dev cni0")
 	h.warned(t, "cni0: lacks the gateway addresses [10.244.1.1/24], so that pods are cut off")

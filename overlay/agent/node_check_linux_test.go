@@ -3,8 +3,6 @@ package agent_test
 import (
 	"net"
 	"os"
-	"path/filepath"
-	"slices"
 	"testing"
 
 	"github.com/stretchr/testify/assert"
@@ -14,11 +12,11 @@ import (
 func TestPlan(t *testing.T) {
 	t.Parallel()
 	h := newHost(t)
-	flags := slices.Concat(h.flags, []string{"-topology", h.path("topology.json")})
+	flags := h.fileFlags()
 	assert.Contains(t, h.cli(t, exitFailed, "plan", flags...), "topology.json")
 	h.publish(t, nodeA(), nodeB())
 	before := h.state(t)
-	out := h.cli(t, exitFindings, "plan", append(flags, "-bin-dir", h.path("bin"), "-executables", imageDir(t))...)
+	out := h.cli(t, exitFindings, "plan", h.pluginFlags(t, flags...)...)
 	for _, line := range []string{"+ cnikit.5000", "+ 10.244.2.0/24", "+ 10-cnikit.conflist", "+ cnikit-bridge"} {
 		assert.Contains(t, out, line)
 	}
@@ -51,20 +49,12 @@ func TestPlan(t *testing.T) {
 	assert.Regexp(t, `(?s)is stale.*\+ 10.244.2.0/24.*topology.json`, h.cli(t, exitFailed, "plan", flags...))
 }
 
-// put writes a file below the host's directory.
-func (h *host) put(t *testing.T, path, content string) {
-	require.NoError(t, os.MkdirAll(filepath.Dir(h.path(path)), 0o755))
-	require.NoError(t, os.WriteFile(h.path(path), []byte(content), 0o600))
-}
-
 func TestCheckPassesBeforeAndAfterTheInstallation(t *testing.T) {
 	t.Parallel()
-	h := newHost(t)
-	h.publish(t, nodeA(), nodeB())
+	h := newHost(t, nodeA(), nodeB())
 	h.put(t, "etc/containerd/config.toml", `plugins.cri.cni.conf_dir = "/net.d"`)
 	before := h.state(t)
-	out := h.cli(t, exitOK,
-		"check", slices.Concat(h.flags, []string{"-topology", h.path("topology.json"), "-host-root", h.dir})...)
+	out := h.cli(t, exitOK, "check", h.fileFlags("-host-root", h.dir)...)
 	for _, topic := range []string{
 		"rights", "kernel", "nodes", "tunnel", "pods +MTU 1450", "sysctls", "routes", "firewall", "runtime", "other CNIs",
 	} {
@@ -100,11 +90,7 @@ func TestCheckFindsABlockedTunnelPort(t *testing.T) {
 func TestCheckNamesEachCause(t *testing.T) {
 	t.Parallel()
 	run := func(commands ...string) func(*testing.T, *host) {
-		return func(t *testing.T, h *host) {
-			for _, command := range commands {
-				h.do(t, command)
-			}
-		}
+		return func(t *testing.T, h *host) { h.do(t, commands...) }
 	}
 	put := func(path, content string) func(*testing.T, *host) {
 		return func(t *testing.T, h *host) { h.put(t, path, content) }
@@ -127,9 +113,7 @@ func TestCheckNamesEachCause(t *testing.T) {
 		{"tunnel .*no link of this node has the address", run("ip addr flush dev eth0")},
 		{"agent .*another program has the port", func(t *testing.T, h *host) {
 			h.do(t, "ip link set lo up")
-			var socket net.Listener
-			require.NoError(t, h.ns.Do(func() (err error) { socket, err = net.Listen("tcp", defaultHTTP); return err }))
-			t.Cleanup(func() { socket.Close() })
+			listen(t, h.ns, "tcp", defaultHTTP)
 		}},
 		{"pods .*raise it to 1330", run("ip link set eth0 mtu 1300")},
 		{"firewall .*drops packets", run("iptables -P FORWARD DROP")},
@@ -149,11 +133,9 @@ func TestCheckNamesEachCause(t *testing.T) {
 			require.NoError(t, os.Symlink(imageDir(t), h.path("bin")))
 		}},
 	}) {
-		h := newHost(t)
-		h.publish(t, nodeA(), nodeB())
+		h := newHost(t, nodeA(), nodeB())
 		c.damage(t, h)
-		out := h.cli(t, exitFindings,
-			"check", slices.Concat(h.flags, []string{"-topology", h.path("topology.json"), "-host-root", h.dir})...)
+		out := h.cli(t, exitFindings, "check", h.fileFlags("-host-root", h.dir)...)
 		assert.Regexp(t, "\nFAIL  "+c.want, out)
 		assert.Contains(t, out, "faults: 1\n")
 	}
@@ -161,8 +143,7 @@ func TestCheckNamesEachCause(t *testing.T) {
 
 func TestCheckPrintsEachFlagOnce(t *testing.T) {
 	t.Parallel()
-	h := newHost(t)
-	h.publish(t, nodeA())
+	h := newHost(t, nodeA())
 	h.start(t, "-mtu", "1400", "-keep-source", "10.1.0.0/16", "-cri-socket", h.path("cri"))
 	h.status(t, isCalm)
 	h.awaitSocket(t)

@@ -2,7 +2,6 @@ package agent_test
 
 import (
 	"fmt"
-	"net/netip"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -28,15 +27,6 @@ func absentNodes(count int) (nodes []overlay.Node) {
 		nodes = append(nodes, absentNode(i))
 	}
 	return nodes
-}
-
-// await is like reach, but returns within milliseconds of the first possible answer.
-func (p *pod) await(t *testing.T, to netip.Addr) {
-	t.Helper()
-	require.Eventually(t, func() bool {
-		_, err := p.ns.Ping(t.Context(), cnitest.Ping{To: to, Timeout: step})
-		return err == nil
-	}, patience, time.Millisecond)
 }
 
 // total adds the numbers that a pattern finds in files.

@@ -72,15 +72,13 @@ func TestPodsThatClusterPoliciesMaySelectNeedTheAgent(t *testing.T) {
 	r.api.items["customresourcedefinitions"] = nil
 	r.enforce()
 	system.reach(t, db.ips[0])
-	r.shows(t, "cat "+r.gatePath(), `{"version":1,"closed":[]`, 1)
+	fileShows(t, r.gatePath(), `{"version":1,"closed":[]`, 1)
 	r.shows(t, "nft list tables", "sources", 0)
 }
 
 // The gate of an agent without the flag has ignored the cluster policies.
 func TestFirstListOfClusterPoliciesNeedsItsRight(t *testing.T) {
-	if !long(t) {
-		return
-	}
+	long(t)
 	r := newClusterRig(t)
 	flags := r.extra
 	r.extra = nil
@@ -105,7 +103,6 @@ func TestFirstListOfClusterPoliciesNeedsItsRight(t *testing.T) {
 	marker := r.path("leases", ".cnikit-agent", "cnikit", "policy-cluster")
 	require.FileExists(t, marker)
 	require.NoError(t, errors.Join(system.del(t), db.del(t), web.del(t)))
-	out, err := r.uninstall(t)
-	require.NoError(t, err, out)
+	r.uninstall(t, exitOK)
 	require.NoFileExists(t, marker)
 }

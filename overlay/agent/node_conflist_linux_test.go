@@ -1,11 +1,9 @@
 package agent_test
 
 import (
-	"net"
 	"os"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
@@ -32,8 +30,7 @@ func brokenTemplates(t *testing.T, h *host) map[string]string {
 // A bad template affects only the conflist.
 func TestWithABadTemplateTheFirstConflistIsHeldBack(t *testing.T) {
 	t.Parallel()
-	h := newHost(t)
-	h.publish(t, nodeA(), nodeB())
+	h := newHost(t, nodeA(), nodeB())
 	for want, path := range brokenTemplates(t, h) {
 		h.start(t, "-conflist-template", path, "-resync", "50ms")
 		r := h.status(t, notReady)
@@ -50,25 +47,18 @@ func TestWithABadTemplateTheFirstConflistIsHeldBack(t *testing.T) {
 	h.putConflist(t, theirs)
 	h.start(t, "-conflist-template", h.path("unreadable"), "-resync", "50ms")
 	assert.Contains(t, h.status(t, notReady).Reason, "-conflist-template=")
-	content, err := os.ReadFile(h.conflist())
-	require.NoError(t, err)
-	assert.Equal(t, theirs, string(content), "the pods of another network are not the agent's")
+	content := readText(t, h.conflist())
+	assert.Equal(t, theirs, content, "the pods of another network are not the agent's")
 }
 
 // An update with a bad template does not harm old or new pods.
 func TestWithABadTemplateTheConflistThatIsThereStays(t *testing.T) {
-	if !long(t) {
-		return
-	}
-	h := newHost(t)
-	h.publish(t, nodeA())
-	flags := []string{"-resync", "50ms", "-bin-dir", h.path("bin"), "-executables", imageDir(t)}
-	h.start(t, flags...)
-	h.status(t, isReady)
-	old := h.newPod(t, "old")
-	require.NoError(t, old.add(t))
-	content, err := os.ReadFile(h.conflist())
-	require.NoError(t, err)
+	long(t)
+	h := newHost(t, nodeA())
+	flags := h.pluginFlags(t, "-resync", "50ms")
+	h.startReady(t, flags...)
+	old := h.addPod(t, "old")
+	content := readText(t, h.conflist())
 	before, err := os.Stat(h.conflist())
 	require.NoError(t, err)
 	for want, path := range brokenTemplates(t, h) {
@@ -87,32 +77,26 @@ func TestWithABadTemplateTheConflistThatIsThereStays(t *testing.T) {
 	assert.True(t, os.SameFile(before, after), "left alone")
 
 	require.NoError(t, h.runtimeStatus(t))
-	young := h.newPod(t, "young")
-	require.NoError(t, young.add(t))
+	young := h.addPod(t, "young")
 	young.reach(t, old.ips[0])
 	h.publish(t, nodeA(), nodeB())
 	h.routes(t, []string{"10.244.2.0/24", "fd00:2::/64"}, nil)
 	require.NoError(t, os.Remove(h.conflist()))
-	require.Eventually(t, func() bool {
-		now, err := os.ReadFile(h.conflist())
-		return err == nil && string(now) == string(content)
-	}, patience, 5*time.Millisecond, "repaired")
+	awaitText(t, step, contentOf(h.conflist()), func(now string) bool { return now == content }, content)
 	require.NoError(t, old.del(t))
 	require.NoError(t, young.del(t))
 }
 
 // The conflist must not give pods addresses that another node may have now.
 func TestWithABadTemplateAConflistForOtherPodCIDRsWillNotDo(t *testing.T) {
-	if !long(t) {
-		return
-	}
+	long(t)
 	for name, whileDown := range map[string]bool{"while the agent runs": false, "while it does not": true} {
 		t.Run(name, func(t *testing.T) {
+			t.Parallel()
 			h := newHost(t)
 			bad := brokenTemplates(t, h)["is a directory"]
 			h.publish(t, nodeA())
-			h.start(t)
-			h.status(t, isReady)
+			h.startReady(t)
 			h.end(t)
 			if whileDown {
 				h.publish(t, recreated())
@@ -140,97 +124,64 @@ func (h *host) putPlugin(t *testing.T, name, versions string) {
 	require.NoError(t, install.WriteFile(h.path("bin", name), install.File{Content: []byte(script), Mode: 0o755}))
 }
 
-func (h *host) lists(t *testing.T, version string, want bool) {
-	t.Helper()
-	var content []byte
-	require.Eventually(t, func() bool {
-		content, _ = os.ReadFile(h.conflist())
-		return len(content) > 0 && strings.Contains(string(content), `"`+version+`"`) == want
-	}, patience, step, "%s", &content)
-}
-
 // A runtime uses the highest version of the list, and a chained plugin may refuse it.
 func TestTheConflistListsVersionsThatAllPluginsSpeak(t *testing.T) {
-	if !long(t) {
-		return
-	}
-	h := newHost(t)
-	h.publish(t, nodeA())
-	chained := strings.Replace(install.BridgeTemplate, "{{- range .Chained}}",
-		`, {"type":"portmap"}{{- range .Chained}}`, 1)
-	require.NoError(t, os.WriteFile(h.path("template"), []byte(chained), 0o600))
+	long(t)
+	h := newHost(t, nodeA())
+	h.put(t, "template", templateWith(`{"type":"portmap"}`))
 	args := []string{"-bin-dir", h.path("bin"), "-executables", imageDir(t), "-conflist-template", h.path("template")}
 	h.putPlugin(t, "portmap", `"0.4.0","1.0.0"`)
 	h.start(t, args...) // without a periodic look: only events start an update
 	h.status(t, isReady)
-	h.lists(t, "1.1.0", false)
+	h.awaitConflist(t, `"1.1.0"`, false)
 	assert.Contains(t, h.log(), `plugin \"portmap\" speaks no CNI 1.1.0`)
 	h.putPlugin(t, "portmap", `"0.4.0","1.0.0","1.1.0"`)
-	h.lists(t, "1.1.0", true)
+	h.awaitConflist(t, `"1.1.0"`, true)
 	require.NoError(t, os.Remove(h.path("bin", "portmap")))
-	h.lists(t, "1.1.0", false)
+	h.awaitConflist(t, `"1.1.0"`, false)
 	h.end(t)
 
-	h.installOnce(t, append(args, "-pod-cidrs", "10.244.1.0/24")...)
-	h.lists(t, "1.1.0", false)
+	h.installConflist(t, append(args, "-pod-cidrs", "10.244.1.0/24")...)
+	h.awaitConflist(t, `"1.1.0"`, false)
 	h.putPlugin(t, "portmap", `"1.0.0","1.1.0"`)
-	h.installOnce(t, append(args, "-pod-cidrs", "10.244.1.0/24", "-disable-gc")...)
-	h.lists(t, "1.1.0", true)
-	content, err := os.ReadFile(h.conflist())
-	require.NoError(t, err)
-	assert.Contains(t, string(content), `"disableGC": true`)
+	h.installConflist(t, append(args, "-pod-cidrs", "10.244.1.0/24", "-disable-gc")...)
+	h.awaitConflist(t, `"1.1.0"`, true)
+	content := readText(t, h.conflist())
+	assert.Contains(t, content, `"disableGC": true`)
 }
 
 // Without -bin-dir, the agent assumes CNI 1.1.0 only for its own plugins.
 func TestWithoutADirectoryOfPluginsOthersCountAsOld(t *testing.T) {
 	t.Parallel()
-	h := newHost(t)
-	h.publish(t, nodeA())
+	h := newHost(t, nodeA())
 	h.start(t, "-disable-gc")
-	h.lists(t, "1.1.0", true)
-	h.lists(t, "1.0.0", true)
+	h.awaitConflist(t, `"1.1.0"`, true)
+	h.awaitConflist(t, `"1.0.0"`, true)
 	h.end(t)
-	chained := strings.Replace(install.BridgeTemplate, "{{- range .Chained}}",
-		`, {"type":"portmap"}{{- range .Chained}}`, 1)
-	require.NoError(t, os.WriteFile(h.path("template"), []byte(chained), 0o600))
+	h.put(t, "template", templateWith(`{"type":"portmap"}`))
 	h.start(t, "-conflist-template", h.path("template"))
-	h.lists(t, "1.1.0", false)
-}
-
-func (h *host) installOnce(t *testing.T, flags ...string) {
-	t.Helper()
-	out, err := h.ns.Command(t.Context(), agentProgram(t),
-		append([]string{"install", "-conf-dir", h.path("net.d")}, flags...)...).CombinedOutput()
-	require.NoError(t, err, "%s", out)
+	h.awaitConflist(t, `"1.1.0"`, false)
 }
 
 // A port of the host leads to a pod, without foreign plugins and without a template.
 func TestHostPort(t *testing.T) {
-	if !long(t) {
-		return
-	}
+	long(t)
 	h := newHost(t)
 	before := h.state(t)
-	h.publish(t, nodeA())
-	h.start(t, "-bin-dir", h.path("bin"), "-executables", imageDir(t))
-	h.status(t, isReady)
-	p := h.newPod(t, "pod")
-	p.ports = []map[string]any{{"hostPort": 8080, "containerPort": 80, "protocol": "tcp"}}
-	require.NoError(t, p.add(t))
-	var server net.Listener
-	require.NoError(t, p.ns.Do(func() (err error) { server, err = net.Listen("tcp", ":80"); return err }))
+	p, server := serveHostPort(t, h)
 	defer server.Close()
-	require.NoError(t, h.ns.Do(func() error {
-		client, err := net.DialTimeout("tcp", "127.0.0.1:8080", patience)
-		if err == nil {
-			err = client.Close()
-		}
-		return err
-	}))
+	require.NoError(t, dial(h.ns, "127.0.0.1:8080", patience))
 	require.NoError(t, p.check(t))
 	require.NoError(t, p.del(t))
 	h.end(t)
-	out, err := h.uninstall(t)
-	require.NoError(t, err, out)
+	h.uninstall(t, exitOK)
 	require.Empty(t, before.Diff(h.state(t)))
+}
+
+const portmapPlugin = `{"type": "cnikit-portmap", "capabilities": {"portMappings": true}}`
+
+// templateWith returns the template of the bridge with a chained plugin.
+func templateWith(plugin string) string {
+	const chained = "{{- range .Chained}}"
+	return strings.Replace(install.BridgeTemplate, chained, ", "+plugin+chained, 1)
 }

@@ -55,8 +55,7 @@ func TestDamageIsRepairedOrReported(t *testing.T) {
 			run(tc.damage)
 			require.NoError(t, a.agent.Process.Signal(syscall.SIGCONT))
 			began := time.Now()
-			require.Eventually(t, func() bool { return strings.Contains(a.log()[before:], tc.logged) },
-				patience, step, tc.damage)
+			a.logsAfter(t, before, tc.logged)
 			t.Logf("%s: logged after %v", tc.damage, time.Since(began).Round(time.Millisecond))
 			if tc.undo == "join" {
 				require.NoError(t, c.underlay.Join(t.Context(), a.ns, "eth0", netip.MustParsePrefix("192.0.2.1/24")))
@@ -80,9 +79,7 @@ func TestDamageIsRepairedOrReported(t *testing.T) {
 }
 
 func TestAFullDiskIsAWarning(t *testing.T) {
-	if !long(t) {
-		return
-	}
+	long(t)
 	h, disk := newHost(t), t.TempDir()
 	require.NoError(t, syscall.Mount("tmpfs", disk, "tmpfs", 0, "size=64k"))
 	t.Cleanup(func() { require.NoError(t, syscall.Unmount(disk, syscall.MNT_DETACH)) })
@@ -105,9 +102,7 @@ func TestAFullDiskIsAWarning(t *testing.T) {
 }
 
 func TestPodCIDRsAreSwappedWhileDeletesAreHeld(t *testing.T) {
-	if !long(t) {
-		return
-	}
+	long(t)
 	c := newCluster(t, 4)
 	c.nodes = append(c.nodes, absentNodes(20)...)
 	a := c.hosts[0]
@@ -120,7 +115,7 @@ func TestPodCIDRsAreSwappedWhileDeletesAreHeld(t *testing.T) {
 		for i, h := range c.hosts[1:3] {
 			require.NoError(t, c.pods[i+1].del(t))
 			h.publish(t, swapped...)
-			h.shows(t, "cat "+h.conflist(), swapped[i+1].PodCIDRs[0], 1)
+			fileShows(t, h.conflist(), swapped[i+1].PodCIDRs[0], 1)
 			require.NoError(t, c.pods[i+1].add(t))
 		}
 		held := func(r report) bool { return len(r.Targets["vxlan routes"].Held) == 40 }

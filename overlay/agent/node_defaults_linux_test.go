@@ -32,8 +32,8 @@ func TestAHealthyStartIsQuiet(t *testing.T) {
 	t.Parallel()
 	h := newHost(t)
 	api := newPolicyAPI(t, h, closedShop())
-	h.startOn(t, api.apiServer, "-network-policy", "-plugin=auto", "-bin-dir", h.path("bin"), "-executables", imageDir(t),
-		"-conflist-template", h.path("absent"))
+	h.startOn(t, api.apiServer, h.pluginFlags(t, "-network-policy", "-plugin=auto",
+		"-conflist-template", h.path("absent"))...)
 	h.serves(t, strictProbe, "200 OK")
 	h.status(t, isCalm)
 	log := h.log()
@@ -81,8 +81,7 @@ func TestABridgeWithoutBridgeNetfilterIsReported(t *testing.T) {
 
 func TestCheckPassesDespiteAFaultThatCostsNoTraffic(t *testing.T) {
 	t.Parallel()
-	h := newHost(t)
-	h.publish(t, nodeA())
+	h := newHost(t, nodeA())
 	h.start(t, "-cache-file=/proc/absent/topology")
 	h.status(t, isCalm)
 	h.warned(t, "/proc/absent/topology")

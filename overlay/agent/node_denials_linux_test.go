@@ -2,10 +2,8 @@ package agent_test
 
 import (
 	"fmt"
-	"net"
 	"net/netip"
 	"slices"
-	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -24,26 +22,13 @@ func closedShop() map[string][]string {
 	return items
 }
 
-// sendDatagram does not wait for an answer.
-func (p *pod) sendDatagram(t *testing.T, to netip.Addr, port uint16) {
-	require.NoError(t, p.ns.Do(func() error {
-		conn, err := net.DialUDP("udp", nil, net.UDPAddrFromAddrPort(netip.AddrPortFrom(to, port)))
-		if err != nil {
-			return err
-		}
-		defer conn.Close()
-		_, err = conn.Write([]byte{0})
-		return err
-	}))
-}
-
 func TestDenialsAreInMetricsAndLog(t *testing.T) {
 	t.Parallel()
 	h := newHost(t)
 	api, image := newPolicyAPI(t, h, closedShop()), imageDir(t)
 	start := func(flag string, listeners int) {
 		h.startOn(t, api.apiServer, "-network-policy", flag, "-bin-dir", h.path("bin"), "-executables", image)
-		h.shows(t, "cat "+h.logFile(), "logging denied packets", listeners)
+		h.logs(t, "logging denied packets", listeners)
 		h.serves(t, "/metrics", "cnikit_policy_listed 1")
 		h.status(t, policiesHold)
 	}
@@ -55,16 +40,16 @@ func TestDenialsAreInMetricsAndLog(t *testing.T) {
 			message, other.ips[0], db.ips[0], port)
 	}
 	h.serves(t, "/metrics", "cnikit_policy_denied"+series+"0\n")
-	other.sendDatagram(t, db.ips[0], 5432)
+	sendDatagram(t, other.ns, netip.AddrPortFrom(db.ips[0], 5432), []byte{0})
 	require.NotContains(t, h.serves(t, "/metrics", "cnikit_policy_denied"+series+"1\n"), "cnikit_policy_audit")
-	h.shows(t, "cat "+h.logFile(), line("packet denied", 5432), 1)
+	h.logs(t, line("packet denied", 5432), 1)
 	h.end(t)
 
 	start("-network-policy-audit-namespaces=shop,new", 2)
 	h.serves(t, "/metrics", "cnikit_policy_audited"+series+"0\n", `cnikit_policy_audit_mode{pod_namespace="shop"} 1`)
-	other.sendDatagram(t, db.ips[0], 5433)
+	sendDatagram(t, other.ns, netip.AddrPortFrom(db.ips[0], 5433), []byte{0})
 	h.serves(t, "/metrics", "cnikit_policy_audited"+series+"1\n", "cnikit_policy_denied"+series+"1\n")
-	h.shows(t, "cat "+h.logFile(), line("packet would be denied", 5433), 1)
+	h.logs(t, line("packet would be denied", 5433), 1)
 	other.reach(t, db.ips[1])
 	h.awaitSocket(t)
 	require.Regexp(t, "note: audit mode: .* namespaces new, shop\n", h.cli(t, 0, "status"))
@@ -89,9 +74,7 @@ func testTakeOverOfPolicies(t *testing.T, old release) {
 		logged := len(h.log())
 		agent.Path = r.agent
 		h.launch(t, agent)
-		require.Eventually(t, func() bool {
-			return strings.Contains(h.log()[logged:], `target="policy rules" converged=true`)
-		}, patience, step)
+		h.logsAfter(t, logged, `target="policy rules" converged=true`)
 		h.status(t, policiesHold)
 	}
 	start(old)

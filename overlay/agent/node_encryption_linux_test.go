@@ -7,11 +7,8 @@ import (
 	"encoding/binary"
 	"net"
 	"net/netip"
-	"os"
-	"os/exec"
 	"path/filepath"
 	"strings"
-	"sync"
 	"syscall"
 	"testing"
 	"time"
@@ -19,6 +16,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/overlay/wireguard"
 )
 
@@ -36,31 +34,20 @@ func (h *host) hasWireGuard(t *testing.T) bool {
 func newWireGuardCluster(t *testing.T) *cluster {
 	cnitest.NeedRoot(t)
 	c := newCluster(t, 2)
-	userspace := sync.OnceValue(func() string { return buildWireGuardGo(t) })
 	for _, h := range c.hosts {
 		h.do(t, "ip link set lo up")
 		h.flags = append(h.flags, "-hold-deletes=200ms", "-wireguard-key-file", h.keyFile())
 		if h.hasWireGuard(t) {
 			continue
 		}
+		userspace := filepath.Join(testenv.Peers(t, "golang.zx2c4.com/wireguard"), "wireguard")
 		device := "wg" + rand.Text()[:10] // the hosts share the directory of the sockets
-		h.flags = append(h.flags, "-wireguard-device", device, "-wireguard-userspace", userspace())
+		h.flags = append(h.flags, "-wireguard-device", device, "-wireguard-userspace", userspace)
 		t.Cleanup(func() { // ends the process
 			_ = h.ns.Command(context.WithoutCancel(t.Context()), cnitest.Tool(t, "ip"), "link", "del", device).Run()
 		})
 	}
 	return c
-}
-
-// buildWireGuardGo builds the version that the repository pins.
-func buildWireGuardGo(t *testing.T) string {
-	program := filepath.Join(t.TempDir(), "wireguard-go")
-	build := exec.CommandContext(t.Context(), cnitest.Tool(t, "go"), "build", "-C", "../../internal/test/interop",
-		"-ldflags=-w", "-o", program, "golang.zx2c4.com/wireguard")
-	build.Env = append(os.Environ(), "CGO_ENABLED=0", "GOTOOLCHAIN=auto")
-	out, err := build.CombinedOutput()
-	require.NoError(t, err, "%s", out)
-	return program
 }
 
 // keyCommand runs public-key or rotate-key, and returns the printed key.
@@ -71,22 +58,19 @@ func (h *host) keyCommand(t *testing.T, args ...string) string {
 	return strings.TrimSpace(stdout)
 }
 
+func (c *cluster) publishKeys(t *testing.T) {
+	for i, h := range c.hosts {
+		c.publishKey(t, i, h.keyCommand(t, "public-key"))
+	}
+}
+
 func (c *cluster) publishKey(t *testing.T, i int, key string) {
 	c.nodes[i].Data = map[string]string{wireguard.PublicKeyData: key}
 	c.publish(t)
 }
 
-// restart replaces the agent, and waits until the new one has nothing left to do.
-func (h *host) restart(t *testing.T, flags ...string) report {
-	t.Helper()
-	h.kill(t)
-	require.NoError(t, os.Remove(h.statusFile()))
-	h.start(t, flags...)
-	return h.status(t, isCalm)
-}
-
-// inClear sends a secret in both families and directions, and reports whether the underlay has seen it.
-func (c *cluster) inClear(t *testing.T) bool {
+// sendsUnencrypted sends a secret in both families and directions, and reports whether the underlay has seen it.
+func (c *cluster) sendsUnencrypted(t *testing.T) bool {
 	t.Helper()
 	var tap int
 	require.NoError(t, c.hosts[0].ns.Do(func() error {
@@ -110,30 +94,6 @@ func (c *cluster) inClear(t *testing.T) bool {
 	return seen
 }
 
-// deliver sends one datagram, and returns the source with which it has arrived.
-func deliver(t *testing.T, from, to *cnitest.Namespace, at netip.Addr, payload []byte) netip.Addr {
-	t.Helper()
-	var server *net.UDPConn
-	require.NoError(t, to.Do(func() (err error) {
-		server, err = net.ListenUDP("udp", net.UDPAddrFromAddrPort(netip.AddrPortFrom(at, 0)))
-		return err
-	}))
-	defer server.Close()
-	require.NoError(t, from.Do(func() error {
-		client, err := net.Dial("udp", server.LocalAddr().String())
-		if err != nil {
-			return err
-		}
-		defer client.Close()
-		_, err = client.Write(payload)
-		return err
-	}))
-	require.NoError(t, server.SetReadDeadline(time.Now().Add(patience)))
-	_, source, err := server.ReadFromUDPAddrPort(make([]byte, len(payload)))
-	require.NoError(t, err)
-	return source.Addr().Unmap()
-}
-
 // checkPasses repeats the command check until it does not find a fault.
 func (h *host) checkPasses(t *testing.T) {
 	t.Helper()
@@ -151,7 +111,7 @@ func TestBackendChangesUnderTraffic(t *testing.T) {
 	t.Parallel()
 	c := newWireGuardCluster(t).up(t)
 	a := c.hosts[0]
-	bare := a.do(t, "ip -o link") + a.do(t, "ip route") + a.do(t, "nft list tables")
+	bare := a.do(t, "ip -o link", "ip route", "nft list tables")
 	roll := func(mtu int, between func(i int), flags ...string) {
 		for i, h := range c.hosts {
 			h.restart(t, flags...)
@@ -173,12 +133,12 @@ func TestBackendChangesUnderTraffic(t *testing.T) {
 		for _, h := range c.hosts {
 			h.checkPasses(t)
 		}
-		require.True(t, c.inClear(t))
+		require.True(t, c.sendsUnencrypted(t))
 		roll(1440, nothing, "-backend=wireguard", "-also-receive=vxlan")
-		require.False(t, c.inClear(t))
+		require.False(t, c.sendsUnencrypted(t))
 		require.Regexp(t, `~ vxlan is set up => vxlan is removed`, a.cli(t, exitFindings, "plan", "-also-receive="))
 		roll(1440, nothing, "-backend=wireguard")
-		require.False(t, c.inClear(t))
+		require.False(t, c.sendsUnencrypted(t))
 		for _, h := range c.hosts {
 			require.Empty(t, h.do(t, "ip link show type vxlan"))
 			require.NotContains(t, h.do(t, "ss -Huln"), ":4789")
@@ -186,12 +146,12 @@ func TestBackendChangesUnderTraffic(t *testing.T) {
 		}
 
 		roll(1440, nothing, "-backend=wireguard", "-also-receive=vxlan")
-		require.False(t, c.inClear(t))
+		require.False(t, c.sendsUnencrypted(t))
 		roll(1440, nothing, "-also-receive=wireguard")
-		require.True(t, c.inClear(t))
+		require.True(t, c.sendsUnencrypted(t))
 		roll(1450, nothing)
 	})
-	now := a.do(t, "ip -o link") + a.do(t, "ip route") + a.do(t, "nft list tables")
+	now := a.do(t, "ip -o link", "ip route", "nft list tables")
 	require.Equal(t, strings.Count(bare, "\n"), strings.Count(now, "\n"), "before:\n%s\nnow:\n%s", bare, now)
 	require.NoFileExists(t, a.keyFile())
 	a.unwarned(t)
@@ -200,7 +160,7 @@ func TestBackendChangesUnderTraffic(t *testing.T) {
 // requireTooLarge requires that the sender of a packet learns of a smaller MTU, and lets it forget that again.
 func requireTooLarge(t *testing.T, from, to *pod, size int) {
 	t.Helper()
-	sender := &host{ns: from.ns}
+	sender := from.inside()
 	for _, ip := range to.ips {
 		_, err := from.ns.Ping(t.Context(), cnitest.Ping{To: ip, Size: size, DontFragment: true})
 		require.Error(t, err)
@@ -211,14 +171,10 @@ func requireTooLarge(t *testing.T, from, to *pod, size int) {
 }
 
 func TestANodeThatEncryptsAloneWarns(t *testing.T) {
-	if !long(t) {
-		return
-	}
+	long(t)
 	c := newWireGuardCluster(t)
 	a, b := c.hosts[0], c.hosts[1]
-	for i, h := range c.hosts {
-		c.publishKey(t, i, h.keyCommand(t, "public-key"))
-	}
+	c.publishKeys(t)
 	b.start(t)
 	a.start(t, "-backend=wireguard", "-also-receive=vxlan")
 	const silence = "no other node has answered a handshake; let firewalls pass UDP port 51820"
@@ -230,13 +186,9 @@ func TestANodeThatEncryptsAloneWarns(t *testing.T) {
 }
 
 func TestCheckFindsAClosedPortBeforeTheChange(t *testing.T) {
-	if !long(t) {
-		return
-	}
+	long(t)
 	c := newWireGuardCluster(t)
-	for i, h := range c.hosts {
-		c.publishKey(t, i, h.keyCommand(t, "public-key"))
-	}
+	c.publishKeys(t)
 	c.hosts[1].do(t, "iptables -I INPUT -p udp --dport 51820 -j DROP")
 	c.up(t, "-also-receive=wireguard")
 	require.Contains(t, c.hosts[1].cli(t, exitFindings, "check"),
@@ -247,13 +199,11 @@ func TestWireGuardAgent(t *testing.T) {
 	t.Parallel()
 	c := newWireGuardCluster(t)
 	a, b := c.hosts[0], c.hosts[1]
-	bare := a.do(t, "ip -br link") + a.do(t, "ip route") + a.do(t, "nft list tables")
-	for i, h := range c.hosts {
-		c.publishKey(t, i, h.keyCommand(t, "public-key"))
-	}
+	bare := a.do(t, "ip -br link", "ip route", "nft list tables")
+	c.publishKeys(t)
 	c.up(t, "-backend=wireguard")
 	requireMTU(t, 1440, c.pods...)
-	require.False(t, c.inClear(t))
+	require.False(t, c.sendsUnencrypted(t))
 	require.Equal(t, c.pods[0].ips[0], deliver(t, c.pods[0].ns, c.pods[1].ns, c.pods[1].ips[0], []byte("kept")))
 	require.Equal(t, "192.0.2.1", deliver(t, c.pods[0].ns, b.ns, netip.MustParseAddr("192.0.2.2"), []byte("x")).String())
 
@@ -276,11 +226,9 @@ func TestWireGuardAgent(t *testing.T) {
 	require.NoError(t, c.pods[0].del(t))
 	a.end(t)
 	flags := []string{"-wireguard-key-file", a.keyFile(), "-bin-dir=", "-wireguard-device", a.status(t, isReady).Device}
-	out, err := a.uninstall(t, flags...)
-	require.NoError(t, err, out)
-	require.Contains(t, out, "removed interface "+flags[4])
+	require.Contains(t, a.uninstall(t, exitOK, flags...), "removed interface "+flags[4])
 	require.NoFileExists(t, a.keyFile())
-	require.Equal(t, bare, a.do(t, "ip -br link")+a.do(t, "ip route")+a.do(t, "nft list tables"))
+	require.Equal(t, bare, a.do(t, "ip -br link", "ip route", "nft list tables"))
 }
 
 // requireRotation replaces the key of the first host under traffic, and prints the gap.
@@ -312,14 +260,12 @@ func (c *cluster) requireRotation(t *testing.T) {
 	stop()
 	t.Log("during the rotation:", <-ended)
 	a.unwarned(t)
-	require.False(t, c.inClear(t))
+	require.False(t, c.sendsUnencrypted(t))
 }
 
-// An operator who skips the steps gets the reason, does not send in clear, and can go back.
+// An operator who skips the steps gets the reason, sends nothing unencrypted, and can roll back.
 func TestWireGuardWithoutTheSteps(t *testing.T) {
-	if !long(t) {
-		return
-	}
+	long(t)
 	c := newCluster(t, 2)
 	a := c.hosts[0]
 	a.flags = append(a.flags, "-wireguard-key-file", a.keyFile())

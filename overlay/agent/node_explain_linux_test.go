@@ -2,7 +2,6 @@ package agent_test
 
 import (
 	"fmt"
-	"net"
 	"net/netip"
 	"os"
 	"strings"
@@ -16,23 +15,12 @@ import (
 // connects reports whether a pod can open a TCP connection to a listener in another one. Only a connection that is
 // expected gets much time.
 func (p *pod) connects(t *testing.T, server *pod, at netip.AddrPort, expected bool) bool {
-	var listener net.Listener
-	require.NoError(t, server.ns.Do(func() (err error) {
-		listener, err = net.Listen("tcp", at.String())
-		return err
-	}))
-	defer listener.Close()
+	defer listen(t, server.ns, "tcp", at.String()).Close()
 	limit := 500 * time.Millisecond
 	if expected {
 		limit = patience
 	}
-	return p.ns.Do(func() error {
-		conn, err := net.DialTimeout("tcp", at.String(), limit)
-		if err == nil {
-			conn.Close()
-		}
-		return err
-	}) == nil
+	return dial(p.ns, at.String(), limit) == nil
 }
 
 // The policies do not have selectors for peers, so the agent does not watch the pods of the node b.
@@ -59,10 +47,10 @@ func TestExplainAgreesWithRealPackets(t *testing.T) {
 		},
 	})
 	api.put(nodeB())
-	h.startOn(t, api.apiServer, "-network-policy", "-bin-dir", h.path("bin"), "-executables", imageDir(t))
+	h.startOn(t, api.apiServer, h.pluginFlags(t, "-network-policy")...)
 	h.status(t, policiesHold)
 	h.awaitSocket(t)
-	h.shows(t, "cat "+h.conflist(), `"gate"`, 1)
+	fileShows(t, h.conflist(), `"gate"`, 1)
 	web, db := h.addAsKubelet(t, "web"), h.addAsKubelet(t, "db")
 	explain := func(code int, line string) string {
 		t.Helper()

@@ -13,7 +13,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni"
-	"github.com/cnikit/cnikit/cni/chain"
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/datapath"
 	"github.com/cnikit/cnikit/datapath/attach"
@@ -59,12 +58,10 @@ func (h *host) hooked(t *testing.T, state extension.UseState,
 }
 
 func TestHostsExtensions(t *testing.T) {
-	if !long(t) {
-		return
-	}
+	long(t)
 	h, root := newHost(t), extensiontest.BPFFS(t)+"/agent"
 	h.publish(t, nodeA())
-	plain := []string{"-bin-dir", h.path("bin"), "-executables", imageDir(t)}
+	plain := h.pluginFlags(t)
 	flags := append([]string{
 		"-extensions=directory", "-extension-dir", h.path("x"), "-extension-policy=Always",
 		"-extension-link", "-bpf-dir", root, "-extension-points=pod,overlay,device,xdp", "-extension-cgroup", emptyCgroup(t),
@@ -76,15 +73,8 @@ func TestHostsExtensions(t *testing.T) {
 	require.Equal(t, "eth0", h.hooked(t, extension.Attached, 1, "overlay", "device", "xdp", "socket")["xdp"].Interface)
 	require.Eventually(t, func() bool { return h.runtimeStatus(t) == nil }, patience, step)
 
-	web, client := h.newPod(t, "web"), h.newPod(t, "client")
-	require.NoError(t, errors.Join(web.add(t), web.check(t), h.runtime(t, func(r chain.Runner, l *chain.List) error {
-		named := client.attachment()
-		named.Args = cni.Args{{Key: "IgnoreUnknown", Value: "1"}, {Key: "K8S_POD_NAMESPACE", Value: "shop"}, {
-			Key: "K8S_POD_NAME", Value: "client-0",
-		}}
-		_, err := r.Add(t.Context(), l, named)
-		return err
-	})))
+	web, client := h.addPod(t, "web"), h.newPod(t, "client").named("shop/client-0")
+	require.NoError(t, errors.Join(web.check(t), client.add(t)))
 	place := h.hooked(t, extension.Attached, 1, "pod/client/eth0")["pod/client/eth0"]
 	require.Equal(t, []string{"shop/client-0", netif.HostName("client", "eth0")}, []string{place.Pod, place.Interface})
 	runs := meter.Runs()
@@ -112,14 +102,12 @@ func TestHostsExtensions(t *testing.T) {
 
 	h.end(t)
 	h.start(t, plain...)
-	require.Eventually(t, func() bool { _, err := os.Stat(root); return err != nil }, patience, step)
+	awaitNoFile(t, root)
 	client.reach(t, web.ips[1])
 }
 
 func TestEntrypointsAreRepairedOrReported(t *testing.T) {
-	if !long(t) {
-		return
-	}
+	long(t)
 	h, bpffs := newHost(t), extensiontest.BPFFS(t)
 	flags := h.guarded(t, bpffs+"/agent", "-extension-points=pod", "-extension-policy=Always")
 	extensiontest.Start(t, h.path("x", "guard", extension.SocketName), (&extensiontest.Extension{

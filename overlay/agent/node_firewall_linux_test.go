@@ -1,7 +1,6 @@
 package agent_test
 
 import (
-	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/assert"
@@ -11,8 +10,7 @@ import (
 // Node a has the firewall of a host with Docker, and a stateful INPUT chain.
 func TestTheAgentBesideAFirewall(t *testing.T) {
 	t.Parallel()
-	underlay := newUnderlay(t, 1500)
-	a, b := joinHost(t, underlay, "a", "192.0.2.1/24"), joinHost(t, underlay, "b", "192.0.2.2/24")
+	a, b := newPair(t)
 	for _, rule := range []string{
 		"-P FORWARD DROP", "-A INPUT -i lo -j ACCEPT", "-A INPUT -m conntrack --ctstate ESTABLISHED -j ACCEPT",
 		"-A INPUT -p udp --dport 4789 -m conntrack --ctstate NEW -j ACCEPT", "-P INPUT DROP",
@@ -22,7 +20,7 @@ func TestTheAgentBesideAFirewall(t *testing.T) {
 	a.do(t, "ip link set lo up")
 	start := func(h *host, flags ...string) {
 		h.publish(t, nodeA(), nodeB())
-		h.start(t, append(flags, "-bin-dir", h.path("bin"), "-executables", imageDir(t))...)
+		h.start(t, h.pluginFlags(t, flags...)...)
 	}
 	start(a, "-track-tunnel=never")
 	start(b)
@@ -32,9 +30,7 @@ func TestTheAgentBesideAFirewall(t *testing.T) {
 	start(a, "-accept-forward")
 	a.unwarned(t)
 	b.status(t, isReady)
-	p, q := a.newPod(t, "p"), b.newPod(t, "q")
-	require.NoError(t, p.add(t))
-	require.NoError(t, q.add(t))
+	p, q := a.addPod(t, "p"), b.addPod(t, "q")
 	p.reach(t, q.ips[0])
 	a.serves(t, "/metrics", "cnikit_filter_tunnel_tracked 1", `cnikit_filter_dropped_packets_total{sender="unknown"} 0`)
 
@@ -43,7 +39,7 @@ func TestTheAgentBesideAFirewall(t *testing.T) {
 	b.do(t, "iptables -t nat -I POSTROUTING -o eth0 -j SNAT --to 192.0.2.22")
 	start(b, "-track-tunnel=always")
 	b.serves(t, "/metrics", "cnikit_filter_tunnel_tracked 1")
-	require.Eventually(t, func() bool { return !strings.Contains(b.do(t, "nft list ruleset"), "notrack") }, patience, step)
+	b.shows(t, "nft list ruleset", "notrack", 0)
 	q.requireCutOff(t, p.ips[0], "the source filter drops the translated address")
 	a.warned(t, "the source filter drops packets of the tunnel from addresses that do not belong to nodes: 192.0.2.22;")
 	assert.Regexp(t, `FAIL  filter .*192\.0\.2\.22.*\nnote  filter .*: [1-9]\d* by the source filter, 0 of pods`,
@@ -51,7 +47,6 @@ func TestTheAgentBesideAFirewall(t *testing.T) {
 
 	require.NoError(t, p.del(t))
 	a.end(t)
-	out, err := a.uninstall(t)
-	require.NoError(t, err, out)
+	a.uninstall(t, exitOK)
 	assert.Equal(t, "-P FORWARD DROP\n", a.do(t, "iptables-nft -S FORWARD"))
 }

@@ -105,7 +105,7 @@ func (c *cluster) routeByFlannel(t *testing.T, i int, tunnel, ipv6 bool) {
 func (h *host) flannelPod(t *testing.T, node int) *pod {
 	p := h.newPod(t, "old")
 	h.script(t, "ip link add vethold mtu 1450 up master cni0 type veth peer name eth0 mtu 1450 netns %s", p.ns.Path())
-	(&host{ns: p.ns}).script(t, `
+	p.inside().script(t, `
 		ip link set eth0 up
 		ip addr add 10.244.%d.2/24 dev eth0
 		ip addr add fd00:%[1]d::2/64 dev eth0 nodad
@@ -160,9 +160,7 @@ const (
 )
 
 func TestFromFlannelAndBack(t *testing.T) {
-	if !long(t) {
-		return
-	}
+	long(t)
 	c := flannelCluster(t, 2, true)
 	a, b := c.hosts[0], c.hosts[1]
 	out := a.cli(t, exitFindings, "check", append(a.flags, "-topology", a.path("topology.json"), "-host-root", a.dir)...)
@@ -214,8 +212,7 @@ func TestFromFlannelAndBack(t *testing.T) {
 			h.shows(t, "sysctl -n net.ipv4.conf.flannel/1.rp_filter", "2", 1)
 		}
 		a.end(t)
-		out, err := a.uninstall(t, "-flannel=beside")
-		require.Error(t, err)
+		out := a.uninstall(t, exitFailed, "-flannel=beside")
 		require.Contains(t, out, "nothing is removed: flannel lacks 2 routes")
 		a.start(t, "-flannel=beside")
 		for i, h := range c.hosts {
@@ -224,8 +221,7 @@ func TestFromFlannelAndBack(t *testing.T) {
 		}
 		for _, h := range c.hosts {
 			h.end(t)
-			out, err = h.uninstall(t, "-flannel=beside")
-			require.NoError(t, err, out)
+			out = h.uninstall(t, exitOK, "-flannel=beside")
 			assert.Equal(t, h == a, strings.Contains(out, "kept plugins and host ports for 1 pods"), out)
 			assert.Equal(t, h == a, exists(h.path("bin/cnikit-bridge")))
 			assert.NoFileExists(t, h.conflist())
@@ -260,9 +256,7 @@ func TestFromFlannelWithHostGW(t *testing.T) {
 		a.step(t, "beside", nextBypass)
 		a.sendsBy(t, c.pods[1], "eth0")
 		a.end(t)
-		out, err := a.uninstall(t, "-flannel=beside")
-		require.NoError(t, err, out)
-		assert.Contains(t, out, "removed interface cnikit.5000")
+		assert.Contains(t, a.uninstall(t, exitOK, "-flannel=beside"), "removed interface cnikit.5000")
 		a.start(t, "-flannel=beside")
 		a.awaitCheck(t, nextBypass)
 
@@ -295,8 +289,7 @@ func TestFlannelIsRefused(t *testing.T) {
 		{`{"type": "flannel", "delegate": {"type": "ipvlan"}}`, device, "-flannel=beside", "uses ipvlan .* with a drain"},
 		{`{"plugins": [{"type": "calico"}]}`, device, "-flannel=beside", "k3s and Canal; .* with a drain"},
 	}) {
-		h := newHost(t)
-		h.publish(t, nodeA())
+		h := newHost(t, nodeA())
 		h.putFlannel(t, c.conflist)
 		h.do(t, c.command)
 		before := h.state(t)

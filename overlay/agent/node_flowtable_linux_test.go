@@ -17,7 +17,6 @@ import (
 
 	"github.com/cnikit/cnikit/cni/chain"
 	"github.com/cnikit/cnikit/cni/cnitest"
-	"github.com/cnikit/cnikit/cni/install"
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/datapath/extension"
 	"github.com/cnikit/cnikit/datapath/extension/extensiontest"
@@ -64,8 +63,7 @@ func TestFlowtableIsOptional(t *testing.T) {
 	h.shows(t, "nft list tables", flowtableName, 1)
 	require.NoError(t, c.pods[0].del(t))
 	h.end(t)
-	out, err := h.uninstall(t, "-bin-dir=")
-	require.NoError(t, err, out)
+	h.uninstall(t, exitOK, "-bin-dir=")
 	require.Empty(t, h.do(t, "nft list tables"))
 }
 
@@ -83,11 +81,7 @@ type stream struct{ client, server net.Conn }
 // connect dials an address that leads to port 8080 of a pod.
 func connect(t *testing.T, from, to *pod, at string) (s stream) {
 	t.Helper()
-	var listener net.Listener
-	require.NoError(t, to.ns.Do(func() (err error) {
-		listener, err = net.Listen("tcp4", ":8080")
-		return err
-	}))
+	listener := listen(t, to.ns, "tcp4", ":8080")
 	defer listener.Close()
 	require.NoError(t, from.ns.Do(func() (err error) {
 		if s.client, err = net.DialTimeout("tcp", at, patience); err == nil {
@@ -141,7 +135,8 @@ func (s stream) skips(t *testing.T, h *host, before func()) {
 	for began := time.Now(); ; require.Less(t, time.Since(began), patience, "the stream is not offloaded") {
 		before()
 		forwarded := h.forwarded(t)
-		if s.trips(t, 10); forwarded > 0 && h.forwarded(t) == forwarded {
+		s.trips(t, 10)
+		if forwarded > 0 && h.forwarded(t) == forwarded {
 			return
 		}
 	}
@@ -193,9 +188,7 @@ func TestFlowtableBesideOtherFeatures(t *testing.T) {
 		require.GreaterOrEqual(t, a.sentBy(t, "cnikit.5000")-toTunnel, 10)
 	})
 	t.Run("TCP to a host port is not offloaded", func(t *testing.T) {
-		web := b.newPod(t, "web")
-		web.ports = []map[string]any{{"hostPort": 80, "containerPort": 8080, "protocol": "tcp"}}
-		require.NoError(t, web.add(t))
+		web := b.addWebPod(t)
 		connect(t, server, web, "192.0.2.2:80").requireForwarded(t, b)
 		connect(t, client, web, "192.0.2.2:80").requireForwarded(t, b)
 	})
@@ -210,21 +203,15 @@ func TestFlowtableBesideOtherFeatures(t *testing.T) {
 
 // The flowtable takes part on a kernel that has it.
 func TestFlowtableAndAllOtherTablesLoadFromASavedRuleset(t *testing.T) {
-	if !long(t) {
-		return
-	}
+	long(t)
 	h := newWireGuardCluster(t).hosts[0]
-	h.put(t, "template", strings.NewReplacer(
-		`"isGateway"`, `"ipMasq": true, "macspoofchk": true, "isGateway"`,
-		"{{- range .Chained}}", `, {"type": "cnikit-portmap", "capabilities": {"portMappings": true}} {{- range .Chained}}`,
-	).Replace(install.BridgeTemplate))
+	h.put(t, "template", strings.Replace(templateWith(portmapPlugin),
+		`"isGateway"`, `"ipMasq": true, "macspoofchk": true, "isGateway"`, 1))
 	h.startOn(t, newPolicyAPI(t, h, closedShop()).apiServer, "-network-policy", "-flowtable", "-backend=wireguard",
 		"-masquerade=false", "-conflist-template", h.path("template"))
 	h.status(t, policiesHold)
 	h.addAsKubelet(t, "db")
-	web := h.newPod(t, "web")
-	web.ports = []map[string]any{{"hostPort": 80, "containerPort": 8080, "protocol": "tcp"}}
-	require.NoError(t, web.add(t))
+	h.addWebPod(t)
 	tables := []string{
 		"inet cnikit_overlay_cnikit", "inet cnikit_wireguard_cnikit", "inet cnikit_hostports", "inet cnikit_masquerade",
 		"bridge cnikit_macs", "inet cnikit_policy_cnikit", "bridge cnikit_policy_cnikit", "bridge cnikit_sources_cnikit",
@@ -326,13 +313,7 @@ func TestFlowtableLeavesOutIsolatedPods(t *testing.T) {
 		return
 	}
 	h := newHost(t)
-	items := map[string][]string{"networkpolicies": {`{"metadata":{"namespace":"shop","name":"db"},
-		"spec":{"podSelector":{"matchLabels":{"app":"db"}},"ingress":[{"from":[{"podSelector":{}}]}]}}`}}
-	for _, name := range []string{"db", "web"} {
-		items["pods"] = append(items["pods"],
-			fmt.Sprintf(`{"metadata":{"namespace":"shop","name":%q,"labels":{"app":%[1]q}},"spec":{"nodeName":"a"}}`, name))
-	}
-	h.startOn(t, newPolicyAPI(t, h, items).apiServer, "-bin-dir", h.path("bin"), "-executables", imageDir(t),
+	h.startOn(t, newPolicyAPI(t, h, closedShop()).apiServer, "-bin-dir", h.path("bin"), "-executables", imageDir(t),
 		"-serve=notices", "-network-policy", "-plugin=ptp", "-flowtable")
 	h.status(t, policiesHold)
 	web, db := h.addAsKubelet(t, "web"), h.addAsKubelet(t, "db")
@@ -347,9 +328,7 @@ func TestFlowtableDuringAChangeOfTheTunnel(t *testing.T) {
 	}
 	c := newWireGuardCluster(t)
 	a, b := c.hosts[0], c.hosts[1]
-	for i, h := range c.hosts {
-		c.publishKey(t, i, h.keyCommand(t, "public-key"))
-	}
+	c.publishKeys(t)
 	c.up(t, "-flowtable")
 	s := connect(t, c.pods[1], c.pods[0], c.pods[0].endpoint())
 	s.awaitOffload(t, a, b)

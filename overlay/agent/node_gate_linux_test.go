@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"path"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -13,7 +14,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni"
-	"github.com/cnikit/cnikit/cni/chain"
 	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/cni/remote"
@@ -30,14 +30,8 @@ type gateRig struct {
 }
 
 func newGateRig(t *testing.T) *gateRig {
-	items := map[string][]string{"networkpolicies": {`{"metadata":{"namespace":"shop","name":"db"},
-		"spec":{"podSelector":{"matchLabels":{"app":"db"}},"ingress":[{"from":[{"podSelector":{"matchLabels":{"app":"web"}}}]}]}}`}}
-	for _, name := range []string{"db", "web"} {
-		items["pods"] = append(items["pods"],
-			fmt.Sprintf(`{"metadata":{"namespace":"shop","name":%q,"labels":{"app":%[1]q}},"spec":{"nodeName":"a"}}`, name))
-	}
 	h := newHost(t)
-	return &gateRig{host: h, t: t, api: newPolicyAPI(t, h, items), image: imageDir(t)}
+	return &gateRig{host: h, t: t, api: newPolicyAPI(t, h, closedShop()), image: imageDir(t)}
 }
 
 func (r *gateRig) run(flags ...string) {
@@ -47,31 +41,17 @@ func (r *gateRig) run(flags ...string) {
 
 func (r *gateRig) enforce() {
 	r.run("-network-policy", "-network-policy-routers=vpn")
-	require.Eventually(r.t, func() bool {
-		conflist, _ := os.ReadFile(r.conflist())
-		return strings.Contains(string(conflist), `"gate"`)
-	}, patience, step)
+	r.awaitConflist(r.t, `"gate"`, true)
 }
 
 // try attaches "namespace/name". The pod gets the lowest free addresses.
 func (r *gateRig) try(name string) (*pod, error) {
 	cursors, _ := filepath.Glob(r.path("leases", "cnikit", "last_reserved_ip*"))
-	for _, path := range cursors {
-		require.NoError(r.t, os.Remove(path))
+	for _, cursor := range cursors {
+		require.NoError(r.t, os.Remove(cursor))
 	}
-	namespace, name, _ := strings.Cut(name, "/")
-	p := r.newPod(r.t, name)
-	return p, r.runtime(r.t, func(runner chain.Runner, l *chain.List) error {
-		attachment := p.attachment()
-		attachment.Args = []cni.Arg{
-			{Key: "IgnoreUnknown", Value: "1"}, {Key: "K8S_POD_NAMESPACE", Value: namespace}, {Key: "K8S_POD_NAME", Value: name},
-		}
-		result, err := runner.Add(r.t.Context(), l, attachment)
-		for i := 0; err == nil && i < len(result.IPs); i++ {
-			p.ips = append(p.ips, result.IPs[i].Address.Addr())
-		}
-		return err
-	})
+	p := r.newPod(r.t, path.Base(name)).named(name)
+	return p, p.add(r.t)
 }
 
 func (r *gateRig) add(name string) *pod {
@@ -131,9 +111,9 @@ func TestOnlyPodsWithPoliciesNeedTheAgent(t *testing.T) {
 
 			r.kill(t)
 			require.NoError(t, errors.Join(r.runtimeStatus(t), db.check(t), web.del(t)))
-			heir := r.add("free/heir")
-			require.Equal(t, web.ips, heir.ips)
-			heir.requireCutOff(t, db.ips[1], "with the address of an allowed pod")
+			reuser := r.add("free/reuser")
+			require.Equal(t, web.ips, reuser.ips)
+			reuser.requireCutOff(t, db.ips[1], "with the address of an allowed pod")
 			require.NoError(t, db.del(t))
 			second := r.add("free/second")
 			require.Equal(t, db.ips, second.ips)
@@ -149,20 +129,17 @@ func TestOnlyPodsWithPoliciesNeedTheAgent(t *testing.T) {
 			r.enforce()
 			r.shows(t, "nft list set inet cnikit_policy_cnikit isolated_ingress_v4", second.ips[0].String(), 1)
 			vpn.requireCutOff(t, second.ips[0], "a pod that has started without the agent")
-			r.restricts(free, heir, second)
+			r.restricts(free, reuser, second)
 			r.end(t)
-			require.NoError(t, errors.Join(free.del(t), vpn.del(t), heir.del(t), second.del(t)))
-			out, err := r.uninstall(t)
-			require.NoError(t, err, out)
+			require.NoError(t, errors.Join(free.del(t), vpn.del(t), reuser.del(t), second.del(t)))
+			r.uninstall(t, exitOK)
 			require.NotRegexp(t, "policy|sources", r.do(t, "nft list tables"))
 		})
 	}
 }
 
 func TestPoliciesFailClosedWithoutTheAPIServer(t *testing.T) {
-	if !long(t) {
-		return
-	}
+	long(t)
 	r := newGateRig(t)
 	r.run()
 	r.status(t, isReady)
@@ -179,7 +156,7 @@ func TestPoliciesFailClosedWithoutTheAPIServer(t *testing.T) {
 	r.restricts(old, web, db)
 	gate := remote.GatePath(r.path("leases", ".cnikit-agent", "cnikit", "agent.sock"))
 	require.NoError(t, os.WriteFile(gate, nil, 0o600))
-	r.shows(t, "cat "+gate, "shop", 1)
+	fileShows(t, gate, "shop", 1)
 
 	r.kill(t)
 	r.do(t, "nft flush ruleset")
@@ -197,5 +174,5 @@ func TestPoliciesFailClosedWithoutTheAPIServer(t *testing.T) {
 	r.shows(t, "nft list tables", "sources", 0)
 	r.end(t)
 	r.run()
-	require.Eventually(t, func() bool { _, err := os.Stat(gate); return err != nil }, patience, step)
+	awaitNoFile(t, gate)
 }

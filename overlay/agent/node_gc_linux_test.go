@@ -69,7 +69,7 @@ func (h *host) libcniPod(t *testing.T, network, name string) *pod {
 }
 
 // vanish removes the interface of a pod without a DEL.
-func (p *pod) vanish(t *testing.T) { (&host{ns: p.ns}).do(t, "ip link del eth0") }
+func (p *pod) vanish(t *testing.T) { p.inside().do(t, "ip link del eth0") }
 
 func TestGCByTheListOfTheRuntime(t *testing.T) {
 	t.Parallel()
@@ -96,7 +96,7 @@ func TestGCByTheListOfTheRuntime(t *testing.T) {
 func TestGCByTheCacheOfPackageChain(t *testing.T) {
 	t.Parallel()
 	h := gcHost(t, "-gc-grace=0s")
-	require.NoError(t, h.newPod(t, "live").add(t))
+	h.addPod(t, "live")
 	h.put(t, "leases/cnikit/10.207.13.9", "lost\r\neth0")
 	cache := "-result-cache=" + h.path("cache")
 	h.put(t, "second/attachments/other", "")
@@ -105,8 +105,7 @@ func TestGCByTheCacheOfPackageChain(t *testing.T) {
 		h.cli(t, exitFailed, "gc", cache, "-check", "-bin-dir", h.dir))
 	assert.Regexp(t, "^.*deleted: lost/.*\n.*passed: live/.*\n$", h.cli(t, exitOK, "gc", cache, "-check"))
 
-	gone := h.newPod(t, "gone")
-	require.NoError(t, gone.add(t))
+	gone := h.addPod(t, "gone")
 	gone.vanish(t)
 	for _, ip := range gone.ips { // as at the start of an ADD
 		require.NoError(t, os.Remove(h.path("leases/cnikit", ip.String())))
@@ -122,7 +121,8 @@ func TestGCByTheCacheOfPackageChain(t *testing.T) {
 
 // Other plugins do not mark their interfaces. Their pods survive a wrong list, even without a cache.
 func TestGCSparesUnmarkedPods(t *testing.T) {
-	if !long(t) || !cnitest.OwnMounts(t) {
+	long(t)
+	if !cnitest.OwnMounts(t) {
 		return
 	}
 	require.NoError(t, unix.Mount("run", "/run", "tmpfs", 0, "mode=755"))
@@ -150,9 +150,7 @@ func TestGCSparesUnmarkedPods(t *testing.T) {
 }
 
 func TestGCOfSeveralNetworksByTheResultCache(t *testing.T) {
-	if !long(t) {
-		return
-	}
+	long(t)
 	h := gcHost(t, "-disable-gc", "-gc-grace=0s", "-gc-networks=cnikit,second")
 	h.put(t, "leases/cnikit/10.207.13.9", "lost\r\neth0")
 	h.put(t, "leases/second/10.207.14.9", "lost")
@@ -179,9 +177,7 @@ cat >"$0.$CNI_COMMAND"; echo '{"cniVersion":"1.1.0","supportedVersions":["1.1.0"
 }
 
 func TestTheAgentCollectsAndChecks(t *testing.T) {
-	if !long(t) {
-		return
-	}
+	long(t)
 	h := gcHost(t, "-gc-interval=1s", "-check-interval=1s")
 	h.do(t, "ip link set lo up")
 	p := h.libcniPod(t, "cnikit", "live")
@@ -189,7 +185,7 @@ func TestTheAgentCollectsAndChecks(t *testing.T) {
 	h.do(t, "touch -d yesterday "+h.path("leases/cnikit/10.207.13.9"))
 	h.serves(t, "/metrics", `cnikit_gc_results_total{result="deleted"} 1`, `cnikit_check_results_total{result="broken"} 0`)
 	assert.Len(t, h.leases(t), 2)
-	(&host{ns: p.ns}).do(t, "ip -4 addr flush dev eth0")
+	p.inside().do(t, "ip -4 addr flush dev eth0")
 	h.status(t, func(r report) bool {
 		return r.Ready && len(r.Warnings) == 1 &&
 			strings.HasPrefix(r.Warnings[0], "CHECK of network cnikit: broken: live/eth0")

@@ -2,7 +2,6 @@ package agent_test
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"net"
 	"os"
@@ -13,8 +12,6 @@ import (
 	"github.com/cilium/ebpf"
 	"github.com/stretchr/testify/require"
 
-	"github.com/cnikit/cnikit/cni"
-	"github.com/cnikit/cnikit/cni/chain"
 	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/datapath"
 	"github.com/cnikit/cnikit/datapath/attach"
@@ -50,9 +47,7 @@ func hasTCX(t *testing.T) bool {
 }
 
 func TestRequiredHooksRunFirst(t *testing.T) {
-	if !long(t) {
-		return
-	}
+	long(t)
 	h := newHost(t)
 	flags := h.guarded(t, extensiontest.BPFFS(t)+"/agent", "-extension-policy=Always")
 	const overtaken = `the program "foreign" runs first on eth0, and can skip hooks with the policy Always; `
@@ -84,9 +79,7 @@ func TestRequiredHooksRunFirst(t *testing.T) {
 
 // Only a kernel without TCX has the conflict.
 func TestHooksBesideBandwidth(t *testing.T) {
-	if !long(t) {
-		return
-	}
+	long(t)
 	h := newHost(t)
 	h.put(t, "template.json", `{"cniVersion": "1.0.0", "name": "cnikit", "plugins": [
 		{"type": "cnikit-bridge", "ipam": {"type": "cnikit-ipam", "subnet": "10.244.1.0/24"}}, {"type": "bandwidth"}]}`)
@@ -98,9 +91,7 @@ func TestHooksBesideBandwidth(t *testing.T) {
 }
 
 func TestAgentReportsItsOwnCgroup(t *testing.T) {
-	if !long(t) {
-		return
-	}
+	long(t)
 	h, mounted := newHost(t), t.TempDir()
 	own, err := os.Open(emptyCgroup(t))
 	require.NoError(t, err)
@@ -116,9 +107,7 @@ func TestAgentReportsItsOwnCgroup(t *testing.T) {
 
 // The extension also checks the sections, by which the plugins for Cilium find entrypoints.
 func TestRequiredExtensionWithoutHooks(t *testing.T) {
-	if !long(t) {
-		return
-	}
+	long(t)
 	h := newHost(t)
 	flags := h.guarded(t, extensiontest.BPFFS(t)+"/agent", "-extension-policy=Always", "-extension-points=pod,device,xdp")
 	socket := h.path("x", "idle", extension.SocketName)
@@ -140,31 +129,25 @@ func TestRequiredExtensionWithoutHooks(t *testing.T) {
 	const idle = `extension "idle" has the policy Always, but does not hook anything at the places pod,device,xdp; `
 	h.awaitWarning(t, idle+"unless it waits for the first pod", true)
 	h.awaitPlugins(t)
-	require.NoError(t, h.newPod(t, "web").add(t))
+	h.addPod(t, "web")
 	h.awaitWarning(t, idle+"compare", true)
 	extensiontest.Start(t, socket, new(extensiontest.Extension).Serve)
 	h.awaitWarning(t, "does not hook anything", false)
 }
 
 func TestPodsFromBeforeTheExtensionsAreReported(t *testing.T) {
-	if !long(t) {
-		return
-	}
+	long(t)
 	h := newHost(t)
 	flags := h.guarded(t, extensiontest.BPFFS(t)+"/agent")
-	h.start(t, "-bin-dir", h.path("bin"), "-executables", imageDir(t))
+	h.start(t, h.pluginFlags(t)...)
 	h.awaitPlugins(t)
-	old := h.newPod(t, "old")
-	require.NoError(t, old.add(t))
+	old := h.addPod(t, "old")
 	h.end(t)
 	h.start(t, flags...)
-	require.Eventually(t, func() bool {
-		conflist, _ := os.ReadFile(h.conflist())
-		return strings.Contains(string(conflist), "cnikit-notices")
-	}, patience, step)
+	h.awaitConflist(t, "cnikit-notices", true)
 	h.hooked(t, extension.Attached, 1, "device")
 	h.awaitPlugins(t)
-	require.NoError(t, h.newPod(t, "new").add(t))
+	h.addPod(t, "new")
 	const bare = "hooks do not run for pods that started without this flag"
 	h.awaitWarning(t, bare+" (1, such as the pod at veth", true)
 	require.NoError(t, old.del(t))
@@ -172,9 +155,7 @@ func TestPodsFromBeforeTheExtensionsAreReported(t *testing.T) {
 }
 
 func TestStatusListsHooks(t *testing.T) {
-	if !long(t) {
-		return
-	}
+	long(t)
 	h := newHost(t)
 	flags := h.guarded(t, extensiontest.BPFFS(t)+"/agent", "-extension-points=pod,device")
 	extensiontest.Start(t, h.path("x", "guard", extension.SocketName), (&extensiontest.Extension{
@@ -182,15 +163,8 @@ func TestStatusListsHooks(t *testing.T) {
 	}).Serve)
 	h.start(t, flags...)
 	h.awaitPlugins(t)
-	web, plain := h.newPod(t, "0123abcd"), h.newPod(t, "plain")
-	require.NoError(t, errors.Join(plain.add(t), h.runtime(t, func(r chain.Runner, l *chain.List) error {
-		named := web.attachment()
-		named.Args = cni.Args{
-			{Key: "IgnoreUnknown", Value: "1"}, {Key: "K8S_POD_NAMESPACE", Value: "shop"}, {Key: "K8S_POD_NAME", Value: "web-0"},
-		}
-		_, err := r.Add(t.Context(), l, named)
-		return err
-	})))
+	plain, web := h.addPod(t, "plain"), h.newPod(t, "0123abcd").named("shop/web-0")
+	require.NoError(t, web.add(t))
 	web.requireCutOff(t, plain.ips[0], "the hook denies")
 	h.hooked(t, extension.Unused, 1, "device")
 	require.Regexp(t, strings.ReplaceAll(`
@@ -207,9 +181,7 @@ $`, " ", " +"), h.cli(t, exitOK, "status"))
 
 // Warnings, the log and the errors of ADD name flags and tools, and not the fields of the packages.
 func TestAdviceIsForOperators(t *testing.T) {
-	if !long(t) {
-		return
-	}
+	long(t)
 	h := newHost(t)
 	xdp := attach.XDP{NetNS: h.ns.Path(), Interface: h.index(t, "eth0")}
 	other := foreign(t, xdp)
@@ -225,15 +197,13 @@ func TestAdviceIsForOperators(t *testing.T) {
 }
 
 func TestLimitForMaps(t *testing.T) {
-	if !long(t) {
-		return
-	}
+	long(t)
 	h := newHost(t)
 	flags := h.guarded(t, extensiontest.BPFFS(t)+"/agent", "-extension-points=pod", "-extension-policy=Always")
 	example := h.logged(t, cnitest.Build(t, "github.com/cnikit/cnikit/examples/datapath-extension"),
 		"-socket", h.path("x", "ports", extension.SocketName), "-pods=65536")
 	h.launch(t, example)
-	require.Eventually(t, func() bool { return exists(h.path("x", "ports", extension.SocketName)) }, patience, step)
+	awaitFile(t, h.path("x", "ports", extension.SocketName))
 	h.start(t, append(flags, "-extension-map-mib=1")...)
 	h.awaitPlugins(t)
 	web := h.newPod(t, "web")

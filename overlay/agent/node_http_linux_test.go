@@ -1,11 +1,7 @@
 package agent_test
 
 import (
-	"context"
 	"encoding/json"
-	"io"
-	"net"
-	"net/http"
 	"os"
 	"regexp"
 	"strings"
@@ -16,52 +12,13 @@ import (
 	"github.com/stretchr/testify/require"
 )
 
-// fetch returns the status and the body of a page, or the error, as one text.
-func fetch(transport *http.Transport, path string) string {
-	answer, err := (&http.Client{Transport: transport, Timeout: patience}).Get("http://" + defaultHTTP + path)
-	if err != nil {
-		return err.Error()
-	}
-	defer answer.Body.Close()
-	body, _ := io.ReadAll(answer.Body)
-	return answer.Status + "\n" + string(body)
-}
-
-// serves waits until a page on the host's loopback contains all texts, and returns it.
-func (h *host) serves(t *testing.T, path string, texts ...string) (page string) {
-	t.Helper()
-	transport := &http.Transport{
-		DisableKeepAlives: true, DialContext: func(_ context.Context, network, address string) (conn net.Conn, err error) {
-			err = h.ns.Do(func() (err error) { conn, err = net.Dial(network, address); return err })
-			return conn, err
-		},
-	}
-	require.EventuallyWithT(t, func(c *assert.CollectT) {
-		page = fetch(transport, path)
-		for _, text := range texts {
-			assert.Contains(c, page, text)
-		}
-	}, patience, 10*step)
-	return page
-}
-
-// cli runs a command with the host's status file, requires an exit code, and returns the output.
-func (h *host) cli(t *testing.T, code int, name string, flags ...string) string {
-	t.Helper()
-	cmd := h.ns.Command(t.Context(), agentProgram(t), append([]string{name, "-status-file", h.statusFile()}, flags...)...)
-	out, _ := cmd.CombinedOutput()
-	require.Equal(t, code, cmd.ProcessState.ExitCode(), "%s", out)
-	return string(out)
-}
-
 func TestTheAgentAnswers(t *testing.T) {
 	t.Parallel()
 	h := newHost(t)
 	h.do(t, "ip link set lo up")
-	var busy net.Listener
-	require.NoError(t, h.ns.Do(func() (err error) { busy, err = net.Listen("tcp", defaultHTTP); return err }))
+	busy := listen(t, h.ns, "tcp", defaultHTTP)
 	h.start(t, "-log-format", "json", "-conflist-template", h.path("absent"))
-	h.shows(t, "cat "+h.logFile(), "address already in use", 1)
+	h.logs(t, "address already in use", 1)
 	h.awaitSocket(t)
 	assert.Regexp(t, "(?s)node a: not ready: .*another program has the port", h.cli(t, exitFindings, "status"))
 	require.NoError(t, busy.Close())
@@ -118,25 +75,8 @@ func (h *host) causeDrift(t *testing.T) {
 	}
 }
 
-func (h *host) socket() string { return h.statusFile() + ".sock" }
-
-// unixTransport sends all requests to a socket.
-func unixTransport(path string) *http.Transport {
-	dial := func(context.Context, string, string) (net.Conn, error) { return net.Dial("unix", path) }
-	return &http.Transport{DisableKeepAlives: true, DialContext: dial}
-}
-
-func (h *host) awaitSocket(t *testing.T) {
-	t.Helper()
-	require.Eventually(t, func() bool {
-		return strings.HasPrefix(fetch(unixTransport(h.socket()), "/healthz"), "200")
-	}, patience, step)
-}
-
 func TestProbeFindsAFirewallBetweenNodes(t *testing.T) {
-	if !long(t) {
-		return
-	}
+	long(t)
 	c := newCluster(t, 3)
 	a, b := c.hosts[0], c.hosts[1]
 	a.do(t, "ip link set lo up")

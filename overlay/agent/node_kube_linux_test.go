@@ -40,9 +40,7 @@ func TestAgentFollowsTheNodesOfAnAPIServer(t *testing.T) {
 
 // If the API server is down, a ready node stays ready, and the status reports the error.
 func TestAgentOutlivesTheAPIServer(t *testing.T) {
-	if !long(t) {
-		return
-	}
+	long(t)
 	h := newHost(t)
 	api := newAPIServer(t, h, nodeA(), nodeB())
 	h.startOn(t, api)

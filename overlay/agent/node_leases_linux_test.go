@@ -22,8 +22,7 @@ func (h *host) lockLeases(t *testing.T) (unlock func()) {
 
 func TestAnAgentFollowsTheNodesWhileTheLeasesAreLocked(t *testing.T) {
 	t.Parallel()
-	h := newHost(t)
-	h.publish(t, nodeA())
+	h := newHost(t, nodeA())
 	h.start(t)
 	h.status(t, isCalm)
 	h.end(t)

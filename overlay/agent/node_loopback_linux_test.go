@@ -11,7 +11,6 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni/chain"
-	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/cni/install"
 )
 
@@ -54,12 +53,11 @@ func TestAgentKeepsLoopbackUntilAnotherComes(t *testing.T) {
 	require.NoError(t, os.Chmod(path, 0o755))
 	h.awaitWarning(t, "loopback", false)
 	h.status(t, isCalm)
-	out, err := h.install(t, "-executables", image, "-replace")
-	require.NoError(t, err, out)
+	h.install(t, exitOK, "-executables", image, "-replace")
 	require.Equal(t, foreignScript, readText(t, path))
 
 	require.NoError(t, os.Remove(path))
-	require.Eventually(t, func() bool { return exists(path) }, patience, step)
+	awaitFile(t, path)
 	h.runsLoopback(t)
 }
 
@@ -67,14 +65,12 @@ func TestUninstallLeavesLoopbackToAnotherNetwork(t *testing.T) {
 	t.Parallel()
 	for _, left := range []string{"", "loopback\n"} {
 		h := newHost(t)
-		out, err := h.install(t, "-executables", imageDir(t))
-		require.NoError(t, err, out)
+		h.install(t, exitOK, "-executables", imageDir(t))
 		h.runsLoopback(t)
 		if left != "" {
 			h.put(t, "net.d/10-flannel.conflist", "{}")
 		}
-		out, err = h.uninstall(t)
-		require.NoError(t, err, out)
+		h.uninstall(t, exitOK)
 		require.Equal(t, left, h.do(t, "ls -A "+h.path("bin")))
 	}
 }
@@ -87,22 +83,8 @@ func TestAnotherPluginIsNotInstalledAsLoopback(t *testing.T) {
 		require.NoError(t, os.WriteFile(filepath.Join(image, name),
 			[]byte(foreignScript+`echo '{"supportedVersions": ["1.0.0"]}'`), 0o755))
 	}
-	out, err := h.install(t, "-executables", image)
-	require.NoError(t, err, out)
-	require.Contains(t, out, "lacks an executable plugin loopback")
+	require.Contains(t, h.install(t, exitOK, "-executables", image), "lacks an executable plugin loopback")
 	require.NoFileExists(t, h.path("bin", loopbackType))
-}
-
-// inMounts prepares the program in a mount namespace of its own, after a script.
-func (h *host) inMounts(t *testing.T, script string, args ...string) *cnitest.Cmd {
-	return h.logged(t, cnitest.Tool(t, "unshare"),
-		append([]string{"--mount", "sh", "-ec", script + `; exec "$@"`, "sh", agentProgram(t)}, args...)...)
-}
-
-// startInMounts is start in a mount namespace of its own.
-func (h *host) startInMounts(t *testing.T, script string, flags ...string) {
-	h.launch(t, h.inMounts(t, script,
-		slices.Concat([]string{"run", "-topology", h.path("topology.json")}, h.flags, flags)...))
 }
 
 func TestPluginsThatOtherMeansInstall(t *testing.T) {
@@ -120,10 +102,9 @@ func TestPluginsThatOtherMeansInstall(t *testing.T) {
 	assert.NotContains(t, readText(t, h.conflist()), portmapType)
 	h.end(t)
 
-	out, err := h.install(t, "-executables", imageDir(t), "-bin-dir", bin)
-	require.NoError(t, err, out)
+	h.install(t, exitOK, "-executables", imageDir(t), "-bin-dir", bin)
 	h.startInMounts(t, mount)
-	h.shows(t, "cat "+h.conflist(), portmapType, 1)
+	fileShows(t, h.conflist(), portmapType, 1)
 	for name, warning := range map[string]string{
 		portmapType: "hostPort of pods is ignored", loopbackType: "lacks an executable plugin loopback",
 	} {
@@ -131,7 +112,7 @@ func TestPluginsThatOtherMeansInstall(t *testing.T) {
 		require.NoError(t, os.Remove(filepath.Join(bin, name)))
 		h.awaitWarning(t, warning, true)
 	}
-	h.shows(t, "cat "+h.conflist(), portmapType, 0)
+	fileShows(t, h.conflist(), portmapType, 0)
 	h.end(t)
 
 	require.Error(t, h.inMounts(t, mount,

@@ -43,9 +43,7 @@ func hasResult(query string) promtoolKeys {
 // Prometheus evaluates rules and dashboard on scrapes of a real agent: all panels have data, a
 // healthy agent does not cause an alert, and a damaged one causes all alerts.
 func TestRulesAndDashboard(t *testing.T) {
-	if !long(t) {
-		return
-	}
+	long(t)
 	promtool := cnitest.Tool(t, "promtool")
 	healthy, damaged := scrapeHealthyAndDamaged(t)
 	// This agent does not need eBPF. TestEntrypointsAreRepairedOrReported scrapes the value from one that has lost hooks.

@@ -2,12 +2,10 @@ package agent_test
 
 import (
 	"fmt"
-	"net"
 	"net/netip"
 	"os"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
@@ -60,23 +58,7 @@ func isFlawless(r report) bool { return isCalm(r) && len(r.Problems)+len(r.Warni
 
 // seenFrom returns the source address with which a datagram of a pod arrives at an address of a host.
 func (h *host) seenFrom(t *testing.T, p *pod, address string) string {
-	var there, here net.Conn
-	require.NoError(t, h.ns.Do(func() (err error) {
-		there, err = net.ListenUDP("udp4", &net.UDPAddr{IP: net.ParseIP(address)})
-		return err
-	}))
-	defer there.Close()
-	require.NoError(t, p.ns.Do(func() (err error) {
-		here, err = net.Dial("udp4", there.LocalAddr().String())
-		return err
-	}))
-	defer here.Close()
-	_, err := here.Write([]byte("x"))
-	require.NoError(t, err)
-	require.NoError(t, there.SetDeadline(time.Now().Add(patience)))
-	_, sender, err := there.(*net.UDPConn).ReadFromUDPAddrPort(make([]byte, 1))
-	require.NoError(t, err)
-	return sender.Addr().String()
+	return deliver(t, p.ns, h.ns, netip.MustParseAddr(address), []byte("x")).String()
 }
 
 func TestANodeBehindNAT(t *testing.T) {
@@ -123,7 +105,7 @@ func TestTwoSitesWithOnePrivateRange(t *testing.T) {
 			east, west := c.newSite(t, 1, 1400), c.newSite(t, 2, 1400)
 			b, _, d := east.add(t, 2, "east"), east.add(t, 3, "east"), west.add(t, 2, "west")
 			c.nodes[2] = apart(c.nodes[2])
-			stranger := joinHost(t, west.link, "stranger", "172.16.0.3/24")
+			outsider := joinHost(t, west.link, "outsider", "172.16.0.3/24")
 			c.up(t, "-direct="+direct)
 			for _, h := range c.hosts {
 				h.status(t, isFlawless)
@@ -132,17 +114,10 @@ func TestTwoSitesWithOnePrivateRange(t *testing.T) {
 			b.shows(t, "bridge fdb show dev cnikit.5000", "dst 172.16.0.3 ", 1) // IPv6 pods need the tunnel in any case
 			b.shows(t, "ip route", "10.244.3.0/24 via 172.16.0.3 dev eth0", map[string]int{"same-link": 1}[direct])
 			assert.Equal(t, "172.16.0.2", c.hosts[2].seenFrom(t, c.pods[1], "172.16.0.3"))
-			assert.NotContains(t, d.do(t, "ip neigh"), "172.16.0.3", "it has sent to the stranger")
+			assert.NotContains(t, d.do(t, "ip neigh"), "172.16.0.3", "it has sent to the outsider")
 
-			require.NoError(t, stranger.ns.Do(func() error {
-				conn, err := net.Dial("udp4", "172.16.0.2:4789")
-				if err != nil {
-					return err
-				}
-				defer conn.Close()
-				_, err = conn.Write(append([]byte{8, 0, 0, 0, 0, 0x13, 0x88, 0}, make([]byte, 60)...))
-				return err
-			}))
+			vxlanHeader := []byte{8, 0, 0, 0, 0, 0x13, 0x88, 0}
+			sendDatagram(t, outsider.ns, netip.MustParseAddrPort("172.16.0.2:4789"), append(vxlanHeader, make([]byte, 60)...))
 			d.shows(t, "nft list set inet cnikit_overlay_cnikit strangers4", "172.16.0.3", 1)
 		})
 	}
@@ -150,9 +125,7 @@ func TestTwoSitesWithOnePrivateRange(t *testing.T) {
 
 // Node b has an ExternalIP. Only a flag has the public address of c, and later both get a site.
 func TestKubernetesNodesBehindNAT(t *testing.T) {
-	if !long(t) {
-		return
-	}
+	long(t)
 	c := newCluster(t, 1)
 	site := c.newSite(t, 1, 1500)
 	a, b, h := c.hosts[0], site.add(t, 2, ""), site.add(t, 3, "")

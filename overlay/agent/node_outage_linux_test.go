@@ -50,7 +50,7 @@ func TestAnOlderStoredTopologyDoesNotChangeTheDataPath(t *testing.T) {
 			}
 			h.start(t, "-cache-file", earlier.path("leases", ".cnikit-topology-cnikit"))
 			if tc.node == 0 {
-				h.shows(t, "cat "+h.logFile(), "the data path has other values for the own node", 1)
+				h.logs(t, "the data path has other values for the own node", 1)
 			}
 			h.routes(t, []string{"fd01:1::/64"}, nil)
 			h.status(t, func(r report) bool { return r.Ready && len(r.Source) > 0 && r.Stale == (tc.node != 0) })
@@ -86,7 +86,7 @@ func TestKillsDuringChurnLoseNoPacket(t *testing.T) {
 			logged := len(h.log())
 			h.startOn(t, api)
 			awaited := []string{"msg=round", "the stored topology is in use", ""}[i%3]
-			require.Eventually(t, func() bool { return strings.Contains(h.log()[logged:], awaited) }, patience, time.Millisecond)
+			h.logsAfter(t, logged, awaited)
 			time.Sleep(rand.N(80 * time.Millisecond))
 		}
 		stop()

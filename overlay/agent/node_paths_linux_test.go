@@ -50,19 +50,13 @@ func TestRunningNodesLeaveIPv4OneAfterTheOther(t *testing.T) {
 
 // The replies to a node's address bypass the tunnel, so a strict filter on that node would drop them.
 func TestTheNodeAddressReachesPodsUnderAStrictFilter(t *testing.T) {
-	if !long(t) {
-		return
-	}
+	long(t)
 	c := newCluster(t, 2)
 	a := c.hosts[0]
 	a.filter(t, "all", "0")
 	a.filter(t, "eth0", "2")
 	server := c.up(t).pods[1]
-	var listener net.Listener
-	require.NoError(t, server.ns.Do(func() (err error) {
-		listener, err = net.Listen("tcp4", ":8080")
-		return err
-	}))
+	listener := listen(t, server.ns, "tcp4", ":8080")
 	defer listener.Close()
 	seenSource := func() string {
 		require.NoError(t, a.ns.Do(func() error {

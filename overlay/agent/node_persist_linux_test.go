@@ -39,11 +39,6 @@ func (h *host) inAgent(t *testing.T, script string) {
 	require.NoError(t, err, "%s", out)
 }
 
-func (h *host) awaitPlugins(t *testing.T) {
-	h.status(t, isReady)
-	require.Eventually(t, func() bool { return h.runtimeStatus(t) == nil }, patience, step)
-}
-
 func TestExtensionsOnAnUnfitHost(t *testing.T) {
 	t.Parallel()
 	for name, c := range map[string]struct{ cover, warning, policy string }{
@@ -83,7 +78,7 @@ func TestExtensionsWithoutTheirCgroup(t *testing.T) {
 	h.start(t, h.guarded(t, root, "-extension-cgroup", cgroup, "-extension-policy=Always")...)
 	h.awaitWarning(t, cgroup, true)
 	h.awaitPlugins(t)
-	require.NoError(t, h.newPod(t, "web").add(t))
+	h.addPod(t, "web")
 	require.NoError(t, os.Mkdir(cgroup, 0o755))
 	h.hooked(t, extension.Attached, 1, "socket")
 	for i, name := range []string{"connect4", "cil_sock4_connect"} {
@@ -97,17 +92,15 @@ func TestExtensionsWithoutTheirCgroup(t *testing.T) {
 
 func TestPodsStartWhileTheAgentCannotServe(t *testing.T) {
 	t.Parallel()
-	h := newHost(t)
-	h.publish(t, nodeA())
+	h := newHost(t, nodeA())
 	h.put(t, "leases/.cnikit-agent", "")
-	h.start(t, "-bin-dir", h.path("bin"), "-executables", imageDir(t), "-serve=ipam,notices")
+	h.start(t, h.pluginFlags(t, "-serve=ipam,notices")...)
 	h.awaitWarning(t, "-serve: ", true)
-	h.shows(t, "cat "+h.conflist(), "agent.sock", 0)
-	web := h.newPod(t, "web")
-	require.NoError(t, web.add(t))
+	fileShows(t, h.conflist(), "agent.sock", 0)
+	web := h.addPod(t, "web")
 	require.NoError(t, os.Remove(h.path("leases", ".cnikit-agent")))
 	h.awaitWarning(t, "-serve: ", false)
-	h.shows(t, "cat "+h.conflist(), "agent.sock", 1)
+	fileShows(t, h.conflist(), "agent.sock", 1)
 	require.NoError(t, web.del(t))
 	require.Empty(t, h.leases(t))
 }
@@ -142,7 +135,7 @@ func TestPinsGoWithTheirFlag(t *testing.T) {
 	for name, remove := range map[string]func(t *testing.T, h *host, bpffs, link string){
 		"by an agent with another view": func(t *testing.T, h *host, bpffs, link string) {
 			h.startInMounts(t, at(bpffs))
-			require.Eventually(t, func() bool { return !exists(link) }, patience, step)
+			awaitNoFile(t, link)
 		},
 		"by uninstall after an agent without bpffs": func(t *testing.T, h *host, bpffs, _ string) {
 			h.startInMounts(t, at(t.TempDir()))
@@ -184,8 +177,8 @@ func TestPinsOfAPodThatEndedWithoutAHost(t *testing.T) {
 	flags := h.guarded(t, root, "-extension-points=pod")
 	h.start(t, flags...)
 	h.awaitPlugins(t)
-	web, stays := h.newPod(t, "web"), h.newPod(t, "stays")
-	require.NoError(t, errors.Join(web.add(t), stays.add(t)))
+	web := h.addPod(t, "web")
+	h.addPod(t, "stays")
 	h.end(t)
 	h.startInMounts(t, "mount -t tmpfs none "+filepath.Dir(root), flags...)
 	h.awaitWarning(t, "is not in a bpf file system", true)
@@ -206,14 +199,12 @@ func TestUninstallAfterOptionsWereOnAndOff(t *testing.T) {
 	h.start(t, h.guarded(t, root, "-serve=ipam,notices", "-gc-interval=1s", "-check-interval=1s", "-probe-interval=1s",
 		"-extension-points=pod,overlay,device,xdp")...)
 	h.awaitPlugins(t)
-	queued, lost := h.newPod(t, "queued"), h.newPod(t, "lost")
-	require.NoError(t, errors.Join(queued.add(t), lost.add(t)))
+	queued, lost := h.addPod(t, "queued"), h.addPod(t, "lost")
 	h.kill(t)
 	require.NoError(t, errors.Join(queued.del(t), lost.ns.Remove()))
 	h.shows(t, "ip link show master cni0", "master cni0", 0)
 
-	out, err := h.uninstall(t)
-	require.NoError(t, err, out)
+	h.uninstall(t, exitOK)
 	require.Empty(t, before.Diff(h.state(t)))
 	require.NoDirExists(t, root)
 	require.NoDirExists(t, h.path("leases", ".cnikit-agent"))

@@ -17,8 +17,6 @@ import (
 
 	"github.com/stretchr/testify/require"
 
-	"github.com/cnikit/cnikit/cni"
-	"github.com/cnikit/cnikit/cni/chain"
 	"github.com/cnikit/cnikit/cni/cnitest"
 )
 
@@ -79,23 +77,6 @@ func (s *policyAPI) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	}
 }
 
-// addAsKubelet attaches a pod of the namespace "shop".
-func (h *host) addAsKubelet(t *testing.T, name string) *pod {
-	p := h.newPod(t, name)
-	require.NoError(t, h.runtime(t, func(r chain.Runner, l *chain.List) (err error) {
-		attachment := p.attachment()
-		attachment.Args, err = cni.ParseArgs("IgnoreUnknown=1;K8S_POD_NAMESPACE=shop;K8S_POD_NAME=" + name)
-		require.NoError(t, err)
-		result, err := r.Add(t.Context(), l, attachment)
-		require.NoError(t, err)
-		for _, ip := range result.IPs {
-			p.ips = append(p.ips, ip.Address.Addr())
-		}
-		return nil
-	}))
-	return p
-}
-
 func policiesHold(r report) bool { return r.Ready && r.Targets["policy rules"].Converged }
 
 // The API server never has the addresses of the pods, so all rules come from notices and their records.
@@ -146,21 +127,19 @@ func TestPoliciesHoldFromTheFirstPacketAndThroughRestarts(t *testing.T) {
 	h.end(t)
 
 	h.startOn(t, api.apiServer, "-network-policy") // the records also count without notices
-	h.shows(t, "cat "+h.conflist(), `"gate"`, 1)
+	fileShows(t, h.conflist(), `"gate"`, 1)
 	h.status(t, policiesHold)
 	unchanged("with the gate")
 	h.end(t)
 
 	api.forbidden.Store(true) // a manifest without flag and rights
 	start()
-	require.Eventually(t, func() bool { return !strings.Contains(h.do(t, "nft list tables"), "policy") }, patience, step)
+	h.shows(t, "nft list tables", "policy", 0)
 }
 
 // The test prints the memory of the agent. The cluster has 5,000 pods on 250 nodes and 1,000 policies.
 func TestPoliciesOfALargeClusterAndUninstall(t *testing.T) {
-	if !long(t) {
-		return
-	}
+	long(t)
 	const pods = 5000
 	items := map[string][]string{}
 	for i := range pods {
@@ -189,8 +168,7 @@ func TestPoliciesOfALargeClusterAndUninstall(t *testing.T) {
 			pods, on, regexp.MustCompile(`(VmHWM|RssAnon).*`).FindAll(status, -1), cpu.Round(time.Millisecond))
 	}
 	require.Contains(t, h.do(t, "nft list table inet cnikit_policy_cnikit"), fmt.Sprintf("fd01::%x", pods-1))
-	out, err := h.uninstall(t)
-	require.NoError(t, err, out)
+	h.uninstall(t, exitOK)
 	require.Empty(t, h.do(t, "nft list tables"))
 }
 

@@ -58,8 +58,7 @@ func TestALaterListOfPodsIsReportedAndDoesNotDelayNewPods(t *testing.T) {
 	front.Start()
 	t.Cleanup(front.Close)
 
-	h.startOn(t, api.apiServer, "-network-policy", "-bin-dir", h.path("bin"),
-		"-executables", imageDir(t), "-serve=notices")
+	h.startOn(t, api.apiServer, h.pluginFlags(t, "-network-policy", "-serve=notices")...)
 	h.status(t, policiesHold)
 	h.serves(t, "/metrics", "cnikit_policy_listed 1")
 

@@ -8,9 +8,7 @@ import (
 
 // The tests with pods pass with -plugin=ptp, too: their hosts take the flag from the name of this test.
 func TestWithPTP(t *testing.T) {
-	if !long(t) {
-		return
-	}
+	long(t)
 	for name, test := range map[string]func(*testing.T){
 		"damage":              TestDamageIsRepairedOrReported,
 		"new Pod CIDRs":       TestNodeIsRecreatedWithOtherPodCIDRs,
@@ -69,9 +67,8 @@ func TestRunningPodsDecideThePlugin(t *testing.T) {
 
 func TestPodsOfTheFormerPluginAreReported(t *testing.T) {
 	t.Parallel()
-	h := newHost(t)
-	h.publish(t, nodeA())
-	flags := []string{"-bin-dir", h.path("bin"), "-executables", imageDir(t)}
+	h := newHost(t, nodeA())
+	flags := h.pluginFlags(t)
 	h.start(t, append(flags, "-plugin=ptp")...)
 	h.status(t, isCalm)
 	old := h.runPod(t, "old")
@@ -79,7 +76,7 @@ func TestPodsOfTheFormerPluginAreReported(t *testing.T) {
 
 	h.start(t, flags...)
 	h.warned(t, "pods of cnikit-ptp")
-	h.shows(t, "cat "+h.conflist(), "cnikit-bridge", 1)
+	fileShows(t, h.conflist(), "cnikit-bridge", 1)
 	h.runPod(t, "new")
 	require.NoError(t, old.ns.Remove())
 	h.end(t)

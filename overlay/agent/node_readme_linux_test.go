@@ -18,16 +18,12 @@ func (h *host) recipe(t *testing.T) {
 	require.NoError(t, err)
 	commands := regexp.MustCompile(`(?m)^ip6?tables .*$`).FindAllString(string(text), -1)
 	require.NotEmpty(t, commands)
-	for _, command := range commands {
-		h.do(t, command)
-	}
+	h.do(t, commands...)
 }
 
 // The firewall commands of the instructions let packets of pods pass.
 func TestRecipesOfTheDeployment(t *testing.T) {
-	if !long(t) {
-		return
-	}
+	long(t)
 	cnitest.Tool(t, "iptables")
 	underlay := newUnderlay(t, 1500)
 	nodes := []overlay.Node{
@@ -40,11 +36,8 @@ func TestRecipesOfTheDeployment(t *testing.T) {
 		h.do(t, "iptables -P FORWARD DROP")
 		h.do(t, "ip6tables -P FORWARD DROP")
 		h.publish(t, nodes...)
-		h.start(t, "-bin-dir", h.path("bin"), "-executables", imageDir(t))
-		h.status(t, isReady)
-		p := h.newPod(t, "pod")
-		require.NoError(t, p.add(t))
-		pods = append(pods, p)
+		h.startReady(t, h.pluginFlags(t)...)
+		pods = append(pods, h.addPod(t, "pod"))
 	}
 	four, six := pods[1].ips[0], pods[1].ips[1]
 	pods[0].requireCutOff(t, four, "nothing is forwarded")

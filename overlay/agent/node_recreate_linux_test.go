@@ -48,19 +48,16 @@ func (h *host) requireNoTrace(t *testing.T, cidrs ...string) {
 // A Node that is created again has other Pod CIDRs. New pods work, old pods can be deleted, and
 // packets to the old Pod CIDRs reach their new node.
 func TestNodeIsRecreatedWithOtherPodCIDRs(t *testing.T) {
-	if !long(t) {
-		return
-	}
+	long(t)
 	for name, whileDown := range map[string]bool{"while the agent runs": false, "while it does not": true} {
 		t.Run(name, func(t *testing.T) {
+			t.Parallel()
 			h := newHost(t)
 			api := newAPIServer(t, h, nodeA(), nodeB())
-			flags := []string{"-bin-dir", h.path("bin"), "-executables", imageDir(t)}
+			flags := h.pluginFlags(t)
 			h.startOn(t, api, flags...)
 			h.status(t, isReady)
-			old, kept := h.newPod(t, "old"), h.newPod(t, "kept")
-			require.NoError(t, old.add(t))
-			require.NoError(t, kept.add(t))
+			old, kept := h.addPod(t, "old"), h.addPod(t, "kept")
 			kept.reach(t, old.ips[0])
 
 			if whileDown {
@@ -79,9 +76,7 @@ func TestNodeIsRecreatedWithOtherPodCIDRs(t *testing.T) {
 			require.NoError(t, h.runtimeStatus(t))
 			h.requireNoTrace(t, "10.244.1.0/24", "fd00:1::/64")
 
-			young, second := h.newPod(t, "young"), h.newPod(t, "second")
-			require.NoError(t, young.add(t))
-			require.NoError(t, second.add(t))
+			young, second := h.addPod(t, "young"), h.addPod(t, "second")
 			assert.True(t, netip.MustParsePrefix("10.244.7.0/24").Contains(young.ips[0]), "%v", young.ips)
 			for _, ip := range second.ips {
 				young.reach(t, ip)
@@ -142,9 +137,7 @@ func TestNoPodStartsFromAFormerPodCIDR(t *testing.T) {
 // The agent does not remove addresses from a bridge that the plugin did not make, or addresses that
 // the plugin could not have set.
 func TestForeignAddressesOfTheBridgeStay(t *testing.T) {
-	if !long(t) {
-		return
-	}
+	long(t)
 	for name, c := range map[string]struct {
 		alias      string
 		gone, stay []string
@@ -155,10 +148,9 @@ func TestForeignAddressesOfTheBridgeStay(t *testing.T) {
 		"another bridge": {"docker", nil, []string{"10.244.1.1/24", "fd00:1::1/64", "fd00:77::53/128"}},
 	} {
 		t.Run(name, func(t *testing.T) {
-			h := newHost(t)
-			h.publish(t, nodeA())
-			h.start(t)
-			h.status(t, isReady)
+			t.Parallel()
+			h := newHost(t, nodeA())
+			h.startReady(t)
 			h.do(t, "ip link add cni0 type bridge")
 			h.do(t, "ip link set cni0 alias "+c.alias)
 			for _, address := range []string{"10.244.1.1/24", "fd00:1::1/64", "fd00:77::53/128"} {

@@ -2,8 +2,6 @@ package agent_test
 
 import (
 	"errors"
-	"os"
-	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
@@ -19,11 +17,8 @@ func TestServesAddressesAndNotices(t *testing.T) {
 	h.publish(t, nodeA())
 	start := func(services string) {
 		h.start(t, "-bin-dir", h.path("bin"), "-executables", image, "-serve", services)
-		require.Eventually(t, func() bool {
-			conflist, err := os.ReadFile(h.conflist())
-			return err == nil && strings.Contains(string(conflist), "agent.sock") == (services != "") &&
-				h.runtimeStatus(t) == nil
-		}, patience, step)
+		h.awaitConflist(t, "agent.sock", services != "")
+		h.awaitPlugins(t)
 	}
 	recorded := func() (links []string) {
 		all, err := (&server.Notices{Dir: h.path("leases", ".cnikit-agent", "cnikit", "attachments")}).Attachments()

@@ -87,13 +87,9 @@ func TestAnAgentThatCannotFindItsNodeIsDegraded(t *testing.T) {
 }
 
 func TestARolloutStopsAtASkippedTunnelStep(t *testing.T) {
-	if !long(t) {
-		return
-	}
+	long(t)
 	c := newWireGuardCluster(t)
-	for i, h := range c.hosts {
-		c.publishKey(t, i, h.keyCommand(t, "public-key"))
-	}
+	c.publishKeys(t)
 	c.up(t, "-also-receive=wireguard")
 	a, b := c.hosts[0], c.hosts[1]
 	replace := func(h *host, flags ...string) {

@@ -5,7 +5,6 @@ import (
 	"net/netip"
 	"os"
 	"path/filepath"
-	"slices"
 	"strconv"
 	"strings"
 	"testing"
@@ -22,8 +21,7 @@ import (
 
 func TestAgentWritesTheConflistWhenTheTunnelStands(t *testing.T) {
 	t.Parallel()
-	h := newHost(t)
-	h.publish(t, nodeA(), nodeB())
+	h := newHost(t, nodeA(), nodeB())
 	h.start(t)
 	r := h.status(t, isReady)
 	assert.Equal(t, 1450, r.MTU)
@@ -38,11 +36,9 @@ func TestAgentWritesTheConflistWhenTheTunnelStands(t *testing.T) {
 
 func TestAgentEndsWellAndLeavesItsWork(t *testing.T) {
 	t.Parallel()
-	h := newHost(t)
+	h := newHost(t, nodeA(), nodeB())
 	before := h.state(t)
-	h.publish(t, nodeA(), nodeB())
-	h.start(t)
-	h.status(t, isReady)
+	h.startReady(t)
 	h.end(t)
 	assert.NotEmpty(t, before.Diff(h.state(t)))
 	assert.FileExists(t, h.conflist())
@@ -50,20 +46,15 @@ func TestAgentEndsWellAndLeavesItsWork(t *testing.T) {
 }
 
 func TestTruncatedTopologyChangesNothing(t *testing.T) {
-	if !long(t) {
-		return
-	}
-	h := newHost(t)
-	h.publish(t, nodeA(), nodeB())
-	h.start(t)
-	h.status(t, isReady)
+	long(t)
+	h := newHost(t, nodeA(), nodeB())
+	h.startReady(t)
 	before := h.state(t)
 	monitor, err := h.ns.Monitor()
 	require.NoError(t, err)
 	defer monitor.Close()
 	require.NoError(t, os.WriteFile(h.path("topology.json"), []byte(`{"version":1,"nodes":[{"name":"a"`), 0o644))
-	require.Eventually(t, func() bool { return strings.Contains(h.log(), "topology cannot be used") },
-		patience, 5*time.Millisecond)
+	h.logsAfter(t, 0, "topology cannot be used")
 	changes, err := monitor.Changes()
 	require.NoError(t, err)
 	assert.Empty(t, changes)
@@ -100,11 +91,9 @@ func TestBadNodesAreNamed(t *testing.T) {
 func TestAPodCIDRCannotTakeOverARouteOfTheHost(t *testing.T) {
 	t.Parallel()
 	h := newHost(t)
-	for _, command := range []string{
+	h.do(t,
 		"ip link add docker0 type bridge", "ip addr add 172.17.0.1/16 dev docker0", "ip link set docker0 up",
-	} {
-		h.do(t, command)
-	}
+	)
 	h.publish(t, nodeA(), nodeB(), member("c", "192.0.2.3", "172.17.3.0/24", "fd00:3::/64"))
 	h.start(t, "-resync", "200ms")
 	r := h.status(t, isReady)
@@ -118,55 +107,40 @@ func TestAPodCIDRCannotTakeOverARouteOfTheHost(t *testing.T) {
 	assert.Empty(t, h.status(t, func(r report) bool { return len(r.Problems) == 0 }).Problems)
 }
 
-// logs waits until the log has a text a number of times.
-func (h *host) logs(t *testing.T, text string, times int) {
-	t.Helper()
-	require.Eventually(t, func() bool { return strings.Count(h.log(), text) >= times }, patience, 5*time.Millisecond, text)
-}
-
 func TestOneAgentOfANetworkRunsOnAHost(t *testing.T) {
-	if !long(t) {
-		return
-	}
+	long(t)
 	cnitest.NeedRoot(t) // other users cannot see the owner of the lock
-	h := newHost(t)
-	h.publish(t, nodeA())
-	h.start(t)
-	h.status(t, isReady)
+	h := newHost(t, nodeA())
+	h.startReady(t)
 	require.Len(t, h.locks(t), 1)
 	pid := h.agent.Process.Pid
 
-	second := h.command(t, slices.Concat([]string{"run"}, h.flags, []string{"-topology", h.path("topology.json")})...)
+	second := h.command(t, append([]string{"run"}, h.fileFlags()...)...)
 	require.Error(t, second.Run())
 	assert.Contains(t, h.log(),
 		fmt.Sprintf("cnikit-agent: an agent of network \"cnikit\" runs on this host (pid %d): end it first\n", pid))
 	assert.Equal(t, 1, strings.Count(h.log(), "waits until the other agent ends"), "logged once")
 
 	before := h.state(t)
-	out, err := h.uninstall(t)
-	require.Error(t, err)
+	out := h.uninstall(t, exitFailed)
 	assert.Equal(t, fmt.Sprintf("cnikit-agent: nothing is removed: an agent of network \"cnikit\" runs on this host "+
 		"(pid %d): end it first\n", pid), out)
 	assert.FileExists(t, h.conflist())
 	assert.Empty(t, before.Diff(h.state(t)))
-	out, err = h.uninstall(t, "-network", "other", "-vni", "7", "-conflist", "other.conflist",
+	h.uninstall(t, exitOK, "-network", "other", "-vni", "7", "-conflist", "other.conflist",
 		"-bridge", "br7", "-status-file=")
-	require.NoError(t, err, "of another network: %s", out)
 	h.end(t)
 	assert.Empty(t, h.locks(t))
 }
 
 // The new agent of an update does not need to wait for the old agent.
 func TestANewAgentWaitsForTheOldOneToEnd(t *testing.T) {
-	if !long(t) {
-		return
-	}
+	long(t)
 	for name, end := range map[string]func(*host, *testing.T){"well": (*host).end, "killed": (*host).kill} {
 		t.Run(name, func(t *testing.T) {
-			h := newHost(t)
-			h.publish(t, nodeA())
-			h.start(t)
-			h.status(t, isReady)
+			t.Parallel()
+			h := newHost(t, nodeA())
+			h.startReady(t)
 			old := h.agent
 			h.startPatient(t)
 			young := h.agent
@@ -183,8 +157,7 @@ func TestANewAgentWaitsForTheOldOneToEnd(t *testing.T) {
 			h.end(t) // while the new agent waits
 			h.agent = young
 			h.end(t)
-			out, err := h.uninstall(t)
-			require.NoError(t, err, out)
+			h.uninstall(t, exitOK)
 			assert.Empty(t, h.locks(t))
 		})
 	}
@@ -207,9 +180,7 @@ func (h *host) watchers(t *testing.T) (count int) {
 // On ordinary nodes other programs may use all instances of inotify; the default limit is 128 for
 // each user.
 func TestAgentWorksWithoutInotify(t *testing.T) {
-	if !long(t) {
-		return
-	}
+	long(t)
 	if !cnitest.OwnUser(t) {
 		return
 	}
@@ -217,16 +188,14 @@ func TestAgentWorksWithoutInotify(t *testing.T) {
 		require.NoError(t, os.WriteFile("/proc/sys/user/max_inotify_instances", []byte(instances), 0))
 	}
 	granted("0")
-	h := newHost(t)
-	h.publish(t, nodeA())
-	h.start(t, "-bin-dir", h.path("bin"), "-executables", imageDir(t))
-	h.status(t, isReady)
+	h := newHost(t, nodeA())
+	h.startReady(t, h.pluginFlags(t)...)
 	assert.FileExists(t, h.conflist())
 	assert.Zero(t, h.watchers(t))
 
 	repaired := func() {
 		require.NoError(t, os.Remove(h.conflist()))
-		require.Eventually(t, func() bool { _, err := os.Stat(h.conflist()); return err == nil }, patience, step)
+		awaitFile(t, h.conflist())
 	}
 	repaired()
 	h.publish(t, nodeA(), nodeB())
@@ -239,19 +208,14 @@ func TestAgentWorksWithoutInotify(t *testing.T) {
 	h.publish(t, nodeA())
 	h.routes(t, nil, []string{"10.244.2.0/24"})
 	require.NoError(t, install.WriteFile(h.path("bin", "cnikit-ipam"), install.File{Mode: 0o755}))
-	require.Eventually(t, func() bool {
-		info, err := os.Stat(h.path("bin", "cnikit-ipam"))
-		return err == nil && info.Size() > 0
-	}, patience, step)
+	awaitText(t, step, contentOf(h.path("bin", "cnikit-ipam")), func(s string) bool { return s != "" })
 	h.end(t)
 }
 
 // Two nodes have a pod each. The pods reach each other when the source loses data or the host gets
 // routes, and the agent reports the fault.
 func TestWorkingStateStays(t *testing.T) {
-	if !long(t) {
-		return
-	}
+	long(t)
 	homeless := nodeB()
 	homeless.Addresses = nil
 	for name, c := range map[string]struct {
@@ -278,18 +242,13 @@ func TestWorkingStateStays(t *testing.T) {
 			end: "ip link del docker0", want: "overlaps 10.244.1.0/24"},
 	} {
 		t.Run(name, func(t *testing.T) {
-			underlay := newUnderlay(t, 1500)
-			a, b := joinHost(t, underlay, "a", "192.0.2.1/24"), joinHost(t, underlay, "b", "192.0.2.2/24")
-			flags := []string{"-bin-dir", "", "-executables", imageDir(t), "-resync", "50ms"}
+			t.Parallel()
+			a, b := newPair(t)
 			var pods []*pod
 			for _, h := range []*host{a, b} {
-				flags[1] = h.path("bin")
 				h.publish(t, nodeA(), nodeB())
-				h.start(t, flags...)
-				h.status(t, isReady)
-				p := h.newPod(t, "pod")
-				require.NoError(t, p.add(t))
-				pods = append(pods, p)
+				h.startReady(t, h.pluginFlags(t, "-resync", "50ms")...)
+				pods = append(pods, h.addPod(t, "pod"))
 			}
 			other := netip.MustParseAddr("10.244.2.2")
 			pods[0].reach(t, other)
@@ -297,15 +256,12 @@ func TestWorkingStateStays(t *testing.T) {
 			if c.restart {
 				a.end(t)
 			}
-			for _, command := range c.run {
-				a.do(t, command)
-			}
+			a.do(t, c.run...)
 			if c.nodes != nil {
 				a.publish(t, c.nodes...)
 			}
 			if c.restart {
-				flags[1] = a.path("bin")
-				a.start(t, flags...)
+				a.start(t, a.pluginFlags(t, "-resync", "50ms")...)
 			}
 			r := a.status(t, func(r report) bool { // a slow start first reports the stored topology as stale
 				return c.want == "" || len(r.Problems) > 0 && strings.Contains(r.Problems[0].Message, c.want)

@@ -32,14 +32,12 @@ func restoreHost(t *testing.T) savedHost {
 	for _, dir := range []string{"/run", "/var/tmp"} {
 		require.NoError(t, unix.Mount("tmpfs", dir, "tmpfs", 0, ""))
 	}
-	for _, command := range []string{
+	h.do(t,
 		"tar -C /var/tmp -xzf testdata/state-v1.tar.gz", "ip link set eth0 down", "ip link set eth0 name u0 up",
-		"sh -e " + h.path("kernel.sh"),
+		"sh -e "+h.path("kernel.sh"),
 		"sysctl -w net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1",
-		"install -D " + h.path("status.json") + " " + defaultStatus,
-	} {
-		h.do(t, command)
-	}
+		"install -D "+h.path("status.json")+" "+defaultStatus,
+	)
 	h.flags = []string{"-node", "node-a", "-conf-dir", h.path("net.d"), "-data-dir", h.path("networks")}
 	h.runner = chain.Runner{
 		Path: []string{imageDir(t)}, CacheDir: h.path("chain"), Executor: h.ns.Executor(cni.Exec{Stderr: t.Output()}),
@@ -48,7 +46,8 @@ func restoreHost(t *testing.T) savedHost {
 }
 
 func TestTheStateOfTheFirstReleaseIsTakenOver(t *testing.T) {
-	if !long(t) || !cnitest.OwnMounts(t) {
+	long(t)
+	if !cnitest.OwnMounts(t) {
 		return
 	}
 	this := thisRelease(t)
@@ -59,7 +58,7 @@ func TestTheStateOfTheFirstReleaseIsTakenOver(t *testing.T) {
 		saved[path] = readJSON(t, path)
 	}
 	h.takeOver(t, this, "conflist")
-	h.shows(t, "cat "+defaultStatus, `"device"`, 1)
+	fileShows(t, defaultStatus, `"device"`, 1)
 	h.runner.Path = []string{h.path("bin")}
 	h.requireWhole(t)
 	for path, old := range saved {
@@ -71,8 +70,7 @@ func TestTheStateOfTheFirstReleaseIsTakenOver(t *testing.T) {
 
 	h.deletePods(t)
 	h.end(t)
-	out, err := h.uninstall(t, "-status-file", defaultStatus, "-data-dir", h.path("networks"))
-	require.NoError(t, err, out)
+	h.uninstall(t, exitOK, "-status-file", defaultStatus, "-data-dir", h.path("networks"))
 	require.NotContains(t, h.do(t, "ip -br link"), "cni")
 	require.Empty(t, h.do(t, "find "+h.path("bin")+" "+h.path("net.d")+" -type f"))
 }

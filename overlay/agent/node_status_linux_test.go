@@ -6,12 +6,10 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
-	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/overlay"
 )
 
@@ -38,6 +36,7 @@ func TestAgentReportsWhyItIsNotReady(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
+			t.Parallel()
 			h := newHost(t)
 			h.publish(t, c.nodes...)
 			h.start(t, c.flags...)
@@ -57,23 +56,18 @@ func TestReadinessIsLogged(t *testing.T) {
 	t.Parallel()
 	for name, flags := range map[string][]string{"status file": nil, "none": {"-status-file="}} {
 		t.Run(name, func(t *testing.T) {
-			h := newHost(t)
-			h.publish(t, nodeA())
-			require.NoError(t, os.WriteFile(h.path("template"),
-				[]byte(`{"cniVersion":"1.0.0","name":{{json .Name}},"plugins":[{{range .Subnets}}{"type":"mine"}{{end}}]}`), 0o600))
+			t.Parallel()
+			h := newHost(t, nodeA())
+			h.put(t, "template", `{"cniVersion":"1.0.0","name":{{json .Name}},"plugins":[{{range .Subnets}}{"type":"mine"}{{end}}]}`)
 			h.start(t, append([]string{"-resync", "20ms", "-conflist-template", h.path("template")}, flags...)...)
-			says := func(text string) {
-				require.Eventually(t, func() bool { return strings.Contains(h.log(), text) }, patience, 5*time.Millisecond, text)
-			}
-			says(`level=WARN msg="not ready" reason="-conflist-template=\"` + h.path("template") +
+			h.logsAfter(t, 0, `level=WARN msg="not ready" reason="-conflist-template=\"`+h.path("template")+
 				`\": result of template: parse network configuration: decode JSON: line 1, `)
 			h.end(t)
 			h.start(t, append([]string{"-resync", "20ms"}, flags...)...)
-			says(`level=INFO msg="ready: pods can be attached"`)
-			before := h.log()
+			h.logsAfter(t, 0, `level=INFO msg="ready: pods can be attached"`)
+			before := len(h.log())
 			h.do(t, "ip link del cnikit.5000")
-			require.Eventually(t, func() bool { return strings.Count(h.log()[len(before):], "msg=round") > 0 },
-				patience, 5*time.Millisecond)
+			h.logsAfter(t, before, "msg=round")
 			h.end(t)
 			assert.Equal(t, 1, strings.Count(h.log(), "not ready"), "an unchanged state is logged once")
 			assert.Equal(t, 1, strings.Count(h.log(), "ready: pods"))
@@ -140,8 +134,7 @@ func TestTheStatusShowsFaultsOfTheTopologyFile(t *testing.T) {
 
 func TestTheConflistIsHeldBackIfTheInterfaceIsNotABridge(t *testing.T) {
 	t.Parallel()
-	h := newHost(t)
-	h.publish(t, nodeA())
+	h := newHost(t, nodeA())
 	h.start(t, "-bridge", "eth0")
 	assert.Contains(t, h.status(t, notReady).Reason, `-bridge="eth0": is an interface of kind "veth", not a bridge; `)
 	assert.NoFileExists(t, h.conflist())
@@ -150,29 +143,20 @@ func TestTheConflistIsHeldBackIfTheInterfaceIsNotABridge(t *testing.T) {
 // Without a conflist, a runtime could not delete the present pods, and would report its own reason
 // instead of ours.
 func TestTheConflistStaysWhenTheBridgeBecomesSomethingElse(t *testing.T) {
-	if !long(t) {
-		return
-	}
+	long(t)
 	for name, whileDown := range map[string]bool{"while the agent runs": false, "while it does not": true} {
 		t.Run(name, func(t *testing.T) {
-			h := newHost(t)
-			h.publish(t, nodeA())
-			flags := []string{"-resync", "50ms", "-bin-dir", h.path("bin"), "-executables", imageDir(t)}
-			h.start(t, flags...)
-			h.status(t, isReady)
-			p := h.newPod(t, "pod")
-			require.NoError(t, p.add(t))
+			t.Parallel()
+			h := newHost(t, nodeA())
+			flags := h.pluginFlags(t, "-resync", "50ms")
+			h.startReady(t, flags...)
+			p := h.addPod(t, "pod")
 			if whileDown {
 				h.end(t)
 			}
-			ns, err := netif.Open(h.ns.Path())
-			require.NoError(t, err)
-			defer ns.Close()
-			unlock, err := ns.Lock(t.Context()) // otherwise the agent would make the bridge between the two commands
-			require.NoError(t, err)
-			h.do(t, "ip link del cni0")
-			h.do(t, "ip link add cni0 type veth peer name other")
-			unlock()
+			h.locked(t, func() { // otherwise the agent would make the bridge between the two commands
+				h.do(t, "ip link del cni0", "ip link add cni0 type veth peer name other")
+			})
 			if whileDown {
 				h.start(t, flags...)
 			}
@@ -185,8 +169,7 @@ func TestTheConflistStaysWhenTheBridgeBecomesSomethingElse(t *testing.T) {
 
 			require.NoError(t, os.Remove(h.conflist()))
 			if !whileDown {
-				require.Eventually(t, func() bool { _, err := os.Stat(h.conflist()); return err == nil }, patience,
-					5*time.Millisecond, "it is still wanted")
+				awaitFile(t, h.conflist())
 			}
 			h.do(t, "ip link del cni0")
 			h.status(t, isReady)
@@ -201,19 +184,16 @@ func TestTheConflistStaysWhenTheBridgeBecomesSomethingElse(t *testing.T) {
 
 // The report of an earlier agent may be outdated. In this test the API server does not answer.
 func TestAStaleFileDoesNotReportReadyForLong(t *testing.T) {
-	if !long(t) {
-		return
-	}
+	long(t)
 	for name, c := range map[string]struct{ broken, want string }{
 		"the tunnel is gone": {"ip link del cnikit.5000", "the tunnel device cnikit.5000 is not there"},
 		"the tunnel is down": {"ip link set cnikit.5000 down", "the tunnel device cnikit.5000 is down"},
 		"the tunnel stands":  {},
 	} {
 		t.Run(name, func(t *testing.T) {
-			h := newHost(t)
-			h.publish(t, nodeA(), nodeB())
-			h.start(t)
-			h.status(t, isReady)
+			t.Parallel()
+			h := newHost(t, nodeA(), nodeB())
+			h.startReady(t)
 			h.kill(t)
 			if c.broken != "" {
 				h.do(t, c.broken)
@@ -247,10 +227,8 @@ func TestAStaleFileDoesNotReportReadyForLong(t *testing.T) {
 // An earlier agent's reason for "not ready" is not repeated.
 func TestAStaleFileDoesNotComplainForLong(t *testing.T) {
 	t.Parallel()
-	h := newHost(t)
-	h.publish(t, nodeA())
-	h.start(t)
-	h.status(t, isReady)
+	h := newHost(t, nodeA())
+	h.startReady(t)
 	h.kill(t)
 	require.NoError(t, os.WriteFile(h.statusFile(), []byte(`{"ready":false,"reason":"an outdated reason"}`), 0o600))
 	api := newAPIServer(t, h)

@@ -42,7 +42,7 @@ func TestPoliciesChooseAddressAndPath(t *testing.T) {
 func requireMTU(t *testing.T, mtu int, pods ...*pod) {
 	t.Helper()
 	for _, p := range pods {
-		(&host{ns: p.ns}).shows(t, "ip link show eth0", fmt.Sprintf("mtu %d ", mtu), 1)
+		p.inside().shows(t, "ip link show eth0", fmt.Sprintf("mtu %d ", mtu), 1)
 		p.host.status(t, func(r report) bool { return isCalm(r) && r.MTU == mtu })
 	}
 	for i, from := range pods {
@@ -63,7 +63,7 @@ func TestRunningPodsFollowTheMTU(t *testing.T) {
 	h, pods := c.hosts[0], c.pods
 	for _, mtu := range firstOrAll(t, []int{1350, 8950}) {
 		h.do(t, fmt.Sprint("ip link set eth0 mtu ", mtu+50))
-		h.shows(t, "cat "+h.conflist(), fmt.Sprint(`"mtu": `, mtu), 1)
+		fileShows(t, h.conflist(), fmt.Sprint(`"mtu": `, mtu), 1)
 		pods = append(pods, h.runPod(t, fmt.Sprint("new", mtu)))
 		requireMTU(t, mtu, pods...)
 		if pluginOf(t) == "bridge" {
@@ -71,12 +71,11 @@ func TestRunningPodsFollowTheMTU(t *testing.T) {
 		}
 		require.NoError(t, pods[0].check(t))
 	}
-	hidden := h.newPod(t, "hidden")
-	require.NoError(t, hidden.add(t))
-	(&host{ns: pods[0].ns}).do(t, "ip link set eth0 mtu 1290")
+	hidden := h.addPod(t, "hidden")
+	pods[0].inside().do(t, "ip link set eth0 mtu 1290")
 	h.do(t, "ip link set eth0 mtu 1500")
 	h.warned(t, "do not have the MTU 1450, and their namespaces are not visible")
-	(&host{ns: pods[0].ns}).shows(t, "ip link show eth0", "mtu 1290", 1)
+	pods[0].inside().shows(t, "ip link show eth0", "mtu 1290", 1)
 	master := map[string]string{"bridge": "master cni0"}[pluginOf(t)]
 	h.do(t, "ip link add vethother mtu 1480 "+master+" type veth peer name other")
 	require.NoError(t, hidden.del(t))
@@ -85,9 +84,7 @@ func TestRunningPodsFollowTheMTU(t *testing.T) {
 }
 
 func TestMinimumMTUFallsAndRises(t *testing.T) {
-	if !long(t) {
-		return
-	}
+	long(t)
 	h, small := newHost(t), nodeB()
 	h.start(t, "-minimum-mtu")
 	for _, mtu := range []int{1400, 1300, 9000} {
@@ -143,9 +140,7 @@ func TestTheTunnelChangesNodeByNode(t *testing.T) {
 }
 
 func TestAdvertisingReportsMissingRightsAndRestoresAnnotations(t *testing.T) {
-	if !long(t) {
-		return
-	}
+	long(t)
 	h, elsewhere := newHost(t), nodeA()
 	h.do(t, "ip addr add 2001:db8::1/64 dev eth0 nodad")
 	h.do(t, "ip addr add 2001:db8::bad/64 dev eth0 nodad preferred_lft 0")
@@ -164,9 +159,7 @@ func TestAdvertisingReportsMissingRightsAndRestoresAnnotations(t *testing.T) {
 }
 
 func TestANodeBootsWhileTheAPIServerHangs(t *testing.T) {
-	if !long(t) {
-		return
-	}
+	long(t)
 	c := newCluster(t, 2).up(t)
 	h := c.hosts[0]
 	h.end(t)
@@ -176,7 +169,7 @@ func TestANodeBootsWhileTheAPIServerHangs(t *testing.T) {
 	api.setSilent(true)
 
 	h.startOn(t, api, "-cache-max-age=1ms")
-	h.shows(t, "cat "+h.logFile(), "old, more than 1ms", 1)
+	h.logs(t, "old, more than 1ms", 1)
 	h.end(t)
 	h.startOn(t, api)
 	r := h.status(t, isReady)

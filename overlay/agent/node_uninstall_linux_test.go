@@ -11,18 +11,14 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni/install"
-	"github.com/cnikit/cnikit/cni/netif"
 )
 
 func TestUninstallRemovesEverything(t *testing.T) {
 	t.Parallel()
-	h := newHost(t)
+	h := newHost(t, nodeA(), nodeB())
 	before := h.state(t)
-	h.publish(t, nodeA(), nodeB())
-	h.start(t, "-bin-dir", h.path("bin"), "-executables", imageDir(t))
-	h.status(t, isReady)
-	p := h.newPod(t, "pod")
-	require.NoError(t, p.add(t))
+	h.startReady(t, h.pluginFlags(t)...)
+	p := h.addPod(t, "pod")
 	require.NoError(t, p.del(t))
 	h.end(t)
 	foreign := h.path("bin", "loopback")
@@ -43,8 +39,7 @@ func TestUninstallRemovesEverything(t *testing.T) {
 		removed += "removed " + thing + "\n"
 	}
 	for _, want := range []string{removed, ""} {
-		out, err := h.uninstall(t)
-		require.NoError(t, err, out)
+		out := h.uninstall(t, exitOK)
 		assert.ElementsMatch(t, strings.Split(want, "\n"), strings.Split(out, "\n"))
 		assert.Empty(t, before.Diff(h.state(t)))
 		assert.NoFileExists(t, h.conflist())
@@ -59,21 +54,15 @@ func TestUninstallRemovesEverything(t *testing.T) {
 
 // A runtime needs conflist and plugins to delete the remaining pods.
 func TestUninstallRemovesNothingWhilePodsAreAttached(t *testing.T) {
-	if !long(t) {
-		return
-	}
-	h := newHost(t)
+	long(t)
+	h := newHost(t, nodeA(), nodeB())
 	before := h.state(t)
-	h.publish(t, nodeA(), nodeB())
-	h.start(t, "-bin-dir", h.path("bin"), "-executables", imageDir(t))
-	h.status(t, isReady)
-	p := h.newPod(t, "pod")
-	require.NoError(t, p.add(t))
+	h.startReady(t, h.pluginFlags(t)...)
+	p := h.addPod(t, "pod")
 	h.end(t)
 	with := h.state(t)
 	refused := func(attached string) {
-		out, err := h.uninstall(t)
-		require.Error(t, err)
+		out := h.uninstall(t, exitFailed)
 		assert.Regexp(t, `^cnikit-agent: nothing is removed: `+attached+`; delete the pods and try again\n$`, out)
 		for _, path := range []string{h.conflist(), h.statusFile(), h.path("bin", "cnikit-bridge")} {
 			assert.FileExists(t, path)
@@ -95,8 +84,7 @@ func TestUninstallRemovesNothingWhilePodsAreAttached(t *testing.T) {
 		h.do(t, "ip link del cni0")
 	}
 
-	out, err := h.uninstall(t)
-	require.NoError(t, err, out)
+	h.uninstall(t, exitOK)
 	assert.Empty(t, before.Diff(h.state(t)))
 	assert.NoFileExists(t, h.path("bin", "cnikit-bridge"))
 }
@@ -110,8 +98,7 @@ func TestUninstallReportsEveryError(t *testing.T) {
 	h.putConflist(t, `{"name":"cnikit","plugins":[{"type":"p"}]}`)
 	require.NoError(t, os.MkdirAll(filepath.Dir(h.statusFile()), 0o755))
 	require.NoError(t, os.WriteFile(h.statusFile(), []byte("{}"), 0o600))
-	out, err := h.uninstall(t)
-	require.Error(t, err)
+	out := h.uninstall(t, exitFailed)
 	for _, want := range []string{
 		"removed conflist " + h.conflist() + "\n", "cnikit-agent: ", "device cnikit.5000: left alone",
 		"removed status file " + h.statusFile() + "\n", "the plugins in " + h.path("bin") + " stay until the rest is gone",
@@ -125,9 +112,7 @@ func TestUninstallReportsEveryError(t *testing.T) {
 
 // uninstall finds foreign things before it removes anything, and a flag excludes them.
 func TestUninstallRemovesNothingBesideForeignObjects(t *testing.T) {
-	if !long(t) {
-		return
-	}
+	long(t)
 	for name, c := range map[string]struct {
 		there    func(*testing.T, *host)
 		want     string
@@ -156,35 +141,29 @@ func TestUninstallRemovesNothingBesideForeignObjects(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			h := newHost(t)
-			h.publish(t, nodeA())
-			h.start(t)
-			h.status(t, isReady)
+			t.Parallel()
+			h := newHost(t, nodeA())
+			h.startReady(t)
 			h.end(t)
 			c.there(t, h)
 			before := h.state(t)
-			out, err := h.uninstall(t)
-			require.Error(t, err)
+			out := h.uninstall(t, exitFailed)
 			assert.True(t, strings.HasPrefix(out, "cnikit-agent: nothing is removed: "), out)
 			assert.Contains(t, out, c.want)
 			assert.Empty(t, before.Diff(h.state(t)))
 			assert.FileExists(t, h.conflist())
 			assert.FileExists(t, h.statusFile())
 
-			out, err = h.uninstall(t, c.leave)
-			require.NoError(t, err, out)
+			h.uninstall(t, exitOK, c.leave)
 			assert.NotContains(t, h.state(t).String(), "vxlan")
-			_, err = os.Stat(h.conflist())
-			assert.Equal(t, c.conflist, err == nil)
+			assert.Equal(t, c.conflist, exists(h.conflist()))
 		})
 	}
 }
 
 // An agent in the directory of the plugins copies nothing, and can uninstall.
 func TestUninstallFromTheDirectoryOfThePlugins(t *testing.T) {
-	if !long(t) {
-		return
-	}
+	long(t)
 	h := newHost(t)
 	content, err := os.ReadFile(agentProgram(t))
 	require.NoError(t, err)
@@ -202,43 +181,28 @@ func (h *host) aside() string { return h.conflist() + ".aside" }
 // A runtime that has read the conflist may attach a pod after its removal, and cannot delete the
 // pod without the conflist.
 func TestUninstallGivesWayToAPodThatIsBeingAttached(t *testing.T) {
-	if !long(t) {
-		return
-	}
-	h := newHost(t)
-	h.publish(t, nodeA())
-	h.start(t, "-bin-dir", h.path("bin"), "-executables", imageDir(t))
-	h.status(t, isReady)
+	long(t)
+	h := newHost(t, nodeA())
+	h.startReady(t, h.pluginFlags(t)...)
 	h.end(t)
 
-	ns, err := netif.Open(h.ns.Path())
-	require.NoError(t, err)
-	defer ns.Close()
-	unlock, err := ns.Lock(t.Context()) // ADD waits before it makes an interface
-	require.NoError(t, err)
+	unlock := h.lock(t) // ADD waits before it makes an interface
 	late := h.newPod(t, "late")
 	added := make(chan error, 1)
 	go func() { added <- late.add(t) }()
-	require.Eventually(t, func() bool { _, err := os.Stat(h.path("leases", "cnikit", "10.244.1.2")); return err == nil },
-		patience, 5*time.Millisecond)
+	awaitFile(t, h.path("leases", "cnikit", "10.244.1.2"))
 	before := h.state(t)
 
-	type result struct {
-		out string
-		err error
-	}
-	done := make(chan result, 1)
+	done := make(chan string, 1)
 	go func() {
-		out, err := h.uninstall(t)
-		done <- result{out, err}
+		defer close(done) // also if the exit code is wrong
+		done <- h.uninstall(t, exitFailed)
 	}()
-	require.Eventually(t, func() bool { _, err := os.Stat(h.conflist()); return err != nil }, patience, time.Millisecond)
+	awaitNoFile(t, h.conflist())
 	time.Sleep(2 * time.Second) // another process holds the lock for longer than uninstall waits for late pods
 	unlock()
 	require.NoError(t, <-added)
-	r := <-done
-	require.Error(t, r.err)
-	assert.Regexp(t, `^cnikit-agent: nothing is removed: pods came meanwhile, so the conflist stays: 1 interfaces of pods of network "cnikit" are attached, such as \w+; delete the pods and try again\n$`, r.out)
+	assert.Regexp(t, `^cnikit-agent: nothing is removed: pods came meanwhile, so the conflist stays: 1 interfaces of pods of network "cnikit" are attached, such as \w+; delete the pods and try again\n$`, <-done)
 	assert.NoFileExists(t, h.aside())
 	assert.FileExists(t, h.statusFile())
 	for _, line := range before {
@@ -247,73 +211,52 @@ func TestUninstallGivesWayToAPodThatIsBeingAttached(t *testing.T) {
 	require.NoError(t, late.check(t))
 	require.NoError(t, late.del(t))
 
-	out, err := h.uninstall(t)
-	require.NoError(t, err, out)
+	h.uninstall(t, exitOK)
 	assert.NoFileExists(t, h.conflist())
 	assert.NoFileExists(t, h.aside())
 }
 
 // If an uninstall is killed, the pods get their conflist back.
 func TestTheConflistThatAKilledUninstallHasSetAside(t *testing.T) {
-	if !long(t) {
-		return
-	}
-	h := newHost(t)
-	h.publish(t, nodeA())
-	flags := []string{"-bin-dir", h.path("bin"), "-executables", imageDir(t)}
-	h.start(t, flags...)
-	h.status(t, isReady)
-	p := h.newPod(t, "pod")
-	require.NoError(t, p.add(t))
+	long(t)
+	h := newHost(t, nodeA())
+	flags := h.pluginFlags(t)
+	h.startReady(t, flags...)
+	p := h.addPod(t, "pod")
 	h.end(t)
 
-	content, err := os.ReadFile(h.conflist())
-	require.NoError(t, err)
+	content := readText(t, h.conflist())
 	require.NoError(t, os.Rename(h.conflist(), h.aside()))
-	out, err := h.uninstall(t)
-	require.Error(t, err)
+	out := h.uninstall(t, exitFailed)
 	assert.Contains(t, out, "delete the pods")
-	back, err := os.ReadFile(h.conflist())
-	require.NoError(t, err)
+	back := readText(t, h.conflist())
 	assert.Equal(t, content, back)
 	assert.NoFileExists(t, h.aside())
 
 	require.NoError(t, os.Rename(h.conflist(), h.aside()))
 	h.start(t, flags...)
-	require.Eventually(t, func() bool {
-		_, there := os.Stat(h.conflist())
-		_, aside := os.Stat(h.aside())
-		return there == nil && aside != nil
-	}, patience, 5*time.Millisecond, "an agent that starts writes its own")
+	awaitFile(t, h.conflist()) // an agent that starts writes its own
+	awaitNoFile(t, h.aside())
 	h.end(t)
 	require.NoError(t, p.del(t))
 
 	require.NoError(t, os.WriteFile(h.aside(), []byte("older"), 0o600))
-	out, err = h.uninstall(t)
-	require.NoError(t, err, out)
+	h.uninstall(t, exitOK)
 	assert.NoFileExists(t, h.conflist())
 	assert.NoFileExists(t, h.aside())
 }
 
 func TestUninstallThatIsEndedWhileItWaitsPutsTheConflistBack(t *testing.T) {
-	if !long(t) {
-		return
-	}
-	h := newHost(t)
-	h.publish(t, nodeA())
-	h.start(t)
-	h.status(t, isReady)
+	long(t)
+	h := newHost(t, nodeA())
+	h.startReady(t)
 	h.end(t)
-	ns, err := netif.Open(h.ns.Path())
-	require.NoError(t, err)
-	defer ns.Close()
-	unlock, err := ns.Lock(t.Context()) // the wait cannot end before the signal
-	require.NoError(t, err)
+	unlock := h.lock(t) // the wait cannot end before the signal
 	defer unlock()
 	cmd := h.command(t, "uninstall", "-cache-file=", "-conf-dir", h.path("net.d"),
 		"-status-file", h.statusFile(), "-bin-dir=")
 	require.NoError(t, cmd.Start())
-	require.Eventually(t, func() bool { _, err := os.Stat(h.aside()); return err == nil }, patience, time.Millisecond)
+	awaitFile(t, h.aside())
 	require.NoError(t, cmd.Process.Signal(os.Interrupt))
 	require.Error(t, cmd.Wait())
 	assert.Regexp(t, "nothing is removed: .*context canceled", h.log())

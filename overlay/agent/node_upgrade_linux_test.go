@@ -60,14 +60,10 @@ func (h *host) takeOver(t *testing.T, r release, last string) {
 	if r.agent == agentProgram(t) { // the released agents log convergence by default
 		agent.Args = append(agent.Args, "-log-level=debug")
 	}
-	agent.Path, h.agent = r.agent, agent
-	require.NoError(t, agent.Start())
-	t.Cleanup(func() {
-		_ = agent.Process.Kill()
-		_ = agent.Wait()
-	})
+	agent.Path = r.agent
+	h.launch(t, agent)
 	line := "target=" + last + " converged=true" // repeated after an interrupted dump
-	require.Eventually(t, func() bool { return strings.Contains(h.log()[logged:], line) }, patience, step, line)
+	h.logsAfter(t, logged, line)
 }
 
 // stamps returns inode and time of files, which show any write.
@@ -86,9 +82,7 @@ func installedPair(t *testing.T, r release) (*cluster, *host) {
 }
 
 func TestAnUpgradeWritesOnlyTheChangedPlugin(t *testing.T) {
-	if !long(t) {
-		return
-	}
+	long(t)
 	c, h := installedPair(t, thisRelease(t))
 	plugin, others := h.path("bin", "cnikit-bridge"), []string{h.conflist(), h.path("bin", "cnikit-ipam")}
 	before, installed := h.stamps(t, others...), h.stamps(t, plugin)
@@ -113,9 +107,7 @@ func TestAnUpgradeWritesOnlyTheChangedPlugin(t *testing.T) {
 
 // Each release checks and deletes the pod of the other one, and talks to a node with this release.
 func TestReleasesTakeOverFromEachOther(t *testing.T) {
-	if !long(t) {
-		return
-	}
+	long(t)
 	t.Run("e52adee288", func(t *testing.T) {
 		other := released(t, "e52adee288", "agent", "bridge", "ipam")
 		c, h := installedPair(t, other)
@@ -188,44 +180,18 @@ func testTakeOverWithRules(t *testing.T, other release) {
 	}
 	require.NoError(t, c.pods[0].del(t))
 	h.end(t)
-	out, err := h.uninstall(t)
-	require.NoError(t, err, out)
+	h.uninstall(t, exitOK)
 	require.Empty(t, h.do(t, "nft list tables"))
-}
-
-// podAtPort attaches a pod with a process, and with a server behind a port of the host.
-func (h *host) podAtPort(t *testing.T, port int) *pod {
-	p := h.newPod(t, fmt.Sprint("pod-at-", port))
-	p.ports = []map[string]any{{"hostPort": port, "containerPort": 80, "protocol": "tcp"}}
-	process := p.ns.Command(t.Context(), cnitest.Tool(t, "sleep"), "3600")
-	require.NoError(t, process.Start())
-	t.Cleanup(func() { _ = process.Wait() })
-	require.NoError(t, p.add(t))
-	for _, network := range []string{"tcp4", "tcp6"} {
-		var server net.Listener
-		require.NoError(t, p.ns.Do(func() (err error) { server, err = net.Listen(network, ":80"); return err }))
-		t.Cleanup(func() { _ = server.Close() })
-	}
-	return p
 }
 
 // connectToPortOf opens and closes a connection to the host port of a pod, at an address of its node.
 func (h *host) connectToPortOf(p *pod, node string) error {
-	return h.ns.Do(func() error {
-		client, err := net.DialTimeout("tcp", net.JoinHostPort(node, fmt.Sprint(p.ports[0]["hostPort"])), patience)
-		if err != nil {
-			return err
-		}
-		return client.Close()
-	})
+	return dial(h.ns, net.JoinHostPort(node, fmt.Sprint(p.ports[0]["hostPort"])), patience)
 }
 
 func TestABrokenReleaseLeavesThePreviousPlugins(t *testing.T) {
-	if !long(t) {
-		return
-	}
-	h := newHost(t)
-	h.publish(t, nodeA())
+	long(t)
+	h := newHost(t, nodeA())
 	h.takeOver(t, thisRelease(t), "conflist")
 	h.status(t, isCalm)
 	files := []string{h.conflist(), h.path("bin", "cnikit-bridge"), h.path("bin", "cnikit-ipam")}
@@ -235,20 +201,27 @@ func TestABrokenReleaseLeavesThePreviousPlugins(t *testing.T) {
 		return r.Ready && strings.Contains(fmt.Sprint(r.Warnings), "cnikit-ipam does not answer VERSION")
 	})
 	require.Equal(t, before, h.stamps(t, files...))
-	require.NoError(t, h.newPod(t, "new").add(t))
+	h.addPod(t, "new")
 }
 
 func TestASecondAgentNamesThePodOfTheFirst(t *testing.T) {
-	if !long(t) {
-		return
-	}
-	h := newHost(t)
-	h.publish(t, nodeA())
-	first := h.command(t, slices.Concat([]string{"run"}, h.flags, []string{"-topology", h.path("topology.json")})...)
+	long(t)
+	h := newHost(t, nodeA())
+	first := h.command(t, append([]string{"run"}, h.fileFlags()...)...)
 	first.Env = []string{"POD_NAME=cnikit-x7k2p"}
 	require.NoError(t, first.Start())
 	defer (&host{agent: first}).end(t)
 	h.status(t, isReady)
 	h.start(t)
-	h.shows(t, "cat "+h.logFile(), `agent="pod cnikit-x7k2p, since 2`, 1)
+	h.logs(t, `agent="pod cnikit-x7k2p, since 2`, 1)
+}
+
+// podAtPort attaches a pod with a process, and with a server behind a port of the host.
+func (h *host) podAtPort(t *testing.T, port int) *pod {
+	p := h.newPod(t, fmt.Sprint("pod-at-", port))
+	p.mapPort(port, 80)
+	p.run(t)
+	listen(t, p.ns, "tcp4", ":80")
+	listen(t, p.ns, "tcp6", ":80")
+	return p
 }

@@ -44,24 +44,20 @@ func (h *host) unwarned(t *testing.T) {
 
 // With a warning, answers do not arrive; without a warning, they do.
 func TestStrictReversePathFiltersAreReported(t *testing.T) {
-	if !long(t) {
-		return
-	}
-	underlay := newUnderlay(t, 1500)
-	a, b := joinHost(t, underlay, "a", "192.0.2.1/24"), joinHost(t, underlay, "b", "192.0.2.2/24")
+	long(t)
+	a, b := newPair(t)
 	for _, h := range []*host{a, b} {
 		for _, conf := range []string{"all", "default", "eth0"} {
 			h.filter(t, conf, "0")
 		}
 		h.publish(t, nodeA(), nodeB())
-		h.start(t, "-bin-dir", h.path("bin"), "-executables", imageDir(t), "-resync", "50ms", "-masquerade=false")
+		h.start(t, h.pluginFlags(t, "-resync", "50ms", "-masquerade=false")...)
 	}
 	for _, h := range []*host{a, b} {
 		h.status(t, isReady)
 		h.unwarned(t)
 	}
-	p := a.newPod(t, "pod")
-	require.NoError(t, p.add(t))
+	p := a.addPod(t, "pod")
 	other := netip.MustParseAddr("192.0.2.2")
 	p.reach(t, other)
 
@@ -93,23 +89,19 @@ func TestStrictReversePathFiltersAreReported(t *testing.T) {
 
 // Masqueraded packets pass strict filters, and hosts without routes to pods answer them.
 func TestPodsReachTheWorld(t *testing.T) {
-	if !long(t) {
-		return
-	}
+	long(t)
 	underlay := newUnderlay(t, 1500)
 	a, b := joinHost(t, underlay, "a", "192.0.2.1/24"), joinHost(t, underlay, "b", "192.0.2.2/24")
 	joinHost(t, underlay, "outside", "192.0.2.9/24")
 	outside := netip.MustParseAddr("192.0.2.9")
-	flags := []string{"-bin-dir", a.path("bin"), "-executables", imageDir(t)}
+	flags := a.pluginFlags(t)
 	for _, h := range []*host{a, b} {
 		h.filter(t, "all", "1")
 		h.publish(t, nodeA(), nodeB())
-		h.start(t, flags...)
-		h.status(t, isReady)
+		h.startReady(t, flags...)
 		h.unwarned(t)
 	}
-	p := a.newPod(t, "pod")
-	require.NoError(t, p.add(t))
+	p := a.addPod(t, "pod")
 	for _, to := range []string{"192.0.2.9", "192.0.2.2", "10.244.2.0"} {
 		p.reach(t, netip.MustParseAddr(to))
 	}
@@ -140,8 +132,7 @@ func TestReversePathFiltersOfIPv6PodsDoNotMatter(t *testing.T) {
 // A runtime takes the first file by name, and pods get its network.
 func TestAFileThatComesBeforeTheConflistIsReported(t *testing.T) {
 	t.Parallel()
-	h := newHost(t)
-	h.publish(t, nodeA())
+	h := newHost(t, nodeA())
 	put := func(name string) string {
 		path := h.path("net.d", name)
 		require.NoError(t, install.WriteFile(path, install.File{Content: []byte(`{"name":"theirs"}`)}))
@@ -150,8 +141,7 @@ func TestAFileThatComesBeforeTheConflistIsReported(t *testing.T) {
 	require.NoError(t, os.MkdirAll(h.path("net.d", "00-directory.conflist"), 0o755))
 	put("00-other.conflist.bak")
 	put("20-other.conflist")
-	h.start(t, "-resync", "50ms")
-	h.status(t, isReady)
+	h.startReady(t, "-resync", "50ms")
 	h.unwarned(t)
 	for _, name := range []string{"05-other.conf", "10-cni.json", ".hidden.conflist"} {
 		path := put(name)
@@ -166,17 +156,14 @@ func TestAFileThatComesBeforeTheConflistIsReported(t *testing.T) {
 }
 
 func TestPluginsThatATemplateNeedsAreReportedWhenTheyAreNotThere(t *testing.T) {
-	if !long(t) {
-		return
-	}
-	h := newHost(t)
-	h.publish(t, nodeA())
-	require.NoError(t, os.WriteFile(h.path("template"), []byte(`{"cniVersion":"1.0.0","name":{{json .Name}},"plugins":[
-		{"type":"bridge","ipam":{"type":"host-local"}},{"type":"cnikit-bridge"},{"type":"bridge"}]}`), 0o600))
+	long(t)
+	h := newHost(t, nodeA())
+	h.put(t, "template", `{"cniVersion":"1.0.0","name":{{json .Name}},"plugins":[
+		{"type":"bridge","ipam":{"type":"host-local"}},{"type":"cnikit-bridge"},{"type":"bridge"}]}`)
 	require.NoError(t, os.MkdirAll(h.path("bin"), 0o755))
 	require.NoError(t, os.WriteFile(h.path("bin", "bridge"), nil, 0o644)) // not executable
-	h.start(t, "-bin-dir", h.path("bin"), "-executables", imageDir(t),
-		"-conflist-template", h.path("template"), "-resync", "50ms")
+	h.start(t, h.pluginFlags(t,
+		"-conflist-template", h.path("template"), "-resync", "50ms")...)
 	missing := func(names string) string {
 		return h.conflist() + ": needs " + names + ", not in " + h.path("bin") +
 			", so that no pod can be attached; put the missing plugins there"
@@ -191,19 +178,13 @@ func TestPluginsThatATemplateNeedsAreReportedWhenTheyAreNotThere(t *testing.T) {
 
 // With a warning, pods do not reach the other node; without a warning, they do.
 func TestAFirewallThatDropsPacketsOfPodsIsReported(t *testing.T) {
-	if !long(t) {
-		return
-	}
-	underlay := newUnderlay(t, 1500)
-	a, b := joinHost(t, underlay, "a", "192.0.2.1/24"), joinHost(t, underlay, "b", "192.0.2.2/24")
+	long(t)
+	a, b := newPair(t)
 	for _, h := range []*host{a, b} {
 		h.publish(t, nodeA(), nodeB())
-		h.start(t, "-bin-dir", h.path("bin"), "-executables", imageDir(t), "-resync", "200ms")
-		h.status(t, isReady)
+		h.startReady(t, h.pluginFlags(t, "-resync", "200ms")...)
 	}
-	p, q := a.newPod(t, "p"), b.newPod(t, "q")
-	require.NoError(t, p.add(t))
-	require.NoError(t, q.add(t))
+	p, q := a.addPod(t, "p"), b.addPod(t, "q")
 	p.reach(t, q.ips[0])
 	for tool, by := range map[string]string{
 		"iptables-legacy": "the chain FORWARD of iptables-legacy: drops",
@@ -226,18 +207,14 @@ func TestAFirewallThatDropsPacketsOfPodsIsReported(t *testing.T) {
 
 // If the node were not ready, Kubernetes would evict the pods that have the addresses.
 func TestAFullRangeIsReported(t *testing.T) {
-	if !long(t) {
-		return
-	}
+	long(t)
 	h := newHost(t)
 	h.publish(t, overlay.Node{
 		Name: "a", UID: "uid-a", Addresses: []string{"192.0.2.1"}, PodCIDRs: []string{"10.244.1.0/30"},
 	})
-	h.start(t, "-bin-dir", h.path("bin"), "-executables", imageDir(t), "-resync", "50ms")
-	h.status(t, isReady)
+	h.startReady(t, h.pluginFlags(t, "-resync", "50ms")...)
 	h.unwarned(t)
-	p := h.newPod(t, "pod")
-	require.NoError(t, p.add(t))
+	p := h.addPod(t, "pod")
 	require.Equal(t, h.warned(t, "all addresses of pods are taken"), h.status(t, isReady).Blockers)
 	require.NoError(t, h.runtimeStatus(t))
 	require.NoError(t, p.del(t))
@@ -246,14 +223,10 @@ func TestAFullRangeIsReported(t *testing.T) {
 
 // Outdated plugins, for example after an update on a full disk, still attach pods.
 func TestAFailedUpdateLeavesTheNodeReady(t *testing.T) {
-	if !long(t) {
-		return
-	}
-	h := newHost(t)
-	h.publish(t, nodeA())
-	flags := []string{"-bin-dir", h.path("bin"), "-executables", imageDir(t)}
-	h.start(t, flags...)
-	h.status(t, isReady)
+	long(t)
+	h := newHost(t, nodeA())
+	flags := h.pluginFlags(t)
+	h.startReady(t, flags...)
 	h.end(t)
 
 	own := h.path("bin", "cnikit-ipam")
@@ -265,7 +238,7 @@ func TestAFailedUpdateLeavesTheNodeReady(t *testing.T) {
 	h.start(t, flags...)
 	h.warned(t, "executables is not as it should be")
 	h.status(t, func(r report) bool { return len(r.Blockers) == 1 && strings.HasPrefix(r.Blockers[0], "executables") })
-	require.NoError(t, h.newPod(t, "pod").add(t))
+	h.addPod(t, "pod")
 	assert.NotContains(t, h.log(), "not ready")
 
 	require.NoError(t, os.Remove(own)) // without it the node cannot attach pods until the agent installs a new one
@@ -275,15 +248,12 @@ func TestAFailedUpdateLeavesTheNodeReady(t *testing.T) {
 // In a container without privileges /proc/sys is read-only. The agent accepts correct settings and
 // reports wrong ones.
 func TestAgentWorksWithReadOnlySettings(t *testing.T) {
-	if !long(t) {
-		return
-	}
+	long(t)
 	if !cnitest.OwnMounts(t) {
 		return
 	}
 	for _, forwards := range []string{"1", "0"} {
-		h := newHost(t)
-		h.publish(t, nodeA(), nodeB())
+		h := newHost(t, nodeA(), nodeB())
 		h.do(t, "sysctl -w net.ipv4.ip_forward="+forwards)
 		h.do(t, "sysctl -w net.ipv6.conf.all.forwarding="+forwards)
 		require.NoError(t, h.ns.Do(func() error {

@@ -6,15 +6,14 @@ import (
 	"maps"
 	"os"
 	"slices"
-	"strings"
 	"sync"
 	"testing"
-	"time"
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/internal/test/testenv"
 	"github.com/cnikit/cnikit/overlay"
 )
 
@@ -74,33 +73,11 @@ func (c *cluster) requireMesh(t *testing.T) {
 	}
 }
 
-// runPod attaches a pod with a process, by which the agent finds its namespace.
-func (h *host) runPod(t *testing.T, name string) *pod {
-	p := h.newPod(t, name)
-	process := p.ns.Command(t.Context(), cnitest.Tool(t, "sleep"), "3600")
-	require.NoError(t, process.Start())
-	t.Cleanup(func() { _ = process.Wait() })
-	require.NoError(t, p.add(t))
-	return p
-}
-
 // isCalm reports whether the agent has nothing left to do.
 func isCalm(r report) bool {
 	return r.Ready && !r.Stale && !slices.ContainsFunc(slices.Collect(maps.Values(r.Targets)), func(t targetReport) bool {
 		return !t.Converged || len(t.Held) > 0
 	})
-}
-
-// shows waits until the output of a command contains a text a number of times.
-func (h *host) shows(t *testing.T, command, text string, times int) {
-	t.Helper()
-	for began := time.Now(); ; time.Sleep(10 * step) {
-		out := h.do(t, command)
-		if strings.Count(out, text) == times {
-			return
-		}
-		require.Less(t, time.Since(began), patience, "%s: want %q %d times in\n%s", command, text, times, out)
-	}
 }
 
 // requireNoLoss sends UDP between two pods, in both families, before, during and after an event.
@@ -139,10 +116,9 @@ func firstOrAll[T any](t *testing.T, cases []T) []T {
 	return cases[:1]
 }
 
-// long reports whether a test that only complete runs include is to run, and makes it parallel.
-// Such a test is in the kernel tier, so -short skips it before it builds programs.
-func long(t *testing.T) bool {
+// long declares a parallel test that only complete runs include.
+func long(t *testing.T) {
 	cnitest.Need(t)
+	testenv.Long(t)
 	t.Parallel()
-	return cnitest.Everything(t)
 }

@@ -8,7 +8,6 @@ import (
 	"io/fs"
 	"net/netip"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -88,7 +87,20 @@ type host struct {
 	agent *cnitest.Cmd
 }
 
-func newHost(t *testing.T) *host { return newHostOn(t, 1500) }
+// newHost returns the host of node a. It has a topology file if there are nodes.
+func newHost(t *testing.T, nodes ...overlay.Node) *host {
+	h := newHostOn(t, 1500)
+	if len(nodes) > 0 {
+		h.publish(t, nodes...)
+	}
+	return h
+}
+
+// newPair returns the hosts of the nodes a and b, with IPv4 only.
+func newPair(t *testing.T) (a, b *host) {
+	underlay := newUnderlay(t, 1500)
+	return joinHost(t, underlay, "a", "192.0.2.1/24"), joinHost(t, underlay, "b", "192.0.2.2/24")
+}
 
 func newHostOn(t *testing.T, mtu int) *host {
 	return joinHost(t, newUnderlay(t, mtu), "a", "192.0.2.1/24")
@@ -164,44 +176,23 @@ func (h *host) publish(t *testing.T, nodes ...overlay.Node) {
 	require.NoError(t, file.Write(h.path("topology.json"), nodes))
 }
 
-// command prepares the program, with its output in the log.
-func (h *host) command(t *testing.T, args ...string) *cnitest.Cmd {
-	return h.logged(t, agentProgram(t), args...)
-}
-
-// logged is like command, for any program.
-func (h *host) logged(t *testing.T, program string, args ...string) *cnitest.Cmd {
-	cmd := h.ns.Command(context.WithoutCancel(t.Context()), program, args...)
-	require.NoError(t, os.MkdirAll(filepath.Dir(h.logFile()), 0o700))
-	log, err := os.OpenFile(h.logFile(), os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o600)
-	require.NoError(t, err)
-	t.Cleanup(func() { _ = log.Close() })
-	cmd.Stdout, cmd.Stderr = log, log
-	return cmd
-}
-
-func agentProgram(t *testing.T) string {
-	return cnitest.Build(t, "github.com/cnikit/cnikit/examples/bridge-vxlan/cnikit-agent")
-}
-
-// uninstall runs the command uninstall with the host's directories, and returns its output.
-func (h *host) uninstall(t *testing.T, flags ...string) (string, error) {
-	args := append([]string{
-		"uninstall", "-conf-dir", h.path("net.d"), "-status-file", h.statusFile(), "-bin-dir", h.path("bin"),
-		"-data-dir", h.path("leases"),
-	}, flags...)
-	out, err := h.ns.Command(t.Context(), agentProgram(t), args...).CombinedOutput()
-	return string(out), err
-}
-
-func (h *host) log() string {
-	data, _ := os.ReadFile(h.logFile())
-	return string(data)
-}
+func (h *host) log() string { return contentOf(h.logFile())() }
 
 // start starts the agent on the topology file.
 func (h *host) start(t *testing.T, flags ...string) {
 	h.startAgent(t, append([]string{"-topology", h.path("topology.json")}, flags...)...)
+}
+
+// startReady is like start, and waits until the node is ready.
+func (h *host) startReady(t *testing.T, flags ...string) {
+	t.Helper()
+	h.start(t, flags...)
+	h.status(t, isReady)
+}
+
+// pluginFlags returns the flags with which the agent installs the plugins, and further flags.
+func (h *host) pluginFlags(t *testing.T, flags ...string) []string {
+	return slices.Concat([]string{"-bin-dir", h.path("bin"), "-executables", imageDir(t)}, flags)
 }
 
 // startPatient starts an agent that holds deletes back, and waits for another agent, for longer than any test takes.
@@ -240,15 +231,6 @@ func (h *host) end(t *testing.T) {
 func (h *host) kill(t *testing.T) {
 	require.NoError(t, h.agent.Process.Kill())
 	require.Error(t, h.agent.Wait())
-}
-
-// do runs a command in the host's namespace and returns its output.
-func (h *host) do(t *testing.T, command string) string {
-	t.Helper()
-	words := strings.Fields(command)
-	out, err := h.ns.Command(t.Context(), cnitest.Tool(t, words[0]), words[1:]...).CombinedOutput()
-	require.NoError(t, err, "%s: %s", command, out)
-	return string(out)
 }
 
 // state returns the state of the host as text, without the link-local addresses and their routes,
@@ -291,24 +273,6 @@ func member(name, addr, cidr4, cidr6 string) overlay.Node {
 func nodeA() overlay.Node { return member("a", "192.0.2.1", "10.244.1.0/24", "fd00:1::/64") }
 func nodeB() overlay.Node { return member("b", "192.0.2.2", "10.244.2.0/24", "fd00:2::/64") }
 
-// routes waits until the host has the routes of some Pod CIDRs and lacks the routes of other Pod
-// CIDRs.
-func (h *host) routes(t *testing.T, present, absent []string) {
-	t.Helper()
-	var state cnitest.State
-	has := func(cidr string) bool {
-		return slices.ContainsFunc(state, func(line string) bool {
-			return strings.HasPrefix(line, "route ") && strings.Contains(line, " "+cidr+" via ")
-		})
-	}
-	require.Eventually(t, func() (ok bool) {
-		var err error
-		state, err = h.ns.State()
-		require.NoError(t, err)
-		return !slices.ContainsFunc(present, func(c string) bool { return !has(c) }) && !slices.ContainsFunc(absent, has)
-	}, patience, 10*time.Millisecond, "present %v, absent %v in\n%s", present, absent, &state)
-}
-
 // raw writes a topology file in place, as an editor might.
 func (h *host) raw(t *testing.T, content string) {
 	require.NoError(t, install.WriteFile(h.path("topology.json"), install.File{Content: []byte(content)}))
@@ -341,68 +305,6 @@ func (h *host) runtimeStatus(t *testing.T) error {
 	})
 }
 
-// pod is a container on a host.
-type pod struct {
-	host *host
-	ns   *cnitest.Namespace
-	name string
-	ips  []netip.Addr
-
-	ports []map[string]any // ports of the host, in the format of runtimes
-}
-
-func (h *host) newPod(t *testing.T, name string) *pod {
-	ns, err := cnitest.NewNamespace()
-	require.NoError(t, err)
-	t.Cleanup(func() { _ = ns.Remove() })
-	return &pod{host: h, ns: ns, name: name}
-}
-
-func (p *pod) attachment() chain.Attachment {
-	return chain.Attachment{
-		ContainerID: p.name, NetNS: p.ns.Path(), IfName: "eth0", Capabilities: map[string]any{"portMappings": p.ports},
-	}
-}
-
-func (p *pod) add(t *testing.T) error {
-	return p.host.runtime(t, func(r chain.Runner, l *chain.List) error {
-		result, err := r.Add(t.Context(), l, p.attachment())
-		if err != nil {
-			return err
-		}
-		p.ips = nil
-		for _, ip := range result.IPs {
-			p.ips = append(p.ips, ip.Address.Addr())
-		}
-		return nil
-	})
-}
-
-func (p *pod) check(t *testing.T) error {
-	return p.host.runtime(t, func(r chain.Runner, l *chain.List) error { return r.Check(t.Context(), l, p.attachment()) })
-}
-
-func (p *pod) del(t *testing.T) error {
-	return p.host.runtime(t, func(r chain.Runner, l *chain.List) error { return r.Del(t.Context(), l, p.attachment()) })
-}
-
-// reach pings an address until it answers.
-func (p *pod) reach(t *testing.T, to netip.Addr) {
-	t.Helper()
-	_, err := p.ns.Ping(t.Context(), cnitest.Ping{To: to})
-	for began := time.Now(); err != nil && time.Since(began) < patience; {
-		_, err = p.ns.Ping(t.Context(), cnitest.Ping{To: to})
-	}
-	require.NoError(t, err)
-}
-
-// requireCutOff pings an address and requires that it does not answer.
-func (p *pod) requireCutOff(t *testing.T, to netip.Addr, why string) {
-	t.Helper()
-	_, err := p.ns.Ping(t.Context(), cnitest.Ping{To: to, Timeout: time.Second})
-	require.ErrorIs(t, err, cnitest.ErrNoReply, why)
-}
-
 // leases returns the reserved addresses of the host.
 func (h *host) leases(t *testing.T) []string {
 	entries, err := os.ReadDir(h.path("leases", "cnikit"))
@@ -416,17 +318,27 @@ func (h *host) leases(t *testing.T) []string {
 	return taken
 }
 
-// execute runs a command that does not need a host.
-func execute(t *testing.T, args ...string) (code int, stdout, stderr string) {
-	var out, errs strings.Builder
-	cmd := exec.CommandContext(t.Context(), agentProgram(t), args...)
-	cmd.Stdout, cmd.Stderr = &out, &errs
-	_ = cmd.Run() // the exit code is -1 if it has not started
-	return cmd.ProcessState.ExitCode(), out.String(), errs.String()
-}
-
 func readText(t *testing.T, path string) string {
 	text, err := os.ReadFile(path)
 	require.NoError(t, err)
 	return string(text)
+}
+
+// put writes a file below the host's directory.
+func (h *host) put(t *testing.T, path, content string) {
+	require.NoError(t, os.MkdirAll(filepath.Dir(h.path(path)), 0o755))
+	require.NoError(t, os.WriteFile(h.path(path), []byte(content), 0o600))
+}
+
+func (h *host) putConflist(t *testing.T, content string) {
+	require.NoError(t, install.WriteFile(h.conflist(), install.File{Content: []byte(content)}))
+}
+
+// restart replaces the agent, and waits until the new one has nothing left to do.
+func (h *host) restart(t *testing.T, flags ...string) report {
+	t.Helper()
+	h.kill(t)
+	require.NoError(t, os.Remove(h.statusFile()))
+	h.start(t, flags...)
+	return h.status(t, isCalm)
 }
