@@ -19,8 +19,8 @@ import (
 //
 //	VXLAN  ↔  VXLAN, also receives WireGuard  ↔  WireGuard, also receives VXLAN  ↔  WireGuard
 //
-// Nodes in neighbouring states receive each other's packets. So a node does not need the state of its peers, and
-// a late or forged annotation cannot move packets back into the clear.
+// Nodes in neighboring states receive each other's packets. So a node does not need the state of its peers, and
+// a late or forged annotation cannot turn encryption off.
 type changeover struct {
 	vxlan     *vxlan.Backend     // does not get peers if it only receives
 	wireguard *wireguard.Backend // has ReceiveOnly unless it sends

@@ -71,8 +71,8 @@ func newCleaner(kubeconfig string, out io.Writer) (cleaner, error) {
 	return cleaner{api: api, out: out}, err
 }
 
-// listed has the fields that the cleaner reads of a Node, a Pod or a DaemonSet.
-type listed struct {
+// apiObject has the fields that the cleaner reads of a Node, a Pod or a DaemonSet.
+type apiObject struct {
 	Metadata struct {
 		Name, Namespace   string
 		Annotations       map[string]string
@@ -88,7 +88,7 @@ func (c cleaner) run(ctx context.Context, namespace string, wait time.Duration) 
 	if err := c.awaitEndOfAgents(ctx, namespace, wait); err != nil {
 		return fmt.Errorf("nothing is removed: %w", err)
 	}
-	return errors.Join(c.clean(ctx, "nodes", marksOfNode), c.clean(ctx, "pods", marksOfPod))
+	return errors.Join(c.clean(ctx, "nodes", leftoversOfNode), c.clean(ctx, "pods", leftoversOfPod))
 }
 
 // awaitEndOfAgents protects running pods: without the annotations, an agent would change the paths to other nodes.
@@ -114,7 +114,7 @@ func (c cleaner) awaitEndOfAgents(ctx context.Context, namespace string, wait ti
 func (c cleaner) findAgent(ctx context.Context, namespace string) (agent string, _ error) {
 	for _, kind := range []struct{ api, resource string }{{"/apis/apps/v1", "daemonsets"}, {"/api/v1", "pods"}} {
 		path := kind.api + "/namespaces/" + namespace + "/" + kind.resource
-		err := c.list(ctx, path, "app.kubernetes.io/name=cnikit", func(o listed) {
+		err := c.list(ctx, path, "app.kubernetes.io/name=cnikit", func(o apiObject) {
 			deleted := o.Metadata.DeletionTimestamp != nil && time.Now().After(*o.Metadata.DeletionTimestamp)
 			if !deleted && o.Status.Phase != corev1.PodFailed && o.Status.Phase != corev1.PodSucceeded {
 				agent = kind.resource + "/" + o.Metadata.Name
@@ -128,11 +128,11 @@ func (c cleaner) findAgent(ctx context.Context, namespace string) (agent string,
 }
 
 // list visits the objects at a path, page by page.
-func (c cleaner) list(ctx context.Context, path, selector string, visit func(listed)) error {
+func (c cleaner) list(ctx context.Context, path, selector string, visit func(apiObject)) error {
 	for next := ""; ; {
 		var page struct {
 			Metadata metav1.ListMeta
-			Items    []listed
+			Items    []apiObject
 		}
 		result := c.api.Get().AbsPath(path).Param("labelSelector", selector).
 			Param("limit", "500").Param("continue", next).Do(ctx)
@@ -146,21 +146,22 @@ func (c cleaner) list(ctx context.Context, path, selector string, visit func(lis
 		for _, o := range page.Items {
 			visit(o)
 		}
-		if next = page.Metadata.Continue; next == "" {
+		next = page.Metadata.Continue
+		if next == "" {
 			return nil
 		}
 	}
 }
 
-// marks are the annotations and the type of the condition that an object has from this network.
-type marks struct {
+// leftovers are the annotations and the type of the condition that an object has from this network.
+type leftovers struct {
 	annotations map[string]string
 	condition   string
 }
 
-// marksOfNode omits a condition with another reason, which belongs to a cloud provider or another network.
-func marksOfNode(node listed) marks {
-	m := marks{annotations: map[string]string{}}
+// leftoversOfNode omits a condition with another reason, which belongs to a cloud provider or another network.
+func leftoversOfNode(node apiObject) leftovers {
+	m := leftovers{annotations: map[string]string{}}
 	for key, value := range node.Metadata.Annotations {
 		if key == overlaykube.TunnelAnnotation || key == overlaykube.AddressAnnotation ||
 			key == overlaykube.PublicAddressAnnotation || strings.HasPrefix(key, overlaykube.DataAnnotationPrefix) {
@@ -176,7 +177,7 @@ func marksOfNode(node listed) marks {
 	return m
 }
 
-func marksOfPod(pod listed) (m marks) {
+func leftoversOfPod(pod apiObject) (m leftovers) {
 	for _, c := range pod.Status.Conditions {
 		if c.Type == "cnikit.io/Addresses" {
 			m.condition = c.Type
@@ -187,14 +188,14 @@ func marksOfPod(pod listed) (m marks) {
 
 // clean lists all objects before it changes one, because a list expires after some minutes. It continues after an
 // object that it cannot change.
-func (c cleaner) clean(ctx context.Context, resource string, marksOf func(listed) marks) error {
-	found := map[string]marks{} // by the path below /api/v1
-	err := c.list(ctx, "/api/v1/"+resource, "", func(o listed) {
+func (c cleaner) clean(ctx context.Context, resource string, leftoversOf func(apiObject) leftovers) error {
+	found := map[string]leftovers{} // by the path below /api/v1
+	err := c.list(ctx, "/api/v1/"+resource, "", func(o apiObject) {
 		path := resource + "/" + o.Metadata.Name
 		if o.Metadata.Namespace != "" {
 			path = "namespaces/" + o.Metadata.Namespace + "/" + path
 		}
-		if m := marksOf(o); len(m.annotations) > 0 || m.condition != "" {
+		if m := leftoversOf(o); len(m.annotations) > 0 || m.condition != "" {
 			found[path] = m
 		}
 	})
@@ -214,7 +215,7 @@ func (c cleaner) clean(ctx context.Context, resource string, marksOf func(listed
 }
 
 // remove prints the values of annotations, because an operator may have written them.
-func (c cleaner) remove(ctx context.Context, path string, m marks) error {
+func (c cleaner) remove(ctx context.Context, path string, m leftovers) error {
 	type object = map[string]any
 	patch, annotations := object{}, object{}
 	var removed []string

@@ -16,6 +16,7 @@ import (
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/overlay/agent"
 	"github.com/cnikit/cnikit/overlay/wireguard"
+	"github.com/cnikit/cnikit/reconcile"
 )
 
 const (
@@ -24,8 +25,11 @@ const (
 	// sessionLife is the time after a handshake in which WireGuard accepts its keys.
 	sessionLife = 3 * time.Minute
 
-	// handshakePatience covers two tries of a handshake.
-	handshakePatience = 7 * time.Second
+	// handshakeTimeout covers two tries of a handshake.
+	handshakeTimeout = 7 * time.Second
+
+	codePeerWithoutKey = "wireguard-peer-without-key"
+	codeNoHandshake    = "wireguard-no-handshake"
 )
 
 func keyFlag(f *flag.FlagSet, path *string) {
@@ -216,17 +220,20 @@ func (t *tunnel) checkHandshakes(context.Context, agent.Config) error {
 			silent = append(silent, p.Node)
 		}
 	}
-	fault := func(nodes []string, symptom, way string) error {
+	fault := func(code string, nodes []string, symptom, fix string) error {
 		if len(nodes) == 0 {
 			return nil
 		}
 		const named = 3
-		return fmt.Errorf("-also-receive=wireguard: %d of %d nodes %s, such as %s; before -backend=wireguard, %s",
-			len(nodes), len(s.Peers), symptom, strings.Join(nodes[:min(len(nodes), named)], ", "), way)
+		return reconcile.Finding{
+			Code: code, Subject: nodes[0], Fix: "before -backend=wireguard, " + fix,
+			Message: fmt.Sprintf("-also-receive=wireguard: %d of %d nodes %s, such as %s",
+				len(nodes), len(s.Peers), symptom, strings.Join(nodes[:min(len(nodes), named)], ", ")),
+		}
 	}
 	return errors.Join(
-		fault(keyless, "lack a usable key", "finish the roll-out of this flag, and run check there"),
-		fault(silent, "do not answer a handshake",
+		fault(codePeerWithoutKey, keyless, "lack a usable key", "finish the roll-out of this flag, and run check there"),
+		fault(codeNoHandshake, silent, "do not answer a handshake",
 			fmt.Sprintf("let firewalls pass UDP port %d between the nodes, and see whether they are up", t.encrypted.Port)),
 	)
 }
@@ -248,10 +255,13 @@ func (t *tunnel) awaitHandshake(ctx context.Context, n *agent.Node) error {
 		}
 		var silence error
 		if !slices.ContainsFunc(s.Peers, func(p wireguard.PeerStatus) bool { return p.PublicKey != "" }) {
-			since = time.Now() // the backend has not dialled yet
-		} else if time.Since(since) > handshakePatience {
-			silence = fmt.Errorf("no other node has answered a handshake; let firewalls pass UDP port %d, and see whether "+
-				"the others receive WireGuard and have this node's key", t.encrypted.Port)
+			since = time.Now() // the backend has not dialed yet
+		} else if time.Since(since) > handshakeTimeout {
+			silence = reconcile.Finding{
+				Code: codeNoHandshake, Message: "no other node has answered a handshake",
+				Fix: fmt.Sprintf("let firewalls pass UDP port %d, and see whether the others receive WireGuard and have "+
+					"this node's key", t.encrypted.Port),
+			}
 		}
 		n.Warn(subject, silence)
 		select {

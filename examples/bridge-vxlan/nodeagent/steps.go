@@ -20,6 +20,8 @@ import (
 	"github.com/cnikit/cnikit/reconcile"
 )
 
+const codeSkippedStep = "tunnel-step-skipped"
+
 // A tunnelStep is one of the four states of a [changeover].
 type tunnelStep struct {
 	Backend     string `json:"backend"`
@@ -102,20 +104,25 @@ func (t *tunnel) stepGuard() agent.Feature {
 			n.Refresh()
 			return nil
 		}
-		return agent.Hooks{Run: run, Blockers: t.skippedStep, Warnings: t.skippedStep}, nil
+		blockers := func() []string { return t.skippedStep().Strings() }
+		return agent.Hooks{Run: run, Blockers: blockers, Findings: t.skippedStep}, nil
 	}}
 }
 
 func (t *tunnel) step() tunnelStep { return tunnelStep{t.backend, t.alsoReceive} }
 
-func (t *tunnel) skippedStep() []string {
+func (t *tunnel) skippedStep() reconcile.Findings {
 	previous := t.skippedFrom.Load()
 	if previous == nil {
 		return nil
 	}
-	return []string{fmt.Sprintf("%v skips a step of the tunnel change, so this node cannot reach the nodes that still "+
-		"have %v; roll back and follow docs/encryption.md, or accept the outage with -interrupt-traffic "+
-		"(Helm value interruptTraffic)", t.step(), previous)}
+	return reconcile.Findings{{
+		Code: codeSkippedStep, Subject: t.step().String(),
+		Message: fmt.Sprintf("%v skips a step of the tunnel change, so this node cannot reach the nodes that still have %v",
+			t.step(), previous),
+		Fix: "roll back and follow docs/encryption.md, or accept the outage with -interrupt-traffic " +
+			"(Helm value interruptTraffic)",
+	}}
 }
 
 // hasSettled reports whether the backend has replaced the former one, through which peers would still answer.

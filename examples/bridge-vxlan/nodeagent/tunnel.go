@@ -31,7 +31,7 @@ const (
 const linger = 2 * time.Minute
 
 // A tunnel makes the backend from its flags. The flags of an unused backend are accepted, so that only -backend and
-// -also-receive change during a roll-out.
+// -also-receive change during a rollout.
 type tunnel struct {
 	backend, alsoReceive string
 	minimumMTU           bool
@@ -108,7 +108,7 @@ func (t *tunnel) wireguardFlags() agent.Feature {
 // uses reports whether the node receives with a backend.
 func (t *tunnel) uses(backend string) bool { return t.backend == backend || t.alsoReceive == backend }
 
-func (t *tunnel) configure(a *agent.Config) (err error) {
+func (t *tunnel) configure(a *agent.Config) error {
 	if err := t.validateKinds(); err != nil {
 		return err
 	}
@@ -119,19 +119,23 @@ func (t *tunnel) configure(a *agent.Config) (err error) {
 	if t.uses(byWireGuard) {
 		w.MTU, w.MinimumMTU = a.MTU, t.minimumMTU
 	} else {
-		w.Userspace = "" // a wireguard-go that waits for the roll-out is not a former tunnel
+		w.Userspace = "" // a wireguard-go that waits for the rollout is not a former tunnel
 	}
-	if w.ReceiveOnly = t.backend != byWireGuard; w.ReceiveOnly {
+	w.ReceiveOnly = t.backend != byWireGuard
+	if w.ReceiveOnly {
 		w.PodRanges = nil
 	}
 	t.encrypted.KeyFile, t.both.encrypts = w.KeyFile, !w.ReceiveOnly
 	if err := cmp.Or(validateVXLAN(v), validateWireGuard(w)); err != nil {
 		return err
 	}
-	if t.both.vxlan, err = vxlan.New(v); err != nil {
+	var err error
+	t.both.vxlan, err = vxlan.New(v)
+	if err != nil {
 		return err
 	}
-	if t.both.wireguard, err = wireguard.New(w); err != nil {
+	t.both.wireguard, err = wireguard.New(w)
+	if err != nil {
 		return err
 	}
 	a.Filter.Linger, a.Backend = linger, t.both.sender()
@@ -224,11 +228,11 @@ func validateWireGuard(c wireguard.Config) error {
 func (t *tunnel) start(n *agent.Node) (h agent.Hooks, _ error) {
 	switch w := t.both.wireguard; {
 	case !t.uses(byWireGuard):
-		h = former{backend: w, present: w.Present}.hooks(n, false)
+		h = formerBackend{backend: w, present: w.Present}.hooks(n, false)
 	case !t.uses(byVXLAN):
-		present := func(context.Context) (bool, error) { return hasVXLAN(n.Config().Network) }
-		replaced, _ := w.Present(context.Background()) // Start lacks a context; on a doubt the removal waits
-		h = former{backend: t.both.vxlan, present: present}.hooks(n, replaced)
+		present := func(ctx context.Context) (bool, error) { return hasVXLAN(ctx, n.Config().Network) }
+		replaced, _ := w.Present(context.Background()) // Start lacks a context; after an error the removal waits
+		h = formerBackend{backend: t.both.vxlan, present: present}.hooks(n, replaced)
 	}
 	if t.backend == byWireGuard {
 		h.Run = func(ctx context.Context) error { return t.awaitHandshake(ctx, n) }
