@@ -62,13 +62,12 @@ const writesPerNode = 8
 // first echo shows that the agent has caught up.
 func (c churn) measure(t *testing.T, name string, bursts, size int, change func(i int)) {
 	a, proc := c.hosts[0], fmt.Sprint("/proc/", c.hosts[0].agent.Process.Pid)
-	used := func() int { return total(proc+"/task/*/schedstat", `^(\d+)`) }
 	// The CPU time omits the requests for metrics after the last write: each copies all peers.
-	cost := func() (cpu, applied, deleted int) {
+	cost := func() (cpu time.Duration, applied, deleted int) {
 		for last := -1; last != applied+deleted; a.status(t, isCalm) { // the echo comes before the deletes
 			last = applied + deleted
 			time.Sleep(20 * step)
-			before, page := used(), a.serves(t, "/metrics", "reconcile_applied_total")
+			before, page := a.cpu(), a.serves(t, "/metrics", "reconcile_applied_total")
 			applied, deleted = sum(page, `reconcile_applied_total (\d+)`), sum(page, `reconcile_deleted_total (\d+)`)
 			if last != applied+deleted {
 				cpu = before
@@ -77,11 +76,11 @@ func (c churn) measure(t *testing.T, name string, bursts, size int, change func(
 		return cpu, applied, deleted
 	}
 	_, applied0, deleted0 := cost()
-	cpu0 := used()
+	cpu0 := a.cpu()
 	var delays []time.Duration
 	for burst := range bursts {
 		time.Sleep(c.pause)
-		c.api.remove("c")
+		c.api.Delete("nodes", "c")
 		a.shows(t, "ip -6 route show fd00:3::/64", "via", 0)
 		time.Sleep(c.pause)
 		began := time.Now()
@@ -96,7 +95,7 @@ func (c churn) measure(t *testing.T, name string, bursts, size int, change func(
 	changes := bursts * (size + 2)
 	slices.Sort(delays)
 	t.Logf("%-20s %5d changes, each %6v CPU, %.1f writes, %.1f deletes; first echo p50 %v, p99 %v; peak RSS %d MiB",
-		name, changes, time.Duration((cpu-cpu0)/changes).Round(10*time.Microsecond),
+		name, changes, ((cpu - cpu0) / time.Duration(changes)).Round(10*time.Microsecond),
 		float64(applied-applied0)/float64(changes),
 		float64(deleted-deleted0)/float64(changes), delays[bursts/2], delays[bursts*99/100],
 		total(proc+"/status", `VmHWM:\s+(\d+)`)>>10)
@@ -135,7 +134,7 @@ func (c churn) scenarios(t *testing.T, nodes []overlay.Node, bursts int) {
 	rare.pause = 250 * time.Millisecond // the stored topology is synced for each change
 	rare.measure(t, "one node, rarely", 2*bursts, 0, nil)
 	c.measure(t, "a tenth replaced", bursts, size/10/bursts, func(i int) {
-		c.api.remove(nodes[i].Name)
+		c.api.Delete("nodes", nodes[i].Name)
 		nodes[i] = absentNode(size + i)
 		c.api.put(nodes[i])
 	})

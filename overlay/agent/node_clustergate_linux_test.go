@@ -9,26 +9,28 @@ import (
 
 	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/cni/remote"
+	"github.com/cnikit/cnikit/internal/test/fakeapi"
 )
 
-const lacksRight = "add the verbs list and watch"
+const clusterPolicyCRD = "clusternetworkpolicies.policy.networking.k8s.io"
 
 // newClusterRig is a gateRig with a cluster policy instead of the NetworkPolicy. In the namespaces with the label
 // tenant, except "system", pods deny the pods of "system". The namespace "plain" lacks the label.
 func newClusterRig(t *testing.T) *gateRig {
 	r := newGateRig(t)
 	r.extra = []string{"-network-policy-cluster"}
-	r.api.items["networkpolicies"] = nil
-	r.api.items["namespaces"] = []string{
-		`{"metadata":{"name":"shop","labels":{"tenant":"a"}}}`, `{"metadata":{"name":"system"}}`, `{"metadata":{"name":"plain"}}`,
-	}
-	r.api.items["pods"] = append(r.api.items["pods"], `{"metadata":{"namespace":"plain","name":"plain"},"spec":{"nodeName":"a"}}`)
-	r.api.items["customresourcedefinitions"] = []string{`{"spec":{"versions":[{"name":"v1beta1","served":true}]},
-		"status":{"conditions":[{"type":"Established","status":"True"}]}}`}
+	r.api.Delete("networkpolicies", "shop/db")
+	r.api.putJSON("Namespace", `{"metadata":{"name":"shop","labels":{"tenant":"a"}}}`,
+		`{"metadata":{"name":"system"}}`, `{"metadata":{"name":"plain"}}`)
+	r.api.putJSON("Pod", `{"metadata":{"namespace":"plain","name":"plain"},"spec":{"nodeName":"a"}}`)
+	r.api.putJSON("CustomResourceDefinition", `{"metadata":{"name":"`+clusterPolicyCRD+`"},
+		"spec":{"versions":[{"name":"v1beta1","served":true}]},
+		"status":{"conditions":[{"type":"Established","status":"True"}]}}`)
 	const system = `{"key":"kubernetes.io/metadata.name","operator":%q,"values":["system"]}`
-	r.api.items["clusternetworkpolicies"] = []string{fmt.Sprintf(`{"metadata":{"name":"tenants"},"spec":{"tier":"Admin","priority":1,
+	r.api.putJSON("ClusterNetworkPolicy", fmt.Sprintf(`{"metadata":{"name":"tenants"},
+		"spec":{"tier":"Admin","priority":1,
 		"subject":{"namespaces":{"matchExpressions":[{"key":"tenant","operator":"Exists"},`+system+`]}},
-		"ingress":[{"action":"Deny","from":[{"namespaces":{"matchExpressions":[`+system+`]}}]}]}}`, "NotIn", "In")}
+		"ingress":[{"action":"Deny","from":[{"namespaces":{"matchExpressions":[`+system+`]}}]}]}}`, "NotIn", "In"))
 	return r
 }
 
@@ -46,14 +48,14 @@ func TestPodsThatClusterPoliciesMaySelectNeedTheAgent(t *testing.T) {
 	web.reach(t, db.ips[1])
 	r.restricts(system, web, db)
 
-	// A reboot removes the tables, and the API server is away.
+	// A reboot removes the tables, and the API server is down.
 	r.kill(t)
 	r.do(t, "nft flush ruleset")
-	r.lacksRights()
+	r.startForbidden()
 	r.shows(t, "nft list tables", "inet cnikit_policy_cnikit", 1)
 	system.requireCutOff(t, db.ips[1], "after the loss of the rules")
-	r.requireWaits("plain/plain", lacksRight) // the namespace may have got the label
-	r.requireWaits("created/meanwhile", lacksRight)
+	r.requireWaits("plain/plain", rbacFix) // the namespace may have got the label
+	r.requireWaits("created/meanwhile", rbacFix)
 	r.add("system/late").reach(t, system.ips[0])
 	if !cnitest.Everything(t) {
 		return
@@ -62,14 +64,14 @@ func TestPodsThatClusterPoliciesMaySelectNeedTheAgent(t *testing.T) {
 	r.kill(t)
 	r.add("system/alone").reach(t, system.ips[1])
 	r.requireWaits("created/later", "protects the namespace created")
-	r.api.forbidden.Store(false)
-	r.api.items["namespaces"][2] = `{"metadata":{"name":"plain","labels":{"tenant":"b"}}}`
+	r.api.permit()
+	r.api.putJSON("Namespace", `{"metadata":{"name":"plain","labels":{"tenant":"b"}}}`)
 	r.enforce()
 	web.reach(t, db.ips[0])
 	system.requireCutOff(t, r.add("plain/plain").ips[0], "in a namespace that was labelled meanwhile")
 
 	r.end(t)
-	r.api.items["customresourcedefinitions"] = nil
+	r.api.Delete("customresourcedefinitions", clusterPolicyCRD)
 	r.enforce()
 	system.reach(t, db.ips[0])
 	fileShows(t, r.gatePath(), `{"version":1,"closed":[]`, 1)
@@ -77,7 +79,7 @@ func TestPodsThatClusterPoliciesMaySelectNeedTheAgent(t *testing.T) {
 }
 
 // The gate of an agent without the flag has ignored the cluster policies.
-func TestFirstListOfClusterPoliciesNeedsItsRight(t *testing.T) {
+func TestFirstListOfClusterPoliciesNeedsItsPermission(t *testing.T) {
 	long(t)
 	r := newClusterRig(t)
 	flags := r.extra
@@ -88,17 +90,17 @@ func TestFirstListOfClusterPoliciesNeedsItsRight(t *testing.T) {
 	r.end(t)
 
 	r.extra = flags
-	r.api.clusterForbidden.Store(true)
+	r.api.forbid(func(r fakeapi.Request) bool { return r.Resource == "clusternetworkpolicies" })
 	r.enforce()
 	r.awaitWarning(t, "list clusternetworkpolicies", true)
 	require.NoFileExists(t, r.gatePath())
-	r.requireWaits("shop/web", lacksRight)
-	system.reach(t, db.ips[0]) // running pods are not closed on a doubt
+	r.requireWaits("shop/web", rbacFix)
+	system.reach(t, db.ips[0]) // running pods are not denied while the policies are unknown
 
-	r.api.clusterForbidden.Store(false)
-	r.awaitWarning(t, lacksRight, false)
+	r.api.permit()
+	r.awaitWarning(t, rbacFix, false)
 	web := r.add("shop/web")
-	system.requireCutOff(t, web.ips[0], "with the right")
+	system.requireCutOff(t, web.ips[0], "with the permission")
 	r.end(t)
 	marker := r.path("leases", ".cnikit-agent", "cnikit", "policy-cluster")
 	require.FileExists(t, marker)

@@ -31,8 +31,8 @@ func TestAHostWithTheSysctlsOfKind(t *testing.T) {
 func TestAHealthyStartIsQuiet(t *testing.T) {
 	t.Parallel()
 	h := newHost(t)
-	api := newPolicyAPI(t, h, closedShop())
-	h.startOn(t, api.apiServer, h.pluginFlags(t, "-network-policy", "-plugin=auto",
+	api := newShopAPI(t, h)
+	h.startOn(t, api, h.pluginFlags(t, "-network-policy", "-plugin=auto",
 		"-conflist-template", h.path("absent"))...)
 	h.serves(t, strictProbe, "200 OK")
 	h.status(t, isCalm)
@@ -47,7 +47,7 @@ func (h *host) startWithoutBridgeNetfilter(t *testing.T, api *apiServer, flags .
 	cnitest.NeedRoot(t)
 	hide := []string{"--mount", "sh", "-c", `mount -t tmpfs none /proc/sys/net/bridge && exec "$@"`, "sh"}
 	run := []string{
-		agentProgram(t), "run", "-source=kube", "-kubeconfig", api.kubeconfig(t), "-network-policy",
+		agentProgram(t), "run", "-source=kube", "-kubeconfig", api.endpoint.Kubeconfig(), "-network-policy",
 		"-bin-dir", h.path("bin"), "-executables", imageDir(t),
 	}
 	h.launch(t, h.logged(t, cnitest.Tool(t, "unshare"), slices.Concat(hide, run, h.flags, flags)...))
@@ -56,7 +56,7 @@ func (h *host) startWithoutBridgeNetfilter(t *testing.T, api *apiServer, flags .
 func TestANewNodeWithoutBridgeNetfilterUsesPTP(t *testing.T) {
 	t.Parallel()
 	h := newHost(t)
-	api := newPolicyAPI(t, h, closedShop()).apiServer
+	api := newShopAPI(t, h)
 	h.startWithoutBridgeNetfilter(t, api, "-plugin=auto")
 	h.serves(t, strictProbe, "200 OK")
 	require.Regexp(t, "ptp.*br_netfilter", h.status(t, isCalm).Notes)
@@ -74,7 +74,7 @@ func TestANewNodeWithoutBridgeNetfilterUsesPTP(t *testing.T) {
 func TestABridgeWithoutBridgeNetfilterIsReported(t *testing.T) {
 	t.Parallel()
 	h := newHost(t)
-	h.startWithoutBridgeNetfilter(t, newPolicyAPI(t, h, closedShop()).apiServer, "-plugin=bridge")
+	h.startWithoutBridgeNetfilter(t, newShopAPI(t, h), "-plugin=bridge")
 	h.stopsRollout(t, "modprobe br_netfilter")
 	h.warned(t, "modprobe br_netfilter")
 }

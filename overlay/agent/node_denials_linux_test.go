@@ -11,23 +11,12 @@ import (
 	"github.com/cnikit/cnikit/cni/cnitest"
 )
 
-// closedShop has the pods web and other, and a pod db that accepts only web.
-func closedShop() map[string][]string {
-	items := map[string][]string{"networkpolicies": {`{"metadata":{"namespace":"shop","name":"db"},
-		"spec":{"podSelector":{"matchLabels":{"app":"db"}},"ingress":[{"from":[{"podSelector":{"matchLabels":{"app":"web"}}}]}]}}`}}
-	for _, name := range []string{"db", "web", "other"} {
-		items["pods"] = append(items["pods"],
-			fmt.Sprintf(`{"metadata":{"namespace":"shop","name":%q,"labels":{"app":%[1]q}},"spec":{"nodeName":"a"}}`, name))
-	}
-	return items
-}
-
 func TestDenialsAreInMetricsAndLog(t *testing.T) {
 	t.Parallel()
 	h := newHost(t)
-	api, image := newPolicyAPI(t, h, closedShop()), imageDir(t)
+	api := newShopAPI(t, h)
 	start := func(flag string, listeners int) {
-		h.startOn(t, api.apiServer, "-network-policy", flag, "-bin-dir", h.path("bin"), "-executables", image)
+		h.startOn(t, api, h.pluginFlags(t, "-network-policy", flag)...)
 		h.logs(t, "logging denied packets", listeners)
 		h.serves(t, "/metrics", "cnikit_policy_listed 1")
 		h.status(t, policiesHold)
@@ -55,8 +44,8 @@ func TestDenialsAreInMetricsAndLog(t *testing.T) {
 	require.Regexp(t, "note: audit mode: .* namespaces new, shop\n", h.cli(t, 0, "status"))
 	h.end(t)
 
-	api.forbidden.Store(true) // audit mode ends without the lists
-	h.startOn(t, api.apiServer, "-network-policy")
+	api.forbidPolicies() // audit mode ends without the lists
+	h.startOn(t, api, "-network-policy")
 	h.shows(t, "nft list set inet cnikit_policy_cnikit unenforced_ingress_v6", "elements", 0)
 	other.requireCutOff(t, db.ips[1], "after audit mode")
 }
@@ -65,10 +54,10 @@ func TestDenialsAreInMetricsAndLog(t *testing.T) {
 // denied datagrams flow.
 func testTakeOverOfPolicies(t *testing.T, old release) {
 	h, this := newHost(t), thisRelease(t)
-	api := newPolicyAPI(t, h, closedShop())
+	api := newShopAPI(t, h)
 	start := func(r release, flags ...string) {
 		agent := h.command(t, slices.Concat([]string{"run"}, h.flags, flags, []string{
-			"-source=kube", "-kubeconfig", api.kubeconfig(t), "-network-policy", "-serve=notices",
+			"-source=kube", "-kubeconfig", api.endpoint.Kubeconfig(), "-network-policy", "-serve=notices",
 			"-bin-dir", h.path("bin"), "-executables", r.plugins,
 		})...)
 		logged := len(h.log())

@@ -27,27 +27,18 @@ func (p *pod) connects(t *testing.T, server *pod, at netip.AddrPort, expected bo
 func TestExplainAgreesWithRealPackets(t *testing.T) {
 	t.Parallel()
 	h := newHost(t)
-	podJSON := func(name, spec, status string) string {
-		return fmt.Sprintf(`{"metadata":{"namespace":"shop","name":%q,"labels":{"app":%[1]q}},"spec":{%s},"status":{%s}}`,
-			name, spec, status)
-	}
-	api := newPolicyAPI(t, h, map[string][]string{
-		"namespaces": {`{"metadata":{"name":"shop"}}`},
-		"pods": {
-			podJSON("db", `"nodeName":"a","containers":[{"ports":[{"name":"sql","containerPort":5432}]}]`, ""),
-			podJSON("web", `"nodeName":"a"`, ""),
-			podJSON("far", `"nodeName":"b"`, `"podIPs":[{"ip":"10.244.2.7"},{"ip":"fd00:2::7"}]`),
-			podJSON("proxy", `"nodeName":"b","hostNetwork":true`, `"podIPs":[{"ip":"192.0.2.2"}]`),
-		},
-		"networkpolicies": {
-			`{"metadata":{"namespace":"shop","name":"db"},"spec":{"podSelector":{"matchLabels":{"app":"db"}},"ingress":[
-				{"from":[{"ipBlock":{"cidr":"10.244.0.0/16","except":["10.244.2.0/29"]}}],"ports":[{"port":"sql"}]},
-				{"from":[{"ipBlock":{"cidr":"fd00::/16"}}],"ports":[{"port":22}]}]}}`,
-			`{"metadata":{"namespace":"shop","name":"far"},"spec":{"podSelector":{"matchLabels":{"app":"far"}}}}`,
-		},
-	})
-	api.put(nodeB())
-	h.startOn(t, api.apiServer, h.pluginFlags(t, "-network-policy")...)
+	api := newAPIServer(t, h, nodeA(), nodeB())
+	api.putJSON("Namespace", `{"metadata":{"name":"shop"}}`)
+	api.putJSON("Pod", localPod("web"),
+		shopPod("db", `"nodeName":"a","containers":[{"ports":[{"name":"sql","containerPort":5432}]}]`, ""),
+		shopPod("far", `"nodeName":"b"`, `"podIPs":[{"ip":"10.244.2.7"},{"ip":"fd00:2::7"}]`),
+		shopPod("proxy", `"nodeName":"b","hostNetwork":true`, `"podIPs":[{"ip":"192.0.2.2"}]`))
+	api.putJSON("NetworkPolicy",
+		`{"metadata":{"namespace":"shop","name":"db"},"spec":{"podSelector":{"matchLabels":{"app":"db"}},"ingress":[
+			{"from":[{"ipBlock":{"cidr":"10.244.0.0/16","except":["10.244.2.0/29"]}}],"ports":[{"port":"sql"}]},
+			{"from":[{"ipBlock":{"cidr":"fd00::/16"}}],"ports":[{"port":22}]}]}}`,
+		`{"metadata":{"namespace":"shop","name":"far"},"spec":{"podSelector":{"matchLabels":{"app":"far"}}}}`)
+	h.startOn(t, api, h.pluginFlags(t, "-network-policy")...)
 	h.status(t, policiesHold)
 	h.awaitSocket(t)
 	fileShows(t, h.conflist(), `"gate"`, 1)
@@ -82,7 +73,7 @@ func TestExplainAgreesWithRealPackets(t *testing.T) {
 	assert.NotContains(t, string(file), "shop/db", "a pod does not change the status file")
 	h.serves(t, "/policies/explain?namespace=shop&from=web&to=db&port=22", "404 Not Found")
 
-	api.forbidden.Store(true) // the watches continue
+	api.forbidPolicies() // the watches continue
 	assert.Contains(t, explain(1, "web 10.244.2.7 80"), "cannot ask the API server for pods: it answers 403")
 	assert.Contains(t, explain(exitFindings, "web db 80"), "nearest rule")
 }

@@ -207,7 +207,7 @@ func TestFlowtableAndAllOtherTablesLoadFromASavedRuleset(t *testing.T) {
 	h := newWireGuardCluster(t).hosts[0]
 	h.put(t, "template", strings.Replace(templateWith(portmapPlugin),
 		`"isGateway"`, `"ipMasq": true, "macspoofchk": true, "isGateway"`, 1))
-	h.startOn(t, newPolicyAPI(t, h, closedShop()).apiServer, "-network-policy", "-flowtable", "-backend=wireguard",
+	h.startOn(t, newShopAPI(t, h), "-network-policy", "-flowtable", "-backend=wireguard",
 		"-masquerade=false", "-conflist-template", h.path("template"))
 	h.status(t, policiesHold)
 	h.addAsKubelet(t, "db")
@@ -313,8 +313,7 @@ func TestFlowtableLeavesOutIsolatedPods(t *testing.T) {
 		return
 	}
 	h := newHost(t)
-	h.startOn(t, newPolicyAPI(t, h, closedShop()).apiServer, "-bin-dir", h.path("bin"), "-executables", imageDir(t),
-		"-serve=notices", "-network-policy", "-plugin=ptp", "-flowtable")
+	h.startOn(t, newShopAPI(t, h), h.pluginFlags(t, "-serve=notices", "-network-policy", "-plugin=ptp", "-flowtable")...)
 	h.status(t, policiesHold)
 	web, db := h.addAsKubelet(t, "web"), h.addAsKubelet(t, "db")
 	s := connect(t, web, db, db.endpoint())

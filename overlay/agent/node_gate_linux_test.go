@@ -19,24 +19,24 @@ import (
 	"github.com/cnikit/cnikit/cni/remote"
 )
 
+// rbacFix is in the error of an ADD that waits for policies which the agent may not read.
+const rbacFix = "add the verbs list and watch"
+
 // gateRig is a node with -network-policy alone. In the namespace "shop", only web may reach db.
-// The API server never has the addresses of the pods.
 type gateRig struct {
 	*host
 	t     *testing.T
-	api   *policyAPI
-	image string
+	api   *apiServer
 	extra []string // flags
 }
 
 func newGateRig(t *testing.T) *gateRig {
 	h := newHost(t)
-	return &gateRig{host: h, t: t, api: newPolicyAPI(t, h, closedShop()), image: imageDir(t)}
+	return &gateRig{host: h, t: t, api: newShopAPI(t, h)}
 }
 
 func (r *gateRig) run(flags ...string) {
-	r.startOn(r.t, r.api.apiServer,
-		slices.Concat(flags, r.extra, []string{"-bin-dir", r.path("bin"), "-executables", r.image})...)
+	r.startOn(r.t, r.api, r.pluginFlags(r.t, slices.Concat(flags, r.extra)...)...)
 }
 
 func (r *gateRig) enforce() {
@@ -79,10 +79,10 @@ func (r *gateRig) restricts(pods ...*pod) {
 	}, patience, step)
 }
 
-func (r *gateRig) lacksRights() {
-	r.api.forbidden.Store(true)
+func (r *gateRig) startForbidden() {
+	r.api.forbidPolicies()
 	r.enforce()
-	r.awaitWarning(r.t, "add the verbs list and watch", true)
+	r.awaitWarning(r.t, rbacFix, true)
 }
 
 func TestOnlyPodsWithPoliciesNeedTheAgent(t *testing.T) {
@@ -99,7 +99,7 @@ func TestOnlyPodsWithPoliciesNeedTheAgent(t *testing.T) {
 			if kind == "ptp" {
 				r.put(t, "template", fmt.Sprintf(ptp, r.path("leases")))
 				require.NoError(t, os.MkdirAll(r.path("bin"), 0o755))
-				require.NoError(t, os.Symlink(filepath.Join(r.image, "cnikit-bridge"), r.path("bin", "cnikit-ptp")))
+				require.NoError(t, os.Symlink(filepath.Join(imageDir(t), "cnikit-bridge"), r.path("bin", "cnikit-ptp")))
 				r.extra = []string{"-conflist-template", r.path("template")}
 			}
 			r.enforce()
@@ -125,7 +125,8 @@ func TestOnlyPodsWithPoliciesNeedTheAgent(t *testing.T) {
 			}
 			r.requireWaits("shop/web", "protects the namespace shop")
 
-			r.api.items["networkpolicies"] = []string{`{"metadata":{"namespace":"free","name":"all"},"spec":{"podSelector":{}}}`}
+			r.api.Delete("networkpolicies", "shop/db")
+			r.api.putJSON("NetworkPolicy", `{"metadata":{"namespace":"free","name":"all"},"spec":{"podSelector":{}}}`)
 			r.enforce()
 			r.shows(t, "nft list set inet cnikit_policy_cnikit isolated_ingress_v4", second.ips[0].String(), 1)
 			vpn.requireCutOff(t, second.ips[0], "a pod that has started without the agent")
@@ -146,11 +147,11 @@ func TestPoliciesFailClosedWithoutTheAPIServer(t *testing.T) {
 	old := r.add("free/old")
 	r.end(t)
 
-	r.lacksRights()
-	r.requireWaits("free/first", "add the verbs list and watch")
-	r.api.forbidden.Store(false)
+	r.startForbidden()
+	r.requireWaits("free/first", rbacFix)
+	r.api.permit()
 	r.restricts(old)
-	r.awaitWarning(t, "add the verbs list and watch", false)
+	r.awaitWarning(t, rbacFix, false)
 	web, db := r.add("shop/web"), r.add("shop/db")
 	r.do(t, "nft flush ruleset")
 	r.restricts(old, web, db)
@@ -160,16 +161,16 @@ func TestPoliciesFailClosedWithoutTheAPIServer(t *testing.T) {
 
 	r.kill(t)
 	r.do(t, "nft flush ruleset")
-	r.lacksRights()
+	r.startForbidden()
 	r.restricts(old, web, db)
 	old.requireCutOff(t, db.ips[0], "after the loss of the rules")
 	r.add("free/late").reach(t, web.ips[0])
-	r.requireWaits("shop/other", "add the verbs list and watch")
-	r.api.forbidden.Store(false)
+	r.requireWaits("shop/other", rbacFix)
+	r.api.permit()
 	web.reach(t, db.ips[1])
 
 	r.end(t)
-	r.api.items["networkpolicies"] = nil
+	r.api.Delete("networkpolicies", "shop/db")
 	r.enforce()
 	r.shows(t, "nft list tables", "sources", 0)
 	r.end(t)

@@ -12,6 +12,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/kube"
 )
 
 // A natSite is the link 172.16.0.0/24 behind a router with 1:1 NAT. Like many routers, that does not translate packets
@@ -134,9 +135,9 @@ func TestKubernetesNodesBehindNAT(t *testing.T) {
 	api := newAPIServer(t, a, c.nodes...)
 	const types = "-address-types=ExternalIP"
 	a.startOn(t, api, types)
-	b.startOn(t, api.alsoOn(t, b), types)
+	b.startOn(t, api.alsoOn(b), types)
 	a.status(t, func(r report) bool { return strings.Contains(fmt.Sprint(r.Problems), `"172.16.0.3": is private`) })
-	h.startOn(t, api.alsoOn(t, h), types, "-advertise", "-public-address=192.0.2.13")
+	h.startOn(t, api.alsoOn(h), types, "-advertise", "-public-address=192.0.2.13")
 	for _, h := range c.hosts {
 		h.status(t, isFlawless)
 		c.pods = append(c.pods, h.runPod(t, "first"))
@@ -146,8 +147,9 @@ func TestKubernetesNodesBehindNAT(t *testing.T) {
 	c.pods[1].requireCutOff(t, c.pods[2].ips[0], "the router does not translate between them")
 	requireNoLoss(t, c.pods[0], c.pods[1], func() {
 		for _, n := range c.nodes[1:] {
-			n.Site = "east"
-			api.put(n)
+			node := api.Get("nodes", n.Name)
+			node.SetLabels(map[string]string{kube.SiteLabel: "east"})
+			api.Put(node)
 		}
 		c.requireMesh(t)
 	})

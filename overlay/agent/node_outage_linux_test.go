@@ -104,7 +104,7 @@ func (s *apiServer) churn(ctx context.Context, nodes []overlay.Node) {
 		n, fresh := &nodes[rand.N(len(nodes))], absentNode(i)
 		switch rand.N(3) {
 		case 0:
-			s.remove(n.Name)
+			s.Delete("nodes", n.Name)
 			*n = fresh
 		case 1:
 			n.UID = fresh.UID

@@ -63,7 +63,7 @@ func TestNodeIsRecreatedWithOtherPodCIDRs(t *testing.T) {
 			if whileDown {
 				h.kill(t)
 			}
-			api.remove("a")
+			api.Delete("nodes", "a")
 			if !whileDown {
 				h.status(t, notReady)
 				kept.reach(t, netip.MustParseAddr("10.244.1.1")) // the Node may come back unchanged

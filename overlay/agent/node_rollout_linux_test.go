@@ -9,6 +9,7 @@ import (
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni/install"
+	"github.com/cnikit/cnikit/internal/test/fakeapi"
 )
 
 const strictProbe = "/readyz/strict"
@@ -27,31 +28,43 @@ func (h *host) stopsRollout(t *testing.T, cause string) {
 func TestARolloutWaitsForTheSources(t *testing.T) {
 	t.Parallel()
 	h := newHost(t)
-	api := newPolicyAPI(t, h, closedShop())
-	api.forbidden.Store(true)
-	h.startOn(t, api.apiServer, "-network-policy")
+	api := newShopAPI(t, h)
+	api.forbidPolicies()
+	h.startOn(t, api, "-network-policy")
 	h.stopsRollout(t, "NetworkPolicies")
-	api.forbidden.Store(false)
+	api.permit()
 	h.serves(t, strictProbe, "200 OK")
 
-	_, port, _ := strings.Cut(api.address, ":")
+	_, port, _ := strings.Cut(api.endpoint.Address, ":")
 	h.do(t, "iptables -A INPUT -p tcp --dport "+port+" -j REJECT")
-	api.front.CloseClientConnections()
+	api.endpoint.CloseClientConnections()
 	r := h.status(t, func(r report) bool { return len(r.Source) > 0 && len(r.Warnings) > 0 })
 	require.Empty(t, r.Blockers, "a later outage")
 	h.serves(t, strictProbe, "200 OK")
 
 	h.end(t)
-	h.startOn(t, api.apiServer)
-	h.stopsRollout(t, api.address)
+	h.startOn(t, api)
+	h.stopsRollout(t, api.endpoint.Address)
 }
 
 func TestARolloutStopsWithoutThePermissionToWatch(t *testing.T) {
 	t.Parallel()
 	h := newHost(t)
-	api := newPolicyAPI(t, h, closedShop())
-	api.watchForbidden.Store(true)
-	h.startOn(t, api.apiServer, "-network-policy")
+	api := newShopAPI(t, h)
+	listed := make(chan struct{})
+	api.forbid(func(r fakeapi.Request) bool {
+		refused := r.Verb == "watch" && r.Resource != "nodes"
+		if refused && !r.Streamed() {
+			select {
+			case <-listed:
+			case <-t.Context().Done():
+			}
+		}
+		return refused
+	})
+	h.startOn(t, api, "-network-policy")
+	h.serves(t, "/metrics", "cnikit_policy_listed 1")
+	close(listed)
 	h.serves(t, strictProbe, "503 ", "watch ")
 }
 

@@ -136,7 +136,7 @@ func TestOneAgentOfANetworkRunsOnAHost(t *testing.T) {
 // The new agent of an update does not need to wait for the old agent.
 func TestANewAgentWaitsForTheOldOneToEnd(t *testing.T) {
 	long(t)
-	for name, end := range map[string]func(*host, *testing.T){"well": (*host).end, "killed": (*host).kill} {
+	for name, end := range map[string]func(*host, testing.TB){"well": (*host).end, "killed": (*host).kill} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			h := newHost(t, nodeA())

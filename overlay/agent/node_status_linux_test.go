@@ -10,6 +10,7 @@ import (
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
 
+	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/overlay"
 )
 
@@ -205,20 +206,20 @@ func TestAStaleFileDoesNotReportReadyForLong(t *testing.T) {
 				assert.Contains(t, h.status(t, notReady).Reason, c.want)
 				return
 			}
-			api.awaitRequest(t)
+			rig.Await(t, "the agent sends a request", func() bool { return len(api.Requests()) > 0 })
 			before := h.status(t, func(report) bool { return true })
 			assert.True(t, before.Ready, "a restart is not an outage")
 
-			api.stop()
+			api.endpoint.Down()
 			r := h.status(t, func(r report) bool { return len(r.Source) > 0 })
-			assert.True(t, r.Ready, "nor is an API server that is away")
+			assert.True(t, r.Ready, "nor is an API server that is down")
 			assert.Equal(t, before.PodCIDRs, r.PodCIDRs)
 			h.do(t, "ip link del cnikit.5000")
 			assert.Contains(t, h.status(t, notReady).Reason, "API server", "which could bring it back")
 
 			api.setSilent(false)
 			api.put(nodeA())
-			api.start(t)
+			api.endpoint.Up()
 			h.status(t, isReady)
 		})
 	}
@@ -232,7 +233,7 @@ func TestAStaleFileDoesNotComplainForLong(t *testing.T) {
 	h.kill(t)
 	require.NoError(t, os.WriteFile(h.statusFile(), []byte(`{"ready":false,"reason":"an outdated reason"}`), 0o600))
 	api := newAPIServer(t, h)
-	api.stop()
+	api.endpoint.Down()
 	h.startOn(t, api, "-cache-file=")
 	h.status(t, func(r report) bool { return !r.Ready && strings.Contains(r.Reason, "API server") })
 }

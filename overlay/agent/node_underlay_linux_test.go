@@ -3,14 +3,14 @@ package agent_test
 import (
 	"fmt"
 	"os"
-	"slices"
 	"strings"
 	"testing"
 
 	"github.com/stretchr/testify/require"
 
 	"github.com/cnikit/cnikit/cni/cnitest"
-	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/internal/test/fakeapi"
+	"github.com/cnikit/cnikit/overlay/kube"
 )
 
 func TestPoliciesChooseAddressAndPath(t *testing.T) {
@@ -105,12 +105,12 @@ func TestTheTunnelChangesNodeByNode(t *testing.T) {
 		t.Run(by, func(t *testing.T) {
 			c := newCluster(t, 2)
 			api := newAPIServer(t, c.hosts[0], c.nodes...)
-			apis := []*apiServer{api, api.alsoOn(t, c.hosts[1])}
+			apis := []*apiServer{api, api.alsoOn(c.hosts[1])}
 			start := func(m move) {
 				h, flags := c.hosts[m.node], strings.Fields("-"+strings.ReplaceAll(m.tunnel, ",", " -"))
 				if by == "annotation" {
 					h.startOn(t, apis[m.node], append(flags, "-advertise")...)
-					api.awaitNode(t, c.nodes[m.node].Name, func(n overlay.Node) bool { return n.Tunnel == m.tunnel })
+					api.awaitAnnotation(t, c.nodes[m.node].Name, kube.TunnelAnnotation, m.tunnel)
 					return
 				}
 				h.start(t, flags...)
@@ -139,23 +139,22 @@ func TestTheTunnelChangesNodeByNode(t *testing.T) {
 	}
 }
 
-func TestAdvertisingReportsMissingRightsAndRestoresAnnotations(t *testing.T) {
+func TestAdvertisingReportsMissingPermissionsAndRestoresAnnotations(t *testing.T) {
 	long(t)
 	h, elsewhere := newHost(t), nodeA()
 	h.do(t, "ip addr add 2001:db8::1/64 dev eth0 nodad")
 	h.do(t, "ip addr add 2001:db8::bad/64 dev eth0 nodad preferred_lft 0")
 	elsewhere.Addresses = []string{"10.0.2.15"}
 	api := newAPIServer(t, h, nodeA())
-	api.readOnly.Store(true)
+	api.forbid(func(r fakeapi.Request) bool { return r.Verb == "patch" })
 	h.startOn(t, api, "-advertise", "-underlay-interface=eth0")
 	r := h.status(t, func(r report) bool { return r.Ready && len(r.Warnings) > 0 })
 	require.Contains(t, r.Warnings[0], `the verb patch on "nodes/status"`)
-	api.readOnly.Store(false)
+	api.permit()
 	h.unwarned(t)
 	api.put(elsewhere)
-	api.awaitNode(t, "a", func(n overlay.Node) bool {
-		return n.Tunnel == "port=4789,vni=5000,mtu=1450" && slices.Equal(n.Addresses, []string{"192.0.2.1", "2001:db8::1"})
-	})
+	api.awaitAnnotation(t, "a", kube.TunnelAnnotation, "port=4789,vni=5000,mtu=1450")
+	api.awaitAnnotation(t, "a", kube.AddressAnnotation, "192.0.2.1,2001:db8::1")
 }
 
 func TestANodeBootsWhileTheAPIServerHangs(t *testing.T) {
@@ -178,8 +177,8 @@ func TestANodeBootsWhileTheAPIServerHangs(t *testing.T) {
 	c.requireMesh(t)
 	requireNoLoss(t, c.pods[0], c.pods[1], func() {
 		api.setSilent(false)
-		api.stop()
-		api.start(t)
+		api.endpoint.Down()
+		api.endpoint.Up()
 		require.Empty(t, h.status(t, isCalm).Problems)
 	})
 }

@@ -19,14 +19,14 @@ import (
 )
 
 // output runs a program on the host, and returns its output and exit code.
-func (h *host) output(t *testing.T, program string, args ...string) (string, int) {
+func (h *host) output(t testing.TB, program string, args ...string) (string, int) {
 	cmd := h.ns.Command(t.Context(), program, args...)
 	out, _ := cmd.CombinedOutput() // the exit code is -1 if it has not started
 	return string(out), cmd.ProcessState.ExitCode()
 }
 
 // exits runs cnikit-agent, requires an exit code, and returns the output.
-func (h *host) exits(t *testing.T, want int, args ...string) string {
+func (h *host) exits(t testing.TB, want int, args ...string) string {
 	t.Helper()
 	out, code := h.output(t, agentProgram(t), args...)
 	require.Equal(t, want, code, out)
@@ -34,22 +34,22 @@ func (h *host) exits(t *testing.T, want int, args ...string) string {
 }
 
 // cli is like exits, for a command that takes the host's status file.
-func (h *host) cli(t *testing.T, code int, name string, flags ...string) string {
+func (h *host) cli(t testing.TB, code int, name string, flags ...string) string {
 	t.Helper()
 	return h.exits(t, code, append([]string{name, "-status-file", h.statusFile()}, flags...)...)
 }
 
-func (h *host) install(t *testing.T, code int, flags ...string) string {
+func (h *host) install(t testing.TB, code int, flags ...string) string {
 	t.Helper()
 	return h.exits(t, code, append([]string{"install", "-bin-dir", h.path("bin")}, flags...)...)
 }
 
-func (h *host) installConflist(t *testing.T, flags ...string) {
+func (h *host) installConflist(t testing.TB, flags ...string) {
 	t.Helper()
 	h.install(t, exitOK, append([]string{"-conf-dir", h.path("net.d")}, flags...)...)
 }
 
-func (h *host) uninstall(t *testing.T, code int, flags ...string) string {
+func (h *host) uninstall(t testing.TB, code int, flags ...string) string {
 	t.Helper()
 	dirs := []string{"-conf-dir", h.path("net.d"), "-bin-dir", h.path("bin"), "-data-dir", h.path("leases")}
 	return h.cli(t, code, "uninstall", append(dirs, flags...)...)
@@ -61,7 +61,7 @@ func (h *host) fileFlags(flags ...string) []string {
 }
 
 // execute runs a command that does not need a host.
-func execute(t *testing.T, args ...string) (code int, stdout, stderr string) {
+func execute(t testing.TB, args ...string) (code int, stdout, stderr string) {
 	var out, errs strings.Builder
 	cmd := exec.CommandContext(t.Context(), agentProgram(t), args...)
 	cmd.Stdout, cmd.Stderr = &out, &errs
@@ -70,12 +70,12 @@ func execute(t *testing.T, args ...string) (code int, stdout, stderr string) {
 }
 
 // command prepares the program, with its output in the log.
-func (h *host) command(t *testing.T, args ...string) *cnitest.Cmd {
+func (h *host) command(t testing.TB, args ...string) *cnitest.Cmd {
 	return h.logged(t, agentProgram(t), args...)
 }
 
 // logged is like command, for any program.
-func (h *host) logged(t *testing.T, program string, args ...string) *cnitest.Cmd {
+func (h *host) logged(t testing.TB, program string, args ...string) *cnitest.Cmd {
 	cmd := h.ns.Command(context.WithoutCancel(t.Context()), program, args...)
 	require.NoError(t, os.MkdirAll(filepath.Dir(h.logFile()), 0o700))
 	log, err := os.OpenFile(h.logFile(), os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o600)
@@ -85,18 +85,18 @@ func (h *host) logged(t *testing.T, program string, args ...string) *cnitest.Cmd
 	return cmd
 }
 
-func agentProgram(t *testing.T) string {
+func agentProgram(t testing.TB) string {
 	return cnitest.Build(t, "github.com/cnikit/cnikit/examples/bridge-vxlan/cnikit-agent")
 }
 
 // inMounts prepares the program in a mount namespace of its own, after a script.
-func (h *host) inMounts(t *testing.T, script string, args ...string) *cnitest.Cmd {
+func (h *host) inMounts(t testing.TB, script string, args ...string) *cnitest.Cmd {
 	return h.logged(t, cnitest.Tool(t, "unshare"),
 		append([]string{"--mount", "sh", "-ec", script + `; exec "$@"`, "sh", agentProgram(t)}, args...)...)
 }
 
 // startInMounts is start in a mount namespace of its own.
-func (h *host) startInMounts(t *testing.T, script string, flags ...string) {
+func (h *host) startInMounts(t testing.TB, script string, flags ...string) {
 	h.launch(t, h.inMounts(t, script,
 		slices.Concat([]string{"run", "-topology", h.path("topology.json")}, h.flags, flags)...))
 }
@@ -113,7 +113,7 @@ func fetch(transport *http.Transport, path string) string {
 }
 
 // serves waits until a page on the host's loopback contains all texts, and returns it.
-func (h *host) serves(t *testing.T, path string, texts ...string) (page string) {
+func (h *host) serves(t testing.TB, path string, texts ...string) (page string) {
 	t.Helper()
 	transport := &http.Transport{
 		DisableKeepAlives: true, DialContext: func(_ context.Context, network, address string) (conn net.Conn, err error) {
@@ -138,7 +138,7 @@ func unixTransport(path string) *http.Transport {
 	return &http.Transport{DisableKeepAlives: true, DialContext: dial}
 }
 
-func (h *host) awaitSocket(t *testing.T) {
+func (h *host) awaitSocket(t testing.TB) {
 	t.Helper()
 	require.Eventually(t, func() bool {
 		return strings.HasPrefix(fetch(unixTransport(h.socket()), "/healthz"), "200")
@@ -146,7 +146,7 @@ func (h *host) awaitSocket(t *testing.T) {
 }
 
 // do runs commands in the host's namespace and returns their output.
-func (h *host) do(t *testing.T, commands ...string) (all string) {
+func (h *host) do(t testing.TB, commands ...string) (all string) {
 	t.Helper()
 	for _, command := range commands {
 		words := strings.Fields(command)

@@ -21,6 +21,7 @@ import (
 	"github.com/cnikit/cnikit/cni/chain"
 	"github.com/cnikit/cnikit/cni/cnitest"
 	"github.com/cnikit/cnikit/cni/install"
+	"github.com/cnikit/cnikit/internal/test/rig"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/file"
 )
@@ -71,7 +72,7 @@ func exists(path string) bool {
 }
 
 // pluginOf returns the value of -plugin for a test.
-func pluginOf(t *testing.T) string {
+func pluginOf(t testing.TB) string {
 	if strings.HasPrefix(t.Name(), "TestWithPTP/") {
 		return "ptp"
 	}
@@ -88,7 +89,7 @@ type host struct {
 }
 
 // newHost returns the host of node a. It has a topology file if there are nodes.
-func newHost(t *testing.T, nodes ...overlay.Node) *host {
+func newHost(t testing.TB, nodes ...overlay.Node) *host {
 	h := newHostOn(t, 1500)
 	if len(nodes) > 0 {
 		h.publish(t, nodes...)
@@ -97,31 +98,32 @@ func newHost(t *testing.T, nodes ...overlay.Node) *host {
 }
 
 // newPair returns the hosts of the nodes a and b, with IPv4 only.
-func newPair(t *testing.T) (a, b *host) {
+func newPair(t testing.TB) (a, b *host) {
 	underlay := newUnderlay(t, 1500)
 	return joinHost(t, underlay, "a", "192.0.2.1/24"), joinHost(t, underlay, "b", "192.0.2.2/24")
 }
 
-func newHostOn(t *testing.T, mtu int) *host {
+func newHostOn(t testing.TB, mtu int) *host {
 	return joinHost(t, newUnderlay(t, mtu), "a", "192.0.2.1/24")
 }
 
-func newUnderlay(t *testing.T, mtu int) *cnitest.Underlay {
-	cnitest.Need(t)
+func newUnderlay(t testing.TB, mtu int) *cnitest.Underlay {
 	cnitest.Need(t, "vxlan")
-	wire, err := cnitest.NewNamespace()
-	require.NoError(t, err)
-	t.Cleanup(func() { _ = wire.Remove() })
-	underlay, err := cnitest.NewUnderlay(wire, mtu)
-	require.NoError(t, err)
+	underlay, _ := rig.NewUnderlay(t, mtu)
 	return underlay
 }
 
-// joinHost makes a node's host on a shared underlay.
-func joinHost(t *testing.T, underlay *cnitest.Underlay, node, addr string) *host {
+// newNamespace differs from rig.NewHost: it has the kernel's defaults, and no socket keeps it alive after Remove.
+func newNamespace(t testing.TB) *cnitest.Namespace {
 	ns, err := cnitest.NewNamespace()
 	require.NoError(t, err)
 	t.Cleanup(func() { _ = ns.Remove() })
+	return ns
+}
+
+// joinHost makes a node's host on a shared underlay.
+func joinHost(t testing.TB, underlay *cnitest.Underlay, node, addr string) *host {
+	ns := newNamespace(t)
 	require.NoError(t, underlay.Join(t.Context(), ns, "eth0", netip.MustParsePrefix(addr)))
 	h := &host{ns: ns, dir: t.TempDir(), run: newRunDir(t)}
 	t.Cleanup(func() {
@@ -141,7 +143,7 @@ func joinHost(t *testing.T, underlay *cnitest.Underlay, node, addr string) *host
 
 // newRunDir makes a directory in which plugins accept a status file. In a user namespace the test
 // can write only to the user's own directory.
-func newRunDir(t *testing.T) string {
+func newRunDir(t testing.TB) string {
 	dir, err := os.MkdirTemp("/run", "cnikit-agent-test-")
 	if own := os.Getenv("XDG_RUNTIME_DIR"); errors.Is(err, fs.ErrPermission) && strings.HasPrefix(own, "/run/") {
 		dir, err = os.MkdirTemp(own, "cnikit-agent-test-")
@@ -152,7 +154,7 @@ func newRunDir(t *testing.T) string {
 }
 
 // locks returns the lock files of agents on the host.
-func (h *host) locks(t *testing.T) []string {
+func (h *host) locks(t testing.TB) []string {
 	info, err := os.Stat(h.ns.Path())
 	require.NoError(t, err)
 	ns := info.Sys().(*syscall.Stat_t)
@@ -172,42 +174,42 @@ func (h *host) path(parts ...string) string {
 	return filepath.Join(append([]string{h.dir}, parts...)...)
 }
 
-func (h *host) publish(t *testing.T, nodes ...overlay.Node) {
+func (h *host) publish(t testing.TB, nodes ...overlay.Node) {
 	require.NoError(t, file.Write(h.path("topology.json"), nodes))
 }
 
 func (h *host) log() string { return contentOf(h.logFile())() }
 
 // start starts the agent on the topology file.
-func (h *host) start(t *testing.T, flags ...string) {
+func (h *host) start(t testing.TB, flags ...string) {
 	h.startAgent(t, append([]string{"-topology", h.path("topology.json")}, flags...)...)
 }
 
 // startReady is like start, and waits until the node is ready.
-func (h *host) startReady(t *testing.T, flags ...string) {
+func (h *host) startReady(t testing.TB, flags ...string) {
 	t.Helper()
 	h.start(t, flags...)
 	h.status(t, isReady)
 }
 
 // pluginFlags returns the flags with which the agent installs the plugins, and further flags.
-func (h *host) pluginFlags(t *testing.T, flags ...string) []string {
+func (h *host) pluginFlags(t testing.TB, flags ...string) []string {
 	return slices.Concat([]string{"-bin-dir", h.path("bin"), "-executables", imageDir(t)}, flags)
 }
 
 // startPatient starts an agent that holds deletes back, and waits for another agent, for longer than any test takes.
-func (h *host) startPatient(t *testing.T) { h.start(t, "-hold-deletes=1h", "-lock-timeout=1h") }
+func (h *host) startPatient(t testing.TB) { h.start(t, "-hold-deletes=1h", "-lock-timeout=1h") }
 
 // startOn starts the agent on an API server.
-func (h *host) startOn(t *testing.T, api *apiServer, flags ...string) {
-	h.startAgent(t, append([]string{"-source", "kube", "-kubeconfig", api.kubeconfig(t)}, flags...)...)
+func (h *host) startOn(t testing.TB, api *apiServer, flags ...string) {
+	h.startAgent(t, append([]string{"-source", "kube", "-kubeconfig", api.endpoint.Kubeconfig()}, flags...)...)
 }
 
-func (h *host) startAgent(t *testing.T, flags ...string) {
+func (h *host) startAgent(t testing.TB, flags ...string) {
 	h.launch(t, h.command(t, slices.Concat([]string{"run"}, h.flags, flags)...))
 }
 
-func (h *host) launch(t *testing.T, agent *cnitest.Cmd) {
+func (h *host) launch(t testing.TB, agent *cnitest.Cmd) {
 	h.agent = agent
 	require.NoError(t, agent.Start())
 	t.Cleanup(func() {
@@ -222,20 +224,20 @@ func (h *host) launch(t *testing.T, agent *cnitest.Cmd) {
 }
 
 // end ends the agent with SIGTERM, as an init system does.
-func (h *host) end(t *testing.T) {
+func (h *host) end(t testing.TB) {
 	require.NoError(t, h.agent.Process.Signal(syscall.SIGTERM))
 	require.NoError(t, h.agent.Wait(), "exit code 0")
 }
 
 // kill ends the agent with SIGKILL.
-func (h *host) kill(t *testing.T) {
+func (h *host) kill(t testing.TB) {
 	require.NoError(t, h.agent.Process.Kill())
 	require.Error(t, h.agent.Wait())
 }
 
 // state returns the state of the host as text, without the link-local addresses and their routes,
 // because the kernel adds these with a delay.
-func (h *host) state(t *testing.T) cnitest.State {
+func (h *host) state(t testing.TB) cnitest.State {
 	t.Helper()
 	state, err := h.ns.State()
 	require.NoError(t, err)
@@ -245,7 +247,7 @@ func (h *host) state(t *testing.T) cnitest.State {
 }
 
 // status waits until the status file satisfies a condition.
-func (h *host) status(t *testing.T, wanted func(report) bool) report {
+func (h *host) status(t testing.TB, wanted func(report) bool) report {
 	t.Helper()
 	var r report
 	require.Eventually(t, func() bool {
@@ -274,13 +276,13 @@ func nodeA() overlay.Node { return member("a", "192.0.2.1", "10.244.1.0/24", "fd
 func nodeB() overlay.Node { return member("b", "192.0.2.2", "10.244.2.0/24", "fd00:2::/64") }
 
 // raw writes a topology file in place, as an editor might.
-func (h *host) raw(t *testing.T, content string) {
+func (h *host) raw(t testing.TB, content string) {
 	require.NoError(t, install.WriteFile(h.path("topology.json"), install.File{Content: []byte(content)}))
 }
 
 // imageDir makes a directory with the plugins, as in an image. The paths may be links, because the
 // agent installs the content.
-func imageDir(t *testing.T) string {
+func imageDir(t testing.TB) string {
 	dir := t.TempDir()
 	for _, name := range plugins() {
 		require.NoError(t, os.Symlink(cnitest.Build(t, "../../examples/bridge-vxlan/cnikit-bridge"), filepath.Join(dir, name)))
@@ -290,7 +292,7 @@ func imageDir(t *testing.T) string {
 
 // runtime returns a runtime for the host: it executes the installed plugins with the current
 // conflist.
-func (h *host) runtime(t *testing.T, fn func(chain.Runner, *chain.List) error) error {
+func (h *host) runtime(t testing.TB, fn func(chain.Runner, *chain.List) error) error {
 	list, err := chain.LoadNetwork(h.path("net.d"), "cnikit")
 	require.NoError(t, err)
 	return fn(chain.Runner{
@@ -299,14 +301,14 @@ func (h *host) runtime(t *testing.T, fn func(chain.Runner, *chain.List) error) e
 }
 
 // runtimeStatus returns the error of STATUS.
-func (h *host) runtimeStatus(t *testing.T) error {
+func (h *host) runtimeStatus(t testing.TB) error {
 	return h.runtime(t, func(r chain.Runner, l *chain.List) error {
 		return r.Status(context.WithoutCancel(t.Context()), l)
 	})
 }
 
 // leases returns the reserved addresses of the host.
-func (h *host) leases(t *testing.T) []string {
+func (h *host) leases(t testing.TB) []string {
 	entries, err := os.ReadDir(h.path("leases", "cnikit"))
 	require.NoError(t, err)
 	var taken []string
@@ -318,24 +320,24 @@ func (h *host) leases(t *testing.T) []string {
 	return taken
 }
 
-func readText(t *testing.T, path string) string {
+func readText(t testing.TB, path string) string {
 	text, err := os.ReadFile(path)
 	require.NoError(t, err)
 	return string(text)
 }
 
 // put writes a file below the host's directory.
-func (h *host) put(t *testing.T, path, content string) {
+func (h *host) put(t testing.TB, path, content string) {
 	require.NoError(t, os.MkdirAll(filepath.Dir(h.path(path)), 0o755))
 	require.NoError(t, os.WriteFile(h.path(path), []byte(content), 0o600))
 }
 
-func (h *host) putConflist(t *testing.T, content string) {
+func (h *host) putConflist(t testing.TB, content string) {
 	require.NoError(t, install.WriteFile(h.conflist(), install.File{Content: []byte(content)}))
 }
 
 // restart replaces the agent, and waits until the new one has nothing left to do.
-func (h *host) restart(t *testing.T, flags ...string) report {
+func (h *host) restart(t testing.TB, flags ...string) report {
 	t.Helper()
 	h.kill(t)
 	require.NoError(t, os.Remove(h.statusFile()))

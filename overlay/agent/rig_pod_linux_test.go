@@ -12,6 +12,7 @@ import (
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/chain"
 	"github.com/cnikit/cnikit/cni/cnitest"
+	"github.com/cnikit/cnikit/internal/test/rig"
 )
 
 // pod is a container on a host.
@@ -25,11 +26,8 @@ type pod struct {
 	args  cni.Args
 }
 
-func (h *host) newPod(t *testing.T, name string) *pod {
-	ns, err := cnitest.NewNamespace()
-	require.NoError(t, err)
-	t.Cleanup(func() { _ = ns.Remove() })
-	return &pod{host: h, ns: ns, name: name}
+func (h *host) newPod(t testing.TB, name string) *pod {
+	return &pod{host: h, ns: newNamespace(t), name: name}
 }
 
 func (p *pod) attachment() chain.Attachment {
@@ -39,7 +37,7 @@ func (p *pod) attachment() chain.Attachment {
 	}
 }
 
-func (p *pod) add(t *testing.T) error {
+func (p *pod) add(t testing.TB) error {
 	return p.host.runtime(t, func(r chain.Runner, l *chain.List) error {
 		result, err := r.Add(t.Context(), l, p.attachment())
 		if err != nil {
@@ -53,33 +51,32 @@ func (p *pod) add(t *testing.T) error {
 	})
 }
 
-func (p *pod) check(t *testing.T) error {
+func (p *pod) check(t testing.TB) error {
 	return p.host.runtime(t, func(r chain.Runner, l *chain.List) error { return r.Check(t.Context(), l, p.attachment()) })
 }
 
-func (p *pod) del(t *testing.T) error {
+func (p *pod) del(t testing.TB) error {
 	return p.host.runtime(t, func(r chain.Runner, l *chain.List) error { return r.Del(t.Context(), l, p.attachment()) })
 }
 
 // reach pings an address until it answers.
-func (p *pod) reach(t *testing.T, to netip.Addr) {
+func (p *pod) reach(t testing.TB, to netip.Addr) {
 	t.Helper()
-	_, err := p.ns.Ping(t.Context(), cnitest.Ping{To: to})
-	for began := time.Now(); err != nil && time.Since(began) < patience; {
-		_, err = p.ns.Ping(t.Context(), cnitest.Ping{To: to})
-	}
-	require.NoError(t, err)
+	rig.Retry(t, to.String()+" answers", func() error {
+		_, err := p.ns.Ping(t.Context(), cnitest.Ping{To: to, Timeout: time.Second})
+		return err
+	})
 }
 
 // requireCutOff pings an address and requires that it does not answer.
-func (p *pod) requireCutOff(t *testing.T, to netip.Addr, why string) {
+func (p *pod) requireCutOff(t testing.TB, to netip.Addr, why string) {
 	t.Helper()
 	_, err := p.ns.Ping(t.Context(), cnitest.Ping{To: to, Timeout: time.Second})
 	require.ErrorIs(t, err, cnitest.ErrNoReply, why)
 }
 
 // await is like reach, but returns within milliseconds of the first possible answer.
-func (p *pod) await(t *testing.T, to netip.Addr) {
+func (p *pod) await(t testing.TB, to netip.Addr) {
 	t.Helper()
 	require.Eventually(t, func() bool {
 		_, err := p.ns.Ping(t.Context(), cnitest.Ping{To: to, Timeout: step})
@@ -88,7 +85,7 @@ func (p *pod) await(t *testing.T, to netip.Addr) {
 }
 
 // sendDatagram does not wait for an answer.
-func sendDatagram(t *testing.T, from *cnitest.Namespace, to netip.AddrPort, payload []byte) {
+func sendDatagram(t testing.TB, from *cnitest.Namespace, to netip.AddrPort, payload []byte) {
 	require.NoError(t, from.Do(func() error {
 		conn, err := net.Dial("udp", to.String())
 		if err != nil {
@@ -117,7 +114,7 @@ func (p *pod) mapPort(hostPort, containerPort int) {
 func (p *pod) inside() *host { return &host{ns: p.ns} }
 
 // addPod attaches a new pod.
-func (h *host) addPod(t *testing.T, name string) *pod {
+func (h *host) addPod(t testing.TB, name string) *pod {
 	t.Helper()
 	p := h.newPod(t, name)
 	require.NoError(t, p.add(t))
@@ -125,7 +122,7 @@ func (h *host) addPod(t *testing.T, name string) *pod {
 }
 
 // addAsKubelet attaches a pod of the namespace "shop".
-func (h *host) addAsKubelet(t *testing.T, name string) *pod {
+func (h *host) addAsKubelet(t testing.TB, name string) *pod {
 	t.Helper()
 	p := h.newPod(t, name).named("shop/" + name)
 	require.NoError(t, p.add(t))
@@ -133,7 +130,7 @@ func (h *host) addAsKubelet(t *testing.T, name string) *pod {
 }
 
 // addWebPod attaches a pod whose port 8080 is the host port 80.
-func (h *host) addWebPod(t *testing.T) *pod {
+func (h *host) addWebPod(t testing.TB) *pod {
 	p := h.newPod(t, "web")
 	p.mapPort(80, 8080)
 	require.NoError(t, p.add(t))
@@ -141,9 +138,9 @@ func (h *host) addWebPod(t *testing.T) *pod {
 }
 
 // runPod attaches a pod with a process, by which the agent finds its namespace.
-func (h *host) runPod(t *testing.T, name string) *pod { return h.newPod(t, name).run(t) }
+func (h *host) runPod(t testing.TB, name string) *pod { return h.newPod(t, name).run(t) }
 
-func (p *pod) run(t *testing.T) *pod {
+func (p *pod) run(t testing.TB) *pod {
 	process := p.ns.Command(t.Context(), cnitest.Tool(t, "sleep"), "3600")
 	require.NoError(t, process.Start())
 	t.Cleanup(func() { _ = process.Wait() })
@@ -152,7 +149,7 @@ func (p *pod) run(t *testing.T) *pod {
 }
 
 // listen opens a socket in a namespace, until the test ends.
-func listen(t *testing.T, ns *cnitest.Namespace, network, address string) (listener net.Listener) {
+func listen(t testing.TB, ns *cnitest.Namespace, network, address string) (listener net.Listener) {
 	t.Helper()
 	require.NoError(t, ns.Do(func() (err error) {
 		listener, err = net.Listen(network, address)
@@ -174,7 +171,7 @@ func dial(from *cnitest.Namespace, address string, limit time.Duration) error {
 }
 
 // deliver sends one datagram, and returns the source with which it has arrived.
-func deliver(t *testing.T, from, to *cnitest.Namespace, at netip.Addr, payload []byte) netip.Addr {
+func deliver(t testing.TB, from, to *cnitest.Namespace, at netip.Addr, payload []byte) netip.Addr {
 	t.Helper()
 	var server *net.UDPConn
 	require.NoError(t, to.Do(func() (err error) {
