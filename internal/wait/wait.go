@@ -3,6 +3,8 @@ package wait
 
 import (
 	"context"
+	"errors"
+	"sync"
 	"time"
 )
 
@@ -23,6 +25,22 @@ func Sleep(ctx context.Context, d time.Duration) bool {
 func Tick(ctx context.Context, interval time.Duration) bool {
 	next := time.Now().Truncate(interval).Add(interval)
 	return Sleep(ctx, time.Until(next))
+}
+
+// Together runs loops side by side until the first one returns, then cancels the others and joins all errors.
+func Together(ctx context.Context, loops ...func(context.Context) error) error {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	errs := make([]error, len(loops))
+	var running sync.WaitGroup
+	for i, loop := range loops {
+		running.Go(func() {
+			defer cancel()
+			errs[i] = loop(ctx)
+		})
+	}
+	running.Wait()
+	return errors.Join(errs...)
 }
 
 // Notify wakes the reader of a channel with a buffer of one. It does not block, so wake-ups coalesce.

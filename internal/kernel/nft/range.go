@@ -21,6 +21,25 @@ func RangeOf(p netip.Prefix) Range {
 	return Range{p.Masked().Addr(), last}
 }
 
+// Contains reports whether the range has an address.
+func (r Range) Contains(a netip.Addr) bool { return r.Overlaps(Range{a, a}) }
+
+// Overlaps reports whether two ranges share an address. Ranges of different families never do.
+func (r Range) Overlaps(o Range) bool { return !o.Last.Less(r.First) && !r.Last.Less(o.First) }
+
+// Split returns the part of the range inside an overlapping one, and the parts outside.
+func (r Range) Split(o Range) (inside Range, outside []Range) {
+	if r.First.Less(o.First) {
+		outside = append(outside, Range{r.First, o.First.Prev()})
+		r.First = o.First
+	}
+	if o.Last.Less(r.Last) {
+		outside = append(outside, Range{o.Last.Next(), r.Last})
+		r.Last = o.Last
+	}
+	return r, outside
+}
+
 // Merge sorts ranges, and joins those that overlap or touch. The kernel refuses a set with overlapping ranges.
 func Merge(ranges []Range) (merged []Range) {
 	slices.SortFunc(ranges, func(a, b Range) int { return a.First.Compare(b.First) })

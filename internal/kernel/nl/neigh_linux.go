@@ -34,13 +34,23 @@ func (c *Conn) FDB(ifindex int) ([]netlink.Neigh, error) {
 	})
 }
 
+// BridgeFDB is [Conn.FDB] for a bridge and all its ports.
+func (c *Conn) BridgeFDB(bridge int) ([]netlink.Neigh, error) {
+	return dump(c, "list", fmt.Sprintf("forwarding entries of bridge %d", bridge), func() ([]netlink.Neigh, error) {
+		return c.dumpNeighbors(0, unix.AF_BRIDGE, nlsys.NewRtAttr(netlink.NDA_MASTER, nlsys.Uint32Attr(uint32(bridge))))
+	})
+}
+
 // dumpNeighbors builds the request itself: the kernel refuses the library's request
 // under strict checking, without which it dumps all links.
-func (c *Conn) dumpNeighbors(ifindex, family int) ([]netlink.Neigh, error) {
+func (c *Conn) dumpNeighbors(ifindex, family int, filters ...*nlsys.RtAttr) ([]netlink.Neigh, error) {
 	req := nlsys.NewNetlinkRequest(unix.RTM_GETNEIGH, unix.NLM_F_DUMP)
 	req.AddData(&netlink.Ndmsg{Family: uint8(family)})
 	if ifindex != 0 {
 		req.AddData(nlsys.NewRtAttr(netlink.NDA_IFINDEX, nlsys.Uint32Attr(uint32(ifindex))))
+	}
+	for _, filter := range filters {
+		req.AddData(filter)
 	}
 	messages, err := c.raw.ask(req)
 	neighbors := make([]netlink.Neigh, 0, len(messages))

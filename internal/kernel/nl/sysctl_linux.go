@@ -102,7 +102,6 @@ const (
 // It is faster than [Conn.Sysctl]: the kernel compares a path below /proc/sys/net with the same path of
 // every other namespace, which takes half a millisecond beside 500 containers.
 func (c *Conn) Forwards(family, index int) (bool, error) {
-	const netconfIndex, netconfForwarding = 1, 2 // NETCONFA_* of linux/netconf.h
 	req := nlsys.NewNetlinkRequest(unix.RTM_GETNETCONF, unix.NLM_F_ACK)
 	req.AddRawData([]byte{byte(family), 0, 0, 0})
 	req.AddRawData(nlsys.NewRtAttr(netconfIndex, nlsys.Uint32Attr(uint32(index))).Serialize())
@@ -118,6 +117,22 @@ func (c *Conn) Forwards(family, index int) (bool, error) {
 		return attrInt32(answer, 4, netconfForwarding) != 0
 	}), nil
 }
+
+// Forwarding is [Conn.Forwards] for all links in one dump, by index; see [ErrPartial].
+func (c *Conn) Forwarding(family int) (map[int]bool, error) {
+	answers, err := dump(c, "list", "forwarding of links", func() ([][]byte, error) {
+		req := nlsys.NewNetlinkRequest(unix.RTM_GETNETCONF, unix.NLM_F_DUMP)
+		req.AddRawData([]byte{byte(family), 0, 0, 0})
+		return c.raw.ask(req)
+	})
+	forwards := make(map[int]bool, len(answers))
+	for _, answer := range answers {
+		forwards[int(attrInt32(answer, 4, netconfIndex))] = attrInt32(answer, 4, netconfForwarding) != 0
+	}
+	return forwards, err
+}
+
+const netconfIndex, netconfForwarding = 1, 2 // NETCONFA_* of linux/netconf.h
 
 // SetARPNotify sets arp_notify of a link to 1, even if /proc/sys is read-only.
 func (c *Conn) SetARPNotify(l netlink.Link) error {
