@@ -8,12 +8,14 @@ import (
 	"io/fs"
 	"os"
 	"path"
-	"sync"
+	"slices"
 	"time"
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/internal/kernel/nat"
 	"github.com/cnikit/cnikit/internal/kernel/nft"
+	"github.com/cnikit/cnikit/internal/kernel/nl"
+	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
@@ -29,9 +31,7 @@ type Config struct {
 type Keeper struct {
 	config Config
 	target *reconcile.Table[string, faults]
-
-	mu       sync.Mutex
-	watchers map[string]*nft.Watcher // by table; nil unless Watch runs
+	tables map[string]*nft.Keeper // only watch them: package nat opens its own connections
 }
 
 // faults describes the differences between a table and the containers.
@@ -49,73 +49,75 @@ func NewKeeper(c Config) (*Keeper, error) {
 			Key: "dir", Value: c.Dir, Reason: "is not an absolute path", Fix: `use the key "rulesDir" of the plugins`,
 		}
 	}
-	k := &Keeper{config: c}
+	k := &Keeper{config: c, tables: map[string]*nft.Keeper{}}
 	k.target = reconcile.NewTable("rules of plugins", store{k}, reconcile.TableOptions[string, faults]{
 		Format: func(table string, f faults) string { return table + ": " + cmp.Or(string(f), "in order") },
 	})
 	wanted := map[string]faults{}
 	for _, table := range tables() {
 		wanted[table] = ""
+		k.tables[table] = nat.NewKeeper(c.NetNS, table)
 	}
 	k.target.Replace(wanted)
 	return k, nil
 }
 
-// Target returns the target for the engine. It has a key for each table. Trigger it also when an interface disappears,
-// so that the ports of a dead container become free before the next resync.
+// Target returns the target for the engine. It has a key for each table.
 func (k *Keeper) Target() reconcile.Target { return k.target }
 
-// Watch calls trigger, usually [reconcile.Engine.Trigger], when a table changes. It returns nil when ctx ends.
+// Watch calls trigger, usually [reconcile.Engine.Trigger], when a table or the bridge changes, and when an interface
+// disappears, so that the ports of a dead container become free. It returns nil when ctx ends.
 func (k *Keeper) Watch(ctx context.Context, trigger func(...reconcile.Target)) error {
-	watchers := map[string]*nft.Watcher{}
-	err := k.inside(func() error {
-		for _, table := range tables() {
-			w, err := nat.Watch(table)
-			if err != nil {
-				return err
-			}
-			watchers[table] = w
-		}
-		return nil
-	})
-	for _, w := range watchers {
-		defer w.Close()
+	changed := func() { trigger(k.target) }
+	loops := []func(context.Context) error{
+		k.watchRecords,
+		func(ctx context.Context) error { return k.watchLinks(ctx, changed) },
 	}
-	if orWithout(err) != nil {
+	for _, table := range k.tables {
+		loops = append(loops, func(ctx context.Context) error { return table.Watch(ctx, changed) })
+	}
+	if err := wait.Together(ctx, loops...); err != nil {
 		return fmt.Errorf("watch the rules of plugins: %w", err)
 	}
-	k.mu.Lock()
-	k.watchers = watchers
-	k.mu.Unlock()
-	var watching sync.WaitGroup
-	for _, w := range watchers {
-		watching.Go(func() { w.Run(ctx, func() { trigger(k.target) }) })
-	}
-	k.watchRecords(ctx)
-	watching.Wait()
 	return nil
 }
 
-// recordInterval is the time between two looks at the directory of the records.
+// watchLinks ignores the interfaces of containers that start: their plugins write the rules themselves.
+func (k *Keeper) watchLinks(ctx context.Context, changed func()) error {
+	err := k.onNode(func(n node) error {
+		return nl.Watch(ctx, nil, []nl.EventKind{nl.LinkEvent, nl.AddrEvent}, func(events []nl.Event) {
+			bridge, _ := n.Link(n.Bridge) // may not exist
+			matters := func(e nl.Event) bool {
+				return e.Kind == nl.Overflow || e.Kind == nl.LinkEvent && e.Gone || e.Link == bridge.Index
+			}
+			if slices.ContainsFunc(events, matters) {
+				changed()
+			}
+		})
+	})
+	if errors.Is(err, errors.ErrUnsupported) { // another platform, which the engine reports
+		<-ctx.Done()
+		return nil
+	}
+	return err
+}
+
+// recordInterval is the time between two checks of the directory of the records.
 const recordInterval = 200 * time.Millisecond
 
-// watchRecords tells the watchers of the plugins' writes, until ctx ends. They would miss a table that a plugin
-// creates, and a flush removes, between two looks.
-func (k *Keeper) watchRecords(ctx context.Context) {
+// watchRecords tells the keepers of the plugins' writes, until ctx ends. They would miss a table that a plugin
+// creates, and a flush removes, between two polls.
+func (k *Keeper) watchRecords(ctx context.Context) error {
 	var last time.Time
-	for {
+	for wait.Tick(ctx, recordInterval) {
 		if dir, err := os.Stat(k.config.Dir); err == nil && !dir.ModTime().Equal(last) {
 			last = dir.ModTime()
-			for _, table := range tables() {
-				k.wrote(table)
+			for _, table := range k.tables {
+				table.Wrote()
 			}
 		}
-		select {
-		case <-ctx.Done():
-			return
-		case <-time.After(time.Until(time.Now().Truncate(recordInterval).Add(recordInterval))): // together with the watchers
-		}
 	}
+	return nil
 }
 
 // Cleanup removes the rules and the records of the network, whether its containers still run or not.
@@ -124,7 +126,7 @@ func (k *Keeper) watchRecords(ctx context.Context) {
 func (k *Keeper) Cleanup(ctx context.Context) error {
 	var errs []error
 	for _, table := range tables() {
-		errs = append(errs, k.change(ctx, table, func(t kept, _ node) error {
+		errs = append(errs, k.change(ctx, table, func(t pluginTable, _ node) error {
 			if err := t.GC(k.config.Network); err != nil || table == nat.PortsTable {
 				return err
 			}
@@ -146,7 +148,7 @@ func (k *Keeper) Cleanup(ctx context.Context) error {
 func CheckKernel() (err error) {
 	uses := map[string]string{nat.PortsTable: "hostPort", nat.MasqueradeTable: "ipMasq", nat.MACsTable: "macspoofchk"}
 	for _, table := range tables() {
-		if refused := open(table, kept.Try); refused != nil {
+		if refused := open(table, pluginTable.Try); refused != nil {
 			err = errors.Join(err, fmt.Errorf("%s cannot work: %w", uses[table], refused))
 		}
 	}
@@ -161,7 +163,7 @@ type store struct{ k *Keeper }
 func (s store) Observe(ctx context.Context) (map[string]faults, error) {
 	found := map[string]faults{}
 	err := s.k.onNode(func(n node) error {
-		if err := n.survey(found); err != nil || !anyFault(found) {
+		if err := n.findFaults(ctx, found); err != nil || !anyFault(found) {
 			return err
 		}
 		unlock, err := n.Lock(ctx)
@@ -169,7 +171,7 @@ func (s store) Observe(ctx context.Context) (map[string]faults, error) {
 			return err
 		}
 		defer unlock()
-		return n.survey(found)
+		return n.findFaults(nl.WithView(ctx, nil), found) // without the snapshot
 	})
 	return found, err
 }
@@ -185,31 +187,15 @@ func anyFault(found map[string]faults) bool {
 
 // Apply implements [reconcile.Store].
 func (s store) Apply(ctx context.Context, table string, _ faults, _ *faults) error {
-	defer s.k.wrote(table)
-	return s.k.change(ctx, table, func(t kept, n node) error {
-		host, err := n.evidence()
+	defer s.k.tables[table].Wrote()
+	return s.k.change(ctx, table, func(t pluginTable, n node) error {
+		links, err := n.Links()
 		if err != nil {
 			return err
 		}
-		return t.Repair(host)
+		return t.Repair(n.hostState(links))
 	})
 }
 
 // Delete implements [reconcile.Store]. The keys are always desired.
 func (store) Delete(context.Context, string, faults) error { return nil }
-
-func (k *Keeper) wrote(table string) {
-	k.mu.Lock()
-	defer k.mu.Unlock()
-	if w := k.watchers[table]; w != nil {
-		w.Wrote()
-	}
-}
-
-// orWithout returns nil for the error of a kernel without nftables: it cannot have rules.
-func orWithout(err error) error {
-	if errors.Is(err, errors.ErrUnsupported) {
-		return nil
-	}
-	return err
-}

@@ -10,8 +10,8 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/netns"
 )
 
-// kept is a table of a plugin.
-type kept interface {
+// pluginTable is a table of a plugin.
+type pluginTable interface {
 	KeepRecords(dir string)
 	Faults(nat.Host) (string, error)
 	Repair(nat.Host) error
@@ -28,10 +28,8 @@ type node struct {
 	Config
 }
 
-func (k *Keeper) inside(do func() error) error { return netns.Within(k.config.NetNS, do) }
-
 func (k *Keeper) onNode(do func(node) error) error {
-	return k.inside(func() error {
+	return netns.Within(k.config.NetNS, func() error {
 		host, err := netif.Current()
 		if err != nil {
 			return err
@@ -42,27 +40,31 @@ func (k *Keeper) onNode(do func(node) error) error {
 }
 
 // change runs a function with a table, under the lock of the node.
-func (k *Keeper) change(ctx context.Context, table string, do func(kept, node) error) error {
+func (k *Keeper) change(ctx context.Context, table string, do func(pluginTable, node) error) error {
 	return k.onNode(func(n node) error {
-		return n.open(table, func(t kept) error {
+		return n.open(table, func(t pluginTable) error {
 			return t.Change(func() (func(), error) { return n.Lock(ctx) }, func() error { return do(t, n) })
 		})
 	})
 }
 
 // open runs a function with a table and its records.
-func (n node) open(table string, use func(kept) error) error {
-	return orWithout(open(table, func(t kept) error {
+func (n node) open(table string, use func(pluginTable) error) error {
+	err := open(table, func(t pluginTable) error {
 		t.KeepRecords(n.Dir)
 		if ports, ok := t.(*nat.PortMap); ok {
 			t = hostPorts{ports, n}
 		}
 		return use(t)
-	}))
+	})
+	if errors.Is(err, errors.ErrUnsupported) { // a kernel without nftables cannot have rules
+		return nil
+	}
+	return err
 }
 
-func open(table string, use func(kept) error) (err error) {
-	var t kept
+func open(table string, use func(pluginTable) error) (err error) {
+	var t pluginTable
 	switch table {
 	case nat.PortsTable:
 		t, err = nat.OpenPortMap()
@@ -78,15 +80,16 @@ func open(table string, use func(kept) error) (err error) {
 	return use(t)
 }
 
-// survey sets the faults of each table.
-func (n node) survey(found map[string]faults) error {
-	host, err := n.evidence()
+// findFaults sets the faults of each table.
+func (n node) findFaults(ctx context.Context, found map[string]faults) error {
+	links, err := n.Snapshot(ctx)
 	if err != nil {
 		return err
 	}
+	host := n.hostState(links)
 	for _, table := range tables() {
 		found[table] = ""
-		err = errors.Join(err, n.open(table, func(t kept) error {
+		err = errors.Join(err, n.open(table, func(t pluginTable) error {
 			text, err := t.Faults(host)
 			found[table] = faults(text)
 			return err
@@ -95,12 +98,8 @@ func (n node) survey(found map[string]faults) error {
 	return err
 }
 
-// evidence relies on the kernel, which deletes a pair together with the container's namespace.
-func (n node) evidence() (nat.Host, error) {
-	links, err := n.Links()
-	if err != nil {
-		return nat.Host{}, err
-	}
+// hostState relies on the kernel, which deletes a pair together with the container's namespace.
+func (n node) hostState(links []netif.Link) nat.Host {
 	h := nat.Host{Network: n.Network, Links: map[nat.Link]bool{}, Marked: map[nat.Owner]nat.Link{}}
 	for _, link := range links {
 		end := nat.Link{Name: link.Name, Index: link.Index}
@@ -116,7 +115,7 @@ func (n node) evidence() (nat.Host, error) {
 			h.Open = n.Bridge
 		}
 	}
-	return h, nil
+	return h
 }
 
 // leadsToUnmarked reports whether the node's route to an address may end at a container of a plugin that does not mark

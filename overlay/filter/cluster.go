@@ -46,7 +46,8 @@ func addressesOf(p overlay.Peer) [2]netip.Addr { return [2]netip.Addr{p.Underlay
 
 func (c *cluster) count(p overlay.Peer, by int) {
 	for _, a := range addressesOf(p) {
-		if c.users[a] += by; c.users[a] <= 0 || !a.IsValid() {
+		c.users[a] += by
+		if c.users[a] <= 0 || !a.IsValid() {
 			delete(c.users, a)
 		}
 	}

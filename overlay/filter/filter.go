@@ -14,10 +14,11 @@ import (
 	"time"
 
 	"github.com/cnikit/cnikit/internal/kernel/firewall"
-	"github.com/cnikit/cnikit/internal/kernel/nat"
 	"github.com/cnikit/cnikit/internal/kernel/netns"
 	"github.com/cnikit/cnikit/internal/kernel/nft"
+	"github.com/cnikit/cnikit/internal/kernel/nl"
 	"github.com/cnikit/cnikit/internal/names"
+	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/internal/tunnels"
 	"github.com/cnikit/cnikit/reconcile"
@@ -104,13 +105,13 @@ func (c Config) Validate() error {
 // Backend is an [overlay.Backend] that adds rules to another backend. Its methods are safe for concurrent use.
 type Backend struct {
 	overlay.Backend
-	config  nat.OverlayConfig
+	config  tableConfig
+	keeper  *nft.Keeper
 	netNS   string
 	tunnel  tunnel
-	exempt  []nat.Member
+	exempt  []member
 	tunnels *tunnels.Set
-	store   *members
-	members *reconcile.Table[nat.Member, struct{}]
+	members *reconcile.Table[member, struct{}]
 	rules   *reconcile.Table[string, layout]
 	forward *reconcile.Table[string, admission]
 
@@ -127,11 +128,10 @@ type Backend struct {
 	flows     flows
 	lacksFIB  func() bool // runs once, because a trial delays the commits of other programs
 
+	view   atomic.Pointer[nl.View]      // of Watch
 	self   atomic.Pointer[overlay.Peer] // the last own node; nil before the first topology
 	blocks atomic.Pointer[blocks]       // likewise
 	mu     sync.Mutex                   // orders the changes of rules
-
-	watcher atomic.Pointer[nft.Watcher] // nil before Watch
 }
 
 var (
@@ -158,20 +158,24 @@ func New(b overlay.Backend, c Config) (*Backend, error) {
 	if t.device != "" && !slices.Contains(inside, t.device) {
 		inside = append(inside, t.device)
 	}
-	f := &Backend{Backend: b, netNS: c.NetNS, tunnel: t, exempt: exempt(c.KeepSource), config: nat.OverlayConfig{
-		Network: c.Network, Tunnel: nat.Tunnel(t.Packets), Inside: inside,
-		KeepSources: c.SkipMasquerade, AdmitAll: c.SkipSources,
+	f := &Backend{Backend: b, netNS: c.NetNS, tunnel: t, exempt: exempt(c.KeepSource), config: tableConfig{
+		network: c.Network, tunnel: udpTunnel(t.Packets), inside: inside,
+		keepSources: c.SkipMasquerade, admitAll: c.SkipSources,
 	}}
+	f.keeper = nft.NewKeeper(c.NetNS, familyInet, f.config.name())
 	if f.encapsulates() {
 		f.described = t.Packets
 	}
-	f.lacksFIB = sync.OnceValue(nat.LacksFIB)
+	f.lacksFIB = sync.OnceValue(lacksFIB)
 	f.tracking, f.trackedBy = t.tracking(c.Tracking)
-	f.accepts, f.firewall.Skip, f.flows.woken = c.AcceptForward, "cnikit_", make(chan struct{}, 1)
-	f.tunnels, f.store = tunnels.NewSet(tunnels.ID(f.config.Tunnel), 2*c.Linger), &members{f: f}
-	f.members = reconcile.NewTable("filter addresses", f.store, reconcile.TableOptions[nat.Member, struct{}]{
-		Batch: f.store.write, Equal: func(_, _ struct{}) bool { return true },
-		DeleteFloor: -1, Format: func(m nat.Member, _ struct{}) string { return m.String() },
+	f.accepts = c.AcceptForward
+	f.firewall.Skip = "cnikit_"
+	f.flows.woken = make(chan struct{}, 1)
+	f.tunnels = tunnels.NewSet(tunnels.ID(f.config.tunnel), 2*c.Linger)
+	store := &members{f: f}
+	f.members = reconcile.NewTable("filter addresses", store, reconcile.TableOptions[member, struct{}]{
+		Batch: store.write, Equal: func(_, _ struct{}) bool { return true },
+		DeleteFloor: -1, Format: func(m member, _ struct{}) string { return m.String() },
 	})
 	f.rules = reconcile.NewTable("filter rules", rules{f}, reconcile.TableOptions[string, layout]{
 		After: []reconcile.Target{f.members}, Unaffected: true, Equal: layout.equal,
@@ -191,15 +195,15 @@ func New(b overlay.Backend, c Config) (*Backend, error) {
 }
 
 // exempt adds multicast and broadcast. It omits prefixes that others contain, because ranges of a set must not overlap.
-func exempt(prefixes []netip.Prefix) (members []nat.Member) {
+func exempt(prefixes []netip.Prefix) (members []member) {
 	prefixes = slices.Clone(prefixes)
 	for _, p := range []string{"224.0.0.0/4", "255.255.255.255/32", "ff00::/8"} {
 		prefixes = append(prefixes, netip.MustParsePrefix(p))
 	}
 	slices.SortStableFunc(prefixes, func(a, b netip.Prefix) int { return a.Bits() - b.Bits() })
 	for _, p := range prefixes {
-		m := nat.Member{Group: nat.Exempt, Range: nat.RangeOf(p)}
-		if !slices.ContainsFunc(members, m.Overlaps) {
+		m := member{exemptGroup, nft.RangeOf(p)}
+		if !slices.ContainsFunc(members, m.overlaps) {
 			members = append(members, m)
 		}
 	}
@@ -251,19 +255,19 @@ type blocks [2]int
 
 func (b *blocks) of(cidr netip.Prefix) *int { return &b[cidr.Addr().BitLen()/128] }
 
-func (b blocks) members(peers []overlay.Peer) map[nat.Member]struct{} {
-	all := make(map[nat.Member]struct{}, 3*len(peers))
+func (b blocks) members(peers []overlay.Peer) map[member]struct{} {
+	all := make(map[member]struct{}, 3*len(peers))
 	for _, p := range peers {
 		for _, a := range addressesOf(p) {
 			if a.IsValid() { // the wrapped backend reports invalid values
-				all[nat.Member{Group: nat.Nodes, Range: nat.Range{First: a, Last: a}}] = struct{}{}
+				all[singleMember(nodeGroup, a)] = struct{}{}
 			}
 		}
 		for _, cidr := range p.PodCIDRs {
 			if first := cidr.Masked().Addr(); cidr.Bits() == *b.of(cidr) {
-				all[nat.Member{Group: nat.Blocks, Range: nat.Range{First: first, Last: first}}] = struct{}{}
+				all[singleMember(blockGroup, first)] = struct{}{}
 			} else if cidr.IsValid() {
-				all[nat.Member{Group: nat.Pods, Range: nat.RangeOf(cidr)}] = struct{}{}
+				all[member{podGroup, nft.RangeOf(cidr)}] = struct{}{}
 			}
 		}
 	}
@@ -274,7 +278,7 @@ func (b blocks) members(peers []overlay.Peer) map[nat.Member]struct{} {
 func (f *Backend) wantRules() {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	f.rules.Replace(map[string]layout{f.config.Table(): f.layout()})
+	f.rules.Replace(map[string]layout{f.config.name(): f.layout()})
 }
 
 func (f *Backend) layout() layout {
@@ -299,8 +303,8 @@ func (f *Backend) ChangePeers(c overlay.Change) error {
 		return fmt.Errorf("change peers: backend %s needs a whole topology; call SetTopology", f.Name())
 	}
 	f.cluster.change(c)
-	removed := slices.DeleteFunc(slices.Collect(maps.Keys(usual.members(c.Removed))), func(m nat.Member) bool {
-		return m.Group == nat.Nodes && f.cluster.isNode(m.First)
+	removed := slices.DeleteFunc(slices.Collect(maps.Keys(usual.members(c.Removed))), func(m member) bool {
+		return m.group == nodeGroup && f.cluster.isNode(m.First)
 	})
 	f.members.Amend(usual.members(c.Added), removed)
 	f.tunnels.Change(c)
@@ -315,63 +319,25 @@ func (f *Backend) Contradicted(ctx context.Context, t overlay.Topology) ([]strin
 
 // Watch implements [overlay.Backend].
 func (f *Backend) Watch(ctx context.Context, trigger func(...reconcile.Target)) error {
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	var own, links error
-	var watching sync.WaitGroup
-	watching.Go(func() {
-		defer cancel()
-		own = f.watch(ctx, trigger)
-	})
+	f.view.Store(nl.ViewOf(ctx))
+	loops := []func(context.Context) error{
+		func(ctx context.Context) error { return f.Backend.Watch(ctx, trigger) },
+		func(ctx context.Context) error {
+			return f.keeper.Watch(ctx, func() { trigger(f.members, f.rules, f.forward) })
+		},
+		func(ctx context.Context) error { return f.pollHost(ctx, trigger) },
+		func(ctx context.Context) error {
+			f.tunnels.Run(ctx, f.wantRules)
+			return nil
+		},
+	}
 	if f.tunnel.Port != 0 {
-		watching.Go(func() {
-			defer cancel()
-			links = f.followLinks(ctx)
-		})
+		loops = append(loops, f.watchLinks)
 	}
-	watching.Go(func() { f.tunnels.Run(ctx, f.wantRules) })
-	watching.Go(func() { f.followHost(ctx, trigger) })
-	watching.Go(func() { f.forgetFlows(ctx) })
-	err := f.Backend.Watch(ctx, trigger)
-	cancel()
-	watching.Wait()
-	return errors.Join(err, own, links)
-}
-
-// watch triggers an observation after each change of the table by another program.
-func (f *Backend) watch(ctx context.Context, trigger func(...reconcile.Target)) error {
-	var quick *nat.OverlayWriter
-	var watcher *nft.Watcher
-	err := f.inside(func() (err error) {
-		if quick, err = nat.OpenOverlayWriter(f.config); err != nil {
-			return err
-		}
-		if watcher, err = quick.Watcher(); err != nil {
-			quick.Close()
-		}
-		return err
-	})
-	if errors.Is(err, errors.ErrUnsupported) { // a kernel without nftables, which the engine reports
-		<-ctx.Done()
-		return nil
+	if !f.config.keepSources {
+		loops = append(loops, f.purgeFlows)
 	}
-	if err != nil {
-		return fmt.Errorf("watch nftables: %w", err)
-	}
-	defer watcher.Close()
-	defer quick.Close()
-	f.store.swap(nil, quick)
-	defer f.store.swap(quick, nil)
-	f.watcher.Store(watcher)
-	watcher.Run(ctx, func() { trigger(f.members, f.rules, f.forward) })
-	return nil
-}
-
-// wrote notes a change of the table without the quick writer.
-func (f *Backend) wrote() {
-	if w := f.watcher.Load(); w != nil {
-		w.Wrote()
-	}
+	return wait.Together(ctx, loops...)
 }
 
 // Cleanup implements [overlay.Backend]: it removes the table with all its content, and the rules of
@@ -380,33 +346,29 @@ func (f *Backend) Cleanup(ctx context.Context) error {
 	if err := f.Backend.Cleanup(ctx); err != nil {
 		return err
 	}
-	return errors.Join(f.open(layout{}, (*nat.Overlay).Remove), f.admit(nil))
+	return errors.Join(f.keeper.Do((*nft.Conn).Remove), f.admit(nil))
 }
 
 // inside runs a function in the network namespace.
 func (f *Backend) inside(do func() error) error { return netns.Within(f.netNS, do) }
 
 // open runs a function with the table, whose rules also cover other tunnels and their devices.
-func (f *Backend) open(l layout, do func(*nat.Overlay) error) error {
+func (f *Backend) open(l layout, do func(*table) error) error {
 	c := f.config
 	host := f.host.facts()
-	c.BlockBits, c.Address, c.Uplink, c.Sources = l.blocks, l.address, l.uplink, host.sources
-	c.TrackArriving, c.TrackLeaving = host.arriving != "", host.leaving != ""
-	c.Device, c.MasqueradedNode = f.tunnel.device, host.masqueradedNode
+	c.blockBits, c.address, c.uplink, c.sources = l.blocks, l.address, l.uplink, host.sources
+	c.trackInput, c.trackOutput = host.arriving != "", host.leaving != ""
+	c.device, c.masqueradedNode = f.tunnel.device, host.masqueradedNode
 	for _, id := range l.others {
 		if id.VNI == 0 {
-			c.PeerPorts = append(c.PeerPorts, id.Port)
+			c.peerPorts = append(c.peerPorts, id.Port)
 			continue
 		}
-		c.Others, c.Inside = append(c.Others, nat.Tunnel(id)), append(slices.Clip(c.Inside), id.Device())
+		c.others = append(c.others, udpTunnel(id))
+		c.inside = append(slices.Clip(c.inside), id.Device())
 	}
-	return f.inside(func() error {
-		c.NoFIB = f.encapsulates() && f.lacksFIB()
-		o, err := nat.OpenOverlay(c)
-		if err != nil {
-			return err
-		}
-		defer o.Close()
-		return do(o)
+	return f.keeper.Do(func(conn *nft.Conn) error {
+		c.noFIB = f.encapsulates() && f.lacksFIB()
+		return do(newTable(conn, c))
 	})
 }

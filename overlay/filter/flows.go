@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/cnikit/cnikit/internal/kernel/conntrack"
-	"github.com/cnikit/cnikit/internal/kernel/nat"
+	"github.com/cnikit/cnikit/internal/wait"
 )
 
 // flows schedules the removal of connection tracking entries that contradict the rules. The kernel decides on the
@@ -28,9 +28,9 @@ type flows struct {
 // waits for the rest of the last one.
 const restPerFlow = 500 * time.Microsecond
 
-// afterLook covers an earlier process that ended between its write and its removal, and a table that was
+// afterObservation covers an earlier process that ended between its write and its removal, and a table that was
 // restored at boot.
-func (s *flows) afterLook(right bool) {
+func (s *flows) afterObservation(right bool) {
 	s.mu.Lock()
 	first := right && !s.inForce
 	s.mu.Unlock()
@@ -43,20 +43,17 @@ func (s *flows) afterRules() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.inForce, s.pending, s.urgent = true, true, true
-	select {
-	case s.woken <- struct{}{}:
-	default:
-	}
+	wait.Notify(s.woken)
 }
 
-func (s *flows) afterMembers(added []nat.Member) {
+func (s *flows) afterMembers(added []member) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.joined == nil {
 		s.joined = map[netip.Addr]bool{}
 	}
 	for _, m := range added {
-		if m.Group == nat.Blocks || m.Group == nat.Pods {
+		if m.group == blockGroup || m.group == podGroup {
 			s.joined[m.First], s.pending = true, true
 		}
 	}
@@ -77,7 +74,8 @@ func (s *flows) take(rested bool) (joined map[netip.Addr]bool, due bool) {
 func (s *flows) putBack(joined map[netip.Addr]bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.pending = true; s.joined == nil {
+	s.pending = true
+	if s.joined == nil {
 		s.joined = map[netip.Addr]bool{}
 	}
 	for first := range joined {
@@ -85,19 +83,16 @@ func (s *flows) putBack(joined map[netip.Addr]bool) {
 	}
 }
 
-// forgetFlows removes entries until ctx ends.
-func (f *Backend) forgetFlows(ctx context.Context) {
-	if f.config.KeepSources {
-		return
-	}
+// purgeFlows removes entries until ctx ends.
+func (f *Backend) purgeFlows(ctx context.Context) error {
 	ticker := time.NewTicker(tick)
 	defer ticker.Stop()
 	var rested time.Time
-	var sources []nat.SourceRoute // at the last removal
+	var sources []sourceRoute // at the last removal
 	for {
 		select {
 		case <-ctx.Done():
-			return
+			return nil
 		case <-ticker.C:
 		case <-f.flows.woken:
 		}
@@ -106,7 +101,7 @@ func (f *Backend) forgetFlows(ctx context.Context) {
 			continue
 		}
 		current := f.host.facts().sources
-		count, err := f.forget(joined, sources)
+		count, err := f.deleteOutdated(joined, sources)
 		rested = time.Now().Add(2*tick + time.Duration(count)*restPerFlow)
 		if err != nil && !errors.Is(err, errors.ErrUnsupported) {
 			f.flows.putBack(joined)
@@ -116,30 +111,30 @@ func (f *Backend) forgetFlows(ctx context.Context) {
 	}
 }
 
-// forget removes the outdated entries, and returns the number of all entries.
-func (f *Backend) forget(joined map[netip.Addr]bool, former []nat.SourceRoute) (count int, err error) {
+// deleteOutdated removes the outdated entries, and returns the number of all entries.
+func (f *Backend) deleteOutdated(joined map[netip.Addr]bool, former []sourceRoute) (count int, err error) {
 	err = f.withRoutes(func(r *routes) error {
-		j := flowJudge{nodes: f.cluster.nodes(), exempt: f.exempt, joined: joined, isLocal: r.isLocal}
-		if j.nodes == nil {
+		c := flowCheck{nodes: f.cluster.nodes(), exempt: f.exempt, joined: joined, isLocal: r.isLocal}
+		if c.nodes == nil {
 			return nil
 		}
 		for _, route := range former {
 			if route.Source.IsValid() && !r.isLocal(route.Source) {
-				j.lost = append(j.lost, route.Source)
+				c.lost = append(c.lost, route.Source)
 			}
 		}
 		return conntrack.Forget(nil, func(flow conntrack.Flow) bool {
 			count++
-			return j.outdated(flow)
+			return c.outdated(flow)
 		})
 	})
 	return count, err
 }
 
-// A flowJudge compares flows with the rules for masquerading.
-type flowJudge struct {
+// A flowCheck compares flows with the rules for masquerading.
+type flowCheck struct {
 	*nodes
-	exempt  []nat.Member
+	exempt  []member
 	joined  map[netip.Addr]bool
 	lost    []netip.Addr // former sources of routes that the host no longer has
 	isLocal func(netip.Addr) bool
@@ -147,20 +142,20 @@ type flowJudge struct {
 
 // outdated reports whether the rules would give the flow of a pod another source. A connection that has worked stays,
 // because it would not survive that.
-func (j flowJudge) outdated(flow conntrack.Flow) bool {
+func (c flowCheck) outdated(flow conntrack.Flow) bool {
 	const tcp, sctp = 6, 132
 	from, seenAs, to := flow.Orig.Src.Addr(), flow.Reply.Dst.Addr(), flow.Reply.Src.Addr()
 	switch {
-	case !j.isPod(from):
+	case !c.isPod(from):
 		return false
-	case slices.Contains(j.lost, seenAs):
+	case slices.Contains(c.lost, seenAs):
 		return true
 	case flow.Replied && (flow.Protocol == tcp || flow.Protocol == sctp):
 		return false
 	}
-	if cidr, toPod := j.podCIDR(to); toPod { // other programs masquerade flows to Services and host ports
-		return seenAs != from && j.joined[cidr.Addr()] && flow.Orig.Dst == flow.Reply.Src
+	if cidr, toPod := c.podCIDR(to); toPod { // other programs masquerade flows to Services and host ports
+		return seenAs != from && c.joined[cidr.Addr()] && flow.Orig.Dst == flow.Reply.Src
 	}
-	exempt := slices.ContainsFunc(j.exempt, nat.Member{Group: nat.Exempt, Range: nat.Range{First: to, Last: to}}.Overlaps)
-	return seenAs == from && !exempt && !j.isLocal(to)
+	exempt := slices.ContainsFunc(c.exempt, singleMember(exemptGroup, to).overlaps)
+	return seenAs == from && !exempt && !c.isLocal(to)
 }

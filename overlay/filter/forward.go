@@ -50,7 +50,7 @@ type admissions struct {
 	mu      sync.Mutex
 	inquiry firewall.Inquiry
 	right   bool
-	due     time.Time // of the next look between rounds
+	due     time.Time // of the next check between rounds
 }
 
 // Observe implements [reconcile.Store].
@@ -68,7 +68,7 @@ func (s forward) Observe(context.Context) (map[string]admission, error) {
 func (f *Backend) admits(want admission) (right bool, err error) {
 	a := &f.admitted
 	err = f.inside(func() (err error) {
-		right, err = f.firewall.Admits(&a.inquiry, f.config.Mark(), want.podCIDRs)
+		right, err = f.firewall.Admits(&a.inquiry, f.config.mark(), want.podCIDRs)
 		return err
 	})
 	if a.inquiry.Rest > 0 {
@@ -119,7 +119,7 @@ func (s forward) Apply(_ context.Context, _ string, want admission, _ *admission
 func (s forward) Delete(context.Context, string, admission) error { return s.f.admit(nil) }
 
 func (f *Backend) admit(podCIDRs []netip.Prefix) error {
-	err := f.inside(func() error { return f.firewall.Admit(f.config.Mark(), podCIDRs) })
+	err := f.inside(func() error { return f.firewall.Admit(f.config.mark(), podCIDRs) })
 	if len(podCIDRs) == 0 && errors.Is(err, errors.ErrUnsupported) {
 		return nil
 	}

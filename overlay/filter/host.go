@@ -11,7 +11,7 @@ import (
 	"time"
 
 	"github.com/cnikit/cnikit/internal/kernel/firewall"
-	"github.com/cnikit/cnikit/internal/kernel/nat"
+	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/reconcile"
 )
@@ -19,19 +19,19 @@ import (
 // hostFacts are the properties of the host that the rules depend on.
 type hostFacts struct {
 	arriving, leaving string // the reason to track these packets of the tunnel; "": they are not tracked
-	sources           []nat.SourceRoute
-	masqueradedNode   netip.Addr // see nat.OverlayConfig
-	revision          int        // counts the changes after the first look
+	sources           []sourceRoute
+	masqueradedNode   netip.Addr // see tableConfig
+	revision          int        // counts the changes after the first check
 }
 
 // hostWatch finds the facts. Events cannot report their changes: iptables-legacy does not have any, and a listener
 // makes the kernel keep a message for each object in the transactions of other programs.
 type hostWatch struct {
-	current atomic.Pointer[hostFacts] // nil before the first look
+	current atomic.Pointer[hostFacts] // nil before the first check
 
-	mu                          sync.Mutex // orders the looks, and guards the rest
+	mu                          sync.Mutex // orders the checks, and guards the rest
 	inquiry                     firewall.Inquiry
-	exits                       [2]exit // to the internet, at the last look at the routes
+	exits                       [2]exit // to the internet, at the last check of the routes
 	due, firewallDue, routesDue time.Time
 }
 
@@ -43,38 +43,32 @@ const (
 	restPerRoute = 5 * time.Millisecond // about 500 times the time to read it
 )
 
-// followHost adapts the rules to the firewall and the routes of the host until ctx ends.
-func (f *Backend) followHost(ctx context.Context, trigger func(...reconcile.Target)) {
+// pollHost adapts the rules to the firewall and the routes of the host until ctx ends.
+func (f *Backend) pollHost(ctx context.Context, trigger func(...reconcile.Target)) error {
 	interval := hostInterval
 	if f.accepts { // pods are cut off until the rules are back
 		interval = tick / 2
 	}
-	ticker := time.NewTicker(interval)
-	defer ticker.Stop()
-	for {
-		select {
-		case <-ctx.Done():
-			return
-		case <-ticker.C:
-		}
-		if f.lookAtHost() {
+	for wait.Tick(ctx, interval) {
+		if f.checkHost() {
 			f.wantRules()
 		}
 		if f.accepts && f.admissionLost() {
 			trigger(f.forward)
 		}
 	}
+	return nil
 }
 
-// firstLook finds the facts before the first rules, so that a restart does not change these.
-func (f *Backend) firstLook() {
-	if f.host.current.Load() == nil && f.lookAtHost() {
+// firstHostCheck finds the facts before the first rules, so that a restart does not change these.
+func (f *Backend) firstHostCheck() {
+	if f.host.current.Load() == nil && f.checkHost() {
 		f.wantRules()
 	}
 }
 
-// lookAtHost reports whether known facts have changed. After an error they stay as they are.
-func (f *Backend) lookAtHost() (changed bool) {
+// checkHost reports whether known facts have changed. After an error they stay as they are.
+func (f *Backend) checkHost() bool {
 	h := &f.host
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -95,7 +89,7 @@ func (f *Backend) lookAtHost() (changed bool) {
 			}
 			h.firewallDue = now.Add(h.inquiry.Rest)
 		}
-		if !f.config.KeepSources {
+		if !f.config.keepSources {
 			found.sources = h.sources(n, r, f.leadsToPods, before.sources)
 			found.masqueradedNode = f.unanswerableAddress(n, r)
 		}
@@ -103,7 +97,8 @@ func (f *Backend) lookAtHost() (changed bool) {
 	})
 	same := (found.arriving == "") == (before.arriving == "") && (found.leaving == "") == (before.leaving == "") &&
 		slices.Equal(found.sources, before.sources) && found.masqueradedNode == before.masqueradedNode
-	if changed = !same && h.current.Load() != nil; changed {
+	changed := !same && h.current.Load() != nil
+	if changed {
 		found.revision++
 	}
 	h.current.Store(&found)
@@ -122,7 +117,7 @@ func (f *Backend) unanswerableAddress(n *nodes, r *routes) netip.Addr {
 
 // sources reads all routes after a rest that grows with their number, and at once after a change of the way
 // to the internet.
-func (h *hostWatch) sources(n *nodes, r *routes, inside linkTest, before []nat.SourceRoute) []nat.SourceRoute {
+func (h *hostWatch) sources(n *nodes, r *routes, inside linkTest, before []sourceRoute) []sourceRoute {
 	exits := [2]exit{r.to(internet(true)), r.to(internet(false))}
 	if exits == h.exits && time.Now().Before(h.routesDue) {
 		return before
@@ -149,7 +144,7 @@ const clientPort = 40000
 
 // tunnelPackets returns the tracked packets of the tunnel from and to all peers.
 func (f *Backend) tunnelPackets(n *nodes, r *routes) (arriving, leaving firewall.Packet) {
-	t, link := f.config.Tunnel, r.linkTo(n.samples[0])
+	t, link := f.config.tunnel, r.linkTo(n.samples[0])
 	arriving = firewall.Packet{Peers: n.tunneled, UDP: true, DstPort: uint16(t.Port)}
 	if t.VNI != 0 { // source port and content of other tunnels are unknown
 		arriving.SrcPort = clientPort
@@ -198,7 +193,7 @@ func (f *Backend) translated(fate firewall.Fate, n *nodes, r *routes, link strin
 	switch {
 	case fate.DNAT != "":
 		return fate.DNAT, fate.DNAT + " translates the destination"
-	case fate.SNAT != "" && (f.config.AdmitAll || link != "" && !r.linkHas(link, n.self.Underlay)):
+	case fate.SNAT != "" && (f.config.admitAll || link != "" && !r.linkHas(link, n.self.Underlay)):
 		return fate.SNAT, fate.SNAT + " translates the source"
 	}
 	return "", ""

@@ -29,23 +29,19 @@ type Drops struct {
 
 // Drops reads the counters from the kernel. They are 0 without the rules.
 func (f *Backend) Drops() (Drops, error) {
-	var d nat.OverlayDrops
-	err := f.open(layout{}, func(o *nat.Overlay) (err error) {
-		d, err = o.Drops()
+	var d Drops
+	err := f.open(layout{}, func(t *table) (err error) {
+		d, err = t.drops()
 		return err
 	})
-	if len(d.Strangers) > 0 {
-		d.Strangers = slices.DeleteFunc(d.Strangers, func(a netip.Addr) bool {
-			return f.config.AdmitAll || f.cluster.isNode(a)
-		})
-		slices.SortFunc(d.Strangers, netip.Addr.Compare)
-	}
-	return Drops{OfUnknownSources: d.OfStrangers, OfPods: d.OfPods, Sources: d.Strangers}, err
+	d.Sources = slices.DeleteFunc(d.Sources, func(a netip.Addr) bool { return f.config.admitAll || f.cluster.isNode(a) })
+	slices.SortFunc(d.Sources, netip.Addr.Compare)
+	return d, err
 }
 
 // CheckKernel returns the reason why the kernel refuses the rules, or nil. It does not change the namespace,
 // but the kernel may load modules.
-func (f *Backend) CheckKernel() error { return f.open(f.layout(), (*nat.Overlay).Try) }
+func (f *Backend) CheckKernel() error { return f.open(f.layout(), (*table).Try) }
 
 // Tracked returns the reason why connection tracking sees packets of the tunnel, or "" if it does not. See [Tracking].
 func (f *Backend) Tracked() string {
@@ -104,7 +100,7 @@ func (f *Backend) Obstacles(podLink, tunnelLink string) ([]Obstacle, error) {
 	}
 	err := f.withRoutes(func(r *routes) error {
 		all := paths{
-			nodes: n, routes: r, pods: podLink, tunnel: tunnelLink, masquerade: !f.config.KeepSources,
+			nodes: n, routes: r, pods: podLink, tunnel: tunnelLink, masquerade: !f.config.keepSources,
 			hostPorts: nat.HasHostPorts(),
 		}
 		all.tunnel = cmp.Or(all.tunnel, f.tunnel.device)
@@ -163,7 +159,7 @@ func (f *Backend) tunnelObstacles(direction string, tracked, untracked firewall.
 	}
 	for _, b := range blocks {
 		packets := fmt.Sprintf("of the tunnel %s other nodes, such as %v", direction, b.Peer)
-		fix := fmt.Sprintf("accept UDP port %d %s the addresses of all nodes", f.config.Tunnel.Port, direction)
+		fix := fmt.Sprintf("accept UDP port %d %s the addresses of all nodes", f.config.tunnel.Port, direction)
 		var option string
 		if !slices.ContainsFunc(tracked.Blocks, func(other firewall.Block) bool { return other.By == b.By }) {
 			fix, option = fix+", also for untracked packets", "Tracking"

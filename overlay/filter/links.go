@@ -11,6 +11,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
+	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/overlay"
 )
 
@@ -21,9 +22,9 @@ type link struct {
 }
 
 // uplinks has the names of the links that do not lead to pods. The rules take every other link for the link of a pod,
-// so they hold for a pod that is newer than the last look.
+// so they hold for a pod that is newer than the last update.
 type uplinks struct {
-	looking sync.Mutex // orders the looks
+	updating sync.Mutex // orders the updates
 
 	mu    sync.Mutex
 	names []string // sorted
@@ -48,12 +49,12 @@ func (u *uplinks) replace(names []string, usual string) bool {
 // marks reports whether a plugin has created the link with this alias for a pod of the network.
 func (f *Backend) marks(alias string) bool {
 	owner, ok := netif.ParseOwner(alias)
-	return ok && owner.Network == f.config.Network
+	return ok && owner.Network == f.config.network
 }
 
 // leadsToPods reports whether the configuration or a plugin names a link as a link to pods.
 func (f *Backend) leadsToPods(name, alias string) bool {
-	return slices.Contains(f.config.Inside, name) || f.marks(alias)
+	return slices.Contains(f.config.inside, name) || f.marks(alias)
 }
 
 // selectUplinks returns the names of the links on which packets of other nodes may arrive, sorted. The usual one
@@ -99,15 +100,15 @@ func (f *Backend) selectUplinks(all []link, self *overlay.Peer) (names []string,
 	return names, usual
 }
 
-// lookAtLinks updates the desired uplinks. After an error they stay as they are.
-func (f *Backend) lookAtLinks() error {
-	f.uplinks.looking.Lock()
-	defer f.uplinks.looking.Unlock()
+// updateUplinks updates the desired uplinks. After an error they stay as they are.
+func (f *Backend) updateUplinks(ctx context.Context) error {
+	f.uplinks.updating.Lock()
+	defer f.uplinks.updating.Unlock()
 	if f.blocks.Load() == nil || f.tunnel.Port == 0 {
 		return nil
 	}
 	return f.withRoutes(func(r *routes) error {
-		all, err := r.allLinks()
+		all, err := r.allLinks(ctx)
 		if err == nil && f.uplinks.replace(f.selectUplinks(all, f.self.Load())) {
 			f.wantRules()
 		}
@@ -115,12 +116,16 @@ func (f *Backend) lookAtLinks() error {
 	})
 }
 
-// followLinks looks at the links after each change of a link or an address, until ctx ends.
-func (f *Backend) followLinks(ctx context.Context) error {
-	var events *nl.Subscription
-	err := f.inside(func() (err error) {
-		events, err = nl.Subscribe(nil, nl.LinkEvent, nl.AddrEvent)
-		return err
+// watchLinks updates the uplinks after each change of a link or an address, until ctx ends.
+func (f *Backend) watchLinks(ctx context.Context) error {
+	err := f.inside(func() error {
+		return nl.Watch(ctx, nil, []nl.EventKind{nl.LinkEvent, nl.AddrEvent}, func([]nl.Event) {
+			began := time.Now()
+			for f.updateUplinks(ctx) != nil && wait.Sleep(ctx, tick) {
+				began = time.Now()
+			}
+			wait.Sleep(ctx, min(20*time.Since(began), tick)) // pods that come and go cause many events
+		})
 	})
 	if errors.Is(err, errors.ErrUnsupported) { // another platform, which the engine reports
 		<-ctx.Done()
@@ -129,24 +134,5 @@ func (f *Backend) followLinks(ctx context.Context) error {
 	if err != nil {
 		return fmt.Errorf("watch links: %w", err)
 	}
-	defer func() { _ = events.Close() }()
-	for {
-		began := time.Now()
-		failed := f.lookAtLinks() != nil
-		rest := min(20*time.Since(began), tick) // pods that come and go cause many events
-		if failed {
-			rest = tick
-		}
-		select {
-		case <-ctx.Done():
-			return nil
-		case <-time.After(rest):
-		}
-		if failed {
-			continue
-		}
-		if _, err := events.Receive(ctx); err != nil && ctx.Err() == nil {
-			return fmt.Errorf("watch links: %w", err)
-		}
-	}
+	return nil
 }

@@ -6,7 +6,6 @@ import (
 	"net/netip"
 	"slices"
 
-	"github.com/cnikit/cnikit/internal/kernel/nat"
 	"github.com/cnikit/cnikit/overlay"
 )
 
@@ -33,7 +32,7 @@ func (r *routes) linkTo(peers []overlay.Peer) (link string) {
 
 // A route is a next hop of the main table. Its Source is valid only if masquerading would select another address.
 type route struct {
-	nat.SourceRoute
+	sourceRoute
 	metric int
 }
 
@@ -44,7 +43,7 @@ const (
 )
 
 // sourceRoutes returns few rules that select the same sources as the routes.
-func sourceRoutes(all []route) (rules []nat.SourceRoute) {
+func sourceRoutes(all []route) (rules []sourceRoute) {
 	type side struct {
 		link string
 		bits int
@@ -67,19 +66,20 @@ func sourceRoutes(all []route) (rules []nat.SourceRoute) {
 
 // condense omits the routes of a link that have the source of the next wider one, and returns the others,
 // the narrowest first.
-func condense(all []route, most int) (rules []nat.SourceRoute, ok bool) {
+func condense(all []route, most int) (rules []sourceRoute, ok bool) {
 	slices.SortStableFunc(all, func(a, b route) int {
 		return cmp.Or(a.To.Bits()-b.To.Bits(), a.To.Addr().Compare(b.To.Addr()), cmp.Compare(a.metric, b.metric))
 	})
 	for i, r := range all {
 		var wider netip.Addr
-		if at := slices.IndexFunc(rules, func(w nat.SourceRoute) bool { return w.To.Contains(r.To.Addr()) }); at >= 0 {
+		if at := slices.IndexFunc(rules, func(w sourceRoute) bool { return w.To.Contains(r.To.Addr()) }); at >= 0 {
 			wider = rules[at].Source
 		}
 		if r.Source == wider || i > 0 && all[i-1].To == r.To {
 			continue
 		}
-		if rules = slices.Insert(rules, 0, r.SourceRoute); len(rules) > most {
+		rules = slices.Insert(rules, 0, r.sourceRoute)
+		if len(rules) > most {
 			return nil, false
 		}
 	}
@@ -91,7 +91,8 @@ func condense(all []route, most int) (rules []nat.SourceRoute, ok bool) {
 func withUsualSource(all []route) []route {
 	counts, usual := map[netip.Addr]int{}, all[0]
 	for _, r := range all {
-		if counts[r.Source]++; counts[r.Source] > counts[usual.Source] {
+		counts[r.Source]++
+		if counts[r.Source] > counts[usual.Source] {
 			usual = r
 		}
 	}

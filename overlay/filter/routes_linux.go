@@ -1,6 +1,7 @@
 package filter
 
 import (
+	"context"
 	"net"
 	"net/netip"
 	"slices"
@@ -9,12 +10,12 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/cni/netif"
-	"github.com/cnikit/cnikit/internal/kernel/nat"
+	"github.com/cnikit/cnikit/internal/inet"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 	"github.com/cnikit/cnikit/overlay"
 )
 
-// routes reads the routes and addresses of the host during one look.
+// routes reads the routes and addresses of the host during one check.
 type routes struct {
 	conn  *nl.Conn
 	links map[int]netlink.Link
@@ -31,11 +32,6 @@ func (f *Backend) withRoutes(do func(*routes) error) error {
 		defer conn.Close()
 		return do(&routes{conn: conn, links: map[int]netlink.Link{}, addrs: map[int][]nl.LinkAddr{}})
 	})
-}
-
-func addrOf(ip net.IP) netip.Addr {
-	addr, _ := netip.AddrFromSlice(ip)
-	return addr.Unmap()
 }
 
 // name returns the name of an interface, or "".
@@ -60,18 +56,19 @@ func (r *routes) addresses(index int) []nl.LinkAddr {
 }
 
 // allLinks returns all interfaces with their addresses.
-func (r *routes) allLinks() (all []link, err error) {
-	links, err := r.conn.Links()
+func (r *routes) allLinks(ctx context.Context) (all []link, err error) {
+	view := nl.ViewOf(ctx)
+	links, err := view.Links(r.conn)
 	if err != nil {
 		return nil, err
 	}
-	addrs, err := r.conn.Addrs(nil, netlink.FAMILY_ALL)
+	addrs, err := view.Addrs(r.conn, nil, netlink.FAMILY_ALL)
 	if err != nil {
 		return nil, err
 	}
 	global := map[int][]netip.Addr{}
 	for _, a := range addrs {
-		if addr := addrOf(a.IP); addr.IsGlobalUnicast() {
+		if addr := inet.Addr(a.IP); addr.IsGlobalUnicast() {
 			global[a.LinkIndex] = append(global[a.LinkIndex], addr)
 		}
 	}
@@ -86,8 +83,8 @@ func (r *routes) allLinks() (all []link, err error) {
 }
 
 // mayHaveVXLAN is false if it is certain that the host does not have a device for these packets.
-func (r *routes) mayHaveVXLAN(p overlay.Packets) bool {
-	links, err := r.conn.Links()
+func (r *routes) mayHaveVXLAN(view *nl.View, p overlay.Packets) bool {
+	links, err := view.Links(r.conn)
 	return err != nil || slices.ContainsFunc(links, func(l netlink.Link) bool {
 		device, ok := l.(*netlink.Vxlan)
 		return ok && device.Port == p.Port && (device.VxlanId == p.VNI || device.FlowBased)
@@ -99,7 +96,7 @@ func (r *routes) to(addr netip.Addr) exit {
 	if err != nil || len(found) == 0 || found[0].Type != unix.RTN_UNICAST {
 		return exit{}
 	}
-	return exit{r.name(found[0].LinkIndex), addrOf(found[0].Src)}
+	return exit{r.name(found[0].LinkIndex), inet.Addr(found[0].Src)}
 }
 
 func (r *routes) isLocal(addr netip.Addr) bool {
@@ -125,13 +122,14 @@ func (r *routes) outward(n *nodes, inside linkTest) (all []route, count int, err
 	_, err = r.conn.RoutesWhere(nil, 0, netlink.FAMILY_ALL, func(k netlink.Route) bool {
 		to := destination(k)
 		cidr, toPods := n.podCIDR(to.Addr())
-		if count++; k.Type != unix.RTN_UNICAST || toPods && cidr.Bits() <= to.Bits() ||
+		count++
+		if k.Type != unix.RTN_UNICAST || toPods && cidr.Bits() <= to.Bits() ||
 			to.Addr().IsLinkLocalUnicast() || len(hops) > mostRoutes {
 			return false
 		}
 		for _, h := range append(k.MultiPath, &netlink.NexthopInfo{LinkIndex: k.LinkIndex, Gw: k.Gw}) {
 			hops = append(hops,
-				hop{route{nat.SourceRoute{To: to, Source: addrOf(k.Src)}, k.Priority}, h.LinkIndex, addrOf(h.Gw)})
+				hop{route{sourceRoute{To: to, Source: inet.Addr(k.Src)}, k.Priority}, h.LinkIndex, inet.Addr(h.Gw)})
 			withSource[h.LinkIndex] = withSource[h.LinkIndex] || k.Src != nil
 		}
 		return false
@@ -143,7 +141,8 @@ func (r *routes) outward(n *nodes, inside linkTest) (all []route, count int, err
 		if h.index == 0 || !withSource[h.index] {
 			continue
 		}
-		if h.Link = r.name(h.index); h.Link == "" || inside(h.Link, r.links[h.index].Attrs().Alias) {
+		h.Link = r.name(h.index)
+		if h.Link == "" || inside(h.Link, r.links[h.index].Attrs().Alias) {
 			continue
 		}
 		if !h.via.IsValid() {
@@ -158,15 +157,9 @@ func (r *routes) outward(n *nodes, inside linkTest) (all []route, count int, err
 }
 
 func destination(r netlink.Route) netip.Prefix {
-	var addr netip.Addr
-	var bits int
-	if r.Dst != nil {
-		addr = addrOf(r.Dst.IP)
-		bits, _ = r.Dst.Mask.Size()
-	}
-	switch {
-	case bits > 0:
-		return netip.PrefixFrom(addr, bits)
+	switch dst := inet.Prefix(r.Dst); {
+	case dst.Bits() > 0:
+		return dst
 	case r.Family == netlink.FAMILY_V4:
 		return netip.PrefixFrom(netip.IPv4Unspecified(), 0)
 	}

@@ -3,9 +3,11 @@
 package filter
 
 import (
+	"context"
 	"errors"
 	"net/netip"
 
+	"github.com/cnikit/cnikit/internal/kernel/nl"
 	"github.com/cnikit/cnikit/overlay"
 )
 
@@ -24,9 +26,9 @@ func (r *routes) outward(*nodes, linkTest) ([]route, int, error) {
 	return nil, 0, errors.ErrUnsupported
 }
 
-func (r *routes) allLinks() ([]link, error) { return nil, errors.ErrUnsupported }
+func (r *routes) allLinks(context.Context) ([]link, error) { return nil, errors.ErrUnsupported }
 
-func (r *routes) mayHaveVXLAN(overlay.Packets) bool { return true }
+func (r *routes) mayHaveVXLAN(*nl.View, overlay.Packets) bool { return true }
 
 func (r *routes) filtersBridge(string, bool) bool { return false }
 

@@ -6,9 +6,8 @@ import (
 	"errors"
 	"net/netip"
 	"slices"
-	"sync"
 
-	"github.com/cnikit/cnikit/internal/kernel/nat"
+	"github.com/cnikit/cnikit/internal/kernel/nft"
 	"github.com/cnikit/cnikit/overlay/internal/tunnels"
 	"github.com/cnikit/cnikit/reconcile"
 )
@@ -17,18 +16,15 @@ import (
 type members struct {
 	f *Backend
 
-	mu sync.Mutex
-	// quick writes without reading the sets, and Watch ignores its commits. It is nil unless Watch runs.
-	quick *nat.OverlayWriter
 	// displaced is true if a write since the last observation may have removed members that overlap new ones.
 	// A blind deletion of such a member could hit the ends of its successors.
 	displaced bool
 }
 
 // Observe implements [reconcile.Store].
-func (s *members) Observe(context.Context) (seen map[nat.Member]struct{}, err error) {
-	err = s.f.open(layout{}, func(o *nat.Overlay) (err error) {
-		seen, err = o.Members()
+func (s *members) Observe(context.Context) (seen map[member]struct{}, err error) {
+	err = s.f.open(layout{}, func(t *table) (err error) {
+		seen, err = t.members()
 		return err
 	})
 	s.displaced = s.displaced && err != nil
@@ -37,8 +33,8 @@ func (s *members) Observe(context.Context) (seen map[nat.Member]struct{}, err er
 
 // write makes one transaction of a batch. If that fails, each member gets its own, so that an invalid member does
 // not block others.
-func (s *members) write(ctx context.Context, writes []reconcile.Write[nat.Member, struct{}]) error {
-	all, remove := make([]nat.Member, len(writes)), writes[0].Op == reconcile.Remove
+func (s *members) write(ctx context.Context, writes []reconcile.Write[member, struct{}]) error {
+	all, remove := make([]member, len(writes)), writes[0].Op == reconcile.Remove
 	for i, w := range writes {
 		all[i] = w.Key
 	}
@@ -50,7 +46,8 @@ func (s *members) write(ctx context.Context, writes []reconcile.Write[nat.Member
 		return err
 	}
 	for i := range writes {
-		if writes[i].Err = err; ctx.Err() == nil {
+		writes[i].Err = err
+		if ctx.Err() == nil {
 			writes[i].Err = s.change(all[i:i+1], remove)
 		}
 	}
@@ -58,34 +55,25 @@ func (s *members) write(ctx context.Context, writes []reconcile.Write[nat.Member
 }
 
 // change reads the sets only if they are not as the engine expects.
-func (s *members) change(all []nat.Member, remove bool) error {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if s.quick != nil && (!remove || !s.displaced) && s.quick.Change(all, remove) == nil {
-		return nil
+func (s *members) change(all []member, remove bool) error {
+	if !remove || !s.displaced {
+		err := s.f.keeper.Do(func(conn *nft.Conn) error { return changeBlindly(conn, all, remove) })
+		if err == nil {
+			return nil
+		}
 	}
 	s.displaced = true
-	defer s.f.wrote()
-	return s.f.open(layout{}, func(o *nat.Overlay) error { return o.Change(all, remove) })
-}
-
-// swap replaces the quick writer if it is from.
-func (s *members) swap(from, to *nat.OverlayWriter) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if s.quick == from {
-		s.quick = to
-	}
+	return s.f.open(layout{}, func(t *table) error { return t.change(all, remove) })
 }
 
 // Apply implements [reconcile.Store].
-func (s *members) Apply(_ context.Context, m nat.Member, _ struct{}, _ *struct{}) error {
-	return s.change([]nat.Member{m}, false)
+func (s *members) Apply(_ context.Context, m member, _ struct{}, _ *struct{}) error {
+	return s.change([]member{m}, false)
 }
 
 // Delete implements [reconcile.Store].
-func (s *members) Delete(_ context.Context, m nat.Member, _ struct{}) error {
-	return s.change([]nat.Member{m}, true)
+func (s *members) Delete(_ context.Context, m member, _ struct{}) error {
+	return s.change([]member{m}, true)
 }
 
 // rules is the store of the rules, which are one key: the table.
@@ -112,39 +100,38 @@ func (l layout) sameRules(o layout) bool {
 }
 
 // Observe implements [reconcile.Store].
-func (s rules) Observe(context.Context) (map[string]layout, error) {
-	s.f.firstLook()
-	_ = s.f.lookAtLinks() // Watch repeats it, and the kernel learns the uplinks meanwhile
+func (s rules) Observe(ctx context.Context) (map[string]layout, error) {
+	s.f.firstHostCheck()
+	_ = s.f.updateUplinks(ctx) // Watch repeats it, and the kernel learns the uplinks meanwhile
 	have := s.f.layout()
-	err := s.f.open(have, func(o *nat.Overlay) (err error) {
-		if have.uplinks, err = o.Uplinks(); err != nil {
+	err := s.f.open(have, func(t *table) (err error) {
+		if have.uplinks, err = t.uplinks(); err != nil {
 			return err
 		}
-		right, err := o.HasRules()
+		right, err := t.InForce()
 		have.damaged = !right
-		s.f.flows.afterLook(right)
+		s.f.flows.afterObservation(right)
 		return err
 	})
-	return map[string]layout{s.f.config.Table(): have}, err
+	return map[string]layout{s.f.config.name(): have}, err
 }
 
 // Apply implements [reconcile.Store]. Rules with empty sets would drop the packets of all nodes, so it fails if the
 // table was removed after the last observation of the addresses. Multicast is always exempt.
 func (s rules) Apply(_ context.Context, _ string, want layout, have *layout) error {
-	defer s.f.wrote()
-	return s.f.open(want, func(o *nat.Overlay) error {
-		if filled, err := o.HasMembers(nat.Exempt); !filled {
+	return s.f.open(want, func(t *table) error {
+		if filled, err := t.hasMembers(exemptGroup); !filled {
 			return cmp.Or(err, errors.New("another program has removed the addresses; the rules wait for their repair"))
 		}
 		if want.uplinks != nil {
-			if err := o.SetUplinks(want.uplinks); err != nil {
+			if err := t.setUplinks(want.uplinks); err != nil {
 				return err
 			}
 		}
 		if have != nil && have.sameRules(want) { // new rules would reset the counters
 			return nil
 		}
-		if err := o.WriteRules(); err != nil {
+		if err := t.Rewrite(); err != nil {
 			return err
 		}
 		s.f.flows.afterRules()
@@ -154,5 +141,5 @@ func (s rules) Apply(_ context.Context, _ string, want layout, have *layout) err
 
 // Delete implements [reconcile.Store].
 func (s rules) Delete(context.Context, string, layout) error {
-	return s.f.open(layout{}, (*nat.Overlay).Remove)
+	return s.f.keeper.Do((*nft.Conn).Remove)
 }

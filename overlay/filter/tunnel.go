@@ -138,7 +138,7 @@ func (f *Backend) unconfirmedGuess() reconcile.Findings {
 	}
 	found := true
 	_ = f.withRoutes(func(r *routes) error { // the targets report a namespace that cannot be read
-		found = r.mayHaveVXLAN(f.tunnel.Packets)
+		found = r.mayHaveVXLAN(f.view.Load(), f.tunnel.Packets)
 		return nil
 	})
 	if found {

@@ -9,6 +9,7 @@ import (
 	"strings"
 
 	"github.com/cnikit/cnikit/internal/kernel/nft"
+	"github.com/cnikit/cnikit/internal/kernel/ruleset"
 )
 
 // A claim is an element of a set that packets do not use: a mapping with its order of arrival after the key.
@@ -105,7 +106,7 @@ func (p *PortMap) mappings(claims []element) (all []element) {
 	})
 	narrow, wide := map[slot]bool{}, map[slot][]area{}
 	for _, c := range claims {
-		m, sets := c.mapping(), p.families[familyOf(c.container())]
+		m, sets := c.mapping(), p.families[ruleset.FamilyOf(c.container())]
 		service, whole := m.Key[len(m.Key)-serviceSize:], m.area()
 		port := slot{sets.ports, string(service)}
 		parts := whole.without(wide[port])
@@ -170,31 +171,16 @@ func (a area) without(others []area) []area {
 }
 
 func (a area) outside(o area) (parts []area) {
-	if !a.from.overlaps(o.from) || !a.at.overlaps(o.at) {
+	if !a.from.Overlaps(o.from) || !a.at.Overlaps(o.at) {
 		return []area{a}
 	}
-	common, sources := a.from.split(o.from)
+	common, sources := a.from.Split(o.from)
 	for _, from := range sources {
 		parts = append(parts, area{from, a.at})
 	}
-	_, destinations := a.at.split(o.at)
+	_, destinations := a.at.Split(o.at)
 	for _, at := range destinations {
 		parts = append(parts, area{common, at})
 	}
 	return parts
-}
-
-func (r Range) overlaps(o Range) bool {
-	return r.First.Compare(o.Last) <= 0 && o.First.Compare(r.Last) <= 0
-}
-
-// split returns the part of the range inside an overlapping one, and the parts outside.
-func (r Range) split(o Range) (inside Range, outside []Range) {
-	if r.First.Less(o.First) {
-		outside, r.First = append(outside, Range{r.First, o.First.Prev()}), o.First
-	}
-	if o.Last.Less(r.Last) {
-		outside, r.Last = append(outside, Range{o.Last.Next(), r.Last}), o.Last
-	}
-	return r, outside
 }

@@ -43,7 +43,7 @@ func TestEachPacketGoesToTheNewestClaim(t *testing.T) {
 		mappings := p.mappings(slices.Clone(claims))
 		for n := range (hosts + 1) * (hosts + 1) {
 			from, to := host(n/(hosts+1)), host(n%(hosts+1))
-			matches := func(e element) bool { return e.area().from.contains(from) && e.area().at.contains(to) }
+			matches := func(e element) bool { return e.area().from.Contains(from) && e.area().at.Contains(to) }
 			var want, got string
 			for _, c := range claims {
 				if matches(c.mapping()) {

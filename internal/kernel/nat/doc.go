@@ -1,5 +1,4 @@
-// Package nat translates and filters packets of containers, in nftables tables of its own. [Overlay] has the table of a
-// node in an overlay, [Sources] has the addresses that each link admits, and the other tables are for attachments.
+// Package nat keeps the nftables tables of the plugins: masquerading, host ports, and the check of source MAC addresses.
 //
 // A table has a few rules that never change. The data of an attachment are elements of sets, with the attachment in
 // their comments: the cost of an ADD does not depend on the number of containers, and a DEL needs neither result nor

@@ -1,13 +1,12 @@
 package nat
 
 import (
-	"crypto/sha256"
-	"encoding/hex"
 	"errors"
 	"net/netip"
 	"strings"
 
 	"github.com/cnikit/cnikit/internal/kernel/nft"
+	"github.com/cnikit/cnikit/internal/kernel/ruleset"
 )
 
 // ErrInUse means that a table has elements of attachments.
@@ -53,15 +52,12 @@ func Elsewhere(like netip.Addr) netip.Addr {
 	return netip.MustParseAddr("100::1")
 }
 
-// These are the maximum lengths of the parts of a comment. nft(8) accepts 128 bytes.
-const (
-	maxNetwork     = 46
-	maxContainerID = 64
-)
+// maxContainerID is the maximum length of that part of a comment.
+const maxContainerID = 64
 
 // comment returns the comment on the elements of the owner.
 func (o Owner) comment() string {
-	return ofNetwork(o.Network) + short(o.ContainerID, maxContainerID) + ":" + quotable(o.IfName)
+	return ofNetwork(o.Network) + ruleset.Short(o.ContainerID, maxContainerID) + ":" + quotable(o.IfName)
 }
 
 // quotable replaces the character that nft(8) cannot read back in a comment.
@@ -69,16 +65,7 @@ func quotable(text string) string { return strings.ReplaceAll(text, `"`, "'") }
 
 // ofNetwork returns the beginning of the comments of a network. Names cannot contain a
 // colon.
-func ofNetwork(name string) string { return short(name, maxNetwork) + ":" }
-
-// short returns a name, or a digest if the name is too long.
-func short(name string, most int) string {
-	if len(name) <= most {
-		return name
-	}
-	digest := sha256.Sum256([]byte(name))
-	return hex.EncodeToString(digest[:16])
-}
+func ofNetwork(name string) string { return ruleset.Short(name, ruleset.MaxNetwork) + ":" }
 
 // Target is an address of a container to which ports of the node lead.
 type Target struct {
@@ -103,12 +90,24 @@ type PortMapping struct {
 }
 
 // Range is a range of addresses of one family, both ends included.
-type Range struct{ First, Last netip.Addr }
+type Range = nft.Range
 
 // RangeOf returns the addresses of a prefix.
-func RangeOf(p netip.Prefix) Range { return Range(nft.RangeOf(p)) }
+func RangeOf(p netip.Prefix) Range { return nft.RangeOf(p) }
 
-func (r Range) contains(a netip.Addr) bool { return r.First.Compare(a) <= 0 && a.Compare(r.Last) <= 0 }
+// isWholeFamily reports whether a range has all addresses of its family.
+func isWholeFamily(r Range) bool { return r.First.IsUnspecified() && !r.Last.Next().IsValid() }
 
-// all reports whether the range has all addresses of its family.
-func (r Range) all() bool { return r.First.IsUnspecified() && !r.Last.Next().IsValid() }
+// familyOfTable returns the nftables family of a table of attachments.
+func familyOfTable(name string) byte {
+	const inet, bridge = 1, 7 // NFPROTO_*, which x/sys has only on Linux
+	if name == MACsTable {
+		return bridge
+	}
+	return inet
+}
+
+// NewKeeper returns a keeper that can watch a table of attachments.
+func NewKeeper(netNS, table string) *nft.Keeper {
+	return nft.NewKeeper(netNS, familyOfTable(table), table)
+}

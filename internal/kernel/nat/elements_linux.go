@@ -7,10 +7,8 @@ import (
 	"strings"
 
 	"github.com/cnikit/cnikit/internal/kernel/nft"
+	"github.com/cnikit/cnikit/internal/kernel/ruleset"
 )
-
-// most is the maximum number of elements in a transaction: in a user namespace a socket takes only some 400 kB.
-const most = 500
 
 // An element belongs to an attachment. It replaces elements of others that match the same packets.
 type element struct {
@@ -142,9 +140,9 @@ func (t *table) compare(elements []element) (missing, inTheWay []element, err er
 	for _, e := range elements {
 		var members []nft.Element
 		if e.probe != nil {
-			members, err = t.conn.Find(e.set.Name, e.probe)
+			members, err = t.Conn.Find(e.set.Name, e.probe)
 		} else if !listed[e.set] {
-			members, err = t.conn.Elements(e.set.Name)
+			members, err = t.Conn.Elements(e.set.Name)
 			listed[e.set] = true
 		}
 		if err != nil {
@@ -166,7 +164,7 @@ func anySet(*set) bool { return true }
 func (t *table) list(wanted func(*set) bool) (all []element, err error) {
 	for _, s := range t.sets {
 		if wanted(s) {
-			members, err := t.conn.Elements(s.Name)
+			members, err := t.Conn.Elements(s.Name)
 			if err != nil {
 				return nil, err
 			}
@@ -204,38 +202,24 @@ func (t *table) check(elements []element) error {
 	}
 	return fmt.Errorf("nftables: table %s has lost %d elements of %s, the first in set %s; "+
 		"restart the container to get them back",
-		t.conn.Name, len(missing), missing[0].Comment, missing[0].set.Name)
+		t.Conn.Name, len(missing), missing[0].Comment, missing[0].set.Name)
 }
 
-// converge calls plan, which reads the table, then deletes and adds the elements that it returns.
-// It repeats both if another process has changed one of them first.
+// converge is [ruleset.Converge] for the elements of attachments.
 func (t *table) converge(plan func() (out, in []element, err error)) error {
-	return retry(func() error {
+	return ruleset.Converge(t.Conn, func() (_, _ []ruleset.Element, _ error) {
 		out, in, err := plan()
 		t.removed = append(t.removed, out...)
-		for err == nil && len(out)+len(in) > 0 {
-			outs := min(len(out), most)
-			ins := min(len(in), most-outs) // the others may conflict with the next deletions
-			b := t.conn.Batch()
-			each(out[:outs], b.DeleteElements)
-			each(in[:ins], b.AddElements)
-			err = b.Commit()
-			out, in = out[outs:], in[ins:]
-		}
-		return err
+		return forKernel(out), forKernel(in), err
 	})
 }
 
-// each queues a change of elements.
-func each(elements []element, queue func(set string, _ ...nft.Element)) {
-	bySet := map[string][]nft.Element{}
+func forKernel(elements []element) (all []ruleset.Element) {
 	for _, e := range elements {
 		if !e.set.Type.Ranges {
 			e.End = nil
 		}
-		bySet[e.set.Name] = append(bySet[e.set.Name], e.Element)
+		all = append(all, ruleset.Element{Set: e.set.Name, Element: e.Element})
 	}
-	for name, all := range bySet {
-		queue(name, all...)
-	}
+	return all
 }

@@ -117,7 +117,7 @@ func (p *PortMap) forgetMoved() error {
 	}
 	moved := func(protocol byte, end netip.AddrPort, concerns func(move) bool) bool {
 		return slices.ContainsFunc(moves[service{protocol, end.Port()}], func(m move) bool {
-			return (end.Addr().IsLoopback() || local[end.Addr()]) && m.at.contains(end.Addr()) && concerns(m)
+			return (end.Addr().IsLoopback() || local[end.Addr()]) && m.at.Contains(end.Addr()) && concerns(m)
 		})
 	}
 	return forget(func(f conntrack.Flow) bool {

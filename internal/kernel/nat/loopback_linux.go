@@ -6,6 +6,7 @@ import (
 	"strings"
 
 	"github.com/cnikit/cnikit/internal/kernel/nft"
+	"github.com/cnikit/cnikit/internal/kernel/ruleset"
 )
 
 // A port answers at 127.0.0.1 only if the interface to its container has route_localnet switched on.
@@ -24,15 +25,15 @@ func (p *PortMap) Guard() error {
 
 // NoteOpened notes an interface before its route_localnet is switched on. The table must exist.
 func (p *PortMap) NoteOpened(link string) error {
-	b := p.conn.Batch()
+	b := p.Conn.Batch()
 	b.AddElements(openedSet, nft.Element{Key: nft.LinkName(link)})
 	return b.Commit()
 }
 
 // NoteClosed is the reverse of NoteOpened.
 func (p *PortMap) NoteClosed(link string) error {
-	return change(p.conn, func(b *nft.Batch) error {
-		there, err := p.conn.Find(openedSet, nft.LinkName(link))
+	return ruleset.Change(p.Conn, func(b *nft.Batch) error {
+		there, err := p.Conn.Find(openedSet, nft.LinkName(link))
 		if len(there) == 0 {
 			return err
 		}
@@ -43,7 +44,7 @@ func (p *PortMap) NoteClosed(link string) error {
 
 // Opened returns the noted interfaces, and whether any mapping is for 127.0.0.1.
 func (p *PortMap) Opened() (links []string, needed bool, err error) {
-	members, err := p.conn.Elements(openedSet)
+	members, err := p.Conn.Elements(openedSet)
 	if len(members) == 0 {
 		return nil, false, err
 	}
@@ -53,7 +54,7 @@ func (p *PortMap) Opened() (links []string, needed bool, err error) {
 	claims, err := p.list(isClaim)
 	loopback := netip.AddrFrom4([4]byte{127, 0, 0, 1})
 	return links, slices.ContainsFunc(claims, func(c element) bool {
-		return c.mapping().area().at.contains(loopback)
+		return c.mapping().area().at.Contains(loopback)
 	}), err
 }
 
@@ -69,10 +70,10 @@ func (p *PortMap) LoopbackTargets(network string) (targets []netip.Addr, _ error
 		case !ofNetwork(e.Comment):
 		case e.set == clients:
 			sources := Range{netip.AddrFrom4([4]byte(e.Key)), netip.AddrFrom4([4]byte(e.End))}
-			if sources.contains(loopback) {
+			if sources.Contains(loopback) {
 				masqueraded[netip.AddrFrom4([4]byte(e.Key[4:]))] = true
 			}
-		case e.mapping().area().at.contains(loopback):
+		case e.mapping().area().at.Contains(loopback):
 			targets = append(targets, e.container())
 		}
 	}

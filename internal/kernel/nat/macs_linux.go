@@ -10,6 +10,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/internal/kernel/nft"
+	"github.com/cnikit/cnikit/internal/kernel/ruleset"
 )
 
 // SourceMACs drops the frames of a bridge port whose source is not the MAC address of the attachment.
@@ -21,9 +22,9 @@ func OpenSourceMACs() (*SourceMACs, error) {
 	if err != nil {
 		return nil, err
 	}
-	t.needs = "the family bridge of nf_tables"
+	t.Needs = "the family bridge of nf_tables"
 	ports, sources := t.set("ports", false, nft.InLink), t.set("sources", false, nft.InLink, nft.SourceMAC)
-	t.chain("prerouting", nft.Filter(nft.Prerouting, priorityRaw)).rule("drop foreign sources",
+	t.Chain("prerouting", nft.Filter(nft.Prerouting, ruleset.PriorityRaw)).Rule("drop foreign sources",
 		nft.In(ports.Name, nft.InLink), nft.NotIn(sources.Name, nft.InLink, nft.SourceMAC), nft.Drop())
 	return &SourceMACs{t}, nil
 }
@@ -33,7 +34,7 @@ func OpenSourceMACs() (*SourceMACs, error) {
 func (m *SourceMACs) Add(o Owner, port string, mac [6]byte) error {
 	m.added = m.elements(o, port, mac)
 	name, source := m.added[0], m.added[1]
-	earlier, err := m.conn.Find(name.set.Name, name.Key)
+	earlier, err := m.Conn.Find(name.set.Name, name.Key)
 	if err == nil && len(earlier) > 0 {
 		err = m.remove(func(e element) bool {
 			return e.set == source.set && bytes.HasPrefix(e.Key, name.Key) && !e.equal(source)
@@ -57,7 +58,7 @@ func (m *SourceMACs) Check(o Owner, port string, mac [6]byte) error {
 	all, _ := m.list(func(s *set) bool { return s == source.set }) // only improves the error
 	if at := slices.IndexFunc(all, o.owns); at >= 0 && !slices.ContainsFunc(all, source.equal) {
 		return fmt.Errorf("nftables: table %s: %w, %s",
-			m.conn.Name, ErrOtherMAC, net.HardwareAddr(all[at].Key[unix.IFNAMSIZ:][:len(mac)]))
+			m.Conn.Name, ErrOtherMAC, net.HardwareAddr(all[at].Key[unix.IFNAMSIZ:][:len(mac)]))
 	}
 	return err
 }

@@ -9,6 +9,7 @@ import (
 
 	"github.com/cnikit/cnikit/internal/kernel/conntrack"
 	"github.com/cnikit/cnikit/internal/kernel/nft"
+	"github.com/cnikit/cnikit/internal/kernel/ruleset"
 )
 
 // Masquerade replaces the source address of packets that leave a network by the address of the interface through which
@@ -31,16 +32,6 @@ func Missing(tables ...string) map[string]bool {
 	return missing
 }
 
-// Watch opens a watcher for a table of attachments, in the namespace of the calling thread.
-func Watch(table string) (*nft.Watcher, error) { return nft.WatchTable(familyOfTable(table), table) }
-
-func familyOfTable(name string) byte {
-	if name == MACsTable {
-		return unix.NFPROTO_BRIDGE
-	}
-	return unix.NFPROTO_INET
-}
-
 // OpenMasquerade opens the nftables table of that name, of the family inet; "" is "cnikit_masquerade". The first change
 // creates the missing parts of the table.
 func OpenMasquerade(name string) (*Masquerade, error) {
@@ -51,7 +42,7 @@ func OpenMasquerade(name string) (*Masquerade, error) {
 	if err != nil {
 		return nil, err
 	}
-	t.needs = "Linux 5.6 with the modules nft_chain_nat and nft_masq"
+	t.Needs = "Linux 5.6 with the modules nft_chain_nat and nft_masq"
 	t.masquerade()
 	return &Masquerade{t}, nil
 }
@@ -114,18 +105,16 @@ func (m *Masquerade) DeleteOwn(o Owner) error { return m.table.Delete(o) }
 
 // masquerade adds the sets and rules.
 func (t *table) masquerade() {
-	post := t.chain("postrouting", nft.NAT(nft.Postrouting, prioritySNAT))
-	for _, f := range families() {
-		exempt, multicast := "exempt"+f.name, nft.Set{Type: nft.SetType{Ranges: true}.Of(f.dest)}
-		for _, e := range (Member{Exempt, RangeOf(f.multicast)}).elements() {
-			multicast.Keys = append(multicast.Keys, nft.Key{Bytes: string(e.Key), Behind: e.Behind})
-		}
-		t.common[exempt] = multicast
+	post := t.Chain("postrouting", nft.NAT(nft.Postrouting, ruleset.PrioritySNAT))
+	for _, f := range ruleset.Families() {
+		exempt := "exempt" + f.Name
+		multicast := nft.RangeKeys([]Range{RangeOf(f.Multicast)}, f.Multicast.Addr().BitLen())
+		t.Sets[exempt] = nft.Set{Type: nft.SetType{Ranges: true}.Of(f.Dest), Keys: multicast}
 		// An element has an address and its network. The network contains the address, so that one set serves both look-ups.
-		sources := t.set("sources"+f.name, true, f.source, f.dest).Name
-		post.rule("keep it within a network", f.only(), nft.In(sources, f.source, f.dest), nft.Return())
-		post.rule("keep the source of packets to set "+exempt, f.only(), nft.In(exempt, f.dest), nft.Return())
-		post.rule("masquerade the rest", f.only(), nft.In(sources, f.source, f.source), nft.Masquerade())
+		sources := t.set("sources"+f.Name, true, f.Source, f.Dest).Name
+		post.Rule("keep it within a network", f.Only(), nft.In(sources, f.Source, f.Dest), nft.Return())
+		post.Rule("keep the source of packets to set "+exempt, f.Only(), nft.In(exempt, f.Dest), nft.Return())
+		post.Rule("masquerade the rest", f.Only(), nft.In(sources, f.Source, f.Source), nft.Masquerade())
 	}
 }
 
@@ -134,9 +123,10 @@ func (t *table) sources(o Owner, addresses []netip.Prefix) []element {
 	var elements []element
 	for _, a := range addresses {
 		address := a.Addr().AsSlice()
-		first, last := bounds(a)
+		network := RangeOf(a)
+		first, last := network.First.AsSlice(), network.Last.AsSlice()
 		elements = append(elements, element{
-			set:     t.sets[familyOf(a.Addr())],
+			set:     t.sets[ruleset.FamilyOf(a.Addr())],
 			Element: nft.Element{Key: slices.Concat(address, first), End: slices.Concat(address, last), Comment: o.comment()},
 			probe:   slices.Concat(address, address),
 		})

@@ -6,8 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"net/netip"
-
-	"github.com/cnikit/cnikit/internal/kernel/nft"
 )
 
 var errUnsupported = fmt.Errorf("translation of addresses needs Linux: %w", errors.ErrUnsupported)
@@ -18,8 +16,8 @@ type Masquerade struct{}
 // Missing returns nil.
 func Missing(...string) map[string]bool { return nil }
 
-// Watch is not supported on this platform.
-func Watch(string) (*nft.Watcher, error) { return nil, errUnsupported }
+// HasHostPorts returns false.
+func HasHostPorts() bool { return false }
 
 // ForgetContainer is not supported on this platform.
 func ForgetContainer(...netip.Addr) error { return errUnsupported }

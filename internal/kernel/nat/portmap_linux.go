@@ -10,6 +10,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/internal/kernel/nft"
+	"github.com/cnikit/cnikit/internal/kernel/ruleset"
 )
 
 // PortMap forwards packets from ports of the node to containers. If several containers claim a port at
@@ -27,10 +28,27 @@ func OpenPortMap() (*PortMap, error) {
 	if err != nil {
 		return nil, err
 	}
-	t.needs = "Linux 5.6 with the modules nft_chain_nat, nft_nat, nft_masq, nft_ct and nft_fib_inet"
+	t.Needs = "Linux 5.6 with the modules nft_chain_nat, nft_nat, nft_masq, nft_ct and nft_fib_inet"
 	p := &PortMap{table: t, traces: map[trace]bool{}}
 	p.layOut()
 	return p, nil
+}
+
+// HasHostPorts reports whether a plugin has mapped ports with nftables or iptables-nft in the namespace of the
+// calling thread.
+func HasHostPorts() bool {
+	own, err := nft.Open(nil, unix.NFPROTO_INET, PortsTable)
+	if err != nil {
+		return false
+	}
+	defer own.Close()
+	found, _ := own.Exists()
+	for _, f := range ruleset.Families() {
+		table, _ := own.Beside(f.Proto, "cni_hostport").Exists()
+		chain, _ := own.Beside(f.Proto, "nat").HasChain(referencePortsChain)
+		found = found || table || chain
+	}
+	return found
 }
 
 // Change runs changes under a lock that excludes other handles: a port that one container loses may be about to move to
@@ -105,7 +123,9 @@ func predecessors(o Owner, gone func(Owner) bool) owners {
 // leftAt returns the claims and traces that some attachments have for these container addresses.
 func (p *PortMap) leftAt(of owners, addrs []netip.Addr) ([]element, error) {
 	all, err := p.list(func(s *set) bool {
-		ofFamily := func(a netip.Addr) bool { return strings.HasSuffix(s.Name, families()[familyOf(a)].name) }
+		ofFamily := func(a netip.Addr) bool {
+			return strings.HasSuffix(s.Name, ruleset.Families()[ruleset.FamilyOf(a)].Name)
+		}
 		return (isClaim(s) || isMapped(s)) && slices.ContainsFunc(addrs, ofFamily)
 	})
 	return slices.DeleteFunc(all, func(e element) bool {
@@ -165,7 +185,7 @@ func (p *PortMap) Check(o Owner, targets ...Target) error {
 	over, missing, err := p.unsettled()
 	if err == nil && len(over)+len(missing) > 0 {
 		err = fmt.Errorf("nftables: %d ports in table %s lead to the wrong container, or to none; "+
-			"the next ADD on the node repairs it", len(over)+len(missing), p.conn.Name)
+			"the next ADD on the node repairs it", len(over)+len(missing), p.Conn.Name)
 	}
 	return err
 }
@@ -215,7 +235,7 @@ func (p *PortMap) Faults(h Host) (string, error) {
 
 // Repair is [table.Repair]. It also restores the rules without any mapping, if they guard an open interface.
 func (p *PortMap) Repair(h Host) error {
-	noted, err := p.conn.HasSet(openedSet)
+	noted, err := p.Conn.HasSet(openedSet)
 	if err != nil {
 		return err
 	}
@@ -236,7 +256,7 @@ type portSets struct {
 
 // elements returns the elements for one address of an attachment, with mappings in place of its claims.
 func (p *PortMap) elements(o Owner, t Target) (all []element) {
-	sets, addr, comment := p.families[familyOf(t.Addr)], t.Addr.AsSlice(), o.comment()
+	sets, addr, comment := p.families[ruleset.FamilyOf(t.Addr)], t.Addr.AsSlice(), o.comment()
 	add := func(s *set, key, end, data []byte) {
 		all = append(all, element{set: s, Element: nft.Element{Key: key, End: end, Data: data, Comment: comment}})
 	}
@@ -263,9 +283,9 @@ func (p *PortMap) elements(o Owner, t Target) (all []element) {
 // place returns the set for a mapping, and the first part of its key.
 func (p portSets) place(a area) (s *set, key, end []byte) {
 	switch {
-	case a.from.all() && a.at.all():
+	case isWholeFamily(a.from) && isWholeFamily(a.at):
 		return p.ports, nil, nil
-	case a.from.all() && a.at.First == a.at.Last:
+	case isWholeFamily(a.from) && a.at.First == a.at.Last:
 		return p.addresses, a.at.First.AsSlice(), a.at.First.AsSlice()
 	}
 	key, end = a.keys()

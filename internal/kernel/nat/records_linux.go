@@ -36,7 +36,7 @@ type recordElement struct {
 func (t *table) KeepRecords(dir string) { t.records = dir }
 
 func (t *table) recordPath(comment string) string {
-	return filepath.Join(t.records, t.conn.Name+"@"+comment)
+	return filepath.Join(t.records, t.Conn.Name+"@"+comment)
 }
 
 // Record stores the elements that this handle has added for an attachment.
@@ -58,7 +58,7 @@ func (t *table) writeRecord(comment string, link Link, elements []element) error
 		err = disk.Replace(t.recordPath(comment), ".new-*", content, 0o600)
 	}
 	if err != nil {
-		return fmt.Errorf("record the elements of nftables table %s: %w", t.conn.Name, err)
+		return fmt.Errorf("record the elements of nftables table %s: %w", t.Conn.Name, err)
 	}
 	return nil
 }
@@ -96,7 +96,7 @@ func (t *table) recorded() (comments []string, err error) {
 		return nil, nil
 	}
 	for _, e := range entries {
-		if comment, ok := strings.CutPrefix(e.Name(), t.conn.Name+"@"); ok {
+		if comment, ok := strings.CutPrefix(e.Name(), t.Conn.Name+"@"); ok {
 			comments = append(comments, comment)
 		}
 	}

@@ -12,6 +12,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/internal/kernel/nft"
+	"github.com/cnikit/cnikit/internal/kernel/ruleset"
 )
 
 // The reference plugins also translate addresses, with nftables or iptables. After a change of plugins, the plugins of
@@ -60,13 +61,13 @@ func (t *table) referenceMACs(o Owner) error {
 // iptables removes a chain, and the rules of another chain that jump to it.
 func (t *table) iptables(from, chain string) error {
 	own := func(r nft.Rule) bool { return r.JumpsTo(chain) }
-	for _, f := range families() {
-		there, err := t.conn.Beside(f.proto, "nat").HasChain(chain)
+	for _, f := range ruleset.Families() {
+		there, err := t.Conn.Beside(f.Proto, "nat").HasChain(chain)
 		if err == nil && there {
-			err = t.foreign(f.proto, "nat", from, own, chain)
+			err = t.foreign(f.Proto, "nat", from, own, chain)
 		}
 		if err == nil {
-			err = legacy(f.iptables, chain)
+			err = legacy(f.IPTables, chain)
 		}
 		if err != nil {
 			return err
@@ -121,16 +122,16 @@ func legacyRules(tool, chain string) (_, rules string, _ error) {
 
 // BesideReference reports whether the reference plugin may have IPv4 mappings, which need route_localnet, too.
 func (p *PortMap) BesideReference() bool {
-	byNftables, tableErr := p.conn.Beside(unix.NFPROTO_IPV4, "cni_hostport").Exists()
-	byIptables, chainErr := p.conn.Beside(unix.NFPROTO_IPV4, "nat").HasChain(referencePortsChain)
-	_, byLegacy, legacyErr := legacyRules(families()[0].iptables, referencePortsChain)
+	byNftables, tableErr := p.Conn.Beside(unix.NFPROTO_IPV4, "cni_hostport").Exists()
+	byIptables, chainErr := p.Conn.Beside(unix.NFPROTO_IPV4, "nat").HasChain(referencePortsChain)
+	_, byLegacy, legacyErr := legacyRules(ruleset.Families()[0].IPTables, referencePortsChain)
 	return byNftables || byIptables || byLegacy != "" || errors.Join(tableErr, chainErr, legacyErr) != nil
 }
 
 // foreign removes rules of one chain or of all chains, and then whole chains.
 func (t *table) foreign(family byte, name, chain string, own func(nft.Rule) bool, chains ...string) error {
-	other := t.conn.Beside(family, name)
-	return change(other, func(b *nft.Batch) error {
+	other := t.Conn.Beside(family, name)
+	return ruleset.Change(other, func(b *nft.Batch) error {
 		rules, err := other.Rules(chain)
 		if err != nil {
 			return err

@@ -50,7 +50,7 @@ func (t *table) repair(h Host, needed bool) error {
 	var r repair
 	err := t.converge(func() (out, in []element, err error) {
 		if r, err = t.survey(h, needed); err == nil && r.rules {
-			err = t.rewrite()
+			err = t.Rewrite()
 		}
 		t.added = append(t.added, r.lost...)
 		return r.dead, r.lost, err
@@ -69,7 +69,7 @@ func (t *table) repair(h Host, needed bool) error {
 
 // survey compares the table with the host. A missing table is a fault only if it is needed, or has lost elements.
 func (t *table) survey(h Host, needed bool) (r repair, err error) {
-	exists, err := t.conn.Exists()
+	exists, err := t.Conn.Exists()
 	if err != nil {
 		return r, err
 	}
@@ -86,7 +86,7 @@ func (t *table) survey(h Host, needed bool) (r repair, err error) {
 	others := rivalsAmong(except(all, r.dead))
 	r.lost = slices.DeleteFunc(r.lost, func(e element) bool { return len(others.of(e)) > 0 })
 	if exists || needed || len(r.lost) > 0 {
-		inForce, err := t.inForce()
+		inForce, err := t.InForce()
 		r.rules = !inForce
 		return r, err
 	}

@@ -12,6 +12,7 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/netns"
 	"github.com/cnikit/cnikit/internal/kernel/nft"
 	"github.com/cnikit/cnikit/internal/kernel/nlmsg"
+	"github.com/cnikit/cnikit/internal/kernel/ruleset"
 	"github.com/cnikit/cnikit/internal/test/testenv"
 )
 
@@ -42,9 +43,9 @@ func onNewNode(t *testing.T, test func(*table)) {
 func TestTablesFindTheirRules(t *testing.T) {
 	onNewNode(t, func(table *table) {
 		require.NoError(t, table.ensure())
-		inForce, err := table.inForce()
+		inForce, err := table.InForce()
 		require.NoError(t, err)
-		require.True(t, inForce, table.conn.Name)
+		require.True(t, inForce, table.Conn.Name)
 	})
 }
 
@@ -52,12 +53,12 @@ func TestTry(t *testing.T) {
 	onNewNode(t, func(table *table) {
 		require.NoError(t, table.Try())
 		later := nlmsg.Nest(unix.NFTA_LIST_ELEM, nlmsg.Text(unix.NFTA_EXPR_NAME, "of a later kernel"))
-		table.chain("unknown", nft.Hook{}).rule("", later)
+		table.Chain("unknown", nft.Hook{}).Rule("", later)
 		require.ErrorIs(t, table.Try(), errors.ErrUnsupported)
-		delete(table.chains, "unknown")
+		delete(table.Chains, "unknown")
 		table.set("unknown", true, slices.Repeat([]nft.Field{nft.Dest6}, 5)...) // longer than the kernel's keys
 		require.ErrorIs(t, table.Try(), errors.ErrUnsupported)
-		objects, err := table.conn.Beside(unix.NFPROTO_UNSPEC, "").List(unix.NFT_MSG_GETTABLE)
+		objects, err := table.Conn.Beside(unix.NFPROTO_UNSPEC, "").List(unix.NFT_MSG_GETTABLE)
 		require.NoError(t, err)
 		require.Empty(t, objects)
 	})
@@ -70,10 +71,13 @@ func TestReleasedRulesAreAcceptedAndReplaced(t *testing.T) {
 	owner, all := Owner{"net", "old", "eth0"}, []Range{RangeOf(netip.MustParsePrefix("0.0.0.0/0"))}
 	target := Target{Addr: host(1), Ports: []PortMapping{{unix.IPPROTO_TCP, 8080, 80, all, all}}}
 	require.NoError(t, p.Add(owner, target))
-	require.NoError(t, p.declare(nft.Table{Chains: p.releasedChains()}))
+	require.NoError(t, ruleset.Change(p.Conn, func(b *nft.Batch) error {
+		b.Declare(nft.Table{Chains: p.releasedChains()})
+		return nil
+	}))
 	for _, current := range []bool{false, true} {
 		require.NoError(t, p.Check(owner, target))
-		inForce, err := p.inForce()
+		inForce, err := p.InForce()
 		require.NoError(t, err)
 		require.Equal(t, current, inForce)
 		require.NoError(t, p.ensure())

@@ -11,7 +11,7 @@ import (
 type Guard struct {
 	Network string // as in policy.Config; default "cnikit"
 
-	watchers sync.Map // of Watch, by Link.Bridged
+	keepers sync.Map // of Watch, by Link.Bridged
 }
 
 // A Link is the node's end of a pod.

@@ -1,0 +1,158 @@
+package ruleset
+
+import (
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+
+	"github.com/cnikit/cnikit/internal/kernel/nft"
+)
+
+// These are the priorities that nft(8) calls raw, filter and srcnat.
+const (
+	PriorityRaw    = -300
+	PriorityFilter = 0
+	PrioritySNAT   = 100
+)
+
+// A Table is the desired layout of a table, with a connection to it. It is not safe for concurrent use.
+type Table struct {
+	Conn   *nft.Conn
+	Sets   map[string]nft.Set // with only the keys that never change
+	Chains map[string]nft.Chain
+	Needs  string // of the kernel, for the error of Try
+
+	// Released returns the chains that an earlier release wrote, where they differ. nil: they do not.
+	Released func() map[string]nft.Chain
+
+	unused []string // chains that another configuration has, and that must not exist
+}
+
+// New returns an empty layout.
+func New(c *nft.Conn) *Table {
+	return &Table{Conn: c, Sets: map[string]nft.Set{}, Chains: map[string]nft.Chain{}, Needs: "the modules of nf_tables"}
+}
+
+// A Chain adds rules to a chain of a table.
+type Chain struct {
+	Name string
+	of   map[string]nft.Chain
+}
+
+// Chain adds a chain. Other chains jump to one without a hook.
+func (t *Table) Chain(name string, hook nft.Hook) Chain {
+	t.Chains[name] = nft.Chain{Hook: hook}
+	return Chain{name, t.Chains}
+}
+
+// Rule adds a rule. Released plugins compare the rules of attachments by their comments: keep number, order and
+// comments of the rules in their chains, or a rollback writes them again and fails CHECK until then.
+func (c Chain) Rule(comment string, parts ...nft.Expr) {
+	content := c.of[c.Name]
+	content.Rules = append(content.Rules, nft.NewRule(comment, parts...))
+	c.of[c.Name] = content
+}
+
+// OmitEmpty takes the chains without rules out of the table, because each packet pays for a hook.
+func (t *Table) OmitEmpty(chains ...Chain) {
+	for _, c := range chains {
+		if len(t.Chains[c.Name].Rules) == 0 {
+			delete(t.Chains, c.Name)
+			t.unused = append(t.unused, c.Name)
+		}
+	}
+}
+
+// surplus returns the unused chains that exist.
+func (t *Table) surplus() (names []string, err error) {
+	for _, name := range t.unused {
+		exists, err := t.Conn.HasChain(name)
+		if err != nil {
+			return nil, err
+		}
+		if exists {
+			names = append(names, name)
+		}
+	}
+	return names, nil
+}
+
+// Differing returns the name of the first chain whose rules are not among the rules of a table, or "".
+func Differing(chains map[string]nft.Chain, rules []nft.Rule) string {
+	for _, name := range slices.Sorted(maps.Keys(chains)) {
+		there := slices.DeleteFunc(slices.Clone(rules), func(r nft.Rule) bool { return r.Chain != name })
+		if !slices.EqualFunc(chains[name].Rules, there, nft.Rule.Equal) {
+			return name
+		}
+	}
+	return ""
+}
+
+// DamagedChain returns "" if the table has its rules or those of an earlier release, otherwise a chain that differs.
+func (t *Table) DamagedChain() (string, error) {
+	rules, err := t.Conn.Rules("")
+	if err != nil {
+		return "", err
+	}
+	name := Differing(t.Chains, rules)
+	if name != "" && t.Released != nil && Differing(t.Released(), rules) == "" {
+		return "", nil
+	}
+	return name, nil
+}
+
+// InForce reports whether the table has exactly its rules, and packets pass them.
+func (t *Table) InForce() (bool, error) {
+	rules, err := t.Conn.Rules("")
+	if err != nil || Differing(t.Chains, rules) != "" {
+		return false, err
+	}
+	header, tableErr := t.Conn.Header()
+	chains, chainErr := t.Conn.Chains(slices.Collect(maps.Keys(t.Chains))...)
+	drops := slices.ContainsFunc(slices.Collect(maps.Values(chains)), func(c nft.Chain) bool { return c.Drops })
+	surplus, err := t.surplus()
+	return !header.Dormant && !drops && len(surplus) == 0, errors.Join(tableErr, chainErr, err)
+}
+
+// Rewrite creates the missing objects, replaces the rules and deletes unused chains, in one transaction. It switches a
+// dormant table on first, because the kernel refuses new hooks in the transaction that does so.
+func (t *Table) Rewrite() error {
+	header, err := t.Conn.Header()
+	if header.Dormant {
+		err = t.declare(nft.Table{})
+	}
+	if err != nil {
+		return err
+	}
+	surplus, err := t.surplus()
+	if err != nil {
+		return err
+	}
+	return t.declare(nft.Table{Sets: t.Sets, Chains: t.Chains}, surplus...)
+}
+
+func (t *Table) declare(content nft.Table, deleted ...string) error {
+	return Change(t.Conn, func(b *nft.Batch) error {
+		b.Declare(content)
+		for _, name := range deleted {
+			b.DeleteChain(name)
+		}
+		return nil
+	})
+}
+
+// Try is [nft.Conn.Try], unless the table exists with its rules.
+func (t *Table) Try() error {
+	if name, err := t.DamagedChain(); name == "" {
+		return err
+	}
+	err := t.Conn.Try(nft.Table{Sets: t.Sets, Chains: t.Chains})
+	if errors.Is(err, errors.ErrUnsupported) {
+		return fmt.Errorf("the kernel refuses the nftables table %s: %w; it needs %s", t.Conn.Name, err, t.Needs)
+	}
+	if err != nil {
+		return fmt.Errorf("try nftables table %s: %w", t.Conn.Name, err)
+	}
+	return nil
+}

@@ -1,0 +1,310 @@
+package filter
+
+import (
+	"encoding/binary"
+	"fmt"
+	"net/netip"
+	"slices"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/internal/kernel/nft"
+	"github.com/cnikit/cnikit/internal/kernel/ruleset"
+)
+
+const dropUnknownSources = "drop tunnel packets of unknown nodes"
+
+// layOut adds the chains. Earlier releases rewrite only these chains, so another chain at a hook would stay in force
+// after a rollback.
+//
+// Each packet of a pod passes seven of these chains on its way to another node, and a look-up in a set costs about half
+// a percent of that way. So the usual packets leave each chain at its first rules.
+func (t *table) layOut() {
+	prerouting := t.Chain("prerouting", nft.Filter(nft.Prerouting, ruleset.PriorityRaw))
+	output := t.Chain("output", nft.Filter(nft.Output, ruleset.PriorityRaw))
+	input := t.Chain("input", nft.Filter(nft.Input, ruleset.PriorityFilter))
+	forward := t.Chain("forward", nft.Filter(nft.Forward, ruleset.PriorityFilter))
+	post := t.Chain("postrouting", nft.NAT(nft.Postrouting, ruleset.PrioritySNAT))
+
+	// These chains receive the packets to any of the tunnels.
+	toNode, through := t.Chain("tunnel_input", nft.Hook{}), t.Chain("tunnel_forward", nft.Hook{})
+
+	if t.config.tunnel != (udpTunnel{}) {
+		t.passOtherPorts(prerouting, input, forward)
+		if !t.config.trackOutput {
+			t.passOtherPorts(output)
+		}
+		t.skipTracking(prerouting, output)
+		if !t.config.noFIB {
+			t.learnUplinks(prerouting)
+		}
+		t.passNodes(input)
+		t.selectTunnels(input, toNode)
+		t.selectTunnels(forward, through)
+		t.selectPeerPorts(forward, through)
+		t.excludePods(toNode, through)
+		if !t.config.admitAll {
+			t.excludeUnknownSources(toNode)
+		}
+	}
+	if !t.config.keepSources {
+		t.masquerade(post)
+	}
+	t.OmitEmpty(prerouting, output, input, forward)
+}
+
+func (t *table) tunnels() []udpTunnel {
+	return append([]udpTunnel{t.config.tunnel}, t.config.others...)
+}
+
+// ports returns the ports of all tunnels, sorted.
+func (t *table) ports() []int {
+	ports := slices.Clone(t.config.peerPorts)
+	for _, u := range t.tunnels() {
+		ports = append(ports, u.Port)
+	}
+	slices.Sort(ports)
+	return slices.Compact(ports)
+}
+
+// passOtherPorts accepts the packets that the later rules of the chains cannot match. It does not test the protocol,
+// because the kernel compares two bytes of a packet without a call.
+func (t *table) passOtherPorts(chains ...ruleset.Chain) {
+	var others nft.Expr
+	for _, port := range t.ports() {
+		others = append(others, nft.IsNot(nft.Port, portBytes(port)...)...)
+	}
+	for _, c := range chains {
+		c.Rule("pass packets to other ports", others, nft.Accept())
+	}
+}
+
+// passNodes accepts the packets of other nodes to this node on an uplink. Of the later rules only the one for sources
+// in a Pod CIDR could drop them, and a pod that reaches an uplink could as well forge the address of any other node.
+func (t *table) passNodes(input ruleset.Chain) {
+	own := t.config.address
+	if !own.IsValid() {
+		return
+	}
+	f := ruleset.Families()[ruleset.FamilyOf(own)]
+	ofNode := slices.Concat(f.Only(), nft.Is(f.Dest, own.AsSlice()...))
+	isNode := nft.In(nodeGroup.set(f), f.Source)
+	if link := t.config.uplink; link != "" { // saves a look-up
+		input.Rule("pass packets of nodes from "+link, ofNode, arrivesOn(link), isNode, nft.Accept())
+	}
+	for _, link := range t.config.inside { // the set may have the device of another tunnel
+		ofNode = append(ofNode, nft.IsNot(nft.InLink, nft.LinkName(link)...)...)
+	}
+	input.Rule("pass packets of nodes from uplinks", ofNode, nft.In(uplinksSet, nft.InLink), isNode, nft.Accept())
+}
+
+func (u udpTunnel) comment(what string) string {
+	if u.VNI == 0 {
+		return fmt.Sprintf("%s, port %d", what, u.Port)
+	}
+	return fmt.Sprintf("%s, port %d, VNI %d", what, u.Port, u.VNI)
+}
+
+// skipTracking exempts the packets between this node and the other nodes, but not packets that the host forwards.
+func (t *table) skipTracking(prerouting, output ruleset.Chain) {
+	own := t.config.address
+	for _, u := range t.tunnels() {
+		comment := u.comment("do not track tunnel packets")
+		for i, f := range ruleset.Families() {
+			if !t.config.trackInput && own.IsValid() && ruleset.FamilyOf(own) == i {
+				toNode := slices.Concat(inGroup(nodeGroup, f, f.Source), nft.Is(f.Dest, own.AsSlice()...))
+				prerouting.Rule(comment, u.packets(), toNode, nft.NoTrack())
+			}
+			if !t.config.trackOutput {
+				output.Rule(comment, u.packets(), inGroup(nodeGroup, f, f.Dest), nft.NoTrack(), nft.Accept())
+			}
+		}
+	}
+}
+
+// learnUplinks records a link that is not in the set of uplinks if it delivers a datagram of a node, and the route to
+// that node leads through it. A pod cannot cause that. Before Linux 5.19 only this hook can look up the route.
+func (t *table) learnUplinks(prerouting ruleset.Chain) {
+	if link := t.config.uplink; link != "" {
+		prerouting.Rule("pass packets from "+link, arrivesOn(link), nft.Accept())
+	}
+	f := ruleset.Families()[ruleset.FamilyOf(t.config.address)]
+	for _, port := range t.ports() {
+		u := udpTunnel{Port: port}
+		ofNode := slices.Concat(nft.NotIn(uplinksSet, nft.InLink), inGroup(nodeGroup, f, f.Source))
+		prerouting.Rule(u.comment("learn new uplinks"), u.toPort(), ofNode,
+			nft.IsNot(nft.ReverseLink, 0, 0, 0, 0), nft.Remember(learnedSet, nft.InLink))
+	}
+}
+
+// selectPeerPorts passes on only the datagrams to nodes. Otherwise a node that advertises port 53 would block DNS.
+func (t *table) selectPeerPorts(from, to ruleset.Chain) {
+	check := nft.Goto(to.Name)
+	for _, port := range t.config.peerPorts {
+		u := udpTunnel{Port: port}
+		for _, f := range ruleset.Families() {
+			from.Rule(u.comment("check packets to nodes"), u.toPort(), inGroup(nodeGroup, f, f.Dest), check)
+		}
+	}
+}
+
+// selectTunnels passes the packets of the tunnels to another chain. Without connection tracking, fragments are not
+// joined before the hooks, so it also passes on a first fragment that ends before the VNI.
+func (t *table) selectTunnels(from, to ruleset.Chain) {
+	check := nft.Goto(to.Name)
+	for _, u := range t.tunnels() {
+		from.Rule(u.comment("check tunnel packets"), u.packets(), check)
+	}
+	var ports []int
+	for _, u := range t.tunnels() {
+		if u.VNI != 0 && !slices.Contains(ports, u.Port) {
+			ports = append(ports, u.Port)
+			from.Rule("pass other packets to the port", u.toPort(), nft.IsNot(nft.VNI, u.vni()...), nft.Accept())
+			from.Rule("check fragments that hide the VNI", u.longEnough(), check)
+		}
+	}
+}
+
+// excludePods drops the packets of pods to this node, and through it to any destination but pods. Every link that
+// is not an uplink counts as the link of a pod, so the rules do not change for a new pod.
+func (t *table) excludePods(toNode, through ruleset.Chain) {
+	drop := slices.Concat(nft.Counter(), nft.Drop())
+	for i, f := range ruleset.Families() {
+		for _, to := range t.pods(i, f.Dest) {
+			through.Rule("pass packets to "+to.comment, f.Only(), to.matches(), nft.Return())
+		}
+	}
+	for _, c := range []ruleset.Chain{toNode, through} {
+		for _, link := range t.config.inside {
+			c.Rule("drop tunnel packets from "+link, arrivesOn(link), drop)
+		}
+		unknown := slices.Concat(nft.NotIn(uplinksSet, nft.InLink), nft.NotIn(learnedSet, nft.InLink))
+		c.Rule("drop tunnel packets from links that are not uplinks", unknown, drop)
+		for i, f := range ruleset.Families() {
+			for _, of := range t.pods(i, f.Source) {
+				c.Rule("drop tunnel packets of "+of.comment, f.Only(), of.matches(), drop)
+			}
+		}
+	}
+	// The node of a pod passes these as packets to pods, and on a direct path they arrive on an uplink.
+	for i, f := range ruleset.Families() {
+		only := f.Only()
+		if own := t.config.address; own.IsValid() && ruleset.FamilyOf(own) == i { // saves the look-ups for real packets
+			only = append(only, nft.IsNot(f.Dest, own.AsSlice()...)...)
+		}
+		for _, to := range t.pods(i, f.Dest) {
+			toNode.Rule("drop tunnel packets to the gateway of "+to.comment, only, to.matches(), drop)
+		}
+	}
+}
+
+// excludeUnknownSources records the source in a rule of its own, because a rule ends if the set is full.
+func (t *table) excludeUnknownSources(toNode ruleset.Chain) {
+	for _, f := range ruleset.Families() {
+		unknown := slices.Concat(f.Only(), nft.NotIn(nodeGroup.set(f), f.Source))
+		toNode.Rule("record unknown nodes", unknown, nft.Remember(unknownSourcesSet+f.Name, f.Source))
+		toNode.Rule(dropUnknownSources, unknown, nft.Counter(), nft.Drop())
+	}
+}
+
+// kubeProxyMark is on the packets that kube-proxy masquerades. Its own rule has to see them, because it also clears the
+// mark, which the outer packet would inherit.
+const kubeProxyMark = 0x4000
+
+func (t *table) masquerade(post ruleset.Chain) {
+	if node := t.config.masqueradedNode; node.IsValid() {
+		post.Rule("let replies to the node pass its strict rp_filter", ruleset.Families()[0].Only(),
+			nft.Is(nft.Source4, node.AsSlice()...), nft.Is(nft.OutLink, nft.LinkName(t.config.device)...),
+			nft.Lacks(nft.Mark, kubeProxyMark), nft.Masquerade())
+	}
+	for i, f := range ruleset.Families() {
+		for _, to := range t.pods(i, f.Dest) {
+			post.Rule("keep the source of packets to "+to.comment, f.Only(), to.matches(), nft.Return())
+		}
+		post.Rule("keep the source of packets to set "+exemptGroup.set(f), inGroup(exemptGroup, f, f.Dest), nft.Return())
+		t.followRoutes(post, i)
+		for _, of := range t.pods(i, f.Source) {
+			post.Rule("masquerade the rest", f.Only(), of.matches(), nft.Masquerade())
+		}
+	}
+}
+
+// followRoutes adds the rules for the sources of a family. Masquerading ignores the source address of a route.
+func (t *table) followRoutes(post ruleset.Chain, family int) {
+	f := ruleset.Families()[family]
+	routes := slices.DeleteFunc(slices.Clone(t.config.sources), func(r sourceRoute) bool {
+		return ruleset.FamilyOf(r.To.Addr()) != family
+	})
+	if len(routes) == 0 {
+		return
+	}
+	var others nft.Expr
+	for _, of := range t.pods(family, f.Source) {
+		others = append(others, nft.NotIn(of.set, of.key)...)
+	}
+	post.Rule("keep the source of packets that are not of pods", f.Only(), others, nft.Return())
+	for _, r := range routes {
+		to := f.Only()
+		if r.To.Bits() > 0 {
+			to = append(to, nft.Within(f.Dest, r.To)...)
+		}
+		post.Rule("use the source of the route to "+r.To.String(),
+			to, nft.Is(nft.OutLink, nft.LinkName(r.Link)...), translateSource(f, r.Source))
+	}
+}
+
+func translateSource(f ruleset.Family, to netip.Addr) nft.Expr {
+	if !to.IsValid() {
+		return nft.Masquerade()
+	}
+	return nft.SNAT(f.Proto, to)
+}
+
+// A podLookup searches an address in one of the sets of pods.
+type podLookup struct {
+	comment, set string
+	key          nft.Field
+}
+
+func (l podLookup) matches() nft.Expr { return nft.In(l.set, l.key) }
+
+// pods returns look-ups, of which one matches if the address belongs to a pod.
+func (t *table) pods(family int, address nft.Field) []podLookup {
+	f := ruleset.Families()[family]
+	all := []podLookup{{"pods", podGroup.set(f), address}}
+	if bits := t.config.blockBits[family]; bits != 0 {
+		comment := fmt.Sprintf("pods in blocks of /%d", bits)
+		all = append(all, podLookup{comment, blockGroup.set(f), address.Prefix(bits)})
+	}
+	return all
+}
+
+// inGroup matches packets of a family whose address is in a group.
+func inGroup(g group, f ruleset.Family, address nft.Field) nft.Expr {
+	return slices.Concat(f.Only(), nft.In(g.set(f), address))
+}
+
+// arrivesOn matches packets from a link.
+func arrivesOn(link string) nft.Expr { return nft.Is(nft.InLink, nft.LinkName(link)...) }
+
+// toPort matches packets to the port of the tunnel.
+func (u udpTunnel) toPort() nft.Expr {
+	return slices.Concat(nft.Is(nft.Protocol, unix.IPPROTO_UDP), nft.Is(nft.Port, portBytes(u.Port)...))
+}
+
+func portBytes(port int) []byte { return binary.BigEndian.AppendUint16(nil, uint16(port)) }
+
+// packets matches packets of the tunnel. Other networks may use the port of a VXLAN network.
+func (u udpTunnel) packets() nft.Expr {
+	if u.VNI == 0 {
+		return u.toPort()
+	}
+	return slices.Concat(u.toPort(), nft.Is(nft.VNI, u.vni()...))
+}
+
+func (u udpTunnel) vni() []byte { return binary.BigEndian.AppendUint32(nil, uint32(u.VNI))[1:] }
+
+// longEnough matches datagrams to the port that have room for a header of VXLAN.
+func (u udpTunnel) longEnough() nft.Expr {
+	return slices.Concat(u.toPort(), nft.AtLeast(nft.UDPLength, 0, 16))
+}

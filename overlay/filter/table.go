@@ -1,0 +1,99 @@
+package filter
+
+import (
+	"fmt"
+	"net/netip"
+	"time"
+
+	"github.com/cnikit/cnikit/internal/kernel/nft"
+	"github.com/cnikit/cnikit/internal/kernel/ruleset"
+)
+
+// A udpTunnel is the UDP port and the VNI of a VXLAN network. With VNI 0 it has every datagram to the port. The zero value
+// means that the overlay does not have a tunnel.
+type udpTunnel struct{ Port, VNI int }
+
+// tableConfig configures the rules of a node in an overlay.
+type tableConfig struct {
+	network     string // in the name of the table
+	tunnel      udpTunnel
+	others      []udpTunnel // that some nodes use while port or VNI change
+	peerPorts   []int       // of tunnels without a VNI on which only other nodes receive
+	blockBits   [2]int      // prefix length of blockGroup, for IPv4 and IPv6; 0: the family has no blocks
+	inside      []string    // interfaces that lead to pods
+	keepSources bool        // do not masquerade
+	admitAll    bool        // accept tunnel packets from any address
+	noFIB       bool        // without nft_fib_inet, a new uplink passes tunnel packets only after [table.setUplinks]
+
+	address                 netip.Addr    // at which the node receives tunnel packets
+	uplink                  string        // the member of the set of uplinks that has address; may be empty
+	trackInput, trackOutput bool          // tunnel packets
+	sources                 []sourceRoute // the first one that matches a packet applies
+
+	// Connections from masqueradedNode, an IPv4 address of the node, take the address of device if they leave through
+	// it. Their replies then return through the tunnel. It may be invalid.
+	masqueradedNode netip.Addr
+	device          string
+}
+
+// A sourceRoute sets the source address of the packets of pods that leave the cluster through an interface.
+type sourceRoute struct {
+	Link   string
+	To     netip.Prefix
+	Source netip.Addr // invalid: an address of the interface
+}
+
+// These limit the set of unknown sources, which anybody can fill.
+const (
+	mostUnknownSources = 64
+	unknownSourceTime  = time.Minute
+)
+
+// These limit the set of the links that the kernel has recognised as uplinks.
+const (
+	mostLearned = 256
+	learnedTime = time.Minute
+)
+
+const (
+	tablePrefix = "cnikit_overlay_"
+	familyInet  = 1 // NFPROTO_INET, which x/sys has only on Linux
+)
+
+// name returns the name of the nftables table, whose family is inet.
+func (c tableConfig) name() string { return tablePrefix + c.network }
+
+// mark returns the name in a length that fits into comments.
+func (c tableConfig) mark() string { return tablePrefix + ruleset.Short(c.network, ruleset.MaxNetwork) }
+
+// A group is a kind of addresses in an overlay. It has a set for each family.
+type group string
+
+// Blocks and nodes are single addresses, in hash tables: the kernel rebuilds a set of ranges with each change, which
+// takes milliseconds for 10,000 members.
+const (
+	blockGroup  group = "blocks" // the first addresses of the Pod CIDRs of the usual length
+	podGroup    group = "pods"   // the other Pod CIDRs
+	nodeGroup   group = "peers"  // the other nodes, for the tunnel
+	exemptGroup group = "exempt" // destinations besides pods that receive packets with the addresses of pods
+)
+
+func (g group) hasRanges() bool { return g == podGroup || g == exemptGroup }
+
+// A member is a range of addresses of a group.
+type member struct {
+	group group
+	nft.Range
+}
+
+func singleMember(g group, a netip.Addr) member { return member{g, nft.Range{First: a, Last: a}} }
+
+// String returns the group and the range, such as "pods 10.1.2.0-10.1.2.255".
+func (m member) String() string {
+	if !m.group.hasRanges() {
+		return fmt.Sprintf("%s %v", m.group, m.First)
+	}
+	return fmt.Sprintf("%s %v", m.group, m.Range)
+}
+
+func (m member) overlaps(o member) bool { return m.group == o.group && m.Overlaps(o.Range) }

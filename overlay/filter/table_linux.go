@@ -1,0 +1,246 @@
+package filter
+
+import (
+	"bytes"
+	"cmp"
+	"errors"
+	"net/netip"
+	"slices"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/internal/inet"
+	"github.com/cnikit/cnikit/internal/kernel/nft"
+	"github.com/cnikit/cnikit/internal/kernel/ruleset"
+)
+
+// A table is the nftables table of a node. Its rules use sets with the members of the overlay.
+type table struct {
+	*ruleset.Table
+	config tableConfig
+}
+
+// These are the sets besides the groups. Tunnel packets pass only from the links of the first two.
+const (
+	uplinksSet        = "uplinks"
+	learnedSet        = "learned_uplinks" // the kernel adds the links that are newer than uplinksSet
+	unknownSourcesSet = "strangers"       // with a family; the kernel adds the sources of dropped packets
+)
+
+func groups() []group { return []group{blockGroup, podGroup, nodeGroup, exemptGroup} }
+
+// set returns the name of the group's set for a family.
+func (g group) set(f ruleset.Family) string { return string(g) + f.Name }
+
+// newTable describes the table. It does not create it.
+func newTable(conn *nft.Conn, c tableConfig) *table {
+	t := &table{ruleset.New(conn), c}
+	t.Needs = "Linux 5.2 with the modules nft_chain_nat, nft_masq, nft_nat and nft_ct"
+	for _, f := range ruleset.Families() {
+		for _, g := range groups() {
+			t.Sets[g.set(f)] = nft.Set{Type: nft.SetType{Ranges: g.hasRanges()}.Of(f.Source)}
+		}
+		recent := nft.SetType{Timeout: unknownSourceTime, Size: mostUnknownSources}
+		t.Sets[unknownSourcesSet+f.Name] = nft.Set{Type: recent.Of(f.Source)}
+	}
+	t.Sets[uplinksSet] = nft.Set{Type: nft.SetType{}.Of(nft.InLink)}
+	t.Sets[learnedSet] = nft.Set{Type: nft.SetType{Timeout: learnedTime, Size: mostLearned}.Of(nft.InLink)}
+	t.layOut()
+	return t
+}
+
+// lacksFIB reports whether the kernel refuses rules that look up a route, as the kernel of WSL2 does.
+func lacksFIB() bool {
+	conn, err := nft.Open(nil, unix.NFPROTO_INET, "")
+	if err != nil {
+		return false
+	}
+	defer conn.Close()
+	trial := nft.Chain{Rules: []nft.Rule{nft.NewRule("", nft.IsNot(nft.ReverseLink, 0, 0, 0, 0))}}
+	return errors.Is(conn.Try(nft.Table{Chains: map[string]nft.Chain{"trial": trial}}), errors.ErrUnsupported)
+}
+
+// members returns all members of the groups.
+func (t *table) members() (map[member]struct{}, error) {
+	found, count := map[group][]nft.Range{}, 0
+	for _, g := range groups() {
+		for _, f := range ruleset.Families() {
+			elements, err := t.Conn.Elements(g.set(f))
+			if err != nil {
+				return nil, err
+			}
+			found[g] = append(found[g], ranges(elements, g.hasRanges())...)
+			count += len(elements)
+		}
+	}
+	all := make(map[member]struct{}, count) // a growing map would cost more than the dumps
+	for g, ranges := range found {
+		for _, r := range ranges {
+			all[member{g, r}] = struct{}{}
+		}
+	}
+	return all, nil
+}
+
+// hasMembers reports whether a group has a member for IPv4.
+func (t *table) hasMembers(g group) (bool, error) {
+	elements, err := t.Conn.Elements(g.set(ruleset.Families()[0]))
+	return len(elements) > 0, err
+}
+
+// ranges joins the ends of ranges: each range has an element for its first address, and one after its last,
+// except for the last address of the family. Without intervals each element is one address.
+func ranges(elements []nft.Element, intervals bool) (all []nft.Range) {
+	all = slices.Grow(all, len(elements))
+	if !intervals {
+		for _, e := range elements {
+			addr, _ := netip.AddrFromSlice(e.Key)
+			all = append(all, nft.Range{First: addr, Last: addr})
+		}
+		return all
+	}
+	slices.SortFunc(elements, func(a, b nft.Element) int {
+		if order := bytes.Compare(a.Key, b.Key); order != 0 || !a.Behind {
+			return cmp.Or(order, 1)
+		}
+		return -1 // a range ends at the start of the next one
+	})
+	for i, e := range elements {
+		first, _ := netip.AddrFromSlice(e.Key)
+		last := inet.Last(netip.PrefixFrom(first, 0))
+		if i+1 < len(elements) && elements[i+1].Behind {
+			behind, _ := netip.AddrFromSlice(elements[i+1].Key)
+			last = behind.Prev()
+		}
+		if !e.Behind {
+			all = append(all, nft.Range{First: first, Last: last})
+		}
+	}
+	return all
+}
+
+// change adds or removes members, a few hundred in one transaction. Existing and missing members are not an error.
+// Other members that overlap new members are removed.
+func (t *table) change(members []member, remove bool) error {
+	var there map[member]struct{}
+	for part := range slices.Chunk(members, ruleset.MaxElements/2) {
+		stale := there == nil
+		err := ruleset.Change(t.Conn, func(b *nft.Batch) (err error) {
+			if stale {
+				if there, err = t.members(); err != nil {
+					return err
+				}
+			}
+			stale = true // if the transaction fails
+			in, out := difference(there, part, remove)
+			b.Declare(nft.Table{Sets: t.Sets})
+			ruleset.Queue(elementsOf(out), b.DeleteElements)
+			ruleset.Queue(elementsOf(in), b.AddElements)
+			return nil
+		})
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// difference returns the members that a change has to add and to remove.
+func difference(there map[member]struct{}, members []member, remove bool) (in, out []member) {
+	for _, m := range members {
+		switch _, exists := there[m]; {
+		case exists && remove:
+			out = append(out, m)
+		case !exists && !remove:
+			in = append(in, m)
+		}
+	}
+	for m := range there {
+		if m.group.hasRanges() && slices.ContainsFunc(in, m.overlaps) {
+			out = append(out, m)
+		}
+	}
+	return in, out
+}
+
+// changeBlindly adds or removes up to 2,000 members in one transaction, without reading the table. It fails without an
+// effect if a new member overlaps an existing one, or if a set or a removed member is missing.
+func changeBlindly(conn *nft.Conn, members []member, remove bool) error {
+	b := conn.Batch()
+	if remove {
+		ruleset.Queue(elementsOf(members), b.DeleteElements)
+	} else {
+		ruleset.Queue(elementsOf(members), b.CreateElements)
+	}
+	return b.Commit()
+}
+
+// elementsOf returns the ends of the members' ranges.
+func elementsOf(members []member) (all []ruleset.Element) {
+	families := ruleset.Families()
+	for _, m := range members {
+		set := m.group.set(families[ruleset.FamilyOf(m.First)])
+		all = append(all, ruleset.Element{Set: set, Element: nft.Element{Key: m.First.AsSlice()}})
+		if behind := m.Last.Next(); behind.IsValid() && m.group.hasRanges() {
+			all = append(all, ruleset.Element{Set: set, Element: nft.Element{Key: behind.AsSlice(), Behind: true}})
+		}
+	}
+	return all
+}
+
+// uplinks returns the names of the links from which tunnel packets pass, sorted.
+func (t *table) uplinks() (names []string, err error) {
+	elements, err := t.Conn.Elements(uplinksSet)
+	for _, e := range elements {
+		names = append(names, unix.ByteSliceToString(e.Key))
+	}
+	slices.Sort(names)
+	return names, err
+}
+
+// setUplinks replaces these names, in one transaction. It leaves the ones that stay alone, because a packet can miss an
+// element that a transaction removes and adds again.
+func (t *table) setUplinks(names []string) error {
+	present, err := t.uplinks()
+	if err != nil {
+		return err
+	}
+	only := func(these, others []string) (elements []nft.Element) {
+		for _, name := range these {
+			if !slices.Contains(others, name) {
+				elements = append(elements, nft.Element{Key: nft.LinkName(name)})
+			}
+		}
+		return elements
+	}
+	b := t.Conn.Batch()
+	b.Declare(nft.Table{Sets: t.Sets})
+	b.DeleteElements(uplinksSet, only(present, names)...)
+	b.AddElements(uplinksSet, only(names, present)...)
+	return b.Commit()
+}
+
+// drops reads the counters. A missing table has not dropped packets.
+func (t *table) drops() (d Drops, err error) {
+	rules, err := t.Conn.Rules("")
+	if err != nil {
+		return d, err
+	}
+	for _, r := range rules {
+		if r.Comment == dropUnknownSources {
+			d.OfUnknownSources += r.Packets()
+		} else {
+			d.OfPods += r.Packets()
+		}
+	}
+	for _, f := range ruleset.Families() {
+		elements, err := t.Conn.Elements(unknownSourcesSet + f.Name)
+		if err != nil {
+			return d, err
+		}
+		for _, r := range ranges(elements, false) {
+			d.Sources = append(d.Sources, r.First)
+		}
+	}
+	return d, nil
+}

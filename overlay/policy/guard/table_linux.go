@@ -1,0 +1,196 @@
+package guard
+
+import (
+	"bytes"
+	"errors"
+	"maps"
+	"net/netip"
+	"slices"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/cnikit/cnikit/internal/kernel/nft"
+	"github.com/cnikit/cnikit/internal/kernel/ruleset"
+)
+
+// These are types of ICMPv6.
+const (
+	listenerReport        = 131
+	routerAdvertisement   = 134
+	neighborSolicitation  = 135
+	neighborAdvertisement = 136
+	redirect              = 137
+	listenerReport2       = 143
+)
+
+// These are the sets of a table. All keys begin with the name of an interface.
+const (
+	portSet    = "ports"
+	sourceSet4 = "sources4"
+	sourceSet6 = "sources6"
+	targetSet  = "targets6" // of neighbor advertisements; only for the ports of bridges
+)
+
+// A table drops the packets of an interface whose source is not one of its addresses.
+type table struct {
+	*ruleset.Table
+	bridged bool // the interfaces are ports of bridges
+	wrote   bool // this handle may have changed the table
+}
+
+func familyOf(bridged bool) byte {
+	if bridged {
+		return unix.NFPROTO_BRIDGE
+	}
+	return unix.NFPROTO_INET
+}
+
+// newTable describes the table. It does not create it.
+func newTable(conn *nft.Conn, bridged bool) *table {
+	t := &table{Table: ruleset.New(conn), bridged: bridged}
+	t.Sets[portSet] = nft.Set{Type: nft.SetType{}.Of(nft.InLink)}
+	t.Sets[sourceSet4] = nft.Set{Type: nft.SetType{}.Of(nft.InLink, nft.Source4)}
+	t.Sets[sourceSet6] = nft.Set{Type: nft.SetType{}.Of(nft.InLink, nft.Source6)}
+	if bridged {
+		t.Sets[targetSet] = nft.Set{Type: nft.SetType{}.Of(nft.InLink, nft.Target6)}
+		t.Needs = "the family bridge of nf_tables, and the module nft_meta_bridge"
+	}
+	t.addRules()
+	return t
+}
+
+func (t *table) addRules() {
+	const port = nft.InLink
+	pass, refuse := nft.Accept(), nft.Drop()
+	only4, only6 := ruleset.Families()[0].Only(), ruleset.Families()[1].Only()
+	if t.bridged {
+		only4, only6 = nft.Is(nft.FrameType, 0x08, 0x00), nft.Is(nft.FrameType, 0x86, 0xdd)
+	}
+	icmp := slices.Concat(only6, nft.Is(nft.Protocol, unix.IPPROTO_ICMPV6))
+	linkLocal := nft.RangeOf(netip.MustParsePrefix("fe80::/64"))
+	first, last := linkLocal.First.AsSlice(), linkLocal.Last.AsSlice()
+
+	c := t.Chain("prerouting", nft.Filter(nft.Prerouting, ruleset.PriorityRaw))
+	others := func() { c.Rule("other interfaces", nft.NotIn(portSet, port), pass) }
+	if !t.bridged { // most packets of a router are not from its pods
+		others()
+	} else {
+		// The last rule is not enough: after nft(8) has read the rules back, they match the packet behind a tag.
+		c.Rule("VLAN tags", nft.Is(nft.FrameType, 0x81, 0x00), nft.In(portSet, port), refuse)
+		c.Rule("service VLAN tags", nft.Is(nft.FrameType, 0x88, 0xa8), nft.In(portSet, port), refuse)
+	}
+	c.Rule("own IPv4 addresses", only4, nft.In(sourceSet4, port, nft.Source4), pass)
+	if t.bridged { // most frames of a bridge are, and have left after one look-up
+		others()
+		arp := nft.Is(nft.FrameType, 0x08, 0x06)
+		c.Rule("ARP for own addresses", arp, nft.In(sourceSet4, port, nft.ARPSender), pass)
+		c.Rule("ARP probes", arp, nft.Is(nft.ARPSender, 0, 0, 0, 0), pass)
+		c.Rule("advertisements of other addresses", icmp, nft.Is(nft.ICMPType, neighborAdvertisement),
+			nft.IsNot(nft.Target6Prefix, first[:2]...), nft.NotIn(targetSet, port, nft.Target6), refuse)
+		c.Rule("router advertisements", icmp, nft.Is(nft.ICMPType, routerAdvertisement), refuse)
+		c.Rule("redirects", icmp, nft.Is(nft.ICMPType, redirect), refuse)
+	}
+	c.Rule("own IPv6 addresses", only6, nft.In(sourceSet6, port, nft.Source6), pass)
+	c.Rule("link-local addresses", only6, nft.Between(nft.Source6, first, last), pass)
+	unspecified := slices.Concat(icmp, nft.Is(nft.Source6, make([]byte, 16)...))
+	c.Rule("DAD and MLD", unspecified,
+		nft.Between(nft.ICMPType, []byte{listenerReport}, []byte{neighborSolicitation}), pass)
+	c.Rule("MLDv2", unspecified, nft.Is(nft.ICMPType, listenerReport2), pass)
+	c.Rule("other sources", refuse)
+}
+
+// An element is an element of one of the sets.
+type element struct{ set, key string }
+
+// elementsOf returns the interface last, so that it is never restricted without its addresses.
+func (t *table) elementsOf(l Link) (all []element) {
+	name := string(nft.LinkName(l.Name))
+	for _, a := range l.Addresses {
+		key := name + string(a.AsSlice())
+		switch {
+		case a.Is4():
+			all = append(all, element{sourceSet4, key})
+		case t.bridged:
+			all = append(all, element{sourceSet6, key}, element{targetSet, key})
+		default:
+			all = append(all, element{sourceSet6, key})
+		}
+	}
+	return append(all, element{portSet, name})
+}
+
+// read returns the elements of the interfaces whose padded name begins with prefix. The interfaces come first, so that
+// they are also deleted before their addresses.
+func (t *table) read(prefix []byte) (all []element, _ error) {
+	for _, set := range slices.Sorted(maps.Keys(t.Sets)) {
+		elements, err := t.Conn.Elements(set)
+		if err != nil {
+			return nil, err
+		}
+		for _, e := range elements {
+			if bytes.HasPrefix(e.Key, prefix) {
+				all = append(all, element{set, string(e.Key)})
+			}
+		}
+	}
+	return all, nil
+}
+
+// restrict sets the addresses of one interface.
+func (t *table) restrict(l Link) error {
+	if err := t.ensure(); err != nil {
+		return err
+	}
+	wanted := t.elementsOf(l)
+	return ruleset.Converge(t.Conn, func() (out, in []ruleset.Element, _ error) {
+		present, err := t.read(nft.LinkName(l.Name))
+		return except(present, wanted), except(wanted, present), err
+	})
+}
+
+// keep sets the addresses of all interfaces. It calls want after it has read the table, so it does not undo a
+// concurrent restrict whose interface want returns by then. An empty result does not create the table.
+func (t *table) keep(want func() map[string]Link) error {
+	return ruleset.Converge(t.Conn, func() (out, in []ruleset.Element, _ error) {
+		present, err := t.read(nil)
+		if err != nil {
+			return nil, nil, err
+		}
+		var wanted []element
+		for _, l := range want() {
+			wanted = append(wanted, t.elementsOf(l)...)
+		}
+		if len(wanted) > 0 {
+			err = t.ensure()
+		}
+		out, in = except(present, wanted), except(wanted, present)
+		t.wrote = t.wrote || len(out)+len(in) > 0
+		return out, in, err
+	})
+}
+
+func (t *table) ensure() error {
+	if inForce, err := t.InForce(); inForce || err != nil {
+		return err
+	}
+	if err := t.Try(); errors.Is(err, errors.ErrUnsupported) {
+		return err
+	}
+	t.wrote = true
+	return t.Rewrite()
+}
+
+// except returns the elements that are not among the others, each once.
+func except(elements, others []element) (rest []ruleset.Element) {
+	known := make(map[element]bool, len(others))
+	for _, e := range others {
+		known[e] = true
+	}
+	for _, e := range elements {
+		if !known[e] {
+			known[e] = true
+			rest = append(rest, ruleset.Element{Set: e.set, Element: nft.Element{Key: []byte(e.key)}})
+		}
+	}
+	return rest
+}
