@@ -13,10 +13,13 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/nlmsg"
 )
 
+// FarEnds is [View.FarEnds] without a snapshot.
+func (c *Conn) FarEnds(bridge string) ([]FarEnd, error) { return (*View)(nil).FarEnds(c, bridge, nil) }
+
 // FarEnds describes the ports of a bridge, which need not exist, and the pairs without a master that lead to other
-// namespaces. See [ErrPartial].
-func (c *Conn) FarEnds(bridge string) (ends []FarEnd, _ error) {
-	links, err := c.Links()
+// namespaces. Each pair costs up to three requests, unless known has an earlier answer for its index. See [ErrPartial].
+func (v *View) FarEnds(c *Conn, bridge string, known map[int]FarEnd) (ends []FarEnd, _ error) {
+	links, err := v.Links(c)
 	if err != nil {
 		return nil, err
 	}
@@ -26,41 +29,38 @@ func (c *Conn) FarEnds(bridge string) (ends []FarEnd, _ error) {
 	}
 	for _, l := range links {
 		attrs := l.Attrs()
-		port := attrs.MasterIndex == master
-		if !port && (!LeadsAway(l) || attrs.MasterIndex != 0) {
+		end := FarEnd{Name: attrs.Name, Index: attrs.Index, Port: attrs.MasterIndex == master, Opaque: true}
+		paired := (l.Type() == "veth" || l.Type() == "netkit") && uint32(attrs.NetNsID) != math.MaxUint32
+		last, isKnown := known[end.Index]
+		switch {
+		case !end.Port && (!paired || attrs.MasterIndex != 0):
 			continue
-		}
-		end, err := c.FarEnd(l, port)
-		if err != nil {
-			return nil, err
+		case !paired:
+		case isKnown && last.Port == end.Port:
+			end.Opaque, end.Addrs, end.MAC = last.Opaque, last.Addrs, last.MAC
+		default:
+			if err := c.readFarEnd(l, &end); err != nil {
+				return nil, err
+			}
 		}
 		ends = append(ends, end)
 	}
 	return ends, nil
 }
 
-// LeadsAway reports whether a link is the end of a pair whose other end is in another namespace.
-func LeadsAway(l netlink.Link) bool {
-	return (l.Type() == "veth" || l.Type() == "netkit") && uint32(l.Attrs().NetNsID) != math.MaxUint32
-}
-
-// FarEnd describes one link, which may be a port of the bridge. See [ErrPartial].
-func (c *Conn) FarEnd(l netlink.Link, port bool) (FarEnd, error) {
-	attrs := l.Attrs()
-	if !LeadsAway(l) {
-		return FarEnd{Name: attrs.Name, Port: port, Opaque: true}, nil
-	}
+func (c *Conn) readFarEnd(l netlink.Link, end *FarEnd) error {
 	addrs, err := c.PeerAddrs(l)
 	if errors.Is(err, ErrPartial) {
-		return FarEnd{}, err
+		return err
 	}
-	end := FarEnd{Name: attrs.Name, Port: port, Opaque: err != nil, Addrs: addrs}
-	if port {
-		answers, _ := c.getLink(attrs.ParentIndex,
-			nlsys.NewRtAttr(unix.IFLA_TARGET_NETNSID, nlsys.Uint32Attr(uint32(attrs.NetNsID))))
-		for _, answer := range answers { // none if the pair has ended
-			end.MAC = bytes.Clone(nlmsg.Attrs(answer[unix.SizeofIfInfomsg:]).Get(unix.IFLA_ADDRESS))
-		}
+	end.Addrs, end.Opaque = addrs, err != nil
+	if !end.Port {
+		return nil
 	}
-	return end, nil
+	namespace := nlsys.NewRtAttr(unix.IFLA_TARGET_NETNSID, nlsys.Uint32Attr(uint32(l.Attrs().NetNsID)))
+	answers, _ := c.getLink(l.Attrs().ParentIndex, namespace)
+	for _, answer := range answers { // none if the pair has ended
+		end.MAC = bytes.Clone(nlmsg.Attrs(answer[unix.SizeofIfInfomsg:]).Get(unix.IFLA_ADDRESS))
+	}
+	return nil
 }
