@@ -28,7 +28,7 @@ type linkState struct {
 type routedPod struct {
 	alias     string
 	addresses []podAddress
-	doubt     error // why an address in the pod's namespace neither counts nor is ruled out
+	ambiguity error // why an address in the pod's namespace neither counts nor is ruled out
 }
 
 // A podAddress has prefixes of single addresses.
@@ -91,13 +91,13 @@ func (a *addressing) identify(
 			holder, leased := leases.holders[addr]
 			switch {
 			case err != nil:
-				pod.doubt = err
+				pod.ambiguity = err
 			case leased || leases.owners[self] || node.routed[single(addr)]:
 				own = holder == self
 			case a.isOnly(addr, inside):
 				own = true
 			case !slices.ContainsFunc(has.routes, func(p netip.Prefix) bool { return isBeside(p.Addr(), addr, inside) }):
-				pod.doubt = fmt.Errorf("%s does not have a lease, and is one of several addresses of the pod", addr)
+				pod.ambiguity = fmt.Errorf("%s does not have a lease, and is one of several addresses of the pod", addr)
 			}
 		}
 		if own {

@@ -32,7 +32,6 @@ type bridgeState struct {
 	wanted      bool               // the state is desired, not observed
 	absent      bool               // observed: the interface does not exist
 	foreign     bool               // observed: another program made it
-	settingUp   bool               // observed: an ADD is making it
 	cutOff      []string           // observed: interfaces of attached pods that are down or not connected to a bridge
 	mtu         int                // desired, for a new bridge
 	ports       *netif.PortOptions // desired; nil: unknown, so ports stay unchanged
@@ -42,8 +41,8 @@ type bridgeState struct {
 // managers remove unknown addresses or switch links off, which cuts off every pod of the node. The
 // plugin makes the bridge for the first pod; the target makes it again if it is deleted while pods
 // run. The target does not change a bridge of another program.
-func newBridge(name, network string) *reconcile.Table[string, bridgeState] {
-	return reconcile.NewTable("bridge", bridgeStore{name, network}, reconcile.TableOptions[string, bridgeState]{
+func newBridge(store bridgeStore) *reconcile.Table[string, bridgeState] {
+	return reconcile.NewTable("bridge", store, reconcile.TableOptions[string, bridgeState]{
 		Phase: phase, Equal: bridgeState.good,
 		Format: func(name string, s bridgeState) string { return fmt.Sprintf("%s with %v", name, s.gateways) },
 	})
@@ -89,49 +88,62 @@ type bridgeStore struct{ name, network string }
 var _ reconcile.Store[string, bridgeState] = bridgeStore{}
 
 // Observe implements [reconcile.Store].
-func (s bridgeStore) Observe(context.Context) (map[string]bridgeState, error) {
+func (s bridgeStore) Observe(ctx context.Context) (map[string]bridgeState, error) {
 	host, err := netif.Current()
 	if err != nil {
 		return nil, err
 	}
 	defer host.Close()
-	state, err := s.look(host)
+	links, err := host.Snapshot(ctx)
+	if err != nil {
+		return nil, err
+	}
+	state, err := s.read(host, links)
 	return map[string]bridgeState{s.name: state}, err
 }
 
-func (s bridgeStore) look(host *netif.Namespace) (bridgeState, error) {
+func (s bridgeStore) find(links []netif.Link) (_ netif.Link, found bool) {
+	for _, link := range links {
+		if link.Name == s.name {
+			return link, true
+		}
+	}
+	return netif.Link{}, false
+}
+
+func isForeign(bridge netif.Link) bool { return bridge.Kind != "bridge" || bridge.Alias != bridgeMark }
+
+func (s bridgeStore) cutOffPorts(host *netif.Namespace, links []netif.Link) (names []string, _ error) {
+	for _, link := range links {
+		if link.Up && link.Master != 0 || !attachedBy(s.network, link) {
+			continue
+		}
+		cutOff, err := isCutOff(host, link.Name)
+		if err != nil && !errors.Is(err, netif.ErrNotFound) {
+			return nil, err
+		}
+		if cutOff {
+			names = append(names, link.Name)
+		}
+	}
+	return names, nil
+}
+
+func (s bridgeStore) read(host *netif.Namespace, links []netif.Link) (bridgeState, error) {
 	if s.name == "" {
 		return bridgeState{absent: true}, nil
 	}
-	links, err := host.Links()
-	if err != nil {
-		return bridgeState{}, err
+	cutOff, err := s.cutOffPorts(host, links)
+	bridge, found := s.find(links)
+	if err != nil || !found {
+		return bridgeState{absent: true, cutOff: cutOff}, err
 	}
-	state := bridgeState{absent: true}
-	for _, link := range links {
-		switch {
-		case link.Name == s.name:
-			state.absent, state.up, state.promiscuous = false, link.Up, link.Promiscuous
-			state.settingUp = strings.HasPrefix(link.Alias, bridgeMark+":")
-			state.foreign = link.Kind != "bridge" || link.Alias != bridgeMark
-		case attachedBy(s.network, link) && (link.Master == 0 || !link.Up):
-			cutOff, err := isCutOff(host, link.Name)
-			if err != nil && !errors.Is(err, netif.ErrNotFound) {
-				return bridgeState{}, err
-			}
-			if cutOff {
-				state.cutOff = append(state.cutOff, link.Name)
-			}
-		}
-	}
-	if state.absent {
-		return state, nil
-	}
+	state := bridgeState{up: bridge.Up, promiscuous: bridge.Promiscuous, foreign: isForeign(bridge), cutOff: cutOff}
 	gateways, err := host.Named(s.name).Addresses()
 	if err != nil {
 		return bridgeState{}, err
 	}
-	if state.locals, state.subnets, err = s.lookLink(host); err != nil {
+	if state.locals, state.subnets, err = s.readRouting(host); err != nil {
 		return bridgeState{}, err
 	}
 	if state.netfilter, err = nl.ReadBridgeNetfilter(s.name); err != nil {
@@ -143,8 +155,8 @@ func (s bridgeStore) look(host *netif.Namespace) (bridgeState, error) {
 	return state, err
 }
 
-// lookLink returns the link-local addresses of the bridge and the subnets to which it has routes.
-func (s bridgeStore) lookLink(host *netif.Namespace) (locals []netip.Addr, subnets []netip.Prefix, err error) {
+// readRouting returns the link-local addresses of the bridge and the subnets to which it has routes.
+func (s bridgeStore) readRouting(host *netif.Namespace) (locals []netip.Addr, subnets []netip.Prefix, err error) {
 	link, err := host.Interface(s.name)
 	if err != nil {
 		return nil, nil, err
@@ -181,7 +193,11 @@ func (s bridgeStore) Apply(ctx context.Context, _ string, want bridgeState, _ *b
 		return err
 	}
 	defer release()
-	has, err := s.look(host)
+	links, err := host.Links()
+	if err != nil {
+		return err
+	}
+	has, err := s.read(host, links)
 	if err != nil || want.good(has) {
 		return err
 	}
@@ -223,7 +239,7 @@ func (s bridgeStore) restoreGateways(host *netif.Namespace, want bridgeState) er
 	if _, err := host.Named(s.name).SetGateways(want.gateways, false); err != nil {
 		return err
 	}
-	_, routed, err := s.lookLink(host)
+	_, routed, err := s.readRouting(host)
 	if err != nil {
 		return err
 	}
@@ -234,7 +250,7 @@ func (s bridgeStore) restoreGateways(host *netif.Namespace, want bridgeState) er
 	return host.Named(s.name).AddRoutesBeside(routes...)
 }
 
-// restoreLinkLocal gives an interface with an IPv6 gateway a link-local address, which neighbour discovery needs.
+// restoreLinkLocal gives an interface with an IPv6 gateway a link-local address, which neighbor discovery needs.
 func restoreLinkLocal(host *netif.Namespace, name string, gateways []netip.Prefix) error {
 	if !slices.ContainsFunc(gateways, isIPv6) {
 		return nil
@@ -299,10 +315,15 @@ func (s bridgeStore) restoreHostRoutes(host *netif.Namespace, want bridgeState, 
 func (s bridgeStore) Delete(context.Context, string, bridgeState) error { return nil }
 
 // findings returns the faults of the bridge that cut off pods, if another program made it.
-func (s bridgeStore) findings(host *netif.Namespace, want bridgeState) reconcile.Findings {
-	has, err := s.look(host)
-	ports, _ := host.Named(s.name).Ports() // after an error, no pod is cut off
-	if err != nil || !has.foreign || has.settingUp || len(ports)+len(has.cutOff) == 0 {
+func (s bridgeStore) findings(ctx context.Context, host *netif.Namespace, want bridgeState) reconcile.Findings {
+	links, _ := host.Snapshot(ctx) // the targets report the error
+	bridge, found := s.find(links)
+	if !found || !isForeign(bridge) || strings.HasPrefix(bridge.Alias, bridgeMark+":") { // an ADD is making it
+		return nil
+	}
+	has, err := s.read(host, links)
+	ports := slices.DeleteFunc(links, func(l netif.Link) bool { return l.Master != bridge.Index })
+	if err != nil || len(ports)+len(has.cutOff) == 0 {
 		return nil
 	}
 	want = want.inUse(host, ports)

@@ -10,6 +10,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni/install"
 	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/internal/kernel/nl"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
@@ -67,15 +68,15 @@ func (s gatewayStore) Observe(context.Context) (map[string][]netip.Prefix, error
 		return nil, err
 	}
 	defer host.Close()
-	has, err := s.look(host)
+	has, err := s.read(host)
 	if err != nil {
 		return nil, err
 	}
 	return map[string][]netip.Prefix{s.bridge: has}, nil
 }
 
-// look returns the gateway addresses of the bridge, or nil if the plugin did not make the bridge.
-func (s gatewayStore) look(host *netif.Namespace) ([]netip.Prefix, error) {
+// read returns the gateway addresses of the bridge, or nil if the plugin did not make the bridge.
+func (s gatewayStore) read(host *netif.Namespace) ([]netip.Prefix, error) {
 	if s.bridge == "" {
 		return nil, nil
 	}
@@ -103,7 +104,7 @@ func (s gatewayStore) Apply(ctx context.Context, _ string, present []netip.Prefi
 		return err
 	}
 	defer release()
-	has, err := s.look(host)
+	has, err := s.read(host)
 	if err != nil {
 		return err
 	}
@@ -134,6 +135,9 @@ func without(all, some []netip.Prefix) []netip.Prefix {
 
 // among returns the elements of all that are in some.
 func among(all, some []netip.Prefix) []netip.Prefix { return without(all, without(all, some)) }
+
+// afresh returns a context whose reads ask the kernel instead of the shared snapshot, as reads before a write must.
+func afresh(ctx context.Context) context.Context { return nl.WithView(ctx, nil) }
 
 // lockHost opens the host's namespace and blocks the ADDs of the plugins until release.
 func lockHost(ctx context.Context) (host *netif.Namespace, release func(), err error) {

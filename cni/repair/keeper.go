@@ -38,6 +38,7 @@ type Config struct {
 type Keeper struct {
 	config   Config
 	gateways *gateways
+	store    bridgeStore
 	bridge   *reconcile.Table[string, bridgeState]
 	podMTU   *reconcile.Table[string, mtuRange]
 	routed   *routedPods
@@ -53,7 +54,8 @@ type Keeper struct {
 
 // NewKeeper returns a keeper. It does not do I/O.
 func NewKeeper(c Config) *Keeper {
-	k := &Keeper{config: c, gateways: newGateways(c.Bridge), bridge: newBridge(c.Bridge, c.Network)}
+	store := bridgeStore{c.Bridge, c.Network}
+	k := &Keeper{config: c, gateways: newGateways(c.Bridge), store: store, bridge: newBridge(store)}
 	k.podMTU = newPodMTU(c.Bridge, c.Network, &k.marksPorts)
 	k.routed = newRoutedPods(c.Network)
 	return k
@@ -106,40 +108,60 @@ func (k *Keeper) wantBridge() {
 // Watch triggers the targets after changes of the node's interfaces and routes. It returns nil when ctx ends. trigger
 // is [reconcile.Engine.Trigger].
 func (k *Keeper) Watch(ctx context.Context, trigger func(...reconcile.Target)) error {
-	events, err := nl.Subscribe(nil, nl.LinkEvent, nl.AddrEvent, nl.NetconfEvent, nl.RouteEvent)
+	host, err := netif.Current()
 	if err != nil {
 		return fmt.Errorf("watch interfaces: %w", err)
 	}
-	defer func() { _ = events.Close() }()
+	defer host.Close()
 	k.setting.Lock()
 	k.trigger = trigger
 	k.setting.Unlock()
-	trigger(k.Targets()...)
-	for {
-		received, err := events.Receive(ctx)
+	kinds := []nl.EventKind{nl.LinkEvent, nl.AddrEvent, nl.NetconfEvent, nl.RouteEvent}
+	err = nl.Watch(ctx, nil, kinds, func(events []nl.Event) {
+		events = slices.DeleteFunc(events, k.isHarmlessRoute)
 		switch {
-		case ctx.Err() != nil:
-			return nil
-		case err != nil:
-			return fmt.Errorf("watch interfaces: %w", err)
-		case slices.ContainsFunc(received, k.matters):
+		case len(events) == 0:
+		case k.affectsBridge(ctx, host, events):
 			trigger(k.Targets()...)
+		default:
+			trigger(k.podMTU, k.routed)
 		}
+	})
+	if err != nil {
+		return fmt.Errorf("watch interfaces: %w", err)
 	}
+	return nil
 }
 
-// matters is false for the routes to other nodes, which change by the thousand.
-func (k *Keeper) matters(e nl.Event) bool {
+// isHarmlessRoute is true for the routes to other nodes, which change by the thousand.
+func (k *Keeper) isHarmlessRoute(e nl.Event) bool {
 	if e.Kind != nl.RouteEvent {
-		return true
+		return false
 	}
 	k.setting.Lock()
 	defer k.setting.Unlock()
-	return e.Gone && !e.OtherTable && (e.Dst.IsSingleIP() || slices.ContainsFunc(k.madeFor, e.Dst.Overlaps))
+	return !e.Gone || e.OtherTable || !e.Dst.IsSingleIP() && !slices.ContainsFunc(k.madeFor, e.Dst.Overlaps)
+}
+
+// affectsBridge is false for the events of a pod that starts, which spares a dump of the addresses and routes.
+func (k *Keeper) affectsBridge(ctx context.Context, host *netif.Namespace, events []nl.Event) bool {
+	if slices.ContainsFunc(events, func(e nl.Event) bool { return e.Link <= 0 || e.Gone }) || k.config.Bridge == "" {
+		return true
+	}
+	links, err := host.Snapshot(ctx)
+	if err != nil {
+		return true
+	}
+	bridge, found := k.store.find(links)
+	if !found || slices.ContainsFunc(events, func(e nl.Event) bool { return e.Link == bridge.Index }) {
+		return true
+	}
+	cutOff, err := k.store.cutOffPorts(host, links)
+	return err != nil || len(cutOff) > 0
 }
 
 // Findings returns the faults that cut off pods and that the keeper does not repair: on a bridge of another program,
-// and a lost route to a pod whose address is in doubt.
+// and a lost route to a pod whose address is ambiguous.
 func (k *Keeper) Findings(ctx context.Context) reconcile.Findings {
 	return append(k.bridgeFindings(ctx), k.routed.findings()...)
 }
@@ -159,7 +181,7 @@ func (k *Keeper) bridgeFindings(ctx context.Context) reconcile.Findings {
 		return nil // the targets report the cause
 	}
 	defer host.Close()
-	return bridgeStore{k.config.Bridge, k.config.Network}.findings(host, *want)
+	return k.store.findings(ctx, host, *want)
 }
 
 // Obstacles is a preflight check. It returns a [reconcile.Finding] if another program made the bridge and gave it the
@@ -171,7 +193,11 @@ func (k *Keeper) Obstacles() error {
 	}
 	defer host.Close()
 	want := k.wanted.Load()
-	has, err := bridgeStore{k.config.Bridge, k.config.Network}.look(host)
+	links, err := host.Links()
+	if err != nil {
+		return err
+	}
+	has, err := k.store.read(host, links)
 	if err != nil || !has.foreign || want == nil || len(want.gateways) == 0 {
 		return err
 	}
@@ -188,7 +214,7 @@ func (k *Keeper) Obstacles() error {
 }
 
 // CheckBridge returns a [*cni.FieldError] if an interface of another kind has the name of the bridge. It returns nil if
-// it cannot look, because the plugin will report that fault.
+// it cannot read the interface, because the plugin will report that fault.
 func (k *Keeper) CheckBridge() error {
 	if link, found := lookUp(k.config.Bridge); found && link.Kind != "bridge" {
 		return &cni.FieldError{

@@ -49,13 +49,13 @@ type mtuStore struct {
 var _ reconcile.Store[string, mtuRange] = mtuStore{}
 
 // Observe implements [reconcile.Store].
-func (s mtuStore) Observe(context.Context) (map[string]mtuRange, error) {
+func (s mtuStore) Observe(ctx context.Context) (map[string]mtuRange, error) {
 	host, err := netif.Current()
 	if err != nil {
 		return nil, err
 	}
 	defer host.Close()
-	pods, err := s.pods(host)
+	pods, err := s.pods(ctx, host)
 	var has mtuRange
 	for i, pod := range pods {
 		if i == 0 {
@@ -67,8 +67,8 @@ func (s mtuStore) Observe(context.Context) (map[string]mtuRange, error) {
 }
 
 // pods returns the host's ends of the pods of the network, except for unfinished ADDs.
-func (s mtuStore) pods(host *netif.Namespace) (pods []netif.Link, _ error) {
-	links, err := host.Links()
+func (s mtuStore) pods(ctx context.Context, host *netif.Namespace) (pods []netif.Link, _ error) {
+	links, err := host.Snapshot(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -120,7 +120,7 @@ func (s mtuStore) Apply(ctx context.Context, _ string, want mtuRange, _ *mtuRang
 		return err
 	}
 	defer release()
-	pods, err := s.pods(host)
+	pods, err := s.pods(afresh(ctx), host)
 	var left []string
 	for _, pod := range pods {
 		if pod.MTU != want.most && want.most != 0 {

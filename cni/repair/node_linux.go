@@ -1,45 +1,49 @@
 package repair
 
 import (
+	"context"
 	"errors"
 	"net/netip"
 	"syscall"
 
 	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/internal/inet"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 )
 
 // readNode reads the state of some links. It dumps addresses and routes once, because the kernel walks all routes for
 // each link that is asked for.
-func readNode(links []netif.Link) (nodeState, error) {
+func readNode(ctx context.Context, links []netif.Link) (nodeState, error) {
 	node := nodeState{links: make(map[int]*linkState, len(links)), routed: map[netip.Prefix]bool{}}
 	conn, err := nl.Open()
 	if err != nil {
 		return node, err
 	}
 	defer conn.Close()
+	forwarding, _ := conn.Forwarding(syscall.AF_INET)
 	for _, link := range links {
-		forwards, _ := conn.Forwards(syscall.AF_INET, link.Index) // the pod may have been deleted
+		forwards, dumped := forwarding[link.Index]
+		if !dumped {
+			forwards, _ = conn.Forwards(syscall.AF_INET, link.Index) // the pod may have been deleted
+		}
 		node.links[link.Index] = &linkState{forwards: forwards}
 	}
 	node.forwardsIPv6, _ = conn.Forwards(syscall.AF_INET6, nl.AllLinks) // the kernel may lack IPv6
-	if err := node.readAddresses(conn); err != nil {
+	if err := node.readAddresses(nl.ViewOf(ctx), conn); err != nil {
 		return node, err
 	}
 	return node, node.readRoutes(conn)
 }
 
 // readAddresses accepts a dump that ADDs and DELs have interrupted: adding an address that exists is harmless.
-func (n nodeState) readAddresses(conn *nl.Conn) error {
-	addrs, err := conn.Addrs(nil, syscall.AF_UNSPEC)
+func (n nodeState) readAddresses(view *nl.View, conn *nl.Conn) error {
+	addrs, err := view.Addrs(conn, nil, syscall.AF_UNSPEC)
 	if err != nil && !errors.Is(err, nl.ErrPartial) {
 		return err
 	}
 	for _, a := range addrs {
-		addr, ok := netip.AddrFromSlice(a.IP)
-		if link := n.links[a.LinkIndex]; ok && link != nil {
-			bits, _ := a.Mask.Size()
-			link.addrs = append(link.addrs, netip.PrefixFrom(addr.Unmap(), bits))
+		if link := n.links[a.LinkIndex]; link != nil {
+			link.addrs = append(link.addrs, inet.Prefix(a.IPNet))
 		}
 	}
 	return nil

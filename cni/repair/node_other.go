@@ -3,9 +3,12 @@
 package repair
 
 import (
+	"context"
 	"errors"
 
 	"github.com/cnikit/cnikit/cni/netif"
 )
 
-func readNode([]netif.Link) (nodeState, error) { return nodeState{}, errors.ErrUnsupported }
+func readNode(context.Context, []netif.Link) (nodeState, error) {
+	return nodeState{}, errors.ErrUnsupported
+}

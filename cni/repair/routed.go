@@ -92,11 +92,11 @@ func (d damage) String() string {
 	return strings.Join(all, " and ")
 }
 
-// survey returns the damaged links. Without the node's lock it may report the state in the middle of an ADD.
-func (r *routedPods) survey(ctx context.Context, host *netif.Namespace) (damaged []damage, _ error) {
+// findDamage returns the damaged links. Without the node's lock it may report the state in the middle of an ADD.
+func (r *routedPods) findDamage(ctx context.Context, host *netif.Namespace) (damaged []damage, _ error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	links, err := r.links(host)
+	links, err := r.links(ctx, host)
 	if err != nil {
 		return nil, err
 	}
@@ -105,7 +105,7 @@ func (r *routedPods) survey(ctx context.Context, host *netif.Namespace) (damaged
 		r.unknown.Store(nil)
 		return nil, nil
 	}
-	node, err := readNode(links)
+	node, err := readNode(ctx, links)
 	if err != nil {
 		return nil, err
 	}
@@ -118,17 +118,17 @@ func (r *routedPods) survey(ctx context.Context, host *netif.Namespace) (damaged
 	known := make(map[int]routedPod, len(links))
 	for _, link := range links {
 		pod := r.known[link.Index]
-		if pod.alias != link.Alias || pod.doubt != nil || len(pod.addresses) == 0 {
+		if pod.alias != link.Alias || pod.ambiguity != nil || len(pod.addresses) == 0 {
 			pod, err = addrs.identify(host, link, node, leases)
 			if err = unlessGone(host, link, err); err != nil {
 				return nil, err
 			}
 		}
 		known[link.Index] = pod
-		if pod.doubt != nil && unknown == nil {
+		if pod.ambiguity != nil && unknown == nil {
 			unknown = &reconcile.Finding{
 				Code: codePodAddressUnknown, Subject: link.Name,
-				Message: fmt.Sprintf("%s: lacks a route to its pod, whose address is unknown: %v", link.Name, pod.doubt),
+				Message: fmt.Sprintf("%s: lacks a route to its pod, whose address is unknown: %v", link.Name, pod.ambiguity),
 				Fix:     "create the pod again",
 			}
 		}
@@ -143,8 +143,8 @@ func (r *routedPods) survey(ctx context.Context, host *netif.Namespace) (damaged
 
 // links returns the node's ends of the pods. A link that has never had a carrier belongs to an unfinished ADD, which
 // does not hold the lock while it waits for rules and hooks.
-func (r *routedPods) links(host *netif.Namespace) (pods []netif.Link, _ error) {
-	links, err := host.Links()
+func (r *routedPods) links(ctx context.Context, host *netif.Namespace) (pods []netif.Link, _ error) {
+	links, err := host.Snapshot(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -252,7 +252,7 @@ func (s routedStore) Observe(ctx context.Context) (map[string]faults, error) {
 		return nil, err
 	}
 	defer host.Close()
-	damaged, err := s.survey(ctx, host)
+	damaged, err := s.findDamage(ctx, host)
 	if err == nil && len(damaged) > 0 {
 		err = s.locked(ctx, func(_ *netif.Namespace, confirmed []damage) error {
 			damaged = confirmed
@@ -273,7 +273,7 @@ func (s routedStore) locked(ctx context.Context, fn func(*netif.Namespace, []dam
 		return err
 	}
 	defer release()
-	damaged, err := s.survey(ctx, host)
+	damaged, err := s.findDamage(afresh(ctx), host)
 	if err != nil {
 		return err
 	}

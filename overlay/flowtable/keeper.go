@@ -79,9 +79,9 @@ type Keeper struct {
 	kernel *kernel
 	table  *reconcile.Table[string, layout]
 
-	looking sync.Mutex // orders the looks, and guards the next two fields
-	network *network   // nil before the first topology
-	probed  bool
+	updating sync.Mutex // orders the updates, and guards the next two fields
+	network  *network   // nil before the first topology
+	probed   bool
 
 	mu     sync.Mutex
 	wanted layout
@@ -94,8 +94,8 @@ func New(c Config) (*Keeper, error) {
 	if err != nil {
 		return nil, err
 	}
-	k := &Keeper{config: c}
-	k.kernel = &kernel{Config: c, wanted: k.layout, refuse: k.giveUp}
+	k := &Keeper{config: c, kernel: newKernel(c)}
+	k.kernel.wanted, k.kernel.refuse = k.layout, k.giveUp
 	k.table = reconcile.NewTable("flowtable", k.kernel, reconcile.TableOptions[string, layout]{
 		Phase: phase, Equal: layout.equal,
 		Format: func(table string, l layout) string {
@@ -118,37 +118,37 @@ func (k *Keeper) SetTopology(t overlay.Topology) error {
 		return nil
 	}
 	n := networkOf(t, k.config.Backend)
-	k.looking.Lock()
+	k.updating.Lock()
 	same := k.network != nil && k.network.equal(n)
 	k.network = &n
-	k.looking.Unlock()
+	k.updating.Unlock()
 	if same {
 		return nil
 	}
-	return k.look()
+	return k.update()
 }
 
 // Watch follows the pods and links of the host, and calls trigger, usually [reconcile.Engine.Trigger], when another
 // program changes the table or the sysctls. It returns nil when ctx ends, or at once on a kernel without flowtables.
 func (k *Keeper) Watch(ctx context.Context, trigger func(...reconcile.Target)) error {
-	k.looking.Lock()
+	k.updating.Lock()
 	err := k.probe()
-	k.looking.Unlock()
+	k.updating.Unlock()
 	if err != nil || k.Status().Unsupported != nil {
 		return err
 	}
-	look := func() error {
+	update := func() error {
 		before := k.Status()
-		err := k.look()
+		err := k.update()
 		if k.Status() != before { // an agent refreshes its status after a round, which an omitted pod does not cause
 			trigger(k.table)
 		}
 		return err
 	}
-	return k.kernel.watch(ctx, look, func() { trigger(k.table) })
+	return k.kernel.watch(ctx, update, func() { trigger(k.table) })
 }
 
-// Status returns the result of the last look at the host.
+// Status returns the result of the last reading of the host.
 func (k *Keeper) Status() Status {
 	k.mu.Lock()
 	defer k.mu.Unlock()
@@ -162,16 +162,16 @@ func Cleanup(ctx context.Context, c Config) error {
 	if err != nil {
 		return err
 	}
-	if err := (&kernel{Config: c}).Delete(ctx, c.table(), layout{}); !errors.Is(err, errors.ErrUnsupported) {
+	if err := newKernel(c).Delete(ctx, c.table(), layout{}); !errors.Is(err, errors.ErrUnsupported) {
 		return err
 	}
 	return nil
 }
 
-// look makes the desired state from the links of the host.
-func (k *Keeper) look() error {
-	k.looking.Lock()
-	defer k.looking.Unlock()
+// update makes the desired state from the links of the host.
+func (k *Keeper) update() error {
+	k.updating.Lock()
+	defer k.updating.Unlock()
 	if err := k.probe(); err != nil || k.network == nil || k.Status().Unsupported != nil {
 		return err
 	}

@@ -5,7 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"sync"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/sys/unix"
@@ -13,6 +13,7 @@ import (
 	"github.com/cnikit/cnikit/internal/kernel/netns"
 	"github.com/cnikit/cnikit/internal/kernel/nft"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
+	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
@@ -22,13 +23,20 @@ type kernel struct {
 	wanted func() layout
 	refuse func(error) // the kernel lacks a feature that only a write reveals
 
-	mu     sync.Mutex
-	writer *nft.Conn    // watch ignores its commits; nil unless watch runs
+	keeper  *nft.Keeper
+	view    atomic.Pointer[nl.View] // of watch
+	farEnds farEndCache
+
+	// open guards these fields.
 	zeroed bool         // the timeouts are ours, even if a firewall reload has removed the table since
 	known  *constraints // of the last complete readHost
 }
 
 var _ reconcile.Store[string, layout] = (*kernel)(nil)
+
+func newKernel(c Config) *kernel {
+	return &kernel{Config: c, keeper: nft.NewKeeper(c.NetNS, unix.NFPROTO_INET, c.table())}
+}
 
 func (k *kernel) probe() error {
 	return k.open(func(c *nl.Conn, w *nft.Conn) error {
@@ -63,9 +71,9 @@ func (k *kernel) Observe(context.Context) (seen map[string]layout, err error) {
 			}
 			return nil
 		}
-		have := layout{table: table}
+		have, pins := layout{table: table}, readPins(c, want.bridge)
 		for _, l := range want.links {
-			if slices.Contains(f.Devices, l.name) && isPinned(c, l) || hasEnded(c, l) {
+			if slices.Contains(f.Devices, l.name) && pins.has(l) || hasEnded(c, l) {
 				have.links = append(have.links, l)
 			}
 		}
@@ -101,11 +109,13 @@ func (k *kernel) Apply(_ context.Context, _ string, want layout, _ *layout) erro
 
 // write leaves out the links that end meanwhile.
 func write(c *nl.Conn, w *nft.Conn, want layout) error {
-	for links := slices.Clone(want.links); ; {
+	links, pins := slices.Clone(want.links), readPins(c, want.bridge)
+	for {
 		f := nft.Flowtable{Name: flowtableName, Priority: last}
 		var err error
 		for _, l := range links {
-			f.Devices, err = append(f.Devices, l.name), errors.Join(err, pin(c, l))
+			f.Devices = append(f.Devices, l.name)
+			err = errors.Join(err, pins.add(l))
 		}
 		if err == nil {
 			err = w.UpdateWithFlowtable(want.table, f)
@@ -113,7 +123,8 @@ func write(c *nl.Conn, w *nft.Conn, want layout) error {
 		if err == nil {
 			return nil
 		}
-		if links = slices.DeleteFunc(links, func(l link) bool { return hasEnded(c, l) }); len(links) == len(f.Devices) {
+		links = slices.DeleteFunc(links, func(l link) bool { return hasEnded(c, l) })
+		if len(links) == len(f.Devices) {
 			return err
 		}
 	}
@@ -134,130 +145,88 @@ func (k *kernel) remove(c *nl.Conn, w *nft.Conn) error {
 	return err
 }
 
-// These are the limits of the pause between two looks at the links.
+// These are the limits of the pause between two readings of the links.
 const (
 	shortestPause = time.Second
 	longestPause  = time.Minute
 )
 
-// watch calls look after changes of links, and drift after changes of the table or the sysctls, until ctx ends.
-func (k *kernel) watch(ctx context.Context, look func() error, drift func()) error {
-	var events *nl.Subscription
-	var w *nft.Conn
-	var watcher *nft.Watcher
-	err := k.inside(func() (err error) {
-		if w, err = nft.Open(nil, unix.NFPROTO_INET, k.table()); err != nil {
-			return err
-		}
-		if watcher, err = w.Watcher(); err != nil {
-			return err
-		}
-		events, err = nl.Subscribe(nil, nl.LinkEvent, nl.AddrEvent)
-		return err
-	})
-	if w != nil {
-		defer w.Close()
-	}
-	if watcher != nil {
-		defer watcher.Close()
-	}
+// watch calls update after changes of links, and drift after changes of the table or the sysctls, until ctx ends.
+func (k *kernel) watch(ctx context.Context, update func() error, drift func()) error {
+	k.view.Store(nl.ViewOf(ctx))
+	changed := make(chan struct{}, 1)
+	err := wait.Together(ctx,
+		func(ctx context.Context) error { return k.keeper.Watch(ctx, drift) },
+		func(ctx context.Context) error { return k.watchLinks(ctx, changed) },
+		func(ctx context.Context) error { return k.updateAfter(ctx, changed, update) },
+		func(ctx context.Context) error { return k.poll(ctx, update, drift) })
 	if err != nil {
 		return fmt.Errorf("watch the flowtable: %w", err)
 	}
-	defer func() { _ = events.Close() }()
-	k.use(w)
-	defer k.use(nil)
-
-	var watching sync.WaitGroup
-	defer watching.Wait()
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	watching.Go(func() { watcher.Run(ctx, drift) })
-	watching.Go(func() { k.poll(ctx, look, drift) })
-	return k.followLinks(ctx, events, look)
+	return nil
 }
 
-// followLinks repeats each look with growing pauses, because the addresses inside a pod do not cause events here.
-func (k *kernel) followLinks(ctx context.Context, events *nl.Subscription, look func() error) error {
-	for pause, failures := shortestPause, 0; ; {
-		if err := look(); err == nil {
+func (k *kernel) watchLinks(ctx context.Context, changed chan<- struct{}) error {
+	return netns.Within(k.NetNS, func() error {
+		return nl.Watch(ctx, nil, []nl.EventKind{nl.LinkEvent, nl.AddrEvent}, func(events []nl.Event) {
+			k.farEnds.invalidate(events)
+			wait.Notify(changed)
+		})
+	})
+}
+
+// updateAfter repeats each update with growing pauses, because the addresses inside a pod do not cause events here.
+func (k *kernel) updateAfter(ctx context.Context, changed <-chan struct{}, update func() error) error {
+	pause, failures := longestPause, 0
+	for {
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-changed:
+			pause = 2 * shortestPause
+		case <-time.After(pause - shortestPause):
+			pause = min(2*pause, longestPause)
+		}
+		err := update()
+		failures++
+		if err == nil {
 			failures = 0
-		} else if failures++; failures == 5 { // pods that come and go interrupt single dumps
+		}
+		if failures == 5 { // pods that come and go interrupt single dumps
 			k.Log.Warn("new pods are not offloaded", "error", err)
 		}
-		waiting, cancel := context.WithTimeout(ctx, pause)
-		resting := sleep(ctx, shortestPause)
-		_, err := events.Receive(waiting)
-		expired := waiting.Err() != nil
-		cancel()
-		switch {
-		case !resting || ctx.Err() != nil:
-			return nil
-		case err == nil:
-			pause = 2 * shortestPause
-		case expired:
-			pause = min(2*pause, longestPause)
-		default:
-			return fmt.Errorf("watch links: %w", err)
-		}
+		wait.Sleep(ctx, shortestPause)
 	}
 }
 
-// poll calls look when the constraints change, and drift while the sysctls of a wanted flowtable differ.
-func (k *kernel) poll(ctx context.Context, look func() error, drift func()) {
-	for sleep(ctx, time.Until(time.Now().Truncate(time.Second).Add(time.Second))) { // together with the watcher
+// poll calls update when the constraints change, and drift while the sysctls of a wanted flowtable differ.
+func (k *kernel) poll(ctx context.Context, update func() error, drift func()) error {
+	for wait.Tick(ctx, time.Second) {
 		var drifted, changed bool
-		_ = k.open(func(c *nl.Conn, w *nft.Conn) error { // followLinks logs a lasting error
+		_ = k.open(func(c *nl.Conn, w *nft.Conn) error { // updateAfter logs a lasting error
 			drifted = k.wanted().table.Active && !expiresAtOnce(c)
 			now, err := k.readConstraints(c, w)
 			changed = err == nil && k.known != nil && !now.equal(*k.known)
 			return err
 		})
 		if changed {
-			_ = look() // repeated in a second
+			_ = update() // repeated in a second
 		}
 		if drifted {
 			drift()
 		}
 	}
+	return nil
 }
 
-// sleep reports false if ctx ends first.
-func sleep(ctx context.Context, d time.Duration) bool {
-	select {
-	case <-ctx.Done():
-		return false
-	case <-time.After(d):
-		return true
-	}
-}
-
-func (k *kernel) use(w *nft.Conn) {
-	k.mu.Lock()
-	defer k.mu.Unlock()
-	k.writer = w
-}
-
-// open runs a function with the links and the table of the network namespace.
+// open runs a function with the links and the table of the network namespace, one at a time.
 func (k *kernel) open(do func(*nl.Conn, *nft.Conn) error) error {
-	k.mu.Lock()
-	defer k.mu.Unlock()
-	return k.inside(func() error {
+	return k.keeper.Do(func(w *nft.Conn) error {
 		c, err := nl.Open()
 		if err != nil {
 			return err
 		}
 		defer c.Close()
-		if k.writer != nil {
-			return do(c, k.writer)
-		}
-		w, err := nft.Open(nil, unix.NFPROTO_INET, k.table())
-		if err != nil {
-			return err
-		}
-		defer w.Close()
 		return do(c, w)
 	})
 }
-
-func (k *kernel) inside(do func() error) error { return netns.Within(k.NetNS, do) }

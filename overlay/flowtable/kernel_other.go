@@ -15,6 +15,8 @@ type kernel struct {
 	refuse func(error)
 }
 
+func newKernel(c Config) *kernel { return &kernel{Config: c} }
+
 func chains(string) map[string]nft.Chain { return nil }
 
 func (k *kernel) probe() error { return errors.ErrUnsupported }

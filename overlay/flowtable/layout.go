@@ -31,7 +31,7 @@ func networkOf(t overlay.Topology, backend overlay.Description) network {
 		}
 	}
 	n.others = nft.Merge(n.others)
-	// An offloaded packet skips the rule that keeps it from leaving in clear.
+	// An offloaded packet skips the rule that keeps it from leaving unencrypted.
 	if direct && !backend.Encrypted {
 		n.uplinks = []netip.Addr{t.Self.Underlay, t.Self.Alternate}
 	}
@@ -102,6 +102,7 @@ type pod struct {
 type layout struct {
 	table  nft.Table
 	links  []link // sorted by name
+	bridge int    // index of the link whose ports have the pods; only desired
 	paused bool   // the table must not exist
 	flawed bool   // the flowtable or its sysctls differ in another way; only observed
 }
@@ -115,7 +116,7 @@ func (h host) layout(n network) (l layout, s Status) {
 	if reason := h.pauseReason(); reason != "" {
 		return layout{paused: true}, Status{Paused: reason}
 	}
-	l.links = slices.Clone(h.outside)
+	l.links, l.bridge = slices.Clone(h.outside), h.bridge.index
 	if h.bridge != (link{}) && !slices.Contains(l.links, h.bridge) {
 		l.links = append(l.links, h.bridge)
 	}

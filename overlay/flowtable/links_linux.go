@@ -4,10 +4,13 @@ import (
 	"errors"
 	"net/netip"
 	"slices"
+	"sync"
+	"time"
 
 	"github.com/vishvananda/netlink"
 
 	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/internal/inet"
 	"github.com/cnikit/cnikit/internal/kernel/nft"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 )
@@ -18,18 +21,19 @@ func (k *kernel) readHost(n network) (h host, err error) {
 		if h.constraints, err = k.readConstraints(c, w); err != nil {
 			return err
 		}
-		all, err := c.Links()
+		view := k.view.Load()
+		all, err := view.Links(c)
 		if err != nil {
 			return err
 		}
-		uplinks, err := linksWith(c, n.uplinks)
+		uplinks, err := linksWith(view, c, n.uplinks)
 		if err != nil {
 			return err
 		}
-		marked, masters := map[string]int{}, map[int]bool{}
+		marked, masters := map[int]bool{}, map[int]bool{}
 		for _, l := range all {
 			if a := l.Attrs(); k.marks(l) {
-				marked[a.Name], masters[a.MasterIndex] = a.Index, true
+				marked[a.Index], masters[a.MasterIndex] = true, true
 			}
 		}
 		for _, l := range all {
@@ -45,13 +49,13 @@ func (k *kernel) readHost(n network) (h host, err error) {
 			}
 		}
 		hasIFB := slices.ContainsFunc(all, func(l netlink.Link) bool { return l.Type() == "ifb" })
-		ends, err := c.FarEnds(h.bridge.name)
+		ends, err := k.farEnds.read(view, c, h.bridge.name)
 		if err != nil {
 			return err
 		}
 		for _, end := range ends {
-			if index, ours := marked[end.Name]; ours {
-				l := link{end.Name, index, string(end.MAC)}
+			if marked[end.Index] {
+				l := link{end.Name, end.Index, string(end.MAC)}
 				h.pods = append(h.pods, pod{l, end.Port, end.Addrs, hasIFB && isRedirected(c, l)})
 			}
 		}
@@ -60,6 +64,59 @@ func (k *kernel) readHost(n network) (h host, err error) {
 		return nil
 	})
 	return h, err
+}
+
+// A farEndCache spares the requests for the addresses inside of pods, which rarely change after their start. An answer
+// holds for as long as its link had been quiet before, up to half of the longest pause.
+type farEndCache struct {
+	mu      sync.Mutex
+	entries map[int]cachedFarEnd // by the index of the link
+}
+
+type cachedFarEnd struct {
+	nl.FarEnd
+	quietSince, expires time.Time
+}
+
+func (cache *farEndCache) invalidate(events []nl.Event) {
+	cache.mu.Lock()
+	defer cache.mu.Unlock()
+	for _, e := range events {
+		if e.Kind == nl.Overflow {
+			clear(cache.entries)
+		}
+		delete(cache.entries, e.Link)
+	}
+}
+
+// read is [nl.View.FarEnds].
+func (cache *farEndCache) read(view *nl.View, c *nl.Conn, bridge string) ([]nl.FarEnd, error) {
+	cache.mu.Lock()
+	defer cache.mu.Unlock()
+	now, valid := time.Now(), map[int]nl.FarEnd{}
+	for index, e := range cache.entries {
+		if now.Before(e.expires) && len(e.Addrs) > 0 {
+			valid[index] = e.FarEnd
+		}
+	}
+	ends, err := view.FarEnds(c, bridge, valid)
+	if err != nil {
+		return nil, err
+	}
+	entries := make(map[int]cachedFarEnd, len(ends))
+	for _, end := range ends {
+		e, seen := cache.entries[end.Index]
+		if !seen {
+			e.quietSince = now
+		}
+		if _, reused := valid[end.Index]; !reused {
+			e.expires = now.Add(min(now.Sub(e.quietSince), longestPause/2))
+		}
+		e.FarEnd = end
+		entries[end.Index] = e
+	}
+	cache.entries = entries
+	return ends, nil
 }
 
 // marks reports whether a plugin has created the link for a pod of the network.
@@ -84,14 +141,14 @@ func isRedirected(c *nl.Conn, l link) bool {
 }
 
 // linksWith returns the indexes of the links that have one of the addresses.
-func linksWith(c *nl.Conn, addrs []netip.Addr) (map[int]bool, error) {
+func linksWith(view *nl.View, c *nl.Conn, addrs []netip.Addr) (map[int]bool, error) {
 	found := map[int]bool{}
 	if len(addrs) == 0 {
 		return found, nil
 	}
-	all, err := c.Addrs(nil, netlink.FAMILY_ALL)
+	all, err := view.Addrs(c, nil, netlink.FAMILY_ALL)
 	for _, a := range all {
-		if ip, ok := netip.AddrFromSlice(a.IP); ok && slices.Contains(addrs, ip.Unmap()) {
+		if slices.Contains(addrs, inet.Addr(a.IP)) {
 			found[a.LinkIndex] = true
 		}
 	}
@@ -105,22 +162,45 @@ func hasEnded(c *nl.Conn, l link) bool {
 
 func isSticky(entry netlink.Neigh) bool { return entry.Flags&netlink.NTF_STICKY != 0 }
 
-// isPinned reports whether the bridge has a fixed entry for the MAC address of a link, if the link needs one.
-func isPinned(c *nl.Conn, l link) bool {
-	if l.mac == "" {
-		return true
-	}
-	entries, _ := c.FDB(l.index) // the repair reports a lasting error
-	return slices.ContainsFunc(entries, func(e netlink.Neigh) bool {
-		return isSticky(e) && string(e.HardwareAddr) == l.mac
-	})
+// pins has the fixed forwarding entries of a bridge.
+type pins struct {
+	conn   *nl.Conn
+	dumped map[link]bool // by index and MAC address
 }
 
-func pin(c *nl.Conn, l link) error {
-	if isPinned(c, l) {
+func readPins(c *nl.Conn, bridge int) pins {
+	p := pins{c, map[link]bool{}}
+	if bridge != 0 {
+		entries, _ := c.BridgeFDB(bridge) // the repair reports a lasting error
+		p.note(entries)
+	}
+	return p
+}
+
+func (p pins) note(entries []netlink.Neigh) {
+	for _, e := range entries {
+		if isSticky(e) {
+			p.dumped[link{index: e.LinkIndex, mac: string(e.HardwareAddr)}] = true
+		}
+	}
+}
+
+// has reports whether the bridge has a fixed entry for the MAC address of a link, if the link needs one.
+func (p pins) has(l link) bool {
+	l.name = ""
+	if l.mac == "" || p.dumped[l] {
+		return true
+	}
+	entries, _ := p.conn.FDB(l.index) // a long dump may miss an entry while others change
+	p.note(entries)
+	return p.dumped[l]
+}
+
+func (p pins) add(l link) error {
+	if p.has(l) {
 		return nil
 	}
-	return c.SetFDB(&netlink.Neigh{
+	return p.conn.SetFDB(&netlink.Neigh{
 		LinkIndex: l.index, HardwareAddr: []byte(l.mac),
 		State: netlink.NUD_NOARP, Flags: netlink.NTF_MASTER | netlink.NTF_STICKY,
 	})
