@@ -63,7 +63,7 @@ func TestProtectionsKeepTheirNotices(t *testing.T) {
 	} {
 		a := &agent{opts: &options{}, hooks: []started{{Hooks: Hooks{PodAdded: added, Optional: c.optional}}}}
 		a.opts.Serve.Notices = true
-		a.faults.Set(servePart, errors.New("the socket is taken"))
+		a.faults.Set(servePart, reconcile.Findings{{Message: "the socket is taken"}})
 		assert.Equal(t, c.want, a.offered().Notices, name)
 	}
 }

@@ -3,12 +3,13 @@ package agent
 import (
 	"cmp"
 	"context"
+	"encoding/json"
 	"errors"
 	"flag"
 	"fmt"
+	"io"
 	"net"
 	"os"
-	"path"
 	"slices"
 	"syscall"
 
@@ -26,23 +27,33 @@ import (
 
 func checkCommand(o *options) cli.Command {
 	d := &doctor.Doctor{Out: o.stdout, ProcSys: cmp.Or(os.Getenv("CNIKIT_PROC_SYS"), "/proc/sys")}
+	var asJSON bool
 	return o.inherit(cli.Command{
 		Name:  "check",
 		About: "look for faults of this host, before the installation or for a bug report",
 		Text: `
-Checks rights, kernel, nodes, tunnel port, MTU, sysctls, routes, firewall, the directories
-of the runtime, remains of other CNIs, and the running agent. If the agent is ready, it
-pings up to 100 other nodes on the path of pods. It prints a line for each cause, with the
-way out: FAIL breaks the network, note may matter. It does not change the host, but the
-kernel may load modules. Paste the whole output into a bug report.`,
+Checks permissions, kernel, nodes, tunnel port, MTU, sysctls, routes, firewall, the
+directories of the runtime, remains of other CNIs, and the running agent. If the agent is
+ready, it pings up to 100 other nodes on the path of pods. It prints a line for each cause,
+with its fix and its code: FAIL breaks the network, note may matter. It does not change the
+host, but the kernel may load modules. Paste the whole output into a bug report.`,
 		Run: func(ctx context.Context, f *cli.Flags) error {
 			if err := o.configure(ctx, f, o.validateRun); err != nil {
 				return err
 			}
-			fmt.Fprintf(o.stdout, "%s, kernel %s\nflags: %s\n\n",
-				o.build, host.Setting("kernel/osrelease"), text.OneLine(f.String()))
+			d.Build, d.Kernel, d.Flags = o.build, host.Setting("kernel/osrelease"), f.String()
 			d.Files, d.Flannel = o.files, o.flannelConfig()
-			if o.examine(ctx, d); d.Faults > 0 {
+			if asJSON {
+				d.Out = io.Discard
+			}
+			fmt.Fprintf(d.Out, "%s, kernel %s\nflags: %s\n\n", d.Build, d.Kernel, text.OneLine(d.Flags))
+			o.check(ctx, d)
+			if asJSON {
+				if err := json.NewEncoder(o.stdout).Encode(d.Report); err != nil {
+					return err
+				}
+			}
+			if d.Faults > 0 {
 				return cli.Findings(fmt.Sprintf("faults: %d", d.Faults))
 			}
 			return nil
@@ -50,22 +61,25 @@ kernel may load modules. Paste the whole output into a bug report.`,
 	}, func(f *flag.FlagSet) {
 		f.StringVar(&d.HostRoot, "host-root", "/",
 			"`directory` with the root of the host, for the configuration of the runtime")
+		if f.Lookup("json") == nil { // a feature may have taken the name first
+			f.BoolVar(&asJSON, "json", false, "print the results as JSON")
+		}
 	})
 }
 
-func (o *options) examine(ctx context.Context, d *doctor.Doctor) {
+func (o *options) check(ctx context.Context, d *doctor.Doctor) {
 	facts, _ := overlay.Describe(o.Backend)
 	var topology overlay.Topology
-	if d.Rights() {
-		d.Kernel(facts.DeviceKind)
-		topology = o.examineNetwork(ctx, d)
+	if d.Permissions() {
+		d.LinkKinds(facts.DeviceKind)
+		topology = o.checkNetwork(ctx, d)
 	}
-	d.Host()
-	o.examinePlugin(d)
-	d.Notes("options", text.Causes(o.checkProbes()))
+	d.Host(ctx)
+	o.checkPlugin(d)
+	d.Note("options", text.Findings(codePingNotPermitted, "NET_RAW", o.checkProbes())...)
 	for _, feature := range o.Features {
 		if feature.Check != nil {
-			d.Judge("options", "", text.Causes(feature.Check(ctx, o.Config))...)
+			d.Fail("options", text.Findings(codeFeatureCheck, feature.Name, feature.Check(ctx, o.Config))...)
 		}
 	}
 	v, err := status.Ask(ctx, o.socket)
@@ -73,78 +87,73 @@ func (o *options) examine(ctx context.Context, d *doctor.Doctor) {
 	if facts.TunnelAddresses {
 		pinged = d.Peers(ctx, topology, probe.Port(facts), err == nil && v.Ready)
 	} else if len(topology.Peers) > 0 {
-		d.Note("peers", "are not pinged, because the backend %s does not give nodes addresses on the path of pods",
-			o.Backend.Name())
+		d.Notef("peers", doctor.CodeSkipped,
+			"are not pinged, because the backend %s does not give nodes addresses on the path of pods", o.Backend.Name())
 	}
 	if err != nil {
-		d.Note("agent", "does not answer, which is normal before the installation; otherwise see its log")
-		o.examinePort(d)
+		d.Notef("agent", codeAgentNotRunning,
+			"does not answer, which is normal before the installation; otherwise see its log")
+		o.checkPort(d)
 		return
 	}
-	d.Notes("agent", v.Advisories)
-	faults := slices.Concat(v.Faults(), v.Blockers, []string{v.Reason})
-	for _, p := range v.Problems {
-		if p.Kind == probe.Unreachable &&
-			!slices.ContainsFunc(pinged, func(peer overlay.Peer) bool { return peer.Name == p.Node }) {
-			faults = append(faults, p.Message)
-		}
-	}
-	d.Judge("agent", "is ready: "+v.Build, faults...)
+	d.Agent(v, pinged)
 }
 
-// examineNetwork runs the checks that need the desired state. It returns the topology, unless this host cannot have a
+// checkNetwork runs the checks that need the desired state. It returns the topology, unless this host cannot have a
 // network.
-func (o *options) examineNetwork(ctx context.Context, d *doctor.Doctor) (usable overlay.Topology) {
+func (o *options) checkNetwork(ctx context.Context, d *doctor.Doctor) (usable overlay.Topology) {
 	a, err := newAgent(ctx, o, true)
 	if err != nil {
-		d.Judge("nodes", "", text.Causes(err)...)
+		d.Fail("nodes", text.Findings(codeInvalidConfig, "", err)...)
 		return usable
 	}
 	plan, err := a.plan(ctx)
-	topology := a.wholeTopology()
-	d.Nodes(o.Node, topology, text.Of(a.trouble), err)
-	d.Judge("tunnel", available(a.facts), text.Causes(a.obstacles())...)
+	topology, faults := a.wholeTopology(), status.SourceFindings(a.sourceErrors...)
+	if !errors.As(err, new(missingNodeError)) {
+		faults = append(faults, status.SourceFindings(err)...)
+	}
+	d.Nodes(ctx, o.Node, topology, faults)
+	d.Check("tunnel", available(a.facts), a.obstacles()...)
 	if err != nil {
-		d.Note("nodes", "MTU, sysctls, routes and firewall are not checked without this node's record")
+		d.Notef("nodes", doctor.CodeSkipped, "MTU, sysctls, routes and firewall are not checked without this node's record")
 		return usable
 	}
 	if a.mtu != 0 {
 		usable = topology
-		d.Judge("pods", fmt.Sprintf("MTU %d, after %d bytes for the tunnel", a.mtu, a.backend.Overhead()), a.unfit)
+		d.Check("pods", fmt.Sprintf("MTU %d, after %d bytes for the tunnel", a.mtu, a.backend.Overhead()), a.notReady...)
 	} else { // unless the tunnel has the fault
-		d.Judge("pods", "", a.unfit)
+		d.Fail("pods", a.notReady...)
 	}
-	if err := unobserved(plan); err != nil {
-		d.Judge("state", "", fmt.Sprintf("cannot be read: %v; for rules the kernel needs nf_tables", err))
-	}
-	d.Judge("kernel", "accepts the rules for masquerading and for the tunnel", text.Causes(a.backend.CheckKernel())...)
-	d.Notes("kernel", text.Causes(rules.CheckKernel())) // a pod network works without the tables of the plugins
-	d.Sysctls(withoutNewLinks(plan, o.Filter.Inside))
-	if own, _ := overlay.Describe(o.Backend); own.Warnings != nil { // otherwise a running agent checks forwarding
-		d.Judge("routes", "foreign routes and filters do not divert packets of pods", a.facts.Warnings()...)
+	a.checkKernel(d, plan)
+	if o.backendChecksHost() { // otherwise a running agent checks forwarding
+		d.Routes(a.backendFindings())
 	}
 	if o.Source == nil { // hosts with a topology file have neither Services nor policies
-		d.Notes("bridge", o.netfilterWarnings())
+		d.Note("bridge", o.netfilterFindings()...)
 	}
-	d.Notes("options", a.notes())
-	faults := a.podWarnings()
+	d.Note("options", a.notes()...)
+	links, _ := host.Links() // the line of the state has the cause
+	faults = a.podFindings(ctx, links)
 	if o.files.UsedBridge() != "" {
-		faults = append(faults, text.Causes(a.pods.Obstacles())...)
+		faults = append(faults, a.bridgeFindings(a.pods.Obstacles())...)
 	}
-	d.Judge("bridge", "", faults...)
-	a.examineFirewall(d)
+	d.Fail("bridge", faults...)
+	a.checkFirewall(d)
 	return usable
 }
 
-// withoutNewLinks omits the sysctls of further devices of the backend, which do not exist before the devices do.
-func withoutNewLinks(plan reconcile.Plan, links []string) reconcile.Plan {
-	plan.Targets = slices.Clone(plan.Targets)
-	for i, t := range plan.Targets {
-		plan.Targets[i].Changes = slices.DeleteFunc(slices.Clone(t.Changes), func(c reconcile.Change) bool {
-			return c.Op == reconcile.Create && slices.Contains(links, path.Base(path.Dir(c.Key)))
+// checkKernel checks that the kernel can be read, and accepts the rules and sysctls of a plan.
+func (a *agent) checkKernel(d *doctor.Doctor, plan reconcile.Plan) {
+	if err := unobserved(plan); err != nil {
+		d.Fail("state", reconcile.Finding{
+			Code: codeStateUnreadable, Message: "cannot be read: " + err.Error(), Fix: "for rules the kernel needs nf_tables",
 		})
 	}
-	return plan
+	d.Check("kernel", "accepts the rules for masquerading and for the tunnel",
+		text.Findings(doctor.CodeKernelUnsupported, "", a.backend.CheckKernel())...)
+	// A pod network works without the tables of the plugins.
+	d.Note("kernel", text.Findings(doctor.CodeKernelUnsupported, "", rules.CheckKernel())...)
+	d.Sysctls(plan, append([]string{a.facts.Device}, a.opts.Filter.Inside...), a.forwardingFindings() == nil)
 }
 
 // available names the resources of a tunnel, or returns "" if the backend does not check them.
@@ -160,33 +169,35 @@ func available(facts overlay.Description) string {
 	return "the backend can work on this host"
 }
 
-// examineFirewall prints the obstacles and the counters.
-func (a *agent) examineFirewall(d *doctor.Doctor) {
+// checkFirewall prints the obstacles and the counters.
+func (a *agent) checkFirewall(d *doctor.Doctor) {
 	found, err := a.firewalls()
-	d.Judge("firewall", "is not known to drop packets of the tunnel or of pods", text.Causes(append(found, err)...)...)
+	found = append(found, text.Findings(codeFirewallUnreadable, "", err)...)
+	d.Check("firewall", "is not known to drop packets of the tunnel or of pods", found...)
 	if a.facts.Packets.Port == 0 {
 		return
 	}
 	if reason := a.backend.Tracked(); reason != "" {
-		d.Note("firewall", "packets of the tunnel use entries of connection tracking, because %s", reason)
+		d.Notef("firewall", codeTunnelTracked, "packets of the tunnel use entries of connection tracking, because %s", reason)
 	}
 	drops, err := a.backend.Drops()
 	if err != nil {
 		return // the line of the state has the cause
 	}
-	d.Judge("filter", "", text.Causes(strangers(drops))...)
-	level := "ok"
+	d.Fail("filter", unknownSources(drops)...)
+	counters := fmt.Sprintf("dropped packets to the tunnel: %d by the source filter, %d of pods",
+		drops.OfUnknownSources, drops.OfPods)
 	if drops.OfUnknownSources+drops.OfPods > 0 {
-		level = "note"
+		d.Notef("filter", codeTunnelDrops, "%s", counters)
+	} else {
+		d.OK("filter", counters)
 	}
-	d.Say(level, "filter", fmt.Sprintf("dropped packets to the tunnel: %d by the source filter, %d of pods",
-		drops.OfUnknownSources, drops.OfPods))
 }
 
-// examinePlugin notes the limits of a plugin that is not known to mark its links.
-func (o *options) examinePlugin(d *doctor.Doctor) {
+// checkPlugin notes the limits of a plugin that is not known to mark its links.
+func (o *options) checkPlugin(d *doctor.Doctor) {
 	first := o.files.First()
-	links, _ := host.Links() // the check of the rights reports the cause
+	links, _ := host.Links() // the check of the permissions reports the cause
 	marked := slices.ContainsFunc(links, func(link netif.Link) bool {
 		_, ours := host.Owner(o.Network, link)
 		return ours
@@ -194,20 +205,21 @@ func (o *options) examinePlugin(d *doctor.Doctor) {
 	switch {
 	case first.Ours() || marked:
 	case first.Bridge != "":
-		d.Note("plugins", "unless %s marks the links of its pods, the agent does not repair them or the bridge, "+
-			"and cannot tie their addresses to them for NetworkPolicies", first.Type)
+		d.Notef("plugins", codeUnmarkedLinks,
+			"unless %s marks the links of its pods, the agent does not repair them or the bridge, "+
+				"and cannot tie their addresses to them for NetworkPolicies", first.Type)
 	default:
-		d.Note("plugins", "unless %s marks the links of its pods, %s", first.Type, unmarked)
+		d.Notef("plugins", codeUnmarkedLinks, "unless %s marks the links of its pods, %s", first.Type, unmarked)
 	}
 }
 
-func (o *options) examinePort(d *doctor.Doctor) {
+func (o *options) checkPort(d *doctor.Doctor) {
 	if o.httpAddress == "" {
 		return
 	}
 	if listener, err := net.Listen("tcp", o.httpAddress); err == nil {
 		_ = listener.Close()
 	} else if errors.Is(err, syscall.EADDRINUSE) {
-		d.Judge("agent", "", o.busyPort())
+		d.Fail("agent", o.busyPort())
 	}
 }

@@ -31,10 +31,10 @@ An agent that cannot reach its source starts with the nodes in -cache-file, and 
 them as stale. Only one agent of a network runs on a host.
 
 The status file shows in JSON whether pods can be attached ("ready"), why not ("reason"),
-and the faults that the agent cannot repair ("warnings"). The plugins read it for STATUS.
-Kubernetes evicts the pods of a node that is not ready, so that state is only for a node
-that lacks a Pod CIDR, an address, a tunnel, plugins or a conflist. Other causes of lost
-packets are warnings.
+and the faults that the agent cannot repair ("warnings"); "findings" has each with its code.
+The plugins read it for STATUS. Kubernetes evicts the pods of a node that is not ready,
+so that state is only for a node that lacks a Pod CIDR, an address, a tunnel, plugins or a
+conflist. Other causes of lost packets are warnings.
 
 If the template is invalid, an existing conflist stays, with a warning. The conflist lists
 the versions of CNI that all its plugins support. The agent asks the plugins in -bin-dir;
@@ -44,11 +44,7 @@ another plugin counts as older than 1.1.0.`,
 			if err := o.configure(ctx, f, o.validateRun, host.CheckPrivileges, o.checkExecutables); err != nil {
 				return err
 			}
-			a, err := newAgent(ctx, o, false)
-			if err != nil {
-				return err
-			}
-			return a.run(ctx)
+			return runAgent(ctx, o)
 		},
 	}
 }
@@ -155,7 +151,8 @@ func (o *options) validateInstall(podCIDRs []netip.Prefix) error {
 		}
 	}
 	renders := func() (err error) {
-		if err = o.files.BadTemplate; err == nil && len(podCIDRs) > 0 {
+		err = o.files.BadTemplate
+		if err == nil && len(podCIDRs) > 0 {
 			_, err = o.files.Render(podCIDRs, o.MTU)
 		}
 		return err
@@ -190,7 +187,8 @@ agent has not reached its sources yet, or some new pods cannot start.`,
 			v, err := status.Ask(ctx, o.socket)
 			if err != nil {
 				var unread error
-				if v.Report, unread = status.Read(o.StatusFile); unread != nil {
+				v.Report, unread = status.Read(o.StatusFile)
+				if unread != nil {
 					return err
 				}
 				err = fmt.Errorf("%w; the output is its last report", err)

@@ -11,6 +11,7 @@ import (
 	"github.com/cnikit/cnikit/cni/remote/server"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent/internal/status"
+	"github.com/cnikit/cnikit/overlay/agent/internal/text"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
@@ -33,7 +34,7 @@ type Feature struct {
 	// plan and check call it too, and run calls it before an earlier agent has ended.
 	Start func(*Node) (Hooks, error)
 
-	Check     func(context.Context, Config) error // for check: returns faults of this host, joined, with their ways out
+	Check     func(context.Context, Config) error // for check: returns faults of this host, joined, with their fixes
 	Uninstall func(context.Context, Config) error // runs after the last pod is gone, even if the feature was off
 }
 
@@ -108,7 +109,8 @@ type Status struct {
 	Reason   string // why not
 	Stale    bool   // the nodes come from the stored topology
 	Warnings []string
-	Problems []overlay.Problem // with nodes, including the own
+	Findings reconcile.Findings // the warnings as values, in the same order
+	Problems []overlay.Problem  // with nodes, including the own
 }
 
 // An Advertisement has the values that the other nodes need of this node.
@@ -123,6 +125,7 @@ type Advertisement struct {
 type Node struct {
 	agent   *agent
 	feature int
+	name    string // of the feature
 }
 
 // Config returns the configuration in force, with the log.
@@ -173,9 +176,10 @@ func (n *Node) Trigger(targets ...reconcile.Target) { n.agent.trigger(targets...
 // each round that has observed the kernel.
 func (n *Node) Refresh() { n.agent.refreshSoon() }
 
-// Warn shows an error as a warning of the node, until a call with the same subject replaces it; nil ends it.
+// Warn shows an error as a warning of the node, until a call with the same subject replaces it; nil ends it. An error
+// that is or wraps a [reconcile.Finding] keeps its code; others get the code "feature".
 func (n *Node) Warn(subject string, err error) {
-	n.agent.warn(fmt.Sprint(n.feature, "/", subject), err)
+	n.agent.warn(fmt.Sprint(n.feature, "/", subject), text.Findings(codeFeature, n.name, err))
 }
 
 // A started feature has its hooks.
@@ -190,25 +194,21 @@ func (a *agent) startFeatures(features []Feature) error {
 		if f.Start == nil {
 			continue
 		}
-		node := &Node{a, i}
+		node := &Node{a, i, cmp.Or(f.Name, fmt.Sprint("feature ", i+1))}
 		h, err := f.Start(node)
 		if err != nil {
 			return err
 		}
-		a.hooks = append(a.hooks, started{h, cmp.Or(f.Name, fmt.Sprint("feature ", i+1)), node})
+		a.hooks = append(a.hooks, started{h, node.name, node})
 	}
 	return nil
 }
 
 // moreProblems returns the problems with nodes that the backend and the features have found.
 func (a *agent) moreProblems() (found []overlay.Problem) {
-	if a.facts.Problems != nil {
-		found = append(found, a.facts.Problems()...)
-	}
+	found = append(found, call(a.facts.Problems)...)
 	for _, h := range a.hooks {
-		if h.Problems != nil {
-			found = append(found, h.Problems()...)
-		}
+		found = append(found, call(h.Problems)...)
 	}
 	return found
 }
@@ -233,9 +233,8 @@ func (a *agent) share(r, before *status.Report) {
 			r.Features[h.name] = h.Details()
 		}
 	}
-	r.Notes = status.Shorten(a.notes(), &r.Omitted)
-	r.Advisories = a.advisories
-	r.Blockers = status.Shorten(a.blockers(r), &r.Omitted)
+	r.Notes = status.Shorten(a.notes().Strings(), &r.Omitted)
+	r.Set(status.Blocker, a.blockers(r))
 	for _, h := range a.hooks {
 		if h.OnStatus != nil {
 			h.OnStatus(*statusOf(r), statusOf(before))
@@ -243,23 +242,12 @@ func (a *agent) share(r, before *status.Report) {
 	}
 }
 
-// collect returns the lines that one hook of all features returns.
-func (a *agent) collect(hook func(Hooks) func() []string) (lines []string) {
-	for _, h := range a.hooks {
-		if get := hook(h.Hooks); get != nil {
-			lines = append(lines, get()...)
-		}
-	}
-	return lines
-}
-
-func (a *agent) notes() []string {
-	return append(a.opts.pluginNotes(), a.collect(func(h Hooks) func() []string { return h.Notes })...)
-}
-
 func statusOf(r *status.Report) *Status {
 	if r == nil {
 		return nil
 	}
-	return &Status{Ready: r.Ready, Reason: r.Reason, Stale: r.Stale, Warnings: r.Warnings, Problems: r.Problems}
+	return &Status{
+		Ready: r.Ready, Reason: r.Reason, Stale: r.Stale, Problems: r.Problems,
+		Warnings: r.Warnings, Findings: r.Of(status.Warning, status.Advisory),
+	}
 }

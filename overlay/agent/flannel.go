@@ -10,9 +10,11 @@ import (
 	"time"
 
 	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent/internal/flannel"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
+	"github.com/cnikit/cnikit/overlay/agent/internal/text"
 	"github.com/cnikit/cnikit/overlay/agent/internal/web"
 	"github.com/cnikit/cnikit/reconcile"
 )
@@ -39,12 +41,12 @@ func (o *options) flannelConfig() flannel.Config {
 }
 
 // startFlannel refuses a step that would cut off running pods. The command check prints these reasons itself.
-func (a *agent) startFlannel(n *Node) (Hooks, error) {
+func (a *agent) startFlannel(ctx context.Context, n *Node) (Hooks, error) {
 	if a.opts.flannel == "" || a.dry {
 		return Hooks{}, nil
 	}
 	c := a.opts.flannelConfig()
-	state, err := c.Look(overlay.Topology{})
+	state, err := c.Observe(ctx, overlay.Topology{})
 	if err := errors.Join(err, c.Obstacles(state)); err != nil {
 		return Hooks{}, err
 	}
@@ -52,7 +54,7 @@ func (a *agent) startFlannel(n *Node) (Hooks, error) {
 	stale := make(chan struct{}, 1)
 	return Hooks{
 		Run:     func(ctx context.Context) error { return a.keepStep(ctx, n, c, stale) },
-		OnRound: func(reconcile.Round) { host.Nudge(stale) },
+		OnRound: func(reconcile.Round) { wait.Notify(stale) },
 	}, nil
 }
 
@@ -62,7 +64,7 @@ func (a *agent) keepStep(ctx context.Context, n *Node, c flannel.Config, stale c
 	defer watching.Wait()
 	watch, fail := context.WithCancelCause(ctx)
 	defer fail(nil)
-	watching.Go(func() { fail(flannel.Watch(watch, func() { host.Nudge(stale) })) })
+	watching.Go(func() { fail(flannel.Watch(watch, func() { wait.Notify(stale) })) })
 	needed := slices.Concat(a.backend.Targets(), a.files.Needed())
 	var again <-chan time.Time
 	for {
@@ -76,21 +78,22 @@ func (a *agent) keepStep(ctx context.Context, n *Node, c flannel.Config, stale c
 		case <-again:
 		}
 		state, err := c.Apply(ctx, n.Topology(), a.converged(needed...))
-		if again = nil; err != nil {
+		again = nil
+		if err != nil {
 			err, again = fmt.Errorf("-flannel=%s: %w", c.Step, err), time.After(time.Second)
 		}
 		if a.migrating.Swap(state.Found()) != state.Found() {
 			n.Refresh()
 		}
-		n.Warn("step", err)
-		host.Pause(watch, flannelPause)
+		a.warn("flannel", text.Findings(flannel.CodeBlocked, "", err))
+		wait.Sleep(watch, flannelPause)
 	}
 }
 
 // withoutFlannel omits the warnings of flannel's routes, which a step expects.
-func (a *agent) withoutFlannel(warnings []string) []string {
-	return slices.DeleteFunc(warnings, func(line string) bool {
-		return a.migrating.Load() && flannel.Contested(line).IsValid()
+func (a *agent) withoutFlannel(found reconcile.Findings) reconcile.Findings {
+	return slices.DeleteFunc(found, func(f reconcile.Finding) bool {
+		return a.migrating.Load() && flannel.Contested(f).IsValid()
 	})
 }
 
@@ -104,7 +107,7 @@ func (r removal) handBack(ctx context.Context) error {
 	if err := r.files.Remove(ctx); err != nil {
 		return err
 	}
-	if !host.Pause(ctx, lateADD) {
+	if !wait.Sleep(ctx, lateADD) {
 		return ctx.Err()
 	}
 	err := errors.Join(c.HandBack(ctx), r.removeBackend(ctx), host.RemoveFile(ctx, r.StatusFile),

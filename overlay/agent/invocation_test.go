@@ -32,7 +32,8 @@ func TestAFeatureAddsACommandWithArguments(t *testing.T) {
 			Name: "trace", Arguments: []string{"FROM", "TO"},
 			Flags: func(f *flag.FlagSet) { f.BoolVar(&loud, "loud", false, "") },
 			Execute: func(_ context.Context, i *Invocation) error {
-				if fmt.Fprintln(i.Stdout, i.Arguments, loud); loud {
+				fmt.Fprintln(i.Stdout, i.Arguments, loud)
+				if loud {
 					return Findings("it is loud")
 				}
 				return nil

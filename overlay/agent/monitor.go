@@ -10,21 +10,24 @@ import (
 	"strings"
 	"time"
 
+	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/ipam"
 	"github.com/cnikit/cnikit/overlay/agent/internal/gc"
-	"github.com/cnikit/cnikit/overlay/agent/internal/host"
 	"github.com/cnikit/cnikit/overlay/agent/internal/probe"
+	"github.com/cnikit/cnikit/overlay/agent/internal/status"
+	"github.com/cnikit/cnikit/overlay/agent/internal/text"
 	"github.com/cnikit/cnikit/overlay/filter"
+	"github.com/cnikit/cnikit/reconcile"
 )
 
 // ownFeatures returns the parts that watch the node beside the engine.
-func (a *agent) ownFeatures() []Feature {
+func (a *agent) ownFeatures(ctx context.Context) []Feature {
 	return []Feature{
 		{Name: "probe", Start: a.startProbes},
 		{Name: "gc", Start: a.sweepWith(a.opts.gc.Collector(), a.advise)},
 		{Name: "check", Start: a.sweepWith(a.opts.gc.Checker(), a.warn)},
 		{Name: "firewall", Start: a.startFirewall},
-		{Name: "flannel", Start: a.startFlannel},
+		{Name: "flannel", Start: func(n *Node) (Hooks, error) { return a.startFlannel(ctx, n) }},
 	}
 }
 
@@ -52,12 +55,26 @@ func (a *agent) ownMetrics() []Metric {
 			func() float64 { return oneIf(a.lastReport().Ready && a.health() == nil) }),
 		gauge("cnikit_agent_warnings", "Faults of this host that the agent does not repair.",
 			func() float64 { return float64(len(a.lastReport().Warnings)) }),
+		{
+			Name: "cnikit_agent_findings", Labels: []string{"code"}, Read: a.readFindings,
+			Help: "The faults of cnikit_agent_warnings, by code.",
+		},
 		gauge("cnikit_agent_pod_mtu_bytes", "MTU of pods; 0 while it is unknown.",
 			func() float64 { return float64(a.lastReport().MTU) }),
 		{
 			Name: "cnikit_agent_pod_addresses", Labels: []string{"family", "state"}, Read: a.readAddresses,
 			Help: "Addresses for the pods of this node, by family and state: used or free.",
 		},
+	}
+}
+
+func (a *agent) readFindings(add func(float64, ...string)) {
+	counts := map[string]float64{}
+	for _, f := range a.lastReport().Of(status.Warning, status.Advisory) {
+		counts[f.Code]++
+	}
+	for code, count := range counts {
+		add(count, code)
 	}
 }
 
@@ -98,11 +115,11 @@ func (a *agent) startProbes(n *Node) (Hooks, error) {
 	p := &probe.Prober{Size: a.opts.probePeers, Port: probe.Port(a.facts), Log: a.log}
 	run := func(ctx context.Context) error {
 		if err := a.opts.checkProbes(); errors.Is(err, fs.ErrPermission) {
-			a.advise("probe", err)
+			a.advise("probe", text.Findings(codePingNotPermitted, "NET_RAW", err))
 			return nil
 		}
 		// It starts at random, so that the agents do not all ping one node.
-		for position := mathrand.IntN(1 << 20); host.Pause(ctx, a.opts.probeEvery); position += p.Size {
+		for position := mathrand.IntN(1 << 20); wait.Sleep(ctx, a.opts.probeEvery); position += p.Size {
 			if a.lastReport().Ready {
 				p.Visit(ctx, n.Topology(), position)
 				a.updateStatus()
@@ -128,7 +145,7 @@ func (a *agent) startProbes(n *Node) (Hooks, error) {
 }
 
 // sweepWith returns the start of a feature that repeats GC or CHECK.
-func (a *agent) sweepWith(s *gc.Sweeper, report func(subject string, _ error)) func(*Node) (Hooks, error) {
+func (a *agent) sweepWith(s *gc.Sweeper, report func(string, reconcile.Findings)) func(*Node) (Hooks, error) {
 	if s.Every == 0 {
 		return nil
 	}
@@ -143,12 +160,13 @@ func (a *agent) sweepWith(s *gc.Sweeper, report func(subject string, _ error)) f
 	}
 	return func(*Node) (Hooks, error) {
 		return Hooks{Metrics: []Metric{counter}, Run: func(ctx context.Context) error {
-			for host.Pause(ctx, s.Every) {
+			for wait.Sleep(ctx, s.Every) {
 				if !a.lastReport().Ready { // conflist or plugins may be missing
 					continue
 				}
-				if err := s.Sweep(ctx, a.log); ctx.Err() == nil {
-					report(s.Name, err)
+				found := s.Sweep(ctx, a.log)
+				if ctx.Err() == nil {
+					report(s.Name, found)
 				}
 			}
 			return nil
@@ -156,14 +174,14 @@ func (a *agent) sweepWith(s *gc.Sweeper, report func(subject string, _ error)) f
 	}
 }
 
-// firewallInterval is the time between two looks at the firewall and at the counters. A look reads the rules of
+// firewallInterval is the time between two checks of the firewall and of the counters. A check reads the rules of
 // nftables only after a change.
 const firewallInterval = 3 * time.Second
 
 // startFirewall reports the packets that the host's firewall or our own rules drop.
-func (a *agent) startFirewall(n *Node) (Hooks, error) {
+func (a *agent) startFirewall(*Node) (Hooks, error) {
 	run := func(ctx context.Context) error {
-		for tracked := ""; host.Pause(ctx, firewallInterval); {
+		for tracked := ""; wait.Sleep(ctx, firewallInterval); {
 			if reason := a.backend.Tracked(); reason != tracked {
 				tracked = reason
 				a.log.Info("connection tracking of the tunnel has changed", "tracked", reason != "", "reason", reason)
@@ -171,7 +189,7 @@ func (a *agent) startFirewall(n *Node) (Hooks, error) {
 			// After an error the last results stay; the targets report rules that cannot be read.
 			found, _ := a.firewalls()
 			drops, _ := a.backend.Drops()
-			n.Warn("rules", errors.Join(append(found, strangers(drops))...))
+			a.warn("firewall", append(found, unknownSources(drops)...))
 		}
 		return nil
 	}
@@ -191,24 +209,26 @@ func (a *agent) startFirewall(n *Node) (Hooks, error) {
 	}}, nil
 }
 
-// firewalls returns an error for each chain of the host that drops packets of the network.
-func (a *agent) firewalls() (found []error, err error) {
+// firewalls returns a finding for each chain of the host that drops packets of the network.
+func (a *agent) firewalls() (found reconcile.Findings, err error) {
 	const samplePod = "veth00000000"
 	obstacles, err := a.backend.Obstacles(cmp.Or(a.opts.files.UsedBridge(), samplePod), a.facts.Device)
 	flags := map[string]string{
 		"AcceptForward": ", or run the agent with -accept-forward", "Tracking": ", or run the agent with -track-tunnel=auto",
 	}
 	for _, o := range obstacles {
-		if a.opts.Filter.AcceptForward && strings.Contains(o.Message, "tables-legacy:") {
-			o.Message += "; -accept-forward does not change the rules of iptables-legacy"
+		f := o.Finding
+		if a.opts.Filter.AcceptForward && o.Legacy {
+			f.Fix += "; -accept-forward does not change the rules of iptables-legacy"
 		}
-		found = append(found, errors.New(o.Message+flags[o.Option]))
+		f.Fix += flags[o.Option]
+		found = append(found, f)
 	}
 	return found, err
 }
 
-// strangers returns an error if the source filter has dropped packets lately.
-func strangers(drops filter.Drops) error {
+// unknownSources returns a finding if the source filter has dropped packets lately.
+func unknownSources(drops filter.Drops) reconcile.Findings {
 	const named = 3
 	if len(drops.Sources) == 0 {
 		return nil
@@ -220,8 +240,11 @@ func strangers(drops filter.Drops) error {
 	if len(drops.Sources) > named {
 		senders = append(senders, "and more")
 	}
-	return fmt.Errorf("the source filter drops packets of the tunnel from addresses that do not belong to nodes: %s; "+
-		"if a router translates the address of a node, make the result its public address, "+
-		"or run the agent with -source-filter=false",
-		strings.Join(senders, ", "))
+	return reconcile.Findings{{
+		Code: codeUnknownSource, Subject: "source filter",
+		Message: "the source filter drops packets of the tunnel from addresses that do not belong to nodes: " +
+			strings.Join(senders, ", "),
+		Fix: "if a router translates the address of a node, make the result its public address, " +
+			"or run the agent with -source-filter=false",
+	}}
 }

@@ -39,19 +39,24 @@ run would create (+), change (~) or delete (-). It works beside a running agent,
 	}, nil)
 }
 
+// A missingNodeError repeats those errors of the source and problems of the topology that concern the own node.
+type missingNodeError string
+
+func (e missingNodeError) Error() string { return string(e) }
+
 // plan fills the targets of a dry agent, and compares them with the host.
 func (a *agent) plan(ctx context.Context) (reconcile.Plan, error) {
-	if err := a.prepare(); err != nil {
+	if err := a.prepare(ctx); err != nil {
 		return reconcile.Plan{}, err
 	}
 	loading, cancel := context.WithTimeout(ctx, host.AskTimeout)
 	defer cancel()
 	if err := a.network.Load(loading); err != nil {
-		return reconcile.Plan{}, cmp.Or(errors.Join(a.trouble...), err)
+		return reconcile.Plan{}, cmp.Or(errors.Join(a.sourceErrors...), err)
 	}
-	a.underlay.Look()
+	a.underlay.Observe(ctx)
 	if known := a.known(); known.Topology.Self == nil {
-		return reconcile.Plan{}, errors.New(known.Homeless())
+		return reconcile.Plan{}, missingNodeError(text.Join(known.MissingNodeReasons()))
 	}
 	a.wantConflist(ctx)
 	for _, h := range a.hooks {
@@ -59,7 +64,7 @@ func (a *agent) plan(ctx context.Context) (reconcile.Plan, error) {
 			continue
 		}
 		if err := h.Plan(loading); err != nil {
-			a.trouble = append(a.trouble, fmt.Errorf("%s is not planned: %w", h.name, err))
+			a.sourceErrors = append(a.sourceErrors, fmt.Errorf("%s is not planned: %w", h.name, err))
 		}
 	}
 	return a.network.Engine.Plan(ctx)
@@ -69,7 +74,7 @@ func (a *agent) printPlan(plan reconcile.Plan, to io.Writer) error {
 	for _, p := range a.allProblems() {
 		fmt.Fprintln(to, "problem:", text.OneLine(p.String()))
 	}
-	changes, errs := 0, append(a.trouble, a.obstacles())
+	changes, errs := 0, append(a.sourceErrors, call(a.facts.Obstacles))
 	for _, target := range plan.Targets {
 		for i, c := range target.Changes {
 			lines := []string{c.Text}
@@ -81,12 +86,17 @@ func (a *agent) printPlan(plan reconcile.Plan, to io.Writer) error {
 			}
 			target.Changes[i].Key, target.Changes[i].Text = text.OneLine(c.Key), strings.Join(lines, "\n      ")
 		}
-		if changes += len(target.Changes); len(target.Changes) > 0 {
+		changes += len(target.Changes)
+		if len(target.Changes) > 0 {
 			fmt.Fprint(to, target)
 		}
 	}
-	if reason := cmp.Or(a.unfit, a.files.Flaw); reason != "" {
-		errs = append(errs, errors.New(reason))
+	reasons := a.notReady
+	if reasons == nil {
+		reasons = a.files.RenderErrors
+	}
+	for _, reason := range reasons {
+		errs = append(errs, reason)
 	}
 	if err := errors.Join(append(errs, unobserved(plan))...); err != nil {
 		return err

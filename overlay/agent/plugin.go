@@ -7,6 +7,8 @@ import (
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
+	"github.com/cnikit/cnikit/overlay/agent/internal/text"
+	"github.com/cnikit/cnikit/reconcile"
 )
 
 // choosePlugin applies -keep-plugin and -plugin=auto.
@@ -54,47 +56,51 @@ func (o *options) presentPlugin() string {
 }
 
 // pluginNotes explains the result of choosePlugin, unless a template overrides it.
-func (o *options) pluginNotes() []string {
+func (o *options) pluginNotes() reconcile.Findings {
 	if o.pluginReason == "" || o.files.Template != nil {
 		return nil
 	}
-	return []string{fmt.Sprintf("this node uses the plugin %s, because %s", o.Conflist.Plugin, o.pluginReason)}
+	return text.Lines(codePluginChoice, o.Conflist.Plugin,
+		fmt.Sprintf("this node uses the plugin %s, because %s", o.Conflist.Plugin, o.pluginReason))
 }
 
-// netfilterWarnings returns a warning if the pods are on a bridge that kube-proxy and policies cannot see into.
-func (o *options) netfilterWarnings() []string {
+// netfilterFindings returns a warning if the pods are on a bridge that kube-proxy and policies cannot see into.
+func (o *options) netfilterFindings() reconcile.Findings {
 	if o.files.First().Bridge == "" || host.HasBridgeNetfilter() {
 		return nil
 	}
-	return []string{host.NoBridgeNetfilter}
+	return reconcile.Findings{host.BridgeNetfilterFinding()}
 }
 
 // unmarked lists the protections that need marked links.
 const unmarked = "the agent does not repair their links and routes, does not give them a changed MTU, " +
 	"and cannot tie their addresses to them for NetworkPolicies"
 
-// pluginWarnings names the running pods that the agent cannot protect, or that do not fit the present plugin.
-func (a *agent) pluginWarnings(links []netif.Link) []string {
+// pluginFindings names the running pods that the agent cannot protect, or that do not fit the present plugin.
+func (a *agent) pluginFindings(links []netif.Link) reconcile.Findings {
 	self, first := a.summary().Self, a.files.First()
 	if self == nil {
 		return nil
 	}
 	for _, link := range links {
 		if owner, ours := host.Owner(a.opts.Network, link); ours && owner.Plugin == conflist.PTPType && first.Bridge != "" {
-			return []string{
-				fmt.Sprintf("pods of cnikit-ptp, such as the pod at %s, do not reach the pods on %s; create them again",
+			return reconcile.Findings{{
+				Code: codeMixedPlugins, Subject: link.Name,
+				Message: fmt.Sprintf("pods of cnikit-ptp, such as the pod at %s, do not reach the pods on %s",
 					link.Name, first.Bridge),
-			}
+				Fix: "create them again",
+			}}
 		}
 	}
 	if first.Ours() {
 		return nil
 	}
 	if link := host.UnmarkedPod(links, self.PodCIDRs); link != "" {
-		return []string{
-			fmt.Sprintf("the plugin %s does not mark the links of its pods, so %s; "+
-				"use a plugin that marks them, such as cnikit-ptp", first.Type, unmarked),
-		}
+		return reconcile.Findings{{
+			Code: codeUnmarkedLinks, Subject: first.Type,
+			Message: fmt.Sprintf("the plugin %s does not mark the links of its pods, so %s", first.Type, unmarked),
+			Fix:     "use a plugin that marks them, such as cnikit-ptp",
+		}}
 	}
 	return nil
 }

@@ -6,9 +6,11 @@ import (
 	"strings"
 
 	"github.com/cnikit/cnikit/cni/bridge"
+	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
 	"github.com/cnikit/cnikit/overlay/agent/internal/status"
 	"github.com/cnikit/cnikit/overlay/agent/internal/text"
+	"github.com/cnikit/cnikit/reconcile"
 )
 
 // There are two kinds of readiness. The node's is lenient, because Kubernetes evicts the pods of a Node that is not
@@ -46,29 +48,33 @@ func (a *agent) lastReport() status.Report {
 }
 
 // blockers returns the reasons why the strict probe fails on a ready node.
-func (a *agent) blockers(r *status.Report) []string {
+func (a *agent) blockers(r *status.Report) reconcile.Findings {
 	switch {
 	case !r.Ready:
 		return nil
 	case r.Inherited && a.summary().Self == nil:
-		if reason := a.known().Homeless(); reason != "" { // empty during a normal start
-			return []string{reason}
+		if reasons := a.known().MissingNodeReasons(); len(reasons) > 0 { // empty during a normal start
+			return reasons
 		}
 	case r.Stale: // ends for good with the first list of nodes
 		const reason = "this agent has not received the nodes yet"
-		return []string{strings.Join(append([]string{reason}, r.Source...), ": ")}
+		return text.Lines(codeNodesNotReceived, "", strings.Join(append([]string{reason}, r.Source...), ": "))
 	}
-	return slices.Concat(a.hostBlockers, a.collect(func(h Hooks) func() []string { return h.Blockers }))
+	found := slices.Clone(a.hostBlockers)
+	for _, h := range a.hooks {
+		found = append(found, h.lines(codeRolloutBlocked, h.Blockers)...)
+	}
+	return found
 }
 
 // findHostBlockers returns the faults that fail an ADD, or that would on a node without the files of an earlier agent.
-func (a *agent) findHostBlockers() []string {
-	found := append(a.files.Blockers(), a.known().Failures()...)
+func (a *agent) findHostBlockers(known status.Facts, links []netif.Link) reconcile.Findings {
+	found := append(a.files.Blockers(), known.Failures()...)
 	if a.needsNotices() {
 		found = append(found, a.faults.Of(servePart)...)
 	}
-	if link, err := host.Link(a.files.UsedBridge()); err == nil && !strings.HasPrefix(link.Alias, bridge.Mark) {
-		found = append(found, text.Causes(a.pods.Obstacles())...)
+	if link, ok := host.Named(links, a.files.UsedBridge()); ok && !strings.HasPrefix(link.Alias, bridge.Mark) {
+		found = append(found, a.bridgeFindings(a.pods.Obstacles())...)
 	}
 	return found
 }

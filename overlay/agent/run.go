@@ -17,6 +17,8 @@ import (
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/cni/repair"
 	"github.com/cnikit/cnikit/cni/rules"
+	"github.com/cnikit/cnikit/internal/kernel/nft"
+	"github.com/cnikit/cnikit/internal/kernel/nl"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
@@ -59,15 +61,14 @@ type agent struct {
 	problems map[string]bool // messages that were logged last
 	self     *overlay.Peer   // at the last change
 
-	updating sync.Mutex // guards the rest
-	files    *conflist.Keeper
-	reporter *status.Reporter
-	trouble  []error // current errors of the source
-	unfit    string  // why a conflist cannot attach pods
-	mtu      int     // of pods, at the last update
-	stranded strandedPods
-
-	advisories, hostBlockers []string // of the last refresh
+	updating     sync.Mutex // guards the rest
+	files        *conflist.Keeper
+	reporter     *status.Reporter
+	sourceErrors []error
+	notReady     reconcile.Findings // why no conflist could attach pods
+	mtu          int                // of pods, at the last update
+	stranded     strandedPods
+	hostBlockers reconcile.Findings // of the last refresh
 }
 
 // newAgent does not change the host. The callbacks of the agent work until ctx ends.
@@ -83,14 +84,15 @@ func newAgent(ctx context.Context, o *options, dry bool) (*agent, error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := a.startFeatures(slices.Concat(a.ownFeatures(), o.Features)); err != nil {
+	if err := a.startFeatures(slices.Concat(a.ownFeatures(ctx), o.Features)); err != nil {
 		return nil, err
 	}
 	engine, cache := o.engine, o.cache
 	engine.Targets, engine.Log = a.targets(), a.log
 	engine.OnRound = func(r reconcile.Round) { a.onRound(ctx, r) }
-	cache.OnError, cache.SourceDown = func(err error) { a.advise("cache", err) }, a.sourceDown
-	if !dry && o.Source != nil && a.hasJustBooted() {
+	cache.OnError = func(err error) { a.advise("cache", text.Findings(codeCacheError, cache.Path, err)) }
+	cache.SourceDown = a.sourceDown
+	if !dry && o.Source != nil && a.hasJustBooted(ctx) {
 		cache.Wait = bootPatience
 	}
 	a.network, err = overlay.NewAgent(source, a.backend, overlay.RunOptions{
@@ -118,11 +120,11 @@ func newAgent(ctx context.Context, o *options, dry bool) (*agent, error) {
 const bootPatience = 10 * time.Second
 
 // hasJustBooted reports whether the host has neither a status file, nor the tunnel, nor pods.
-func (a *agent) hasJustBooted() bool {
+func (a *agent) hasJustBooted(ctx context.Context) bool {
 	if _, err := os.Lstat(a.opts.StatusFile); err == nil {
 		return false
 	}
-	links, err := host.Links()
+	links, err := host.Snapshot(ctx)
 	return err == nil && !slices.ContainsFunc(links, func(link netif.Link) bool {
 		_, ofPod := host.Owner(a.opts.Network, link)
 		return ofPod || link.Name == a.facts.Device
@@ -132,7 +134,7 @@ func (a *agent) hasJustBooted() bool {
 func (a *agent) addTargets(ctx context.Context) (err error) {
 	o := a.opts
 	if a.backend, err = filter.New(o.Backend, o.filterConfig()); err != nil {
-		return errors.New(strings.Replace(err.Error(), "set SkipSources", "give -source-filter=false", 1))
+		return o.explainFilter(err)
 	}
 	a.facts = a.backend.Describe()
 	a.pods = repair.NewKeeper(repair.Config{Network: o.Network, Bridge: o.files.UsedBridge()})
@@ -153,16 +155,30 @@ func (a *agent) addTargets(ctx context.Context) (err error) {
 	return err
 }
 
+// explainFilter replaces the fix for a tunnel that the filter cannot protect with one that names the flag.
+func (o *options) explainFilter(err error) error {
+	var open reconcile.Finding
+	if !errors.As(err, &open) || open.Code != "unprotected-tunnel" {
+		return err
+	}
+	open.Fix = "set Port to its UDP port"
+	if _, described := overlay.Describe(o.Backend); described {
+		open.Fix = "name its UDP port in Description.Packets"
+	}
+	open.Fix += ", or give -source-filter=false to leave the tunnel open to all hosts and pods"
+	return fmt.Errorf("configure filter: %w", open)
+}
+
 func (o *options) newRulesKeeper() (*rules.Keeper, error) {
 	return rules.NewKeeper(rules.Config{Network: o.Network, Bridge: o.Conflist.Bridge, Dir: o.files.RulesDir()})
 }
 
 func (a *agent) newSource() (overlay.Source, error) {
 	if a.opts.Source != nil {
-		return a.opts.Source(a.onTrouble)
+		return a.opts.Source(a.onSourceError)
 	}
 	a.topology = file.New(a.opts.topology, file.Options{
-		Log: a.log, OnError: a.onTrouble, OnGood: func() { a.onTrouble(nil) }, Unwatched: true,
+		Log: a.log, OnError: a.onSourceError, OnGood: func() { a.onSourceError(nil) }, Unwatched: true,
 	})
 	return a.topology, nil
 }
@@ -179,6 +195,27 @@ func (a *agent) targets() []reconcile.Target {
 	return targets
 }
 
+// runAgent runs an agent whose parts and hooks share one view of the links and one poller of nftables.
+func runAgent(ctx context.Context, o *options) error {
+	view, err := nl.OpenView()
+	if err != nil {
+		return err
+	}
+	defer view.Close()
+	ctx, poller := nft.SharePoller(nl.WithView(ctx, view))
+	var sharing sync.WaitGroup
+	defer sharing.Wait()
+	shared, stop := context.WithCancel(context.WithoutCancel(ctx)) // outlives the parts, which would see a failure
+	defer stop()
+	sharing.Go(func() { _ = view.Run(shared) }) // its subscribers return the error
+	sharing.Go(func() { _ = poller.Run(shared) })
+	a, err := newAgent(ctx, o, false)
+	if err != nil {
+		return err
+	}
+	return a.run(ctx)
+}
+
 // run returns when ctx ends, or with the error of a part that fails.
 func (a *agent) run(ctx context.Context) error {
 	unlock, err := host.Lock(ctx, a.opts.Network, a.opts.lockTimeout, a.log)
@@ -189,11 +226,11 @@ func (a *agent) run(ctx context.Context) error {
 		return err
 	}
 	defer unlock()
-	if err := a.prepare(); err != nil {
+	if err := a.prepare(ctx); err != nil {
 		return err
 	}
 	for _, note := range a.opts.pluginNotes() {
-		a.log.Info(note)
+		a.log.Info(note.Message)
 	}
 	running, fail := context.WithCancelCause(ctx)
 	defer fail(nil)
@@ -220,13 +257,13 @@ func (a *agent) run(ctx context.Context) error {
 }
 
 // prepare reads the state of the host that the first topology depends on.
-func (a *agent) prepare() error {
+func (a *agent) prepare(ctx context.Context) error {
 	a.files.MadeFor = a.reporter.Inherit()
 	a.underlay.Inherited = a.files.MadeFor
 	if err := a.underlay.Follow(); err != nil {
 		return err
 	}
-	a.underlay.Look()
+	a.underlay.Observe(ctx)
 	return nil
 }
 
@@ -330,8 +367,8 @@ func (a *agent) onRound(ctx context.Context, r reconcile.Round) {
 		a.updateStatus()
 		return
 	}
-	a.faults.Set("underlay", errors.Join(a.underlay.Follow(), a.underlay.NotDirect()))
-	a.underlay.Look()
+	a.faults.Set("underlay", text.Findings(underlay.CodeInterface, "", a.underlay.Follow(), a.underlay.NotDirect()))
+	a.underlay.Observe(ctx)
 	a.refresh(ctx)
 }
 
@@ -374,15 +411,15 @@ func (a *agent) onProblems(problems []overlay.Problem) {
 	a.updateStatus()
 }
 
-// onTrouble records the current error of the source, nil if the source works.
-func (a *agent) onTrouble(err error) {
-	trouble := text.Flatten(err)
+// onSourceError records the current error of the source, nil if the source works.
+func (a *agent) onSourceError(err error) {
+	errs := text.Flatten(err)
 	a.updating.Lock()
-	a.trouble = trouble
+	a.sourceErrors = errs
 	a.updating.Unlock()
 	for _, h := range a.hooks {
 		if h.OnSource != nil {
-			h.OnSource(err, status.SourceDown(trouble))
+			h.OnSource(err, status.SourceDown(errs))
 		}
 	}
 	a.updateStatus()
@@ -391,5 +428,5 @@ func (a *agent) onTrouble(err error) {
 func (a *agent) sourceDown() bool {
 	a.updating.Lock()
 	defer a.updating.Unlock()
-	return status.SourceDown(a.trouble)
+	return status.SourceDown(a.sourceErrors)
 }

@@ -266,16 +266,17 @@ func TestReadyForPods(t *testing.T) {
 		}
 		return n.Do(func() error { return a.readyForPods(t.Context()) })
 	}
+	noPlugins := reconcile.Findings{{Message: "no plugins"}}
 	require.EqualError(t, ready("eth0"), "it has just started")
 	require.NoError(t, ready("eth0", status.Facts{}))
-	require.Equal(t, errors.New("no plugins"), ready("eth0", status.Facts{Unfit: "no plugins"}))
-	require.Equal(t, cni.CodeLimitedConnectivity, cni.AsError(ready("absent", status.Facts{Unfit: "no tunnel"})).Code)
+	require.Equal(t, errors.New("no plugins"), ready("eth0", status.Facts{NotReady: noPlugins}))
+	require.Equal(t, cni.CodeLimitedConnectivity, cni.AsError(ready("absent", status.Facts{NotReady: noPlugins})).Code)
 }
 
 func TestTheWaitForLatePodsEndsWithItsContext(t *testing.T) {
 	n := newTestNode(t)
 	synctest.Test(t, func(t *testing.T) {
-		const after = lateADD/2 + lookInterval/2
+		const after = lateADD/2 + pollInterval/2
 		ctx, cancel := context.WithTimeout(t.Context(), after)
 		defer cancel()
 		began := time.Now()

@@ -19,7 +19,9 @@ import (
 	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
 	"github.com/cnikit/cnikit/overlay/agent/internal/status"
+	"github.com/cnikit/cnikit/overlay/agent/internal/text"
 	"github.com/cnikit/cnikit/overlay/agent/internal/web"
+	"github.com/cnikit/cnikit/reconcile"
 )
 
 // servePart is the name of the socket for plugins in warnings.
@@ -50,9 +52,12 @@ func (a *agent) serveHTTP(ctx context.Context) error {
 	return nil
 }
 
-func (o *options) busyPort() string {
-	return "-http=" + o.httpAddress + ": another program has the port, and gets the probes and scrapes of this agent; " +
-		"use another port in the flag and in the probes"
+func (o *options) busyPort() reconcile.Finding {
+	return reconcile.Finding{
+		Code: codeHTTPPortBusy, Subject: o.httpAddress,
+		Message: "-http=" + o.httpAddress + ": another program has the port, and gets the probes and scrapes of this agent",
+		Fix:     "use another port in the flag and in the probes",
+	}
 }
 
 func (a *agent) serveControl(ctx context.Context) error {
@@ -76,17 +81,15 @@ func (a *agent) serveOverview(w http.ResponseWriter, _ *http.Request) {
 		Nodes: a.changes.Nodes(a.wholeTopology()),
 	}
 	for _, h := range a.hooks {
-		if h.Tables != nil {
-			for _, t := range h.Tables() {
-				v.Tables = append(v.Tables, status.Table(t))
-			}
+		for _, t := range call(h.Tables) {
+			v.Tables = append(v.Tables, status.Table(t))
 		}
 	}
 	if err := a.health(); err != nil {
-		v.Ready, v.Reason = false, err.Error()
+		v.Set(status.NotReady, text.Findings(status.CodeRoundStuck, "", err))
 	}
 	if a.portBusy.Load() {
-		v.Warnings = append([]string{a.opts.busyPort()}, v.Warnings...)
+		v.Set(status.Warning, slices.Insert(v.Of(status.Warning), 0, a.opts.busyPort()))
 	}
 	w.Header().Set("Content-Type", "application/json")
 	_ = json.NewEncoder(w).Encode(v) // the client reports an incomplete answer
@@ -127,7 +130,7 @@ func (a *agent) servePlugins(ctx context.Context) error {
 		return nil
 	}
 	status.Retry(ctx, servePart, status.QuickRetry, func(err error) {
-		a.warn(servePart, err)
+		a.warn(servePart, text.Findings(status.CodePartFailed, servePart, err))
 	}, func(ctx context.Context) error {
 		defer restored()
 		err := s.Run(ctx)
@@ -165,15 +168,15 @@ func lostLink(pod server.Attachment) bool {
 
 // readyForPods returns the reason of the status file. Without the tunnel, running pods suffer, too.
 func (a *agent) readyForPods(context.Context) error {
-	switch said, ok := a.reporter.Last(); {
+	switch r, ok := a.reporter.Last(); {
 	case !ok:
 		return errors.New("it has just started")
-	case said.Ready:
+	case r.Ready:
 		return nil
 	case host.DeviceGone(a.facts.Device) != "":
-		return cni.Errorf(cni.CodeLimitedConnectivity, "%s", said.Reason)
+		return cni.Errorf(cni.CodeLimitedConnectivity, "%s", r.Reason)
 	default:
-		return errors.New(said.Reason)
+		return errors.New(r.Reason)
 	}
 }
 

@@ -13,49 +13,52 @@ import (
 	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
 	"github.com/cnikit/cnikit/overlay/agent/internal/text"
+	"github.com/cnikit/cnikit/reconcile"
 )
 
 // strandedPods finds the running pods whose IPs are from a Pod CIDR that the node no longer has.
 type strandedPods struct {
 	subnets []netip.Prefix
-	sound   map[int]bool // by link index: the pods that fit the subnets, so that each is read only once
+	fitting map[int]bool // by link index: the pods that fit the subnets, so that each is read only once
 }
 
-// warnings names all stranded pods in one line, because the status limits the number of lines.
-func (s *strandedPods) warnings(files conflist.Settings, subnets []netip.Prefix, links []netif.Link) []string {
-	ns, err := netif.Current()
-	if err != nil {
-		return nil // the targets report the cause
-	}
-	defer ns.Close()
+// findings names all stranded pods in one finding, because the status limits their number.
+func (s *strandedPods) findings(c conflist.Settings, subnets []netip.Prefix, links []netif.Link) reconcile.Findings {
 	if !slices.Equal(subnets, s.subnets) {
-		s.subnets, s.sound = subnets, nil
+		s.subnets, s.fitting = subnets, nil
 	}
-	bridge, _ := ns.Link(files.UsedBridge()) // zero without one
-	sound := map[int]bool{}
-	names := sync.OnceValue(func() map[string]string { return podNames(files) })
+	bridge, _ := host.Named(links, c.UsedBridge()) // zero without one
+	fitting := map[int]bool{}
+	names := sync.OnceValue(func() map[string]string { return podNames(c) })
 	var stranded []string
 	for _, link := range links {
-		owner, ours := host.Owner(files.Network, link)
-		unmarkedPort := link.Alias == "" && link.Master != 0 && link.Master == bridge.Index
-		sound[link.Index] = s.sound[link.Index]
-		if sound[link.Index] || !link.Carrier || !ours && !unmarkedPort {
+		if s.fitting[link.Index] {
+			fitting[link.Index] = true
 			continue
 		}
-		addrs, _ := ns.PeerAddresses(link.Name) // none if the pod is starting or has ended
+		owner, ours := host.Owner(c.Network, link)
+		unmarkedPort := link.Alias == "" && link.Master != 0 && link.Master == bridge.Index
+		if !link.Carrier || !ours && !unmarkedPort {
+			continue
+		}
+		addrs := host.PodAddresses(link.Name)
 		if isStranded(addrs, subnets) {
 			name := cmp.Or(names()[link.Name], owner.ContainerID, "a pod")
 			stranded = append(stranded, fmt.Sprintf("%s (%s at %s)", name, text.Cell(addrs), link.Name))
 		} else {
-			sound[link.Index] = len(addrs) > 0
+			fitting[link.Index] = len(addrs) > 0
 		}
 	}
-	s.sound = sound
+	s.fitting = fitting
 	if len(stranded) == 0 {
 		return nil
 	}
-	return []string{fmt.Sprintf("pods with IPs outside of this node's Pod CIDRs %s are cut off: %s; "+
-		"delete them, so that they get new IPs", text.Cell(subnets), strings.Join(stranded, ", "))}
+	return reconcile.Findings{{
+		Code: codeStrandedPods,
+		Message: fmt.Sprintf("pods with IPs outside of this node's Pod CIDRs %s are cut off: %s",
+			text.Cell(subnets), strings.Join(stranded, ", ")),
+		Fix: "delete them, so that they get new IPs",
+	}}
 }
 
 // isStranded reports whether a pod has only foreign IPs, in all or in one of the node's families. It may have more IPs

@@ -17,6 +17,7 @@ import (
 	"github.com/cnikit/cnikit/cni/bridge"
 	"github.com/cnikit/cnikit/cni/netif"
 	"github.com/cnikit/cnikit/cni/portmap"
+	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent/internal/cli"
 	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
@@ -241,17 +242,17 @@ func (r removal) removeRemoteDir() error {
 // the host: before that it only gets addresses.
 const (
 	lateADD      = 2 * time.Second
-	lookInterval = 50 * time.Millisecond
+	pollInterval = 50 * time.Millisecond
 )
 
 // awaitPods returns an error as soon as there are pods, and nil if none appears within lateADD. The
 // time in which it waits for the lock does not count, because an ADD may wait as well.
 func (r removal) awaitPods(ctx context.Context) error {
-	for left := lateADD; ; left -= lookInterval {
+	for left := lateADD; ; left -= pollInterval {
 		if err := r.latePods(ctx); err != nil || left <= 0 {
 			return err
 		}
-		if !host.Pause(ctx, lookInterval) {
+		if !wait.Sleep(ctx, pollInterval) {
 			return ctx.Err()
 		}
 	}

@@ -5,20 +5,19 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"maps"
 	"net/netip"
 	"slices"
 
 	"github.com/cnikit/cnikit/cni"
-	"github.com/cnikit/cnikit/overlay"
-	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
+	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
 	"github.com/cnikit/cnikit/overlay/agent/internal/status"
+	"github.com/cnikit/cnikit/overlay/agent/internal/text"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
 // refreshSoon makes keepFresh call refresh. Unlike refresh, hooks may call it.
-func (a *agent) refreshSoon() { host.Nudge(a.refreshes) }
+func (a *agent) refreshSoon() { wait.Notify(a.refreshes) }
 
 func (a *agent) keepFresh(ctx context.Context) error {
 	for {
@@ -28,20 +27,6 @@ func (a *agent) keepFresh(ctx context.Context) error {
 		case <-a.refreshes:
 			a.refresh(ctx)
 		}
-	}
-}
-
-// warn records the current error of a part, or nil.
-func (a *agent) warn(subject string, err error) {
-	if a.faults.Set(subject, err) {
-		a.refreshSoon()
-	}
-}
-
-// advise is warn for a fault that costs no traffic.
-func (a *agent) advise(subject string, err error) {
-	if a.minorFaults.Set(subject, err) {
-		a.refreshSoon()
 	}
 }
 
@@ -55,18 +40,10 @@ func (a *agent) refresh(ctx context.Context) {
 	defer a.updating.Unlock()
 	a.wantConflist(ctx)
 	a.advertise()
-	a.advisories = append(a.collect(func(h Hooks) func() []string { return h.Advisories }), a.minorFaults.Lines()...)
-	found := a.warnings(ctx)
-	for _, h := range a.hooks {
-		if h.Findings != nil {
-			found = append(found, h.Findings().Strings()...)
-		}
-		if h.MinorFindings != nil {
-			a.advisories = append(a.advisories, h.MinorFindings().Strings()...)
-		}
-	}
-	a.reporter.SetWarnings(append(found, a.advisories...))
-	a.hostBlockers = a.findHostBlockers()
+	known := a.known()
+	links, _ := host.Snapshot(ctx) // the targets report the error
+	a.reporter.SetWarnings(a.warnings(ctx, known, links), a.advisories())
+	a.hostBlockers = a.findHostBlockers(known, links)
 	a.reporter.Update(a.known())
 }
 
@@ -96,7 +73,7 @@ func (a *agent) known() status.Facts {
 	t := a.summary()
 	return status.Facts{
 		Node: a.opts.Node, Topology: t, Engine: a.network.Engine.Status(), MTU: a.mtu,
-		Trouble: a.trouble, Unfit: a.unfit, Flaw: a.files.Flaw,
+		SourceErrors: a.sourceErrors, NotReady: a.notReady, RenderErrors: a.files.RenderErrors,
 		OldConflist: t.Self != nil && !slices.Equal(a.files.MadeFor, t.Self.PodCIDRs),
 		Needed:      names(a.files.Needed()),
 		Attaches:    func() bool { return t.Self != nil && a.files.Attaches(t.Self.PodCIDRs) },
@@ -127,18 +104,20 @@ func (a *agent) converged(targets ...reconcile.Target) bool {
 // and their ADD fails with the plugin's error.
 func (a *agent) wantConflist(ctx context.Context) {
 	self := a.summary().Self
-	mtu, err := a.podMTU()
-	if a.mtu = mtu; err == nil && a.files.UsedBridge() != "" {
-		err = a.pods.CheckBridge()
+	mtu, faults := a.podMTU()
+	a.mtu = mtu
+	if faults == nil && a.files.UsedBridge() != "" {
+		faults = a.bridgeFindings(a.pods.CheckBridge())
 	}
-	if err != nil {
-		a.unfit = err.Error()
+	if faults != nil {
+		a.notReady = faults
 		return
 	}
 	if self == nil || mtu == 0 {
 		return
 	}
-	if a.unfit = a.tooNarrow(self.PodCIDRs, mtu); a.unfit != "" {
+	a.notReady = a.checkIPv6MTU(self.PodCIDRs, mtu)
+	if a.notReady != nil {
 		return
 	}
 	content, err := a.files.Make(ctx, self.PodCIDRs, mtu, a.offered())
@@ -148,7 +127,7 @@ func (a *agent) wantConflist(ctx context.Context) {
 	a.pods.SetPodCIDRs(self.PodCIDRs, a.trigger)
 	switch {
 	case err != nil:
-		a.unfit = err.Error()
+		a.notReady = a.files.Invalid(err)
 	case a.dry || a.converged(a.pods.Essential()):
 		a.pods.SetConflist(content, self.PodCIDRs)
 		a.files.Set(content, self.PodCIDRs)
@@ -156,52 +135,53 @@ func (a *agent) wantConflist(ctx context.Context) {
 	}
 }
 
-// podMTU returns the MTU of pods, or 0 while it is undetermined. The error has the reason, unless an essential target
-// of the backend will report it.
-func (a *agent) podMTU() (int, error) {
+// podMTU returns the MTU of pods, or 0 while it is undetermined. The findings have the reason, unless an essential
+// target of the backend will report it.
+func (a *agent) podMTU() (int, reconcile.Findings) {
 	self, limit := a.summary().Self, a.opts.MTU
 	var most int
 	switch {
 	case a.facts.MTU != nil:
 		most = a.facts.MTU()
 		if most == 0 && self != nil && len(a.facts.Essential) == 0 {
-			return 0, cmp.Or(a.obstacles(), fmt.Errorf("the backend %s has not determined the MTU of pods", a.backend.Name()))
+			if obstacles := a.obstacles(); obstacles != nil {
+				return 0, obstacles
+			}
+			return 0, text.Lines(codePodMTU, "", "the backend "+a.backend.Name()+" has not determined the MTU of pods")
 		}
 	case self != nil:
 		link := host.LinkWith(self.Underlay)
 		if link.MTU == 0 {
-			return 0, fmt.Errorf("this host does not have the node's address %v; add it to an interface, or correct the node",
-				self.Underlay)
+			return 0, reconcile.Findings{{
+				Code: codeNodeAddressMissing, Subject: self.Underlay.String(),
+				Message: fmt.Sprintf("this host does not have the node's address %v", self.Underlay),
+				Fix:     "add it to an interface, or correct the node",
+			}}
 		}
 		most = link.MTU - a.backend.Overhead()
 		if limit > most {
-			return 0, &cni.FieldError{
+			return 0, text.Findings(codePodMTU, "", &cni.FieldError{
 				Key: "-mtu", Value: limit, Reason: "is too large for " + link.Name, Fix: fmt.Sprintf("use %d or less", most),
-			}
+			})
 		}
 	}
 	return min(most, cmp.Or(limit, most)), nil
 }
 
-// obstacles returns the reasons why the backend cannot work on this host.
-func (a *agent) obstacles() error {
-	if a.facts.Obstacles == nil {
-		return nil
-	}
-	return a.facts.Obstacles()
-}
-
-// tooNarrow returns an error text if the underlay's MTU is too small for IPv6 (RFC 8200, section
-// 5), else "". A given MTU is checked with its flag.
-func (a *agent) tooNarrow(podCIDRs []netip.Prefix, mtu int) string {
+// checkIPv6MTU returns a finding if the underlay's MTU is too small for IPv6 (RFC 8200, section 5). A given MTU is
+// checked with its flag.
+func (a *agent) checkIPv6MTU(podCIDRs []netip.Prefix, mtu int) reconcile.Findings {
 	const least = 1280
 	if mtu >= least || !slices.ContainsFunc(podCIDRs, func(p netip.Prefix) bool { return p.Addr().Is6() }) {
-		return ""
+		return nil
 	}
 	overhead := a.backend.Overhead()
-	return fmt.Sprintf("the underlay's MTU of %d less %d for the tunnel is %d, and pods with IPv6 need %d; "+
-		"raise it to %d or more, or give the nodes Pod CIDRs of IPv4 alone",
-		mtu+overhead, overhead, mtu, least, least+overhead)
+	return reconcile.Findings{{
+		Code: codePodMTU,
+		Message: fmt.Sprintf("the underlay's MTU of %d less %d for the tunnel is %d, and pods with IPv6 need %d",
+			mtu+overhead, overhead, mtu, least),
+		Fix: fmt.Sprintf("raise it to %d or more, or give the nodes Pod CIDRs of IPv4 alone", least+overhead),
+	}}
 }
 
 // advertises reports whether a feature publishes the values of this node.
@@ -224,70 +204,4 @@ func (a *agent) advertise() {
 			h.Advertise(a.advertisement())
 		}
 	}
-}
-
-// warnings returns the faults of this host that the agent does not repair and that do not make the node unready: pods
-// can be attached, or the runtime does not call our plugin at all.
-func (a *agent) warnings(ctx context.Context) []string {
-	known := a.known()
-	local := slices.Concat(a.facts.Local, a.pods.Targets(), []reconcile.Target{a.rules.Target()})
-	known.Local = slices.DeleteFunc(names(local), func(name string) bool { return slices.Contains(known.Needed, name) })
-	found := slices.Concat(a.backendWarnings(), a.podWarnings(), known.Failures(), a.files.Warnings(ctx, known.Engine))
-	return slices.Concat(found, a.collect(func(h Hooks) func() []string { return h.Warnings }), a.faults.Lines())
-}
-
-// backendWarnings looks at forwarding for a backend that does not have warnings of its own.
-func (a *agent) backendWarnings() []string {
-	found := a.unpublished()
-	if a.facts.Warnings != nil {
-		found = append(found, a.withoutFlannel(a.facts.Warnings())...)
-	}
-	self := a.summary().Self
-	if own, _ := overlay.Describe(a.opts.Backend); own.Warnings != nil || self == nil ||
-		!a.converged(a.backend.Targets()...) {
-		return found
-	}
-	link := host.LinkWith(self.Underlay).Name
-	for _, cidr := range self.PodCIDRs {
-		key := "net/ipv4/conf/" + link + "/forwarding"
-		if cidr.Addr().Is6() {
-			key = "net/ipv6/conf/all/forwarding"
-		}
-		if host.Setting(key) == "0" {
-			found = append(found, fmt.Sprintf("this host does not forward packets to its pods; run sysctl -w %s=1", key))
-		}
-	}
-	return slices.Compact(found)
-}
-
-// unpublished returns a warning if the source lacks data of the backend, and the agent cannot publish it.
-func (a *agent) unpublished() (found []string) {
-	self := a.summary().Self
-	if self == nil || a.advertises() {
-		return nil
-	}
-	data := a.advertisement().Data
-	for _, key := range slices.Sorted(maps.Keys(data)) {
-		if self.Data[key] != data[key] {
-			found = append(found, fmt.Sprintf("other nodes do not have the value %s=%q of this node's backend; "+
-				"add it to the data of the node in the source, or let the agent advertise it", key, data[key]))
-		}
-	}
-	return found
-}
-
-// podWarnings returns the faults of the pods' interfaces that the agent does not repair.
-func (a *agent) podWarnings() []string {
-	links, _ := host.Links() // the targets report the error
-	found := slices.Concat(a.pods.Warnings(), a.underlay.FormerBridges(), a.pluginWarnings(links))
-	subnets := conflist.Subnets(*cmp.Or(a.desired.Load(), new([]byte)))
-	if len(subnets) > 0 { // otherwise only the IPAM plugin knows them
-		for _, cidr := range a.files.MadeFor {
-			if !slices.Contains(subnets, cidr) {
-				subnets = append(subnets, cidr)
-			}
-		}
-		found = append(found, a.stranded.warnings(a.opts.files, subnets, links)...)
-	}
-	return append(found, a.opts.netfilterWarnings()...)
 }

@@ -13,6 +13,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
@@ -40,7 +41,7 @@ func Feature(o Options) agent.Feature {
 			off := agent.Hooks{Run: func(ctx context.Context) error { return remove(ctx, n.Config()) }}
 			switch {
 			case on && isMigrating(migration):
-				off.Notes = func() []string { return []string{notOffloaded + "the node is migrating from flannel"} }
+				off.Notes = func() []string { return []string{migrating} }
 			case on:
 				return start(n)
 			}
@@ -83,7 +84,7 @@ func start(n *agent.Node) (agent.Hooks, error) {
 		Run:     f.run,
 		Plan:    func(context.Context) error { return keeper.SetTopology(n.Topology()) },
 		Details: f.details, Notes: f.notes,
-		OnChange: func(overlay.Change) { host.Nudge(f.changed) },
+		OnChange: func(overlay.Change) { wait.Notify(f.changed) },
 	}, nil
 }
 
@@ -100,9 +101,9 @@ func (f *follower) run(ctx context.Context) error {
 func (f *follower) follow(ctx context.Context) {
 	for {
 		t := f.node.Topology()
-		_ = f.keeper.SetTopology(t) // Watch repeats the look, and logs a lasting error
+		_ = f.keeper.SetTopology(t) // Watch reads the host again, and logs a lasting error
 		if t.Self != nil {
-			host.Pause(ctx, pause)
+			wait.Sleep(ctx, pause)
 		}
 		select {
 		case <-ctx.Done():
@@ -128,16 +129,13 @@ func (f *follower) details() any {
 	return details{Pods: s.Pods, Omitted: s.Omitted, Paused: s.Paused}
 }
 
-const notOffloaded = "connections are not offloaded: "
+const migrating = "connections are not offloaded: the node is migrating from flannel"
 
-func (f *follower) notes() (notes []string) {
-	switch s := f.keeper.Status(); {
-	case s.Unsupported != nil:
-		return []string{notOffloaded + s.Unsupported.Error()}
-	case s.Paused != "":
-		return []string{notOffloaded + s.Paused}
-	case s.Omitted > 0:
-		notes = []string{fmt.Sprintf("the flowtable serves %d of %d pods; see docs/flowtable.md", s.Pods, s.Pods+s.Omitted)}
+func (f *follower) notes() []string {
+	s := f.keeper.Status()
+	notes := s.Findings().Strings()
+	if s.Unsupported != nil || s.Paused != "" {
+		return notes
 	}
 	if !acceptsMissingDevices(f.release) {
 		notes = append(notes, "before Linux 6.16, a host that saves the whole output of nft list ruleset boots without "+

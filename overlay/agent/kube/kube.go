@@ -1,7 +1,7 @@
 // Package kube is the feature of package agent for Kubernetes: the Nodes of the API are the source, and the agent may
 // publish annotations, Events and a condition on its own Node.
 //
-// The source needs the rights get, list and watch on nodes. Start with [Cluster]; a program that has informers
+// The source needs the RBAC verbs get, list and watch on nodes. Start with [Cluster]; a program that has informers
 // returns them from its Connect.
 package kube
 
@@ -26,6 +26,7 @@ import (
 	"github.com/cnikit/cnikit/overlay/agent/internal/status"
 	"github.com/cnikit/cnikit/overlay/agent/internal/text"
 	overlaykube "github.com/cnikit/cnikit/overlay/kube"
+	"github.com/cnikit/cnikit/reconcile"
 )
 
 // A Cluster has the settings for the Kubernetes API. They are the defaults of the flags in the comments, and take their
@@ -101,6 +102,11 @@ func (c *Cluster) Feature() agent.Feature {
 	return agent.Feature{Name: "kube", Title: "Kubernetes", Flags: k.define, Configure: k.configure, Start: k.start}
 }
 
+const (
+	codeAdvertiseFailed = "advertise-failed"
+	codeWriteFailed     = "kube-write-failed"
+)
+
 type feature struct {
 	*Cluster
 	kind, types string
@@ -111,7 +117,6 @@ type feature struct {
 	source *overlaykube.Source
 
 	writes status.Faults // of Events and the condition
-	shown  []string      // the last warnings of writes
 }
 
 func (k *feature) define(f *flag.FlagSet) {
@@ -196,7 +201,7 @@ func (k *feature) newSource(log *slog.Logger, onError func(error)) (overlay.Sour
 	}
 	onWrite := func(subject string) func(error) {
 		return func(err error) {
-			if k.writes.Set(subject, err) {
+			if k.writes.Set(subject, text.Lines(codeWriteFailed, subject, text.Causes(err)...)) {
 				k.node.Refresh()
 			}
 		}
@@ -204,7 +209,7 @@ func (k *feature) newSource(log *slog.Logger, onError func(error)) (overlay.Sour
 	k.source, err = overlaykube.New(api.Config, overlaykube.Options{
 		Informer: api.Nodes, SiteLabel: k.SiteLabel,
 		Log: log, OnError: onError, OnGood: func() { onError(nil) }, AddressTypes: k.AddressTypes,
-		OnAdvertiseError: func(err error) { k.node.Warn("advertise", err) },
+		OnAdvertiseError: k.onAdvertiseError,
 		OnEventError:     onWrite("events"),
 		OnConditionError: onWrite("condition"),
 	})
@@ -228,14 +233,16 @@ func (k *feature) start(n *agent.Node) (h agent.Hooks, _ error) {
 		}
 	}
 	if k.Events || k.Condition {
-		h.OnStatus, h.Advisories = k.report, k.warnings
+		h.OnStatus, h.MinorFindings = k.report, k.writes.All
 	}
 	return h, nil
 }
 
-func (k *feature) warnings() []string {
-	k.shown = k.writes.Lines()
-	return k.shown
+func (k *feature) onAdvertiseError(err error) {
+	if err != nil {
+		err = reconcile.Finding{Code: codeAdvertiseFailed, Subject: k.name, Message: err.Error()}
+	}
+	k.node.Warn("advertise", err)
 }
 
 // The reasons of Events. The condition has the first two.
@@ -282,9 +289,9 @@ func (k *feature) eventsOf(s agent.Status) (events []overlaykube.Event) {
 			add(reasonProblem, p.Message)
 		}
 	}
-	for _, warning := range s.Warnings {
-		if !slices.Contains(k.shown, warning) { // an outage would add an Event for each failed write
-			add(reasonWarning, warning)
+	for _, f := range s.Findings {
+		if f.Code != codeWriteFailed { // an outage would add an Event for each failed write
+			add(reasonWarning, f.Error())
 		}
 	}
 	return events

@@ -10,10 +10,11 @@ import (
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent"
 	overlaykube "github.com/cnikit/cnikit/overlay/kube"
+	"github.com/cnikit/cnikit/reconcile"
 )
 
 func TestEventsConcernOnlyTheOwnNode(t *testing.T) {
-	k := feature{name: "a", shown: []string{"a failed write"}}
+	k := feature{name: "a"}
 	require.Equal(t, []overlaykube.Event{{Node: "a", Reason: reasonReady, Message: "pods can be attached"}},
 		k.eventsOf(agent.Status{Ready: true}))
 	require.Equal(t, []overlaykube.Event{
@@ -21,7 +22,7 @@ func TestEventsConcernOnlyTheOwnNode(t *testing.T) {
 		{Node: "a", Warning: true, Reason: reasonProblem, Message: "own"},
 		{Node: "a", Warning: true, Reason: reasonWarning, Message: "firewall"},
 	}, k.eventsOf(agent.Status{
-		Reason: "reason", Warnings: []string{"firewall", "a failed write"},
+		Reason: "reason", Findings: reconcile.Findings{{Message: "firewall"}, {Code: codeWriteFailed}},
 		Problems: []overlay.Problem{{Node: "a", Message: "own"}, {Node: "b", Other: "a", Message: "other"}},
 	}))
 }

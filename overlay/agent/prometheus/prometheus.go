@@ -14,7 +14,10 @@ import (
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent"
 	"github.com/cnikit/cnikit/overlay/metrics"
+	"github.com/cnikit/cnikit/reconcile"
 )
+
+const codeInvalidMetric = "invalid-metric"
 
 // Feature returns the feature, which also exports the given collectors.
 func Feature(collectors ...metrics.Collector) agent.Feature {
@@ -62,8 +65,10 @@ func collector(n *agent.Node, m agent.Metric) metrics.Collector {
 	return metrics.Func(m.Name, m.Help, func(add metrics.Add) {
 		m.Read(func(value float64, labels ...string) {
 			if len(labels) != len(m.Labels) {
-				n.Warn(m.Name, fmt.Errorf("metric %s: a sample does not have one value for each of the labels %q",
-					m.Name, m.Labels))
+				n.Warn(m.Name, reconcile.Finding{
+					Code: codeInvalidMetric, Subject: m.Name,
+					Message: fmt.Sprintf("metric %s: a sample does not have one value for each of the labels %q", m.Name, m.Labels),
+				})
 				return
 			}
 			add(value, labels...)
@@ -77,9 +82,11 @@ func serve(n *agent.Node, all []metrics.Collector) (page http.Handler) {
 	var faults error
 	for _, c := range all {
 		next, err := metrics.Handler(append(valid, c)...)
-		if faults = errors.Join(faults, err); err == nil {
-			page, valid = next, append(valid, c)
+		if err != nil {
+			faults = errors.Join(faults, reconcile.Finding{Code: codeInvalidMetric, Message: err.Error()})
+			continue
 		}
+		page, valid = next, append(valid, c)
 	}
 	n.Warn("names", faults)
 	return page

@@ -7,6 +7,7 @@ import (
 
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
 	"github.com/cnikit/cnikit/overlay/agent/internal/text"
+	"github.com/cnikit/cnikit/reconcile"
 )
 
 // withBandwidth appends the plugin for bandwidth limits if the settings ask for it, unless a plugin of the conflist
@@ -40,9 +41,9 @@ func limitsBandwidth(plugin json.RawMessage) bool {
 	return keys.Capabilities.Bandwidth || keys.Type == bandwidthType || keys.Type == "bandwidth"
 }
 
-// ignoredLimits returns an error if other means install the plugins, and have omitted the one for bandwidth: it would
+// ignoredLimits returns a warning if other means install the plugins, and have omitted the one for bandwidth: it would
 // fail every pod. An agent that does not see the runtime's plugins trusts the flag.
-func (s Settings) ignoredLimits() error {
+func (s Settings) ignoredLimits() reconcile.Findings {
 	if !s.Bandwidth || s.BinDir != "" {
 		return nil
 	}
@@ -50,6 +51,9 @@ func (s Settings) ignoredLimits() error {
 	if !host.HasPlugin("/", dirs, s.defaultType()) || host.HasPlugin("/", dirs, bandwidthType) {
 		return nil
 	}
-	return fmt.Errorf("the bandwidth annotations of pods are ignored: %s lacks %s; put it there",
-		text.Cell(dirs), bandwidthType)
+	return reconcile.Findings{{
+		Code: codeBandwidthIgnored, Subject: bandwidthType,
+		Message: fmt.Sprintf("the bandwidth annotations of pods are ignored: %s lacks %s", text.Cell(dirs), bandwidthType),
+		Fix:     "put it there",
+	}}
 }

@@ -36,6 +36,17 @@ const (
 	LoopbackType  = "loopback"
 )
 
+// The codes of the findings about conflist and executables.
+const (
+	codeInvalid          = "invalid-conflist"
+	codePrecedence       = "conflist-precedence"
+	CodePluginMissing    = "plugin-missing"
+	codeLoopbackMissing  = "loopback-missing"
+	codeHostPortsIgnored = "host-ports-ignored"
+	codeBandwidthIgnored = "bandwidth-ignored"
+	codeRangeFull        = "ip-range-full"
+)
+
 // Settings describe the conflist and the executables. Call [Settings.Load] before other methods.
 type Settings struct {
 	Program string // names the records of executables
@@ -62,8 +73,8 @@ type Settings struct {
 
 	types        []string     // the plugins that the conflist names
 	keys         []Keys       // of a sample of the conflist
-	brought      []string     // the executables that the agent installs
-	yielding     []string     // the ones among them that the operator may have installed instead
+	bundled      []string     // the executables that the agent installs
+	replaceable  []string     // the ones among them that the operator may have installed instead
 	ownTemplate  bool         // of the program, not of an operator
 	portsRefused func() error // runs once: a trial delays the commits of other programs
 }
@@ -104,12 +115,12 @@ func (s *Settings) Load(ctx context.Context, log *slog.Logger) {
 	usual := []string{BridgeType, plugin.Type, portmapType}
 	for _, name := range slices.Concat(usual, s.types, []string{PTPType}) {
 		wanted := slices.Contains(required, name) || host.IsExecutable(filepath.Join(s.From, name))
-		if !wanted || name == LoopbackType || slices.Contains(s.brought, name) {
+		if !wanted || name == LoopbackType || slices.Contains(s.bundled, name) {
 			continue
 		}
-		s.brought = append(s.brought, name)
+		s.bundled = append(s.bundled, name)
 		if !slices.Contains(usual, name) && (s.Template != nil || !slices.Contains(required, name)) {
-			s.yielding = append(s.yielding, name)
+			s.replaceable = append(s.replaceable, name)
 		}
 	}
 }

@@ -17,6 +17,7 @@ import (
 	"github.com/cnikit/cnikit/cni/install"
 	"github.com/cnikit/cnikit/ipam/plugin"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
+	"github.com/cnikit/cnikit/reconcile"
 )
 
 // The phases of the targets. They follow the data path and package repair.
@@ -32,7 +33,7 @@ func (s Settings) CheckExecutables() error {
 		return nil
 	}
 	var lacks []string
-	for _, name := range s.brought {
+	for _, name := range s.bundled {
 		if _, err := os.Stat(filepath.Join(s.From, name)); errors.Is(err, fs.ErrNotExist) {
 			lacks = append(lacks, name)
 		}
@@ -60,7 +61,7 @@ func (s Settings) Explain(err error) error {
 // newExecutables returns the target for the plugins in the directory from which runtimes execute them.
 func (s Settings) newExecutables() (*install.Executables, error) {
 	e, err := install.NewExecutables("executables", s.BinDir, install.ExecutablesOptions{
-		From: s.From, Names: s.brought, Yielding: s.yielding, Replace: s.Replace, Owner: s.Program,
+		From: s.From, Names: s.bundled, Yielding: s.replaceable, Replace: s.Replace, Owner: s.Program,
 		Plugins: true, Phase: executablesPhase,
 	})
 	var field *cni.FieldError
@@ -84,7 +85,7 @@ func (s Settings) Install(ctx context.Context, podCIDRs []netip.Prefix, mtu int,
 	if err := s.installPlugins(ctx); err != nil {
 		return err
 	}
-	log.Info("plugins are in place", "directory", s.BinDir, "names", s.brought)
+	log.Info("plugins are in place", "directory", s.BinDir, "names", s.bundled)
 	if err := s.installLoopback(ctx); err != nil { // other runtimes work without it
 		log.Warn("the plugin loopback is not installed", "reason", err)
 	}
@@ -95,7 +96,7 @@ func (s Settings) Install(ctx context.Context, podCIDRs []netip.Prefix, mtu int,
 	if err != nil {
 		return err
 	}
-	content, err = s.agree(ctx, s.newVersions(), content)
+	content, err = s.commonVersions(ctx, s.newVersions(), content)
 	if err != nil {
 		log.Warn("the conflist lists the versions of CNI that all plugins speak", "reason", err)
 	}
@@ -110,7 +111,7 @@ func (s Settings) Install(ctx context.Context, podCIDRs []netip.Prefix, mtu int,
 }
 
 func (s Settings) installPlugins(ctx context.Context) error {
-	if len(s.brought) == 0 {
+	if len(s.bundled) == 0 {
 		return &cni.FieldError{
 			Key: "-executables", Value: s.From, Reason: "lacks " + strings.Join(s.types, " and "),
 			Fix: "give the directory that has the plugins",
@@ -128,7 +129,7 @@ func (s Settings) installPlugins(ctx context.Context) error {
 
 // RemoveExecutables removes the recorded plugins.
 func (s Settings) RemoveExecutables(ctx context.Context) error {
-	s.From, s.brought = "/", []string{BridgeType} // nothing is copied, so any source is valid
+	s.From, s.bundled = "/", []string{BridgeType} // nothing is copied, so any source is valid
 	executables, err := s.newExecutables()
 	if err != nil {
 		return err
@@ -138,12 +139,12 @@ func (s Settings) RemoveExecutables(ctx context.Context) error {
 
 // otherTypes returns the executables that a conflist needs besides the ones that the agent installs.
 func (s Settings) otherTypes(list *chain.List) []string {
-	return slices.DeleteFunc(list.PluginTypes(), func(name string) bool { return slices.Contains(s.brought, name) })
+	return slices.DeleteFunc(list.PluginTypes(), func(name string) bool { return slices.Contains(s.bundled, name) })
 }
 
 // MissingPlugins returns a warning if executables of the present conflist are not in -bin-dir. It
 // ignores the plugins that the agent installs.
-func (s Settings) MissingPlugins() []string {
+func (s Settings) MissingPlugins() reconcile.Findings {
 	if s.BinDir == "" {
 		return nil
 	}
@@ -157,10 +158,12 @@ func (s Settings) MissingPlugins() []string {
 	if len(missing) == 0 {
 		return nil
 	}
-	return []string{
-		fmt.Sprintf("%s: needs %s, not in %s, so that no pod can be attached; put the missing plugins there",
+	return reconcile.Findings{{
+		Code: CodePluginMissing, Subject: s.Path(),
+		Message: fmt.Sprintf("%s: needs %s, not in %s, so that no pod can be attached",
 			s.Path(), strings.Join(missing, ", "), s.BinDir),
-	}
+		Fix: "put the missing plugins there",
+	}}
 }
 
 // pluginDirs returns the directories from which the runtime executes plugins, as far as the agent can see.
@@ -190,7 +193,7 @@ func (s Settings) otherPlugins() (paths []string) {
 			}
 		}
 		for _, name := range names {
-			if !slices.Contains(s.brought, name) {
+			if !slices.Contains(s.bundled, name) {
 				paths = append(paths, filepath.Join(dir, name))
 			}
 		}
@@ -202,18 +205,18 @@ func (s Settings) otherPlugins() (paths []string) {
 // because they are installed at the same time as the conflist.
 func (s Settings) newVersions() *install.Versions {
 	return install.NewVersions(func(plugin string) string {
-		inPlace := slices.Contains(s.yielding, plugin) && host.HasFile(s.BinDir, plugin)
-		if slices.Contains(s.brought, plugin) && !inPlace {
+		inPlace := slices.Contains(s.replaceable, plugin) && host.HasFile(s.BinDir, plugin)
+		if slices.Contains(s.bundled, plugin) && !inPlace {
 			return s.From
 		}
 		return s.BinDir
 	})
 }
 
-// agree keeps the versions in a conflist that all its plugins support: a runtime uses the highest one, and a plugin
-// without it fails every pod. Without -bin-dir it cannot execute plugins: ours support 1.1.0 in all releases, and other
-// plugins count as older.
-func (s Settings) agree(ctx context.Context, versions *install.Versions, conflist []byte) ([]byte, error) {
+// commonVersions keeps the versions in a conflist that all its plugins support: a runtime uses the highest one, and a
+// plugin without it fails every pod. Without -bin-dir it cannot execute plugins: ours support 1.1.0 in all releases,
+// and other plugins count as older.
+func (s Settings) commonVersions(ctx context.Context, versions *install.Versions, conflist []byte) ([]byte, error) {
 	foreign := func(name string) bool {
 		return !slices.Contains([]string{BridgeType, PTPType, plugin.Type, portmapType, bandwidthType}, name)
 	}

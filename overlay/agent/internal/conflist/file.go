@@ -15,6 +15,7 @@ import (
 
 	"github.com/cnikit/cnikit/cni/chain"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
+	"github.com/cnikit/cnikit/reconcile"
 )
 
 // A File is a conflist with its text.
@@ -112,7 +113,7 @@ func (s Settings) Foreign() error {
 // take the first file of the directory by name, including hidden files; containerd and CRI-O read
 // lists and single plugins together, by these suffixes. The node stays ready, because the runtime
 // does not call our plugin then.
-func (s Settings) Precedence() []string {
+func (s Settings) Precedence() reconcile.Findings {
 	entries, err := os.ReadDir(s.Dir) // sorted by name
 	if err != nil {
 		return nil
@@ -122,9 +123,13 @@ func (s Settings) Precedence() []string {
 			break
 		}
 		if isNetworkFile(e) {
-			return []string{fmt.Sprintf("%s: comes before %s, and a runtime takes the first file by name, "+
-				"so that pods are not in network %q; remove it, or give ours a name that comes before it (-conflist)",
-				filepath.Join(s.Dir, e.Name()), s.Name, s.Network)}
+			path := filepath.Join(s.Dir, e.Name())
+			return reconcile.Findings{{
+				Code: codePrecedence, Subject: path,
+				Message: fmt.Sprintf("%s: comes before %s, and a runtime takes the first file by name, "+
+					"so that pods are not in network %q", path, s.Name, s.Network),
+				Fix: "remove it, or give ours a name that comes before it (-conflist)",
+			}}
 		}
 	}
 	return nil

@@ -27,8 +27,8 @@ import (
 // A Keeper keeps conflist and executables as targets of an engine. Only [Keeper.Usage] is safe for concurrent use.
 type Keeper struct {
 	Settings
-	MadeFor []netip.Prefix // Pod CIDRs of the present conflist; nil: unknown
-	Flaw    string         // why a new conflist cannot be made, while the present one still works
+	MadeFor      []netip.Prefix     // Pod CIDRs of the present conflist; nil: unknown
+	RenderErrors reconcile.Findings // why a new conflist cannot be made, while the present one still works
 
 	log         *slog.Logger
 	target      *install.Files
@@ -37,11 +37,11 @@ type Keeper struct {
 	needed      []reconcile.Target
 	versions    *install.Versions
 
-	kept    []byte   // the present conflist; nil: not needed yet, or absent
-	discord string   // logged reason why the conflist lacks versions
-	ignored error    // why hostPort is ignored
-	full    []string // last warnings of ranges without a free address
-	missing []string // last warnings of missing plugins
+	kept           []byte             // the present conflist; nil: not needed yet, or absent
+	versionsLogged string             // why the conflist lacks versions
+	portsIgnored   error              // why hostPort is ignored
+	full           reconcile.Findings // ranges without a free address, at the last refresh
+	missing        reconcile.Findings // missing plugins, at the last refresh
 
 	usage atomic.Pointer[[]ipam.SetUsage]
 }
@@ -51,7 +51,7 @@ type Keeper struct {
 func NewKeeper(ctx context.Context, s Settings, log *slog.Logger, after []reconcile.Target) (_ *Keeper, err error) {
 	s.addNeedsReady = true
 	k := &Keeper{Settings: s, log: log, needed: slices.Clone(after), versions: s.newVersions()}
-	if len(s.brought) > 0 {
+	if len(s.bundled) > 0 {
 		if k.executables, err = s.newExecutables(); err != nil {
 			return nil, err
 		}
@@ -87,7 +87,7 @@ func (k *Keeper) Files(trigger func(...reconcile.Target)) map[string]func() {
 	for _, path := range append(k.otherPlugins(), k.Path(), k.asidePath()) {
 		files[path] = func() { trigger(k.target) }
 	}
-	for _, name := range k.brought {
+	for _, name := range k.bundled {
 		files[filepath.Join(k.BinDir, name)] = func() { trigger(k.executables) }
 	}
 	if k.loopback != nil {
@@ -96,7 +96,8 @@ func (k *Keeper) Files(trigger func(...reconcile.Target)) map[string]func() {
 	return files
 }
 
-// Make returns the conflist of the node. If it cannot make one, it returns the present conflist and sets Flaw.
+// Make returns the conflist of the node. If it cannot make one, it returns the present conflist and sets
+// RenderErrors.
 func (k *Keeper) Make(ctx context.Context, podCIDRs []netip.Prefix, mtu int, serve Services) ([]byte, error) {
 	content, err := k.Render(podCIDRs, mtu)
 	if err == nil {
@@ -111,16 +112,16 @@ func (k *Keeper) Make(ctx context.Context, podCIDRs []netip.Prefix, mtu int, ser
 	if err != nil {
 		return k.present(podCIDRs, err)
 	}
-	content, err = k.agree(ctx, k.versions, content)
+	content, err = k.commonVersions(ctx, k.versions, content)
 	if errors.Is(err, context.Canceled) {
 		return nil, err
 	}
-	discord := strings.Join(text.Causes(err), "\n")
-	if discord != k.discord && discord != "" {
+	mismatch := strings.Join(text.Causes(err), "\n")
+	if mismatch != k.versionsLogged && mismatch != "" {
 		k.log.Warn("the conflist lists the versions of CNI that all plugins speak; "+
-			"below 1.1.0 runtimes do not ask for the status of the network", "reason", discord)
+			"below 1.1.0 runtimes do not ask for the status of the network", "reason", mismatch)
 	}
-	k.discord, k.Flaw = discord, ""
+	k.versionsLogged, k.RenderErrors = mismatch, nil
 	return content, nil
 }
 
@@ -137,11 +138,16 @@ func (k *Keeper) present(podCIDRs []netip.Prefix, err error) ([]byte, error) {
 	case k.MadeFor != nil && !slices.Equal(k.MadeFor, podCIDRs):
 		return nil, fmt.Errorf("%w; the conflist that is there is for the Pod CIDRs %v", err, k.MadeFor)
 	}
-	if k.Flaw != err.Error() {
-		k.Flaw = err.Error()
+	if found := k.Invalid(err); !slices.Equal(found, k.RenderErrors) {
+		k.RenderErrors = found
 		k.log.Error("cannot make a new conflist, so the existing file stays", "error", err)
 	}
 	return k.kept, nil
+}
+
+// Invalid returns the errors of a template, or of [Keeper.Make], as findings.
+func (s Settings) Invalid(err error) reconcile.Findings {
+	return text.Findings(codeInvalid, s.Path(), err)
 }
 
 // Set makes a conflist the desired one.
@@ -166,39 +172,35 @@ func (s Settings) Attaches(podCIDRs []netip.Prefix) bool {
 	return s.BinDir == "" || !slices.ContainsFunc(c.PluginTypes(), missing)
 }
 
-// Warnings returns the faults of conflist and plugins that the keeper does not repair.
-func (k *Keeper) Warnings(ctx context.Context, engine reconcile.Status) []string {
-	k.missing = append(k.MissingPlugins(), k.loopbackWarnings(engine)...)
-	found := slices.Concat(k.fullRanges(ctx), k.Precedence(), k.missing)
-	found = append(found, text.Causes(k.ignoredLimits())...)
-	before := k.ignored
-	if k.ignored = k.IgnoredPorts(); !errors.Is(k.ignored, ErrPluginsUnseen) {
-		return append(found, text.Causes(k.ignored)...)
+// Findings returns the faults of conflist and plugins that the keeper does not repair.
+func (k *Keeper) Findings(ctx context.Context, engine reconcile.Status) reconcile.Findings {
+	k.missing = append(k.MissingPlugins(), k.loopbackFindings(engine)...)
+	found := slices.Concat(k.fullRanges(ctx), k.Precedence(), k.missing, k.ignoredLimits())
+	before := k.portsIgnored
+	k.portsIgnored = k.IgnoredPorts()
+	if !errors.Is(k.portsIgnored, ErrPluginsUnseen) {
+		return append(found, PortFindings(k.portsIgnored)...)
 	}
 	if !errors.Is(before, ErrPluginsUnseen) {
-		k.log.Info("the conflist lacks a plugin", "effect", k.ignored)
+		k.log.Info("the conflist lacks a plugin", "effect", k.portsIgnored)
 	}
 	return found
 }
 
-// Blockers returns those of the last warnings that keep new pods from starting, and Flaw.
-func (k *Keeper) Blockers() []string {
-	found := slices.Concat(k.full, k.missing)
-	if k.Flaw != "" {
-		found = append(found, k.Flaw)
-	}
-	return found
+// Blockers returns those of the last findings that keep new pods from starting, and RenderErrors.
+func (k *Keeper) Blockers() reconcile.Findings {
+	return slices.Concat(k.full, k.missing, k.RenderErrors)
 }
 
 // HostPorts describes whether hostPort works, because runtimes do not report that.
 func (k *Keeper) HostPorts() string {
-	if k.ignored != nil {
-		return k.ignored.Error()
+	if k.portsIgnored != nil {
+		return k.portsIgnored.Error()
 	}
 	return "as in the conflist"
 }
 
-// Usage returns the use of the range sets at the last call of [Keeper.Warnings].
+// Usage returns the use of the range sets at the last call of [Keeper.Findings].
 func (k *Keeper) Usage() []ipam.SetUsage { return *cmp.Or(k.usage.Load(), new([]ipam.SetUsage)) }
 
 // leasesTimeout limits the wait of a round for the lock of the leases, which a plugin that hangs may hold.
@@ -206,7 +208,7 @@ const leasesTimeout = 250 * time.Millisecond
 
 // fullRanges returns a warning if new pods cannot get an address. The node stays ready: its pods
 // work, and Kubernetes would evict them. While the leases are locked, it returns the last result.
-func (k *Keeper) fullRanges(ctx context.Context) []string {
+func (k *Keeper) fullRanges(ctx context.Context) reconcile.Findings {
 	conflist := k.Own()
 	if conflist == nil {
 		return nil
@@ -219,9 +221,11 @@ func (k *Keeper) fullRanges(ctx context.Context) []string {
 	var full *ipam.ExhaustedError
 	switch err := plugin.CheckFree(ctx, conflist); {
 	case errors.As(err, &full):
-		k.full = []string{fmt.Sprintf("%s: all addresses of pods are taken, so that new pods wait for one; "+
-			"delete pods, look for stale leases in %s, or give the node a larger Pod CIDR",
-			full.Ranges, k.DataDir)}
+		k.full = reconcile.Findings{{
+			Code: codeRangeFull, Subject: fmt.Sprint(full.Ranges),
+			Message: fmt.Sprintf("%s: all addresses of pods are taken, so that new pods wait for one", full.Ranges),
+			Fix:     "delete pods, look for stale leases in " + k.DataDir + ", or give the node a larger Pod CIDR",
+		}}
 	case !errors.Is(err, context.DeadlineExceeded):
 		k.full = nil // STATUS reports other errors
 	}

@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"context"
 	"errors"
-	"fmt"
 	"os/exec"
 	"path/filepath"
 	"slices"
@@ -39,7 +38,7 @@ func (s Settings) loopbackSource(ctx context.Context) string {
 	for _, name := range []string{"cnikit-loopback", BridgeType, PTPType} {
 		cmd := exec.CommandContext(ctx, filepath.Join(s.From, name))
 		cmd.Args[0], cmd.Env = LoopbackType, []string{}
-		if said, _ := cmd.CombinedOutput(); bytes.Contains(said, []byte(loopback.Plugin().About)) {
+		if output, _ := cmd.CombinedOutput(); bytes.Contains(output, []byte(loopback.Plugin().About)) {
 			return name
 		}
 	}
@@ -48,40 +47,40 @@ func (s Settings) loopbackSource(ctx context.Context) string {
 
 // installLoopback returns an error only if the directory still lacks the plugin.
 func (s Settings) installLoopback(ctx context.Context) error {
-	source := s.loopbackSource(ctx)
-	if source == "" {
-		return s.MissingLoopback()
-	}
-	target, err := s.newLoopback(source)
-	if err == nil {
-		err = target.Install(ctx)
+	var err error
+	if source := s.loopbackSource(ctx); source != "" {
+		var target *install.Executables
+		if target, err = s.newLoopback(source); err == nil {
+			err = target.Install(ctx)
+		}
 	}
 	if missing := s.MissingLoopback(); missing != nil {
-		return errors.Join(missing, err)
+		return errors.Join(missing[0], err)
 	}
 	return nil
 }
 
-// loopbackWarnings returns the fault that the next round of the engine does not repair.
-func (k *Keeper) loopbackWarnings(engine reconcile.Status) []string {
+// loopbackFindings returns the fault that the next round of the engine does not repair.
+func (k *Keeper) loopbackFindings(engine reconcile.Status) reconcile.Findings {
 	missing := k.MissingLoopback()
 	if k.loopback == nil || missing == nil {
-		return text.Causes(missing)
+		return missing
 	}
 	for _, t := range engine.Targets {
 		switch {
 		case t.Name != k.loopback.Name():
 		case len(t.Failing) > 0:
-			return []string{fmt.Sprintf("%v: %v", missing, t.Failing[0].Err)}
+			missing[0].Fix += ": " + t.Failing[0].Err.Error()
+			return missing
 		case t.Converged && host.HasFile(k.BinDir, LoopbackType):
-			return text.Causes(missing)
+			return missing
 		}
 	}
 	return nil
 }
 
-// MissingLoopback returns an error if the runtime finds our plugins, and may need a loopback that it does not find.
-func (s Settings) MissingLoopback() error {
+// MissingLoopback returns a warning if the runtime finds our plugins, and may need a loopback that it does not find.
+func (s Settings) MissingLoopback() reconcile.Findings {
 	runtime, dirs := host.FindRuntime("/"), s.pluginDirs()
 	if runtime.File != "" && !runtime.RunsLoopback || !s.Installed("/", dirs) {
 		return nil
@@ -92,14 +91,16 @@ func (s Settings) MissingLoopback() error {
 	if host.HasPlugin("/", dirs, LoopbackType) {
 		return nil
 	}
-	return s.LacksLoopback(dirs)
+	return reconcile.Findings{s.LacksLoopback(dirs)}
 }
 
-// LacksLoopback returns the error for directories without the plugin.
-func (s Settings) LacksLoopback(dirs []string) error {
-	return fmt.Errorf("%s lacks an executable plugin loopback, without which containerd cannot start pods; "+
-		"run %s install, or install the reference plugins",
-		text.Cell(dirs), s.Program)
+// LacksLoopback returns the finding for directories without the plugin.
+func (s Settings) LacksLoopback(dirs []string) reconcile.Finding {
+	return reconcile.Finding{
+		Code: codeLoopbackMissing, Subject: LoopbackType,
+		Message: text.Cell(dirs) + " lacks an executable plugin loopback, without which containerd cannot start pods",
+		Fix:     "run " + s.Program + " install, or install the reference plugins",
+	}
 }
 
 // RemoveLoopback leaves the plugin while the runtime has another network, whose installer may have omitted its own

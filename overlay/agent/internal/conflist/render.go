@@ -15,6 +15,7 @@ import (
 	"github.com/cnikit/cnikit/ipam/plugin"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
 	"github.com/cnikit/cnikit/overlay/agent/internal/text"
+	"github.com/cnikit/cnikit/reconcile"
 )
 
 // pods returns the network of a node's pods.
@@ -229,7 +230,7 @@ func useNotices(config map[string]any) bool {
 	return config["notify"] == NoticesType
 }
 
-// ErrPluginsUnseen is not worth a warning: the node may be sound, and its pods may not use host ports.
+// ErrPluginsUnseen is not worth a warning: the node may be healthy, and its pods may not use host ports.
 var ErrPluginsUnseen = errors.New("the agent does not see the runtime's plugins; " +
 	"give -bin-dir, or a -conflist-template with " + portmapType)
 
@@ -238,12 +239,15 @@ var ErrPluginsUnseen = errors.New("the agent does not see the runtime's plugins;
 func (s Settings) noPortmap() error {
 	dirs := []string{s.From}
 	if s.BinDir == "" {
-		if dirs = s.pluginDirs(); !host.HasPlugin("/", dirs, s.defaultType()) {
+		dirs = s.pluginDirs()
+		if !host.HasPlugin("/", dirs, s.defaultType()) {
 			return ErrPluginsUnseen
 		}
 	}
 	if !host.HasPlugin("/", dirs, portmapType) {
-		return fmt.Errorf("%s lacks %s; put it there", text.Cell(dirs), portmapType)
+		return reconcile.Finding{
+			Code: codeHostPortsIgnored, Message: text.Cell(dirs) + " lacks " + portmapType, Fix: "put it there",
+		}
 	}
 	return s.portsRefused()
 }
@@ -268,4 +272,9 @@ func (s Settings) IgnoredPorts() error {
 		return fmt.Errorf("hostPort of pods is ignored: %w", err)
 	}
 	return nil
+}
+
+// PortFindings returns the result of [Settings.IgnoredPorts] as findings.
+func PortFindings(err error) reconcile.Findings {
+	return text.Findings(codeHostPortsIgnored, "hostPort", err)
 }

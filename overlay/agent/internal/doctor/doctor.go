@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
+	"path"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -17,77 +18,47 @@ import (
 	"github.com/cnikit/cnikit/overlay/agent/internal/flannel"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
 	"github.com/cnikit/cnikit/overlay/agent/internal/probe"
+	"github.com/cnikit/cnikit/overlay/agent/internal/status"
 	"github.com/cnikit/cnikit/overlay/agent/internal/text"
 	"github.com/cnikit/cnikit/reconcile"
 )
 
+// The codes of the findings that only the command check has.
+const (
+	CodeSkipped           = "check-skipped"
+	CodeKernelUnsupported = "kernel-unsupported"
+	codePeerUnreachable   = "peer-unreachable"
+	codeTunnelBlocked     = "tunnel-blocked"
+	codePermissionDenied  = "permission-denied"
+	codeSysctlReadOnly    = "sysctl-read-only"
+	codeRuntimeDirectory  = "runtime-directory"
+	codePrivateMount      = "private-netns-mount"
+	codeOtherCNI          = "other-cni"
+	codeBehindNAT         = "behind-nat"
+	codeFlannelPresent    = "flannel-present"
+	codeFlannelPending    = "flannel-pending"
+)
+
 // A Doctor runs checks and prints a line for each cause.
 type Doctor struct {
+	Report
 	Files             conflist.Settings
 	Flannel           flannel.Config
 	Out               io.Writer
 	ProcSys, HostRoot string
-	Faults            int // printed so far
 
-	said, harmless []string
-	seen           *sighting // nil before the look for flannel
+	observed *flannelState // nil: not read yet
 }
 
-// Say prints a line, unless an earlier line had the same cause.
-func (d *Doctor) Say(level, topic, line string) bool {
-	if slices.ContainsFunc(d.said, func(earlier string) bool { return strings.Contains(line, earlier) }) {
-		return false
-	}
-	if level != "ok" {
-		d.said = append(d.said, line)
-	}
-	fmt.Fprintf(d.Out, "%-4s  %-10s  %s\n", level, topic, text.OneLine(strings.ReplaceAll(line, "\n", "; ")))
-	return true
-}
-
-// Note prints a fact that may matter.
-func (d *Doctor) Note(topic, format string, args ...any) {
-	d.Say("note", topic, fmt.Sprintf(format, args...))
-}
-
-// Notes prints lines as notes. [Doctor.Judge] no longer counts these lines as faults.
-func (d *Doctor) Notes(topic string, lines []string) {
-	d.harmless = append(d.harmless, lines...)
-	for _, line := range lines {
-		d.Say("note", topic, line)
-	}
-}
-
-// Judge prints the faults that are not empty, or else the text for a good result, if any.
-func (d *Doctor) Judge(topic, good string, faults ...string) {
-	for _, line := range faults {
-		if line == "" || slices.Contains(d.harmless, line) {
-			continue
-		}
-		if d.seen != nil && d.seen.Explains(line) { // the topic flannel has the way out
-			if topic == "routes" {
-				good = ""
-			}
-			continue
-		}
-		if good = ""; d.Say("FAIL", topic, line) {
-			d.Faults++
-		}
-	}
-	if good != "" {
-		d.Say("ok", topic, good)
-	}
-}
-
-// Rights checks capabilities and directories, and reports whether this process may configure the network.
-func (d *Doctor) Rights() bool {
-	unprivileged := host.CheckPrivileges()
-	d.Judge("rights", "may configure the network and write its files", text.Causes(unprivileged, d.directories())...)
+// Permissions checks capabilities and directories, and reports whether this process may configure the network.
+func (d *Doctor) Permissions() bool {
+	unprivileged := text.Findings(codePermissionDenied, "", host.CheckPrivileges())
+	d.Check("rights", "may configure the network and write its files", slices.Concat(unprivileged, d.directories())...)
 	return unprivileged == nil
 }
 
-// directories returns an error for each directory that the agent can neither write nor create.
-func (d *Doctor) directories() (all error) {
+// directories returns a finding for each directory that the agent can neither write nor create.
+func (d *Doctor) directories() (found reconcile.Findings) {
 	statusDir, _ := filepath.Split(d.Files.StatusFile)
 	for _, one := range []struct{ flag, dir string }{
 		{"conf-dir", d.Files.Dir}, {"bin-dir", d.Files.BinDir}, {"data-dir", d.Files.DataDir}, {"status-file", statusDir},
@@ -100,15 +71,17 @@ func (d *Doctor) directories() (all error) {
 			dir = filepath.Dir(dir)
 		}
 		if err := host.Writable(dir + "/"); err != nil {
-			all = errors.Join(all, fmt.Errorf("-%s: cannot write to %s: %w; make it a writable directory, or name another one",
-				one.flag, dir, err))
+			found = append(found, reconcile.Finding{
+				Code: codePermissionDenied, Subject: dir, Message: fmt.Sprintf("-%s: cannot write to %s: %v", one.flag, dir, err),
+				Fix: "make it a writable directory, or name another one",
+			})
 		}
 	}
-	return all
+	return found
 }
 
-// Kernel checks that the kernel has the kinds of links for pods, and VXLAN for a backend with such a device.
-func (d *Doctor) Kernel(deviceKind string) {
+// LinkKinds checks that the kernel has the kinds of links for pods, and VXLAN for a backend with such a device.
+func (d *Doctor) LinkKinds(deviceKind string) {
 	kinds := []string{"veth"}
 	if d.Files.UsedBridge() != "" {
 		kinds = []string{"bridge", "veth"}
@@ -116,116 +89,138 @@ func (d *Doctor) Kernel(deviceKind string) {
 	if deviceKind == "vxlan" { // a backend reports other kinds as obstacles
 		kinds = append(kinds, deviceKind)
 	}
-	var faults []string
+	var faults reconcile.Findings
 	for _, kind := range kinds {
 		if err := netif.CheckKind(kind); err != nil {
-			faults = append(faults, fmt.Sprintf("cannot create a %s interface: %v; "+
-				"run modprobe %[1]s, or install the extra modules of this kernel", kind, err))
+			faults = append(faults, reconcile.Finding{
+				Code: CodeKernelUnsupported, Subject: kind, Message: fmt.Sprintf("cannot create a %s interface: %v", kind, err),
+				Fix: "run modprobe " + kind + ", or install the extra modules of this kernel",
+			})
 		}
 	}
-	d.Judge("kernel", "has "+strings.Join(kinds, ", "), faults...)
+	d.Check("kernel", "has "+strings.Join(kinds, ", "), faults...)
 }
 
 // Nodes prints the own node and the problems. faults are the errors of the source.
-func (d *Doctor) Nodes(own string, t overlay.Topology, faults []string, failure error) {
-	d.lookForFlannel(t)
+func (d *Doctor) Nodes(ctx context.Context, own string, t overlay.Topology, faults reconcile.Findings) {
+	d.observeFlannel(ctx, t)
 	var good string
-	var others []string
+	var others reconcile.Findings
 	for _, p := range t.Problems {
 		if p.Node == own {
-			faults = append(faults, p.Message)
+			faults = append(faults, status.ProblemFinding(p))
 		} else {
-			others = append(others, p.Message)
+			others = append(others, status.ProblemFinding(p))
 		}
 	}
 	if t.Self != nil {
 		good = fmt.Sprintf("%s at %v with pods in %s; peers: %d",
 			t.Self.Name, t.Self.Underlay, text.Cell(t.Self.PodCIDRs), len(t.Peers))
 	}
-	d.Judge("nodes", good, append(faults, text.Causes(failure)...)...)
+	d.Check("nodes", good, faults...)
 	if t.Self != nil && t.Self.Public.IsValid() {
-		d.Note("nodes", "this host does not have the node's address %v, so NAT must translate it to %v and back",
+		d.Notef("nodes", codeBehindNAT,
+			"this host does not have the node's address %v, so NAT must translate it to %v and back",
 			t.Self.Public, t.Self.Underlay)
 	}
 	if len(others) > 0 {
-		d.Note("nodes", "problems with other nodes: %d, such as %s", len(others), others[0])
+		first := others[0]
+		first.Message = fmt.Sprintf("problems with other nodes: %d, such as %s", len(others), first.Message)
+		d.Note("nodes", first)
 	}
 }
 
-// Sysctls checks that the planned changes of sysctls are possible. The keys of a target whose name ends in "sysctls"
-// are paths below /proc/sys.
-func (d *Doctor) Sysctls(plan reconcile.Plan) {
-	var good string
-	var faults []string
+// Sysctls checks that the planned changes of sysctls are possible. Their keys are paths below /proc/sys. It omits the
+// sysctls of newLinks, which do not exist before these links do. forwards reports whether forwarding is on already.
+func (d *Doctor) Sysctls(plan reconcile.Plan, newLinks []string, forwards bool) {
+	var faults reconcile.Findings
 	for _, t := range plan.Targets {
-		if !strings.HasSuffix(t.Name, "sysctls") {
-			continue
-		}
-		good = "forwarding is on, or the agent can switch it on"
 		for _, c := range t.Changes {
-			ofNewDevice := c.Op == reconcile.Create && d.Files.Device != "" && strings.Contains(c.Key, d.Files.Device)
-			if ofNewDevice {
+			if !strings.HasPrefix(c.Key, "net/") || strings.Count(c.Key, "/") < 2 {
+				continue
+			}
+			forwards = true
+			if c.Op == reconcile.Create && slices.Contains(newLinks, path.Base(path.Dir(c.Key))) {
 				continue
 			}
 			if err := host.Writable(filepath.Join(d.ProcSys, c.Key)); err != nil {
-				faults = append(faults,
-					fmt.Sprintf("cannot set %s: %v; set it on the host, or mount /proc/sys/net as cnikit.yaml does", c.Text, err))
+				faults = append(faults, reconcile.Finding{
+					Code: codeSysctlReadOnly, Subject: c.Key, Message: fmt.Sprintf("cannot set %s: %v", c.Text, err),
+					Fix: "set it on the host, or mount /proc/sys/net as cnikit.yaml does",
+				})
 			}
 		}
 	}
-	d.Judge("sysctls", good, faults...)
+	if forwards {
+		d.Check("sysctls", "forwarding is on, or the agent can switch it on", faults...)
+	}
+}
+
+// Routes prints the findings of the backend. The topic flannel has the fix for flannel's routes.
+func (d *Doctor) Routes(found reconcile.Findings) {
+	good := "foreign routes and filters do not divert packets of pods"
+	if slices.ContainsFunc(found, d.ofFlannel) {
+		good = ""
+	}
+	d.Check("routes", good, found...)
 }
 
 // Host checks the runtime, the plugins, the mounts, and the remains of other networks.
-func (d *Doctor) Host() {
+func (d *Doctor) Host(ctx context.Context) {
 	d.runtime()
 	d.plugins()
 	d.namespaces()
 	d.leftovers()
-	d.flannel()
+	d.flannel(ctx)
 }
 
 func (d *Doctor) runtime() {
 	c := host.FindRuntime(d.HostRoot)
 	if c.File == "" {
-		d.Note("runtime", "its directories are not checked, because %s lacks a configuration of containerd or CRI-O; "+
-			"run this on the host, or give -host-root", d.HostRoot)
+		d.Notef("runtime", CodeSkipped,
+			"its directories are not checked, because %s lacks a configuration of containerd or CRI-O; "+
+				"run this on the host, or give -host-root", d.HostRoot)
 		return
 	}
 	if c.Doubt != nil {
-		d.Note("runtime", "its directories are not checked, because they are uncertain: %v", c.Doubt)
+		d.Notef("runtime", CodeSkipped, "its directories are not checked, because they are uncertain: %v", c.Doubt)
 		return
 	}
-	differs := func(flag, ours string, theirs []string) string {
+	differs := func(flag, ours string, theirs []string) reconcile.Findings {
 		if ours == "" ||
 			slices.ContainsFunc(theirs, func(dir string) bool { return host.SameFile(filepath.Join(d.HostRoot, dir), ours) }) {
-			return ""
+			return nil
 		}
-		return fmt.Sprintf("%s=%s: the runtime uses %s (%s); put that into the flag, or into hostPath of the volume",
-			flag, ours, text.Cell(theirs), c.File)
+		return reconcile.Findings{{
+			Code: codeRuntimeDirectory, Subject: flag,
+			Message: fmt.Sprintf("%s=%s: the runtime uses %s (%s)", flag, ours, text.Cell(theirs), c.File),
+			Fix:     "put that into the flag, or into hostPath of the volume",
+		}}
 	}
-	d.Judge("runtime", fmt.Sprintf("uses %s and %s (%s)", text.Cell(c.ConfDirs), text.Cell(c.BinDirs), c.File),
-		differs("-conf-dir", d.Files.Dir, c.ConfDirs), differs("-bin-dir", d.Files.BinDir, c.BinDirs))
+	d.Check("runtime", fmt.Sprintf("uses %s and %s (%s)", text.Cell(c.ConfDirs), text.Cell(c.BinDirs), c.File),
+		slices.Concat(differs("-conf-dir", d.Files.Dir, c.ConfDirs), differs("-bin-dir", d.Files.BinDir, c.BinDirs))...)
 	switch {
 	case !c.RunsLoopback || host.HasPlugin(d.HostRoot, c.BinDirs, conflist.LoopbackType):
 	case d.Files.Installed(d.HostRoot, c.BinDirs):
-		d.Judge("runtime", "", text.Causes(d.Files.LacksLoopback(c.BinDirs))...)
+		d.Fail("runtime", d.Files.LacksLoopback(c.BinDirs))
 	default: // before the installation
-		d.Note("runtime", "%v", d.Files.LacksLoopback(c.BinDirs))
+		d.Note("runtime", d.Files.LacksLoopback(c.BinDirs))
 	}
 }
 
 func (d *Doctor) plugins() {
 	files := d.Files
-	d.Judge("plugins", "", append(files.MissingPlugins(), text.Causes(files.CheckExecutables(), files.BadTemplate)...)...)
+	d.Fail("plugins", files.MissingPlugins()...)
+	d.Fail("plugins", text.Findings(conflist.CodePluginMissing, files.From, files.CheckExecutables())...)
+	d.Fail("plugins", files.Invalid(files.BadTemplate)...)
 	if host.FindRuntime(d.HostRoot).File == "" { // otherwise the check of the runtime has the result
-		d.Judge("plugins", "", text.Causes(files.MissingLoopback())...)
+		d.Fail("plugins", files.MissingLoopback()...)
 	}
 	// The kernel modules for hostPort are optional, whereas a missing plugin is a broken installation.
 	if err := files.IgnoredPorts(); errors.Is(err, conflist.ErrPluginsUnseen) || errors.Is(err, errors.ErrUnsupported) {
-		d.Notes("plugins", text.Causes(err))
+		d.Note("plugins", conflist.PortFindings(err)...)
 	} else {
-		d.Judge("plugins", "", text.Causes(err)...)
+		d.Fail("plugins", conflist.PortFindings(err)...)
 	}
 }
 
@@ -234,25 +229,30 @@ func (d *Doctor) plugins() {
 func (d *Doctor) namespaces() {
 	const dir = "/var/run/netns"
 	if m := host.MountOf(dir); m.Kind != "" && !m.Propagates {
-		d.Note("mounts",
-			"%s is not on a shared mount, so an agent in a container sees only the namespaces of pods that are older than it: "+
-				"GC and CHECK skip later pods, and these get a new MTU when the agent's pod restarts; "+
-				"the component namespaces lifts the limit, after mount --make-rshared /run on each node", dir)
+		d.Note("mounts", reconcile.Finding{
+			Code: codePrivateMount, Subject: dir,
+			Message: dir + " is not on a shared mount, so an agent in a container sees only the namespaces of pods that are " +
+				"older than it: GC and CHECK skip later pods, and these get a new MTU when the agent's pod restarts",
+			Fix: "the component namespaces lifts the limit, after mount --make-rshared /run on each node",
+		})
 	}
 }
 
 func (d *Doctor) leftovers() {
-	d.Judge("other CNIs", "no configuration comes before "+d.Files.Name, d.Files.Precedence()...)
+	d.Check("other CNIs", "no configuration comes before "+d.Files.Name, d.Files.Precedence()...)
 	owners := map[string]string{
 		"vxlan.calico": "Calico", "vxlan-v6.calico": "Calico",
 		"cilium_host": "Cilium", "cilium_vxlan": "Cilium", "cilium_geneve": "Cilium", "weave": "Weave Net",
 		"kube-bridge": "kube-router", "antrea-gw0": "Antrea", "ovn-k8s-mp0": "OVN-Kubernetes", "ovn0": "Kube-OVN",
 	}
-	links, _ := host.Links() // the check of the rights reports the cause
+	links, _ := host.Links() // the check of the permissions reports the cause
 	for _, link := range links {
 		if owner := owners[link.Name]; owner != "" && link.Name != d.Files.Bridge && link.Name != d.Files.Device {
-			d.Note("other CNIs", "%s is an interface of %s, whose routes and rules may remain too; "+
-				"uninstall it, then drain and reboot each node, see %s", link.Name, owner, flannel.Page)
+			d.Note("other CNIs", reconcile.Finding{
+				Code: codeOtherCNI, Subject: link.Name,
+				Message: fmt.Sprintf("%s is an interface of %s, whose routes and rules may remain too", link.Name, owner),
+				Fix:     "uninstall it, then drain and reboot each node, see " + flannel.Page,
+			})
 		}
 	}
 }
@@ -263,39 +263,56 @@ func (d *Doctor) Peers(ctx context.Context, t overlay.Topology, port int, ready 
 	sample := slices.DeleteFunc(slices.Clone(t.Peers), func(peer overlay.Peer) bool {
 		return t.Self == nil || !probe.ShareFamily(*t.Self, peer)
 	})
-	if sample = sample[:min(len(sample), probe.MostPeers)]; len(sample) == 0 {
+	sample = sample[:min(len(sample), probe.MostPeers)]
+	if len(sample) == 0 {
 		return nil
 	}
 	if !ready {
-		d.Note("peers", "are not pinged, so a firewall that drops %s is not found; run this again when the agent is ready",
+		d.Notef("peers", CodeSkipped,
+			"are not pinged, so a firewall that drops %s is not found; run this again when the agent is ready",
 			probe.Packets(port))
 		return nil
 	}
-	if d.seen != nil && d.seen.Leading > 0 {
-		d.Note("peers", "are not pinged, because the packets would take the routes of flannel")
+	if d.observed != nil && d.observed.Leading > 0 {
+		d.Notef("peers", CodeSkipped, "are not pinged, because the packets would take the routes of flannel")
 		return nil
 	}
 	if err := probe.MayPing(); err != nil {
-		d.Note("peers", "are not pinged: %v; run this with the capability NET_RAW", err)
+		d.Notef("peers", CodeSkipped, "are not pinged: %v; run this with the capability NET_RAW", err)
 		return nil
 	}
 	blocked, down := probe.Silent(ctx, *t.Self, sample)
 	if ctx.Err() != nil {
 		return nil
 	}
-	fault := func(peers []overlay.Peer, symptom, other string) string {
+	fault := func(code string, peers []overlay.Peer, symptom, other string) reconcile.Findings {
 		if len(peers) == 0 {
-			return ""
+			return nil
 		}
-		return fmt.Sprintf("%d of %d pinged nodes %s, such as %q; let firewalls pass %s, and see whether %s",
-			len(peers), len(sample), symptom, peers[0].Name, probe.Traffic(*t.Self, peers[0], port), other)
+		return reconcile.Findings{{
+			Code: code, Subject: peers[0].Name,
+			Message: fmt.Sprintf("%d of %d pinged nodes %s, such as %q", len(peers), len(sample), symptom, peers[0].Name),
+			Fix:     fmt.Sprintf("let firewalls pass %s, and see whether %s", probe.Traffic(*t.Self, peers[0], port), other),
+		}}
 	}
-	unanswered := fault(down, "do not answer at all", "the node is up")
-	if len(down) > 0 && len(down) < len(sample) { // not a fault of this host
-		d.Note("peers", "%s", unanswered)
-		unanswered = ""
+	unanswered := fault(codePeerUnreachable, down, "do not answer at all", "the node is up")
+	if len(down) < len(sample) { // not a fault of this host
+		d.Note("peers", unanswered...)
 	}
-	d.Judge("peers", fmt.Sprintf("%d of %d pinged nodes answer on the path of pods", len(sample)-len(down), len(sample)),
-		fault(blocked, "answer only on the underlay", "its agent is ready"), unanswered)
+	d.Check("peers", fmt.Sprintf("%d of %d pinged nodes answer on the path of pods", len(sample)-len(down), len(sample)),
+		append(fault(codeTunnelBlocked, blocked, "answer only on the underlay", "its agent is ready"), unanswered...)...)
 	return sample
+}
+
+// Agent prints the findings of the running agent, and the peers that only its own probes have found unreachable.
+func (d *Doctor) Agent(v status.Overview, pinged []overlay.Peer) {
+	d.Note("agent", v.Of(status.Advisory)...)
+	faults := v.Of(status.FromSource, status.Warning, status.FromTarget, status.Blocker, status.NotReady)
+	for _, p := range v.Problems {
+		wasPinged := slices.ContainsFunc(pinged, func(peer overlay.Peer) bool { return peer.Name == p.Node })
+		if p.Kind == probe.Unreachable && !wasPinged {
+			faults = append(faults, reconcile.Finding{Code: codePeerUnreachable, Subject: p.Node, Message: p.Message})
+		}
+	}
+	d.Check("agent", "is ready: "+v.Build, faults...)
 }

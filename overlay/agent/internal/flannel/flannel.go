@@ -2,7 +2,7 @@
 // procedure.
 //
 // Both networks have the same Pod CIDRs, bridge and leases, and each has its own tunnel. A node receives from both
-// tunnels and sends through one, so nodes in neighbouring steps reach each other. The package does not store anything:
+// tunnels and sends through one, so nodes in neighboring steps reach each other. The package does not store anything:
 // a [Step] is a desired state, which [Config.Apply] reaches from any other.
 package flannel
 
@@ -21,10 +21,14 @@ import (
 	"github.com/cnikit/cnikit/overlay"
 	"github.com/cnikit/cnikit/overlay/agent/internal/conflist"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
+	"github.com/cnikit/cnikit/reconcile"
 )
 
 // Page is the manual, for messages.
 const Page = "docs/from-flannel.md"
+
+// CodeBlocked is the code for the errors of a step.
+const CodeBlocked = "flannel-blocked"
 
 // A Step is the value of the flag -flannel. With the zero value the agent leaves flannel alone.
 type Step string
@@ -93,23 +97,22 @@ func (s State) String() string {
 	return strings.Join(append(parts, s.Rules...), ", ")
 }
 
-// Look reads the node.
-func (c Config) Look(t overlay.Topology) (State, error) {
-	s, err := c.lookAtLinks()
+// Observe reads the node.
+func (c Config) Observe(ctx context.Context, t overlay.Topology) (State, error) {
+	s, err := c.readLinks(ctx)
 	if err != nil {
 		return s, err
 	}
-	if s.Conflist, s.Rules = findConflist(c.Files.Dir), findRules(); s.Found() {
-		err = s.lookAtRoutes(podCIDRs(t))
+	s.Conflist, s.Rules = findConflist(c.Files.Dir), findRules()
+	if s.Found() {
+		err = s.readRoutes(podCIDRs(t))
 	}
 	return s, err
 }
 
-func (c Config) lookAtLinks() (s State, _ error) {
-	links, err := host.Links()
-	if i := slices.IndexFunc(links, func(l netif.Link) bool { return l.Name == c.Files.Bridge }); i >= 0 {
-		s.bridge = links[i]
-	}
+func (c Config) readLinks(ctx context.Context) (s State, _ error) {
+	links, err := host.Snapshot(ctx)
+	s.bridge, _ = host.Named(links, c.Files.Bridge)
 	device := regexp.MustCompile(`^flannel(\.\d+|-v6\.\d+|\d+|-wg|-wg-v6|\.ipip)$`)
 	for _, link := range links {
 		switch {
@@ -136,23 +139,18 @@ func podCIDRs(t overlay.Topology) map[netip.Addr]netip.Prefix {
 	return all
 }
 
-// Contested returns the Pod CIDR if a line of the backend reports a foreign route to it, else the zero prefix. Such a
-// line advises to delete the route.
-func Contested(line string) netip.Prefix {
-	for _, pattern := range []string{
-		`route (\S+) via .*: not of this network, but preferred to ([^,]+), .* or assign the node another Pod CIDR`,
-		`route to ((\S+)): a route that is not ours`,
-	} {
-		if m := regexp.MustCompile(pattern).FindStringSubmatch(line); m != nil && m[1] == m[2] {
-			cidr, _ := netip.ParsePrefix(m[1]) // zero after an error
-			return cidr
-		}
+// Contested returns the Pod CIDR if a finding of the backend is about a foreign route to it, else the zero prefix. Such
+// a finding advises to delete the route.
+func Contested(f reconcile.Finding) netip.Prefix {
+	if f.Code != "duplicate-route" {
+		return netip.Prefix{}
 	}
-	return netip.Prefix{}
+	cidr, _ := netip.ParsePrefix(f.Subject) // zero after an error
+	return cidr
 }
 
-// Explains reports whether a line of the backend is about a leading route of flannel.
-func (s State) Explains(line string) bool { return s.Leading > 0 && s.leading[Contested(line)] }
+// Explains reports whether a finding of the backend is about a leading route of flannel.
+func (s State) Explains(f reconcile.Finding) bool { return s.leading[Contested(f)] }
 
 // Unsupported returns an error if flannel has a form that only a drain can replace.
 func (c Config) Unsupported(s State) error {
@@ -218,7 +216,7 @@ func (s State) StrictFilters() (all error) {
 // Apply brings the node to the step, and returns its state before. carries reports whether our backend has all its
 // routes and rules, and our conflist is in place; until then nothing of flannel is removed.
 func (c Config) Apply(ctx context.Context, t overlay.Topology, carries bool) (State, error) {
-	s, err := c.Look(t)
+	s, err := c.Observe(ctx, t)
 	if err != nil || t.Self == nil {
 		return s, err
 	}

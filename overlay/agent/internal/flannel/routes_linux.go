@@ -11,6 +11,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/internal/inet"
 	"github.com/cnikit/cnikit/internal/kernel/nl"
 )
 
@@ -26,7 +27,7 @@ func usualMetric(dst netip.Prefix) int {
 	return 1024
 }
 
-// kernel has the connections for one look or change.
+// kernel has the connections for one observation or change.
 type kernel struct {
 	*nl.Conn
 	bulk *nl.Bulk
@@ -74,20 +75,20 @@ func (s State) isDevice(index int) bool {
 	return slices.ContainsFunc(s.Devices, func(l netif.Link) bool { return l.Index == index })
 }
 
-func (s *State) lookAtRoutes(cidrs map[netip.Addr]netip.Prefix) error {
+func (s *State) readRoutes(cidrs map[netip.Addr]netip.Prefix) error {
 	return withKernel(func(k kernel) error {
 		for _, device := range s.Devices {
 			link, _ := k.LinkByIndex(device.Index) // it may have been deleted
 			if v, ok := link.(*netlink.Vxlan); ok {
-				source, _ := netip.AddrFromSlice(v.SrcAddr)
-				s.Port, s.Sources = v.Port, append(s.Sources, source.Unmap())
+				s.Port, s.Sources = v.Port, append(s.Sources, inet.Addr(v.SrcAddr))
 			}
 		}
 		leading, _, err := k.routes(cidrs)
 		s.leading = map[netip.Prefix]bool{}
 		direct := map[int]bool{}
 		for _, r := range leading {
-			if s.leading[r.Dst] = true; r.Dst.Addr().Is4() && !s.isDevice(r.Link) {
+			s.leading[r.Dst] = true
+			if r.Dst.Addr().Is4() && !s.isDevice(r.Link) {
 				direct[r.Link] = true
 			}
 		}
@@ -142,8 +143,8 @@ func (s State) steer(cidrs map[netip.Addr]netip.Prefix, toFlannel bool) error {
 	})
 }
 
-// promote restores the routes over flannel's devices from their neighbours, not from the demoted routes. The kernel
-// refuses flanneld's IPv6 route while ours exists; flanneld then keeps the neighbour for a minute, and tries again.
+// promote restores the routes over flannel's devices from their neighbors, not from the demoted routes. The kernel
+// refuses flanneld's IPv6 route while ours exists; flanneld then keeps the neighbor for a minute, and tries again.
 func (s State) promote(k kernel, cidrs map[netip.Addr]netip.Prefix, leading, behind []nl.Route) error {
 	wanted := slices.DeleteFunc(slices.Clone(behind), func(r nl.Route) bool { return s.isDevice(r.Link) })
 	for _, device := range s.Devices {
@@ -228,7 +229,8 @@ func sendsByFlannel(device string) error {
 				leading[r.Dst] = true
 			}
 		})
-		if ours = slices.DeleteFunc(ours, func(dst netip.Prefix) bool { return leading[dst] }); len(ours) > 0 {
+		ours = slices.DeleteFunc(ours, func(dst netip.Prefix) bool { return leading[dst] })
+		if len(ours) > 0 {
 			return fmt.Errorf("flannel lacks %d routes, such as the one to %v; "+
 				"run the agents with -flannel=beside, and restart flanneld, see %s", len(ours), ours[0], Page)
 		}
@@ -238,11 +240,6 @@ func sendsByFlannel(device string) error {
 
 // Watch calls changed after each event that may concern flannel, and once at the start. It returns nil when ctx ends.
 func Watch(ctx context.Context, changed func()) error {
-	events, err := nl.Subscribe(nil, nl.LinkEvent, nl.RouteEvent, nl.NeighEvent, nl.NetconfEvent)
-	if err != nil {
-		return err
-	}
-	defer func() { _ = events.Close() }()
 	var devices State
 	matters := func(e nl.Event) bool {
 		switch e.Kind {
@@ -254,15 +251,11 @@ func Watch(ctx context.Context, changed func()) error {
 			return true
 		}
 	}
-	for {
-		devices, _ = Config{}.lookAtLinks() // Apply reports the error
-		changed()
-		for received := []nl.Event(nil); !slices.ContainsFunc(received, matters); {
-			if received, err = events.Receive(ctx); ctx.Err() != nil {
-				return nil
-			} else if err != nil {
-				return err
-			}
+	kinds := []nl.EventKind{nl.LinkEvent, nl.RouteEvent, nl.NeighEvent, nl.NetconfEvent}
+	return nl.Watch(ctx, nil, kinds, func(events []nl.Event) {
+		if slices.ContainsFunc(events, matters) {
+			devices, _ = Config{}.readLinks(ctx) // Apply reports the error
+			changed()
 		}
-	}
+	})
 }

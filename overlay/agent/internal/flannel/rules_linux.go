@@ -51,7 +51,7 @@ func eachPlace(visit func(place, *nft.Conn) error) error {
 }
 
 // findRules returns the names of the places. Those that cannot be read count as absent, because the agent reports a
-// kernel without nftables and missing rights.
+// kernel without nftables and missing capabilities.
 func findRules() (names []string) {
 	_ = eachPlace(func(p place, _ *nft.Conn) error {
 		if p.chain == "" {

@@ -22,10 +22,12 @@ import (
 
 	"github.com/cnikit/cnikit/cni"
 	"github.com/cnikit/cnikit/cni/chain"
+	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/ipam/orphan"
 	"github.com/cnikit/cnikit/overlay/agent/internal/cli"
 	"github.com/cnikit/cnikit/overlay/agent/internal/host"
 	"github.com/cnikit/cnikit/overlay/agent/internal/text"
+	"github.com/cnikit/cnikit/reconcile"
 )
 
 // Settings describe the networks and the runtime.
@@ -171,7 +173,7 @@ func (s Settings) cachesWith(name string) []string {
 	})
 }
 
-// pluginFailure returns the reason of an outcome, with the way out if a plugin is missing.
+// pluginFailure returns the reason of an outcome, with the fix if a plugin is missing.
 func pluginFailure(err error) string {
 	if errors.Is(err, cni.ErrPluginNotFound) {
 		return fmt.Sprintf(": %v; name the directory of the plugins with -bin-dir", err)
@@ -184,29 +186,29 @@ func (s Settings) collect(ctx context.Context, list *chain.List, note func(resul
 		note(resultSkipped, "it has disableGC")
 		return nil
 	}
-	all, err := s.findTraces(ctx, list)
+	all, err := s.findAttachments(ctx, list)
 	if err != nil {
 		return err
 	}
-	if err := s.judge(ctx, list, all); err != nil {
+	if err := s.evaluate(ctx, list, all); err != nil {
 		return err
 	}
-	doubt := blindSpot(list, all)
+	doubt := incompleteReason(list, all)
 	var valid []cni.Attachment
-	for _, t := range all {
+	for _, a := range all {
 		result, reason := "", ""
-		if !t.listed {
-			result, reason = s.collectOne(ctx, list, t, doubt)
-			note(result, t.String()+reason)
+		if !a.listed {
+			result, reason = s.collectOne(ctx, list, a, doubt)
+			note(result, a.String()+reason)
 		}
 		if result != resultDeleted {
-			valid = append(valid, t.Attachment)
+			valid = append(valid, a.Attachment)
 		}
 	}
 	if !s.Exclusive || s.DryRun {
 		return nil
 	}
-	if slices.ContainsFunc(all, func(t *trace) bool { return t.running && t.cached == nil }) {
+	if slices.ContainsFunc(all, func(a *attachment) bool { return a.running && a.cached == nil }) {
 		doubt = "the result cache lacks running pods"
 	}
 	if doubt != "" {
@@ -216,24 +218,26 @@ func (s Settings) collect(ctx context.Context, list *chain.List, note func(resul
 }
 
 // collectOne deletes an attachment that the runtime does not list, unless there is a doubt.
-func (s Settings) collectOne(ctx context.Context, list *chain.List, t *trace, doubt string) (result, reason string) {
+func (s Settings) collectOne(
+	ctx context.Context, list *chain.List, a *attachment, doubt string,
+) (result, reason string) {
 	switch {
-	case t.cached == nil && len(t.leases) == 0:
+	case a.cached == nil && len(a.leases) == 0:
 		return resultSkipped, ": it has only an interface, as during an ADD or a DEL"
-	case t.verdict.State == orphan.Young:
+	case a.verdict.State == orphan.Young:
 		return resultSkipped, ": it is younger than -gc-grace"
-	case t.verdict.State == orphan.InUse:
-		return resultKept, ": the runtime does not list it, but " + t.verdict.Reason +
+	case a.verdict.State == orphan.InUse:
+		return resultKept, ": the runtime does not list it, but " + a.verdict.Reason +
 			"; if the pod is gone, delete its namespace with ip netns delete"
 	case doubt != "":
 		return resultKept, ": it may be in use, because " + doubt + "; check -result-cache and -cri-socket"
-	case t.verdict.State != orphan.Orphan:
-		return resultKept, ": it may be in use, because " + t.verdict.Reason +
+	case a.verdict.State != orphan.Orphan:
+		return resultKept, ": it may be in use, because " + a.verdict.Reason +
 			"; run gc on the node, or give the agent the processes of the host (hostPID)"
 	case s.DryRun:
 		return resultStale, ""
 	}
-	if err := s.runner().Del(ctx, list, chain.Attachment{ContainerID: t.ContainerID, IfName: t.IfName}); err != nil {
+	if err := s.runner().Del(ctx, list, chain.Attachment{ContainerID: a.ContainerID, IfName: a.IfName}); err != nil {
 		return resultFailed, pluginFailure(err)
 	}
 	return resultDeleted, ""
@@ -250,38 +254,38 @@ func (s Settings) checkPods(ctx context.Context, list *chain.List, note func(res
 	suspects := map[cni.Attachment]bool{}
 	s.DryRun = false // CHECK needs the cached results
 	for _, again := range []bool{false, true} {
-		if again && (len(suspects) == 0 || !host.Pause(ctx, checkAgain)) {
+		if again && (len(suspects) == 0 || !wait.Sleep(ctx, checkAgain)) {
 			break
 		}
-		all, err := s.findTraces(ctx, list)
+		all, err := s.findAttachments(ctx, list)
 		if err != nil {
 			return err
 		}
-		for _, t := range all {
-			if !t.running || again && !suspects[t.Attachment] {
+		for _, a := range all {
+			if !a.running || again && !suspects[a.Attachment] {
 				continue
 			}
-			result, reason := s.checkOne(ctx, list, t)
+			result, reason := s.checkOne(ctx, list, a)
 			if result == resultBroken && !again {
-				suspects[t.Attachment] = true
+				suspects[a.Attachment] = true
 			} else {
-				note(result, t.String()+reason)
+				note(result, a.String()+reason)
 			}
 		}
 	}
 	return ctx.Err()
 }
 
-func (s Settings) checkOne(ctx context.Context, list *chain.List, t *trace) (result, reason string) {
-	if t.cached == nil || t.netns == "" {
+func (s Settings) checkOne(ctx context.Context, list *chain.List, a *attachment) (result, reason string) {
+	if a.cached == nil || a.netns == "" {
 		return resultSkipped, ": its cached result or its namespace is not known"
 	}
-	if !host.IsNamespace(t.netns) {
+	if !host.IsNamespace(a.netns) {
 		return resultSkipped,
-			": its namespace " + t.netns + " is gone or not mounted; GC with -cri-socket deletes pods that are gone"
+			": its namespace " + a.netns + " is gone or not mounted; GC with -cri-socket deletes pods that are gone"
 	}
 	switch err := s.runner().Check(ctx, list,
-		chain.Attachment{ContainerID: t.ContainerID, IfName: t.IfName, NetNS: t.netns}); {
+		chain.Attachment{ContainerID: a.ContainerID, IfName: a.IfName, NetNS: a.netns}); {
 	case err == nil:
 		return resultPassed, ""
 	case errors.Is(err, cni.ErrPluginNotFound):
@@ -293,6 +297,11 @@ func (s Settings) checkOne(ctx context.Context, list *chain.List, t *trace) (res
 	}
 }
 
+const (
+	codeGCFailed    = "gc-failed"
+	codeCheckFailed = "pod-check-failed"
+)
+
 // A Sweeper repeats GC or CHECK while the agent runs, and counts the results. It is safe for concurrent use.
 type Sweeper struct {
 	Name    string        // gc or check
@@ -300,6 +309,7 @@ type Sweeper struct {
 	Counted string        // describes the things that have results
 	Results []string
 
+	code     string // of its findings
 	settings Settings
 	do       visit
 	mu       sync.Mutex
@@ -310,8 +320,8 @@ type Sweeper struct {
 func (s Settings) Collector() *Sweeper {
 	return &Sweeper{
 		Name: "gc", Every: s.Every, Counted: "Attachments that the runtime did not list",
-		Results:  []string{resultDeleted, resultKept, resultSkipped, resultFailed},
-		settings: s, do: s.collect, counts: map[string]int{},
+		Results: []string{resultDeleted, resultKept, resultSkipped, resultFailed},
+		code:    codeGCFailed, settings: s, do: s.collect, counts: map[string]int{},
 	}
 }
 
@@ -319,26 +329,27 @@ func (s Settings) Collector() *Sweeper {
 func (s Settings) Checker() *Sweeper {
 	return &Sweeper{
 		Name: "check", Every: s.CheckEvery, Counted: "CHECKs of running pods",
-		Results:  []string{resultPassed, resultBroken, resultSkipped, resultFailed},
-		settings: s, do: s.checkPods, counts: map[string]int{},
+		Results: []string{resultPassed, resultBroken, resultSkipped, resultFailed},
+		code:    codeCheckFailed, settings: s, do: s.checkPods, counts: map[string]int{},
 	}
 }
 
 // Sweep visits all networks once, and returns the outcomes that need attention.
-func (s *Sweeper) Sweep(ctx context.Context, log *slog.Logger) error {
+func (s *Sweeper) Sweep(ctx context.Context, log *slog.Logger) (found reconcile.Findings) {
 	all := s.settings.sweep(ctx, s.do)
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	var faults []error
 	for _, r := range all {
-		switch s.counts[r.result]++; r.result {
+		s.counts[r.result]++
+		switch r.result {
 		case resultDeleted:
 			log.Info("stale attachment deleted", "network", r.network, "attachment", r.text)
 		case resultKept, resultBroken, resultFailed:
-			faults = append(faults, fmt.Errorf("%s of %v", strings.ToUpper(s.Name), r))
+			message := fmt.Sprintf("%s of %v", strings.ToUpper(s.Name), r)
+			found = append(found, reconcile.Finding{Code: s.code, Subject: r.network, Message: message})
 		}
 	}
-	return errors.Join(faults...)
+	return found
 }
 
 // Count returns how often a result has occurred.

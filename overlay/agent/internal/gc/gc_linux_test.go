@@ -18,7 +18,7 @@ import (
 func TestCheckSkipsANamespaceThatIsNotMounted(t *testing.T) {
 	netns := filepath.Join(t.TempDir(), "netns")
 	require.NoError(t, os.WriteFile(netns, nil, 0o600))
-	result, reason := Settings{}.checkOne(t.Context(), &chain.List{}, &trace{cached: &chain.Cached{}, netns: netns})
+	result, reason := Settings{}.checkOne(t.Context(), &chain.List{}, &attachment{cached: &chain.Cached{}, netns: netns})
 	require.Equal(t, resultSkipped, result)
 	require.Contains(t, reason, "not mounted")
 }
@@ -33,7 +33,7 @@ func TestTheWaitForLockedLeasesIsLimited(t *testing.T) {
 		require.NoError(t, unix.Flock(int(lock.Fd()), unix.LOCK_EX))
 
 		began := time.Now()
-		require.ErrorContains(t, traces{}.addLeases(t.Context(), dir, "cnikit"), "a plugin that hangs")
+		require.ErrorContains(t, inventory{}.addLeases(t.Context(), dir, "cnikit"), "a plugin that hangs")
 		require.Equal(t, host.AskTimeout, time.Since(began))
 	})
 }

@@ -1,4 +1,4 @@
-// Package host reads the node that the agent runs on: its links, files, mounts, rights and container runtime.
+// Package host reads the node that the agent runs on: its links, files, mounts, capabilities and container runtime.
 package host
 
 import (
@@ -9,18 +9,38 @@ import (
 	"os"
 	"slices"
 	"strings"
+	"syscall"
 
 	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/internal/inet"
+	"github.com/cnikit/cnikit/internal/kernel/nl"
+	"github.com/cnikit/cnikit/reconcile"
 )
 
-// Links returns the links of the node.
-func Links() ([]netif.Link, error) {
+// read returns the result of a function on the node's namespace.
+func read[T any](get func(*netif.Namespace) (T, error)) (result T, _ error) {
 	ns, err := netif.Current()
 	if err != nil {
-		return nil, err
+		return result, err
 	}
 	defer ns.Close()
-	return ns.Links()
+	return get(ns)
+}
+
+// Links returns the links of the node, from a new dump.
+func Links() ([]netif.Link, error) { return read((*netif.Namespace).Links) }
+
+// Snapshot is [Links] from the agent's shared view, if ctx has one.
+func Snapshot(ctx context.Context) ([]netif.Link, error) {
+	return read(func(ns *netif.Namespace) ([]netif.Link, error) { return ns.Snapshot(ctx) })
+}
+
+// Named returns the link of a list that has a name.
+func Named(links []netif.Link, name string) (netif.Link, bool) {
+	if i := slices.IndexFunc(links, func(link netif.Link) bool { return link.Name == name }); i >= 0 {
+		return links[i], true
+	}
+	return netif.Link{}, false
 }
 
 // LockLinks opens the host's namespace and blocks ADD and DEL of our plugins until release.
@@ -39,32 +59,46 @@ func LockLinks(ctx context.Context) (ns *netif.Namespace, release func(), err er
 
 // Link returns one link of the node.
 func Link(name string) (netif.Link, error) {
-	ns, err := netif.Current()
-	if err != nil {
-		return netif.Link{}, err
-	}
-	defer ns.Close()
-	return ns.Link(name)
+	return read(func(ns *netif.Namespace) (netif.Link, error) { return ns.Link(name) })
 }
 
 // LinkWith returns the link that has an address. It is zero if none is found.
 func LinkWith(address netip.Addr) netif.Link {
-	ns, err := netif.Current()
-	if err != nil {
-		return netif.Link{}
-	}
-	defer ns.Close()
-	links, _ := ns.Links()
-	for _, link := range links {
-		if _, ofPod := netif.ParseOwner(link.Alias); ofPod {
-			continue
-		}
-		has, _ := ns.On(link).Addresses()
-		if slices.ContainsFunc(has, func(p netip.Prefix) bool { return p.Addr() == address }) {
+	all, _ := Addresses(nil) // after an error, none is found
+	for _, index := range all[address] {
+		link, err := read(func(ns *netif.Namespace) (netif.Link, error) { return ns.LinkByIndex(index) })
+		if _, ofPod := netif.ParseOwner(link.Alias); err == nil && !ofPod {
 			return link
 		}
 	}
 	return netif.Link{}
+}
+
+// Addresses returns all addresses of the node, each with the indexes of its links. The view may be nil.
+func Addresses(view *nl.View) (map[netip.Addr][]int, error) {
+	conn, err := nl.Open()
+	if err != nil {
+		return nil, err
+	}
+	defer conn.Close()
+	addrs, err := view.Addrs(conn, nil, syscall.AF_UNSPEC)
+	all := make(map[netip.Addr][]int, len(addrs))
+	for _, a := range addrs {
+		ip := inet.Addr(a.IP)
+		all[ip] = append(all[ip], a.LinkIndex)
+	}
+	return all, err
+}
+
+// LinkAddresses returns the addresses of a link.
+func LinkAddresses(link netif.Link) ([]netip.Prefix, error) {
+	return read(func(ns *netif.Namespace) ([]netip.Prefix, error) { return ns.On(link).Addresses() })
+}
+
+// PodAddresses returns the IPs of the pod behind a link; none if the pod is starting or has ended.
+func PodAddresses(link string) []netip.Addr {
+	addrs, _ := read(func(ns *netif.Namespace) ([]netip.Addr, error) { return ns.PeerAddresses(link) })
+	return addrs
 }
 
 // DeviceGone returns an error text if the tunnel device was removed or is down, else "". It also returns "" for a
@@ -120,9 +154,21 @@ func Setting(key string) string {
 // HasBridgeNetfilter reports whether br_netfilter is loaded or built in. The kernel does not load it on demand.
 func HasBridgeNetfilter() bool { return Setting("net/bridge/bridge-nf-call-iptables") != "" }
 
-// NoBridgeNetfilter is the warning for a bridge without that module.
+// NoBridgeNetfilter is the text of [BridgeNetfilterFinding].
 const NoBridgeNetfilter = "br_netfilter is not loaded, so pods of this node cannot reach each other through a " +
 	"Service, and isolated pods do not start; run modprobe br_netfilter on the host, and add it to /etc/modules-load.d"
+
+const codeNoBridgeNetfilter = "br-netfilter-missing"
+
+// BridgeNetfilterFinding returns the warning for a bridge without that module.
+func BridgeNetfilterFinding() reconcile.Finding {
+	return reconcile.Finding{
+		Code: codeNoBridgeNetfilter, Subject: "br_netfilter",
+		Message: "br_netfilter is not loaded, so pods of this node cannot reach each other through a Service, " +
+			"and isolated pods do not start",
+		Fix: "run modprobe br_netfilter on the host, and add it to /etc/modules-load.d",
+	}
+}
 
 // IsNamespace is false for the empty file that a later namespace is in a mount without propagation.
 func IsNamespace(path string) bool {

@@ -59,7 +59,7 @@ func (e *busyError) Error() string {
 // each other's changes. During an update, the new agent may start before the old agent has ended.
 func Lock(ctx context.Context, network string, longest time.Duration, log *slog.Logger) (unlock func(), err error) {
 	timeout := time.After(longest)
-	for said := false; ; said = true {
+	for logged := false; ; logged = true {
 		unlock, err := TryLock(network)
 		if err == nil {
 			return serveName(network, unlock), nil
@@ -68,7 +68,7 @@ func Lock(ctx context.Context, network string, longest time.Duration, log *slog.
 		if !errors.As(err, &busy) {
 			return nil, err
 		}
-		if !said {
+		if !logged {
 			log.Info("waits until the other agent ends", "pid", busy.pid, "agent", busy.name, "longest", longest)
 		}
 		select {

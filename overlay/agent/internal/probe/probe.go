@@ -17,6 +17,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/cnikit/cnikit/internal/inet"
 	"github.com/cnikit/cnikit/overlay"
 )
 
@@ -99,7 +100,8 @@ func (p *Prober) probe(ctx context.Context, self, peer overlay.Peer) {
 	defer p.mu.Unlock()
 	_, before := p.silent[peer.Name]
 	if !silent.IsValid() {
-		if delete(p.silent, peer.Name); before {
+		delete(p.silent, peer.Name)
+		if before {
 			p.Log.Info("node answers again", "node", peer.Name)
 		}
 		return
@@ -172,7 +174,8 @@ func (p *Prober) answers(ctx context.Context, from, to netip.Addr) (answered boo
 	for try := 0; try < probeTries && !answered && ctx.Err() == nil; try++ {
 		took, err := ping(from, to)
 		p.mu.Lock()
-		if answered = err == nil; answered {
+		answered = err == nil
+		if answered {
 			p.counts.Answered, p.counts.Waited = p.counts.Answered+1, p.counts.Waited+took
 		} else {
 			p.counts.Lost++
@@ -239,7 +242,7 @@ func ping(from, to netip.Addr) (time.Duration, error) {
 	}
 	defer socket.Close() //nolint:errcheck // nothing is buffered
 	packet := append([]byte{request, 0, 0, 0}, rand.Text()[:20]...)
-	binary.BigEndian.PutUint16(packet[2:], checksum(packet)) // the kernel replaces it for IPv6
+	binary.BigEndian.PutUint16(packet[2:], inet.Checksum(packet)) // the kernel replaces it for IPv6
 	began := time.Now()
 	if err := socket.SetDeadline(began.Add(probeTimeout)); err != nil {
 		return 0, err
@@ -252,14 +255,4 @@ func ping(from, to netip.Addr) (time.Duration, error) {
 		}
 	}
 	return 0, err
-}
-
-// checksum implements RFC 1071 for an even number of bytes.
-func checksum(packet []byte) uint16 {
-	var sum uint32
-	for word := range slices.Chunk(packet, 2) {
-		sum += uint32(binary.BigEndian.Uint16(word))
-		sum = sum&0xffff + sum>>16
-	}
-	return ^uint16(sum)
 }

@@ -2,50 +2,49 @@ package status
 
 import (
 	"context"
-	"fmt"
 	"maps"
 	"slices"
-	"strings"
 	"sync"
 	"time"
 
-	"github.com/cnikit/cnikit/overlay/agent/internal/host"
+	"github.com/cnikit/cnikit/internal/wait"
 	"github.com/cnikit/cnikit/overlay/agent/internal/text"
+	"github.com/cnikit/cnikit/reconcile"
 )
 
-// Faults has the current errors of the agent's parts by subject. The zero value is ready for concurrent use.
+// Faults has the current findings of the agent's parts by key. The zero value is ready for concurrent use.
 type Faults struct {
 	mu    sync.Mutex
-	lines map[string][]string
+	found map[string]reconcile.Findings
 }
 
-// Set records the error of a subject, or nil, and reports whether its text has changed.
-func (f *Faults) Set(subject string, err error) (changed bool) {
+// Set records the findings of a key, and reports whether they have changed.
+func (f *Faults) Set(key string, found reconcile.Findings) (changed bool) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if f.lines == nil {
-		f.lines = map[string][]string{}
+	if f.found == nil {
+		f.found = map[string]reconcile.Findings{}
 	}
-	before := f.lines[subject]
-	f.lines[subject] = text.Causes(err)
-	return !slices.Equal(before, f.lines[subject])
+	changed = !slices.Equal(found, f.found[key])
+	f.found[key] = found
+	return changed
 }
 
-// Of returns the errors of a subject.
-func (f *Faults) Of(subject string) []string {
+// Of returns the findings of a key.
+func (f *Faults) Of(key string) reconcile.Findings {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	return f.lines[subject]
+	return f.found[key]
 }
 
-// Lines returns a line for each error, in the order of the subjects.
-func (f *Faults) Lines() (lines []string) {
+// All returns all findings, in the order of the keys.
+func (f *Faults) All() (all reconcile.Findings) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	for _, subject := range slices.Sorted(maps.Keys(f.lines)) {
-		lines = append(lines, f.lines[subject]...)
+	for _, key := range slices.Sorted(maps.Keys(f.found)) {
+		all = append(all, f.found[key]...)
 	}
-	return lines
+	return all
 }
 
 // The pod network matters more than any optional part of the agent, and a restart does not give a host what it lacks.
@@ -61,7 +60,7 @@ const (
 // Retry runs a part again after each error, until it returns nil or ctx ends. It passes each error to warn,
 // and nil when the part works.
 func Retry(ctx context.Context, name string, longest time.Duration, warn func(error), run func(context.Context) error) {
-	for wait := firstRetry; ; wait = min(2*wait, longest) {
+	for pause := firstRetry; ; pause = min(2*pause, longest) {
 		ended := make(chan error, 1)
 		go func() { ended <- run(ctx) }()
 		var err error
@@ -78,8 +77,12 @@ func Retry(ctx context.Context, name string, longest time.Duration, warn func(er
 			warn(nil)
 			return
 		}
-		warn(fmt.Errorf("%s: %s; the agent tries again", name, strings.Join(text.Causes(err), "; ")))
-		if !host.Pause(ctx, wait) {
+		causes := text.Findings(CodePartFailed, name, err)
+		warn(reconcile.Finding{
+			Code: causes[0].Code, Subject: causes[0].Subject,
+			Message: name + ": " + text.Join(causes), Fix: "the agent tries again",
+		})
+		if !wait.Sleep(ctx, pause) {
 			return
 		}
 	}

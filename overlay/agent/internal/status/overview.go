@@ -92,6 +92,7 @@ func Ask(ctx context.Context, socket string) (v Overview, err error) {
 	ctx, cancel := context.WithTimeout(ctx, host.AskTimeout)
 	defer cancel()
 	err = Get(ctx, socket, "/status", &v)
+	v.upgrade()
 	return v, err
 }
 
@@ -130,8 +131,8 @@ func refusal(answer *http.Response) error {
 // Print writes the overview for people.
 func (v Overview) Print(to io.Writer) error {
 	fmt.Fprintf(to, "node %s: %s\n", text.Word(v.Node), v.headline())
-	for _, line := range v.Faults() {
-		fmt.Fprintln(to, "warning:", text.OneLine(line))
+	for _, f := range v.Of(FromSource, Warning, Advisory, FromTarget) {
+		fmt.Fprintln(to, "warning:", text.Coded(f))
 	}
 	for _, p := range v.Problems {
 		fmt.Fprintln(to, "problem:", text.OneLine(p.String()))

@@ -4,9 +4,9 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"strings"
 
 	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/agent/internal/text"
 	"github.com/cnikit/cnikit/overlay/file"
 	"github.com/cnikit/cnikit/reconcile"
 )
@@ -18,26 +18,26 @@ type Facts struct {
 	Engine   reconcile.Status
 	MTU      int // of pods
 
-	Trouble []error // current errors of the source
-	Unfit   string  // why a conflist cannot attach pods
-	Flaw    string  // why the agent cannot make a new conflist, while the present one still works
+	SourceErrors []error
+	NotReady     reconcile.Findings // why no conflist could attach pods
+	RenderErrors reconcile.Findings // why the agent cannot make a new conflist, while the present one still works
 
 	OldConflist bool // the desired conflist is not yet the one for the node's Pod CIDRs
 
 	Needed   []string          // names of the targets that every pod needs
 	Local    []string          // names of the other targets whose failures concern this host
 	Attaches func() bool       // reports whether the present state attaches pods, even if an update of it fails
-	Explain  func(error) error // adds the way out to the failure of a target
+	Explain  func(error) error // adds the fix to the failure of a target
 }
 
-// unready returns the reason why pods cannot be attached, or "". settled is false while the engine has not yet tried.
-func (f Facts) unready() (reason string, settled bool) {
+// notReady returns the reasons why pods cannot be attached. settled is false while the engine has not yet tried.
+func (f Facts) notReady() (reasons reconcile.Findings, settled bool) {
 	switch {
 	case f.Topology.Self == nil:
-		reason = f.Homeless()
-		return reason, reason != ""
-	case f.Unfit != "":
-		return f.Unfit, true
+		reasons = f.MissingNodeReasons()
+		return reasons, len(reasons) > 0
+	case len(f.NotReady) > 0:
+		return f.NotReady, true
 	}
 	settled = !f.OldConflist
 	for _, target := range f.Engine.Targets {
@@ -46,17 +46,17 @@ func (f Facts) unready() (reason string, settled bool) {
 		case len(target.Failing) == 0:
 			settled = false
 		case f.Attaches():
-			return "", true // Failures returns a warning
+			return nil, true // Failures returns a warning
 		default:
-			return f.Explain(target.Failing[0]).Error(), true
+			return reconcile.Findings{failure(target.Name, f.Explain(target.Failing[0]))}, true
 		}
 	}
-	return "", settled
+	return nil, settled
 }
 
 // Failures returns a warning for each failing target of this host, as long as pods can be attached. Failures for other
 // nodes are in the targets of the report.
-func (f Facts) Failures() (found []string) {
+func (f Facts) Failures() (found reconcile.Findings) {
 	for _, t := range f.Engine.Targets {
 		if len(t.Failing) == 0 {
 			continue
@@ -65,8 +65,8 @@ func (f Facts) Failures() (found []string) {
 			continue
 		}
 		for _, failing := range t.Failing {
-			found = append(found, fmt.Sprintf("%s is not as it should be, which may cost packets of pods: %v",
-				t.Name, f.Explain(failing)))
+			err := fmt.Errorf("%s is not as it should be, which may cost packets of pods: %w", t.Name, f.Explain(failing))
+			found = append(found, failure(t.Name, err))
 		}
 	}
 	return found
@@ -75,48 +75,58 @@ func (f Facts) Failures() (found []string) {
 // fewReasons is the maximum number of other errors in the reason.
 const fewReasons = 3
 
-// Homeless returns the reason why the topology lacks the local node, or does not exist. Errors of the source come
+// MissingNodeReasons returns why the topology lacks the local node, or does not exist. Errors of the source come
 // first, because they cause the rest.
-func (f Facts) Homeless() string {
-	own, others, lost := f.ownTrouble()
+func (f Facts) MissingNodeReasons() reconcile.Findings {
+	own, others, lost := f.splitSourceErrors()
 	if lost {
-		return strings.Join(own, "; ")
+		return own
 	}
-	absent, known := []string{}, []string{}
+	var absent reconcile.Findings
 	for _, p := range f.Topology.Problems {
 		switch {
 		case p.Node != f.Node:
 		case p.Kind == overlay.NotHere && p.Value == p.Node:
-			absent = append(absent, p.Message)
+			absent = append(absent, ProblemFinding(p))
 		default:
-			known = append(known, p.Message)
+			own = append(own, ProblemFinding(p))
 		}
 	}
-	reasons := slices.Concat(own, known)
-	if len(reasons) == 0 {
-		reasons = slices.Concat(others[:min(len(others), fewReasons)], absent)
+	if len(own) > 0 {
+		return own
 	}
-	return strings.Join(reasons, "; ")
+	return slices.Concat(others[:min(len(others), fewReasons)], absent)
 }
 
-// ownTrouble returns the errors of the local node's entry in the topology file, and the other
+// splitSourceErrors returns the errors of the local node's entry in the topology file, and the other
 // errors of the source. lost reports that the entry cannot be used at all.
-func (f Facts) ownTrouble() (own, others []string, lost bool) {
-	for _, err := range f.Trouble {
+func (f Facts) splitSourceErrors() (own, others reconcile.Findings, lost bool) {
+	for _, err := range f.SourceErrors {
 		var entry *file.EntryError
 		if errors.As(err, &entry) && entry.Node == f.Node {
-			own, lost = append(own, err.Error()), lost || !entry.Used
+			own = append(own, SourceFindings(err)...)
+			lost = lost || !entry.Used
 			continue
 		}
-		others = append(others, err.Error())
+		others = append(others, SourceFindings(err)...)
 	}
 	return own, others, lost
 }
 
+// SourceFindings returns the errors of a source as findings.
+func SourceFindings(errs ...error) reconcile.Findings {
+	return text.Findings(CodeSourceError, "", errs...)
+}
+
+// ProblemFinding returns a problem with a node as a finding.
+func ProblemFinding(p overlay.Problem) reconcile.Finding {
+	return reconcile.Finding{Code: CodeNodeProblem, Subject: p.Node, Message: p.Message}
+}
+
 // SourceDown reports whether the errors of a source concern all nodes.
-func SourceDown(trouble []error) bool {
+func SourceDown(errs []error) bool {
 	var entry *file.EntryError
-	return len(trouble) > 0 && !errors.As(trouble[0], &entry)
+	return len(errs) > 0 && !errors.As(errs[0], &entry)
 }
 
 func stale(t overlay.Topology) bool {

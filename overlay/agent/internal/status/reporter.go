@@ -3,6 +3,7 @@ package status
 import (
 	"cmp"
 	"encoding/json"
+	"fmt"
 	"log/slog"
 	"net/netip"
 	"path/filepath"
@@ -29,10 +30,11 @@ type Reporter struct {
 	// Share may add to each report, also to an unchanged one. before is the last report, of an earlier agent too, or nil.
 	Share func(r, before *Report)
 
-	last     atomic.Pointer[Report]
-	earlier  *Report         // of an earlier agent, until newer data arrives; nil: absent, or not ready
-	fine     map[string]bool // targets that the reports show as converged
-	warnings []string
+	last      atomic.Pointer[Report]
+	earlier   *Report         // of an earlier agent, until newer data arrives; nil: absent, or not ready
+	converged map[string]bool // targets that the reports show as converged
+
+	warnings, advisories reconcile.Findings
 }
 
 // Inherit reads the report of an earlier agent, and returns its Pod CIDRs if the node was ready.
@@ -40,12 +42,12 @@ func (r *Reporter) Inherit() []netip.Prefix {
 	if r.File == nil {
 		return nil
 	}
-	said, err := Read(r.Path)
-	if err != nil || !said.Ready {
+	report, err := Read(r.Path)
+	if err != nil || !report.Ready {
 		return nil
 	}
-	r.earlier = &said
-	return said.PodCIDRs
+	r.earlier = &report
+	return report.PodCIDRs
 }
 
 // Last returns the last report, and false before the first one.
@@ -57,57 +59,62 @@ func (r *Reporter) Last() (Report, bool) {
 }
 
 // SetWarnings sets the warnings of the next reports. It logs each new or resolved one once.
-func (r *Reporter) SetWarnings(found []string) {
-	for _, line := range found {
-		if !slices.Contains(r.warnings, line) {
-			r.Log.Warn("this host needs attention", "reason", line)
+func (r *Reporter) SetWarnings(warnings, advisories reconcile.Findings) {
+	before, now := slices.Concat(r.warnings, r.advisories), slices.Concat(warnings, advisories)
+	for _, f := range now {
+		if !slices.Contains(before, f) {
+			r.Log.Warn("this host needs attention", "reason", f.Error(), "code", f.Code)
 		}
 	}
-	for _, line := range r.warnings {
-		if !slices.Contains(found, line) {
-			r.Log.Info("this is over", "reason", line)
+	for _, f := range before {
+		if !slices.Contains(now, f) {
+			r.Log.Info("this is over", "reason", f.Error(), "code", f.Code)
 		}
 	}
-	r.warnings = found
+	r.warnings, r.advisories = warnings, advisories
 }
 
 // Update publishes a report. It does not publish faults that the current round may still repair, so that a restart
 // does not look like an outage.
 func (r *Reporter) Update(f Facts) {
-	reason, settled := f.unready()
+	reasons, settled := f.notReady()
 	before := cmp.Or(r.last.Load(), r.earlier)
 	switch {
 	case r.earlier != nil && (f.Topology.Self == nil || !settled):
-		r.publish(r.stillSo(f), before)
+		r.publish(r.inherited(f), before)
 	case settled:
 		r.earlier = nil
-		r.publish(r.report(f, reason), before)
+		r.publish(r.report(f, reasons), before)
 	}
 }
 
-func (r *Reporter) report(f Facts, reason string) Report {
-	now := Report{Node: r.Node, Ready: reason == "", Reason: reason, MTU: f.MTU, Device: r.Device}
+func (r *Reporter) report(f Facts, reasons reconcile.Findings) Report {
+	now := Report{Node: r.Node, MTU: f.MTU, Device: r.Device}
 	if self := f.Topology.Self; self != nil {
 		now.PodCIDRs = self.PodCIDRs
 	}
+	now.Set(NotReady, reasons)
 	now.addSource(f)
-	now.Warnings = Shorten(r.warnings, &now.Omitted)
-	if now.Ready && f.Flaw != "" {
-		now.Warnings = append([]string{f.Flaw}, now.Warnings...)
+	warnings := r.warnings
+	if now.Ready {
+		warnings = slices.Concat(f.RenderErrors, warnings)
 	}
-	now.Targets = r.targets(f.Engine, &now.Omitted)
+	now.Set(Warning, warnings)
+	now.Set(Advisory, r.advisories)
+	r.addTargets(&now, f.Engine)
 	return now
 }
 
-// stillSo returns the report of an earlier agent. It stays valid while this agent lacks newer data of the node and the
-// tunnel exists. So a source that is down, or has lost the node, does as little harm at the start as later.
-func (r *Reporter) stillSo(f Facts) Report {
+// inherited returns the report of an earlier agent. It stays valid while this agent lacks newer data of the node and
+// the tunnel exists. So a source that is down, or has lost the node, does as little harm at the start as later.
+func (r *Reporter) inherited(f Facts) Report {
 	now := *r.earlier
 	now.Node, now.Inherited, now.Omitted = r.Node, true, 0
 	now.addSource(f)
+	now.Set(Advisory, r.advisories)
 	// If the name of the device has changed, the earlier device works until the new one exists.
 	if gone := host.DeviceGone(r.Device); gone != "" && host.DeviceGone(cmp.Or(now.Device, r.Device)) != "" {
-		now.Ready, now.Reason = false, strings.Join(append([]string{gone}, now.Source...), "; ")
+		now.Set(NotReady, append(text.Lines(codeTunnelDown, r.Device, gone), now.Of(FromSource)...))
 		r.earlier = nil
 	}
 	return now
@@ -116,32 +123,38 @@ func (r *Reporter) stillSo(f Facts) Report {
 // addSource adds the errors of the source and the problems of its nodes.
 func (r *Report) addSource(f Facts) {
 	r.Stale = stale(f.Topology)
-	r.Source = text.Of(Shorten(f.Trouble, &r.Omitted))
+	r.Set(FromSource, SourceFindings(f.SourceErrors...))
 	r.Problems = append([]overlay.Problem{}, Shorten(f.Topology.Problems, &r.Omitted)...)
 }
 
-// targets omits the status file itself: its content must not depend on whether it was written.
-func (r *Reporter) targets(s reconcile.Status, omitted *int) map[string]Target {
-	if r.fine == nil {
-		r.fine = map[string]bool{}
+// addTargets omits the status file itself: its content must not depend on whether it was written.
+func (r *Reporter) addTargets(now *Report, s reconcile.Status) {
+	if r.converged == nil {
+		r.converged = map[string]bool{}
 	}
-	targets := make(map[string]Target, len(s.Targets))
+	warnings := now.Of(Warning, Advisory)
+	now.Targets = make(map[string]Target, len(s.Targets))
 	for _, t := range s.Targets {
 		if r.File != nil && t.Name == r.File.Name() {
 			continue
 		}
 		// A change that only waits for the next round is not worth two writes of the file.
-		r.fine[t.Name] = t.Converged || r.fine[t.Name] && len(t.Failing)+len(t.Waiting) == 0
-		one := Target{Converged: r.fine[t.Name], Held: Shorten(t.Held, omitted)}
-		for _, e := range Shorten(t.Failing, omitted) {
+		r.converged[t.Name] = t.Converged || r.converged[t.Name] && len(t.Failing)+len(t.Waiting) == 0
+		one := Target{Converged: r.converged[t.Name], Held: Shorten(t.Held, &now.Omitted)}
+		for _, e := range Shorten(t.Failing, &now.Omitted) {
 			if one.Failing == nil {
 				one.Failing = map[string]string{}
 			}
 			one.Failing[e.Key] = e.Err.Error()
+			found := failure(t.Name, fmt.Errorf("%s %s: %w", t.Name, e.Key, e.Err))
+			covers := func(w reconcile.Finding) bool { return w.Subject == t.Name || text.SameCause(w, found) }
+			if !slices.ContainsFunc(warnings, covers) {
+				now.add(FromTarget, reconcile.Findings{found})
+			}
 		}
-		targets[t.Name] = one
+		now.add(FromTarget, heldDeletes(t.Name, one.Held))
+		now.Targets[t.Name] = one
 	}
-	return targets
 }
 
 func (r *Reporter) publish(now Report, before *Report) {

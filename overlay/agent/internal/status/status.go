@@ -8,11 +8,8 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
-	"maps"
 	"net/netip"
 	"os"
-	"slices"
-	"strings"
 	"time"
 
 	"github.com/cnikit/cnikit/overlay"
@@ -44,8 +41,9 @@ type Report struct {
 	Features map[string]any    `json:"features,omitempty"`
 	Omitted  int               `json:"omitted,omitempty"` // number of entries that exceed the limit of a list
 
-	Advisories []string `json:"advisories,omitempty"` // the warnings that cost no traffic
-	Inherited  bool     `json:"-"`                    // from an earlier agent
+	Advisories []string  `json:"advisories,omitempty"` // the warnings that cost no traffic
+	Findings   []Finding `json:"findings,omitempty"`   // reason, source, warnings, targets and blockers as values
+	Inherited  bool      `json:"-"`                    // from an earlier agent
 }
 
 // A Target is the state of a target of the engine.
@@ -65,40 +63,23 @@ func Shorten[T any](list []T, omitted *int) []T {
 	return list[:min(len(list), listed)]
 }
 
-// Faults returns the faults of the source, the host and the targets, a line for each.
-func (r Report) Faults() []string {
-	lines := slices.Concat(r.Source, r.Warnings)
-	for _, name := range slices.Sorted(maps.Keys(r.Targets)) {
-		t := r.Targets[name]
-		for _, key := range slices.Sorted(maps.Keys(t.Failing)) {
-			if !slices.ContainsFunc(r.Warnings, func(w string) bool { return strings.Contains(w, t.Failing[key]) }) {
-				lines = append(lines, fmt.Sprintf("%s %s: %s", name, key, t.Failing[key]))
-			}
-		}
-		if len(t.Held) > 0 {
-			lines = append(lines, fmt.Sprintf("%s: %d deletes are held back, such as %s", name, len(t.Held), t.Held[0]))
-		}
-	}
-	return lines
-}
-
 // maxStatus is the maximum size of a status file, in bytes.
 const maxStatus = 16 << 20
 
 // Ready returns nil if the status file reports a ready node, else the reason.
 func Ready(path string) error {
-	said, err := Read(path)
+	r, err := Read(path)
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
 		return fmt.Errorf("not ready: the agent has not reported yet, %s does not exist", path)
 	case err != nil:
 		return fmt.Errorf("read status: %w", err)
-	case said.Ready:
+	case r.Ready:
 		return nil
-	case said.Reason == "":
+	case r.Reason == "":
 		return fmt.Errorf("not ready: the agent gives no reason in %s, see its log", path)
 	}
-	return fmt.Errorf("not ready: %s", text.OneLine(said.Reason))
+	return fmt.Errorf("not ready: %s", text.OneLine(r.Reason))
 }
 
 // Read parses a status file. Of a later format it returns only the readiness.
@@ -124,6 +105,7 @@ func Read(path string) (Report, error) {
 	if err := json.Unmarshal(data, &r); err != nil {
 		return Report{}, fmt.Errorf("%s: %w; see whether an agent writes it", path, err)
 	}
+	r.upgrade()
 	return r, nil
 }
 
@@ -132,8 +114,10 @@ const longestRound = 5 * time.Minute
 // Health fails only if a restart would help, so not for an outage of the source or a failing key.
 func Health(s reconcile.Status) error {
 	if busy := s.Time.Sub(s.BusySince); !s.BusySince.IsZero() && busy > longestRound {
-		return fmt.Errorf("a round has been running for %v; "+
-			"save /debug/pprof/goroutine for a bug report, and restart the agent", busy.Round(time.Second))
+		return reconcile.Finding{
+			Code: CodeRoundStuck, Message: fmt.Sprintf("a round has been running for %v", busy.Round(time.Second)),
+			Fix: "save /debug/pprof/goroutine for a bug report, and restart the agent",
+		}
 	}
 	return nil
 }

@@ -7,6 +7,7 @@ import (
 	"os"
 	"path/filepath"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/stretchr/testify/assert"
@@ -21,7 +22,9 @@ func TestOnlyAHungRoundIsUnhealthy(t *testing.T) {
 	now := time.Now()
 	assert.NoError(t, Health(reconcile.Status{Time: now}))
 	assert.NoError(t, Health(reconcile.Status{Time: now, BusySince: now.Add(-time.Minute)}))
-	assert.ErrorContains(t, Health(reconcile.Status{Time: now, BusySince: now.Add(-time.Hour)}), "running for 1h0m0s")
+	var stuck reconcile.Finding
+	require.ErrorAs(t, Health(reconcile.Status{Time: now, BusySince: now.Add(-time.Hour)}), &stuck)
+	assert.Equal(t, CodeRoundStuck, stuck.Code)
 }
 
 func TestVersionsOfTheStatusFile(t *testing.T) {
@@ -60,23 +63,49 @@ func TestAnUnchangedReportIsNotEncodedAgain(t *testing.T) {
 }
 
 func TestAFailingPartIsAWarning(t *testing.T) {
-	var faults Faults
-	attempts := 0
-	Retry(t.Context(), "part", QuickRetry, func(err error) { faults.Set("part", err) }, func(context.Context) error {
-		if attempts++; attempts == 1 {
-			return errors.New("the host lacks it")
-		}
-		assert.Equal(t, []string{"part: the host lacks it; the agent tries again"}, faults.Lines())
-		return nil
+	synctest.Test(t, func(t *testing.T) {
+		results, warnings := []error{errors.New("the host lacks it"), nil}, []error{}
+		Retry(t.Context(), "part", QuickRetry, func(err error) { warnings = append(warnings, err) },
+			func(context.Context) error { return results[len(warnings)] })
+		require.Equal(t, []error{reconcile.Finding{
+			Code: CodePartFailed, Subject: "part", Message: "part: the host lacks it", Fix: "the agent tries again",
+		}, nil}, warnings)
 	})
-	require.Equal(t, 2, attempts)
-	require.Empty(t, faults.Lines())
+}
+
+func TestTheTextOfAnOlderAgentBecomesFindings(t *testing.T) {
+	r := Report{
+		Reason: "reason", Source: []string{"source"}, Blockers: []string{"blocker"},
+		Warnings: []string{"warning", "advisory"}, Advisories: []string{"advisory"},
+		Targets: map[string]Target{"routes": {Failing: map[string]string{"key": "error"}}},
+	}
+	r.upgrade()
+	for level, want := range map[Level]string{
+		NotReady: "reason", FromSource: "source", Blocker: "blocker", Warning: "warning", Advisory: "advisory",
+		FromTarget: "routes key: error",
+	} {
+		assert.Equal(t, reconcile.Findings{{Code: codeUnknown, Message: want}}, r.Of(level))
+	}
+}
+
+func TestAFailingKeyIsReportedOnce(t *testing.T) {
+	taken := reconcile.Finding{Code: "port-taken", Subject: "4789", Message: "is taken"}
+	f := Facts{Local: []string{"device"}, Explain: func(err error) error { return err }}
+	f.Engine.Targets = []reconcile.TargetStatus{
+		{Name: "device", Failing: []reconcile.KeyError{{Err: taken}, {Err: errors.New("is refused")}}},
+		{Name: "routes", Failing: []reconcile.KeyError{{Key: "key", Err: errors.New("error")}}},
+	}
+	r := (&Reporter{warnings: f.Failures()}).report(f, nil)
+	require.Len(t, r.Of(Warning), 2)
+	assert.Equal(t, taken.Code, r.Of(Warning)[0].Code)
+	assert.Equal(t, reconcile.Findings{{Code: codeTargetFailing, Subject: "routes", Message: "routes key: error"}},
+		r.Of(FromTarget))
 }
 
 // All targets can look converged between a change of the Pod CIDRs and the new conflist.
 func TestNotReadyWithTheConflistOfFormerPodCIDRs(t *testing.T) {
 	for _, old := range []bool{false, true} {
-		_, settled := Facts{Topology: overlay.Topology{Self: &overlay.Peer{}}, OldConflist: old}.unready()
+		_, settled := Facts{Topology: overlay.Topology{Self: &overlay.Peer{}}, OldConflist: old}.notReady()
 		require.Equal(t, !old, settled)
 	}
 }

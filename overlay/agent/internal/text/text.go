@@ -71,16 +71,7 @@ func List(text string) []string {
 }
 
 // Causes returns a line for each error, also for joined ones.
-func Causes(errs ...error) []string { return Of(Flatten(errors.Join(errs...))) }
-
-// Of returns the text of each error.
-func Of(errs []error) []string {
-	var texts []string
-	for _, err := range errs {
-		texts = append(texts, err.Error())
-	}
-	return texts
-}
+func Causes(errs ...error) []string { return Findings("", "", errs...).Strings() }
 
 // Flatten returns the errors that [errors.Join] has joined.
 func Flatten(err error) []error {

@@ -9,6 +9,8 @@ import (
 
 	"github.com/stretchr/testify/assert"
 	"github.com/stretchr/testify/require"
+
+	"github.com/cnikit/cnikit/reconcile"
 )
 
 func TestFlattenSplitsJoinedErrorsOnly(t *testing.T) {
@@ -32,4 +34,14 @@ func TestTerminalKeepsJSON(t *testing.T) {
 	require.NoError(t, json.Unmarshal([]byte(out.String()), &back))
 	require.Equal(t, "ä"+hostile, back)
 	require.Equal(t, `ä\xff\n\u0009`, OneLine("ä\xff\n\t"))
+}
+
+func TestErrorsKeepTheirCodeAndText(t *testing.T) {
+	own := reconcile.Finding{Code: "own", Subject: "eth0", Message: "is down", Fix: "set it up"}
+	err := errors.Join(errors.New("plain"), fmt.Errorf("link: %w", own), fmt.Errorf("%w (soon)", own))
+	assert.Equal(t, reconcile.Findings{
+		{Code: "default", Subject: "part", Message: "plain"},
+		{Code: "own", Subject: "eth0", Message: "link: is down", Fix: "set it up"},
+		{Code: "own", Subject: "eth0", Message: "is down; set it up (soon)"},
+	}, Findings("default", "part", nil, err))
 }

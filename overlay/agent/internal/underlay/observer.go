@@ -2,10 +2,10 @@ package underlay
 
 import (
 	"cmp"
+	"context"
 	"errors"
 	"fmt"
 	"log/slog"
-	"net"
 	"net/netip"
 	"reflect"
 	"slices"
@@ -13,11 +13,21 @@ import (
 
 	"github.com/cnikit/cnikit/cni/install"
 	"github.com/cnikit/cnikit/cni/netif"
+	"github.com/cnikit/cnikit/internal/kernel/nl"
 	"github.com/cnikit/cnikit/overlay"
+	"github.com/cnikit/cnikit/overlay/agent/internal/host"
+	"github.com/cnikit/cnikit/reconcile"
+)
+
+// The codes of the findings about the underlay.
+const (
+	CodeInterface    = "underlay-interface"
+	codeNotDirect    = "not-direct"
+	codeFormerBridge = "former-bridge"
 )
 
 // An Observer passes the facts of this host to a tracker. Only the start and the rounds of the engine may call
-// [Observer.Look] and [Observer.Follow]; the other methods are safe for concurrent use.
+// [Observer.Observe] and [Observer.Follow]; the other methods are safe for concurrent use.
 type Observer struct {
 	Settings
 	Node           string
@@ -28,8 +38,8 @@ type Observer struct {
 	Log            *slog.Logger
 
 	local    overlay.Local  // facts that the planner has
-	standing []netip.Prefix // Pod CIDRs that an earlier agent has set up
-	looked   bool
+	existing []netip.Prefix // Pod CIDRs that an earlier agent has set up
+	observed bool
 	public   netip.Addr                     // of the own node behind NAT, as last logged
 	linkHas  atomic.Pointer[[]netip.Prefix] // addresses of Link
 }
@@ -42,8 +52,11 @@ func (o *Observer) Follow() error {
 	}
 	has, err := stableAddresses(o.Link)
 	if err != nil || len(has) == 0 {
-		return fmt.Errorf("-underlay-interface=%q: %w; name the interface that leads to the other nodes",
-			o.Link, cmp.Or(err, errors.New("does not have an address")))
+		return reconcile.Finding{
+			Code: CodeInterface, Subject: o.Link,
+			Message: fmt.Sprintf("-underlay-interface=%q: %v", o.Link, cmp.Or(err, errors.New("does not have an address"))),
+			Fix:     "name the interface that leads to the other nodes",
+		}
 	}
 	before := o.linkHas.Swap(&has)
 	if !o.Advertised && (before == nil || !slices.Equal(has, *before)) {
@@ -80,45 +93,49 @@ func (o *Observer) NotDirect() error {
 	if o.Direct != "always" || t.Self == nil || !slices.Contains(o.local.OffLink, t.Self.Underlay) {
 		return nil
 	}
-	return fmt.Errorf("-direct=always: the node's address %v is on the loopback or a dummy, so packets take the tunnel; "+
-		"use -direct=never, or give all nodes an address of their common link", t.Self.Underlay)
+	return reconcile.Finding{
+		Code: codeNotDirect, Subject: t.Self.Underlay.String(),
+		Message: fmt.Sprintf("-direct=always: the node's address %v is on the loopback or a dummy, "+
+			"so packets take the tunnel", t.Self.Underlay),
+		Fix: "use -direct=never, or give all nodes an address of their common link",
+	}
 }
 
-// Look passes the networks of this host to the planner, so that a Pod CIDR of another node
+// Observe passes the networks of this host to the planner, so that a Pod CIDR of another node
 // does not replace them. It omits routes through a gateway or a VPN, and routes to single pods: the
 // kernel uses the longest prefix, and the backend warns of the routes that win.
-// Look runs at the start, and after each round of the engine that observed the kernel, so at
+// Observe runs at the start, and after each round of the engine that observed the kernel, so at
 // the latest after a resync.
-func (o *Observer) Look() {
+func (o *Observer) Observe(ctx context.Context) {
 	ns, err := netif.Current()
 	if err != nil {
 		o.Log.Warn("networks of this host are not known", "error", err)
 		return
 	}
 	defer ns.Close()
-	addresses, offLink, err := o.hostAddresses(ns)
-	all, unlisted := allAddresses()
+	addresses, offLink, err := o.hostAddresses(ctx, ns)
+	all, unlisted := allAddresses(ctx)
 	if err := cmp.Or(err, unlisted); err != nil {
 		o.Log.Warn("networks of this host are not known", "error", err)
 		return
 	}
-	if !o.looked {
-		o.standing = o.leftStanding(ns)
+	if !o.observed {
+		o.existing = o.existingCIDRs(ns)
 	}
 	defer o.logNAT()
 	networks := subnets(slices.Concat(addresses...))
 	if _, known := o.Tracker.Summary(); !known {
 		networks = slices.DeleteFunc(networks, func(p netip.Prefix) bool {
-			return slices.ContainsFunc(o.standing, p.Overlaps)
+			return slices.ContainsFunc(o.existing, p.Overlaps)
 		})
 	}
 	local := overlay.Local{
 		NodeName: o.Node, HostRoutes: networks, OnLink: o.onLink(addresses), Addresses: all, OffLink: offLink,
 	}
-	if o.looked && reflect.DeepEqual(local, o.local) {
+	if o.observed && reflect.DeepEqual(local, o.local) {
 		return
 	}
-	o.looked, o.local = true, local
+	o.observed, o.local = true, local
 	o.Tracker.SetLocal(o.local)
 }
 
@@ -128,7 +145,8 @@ func (o *Observer) logNAT() {
 	if t.Self == nil || t.Self.Public == o.public {
 		return
 	}
-	if o.public = t.Self.Public; o.public.IsValid() {
+	o.public = t.Self.Public
+	if o.public.IsValid() {
 		o.Log.Info("this host does not have the node's address, and counts as behind NAT",
 			"public", o.public, "private", t.Self.Underlay)
 	}
@@ -151,16 +169,19 @@ func (o *Observer) onLink(links [][]netip.Prefix) []netip.Prefix {
 
 // hostAddresses returns the addresses of each link of the host, without the links of this network
 // and of other overlays. offLink has the addresses of the loopback and of dummies.
-func (o *Observer) hostAddresses(ns *netif.Namespace) (found [][]netip.Prefix, offLink []netip.Addr, _ error) {
+func (o *Observer) hostAddresses(
+	ctx context.Context, ns *netif.Namespace,
+) (found [][]netip.Prefix, offLink []netip.Addr, _ error) {
 	const loopback = 1 // its index in every namespace
-	links, err := ns.Links()
+	links, err := ns.Snapshot(ctx)
 	if err != nil {
 		return nil, nil, err
 	}
 	for _, link := range links {
-		_, ofPod := netif.ParseOwner(link.Alias)
-		ours := ofPod || link.Name == o.Bridge || link.Name == o.Device
-		if ours || !link.Up || link.Master != 0 || link.Kind == "vxlan" || o.isFormerBridge(ns, link, links) {
+		if !link.Up || link.Master != 0 || link.Kind == "vxlan" || link.Name == o.Bridge || link.Name == o.Device {
+			continue
+		}
+		if _, ofPod := netif.ParseOwner(link.Alias); ofPod || o.isFormerBridge(link, links) {
 			continue
 		}
 		addresses, err := ns.On(link).Addresses()
@@ -181,15 +202,15 @@ func (o *Observer) hostAddresses(ns *netif.Namespace) (found [][]netip.Prefix, o
 }
 
 // allAddresses returns the sorted addresses that a node may have in its record, also of links that are down.
-func allAddresses() (found []netip.Addr, _ error) {
-	addresses, err := net.InterfaceAddrs()
-	for _, address := range addresses {
-		if p, err := netip.ParsePrefix(address.String()); err == nil && p.Addr().IsGlobalUnicast() {
-			found = append(found, p.Addr())
+func allAddresses(ctx context.Context) (found []netip.Addr, _ error) {
+	all, err := host.Addresses(nl.ViewOf(ctx))
+	for address := range all {
+		if address.IsGlobalUnicast() {
+			found = append(found, address)
 		}
 	}
 	slices.SortFunc(found, netip.Addr.Compare)
-	return slices.Compact(found), err
+	return found, err
 }
 
 // subnets returns the sorted subnets of addresses.
@@ -208,33 +229,33 @@ func ownNetwork(p netip.Prefix) bool {
 	return !p.IsSingleIP() && !p.Addr().IsLinkLocalUnicast() && !p.Addr().IsLoopback()
 }
 
-// leftStanding returns the Pod CIDRs that an earlier agent has set up. They work, so the agent
+// existingCIDRs returns the Pod CIDRs that an earlier agent has set up. They work, so the agent
 // keeps them even if the host has joined an overlapping network. As soon as there is a topology,
 // the tracker resolves the conflict.
-func (o *Observer) leftStanding(ns *netif.Namespace) []netip.Prefix {
-	standing := slices.Clone(o.Inherited)
+func (o *Observer) existingCIDRs(ns *netif.Namespace) []netip.Prefix {
+	existing := slices.Clone(o.Inherited)
 	if bridge, err := ns.Named(o.Bridge).Addresses(); err == nil {
 		for _, p := range bridge {
-			standing = append(standing, p.Masked())
+			existing = append(existing, p.Masked())
 		}
 	}
 	if routes, err := ns.Named(o.Device).Routes(); err == nil {
 		for _, r := range routes {
-			standing = append(standing, r.Dst)
+			existing = append(existing, r.Dst)
 		}
 	}
-	return standing
+	return existing
 }
 
 // isFormerBridge reports whether a link is the bridge of an earlier pod network: another bridge that is the gateway of
 // a Pod CIDR of this node, and lacks an uplink. Its subnet is not a network of the host. The plugin skips the addresses
 // of its pods, and gives each new pod a route.
-func (o *Observer) isFormerBridge(ns *netif.Namespace, link netif.Link, all []netif.Link) bool {
+func (o *Observer) isFormerBridge(link netif.Link, all []netif.Link) bool {
 	uplink := func(port netif.Link) bool { return port.Master == link.Index && !port.Paired() }
 	if link.Kind != "bridge" || link.Name == o.Bridge || !link.Up || slices.ContainsFunc(all, uplink) {
 		return false
 	}
-	has, _ := ns.On(link).Addresses() // after an error, it counts as a network of the host
+	has, _ := host.LinkAddresses(link) // after an error, it counts as a network of the host
 	return slices.ContainsFunc(o.assignedCIDRs(), func(cidr netip.Prefix) bool {
 		return slices.Contains(has, netip.PrefixFrom(install.Subnet{Prefix: cidr}.FirstGateway(), cidr.Bits()))
 	})
@@ -255,19 +276,16 @@ func (o *Observer) assignedCIDRs() (cidrs []netip.Prefix) {
 }
 
 // FormerBridges returns a warning for each bridge of an earlier pod network.
-func (o *Observer) FormerBridges() (warnings []string) {
-	ns, err := netif.Current()
-	if err != nil {
-		return nil
-	}
-	defer ns.Close()
-	links, _ := ns.Links() // the target bridge reports the error
+func (o *Observer) FormerBridges(links []netif.Link) (found reconcile.Findings) {
 	for _, link := range links {
-		if o.isFormerBridge(ns, link, links) {
-			warnings = append(warnings, fmt.Sprintf("%s: is the bridge of another network with this node's Pod CIDR, "+
-				"and its pods do not reach the pods of %s; "+
-				"create them again, then run ip link delete %[1]s", link.Name, cmp.Or(o.Bridge, "the present plugin")))
+		if o.isFormerBridge(link, links) {
+			found = append(found, reconcile.Finding{
+				Code: codeFormerBridge, Subject: link.Name,
+				Message: fmt.Sprintf("%s: is the bridge of another network with this node's Pod CIDR, "+
+					"and its pods do not reach the pods of %s", link.Name, cmp.Or(o.Bridge, "the present plugin")),
+				Fix: "create them again, then run ip link delete " + link.Name,
+			})
 		}
 	}
-	return warnings
+	return found
 }

@@ -16,7 +16,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/cnikit/cnikit/overlay/agent/internal/host"
+	"github.com/cnikit/cnikit/internal/wait"
 )
 
 const listenAgain = time.Second
@@ -52,7 +52,7 @@ func Serve(ctx context.Context, log *slog.Logger, flagName string, handler http.
 			logged = err.Error()
 			log.Warn("cannot listen; free the address, or set another one", "flag", "-"+flagName, "error", err)
 		}
-		if !host.Pause(ctx, listenAgain) {
+		if !wait.Sleep(ctx, listenAgain) {
 			return
 		}
 	}
@@ -125,5 +125,5 @@ func serveCPUProfile(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	defer pprof.StopCPUProfile()
-	host.Pause(r.Context(), length)
+	wait.Sleep(r.Context(), length)
 }

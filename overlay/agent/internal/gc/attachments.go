@@ -26,8 +26,8 @@ import (
 	"github.com/cnikit/cnikit/overlay/agent/internal/text"
 )
 
-// A trace is the evidence of one attachment on this host.
-type trace struct {
+// An attachment has all that this host knows of one interface of a pod.
+type attachment struct {
 	cni.Attachment
 	cached  *chain.Cached // nil: not in the result cache
 	netns   string        // from the result cache
@@ -39,40 +39,40 @@ type trace struct {
 	listed, running bool // according to the runtime
 }
 
-func (t *trace) String() string {
-	name := t.ContainerID + "/" + t.IfName
-	if t.cached != nil {
-		if i := slices.IndexFunc(t.cached.Args, func(a cni.Arg) bool { return a.Key == "K8S_POD_NAME" }); i >= 0 {
-			name += " of pod " + t.cached.Args[i].Value
+func (a *attachment) String() string {
+	name := a.ContainerID + "/" + a.IfName
+	if a.cached != nil {
+		if i := slices.IndexFunc(a.cached.Args, func(arg cni.Arg) bool { return arg.Key == "K8S_POD_NAME" }); i >= 0 {
+			name += " of pod " + a.cached.Args[i].Value
 		}
 	}
-	if len(t.leases) > 0 {
-		name += " with " + text.Cell(t.leases)
+	if len(a.leases) > 0 {
+		name += " with " + text.Cell(a.leases)
 	}
 	return name
 }
 
-func (t *trace) noteFile(path ...string) {
-	if info, err := os.Stat(filepath.Join(path...)); err == nil && info.ModTime().After(t.written) {
-		t.written = info.ModTime()
+func (a *attachment) noteFile(path ...string) {
+	if info, err := os.Stat(filepath.Join(path...)); err == nil && info.ModTime().After(a.written) {
+		a.written = info.ModTime()
 	}
 }
 
-// traces has the attachments of one network.
-type traces map[cni.Attachment]*trace
+// inventory has the attachments of one network.
+type inventory map[cni.Attachment]*attachment
 
-func (all traces) of(containerID, ifName string) *trace {
+func (all inventory) of(containerID, ifName string) *attachment {
 	key := cni.Attachment{ContainerID: containerID, IfName: cmp.Or(ifName, "eth0")} // old leases lack the interface
 	if all[key] == nil {
-		all[key] = &trace{Attachment: key}
+		all[key] = &attachment{Attachment: key}
 	}
 	return all[key]
 }
 
-// findTraces returns the attachments of a network. It reads the leases first and the runtime's list
+// findAttachments returns the attachments of a network. It reads the leases first and the runtime's list
 // last, in the order of an ADD, and fails if any of them is incomplete.
-func (s Settings) findTraces(ctx context.Context, list *chain.List) ([]*trace, error) {
-	all := traces{}
+func (s Settings) findAttachments(ctx context.Context, list *chain.List) ([]*attachment, error) {
+	all := inventory{}
 	for _, dir := range leaseDirs(list) {
 		if err := all.addLeases(ctx, dir, list.Name); err != nil {
 			return nil, err
@@ -87,7 +87,7 @@ func (s Settings) findTraces(ctx context.Context, list *chain.List) ([]*trace, e
 	if err := all.addSandboxes(ctx, s.Sandboxes); err != nil {
 		return nil, err
 	}
-	return slices.SortedFunc(maps.Values(all), func(a, b *trace) int {
+	return slices.SortedFunc(maps.Values(all), func(a, b *attachment) int {
 		return cmp.Or(cmp.Compare(a.ContainerID, b.ContainerID), cmp.Compare(a.IfName, b.IfName))
 	}), nil
 }
@@ -101,27 +101,28 @@ func keysOf(list *chain.List) []conflist.Keys { return conflist.KeysOf(textOf(li
 
 // Leases returns the leases of a conflist that can be read, by attachment.
 func Leases(ctx context.Context, list *chain.List) map[cni.Attachment][]netip.Addr {
-	all, leases := traces{}, map[cni.Attachment][]netip.Addr{}
+	all, leases := inventory{}, map[cni.Attachment][]netip.Addr{}
 	for _, dir := range leaseDirs(list) {
 		_ = all.addLeases(ctx, dir, list.Name)
 	}
-	for a, t := range all {
-		leases[a] = t.leases
+	for key, a := range all {
+		leases[key] = a.leases
 	}
 	return leases
 }
 
-// blindSpot returns a reason why a running pod may be neither listed nor visible, or "". A list from
+// incompleteReason returns why a running pod may be neither listed nor visible, or "". A list from
 // the wrong runtime or directory must not free its address.
-func blindSpot(list *chain.List, all []*trace) string {
+func incompleteReason(list *chain.List, all []*attachment) string {
 	links, err := host.Links()
 	if err != nil {
 		return err.Error()
 	}
 	first, listed, explained := keysOf(list)[0], false, map[string]bool{}
-	for _, t := range all {
-		if listed = listed || t.listed; t.cached != nil && t.cached.Result != nil && t.verdict.State != orphan.Orphan {
-			for _, link := range t.cached.Result.Interfaces {
+	for _, a := range all {
+		listed = listed || a.listed
+		if a.cached != nil && a.cached.Result != nil && a.verdict.State != orphan.Orphan {
+			for _, link := range a.cached.Result.Interfaces {
 				explained[link.Name] = true
 			}
 		}
@@ -150,7 +151,7 @@ func leaseDirs(list *chain.List) (dirs []string) {
 	return slices.Compact(dirs)
 }
 
-func (all traces) addLeases(ctx context.Context, dir, network string) error {
+func (all inventory) addLeases(ctx context.Context, dir, network string) error {
 	store, err := hostlocal.New(dir, network, hostlocal.Options{})
 	if err != nil {
 		return err
@@ -162,10 +163,10 @@ func (all traces) addLeases(ctx context.Context, dir, network string) error {
 			if err != nil || lease.Owner.ContainerID == "" {
 				continue // a DEL needs an owner
 			}
-			t := all.of(lease.Owner.ContainerID, lease.Owner.IfName)
-			t.leases = append(t.leases, lease.Address)
-			slices.SortFunc(t.leases, netip.Addr.Compare)
-			t.noteFile(dir, network, lease.Address.String())
+			a := all.of(lease.Owner.ContainerID, lease.Owner.IfName)
+			a.leases = append(a.leases, lease.Address)
+			slices.SortFunc(a.leases, netip.Addr.Compare)
+			a.noteFile(dir, network, lease.Address.String())
 		}
 		return nil
 	})
@@ -177,7 +178,7 @@ func (all traces) addLeases(ctx context.Context, dir, network string) error {
 }
 
 // addLinks adds the attachments that have a marked interface on the host.
-func (all traces) addLinks(network string) error {
+func (all inventory) addLinks(network string) error {
 	links, err := host.Links()
 	for _, link := range links {
 		if o, ok := netif.ParseOwner(link.Alias); ok && o.Network == network {
@@ -192,7 +193,7 @@ func (s Settings) lacksList() bool {
 	return s.Sandboxes == nil && len(s.cachesWith(libcniResults))+len(s.cachesWith(chainResults)) == 0
 }
 
-func (all traces) addCached(s Settings, network string) error {
+func (all inventory) addCached(s Settings, network string) error {
 	decides, dirs, chainDirs := s.Sandboxes == nil, s.cachesWith(libcniResults), s.cachesWith(chainResults)
 	if len(chainDirs) > 1 {
 		return &cni.FieldError{
@@ -201,8 +202,8 @@ func (all traces) addCached(s Settings, network string) error {
 		}
 	}
 	if s.lacksList() && s.DryRun { // the interfaces show the pods that still run
-		for _, t := range all {
-			t.listed = t.linked
+		for _, a := range all {
+			a.listed = a.linked
 		}
 		return nil
 	}
@@ -220,12 +221,12 @@ func (all traces) addCached(s Settings, network string) error {
 		if c.Network != network {
 			continue
 		}
-		t := all.of(c.ContainerID, c.IfName)
-		t.cached, t.netns, t.listed, t.running = &c, namespaceOf(c), true, true
+		a := all.of(c.ContainerID, c.IfName)
+		a.cached, a.netns, a.listed, a.running = &c, namespaceOf(c), true, true
 		for _, dir := range dirs {
-			t.noteFile(dir, libcniResults, network+"-"+c.ContainerID+"-"+c.IfName)
+			a.noteFile(dir, libcniResults, network+"-"+c.ContainerID+"-"+c.IfName)
 		}
-		t.noteFile(c.File)
+		a.noteFile(c.File)
 	}
 	return err
 }
@@ -242,7 +243,7 @@ func namespaceOf(c chain.Cached) string {
 }
 
 // addSandboxes counts stopped pods as listed, because the runtime still sends their DEL.
-func (all traces) addSandboxes(ctx context.Context, list func(context.Context) (map[string]bool, error)) error {
+func (all inventory) addSandboxes(ctx context.Context, list func(context.Context) (map[string]bool, error)) error {
 	if list == nil {
 		return nil
 	}
@@ -250,14 +251,14 @@ func (all traces) addSandboxes(ctx context.Context, list func(context.Context) (
 	if err != nil {
 		return err
 	}
-	for _, t := range all {
-		t.running, t.listed = running[t.ContainerID]
+	for _, a := range all {
+		a.running, a.listed = running[a.ContainerID]
 	}
 	return nil
 }
 
-// judge gives each attachment its verdict.
-func (s Settings) judge(ctx context.Context, list *chain.List, all []*trace) error {
+// evaluate gives each attachment its verdict.
+func (s Settings) evaluate(ctx context.Context, list *chain.List, all []*attachment) error {
 	network := orphan.Network{Name: list.Name, Grace: s.Grace, Subnets: conflist.Subnets(textOf(list))}
 	for _, p := range keysOf(list) {
 		if p.IPAM.Type != "" {
@@ -265,10 +266,10 @@ func (s Settings) judge(ctx context.Context, list *chain.List, all []*trace) err
 		}
 	}
 	attachments := make([]orphan.Attachment, len(all))
-	for i, t := range all {
-		owner := ipam.Owner{ContainerID: t.ContainerID, IfName: t.IfName}
+	for i, a := range all {
+		owner := ipam.Owner{ContainerID: a.ContainerID, IfName: a.IfName}
 		attachments[i] = orphan.Attachment{
-			Owner: owner, Addresses: t.leases, Written: t.written, NetNS: t.netns, Listed: t.listed,
+			Owner: owner, Addresses: a.leases, Written: a.written, NetNS: a.netns, Listed: a.listed,
 		}
 	}
 	verdicts, err := orphan.Judge(ctx, network, attachments)
